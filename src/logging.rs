@@ -27,7 +27,7 @@ use crate::text::is_hidden;
 /// Maximum number of lines that wait for the log thread.
 const LINES_MAX: usize = 4096;
 
-enum Item {
+enum LoggerMessage {
     Line(Vec<u8>),
     Stop,
 }
@@ -35,7 +35,7 @@ enum Item {
 /// Keeps the log thread running. Dropping this guard writes out all queued lines and stops the thread, so drop it last.
 #[derive(Debug)]
 pub struct Logging {
-    queue: SyncSender<Item>,
+    queue: SyncSender<LoggerMessage>,
     thread: Option<JoinHandle<()>>,
     level: reload::Handle<Targets, Registry>,
 }
@@ -51,7 +51,7 @@ impl Drop for Logging {
     fn drop(&mut self) {
         // This send waits for room in the queue. That is harmless,
         // because no core is running any more that it could hold up.
-        let stopped = self.queue.send(Item::Stop);
+        let stopped = self.queue.send(LoggerMessage::Stop);
         if let (Ok(()), Some(thread)) = (stopped, self.thread.take()) {
             let _ = thread.join();
         }
@@ -63,7 +63,7 @@ pub fn init(log: &Log) -> Result<Logging, Failure> {
     let (filter, level) = reload::Layer::new(filter_of(&log.level)?);
     let (queue, lines) = sync_channel(LINES_MAX);
     let dropped = Arc::new(AtomicU64::new(0));
-    let writer = Writer { queue: queue.clone(), dropped: Arc::clone(&dropped) };
+    let writer = LogLineWriter { queue: queue.clone(), dropped: Arc::clone(&dropped) };
 
     let colors =
         io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
@@ -136,9 +136,9 @@ pub fn json_line(level: &str, mut fields: Value) -> String {
     format!("{fields}\n")
 }
 
-fn write_out(lines: &Receiver<Item>, dropped: &AtomicU64, format: LogFormat, out: &mut impl Write) {
+fn write_out(lines: &Receiver<LoggerMessage>, dropped: &AtomicU64, format: LogFormat, out: &mut impl Write) {
     for item in lines {
-        let Item::Line(line) = item else { break };
+        let LoggerMessage::Line(line) = item else { break };
         // A write fails only when standard error is closed, and then there is nowhere to report the failure.
         let _ = out.write_all(&line);
         let count = dropped.swap(0, Ordering::Relaxed);
@@ -169,14 +169,14 @@ impl<'w> FormatFields<'w> for OneLine {
 
 /// Hands each formatted event to the log thread. `tracing` passes a whole event to each `write` call.
 #[derive(Clone)]
-struct Writer {
-    queue: SyncSender<Item>,
+struct LogLineWriter {
+    queue: SyncSender<LoggerMessage>,
     dropped: Arc<AtomicU64>,
 }
 
-impl Write for Writer {
+impl Write for LogLineWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        if self.queue.try_send(Item::Line(line.to_vec())).is_err() {
+        if self.queue.try_send(LoggerMessage::Line(line.to_vec())).is_err() {
             self.dropped.fetch_add(1, Ordering::Relaxed);
         }
         Ok(line.len())
@@ -187,7 +187,7 @@ impl Write for Writer {
     }
 }
 
-impl<'a> MakeWriter<'a> for Writer {
+impl<'a> MakeWriter<'a> for LogLineWriter {
     type Writer = Self;
 
     fn make_writer(&'a self) -> Self {
@@ -203,7 +203,7 @@ mod tests {
     fn a_full_queue_drops_lines_and_says_how_many() {
         let (queue, lines) = sync_channel(2);
         let dropped = Arc::new(AtomicU64::new(0));
-        let mut writer = Writer { queue: queue.clone(), dropped: Arc::clone(&dropped) };
+        let mut writer = LogLineWriter { queue: queue.clone(), dropped: Arc::clone(&dropped) };
         for line in ["a\n", "b\n", "c\n", "d\n"] {
             writer.write_all(line.as_bytes()).unwrap();
         }

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 
 /// A deposit or a query, with the number of the account's deposits that it has returned.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct Operation {
+pub(crate) struct ObservedCall {
     pub(crate) account: u32,
     pub(crate) deposits: u64,
     pub(crate) is_query: bool,
@@ -16,7 +16,7 @@ pub(crate) struct Operation {
 
 /// An account's deposits count up, so their answers admit only one order. The history is linearizable if that order has
 /// no gap, and nothing in it has ended before something earlier began.
-pub(crate) fn check_linearizable(history: &mut [Operation]) -> Result<()> {
+pub(crate) fn check_linearizable(history: &mut [ObservedCall]) -> Result<()> {
     history.sort_unstable();
     for account in history.chunk_by(|one, next| one.account == next.account) {
         let (mut deposits, mut latest) = (0, account[0]);
@@ -45,7 +45,7 @@ mod tests {
         let origin = Instant::now();
         let check = |operations: &[(u64, bool, u64, u64)]| {
             let at = |ms| origin + Duration::from_millis(ms);
-            let operation = |&(deposits, is_query, began, ended): &_| Operation {
+            let operation = |&(deposits, is_query, began, ended): &_| ObservedCall {
                 account: 0,
                 deposits,
                 is_query,

@@ -9,14 +9,14 @@ use highwater::service::{ServiceHandle, partition};
 use highwater::{Producer, Record};
 use serde_json::json;
 
-use crate::service::{ACCOUNTS, Command, Ledger};
+use crate::service::{ACCOUNTS, AccountCommand, AccountLedger};
 
-/// The size of a `Command::Book` without its padding.
-const HEAD_BYTES: usize = size_of::<highwater::service::Archived<Command>>();
+/// The size of an `AccountCommand::Book` without its padding.
+const HEAD_BYTES: usize = size_of::<highwater::service::Archived<AccountCommand>>();
 
 #[derive(clap::Args)]
 #[group(skip)]
-pub struct Load {
+pub struct LedgerLoad {
     /// Calls in flight
     #[arg(long, default_value_t = 1)]
     window: usize,
@@ -35,19 +35,19 @@ pub struct Load {
     pub topic: Option<String>,
 }
 
-impl Load {
-    pub fn call(&self, ledger: &ServiceHandle<Ledger>) -> Result<()> {
+impl LedgerLoad {
+    pub fn call(&self, ledger: &ServiceHandle<AccountLedger>) -> Result<()> {
         let balances =
             (0..ACCOUNTS).map(|account| ledger.query(partition(0), &account)).collect::<Vec<_>>().into_iter();
         let mut balances = balances.map(|account| Ok(account.wait()?.balance)).collect::<Result<Vec<_>>>()?;
-        let mut command = Command::Book {
+        let mut command = AccountCommand::Book {
             from: 0,
             to: 0,
             amount: 0,
             padding: vec![0; self.size.saturating_sub(HEAD_BYTES)],
         };
         let begin = |number: u64| {
-            let Command::Book { from, to, amount, .. } = &mut command else {
+            let AccountCommand::Book { from, to, amount, .. } = &mut command else {
                 unreachable!("it stays a booking")
             };
             (*from, *to, *amount) =

@@ -18,25 +18,25 @@ use highwater::cli::{Cli, Command as NodeCommand};
 use highwater::service::partition;
 use highwater::{Config, Engine, Remote, Serving, Topic};
 
-use self::load::Load;
-use self::service::{Command, Ledger, NAME};
+use self::load::LedgerLoad;
+use self::service::{AccountCommand, AccountLedger, NAME};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 #[derive(Parser)]
-enum Client {
+enum LedgerCli {
     /// Load partition 0 over the network
     Load {
         servers: String,
         #[command(flatten)]
-        load: Load,
+        load: LedgerLoad,
     },
     /// Start a node with one shard in this folder, and load it from within the process
     Inside {
         folder: PathBuf,
         #[command(flatten)]
-        load: Load,
+        load: LedgerLoad,
     },
     /// Make the state of partition 0 larger
     Ballast { servers: String, mib: u32 },
@@ -47,8 +47,10 @@ enum Client {
 fn with_ledger(config: Config) -> Result<Serving> {
     let setting = |name, otherwise: &str| std::env::var(name).unwrap_or_else(|_| otherwise.to_owned());
     let topic = Topic::new(NAME).partitions(setting("LEDGER_PARTITIONS", "1").parse()?);
-    Ok(config
-        .service(topic.setting("highwater.durability", setting("LEDGER_DURABILITY", "fsync")), Ledger::new))
+    Ok(config.service(
+        topic.setting("highwater.durability", setting("LEDGER_DURABILITY", "fsync")),
+        AccountLedger::new,
+    ))
 }
 
 fn serve() -> Result<()> {
@@ -72,22 +74,24 @@ fn main() -> Result<()> {
     if std::env::args().nth(1).is_some_and(|word| word == "serve") {
         return serve();
     }
-    match Client::parse() {
-        Client::Load { servers, load } => match &load.topic {
+    match LedgerCli::parse() {
+        LedgerCli::Load { servers, load } => match &load.topic {
             Some(topic) => load.produce(&Remote::connect(&servers)?.producer(topic).open()?),
             None => load.call(&Remote::connect(&servers)?.service(NAME)?),
         },
-        Client::Inside { folder, load } => {
+        LedgerCli::Inside { folder, load } => {
             let mut config = Config::new(folder);
             config.cores.shard_count = Some(1);
             let engine = Engine::start(with_ledger(config)?)?;
             load.call(&engine.service(NAME)?)?;
             Ok(engine.stop()?)
         }
-        Client::Ballast { servers, mib } => {
-            let ledger = Remote::connect(&servers)?.service::<Ledger>(NAME)?;
-            (0..mib).try_for_each(|_| Ok(ledger.call(partition(0), &Command::Ballast(1)).wait().map(drop)?))
+        LedgerCli::Ballast { servers, mib } => {
+            let ledger = Remote::connect(&servers)?.service::<AccountLedger>(NAME)?;
+            (0..mib).try_for_each(|_| {
+                Ok(ledger.call(partition(0), &AccountCommand::Ballast(1)).wait().map(drop)?)
+            })
         }
-        Client::Torture { servers } => torture::run(&servers),
+        LedgerCli::Torture { servers } => torture::run(&servers),
     }
 }

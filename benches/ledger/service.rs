@@ -13,7 +13,7 @@ pub const ACCOUNTS: u32 = 1024;
 
 #[derive(Archive, Serialize)]
 #[rkyv(crate = rkyv)]
-pub enum Command {
+pub enum AccountCommand {
     /// Moves money within the partition, as the ledger of `benches/aeron` does.
     Book {
         from: u32,
@@ -51,7 +51,7 @@ pub struct Account {
 }
 
 #[derive(serde::Serialize, serde::Deserialize)]
-pub struct Ledger {
+pub struct AccountLedger {
     accounts: Vec<Account>,
     held: BTreeMap<u64, (u32, i64)>,
     ballast_mib: u32,
@@ -59,7 +59,7 @@ pub struct Ledger {
     ballast: Vec<Vec<u8>>,
 }
 
-impl Ledger {
+impl AccountLedger {
     pub fn new() -> Self {
         Self {
             accounts: vec![Account::default(); ACCOUNTS as usize],
@@ -76,38 +76,38 @@ impl Ledger {
     }
 }
 
-fn note(step: &mut Step<'_, Ledger>, what: &str, id: u64) {
+fn note(step: &mut Step<'_, AccountLedger>, what: &str, id: u64) {
     step.emit(JOURNAL, id.to_string(), what);
 }
 
-impl Service for Ledger {
-    type Command = Command;
+impl Service for AccountLedger {
+    type Command = AccountCommand;
     type Query = u32;
     type Answer = Account;
 
-    fn apply(&mut self, step: &mut Step<'_, Self>, command: &ArchivedCommand) -> Account {
+    fn apply(&mut self, step: &mut Step<'_, Self>, command: &ArchivedAccountCommand) -> Account {
         match *command {
-            ArchivedCommand::Book { from, to, amount, .. } => {
+            ArchivedAccountCommand::Book { from, to, amount, .. } => {
                 self.add(to, amount.into());
                 *self.add(from, -amount)
             }
-            ArchivedCommand::Deposit { id, account, amount } => {
+            ArchivedAccountCommand::Deposit { id, account, amount } => {
                 note(step, "deposit", id.into());
                 let account = self.add(account, amount.into());
                 account.deposits += 1;
                 *account
             }
-            ArchivedCommand::Transfer { id, from, to, amount, delay_ms } => {
+            ArchivedAccountCommand::Transfer { id, from, to, amount, delay_ms } => {
                 note(step, "transfer", id.into());
                 step.schedule(id.into(), step.time_ms() + delay_ms);
                 self.held.insert(id.into(), (to.into(), amount.into()));
                 *self.add(from, -amount)
             }
-            ArchivedCommand::Arrive { id, account, amount } => {
+            ArchivedAccountCommand::Arrive { id, account, amount } => {
                 note(step, "arrival", id.into());
                 *self.add(account, amount.into())
             }
-            ArchivedCommand::Ballast(mib) => {
+            ArchivedAccountCommand::Ballast(mib) => {
                 self.ballast.extend((0..mib.into()).map(|_: u32| vec![7; 1 << 20]));
                 self.ballast_mib += mib.to_native();
                 Account::default()
@@ -118,7 +118,7 @@ impl Service for Ledger {
     fn timer(&mut self, step: &mut Step<'_, Self>, id: u64) {
         note(step, "timer", id);
         let (account, amount) = self.held.remove(&id).expect("a timer fires once");
-        step.send(u64::from(account), &Command::Arrive { id, account, amount });
+        step.send(u64::from(account), &AccountCommand::Arrive { id, account, amount });
     }
 
     fn query(&self, account: &Archived<u32>) -> Account {

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use highwater::{Remote, Start};
 
-use crate::linearizable::{Operation, check_linearizable};
-use crate::service::{Command, JOURNAL, Ledger, NAME};
+use crate::linearizable::{ObservedCall, check_linearizable};
+use crate::service::{AccountCommand, AccountLedger, JOURNAL, NAME};
 
 const CLIENTS: u64 = 4;
 /// Few accounts, so that the clients meet, and enough to reach every partition.
@@ -18,15 +18,17 @@ const ACCOUNTS: u64 = 12;
 const PATIENCE: Duration = Duration::from_secs(600);
 
 #[derive(Default)]
-struct Seen {
-    history: Vec<Operation>,
+struct TortureHistory {
+    history: Vec<ObservedCall>,
     paid: i64,
     steps: BTreeSet<(u64, &'static str)>,
 }
 
-fn client(servers: &str, number: u64, answers: &AtomicU64, goes_on: &AtomicBool) -> Result<Seen> {
-    let (ledger, mut seen) =
-        (Remote::connect(servers)?.service::<Ledger>(NAME)?.with_timeout(PATIENCE)?, Seen::default());
+fn client(servers: &str, number: u64, answers: &AtomicU64, goes_on: &AtomicBool) -> Result<TortureHistory> {
+    let (ledger, mut seen) = (
+        Remote::connect(servers)?.service::<AccountLedger>(NAME)?.with_timeout(PATIENCE)?,
+        TortureHistory::default(),
+    );
     let mut ids = (number..).step_by(CLIENTS as usize);
     while goes_on.load(Relaxed) {
         let began = Instant::now();
@@ -39,7 +41,10 @@ fn client(servers: &str, number: u64, answers: &AtomicU64, goes_on: &AtomicBool)
                 0 => {
                     seen.paid += amount;
                     seen.steps.insert((id, "deposit"));
-                    (Some((account, false)), ledger.call(key, &Command::Deposit { id, account, amount }))
+                    (
+                        Some((account, false)),
+                        ledger.call(key, &AccountCommand::Deposit { id, account, amount }),
+                    )
                 }
                 1 => {
                     seen.steps.extend(["transfer", "timer", "arrival"].map(|what| (id, what)));
@@ -47,7 +52,7 @@ fn client(servers: &str, number: u64, answers: &AtomicU64, goes_on: &AtomicBool)
                         None,
                         ledger.call(
                             key,
-                            &Command::Transfer { id, from: account, to, amount, delay_ms: amount },
+                            &AccountCommand::Transfer { id, from: account, to, amount, delay_ms: amount },
                         ),
                     )
                 }
@@ -56,7 +61,7 @@ fn client(servers: &str, number: u64, answers: &AtomicU64, goes_on: &AtomicBool)
         };
         for (kind, answer) in ids.by_ref().take(1 + number as usize).map(begin).collect::<Vec<_>>() {
             let (deposits, ended) = (answer.wait()?.deposits, Instant::now());
-            seen.history.extend(kind.map(|(account, is_query)| Operation {
+            seen.history.extend(kind.map(|(account, is_query)| ObservedCall {
                 account,
                 deposits,
                 is_query,
@@ -72,7 +77,7 @@ fn client(servers: &str, number: u64, answers: &AtomicU64, goes_on: &AtomicBool)
 
 pub fn run(servers: &str) -> Result<()> {
     let (answers, goes_on) = ([(); CLIENTS as usize].map(|()| AtomicU64::new(0)), &AtomicBool::new(true));
-    let mut all = Seen::default();
+    let mut all = TortureHistory::default();
     std::thread::scope(|scope| {
         let start = |(number, answers)| scope.spawn(move || client(servers, number, answers, goes_on));
         let clients: Vec<_> = (0..).zip(&answers).map(start).collect();
@@ -118,7 +123,7 @@ pub fn run(servers: &str) -> Result<()> {
         }
         ends.insert(records.partition(), (records.next_offset(), records.high_watermark()));
     }
-    let ledger = remote.service::<Ledger>(NAME)?;
+    let ledger = remote.service::<AccountLedger>(NAME)?;
     let held =
         (0..ACCOUNTS).map(|key| Ok(ledger.query(key, &(key as u32)).wait()?.balance)).sum::<Result<i64>>()?;
     ensure!(held == all.paid, "{} was paid in, and the accounts hold {held}", all.paid);

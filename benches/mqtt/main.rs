@@ -16,16 +16,16 @@ use tokio::task::{JoinSet, LocalSet};
 const WINDOW: u32 = 100;
 const PAYLOAD_BYTES: usize = 100;
 
-type Outcome<T = ()> = Result<T, Box<dyn Error>>;
+type BenchResult<T = ()> = Result<T, Box<dyn Error>>;
 
-struct Tally {
+struct DeliveryTally {
     /// For each message, when it was due and how many subscribers lack it.
     messages: RefCell<Vec<(Instant, u32)>>,
     latencies_us: RefCell<Histogram<u64>>,
     window: Semaphore,
 }
 
-async fn connect(port: u16, id: String) -> Outcome<(AsyncClient, EventLoop)> {
+async fn connect(port: u16, id: String) -> BenchResult<(AsyncClient, EventLoop)> {
     let mut options = MqttOptions::new(id, "127.0.0.1", port);
     options.set_clean_session(false);
     let (client, mut events) = AsyncClient::new(options, WINDOW as usize);
@@ -36,7 +36,7 @@ async fn connect(port: u16, id: String) -> Outcome<(AsyncClient, EventLoop)> {
 }
 
 /// Fails if a message is missing, repeated or out of order.
-async fn receive(_client: AsyncClient, mut events: EventLoop, tally: Rc<Tally>) -> Outcome {
+async fn receive(_client: AsyncClient, mut events: EventLoop, tally: Rc<DeliveryTally>) -> BenchResult {
     let mut next = 0usize;
     loop {
         let Event::Incoming(Packet::Publish(message)) = events.poll().await? else { continue };
@@ -50,9 +50,9 @@ async fn receive(_client: AsyncClient, mut events: EventLoop, tally: Rc<Tally>) 
     }
 }
 
-async fn run(port: u16, subscribers: u32, time: Duration, rate: u32) -> Outcome {
+async fn run(port: u16, subscribers: u32, time: Duration, rate: u32) -> BenchResult {
     let (latencies_us, window) = (RefCell::new(Histogram::new(3)?), Semaphore::new(WINDOW as usize));
-    let tally = Rc::new(Tally { messages: RefCell::default(), latencies_us, window });
+    let tally = Rc::new(DeliveryTally { messages: RefCell::default(), latencies_us, window });
     let mut clients = JoinSet::new();
     for number in 0..subscribers {
         let (client, mut events) = connect(port, format!("subscriber-{number}")).await?;
@@ -75,7 +75,7 @@ async fn run(port: u16, subscribers: u32, time: Duration, rate: u32) -> Outcome 
             payload.resize(PAYLOAD_BYTES, b'x');
             publisher.publish("load", QoS::AtLeastOnce, false, payload).await?;
         }
-        Outcome::Ok(tally.window.acquire_many(WINDOW).await?)
+        BenchResult::Ok(tally.window.acquire_many(WINDOW).await?)
     };
     tokio::select! {
         published = publish => drop(published?),
@@ -89,7 +89,7 @@ async fn run(port: u16, subscribers: u32, time: Duration, rate: u32) -> Outcome 
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> Outcome {
+async fn main() -> BenchResult {
     let [_, port, subscribers, seconds, rate] = &Vec::from_iter(std::env::args())[..] else {
         return Err("usage: mqtt-load PORT SUBSCRIBERS SECONDS RATE".into());
     };

@@ -19,9 +19,9 @@ const CONTEXT_HELP: &str = "File with saved addresses, TLS settings and login, a
 #[derive(Debug, Parser)]
 #[command(name = "highwater-bench", version, max_term_width = 110)]
 #[command(mut_args(|arg| arg.global(true)), mut_arg("context", |arg| arg.help(CONTEXT_HELP)))]
-pub struct Cli {
+pub struct BenchCli {
     #[command(subcommand)]
-    pub command: Command,
+    pub command: BenchCommand,
     #[command(flatten)]
     pub access: AccessArgs,
     /// Host name to verify the brokers' certificates against [default: the name in each broker's address]
@@ -30,14 +30,14 @@ pub struct Cli {
 }
 
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum BenchCommand {
     /// Measure produce throughput, and the latency from scheduled send time to acknowledgement
-    Produce(ProduceArgs),
+    Produce(BenchProduceArgs),
     /// Measure end-to-end latency, from a record's scheduled send time to its arrival at a consumer
     #[command(visible_alias = "end-to-end")]
-    E2e(ProduceArgs),
+    E2e(BenchProduceArgs),
     /// Measure consume throughput, and the latency of non-empty fetches
-    Consume(ConsumeArgs),
+    Consume(BenchConsumeArgs),
     /// Measure how fast the cluster commits topic config changes, or how fast etcd commits puts
     Metadata(MetadataArgs),
     /// Measure offset commits, heartbeats or coordinator failover in consumer groups
@@ -54,12 +54,12 @@ pub enum Command {
     TlsCost(TlsCostArgs),
     /// What the machine itself can do: disk, TCP, a bare echo server
     #[command(subcommand)]
-    Floor(Floor),
+    Floor(FloorCommand),
     /// Draw one page from the summary.json files of several runs
     Compare(CompareArgs),
     /// Run the server process for a `floor` network benchmark (internal)
     #[command(subcommand, hide = true)]
-    Peer(Peer),
+    Peer(FloorPeerCommand),
 }
 
 #[derive(Debug, Args)]
@@ -231,7 +231,7 @@ pub struct OutputArgs {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Acks {
+pub enum AcksArg {
     #[value(name = "0")]
     None,
     #[value(name = "1")]
@@ -240,26 +240,26 @@ pub enum Acks {
     All,
 }
 
-impl Acks {
+impl AcksArg {
     pub fn wire(self) -> i16 {
         match self {
-            Acks::None => 0,
-            Acks::Leader => 1,
-            Acks::All => -1,
+            AcksArg::None => 0,
+            AcksArg::Leader => 1,
+            AcksArg::All => -1,
         }
     }
 
     pub fn name(self) -> &'static str {
         match self {
-            Acks::None => "0",
-            Acks::Leader => "1",
-            Acks::All => "all",
+            AcksArg::None => "0",
+            AcksArg::Leader => "1",
+            AcksArg::All => "all",
         }
     }
 }
 
 #[derive(Clone, Debug, Args)]
-pub struct ProduceArgs {
+pub struct BenchProduceArgs {
     #[command(flatten)]
     pub target: TargetArgs,
     #[command(flatten)]
@@ -282,7 +282,7 @@ pub struct ProduceArgs {
     #[arg(long, short = 'w', default_value_t = 1)]
     pub in_flight: usize,
     #[arg(long, short = 'a', default_value = "all", value_enum, allow_hyphen_values = true)]
-    pub acks: Acks,
+    pub acks: AcksArg,
     /// Produce with sequence numbers, each connection as a producer of its own
     #[arg(long)]
     pub idempotent: bool,
@@ -292,7 +292,7 @@ pub struct ProduceArgs {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum From {
+pub enum ConsumeFrom {
     /// Start at the oldest record in each partition
     Earliest,
     /// Start at the end of each partition, and read only new records
@@ -300,7 +300,7 @@ pub enum From {
 }
 
 #[derive(Clone, Debug, Args)]
-pub struct ConsumeArgs {
+pub struct BenchConsumeArgs {
     #[command(flatten)]
     pub target: TargetArgs,
     #[command(flatten)]
@@ -309,7 +309,7 @@ pub struct ConsumeArgs {
     pub output: OutputArgs,
     /// Where to start reading. Without --follow, `earliest` reads only the records that already exist
     #[arg(long, default_value = "earliest", value_enum)]
-    pub from: From,
+    pub from: ConsumeFrom,
     /// Keep waiting for new records after reaching the end of the log
     #[arg(long)]
     pub follow: bool,
@@ -417,7 +417,7 @@ pub struct CompareArgs {
 }
 
 #[derive(Debug, Subcommand)]
-pub enum Floor {
+pub enum FloorCommand {
     /// Measure write + fdatasync on a pre-written file: first with O_DIRECT, then with buffered I/O
     Disk {
         /// Folder on the disk to measure
@@ -502,7 +502,7 @@ pub enum EchoShape {
 }
 
 #[derive(Debug, Subcommand)]
-pub enum Peer {
+pub enum FloorPeerCommand {
     /// Answers every `size` bytes with `reply_size` bytes, on one blocking connection
     PingPong { size: usize, reply_size: usize },
     /// Reads one blocking connection to its end, then answers with the byte count

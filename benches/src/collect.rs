@@ -13,20 +13,20 @@ use hdrhistogram::Histogram;
 
 use crate::cpu::CpuReading;
 use crate::load::SECOND;
-use crate::load::recorder::{Interval, Note, Phase, Role, Troubles};
-use crate::load::worker::{FinishLine, Plan};
-use crate::report::{Files, progress_line};
+use crate::load::recorder::{IntervalStats, LatencyKind, RunPhase, TroubleCounts, WorkerReport};
+use crate::load::worker::{ConsumeTarget, WorkerPlan};
+use crate::report::{ReportFiles, progress_line};
 
 /// Measures the CPU time that the server and this process use during the measured window.
 pub struct CpuProbe {
     server: Option<u32>,
     /// Average number of cores that the server used before the load.
     pub idle_cores: Option<f64>,
-    begin: Option<Sample>,
-    end: Option<Sample>,
+    begin: Option<CpuSample>,
+    end: Option<CpuSample>,
 }
 
-struct Sample {
+struct CpuSample {
     at_ns: u64,
     server: Option<CpuReading>,
     client: CpuReading,
@@ -48,9 +48,9 @@ impl CpuProbe {
         Ok(CpuProbe { server, idle_cores, begin: None, end: None })
     }
 
-    fn sample(&self, at_ns: u64) -> Option<Sample> {
+    fn sample(&self, at_ns: u64) -> Option<CpuSample> {
         let server = self.server.and_then(|pid| CpuReading::of(pid).ok());
-        Some(Sample { at_ns, server, client: CpuReading::of(std::process::id()).ok()? })
+        Some(CpuSample { at_ns, server, client: CpuReading::of(std::process::id()).ok()? })
     }
 
     fn used(&self) -> Option<CpuUse> {
@@ -78,19 +78,19 @@ pub struct CpuUse {
 }
 
 /// The results of all workers for one second of the run.
-pub struct Second {
-    pub phase: Phase,
+pub struct SecondStats {
+    pub phase: RunPhase,
     /// Start of the second, in seconds from the start of the measured window; negative during warm-up.
     pub at: f64,
     pub length: f64,
-    pub answers: Option<Interval>,
-    pub arrivals: Option<Interval>,
+    pub answers: Option<IntervalStats>,
+    pub arrivals: Option<IntervalStats>,
 }
 
-impl Second {
+impl SecondStats {
     /// Returns the statistics that hold the run's main latency. These are the consumers' statistics in an end-to-end
     /// run, and the request statistics otherwise.
-    pub fn headline(&self) -> Option<&Interval> {
+    pub fn headline(&self) -> Option<&IntervalStats> {
         self.arrivals.as_ref().or(self.answers.as_ref())
     }
 }
@@ -98,7 +98,7 @@ impl Second {
 /// The throughput, latency and error figures for a one-second period of the run. The summary and the HTML report use
 /// these figures.
 #[derive(Clone, Copy, Debug)]
-pub struct Point {
+pub struct TimelinePoint {
     pub at: f64,
     pub length: f64,
     pub records: u64,
@@ -110,21 +110,21 @@ pub struct Point {
 }
 
 /// Everything that the workers reported.
-pub struct Outcome {
+pub struct RunResults {
     pub window_ns: u64,
     /// The request statistics of the measured window, which is the part of the run between warm-up and shutdown.
     /// - The counts cover the requests that were answered during the window.
     /// - The latencies cover the requests that were scheduled to be sent during the window, even if answered later.
-    pub answers: Interval,
-    pub arrivals: Option<Interval>,
-    pub points: Vec<Point>,
+    pub answers: IntervalStats,
+    pub arrivals: Option<IntervalStats>,
+    pub points: Vec<TimelinePoint>,
     /// Number of records that were acknowledged or, with acks=0, taken by the kernel, in all phases.
     pub acked: u64,
     /// Number of this run's records that the consumers received, including those of the warm-up. `None` unless the run
     /// measures end-to-end latency.
     pub received: Option<u64>,
     /// Errors, retries and losses in all phases.
-    pub troubles: Troubles,
+    pub troubles: TroubleCounts,
     pub cpu: Option<CpuUse>,
     /// Why a worker stopped early, or `None` if none did.
     pub failure: Option<String>,
@@ -132,20 +132,20 @@ pub struct Outcome {
 
 /// The statistics of a whole run, without the warm-up. Responses that arrive after measuring ends count toward latency,
 /// but not toward throughput.
-struct Total {
-    interval: Interval,
+struct RunTotal {
+    interval: IntervalStats,
 }
 
-impl Total {
-    fn new(role: Role) -> Total {
-        Total { interval: Interval::empty(role, Phase::Measured, 0, 0) }
+impl RunTotal {
+    fn new(role: LatencyKind) -> RunTotal {
+        RunTotal { interval: IntervalStats::empty(role, RunPhase::Measured, 0, 0) }
     }
 
-    fn add(&mut self, interval: &Interval) {
+    fn add(&mut self, interval: &IntervalStats) {
         match interval.phase {
-            Phase::Warmup => {}
-            Phase::Measured => self.interval.add(interval),
-            Phase::Drain => {
+            RunPhase::Warmup => {}
+            RunPhase::Measured => self.interval.add(interval),
+            RunPhase::Drain => {
                 let into = &mut self.interval;
                 into.latencies.add(&interval.latencies).expect("equal bounds");
                 into.send_lag.add(&interval.send_lag).expect("equal bounds");
@@ -157,19 +157,19 @@ impl Total {
 
 /// Merges the per-second statistics of all worker threads. The result for a given second is held back until every
 /// worker has reported that second.
-struct Desk {
+struct IntervalMerger {
     /// The one-second buckets that still wait for a worker's report. The key is the bucket's start time in nanoseconds.
-    open: BTreeMap<u64, Second>,
+    open: BTreeMap<u64, SecondStats>,
     /// End time of each worker's latest report, in nanoseconds since the run's start.
     reported_until: Vec<u64>,
     start_ns: u64,
 }
 
-impl Desk {
-    fn put(&mut self, worker: usize, interval: Interval) {
+impl IntervalMerger {
+    fn put(&mut self, worker: usize, interval: IntervalStats) {
         self.reported_until[worker] = interval.end_ns;
         let start = self.start_ns as f64;
-        let second = self.open.entry(interval.begin_ns).or_insert_with(|| Second {
+        let second = self.open.entry(interval.begin_ns).or_insert_with(|| SecondStats {
             phase: interval.phase,
             at: (interval.begin_ns as f64 - start) / SECOND as f64,
             length: 0.0,
@@ -179,8 +179,8 @@ impl Desk {
         let length = (interval.end_ns - interval.begin_ns) as f64 / SECOND as f64;
         second.length = second.length.max(length);
         let slot = match interval.role {
-            Role::Answers => &mut second.answers,
-            Role::Arrivals => &mut second.arrivals,
+            LatencyKind::Answers => &mut second.answers,
+            LatencyKind::Arrivals => &mut second.arrivals,
         };
         match slot {
             Some(sum) => sum.add(&interval),
@@ -188,7 +188,7 @@ impl Desk {
         }
     }
 
-    fn take_complete(&mut self) -> Option<Second> {
+    fn take_complete(&mut self) -> Option<SecondStats> {
         let begin = *self.open.keys().next()?;
         let is_complete = self.reported_until.iter().all(|until| *until > begin);
         if is_complete { self.open.remove(&begin) } else { None }
@@ -196,23 +196,26 @@ impl Desk {
 }
 
 pub fn collect(
-    notes: &Receiver<Note>,
-    roles: &[Role],
-    plan: &Plan,
-    finish_line: Option<&FinishLine>,
+    notes: &Receiver<WorkerReport>,
+    roles: &[LatencyKind],
+    plan: &WorkerPlan,
+    finish_line: Option<&ConsumeTarget>,
     probe: &mut CpuProbe,
-    mut files: Files,
-) -> Result<Outcome> {
+    mut files: ReportFiles,
+) -> Result<RunResults> {
     let window = plan.window;
-    let mut desk =
-        Desk { open: BTreeMap::new(), reported_until: vec![0; roles.len()], start_ns: window.start_ns };
-    let mut answers = Total::new(Role::Answers);
-    let mut arrivals = roles.contains(&Role::Arrivals).then(|| Total::new(Role::Arrivals));
+    let mut desk = IntervalMerger {
+        open: BTreeMap::new(),
+        reported_until: vec![0; roles.len()],
+        start_ns: window.start_ns,
+    };
+    let mut answers = RunTotal::new(LatencyKind::Answers);
+    let mut arrivals = roles.contains(&LatencyKind::Arrivals).then(|| RunTotal::new(LatencyKind::Arrivals));
     let mut log = files.begin_log()?;
     let mut points = Vec::new();
-    let mut troubles = Troubles::default();
+    let mut troubles = TroubleCounts::default();
     let (mut acked, mut failure, mut stopped_ns) = (0, None, 0);
-    let mut senders_left = roles.iter().filter(|role| **role == Role::Answers).count();
+    let mut senders_left = roles.iter().filter(|role| **role == LatencyKind::Answers).count();
     let mut everyone_left = roles.len();
 
     while everyone_left > 0 {
@@ -226,14 +229,14 @@ pub fn collect(
         let next_edge = if probe.begin.is_none() { window.start_ns } else { window.end_ns };
         let wait = if next_edge > now { next_edge - now } else { SECOND };
         match notes.recv_timeout(Duration::from_nanos(wait.min(SECOND))) {
-            Ok(Note::Interval { worker, interval }) => {
+            Ok(WorkerReport::Interval { worker, interval }) => {
                 troubles.add(&interval.troubles);
                 match interval.role {
-                    Role::Answers => {
+                    LatencyKind::Answers => {
                         acked += interval.records;
                         answers.add(&interval);
                     }
-                    Role::Arrivals => {
+                    LatencyKind::Arrivals => {
                         if let Some(total) = arrivals.as_mut() {
                             total.add(&interval);
                         }
@@ -241,14 +244,14 @@ pub fn collect(
                 }
                 desk.put(worker, *interval);
             }
-            Ok(Note::Finished { worker, at_ns, result }) => {
+            Ok(WorkerReport::Finished { worker, at_ns, result }) => {
                 everyone_left -= 1;
                 desk.reported_until[worker] = u64::MAX;
                 if let Err(reason) = result {
                     failure.get_or_insert(reason);
                     plan.abort.store(true, Ordering::Relaxed);
                 }
-                if roles[worker] == Role::Answers {
+                if roles[worker] == LatencyKind::Answers {
                     senders_left -= 1;
                     stopped_ns = stopped_ns.max(at_ns);
                     if senders_left == 0 {
@@ -265,11 +268,11 @@ pub fn collect(
             Err(RecvTimeoutError::Disconnected) => break,
         }
         while let Some(second) = desk.take_complete() {
-            if second.phase == Phase::Measured {
+            if second.phase == RunPhase::Measured {
                 points.extend(point_of(&second));
             }
             progress_line(&second);
-            if second.phase != Phase::Warmup {
+            if second.phase != RunPhase::Warmup {
                 log.write(&second)?;
             }
         }
@@ -277,24 +280,24 @@ pub fn collect(
     // A run that ends after a number of records is over at its last answer. A timed run that stopped
     // early is over when it stopped.
     let end_ns = window.end_ns.min(stopped_ns).max(window.start_ns + 1);
-    Ok(Outcome {
+    Ok(RunResults {
         window_ns: end_ns - window.start_ns,
         answers: answers.interval,
         arrivals: arrivals.map(|total| total.interval),
         points,
         acked,
-        received: finish_line.map(FinishLine::received),
+        received: finish_line.map(ConsumeTarget::received),
         troubles,
         cpu: probe.used(),
         failure,
     })
 }
 
-fn point_of(second: &Second) -> Option<Point> {
+fn point_of(second: &SecondStats) -> Option<TimelinePoint> {
     let headline = second.headline()?;
     let at_quantile = |q| headline.latencies.value_at_quantile(q);
     let others = [&second.answers, &second.arrivals].into_iter().flatten();
-    Some(Point {
+    Some(TimelinePoint {
         at: second.at,
         length: second.length,
         records: headline.records,
@@ -306,8 +309,8 @@ fn point_of(second: &Second) -> Option<Point> {
     })
 }
 
-impl Outcome {
-    pub fn headline(&self) -> &Interval {
+impl RunResults {
+    pub fn headline(&self) -> &IntervalStats {
         self.arrivals.as_ref().unwrap_or(&self.answers)
     }
 
@@ -322,9 +325,10 @@ mod tests {
 
     #[test]
     fn a_second_is_complete_when_every_worker_reported_it() {
-        let mut desk = Desk { open: BTreeMap::new(), reported_until: vec![0; 2], start_ns: SECOND };
+        let mut desk = IntervalMerger { open: BTreeMap::new(), reported_until: vec![0; 2], start_ns: SECOND };
         let interval = |begin: u64, end: u64| {
-            let mut interval = Interval::empty(Role::Answers, Phase::Measured, begin * SECOND, end * SECOND);
+            let mut interval =
+                IntervalStats::empty(LatencyKind::Answers, RunPhase::Measured, begin * SECOND, end * SECOND);
             interval.records = 10;
             interval
         };
@@ -340,9 +344,9 @@ mod tests {
 
     #[test]
     fn drain_counts_in_latencies_only() {
-        let mut total = Total::new(Role::Answers);
-        for phase in [Phase::Warmup, Phase::Measured, Phase::Drain] {
-            let mut interval = Interval::empty(Role::Answers, phase, 0, SECOND);
+        let mut total = RunTotal::new(LatencyKind::Answers);
+        for phase in [RunPhase::Warmup, RunPhase::Measured, RunPhase::Drain] {
+            let mut interval = IntervalStats::empty(LatencyKind::Answers, phase, 0, SECOND);
             interval.requests = 1;
             interval.latencies.saturating_record(5_000);
             total.add(&interval);

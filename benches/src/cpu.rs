@@ -60,20 +60,20 @@ fn parse_stat(stat: &str) -> Option<u64> {
 
 /// The machine on which the results were measured.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Host {
+pub struct BenchHost {
     pub cpu: String,
     pub cores: usize,
     pub kernel: String,
 }
 
-impl Host {
-    pub fn here() -> Host {
+impl BenchHost {
+    pub fn here() -> BenchHost {
         let cpu = fs::read_to_string("/proc/cpuinfo").ok().and_then(|text| {
             let line = text.lines().find(|line| line.starts_with("model name"))?;
             Some(line.split_once(':')?.1.trim().to_owned())
         });
         let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-        Host {
+        BenchHost {
             cpu: cpu.unwrap_or_else(|| std::env::consts::ARCH.to_owned()),
             cores: std::thread::available_parallelism().map_or(1, usize::from),
             kernel: kernel.trim().to_owned(),

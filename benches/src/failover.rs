@@ -17,8 +17,8 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::cli::FailoverArgs;
 use crate::floor::FloorRow;
-use crate::kafka::batch::{self, BatchSpec};
-use crate::kafka::client::{Client, Directory, TopicSpec, topic_name};
+use crate::kafka::batch::{self, BatchTemplateSpec};
+use crate::kafka::client::{BenchTopicSpec, LeaderDirectory, SetupClient, topic_name};
 use crate::kafka::{error_name, produce};
 use crate::load::recorder::latency_histogram;
 
@@ -33,8 +33,11 @@ const WRITE_PAUSE: Duration = Duration::from_millis(20);
 
 pub fn measure(args: &FailoverArgs) -> Result<FloorRow> {
     let victim = BrokerId(args.node);
-    let mut directory =
-        Directory { brokers: args.brokers.clone(), client_id: CLIENT_ID.into(), topic: args.topic.clone() };
+    let mut directory = LeaderDirectory {
+        brokers: args.brokers.clone(),
+        client_id: CLIENT_ID.into(),
+        topic: args.topic.clone(),
+    };
     let mut brokers = until(args.timeout, SYNC_PAUSE, || {
         let (_, brokers) = directory.connect()?.metadata(&args.topic, false)?;
         ensure!(brokers.contains_key(&victim), "the cluster has no broker {}", args.node);
@@ -45,7 +48,7 @@ pub fn measure(args: &FailoverArgs) -> Result<FloorRow> {
     let others: Vec<i32> = brokers.keys().map(|id| id.0).collect();
     // The other brokers take turns as second replica, so that they share the partitions after the kill.
     let replicas = |index| vec![args.node, others[index % others.len()], others[(index + 1) % others.len()]];
-    let spec = TopicSpec {
+    let spec = BenchTopicSpec {
         name: args.topic.clone(),
         partitions: args.partitions,
         replication: 3,
@@ -85,7 +88,7 @@ fn until<T>(timeout: Duration, pause: Duration, mut step: impl FnMut() -> Result
 
 /// Returns the topic's partitions if `node` leads all of them, with all replicas in sync. Otherwise asks for the
 /// election of the preferred leaders.
-fn lead_all(directory: &Directory, node: BrokerId) -> Result<BTreeSet<i32>> {
+fn lead_all(directory: &LeaderDirectory, node: BrokerId) -> Result<BTreeSet<i32>> {
     let mut client = directory.connect()?;
     let (answer, _) = client.metadata(&directory.topic, false)?;
     let all: Vec<_> = answer.topics.iter().flat_map(|topic| &topic.partitions).collect();
@@ -107,13 +110,13 @@ fn lead_all(directory: &Directory, node: BrokerId) -> Result<BTreeSet<i32>> {
 
 /// Writes one record to each partition in `left`, at any leader but `dead`. Returns the times of the acknowledgements.
 fn write_to_all(
-    directory: &Directory,
+    directory: &LeaderDirectory,
     mut left: BTreeSet<i32>,
     dead: Option<BrokerId>,
     timeout: Duration,
 ) -> Result<Vec<Instant>> {
     let timestamp_ms = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis() as i64;
-    let spec = BatchSpec {
+    let spec = BatchTemplateSpec {
         records: 1,
         value_bytes: RECORD_BYTES,
         timestamp_ms,
@@ -136,7 +139,7 @@ fn write_to_all(
         }
         let mut reason = "no new leader".to_owned();
         for (leader, data) in by_leader {
-            let mut client = Client::open(leader, CLIENT_ID, CALL_TIMEOUT)?;
+            let mut client = SetupClient::open(leader, CLIENT_ID, CALL_TIMEOUT)?;
             let version = client.version(produce::API_KEY, produce::VERSIONS, "Produce")?;
             let topic = TopicProduceData::default().with_name(topic_name(&directory.topic));
             let request = ProduceRequest::default()

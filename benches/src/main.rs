@@ -97,13 +97,13 @@ use anyhow::{Context, Result, ensure};
 use clap::{CommandFactory as _, Parser as _};
 use highwater::cli::AccessArgs;
 
-use cli::{Cli, Command, CompareArgs, Floor, OutputArgs, Peer};
-use report::Files;
-use report::summary::{Mode, Summary};
+use cli::{BenchCli, BenchCommand, CompareArgs, FloorCommand, FloorPeerCommand, OutputArgs};
+use report::ReportFiles;
+use report::summary::{RunMode, RunSummary};
 
 fn main() -> ExitCode {
-    let line = AccessArgs::line_with_named_context(Cli::command()).unwrap_or_else(|error| error.exit());
-    match execute(Cli::parse_from(line)) {
+    let line = AccessArgs::line_with_named_context(BenchCli::command()).unwrap_or_else(|error| error.exit());
+    match execute(BenchCli::parse_from(line)) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(1),
         Err(error) => {
@@ -113,53 +113,53 @@ fn main() -> ExitCode {
     }
 }
 
-fn execute(Cli { command, access, tls_name }: Cli) -> Result<bool> {
+fn execute(BenchCli { command, access, tls_name }: BenchCli) -> Result<bool> {
     let (tls, has_login) = (access.tls_config()?, access.has_login());
     match &command {
-        Command::Floor(_) | Command::Embedded(_) | Command::Scale(_) => {
+        BenchCommand::Floor(_) | BenchCommand::Embedded(_) | BenchCommand::Scale(_) => {
             ensure!(
                 tls.is_none() && !has_login,
                 "`floor`, `embedded` and `scale` use neither TLS nor a login"
             );
         }
-        Command::Metadata(args) => {
+        BenchCommand::Metadata(args) => {
             ensure!(args.etcd.is_empty() || !has_login, "--user is for brokers, not for --etcd");
         }
-        Command::TlsCost(_) => ensure!(tls.is_some(), "`tls-cost` needs --tls or --tls-ca"),
+        BenchCommand::TlsCost(_) => ensure!(tls.is_some(), "`tls-cost` needs --tls or --tls-ca"),
         _ => {}
     }
     ensure!(tls.is_some() || tls_name.is_none(), "--tls-name needs --tls or --tls-ca");
     socket::secure(tls, tls_name, has_login.then_some(access))?;
     match command {
-        Command::Connect(args) => connect::run(&args).map(|()| true),
-        Command::TlsCost(args) => {
+        BenchCommand::Connect(args) => connect::run(&args).map(|()| true),
+        BenchCommand::TlsCost(args) => {
             floor::print(&tls_cost::measure(&args)?, "record", args.json).map(|()| true)
         }
-        Command::Produce(args) => conclude(&run::produce(&args, Mode::Produce)?, &args.output),
-        Command::E2e(args) => conclude(&run::produce(&args, Mode::EndToEnd)?, &args.output),
-        Command::Consume(args) => conclude(&run::consume(&args)?, &args.output),
-        Command::Groups(args) => conclude(&groups::measure(&args)?, &args.output),
-        Command::Metadata(args) => {
+        BenchCommand::Produce(args) => conclude(&run::produce(&args, RunMode::Produce)?, &args.output),
+        BenchCommand::E2e(args) => conclude(&run::produce(&args, RunMode::EndToEnd)?, &args.output),
+        BenchCommand::Consume(args) => conclude(&run::consume(&args)?, &args.output),
+        BenchCommand::Groups(args) => conclude(&groups::measure(&args)?, &args.output),
+        BenchCommand::Metadata(args) => {
             floor::print(&[metadata::measure(&args)?], "change", args.json).map(|()| true)
         }
-        Command::Failover(args) => {
+        BenchCommand::Failover(args) => {
             floor::print(&[failover::measure(&args)?], "partition", args.json).map(|()| true)
         }
-        Command::Embedded(args) => {
+        BenchCommand::Embedded(args) => {
             floor::print(&[embedded::measure(&args)?], "record", args.json).map(|()| true)
         }
-        Command::Scale(args) => scale::measure(&args).map(|()| true),
-        Command::Floor(floor) => measure_floor(floor).map(|()| true),
-        Command::Compare(args) => compare(&args).map(|()| true),
-        Command::Peer(peer) => serve_peer(&peer).map(|()| true),
+        BenchCommand::Scale(args) => scale::measure(&args).map(|()| true),
+        BenchCommand::Floor(floor) => measure_floor(floor).map(|()| true),
+        BenchCommand::Compare(args) => compare(&args).map(|()| true),
+        BenchCommand::Peer(peer) => serve_peer(&peer).map(|()| true),
     }
 }
 
-/// Prints the result of a run and writes its files. Returns whether the run was clean, see [`Summary::is_clean`].
-fn conclude(summary: &Summary, output: &OutputArgs) -> Result<bool> {
-    let folder = Files::folder_of(output, &summary.config);
+/// Prints the result of a run and writes its files. Returns whether the run was clean, see [`RunSummary::is_clean`].
+fn conclude(summary: &RunSummary, output: &OutputArgs) -> Result<bool> {
+    let folder = ReportFiles::folder_of(output, &summary.config);
     if let Some(folder) = &folder {
-        Files::finish(folder, summary)?;
+        ReportFiles::finish(folder, summary)?;
     }
     let mut text = summary.text();
     if let Some(folder) = folder {
@@ -174,24 +174,24 @@ fn conclude(summary: &Summary, output: &OutputArgs) -> Result<bool> {
     Ok(summary.is_clean())
 }
 
-fn measure_floor(floor: Floor) -> Result<()> {
+fn measure_floor(floor: FloorCommand) -> Result<()> {
     match floor {
-        Floor::Disk { dir, size, file_size, duration, json } => {
+        FloorCommand::Disk { dir, size, file_size, duration, json } => {
             floor::print(&floor::disk::measure(&dir, size, file_size, duration)?, "write", json)
         }
-        Floor::Mixed { dir, rate, bulk, duration, json } => {
+        FloorCommand::Mixed { dir, rate, bulk, duration, json } => {
             floor::print(&[floor::mixed::measure(&dir, rate, bulk, duration)?], "write", json)
         }
-        Floor::Tcp { size, reply_size, duration, json } => {
+        FloorCommand::Tcp { size, reply_size, duration, json } => {
             let row = floor::tcp::measure(size, reply_size.unwrap_or(size), duration)?;
             floor::print(&[row], "round trip", json)
         }
-        Floor::Stream { write_size, duration, json } => {
+        FloorCommand::Stream { write_size, duration, json } => {
             let rows: Result<Vec<_>> =
                 write_size.iter().map(|bytes| floor::stream::measure(*bytes, duration)).collect();
             floor::print(&rows?, "write", json)
         }
-        Floor::Echo { shape, window, size, duration, json } => {
+        FloorCommand::Echo { shape, window, size, duration, json } => {
             let rows: Result<Vec<_>> =
                 shape.iter().map(|shape| floor::echo::measure(*shape, window, size, duration)).collect();
             floor::print(&rows?, "msg", json)
@@ -200,22 +200,22 @@ fn measure_floor(floor: Floor) -> Result<()> {
 }
 
 fn compare(args: &CompareArgs) -> Result<()> {
-    let read = |path: &std::path::PathBuf| -> Result<Summary> {
+    let read = |path: &std::path::PathBuf| -> Result<RunSummary> {
         let text = std::fs::read_to_string(path).with_context(|| path.display().to_string())?;
         serde_json::from_str(&text).with_context(|| format!("{} is no summary of this tool", path.display()))
     };
-    let summaries = args.summaries.iter().map(read).collect::<Result<Vec<Summary>>>()?;
+    let summaries = args.summaries.iter().map(read).collect::<Result<Vec<RunSummary>>>()?;
     let page = report::html::page(&summaries.iter().collect::<Vec<_>>());
     std::fs::write(&args.out, page).with_context(|| args.out.display().to_string())?;
     println!("wrote {}", args.out.display());
     Ok(())
 }
 
-fn serve_peer(peer: &Peer) -> Result<()> {
+fn serve_peer(peer: &FloorPeerCommand) -> Result<()> {
     match *peer {
-        Peer::PingPong { size, reply_size } => floor::tcp::serve(size, reply_size),
-        Peer::Sink => floor::stream::serve(),
-        Peer::Echo => floor::echo::serve(),
-        Peer::Node { ref dir, shards, ref cores } => scale::serve(dir, shards, cores),
+        FloorPeerCommand::PingPong { size, reply_size } => floor::tcp::serve(size, reply_size),
+        FloorPeerCommand::Sink => floor::stream::serve(),
+        FloorPeerCommand::Echo => floor::echo::serve(),
+        FloorPeerCommand::Node { ref dir, shards, ref cores } => scale::serve(dir, shards, cores),
     }
 }

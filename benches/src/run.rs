@@ -9,20 +9,20 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail};
 
-use crate::cli::{Acks, ConsumeArgs, From, ProduceArgs, RunArgs, TargetArgs};
-use crate::collect::{CpuProbe, Outcome, collect};
-use crate::kafka::batch::{BatchSpec, STAMP_BYTES};
-use crate::kafka::client::{Directory, Edge, TopicSpec};
-use crate::kafka::fetch::{self, FetchSpec, FetchWire, Position};
-use crate::kafka::produce::{self, Payload, ProduceSpec, ProduceWire};
-use crate::load::lane::Lane;
-use crate::load::recorder::{Note, Recorder, Role, Window};
-use crate::load::schedule::{Pace, Schedule};
-use crate::load::worker::{FinishLine, Plan, Worker};
-use crate::load::{RunClock, Wire};
-use crate::report::summary::{LogGrowth, Mode, RunConfig, Summary};
-use crate::report::{Files, note};
-use crate::socket::Socket;
+use crate::cli::{AcksArg, BenchConsumeArgs, BenchProduceArgs, ConsumeFrom, RunArgs, TargetArgs};
+use crate::collect::{CpuProbe, RunResults, collect};
+use crate::kafka::batch::{BatchTemplateSpec, STAMP_BYTES};
+use crate::kafka::client::{BenchTopicSpec, LeaderDirectory, LogEdge};
+use crate::kafka::fetch::{self, ConsumeRange, FetchSpec, FetchWire};
+use crate::kafka::produce::{self, ProducePayload, ProduceSpec, ProduceWire};
+use crate::load::lane::LoadConnection;
+use crate::load::recorder::{IntervalRecorder, LatencyKind, MeasuredWindow, WorkerReport};
+use crate::load::schedule::{LoadPacing, OpenLoopSchedule};
+use crate::load::worker::{ConsumeTarget, LoadWorker, WorkerPlan};
+use crate::load::{LoadWire, RunClock};
+use crate::report::summary::{LogGrowth, RunConfig, RunMode, RunSummary};
+use crate::report::{ReportFiles, note};
+use crate::socket::BrokerSocket;
 
 const INBOX_BYTES: usize = 64 << 10;
 const FETCH_MAX_WAIT_MS: i32 = 500;
@@ -37,7 +37,7 @@ const IN_FLIGHT_MAX: usize = 1 << 20;
 
 /// The partitions that one connection serves, and their common leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Share {
+pub struct ConnectionPartitions {
     pub leader: SocketAddr,
     pub partitions: Vec<i32>,
 }
@@ -46,7 +46,10 @@ pub struct Share {
 ///
 /// Returns each connection's partitions, and the unassigned partitions. Partitions stay unassigned only if there are
 /// fewer connections than leaders.
-pub fn deal(leaders: &BTreeMap<i32, SocketAddr>, connections: usize) -> (Vec<Share>, Vec<i32>) {
+pub fn deal(
+    leaders: &BTreeMap<i32, SocketAddr>,
+    connections: usize,
+) -> (Vec<ConnectionPartitions>, Vec<i32>) {
     let mut by_leader: BTreeMap<SocketAddr, Vec<i32>> = BTreeMap::new();
     for (partition, leader) in leaders {
         by_leader.entry(*leader).or_default().push(*partition);
@@ -60,9 +63,9 @@ pub fn deal(leaders: &BTreeMap<i32, SocketAddr>, connections: usize) -> (Vec<Sha
                 .filter_map(move |(leader, of)| of.get(round).map(|partition| (*partition, *leader)))
         })
         .collect();
-    let mut shares: Vec<Share> = (0..connections)
+    let mut shares: Vec<ConnectionPartitions> = (0..connections)
         .map(|i| order[i % order.len()])
-        .map(|(partition, leader)| Share { leader, partitions: vec![partition] })
+        .map(|(partition, leader)| ConnectionPartitions { leader, partitions: vec![partition] })
         .collect();
     let mut left_out = Vec::new();
     for (partition, leader) in order.into_iter().skip(connections) {
@@ -74,19 +77,19 @@ pub fn deal(leaders: &BTreeMap<i32, SocketAddr>, connections: usize) -> (Vec<Sha
     (shares, left_out)
 }
 
-/// The topic's [`Directory`] and the leader of each partition. Both produce and consume runs need them.
-pub struct Prepared {
-    pub directory: Directory,
+/// The topic's [`LeaderDirectory`] and the leader of each partition. Both produce and consume runs need them.
+pub struct PreparedTopic {
+    pub directory: LeaderDirectory,
     pub leaders: BTreeMap<i32, SocketAddr>,
 }
 
-pub fn prepare(target: &TargetArgs) -> Result<Prepared> {
-    let directory = Directory {
+pub fn prepare(target: &TargetArgs) -> Result<PreparedTopic> {
+    let directory = LeaderDirectory {
         brokers: target.brokers.clone(),
         client_id: target.client_id.clone(),
         topic: target.topic.clone(),
     };
-    let spec = TopicSpec {
+    let spec = BenchTopicSpec {
         name: target.topic.clone(),
         partitions: target.partitions.unwrap_or(1),
         replication: target.replication,
@@ -103,25 +106,28 @@ pub fn prepare(target: &TargetArgs) -> Result<Prepared> {
         }
         leaders.retain(|partition, _| *partition < wanted);
     }
-    Ok(Prepared { directory, leaders })
+    Ok(PreparedTopic { directory, leaders })
 }
 
-fn connect(shares: &[Share]) -> Result<Vec<Socket>> {
-    let open = |share: &Share| {
-        Socket::connect(share.leader, Duration::from_secs(30))
+fn connect(shares: &[ConnectionPartitions]) -> Result<Vec<BrokerSocket>> {
+    let open = |share: &ConnectionPartitions| {
+        BrokerSocket::connect(share.leader, Duration::from_secs(30))
             .with_context(|| format!("the leader of partition {} at {}", share.partitions[0], share.leader))
     };
     shares.iter().map(open).collect()
 }
 
-fn window(run: &RunArgs) -> Window {
+fn window(run: &RunArgs) -> MeasuredWindow {
     let start_ns = run.warmup.as_nanos() as u64;
     let duration = match (run.duration, run.records) {
         (Some(duration), _) => Some(duration),
         (None, Some(_)) => None,
         (None, None) => Some(Duration::from_secs(10)),
     };
-    Window { start_ns, end_ns: duration.map_or(u64::MAX, |duration| start_ns + duration.as_nanos() as u64) }
+    MeasuredWindow {
+        start_ns,
+        end_ns: duration.map_or(u64::MAX, |duration| start_ns + duration.as_nanos() as u64),
+    }
 }
 
 fn check_run(run: &RunArgs) -> Result<()> {
@@ -134,41 +140,41 @@ fn check_run(run: &RunArgs) -> Result<()> {
     Ok(())
 }
 
-/// The worker threads of a run. Each thread drives a subset of the connections, with one [`Lane`] per connection.
-struct Crew<'a> {
-    plan: &'a Plan,
-    notes: &'a Sender<Note>,
-    roles: Vec<Role>,
-    threads: Vec<std::thread::JoinHandle<Vec<Socket>>>,
+/// The worker threads of a run. Each thread drives a subset of the connections, with one [`LoadConnection`] per connection.
+struct WorkerThreads<'a> {
+    plan: &'a WorkerPlan,
+    notes: &'a Sender<WorkerReport>,
+    roles: Vec<LatencyKind>,
+    threads: Vec<std::thread::JoinHandle<Vec<BrokerSocket>>>,
 }
 
-impl Crew<'_> {
-    fn start<W: Wire + Send + 'static>(
+impl WorkerThreads<'_> {
+    fn start<W: LoadWire + Send + 'static>(
         &mut self,
-        plan: Plan,
-        lanes: Vec<Lane<W>>,
-        role: Role,
+        plan: WorkerPlan,
+        lanes: Vec<LoadConnection<W>>,
+        role: LatencyKind,
         in_flight: usize,
     ) {
         let worker = self.roles.len();
         self.roles.push(role);
-        let recorder = Recorder::new(worker, role, plan.window, self.notes.clone());
-        let body = move || Worker::new(plan, lanes, recorder).run(in_flight);
+        let recorder = IntervalRecorder::new(worker, role, plan.window, self.notes.clone());
+        let body = move || LoadWorker::new(plan, lanes, recorder).run(in_flight);
         let name = format!("bench-{worker}");
         self.threads
             .push(std::thread::Builder::new().name(name).spawn(body).expect("a thread can be started"));
     }
 
     /// Starts `threads` workers, and splits the connections, the rate and the number of requests among them.
-    fn start_all<W: Wire + Send + 'static>(
+    fn start_all<W: LoadWire + Send + 'static>(
         &mut self,
-        lanes: Vec<Lane<W>>,
+        lanes: Vec<LoadConnection<W>>,
         threads: usize,
         requests_per_second: Option<f64>,
         in_flight: usize,
     ) {
         let total = lanes.len();
-        let mut groups: Vec<Vec<Lane<W>>> = (0..threads).map(|_| Vec::new()).collect();
+        let mut groups: Vec<Vec<LoadConnection<W>>> = (0..threads).map(|_| Vec::new()).collect();
         for (i, lane) in lanes.into_iter().enumerate() {
             groups[i % threads].push(lane);
         }
@@ -176,7 +182,7 @@ impl Crew<'_> {
         for (i, group) in groups.into_iter().enumerate() {
             let mut plan = self.plan.clone();
             if let Some(rate) = requests_per_second {
-                plan.pace = Pace::Open(Schedule::new(rate, group.len(), total, i));
+                plan.pace = LoadPacing::Open(OpenLoopSchedule::new(rate, group.len(), total, i));
             }
             if let Some(left) = quota_left {
                 let part = left / (threads - i) as u64;
@@ -184,12 +190,12 @@ impl Crew<'_> {
                 quota_left = Some(left - part);
             }
             plan.records_max = plan.records_max.map(|records| records.div_ceil(threads as u64));
-            self.start(plan, group, Role::Answers, in_flight);
+            self.start(plan, group, LatencyKind::Answers, in_flight);
         }
     }
 }
 
-pub fn produce(args: &ProduceArgs, mode: Mode) -> Result<Summary> {
+pub fn produce(args: &BenchProduceArgs, mode: RunMode) -> Result<RunSummary> {
     check_run(&args.run)?;
     if args.batch == 0 || args.in_flight == 0 || args.in_flight > IN_FLIGHT_MAX {
         bail!("--batch must be at least 1, and --in-flight 1 to {IN_FLIGHT_MAX}");
@@ -197,14 +203,14 @@ pub fn produce(args: &ProduceArgs, mode: Mode) -> Result<Summary> {
     if args.batch.saturating_mul(args.record_size.saturating_add(16)) > 1 << 30 {
         bail!("a batch of {} records of {} bytes is over 1 GiB", args.batch, args.record_size);
     }
-    if args.idempotent && args.acks != Acks::All {
+    if args.idempotent && args.acks != AcksArg::All {
         bail!("--idempotent needs --acks all");
     }
-    let is_e2e = mode == Mode::EndToEnd;
+    let is_e2e = mode == RunMode::EndToEnd;
     if is_e2e && args.record_size < STAMP_BYTES {
         bail!("end to end needs a --record-size of at least {STAMP_BYTES} bytes for the time stamp");
     }
-    let Prepared { directory, leaders } = prepare(&args.target)?;
+    let PreparedTopic { directory, leaders } = prepare(&args.target)?;
     let (shares, left_out) = deal(&leaders, args.run.connections);
     if !left_out.is_empty() {
         note(&format!(
@@ -221,7 +227,7 @@ pub fn produce(args: &ProduceArgs, mode: Mode) -> Result<Summary> {
         topic: args.target.topic.clone(),
         acks: args.acks.wire(),
         timeout_ms: args.run.timeout.as_millis().clamp(1, 60_000) as i32,
-        batch: BatchSpec {
+        batch: BatchTemplateSpec {
             records: args.batch,
             value_bytes: args.record_size,
             timestamp_ms: since_epoch.as_millis() as i64,
@@ -230,7 +236,7 @@ pub fn produce(args: &ProduceArgs, mode: Mode) -> Result<Summary> {
         },
         stamp_run_id: is_e2e.then_some(run_id),
     };
-    let payload = Payload::new(&spec);
+    let payload = ProducePayload::new(&spec);
     let mut lanes = Vec::new();
     for (index, (share, stream)) in shares.iter().zip(connect(&shares)?).enumerate() {
         let mut own = spec.clone();
@@ -238,26 +244,26 @@ pub fn produce(args: &ProduceArgs, mode: Mode) -> Result<Summary> {
             (own.batch.producer_id, own.batch.producer_epoch) = client.init_producer_id()?;
         }
         let wire = ProduceWire::new(directory.clone(), own, payload.clone(), &share.partitions);
-        lanes.push(Lane::new(index / args.run.threads, wire, stream, args.in_flight, INBOX_BYTES));
+        lanes.push(LoadConnection::new(index / args.run.threads, wire, stream, args.in_flight, INBOX_BYTES));
     }
-    let ends_before = directory.offsets(&leaders, Edge::End)?;
+    let ends_before = directory.offsets(&leaders, LogEdge::End)?;
     let consumer = match is_e2e {
         true => Some(consumer_lanes(args, &directory, &leaders, &ends_before, run_id)?),
         false => None,
     };
     let mut probe = CpuProbe::new(args.run.server_pid, args.run.idle)?;
     let config = RunConfig::of_produce(args, mode, version, leaders.len());
-    let files = Files::open(&args.output, &config)?;
+    let files = ReportFiles::open(&args.output, &config)?;
 
     let window = window(&args.run);
-    let finish_line = is_e2e.then(|| Arc::new(FinishLine::default()));
+    let finish_line = is_e2e.then(|| Arc::new(ConsumeTarget::default()));
     let requests = args.run.records.map(|records| (records / args.batch as f64).ceil() as u64);
-    let plan = Plan {
+    let plan = WorkerPlan {
         clock: RunClock::start(),
         window,
         drain_ns: args.run.drain.as_nanos() as u64,
         timeout_ns: args.run.timeout.as_nanos() as u64,
-        pace: Pace::Closed,
+        pace: LoadPacing::Closed,
         quota: requests,
         records_max: None,
         records_per_request: args.batch as u64,
@@ -267,10 +273,15 @@ pub fn produce(args: &ProduceArgs, mode: Mode) -> Result<Summary> {
         spin_ns: if args.spin { SPIN_NS } else { 0 },
     };
     let (notes, seen) = channel();
-    let mut crew = Crew { plan: &plan, notes: &notes, roles: Vec::new(), threads: Vec::new() };
+    let mut crew = WorkerThreads { plan: &plan, notes: &notes, roles: Vec::new(), threads: Vec::new() };
     if let Some(lanes) = consumer {
-        let plan = Plan { pace: Pace::Closed, quota: None, finish_line: finish_line.clone(), ..plan.clone() };
-        crew.start(plan, lanes, Role::Arrivals, 1);
+        let plan = WorkerPlan {
+            pace: LoadPacing::Closed,
+            quota: None,
+            finish_line: finish_line.clone(),
+            ..plan.clone()
+        };
+        crew.start(plan, lanes, LatencyKind::Arrivals, 1);
     }
     let rate = args.rate.map(|records| records / args.batch as f64);
     crew.start_all(lanes, args.run.threads, rate, args.in_flight);
@@ -280,18 +291,18 @@ pub fn produce(args: &ProduceArgs, mode: Mode) -> Result<Summary> {
     let _open: Vec<_> =
         threads.into_iter().map(|thread| thread.join().expect("a worker thread panicked")).collect();
     let growth = watch_growth(&directory, &leaders, &ends_before, &outcome);
-    Ok(Summary::new(config, &mut outcome, growth))
+    Ok(RunSummary::new(config, &mut outcome, growth))
 }
 
 /// Opens the consumer's connections for an end-to-end run: one per leader, each reading from
 /// the present end of the log.
 fn consumer_lanes(
-    args: &ProduceArgs,
-    directory: &Directory,
+    args: &BenchProduceArgs,
+    directory: &LeaderDirectory,
     leaders: &BTreeMap<i32, SocketAddr>,
     ends: &BTreeMap<i32, i64>,
     run_id: u64,
-) -> Result<Vec<Lane<FetchWire>>> {
+) -> Result<Vec<LoadConnection<FetchWire>>> {
     let version = directory.connect()?.version(fetch::API_KEY, fetch::VERSIONS, "Fetch")?;
     let spec = FetchSpec {
         version,
@@ -307,18 +318,20 @@ fn consumer_lanes(
     for (partition, leader) in leaders {
         by_leader.entry(*leader).or_default().push(*partition);
     }
-    let shares: Vec<Share> =
-        by_leader.into_iter().map(|(leader, partitions)| Share { leader, partitions }).collect();
+    let shares: Vec<ConnectionPartitions> = by_leader
+        .into_iter()
+        .map(|(leader, partitions)| ConnectionPartitions { leader, partitions })
+        .collect();
     let streams = connect(&shares)?;
-    let lane = |(index, (share, stream)): (usize, (&Share, Socket))| {
-        let position = |partition: &i32| Position {
+    let lane = |(index, (share, stream)): (usize, (&ConnectionPartitions, BrokerSocket))| {
+        let position = |partition: &i32| ConsumeRange {
             partition: *partition,
             next_offset: ends[partition],
             end_offset: i64::MAX,
         };
         let positions = share.partitions.iter().map(position).collect();
         let wire = FetchWire::new(directory.clone(), spec.clone(), positions);
-        Lane::new(index, wire, stream, 1, args.fetch_size + INBOX_BYTES)
+        LoadConnection::new(index, wire, stream, 1, args.fetch_size + INBOX_BYTES)
     };
     Ok(shares.iter().zip(streams).enumerate().map(lane).collect())
 }
@@ -330,17 +343,17 @@ fn wire_bytes(bytes: usize) -> i32 {
 /// Waits up to [`GROWTH_PATIENCE`] for all acknowledged records to appear in the log. Returns the number of records
 /// appended and the number acknowledged, or `None` if the broker does not answer.
 fn watch_growth(
-    directory: &Directory,
+    directory: &LeaderDirectory,
     leaders: &BTreeMap<i32, SocketAddr>,
     before: &BTreeMap<i32, i64>,
-    outcome: &Outcome,
+    outcome: &RunResults,
 ) -> Option<LogGrowth> {
     let start = std::time::Instant::now();
     loop {
         // Leadership may have moved during the run.
         let mut now = directory.leaders().ok()?;
         now.retain(|partition, _| leaders.contains_key(partition));
-        let after = directory.offsets(&now, Edge::End).ok()?;
+        let after = directory.offsets(&now, LogEdge::End).ok()?;
         let grown: i64 = after.iter().map(|(partition, end)| end - before[partition]).sum();
         let growth = LogGrowth { records: grown, acked: outcome.acked };
         if grown >= outcome.acked as i64 || start.elapsed() > GROWTH_PATIENCE {
@@ -350,17 +363,17 @@ fn watch_growth(
     }
 }
 
-pub fn consume(args: &ConsumeArgs) -> Result<Summary> {
+pub fn consume(args: &BenchConsumeArgs) -> Result<RunSummary> {
     check_run(&args.run)?;
-    let Prepared { directory, leaders } = prepare(&args.target)?;
+    let PreparedTopic { directory, leaders } = prepare(&args.target)?;
     let (shares, left_out) = deal(&leaders, args.run.connections);
     if !left_out.is_empty() {
         note(&format!("no connection reaches the leaders of partitions {left_out:?}: they are not read"));
     }
     let version = directory.connect()?.version(fetch::API_KEY, fetch::VERSIONS, "Fetch")?;
-    let starts = directory.offsets(&leaders, Edge::Start)?;
-    let ends = directory.offsets(&leaders, Edge::End)?;
-    let is_bounded = args.from == From::Earliest && !args.follow;
+    let starts = directory.offsets(&leaders, LogEdge::Start)?;
+    let ends = directory.offsets(&leaders, LogEdge::End)?;
+    let is_bounded = args.from == ConsumeFrom::Earliest && !args.follow;
     if is_bounded && starts == ends {
         bail!("topic `{}` is empty: produce to it first, or use --follow", args.target.topic);
     }
@@ -376,14 +389,20 @@ pub fn consume(args: &ConsumeArgs) -> Result<Summary> {
     };
     let mut lanes = Vec::new();
     for (index, (share, stream)) in shares.iter().zip(connect(&shares)?).enumerate() {
-        let position = |partition: &i32| Position {
+        let position = |partition: &i32| ConsumeRange {
             partition: *partition,
-            next_offset: if args.from == From::Earliest { starts[partition] } else { ends[partition] },
+            next_offset: if args.from == ConsumeFrom::Earliest { starts[partition] } else { ends[partition] },
             end_offset: if is_bounded { ends[partition] } else { i64::MAX },
         };
         let positions = share.partitions.iter().map(position).collect();
         let wire = FetchWire::new(directory.clone(), spec.clone(), positions);
-        lanes.push(Lane::new(index / args.run.threads, wire, stream, 1, args.fetch_size + INBOX_BYTES));
+        lanes.push(LoadConnection::new(
+            index / args.run.threads,
+            wire,
+            stream,
+            1,
+            args.fetch_size + INBOX_BYTES,
+        ));
     }
     let mut probe = CpuProbe::new(args.run.server_pid, args.run.idle)?;
     let mut config = RunConfig::of_consume(args, version, leaders.len());
@@ -394,13 +413,13 @@ pub fn consume(args: &ConsumeArgs) -> Result<Summary> {
         window.start_ns = 0;
         config.warmup_s = 0.0;
     }
-    let files = Files::open(&args.output, &config)?;
-    let plan = Plan {
+    let files = ReportFiles::open(&args.output, &config)?;
+    let plan = WorkerPlan {
         clock: RunClock::start(),
         window,
         drain_ns: args.run.drain.as_nanos() as u64,
         timeout_ns: args.run.timeout.as_nanos() as u64,
-        pace: Pace::Closed,
+        pace: LoadPacing::Closed,
         quota: None,
         records_max: args.run.records.map(|records| records.ceil() as u64),
         records_per_request: 0,
@@ -410,7 +429,7 @@ pub fn consume(args: &ConsumeArgs) -> Result<Summary> {
         spin_ns: 0,
     };
     let (notes, seen) = channel();
-    let mut crew = Crew { plan: &plan, notes: &notes, roles: Vec::new(), threads: Vec::new() };
+    let mut crew = WorkerThreads { plan: &plan, notes: &notes, roles: Vec::new(), threads: Vec::new() };
     crew.start_all(lanes, args.run.threads, None, 1);
     let (roles, threads) = (crew.roles, crew.threads);
     drop(notes);
@@ -418,7 +437,7 @@ pub fn consume(args: &ConsumeArgs) -> Result<Summary> {
     for thread in threads {
         thread.join().expect("a worker thread panicked");
     }
-    Ok(Summary::new(config, &mut outcome, None))
+    Ok(RunSummary::new(config, &mut outcome, None))
 }
 
 #[cfg(test)]

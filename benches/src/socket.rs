@@ -60,12 +60,12 @@ pub fn resolve(server: &str) -> Result<SocketAddr> {
 /// - A short read means that no more data is available.
 /// - A write succeeds only once the kernel has the bytes.
 /// - After `WouldBlock`, the next write must begin with the same bytes.
-pub struct Socket {
+pub struct BrokerSocket {
     pub tcp: TcpStream,
-    tls: Option<Box<Tls>>,
+    tls: Option<Box<BrokerSocketTls>>,
 }
 
-struct Tls {
+struct BrokerSocketTls {
     session: ClientConnection,
     received: Vec<u8>,
     /// The part of `received` that is not decrypted yet.
@@ -75,7 +75,7 @@ struct Tls {
     writing: usize,
 }
 
-impl Socket {
+impl BrokerSocket {
     /// Opens a blocking connection that is ready for requests. `timeout` limits each step.
     pub fn connect(address: SocketAddr, timeout: Duration) -> io::Result<Self> {
         let mut socket = Self::open(address, timeout)?;
@@ -119,7 +119,12 @@ impl Socket {
         }
         Ok(Self {
             tcp,
-            tls: Some(Box::new(Tls { session, received: vec![0; CHUNK_BYTES], unread: 0..0, writing: 0 })),
+            tls: Some(Box::new(BrokerSocketTls {
+                session,
+                received: vec![0; CHUNK_BYTES],
+                unread: 0..0,
+                writing: 0,
+            })),
         })
     }
 
@@ -133,13 +138,13 @@ impl Socket {
     }
 }
 
-impl From<TcpStream> for Socket {
+impl From<TcpStream> for BrokerSocket {
     fn from(tcp: TcpStream) -> Self {
         Self { tcp, tls: None }
     }
 }
 
-impl Read for Socket {
+impl Read for BrokerSocket {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         let Some(tls) = &mut self.tls else { return self.tcp.read(out) };
         let mut len = 0;
@@ -162,7 +167,7 @@ impl Read for Socket {
     }
 }
 
-impl Write for Socket {
+impl Write for BrokerSocket {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.tls.is_some() { self.write_vectored(&[IoSlice::new(bytes)]) } else { self.tcp.write(bytes) }
     }

@@ -16,19 +16,19 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::cli::TlsCostArgs;
 use crate::floor::FloorRow;
-use crate::kafka::batch::BatchSpec;
+use crate::kafka::batch::BatchTemplateSpec;
 use crate::kafka::produce::{self, ProduceSpec};
 use crate::kafka::{error_name, whole_frame};
 use crate::load::recorder::latency_histogram;
-use crate::run::{Prepared, prepare};
-use crate::socket::Socket;
+use crate::run::{PreparedTopic, prepare};
+use crate::socket::BrokerSocket;
 
 const RECORD_BYTES: usize = 1024;
 const REQUESTS_PER_TURN: usize = 20;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub fn measure(args: &TlsCostArgs) -> Result<Vec<FloorRow>> {
-    let Prepared { directory, leaders } = prepare(&args.target)?;
+    let PreparedTopic { directory, leaders } = prepare(&args.target)?;
     let (&partition, &leader) = leaders.first_key_value().context("the topic has no partition")?;
     let timestamp_ms = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis() as i64;
     let spec = ProduceSpec {
@@ -37,7 +37,7 @@ pub fn measure(args: &TlsCostArgs) -> Result<Vec<FloorRow>> {
         topic: directory.topic,
         acks: -1,
         timeout_ms: TIMEOUT.as_millis() as i32,
-        batch: BatchSpec {
+        batch: BatchTemplateSpec {
             records: 1,
             value_bytes: RECORD_BYTES,
             timestamp_ms,
@@ -50,7 +50,7 @@ pub fn measure(args: &TlsCostArgs) -> Result<Vec<FloorRow>> {
     let plain = TcpStream::connect(args.plain).with_context(|| format!("--plain {}", args.plain))?;
     plain.set_nodelay(true)?;
     plain.set_read_timeout(Some(TIMEOUT))?;
-    let sockets = [("plain", plain.into()), ("TLS", Socket::connect(leader, TIMEOUT)?)];
+    let sockets = [("plain", plain.into()), ("TLS", BrokerSocket::connect(leader, TIMEOUT)?)];
     let mut sides = sockets.map(|(name, socket)| (name, socket, [latency_histogram(), latency_histogram()]));
     let began = Instant::now();
     while began.elapsed() < args.duration {
@@ -75,7 +75,7 @@ pub fn measure(args: &TlsCostArgs) -> Result<Vec<FloorRow>> {
 
 /// Sends the request and reads its answer. Returns the total time, and the time from sending the encrypted request
 /// until the answer's first byte.
-fn call(socket: &mut Socket, request: &[u8]) -> Result<[Duration; 2]> {
+fn call(socket: &mut BrokerSocket, request: &[u8]) -> Result<[Duration; 2]> {
     let began = Instant::now();
     socket.encrypt(&[IoSlice::new(request)])?;
     let sent = Instant::now();

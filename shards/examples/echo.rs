@@ -31,9 +31,9 @@ fn answer(frame: Bytes) -> Vec<Bytes> {
 }
 
 #[derive(Default)]
-struct Echo(VecDeque<Output<NoFront>>);
+struct EchoMachine(VecDeque<Output<NoFront>>);
 
-impl Machine for Echo {
+impl Machine for EchoMachine {
     type Front = NoFront;
 
     fn handle(&mut self, _: highwater_shards::time::Instant, input: Input<NoFront>) {
@@ -81,7 +81,7 @@ fn on_shard(spin: Spin, load: impl FnOnce(SocketAddr)) {
         link: LinkConfig::default(),
         spin,
         kernel_use: KernelUse::Newest,
-        make: Box::new(Echo::default),
+        make: Box::new(EchoMachine::default),
     };
     clients_on_other_cores(false);
     let shards = start(vec![setup]).unwrap_or_else(|e| panic!("{e}"));
@@ -171,7 +171,7 @@ fn cpu() -> Duration {
 }
 
 #[derive(Clone, Copy)]
-struct Shape {
+struct EchoLoad {
     name: &'static str,
     bytes: usize,
     connections: usize,
@@ -179,14 +179,14 @@ struct Shape {
     window: usize,
 }
 
-const SHAPES: [Shape; 7] = [
-    Shape { name: "ping-pong 100 B", bytes: 100, connections: 1, window: 1 },
-    Shape { name: "ping-pong 1 KiB", bytes: 1024, connections: 1, window: 1 },
-    Shape { name: "pipelined 100 B x 256", bytes: 100, connections: 1, window: 256 },
-    Shape { name: "pipelined 1 KiB x 256", bytes: 1024, connections: 1, window: 256 },
-    Shape { name: "64 connections 100 B", bytes: 100, connections: 64, window: 1 },
-    Shape { name: "stream 64 KiB", bytes: 64 * 1024, connections: 1, window: 8 },
-    Shape { name: "stream 1 MiB", bytes: 1024 * 1024, connections: 1, window: 4 },
+const SHAPES: [EchoLoad; 7] = [
+    EchoLoad { name: "ping-pong 100 B", bytes: 100, connections: 1, window: 1 },
+    EchoLoad { name: "ping-pong 1 KiB", bytes: 1024, connections: 1, window: 1 },
+    EchoLoad { name: "pipelined 100 B x 256", bytes: 100, connections: 1, window: 256 },
+    EchoLoad { name: "pipelined 1 KiB x 256", bytes: 1024, connections: 1, window: 256 },
+    EchoLoad { name: "64 connections 100 B", bytes: 100, connections: 64, window: 1 },
+    EchoLoad { name: "stream 64 KiB", bytes: 64 * 1024, connections: 1, window: 8 },
+    EchoLoad { name: "stream 1 MiB", bytes: 1024 * 1024, connections: 1, window: 4 },
 ];
 
 struct Row {
@@ -208,7 +208,7 @@ impl Row {
 /// Number of benchmark rounds. A round measures each server once, and the output shows the best values of all rounds.
 const ROUNDS: u32 = 8;
 
-fn load(shape: Shape, address: SocketAddr, time: Duration) -> Row {
+fn load(shape: EchoLoad, address: SocketAddr, time: Duration) -> Row {
     let mut frame = (shape.bytes as u32).to_be_bytes().to_vec();
     frame.resize(4 + shape.bytes, 7);
     let burst = frame.repeat(shape.window);

@@ -44,7 +44,7 @@ impl Noted for Nothing {
 }
 
 #[derive(Clone)]
-struct Plan {
+struct LogBenchArgs {
     dir: PathBuf,
     batch: usize,
     record: usize,
@@ -55,13 +55,13 @@ struct Plan {
 }
 
 struct Bench {
-    plan: Plan,
+    plan: LogBenchArgs,
     storage: Storage,
     now: Instant,
     batch: Bytes,
     header: BatchHeader,
     logs: Vec<Slot>,
-    phase: Phase,
+    phase: LogBenchPhase,
     /// Batches that are appended and not flushed yet, with the time of the append and their size in bytes.
     waiting: VecDeque<(Marker, Instant, usize)>,
     waiting_bytes: usize,
@@ -75,7 +75,7 @@ struct Bench {
 }
 
 #[derive(Clone, Copy, PartialEq, Debug)]
-enum Phase {
+enum LogBenchPhase {
     Starting,
     Appending { since: Instant },
     Reading { since: Instant, log: usize, is_waiting: bool },
@@ -83,7 +83,7 @@ enum Phase {
 }
 
 impl Bench {
-    fn new(plan: Plan) -> Self {
+    fn new(plan: LogBenchArgs) -> Self {
         let value = vec![b'x'; plan.record];
         let mut builder = BatchBuilder::new();
         for _ in 0..(plan.batch / (plan.record + 10)).max(1) {
@@ -100,7 +100,7 @@ impl Bench {
             header: parse_header(&batch).expect("a batch as it was built"),
             batch,
             logs: Vec::new(),
-            phase: Phase::Starting,
+            phase: LogBenchPhase::Starting,
             waiting: VecDeque::new(),
             waiting_bytes: 0,
             flushed_bytes: 0,
@@ -120,7 +120,7 @@ impl Bench {
                 for index in (0..self.plan.logs).map(PartitionIndex) {
                     self.logs.push(self.storage.open(PartitionId { topic: TopicId(1), index }));
                 }
-                self.phase = Phase::Appending { since: self.now };
+                self.phase = LogBenchPhase::Appending { since: self.now };
             }
             StorageEvent::Flushed { upto } => {
                 while let Some(&(marker, since, bytes)) = self.waiting.front()
@@ -135,12 +135,12 @@ impl Bench {
             StorageEvent::Read { result, .. } => {
                 let records = result.expect("what was written can be read");
                 self.take(&records);
-                if let Phase::Reading { is_waiting, .. } = &mut self.phase {
+                if let LogBenchPhase::Reading { is_waiting, .. } = &mut self.phase {
                     *is_waiting = false;
                 }
             }
             StorageEvent::Stopped => {
-                if let Phase::Stopping { since } = self.phase {
+                if let LogBenchPhase::Stopping { since } = self.phase {
                     println!("stop         everything in segments after {:?}", self.now - since);
                 }
                 self.stopped = true;
@@ -151,7 +151,7 @@ impl Bench {
     }
 
     fn take(&mut self, records: &[Bytes]) {
-        let Phase::Reading { log, .. } = self.phase else { return };
+        let LogBenchPhase::Reading { log, .. } = self.phase else { return };
         let last = records.last().map(|batch| parse_header(batch).expect("checked by the log"));
         if let Some(last) = last {
             self.read.insert(log, last.base().expect("a stored batch").plus(last.offsets()));
@@ -163,8 +163,8 @@ impl Bench {
     fn go_on(&mut self) {
         let length = Duration::from_secs(self.plan.seconds);
         match self.phase {
-            Phase::Appending { since } if self.now - since < length => self.append(),
-            Phase::Appending { since } if self.waiting.is_empty() => {
+            LogBenchPhase::Appending { since } if self.now - since < length => self.append(),
+            LogBenchPhase::Appending { since } if self.waiting.is_empty() => {
                 let rate = self.flushed_bytes as f64 / (self.now - since).as_secs_f64();
                 let quantile = |q| self.latency.value_at_quantile(q);
                 println!(
@@ -176,10 +176,10 @@ impl Bench {
                     quantile(0.999),
                     self.refused,
                 );
-                self.phase = Phase::Reading { since: self.now, log: 0, is_waiting: false };
+                self.phase = LogBenchPhase::Reading { since: self.now, log: 0, is_waiting: false };
                 self.go_on();
             }
-            Phase::Reading { since, log, .. } if log == self.logs.len() => {
+            LogBenchPhase::Reading { since, log, .. } if log == self.logs.len() => {
                 let rate = self.read_bytes as f64 / (self.now - since).as_secs_f64();
                 println!(
                     "read         {:8.0} MB/s  {} MB, of them {} MB from memory",
@@ -187,10 +187,10 @@ impl Bench {
                     self.read_bytes / 1_000_000,
                     self.from_memory / 1_000_000
                 );
-                self.phase = Phase::Stopping { since: self.now };
+                self.phase = LogBenchPhase::Stopping { since: self.now };
                 self.storage.stop(self.now);
             }
-            Phase::Reading { is_waiting: false, .. } => self.read_on(),
+            LogBenchPhase::Reading { is_waiting: false, .. } => self.read_on(),
             _ => {}
         }
     }
@@ -224,7 +224,7 @@ impl Bench {
     }
 
     fn read_on(&mut self) {
-        while let Phase::Reading { since, log, is_waiting: false } = self.phase
+        while let LogBenchPhase::Reading { since, log, is_waiting: false } = self.phase
             && log < self.logs.len()
         {
             let slot = self.logs[log];
@@ -237,14 +237,14 @@ impl Bench {
                     self.take(&records);
                     self.from_memory += self.read_bytes - before;
                 }
-                Found::Later => self.phase = Phase::Reading { since, log, is_waiting: true },
+                Found::Later => self.phase = LogBenchPhase::Reading { since, log, is_waiting: true },
                 Found::Nothing => {
                     assert_eq!(from, below, "everything is read");
-                    self.phase = Phase::Reading { since, log: log + 1, is_waiting: false };
+                    self.phase = LogBenchPhase::Reading { since, log: log + 1, is_waiting: false };
                 }
             }
         }
-        if let Phase::Reading { log, .. } = self.phase
+        if let LogBenchPhase::Reading { log, .. } = self.phase
             && log == self.logs.len()
         {
             self.go_on();
@@ -306,7 +306,7 @@ fn main() {
         given.insert(key.to_owned(), value.to_owned());
     }
     let mut take = |key: &str, default: &str| given.remove(key).unwrap_or_else(|| default.to_owned());
-    let plan = Plan {
+    let plan = LogBenchArgs {
         dir: PathBuf::from(take("dir", "")),
         batch: bytes(&take("batch", "1MiB")),
         record: bytes(&take("record", "1KiB")),

@@ -109,7 +109,7 @@ impl Body {
 }
 
 #[derive(Debug)]
-enum State {
+enum AssemblerState {
     /// The next frame's length field is being received. `len` counts the bytes of that field that have arrived.
     Prefix {
         bytes: [u8; PREFIX],
@@ -122,7 +122,7 @@ enum State {
     Raw,
 }
 
-const BETWEEN: State = State::Prefix { bytes: [0; PREFIX], len: 0 };
+const BETWEEN: AssemblerState = AssemblerState::Prefix { bytes: [0; PREFIX], len: 0 };
 
 fn frame_len(announced: i32, max: u32) -> Result<usize, FrameError> {
     let len = u32::try_from(announced).map_err(|_| FrameError::Negative(announced))?;
@@ -161,7 +161,7 @@ fn cut_run<'a>(input: &'a [u8], frame_bytes_max: u32, each: &mut impl FnMut(Byte
 #[derive(Debug)]
 pub struct FrameAssembler {
     frame_bytes_max: u32,
-    state: State,
+    state: AssemblerState,
     last_len: usize,
 }
 
@@ -178,7 +178,7 @@ impl FrameAssembler {
 
     /// Returns an assembler that passes bytes through as they arrive, for protocols with different framing or none.
     pub fn raw() -> Self {
-        Self { frame_bytes_max: u32::MAX, state: State::Raw, last_len: 0 }
+        Self { frame_bytes_max: u32::MAX, state: AssemblerState::Raw, last_len: 0 }
     }
 
     /// Splits the received bytes into frames, and calls `each` with every complete frame, without its length field.
@@ -190,7 +190,7 @@ impl FrameAssembler {
     pub fn feed(&mut self, mut input: &[u8], mut each: impl FnMut(Bytes)) -> Result<(), FrameError> {
         loop {
             match &mut self.state {
-                State::Prefix { bytes, len } => {
+                AssemblerState::Prefix { bytes, len } => {
                     if *len == 0 {
                         let rest = cut_run(input, self.frame_bytes_max, &mut each);
                         if rest.len() < input.len() {
@@ -213,10 +213,11 @@ impl FrameAssembler {
                         input = rest;
                         each(Bytes::copy_from_slice(frame));
                     } else {
-                        self.state = State::Body(Body { bytes: Vec::new(), len: body_len, previous_len });
+                        self.state =
+                            AssemblerState::Body(Body { bytes: Vec::new(), len: body_len, previous_len });
                     }
                 }
-                State::Body(body) => {
+                AssemblerState::Body(body) => {
                     body.fill(&mut input);
                     if body.missing() > 0 {
                         return Ok(());
@@ -224,8 +225,8 @@ impl FrameAssembler {
                     each(Bytes::from(std::mem::take(&mut body.bytes)));
                     self.state = BETWEEN;
                 }
-                State::Taken => panic!("a frame assembler is not fed while its body is out"),
-                State::Raw => {
+                AssemblerState::Taken => panic!("a frame assembler is not fed while its body is out"),
+                AssemblerState::Raw => {
                     if !input.is_empty() {
                         each(Bytes::copy_from_slice(input));
                     }
@@ -241,8 +242,8 @@ impl FrameAssembler {
     /// - the I/O driver has borrowed the frame's buffer with `take_body`.
     pub fn missing(&self) -> usize {
         match &self.state {
-            State::Body(body) => body.missing(),
-            State::Prefix { .. } | State::Taken | State::Raw => 0,
+            AssemblerState::Body(body) => body.missing(),
+            AssemblerState::Prefix { .. } | AssemblerState::Taken | AssemblerState::Raw => 0,
         }
     }
 
@@ -251,10 +252,10 @@ impl FrameAssembler {
     ///
     /// The body has room for at least one more byte. The driver must not add more than [`Body::missing`] bytes to it.
     pub fn take_body(&mut self) -> Option<Body> {
-        if !matches!(self.state, State::Body(_)) {
+        if !matches!(self.state, AssemblerState::Body(_)) {
             return None;
         }
-        let State::Body(mut body) = std::mem::replace(&mut self.state, State::Taken) else {
+        let AssemblerState::Body(mut body) = std::mem::replace(&mut self.state, AssemblerState::Taken) else {
             unreachable!("matched above")
         };
         body.grow();
@@ -263,10 +264,10 @@ impl FrameAssembler {
 
     /// Puts the body back after the I/O driver has read more bytes into it. Returns the frame if it is now complete.
     pub fn put_body(&mut self, body: Body) -> Option<Bytes> {
-        assert!(matches!(self.state, State::Taken), "a body is put back where it was taken");
+        assert!(matches!(self.state, AssemblerState::Taken), "a body is put back where it was taken");
         assert!(body.bytes.len() <= body.len, "a body is not filled past the end of its frame");
         if body.missing() > 0 {
-            self.state = State::Body(body);
+            self.state = AssemblerState::Body(body);
             return None;
         }
         self.state = BETWEEN;

@@ -12,12 +12,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::handoff::Packed;
+use crate::handoff::PackedSession;
 use crate::ids::{ConnId, NodeId, PartitionId, ShardId, TopicId};
 use crate::mail::{Answer, Op, ReplyTo, Token};
 use crate::stats::{FrontStats, LoginStats, ProtocolStats};
-use crate::tier::Tiered;
+use crate::tier::TieredRange;
 use crate::time::Instant;
+
+// The name that released versions have for this type.
+#[doc(hidden)]
+pub use self::VerifiedCertificate as Certified;
 
 /// Replication throttles, keyed by partition and follower node. They apply to followers outside the ISR.
 pub type Throttles = BTreeMap<(PartitionId, NodeId), Throttle>;
@@ -135,7 +139,12 @@ pub trait Front: Sized + 'static {
 
     /// Like [`Self::on_certificate`], for a front that needs Java's spelling of the subject as well.
     #[doc(hidden)]
-    fn on_certified(&mut self, cx: &mut Cx<'_, Self>, session: &mut Self::Session, certified: &Certified) {
+    fn on_certified(
+        &mut self,
+        cx: &mut Cx<'_, Self>,
+        session: &mut Self::Session,
+        certified: &VerifiedCertificate,
+    ) {
         self.on_certificate(cx, session, &certified.certificate);
     }
 
@@ -205,13 +214,13 @@ pub trait Front: Sized + 'static {
 
     /// Ends a session here for which [`Self::may_move`] holds, and returns what [`Self::unpack`] needs.
     #[doc(hidden)]
-    fn pack(&mut self, _: &mut Cx<'_, Self>, _: Self::Session) -> Packed {
+    fn pack(&mut self, _: &mut Cx<'_, Self>, _: Self::Session) -> PackedSession {
         unreachable!("no session of this protocol may move")
     }
 
     /// Continues a session from another shard.
     #[doc(hidden)]
-    fn unpack(&mut self, _: &mut Cx<'_, Self>, _: Packed) -> Self::Session {
+    fn unpack(&mut self, _: &mut Cx<'_, Self>, _: PackedSession) -> Self::Session {
         unreachable!("no session of this protocol may move")
     }
 
@@ -310,7 +319,7 @@ pub trait Front: Sized + 'static {
     }
 
     #[doc(hidden)]
-    fn tiered(_: &Self::View, _: PartitionId) -> Option<Tiered> {
+    fn tiered(_: &Self::View, _: PartitionId) -> Option<TieredRange> {
         None
     }
 
@@ -352,13 +361,13 @@ pub struct ClientCertificate {
 /// A client's certificate, with what only the Kafka front needs of it.
 #[doc(hidden)]
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Certified {
+pub struct VerifiedCertificate {
     pub certificate: ClientCertificate,
     /// The subject as Java's `X500Principal.getName()` spells it, which is the name in ACLs that come from Kafka.
     pub java_subject: String,
 }
 
-impl From<ClientCertificate> for Certified {
+impl From<ClientCertificate> for VerifiedCertificate {
     fn from(certificate: ClientCertificate) -> Self {
         Self { java_subject: certificate.subject.clone(), certificate }
     }

@@ -2,11 +2,11 @@
 //!
 //! The control core leads one *handoff* at a time, from shard A to shard B:
 //!
-//! 1. [`Order::Expect`]: B names the position from which its journal may hold the partition.
-//! 2. [`Order::Prepare`]: A writes the log to its segments and syncs them. It holds requests only for the last piece.
-//! 3. The control core stores an [`Arrival`] together with the new placement. **This one write decides who owns the
-//!    partition after a crash.** Until it begins, [`Order::Cancel`] lets A go on.
-//! 4. [`Order::Leave`]: A sends the replica and the held requests to B, and forwards what still comes.
+//! 1. [`HandoffCommand::Expect`]: B names the position from which its journal may hold the partition.
+//! 2. [`HandoffCommand::Prepare`]: A writes the log to its segments and syncs them. It holds requests only for the last piece.
+//! 3. The control core stores a [`HandoffNote`] together with the new placement. **This one write decides who owns the
+//!    partition after a crash.** Until it begins, [`HandoffCommand::Cancel`] lets A go on.
+//! 4. [`HandoffCommand::Leave`]: A sends the replica and the held requests to B, and forwards what still comes.
 //! 5. [`FromControl::Placed`](crate::mail::FromControl::Placed): every shard sends to B, once its earlier requests have passed through A.
 //! 6. Both shards write a checkpoint. The partition does not move again before that.
 
@@ -19,6 +19,13 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::ids::{Lsn, Offset, PartitionId, ShardId};
+
+// The names that released versions have for these types.
+#[doc(hidden)]
+pub use self::{
+    HandoffCommand as Order, HandoffNote as Arrival, HandoffReport as Report, MovingClient as Traveller,
+    PackedSession as Packed, ShardPlacements as Homes,
+};
 
 /// A place in one shard's journal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -38,7 +45,7 @@ impl Position {
 /// The durable note of a partition's last handoff. It overrules the checkpoints and journals of all other shards.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-pub struct Arrival {
+pub struct HandoffNote {
     pub shard: ShardId,
     /// What that shard has stored of the partition up to here belongs to an earlier stay.
     pub since: Position,
@@ -48,7 +55,7 @@ pub struct Arrival {
     pub state: Option<Bytes>,
 }
 
-impl Arrival {
+impl HandoffNote {
     pub fn new(shard: ShardId, since: Position) -> Self {
         Self { shard, since, from: None, state: None }
     }
@@ -57,24 +64,27 @@ impl Arrival {
 /// Where the node's partitions are according to its database, when the shards start.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
-pub struct Homes {
+pub struct ShardPlacements {
     pub placed: BTreeMap<PartitionId, ShardId>,
-    pub arrivals: BTreeMap<PartitionId, Arrival>,
-    pub(crate) disputed: BTreeMap<PartitionId, Disputed>,
+    pub arrivals: BTreeMap<PartitionId, HandoffNote>,
+    pub(crate) disputed: BTreeMap<PartitionId, DisputedLog>,
 }
 
 /// A log on whose owner the node's files disagree. No checkpoint and no note is believed of it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Disputed {
+pub(crate) struct DisputedLog {
     /// The log start and end that the files show it to have reached.
     pub start: Offset,
     pub end: Offset,
     pub is_replicated: bool,
 }
 
-impl Homes {
+impl ShardPlacements {
     /// Leaves out the notes that contradict the placement, which a release without handoffs has changed since.
-    pub fn new(placed: BTreeMap<PartitionId, ShardId>, mut arrivals: BTreeMap<PartitionId, Arrival>) -> Self {
+    pub fn new(
+        placed: BTreeMap<PartitionId, ShardId>,
+        mut arrivals: BTreeMap<PartitionId, HandoffNote>,
+    ) -> Self {
         arrivals
             .retain(|partition, arrival| placed.get(partition).is_none_or(|&shard| shard == arrival.shard));
         Self { placed, arrivals, disputed: BTreeMap::new() }
@@ -105,7 +115,7 @@ impl Handoff {
 /// What the control core tells a shard; see the module's documentation.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
-pub enum Order {
+pub enum HandoffCommand {
     Expect,
     Prepare(Position),
     Cancel,
@@ -114,7 +124,7 @@ pub enum Order {
 
 /// What a shard tells the control core. The numbers are those of [`Handoff`].
 #[derive(Clone, Debug)]
-pub enum Report {
+pub enum HandoffReport {
     Expecting(u64, Position),
     /// The log's files are durable, and this is its state. Nothing changes until the next order.
     Sealed(u64, Bytes),
@@ -123,7 +133,7 @@ pub enum Report {
     Arrived(u64),
     /// All of the shard's requests go to the new owner.
     Rerouted(u64),
-    /// A checkpoint reflects the partition's last handoff. A position replaces [`Arrival::since`], because the journal
+    /// A checkpoint reflects the partition's last handoff. A position replaces [`HandoffNote::since`], because the journal
     /// has lost its end.
     Stored(PartitionId, Option<Position>),
     Load(Load),
@@ -156,13 +166,13 @@ pub enum Mail {
 }
 
 /// A session in the form in which it changes shards.
-pub type Packed = Box<dyn Any + Send + Sync>;
+pub type PackedSession = Box<dyn Any + Send + Sync>;
 
 /// A client on its way to the shard that owns most of what it asks for.
 #[derive(Debug)]
-pub struct Traveller {
+pub struct MovingClient {
     pub(crate) peer: SocketAddr,
-    pub(crate) session: Packed,
+    pub(crate) session: PackedSession,
     /// The requests that have arrived and not begun.
     pub(crate) frames: VecDeque<Bytes>,
     pub(crate) moves: u32,

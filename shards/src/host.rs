@@ -36,7 +36,7 @@ impl GuestId {
 pub type GuestState = Arc<dyn Any + Send + Sync>;
 
 /// The shard's state at the time of an input.
-pub struct ShardState<'a, V> {
+pub struct HostContext<'a, V> {
     pub now: Instant,
     pub view: &'a V,
     /// Whether the metadata suffices to serve clients, and the shard is not stopping.
@@ -46,7 +46,7 @@ pub struct ShardState<'a, V> {
 }
 
 /// The outcome of something that a guest has begun under a token.
-pub enum Completion<R> {
+pub enum GuestCompletion<R> {
     Answer(Answer),
     Reply(R),
     Timeout,
@@ -61,7 +61,7 @@ pub enum HostInput<R> {
     Arrived(GuestState),
     /// An [`Op::Call`], which gets exactly one [`HostOutput::Answer`].
     Call(ReplyTo, PartitionId, Bytes),
-    Completed(GuestId, Token, Completion<R>),
+    Completed(GuestId, Token, GuestCompletion<R>),
     /// The last input.
     Stop,
 }
@@ -84,7 +84,7 @@ pub enum HostOutput<Q> {
 pub trait Host<V, Q, R> {
     fn handle(
         &mut self,
-        shard: &ShardState<'_, V>,
+        shard: &HostContext<'_, V>,
         input: HostInput<R>,
         outputs: &mut VecDeque<HostOutput<Q>>,
     );

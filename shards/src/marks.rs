@@ -12,11 +12,11 @@ macro_rules! marks {
         /// A rare branch.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
         #[non_exhaustive]
-        pub enum Branch {
+        pub enum RareBranch {
             $($(#[$doc])+ $name,)+
         }
 
-        impl Branch {
+        impl RareBranch {
             /// Every branch, in the order of their discriminants.
             pub const ALL: &[Self] = &[$(Self::$name,)+];
         }
@@ -158,19 +158,19 @@ marks! {
     VoterOverdue,
 }
 
-const _: () = assert!(Branch::ALL.len() <= u128::BITS as usize);
+const _: () = assert!(RareBranch::ALL.len() <= u128::BITS as usize);
 
 /// Notes that this thread has taken `branch`.
 #[inline]
-pub fn reach(branch: Branch) {
+pub fn reach(branch: RareBranch) {
     REACHED.set(REACHED.get() | 1 << branch as u32);
 }
 
 /// Returns the branches that this thread has taken since the last call.
-pub fn take() -> impl Iterator<Item = Branch> {
+pub fn take() -> impl Iterator<Item = RareBranch> {
     let mut left = REACHED.take();
     std::iter::from_fn(move || {
-        let branch = Branch::ALL.get(left.trailing_zeros() as usize)?;
+        let branch = RareBranch::ALL.get(left.trailing_zeros() as usize)?;
         left &= left - 1;
         Some(*branch)
     })

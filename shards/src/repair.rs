@@ -8,6 +8,10 @@ use std::time::Duration;
 use crate::ids::{LeaderEpoch, NodeId, Offset, PartitionEpoch, PartitionId, RegistrationEpoch};
 use crate::quorum::Quorum;
 
+// The name that released versions have for this type.
+#[doc(hidden)]
+pub use self::ElectionParams as Elected;
+
 /// The longest list of damaged replicas that a shard reports.
 pub const DAMAGED_LISTED_MAX: usize = 256;
 
@@ -19,7 +23,7 @@ pub enum Directive {
     /// other nodes.
     Peers(Arc<[Peer]>),
     /// Precedes the assignments in which this node leads a partition as the only member of its ISR, or by quorum.
-    Elected(Vec<Elected>),
+    Elected(Vec<ElectionParams>),
     /// Precedes the assignments of partitions that commit by quorum. An assignment without it commits by the whole ISR.
     Quorums(Vec<(PartitionId, Quorum)>),
     /// Precedes the assignments of partitions whose leader epoch has seen a veto.
@@ -56,7 +60,7 @@ impl Peer {
 /// The parameters with which an elected replica compares its log with the others.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-pub struct Elected {
+pub struct ElectionParams {
     /// The partition.
     pub partition: PartitionId,
     /// The eligible leader replicas, which have all committed records unless their disks lost some.
@@ -65,7 +69,7 @@ pub struct Elected {
     pub wait: Duration,
 }
 
-impl Elected {
+impl ElectionParams {
     /// Creates the parameters from their fields.
     pub fn new(partition: PartitionId, elr: Vec<NodeId>, wait: Duration) -> Self {
         Self { partition, elr, wait }
@@ -88,7 +92,7 @@ pub enum Veto {
 /// Why a [`Handover`] is asked for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
-pub enum Reason {
+pub enum HandoverReason {
     /// The successor has a better log or disk.
     #[default]
     Successor,
@@ -113,7 +117,7 @@ pub struct Handover {
     pub to: (NodeId, RegistrationEpoch),
     /// The metadata log has a command for each reason, and does not store this.
     #[cfg_attr(feature = "serde", serde(skip))]
-    pub reason: Reason,
+    pub reason: HandoverReason,
 }
 
 impl Handover {
@@ -123,7 +127,13 @@ impl Handover {
         epochs: (LeaderEpoch, PartitionEpoch),
         to: (NodeId, RegistrationEpoch),
     ) -> Self {
-        Self { partition, leader_epoch: epochs.0, partition_epoch: epochs.1, to, reason: Reason::Successor }
+        Self {
+            partition,
+            leader_epoch: epochs.0,
+            partition_epoch: epochs.1,
+            to,
+            reason: HandoverReason::Successor,
+        }
     }
 }
 

@@ -4,17 +4,21 @@
 
 use crate::ids::{LeaderEpoch, Offset, PartitionId};
 
+// The name that released versions have for this type.
+#[doc(hidden)]
+pub use self::TieredRange as Tiered;
+
 /// Tells a shard of the histories in its metadata `V`. The rest of its interface to the bucket is [`crate::mail::tier`].
 pub struct Histories<V> {
     /// Returns `None` if the topic is not tiered.
-    pub of: fn(&V, PartitionId) -> Option<Tiered>,
+    pub of: fn(&V, PartitionId) -> Option<TieredRange>,
     /// Returns the partitions whose histories differ between an old view and a new one.
     pub changed: fn(&V, &V) -> Vec<PartitionId>,
 }
 
 /// The history of a partition whose topic is tiered. All records before `end` are committed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Tiered {
+pub struct TieredRange {
     /// The records before this offset are deleted, on disk too. `start <= end`.
     pub start: Offset,
     pub end: Offset,
@@ -29,7 +33,7 @@ pub struct Tiered {
     pub is_unclean: bool,
 }
 
-impl Tiered {
+impl TieredRange {
     /// Returns the first offset that consumers can read, given that of the local log.
     pub fn first(&self, log_start: Offset) -> Offset {
         if self.start < self.end { self.start } else { self.start.max(log_start) }

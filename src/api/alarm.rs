@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-type Job = Box<dyn FnOnce() + Send>;
+type TimerCallback = Box<dyn FnOnce() + Send>;
 
 /// Schedules delayed jobs. All clones share one thread, which exits when the last clone is dropped.
 #[derive(Clone, Debug)]
-pub(super) struct Alarm(mpsc::Sender<(Instant, Job)>);
+pub(super) struct TimerThread(mpsc::Sender<(Instant, TimerCallback)>);
 
-impl Alarm {
+impl TimerThread {
     pub fn start() -> Self {
         let (sender, jobs) = mpsc::channel();
         // Without the thread nothing is tried again, but what works at once still works.
@@ -29,8 +29,8 @@ impl Alarm {
     }
 }
 
-fn run(jobs: &mpsc::Receiver<(Instant, Job)>) {
-    let mut waiting: BTreeMap<(Instant, u64), Job> = BTreeMap::new();
+fn run(jobs: &mpsc::Receiver<(Instant, TimerCallback)>) {
+    let mut waiting: BTreeMap<(Instant, u64), TimerCallback> = BTreeMap::new();
     let mut last = 0;
     loop {
         let next = waiting.keys().next().map(|(at, _)| at.saturating_duration_since(Instant::now()));

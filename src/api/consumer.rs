@@ -15,11 +15,11 @@ use highwater_shards::mail::{Answer, Locate, Op, PartitionError, ReadError, Toke
 use highwater_shards::reactor::clock::wall_ms;
 use highwater_shards::reactor::outside::Gate;
 
-use super::inbox::{Inbox, Owner};
+use super::inbox::{InboxOwner, ResponseInbox};
 use super::record::Records;
-use super::rights::Rights;
-use super::roads::Roads;
-use super::site::Site;
+use super::rights::HandleRights;
+use super::roads::LeaderRoutes;
+use super::site::HandleEnv;
 use crate::handle::{Error, ErrorKind, Result, block_on_for, until_stopped, wait_on};
 use crate::metadata::security::acl::{Operation, Resource};
 
@@ -54,17 +54,17 @@ pub enum Start {
 #[derive(Clone, Debug)]
 #[must_use = "`open` makes the consumer"]
 pub struct ConsumerBuilder {
-    site: Arc<Site>,
+    site: Arc<HandleEnv>,
     topic: String,
     start: Start,
     ahead_bytes: usize,
     partitions: Option<Vec<u32>>,
     more: Vec<String>,
-    rights: Rights,
+    rights: HandleRights,
 }
 
 impl ConsumerBuilder {
-    pub(super) fn new(site: &Arc<Site>, topic: &str) -> Self {
+    pub(super) fn new(site: &Arc<HandleEnv>, topic: &str) -> Self {
         Self {
             site: Arc::clone(site),
             topic: topic.to_owned(),
@@ -72,11 +72,11 @@ impl ConsumerBuilder {
             ahead_bytes: 32 << 20,
             partitions: None,
             more: Vec::new(),
-            rights: Rights::ALL,
+            rights: HandleRights::ALL,
         }
     }
 
-    pub(super) fn within(self, rights: Rights) -> Self {
+    pub(super) fn within(self, rights: HandleRights) -> Self {
         Self { rights, ..self }
     }
 
@@ -120,56 +120,56 @@ impl ConsumerBuilder {
         let Some(partitions) = partitions else {
             return Ok(Consumer {
                 more,
-                ..self.open_in(State::Starting(start), State::Starting(Start::Earliest))?
+                ..self.open_in(FetchPosition::Starting(start), FetchPosition::Starting(Start::Earliest))?
             });
         };
         let mut consumer = Consumer { more, ..self.open_resting()? };
         partitions
             .into_iter()
-            .try_for_each(|partition| consumer.change(partition, State::Starting(start)))?;
+            .try_for_each(|partition| consumer.change(partition, FetchPosition::Starting(start)))?;
         consumer.fix_latest();
         Ok(consumer)
     }
 
     /// Opens a consumer whose partitions are all paused; [`Consumer::seek`] starts reading a partition.
     pub(super) fn open_resting(self) -> Result<Consumer> {
-        self.open_in(State::Resting, State::Resting)
+        self.open_in(FetchPosition::Resting, FetchPosition::Resting)
     }
 
     /// Opens a consumer at the ends of all partitions, and returns those. This waits for as long as one has no leader.
     pub(super) async fn open_at_ends(self) -> Result<(Consumer, Vec<u64>)> {
-        let mut consumer = self.open_in(State::Resting, State::Starting(Start::Earliest))?;
+        let mut consumer = self.open_in(FetchPosition::Resting, FetchPosition::Starting(Start::Earliest))?;
         for partition in (0..).take(consumer.lanes.len()) {
-            consumer.restart(partition, State::Starting(Start::Latest));
+            consumer.restart(partition, FetchPosition::Starting(Start::Latest));
         }
         poll_fn(|cx| consumer.poll_latest(cx)).await;
-        let end = |lane: &Lane| match lane.state {
-            State::At(end) => Ok(end.0),
+        let end = |lane: &ConsumerFetchState| match lane.state {
+            FetchPosition::At(end) => Ok(end.0),
             _ => Err(consumer.deleted.clone().unwrap_or_else(Error::stopped)),
         };
         let ends = consumer.lanes.iter().map(end).collect::<Result<_>>()?;
         Ok((consumer, ends))
     }
 
-    fn open_in(self, state: State, state_of_new: State) -> Result<Consumer> {
+    fn open_in(self, state: FetchPosition, state_of_new: FetchPosition) -> Result<Consumer> {
         self.rights.check(&self.site, Operation::Read, Resource::Topic(&self.topic))?;
         self.site.know(&self.topic)?;
         let news = news(&self.site);
         let image = self.site.image();
         let topic = image.topic(&self.topic).ok_or_else(|| Error::no_topic(&self.topic))?;
         let count = topic.partitions.len();
-        let signal = Arc::new(Signal(AtomicWaker::new()));
-        let owner: Weak<dyn Owner> = Arc::downgrade(&(Arc::clone(&signal) as Arc<dyn Owner>));
-        let inbox = Inbox::new(owner);
+        let signal = Arc::new(ReaderWaker(AtomicWaker::new()));
+        let owner: Weak<dyn InboxOwner> = Arc::downgrade(&(Arc::clone(&signal) as Arc<dyn InboxOwner>));
+        let inbox = ResponseInbox::new(owner);
         let share = (self.ahead_bytes / count.max(1)).clamp(16 << 10, 8 << 20);
-        let lane = Lane::new(state);
+        let lane = ConsumerFetchState::new(state);
         let mut consumer = Consumer {
             news,
             topic: Arc::clone(&topic.name),
             more: VecDeque::new(),
             paused: BTreeSet::new(),
             is_first: true,
-            roads: Roads::new(topic, &self.site, Arc::clone(&inbox) as _),
+            roads: LeaderRoutes::new(topic, &self.site, Arc::clone(&inbox) as _),
             inbox,
             signal,
             lanes: vec![lane; count],
@@ -188,9 +188,9 @@ impl ConsumerBuilder {
 }
 
 /// A future that resolves when the metadata has changed.
-type News = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
+type ImageChangedFuture = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
 
-fn news(site: &Site) -> News {
+fn news(site: &HandleEnv) -> ImageChangedFuture {
     let mut images = site.images.clone();
     images.mark_unchanged();
     Box::pin(async move {
@@ -202,16 +202,16 @@ fn news(site: &Site) -> News {
 }
 
 /// Wakes the task or thread that waits for records.
-pub(super) struct Signal(pub AtomicWaker);
+pub(super) struct ReaderWaker(pub AtomicWaker);
 
-impl Owner for Signal {
+impl InboxOwner for ReaderWaker {
     fn on_answers(&self) {
         self.0.wake();
     }
 }
 
 #[derive(Clone, Copy, Debug)]
-enum State {
+enum FetchPosition {
     /// The consumer does not know yet at which offset to start reading.
     Starting(Start),
     /// The end of the log was requested at `since_ms`, and nobody waits for the answer. If the request fails, a later
@@ -227,8 +227,8 @@ enum State {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Lane {
-    state: State,
+struct ConsumerFetchState {
+    state: FetchPosition,
     /// The number of seeks and pauses on this partition so far. Each request is tagged with this number, so that
     /// outdated responses can be ignored.
     changes: u32,
@@ -238,8 +238,8 @@ struct Lane {
     told: Option<PartitionError>,
 }
 
-impl Lane {
-    fn new(state: State) -> Self {
+impl ConsumerFetchState {
+    fn new(state: FetchPosition) -> Self {
         Self { state, changes: 0, failures: 0, told: None }
     }
 
@@ -251,7 +251,7 @@ impl Lane {
     }
 
     fn wants_latest(&self) -> bool {
-        matches!(self.state, State::Starting(Start::Latest))
+        matches!(self.state, FetchPosition::Starting(Start::Latest))
     }
 }
 
@@ -260,18 +260,18 @@ impl Lane {
 ///
 /// If records are deleted before they are read, the consumer skips to the oldest retained record.
 pub struct Consumer {
-    site: Arc<Site>,
+    site: Arc<HandleEnv>,
     pub(super) topic: Arc<str>,
     /// The consumers of further topics, the one whose turn it is first.
     more: VecDeque<Consumer>,
     /// Whether this topic is looked at before those.
     is_first: bool,
     paused: BTreeSet<u32>,
-    news: News,
-    pub(super) roads: Roads,
-    inbox: Arc<Inbox>,
-    signal: Arc<Signal>,
-    lanes: Vec<Lane>,
+    news: ImageChangedFuture,
+    pub(super) roads: LeaderRoutes,
+    inbox: Arc<ResponseInbox>,
+    signal: Arc<ReaderWaker>,
+    lanes: Vec<ConsumerFetchState>,
     /// Partitions to fetch from next.
     todo: Vec<usize>,
     /// What the program gets next, each with its partition.
@@ -280,7 +280,7 @@ pub struct Consumer {
     deleted: Option<Error>,
     bytes_max: u32,
     /// Where to start reading a partition that is added to the topic, or whether to leave it paused.
-    state_of_new: State,
+    state_of_new: FetchPosition,
 }
 
 impl fmt::Debug for Consumer {
@@ -301,7 +301,7 @@ impl Consumer {
     /// # Errors
     /// When there is no such partition.
     pub fn seek(&mut self, partition: u32, to: Start) -> Result<()> {
-        self.change(partition, State::Starting(to))?;
+        self.change(partition, FetchPosition::Starting(to))?;
         if to == Start::Latest {
             self.fix_latest();
         }
@@ -320,7 +320,7 @@ impl Consumer {
 
     /// Ties [`Start::Latest`] to the present, so that no record is missed that is published after this returns.
     fn fix_latest(&mut self) {
-        if !self.lanes.iter().any(Lane::wants_latest) {
+        if !self.lanes.iter().any(ConsumerFetchState::wants_latest) {
             return;
         }
         let since_ms = wall_ms();
@@ -334,9 +334,9 @@ impl Consumer {
             }
             // A shard of this node gets the request ahead of the program's next records. Another node may not.
             if self.roads.is_led_here(partition) {
-                self.lanes[index].state = State::Overdue { since_ms };
+                self.lanes[index].state = FetchPosition::Overdue { since_ms };
             } else {
-                self.restart(partition, State::Starting(Start::TimestampMs(since_ms)));
+                self.restart(partition, FetchPosition::Starting(Start::TimestampMs(since_ms)));
             }
         }
     }
@@ -351,18 +351,22 @@ impl Consumer {
         let again: Vec<usize> = self.todo.extract_if(.., |index| self.lanes[*index].wants_latest()).collect();
         again.into_iter().for_each(|index| self.ask(index));
         let is_over = self.inbox.has_ended() || self.deleted.is_some();
-        if is_over || !self.lanes.iter().any(Lane::wants_latest) { Poll::Ready(()) } else { Poll::Pending }
+        if is_over || !self.lanes.iter().any(ConsumerFetchState::wants_latest) {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
     }
 
     /// Returns the position of each partition of a consumer that has not read yet.
     pub(super) fn positions(&self) -> Vec<Start> {
-        let position = |lane: &Lane| match lane.state {
-            State::Starting(start) => start,
-            State::Overdue { since_ms: ms } | State::Searching { timestamp_ms: ms, .. } => {
+        let position = |lane: &ConsumerFetchState| match lane.state {
+            FetchPosition::Starting(start) => start,
+            FetchPosition::Overdue { since_ms: ms } | FetchPosition::Searching { timestamp_ms: ms, .. } => {
                 Start::TimestampMs(ms)
             }
-            State::At(offset) => Start::Offset(offset.0),
-            State::Resting => Start::Latest,
+            FetchPosition::At(offset) => Start::Offset(offset.0),
+            FetchPosition::Resting => Start::Latest,
         };
         self.lanes.iter().map(position).collect()
     }
@@ -371,20 +375,20 @@ impl Consumer {
     /// metadata yet.
     pub(super) fn take(&mut self, partition: u32, from: Start) -> Result<()> {
         let count = self.lanes.len().max(partition as usize + 1);
-        self.lanes.resize(count, Lane::new(self.state_of_new));
-        self.change(partition, State::Starting(from))
+        self.lanes.resize(count, ConsumerFetchState::new(self.state_of_new));
+        self.change(partition, FetchPosition::Starting(from))
     }
 
     pub(super) fn reads(&self, partition: u32) -> bool {
-        self.lanes.get(partition as usize).is_some_and(|lane| !matches!(lane.state, State::Resting))
+        self.lanes.get(partition as usize).is_some_and(|lane| !matches!(lane.state, FetchPosition::Resting))
     }
 
     /// Stops reading a partition.
     pub(super) fn rest(&mut self, partition: u32) -> Result<()> {
-        self.change(partition, State::Resting)
+        self.change(partition, FetchPosition::Resting)
     }
 
-    fn change(&mut self, partition: u32, state: State) -> Result<()> {
+    fn change(&mut self, partition: u32, state: FetchPosition) -> Result<()> {
         self.grow();
         if partition as usize >= self.lanes.len() {
             return Err(Error::new(ErrorKind::Unknown, format!("there is no partition {partition}")));
@@ -394,9 +398,12 @@ impl Consumer {
     }
 
     /// Puts a partition into `state`, and forgets what was requested or read of it before.
-    fn restart(&mut self, partition: u32, state: State) {
+    fn restart(&mut self, partition: u32, state: FetchPosition) {
         let index = partition as usize;
-        self.lanes[index] = Lane { changes: self.lanes[index].changes.wrapping_add(1), ..Lane::new(state) };
+        self.lanes[index] = ConsumerFetchState {
+            changes: self.lanes[index].changes.wrapping_add(1),
+            ..ConsumerFetchState::new(state)
+        };
         self.ready.retain(|(other, _)| *other != partition);
         self.todo.retain(|other| *other != index);
         self.ask(index);
@@ -406,7 +413,7 @@ impl Consumer {
     /// consumer group, they stay paused until they are assigned to this member.
     fn grow(&mut self) {
         for index in self.lanes.len()..self.site.partitions(&self.topic) {
-            self.lanes.push(Lane::new(self.state_of_new));
+            self.lanes.push(ConsumerFetchState::new(self.state_of_new));
             self.todo.push(index);
         }
     }
@@ -463,23 +470,23 @@ impl Consumer {
     /// Requests a partition's next records. If the offset at which to start reading is not known yet, requests that
     /// offset instead.
     fn ask(&mut self, index: usize) {
-        let Lane { state, changes, .. } = &mut self.lanes[index];
+        let ConsumerFetchState { state, changes, .. } = &mut self.lanes[index];
         let partition = u32::try_from(index).expect("partitions are few");
         let token = Token(u64::from(*changes) << 32 | u64::from(partition));
         let locate = |at| Op::Locate { current_epoch: None, at };
         let op = match *state {
-            State::Starting(Start::Offset(offset)) => {
-                *state = State::At(Offset(offset.min(i64::MAX as u64)));
+            FetchPosition::Starting(Start::Offset(offset)) => {
+                *state = FetchPosition::At(Offset(offset.min(i64::MAX as u64)));
                 return self.ask(index);
             }
-            State::Overdue { since_ms } => {
-                *state = State::Starting(Start::TimestampMs(since_ms));
+            FetchPosition::Overdue { since_ms } => {
+                *state = FetchPosition::Starting(Start::TimestampMs(since_ms));
                 return self.ask(index);
             }
-            State::Starting(Start::Earliest) => locate(Locate::Earliest),
-            State::Starting(Start::Latest | Start::TimestampMs(_)) => locate(Locate::Latest),
-            State::Searching { timestamp_ms, .. } => locate(Locate::Timestamp(timestamp_ms.max(0))),
-            State::At(offset) => Op::Read {
+            FetchPosition::Starting(Start::Earliest) => locate(Locate::Earliest),
+            FetchPosition::Starting(Start::Latest | Start::TimestampMs(_)) => locate(Locate::Latest),
+            FetchPosition::Searching { timestamp_ms, .. } => locate(Locate::Timestamp(timestamp_ms.max(0))),
+            FetchPosition::At(offset) => Op::Read {
                 from_follower: false,
                 nearer: Vec::new(),
                 current_epoch: None,
@@ -488,7 +495,7 @@ impl Consumer {
                 first_batch_whole: true,
                 watch_below_bytes: 1,
             },
-            State::Resting => return,
+            FetchPosition::Resting => return,
         };
         match self.roads.submit(partition, token, Op::Committed(Box::new(op))) {
             Ok(true) => {}
@@ -518,26 +525,26 @@ impl Consumer {
         }
         match (answer, lane.state) {
             (Answer::Readable, _) => self.todo.push(index),
-            (Answer::Located(Ok(Some(end))), State::Starting(Start::TimestampMs(timestamp_ms))) => {
-                lane.state = State::Searching { timestamp_ms, end: end.offset };
+            (Answer::Located(Ok(Some(end))), FetchPosition::Starting(Start::TimestampMs(timestamp_ms))) => {
+                lane.state = FetchPosition::Searching { timestamp_ms, end: end.offset };
                 self.todo.push(index);
             }
             (
                 Answer::Located(Ok(Some(found))),
-                State::Starting(_) | State::Overdue { .. } | State::Searching { .. },
+                FetchPosition::Starting(_) | FetchPosition::Overdue { .. } | FetchPosition::Searching { .. },
             ) => {
-                lane.state = State::At(found.offset);
+                lane.state = FetchPosition::At(found.offset);
                 self.todo.push(index);
             }
             // There is no record that new: the next one will be.
-            (Answer::Located(Ok(None)), State::Searching { end, .. }) => {
-                lane.state = State::At(end);
+            (Answer::Located(Ok(None)), FetchPosition::Searching { end, .. }) => {
+                lane.state = FetchPosition::At(end);
                 self.todo.push(index);
             }
-            (Answer::Read(Ok(read)), State::At(offset)) if !read.records.is_empty() => {
+            (Answer::Read(Ok(read)), FetchPosition::At(offset)) if !read.records.is_empty() => {
                 let records = Records::new(&self.topic, partition, offset, read);
                 if let Ok(records) = &records {
-                    lane.state = State::At(records.next);
+                    lane.state = FetchPosition::At(records.next);
                     if records.is_void() {
                         return self.todo.push(index);
                     }
@@ -547,10 +554,10 @@ impl Consumer {
             (Answer::Read(Ok(read)), _) if read.watching => {}
             (
                 Answer::Read(Err(ReadError { error: PartitionError::OffsetOutOfRange, ends: Some(ends) })),
-                State::At(at),
+                FetchPosition::At(at),
             ) => {
                 let (start, end) = (ends.log_start, ends.high_watermark);
-                lane.state = State::At(at.clamp(start, end));
+                lane.state = FetchPosition::At(at.clamp(start, end));
                 if at > end {
                     let words = format!(
                         "{}/{partition} has the offsets {start}..{end}; {at} is past its end, so reading goes on at {end}",
@@ -640,11 +647,11 @@ mod tests {
 
     #[test]
     fn a_loss_is_told_at_once_and_a_repair_only_if_it_lasts() {
-        let mut lane = Lane::new(State::At(Offset(5)));
+        let mut lane = ConsumerFetchState::new(FetchPosition::At(Offset(5)));
         let told = (0..2 * FAILURES_MAX).filter(|_| lane.on_damage(PartitionError::StorageFailed));
         assert_eq!(told.collect::<Vec<_>>(), [FAILURES_MAX]);
         let lost = PartitionError::Damaged { from: Offset(5), to: None };
         assert_eq!([lane.on_damage(lost), lane.on_damage(lost)], [true, false]);
-        assert!(Lane::new(State::Resting).on_damage(lost));
+        assert!(ConsumerFetchState::new(FetchPosition::Resting).on_damage(lost));
     }
 }

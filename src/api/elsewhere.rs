@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use highwater_host::NO_SERVICE;
-use highwater_services::wire::Response;
+use highwater_services::wire::ServiceResponse;
 use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionIndex};
 use highwater_shards::mail::{
     Acks, Answer, Appended, Locate, Located, Op, PartitionError, ReadEnds, ReadError, ReadOut, Token,
@@ -16,9 +16,9 @@ use highwater_shards::mail::{
 use highwater_shards::reactor::outside::Answers;
 use tokio::sync::mpsc;
 
-use super::site::Site;
+use super::site::HandleEnv;
 use crate::client::ANSWER_GRACE;
-use crate::client::line::Line;
+use crate::client::line::PipelinedConnection;
 use crate::kafka::api::Call;
 use crate::kafka::errors::ErrorCode;
 use crate::kafka::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, PartitionData};
@@ -41,22 +41,22 @@ const READ_WAIT_MS: i32 = 250;
 const READ_COMMITTED: i8 = 1;
 
 /// An operation to forward to a partition's leader on another node.
-pub(super) struct Job {
+pub(super) struct ForwardedOp {
     pub index: PartitionIndex,
     pub token: Token,
     pub op: Op,
 }
 
 /// A link to one remote node. Calls to a service go out at once, and a task gathers the other operations.
-pub(super) struct Link {
-    road: Road,
-    jobs: mpsc::UnboundedSender<Job>,
+pub(super) struct ForwardingLink {
+    road: OpForwarder,
+    jobs: mpsc::UnboundedSender<ForwardedOp>,
 }
 
-impl Link {
-    pub fn new(node: NodeId, site: &Arc<Site>, topic: &Arc<str>, inbox: &Arc<dyn Answers>) -> Self {
+impl ForwardingLink {
+    pub fn new(node: NodeId, site: &Arc<HandleEnv>, topic: &Arc<str>, inbox: &Arc<dyn Answers>) -> Self {
         let (jobs, queue) = mpsc::unbounded_channel();
-        let road = Road {
+        let road = OpForwarder {
             site: Arc::clone(site),
             topic: Arc::clone(topic),
             inbox: Arc::clone(inbox),
@@ -67,7 +67,7 @@ impl Link {
     }
 
     /// Returns whether an answer will come.
-    pub fn send(&self, job: Job) -> bool {
+    pub fn send(&self, job: ForwardedOp) -> bool {
         let Op::Call(request) = job.op else { return self.jobs.send(job).is_ok() };
         let partitions = vec![PartitionProduceData { index: index(job.index), records: Some(request) }];
         let (inbox, topic) = (Arc::clone(&self.road.inbox), Arc::clone(&self.road.topic));
@@ -96,22 +96,22 @@ fn called(topic: &str, told: PartitionProduceResponse) -> Result<Bytes, Partitio
         }
         _ => return Err(PartitionError::NotOwned),
     };
-    Ok(Response::Refused(why).encode())
+    Ok(ServiceResponse::Refused(why).encode())
 }
 
 #[derive(Clone)]
-struct Road {
-    site: Arc<Site>,
+struct OpForwarder {
+    site: Arc<HandleEnv>,
     topic: Arc<str>,
     inbox: Arc<dyn Answers>,
-    line: Line,
+    line: PipelinedConnection,
 }
 
-impl Road {
-    async fn run(self, mut queue: mpsc::UnboundedReceiver<Job>) {
+impl OpForwarder {
+    async fn run(self, mut queue: mpsc::UnboundedReceiver<ForwardedOp>) {
         let mut jobs = Vec::new();
         while queue.recv_many(&mut jobs, usize::MAX).await > 0 {
-            let (mut appends, mut reads) = (Vec::<Job>::new(), BTreeMap::new());
+            let (mut appends, mut reads) = (Vec::<ForwardedOp>::new(), BTreeMap::new());
             for mut job in jobs.drain(..) {
                 // All reads and lookups have this isolation.
                 if let Op::Committed(op) = job.op {
@@ -196,7 +196,7 @@ impl Road {
         check(told.error_code).map(|()| Offset::from_wire(told.low_watermark).unwrap_or_default())
     }
 
-    async fn append(&self, jobs: Vec<Job>) {
+    async fn append(&self, jobs: Vec<ForwardedOp>) {
         let (mut acks, mut partitions) = (1, Vec::new());
         for job in &jobs {
             let Op::Append { acks: wanted, records, .. } = &job.op else {
@@ -242,8 +242,8 @@ impl Road {
         told.find_map(|told| told.damaged.error()).unwrap_or(error)
     }
 
-    async fn read(&self, jobs: Vec<Job>) {
-        let partition = |job: &Job| {
+    async fn read(&self, jobs: Vec<ForwardedOp>) {
+        let partition = |job: &ForwardedOp| {
             let Op::Read { offset, bytes_max, .. } = &job.op else { unreachable!("only reads are here") };
             FetchPartition {
                 partition: index(job.index),

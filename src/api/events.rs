@@ -11,7 +11,7 @@ use futures_util::Stream;
 use highwater_shards::ids::NodeId;
 use tokio::sync::watch;
 
-use super::site::Site;
+use super::site::HandleEnv;
 use crate::handle::{Error, Result, block_on_for, until_stopped, wait_on};
 use crate::metadata::image::{Image, Topic};
 
@@ -40,7 +40,7 @@ pub enum Event {
 pub struct Events {
     seen: Arc<Image>,
     queue: VecDeque<Event>,
-    news: News,
+    news: ImageWatcher,
 }
 
 impl fmt::Debug for Events {
@@ -50,10 +50,10 @@ impl fmt::Debug for Events {
 }
 
 impl Events {
-    pub(super) fn new(site: &Site) -> Self {
+    pub(super) fn new(site: &HandleEnv) -> Self {
         let mut images = site.images.clone();
         let seen = Arc::clone(&images.borrow_and_update());
-        Self { news: News::new(images), seen, queue: VecDeque::new() }
+        Self { news: ImageWatcher::new(images), seen, queue: VecDeque::new() }
     }
 
     /// Returns the next change, as soon as there is one.
@@ -83,13 +83,13 @@ impl Stream for Events {
     }
 }
 
-type Images = watch::Receiver<Arc<Image>>;
+type ImageReceiver = watch::Receiver<Arc<Image>>;
 
 /// Waits for metadata that a receiver has not seen.
-pub(super) struct News(Pin<Box<dyn Future<Output = (bool, Images)> + Send + Sync>>);
+pub(super) struct ImageWatcher(Pin<Box<dyn Future<Output = (bool, ImageReceiver)> + Send + Sync>>);
 
-impl News {
-    pub fn new(mut images: Images) -> Self {
+impl ImageWatcher {
+    pub fn new(mut images: ImageReceiver) -> Self {
         Self(Box::pin(async move { (images.changed().await.is_ok(), images) }))
     }
 

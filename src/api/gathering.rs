@@ -18,13 +18,13 @@ const COMMIT_MIN: Duration = Duration::from_micros(50);
 
 /// Whether somebody waits for a group.
 #[derive(Debug, Default)]
-pub(super) struct Interest {
+pub(super) struct WaiterInterest {
     is_awaited: AtomicBool,
     /// Sends the group, if it was held.
     release: OnceLock<Waker>,
 }
 
-impl Interest {
+impl WaiterInterest {
     pub fn on_poll(&self) {
         if !self.is_awaited.swap(true, Ordering::SeqCst) {
             fence(Ordering::SeqCst);
@@ -41,15 +41,15 @@ impl Interest {
         if self.is_awaited() {
             return false;
         }
-        self.release.get_or_init(|| Arc::new(Release(release)).into());
+        self.release.get_or_init(|| Arc::new(ReleaseWaker(release)).into());
         fence(Ordering::SeqCst);
         !self.is_awaited()
     }
 }
 
-struct Release<F>(F);
+struct ReleaseWaker<F>(F);
 
-impl<F: Fn()> Wake for Release<F> {
+impl<F: Fn()> Wake for ReleaseWaker<F> {
     fn wake(self: Arc<Self>) {
         self.0();
     }
@@ -57,18 +57,18 @@ impl<F: Fn()> Wake for Release<F> {
 
 /// When one partition's groups are held.
 #[derive(Debug, Default)]
-pub(super) struct Gathering {
+pub(super) struct CoalescingWindow {
     sent_at: Instant,
     until: Instant,
 }
 
-impl Gathering {
+impl CoalescingWindow {
     pub fn on_sent(&mut self, now: Instant) {
         *self = Self { sent_at: now, until: Instant::ZERO };
     }
 
     /// `was_alone` says that the answered group had one call, and no other is under way.
-    pub fn on_answered(&mut self, now: Instant, interest: &Interest, was_alone: bool) {
+    pub fn on_answered(&mut self, now: Instant, interest: &WaiterInterest, was_alone: bool) {
         let took = now.since(self.sent_at);
         if interest.is_awaited() && !was_alone && took >= COMMIT_MIN {
             self.until = now + took.min(HOLD_MAX);
@@ -93,10 +93,10 @@ mod tests {
     #[test]
     fn only_a_caller_that_waited_with_several_calls_is_held_and_not_for_long() {
         let held_for = |took, is_awaited: bool, was_alone| {
-            let (mut gathering, now) = (Gathering::default(), Instant::ZERO + took);
+            let (mut gathering, now) = (CoalescingWindow::default(), Instant::ZERO + took);
             gathering.on_answered(
                 now,
-                &Interest { is_awaited: is_awaited.into(), ..Interest::default() },
+                &WaiterInterest { is_awaited: is_awaited.into(), ..WaiterInterest::default() },
                 was_alone,
             );
             assert_eq!(gathering.holds_until(now + HOLD_MAX), None);
@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn the_first_poll_releases_a_group_for_good() {
-        let (interest, (released, releases)) = (Interest::default(), std::sync::mpsc::channel());
+        let (interest, (released, releases)) = (WaiterInterest::default(), std::sync::mpsc::channel());
         assert!(interest.hold(move || released.send(()).unwrap()));
         interest.on_poll();
         interest.on_poll();

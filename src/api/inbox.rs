@@ -8,22 +8,22 @@ use crossbeam_queue::SegQueue;
 use highwater_shards::mail::{Answer, Token};
 use highwater_shards::reactor::outside::Answers;
 
-/// Handles the responses in an [`Inbox`].
-pub(super) trait Owner: Send + Sync {
+/// Handles the responses in a [`ResponseInbox`].
+pub(super) trait InboxOwner: Send + Sync {
     /// Notifies the owner that responses have arrived, or that no more will arrive. Runs on the shard's thread and must
     /// not block.
     fn on_answers(&self);
 }
 
 /// Queues responses until the producer or consumer that sent the requests processes them.
-pub(super) struct Inbox {
+pub(super) struct ResponseInbox {
     answers: SegQueue<(Token, Answer)>,
     has_ended: AtomicBool,
-    owner: Weak<dyn Owner>,
+    owner: Weak<dyn InboxOwner>,
 }
 
-impl Inbox {
-    pub fn new(owner: Weak<dyn Owner>) -> Arc<Self> {
+impl ResponseInbox {
+    pub fn new(owner: Weak<dyn InboxOwner>) -> Arc<Self> {
         Arc::new(Self { answers: SegQueue::new(), has_ended: AtomicBool::new(false), owner })
     }
 
@@ -41,7 +41,7 @@ impl Inbox {
     }
 }
 
-impl Answers for Inbox {
+impl Answers for ResponseInbox {
     fn on_answer(&self, token: Token, answer: Answer) {
         self.answers.push((token, answer));
         if let Some(owner) = self.owner.upgrade() {

@@ -78,10 +78,10 @@ pub use transaction::Transaction;
 #[cfg(feature = "cli")]
 pub(crate) use {highwater_services::keys::of_key as partition_of_key, record::fetched};
 
-use resident::Waiting;
-use rights::Rights;
+use resident::AnyResidentQueues;
+use rights::HandleRights;
 use service::{Service, ServiceHandle};
-use site::{CHANGE_MAX, Site};
+use site::{CHANGE_MAX, HandleEnv};
 
 use crate::config::{Config, CoreClaims, Loaded, Setting, Sources, check, load};
 use crate::error::{ExitStatus, Failure};
@@ -174,9 +174,9 @@ pub struct Engine {
     addresses: Addresses,
     commands: mpsc::Sender<Command>,
     ready: watch::Receiver<bool>,
-    site: Arc<Site>,
+    site: Arc<HandleEnv>,
     advice: Vec<String>,
-    resident: Option<Waiting>,
+    resident: Option<AnyResidentQueues>,
     /// Whether the topics of each of the program's services are there.
     services: BTreeMap<String, watch::Receiver<Result<()>>>,
     _claims: CoreClaims,
@@ -214,7 +214,7 @@ impl Engine {
         let (extensions, resident, hosts) = on_cores.prepare(&loaded.config, plan.shards.len())?;
         let node = boot_extended(&loaded.config, &plan, &extensions, on_cores.executors.clone())?;
         let client = Client { commands: node.commands.clone() };
-        let site = Site {
+        let site = HandleEnv {
             node: loaded.config.cluster.node_id,
             images: node.images.clone(),
             gates: node.gates.clone(),
@@ -283,7 +283,7 @@ impl Engine {
 
     /// Opens a writer of transactions. An earlier one with this transactional id is ended, and its transaction aborted.
     pub fn transaction(&self, id: &str) -> Pending<Transaction> {
-        Transaction::open(&self.site, id, Rights::ALL)
+        Transaction::open(&self.site, id, HandleRights::ALL)
     }
 
     /// Returns a handle for calling a service, whichever nodes run it. If this program has added the service, this

@@ -130,7 +130,7 @@ pub(crate) fn fetched(data: &PartitionData) -> ReadOut {
 
 /// A consumer group as the reader of one topic.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) struct Readers {
+pub(super) struct GroupTopic {
     pub group: Arc<str>,
     pub topic: TopicId,
 }
@@ -150,7 +150,7 @@ pub struct Records {
     /// Whether compaction has removed records between `from` and `next`.
     pub(super) has_holes: bool,
     /// The group whose member has read the records, and so may commit them.
-    pub(super) read_by: Option<Readers>,
+    pub(super) read_by: Option<GroupTopic>,
 }
 
 impl fmt::Debug for Records {

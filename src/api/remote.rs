@@ -8,14 +8,14 @@ use std::time::Duration;
 use highwater_shards::ids::{LeaderEpoch, NodeId};
 use tokio::sync::{Notify, mpsc, watch};
 
-use super::rights::Rights;
+use super::rights::HandleRights;
 use super::service::{Service, ServiceHandle};
-use super::site::{Ask, Far, Site};
+use super::site::{HandleEnv, MetadataLookup, RemoteEnv};
 use super::{
     ConsumerBuilder, GroupBuilder, ProducerBuilder, QueueBuilder, Transaction, remote_changes, topic_changes,
 };
-use crate::client::line::{Dial, Line};
-use crate::client::{Access, Client, Login};
+use crate::client::line::{ConnectFn, PipelinedConnection};
+use crate::client::{BlockingClient, ClientCredentials, ConnectionSecurity};
 use crate::handle::{Error, ErrorKind, Pending, Result, block_on};
 use crate::kafka::errors::ErrorCode;
 use crate::kafka::messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponse};
@@ -35,7 +35,7 @@ const WITH_IDS: i16 = 10;
 #[non_exhaustive]
 pub struct RemoteBuilder {
     addresses: Vec<String>,
-    access: Access,
+    access: ConnectionSecurity,
 }
 
 impl RemoteBuilder {
@@ -54,7 +54,7 @@ impl RemoteBuilder {
 
     /// Logs in. `mechanism` is `SCRAM-SHA-256`, `SCRAM-SHA-512`, or with TLS `PLAIN`.
     pub fn login(mut self, mechanism: &str, user: &str, password: &str) -> Self {
-        self.access.login = Some(Login {
+        self.access.login = Some(ClientCredentials {
             user: user.into(),
             password: password.to_owned().into(),
             mechanism: mechanism.into(),
@@ -71,16 +71,19 @@ impl RemoteBuilder {
         let (asks, asked) = mpsc::unbounded_channel();
         let stale = Arc::new(Notify::new());
         let (commands, requests) = mpsc::channel(1);
-        let far = Far { access: self.access.clone(), stale: Arc::clone(&stale), asks };
-        let site = Arc::new(Site::far(seen, far, super::Client { commands }));
+        let far = RemoteEnv { access: self.access.clone(), stale: Arc::clone(&stale), asks };
+        let site = Arc::new(HandleEnv::far(seen, far, super::Client { commands }));
         let io = site
             .io()
             .ok_or_else(|| Error::new(ErrorKind::Environment, "the client cannot start its thread"))?;
         let weak = Arc::downgrade(&site);
         let line_to = move |address: &str| {
-            Line::new(weak.upgrade().as_deref().and_then(Site::io), dial(address, &self.access))
+            PipelinedConnection::new(
+                weak.upgrade().as_deref().and_then(HandleEnv::io),
+                dial(address, &self.access),
+            )
         };
-        let lookout = Lookout {
+        let lookout = MetadataRefresher {
             addresses: self.addresses,
             line_to: Box::new(line_to),
             line: None,
@@ -95,9 +98,9 @@ impl RemoteBuilder {
     }
 }
 
-fn dial(address: &str, access: &Access) -> Dial {
+fn dial(address: &str, access: &ConnectionSecurity) -> ConnectFn {
     let (address, access) = (address.to_owned(), access.clone());
-    Arc::new(move || Client::connect_one_with(&address, CONNECT_MAX, &access))
+    Arc::new(move || BlockingClient::connect_one_with(&address, CONNECT_MAX, &access))
 }
 
 /// A client of a cluster, for a process that has no node. It passes the nodes' TLS, logins and ACLs as a Kafka client
@@ -105,7 +108,7 @@ fn dial(address: &str, access: &Access) -> Dial {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Remote {
-    site: Arc<Site>,
+    site: Arc<HandleEnv>,
 }
 
 impl Remote {
@@ -120,7 +123,7 @@ impl Remote {
     /// `addresses` are the Kafka ports of some nodes, as `HOST:PORT` with commas between.
     pub fn builder(addresses: &str) -> RemoteBuilder {
         let addresses = addresses.split(',').map(|address| address.trim().to_owned()).collect();
-        RemoteBuilder { addresses, access: Access::default() }
+        RemoteBuilder { addresses, access: ConnectionSecurity::default() }
     }
 
     /// Returns a handle for calling the service `name`. Blocks until a node has described it.
@@ -160,7 +163,7 @@ impl Remote {
     /// Like [`Engine::transaction`](super::Engine::transaction). The first record for a topic blocks until a node has
     /// described it.
     pub fn transaction(&self, id: &str) -> Pending<Transaction> {
-        Transaction::open(&self.site, id, Rights::ALL)
+        Transaction::open(&self.site, id, HandleRights::ALL)
     }
 
     /// Like [`Engine::create_topic`](super::Engine::create_topic).
@@ -185,19 +188,19 @@ impl Remote {
 }
 
 /// Keeps the metadata of the topics in use up to date.
-struct Lookout {
+struct MetadataRefresher {
     /// The nodes to ask, in turn. `connection` leads to the first.
     addresses: Vec<String>,
-    line_to: Box<dyn Fn(&str) -> Line + Send + Sync>,
-    line: Option<Line>,
+    line_to: Box<dyn Fn(&str) -> PipelinedConnection + Send + Sync>,
+    line: Option<PipelinedConnection>,
     images: watch::Sender<Arc<Image>>,
     topics: BTreeSet<String>,
     /// Since when, and in how many responses in a row, a topic of the image has been unknown.
     missing: BTreeMap<Arc<str>, (tokio::time::Instant, usize)>,
 }
 
-impl Lookout {
-    async fn run(mut self, mut asks: mpsc::UnboundedReceiver<Ask>, stale: Arc<Notify>) {
+impl MetadataRefresher {
+    async fn run(mut self, mut asks: mpsc::UnboundedReceiver<MetadataLookup>, stale: Arc<Notify>) {
         loop {
             tokio::select! {
                 Some((topic, done)) = asks.recv() => drop(done.send(self.look_up(topic).await)),

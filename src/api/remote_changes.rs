@@ -7,7 +7,7 @@ use highwater_shards::ids::TopicId;
 use highwater_shards::reactor::clock;
 use tokio::sync::mpsc;
 
-use crate::api::site::{CHANGE_MAX, Site};
+use crate::api::site::{CHANGE_MAX, HandleEnv};
 use crate::client::ANSWER_GRACE;
 use crate::entropy::entropy;
 use crate::handle::{Error, ErrorKind, Result};
@@ -52,7 +52,7 @@ fn check(name: &str, code: i16, message: Option<String>) -> Result<()> {
     ))
 }
 
-pub async fn create_topic(site: &Arc<Site>, topic: NewTopic) -> Result<()> {
+pub async fn create_topic(site: &Arc<HandleEnv>, topic: NewTopic) -> Result<()> {
     let topics = vec![CreatableTopic {
         name: topic.name,
         num_partitions: topic.partitions.map_or(-1, |count| count.try_into().unwrap_or(i32::MAX)),
@@ -65,7 +65,7 @@ pub async fn create_topic(site: &Arc<Site>, topic: NewTopic) -> Result<()> {
     response.topics.into_iter().try_for_each(|told| check(&told.name, told.error_code, told.error_message))
 }
 
-pub async fn delete_topic(site: &Arc<Site>, name: String) -> Result<()> {
+pub async fn delete_topic(site: &Arc<HandleEnv>, name: String) -> Result<()> {
     let request =
         DeleteTopicsRequest { topics: Vec::new(), topic_names: vec![name.clone()], timeout_ms: TIMEOUT_MS };
     let response = site.call_any(5..=5, ANSWER_MAX, request).await?;
@@ -73,7 +73,7 @@ pub async fn delete_topic(site: &Arc<Site>, name: String) -> Result<()> {
 }
 
 /// Answers what a queue asks of a node's control core when it opens.
-pub async fn serve_queues(site: Weak<Site>, mut commands: mpsc::Receiver<Command>) {
+pub async fn serve_queues(site: Weak<HandleEnv>, mut commands: mpsc::Receiver<Command>) {
     while let Some(command) = commands.recv().await {
         let Command::Request { request: Request::Queues(changes), reply } = command else { continue };
         let Some(site) = site.upgrade() else { return };
@@ -92,7 +92,7 @@ pub async fn serve_queues(site: Weak<Site>, mut commands: mpsc::Receiver<Command
     }
 }
 
-async fn configure(site: &Arc<Site>, group: &str, settings: Vec<ConfigChange>) -> Result<()> {
+async fn configure(site: &Arc<HandleEnv>, group: &str, settings: Vec<ConfigChange>) -> Result<()> {
     let set = |ConfigChange { key, op }| {
         let ConfigOp::Set(value) = op else { unreachable!("a queue only sets values") };
         AlterableConfig { name: key, config_operation: 0, value: Some(value) }
@@ -106,7 +106,7 @@ async fn configure(site: &Arc<Site>, group: &str, settings: Vec<ConfigChange>) -
 }
 
 /// A share group consumes a topic once a member has been assigned a part of it. So one joins, and leaves again.
-async fn open_queue(site: &Arc<Site>, group: &str, topic: TopicId) -> Result<()> {
+async fn open_queue(site: &Arc<HandleEnv>, group: &str, topic: TopicId) -> Result<()> {
     let id = entropy().map_err(|error| Error::new(ErrorKind::Environment, error.to_string()))?;
     let join = ShareGroupHeartbeatRequest {
         group_id: group.to_owned(),
@@ -123,7 +123,7 @@ async fn open_queue(site: &Arc<Site>, group: &str, topic: TopicId) -> Result<()>
     }
 }
 
-async fn join_and_leave(site: &Arc<Site>, join: &ShareGroupHeartbeatRequest) -> Result<()> {
+async fn join_and_leave(site: &Arc<HandleEnv>, join: &ShareGroupHeartbeatRequest) -> Result<()> {
     let group = &join.group_id;
     let not_yet =
         || Error::new(ErrorKind::NotAvailable, format!("no coordinator assigns the topic to `{group}`"));

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::site::Site;
+use super::site::HandleEnv;
 use crate::handle::{Error, Result};
 use crate::kafka::security::{Operation, Resource, SecurityConfig};
 use crate::metadata::group_config::authorize_letters;
@@ -11,9 +11,9 @@ use crate::metadata::request::ConfigChange;
 use crate::metadata::security::authorizer::Subject;
 
 #[derive(Clone, Debug)]
-pub(super) struct Rights(Option<Arc<Subject>>);
+pub(super) struct HandleRights(Option<Arc<Subject>>);
 
-impl Rights {
+impl HandleRights {
     /// Those of the program itself. The nodes check a remote client.
     pub const ALL: Self = Self(None);
 
@@ -26,16 +26,21 @@ impl Rights {
         Self(Some(Arc::new(users[1..].iter().fold(subject, |subject, alias| subject.also_named(alias)))))
     }
 
-    pub fn allow(&self, site: &Site, operation: Operation, resource: Resource<'_>) -> bool {
+    pub fn allow(&self, site: &HandleEnv, operation: Operation, resource: Resource<'_>) -> bool {
         self.0.as_ref().is_none_or(|subject| site.images.borrow().allows(subject, operation, resource))
     }
 
-    pub fn check(&self, site: &Site, operation: Operation, resource: Resource<'_>) -> Result<()> {
+    pub fn check(&self, site: &HandleEnv, operation: Operation, resource: Resource<'_>) -> Result<()> {
         self.allow(site, operation, resource).then_some(()).ok_or_else(|| Error::denied(resource.parts().1))
     }
 
     /// Checks a change of a group's settings, as the Kafka front does.
-    pub fn check_settings(&self, site: &Site, group: &str, changes: &mut Vec<ConfigChange>) -> Result<()> {
+    pub fn check_settings(
+        &self,
+        site: &HandleEnv,
+        group: &str,
+        changes: &mut Vec<ConfigChange>,
+    ) -> Result<()> {
         self.check(site, Operation::AlterConfigs, Resource::Group(group))?;
         let authorize = |operation, topic: &str| self.check(site, operation, Resource::Topic(topic));
         authorize_letters(&site.image(), self.0.as_deref(), group, changes, authorize)?

@@ -10,25 +10,25 @@ use highwater_shards::ids::{NodeId, PartitionIndex, TopicId};
 use highwater_shards::mail::{Answer, Op, PartitionError, Token};
 use highwater_shards::reactor::outside::{Answers, Visitor};
 
-use super::elsewhere::{Job, Link};
-use super::site::Site;
+use super::elsewhere::{ForwardedOp, ForwardingLink};
+use super::site::HandleEnv;
 use crate::handle::{Error, Result};
 use crate::metadata::image::{Image, Topic};
 
 /// Routes a producer's or consumer's operations to the partition leaders of one topic.
-pub(super) struct Roads {
+pub(super) struct LeaderRoutes {
     topic: Arc<str>,
     /// The topic's id. A recreated topic of the same name has another id, and its offsets are unrelated.
     pub id: TopicId,
-    site: Arc<Site>,
+    site: Arc<HandleEnv>,
     inbox: Arc<dyn Answers>,
     /// One channel to each local shard.
     here: Vec<Visitor>,
-    elsewhere: Mutex<BTreeMap<NodeId, Link>>,
+    elsewhere: Mutex<BTreeMap<NodeId, ForwardingLink>>,
 }
 
-impl Roads {
-    pub fn new(topic: &Topic, site: &Arc<Site>, inbox: Arc<dyn Answers>) -> Self {
+impl LeaderRoutes {
+    pub fn new(topic: &Topic, site: &Arc<HandleEnv>, inbox: Arc<dyn Answers>) -> Self {
         Self {
             topic: Arc::clone(&topic.name),
             id: topic.id,
@@ -83,15 +83,15 @@ impl Roads {
             return shard.map(|shard| self.here[usize::from(shard.0)].submit(token, partition, op)).is_some();
         }
         let mut elsewhere = self.elsewhere.lock().unwrap_or_else(PoisonError::into_inner);
-        let link = || Link::new(node, &self.site, &self.topic, &self.inbox);
-        elsewhere.entry(node).or_insert_with(link).send(Job { index, token, op })
+        let link = || ForwardingLink::new(node, &self.site, &self.topic, &self.inbox);
+        elsewhere.entry(node).or_insert_with(link).send(ForwardedOp { index, token, op })
     }
 }
 
-struct Once(tokio::sync::mpsc::UnboundedSender<Option<Answer>>);
+struct SingleAnswer(tokio::sync::mpsc::UnboundedSender<Option<Answer>>);
 
 // Only the first event counts, and nobody may be waiting any more.
-impl Answers for Once {
+impl Answers for SingleAnswer {
     fn on_answer(&self, _: Token, answer: Answer) {
         let _ = self.0.send(Some(answer));
     }
@@ -102,10 +102,12 @@ impl Answers for Once {
 }
 
 /// Runs one operation at a partition's leader.
-pub(super) async fn run_once(site: &Arc<Site>, topic: &Topic, index: u32, op: Op) -> Answer {
+pub(super) async fn run_once(site: &Arc<HandleEnv>, topic: &Topic, index: u32, op: Op) -> Answer {
     let (sender, mut answers) = tokio::sync::mpsc::unbounded_channel();
-    let (roads, refusal) =
-        (Roads::new(topic, site, Arc::new(Once(sender))), Answer::refusal(&op, PartitionError::NotLeader));
+    let (roads, refusal) = (
+        LeaderRoutes::new(topic, site, Arc::new(SingleAnswer(sender))),
+        Answer::refusal(&op, PartitionError::NotLeader),
+    );
     match roads.submit(index, Token(0), op) {
         Ok(true) => answers.recv().await.flatten().unwrap_or(refusal),
         _ => refusal,

@@ -5,9 +5,9 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use highwater_host::{Guest, Queues, Services, ShardHost};
-use highwater_queues::Limits;
-use highwater_services::service::Program;
+use highwater_host::{Guest, QueuesGuest, ServicesGuest, ShardHost};
+use highwater_queues::QueueLimits;
+use highwater_services::service::ServiceProgram;
 use highwater_shards::front::Front;
 use highwater_shards::ids::ShardId;
 use highwater_shards::reactor::boot::Executors;
@@ -15,11 +15,11 @@ use highwater_shards::reactor::boot::Executors;
 use highwater_shards::reactor::glommio::HostedShard;
 use tokio::sync::watch;
 
-use super::host::Hosts;
+use super::host::HostsShared;
 use super::protocol::{ProtocolContext, ProtocolFront};
-use super::resident::{self, Resident, Waiting};
+use super::resident::{self, AnyResidentQueues, Resident};
 use super::service::{self, Service};
-use super::site::Site;
+use super::site::HandleEnv;
 use super::{Settings, Topic};
 use crate::config::{Config, Loaded, Memory, Mode, memory_limit};
 use crate::error::{ExitStatus, Failure};
@@ -27,7 +27,7 @@ use crate::handle::{Error, ErrorKind};
 use crate::metadata::image::Image;
 use crate::metadata::request::{Reply, Request};
 use crate::runtime::boot::Node;
-use crate::runtime::fronts::{Extensions, Protocol};
+use crate::runtime::fronts::{Protocol, ShardExtensions};
 
 /// A [`Config`] plus your application's extensions: custom protocols, per-core state and executors. Pass it to
 /// [`Engine::start`](super::Engine::start).
@@ -40,22 +40,22 @@ pub struct Serving {
 /// The embedding program's extensions to a node: custom protocols, per-core state and executors.
 #[derive(Clone, Default)]
 pub struct OnCores {
-    protocols: Vec<Listening>,
-    services: BTreeMap<String, (Topic, Arc<Program>)>,
+    protocols: Vec<ProtocolListener>,
+    services: BTreeMap<String, (Topic, Arc<ServiceProgram>)>,
     topics: Vec<Topic>,
-    resident: Option<Prepare>,
+    resident: Option<PrepareResidents>,
     pub(super) executors: Option<Executors>,
 }
 
 /// A protocol with an address. A [`super::Protocol`] is made once its context is known.
 #[derive(Clone)]
-enum Listening {
+enum ProtocolListener {
     Front(Protocol),
     Tasks(Arc<dyn Fn(ProtocolContext) -> Protocol + Send + Sync>),
 }
 
 /// What runs on the shards, the residents' queues, and what the hosts share.
-type Prepared = (Extensions, Option<Waiting>, Arc<Hosts>);
+type PreparedExtensions = (ShardExtensions, Option<AnyResidentQueues>, Arc<HostsShared>);
 
 impl fmt::Debug for Serving {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -65,7 +65,8 @@ impl fmt::Debug for Serving {
 
 /// Sets up the application's `Resident` objects, given the number of shards. Returns their request queues, and the
 /// function that makes them.
-type Prepare = Arc<dyn Fn(&Config, usize) -> std::io::Result<(Waiting, MakeGuest)> + Send + Sync>;
+type PrepareResidents =
+    Arc<dyn Fn(&Config, usize) -> std::io::Result<(AnyResidentQueues, MakeGuest)> + Send + Sync>;
 type MakeGuest = Box<dyn Fn(ShardId) -> Box<dyn Guest> + Send + Sync>;
 
 impl Config {
@@ -280,14 +281,14 @@ impl Serving {
     where
         F: Front<View = Arc<Image>, Request = Request, Reply = Reply>,
     {
-        self.on_cores.protocols.push(Listening::Front(Protocol::new(Some(address), make)));
+        self.on_cores.protocols.push(ProtocolListener::Front(Protocol::new(Some(address), make)));
         self
     }
 
     /// Adds a service; see [`Config::service`].
     #[must_use]
     pub fn service<S: Service>(mut self, topic: Topic, make: impl Fn() -> S + Send + Sync + 'static) -> Self {
-        let (name, program) = (topic.0.name.clone(), Program::new(&topic.0.name, make));
+        let (name, program) = (topic.0.name.clone(), ServiceProgram::new(&topic.0.name, make));
         self.on_cores.services.insert(name, (topic, Arc::new(program)));
         self
     }
@@ -300,7 +301,7 @@ impl Serving {
         make: impl Fn() -> P + Send + Sync + 'static,
     ) -> Self {
         let make = Arc::new(make);
-        self.on_cores.protocols.push(Listening::Tasks(Arc::new(move |context| {
+        self.on_cores.protocols.push(ProtocolListener::Tasks(Arc::new(move |context| {
             let (make, context) = (Arc::clone(&make), Arc::new(context));
             Protocol::new(Some(address), move |shard| ProtocolFront::new(make(), &context, shard)).movable()
         })));
@@ -315,7 +316,7 @@ impl Serving {
         let make: Arc<dyn Fn(ShardId) -> R + Send + Sync> = Arc::new(make);
         let prepare = move |config: &Config, shards| {
             let (waiting, guest) = resident::prepare(Arc::clone(&make), config, shards)?;
-            Ok((Arc::new(waiting) as Waiting, Box::new(guest) as MakeGuest))
+            Ok((Arc::new(waiting) as AnyResidentQueues, Box::new(guest) as MakeGuest))
         };
         self.on_cores.resident = Some(Arc::new(prepare));
         self
@@ -331,7 +332,7 @@ impl Serving {
 }
 
 impl OnCores {
-    pub(super) fn prepare(&self, config: &Config, shards: usize) -> Result<Prepared, Failure> {
+    pub(super) fn prepare(&self, config: &Config, shards: usize) -> Result<PreparedExtensions, Failure> {
         let resident =
             self.resident.as_ref().map(|prepare| prepare(config, shards)).transpose().map_err(|error| {
                 Failure::new(
@@ -340,12 +341,12 @@ impl OnCores {
                 )
             })?;
         let (waiting, resident) = resident.unzip();
-        let hosts = Hosts::new(config.storage.data_dir.clone(), shards);
+        let hosts = HostsShared::new(config.storage.data_dir.clone(), shards);
         let memory = Memory::plan(config, memory_limit(), shards);
         let tails = Arc::default();
         let listening = self.protocols.iter().enumerate().map(|(index, protocol)| match protocol {
-            Listening::Front(protocol) => protocol.clone(),
-            Listening::Tasks(make) => {
+            ProtocolListener::Front(protocol) => protocol.clone(),
+            ProtocolListener::Tasks(make) => {
                 // The seed is for SCRAM, which these protocols do not speak.
                 let security = config.security.clients.of_sessions([0; 32]);
                 let kafka = memory.bound(config).kafka;
@@ -369,14 +370,14 @@ impl OnCores {
         let bytes_max = memory.of_queues();
         let make_host = move |shard| {
             let mut host = ShardHost::new(node, shard, shared.driver(shard), bytes_max);
-            host.add(Box::new(Services::new(programs.clone())));
-            host.add(Box::new(Queues::new(&Limits::USUAL)));
+            host.add(Box::new(ServicesGuest::new(programs.clone())));
+            host.add(Box::new(QueuesGuest::new(&QueueLimits::USUAL)));
             if let Some(make) = &resident {
                 host.add(make(shard));
             }
             host
         };
-        let extensions = Extensions {
+        let extensions = ShardExtensions {
             protocols: listening.collect(),
             host: Some(Arc::new(make_host)),
             has_resident: waiting.is_some(),
@@ -387,13 +388,15 @@ impl OnCores {
     /// Lets hosts and protocols begin. Returns for each service whether its topics are there.
     pub(super) fn start(
         &self,
-        hosts: &Hosts,
-        site: &Arc<Site>,
+        hosts: &HostsShared,
+        site: &Arc<HandleEnv>,
         node: &Node,
         config: &Config,
     ) -> BTreeMap<String, watch::Receiver<crate::Result<()>>> {
         // Threads that a pinned shard started would share its core.
-        if !self.services.is_empty() || self.protocols.iter().any(|of| matches!(of, Listening::Tasks(_))) {
+        if !self.services.is_empty()
+            || self.protocols.iter().any(|of| matches!(of, ProtocolListener::Tasks(_)))
+        {
             let _ = (site.alarm(), site.io());
         } else if config.cluster.mode == Mode::Cluster {
             site.io();

@@ -11,9 +11,9 @@ use highwater_shards::reactor::outside::Gate;
 use tokio::sync::{Notify, mpsc, watch};
 
 use super::Client;
-use super::alarm::Alarm;
-use crate::client::Access;
-use crate::client::line::{Io, Line};
+use super::alarm::TimerThread;
+use crate::client::ConnectionSecurity;
+use crate::client::line::{ClientIoThread, PipelinedConnection};
 use crate::control::forming::show;
 use crate::error::Failure;
 use crate::handle::{Error, ErrorKind, Pending, Result, block_on};
@@ -28,31 +28,31 @@ use crate::metadata::topic_config::{TopicDefaults, partition_config};
 use crate::runtime::{Command, KafkaRoute, NodeClient, ask};
 
 /// The id under which an idempotent producer writes.
-pub(super) type Identity = (ProducerId, ProducerEpoch);
+pub(super) type ProducerIdAndEpoch = (ProducerId, ProducerEpoch);
 
-pub(super) struct Site {
+pub(super) struct HandleEnv {
     pub node: NodeId,
     pub images: watch::Receiver<Arc<Image>>,
     pub gates: Vec<Gate>,
     pub client: Client,
     pub defaults: TopicDefaults,
-    pub alarm: OnceLock<Alarm>,
-    pub io: OnceLock<Option<Io>>,
-    pub far: Option<Far>,
+    pub alarm: OnceLock<TimerThread>,
+    pub io: OnceLock<Option<ClientIoThread>>,
+    pub far: Option<RemoteEnv>,
 }
 
 /// What handles have in a process without a node.
-pub(super) struct Far {
-    pub access: Access,
+pub(super) struct RemoteEnv {
+    pub access: ConnectionSecurity,
     /// Asks for new metadata.
     pub stale: Arc<Notify>,
     /// Asks for the metadata of one more topic, or without one whether any node answers.
-    pub asks: mpsc::UnboundedSender<Ask>,
+    pub asks: mpsc::UnboundedSender<MetadataLookup>,
 }
 
-pub(super) type Ask = (Option<String>, tokio::sync::oneshot::Sender<Result<()>>);
+pub(super) type MetadataLookup = (Option<String>, tokio::sync::oneshot::Sender<Result<()>>);
 
-impl Far {
+impl RemoteEnv {
     pub fn look_up(&self, topic: Option<&str>) -> Pending<()> {
         let (done, outcome) = Pending::channel(Error::stopped);
         // Without the task, `done` is dropped.
@@ -67,24 +67,24 @@ pub(super) const CHANGE_MAX: Duration = Duration::from_secs(30);
 /// How long a node may take to name a coordinator.
 const FIND_MAX: Duration = Duration::from_secs(5);
 
-impl fmt::Debug for Site {
+impl fmt::Debug for HandleEnv {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "node {}", self.node)
     }
 }
 
-impl Site {
-    pub fn far(images: watch::Receiver<Arc<Image>>, far: Far, client: Client) -> Self {
+impl HandleEnv {
+    pub fn far(images: watch::Receiver<Arc<Image>>, far: RemoteEnv, client: Client) -> Self {
         let (gates, defaults, alarm, io) = Default::default();
         // No broker's id is that large.
         Self { node: NodeId(u32::MAX), images, gates, client, defaults, alarm, io, far: Some(far) }
     }
 
     /// Returns the thread for connections and background tasks.
-    pub fn io(&self) -> Option<&Io> {
+    pub fn io(&self) -> Option<&ClientIoThread> {
         let failed = |error: &_| tracing::error!(%error, "the engine cannot start a thread, so it reaches no other node");
         // In a node, a shard may be the sender or wait for it.
-        self.io.get_or_init(|| Io::start(self.far.is_some()).inspect_err(failed).ok()).as_ref()
+        self.io.get_or_init(|| ClientIoThread::start(self.far.is_some()).inspect_err(failed).ok()).as_ref()
     }
 
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
@@ -161,8 +161,8 @@ impl Site {
         Arc::clone(&self.images.borrow())
     }
 
-    pub fn alarm(&self) -> &Alarm {
-        self.alarm.get_or_init(Alarm::start)
+    pub fn alarm(&self) -> &TimerThread {
+        self.alarm.get_or_init(TimerThread::start)
     }
 
     pub fn batch_bytes_max(&self, topic: &Topic, image: &Image) -> usize {
@@ -175,9 +175,9 @@ impl Site {
     }
 
     /// Returns a new connection to any node, including the local one.
-    pub fn line(self: &Arc<Self>, node: NodeId) -> Line {
+    pub fn line(self: &Arc<Self>, node: NodeId) -> PipelinedConnection {
         let site = Arc::clone(self);
-        Line::new(self.io(), Arc::new(move || site.connect(node)))
+        PipelinedConnection::new(self.io(), Arc::new(move || site.connect(node)))
     }
 
     pub fn connect(&self, node: NodeId) -> std::result::Result<NodeClient, Failure> {
@@ -207,7 +207,7 @@ impl Site {
     }
 
     /// Returns an id for a new idempotent producer.
-    pub async fn new_identity(self: &Arc<Self>) -> Result<Identity> {
+    pub async fn new_identity(self: &Arc<Self>) -> Result<ProducerIdAndEpoch> {
         if self.far.is_some() {
             for node in Vec::from_iter(self.image().nodes.keys().copied()) {
                 let request = InitProducerIdRequest { transactional_id: None, ..Default::default() };

@@ -8,8 +8,8 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use futures_util::Stream;
 
-use super::events::News;
-use super::site::Site;
+use super::events::ImageWatcher;
+use super::site::HandleEnv;
 use crate::handle::{Error, Pending, Result, block_on_for, wait_on};
 use crate::metadata::key_values::{KeyValues, StoreOp};
 use crate::metadata::request::{Reply, Request, Why};
@@ -25,7 +25,7 @@ use crate::metadata::request::{Reply, Request, Why};
 /// Operations fail while any node runs an older release that lacks this store. Once the store has been used, a node
 /// with such a release can no longer join the cluster.
 #[derive(Clone, Debug)]
-pub struct Store(pub(super) Arc<Site>);
+pub struct Store(pub(super) Arc<HandleEnv>);
 
 impl Store {
     /// Returns the value of `key`, if it has one.
@@ -51,7 +51,7 @@ impl Store {
         images.mark_changed();
         Changes {
             prefix: owned(prefix),
-            news: News::new(images),
+            news: ImageWatcher::new(images),
             seen: BTreeMap::new(),
             queue: VecDeque::new(),
         }
@@ -100,7 +100,7 @@ impl Store {
 #[non_exhaustive]
 pub struct Changes {
     prefix: Bytes,
-    news: News,
+    news: ImageWatcher,
     seen: BTreeMap<Bytes, Bytes>,
     queue: VecDeque<(Bytes, Option<Bytes>)>,
 }
@@ -158,7 +158,7 @@ impl<T> Future for Upcoming<'_, T> {
 }
 
 /// Commits `op`, and waits until this node has applied it. Returns `false` if a compare-and-set did not match.
-async fn commit(site: &Site, op: StoreOp) -> Result<bool> {
+async fn commit(site: &HandleEnv, op: StoreOp) -> Result<bool> {
     let Some(Reply::Store(result)) = site.client.ask(Request::Store(op)).await else {
         return Err(Error::stopped().unknown());
     };

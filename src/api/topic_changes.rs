@@ -7,7 +7,7 @@ use highwater_shards::ids::{Offset, PartitionIndex};
 use highwater_shards::mail::{Answer, Op};
 use highwater_shards::reactor::clock;
 
-use super::site::{CHANGE_MAX, Site};
+use super::site::{CHANGE_MAX, HandleEnv};
 use super::{Topic, remote_changes, roads, service};
 use crate::handle::{Error, ErrorKind, Pending};
 use crate::metadata::request::{Reply, Request, TopicRef};
@@ -17,7 +17,7 @@ const RETRY: Duration = Duration::from_millis(100);
 /// A failure to create a declared topic is logged after so many attempts, since a cluster's nodes start one by one.
 const QUIET_ATTEMPTS: u32 = 30;
 
-pub(super) fn create(site: &Arc<Site>, Topic(topic): Topic) -> Pending<()> {
+pub(super) fn create(site: &Arc<HandleEnv>, Topic(topic): Topic) -> Pending<()> {
     let (site, name) = (Arc::clone(site), topic.name.clone());
     Pending::begun(async move {
         match site.far {
@@ -28,7 +28,7 @@ pub(super) fn create(site: &Arc<Site>, Topic(topic): Topic) -> Pending<()> {
     })
 }
 
-pub(super) fn ensure(site: &Arc<Site>, topic: Topic) -> Pending<()> {
+pub(super) fn ensure(site: &Arc<HandleEnv>, topic: Topic) -> Pending<()> {
     let (site, name) = (Arc::clone(site), topic.0.name.clone());
     let created = create(&site, topic);
     Pending::new(async move {
@@ -40,7 +40,7 @@ pub(super) fn ensure(site: &Arc<Site>, topic: Topic) -> Pending<()> {
 }
 
 /// Creates a topic that the program has declared, and keeps trying while the cluster lacks nodes.
-pub(super) async fn create_declared(site: Arc<Site>, Topic(mut topic): Topic) {
+pub(super) async fn create_declared(site: Arc<HandleEnv>, Topic(mut topic): Topic) {
     if topic.config.iter().all(|(name, _)| name != "min.insync.replicas") {
         let half = topic.replication_factor.unwrap_or(1).div_ceil(2);
         topic.config.push(("min.insync.replicas".into(), Some(half.to_string())));
@@ -56,7 +56,7 @@ pub(super) async fn create_declared(site: Arc<Site>, Topic(mut topic): Topic) {
     }
 }
 
-pub(super) fn delete(site: &Arc<Site>, name: &str) -> Pending<()> {
+pub(super) fn delete(site: &Arc<HandleEnv>, name: &str) -> Pending<()> {
     let (site, name) = (Arc::clone(site), name.to_owned());
     Pending::begun(async move {
         if site.far.is_some() {
@@ -72,7 +72,7 @@ pub(super) fn delete(site: &Arc<Site>, name: &str) -> Pending<()> {
     })
 }
 
-pub(super) fn trim(site: &Arc<Site>, topic: &str, partition: u32, before: u64) -> Pending<()> {
+pub(super) fn trim(site: &Arc<HandleEnv>, topic: &str, partition: u32, before: u64) -> Pending<()> {
     let (site, name) = (Arc::clone(site), topic.to_owned());
     Pending::begun(async move {
         site.learn(&name).await?;

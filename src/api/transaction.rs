@@ -19,9 +19,9 @@ use tokio::time::Instant;
 
 use super::group::Group;
 use super::record::{Record, Records};
-use super::rights::Rights;
-use super::site::Site;
-use crate::client::line::Line;
+use super::rights::HandleRights;
+use super::site::HandleEnv;
+use crate::client::line::PipelinedConnection;
 use crate::handle::{Error, ErrorKind, Pending, Result};
 use crate::kafka::api::Call;
 use crate::kafka::errors::ErrorCode;
@@ -37,25 +37,25 @@ const REQUEST_MAX: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
-struct Content {
+struct TransactionContent {
     batches: BTreeMap<(Arc<str>, u32), Vec<BatchWriter>>,
     bytes: usize,
     /// The next offsets of each group's member, by topic and partition.
-    offsets: BTreeMap<Committer, BTreeMap<(String, u32), u64>>,
+    offsets: BTreeMap<CommittingMember, BTreeMap<(String, u32), u64>>,
 }
 
 /// A group, and the id and epoch of one of its members.
-pub(super) type Committer = (String, String, i32);
-type Order = (Content, oneshot::Sender<Result<()>>);
+pub(super) type CommittingMember = (String, String, i32);
+type TransactionCommit = (TransactionContent, oneshot::Sender<Result<()>>);
 
 /// Writes transactions under one transactional id, one after the other. Opening it ends an earlier holder of the id.
 #[non_exhaustive]
 pub struct Transaction {
-    site: Arc<Site>,
-    rights: Rights,
-    content: Content,
+    site: Arc<HandleEnv>,
+    rights: HandleRights,
+    content: TransactionContent,
     turn: u32,
-    orders: mpsc::UnboundedSender<Order>,
+    orders: mpsc::UnboundedSender<TransactionCommit>,
 }
 
 impl fmt::Debug for Transaction {
@@ -65,13 +65,13 @@ impl fmt::Debug for Transaction {
 }
 
 impl Transaction {
-    pub(super) fn open(site: &Arc<Site>, id: &str, rights: Rights) -> Pending<Self> {
+    pub(super) fn open(site: &Arc<HandleEnv>, id: &str, rights: HandleRights) -> Pending<Self> {
         if let Err(error) = rights.check(site, Operation::Write, Resource::TransactionalId(id)) {
             return Pending::ready(Err(error));
         }
         let (done, opened) = Pending::channel(Error::stopped);
         let (lines, coordinators, sequences) = Default::default();
-        let mut writer = Writer {
+        let mut writer = TransactionWriter {
             site: Arc::clone(site),
             id: id.to_owned(),
             producer: (-1, -1),
@@ -81,9 +81,14 @@ impl Transaction {
             sequences,
         };
         site.spawn(async move {
-            let (orders, mut queue) = mpsc::unbounded_channel::<Order>();
-            let handle =
-                Self { site: Arc::clone(&writer.site), rights, content: Content::default(), turn: 0, orders };
+            let (orders, mut queue) = mpsc::unbounded_channel::<TransactionCommit>();
+            let handle = Self {
+                site: Arc::clone(&writer.site),
+                rights,
+                content: TransactionContent::default(),
+                turn: 0,
+                orders,
+            };
             // Nobody may be waiting, here and below.
             let _ = done.send(writer.begin_anew(Instant::now() + COMMIT_MAX).await.map(|()| handle));
             while let Some((content, done)) = queue.recv().await {
@@ -151,18 +156,18 @@ impl Transaction {
 
     /// Drops what was added since the last commit or abort.
     pub fn abort(&mut self) {
-        self.content = Content::default();
+        self.content = TransactionContent::default();
     }
 }
 
-struct Writer {
-    site: Arc<Site>,
+struct TransactionWriter {
+    site: Arc<HandleEnv>,
     id: String,
     /// The producer's id and epoch.
     producer: (i64, i16),
     /// Whether no transaction is open, and `sequences` is right.
     is_clean: bool,
-    lines: BTreeMap<NodeId, Line>,
+    lines: BTreeMap<NodeId, PipelinedConnection>,
     /// What a process without a node has been told, until a request fails.
     coordinators: Mutex<BTreeMap<(ResourceType, String), Option<NodeId>>>,
     sequences: BTreeMap<(Arc<str>, u32), u32>,
@@ -170,13 +175,13 @@ struct Writer {
 
 /// Which node a request is for.
 #[derive(Clone, Copy)]
-enum To<'a> {
+enum RequestDestination<'a> {
     Transactions,
     Group(&'a str),
     Leader(&'a str, u32),
 }
 
-impl Writer {
+impl TransactionWriter {
     /// Aborts what is open, and begins the sequence numbers anew. A writer that has been replaced is refused.
     async fn begin_anew(&mut self, until: Instant) -> Result<()> {
         self.connect();
@@ -184,7 +189,9 @@ impl Writer {
         let transaction_timeout_ms = COMMIT_MAX.as_millis() as i32;
         let request =
             InitProducerIdRequest { transactional_id, transaction_timeout_ms, producer_id, producer_epoch };
-        let response = self.ask(To::Transactions, 4, request, until, |response| response.error_code).await?;
+        let response = self
+            .ask(RequestDestination::Transactions, 4, request, until, |response| response.error_code)
+            .await?;
         (self.producer, self.is_clean) = ((response.producer_id, response.producer_epoch), true);
         self.sequences.clear();
         Ok(())
@@ -198,7 +205,7 @@ impl Writer {
         }
     }
 
-    async fn commit(&mut self, content: Content) -> Result<()> {
+    async fn commit(&mut self, content: TransactionContent) -> Result<()> {
         if content.batches.is_empty() && content.offsets.is_empty() {
             return Ok(());
         }
@@ -215,12 +222,18 @@ impl Writer {
         }
         let (transactional_id, (producer_id, producer_epoch)) = (self.id.clone(), self.producer);
         let request = EndTxnRequest { transactional_id, producer_id, producer_epoch, committed: true };
-        let ended = self.ask(To::Transactions, 3, request, until, |response| response.error_code).await;
+        let ended = self
+            .ask(RequestDestination::Transactions, 3, request, until, |response| response.error_code)
+            .await;
         self.is_clean = ended.is_ok();
         ended.map(drop).map_err(Error::unknown)
     }
 
-    async fn write(&mut self, Content { batches, offsets, .. }: Content, until: Instant) -> Result<()> {
+    async fn write(
+        &mut self,
+        TransactionContent { batches, offsets, .. }: TransactionContent,
+        until: Instant,
+    ) -> Result<()> {
         let (producer_id, producer_epoch) = self.producer;
         let mut topics = BTreeMap::<String, Vec<i32>>::new();
         let mut sealed = Vec::new();
@@ -253,7 +266,7 @@ impl Writer {
                     .flat_map(|topic| &topic.results_by_partition);
                 cause(results.map(|result| result.partition_error_code))
             };
-            self.ask(To::Transactions, 3, request, until, code).await?;
+            self.ask(RequestDestination::Transactions, 3, request, until, code).await?;
         }
         try_join_all(sealed.into_iter().map(|(place, batches)| self.produce(place, batches, until))).await?;
         for (committer, offsets) in offsets {
@@ -276,7 +289,7 @@ impl Writer {
             let timeout_ms = REQUEST_MAX.as_millis() as i32;
             let request =
                 ProduceRequest { transactional_id: Some(self.id.clone()), acks: -1, timeout_ms, topic_data };
-            self.ask(To::Leader(&name, index), 11, request, until, |response| {
+            self.ask(RequestDestination::Leader(&name, index), 11, request, until, |response| {
                 cause(
                     response
                         .responses
@@ -292,7 +305,7 @@ impl Writer {
 
     async fn commit_offsets(
         &self,
-        committer: Committer,
+        committer: CommittingMember,
         offsets: BTreeMap<(String, u32), u64>,
         until: Instant,
     ) -> Result<()> {
@@ -304,7 +317,7 @@ impl Writer {
             producer_epoch,
             group_id: group_id.clone(),
         };
-        self.ask(To::Transactions, 3, request, until, |response| response.error_code).await?;
+        self.ask(RequestDestination::Transactions, 3, request, until, |response| response.error_code).await?;
         let topic = |((name, index), next): ((String, u32), u64)| {
             let (partition_index, committed_offset) = (index.cast_signed(), next.cast_signed());
             let partitions = vec![TxnOffsetCommitRequestPartition {
@@ -327,14 +340,14 @@ impl Writer {
         let code = |response: &TxnOffsetCommitResponse| {
             cause(response.topics.iter().flat_map(|topic| &topic.partitions).map(|told| told.error_code))
         };
-        self.ask(To::Group(&group_id), 3, request, until, code).await.map(drop)
+        self.ask(RequestDestination::Group(&group_id), 3, request, until, code).await.map(drop)
     }
 
-    async fn node_of(&self, to: To<'_>) -> Result<Option<NodeId>> {
+    async fn node_of(&self, to: RequestDestination<'_>) -> Result<Option<NodeId>> {
         let of = match to {
-            To::Transactions => Resource::TransactionalId(&self.id),
-            To::Group(group) => Resource::Group(group),
-            To::Leader(topic, index) => {
+            RequestDestination::Transactions => Resource::TransactionalId(&self.id),
+            RequestDestination::Group(group) => Resource::Group(group),
+            RequestDestination::Leader(topic, index) => {
                 return Ok(self
                     .site
                     .image()
@@ -354,7 +367,7 @@ impl Writer {
     /// Repeats a request until it succeeds, fails for good, or it is `until`. All of them may come twice.
     async fn ask<C: Call<Response: Send> + Clone + Send + 'static>(
         &self,
-        to: To<'_>,
+        to: RequestDestination<'_>,
         version: i16,
         request: C,
         until: Instant,

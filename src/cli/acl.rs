@@ -9,8 +9,8 @@ use clap::{ArgGroup, Args, Subcommand};
 use serde_json::Value;
 
 use super::NodeArgs;
-use super::connect::Connection;
-use super::output::{Table, check_code, pretty, print, refused};
+use super::connect::KafkaConnection;
+use super::output::{TextTable, check_code, pretty, print, refused};
 use crate::error::{ExitStatus, Failure};
 use crate::kafka::messages::security::*;
 use crate::kafka::security::acls::ANY;
@@ -185,7 +185,7 @@ impl AclArgs {
     /// `fits(acl, name)`.
     fn find(
         &self,
-        client: &mut Connection,
+        client: &mut KafkaConnection,
         fits: impl Fn(&Acl, &str) -> bool,
     ) -> Result<BTreeSet<Acl>, Failure> {
         let all = DescribeAclsRequest {
@@ -252,7 +252,7 @@ impl AclArgs {
                 rows.map(|row| Value::from_iter(COLUMNS.map(str::to_lowercase).into_iter().zip(row)));
             return print(out, &pretty(&objects.collect()));
         }
-        let mut table = Table::text(&COLUMNS);
+        let mut table = TextTable::text(&COLUMNS);
         rows.for_each(|row| table.row(row.map(str::to_owned)));
         print(out, &format!("{heading}{}", table.render("")))
     }

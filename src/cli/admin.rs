@@ -16,7 +16,7 @@ use super::AdminArgs;
 use super::output::{printable, refused, show};
 use super::patience::first_to_answer;
 use super::progress::step;
-use crate::client::{Access, Login, Transport};
+use crate::client::{BlockingStream, ClientCredentials, ConnectionSecurity};
 use crate::config::HostPort;
 use crate::error::{ExitStatus, Failure};
 
@@ -24,7 +24,7 @@ const ANSWER_BYTES_MAX: usize = 64 << 20;
 
 /// A node's HTTP response. A body that is not valid JSON is stored as a JSON string.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Answer {
+pub(super) struct AdminResponse {
     pub status: u16,
     pub body: Value,
 }
@@ -33,9 +33,9 @@ pub(super) struct Answer {
 pub(super) const LOOK_AGAIN: Duration = Duration::from_millis(300);
 
 /// Sends the commands' HTTP requests to a node. Tests substitute a fake node with scripted responses.
-pub(super) trait Admin {
-    fn get(&mut self, path: &str) -> Result<Answer, Failure>;
-    fn post(&mut self, path: &str, body: &Value) -> Result<Answer, Failure>;
+pub(super) trait AdminApi {
+    fn get(&mut self, path: &str) -> Result<AdminResponse, Failure>;
+    fn post(&mut self, path: &str, body: &Value) -> Result<AdminResponse, Failure>;
     /// Waits for `time`. Returns false if the command's timeout has expired.
     fn pause(&mut self, time: Duration) -> bool;
 }
@@ -47,28 +47,34 @@ impl AdminArgs {
 
     /// Sends a GET request for `path`. Each call gets the full `--timeout`.
     pub(super) fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Failure> {
-        Client::new(self)?.get(path)?.read()
+        AdminHttpClient::new(self)?.get(path)?.read()
     }
 
     /// Sends a POST request to `path`, with the same retries as [`change`]. Each call gets the full `--timeout`.
     pub(super) fn post<T: DeserializeOwned>(&self, path: &str, body: &Value) -> Result<T, Failure> {
-        insist(&mut Client::new(self)?, path, body)?.read()
+        insist(&mut AdminHttpClient::new(self)?, path, body)?.read()
     }
 
     /// Returns a function like [`Self::post`] whose calls all go to the same node.
     #[cfg(feature = "remote")]
-    pub(super) fn one_node(&self) -> Result<impl Fn(&str, &Value) -> Result<Answer, Failure>, Failure> {
-        let mut client = Client::new(self)?;
+    pub(super) fn one_node(
+        &self,
+    ) -> Result<impl Fn(&str, &Value) -> Result<AdminResponse, Failure>, Failure> {
+        let mut client = AdminHttpClient::new(self)?;
         let chosen = client
             .on_any(|client, at, access| client.get_from(at, access, "/healthz").map(|_| at.to_owned()))?;
         client.ports.retain(|(at, _)| *at == chosen);
         Ok(move |path: &str, body: &Value| {
-            insist(&mut Client { until: Instant::now() + client.timeout, ..client.clone() }, path, body)
+            insist(
+                &mut AdminHttpClient { until: Instant::now() + client.timeout, ..client.clone() },
+                path,
+                body,
+            )
         })
     }
 }
 
-impl Answer {
+impl AdminResponse {
     /// Deserializes the body of a successful response. Otherwise fails with the node's error message.
     pub fn read<T: DeserializeOwned>(&self) -> Result<T, Failure> {
         let said =
@@ -95,11 +101,11 @@ impl Answer {
 
 /// Posts `body` to `path`, and returns the node's success message. Retries for as long as the node answers `try_again`,
 /// up to the command's timeout.
-pub(super) fn change(node: &mut dyn Admin, path: &str, body: &Value) -> Result<String, Failure> {
+pub(super) fn change(node: &mut dyn AdminApi, path: &str, body: &Value) -> Result<String, Failure> {
     Ok(insist(node, path, body)?.read::<Value>()?["done"].as_str().unwrap_or("done").to_owned())
 }
 
-fn insist(node: &mut dyn Admin, path: &str, body: &Value) -> Result<Answer, Failure> {
+fn insist(node: &mut dyn AdminApi, path: &str, body: &Value) -> Result<AdminResponse, Failure> {
     let mut is_announced = false;
     loop {
         let answer = node.post(path, body)?;
@@ -122,15 +128,15 @@ fn unreachable(why: String) -> Failure {
 }
 
 #[derive(Clone)]
-pub(super) struct Client {
+pub(super) struct AdminHttpClient {
     /// The admin addresses to try, each with its TLS and login settings. Never empty.
-    ports: Vec<(String, Access)>,
+    ports: Vec<(String, ConnectionSecurity)>,
     timeout: Duration,
     /// The deadline for retries.
     until: Instant,
 }
 
-impl Client {
+impl AdminHttpClient {
     pub(super) fn new(args: &AdminArgs) -> Result<Self, Failure> {
         let access = args.access.resolve()?;
         let ports =
@@ -141,7 +147,7 @@ impl Client {
     /// Tries `attempt` on the admin addresses, and returns the first success.
     fn on_any<T: Send + 'static>(
         &self,
-        attempt: impl Fn(&Self, &str, &Access) -> Result<T, Failure> + Clone + Send + 'static,
+        attempt: impl Fn(&Self, &str, &ConnectionSecurity) -> Result<T, Failure> + Clone + Send + 'static,
     ) -> Result<T, Failure> {
         let client = self.clone();
         let attempt = move |at: &str| {
@@ -157,11 +163,16 @@ impl Client {
         })
     }
 
-    fn get_from(&self, at: &str, access: &Access, path: &str) -> Result<Answer, Failure> {
+    fn get_from(&self, at: &str, access: &ConnectionSecurity, path: &str) -> Result<AdminResponse, Failure> {
         self.talk(&mut *access.open(at, self.timeout)?, at, &request("GET", path, at, access, ""))
     }
 
-    fn talk(&self, stream: &mut dyn Transport, at: &str, request: &str) -> Result<Answer, Failure> {
+    fn talk(
+        &self,
+        stream: &mut dyn BlockingStream,
+        at: &str,
+        request: &str,
+    ) -> Result<AdminResponse, Failure> {
         // A node may refuse a request before it has read all of it, so the answer is read in any case.
         let _ = stream.write_all(request.as_bytes()).and_then(|()| stream.flush());
         let (mut bytes, mut chunk, until) = (Vec::new(), [0; 16 << 10], Instant::now() + self.timeout);
@@ -184,13 +195,13 @@ impl Client {
         let why = format!(
             "{at} did not answer in HTTP; is it the admin port of a node, and does it need https://?"
         );
-        Answer::parse(&bytes).ok_or_else(|| unreachable(why))
+        AdminResponse::parse(&bytes).ok_or_else(|| unreachable(why))
     }
 }
 
 /// Parses one `--admin` address. A loopback address without a scheme uses plain HTTP, because an admin port on
 /// loopback usually has no TLS.
-fn port(text: &str, mut access: Access) -> Result<(String, Access), Failure> {
+fn port(text: &str, mut access: ConnectionSecurity) -> Result<(String, ConnectionSecurity), Failure> {
     let usage = || {
         Failure::new(ExitStatus::Usage, format!("--admin {text}: expected HOST:PORT, such as 127.0.0.1:9094"))
     };
@@ -209,8 +220,8 @@ fn port(text: &str, mut access: Access) -> Result<(String, Access), Failure> {
 }
 
 /// Writes a request in HTTP/1.0, so that the response is not chunked and ends when the connection closes.
-fn request(method: &str, path: &str, at: &str, access: &Access, body: &str) -> Zeroizing<String> {
-    let basic = |Login { user, password, .. }: &Login| {
+fn request(method: &str, path: &str, at: &str, access: &ConnectionSecurity, body: &str) -> Zeroizing<String> {
+    let basic = |ClientCredentials { user, password, .. }: &ClientCredentials| {
         format!("Authorization: Basic {}\r\n", BASE64_STANDARD.encode(format!("{user}:{}", **password)))
     };
     let login = access.login.as_ref().map(basic).unwrap_or_default();
@@ -218,13 +229,13 @@ fn request(method: &str, path: &str, at: &str, access: &Access, body: &str) -> Z
     format!("{method} {path} HTTP/1.0\r\nHost: {at}\r\n{login}{content}\r\n{body}").into()
 }
 
-impl Admin for Client {
-    fn get(&mut self, path: &str) -> Result<Answer, Failure> {
+impl AdminApi for AdminHttpClient {
+    fn get(&mut self, path: &str) -> Result<AdminResponse, Failure> {
         let path = path.to_owned();
         self.on_any(move |client, at, access| client.get_from(at, access, &path))
     }
 
-    fn post(&mut self, path: &str, body: &Value) -> Result<Answer, Failure> {
+    fn post(&mut self, path: &str, body: &Value) -> Result<AdminResponse, Failure> {
         // A change goes to one node only. A frozen node still accepts connections, so a read chooses the node.
         let (mut stream, at, access) = self.on_any(|client, at, access| {
             if client.ports.len() > 1 {
@@ -264,17 +275,29 @@ mod tests {
         (at, asked)
     }
 
-    fn client(at: &str) -> Client {
-        Client::new(&AdminArgs { admin: at.into(), json: false, timeout_s: 20, access: Default::default() })
-            .unwrap()
+    fn client(at: &str) -> AdminHttpClient {
+        AdminHttpClient::new(&AdminArgs {
+            admin: at.into(),
+            json: false,
+            timeout_s: 20,
+            access: Default::default(),
+        })
+        .unwrap()
     }
 
     #[test]
     fn a_password_leaves_the_host_only_with_tls() {
-        let login = Login { user: "me".into(), password: "pw".to_owned().into(), mechanism: String::new() };
+        let login = ClientCredentials {
+            user: "me".into(),
+            password: "pw".to_owned().into(),
+            mechanism: String::new(),
+        };
         let sent = |text| {
-            let (at, access) =
-                port(text, Access { tls: true, login: Some(login.clone()), ..Access::default() }).unwrap();
+            let (at, access) = port(
+                text,
+                ConnectionSecurity { tls: true, login: Some(login.clone()), ..ConnectionSecurity::default() },
+            )
+            .unwrap();
             (access.tls, request("GET", "/", &at, &access, "").contains("Authorization: Basic bWU6cHc=\r\n"))
         };
         assert_eq!(["n1.example:1", "https://[::1]:1/"].map(sent), [(true, true); 2]);
@@ -308,11 +331,12 @@ mod tests {
         let unused = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
         let failure = client(&unused).get("/cluster").unwrap_err();
         assert!(failure.message.contains("nothing listens on"), "{failure}");
-        assert_eq!(port("nowhere", Access::default()).err().unwrap().status, ExitStatus::Usage);
+        assert_eq!(port("nowhere", ConnectionSecurity::default()).err().unwrap().status, ExitStatus::Usage);
         let silent = TcpListener::bind("127.0.0.1:0").unwrap();
         let at = silent.local_addr().unwrap().to_string();
-        let failure =
-            Client { timeout: Duration::from_millis(50), ..client(&at) }.get("/cluster").unwrap_err();
+        let failure = AdminHttpClient { timeout: Duration::from_millis(50), ..client(&at) }
+            .get("/cluster")
+            .unwrap_err();
         assert!(failure.message.contains("did not answer in time"), "{failure}");
     }
 }

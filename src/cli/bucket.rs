@@ -9,7 +9,7 @@ use serde_json::json;
 use super::AdminArgs;
 use super::admin::report;
 use super::output::{count, printable, show, size};
-use super::progress::Progress;
+use super::progress::ProgressLine;
 use crate::error::{ExitStatus, Failure};
 
 pub(super) const HELP: &str = "\
@@ -26,16 +26,16 @@ Examples:
 #[non_exhaustive]
 pub enum BucketCommand {
     /// Download and check all histories, and upload again what is lost while a replica has it
-    Verify(VerifyArgs),
+    Verify(BucketVerifyArgs),
     /// Give up records that neither the bucket nor a replica has, so that consumers pass over them
-    AcceptLoss(AcceptLossArgs),
+    AcceptLoss(BucketAcceptLossArgs),
     /// Let a cluster that was restored from an older backup write to its bucket again, without the newer records there
     Resume(ResumeArgs),
 }
 
 /// The arguments of `highwater bucket verify`.
 #[derive(Debug, Args)]
-pub struct VerifyArgs {
+pub struct BucketVerifyArgs {
     /// Only this topic or partition
     #[arg(value_name = "TOPIC[:PARTITION]", value_parser = scope)]
     only: Option<Scope>,
@@ -48,7 +48,7 @@ pub struct VerifyArgs {
 
 /// The arguments of `highwater bucket accept-loss`.
 #[derive(Debug, Args)]
-pub struct AcceptLossArgs {
+pub struct BucketAcceptLossArgs {
     /// Every tiered topic
     #[arg(long, conflicts_with = "only", required_unless_present = "only")]
     all: bool,
@@ -56,7 +56,7 @@ pub struct AcceptLossArgs {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    verify: VerifyArgs,
+    verify: BucketVerifyArgs,
 }
 
 /// The arguments of `highwater bucket resume`.
@@ -101,10 +101,10 @@ impl BucketCommand {
 }
 
 /// `is_accepted` is `None` if nobody has asked to give anything up.
-fn verify(args: &VerifyArgs, is_accepted: Option<bool>, out: &mut dyn Write) -> Result<(), Failure> {
+fn verify(args: &BucketVerifyArgs, is_accepted: Option<bool>, out: &mut dyn Write) -> Result<(), Failure> {
     let (mut scope, mut all) = (args.only.clone().unwrap_or_default(), Findings::default());
     (scope.offset, scope.accept_loss) = (args.offset, is_accepted == Some(true));
-    let (mut result, mut progress) = (Ok(()), Progress::new());
+    let (mut result, mut progress) = (Ok(()), ProgressLine::new());
     while result.is_ok() {
         result = args.admin.post("/bucket/verify", &json!(scope)).map(|more| all.append(more));
         let Some((topic, index, offset)) = &all.next else { break };

@@ -10,11 +10,11 @@ use serde_json::json;
 
 use super::AdminArgs;
 use super::moves::{not_a_member, summary};
-use super::orders::Order;
-use super::output::{Outcome, pretty, print, printable, refused};
+use super::orders::SupervisorCommand;
+use super::output::{CommandResults, pretty, print, printable, refused};
 use super::serve::{Overrides, load_or_refuse, with_file};
 use super::values::key_and_value;
-use crate::config::reload::{Difference, effective};
+use crate::config::reload::{ConfigDifference, effective};
 use crate::config::{Memory, memory_limit, render_effective, render_reference};
 use crate::error::{ExitStatus, Failure};
 use crate::runtime::boot::{check_files, plan_cores};
@@ -83,11 +83,13 @@ impl ConfigCommand {
         match self {
             Self::ShowDefault => print(out, &render_reference()),
             Self::Check(args) => print(out, &check(args)?),
-            Self::Diff(nodes) => nodes.run(&Order::Diff, "a reload applies it", out),
-            Self::Reload(nodes) => nodes.run(&Order::Reload, "applied", out),
-            Self::Set { settings, nodes } => {
-                nodes.run(&Order::Set(settings.clone()), "applied until the next reload or restart", out)
-            }
+            Self::Diff(nodes) => nodes.run(&SupervisorCommand::Diff, "a reload applies it", out),
+            Self::Reload(nodes) => nodes.run(&SupervisorCommand::Reload, "applied", out),
+            Self::Set { settings, nodes } => nodes.run(
+                &SupervisorCommand::Set(settings.clone()),
+                "applied until the next reload or restart",
+                out,
+            ),
         }
     }
 }
@@ -95,7 +97,7 @@ impl ConfigCommand {
 impl NodesArgs {
     /// Sends a request to the selected nodes, and prints the changed configuration keys that each node reports. Each
     /// key is labeled either "needs a restart" or with the text in `live`.
-    fn run(&self, order: &Order, live: &str, out: &mut dyn Write) -> Result<(), Failure> {
+    fn run(&self, order: &SupervisorCommand, live: &str, out: &mut dyn Write) -> Result<(), Failure> {
         let answers = match self.node.map(NodeId) {
             Some(node) => {
                 // A node that is in no cluster yet knows no ids, and still takes commands.
@@ -105,11 +107,11 @@ impl NodesArgs {
                 }
                 [(node, Ok(order.give(&self.admin, node)?))].into()
             }
-            None => order.give_all::<Vec<Difference>>(&self.admin)?,
+            None => order.give_all::<Vec<ConfigDifference>>(&self.admin)?,
         };
-        let mut outcome = Outcome::new(self.admin.json);
+        let mut outcome = CommandResults::new(self.admin.json);
         for (node, answer) in answers {
-            let line = |it: &Difference| {
+            let line = |it: &ConfigDifference| {
                 let effect = if it.needs_restart { "needs a restart" } else { live };
                 printable(&format!("node {node}: {}: {} -> {} ({effect})", it.key, it.old, it.new))
             };

@@ -10,12 +10,12 @@ use zeroize::Zeroizing;
 use super::patience::first_to_answer;
 use super::progress::warn_of_strays;
 use super::serve::read_file;
-use crate::client::{Access, Client, Login, Transport};
+use crate::client::{BlockingClient, BlockingStream, ClientCredentials, ConnectionSecurity};
 use crate::config::ENV_PASSWORD;
 use crate::error::{ExitStatus, Failure};
 
 /// A connection to the Kafka port of a node.
-pub(super) type Connection = Client<Box<dyn Transport>>;
+pub(super) type KafkaConnection = BlockingClient<Box<dyn BlockingStream>>;
 
 /// The flags for commands that use a node's Kafka port: address, credentials, timeout and output format.
 #[derive(Debug, Clone, Args)]
@@ -82,27 +82,27 @@ pub struct AccessArgs {
     #[arg(long, value_name = "NAME", help_heading = "Access")]
     mechanism: Option<String>,
     #[arg(skip)]
-    password: Password,
+    password: CachedPassword,
 }
 
 /// Caches the password, because `--password-file` may name a pipe, which can be read only once.
 #[derive(Clone, Default)]
-struct Password(Arc<OnceLock<Result<Zeroizing<String>, Failure>>>);
+struct CachedPassword(Arc<OnceLock<Result<Zeroizing<String>, Failure>>>);
 
-impl std::fmt::Debug for Password {
+impl std::fmt::Debug for CachedPassword {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("hidden")
     }
 }
 
 impl AccessArgs {
-    pub(super) fn resolve(&self) -> Result<Access, Failure> {
+    pub(super) fn resolve(&self) -> Result<ConnectionSecurity, Failure> {
         let login = |user: &String| {
             let password = self.password.0.get_or_init(|| self.read_password()).clone()?;
             let mechanism = self.mechanism.as_deref().unwrap_or("SCRAM-SHA-256").to_uppercase();
-            Ok::<_, Failure>(Login { user: user.clone(), password, mechanism })
+            Ok::<_, Failure>(ClientCredentials { user: user.clone(), password, mechanism })
         };
-        Ok(Access {
+        Ok(ConnectionSecurity {
             tls: self.tls.unwrap_or(self.tls_ca.is_some() || self.tls_cert.is_some()),
             is_network_trusted: self.tls == Some(false),
             ca_file: self.tls_ca.clone(),
@@ -153,7 +153,7 @@ impl AccessArgs {
 
     /// Logs in on a blocking stream, which must have TLS if the flags ask for it.
     pub fn log_in(&self, stream: impl std::io::Read + std::io::Write, address: &str) -> Result<(), Failure> {
-        Client::start_with(stream, address, &self.resolve()?).map(drop)
+        BlockingClient::start_with(stream, address, &self.resolve()?).map(drop)
     }
 }
 
@@ -168,9 +168,9 @@ impl NodeArgs {
     }
 
     /// Connects to the first of the bootstrap addresses that answers.
-    pub(super) fn connect(&self) -> Result<Connection, Failure> {
+    pub(super) fn connect(&self) -> Result<KafkaConnection, Failure> {
         let (timeout, access) = (self.timeout(), self.access.resolve()?);
-        let connect = move |at: &str| Client::connect_one_with(at, timeout, &access);
+        let connect = move |at: &str| BlockingClient::connect_one_with(at, timeout, &access);
         first_to_answer(self.addresses().collect(), connect).map_err(|failures| {
             let empty = || Failure::new(ExitStatus::Usage, "--bootstrap is empty; expected HOST:PORT");
             let mut failure = failures.into_iter().next().unwrap_or_else(empty);
@@ -186,7 +186,7 @@ impl NodeArgs {
     }
 
     /// Connects to an address that the cluster advertises.
-    pub(super) fn connect_to(&self, address: &str) -> Result<Connection, Failure> {
-        Client::connect_one_with(address, self.timeout(), &self.access.resolve()?)
+    pub(super) fn connect_to(&self, address: &str) -> Result<KafkaConnection, Failure> {
+        BlockingClient::connect_one_with(address, self.timeout(), &self.access.resolve()?)
     }
 }

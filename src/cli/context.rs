@@ -12,7 +12,7 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 
 use super::serve::read_file;
-use crate::config::yaml::{self, Node, Value};
+use crate::config::yaml::{self, YamlNode, YamlValue};
 use crate::config::{CONTEXT_KEYS, ENV_CONTEXT, ENV_PASSWORD, env_name};
 
 /// The context file's keys that hold paths. A relative path is resolved against the file's folder, and `~/`
@@ -20,13 +20,13 @@ use crate::config::{CONTEXT_KEYS, ENV_CONTEXT, ENV_PASSWORD, env_name};
 const PATHS: [&str; 4] = ["tls_ca", "tls_cert", "tls_key", "password_file"];
 
 /// Looks up an environment variable.
-type Variable<'a> = &'a dyn Fn(&str) -> Option<OsString>;
+type EnvLookup<'a> = &'a dyn Fn(&str) -> Option<OsString>;
 
 /// Returns the command line `line`, with missing flags filled in from environment variables and the context file.
 pub(super) fn complete(
     mut cli: clap::Command,
     mut line: Vec<OsString>,
-    variable: Variable<'_>,
+    variable: EnvLookup<'_>,
 ) -> Result<Vec<OsString>, clap::Error> {
     let matches = cli.try_get_matches_from_mut(&line)?;
     let (mut command, mut matches) = (&cli, &matches);
@@ -62,7 +62,7 @@ pub(super) fn complete(
 
 /// Returns the path of the file with saved connection settings. A name such as `prod` means
 /// `~/.config/highwater/prod.yaml`. Without a name, returns `default.yaml` in that folder, if the file exists.
-fn locate(name: Option<OsString>, variable: Variable<'_>) -> Option<PathBuf> {
+fn locate(name: Option<OsString>, variable: EnvLookup<'_>) -> Option<PathBuf> {
     let home = || variable("HOME").map(|home| Path::new(&home).join(".config"));
     let folder = variable("XDG_CONFIG_HOME").map(PathBuf::from).or_else(home).map(|at| at.join("highwater"));
     match name {
@@ -72,13 +72,13 @@ fn locate(name: Option<OsString>, variable: Variable<'_>) -> Option<PathBuf> {
     }
 }
 
-fn read(path: &Path, variable: Variable<'_>) -> Result<BTreeMap<String, OsString>, String> {
+fn read(path: &Path, variable: EnvLookup<'_>) -> Result<BTreeMap<String, OsString>, String> {
     let (name, text) = read_file(path).map_err(|failure| failure.message)?;
     let root = yaml::parse(&text).map_err(|error| format!("{name}, line {}: {error}", error.line))?;
     let expected = |line| {
         format!("{name}, line {line}: expected one of the keys {}, and a value", CONTEXT_KEYS.join(", "))
     };
-    let Value::Section(entries) = root.value else { return Err(expected(root.line)) };
+    let YamlValue::Section(entries) = root.value else { return Err(expected(root.line)) };
     let mut values = BTreeMap::new();
     for entry in entries {
         let value = text_of(&entry.value).filter(|_| CONTEXT_KEYS.contains(&&*entry.key));
@@ -94,11 +94,11 @@ fn read(path: &Path, variable: Variable<'_>) -> Result<BTreeMap<String, OsString
 }
 
 /// Formats a YAML value as a flag argument. List items are joined with commas.
-fn text_of(node: &Node) -> Option<String> {
+fn text_of(node: &YamlNode) -> Option<String> {
     match &node.value {
-        Value::Text(text) => Some(text.clone()),
-        Value::List(items) => Some(items.iter().map(text_of).collect::<Option<Vec<_>>>()?.join(",")),
-        Value::Empty | Value::Section(_) => None,
+        YamlValue::Text(text) => Some(text.clone()),
+        YamlValue::List(items) => Some(items.iter().map(text_of).collect::<Option<Vec<_>>>()?.join(",")),
+        YamlValue::Empty | YamlValue::Section(_) => None,
     }
 }
 

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::AdminArgs;
-use super::output::{Table, count, printable, refused};
+use super::output::{TextTable, count, printable, refused};
 use super::progress::step;
 use crate::error::Failure;
 
@@ -13,19 +13,19 @@ use crate::error::Failure;
 const BATCH: usize = 4;
 
 #[derive(Deserialize, Default)]
-pub(super) struct Placement {
-    pub nodes: Vec<Node>,
+pub(super) struct CoreLayout {
+    pub nodes: Vec<NodeCores>,
 }
 
 #[derive(Deserialize)]
-pub(super) struct Node {
+pub(super) struct NodeCores {
     pub id: NodeId,
     cores: u16,
-    pub replicas: Vec<Replica>,
+    pub replicas: Vec<ReplicaCore>,
 }
 
 #[derive(Deserialize)]
-pub(super) struct Replica {
+pub(super) struct ReplicaCore {
     pub topic: String,
     pub partition: u32,
     pub core: u16,
@@ -33,7 +33,7 @@ pub(super) struct Replica {
 }
 
 #[derive(Serialize)]
-pub(super) struct Move {
+pub(super) struct CoreMove {
     pub node: NodeId,
     pub topic: String,
     pub partition: u32,
@@ -41,31 +41,31 @@ pub(super) struct Move {
 }
 
 #[derive(Deserialize)]
-struct Outcome {
+struct CoreMoveResults {
     errors: Vec<Option<String>>,
 }
 
-impl Placement {
+impl CoreLayout {
     /// Asks the nodes. Those of older releases are left out.
     pub fn of(admin: &AdminArgs) -> Self {
         admin.get("/cluster/cores").unwrap_or_default()
     }
 
     /// Returns the moves that even out each node's cores.
-    pub fn plan(&self) -> Vec<Move> {
+    pub fn plan(&self) -> Vec<CoreMove> {
         let replicas =
             self.nodes.iter().flat_map(|node| node.replicas.iter().map(|replica| (node.id, replica)));
-        let planned = |(node, of): (NodeId, &Replica)| {
-            Some(Move { node, topic: of.topic.clone(), partition: of.partition, core: of.planned? })
+        let planned = |(node, of): (NodeId, &ReplicaCore)| {
+            Some(CoreMove { node, topic: of.topic.clone(), partition: of.partition, core: of.planned? })
         };
         replicas.filter_map(planned).collect()
     }
 
     /// Renders the plan, if any node has one.
     pub fn render(&self) -> String {
-        let mut table = Table::text(&["NODE", "CORES", "REPLICAS ON A CORE", "MOVES"]);
+        let mut table = TextTable::text(&["NODE", "CORES", "REPLICAS ON A CORE", "MOVES"]);
         for node in &self.nodes {
-            let spread = |core_of: fn(&Replica) -> u16| {
+            let spread = |core_of: fn(&ReplicaCore) -> u16| {
                 let counts =
                     (0..node.cores).map(|core| node.replicas.iter().filter(|of| core_of(of) == core).count());
                 format!("{} to {}", counts.clone().min().unwrap_or(0), counts.max().unwrap_or(0))
@@ -84,14 +84,14 @@ impl Placement {
 }
 
 /// Makes the moves, and fails if any replica has stayed.
-pub(super) fn carry_out(admin: &AdminArgs, moves: &[Move]) -> Result<(), Failure> {
+pub(super) fn carry_out(admin: &AdminArgs, moves: &[CoreMove]) -> Result<(), Failure> {
     let mut stayed = 0;
     for batch in moves.chunk_by(|one, next| one.node == next.node).flat_map(|of_node| of_node.chunks(BATCH)) {
         let list =
             batch.iter().map(|of| json!({ "topic": of.topic, "partition": of.partition, "core": of.core }));
         let body = json!({ "node": batch[0].node, "moves": Vec::from_iter(list) });
-        let Outcome { errors } = admin.post("/partitions/move-core", &body)?;
-        for (Move { node, topic, partition, .. }, why) in batch.iter().zip(errors) {
+        let CoreMoveResults { errors } = admin.post("/partitions/move-core", &body)?;
+        for (CoreMove { node, topic, partition, .. }, why) in batch.iter().zip(errors) {
             let Some(why) = why else { continue };
             step(&printable(&format!("{topic}:{partition} stays on its core of node {node}: {why}")));
             stayed += 1;

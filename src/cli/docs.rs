@@ -66,7 +66,7 @@ pub struct VersionArgs {
 /// The output of `highwater version --json`. A running node parses this output before it restarts into a newly
 /// installed binary, so other releases must be able to read it.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Release {
+pub(super) struct VersionInfo {
     pub version: String,
     #[serde(default)]
     pub commit: String,
@@ -76,7 +76,7 @@ pub(super) struct Release {
 impl VersionArgs {
     /// Prints the version, the commit and the highest feature level of this program.
     pub fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
-        let own = Release {
+        let own = VersionInfo {
             version: env!("CARGO_PKG_VERSION").into(),
             commit: COMMIT.into(),
             feature_level: FeatureLevel::HIGHEST.0,

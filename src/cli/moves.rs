@@ -11,38 +11,38 @@ use serde_json::{Value, json};
 
 use super::AdminArgs;
 use super::output::{count, list, refused};
-use super::progress::{Progress, step};
+use super::progress::{ProgressLine, step};
 use crate::error::Failure;
-use crate::metadata::balance::Reason;
-use crate::runtime::layout::{Layout, Partition};
+use crate::metadata::balance::MoveReason;
+use crate::runtime::layout::{ClusterLayout, PartitionLayout};
 
 /// Maximum number of partitions in one request.
 const REQUEST_PARTITIONS_MAX: usize = 1000;
 
 /// A partition and its target replicas.
-pub(super) struct Move<'a> {
-    pub partition: &'a Partition,
+pub(super) struct PartitionMove<'a> {
+    pub partition: &'a PartitionLayout,
     pub to: Vec<NodeId>,
     /// Why the planner has chosen the move, if it has.
-    pub reason: Option<Reason>,
+    pub reason: Option<MoveReason>,
     /// Whether the move is only waited for.
     pub has_begun: bool,
 }
 
 /// How many partitions move at a time.
 #[derive(Debug, Args)]
-pub(super) struct Pace {
+pub(super) struct MoveLimitArgs {
     /// Number of partitions that are copied at the same time
-    #[arg(long, value_name = "N", default_value_t = Pace::USUAL.parallel, value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, value_name = "N", default_value_t = MoveLimitArgs::USUAL.parallel, value_parser = clap::value_parser!(u16).range(1..))]
     parallel: u16,
 }
 
-pub(super) fn layout(admin: &AdminArgs) -> Result<Layout, Failure> {
+pub(super) fn layout(admin: &AdminArgs) -> Result<ClusterLayout, Failure> {
     admin.get("/cluster/layout")
 }
 
 /// Like [`layout`], but lists only the partitions that are moving, so it is cheap enough to poll.
-pub(super) fn summary(admin: &AdminArgs) -> Result<Layout, Failure> {
+pub(super) fn summary(admin: &AdminArgs) -> Result<ClusterLayout, Failure> {
     admin.get("/cluster/moving")
 }
 
@@ -65,8 +65,8 @@ pub(super) fn not_a_member(id: NodeId) -> Failure {
     refused(format!("node {id} is not in the cluster; `highwater cluster status` shows all"))
 }
 
-pub(super) fn to_json(moves: &[Move<'_>]) -> Value {
-    let one = |Move { partition: p, to, reason, .. }: &Move<'_>| {
+pub(super) fn to_json(moves: &[PartitionMove<'_>]) -> Value {
+    let one = |PartitionMove { partition: p, to, reason, .. }: &PartitionMove<'_>| {
         let reason = reason.map(|reason| reason.to_string());
         json!({"topic": p.topic, "partition": p.partition, "from": p.replicas, "to": to, "reason": reason})
     };
@@ -74,11 +74,11 @@ pub(super) fn to_json(moves: &[Move<'_>]) -> Value {
 }
 
 /// Starts moves. Those that the planner has chosen must not pin their partitions, if the cluster `has_pins`.
-pub(super) fn start(admin: &AdminArgs, moves: &[Move<'_>], has_pins: bool) -> Result<(), Failure> {
+pub(super) fn start(admin: &AdminArgs, moves: &[PartitionMove<'_>], has_pins: bool) -> Result<(), Failure> {
     let new = moves.iter().filter(|it| !it.has_begun);
     let (planned, placed): (Vec<_>, Vec<_>) = new.partition(|it| has_pins && it.reason.is_some());
     for some in planned.chunks(REQUEST_PARTITIONS_MAX) {
-        let one = |Move { partition: p, to, reason, .. }: &&Move<'_>| json!({"topic": p.topic, "partition": p.partition, "replicas": to, "reason": reason});
+        let one = |PartitionMove { partition: p, to, reason, .. }: &&PartitionMove<'_>| json!({"topic": p.topic, "partition": p.partition, "replicas": to, "reason": reason});
         admin.post::<Value>("/partitions/rebalance", &some.iter().map(one).collect())?;
     }
     post(admin, "reassign", placed.iter().map(|it| (it.partition, Some(&it.to))))
@@ -89,7 +89,7 @@ pub(super) fn start(admin: &AdminArgs, moves: &[Move<'_>], has_pins: bool) -> Re
 pub(super) fn post<'a>(
     admin: &AdminArgs,
     route: &str,
-    partitions: impl Iterator<Item = (&'a Partition, Option<&'a Vec<NodeId>>)>,
+    partitions: impl Iterator<Item = (&'a PartitionLayout, Option<&'a Vec<NodeId>>)>,
 ) -> Result<(), Failure> {
     let all: Vec<_> = partitions
         .map(|(p, to)| json!({"topic": p.topic, "partition": p.partition, "replicas": to}))
@@ -101,18 +101,18 @@ pub(super) fn post<'a>(
 }
 
 /// Requests a preferred leader election for these partitions.
-pub(super) fn prefer<'a>(admin: &AdminArgs, partitions: impl Iterator<Item = &'a Partition>) {
+pub(super) fn prefer<'a>(admin: &AdminArgs, partitions: impl Iterator<Item = &'a PartitionLayout>) {
     let others = partitions.filter(|p| p.leader != p.replicas.first().copied());
     // Where a preferred replica cannot lead yet, the controller elects it later.
     let _ = post(admin, "elect", others.map(|p| (p, None)));
 }
 
-impl Pace {
+impl MoveLimitArgs {
     pub const USUAL: Self = Self { parallel: 32 };
 
     /// Starts the moves, and waits until all of them are complete.
-    pub fn carry_out(&self, admin: &AdminArgs, moves: &[Move<'_>]) -> Result<(), Failure> {
-        let (mut progress, mut waiting, mut running) = (Progress::new(), moves, BTreeSet::new());
+    pub fn carry_out(&self, admin: &AdminArgs, moves: &[PartitionMove<'_>]) -> Result<(), Failure> {
+        let (mut progress, mut waiting, mut running) = (ProgressLine::new(), moves, BTreeSet::new());
         let has_pins = summary(admin)?.has_pins;
         while !(waiting.is_empty() && running.is_empty()) {
             let next;
@@ -148,7 +148,7 @@ impl Pace {
 }
 
 /// Describes what a partition's reassignment is waiting for.
-fn state(admin: &AdminArgs, layout: &Layout, partition: &Partition) -> String {
+fn state(admin: &AdminArgs, layout: &ClusterLayout, partition: &PartitionLayout) -> String {
     let is_down = |id: &&NodeId| layout.nodes.get(id).is_none_or(|node| !node.is_up);
     if let Some(down) = partition.adding.iter().find(is_down) {
         return format!("waits for node {down}, which is down; `highwater partition cancel` gives up");

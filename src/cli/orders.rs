@@ -15,12 +15,12 @@ use super::AdminArgs;
 use super::moves::summary;
 use super::output::{printable, refused};
 use super::patience::watch;
-use super::rotation::Step;
+use super::rotation::RotationStep;
 use crate::error::{ExitStatus, Failure};
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Order {
+pub(super) enum SupervisorCommand {
     /// Re-reads the configuration without applying it. Answers with how it differs from the running configuration.
     Diff,
     /// Re-reads the configuration, and applies the changes that need no restart. The reply lists all changes, including
@@ -34,17 +34,17 @@ pub(super) enum Order {
     CheckProgram,
     /// Checks the installed binary as `CheckProgram` does. Then stops the node cleanly and executes that binary.
     Restart,
-    /// Asks the node for replication lag statistics. The response has one [`Follower`] for each node that replicates
+    /// Asks the node for replication lag statistics. The response has one [`FollowerLagTotals`] for each node that replicates
     /// from it.
     Followers,
     /// Runs one step of a cluster secret rotation, and answers with the fingerprint of the secret in use.
-    Rotate(Step),
+    Rotate(RotationStep),
 }
 
 /// How far one follower node lags behind one leader node. The figures cover all partitions that the follower replicates
 /// from that leader.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct Follower {
+pub(super) struct FollowerLagTotals {
     pub out_of_sync: u64,
     pub lag_records: u64,
     pub lag_ms: u64,
@@ -54,7 +54,7 @@ pub(super) struct Follower {
     pub acks_us: u64,
 }
 
-impl Order {
+impl SupervisorCommand {
     pub fn give<T: DeserializeOwned + Send + 'static>(
         &self,
         admin: &AdminArgs,

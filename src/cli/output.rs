@@ -16,12 +16,12 @@ pub enum Align {
 
 /// A table with headings, in which each column is as wide as its widest cell.
 #[derive(Debug)]
-pub struct Table {
+pub struct TextTable {
     aligns: Vec<Align>,
     rows: Vec<Vec<String>>,
 }
 
-impl Table {
+impl TextTable {
     pub fn new(columns: &[(&str, Align)]) -> Self {
         Self {
             aligns: columns.iter().map(|(_, align)| *align).collect(),
@@ -72,14 +72,14 @@ pub fn printable(text: &str) -> String {
 }
 
 /// Collects a command's successes and failures, one per topic or partition.
-pub struct Outcome {
+pub struct CommandResults {
     json: bool,
     lines: Vec<String>,
     values: Vec<Value>,
     pub failures: Vec<String>,
 }
 
-impl Outcome {
+impl CommandResults {
     pub fn new(json: bool) -> Self {
         Self { json, lines: Vec::new(), values: Vec::new(), failures: Vec::new() }
     }
@@ -215,7 +215,7 @@ mod tests {
 
     #[test]
     fn columns_are_as_wide_as_their_widest_cell() {
-        let mut table = Table::new(&[("NAME", Align::Left), ("N", Align::Right), ("END", Align::Left)]);
+        let mut table = TextTable::new(&[("NAME", Align::Left), ("N", Align::Right), ("END", Align::Left)]);
         table.row(["a".into(), "100".into(), "x".into()]);
         table.row(["longer".into(), "7".into(), String::new()]);
         assert_eq!(table.render(" "), " NAME      N  END\n a       100  x\n longer    7\n");
@@ -224,7 +224,7 @@ mod tests {
     #[test]
     fn escape_sequences_do_not_reach_the_terminal() {
         assert_eq!(printable("a\u{1b}[2Jb\n"), "a?[2Jb?");
-        let mut table = Table::text(&["NAME"]);
+        let mut table = TextTable::text(&["NAME"]);
         table.row(["a\nb\u{2028}c\u{202e}".into()]);
         assert_eq!(table.render(""), "NAME\na?b?c?\n");
     }

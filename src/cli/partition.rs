@@ -9,16 +9,16 @@ use highwater_shards::ids::NodeId;
 use serde_json::{Value, json};
 
 use super::AdminArgs;
-use super::cores::{self, Placement};
+use super::cores::{self, CoreLayout};
 use super::damage::accept;
-use super::moves::{self, Move, Pace, layout, noting_level};
-use super::output::{Table, count, list, or_dash, printable, refused, show};
-use super::planning::Planned;
+use super::moves::{self, MoveLimitArgs, PartitionMove, layout, noting_level};
+use super::output::{TextTable, count, list, or_dash, printable, refused, show};
+use super::planning::LayoutPlan;
 use super::progress::step;
 use super::values::{Target, target};
 use crate::control::balancing::Goal;
 use crate::error::Failure;
-use crate::runtime::layout::Partition;
+use crate::runtime::layout::PartitionLayout;
 
 pub(super) const HELP: &str = "\
 Examples:
@@ -42,21 +42,21 @@ pub enum PartitionCommand {
     /// Move partitions to other nodes or cores, or change their number of replicas, and wait until that is done
     Move(MoveArgs),
     /// Cancel moves in progress; the partitions keep their old replicas
-    Cancel(Chosen),
+    Cancel(PartitionSelection),
     /// Make each partition's preferred (first) replica its leader
     Elect(ElectArgs),
     /// Give up damaged records that no replica has, so that their partition is served again
     #[command(after_help = accept::HELP)]
     AcceptLoss(accept::AcceptLossArgs),
     /// Keep partitions on their nodes: the balancer and `cluster rebalance` leave them alone
-    Pin(Chosen),
+    Pin(PartitionSelection),
     /// Let the balancer move partitions again
-    Unpin(Chosen),
+    Unpin(PartitionSelection),
 }
 
 /// The partitions that a command changes.
 #[derive(Debug, Args)]
-pub struct Chosen {
+pub struct PartitionSelection {
     /// Topics, or single partitions of them
     #[arg(required = true, value_name = "TOPIC[:PARTITION]", value_parser = target)]
     targets: Vec<Target>,
@@ -102,9 +102,9 @@ pub struct MoveArgs {
     #[arg(long, conflicts_with = "parallel")]
     no_wait: bool,
     #[command(flatten)]
-    pace: Pace,
+    pace: MoveLimitArgs,
     #[command(flatten)]
-    chosen: Chosen,
+    chosen: PartitionSelection,
 }
 
 /// The arguments of `highwater partition elect`.
@@ -114,7 +114,7 @@ pub struct ElectArgs {
     #[arg(long)]
     unclean: bool,
     #[command(flatten)]
-    chosen: Chosen,
+    chosen: PartitionSelection,
 }
 
 impl PartitionCommand {
@@ -122,11 +122,11 @@ impl PartitionCommand {
     pub fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
         let (targets, admin) = match self {
             Self::List(ListArgs { targets, admin, .. })
-            | Self::Move(MoveArgs { chosen: Chosen { targets, admin }, .. })
-            | Self::Elect(ElectArgs { chosen: Chosen { targets, admin }, .. })
-            | Self::Pin(Chosen { targets, admin })
-            | Self::Unpin(Chosen { targets, admin })
-            | Self::Cancel(Chosen { targets, admin }) => (targets, admin),
+            | Self::Move(MoveArgs { chosen: PartitionSelection { targets, admin }, .. })
+            | Self::Elect(ElectArgs { chosen: PartitionSelection { targets, admin }, .. })
+            | Self::Pin(PartitionSelection { targets, admin })
+            | Self::Unpin(PartitionSelection { targets, admin })
+            | Self::Cancel(PartitionSelection { targets, admin }) => (targets, admin),
             Self::AcceptLoss(args) => {
                 args.target()?.map(|target| find(&args.admin, &[target])).transpose()?;
                 return args.run(out);
@@ -147,7 +147,7 @@ impl PartitionCommand {
             Self::AcceptLoss(_) => unreachable!("it has returned above"),
             Self::Move(args) => args.run(&partitions)?,
             Self::Cancel(_) => {
-                partitions.retain(Partition::is_moving);
+                partitions.retain(PartitionLayout::is_moving);
                 step(&format!("cancelling {}", count(partitions.len(), "move")));
                 moves::post(admin, "reassign", partitions.iter().map(|p| (p, None)))?;
             }
@@ -165,11 +165,11 @@ impl PartitionCommand {
 }
 
 impl MoveArgs {
-    fn to_core(&self, partitions: &[Partition], core: u16) -> Result<(), Failure> {
+    fn to_core(&self, partitions: &[PartitionLayout], core: u16) -> Result<(), Failure> {
         let mut moves = Vec::new();
         for p in partitions {
             let nodes = self.node.map_or_else(|| p.replicas.clone(), |node| vec![NodeId(node)]);
-            let one = |node| cores::Move { node, topic: p.topic.clone(), partition: p.partition, core };
+            let one = |node| cores::CoreMove { node, topic: p.topic.clone(), partition: p.partition, core };
             moves.extend(nodes.into_iter().map(one));
         }
         moves.sort_by_key(|one| one.node);
@@ -177,14 +177,14 @@ impl MoveArgs {
         cores::carry_out(&self.chosen.admin, &moves)
     }
 
-    fn run(&self, partitions: &[Partition]) -> Result<(), Failure> {
+    fn run(&self, partitions: &[PartitionLayout]) -> Result<(), Failure> {
         if let Some(core) = self.core {
             return self.to_core(partitions, core);
         }
         let admin = &self.chosen.admin;
         let to: Vec<NodeId> = self.to.iter().copied().map(NodeId).collect();
         let replicas = self.replicas.map_or(to.len(), usize::from);
-        let before = |p: &Partition| p.replicas.len() - p.adding.len();
+        let before = |p: &PartitionLayout| p.replicas.len() - p.adding.len();
         if let Some(p) = partitions.iter().find(|p| !self.fewer_replicas && replicas < before(p)) {
             return Err(refused(format!(
                 "{} has {} replicas: ask for as many, or delete copies with --fewer-replicas",
@@ -193,8 +193,8 @@ impl MoveArgs {
             )));
         }
         if self.replicas.is_some() {
-            let partitions = &partitions.iter().map(Partition::id).collect();
-            let planned = Planned::new(admin, Goal::Resize { partitions, replicas })?.complete()?;
+            let partitions = &partitions.iter().map(PartitionLayout::id).collect();
+            let planned = LayoutPlan::new(admin, Goal::Resize { partitions, replicas })?.complete()?;
             return self.carry_out(&planned.moves(|p| partitions.contains(&p.id())));
         }
         let is_new = |id| to.contains(id) && partitions.iter().any(|p| !p.replicas.contains(id));
@@ -206,11 +206,11 @@ impl MoveArgs {
         if let Some(p) = partitions.iter().find(|p| p.target().len() != to.len()) {
             step(&format!("this changes the number of replicas from {} to {}", p.target().len(), to.len()));
         }
-        let one = |partition| Move { partition, to: to.clone(), reason: None, has_begun: false };
+        let one = |partition| PartitionMove { partition, to: to.clone(), reason: None, has_begun: false };
         self.carry_out(&Vec::from_iter(partitions.iter().map(one)))
     }
 
-    fn carry_out(&self, all: &[Move<'_>]) -> Result<(), Failure> {
+    fn carry_out(&self, all: &[PartitionMove<'_>]) -> Result<(), Failure> {
         let admin = &self.chosen.admin;
         match self.no_wait {
             true => moves::start(admin, all, moves::summary(admin)?.has_pins),
@@ -220,8 +220,8 @@ impl MoveArgs {
 }
 
 /// Returns the partitions of the targets, or all partitions if there are no targets.
-fn find(admin: &AdminArgs, targets: &[Target]) -> Result<Vec<Partition>, Failure> {
-    let names = |target: &Target, p: &Partition| {
+fn find(admin: &AdminArgs, targets: &[Target]) -> Result<Vec<PartitionLayout>, Failure> {
+    let names = |target: &Target, p: &PartitionLayout| {
         target.topic == p.topic && target.partition.is_none_or(|index| index.cast_unsigned() == p.partition)
     };
     let mut partitions = layout(admin)?.partitions;
@@ -234,7 +234,7 @@ fn find(admin: &AdminArgs, targets: &[Target]) -> Result<Vec<Partition>, Failure
     }
 }
 
-fn trouble(partition: &Partition) -> Option<String> {
+fn trouble(partition: &PartitionLayout) -> Option<String> {
     match partition {
         p if p.leader.is_none() => Some("offline".into()),
         p if p.is_moving() => Some(format!("moving to {}", list(&p.target()))),
@@ -242,9 +242,9 @@ fn trouble(partition: &Partition) -> Option<String> {
     }
 }
 
-fn render(partitions: &[Partition], admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure> {
-    let mut table = Table::text(&["PARTITION", "LEADER", "REPLICAS", "IN SYNC", "STATE", "CORES"]);
-    let (mut values, placement) = (Vec::new(), Placement::of(admin));
+fn render(partitions: &[PartitionLayout], admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure> {
+    let mut table = TextTable::text(&["PARTITION", "LEADER", "REPLICAS", "IN SYNC", "STATE", "CORES"]);
+    let (mut values, placement) = (Vec::new(), CoreLayout::of(admin));
     let replicas =
         placement.nodes.iter().flat_map(|node| node.replicas.iter().map(|replica| (node.id, replica)));
     let placed: BTreeMap<_, _> =

@@ -10,7 +10,7 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use super::progress::{Progress, step};
+use super::progress::{ProgressLine, step};
 use crate::error::{ExitStatus, Failure};
 
 /// How long to wait for a node's response before also trying the next address.
@@ -35,7 +35,7 @@ pub(super) fn first_to_answer<T: Send + 'static>(
     let known = in_use().clone();
     addresses.sort_by_key(|at| known.iter().position(|used| used == at).unwrap_or(usize::MAX));
     let (sender, results) = channel();
-    let (mut untried, mut progress) = (addresses.iter().enumerate(), Progress::new());
+    let (mut untried, mut progress) = (addresses.iter().enumerate(), ProgressLine::new());
     let (mut silent, mut failures) = (Vec::new(), Vec::new());
     while failures.len() < addresses.len() {
         let mut patience = PATIENCE;
@@ -76,7 +76,7 @@ pub(super) fn watch<T: Send + 'static>(
     request: impl FnOnce() -> Result<T, Failure> + Send + 'static,
     check: impl Fn() -> Result<(), Failure>,
 ) -> Result<T, Failure> {
-    let ((sender, result), mut progress) = (channel(), Progress::new());
+    let ((sender, result), mut progress) = (channel(), ProgressLine::new());
     std::thread::spawn(move || drop(sender.send(request())));
     loop {
         match result.recv_timeout(PATIENCE) {

@@ -8,24 +8,24 @@ use base64::prelude::BASE64_STANDARD;
 use serde_json::Value;
 
 use super::AdminArgs;
-use super::moves::{Move, layout};
+use super::moves::{PartitionMove, layout};
 use super::output::{printable, refused};
 use super::progress::step;
-use crate::control::balancing::{BalancePlan, Goal, Loads, plan};
+use crate::control::balancing::{BalancePlan, ClusterLoads, Goal, plan};
 use crate::error::Failure;
 use crate::metadata::image::{Image, NodeInfo, PartitionState, Topic};
 use crate::net::body::open;
 use crate::runtime::BALANCER_SCHEMA;
-use crate::runtime::layout::{Layout, Partition};
+use crate::runtime::layout::{ClusterLayout, PartitionLayout};
 
 /// A plan with the layout that it was made for.
-pub(super) struct Planned {
-    pub layout: Layout,
+pub(super) struct LayoutPlan {
+    pub layout: ClusterLayout,
     pub plan: BalancePlan,
     pub obstacles: Vec<String>,
 }
 
-impl Planned {
+impl LayoutPlan {
     pub fn new(admin: &AdminArgs, goal: Goal<'_>) -> Result<Self, Failure> {
         let (loads, layout) = (loads(admin), layout(admin)?);
         if loads.is_none() && layout.nodes.len() > 1 {
@@ -42,14 +42,17 @@ impl Planned {
     }
 
     /// Returns the moves in progress that `is_awaited` selects, and then the plan's.
-    pub fn moves(&self, is_awaited: impl Fn(&Partition) -> bool) -> Vec<Move<'_>> {
+    pub fn moves(&self, is_awaited: impl Fn(&PartitionLayout) -> bool) -> Vec<PartitionMove<'_>> {
         let planned: BTreeMap<_, _> = self.plan.moves.iter().map(|it| (it.partition, it)).collect();
         let all = self.layout.partitions.iter().filter_map(|partition| match planned.get(&partition.id()) {
-            Some(it) => {
-                Some(Move { partition, to: it.to.clone(), reason: Some(it.reason), has_begun: false })
-            }
+            Some(it) => Some(PartitionMove {
+                partition,
+                to: it.to.clone(),
+                reason: Some(it.reason),
+                has_begun: false,
+            }),
             None if partition.is_moving() && is_awaited(partition) => {
-                Some(Move { partition, to: partition.target(), reason: None, has_begun: true })
+                Some(PartitionMove { partition, to: partition.target(), reason: None, has_begun: true })
             }
             None => None,
         });
@@ -59,23 +62,23 @@ impl Planned {
     }
 }
 
-fn loads(admin: &AdminArgs) -> Option<Loads> {
+fn loads(admin: &AdminArgs) -> Option<ClusterLoads> {
     let answer: Value = admin.get("/cluster/loads").ok()?;
-    let loads: Loads =
+    let loads: ClusterLoads =
         open(BALANCER_SCHEMA, &BASE64_STANDARD.decode(answer["base64"].as_str()?).ok()?).ok()?;
     loads.missing.is_empty().then_some(loads)
 }
 
 /// Rebuilds as much of the metadata as the planner reads.
-fn image_of(layout: &Layout) -> Image {
+fn image_of(layout: &ClusterLayout) -> Image {
     let mut image = Image::default();
     for (&id, node) in &layout.nodes {
         let (rack, fenced, drained) = (node.rack.clone(), !node.is_up, !node.takes_replicas);
         let info = NodeInfo { id, rack, fenced, drained, capabilities: node.roles, ..NodeInfo::default() };
         image.nodes.insert(id, Arc::new(info));
     }
-    let state = |partition: &Partition| {
-        let Partition { leader, replicas, in_sync: isr, adding, removing, .. } = partition.clone();
+    let state = |partition: &PartitionLayout| {
+        let PartitionLayout { leader, replicas, in_sync: isr, adding, removing, .. } = partition.clone();
         PartitionState { leader, replicas, isr, adding, removing, ..PartitionState::default() }
     };
     for all in layout.partitions.chunk_by(|a, b| a.topic == b.topic) {
@@ -87,6 +90,7 @@ fn image_of(layout: &Layout) -> Image {
             config: Arc::default(),
         });
     }
-    image.balance.pinned = layout.partitions.iter().filter(|it| it.is_pinned).map(Partition::id).collect();
+    image.balance.pinned =
+        layout.partitions.iter().filter(|it| it.is_pinned).map(PartitionLayout::id).collect();
     image
 }

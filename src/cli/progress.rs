@@ -16,13 +16,13 @@ const LINE_EVERY: Duration = Duration::from_secs(3);
 
 /// A progress line on standard error. On a terminal, the line is updated in place. In a file or a pipe, a new line is
 /// printed every few seconds. Nothing is printed if the work finishes at once.
-pub(super) struct Progress {
+pub(super) struct ProgressLine {
     began: Instant,
     shown: Instant,
     is_terminal: bool,
 }
 
-impl Progress {
+impl ProgressLine {
     pub fn new() -> Self {
         let now = Instant::now();
         Self { began: now, shown: now, is_terminal: stderr().is_terminal() }
@@ -53,7 +53,7 @@ impl Progress {
     }
 }
 
-impl Drop for Progress {
+impl Drop for ProgressLine {
     fn drop(&mut self) {
         if self.is_terminal && self.shown != self.began {
             let _ = write!(stderr(), "\r\x1b[K");

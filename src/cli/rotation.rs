@@ -16,31 +16,31 @@ use sha2::{Digest as _, Sha256};
 use crate::config::{Encryption, Secret, Security};
 
 /// A truncated hash that identifies a secret.
-pub(super) type Fingerprint = [u8; 8];
+pub(super) type SecretFingerprint = [u8; 8];
 
 /// One step of a secret rotation. Every node must complete a step before any node starts the next step. This ensures
 /// that no node uses a secret that another node would reject.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Step {
+pub(super) enum RotationStep {
     /// Checks that the node can rotate its secret, without changing a file.
     Check,
     /// Accepts the given secret in addition to the one in use.
     Accept(String),
     /// Switches to the secret with this fingerprint, and still accepts the other secret.
-    Use(Fingerprint),
+    Use(SecretFingerprint),
     /// Ends the rotation: from now on, only the secret in use is accepted.
     Retire,
 }
 
-pub(super) fn fingerprint(secret: &[u8]) -> Fingerprint {
+pub(super) fn fingerprint(secret: &[u8]) -> SecretFingerprint {
     let hash = Sha256::new_with_prefix("highwater secret fingerprint").chain_update(secret).finalize();
     std::array::from_fn(|at| hash[at])
 }
 
-impl Step {
+impl RotationStep {
     /// Applies this step to the secret files. Returns the fingerprint of the secret that the node should now use.
-    pub fn take(&self, security: &Security) -> Result<Fingerprint, String> {
+    pub fn take(&self, security: &Security) -> Result<SecretFingerprint, String> {
         let (Some(current), Some(next)) = (&security.cluster_secret_file, &security.next_secret_file())
         else {
             return Err("its secret is not in a file: set `security.cluster_secret_file`".into());

@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::{Args, Subcommand};
-use highwater_services::wire::{Request, Response, ServiceDetails, Status};
+use highwater_services::wire::{ServiceDetails, ServiceReplicaStatus, ServiceRequest, ServiceResponse};
 use highwater_shards::ids::NodeId;
 use highwater_shards::reactor::clock;
 use serde_json::json;
 
 use super::NodeArgs;
-use super::connect::Connection;
-use super::output::{Table, check_code, count, or_dash, printable, refused, show, size};
-use super::progress::Progress;
+use super::connect::KafkaConnection;
+use super::output::{TextTable, check_code, count, or_dash, printable, refused, show, size};
+use super::progress::ProgressLine;
 use super::topic::{RESOURCE_TOPIC, leaders, metadata};
 use super::values::{Target, target};
 use crate::error::{ExitStatus, Failure};
@@ -26,7 +26,7 @@ use crate::kafka::messages::metadata::{MetadataResponse, MetadataResponsePartiti
 use crate::kafka::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 use crate::metadata::services::{Purpose, snapshots_of};
 use crate::metadata::topic_config::{SERVICE, SKIPPED};
-use crate::runtime::services::Service;
+use crate::runtime::services::ServiceSummary;
 
 pub(super) const HELP: &str = "\
 Examples:
@@ -53,22 +53,22 @@ pub enum ServiceCommand {
     /// List the services, with the lag of their standbys, the age of their snapshots and their problems
     List(NodeArgs),
     /// Show each replica of a service
-    Describe(Chosen),
+    Describe(ServiceSelection),
     /// Take snapshots now, and wait until they are stored; the log is then trimmed behind them
-    Snapshot(Chosen),
+    Snapshot(ServiceSelection),
     /// Have all replicas skip the command that has stopped a partition; it then never takes effect
     Skip(SkipArgs),
     /// Bring the programs' new version into effect, without waiting for nodes that are down; there is no way back
-    Upgrade(Chosen),
+    Upgrade(ServiceSelection),
     /// Emit the records again that their topics have refused
-    Retry(Chosen),
+    Retry(ServiceSelection),
     /// Drop the records that their topics have refused
-    Discard(Chosen),
+    Discard(ServiceSelection),
 }
 
 /// The partitions that a command concerns.
 #[derive(Debug, Args)]
-pub struct Chosen {
+pub struct ServiceSelection {
     /// A service, or one of its partitions
     #[arg(value_name = "SERVICE[:PARTITION]", value_parser = target)]
     target: Target,
@@ -80,7 +80,7 @@ pub struct Chosen {
 #[derive(Debug, Args)]
 pub struct SkipArgs {
     #[command(flatten)]
-    chosen: Chosen,
+    chosen: ServiceSelection,
     /// The offset at which the partition has stopped
     #[arg(long)]
     offset: u64,
@@ -95,24 +95,30 @@ impl ServiceCommand {
             Self::Snapshot(chosen) => snapshot(chosen, out),
             Self::Skip(args) => skip(args, out),
             Self::Upgrade(chosen) => upgrade(chosen, out),
-            Self::Retry(chosen) => {
-                order(chosen, Request::Release { is_retry: true }, "emits its refused records again", out)
-            }
-            Self::Discard(chosen) => {
-                order(chosen, Request::Release { is_retry: false }, "has dropped its refused records", out)
-            }
+            Self::Retry(chosen) => order(
+                chosen,
+                ServiceRequest::Release { is_retry: true },
+                "emits its refused records again",
+                out,
+            ),
+            Self::Discard(chosen) => order(
+                chosen,
+                ServiceRequest::Release { is_retry: false },
+                "has dropped its refused records",
+                out,
+            ),
         }
     }
 }
 
-struct Cluster<'a> {
+struct ServiceAdminClient<'a> {
     node: &'a NodeArgs,
     metadata: MetadataResponse,
     /// `None` stands for a node that cannot be reached.
-    connections: BTreeMap<i32, Option<Connection>>,
+    connections: BTreeMap<i32, Option<KafkaConnection>>,
 }
 
-impl<'a> Cluster<'a> {
+impl<'a> ServiceAdminClient<'a> {
     fn new(node: &'a NodeArgs) -> Result<Self, Failure> {
         Ok(Self { node, metadata: metadata(&mut node.connect()?, None)?, connections: BTreeMap::new() })
     }
@@ -165,8 +171,8 @@ impl<'a> Cluster<'a> {
         broker: i32,
         topic: &MetadataResponseTopic,
         index: i32,
-        request: Request,
-    ) -> Result<(Response, Bytes), Failure> {
+        request: ServiceRequest,
+    ) -> Result<(ServiceResponse, Bytes), Failure> {
         let node = NodeArgs { timeout_s: DESCRIBE_MAX_S, ..self.node.clone() };
         let connect = || node.connect_to(&leaders(&self.metadata).find(|at| at.id == broker)?.address).ok();
         let silent = || Failure::new(ExitStatus::Unreachable, format!("node {broker} does not answer"));
@@ -190,7 +196,7 @@ impl<'a> Cluster<'a> {
             .flat_map(|topic| &topic.partition_responses)
             .next()
             .ok_or_else(silent)?;
-        check_code(told.error_code, None).map(|()| Response::decode(&told.service_response))
+        check_code(told.error_code, None).map(|()| ServiceResponse::decode(&told.service_response))
     }
 
     fn status(
@@ -198,8 +204,10 @@ impl<'a> Cluster<'a> {
         broker: i32,
         topic: &MetadataResponseTopic,
         index: i32,
-    ) -> Option<(Status, ServiceDetails)> {
-        if let Ok((Response::Status(status), rest)) = self.ask(broker, topic, index, Request::Describe) {
+    ) -> Option<(ServiceReplicaStatus, ServiceDetails)> {
+        if let Ok((ServiceResponse::Status(status), rest)) =
+            self.ask(broker, topic, index, ServiceRequest::Describe)
+        {
             Some((*status, ServiceDetails::decode(&rest)))
         } else {
             None
@@ -211,18 +219,20 @@ impl<'a> Cluster<'a> {
         &mut self,
         topic: &MetadataResponseTopic,
         of: &MetadataResponsePartition,
-        request: Request,
+        request: ServiceRequest,
     ) -> Result<u64, Failure> {
         let why = match self.ask(of.leader_id, topic, of.partition_index, request)?.0 {
-            Response::Marked(mark) => return Ok(mark),
-            Response::Again(why) | Response::Refused(why) | Response::Stopped(why) => why,
+            ServiceResponse::Marked(mark) => return Ok(mark),
+            ServiceResponse::Again(why) | ServiceResponse::Refused(why) | ServiceResponse::Stopped(why) => {
+                why
+            }
             _ => "the node's answer is not known".into(),
         };
         let name = topic.name.as_deref().unwrap_or_default();
         Err(refused(printable(&format!("{name}:{}: {why}", of.partition_index))))
     }
 
-    fn summary(&mut self, topic: &MetadataResponseTopic) -> Service {
+    fn summary(&mut self, topic: &MetadataResponseTopic) -> ServiceSummary {
         let id = |broker: i32| NodeId(broker.cast_unsigned());
         let heard = topic.partitions.iter().map(|of| {
             let replicas = of
@@ -231,7 +241,7 @@ impl<'a> Cluster<'a> {
                 .map(|broker| (id(*broker), self.status(*broker, topic, of.partition_index)));
             ((of.leader_id >= 0).then(|| id(of.leader_id)), replicas.collect())
         });
-        Service::new(topic.name.as_deref().unwrap_or_default(), heard.collect(), clock::wall_ms())
+        ServiceSummary::new(topic.name.as_deref().unwrap_or_default(), heard.collect(), clock::wall_ms())
     }
 }
 
@@ -243,7 +253,12 @@ fn time(nanos: Option<u64>) -> String {
     or_dash(nanos.map(|nanos| format!("{:.1?}", Duration::from_nanos(nanos))))
 }
 
-fn finish(out: &mut dyn Write, node: &NodeArgs, table: &str, services: &[Service]) -> Result<(), Failure> {
+fn finish(
+    out: &mut dyn Write,
+    node: &NodeArgs,
+    table: &str,
+    services: &[ServiceSummary],
+) -> Result<(), Failure> {
     show(out, node.json, table, &json!(services))?;
     let problems: Vec<_> =
         services.iter().flat_map(|service| &service.problems).map(|words| printable(words)).collect();
@@ -251,9 +266,10 @@ fn finish(out: &mut dyn Write, node: &NodeArgs, table: &str, services: &[Service
 }
 
 fn list(node: &NodeArgs, out: &mut dyn Write) -> Result<(), Failure> {
-    let mut cluster = Cluster::new(node)?;
+    let mut cluster = ServiceAdminClient::new(node)?;
     let services: Vec<_> = cluster.services(None)?.iter().map(|topic| cluster.summary(topic)).collect();
-    let mut table = Table::figures(&["SERVICE", "PARTITIONS", "VERSION", "LAG", "OLDEST SNAPSHOT", "APPLY"]);
+    let mut table =
+        TextTable::figures(&["SERVICE", "PARTITIONS", "VERSION", "LAG", "OLDEST SNAPSHOT", "APPLY"]);
     for of in &services {
         let (name, partitions) = (printable(&of.name), of.partitions.to_string());
         table.row([
@@ -269,11 +285,14 @@ fn list(node: &NodeArgs, out: &mut dyn Write) -> Result<(), Failure> {
     finish(out, node, &text, &services)
 }
 
-fn describe(Chosen { target, node }: &Chosen, out: &mut dyn Write) -> Result<(), Failure> {
-    let mut cluster = Cluster::new(node)?;
+fn describe(
+    ServiceSelection { target, node }: &ServiceSelection,
+    out: &mut dyn Write,
+) -> Result<(), Failure> {
+    let mut cluster = ServiceAdminClient::new(node)?;
     let mut service = cluster.summary(&cluster.find(target)?);
     service.replicas.retain(|of| target.partition.is_none_or(|index| index == of.partition.cast_signed()));
-    let mut table = Table::text(&[
+    let mut table = TextTable::text(&[
         "PARTITION",
         "NODE",
         "ROLE",
@@ -289,7 +308,7 @@ fn describe(Chosen { target, node }: &Chosen, out: &mut dyn Write) -> Result<(),
         "OUTBOX",
     ]);
     for of in &service.replicas {
-        let figure = |text: fn(&Status) -> String| or_dash(of.status.as_ref().map(text));
+        let figure = |text: fn(&ServiceReplicaStatus) -> String| or_dash(of.status.as_ref().map(text));
         table.row([
             of.partition.to_string(),
             of.node.to_string(),
@@ -328,12 +347,12 @@ fn details_line(details: &ServiceDetails) -> String {
 }
 
 fn order(
-    Chosen { target, node }: &Chosen,
-    request: Request,
+    ServiceSelection { target, node }: &ServiceSelection,
+    request: ServiceRequest,
     done: &str,
     out: &mut dyn Write,
 ) -> Result<(), Failure> {
-    let (mut cluster, mut indexes) = (Cluster::new(node)?, Vec::new());
+    let (mut cluster, mut indexes) = (ServiceAdminClient::new(node)?, Vec::new());
     let topic = cluster.find(target)?;
     for of in
         topic.partitions.iter().filter(|of| target.partition.is_none_or(|index| index == of.partition_index))
@@ -345,8 +364,8 @@ fn order(
     show(out, node.json, &text, &json!({ "partitions": indexes }))
 }
 
-fn upgrade(chosen: &Chosen, out: &mut dyn Write) -> Result<(), Failure> {
-    let mut cluster = Cluster::new(&chosen.node)?;
+fn upgrade(chosen: &ServiceSelection, out: &mut dyn Write) -> Result<(), Failure> {
+    let mut cluster = ServiceAdminClient::new(&chosen.node)?;
     let service = cluster.summary(&cluster.find(&chosen.target)?);
     let programs =
         service.replicas.iter().filter_map(|of| Some((of.status.as_ref()?.program_version, of.node)));
@@ -357,18 +376,21 @@ fn upgrade(chosen: &Chosen, out: &mut dyn Write) -> Result<(), Failure> {
             "node {node} has version {oldest}, and others {newest}; upgrade or stop it first"
         )));
     }
-    order(chosen, Request::Upgrade, &format!("has version {newest}"), out)
+    order(chosen, ServiceRequest::Upgrade, &format!("has version {newest}"), out)
 }
 
-fn snapshot(Chosen { target, node }: &Chosen, out: &mut dyn Write) -> Result<(), Failure> {
-    let (mut cluster, mut taken, mut text) = (Cluster::new(node)?, Vec::new(), String::new());
+fn snapshot(
+    ServiceSelection { target, node }: &ServiceSelection,
+    out: &mut dyn Write,
+) -> Result<(), Failure> {
+    let (mut cluster, mut taken, mut text) = (ServiceAdminClient::new(node)?, Vec::new(), String::new());
     let topic = cluster.find(target)?;
     for of in
         topic.partitions.iter().filter(|of| target.partition.is_none_or(|index| index == of.partition_index))
     {
-        let (index, mut progress) = (of.partition_index, Progress::new());
+        let (index, mut progress) = (of.partition_index, ProgressLine::new());
         let name = printable(&format!("{}:{index}", target.topic));
-        let mark = cluster.order(&topic, of, Request::Snapshot)?;
+        let mark = cluster.order(&topic, of, ServiceRequest::Snapshot)?;
         let saved = loop {
             match cluster.status(of.leader_id, &topic, index).and_then(|(status, _)| status.snapshot) {
                 Some(saved) if saved.mark >= mark => break saved,
@@ -388,13 +410,13 @@ fn snapshot(Chosen { target, node }: &Chosen, out: &mut dyn Write) -> Result<(),
 }
 
 fn skip(
-    SkipArgs { chosen: Chosen { target, node }, offset }: &SkipArgs,
+    SkipArgs { chosen: ServiceSelection { target, node }, offset }: &SkipArgs,
     out: &mut dyn Write,
 ) -> Result<(), Failure> {
     let index = target
         .partition
         .ok_or_else(|| Failure::new(ExitStatus::Usage, "name the partition, as in ledger:3"))?;
-    let (mut cluster, name) = (Cluster::new(node)?, printable(&target.to_string()));
+    let (mut cluster, name) = (ServiceAdminClient::new(node)?, printable(&target.to_string()));
     let service = cluster.summary(&cluster.find(target)?);
     let replicas = service.replicas.iter().filter(|of| of.partition.cast_signed() == index);
     let statuses: Vec<_> = replicas.filter_map(|of| Some((of.node, of.status.as_ref()?))).collect();

@@ -14,11 +14,11 @@ use serde_json::{Value, json};
 use tokio::sync::{mpsc, oneshot};
 
 use super::ServeArgs;
-use super::docs::Release;
-use super::orders::{Follower, Order};
-use super::rotation::{Fingerprint, Step, fingerprint};
+use super::docs::VersionInfo;
+use super::orders::{FollowerLagTotals, SupervisorCommand};
+use super::rotation::{RotationStep, SecretFingerprint, fingerprint};
 use crate::api::Client;
-use crate::config::reload::{self, Difference};
+use crate::config::reload::{self, ConfigDifference};
 use crate::config::{Config, Mode};
 use crate::error::{ExitStatus, Failure};
 use crate::logging::Logging;
@@ -49,7 +49,7 @@ pub struct Supervisor<'a> {
     /// The configuration that is in effect.
     running: Config,
     /// Fingerprints of the cluster secrets that the node accepts. The first is the secret in use.
-    secrets: Vec<Fingerprint>,
+    secrets: Vec<SecretFingerprint>,
     logging: &'a Logging,
     node: Client,
 }
@@ -84,7 +84,7 @@ impl<'a> Supervisor<'a> {
                         Err(error) => Err(format!("its release does not know this command: {error}")),
                     };
                     let _ = given.reply.send(Ok(json!(answer).to_string().into()));
-                    if matches!((order, answer), (Ok(Order::Restart), Ok(_))) {
+                    if matches!((order, answer), (Ok(SupervisorCommand::Restart), Ok(_))) {
                         tokio::time::sleep(ANSWER_TIME).await;
                         return Stop::Restart;
                     }
@@ -99,23 +99,25 @@ impl<'a> Supervisor<'a> {
         Failure::new(ExitStatus::Environment, format!("cannot restart {}: {error}", program().display()))
     }
 
-    async fn carry_out(&mut self, order: &Order) -> Result<Value, String> {
+    async fn carry_out(&mut self, order: &SupervisorCommand) -> Result<Value, String> {
         Ok(match order {
-            Order::Diff => {
+            SupervisorCommand::Diff => {
                 let new = self.load()?;
                 let mut differences = reload::differences(&self.running, &new);
                 differences.extend(self.secrets_difference(&new)?);
                 json!(differences)
             }
-            Order::Reload => json!(self.reload().await?),
-            Order::Set(settings) => {
+            SupervisorCommand::Reload => json!(self.reload().await?),
+            SupervisorCommand::Set(settings) => {
                 let mut new = self.running.clone();
                 settings.iter().try_for_each(|(key, value)| reload::set(&mut new, key, value))?;
                 json!(self.apply(&new).await?)
             }
-            Order::CheckProgram | Order::Restart => json!(self.check_program().await?),
-            Order::Rotate(step) => json!(self.rotate(step).await?),
-            Order::Followers => json!(self.followers().await?),
+            SupervisorCommand::CheckProgram | SupervisorCommand::Restart => {
+                json!(self.check_program().await?)
+            }
+            SupervisorCommand::Rotate(step) => json!(self.rotate(step).await?),
+            SupervisorCommand::Followers => json!(self.followers().await?),
         })
     }
 
@@ -127,7 +129,7 @@ impl<'a> Supervisor<'a> {
         self.args.load().1.map(|loaded| loaded.config).map_err(|failure| failure.message)
     }
 
-    async fn reload(&mut self) -> Result<Vec<Difference>, String> {
+    async fn reload(&mut self) -> Result<Vec<ConfigDifference>, String> {
         let new = self.load()?;
         let secrets = self.secrets_difference(&new)?;
         self.reload_secrets(reload::adopt(&self.running, &new)).await?;
@@ -141,7 +143,7 @@ impl<'a> Supervisor<'a> {
     ///
     /// Fails if that active secret is unknown to the running node. Switching to it would cut the node off from the
     /// cluster.
-    fn checked_secrets(&self, config: &Config) -> Result<Vec<Fingerprint>, String> {
+    fn checked_secrets(&self, config: &Config) -> Result<Vec<SecretFingerprint>, String> {
         let found = secrets_of(config)?;
         if !self.secrets.is_empty() && found.first().is_some_and(|secret| !self.secrets.contains(secret)) {
             return Err(
@@ -153,10 +155,10 @@ impl<'a> Supervisor<'a> {
         Ok(found)
     }
 
-    fn secrets_difference(&self, new: &Config) -> Result<Option<Difference>, String> {
+    fn secrets_difference(&self, new: &Config) -> Result<Option<ConfigDifference>, String> {
         let differs = self.checked_secrets(new)? != self.secrets;
         let [key, old, new] = ["the cluster's secrets", "old", "new"].map(String::from);
-        Ok(differs.then_some(Difference { key, old, new, needs_restart: false }))
+        Ok(differs.then_some(ConfigDifference { key, old, new, needs_restart: false }))
     }
 
     async fn reload_secrets(&mut self, config: Config) -> Result<(), String> {
@@ -168,23 +170,23 @@ impl<'a> Supervisor<'a> {
         Ok(())
     }
 
-    async fn rotate(&mut self, step: &Step) -> Result<Fingerprint, String> {
+    async fn rotate(&mut self, step: &RotationStep) -> Result<SecretFingerprint, String> {
         let in_use = step.take(&self.running.security)?;
         let reloaded = self.reload_secrets(self.running.clone()).await;
-        if reloaded.is_err() && matches!(step, Step::Accept(_)) {
+        if reloaded.is_err() && matches!(step, RotationStep::Accept(_)) {
             // The refused secret would keep the node from starting.
-            Step::Retire.take(&self.running.security)?;
+            RotationStep::Retire.take(&self.running.security)?;
         }
         reloaded.map(|()| in_use)
     }
 
-    async fn apply(&mut self, new: &Config) -> Result<Vec<Difference>, String> {
+    async fn apply(&mut self, new: &Config) -> Result<Vec<ConfigDifference>, String> {
         let differences = reload::differences(&self.running, new);
         let config = reload::adopt(&self.running, new);
         self.logging.set_level(&config.log.level).map_err(|failure| failure.message)?;
         self.ask(|reply| Command::SetLimits { config: Box::new(config.clone()), reply }).await?;
         self.running = config;
-        for Difference { key, old, new, needs_restart } in &differences {
+        for ConfigDifference { key, old, new, needs_restart } in &differences {
             match needs_restart {
                 true => tracing::warn!("`{key}` stays {old}: the change to {new} needs a restart"),
                 // The new level would hide its own announcement.
@@ -215,7 +217,7 @@ impl<'a> Supervisor<'a> {
         self.checked_secrets(&config)?;
         Certificates::load(&config, 0)?;
         let version = run_program(vec!["version".into(), "--json".into()]).await?;
-        match serde_json::from_slice::<Release>(&version.stdout) {
+        match serde_json::from_slice::<VersionInfo>(&version.stdout) {
             Ok(release) if release.feature_level >= level => {
                 Ok(format!("{name}, version {}", release.version))
             }
@@ -228,9 +230,9 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    async fn followers(&self) -> Result<BTreeMap<NodeId, Follower>, String> {
+    async fn followers(&self) -> Result<BTreeMap<NodeId, FollowerLagTotals>, String> {
         let snapshot = self.ask(|reply| Command::Snapshot { reply }).await?;
-        let mut all = BTreeMap::<NodeId, Follower>::new();
+        let mut all = BTreeMap::<NodeId, FollowerLagTotals>::new();
         for seen in snapshot.shards.iter().flat_map(|(_, stats)| stats).flat_map(|stats| &stats.followers) {
             let follower = all.entry(seen.node).or_default();
             follower.out_of_sync += seen.out_of_sync;
@@ -243,7 +245,7 @@ impl<'a> Supervisor<'a> {
     }
 }
 
-fn secrets_of(config: &Config) -> Result<Vec<Fingerprint>, String> {
+fn secrets_of(config: &Config) -> Result<Vec<SecretFingerprint>, String> {
     if config.cluster.mode == Mode::Standalone {
         return Ok(Vec::new());
     }

@@ -9,7 +9,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::AdminArgs;
-use super::output::{Table, count, or_dash, printable, show, size, write};
+use super::output::{TextTable, count, or_dash, printable, show, size, write};
 use crate::error::Failure;
 
 /// The arguments of `highwater top`.
@@ -89,8 +89,16 @@ fn render(sample: &Value, rows: usize) -> String {
             text += &format!("  {}: {}\n", cell(&remedy["when"]), cell(&remedy["command"]));
         }
     }
-    let mut nodes =
-        Table::figures(&["NODE", "STATE", "LEADS", "CLIENTS", "RECORDS/S", "IN/S", "OUT/S", "BUSIEST CORE"]);
+    let mut nodes = TextTable::figures(&[
+        "NODE",
+        "STATE",
+        "LEADS",
+        "CLIENTS",
+        "RECORDS/S",
+        "IN/S",
+        "OUT/S",
+        "BUSIEST CORE",
+    ]);
     for node in items(&overview["nodes"]) {
         let busiest = of_cores(node, "busy").reduce(f64::max);
         nodes.row([
@@ -104,7 +112,7 @@ fn render(sample: &Value, rows: usize) -> String {
             or_dash(busiest.map(|share| format!("{:.0}%", share * 100.0))),
         ]);
     }
-    let mut topics = Table::figures(&["TOPIC", "PARTITIONS", "RECORDS/S", "IN/S", "SIZE"]);
+    let mut topics = TextTable::figures(&["TOPIC", "PARTITIONS", "RECORDS/S", "IN/S", "SIZE"]);
     for topic in largest(&sample["topics"], "bytes_in").take(rows) {
         topics.row([
             name(topic),
@@ -114,7 +122,7 @@ fn render(sample: &Value, rows: usize) -> String {
             bytes(&topic["size_bytes"]),
         ]);
     }
-    let mut groups = Table::figures(&["GROUP", "STATE", "MEMBERS", "LAG"]);
+    let mut groups = TextTable::figures(&["GROUP", "STATE", "MEMBERS", "LAG"]);
     for group in largest(&sample["groups"], "lag").take(rows) {
         groups.row([name(group), cell(&group["state"]), cell(&group["members"]), cell(&group["lag"])]);
     }
@@ -126,7 +134,7 @@ pub(super) fn disk(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure
     let (overview, all): (Value, Value) = (admin.get("/api/overview")?, admin.get("/api/topics")?);
     // A node of an older release does not measure its files.
     let files: Value = admin.get("/api/files").unwrap_or_default();
-    let mut nodes = Table::figures(&["NODE", "LOGS", "JOURNALS", "METADATA", "OTHER", "FREE", "DISK"]);
+    let mut nodes = TextTable::figures(&["NODE", "LOGS", "JOURNALS", "METADATA", "OTHER", "FREE", "DISK"]);
     let mut node_values = Vec::new();
     for node in items(&overview["nodes"]) {
         let (id, logs, figures) = (&node["id"], total(node, "size_bytes"), &node["figures"]);
@@ -149,7 +157,8 @@ pub(super) fn disk(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure
             "other_bytes": other, "free_bytes": free, "disk_bytes": disk,
         }));
     }
-    let (mut topics, mut topic_values) = (Table::figures(&["TOPIC", "ONE COPY", "ALL REPLICAS"]), Vec::new());
+    let (mut topics, mut topic_values) =
+        (TextTable::figures(&["TOPIC", "ONE COPY", "ALL REPLICAS"]), Vec::new());
     for topic in largest(&all["topics"], "disk_bytes") {
         let [name, one, all] = ["name", "size_bytes", "disk_bytes"].map(|key| &topic[key]);
         topics.row([cell(name), bytes(one), bytes(all)]);

@@ -8,8 +8,8 @@ use serde_json::json;
 use zeroize::Zeroizing;
 
 use super::NodeArgs;
-use super::connect::Connection;
-use super::output::{Outcome, Table, check_code, pretty, print, printable, refused};
+use super::connect::KafkaConnection;
+use super::output::{CommandResults, TextTable, check_code, pretty, print, printable, refused};
 use super::progress::warn_of_strays;
 use crate::config::read_password;
 use crate::error::{ExitStatus, Failure};
@@ -83,7 +83,7 @@ impl UserCommand {
 
 /// Describes the named users, or all users if there are no names.
 fn describe(
-    client: &mut Connection,
+    client: &mut KafkaConnection,
     names: &[String],
 ) -> Result<Vec<DescribeUserScramCredentialsResult>, Failure> {
     let users = Some(names.iter().map(|name| UserName { name: name.clone() }).collect());
@@ -135,7 +135,7 @@ fn create(args: &CreateUserArgs, out: &mut dyn Write) -> Result<(), Failure> {
 }
 
 fn list(node: &NodeArgs, out: &mut dyn Write) -> Result<(), Failure> {
-    let (mut table, mut values) = (Table::text(&["USER", "MECHANISMS"]), Vec::new());
+    let (mut table, mut values) = (TextTable::text(&["USER", "MECHANISMS"]), Vec::new());
     for user in describe(&mut node.connect()?, &[])? {
         let known = user.credential_infos.iter().filter_map(|info| Scram::from_wire(info.mechanism));
         let mechanisms: Vec<_> = known.map(Scram::name).collect();
@@ -146,7 +146,7 @@ fn list(node: &NodeArgs, out: &mut dyn Write) -> Result<(), Failure> {
 }
 
 fn delete(args: &DeleteUsersArgs, out: &mut dyn Write) -> Result<(), Failure> {
-    let (mut client, mut outcome) = (args.node.connect()?, Outcome::new(args.node.json));
+    let (mut client, mut outcome) = (args.node.connect()?, CommandResults::new(args.node.json));
     let mut request = AlterUserScramCredentialsRequest::default();
     for found in describe(&mut client, &args.names)? {
         if found.error_code != 0 {

@@ -17,14 +17,14 @@ const ADDRESSES_MAX: usize = 16;
 pub const ANSWER_GRACE: Duration = Duration::from_secs(5);
 
 /// A blocking byte stream.
-pub trait Transport: Read + Write + Send + Debug {}
+pub trait BlockingStream: Read + Write + Send + Debug {}
 
-impl<T: Read + Write + Send + Debug> Transport for T {}
+impl<T: Read + Write + Send + Debug> BlockingStream for T {}
 
 /// A client's TLS settings and login.
 #[derive(Clone, Default)]
 #[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "only TLS reads the files"))]
-pub struct Access {
+pub struct ConnectionSecurity {
     pub tls: bool,
     /// Whether PLAIN may send the password without TLS.
     pub is_network_trusted: bool,
@@ -33,27 +33,27 @@ pub struct Access {
     pub cert_file: Option<PathBuf>,
     /// The private key for `cert_file`; `None` if `cert_file` also contains the key.
     pub key_file: Option<PathBuf>,
-    pub login: Option<Login>,
+    pub login: Option<ClientCredentials>,
 }
 
 #[derive(Clone)]
-pub struct Login {
+pub struct ClientCredentials {
     pub user: String,
     pub password: Zeroizing<String>,
     /// The name of a SASL mechanism, such as `SCRAM-SHA-256`.
     pub mechanism: String,
 }
 
-impl Debug for Login {
+impl Debug for ClientCredentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "the login of {}", self.user)
     }
 }
 
-impl Access {
+impl ConnectionSecurity {
     /// Connects to `address`, and performs the TLS handshake if TLS is enabled. `timeout` limits each step.
     #[cfg(feature = "cli")]
-    pub fn open(&self, address: &str, timeout: Duration) -> Result<Box<dyn Transport>, Failure> {
+    pub fn open(&self, address: &str, timeout: Duration) -> Result<Box<dyn BlockingStream>, Failure> {
         self.open_shared(address, timeout).map(|(stream, _)| stream)
     }
 
@@ -62,19 +62,19 @@ impl Access {
         &self,
         address: &str,
         timeout: Duration,
-    ) -> Result<(Box<dyn Transport>, Option<OwnedFd>), Failure> {
+    ) -> Result<(Box<dyn BlockingStream>, Option<OwnedFd>), Failure> {
         let stream = open(address, timeout)?;
         let socket = stream.try_clone().ok().map(OwnedFd::from);
         Ok((if self.tls { self.encrypt(stream, address)? } else { Box::new(stream) }, socket))
     }
 
     #[cfg(not(feature = "tls"))]
-    fn encrypt(&self, _: TcpStream, _: &str) -> Result<Box<dyn Transport>, Failure> {
+    fn encrypt(&self, _: TcpStream, _: &str) -> Result<Box<dyn BlockingStream>, Failure> {
         Err(Failure::new(ExitStatus::Usage, crate::pem::NO_TLS))
     }
 
     #[cfg(feature = "tls")]
-    fn encrypt(&self, mut stream: TcpStream, address: &str) -> Result<Box<dyn Transport>, Failure> {
+    fn encrypt(&self, mut stream: TcpStream, address: &str) -> Result<Box<dyn BlockingStream>, Failure> {
         let config = self.config().map_err(|why| Failure::new(ExitStatus::Usage, why))?;
         let failed = |why| Failure::new(ExitStatus::Unreachable, format!("no TLS with {address}: {why}"));
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);

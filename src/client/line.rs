@@ -1,6 +1,6 @@
 //! A connection with many requests in flight, and the one thread that serves all of them.
 //!
-//! A [`Client`] opens the connection and logs in. The pipeline then takes its socket over, and opens another one when that
+//! A [`BlockingClient`] opens the connection and logs in. The pipeline then takes its socket over, and opens another one when that
 //! fails. Responses come in the order of the requests, so a request that waits long needs a connection of its own.
 
 #![expect(clippy::disallowed_types, reason = "driver: senders only try the lock, and never wait for it")]
@@ -20,25 +20,25 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::access::why_unreachable;
-use super::{ANSWER_BYTES_MAX, CLIENT_ID, Client, Transport};
+use super::{ANSWER_BYTES_MAX, BlockingClient, BlockingStream, CLIENT_ID};
 use crate::error::{ExitStatus, Failure};
 use crate::kafka::api::{ApiKey, Call, decode_response, request_frame};
 
 const READ_BYTES: usize = 64 << 10;
 
-type Open = Client<Box<dyn Transport>>;
+type ConnectedClient = BlockingClient<Box<dyn BlockingStream>>;
 /// Opens a connection. It blocks, on a thread that ends when it is idle.
-pub type Dial = Arc<dyn Fn() -> Result<Open, Failure> + Send + Sync>;
+pub type ConnectFn = Arc<dyn Fn() -> Result<ConnectedClient, Failure> + Send + Sync>;
 
 /// The thread on which connections and other tasks of a client run. It ends when this is dropped.
 #[derive(Debug)]
-pub struct Io {
+pub struct ClientIoThread {
     handle: tokio::runtime::Handle,
     is_direct: bool,
     _end: oneshot::Sender<()>,
 }
 
-impl Io {
+impl ClientIoThread {
     /// With `is_direct`, whoever sends on an idle connection writes to its socket, which saves waking this thread.
     pub fn start(is_direct: bool) -> io::Result<Self> {
         let mut builder = tokio::runtime::Builder::new_current_thread();
@@ -63,24 +63,26 @@ impl Io {
 
 /// Why a request has no response.
 #[derive(Clone, Debug)]
-pub struct Unanswered {
+pub struct RequestFailure {
     pub failure: Failure,
     /// Whether the node may have got the request.
     pub was_sent: bool,
 }
 
 /// A request without its type.
-trait Job: Send {
+trait ErasedRequest: Send {
     fn api(&self) -> (ApiKey, RangeInclusive<i16>, Duration);
     fn encode(&self, version: i16, correlation: i32) -> Bytes;
     /// Returns `false` if the frame is not the response to this request.
     fn answer(self: Box<Self>, sent: (i16, i32), frame: &Bytes) -> bool;
-    fn fail(self: Box<Self>, why: Unanswered);
+    fn fail(self: Box<Self>, why: RequestFailure);
 }
 
-struct Typed<C, F>(C, RangeInclusive<i16>, Duration, F);
+struct TypedRequest<C, F>(C, RangeInclusive<i16>, Duration, F);
 
-impl<C: Call + Send, F: FnOnce(Result<C::Response, Unanswered>) + Send> Job for Typed<C, F> {
+impl<C: Call + Send, F: FnOnce(Result<C::Response, RequestFailure>) + Send> ErasedRequest
+    for TypedRequest<C, F>
+{
     fn api(&self) -> (ApiKey, RangeInclusive<i16>, Duration) {
         (C::API, self.1.clone(), self.2)
     }
@@ -100,27 +102,30 @@ impl<C: Call + Send, F: FnOnce(Result<C::Response, Unanswered>) + Send> Job for 
         is_sound
     }
 
-    fn fail(self: Box<Self>, why: Unanswered) {
+    fn fail(self: Box<Self>, why: RequestFailure) {
         (self.3)(Err(why));
     }
 }
 
-fn lost(why: impl Into<String>, was_sent: bool) -> Unanswered {
-    Unanswered { failure: Failure::new(ExitStatus::Unreachable, why), was_sent }
+fn lost(why: impl Into<String>, was_sent: bool) -> RequestFailure {
+    RequestFailure { failure: Failure::new(ExitStatus::Unreachable, why), was_sent }
 }
 
 /// The way to one node. Its connection is closed when the last clone is dropped and all requests are answered.
 #[derive(Clone, Debug)]
-pub struct Line {
-    jobs: mpsc::UnboundedSender<Box<dyn Job>>,
-    shared: Weak<Shared>,
+pub struct PipelinedConnection {
+    jobs: mpsc::UnboundedSender<Box<dyn ErasedRequest>>,
+    shared: Weak<PipelineShared>,
 }
 
-impl Line {
+impl PipelinedConnection {
     /// Connects at the first request. Without `io`, every request fails.
-    pub fn new(io: Option<&Io>, dial: Dial) -> Self {
+    pub fn new(io: Option<&ClientIoThread>, dial: ConnectFn) -> Self {
         let (jobs, queue) = mpsc::unbounded_channel();
-        let shared = Arc::new(Shared { is_direct: io.is_some_and(|io| io.is_direct), ..Shared::default() });
+        let shared = Arc::new(PipelineShared {
+            is_direct: io.is_some_and(|io| io.is_direct),
+            ..PipelineShared::default()
+        });
         let line = Self { jobs, shared: Arc::downgrade(&shared) };
         if let Some(io) = io {
             io.spawn(shared.run(dial, queue));
@@ -134,9 +139,9 @@ impl Line {
         versions: RangeInclusive<i16>,
         timeout: Duration,
         request: C,
-        done: impl FnOnce(Result<C::Response, Unanswered>) + Send + 'static,
+        done: impl FnOnce(Result<C::Response, RequestFailure>) + Send + 'static,
     ) {
-        let job: Box<dyn Job> = Box::new(Typed(request, versions, timeout, done));
+        let job: Box<dyn ErasedRequest> = Box::new(TypedRequest(request, versions, timeout, done));
         let left = match self.shared.upgrade() {
             Some(shared) => shared.try_send(job),
             None => Some(job),
@@ -152,29 +157,29 @@ impl Line {
         versions: RangeInclusive<i16>,
         timeout: Duration,
         request: C,
-    ) -> impl Future<Output = Result<C::Response, Unanswered>> + Send + use<C> {
+    ) -> impl Future<Output = Result<C::Response, RequestFailure>> + Send + use<C> {
         let (done, response) = oneshot::channel();
         self.send(versions, timeout, request, |response| _ = done.send(response));
         async { response.await.unwrap_or_else(|_| Err(lost("the client has stopped", true))) }
     }
 }
 
-type Jobs = mpsc::UnboundedReceiver<Box<dyn Job>>;
+type ErasedRequestReceiver = mpsc::UnboundedReceiver<Box<dyn ErasedRequest>>;
 
 /// What the senders share with the connection's task, which owns it.
 #[derive(Default)]
-struct Shared {
+struct PipelineShared {
     is_direct: bool,
-    connection: Mutex<Option<Connection>>,
+    connection: Mutex<Option<PipelineSocket>>,
     /// The jobs that wait for the task. No later one may overtake them.
     queued: AtomicUsize,
     /// Tells the task that a sender could not write all of its request.
     unflushed: Notify,
 }
 
-impl Shared {
+impl PipelineShared {
     /// Writes a request if the connection is idle. Otherwise counts it as queued, and returns it.
-    fn try_send(&self, job: Box<dyn Job>) -> Option<Box<dyn Job>> {
+    fn try_send(&self, job: Box<dyn ErasedRequest>) -> Option<Box<dyn ErasedRequest>> {
         if self.is_direct
             && let Ok(Some(connection)) = self.connection.try_lock().as_deref_mut()
             && connection.takes
@@ -192,31 +197,31 @@ impl Shared {
         Some(job)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Connection>> {
+    fn lock(&self) -> MutexGuard<'_, Option<PipelineSocket>> {
         self.connection.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn with<T>(&self, work: impl FnOnce(&mut Connection) -> T) -> T {
+    fn with<T>(&self, work: impl FnOnce(&mut PipelineSocket) -> T) -> T {
         work(self.lock().as_mut().expect("only the task takes the connection away"))
     }
 
-    async fn run(self: Arc<Self>, dial: Dial, mut jobs: Jobs) {
+    async fn run(self: Arc<Self>, dial: ConnectFn, mut jobs: ErasedRequestReceiver) {
         while let Some(first) = jobs.recv().await {
             let (dial, (.., timeout)) = (Arc::clone(&dial), first.api());
             let opened =
                 match tokio::time::timeout(timeout, tokio::task::spawn_blocking(move || dial())).await {
-                    Ok(Ok(opened)) => opened.map_err(|failure| Unanswered { failure, was_sent: false }),
+                    Ok(Ok(opened)) => opened.map_err(|failure| RequestFailure { failure, was_sent: false }),
                     _ => Err(lost("the node does not answer a new connection in time", false)),
                 };
-            match opened
-                .and_then(|client| Connection::new(client).map_err(|error| lost(error.to_string(), false)))
-            {
+            match opened.and_then(|client| {
+                PipelineSocket::new(client).map_err(|error| lost(error.to_string(), false))
+            }) {
                 Ok((connection, socket)) => {
                     *self.lock() = Some(connection);
                     self.take(first);
                     let served = self.serve(&socket, &mut jobs).await;
                     let connection = self.lock().take();
-                    if let (Err(error), Some(Connection { client, sent, .. })) = (served, connection) {
+                    if let (Err(error), Some(PipelineSocket { client, sent, .. })) = (served, connection) {
                         let why = lost(why_unreachable(&client.address, &error, ""), true);
                         sent.into_iter().for_each(|sent| sent.job.fail(why.clone()));
                     }
@@ -230,16 +235,16 @@ impl Shared {
         }
     }
 
-    fn take(&self, job: Box<dyn Job>) {
+    fn take(&self, job: Box<dyn ErasedRequest>) {
         self.with(|connection| match connection.version(&*job) {
             Ok(version) => connection.push(job, version),
-            Err(failure) => job.fail(Unanswered { failure, was_sent: false }),
+            Err(failure) => job.fail(RequestFailure { failure, was_sent: false }),
         });
         self.queued.fetch_sub(1, Ordering::SeqCst);
     }
 
     /// Returns when the last sender is dropped, or when the login has to be renewed, which a new connection does.
-    async fn serve(&self, socket: &TcpStream, jobs: &mut Jobs) -> io::Result<()> {
+    async fn serve(&self, socket: &TcpStream, jobs: &mut ErasedRequestReceiver) -> io::Result<()> {
         // One timer serves all requests, and is set again only when it has fired.
         let mut alarm = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         loop {
@@ -247,7 +252,7 @@ impl Shared {
             while takes && let Ok(job) = jobs.try_recv() {
                 self.take(job);
             }
-            let interest = match unless_blocked(self.with(Connection::write))? {
+            let interest = match unless_blocked(self.with(PipelineSocket::write))? {
                 Some(()) => Interest::READABLE,
                 None => Interest::READABLE | Interest::WRITABLE,
             };
@@ -260,13 +265,13 @@ impl Shared {
                     ready?;
                     // This clears the readiness, before the stream is tried.
                     unless_blocked::<()>(socket.try_io(interest, || Err(ErrorKind::WouldBlock.into())))?;
-                    unless_blocked(self.with(Connection::write))?;
+                    unless_blocked(self.with(PipelineSocket::write))?;
                     // The lock is free during an answer, for the next request of whoever it wakes.
-                    while let Some((sent, frame)) = unless_blocked(self.with(Connection::read))? {
+                    while let Some((sent, frame)) = unless_blocked(self.with(PipelineSocket::read))? {
                         sent.job.answer((sent.version, sent.correlation), &frame).then_some(()).ok_or_else(malformed)?;
                     }
                 }
-                () = &mut alarm => alarm.as_mut().reset(self.with(Connection::on_alarm)?),
+                () = &mut alarm => alarm.as_mut().reset(self.with(PipelineSocket::on_alarm)?),
                 () = self.unflushed.notified() => {}
                 job = jobs.recv(), if takes => match job {
                     Some(job) => self.take(job),
@@ -277,26 +282,26 @@ impl Shared {
     }
 }
 
-struct Sent {
-    job: Box<dyn Job>,
+struct InFlightRequest {
+    job: Box<dyn ErasedRequest>,
     version: i16,
     correlation: i32,
     deadline: Instant,
 }
 
-struct Connection {
-    client: Open,
+struct PipelineSocket {
+    client: ConnectedClient,
     /// Whether it takes further requests.
     takes: bool,
     unwritten: BytesMut,
     unread: BytesMut,
     buffer: Vec<u8>,
-    sent: VecDeque<Sent>,
+    sent: VecDeque<InFlightRequest>,
 }
 
-impl Connection {
+impl PipelineSocket {
     /// Also returns a socket that only tells when the client's stream is ready, which works for a Unix socket too.
-    fn new(mut client: Open) -> io::Result<(Self, TcpStream)> {
+    fn new(mut client: ConnectedClient) -> io::Result<(Self, TcpStream)> {
         let socket = std::net::TcpStream::from(client.socket.take().ok_or(ErrorKind::NotConnected)?);
         socket.set_nonblocking(true)?;
         let (unwritten, unread, sent) = Default::default();
@@ -304,16 +309,21 @@ impl Connection {
         Ok((connection, TcpStream::from_std(socket)?))
     }
 
-    fn version(&self, job: &dyn Job) -> Result<i16, Failure> {
+    fn version(&self, job: &dyn ErasedRequest) -> Result<i16, Failure> {
         let (api, versions, _) = job.api();
         Ok(self.client.version(api, *versions.start())?.min(*versions.end()))
     }
 
-    fn push(&mut self, job: Box<dyn Job>, version: i16) {
+    fn push(&mut self, job: Box<dyn ErasedRequest>, version: i16) {
         self.client.correlation = self.client.correlation.wrapping_add(1);
         let (correlation, (.., timeout)) = (self.client.correlation, job.api());
         self.unwritten.extend_from_slice(&job.encode(version, correlation));
-        self.sent.push_back(Sent { job, version, correlation, deadline: Instant::now() + timeout });
+        self.sent.push_back(InFlightRequest {
+            job,
+            version,
+            correlation,
+            deadline: Instant::now() + timeout,
+        });
     }
 
     /// Returns when to look at the time again.
@@ -337,7 +347,7 @@ impl Connection {
     }
 
     /// Returns the next response, with its request.
-    fn read(&mut self) -> io::Result<(Sent, Bytes)> {
+    fn read(&mut self) -> io::Result<(InFlightRequest, Bytes)> {
         loop {
             if let Some(len) = self.unread.first_chunk().map(|len| u32::from_be_bytes(*len) as usize) {
                 if len > ANSWER_BYTES_MAX {
@@ -392,10 +402,11 @@ mod tests {
         Ok(())
     }
 
-    fn dial() -> Open {
+    fn dial() -> ConnectedClient {
         let (own, other) = UnixStream::pair().unwrap();
         std::thread::spawn(move || count_requests(other));
-        let mut client = Open::new(Box::new(own.try_clone().unwrap()), "a node").on(Some(own.into()));
+        let mut client =
+            ConnectedClient::new(Box::new(own.try_clone().unwrap()), "a node").on(Some(own.into()));
         client.versions =
             vec![ApiVersion { api_key: ApiKey::Produce.wire(), min_version: 3, max_version: 3 }];
         client
@@ -404,8 +415,8 @@ mod tests {
     #[tokio::test]
     async fn requests_keep_their_order_whoever_writes_them_and_a_lost_connection_is_replaced() {
         for is_direct in [false, true] {
-            let io = Io::start(is_direct).unwrap();
-            let line = Line::new(Some(&io), Arc::new(|| Ok(dial())));
+            let io = ClientIoThread::start(is_direct).unwrap();
+            let line = PipelinedConnection::new(Some(&io), Arc::new(|| Ok(dial())));
             let send = |place: i32| {
                 // Some are too large for the socket's buffer.
                 let records = Some(vec![0; if place % 100 == 0 { 4 << 20 } else { 1 }].into());

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use highwater_shards::reactor::clock;
 
-use super::{Client, Login};
+use super::{BlockingClient, ClientCredentials};
 use crate::entropy::entropy;
 use crate::error::{ExitStatus, Failure};
 use crate::kafka::errors::ErrorCode;
@@ -14,11 +14,11 @@ use crate::kafka::messages::security::{
 };
 use crate::kafka::security::scram::{Scram, ScramClient};
 
-impl<S: Read + Write> Client<S> {
+impl<S: Read + Write> BlockingClient<S> {
     /// Logs in with SASL. If the node limits the session's lifetime, the client will log in again on its first request
     /// after half of that lifetime.
-    pub(super) fn log_in(&mut self, login: &Login) -> Result<(), Failure> {
-        let Login { user, password, mechanism } = login;
+    pub(super) fn log_in(&mut self, login: &ClientCredentials) -> Result<(), Failure> {
+        let ClientCredentials { user, password, mechanism } = login;
         let context = format!("cannot log in to {} as {user}", self.address);
         let refused = |why: String| Failure::new(ExitStatus::Refused, format!("{context}: {why}"));
         let offer = self.call(1, &SaslHandshakeRequest { mechanism: mechanism.clone() })?;

@@ -1,5 +1,5 @@
-//! The Kafka client of the commands and of the handles. A [`Client`] is a blocking connection to a node, and a
-//! [`line::Line`] keeps many requests in flight on one.
+//! The Kafka client of the commands and of the handles. A [`BlockingClient`] is a blocking connection to a node, and a
+//! [`line::PipelinedConnection`] keeps many requests in flight on one.
 //!
 //! Connecting, reading and writing all have a timeout. Responses have a size limit. Every error message tells the
 //! user what to do.
@@ -19,7 +19,7 @@ use crate::error::{ExitStatus, Failure};
 use crate::kafka::api::{ApiKey, Call, decode_response, request_frame};
 use crate::kafka::messages::api_versions::{ApiVersion, ApiVersionsRequest};
 use access::why_unreachable;
-pub use access::{ANSWER_GRACE, Access, Login, Transport};
+pub use access::{ANSWER_GRACE, BlockingStream, ClientCredentials, ConnectionSecurity};
 
 /// Maximum size of a response in bytes, enough for the metadata of a large cluster.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
@@ -27,7 +27,7 @@ const CLIENT_ID: &str = "highwater-cli";
 
 /// A connection that knows which API versions the node offers.
 #[derive(Debug)]
-pub struct Client<S> {
+pub struct BlockingClient<S> {
     stream: S,
     /// A second descriptor of the socket beneath `stream`, for a pipelined connection to wait on.
     socket: Option<OwnedFd>,
@@ -38,13 +38,17 @@ pub struct Client<S> {
     versions: Vec<ApiVersion>,
     correlation: i32,
     /// The time at which the client must renew its SASL session, and the login to use for that.
-    renewal: Option<(Instant, Login)>,
+    renewal: Option<(Instant, ClientCredentials)>,
 }
 
-impl Client<Box<dyn Transport>> {
+impl BlockingClient<Box<dyn BlockingStream>> {
     /// Connects to `address`, using the TLS settings and credentials in `access`. `timeout` applies to the connect
     /// and to each read or write.
-    pub fn connect_one_with(address: &str, timeout: Duration, access: &Access) -> Result<Self, Failure> {
+    pub fn connect_one_with(
+        address: &str,
+        timeout: Duration,
+        access: &ConnectionSecurity,
+    ) -> Result<Self, Failure> {
         let (stream, socket) = access.open_shared(address, timeout)?;
         Ok(Self::start_with(stream, address, access)?.on(socket))
     }
@@ -55,9 +59,9 @@ impl Client<Box<dyn Transport>> {
     }
 }
 
-impl<S: Read + Write> Client<S> {
+impl<S: Read + Write> BlockingClient<S> {
     /// Like [`Self::start`], and then logs in if `access` has a login. `stream` must have TLS if `access` says so.
-    pub fn start_with(stream: S, address: &str, access: &Access) -> Result<Self, Failure> {
+    pub fn start_with(stream: S, address: &str, access: &ConnectionSecurity) -> Result<Self, Failure> {
         let mut client = Self::new(stream, address);
         client.advice = match (access.tls, access.login.is_some()) {
             (false, false) => " It may need --tls or --user",

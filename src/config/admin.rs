@@ -2,7 +2,7 @@
 
 use super::Config;
 use super::forming::Contradictions;
-use super::shape::Words;
+use super::shape::Keywords;
 use crate::kafka::SecurityProtocol;
 
 /// Who may use the admin port. `/healthz` and `/readyz` are open to everybody.
@@ -23,7 +23,7 @@ pub enum AdminAccess {
     Open,
 }
 
-impl Words for AdminAccess {
+impl Keywords for AdminAccess {
     const ALL: &'static [(&'static str, Self)] =
         &[("auto", Self::Auto), ("login", Self::Login), ("open", Self::Open)];
 }

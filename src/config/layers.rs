@@ -6,11 +6,11 @@
 use std::cmp::Ordering;
 use std::fmt;
 
-use super::keys::{KEYS, Key, SECTIONS, is_secret, profile_text};
+use super::keys::{ConfigKey, KEYS, SECTIONS, is_secret, profile_text};
 use super::names::HOST_NAME;
-use super::others::{Meaning, OTHER_KEYS};
-use super::shape::{Raw, shorten};
-use super::yaml::{self, Node, Value};
+use super::others::{KeyMapping, OTHER_KEYS};
+use super::shape::{RawSetting, shorten};
+use super::yaml::{self, YamlNode, YamlValue};
 use super::{Config, LogFormat, Profile};
 
 /// Prefix of the environment variables that set keys. It is an error if a variable has this prefix but matches no
@@ -154,7 +154,7 @@ pub fn load(sources: &Sources) -> Result<Loaded, Problems> {
 
 /// Like [`load`], with `host` as the host name.
 pub(super) fn load_on(host: Option<String>, sources: &Sources) -> Result<Loaded, Problems> {
-    let mut reader = Reader::of(host, sources);
+    let mut reader = LayerReader::of(host, sources);
 
     // The other layers choose the profile, but they also override its keys. So the profile's keys are applied first.
     let chosen = reader.with_only("profile");
@@ -170,8 +170,8 @@ pub(super) fn load_on(host: Option<String>, sources: &Sources) -> Result<Loaded,
 pub fn check(config: &Config) -> Result<Loaded, Problems> {
     let mut origins = vec![Origin::Program; KEYS.len()];
     let config = &with_profile(config.clone(), &mut origins);
-    let mut reader = Reader::default();
-    for Key { path, set, expected, show, .. } in KEYS.iter() {
+    let mut reader = LayerReader::default();
+    for ConfigKey { path, set, expected, show, .. } in KEYS.iter() {
         // A port that the system chooses has no place in a file, and a secret is not shown.
         if is_secret(path) || (*path == "cluster.client_addr" && config.cluster.client_addr.port() == 0) {
             continue;
@@ -179,7 +179,9 @@ pub fn check(config: &Config) -> Result<Loaded, Problems> {
         let shown = show(config);
         let node = yaml::parse(&format!("key: {shown}")).ok();
         let raw = node.and_then(|node| match node.value {
-            Value::Section(mut entries) if entries.len() == 1 => Some(Raw::of(&entries.remove(0).value)),
+            YamlValue::Section(mut entries) if entries.len() == 1 => {
+                Some(RawSetting::of(&entries.remove(0).value))
+            }
             _ => None,
         });
         if !raw.is_some_and(|raw| set(&mut config.clone(), &raw)) {
@@ -208,17 +210,17 @@ pub fn check(config: &Config) -> Result<Loaded, Problems> {
 /// purpose. So a configuration is left alone if more of these keys have the profile's value than the default.
 fn with_profile(mut config: Config, origins: &mut [Origin]) -> Config {
     let Some(profile) = config.profile else { return config };
-    let mut reader = Reader::default();
+    let mut reader = LayerReader::default();
     reader.read_profile(profile);
     let (default, mut profiled) = (Config::default(), Config::default());
-    for Assignment { key, raw, .. } in &reader.assignments {
+    for KeyAssignment { key, raw, .. } in &reader.assignments {
         (KEYS[*key].set)(&mut profiled, raw);
     }
     let agrees = |key: usize, other: &Config| (KEYS[key].show)(&config) == (KEYS[key].show)(other);
     let applied = reader.assignments.iter().filter(|of| agrees(of.key, &profiled)).count();
     reader.assignments.retain(|of| agrees(of.key, &default));
     if applied <= reader.assignments.len() {
-        for Assignment { key, raw, origin } in reader.assignments {
+        for KeyAssignment { key, raw, origin } in reader.assignments {
             (KEYS[key].set)(&mut config, &raw);
             origins[key] = origin;
         }
@@ -229,7 +231,7 @@ fn with_profile(mut config: Config, origins: &mut [Origin]) -> Config {
 
 /// Returns the format for log lines and errors, even if the rest of the configuration is invalid.
 pub fn log_format(sources: &Sources) -> LogFormat {
-    Reader::of(None, sources).with_only("log.format").log.format
+    LayerReader::of(None, sources).with_only("log.format").log.format
 }
 
 /// Whether this environment variable configures the CLI or the process itself instead of setting a configuration key.
@@ -296,22 +298,22 @@ pub fn env_name(path: &str) -> String {
     format!("{ENV_PREFIX}{}", path.replace('.', "_").to_uppercase())
 }
 
-struct Assignment {
+struct KeyAssignment {
     key: usize,
-    raw: Raw,
+    raw: RawSetting,
     origin: Origin,
 }
 
 #[derive(Default)]
-struct Reader {
+struct LayerReader {
     /// The name of the host that the configuration is for.
     host: Option<String>,
-    assignments: Vec<Assignment>,
+    assignments: Vec<KeyAssignment>,
     problems: Vec<Problem>,
     warnings: Vec<String>,
 }
 
-impl Reader {
+impl LayerReader {
     /// Reads the file, the environment and the flags, in this order.
     fn of(host: Option<String>, sources: &Sources) -> Self {
         let mut reader = Self { host, ..Self::default() };
@@ -327,7 +329,7 @@ impl Reader {
     /// skipped.
     fn with_only(&self, path: &str) -> Config {
         let mut config = Config::default();
-        for Assignment { key, raw, .. } in self.assignments.iter().filter(|a| KEYS[a.key].path == path) {
+        for KeyAssignment { key, raw, .. } in self.assignments.iter().filter(|a| KEYS[a.key].path == path) {
             (KEYS[*key].set)(&mut config, raw);
         }
         config
@@ -347,13 +349,13 @@ impl Reader {
     }
 
     fn read_profile(&mut self, profile: Profile) {
-        let name = super::shape::Words::word(profile);
+        let name = super::shape::Keywords::word(profile);
         self.read_file(profile_text(profile), &|_| Origin::Profile(name));
     }
 
-    fn walk(&mut self, section: &str, node: &Node, origin: &dyn Fn(usize) -> Origin) {
-        let Value::Section(entries) = &node.value else {
-            let raw = Raw::of(node);
+    fn walk(&mut self, section: &str, node: &YamlNode, origin: &dyn Fn(usize) -> Origin) {
+        let YamlValue::Section(entries) = &node.value else {
+            let raw = RawSetting::of(node);
             // A file of credentials may have been given for the configuration.
             let may_be_secret =
                 is_secret(section) || (section.is_empty() && raw.text().is_some_and(is_secret));
@@ -370,14 +372,14 @@ impl Reader {
         for entry in entries {
             let path = join(section, &entry.key);
             if is_key(&path) {
-                self.assign(&path, Raw::of(&entry.value), origin(entry.line));
+                self.assign(&path, RawSetting::of(&entry.value), origin(entry.line));
             } else if !SECTIONS.iter().any(|(name, _)| *name == path) {
                 self.problem(origin(entry.line), unknown_key(section, &entry.key));
             } else {
                 match (&entry.value.value, path.as_str()) {
                     // All keys of this section are commented out.
-                    (Value::Empty, _) => {}
-                    (Value::Text(text), "cores") => self.on_cores(text, origin(entry.line)),
+                    (YamlValue::Empty, _) => {}
+                    (YamlValue::Text(text), "cores") => self.on_cores(text, origin(entry.line)),
                     _ => self.walk(&path, &entry.value, origin),
                 }
             }
@@ -386,29 +388,29 @@ impl Reader {
 
     /// Assigns a value to the key `path`. The key names of another project, `rivven-cluster`, are accepted as
     /// aliases.
-    fn assign(&mut self, path: &str, raw: Raw, origin: Origin) {
+    fn assign(&mut self, path: &str, raw: RawSetting, origin: Origin) {
         let other = OTHER_KEYS.iter().find(|(other, _)| *other == path);
         let (own, raw) = match other.map(|(_, meaning)| meaning) {
             None => (path, raw),
-            Some(Meaning::Same(own)) => (*own, raw),
-            Some(Meaning::Seconds(own)) => match raw.text().filter(|text| text.parse::<f64>().is_ok()) {
-                Some(seconds) => (*own, Raw::Text(format!("{seconds}s"))),
+            Some(KeyMapping::Same(own)) => (*own, raw),
+            Some(KeyMapping::Seconds(own)) => match raw.text().filter(|text| text.parse::<f64>().is_ok()) {
+                Some(seconds) => (*own, RawSetting::Text(format!("{seconds}s"))),
                 None => (*own, raw),
             },
-            Some(Meaning::Nothing(why)) => {
+            Some(KeyMapping::Nothing(why)) => {
                 self.warnings.push(format!("`{path}` is ignored: {why}"));
                 return;
             }
         };
         let key = key_index(own).expect("the tables have it");
-        self.assignments.push(Assignment { key, raw, origin });
+        self.assignments.push(KeyAssignment { key, raw, origin });
     }
 
     fn on_cores(&mut self, text: &str, origin: Origin) {
         match cores_settings(text) {
             Some(settings) => {
                 for (path, value) in settings {
-                    self.assign(path, Raw::Text(value), origin.clone());
+                    self.assign(path, RawSetting::Text(value), origin.clone());
                 }
             }
             None => {
@@ -440,7 +442,7 @@ impl Reader {
                 _ => paths().find(|path| env_name(path) == *name),
             };
             match path {
-                Some(path) => self.assign(path, Raw::of_text(value), origin),
+                Some(path) => self.assign(path, RawSetting::of_text(value), origin),
                 None => {
                     let names: Vec<String> =
                         KEYS.iter().map(|key| env_name(key.path)).chain([ENV_CONFIG.into()]).collect();
@@ -465,7 +467,7 @@ impl Reader {
             if path == "cores" {
                 self.on_cores(value, origin);
             } else if is_key(path) {
-                self.assign(path, Raw::of_text(value), origin);
+                self.assign(path, RawSetting::of_text(value), origin);
             } else if SECTIONS.iter().any(|(name, _)| name == path) {
                 let names: Vec<String> = names_in(path).map(|name| format!("{path}.{name}")).collect();
                 self.problem(
@@ -490,13 +492,13 @@ impl Reader {
     fn finish(mut self) -> Result<Loaded, Problems> {
         let mut config = Config::default();
         let mut origins = vec![Origin::Default; KEYS.len()];
-        for Assignment { key, mut raw, origin } in std::mem::take(&mut self.assignments) {
-            let Key { path, set, expected, found, .. } = &KEYS[key];
+        for KeyAssignment { key, mut raw, origin } in std::mem::take(&mut self.assignments) {
+            let ConfigKey { path, set, expected, found, .. } = &KEYS[key];
             if *path == "cluster.node_id"
                 && raw.text() == Some(HOST_NAME)
                 && let Some(host) = &self.host
             {
-                raw = Raw::Text(host.clone());
+                raw = RawSetting::Text(host.clone());
             }
             if set(&mut config, &raw) {
                 self.warnings.extend(super::unexpanded::warnings(path, &raw));
@@ -568,7 +570,7 @@ fn unknown_key(section: &str, name: &str) -> String {
     let near = nearest(name, names_in(section)).map(str::to_owned);
     // The key may belong to another section, and may be misspelt as well.
     let near = near.or_else(|| {
-        let elsewhere = nearest(name, KEYS.iter().map(Key::name))?;
+        let elsewhere = nearest(name, KEYS.iter().map(ConfigKey::name))?;
         KEYS.iter().find(|key| key.name() == elsewhere).map(|key| key.path.to_owned())
     });
     let hint = super::broker::advice(name).unwrap_or_else(|| match near {

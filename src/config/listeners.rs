@@ -7,7 +7,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::forming::Contradictions;
-use super::shape::{Addr, Advertised, FilePath, HostPort, OneOf, Or, Raw, Shape, Words, shorten};
+use super::shape::{
+    Addr, AdvertisedShape, FilePath, HostPort, Keywords, OneOf, Or, RawSetting, ValueShape, shorten,
+};
 use super::{Config, Mode, Routing, SHARDS_MAX, overlap_ip, yaml};
 use crate::kafka::SecurityProtocol;
 use crate::metadata::listeners::DEFAULT_LISTENER;
@@ -154,7 +156,7 @@ impl Config {
     }
 }
 
-impl Words for SecurityProtocol {
+impl Keywords for SecurityProtocol {
     const ALL: &'static [(&'static str, Self)] = &[
         ("PLAINTEXT", Self::Plaintext),
         ("SSL", Self::Ssl),
@@ -163,26 +165,26 @@ impl Words for SecurityProtocol {
     ];
 }
 
-impl Words for ClientAuth {
+impl Keywords for ClientAuth {
     const ALL: &'static [(&'static str, Self)] =
         &[("none", Self::None), ("requested", Self::Requested), ("required", Self::Required)];
 }
 
 /// Parses and prints `kafka.listeners`. A flag or an environment variable gives the value as single-line YAML.
-pub(super) struct Listeners;
+pub(super) struct ListenersShape;
 
-impl Shape for Listeners {
+impl ValueShape for ListenersShape {
     type Value = Vec<Listener>;
 
     fn expected(&self) -> String {
         format!("up to {LISTENERS_MAX} listeners such as {{NAME: {{addr: '0.0.0.0:9095', protocol: SSL}}}}")
     }
 
-    fn read(&self, raw: &Raw) -> Option<Vec<Listener>> {
+    fn read(&self, raw: &RawSetting) -> Option<Vec<Listener>> {
         read_all(raw).ok()
     }
 
-    fn found(&self, raw: &Raw) -> String {
+    fn found(&self, raw: &RawSetting) -> String {
         read_all(raw).err().unwrap_or_default()
     }
 
@@ -208,12 +210,14 @@ impl Shape for Listeners {
 }
 
 /// Parses all listeners. The error describes the invalid input.
-fn read_all(raw: &Raw) -> Result<Vec<Listener>, String> {
-    let parsed = raw.text().and_then(|text| yaml::parse(text).ok()).map(|node| Raw::of(&node));
+fn read_all(raw: &RawSetting) -> Result<Vec<Listener>, String> {
+    let parsed = raw.text().and_then(|text| yaml::parse(text).ok()).map(|node| RawSetting::of(&node));
     let entries = match parsed.as_ref().unwrap_or(raw) {
-        Raw::Empty => return Ok(Vec::new()),
-        Raw::Section(entries) if entries.len() > LISTENERS_MAX => return Err(entries.len().to_string()),
-        Raw::Section(entries) => entries,
+        RawSetting::Empty => return Ok(Vec::new()),
+        RawSetting::Section(entries) if entries.len() > LISTENERS_MAX => {
+            return Err(entries.len().to_string());
+        }
+        RawSetting::Section(entries) => entries,
         _ => return Err(raw.describe()),
     };
     let mut all: Vec<Listener> = Vec::new();
@@ -227,10 +231,16 @@ fn read_all(raw: &Raw) -> Result<Vec<Listener>, String> {
     Ok(all)
 }
 
-fn read_one(name: &str, fields: &Raw) -> Result<Listener, String> {
-    fn take<S: Shape>(fields: &mut Vec<(String, Raw)>, key: &str, shape: S) -> Result<S::Value, String> {
-        let raw =
-            fields.iter().position(|(name, _)| name == key).map_or(Raw::Empty, |at| fields.remove(at).1);
+fn read_one(name: &str, fields: &RawSetting) -> Result<Listener, String> {
+    fn take<S: ValueShape>(
+        fields: &mut Vec<(String, RawSetting)>,
+        key: &str,
+        shape: S,
+    ) -> Result<S::Value, String> {
+        let raw = fields
+            .iter()
+            .position(|(name, _)| name == key)
+            .map_or(RawSetting::Empty, |at| fields.remove(at).1);
         shape
             .read(&raw)
             .ok_or_else(|| format!("whose `{key}` is {} and not {}", raw.describe(), shape.expected()))
@@ -239,15 +249,15 @@ fn read_one(name: &str, fields: &Raw) -> Result<Listener, String> {
     if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.chars().all(is_plain) {
         return Err(format!("which is not a name of up to {NAME_BYTES_MAX} letters, digits, `_` and `-`"));
     }
-    let Raw::Section(fields) = fields else { return Err("which has no `addr`".into()) };
+    let RawSetting::Section(fields) = fields else { return Err("which has no `addr`".into()) };
     let fields = &mut fields.clone();
     let protocols = OneOf::<SecurityProtocol>(PhantomData);
     let listener = Listener {
         name: name.to_ascii_uppercase(),
         addr: take(fields, "addr", Addr)?,
-        advertised: take(fields, "advertised", Or("auto", Advertised))?,
+        advertised: take(fields, "advertised", Or("auto", AdvertisedShape))?,
         // As in Kafka, a listener that is named after a protocol has that protocol.
-        protocol: match protocols.read(&Raw::Text(name.into())) {
+        protocol: match protocols.read(&RawSetting::Text(name.into())) {
             Some(named) => take(fields, "protocol", Or("auto", protocols))?.unwrap_or(named),
             None => take(fields, "protocol", protocols)?,
         },
@@ -281,7 +291,7 @@ mod tests {
         let Tls { files, client_auth, .. } = listener.tls(&config.security.tls);
         assert_eq!((files.cert_file, files.key_file), (Some("it's, own".into()), Some("k".into())));
         assert_eq!(client_auth, ClientAuth::None);
-        assert_eq!(load(&Listeners.show(&config.kafka.listeners)).unwrap(), config);
+        assert_eq!(load(&ListenersShape.show(&config.kafka.listeners)).unwrap(), config);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! This code does no I/O; the `host` module reads the name.
 
-use super::shape::{HostPort, Raw, Shape};
+use super::shape::{HostPort, RawSetting, ValueShape};
 use super::{Config, Mode, NODE_ID_MAX};
 
 /// Parses a node id: a number, or a pod or host name with a numeric suffix.
@@ -11,7 +11,7 @@ pub struct NodeNumber;
 /// The `cluster.node_id` value that derives the id from this host's name.
 pub const HOST_NAME: &str = "auto";
 
-impl Shape for NodeNumber {
+impl ValueShape for NodeNumber {
     type Value = u32;
 
     fn expected(&self) -> String {
@@ -20,7 +20,7 @@ impl Shape for NodeNumber {
         )
     }
 
-    fn read(&self, raw: &Raw) -> Option<u32> {
+    fn read(&self, raw: &RawSetting) -> Option<u32> {
         let text = raw.text()?;
         let number = text.parse().ok().or_else(|| number_in(text))?;
         (number <= NODE_ID_MAX).then_some(number)
@@ -92,7 +92,7 @@ mod tests {
 
     #[test]
     fn a_node_id_is_a_number_or_a_name_that_ends_in_one() {
-        let read = |text: &str| NodeNumber.read(&Raw::Text(text.into()));
+        let read = |text: &str| NodeNumber.read(&RawSetting::Text(text.into()));
         for (text, number) in [
             ("7", 7),
             ("node-1", 1),

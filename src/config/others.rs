@@ -2,7 +2,7 @@
 //! that project's configuration keys that Highwater names differently or does not have.
 
 /// How a configuration key of `rivven-cluster` maps to a Highwater key.
-pub enum Meaning {
+pub enum KeyMapping {
     /// An alias of the given key.
     Same(&'static str),
     /// The `rivven-cluster` key is a duration that maps to this Highwater key. A number without a unit means
@@ -12,23 +12,23 @@ pub enum Meaning {
     Nothing(&'static str),
 }
 
-pub static OTHER_KEYS: &[(&str, Meaning)] = &[
-    ("cluster.raft.election_timeout_min_ms", Meaning::Same("cluster.raft.election_timeout_ms")),
+pub static OTHER_KEYS: &[(&str, KeyMapping)] = &[
+    ("cluster.raft.election_timeout_min_ms", KeyMapping::Same("cluster.raft.election_timeout_ms")),
     (
         "cluster.raft.election_timeout_max_ms",
-        Meaning::Nothing("each wait is drawn from once to twice `cluster.raft.election_timeout_ms`"),
+        KeyMapping::Nothing("each wait is drawn from once to twice `cluster.raft.election_timeout_ms`"),
     ),
-    ("cluster.replication.min_isr", Meaning::Same("cluster.topic_defaults.min_insync_replicas")),
-    ("cluster.replication.replica_lag_max_time_secs", Meaning::Seconds("cluster.replication.lag_max_ms")),
+    ("cluster.replication.min_isr", KeyMapping::Same("cluster.topic_defaults.min_insync_replicas")),
+    ("cluster.replication.replica_lag_max_time_secs", KeyMapping::Seconds("cluster.replication.lag_max_ms")),
     (
         "cluster.replication.replica_lag_max_messages",
-        Meaning::Nothing(
+        KeyMapping::Nothing(
             "a replica is in sync by time alone (`cluster.replication.lag_max_ms`), so that a burst removes none",
         ),
     ),
     (
         "cluster.replication.fetch_interval_ms",
-        Meaning::Nothing("leaders send records to their followers at once"),
+        KeyMapping::Nothing("leaders send records to their followers at once"),
     ),
 ];
 
@@ -51,7 +51,7 @@ mod tests {
     fn other_keys_lead_to_keys_and_take_the_name_of_none() {
         for (path, meaning) in OTHER_KEYS {
             assert!(KEYS.iter().all(|key| key.path != *path), "{path}");
-            if let Meaning::Same(own) | Meaning::Seconds(own) = meaning {
+            if let KeyMapping::Same(own) | KeyMapping::Seconds(own) = meaning {
                 assert!(KEYS.iter().any(|key| key.path == *own), "{own}");
             }
         }

@@ -10,7 +10,7 @@ use highwater_shards::log::journal::JournalConfig;
 use highwater_shards::log::storage::StorageConfig;
 use highwater_shards::shard::ReplicationConfig;
 
-use super::shape::Words as _;
+use super::shape::Keywords as _;
 use super::{Config, JOURNAL_FILES_MIN, Storage};
 use crate::metadata::topic_config::{BATCH_BYTES_LIMIT, TopicDefaults};
 

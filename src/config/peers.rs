@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::shape::Words;
+use super::shape::Keywords;
 use super::{Config, Secret, Security};
 pub use crate::swim::Encryption;
 
@@ -84,15 +84,15 @@ pub struct PeerSecurity {
     pub key_file: Option<PathBuf>,
 }
 
-impl Words for Transport {
+impl Keywords for Transport {
     const ALL: &'static [(&'static str, Self)] = &[("tcp", Self::Tcp), ("quic", Self::Quic)];
 }
 
-impl Words for Congestion {
+impl Keywords for Congestion {
     const ALL: &'static [(&'static str, Self)] = &[("cubic", Self::Cubic), ("bbr", Self::Bbr)];
 }
 
-impl Words for Encryption {
+impl Keywords for Encryption {
     const ALL: &'static [(&'static str, Self)] =
         &[("on", Self::On), ("required", Self::Required), ("off", Self::Off)];
 }

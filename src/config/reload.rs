@@ -3,14 +3,14 @@
 use serde::{Deserialize, Serialize};
 
 use super::keys::KEYS;
-use super::shape::Raw;
+use super::shape::RawSetting;
 use super::{Config, Loaded};
 
 /// Copies the value of one key from the second configuration into the first.
-type Adopt = fn(&mut Config, &Config);
+type CopyValueFn = fn(&mut Config, &Config);
 
 /// The keys that a running node can change.
-const LIVE: &[(&str, Adopt)] = &[
+const LIVE: &[(&str, CopyValueFn)] = &[
     ("security.cluster_secret", |to, new| {
         to.security.cluster_secret.clone_from(&new.security.cluster_secret)
     }),
@@ -38,19 +38,19 @@ fn adopt_balancer(to: &mut Config, new: &Config) {
 
 /// A key whose value differs between two configurations. Secrets are hidden.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Difference {
+pub struct ConfigDifference {
     pub key: String,
     pub old: String,
     pub new: String,
     pub needs_restart: bool,
 }
 
-pub fn differences(old: &Config, new: &Config) -> Vec<Difference> {
+pub fn differences(old: &Config, new: &Config) -> Vec<ConfigDifference> {
     let has_other_secret = old.security.cluster_secret != new.security.cluster_secret;
     let changed = KEYS.iter().filter(|key| {
         (key.show)(old) != (key.show)(new) || (has_other_secret && key.path == "security.cluster_secret")
     });
-    let all = changed.map(|key| Difference {
+    let all = changed.map(|key| ConfigDifference {
         key: key.path.into(),
         old: key.shown(old),
         new: key.shown(new),
@@ -85,7 +85,7 @@ pub fn set(config: &mut Config, path: &str, value: &str) -> Result<(), String> {
         let all = settable().map(|key| key.path).collect::<Vec<_>>().join(", ");
         return Err(format!("`{path}` cannot be set while a node runs; these keys can: {all}"));
     };
-    match (key.set)(config, &Raw::Text(value.into())) {
+    match (key.set)(config, &RawSetting::Text(value.into())) {
         true => Ok(()),
         false => Err(format!("`{path}` must be {}", (key.expected)())),
     }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::shape::{Raw, Shape, Text};
+use super::shape::{RawSetting, TextShape, ValueShape};
 
 /// The `storage.remote` section. It needs the feature `remote`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,20 +54,20 @@ impl Default for Remote {
 /// A URL with one of these beginnings. It can hold no credentials, because it is shown in logs.
 pub(super) struct Url(pub &'static [&'static str]);
 
-const TEXT: Text = Text { what: "a URL", len_max: 1024 };
+const TEXT: TextShape = TextShape { what: "a URL", len_max: 1024 };
 
-impl Shape for Url {
+impl ValueShape for Url {
     type Value = String;
 
     fn expected(&self) -> String {
         format!("a URL without credentials or a query that begins with {}", self.0.join(" or "))
     }
 
-    fn found(&self, _: &Raw) -> String {
+    fn found(&self, _: &RawSetting) -> String {
         "something else".into()
     }
 
-    fn read(&self, raw: &Raw) -> Option<String> {
+    fn read(&self, raw: &RawSetting) -> Option<String> {
         let is_rest =
             |rest: &str| !rest.is_empty() && !rest.starts_with('/') && !rest.contains(['@', '?', '#']);
         TEXT.read(raw).filter(|url| self.0.iter().filter_map(|start| url.strip_prefix(start)).any(is_rest))

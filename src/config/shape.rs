@@ -11,32 +11,32 @@ use std::time::Duration;
 
 use super::Reservation;
 use super::cores::CoreId;
-use super::yaml::{Node, Value};
+use super::yaml::{YamlNode, YamlValue};
 
-/// A value from a file, an environment variable or a flag, before a [`Shape`] has parsed it.
+/// A value from a file, an environment variable or a flag, before a [`ValueShape`] has parsed it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Raw {
+pub enum RawSetting {
     Empty,
     Text(String),
     /// A list of plain values, as the user wrote them.
     List(Vec<String>),
     /// The keys of a section with their values.
-    Section(Vec<(String, Raw)>),
+    Section(Vec<(String, RawSetting)>),
     /// An invalid list: some item is nested or empty. Only a description is kept, for use in error messages.
     Nested(&'static str),
 }
 
-impl Raw {
-    pub fn of(node: &Node) -> Self {
+impl RawSetting {
+    pub fn of(node: &YamlNode) -> Self {
         match &node.value {
-            Value::Empty => Self::Empty,
-            Value::Text(text) => Self::Text(text.clone()),
-            Value::Section(entries) => Self::Section(
+            YamlValue::Empty => Self::Empty,
+            YamlValue::Text(text) => Self::Text(text.clone()),
+            YamlValue::Section(entries) => Self::Section(
                 entries.iter().map(|entry| (entry.key.clone(), Self::of(&entry.value))).collect(),
             ),
-            Value::List(items) => {
+            YamlValue::List(items) => {
                 let texts = items.iter().map(|item| match &item.value {
-                    Value::Text(text) => Some(text.clone()),
+                    YamlValue::Text(text) => Some(text.clone()),
                     _ => None,
                 });
                 texts
@@ -105,23 +105,23 @@ pub fn shorten(text: &str) -> String {
     out
 }
 
-pub trait Shape {
+pub trait ValueShape {
     type Value;
     /// Describes the valid values. The text follows "must be" in an error message.
     fn expected(&self) -> String;
     /// Parses `raw`. Returns `None` if it has the wrong form or is out of bounds.
-    fn read(&self, raw: &Raw) -> Option<Self::Value>;
+    fn read(&self, raw: &RawSetting) -> Option<Self::Value>;
     /// Describes a refused value. The text follows "found" in an error message.
-    fn found(&self, raw: &Raw) -> String {
+    fn found(&self, raw: &RawSetting) -> String {
         raw.describe()
     }
-    /// Returns the value as YAML on one line, which [`Shape::read`] accepts.
+    /// Returns the value as YAML on one line, which [`ValueShape::read`] accepts.
     fn show(&self, value: &Self::Value) -> String;
 }
 
 /// A boolean. Besides `true` and `false`, it accepts the spellings that are common in YAML 1.1 and in environment
 /// variables.
-pub struct Flag;
+pub struct BoolShape;
 
 const TRUE: [&str; 4] = ["true", "yes", "on", "1"];
 const FALSE: [&str; 4] = ["false", "no", "off", "0"];
@@ -131,14 +131,14 @@ pub fn is_one_of(text: &str, words: &[&str]) -> bool {
     words.iter().any(|word| word.eq_ignore_ascii_case(text))
 }
 
-impl Shape for Flag {
+impl ValueShape for BoolShape {
     type Value = bool;
 
     fn expected(&self) -> String {
         "true or false".into()
     }
 
-    fn read(&self, raw: &Raw) -> Option<bool> {
+    fn read(&self, raw: &RawSetting) -> Option<bool> {
         let text = raw.text()?;
         is_one_of(text, &TRUE).then_some(true).or_else(|| is_one_of(text, &FALSE).then_some(false))
     }
@@ -149,20 +149,20 @@ impl Shape for Flag {
 }
 
 /// A whole number from `min` to `max`.
-pub struct Count {
+pub struct CountShape {
     pub what: &'static str,
     pub min: u32,
     pub max: u32,
 }
 
-impl Shape for Count {
+impl ValueShape for CountShape {
     type Value = u32;
 
     fn expected(&self) -> String {
         format!("{} from {} to {}", self.what, self.min, self.max)
     }
 
-    fn read(&self, raw: &Raw) -> Option<u32> {
+    fn read(&self, raw: &RawSetting) -> Option<u32> {
         let text = raw.text()?;
         let plain = text.replace('_', "").parse().ok();
         let value = plain.or_else(|| read_scaled(text, &[], 1)?.try_into().ok())?;
@@ -186,13 +186,13 @@ const SIZE_UNITS: [(&str, u64); 8] = [
 ];
 
 /// A size in bytes, from `min` to `max` and divisible by `step`. It may be written with a unit, such as `MiB`.
-pub struct Size {
+pub struct SizeShape {
     pub min: u64,
     pub max: u64,
     pub step: u64,
 }
 
-impl Shape for Size {
+impl ValueShape for SizeShape {
     type Value = u64;
 
     fn expected(&self) -> String {
@@ -204,7 +204,7 @@ impl Shape for Size {
         format!("a size such as 64MiB, from {} to {}{step}", show_size(self.min), show_size(self.max))
     }
 
-    fn read(&self, raw: &Raw) -> Option<u64> {
+    fn read(&self, raw: &RawSetting) -> Option<u64> {
         let value = read_scaled(raw.text()?, &SIZE_UNITS, 1)?;
         ((self.min..=self.max).contains(&value) && value.is_multiple_of(self.step)).then_some(value)
     }
@@ -237,7 +237,7 @@ const TIME_UNITS: [(&str, u64); 7] = [
 
 /// A duration. A number without a unit is read as milliseconds if the key's name ends with `_ms`, and as
 /// microseconds if the name ends with `_us`.
-pub struct Time {
+pub struct DurationShape {
     pub unit: TimeUnit,
     pub min: Duration,
     pub max: Duration,
@@ -262,7 +262,7 @@ impl TimeUnit {
     }
 }
 
-impl Shape for Time {
+impl ValueShape for DurationShape {
     type Value = Duration;
 
     fn expected(&self) -> String {
@@ -274,7 +274,7 @@ impl Shape for Time {
         format!("{name} from {min} to {max} (or with a unit, such as {with_unit})")
     }
 
-    fn read(&self, raw: &Raw) -> Option<Duration> {
+    fn read(&self, raw: &RawSetting) -> Option<Duration> {
         let micros = read_scaled(raw.text()?, &TIME_UNITS, self.unit.micros())?;
         let time = Duration::from_micros(micros);
         let whole = micros.is_multiple_of(self.unit.micros());
@@ -315,7 +315,7 @@ fn read_scaled(text: &str, units: &[(&str, u64)], bare: u64) -> Option<u64> {
 }
 
 /// An enum whose values are written as words.
-pub trait Words: Copy + PartialEq + 'static {
+pub trait Keywords: Copy + PartialEq + 'static {
     const ALL: &'static [(&'static str, Self)];
 
     fn word(self) -> &'static str {
@@ -323,10 +323,10 @@ pub trait Words: Copy + PartialEq + 'static {
     }
 }
 
-/// A variant of the enum `T`, written as one of its [`Words`].
+/// A variant of the enum `T`, written as one of its [`Keywords`].
 pub struct OneOf<T>(pub std::marker::PhantomData<T>);
 
-impl<T: Words> Shape for OneOf<T> {
+impl<T: Keywords> ValueShape for OneOf<T> {
     type Value = T;
 
     fn expected(&self) -> String {
@@ -334,7 +334,7 @@ impl<T: Words> Shape for OneOf<T> {
         words.join(" or ")
     }
 
-    fn read(&self, raw: &Raw) -> Option<T> {
+    fn read(&self, raw: &RawSetting) -> Option<T> {
         let text = raw.text()?;
         T::ALL.iter().find(|(word, _)| word.eq_ignore_ascii_case(text)).map(|(_, value)| *value)
     }
@@ -348,14 +348,14 @@ impl<T: Words> Shape for OneOf<T> {
 /// resolved before the node starts. A port alone, such as `:9092`, means every IPv4 address of the host.
 pub struct Addr;
 
-impl Shape for Addr {
+impl ValueShape for Addr {
     type Value = SocketAddr;
 
     fn expected(&self) -> String {
         "an IP address and port such as 127.0.0.1:9092".into()
     }
 
-    fn read(&self, raw: &Raw) -> Option<SocketAddr> {
+    fn read(&self, raw: &RawSetting) -> Option<SocketAddr> {
         let text = raw.text()?;
         let addr: SocketAddr = match text.rsplit_once(':')? {
             ("", port) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, port.parse().ok()?)),
@@ -406,16 +406,16 @@ impl HostPort {
     }
 }
 
-pub struct Advertised;
+pub struct AdvertisedShape;
 
-impl Shape for Advertised {
+impl ValueShape for AdvertisedShape {
     type Value = HostPort;
 
     fn expected(&self) -> String {
         "a host and port such as broker1.example:9092".into()
     }
 
-    fn read(&self, raw: &Raw) -> Option<HostPort> {
+    fn read(&self, raw: &RawSetting) -> Option<HostPort> {
         HostPort::parse(raw.text()?)
     }
 
@@ -427,14 +427,14 @@ impl Shape for Advertised {
 /// Host names without ports, as a list or as comma-separated text. May be empty.
 pub struct HostNames;
 
-impl Shape for HostNames {
+impl ValueShape for HostNames {
     type Value = Vec<String>;
 
     fn expected(&self) -> String {
         "a list of host names without ports, such as [n1.example, n1]".into()
     }
 
-    fn read(&self, raw: &Raw) -> Option<Vec<String>> {
+    fn read(&self, raw: &RawSetting) -> Option<Vec<String>> {
         let name =
             |item: &str| Some(HostPort::parse(&format!("{item}:1")).filter(|_| !item.contains(':'))?.host);
         raw.items()?.into_iter().map(name).collect()
@@ -451,7 +451,7 @@ pub struct HostPorts {
     pub count_max: usize,
 }
 
-impl Shape for HostPorts {
+impl ValueShape for HostPorts {
     type Value = Vec<HostPort>;
 
     fn expected(&self) -> String {
@@ -461,7 +461,7 @@ impl Shape for HostPorts {
         )
     }
 
-    fn read(&self, raw: &Raw) -> Option<Vec<HostPort>> {
+    fn read(&self, raw: &RawSetting) -> Option<Vec<HostPort>> {
         let items = raw.items()?;
         if items.len() > self.count_max {
             return None;
@@ -485,16 +485,16 @@ impl Shape for HostPorts {
 }
 
 /// The shards that are kept for chosen topics or partitions.
-pub struct Reserved;
+pub struct ReservationsShape;
 
-impl Shape for Reserved {
+impl ValueShape for ReservationsShape {
     type Value = Vec<Reservation>;
 
     fn expected(&self) -> String {
         "a list of topics or partitions with their shards, such as [\"orders=2-3\", \"quotes:0=4\"]".into()
     }
 
-    fn read(&self, raw: &Raw) -> Option<Vec<Reservation>> {
+    fn read(&self, raw: &RawSetting) -> Option<Vec<Reservation>> {
         raw.items()?.iter().map(|item| item.parse().ok()).collect()
     }
 
@@ -507,14 +507,14 @@ impl Shape for Reserved {
 /// A path in the file system. A relative path is resolved against the initial working directory.
 pub struct FilePath;
 
-impl Shape for FilePath {
+impl ValueShape for FilePath {
     type Value = PathBuf;
 
     fn expected(&self) -> String {
         "a path".into()
     }
 
-    fn read(&self, raw: &Raw) -> Option<PathBuf> {
+    fn read(&self, raw: &RawSetting) -> Option<PathBuf> {
         raw.text().filter(|text| !text.is_empty() && !text.contains('\0')).map(PathBuf::from)
     }
 
@@ -524,19 +524,19 @@ impl Shape for FilePath {
 }
 
 /// A text of bounded length without control characters.
-pub struct Text {
+pub struct TextShape {
     pub what: &'static str,
     pub len_max: usize,
 }
 
-impl Shape for Text {
+impl ValueShape for TextShape {
     type Value = String;
 
     fn expected(&self) -> String {
         format!("{} of 1 to {} bytes", self.what, self.len_max)
     }
 
-    fn read(&self, raw: &Raw) -> Option<String> {
+    fn read(&self, raw: &RawSetting) -> Option<String> {
         let text = raw.text()?;
         let fits = !text.is_empty() && text.len() <= self.len_max && !text.chars().any(char::is_control);
         fits.then(|| text.to_owned())
@@ -552,21 +552,21 @@ impl Shape for Text {
 /// The keyword and the empty value both parse as `None`. All other values go to the inner parser.
 pub struct Or<S>(pub &'static str, pub S);
 
-impl<S: Shape> Shape for Or<S> {
+impl<S: ValueShape> ValueShape for Or<S> {
     type Value = Option<S::Value>;
 
     fn expected(&self) -> String {
         format!("`{}` or {}", self.0, self.1.expected())
     }
 
-    fn read(&self, raw: &Raw) -> Option<Option<S::Value>> {
-        if *raw == Raw::Empty || raw.text().is_some_and(|text| text.eq_ignore_ascii_case(self.0)) {
+    fn read(&self, raw: &RawSetting) -> Option<Option<S::Value>> {
+        if *raw == RawSetting::Empty || raw.text().is_some_and(|text| text.eq_ignore_ascii_case(self.0)) {
             return Some(None);
         }
         self.1.read(raw).map(Some)
     }
 
-    fn found(&self, raw: &Raw) -> String {
+    fn found(&self, raw: &RawSetting) -> String {
         self.1.found(raw)
     }
 
@@ -579,14 +579,14 @@ impl<S: Shape> Shape for Or<S> {
 /// [`CoreId::MAX`].
 pub struct CoreList;
 
-impl Shape for CoreList {
+impl ValueShape for CoreList {
     type Value = Vec<CoreId>;
 
     fn expected(&self) -> String {
         "a list of core numbers such as [1, 2]".into()
     }
 
-    fn read(&self, raw: &Raw) -> Option<Vec<CoreId>> {
+    fn read(&self, raw: &RawSetting) -> Option<Vec<CoreId>> {
         let cores = super::cores::parse_cores(&raw.items()?.join(","))?;
         (!cores.is_empty()).then_some(cores)
     }
@@ -600,14 +600,14 @@ impl Shape for CoreList {
 /// A parser for a setting that holds a single CPU core id.
 pub struct OneCore;
 
-impl Shape for OneCore {
+impl ValueShape for OneCore {
     type Value = CoreId;
 
     fn expected(&self) -> String {
         "a core number".into()
     }
 
-    fn read(&self, raw: &Raw) -> Option<CoreId> {
+    fn read(&self, raw: &RawSetting) -> Option<CoreId> {
         raw.text()?.parse().ok().filter(|core| *core <= CoreId::MAX.0).map(CoreId)
     }
 
@@ -645,13 +645,13 @@ pub fn quote(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn text(text: &str) -> Raw {
-        Raw::Text(text.into())
+    fn text(text: &str) -> RawSetting {
+        RawSetting::Text(text.into())
     }
 
     #[test]
     fn sizes_take_units_and_keep_their_bounds() {
-        let size = Size { min: 4096, max: 1 << 40, step: 4096 };
+        let size = SizeShape { min: 4096, max: 1 << 40, step: 4096 };
         assert_eq!(size.read(&text("64MiB")), Some(64 << 20));
         assert_eq!(size.read(&text("1.5 GiB")), Some(3 << 29));
         assert_eq!(size.read(&text("8192")), Some(8192));
@@ -686,14 +686,18 @@ mod tests {
             (&["", "2", "y", "maybe", "truee"], None),
         ] {
             for word in words {
-                assert_eq!(Flag.read(&text(word)), want, "{word:?}");
+                assert_eq!(BoolShape.read(&text(word)), want, "{word:?}");
             }
         }
     }
 
     #[test]
     fn times_count_in_the_unit_of_their_key() {
-        let time = Time { unit: TimeUnit::Ms, min: Duration::from_millis(1), max: Duration::from_secs(3600) };
+        let time = DurationShape {
+            unit: TimeUnit::Ms,
+            min: Duration::from_millis(1),
+            max: Duration::from_secs(3600),
+        };
         assert_eq!(time.read(&text("250")), Some(Duration::from_millis(250)));
         assert_eq!(time.read(&text("1.5s")), Some(Duration::from_millis(1500)));
         assert_eq!(time.read(&text("10min")), Some(Duration::from_secs(600)));
@@ -707,7 +711,7 @@ mod tests {
     fn core_lists_take_lists_ranges_and_brackets() {
         let want = vec![CoreId(1), CoreId(2), CoreId(3)];
         for raw in [
-            Raw::List(vec!["1".into(), "2".into(), "3".into()]),
+            RawSetting::List(vec!["1".into(), "2".into(), "3".into()]),
             text("1,2,3"),
             text("1-3"),
             text("[1, 2, 3]"),
@@ -717,7 +721,7 @@ mod tests {
         for bad in ["", "a", "3-1", "1-", "-1", "1,,2", "0-4294967295", "99999", "[1"] {
             assert_eq!(CoreList.read(&text(bad)), None, "{bad:?}");
         }
-        assert_eq!(CoreList.read(&Raw::List(vec![])), None);
+        assert_eq!(CoreList.read(&RawSetting::List(vec![])), None);
     }
 
     #[test]
@@ -765,9 +769,9 @@ mod tests {
             "x:",
         ] {
             let node = crate::config::yaml::parse(&format!("k: {}\n", quote(original))).unwrap();
-            let crate::config::yaml::Value::Section(entries) = node.value else { panic!("{original:?}") };
+            let crate::config::yaml::YamlValue::Section(entries) = node.value else { panic!("{original:?}") };
             let value = &entries[0].value.value;
-            assert_eq!(*value, crate::config::yaml::Value::Text(original.into()), "{original:?}");
+            assert_eq!(*value, crate::config::yaml::YamlValue::Text(original.into()), "{original:?}");
         }
     }
 

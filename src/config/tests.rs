@@ -2,7 +2,7 @@
 
 use super::keys::{KEYS, profile_text};
 use super::layers::{ENV_CONFIG, ENV_RUST_LOG, PROBLEMS_MAX, env_name, load_on};
-use super::shape::Words as _;
+use super::shape::Keywords as _;
 use super::*;
 
 fn from_file(text: &str) -> Sources {
@@ -166,7 +166,7 @@ fn every_key_sets_its_own_field_and_no_other() {
     for key in KEYS.iter() {
         let changed = SAMPLES.iter().find_map(|sample| {
             let mut config = defaults.clone();
-            let set = (key.set)(&mut config, &super::shape::Raw::Text((*sample).into()));
+            let set = (key.set)(&mut config, &super::shape::RawSetting::Text((*sample).into()));
             (set && (key.show)(&config) != (key.show)(&defaults)).then_some(config)
         });
         let changed = changed.unwrap_or_else(|| panic!("no sample changes {}", key.path));

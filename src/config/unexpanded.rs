@@ -2,18 +2,18 @@
 //!
 //! Nothing is expanded: a node that has its data in a folder named `~` must find it there again.
 
-use super::shape::Raw;
+use super::shape::RawSetting;
 
 /// Returns a warning for the value of the key `path`, or for each value below it. The value is not shown, because it
 /// may be a secret.
-pub(super) fn warnings(path: &str, raw: &Raw) -> Vec<String> {
+pub(super) fn warnings(path: &str, raw: &RawSetting) -> Vec<String> {
     let texts = match raw {
-        Raw::Section(entries) => {
+        RawSetting::Section(entries) => {
             return entries.iter().flat_map(|(key, raw)| warnings(&format!("{path}.{key}"), raw)).collect();
         }
-        Raw::Text(text) => std::slice::from_ref(text),
-        Raw::List(items) => items,
-        Raw::Empty | Raw::Nested(_) => &[],
+        RawSetting::Text(text) => std::slice::from_ref(text),
+        RawSetting::List(items) => items,
+        RawSetting::Empty | RawSetting::Nested(_) => &[],
     };
     let is_path = path.ends_with("_file") || path.ends_with("_dir");
     let what = |text: &String| match text.trim() {

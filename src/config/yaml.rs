@@ -17,27 +17,27 @@ pub const NODES_MAX: usize = 4096;
 
 /// One value and the line it starts on, counted from 1.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Node {
+pub struct YamlNode {
     pub line: usize,
-    pub value: Value,
+    pub value: YamlValue,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Value {
+pub enum YamlValue {
     /// The value is missing, or is written as `~` or `null`.
     Empty,
     /// Text as written, without quotes.
     Text(String),
-    List(Vec<Node>),
+    List(Vec<YamlNode>),
     /// The entries of a section in the order of the file. Each key occurs once.
-    Section(Vec<Entry>),
+    Section(Vec<YamlEntry>),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entry {
+pub struct YamlEntry {
     pub key: String,
     pub line: usize,
-    pub value: Node,
+    pub value: YamlNode,
 }
 
 /// An error from parsing the YAML text. `line` counts from 1.
@@ -53,7 +53,7 @@ fn error(line: usize, what: impl Into<String>) -> YamlError {
 }
 
 /// Parses one YAML document. An empty document yields an empty mapping.
-pub fn parse(text: &str) -> Result<Node, YamlError> {
+pub fn parse(text: &str) -> Result<YamlNode, YamlError> {
     if text.len() > FILE_BYTES_MAX {
         return Err(error(
             1,
@@ -64,12 +64,12 @@ pub fn parse(text: &str) -> Result<Node, YamlError> {
             ),
         ));
     }
-    let mut builder = Builder::default();
+    let mut builder = YamlTreeBuilder::default();
     for event in Parser::new_from_str(text) {
         let (event, span) = event.map_err(|e| syntax_error(text, e.marker().line(), e.info()))?;
         builder.on_event(event, span.start.line().max(1))?;
     }
-    Ok(builder.root.unwrap_or(Node { line: 1, value: Value::Section(Vec::new()) }))
+    Ok(builder.root.unwrap_or(YamlNode { line: 1, value: YamlValue::Section(Vec::new()) }))
 }
 
 /// Builds an error from the parser's message. A line indented with a tab gets a custom error, because the parser
@@ -84,19 +84,19 @@ fn syntax_error(text: &str, line: usize, info: &str) -> YamlError {
 }
 
 /// A section or list whose end has not been reached yet.
-enum Open {
-    List { line: usize, items: Vec<Node> },
-    Section { line: usize, entries: Vec<Entry>, key: Option<(String, usize)> },
+enum OpenCollection {
+    List { line: usize, items: Vec<YamlNode> },
+    Section { line: usize, entries: Vec<YamlEntry>, key: Option<(String, usize)> },
 }
 
 #[derive(Default)]
-struct Builder {
-    open: Vec<Open>,
-    root: Option<Node>,
+struct YamlTreeBuilder {
+    open: Vec<OpenCollection>,
+    root: Option<YamlNode>,
     nodes: usize,
 }
 
-impl Builder {
+impl YamlTreeBuilder {
     fn on_event(&mut self, event: Event<'_>, line: usize) -> Result<(), YamlError> {
         match event {
             Event::Alias(_) => Err(error(line, "aliases (`*name`) are not accepted; write the value out")),
@@ -117,14 +117,16 @@ impl Builder {
                 ))
             }
             Event::Scalar(text, style, _, _) => self.on_scalar(text.into_owned(), style, line),
-            Event::SequenceStart(..) => self.on_start(Open::List { line, items: Vec::new() }, line),
+            Event::SequenceStart(..) => self.on_start(OpenCollection::List { line, items: Vec::new() }, line),
             Event::MappingStart(..) => {
-                self.on_start(Open::Section { line, entries: Vec::new(), key: None }, line)
+                self.on_start(OpenCollection::Section { line, entries: Vec::new(), key: None }, line)
             }
             Event::SequenceEnd | Event::MappingEnd => {
                 let closed = match self.open.pop().expect("the parser closes only what it opened") {
-                    Open::List { line, items } => Node { line, value: Value::List(items) },
-                    Open::Section { line, entries, .. } => Node { line, value: Value::Section(entries) },
+                    OpenCollection::List { line, items } => YamlNode { line, value: YamlValue::List(items) },
+                    OpenCollection::Section { line, entries, .. } => {
+                        YamlNode { line, value: YamlValue::Section(entries) }
+                    }
                 };
                 self.on_node(closed)
             }
@@ -143,12 +145,12 @@ impl Builder {
         Ok(())
     }
 
-    fn on_start(&mut self, open: Open, line: usize) -> Result<(), YamlError> {
+    fn on_start(&mut self, open: OpenCollection, line: usize) -> Result<(), YamlError> {
         self.count(line)?;
         if self.open.len() == DEPTH_MAX {
             return Err(error(line, format!("sections and lists nest deeper than {DEPTH_MAX}")));
         }
-        if let Some(Open::Section { key: None, .. }) = self.open.last() {
+        if let Some(OpenCollection::Section { key: None, .. }) = self.open.last() {
             return Err(error(line, "a key must be a plain word"));
         }
         self.open.push(open);
@@ -157,7 +159,7 @@ impl Builder {
 
     fn on_scalar(&mut self, text: String, style: ScalarStyle, line: usize) -> Result<(), YamlError> {
         self.count(line)?;
-        if let Some(Open::Section { entries, key: key @ None, .. }) = self.open.last_mut() {
+        if let Some(OpenCollection::Section { entries, key: key @ None, .. }) = self.open.last_mut() {
             if let Some(first) = entries.iter().find(|e| e.key == text) {
                 let first = first.line;
                 return Err(error(line, format!("duplicate key `{text}`; it was first set on line {first}")));
@@ -167,18 +169,18 @@ impl Builder {
         }
         let empty =
             style == ScalarStyle::Plain && matches!(text.as_str(), "" | "~" | "null" | "Null" | "NULL");
-        let value = if empty { Value::Empty } else { Value::Text(text) };
-        self.on_node(Node { line, value })
+        let value = if empty { YamlValue::Empty } else { YamlValue::Text(text) };
+        self.on_node(YamlNode { line, value })
     }
 
-    fn on_node(&mut self, node: Node) -> Result<(), YamlError> {
+    fn on_node(&mut self, node: YamlNode) -> Result<(), YamlError> {
         match self.open.last_mut() {
             None => self.root = Some(node),
-            Some(Open::List { items, .. }) => items.push(node),
-            Some(Open::Section { entries, key, .. }) => {
+            Some(OpenCollection::List { items, .. }) => items.push(node),
+            Some(OpenCollection::Section { entries, key, .. }) => {
                 let (key, line) =
                     key.take().expect("a value follows its key: on_start and on_scalar see to it");
-                entries.push(Entry { key, line, value: node });
+                entries.push(YamlEntry { key, line, value: node });
             }
         }
         Ok(())
@@ -197,20 +199,20 @@ mod tests {
     #[test]
     fn every_key_and_value_knows_its_line() {
         let root = parse("# a comment\na: 1\n\nb:\n  c: [x, 'y z']\n  d:\n").unwrap();
-        let Value::Section(entries) = root.value else { panic!("not a section") };
+        let YamlValue::Section(entries) = root.value else { panic!("not a section") };
         assert_eq!((entries[0].key.as_str(), entries[0].line), ("a", 2));
-        assert_eq!(entries[0].value, Node { line: 2, value: Value::Text("1".into()) });
-        let Value::Section(b) = &entries[1].value.value else { panic!("not a section") };
+        assert_eq!(entries[0].value, YamlNode { line: 2, value: YamlValue::Text("1".into()) });
+        let YamlValue::Section(b) = &entries[1].value.value else { panic!("not a section") };
         assert_eq!((b[0].key.as_str(), b[0].line), ("c", 5));
-        let Value::List(items) = &b[0].value.value else { panic!("not a list") };
-        assert_eq!(items[1].value, Value::Text("y z".into()));
-        assert_eq!(b[1].value.value, Value::Empty);
+        let YamlValue::List(items) = &b[0].value.value else { panic!("not a list") };
+        assert_eq!(items[1].value, YamlValue::Text("y z".into()));
+        assert_eq!(b[1].value.value, YamlValue::Empty);
     }
 
     #[test]
     fn an_empty_file_is_an_empty_section() {
         for text in ["", "\n\n", "# only a comment\n"] {
-            assert_eq!(parse(text).unwrap().value, Value::Section(Vec::new()), "{text:?}");
+            assert_eq!(parse(text).unwrap().value, YamlValue::Section(Vec::new()), "{text:?}");
         }
     }
 

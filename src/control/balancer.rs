@@ -23,8 +23,8 @@ const REST: Duration = Duration::from_secs(60);
 const DOUBLINGS_MAX: u32 = 6;
 
 #[derive(Debug)]
-pub struct Balancer {
-    shards: Vec<Measured>,
+pub struct ShardBalancer {
+    shards: Vec<ShardUsage>,
     /// Whether the last look found moves too.
     was_uneven: bool,
     /// For each partition that has moved: when its cooldown ends, and how often it has moved.
@@ -33,7 +33,7 @@ pub struct Balancer {
 
 /// What a shard has reported since the last look.
 #[derive(Clone, Debug, Default)]
-struct Measured {
+struct ShardUsage {
     /// When the last report came, and its processor time.
     last: Option<(Instant, Duration)>,
     time: Duration,
@@ -44,13 +44,13 @@ struct Measured {
 
 /// A shard's load and that of its partitions, in cores.
 #[derive(Clone, Debug, Default)]
-struct Loads {
+struct CpuLoads {
     total: f64,
     partitions: Vec<(PartitionId, f64)>,
 }
 
-impl Measured {
-    fn take(&mut self) -> Loads {
+impl ShardUsage {
+    fn take(&mut self) -> CpuLoads {
         let last = self.last;
         let Self { time, busy, work, other, .. } = std::mem::replace(self, Self { last, ..Self::default() });
         let total = if time.is_zero() { 0.0 } else { busy.as_secs_f64() / time.as_secs_f64() };
@@ -58,13 +58,13 @@ impl Measured {
         let mut partitions: Vec<_> =
             work.into_iter().map(|(id, own)| (id, total * own as f64 / all)).collect();
         partitions.sort_by(|one, other| other.1.total_cmp(&one.1));
-        Loads { total, partitions }
+        CpuLoads { total, partitions }
     }
 }
 
-impl Balancer {
+impl ShardBalancer {
     pub fn new(shards: u16) -> Self {
-        Self { shards: vec![Measured::default(); shards.into()], was_uneven: false, rests: BTreeMap::new() }
+        Self { shards: vec![ShardUsage::default(); shards.into()], was_uneven: false, rests: BTreeMap::new() }
     }
 
     pub fn on_load(&mut self, now: Instant, shard: ShardId, load: Load) {
@@ -92,7 +92,7 @@ impl Balancer {
         may: impl Fn(PartitionId, ShardId, ShardId) -> bool,
     ) -> Vec<(PartitionId, ShardId)> {
         self.rests.retain(|_, (until, _)| now < *until + REST * (1 << DOUBLINGS_MAX));
-        let loads = self.shards.iter_mut().map(Measured::take).collect();
+        let loads = self.shards.iter_mut().map(ShardUsage::take).collect();
         let is_rested = |id| self.rests.get(&id).is_none_or(|(until, _)| *until <= now);
         let moves = plan(loads, |id, from, to| is_rested(id) && may(id, from, to));
         if std::mem::replace(&mut self.was_uneven, !moves.is_empty()) { moves } else { Vec::new() }
@@ -101,15 +101,15 @@ impl Balancer {
 
 /// Relieves the shards, the busiest first. Each gives its largest partitions that fit to the idlest shards.
 fn plan(
-    loads: Vec<Loads>,
+    loads: Vec<CpuLoads>,
     may: impl Fn(PartitionId, ShardId, ShardId) -> bool,
 ) -> Vec<(PartitionId, ShardId)> {
     let mut totals: Vec<f64> = loads.iter().map(|loads| loads.total).collect();
-    let mut shards: Vec<(u16, Loads)> =
+    let mut shards: Vec<(u16, CpuLoads)> =
         (0..).zip(loads).filter(|(_, loads)| loads.total >= BUSY_MIN).collect();
     shards.sort_by(|one, other| other.1.total.total_cmp(&one.1.total));
     let mut all = Vec::new();
-    for (from, Loads { total, partitions }) in shards {
+    for (from, CpuLoads { total, partitions }) in shards {
         let (mut after, mut moves) = (totals.clone(), Vec::new());
         for (id, cost) in partitions {
             let others =
@@ -146,7 +146,7 @@ mod tests {
     /// Runs a node for ten minutes. Each partition has a cost in cores, give or take a fifth. Returns the seconds at which
     /// partitions moved, and the shards' loads in the end.
     fn run(shards: u16, partitions: &[(u16, f64)]) -> (Vec<u64>, Vec<f64>) {
-        let (mut balancer, mut partitions) = (Balancer::new(shards), partitions.to_vec());
+        let (mut balancer, mut partitions) = (ShardBalancer::new(shards), partitions.to_vec());
         let (mut busy, mut moved) = (vec![Duration::ZERO; shards.into()], Vec::new());
         let mut dice = Xoshiro256PlusPlus::seed_from_u64(7);
         for second in 1..=600 {

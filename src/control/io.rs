@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use highwater_shards::handoff::Arrival;
+use highwater_shards::handoff::HandoffNote;
 use highwater_shards::ids::{NodeId, PartitionId, RegistrationEpoch, Revision, ShardId};
 use highwater_shards::mail::{FromControl, ToControl};
 use highwater_shards::time::Instant;
 
-use super::lease::{Asking, Standing};
+use super::lease::{ControllerRaftState, LeaseRequest};
 use super::liveness::{Heard, Hint};
 use highwater_metadata::command::Entry;
 use highwater_metadata::image::{Image, Incarnation};
@@ -42,7 +42,7 @@ pub struct TxnCallId(pub u64);
 pub type Placements = Vec<(PartitionId, Option<ShardId>)>;
 
 /// Changes to the notes of handoffs. `None` removes a partition's note.
-pub type Arrivals = Vec<(PartitionId, Option<Arrival>)>;
+pub type Arrivals = Vec<(PartitionId, Option<HandoffNote>)>;
 
 /// An event that the driver passes to the control core.
 #[derive(Debug)]
@@ -103,17 +103,17 @@ pub enum Input {
     RenewLease {
         /// This node's Raft term and the time since its last contact with a quorum. `None` unless this node is the Raft
         /// leader and a majority has responded to it.
-        standing: Option<Standing>,
+        standing: Option<ControllerRaftState>,
     },
     /// Another node requests a lease from this node, the Raft leader. The reply is an [`Output::AnswerLease`].
     LeaseAsked {
         /// The id to pass back in [`Output::AnswerLease`].
         id: LeaseId,
         /// The requesting node and its registration epoch.
-        asking: Asking,
+        asking: LeaseRequest,
         /// What this node needs to decide on the lease request: its Raft term, and how recently it heard from a quorum
         /// and from the requesting node.
-        standing: Standing,
+        standing: ControllerRaftState,
     },
     /// The leader of the metadata log granted the lease that [`Output::AskForLease`] requested.
     Leased {
@@ -201,7 +201,7 @@ pub enum Output {
         /// The leader of the metadata log, which receives the request.
         leader: NodeId,
         /// This node's id and registration epoch.
-        asking: Asking,
+        asking: LeaseRequest,
         /// The time of the request, to pass back in [`Input::Leased`].
         asked: Instant,
     },

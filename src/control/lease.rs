@@ -38,6 +38,10 @@ use serde::{Deserialize, Serialize};
 use highwater_metadata::envelope::{EnvelopeError, Schema, open, seal};
 use highwater_metadata::image::Image;
 
+// The names that released versions have for these types.
+#[doc(hidden)]
+pub use self::{ControllerRaftState as Standing, LeaseRequest as Asking};
+
 /// Lease duration, as a multiple of the minimum election timeout. A lease must last long enough for a new Raft leader
 /// to be elected and to renew it.
 const LEASE_FACTOR: u32 = 5;
@@ -73,7 +77,7 @@ const ASKING: Schema = Schema { name: "request for a lease", kind: CALL_LEASE, s
 
 /// A lease request, tied to the node's registration epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Asking {
+pub struct LeaseRequest {
     /// The requesting node.
     pub node: NodeId,
     /// The node's registration epoch; the lease is refused unless it matches the metadata.
@@ -81,7 +85,7 @@ pub struct Asking {
 }
 
 /// Encodes the body of [`CALL_LEASE`].
-pub fn encode_asking(asking: &Asking) -> Vec<u8> {
+pub fn encode_asking(asking: &LeaseRequest) -> Vec<u8> {
     seal(ASKING, asking)
 }
 
@@ -89,13 +93,13 @@ pub fn encode_asking(asking: &Asking) -> Vec<u8> {
 ///
 /// # Errors
 /// When the bytes are not a request for a lease.
-pub fn decode_asking(bytes: &[u8]) -> Result<Asking, EnvelopeError> {
+pub fn decode_asking(bytes: &[u8]) -> Result<LeaseRequest, EnvelopeError> {
     open(ASKING, bytes)
 }
 
 /// The controller's Raft state, from which it decides whether to grant a node a partition leadership lease.
 #[derive(Clone, Copy, Debug)]
-pub struct Standing {
+pub struct ControllerRaftState {
     /// The controller's node id.
     pub node: NodeId,
     /// The Raft term in which the controller is the leader.
@@ -114,8 +118,8 @@ pub struct Standing {
 pub fn may_grant(
     image: &Image,
     times: Times,
-    controller: Standing,
-    asking: Asking,
+    controller: ControllerRaftState,
+    asking: LeaseRequest,
     is_being_fenced: bool,
 ) -> bool {
     let has_taken_control =
@@ -150,17 +154,26 @@ mod tests {
         (image.controller, image.controller_term) = (Some(NodeId(1)), 4);
         let info = NodeInfo { id: node, epoch, ..NodeInfo::default() };
         image.nodes.insert(node, Arc::new(info.clone()));
-        let here = Standing { node: NodeId(1), term: 4, quorum_age: TIMES, heard_age: TIMES };
-        let asking = Asking { node, epoch };
+        let here = ControllerRaftState { node: NodeId(1), term: 4, quorum_age: TIMES, heard_age: TIMES };
+        let asking = LeaseRequest { node, epoch };
         let grants = |image: &Image, standing, asking| may_grant(image, times, standing, asking, false);
         assert!(grants(&image, here, asking));
         assert!(!may_grant(&image, times, here, asking, true), "it is being fenced");
-        assert!(!grants(&image, Standing { term: 5, ..here }, asking), "it has not taken control yet");
-        assert!(!grants(&image, Standing { node: NodeId(3), ..here }, asking));
+        assert!(
+            !grants(&image, ControllerRaftState { term: 5, ..here }, asking),
+            "it has not taken control yet"
+        );
+        assert!(!grants(&image, ControllerRaftState { node: NodeId(3), ..here }, asking));
         let late = TIMES + Duration::from_millis(1);
-        assert!(!grants(&image, Standing { quorum_age: late, ..here }, asking), "it may be deposed");
-        assert!(!grants(&image, Standing { heard_age: late, ..here }, asking), "its silence began before");
-        let earlier = Asking { epoch: RegistrationEpoch(6), ..asking };
+        assert!(
+            !grants(&image, ControllerRaftState { quorum_age: late, ..here }, asking),
+            "it may be deposed"
+        );
+        assert!(
+            !grants(&image, ControllerRaftState { heard_age: late, ..here }, asking),
+            "its silence began before"
+        );
+        let earlier = LeaseRequest { epoch: RegistrationEpoch(6), ..asking };
         assert!(!grants(&image, here, earlier), "an earlier life");
         image.nodes.insert(node, Arc::new(NodeInfo { fenced: true, ..info }));
         assert!(!grants(&image, here, asking), "it is fenced");

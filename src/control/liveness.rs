@@ -114,15 +114,15 @@ impl std::fmt::Display for Reason {
 /// controller.
 #[derive(Debug, Default)]
 pub struct Liveness {
-    nodes: BTreeMap<NodeId, Known>,
+    nodes: BTreeMap<NodeId, NodeLiveness>,
     /// Nodes to fence with the next proposal.
     decided: Vec<(NodeId, Reason)>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct NodeLiveness {
     incarnation: Incarnation,
-    gone: Option<Gone>,
+    gone: Option<GoneReason>,
     /// When a connection to the node was last refused, and the incarnation that was registered then.
     refused: Option<(Instant, Incarnation)>,
     /// Time at which the node was last fenced.
@@ -138,7 +138,7 @@ struct Known {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Gone {
+enum GoneReason {
     Died,
     Left,
 }
@@ -154,12 +154,12 @@ impl Liveness {
             return;
         }
         if hint.incarnation > known.incarnation {
-            *known = Known { incarnation: hint.incarnation, ..Known::default() };
+            *known = NodeLiveness { incarnation: hint.incarnation, ..NodeLiveness::default() };
         }
         known.gone = match hint.sign {
             Sign::Joined | Sign::Alive => None,
-            Sign::Died => Some(Gone::Died),
-            Sign::Left => Some(Gone::Left),
+            Sign::Died => Some(GoneReason::Died),
+            Sign::Left => Some(GoneReason::Left),
             Sign::Suspected | Sign::Changed => known.gone,
         };
     }
@@ -226,7 +226,7 @@ impl Liveness {
     }
 }
 
-impl Known {
+impl NodeLiveness {
     fn reason(
         &self,
         now: Instant,
@@ -243,8 +243,8 @@ impl Known {
         }
         // A hint about a later incarnation than the registered one implies that the registered one has ended.
         match self.gone.filter(|_| self.incarnation >= registered)? {
-            Gone::Left => Some(Reason::Left),
-            Gone::Died => {
+            GoneReason::Left => Some(Reason::Left),
+            GoneReason::Died => {
                 let asked = patience.saturating_mul(1 << self.returns_at(now).min(16)).min(silence_max);
                 (silent >= asked).then_some(Reason::Died(silent))
             }

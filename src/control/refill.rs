@@ -22,7 +22,7 @@ use std::sync::Arc;
 use highwater_shards::ids::{NodeId, PartitionIndex, TopicId};
 
 use super::limits::ENTRY_PARTITIONS_MAX;
-use super::plan::Site;
+use super::plan::PlacementInput;
 use highwater_metadata::command::{Command, NewReplicas, ReassignTopic};
 use highwater_metadata::image::{DiskId, Image, NodeInfo, PartitionState, Topic};
 use highwater_metadata::placement::{Placed, Placement};
@@ -34,7 +34,7 @@ const NOBODY: [NodeId; REPLICAS] = [NodeId(u32::MAX), NodeId(u32::MAX - 1), Node
 
 /// The controller's progress in reassigning the replicas of removed nodes.
 #[derive(Debug, Default)]
-pub struct Refill {
+pub struct ReplicaRefill {
     /// Nodes that are still registered in the metadata but are no longer Raft members.
     gone: Vec<NodeId>,
     /// The nodes that were eligible for new replicas when [`Self::look`] last ran.
@@ -43,7 +43,7 @@ pub struct Refill {
     next: Option<TopicId>,
 }
 
-impl Refill {
+impl ReplicaRefill {
     /// Updates which nodes were removed from the cluster and which can take their replicas. Any change restarts the
     /// scan for replicas to reassign.
     ///
@@ -99,7 +99,7 @@ impl Refill {
             return Some(Command::RemoveNode { node, force: false });
         }
         let first = self.next.take()?;
-        let site = Site::new(image);
+        let site = PlacementInput::new(image);
         let (mut topics, mut bytes, mut count) = (Vec::new(), 8, 0);
         for topic in image.topics_from(first) {
             for new in self.of_topic(topic, &site, placement) {
@@ -117,7 +117,7 @@ impl Refill {
         (!topics.is_empty()).then_some(Command::Reassign(topics))
     }
 
-    fn of_topic(&self, topic: &Topic, site: &Site, placement: &Placement) -> Vec<NewReplicas> {
+    fn of_topic(&self, topic: &Topic, site: &PlacementInput, placement: &Placement) -> Vec<NewReplicas> {
         let wanted = if is_internal(&topic.name) && !is_ledger(&topic.name) {
             REPLICAS.min(self.takers.len())
         } else {
@@ -189,7 +189,7 @@ mod tests {
     #[test]
     fn replicas_of_a_removed_node_wait_for_another_one_and_the_node_leaves_when_it_has_none() {
         let (mut image, placement) = (image(), Placement::default());
-        let mut refill = Refill::default();
+        let mut refill = ReplicaRefill::default();
         refill.look(ids(&[1, 2, 3]).into_iter(), &image);
         assert!(!refill.is_due(&image), "it is only fenced");
         refill.look(ids(&[1, 2]).into_iter(), &image);
@@ -235,7 +235,7 @@ mod tests {
     fn committed_offsets_get_more_replicas_as_nodes_join() {
         let (mut image, placement) = (Image::default(), Placement::default());
         image.feature_level = FeatureLevel::GROUPS;
-        let mut refill = Refill::default();
+        let mut refill = ReplicaRefill::default();
         let state =
             PartitionState { leader: Some(NodeId(1)), replicas: ids(&[1]), ..PartitionState::default() };
         for (id, name) in [(1, OFFSETS_TOPIC), (2, "of a client")] {

@@ -14,12 +14,12 @@ use highwater_metadata::image::{Image, PartitionState};
 
 /// The controller's progress in scanning all topics for partitions that are not led by their preferred replica.
 #[derive(Debug, Default)]
-pub struct Review {
+pub struct PreferredLeaderScan {
     /// The topic at which the scan resumes; `None` once all topics have been checked.
     next: Option<TopicId>,
 }
 
-impl Review {
+impl PreferredLeaderScan {
     /// Starts a new scan of all topics for partitions that are not led by their preferred replica.
     pub fn restart(&mut self) {
         self.next = Some(TopicId::default());
@@ -110,7 +110,7 @@ mod tests {
         let partitions = std::iter::once(state).collect();
         image.put_topic(Topic { id: TopicId(1), name: "t".into(), partitions, config: Arc::default() });
         image.try_out(&Command::RemoveNode { node: new, force: true });
-        let mut review = Review::default();
+        let mut review = PreferredLeaderScan::default();
         review.restart();
         image.try_out(&review.next(&image, 100).unwrap());
         let state = &image.topic("t").unwrap().partitions[0];
@@ -142,7 +142,7 @@ mod tests {
             let name = format!("t{id}").into();
             image.put_topic(Topic { id: TopicId(id as u128), name, partitions, config: Arc::default() });
         }
-        let mut review = Review::default();
+        let mut review = PreferredLeaderScan::default();
         assert_eq!(review.next(&image, 1000), None, "nothing is due");
         review.restart();
         let mut commands = 0;

@@ -18,7 +18,7 @@ use crate::reservations::Reservations;
 use highwater_metadata::image::{Image, PartitionState, Topic};
 
 /// The preferred leader of a partition, or `None` if the metadata does not have the partition.
-type Leader = Option<NodeId>;
+type PreferredLeader = Option<NodeId>;
 
 /// Spreads neighbouring numbers over all 64 bits (Fibonacci hashing).
 const SCATTER: u64 = 0x9e37_79b9_7f4a_7c15;
@@ -28,7 +28,7 @@ const SCATTER: u64 = 0x9e37_79b9_7f4a_7c15;
 pub struct ShardLoad {
     owned: Vec<usize>,
     /// The same counts for the partitions of each preferred leader.
-    by_leader: BTreeMap<Leader, Vec<usize>>,
+    by_leader: BTreeMap<PreferredLeader, Vec<usize>>,
 }
 
 impl ShardLoad {
@@ -91,7 +91,7 @@ impl ShardLoad {
         let led = self.of_leader(Some(node)).iter().sum::<usize>() + own;
         // With few partitions there are few streams anyway, and each counts for the balance.
         let most = |count: usize| if all < 2 * shards { 0 } else { (count * 5).div_ceil(4 * shards) };
-        let place = |(id, leader, favourite): (PartitionId, Leader, Option<usize>)| {
+        let place = |(id, leader, favourite): (PartitionId, PreferredLeader, Option<usize>)| {
             let allows = |shard: ShardId| reservations.allows(&topic.name, id.index, shard);
             let has_room = |&at: &usize| {
                 self.owned[at] < most(all) && (leader != Some(node) || self.led(leader, at) < most(led))
@@ -174,7 +174,7 @@ impl ShardLoad {
         dealt
     }
 
-    fn choose(&mut self, topic: &mut Self, leader: Leader) -> ShardId {
+    fn choose(&mut self, topic: &mut Self, leader: PreferredLeader) -> ShardId {
         let shard = self.emptiest(topic, leader, |_| true);
         topic.add(shard, leader);
         self.add(shard, leader);
@@ -183,28 +183,28 @@ impl ShardLoad {
 
     /// Picks the shard with the fewest partitions of this leader, first within the topic and then overall. Ties go to
     /// the fewest partitions of any leader, in the same order, and then to the lowest shard id.
-    fn emptiest(&self, topic: &Self, leader: Leader, allows: impl Fn(ShardId) -> bool) -> ShardId {
+    fn emptiest(&self, topic: &Self, leader: PreferredLeader, allows: impl Fn(ShardId) -> bool) -> ShardId {
         let allowed = (0..self.owned.len()).filter(|&at| allows(shard_at(at)));
         let key =
             |&at: &usize| (topic.led(leader, at), self.led(leader, at), topic.owned[at], self.owned[at]);
         shard_at(allowed.min_by_key(key).expect("reservations leave each partition a shard"))
     }
 
-    fn led(&self, leader: Leader, at: usize) -> usize {
+    fn led(&self, leader: PreferredLeader, at: usize) -> usize {
         self.by_leader.get(&leader).map_or(0, |counts| counts[at])
     }
 
-    fn remove(&mut self, shard: ShardId, leader: Leader) {
+    fn remove(&mut self, shard: ShardId, leader: PreferredLeader) {
         self.owned[usize::from(shard.0)] -= 1;
         self.of_leader(leader)[usize::from(shard.0)] -= 1;
     }
 
-    fn add(&mut self, shard: ShardId, leader: Leader) {
+    fn add(&mut self, shard: ShardId, leader: PreferredLeader) {
         self.owned[usize::from(shard.0)] += 1;
         self.of_leader(leader)[usize::from(shard.0)] += 1;
     }
 
-    fn of_leader(&mut self, leader: Leader) -> &mut [usize] {
+    fn of_leader(&mut self, leader: PreferredLeader) -> &mut [usize] {
         self.by_leader.entry(leader).or_insert_with(|| vec![0; self.owned.len()])
     }
 }
@@ -215,11 +215,11 @@ fn shard_at(at: usize) -> ShardId {
 
 /// Returns the preferred leader, as it is once any reassignment is complete. The present leader would mislead, because a
 /// node that starts leads nothing.
-fn leader_of(state: &PartitionState) -> Leader {
+fn leader_of(state: &PartitionState) -> PreferredLeader {
     state.replicas.iter().copied().find(|node| !state.removing.contains(node))
 }
 
-fn leader_in(image: &Image, partition: PartitionId) -> Leader {
+fn leader_in(image: &Image, partition: PartitionId) -> PreferredLeader {
     leader_of(image.partition(partition)?)
 }
 

@@ -33,13 +33,13 @@ const MEMBER_BYTES: usize = 400;
 const NEW_MEMBER_MAX: Duration = Duration::from_secs(5 * 60);
 
 #[derive(Debug, Default)]
-pub struct Group {
-    phase: Phase,
+pub struct LiveClassicGroup {
+    phase: ClassicPhase,
     generation: i32,
     protocol_type: String,
     protocol: String,
     leader: String,
-    members: BTreeMap<String, Member>,
+    members: BTreeMap<String, LiveClassicMember>,
     /// The current member id of each static member, by instance id.
     statics: BTreeMap<String, String>,
     /// Pending member ids (issued to new members, but not yet used to join), each with its expiry.
@@ -50,11 +50,11 @@ pub struct Group {
     since_ms: i64,
     /// Group states that wait to be stored in the metadata log, oldest first. Each state is paired with the action to
     /// take after storing it.
-    stores: VecDeque<(ClassicGroup, Then)>,
+    stores: VecDeque<(ClassicGroup, AfterStore)>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-enum Phase {
+enum ClassicPhase {
     #[default]
     Empty,
     /// The group waits for members to join, until the deadline `until`.
@@ -76,7 +76,7 @@ enum Phase {
 }
 
 #[derive(Debug, Default)]
-struct Member {
+struct LiveClassicMember {
     instance: Option<String>,
     client_id: String,
     client_host: String,
@@ -94,7 +94,7 @@ struct Member {
 
 /// The action to take once a group state is stored in the metadata log.
 #[derive(Debug)]
-enum Then {
+enum AfterStore {
     Nothing,
     /// Send the stored assignments to the members.
     Assign,
@@ -102,7 +102,7 @@ enum Then {
     Answer(AskId, Box<Joined>),
 }
 
-impl Member {
+impl LiveClassicMember {
     fn subscription(&self, protocol: &str) -> Bytes {
         let found = self.protocols.iter().find(|(name, _)| name == protocol);
         found.map(|(_, subscription)| subscription.clone()).unwrap_or_default()
@@ -127,11 +127,11 @@ pub fn has_valid_session(join: &Join, allowed: RangeInclusive<Duration>) -> bool
     allowed.contains(&ms(join.session_timeout_ms))
 }
 
-impl Group {
+impl LiveClassicGroup {
     /// Restores a group from its stored state. All session timeouts restart at `from`.
     pub fn restored(from: Instant, stored: &ClassicGroup) -> Self {
         let mut group = Self {
-            phase: if stored.members.is_empty() { Phase::Empty } else { Phase::Stable },
+            phase: if stored.members.is_empty() { ClassicPhase::Empty } else { ClassicPhase::Stable },
             generation: stored.generation,
             protocol_type: stored.protocol_type.clone(),
             protocol: stored.protocol.clone(),
@@ -144,7 +144,7 @@ impl Group {
             if let Some(instance) = &member.instance {
                 group.statics.insert(instance.clone(), member.id.clone());
             }
-            let known = Member {
+            let known = LiveClassicMember {
                 instance: member.instance.clone(),
                 client_id: member.client_id.clone(),
                 client_host: member.client_host.clone(),
@@ -154,13 +154,16 @@ impl Group {
                 assignment: member.assignment.clone(),
                 has_synced: true,
                 expires: from + session_timeout,
-                ..Member::default()
+                ..LiveClassicMember::default()
             };
             group.members.insert(member.id.clone(), known);
         }
         if stored.leader.is_empty() && !stored.members.is_empty() {
-            group.phase =
-                Phase::Joining { until: from + group.rebalance_timeout(), first: None, has_newcomer: false };
+            group.phase = ClassicPhase::Joining {
+                until: from + group.rebalance_timeout(),
+                first: None,
+                has_newcomer: false,
+            };
         }
         group
     }
@@ -175,7 +178,7 @@ impl Group {
     pub fn converted(cx: &mut Cx<'_>, from: &ClassicGroup) -> Self {
         let mut group = Self::restored(cx.now, from);
         // Without a leader, the stored group tells the next coordinator that the rebalance is still due.
-        group.stores.push_back((ClassicGroup { leader: String::new(), ..from.clone() }, Then::Nothing));
+        group.stores.push_back((ClassicGroup { leader: String::new(), ..from.clone() }, AfterStore::Nothing));
         group.go_on(cx);
         group
     }
@@ -192,15 +195,15 @@ impl Group {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.phase == Phase::Empty
+        self.phase == ClassicPhase::Empty
     }
 
     pub fn state(&self) -> &'static str {
         match self.phase {
-            Phase::Empty => "Empty",
-            Phase::Joining { .. } => "PreparingRebalance",
-            Phase::Syncing { .. } => "CompletingRebalance",
-            Phase::Stable => "Stable",
+            ClassicPhase::Empty => "Empty",
+            ClassicPhase::Joining { .. } => "PreparingRebalance",
+            ClassicPhase::Syncing { .. } => "CompletingRebalance",
+            ClassicPhase::Stable => "Stable",
         }
     }
 
@@ -221,9 +224,9 @@ impl Group {
     }
 
     pub fn describe(&self) -> Described {
-        let is_stable = self.phase == Phase::Stable;
+        let is_stable = self.phase == ClassicPhase::Stable;
         let protocol = if is_stable { self.protocol.clone() } else { String::new() };
-        let member = |(id, m): (&String, &Member)| DescribedMember {
+        let member = |(id, m): (&String, &LiveClassicMember)| DescribedMember {
             id: id.clone(),
             instance: m.instance.clone(),
             client_id: m.client_id.clone(),
@@ -237,9 +240,12 @@ impl Group {
 
     /// Estimates the memory that the members and the pending member ids take, in bytes.
     pub fn member_bytes(&self) -> usize {
-        let of = |(id, member): (&String, &Member)| {
+        let of = |(id, member): (&String, &LiveClassicMember)| {
             let protocols = member.protocols.iter().map(|(name, metadata)| 128 + name.len() + metadata.len());
-            4 * size_of::<Member>() + 2 * id.len() + member.client_id.len() + protocols.sum::<usize>()
+            4 * size_of::<LiveClassicMember>()
+                + 2 * id.len()
+                + member.client_id.len()
+                + protocols.sum::<usize>()
         };
         self.members.iter().map(of).chain(self.promised.keys().map(|id| MEMBER_BYTES + id.len())).sum()
     }
@@ -269,7 +275,8 @@ impl Group {
         if self.is_empty() {
             return !join.protocol_type.is_empty() && !join.protocols.is_empty();
         }
-        let has = |member: &Member, name: &str| member.protocols.iter().any(|(known, _)| known == name);
+        let has =
+            |member: &LiveClassicMember, name: &str| member.protocols.iter().any(|(known, _)| known == name);
         let by_all = |name: &str| self.members.values().all(|member| has(member, name));
         join.protocol_type == self.protocol_type && join.protocols.iter().any(|(name, _)| by_all(name))
     }
@@ -310,16 +317,16 @@ impl Group {
         let is_same = self.members[&join.member].protocols == join.protocols;
         match self.phase {
             // The first answer may have been lost, so the member gets the present generation again.
-            Phase::Syncing { .. } if is_same => {
+            ClassicPhase::Syncing { .. } if is_same => {
                 let joined = self.joined(&join.member);
                 cx.replies.push((ask, GroupReply::Join(Ok(Box::new(joined)))));
             }
-            Phase::Stable if is_same && !is_leader => {
+            ClassicPhase::Stable if is_same && !is_leader => {
                 let joined = self.joined(&join.member);
                 cx.replies.push((ask, GroupReply::Join(Ok(Box::new(joined)))));
             }
-            Phase::Empty => return Err(GroupError::UnknownMember),
-            Phase::Joining { .. } | Phase::Syncing { .. } | Phase::Stable => {
+            ClassicPhase::Empty => return Err(GroupError::UnknownMember),
+            ClassicPhase::Joining { .. } | ClassicPhase::Syncing { .. } | ClassicPhase::Stable => {
                 self.update(cx, ask, join, &join.member);
                 self.go_on(cx);
             }
@@ -352,10 +359,15 @@ impl Group {
         let expires = cx.now + NEW_MEMBER_MAX;
         self.members.insert(
             id.clone(),
-            Member { instance: join.instance.clone(), is_new: true, expires, ..Member::default() },
+            LiveClassicMember {
+                instance: join.instance.clone(),
+                is_new: true,
+                expires,
+                ..LiveClassicMember::default()
+            },
         );
         self.update(cx, ask, join, &id);
-        if let Phase::Joining { has_newcomer, .. } = &mut self.phase {
+        if let ClassicPhase::Joining { has_newcomer, .. } = &mut self.phase {
             *has_newcomer = true;
         }
         self.go_on(cx);
@@ -391,7 +403,7 @@ impl Group {
         self.statics.insert(join.instance.clone().expect("a static member has one"), id.clone());
         self.members.insert(id.clone(), member);
         self.update(cx, ask, join, &id);
-        if self.phase != Phase::Stable || self.select_protocol() != self.protocol {
+        if self.phase != ClassicPhase::Stable || self.select_protocol() != self.protocol {
             return self.go_on(cx);
         }
         self.members.get_mut(&id).expect("it was just inserted").joining = None;
@@ -403,13 +415,13 @@ impl Group {
             joined.members.clear();
         }
         let stored = self.to_stored();
-        self.stores.push_back((stored, Then::Answer(ask, Box::new(joined))));
+        self.stores.push_back((stored, AfterStore::Answer(ask, Box::new(joined))));
     }
 
     /// Returns the JoinGroup response for `member` in the current generation.
     fn joined(&self, member: &str) -> Joined {
         let is_leader = member == self.leader;
-        let joined = |(id, m): (&String, &Member)| JoinedMember {
+        let joined = |(id, m): (&String, &LiveClassicMember)| JoinedMember {
             id: id.clone(),
             instance: m.instance.clone(),
             subscription: m.subscription(&self.protocol),
@@ -428,20 +440,21 @@ impl Group {
     /// Starts a rebalance, or completes the current join phase if all members have joined.
     fn go_on(&mut self, cx: &mut Cx<'_>) {
         match self.phase {
-            Phase::Joining { .. } => {}
-            Phase::Empty => {
+            ClassicPhase::Joining { .. } => {}
+            ClassicPhase::Empty => {
                 let first = Some(self.rebalance_timeout().saturating_sub(cx.first_delay));
-                self.phase = Phase::Joining { until: cx.now + cx.first_delay, first, has_newcomer: false };
+                self.phase =
+                    ClassicPhase::Joining { until: cx.now + cx.first_delay, first, has_newcomer: false };
             }
-            Phase::Syncing { .. } | Phase::Stable => {
+            ClassicPhase::Syncing { .. } | ClassicPhase::Stable => {
                 self.refuse_syncs(cx, GroupError::Rebalancing);
                 self.sync_until = None;
                 let until = cx.now + self.rebalance_timeout();
-                self.phase = Phase::Joining { until, first: None, has_newcomer: false };
+                self.phase = ClassicPhase::Joining { until, first: None, has_newcomer: false };
             }
         }
         let all_joined = self.members.values().all(|m| m.joining.is_some()) && self.promised.is_empty();
-        if all_joined && matches!(self.phase, Phase::Joining { first: None, .. }) {
+        if all_joined && matches!(self.phase, ClassicPhase::Joining { first: None, .. }) {
             self.complete_join(cx);
         }
     }
@@ -469,7 +482,7 @@ impl Group {
                 None if !self.members.is_empty() => {
                     // All that are left are static members that have not come back yet.
                     let until = cx.now + self.rebalance_timeout();
-                    self.phase = Phase::Joining { until, first: None, has_newcomer: false };
+                    self.phase = ClassicPhase::Joining { until, first: None, has_newcomer: false };
                     return;
                 }
                 None => self.leader.clear(),
@@ -480,7 +493,7 @@ impl Group {
             return self.become_empty(cx);
         }
         self.protocol = self.select_protocol();
-        self.phase = Phase::Syncing { is_storing: false };
+        self.phase = ClassicPhase::Syncing { is_storing: false };
         self.sync_until = Some(cx.now + self.rebalance_timeout());
         let ids: Vec<String> = self.members.keys().cloned().collect();
         for id in ids {
@@ -496,13 +509,13 @@ impl Group {
     }
 
     fn become_empty(&mut self, cx: &Cx<'_>) {
-        self.phase = Phase::Empty;
+        self.phase = ClassicPhase::Empty;
         self.sync_until = None;
         self.protocol.clear();
         self.leader.clear();
         self.since_ms = cx.wall_ms;
         let stored = self.to_stored();
-        self.stores.push_back((stored, Then::Nothing));
+        self.stores.push_back((stored, AfterStore::Nothing));
     }
 
     /// Selects the assignment protocol by vote. The candidates are the protocols that all members support. Each member
@@ -524,7 +537,7 @@ impl Group {
     }
 
     fn to_stored(&self) -> ClassicGroup {
-        let member = |(id, m): (&String, &Member)| ClassicMember {
+        let member = |(id, m): (&String, &LiveClassicMember)| ClassicMember {
             id: id.clone(),
             instance: m.instance.clone(),
             client_id: m.client_id.clone(),
@@ -560,14 +573,14 @@ impl Group {
         let member = self.members.get_mut(&sync.caller.member).expect("it was just checked");
         member.expires = cx.now + member.session_timeout;
         match &mut self.phase {
-            Phase::Empty => return Err(GroupError::UnknownMember),
-            Phase::Joining { .. } => return Err(GroupError::Rebalancing),
-            Phase::Stable => {
+            ClassicPhase::Empty => return Err(GroupError::UnknownMember),
+            ClassicPhase::Joining { .. } => return Err(GroupError::Rebalancing),
+            ClassicPhase::Stable => {
                 member.has_synced = true;
                 let synced = self.synced(&sync.caller.member);
                 cx.replies.push((ask, GroupReply::Sync(Ok(synced))));
             }
-            Phase::Syncing { is_storing } => {
+            ClassicPhase::Syncing { is_storing } => {
                 member.has_synced = true;
                 if let Some(before) = member.syncing.replace(ask) {
                     cx.replies.push((before, GroupReply::Sync(Err(GroupError::Rebalancing))));
@@ -578,7 +591,7 @@ impl Group {
                     for member in &mut stored.members {
                         member.assignment = assignments.remove(&member.id).unwrap_or_default();
                     }
-                    self.stores.push_back((stored, Then::Assign));
+                    self.stores.push_back((stored, AfterStore::Assign));
                 }
             }
         }
@@ -605,9 +618,9 @@ impl Group {
         let member = self.members.get_mut(&caller.member).expect("it was just checked");
         member.expires = now + member.session_timeout;
         match self.phase {
-            Phase::Empty => Err(GroupError::UnknownMember),
-            Phase::Joining { .. } => Err(GroupError::Rebalancing),
-            Phase::Syncing { .. } | Phase::Stable => Ok(()),
+            ClassicPhase::Empty => Err(GroupError::UnknownMember),
+            ClassicPhase::Joining { .. } => Err(GroupError::Rebalancing),
+            ClassicPhase::Syncing { .. } | ClassicPhase::Stable => Ok(()),
         }
     }
 
@@ -646,14 +659,14 @@ impl Group {
             self.leader = next.map(|(id, _)| id.clone()).unwrap_or_default();
         }
         match self.phase {
-            Phase::Syncing { .. } | Phase::Stable => self.go_on(cx),
+            ClassicPhase::Syncing { .. } | ClassicPhase::Stable => self.go_on(cx),
             _ => self.go_on_joining(cx),
         }
     }
 
     /// Completes the current join phase if all members have joined.
     fn go_on_joining(&mut self, cx: &mut Cx<'_>) {
-        if let Phase::Joining { .. } = self.phase {
+        if let ClassicPhase::Joining { .. } = self.phase {
             self.go_on(cx);
         }
     }
@@ -668,7 +681,7 @@ impl Group {
         }
         self.check(caller)?;
         match self.phase {
-            Phase::Syncing { .. } => Err(GroupError::Rebalancing),
+            ClassicPhase::Syncing { .. } => Err(GroupError::Rebalancing),
             _ => Ok(()),
         }
     }
@@ -688,7 +701,7 @@ impl Group {
         }
         let deadline = now + self.rebalance_timeout();
         self.sync_until = self.sync_until.map(|until| until.max(deadline));
-        if let Phase::Joining { until, first: None, .. } = &mut self.phase {
+        if let ClassicPhase::Joining { until, first: None, .. } = &mut self.phase {
             *until = deadline.max(*until);
         }
     }
@@ -696,7 +709,7 @@ impl Group {
     /// Returns the next time at which [`Self::on_timeout`] must be called.
     pub fn due(&self) -> Option<Instant> {
         let phase = match self.phase {
-            Phase::Joining { until, .. } => Some(until),
+            ClassicPhase::Joining { until, .. } => Some(until),
             _ => None,
         };
         let members = self.members.values().filter(|member| !member.waits()).map(|member| member.expires);
@@ -711,22 +724,22 @@ impl Group {
         if self.promised.len() < promised {
             self.go_on_joining(cx);
         }
-        let late = |m: &Member| m.expires <= now && !m.waits();
+        let late = |m: &LiveClassicMember| m.expires <= now && !m.waits();
         let has_not_synced = self.sync_until.take_if(|until| *until <= now).is_some();
-        let is_silent = |m: &Member| late(m) || has_not_synced && !m.has_synced;
+        let is_silent = |m: &LiveClassicMember| late(m) || has_not_synced && !m.has_synced;
         let silent: Vec<String> =
             self.members.iter().filter(|(_, m)| is_silent(m)).map(|(id, _)| id.clone()).collect();
         for id in &silent {
             self.remove(cx, id);
         }
-        if let Phase::Joining { until, first, has_newcomer } = self.phase
+        if let ClassicPhase::Joining { until, first, has_newcomer } = self.phase
             && until <= now
         {
             match first.filter(|left| has_newcomer && !left.is_zero()) {
                 Some(left) => {
                     let until = now + left.min(cx.first_delay);
                     let first = Some(left.saturating_sub(cx.first_delay));
-                    self.phase = Phase::Joining { until, first, has_newcomer: false };
+                    self.phase = ClassicPhase::Joining { until, first, has_newcomer: false };
                 }
                 None => self.complete_join(cx),
             }
@@ -743,19 +756,19 @@ impl Group {
     pub fn on_stored(&mut self, cx: &mut Cx<'_>, result: Result<(), GroupError>) {
         let (stored, then) = self.stores.pop_front().expect("a state was to be stored");
         match (then, result) {
-            (Then::Nothing, _) => {}
-            (Then::Answer(ask, joined), Ok(())) => cx.replies.push((ask, GroupReply::Join(Ok(joined)))),
-            (Then::Answer(ask, joined), Err(error)) => refuse_join(cx, ask, error, joined.member),
-            (Then::Assign, result) => {
+            (AfterStore::Nothing, _) => {}
+            (AfterStore::Answer(ask, joined), Ok(())) => cx.replies.push((ask, GroupReply::Join(Ok(joined)))),
+            (AfterStore::Answer(ask, joined), Err(error)) => refuse_join(cx, ask, error, joined.member),
+            (AfterStore::Assign, result) => {
                 let is_current = stored.generation == self.generation;
-                if !is_current || !matches!(self.phase, Phase::Syncing { .. }) {
+                if !is_current || !matches!(self.phase, ClassicPhase::Syncing { .. }) {
                     return;
                 }
                 if let Err(error) = result {
                     self.refuse_syncs(cx, error);
                     return self.go_on(cx);
                 }
-                self.phase = Phase::Stable;
+                self.phase = ClassicPhase::Stable;
                 for ClassicMember { id, assignment, .. } in stored.members {
                     if let Some(member) = self.members.get_mut(&id) {
                         member.assignment = assignment;
@@ -783,7 +796,7 @@ impl Group {
         }
         self.refuse_syncs(cx, error);
         for (_, then) in std::mem::take(&mut self.stores) {
-            if let Then::Answer(ask, joined) = then {
+            if let AfterStore::Answer(ask, joined) = then {
                 refuse_join(cx, ask, error, joined.member);
             }
         }

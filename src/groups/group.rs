@@ -19,24 +19,24 @@ use highwater_metadata::groups::{CONSUMER, GroupUpdate, StoredGroup};
 use highwater_metadata::image::Image;
 
 #[derive(Debug)]
-pub enum Group {
-    Classic(classic::Group),
-    Consumer(consumer::Group),
+pub enum LiveGroup {
+    Classic(classic::LiveClassicGroup),
+    Consumer(consumer::LiveConsumerGroup),
 }
 
-impl Default for Group {
+impl Default for LiveGroup {
     fn default() -> Self {
-        Self::Classic(classic::Group::default())
+        Self::Classic(classic::LiveClassicGroup::default())
     }
 }
 
-impl Group {
+impl LiveGroup {
     /// Restores a group from its stored state. All session timeouts restart at `from`.
     pub fn restored(from: Instant, consumer_session: Duration, stored: &StoredGroup) -> Self {
         match stored {
-            StoredGroup::Classic(stored) => Self::Classic(classic::Group::restored(from, stored)),
+            StoredGroup::Classic(stored) => Self::Classic(classic::LiveClassicGroup::restored(from, stored)),
             StoredGroup::Consumer(stored) => {
-                Self::Consumer(consumer::Group::restored(from, consumer_session, stored))
+                Self::Consumer(consumer::LiveConsumerGroup::restored(from, consumer_session, stored))
             }
         }
     }
@@ -135,7 +135,7 @@ impl Group {
         if let Self::Consumer(group) = self
             && group.is_empty()
         {
-            *self = Self::Classic(classic::Group::empty_since(group.since_ms()));
+            *self = Self::Classic(classic::LiveClassicGroup::empty_since(group.since_ms()));
         }
         match self {
             Self::Classic(group) => group.join(cx, ask, join),
@@ -170,9 +170,9 @@ impl Group {
     pub fn consumer_heartbeat(&mut self, cx: &mut Cx<'_>, ask: AskId, beat: &ConsumerHeartbeat) {
         if let Self::Classic(group) = self {
             let converted = match (beat.epoch, group.is_empty()) {
-                (0, true) => Some(consumer::Group::new(cx.consumer_session, group.since_ms())),
+                (0, true) => Some(consumer::LiveConsumerGroup::new(cx.consumer_session, group.since_ms())),
                 (0, false) => convert::to_consumer(cx.image, &group.to_convert())
-                    .map(|stored| consumer::Group::converted(cx, &stored)),
+                    .map(|stored| consumer::LiveConsumerGroup::converted(cx, &stored)),
                 _ => None,
             };
             let Some(converted) = converted else {
@@ -195,7 +195,7 @@ impl Group {
             && group.is_classic()
         {
             let stored = convert::to_classic(cx.image, &group.to_kept());
-            *self = Self::Classic(classic::Group::converted(cx, &stored));
+            *self = Self::Classic(classic::LiveClassicGroup::converted(cx, &stored));
         }
     }
 

@@ -3,18 +3,18 @@
 //! This module is pure.
 
 use super::AskId;
-use super::group::Group;
-use super::offsets::{Kept, Offsets};
+use super::group::LiveGroup;
+use super::offsets::{OffsetTable, StoredOffset};
 use highwater_metadata::groups::GroupUpdate;
 use highwater_metadata::groups::request::{GroupError, GroupReply};
 use highwater_metadata::image::Image;
 
 #[derive(Debug, Default)]
-pub struct Known {
+pub struct GroupEntry {
     /// The number by which the coordinator's timers refer to the group.
     pub no: u64,
-    pub group: Group,
-    pub offsets: Offsets,
+    pub group: LiveGroup,
+    pub offsets: OffsetTable,
     /// The bytes that the coordinator has counted for the group's members.
     pub member_bytes: usize,
     /// Whether a metadata log proposal with this group's state is in flight.
@@ -35,8 +35,8 @@ pub struct Known {
     pub removed_by: Vec<(AskId, usize)>,
 }
 
-impl Known {
-    pub fn new(no: u64, group: Group, offsets: Offsets) -> Self {
+impl GroupEntry {
+    pub fn new(no: u64, group: LiveGroup, offsets: OffsetTable) -> Self {
         Self { no, member_bytes: group.member_bytes(), group, offsets, ..Self::default() }
     }
 
@@ -101,7 +101,7 @@ impl Known {
     pub fn old_offsets(&self, image: &Image, oldest_ms: i64) -> Vec<(String, i32)> {
         let (is_empty, since_ms) = (self.group.is_empty(), self.group.since_ms());
         let subscribed = self.group.subscribed(image);
-        let is_old = |topic: &String, kept: &Kept| match (is_empty, since_ms) {
+        let is_old = |topic: &String, kept: &StoredOffset| match (is_empty, since_ms) {
             (true, 1..) => since_ms < oldest_ms && kept.at_ms < oldest_ms,
             // The group never had members.
             (true, _) => kept.at_ms < oldest_ms,

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use bytes::{Buf, BufMut};
 
-use super::record::Record;
+use super::record::CoordinatorRecord;
 use highwater_metadata::groups::request::{Committed, FetchedOffsets};
 use highwater_metadata::image::Image;
 use highwater_shards::ids::TopicId;
@@ -24,14 +24,14 @@ const TOPIC_BYTES: usize = 256;
 
 /// A committed offset, with the time of the commit in ms since the Unix epoch.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Kept {
+pub struct StoredOffset {
     pub committed: Committed,
     pub at_ms: i64,
     /// The id that the topic had when the offset was committed; `None` if the stored record has no topic id.
     pub topic_id: Option<TopicId>,
 }
 
-impl Kept {
+impl StoredOffset {
     /// Whether this committed offset still applies, meaning that its topic has not been deleted or recreated. An offset
     /// that was stored without a topic id always applies.
     pub fn is_current(&self, image: &Image, topic: &str) -> bool {
@@ -41,20 +41,20 @@ impl Kept {
 
 /// The committed offsets of one group, by topic and partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Offsets {
+pub struct OffsetTable {
     /// Sorted by name. Most groups have few topics and partitions, and a tree would reserve room for eleven of each.
-    topics: Vec<(String, Partitions)>,
+    topics: Vec<(String, OffsetsByPartition)>,
     bytes: usize,
 }
 
-type Partitions = BTreeMap<i32, Box<Kept>>;
+type OffsetsByPartition = BTreeMap<i32, Box<StoredOffset>>;
 
-impl Offsets {
+impl OffsetTable {
     pub fn is_empty(&self) -> bool {
         self.topics.is_empty()
     }
 
-    pub fn get(&self, topic: &str, partition: i32) -> Option<&Kept> {
+    pub fn get(&self, topic: &str, partition: i32) -> Option<&StoredOffset> {
         self.topics[self.find(topic).ok()?].1.get(&partition).map(Box::as_ref)
     }
 
@@ -78,7 +78,7 @@ impl Offsets {
         usize::from(is_new_topic) * (TOPIC_BYTES + topic.len()) + partitions.iter().map(of).sum::<usize>()
     }
 
-    pub fn topics(&self) -> impl Iterator<Item = (&String, &Partitions)> {
+    pub fn topics(&self) -> impl Iterator<Item = (&String, &OffsetsByPartition)> {
         self.topics.iter().map(|(name, partitions)| (name, partitions))
     }
 
@@ -89,7 +89,7 @@ impl Offsets {
             Some(kept.committed.clone())
         };
         let Some(topics) = topics else {
-            let of = |(topic, all): (&String, &Partitions)| {
+            let of = |(topic, all): (&String, &OffsetsByPartition)| {
                 let found: Vec<_> =
                     all.keys().filter_map(|&p| Some((p, Some(committed(topic, p)?)))).collect();
                 (!found.is_empty()).then(|| (topic.clone(), found))
@@ -103,11 +103,11 @@ impl Offsets {
     }
 
     /// Sets the offset of a partition, or removes it.
-    pub fn put(&mut self, topic: &str, partition: i32, kept: Option<Kept>) {
-        let bytes_of = |kept: &Kept| OFFSET_BYTES + kept.committed.metadata.len();
+    pub fn put(&mut self, topic: &str, partition: i32, kept: Option<StoredOffset>) {
+        let bytes_of = |kept: &StoredOffset| OFFSET_BYTES + kept.committed.metadata.len();
         let at = self.find(topic).unwrap_or_else(|at| {
             self.topics.reserve_exact(1);
-            self.topics.insert(at, (topic.to_owned(), Partitions::new()));
+            self.topics.insert(at, (topic.to_owned(), OffsetsByPartition::new()));
             self.bytes += TOPIC_BYTES + topic.len();
             at
         });
@@ -127,11 +127,11 @@ impl Offsets {
 
 /// A change to one committed offset. It is stored as one record in `__consumer_offsets`.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Change {
+pub struct OffsetChange {
     pub group: String,
     pub topic: String,
     pub partition: i32,
-    pub new: Option<Kept>,
+    pub new: Option<StoredOffset>,
 }
 
 pub(super) fn put_text(out: &mut Vec<u8>, text: &str) {
@@ -146,7 +146,7 @@ pub(super) fn get_text(bytes: &mut &[u8]) -> Option<String> {
     String::from_utf8(text.to_vec()).ok()
 }
 
-impl Record for Change {
+impl CoordinatorRecord for OffsetChange {
     fn bytes_max(&self) -> usize {
         self.group.len()
             + self.topic.len()
@@ -164,7 +164,7 @@ impl Record for Change {
     }
 
     fn value(&self) -> Option<Vec<u8>> {
-        let Kept { committed, at_ms, .. } = self.new.as_ref()?;
+        let StoredOffset { committed, at_ms, .. } = self.new.as_ref()?;
         let mut out = Vec::with_capacity(24 + committed.metadata.len());
         out.put_u16(VALUE_VERSION);
         out.put_i64(committed.offset);
@@ -193,13 +193,13 @@ impl Record for Change {
     }
 }
 
-fn decode_value(mut value: &[u8], topic_id: Option<TopicId>) -> Option<Kept> {
+fn decode_value(mut value: &[u8], topic_id: Option<TopicId>) -> Option<StoredOffset> {
     let version = value.try_get_u16().ok()?;
     let offset = value.try_get_i64().ok()?;
     let leader_epoch = if version >= 3 { value.try_get_i32().ok()? } else { -1 };
     let metadata = get_text(&mut value)?;
     let at_ms = value.try_get_i64().ok()?;
-    Some(Kept { committed: Committed { offset, leader_epoch, metadata }, at_ms, topic_id })
+    Some(StoredOffset { committed: Committed { offset, leader_epoch, metadata }, at_ms, topic_id })
 }
 
 #[cfg(test)]
@@ -208,12 +208,13 @@ mod tests {
     use highwater_shards::ids::{LeaderEpoch, Offset};
 
     use super::*;
-    use crate::record::{Logged, replay};
+    use crate::record::{CoordinatorLogItem, replay};
 
-    fn change(partition: i32, offset: Option<i64>) -> Change {
+    fn change(partition: i32, offset: Option<i64>) -> OffsetChange {
         let committed = |offset| Committed { offset, leader_epoch: 4, metadata: "there".into() };
-        let new = offset.map(|offset| Kept { committed: committed(offset), at_ms: 77, topic_id: None });
-        Change { group: "billing".into(), topic: "orders".into(), partition, new }
+        let new =
+            offset.map(|offset| StoredOffset { committed: committed(offset), at_ms: 77, topic_id: None });
+        OffsetChange { group: "billing".into(), topic: "orders".into(), partition, new }
     }
 
     #[test]
@@ -229,15 +230,15 @@ mod tests {
         }
         let mut stored = bytes::BytesMut::new();
         put_patched(&mut stored, &batch.build(), Offset(10), LeaderEpoch(1));
-        let (mut seen, mut offsets) = (Vec::new(), Offsets::default());
-        let next = replay::<Change>(&stored, |logged| {
-            let Logged::Plain(change) = logged else { panic!("{logged:?}") };
+        let (mut seen, mut offsets) = (Vec::new(), OffsetTable::default());
+        let next = replay::<OffsetChange>(&stored, |logged| {
+            let CoordinatorLogItem::Plain(change) = logged else { panic!("{logged:?}") };
             offsets.put(&change.topic, change.partition, change.new.clone());
             seen.push(change);
         });
         assert_eq!((next, seen), (Some(14), all.to_vec()));
         assert_eq!(offsets.get("orders", 0), None);
         assert_eq!(offsets.get("orders", 1).map(|kept| kept.committed.offset), Some(2));
-        assert_eq!(replay::<Change>(b"damage", |_| ()), None);
+        assert_eq!(replay::<OffsetChange>(b"damage", |_| ()), None);
     }
 }

@@ -11,11 +11,11 @@ pub const APPEND_BYTES_MAX: usize = 512 * 1024;
 /// Maximum decompressed size of one batch's records, in bytes. The coordinator never writes a larger
 /// batch, but another tool could.
 const BATCH_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// The key of the record header that holds [`Record::topic_id`].
+/// The key of the record header that holds [`CoordinatorRecord::topic_id`].
 const TOPIC_ID: &[u8] = b"topic-id";
 
 /// A record of a compacted internal topic.
-pub trait Record: Sized {
+pub trait CoordinatorRecord: Sized {
     /// Returns an upper bound for the size of the record, in bytes.
     fn bytes_max(&self) -> usize;
 
@@ -35,7 +35,7 @@ pub trait Record: Sized {
 
 /// A record or a transaction marker that was read from an internal topic.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Logged<R> {
+pub enum CoordinatorLogItem<R> {
     Plain(R),
     /// A record that takes effect if this producer's transaction commits.
     Pending(ProducerId, R),
@@ -44,7 +44,10 @@ pub enum Logged<R> {
 
 /// Decodes record batches and passes their content to `take`, in order. Returns the log offset after the last batch,
 /// or `None` if the bytes are not valid stored batches.
-pub fn replay<R: Record>(mut batches: &[u8], mut take: impl FnMut(Logged<R>)) -> Option<u64> {
+pub fn replay<R: CoordinatorRecord>(
+    mut batches: &[u8],
+    mut take: impl FnMut(CoordinatorLogItem<R>),
+) -> Option<u64> {
     let mut next = None;
     while !batches.is_empty() {
         let header = batch::parse_header(batches).ok()?;
@@ -53,7 +56,7 @@ pub fn replay<R: Record>(mut batches: &[u8], mut take: impl FnMut(Logged<R>)) ->
         batches = rest;
         let producer = header.transactional().map(|producer| producer.id);
         if let Some(marker) = TxnMarker::parse(&header, bytes) {
-            take(Logged::End(producer?, marker.outcome));
+            take(CoordinatorLogItem::End(producer?, marker.outcome));
             continue;
         }
         let mut plain = Vec::new();
@@ -63,8 +66,8 @@ pub fn replay<R: Record>(mut batches: &[u8], mut take: impl FnMut(Logged<R>)) ->
             let header = record.headers().find(|(key, _)| *key == TOPIC_ID).and_then(|(_, value)| value);
             let topic_id = header.and_then(|id| id.try_into().ok()).map(TopicId::from_bytes);
             match (record.key.and_then(|key| R::decode(key, record.value, topic_id)), producer) {
-                (Some(record), None) => take(Logged::Plain(record)),
-                (Some(record), Some(producer)) => take(Logged::Pending(producer, record)),
+                (Some(record), None) => take(CoordinatorLogItem::Plain(record)),
+                (Some(record), Some(producer)) => take(CoordinatorLogItem::Pending(producer, record)),
                 (None, _) => {}
             }
         }
@@ -74,7 +77,7 @@ pub fn replay<R: Record>(mut batches: &[u8], mut take: impl FnMut(Logged<R>)) ->
 
 /// Encodes records as batches, which are transactional if `producer` is given. The result is one batch unless the
 /// records total more than [`APPEND_BYTES_MAX`].
-pub fn batches<'a, R: Record + 'a>(
+pub fn batches<'a, R: CoordinatorRecord + 'a>(
     wall_ms: i64,
     producer: Option<Producer>,
     records: impl Iterator<Item = &'a R>,

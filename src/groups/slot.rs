@@ -19,8 +19,8 @@ use highwater_shards::mail::{Acks, Answer, Locate, Op, PartitionError};
 use highwater_shards::time::Instant;
 use highwater_shards::transaction::{Ending, Producer, Stamp, Write};
 
-use super::offsets::Change;
-use super::record::{APPEND_BYTES_MAX, Logged, Record, batches, replay};
+use super::offsets::OffsetChange;
+use super::record::{APPEND_BYTES_MAX, CoordinatorLogItem, CoordinatorRecord, batches, replay};
 
 /// Backoff before a failed operation is retried.
 const RETRY: Duration = Duration::from_millis(50);
@@ -30,22 +30,22 @@ const READ_BYTES: u32 = 1024 * 1024;
 
 /// A set of changes that are appended together. `waiter` is the request or action that waits for the append.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Commit<W, R = Change> {
+pub struct SlotWrite<W, R = OffsetChange> {
     pub changes: Vec<R>,
     pub waiter: W,
-    pub txn: Option<Txn>,
+    pub txn: Option<TxnRole>,
 }
 
-impl<W> Commit<W> {
+impl<W> SlotWrite<W> {
     /// Returns the group whose offsets change, or an empty string for a transaction marker.
     pub fn group(&self) -> &str {
         self.changes.first().map_or("", |change| &change.group)
     }
 }
 
-/// The role of a [`Commit`] in a producer's transaction.
+/// The role of a [`SlotWrite`] in a producer's transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Txn {
+pub enum TxnRole {
     /// The appended records belong to the producer's open transaction.
     ///
     /// The `Stamp` is the logical time at which the transaction coordinator verified that the transaction was open.
@@ -55,7 +55,7 @@ pub enum Txn {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Phase {
+enum SlotPhase {
     /// A lookup of the partition's log start offset is pending.
     Beginning,
     /// The partition's high watermark is being looked up, to learn how far to read the log.
@@ -67,20 +67,20 @@ enum Phase {
 }
 
 #[derive(Debug)]
-pub struct Slot<W, R = Change> {
+pub struct SlotLog<W, R = OffsetChange> {
     pub partition: PartitionId,
     pub epoch: LeaderEpoch,
-    phase: Phase,
+    phase: SlotPhase,
     /// All records before this offset have been loaded.
     next: Offset,
     /// The number that identifies the in-flight shard operation.
     asked: Option<u64>,
     retry_at: Instant,
-    waiting: Vec<Commit<W, R>>,
+    waiting: Vec<SlotWrite<W, R>>,
     /// The writes that are being appended to the partition.
     ///
     /// A transactional write stays here until it has been read back from the log.
-    appending: Vec<Commit<W, R>>,
+    appending: Vec<SlotWrite<W, R>>,
     /// Whether the initial load of the partition has completed.
     was_read: bool,
     /// Number of writes to this partition that have finished, including failed writes.
@@ -89,29 +89,29 @@ pub struct Slot<W, R = Change> {
 
 /// The outcome of a shard operation, for the coordinator to apply to its in-memory state.
 #[derive(Debug)]
-pub enum Heard<W, R> {
+pub enum SlotOutcome<W, R> {
     Nothing,
     /// Records were read from the partition's log. `is_first` is set only once: when the reads first catch up with the
     /// log.
     Read {
-        changes: Vec<Logged<R>>,
+        changes: Vec<CoordinatorLogItem<R>>,
         is_first: bool,
         /// The transactional writes that have now been read back from the log. First apply `changes`, then reply to
         /// these writes.
-        read_back: Vec<Commit<W, R>>,
+        read_back: Vec<SlotWrite<W, R>>,
     },
-    Appended(Vec<Commit<W, R>>),
+    Appended(Vec<SlotWrite<W, R>>),
     /// These writes failed. If their records may still have reached the log, the next step is to read the log and
     /// check.
-    Failed(Vec<Commit<W, R>>),
+    Failed(Vec<SlotWrite<W, R>>),
 }
 
-impl<W, R: Record> Slot<W, R> {
+impl<W, R: CoordinatorRecord> SlotLog<W, R> {
     pub fn new(partition: PartitionId, epoch: LeaderEpoch) -> Self {
         Self {
             partition,
             epoch,
-            phase: Phase::Beginning,
+            phase: SlotPhase::Beginning,
             next: Offset::ZERO,
             asked: None,
             retry_at: Instant::ZERO,
@@ -123,31 +123,31 @@ impl<W, R: Record> Slot<W, R> {
     }
 
     pub fn is_ready(&self) -> bool {
-        self.phase == Phase::Ready || !self.appending.is_empty()
+        self.phase == SlotPhase::Ready || !self.appending.is_empty()
     }
 
     /// Whether the partition is loaded and has no in-flight operation or queued commit.
     pub fn is_idle(&self) -> bool {
-        self.phase == Phase::Ready && self.asked.is_none() && self.waiting.is_empty()
+        self.phase == SlotPhase::Ready && self.asked.is_none() && self.waiting.is_empty()
     }
 
     pub fn was_read(&self) -> bool {
         self.was_read
     }
 
-    pub fn commit(&mut self, commit: Commit<W, R>) {
+    pub fn commit(&mut self, commit: SlotWrite<W, R>) {
         self.waiting.push(commit);
     }
 
     /// Removes and returns all queued and in-flight commits.
-    pub fn take_all(&mut self) -> impl Iterator<Item = Commit<W, R>> {
+    pub fn take_all(&mut self) -> impl Iterator<Item = SlotWrite<W, R>> {
         std::mem::take(&mut self.appending).into_iter().chain(std::mem::take(&mut self.waiting))
     }
 
     /// Gives up on the pending writes and returns them, so that the caller can fail them.
     ///
     /// If an operation is in flight on the partition, this does nothing and returns an empty list.
-    pub fn abandon(&mut self) -> Vec<Commit<W, R>> {
+    pub fn abandon(&mut self) -> Vec<SlotWrite<W, R>> {
         if self.asked.is_some() {
             return Vec::new();
         }
@@ -157,7 +157,7 @@ impl<W, R: Record> Slot<W, R> {
 
     /// Returns the next time to call [`Self::poll_op`], assuming that no response or commit arrives first.
     pub fn due(&self) -> Option<Instant> {
-        let has_work = self.phase != Phase::Ready || !self.waiting.is_empty();
+        let has_work = self.phase != SlotPhase::Ready || !self.waiting.is_empty();
         (has_work && self.asked.is_none()).then_some(self.retry_at)
     }
 
@@ -168,9 +168,9 @@ impl<W, R: Record> Slot<W, R> {
         }
         let current_epoch = Some(self.epoch);
         let op = match self.phase {
-            Phase::Beginning => Op::Locate { current_epoch, at: Locate::Earliest },
-            Phase::Looking => Op::Locate { current_epoch, at: Locate::Latest },
-            Phase::Reading { .. } => Op::Read {
+            SlotPhase::Beginning => Op::Locate { current_epoch, at: Locate::Earliest },
+            SlotPhase::Looking => Op::Locate { current_epoch, at: Locate::Latest },
+            SlotPhase::Reading { .. } => Op::Read {
                 from_follower: false,
                 nearer: Vec::new(),
                 current_epoch,
@@ -179,8 +179,8 @@ impl<W, R: Record> Slot<W, R> {
                 first_batch_whole: true,
                 watch_below_bytes: 0,
             },
-            Phase::Ready if self.waiting.is_empty() => return None,
-            Phase::Ready => self.append(now + APPEND_MAX, wall_ms),
+            SlotPhase::Ready if self.waiting.is_empty() => return None,
+            SlotPhase::Ready => self.append(now + APPEND_MAX, wall_ms),
         };
         self.asked = Some(number);
         Some(op)
@@ -190,7 +190,7 @@ impl<W, R: Record> Slot<W, R> {
     /// non-transactional.
     fn append(&mut self, deadline: Instant, wall_ms: i64) -> Op {
         let (is_plain, mut bytes) = (self.waiting[0].txn.is_none(), 0);
-        let mut fits = |commit: &Commit<W, R>| {
+        let mut fits = |commit: &SlotWrite<W, R>| {
             bytes += commit.changes.iter().map(R::bytes_max).sum::<usize>();
             bytes <= APPEND_BYTES_MAX && commit.txn.is_none() == is_plain
         };
@@ -202,36 +202,36 @@ impl<W, R: Record> Slot<W, R> {
             return Op::Append { acks: Acks::All, deadline, records };
         }
         let mut writes = Vec::new();
-        for Commit { changes, txn, .. } in &self.appending {
+        for SlotWrite { changes, txn, .. } in &self.appending {
             match txn.expect("plain commits are not taken") {
-                Txn::Pending(producer, stamp) => {
+                TxnRole::Pending(producer, stamp) => {
                     let all = batches(wall_ms, Some(producer), changes.iter());
                     writes.extend(all.into_iter().map(|batch| Write::Records(stamp, batch)));
                 }
-                Txn::End(ending) => writes.push(Write::End(ending)),
+                TxnRole::End(ending) => writes.push(Write::End(ending)),
             }
         }
         Op::WriteTransactional { current_epoch: self.epoch, deadline, writes }
     }
 
-    fn end_appending(&mut self) -> Vec<Commit<W, R>> {
+    fn end_appending(&mut self) -> Vec<SlotWrite<W, R>> {
         self.ended += self.appending.len() as u64;
         std::mem::take(&mut self.appending)
     }
 
     /// Handles the response to operation `number`. Late responses to earlier operations are ignored.
-    pub fn on_answer(&mut self, now: Instant, number: u64, answer: Answer) -> Heard<W, R> {
+    pub fn on_answer(&mut self, now: Instant, number: u64, answer: Answer) -> SlotOutcome<W, R> {
         if self.asked != Some(number) {
-            return Heard::Nothing;
+            return SlotOutcome::Nothing;
         }
         self.asked = None;
         match (self.phase, answer) {
-            (Phase::Beginning, Answer::Located(Ok(Some(start)))) => {
-                (self.next, self.phase) = (start.offset, Phase::Looking);
-                Heard::Nothing
+            (SlotPhase::Beginning, Answer::Located(Ok(Some(start)))) => {
+                (self.next, self.phase) = (start.offset, SlotPhase::Looking);
+                SlotOutcome::Nothing
             }
-            (Phase::Looking, Answer::Located(Ok(Some(end)))) => self.read_up_to(end.offset, Vec::new()),
-            (Phase::Reading { end }, Answer::Read(Ok(read))) => {
+            (SlotPhase::Looking, Answer::Located(Ok(Some(end)))) => self.read_up_to(end.offset, Vec::new()),
+            (SlotPhase::Reading { end }, Answer::Read(Ok(read))) => {
                 let mut changes = Vec::new();
                 for records in &read.records {
                     match replay(records, |change| changes.push(change)) {
@@ -249,23 +249,23 @@ impl<W, R: Record> Slot<W, R> {
                 }
                 self.read_up_to(end, changes)
             }
-            (Phase::Ready, Answer::Appended(Ok(_))) if self.appending[0].txn.is_some() => {
+            (SlotPhase::Ready, Answer::Appended(Ok(_))) if self.appending[0].txn.is_some() => {
                 // Read the writes back, because only the log shows which transaction markers were written.
-                self.phase = Phase::Looking;
-                Heard::Nothing
+                self.phase = SlotPhase::Looking;
+                SlotOutcome::Nothing
             }
-            (Phase::Ready, Answer::Appended(Ok(done))) => {
+            (SlotPhase::Ready, Answer::Appended(Ok(done))) => {
                 let appended = self.end_appending();
                 let count = appended.iter().map(|commit| commit.changes.len() as u64).sum();
                 if done.base_offset == self.next {
                     self.next = self.next.plus(count);
                 } else {
                     // An append that had failed was committed after all.
-                    self.phase = Phase::Looking;
+                    self.phase = SlotPhase::Looking;
                 }
-                Heard::Appended(appended)
+                SlotOutcome::Appended(appended)
             }
-            (Phase::Ready, Answer::Appended(Err(error))) => {
+            (SlotPhase::Ready, Answer::Appended(Err(error))) => {
                 self.retry_at = now + RETRY;
                 let is_refused = matches!(
                     error,
@@ -274,33 +274,33 @@ impl<W, R: Record> Slot<W, R> {
                         | PartitionError::StorageFull
                 );
                 if !is_refused {
-                    self.phase = Phase::Looking;
+                    self.phase = SlotPhase::Looking;
                 }
                 tracing::debug!(partition = %self.partition, %error, "appending to an internal topic failed");
-                Heard::Failed(self.end_appending())
+                SlotOutcome::Failed(self.end_appending())
             }
             // The log was shortened by its retention, or the shard is not ready for this leader epoch yet.
             (_, Answer::Read(Err(error))) if error.error == PartitionError::OffsetOutOfRange => {
-                self.phase = Phase::Beginning;
-                Heard::Nothing
+                self.phase = SlotPhase::Beginning;
+                SlotOutcome::Nothing
             }
             _ => {
                 self.retry_at = now + RETRY;
-                Heard::Nothing
+                SlotOutcome::Nothing
             }
         }
     }
 
-    fn read_up_to(&mut self, end: Offset, changes: Vec<Logged<R>>) -> Heard<W, R> {
+    fn read_up_to(&mut self, end: Offset, changes: Vec<CoordinatorLogItem<R>>) -> SlotOutcome<W, R> {
         let is_ready = self.next >= end;
-        self.phase = if is_ready { Phase::Ready } else { Phase::Reading { end } };
+        self.phase = if is_ready { SlotPhase::Ready } else { SlotPhase::Reading { end } };
         let is_first = is_ready && !std::mem::replace(&mut self.was_read, true);
         let read_back = if is_ready { self.end_appending() } else { Vec::new() };
-        Heard::Read { changes, is_first, read_back }
+        SlotOutcome::Read { changes, is_first, read_back }
     }
 }
 
-impl<W> Slot<W> {
+impl<W> SlotLog<W> {
     /// Returns the value that the write counter [`Self::ended`] will have once the group's pending offset commits have
     /// finished.
     pub fn ends_of(&self, group: &str) -> u64 {
@@ -310,7 +310,7 @@ impl<W> Slot<W> {
     }
 
     /// Returns a group's queued and in-flight changes.
-    pub fn pending(&self, group: &str) -> impl Iterator<Item = &Change> {
+    pub fn pending(&self, group: &str) -> impl Iterator<Item = &OffsetChange> {
         let commits = self.appending.iter().chain(&self.waiting);
         commits.filter(move |commit| commit.group() == group).flat_map(|commit| &commit.changes)
     }

@@ -8,21 +8,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use highwater_shards::ids::{PartitionIndex, ProducerId};
 use highwater_shards::transaction::Outcome;
 
-use super::offsets::{Change, Kept};
+use super::offsets::{OffsetChange, StoredOffset};
 
 /// The uncommitted offsets of one group. Maps `(topic, partition)` to a list of `(producer, offset)` in log order.
-type OfGroup = BTreeMap<(String, i32), Vec<(ProducerId, Option<Kept>)>>;
+type GroupTxnOffsets = BTreeMap<(String, i32), Vec<(ProducerId, Option<StoredOffset>)>>;
 
 #[derive(Debug, Default)]
-pub struct Uncommitted {
-    by_group: BTreeMap<String, OfGroup>,
+pub struct UncommittedOffsets {
+    by_group: BTreeMap<String, GroupTxnOffsets>,
     /// Maps `(offsets partition, producer)` to the groups with offsets in that producer's open transaction.
     groups: BTreeMap<(PartitionIndex, ProducerId), BTreeSet<String>>,
 }
 
-impl Uncommitted {
-    pub fn put(&mut self, slot: PartitionIndex, producer: ProducerId, change: Change) {
-        let Change { group, topic, partition, new } = change;
+impl UncommittedOffsets {
+    pub fn put(&mut self, slot: PartitionIndex, producer: ProducerId, change: OffsetChange) {
+        let OffsetChange { group, topic, partition, new } = change;
         self.groups.entry((slot, producer)).or_default().insert(group.clone());
         let writers = self.by_group.entry(group).or_default().entry((topic, partition)).or_default();
         writers.retain(|(writer, _)| *writer != producer);
@@ -31,14 +31,14 @@ impl Uncommitted {
 
     /// Handles a non-transactional offset commit. Any offset that an open transaction wrote earlier for the same group
     /// and partition is dropped. `change` must be later in the log than those offsets.
-    pub fn supersede(&mut self, change: &Change) {
+    pub fn supersede(&mut self, change: &OffsetChange) {
         if let Some(offsets) = self.by_group.get_mut(&change.group) {
             offsets.remove(&(change.topic.clone(), change.partition));
         }
     }
 
     /// Ends the transaction of `producer`. A commit returns the offset changes to apply. An abort returns none.
-    pub fn end(&mut self, slot: PartitionIndex, producer: ProducerId, outcome: Outcome) -> Vec<Change> {
+    pub fn end(&mut self, slot: PartitionIndex, producer: ProducerId, outcome: Outcome) -> Vec<OffsetChange> {
         let mut changes = Vec::new();
         for group in self.groups.remove(&(slot, producer)).unwrap_or_default() {
             let Some(offsets) = self.by_group.get_mut(&group) else { continue };
@@ -49,7 +49,7 @@ impl Uncommitted {
                 let (_, new) = writers.remove(at);
                 if outcome == Outcome::Commit {
                     writers.drain(..at);
-                    changes.push(Change {
+                    changes.push(OffsetChange {
                         group: group.clone(),
                         topic: topic.clone(),
                         partition: *partition,

@@ -82,13 +82,13 @@ impl<T> Future for Pending<T> {
 const SPIN: Duration = Duration::from_micros(20);
 
 /// Wakes a thread that waits for an outcome.
-struct Signal {
+struct ThreadWaker {
     thread: Thread,
     is_woken: AtomicBool,
     sleeps: AtomicBool,
 }
 
-impl Wake for Signal {
+impl Wake for ThreadWaker {
     fn wake(self: Arc<Self>) {
         self.is_woken.store(true, Ordering::SeqCst);
         if self.sleeps.load(Ordering::SeqCst) {
@@ -97,7 +97,7 @@ impl Wake for Signal {
     }
 }
 
-impl Signal {
+impl ThreadWaker {
     /// Waits until this thread is woken. Returns `false` if the deadline `until` passes first.
     fn wait(&self, spin: Duration, until: Option<Instant>) -> bool {
         let began = Instant::now();
@@ -159,7 +159,7 @@ fn run<T>(future: impl Future<Output = T>, spin: Duration, until: Option<Instant
     // Inside a tokio task, channels stop answering after 128 polls until the task yields, which a blocked task never
     // does.
     let mut future = pin!(tokio::task::unconstrained(future));
-    let signal = Arc::new(Signal {
+    let signal = Arc::new(ThreadWaker {
         thread: std::thread::current(),
         is_woken: AtomicBool::new(false),
         sleeps: AtomicBool::new(false),

@@ -12,22 +12,22 @@ use highwater_shards::ids::{NodeId, PartitionId, ShardId};
 use highwater_shards::mail::{Answer, Op, PartitionError, ReplyTo, Token};
 use highwater_shards::time::Instant;
 
-use crate::driver::Driver;
-use crate::router::{RemoteOp, Router, leader_of};
+use crate::driver::HostDriver;
+use crate::router::{RemoteOp, RemoteOpTracker, leader_of};
 
 /// A timer that is due at once waits for the next turn, so that it cannot hold the core by setting itself again.
 pub(crate) const NEXT_TURN: Duration = Duration::from_nanos(1);
 
 /// What the guests of one shard share.
-pub(crate) struct Resources {
-    pub driver: Box<dyn Driver>,
-    pub router: Router,
+pub(crate) struct GuestResources {
+    pub driver: Box<dyn HostDriver>,
+    pub router: RemoteOpTracker,
     pub bytes: usize,
     pub bytes_max: usize,
 }
 
 /// Operations and timers belong to the partition whose event is handled, or else to the guest as a whole.
-pub struct Context<'a> {
+pub struct GuestContext<'a> {
     /// When the shard's turn began.
     pub now: Instant,
     pub view: &'a Arc<Image>,
@@ -39,14 +39,14 @@ pub struct Context<'a> {
     pub(crate) guest: GuestId,
     /// The partition that changes shards, and whether this guest has it.
     pub(crate) moving: Option<(PartitionId, bool)>,
-    pub(crate) resources: &'a mut Resources,
+    pub(crate) resources: &'a mut GuestResources,
     pub(crate) outputs: &'a mut VecDeque<HostOutput<Request>>,
 }
 
-impl Context<'_> {
+impl GuestContext<'_> {
     /// Returns the context of the guest as a whole, whose operations and timers outlive any assignment.
-    pub fn of_shard(&mut self) -> Context<'_> {
-        Context { sender: self.guest, resources: self.resources, outputs: self.outputs, ..*self }
+    pub fn of_shard(&mut self) -> GuestContext<'_> {
+        GuestContext { sender: self.guest, resources: self.resources, outputs: self.outputs, ..*self }
     }
 
     /// Whether this shard's guest is in charge of the partition. After a move, that lags behind the metadata.
@@ -57,7 +57,7 @@ impl Context<'_> {
         }
     }
 
-    pub fn driver(&mut self) -> &mut dyn Driver {
+    pub fn driver(&mut self) -> &mut dyn HostDriver {
         &mut *self.resources.driver
     }
 
@@ -94,7 +94,7 @@ impl Context<'_> {
     }
 
     fn send(&mut self, reply_to: ReplyTo, to: (NodeId, PartitionId), is_leader: bool, op: Op) {
-        let Resources { router, driver, .. } = self.resources;
+        let GuestResources { router, driver, .. } = self.resources;
         let refusal = Answer::refusal(&op, PartitionError::NotLeader);
         let token =
             router.begin(RemoteOp { reply_to, partition: to.1, leader: is_leader.then_some(to.0), refusal });

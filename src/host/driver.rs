@@ -10,14 +10,14 @@ use crate::snapshots::SnapshotJob;
 /// A message from another thread, which then wakes the shard.
 #[non_exhaustive]
 pub enum HostMail {
-    /// Answers [`Driver::send`].
+    /// Answers [`HostDriver::send`].
     Answer(Token, Answer),
     /// A job of the partition has a result. All shards get this, because the partition may have moved.
     JobProgress(PartitionId),
 }
 
 /// No method may block.
-pub trait Driver {
+pub trait HostDriver {
     /// Whether the node has booted. Until then, the host calls no other method.
     fn is_ready(&self) -> bool;
 

@@ -11,20 +11,20 @@ use highwater_shards::handoff::Handoff;
 use highwater_shards::host::GuestState;
 use highwater_shards::ids::PartitionId;
 
-use crate::guest::Generation;
+use crate::guest::AssignmentGeneration;
 
 /// One entry for each guest that has departed.
-pub(crate) type States = Vec<Option<(Generation, Box<dyn Any + Send>)>>;
+pub(crate) type GuestStates = Vec<Option<(AssignmentGeneration, Box<dyn Any + Send>)>>;
 
-pub(crate) enum Transfer {
+pub(crate) enum GuestTransfer {
     None,
-    Leaving(Handoff, States),
+    Leaving(Handoff, GuestStates),
     Awaited(PartitionId),
     /// The states have come before the news of their move.
-    Early(States),
+    Early(GuestStates),
 }
 
-impl Transfer {
+impl GuestTransfer {
     /// Returns the partition that moves, and whether this shard's guest with the given index has it.
     pub fn seen_by(&self, guest: usize) -> Option<(PartitionId, bool)> {
         match self {
@@ -35,12 +35,12 @@ impl Transfer {
     }
 }
 
-pub(crate) fn pack(states: States) -> GuestState {
+pub(crate) fn pack(states: GuestStates) -> GuestState {
     Arc::new(Mutex::new(states))
 }
 
-pub(crate) fn unpack(packed: GuestState) -> States {
-    let states = packed.downcast::<Mutex<States>>().ok().and_then(Arc::into_inner);
+pub(crate) fn unpack(packed: GuestState) -> GuestStates {
+    let states = packed.downcast::<Mutex<GuestStates>>().ok().and_then(Arc::into_inner);
     states
         .expect("a host has packed it, and mail is not copied")
         .into_inner()

@@ -8,7 +8,7 @@
 //! | no guest waits for a leader that was replaced | operations on other nodes fail when the metadata shows that |
 //! | no guest holds the core or its memory | a turn has a limit of answers, and all guests have one budget |
 //!
-//! A node and the simulator differ only in their [`Driver`].
+//! A node and the simulator differ only in their [`HostDriver`].
 
 #![cfg_attr(not(internals), doc(hidden))]
 #![allow(missing_docs)]
@@ -23,9 +23,9 @@ mod services;
 mod shard;
 pub mod snapshots;
 
-pub use self::context::Context;
-pub use self::driver::{Driver, HostMail};
-pub use self::guest::{Departure, Generation, Guest, GuestEvent};
-pub use self::queues::Queues;
-pub use self::services::{NO_REPLICA, NO_SERVICE, Services};
+pub use self::context::GuestContext;
+pub use self::driver::{HostDriver, HostMail};
+pub use self::guest::{AssignmentGeneration, Guest, GuestDeparture, GuestEvent};
+pub use self::queues::QueuesGuest;
+pub use self::services::{NO_REPLICA, NO_SERVICE, ServicesGuest};
 pub use self::shard::ShardHost;

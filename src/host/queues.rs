@@ -1,4 +1,4 @@
-//! Queues as a guest: a [`Desk`] beside each leader that share groups consume. Its tickets are the tokens.
+//! Queues as a guest: a [`QueueSet`] beside each leader that share groups consume. Its tickets are the tokens.
 
 use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
@@ -13,14 +13,16 @@ use highwater_metadata::security::acl::{Operation, Resource};
 use highwater_metadata::security::authorizer::Subject;
 use highwater_metadata::services::Purpose;
 use highwater_metadata::topic_config::TAKES_DEAD_LETTERS;
-use highwater_queues::wire::{Call, Reply, Verb};
-use highwater_queues::{Desk, Limits, Output, Paging, Place, QueueBudget, QueueUsage, Terms};
-use highwater_shards::host::{Completion, GuestId, HostOutput};
+use highwater_queues::wire::{QueueCall, QueueReply, QueueRequest};
+use highwater_queues::{
+    Output, Paging, QueueBudget, QueueLimits, QueueOpTarget, QueueSet, QueueSpec, QueueUsage,
+};
+use highwater_shards::host::{GuestCompletion, GuestId, HostOutput};
 use highwater_shards::ids::{Map, PartitionId, PartitionIndex};
 use highwater_shards::mail::{Answer, Op, PartitionError, ReplyTo, Token};
 
-use crate::context::{Context, NEXT_TURN, producer_id};
-use crate::guest::{Departure, Generation, Guest, GuestEvent};
+use crate::context::{GuestContext, NEXT_TURN, producer_id};
+use crate::guest::{AssignmentGeneration, Guest, GuestDeparture, GuestEvent};
 use crate::router::leader_of;
 
 const CLEANUP_POLICY: &str = "cleanup.policy";
@@ -29,52 +31,52 @@ const TIMER: Token = Token(0);
 const LEVEL_REQUEST: Token = Token(1 << 32);
 const LEVEL_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub struct Queues {
-    limits: &'static Limits,
-    desks: Map<PartitionId, Box<HostedDesk>>,
+pub struct QueuesGuest {
+    limits: &'static QueueLimits,
+    desks: Map<PartitionId, Box<HostedQueueSet>>,
     /// The groups of each partition by the latest metadata, until its queue set has them.
-    groups: BTreeMap<PartitionId, BTreeMap<String, Terms>>,
-    memory: DeskMemory,
+    groups: BTreeMap<PartitionId, BTreeMap<String, QueueSpec>>,
+    memory: ShardQueueMemory,
 }
 
 /// What the queue sets of a shard hold together.
 #[derive(Default)]
-struct DeskMemory {
+struct ShardQueueMemory {
     usage: QueueUsage,
     /// The assignments of the queue sets whose reads wait for memory, the longest waiting first.
     starved: VecDeque<GuestId>,
 }
 
-impl DeskMemory {
-    fn charge(&mut self, cx: &mut Context<'_>, usage: QueueUsage) {
+impl ShardQueueMemory {
+    fn charge(&mut self, cx: &mut GuestContext<'_>, usage: QueueUsage) {
         self.usage = self.usage + usage;
         cx.charge(usage.bytes());
     }
 
-    fn refund(&mut self, cx: &mut Context<'_>, usage: QueueUsage) {
+    fn refund(&mut self, cx: &mut GuestContext<'_>, usage: QueueUsage) {
         self.usage = self.usage - usage;
         cx.refund(usage.bytes());
     }
 
     /// Returns the queue set that may read next, if one waits and there is memory.
-    fn next_reader(&self, cx: &Context<'_>) -> Option<GuestId> {
+    fn next_reader(&self, cx: &GuestContext<'_>) -> Option<GuestId> {
         self.starved.front().copied().filter(|_| !self.usage.is_tight(cx.resources.bytes_max))
     }
 
-    fn wake_next_reader(&self, cx: &mut Context<'_>) {
+    fn wake_next_reader(&self, cx: &mut GuestContext<'_>) {
         if let Some(next) = self.next_reader(cx) {
             cx.outputs.push_back(HostOutput::SetTimerAtLatest(next, TIMER, cx.now + NEXT_TURN));
         }
     }
 }
 
-struct HostedDesk {
+struct HostedQueueSet {
     partition: PartitionId,
     ledger: PartitionId,
-    desk: Desk<ReplyTo>,
+    desk: QueueSet<ReplyTo>,
 }
 
-fn paging(image: &Image, limits: &Limits) -> Paging {
+fn paging(image: &Image, limits: &QueueLimits) -> Paging {
     if !limits.has_pages || image.supported_level() < FeatureLevel::SCHEDULES {
         Paging::Unsupported
     } else if image.feature_level < FeatureLevel::SCHEDULES {
@@ -112,26 +114,26 @@ fn letters_to<'i>(
     Ok(topic)
 }
 
-impl Queues {
-    pub fn new(limits: &'static Limits) -> Self {
-        Self { limits, desks: Map::default(), groups: BTreeMap::new(), memory: DeskMemory::default() }
+impl QueuesGuest {
+    pub fn new(limits: &'static QueueLimits) -> Self {
+        Self { limits, desks: Map::default(), groups: BTreeMap::new(), memory: ShardQueueMemory::default() }
     }
 
-    fn on_assigned(&mut self, cx: &mut Context<'_>, partition: PartitionId) {
+    fn on_assigned(&mut self, cx: &mut GuestContext<'_>, partition: PartitionId) {
         let (view, groups) = (cx.view, self.groups.remove(&partition).expect("it is wanted"));
         let hosted = self.desks.entry(partition).or_insert_with(|| {
             let topic = view.topic_by_id(partition.topic).expect("it is wanted");
             let ledger = view.ledger_of(partition.topic).expect("it is wanted").partition_id(partition.index);
-            let desk = Desk::new(cx.node, Arc::clone(&topic.name), partition.index.0)
+            let desk = QueueSet::new(cx.node, Arc::clone(&topic.name), partition.index.0)
                 .with_topic_id(partition.topic)
                 .with_limits(self.limits);
-            Box::new(HostedDesk { partition, ledger, desk })
+            Box::new(HostedQueueSet { partition, ledger, desk })
         });
         hosted.step(cx, &mut self.memory, |desk, context| desk.set_groups(context, view.revision, groups));
     }
 
     /// Takes a queue set away, after it has answered all who wait.
-    fn remove(&mut self, cx: &mut Context<'_>, partition: PartitionId) -> Option<Box<HostedDesk>> {
+    fn remove(&mut self, cx: &mut GuestContext<'_>, partition: PartitionId) -> Option<Box<HostedQueueSet>> {
         let mut hosted = self.desks.remove(&partition)?;
         self.memory.starved.retain(|other| *other != cx.sender);
         self.memory.refund(cx, hosted.desk.usage());
@@ -142,8 +144,8 @@ impl Queues {
     }
 }
 
-impl Guest for Queues {
-    fn wanted(&mut self, cx: &Context<'_>) -> BTreeMap<PartitionId, Generation> {
+impl Guest for QueuesGuest {
+    fn wanted(&mut self, cx: &GuestContext<'_>) -> BTreeMap<PartitionId, AssignmentGeneration> {
         let (view, paging) = (cx.view, paging(cx.view, self.limits));
         self.groups.clear();
         for (name, group) in &view.share_groups {
@@ -161,7 +163,7 @@ impl Guest for Queues {
                     }
                     let beside =
                         |to: &Topic| to.partition_id(PartitionIndex(index % to.partitions.len() as u32));
-                    let terms = Terms {
+                    let terms = QueueSpec {
                         origin: subscription.origin(index),
                         leader_epoch: state.leader_epoch.0,
                         settings: settings.clone(),
@@ -173,12 +175,13 @@ impl Guest for Queues {
                 }
             }
         }
-        let with_ledger =
-            |partition: &PartitionId| Some((*partition, Generation(view.ledger_of(partition.topic)?.id.0)));
+        let with_ledger = |partition: &PartitionId| {
+            Some((*partition, AssignmentGeneration(view.ledger_of(partition.topic)?.id.0)))
+        };
         self.groups.keys().filter_map(with_ledger).collect()
     }
 
-    fn on_partition(&mut self, cx: &mut Context<'_>, partition: PartitionId, event: GuestEvent) {
+    fn on_partition(&mut self, cx: &mut GuestContext<'_>, partition: PartitionId, event: GuestEvent) {
         match event {
             GuestEvent::Assigned => self.on_assigned(cx, partition),
             GuestEvent::Revoked => drop(self.remove(cx, partition)),
@@ -187,9 +190,11 @@ impl Guest for Queues {
             GuestEvent::Completed(token, completion) => {
                 let hosted = self.desks.get_mut(&partition).expect("it is assigned");
                 hosted.step(cx, &mut self.memory, |desk, context| match completion {
-                    Completion::Answer(answer) => desk.on_answer(context, token.0 as u32, answer),
-                    Completion::Reply(reply) => desk.on_producer(context, token.0 as u32, producer_id(reply)),
-                    Completion::Timeout => {}
+                    GuestCompletion::Answer(answer) => desk.on_answer(context, token.0 as u32, answer),
+                    GuestCompletion::Reply(reply) => {
+                        desk.on_producer(context, token.0 as u32, producer_id(reply))
+                    }
+                    GuestCompletion::Timeout => {}
                 });
             }
             GuestEvent::Wake => {}
@@ -197,46 +202,47 @@ impl Guest for Queues {
     }
 
     fn takes(&self, request: &[u8]) -> bool {
-        Call::is_one(request)
+        QueueCall::is_one(request)
     }
 
-    fn on_call(&mut self, cx: &mut Context<'_>, partition: PartitionId, from: ReplyTo, request: Bytes) {
-        let Some(call) = Call::decode(&request) else {
+    fn on_call(&mut self, cx: &mut GuestContext<'_>, partition: PartitionId, from: ReplyTo, request: Bytes) {
+        let Some(call) = QueueCall::decode(&request) else {
             return cx.answer(from, Answer::Called(Err(PartitionError::NotOwned)));
         };
         if let Some(hosted) = self.desks.get_mut(&partition) {
             return hosted.step(cx, &mut self.memory, |desk, context| desk.on_call(context, from, call));
         }
-        let is_for_any_node = !call.is_relayed && matches!(call.verb, Verb::Describe | Verb::Revive(_));
+        let is_for_any_node =
+            !call.is_relayed && matches!(call.verb, QueueRequest::Describe | QueueRequest::Revive(_));
         if is_for_any_node && leader_of(cx.view, partition) != Some(cx.node) {
-            cx.relay(from, partition, Op::Call(Call { is_relayed: true, ..call }.encode()));
+            cx.relay(from, partition, Op::Call(QueueCall { is_relayed: true, ..call }.encode()));
         } else {
-            cx.respond(from, Reply::Again.encode());
+            cx.respond(from, QueueReply::Again.encode());
         }
     }
 
     /// The queue set goes along, so that workers keep their locks. Callers cannot, so it first ends their writes.
-    fn depart(&mut self, cx: &mut Context<'_>, partition: PartitionId) -> Departure {
+    fn depart(&mut self, cx: &mut GuestContext<'_>, partition: PartitionId) -> GuestDeparture {
         if self.desks.get(&partition).is_some_and(|hosted| !hosted.desk.is_quiet()) {
-            return Departure::NotYet;
+            return GuestDeparture::NotYet;
         }
-        self.remove(cx, partition).map_or(Departure::Empty, |hosted| Departure::With(hosted))
+        self.remove(cx, partition).map_or(GuestDeparture::Empty, |hosted| GuestDeparture::With(hosted))
     }
 
-    fn arrive(&mut self, cx: &mut Context<'_>, partition: PartitionId, state: Box<dyn Any + Send>) {
-        let hosted: Box<HostedDesk> = state.downcast().expect("the same kind of guest has packed it");
+    fn arrive(&mut self, cx: &mut GuestContext<'_>, partition: PartitionId, state: Box<dyn Any + Send>) {
+        let hosted: Box<HostedQueueSet> = state.downcast().expect("the same kind of guest has packed it");
         self.memory.charge(cx, hosted.desk.usage());
         self.desks.insert(partition, hosted);
     }
 }
 
-impl HostedDesk {
+impl HostedQueueSet {
     /// Gives the queue set an input, and carries out what follows.
     fn step(
         &mut self,
-        cx: &mut Context<'_>,
-        memory: &mut DeskMemory,
-        input: impl FnOnce(&mut Desk<ReplyTo>, highwater_queues::Context),
+        cx: &mut GuestContext<'_>,
+        memory: &mut ShardQueueMemory,
+        input: impl FnOnce(&mut QueueSet<ReplyTo>, highwater_queues::QueueSetContext),
     ) {
         // The lease of a ledger must not be judged by a time from before a pause of the process.
         let (now, wall_ms) = (cx.driver().now(), cx.driver().wall_ms());
@@ -248,7 +254,8 @@ impl HostedDesk {
         let has_turn = is_next || memory.starved.is_empty();
         let budget = QueueBudget { bytes_max: cx.resources.bytes_max, others: memory.usage, has_turn };
         self.desk.set_budget(budget);
-        let context = highwater_queues::Context { now, wall_ms, may_lead: cx.may_lead, is_tight: false };
+        let context =
+            highwater_queues::QueueSetContext { now, wall_ms, may_lead: cx.may_lead, is_tight: false };
         input(&mut self.desk, context);
         if let Some(due) = self.desk.drive(context) {
             cx.set_timer_at_latest(TIMER, due);
@@ -261,17 +268,17 @@ impl HostedDesk {
         self.carry_out(cx);
     }
 
-    fn carry_out(&mut self, cx: &mut Context<'_>) {
+    fn carry_out(&mut self, cx: &mut GuestContext<'_>) {
         while let Some(output) = self.desk.poll_output() {
             match output {
                 Output::Respond(to, reply) => cx.respond(to, reply),
-                Output::Run(ticket, Place::Records, op) => {
+                Output::Run(ticket, QueueOpTarget::Records, op) => {
                     cx.submit_here(self.partition, Token(ticket.into()), op)
                 }
-                Output::Run(ticket, Place::Ledger, op) => {
+                Output::Run(ticket, QueueOpTarget::Ledger, op) => {
                     cx.submit_to_leader(self.ledger, Token(ticket.into()), op)
                 }
-                Output::Run(ticket, Place::Letters(to), op) => {
+                Output::Run(ticket, QueueOpTarget::Letters(to), op) => {
                     cx.submit_to_leader(to, Token(ticket.into()), op)
                 }
                 Output::NewProducer(ticket) => cx.ask(Token(ticket.into()), Request::NewProducerId),

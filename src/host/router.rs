@@ -17,12 +17,12 @@ pub(crate) struct RemoteOp {
 }
 
 #[derive(Default)]
-pub(crate) struct Router {
+pub(crate) struct RemoteOpTracker {
     in_flight: BTreeMap<Token, RemoteOp>,
     last: u64,
 }
 
-impl Router {
+impl RemoteOpTracker {
     pub fn begin(&mut self, op: RemoteOp) -> Token {
         self.last += 1;
         self.in_flight.insert(Token(self.last), op);

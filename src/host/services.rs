@@ -1,4 +1,4 @@
-//! Services as a guest: a [`Replica`] beside each replica of a service's topic. Its tickets are the tokens.
+//! Services as a guest: a [`ServiceReplica`] beside each replica of a service's topic. Its tickets are the tokens.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -11,48 +11,50 @@ use highwater_metadata::image::{FeatureLevel, Image, Topic};
 use highwater_metadata::request::{Reply, Request};
 use highwater_metadata::services::{Access, Purpose, skipped, snapshots_of};
 use highwater_metadata::slots::is_internal;
-use highwater_services::replica::{self, Done, Output, Place, PushLevel, Replica, Role};
-use highwater_services::service::Program;
-use highwater_services::wire::Response;
-use highwater_shards::host::Completion;
+use highwater_services::replica::{
+    self, Output, PushLevel, ServiceOpTarget, ServiceReplica, ServiceRole, SnapshotJobResult,
+};
+use highwater_services::service::ServiceProgram;
+use highwater_services::wire::ServiceResponse;
+use highwater_shards::host::GuestCompletion;
 use highwater_shards::ids::{Map, NodeId, PartitionId, PartitionIndex};
 use highwater_shards::mail::{Answer, Op, PartitionError, ReplyTo, Token};
 use highwater_shards::repair::Handover;
 
-use crate::context::{Context, producer_id};
-use crate::driver::Driver;
-use crate::guest::{Departure, Generation, Guest, GuestEvent};
+use crate::context::{GuestContext, producer_id};
+use crate::driver::HostDriver;
+use crate::guest::{AssignmentGeneration, Guest, GuestDeparture, GuestEvent};
 use crate::snapshots::{SnapshotJob, SnapshotWork};
 
 pub const NO_SERVICE: &str = "this topic does not belong to a service; give the service another name";
 pub const NO_REPLICA: &str = "the node has no such replica, or its program lacks this service";
 const RAISE_MAX: Duration = Duration::from_secs(2);
 
-pub struct Services {
-    programs: BTreeMap<String, Arc<Program>>,
+pub struct ServicesGuest {
+    programs: BTreeMap<String, Arc<ServiceProgram>>,
     replicas: Map<PartitionId, Box<HostedReplica>>,
 }
 
 struct HostedReplica {
     partition: PartitionId,
-    replica: Replica<ReplyTo>,
+    replica: ServiceReplica<ReplyTo>,
     /// The results of its jobs, which find it on whichever shard it is by then.
-    results: Arc<SegQueue<Done>>,
+    results: Arc<SegQueue<SnapshotJobResult>>,
 }
 
-impl Services {
+impl ServicesGuest {
     /// Takes the services of the node's program, by name.
-    pub fn new(programs: BTreeMap<String, Arc<Program>>) -> Self {
+    pub fn new(programs: BTreeMap<String, Arc<ServiceProgram>>) -> Self {
         Self { programs, replicas: Map::default() }
     }
 
-    fn on_assigned(&mut self, cx: &mut Context<'_>, partition: PartitionId) {
+    fn on_assigned(&mut self, cx: &mut GuestContext<'_>, partition: PartitionId) {
         let (node, index) = (cx.node, partition.index.0);
         let topic = cx.view.topic_by_id(partition.topic).expect("it is wanted");
         let state = topic.partition(partition.index).expect("it is wanted");
         let hosted = self.replicas.entry(partition).or_insert_with(|| {
             let replica =
-                Replica::new(&self.programs[&*topic.name], node, index, topic.partitions.len() as u32);
+                ServiceReplica::new(&self.programs[&*topic.name], node, index, topic.partitions.len() as u32);
             Box::new(HostedReplica { partition, replica, results: Arc::default() })
         });
         let [others, in_sync]: [Vec<NodeId>; 2] = [&state.replicas, &state.isr]
@@ -60,7 +62,7 @@ impl Services {
         let leads = state.leader == Some(node);
         let may_lead = |of: &NodeId| cx.view.can_lead(*of) && !cx.view.is_drained(*of);
         let may_upgrade = leads && self.programs[&*topic.name].version() > 1;
-        let role = Role {
+        let role = ServiceRole {
             leads,
             successors: in_sync.iter().copied().filter(may_lead).collect(),
             hosts: if may_upgrade { hosts(cx, topic, index) } else { BTreeMap::new() },
@@ -72,17 +74,21 @@ impl Services {
         hosted.step(cx, |replica, _, _| replica.set_role(role));
     }
 
-    fn refusal(&self, view: &Image, partition: PartitionId) -> Response {
+    fn refusal(&self, view: &Image, partition: PartitionId) -> ServiceResponse {
         match view.topic_by_id(partition.topic) {
-            Some(topic) if Purpose::of(topic) != Some(Purpose::Log) => Response::Refused(NO_SERVICE.into()),
-            Some(topic) if !self.programs.contains_key(&*topic.name) => Response::Again(NO_REPLICA.into()),
-            _ => Response::Again("the replica is not on this core yet".into()),
+            Some(topic) if Purpose::of(topic) != Some(Purpose::Log) => {
+                ServiceResponse::Refused(NO_SERVICE.into())
+            }
+            Some(topic) if !self.programs.contains_key(&*topic.name) => {
+                ServiceResponse::Again(NO_REPLICA.into())
+            }
+            _ => ServiceResponse::Again("the replica is not on this core yet".into()),
         }
     }
 }
 
 /// Returns a partition for each other node with replicas of the topic: `first` if it has that.
-fn hosts(cx: &Context<'_>, topic: &Topic, first: u32) -> BTreeMap<NodeId, u32> {
+fn hosts(cx: &GuestContext<'_>, topic: &Topic, first: u32) -> BTreeMap<NodeId, u32> {
     let mut hosts = BTreeMap::new();
     for index in (first..topic.partitions.len() as u32).chain(0..first) {
         for node in &topic.partitions[index as usize].replicas {
@@ -106,18 +112,18 @@ fn level(view: &Image) -> PushLevel {
     }
 }
 
-impl Guest for Services {
-    fn wanted(&mut self, cx: &Context<'_>) -> BTreeMap<PartitionId, Generation> {
+impl Guest for ServicesGuest {
+    fn wanted(&mut self, cx: &GuestContext<'_>) -> BTreeMap<PartitionId, AssignmentGeneration> {
         let mut wanted = BTreeMap::new();
         let topics = self.programs.keys().filter_map(|name| cx.view.topic(name));
         for topic in topics.filter(|topic| Purpose::of(topic) == Some(Purpose::Log)) {
             let indexes = (0..topic.partitions.len() as u32).map(PartitionIndex);
-            wanted.extend(indexes.map(|index| (topic.partition_id(index), Generation::default())));
+            wanted.extend(indexes.map(|index| (topic.partition_id(index), AssignmentGeneration::default())));
         }
         wanted
     }
 
-    fn on_partition(&mut self, cx: &mut Context<'_>, partition: PartitionId, event: GuestEvent) {
+    fn on_partition(&mut self, cx: &mut GuestContext<'_>, partition: PartitionId, event: GuestEvent) {
         if matches!(event, GuestEvent::Assigned) {
             return self.on_assigned(cx, partition);
         }
@@ -128,8 +134,10 @@ impl Guest for Services {
                 hosted.carry_out(cx);
                 self.replicas.remove(&partition);
             }
-            GuestEvent::Completed(token, Completion::Answer(answer)) => hosted.on_answer(cx, token, answer),
-            GuestEvent::Completed(token, Completion::Reply(reply @ Reply::NewProducerId(_))) => {
+            GuestEvent::Completed(token, GuestCompletion::Answer(answer)) => {
+                hosted.on_answer(cx, token, answer)
+            }
+            GuestEvent::Completed(token, GuestCompletion::Reply(reply @ Reply::NewProducerId(_))) => {
                 hosted.step(cx, |replica, context, _| {
                     replica.on_producer(context, token.0 as u32, producer_id(reply))
                 });
@@ -142,7 +150,7 @@ impl Guest for Services {
         Access::of(request).is_some()
     }
 
-    fn on_call(&mut self, cx: &mut Context<'_>, partition: PartitionId, from: ReplyTo, request: Bytes) {
+    fn on_call(&mut self, cx: &mut GuestContext<'_>, partition: PartitionId, from: ReplyTo, request: Bytes) {
         let Some(hosted) = self.replicas.get_mut(&partition) else {
             return cx.respond(from, self.refusal(cx.view, partition).encode());
         };
@@ -150,14 +158,14 @@ impl Guest for Services {
             .step(cx, |replica, context, driver| replica.on_request(context, from, &request, driver.ports()));
     }
 
-    fn depart(&mut self, cx: &mut Context<'_>, partition: PartitionId) -> Departure {
-        let Some(mut hosted) = self.replicas.remove(&partition) else { return Departure::Empty };
+    fn depart(&mut self, cx: &mut GuestContext<'_>, partition: PartitionId) -> GuestDeparture {
+        let Some(mut hosted) = self.replicas.remove(&partition) else { return GuestDeparture::Empty };
         hosted.replica.let_go("the partition moves to another core");
         hosted.carry_out(cx);
-        Departure::With(hosted)
+        GuestDeparture::With(hosted)
     }
 
-    fn arrive(&mut self, _: &mut Context<'_>, partition: PartitionId, state: Box<dyn Any + Send>) {
+    fn arrive(&mut self, _: &mut GuestContext<'_>, partition: PartitionId, state: Box<dyn Any + Send>) {
         self.replicas.insert(partition, state.downcast().expect("the same kind of guest has packed it"));
     }
 }
@@ -166,14 +174,14 @@ impl HostedReplica {
     /// Gives the replica an input, and carries out what follows.
     fn step(
         &mut self,
-        cx: &mut Context<'_>,
-        input: impl FnOnce(&mut Replica<ReplyTo>, replica::Context<'_>, &dyn Driver),
+        cx: &mut GuestContext<'_>,
+        input: impl FnOnce(&mut ServiceReplica<ReplyTo>, replica::ServiceContext<'_>, &dyn HostDriver),
     ) {
         let view = cx.view;
         let is_ordinary = |topic: &&Arc<Topic>| Purpose::of(topic).is_none() && !is_internal(&topic.name);
         let partitions_of =
             &|name: &str| view.topic(name).filter(is_ordinary).map(|topic| topic.partitions.len() as u32);
-        let context = replica::Context { now: cx.now, wall_ms: cx.driver().wall_ms(), partitions_of };
+        let context = replica::ServiceContext { now: cx.now, wall_ms: cx.driver().wall_ms(), partitions_of };
         input(&mut self.replica, context, cx.driver());
         while let Some(done) = self.results.pop() {
             self.replica.on_done(cx.now, done);
@@ -184,7 +192,7 @@ impl HostedReplica {
         self.carry_out(cx);
     }
 
-    fn on_answer(&mut self, cx: &mut Context<'_>, token: Token, answer: Answer) {
+    fn on_answer(&mut self, cx: &mut GuestContext<'_>, token: Token, answer: Answer) {
         self.step(cx, |replica, context, driver| {
             let began =
                 matches!(&answer, Answer::Read(Ok(read)) if !read.records.is_empty()).then(|| driver.now());
@@ -195,7 +203,7 @@ impl HostedReplica {
         });
     }
 
-    fn carry_out(&mut self, cx: &mut Context<'_>) {
+    fn carry_out(&mut self, cx: &mut GuestContext<'_>) {
         while let Some(output) = self.replica.poll_output() {
             match output {
                 Output::Respond(to, response) => cx.respond(to, response),
@@ -223,7 +231,7 @@ impl HostedReplica {
     }
 
     /// The epochs make sure that the successor is still in sync when it is elected.
-    fn handover(&self, cx: &Context<'_>, to: NodeId) -> Option<Handover> {
+    fn handover(&self, cx: &GuestContext<'_>, to: NodeId) -> Option<Handover> {
         let state = cx.view.partition(self.partition)?;
         let (epochs, registration) =
             ((state.leader_epoch, state.partition_epoch), cx.view.nodes.get(&to)?.epoch);
@@ -231,16 +239,16 @@ impl HostedReplica {
         is_possible.then(|| Handover::new(self.partition, epochs, (to, registration)))
     }
 
-    fn submit(&self, cx: &mut Context<'_>, place: Place, token: Token, op: Op) {
+    fn submit(&self, cx: &mut GuestContext<'_>, place: ServiceOpTarget, token: Token, op: Op) {
         let (topic, index) = match place {
-            Place::Own => return cx.submit_here(self.partition, token, op),
-            Place::Node(node, index) => {
+            ServiceOpTarget::Own => return cx.submit_here(self.partition, token, op),
+            ServiceOpTarget::Node(node, index) => {
                 let partition = PartitionId { index: PartitionIndex(index), ..self.partition };
                 return cx.submit_to_node(node, partition, token, op);
             }
-            Place::Partition(index) => (cx.view.topic_by_id(self.partition.topic), index),
-            Place::Snapshots => (cx.view.topic(&self.snapshots(cx.view)), self.partition.index.0),
-            Place::Topic(name, index) => (cx.view.topic(&name), index),
+            ServiceOpTarget::Partition(index) => (cx.view.topic_by_id(self.partition.topic), index),
+            ServiceOpTarget::Snapshots => (cx.view.topic(&self.snapshots(cx.view)), self.partition.index.0),
+            ServiceOpTarget::Topic(name, index) => (cx.view.topic(&name), index),
         };
         match topic {
             Some(topic) => cx.submit_to_leader(topic.partition_id(PartitionIndex(index)), token, op),
@@ -252,7 +260,7 @@ impl HostedReplica {
         snapshots_of(view.topic_by_id(self.partition.topic).map_or("", |topic| &topic.name))
     }
 
-    fn spawn(&self, cx: &mut Context<'_>, work: SnapshotWork) {
+    fn spawn(&self, cx: &mut GuestContext<'_>, work: SnapshotWork) {
         let (topic, results) = (self.snapshots(cx.view), Arc::clone(&self.results));
         cx.driver().spawn(SnapshotJob { work, partition: self.partition, topic, results });
     }

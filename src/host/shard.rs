@@ -9,16 +9,16 @@ use bytes::Bytes;
 use highwater_metadata::image::Image;
 use highwater_metadata::request::{Reply, Request};
 use highwater_shards::handoff::Handoff;
-use highwater_shards::host::{Completion, GuestId, Host, HostInput, HostOutput, ShardState};
+use highwater_shards::host::{GuestCompletion, GuestId, Host, HostContext, HostInput, HostOutput};
 use highwater_shards::ids::{Map, NodeId, PartitionId, ShardId};
 use highwater_shards::mail::{Answer, PartitionError, ReplyTo, Token};
 use highwater_shards::time::Instant;
 
-use crate::context::{Context, NEXT_TURN, Resources};
-use crate::driver::{Driver, HostMail};
-use crate::guest::{Departure, Generation, Guest, GuestEvent};
-use crate::handover::{self, States, Transfer};
-use crate::router::Router;
+use crate::context::{GuestContext, GuestResources, NEXT_TURN};
+use crate::driver::{HostDriver, HostMail};
+use crate::guest::{AssignmentGeneration, Guest, GuestDeparture, GuestEvent};
+use crate::handover::{self, GuestStates, GuestTransfer};
+use crate::router::RemoteOpTracker;
 
 /// How long a call waits for state that is on its way from another shard.
 const HOLD_MAX: Duration = Duration::from_secs(6);
@@ -27,15 +27,15 @@ const OWN: GuestId = GuestId(0);
 const HOLD_TIMER: Token = Token(0);
 const TURN_TIMER: Token = Token(1);
 
-struct Hosted {
+struct HostedGuest {
     guest: Box<dyn Guest>,
     id: GuestId,
-    assigned: BTreeMap<PartitionId, (GuestId, Generation)>,
+    assigned: BTreeMap<PartitionId, (GuestId, AssignmentGeneration)>,
 }
 
 /// The shard, during one input.
 struct ShardPort<'a> {
-    state: &'a ShardState<'a, Arc<Image>>,
+    state: &'a HostContext<'a, Arc<Image>>,
     outputs: &'a mut VecDeque<HostOutput<Request>>,
 }
 
@@ -43,14 +43,14 @@ struct ShardPort<'a> {
 pub struct ShardHost {
     node: NodeId,
     shard: ShardId,
-    guests: Vec<Hosted>,
+    guests: Vec<HostedGuest>,
     /// The index of the guest, and the partition if the id is an assignment's. No id is used twice.
     senders: Map<GuestId, (usize, Option<PartitionId>)>,
     last_id: GuestId,
-    resources: Resources,
+    resources: GuestResources,
     /// The metadata by which partitions are assigned.
     seen: Option<Arc<Image>>,
-    transfer: Transfer,
+    transfer: GuestTransfer,
     held_calls: Vec<(ReplyTo, PartitionId, Bytes)>,
     /// When the shard's turn began, and how many answers guests have had in it.
     turn: (Instant, usize),
@@ -62,16 +62,16 @@ impl ShardHost {
     pub const TURN_ANSWERS_MAX: usize = 256;
 
     /// `bytes_max` is the memory budget of all guests together.
-    pub fn new(node: NodeId, shard: ShardId, driver: Box<dyn Driver>, bytes_max: usize) -> Self {
+    pub fn new(node: NodeId, shard: ShardId, driver: Box<dyn HostDriver>, bytes_max: usize) -> Self {
         Self {
             node,
             shard,
             guests: Vec::new(),
             senders: Map::default(),
             last_id: OWN,
-            resources: Resources { driver, router: Router::default(), bytes: 0, bytes_max },
+            resources: GuestResources { driver, router: RemoteOpTracker::default(), bytes: 0, bytes_max },
             seen: None,
-            transfer: Transfer::None,
+            transfer: GuestTransfer::None,
             held_calls: Vec::new(),
             turn: (Instant::ZERO, 0),
             deferred: VecDeque::new(),
@@ -81,7 +81,7 @@ impl ShardHost {
     /// All shards of a node must add the same kinds of guests, in the same order.
     pub fn add(&mut self, guest: Box<dyn Guest>) {
         let id = self.new_sender(self.guests.len(), None);
-        self.guests.push(Hosted { guest, id, assigned: BTreeMap::new() });
+        self.guests.push(HostedGuest { guest, id, assigned: BTreeMap::new() });
     }
 
     pub fn guest<G: Guest>(&mut self) -> Option<&mut G> {
@@ -105,9 +105,9 @@ impl ShardHost {
         port: &'a mut ShardPort<'_>,
         at: usize,
         sender: Option<GuestId>,
-    ) -> (&'a mut dyn Guest, Context<'a>) {
-        let Hosted { guest, id, .. } = &mut self.guests[at];
-        let cx = Context {
+    ) -> (&'a mut dyn Guest, GuestContext<'a>) {
+        let HostedGuest { guest, id, .. } = &mut self.guests[at];
+        let cx = GuestContext {
             now: port.state.now,
             view: port.state.view,
             node: self.node,
@@ -136,14 +136,14 @@ impl ShardHost {
         self.guests[at].assigned.get(&partition).map(|(id, _)| *id)
     }
 
-    fn assign(&mut self, at: usize, partition: PartitionId, generation: Generation) -> GuestId {
+    fn assign(&mut self, at: usize, partition: PartitionId, generation: AssignmentGeneration) -> GuestId {
         let id = self.new_sender(at, Some(partition));
         let old = self.guests[at].assigned.insert(partition, (id, generation));
         assert!(old.is_none(), "a guest has one state of a partition");
         id
     }
 
-    fn unassign(&mut self, at: usize, partition: PartitionId) -> Option<Generation> {
+    fn unassign(&mut self, at: usize, partition: PartitionId) -> Option<AssignmentGeneration> {
         let (id, generation) = self.guests[at].assigned.remove(&partition)?;
         self.senders.remove(&id);
         self.resources.router.forget(id);
@@ -154,7 +154,7 @@ impl ShardHost {
         &mut self,
         port: &mut ShardPort<'_>,
         at: usize,
-        kept: &BTreeMap<PartitionId, Generation>,
+        kept: &BTreeMap<PartitionId, AssignmentGeneration>,
     ) {
         for (partition, (id, generation)) in self.guests[at].assigned.clone() {
             if kept.get(&partition) != Some(&generation) {
@@ -176,7 +176,7 @@ impl ShardHost {
             wanted.retain(|partition, _| cx.is_here(*partition));
             self.revoke_all_but(port, at, &wanted);
             // A partition that is leaving can only be revoked. The other shard brings it up to date.
-            if let Transfer::Leaving(handoff, _) = &self.transfer {
+            if let GuestTransfer::Leaving(handoff, _) = &self.transfer {
                 wanted.remove(&handoff.partition);
             }
             for (partition, generation) in wanted {
@@ -255,7 +255,7 @@ impl ShardHost {
             && let Some((id, token, answer)) = self.deferred.pop_front()
         {
             self.turn.1 += 1;
-            self.tell(port, id, GuestEvent::Completed(token, Completion::Answer(answer)));
+            self.tell(port, id, GuestEvent::Completed(token, GuestCompletion::Answer(answer)));
         }
         if !self.deferred.is_empty() {
             port.outputs.push_back(HostOutput::SetTimerAtLatest(OWN, TURN_TIMER, now + NEXT_TURN));
@@ -265,10 +265,10 @@ impl ShardHost {
     fn on_moved(&mut self, port: &mut ShardPort<'_>, handoff: Handoff) {
         assert!(!self.is_handing_over(), "a node moves one replica at a time");
         if handoff.from == self.shard {
-            self.transfer = Transfer::Leaving(handoff, States::new());
+            self.transfer = GuestTransfer::Leaving(handoff, GuestStates::new());
         } else if handoff.to == self.shard
-            && let Transfer::Early(states) =
-                std::mem::replace(&mut self.transfer, Transfer::Awaited(handoff.partition))
+            && let GuestTransfer::Early(states) =
+                std::mem::replace(&mut self.transfer, GuestTransfer::Awaited(handoff.partition))
         {
             return self.on_arrived(port, states);
         }
@@ -276,12 +276,12 @@ impl ShardHost {
         self.on_wake(port);
     }
 
-    fn on_arrived(&mut self, port: &mut ShardPort<'_>, states: States) {
-        let Transfer::Awaited(partition) = self.transfer else {
-            self.transfer = Transfer::Early(states);
+    fn on_arrived(&mut self, port: &mut ShardPort<'_>, states: GuestStates) {
+        let GuestTransfer::Awaited(partition) = self.transfer else {
+            self.transfer = GuestTransfer::Early(states);
             return;
         };
-        self.transfer = Transfer::None;
+        self.transfer = GuestTransfer::None;
         for (at, state) in states.into_iter().enumerate() {
             let Some((generation, state)) = state else { continue };
             let id = self.assign(at, partition, generation);
@@ -293,22 +293,22 @@ impl ShardHost {
     }
 
     fn go_on_leaving(&mut self, port: &mut ShardPort<'_>) {
-        while let Transfer::Leaving(handoff, states) = &mut self.transfer {
+        while let GuestTransfer::Leaving(handoff, states) = &mut self.transfer {
             let (partition, at) = (handoff.partition, states.len());
             if at == self.guests.len() {
                 port.outputs
                     .push_back(HostOutput::HandOver(handoff.to, handover::pack(std::mem::take(states))));
-                self.transfer = Transfer::None;
+                self.transfer = GuestTransfer::None;
                 return;
             }
             let (guest, mut cx) = self.enter(port, at, self.assignment(at, partition));
             let state = match guest.depart(&mut cx, partition) {
-                Departure::NotYet => return,
-                Departure::Empty => None,
-                Departure::With(state) => Some(state),
+                GuestDeparture::NotYet => return,
+                GuestDeparture::Empty => None,
+                GuestDeparture::With(state) => Some(state),
             };
             let generation = self.unassign(at, partition);
-            if let Transfer::Leaving(_, states) = &mut self.transfer {
+            if let GuestTransfer::Leaving(_, states) = &mut self.transfer {
                 states.push(generation.zip(state));
             }
         }
@@ -322,7 +322,7 @@ fn refuse(port: &mut ShardPort<'_>, caller: ReplyTo) {
 impl Host<Arc<Image>, Request, Reply> for ShardHost {
     fn handle(
         &mut self,
-        state: &ShardState<'_, Arc<Image>>,
+        state: &HostContext<'_, Arc<Image>>,
         input: HostInput<Reply>,
         outputs: &mut VecDeque<HostOutput<Request>>,
     ) {
@@ -334,7 +334,7 @@ impl Host<Arc<Image>, Request, Reply> for ShardHost {
             HostInput::Call(from, partition, request) => self.on_call(port, from, partition, request),
             HostInput::Completed(OWN, HOLD_TIMER, _) => self.refuse_held_calls(port),
             HostInput::Completed(OWN, ..) => self.pass_answers(port),
-            HostInput::Completed(id, token, Completion::Answer(answer)) => {
+            HostInput::Completed(id, token, GuestCompletion::Answer(answer)) => {
                 self.deferred.push_back((id, token, answer));
                 self.pass_answers(port);
             }
@@ -350,6 +350,6 @@ impl Host<Arc<Image>, Request, Reply> for ShardHost {
     }
 
     fn is_handing_over(&self) -> bool {
-        matches!(self.transfer, Transfer::Leaving(..) | Transfer::Awaited(_))
+        matches!(self.transfer, GuestTransfer::Leaving(..) | GuestTransfer::Awaited(_))
     }
 }

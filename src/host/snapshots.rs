@@ -1,6 +1,6 @@
 //! The work of services that takes too long for a core: saving, storing, loading and freeing states.
 //!
-//! A [`Driver`](crate::Driver) runs each job on a thread of its own, so the functions here block on their [`Link`].
+//! A [`HostDriver`](crate::HostDriver) runs each job on a thread of its own, so the functions here block on their [`SnapshotLink`].
 
 use std::io;
 use std::sync::Arc;
@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crossbeam_queue::SegQueue;
-use highwater_services::replica::Done;
-use highwater_services::snapshot::{Load, Save, Shelf};
-use highwater_services::state::State;
+use highwater_services::replica::SnapshotJobResult;
+use highwater_services::snapshot::{SnapshotLoad, SnapshotPartition, SnapshotSave};
+use highwater_services::state::ServiceState;
 use highwater_shards::ids::{Offset, PartitionId};
 use highwater_shards::mail::{Acks, Answer, Op, PartitionError, ReadError, ReadOut};
 use highwater_shards::time::Instant;
@@ -27,11 +27,11 @@ const READ_BYTES: u32 = 4 << 20;
 pub enum SnapshotWork {
     /// Callers wait for an urgent one, because the partition has no other replica.
     Save {
-        save: Save,
+        save: SnapshotSave,
         is_urgent: bool,
     },
-    Load(Load),
-    Free(Box<State>),
+    Load(SnapshotLoad),
+    Free(Box<ServiceState>),
 }
 
 #[non_exhaustive]
@@ -41,11 +41,11 @@ pub struct SnapshotJob {
     pub partition: PartitionId,
     pub topic: String,
     /// Send [`HostMail::JobProgress`](crate::HostMail::JobProgress) after each.
-    pub results: Arc<SegQueue<Done>>,
+    pub results: Arc<SegQueue<SnapshotJobResult>>,
 }
 
 /// A job's way to the leader of its partition of snapshots. It displays as that partition.
-pub trait Link: std::fmt::Display {
+pub trait SnapshotLink: std::fmt::Display {
     fn now(&self) -> Instant;
 
     /// Returns whether the job may go on, which it may not once its node has stopped.
@@ -56,14 +56,17 @@ pub trait Link: std::fmt::Display {
 }
 
 /// Repeats and paces the operations of a job.
-pub struct SnapshotLog<'a>(&'a mut dyn Link);
+pub struct SnapshotLog<'a>(&'a mut dyn SnapshotLink);
 
 impl<'a> SnapshotLog<'a> {
-    pub fn new(link: &'a mut dyn Link) -> Self {
+    pub fn new(link: &'a mut dyn SnapshotLink) -> Self {
         Self(link)
     }
 
-    fn retry<T>(&mut self, mut attempt: impl FnMut(&mut dyn Link) -> Result<T, String>) -> io::Result<T> {
+    fn retry<T>(
+        &mut self,
+        mut attempt: impl FnMut(&mut dyn SnapshotLink) -> Result<T, String>,
+    ) -> io::Result<T> {
         let until = self.0.now() + TRIES_MAX;
         loop {
             let why = match attempt(self.0) {
@@ -77,7 +80,7 @@ impl<'a> SnapshotLog<'a> {
     }
 }
 
-impl Shelf for SnapshotLog<'_> {
+impl SnapshotPartition for SnapshotLog<'_> {
     fn append(&mut self, batch: Bytes) -> io::Result<u64> {
         self.retry(|link| {
             let began = link.now();

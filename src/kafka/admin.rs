@@ -10,7 +10,7 @@ use std::time::Duration;
 use highwater_shards::front::Cx;
 use highwater_shards::ids::{NodeId, PartitionIndex, TopicId};
 
-use super::asking::{Asking, counted, invalid};
+use super::asking::{PartialResponse, counted, invalid};
 use super::configs;
 use super::errors::ErrorCode;
 use super::messages::admin::{
@@ -18,7 +18,7 @@ use super::messages::admin::{
     CreatePartitionsResponse, CreatePartitionsTopic, CreatePartitionsTopicResult, CreateTopicsRequest,
     CreateTopicsResponse, DeletableTopicResult, DeleteTopicState, DeleteTopicsRequest, DeleteTopicsResponse,
 };
-use super::request::{Header, Kafka, Parts, Step};
+use super::request::{Kafka, RequestContext, RequestStep, ResponseParts};
 use super::route::Brokers;
 use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
@@ -30,10 +30,10 @@ use highwater_metadata::topic_config;
 
 /// A request that waits for the control core, with its partial response.
 #[derive(Debug)]
-pub(super) enum Waiting {
-    Create(Asking<CreatableTopicResult>),
-    Delete(Asking<DeletableTopicResult>),
-    Partitions(Asking<CreatePartitionsTopicResult>),
+pub(super) enum PendingTopicChange {
+    Create(PartialResponse<CreatableTopicResult>),
+    Delete(PartialResponse<DeletableTopicResult>),
+    Partitions(PartialResponse<CreatePartitionsTopicResult>),
 }
 
 /// Returns the timeout for a request that changes metadata. A client that sends zero or a negative `ms` still expects
@@ -45,13 +45,13 @@ pub(super) fn timeout(ms: i32) -> Duration {
 pub(super) fn create_topics(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,
-    header: &Header,
+    header: &RequestContext,
     r: &mut Reader<'_>,
-) -> Result<Step<Waiting>, DecodeError> {
+) -> Result<RequestStep<PendingTopicChange>, DecodeError> {
     let request: CreateTopicsRequest = header.body(r)?;
     let brokers = Brokers { image: cx.view, this: kafka.config.node };
     let counts = counted(request.topics.iter().map(|t| t.name.as_str()));
-    let (mut asking, mut topics) = (Asking::new(), Vec::new());
+    let (mut asking, mut topics) = (PartialResponse::new(), Vec::new());
     for topic in &request.topics {
         let result = CreatableTopicResult {
             name: topic.name.clone(),
@@ -71,7 +71,7 @@ pub(super) fn create_topics(
         asking.put(kafka, header, result, new, &mut topics);
     }
     if topics.is_empty() {
-        return Ok(Step::Answer(header.answer(&topics_created(header, asking.known()))));
+        return Ok(RequestStep::Answer(header.answer(&topics_created(header, asking.known()))));
     }
     let ask = Request::CreateTopics {
         topics,
@@ -79,10 +79,10 @@ pub(super) fn create_topics(
         timeout: timeout(request.timeout_ms),
     };
     cx.ask(header.whole(), ask);
-    Ok(Step::Wait(Waiting::Create(asking)))
+    Ok(RequestStep::Wait(PendingTopicChange::Create(asking)))
 }
 
-fn topics_created(header: &Header, topics: Vec<CreatableTopicResult>) -> CreateTopicsResponse {
+fn topics_created(header: &RequestContext, topics: Vec<CreatableTopicResult>) -> CreateTopicsResponse {
     CreateTopicsResponse { topics, throttle_time_ms: header.throttle_ms }
 }
 
@@ -149,7 +149,7 @@ pub(super) fn replicas(brokers: Brokers<'_>, ids: &[i32]) -> Vec<NodeId> {
 fn created(
     kafka: &Kafka,
     image: &Image,
-    header: &Header,
+    header: &RequestContext,
     result: &mut CreatableTopicResult,
     topic: CreatedTopic,
 ) {
@@ -176,13 +176,13 @@ fn created(
 pub(super) fn delete_topics(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,
-    header: &Header,
+    header: &RequestContext,
     r: &mut Reader<'_>,
-) -> Result<Step<Waiting>, DecodeError> {
+) -> Result<RequestStep<PendingTopicChange>, DecodeError> {
     let request: DeleteTopicsRequest = header.body(r)?;
     let by_name = request.topic_names.into_iter();
     let by_name = by_name.map(|name| DeleteTopicState { name: Some(name), ..DeleteTopicState::default() });
-    let (mut asking, mut topics) = (Asking::new(), Vec::new());
+    let (mut asking, mut topics) = (PartialResponse::new(), Vec::new());
     for DeleteTopicState { name, topic_id } in request.topics.into_iter().chain(by_name) {
         let result = DeletableTopicResult { name: name.clone(), topic_id, ..DeletableTopicResult::default() };
         let topic = match (name, topic_id) {
@@ -195,16 +195,16 @@ pub(super) fn delete_topics(
         asking.put(kafka, header, result, topic, &mut topics);
     }
     if topics.is_empty() {
-        return Ok(Step::Answer(header.answer(&topics_deleted(header, asking.known()))));
+        return Ok(RequestStep::Answer(header.answer(&topics_deleted(header, asking.known()))));
     }
     cx.ask(header.whole(), Request::DeleteTopics { topics, timeout: timeout(request.timeout_ms) });
-    Ok(Step::Wait(Waiting::Delete(asking)))
+    Ok(RequestStep::Wait(PendingTopicChange::Delete(asking)))
 }
 
 fn authorize_deletion(
     kafka: &Kafka,
     image: &Image,
-    header: &Header,
+    header: &RequestContext,
     topic: &TopicRef,
 ) -> Result<(), Refusal> {
     let name: &str = match topic {
@@ -219,20 +219,20 @@ fn authorize_deletion(
     Ok(kafka.authorize_topic_change(image, header, Operation::Delete, name)?)
 }
 
-fn topics_deleted(header: &Header, responses: Vec<DeletableTopicResult>) -> DeleteTopicsResponse {
+fn topics_deleted(header: &RequestContext, responses: Vec<DeletableTopicResult>) -> DeleteTopicsResponse {
     DeleteTopicsResponse { responses, throttle_time_ms: header.throttle_ms }
 }
 
 pub(super) fn create_partitions(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,
-    header: &Header,
+    header: &RequestContext,
     r: &mut Reader<'_>,
-) -> Result<Step<Waiting>, DecodeError> {
+) -> Result<RequestStep<PendingTopicChange>, DecodeError> {
     let request: CreatePartitionsRequest = header.body(r)?;
     let brokers = Brokers { image: cx.view, this: kafka.config.node };
     let counts = counted(request.topics.iter().map(|t| t.name.as_str()));
-    let (mut asking, mut topics) = (Asking::new(), Vec::new());
+    let (mut asking, mut topics) = (PartialResponse::new(), Vec::new());
     for topic in &request.topics {
         let result = CreatePartitionsTopicResult {
             name: topic.name.clone(),
@@ -250,7 +250,7 @@ pub(super) fn create_partitions(
         asking.put(kafka, header, result, more, &mut topics);
     }
     if topics.is_empty() {
-        return Ok(Step::Answer(header.answer(&partitions_created(header, asking.known()))));
+        return Ok(RequestStep::Answer(header.answer(&partitions_created(header, asking.known()))));
     }
     let ask = Request::CreatePartitions {
         topics,
@@ -258,11 +258,11 @@ pub(super) fn create_partitions(
         timeout: timeout(request.timeout_ms),
     };
     cx.ask(header.whole(), ask);
-    Ok(Step::Wait(Waiting::Partitions(asking)))
+    Ok(RequestStep::Wait(PendingTopicChange::Partitions(asking)))
 }
 
 fn partitions_created(
-    header: &Header,
+    header: &RequestContext,
     results: Vec<CreatePartitionsTopicResult>,
 ) -> CreatePartitionsResponse {
     CreatePartitionsResponse { results, throttle_time_ms: header.throttle_ms }
@@ -278,22 +278,22 @@ fn more_partitions(brokers: Brokers<'_>, topic: &CreatePartitionsTopic) -> MoreP
 pub(super) fn on_reply(
     kafka: &mut Kafka,
     image: &Image,
-    header: &Header,
-    waiting: Waiting,
+    header: &RequestContext,
+    waiting: PendingTopicChange,
     reply: Reply,
-) -> Parts {
+) -> ResponseParts {
     match (waiting, reply) {
-        (Waiting::Create(asking), Reply::CreateTopics(results)) => {
+        (PendingTopicChange::Create(asking), Reply::CreateTopics(results)) => {
             let done = |kafka: &Kafka, out: &mut _, topic| created(kafka, image, header, out, topic);
             header.answer(&topics_created(header, asking.fill(kafka, header, results, done)))
         }
-        (Waiting::Delete(asking), Reply::DeleteTopics(results)) => {
+        (PendingTopicChange::Delete(asking), Reply::DeleteTopics(results)) => {
             let done = |_: &Kafka, out: &mut DeletableTopicResult, deleted: DeletedTopic| {
                 (out.name, out.topic_id) = (Some(deleted.name), deleted.id);
             };
             header.answer(&topics_deleted(header, asking.fill(kafka, header, results, done)))
         }
-        (Waiting::Partitions(asking), Reply::CreatePartitions(results)) => {
+        (PendingTopicChange::Partitions(asking), Reply::CreatePartitions(results)) => {
             header.answer(&partitions_created(header, asking.fill(kafka, header, results, |_, _, ()| {})))
         }
         _ => unreachable!("the reply is that of the request's name"),

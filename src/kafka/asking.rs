@@ -12,18 +12,18 @@ use super::messages::admin::{CreatableTopicResult, CreatePartitionsTopicResult, 
 use super::messages::cluster::AlterConfigsResourceResponse;
 use super::messages::quotas::AlteredEntryData;
 use super::messages::security::{AclCreationResult, AlterUserScramCredentialsResult, DeleteAclsFilterResult};
-use super::request::{Header, Kafka};
+use super::request::{Kafka, RequestContext};
 use highwater_metadata::request::{Refusal, Why};
 
 /// The part of a response that is about one topic, partition or resource.
-pub(super) trait Element {
+pub(super) trait ResponseElement {
     /// Returns mutable references to this element's error code and error message.
     fn error(&mut self) -> (&mut i16, &mut Option<String>);
 }
 
 macro_rules! elements {
     ($($element:ident,)*) => {$(
-        impl Element for $element {
+        impl ResponseElement for $element {
             fn error(&mut self) -> (&mut i16, &mut Option<String>) {
                 (&mut self.error_code, &mut self.error_message)
             }
@@ -45,13 +45,13 @@ elements! {
 /// An unfinished response, with one element for each topic or
 /// resource. Elements are filled in as their results become known.
 #[derive(Debug)]
-pub(super) struct Asking<E> {
+pub(super) struct PartialResponse<E> {
     elements: Vec<E>,
     /// Indexes of the `elements` that still await a result. The n-th result belongs to the n-th index.
     asked: Vec<usize>,
 }
 
-impl<E: Element> Asking<E> {
+impl<E: ResponseElement> PartialResponse<E> {
     pub fn new() -> Self {
         Self { elements: Vec::new(), asked: Vec::new() }
     }
@@ -67,7 +67,7 @@ impl<E: Element> Asking<E> {
     pub fn put<Q>(
         &mut self,
         kafka: &mut Kafka,
-        header: &Header,
+        header: &RequestContext,
         mut element: E,
         question: Result<Q, Refusal>,
         questions: &mut Vec<Q>,
@@ -97,7 +97,7 @@ impl<E: Element> Asking<E> {
     pub fn fill<T>(
         mut self,
         kafka: &mut Kafka,
-        header: &Header,
+        header: &RequestContext,
         results: Vec<Result<T, Refusal>>,
         mut done: impl FnMut(&Kafka, &mut E, T),
     ) -> Vec<E> {
@@ -120,7 +120,7 @@ impl<E: Element> Asking<E> {
     }
 }
 
-fn refuse(kafka: &mut Kafka, header: &Header, element: &mut impl Element, refusal: Refusal) {
+fn refuse(kafka: &mut Kafka, header: &RequestContext, element: &mut impl ResponseElement, refusal: Refusal) {
     let (error_code, error_message) = element.error();
     (*error_code, *error_message) = kafka.refuse(header, refusal);
 }

@@ -9,9 +9,9 @@ use std::collections::VecDeque;
 use highwater_shards::time::Instant;
 
 use super::api::ApiKey;
-use super::asking::Asking;
+use super::asking::PartialResponse;
 use super::messages::cluster::AlterConfigsResourceResponse;
-use super::request::{Header, Kafka, Parts, Step};
+use super::request::{Kafka, RequestContext, RequestStep, ResponseParts};
 use super::{admin, configs, quotas};
 use highwater_metadata::image::Image;
 use highwater_metadata::request::Reply;
@@ -37,29 +37,29 @@ pub(super) fn is_change(api: ApiKey) -> bool {
 /// A change that waits for the control core's reply.
 #[derive(Debug)]
 pub(super) enum PendingChange {
-    Topics(Box<admin::Waiting>),
-    Quotas(Box<quotas::Waiting>),
-    Configs(Box<Asking<AlterConfigsResourceResponse>>),
+    Topics(Box<admin::PendingTopicChange>),
+    Quotas(Box<quotas::PendingQuotaChange>),
+    Configs(Box<PartialResponse<AlterConfigsResourceResponse>>),
 }
 
 /// A change request that has arrived, but whose response has not been sent yet.
 #[derive(Debug)]
-struct Change {
-    header: Header,
+struct InFlightChange {
+    header: RequestContext,
     /// Either the request is waiting for the control core, or its response is ready. A ready response stays here until
     /// all earlier responses are sent.
-    stage: Step<PendingChange>,
+    stage: RequestStep<PendingChange>,
 }
 
 /// A connection's in-flight metadata change requests, oldest first.
 #[derive(Debug, Default)]
-pub(super) struct Changes {
-    changes: VecDeque<Change>,
+pub(super) struct InFlightChanges {
+    changes: VecDeque<InFlightChange>,
     /// Total size of the connection's in-flight metadata change requests, in bytes.
     bytes: usize,
 }
 
-impl Changes {
+impl InFlightChanges {
     pub fn len(&self) -> usize {
         self.changes.len()
     }
@@ -73,19 +73,21 @@ impl Changes {
         self.changes.len() >= CHANGES_MAX || self.bytes >= CHANGES_BYTES_MAX
     }
 
-    pub fn push(&mut self, header: Header, stage: Step<PendingChange>) {
+    pub fn push(&mut self, header: RequestContext, stage: RequestStep<PendingChange>) {
         self.bytes += header.bytes;
-        self.changes.push_back(Change { header, stage });
+        self.changes.push_back(InFlightChange { header, stage });
     }
 
     /// Handles the control core's reply to the request with this number. Returns `false` if no change has this number.
     pub fn on_reply(&mut self, kafka: &mut Kafka, image: &Image, number: u64, reply: Reply) -> bool {
-        let asked_as = |change: &&mut Change| change.header.number == number;
-        let Some(Change { header, stage }) = self.changes.iter_mut().find(asked_as) else { return false };
-        let Step::Wait(asked) = std::mem::replace(stage, Step::Answer(Vec::new())) else {
+        let asked_as = |change: &&mut InFlightChange| change.header.number == number;
+        let Some(InFlightChange { header, stage }) = self.changes.iter_mut().find(asked_as) else {
+            return false;
+        };
+        let RequestStep::Wait(asked) = std::mem::replace(stage, RequestStep::Answer(Vec::new())) else {
             unreachable!("a request is answered once")
         };
-        *stage = Step::Answer(match asked {
+        *stage = RequestStep::Answer(match asked {
             PendingChange::Topics(waiting) => admin::on_reply(kafka, image, header, *waiting, reply),
             PendingChange::Quotas(waiting) => quotas::on_reply(kafka, header, *waiting, reply),
             PendingChange::Configs(waiting) => configs::on_reply(kafka, header, *waiting, reply),
@@ -94,8 +96,8 @@ impl Changes {
     }
 
     /// Removes the oldest change and returns its response, if that response is ready.
-    pub fn pop_answered(&mut self, kafka: &mut Kafka, now: Instant) -> Option<Parts> {
-        let Change { header, stage: Step::Answer(answer) } = self.changes.front_mut()? else {
+    pub fn pop_answered(&mut self, kafka: &mut Kafka, now: Instant) -> Option<ResponseParts> {
+        let InFlightChange { header, stage: RequestStep::Answer(answer) } = self.changes.front_mut()? else {
             return None;
         };
         kafka.stats.answered(header.api, now - header.arrived);

@@ -12,7 +12,7 @@ use highwater_shards::front::Cx;
 use highwater_shards::ids::NodeId;
 
 use super::api::ApiKey;
-use super::asking::{Asking, counted, invalid};
+use super::asking::{PartialResponse, counted, invalid};
 use super::errors::ErrorCode;
 use super::listener;
 use super::messages::cluster::{
@@ -23,7 +23,7 @@ use super::messages::cluster::{
 use super::messages::configs::{
     self as messages, AlterConfigsRequest, ListConfigResourcesRequest, ListConfigResourcesResponse,
 };
-use super::request::{Header, Kafka, Parts, Step};
+use super::request::{Kafka, RequestContext, RequestStep, ResponseParts};
 use super::route::Brokers;
 use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
@@ -69,9 +69,9 @@ fn kind(kind: ConfigKind) -> i8 {
 pub(super) fn describe(
     kafka: &mut Kafka,
     image: &Image,
-    header: &Header,
+    header: &RequestContext,
     r: &mut Reader<'_>,
-) -> Result<Parts, DecodeError> {
+) -> Result<ResponseParts, DecodeError> {
     let request: DescribeConfigsRequest = header.body(r)?;
     let mut response = DescribeConfigsResponse::default();
     // A resource that is named several times is described once, so the
@@ -312,9 +312,9 @@ fn node_entries(kafka: &Kafka, image: &Image) -> Vec<ConfigEntry> {
 pub(super) fn list(
     kafka: &mut Kafka,
     image: &Image,
-    header: &Header,
+    header: &RequestContext,
     r: &mut Reader<'_>,
-) -> Result<Parts, DecodeError> {
+) -> Result<ResponseParts, DecodeError> {
     let ListConfigResourcesRequest { resource_types: types } = header.body(r)?;
     let mut response = ListConfigResourcesResponse::default();
     if !types.iter().all(|kind| {
@@ -380,12 +380,12 @@ fn delete_others(image: &Image, mut alter: AlterConfig) -> AlterConfig {
 pub(super) fn alter(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,
-    header: &Header,
+    header: &RequestContext,
     r: &mut Reader<'_>,
-) -> Result<Step<Asking<AlterConfigsResourceResponse>>, DecodeError> {
+) -> Result<RequestStep<PartialResponse<AlterConfigsResourceResponse>>, DecodeError> {
     let replaces = header.api == ApiKey::AlterConfigs;
     let request = if replaces { incremental(header.body(r)?) } else { header.body(r)? };
-    let (mut asking, mut resources) = (Asking::new(), Vec::new());
+    let (mut asking, mut resources) = (PartialResponse::new(), Vec::new());
     let counts = counted(request.resources.iter().map(|r| (r.resource_type, &r.resource_name)));
     for resource in &request.resources {
         let result = AlterConfigsResourceResponse {
@@ -420,10 +420,10 @@ pub(super) fn alter(
         asking.put(kafka, header, result, change, &mut resources);
     }
     if resources.is_empty() {
-        return Ok(Step::Answer(header.answer(&altered(asking.known()))));
+        return Ok(RequestStep::Answer(header.answer(&altered(asking.known()))));
     }
     cx.ask(header.whole(), Request::AlterConfigs { resources, validate_only: request.validate_only });
-    Ok(Step::Wait(asking))
+    Ok(RequestStep::Wait(asking))
 }
 
 fn altered(responses: Vec<AlterConfigsResourceResponse>) -> IncrementalAlterConfigsResponse {
@@ -476,10 +476,10 @@ fn alteration(kafka: &Kafka, image: &Image, asked: &AlterConfigsResource) -> Res
 
 pub(super) fn on_reply(
     kafka: &mut Kafka,
-    header: &Header,
-    asking: Asking<AlterConfigsResourceResponse>,
+    header: &RequestContext,
+    asking: PartialResponse<AlterConfigsResourceResponse>,
     reply: Reply,
-) -> Parts {
+) -> ResponseParts {
     let Reply::AlterConfigs(results) = reply else { unreachable!("the reply is that of the request's name") };
     header.answer(&altered(asking.fill(kafka, header, results, |_, _, ()| {})))
 }

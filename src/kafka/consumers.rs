@@ -13,7 +13,7 @@ use super::messages::consumer_describe::{self, ConsumerGroupDescribeResponse, De
 use super::messages::consumer_heartbeat::{
     Assignment, ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, TopicPartitions,
 };
-use super::request::Header;
+use super::request::RequestContext;
 use highwater_metadata::groups::consumer::{AWAY, Assignor, ConsumerMember, Partitions};
 use highwater_metadata::groups::request::{
     ConsumerHeartbeat, DescribedConsumers, GroupError, LEAVE, MemberState,
@@ -29,7 +29,7 @@ const CONSUMER_MEMBER: i8 = 1;
 
 /// Validates a heartbeat and translates it into a coordinator request.
 pub(super) fn heartbeat(
-    header: &Header,
+    header: &RequestContext,
     request: ConsumerGroupHeartbeatRequest,
     peer: SocketAddr,
     client_id: Option<&str>,

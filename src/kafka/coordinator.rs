@@ -11,7 +11,7 @@ use highwater_shards::front::Cx;
 use super::errors::ErrorCode;
 use super::listener::Listener;
 use super::messages::coordinator::{Coordinator, FindCoordinatorRequest, FindCoordinatorResponse};
-use super::request::{Header, Kafka, Parts, Step};
+use super::request::{Kafka, RequestContext, RequestStep, ResponseParts};
 use super::route::Brokers;
 use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
@@ -28,9 +28,9 @@ const CREATE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) fn find(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,
-    header: &Header,
+    header: &RequestContext,
     r: &mut Reader<'_>,
-) -> Result<Step<FindCoordinatorRequest>, DecodeError> {
+) -> Result<RequestStep<FindCoordinatorRequest>, DecodeError> {
     let mut request: FindCoordinatorRequest = header.body(r)?;
     if header.v.number < 4 {
         request.coordinator_keys.push(std::mem::take(&mut request.key));
@@ -38,15 +38,15 @@ pub(super) fn find(
     let is_allowed =
         |key: &String| kafka.allows(cx.view, header, Operation::Describe, resource(request.key_type, key));
     if !request.coordinator_keys.iter().any(is_allowed) {
-        return Ok(Step::Answer(answer(kafka, cx.view, header, request)));
+        return Ok(RequestStep::Answer(answer(kafka, cx.view, header, request)));
     }
     let missing = match request.key_type {
         KEY_GROUP if cx.view.offsets_topic().is_none() => OFFSETS_TOPIC,
         KEY_TRANSACTION if cx.view.transactions_topic().is_none() => TRANSACTIONS_TOPIC,
-        _ => return Ok(Step::Answer(answer(kafka, cx.view, header, request))),
+        _ => return Ok(RequestStep::Answer(answer(kafka, cx.view, header, request))),
     };
     cx.ask(header.whole(), create(vec![new_internal_topic(missing, cx.view)]));
-    Ok(Step::Wait(request))
+    Ok(RequestStep::Wait(request))
 }
 
 /// Returns a CreateTopics request for topics that the broker creates on demand, such as internal topics.
@@ -61,9 +61,9 @@ pub(super) fn create(topics: Vec<NewTopic>) -> Request {
 pub(super) fn answer(
     kafka: &mut Kafka,
     image: &Image,
-    header: &Header,
+    header: &RequestContext,
     request: FindCoordinatorRequest,
-) -> Parts {
+) -> ResponseParts {
     let brokers = Brokers { image, this: kafka.config.node };
     let keys = request.coordinator_keys;
     let mut all: Vec<Coordinator> =
@@ -86,7 +86,7 @@ pub(super) fn answer(
 /// Whether the broker that got a ListGroups or ListTransactions request lists what this node keeps in `slot`.
 ///
 /// Clients ask every broker and join the answers. So a shard that is a broker of its own lists only its own slots.
-pub(super) fn lists(kafka: &Kafka, image: &Image, header: &Header, slot: Option<Slot>) -> bool {
+pub(super) fn lists(kafka: &Kafka, image: &Image, header: &RequestContext, slot: Option<Slot>) -> bool {
     let owner = slot.and_then(|slot| image.local_shard(slot.partition)).unwrap_or_default();
     owner == header.shard || !kafka.config.is_to_shard(header.conn)
 }
@@ -97,7 +97,7 @@ fn resource(key_type: i8, key: &str) -> Resource<'_> {
 
 fn coordinator(
     kafka: &mut Kafka,
-    header: &Header,
+    header: &RequestContext,
     brokers: Brokers<'_>,
     key: String,
     key_type: i8,

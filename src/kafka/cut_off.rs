@@ -26,14 +26,14 @@ pub(crate) const BURST: Duration = Duration::from_millis(250);
 
 /// Tracks whether this node has lost contact with the controller.
 #[derive(Debug, Default)]
-pub(crate) struct CutOff {
+pub(crate) struct ControllerContact {
     /// The time from which the controller counts as unreachable, unless the node's leadership lease is renewed first.
     /// `None` before the first lease.
     from: Option<Instant>,
     log: LogLimit,
 }
 
-impl CutOff {
+impl ControllerContact {
     pub fn on_lease(&mut self, until: Instant) {
         self.from = Some(until + GRACE);
     }

@@ -7,12 +7,12 @@ use highwater_shards::mail::Token;
 
 use crate::route::TopicKey;
 
-pub(crate) type Key = (TopicKey, i32);
+pub(crate) type FetchSessionKey = (TopicKey, i32);
 
 /// The fetch sessions of one shard.
 #[derive(Debug, Default)]
-pub(crate) struct Sessions {
-    pub(crate) by_conn: BTreeMap<ConnId, Session>,
+pub(crate) struct FetchSessionCache {
+    pub(crate) by_conn: BTreeMap<ConnId, FetchSession>,
     pub(crate) partitions: usize,
     pub(crate) last_id: i32,
 }
@@ -20,7 +20,7 @@ pub(crate) struct Sessions {
 /// One fetch session. Between requests, each of its partitions is either in `due` (to be read) or in `parked` (idle
 /// until new records arrive).
 #[derive(Debug, Default)]
-pub(crate) struct Session {
+pub(crate) struct FetchSession {
     pub(crate) id: i32,
     pub(crate) next_epoch: i32,
     pub(crate) version: i16,
@@ -29,14 +29,14 @@ pub(crate) struct Session {
     /// The metadata revision that the session last saw. A new revision may change leaders or ACLs, so all of the
     /// session's partitions are then read again.
     pub(crate) revision: Revision,
-    pub(crate) entries: BTreeMap<Key, Entry>,
+    pub(crate) entries: BTreeMap<FetchSessionKey, CachedPartition>,
     /// The partitions to read next, in order.
-    pub(crate) due: Vec<Key>,
-    pub(crate) parked: BTreeMap<Token, (Key, (ShardId, PartitionId))>,
+    pub(crate) due: Vec<FetchSessionKey>,
+    pub(crate) parked: BTreeMap<Token, (FetchSessionKey, (ShardId, PartitionId))>,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Entry {
+pub(crate) struct CachedPartition {
     pub(crate) offset: i64,
     pub(crate) current_epoch: Option<LeaderEpoch>,
     pub(crate) bytes_max: usize,

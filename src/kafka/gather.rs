@@ -12,7 +12,7 @@ use highwater_shards::mail::{Answer, Op};
 
 use super::api::Call;
 use super::errors::ErrorCode;
-use super::request::{Header, Kafka, Step};
+use super::request::{Kafka, RequestContext, RequestStep};
 use super::route::route_read;
 use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
@@ -47,7 +47,7 @@ pub(super) trait Gather: Call {
 
     /// Translates one partition of the request (`asked`) into the operation to send to the partition's shard. Returns
     /// `None` if the partition can be answered without its shard.
-    fn question(&self, at: Place<'_>, asked: &Self::Question) -> Result<Option<Op>, ErrorCode>;
+    fn question(&self, at: GatherContext<'_>, asked: &Self::Question) -> Result<Option<Op>, ErrorCode>;
 
     /// Returns the response for one partition, with only its index filled in.
     fn told(index: i32) -> Self::Item;
@@ -56,7 +56,7 @@ pub(super) trait Gather: Call {
 
     /// Copies the result of a shard's operation into the Kafka response. `answer` is the result, and `item` is the part
     /// of the response that describes the partition.
-    fn fill(told: &mut Self::Item, header: &Header, answer: Answer) -> Result<(), ErrorCode>;
+    fn fill(told: &mut Self::Item, header: &RequestContext, answer: Answer) -> Result<(), ErrorCode>;
 
     fn response(topics: impl Iterator<Item = (String, Vec<Self::Item>)>) -> Self::Response;
 }
@@ -64,16 +64,16 @@ pub(super) trait Gather: Call {
 /// The context that [`Gather::question`] gets for each partition of a request: the topic, the request header and the
 /// node's state.
 #[derive(Clone, Copy)]
-pub(super) struct Place<'a> {
+pub(super) struct GatherContext<'a> {
     pub kafka: &'a Kafka,
     pub image: &'a Image,
-    pub header: &'a Header,
+    pub header: &'a RequestContext,
     pub topic: &'a Topic,
 }
 
 /// A request that waits for the replies of shards, with the response so far.
 #[derive(Debug)]
-pub(super) struct Gathering<G: Gather> {
+pub(super) struct PendingGather<G: Gather> {
     /// The request's topics in order, as `(name, partition count)`. The counts split the flat list of partition
     /// responses into topics.
     topics: Vec<(String, usize)>,
@@ -83,13 +83,13 @@ pub(super) struct Gathering<G: Gather> {
     waiting: usize,
 }
 
-impl<G: Gather> Gathering<G> {
+impl<G: Gather> PendingGather<G> {
     pub fn start(
         kafka: &mut Kafka,
         cx: &mut Cx<'_, Kafka>,
-        header: &Header,
+        header: &RequestContext,
         r: &mut Reader<'_>,
-    ) -> Result<Step<Self>, DecodeError> {
+    ) -> Result<RequestStep<Self>, DecodeError> {
         let mut request: G = header.body(r)?;
         request.check_size(r)?;
         let mut gathering = Self { topics: Vec::new(), told: Vec::new(), waiting: 0 };
@@ -106,9 +106,9 @@ impl<G: Gather> Gathering<G> {
             }
         }
         Ok(if gathering.waiting == 0 {
-            Step::Answer(header.answer(&gathering.finish()))
+            RequestStep::Answer(header.answer(&gathering.finish()))
         } else {
-            Step::Wait(gathering)
+            RequestStep::Wait(gathering)
         })
     }
 
@@ -119,7 +119,7 @@ impl<G: Gather> Gathering<G> {
         &mut self,
         kafka: &Kafka,
         cx: &mut Cx<'_, Kafka>,
-        header: &Header,
+        header: &RequestContext,
         request: &G,
         asked: &G::Question,
     ) -> Result<(), ErrorCode> {
@@ -134,7 +134,7 @@ impl<G: Gather> Gathering<G> {
         if !(leads || G::FROM_FOLLOWERS) {
             return Err(ErrorCode::NotLeaderOrFollower);
         }
-        if let Some(op) = request.question(Place { kafka, image, header, topic }, asked)? {
+        if let Some(op) = request.question(GatherContext { kafka, image, header, topic }, asked)? {
             cx.submit(shard, partition, header.token(self.told.len()), op);
             self.waiting += 1;
         }
@@ -146,7 +146,7 @@ impl<G: Gather> Gathering<G> {
     pub fn on_answer(
         &mut self,
         kafka: &mut Kafka,
-        header: &Header,
+        header: &RequestContext,
         part: usize,
         answer: Answer,
     ) -> Option<Vec<Bytes>> {

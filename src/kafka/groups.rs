@@ -14,7 +14,7 @@ use super::errors::ErrorCode;
 use super::messages::consumer_describe::ConsumerGroupDescribeRequest;
 use super::messages::coordinator::FindCoordinatorRequest;
 use super::messages::groups::*;
-use super::request::{Header, Kafka, Parts, Step};
+use super::request::{Kafka, RequestContext, RequestStep, ResponseParts};
 use super::route::find_partition;
 use super::security::groups::{authorize, permitted, redact, then_denied};
 use super::security::{Operation, Resource};
@@ -28,7 +28,7 @@ use highwater_metadata::image::Image;
 use highwater_metadata::request::{Reply, Request};
 
 /// A group's committed offsets, and the partitions that have pending transactional offset commits.
-type Fetched = Result<(FetchedOffsets, BTreeSet<(String, i32)>), GroupError>;
+type OffsetFetchResult = Result<(FetchedOffsets, BTreeSet<(String, i32)>), GroupError>;
 
 /// Copies bytes that the coordinator keeps. A slice would keep the whole request in memory, and with it a part of the
 /// shard's memory for requests.
@@ -38,7 +38,7 @@ fn detached(bytes: &[u8]) -> Bytes {
 
 /// A request that waits for the coordinator, with the data needed to build its response.
 #[derive(Debug)]
-pub(super) enum Waiting {
+pub(super) enum PendingGroupRequest {
     Find(FindCoordinatorRequest),
     Join,
     Sync,
@@ -46,13 +46,13 @@ pub(super) enum Waiting {
     ConsumerHeartbeat,
     /// A heartbeat that is delayed so that it can be batched with others. Holds the unsent request, and the variant
     /// that replaces `Held` once the request is sent.
-    Held(Box<(GroupRequest, Waiting)>),
+    Held(Box<(GroupRequest, PendingGroupRequest)>),
     Leave(Vec<MemberIdentity>),
     /// An OffsetCommit, with its partial response. The coordinator's error code is copied to each partition that has
     /// not already failed.
     Commit(OffsetCommitResponse),
     /// An OffsetFetch. Each requested group is paired with the coordinator's reply, which is `None` until it arrives.
-    Fetch(Vec<(OffsetFetchRequestGroup, Option<Fetched>)>),
+    Fetch(Vec<(OffsetFetchRequestGroup, Option<OffsetFetchResult>)>),
     /// An OffsetDelete, with its unfinished response. The coordinator's reply fills in the response entries that have
     /// no error yet.
     DeleteOffsets(OffsetDeleteResponse),
@@ -62,13 +62,13 @@ pub(super) enum Waiting {
     Delete(DeleteGroupsRequest),
 }
 
-impl Waiting {
+impl PendingGroupRequest {
     pub fn is_held(&self) -> bool {
         matches!(self, Self::Held(_))
     }
 
     /// If a heartbeat is being held for batching, sends it to the coordinator now.
-    pub fn release(&mut self, cx: &mut Cx<'_, Kafka>, header: &Header) {
+    pub fn release(&mut self, cx: &mut Cx<'_, Kafka>, header: &RequestContext) {
         *self = match std::mem::replace(self, Self::Heartbeat) {
             Self::Held(held) => {
                 let (request, waiting) = *held;
@@ -92,12 +92,14 @@ fn committed(partition: OffsetCommitRequestPartition) -> Committed {
 pub(super) fn start(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,
-    header: &Header,
+    header: &RequestContext,
     r: &mut Reader<'_>,
     (peer, client_id): (SocketAddr, Option<&str>),
-) -> Result<Step<Waiting>, DecodeError> {
+) -> Result<RequestStep<PendingGroupRequest>, DecodeError> {
     let (waiting, mut request) = match header.api {
-        ApiKey::FindCoordinator => return Ok(coordinator::find(kafka, cx, header, r)?.map(Waiting::Find)),
+        ApiKey::FindCoordinator => {
+            return Ok(coordinator::find(kafka, cx, header, r)?.map(PendingGroupRequest::Find));
+        }
         ApiKey::JoinGroup => {
             let request: JoinGroupRequest = header.body(r)?;
             let join = Join {
@@ -116,14 +118,14 @@ pub(super) fn start(
                 needs_id: header.v.number >= 4,
                 may_skip_assignment: header.v.number >= 9,
             };
-            (Waiting::Join, GroupRequest::Join(Box::new(join)))
+            (PendingGroupRequest::Join, GroupRequest::Join(Box::new(join)))
         }
         ApiKey::SyncGroup => {
             let request: SyncGroupRequest = header.body(r)?;
             if header.v.number >= 5 && (request.protocol_type.is_none() || request.protocol_name.is_none()) {
                 let error_code = code_of(kafka, header, Err(GroupError::InconsistentProtocol));
                 let response = SyncGroupResponse { error_code, ..SyncGroupResponse::default() };
-                return Ok(Step::Answer(header.answer(&response)));
+                return Ok(RequestStep::Answer(header.answer(&response)));
             }
             let sync = Sync {
                 caller: Caller {
@@ -140,7 +142,7 @@ pub(super) fn start(
                     .map(|a| (a.member_id, detached(&a.assignment)))
                     .collect(),
             };
-            (Waiting::Sync, GroupRequest::Sync(Box::new(sync)))
+            (PendingGroupRequest::Sync, GroupRequest::Sync(Box::new(sync)))
         }
         ApiKey::Heartbeat => {
             let request: HeartbeatRequest = header.body(r)?;
@@ -150,14 +152,16 @@ pub(super) fn start(
                 member: request.member_id,
                 instance: request.group_instance_id,
             };
-            (Waiting::Heartbeat, GroupRequest::Heartbeat(caller))
+            (PendingGroupRequest::Heartbeat, GroupRequest::Heartbeat(caller))
         }
         ApiKey::ConsumerGroupHeartbeat => {
             match consumers::heartbeat(header, header.body(r)?, peer, client_id) {
-                Ok(beat) => (Waiting::ConsumerHeartbeat, GroupRequest::ConsumerHeartbeat(Box::new(beat))),
+                Ok(beat) => {
+                    (PendingGroupRequest::ConsumerHeartbeat, GroupRequest::ConsumerHeartbeat(Box::new(beat)))
+                }
                 Err((code, words)) => {
                     let response = consumers::refused(kafka.error_code(header, code), words);
-                    return Ok(Step::Answer(header.answer(&response)));
+                    return Ok(RequestStep::Answer(header.answer(&response)));
                 }
             }
         }
@@ -167,7 +171,7 @@ pub(super) fn start(
             let describe = GroupRequest::DescribeConsumers {
                 groups: permitted(kafka, cx.view, header, Operation::Describe, &mut request.group_ids),
             };
-            (Waiting::DescribeConsumers(request), describe)
+            (PendingGroupRequest::DescribeConsumers(request), describe)
         }
         ApiKey::LeaveGroup => {
             let request: LeaveGroupRequest = header.body(r)?;
@@ -183,7 +187,7 @@ pub(super) fn start(
                 group: request.group_id,
                 members: members.iter().map(leaving).collect(),
             };
-            (Waiting::Leave(members), leave)
+            (PendingGroupRequest::Leave(members), leave)
         }
         ApiKey::OffsetCommit => return commit(kafka, cx, header, header.body(r)?),
         ApiKey::OffsetFetch => return fetch(kafka, cx, header, r),
@@ -209,14 +213,14 @@ pub(super) fn start(
                 }
             }
             (
-                Waiting::DeleteOffsets(response),
+                PendingGroupRequest::DeleteOffsets(response),
                 GroupRequest::DeleteOffsets { group: request.group_id, topics },
             )
         }
         ApiKey::ListGroups => {
             let request: ListGroupsRequest = header.body(r)?;
             let filter = ListFilter { states: request.states_filter, types: request.types_filter };
-            (Waiting::List, GroupRequest::List(filter))
+            (PendingGroupRequest::List, GroupRequest::List(filter))
         }
         ApiKey::DescribeGroups => {
             let mut request: DescribeGroupsRequest = header.body(r)?;
@@ -224,14 +228,14 @@ pub(super) fn start(
             let describe = GroupRequest::Describe {
                 groups: permitted(kafka, cx.view, header, Operation::Describe, &mut request.groups),
             };
-            (Waiting::Describe(request), describe)
+            (PendingGroupRequest::Describe(request), describe)
         }
         ApiKey::DeleteGroups => {
             let mut request: DeleteGroupsRequest = header.body(r)?;
             let delete = GroupRequest::Delete {
                 groups: permitted(kafka, cx.view, header, Operation::Delete, &mut request.groups_names),
             };
-            (Waiting::Delete(request), delete)
+            (PendingGroupRequest::Delete(request), delete)
         }
         api => unreachable!("{api:?} is not about groups"),
     };
@@ -240,19 +244,19 @@ pub(super) fn start(
     }
     if let Some(until) = kafka.heartbeats.hold_until(cx.now, &request) {
         cx.set_timer(header.whole(), until);
-        return Ok(Step::Wait(Waiting::Held(Box::new((request, waiting)))));
+        return Ok(RequestStep::Wait(PendingGroupRequest::Held(Box::new((request, waiting)))));
     }
     cx.ask(header.whole(), Request::Group(request));
-    Ok(Step::Wait(waiting))
+    Ok(RequestStep::Wait(waiting))
 }
 
 /// Starts an OffsetCommit. Nonexistent partitions are rejected here; the rest go to the coordinator.
 fn commit(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,
-    header: &Header,
+    header: &RequestContext,
     request: OffsetCommitRequest,
-) -> Result<Step<Waiting>, DecodeError> {
+) -> Result<RequestStep<PendingGroupRequest>, DecodeError> {
     let mut response = OffsetCommitResponse::default();
     let mut topics = Vec::new();
     let may_commit = kafka.authorize(cx.view, header, Operation::Read, Resource::Group(&request.group_id));
@@ -291,7 +295,7 @@ fn commit(
         }
     }
     if topics.is_empty() {
-        return Ok(Step::Answer(header.answer(&response)));
+        return Ok(RequestStep::Answer(header.answer(&response)));
     }
     let caller = Caller {
         group: request.group_id,
@@ -301,16 +305,16 @@ fn commit(
     };
     let commit = CommitOffsets { caller, topics, knows_missing_groups: header.v.number >= 9 };
     cx.ask(header.whole(), Request::Group(GroupRequest::CommitOffsets(commit)));
-    Ok(Step::Wait(Waiting::Commit(response)))
+    Ok(RequestStep::Wait(PendingGroupRequest::Commit(response)))
 }
 
 /// Starts an OffsetFetch, with one coordinator request per group.
 fn fetch(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,
-    header: &Header,
+    header: &RequestContext,
     r: &mut Reader<'_>,
-) -> Result<Step<Waiting>, DecodeError> {
+) -> Result<RequestStep<PendingGroupRequest>, DecodeError> {
     let request: OffsetFetchRequest = header.body(r)?;
     let groups = if header.v.number >= 8 {
         request.groups
@@ -349,9 +353,9 @@ fn fetch(
         }
     }
     if groups.iter().all(|(_, result)| result.is_some()) {
-        return Ok(Step::Answer(fetched(kafka, cx.view, header, groups)));
+        return Ok(RequestStep::Answer(fetched(kafka, cx.view, header, groups)));
     }
-    Ok(Step::Wait(Waiting::Fetch(groups)))
+    Ok(RequestStep::Wait(PendingGroupRequest::Fetch(groups)))
 }
 
 /// Handles the reply that a client's group request was waiting for.
@@ -360,11 +364,11 @@ fn fetch(
 pub(super) fn on_reply(
     kafka: &mut Kafka,
     image: &Image,
-    header: &Header,
+    header: &RequestContext,
     part: usize,
-    waiting: Waiting,
+    waiting: PendingGroupRequest,
     mut reply: Reply,
-) -> Step<Waiting> {
+) -> RequestStep<PendingGroupRequest> {
     if let Reply::Group(reply) = &mut reply {
         redact(kafka, image, header, reply);
         if let GroupReply::List(Ok(groups)) = reply {
@@ -374,26 +378,26 @@ pub(super) fn on_reply(
         }
     }
     let reply = match (reply, waiting) {
-        (_, Waiting::Find(request)) => {
-            return Step::Answer(coordinator::answer(kafka, image, header, request));
+        (_, PendingGroupRequest::Find(request)) => {
+            return RequestStep::Answer(coordinator::answer(kafka, image, header, request));
         }
-        (Reply::Group(reply), Waiting::Fetch(mut groups)) => {
+        (Reply::Group(reply), PendingGroupRequest::Fetch(mut groups)) => {
             groups[part].1 = Some(match reply {
                 GroupReply::FetchOffsets(result) => result.map(|offsets| (offsets, BTreeSet::new())),
                 GroupReply::UnstableOffsets(offsets, unstable) => Ok((offsets, unstable)),
                 other => unreachable!("the reply is that of the request's name, not {other:?}"),
             });
             if groups.iter().any(|(_, result)| result.is_none()) {
-                return Step::Wait(Waiting::Fetch(groups));
+                return RequestStep::Wait(PendingGroupRequest::Fetch(groups));
             }
-            return Step::Answer(fetched(kafka, image, header, groups));
+            return RequestStep::Answer(fetched(kafka, image, header, groups));
         }
         (Reply::Group(reply), waiting) => (reply, waiting),
         (other, _) => unreachable!("the reply is that of the request's name, not {other:?}"),
     };
     let mut code = |result: Result<(), GroupError>| code_of(kafka, header, result);
-    Step::Answer(match reply {
-        (GroupReply::Join(result), Waiting::Join) => match result {
+    RequestStep::Answer(match reply {
+        (GroupReply::Join(result), PendingGroupRequest::Join) => match result {
             Ok(joined) => header.answer(&joined_response(header, *joined)),
             Err(JoinRefused { error, member }) => header.answer(&JoinGroupResponse {
                 error_code: code(Err(error)),
@@ -403,7 +407,7 @@ pub(super) fn on_reply(
                 ..JoinGroupResponse::default()
             }),
         },
-        (GroupReply::Sync(result), Waiting::Sync) => header.answer(&match result {
+        (GroupReply::Sync(result), PendingGroupRequest::Sync) => header.answer(&match result {
             Ok(Synced { protocol_type, protocol, assignment }) => SyncGroupResponse {
                 protocol_type: Some(protocol_type),
                 protocol_name: Some(protocol),
@@ -412,14 +416,14 @@ pub(super) fn on_reply(
             },
             Err(error) => SyncGroupResponse { error_code: code(Err(error)), ..SyncGroupResponse::default() },
         }),
-        (GroupReply::Heartbeat(result), Waiting::Heartbeat) => {
+        (GroupReply::Heartbeat(result), PendingGroupRequest::Heartbeat) => {
             header.answer(&HeartbeatResponse { error_code: code(result), ..HeartbeatResponse::default() })
         }
-        (GroupReply::ConsumerHeartbeat(result), Waiting::ConsumerHeartbeat) => {
+        (GroupReply::ConsumerHeartbeat(result), PendingGroupRequest::ConsumerHeartbeat) => {
             let answer = result.map_or_else(|e| consumers::refused(code(Err(e)), e), consumers::heard);
             header.answer(&answer)
         }
-        (GroupReply::DescribeConsumers(results), Waiting::DescribeConsumers(request)) => {
+        (GroupReply::DescribeConsumers(results), PendingGroupRequest::DescribeConsumers(request)) => {
             let is_asked = request.include_authorized_operations;
             let with_operations = |group: String| {
                 let operations = kafka.operations_if(is_asked, image, header, Resource::Group(&group));
@@ -429,7 +433,7 @@ pub(super) fn on_reply(
                 request.group_ids.into_iter().map(with_operations).zip(then_denied(results)).collect();
             header.answer(&consumers::described(image, groups, |error| code_of(kafka, header, Err(error))))
         }
-        (GroupReply::Leave(result), Waiting::Leave(members)) => {
+        (GroupReply::Leave(result), PendingGroupRequest::Leave(members)) => {
             let mut response = LeaveGroupResponse::default();
             match result {
                 Err(error) => response.error_code = code(Err(error)),
@@ -447,13 +451,13 @@ pub(super) fn on_reply(
             }
             header.answer(&response)
         }
-        (GroupReply::CommitOffsets(result), Waiting::Commit(mut response)) => {
+        (GroupReply::CommitOffsets(result), PendingGroupRequest::Commit(mut response)) => {
             let error_code = code(result);
             let partitions = response.topics.iter_mut().flat_map(|topic| &mut topic.partitions);
             partitions.filter(|p| p.error_code == 0).for_each(|p| p.error_code = error_code);
             header.answer(&response)
         }
-        (GroupReply::DeleteOffsets(result), Waiting::DeleteOffsets(mut response)) => {
+        (GroupReply::DeleteOffsets(result), PendingGroupRequest::DeleteOffsets(mut response)) => {
             match result {
                 Err(error) => {
                     let error_code = code(Err(error));
@@ -468,7 +472,7 @@ pub(super) fn on_reply(
             }
             header.answer(&response)
         }
-        (GroupReply::List(result), Waiting::List) => {
+        (GroupReply::List(result), PendingGroupRequest::List) => {
             let mut response = ListGroupsResponse::default();
             match result {
                 Err(error) => response.error_code = code(Err(error)),
@@ -484,7 +488,7 @@ pub(super) fn on_reply(
             }
             header.answer(&response)
         }
-        (GroupReply::Describe(results), Waiting::Describe(request)) => {
+        (GroupReply::Describe(results), PendingGroupRequest::Describe(request)) => {
             let is_asked = request.include_authorized_operations;
             let described = |(group_id, result): (String, Result<Described, GroupError>)| {
                 let operations = kafka.operations_if(is_asked, image, header, Resource::Group(&group_id));
@@ -507,7 +511,7 @@ pub(super) fn on_reply(
             let groups = request.groups.into_iter().zip(then_denied(results)).map(described).collect();
             header.answer(&DescribeGroupsResponse { groups, ..DescribeGroupsResponse::default() })
         }
-        (GroupReply::Delete(results), Waiting::Delete(request)) => {
+        (GroupReply::Delete(results), PendingGroupRequest::Delete(request)) => {
             let result = |(group_id, result)| DeletableGroupResult { group_id, error_code: code(result) };
             let results = request.groups_names.into_iter().zip(then_denied(results)).map(result).collect();
             header.answer(&DeleteGroupsResponse { results, ..DeleteGroupsResponse::default() })
@@ -516,11 +520,11 @@ pub(super) fn on_reply(
     })
 }
 
-fn code_of(kafka: &mut Kafka, header: &Header, result: Result<(), GroupError>) -> i16 {
+fn code_of(kafka: &mut Kafka, header: &RequestContext, result: Result<(), GroupError>) -> i16 {
     result.map_or_else(|error| kafka.error_code(header, error.into()), |()| 0)
 }
 
-fn joined_response(header: &Header, joined: Joined) -> JoinGroupResponse {
+fn joined_response(header: &RequestContext, joined: Joined) -> JoinGroupResponse {
     JoinGroupResponse {
         generation_id: joined.generation,
         protocol_type: (header.v.number >= 7).then_some(joined.protocol_type),
@@ -564,9 +568,9 @@ fn described_group(group: DescribedGroup, found: Described) -> DescribedGroup {
 fn fetched(
     kafka: &mut Kafka,
     image: &Image,
-    header: &Header,
-    groups: Vec<(OffsetFetchRequestGroup, Option<Fetched>)>,
-) -> Parts {
+    header: &RequestContext,
+    groups: Vec<(OffsetFetchRequestGroup, Option<OffsetFetchResult>)>,
+) -> ResponseParts {
     let mut all = Vec::new();
     for (asked, result) in groups {
         let result = result.expect("the request has all of its replies");

@@ -18,12 +18,12 @@ pub(super) const UNHELD_MAX: u32 = 4;
 
 /// Counts the heartbeats of all connections of one shard.
 #[derive(Debug, Default)]
-pub(super) struct Heartbeats {
+pub(super) struct HeartbeatRate {
     window_end: Instant,
     in_window: u32,
 }
 
-impl Heartbeats {
+impl HeartbeatRate {
     /// Decides whether to delay a heartbeat for batching. Returns the time at which to forward the request to the
     /// coordinator, or `None` to forward it now.
     pub fn hold_until(&mut self, now: Instant, request: &GroupRequest) -> Option<Instant> {

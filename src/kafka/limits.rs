@@ -8,7 +8,7 @@ const ELEMENT_BYTES: usize = 256;
 const SESSION_PARTITION_BYTES: usize = 512;
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Limits {
+pub(super) struct SessionLimits {
     /// Maximum number of array elements in one request.
     pub elements_max: usize,
     /// Maximum length of a request other than Produce. The texts of such a request are copied and often repeated in the
@@ -18,7 +18,7 @@ pub(super) struct Limits {
     pub session_partitions_max: usize,
 }
 
-impl Limits {
+impl SessionLimits {
     /// Returns the limits of a shard that has `bytes` of memory for requests.
     pub fn within(bytes: usize) -> Self {
         Self {

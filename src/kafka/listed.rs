@@ -20,13 +20,13 @@ use imbl::OrdMap;
 const NAMED_AFTER: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
-pub(super) struct Listed {
+pub(super) struct ListedBrokers {
     known: OrdMap<NodeId, Arc<NodeInfo>>,
     /// When each departed node stopped serving clients.
     gone: BTreeMap<NodeId, Instant>,
 }
 
-impl Listed {
+impl ListedBrokers {
     pub fn on_view(&mut self, now: Instant, image: &Image) {
         if self.known.ptr_eq(&image.nodes) {
             return;
@@ -53,7 +53,7 @@ mod tests {
 
     #[test]
     fn a_node_that_restarts_lists_itself_while_it_is_fenced() {
-        let (mut listed, mut image) = (Listed::default(), Image::default());
+        let (mut listed, mut image) = (ListedBrokers::default(), Image::default());
         let node = NodeInfo { fenced: true, ..NodeInfo::default() };
         image.nodes.insert(node.id, Arc::new(node.clone()));
         listed.on_view(Instant::ZERO, &image);

@@ -20,7 +20,7 @@ use super::messages::metadata::{
     MetadataRequest, MetadataRequestTopic, MetadataResponse, MetadataResponseBroker,
     MetadataResponsePartition, MetadataResponseTopic,
 };
-use super::request::{Header, Kafka, Parts, Step};
+use super::request::{Kafka, RequestContext, RequestStep, ResponseParts};
 use super::route::Brokers;
 use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
@@ -29,7 +29,11 @@ use highwater_metadata::request::{NewTopic, Refusal, Reply};
 use highwater_metadata::slots::{is_internal, new_internal_topic};
 use highwater_metadata::topic_name;
 
-pub(super) fn api_versions(image: &Image, header: &Header, r: &mut Reader<'_>) -> Result<Parts, DecodeError> {
+pub(super) fn api_versions(
+    image: &Image,
+    header: &RequestContext,
+    r: &mut Reader<'_>,
+) -> Result<ResponseParts, DecodeError> {
     let _: ApiVersionsRequest = header.body(r)?;
     let api_keys = ApiKey::ALL.iter().copied().map(version_range).collect();
     Ok(header.answer(&ApiVersionsResponse { api_keys, ..features::describe(image) }))
@@ -37,9 +41,9 @@ pub(super) fn api_versions(image: &Image, header: &Header, r: &mut Reader<'_>) -
 
 /// Answers an ApiVersions request whose version is too new. The response lists the
 /// supported versions of ApiVersions itself, in the oldest encoding (KIP-511).
-pub(super) fn api_versions_unsupported(kafka: &mut Kafka, header: Header) -> Parts {
+pub(super) fn api_versions_unsupported(kafka: &mut Kafka, header: RequestContext) -> ResponseParts {
     kafka.stats.error(ApiKey::ApiVersions, ErrorCode::UnsupportedVersion);
-    let oldest = Header { v: ApiKey::ApiVersions.version(0), ..header };
+    let oldest = RequestContext { v: ApiKey::ApiVersions.version(0), ..header };
     oldest.answer(&ApiVersionsResponse {
         error_code: ErrorCode::UnsupportedVersion.wire(),
         api_keys: vec![version_range(ApiKey::ApiVersions)],
@@ -53,7 +57,7 @@ fn version_range(api: ApiKey) -> ApiVersion {
 
 /// A Metadata request whose missing topics are being created.
 #[derive(Debug)]
-pub(super) struct Waiting {
+pub(super) struct PendingAutoCreate {
     request: MetadataRequest,
     made: Vec<String>,
     /// The missing topics that the client is not allowed to create.
@@ -63,9 +67,9 @@ pub(super) struct Waiting {
 pub(super) fn start(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,
-    header: &Header,
+    header: &RequestContext,
     r: &mut Reader<'_>,
-) -> Result<Step<Waiting>, DecodeError> {
+) -> Result<RequestStep<PendingAutoCreate>, DecodeError> {
     let request: MetadataRequest = header.body(r)?;
     let may_create = kafka.config.auto_create_topics && request.allow_auto_topic_creation;
     let mut made = if may_create { missing(&request, cx.view) } else { Vec::new() };
@@ -79,7 +83,7 @@ pub(super) fn start(
         denied.is_none()
     });
     if made.is_empty() {
-        return Ok(Step::Answer(answer(kafka, cx.view, header, &request, &refused)));
+        return Ok(RequestStep::Answer(answer(kafka, cx.view, header, &request, &refused)));
     }
     let topics = made
         .iter()
@@ -94,7 +98,7 @@ pub(super) fn start(
         })
         .collect();
     cx.ask(header.whole(), create(topics));
-    Ok(Step::Wait(Waiting { request, made, refused }))
+    Ok(RequestStep::Wait(PendingAutoCreate { request, made, refused }))
 }
 
 /// Returns the requested topic names that are valid but do not exist.
@@ -108,10 +112,10 @@ fn missing(request: &MetadataRequest, image: &Image) -> Vec<String> {
 pub(super) fn on_reply(
     kafka: &mut Kafka,
     image: &Image,
-    header: &Header,
-    waiting: Waiting,
+    header: &RequestContext,
+    waiting: PendingAutoCreate,
     reply: Reply,
-) -> Parts {
+) -> ResponseParts {
     let Reply::CreateTopics(results) = reply else { unreachable!("the reply is that of the request's name") };
     assert_eq!(results.len(), waiting.made.len(), "one result for each topic");
     let refused =
@@ -122,10 +126,10 @@ pub(super) fn on_reply(
 fn answer(
     kafka: &mut Kafka,
     image: &Image,
-    header: &Header,
+    header: &RequestContext,
     request: &MetadataRequest,
     refused: &BTreeMap<String, Refusal>,
-) -> Parts {
+) -> ResponseParts {
     let brokers = Brokers { image, this: kafka.config.node };
     let listener = &kafka.config.listener(header.conn).clone();
     let operations = |kafka: &Kafka, name: &str| {
@@ -208,7 +212,7 @@ fn once(topics: &[MetadataRequestTopic]) -> impl Iterator<Item = &MetadataReques
 
 fn find<'i>(
     kafka: &Kafka,
-    header: &Header,
+    header: &RequestContext,
     asked: &MetadataRequestTopic,
     image: &'i Image,
     refused: &BTreeMap<String, Refusal>,
@@ -260,9 +264,9 @@ const ENDPOINTS_OF_CONTROLLERS: i8 = 2;
 pub(super) fn describe_cluster(
     kafka: &mut Kafka,
     image: &Image,
-    header: &Header,
+    header: &RequestContext,
     r: &mut Reader<'_>,
-) -> Result<Parts, DecodeError> {
+) -> Result<ResponseParts, DecodeError> {
     let request: DescribeClusterRequest = header.body(r)?;
     let brokers = Brokers { image, this: kafka.config.node };
     if request.endpoint_type != ENDPOINTS_OF_BROKERS {

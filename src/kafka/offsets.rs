@@ -5,18 +5,18 @@
 
 use highwater_metadata::topic_config::is_tiered;
 use highwater_shards::ids::{LeaderEpoch, Offset};
-use highwater_shards::mail::tier::Order;
+use highwater_shards::mail::tier::TierCommand;
 use highwater_shards::mail::{Answer, Locate, Op, PartitionError};
 
 use super::errors::ErrorCode;
-use super::gather::{Gather, Place};
+use super::gather::{Gather, GatherContext};
 use super::messages::offsets::{
     DeleteRecordsPartition, DeleteRecordsPartitionResult, DeleteRecordsRequest, DeleteRecordsResponse,
     DeleteRecordsTopicResult, EpochEndOffset, ListOffsetsPartition, ListOffsetsPartitionResponse,
     ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopicResponse, OffsetForLeaderEpochRequest,
     OffsetForLeaderEpochResponse, OffsetForLeaderPartition, OffsetForLeaderTopicResult,
 };
-use super::request::Header;
+use super::request::RequestContext;
 use super::route::check_epoch;
 use super::security::Operation;
 use highwater_metadata::services::Purpose;
@@ -62,12 +62,12 @@ impl Gather for ListOffsetsRequest {
         }
     }
 
-    fn question(&self, at: Place<'_>, asked: &Self::Question) -> Result<Option<Op>, ErrorCode> {
+    fn question(&self, at: GatherContext<'_>, asked: &Self::Question) -> Result<Option<Op>, ErrorCode> {
         let current_epoch = LeaderEpoch::from_wire(asked.current_leader_epoch);
         let at = match asked.timestamp {
             place::EARLIEST_LOCAL | place::LATEST_TIERED if is_tiered(&at.topic.config) => {
                 let is_local = asked.timestamp == place::EARLIEST_LOCAL;
-                return Ok(Some(Op::Tier(Box::new(Order::Border { current_epoch, is_local }))));
+                return Ok(Some(Op::Tier(Box::new(TierCommand::Border { current_epoch, is_local }))));
             }
             place::LATEST => Locate::Latest,
             place::EARLIEST | place::EARLIEST_LOCAL => Locate::Earliest,
@@ -89,7 +89,7 @@ impl Gather for ListOffsetsRequest {
         &mut told.error_code
     }
 
-    fn fill(told: &mut Self::Item, header: &Header, answer: Answer) -> Result<(), ErrorCode> {
+    fn fill(told: &mut Self::Item, header: &RequestContext, answer: Answer) -> Result<(), ErrorCode> {
         let Answer::Located(result) = answer else {
             unreachable!("a question for a place is answered with it")
         };
@@ -127,7 +127,7 @@ impl Gather for OffsetForLeaderEpochRequest {
         asked.partition
     }
 
-    fn question(&self, at: Place<'_>, asked: &Self::Question) -> Result<Option<Op>, ErrorCode> {
+    fn question(&self, at: GatherContext<'_>, asked: &Self::Question) -> Result<Option<Op>, ErrorCode> {
         let current_epoch = LeaderEpoch::from_wire(asked.current_leader_epoch);
         // A negative epoch is unknown. It has no end offset, which is not an error.
         match LeaderEpoch::from_wire(asked.leader_epoch) {
@@ -144,7 +144,7 @@ impl Gather for OffsetForLeaderEpochRequest {
         &mut told.error_code
     }
 
-    fn fill(told: &mut Self::Item, _: &Header, answer: Answer) -> Result<(), ErrorCode> {
+    fn fill(told: &mut Self::Item, _: &RequestContext, answer: Answer) -> Result<(), ErrorCode> {
         let Answer::EpochEnd(result) = answer else {
             unreachable!("a question for an epoch is answered with it")
         };
@@ -180,7 +180,7 @@ impl Gather for DeleteRecordsRequest {
         asked.partition_index
     }
 
-    fn question(&self, at: Place<'_>, asked: &Self::Question) -> Result<Option<Op>, ErrorCode> {
+    fn question(&self, at: GatherContext<'_>, asked: &Self::Question) -> Result<Option<Op>, ErrorCode> {
         // Records cannot be deleted if a topic is only compacted,
         // because it promises to keep the last record of every key.
         if !partition_config(at.topic, at.image, &at.kafka.config.topic_defaults).log.delete {
@@ -207,7 +207,7 @@ impl Gather for DeleteRecordsRequest {
         &mut told.error_code
     }
 
-    fn fill(told: &mut Self::Item, _: &Header, answer: Answer) -> Result<(), ErrorCode> {
+    fn fill(told: &mut Self::Item, _: &RequestContext, answer: Answer) -> Result<(), ErrorCode> {
         let Answer::Deleted(result) = answer else {
             unreachable!("a deletion is answered with the log's start")
         };

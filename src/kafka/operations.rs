@@ -15,7 +15,7 @@ use super::messages::controller::{
     UnregisterBrokerRequest, UnregisterBrokerResponse, UpdateFeaturesRequest,
 };
 use super::messages::log_dirs::{AlterReplicaLogDirsRequest, DescribeLogDirsRequest};
-use super::request::{Header, Kafka, Parts, Step};
+use super::request::{Kafka, RequestContext, RequestStep, ResponseParts};
 use super::route::Brokers;
 use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader, Uuid};
@@ -26,7 +26,7 @@ const METADATA_TOPIC: &str = "__cluster_metadata";
 
 /// A request that waits for the control core.
 #[derive(Debug)]
-pub(super) enum Waiting {
+pub(super) enum PendingNodeOperation {
     DescribeLogDirs(DescribeLogDirsRequest),
     AlterLogDirs(AlterReplicaLogDirsRequest),
     Quorum(DescribeQuorumRequest),
@@ -37,23 +37,23 @@ pub(super) enum Waiting {
 pub(super) fn start(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,
-    header: &Header,
+    header: &RequestContext,
     r: &mut Reader<'_>,
-) -> Result<Step<Waiting>, DecodeError> {
+) -> Result<RequestStep<PendingNodeOperation>, DecodeError> {
     let waiting = match header.api {
-        ApiKey::DescribeLogDirs => Waiting::DescribeLogDirs(header.body(r)?),
-        ApiKey::AlterReplicaLogDirs => Waiting::AlterLogDirs(header.body(r)?),
-        ApiKey::DescribeQuorum => Waiting::Quorum(header.body(r)?),
-        ApiKey::UnregisterBroker => Waiting::Unregister(header.body(r)?),
-        ApiKey::UpdateFeatures => Waiting::Features(header.body(r)?),
+        ApiKey::DescribeLogDirs => PendingNodeOperation::DescribeLogDirs(header.body(r)?),
+        ApiKey::AlterReplicaLogDirs => PendingNodeOperation::AlterLogDirs(header.body(r)?),
+        ApiKey::DescribeQuorum => PendingNodeOperation::Quorum(header.body(r)?),
+        ApiKey::UnregisterBroker => PendingNodeOperation::Unregister(header.body(r)?),
+        ApiKey::UpdateFeatures => PendingNodeOperation::Features(header.body(r)?),
         other => unreachable!("{other:?} is dispatched elsewhere"),
     };
     Ok(match request(kafka, cx.view, header, &waiting) {
         Ok(Some(request)) => {
             cx.ask(header.whole(), request);
-            Step::Wait(waiting)
+            RequestStep::Wait(waiting)
         }
-        known => Step::Answer(answer(kafka, cx.view, header, waiting, known.map(|_| Report::Done))),
+        known => RequestStep::Answer(answer(kafka, cx.view, header, waiting, known.map(|_| Report::Done))),
     })
 }
 
@@ -61,33 +61,33 @@ pub(super) fn start(
 fn request(
     kafka: &Kafka,
     image: &Image,
-    header: &Header,
-    waiting: &Waiting,
+    header: &RequestContext,
+    waiting: &PendingNodeOperation,
 ) -> Result<Option<Request>, Refusal> {
     Ok(Some(Request::Operation(match waiting {
-        Waiting::DescribeLogDirs(_) => NodeOperation::DescribeLogDir,
-        Waiting::AlterLogDirs(_) => {
+        PendingNodeOperation::DescribeLogDirs(_) => NodeOperation::DescribeLogDir,
+        PendingNodeOperation::AlterLogDirs(_) => {
             kafka.authorize(image, header, Operation::Alter, Resource::Cluster)?;
             NodeOperation::DescribeLogDir
         }
-        Waiting::Quorum(_) => NodeOperation::DescribeQuorum,
-        Waiting::Unregister(UnregisterBrokerRequest { broker_id }) => {
+        PendingNodeOperation::Quorum(_) => NodeOperation::DescribeQuorum,
+        PendingNodeOperation::Unregister(UnregisterBrokerRequest { broker_id }) => {
             let node = Brokers { image, this: kafka.config.node }.node(*broker_id);
             let unknown =
                 || Refusal::new(Why::UnknownNode, format!("broker {broker_id} is not in the cluster"));
             NodeOperation::Remove(node.filter(|node| image.nodes.contains_key(node)).ok_or_else(unknown)?)
         }
-        Waiting::Features(request) => return features::update(image, request),
+        PendingNodeOperation::Features(request) => return features::update(image, request),
     })))
 }
 
 pub(super) fn on_reply(
     kafka: &mut Kafka,
     image: &Image,
-    header: &Header,
-    waiting: Waiting,
+    header: &RequestContext,
+    waiting: PendingNodeOperation,
     reply: Reply,
-) -> Parts {
+) -> ResponseParts {
     let result = match reply {
         Reply::Operation(result) => result,
         Reply::SetFeatureLevel(result) => result.map(|()| Report::Done),
@@ -99,10 +99,10 @@ pub(super) fn on_reply(
 fn answer(
     kafka: &mut Kafka,
     image: &Image,
-    header: &Header,
-    waiting: Waiting,
+    header: &RequestContext,
+    waiting: PendingNodeOperation,
     result: Result<Report, Refusal>,
-) -> Parts {
+) -> ResponseParts {
     let (report, (error_code, error_message)) = match result {
         Ok(report) => (Some(report), (ErrorCode::None.wire(), None)),
         Err(refusal) => (None, kafka.refuse(header, refusal)),
@@ -112,18 +112,22 @@ fn answer(
         _ => Err(error_code),
     };
     match (waiting, &report) {
-        (Waiting::DescribeLogDirs(request), _) => header.answer(&log_dirs::describe(image, &request, dir)),
-        (Waiting::AlterLogDirs(request), _) => header.answer(&log_dirs::alter(image, request, dir)),
-        (Waiting::Quorum(request), Some(Report::Quorum(quorum))) => {
+        (PendingNodeOperation::DescribeLogDirs(request), _) => {
+            header.answer(&log_dirs::describe(image, &request, dir))
+        }
+        (PendingNodeOperation::AlterLogDirs(request), _) => {
+            header.answer(&log_dirs::alter(image, request, dir))
+        }
+        (PendingNodeOperation::Quorum(request), Some(Report::Quorum(quorum))) => {
             header.answer(&describe_quorum(Brokers { image, this: kafka.config.node }, request, quorum))
         }
-        (Waiting::Quorum(_), _) => {
+        (PendingNodeOperation::Quorum(_), _) => {
             header.answer(&DescribeQuorumResponse { error_code, error_message, ..Default::default() })
         }
-        (Waiting::Unregister(_), _) => {
+        (PendingNodeOperation::Unregister(_), _) => {
             header.answer(&UnregisterBrokerResponse { throttle_time_ms: 0, error_code, error_message })
         }
-        (Waiting::Features(request), _) => {
+        (PendingNodeOperation::Features(request), _) => {
             header.answer(&features::updated(request, error_code, error_message))
         }
     }

@@ -18,7 +18,7 @@ use highwater_shards::transaction::Claim;
 use super::api::{ApiKey, PRODUCE_VERSION_MIN, begin_response};
 use super::errors::ErrorCode;
 use super::messages::produce::SERVICE_TAG;
-use super::request::{Header, Kafka};
+use super::request::{Kafka, RequestContext};
 use super::route::{TopicKey, read_topic, route, topic_size_min};
 use super::security::{Operation, Resource};
 use super::services;
@@ -27,19 +27,19 @@ use super::transactions::for_version;
 use super::wire::{DecodeError, Reader, Wire as _};
 use highwater_metadata::queues::is_ledger;
 use highwater_metadata::slots::is_internal;
-use highwater_queues::wire::Call;
+use highwater_queues::wire::QueueCall;
 use highwater_shards::ids::ConnId;
 
 /// The state of one Produce request, from its arrival to its response.
 #[derive(Debug)]
-pub(super) struct Produce {
-    header: Header,
+pub(super) struct PendingProduce {
+    header: RequestContext,
     /// Whether the client expects no response (`acks=0`). An error then closes the connection.
     silent: bool,
     /// The request's topics in order, as `(topic, partition count)`. The counts split the flat list in the next field
     /// into topics.
     topics: Vec<(TopicKey, usize)>,
-    partitions: Vec<Partition>,
+    partitions: Vec<PartitionProduce>,
     /// Number of partitions whose shards have not replied yet.
     waiting: usize,
     /// How long the producer must pause so that the disk can keep up. It is the longest pause that any of the request's
@@ -55,13 +55,13 @@ const ADDS_PARTITIONS_FROM: i16 = 12;
 pub const THROTTLE_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
-struct Partition {
+struct PartitionProduce {
     index: i32,
-    outcome: Outcome,
+    outcome: ProduceOutcome,
 }
 
 #[derive(Debug)]
-enum Outcome {
+enum ProduceOutcome {
     Waiting,
     /// The response of a service.
     Called(Bytes),
@@ -77,7 +77,7 @@ enum Outcome {
 }
 
 /// The fields of a Produce request that come before the topics and apply to all partitions.
-struct Terms {
+struct ProduceParams {
     acks: Acks,
     deadline: Instant,
     /// The error for all partitions, if the request as a whole is refused.
@@ -85,17 +85,17 @@ struct Terms {
     claim: Option<Claim>,
 }
 
-impl Produce {
+impl PendingProduce {
     pub fn start(
         kafka: &Kafka,
         cx: &mut Cx<'_, Kafka>,
-        header: Header,
+        header: RequestContext,
         r: &mut Reader<'_>,
     ) -> Result<Self, DecodeError> {
         let v = header.v;
         let by_id = v.number >= 13;
         let image = &**cx.view;
-        let mut terms = Terms::read(&header, r)?;
+        let mut terms = ProduceParams::read(&header, r)?;
         if let Some(claim) = &terms.claim
             && let Err(denied) =
                 kafka.authorize(image, &header, Operation::Write, Resource::TransactionalId(&claim.id))
@@ -135,7 +135,7 @@ impl Produce {
                 let index = r.i32()?;
                 let records = r.bytes(v)?.filter(|records| !records.is_empty());
                 r.skip_tags(v)?;
-                let is_for_queue = records.as_deref().is_some_and(Call::is_one);
+                let is_for_queue = records.as_deref().is_some_and(QueueCall::is_one);
                 let topic = match is_for_queue {
                     true => kafka.authorize_found(image, &header, Operation::Read, &key, found),
                     false => *topic,
@@ -163,11 +163,11 @@ impl Produce {
                     Ok(((shard, partition), op)) => {
                         cx.submit(shard, partition, header.token(request.partitions.len()), op);
                         request.waiting += 1;
-                        Outcome::Waiting
+                        ProduceOutcome::Waiting
                     }
-                    Err(code) => Outcome::Refused { code, words: None },
+                    Err(code) => ProduceOutcome::Refused { code, words: None },
                 };
-                request.partitions.push(Partition { index, outcome });
+                request.partitions.push(PartitionProduce { index, outcome });
             }
             r.skip_tags(v)?;
             if partition_count > 0 {
@@ -180,19 +180,19 @@ impl Produce {
 
     pub fn on_answer(&mut self, part: usize, answer: Answer) {
         let partition = &mut self.partitions[part];
-        assert!(matches!(partition.outcome, Outcome::Waiting), "an append is answered once");
+        assert!(matches!(partition.outcome, ProduceOutcome::Waiting), "an append is answered once");
         partition.outcome = match answer {
-            Answer::Called(Ok(response)) => Outcome::Called(response),
+            Answer::Called(Ok(response)) => ProduceOutcome::Called(response),
             Answer::Appended(Ok(done)) => {
                 self.throttle = self.throttle.max(done.throttle.min(THROTTLE_MAX));
-                Outcome::Appended {
+                ProduceOutcome::Appended {
                     base_offset: done.base_offset.wire(),
                     log_start: done.log_start.wire(),
                     log_append_ms: done.log_append_ms.unwrap_or(-1),
                 }
             }
             Answer::Appended(Err(error)) | Answer::Called(Err(error)) => {
-                Outcome::Refused { code: for_version(&self.header, error.into()), words: Some(error) }
+                ProduceOutcome::Refused { code: for_version(&self.header, error.into()), words: Some(error) }
             }
             _ => unreachable!("an append or a call is answered with its outcome"),
         };
@@ -220,7 +220,7 @@ impl Produce {
         kafka.stats.answered(ApiKey::Produce, now - self.header.arrived);
         let mut failed = false;
         for partition in &self.partitions {
-            if let Outcome::Refused { code, .. } = partition.outcome {
+            if let ProduceOutcome::Refused { code, .. } = partition.outcome {
                 kafka.stats.error(ApiKey::Produce, code);
                 failed = true;
             }
@@ -233,7 +233,7 @@ impl Produce {
     }
 
     fn encode(&self) -> Bytes {
-        let Header { v, correlation, .. } = self.header;
+        let RequestContext { v, correlation, .. } = self.header;
         // A partition takes at most 41 bytes without its error message.
         let names: usize = self.topics.iter().map(|(key, _)| key.len_max() + 6).sum();
         let mut w = begin_response(ApiKey::Produce, v, correlation, 16 + names + 48 * self.partitions.len());
@@ -244,12 +244,12 @@ impl Produce {
             w.long_len(Some(*count), v);
             for partition in partitions.by_ref().take(*count) {
                 let (code, base_offset, log_start, log_append_ms, words) = match partition.outcome {
-                    Outcome::Appended { base_offset, log_start, log_append_ms } => {
+                    ProduceOutcome::Appended { base_offset, log_start, log_append_ms } => {
                         (ErrorCode::None, base_offset, log_start, log_append_ms, None)
                     }
-                    Outcome::Refused { code, words } => (code, -1, -1, -1, words),
-                    Outcome::Called(_) => (ErrorCode::None, -1, -1, -1, None),
-                    Outcome::Waiting => unreachable!("the request is done"),
+                    ProduceOutcome::Refused { code, words } => (code, -1, -1, -1, words),
+                    ProduceOutcome::Called(_) => (ErrorCode::None, -1, -1, -1, None),
+                    ProduceOutcome::Waiting => unreachable!("the request is done"),
                 };
                 w.i32(partition.index);
                 w.i16(code.wire());
@@ -266,7 +266,7 @@ impl Produce {
                     w.str(words.map(|error| error.to_string()).as_deref(), v);
                 }
                 match &partition.outcome {
-                    Outcome::Called(response) => {
+                    ProduceOutcome::Called(response) => {
                         w.varint(1);
                         w.tag(SERVICE_TAG, |w| response.encode(w, v));
                     }
@@ -291,7 +291,7 @@ fn is_zstd(records: &[u8]) -> bool {
     parse_header(records).is_ok_and(|header| header.attributes.compression() == Some(Compression::Zstd))
 }
 
-impl Terms {
+impl ProduceParams {
     fn append(&self, records: Bytes) -> Op {
         let op = Op::Append { acks: self.acks, deadline: self.deadline, records };
         match &self.claim {
@@ -300,7 +300,7 @@ impl Terms {
         }
     }
 
-    fn read(header: &Header, r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+    fn read(header: &RequestContext, r: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let v = header.v;
         let too_old = v.number < PRODUCE_VERSION_MIN;
         let id = if too_old { None } else { r.str(v)? };

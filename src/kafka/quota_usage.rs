@@ -27,7 +27,7 @@ const BURST: Duration = Duration::from_secs(1);
 const THROTTLE_MAX: Duration = Duration::from_secs(300);
 
 #[derive(Default)]
-struct Slot {
+struct QuotaSlot {
     account: AtomicU64,
     paid_at_nanos: AtomicU64,
 }
@@ -35,7 +35,7 @@ struct Slot {
 /// The quota usage of one node's clients. All clones share the same table of accounts. The memory is allocated when the
 /// first client is charged.
 #[derive(Clone, Default)]
-pub struct QuotaUsage(Arc<OnceLock<Box<[[Slot; WAYS]]>>>);
+pub struct QuotaUsage(Arc<OnceLock<Box<[[QuotaSlot; WAYS]]>>>);
 
 impl fmt::Debug for QuotaUsage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -9,7 +9,7 @@ use highwater_shards::front::Cx;
 use highwater_shards::ids::PartitionIndex;
 
 use super::admin::{replicas, timeout};
-use super::asking::{Asking, Element};
+use super::asking::{PartialResponse, ResponseElement};
 use super::errors::ErrorCode;
 use super::messages::replicas::{
     AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse, ElectLeadersRequest,
@@ -17,7 +17,7 @@ use super::messages::replicas::{
     OngoingPartitionReassignment, OngoingTopicReassignment, PartitionResult, ReassignablePartition,
     ReassignablePartitionResponse, ReassignableTopicResponse, ReplicaElectionResult,
 };
-use super::request::{Header, Kafka, Parts, Step};
+use super::request::{Kafka, RequestContext, RequestStep, ResponseParts};
 use super::route::Brokers;
 use super::security::{Operation, Resource};
 use super::wire::{DecodeError, DecodeKind, Reader};
@@ -27,19 +27,19 @@ use highwater_metadata::topic_name::NAME_LEN_MAX;
 
 /// The unfinished response to a reassignment or election request, kept until the metadata change has a result.
 #[derive(Debug)]
-pub(super) enum Waiting {
+pub(super) enum PendingReplicaChange {
     Reassign {
-        asking: Asking<OfPartition>,
+        asking: PartialResponse<ReplicaChangeResult>,
         allow_replication_factor_change: bool,
     },
-    Elect(Asking<OfPartition>),
+    Elect(PartialResponse<ReplicaChangeResult>),
     /// An ElectLeaders request for all partitions. The vector holds the topic names to list in the response.
     ElectAll(Vec<String>),
 }
 
 /// The result for one partition. Consecutive results for the same topic are grouped in the response.
 #[derive(Debug, Default)]
-pub(super) struct OfPartition {
+pub(super) struct ReplicaChangeResult {
     topic: String,
     index: i32,
     error_code: i16,
@@ -49,19 +49,22 @@ pub(super) struct OfPartition {
     is_heading: bool,
 }
 
-impl OfPartition {
+impl ReplicaChangeResult {
     fn heading(topic: &str) -> Self {
         Self { topic: topic.to_owned(), is_heading: true, ..Self::default() }
     }
 }
 
-impl Element for OfPartition {
+impl ResponseElement for ReplicaChangeResult {
     fn error(&mut self) -> (&mut i16, &mut Option<String>) {
         (&mut self.error_code, &mut self.error_message)
     }
 }
 
-fn by_topic<P>(all: Vec<OfPartition>, partition: impl Fn(OfPartition) -> P) -> Vec<(String, Vec<P>)> {
+fn by_topic<P>(
+    all: Vec<ReplicaChangeResult>,
+    partition: impl Fn(ReplicaChangeResult) -> P,
+) -> Vec<(String, Vec<P>)> {
     let mut topics: Vec<(String, Vec<P>)> = Vec::new();
     for of in all {
         if topics.last().is_none_or(|(name, _)| *name != of.topic) {
@@ -89,31 +92,33 @@ fn partition_ref(topic: &str, index: i32) -> Result<PartitionRef, Refusal> {
 pub(super) fn reassign(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,
-    header: &Header,
+    header: &RequestContext,
     r: &mut Reader<'_>,
-) -> Result<Step<Waiting>, DecodeError> {
+) -> Result<RequestStep<PendingReplicaChange>, DecodeError> {
     let request: AlterPartitionReassignmentsRequest = header.body(r)?;
     check_names(r, request.topics.iter().map(|topic| &topic.name))?;
     let allow_replication_factor_change = request.allow_replication_factor_change;
     let brokers = Brokers { image: cx.view, this: kafka.config.node };
-    let (mut asking, mut partitions) = (Asking::new(), Vec::new());
+    let (mut asking, mut partitions) = (PartialResponse::new(), Vec::new());
     for topic in &request.topics {
-        asking.put_known(OfPartition::heading(&topic.name));
+        asking.put_known(ReplicaChangeResult::heading(&topic.name));
         for asked in &topic.partitions {
-            let of = OfPartition {
+            let of = ReplicaChangeResult {
                 topic: topic.name.clone(),
                 index: asked.partition_index,
-                ..OfPartition::default()
+                ..ReplicaChangeResult::default()
             };
             let change = reassignment(brokers, &topic.name, asked, allow_replication_factor_change);
             asking.put(kafka, header, of, change, &mut partitions);
         }
     }
     if partitions.is_empty() {
-        return Ok(Step::Answer(header.answer(&reassigned(asking.known(), allow_replication_factor_change))));
+        return Ok(RequestStep::Answer(
+            header.answer(&reassigned(asking.known(), allow_replication_factor_change)),
+        ));
     }
     cx.ask(header.whole(), Request::Reassign { partitions, timeout: timeout(request.timeout_ms) });
-    Ok(Step::Wait(Waiting::Reassign { asking, allow_replication_factor_change }))
+    Ok(RequestStep::Wait(PendingReplicaChange::Reassign { asking, allow_replication_factor_change }))
 }
 
 fn reassignment(
@@ -137,7 +142,7 @@ fn reassignment(
 }
 
 fn reassigned(
-    all: Vec<OfPartition>,
+    all: Vec<ReplicaChangeResult>,
     allow_replication_factor_change: bool,
 ) -> AlterPartitionReassignmentsResponse {
     let topics = by_topic(all, |of| ReassignablePartitionResponse {
@@ -158,16 +163,16 @@ fn reassigned(
 pub(super) fn elect(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,
-    header: &Header,
+    header: &RequestContext,
     r: &mut Reader<'_>,
-) -> Result<Step<Waiting>, DecodeError> {
+) -> Result<RequestStep<PendingReplicaChange>, DecodeError> {
     let request: ElectLeadersRequest = header.body(r)?;
     check_names(r, request.topic_partitions.iter().flatten().map(|topic| &topic.topic))?;
     let timeout = timeout(request.timeout_ms);
     let kind = match request.election_type {
         0 => ElectionKind::Preferred,
         1 => ElectionKind::Unclean,
-        _ => return Ok(Step::Answer(not_elected(header, ErrorCode::InvalidRequest.wire()))),
+        _ => return Ok(RequestStep::Answer(not_elected(header, ErrorCode::InvalidRequest.wire()))),
     };
     let permitted =
         kafka.authorize(cx.view, header, Operation::Alter, Resource::Cluster).map_err(Refusal::from);
@@ -175,31 +180,32 @@ pub(super) fn elect(
     if let Err(refusal) = &permitted
         && (header.v.number > 0 || request.topic_partitions.is_none())
     {
-        return Ok(Step::Answer(not_elected(header, kafka.error_code(header, refusal.why.into()))));
+        return Ok(RequestStep::Answer(not_elected(header, kafka.error_code(header, refusal.why.into()))));
     }
     let Some(topics) = request.topic_partitions else {
         cx.ask(header.whole(), Request::ElectLeaders { kind, partitions: None, timeout });
-        return Ok(Step::Wait(Waiting::ElectAll(
+        return Ok(RequestStep::Wait(PendingReplicaChange::ElectAll(
             cx.view.topics().map(|topic| topic.name.to_string()).collect(),
         )));
     };
-    let (mut asking, mut partitions) = (Asking::new(), Vec::new());
+    let (mut asking, mut partitions) = (PartialResponse::new(), Vec::new());
     for topic in &topics {
-        asking.put_known(OfPartition::heading(&topic.topic));
+        asking.put_known(ReplicaChangeResult::heading(&topic.topic));
         for &index in &topic.partitions {
-            let of = OfPartition { topic: topic.topic.clone(), index, ..OfPartition::default() };
+            let of =
+                ReplicaChangeResult { topic: topic.topic.clone(), index, ..ReplicaChangeResult::default() };
             let partition = permitted.clone().and_then(|()| partition_ref(&topic.topic, index));
             asking.put(kafka, header, of, partition, &mut partitions);
         }
     }
     if partitions.is_empty() {
-        return Ok(Step::Answer(header.answer(&elected(asking.known()))));
+        return Ok(RequestStep::Answer(header.answer(&elected(asking.known()))));
     }
     cx.ask(header.whole(), Request::ElectLeaders { kind, partitions: Some(partitions), timeout });
-    Ok(Step::Wait(Waiting::Elect(asking)))
+    Ok(RequestStep::Wait(PendingReplicaChange::Elect(asking)))
 }
 
-fn elected(all: Vec<OfPartition>) -> ElectLeadersResponse {
+fn elected(all: Vec<ReplicaChangeResult>) -> ElectLeadersResponse {
     let topics = by_topic(all, |of| PartitionResult {
         partition_id: of.index,
         error_code: of.error_code,
@@ -210,27 +216,36 @@ fn elected(all: Vec<OfPartition>) -> ElectLeadersResponse {
     ElectLeadersResponse { replica_election_results: results.collect(), ..ElectLeadersResponse::default() }
 }
 
-pub(super) fn on_reply(kafka: &mut Kafka, header: &Header, waiting: Waiting, reply: Reply) -> Parts {
+pub(super) fn on_reply(
+    kafka: &mut Kafka,
+    header: &RequestContext,
+    waiting: PendingReplicaChange,
+    reply: Reply,
+) -> ResponseParts {
     match (waiting, reply) {
-        (Waiting::Reassign { asking, allow_replication_factor_change }, Reply::Reassign(results)) => {
+        (
+            PendingReplicaChange::Reassign { asking, allow_replication_factor_change },
+            Reply::Reassign(results),
+        ) => {
             let all = asking.fill(kafka, header, results, |_, _, ()| {});
             header.answer(&reassigned(all, allow_replication_factor_change))
         }
         (_, Reply::ElectLeaders(Err(refusal))) => {
             not_elected(header, kafka.error_code(header, refusal.why.into()))
         }
-        (Waiting::Elect(asking), Reply::ElectLeaders(Ok(results))) => {
+        (PendingReplicaChange::Elect(asking), Reply::ElectLeaders(Ok(results))) => {
             let results = results.into_iter().map(|(_, result)| result).collect();
             header.answer(&elected(asking.fill(kafka, header, results, |_, _, ()| {})))
         }
-        (Waiting::ElectAll(mut topics), Reply::ElectLeaders(Ok(results))) => {
-            let (mut asking, mut asked, mut known) = (Asking::new(), Vec::new(), Vec::new());
+        (PendingReplicaChange::ElectAll(mut topics), Reply::ElectLeaders(Ok(results))) => {
+            let (mut asking, mut asked, mut known) = (PartialResponse::new(), Vec::new(), Vec::new());
             let changed: BTreeSet<_> = results.iter().map(|(partition, _)| &partition.topic).collect();
             topics.retain(|topic| !changed.contains(topic));
-            topics.iter().for_each(|topic| asking.put_known(OfPartition::heading(topic)));
+            topics.iter().for_each(|topic| asking.put_known(ReplicaChangeResult::heading(topic)));
             for (partition, result) in results {
                 let index = i32::try_from(partition.index.0).unwrap_or(i32::MAX);
-                let of = OfPartition { topic: partition.topic, index, ..OfPartition::default() };
+                let of =
+                    ReplicaChangeResult { topic: partition.topic, index, ..ReplicaChangeResult::default() };
                 asking.put(kafka, header, of, Ok(()), &mut asked);
                 known.push(result);
             }
@@ -243,9 +258,9 @@ pub(super) fn on_reply(kafka: &mut Kafka, header: &Header, waiting: Waiting, rep
 pub(super) fn list(
     kafka: &Kafka,
     image: &Image,
-    header: &Header,
+    header: &RequestContext,
     r: &mut Reader<'_>,
-) -> Result<Parts, DecodeError> {
+) -> Result<ResponseParts, DecodeError> {
     let request: ListPartitionReassignmentsRequest = header.body(r)?;
     let brokers = Brokers { image, this: kafka.config.node };
     let mut topics = Vec::new();
@@ -295,6 +310,6 @@ fn ongoing(
 }
 
 /// Returns the response to an ElectLeaders request that is refused as a whole.
-fn not_elected(header: &Header, error_code: i16) -> Parts {
+fn not_elected(header: &RequestContext, error_code: i16) -> ResponseParts {
     header.answer(&ElectLeadersResponse { error_code, ..ElectLeadersResponse::default() })
 }

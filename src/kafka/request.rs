@@ -10,17 +10,17 @@ use highwater_shards::mail::Token;
 use highwater_shards::time::{Instant, LogLimit};
 
 use super::api::{ApiKey, Call, response_frame};
-use super::cut_off::CutOff;
+use super::cut_off::ControllerContact;
 use super::errors::{ErrorCode, refused};
-use super::fetch_state::Sessions;
-use super::heartbeats::Heartbeats;
+use super::fetch_state::FetchSessionCache;
+use super::heartbeats::HeartbeatRate;
 use super::identity::SecurityConfig;
-use super::identity::clients::Clients;
-use super::limits::Limits;
-use super::listed::Listed;
+use super::identity::clients::ClientIdentities;
+use super::limits::SessionLimits;
+use super::listed::ListedBrokers;
 use super::listener::{self, Listener};
 use super::quota_usage::QuotaUsage;
-use super::stats::Stats;
+use super::stats::KafkaStats;
 use super::wire::{DecodeError, Reader, Version, Wire};
 use highwater_metadata::request::Refusal;
 use highwater_metadata::topic_config::{ConfigEntry, TopicDefaults};
@@ -106,30 +106,30 @@ impl Default for KafkaConfig {
 #[derive(Debug)]
 pub struct Kafka {
     pub(super) config: KafkaConfig,
-    pub(super) limits: Limits,
-    pub(super) stats: Stats,
-    pub(super) clients: Clients,
+    pub(super) limits: SessionLimits,
+    pub(super) stats: KafkaStats,
+    pub(super) clients: ClientIdentities,
     /// Rate limiters for warnings about unsupported requests, keyed by `(API key, version)`. Only the first
     /// `UNSERVED_MAX` pairs get their own limiter. Further pairs and malformed requests share the limiter with the key
     /// `None`.
     pub(super) unserved: BTreeMap<Option<(i16, i16)>, LogLimit>,
-    pub(super) listed: Listed,
-    pub(super) cut_off: CutOff,
-    pub(super) fetch_sessions: Sessions,
-    pub(super) heartbeats: Heartbeats,
+    pub(super) listed: ListedBrokers,
+    pub(super) cut_off: ControllerContact,
+    pub(super) fetch_sessions: FetchSessionCache,
+    pub(super) heartbeats: HeartbeatRate,
     /// The share sessions of this shard, and their partitions.
     pub(super) share_session_items: usize,
 }
 
 impl Kafka {
     /// Adds an error to the statistics, and returns its code for the response.
-    pub(super) fn error_code(&mut self, header: &Header, code: ErrorCode) -> i16 {
+    pub(super) fn error_code(&mut self, header: &RequestContext, code: ErrorCode) -> i16 {
         self.stats.error(header.api, code);
         code.wire()
     }
 
     /// Adds a refusal to the error statistics, and returns its error code and message for the response.
-    pub(super) fn refuse(&mut self, header: &Header, refusal: Refusal) -> (i16, Option<String>) {
+    pub(super) fn refuse(&mut self, header: &RequestContext, refusal: Refusal) -> (i16, Option<String>) {
         let (code, message) = refused(refusal);
         (self.error_code(header, code), message)
     }
@@ -138,14 +138,14 @@ impl Kafka {
     pub fn new(config: KafkaConfig) -> Self {
         Self {
             config,
-            limits: Limits::within(usize::MAX),
-            stats: Stats::default(),
-            clients: Clients::default(),
+            limits: SessionLimits::within(usize::MAX),
+            stats: KafkaStats::default(),
+            clients: ClientIdentities::default(),
             unserved: BTreeMap::new(),
-            listed: Listed::default(),
-            cut_off: CutOff::default(),
-            fetch_sessions: Sessions::default(),
-            heartbeats: Heartbeats::default(),
+            listed: ListedBrokers::default(),
+            cut_off: ControllerContact::default(),
+            fetch_sessions: FetchSessionCache::default(),
+            heartbeats: HeartbeatRate::default(),
             share_session_items: 0,
         }
     }
@@ -154,38 +154,38 @@ impl Kafka {
     #[doc(hidden)]
     #[must_use]
     pub fn within(self, bytes: usize) -> Self {
-        Self { limits: Limits::within(bytes), ..self }
+        Self { limits: SessionLimits::within(bytes), ..self }
     }
 }
 
 /// The bytes of a response, in pieces that are sent one after the other.
-pub(super) type Parts = Vec<Bytes>;
+pub(super) type ResponseParts = Vec<Bytes>;
 
 /// The result of starting a request. Either the response is ready, or the request waits for shards or the control core.
 /// `W` is the state of a waiting request.
 #[derive(Debug)]
-pub(super) enum Step<W> {
-    Answer(Parts),
+pub(super) enum RequestStep<W> {
+    Answer(ResponseParts),
     Wait(W),
 }
 
-impl<W> Step<W> {
-    pub fn map<T>(self, waiting: impl FnOnce(W) -> T) -> Step<T> {
+impl<W> RequestStep<W> {
+    pub fn map<T>(self, waiting: impl FnOnce(W) -> T) -> RequestStep<T> {
         match self {
-            Self::Answer(parts) => Step::Answer(parts),
-            Self::Wait(state) => Step::Wait(waiting(state)),
+            Self::Answer(parts) => RequestStep::Answer(parts),
+            Self::Wait(state) => RequestStep::Wait(waiting(state)),
         }
     }
 
-    /// Converts the state inside `Step::Wait` to `variant(Box::new(state)).into()`. `Step::Answer` is unchanged.
-    pub fn boxed<V, T: From<V>>(self, variant: fn(Box<W>) -> V) -> Step<T> {
+    /// Converts the state inside `RequestStep::Wait` to `variant(Box::new(state)).into()`. `RequestStep::Answer` is unchanged.
+    pub fn boxed<V, T: From<V>>(self, variant: fn(Box<W>) -> V) -> RequestStep<T> {
         self.map(|state| variant(Box::new(state)).into())
     }
 }
 
 /// What is known about a request before its body is decoded.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Header {
+pub(super) struct RequestContext {
     pub conn: ConnId,
     /// The shard that has the connection.
     pub shard: ShardId,
@@ -227,7 +227,7 @@ pub(super) fn share_watch(serial: u64) -> Token {
     Token(serial << PART_BITS | SHARE_WATCH as u64)
 }
 
-impl Header {
+impl RequestContext {
     /// Returns the token that matches an internal reply to one part of this request, usually a partition.
     ///
     /// `part` is the position within the request, not the partition index.
@@ -241,7 +241,7 @@ impl Header {
     }
 
     /// Encodes a response to this request, as one piece.
-    pub fn answer(&self, body: &impl Wire) -> Parts {
+    pub fn answer(&self, body: &impl Wire) -> ResponseParts {
         vec![response_frame(self.api, self.v, self.correlation, body)]
     }
 

@@ -10,7 +10,7 @@ use highwater_shards::ids::{ConnId, PartitionId, PartitionIndex, ShardId};
 use highwater_shards::mail::Op;
 
 use super::errors::ErrorCode;
-use super::request::{Header, Kafka};
+use super::request::{Kafka, RequestContext};
 use super::security::{Operation, Resource};
 
 /// Returns the topic if it is the log of a service.
@@ -19,7 +19,7 @@ pub(super) fn log_of(topic: Result<&Topic, ErrorCode>) -> Option<&Topic> {
 }
 
 /// Whether the topic holds snapshots, and the sender is not a node.
-pub(super) fn is_closed(topic: &Topic, header: &Header) -> bool {
+pub(super) fn is_closed(topic: &Topic, header: &RequestContext) -> bool {
     Purpose::of(topic) == Some(Purpose::Snapshots) && header.conn.listener() != ConnId::NODES
 }
 
@@ -27,7 +27,7 @@ pub(super) fn is_closed(topic: &Topic, header: &Header) -> bool {
 pub(super) fn admit(
     kafka: &Kafka,
     image: &Image,
-    header: &Header,
+    header: &RequestContext,
     (topic, index): (&Topic, i32),
     request: Bytes,
 ) -> Result<((ShardId, PartitionId), Op), ErrorCode> {

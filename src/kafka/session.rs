@@ -18,26 +18,28 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use highwater_shards::front::{Certified, ClientCertificate, CloseReason, Cx, Front, Throttles};
-use highwater_shards::handoff::Packed;
+use highwater_shards::front::{ClientCertificate, CloseReason, Cx, Front, Throttles, VerifiedCertificate};
+use highwater_shards::handoff::PackedSession;
 use highwater_shards::ids::{ConnId, PartitionId, ShardId, TopicId};
 use highwater_shards::mail::{Answer, Token};
 use highwater_shards::stats::{FrontStats, LoginStats};
 use highwater_shards::time::Instant;
 
 use super::api::{ApiKey, Head, name_of};
-use super::changes::{Changes, PendingChange, is_change};
-use super::fetch::Fetch;
-use super::fetch_state::Session as FetchSession;
-use super::gather::Gathering;
-use super::identity::clients::Identity;
+use super::changes::{InFlightChanges, PendingChange, is_change};
+use super::fetch::PendingFetch;
+use super::fetch_state::FetchSession;
+use super::gather::PendingGather;
+use super::identity::clients::ClientIdentity;
 use super::messages::offsets::{DeleteRecordsRequest, ListOffsetsRequest, OffsetForLeaderEpochRequest};
 use super::messages::transactions::DescribeProducersRequest;
-use super::produce::Produce;
-use super::quotas::{self, Client, Meter};
-use super::request::{Header, Kafka, LOGIN, NUMBER_MASK, PAUSE_OVER, Parts, SHARE_WATCH, Step, parts_of};
+use super::produce::PendingProduce;
+use super::quotas::{self, QuotaClient, QuotaMeter};
+use super::request::{
+    Kafka, LOGIN, NUMBER_MASK, PAUSE_OVER, RequestContext, RequestStep, ResponseParts, SHARE_WATCH, parts_of,
+};
 use super::route::Brokers;
-use super::security::login::Login;
+use super::security::login::LoginState;
 use super::security::{self, acls, policy, users};
 use super::shares::{self, ShareFetch, ShareSessions};
 use super::wire::{DecodeError, Reader};
@@ -55,17 +57,17 @@ const UNSERVED_MAX: usize = 64;
 #[derive(Debug)]
 pub struct Session {
     peer: SocketAddr,
-    login: Login,
+    login: LoginState,
     /// The sequence number of the next request to start. The newest in-flight request of any kind has the number
     /// `next - 1` (wrapping).
     next: u64,
     /// Unanswered Produce requests, oldest first. At most one of the fields `produces`, `changes` and `other` is
     /// non-empty at a time.
-    produces: VecDeque<Produce>,
+    produces: VecDeque<PendingProduce>,
     /// Whether the last Produce request had `acks=0`.
     is_silent: bool,
-    changes: Changes,
-    other: Option<(Header, Other)>,
+    changes: InFlightChanges,
+    other: Option<(RequestContext, ExclusiveRequest)>,
     shares: ShareSessions,
     /// Frames of the requests that have not started yet, the oldest first.
     waiting: VecDeque<Bytes>,
@@ -73,7 +75,7 @@ pub struct Session {
     /// The end of the client's throttle time (KIP-219). No request from this client starts before it.
     paused_until: Option<Instant>,
     /// Measures the client's usage against its quotas; `None` while the cluster has no quotas.
-    meter: Option<Box<Meter>>,
+    meter: Option<Box<QuotaMeter>>,
     /// When this client began asking for metadata while the controller was unreachable. A client that keeps asking is
     /// disconnected (see `cut_off.rs`). The value is ignored while the controller is reachable.
     first_lookup: Instant,
@@ -87,45 +89,45 @@ pub struct Session {
 /// A pending request that cannot be pipelined, unlike Produce and topic changes. Later requests on the same connection
 /// wait until it is answered.
 #[derive(Debug)]
-enum Other {
-    Fetch(Box<Fetch>),
-    Offsets(Box<Gathering<ListOffsetsRequest>>),
-    EpochEnds(Box<Gathering<OffsetForLeaderEpochRequest>>),
-    Deletions(Box<Gathering<DeleteRecordsRequest>>),
-    Metadata(Box<metadata::Waiting>),
-    Replicas(Box<replicas::Waiting>),
-    Security(Box<security::changes::Waiting>),
-    Operation(Box<operations::Waiting>),
-    Producers(Box<Gathering<DescribeProducersRequest>>),
-    Transaction(Box<transactions::Waiting>),
-    Group(Box<groups::Waiting>),
-    Share(Box<shares::Waiting>),
+enum ExclusiveRequest {
+    Fetch(Box<PendingFetch>),
+    Offsets(Box<PendingGather<ListOffsetsRequest>>),
+    EpochEnds(Box<PendingGather<OffsetForLeaderEpochRequest>>),
+    Deletions(Box<PendingGather<DeleteRecordsRequest>>),
+    Metadata(Box<metadata::PendingAutoCreate>),
+    Replicas(Box<replicas::PendingReplicaChange>),
+    Security(Box<security::changes::PendingSecurityChange>),
+    Operation(Box<operations::PendingNodeOperation>),
+    Producers(Box<PendingGather<DescribeProducersRequest>>),
+    Transaction(Box<transactions::PendingTxnRequest>),
+    Group(Box<groups::PendingGroupRequest>),
+    Share(Box<shares::PendingShareRequest>),
     ShareFetch(Box<ShareFetch>),
 }
 
 /// The state of a request that has started but is not answered yet.
-enum Pending {
+enum StartedRequest {
     /// A request that changes topics, configs or quotas. One connection can have several of these in progress at once.
     Change(PendingChange),
     /// Any other request, such as Fetch or CreateAcls. Later requests on the connection wait until it is answered.
-    Other(Other),
+    Other(ExclusiveRequest),
 }
 
-impl From<PendingChange> for Pending {
+impl From<PendingChange> for StartedRequest {
     fn from(asked: PendingChange) -> Self {
         Self::Change(asked)
     }
 }
 
-impl From<Other> for Pending {
-    fn from(other: Other) -> Self {
+impl From<ExclusiveRequest> for StartedRequest {
+    fn from(other: ExclusiveRequest) -> Self {
         Self::Other(other)
     }
 }
 
 /// Why a request cannot start. In each case the connection has to be closed.
 #[derive(Debug, thiserror::Error)]
-enum Unreadable {
+enum UnreadableRequest {
     #[error("its request cannot be read: {0}")]
     Malformed(#[from] DecodeError),
     #[error("it asks for version {version} of {} (API {api_key}); {}", name_of(*.api_key), served(*.api_key))]
@@ -190,11 +192,11 @@ impl Front for Kafka {
     fn open(&mut self, cx: &mut Cx<'_, Self>, peer: SocketAddr) -> Session {
         Session {
             peer,
-            login: Login::open(self, cx, peer),
+            login: LoginState::open(self, cx, peer),
             next: 0,
             produces: VecDeque::new(),
             is_silent: false,
-            changes: Changes::default(),
+            changes: InFlightChanges::default(),
             other: None,
             shares: ShareSessions::default(),
             waiting: VecDeque::new(),
@@ -216,7 +218,12 @@ impl Front for Kafka {
         self.on_certified(cx, session, &certificate.clone().into());
     }
 
-    fn on_certified(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session, certified: &Certified) {
+    fn on_certified(
+        &mut self,
+        cx: &mut Cx<'_, Self>,
+        session: &mut Session,
+        certified: &VerifiedCertificate,
+    ) {
         session.login.on_certificate(self, cx, certified);
         self.advance(cx, session);
     }
@@ -244,7 +251,7 @@ impl Front for Kafka {
             return;
         }
         if part == SHARE_WATCH {
-            if let Some((header, Other::ShareFetch(fetch))) = &mut session.other {
+            if let Some((header, ExclusiveRequest::ShareFetch(fetch))) = &mut session.other {
                 let goes_on = session.shares.on_watch(cx, fetch.wanting(), number, &answer);
                 let answer = goes_on.then(|| fetch.proceed(self, cx, header, &mut session.shares, false));
                 self.answer_other(cx, session, answer.flatten());
@@ -254,7 +261,7 @@ impl Front for Kafka {
         } else if let Some(produce) = session.produce(number) {
             produce.on_answer(part, answer);
         } else if matches!(answer, Answer::Readable) && self.fetch_sessions.wake(cx.conn, token) {
-            if let Some((header, Other::Fetch(fetch))) = &mut session.other {
+            if let Some((header, ExclusiveRequest::Fetch(fetch))) = &mut session.other {
                 let answer = fetch.proceed(self, cx, header);
                 self.answer_other(cx, session, answer);
             }
@@ -263,21 +270,21 @@ impl Front for Kafka {
         {
             let header = *header;
             let answer = match other {
-                Other::ShareFetch(fetch) => {
+                ExclusiveRequest::ShareFetch(fetch) => {
                     fetch.on_answer(self, cx, &header, &mut session.shares, part, answer)
                 }
-                Other::Share(waiting) => waiting.on_answer(self, cx, &header, part, answer),
-                Other::Fetch(fetch) => fetch.on_answer(self, cx, &header, part, answer),
-                Other::Offsets(offsets) => offsets.on_answer(self, &header, part, answer),
-                Other::EpochEnds(ends) => ends.on_answer(self, &header, part, answer),
-                Other::Deletions(deletions) => deletions.on_answer(self, &header, part, answer),
-                Other::Producers(producers) => producers.on_answer(self, &header, part, answer),
-                Other::Metadata(_)
-                | Other::Replicas(_)
-                | Other::Security(_)
-                | Other::Operation(_)
-                | Other::Transaction(_)
-                | Other::Group(_) => None,
+                ExclusiveRequest::Share(waiting) => waiting.on_answer(self, cx, &header, part, answer),
+                ExclusiveRequest::Fetch(fetch) => fetch.on_answer(self, cx, &header, part, answer),
+                ExclusiveRequest::Offsets(offsets) => offsets.on_answer(self, &header, part, answer),
+                ExclusiveRequest::EpochEnds(ends) => ends.on_answer(self, &header, part, answer),
+                ExclusiveRequest::Deletions(deletions) => deletions.on_answer(self, &header, part, answer),
+                ExclusiveRequest::Producers(producers) => producers.on_answer(self, &header, part, answer),
+                ExclusiveRequest::Metadata(_)
+                | ExclusiveRequest::Replicas(_)
+                | ExclusiveRequest::Security(_)
+                | ExclusiveRequest::Operation(_)
+                | ExclusiveRequest::Transaction(_)
+                | ExclusiveRequest::Group(_) => None,
             };
             self.answer_other(cx, session, answer);
         }
@@ -301,27 +308,34 @@ impl Front for Kafka {
         }
         let Some((header, other)) = session.other.take() else { return };
         let step = match other {
-            Other::Metadata(waiting) => {
-                Step::Answer(metadata::on_reply(self, cx.view, &header, *waiting, reply))
+            ExclusiveRequest::Metadata(waiting) => {
+                RequestStep::Answer(metadata::on_reply(self, cx.view, &header, *waiting, reply))
             }
-            Other::Security(waiting) => Step::Answer(waiting.on_reply(self, &header, reply)),
-            Other::Replicas(waiting) => Step::Answer(replicas::on_reply(self, &header, *waiting, reply)),
-            Other::Operation(waiting) => {
-                Step::Answer(operations::on_reply(self, cx.view, &header, *waiting, reply))
+            ExclusiveRequest::Security(waiting) => {
+                RequestStep::Answer(waiting.on_reply(self, &header, reply))
             }
-            Other::Transaction(waiting) => {
-                transactions::on_reply(self, cx, &header, part, *waiting, reply).boxed(Other::Transaction)
+            ExclusiveRequest::Replicas(waiting) => {
+                RequestStep::Answer(replicas::on_reply(self, &header, *waiting, reply))
             }
-            Other::Group(waiting) => {
-                groups::on_reply(self, cx.view, &header, part, *waiting, reply).boxed(Other::Group)
+            ExclusiveRequest::Operation(waiting) => {
+                RequestStep::Answer(operations::on_reply(self, cx.view, &header, *waiting, reply))
             }
-            Other::Share(waiting) => waiting.on_reply(self, cx, &header, reply).boxed(Other::Share),
-            waits_for_shards @ (Other::Fetch(_)
-            | Other::ShareFetch(_)
-            | Other::Offsets(_)
-            | Other::EpochEnds(_)
-            | Other::Producers(_)
-            | Other::Deletions(_)) => Step::Wait(waits_for_shards.into()),
+            ExclusiveRequest::Transaction(waiting) => {
+                transactions::on_reply(self, cx, &header, part, *waiting, reply)
+                    .boxed(ExclusiveRequest::Transaction)
+            }
+            ExclusiveRequest::Group(waiting) => {
+                groups::on_reply(self, cx.view, &header, part, *waiting, reply).boxed(ExclusiveRequest::Group)
+            }
+            ExclusiveRequest::Share(waiting) => {
+                waiting.on_reply(self, cx, &header, reply).boxed(ExclusiveRequest::Share)
+            }
+            waits_for_shards @ (ExclusiveRequest::Fetch(_)
+            | ExclusiveRequest::ShareFetch(_)
+            | ExclusiveRequest::Offsets(_)
+            | ExclusiveRequest::EpochEnds(_)
+            | ExclusiveRequest::Producers(_)
+            | ExclusiveRequest::Deletions(_)) => RequestStep::Wait(waits_for_shards.into()),
         };
         self.settle(cx, session, &header, step);
         self.advance(cx, session);
@@ -344,19 +358,19 @@ impl Front for Kafka {
             return;
         }
         match session.other.as_mut().filter(|(header, _)| header.number == number) {
-            Some((header, Other::ShareFetch(fetch))) => {
+            Some((header, ExclusiveRequest::ShareFetch(fetch))) => {
                 let answer = fetch.proceed(self, cx, header, &mut session.shares, true);
                 self.answer_other(cx, session, answer);
                 self.advance(cx, session);
             }
-            Some((header, Other::Share(waiting))) => waiting.on_timeout(cx, header),
-            Some((header, Other::Fetch(fetch))) => {
+            Some((header, ExclusiveRequest::Share(waiting))) => waiting.on_timeout(cx, header),
+            Some((header, ExclusiveRequest::Fetch(fetch))) => {
                 let header = *header;
                 let answer = fetch.on_timeout(self, cx, &header);
                 self.answer_other(cx, session, answer);
                 self.advance(cx, session);
             }
-            Some((header, Other::Group(waiting))) => waiting.release(cx, header),
+            Some((header, ExclusiveRequest::Group(waiting))) => waiting.release(cx, header),
             _ => {}
         }
     }
@@ -380,16 +394,18 @@ impl Front for Kafka {
             cx.cancel_timer(PAUSE_OVER);
         }
         match session.other.take() {
-            Some((header, Other::Fetch(mut fetch))) => fetch.end(cx, &header),
-            Some((header, Other::Group(waiting))) if waiting.is_held() => cx.cancel_timer(header.whole()),
-            Some((header, Other::ShareFetch(_))) => cx.cancel_timer(header.whole()),
+            Some((header, ExclusiveRequest::Fetch(mut fetch))) => fetch.end(cx, &header),
+            Some((header, ExclusiveRequest::Group(waiting))) if waiting.is_held() => {
+                cx.cancel_timer(header.whole())
+            }
+            Some((header, ExclusiveRequest::ShareFetch(_))) => cx.cancel_timer(header.whole()),
             _ => {}
         }
         self.fetch_sessions.close(cx);
         session.shares.close_all(self, cx);
         session.login.on_closed(self, cx);
         session.produces.clear();
-        session.changes = Changes::default();
+        session.changes = InFlightChanges::default();
         session.waiting.clear();
         session.waiting_bytes = 0;
     }
@@ -400,13 +416,13 @@ impl Front for Kafka {
         is_free && !session.closed && session.shares.is_empty() && session.login.is_settled()
     }
 
-    fn pack(&mut self, cx: &mut Cx<'_, Self>, session: Session) -> Packed {
+    fn pack(&mut self, cx: &mut Cx<'_, Self>, session: Session) -> PackedSession {
         Box::new((session, self.clients.take(cx.conn), self.fetch_sessions.take(cx)))
     }
 
-    fn unpack(&mut self, cx: &mut Cx<'_, Self>, packed: Packed) -> Session {
+    fn unpack(&mut self, cx: &mut Cx<'_, Self>, packed: PackedSession) -> Session {
         let (session, identity, fetches) = *packed
-            .downcast::<(Session, Identity, Option<FetchSession>)>()
+            .downcast::<(Session, ClientIdentity, Option<FetchSession>)>()
             .expect("a session goes back to the protocol that packed it");
         self.clients.put(cx.conn, identity);
         if let Some(fetches) = fetches {
@@ -440,7 +456,7 @@ impl Kafka {
     /// Sends the responses that are complete, and starts the requests that waited for them.
     fn advance(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session) {
         loop {
-            while session.produces.front().is_some_and(Produce::is_done) {
+            while session.produces.front().is_some_and(PendingProduce::is_done) {
                 let produce = session.produces.pop_front().expect("there is a front");
                 if !produce.throttle().is_zero() {
                     session.pause(cx, produce.throttle());
@@ -456,7 +472,7 @@ impl Kafka {
                 cx.send(answer);
             }
             // A worker's acknowledgements must not wait behind its fetch, which may be waiting for them.
-            if let Some((header, Other::ShareFetch(fetch))) = &mut session.other
+            if let Some((header, ExclusiveRequest::ShareFetch(fetch))) = &mut session.other
                 && !session.waiting.is_empty()
             {
                 let answer = fetch.hurry(self, cx, header, &mut session.shares);
@@ -498,10 +514,10 @@ impl Kafka {
 
     /// Logs that a connection is being closed because of an unsupported or malformed request. Logs at most once a
     /// minute for each API key and version.
-    fn log_unserved(&mut self, now: Instant, peer: SocketAddr, why: &Unreadable) {
+    fn log_unserved(&mut self, now: Instant, peer: SocketAddr, why: &UnreadableRequest) {
         let kind = match why {
-            Unreadable::Unsupported { api_key, version } => Some((*api_key, *version)),
-            Unreadable::Malformed(_) | Unreadable::TooLarge { .. } => None,
+            UnreadableRequest::Unsupported { api_key, version } => Some((*api_key, *version)),
+            UnreadableRequest::Malformed(_) | UnreadableRequest::TooLarge { .. } => None,
         };
         let has_room = self.unserved.len() < UNSERVED_MAX || self.unserved.contains_key(&kind);
         if self.unserved.entry(kind.filter(|_| has_room)).or_default().is_due(now) {
@@ -514,18 +530,18 @@ impl Kafka {
         cx: &mut Cx<'_, Self>,
         session: &mut Session,
         frame: &Bytes,
-    ) -> Result<(), Unreadable> {
+    ) -> Result<(), UnreadableRequest> {
         let r = &mut Reader::with_elements_max(frame, self.limits.elements_max);
         let Head { api_key, version, correlation } = Head::decode(r)?;
-        let api = ApiKey::from_wire(api_key).ok_or(Unreadable::Unsupported { api_key, version })?;
+        let api = ApiKey::from_wire(api_key).ok_or(UnreadableRequest::Unsupported { api_key, version })?;
         if api != ApiKey::Produce && frame.len() > self.limits.decoded_bytes_max {
-            return Err(Unreadable::TooLarge {
+            return Err(UnreadableRequest::TooLarge {
                 api_key,
                 bytes: frame.len(),
                 max: self.limits.decoded_bytes_max,
             });
         }
-        let mut header = Header {
+        let mut header = RequestContext {
             conn: cx.conn,
             shard: cx.shard,
             api,
@@ -539,10 +555,10 @@ impl Kafka {
         };
         if !api.supports(version) {
             if api != ApiKey::ApiVersions {
-                return Err(Unreadable::Unsupported { api_key, version });
+                return Err(UnreadableRequest::Unsupported { api_key, version });
             }
             let answer = metadata::api_versions_unsupported(self, header);
-            self.settle(cx, session, &header, Step::Answer(answer));
+            self.settle(cx, session, &header, RequestStep::Answer(answer));
             return Ok(());
         }
         let client_id = Head::decode_rest(r, header.v)?;
@@ -551,7 +567,8 @@ impl Kafka {
             return Ok(());
         }
         if api == ApiKey::Produce {
-            let produce = Produce::start(self, cx, header, r).map_err(|e| e.within("ProduceRequest"))?;
+            let produce =
+                PendingProduce::start(self, cx, header, r).map_err(|e| e.within("ProduceRequest"))?;
             session.is_silent = produce.is_silent();
             session.produces.push_back(produce);
             session.count();
@@ -563,19 +580,26 @@ impl Kafka {
         }
         if let Some(refusal) = policy::refusal(self, cx.view, &header) {
             session.count();
-            self.settle(cx, session, &header, Step::Answer(refusal));
+            self.settle(cx, session, &header, RequestStep::Answer(refusal));
             return Ok(());
         }
         let step = match api {
             ApiKey::Produce => unreachable!("taken up above"),
             ApiKey::Fetch => {
-                let bytes_max = session.meter.as_deref().map_or(usize::MAX, Meter::fetch_bytes_max);
-                Fetch::start(self, cx, &header, r, bytes_max, session.login.expiry())?.boxed(Other::Fetch)
+                let bytes_max = session.meter.as_deref().map_or(usize::MAX, QuotaMeter::fetch_bytes_max);
+                PendingFetch::start(self, cx, &header, r, bytes_max, session.login.expiry())?
+                    .boxed(ExclusiveRequest::Fetch)
             }
-            ApiKey::ListOffsets => Gathering::start(self, cx, &header, r)?.boxed(Other::Offsets),
-            ApiKey::OffsetForLeaderEpoch => Gathering::start(self, cx, &header, r)?.boxed(Other::EpochEnds),
-            ApiKey::DeleteRecords => Gathering::start(self, cx, &header, r)?.boxed(Other::Deletions),
-            ApiKey::Metadata => metadata::start(self, cx, &header, r)?.boxed(Other::Metadata),
+            ApiKey::ListOffsets => {
+                PendingGather::start(self, cx, &header, r)?.boxed(ExclusiveRequest::Offsets)
+            }
+            ApiKey::OffsetForLeaderEpoch => {
+                PendingGather::start(self, cx, &header, r)?.boxed(ExclusiveRequest::EpochEnds)
+            }
+            ApiKey::DeleteRecords => {
+                PendingGather::start(self, cx, &header, r)?.boxed(ExclusiveRequest::Deletions)
+            }
+            ApiKey::Metadata => metadata::start(self, cx, &header, r)?.boxed(ExclusiveRequest::Metadata),
             ApiKey::InitProducerId
             | ApiKey::AddPartitionsToTxn
             | ApiKey::AddOffsetsToTxn
@@ -584,9 +608,11 @@ impl Kafka {
             | ApiKey::TxnOffsetCommit
             | ApiKey::DescribeTransactions
             | ApiKey::ListTransactions => {
-                transactions::start(self, cx, &header, r)?.boxed(Other::Transaction)
+                transactions::start(self, cx, &header, r)?.boxed(ExclusiveRequest::Transaction)
             }
-            ApiKey::DescribeProducers => Gathering::start(self, cx, &header, r)?.boxed(Other::Producers),
+            ApiKey::DescribeProducers => {
+                PendingGather::start(self, cx, &header, r)?.boxed(ExclusiveRequest::Producers)
+            }
             ApiKey::CreateTopics => admin::create_topics(self, cx, &header, r)?.boxed(PendingChange::Topics),
             ApiKey::DeleteTopics => admin::delete_topics(self, cx, &header, r)?.boxed(PendingChange::Topics),
             ApiKey::CreatePartitions => {
@@ -595,29 +621,37 @@ impl Kafka {
             ApiKey::AlterConfigs | ApiKey::IncrementalAlterConfigs => {
                 configs::alter(self, cx, &header, r)?.boxed(PendingChange::Configs)
             }
-            ApiKey::SaslHandshake => Step::Answer(session.login.handshake(self, cx, &header, r)?),
+            ApiKey::SaslHandshake => RequestStep::Answer(session.login.handshake(self, cx, &header, r)?),
             ApiKey::SaslAuthenticate => return Ok(session.login.authenticate(self, cx, &header, r)?),
-            ApiKey::DescribeAcls => Step::Answer(acls::describe(self, cx.view, &header, r)?),
-            ApiKey::CreateAcls => acls::create(self, cx, &header, r)?.boxed(Other::Security),
-            ApiKey::DeleteAcls => acls::delete(self, cx, &header, r)?.boxed(Other::Security),
-            ApiKey::DescribeUserScramCredentials => Step::Answer(users::describe(self, cx.view, &header, r)?),
-            ApiKey::AlterUserScramCredentials => users::alter(self, cx, &header, r)?.boxed(Other::Security),
+            ApiKey::DescribeAcls => RequestStep::Answer(acls::describe(self, cx.view, &header, r)?),
+            ApiKey::CreateAcls => acls::create(self, cx, &header, r)?.boxed(ExclusiveRequest::Security),
+            ApiKey::DeleteAcls => acls::delete(self, cx, &header, r)?.boxed(ExclusiveRequest::Security),
+            ApiKey::DescribeUserScramCredentials => {
+                RequestStep::Answer(users::describe(self, cx.view, &header, r)?)
+            }
+            ApiKey::AlterUserScramCredentials => {
+                users::alter(self, cx, &header, r)?.boxed(ExclusiveRequest::Security)
+            }
             ApiKey::DescribeLogDirs
             | ApiKey::AlterReplicaLogDirs
             | ApiKey::DescribeQuorum
             | ApiKey::UnregisterBroker
-            | ApiKey::UpdateFeatures => operations::start(self, cx, &header, r)?.boxed(Other::Operation),
+            | ApiKey::UpdateFeatures => {
+                operations::start(self, cx, &header, r)?.boxed(ExclusiveRequest::Operation)
+            }
             ApiKey::DescribeTopicPartitions => {
-                Step::Answer(topic_partitions::describe(self, cx.view, &header, r)?)
+                RequestStep::Answer(topic_partitions::describe(self, cx.view, &header, r)?)
             }
-            ApiKey::ListConfigResources => Step::Answer(configs::list(self, cx.view, &header, r)?),
-            ApiKey::DescribeClientQuotas => Step::Answer(quotas::describe(self, cx.view, &header, r)?),
+            ApiKey::ListConfigResources => RequestStep::Answer(configs::list(self, cx.view, &header, r)?),
+            ApiKey::DescribeClientQuotas => RequestStep::Answer(quotas::describe(self, cx.view, &header, r)?),
             ApiKey::AlterClientQuotas => quotas::alter(self, cx, &header, r)?.boxed(PendingChange::Quotas),
-            ApiKey::ElectLeaders => replicas::elect(self, cx, &header, r)?.boxed(Other::Replicas),
+            ApiKey::ElectLeaders => replicas::elect(self, cx, &header, r)?.boxed(ExclusiveRequest::Replicas),
             ApiKey::AlterPartitionReassignments => {
-                replicas::reassign(self, cx, &header, r)?.boxed(Other::Replicas)
+                replicas::reassign(self, cx, &header, r)?.boxed(ExclusiveRequest::Replicas)
             }
-            ApiKey::ListPartitionReassignments => Step::Answer(replicas::list(self, cx.view, &header, r)?),
+            ApiKey::ListPartitionReassignments => {
+                RequestStep::Answer(replicas::list(self, cx.view, &header, r)?)
+            }
             ApiKey::FindCoordinator
             | ApiKey::OffsetCommit
             | ApiKey::OffsetFetch
@@ -631,23 +665,26 @@ impl Kafka {
             | ApiKey::ListGroups
             | ApiKey::DescribeGroups
             | ApiKey::DeleteGroups => {
-                groups::start(self, cx, &header, r, (session.peer, client_id))?.boxed(Other::Group)
+                groups::start(self, cx, &header, r, (session.peer, client_id))?.boxed(ExclusiveRequest::Group)
             }
             ApiKey::ShareFetch | ApiKey::ShareAcknowledge => {
-                let bytes_max = session.meter.as_deref().map_or(usize::MAX, Meter::fetch_bytes_max);
+                let bytes_max = session.meter.as_deref().map_or(usize::MAX, QuotaMeter::fetch_bytes_max);
                 let limits = (bytes_max, session.login.expiry());
-                ShareFetch::start(self, cx, &header, r, &mut session.shares, limits)?.boxed(Other::ShareFetch)
+                ShareFetch::start(self, cx, &header, r, &mut session.shares, limits)?
+                    .boxed(ExclusiveRequest::ShareFetch)
             }
             ApiKey::ShareGroupHeartbeat
             | ApiKey::ShareGroupDescribe
             | ApiKey::DescribeShareGroupOffsets
             | ApiKey::AlterShareGroupOffsets
             | ApiKey::DeleteShareGroupOffsets => {
-                shares::start(self, cx, &header, r, (session.peer, client_id))?.boxed(Other::Share)
+                shares::start(self, cx, &header, r, (session.peer, client_id))?.boxed(ExclusiveRequest::Share)
             }
-            ApiKey::ApiVersions => Step::Answer(metadata::api_versions(cx.view, &header, r)?),
-            ApiKey::DescribeCluster => Step::Answer(metadata::describe_cluster(self, cx.view, &header, r)?),
-            ApiKey::DescribeConfigs => Step::Answer(configs::describe(self, cx.view, &header, r)?),
+            ApiKey::ApiVersions => RequestStep::Answer(metadata::api_versions(cx.view, &header, r)?),
+            ApiKey::DescribeCluster => {
+                RequestStep::Answer(metadata::describe_cluster(self, cx.view, &header, r)?)
+            }
+            ApiKey::DescribeConfigs => RequestStep::Answer(configs::describe(self, cx.view, &header, r)?),
         };
         session.count();
         self.settle(cx, session, &header, step);
@@ -659,7 +696,7 @@ impl Kafka {
         &mut self,
         cx: &mut Cx<'_, Self>,
         session: &mut Session,
-        header: &mut Header,
+        header: &mut RequestContext,
         client_id: Option<&str>,
         r: &Reader<'_>,
     ) -> Result<(), DecodeError> {
@@ -670,7 +707,7 @@ impl Kafka {
         let meter = session.meter.get_or_insert_default();
         let (user, id) = (self.user(cx.conn), client_id.unwrap_or_default());
         let alias = self.clients.of(cx.conn).alias.as_deref();
-        meter.refresh(cx.view, Client { user, alias, id, address: session.peer.ip() });
+        meter.refresh(cx.view, QuotaClient { user, alias, id, address: session.peer.ip() });
         if header.number == 0 && !meter.admits(&self.config, cx.now) {
             session.close(cx, CloseReason::TooMany);
             return Ok(());
@@ -683,9 +720,15 @@ impl Kafka {
         Ok(())
     }
 
-    fn settle(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session, header: &Header, step: Step<Pending>) {
+    fn settle(
+        &mut self,
+        cx: &mut Cx<'_, Self>,
+        session: &mut Session,
+        header: &RequestContext,
+        step: RequestStep<StartedRequest>,
+    ) {
         match step {
-            Step::Answer(parts) if session.changes.is_empty() => {
+            RequestStep::Answer(parts) if session.changes.is_empty() => {
                 self.stats.answered(header.api, cx.now - header.arrived);
                 if let Some(meter) = &session.meter
                     && matches!(header.api, ApiKey::Fetch | ApiKey::ShareFetch)
@@ -695,18 +738,20 @@ impl Kafka {
                 }
                 cx.send(parts);
             }
-            Step::Answer(parts) => session.changes.push(*header, Step::Answer(parts)),
-            Step::Wait(Pending::Change(asked)) => session.changes.push(*header, Step::Wait(asked)),
-            Step::Wait(Pending::Other(other)) => session.other = Some((*header, other)),
+            RequestStep::Answer(parts) => session.changes.push(*header, RequestStep::Answer(parts)),
+            RequestStep::Wait(StartedRequest::Change(asked)) => {
+                session.changes.push(*header, RequestStep::Wait(asked))
+            }
+            RequestStep::Wait(StartedRequest::Other(other)) => session.other = Some((*header, other)),
         }
     }
 
     /// Sends the response to the pending request in `session.other`, such as a waiting Fetch. Does nothing if `answer`
     /// is `None`.
-    fn answer_other(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session, answer: Option<Parts>) {
+    fn answer_other(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session, answer: Option<ResponseParts>) {
         let Some(parts) = answer else { return };
         let Some((header, _)) = session.other.take() else { return };
-        self.settle(cx, session, &header, Step::Answer(parts));
+        self.settle(cx, session, &header, RequestStep::Answer(parts));
     }
 }
 
@@ -728,7 +773,7 @@ impl Session {
 
     /// Forwards a heartbeat that was delayed for batching, if later requests on the connection are waiting for it.
     fn release_heartbeat(&mut self, cx: &mut Cx<'_, Kafka>) {
-        if let Some((header, Other::Group(request))) = &mut self.other
+        if let Some((header, ExclusiveRequest::Group(request))) = &mut self.other
             && request.is_held()
             && !self.waiting.is_empty()
         {
@@ -757,7 +802,7 @@ impl Session {
         self.next = number;
     }
 
-    fn produce(&mut self, number: u64) -> Option<&mut Produce> {
+    fn produce(&mut self, number: u64) -> Option<&mut PendingProduce> {
         if self.other.is_some() {
             return None;
         }
@@ -766,7 +811,7 @@ impl Session {
         self.produces.get_mut(at)
     }
 
-    fn other_numbered(&mut self, number: u64) -> Option<&mut (Header, Other)> {
+    fn other_numbered(&mut self, number: u64) -> Option<&mut (RequestContext, ExclusiveRequest)> {
         self.other.as_mut().filter(|(header, _)| header.number == number)
     }
 

@@ -11,7 +11,7 @@ use super::errors::ErrorCode;
 
 /// Counters for all client sessions of one shard since the shard's start.
 #[derive(Clone, Debug)]
-pub(super) struct Stats {
+pub(super) struct KafkaStats {
     by_api: [Latencies; ApiKey::ALL.len()],
     errors: BTreeMap<(ApiKey, ErrorCode), u64>,
     /// Requests that could not be decoded, or whose API or version is not supported.
@@ -20,7 +20,7 @@ pub(super) struct Stats {
     pub pauses: u64,
 }
 
-impl Default for Stats {
+impl Default for KafkaStats {
     fn default() -> Self {
         Self {
             by_api: std::array::from_fn(|_| Latencies::default()),
@@ -31,7 +31,7 @@ impl Default for Stats {
     }
 }
 
-impl Stats {
+impl KafkaStats {
     pub fn snapshot(&self) -> FrontStats {
         let of_api = |(&api, latencies): (&ApiKey, &Latencies)| RequestStats {
             name: api.name(),
@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn a_latency_is_counted_below_the_next_power_of_two() {
-        let mut stats = Stats::default();
+        let mut stats = KafkaStats::default();
         for (nanos, bucket) in [(0, 0), (999, 0), (1_000, 1), (3_999, 2), (4_000, 3), (u64::MAX, 31)] {
             let before = stats.by_api[ApiKey::Fetch as usize].buckets[bucket];
             stats.answered(ApiKey::Fetch, Duration::from_nanos(nanos));
@@ -86,7 +86,7 @@ mod tests {
 
     #[test]
     fn errors_stand_with_their_api_in_a_snapshot() {
-        let mut stats = Stats::default();
+        let mut stats = KafkaStats::default();
         stats.error(ApiKey::Produce, ErrorCode::RequestTimedOut);
         stats.error(ApiKey::Fetch, ErrorCode::UnknownServerError);
         stats.error(ApiKey::Fetch, ErrorCode::InvalidRecord);

@@ -17,7 +17,7 @@ use super::messages::topic_partitions::{
     Cursor, DescribeTopicPartitionsRequest, DescribeTopicPartitionsResponse,
     DescribeTopicPartitionsResponsePartition as Partition, DescribeTopicPartitionsResponseTopic as Topic,
 };
-use super::request::{Header, Kafka, Parts};
+use super::request::{Kafka, RequestContext, ResponseParts};
 use super::route::Brokers;
 use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
@@ -28,9 +28,9 @@ const PAGE_PARTITIONS_MAX: i32 = 2000;
 pub(super) fn describe(
     kafka: &mut Kafka,
     image: &Image,
-    header: &Header,
+    header: &RequestContext,
     r: &mut Reader<'_>,
-) -> Result<Parts, DecodeError> {
+) -> Result<ResponseParts, DecodeError> {
     let request: DescribeTopicPartitionsRequest = header.body(r)?;
     let brokers = Brokers { image, this: kafka.config.node };
     let named: BTreeSet<&str> = request.topics.iter().map(|topic| topic.name.as_str()).collect();

@@ -5,19 +5,19 @@ pub(crate) mod generated;
 
 #[cfg(all(doctest, feature = "node"))]
 #[doc = include_str!("../../README.md")]
-struct Readme;
+struct ReadmeDoctests;
 
 #[cfg(all(doctest, feature = "node"))]
 #[doc = include_str!("../../docs/embed.md")]
-struct Embed;
+struct EmbedDoctests;
 
 #[cfg(all(doctest, feature = "node"))]
 #[doc = include_str!("../../docs/services.md")]
-struct Services;
+struct ServicesDoctests;
 
 #[cfg(all(doctest, feature = "node"))]
 #[doc = include_str!("../../docs/queues.md")]
-struct Queues;
+struct QueuesDoctests;
 
 #[cfg(all(doctest, feature = "cli"))]
 #[doc = include_str!("../../docs/protocols.md")]

@@ -18,7 +18,7 @@ pub struct Balance {
     /// The partitions whose nodes a person has chosen.
     pub pinned: OrdSet<PartitionId>,
     /// The reassignments in progress that the planner has chosen.
-    pub moves: OrdMap<PartitionId, Move>,
+    pub moves: OrdMap<PartitionId, BalanceMove>,
 }
 
 impl Balance {
@@ -42,15 +42,15 @@ pub enum BalanceChange {
         is_pinned: bool,
     },
     /// Begins or changes a reassignment, and pins nothing.
-    Move(PartitionId, Move),
+    Move(PartitionId, BalanceMove),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct Move {
+pub struct BalanceMove {
     /// The replicas afterwards, the preferred leader first.
     pub replicas: Vec<NodeId>,
-    pub reason: Reason,
+    pub reason: MoveReason,
     /// The controller's term and the partition epoch for which the balancer has decided. The move is refused if either
     /// has changed. `None` for an operator's command.
     pub automatic: Option<(u64, PartitionEpoch)>,
@@ -58,8 +58,8 @@ pub struct Move {
     pub bytes_per_second: Option<u64>,
 }
 
-impl Move {
-    pub fn new(replicas: Vec<NodeId>, reason: Reason) -> Self {
+impl BalanceMove {
+    pub fn new(replicas: Vec<NodeId>, reason: MoveReason) -> Self {
         Self { replicas, reason, automatic: None, bytes_per_second: None }
     }
 }
@@ -68,7 +68,7 @@ impl Move {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
-pub enum Reason {
+pub enum MoveReason {
     Dead(NodeId),
     DiskFull(NodeId),
     Racks,
@@ -91,7 +91,7 @@ pub enum Measure {
     Leaders,
 }
 
-impl Reason {
+impl MoveReason {
     /// Whether records are at risk until the move is made.
     pub fn is_urgent(self) -> bool {
         matches!(self, Self::Dead(_) | Self::DiskFull(_))
@@ -103,7 +103,7 @@ impl Reason {
     }
 }
 
-impl fmt::Display for Reason {
+impl fmt::Display for MoveReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Dead(node) => write!(f, "node {node} is dead"),

@@ -28,13 +28,13 @@ impl ClusterId {
 
     /// Returns the id's text. Prefer `to_string`: this method interns the text of each distinct id and never frees it.
     pub fn as_str(&self) -> &str {
-        struct Interned {
+        struct InternedClusterId {
             id: ClusterId,
             text: String,
-            next: OnceLock<Box<Interned>>,
+            next: OnceLock<Box<InternedClusterId>>,
         }
-        static FIRST: OnceLock<Box<Interned>> = OnceLock::new();
-        let new = || Box::new(Interned { id: *self, text: self.to_string(), next: OnceLock::new() });
+        static FIRST: OnceLock<Box<InternedClusterId>> = OnceLock::new();
+        let new = || Box::new(InternedClusterId { id: *self, text: self.to_string(), next: OnceLock::new() });
         let mut known = FIRST.get_or_init(new);
         while known.id != *self {
             known = known.next.get_or_init(new);

@@ -26,7 +26,7 @@ const HOUR_MS: u64 = 60 * 60 * 1000;
 pub type GroupConfig = BTreeMap<String, String>;
 
 #[derive(Debug)]
-enum Allowed {
+enum GroupSettingValues {
     Number(RangeInclusive<u64>),
     Flag,
     OneOf([&'static str; 2]),
@@ -41,16 +41,21 @@ pub struct Setting {
     pub name: &'static str,
     /// For the consumer protocol, the node's configuration replaces it.
     pub default: &'static str,
-    allowed: Allowed,
+    allowed: GroupSettingValues,
     /// What it means.
     pub doc: &'static str,
 }
 
-const fn row(name: &'static str, default: &'static str, allowed: Allowed, doc: &'static str) -> Setting {
+const fn row(
+    name: &'static str,
+    default: &'static str,
+    allowed: GroupSettingValues,
+    doc: &'static str,
+) -> Setting {
     Setting { name, default, allowed, doc }
 }
 
-use Allowed::{Flag, Number};
+use GroupSettingValues::{Flag, Number};
 
 /// All settings, by name.
 #[rustfmt::skip]
@@ -58,16 +63,16 @@ pub const SETTINGS: [Setting; 17] = [
     row("consumer.heartbeat.interval.ms", "5000", Number(100..=HOUR_MS), "How often a member of a consumer group reports."),
     row("consumer.session.timeout.ms", "45000", Number(1000..=HOUR_MS), "How long a member of a consumer group may be silent."),
     row(COPIES_RECORD, "false", Flag, "Whether a dead letter has the record's key, value and headers."),
-    row(DEAD_LETTERS, "", Allowed::Topic, "The topic that is told of records which were rejected or delivered too often."),
+    row(DEAD_LETTERS, "", GroupSettingValues::Topic, "The topic that is told of records which were rejected or delivered too often."),
     row("highwater.share.deliver.at.enable", "false", Flag, "Whether a record waits for the time in its header highwater-deliver-at."),
     row("highwater.share.fair.enable", "true", Flag, "Whether locks and waiting records are divided among the workers."),
-    row("highwater.share.order", "none", Allowed::OneOf(["none", "key"]), "With key, a record waits until the earlier ones of its key are finished."),
+    row("highwater.share.order", "none", GroupSettingValues::OneOf(["none", "key"]), "With key, a record waits until the earlier ones of its key are finished."),
     row("highwater.share.retry.backoff.max.ms", "900000", Number(0..=24 * HOUR_MS), "The longest wait before a record is delivered again."),
     row("highwater.share.retry.backoff.ms", "0", Number(0..=24 * HOUR_MS), "The wait before a second delivery. It doubles with each further one."),
-    row("share.auto.offset.reset", "latest", Allowed::Reset, "Where the group begins in a topic that is new to it."),
+    row("share.auto.offset.reset", "latest", GroupSettingValues::Reset, "Where the group begins in a topic that is new to it."),
     row("share.delivery.count.limit", "5", Number(1..=1000), "How often a record is delivered at most."),
     row("share.heartbeat.interval.ms", "5000", Number(100..=HOUR_MS), "How often a member of a share group reports."),
-    row("share.isolation.level", "read_uncommitted", Allowed::OneOf(["read_committed", "read_uncommitted"]), "Whether records of transactions wait for their commit."),
+    row("share.isolation.level", "read_uncommitted", GroupSettingValues::OneOf(["read_committed", "read_uncommitted"]), "Whether records of transactions wait for their commit."),
     row("share.partition.max.record.locks", "2000", Number(1..=30_000), "How many records of a partition can be with workers at once."),
     row("share.record.lock.duration.ms", "30000", Number(1000..=12 * HOUR_MS), "How long a worker has for a record."),
     row("share.renew.acknowledge.enable", "true", Flag, "Whether a worker can renew a lock."),
@@ -127,9 +132,11 @@ impl Setting {
         match &self.allowed {
             Number(range) => format!("a number from {} to {}", range.start(), range.end()),
             Flag => "true or false".into(),
-            Allowed::OneOf(words) => words.join(" or "),
-            Allowed::Reset => "earliest, latest, or a time such as by_duration:PT1H".into(),
-            Allowed::Topic => format!("the name of a topic that begins with '{DEAD_LETTERS_PREFIX}'"),
+            GroupSettingValues::OneOf(words) => words.join(" or "),
+            GroupSettingValues::Reset => "earliest, latest, or a time such as by_duration:PT1H".into(),
+            GroupSettingValues::Topic => {
+                format!("the name of a topic that begins with '{DEAD_LETTERS_PREFIX}'")
+            }
         }
     }
 
@@ -137,9 +144,9 @@ impl Setting {
         let is_valid = match &self.allowed {
             Number(range) => value.parse().is_ok_and(|number| range.contains(&number)),
             Flag => value.parse::<bool>().is_ok(),
-            Allowed::OneOf(words) => words.contains(&value),
-            Allowed::Reset => Reset::parse(value).is_some(),
-            Allowed::Topic => {
+            GroupSettingValues::OneOf(words) => words.contains(&value),
+            GroupSettingValues::Reset => Reset::parse(value).is_some(),
+            GroupSettingValues::Topic => {
                 value.is_empty()
                     || value.starts_with(DEAD_LETTERS_PREFIX) && crate::topic_name::check(value).is_ok()
             }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use highwater_shards::ids::PartitionId;
-use highwater_shards::tier::Tiered;
+use highwater_shards::tier::TieredRange;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 
@@ -21,13 +21,13 @@ impl Image {
 
     /// Returns what a shard needs of a partition's history, or `None` if its topic is not tiered.
     #[doc(hidden)]
-    pub fn tiered(&self, partition: PartitionId) -> Option<Tiered> {
+    pub fn tiered(&self, partition: PartitionId) -> Option<TieredRange> {
         let shelf = self.tiers.shelves.get(&partition.topic)?;
         let (topic, none) = (self.topic_by_id(partition.topic)?, History::default());
         let history = shelf.histories.get(&partition.index).map_or(&none, |history| history);
         let live = &history.spans[history.spans.partition_point(|span| span.end <= history.start)..];
         let first = live.first().filter(|span| span.base == history.start || span.epochs.0 == span.epochs.1);
-        Some(Tiered {
+        Some(TieredRange {
             start: history.start,
             end: history.end(),
             first_epoch: first.map(|span| span.epochs.0),

@@ -11,19 +11,19 @@ use super::topic_config::{
     ConfigEntry, ConfigKind, ConfigSource, InvalidSetting, broker_name, elsewhere, shorten,
 };
 
-struct Setting {
+struct NodeSetting {
     name: &'static str,
     doc: &'static str,
 }
 
 /// The replication throttles that Kafka's tools set on every broker before a reassignment.
-const SETTINGS: [Setting; 2] = [
-    Setting {
+const SETTINGS: [NodeSetting; 2] = [
+    NodeSetting {
         name: FOLLOWER_RATE,
         doc: "The bytes per second that this node's throttled replicas receive while they are outside the ISR. -1 \
               means no limit.",
     },
-    Setting {
+    NodeSetting {
         name: LEADER_RATE,
         doc: "The bytes per second that this node's throttled replicas send to followers outside the ISR. -1 means \
               no limit.",
@@ -37,7 +37,7 @@ pub fn names() -> impl Iterator<Item = &'static str> {
 
 const DEFAULT: &str = "-1";
 
-fn setting(name: &str) -> Result<&'static Setting, InvalidSetting> {
+fn setting(name: &str) -> Result<&'static NodeSetting, InvalidSetting> {
     let found = SETTINGS.iter().find(|s| s.name == name);
     found.ok_or_else(|| match is_topic_default(name) || super::topic_config::names().any(|own| own == name) {
         true => InvalidSetting::NotOfNode { name: shorten(name) },

@@ -32,13 +32,13 @@ use super::tiers::Tiers;
 const SNAPSHOT: Schema = Schema { name: "metadata snapshot", kind: 2, schema: 11 };
 /// The snapshot schema used while the feature level is below [`FeatureLevel::BALANCE`]. It lacks [`Balance`].
 const WITHOUT_BALANCE: Schema = Schema { schema: 10, ..SNAPSHOT };
-/// The snapshot schema used while the feature level is below [`FeatureLevel::VETO`]. It lacks [`Vetoes`].
+/// The snapshot schema used while the feature level is below [`FeatureLevel::VETO`]. It lacks [`StoredVetoes`].
 const WITHOUT_VETOES: Schema = Schema { schema: 9, ..SNAPSHOT };
 /// The snapshot schema used while the feature level is below [`FeatureLevel::TIERS`]. It lacks [`Tiers`].
 const WITHOUT_TIERS: Schema = Schema { schema: 8, ..SNAPSHOT };
-/// The snapshot schema used while the feature level is below [`FeatureLevel::QUEUES`]. It lacks [`Queues`].
+/// The snapshot schema used while the feature level is below [`FeatureLevel::QUEUES`]. It lacks [`StoredShareGroups`].
 const WITHOUT_QUEUES: Schema = Schema { schema: 7, ..SNAPSHOT };
-/// The snapshot schema used while the feature level is below [`FeatureLevel::QUORUM`]. It lacks [`Assured`].
+/// The snapshot schema used while the feature level is below [`FeatureLevel::QUORUM`]. It lacks [`StoredAssuredCopies`].
 const WITHOUT_QUORUM: Schema = Schema { schema: 6, ..SNAPSHOT };
 /// The snapshot schema used while the feature level is below 5. It lacks the [`Level5`] fields.
 const WITHOUT_LEVEL_5: Schema = Schema { schema: 5, ..SNAPSHOT };
@@ -49,24 +49,24 @@ const WITHOUT_STORE: Schema = Schema { schema: 4, ..SNAPSHOT };
 const WITHOUT_GROUPS: Schema = Schema { schema: 3, ..SNAPSHOT };
 
 #[derive(Serialize, Deserialize)]
-struct Snapshot {
+struct StoredImage {
     revision: Revision,
     cluster_id: String,
     controller: Option<NodeId>,
     controller_term: u64,
     feature_level: FeatureLevel,
-    nodes: Vec<Node>,
+    nodes: Vec<StoredNode>,
     cluster_config: BTreeMap<String, String>,
     producer_id_next: ProducerId,
     topics: Vec<StoredTopic>,
     staged: Vec<StoredStage>,
 }
 
-/// Version 4 of the snapshot format, which adds consumer groups to version 3 ([`Snapshot`]). The groups are sorted by
+/// Version 4 of the snapshot format, which adds consumer groups to version 3 ([`StoredImage`]). The groups are sorted by
 /// name.
 #[derive(Serialize, Deserialize)]
 struct WithGroups {
-    snapshot: Snapshot,
+    snapshot: StoredImage,
     groups: Vec<(String, StoredGroup)>,
 }
 
@@ -88,16 +88,16 @@ struct Level5 {
 }
 
 /// The partitions with fewer assured copies than are wanted. They are encoded after the [`Level5`] fields.
-type Assured = Vec<(PartitionId, usize)>;
+type StoredAssuredCopies = Vec<(PartitionId, usize)>;
 
-/// The share groups, and the settings of groups. They are encoded after [`Assured`].
-type Queues = (Vec<(Arc<str>, Arc<ShareGroup>)>, Vec<(Arc<str>, Arc<GroupConfig>)>);
+/// The share groups, and the settings of groups. They are encoded after [`StoredAssuredCopies`].
+type StoredShareGroups = (Vec<(Arc<str>, Arc<ShareGroup>)>, Vec<(Arc<str>, Arc<GroupConfig>)>);
 
 /// The last veto of each partition that had one. They are encoded after [`Tiers`].
-type Vetoes = Vec<(PartitionId, (LeaderEpoch, Veto))>;
+type StoredVetoes = Vec<(PartitionId, (LeaderEpoch, Veto))>;
 
 #[derive(Serialize, Deserialize)]
-struct Node {
+struct StoredNode {
     id: NodeId,
     incarnation: Incarnation,
     epoch: RegistrationEpoch,
@@ -146,7 +146,7 @@ struct StoredStage {
 /// Encodes the image as a snapshot, wrapped in an `envelope` header. Uses the newest schema version that the cluster's
 /// feature level allows.
 pub fn encode(image: &Image) -> Vec<u8> {
-    let nodes = image.nodes.values().map(|node| Node {
+    let nodes = image.nodes.values().map(|node| StoredNode {
         id: node.id,
         incarnation: node.incarnation,
         epoch: node.epoch,
@@ -188,7 +188,7 @@ pub fn encode(image: &Image) -> Vec<u8> {
         topic: staged.topic,
         replicas: staged.replicas.iter().cloned().collect(),
     });
-    let snapshot = Snapshot {
+    let snapshot = StoredImage {
         revision: image.revision,
         cluster_id: image.cluster_id.to_string(),
         controller: image.controller,
@@ -221,11 +221,11 @@ pub fn encode(image: &Image) -> Vec<u8> {
     if image.feature_level < FeatureLevel::QUORUM {
         return envelope::seal(WITHOUT_QUORUM, &(rest, level_5));
     }
-    let assured = Assured::from_iter(image.assured.clone());
+    let assured = StoredAssuredCopies::from_iter(image.assured.clone());
     if image.feature_level < FeatureLevel::QUEUES {
         return envelope::seal(WITHOUT_QUEUES, &(rest, level_5, assured));
     }
-    let queues: Queues =
+    let queues: StoredShareGroups =
         (Vec::from_iter(image.share_groups.clone()), Vec::from_iter(image.group_configs.clone()));
     if image.feature_level < FeatureLevel::TIERS {
         return envelope::seal(WITHOUT_TIERS, &(rest, level_5, assured, queues));
@@ -234,7 +234,7 @@ pub fn encode(image: &Image) -> Vec<u8> {
     if image.feature_level < FeatureLevel::VETO {
         return envelope::seal(WITHOUT_VETOES, &(rest, &image.tiers));
     }
-    let rest = (rest, &image.tiers, Vetoes::from_iter(image.vetoes.clone()));
+    let rest = (rest, &image.tiers, StoredVetoes::from_iter(image.vetoes.clone()));
     if image.feature_level < FeatureLevel::BALANCE {
         return envelope::seal(WITHOUT_BALANCE, &rest);
     }
@@ -242,15 +242,17 @@ pub fn encode(image: &Image) -> Vec<u8> {
 }
 
 /// Decodes a snapshot of schema 8 or older. Fields that an older version lacks are left empty.
-fn open_without_tiers(bytes: &[u8]) -> Result<(WithStore, Level5, Assured, Queues), EnvelopeError> {
+fn open_without_tiers(
+    bytes: &[u8],
+) -> Result<(WithStore, Level5, StoredAssuredCopies, StoredShareGroups), EnvelopeError> {
     let older = match envelope::open(WITHOUT_TIERS, bytes) {
         Err(EnvelopeError::Newer { found, .. }) if found == WITHOUT_QUEUES.schema => {
             let (rest, level_5, assured) = envelope::open(WITHOUT_QUEUES, bytes)?;
-            return Ok((rest, level_5, assured, Queues::default()));
+            return Ok((rest, level_5, assured, StoredShareGroups::default()));
         }
         Err(EnvelopeError::Newer { found, .. }) if found == WITHOUT_QUORUM.schema => {
             let (rest, level_5) = envelope::open(WITHOUT_QUORUM, bytes)?;
-            return Ok((rest, level_5, Assured::new(), Queues::default()));
+            return Ok((rest, level_5, StoredAssuredCopies::new(), StoredShareGroups::default()));
         }
         Err(EnvelopeError::Newer { found, .. }) if found == WITHOUT_LEVEL_5.schema => {
             envelope::open(WITHOUT_LEVEL_5, bytes)?
@@ -263,7 +265,7 @@ fn open_without_tiers(bytes: &[u8]) -> Result<(WithStore, Level5, Assured, Queue
         }
         opened => return opened,
     };
-    Ok((older, Level5::default(), Assured::new(), Queues::default()))
+    Ok((older, Level5::default(), StoredAssuredCopies::new(), StoredShareGroups::default()))
 }
 
 /// Decodes the cluster metadata from the output of [`encode`]. A snapshot does not include this node's assignment of
@@ -275,10 +277,10 @@ pub fn decode(bytes: &[u8]) -> Result<Image, EnvelopeError> {
         }
         Err(EnvelopeError::Newer { found, .. }) if found == WITHOUT_VETOES.schema => {
             let (rest, tiers) = envelope::open(WITHOUT_VETOES, bytes)?;
-            ((rest, tiers, Vetoes::new()), Balance::default())
+            ((rest, tiers, StoredVetoes::new()), Balance::default())
         }
         Err(EnvelopeError::Newer { found, .. }) if found < SNAPSHOT.schema => {
-            ((open_without_tiers(bytes)?, Tiers::default(), Vetoes::new()), Balance::default())
+            ((open_without_tiers(bytes)?, Tiers::default(), StoredVetoes::new()), Balance::default())
         }
         opened => opened?,
     };

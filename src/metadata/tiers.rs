@@ -11,6 +11,10 @@ use highwater_shards::ids::{
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
+// The name that released versions have for this type.
+#[doc(hidden)]
+pub use self::TieredTopic as Shelf;
+
 /// So many spans are folded into a page. A history then keeps at most twice as many of each level in the metadata.
 pub const PAGE_SPANS: usize = 16;
 /// The most items in one [`Change`].
@@ -115,7 +119,7 @@ where
 
 /// The histories of one topic.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
-pub struct Shelf {
+pub struct TieredTopic {
     pub folder: Folder,
     #[serde(deserialize_with = "read_map")]
     pub histories: OrdMap<PartitionIndex, Arc<History>>,
@@ -150,10 +154,10 @@ pub enum Garbage {
 pub struct Tiers {
     /// One for each tiered topic.
     #[serde(deserialize_with = "read_map")]
-    pub shelves: OrdMap<TopicId, Shelf>,
+    pub shelves: OrdMap<TopicId, TieredTopic>,
     /// Restored histories whose topics are not created yet, by name.
     #[serde(deserialize_with = "read_map")]
-    pub awaited: OrdMap<String, Shelf>,
+    pub awaited: OrdMap<String, TieredTopic>,
     #[serde(deserialize_with = "read_map")]
     pub intents: OrdMap<u64, Intent>,
     /// Each may be deleted once the bucket has a manifest of this revision, which no longer needs it.

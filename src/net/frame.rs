@@ -30,7 +30,7 @@ pub const FRAME_OVERHEAD: usize = HEADER_LEN + TAG_LEN;
 const HEADER_LEN: usize = 24;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Type {
+pub enum FrameType {
     Call = 1,
     Answer = 2,
     Refusal = 3,
@@ -39,9 +39,9 @@ pub enum Type {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Header {
+pub struct RpcFrameHeader {
     pub chunk_len: usize,
-    pub what: Type,
+    pub what: FrameType,
     pub class: Class,
     pub kind: u16,
     pub call: u64,
@@ -52,7 +52,7 @@ pub struct Header {
 /// The other end violated the protocol, or its bytes were modified in transit. The connection has to be closed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum FrameError {
+pub enum RpcFrameError {
     #[error("a frame was altered in transit, or arrived out of order")]
     Tag,
     #[error("a frame is longer than the protocol allows")]
@@ -63,15 +63,15 @@ pub enum FrameError {
     Chunk,
 }
 
-impl From<BadTag> for FrameError {
+impl From<BadTag> for RpcFrameError {
     fn from(_: BadTag) -> Self {
         Self::Tag
     }
 }
 
-impl Header {
+impl RpcFrameHeader {
     /// Returns the header of a frame without a body.
-    pub fn bare(what: Type) -> Self {
+    pub fn bare(what: FrameType) -> Self {
         Self { chunk_len: 0, what, class: Class::Urgent, kind: 0, call: 0, body_len: 0, at: 0 }
     }
 
@@ -88,16 +88,16 @@ impl Header {
         bytes
     }
 
-    fn decode(bytes: &[u8; HEADER_LEN]) -> Result<Self, FrameError> {
+    fn decode(bytes: &[u8; HEADER_LEN]) -> Result<Self, RpcFrameError> {
         let what = match bytes[4] {
-            1 => Type::Call,
-            2 => Type::Answer,
-            3 => Type::Refusal,
-            4 => Type::Ping,
-            5 => Type::Pong,
-            _ => return Err(FrameError::Unknown),
+            1 => FrameType::Call,
+            2 => FrameType::Answer,
+            3 => FrameType::Refusal,
+            4 => FrameType::Ping,
+            5 => FrameType::Pong,
+            _ => return Err(RpcFrameError::Unknown),
         };
-        let class = *Class::ALL.get(usize::from(bytes[5])).ok_or(FrameError::Unknown)?;
+        let class = *Class::ALL.get(usize::from(bytes[5])).ok_or(RpcFrameError::Unknown)?;
         let u32_at = |at: usize| {
             let n = u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
             usize::try_from(n).expect("a usize has 32 bits at least")
@@ -116,7 +116,7 @@ impl Header {
 
 /// Appends a frame with this header and chunk to `out`. Frames must be sent in the order in which they are sealed:
 /// `key` gives each frame a sequence number, and each frame's authentication tag covers that number.
-pub fn seal(header: &Header, chunk: &[u8], key: &mut FrameKey, out: &mut Vec<u8>) {
+pub fn seal(header: &RpcFrameHeader, chunk: &[u8], key: &mut FrameKey, out: &mut Vec<u8>) {
     assert!(chunk.len() == header.chunk_len && chunk.len() <= CHUNK_MAX);
     let start = out.len();
     out.extend_from_slice(&header.encode());
@@ -129,8 +129,8 @@ pub fn seal(header: &Header, chunk: &[u8], key: &mut FrameKey, out: &mut Vec<u8>
 
 /// A received frame. Its authentication tag, if it has one, was verified.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Opened<'a> {
-    pub header: Header,
+pub struct VerifiedFrame<'a> {
+    pub header: RpcFrameHeader,
     pub chunk: &'a [u8],
     /// Length of the whole frame, in bytes.
     pub used: usize,
@@ -138,11 +138,11 @@ pub struct Opened<'a> {
 
 /// Verifies the frame at the beginning of `bytes`. Returns `None` while the
 /// frame is incomplete. After an error, the connection has to be closed.
-pub fn open<'a>(bytes: &'a [u8], key: &mut FrameKey) -> Result<Option<Opened<'a>>, FrameError> {
+pub fn open<'a>(bytes: &'a [u8], key: &mut FrameKey) -> Result<Option<VerifiedFrame<'a>>, RpcFrameError> {
     let Some((len, _)) = bytes.split_first_chunk::<4>() else { return Ok(None) };
     let chunk_len = usize::try_from(u32::from_le_bytes(*len)).unwrap_or(usize::MAX);
     if chunk_len > CHUNK_MAX {
-        return Err(FrameError::TooLong);
+        return Err(RpcFrameError::TooLong);
     }
     let overhead = if key.has_tags() { FRAME_OVERHEAD } else { HEADER_LEN };
     let Some(frame) = bytes.get(..chunk_len + overhead) else { return Ok(None) };
@@ -151,13 +151,13 @@ pub fn open<'a>(bytes: &'a [u8], key: &mut FrameKey) -> Result<Option<Opened<'a>
         key.verify(signed, tag)?;
     }
     let (header, chunk) = signed.split_first_chunk().expect("the header is part of it");
-    Ok(Some(Opened { header: Header::decode(header)?, chunk, used: frame.len() }))
+    Ok(Some(VerifiedFrame { header: RpcFrameHeader::decode(header)?, chunk, used: frame.len() }))
 }
 
 /// A message whose chunks have all arrived.
 #[derive(PartialEq, Eq, Debug)]
-pub struct Message {
-    pub what: Type,
+pub struct RpcMessage {
+    pub what: FrameType,
     pub class: Class,
     pub kind: u16,
     pub call: u64,
@@ -169,11 +169,11 @@ pub struct Message {
 /// the receiver declines.
 #[derive(Default)]
 pub struct Assembler {
-    unfinished: [Option<Unfinished>; 3],
+    unfinished: [Option<PartialMessage>; 3],
 }
 
-struct Unfinished {
-    first: Header,
+struct PartialMessage {
+    first: RpcFrameHeader,
     come: usize,
     /// The chunks that have arrived, or `None` if the body is discarded.
     body: Option<BytesMut>,
@@ -184,19 +184,19 @@ impl Assembler {
     /// the first chunk. If it returns `false`, the message is returned without its body.
     pub fn add(
         &mut self,
-        header: &Header,
+        header: &RpcFrameHeader,
         chunk: &[u8],
-        wanted: impl FnOnce(&Header) -> bool,
-    ) -> Result<Option<Message>, FrameError> {
+        wanted: impl FnOnce(&RpcFrameHeader) -> bool,
+    ) -> Result<Option<RpcMessage>, RpcFrameError> {
         assert_eq!(chunk.len(), header.chunk_len);
         let slot = &mut self.unfinished[header.class as usize];
         let body_goes_on = header.at.checked_add(chunk.len()).is_some_and(|end| end <= header.body_len);
         if !body_goes_on || header.body_len > BODY_MAX {
-            return Err(FrameError::Chunk);
+            return Err(RpcFrameError::Chunk);
         }
         let Some(unfinished) = slot else {
             if header.at != 0 || (chunk.is_empty() && header.body_len > 0) {
-                return Err(FrameError::Chunk);
+                return Err(RpcFrameError::Chunk);
             }
             let wanted = wanted(header);
             if chunk.len() == header.body_len {
@@ -210,12 +210,13 @@ impl Assembler {
                 body.extend_from_slice(chunk);
                 body
             });
-            *slot = Some(Unfinished { first: *header, come: chunk.len(), body });
+            *slot = Some(PartialMessage { first: *header, come: chunk.len(), body });
             return Ok(None);
         };
-        let expected = Header { chunk_len: header.chunk_len, at: unfinished.come, ..unfinished.first };
+        let expected =
+            RpcFrameHeader { chunk_len: header.chunk_len, at: unfinished.come, ..unfinished.first };
         if *header != expected || chunk.is_empty() {
-            return Err(FrameError::Chunk);
+            return Err(RpcFrameError::Chunk);
         }
         unfinished.come += chunk.len();
         if let Some(body) = &mut unfinished.body {
@@ -229,9 +230,9 @@ impl Assembler {
     }
 }
 
-fn message(header: &Header, body: Option<Bytes>) -> Message {
-    let Header { what, class, kind, call, .. } = *header;
-    Message { what, class, kind, call, body }
+fn message(header: &RpcFrameHeader, body: Option<Bytes>) -> RpcMessage {
+    let RpcFrameHeader { what, class, kind, call, .. } = *header;
+    RpcMessage { what, class, kind, call, body }
 }
 
 #[cfg(test)]
@@ -242,8 +243,8 @@ mod tests {
     use super::*;
     use crate::auth::session::tests::pair;
 
-    fn call(class: Class, call: u64, chunk_len: usize, body_len: usize, at: usize) -> Header {
-        Header { chunk_len, what: Type::Call, class, kind: 0x0101, call, body_len, at }
+    fn call(class: Class, call: u64, chunk_len: usize, body_len: usize, at: usize) -> RpcFrameHeader {
+        RpcFrameHeader { chunk_len, what: FrameType::Call, class, kind: 0x0101, call, body_len, at }
     }
 
     /// Returns three frames of different lengths.
@@ -258,11 +259,11 @@ mod tests {
     }
 
     /// Returns the call numbers of the accepted frames, and the error that stopped decoding, if any.
-    fn take(mut bytes: &[u8], key: &mut FrameKey) -> (Vec<u64>, Result<(), FrameError>) {
+    fn take(mut bytes: &[u8], key: &mut FrameKey) -> (Vec<u64>, Result<(), RpcFrameError>) {
         let mut calls = Vec::new();
         loop {
             match open(bytes, key) {
-                Ok(Some(Opened { header, used, .. })) => {
+                Ok(Some(VerifiedFrame { header, used, .. })) => {
                     calls.push(header.call);
                     bytes = &bytes[used..];
                 }
@@ -316,7 +317,7 @@ mod tests {
             let frames = frames(&mut a.send);
             let bytes = order.iter().map(|at| frames[*at].clone()).collect::<Vec<_>>().concat();
             let (calls, end) = take(&bytes, &mut b.receive);
-            assert_eq!((calls.len(), end), (pass, Err(FrameError::Tag)), "{order:?}");
+            assert_eq!((calls.len(), end), (pass, Err(RpcFrameError::Tag)), "{order:?}");
         }
     }
 
@@ -336,8 +337,8 @@ mod tests {
     fn a_frame_longer_than_the_protocol_allows_is_refused_by_its_first_four_bytes() {
         let (_, mut b) = pair();
         let len = u32::try_from(CHUNK_MAX + 1).unwrap();
-        assert_eq!(open(&len.to_le_bytes(), &mut b.receive), Err(FrameError::TooLong));
-        assert_eq!(open(&[0xff; 64], &mut b.receive), Err(FrameError::TooLong));
+        assert_eq!(open(&len.to_le_bytes(), &mut b.receive), Err(RpcFrameError::TooLong));
+        assert_eq!(open(&[0xff; 64], &mut b.receive), Err(RpcFrameError::TooLong));
     }
 
     #[test]
@@ -374,7 +375,7 @@ mod tests {
             bytes[16..20].copy_from_slice(&u32::try_from(body_len).unwrap().to_le_bytes());
             let at = pick(&[0, 0, 5, 5, CHUNK_MAX, u32::MAX as usize]);
             bytes[20..24].copy_from_slice(&u32::try_from(at).unwrap().to_le_bytes());
-            let Ok(header) = Header::decode(&bytes) else { continue };
+            let Ok(header) = RpcFrameHeader::decode(&bytes) else { continue };
             match assembler.add(&header, &chunk[..header.chunk_len], |_| true) {
                 Ok(Some(message)) => {
                     assert_eq!(message.body.unwrap().len(), header.body_len);
@@ -396,13 +397,17 @@ mod tests {
     #[test]
     fn a_body_is_put_together_from_its_chunks_while_more_urgent_ones_pass() {
         let mut assembler = Assembler::default();
-        let mut add = |header: Header, chunk: &[u8]| assembler.add(&header, chunk, |_| true);
+        let mut add = |header: RpcFrameHeader, chunk: &[u8]| assembler.add(&header, chunk, |_| true);
         assert_eq!(add(call(Class::Bulk, 1, 3, 5, 0), b"abc"), Ok(None));
         let urgent = add(call(Class::Urgent, 2, 1, 1, 0), b"x").unwrap().unwrap();
         assert_eq!((urgent.call, urgent.body.as_deref()), (2, Some(&b"x"[..])));
         let bulk = add(call(Class::Bulk, 1, 2, 5, 3), b"de").unwrap().unwrap();
         assert_eq!((bulk.call, bulk.body.as_deref()), (1, Some(&b"abcde"[..])));
-        assert_eq!(add(call(Class::Bulk, 1, 2, 5, 3), b"de"), Err(FrameError::Chunk), "it has no beginning");
+        assert_eq!(
+            add(call(Class::Bulk, 1, 2, 5, 3), b"de"),
+            Err(RpcFrameError::Chunk),
+            "it has no beginning"
+        );
     }
 
     #[test]

@@ -162,17 +162,17 @@ pub struct Incoming {
     /// The encoded request, which the network does not interpret.
     pub body: Bytes,
     peer: Option<Rc<PeerIdentity>>,
-    reply: Option<Reply>,
+    reply: Option<ReplyFn>,
 }
 
 /// A function that sends the response to a call, or the reason for its refusal.
-type Reply = Box<dyn FnOnce(Result<Bytes, String>)>;
+type ReplyFn = Box<dyn FnOnce(Result<Bytes, String>)>;
 
 impl Incoming {
     /// Creates a call for an in-process [`Network`]. Returns the call and the channel on which its response arrives.
     pub fn new(from: NodeId, kind: u16, body: Bytes) -> (Self, oneshot::Receiver<Result<Bytes, String>>) {
         let (reply, answered) = oneshot::channel();
-        let reply: Reply = Box::new(move |answer| {
+        let reply: ReplyFn = Box::new(move |answer| {
             // This fails if the caller has given up, which does not matter.
             let _ = reply.send(answer);
         });

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::Class;
 use super::auth::session::FrameKey;
-use super::frame::{self, CHUNK_MAX, FRAME_MAX, FRAME_OVERHEAD, Header, Type};
+use super::frame::{self, CHUNK_MAX, FRAME_MAX, FRAME_OVERHEAD, FrameType, RpcFrameHeader};
 
 /// Smallest chunk, in bytes, that is split off a message body to fill the rest of the send buffer. If less room is
 /// left, the body waits for the next write.
@@ -21,8 +21,8 @@ const COST_OF_ONE: usize = 64;
 
 /// A queued body, with the header fields for its frames.
 #[derive(Debug)]
-pub struct Outgoing {
-    pub what: Type,
+pub struct QueuedMessage {
+    pub what: FrameType,
     pub class: Class,
     pub kind: u16,
     pub call: u64,
@@ -31,10 +31,10 @@ pub struct Outgoing {
 
 /// The queue is full; the body was not queued.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct NoRoom;
+pub struct OutboxFull;
 
-pub struct Outbox {
-    queues: [VecDeque<(Outgoing, usize)>; 3],
+pub struct RpcOutbox {
+    queues: [VecDeque<(QueuedMessage, usize)>; 3],
     /// Bytes queued in each priority class, including an overhead of [`COST_OF_ONE`] per message. A message is
     /// subtracted only once it is completely sent.
     bytes: [usize; 3],
@@ -43,18 +43,18 @@ pub struct Outbox {
     pong: bool,
 }
 
-impl Outbox {
+impl RpcOutbox {
     /// Creates an outbox with a byte limit for each priority class. A single message may exceed the limit if its queue
     /// is empty.
     pub fn new(bytes_max: [usize; 3]) -> Self {
         Self { queues: Default::default(), bytes: [0; 3], bytes_max, ping: false, pong: false }
     }
 
-    pub fn push(&mut self, outgoing: Outgoing) -> Result<(), NoRoom> {
+    pub fn push(&mut self, outgoing: QueuedMessage) -> Result<(), OutboxFull> {
         let class = outgoing.class as usize;
         let bytes = self.bytes[class] + cost(&outgoing);
         if bytes > self.bytes_max[class] && !self.queues[class].is_empty() {
-            return Err(NoRoom);
+            return Err(OutboxFull);
         }
         self.bytes[class] = bytes;
         self.queues[class].push_back((outgoing, 0));
@@ -93,9 +93,9 @@ impl Outbox {
     pub fn fill(&mut self, key: &mut FrameKey, out: &mut Vec<u8>) -> u64 {
         let end = out.len() + FRAME_MAX;
         let mut frames = 0;
-        for (flag, what) in [(&mut self.pong, Type::Pong), (&mut self.ping, Type::Ping)] {
+        for (flag, what) in [(&mut self.pong, FrameType::Pong), (&mut self.ping, FrameType::Ping)] {
             if std::mem::take(flag) {
-                frame::seal(&Header::bare(what), &[], key, out);
+                frame::seal(&RpcFrameHeader::bare(what), &[], key, out);
                 frames += 1;
             }
         }
@@ -108,7 +108,7 @@ impl Outbox {
                     return frames;
                 }
                 let len = left.min(room).min(CHUNK_MAX);
-                let header = Header {
+                let header = RpcFrameHeader {
                     chunk_len: len,
                     what: outgoing.what,
                     class,
@@ -130,7 +130,7 @@ impl Outbox {
     }
 }
 
-fn cost(outgoing: &Outgoing) -> usize {
+fn cost(outgoing: &QueuedMessage) -> usize {
     outgoing.body.len() + COST_OF_ONE
 }
 
@@ -138,18 +138,18 @@ fn cost(outgoing: &Outgoing) -> usize {
 mod tests {
     use super::*;
     use crate::auth::session::tests::pair;
-    use crate::frame::{Opened, open};
+    use crate::frame::{VerifiedFrame, open};
 
     const MIB: usize = 1 << 20;
 
-    fn body(class: Class, call: u64, len: usize) -> Outgoing {
-        Outgoing { what: Type::Call, class, kind: 1, call, body: Bytes::from(vec![0; len]) }
+    fn body(class: Class, call: u64, len: usize) -> QueuedMessage {
+        QueuedMessage { what: FrameType::Call, class, kind: 1, call, body: Bytes::from(vec![0; len]) }
     }
 
     #[test]
     fn an_urgent_body_waits_for_one_write_of_a_chunk_and_no_more() {
         let (mut a, mut b) = pair();
-        let mut outbox = Outbox::new([MIB, MIB, 65 * MIB]);
+        let mut outbox = RpcOutbox::new([MIB, MIB, 65 * MIB]);
         for call in 0..8 {
             outbox.push(body(Class::Bulk, call, 8 * MIB)).unwrap();
         }
@@ -166,7 +166,7 @@ mod tests {
         }
         let mut order = Vec::new();
         let mut rest = &bytes[..];
-        while let Some(Opened { header, used, .. }) = open(rest, &mut b.receive).unwrap() {
+        while let Some(VerifiedFrame { header, used, .. }) = open(rest, &mut b.receive).unwrap() {
             if order.last() != Some(&header.call) {
                 order.push(header.call);
             }
@@ -178,9 +178,9 @@ mod tests {
 
     #[test]
     fn a_full_class_has_no_room_and_leaves_the_others_theirs() {
-        let mut outbox = Outbox::new([1000; 3]);
+        let mut outbox = RpcOutbox::new([1000; 3]);
         outbox.push(body(Class::Append, 1, 5000)).unwrap();
-        assert_eq!(outbox.push(body(Class::Append, 2, 0)), Err(NoRoom));
+        assert_eq!(outbox.push(body(Class::Append, 2, 0)), Err(OutboxFull));
         outbox.push(body(Class::Urgent, 3, 900)).unwrap();
         let mut empty = 0;
         while outbox.push(body(Class::Bulk, 4, 0)).is_ok() {
@@ -194,7 +194,7 @@ mod tests {
     #[test]
     fn what_is_on_its_way_is_not_taken_back() {
         let (mut a, _) = pair();
-        let mut outbox = Outbox::new([MIB; 3]);
+        let mut outbox = RpcOutbox::new([MIB; 3]);
         outbox.push(body(Class::Append, 1, 2 * CHUNK_MAX)).unwrap();
         outbox.push(body(Class::Append, 2, 10)).unwrap();
         outbox.fill(&mut a.send, &mut Vec::new());

@@ -13,7 +13,7 @@ const ADDRESSES_MAX: usize = 1024;
 
 /// The address that a log line is about. The port of an inbound connection is left out, because it is random.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Who {
+pub enum RefusedAddress {
     Inbound(IpAddr),
     Outbound(SocketAddr),
     /// The overflow bucket. At most [`ADDRESSES_MAX`] addresses have their own rate limit for log lines. All further
@@ -22,17 +22,17 @@ pub enum Who {
 }
 
 #[derive(Default)]
-pub struct Refusals {
+pub struct RefusalLog {
     by_reason: BTreeMap<&'static str, u64>,
-    quiet: BTreeMap<Who, Quiet>,
+    quiet: BTreeMap<RefusedAddress, LogSuppression>,
 }
 
-struct Quiet {
+struct LogSuppression {
     until: Duration,
     suppressed: u64,
 }
 
-impl Refusals {
+impl RefusalLog {
     /// Counts a refusal that does not need a log line.
     pub fn count(&mut self, reason: &'static str) {
         *self.by_reason.entry(reason).or_default() += 1;
@@ -40,16 +40,16 @@ impl Refusals {
 
     /// Counts a refusal. Returns `None` if its log line is to be suppressed. Otherwise returns how many lines were
     /// suppressed since the previous line about `who`. `now` is a monotonic time with an arbitrary origin.
-    pub fn note(&mut self, now: Duration, who: Who, reason: &'static str) -> Option<u64> {
+    pub fn note(&mut self, now: Duration, who: RefusedAddress, reason: &'static str) -> Option<u64> {
         self.count(reason);
         let mut who = who;
         if !self.quiet.contains_key(&who) && self.quiet.len() >= ADDRESSES_MAX {
             self.quiet.retain(|_, quiet| quiet.until > now);
             if self.quiet.len() >= ADDRESSES_MAX {
-                who = Who::Rest;
+                who = RefusedAddress::Rest;
             }
         }
-        let quiet = self.quiet.entry(who).or_insert(Quiet { until: now, suppressed: 0 });
+        let quiet = self.quiet.entry(who).or_insert(LogSuppression { until: now, suppressed: 0 });
         if quiet.until > now {
             quiet.suppressed += 1;
             return None;
@@ -68,13 +68,13 @@ impl Refusals {
 mod tests {
     use super::*;
 
-    fn from(n: u32) -> Who {
-        Who::Inbound(IpAddr::from(n.to_be_bytes()))
+    fn from(n: u32) -> RefusedAddress {
+        RefusedAddress::Inbound(IpAddr::from(n.to_be_bytes()))
     }
 
     #[test]
     fn an_address_gets_one_line_a_minute_with_the_count_of_what_was_not_told() {
-        let mut refusals = Refusals::default();
+        let mut refusals = RefusalLog::default();
         let at = Duration::from_secs;
         assert_eq!(refusals.note(at(0), from(1), "a"), Some(0));
         for second in 0..59 {
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn more_addresses_than_are_kept_apart_share_a_line_and_take_no_memory() {
-        let mut refusals = Refusals::default();
+        let mut refusals = RefusalLog::default();
         let lines = (0..100_000).filter(|n| refusals.note(Duration::ZERO, from(*n), "a").is_some()).count();
         assert_eq!(lines, ADDRESSES_MAX + 1);
         assert_eq!(refusals.quiet.len(), ADDRESSES_MAX + 1);

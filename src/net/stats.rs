@@ -90,7 +90,7 @@ pub(super) struct PeerCounters {
     pub bytes_out: Cell<u64>,
     pub frames_in: Cell<u64>,
     pub frames_out: Cell<u64>,
-    /// Open connections, indexed by [`Transport`].
+    /// Open connections, indexed by [`FrameTransport`].
     connections: [Cell<u64>; 3],
     pub early_calls: Cell<u64>,
     pub dialed: Cell<u64>,
@@ -109,31 +109,31 @@ pub(super) fn add(counter: &Cell<u64>, n: u64) {
 
 /// The protocol that carries the frames of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Transport {
+pub(super) enum FrameTransport {
     Tcp,
     Tls,
     Quic,
 }
 
 /// A guard that increments a count of open connections, and decrements the count on drop.
-pub(super) struct Open<'a>(&'a Cell<u64>);
+pub(super) struct OpenConnectionGuard<'a>(&'a Cell<u64>);
 
-impl<'a> Open<'a> {
+impl<'a> OpenConnectionGuard<'a> {
     pub fn new(count: &'a Cell<u64>) -> Self {
         add(count, 1);
         Self(count)
     }
 }
 
-impl Drop for Open<'_> {
+impl Drop for OpenConnectionGuard<'_> {
     fn drop(&mut self) {
         self.0.set(self.0.get() - 1);
     }
 }
 
 impl PeerCounters {
-    pub fn open(&self, transport: Transport) -> Open<'_> {
-        Open::new(&self.connections[transport as usize])
+    pub fn open(&self, transport: FrameTransport) -> OpenConnectionGuard<'_> {
+        OpenConnectionGuard::new(&self.connections[transport as usize])
     }
 
     pub fn called(&self, class: Class, took: Duration, error: Option<&CallError>) {
@@ -160,8 +160,8 @@ impl PeerCounters {
             frames_in: self.frames_in.get(),
             frames_out: self.frames_out.get(),
             connections: self.connections.iter().map(Cell::get).sum(),
-            connections_unencrypted: self.connections[Transport::Tcp as usize].get(),
-            connections_quic: self.connections[Transport::Quic as usize].get(),
+            connections_unencrypted: self.connections[FrameTransport::Tcp as usize].get(),
+            connections_quic: self.connections[FrameTransport::Quic as usize].get(),
             early_calls: self.early_calls.get(),
             dialed: self.dialed.get(),
             reconnects: self.reconnects.get(),

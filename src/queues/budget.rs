@@ -5,7 +5,7 @@
 
 use std::ops::{Add, Sub};
 
-use crate::Limits;
+use crate::QueueLimits;
 
 /// The memory of a slot or a range, with its entries in the window's sets.
 pub(crate) const SLOT_BYTES: usize = 160;
@@ -80,7 +80,7 @@ impl QueueBudget {
     }
 
     /// Returns the grant of a queue that holds `own`, in a queue set that holds `queue_set`.
-    pub(crate) fn grant(self, limits: &Limits, desk: QueueUsage, own: QueueUsage) -> MemoryGrant {
+    pub(crate) fn grant(self, limits: &QueueLimits, desk: QueueUsage, own: QueueUsage) -> MemoryGrant {
         let (all, sixteenth) = (self.others + desk, self.bytes_max / 16);
         let (others, reserve) = (all - own, sixteenth / all.queues.max(1));
         let slot_bytes = (4 * sixteenth).saturating_sub(others.slot_bytes).max(reserve);

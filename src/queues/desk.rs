@@ -1,6 +1,6 @@
 //! All queues of one partition, on its leader. They share the ledger, and each write to it.
 //!
-//! After any input, call [`Desk::drive`] and take the outputs.
+//! After any input, call [`QueueSet::drive`] and take the outputs.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -9,47 +9,48 @@ use highwater_shards::ids::{NodeId, Offset, PartitionId, PartitionIndex, Revisio
 use highwater_shards::mail::{Answer, Locate, Op};
 use highwater_shards::time::{Instant, TimerTable};
 
-use crate::journal::{Event, Journal, LEASE, Write};
-use crate::queue::Queue;
-use crate::state::State;
-use crate::wire::{Call, Reply, Verb, Want};
+use crate::journal::{LEASE, LedgerEvent, LedgerWrite, LedgerWriter};
+use crate::queue::GroupQueue;
+use crate::state::QueueState;
+use crate::wire::{QueueCall, QueueReply, QueueRequest, TakeLimits};
 use crate::{
-    Conditions, Context, Limits, OPERATION_MAX, Output, Place, QueueBudget, QueueUsage, Task, Terms,
+    OPERATION_MAX, Output, QueueBudget, QueueContext, QueueLimits, QueueOpPurpose, QueueOpTarget,
+    QueueSetContext, QueueSpec, QueueUsage,
 };
 
 #[derive(Clone, Copy)]
 struct TakeRequest {
     queue: u32,
     worker: u64,
-    want: Want,
+    want: TakeLimits,
     from: u64,
 }
 
 /// What a caller gets once a write is stored.
-enum Then {
-    Reply(Reply),
+enum AfterLedgerWrite {
+    Reply(QueueReply),
     /// Records, because a write that began after the call shows that this queue set was still the ledger's writer then.
     Take(TakeRequest),
 }
 
-struct Waiter<C> {
+struct LedgerWaiter<C> {
     until: Instant,
     caller: C,
-    then: Then,
+    then: AfterLedgerWrite,
 }
 
 /// See the module. `C` is the driver's address of a caller.
-pub struct Desk<C> {
+pub struct QueueSet<C> {
     /// The topic and the partition.
     at: (Arc<str>, PartitionId),
     budget: QueueBudget,
-    limits: &'static Limits,
-    journal: Journal,
+    limits: &'static QueueLimits,
+    journal: LedgerWriter,
     revision: Revision,
-    wanted: BTreeMap<String, Terms>,
+    wanted: BTreeMap<String, QueueSpec>,
     /// The stored states that no queue has taken up, or `None` until the ledger is read.
-    stored: Option<BTreeMap<String, State>>,
-    queues: BTreeMap<u32, Queue<C>>,
+    stored: Option<BTreeMap<String, QueueState>>,
+    queues: BTreeMap<u32, GroupQueue<C>>,
     numbers: BTreeMap<String, u32>,
     last_number: u32,
     /// The queues that have had an input, and when the others need to be driven.
@@ -59,7 +60,7 @@ pub struct Desk<C> {
     dropped: Vec<String>,
     unwritten: BTreeSet<u32>,
     writing: Vec<u32>,
-    waiters: VecDeque<Waiter<C>>,
+    waiters: VecDeque<LedgerWaiter<C>>,
     /// So many of them wait for the write under way.
     waiters_writing: usize,
     renews: bool,
@@ -76,14 +77,14 @@ pub struct Desk<C> {
     outputs: VecDeque<Output<C>>,
 }
 
-impl<C> Desk<C> {
+impl<C> QueueSet<C> {
     /// Returns a queue set that begins by claiming the ledger.
     pub fn new(node: NodeId, topic: Arc<str>, index: u32) -> Self {
         Self {
             at: (topic, PartitionId { index: PartitionIndex(index), ..PartitionId::default() }),
             budget: QueueBudget::alone(usize::MAX),
-            limits: &Limits::USUAL,
-            journal: Journal::new(node),
+            limits: &QueueLimits::USUAL,
+            journal: LedgerWriter::new(node),
             revision: Revision::default(),
             wanted: BTreeMap::new(),
             stored: None,
@@ -110,7 +111,7 @@ impl<C> Desk<C> {
 
     /// Call this before any input.
     #[must_use]
-    pub fn with_limits(self, limits: &'static Limits) -> Self {
+    pub fn with_limits(self, limits: &'static QueueLimits) -> Self {
         Self { limits, ..self }
     }
 
@@ -142,11 +143,15 @@ impl<C> Desk<C> {
     }
 
     /// Returns the conditions of a queue. No queue has the number 0.
-    fn conditions(&self, Context { now, wall_ms, may_lead, is_tight }: Context, number: u32) -> Conditions {
+    fn conditions(
+        &self,
+        QueueSetContext { now, wall_ms, may_lead, is_tight }: QueueSetContext,
+        number: u32,
+    ) -> QueueContext {
         let budget = if is_tight { QueueBudget::alone(0) } else { self.budget };
         let grant =
             self.queues.get(&number).map(|queue| budget.grant(self.limits, self.usage, queue.counted));
-        Conditions { now, wall_ms, may_lead, grant: grant.unwrap_or_default(), limits: self.limits }
+        QueueContext { now, wall_ms, may_lead, grant: grant.unwrap_or_default(), limits: self.limits }
     }
 
     /// Whether no caller waits for a write.
@@ -160,12 +165,17 @@ impl<C> Desk<C> {
     }
 
     /// Handles the metadata of this revision.
-    pub fn set_groups(&mut self, cx: Context, revision: Revision, wanted: BTreeMap<String, Terms>) {
+    pub fn set_groups(
+        &mut self,
+        cx: QueueSetContext,
+        revision: Revision,
+        wanted: BTreeMap<String, QueueSpec>,
+    ) {
         (self.revision, self.wanted) = (revision, wanted);
         self.align(cx);
     }
 
-    fn align(&mut self, cx: Context) {
+    fn align(&mut self, cx: QueueSetContext) {
         let Some(mut stored) = self.stored.take() else { return };
         for (name, number) in self.numbers.clone() {
             let queue = self.queues.get_mut(&number).expect("a number names a queue");
@@ -182,12 +192,12 @@ impl<C> Desk<C> {
             }
         }
         // A state from a later revision waits until this node has heard of that.
-        let is_ahead = |state: &State| state.origin > self.revision.0;
+        let is_ahead = |state: &QueueState| state.origin > self.revision.0;
         for (name, terms) in &self.wanted {
             if !self.numbers.contains_key(name) && !stored.get(name).is_some_and(is_ahead) {
                 let state = stored.remove(name).filter(|state| state.origin == terms.origin.revision.0);
-                self.last_number = self.last_number % (u32::MAX >> Task::BITS) + 1;
-                let queue = Queue::new(
+                self.last_number = self.last_number % (u32::MAX >> QueueOpPurpose::BITS) + 1;
+                let queue = GroupQueue::new(
                     self.conditions(cx, 0),
                     (name.clone(), self.last_number),
                     terms.clone(),
@@ -221,11 +231,12 @@ impl<C> Desk<C> {
         self.dismiss(|_| true);
         self.journal.forget();
         self.takers_locating = None;
-        self.outputs
-            .extend(self.takers.drain(..).map(|(caller, _)| Output::Respond(caller, Reply::Again.encode())));
+        self.outputs.extend(
+            self.takers.drain(..).map(|(caller, _)| Output::Respond(caller, QueueReply::Again.encode())),
+        );
     }
 
-    fn dismiss(&mut self, goes: impl Fn(&Waiter<C>) -> bool) {
+    fn dismiss(&mut self, goes: impl Fn(&LedgerWaiter<C>) -> bool) {
         let writing = self.waiters_writing;
         for (at, waiter) in std::mem::take(&mut self.waiters).into_iter().enumerate() {
             if !goes(&waiter) {
@@ -233,26 +244,36 @@ impl<C> Desk<C> {
                 continue;
             }
             self.waiters_writing -= usize::from(at < writing);
-            let reply = if matches!(waiter.then, Then::Take(..)) { Reply::Again } else { Reply::Doubtful };
+            let reply = if matches!(waiter.then, AfterLedgerWrite::Take(..)) {
+                QueueReply::Again
+            } else {
+                QueueReply::Doubtful
+            };
             self.outputs.push_back(Output::Respond(waiter.caller, reply.encode()));
         }
     }
 
     /// Handles a call. It is answered once, now or later.
-    pub fn on_call(&mut self, cx: Context, caller: C, Call { group, worker, verb, .. }: Call<'_>) {
+    pub fn on_call(
+        &mut self,
+        cx: QueueSetContext,
+        caller: C,
+        QueueCall { group, worker, verb, .. }: QueueCall<'_>,
+    ) {
         let number = self.numbers.get(group).copied().unwrap_or(0);
         let cx = self.conditions(cx, number);
         let Some(queue) = self.queues.get_mut(&number).filter(|queue| queue.is_open()) else {
-            let reply = if matches!(verb, Verb::Settle(_)) { Reply::NotHeld } else { Reply::Again };
+            let reply =
+                if matches!(verb, QueueRequest::Settle(_)) { QueueReply::NotHeld } else { QueueReply::Again };
             return self.outputs.push_back(Output::Respond(caller, reply.encode()));
         };
         let lease = self.journal.lease_left(cx.now);
-        let from = if let Verb::TakeFrom(_, from) = verb { from } else { 0 };
+        let from = if let QueueRequest::TakeFrom(_, from) = verb { from } else { 0 };
         // A worker that gets records has the queue driven then.
-        let is_served = matches!(verb, Verb::Take(want) | Verb::TakeFrom(want, _) if want.records > 0 && queue.can_deliver());
+        let is_served = matches!(verb, QueueRequest::Take(want) | QueueRequest::TakeFrom(want, _) if want.records > 0 && queue.can_deliver());
         self.stirred.extend((!is_served).then_some(number));
         let then = match verb {
-            Verb::Take(want) | Verb::TakeFrom(want, _) => {
+            QueueRequest::Take(want) | QueueRequest::TakeFrom(want, _) => {
                 let take = TakeRequest { queue: number, worker, want, from };
                 if !is_served {
                     return self
@@ -264,35 +285,43 @@ impl<C> Desk<C> {
                     return self.takers.push_back((caller, take));
                 }
                 // The worker's other partitions must not wait for this one.
-                if self.journal.problem.is_some() { Err(Reply::Again) } else { Ok(Then::Take(take)) }
+                if self.journal.problem.is_some() {
+                    Err(QueueReply::Again)
+                } else {
+                    Ok(AfterLedgerWrite::Take(take))
+                }
             }
-            Verb::Watch(wait_ms) => return queue.watch(cx, worker, wait_ms, caller, &mut self.outputs),
-            Verb::Describe => return queue.describe(caller),
-            Verb::Settle(verdicts) => queue.settle(cx, worker, &verdicts).map(|()| Then::Reply(Reply::Done)),
-            Verb::Revive(offsets) => {
-                queue.revive(cx, &offsets).map(|count| Then::Reply(Reply::Revived(count)))
+            QueueRequest::Watch(wait_ms) => {
+                return queue.watch(cx, worker, wait_ms, caller, &mut self.outputs);
             }
-            Verb::Leave => {
+            QueueRequest::Describe => return queue.describe(caller),
+            QueueRequest::Settle(verdicts) => {
+                queue.settle(cx, worker, &verdicts).map(|()| AfterLedgerWrite::Reply(QueueReply::Done))
+            }
+            QueueRequest::Revive(offsets) => {
+                queue.revive(cx, &offsets).map(|count| AfterLedgerWrite::Reply(QueueReply::Revived(count)))
+            }
+            QueueRequest::Leave => {
                 queue.leave(cx, worker, &mut self.outputs);
                 let is_own = |take: &TakeRequest| (take.queue, take.worker) == (number, worker);
-                self.dismiss(|waiter| matches!(&waiter.then, Then::Take(take) if is_own(take)));
+                self.dismiss(|waiter| matches!(&waiter.then, AfterLedgerWrite::Take(take) if is_own(take)));
                 self.takers.iter_mut().filter(|(_, take)| is_own(take)).for_each(|(_, take)| take.queue = 0);
-                Err(Reply::Done)
+                Err(QueueReply::Done)
             }
         };
         match then {
-            Ok(then) => self.waiters.push_back(Waiter { until: cx.now + OPERATION_MAX, caller, then }),
+            Ok(then) => self.waiters.push_back(LedgerWaiter { until: cx.now + OPERATION_MAX, caller, then }),
             Err(reply) => self.outputs.push_back(Output::Respond(caller, reply.encode())),
         }
     }
 
     /// Handles the answer to an [`Output::Run`].
-    pub fn on_answer(&mut self, cx: Context, ticket: u32, answer: Answer) {
-        let Some((task, number)) = Task::of(ticket) else { return };
-        if task == Task::Journal {
+    pub fn on_answer(&mut self, cx: QueueSetContext, ticket: u32, answer: Answer) {
+        let Some((task, number)) = QueueOpPurpose::of(ticket) else { return };
+        if task == QueueOpPurpose::Journal {
             let event = self.journal.on_answer(cx.now, answer);
             event.into_iter().for_each(|event| self.on_event(cx, event));
-        } else if task == Task::LogStart {
+        } else if task == QueueOpPurpose::LogStart {
             self.on_log_start(cx, &answer);
         } else if let (cx, Some(queue)) = (self.conditions(cx, number), self.queues.get_mut(&number)) {
             queue.on_answer(cx, task, answer, self.journal.problem.as_ref(), &mut self.outputs);
@@ -300,7 +329,7 @@ impl<C> Desk<C> {
         }
     }
 
-    fn on_log_start(&mut self, cx: Context, answer: &Answer) {
+    fn on_log_start(&mut self, cx: QueueSetContext, answer: &Answer) {
         for _ in 0..self.takers_locating.take().unwrap_or(0) {
             let (caller, take) = self.takers.pop_front().expect("they were counted");
             let cx = self.conditions(cx, take.queue);
@@ -310,41 +339,43 @@ impl<C> Desk<C> {
                     self.stirred.insert(take.queue);
                     queue.take(cx, take.worker, take.want, take.from)
                 }
-                _ => Reply::Again.encode(),
+                _ => QueueReply::Again.encode(),
             };
             self.outputs.push_back(Output::Respond(caller, reply));
         }
     }
 
     /// Handles the answer to an [`Output::NewProducer`].
-    pub fn on_producer(&mut self, cx: Context, ticket: u32, id: Result<u64, String>) {
-        let cx = self.conditions(cx, ticket >> Task::BITS);
-        if let Some(queue) = self.queues.get_mut(&(ticket >> Task::BITS)) {
+    pub fn on_producer(&mut self, cx: QueueSetContext, ticket: u32, id: Result<u64, String>) {
+        let cx = self.conditions(cx, ticket >> QueueOpPurpose::BITS);
+        if let Some(queue) = self.queues.get_mut(&(ticket >> QueueOpPurpose::BITS)) {
             queue.on_producer(cx, id);
-            self.stirred.insert(ticket >> Task::BITS);
+            self.stirred.insert(ticket >> QueueOpPurpose::BITS);
         }
     }
 
-    fn on_event(&mut self, cx: Context, event: Event) {
+    fn on_event(&mut self, cx: QueueSetContext, event: LedgerEvent) {
         match event {
-            Event::Loaded(states) => {
+            LedgerEvent::Loaded(states) => {
                 let runs = states.values().flat_map(|state| state.runs().values());
                 self.run_bytes_max = runs.map(|run| run.bytes).fold(0, u64::saturating_add);
                 self.stored = Some(states);
                 self.align(cx);
             }
-            Event::Stored(first) => {
+            LedgerEvent::Stored(first) => {
                 for number in std::mem::take(&mut self.writing) {
                     let cx = self.conditions(cx, number);
                     self.queues.get_mut(&number).into_iter().for_each(|queue| queue.on_stored(cx, first));
                     self.stirred.insert(number);
                 }
-                for Waiter { caller, then, .. } in
+                for LedgerWaiter { caller, then, .. } in
                     self.waiters.drain(..std::mem::take(&mut self.waiters_writing))
                 {
                     match then {
-                        Then::Reply(reply) => self.outputs.push_back(Output::Respond(caller, reply.encode())),
-                        Then::Take(take) => self.takers.push_back((caller, take)),
+                        AfterLedgerWrite::Reply(reply) => {
+                            self.outputs.push_back(Output::Respond(caller, reply.encode()))
+                        }
+                        AfterLedgerWrite::Take(take) => self.takers.push_back((caller, take)),
                     }
                 }
                 let needed = self.trim_before.take().map(|page| page.min(first.offset));
@@ -353,10 +384,13 @@ impl<C> Desk<C> {
                     before: Some(Offset(before)),
                     deadline: cx.now + OPERATION_MAX,
                 };
-                self.outputs
-                    .extend(needed.map(|at| Output::Run(Task::Trim.ticket(0), Place::Ledger, trim(at))));
+                self.outputs.extend(
+                    needed.map(|at| {
+                        Output::Run(QueueOpPurpose::Trim.ticket(0), QueueOpTarget::Ledger, trim(at))
+                    }),
+                );
             }
-            Event::Superseded => {
+            LedgerEvent::Superseded => {
                 Vec::from_iter(self.queues.keys().copied())
                     .into_iter()
                     .for_each(|number| self.close(cx.now, number));
@@ -368,7 +402,7 @@ impl<C> Desk<C> {
     }
 
     /// Begins what is due, and returns when more will be.
-    pub fn drive(&mut self, cx: Context) -> Option<Instant> {
+    pub fn drive(&mut self, cx: QueueSetContext) -> Option<Instant> {
         self.journal.poll_loaded(cx.now).into_iter().for_each(|event| self.on_event(cx, event));
         if self.waiters.front().is_some_and(|waiter| waiter.until <= cx.now) {
             self.dismiss(|waiter| waiter.until <= cx.now);
@@ -377,7 +411,11 @@ impl<C> Desk<C> {
         if self.takers_locating.is_none() && !self.takers.is_empty() {
             self.takers_locating = Some(self.takers.len());
             let op = Op::Locate { current_epoch: None, at: Locate::Earliest };
-            self.outputs.push_back(Output::Run(Task::LogStart.ticket(0), Place::Records, op));
+            self.outputs.push_back(Output::Run(
+                QueueOpPurpose::LogStart.ticket(0),
+                QueueOpTarget::Records,
+                op,
+            ));
         }
         let may_read = self.starved.front().is_some_and(|first| self.conditions(cx, *first).grant.may_read);
         let served = may_read.then(|| self.starved.pop_front()).flatten();
@@ -403,19 +441,21 @@ impl<C> Desk<C> {
             self.write(cx);
         }
         self.outputs.extend(
-            self.journal.poll_op(cx).map(|op| Output::Run(Task::Journal.ticket(0), Place::Ledger, op)),
+            self.journal
+                .poll_op(cx)
+                .map(|op| Output::Run(QueueOpPurpose::Journal.ticket(0), QueueOpTarget::Ledger, op)),
         );
         let deadline = self.waiters.front().map(|waiter| waiter.until);
         [self.timers.next(), self.journal.due(), deadline].into_iter().flatten().min()
     }
 
     /// Decides whether the next write is a snapshot, after which the ledger is trimmed.
-    fn plan_snapshot(&mut self, cx: Conditions) -> bool {
+    fn plan_snapshot(&mut self, cx: QueueContext) -> bool {
         let is_long = self.journal.wants_snapshot(cx);
         if !(is_long || self.run_bytes_max > 0) || !self.stored.as_ref().is_some_and(BTreeMap::is_empty) {
             return false;
         }
-        let runs = || self.queues.values().flat_map(Queue::runs);
+        let runs = || self.queues.values().flat_map(GroupQueue::runs);
         let run_bytes = runs().map(|run| run.bytes).fold(0, u64::saturating_add);
         self.run_bytes_max = self.run_bytes_max.max(run_bytes);
         // The pages of a queue that was emptied must not stay until enough else is written.
@@ -431,7 +471,7 @@ impl<C> Desk<C> {
         true
     }
 
-    fn write(&mut self, cx: Conditions) {
+    fn write(&mut self, cx: QueueContext) {
         let (is_snapshot, mut pages) = (self.plan_snapshot(cx), Vec::new());
         let mut groups = Vec::from_iter(self.dropped.drain(..).map(|name| (name, None)));
         for number in std::mem::take(&mut self.unwritten) {
@@ -443,6 +483,6 @@ impl<C> Desk<C> {
             self.writing.push(number);
         }
         (self.waiters_writing, self.renews) = (self.waiters.len(), false);
-        self.journal.write(cx, &Write { is_snapshot, groups }, pages);
+        self.journal.write(cx, &LedgerWrite { is_snapshot, groups }, pages);
     }
 }

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use highwater_metadata::group_config::ShareSettings;
 
-use crate::Conditions;
-use crate::shelf::{Batch, COPY_OVERHEAD_BYTES};
-use crate::window::Window;
+use crate::QueueContext;
+use crate::shelf::{COPY_OVERHEAD_BYTES, UnpackedBatch};
+use crate::window::DeliveryWindow;
 
 /// Drops the batches in front whose records are all read and have no slots.
-pub(crate) fn prune(window: &mut Window) {
+pub(crate) fn prune(window: &mut DeliveryWindow) {
     loop {
         let Some(first) = window.shelf.batches().next() else { return };
         if first.offsets().end > window.state.next
@@ -21,7 +21,7 @@ pub(crate) fn prune(window: &mut Window) {
     }
 }
 
-pub(crate) struct Eviction {
+pub(crate) struct EvictionBudget {
     /// These stay whatever their size, or the queue could not go on.
     kept: [Option<u64>; 3],
     /// What is left for copies of records that may be parked, and for those of the others.
@@ -31,9 +31,14 @@ pub(crate) struct Eviction {
     backs_off: bool,
 }
 
-impl Eviction {
+impl EvictionBudget {
     /// `wanted` is the record that was just read again.
-    pub fn new(cx: Conditions, window: &Window, settings: &ShareSettings, wanted: Option<u64>) -> Self {
+    pub fn new(
+        cx: QueueContext,
+        window: &DeliveryWindow,
+        settings: &ShareSettings,
+        wanted: Option<u64>,
+    ) -> Self {
         Self {
             kept: [window.ready.first().copied(), window.dying.first().copied(), wanted],
             parkable_bytes: cx.grant.record_bytes / 2,
@@ -45,8 +50,8 @@ impl Eviction {
 
     /// Makes the cache fit: first without the batches that have nothing to deliver now, and then without those
     /// at the back.
-    pub fn fit(mut self, window: &mut Window, bytes_max: usize) {
-        let is_idle = |batch: &&Arc<Batch>| {
+    pub fn fit(mut self, window: &mut DeliveryWindow, bytes_max: usize) {
+        let is_idle = |batch: &&Arc<UnpackedBatch>| {
             let sets = [&window.ready, &window.dying];
             batch.offsets().end <= window.state.next
                 && sets.iter().all(|set| set.range(batch.offsets()).next().is_none())
@@ -69,7 +74,7 @@ impl Eviction {
         window.shelf.shrink_copies(bytes_max, &self.kept);
     }
 
-    pub fn evict(&mut self, window: &mut Window, batch: &Batch, copies_all: bool) {
+    pub fn evict(&mut self, window: &mut DeliveryWindow, batch: &UnpackedBatch, copies_all: bool) {
         window.shelf.remove(batch);
         for (&offset, slot) in window.state.slots().range(batch.offsets()) {
             let Some(at) = batch.position(offset) else { continue };

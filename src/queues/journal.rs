@@ -17,24 +17,24 @@ use highwater_shards::time::Instant;
 use serde::{Deserialize, Serialize};
 
 use crate::run::LedgerPosition;
-use crate::state::{Change, ChangeExtension, State};
-use crate::{BACKOFF, Conditions, OPERATION_MAX, reader};
+use crate::state::{QueueDelta, QueueDeltaExtension, QueueState};
+use crate::{BACKOFF, OPERATION_MAX, QueueContext, reader};
 
 /// A writer may deliver records for so long after it sent an entry that turned out valid. Its successor waits as long.
 pub(crate) const LEASE: Duration = Duration::from_millis(250);
 
 /// The value of a record of the ledger. A later format is a further variant.
 #[derive(Serialize, Deserialize)]
-enum Entry<'a> {
+enum LedgerEntry<'a> {
     /// The stray marker of a transaction reads as one too, for the writer as for all readers.
     Claim,
-    /// A part of a [`Write`], which counts only with all of its parts.
+    /// A part of a [`LedgerWrite`], which counts only with all of its parts.
     Piece { reign: u64, number: u64, node: NodeId, is_first: bool, is_last: bool, bytes: &'a [u8] },
     /// A page of a run. Only a read of its own offset looks at it.
     Page(&'a [u8]),
 }
 
-/// It follows an encoded [`Entry::Piece`], where older releases do not look.
+/// It follows an encoded [`LedgerEntry::Piece`], where older releases do not look.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 struct PieceTrailer {
     /// Where the last snapshot begins that the writer knows to be valid.
@@ -52,22 +52,22 @@ fn value_of<'a>(header: &BatchHeader, batch: &'a [u8]) -> Option<&'a [u8]> {
 /// Returns the page in a batch, if it is the one at `offset`.
 pub(crate) fn page_in(batch: &[u8], offset: u64) -> Option<&[u8]> {
     let header = batch::parse_header(batch).ok().filter(|header| header.base() == Some(Offset(offset)))?;
-    let Entry::Page(page) = postcard::from_bytes(value_of(&header, batch)?).ok()? else { return None };
+    let LedgerEntry::Page(page) = postcard::from_bytes(value_of(&header, batch)?).ok()? else { return None };
     Some(page)
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Write {
+pub(crate) struct LedgerWrite {
     /// Whether it holds all groups whole.
     pub is_snapshot: bool,
     /// `None` drops the group.
-    pub groups: Vec<(String, Option<Change>)>,
+    pub groups: Vec<(String, Option<QueueDelta>)>,
 }
 
-impl Write {
+impl LedgerWrite {
     fn encode(&self) -> Vec<u8> {
         let extensions = self.groups.iter().filter_map(|(_, change)| Some(&change.as_ref()?.extension));
-        let bytes = match extensions.clone().all(|extension| *extension == ChangeExtension::default()) {
+        let bytes = match extensions.clone().all(|extension| *extension == QueueDeltaExtension::default()) {
             true => postcard::to_stdvec(self),
             false => postcard::to_stdvec(&(self, Vec::from_iter(extensions))),
         };
@@ -76,7 +76,7 @@ impl Write {
 
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (mut write, rest) = postcard::take_from_bytes::<Self>(bytes).ok()?;
-        let extensions: Vec<ChangeExtension> =
+        let extensions: Vec<QueueDeltaExtension> =
             if rest.is_empty() { Vec::new() } else { postcard::from_bytes(rest).ok()? };
         let changes = write.groups.iter_mut().filter_map(|(_, change)| change.as_mut());
         changes.zip(extensions).for_each(|(change, extension)| change.extension = extension);
@@ -85,17 +85,17 @@ impl Write {
 }
 
 #[derive(Default)]
-struct Replay {
+struct LedgerReplay {
     /// The writer epoch and number of the last valid entry. A repeated entry can arrive late.
     last: (u64, u64),
     pieces: Option<Vec<u8>>,
     writer: Option<NodeId>,
-    states: BTreeMap<String, State>,
+    states: BTreeMap<String, QueueState>,
 }
 
-impl Replay {
-    fn apply(&mut self, offset: u64, entry: Entry<'_>) -> Option<()> {
-        let Entry::Piece { reign, number, node, is_first, is_last, bytes } = entry else {
+impl LedgerReplay {
+    fn apply(&mut self, offset: u64, entry: LedgerEntry<'_>) -> Option<()> {
+        let LedgerEntry::Piece { reign, number, node, is_first, is_last, bytes } = entry else {
             (self.last, self.pieces) = ((offset, 0), None);
             return Some(());
         };
@@ -108,7 +108,7 @@ impl Replay {
         }
         self.pieces.iter_mut().for_each(|pieces| pieces.extend(bytes));
         let Some(pieces) = self.pieces.take_if(|_| is_last) else { return Some(()) };
-        let write = Write::decode(&pieces)?;
+        let write = LedgerWrite::decode(&pieces)?;
         if write.is_snapshot {
             self.states.clear();
         }
@@ -122,31 +122,31 @@ impl Replay {
     }
 }
 
-enum Step {
+enum LedgerStep {
     Claim,
     /// Looks for the last snapshot in the entries so far before the claim.
     Seek(u64),
     /// Reads from `expected` up to the claim.
-    Load(Box<Replay>),
+    Load(Box<LedgerReplay>),
     /// Waits for the lease of the writer before.
-    Wait(Box<Replay>),
+    Wait(Box<LedgerReplay>),
     Idle,
     Append,
     /// Reads from `expected` up to the writer's own entry at this offset.
     Check(u64),
 }
 
-pub(crate) enum Event {
-    Loaded(BTreeMap<String, State>),
+pub(crate) enum LedgerEvent {
+    Loaded(BTreeMap<String, QueueState>),
     /// The write is stored from here on, beginning with its pages.
     Stored(LedgerPosition),
     /// All that is in memory is void. The ledger writer claims the log again.
     Superseded,
 }
 
-pub(crate) struct Journal {
+pub(crate) struct LedgerWriter {
     node: NodeId,
-    step: Step,
+    step: LedgerStep,
     is_busy: bool,
     rests_until: Instant,
     reign: u64,
@@ -170,11 +170,11 @@ pub(crate) struct Journal {
     pub problem: Option<String>,
 }
 
-impl Journal {
+impl LedgerWriter {
     pub fn new(node: NodeId) -> Self {
         Self {
             node,
-            step: Step::Claim,
+            step: LedgerStep::Claim,
             is_busy: false,
             rests_until: Instant::ZERO,
             reign: 0,
@@ -194,10 +194,10 @@ impl Journal {
     }
 
     pub fn is_idle(&self) -> bool {
-        matches!(self.step, Step::Idle)
+        matches!(self.step, LedgerStep::Idle)
     }
 
-    pub fn wants_snapshot(&self, cx: Conditions) -> bool {
+    pub fn wants_snapshot(&self, cx: QueueContext) -> bool {
         self.logged_bytes > cx.limits.ledger_bytes.max(4 * self.snapshot_bytes)
     }
 
@@ -214,7 +214,7 @@ impl Journal {
         self.is_busy = false;
     }
 
-    pub fn write(&mut self, cx: Conditions, write: &Write, pages: Vec<Vec<u8>>) {
+    pub fn write(&mut self, cx: QueueContext, write: &LedgerWrite, pages: Vec<Vec<u8>>) {
         assert!(self.is_idle(), "one write is under way at a time");
         let bytes = write.encode();
         let page_bytes: usize = pages.iter().map(Vec::len).sum();
@@ -224,8 +224,14 @@ impl Journal {
         for (at, bytes) in bytes.chunks(cx.limits.piece_bytes).enumerate() {
             self.number += 1;
             let (reign, number, node) = (self.reign, self.number, self.node);
-            let entry =
-                Entry::Piece { reign, number, node, is_first: at == 0, is_last: at + 1 == count, bytes };
+            let entry = LedgerEntry::Piece {
+                reign,
+                number,
+                node,
+                is_first: at == 0,
+                is_last: at + 1 == count,
+                bytes,
+            };
             self.pieces.push_back(batch_of(cx, &(entry, self.trailer)));
         }
         let size = self.pieces.iter().map(Bytes::len).sum();
@@ -234,9 +240,11 @@ impl Journal {
         }
         // A replay passes over pages quickly.
         self.logged_bytes += size + page_bytes / 8;
-        (self.step, self.is_snapshot, self.pages) = (Step::Append, write.is_snapshot, pages.len() as u64);
+        (self.step, self.is_snapshot, self.pages) =
+            (LedgerStep::Append, write.is_snapshot, pages.len() as u64);
         if !pages.is_empty() {
-            let mut batches = Vec::from_iter(pages.into_iter().map(|page| batch_of(cx, &Entry::Page(&page))));
+            let mut batches =
+                Vec::from_iter(pages.into_iter().map(|page| batch_of(cx, &LedgerEntry::Page(&page))));
             batches.push(self.pieces[0].clone());
             self.pieces[0] = batches.concat().into();
         }
@@ -247,52 +255,54 @@ impl Journal {
         (!self.is_busy && !self.is_idle()).then_some(self.rests_until)
     }
 
-    pub fn poll_op(&mut self, cx: Conditions) -> Option<Op> {
+    pub fn poll_op(&mut self, cx: QueueContext) -> Option<Op> {
         self.due().filter(|due| *due <= cx.now)?;
         let append = |records| Op::Append { acks: Acks::All, deadline: cx.now + OPERATION_MAX, records };
         let op = match &self.step {
             // A node that is cut off must not depose its successor.
-            Step::Claim if !cx.may_lead => {
+            LedgerStep::Claim if !cx.may_lead => {
                 self.rests_until = cx.now + BACKOFF;
                 return None;
             }
-            Step::Claim => append(batch_of(cx, &Entry::Claim)),
-            Step::Seek(back) => reader::read(self.reign - back, cx.limits.read_bytes, false),
-            Step::Load(_) | Step::Check(_) => reader::read(self.expected, cx.limits.read_bytes, false),
-            Step::Append => {
+            LedgerStep::Claim => append(batch_of(cx, &LedgerEntry::Claim)),
+            LedgerStep::Seek(back) => reader::read(self.reign - back, cx.limits.read_bytes, false),
+            LedgerStep::Load(_) | LedgerStep::Check(_) => {
+                reader::read(self.expected, cx.limits.read_bytes, false)
+            }
+            LedgerStep::Append => {
                 self.sent = cx.now;
                 append(self.pieces[0].clone())
             }
-            Step::Wait(_) | Step::Idle => return None,
+            LedgerStep::Wait(_) | LedgerStep::Idle => return None,
         };
         self.is_busy = true;
         Some(op)
     }
 
-    pub fn poll_loaded(&mut self, now: Instant) -> Option<Event> {
-        let Step::Wait(replay) = &mut self.step else { return None };
+    pub fn poll_loaded(&mut self, now: Instant) -> Option<LedgerEvent> {
+        let LedgerStep::Wait(replay) = &mut self.step else { return None };
         let states = (self.rests_until <= now).then(|| std::mem::take(&mut replay.states))?;
-        self.step = Step::Idle;
-        Some(Event::Loaded(states))
+        self.step = LedgerStep::Idle;
+        Some(LedgerEvent::Loaded(states))
     }
 
-    pub fn on_answer(&mut self, now: Instant, answer: Answer) -> Option<Event> {
+    pub fn on_answer(&mut self, now: Instant, answer: Answer) -> Option<LedgerEvent> {
         let result = match (answer, &self.step) {
-            (Answer::Appended(Ok(at)), Step::Claim) => {
+            (Answer::Appended(Ok(at)), LedgerStep::Claim) => {
                 (self.reign, self.number, self.expected) = (at.base_offset.0, 0, at.log_start.0);
                 self.sent = now;
                 Ok(self.seek(now, 1))
             }
-            (Answer::Read(Ok(read)), &Step::Seek(back)) => self.on_sought(now, back, &read),
+            (Answer::Read(Ok(read)), &LedgerStep::Seek(back)) => self.on_sought(now, back, &read),
             // Only an unclean election takes a log back.
-            (Answer::Appended(Ok(at)), Step::Append) if at.base_offset.0 < self.expected => {
+            (Answer::Appended(Ok(at)), LedgerStep::Append) if at.base_offset.0 < self.expected => {
                 Ok(self.abdicate(now))
             }
-            (Answer::Appended(Ok(at)), Step::Append) => {
-                self.step = Step::Check(at.base_offset.0);
+            (Answer::Appended(Ok(at)), LedgerStep::Append) => {
+                self.step = LedgerStep::Check(at.base_offset.0);
                 Ok(self.on_progress(now))
             }
-            (Answer::Read(Ok(read)), Step::Load(_) | Step::Check(_)) => self.on_read(now, &read),
+            (Answer::Read(Ok(read)), LedgerStep::Load(_) | LedgerStep::Check(_)) => self.on_read(now, &read),
             (Answer::Read(Err(read)), _) if read.error == PartitionError::OffsetOutOfRange => {
                 Ok(self.abdicate(now))
             }
@@ -308,14 +318,14 @@ impl Journal {
         })
     }
 
-    fn seek(&mut self, now: Instant, back: u64) -> Option<Event> {
+    fn seek(&mut self, now: Instant, back: u64) -> Option<LedgerEvent> {
         let is_within = back <= self.reign.saturating_sub(self.expected);
-        self.step = if is_within { Step::Seek(back) } else { Step::Load(Box::default()) };
+        self.step = if is_within { LedgerStep::Seek(back) } else { LedgerStep::Load(Box::default()) };
         self.on_progress(now)
     }
 
     /// Any entry will do, even a deposed writer's: an older snapshot only makes the replay longer.
-    fn on_sought(&mut self, now: Instant, back: u64, read: &ReadOut) -> Result<Option<Event>, String> {
+    fn on_sought(&mut self, now: Instant, back: u64, read: &ReadOut) -> Result<Option<LedgerEvent>, String> {
         if read.records.is_empty() {
             return Err("it has no records to read yet".into());
         }
@@ -323,7 +333,7 @@ impl Journal {
             let header =
                 batch::parse_header(batch).ok().filter(|header| header.base() < Some(Offset(self.reign)))?;
             let (entry, rest) = postcard::take_from_bytes(value_of(&header, batch)?).ok()?;
-            matches!(entry, Entry::Piece { .. })
+            matches!(entry, LedgerEntry::Piece { .. })
                 .then(|| postcard::from_bytes::<PieceTrailer>(rest).unwrap_or_default())
         };
         let Some(trailer) = read.records.iter().rev().find_map(trailer_of) else {
@@ -332,12 +342,12 @@ impl Journal {
         if trailer.snapshot_at < self.reign {
             (self.trailer, self.expected) = (trailer, self.expected.max(trailer.snapshot_at));
         }
-        self.step = Step::Load(Box::default());
+        self.step = LedgerStep::Load(Box::default());
         Ok(self.on_progress(now))
     }
 
-    fn on_read(&mut self, now: Instant, read: &ReadOut) -> Result<Option<Event>, String> {
-        let end = if let Step::Check(own) = self.step { own } else { self.reign };
+    fn on_read(&mut self, now: Instant, read: &ReadOut) -> Result<Option<LedgerEvent>, String> {
+        let end = if let LedgerStep::Check(own) = self.step { own } else { self.reign };
         let before = self.expected;
         for bytes in &read.records {
             let header = batch::parse_header(bytes).map_err(|error| error.to_string())?;
@@ -348,9 +358,11 @@ impl Journal {
             let unreadable = || format!("this release cannot read the entry at offset {offset}");
             if let Some(value) = value_of(&header, bytes) {
                 match (&mut self.step, postcard::from_bytes(value).map_err(|_| unreadable())?) {
-                    (_, Entry::Page(_)) => {}
-                    (Step::Load(replay), entry) => replay.apply(offset, entry).ok_or_else(unreadable)?,
-                    (_, Entry::Claim) => return Ok(self.abdicate(now)),
+                    (_, LedgerEntry::Page(_)) => {}
+                    (LedgerStep::Load(replay), entry) => {
+                        replay.apply(offset, entry).ok_or_else(unreadable)?
+                    }
+                    (_, LedgerEntry::Claim) => return Ok(self.abdicate(now)),
                     _ => {}
                 }
             }
@@ -369,39 +381,39 @@ impl Journal {
     }
 
     /// Goes on if the log is known up to the writer's own entry.
-    fn on_progress(&mut self, now: Instant) -> Option<Event> {
+    fn on_progress(&mut self, now: Instant) -> Option<LedgerEvent> {
         match &mut self.step {
-            Step::Load(replay) if self.expected >= self.reign => {
+            LedgerStep::Load(replay) if self.expected >= self.reign => {
                 let is_other = replay.writer.is_some_and(|writer| writer != self.node);
                 self.rests_until = if is_other { self.sent + LEASE } else { now };
-                (self.step, self.expected) = (Step::Wait(std::mem::take(replay)), self.reign + 1);
+                (self.step, self.expected) = (LedgerStep::Wait(std::mem::take(replay)), self.reign + 1);
                 None
             }
-            &mut Step::Check(own) if self.expected >= own => {
+            &mut LedgerStep::Check(own) if self.expected >= own => {
                 self.pieces.pop_front();
                 let first = *self.first.get_or_insert(own);
                 self.expected = own + std::mem::take(&mut self.pages) + 1;
-                (self.step, self.lease_until) = (Step::Append, self.sent + LEASE);
+                (self.step, self.lease_until) = (LedgerStep::Append, self.sent + LEASE);
                 self.pieces.is_empty().then(|| {
-                    (self.step, self.first) = (Step::Idle, None);
+                    (self.step, self.first) = (LedgerStep::Idle, None);
                     if self.is_snapshot {
                         self.trailer.snapshot_at = first;
                     }
-                    Event::Stored(LedgerPosition { offset: first, bytes: self.trailer.total_bytes })
+                    LedgerEvent::Stored(LedgerPosition { offset: first, bytes: self.trailer.total_bytes })
                 })
             }
             _ => None,
         }
     }
 
-    fn abdicate(&mut self, now: Instant) -> Option<Event> {
+    fn abdicate(&mut self, now: Instant) -> Option<LedgerEvent> {
         // The other writer may be the rightful one, and this node may hear of that meanwhile.
         *self = Self { rests_until: now + 4 * BACKOFF, ..Self::new(self.node) };
-        Some(Event::Superseded)
+        Some(LedgerEvent::Superseded)
     }
 }
 
-fn batch_of(cx: Conditions, entry: &impl Serialize) -> Bytes {
+fn batch_of(cx: QueueContext, entry: &impl Serialize) -> Bytes {
     let (mut batch, value) =
         (BatchWriter::default(), postcard::to_stdvec(entry).expect("a vector takes everything"));
     batch.push(cx.wall_ms, None, Some(&value), &[]);

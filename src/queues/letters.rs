@@ -10,11 +10,11 @@ use highwater_shards::ids::{PartitionId, ProducerEpoch, ProducerId, Sequence};
 use highwater_shards::mail::{Acks, Op, PartitionError};
 use highwater_shards::time::Instant;
 
-use crate::reader::Reader;
-use crate::shelf::Batch;
-use crate::state::{Death, Outbox};
-use crate::window::Window;
-use crate::{BACKOFF, Conditions, OPERATION_MAX, Terms};
+use crate::reader::QueueReader;
+use crate::shelf::UnpackedBatch;
+use crate::state::{DeadLetterCause, DeadLetterOutbox};
+use crate::window::DeliveryWindow;
+use crate::{BACKOFF, OPERATION_MAX, QueueContext, QueueSpec};
 
 const LETTERS_MAX: usize = 200;
 /// The copies in one batch, unless it has only one.
@@ -22,9 +22,9 @@ const COPIED_BYTES: usize = 128 << 10;
 const PREFIX: &str = "__dlq.errors.";
 
 /// The group, the topic and the partition that a letter names.
-pub(crate) type Sender<'a> = (&'a str, &'a str, PartitionId);
+pub(crate) type DeadLetterOrigin<'a> = (&'a str, &'a str, PartitionId);
 
-pub(crate) enum Need {
+pub(crate) enum DeadLetterNeed {
     Producer,
     /// The record at this offset is not in the cache.
     Record(u64),
@@ -32,7 +32,7 @@ pub(crate) enum Need {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-enum Step {
+enum DeadLetterStep {
     #[default]
     Idle,
     /// An operation is under way.
@@ -43,12 +43,12 @@ enum Step {
 }
 
 /// A record's key, value and headers.
-type Copy = (Option<Vec<u8>>, Option<Vec<u8>>, Vec<(Vec<u8>, Option<Vec<u8>>)>);
+type DeadLetterContent = (Option<Vec<u8>>, Option<Vec<u8>>, Vec<(Vec<u8>, Option<Vec<u8>>)>);
 
 #[derive(Debug, Default)]
-pub(crate) struct Letters {
-    step: Step,
-    copies: BTreeMap<u64, Copy>,
+pub(crate) struct DeadLetterWriter {
+    step: DeadLetterStep,
+    copies: BTreeMap<u64, DeadLetterContent>,
     copied_bytes: usize,
     /// Whether the topic has refused a single letter for its size. It then goes without its copy.
     is_bare: bool,
@@ -58,14 +58,14 @@ pub(crate) struct Letters {
     pub problem: Option<String>,
 }
 
-fn copy(batch: &Batch, at: usize) -> Copy {
+fn copy(batch: &UnpackedBatch, at: usize) -> DeadLetterContent {
     let (record, own) = (batch.record(at), |bytes: Option<&[u8]>| bytes.map(<[u8]>::to_vec));
     // A dead letter can die again.
     let headers = record.headers().filter(|(name, _)| !name.starts_with(PREFIX.as_bytes()));
     (own(record.key), own(record.value), headers.map(|(name, value)| (name.to_vec(), own(value))).collect())
 }
 
-impl Letters {
+impl DeadLetterWriter {
     pub fn bytes(&self) -> usize {
         self.copied_bytes
     }
@@ -75,36 +75,36 @@ impl Letters {
     }
 
     pub fn forget(&mut self) {
-        self.advance(Step::Busy, Step::Idle);
+        self.advance(DeadLetterStep::Busy, DeadLetterStep::Idle);
     }
 
     pub fn on_write(&mut self) {
-        self.advance(Step::Unwritten, Step::Writing);
+        self.advance(DeadLetterStep::Unwritten, DeadLetterStep::Writing);
     }
 
     pub fn on_stored(&mut self) {
-        self.advance(Step::Writing, Step::Idle);
+        self.advance(DeadLetterStep::Writing, DeadLetterStep::Idle);
     }
 
-    fn advance(&mut self, from: Step, to: Step) {
+    fn advance(&mut self, from: DeadLetterStep, to: DeadLetterStep) {
         if self.step == from {
             self.step = to;
         }
     }
 
-    fn store(&mut self, window: &mut Window) -> Option<Need> {
-        (self.step, window.wants_write) = (Step::Unwritten, true);
+    fn store(&mut self, window: &mut DeliveryWindow) -> Option<DeadLetterNeed> {
+        (self.step, window.wants_write) = (DeadLetterStep::Unwritten, true);
         None
     }
 
     pub fn poll(
         &mut self,
-        cx: Conditions,
-        (window, reader): (&mut Window, &mut Reader),
-        terms: &Terms,
-        sender: Sender<'_>,
-    ) -> Option<Need> {
-        if window.dying.is_empty() || self.step != Step::Idle || cx.now < self.rests_until {
+        cx: QueueContext,
+        (window, reader): (&mut DeliveryWindow, &mut QueueReader),
+        terms: &QueueSpec,
+        sender: DeadLetterOrigin<'_>,
+    ) -> Option<DeadLetterNeed> {
+        if window.dying.is_empty() || self.step != DeadLetterStep::Idle || cx.now < self.rests_until {
             return None;
         }
         let to = match &terms.letters_to {
@@ -115,18 +115,20 @@ impl Letters {
                 return None;
             }
             None => {
-                window.state.outbox =
-                    Outbox { offsets: window.dying.iter().copied().collect(), ..Outbox::default() };
+                window.state.outbox = DeadLetterOutbox {
+                    offsets: window.dying.iter().copied().collect(),
+                    ..DeadLetterOutbox::default()
+                };
                 self.finish(window, reader);
-                window.state.outbox = Outbox::default();
+                window.state.outbox = DeadLetterOutbox::default();
                 return None;
             }
         };
         let outbox = &window.state.outbox;
         let is_usable = outbox.sequence < i32::MAX as u32 - LETTERS_MAX as u32;
         let Some((producer, _)) = outbox.producer.filter(|(_, at)| *at == to && is_usable) else {
-            self.step = Step::Busy;
-            return Some(Need::Producer);
+            self.step = DeadLetterStep::Busy;
+            return Some(DeadLetterNeed::Producer);
         };
         let (is_chosen, mut bytes) = (!outbox.offsets.is_empty(), 0);
         let mut offsets: Vec<u64> = if is_chosen {
@@ -150,7 +152,7 @@ impl Letters {
                 offsets.truncate(count);
                 break;
             }
-            let Some((batch, at)) = found else { return Some(Need::Record(offset)) };
+            let Some((batch, at)) = found else { return Some(DeadLetterNeed::Record(offset)) };
             self.copies.insert(offset, copy(&batch, at));
             self.copied_bytes += size;
         }
@@ -165,21 +167,24 @@ impl Letters {
             Attributes::default(),
             Some(BatchProducer { id, epoch: ProducerEpoch(0), base_sequence }),
         );
-        self.step = Step::Busy;
-        Some(Need::Send(to, Op::Append { acks: Acks::All, deadline: cx.now + OPERATION_MAX, records }))
+        self.step = DeadLetterStep::Busy;
+        Some(DeadLetterNeed::Send(
+            to,
+            Op::Append { acks: Acks::All, deadline: cx.now + OPERATION_MAX, records },
+        ))
     }
 
     fn push(
         &self,
         batch: &mut BatchWriter,
-        cx: Conditions,
-        window: &Window,
-        (group, topic, partition): Sender<'_>,
+        cx: QueueContext,
+        window: &DeliveryWindow,
+        (group, topic, partition): DeadLetterOrigin<'_>,
         offset: u64,
     ) {
         let slot = window.state.slots().get(&offset).copied().unwrap_or_default();
         let message = match slot.death {
-            Some(Death::Rejected) => "Offset rejected by client.",
+            Some(DeadLetterCause::Rejected) => "Offset rejected by client.",
             _ => "Offset delivery count exceeded the threshold.",
         };
         let own = [
@@ -192,14 +197,14 @@ impl Letters {
             ("topic.id", format!("{:032x}", partition.topic.0)),
         ];
         let own = own.map(|(name, value)| (format!("{PREFIX}{name}").into_bytes(), Some(value.into_bytes())));
-        let none = Copy::default();
+        let none = DeadLetterContent::default();
         let (key, value, headers) = self.copies.get(&offset).unwrap_or(&none);
         let headers =
             Vec::from_iter(own.iter().chain(headers).map(|(name, value)| (&name[..], value.as_deref())));
         batch.push(cx.wall_ms, key.as_deref(), value.as_deref(), &headers);
     }
 
-    fn finish(&mut self, window: &mut Window, reader: &mut Reader) {
+    fn finish(&mut self, window: &mut DeliveryWindow, reader: &mut QueueReader) {
         for offset in std::mem::take(&mut window.state.outbox.offsets) {
             window.state.outbox.sequence += 1;
             reader.gone.remove(&offset);
@@ -212,9 +217,9 @@ impl Letters {
 
     pub fn on_producer(
         &mut self,
-        cx: Conditions,
-        window: &mut Window,
-        terms: &Terms,
+        cx: QueueContext,
+        window: &mut DeliveryWindow,
+        terms: &QueueSpec,
         id: Result<u64, String>,
     ) {
         match (id, &terms.letters_to) {
@@ -228,8 +233,8 @@ impl Letters {
 
     pub fn on_sent(
         &mut self,
-        cx: Conditions,
-        (window, reader): (&mut Window, &mut Reader),
+        cx: QueueContext,
+        (window, reader): (&mut DeliveryWindow, &mut QueueReader),
         error: Option<PartitionError>,
     ) {
         match error {
@@ -245,20 +250,20 @@ impl Letters {
     }
 
     /// Halves a batch that was refused for its size, so that only a letter that is too large by itself loses its copy.
-    fn shorten(&mut self, window: &mut Window) {
+    fn shorten(&mut self, window: &mut DeliveryWindow) {
         let offsets = &mut window.state.outbox.offsets;
         self.drop_copies();
         if offsets.len() == 1 {
-            (self.step, self.is_bare) = (Step::Idle, true);
+            (self.step, self.is_bare) = (DeadLetterStep::Idle, true);
             return;
         }
         offsets.truncate(*self.count_max.insert(offsets.len() / 2));
         self.store(window);
     }
 
-    fn fail(&mut self, cx: Conditions, why: Option<String>) {
+    fn fail(&mut self, cx: QueueContext, why: Option<String>) {
         self.drop_copies();
-        (self.step, self.rests_until) = (Step::Idle, cx.now + 4 * BACKOFF);
+        (self.step, self.rests_until) = (DeadLetterStep::Idle, cx.now + 4 * BACKOFF);
         self.problem = why.map(|why| format!("its dead letters wait: {why}"));
     }
 }

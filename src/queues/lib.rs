@@ -1,7 +1,7 @@
 //! Queues: the records of share groups (KIP-932) in one partition, from their first delivery until they are finished.
 //!
-//! Nothing here does I/O. A [`Desk`] runs on the core that leads the partition, takes the [`wire::Call`]s of workers,
-//! and asks its driver for operations on logs. It has a `Queue` for each group.
+//! Nothing here does I/O. A [`QueueSet`] runs on the core that leads the partition, takes the [`wire::QueueCall`]s of workers,
+//! and asks its driver for operations on logs. It has a `GroupQueue` for each group.
 //!
 //! | rule | how it is kept |
 //! |---|---|
@@ -47,8 +47,12 @@ use highwater_shards::time::Instant;
 
 use self::budget::MemoryGrant;
 pub use self::budget::{QueueBudget, QueueUsage};
-pub use self::desk::Desk;
-pub use self::limits::Limits;
+pub use self::desk::QueueSet;
+pub use self::limits::QueueLimits;
+
+// The names that released versions have for these types.
+#[doc(hidden)]
+pub use self::{QueueOpTarget as Place, QueueSet as Desk, QueueSetContext as Context, QueueSpec as Terms};
 
 /// How long an operation on a log may wait for its replicas, and a caller for its answer.
 const OPERATION_MAX: Duration = Duration::from_secs(5);
@@ -57,25 +61,25 @@ const BACKOFF: Duration = Duration::from_millis(25);
 
 /// What a queue set needs to know of its node.
 #[derive(Clone, Copy, Debug)]
-pub struct Context {
+pub struct QueueSetContext {
     /// The monotonic time.
     pub now: Instant,
     /// The node's clock, in ms since 1970.
     pub wall_ms: i64,
     /// Whether the node's lease holds.
     pub may_lead: bool,
-    /// Whether the queues are to keep only what they need to go on, whatever [`Desk::set_budget`] allows.
+    /// Whether the queues are to keep only what they need to go on, whatever [`QueueSet::set_budget`] allows.
     pub is_tight: bool,
 }
 
-/// A [`Context`] as one queue sees it.
+/// A [`QueueSetContext`] as one queue sees it.
 #[derive(Clone, Copy, Debug)]
-struct Conditions {
+struct QueueContext {
     now: Instant,
     wall_ms: i64,
     may_lead: bool,
     grant: MemoryGrant,
-    limits: &'static Limits,
+    limits: &'static QueueLimits,
 }
 
 /// Whether the ledger may hold pages, which older releases cannot read.
@@ -91,7 +95,7 @@ pub enum Paging {
 
 /// What the metadata says of one group in the partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Terms {
+pub struct QueueSpec {
     /// Where it begins.
     pub origin: Origin,
     /// The epoch in which this node leads the partition.
@@ -108,7 +112,7 @@ pub struct Terms {
 
 /// Where an operation runs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Place {
+pub enum QueueOpTarget {
     /// The queue set's own partition.
     Records,
     /// The leader of that partition's ledger.
@@ -120,11 +124,11 @@ pub enum Place {
 /// What the driver has to do. `C` is its address of a caller.
 #[derive(Debug)]
 pub enum Output<C> {
-    /// Sends an encoded [`wire::Reply`].
+    /// Sends an encoded [`wire::QueueReply`].
     Respond(C, bytes::Bytes),
-    /// Runs an operation, and passes its answer to [`Desk::on_answer`] with this ticket.
-    Run(u32, Place, Op),
-    /// Gets a new producer id for [`Desk::on_producer`].
+    /// Runs an operation, and passes its answer to [`QueueSet::on_answer`] with this ticket.
+    Run(u32, QueueOpTarget, Op),
+    /// Gets a new producer id for [`QueueSet::on_producer`].
     NewProducer(u32),
     /// Raises the cluster's feature level. It is repeated until the spec says [`Paging::Enabled`].
     EnablePaging,
@@ -134,7 +138,7 @@ pub enum Output<C> {
 
 /// What an operation is for. A queue has at most one of each under way, so this and its number make a ticket.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Task {
+enum QueueOpPurpose {
     Journal,
     Trim,
     Locate,
@@ -147,7 +151,7 @@ enum Task {
     Merge,
 }
 
-impl Task {
+impl QueueOpPurpose {
     const ALL: [Self; 10] = [
         Self::Journal,
         Self::Trim,

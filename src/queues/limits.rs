@@ -2,7 +2,7 @@
 
 /// See the module.
 #[derive(Debug)]
-pub struct Limits {
+pub struct QueueLimits {
     /// The most records with slots, and the most deferred ranges. Reading pauses at either.
     pub(crate) slots_max: usize,
     pub(crate) read_bytes: usize,
@@ -26,7 +26,7 @@ pub struct Limits {
     pub(crate) ledger_bytes: usize,
 }
 
-impl Limits {
+impl QueueLimits {
     /// Those of a node.
     pub const USUAL: Self = Self {
         slots_max: 1 << 16,

@@ -5,11 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::Limits;
+use crate::QueueLimits;
 use crate::run::{LedgerPosition, PageLink, PageLost, RunWriter, SortedRun};
-use crate::state::State;
-use crate::window::Window;
-use crate::wire::Expiry;
+use crate::state::QueueState;
+use crate::window::DeliveryWindow;
+use crate::wire::ExpiredRecords;
 
 #[derive(Debug)]
 pub(crate) struct RunMerge {
@@ -22,7 +22,12 @@ pub(crate) struct RunMerge {
 impl RunMerge {
     /// Chooses runs of a similar size, if those are smaller than the ones `under_way`. With nothing else to do, it chooses
     /// those that were written before `stale_bytes`, or that have lost half of their offsets.
-    pub fn choose(limits: &Limits, state: &State, under_way: &[Self], stale_bytes: u64) -> Option<Self> {
+    pub fn choose(
+        limits: &QueueLimits,
+        state: &QueueState,
+        under_way: &[Self],
+        stale_bytes: u64,
+    ) -> Option<Self> {
         let is_used = |id: u64| {
             under_way
                 .iter()
@@ -45,7 +50,7 @@ impl RunMerge {
         under_way.last().is_none_or(|last| tier < last.tier).then_some(Self { tier, sources, target: None })
     }
 
-    fn target<'s>(&self, state: &'s State) -> Option<(u64, &'s SortedRun)> {
+    fn target<'s>(&self, state: &'s QueueState) -> Option<(u64, &'s SortedRun)> {
         let (id, end) = self.target?;
         Some((id, state.runs().get(&id).filter(|run| run.offsets.end == end)?))
     }
@@ -64,14 +69,14 @@ pub(crate) struct MergeStep {
     sources: Vec<MergeSource>,
     pub writer: RunWriter,
     moved_bytes: usize,
-    expired: Expiry,
+    expired: ExpiredRecords,
     /// The target's links that the last page replaces.
     indexed: Option<Vec<PageLink>>,
     pub is_full: bool,
 }
 
 impl MergeStep {
-    pub fn new(merge: &RunMerge, state: &State) -> Self {
+    pub fn new(merge: &RunMerge, state: &QueueState) -> Self {
         let source = |&id: &u64| MergeSource {
             id,
             before: state.runs()[&id].clone(),
@@ -91,8 +96,8 @@ impl MergeStep {
     /// Moves records until it is full, or returns the run and the page that it lacks. The error names a damaged run.
     pub fn fill(
         &mut self,
-        limits: &Limits,
-        (merge, state): (&RunMerge, &State),
+        limits: &QueueLimits,
+        (merge, state): (&RunMerge, &QueueState),
         pages: &BTreeMap<u64, Vec<u8>>,
     ) -> Result<Option<(u64, u64)>, u64> {
         while self.moved_bytes < limits.step_bytes {
@@ -111,7 +116,9 @@ impl MergeStep {
             self.moved_bytes += encoded.len();
             match record.offset {
                 offset if !run.offsets.contains(&offset) => {}
-                offset if offset < state.log_start && !run.is_dying => self.expired.add(Expiry::of(offset)),
+                offset if offset < state.log_start && !run.is_dying => {
+                    self.expired.add(ExpiredRecords::of(offset))
+                }
                 _ => self.writer.push(limits.page_bytes, record, encoded),
             }
         }
@@ -124,7 +131,7 @@ impl MergeStep {
     }
 
     /// Takes effect, unless a source has expired or was truncated meanwhile. The pages are stored from `first` on.
-    pub fn commit(self, merge: &mut RunMerge, window: &mut Window, first: LedgerPosition) {
+    pub fn commit(self, merge: &mut RunMerge, window: &mut DeliveryWindow, first: LedgerPosition) {
         let state = &mut window.state;
         if self.sources.iter().any(|source| state.runs().get(&source.id) != Some(&source.before)) {
             return;

@@ -11,16 +11,18 @@ use highwater_shards::ids::PartitionId;
 use highwater_shards::mail::{Answer, Locate, Op};
 use highwater_shards::time::Instant;
 
-use crate::letters::{Letters, Need};
-use crate::reader::{self, Reader};
+use crate::letters::{DeadLetterNeed, DeadLetterWriter};
+use crate::reader::{self, QueueReader};
 use crate::run::{LedgerPosition, SortedRun};
-use crate::schedule::Schedule;
-use crate::shelf::Batch;
-use crate::state::{Change, State};
-use crate::window::Window;
-use crate::wire::{Acquired, Expiry, Reply, Status, Verdict, Want};
-use crate::workers::Workers;
-use crate::{BACKOFF, Conditions, Limits, Output, Paging, Place, QueueUsage, Task, Terms};
+use crate::schedule::DelaySchedule;
+use crate::shelf::UnpackedBatch;
+use crate::state::{QueueDelta, QueueState};
+use crate::window::DeliveryWindow;
+use crate::wire::{AckRange, AcquiredRange, ExpiredRecords, QueueReply, QueueStatus, TakeLimits};
+use crate::workers::QueueWorkers;
+use crate::{
+    BACKOFF, Output, Paging, QueueContext, QueueLimits, QueueOpPurpose, QueueOpTarget, QueueSpec, QueueUsage,
+};
 
 /// The least time between two looks at all locks and watches.
 const SWEEP_MIN: Duration = Duration::from_millis(20);
@@ -34,10 +36,10 @@ const NOTICE_MIN: Duration = Duration::from_secs(5);
 /// For so long, the status names expired records as a problem.
 const EXPIRY_SHOWN: Duration = Duration::from_secs(600);
 
-type Outputs<C> = VecDeque<Output<C>>;
+type QueueOutputs<C> = VecDeque<Output<C>>;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Stage {
+enum QueueStage {
     /// It has no start yet, and is to look that up.
     Unplaced(Locate),
     Locating(Locate),
@@ -47,16 +49,16 @@ enum Stage {
     Open,
 }
 
-pub(crate) struct Queue<C> {
+pub(crate) struct GroupQueue<C> {
     pub name: String,
     number: u32,
-    pub terms: Terms,
-    stage: Stage,
-    window: Window,
-    reader: Reader,
-    pub schedule: Schedule,
-    workers: Workers<C>,
-    letters: Letters,
+    pub terms: QueueSpec,
+    stage: QueueStage,
+    window: DeliveryWindow,
+    reader: QueueReader,
+    pub schedule: DelaySchedule,
+    workers: QueueWorkers<C>,
+    letters: DeadLetterWriter,
     /// Those who wait for the status, and the offset of its read under way.
     describers: Vec<C>,
     probe: Option<u64>,
@@ -74,38 +76,43 @@ pub(crate) struct Queue<C> {
     warns_from: Instant,
     asks_from: Instant,
     /// What has expired lately, and until when that is shown.
-    recent_expiry: (Expiry, Instant),
+    recent_expiry: (ExpiredRecords, Instant),
     /// What the queue set has counted for it.
     pub counted: QueueUsage,
 }
 
-impl<C> Queue<C> {
-    pub fn new(cx: Conditions, (name, number): (String, u32), terms: Terms, stored: Option<State>) -> Self {
+impl<C> GroupQueue<C> {
+    pub fn new(
+        cx: QueueContext,
+        (name, number): (String, u32),
+        terms: QueueSpec,
+        stored: Option<QueueState>,
+    ) -> Self {
         let stage = match (&stored, terms.origin.offset, terms.settings.reset) {
-            (Some(_), ..) => Stage::Open,
-            (None, Some(_), _) => Stage::Unwritten,
-            (None, None, Reset::Earliest) => Stage::Unplaced(Locate::Earliest),
-            (None, None, Reset::Latest) => Stage::Unplaced(Locate::Latest),
+            (Some(_), ..) => QueueStage::Open,
+            (None, Some(_), _) => QueueStage::Unwritten,
+            (None, None, Reset::Earliest) => QueueStage::Unplaced(Locate::Earliest),
+            (None, None, Reset::Latest) => QueueStage::Unplaced(Locate::Latest),
             (None, None, Reset::Before(ms)) => {
-                Stage::Unplaced(Locate::Timestamp(cx.wall_ms.saturating_sub(ms).max(0)))
+                QueueStage::Unplaced(Locate::Timestamp(cx.wall_ms.saturating_sub(ms).max(0)))
             }
         };
-        let state =
-            stored.unwrap_or_else(|| State::new(terms.origin.revision.0, terms.origin.offset.unwrap_or(0)));
+        let state = stored
+            .unwrap_or_else(|| QueueState::new(terms.origin.revision.0, terms.origin.offset.unwrap_or(0)));
         Self {
             name,
             number,
             terms,
             stage,
-            window: Window::new(cx, state),
-            reader: Reader::default(),
-            workers: Workers::new(),
-            letters: Letters::default(),
+            window: DeliveryWindow::new(cx, state),
+            reader: QueueReader::default(),
+            workers: QueueWorkers::new(),
+            letters: DeadLetterWriter::default(),
             describers: Vec::new(),
             probe: None,
             oldest: None,
             sweep_at: None,
-            schedule: Schedule::default(),
+            schedule: DelaySchedule::default(),
             has_read: false,
             fit_at: Instant::ZERO,
             has_yielded: false,
@@ -117,7 +124,7 @@ impl<C> Queue<C> {
         }
     }
 
-    pub fn usage(&self, limits: &Limits) -> QueueUsage {
+    pub fn usage(&self, limits: &QueueLimits) -> QueueUsage {
         QueueUsage {
             queues: 1,
             slot_bytes: self.window.bytes(),
@@ -133,27 +140,27 @@ impl<C> Queue<C> {
     }
 
     pub fn is_open(&self) -> bool {
-        self.stage == Stage::Open
+        self.stage == QueueStage::Open
     }
 
     pub fn wants_write(&self) -> bool {
-        self.window.wants_write || self.stage == Stage::Unwritten || self.schedule.has_pages()
+        self.window.wants_write || self.stage == QueueStage::Unwritten || self.schedule.has_pages()
     }
 
-    pub fn take_change(&mut self, is_whole: bool) -> Option<Change> {
+    pub fn take_change(&mut self, is_whole: bool) -> Option<QueueDelta> {
         match self.stage {
-            Stage::Unplaced(_) | Stage::Locating(_) => return None,
-            Stage::Unwritten => self.stage = Stage::Writing,
-            Stage::Writing | Stage::Open => {}
+            QueueStage::Unplaced(_) | QueueStage::Locating(_) => return None,
+            QueueStage::Unwritten => self.stage = QueueStage::Writing,
+            QueueStage::Writing | QueueStage::Open => {}
         }
         self.window.on_write();
         self.letters.on_write();
         Some(self.window.state.take_change(is_whole))
     }
 
-    pub fn on_stored(&mut self, cx: Conditions, first: LedgerPosition) {
-        if self.stage == Stage::Writing {
-            self.stage = Stage::Open;
+    pub fn on_stored(&mut self, cx: QueueContext, first: LedgerPosition) {
+        if self.stage == QueueStage::Writing {
+            self.stage = QueueStage::Open;
         }
         self.window.on_stored(cx);
         self.letters.on_stored();
@@ -161,12 +168,12 @@ impl<C> Queue<C> {
     }
 
     /// Ends all watches, and gives up the answers to all operations.
-    pub fn let_go(&mut self, now: Instant, out: &mut Outputs<C>) {
-        let mut end = |caller| out.push_back(Output::Respond(caller, Reply::Again.encode()));
+    pub fn let_go(&mut self, now: Instant, out: &mut QueueOutputs<C>) {
+        let mut end = |caller| out.push_back(Output::Respond(caller, QueueReply::Again.encode()));
         self.workers.sweep(now, &self.window, true, &mut end);
         self.describers.drain(..).for_each(end);
-        if let Stage::Locating(at) = self.stage {
-            self.stage = Stage::Unplaced(at);
+        if let QueueStage::Locating(at) = self.stage {
+            self.stage = QueueStage::Unplaced(at);
         }
         self.probe = None;
         self.schedule.forget();
@@ -187,13 +194,13 @@ impl<C> Queue<C> {
     }
 
     /// The worker cannot use records below `from` in this response.
-    pub fn take(&mut self, cx: Conditions, worker: u64, want: Want, from: u64) -> Bytes {
+    pub fn take(&mut self, cx: QueueContext, worker: u64, want: TakeLimits, from: u64) -> Bytes {
         self.has_yielded &= want.records == 0;
-        let Self { window, reader, terms: Terms { settings, .. }, .. } = self;
+        let Self { window, reader, terms: QueueSpec { settings, .. }, .. } = self;
         let supply = window.ready.len() + reader.log.end.saturating_sub(window.state.next) as usize;
         let count = self.workers.allow(cx.now, window, settings, worker, supply).min(want.records as usize);
-        let (mut acquired, mut records, mut is_alone) = (Vec::<Acquired>::new(), Vec::new(), false);
-        let (mut batch, mut positions, mut taken, mut bytes) = (None::<Arc<Batch>>, Vec::new(), 0, 0);
+        let (mut acquired, mut records, mut is_alone) = (Vec::<AcquiredRange>::new(), Vec::new(), false);
+        let (mut batch, mut positions, mut taken, mut bytes) = (None::<Arc<UnpackedBatch>>, Vec::new(), 0, 0);
         let until = cx.now + settings.lock;
         while taken < count && !is_alone {
             let Some(&offset) = window.ready.first() else { break };
@@ -221,7 +228,7 @@ impl<C> Queue<C> {
             positions.push(at);
             match acquired.last_mut() {
                 Some(run) if run.last + 1 == offset && run.count == count => run.last = offset,
-                _ => acquired.push(Acquired { first: offset, last: offset, count }),
+                _ => acquired.push(AcquiredRange { first: offset, last: offset, count }),
             }
             window.lock(worker, until);
             (taken, is_alone) = (taken + 1, is_last);
@@ -231,26 +238,35 @@ impl<C> Queue<C> {
             self.workers.on_taken(cx.now, worker, taken as u32);
         }
         self.sweep_by(until.min(cx.now + CLOCK_MAX));
-        Reply::Taken { acquired, is_alone }.encode_after(records)
+        QueueReply::Taken { acquired, is_alone }.encode_after(records)
     }
 
-    pub fn watch(&mut self, cx: Conditions, worker: u64, wait_ms: u32, caller: C, out: &mut Outputs<C>) {
+    pub fn watch(
+        &mut self,
+        cx: QueueContext,
+        worker: u64,
+        wait_ms: u32,
+        caller: C,
+        out: &mut QueueOutputs<C>,
+    ) {
         let until = cx.now + WATCH_MAX.min(Duration::from_millis(wait_ms.into()));
         self.has_yielded = false;
         let earlier = self.workers.watch(cx.now, worker, until, caller);
-        out.extend(earlier.map(|caller| Output::Respond(caller, Reply::Done.encode())));
+        out.extend(earlier.map(|caller| Output::Respond(caller, QueueReply::Done.encode())));
         self.sweep_by(until);
     }
 
-    pub fn settle(&mut self, cx: Conditions, worker: u64, verdicts: &[Verdict]) -> Result<(), Reply> {
+    pub fn settle(&mut self, cx: QueueContext, worker: u64, verdicts: &[AckRange]) -> Result<(), QueueReply> {
         self.window.settle(cx, &self.terms, worker, verdicts)?;
         self.workers.on_settled(cx.now, worker);
         self.sweep_by(cx.now + self.terms.settings.lock.min(CLOCK_MAX));
         Ok(())
     }
 
-    pub fn leave(&mut self, cx: Conditions, worker: u64, out: &mut Outputs<C>) {
-        out.extend(self.workers.leave(worker).map(|caller| Output::Respond(caller, Reply::Again.encode())));
+    pub fn leave(&mut self, cx: QueueContext, worker: u64, out: &mut QueueOutputs<C>) {
+        out.extend(
+            self.workers.leave(worker).map(|caller| Output::Respond(caller, QueueReply::Again.encode())),
+        );
         if self.window.held_by(worker) > 0 {
             self.window.expire(cx, &self.terms, Some(worker));
         }
@@ -260,58 +276,64 @@ impl<C> Queue<C> {
         self.describers.push(caller);
     }
 
-    pub fn revive(&mut self, cx: Conditions, offsets: &[u64]) -> Result<u32, Reply> {
+    pub fn revive(&mut self, cx: QueueContext, offsets: &[u64]) -> Result<u32, QueueReply> {
         let state = &self.window.state;
         let is_dying = |offset| state.slots().get(offset).is_some_and(|slot| slot.death.is_some());
         if state.slots().len() >= cx.grant.slots
             || state.slots().len() + offsets.len() > cx.limits.slots_max
             || offsets.iter().any(is_dying)
         {
-            return Err(Reply::Again);
+            return Err(QueueReply::Again);
         }
         let known = self.reader.log.start..state.next;
         let known = offsets.iter().filter(|offset| known.contains(offset));
         Ok(known.map(|offset| self.window.revive(*offset)).count() as u32)
     }
 
-    pub fn on_producer(&mut self, cx: Conditions, id: Result<u64, String>) {
+    pub fn on_producer(&mut self, cx: QueueContext, id: Result<u64, String>) {
         self.letters.on_producer(cx, &mut self.window, &self.terms, id);
     }
 
     pub fn on_answer(
         &mut self,
-        cx: Conditions,
-        task: Task,
+        cx: QueueContext,
+        task: QueueOpPurpose,
         answer: Answer,
         problem: Option<&String>,
-        out: &mut Outputs<C>,
+        out: &mut QueueOutputs<C>,
     ) {
         let Self { window, reader, .. } = self;
-        self.has_read |=
-            matches!((task, &answer), (Task::Tail | Task::Lookup | Task::Recall, Answer::Read(_)));
+        self.has_read |= matches!(
+            (task, &answer),
+            (QueueOpPurpose::Tail | QueueOpPurpose::Lookup | QueueOpPurpose::Recall, Answer::Read(_))
+        );
         match (task, answer, self.stage) {
-            (Task::Recall | Task::Merge, answer, _) => self.schedule.on_read(cx, window, task, answer),
-            (Task::Tail, answer, _) => reader.on_tail(cx, window, answer),
-            (Task::Lookup, answer, _) => reader.on_lookup(cx, window, &self.terms, answer),
-            (Task::Letters, Answer::Appended(sent), _) => {
+            (QueueOpPurpose::Recall | QueueOpPurpose::Merge, answer, _) => {
+                self.schedule.on_read(cx, window, task, answer)
+            }
+            (QueueOpPurpose::Tail, answer, _) => reader.on_tail(cx, window, answer),
+            (QueueOpPurpose::Lookup, answer, _) => reader.on_lookup(cx, window, &self.terms, answer),
+            (QueueOpPurpose::Letters, Answer::Appended(sent), _) => {
                 self.letters.on_sent(cx, (window, reader), sent.err())
             }
-            (Task::Locate, Answer::Located(Ok(Some(found))), Stage::Locating(_)) => {
-                (window.state.next, self.stage) = (found.offset.0, Stage::Unwritten);
+            (QueueOpPurpose::Locate, Answer::Located(Ok(Some(found))), QueueStage::Locating(_)) => {
+                (window.state.next, self.stage) = (found.offset.0, QueueStage::Unwritten);
             }
             // All records are older.
-            (Task::Locate, Answer::Located(Ok(None)), _) => self.stage = Stage::Unplaced(Locate::Latest),
-            (Task::Locate, _, Stage::Locating(at)) => {
-                (self.stage, reader.rests_until) = (Stage::Unplaced(at), cx.now + BACKOFF);
+            (QueueOpPurpose::Locate, Answer::Located(Ok(None)), _) => {
+                self.stage = QueueStage::Unplaced(Locate::Latest)
             }
-            (Task::Probe, Answer::Read(read), _) => {
+            (QueueOpPurpose::Locate, _, QueueStage::Locating(at)) => {
+                (self.stage, reader.rests_until) = (QueueStage::Unplaced(at), cx.now + BACKOFF);
+            }
+            (QueueOpPurpose::Probe, Answer::Read(read), _) => {
                 let Some(before) = self.probe.take() else { return };
                 let read = reader.note(cx, window, before, read);
                 // If retention has passed the start, the new one is read.
                 if read.is_some() || window.state.start() == before {
                     let first = read.and_then(|read| batch::parse_header(read.records.first()?).ok());
                     self.oldest = first.map(|header| (before, header.timestamp_ms(0))).or(self.oldest);
-                    let status = Reply::Status(Box::new(self.status(cx, problem))).encode();
+                    let status = QueueReply::Status(Box::new(self.status(cx, problem))).encode();
                     out.extend(
                         self.describers.drain(..).map(|caller| Output::Respond(caller, status.clone())),
                     );
@@ -328,7 +350,7 @@ impl<C> Queue<C> {
         exact.or(self.oldest.filter(|(offset, _)| *offset == start).map(|(_, ms)| ms))
     }
 
-    fn status(&self, cx: Conditions, of_journal: Option<&String>) -> Status {
+    fn status(&self, cx: QueueContext, of_journal: Option<&String>) -> QueueStatus {
         let (window, state) = (&self.window, &self.window.state);
         let tried = state.slots().iter().filter(|(_, slot)| slot.attempts > 0 && slot.death.is_none());
         let deferred: u64 = state.deferred().values().map(|range| range.count).sum();
@@ -349,7 +371,7 @@ impl<C> Queue<C> {
             .filter(|_| !state.runs().is_empty())
             .or(self.reader.problem.as_ref());
         let of_letters = self.letters.problem.as_ref().filter(|_| !window.dying.is_empty());
-        Status {
+        QueueStatus {
             start: state.start(),
             lag,
             in_flight: window.held() as u64,
@@ -369,39 +391,39 @@ impl<C> Queue<C> {
         }
     }
 
-    fn shown_expiry(&self, cx: Conditions) -> Expiry {
+    fn shown_expiry(&self, cx: QueueContext) -> ExpiredRecords {
         let (expired, until) = self.recent_expiry;
-        if cx.now < until { expired } else { Expiry::default() }
+        if cx.now < until { expired } else { ExpiredRecords::default() }
     }
 
-    fn run(&self, task: Task, op: Op) -> Output<C> {
-        Output::Run(task.ticket(self.number), Place::Records, op)
+    fn run(&self, task: QueueOpPurpose, op: Op) -> Output<C> {
+        Output::Run(task.ticket(self.number), QueueOpTarget::Records, op)
     }
 
     /// Begins what is due, and returns when more will be. `at` is the topic and the partition.
     pub fn drive(
         &mut self,
-        cx: Conditions,
+        cx: QueueContext,
         at: (&str, PartitionId),
-        out: &mut Outputs<C>,
+        out: &mut QueueOutputs<C>,
     ) -> Option<Instant> {
         let stored = &mut self.window.state.leader_epoch;
         *stored = self.terms.leader_epoch.max(*stored);
         self.window.is_outranked = *stored > self.terms.leader_epoch;
         let rests = |until: Instant| (until > cx.now).then_some(until);
-        if let Stage::Unplaced(locate) = self.stage
+        if let QueueStage::Unplaced(locate) = self.stage
             && cx.now >= self.reader.rests_until
         {
-            self.stage = Stage::Locating(locate);
+            self.stage = QueueStage::Locating(locate);
             let op = reader::isolated(Op::Locate { current_epoch: None, at: locate }, &self.terms.settings);
-            out.push_back(self.run(Task::Locate, op));
+            out.push_back(self.run(QueueOpPurpose::Locate, op));
         }
         if !self.is_open() {
             return rests(self.reader.rests_until);
         }
         if self.sweep_at.is_some_and(|at| at <= cx.now) {
             let locks = self.window.expire(cx, &self.terms, None);
-            let end = |caller| out.push_back(Output::Respond(caller, Reply::Done.encode()));
+            let end = |caller| out.push_back(Output::Respond(caller, QueueReply::Done.encode()));
             let workers = self.workers.sweep(cx.now, &self.window, false, end);
             self.sweep_at = locks.into_iter().chain(workers).min().map(|at| at.max(cx.now + SWEEP_MIN));
         }
@@ -429,7 +451,7 @@ impl<C> Queue<C> {
         let mut woken = None;
         while self.can_deliver() && woken.is_none() {
             match self.workers.wake(cx.now, &self.window, &self.terms.settings) {
-                Ok(caller) => out.push_back(Output::Respond(caller, Reply::Done.encode())),
+                Ok(caller) => out.push_back(Output::Respond(caller, QueueReply::Done.encode())),
                 Err(again) => woken = Some(again),
             }
         }
@@ -458,7 +480,7 @@ impl<C> Queue<C> {
     }
 
     /// The topic still has the records of a lost page, so they are found again, at the price of repeating others.
-    fn recover_lost_run(&mut self, out: &mut Outputs<C>) {
+    fn recover_lost_run(&mut self, out: &mut QueueOutputs<C>) {
         let state = &mut self.window.state;
         let Some((&id, run)) = self.schedule.lost.take().and_then(|id| state.runs().get_key_value(&id))
         else {
@@ -472,7 +494,7 @@ impl<C> Queue<C> {
         out.push_back(Output::Warn(self.name.clone(), words));
     }
 
-    fn warn_of_expiry(&mut self, cx: Conditions, out: &mut Outputs<C>) -> Option<Instant> {
+    fn warn_of_expiry(&mut self, cx: QueueContext, out: &mut QueueOutputs<C>) -> Option<Instant> {
         if self.window.unreported.count == 0 {
             return None;
         }
@@ -489,23 +511,25 @@ impl<C> Queue<C> {
     /// Returns the record that the letters need from the log.
     fn write_letters(
         &mut self,
-        cx: Conditions,
+        cx: QueueContext,
         (topic, partition): (&str, PartitionId),
-        out: &mut Outputs<C>,
+        out: &mut QueueOutputs<C>,
     ) -> Option<u64> {
         let Self { window, reader, terms, .. } = self;
-        let ticket = Task::Letters.ticket(self.number);
+        let ticket = QueueOpPurpose::Letters.ticket(self.number);
         match self.letters.poll(cx, (window, reader), terms, (&self.name, topic, partition))? {
-            Need::Producer => out.push_back(Output::NewProducer(ticket)),
-            Need::Send(to, op) => out.push_back(Output::Run(ticket, Place::Letters(to), op)),
-            Need::Record(offset) => return Some(offset),
+            DeadLetterNeed::Producer => out.push_back(Output::NewProducer(ticket)),
+            DeadLetterNeed::Send(to, op) => {
+                out.push_back(Output::Run(ticket, QueueOpTarget::Letters(to), op))
+            }
+            DeadLetterNeed::Record(offset) => return Some(offset),
         }
         None
     }
 
     /// Returns when to ask again for paging.
-    fn park(&mut self, cx: Conditions, out: &mut Outputs<C>) -> Option<Instant> {
-        Schedule::wants_to_park(cx, &self.window, self.letters.problem.is_some()).then_some(())?;
+    fn park(&mut self, cx: QueueContext, out: &mut QueueOutputs<C>) -> Option<Instant> {
+        DelaySchedule::wants_to_park(cx, &self.window, self.letters.problem.is_some()).then_some(())?;
         match self.terms.paging {
             Paging::Enabled => self.schedule.park(cx, &mut self.window, &self.terms),
             Paging::Supported if cx.now >= self.asks_from => {
@@ -518,7 +542,7 @@ impl<C> Queue<C> {
     }
 
     /// Keeps the cache within the grant, which shrinks when other queues grow. Returns when to look again.
-    fn fit(&mut self, cx: Conditions) -> Option<Instant> {
+    fn fit(&mut self, cx: QueueContext) -> Option<Instant> {
         let has_read = std::mem::take(&mut self.has_read);
         if self.window.shelf.bytes() + self.reader.ahead_bytes() == 0 {
             return None;
@@ -536,28 +560,30 @@ impl<C> Queue<C> {
     }
 
     /// Whether a read may begin now. If not, the queue waits for its turn.
-    fn may_read(&mut self, cx: Conditions) -> bool {
+    fn may_read(&mut self, cx: QueueContext) -> bool {
         self.is_starved = !cx.grant.may_read;
         cx.grant.may_read
     }
 
     /// Returns when the next page is to be read.
-    fn read_pages(&mut self, cx: Conditions, is_wanted: bool, out: &mut Outputs<C>) -> Option<i64> {
+    fn read_pages(&mut self, cx: QueueContext, is_wanted: bool, out: &mut QueueOutputs<C>) -> Option<i64> {
         let merge = self.schedule.poll_merge(cx, &mut self.window);
-        out.extend(merge.map(|op| Output::Run(Task::Merge.ticket(self.number), Place::Ledger, op)));
+        out.extend(
+            merge.map(|op| Output::Run(QueueOpPurpose::Merge.ticket(self.number), QueueOpTarget::Ledger, op)),
+        );
         let (due_ms, run) = self.schedule.next_recall(cx, &self.window, is_wanted)?;
         if due_ms <= cx.wall_ms && cx.now >= self.schedule.rests_until && self.may_read(cx) {
             let op = self.schedule.begin_recall(&self.window, run);
-            out.push_back(Output::Run(Task::Recall.ticket(self.number), Place::Ledger, op));
+            out.push_back(Output::Run(QueueOpPurpose::Recall.ticket(self.number), QueueOpTarget::Ledger, op));
         }
         Some(due_ms)
     }
 
     fn read_records(
         &mut self,
-        cx: Conditions,
+        cx: QueueContext,
         (missing, is_wanted): (Option<u64>, bool),
-        out: &mut Outputs<C>,
+        out: &mut QueueOutputs<C>,
     ) {
         while is_wanted && self.window.pass_unread() {}
         let unshelved = is_wanted.then(|| self.window.next_unread(cx.grant.record_bytes / 8)).flatten();
@@ -565,18 +591,18 @@ impl<C> Queue<C> {
             self.reader.next_lookup(cx, &self.window, &self.terms, (missing.or(unshelved), is_wanted));
         if let Some(lookup) = lookup.filter(|_| self.may_read(cx)) {
             let op = self.reader.begin_lookup(cx, &self.window, &self.terms.settings, lookup);
-            out.push_back(self.run(Task::Lookup, op));
+            out.push_back(self.run(QueueOpPurpose::Lookup, op));
         }
         if is_wanted && self.reader.wants_tail(cx, &self.window, &self.terms) && self.may_read(cx) {
             let op = self.reader.begin_tail(cx, &self.window, &self.terms.settings);
-            out.push_back(self.run(Task::Tail, op));
+            out.push_back(self.run(QueueOpPurpose::Tail, op));
         }
         if !self.describers.is_empty() && self.probe.is_none() {
             let mut op = reader::read(*self.probe.insert(self.window.state.start()), 1, false);
             if let Op::Read { first_batch_whole, .. } = &mut op {
                 *first_batch_whole = self.oldest_ms().is_none();
             }
-            out.push_back(self.run(Task::Probe, reader::isolated(op, &self.terms.settings)));
+            out.push_back(self.run(QueueOpPurpose::Probe, reader::isolated(op, &self.terms.settings)));
         }
     }
 }

@@ -11,12 +11,12 @@ use highwater_shards::mail::{Answer, Op, PartitionError, ReadError, ReadOut};
 use highwater_shards::time::Instant;
 use highwater_shards::transaction::ledger::CommittedFilter;
 
-use crate::eviction::{self, Eviction};
-use crate::shelf::{Batch, Shelf};
-use crate::state::{Deferred, Slot};
-use crate::window::Window;
-use crate::wire::Expiry;
-use crate::{BACKOFF, Conditions, Limits, Paging, Terms, hash};
+use crate::eviction::{self, EvictionBudget};
+use crate::shelf::{DeliveryCache, UnpackedBatch};
+use crate::state::{DeferredRange, RecordSlot};
+use crate::window::DeliveryWindow;
+use crate::wire::ExpiredRecords;
+use crate::{BACKOFF, Paging, QueueContext, QueueLimits, QueueSpec, hash};
 
 pub(crate) fn read(offset: u64, bytes_max: usize, watches: bool) -> Op {
     Op::Read {
@@ -51,7 +51,7 @@ fn due_ms(record: &Record<'_>) -> i64 {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-enum Tail {
+enum TailReadState {
     #[default]
     Idle,
     Reading(u64),
@@ -59,16 +59,16 @@ enum Tail {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Lookup {
+pub(crate) enum QueueLookup {
     Records(u64),
     Deferred(u64),
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Reader {
-    tail: Tail,
+pub(crate) struct QueueReader {
+    tail: TailReadState,
     /// What was read and not admitted yet: one unpacked batch, the batches behind it, and the offset behind those.
-    current: Option<Arc<Batch>>,
+    current: Option<Arc<UnpackedBatch>>,
     ahead: VecDeque<(BatchHeader, Bytes)>,
     read_end: u64,
     /// The size of the read that `ahead` has come from.
@@ -77,7 +77,7 @@ pub(crate) struct Reader {
     has_overflowed: bool,
     /// The memory of a record in the last batches, on average.
     record_bytes: usize,
-    lookup: Option<Lookup>,
+    lookup: Option<QueueLookup>,
     /// The records with dead letters that the log no longer has.
     pub gone: std::collections::BTreeSet<u64>,
     /// The readable offsets, as of the last read.
@@ -95,7 +95,7 @@ struct AdmissionLimits {
 }
 
 impl AdmissionLimits {
-    fn new(cx: Conditions, window: &Window, terms: &Terms) -> Self {
+    fn new(cx: QueueContext, window: &DeliveryWindow, terms: &QueueSpec) -> Self {
         let parks = terms.paging != Paging::Unsupported && (terms.settings.is_timed || window.parkable() > 0);
         Self {
             slots: cx.grant.slots,
@@ -105,22 +105,23 @@ impl AdmissionLimits {
     }
 
     /// New records leave room for those of a deferred range that is due.
-    fn of_tail(cx: Conditions, window: &Window, terms: &Terms) -> Self {
+    fn of_tail(cx: QueueContext, window: &DeliveryWindow, terms: &QueueSpec) -> Self {
         let (all, is_due) = (Self::new(cx, window, terms), |(due_ms, _)| due_ms <= cx.wall_ms);
         if window.next_deferred().is_some_and(is_due) { Self { ready: all.ready / 2, ..all } } else { all }
     }
 
-    fn has_room(self, window: &Window) -> bool {
+    fn has_room(self, window: &DeliveryWindow) -> bool {
         window.state.slots().len() < self.slots
             && window.ready.len() < self.ready
             && window.parkable() < self.parkable
     }
 }
 
-impl Reader {
+impl QueueReader {
     /// Returns the memory of the reads that are under way or not admitted yet.
-    pub fn bytes(&self, limits: &Limits) -> usize {
-        let reads = usize::from(matches!(self.tail, Tail::Reading(_))) + usize::from(self.lookup.is_some());
+    pub fn bytes(&self, limits: &QueueLimits) -> usize {
+        let reads =
+            usize::from(matches!(self.tail, TailReadState::Reading(_))) + usize::from(self.lookup.is_some());
         reads * limits.read_bytes + self.ahead_bytes()
     }
 
@@ -130,12 +131,12 @@ impl Reader {
 
     /// Gives up the answers to the reads under way.
     pub fn forget(&mut self) {
-        (self.tail, self.lookup) = (Tail::Idle, None);
+        (self.tail, self.lookup) = (TailReadState::Idle, None);
     }
 
     /// Drops all records, for want of workers or of memory.
-    pub fn clear(&mut self, window: &mut Window) {
-        window.shelf = Shelf::default();
+    pub fn clear(&mut self, window: &mut DeliveryWindow) {
+        window.shelf = DeliveryCache::default();
         self.drop_unadmitted();
     }
 
@@ -144,16 +145,16 @@ impl Reader {
     }
 
     /// Reads all from `offset` on again, as if it were new.
-    pub fn rewind(&mut self, window: &mut Window, offset: u64) {
+    pub fn rewind(&mut self, window: &mut DeliveryWindow, offset: u64) {
         window.truncate(offset);
         self.clear(window);
         self.gone.retain(|gone| *gone < offset);
-        if self.tail == Tail::Watching {
-            self.tail = Tail::Idle;
+        if self.tail == TailReadState::Watching {
+            self.tail = TailReadState::Idle;
         }
     }
 
-    fn wants_more(&self, cx: Conditions, window: &Window, terms: &Terms) -> bool {
+    fn wants_more(&self, cx: QueueContext, window: &DeliveryWindow, terms: &QueueSpec) -> bool {
         // The size of the cache would not do: it also has the batches of records that wait, until those are in the way.
         let stock = window.ready.len().saturating_sub(window.recalled());
         let is_full = self.has_overflowed || stock * self.record_bytes >= cx.grant.record_bytes / 3;
@@ -165,8 +166,8 @@ impl Reader {
     /// Drops records until the rest is within the grant, or is what the queue needs next, such as `wanted`.
     pub fn fit(
         &mut self,
-        cx: Conditions,
-        window: &mut Window,
+        cx: QueueContext,
+        window: &mut DeliveryWindow,
         settings: &ShareSettings,
         wanted: Option<u64>,
     ) {
@@ -177,7 +178,8 @@ impl Reader {
         if self.ahead_bytes() > cx.grant.record_bytes / 4 {
             (self.ahead, self.read_end, self.has_overflowed) = (VecDeque::new(), 0, true);
         }
-        Eviction::new(cx, window, settings, wanted).fit(window, cx.grant.record_bytes - self.ahead_bytes());
+        EvictionBudget::new(cx, window, settings, wanted)
+            .fit(window, cx.grant.record_bytes - self.ahead_bytes());
         if self.current.as_ref().is_some_and(|batch| !window.shelf.has_batch(batch)) {
             self.drop_unadmitted();
             self.has_overflowed = true;
@@ -186,7 +188,7 @@ impl Reader {
     }
 
     /// Gives slots to records that were read. Returns how many bytes it has unpacked.
-    pub fn admit(&mut self, cx: Conditions, window: &mut Window, terms: &Terms) -> usize {
+    pub fn admit(&mut self, cx: QueueContext, window: &mut DeliveryWindow, terms: &QueueSpec) -> usize {
         let mut unpacked = 0;
         self.has_overflowed &= window.ready.len() > window.recalled();
         while cx.now >= self.rests_until
@@ -198,7 +200,7 @@ impl Reader {
                     window.state.next = window.state.next.max(self.read_end);
                     break;
                 };
-                match Batch::unpack(header, &bytes).map(Arc::new) {
+                match UnpackedBatch::unpack(header, &bytes).map(Arc::new) {
                     Ok(batch) => {
                         unpacked += batch.bytes();
                         self.record_bytes =
@@ -212,40 +214,40 @@ impl Reader {
             let (first, mut range) = (window.state.next, fresh(cx, window, terms));
             let end = scan(cx, window, terms, (&batch, first..u64::MAX), None, &mut range).0;
             window.state.next = first.max(end);
-            defer(cx, window, first, Deferred { end: first.max(end), ..range });
+            defer(cx, window, first, DeferredRange { end: first.max(end), ..range });
             self.current = Some(batch).filter(|batch| end < batch.offsets().end);
         }
         eviction::prune(window);
         unpacked
     }
 
-    pub fn can_admit(&self, cx: Conditions, window: &Window, terms: &Terms) -> bool {
+    pub fn can_admit(&self, cx: QueueContext, window: &DeliveryWindow, terms: &QueueSpec) -> bool {
         let has_records = self.current.is_some() || !self.ahead.is_empty();
         has_records && cx.now >= self.rests_until && self.wants_more(cx, window, terms)
     }
 
-    pub fn wants_tail(&self, cx: Conditions, window: &Window, terms: &Terms) -> bool {
+    pub fn wants_tail(&self, cx: QueueContext, window: &DeliveryWindow, terms: &QueueSpec) -> bool {
         let is_drained = self.current.is_none() && self.ahead.is_empty();
-        self.tail == Tail::Idle
+        self.tail == TailReadState::Idle
             && cx.now >= self.rests_until
             && is_drained
             && self.wants_more(cx, window, terms)
     }
 
-    pub fn begin_tail(&mut self, cx: Conditions, window: &Window, settings: &ShareSettings) -> Op {
+    pub fn begin_tail(&mut self, cx: QueueContext, window: &DeliveryWindow, settings: &ShareSettings) -> Op {
         let from = window.state.next.max(self.read_end);
-        self.tail = Tail::Reading(from);
+        self.tail = TailReadState::Reading(from);
         isolated(read(from, cx.limits.read_bytes.min(cx.grant.record_bytes / 4 + 1), true), settings)
     }
 
     /// Returns the record at `missing`, or else a deferred range that is due or can become runs, if `has_workers`.
     pub fn next_lookup(
         &self,
-        cx: Conditions,
-        window: &Window,
-        terms: &Terms,
+        cx: QueueContext,
+        window: &DeliveryWindow,
+        terms: &QueueSpec,
         (missing, has_workers): (Option<u64>, bool),
-    ) -> Option<Lookup> {
+    ) -> Option<QueueLookup> {
         if self.lookup.is_some() || cx.now < self.rests_until {
             return None;
         }
@@ -253,40 +255,40 @@ impl Reader {
             let is_due = *due_ms <= cx.wall_ms || terms.paging == Paging::Enabled;
             is_due && has_workers && AdmissionLimits::new(cx, window, terms).has_room(window)
         });
-        missing.map(Lookup::Records).or(deferred.map(|(_, first)| Lookup::Deferred(first)))
+        missing.map(QueueLookup::Records).or(deferred.map(|(_, first)| QueueLookup::Deferred(first)))
     }
 
     pub fn begin_lookup(
         &mut self,
-        cx: Conditions,
-        window: &Window,
+        cx: QueueContext,
+        window: &DeliveryWindow,
         settings: &ShareSettings,
-        lookup: Lookup,
+        lookup: QueueLookup,
     ) -> Op {
         let (offset, is_single) = match *self.lookup.insert(lookup) {
-            Lookup::Records(at) => {
+            QueueLookup::Records(at) => {
                 (at, window.state.slots().range(at..at.saturating_add(16)).nth(1).is_none())
             }
-            Lookup::Deferred(at) => (at, window.state.deferred()[&at].count == 1),
+            QueueLookup::Deferred(at) => (at, window.state.deferred()[&at].count == 1),
         };
         isolated(read(offset, if is_single { 1 } else { cx.limits.read_bytes }, false), settings)
     }
 
-    pub fn on_tail(&mut self, cx: Conditions, window: &mut Window, answer: Answer) {
-        let (Tail::Reading(from), Answer::Read(read)) = (self.tail, answer) else {
-            if self.tail == Tail::Watching {
-                self.tail = Tail::Idle;
+    pub fn on_tail(&mut self, cx: QueueContext, window: &mut DeliveryWindow, answer: Answer) {
+        let (TailReadState::Reading(from), Answer::Read(read)) = (self.tail, answer) else {
+            if self.tail == TailReadState::Watching {
+                self.tail = TailReadState::Idle;
             }
             return;
         };
-        self.tail = Tail::Idle;
+        self.tail = TailReadState::Idle;
         let Some(read) = self.note(cx, window, from, read) else { return };
         // The queue has gone back meanwhile.
         if from > window.state.next.max(self.read_end) {
             return;
         }
         if read.watching {
-            self.tail = Tail::Watching;
+            self.tail = TailReadState::Watching;
         } else if read.records.is_empty() {
             self.rests_until = cx.now + BACKOFF;
         }
@@ -299,16 +301,26 @@ impl Reader {
         }
     }
 
-    pub fn on_lookup(&mut self, cx: Conditions, window: &mut Window, terms: &Terms, answer: Answer) {
+    pub fn on_lookup(
+        &mut self,
+        cx: QueueContext,
+        window: &mut DeliveryWindow,
+        terms: &QueueSpec,
+        answer: Answer,
+    ) {
         let (Some(lookup), Answer::Read(read)) = (self.lookup.take(), answer) else { return };
-        let (Lookup::Records(from) | Lookup::Deferred(from)) = lookup;
+        let (QueueLookup::Records(from) | QueueLookup::Deferred(from)) = lookup;
         let Some(read) = self.note(cx, window, from, read) else { return };
         if read.records.is_empty() {
             // A new leader may not know yet how much is committed, or the group has just chosen `read_committed`.
             self.rests_until = cx.now + BACKOFF;
         }
-        let range =
-            window.state.deferred().get(&from).copied().filter(|_| matches!(lookup, Lookup::Deferred(_)));
+        let range = window
+            .state
+            .deferred()
+            .get(&from)
+            .copied()
+            .filter(|_| matches!(lookup, QueueLookup::Deferred(_)));
         let is_needed = |(header, _): &(BatchHeader, Bytes)| {
             let base = header.base_offset.cast_unsigned();
             range.is_some_and(|range| base < range.end)
@@ -321,7 +333,7 @@ impl Reader {
                     end = header.base_offset.cast_unsigned();
                     break;
                 }
-                unpacked.push(Arc::new(Batch::unpack(header, &stored)?));
+                unpacked.push(Arc::new(UnpackedBatch::unpack(header, &stored)?));
                 bytes += unpacked[unpacked.len() - 1].bytes();
             }
             Ok((unpacked, end.max(from)))
@@ -347,18 +359,20 @@ impl Reader {
                 }
             }
             if end > from {
-                window.defer(from, Some(Deferred { end, ..new }));
-                let rest = Deferred { count: old.count.saturating_sub(seen), ..old };
+                window.defer(from, Some(DeferredRange { end, ..new }));
+                let rest = DeferredRange { count: old.count.saturating_sub(seen), ..old };
                 (end < old.end).then(|| window.defer(end, Some(rest)));
             }
             // The start of the log has cut the range.
             if end == old.end && !terms.is_compacted && window.state.log_start > 0 {
-                window
-                    .count_expired(Expiry::among(old.count.saturating_sub(seen), 0..window.state.log_start));
+                window.count_expired(ExpiredRecords::among(
+                    old.count.saturating_sub(seen),
+                    0..window.state.log_start,
+                ));
             }
         }
         // A batch that was read for a few of its records must not push out those at the tail.
-        let mut eviction = Eviction::new(cx, window, &terms.settings, Some(from));
+        let mut eviction = EvictionBudget::new(cx, window, &terms.settings, Some(from));
         for batch in batches {
             let is_sparse =
                 window.state.slots().range(batch.offsets()).nth(batch.header.records as usize / 8).is_none();
@@ -372,8 +386,8 @@ impl Reader {
     /// Follows the ends of the log, which every read reports. This one began at `from`.
     pub fn note(
         &mut self,
-        cx: Conditions,
-        window: &mut Window,
+        cx: QueueContext,
+        window: &mut DeliveryWindow,
         from: u64,
         read: Result<ReadOut, ReadError>,
     ) -> Option<ReadOut> {
@@ -400,7 +414,7 @@ impl Reader {
         read.ok()
     }
 
-    pub fn on_log_start(&mut self, window: &mut Window, start: u64) {
+    pub fn on_log_start(&mut self, window: &mut DeliveryWindow, start: u64) {
         self.log.start = start;
         window.follow_log_start(start);
         if !window.dying.is_empty() {
@@ -408,33 +422,33 @@ impl Reader {
         }
     }
 
-    fn fail(&mut self, cx: Conditions, why: String) {
+    fn fail(&mut self, cx: QueueContext, why: String) {
         self.drop_unadmitted();
         (self.rests_until, self.problem) = (cx.now + 4 * BACKOFF, Some(format!("it cannot read: {why}")));
     }
 }
 
 /// Returns an empty range. Its horizon moves in steps, so that neighbouring ranges can be joined.
-fn fresh(cx: Conditions, window: &Window, terms: &Terms) -> Deferred {
-    let empty = Deferred { end: 0, horizon_ms: i64::MAX, earliest_ms: i64::MAX, count: 0 };
+fn fresh(cx: QueueContext, window: &DeliveryWindow, terms: &QueueSpec) -> DeferredRange {
+    let empty = DeferredRange { end: 0, horizon_ms: i64::MAX, earliest_ms: i64::MAX, count: 0 };
     if terms.paging != Paging::Unsupported {
         return empty;
     }
     // Records that wait for their times must not fill the slots, so ranges are read more often while many do.
     let step =
         if window.resting() >= cx.grant.slots / 8 { cx.limits.ahead_ms / 15 } else { cx.limits.ahead_ms };
-    Deferred { horizon_ms: (cx.wall_ms / step + 2) * step, ..empty }
+    DeferredRange { horizon_ms: (cx.wall_ms / step + 2) * step, ..empty }
 }
 
 /// Admits the records of a batch within `offsets` while there is room, or counts them in `range`. With `after_ms`, it
 /// looks only at those with a later time. Returns how far it has got, and at how many it has looked.
 fn scan(
-    cx: Conditions,
-    window: &mut Window,
-    terms: &Terms,
-    (batch, offsets): (&Batch, std::ops::Range<u64>),
+    cx: QueueContext,
+    window: &mut DeliveryWindow,
+    terms: &QueueSpec,
+    (batch, offsets): (&UnpackedBatch, std::ops::Range<u64>),
     after_ms: Option<i64>,
-    range: &mut Deferred,
+    range: &mut DeferredRange,
 ) -> (u64, u64) {
     let limits = if after_ms.is_some() { AdmissionLimits::new } else { AdmissionLimits::of_tail };
     let (limits, settings) = (limits(cx, window, terms), &terms.settings);
@@ -447,7 +461,7 @@ fn scan(
         if !limits.has_room(window) {
             return (offset, seen);
         }
-        let mut slot = Slot::default();
+        let mut slot = RecordSlot::default();
         if is_timed || settings.is_ordered {
             let record = batch.record(at);
             slot.due_ms = if is_timed { due_ms(&record) } else { 0 };
@@ -467,7 +481,7 @@ fn scan(
 }
 
 /// Adds a range at the tail, as part of the one before if it can be.
-fn defer(cx: Conditions, window: &mut Window, first: u64, new: Deferred) {
+fn defer(cx: QueueContext, window: &mut DeliveryWindow, first: u64, new: DeferredRange) {
     match window.state.deferred().last_key_value() {
         Some((&from, old))
             if old.horizon_ms == new.horizon_ms
@@ -475,7 +489,7 @@ fn defer(cx: Conditions, window: &mut Window, first: u64, new: Deferred) {
                 && new.end - from <= cx.limits.range_offsets =>
         {
             let (earliest_ms, count) = (old.earliest_ms.min(new.earliest_ms), old.count + new.count);
-            window.defer(from, Some(Deferred { earliest_ms, count, ..new }));
+            window.defer(from, Some(DeferredRange { earliest_ms, count, ..new }));
         }
         _ if new.count == 0 => {}
         _ => window.defer(first, Some(new)),

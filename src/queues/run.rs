@@ -1,6 +1,6 @@
 //! A run: waiting records in the order of their times, as pages in the ledger. These types are format 2 of the ledger.
 //!
-//! A page begins with its height. One of height 0 holds [`Parked`] records, and any other the offsets of lower pages.
+//! A page begins with its height. One of height 0 holds [`ParkedRecord`] records, and any other the offsets of lower pages.
 //! So a run's description grows only with the logarithm of its length.
 
 use std::collections::VecDeque;
@@ -8,13 +8,13 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use crate::state::Slot;
+use crate::state::RecordSlot;
 
 /// A record in a page.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct Parked<'a> {
+pub(crate) struct ParkedRecord<'a> {
     pub offset: u64,
-    pub slot: Slot,
+    pub slot: RecordSlot,
     /// The record itself, or nothing. It saves reading a whole batch for each record that is due.
     pub copy: &'a [u8],
 }
@@ -64,7 +64,7 @@ impl SortedRun {
     }
 
     /// Returns the first record and its encoding, given the next page. `None` says that another page is next now.
-    pub fn peek<'p>(&mut self, page: &'p [u8]) -> Result<Option<(Parked<'p>, &'p [u8])>, PageLost> {
+    pub fn peek<'p>(&mut self, page: &'p [u8]) -> Result<Option<(ParkedRecord<'p>, &'p [u8])>, PageLost> {
         let (link, (height, body)) = self.links.front().zip(page.split_first()).ok_or(PageLost)?;
         if *height != link.height {
             return Err(PageLost);
@@ -78,7 +78,7 @@ impl SortedRun {
         // Pages of records are written in their order, and before the pages that name them.
         self.oldest.offset = link.at;
         let rest = body.get(self.taken..).ok_or(PageLost)?;
-        let (first, behind) = postcard::take_from_bytes::<Parked<'_>>(rest).map_err(|_| PageLost)?;
+        let (first, behind) = postcard::take_from_bytes::<ParkedRecord<'_>>(rest).map_err(|_| PageLost)?;
         self.due_ms = first.slot.due_ms;
         Ok(Some((first, &rest[..rest.len() - behind.len()])))
     }
@@ -142,7 +142,12 @@ impl RunWriter {
         self.run.links.len() as u64
     }
 
-    pub fn push(&mut self, page_bytes: usize, Parked { offset, slot, .. }: Parked<'_>, encoded: &[u8]) {
+    pub fn push(
+        &mut self,
+        page_bytes: usize,
+        ParkedRecord { offset, slot, .. }: ParkedRecord<'_>,
+        encoded: &[u8],
+    ) {
         let run = &mut self.run;
         if run.count == 0 {
             (run.due_ms, run.is_dying, run.offsets) = (slot.due_ms, slot.death.is_some(), offset..offset);

@@ -11,21 +11,21 @@ use highwater_shards::time::Instant;
 
 use crate::budget::SLOTS_MIN;
 use crate::merge::{MergeStep, RunMerge};
-use crate::run::{LedgerPosition, PageLost, Parked, RunWriter, SortedRun};
-use crate::state::Slot;
-use crate::window::Window;
-use crate::wire::Expiry;
-use crate::{BACKOFF, Conditions, Limits, Task, Terms, journal, reader};
+use crate::run::{LedgerPosition, PageLost, ParkedRecord, RunWriter, SortedRun};
+use crate::state::RecordSlot;
+use crate::window::DeliveryWindow;
+use crate::wire::ExpiredRecords;
+use crate::{BACKOFF, QueueContext, QueueLimits, QueueOpPurpose, QueueSpec, journal, reader};
 
 /// Whose pages go with the write under way.
 #[derive(Clone, Copy, Debug)]
-enum PagesOf {
+enum PageSource {
     Parking,
     Merge,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Schedule {
+pub(crate) struct DelaySchedule {
     /// The run of the window's `parking` records.
     parking: Option<RunWriter>,
     /// A merge of small runs interrupts one of larger runs. The step belongs to the last one.
@@ -36,7 +36,7 @@ pub(crate) struct Schedule {
     /// The run and the page of the reads under way.
     recall_read: Option<(u64, u64)>,
     merge_read: Option<(u64, u64)>,
-    writing: Option<PagesOf>,
+    writing: Option<PageSource>,
     /// Runs from before this many bytes of the ledger keep too much of it from being trimmed.
     pub stale_bytes: u64,
     /// The newest run, the log's start and `stale_bytes` when there was nothing to merge.
@@ -50,7 +50,7 @@ pub(crate) struct Schedule {
 }
 
 /// Returns how many records of a run may be recalled: those that are due, and those that are about to be.
-fn room(cx: Conditions, window: &Window, run: &SortedRun) -> (usize, usize) {
+fn room(cx: QueueContext, window: &DeliveryWindow, run: &SortedRun) -> (usize, usize) {
     let portion = cx.grant.portion((run.bytes / run.count.max(1)).min(1 << 20) as usize);
     if run.is_dying {
         return (if window.dying.is_empty() { portion / 2 } else { 0 }, 0);
@@ -62,15 +62,15 @@ fn room(cx: Conditions, window: &Window, run: &SortedRun) -> (usize, usize) {
     (up_to(portion), up_to(portion / 2).min(free / 2))
 }
 
-impl Schedule {
-    pub fn page_bytes(&self, limits: &Limits) -> usize {
+impl DelaySchedule {
+    pub fn page_bytes(&self, limits: &QueueLimits) -> usize {
         let of_step =
             self.step.as_ref().map_or(0, |step| step.writer.bytes() + self.pages.len() * limits.page_bytes);
         let reserved = self.step.as_ref().map_or(0, |_| limits.step_bytes);
         of_step.max(reserved) + self.parking.as_ref().map_or(0, RunWriter::bytes)
     }
 
-    pub fn read_bytes(&self, limits: &Limits) -> usize {
+    pub fn read_bytes(&self, limits: &QueueLimits) -> usize {
         self.recall_read.map_or(0, |_| limits.page_bytes)
     }
 
@@ -80,14 +80,14 @@ impl Schedule {
     }
 
     /// Whether enough records wait in memory for a new run. `letters_wait` says that dead letters cannot be written.
-    pub fn wants_to_park(cx: Conditions, window: &Window, letters_wait: bool) -> bool {
+    pub fn wants_to_park(cx: QueueContext, window: &DeliveryWindow, letters_wait: bool) -> bool {
         let dying = if letters_wait { window.dying.len() } else { 0 };
         let waiting = window.parkable().max(dying.saturating_sub(window.state.outbox.offsets.len()));
         waiting > 0 && waiting >= window.portion(cx)
     }
 
     /// Begins a new run.
-    pub fn park(&mut self, cx: Conditions, window: &mut Window, terms: &Terms) {
+    pub fn park(&mut self, cx: QueueContext, window: &mut DeliveryWindow, terms: &QueueSpec) {
         let is_behind = window.state.runs().len() >= 8 * cx.limits.fan_in && !self.merges.is_empty();
         self.lacks_memory |= !cx.grant.may_park;
         if self.parking.is_some() || is_behind || !cx.grant.may_park {
@@ -99,13 +99,13 @@ impl Schedule {
                 break;
             }
             let slot = window.begin_parking(offset);
-            let slot = Slot { due_ms: if slot.death.is_some() { 0 } else { slot.due_ms }, ..slot };
+            let slot = RecordSlot { due_ms: if slot.death.is_some() { 0 } else { slot.due_ms }, ..slot };
             copy.clear();
             encoded.clear();
             if !terms.is_compacted {
                 window.shelf.put_copy(&mut copy, offset, cx.limits.copy_bytes());
             }
-            let record = Parked { offset, slot, copy: &copy };
+            let record = ParkedRecord { offset, slot, copy: &copy };
             encoded = postcard::to_extend(&record, encoded).expect("a vector takes everything");
             writer.push(cx.limits.page_bytes, record, &encoded);
         }
@@ -113,7 +113,12 @@ impl Schedule {
     }
 
     /// Returns the run to read next, and from when on.
-    pub fn next_recall(&self, cx: Conditions, window: &Window, has_workers: bool) -> Option<(i64, u64)> {
+    pub fn next_recall(
+        &self,
+        cx: QueueContext,
+        window: &DeliveryWindow,
+        has_workers: bool,
+    ) -> Option<(i64, u64)> {
         if self.recall_read.is_some() || window.state.runs().is_empty() {
             return None;
         }
@@ -128,20 +133,25 @@ impl Schedule {
         is_worth(due).then_some((run.due_ms.saturating_sub(lead_ms), *id))
     }
 
-    pub fn begin_recall(&mut self, window: &Window, id: u64) -> Op {
+    pub fn begin_recall(&mut self, window: &DeliveryWindow, id: u64) -> Op {
         let at = window.state.runs()[&id].next_page().expect("a run that is used up is removed");
         self.recall_read = Some((id, at));
         reader::read(at, 1, false)
     }
 
-    fn recall(cx: Conditions, window: &mut Window, run: &mut SortedRun, page: &[u8]) -> Result<(), PageLost> {
+    fn recall(
+        cx: QueueContext,
+        window: &mut DeliveryWindow,
+        run: &mut SortedRun,
+        page: &[u8],
+    ) -> Result<(), PageLost> {
         let ((due, ahead), mut count) = (room(cx, window, run), 0);
         while let Some((record, encoded)) = run.peek(page)? {
             let wait_ms = record.slot.due_ms.saturating_sub(cx.wall_ms);
             match record.offset {
                 offset if !run.offsets.contains(&offset) => {}
                 offset if offset < window.state.log_start && !run.is_dying => {
-                    window.count_expired(Expiry::of(offset))
+                    window.count_expired(ExpiredRecords::of(offset))
                 }
                 _ if wait_ms > cx.limits.near_ms || count >= if wait_ms > 0 { ahead } else { due } => break,
                 _ => {
@@ -157,7 +167,7 @@ impl Schedule {
     }
 
     /// Goes on merging, and returns the read that this needs.
-    pub fn poll_merge(&mut self, cx: Conditions, window: &mut Window) -> Option<Op> {
+    pub fn poll_merge(&mut self, cx: QueueContext, window: &mut DeliveryWindow) -> Option<Op> {
         while self.merge_read.is_none() && cx.now >= self.rests_until {
             if self.step.is_none() {
                 self.step = self.next_step(cx, window);
@@ -174,13 +184,13 @@ impl Schedule {
                     self.commit_step(window, LedgerPosition::default())
                 }
                 Ok(None) => {}
-                Err(id) => self.on_lost(cx, Task::Merge, id),
+                Err(id) => self.on_lost(cx, QueueOpPurpose::Merge, id),
             }
         }
         None
     }
 
-    fn next_step(&mut self, cx: Conditions, window: &mut Window) -> Option<MergeStep> {
+    fn next_step(&mut self, cx: QueueContext, window: &mut DeliveryWindow) -> Option<MergeStep> {
         let (state, pages, before) = (&window.state, std::mem::take(&mut self.pages), self.merges.len());
         self.merges.retain_mut(|merge| {
             merge.sources.retain(|id| state.runs().contains_key(id));
@@ -202,7 +212,7 @@ impl Schedule {
         Some(MergeStep::new(merge, state))
     }
 
-    fn commit_step(&mut self, window: &mut Window, first: LedgerPosition) {
+    fn commit_step(&mut self, window: &mut DeliveryWindow, first: LedgerPosition) {
         let (step, merge) = self.step.take().zip(self.merges.last_mut()).expect("a step is under way");
         step.commit(merge, window, first);
     }
@@ -215,8 +225,8 @@ impl Schedule {
     /// Returns the pages that go with the next write. A merge comes first, since due records may wait for its step.
     pub fn take_pages(&mut self) -> Vec<Vec<u8>> {
         let (of, writer) = match (&mut self.step, &mut self.parking) {
-            (Some(step), _) if step.is_full => (PagesOf::Merge, &mut step.writer),
-            (_, Some(writer)) => (PagesOf::Parking, writer),
+            (Some(step), _) if step.is_full => (PageSource::Merge, &mut step.writer),
+            (_, Some(writer)) => (PageSource::Parking, writer),
             _ => return Vec::new(),
         };
         self.writing = Some(of);
@@ -224,25 +234,32 @@ impl Schedule {
     }
 
     /// Handles a stored write, which begins at `first`.
-    pub fn on_stored(&mut self, cx: Conditions, window: &mut Window, first: LedgerPosition) {
+    pub fn on_stored(&mut self, cx: QueueContext, window: &mut DeliveryWindow, first: LedgerPosition) {
         match self.writing.take() {
-            Some(PagesOf::Merge) => self.commit_step(window, first),
-            Some(PagesOf::Parking) => {
+            Some(PageSource::Merge) => self.commit_step(window, first),
+            Some(PageSource::Parking) => {
                 window.end_parking(cx, self.parking.take().expect("it was written").finish(first))
             }
             None => {}
         }
     }
 
-    pub fn on_read(&mut self, cx: Conditions, window: &mut Window, task: Task, answer: Answer) {
+    pub fn on_read(
+        &mut self,
+        cx: QueueContext,
+        window: &mut DeliveryWindow,
+        task: QueueOpPurpose,
+        answer: Answer,
+    ) {
         // Another node follows an empty read with `Readable`.
         let Answer::Read(read) = answer else { return };
-        let under_way = if task == Task::Merge { &mut self.merge_read } else { &mut self.recall_read };
+        let under_way =
+            if task == QueueOpPurpose::Merge { &mut self.merge_read } else { &mut self.recall_read };
         let Some((id, at)) = under_way.take() else { return };
         // A step that has begun meanwhile moves these records to its target, from which they are recalled.
         let is_free = !self.step.as_ref().is_some_and(|step| step.uses(id));
         let run = window.state.runs().get(&id).filter(|run| is_free && run.next_page() == Some(at)).cloned();
-        if task == Task::Recall && run.is_none() {
+        if task == QueueOpPurpose::Recall && run.is_none() {
             return;
         }
         let page = match &read {
@@ -270,12 +287,12 @@ impl Schedule {
         }
     }
 
-    fn on_lost(&mut self, cx: Conditions, task: Task, run: u64) {
-        self.step.take_if(|_| task == Task::Merge);
+    fn on_lost(&mut self, cx: QueueContext, task: QueueOpPurpose, run: u64) {
+        self.step.take_if(|_| task == QueueOpPurpose::Merge);
         (self.lost, self.rests_until) = (Some(run), cx.now + BACKOFF);
     }
 
-    fn fail(&mut self, cx: Conditions, why: &str) {
+    fn fail(&mut self, cx: QueueContext, why: &str) {
         (self.rests_until, self.problem) = (cx.now + BACKOFF, Some(format!("its ledger fails: {why}")));
     }
 }

@@ -9,7 +9,7 @@ use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use highwater_shards::batch::{
-    self, Attributes, BatchHeader, BatchWriter, Compression, Rebuilt, Record, Records,
+    self, Attributes, BatchHeader, BatchWriter, Compression, RebuiltBatch, Record, Records,
 };
 use serde::{Deserialize, Serialize};
 
@@ -31,7 +31,7 @@ struct CopyHeader {
 }
 
 #[derive(Debug)]
-pub(crate) struct Batch {
+pub(crate) struct UnpackedBatch {
     pub header: BatchHeader,
     stored: Bytes,
     plain: Bytes,
@@ -39,7 +39,7 @@ pub(crate) struct Batch {
     ends: Vec<(u32, u32)>,
 }
 
-impl Batch {
+impl UnpackedBatch {
     pub fn unpack(header: BatchHeader, bytes: &[u8]) -> Result<Self, String> {
         let unreadable =
             |why: &dyn std::fmt::Display| format!("the batch at offset {}: {why}", header.base_offset);
@@ -67,7 +67,7 @@ impl Batch {
         header[..8].copy_from_slice(&offset.checked_sub(own.offset_delta.into())?.to_be_bytes());
         header[12..16].copy_from_slice(&own.leader_epoch.to_be_bytes());
         header[LAST_DELTA].copy_from_slice(&own.offset_delta.to_be_bytes());
-        let new = Rebuilt {
+        let new = RebuiltBatch {
             attributes: Attributes(own.attributes & LOG_APPEND_TIME),
             base_timestamp_ms: own.base_timestamp_ms,
             max_timestamp_ms: own.base_timestamp_ms,
@@ -134,7 +134,7 @@ impl Batch {
         if positions.len() == self.ends.len() {
             return out.extend_from_slice(&self.stored);
         }
-        let new = Rebuilt {
+        let new = RebuiltBatch {
             attributes: Attributes(self.header.attributes.0 & !CODEC),
             base_timestamp_ms: self.header.base_timestamp_ms,
             max_timestamp_ms: self.header.max_timestamp_ms,
@@ -149,26 +149,26 @@ impl Batch {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Shelf {
-    batches: BTreeMap<u64, Arc<Batch>>,
+pub(crate) struct DeliveryCache {
+    batches: BTreeMap<u64, Arc<UnpackedBatch>>,
     copies: BTreeMap<u64, Box<[u8]>>,
     bytes: usize,
 }
 
-impl Shelf {
+impl DeliveryCache {
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    pub fn batches(&self) -> impl DoubleEndedIterator<Item = &Arc<Batch>> {
+    pub fn batches(&self) -> impl DoubleEndedIterator<Item = &Arc<UnpackedBatch>> {
         self.batches.values()
     }
 
-    pub fn has_batch(&self, batch: &Batch) -> bool {
+    pub fn has_batch(&self, batch: &UnpackedBatch) -> bool {
         self.batches.contains_key(&batch.offsets().start)
     }
 
-    fn in_batch(&self, offset: u64) -> Option<(&Arc<Batch>, usize)> {
+    fn in_batch(&self, offset: u64) -> Option<(&Arc<UnpackedBatch>, usize)> {
         let (_, batch) = self.batches.range(..=offset).next_back()?;
         Some((batch, batch.position(offset)?))
     }
@@ -183,8 +183,8 @@ impl Shelf {
         self.size(offset).is_some()
     }
 
-    pub fn find(&self, offset: u64) -> Option<(Arc<Batch>, usize)> {
-        let of_copy = || Some((Arc::new(Batch::of_copy(offset, self.copies.get(&offset)?)?), 0));
+    pub fn find(&self, offset: u64) -> Option<(Arc<UnpackedBatch>, usize)> {
+        let of_copy = || Some((Arc::new(UnpackedBatch::of_copy(offset, self.copies.get(&offset)?)?), 0));
         self.in_batch(offset).map(|(batch, at)| (Arc::clone(batch), at)).or_else(of_copy)
     }
 
@@ -197,17 +197,17 @@ impl Shelf {
         }
     }
 
-    pub fn insert(&mut self, batch: &Arc<Batch>) {
+    pub fn insert(&mut self, batch: &Arc<UnpackedBatch>) {
         self.remove(batch);
         self.bytes += batch.bytes();
         self.batches.insert(batch.offsets().start, Arc::clone(batch));
     }
 
-    pub fn remove(&mut self, batch: &Batch) {
+    pub fn remove(&mut self, batch: &UnpackedBatch) {
         self.bytes -= self.batches.remove(&batch.offsets().start).map_or(0, |old| old.bytes());
     }
 
-    pub fn copy_from(&mut self, batch: &Batch, at: usize) {
+    pub fn copy_from(&mut self, batch: &UnpackedBatch, at: usize) {
         let mut copy = Vec::new();
         batch.put_copy(&mut copy, at);
         self.insert_copy(batch.offsets().start + u64::from(batch.ends[at].0), copy.into());

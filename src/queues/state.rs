@@ -1,7 +1,7 @@
 //! What is stored of one group in one partition, and its changes as the ledger holds them.
 //!
 //! Only unfinished records are listed, so a record that is stuck costs one entry, however far the others have got.
-//! These types are format 1 of the ledger, which [`ChangeExtension`] extends to format 2.
+//! These types are format 1 of the ledger, which [`QueueDeltaExtension`] extends to format 2.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,18 +9,18 @@ use highwater_shards::ids::PartitionId;
 use serde::{Deserialize, Serialize};
 
 use crate::run::SortedRun;
-use crate::wire::Expiry;
+use crate::wire::ExpiredRecords;
 
 /// Why a record is given up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) enum Death {
+pub(crate) enum DeadLetterCause {
     Rejected,
     Exhausted,
 }
 
 /// A record that was read and is not finished.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Slot {
+pub(crate) struct RecordSlot {
     /// Its deliveries that have ended.
     pub attempts: u16,
     /// It is not delivered before this time.
@@ -28,13 +28,13 @@ pub(crate) struct Slot {
     /// The hash of its key, if it keeps an order.
     pub key: Option<u64>,
     /// Set while its dead letter is to be written.
-    pub death: Option<Death>,
+    pub death: Option<DeadLetterCause>,
 }
 
 /// A range of offsets whose records with a time after `horizon_ms` have no slots yet. It is read again when the first
 /// of them is due. New ones are made only while a node of the cluster cannot read pages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Deferred {
+pub(crate) struct DeferredRange {
     pub end: u64,
     pub horizon_ms: i64,
     pub earliest_ms: i64,
@@ -43,7 +43,7 @@ pub(crate) struct Deferred {
 
 /// The dead letters that are being sent, as one batch of an idempotent producer.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Outbox {
+pub(crate) struct DeadLetterOutbox {
     /// The producer's id, and the only partition that it writes to.
     pub producer: Option<(u64, PartitionId)>,
     pub sequence: u32,
@@ -51,20 +51,20 @@ pub(crate) struct Outbox {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct State {
+pub(crate) struct QueueState {
     /// The revision of its origin.
     pub origin: u64,
     /// The first offset that was not read. All slots and ranges lie below it.
     pub next: u64,
     /// The highest epoch of a leader that has stored it.
     pub leader_epoch: u32,
-    slots: BTreeMap<u64, Slot>,
-    deferred: BTreeMap<u64, Deferred>,
+    slots: BTreeMap<u64, RecordSlot>,
+    deferred: BTreeMap<u64, DeferredRange>,
     /// By the offset of the first page that each has had.
     runs: BTreeMap<u64, SortedRun>,
     run_bytes: usize,
-    pub outbox: Outbox,
-    pub expired: Expiry,
+    pub outbox: DeadLetterOutbox,
+    pub expired: ExpiredRecords,
     /// The start of the log, as far as this leader has seen it. It is not stored.
     pub log_start: u64,
     /// `next` as of the last change that was taken. `None` if the next one has to hold everything.
@@ -76,36 +76,36 @@ pub(crate) struct State {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Change {
+pub(crate) struct QueueDelta {
     origin: u64,
     is_whole: bool,
     next: u64,
     /// Runs of equal slots: the distance from the end of the run before, the length, and the slot. `None` is finished.
-    slots: Vec<(u64, u64, Option<Slot>)>,
-    deferred: Vec<(u64, Option<Deferred>)>,
-    outbox: Outbox,
+    slots: Vec<(u64, u64, Option<RecordSlot>)>,
+    deferred: Vec<(u64, Option<DeferredRange>)>,
+    outbox: DeadLetterOutbox,
     leader_epoch: u32,
     #[serde(skip)]
-    pub extension: ChangeExtension,
+    pub extension: QueueDeltaExtension,
 }
 
 /// It follows the encoded write, where older releases do not look. It has runs only once there are no such nodes.
 #[derive(PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct ChangeExtension {
-    expired: Expiry,
+pub(crate) struct QueueDeltaExtension {
+    expired: ExpiredRecords,
     runs: Vec<(u64, Option<SortedRun>)>,
 }
 
-impl State {
+impl QueueState {
     pub fn new(origin: u64, next: u64) -> Self {
         Self { origin, next, ..Self::default() }
     }
 
-    pub fn slots(&self) -> &BTreeMap<u64, Slot> {
+    pub fn slots(&self) -> &BTreeMap<u64, RecordSlot> {
         &self.slots
     }
 
-    pub fn deferred(&self) -> &BTreeMap<u64, Deferred> {
+    pub fn deferred(&self) -> &BTreeMap<u64, DeferredRange> {
         &self.deferred
     }
 
@@ -137,14 +137,14 @@ impl State {
         self.run_bytes -= set(&mut self.runs, id, run).map_or(0, |old| old.memory_bytes());
     }
 
-    pub fn put(&mut self, offset: u64, slot: Option<Slot>) -> Option<Slot> {
+    pub fn put(&mut self, offset: u64, slot: Option<RecordSlot>) -> Option<RecordSlot> {
         if self.taken.is_some_and(|taken| offset < taken) {
             self.changed_slots.push(offset);
         }
         set(&mut self.slots, offset, slot)
     }
 
-    pub fn defer(&mut self, first: u64, range: Option<Deferred>) -> Option<Deferred> {
+    pub fn defer(&mut self, first: u64, range: Option<DeferredRange>) -> Option<DeferredRange> {
         self.changed_ranges.push(first);
         set(&mut self.deferred, first, range)
     }
@@ -155,7 +155,7 @@ impl State {
     }
 
     /// Returns what has changed since the last call, or everything.
-    pub fn take_change(&mut self, is_whole: bool) -> Change {
+    pub fn take_change(&mut self, is_whole: bool) -> QueueDelta {
         let from = self.taken.replace(self.next).filter(|_| !is_whole);
         let [mut changed, mut ranges] =
             [&mut self.changed_slots, &mut self.changed_ranges].map(std::mem::take);
@@ -171,7 +171,7 @@ impl State {
         }
         let old = changed.into_iter().map(|offset| (offset, self.slots.get(&offset).copied()));
         let new = self.slots.range(from.unwrap_or(0)..).map(|(offset, slot)| (*offset, Some(*slot)));
-        let (mut slots, mut end) = (Vec::<(u64, u64, Option<Slot>)>::new(), 0);
+        let (mut slots, mut end) = (Vec::<(u64, u64, Option<RecordSlot>)>::new(), 0);
         for (offset, slot) in old.chain(new) {
             match slots.last_mut() {
                 Some((_, len, same)) if offset == end && *same == slot => *len += 1,
@@ -181,7 +181,7 @@ impl State {
         }
         let deferred = ranges.into_iter().map(|first| (first, self.deferred.get(&first).copied())).collect();
         let (origin, next, outbox) = (self.origin, self.next, self.outbox.clone());
-        Change {
+        QueueDelta {
             origin,
             is_whole: from.is_none(),
             next,
@@ -189,12 +189,12 @@ impl State {
             deferred,
             outbox,
             leader_epoch: self.leader_epoch,
-            extension: ChangeExtension { expired: self.expired, runs },
+            extension: QueueDeltaExtension { expired: self.expired, runs },
         }
     }
 
     /// Returns `None` if no writer can have made the change.
-    pub fn apply(&mut self, change: Change) -> Option<()> {
+    pub fn apply(&mut self, change: QueueDelta) -> Option<()> {
         if change.is_whole {
             *self = Self::default();
         }

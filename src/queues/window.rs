@@ -9,33 +9,33 @@ use highwater_metadata::group_config::ShareSettings;
 use highwater_shards::time::Instant;
 
 use crate::budget::SLOT_BYTES;
-use crate::run::{Parked, SortedRun};
-use crate::shelf::Shelf;
-use crate::state::{Death, Deferred, Slot, State};
-use crate::wire::{Counts, Expiry, Kind, Reply, Verdict};
-use crate::{Conditions, Terms};
+use crate::run::{ParkedRecord, SortedRun};
+use crate::shelf::DeliveryCache;
+use crate::state::{DeadLetterCause, DeferredRange, QueueState, RecordSlot};
+use crate::wire::{AckRange, AcknowledgeType, DeliveryCounts, ExpiredRecords, QueueReply};
+use crate::{QueueContext, QueueSpec};
 
 #[derive(Clone, Copy, Debug)]
-struct Lock {
+struct AcquisitionLock {
     worker: u64,
     until: Instant,
 }
 
 /// What happens once a change is stored.
 #[derive(Clone, Copy, Debug)]
-enum Then {
+enum WindowEffect {
     Place(u64),
     /// Takes this `(key, offset)` out of its key's order.
     Unblock(u64, u64),
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Window {
-    pub state: State,
-    pub shelf: Shelf,
+pub(crate) struct DeliveryWindow {
+    pub state: QueueState,
+    pub shelf: DeliveryCache,
     pub ready: BTreeSet<u64>,
     pub dying: BTreeSet<u64>,
-    held: BTreeMap<u64, Lock>,
+    held: BTreeMap<u64, AcquisitionLock>,
     /// How many of them each worker has.
     holdings: BTreeMap<u64, usize>,
     /// `(due, offset)` of slots, and `(earliest, first offset)` of deferred ranges.
@@ -54,19 +54,19 @@ pub(crate) struct Window {
     /// `(key, offset)` of all ordered records. Those that are not the first of their key are blocked.
     lines: BTreeSet<(u64, u64)>,
     blocked: BTreeSet<u64>,
-    unwritten: Vec<Then>,
-    writing: Vec<Then>,
+    unwritten: Vec<WindowEffect>,
+    writing: Vec<WindowEffect>,
     /// Whether something waits for the next write. Slots of records that were only read do not.
     pub wants_write: bool,
     /// Whether a later leader has stored the state. This node's log may then be the shorter one.
     pub is_outranked: bool,
-    pub counts: Counts,
+    pub counts: DeliveryCounts,
     /// What the operator has not been told yet.
-    pub unreported: Expiry,
+    pub unreported: ExpiredRecords,
 }
 
-impl Window {
-    pub fn new(cx: Conditions, state: State) -> Self {
+impl DeliveryWindow {
+    pub fn new(cx: QueueContext, state: QueueState) -> Self {
         let lines = state.slots().iter().filter_map(|(offset, slot)| Some((slot.key?, *offset))).collect();
         let deferred = state.deferred().iter().map(|(first, range)| (range.earliest_ms, *first)).collect();
         let offsets = Vec::from_iter(state.slots().keys().copied());
@@ -117,12 +117,12 @@ impl Window {
     }
 
     /// Returns how many records make a new run.
-    pub fn portion(&self, cx: Conditions) -> usize {
+    pub fn portion(&self, cx: QueueContext) -> usize {
         cx.grant.portion(self.parkable_bytes)
     }
 
     /// Returns the records for a new run, in its order.
-    pub fn parking_candidates(&self, cx: Conditions) -> Vec<u64> {
+    pub fn parking_candidates(&self, cx: QueueContext) -> Vec<u64> {
         if self.parkable.len() >= self.portion(cx) {
             return self.parkable.iter().map(|(_, offset)| *offset).collect();
         }
@@ -135,7 +135,7 @@ impl Window {
             .collect()
     }
 
-    pub fn begin_parking(&mut self, offset: u64) -> Slot {
+    pub fn begin_parking(&mut self, offset: u64) -> RecordSlot {
         let slot = self.state.slots()[&offset];
         self.parkable.remove(&(slot.due_ms, offset));
         self.dying.remove(&offset);
@@ -144,7 +144,7 @@ impl Window {
     }
 
     /// Replaces the slots by their stored run, unless the log has lost one of them meanwhile.
-    pub fn end_parking(&mut self, cx: Conditions, run: SortedRun) {
+    pub fn end_parking(&mut self, cx: QueueContext, run: SortedRun) {
         let offsets = std::mem::take(&mut self.parking);
         if offsets.len() as u64 != run.count {
             return offsets.into_iter().for_each(|offset| self.place(cx, offset));
@@ -157,7 +157,7 @@ impl Window {
     }
 
     /// Gives a record of a run its slot again, unless an operator has put it back meanwhile.
-    pub fn recall(&mut self, cx: Conditions, Parked { offset, slot, copy }: Parked<'_>) {
+    pub fn recall(&mut self, cx: QueueContext, ParkedRecord { offset, slot, copy }: ParkedRecord<'_>) {
         if self.state.slots().contains_key(&offset) {
             return;
         }
@@ -169,7 +169,7 @@ impl Window {
     }
 
     /// Adds a record that was just read.
-    pub fn admit(&mut self, cx: Conditions, offset: u64, slot: Slot) {
+    pub fn admit(&mut self, cx: QueueContext, offset: u64, slot: RecordSlot) {
         self.state.put(offset, Some(slot));
         self.lines.extend(slot.key.map(|key| (key, offset)));
         self.sort(cx, offset, slot);
@@ -178,17 +178,17 @@ impl Window {
     /// Puts a finished record back, once that is stored.
     pub fn revive(&mut self, offset: u64) {
         if !self.state.slots().contains_key(&offset) {
-            self.change(offset, Slot::default());
+            self.change(offset, RecordSlot::default());
         }
     }
 
-    fn change(&mut self, offset: u64, slot: Slot) {
+    fn change(&mut self, offset: u64, slot: RecordSlot) {
         self.state.put(offset, Some(slot));
-        self.unwritten.push(Then::Place(offset));
+        self.unwritten.push(WindowEffect::Place(offset));
         self.wants_write = true;
     }
 
-    fn place(&mut self, cx: Conditions, offset: u64) {
+    fn place(&mut self, cx: QueueContext, offset: u64) {
         if let Some(&slot) =
             self.state.slots().get(&offset).filter(|_| !self.is_held(offset) && !self.is_parking(offset))
         {
@@ -196,16 +196,18 @@ impl Window {
         }
     }
 
-    fn sort(&mut self, cx: Conditions, offset: u64, slot: Slot) {
+    fn sort(&mut self, cx: QueueContext, offset: u64, slot: RecordSlot) {
         match slot {
-            Slot { death: Some(_), .. } => self.dying.insert(offset),
-            Slot { key: Some(key), .. } if self.first_of(key) != Some(offset) => self.blocked.insert(offset),
-            Slot { due_ms, key: None, .. } if due_ms > cx.wall_ms + cx.limits.near_ms => {
+            RecordSlot { death: Some(_), .. } => self.dying.insert(offset),
+            RecordSlot { key: Some(key), .. } if self.first_of(key) != Some(offset) => {
+                self.blocked.insert(offset)
+            }
+            RecordSlot { due_ms, key: None, .. } if due_ms > cx.wall_ms + cx.limits.near_ms => {
                 let size = self.shelf.size(offset).filter(|size| *size <= cx.limits.copy_bytes());
                 self.parkable_bytes = (7 * self.parkable_bytes + size.unwrap_or(0)).div_ceil(8);
                 self.parkable.insert((due_ms, offset))
             }
-            Slot { due_ms, .. } if due_ms > cx.wall_ms => self.resting.insert((due_ms, offset)),
+            RecordSlot { due_ms, .. } if due_ms > cx.wall_ms => self.resting.insert((due_ms, offset)),
             _ => self.ready.insert(offset),
         };
     }
@@ -219,11 +221,11 @@ impl Window {
         self.wants_write = false;
     }
 
-    pub fn on_stored(&mut self, cx: Conditions) {
+    pub fn on_stored(&mut self, cx: QueueContext) {
         for then in std::mem::take(&mut self.writing) {
             match then {
-                Then::Place(offset) => self.place(cx, offset),
-                Then::Unblock(key, offset) => {
+                WindowEffect::Place(offset) => self.place(cx, offset),
+                WindowEffect::Unblock(key, offset) => {
                     self.lines.remove(&(key, offset));
                     if let Some(next) = self.first_of(key).filter(|next| self.blocked.remove(next)) {
                         self.place(cx, next);
@@ -234,7 +236,7 @@ impl Window {
     }
 
     /// Makes the records ready whose time has come. Returns the time of the next one.
-    pub fn wake(&mut self, cx: Conditions) -> Option<i64> {
+    pub fn wake(&mut self, cx: QueueContext) -> Option<i64> {
         let wake = |set: &mut BTreeSet<(i64, u64)>| {
             while let Some((_, offset)) = set.first().copied().filter(|(due, _)| *due <= cx.wall_ms) {
                 set.pop_first();
@@ -277,7 +279,7 @@ impl Window {
         self.deferred.first().copied()
     }
 
-    pub fn defer(&mut self, first: u64, range: Option<Deferred>) {
+    pub fn defer(&mut self, first: u64, range: Option<DeferredRange>) {
         let range = range.filter(|range| range.count > 0 && range.end > first);
         if let Some(old) = self.state.defer(first, range) {
             self.deferred.remove(&(old.earliest_ms, first));
@@ -291,13 +293,13 @@ impl Window {
         if !self.recalled.is_empty() {
             self.recalled.remove(&offset);
         }
-        self.held.insert(offset, Lock { worker, until });
+        self.held.insert(offset, AcquisitionLock { worker, until });
         *self.holdings.entry(worker).or_default() += 1;
         self.counts.delivered += 1;
     }
 
     fn unlock(&mut self, offset: u64) {
-        let Some(Lock { worker, .. }) = self.held.remove(&offset) else { return };
+        let Some(AcquisitionLock { worker, .. }) = self.held.remove(&offset) else { return };
         match self.holdings.get_mut(&worker) {
             Some(count @ 2..) => *count -= 1,
             _ => _ = self.holdings.remove(&worker),
@@ -312,14 +314,15 @@ impl Window {
 
     fn remove_slot(&mut self, offset: u64) {
         let key = self.state.put(offset, None).and_then(|slot| slot.key);
-        self.unwritten.extend(key.map(|key| Then::Unblock(key, offset)));
+        self.unwritten.extend(key.map(|key| WindowEffect::Unblock(key, offset)));
         self.wants_write = true;
     }
 
     /// Finishes records that the log no longer has. Workers and dead letters go on with theirs.
-    pub fn drop_gone(&mut self, offsets: Range<u64>, is_gone: impl Fn(&Shelf, u64) -> bool) {
+    pub fn drop_gone(&mut self, offsets: Range<u64>, is_gone: impl Fn(&DeliveryCache, u64) -> bool) {
         let slots = self.state.slots().range(offsets).map(|(offset, slot)| (*offset, *slot));
-        let is_free = |offset: &u64, slot: &Slot| slot.death.is_none() && !self.held.contains_key(offset);
+        let is_free =
+            |offset: &u64, slot: &RecordSlot| slot.death.is_none() && !self.held.contains_key(offset);
         for (offset, slot) in Vec::from_iter(
             slots.filter(|(offset, slot)| is_gone(&self.shelf, *offset) && is_free(offset, slot)),
         ) {
@@ -332,12 +335,12 @@ impl Window {
             self.recalled.remove(&offset);
             self.finish(offset);
             if offset < self.state.log_start {
-                self.count_expired(Expiry::of(offset));
+                self.count_expired(ExpiredRecords::of(offset));
             }
         }
     }
 
-    pub fn count_expired(&mut self, expired: Expiry) {
+    pub fn count_expired(&mut self, expired: ExpiredRecords) {
         if expired.count > 0 {
             self.state.expired.add(expired);
             self.unreported.add(expired);
@@ -361,18 +364,18 @@ impl Window {
             if start < range.end {
                 self.defer(start, Some(range));
             } else {
-                self.count_expired(Expiry::among(range.count, first..range.end));
+                self.count_expired(ExpiredRecords::among(range.count, first..range.end));
             }
         }
         let gone = self.state.runs().iter().filter(|(_, run)| run.offsets.end <= start && !run.is_dying);
         for (id, expired) in
-            Vec::from_iter(gone.map(|(id, run)| (*id, Expiry::among(run.count, run.offsets.clone()))))
+            Vec::from_iter(gone.map(|(id, run)| (*id, ExpiredRecords::among(run.count, run.offsets.clone()))))
         {
             self.state.put_run(id, None);
             self.count_expired(expired);
         }
         let next = self.state.next;
-        self.count_expired(Expiry::among(start.saturating_sub(next), next..start));
+        self.count_expired(ExpiredRecords::among(start.saturating_sub(next), next..start));
         self.state.next = next.max(start);
     }
 
@@ -381,12 +384,12 @@ impl Window {
         for offset in Vec::from_iter(self.state.slots().range(end..).map(|(offset, _)| *offset)) {
             self.unlock(offset);
             self.dying.remove(&offset);
-            let slot = Slot { death: None, ..self.state.slots()[&offset] };
+            let slot = RecordSlot { death: None, ..self.state.slots()[&offset] };
             self.state.put(offset, Some(slot));
         }
         self.drop_gone(end..u64::MAX, |_, _| true);
         for (first, range) in self.state.deferred().clone().into_iter().filter(|(_, range)| range.end > end) {
-            self.defer(first, Some(Deferred { end, ..range }));
+            self.defer(first, Some(DeferredRange { end, ..range }));
         }
         for (id, mut run) in self.state.runs().clone() {
             run.offsets.end = run.offsets.end.min(end);
@@ -397,12 +400,20 @@ impl Window {
     }
 
     /// Ends a delivery that has not succeeded.
-    fn fail(&mut self, cx: Conditions, terms: &Terms, offset: u64, death: Option<Death>, backs_off: bool) {
+    fn fail(
+        &mut self,
+        cx: QueueContext,
+        terms: &QueueSpec,
+        offset: u64,
+        death: Option<DeadLetterCause>,
+        backs_off: bool,
+    ) {
         self.unlock(offset);
         let (mut slot, settings) = (self.state.slots()[&offset], &terms.settings);
         slot.attempts = slot.attempts.saturating_add(1);
-        slot.death = death.or((slot.attempts >= settings.deliveries_max).then_some(Death::Exhausted));
-        self.counts.exhausted += u64::from(slot.death == Some(Death::Exhausted));
+        slot.death =
+            death.or((slot.attempts >= settings.deliveries_max).then_some(DeadLetterCause::Exhausted));
+        self.counts.exhausted += u64::from(slot.death == Some(DeadLetterCause::Exhausted));
         if slot.death.is_none() {
             let wait_ms = if backs_off { backoff_ms(settings, slot.attempts) } else { 0 };
             slot.due_ms = if wait_ms > 0 { cx.wall_ms.saturating_add_unsigned(wait_ms) } else { 0 };
@@ -412,21 +423,21 @@ impl Window {
             return self.finish(offset);
         }
         self.remove_slot(offset);
-        self.change(offset, Slot { key: None, ..slot });
+        self.change(offset, RecordSlot { key: None, ..slot });
     }
 
     pub fn settle(
         &mut self,
-        cx: Conditions,
-        terms: &Terms,
+        cx: QueueContext,
+        terms: &QueueSpec,
         worker: u64,
-        verdicts: &[Verdict],
-    ) -> Result<(), Reply> {
+        verdicts: &[AckRange],
+    ) -> Result<(), QueueReply> {
         // As in Kafka, what lies before the start counts as settled.
         let (mut from, mut all) = (self.state.start(), Vec::new());
-        for &Verdict { first, last, kind } in verdicts {
-            if kind == Kind::Renew && !terms.settings.may_renew {
-                return Err(Reply::NoRenewal);
+        for &AckRange { first, last, kind } in verdicts {
+            if kind == AcknowledgeType::Renew && !terms.settings.may_renew {
+                return Err(QueueReply::NoRenewal);
             }
             let (first, before) = (first.max(from), all.len());
             if first > last {
@@ -435,31 +446,33 @@ impl Window {
             let own = self.held.range(first..=last).filter(|(_, lock)| lock.worker == worker);
             all.extend(own.map(|(offset, _)| (*offset, kind)));
             let named = match kind {
-                Kind::Gap => self.state.slots().range(first..=last).count() as u64,
+                AcknowledgeType::Gap => self.state.slots().range(first..=last).count() as u64,
                 _ => (last - first).saturating_add(1),
             };
             if (all.len() - before) as u64 != named {
-                return Err(Reply::NotHeld);
+                return Err(QueueReply::NotHeld);
             }
             from = last.saturating_add(1);
         }
         for (offset, kind) in all {
             match kind {
-                Kind::Gap | Kind::Accept => {
+                AcknowledgeType::Gap | AcknowledgeType::Accept => {
                     self.counts.accepted += 1;
                     self.unlock(offset);
                     self.finish(offset);
                 }
-                Kind::Release => {
+                AcknowledgeType::Release => {
                     self.counts.released += 1;
                     self.fail(cx, terms, offset, None, true);
                 }
-                Kind::Reject => {
+                AcknowledgeType::Reject => {
                     self.counts.rejected += 1;
-                    self.fail(cx, terms, offset, Some(Death::Rejected), false);
+                    self.fail(cx, terms, offset, Some(DeadLetterCause::Rejected), false);
                 }
-                Kind::Renew => {
-                    _ = self.held.insert(offset, Lock { worker, until: cx.now + terms.settings.lock })
+                AcknowledgeType::Renew => {
+                    _ = self
+                        .held
+                        .insert(offset, AcquisitionLock { worker, until: cx.now + terms.settings.lock })
                 }
             }
         }
@@ -467,8 +480,8 @@ impl Window {
     }
 
     /// Ends the locks that have expired, and those of a worker that has gone. Returns when the next one expires.
-    pub fn expire(&mut self, cx: Conditions, terms: &Terms, gone: Option<u64>) -> Option<Instant> {
-        let is_over = |lock: &Lock| lock.until <= cx.now || Some(lock.worker) == gone;
+    pub fn expire(&mut self, cx: QueueContext, terms: &QueueSpec, gone: Option<u64>) -> Option<Instant> {
+        let is_over = |lock: &AcquisitionLock| lock.until <= cx.now || Some(lock.worker) == gone;
         let over =
             self.held.iter().filter(|(_, lock)| is_over(lock)).map(|(offset, lock)| (*offset, lock.worker));
         for (offset, worker) in Vec::from_iter(over) {

@@ -7,12 +7,19 @@ use std::ops::Range;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+// The names that released versions have for these types.
+#[doc(hidden)]
+pub use self::{
+    AckRange as Verdict, AcknowledgeType as Kind, AcquiredRange as Acquired, DeliveryCounts as Counts,
+    QueueCall as Call, QueueReply as Reply, QueueRequest as Verb, QueueStatus as Status, TakeLimits as Want,
+};
+
 /// No record batch begins like this, since its offset would be negative.
 const MAGIC: [u8; 2] = [0xff, b'Q'];
 
 /// A call about one group in one partition.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Call<'a> {
+pub struct QueueCall<'a> {
     /// The group's name.
     pub group: &'a str,
     /// Identifies the session that holds locks.
@@ -20,31 +27,31 @@ pub struct Call<'a> {
     /// Whether another core has passed the call on. It then goes no further.
     pub is_relayed: bool,
     /// What is asked.
-    pub verb: Verb,
+    pub verb: QueueRequest,
 }
 
-/// See [`Call`].
+/// See [`QueueCall`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Verb {
+pub enum QueueRequest {
     /// Locks and returns records, if there are any now. Asking for none passes a wake-up on to the next worker.
-    Take(Want),
+    Take(TakeLimits),
     /// Waits until there may be records for this worker, for at most so many ms.
     Watch(u32),
     /// Ends or renews locks: all that are named, or none. The reply waits until that is stored.
-    Settle(Vec<Verdict>),
+    Settle(Vec<AckRange>),
     /// Releases the worker's records.
     Leave,
-    /// Asks for the [`Status`]. Any node takes this.
+    /// Asks for the [`QueueStatus`]. Any node takes this.
     Describe,
     /// Puts finished records back. Any node takes this.
     Revive(Vec<u64>),
     /// Like [`Self::Take`], for a response that has the records below this offset already. It never goes to another node.
-    TakeFrom(Want, u64),
+    TakeFrom(TakeLimits, u64),
 }
 
-/// The limits of a [`Verb::Take`].
+/// The limits of a [`QueueRequest::Take`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Want {
+pub struct TakeLimits {
     /// The most records.
     pub records: u32,
     /// The most bytes. The first record may have more, unless the worker has company for it.
@@ -56,15 +63,15 @@ pub struct Want {
 /// What a worker says of the offsets `first..=last`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "see above")]
-pub struct Verdict {
+pub struct AckRange {
     pub first: u64,
     pub last: u64,
-    pub kind: Kind,
+    pub kind: AcknowledgeType,
 }
 
 /// Kafka's types of acknowledgements, in the order of their numbers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Kind {
+pub enum AcknowledgeType {
     /// There was no record.
     Gap,
     /// It is done.
@@ -77,7 +84,7 @@ pub enum Kind {
     Renew,
 }
 
-impl Verdict {
+impl AckRange {
     /// Adds a verdict to ascending ones, as part of the last one if it can be.
     pub fn push(self, all: &mut Vec<Self>) {
         match all.last_mut() {
@@ -92,15 +99,15 @@ impl Verdict {
 /// The offsets `first..=last` are locked for their delivery number `count`, which begins at 1.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "see above")]
-pub struct Acquired {
+pub struct AcquiredRange {
     pub first: u64,
     pub last: u64,
     pub count: u16,
 }
 
-/// The reply to a [`Call`].
+/// The reply to a [`QueueCall`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Reply {
+pub enum QueueReply {
     /// It is done, or a watch is over.
     Done,
     /// Nothing was done, because the queue is not served here at the moment.
@@ -114,20 +121,20 @@ pub enum Reply {
     /// Comes with record batches, which hold exactly these offsets.
     Taken {
         /// Ascending.
-        acquired: Vec<Acquired>,
+        acquired: Vec<AcquiredRange>,
         /// Whether this is a record's last delivery, which should go without company. Without records:
         /// whether the next one needs a response of its own.
         is_alone: bool,
     },
-    /// See [`Verb::Describe`].
-    Status(Box<Status>),
+    /// See [`QueueRequest::Describe`].
+    Status(Box<QueueStatus>),
     /// So many records are back. The log no longer has the others.
     Revived(u32),
 }
 
 /// One group in one partition, for operators.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Status {
+pub struct QueueStatus {
     /// The first offset that is not finished.
     pub start: u64,
     /// The records that are not finished. Offsets that the group has not read yet count as records.
@@ -145,17 +152,17 @@ pub struct Status {
     /// The timestamp of the record at `start`.
     pub oldest_ms: Option<i64>,
     /// Since this core serves the queue.
-    pub counts: Counts,
+    pub counts: DeliveryCounts,
     /// What keeps it from going on.
     pub problem: Option<String>,
     /// Since the group's origin. It follows the encoded reply, where older releases do not look.
     #[serde(skip)]
-    pub expired: Expiry,
+    pub expired: ExpiredRecords,
 }
 
 /// Records that retention or DeleteRecords has removed before they were finished. Unread offsets count as records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Expiry {
+pub struct ExpiredRecords {
     /// Their number.
     pub count: u64,
     /// None has a lower offset.
@@ -164,7 +171,7 @@ pub struct Expiry {
     pub last: u64,
 }
 
-impl Expiry {
+impl ExpiredRecords {
     pub(crate) fn of(offset: u64) -> Self {
         Self { count: 1, first: offset, last: offset }
     }
@@ -183,7 +190,7 @@ impl Expiry {
     }
 }
 
-impl fmt::Display for Expiry {
+impl fmt::Display for ExpiredRecords {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { count, first, last } = self;
         write!(f, "{count} of the records at offsets {first} to {last} expired: ")?;
@@ -191,7 +198,7 @@ impl fmt::Display for Expiry {
     }
 }
 
-impl Status {
+impl QueueStatus {
     /// Returns the records that wait for a worker, or for an earlier record of their key.
     pub fn waiting(&self) -> u64 {
         self.lag.saturating_sub(self.in_flight + self.delayed + self.dying)
@@ -201,7 +208,7 @@ impl Status {
 /// Numbers of records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the names say it")]
-pub struct Counts {
+pub struct DeliveryCounts {
     pub delivered: u64,
     pub accepted: u64,
     pub released: u64,
@@ -212,9 +219,9 @@ pub struct Counts {
     pub exhausted: u64,
 }
 
-impl<'a> Call<'a> {
+impl<'a> QueueCall<'a> {
     /// Returns a call that was not relayed.
-    pub fn new(group: &'a str, worker: u64, verb: Verb) -> Self {
+    pub fn new(group: &'a str, worker: u64, verb: QueueRequest) -> Self {
         Self { group, worker, is_relayed: false, verb }
     }
 
@@ -237,7 +244,7 @@ impl<'a> Call<'a> {
     }
 }
 
-impl Reply {
+impl QueueReply {
     /// Encodes a reply without records.
     pub fn encode(&self) -> Bytes {
         self.encode_after(Vec::new())

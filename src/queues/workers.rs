@@ -6,7 +6,7 @@ use std::time::Duration;
 use highwater_metadata::group_config::ShareSettings;
 use highwater_shards::time::Instant;
 
-use crate::window::Window;
+use crate::window::DeliveryWindow;
 
 /// A worker without locks and without a watch is forgotten after this time.
 const ABSENT: Duration = Duration::from_secs(1);
@@ -16,15 +16,15 @@ const WAKE_MAX: Duration = Duration::from_millis(10);
 const PORTION: Duration = Duration::from_millis(4);
 
 #[derive(Debug)]
-struct Worker {
+struct QueueWorker {
     seen: Instant,
     /// When it last took records, and how many.
     took: Option<(Instant, u32)>,
 }
 
 #[derive(Debug)]
-pub(crate) struct Workers<C> {
-    known: BTreeMap<u64, Worker>,
+pub(crate) struct QueueWorkers<C> {
+    known: BTreeMap<u64, QueueWorker>,
     /// `(worker, deadline, caller)`, the longest waiting first.
     watches: VecDeque<(u64, Instant, C)>,
     /// One worker is woken at a time, so that a record does not stir all of them.
@@ -33,7 +33,7 @@ pub(crate) struct Workers<C> {
     pace: Option<Duration>,
 }
 
-impl<C> Workers<C> {
+impl<C> QueueWorkers<C> {
     pub fn new() -> Self {
         Self { known: BTreeMap::new(), watches: VecDeque::new(), woken_until: None, pace: None }
     }
@@ -46,14 +46,14 @@ impl<C> Workers<C> {
         !self.watches.is_empty()
     }
 
-    fn see(&mut self, now: Instant, worker: u64) -> &mut Worker {
-        let known = self.known.entry(worker).or_insert(Worker { seen: now, took: None });
+    fn see(&mut self, now: Instant, worker: u64) -> &mut QueueWorker {
+        let known = self.known.entry(worker).or_insert(QueueWorker { seen: now, took: None });
         known.seen = now;
         known
     }
 
     /// Returns how many more locks a worker may have.
-    fn room(&self, window: &Window, settings: &ShareSettings, worker: u64) -> usize {
+    fn room(&self, window: &DeliveryWindow, settings: &ShareSettings, worker: u64) -> usize {
         let share = if settings.is_fair { settings.locks_max / self.known.len().max(1) } else { usize::MAX };
         let room = settings.locks_max.saturating_sub(window.held());
         room.min(share.max(1).saturating_sub(window.held_by(worker)))
@@ -63,7 +63,7 @@ impl<C> Workers<C> {
     pub fn allow(
         &mut self,
         now: Instant,
-        window: &Window,
+        window: &DeliveryWindow,
         settings: &ShareSettings,
         worker: u64,
         supply: usize,
@@ -111,7 +111,7 @@ impl<C> Workers<C> {
     pub fn wake(
         &mut self,
         now: Instant,
-        window: &Window,
+        window: &DeliveryWindow,
         settings: &ShareSettings,
     ) -> Result<C, Option<Instant>> {
         if self.watches.is_empty() || window.held() >= settings.locks_max {
@@ -135,7 +135,7 @@ impl<C> Workers<C> {
     pub fn sweep(
         &mut self,
         now: Instant,
-        window: &Window,
+        window: &DeliveryWindow,
         all: bool,
         mut end: impl FnMut(C),
     ) -> Option<Instant> {

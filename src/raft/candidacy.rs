@@ -5,7 +5,7 @@
 
 use openraft::async_runtime::WatchReceiver as _;
 
-use super::Group;
+use super::RaftGroup;
 use super::types::{DiskId, StoredMembership};
 
 /// Whether `membership` lists the id `me` with another disk than this node's.
@@ -14,7 +14,7 @@ pub(super) fn names_predecessor(membership: &StoredMembership, me: u64, disk: Di
 }
 
 /// Switches the election timer off while the log names a predecessor. Ends with the group.
-pub(super) async fn guard(group: Group, me: u64, disk: DiskId) {
+pub(super) async fn guard(group: RaftGroup, me: u64, disk: DiskId) {
     let mut metrics = group.server_metrics();
     loop {
         group.runtime_config().elect(!names_predecessor(

@@ -5,7 +5,7 @@
 //!
 //! This module is pure.
 
-use super::machine::Machine;
+use super::machine::AppliedState;
 use super::types::LogId;
 
 /// Whether no log can hold both entries: terms never fall along a log, and an index has one entry.
@@ -17,7 +17,7 @@ pub(super) fn contradicts(committed: LogId, leaders: LogId) -> bool {
 
 /// Whether the leader's snapshot lacks something that this member has applied. A snapshot does not name the entries
 /// that it replaces, so `false` proves nothing.
-pub(super) fn is_missing_in(snapshot: &Machine, own: &Machine) -> bool {
+pub(super) fn is_missing_in(snapshot: &AppliedState, own: &AppliedState) -> bool {
     let (Some(leaders), Some(applied)) = (snapshot.applied, own.applied) else { return false };
     let lacks_proposal = || {
         own.sessions.iter().any(|(node, last)| snapshot.sessions.get(node).is_none_or(|theirs| theirs < last))
@@ -29,7 +29,7 @@ pub(super) fn is_missing_in(snapshot: &Machine, own: &Machine) -> bool {
 mod tests {
     use highwater_shards::ids::NodeId;
 
-    use super::super::machine::Session;
+    use super::super::machine::LastProposal;
     use super::*;
 
     #[test]
@@ -45,10 +45,10 @@ mod tests {
 
     #[test]
     fn a_later_snapshot_must_have_each_applied_proposal() {
-        let machine = |index, sequence| Machine {
+        let machine = |index, sequence| AppliedState {
             applied: Some(LogId::new_term_index(3, index)),
-            sessions: [(NodeId(2), Session { incarnation: 1, sequence })].into(),
-            ..Machine::default()
+            sessions: [(NodeId(2), LastProposal { incarnation: 1, sequence })].into(),
+            ..AppliedState::default()
         };
         assert!(is_missing_in(&machine(90, 6), &machine(10, 7)));
         assert!(!is_missing_in(&machine(90, 7), &machine(10, 7)));

@@ -12,7 +12,7 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::Group;
+use super::RaftGroup;
 use super::log::LogReader;
 use super::types::{LogId, TypeConfig, Vote};
 
@@ -20,18 +20,18 @@ use super::types::{LogId, TypeConfig, Vote};
 const STALL_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
-pub(super) struct Heartbeats {
+pub(super) struct HeartbeatResponder {
     /// The leader's vote, and the last entry that openraft has acknowledged to that leader as durable.
     acknowledged: Cell<Option<(Vote, Option<LogId>)>>,
     /// When a heartbeat first overtook the flush that is under way.
     stalled_since: Cell<Option<Instant>>,
 }
 
-impl Heartbeats {
+impl HeartbeatResponder {
     /// Passes an append to openraft, and returns the answer as soon as it is certain.
     pub async fn append(
         &self,
-        group: &Group,
+        group: &RaftGroup,
         log: &LogReader,
         rpc: AppendEntriesRequest<TypeConfig>,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RaftError<TypeConfig>> {
@@ -63,7 +63,7 @@ impl Heartbeats {
 }
 
 /// Whether openraft's vote, which may be newer than the stored one, is `vote`.
-async fn still_follows(group: &Group, vote: Vote) -> bool {
+async fn still_follows(group: &RaftGroup, vote: Vote) -> bool {
     let (reply, follows) = oneshot::channel();
     // `with_raft_state` would log an error whenever the regular answer wins.
     let asked = group.external_request(move |state| {

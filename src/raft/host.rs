@@ -63,9 +63,9 @@ pub(super) async fn patiently<T: Send + 'static>(
 /// Workers that use real threads. The log writer gets a thread of its own. All other operations run on the runtime's
 /// blocking threads.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Threads;
+pub(super) struct ThreadWorkers;
 
-impl Workers for Threads {
+impl Workers for ThreadWorkers {
     fn start_log(&self, writer: LogWriter) -> io::Result<Box<dyn Any>> {
         let thread = std::thread::Builder::new().name("hw-raft-log".into()).spawn(move || writer.run())?;
         Ok(Box::new(LogThread(Some(thread))))

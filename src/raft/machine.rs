@@ -15,7 +15,7 @@ use super::types::{LogEntry, LogId, Payload, SnapshotMeta, StoredMembership, Tag
 
 /// Deduplication state for one node's proposals. It identifies the last proposal that was applied.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub(super) struct Session {
+pub(super) struct LastProposal {
     pub incarnation: u64,
     pub sequence: u64,
 }
@@ -23,18 +23,18 @@ pub(super) struct Session {
 /// Raft's bookkeeping in the replicated state: log position, membership and applied proposals. Snapshots contain this
 /// struct, so its encoding is a file format.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Machine {
+pub(super) struct AppliedState {
     pub applied: Option<LogId>,
     pub membership: StoredMembership,
     /// The metadata revision: the number of applied metadata changes. It is lower than the log index, because blank
     /// entries, membership changes and duplicate proposals do not count.
     pub revision: Revision,
-    pub sessions: BTreeMap<NodeId, Session>,
+    pub sessions: BTreeMap<NodeId, LastProposal>,
 }
 
 /// The effect of applying a log entry.
 #[derive(Debug)]
-pub(super) enum Applied {
+pub(super) enum ApplyEffect {
     Nothing,
     /// The entry repeats a proposal that was applied before.
     Duplicate,
@@ -45,33 +45,33 @@ pub(super) enum Applied {
     },
 }
 
-impl Machine {
+impl AppliedState {
     pub fn meta(&self) -> SnapshotMeta {
         SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() }
     }
 
     /// Applies the next entry of the log.
-    pub fn apply(&mut self, entry: &LogEntry) -> Applied {
+    pub fn apply(&mut self, entry: &LogEntry) -> ApplyEffect {
         let applied = match &entry.payload {
             openraft::EntryPayload::Blank | openraft::EntryPayload::Normal(Payload::Probe(_)) => {
-                Applied::Nothing
+                ApplyEffect::Nothing
             }
             openraft::EntryPayload::Membership(membership) => {
                 self.membership = StoredMembership::new(Some(entry.log_id), membership.clone());
-                Applied::Nothing
+                ApplyEffect::Nothing
             }
             openraft::EntryPayload::Normal(Payload::Entry { tag: Some(tag), .. })
                 if self.has_applied(*tag) =>
             {
-                Applied::Duplicate
+                ApplyEffect::Duplicate
             }
             openraft::EntryPayload::Normal(Payload::Entry { tag, body }) => {
                 if let Some(tag) = tag {
-                    let session = Session { incarnation: tag.incarnation, sequence: tag.sequence };
+                    let session = LastProposal { incarnation: tag.incarnation, sequence: tag.sequence };
                     self.sessions.insert(tag.node, session);
                 }
                 self.revision.0 += 1;
-                Applied::Change { revision: self.revision, tag: *tag, entry: body.clone() }
+                ApplyEffect::Change { revision: self.revision, tag: *tag, entry: body.clone() }
             }
         };
         self.applied = Some(entry.log_id);
@@ -100,12 +100,12 @@ mod tests {
 
     #[test]
     fn a_repeated_proposal_and_one_of_an_earlier_life_have_no_effect() {
-        let mut machine = Machine::default();
+        let mut machine = AppliedState::default();
         let tags = [(1, 1), (1, 1), (1, 2), (1, 1), (2, 1), (1, 3), (2, 2)];
         let effects: Vec<bool> = (0..)
             .zip(tags)
             .map(|(index, (incarnation, sequence))| {
-                matches!(machine.apply(&entry(index, incarnation, sequence)), Applied::Change { .. })
+                matches!(machine.apply(&entry(index, incarnation, sequence)), ApplyEffect::Change { .. })
             })
             .collect();
         assert_eq!(effects, [true, false, true, false, true, false, true]);

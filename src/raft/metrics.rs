@@ -93,9 +93,9 @@ pub(super) fn record(histogram: &mut Histogram<u64>, time: Duration) {
 
 /// The counters that the log thread and the control core share.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Counters(Arc<Mutex<RaftStats>>);
+pub(super) struct RaftCounters(Arc<Mutex<RaftStats>>);
 
-impl Counters {
+impl RaftCounters {
     pub fn count(&self, f: impl FnOnce(&mut RaftStats)) {
         f(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner));
     }

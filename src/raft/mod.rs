@@ -60,25 +60,25 @@ use tokio::task::AbortHandle;
 #[cfg_attr(not(internals), doc(hidden))]
 pub use self::admin::AdminError;
 pub use self::admin::{Progress, Status};
-use self::cold_start::{Asker, ElectionWait, Gate};
-use self::heartbeat::Heartbeats;
-use self::host::{Folder, Threads, Workers};
+use self::cold_start::{ElectionWait, VoteGate, VoterPoller};
+use self::heartbeat::HeartbeatResponder;
+use self::host::{Folder, ThreadWorkers, Workers};
 #[cfg_attr(not(internals), doc(hidden))]
 pub use self::log::Contents;
-use self::log::{LogReader, OpenLog};
-use self::machine::{Applied, Machine};
-use self::metrics::Counters;
+use self::log::{LogReader, UnstartedLog};
+use self::machine::{AppliedState, ApplyEffect};
+use self::metrics::RaftCounters;
 #[cfg_attr(not(internals), doc(hidden))]
 pub use self::metrics::RaftStats;
-use self::older::OwnIncarnation;
-use self::owner::{Owner, Replica, Report};
-use self::peer::Peers;
-use self::propose::{Ask, Proposer};
-use self::serve::{LeaderContact, Server, Slot};
+use self::older::ProposalTagger;
+use self::owner::{OwnerEvent, RecoverableState, StateOwner};
+use self::peer::RaftClientFactory;
+use self::propose::{Proposer, QueuedProposal};
+use self::serve::{LeaderContact, RaftServer, SnapshotTransfers};
 use self::snapshot::SnapshotFile;
 #[cfg_attr(not(internals), doc(hidden))]
 pub use self::state::REPLACED_BY_SNAPSHOT;
-use self::state::Shared;
+use self::state::RaftShared;
 pub use self::store::{StateMachine, Store, StoreConfig};
 #[cfg_attr(not(internals), doc(hidden))]
 pub use self::types::DiskId;
@@ -88,14 +88,18 @@ use crate::control::{Input, ProposalId};
 use crate::metadata::command::{Command, Entry};
 use crate::metadata::image::{Image, Incarnation};
 use crate::net::{CallError, Class, Incoming, Network};
-use crate::store::error::Failure;
-use crate::store::folder::Directory;
+use crate::store::error::StoreErrorCause;
+use crate::store::folder::FsFolder;
 use crate::store::{StoreError, ahead};
 
 #[cfg_attr(not(internals), doc(hidden))]
 pub use self::wire::{APPEND, PRE_VOTE, PROPOSE, SNAPSHOT_CHUNK, TRANSFER_LEADER, VOTE};
 
-type Group = openraft::Raft<TypeConfig, state::StateMachine>;
+// The name that released versions have for this type.
+#[doc(hidden)]
+pub use self::NoNetwork as Alone;
+
+type RaftGroup = openraft::Raft<TypeConfig, state::StateMachineAdapter>;
 
 /// Name of the Raft folder in the data directory.
 #[cfg_attr(not(internals), doc(hidden))]
@@ -267,8 +271,8 @@ pub struct Opened {
 #[cfg_attr(not(internals), doc(hidden))]
 pub struct Storage {
     folder: Arc<dyn Folder>,
-    log: OpenLog,
-    machine: Machine,
+    log: UnstartedLog,
+    machine: AppliedState,
     snapshot: Option<SnapshotFile>,
     election_wait: Option<ElectionWait>,
 }
@@ -321,7 +325,7 @@ impl Storage {
 pub fn open(folder: &Path, disk: DiskId) -> Result<Opened, StoreError> {
     let failed =
         |error: std::io::Error| StoreError::Io { file: folder.to_owned(), reason: error.to_string() };
-    let directory = Arc::new(Directory::make(folder).map_err(failed)?);
+    let directory = Arc::new(FsFolder::make(folder).map_err(failed)?);
     // The log holds password hashes.
     let mode = std::fs::metadata(folder).map_err(failed)?.permissions().mode();
     if mode & 0o007 != 0
@@ -347,22 +351,26 @@ pub fn open_in(folder: Arc<dyn Folder>, disk: DiskId) -> Result<Opened, StoreErr
 }
 
 /// Opens or creates the Raft folder, and brings `replica` up to the last entry that is known to be committed.
-fn recover(folder: Arc<dyn Folder>, disk: DiskId, replica: &mut dyn Replica) -> Result<Storage, StoreError> {
+fn recover(
+    folder: Arc<dyn Folder>,
+    disk: DiskId,
+    replica: &mut dyn RecoverableState,
+) -> Result<Storage, StoreError> {
     let file = folder.path().join(log::FILE_NAME);
-    let failed = |error: std::io::Error| Failure::Redb(redb::Error::Io(error)).at(&file);
+    let failed = |error: std::io::Error| StoreErrorCause::Redb(redb::Error::Io(error)).at(&file);
     let journal = folder.direct(log::JOURNAL_NAME).map_err(failed)?;
-    let mark = folder.backend(log::MARK_NAME).map_err(|error| Failure::from(error).at(&file))?;
+    let mark = folder.backend(log::MARK_NAME).map_err(|error| StoreErrorCause::from(error).at(&file))?;
     let databases = Arc::clone(&folder);
     let opener = Box::new(move |builder: &redb::Builder| ahead::create(builder, &*databases, log::FILE_NAME));
     let journal_bytes = folder.journal_bytes();
-    let place = log::Place { file: file.clone(), opener, journal, mark, journal_bytes };
-    let log = OpenLog::open(place, disk)?;
+    let place = log::RaftLogFiles { file: file.clone(), opener, journal, mark, journal_bytes };
+    let log = UnstartedLog::open(place, disk)?;
     let snapshot = snapshot::open(&*folder)?;
     // New file names survive a crash only once the folder is flushed.
     folder.sync().map_err(failed)?;
     let content = snapshot.as_ref().and_then(|snapshot| snapshot.content.clone());
     let damaged = |reason: String| StoreError::Damaged { file: file.clone(), reason };
-    let mut machine = Machine::default();
+    let mut machine = AppliedState::default();
     if let Some(content) = content.map(Arc::unwrap_or_clone) {
         machine = content.machine;
         replica.restore(machine.revision, content.state).map_err(damaged)?;
@@ -375,7 +383,7 @@ fn recover(folder: Arc<dyn Folder>, disk: DiskId, replica: &mut dyn Replica) -> 
         let first = machine.applied.map_or(0, |id| id.index + 1);
         let end = committed.map_or(0, |id| id.index + 1);
         for entry in log.read(first..end)? {
-            if let Applied::Change { revision, entry, .. } = machine.apply(&entry) {
+            if let ApplyEffect::Change { revision, entry, .. } = machine.apply(&entry) {
                 replica.replay(revision, &entry).map_err(damaged)?;
             }
         }
@@ -386,21 +394,21 @@ fn recover(folder: Arc<dyn Folder>, disk: DiskId, replica: &mut dyn Replica) -> 
 /// A handle to the Raft group on this node. All clones belong to the same group; [`Raft::shutdown`] ends it.
 #[derive(Clone)]
 #[cfg_attr(not(internals), doc(hidden))]
-pub struct Raft(Rc<Inner>);
+pub struct Raft(Rc<RaftInner>);
 
-struct Inner {
+struct RaftInner {
     node: NodeId,
     disk: DiskId,
     heartbeat: Duration,
     /// Timeout of each step of a leadership transfer; equal to the maximum election timeout.
     patience: Duration,
-    request_transfer: transfer::Request,
-    group: Group,
+    request_transfer: transfer::LeaderTransferFn,
+    group: RaftGroup,
     log: LogReader,
-    shared: Rc<Shared>,
-    counters: Counters,
-    asks: mpsc::Sender<Ask>,
-    server: Rc<Server>,
+    shared: Rc<RaftShared>,
+    counters: RaftCounters,
+    asks: mpsc::Sender<QueuedProposal>,
+    server: Rc<RaftServer>,
     tasks: Vec<AbortHandle>,
 }
 
@@ -415,7 +423,7 @@ impl Raft {
         storage: Storage,
         net: impl Network,
     ) -> Result<(Self, mpsc::Receiver<Event>), RaftError> {
-        Self::start_with(config, storage, net, Rc::new(Threads)).await
+        Self::start_with(config, storage, net, Rc::new(ThreadWorkers)).await
     }
 
     /// Starts this node's Raft instance like [`Raft::start`], but lets `workers` run the blocking disk operations.
@@ -431,11 +439,11 @@ impl Raft {
         workers: Rc<dyn Workers>,
     ) -> Result<(Self, mpsc::Receiver<Event>), RaftError> {
         let (events, inbox) = mpsc::channel(EVENTS_MAX);
-        Ok((Self::start_for(Owner::Control(events), config, storage, net, workers).await?, inbox))
+        Ok((Self::start_for(StateOwner::Control(events), config, storage, net, workers).await?, inbox))
     }
 
     async fn start_for(
-        owner: Owner,
+        owner: StateOwner,
         config: RaftConfig,
         storage: Storage,
         net: impl Network,
@@ -445,8 +453,8 @@ impl Raft {
         let openraft = config.openraft().map_err(|error| RaftError::Config(error.to_string()))?;
         let disk = storage.disk();
         let Storage { folder, log, machine, snapshot, election_wait } = storage;
-        let counters = Counters::default();
-        let incarnation = OwnIncarnation::new(config.node, config.incarnation.0, config.seed);
+        let counters = RaftCounters::default();
+        let incarnation = ProposalTagger::new(config.node, config.incarnation.0, config.seed);
         incarnation.check_all(&machine)?;
         let log = log
             .start(counters.clone(), |writer| workers.start_log(writer))
@@ -456,7 +464,7 @@ impl Raft {
             let content = file.content.take().expect("an opened snapshot was read");
             openraft::Snapshot { meta: content.machine.meta(), snapshot: file }
         });
-        let shared = Shared::new(
+        let shared = RaftShared::new(
             (folder, Rc::clone(&workers)),
             owner.clone(),
             counters.clone(),
@@ -466,8 +474,8 @@ impl Raft {
         );
         let shared = Rc::new(shared);
         let stop = Rc::clone(&shared.stop);
-        let gate = Rc::new(Gate::closed(config.election_min));
-        let peers = Peers {
+        let gate = Rc::new(VoteGate::closed(config.election_min));
+        let peers = RaftClientFactory {
             net: net.clone(),
             counters: counters.clone(),
             workers,
@@ -475,13 +483,13 @@ impl Raft {
             stop,
             gate: Rc::clone(&gate),
         };
-        let machine = state::StateMachine::new(Rc::clone(&shared));
+        let machine = state::StateMachineAdapter::new(Rc::clone(&shared));
         let id = raft_id(config.node);
-        let group = Group::new(id, Arc::new(openraft), peers, log, machine).await;
+        let group = RaftGroup::new(id, Arc::new(openraft), peers, log, machine).await;
         let group = group.map_err(|error| RaftError::Fatal(error.to_string()))?;
         let heard = Rc::new(Cell::new(LeaderContact::now(None)));
         let silence = SILENCE_FACTOR * config.election_max;
-        let asker = Asker {
+        let asker = VoterPoller {
             me: config.node,
             gate: Rc::clone(&gate),
             group: group.clone(),
@@ -493,7 +501,7 @@ impl Raft {
         let asking = asker.begin(election_wait).await.map(tokio::task::spawn_local);
         let flushing = election_wait
             .map(|_| tokio::task::spawn_local(reader.clone().flush_commits(config.heartbeat / 2)));
-        let server = Server {
+        let server = RaftServer {
             gate,
             group: group.clone(),
             log: reader.clone(),
@@ -501,10 +509,10 @@ impl Raft {
             counters: counters.clone(),
             calls: Cell::new(0),
             conflicts: Cell::new(0),
-            heartbeats: Heartbeats::default(),
+            heartbeats: HeartbeatResponder::default(),
             heard: Rc::clone(&heard),
             followed: Cell::new(None),
-            receiving: Mutex::new(Slot::default()),
+            receiving: Mutex::new(SnapshotTransfers::default()),
             working: Cell::new(None),
         };
         let (asks, asked) = mpsc::channel(PROPOSALS_MAX);
@@ -531,7 +539,7 @@ impl Raft {
             }),
         ];
         let tasks = tasks.iter().chain(&asking).chain(&flushing).map(|task| task.abort_handle()).collect();
-        let inner = Inner {
+        let inner = RaftInner {
             node: config.node,
             disk,
             heartbeat: config.heartbeat,
@@ -634,7 +642,7 @@ impl Raft {
         if self.is_full() && !forever {
             return self.fail(proposal, "no space left for the metadata".into());
         }
-        let ask = Ask { proposal, body, forever, since: clock() };
+        let ask = QueuedProposal { proposal, body, forever, since: clock() };
         if self.0.asks.try_send(ask).is_err() {
             self.fail(
                 proposal,
@@ -648,7 +656,7 @@ impl Raft {
         let owner = self.0.shared.owner.clone();
         tokio::task::spawn_local(async move {
             // If the control loop has ended, nobody waits for this event.
-            let _ = owner.tell(Report::ProposalFailed { proposal, reason }).await;
+            let _ = owner.tell(OwnerEvent::ProposalFailed { proposal, reason }).await;
         });
     }
 
@@ -688,9 +696,9 @@ impl Raft {
 /// A stub network for a node that has no peers.
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(not(internals), doc(hidden))]
-pub struct Alone;
+pub struct NoNetwork;
 
-impl Network for Alone {
+impl Network for NoNetwork {
     async fn call(
         &self,
         to: NodeId,
@@ -709,7 +717,7 @@ impl Network for Alone {
 /// openraft keeps reporting a dead leader until a new one is elected. That can take a long time if pre-votes keep
 /// failing. This task therefore has its own timeout, `silence`. A follower reports "no leader" once it has not heard
 /// from the leader for that long. The leader does the same once it has not heard from a majority for that long.
-async fn watch(group: Group, owner: Owner, heard: Rc<Cell<LeaderContact>>, silence: Duration) {
+async fn watch(group: RaftGroup, owner: StateOwner, heard: Rc<Cell<LeaderContact>>, silence: Duration) {
     let mut metrics = group.server_metrics();
     let mut told = None;
     loop {
@@ -742,7 +750,7 @@ async fn watch(group: Group, owner: Owner, heard: Rc<Cell<LeaderContact>>, silen
                 None if is_silent => tracing::warn!(term, "no heartbeats from the metadata leader"),
                 None => tracing::debug!(term, "no leader of the metadata is known"),
             }
-            if owner.tell(Report::Leadership { term, leader }).await.is_err() {
+            if owner.tell(OwnerEvent::Leadership { term, leader }).await.is_err() {
                 return;
             }
         }
@@ -765,7 +773,7 @@ async fn watch(group: Group, owner: Owner, heard: Rc<Cell<LeaderContact>>, silen
     let ended = metrics.borrow_watched().running_state.clone();
     let reason = ended.err().map_or_else(|| "it has stopped".into(), |error| error.to_string());
     // If the control loop has ended, no node is left to stop.
-    let _ = owner.tell(Report::Failed(RaftError::Fatal(reason))).await;
+    let _ = owner.tell(OwnerEvent::Failed(RaftError::Fatal(reason))).await;
 }
 
 #[expect(clippy::disallowed_methods, reason = "driver: measures how long proposals take")]

@@ -18,7 +18,7 @@ use highwater_shards::ids::NodeId;
 use tokio::time::Instant;
 
 use super::RaftError;
-use super::machine::Machine;
+use super::machine::AppliedState;
 use super::types::{DiskId, LogId, Tag, Vote};
 
 /// Minimum interval between two "your log has lost entries" notices to the same member. A notified member stops, unless
@@ -27,44 +27,44 @@ const TELL_EVERY: Duration = Duration::from_secs(60);
 
 /// Identifies a member by node id and disk id. A node with a replacement disk starts with an empty log, so the old
 /// disk's acknowledgements must not count for it.
-pub(super) type Disk = (NodeId, DiskId);
+pub(super) type MemberDisk = (NodeId, DiskId);
 
 /// The leader's record of the last log entry that each member has acknowledged. A member's record starts afresh in each
 /// term.
 #[derive(Debug, Default)]
-pub(super) struct Acknowledged(RefCell<BTreeMap<Disk, Stored>>);
+pub(super) struct MemberAcks(RefCell<BTreeMap<MemberDisk, LastAck>>);
 
 #[derive(Debug)]
-struct Stored {
+struct LastAck {
     vote: Vote,
     last: LogId,
     told: Option<Instant>,
 }
 
-impl Acknowledged {
-    pub fn note(&self, by: Disk, vote: Vote, last: LogId) {
+impl MemberAcks {
+    pub fn note(&self, by: MemberDisk, vote: Vote, last: LogId) {
         let mut members = self.0.borrow_mut();
-        let stored = members.entry(by).or_insert(Stored { vote, last, told: None });
+        let stored = members.entry(by).or_insert(LastAck { vote, last, told: None });
         if stored.vote != vote {
-            *stored = Stored { vote, last, told: None };
+            *stored = LastAck { vote, last, told: None };
         }
         stored.last = stored.last.max(last);
     }
 
-    pub fn forget(&self, member: Disk) {
+    pub fn forget(&self, member: MemberDisk) {
         self.0.borrow_mut().remove(&member);
     }
 
     /// Returns the last entry that a member has acknowledged, or `None` if the member has not acknowledged `entry`.
     /// `vote` identifies the leader's term. Acknowledgements from other terms are ignored.
-    pub fn covering(&self, by: Disk, vote: Vote, entry: LogId) -> Option<LogId> {
+    pub fn covering(&self, by: MemberDisk, vote: Vote, entry: LogId) -> Option<LogId> {
         let members = self.0.borrow();
         let stored = members.get(&by).filter(|stored| stored.vote == vote && stored.last >= entry)?;
         Some(stored.last)
     }
 
     /// Rate-limits "your log has lost entries" notices. Returns true at most once per [`TELL_EVERY`] for each member.
-    pub fn is_to_be_told(&self, member: Disk) -> bool {
+    pub fn is_to_be_told(&self, member: MemberDisk) -> bool {
         let mut members = self.0.borrow_mut();
         let Some(stored) = members.get_mut(&member) else { return false };
         let is_due = stored.told.is_none_or(|told| told.elapsed() >= TELL_EVERY);
@@ -77,7 +77,7 @@ impl Acknowledged {
 
 /// Tags this node's proposals with its current incarnation and a sequence number.
 #[derive(Debug)]
-pub(super) struct OwnIncarnation {
+pub(super) struct ProposalTagger {
     pub node: NodeId,
     pub incarnation: u64,
     /// The random base from which this process numbers its proposals. It distinguishes two processes that were started
@@ -86,7 +86,7 @@ pub(super) struct OwnIncarnation {
     last: Cell<u64>,
 }
 
-impl OwnIncarnation {
+impl ProposalTagger {
     pub fn new(node: NodeId, incarnation: u64, seed: u64) -> Self {
         let first = seed >> 32;
         Self { node, incarnation, first, last: Cell::new(first) }
@@ -124,7 +124,7 @@ impl OwnIncarnation {
     ///
     /// # Errors
     /// Fails if [`Self::check`] rejects the last applied proposal that has this node's id.
-    pub fn check_all(&self, machine: &Machine) -> Result<(), RaftError> {
+    pub fn check_all(&self, machine: &AppliedState) -> Result<(), RaftError> {
         let session = machine.sessions.get(&self.node);
         self.check(session.map(|last| Tag {
             node: self.node,
@@ -144,7 +144,7 @@ mod tests {
 
     #[test]
     fn proposals_of_lives_that_the_data_directory_lacks_are_known() {
-        let incarnation = OwnIncarnation::new(NodeId(1), 7, 5 << 32);
+        let incarnation = ProposalTagger::new(NodeId(1), 7, 5 << 32);
         let own = incarnation.next();
         let tag = |node, incarnation, sequence| Some(Tag { node: NodeId(node), incarnation, sequence });
         assert_eq!(own.sequence, 6);
@@ -159,7 +159,7 @@ mod tests {
     #[test]
     fn what_a_member_has_stored_counts_for_one_leadership() {
         let (id, vote) = (|index| LogId::new_term_index(3, index), Vote::new_committed);
-        let stored = Acknowledged::default();
+        let stored = MemberAcks::default();
         let member = (NodeId(2), DiskId(2));
         stored.note(member, vote(3, 1), id(9));
         stored.note(member, vote(3, 1), id(8));

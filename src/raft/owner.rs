@@ -24,12 +24,12 @@ const PROGRAM: Schema = Schema { name: "state of a Raft store", kind: 21, schema
 
 /// The replicated state, as stored in a snapshot.
 #[derive(Clone, PartialEq, Debug)]
-pub(super) enum State {
+pub(super) enum SnapshotState {
     Metadata(Box<Image>),
     Program(Bytes),
 }
 
-impl State {
+impl SnapshotState {
     pub fn encode(&self) -> Vec<u8> {
         match self {
             Self::Metadata(image) => snapshot::encode(image),
@@ -63,13 +63,13 @@ impl State {
 }
 
 /// A replicated state that is rebuilt from the snapshot and the log. Errors describe why the stored data is unusable.
-pub(super) trait Replica {
-    fn restore(&mut self, revision: Revision, state: State) -> Result<(), String>;
+pub(super) trait RecoverableState {
+    fn restore(&mut self, revision: Revision, state: SnapshotState) -> Result<(), String>;
     fn replay(&mut self, revision: Revision, entry: &[u8]) -> Result<(), String>;
 }
 
-impl Replica for Image {
-    fn restore(&mut self, _: Revision, state: State) -> Result<(), String> {
+impl RecoverableState for Image {
+    fn restore(&mut self, _: Revision, state: SnapshotState) -> Result<(), String> {
         *self = *state.into_image()?;
         Ok(())
     }
@@ -81,7 +81,7 @@ impl Replica for Image {
 }
 
 /// An event that the Raft group sends to the owner of the replicated state. Events are delivered in order.
-pub(super) enum Report {
+pub(super) enum OwnerEvent {
     /// An entry was committed. `proposal` is set if this node proposed it.
     Committed {
         revision: Revision,
@@ -95,7 +95,7 @@ pub(super) enum Report {
     /// A snapshot from the leader replaces the state.
     Installed {
         revision: Revision,
-        state: State,
+        state: SnapshotState,
     },
     Leadership {
         term: u64,
@@ -105,25 +105,25 @@ pub(super) enum Report {
 }
 
 pub(super) enum ToStore {
-    Report(Report),
+    Report(OwnerEvent),
     /// Requests the store's serialized state. The reply reflects all entries delivered before this request.
     WantState(oneshot::Sender<Bytes>),
 }
 
 #[derive(Clone)]
-pub(super) enum Owner {
+pub(super) enum StateOwner {
     Control(mpsc::Sender<Event>),
     Store(mpsc::Sender<ToStore>),
 }
 
-impl Owner {
+impl StateOwner {
     /// Sends an event, such as a committed entry, to the task that owns the replicated state. Waits while that task's
     /// queue is full.
     ///
     /// # Errors
     /// Fails if that task has stopped. Also fails if a metadata entry cannot be decoded for delivery, because skipping
     /// the entry would let replicas diverge.
-    pub async fn tell(&self, report: Report) -> io::Result<()> {
+    pub async fn tell(&self, report: OwnerEvent) -> io::Result<()> {
         match self {
             Self::Control(events) => events.send(event_of(report)?).await.map_err(ended),
             Self::Store(store) => store.send(ToStore::Report(report)).await.map_err(ended),
@@ -132,18 +132,18 @@ impl Owner {
 
     /// Requests a copy of the replicated state, and returns a future for the reply. `revision` must be that of the last
     /// entry sent with `tell`.
-    pub async fn want_state(&self, revision: Revision) -> LocalBoxFuture<'static, io::Result<State>> {
+    pub async fn want_state(&self, revision: Revision) -> LocalBoxFuture<'static, io::Result<SnapshotState>> {
         // If the owner has ended, `reply` is dropped and the future fails.
         match self {
             Self::Control(events) => {
                 let (reply, image) = oneshot::channel();
                 let _ = events.send(Event::WantImage { revision, reply }).await;
-                image.map(|image| image.map(State::Metadata).map_err(ended)).boxed_local()
+                image.map(|image| image.map(SnapshotState::Metadata).map_err(ended)).boxed_local()
             }
             Self::Store(store) => {
                 let (reply, bytes) = oneshot::channel();
                 let _ = store.send(ToStore::WantState(reply)).await;
-                bytes.map(|bytes| bytes.map(State::Program).map_err(ended)).boxed_local()
+                bytes.map(|bytes| bytes.map(SnapshotState::Program).map_err(ended)).boxed_local()
             }
         }
     }
@@ -153,15 +153,15 @@ fn ended<E>(_: E) -> io::Error {
     io::Error::other("the owner of the replicated state has ended")
 }
 
-fn event_of(report: Report) -> io::Result<Event> {
+fn event_of(report: OwnerEvent) -> io::Result<Event> {
     Ok(Event::Input(match report {
-        Report::Committed { revision, proposal, entry } => {
+        OwnerEvent::Committed { revision, proposal, entry } => {
             Input::Committed { revision, proposal, entry: Entry::decode(&entry).map_err(io::Error::other)? }
         }
-        Report::ProposalFailed { proposal, reason } => Input::ProposalFailed { proposal, reason },
-        Report::Installed { state, .. } => Input::Image(state.into_image().map_err(io::Error::other)?),
-        Report::Leadership { term, leader } => Input::Leadership { term, leader },
-        Report::Failed(error) => return Ok(Event::Failed(error)),
+        OwnerEvent::ProposalFailed { proposal, reason } => Input::ProposalFailed { proposal, reason },
+        OwnerEvent::Installed { state, .. } => Input::Image(state.into_image().map_err(io::Error::other)?),
+        OwnerEvent::Leadership { term, leader } => Input::Leadership { term, leader },
+        OwnerEvent::Failed(error) => return Ok(Event::Failed(error)),
     }))
 }
 
@@ -173,6 +173,6 @@ mod tests {
     fn what_cannot_be_read_is_not_skipped() {
         let (revision, entry) = (Revision(1), Bytes::from_static(b"something newer"));
         assert!(Image::default().replay(revision, &entry).is_err());
-        assert!(event_of(Report::Committed { revision, proposal: None, entry }).is_err());
+        assert!(event_of(OwnerEvent::Committed { revision, proposal: None, entry }).is_err());
     }
 }

@@ -16,13 +16,13 @@ use openraft::raft::{
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 
-use super::cold_start::Gate;
+use super::cold_start::VoteGate;
 use super::host::{Workers, blocking};
-use super::metrics::Counters;
-use super::older::Acknowledged;
+use super::metrics::RaftCounters;
+use super::older::MemberAcks;
 use super::snapshot::SnapshotFile;
 use super::state::WholeSnapshot;
-use super::stop::{STOPPING, Stop};
+use super::stop::{STOPPING, StopFlag};
 use super::types::{DiskId, Member, TypeConfig, Vote, node_id};
 use super::wire::{self, Body, Chunk, ChunkAnswer, OlderCopy};
 use crate::control::membership::VACANT;
@@ -43,37 +43,37 @@ const CHUNK_TRIES: u32 = 10;
 const CHUNK_WAITS: u32 = 600;
 const CHUNK_PAUSE: Duration = Duration::from_millis(200);
 
-type Answer<T> = Result<T, RPCError<TypeConfig>>;
+type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 type BoxFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + 'a>>;
 type BoxStream<'a, T> = std::pin::Pin<Box<dyn Stream<Item = T> + 'a>>;
 
 /// Creates the clients for calls to other nodes.
-pub(super) struct Peers<N> {
+pub(super) struct RaftClientFactory<N> {
     pub net: N,
-    pub counters: Counters,
+    pub counters: RaftCounters,
     pub workers: Rc<dyn Workers>,
-    pub acknowledged: Rc<Acknowledged>,
-    pub stop: Rc<Stop>,
-    pub gate: Rc<Gate>,
+    pub acknowledged: Rc<MemberAcks>,
+    pub stop: Rc<StopFlag>,
+    pub gate: Rc<VoteGate>,
 }
 
 /// A client for calls to one node.
 #[derive(Clone)]
-pub(super) struct Peer<N> {
+pub(super) struct RaftClient<N> {
     net: N,
-    counters: Counters,
+    counters: RaftCounters,
     workers: Rc<dyn Workers>,
     /// The node to call, or `None` if its openraft id is not a valid node id.
     to: Option<NodeId>,
     disk: DiskId,
     class: Class,
-    acknowledged: Rc<Acknowledged>,
-    stop: Rc<Stop>,
-    gate: Rc<Gate>,
+    acknowledged: Rc<MemberAcks>,
+    stop: Rc<StopFlag>,
+    gate: Rc<VoteGate>,
 }
 
-impl<N: Network> Peers<N> {
-    fn peer(&self, to: u64, member: &Member, class: Class) -> Peer<N> {
+impl<N: Network> RaftClientFactory<N> {
+    fn peer(&self, to: u64, member: &Member, class: Class) -> RaftClient<N> {
         // openraft keeps a vacancy's clients for the disk that fills it, so an earlier such disk has the same key.
         if let Some(node) = node_id(to).filter(|_| member.disk == VACANT) {
             self.acknowledged.forget((node, VACANT));
@@ -81,22 +81,32 @@ impl<N: Network> Peers<N> {
         let (net, counters, workers) = (self.net.clone(), self.counters.clone(), Rc::clone(&self.workers));
         let (acknowledged, stop) = (Rc::clone(&self.acknowledged), Rc::clone(&self.stop));
         let gate = Rc::clone(&self.gate);
-        Peer { net, counters, workers, to: node_id(to), disk: member.disk, class, acknowledged, stop, gate }
+        RaftClient {
+            net,
+            counters,
+            workers,
+            to: node_id(to),
+            disk: member.disk,
+            class,
+            acknowledged,
+            stop,
+            gate,
+        }
     }
 }
 
-impl<N: Network> RaftNetworkFactory<TypeConfig> for Peers<N> {
-    type Network = Peer<N>;
+impl<N: Network> RaftNetworkFactory<TypeConfig> for RaftClientFactory<N> {
+    type Network = RaftClient<N>;
 
-    async fn new_client(&mut self, target: u64, node: &Member) -> Peer<N> {
+    async fn new_client(&mut self, target: u64, node: &Member) -> RaftClient<N> {
         self.peer(target, node, Class::Append)
     }
 
-    async fn new_heartbeat_client(&mut self, target: u64, node: &Member) -> Peer<N> {
+    async fn new_heartbeat_client(&mut self, target: u64, node: &Member) -> RaftClient<N> {
         self.peer(target, node, Class::Urgent)
     }
 
-    async fn new_snapshot_client(&mut self, target: u64, node: &Member) -> Peer<N> {
+    async fn new_snapshot_client(&mut self, target: u64, node: &Member) -> RaftClient<N> {
         self.peer(target, node, Class::Bulk)
     }
 }
@@ -105,8 +115,14 @@ fn strange(what: &str) -> RPCError<TypeConfig> {
     RPCError::Network(NetworkError::from_string(what))
 }
 
-impl<N: Network> Peer<N> {
-    async fn ask<B: Body>(&self, class: Class, kind: u16, body: &B, deadline: Duration) -> Answer<B::Answer> {
+impl<N: Network> RaftClient<N> {
+    async fn ask<B: Body>(
+        &self,
+        class: Class,
+        kind: u16,
+        body: &B,
+        deadline: Duration,
+    ) -> RpcResult<B::Answer> {
         let Some(to) = self.to else { return Err(strange("a member has an invalid node id")) };
         let answer = self.stop.or(self.net.call(to, class, kind, wire::encode(kind, body), deadline)).await;
         let answer = answer.ok_or_else(|| RPCError::Unreachable(Unreachable::from_string(STOPPING)))?;
@@ -125,7 +141,7 @@ impl<N: Network> Peer<N> {
         kind: u16,
         rpc: &VoteRequest<TypeConfig>,
         deadline: Duration,
-    ) -> Answer<VoteResponse<TypeConfig>> {
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
         let admitted = self.stop.or(self.gate.admit_vote(None, rpc.last_log_id)).await;
         let admitted = admitted.unwrap_or_else(|| Err(STOPPING.into()));
         admitted.map_err(|why| RPCError::Unreachable(Unreachable::from_string(why)))?;
@@ -135,7 +151,7 @@ impl<N: Network> Peer<N> {
     async fn append(
         &self,
         rpc: AppendEntriesRequest<TypeConfig>,
-    ) -> Answer<AppendEntriesResponse<TypeConfig>> {
+    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
         let (vote, before) = (rpc.vote, rpc.prev_log_id);
         let last = rpc.entries.last().map(|entry| entry.log_id).or(before);
         // Looks only at acknowledgements from before this call. Appends can overtake each other, so a later
@@ -222,14 +238,14 @@ impl<N: Network> Peer<N> {
     }
 }
 
-impl<N: Network> RaftNetworkV2<TypeConfig> for Peer<N> {
+impl<N: Network> RaftNetworkV2<TypeConfig> for RaftClient<N> {
     type SnapshotData = SnapshotFile;
 
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
-    ) -> Answer<AppendEntriesResponse<TypeConfig>> {
+    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
         self.append(rpc).await
     }
 
@@ -238,7 +254,7 @@ impl<N: Network> RaftNetworkV2<TypeConfig> for Peer<N> {
         &'s mut self,
         input: S,
         _option: RPCOption,
-    ) -> BoxFuture<'s, Answer<BoxStream<'s, Answer<StreamAppendResult<TypeConfig>>>>>
+    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin + 'static,
     {
@@ -276,7 +292,7 @@ impl<N: Network> RaftNetworkV2<TypeConfig> for Peer<N> {
         &mut self,
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Answer<VoteResponse<TypeConfig>> {
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
         self.ask_for_vote(wire::VOTE, &rpc, option.hard_ttl()).await
     }
 
@@ -284,7 +300,7 @@ impl<N: Network> RaftNetworkV2<TypeConfig> for Peer<N> {
         &mut self,
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Answer<VoteResponse<TypeConfig>> {
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
         self.ask_for_vote(wire::PRE_VOTE, &rpc, option.hard_ttl()).await
     }
 
@@ -308,7 +324,7 @@ impl<N: Network> RaftNetworkV2<TypeConfig> for Peer<N> {
         &mut self,
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Answer<TransferLeaderResponse<TypeConfig>> {
+    ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
         self.ask(Class::Urgent, wire::TRANSFER_LEADER, &request, option.hard_ttl()).await
     }
 }
@@ -320,7 +336,7 @@ mod tests {
 
     use bytes::Bytes;
 
-    use super::super::host::Threads;
+    use super::super::host::ThreadWorkers;
     use super::super::types::{LogEntry, LogId};
     use super::*;
 
@@ -358,13 +374,13 @@ mod tests {
     fn an_append_that_overtook_another_does_not_take_back_what_was_taken() {
         use AppendEntriesResponse::{Conflict, Success};
         let answers = Answers(Rc::new(RefCell::new([Success, Conflict].into())));
-        let peers = Peers {
+        let peers = RaftClientFactory {
             net: answers,
-            counters: Counters::default(),
-            workers: Rc::new(Threads),
+            counters: RaftCounters::default(),
+            workers: Rc::new(ThreadWorkers),
             acknowledged: Rc::default(),
             stop: Rc::default(),
-            gate: Rc::new(Gate::closed(Duration::ZERO)),
+            gate: Rc::new(VoteGate::closed(Duration::ZERO)),
         };
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         runtime.block_on(async {
@@ -376,7 +392,7 @@ mod tests {
             assert!(matches!(answers[0], Ok(Ok(Some(id))) if id.index == 8), "{:?}", answers[0]);
             assert!(answers[1].is_err() && answers.len() == 2, "{answers:?}");
             let answers = Answers(Rc::new(RefCell::new([Conflict].into())));
-            let peers = Peers { net: answers, acknowledged: Rc::default(), ..peers };
+            let peers = RaftClientFactory { net: answers, acknowledged: Rc::default(), ..peers };
             let option = RPCOption::new(Duration::from_secs(1));
             let mut peer = peers.peer(2, &Member::default(), Class::Append);
             let answers = peer.stream_append(stream::iter([append(9)]), option).await.unwrap();

@@ -17,11 +17,11 @@ use openraft::async_runtime::WatchReceiver as _;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::Group;
-use super::metrics::Counters;
-use super::owner::Report;
+use super::RaftGroup;
+use super::metrics::RaftCounters;
+use super::owner::OwnerEvent;
 use super::serve::answer_of;
-use super::state::{Own, Shared};
+use super::state::{LocalProposal, RaftShared};
 use super::types::{Payload, Tag, node_id};
 use super::wire::{self, Propose, ProposeAnswer};
 use crate::control::ProposalId;
@@ -40,7 +40,7 @@ const FORWARD_DEADLINE: Duration = Duration::from_secs(5);
 const APPLY_PATIENCE: Duration = Duration::from_secs(2);
 
 /// A proposal queued behind the proposal in flight.
-pub(super) struct Ask {
+pub(super) struct QueuedProposal {
     pub proposal: ProposalId,
     pub body: Bytes,
     /// Whether the proposal is retried until a leader accepts it, however long that takes.
@@ -50,14 +50,14 @@ pub(super) struct Ask {
 
 pub(super) struct Proposer<N> {
     pub node: NodeId,
-    pub group: Group,
+    pub group: RaftGroup,
     pub net: N,
-    pub shared: Rc<Shared>,
-    pub counters: Counters,
+    pub shared: Rc<RaftShared>,
+    pub counters: RaftCounters,
 }
 
 /// The result of one attempt to send a proposal.
-enum Attempt {
+enum ProposeOutcome {
     /// A leader has applied the proposal.
     Applied,
     /// It is unknown whether the proposal is in a log.
@@ -67,15 +67,16 @@ enum Attempt {
 }
 
 impl<N: Network> Proposer<N> {
-    pub async fn run(self, mut asks: mpsc::Receiver<Ask>) {
+    pub async fn run(self, mut asks: mpsc::Receiver<QueuedProposal>) {
         while let Some(ask) = asks.recv().await {
             let tag = self.shared.incarnation.next();
-            *self.shared.own.borrow_mut() = Some(Own { tag, proposal: ask.proposal, since: ask.since });
+            *self.shared.own.borrow_mut() =
+                Some(LocalProposal { tag, proposal: ask.proposal, since: ask.since });
             self.settle(tag, ask).await;
         }
     }
 
-    async fn settle(&self, tag: Tag, ask: Ask) {
+    async fn settle(&self, tag: Tag, ask: QueuedProposal) {
         let payload = Payload::Entry { tag: Some(tag), body: ask.body };
         let until = Instant::now() + PATIENCE;
         let (mut in_doubt, mut after_refusal) = (false, REFUSED_RETRY);
@@ -89,15 +90,15 @@ impl<N: Network> Proposer<N> {
                 attempt = self.attempt(&payload) => attempt,
             };
             let pause = match attempt {
-                Attempt::Applied => {
+                ProposeOutcome::Applied => {
                     in_doubt = true;
                     APPLY_PATIENCE
                 }
-                Attempt::Unknown => {
+                ProposeOutcome::Unknown => {
                     in_doubt = true;
                     RETRY
                 }
-                Attempt::NotTaken(reason) => {
+                ProposeOutcome::NotTaken(reason) => {
                     if !in_doubt && !ask.forever && Instant::now() >= until {
                         return self.fail(reason).await;
                     }
@@ -116,7 +117,7 @@ impl<N: Network> Proposer<N> {
     async fn fail(&self, reason: String) {
         let own = self.shared.own.borrow_mut().take().expect("nobody else takes one that was not applied");
         self.counters.count(|stats| stats.proposals_failed += 1);
-        let failed = Report::ProposalFailed { proposal: own.proposal, reason };
+        let failed = OwnerEvent::ProposalFailed { proposal: own.proposal, reason };
         // If the control loop has ended, nobody waits for this event.
         let _ = self.shared.owner.tell(failed).await;
     }
@@ -137,11 +138,11 @@ impl<N: Network> Proposer<N> {
         }
     }
 
-    async fn attempt(&self, payload: &Payload) -> Attempt {
+    async fn attempt(&self, payload: &Payload) -> ProposeOutcome {
         self.shared.wait_for_transfer().await;
         let leader = self.group.metrics().borrow_watched().current_leader.and_then(node_id);
         let answer = match leader {
-            None => return Attempt::NotTaken("no leader of the metadata is known".into()),
+            None => return ProposeOutcome::NotTaken("no leader of the metadata is known".into()),
             Some(leader) if leader == self.node => match self.group.client_write(payload.clone()).await {
                 Ok(_) => ProposeAnswer::Applied,
                 Err(error) => answer_of(error),
@@ -151,7 +152,7 @@ impl<N: Network> Proposer<N> {
                 let answer = tokio::select! {
                     biased;
                     answer = self.net.call(leader, Class::Append, wire::PROPOSE, body, FORWARD_DEADLINE) => answer,
-                    () = self.another_leads(leader) => return Attempt::Unknown,
+                    () = self.another_leads(leader) => return ProposeOutcome::Unknown,
                 };
                 match answer {
                     Ok(bytes) => match wire::decode_answer::<Propose>(wire::PROPOSE, &bytes) {
@@ -166,12 +167,12 @@ impl<N: Network> Proposer<N> {
             }
         };
         match answer {
-            ProposeAnswer::Applied => Attempt::Applied,
-            ProposeAnswer::Unknown => Attempt::Unknown,
-            ProposeAnswer::NotTaken(reason) => Attempt::NotTaken(reason),
-            ProposeAnswer::NotLeader(_) => {
-                Attempt::NotTaken("there is no metadata leader that a majority of the voters follows".into())
-            }
+            ProposeAnswer::Applied => ProposeOutcome::Applied,
+            ProposeAnswer::Unknown => ProposeOutcome::Unknown,
+            ProposeAnswer::NotTaken(reason) => ProposeOutcome::NotTaken(reason),
+            ProposeAnswer::NotLeader(_) => ProposeOutcome::NotTaken(
+                "there is no metadata leader that a majority of the voters follows".into(),
+            ),
         }
     }
 }

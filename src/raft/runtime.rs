@@ -23,18 +23,18 @@ thread_local! {
 
 /// Tokio's runtime with a seeded random generator.
 #[derive(Debug)]
-pub struct Runtime(TokioRuntime);
+pub struct SeededRuntime(TokioRuntime);
 
 /// The random generator of the current thread.
 #[derive(Debug)]
-pub struct Lots(());
+pub struct SeededRng(());
 
 /// Seeds the random generator of this thread.
 pub(super) fn seed(seed: u64) {
     LOTS.set(Some(Xoshiro256PlusPlus::seed_from_u64(seed)));
 }
 
-impl Lots {
+impl SeededRng {
     fn draw<T>(draw: impl FnOnce(&mut Xoshiro256PlusPlus) -> T) -> Result<T, Infallible> {
         LOTS.with_borrow_mut(|lots| {
             Ok(draw(lots.get_or_insert_with(|| Xoshiro256PlusPlus::seed_from_u64(0))))
@@ -42,7 +42,7 @@ impl Lots {
     }
 }
 
-impl TryRng for Lots {
+impl TryRng for SeededRng {
     type Error = Infallible;
 
     fn try_next_u32(&mut self) -> Result<u32, Infallible> {
@@ -58,14 +58,14 @@ impl TryRng for Lots {
     }
 }
 
-impl AsyncRuntime for Runtime {
+impl AsyncRuntime for SeededRuntime {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
     type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
     type Instant = TokioInstant;
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
-    type ThreadLocalRng = Lots;
+    type ThreadLocalRng = SeededRng;
 
     fn spawn<T>(future: T) -> Self::JoinHandle<T::Output>
     where
@@ -101,8 +101,8 @@ impl AsyncRuntime for Runtime {
         TokioRuntime::is_panic(error)
     }
 
-    fn thread_rng() -> Lots {
-        Lots(())
+    fn thread_rng() -> SeededRng {
+        SeededRng(())
     }
 
     type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;

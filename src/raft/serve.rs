@@ -18,18 +18,18 @@ use openraft::storage::Snapshot;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::Group;
-use super::cold_start::Gate;
+use super::RaftGroup;
+use super::cold_start::VoteGate;
 use super::diverged;
-use super::heartbeat::Heartbeats;
+use super::heartbeat::HeartbeatResponder;
 use super::host::blocking;
 use super::log::LogReader;
-use super::metrics::Counters;
-use super::snapshot::{Receiving, SNAPSHOT_BYTES_MAX};
-use super::state::Shared;
+use super::metrics::RaftCounters;
+use super::snapshot::{IncomingSnapshot, SNAPSHOT_BYTES_MAX};
+use super::state::RaftShared;
 use super::stop::STOPPING;
 use super::types::{Payload, TypeConfig, Vote, node_id, raft_id};
-use super::wire::{self, AskPosition, Body, Chunk, ChunkAnswer, OlderCopy, Propose, ProposeAnswer};
+use super::wire::{self, Body, Chunk, ChunkAnswer, OlderCopy, PositionRequest, Propose, ProposeAnswer};
 use crate::net::Incoming;
 use crate::net::auth::PeerIdentity;
 
@@ -45,20 +45,20 @@ const CONFLICT_PAUSE: Duration = Duration::from_millis(50);
 /// this.
 const PROPOSER_LAG_MAX: u64 = 1000;
 
-pub(super) struct Server {
-    pub group: Group,
+pub(super) struct RaftServer {
+    pub group: RaftGroup,
     pub log: LogReader,
-    pub shared: Rc<Shared>,
-    pub counters: Counters,
-    pub gate: Rc<Gate>,
+    pub shared: Rc<RaftShared>,
+    pub counters: RaftCounters,
+    pub gate: Rc<VoteGate>,
     pub calls: Cell<usize>,
     /// Number of appends in a row that conflicted with this node's log.
     pub conflicts: Cell<u32>,
-    pub heartbeats: Heartbeats,
+    pub heartbeats: HeartbeatResponder,
     pub heard: Rc<Cell<LeaderContact>>,
     /// The last sender that was accepted as the leader, and when.
     pub followed: Cell<Option<(PeerIdentity, Instant)>>,
-    pub receiving: Mutex<Slot>,
+    pub receiving: Mutex<SnapshotTransfers>,
     /// The sender and transfer id of the latest snapshot chunk. While that chunk is being processed, this tells a retry
     /// apart from a competing transfer.
     pub working: Cell<Option<(NodeId, u64)>>,
@@ -66,14 +66,14 @@ pub(super) struct Server {
 
 /// Tracks incoming snapshots: the transfer in progress (at most one), and the last finished transfer.
 #[derive(Default)]
-pub(super) struct Slot {
-    current: Option<(NodeId, u64, Receiving)>,
+pub(super) struct SnapshotTransfers {
+    current: Option<(NodeId, u64, IncomingSnapshot)>,
     /// The last accepted snapshot, as `(sender, transfer id, sender's vote)`. It is kept so that the response can be
     /// repeated if it was lost.
     done: Option<(NodeId, u64, Vote)>,
 }
 
-impl Slot {
+impl SnapshotTransfers {
     /// Records a finished snapshot transfer, so that a resent last chunk does not install the snapshot twice.
     fn finish(&mut self, from: NodeId, transfer: u64, vote: Vote, mine: Vote) {
         // Different votes mean that openraft refused the snapshot. A refused transfer is not recorded, because the
@@ -101,7 +101,7 @@ impl LeaderContact {
     }
 }
 
-impl Server {
+impl RaftServer {
     /// Handles a call in its own task.
     pub fn on_call(self: &Rc<Self>, call: Incoming) {
         if self.calls.get() >= CALLS_MAX {
@@ -171,10 +171,10 @@ impl Server {
                 Ok(wire::encode_answer::<OlderCopy>(call.kind, &()))
             }
             wire::POSITION => {
-                let AskPosition = decode(call)?;
+                let PositionRequest = decode(call)?;
                 let applied = self.shared.machine.borrow().applied;
                 let position = self.gate.position(&self.group, &self.log, applied).await?;
-                Ok(wire::encode_answer::<AskPosition>(call.kind, &position))
+                Ok(wire::encode_answer::<PositionRequest>(call.kind, &position))
             }
             wire::PROPOSE => {
                 let Propose(payload) = decode(call)?;
@@ -273,7 +273,7 @@ impl Server {
             _ if chunk.offset > 0 => return ChunkAnswer::Next(0),
             _ => {
                 let (folder, len, crc) = (Arc::clone(&self.shared.folder), chunk.len, chunk.crc);
-                let begin = move || Receiving::begin(&*folder, len, crc);
+                let begin = move || IncomingSnapshot::begin(&*folder, len, crc);
                 match blocking(&self.shared.workers, begin).await {
                     Ok(receiving) => receiving,
                     Err(error) => return ChunkAnswer::Failed(error.to_string()),
@@ -393,7 +393,7 @@ mod tests {
     #[test]
     fn a_snapshot_that_was_refused_is_not_taken_for_installed_when_it_comes_again() {
         let (leader, vote) = (NodeId(3), |term| Vote::new_committed(term, 3));
-        let mut slot = Slot::default();
+        let mut slot = SnapshotTransfers::default();
         slot.finish(leader, 7, vote(9), Vote::new(10, 1));
         assert!(!slot.is_done(leader, 7, vote(9)) && !slot.is_done(leader, 7, vote(11)));
         slot.finish(leader, 7, vote(11), vote(11));

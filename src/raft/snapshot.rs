@@ -19,8 +19,8 @@ use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, Digest};
 
 use super::host::{File, Folder};
-use super::machine::Machine;
-use super::owner::State;
+use super::machine::AppliedState;
+use super::owner::SnapshotState;
 use crate::metadata::envelope::{self, Schema};
 use crate::store::StoreError;
 
@@ -45,13 +45,13 @@ pub struct SnapshotFile {
     pub(super) crc: u32,
     /// The decoded file, cached so that installing the snapshot needs no second read. `None` if the file has not been
     /// decoded, or if the content has already been consumed.
-    pub(super) content: Option<Arc<Content>>,
+    pub(super) content: Option<Arc<SnapshotContent>>,
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Content {
-    pub machine: Machine,
-    pub state: State,
+pub(super) struct SnapshotContent {
+    pub machine: AppliedState,
+    pub state: SnapshotState,
 }
 
 impl SnapshotFile {
@@ -65,7 +65,7 @@ impl SnapshotFile {
 
     /// Copies the snapshot into `folder` chunk by chunk, as if it were received from another node.
     pub(super) fn receive_in(&self, folder: &dyn Folder) -> io::Result<Self> {
-        let mut receiving = Receiving::begin(folder, self.len, self.crc)?;
+        let mut receiving = IncomingSnapshot::begin(folder, self.len, self.crc)?;
         while !receiving.is_whole() {
             receiving.add(&self.chunk(receiving.received)?)?;
         }
@@ -73,7 +73,7 @@ impl SnapshotFile {
     }
 
     /// Reads and decodes the whole snapshot. Fails if the file is truncated, corrupt or inconsistent.
-    pub(super) fn read(&self) -> io::Result<Content> {
+    pub(super) fn read(&self) -> io::Result<SnapshotContent> {
         let len = usize::try_from(self.len).map_err(io::Error::other)?;
         let mut bytes = vec![0; len];
         self.file.read_at(&mut bytes, 0)?;
@@ -81,21 +81,21 @@ impl SnapshotFile {
     }
 }
 
-fn decode(bytes: &[u8]) -> Result<Content, String> {
+fn decode(bytes: &[u8]) -> Result<SnapshotContent, String> {
     let (len, rest) = bytes.split_first_chunk::<4>().ok_or("it is too short")?;
     let len = usize::try_from(u32::from_le_bytes(*len)).map_err(|error| error.to_string())?;
     let (machine, state) = rest.split_at_checked(len).ok_or("it is cut off")?;
-    let machine: Machine = envelope::open(MACHINE, machine).map_err(|error| error.to_string())?;
-    let state = State::decode(state).map_err(|error| error.to_string())?;
+    let machine: AppliedState = envelope::open(MACHINE, machine).map_err(|error| error.to_string())?;
+    let state = SnapshotState::decode(state).map_err(|error| error.to_string())?;
     state.check(machine.revision)?;
-    Ok(Content { machine, state })
+    Ok(SnapshotContent { machine, state })
 }
 
 /// A CRC-32C that is computed piece by piece.
 #[derive(Debug)]
-struct Sum(Digest);
+struct RunningCrc(Digest);
 
-impl Sum {
+impl RunningCrc {
     fn new() -> Self {
         Self(Digest::new(CrcAlgorithm::Crc32Iscsi))
     }
@@ -122,18 +122,22 @@ pub(super) fn open(folder: &dyn Folder) -> Result<Option<SnapshotFile>, StoreErr
     let mut bytes = vec![0; len];
     file.read_at(&mut bytes, 0).map_err(failed)?;
     let content = decode(&bytes).map_err(|reason| StoreError::Damaged { file: path.clone(), reason })?;
-    let mut sum = Sum::new();
+    let mut sum = RunningCrc::new();
     sum.add(&bytes);
     Ok(Some(SnapshotFile { file, len: bytes.len() as u64, crc: sum.get(), content: Some(Arc::new(content)) }))
 }
 
 /// Writes a snapshot file and makes it durable. [`put_in_place`] then makes it the current snapshot.
-pub(super) fn build(folder: &dyn Folder, machine: &Machine, state: &State) -> io::Result<SnapshotFile> {
+pub(super) fn build(
+    folder: &dyn Folder,
+    machine: &AppliedState,
+    state: &SnapshotState,
+) -> io::Result<SnapshotFile> {
     let machine = envelope::seal(MACHINE, machine);
     let len = u32::try_from(machine.len()).map_err(io::Error::other)?.to_le_bytes();
     let state = state.encode();
     let file = folder.create(BUILDING)?;
-    let (mut sum, mut at) = (Sum::new(), 0);
+    let (mut sum, mut at) = (RunningCrc::new(), 0);
     for part in [&len[..], &machine, &state] {
         sum.add(part);
         file.write_at(part, at)?;
@@ -152,17 +156,17 @@ pub(super) fn put_in_place(folder: &dyn Folder, received: bool) -> io::Result<()
 
 /// A snapshot that is being received, chunk by chunk.
 #[derive(Debug)]
-pub(super) struct Receiving {
+pub(super) struct IncomingSnapshot {
     file: Arc<dyn File>,
-    sum: Sum,
+    sum: RunningCrc,
     pub received: u64,
     pub len: u64,
     pub crc: u32,
 }
 
-impl Receiving {
+impl IncomingSnapshot {
     pub fn begin(folder: &dyn Folder, len: u64, crc: u32) -> io::Result<Self> {
-        Ok(Self { file: folder.create(RECEIVING)?, sum: Sum::new(), received: 0, len, crc })
+        Ok(Self { file: folder.create(RECEIVING)?, sum: RunningCrc::new(), received: 0, len, crc })
     }
 
     /// Appends the next bytes of the snapshot.
@@ -201,21 +205,21 @@ mod tests {
     use highwater_shards::ids::Revision;
 
     use super::*;
-    use crate::store::folder::Directory;
+    use crate::store::folder::FsFolder;
 
-    fn folder(name: &str) -> Directory {
+    fn folder(name: &str) -> FsFolder {
         let path = std::env::temp_dir().join(format!("highwater-snapshot-{name}-{}", std::process::id()));
         // A killed test process with the same id may have left it.
         let _ = fs::remove_dir_all(&path);
-        Directory::make(&path).unwrap()
+        FsFolder::make(&path).unwrap()
     }
 
-    fn content() -> Content {
+    fn content() -> SnapshotContent {
         let mut image = crate::metadata::image::Image::default();
         image.revision = Revision(7);
-        Content {
-            machine: Machine { revision: Revision(7), ..Machine::default() },
-            state: State::Metadata(Box::new(image)),
+        SnapshotContent {
+            machine: AppliedState { revision: Revision(7), ..AppliedState::default() },
+            state: SnapshotState::Metadata(Box::new(image)),
         }
     }
 
@@ -223,7 +227,7 @@ mod tests {
     fn a_snapshot_is_current_once_it_is_in_its_place() {
         let folder = folder("place");
         assert!(open(&folder).unwrap().is_none());
-        let Content { machine, state } = content();
+        let SnapshotContent { machine, state } = content();
         let built = build(&folder, &machine, &state).unwrap();
         assert!(open(&folder).unwrap().is_none(), "and what was not finished is gone");
         build(&folder, &machine, &state).unwrap();
@@ -238,7 +242,7 @@ mod tests {
     #[test]
     fn any_changed_byte_and_any_cut_is_noticed() {
         let folder = folder("damage");
-        let Content { machine, state } = content();
+        let SnapshotContent { machine, state } = content();
         build(&folder, &machine, &state).unwrap();
         let whole = fs::read(folder.path().join(BUILDING)).unwrap();
         for at in 0..whole.len() {
@@ -255,10 +259,10 @@ mod tests {
     #[test]
     fn a_received_snapshot_is_checked_as_a_whole() {
         let (from, to) = (folder("from"), folder("to"));
-        let Content { machine, state } = content();
+        let SnapshotContent { machine, state } = content();
         let sent = build(&from, &machine, &state).unwrap();
         let bytes = sent.chunk(0).unwrap();
-        let mut receiving = Receiving::begin(&to, sent.len, sent.crc).unwrap();
+        let mut receiving = IncomingSnapshot::begin(&to, sent.len, sent.crc).unwrap();
         for piece in bytes.chunks(10) {
             assert!(!receiving.is_whole());
             receiving.add(piece).unwrap();
@@ -266,7 +270,7 @@ mod tests {
         assert!(receiving.is_whole());
         assert!(receiving.add(b"x").is_err(), "no more than it was said to be");
         assert_eq!(receiving.finish().unwrap().content.unwrap().machine, machine);
-        let mut altered = Receiving::begin(&to, sent.len, sent.crc).unwrap();
+        let mut altered = IncomingSnapshot::begin(&to, sent.len, sent.crc).unwrap();
         let mut wrong = bytes.to_vec();
         wrong[9] ^= 1;
         altered.add(&wrong).unwrap();

@@ -17,12 +17,12 @@ use tokio::sync::{Mutex, Notify};
 
 use super::RaftError;
 use super::host::{Folder, Workers, patiently};
-use super::machine::{Applied, Machine};
-use super::metrics::{Counters, record};
-use super::older::OwnIncarnation;
-use super::owner::{Owner, Report, State};
-use super::snapshot::{self, Content, SnapshotFile};
-use super::stop::Stop;
+use super::machine::{AppliedState, ApplyEffect};
+use super::metrics::{RaftCounters, record};
+use super::older::ProposalTagger;
+use super::owner::{OwnerEvent, SnapshotState, StateOwner};
+use super::snapshot::{self, SnapshotContent, SnapshotFile};
+use super::stop::StopFlag;
 use super::types::{LogId, SnapshotMeta, StoredMembership, Tag, TypeConfig};
 use crate::control::ProposalId;
 
@@ -37,34 +37,34 @@ pub const REPLACED_BY_SNAPSHOT: &str =
 pub(super) type WholeSnapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotFile>;
 
 /// State that the state machine shares with the rest of the Raft driver, on the same thread.
-pub(super) struct Shared {
+pub(super) struct RaftShared {
     pub folder: Arc<dyn Folder>,
     pub workers: Rc<dyn Workers>,
-    pub owner: Owner,
-    pub counters: Counters,
-    pub machine: RefCell<Machine>,
-    pub incarnation: OwnIncarnation,
+    pub owner: StateOwner,
+    pub counters: RaftCounters,
+    pub machine: RefCell<AppliedState>,
+    pub incarnation: ProposalTagger,
     /// This node's proposal in flight.
-    pub own: RefCell<Option<Own>>,
+    pub own: RefCell<Option<LocalProposal>>,
     /// Signals that the proposal in `own` was applied.
     pub own_applied: Notify,
     /// Signals that a snapshot is due because [`SNAPSHOT_BYTES`] of entries have been applied.
     pub snapshot_due: Notify,
     /// A lock that is held during a leadership transfer, to block new log entries.
     pub transfer: Mutex<()>,
-    pub stop: Rc<Stop>,
+    pub stop: Rc<StopFlag>,
     /// The current snapshot. The lock is held while the snapshot is being replaced.
     current: Mutex<Option<WholeSnapshot>>,
 }
 
 /// This node's in-flight proposal.
-pub(super) struct Own {
+pub(super) struct LocalProposal {
     pub tag: Tag,
     pub proposal: ProposalId,
     pub since: std::time::Instant,
 }
 
-impl Shared {
+impl RaftShared {
     /// Waits until any leadership transfer has ended. Call this before each log write. An entry written during a
     /// transfer might not reach the intended new leader, which could then lose the election.
     pub(super) async fn wait_for_transfer(&self) {
@@ -77,16 +77,16 @@ impl Shared {
     pub(super) async fn refuse(&self, error: RaftError) -> io::Error {
         let why = io::Error::other(error.to_string());
         // If the control loop has ended, no node is left to stop.
-        let _ = self.owner.tell(Report::Failed(error)).await;
+        let _ = self.owner.tell(OwnerEvent::Failed(error)).await;
         why
     }
 
     pub fn new(
         (folder, workers): (Arc<dyn Folder>, Rc<dyn Workers>),
-        owner: Owner,
-        counters: Counters,
-        machine: Machine,
-        incarnation: OwnIncarnation,
+        owner: StateOwner,
+        counters: RaftCounters,
+        machine: AppliedState,
+        incarnation: ProposalTagger,
         current: Option<WholeSnapshot>,
     ) -> Self {
         Self {
@@ -126,21 +126,21 @@ impl Shared {
     }
 }
 
-pub(super) struct StateMachine {
-    shared: Rc<Shared>,
+pub(super) struct StateMachineAdapter {
+    shared: Rc<RaftShared>,
     /// Bytes of the entries that were applied since the last snapshot was started.
     bytes: usize,
 }
 
-impl StateMachine {
-    pub fn new(shared: Rc<Shared>) -> Self {
+impl StateMachineAdapter {
+    pub fn new(shared: Rc<RaftShared>) -> Self {
         Self { shared, bytes: 0 }
     }
 }
 
-impl RaftStateMachine<TypeConfig> for StateMachine {
+impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
     type SnapshotData = SnapshotFile;
-    type SnapshotBuilder = Builder;
+    type SnapshotBuilder = SnapshotFileBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         let machine = self.shared.machine.borrow();
@@ -159,14 +159,14 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             }
             let outcome = self.shared.machine.borrow_mut().apply(&entry);
             match outcome {
-                Applied::Nothing => {}
-                Applied::Duplicate => duplicates += 1,
-                Applied::Change { revision, tag, entry } => {
+                ApplyEffect::Nothing => {}
+                ApplyEffect::Duplicate => duplicates += 1,
+                ApplyEffect::Change { revision, tag, entry } => {
                     if let Err(error) = self.shared.incarnation.check(tag) {
                         return Err(self.shared.refuse(error).await);
                     }
                     let proposal = self.shared.take_own(tag);
-                    self.shared.owner.tell(Report::Committed { revision, proposal, entry }).await?;
+                    self.shared.owner.tell(OwnerEvent::Committed { revision, proposal, entry }).await?;
                 }
             }
             applied += 1;
@@ -185,11 +185,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok(())
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
+    async fn get_snapshot_builder(&mut self) -> SnapshotFileBuilder {
         self.bytes = 0;
         let machine = self.shared.machine.borrow().clone();
         let state = self.shared.owner.want_state(machine.revision).await;
-        Builder { shared: Rc::clone(&self.shared), machine, state: Some(state) }
+        SnapshotFileBuilder { shared: Rc::clone(&self.shared), machine, state: Some(state) }
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, file: SnapshotFile) -> Result<(), io::Error> {
@@ -199,7 +199,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             None => patiently(&self.shared.workers, move || received.receive_in(&*folder)).await?,
         };
         let content = file.content.take().expect("what was received was read");
-        let Content { machine, state } = Arc::unwrap_or_clone(content);
+        let SnapshotContent { machine, state } = Arc::unwrap_or_clone(content);
         let revision = machine.revision;
         if machine.meta() != *meta {
             return Err(io::Error::other("a snapshot covers another part of the log than announced"));
@@ -217,11 +217,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let own = self.shared.own.borrow_mut().take_if(|own| machine.has_applied(own.tag));
         *self.shared.machine.borrow_mut() = machine;
         self.shared.counters.count(|stats| stats.snapshots_installed += 1);
-        self.shared.owner.tell(Report::Installed { revision, state }).await?;
+        self.shared.owner.tell(OwnerEvent::Installed { revision, state }).await?;
         if let Some(own) = own {
             // Leaders refuse proposals of a node that lags this far, so this case hardly ever occurs.
             let reason = REPLACED_BY_SNAPSHOT.to_owned();
-            self.shared.owner.tell(Report::ProposalFailed { proposal: own.proposal, reason }).await?;
+            self.shared.owner.tell(OwnerEvent::ProposalFailed { proposal: own.proposal, reason }).await?;
             self.shared.own_applied.notify_one();
         }
         Ok(())
@@ -233,13 +233,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 }
 
 /// Builds one snapshot of the state as it was when the builder was created.
-pub(super) struct Builder {
-    shared: Rc<Shared>,
-    machine: Machine,
-    state: Option<LocalBoxFuture<'static, io::Result<State>>>,
+pub(super) struct SnapshotFileBuilder {
+    shared: Rc<RaftShared>,
+    machine: AppliedState,
+    state: Option<LocalBoxFuture<'static, io::Result<SnapshotState>>>,
 }
 
-impl RaftSnapshotBuilder<TypeConfig> for Builder {
+impl RaftSnapshotBuilder<TypeConfig> for SnapshotFileBuilder {
     type SnapshotData = SnapshotFile;
 
     async fn build_snapshot(&mut self) -> Result<WholeSnapshot, io::Error> {

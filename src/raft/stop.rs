@@ -11,12 +11,12 @@ use tokio::sync::Notify;
 pub(super) const STOPPING: &str = "the node is stopping";
 
 #[derive(Default)]
-pub(super) struct Stop {
+pub(super) struct StopFlag {
     is_set: Cell<bool>,
     notify: Notify,
 }
 
-impl Stop {
+impl StopFlag {
     pub fn set(&self) {
         self.is_set.set(true);
         self.notify.notify_waiters();

@@ -22,12 +22,13 @@ use crate::net::{CallError, Class, Network};
 /// Polling interval while waiting for a new leader.
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
 
-type Body = TransferLeaderRequest<TypeConfig>;
+type LeaderTransferBody = TransferLeaderRequest<TypeConfig>;
 
 /// A function that asks a node to start an election immediately.
-pub(super) type Request = Box<dyn Fn(NodeId, &Body) -> LocalBoxFuture<'static, Result<Bytes, CallError>>>;
+pub(super) type LeaderTransferFn =
+    Box<dyn Fn(NodeId, &LeaderTransferBody) -> LocalBoxFuture<'static, Result<Bytes, CallError>>>;
 
-pub(super) fn request_over(net: impl Network, deadline: Duration) -> Request {
+pub(super) fn request_over(net: impl Network, deadline: Duration) -> LeaderTransferFn {
     Box::new(move |to, body| {
         let (net, body) = (net.clone(), wire::encode(TRANSFER_LEADER, body));
         Box::pin(async move { net.call(to, Class::Urgent, TRANSFER_LEADER, body, deadline).await })
@@ -101,10 +102,10 @@ impl Raft {
             let metrics = self.0.group.metrics();
             let metrics = metrics.borrow_watched();
             let matched = metrics.replication.as_ref().and_then(|all| *all.get(&raft_id(to))?);
-            Body::new(metrics.vote, raft_id(to), matched)
+            LeaderTransferBody::new(metrics.vote, raft_id(to), matched)
         };
         let answer = (self.0.request_transfer)(to, &body).await;
-        match answer.map(|bytes| wire::decode_answer::<Body>(TRANSFER_LEADER, &bytes)) {
+        match answer.map(|bytes| wire::decode_answer::<LeaderTransferBody>(TRANSFER_LEADER, &bytes)) {
             Ok(Ok(Err(_))) => Err(AdminError::NotReady(to)),
             _ => Ok(()),
         }

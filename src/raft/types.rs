@@ -20,7 +20,7 @@ openraft::declare_raft_types!(
         NodeId = u64,
         Node = Member,
         LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>,
-        AsyncRuntime = super::runtime::Runtime,
+        AsyncRuntime = super::runtime::SeededRuntime,
 );
 
 /// The term and index that identify a log entry.

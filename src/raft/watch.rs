@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 pub struct FairWatch;
 
 #[derive(Debug)]
-struct Shared<T> {
+struct WatchShared<T> {
     value: RwLock<T>,
     /// Counts the changes to `value`. The counter is incremented only while `value` is locked.
     version: AtomicU64,
@@ -28,7 +28,7 @@ struct Shared<T> {
     changed: Notify,
 }
 
-impl<T> Shared<T> {
+impl<T> WatchShared<T> {
     fn read(&self) -> RwLockReadGuard<'_, T> {
         self.value.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -52,24 +52,24 @@ impl<T> Shared<T> {
 
 /// The sending half of a watch channel, which changes the value.
 #[derive(Debug)]
-pub struct Sender<T>(Arc<Shared<T>>);
+pub struct FairSender<T>(Arc<WatchShared<T>>);
 
 /// The receiving half of a watch channel, which sees changes of the value.
 #[derive(Debug)]
-pub struct Receiver<T> {
-    shared: Arc<Shared<T>>,
+pub struct FairReceiver<T> {
+    shared: Arc<WatchShared<T>>,
     /// The last version of the value that this receiver saw.
     seen: u64,
 }
 
-impl<T> Clone for Sender<T> {
+impl<T> Clone for FairSender<T> {
     fn clone(&self) -> Self {
         self.0.senders.fetch_add(1, Ordering::AcqRel);
         Self(Arc::clone(&self.0))
     }
 }
 
-impl<T> Drop for Sender<T> {
+impl<T> Drop for FairSender<T> {
     fn drop(&mut self) {
         if self.0.senders.fetch_sub(1, Ordering::AcqRel) == 1 {
             self.0.changed.notify_waiters();
@@ -77,44 +77,44 @@ impl<T> Drop for Sender<T> {
     }
 }
 
-impl<T> Receiver<T> {
-    fn of(shared: &Arc<Shared<T>>, seen: u64) -> Self {
+impl<T> FairReceiver<T> {
+    fn of(shared: &Arc<WatchShared<T>>, seen: u64) -> Self {
         shared.receivers.fetch_add(1, Ordering::AcqRel);
         Self { shared: Arc::clone(shared), seen }
     }
 }
 
-impl<T> Clone for Receiver<T> {
+impl<T> Clone for FairReceiver<T> {
     fn clone(&self) -> Self {
         Self::of(&self.shared, self.seen)
     }
 }
 
-impl<T> Drop for Receiver<T> {
+impl<T> Drop for FairReceiver<T> {
     fn drop(&mut self) {
         self.shared.receivers.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
 impl Watch for FairWatch {
-    type Sender<T> = Sender<T>;
-    type Receiver<T> = Receiver<T>;
+    type Sender<T> = FairSender<T>;
+    type Receiver<T> = FairReceiver<T>;
     type Ref<'a, T: 'a> = RwLockReadGuard<'a, T>;
 
-    fn channel<T>(init: T) -> (Sender<T>, Receiver<T>) {
-        let shared = Arc::new(Shared {
+    fn channel<T>(init: T) -> (FairSender<T>, FairReceiver<T>) {
+        let shared = Arc::new(WatchShared {
             value: RwLock::new(init),
             version: AtomicU64::new(0),
             senders: AtomicUsize::new(1),
             receivers: AtomicUsize::new(0),
             changed: Notify::new(),
         });
-        let receiver = Receiver::of(&shared, 0);
-        (Sender(shared), receiver)
+        let receiver = FairReceiver::of(&shared, 0);
+        (FairSender(shared), receiver)
     }
 }
 
-impl<T> WatchSender<FairWatch, T> for Sender<T> {
+impl<T> WatchSender<FairWatch, T> for FairSender<T> {
     fn send(&self, value: T) -> Result<(), SendError<T>> {
         if self.0.receivers.load(Ordering::Acquire) == 0 {
             return Err(SendError(value));
@@ -134,12 +134,12 @@ impl<T> WatchSender<FairWatch, T> for Sender<T> {
         self.0.read()
     }
 
-    fn subscribe(&self) -> Receiver<T> {
-        Receiver::of(&self.0, self.0.version())
+    fn subscribe(&self) -> FairReceiver<T> {
+        FairReceiver::of(&self.0, self.0.version())
     }
 }
 
-impl<T> WatchReceiver<FairWatch, T> for Receiver<T> {
+impl<T> WatchReceiver<FairWatch, T> for FairReceiver<T> {
     async fn changed(&mut self) -> Result<(), RecvError> {
         loop {
             // Created before the version is read, so that no change between the two is missed.

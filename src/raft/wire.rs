@@ -33,7 +33,7 @@ pub const SNAPSHOT_CHUNK: u16 = 0x0104;
 pub const TRANSFER_LEADER: u16 = 0x0105;
 /// RPC type of the leader's notice "your data directory is an older copy: it lacks entries that you acknowledged".
 pub const OLDER_COPY: u16 = 0x0106;
-/// Call kind of the question for a [`Position`], which a member asks when it has started.
+/// Call kind of the question for a [`MemberPosition`], which a member asks when it has started.
 pub(super) const POSITION: u16 = 0x0107;
 /// Call kind of a proposal forwarded to the leader.
 pub const PROPOSE: u16 = 0x0301;
@@ -84,18 +84,18 @@ impl Body for OlderCopy {
     type Answer = ();
 }
 
-/// Asks a member for its [`Position`]. Nodes built from Git commit af744654 or earlier refuse it.
+/// Asks a member for its [`MemberPosition`]. Nodes built from Git commit af744654 or earlier refuse it.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) struct AskPosition;
+pub(super) struct PositionRequest;
 
-impl Body for AskPosition {
+impl Body for PositionRequest {
     const NAME: &'static str = "position";
-    type Answer = Position;
+    type Answer = MemberPosition;
 }
 
 /// How far a member has come, and what it knows of the others.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub(super) struct Position {
+pub(super) struct MemberPosition {
     pub vote: Vote,
     pub last_log: Option<LogId>,
     /// On a leader, how long ago it sent the newest message that a majority has acknowledged.
@@ -107,7 +107,7 @@ pub(super) struct Position {
     pub given_up: BTreeSet<NodeId>,
 }
 
-impl Position {
+impl MemberPosition {
     pub fn new(vote: Vote, last_log: Option<LogId>) -> Self {
         Self { vote, last_log, quorum_age: None, active: None, given_up: BTreeSet::new() }
     }

@@ -9,7 +9,7 @@ use highwater_shards::ids::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::log::{Entry, Log, end_of_epoch, epoch_before};
-use super::partition::{Partition, now};
+use super::partition::{ManagedReplica, now};
 use crate::net::body::Schema;
 use crate::net::{Class, Network};
 
@@ -25,7 +25,7 @@ const CALL_MAX: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_millis(50);
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct Fetch {
+pub(super) struct EntriesRequest {
     pub partition: u64,
     epoch: u32,
     end: u64,
@@ -34,7 +34,7 @@ pub(super) struct Fetch {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) enum Fetched {
+pub(super) enum EntriesResponse {
     Entries {
         entries: Vec<Entry>,
         high_watermark: u64,
@@ -46,25 +46,25 @@ pub(super) enum Fetched {
 }
 
 pub(super) async fn serve<L: Log>(
-    partition: &Partition<L>,
+    partition: &ManagedReplica<L>,
     follower: NodeId,
-    fetch: &Fetch,
-) -> io::Result<Fetched> {
+    fetch: &EntriesRequest,
+) -> io::Result<EntriesResponse> {
     let not_leader = || io::Error::other(format!("this node does not lead in epoch {}", fetch.epoch));
     let mut log = partition.log.lock().await;
     partition.look(|of| of.leads_in(fetch.epoch)).then_some(()).ok_or_else(not_leader)?;
     let start = log.start();
     if fetch.end < start || (fetch.end == start && fetch.last_epoch.is_some()) {
-        return Ok(Fetched::Behind(start));
+        return Ok(EntriesResponse::Behind(start));
     }
     let own = epoch_before(&mut *log, fetch.end).await?;
     match fetch.last_epoch {
         Some(last) if own != Some(last) => {
             let end = end_of_epoch(&mut *log, last).await?;
-            return Ok(Fetched::Diverged(epoch_before(&mut *log, end).await?, end));
+            return Ok(EntriesResponse::Diverged(epoch_before(&mut *log, end).await?, end));
         }
         // An empty log has nothing to compare, so it begins where the leader's does.
-        None if fetch.end != start => return Ok(Fetched::Behind(start)),
+        None if fetch.end != start => return Ok(EntriesResponse::Behind(start)),
         _ => {}
     }
     partition.change(|of| of.on_fetch(now(), follower, fetch.end));
@@ -84,14 +84,14 @@ pub(super) async fn serve<L: Log>(
         Vec::new()
     };
     entries.truncate(ENTRIES_MAX);
-    Ok(Fetched::Entries { entries, high_watermark })
+    Ok(EntriesResponse::Entries { entries, high_watermark })
 }
 
 /// Copies the leader's entries, until `epoch` has ended.
 pub(super) async fn follow<L: Log>(
     network: impl Network,
     id: u64,
-    partition: Rc<Partition<L>>,
+    partition: Rc<ManagedReplica<L>>,
     leader: NodeId,
     epoch: u32,
 ) {
@@ -112,14 +112,19 @@ pub(super) async fn follow<L: Log>(
 async fn fetch_once<L: Log>(
     network: &impl Network,
     id: u64,
-    partition: &Partition<L>,
+    partition: &ManagedReplica<L>,
     leader: NodeId,
     epoch: u32,
 ) -> io::Result<()> {
     let mut log = partition.log.lock().await;
     let (end, high_watermark) = (log.end(), partition.look(|of| of.progress.high_watermark));
-    let fetch =
-        Fetch { partition: id, epoch, end, last_epoch: epoch_before(&mut *log, end).await?, high_watermark };
+    let fetch = EntriesRequest {
+        partition: id,
+        epoch,
+        end,
+        last_epoch: epoch_before(&mut *log, end).await?,
+        high_watermark,
+    };
     drop(log);
     let call =
         network.call(leader, Class::Append, KIND, crate::net::body::seal(SCHEMA, &fetch).into(), CALL_MAX);
@@ -131,16 +136,18 @@ async fn fetch_once<L: Log>(
         return Ok(());
     }
     let (outcome, committed) = match fetched {
-        Fetched::Entries { entries, high_watermark } if entries.is_empty() => (Ok(()), high_watermark),
-        Fetched::Entries { entries, high_watermark } => (log.append(&entries).await, high_watermark),
-        Fetched::Diverged(common, end) => {
+        EntriesResponse::Entries { entries, high_watermark } if entries.is_empty() => {
+            (Ok(()), high_watermark)
+        }
+        EntriesResponse::Entries { entries, high_watermark } => (log.append(&entries).await, high_watermark),
+        EntriesResponse::Diverged(common, end) => {
             let own =
                 if let Some(common) = common { end_of_epoch(&mut *log, common).await? } else { log.start() };
             let end = end.min(own).max(log.start());
             tracing::info!("partition {id}: truncating to the leader's epoch end, offset {end}");
             (log.truncate(end).await, 0)
         }
-        Fetched::Behind(start) => (log.start_at(start).await, 0),
+        EntriesResponse::Behind(start) => (log.start_at(start).await, 0),
     };
     partition.change(|of| {
         of.on_end(now(), log.end());

@@ -84,10 +84,10 @@ use bytes::Bytes;
 use highwater_shards::ids::NodeId;
 
 pub use self::fetch::KIND;
-use self::fetch::{BYTES_MAX, Fetch, SCHEMA};
+use self::fetch::{BYTES_MAX, EntriesRequest, SCHEMA};
 pub use self::log::{Entry, Log};
-use self::partition::{Partition, now};
-use self::standing::Standing;
+use self::partition::{ManagedReplica, now};
+use self::standing::ManagedReplicaState;
 pub use self::standing::{Assignment, Progress};
 use crate::handle::{Error, ErrorKind, Result};
 use crate::net::body::{open, seal};
@@ -98,13 +98,13 @@ const PROPOSE_EVERY: Duration = Duration::from_millis(100);
 /// The replicas of one node, each under a number that is the same on all nodes. Clones are the same manager. Its replicas
 /// stop when the last one is dropped.
 #[non_exhaustive]
-pub struct Manager<L, N>(Rc<Shared<L, N>>);
+pub struct Manager<L, N>(Rc<ManagerShared<L, N>>);
 
-struct Shared<L, N> {
+struct ManagerShared<L, N> {
     node: NodeId,
     network: N,
     lag_max: Duration,
-    partitions: RefCell<BTreeMap<u64, Rc<Partition<L>>>>,
+    partitions: RefCell<BTreeMap<u64, Rc<ManagedReplica<L>>>>,
 }
 
 impl<L, N> Clone for Manager<L, N> {
@@ -113,7 +113,7 @@ impl<L, N> Clone for Manager<L, N> {
     }
 }
 
-impl<L, N> Drop for Shared<L, N> {
+impl<L, N> Drop for ManagerShared<L, N> {
     fn drop(&mut self) {
         self.partitions
             .get_mut()
@@ -125,17 +125,17 @@ impl<L, N> Drop for Shared<L, N> {
 impl<L: Log, N: Network> Manager<L, N> {
     /// Returns a manager without replicas. A follower that is behind for `lag_max` is proposed out of the ISR.
     pub fn new(node: NodeId, network: N, lag_max: Duration) -> Self {
-        Self(Rc::new(Shared { node, network, lag_max, partitions: RefCell::default() }))
+        Self(Rc::new(ManagerShared { node, network, lag_max, partitions: RefCell::default() }))
     }
 
-    fn partition(&self, id: u64) -> Result<Rc<Partition<L>>> {
+    fn partition(&self, id: u64) -> Result<Rc<ManagedReplica<L>>> {
         let unknown = || {
             Error::new(ErrorKind::Unknown, format!("node {} has no replica of partition {id}", self.0.node))
         };
         self.0.partitions.borrow().get(&id).cloned().ok_or_else(unknown)
     }
 
-    fn follow(&self, id: u64, partition: &Rc<Partition<L>>) {
+    fn follow(&self, id: u64, partition: &Rc<ManagedReplica<L>>) {
         let (leader, epoch) =
             partition.look(|of| (of.progress.assignment.leader, of.progress.assignment.epoch));
         if leader != self.0.node {
@@ -160,8 +160,8 @@ impl<L: Log, N: Network> Manager<L, N> {
         if self.partition(id).is_ok() {
             return Err(Error::new(ErrorKind::Exists, format!("partition {id} is open already")));
         }
-        let standing = Standing::new(now(), self.0.node, assignment, log.end(), log.start());
-        let partition = Rc::new(Partition::new(log, standing));
+        let standing = ManagedReplicaState::new(now(), self.0.node, assignment, log.end(), log.start());
+        let partition = Rc::new(ManagedReplica::new(log, standing));
         self.follow(id, &partition);
         self.0.partitions.borrow_mut().insert(id, partition);
         Ok(())
@@ -192,7 +192,7 @@ impl<L: Log, N: Network> Manager<L, N> {
     pub async fn proposals(&self) -> Vec<(u64, Assignment)> {
         loop {
             tokio::time::sleep(PROPOSE_EVERY).await;
-            let wanted = |(id, partition): (&u64, &Rc<Partition<L>>)| {
+            let wanted = |(id, partition): (&u64, &Rc<ManagedReplica<L>>)| {
                 Some((*id, partition.change(|of| of.proposal(now(), self.0.lag_max))?))
             };
             let all: Vec<_> = self.0.partitions.borrow().iter().filter_map(wanted).collect();
@@ -204,7 +204,7 @@ impl<L: Log, N: Network> Manager<L, N> {
 
     /// Answers a call of the kind [`KIND`] from another node's manager.
     pub fn serve(&self, call: Incoming) {
-        let fetch = open::<Fetch>(SCHEMA, &call.body).map_err(|error| error.to_string());
+        let fetch = open::<EntriesRequest>(SCHEMA, &call.body).map_err(|error| error.to_string());
         match fetch.and_then(|fetch| {
             Ok((self.partition(fetch.partition).map_err(|error| error.to_string())?, fetch))
         }) {
@@ -264,7 +264,7 @@ fn failed(id: u64, error: &std::io::Error) -> Error {
     Error::new(ErrorKind::Damaged, format!("the log of partition {id} has failed: {error}"))
 }
 
-async fn append<L: Log>(id: u64, partition: Rc<Partition<L>>, payloads: Vec<Bytes>) -> Result<u64> {
+async fn append<L: Log>(id: u64, partition: Rc<ManagedReplica<L>>, payloads: Vec<Bytes>) -> Result<u64> {
     let mut log = partition.log.lock().await;
     let (epoch, first) = (partition.look(|of| of.progress.assignment.epoch), log.end());
     let obstacle = || {

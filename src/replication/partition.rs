@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 use highwater_shards::time::Instant;
 use tokio::sync::{Mutex, Notify};
 
-use super::standing::{Progress, Standing};
+use super::standing::{ManagedReplicaState, Progress};
 
 /// Returns the runtime's time, which a test may have stopped.
 pub(super) fn now() -> Instant {
@@ -14,16 +14,16 @@ pub(super) fn now() -> Instant {
     Instant::ZERO + ORIGIN.with(|origin| origin.get_or_init(tokio::time::Instant::now).elapsed())
 }
 
-pub(super) struct Partition<L> {
+pub(super) struct ManagedReplica<L> {
     /// The epoch changes only under this lock.
     pub log: Mutex<L>,
-    standing: RefCell<Standing>,
+    standing: RefCell<ManagedReplicaState>,
     changed: Notify,
     pub is_closed: Cell<bool>,
 }
 
-impl<L> Partition<L> {
-    pub fn new(log: L, standing: Standing) -> Self {
+impl<L> ManagedReplica<L> {
+    pub fn new(log: L, standing: ManagedReplicaState) -> Self {
         Self {
             log: Mutex::new(log),
             standing: RefCell::new(standing),
@@ -32,11 +32,11 @@ impl<L> Partition<L> {
         }
     }
 
-    pub fn look<T>(&self, look: impl FnOnce(&Standing) -> T) -> T {
+    pub fn look<T>(&self, look: impl FnOnce(&ManagedReplicaState) -> T) -> T {
         look(&self.standing.borrow())
     }
 
-    pub fn change<T>(&self, change: impl FnOnce(&mut Standing) -> T) -> T {
+    pub fn change<T>(&self, change: impl FnOnce(&mut ManagedReplicaState) -> T) -> T {
         self.changed.notify_waiters();
         change(&mut self.standing.borrow_mut())
     }

@@ -63,12 +63,12 @@ pub struct Progress {
     pub end: u64,
 }
 
-pub(super) struct Standing {
+pub(super) struct ManagedReplicaState {
     pub progress: Progress,
-    leading: Option<Leading>,
+    leading: Option<ManagedLeaderState>,
 }
 
-struct Leading {
+struct ManagedLeaderState {
     in_sync: InSync,
     epoch_start: u64,
     /// The ISR change that waits to be committed or overtaken.
@@ -79,10 +79,10 @@ fn ends(end: u64) -> Ends {
     Ends { log: Offset(end), flushed: Offset(end) }
 }
 
-impl Standing {
+impl ManagedReplicaState {
     pub fn new(now: Instant, node: NodeId, assignment: Assignment, end: u64, high_watermark: u64) -> Self {
         let in_sync = || InSync::new(node, now, &assignment.replicas, &assignment.isr);
-        let leading = (assignment.leader == node).then(|| Leading {
+        let leading = (assignment.leader == node).then(|| ManagedLeaderState {
             in_sync: in_sync(),
             epoch_start: end,
             proposed: None,
@@ -129,7 +129,7 @@ impl Standing {
 
     /// Notes that a follower's log equals this one up to `end`.
     pub fn on_fetch(&mut self, now: Instant, follower: NodeId, end: u64) {
-        let Some(Leading { in_sync, .. }) = &mut self.leading else { return };
+        let Some(ManagedLeaderState { in_sync, .. }) = &mut self.leading else { return };
         if in_sync.ends(follower).is_some_and(|known| known.log == Offset::ZERO || known.log.0 > end) {
             in_sync.on_subscribed(follower, REGISTERED, Offset(end));
         }

@@ -14,19 +14,19 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 /// The control core's wake-up descriptor, registered with tokio.
-pub(super) struct Bell {
-    watched: AsyncFd<Rung>,
+pub(super) struct AsyncDoorbell {
+    watched: AsyncFd<DoorbellFd>,
 }
 
-struct Rung(Arc<Doorbell>);
+struct DoorbellFd(Arc<Doorbell>);
 
-impl AsRawFd for Rung {
+impl AsRawFd for DoorbellFd {
     fn as_raw_fd(&self) -> RawFd {
         self.0.as_raw_fd()
     }
 }
 
-impl Bell {
+impl AsyncDoorbell {
     /// Registers the doorbell with the current tokio runtime.
     ///
     /// # Errors
@@ -34,7 +34,7 @@ impl Bell {
     pub fn new(doorbell: Arc<Doorbell>) -> io::Result<Self> {
         // SAFETY: the eventfd belongs to the doorbell, which the `Arc` within the `AsyncFd` keeps alive; nothing
         // replaces or closes it before.
-        let watched = unsafe { AsyncFd::register_with_interest(Rung(doorbell), Interest::READABLE) };
+        let watched = unsafe { AsyncFd::register_with_interest(DoorbellFd(doorbell), Interest::READABLE) };
         Ok(Self { watched: watched.map_err(|error| io::Error::other(error.to_string()))? })
     }
 

@@ -20,17 +20,17 @@ use tokio::sync::{mpsc, watch};
 pub use super::ask;
 use super::certificates::Certificates;
 use super::cluster::balancer::BalancerSetup;
-use super::cluster::{PeersSetup, Setup};
+use super::cluster::{ClusterSetup, PeersSetup};
 use super::control_core::{self, ControlCore};
 use super::data_dir::DataDir;
 use super::io_backend::{IoStatus, executors_of};
 use super::logins::LoginSetup;
-use super::own_files::{self, OwnFiles, Remedy};
-use super::owner::Owner;
+use super::own_files::{self, MetadataFiles, MetadataRemedy};
+use super::owner::DataDirOwner;
 #[cfg(feature = "metrics")]
-use super::page::{Local, Page};
-use super::reshard::{Notes, reshard};
-use super::shard_count::{self, Limits};
+use super::page::{AdminPage, LocalQueryHandler};
+use super::reshard::{StoredHandoffNotes, reshard};
+use super::shard_count::{self, ProcessLimits};
 use super::shards::{entropy, shard_setups};
 use super::{COMMANDS_MAX, Command, NodeError, listeners, reserve};
 use crate::config::{Config, CoreClaims, CorePlan, Host, Loaded, Memory, Mode, memory_limit};
@@ -41,7 +41,7 @@ use crate::error::{ExitStatus, Failure};
 use crate::metadata::command::RegisterNode;
 use crate::metadata::image::{self, Capabilities, Endpoint, Image};
 use crate::raft::{self, RaftConfig};
-use crate::runtime::fronts::{Extensions, Protocol};
+use crate::runtime::fronts::{Protocol, ShardExtensions};
 use crate::store::Identity;
 
 /// Maximum number of protocols that an embedding program can add to a node.
@@ -52,7 +52,7 @@ const PROTOCOLS_MAX: usize = 100;
 #[cfg_attr(not(internals), doc(hidden))]
 pub fn plan_cores(loaded: &Loaded) -> Result<(CorePlan, CoreClaims), Failure> {
     let (host, mut claims) = Host::detect();
-    let plan = shard_count::plan(&loaded.config, &host, Limits::of_process())
+    let plan = shard_count::plan(&loaded.config, &host, ProcessLimits::of_process())
         .map_err(|e| Failure::new(ExitStatus::Environment, e.to_string()))?;
     let (shards, cores) = (plan.shards.len(), host.allowed.intersection(&host.online).count());
     if shards > cores.max(1) {
@@ -141,7 +141,7 @@ pub fn boot_with(
     boot_extended(
         config,
         plan,
-        &Extensions { protocols: protocols.to_vec(), ..Extensions::default() },
+        &ShardExtensions { protocols: protocols.to_vec(), ..ShardExtensions::default() },
         executors,
     )
 }
@@ -149,7 +149,7 @@ pub fn boot_with(
 pub(crate) fn boot_extended(
     config: &Config,
     plan: &CorePlan,
-    extensions: &Extensions,
+    extensions: &ShardExtensions,
     executors: Option<Executors>,
 ) -> Result<Node, NodeError> {
     let listening = extensions.protocols.iter().filter(|protocol| protocol.address.is_some()).count();
@@ -165,7 +165,7 @@ pub(crate) fn boot_extended(
     if let Some(why) = memory.too_little() {
         return Err(NodeError::Memory(why));
     }
-    if let Some(why) = Limits::of_process().too_few_files() {
+    if let Some(why) = ProcessLimits::of_process().too_few_files() {
         return Err(NodeError::Resources(why));
     }
     tracing::info!("memory: {memory}");
@@ -180,10 +180,10 @@ pub(crate) fn boot_extended(
     if let Err(error) = reserve::prepare(data_dir.path()) {
         tracing::warn!(%error, "cannot reserve disk space for a start on a full disk");
     }
-    let OwnFiles { store: found, raft: raft::Opened { storage, mut image }, logs, rejoins } =
+    let MetadataFiles { store: found, raft: raft::Opened { storage, mut image }, logs, rejoins } =
         own_files::open(config, &data_dir)?;
     #[cfg(feature = "remote")]
-    let bucket = super::bucket::Opened::new(&config.storage.remote, storage.is_new())?;
+    let bucket = super::bucket::OpenedBucket::new(&config.storage.remote, storage.is_new())?;
     let restored_at = own_files::restored_at(data_dir.path(), &image);
     let (events_sender, mut events) = mpsc::unbounded_channel();
     // The channel needs no bound: the store sends one event for
@@ -191,7 +191,7 @@ pub(crate) fn boot_extended(
     let mut opened = found.begin(storage.disk(), storage.is_new(), move |event| {
         let _ = events_sender.send(event);
     })?;
-    if let Some(owner) = Owner::of(&opened.identity, logs) {
+    if let Some(owner) = DataDirOwner::of(&opened.identity, logs) {
         owner.keep(data_dir.path());
     }
     for (partition, shard) in opened.placements {
@@ -202,7 +202,8 @@ pub(crate) fn boot_extended(
     }
     let (commands, inbox) = mpsc::channel(COMMANDS_MAX);
     let logins = LoginSetup::read(config, commands.downgrade()).map_err(NodeError::Logins)?;
-    let mut notes = Notes { arrivals: opened.arrivals, store: &mut opened.store, events: &mut events };
+    let mut notes =
+        StoredHandoffNotes { arrivals: opened.arrivals, store: &mut opened.store, events: &mut events };
     reshard(config, &data_dir, (&mut image, &mut notes), shard_count)?;
     let arrivals = notes.arrivals;
     let admin = config.admin.addr.map(listen_admin).transpose()?;
@@ -238,8 +239,10 @@ pub(crate) fn boot_extended(
         images: images.clone(),
         commands: commands.downgrade(),
     };
-    let cluster =
-        Setup { rejoins, ..cluster_setup(config, &opened.identity, storage, peers, balancer, shard_count)? };
+    let cluster = ClusterSetup {
+        rejoins,
+        ..cluster_setup(config, &opened.identity, storage, peers, balancer, shard_count)?
+    };
     let roles = config.cluster.roles;
     let register = RegisterNode {
         node: config.cluster.node_id,
@@ -294,10 +297,10 @@ pub(crate) fn boot_extended(
         data_dir,
     };
     #[cfg(feature = "metrics")]
-    let local = Local::new(config, io, &plan.shards, &gates, &commands, images.clone());
+    let local = LocalQueryHandler::new(config, io, &plan.shards, &gates, &commands, images.clone());
     #[cfg(feature = "remote")]
     let local = {
-        let start = |opened: super::bucket::Opened| {
+        let start = |opened: super::bucket::OpenedBucket| {
             opened.start((config, plan, memory.bucket), &gates, &commands, images.clone())
         };
         local.with_bucket(
@@ -305,12 +308,12 @@ pub(crate) fn boot_extended(
         )
     };
     #[cfg(feature = "metrics")]
-    let page = Page::new(config, local);
+    let page = AdminPage::new(config, local);
     #[cfg(feature = "metrics")]
-    let guard = super::http::guard::Guard::new(config, images.clone(), core.certificates.of_admin());
+    let guard = super::http::guard::AdminGuard::new(config, images.clone(), core.certificates.of_admin());
     let core_id = plan.control.map(|core| usize::from(core.0));
     let admin = admin.map(|listener| (listener, commands.clone()));
-    let remedy = Remedy::of(config);
+    let remedy = MetadataRemedy::of(config);
     let control = std::thread::Builder::new()
         .name("control".into())
         .spawn(move || {
@@ -342,7 +345,7 @@ fn cluster_setup(
     peers: Option<PeersSetup>,
     balancer: BalancerSetup,
     shards: u16,
-) -> Result<Setup, NodeError> {
+) -> Result<ClusterSetup, NodeError> {
     let cluster = &config.cluster;
     let at = peers.as_ref().map(|_| Endpoint::from(&cluster.cluster_advertised())).unwrap_or_default();
     let member = Member { node: identity.node, disk: identity.disk, at };
@@ -368,7 +371,7 @@ fn cluster_setup(
         seed: u64::from_ne_bytes(entropy()?),
         ..RaftConfig::new(identity.node, identity.incarnation)
     };
-    Ok(Setup {
+    Ok(ClusterSetup {
         member,
         incarnation: identity.incarnation,
         may_vote: cluster.roles.voter,

@@ -21,15 +21,17 @@ use highwater_shards::time::Instant;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
-use super::bell::Bell;
+use super::bell::AsyncDoorbell;
 use super::certificates::Certificates;
 use super::cluster::balancer::BalancerQuery;
-use super::cluster::{Cluster, ClusterView, Effect, Next, Pin, Setup};
+use super::cluster::{
+    ClusterDriver, ClusterEffect, ClusterSetup, ClusterView, ControlAffinity, RaftOrClusterEvent,
+};
 use super::data_dir::DataDir;
-use super::logins::{Asker, LoginSetup, Logins};
-use super::loop_stats::Watch;
+use super::logins::{LoginChecks, LoginRequester, LoginSetup};
+use super::loop_stats::LoopMonitor;
 use super::operations::{self, OPERATIONS_MAX};
-use super::owner::Owner;
+use super::owner::DataDirOwner;
 use super::shards::check_exit;
 use super::{Command, NodeError, Snapshot};
 use crate::control::membership::change::Change;
@@ -85,17 +87,17 @@ pub(super) struct ControlCore {
 /// Runs the control core until the node has stopped or failed.
 pub(super) fn run(
     core: ControlCore,
-    setup: Setup,
+    setup: ClusterSetup,
     logins: LoginSetup,
     pin_to: Option<usize>,
     admin: Option<(std::net::TcpListener, mpsc::Sender<Command>)>,
-    #[cfg(feature = "metrics")] (page, relay): (Arc<super::page::Page>, super::page::Relay),
-    #[cfg(feature = "metrics")] guard: super::http::guard::Guard,
+    #[cfg(feature = "metrics")] (page, relay): (Arc<super::page::AdminPage>, super::page::QueryRelay),
+    #[cfg(feature = "metrics")] guard: super::http::guard::AdminGuard,
 ) -> Result<(), NodeError> {
     let failed = |error: &dyn std::fmt::Display| NodeError::Resources(error.to_string());
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let anywhere = rustix::thread::sched_getaffinity(None).map_err(|error| failed(&error))?;
-    let pin = Pin { to: pin_to, anywhere };
+    let pin = ControlAffinity { to: pin_to, anywhere };
     // A new thread inherits the affinity of its creator. Threads
     // that wait for the disk must not run on the control core.
     builder.on_thread_start(move || {
@@ -106,7 +108,7 @@ pub(super) fn run(
     let local = tokio::task::LocalSet::new();
     local.block_on(&runtime, async move {
         pin.hold()?;
-        let cluster = Cluster::new(setup, pin)?;
+        let cluster = ClusterDriver::new(setup, pin)?;
         #[cfg(feature = "metrics")]
         let cluster = relay.start(cluster);
         #[cfg(feature = "tls")]
@@ -119,7 +121,7 @@ pub(super) fn run(
         }
         #[cfg(not(feature = "metrics"))]
         assert!(admin.is_none(), "`boot` refuses an address that nobody would serve");
-        Loop::new(core, cluster, logins)?.run().await
+        ControlLoop::new(core, cluster, logins)?.run().await
     })
 }
 
@@ -132,16 +134,16 @@ struct PendingSnapshot {
 }
 
 /// The requester of a [`NodeOperation`]: a client session, or a caller in this process.
-enum Operator {
+enum OperationRequester {
     Session(ShardId, ConnId, Token),
     Local(oneshot::Sender<Reply>),
 }
 
-struct Loop {
+struct ControlLoop {
     core: ControlCore,
-    cluster: Cluster,
-    bell: Bell,
-    logins: Logins,
+    cluster: ClusterDriver,
+    bell: AsyncDoorbell,
+    logins: LoginChecks,
     /// The metadata revision at which the networking code was last told about the cluster's nodes.
     learned: Option<Revision>,
     /// For each shard, the messages waiting for room in its ring buffer, oldest first. The queues stay short because
@@ -155,24 +157,24 @@ struct Loop {
     local_next: u64,
     asked: Vec<PendingSnapshot>,
     asked_next: u64,
-    operations: JoinSet<(Operator, Reply)>,
+    operations: JoinSet<(OperationRequester, Reply)>,
     /// The arguments for `end`, set once the node has stopped:
     /// - The shards that missed the shutdown deadline.
     /// - The broker epoch to store as proof of a clean shutdown, if the shutdown was clean.
     stopped: Option<(Vec<ShardId>, Option<RegistrationEpoch>)>,
-    watch: Watch,
+    watch: LoopMonitor,
     /// When this loop last passed the wall-clock time to `Control`.
     wall_at: Option<Instant>,
 }
 
-impl Loop {
-    fn new(core: ControlCore, cluster: Cluster, logins: LoginSetup) -> Result<Self, NodeError> {
-        let bell =
-            Bell::new(Arc::clone(&core.shards.doorbell)).map_err(|e| NodeError::Resources(e.to_string()))?;
+impl ControlLoop {
+    fn new(core: ControlCore, cluster: ClusterDriver, logins: LoginSetup) -> Result<Self, NodeError> {
+        let bell = AsyncDoorbell::new(Arc::clone(&core.shards.doorbell))
+            .map_err(|e| NodeError::Resources(e.to_string()))?;
         let backlog = core.shards.links.iter().map(|_| VecDeque::new()).collect();
-        let watch = Watch::start(core.shards.links.len());
+        let watch = LoopMonitor::start(core.shards.links.len());
         Ok(Self {
-            logins: Logins::start(logins, core.images.subscribe()),
+            logins: LoginChecks::start(logins, core.images.subscribe()),
             core,
             cluster,
             bell,
@@ -236,8 +238,8 @@ impl Loop {
             happened = self.cluster.next(clock::now) => {
                 self.core.shards.doorbell.up();
                 match happened {
-                    Next::Raft(event) => self.on_raft(event)?,
-                    Next::Cluster(event) => {
+                    RaftOrClusterEvent::Raft(event) => self.on_raft(event)?,
+                    RaftOrClusterEvent::Cluster(event) => {
                         let effects = self.cluster.handle(clock::now(), event, self.core.control.image())?;
                         self.carry_out(effects)?;
                     }
@@ -275,7 +277,7 @@ impl Loop {
         }
     }
 
-    fn send_verdict(&mut self, (shard, conn, token): Asker, verdict: Verdict) {
+    fn send_verdict(&mut self, (shard, conn, token): LoginRequester, verdict: Verdict) {
         self.tell(shard, ToDriver::Control(FromControl::Reply { conn, token, reply: Reply::Login(verdict) }));
     }
 
@@ -301,7 +303,7 @@ impl Loop {
                         }
                     }
                     ToControl::Request { conn, token, request: Request::Operation(operation) } => {
-                        self.operate(Operator::Session(shard, conn, token), operation)?;
+                        self.operate(OperationRequester::Session(shard, conn, token), operation)?;
                     }
                     ToControl::Dial { node, shard: remote } => {
                         let effect = self.cluster.dial(shard, node, remote, self.core.control.image());
@@ -443,7 +445,8 @@ impl Loop {
             StoreEvent::Input(input) => self.handle(input),
             StoreEvent::ClusterKept => {
                 // Nothing is served yet, so the flush holds nobody up.
-                let owner = Owner::of(&self.core.identity, self.core.logs).expect("the node is in a cluster");
+                let owner =
+                    DataDirOwner::of(&self.core.identity, self.core.logs).expect("the node is in a cluster");
                 owner.keep(self.core.data_dir.path());
                 let effects = self.cluster.start_log().await?;
                 self.carry_out(effects)
@@ -472,19 +475,19 @@ impl Loop {
         }
     }
 
-    fn carry_out(&mut self, effects: Vec<Effect>) -> Result<(), NodeError> {
+    fn carry_out(&mut self, effects: Vec<ClusterEffect>) -> Result<(), NodeError> {
         for effect in effects {
             match effect {
-                Effect::Input(input) => self.handle(input)?,
-                Effect::PortClosed(node) => self.core.control.on_refused(clock::now(), node),
-                Effect::Founded(founders) => self.core.control.on_founded(founders),
-                Effect::Keep { cluster, founders } => {
+                ClusterEffect::Input(input) => self.handle(input)?,
+                ClusterEffect::PortClosed(node) => self.core.control.on_refused(clock::now(), node),
+                ClusterEffect::Founded(founders) => self.core.control.on_founded(founders),
+                ClusterEffect::Keep { cluster, founders } => {
                     let identity = &mut self.core.identity;
                     (identity.cluster_id, identity.founders) = (cluster.to_string(), founders);
                     self.core.store.keep_cluster(identity.clone());
                 }
-                Effect::Request { request, reply } => self.on_request(request, reply)?,
-                Effect::ToDriver { shard, message } => self.hand_over(shard, message),
+                ClusterEffect::Request { request, reply } => self.on_request(request, reply)?,
+                ClusterEffect::ToDriver { shard, message } => self.hand_over(shard, message),
             }
         }
         Ok(())
@@ -492,7 +495,7 @@ impl Loop {
 
     fn on_request(&mut self, request: Request, reply: oneshot::Sender<Reply>) -> Result<(), NodeError> {
         if let Request::Operation(operation) = request {
-            return self.operate(Operator::Local(reply), operation);
+            return self.operate(OperationRequester::Local(reply), operation);
         }
         self.local_next += 1;
         let id = LocalId(self.local_next);
@@ -500,7 +503,7 @@ impl Loop {
         self.handle(Input::Local { id, request })
     }
 
-    fn operate(&mut self, operator: Operator, operation: NodeOperation) -> Result<(), NodeError> {
+    fn operate(&mut self, operator: OperationRequester, operation: NodeOperation) -> Result<(), NodeError> {
         match operation {
             _ if self.operations.len() >= OPERATIONS_MAX => {
                 self.report(operator, Reply::Operation(Err(operations::busy())))
@@ -526,13 +529,13 @@ impl Loop {
         Ok(())
     }
 
-    fn report(&mut self, operator: Operator, reply: Reply) {
+    fn report(&mut self, operator: OperationRequester, reply: Reply) {
         match operator {
-            Operator::Session(shard, conn, token) => {
+            OperationRequester::Session(shard, conn, token) => {
                 self.tell(shard, ToDriver::Control(FromControl::Reply { conn, token, reply }))
             }
             // The requester may be gone.
-            Operator::Local(sender) => drop(sender.send(reply)),
+            OperationRequester::Local(sender) => drop(sender.send(reply)),
         }
     }
 

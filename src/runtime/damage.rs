@@ -8,8 +8,8 @@ use highwater_shards::log::disk::FolderName;
 use highwater_shards::repair::{DamagedReplica, RepairState, RepairStats};
 use serde::{Deserialize, Serialize};
 
-use super::set_aside::Inventory;
-pub use super::silence::Silence;
+use super::set_aside::SetAsideInventory;
+pub use super::silence::NoReportReason;
 use crate::metadata::image::Image;
 use crate::text::command;
 
@@ -18,22 +18,22 @@ const RANGES_NAMED_MAX: usize = 4;
 
 /// What the nodes know of damage.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Survey {
+pub struct DamageSurvey {
     /// The nodes that answered.
-    pub nodes: BTreeMap<NodeId, Counts>,
+    pub nodes: BTreeMap<NodeId, RepairTotals>,
     /// The other nodes. Nothing is known of their replicas.
-    pub unknown: BTreeMap<NodeId, Silence>,
+    pub unknown: BTreeMap<NodeId, NoReportReason>,
     /// The replicas that are damaged or that compare their log, the most urgent first.
-    pub replicas: Vec<Finding>,
+    pub replicas: Vec<DamageFinding>,
     /// The number of damaged replicas that are left out, because each shard lists only its first ones.
     pub unlisted: u64,
     /// `None` in the answer of an older release.
-    pub set_aside: Option<Inventory>,
+    pub set_aside: Option<SetAsideInventory>,
 }
 
 /// One node's answer.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Report {
+pub struct NodeRepairReport {
     pub started_ms: i64,
     pub shards: Vec<RepairStats>,
 }
@@ -41,7 +41,7 @@ pub struct Report {
 /// The figures of [`RepairStats`], summed over a node's shards.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Counts {
+pub struct RepairTotals {
     /// When the node started, in ms since 1970. A start resets the counters, and ends a check of all segments.
     pub started_ms: i64,
     pub damaged: u64,
@@ -57,7 +57,7 @@ pub struct Counts {
 
 /// A replica that is damaged, or that is elected and does not lead yet.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Finding {
+pub struct DamageFinding {
     pub topic: String,
     pub partition: u32,
     pub node: NodeId,
@@ -66,20 +66,20 @@ pub struct Finding {
     pub leader: Option<NodeId>,
     pub replicas: Vec<NodeId>,
     /// The first ranges that cannot be read.
-    pub holes: Vec<Hole>,
+    pub holes: Vec<HoleRange>,
     /// The offset from which records may have been lost with a part of the journal.
     pub lost_from: Option<u64>,
-    pub state: State,
+    pub state: RepairStateJson,
     /// How much of a segment is written, in the state `rewriting`.
     pub percent: Option<u8>,
-    pub next: Next,
+    pub next: RepairAdvice,
     /// The nodes that `next` concerns.
     pub waits_for: Vec<NodeId>,
 }
 
 /// The offsets `from..to`. An empty range is damage to a file that costs no record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Hole {
+pub struct HoleRange {
     pub from: u64,
     pub to: u64,
 }
@@ -87,7 +87,7 @@ pub struct Hole {
 /// A [`RepairState`] in the form of JSON.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum State {
+pub enum RepairStateJson {
     Comparing,
     Rewriting,
     Rereading,
@@ -100,7 +100,7 @@ pub enum State {
 /// The safest step that lets a repair go on, the most urgent first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Next {
+pub enum RepairAdvice {
     /// All replicas have answered, and none has the records.
     RestoreOrAcceptLoss,
     StartNodes,
@@ -110,14 +110,14 @@ pub enum Next {
     Wait,
 }
 
-impl Survey {
-    pub fn of(image: &Image, answers: BTreeMap<NodeId, Result<Report, Silence>>) -> Self {
+impl DamageSurvey {
+    pub fn of(image: &Image, answers: BTreeMap<NodeId, Result<NodeRepairReport, NoReportReason>>) -> Self {
         let mut survey = Self::default();
         let mut listed = Vec::new();
         for (node, answer) in answers {
             match answer {
                 Ok(report) => {
-                    survey.nodes.insert(node, Counts::of(&report));
+                    survey.nodes.insert(node, RepairTotals::of(&report));
                     let unlisted =
                         |it: &RepairStats| it.damaged_replicas.saturating_sub(it.replicas.len() as u64);
                     survey.unlisted += report.shards.iter().map(unlisted).sum::<u64>();
@@ -128,11 +128,11 @@ impl Survey {
             }
         }
         let findings = listed.iter().filter_map(|(node, replica)| survey.finding(image, *node, replica));
-        let mut findings: Vec<Finding> = findings.collect();
+        let mut findings: Vec<DamageFinding> = findings.collect();
         // A follower repairs from its leader, so it needs what its leader needs.
         let elected = findings.iter().filter(|finding| finding.is_elected());
         let needs: BTreeMap<_, _> = elected.map(|it| (it.name(), (it.next, it.waits_for.clone()))).collect();
-        for finding in findings.iter_mut().filter(|finding| finding.state == State::Waiting) {
+        for finding in findings.iter_mut().filter(|finding| finding.state == RepairStateJson::Waiting) {
             if let Some(need) = needs.get(&finding.name()) {
                 (finding.next, finding.waits_for) = need.clone();
             }
@@ -143,39 +143,47 @@ impl Survey {
     }
 
     /// Returns `None` if the topic was deleted meanwhile.
-    fn finding(&self, image: &Image, node: NodeId, replica: &DamagedReplica) -> Option<Finding> {
+    fn finding(&self, image: &Image, node: NodeId, replica: &DamagedReplica) -> Option<DamageFinding> {
         let id = replica.partition;
         let (topic, partition) = (image.topic_by_id(id.topic)?, image.partition(id)?);
         let (state, percent) = match replica.state {
-            RepairState::Comparing => (State::Comparing, None),
-            RepairState::Rewriting { percent } => (State::Rewriting, Some(percent)),
-            RepairState::Rereading => (State::Rereading, None),
-            RepairState::Unrepairable => (State::Unrepairable, None),
-            _ => (State::Waiting, None),
+            RepairState::Comparing => (RepairStateJson::Comparing, None),
+            RepairState::Rewriting { percent } => (RepairStateJson::Rewriting, Some(percent)),
+            RepairState::Rereading => (RepairStateJson::Rereading, None),
+            RepairState::Unrepairable => (RepairStateJson::Unrepairable, None),
+            _ => (RepairStateJson::Waiting, None),
         };
         let sources = partition.replicas.iter().copied();
         let sources = sources.filter(|other| partition.leader.is_none_or(|it| it == node || it == *other));
         let (too_old, absent): (Vec<_>, Vec<_>) = sources
             .filter(|other| !self.nodes.contains_key(other))
-            .partition(|other| self.unknown.get(other) == Some(&Silence::TooOld));
+            .partition(|other| self.unknown.get(other) == Some(&NoReportReason::TooOld));
         let (next, waits_for) = match state {
-            State::Rewriting | State::Rereading => (Next::Wait, Vec::new()),
-            _ if !absent.is_empty() => (Next::StartNodes, absent),
-            State::Waiting | State::Unrepairable if !too_old.is_empty() => (Next::UpgradeNodes, too_old),
+            RepairStateJson::Rewriting | RepairStateJson::Rereading => (RepairAdvice::Wait, Vec::new()),
+            _ if !absent.is_empty() => (RepairAdvice::StartNodes, absent),
+            RepairStateJson::Waiting | RepairStateJson::Unrepairable if !too_old.is_empty() => {
+                (RepairAdvice::UpgradeNodes, too_old)
+            }
             // A node that has just returned may not have been asked yet.
-            State::Unrepairable if replica.waits_for.is_empty() => (Next::RestoreOrAcceptLoss, Vec::new()),
-            State::Waiting | State::Comparing | State::Unrepairable => {
-                (Next::Wait, replica.waits_for.clone())
+            RepairStateJson::Unrepairable if replica.waits_for.is_empty() => {
+                (RepairAdvice::RestoreOrAcceptLoss, Vec::new())
+            }
+            RepairStateJson::Waiting | RepairStateJson::Comparing | RepairStateJson::Unrepairable => {
+                (RepairAdvice::Wait, replica.waits_for.clone())
             }
         };
-        Some(Finding {
+        Some(DamageFinding {
             topic: topic.name.to_string(),
             partition: id.index.0,
             node,
             folder: format!("partitions/{}", FolderName(id)),
             leader: partition.leader,
             replicas: partition.replicas.clone(),
-            holes: replica.holes.iter().map(|hole| Hole { from: hole.start.0, to: hole.end.0 }).collect(),
+            holes: replica
+                .holes
+                .iter()
+                .map(|hole| HoleRange { from: hole.start.0, to: hole.end.0 })
+                .collect(),
             lost_from: replica.lost_from.map(|offset| offset.0),
             state,
             percent,
@@ -184,13 +192,13 @@ impl Survey {
         })
     }
 
-    pub fn total(&self, figure: fn(&Counts) -> u64) -> u64 {
+    pub fn total(&self, figure: fn(&RepairTotals) -> u64) -> u64 {
         self.nodes.values().map(figure).sum()
     }
 }
 
-impl Counts {
-    fn of(report: &Report) -> Self {
+impl RepairTotals {
+    fn of(report: &NodeRepairReport) -> Self {
         let sum = |figure: fn(&RepairStats) -> u64| report.shards.iter().map(figure).sum();
         Self {
             started_ms: report.started_ms,
@@ -207,7 +215,7 @@ impl Counts {
     }
 }
 
-impl Finding {
+impl DamageFinding {
     pub fn name(&self) -> String {
         format!("{}:{}", self.topic, self.partition)
     }
@@ -218,13 +226,13 @@ impl Finding {
 
     /// Whether this is more than a comparison of logs after a crash.
     pub fn is_damaged(&self) -> bool {
-        self.state != State::Comparing || !self.holes.is_empty() || self.lost_from.is_some()
+        self.state != RepairStateJson::Comparing || !self.holes.is_empty() || self.lost_from.is_some()
     }
 
     /// Names what the replica lacks, such as `offsets 10 to 19`.
     pub fn lacks(&self) -> String {
         let holes = || self.holes.iter().filter(|hole| hole.from < hole.to);
-        let range = |hole: &Hole| format!("{} to {}", hole.from, hole.to - 1);
+        let range = |hole: &HoleRange| format!("{} to {}", hole.from, hole.to - 1);
         let ranges: Vec<String> = holes().take(RANGES_NAMED_MAX).map(range).collect();
         let more = if holes().count() > ranges.len() { " and more" } else { "" };
         let ranges = (!ranges.is_empty()).then(|| format!("offsets {}{more}", ranges.join(", ")));
@@ -232,7 +240,7 @@ impl Finding {
         match (ranges, tail) {
             (Some(ranges), Some(tail)) => format!("{ranges}, and {tail}"),
             (Some(one), None) | (None, Some(one)) => one,
-            _ if self.state == State::Unrepairable => "the end of its log".into(),
+            _ if self.state == RepairStateJson::Unrepairable => "the end of its log".into(),
             _ => "no known record".into(),
         }
     }
@@ -240,13 +248,13 @@ impl Finding {
     /// Says how far the repair is, in a few words.
     pub fn progress(&self) -> String {
         match self.state {
-            State::Unrepairable => "unrepairable".into(),
-            State::Rewriting => format!("rewriting a segment, {}%", self.percent.unwrap_or(0)),
-            State::Rereading => "rereading the repaired log".into(),
-            State::Comparing if self.waits_for.is_empty() => "comparing logs".into(),
-            State::Comparing => format!("comparing logs, waiting for {}", nodes(&self.waits_for)),
-            State::Waiting if self.waits_for.is_empty() => "waiting for its repair".into(),
-            State::Waiting => format!("waiting for {}", nodes(&self.waits_for)),
+            RepairStateJson::Unrepairable => "unrepairable".into(),
+            RepairStateJson::Rewriting => format!("rewriting a segment, {}%", self.percent.unwrap_or(0)),
+            RepairStateJson::Rereading => "rereading the repaired log".into(),
+            RepairStateJson::Comparing if self.waits_for.is_empty() => "comparing logs".into(),
+            RepairStateJson::Comparing => format!("comparing logs, waiting for {}", nodes(&self.waits_for)),
+            RepairStateJson::Waiting if self.waits_for.is_empty() => "waiting for its repair".into(),
+            RepairStateJson::Waiting => format!("waiting for {}", nodes(&self.waits_for)),
         }
     }
 
@@ -279,22 +287,22 @@ pub(crate) mod tests {
     use crate::metadata::image::{PartitionState, Topic};
 
     /// Returns the report of a node whose replica lacks the offsets 10 to 19.
-    pub fn damaged(state: RepairState) -> Result<Report, Silence> {
+    pub fn damaged(state: RepairState) -> Result<NodeRepairReport, NoReportReason> {
         let (mut stats, mut replica) = (RepairStats::default(), DamagedReplica::default());
         replica.state = state;
         replica.holes.extend((state != RepairState::Comparing).then_some(Offset(10)..Offset(20)));
         (stats.damaged_replicas, stats.comparing) =
             (replica.holes.len() as u64, 1 - replica.holes.len() as u64);
         stats.replicas.push(replica);
-        Ok(Report { started_ms: 1, shards: vec![stats] })
+        Ok(NodeRepairReport { started_ms: 1, shards: vec![stats] })
     }
 
-    pub fn whole() -> Result<Report, Silence> {
-        Ok(Report { started_ms: 1, shards: vec![RepairStats::default()] })
+    pub fn whole() -> Result<NodeRepairReport, NoReportReason> {
+        Ok(NodeRepairReport { started_ms: 1, shards: vec![RepairStats::default()] })
     }
 
     /// Surveys one partition on nodes 1 to 3, which node 1 leads.
-    pub fn survey(answers: [Result<Report, Silence>; 3]) -> Survey {
+    pub fn survey(answers: [Result<NodeRepairReport, NoReportReason>; 3]) -> DamageSurvey {
         let replicas = vec![NodeId(1), NodeId(2), NodeId(3)];
         let state =
             PartitionState { leader: Some(NodeId(1)), replicas: replicas.clone(), ..Default::default() };
@@ -306,35 +314,48 @@ pub(crate) mod tests {
             partitions: [state].into_iter().collect(),
             config: Default::default(),
         });
-        Survey::of(&image, replicas.into_iter().zip(answers).collect())
+        DamageSurvey::of(&image, replicas.into_iter().zip(answers).collect())
     }
 
-    fn steps(answers: [Result<Report, Silence>; 3]) -> Vec<(Next, Vec<u32>)> {
-        let step = |it: Finding| (it.next, it.waits_for.iter().map(|node| node.0).collect());
+    fn steps(answers: [Result<NodeRepairReport, NoReportReason>; 3]) -> Vec<(RepairAdvice, Vec<u32>)> {
+        let step = |it: DamageFinding| (it.next, it.waits_for.iter().map(|node| node.0).collect());
         survey(answers).replicas.into_iter().map(step).collect()
     }
 
     #[test]
     fn a_loss_is_advised_only_when_every_replica_has_answered() {
         let (lost, waiting) = (|| damaged(RepairState::Unrepairable), || damaged(RepairState::Waiting));
-        assert_eq!(steps([lost(), waiting(), waiting()]), vec![(Next::RestoreOrAcceptLoss, vec![]); 3]);
-        assert_eq!(steps([lost(), waiting(), Err(Silence::Down)]), vec![(Next::StartNodes, vec![3]); 2]);
+        assert_eq!(
+            steps([lost(), waiting(), waiting()]),
+            vec![(RepairAdvice::RestoreOrAcceptLoss, vec![]); 3]
+        );
+        assert_eq!(
+            steps([lost(), waiting(), Err(NoReportReason::Down)]),
+            vec![(RepairAdvice::StartNodes, vec![3]); 2]
+        );
         let mut unasked = lost();
         unasked.as_mut().unwrap().shards[0].replicas[0].waits_for.push(NodeId(3));
-        assert_eq!(steps([unasked, whole(), whole()]), [(Next::Wait, vec![3])]);
-        assert_eq!(steps([lost(), whole(), Err(Silence::TooOld)]), [(Next::UpgradeNodes, vec![3])]);
+        assert_eq!(steps([unasked, whole(), whole()]), [(RepairAdvice::Wait, vec![3])]);
+        assert_eq!(
+            steps([lost(), whole(), Err(NoReportReason::TooOld)]),
+            [(RepairAdvice::UpgradeNodes, vec![3])]
+        );
     }
 
     #[test]
     fn a_follower_needs_only_its_leader() {
         let waiting = || damaged(RepairState::Waiting);
-        assert_eq!(steps([whole(), waiting(), Err(Silence::Down)]), [(Next::Wait, vec![])]);
-        assert_eq!(steps([Err(Silence::NoAnswer), waiting(), whole()]), [(Next::StartNodes, vec![1])]);
+        assert_eq!(steps([whole(), waiting(), Err(NoReportReason::Down)]), [(RepairAdvice::Wait, vec![])]);
+        assert_eq!(
+            steps([Err(NoReportReason::NoAnswer), waiting(), whole()]),
+            [(RepairAdvice::StartNodes, vec![1])]
+        );
     }
 
     #[test]
     fn a_summary_names_the_last_offset_that_is_missing() {
-        let summary = |state| survey([damaged(state), whole(), Err(Silence::Down)]).replicas[0].summary();
+        let summary =
+            |state| survey([damaged(state), whole(), Err(NoReportReason::Down)]).replicas[0].summary();
         assert_eq!(
             summary(RepairState::Rewriting { percent: 40 }),
             "--all:0 is damaged on node 1 and lacks offsets 10 to 19 (rewriting a segment, 40%)"

@@ -19,7 +19,7 @@ use highwater_shards::log::disk::FolderName;
 
 use super::NodeError;
 use super::data_dir::DataDir;
-use super::owner::Owner;
+use super::owner::DataDirOwner;
 use super::reshard::flush_journals;
 use super::shards::entropy;
 use crate::config::Config;
@@ -67,7 +67,7 @@ pub(super) fn set_logs_aside(
         fs::remove_dir_all(data_dir.journal_of(shard)).map_err(failed)?;
     }
     sync(root).map_err(failed)?;
-    Owner::of(&opened.identity, logs).map_or(Ok(()), |owner| owner.write(root)).map_err(failed)
+    DataDirOwner::of(&opened.identity, logs).map_or(Ok(()), |owner| owner.write(root)).map_err(failed)
 }
 
 fn folders(data_dir: &DataDir) -> io::Result<Vec<FolderName>> {

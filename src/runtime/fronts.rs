@@ -10,8 +10,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use highwater_host::ShardHost;
-use highwater_shards::front::{Act, Certified, ClientCertificate, Cx, Duplex, DuplexEvent, Front, Throttles};
-use highwater_shards::handoff::Packed;
+use highwater_shards::front::{
+    Act, ClientCertificate, Cx, Duplex, DuplexEvent, Front, Throttles, VerifiedCertificate,
+};
+use highwater_shards::handoff::PackedSession;
 use highwater_shards::ids::{ConnId, PartitionId, ShardId, TopicId};
 use highwater_shards::mail::{Answer, Token};
 use highwater_shards::stats::{FrontStats, LoginStats, ProtocolStats};
@@ -23,14 +25,14 @@ use crate::metadata::request::{Reply, Request};
 
 /// What a node's shards run beside their partitions and the Kafka protocol.
 #[derive(Default)]
-pub(crate) struct Extensions {
+pub(crate) struct ShardExtensions {
     pub protocols: Vec<Protocol>,
     /// Makes the host of services, queues and residents, on each shard's thread.
     pub host: Option<Arc<dyn Fn(ShardId) -> ShardHost + Send + Sync>>,
     pub has_resident: bool,
 }
 
-impl Extensions {
+impl ShardExtensions {
     /// Whether none of the program's code may count on partitions staying on their cores.
     pub fn are_movable(&self) -> bool {
         !self.has_resident && self.protocols.iter().all(|protocol| protocol.is_movable)
@@ -42,7 +44,7 @@ impl Extensions {
 pub struct Protocol {
     /// The listen address, or `None` for an in-process protocol, whose only client is the embedding program.
     pub address: Option<SocketAddr>,
-    make: Arc<dyn Fn(ShardId) -> Box<dyn Own> + Send + Sync>,
+    make: Arc<dyn Fn(ShardId) -> Box<dyn DynFront> + Send + Sync>,
     /// Whether it is known not to count on partitions staying on their cores.
     is_movable: bool,
 }
@@ -60,7 +62,9 @@ impl Protocol {
     where
         F: Front<View = Arc<Image>, Request = Request, Reply = Reply>,
     {
-        let make = move |shard| Box::new(Held { front: make(shard), acts: Vec::new() }) as Box<dyn Own>;
+        let make = move |shard| {
+            Box::new(DynFrontAdapter { front: make(shard), acts: Vec::new() }) as Box<dyn DynFront>
+        };
         Self { address, make: Arc::new(make), is_movable: false }
     }
 
@@ -71,14 +75,19 @@ impl Protocol {
 
 /// A dyn-compatible version of the `Front` trait, for the custom protocols of a program that embeds the node. Sessions
 /// are passed as `dyn Any`, so that protocols with different session types fit in one list.
-trait Own {
+trait DynFront {
     fn is_raw(&self) -> bool;
     fn has_tls(&self) -> bool;
     fn duplex(&self) -> Option<Duplex>;
     fn on_duplex(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, event: DuplexEvent);
     fn on_knock(&mut self, wake: &mut dyn FnMut(ConnId));
     fn protocols(&self) -> Vec<ProtocolStats>;
-    fn on_certified(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, certified: &Certified);
+    fn on_certified(
+        &mut self,
+        cx: &mut Cx<'_, Fronts>,
+        session: &mut dyn Any,
+        certified: &VerifiedCertificate,
+    );
     fn on_view(&mut self, now: Instant, view: &Arc<Image>);
     fn on_lease(&mut self, until: Instant);
     fn on_moved(&mut self, partition: PartitionId, from: ShardId, to: ShardId);
@@ -92,7 +101,7 @@ trait Own {
     fn in_flight(&self, session: &dyn Any) -> usize;
 }
 
-struct Held<F: Front> {
+struct DynFrontAdapter<F: Front> {
     front: F,
     /// The buffer for a session's actions, reused between calls to avoid allocations.
     acts: Vec<Act<F>>,
@@ -102,7 +111,7 @@ fn session_of<F: Front>(session: &mut dyn Any) -> &mut F::Session {
     session.downcast_mut().expect("a session goes back to the protocol that opened it")
 }
 
-impl<F: Front<View = Arc<Image>, Request = Request, Reply = Reply>> Own for Held<F> {
+impl<F: Front<View = Arc<Image>, Request = Request, Reply = Reply>> DynFront for DynFrontAdapter<F> {
     fn is_raw(&self) -> bool {
         self.front.is_raw(0)
     }
@@ -127,7 +136,12 @@ impl<F: Front<View = Arc<Image>, Request = Request, Reply = Reply>> Own for Held
         self.front.protocols()
     }
 
-    fn on_certified(&mut self, cx: &mut Cx<'_, Fronts>, session: &mut dyn Any, certified: &Certified) {
+    fn on_certified(
+        &mut self,
+        cx: &mut Cx<'_, Fronts>,
+        session: &mut dyn Any,
+        certified: &VerifiedCertificate,
+    ) {
         call(cx, &mut self.acts, |cx| self.front.on_certified(cx, session_of::<F>(session), certified));
     }
 
@@ -198,7 +212,7 @@ pub struct Fronts {
     kafka_listeners: u8,
     /// The protocol handlers from the program that embeds Highwater. The list starts with the handlers that listen on
     /// an address. The handler for in-process clients, if any, is last.
-    own: Vec<Box<dyn Own>>,
+    own: Vec<Box<dyn DynFront>>,
     /// Index in `own` of the protocol that serves in-process clients instead of a socket, if there is one.
     inside: Option<usize>,
 }
@@ -346,12 +360,12 @@ impl Front for Fronts {
         matches!(session, Session::Kafka(session) if self.kafka.may_move(conn, session))
     }
 
-    fn pack(&mut self, cx: &mut Cx<'_, Self>, session: Session) -> Packed {
+    fn pack(&mut self, cx: &mut Cx<'_, Self>, session: Session) -> PackedSession {
         let Session::Kafka(session) = session else { unreachable!("only Kafka's sessions may move") };
         call(cx, &mut self.kafka_acts, |cx| self.kafka.pack(cx, session))
     }
 
-    fn unpack(&mut self, cx: &mut Cx<'_, Self>, packed: Packed) -> Session {
+    fn unpack(&mut self, cx: &mut Cx<'_, Self>, packed: PackedSession) -> Session {
         Session::Kafka(call(cx, &mut self.kafka_acts, |cx| self.kafka.unpack(cx, packed)))
     }
 
@@ -375,7 +389,12 @@ impl Front for Fronts {
         self.on_certified(cx, session, &certificate.clone().into());
     }
 
-    fn on_certified(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session, certified: &Certified) {
+    fn on_certified(
+        &mut self,
+        cx: &mut Cx<'_, Self>,
+        session: &mut Session,
+        certified: &VerifiedCertificate,
+    ) {
         match session {
             Session::Kafka(session) => {
                 call(cx, &mut self.kafka_acts, |cx| self.kafka.on_certified(cx, session, certified));

@@ -12,13 +12,13 @@ use highwater_shards::log::storage::claims::NodeFiles;
 
 use super::data_dir::DataDir;
 
-pub(super) struct Files<'a>(pub &'a DataDir);
+pub(super) struct DataDirReader<'a>(pub &'a DataDir);
 
 fn entries(folder: &Path) -> impl Iterator<Item = DirEntry> + use<> {
     fs::read_dir(folder).into_iter().flatten().flatten()
 }
 
-impl NodeFiles for Files<'_> {
+impl NodeFiles for DataDirReader<'_> {
     fn checkpoint(&mut self, shard: ShardId) -> Option<Bytes> {
         fs::read(self.0.journal_of(shard).join(FileName::Checkpoint.to_string())).ok().map(Bytes::from)
     }

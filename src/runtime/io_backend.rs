@@ -1,7 +1,7 @@
 //! Chooses between io_uring and epoll for a node, and words what the log, the page and `tune check` say of a fallback.
 
 use highwater_shards::reactor::boot::{Executors, StartError};
-use highwater_shards::reactor::uring::Backend;
+use highwater_shards::reactor::uring::IoBackend;
 use serde::{Deserialize, Serialize};
 
 use crate::config::{Cores, Io, Runtime};
@@ -21,15 +21,15 @@ impl IoStatus {
     pub fn choose(cores: &Cores, executors: &Executors) -> Result<Self, StartError> {
         let wanted = match cores.io {
             Io::Auto => None,
-            Io::Uring => Some(Backend::Uring),
-            Io::Epoll => Some(Backend::Epoll),
+            Io::Uring => Some(IoBackend::Uring),
+            Io::Epoll => Some(IoBackend::Epoll),
         };
         let (backend, fallback) = executors.backend(wanted)?;
-        Ok(Self { is_epoll: backend == Backend::Epoll, fallback: fallback.map(|why| why.to_string()) })
+        Ok(Self { is_epoll: backend == IoBackend::Epoll, fallback: fallback.map(|why| why.to_string()) })
     }
 
-    pub fn backend(&self) -> Backend {
-        if self.is_epoll { Backend::Epoll } else { Backend::Uring }
+    pub fn backend(&self) -> IoBackend {
+        if self.is_epoll { IoBackend::Epoll } else { IoBackend::Uring }
     }
 
     /// Returns the back end's value of `cores.io`.

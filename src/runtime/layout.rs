@@ -10,10 +10,10 @@ use crate::metadata::image::{Capabilities, FeatureLevel, Image};
 use crate::metadata::placement::Placement;
 
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Layout {
+pub struct ClusterLayout {
     pub placement: Placement,
-    pub nodes: BTreeMap<NodeId, Node>,
-    pub partitions: Vec<Partition>,
+    pub nodes: BTreeMap<NodeId, NodeLayout>,
+    pub partitions: Vec<PartitionLayout>,
     /// Number of partitions with a replica outside the ISR, other than one that the balancer is adding.
     pub under_replicated: usize,
     /// Whether the metadata tells the planner's moves from a person's.
@@ -22,7 +22,7 @@ pub struct Layout {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Node {
+pub struct NodeLayout {
     pub rack: Option<String>,
     pub is_up: bool,
     pub takes_replicas: bool,
@@ -33,7 +33,7 @@ pub struct Node {
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Partition {
+pub struct PartitionLayout {
     pub topic: String,
     /// The topic id as `[high half, low half]`. It is split because a JSON number cannot hold 128 bits.
     topic_id: [u64; 2],
@@ -47,7 +47,7 @@ pub struct Partition {
     pub is_pinned: bool,
 }
 
-impl Layout {
+impl ClusterLayout {
     /// Builds the replica layout from the cluster metadata. With `only_moving`, the partition list holds only
     /// partitions that are being reassigned. Totals, such as replicas per node, still cover all partitions.
     pub fn of(image: &Image, placement: Placement, only_moving: bool) -> Self {
@@ -55,7 +55,7 @@ impl Layout {
             let (is_up, takes_replicas) = (info.is_active(), info.takes_replicas());
             (
                 *id,
-                Node {
+                NodeLayout {
                     rack: info.rack.clone(),
                     is_up,
                     takes_replicas,
@@ -81,7 +81,7 @@ impl Layout {
                     }
                 }
                 if !only_moving || state.is_reassigned() {
-                    layout.partitions.push(Partition {
+                    layout.partitions.push(PartitionLayout {
                         topic: topic.name.to_string(),
                         topic_id: [(topic.id.0 >> 64) as u64, topic.id.0 as u64],
                         partition,
@@ -100,7 +100,7 @@ impl Layout {
 }
 
 #[cfg_attr(not(feature = "cli"), expect(dead_code, reason = "only commands read a layout"))]
-impl Partition {
+impl PartitionLayout {
     pub fn id(&self) -> PartitionId {
         let [high, low] = self.topic_id.map(u128::from);
         PartitionId { topic: TopicId(high << 64 | low), index: PartitionIndex(self.partition) }

@@ -33,7 +33,7 @@ pub(super) fn of_shard(config: &Config, shard: u16) -> Vec<Listen> {
 }
 
 /// A Kafka listener with the addresses that the shards have bound.
-pub(super) struct Bound {
+pub(super) struct BoundListener {
     pub shared: SocketAddr,
     pub by_shard: Vec<SocketAddr>,
     pub advertised: Advertised,
@@ -41,7 +41,7 @@ pub(super) struct Bound {
 
 /// Returns each Kafka listener with the addresses that the shards have bound for it. PLAINTEXT is sorted first, because
 /// the node registers with the first listener's address, and older releases know only PLAINTEXT.
-pub(super) fn bound(config: &Config, addresses: &[Vec<SocketAddr>]) -> Vec<Bound> {
+pub(super) fn bound(config: &Config, addresses: &[Vec<SocketAddr>]) -> Vec<BoundListener> {
     let listeners = config.listeners();
     let one = |(index, listener): (usize, &Listener)| {
         let shared = addresses[0][index];
@@ -54,16 +54,16 @@ pub(super) fn bound(config: &Config, addresses: &[Vec<SocketAddr>]) -> Vec<Bound
             port: if told.port == 0 { shared.port() } else { told.port },
             shard_ports: by_shard.iter().map(SocketAddr::port).collect(),
         };
-        Bound { shared, by_shard, advertised }
+        BoundListener { shared, by_shard, advertised }
     };
-    let mut all: Vec<Bound> = listeners.iter().enumerate().map(one).collect();
+    let mut all: Vec<BoundListener> = listeners.iter().enumerate().map(one).collect();
     all.sort_by_key(|listener| listener.advertised.name != DEFAULT_LISTENER);
     all
 }
 
 /// Returns the named listeners to advertise in the cluster metadata. Returns an empty list if PLAINTEXT is the only
 /// listener, because the metadata has a separate field for that address.
-pub(super) fn named(bound: &[Bound]) -> Vec<Advertised> {
+pub(super) fn named(bound: &[BoundListener]) -> Vec<Advertised> {
     match bound {
         [only] if only.advertised.name == DEFAULT_LISTENER => Vec::new(),
         all => all.iter().map(|listener| listener.advertised.clone()).collect(),

@@ -46,21 +46,24 @@ fn record(histogram: &mut Histogram<u64>, time: Duration) {
 
 /// The revisions that a shard has not applied yet, each with the time when the control core received it.
 #[derive(Clone, Debug, Default)]
-struct Pending(VecDeque<(Revision, Instant)>);
+struct UnappliedRevisions(VecDeque<(Revision, Instant)>);
 
 /// Records the [`LoopStats`] of the control core.
-pub(super) struct Watch {
+pub(super) struct LoopMonitor {
     stats: Rc<RefCell<LoopStats>>,
     turned: Rc<Notify>,
     /// The commits that each shard has not applied yet, indexed by shard.
-    pending: Vec<Pending>,
+    pending: Vec<UnappliedRevisions>,
 }
 
-impl Watch {
+impl LoopMonitor {
     /// Starts measuring. Call this within a `LocalSet`.
     pub fn start(shards: usize) -> Self {
-        let watch =
-            Self { stats: Rc::default(), turned: Rc::default(), pending: vec![Pending::default(); shards] };
+        let watch = Self {
+            stats: Rc::default(),
+            turned: Rc::default(),
+            pending: vec![UnappliedRevisions::default(); shards],
+        };
         tokio::task::spawn_local(probe(Rc::clone(&watch.stats), Rc::clone(&watch.turned)));
         watch
     }
@@ -72,7 +75,7 @@ impl Watch {
 
     /// Notes the time at which the control core receives a committed entry.
     pub fn on_committed(&mut self, revision: Revision, now: Instant) {
-        for Pending(commits) in &mut self.pending {
+        for UnappliedRevisions(commits) in &mut self.pending {
             if commits.len() < COMMITS_MAX {
                 commits.push_back((revision, now));
             }
@@ -81,7 +84,7 @@ impl Watch {
 
     /// Records the shard's apply latency for all commits up to `revision`.
     pub fn on_applied(&mut self, shard: usize, revision: Revision, now: Instant) {
-        let Pending(commits) = &mut self.pending[shard];
+        let UnappliedRevisions(commits) = &mut self.pending[shard];
         let mut stats = self.stats.borrow_mut();
         while let Some(&(_, since)) = commits.front().filter(|(committed, _)| *committed <= revision) {
             commits.pop_front();
@@ -116,7 +119,7 @@ mod tests {
         let local = tokio::task::LocalSet::new();
         local
             .run_until(async {
-                let mut watch = Watch::start(2);
+                let mut watch = LoopMonitor::start(2);
                 watch.on_committed(Revision(1), ms(0));
                 watch.on_committed(Revision(2), ms(10));
                 watch.on_applied(0, Revision(2), ms(20));

@@ -105,7 +105,7 @@ pub enum Command {
     BalancerStatus { reply: oneshot::Sender<crate::control::balancing::BalancerStatus> },
     /// Asks the controller for the sizes and rates of all partitions. There is no reply if it does not answer.
     #[doc(hidden)]
-    Loads { reply: oneshot::Sender<crate::control::balancing::Loads> },
+    Loads { reply: oneshot::Sender<crate::control::balancing::ClusterLoads> },
     /// Reads the cluster's secrets again, and uses them from now on.
     ReloadSecrets {
         /// The settings that say where to read the secrets from.

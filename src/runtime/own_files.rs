@@ -2,7 +2,7 @@
 //!
 //! This code runs on the node's startup thread. If one of the files is damaged, all of them are moved into a folder
 //! `damaged-*`, and the node starts with new ones. It has then forgotten its votes, so the cluster refuses it until an
-//! operator runs `highwater cluster replace`. The partition logs stay, and [`Owner`] keeps them from being taken into
+//! operator runs `highwater cluster replace`. The partition logs stay, and [`DataDirOwner`] keeps them from being taken into
 //! another cluster or node. Nothing is moved if no other node can have the metadata.
 
 use std::fs::{self, File};
@@ -15,7 +15,7 @@ use highwater_shards::reactor::clock::wall_ms;
 use super::NodeError;
 use super::data_dir::{DataDir, OLDER_COPY, RESTORED, is_mended_by_replacing};
 use super::diverged::set_logs_aside;
-use super::owner::{self, Owner};
+use super::owner::{self, DataDirOwner};
 use super::shards::entropy;
 use crate::config::{Config, Mode};
 use crate::control::forming::wire::Refused;
@@ -29,8 +29,8 @@ use crate::store::{self, FILE_NAME, StoreConfig, StoreError};
 const AHEAD: &str = "metadata.redb-ahead";
 const RESTORE: &str = "move the data directory away, and restore a backup with `highwater restore node`";
 
-pub(super) struct OwnFiles {
-    pub store: store::Found,
+pub(super) struct MetadataFiles {
+    pub store: store::UnstartedStore,
     pub raft: raft::Opened,
     /// The disk id with which the node registers.
     pub logs: DiskId,
@@ -40,7 +40,7 @@ pub(super) struct OwnFiles {
 
 /// What an operator can do about damaged metadata.
 #[derive(Clone, Debug)]
-pub(super) struct Remedy {
+pub(super) struct MetadataRemedy {
     path: PathBuf,
     node: NodeId,
     is_standalone: bool,
@@ -48,21 +48,21 @@ pub(super) struct Remedy {
 }
 
 /// Opens the files, or sets them aside and creates new ones.
-pub(super) fn open(config: &Config, data_dir: &DataDir) -> Result<OwnFiles, NodeError> {
-    let (remedy, path) = (Remedy::of(config), data_dir.path());
+pub(super) fn open(config: &Config, data_dir: &DataDir) -> Result<MetadataFiles, NodeError> {
+    let (remedy, path) = (MetadataRemedy::of(config), data_dir.path());
     let has_logs = data_dir.has_logs().map_err(failed)?;
     if !has_logs && data_dir.journals().map_err(failed)? == 0 {
         // A file that has outlived its logs must not vouch for the empty ones that this start creates.
         let _ = fs::remove_file(path.join(owner::NAME));
     }
-    let mut owner = Owner::read(path);
+    let mut owner = DataDirOwner::read(path);
     if let Some(found) = owner.map(|owner| owner.node).filter(|found| *found != remedy.node) {
         let file = path.join(owner::NAME);
         return Err(StoreError::OtherNode { file, found, configured: remedy.node }.into());
     }
     if data_dir.refusal().is_some_and(|why| why.starts_with(raft::DIVERGED)) {
         set_logs_aside(config, data_dir, &store_config(config)?)?;
-        owner = Owner::read(path);
+        owner = DataDirOwner::read(path);
     }
     let files = match try_open(config, data_dir, &mut owner) {
         Err(damage) if is_damage(&damage) => {
@@ -89,7 +89,11 @@ pub(super) fn open(config: &Config, data_dir: &DataDir) -> Result<OwnFiles, Node
 }
 
 /// Opens the files as they are. Fills in `owner` if that is missing and the local database can be read.
-fn try_open(config: &Config, data_dir: &DataDir, owner: &mut Option<Owner>) -> Result<OwnFiles, NodeError> {
+fn try_open(
+    config: &Config,
+    data_dir: &DataDir,
+    owner: &mut Option<DataDirOwner>,
+) -> Result<MetadataFiles, NodeError> {
     let (path, stored) = (data_dir.path(), *owner);
     let (file, log) = (path.join(FILE_NAME), path.join(raft::FOLDER).join(raft::LOG_FILE));
     let missing = |file: &Path| StoreError::Damaged { file: file.to_owned(), reason: "it is missing".into() };
@@ -103,7 +107,7 @@ fn try_open(config: &Config, data_dir: &DataDir, owner: &mut Option<Owner>) -> R
     }
     let store = store::open(&store_config(config)?)?;
     let identity = store.identity.as_ref();
-    let named = identity.and_then(|identity| Owner::of(identity, identity.disk));
+    let named = identity.and_then(|identity| DataDirOwner::of(identity, identity.disk));
     if let Some((stored, named)) = stored.zip(named).filter(|(stored, named)| stored.cluster != named.cluster)
     {
         let (found, configured) = (named.cluster.to_string(), stored.cluster.to_string());
@@ -135,7 +139,7 @@ fn try_open(config: &Config, data_dir: &DataDir, owner: &mut Option<Owner>) -> R
     let registered = raft.image.nodes.get(&config.cluster.node_id).map(|info| info.disk);
     let mut known = stored.map(|stored| stored.logs).into_iter().chain(registered);
     let logs = known.find(|logs| share_logs(*logs, disk)).unwrap_or(disk);
-    Ok(OwnFiles {
+    Ok(MetadataFiles {
         store,
         raft,
         logs,
@@ -184,7 +188,7 @@ pub(super) fn restored_at(path: &Path, image: &Image) -> ProducerId {
     })
 }
 
-impl Remedy {
+impl MetadataRemedy {
     pub fn of(config: &Config) -> Self {
         let (cluster, is_standalone) = (&config.cluster, config.cluster.mode == Mode::Standalone);
         Self {
@@ -215,7 +219,7 @@ impl Remedy {
             ) if rejoins => damaged(self.refused(), status),
             NodeError::Forming(Fatal::Refused {
                 why: Refused::DiskReplaced { known: VACANT, .. }, ..
-            }) if Owner::read(&self.path).is_some() => {
+            }) if DataDirOwner::read(&self.path).is_some() => {
                 let message = format!(
                     "`highwater cluster replace {node}` has taken this node's metadata out of the cluster. Start it \
                      again: it sets that aside, and rejoins with its partition logs"

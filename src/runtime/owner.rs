@@ -19,14 +19,14 @@ pub(super) const NAME: &str = "owner";
 const OWNER: Schema = Schema { name: "owner of the partition logs", kind: 25, schema: 1 };
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct Owner {
+pub(super) struct DataDirOwner {
     pub cluster: ClusterId,
     pub node: NodeId,
     /// The disk id with which the node registers. It outlasts new metadata files, which get an id of their own.
     pub logs: DiskId,
 }
 
-impl Owner {
+impl DataDirOwner {
     /// Returns `None` while the node is in no cluster.
     pub fn of(identity: &Identity, logs: DiskId) -> Option<Self> {
         Some(Self { cluster: identity.cluster_id.parse().ok()?, node: identity.node, logs })
@@ -60,7 +60,7 @@ mod tests {
 
     #[test]
     fn the_format_is_stable() {
-        let owner = Owner { cluster: ClusterId(1), node: NodeId(2), logs: DiskId(300) };
+        let owner = DataDirOwner { cluster: ClusterId(1), node: NodeId(2), logs: DiskId(300) };
         let bytes = envelope::seal(OWNER, &owner);
         assert_eq!(bytes[..12], [0x57, 0x48, 25, 0, 1, 0, 0, 0, 4, 0, 0, 0]);
         assert_eq!(bytes[16..], [1, 2, 0xac, 2]);

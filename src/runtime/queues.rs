@@ -1,16 +1,16 @@
 //! Sums up what leaders say of their queues, for the page, the metrics and `highwater group`.
 
-use highwater_queues::wire::{Counts, Status};
+use highwater_queues::wire::{DeliveryCounts, QueueStatus};
 use serde::Serialize;
 use serde_json::{Value, json};
 
 /// A group, a topic and a partition, with its status.
-pub(crate) type Led = ((String, String, u32), Status);
+pub(crate) type QueuePartitionStatus = ((String, String, u32), QueueStatus);
 
 const PROBLEMS_MAX: usize = 5;
 
 #[derive(Default, Serialize)]
-pub(crate) struct Summary {
+pub(crate) struct QueueSummary {
     pub lag: u64,
     pub waiting: u64,
     pub in_flight: u64,
@@ -19,15 +19,15 @@ pub(crate) struct Summary {
     pub dying: u64,
     pub oldest_age_ms: Option<i64>,
     #[serde(skip)]
-    pub counts: Counts,
+    pub counts: DeliveryCounts,
     /// The page does not get this from other nodes, and shows it among the problems.
     #[serde(skip)]
     pub expired_records: u64,
     pub problems: Vec<String>,
 }
 
-impl Summary {
-    pub fn add(&mut self, topic: &str, index: u32, status: Option<&Status>, now_ms: i64) {
+impl QueueSummary {
+    pub fn add(&mut self, topic: &str, index: u32, status: Option<&QueueStatus>, now_ms: i64) {
         let problem = status
             .map_or(Some("its leader does not answer, or does not serve it yet"), |of| of.problem.as_deref());
         let problem = problem.filter(|_| self.problems.len() < PROBLEMS_MAX);
@@ -55,7 +55,7 @@ impl Summary {
     }
 
     /// Returns one partition as the page and the command show it.
-    pub fn row(topic: &str, index: u32, status: Option<&Status>, now_ms: i64) -> Value {
+    pub fn row(topic: &str, index: u32, status: Option<&QueueStatus>, now_ms: i64) -> Value {
         let mut own = Self::default();
         own.add(topic, index, status, now_ms);
         let mut row = if status.is_some() { json!(own) } else { json!({ "problems": own.problems }) };

@@ -27,7 +27,7 @@ use std::io::{self, Write as _};
 use std::path::Path;
 use std::time::Duration;
 
-use highwater_shards::handoff::Arrival;
+use highwater_shards::handoff::HandoffNote;
 use highwater_shards::ids::{PartitionId, ShardId};
 use highwater_shards::log::Lsn;
 use highwater_shards::log::checkpoint::{Checkpoint, Damage, Encoder, LogState, Resume};
@@ -47,7 +47,7 @@ use crate::metadata::image::Image;
 use crate::runtime::fronts::Fronts;
 use crate::store::{Store, StoreEvent};
 
-type Damaged = BTreeMap<PartitionId, Damage>;
+type DamageByPartition = BTreeMap<PartitionId, Damage>;
 
 const MAKING: &str = "resharding";
 const MADE: &str = "resharded";
@@ -60,13 +60,13 @@ const LOOK_AGAIN: Duration = Duration::from_millis(1);
 const STOP_DEADLINE: Duration = Duration::from_secs(3600);
 
 /// The notes of handoffs, and the store that has them.
-pub(super) struct Notes<'a> {
-    pub arrivals: Vec<(PartitionId, Arrival)>,
+pub(super) struct StoredHandoffNotes<'a> {
+    pub arrivals: Vec<(PartitionId, HandoffNote)>,
     pub store: &'a mut Store,
     pub events: &'a mut UnboundedReceiver<StoreEvent>,
 }
 
-impl Notes<'_> {
+impl StoredHandoffNotes<'_> {
     fn forget(&mut self) -> Result<(), NodeError> {
         if self.arrivals.is_empty() {
             return Ok(());
@@ -91,7 +91,7 @@ impl Notes<'_> {
 pub(super) fn reshard(
     config: &Config,
     data_dir: &DataDir,
-    (image, notes): (&mut Image, &mut Notes<'_>),
+    (image, notes): (&mut Image, &mut StoredHandoffNotes<'_>),
     shards: u16,
 ) -> Result<(), NodeError> {
     let root = data_dir.path();
@@ -128,9 +128,9 @@ pub(super) fn reshard(
 pub(super) fn flush_journals(
     config: &Config,
     data_dir: &DataDir,
-    homes: (&Image, &[(PartitionId, Arrival)]),
+    homes: (&Image, &[(PartitionId, HandoffNote)]),
     shards: u16,
-) -> Result<(Vec<LogState>, Damaged), NodeError> {
+) -> Result<(Vec<LogState>, DamageByPartition), NodeError> {
     let plan =
         CorePlan { control: None, shards: vec![None; usize::from(shards)], pinned: false, because: "" };
     let mut setups = shard_setups(config, &plan, data_dir, homes, &Default::default())?;
@@ -166,8 +166,8 @@ fn stop_in_order(mut shards: Shards<Fronts>) -> Result<(), NodeError> {
 
 /// Returns the state of every partition log listed in the shards' checkpoints, sorted by partition, and what the logs
 /// lack.
-fn collect(data_dir: &DataDir, shards: u16) -> Result<(Vec<LogState>, Damaged), NodeError> {
-    let (mut logs, mut damaged) = (Vec::new(), Damaged::new());
+fn collect(data_dir: &DataDir, shards: u16) -> Result<(Vec<LogState>, DamageByPartition), NodeError> {
+    let (mut logs, mut damaged) = (Vec::new(), DamageByPartition::new());
     for shard in (0..shards).map(ShardId) {
         let path = data_dir.journal_of(shard).join("checkpoint");
         let unusable = |why: String| NodeError::Reshard(format!("{}: {why}", path.display()));
@@ -197,7 +197,7 @@ fn deal(logs: Vec<LogState>, image: &Image, shards: u16) -> Vec<Vec<LogState>> {
 }
 
 /// Durably creates a journal folder for each new shard. Each folder contains only a checkpoint.
-fn write(root: &Path, hands: Vec<Vec<LogState>>, damaged: &Damaged) -> io::Result<()> {
+fn write(root: &Path, hands: Vec<Vec<LogState>>, damaged: &DamageByPartition) -> io::Result<()> {
     fs::create_dir(root)?;
     fs::write(root.join(COUNT), hands.len().to_string())?;
     File::open(root.join(COUNT))?.sync_all()?;
@@ -319,7 +319,7 @@ mod tests {
             write(
                 &made,
                 deal((0..5).map(|index| log(1, index)).collect(), &Image::default(), 2),
-                &Damaged::new(),
+                &DamageByPartition::new(),
             )
             .unwrap();
             let step = |n: i32| {

@@ -34,23 +34,23 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const IN_FLIGHT_MAX: usize = 32;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Restored {
+pub struct MetadataRestoreReport {
     /// The names of the restored items, by kind.
     pub restored: BTreeMap<String, Vec<String>>,
     pub failures: Vec<String>,
 }
 
 /// An object to restore, such as a missing topic, together with the requests that create it.
-struct Item {
+struct RestoreItem {
     kind: &'static str,
     name: String,
     requests: Vec<Request>,
 }
 
 /// Restores `backup` into the cluster. Returns `None` if the node stops.
-pub async fn restore(backup: &Image, commands: &mpsc::Sender<Command>) -> Option<Restored> {
+pub async fn restore(backup: &Image, commands: &mpsc::Sender<Command>) -> Option<MetadataRestoreReport> {
     let (now, _) = ask(commands, |reply| Command::Metadata { reply }).await?;
-    let mut report = Restored::default();
+    let mut report = MetadataRestoreReport::default();
     let mut differences = Vec::new();
     let all = missing(backup, &now, &mut differences);
     let rounds: Vec<_> =
@@ -75,7 +75,7 @@ pub async fn restore(backup: &Image, commands: &mpsc::Sender<Command>) -> Option
     Some(report)
 }
 
-async fn create(item: &Item, commands: &mpsc::Sender<Command>) -> Option<Result<(), Refusal>> {
+async fn create(item: &RestoreItem, commands: &mpsc::Sender<Command>) -> Option<Result<(), Refusal>> {
     for request in item.requests.clone() {
         let result = match ask(commands, |reply| Command::Request { request, reply }).await? {
             Reply::CreateTopics(mut results) => results.pop()?.map(drop),
@@ -93,9 +93,9 @@ async fn create(item: &Item, commands: &mpsc::Sender<Command>) -> Option<Result<
     Some(Ok(()))
 }
 
-fn missing(backup: &Image, now: &Image, differences: &mut Vec<String>) -> Vec<Item> {
+fn missing(backup: &Image, now: &Image, differences: &mut Vec<String>) -> Vec<RestoreItem> {
     let mut items = Vec::new();
-    let mut add = |kind, name: &str, requests| items.push(Item { kind, name: name.into(), requests });
+    let mut add = |kind, name: &str, requests| items.push(RestoreItem { kind, name: name.into(), requests });
     for (key, value) in
         backup.cluster_config.iter().filter(|(key, value)| now.cluster_config.get(*key) != Some(value))
     {

@@ -2,15 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use highwater_services::wire::{ServiceDetails, Stage, Status};
+use highwater_services::wire::{ServiceDetails, ServiceReplicaStatus, ServiceStage};
 use highwater_shards::ids::NodeId;
 use serde::Serialize;
 
 /// One partition's leader, and the status of each replica that has answered.
-pub(crate) type Heard = (Option<NodeId>, BTreeMap<NodeId, Option<(Status, ServiceDetails)>>);
+pub(crate) type ReplicaStatuses =
+    (Option<NodeId>, BTreeMap<NodeId, Option<(ServiceReplicaStatus, ServiceDetails)>>);
 
 #[derive(Serialize)]
-pub(crate) struct Service {
+pub(crate) struct ServiceSummary {
     pub name: String,
     pub partitions: usize,
     /// The lowest version among the partitions.
@@ -22,11 +23,11 @@ pub(crate) struct Service {
     pub problems: Vec<String>,
     /// Names the replicas that still build their state.
     pub unready: Vec<String>,
-    pub replicas: Vec<Replica>,
+    pub replicas: Vec<ServiceReplicaRow>,
 }
 
 #[derive(Serialize)]
-pub(crate) struct Replica {
+pub(crate) struct ServiceReplicaRow {
     pub partition: u32,
     pub node: NodeId,
     pub leads: bool,
@@ -35,12 +36,12 @@ pub(crate) struct Replica {
     pub snapshot_age_ms: Option<i64>,
     /// The mean time for a record since the node started.
     pub apply_ns: Option<u64>,
-    pub status: Option<Status>,
+    pub status: Option<ServiceReplicaStatus>,
     pub details: Option<ServiceDetails>,
 }
 
-impl Service {
-    pub fn new(name: &str, partitions: Vec<Heard>, now_ms: i64) -> Self {
+impl ServiceSummary {
+    pub fn new(name: &str, partitions: Vec<ReplicaStatuses>, now_ms: i64) -> Self {
         let (count, mut replicas, mut problems) = (partitions.len(), Vec::new(), Vec::new());
         for (partition, (leader, heard)) in (0..).zip(partitions) {
             let furthest = heard.values().flatten().map(|(status, _)| status.applied).max().unwrap_or(0);
@@ -55,7 +56,7 @@ impl Service {
                 problems.extend(
                     of.and_then(|of| of.problem.clone()).filter(|problem| !problems.contains(problem)),
                 );
-                replicas.push(Replica {
+                replicas.push(ServiceReplicaRow {
                     partition,
                     node,
                     leads: leader == Some(node),
@@ -69,12 +70,16 @@ impl Service {
                 });
             }
         }
-        let running =
-            replicas.iter().filter_map(|of| of.status.as_ref()).filter(|of| of.stage == Stage::Running);
-        let is_unready = |of: &&Replica| {
-            of.status.as_ref().is_some_and(|of| matches!(of.stage, Stage::Loading | Stage::Replaying))
+        let running = replicas
+            .iter()
+            .filter_map(|of| of.status.as_ref())
+            .filter(|of| of.stage == ServiceStage::Running);
+        let is_unready = |of: &&ServiceReplicaRow| {
+            of.status
+                .as_ref()
+                .is_some_and(|of| matches!(of.stage, ServiceStage::Loading | ServiceStage::Replaying))
         };
-        let words = |of: &Replica| {
+        let words = |of: &ServiceReplicaRow| {
             format!("node {} still builds the state of service {name}:{}", of.node, of.partition)
         };
         Self {

@@ -7,7 +7,7 @@ use highwater_shards::ids::{NodeId, PartitionId};
 use highwater_shards::log::disk::FolderName;
 use serde::{Deserialize, Serialize};
 
-use super::silence::Silence;
+use super::silence::NoReportReason;
 use crate::metadata::image::Image;
 
 /// The end of a folder's name. A partition's own folder name precedes it.
@@ -20,18 +20,18 @@ pub const LISTED_MAX: usize = 1024;
 /// What the nodes have set aside.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Inventory {
+pub struct SetAsideInventory {
     /// Ordered by topic, partition and node.
-    pub folders: Vec<Folder>,
+    pub folders: Vec<SetAsideFolder>,
     /// The number of folders beyond [`LISTED_MAX`].
     pub unlisted: u64,
     /// The nodes whose folders are not known.
-    pub unknown: BTreeMap<NodeId, Silence>,
+    pub unknown: BTreeMap<NodeId, NoReportReason>,
 }
 
 /// What one node has set aside of one partition.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Folder {
+pub struct SetAsideFolder {
     /// `None` if the cluster has no topic with this id.
     pub topic: Option<String>,
     pub topic_id: String,
@@ -44,7 +44,7 @@ pub struct Folder {
 
 /// One node's answer.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Listing {
+pub struct SetAsideListing {
     /// The first folders, each with the size of its files.
     pub folders: Vec<(PartitionId, u64)>,
     pub total: u64,
@@ -52,7 +52,7 @@ pub struct Listing {
 
 /// A segment or an index in a folder.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Stored {
+pub struct SetAsideFile {
     pub name: String,
     pub bytes: u64,
     /// The time of the last change, in ns since 1970.
@@ -62,13 +62,13 @@ pub struct Stored {
 /// A request for the files of one folder. Nodes send it to each other, so new variants come last.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum FileOrder {
-    /// The answer is a list of [`Stored`], ordered by name.
+pub enum SetAsideRequest {
+    /// The answer is a list of [`SetAsideFile`], ordered by name.
     List,
     /// The answer is the next part of the file in Base64. It fails if the file has changed.
-    Read { file: Stored, position: u64 },
+    Read { file: SetAsideFile, position: u64 },
     /// Deletes the files unless one has changed, and the folder once it is empty.
-    Remove(Vec<Stored>),
+    Remove(Vec<SetAsideFile>),
 }
 
 /// Returns the partition whose records a folder of this name holds.
@@ -80,14 +80,14 @@ pub fn folder_of(partition: PartitionId) -> String {
     format!("{}{SUFFIX}", FolderName(partition))
 }
 
-impl Inventory {
-    pub fn of(image: &Image, answers: BTreeMap<NodeId, Result<Listing, Silence>>) -> Self {
+impl SetAsideInventory {
+    pub fn of(image: &Image, answers: BTreeMap<NodeId, Result<SetAsideListing, NoReportReason>>) -> Self {
         let mut all = Self::default();
         for (node, answer) in answers {
             match answer {
-                Ok(Listing { folders, total }) => {
+                Ok(SetAsideListing { folders, total }) => {
                     all.unlisted += total.saturating_sub(folders.len() as u64);
-                    all.folders.extend(folders.into_iter().map(|(id, bytes)| Folder {
+                    all.folders.extend(folders.into_iter().map(|(id, bytes)| SetAsideFolder {
                         topic: image.topic_by_id(id.topic).map(|topic| topic.name.to_string()),
                         topic_id: id.topic.to_string(),
                         partition: id.index.0,
@@ -104,7 +104,7 @@ impl Inventory {
     }
 }
 
-impl Folder {
+impl SetAsideFolder {
     /// Returns the topic's name, or its id if the cluster does not know it.
     pub fn topic_name(&self) -> &str {
         self.topic.as_deref().unwrap_or(&self.topic_id)

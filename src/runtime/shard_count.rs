@@ -9,12 +9,12 @@ const SHARD_DESCRIPTORS: u64 = 32;
 
 /// `None` means no limit.
 #[derive(Clone, Copy)]
-pub(super) struct Limits {
+pub(super) struct ProcessLimits {
     memory_bytes: Option<u64>,
     open_files: Option<u64>,
 }
 
-impl Limits {
+impl ProcessLimits {
     pub fn of_process() -> Self {
         // The start raises the soft limit to the hard one.
         Self { memory_bytes: memory_limit(), open_files: getrlimit(Resource::Nofile).maximum }
@@ -32,7 +32,7 @@ impl Limits {
 
 /// Plans the cores. If the default number of shards would exceed a limit, the node takes half as many as fit, which
 /// leaves the other half to partitions and clients.
-pub(super) fn plan(config: &Config, host: &Host, limits: Limits) -> Result<CorePlan, CoreError> {
+pub(super) fn plan(config: &Config, host: &Host, limits: ProcessLimits) -> Result<CorePlan, CoreError> {
     let plan = CorePlan::resolve(&config.cores, host)?;
     let by_memory = Memory::plan(config, limits.memory_bytes, 1).shards_max() as u64;
     let by_files = limits.open_files.unwrap_or(u64::MAX) / SHARD_DESCRIPTORS;
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     fn shards(config: &Config, cores: u16, mib: u64, open_files: Option<u64>) -> usize {
-        plan(config, &Host::of(cores), Limits { memory_bytes: Some(mib << 20), open_files })
+        plan(config, &Host::of(cores), ProcessLimits { memory_bytes: Some(mib << 20), open_files })
             .unwrap()
             .shards
             .len()

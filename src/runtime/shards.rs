@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use std::sync::Arc;
 
-use highwater_shards::handoff::{Arrival, Homes};
+use highwater_shards::handoff::{HandoffNote, ShardPlacements};
 use highwater_shards::ids::{PartitionId, ShardId};
 use highwater_shards::log::storage::budgets::Budgets;
 use highwater_shards::log::storage::claims::check_homes;
@@ -15,7 +15,7 @@ use highwater_shards::shard::{BoxedHost, Fairness, Shard, ShardConfig};
 use highwater_shards::tier::Histories;
 
 use super::data_dir::DataDir;
-use super::fronts::{Extensions, Fronts};
+use super::fronts::{Fronts, ShardExtensions};
 use super::{NodeError, homes, listeners};
 use crate::config::{Config, CorePlan, Memory, memory_limit};
 use crate::kafka::{Kafka, KafkaConfig};
@@ -36,8 +36,8 @@ pub(super) fn shard_setups(
     config: &Config,
     plan: &CorePlan,
     data_dir: &DataDir,
-    (image, arrivals): (&Image, &[(PartitionId, Arrival)]),
-    extensions: &Extensions,
+    (image, arrivals): (&Image, &[(PartitionId, HandoffNote)]),
+    extensions: &ShardExtensions,
 ) -> Result<Vec<ShardSetup<Shard<Fronts>>>, NodeError> {
     let count = plan.shards.len();
     let memory = Memory::plan(config, memory_limit(), count);
@@ -51,13 +51,13 @@ pub(super) fn shard_setups(
         file >> 20,
         (most * count as u64) >> 20
     );
-    let stored = Homes::new(image.local_shards().collect(), arrivals.iter().cloned().collect());
+    let stored = ShardPlacements::new(image.local_shards().collect(), arrivals.iter().cloned().collect());
     let replicas = |partition| {
         let own = image.partition(partition).filter(|state| state.replicas.contains(&config.cluster.node_id));
         own.map_or(0, |state| state.replicas.len())
     };
     let shards = u16::try_from(count).expect("the plan is bounded by its keys");
-    let homes = Arc::new(check_homes(stored, shards, &mut homes::Files(data_dir), replicas));
+    let homes = Arc::new(check_homes(stored, shards, &mut homes::DataDirReader(data_dir), replicas));
     let moves_partitions = count > 1 && config.cores.balance.unwrap_or(extensions.are_movable());
     let moves_clients = count > 1 && config.cores.balance != Some(false);
     let kafka = &config.kafka;

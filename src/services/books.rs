@@ -4,28 +4,28 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::emit::{Emitted, RECORD_BYTES_MAX, RefusedRecords};
-use crate::outbox::Outbox;
+use crate::emit::{EmittedRecord, RECORD_BYTES_MAX, RefusedRecords};
+use crate::outbox::ServiceOutbox;
 use crate::pushes::PushChannels;
-use crate::wire::{EmitRefusal, RefusedShipment, Target};
+use crate::wire::{EmitRefusal, OutboxTarget, RefusedShipment};
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Books {
+pub(crate) struct StepEffects {
     /// The log's time. It never goes back, whatever the leaders' clocks do.
     pub time_ms: i64,
     /// Zero until the first entry.
     pub version: u32,
-    pub timers: Timers,
-    pub partitions: BTreeMap<u32, Outbox>,
-    pub topics: BTreeMap<String, Outbox>,
+    pub timers: ServiceTimers,
+    pub partitions: BTreeMap<u32, ServiceOutbox>,
+    pub topics: BTreeMap<String, ServiceOutbox>,
     /// `None` for as long as the state fits into the first format of snapshots, which older releases read.
     #[serde(skip)]
-    pub extension: Option<BooksExtension>,
+    pub extension: Option<StepEffectsExtension>,
 }
 
 /// What the second format of snapshots adds.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct BooksExtension {
+pub(crate) struct StepEffectsExtension {
     pub channels: PushChannels,
     pub refused: RefusedRecords,
     /// The producer epoch for each topic that has refused a shipment.
@@ -34,8 +34,8 @@ pub(crate) struct BooksExtension {
     pub command_size: Option<(u32, u32)>,
 }
 
-impl Books {
-    pub fn extend(&mut self) -> &mut BooksExtension {
+impl StepEffects {
+    pub fn extend(&mut self) -> &mut StepEffectsExtension {
         self.extension.get_or_insert_default()
     }
 
@@ -48,14 +48,14 @@ impl Books {
     }
 
     pub fn is_consistent(&self) -> bool {
-        self.partitions.values().chain(self.topics.values()).all(Outbox::is_consistent)
+        self.partitions.values().chain(self.topics.values()).all(ServiceOutbox::is_consistent)
             && self
                 .extension
                 .as_ref()
                 .is_none_or(|of| of.channels.is_consistent() && of.refused.is_consistent())
     }
 
-    pub fn emit(&mut self, entry: u64, topic: &str, record: Emitted<'_>) {
+    pub fn emit(&mut self, entry: u64, topic: &str, record: EmittedRecord<'_>) {
         if record.bytes() > RECORD_BYTES_MAX {
             return self.extend().refused.add(topic, record, EmitRefusal::TooLarge);
         }
@@ -67,8 +67,9 @@ impl Books {
     }
 
     pub fn on_refused(&mut self, entry: u64, source: u32, shipment: &RefusedShipment) {
-        let is_meant =
-            |outbox: &&mut Outbox| (outbox.number, outbox.producer()) == (shipment.number, shipment.producer);
+        let is_meant = |outbox: &&mut ServiceOutbox| {
+            (outbox.number, outbox.producer()) == (shipment.number, shipment.producer)
+        };
         let Some(outbox) = self.topics.get_mut(&shipment.topic).filter(is_meant) else { return };
         let extension = self.extension.get_or_insert_default();
         outbox.split(entry, source, shipment, &mut extension.refused);
@@ -85,30 +86,33 @@ impl Books {
     pub fn release_refused(&mut self, entry: u64, is_retry: bool) {
         let refused = std::mem::take(&mut self.extend().refused);
         for record in refused.kept.iter().filter(|_| is_retry) {
-            Emitted::all(&record.items).for_each(|items| self.emit(entry, &record.topic, items));
+            EmittedRecord::all(&record.items).for_each(|items| self.emit(entry, &record.topic, items));
         }
     }
 
-    pub fn outbox(&mut self, to: &Target) -> Option<&mut Outbox> {
+    pub fn outbox(&mut self, to: &OutboxTarget) -> Option<&mut ServiceOutbox> {
         match to {
-            Target::Partition(index) => self.partitions.get_mut(index),
-            Target::Topic(name) => self.topics.get_mut(name),
+            OutboxTarget::Partition(index) => self.partitions.get_mut(index),
+            OutboxTarget::Topic(name) => self.topics.get_mut(name),
         }
     }
 
     /// Returns the bytes that wait for other partitions, and those that wait for topics.
     pub fn unshipped_bytes(&self) -> (usize, usize) {
-        (self.partitions.values().map(Outbox::bytes).sum(), self.topics.values().map(Outbox::bytes).sum())
+        (
+            self.partitions.values().map(ServiceOutbox::bytes).sum(),
+            self.topics.values().map(ServiceOutbox::bytes).sum(),
+        )
     }
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Timers {
+pub(crate) struct ServiceTimers {
     by_id: BTreeMap<u64, i64>,
     by_time: BTreeSet<(i64, u64)>,
 }
 
-impl Timers {
+impl ServiceTimers {
     pub fn len(&self) -> usize {
         self.by_id.len()
     }

@@ -11,8 +11,14 @@ use highwater_shards::time::Instant;
 
 use crate::sessions::{IDLE_MS_MAX, WINDOW};
 use crate::wire::{
-    Calls, FULL_BYTES, ITEMS_MAX, Items, Request, RequestItems, Response, SessionId, TypeSizes,
-    UNKNOWN_REQUEST, Void,
+    CallGroupHeader, CallerSessionId, FULL_BYTES, ITEMS_MAX, ItemIter, NoAnswerReason, RequestItems,
+    ServiceRequest, ServiceResponse, TypeSizes, UNKNOWN_REQUEST,
+};
+
+// The names that released versions have for these types.
+#[doc(hidden)]
+pub use self::{
+    CallGroupError as Failed, CallGroupErrorKind as Why, CallMode as Mode, PartitionCaller as Caller,
 };
 
 /// A group that is not full waits while so many are in flight.
@@ -23,14 +29,14 @@ const BACKOFF_MAX: Duration = Duration::from_millis(50);
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// A client gives its session up well before the partition does. It could not tell an eviction from a lost answer.
 const IDLE_MAX: Duration = Duration::from_millis(IDLE_MS_MAX as u64 / 2);
-/// Stands for the number of a group in the token of [`Request::Open`].
+/// Stands for the number of a group in the token of [`ServiceRequest::Open`].
 const OPENING: u32 = (1 << 16) - 1;
 /// With this, a token has 44 bits.
 const ROUNDS: u32 = 1 << 28;
 
-/// What a [`Caller`] sends.
+/// What a [`PartitionCaller`] sends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Mode {
+pub enum CallMode {
     /// Commands.
     Calls,
     /// Linearizable queries.
@@ -41,9 +47,9 @@ pub enum Mode {
 
 /// Why a group has no answers.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Failed {
+pub struct CallGroupError {
     /// What has happened.
-    pub why: Why,
+    pub why: CallGroupErrorKind,
     /// The same in words.
     pub words: String,
     /// Whether its commands may take effect all the same.
@@ -52,19 +58,19 @@ pub struct Failed {
     pub answered: Bytes,
 }
 
-/// The kinds of [`Failed`].
+/// The kinds of [`CallGroupError`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[expect(missing_docs, reason = "as in `Response`")]
-pub enum Why {
+pub enum CallGroupErrorKind {
     TimedOut,
     Evicted,
     Refused,
     Stopped,
 }
 
-impl Void {
+impl NoAnswerReason {
     /// Returns the failure of the one command or query that has this in place of an answer.
-    pub fn failed(self) -> Failed {
+    pub fn failed(self) -> CallGroupError {
         let (words, is_doubtful) = match self {
             Self::Unreadable => {
                 ("the service cannot read this, or has not reached the version that knows it", false)
@@ -76,11 +82,16 @@ impl Void {
                 true,
             ),
         };
-        Failed { why: Why::Refused, words: words.into(), is_doubtful, answered: Bytes::new() }
+        CallGroupError {
+            why: CallGroupErrorKind::Refused,
+            words: words.into(),
+            is_doubtful,
+            answered: Bytes::new(),
+        }
     }
 }
 
-struct Group<T> {
+struct CallGroup<T> {
     ticket: T,
     items: Vec<u8>,
     count: usize,
@@ -92,24 +103,24 @@ struct Group<T> {
     parts: Vec<u8>,
 }
 
-impl<T> Group<T> {
+impl<T> CallGroup<T> {
     fn is_full(&self) -> bool {
         self.count == ITEMS_MAX || self.items.len() >= FULL_BYTES
     }
 }
 
 /// `T` is what the driver needs to tell a group's callers of its end.
-pub struct Caller<T> {
-    mode: Mode,
+pub struct PartitionCaller<T> {
+    mode: CallMode,
     sizes: Option<TypeSizes>,
-    /// Whether the node of this round has a release without [`Request::Typed`].
+    /// Whether the node of this round has a release without [`ServiceRequest::Typed`].
     is_node_older: bool,
     nonce: u64,
     timeout: Duration,
-    session: Option<SessionId>,
+    session: Option<CallerSessionId>,
     is_opening: bool,
     /// The groups without an end, and the number of the first.
-    groups: VecDeque<Group<T>>,
+    groups: VecDeque<CallGroup<T>>,
     number: u64,
     /// How many of them were sent in this round. Responses to earlier rounds are ignored.
     sent: usize,
@@ -121,12 +132,12 @@ pub struct Caller<T> {
     bytes: usize,
     /// An earlier group's buffer.
     spare: Vec<u8>,
-    ended: VecDeque<(T, Result<Bytes, Failed>)>,
+    ended: VecDeque<(T, Result<Bytes, CallGroupError>)>,
 }
 
-impl<T> Caller<T> {
+impl<T> PartitionCaller<T> {
     /// `nonce` must be random. A group fails if it has no answers after `timeout`.
-    pub fn new(mode: Mode, nonce: u64, timeout: Duration) -> Self {
+    pub fn new(mode: CallMode, nonce: u64, timeout: Duration) -> Self {
         Self {
             mode,
             sizes: None,
@@ -184,7 +195,7 @@ impl<T> Caller<T> {
                 self.forget_session();
             }
             let items = std::mem::take(&mut self.spare);
-            self.groups.push_back(Group {
+            self.groups.push_back(CallGroup {
                 ticket,
                 items,
                 count: 0,
@@ -232,15 +243,18 @@ impl<T> Caller<T> {
             return None;
         }
         let sizes = self.sizes.filter(|_| !self.is_node_older);
-        let calls =
-            |session| Calls { session, number: self.number + self.sent as u64, answered_below: self.number };
+        let calls = |session| CallGroupHeader {
+            session,
+            number: self.number + self.sent as u64,
+            answered_below: self.number,
+        };
         let request = match (self.mode, self.session) {
-            (Mode::Calls, Some(session)) => Request::Calls(calls(session)),
-            (Mode::Calls, None) if std::mem::replace(&mut self.is_opening, true) => return None,
-            (Mode::Calls, None) => {
-                return Some((token(OPENING), Request::Open(self.nonce).encode_typed(sizes, &[])));
+            (CallMode::Calls, Some(session)) => ServiceRequest::Calls(calls(session)),
+            (CallMode::Calls, None) if std::mem::replace(&mut self.is_opening, true) => return None,
+            (CallMode::Calls, None) => {
+                return Some((token(OPENING), ServiceRequest::Open(self.nonce).encode_typed(sizes, &[])));
             }
-            (mode, _) => Request::Queries { is_stale: mode == Mode::Stale },
+            (mode, _) => ServiceRequest::Queries { is_stale: mode == CallMode::Stale },
         };
         let group = self.groups.get_mut(self.sent)?;
         if self.sent >= if group.is_full() || group.sends > 0 { WINDOW } else { EAGER } {
@@ -252,8 +266,8 @@ impl<T> Caller<T> {
         Some((token(number as u32), request.encode_typed(sizes, &group.items)))
     }
 
-    /// Handles a response. A driver that cannot deliver a request makes up a [`Response::Again`].
-    pub fn on_response(&mut self, now: Instant, token: u64, (response, items): (Response, Bytes)) {
+    /// Handles a response. A driver that cannot deliver a request makes up a [`ServiceResponse::Again`].
+    pub fn on_response(&mut self, now: Instant, token: u64, (response, items): (ServiceResponse, Bytes)) {
         if (token >> 16) as u32 != self.round {
             return;
         }
@@ -261,9 +275,9 @@ impl<T> Caller<T> {
         let opening = u64::from(OPENING);
         let position = ((u64::from(token as u16) + opening - self.number % opening) % opening) as usize;
         match response {
-            Response::Opened(session) => (self.session, self.is_opening) = (Some(session), false),
-            Response::Done | Response::Part if position < self.sent => {
-                self.groups[position].answers = Some((items, response == Response::Part));
+            ServiceResponse::Opened(session) => (self.session, self.is_opening) = (Some(session), false),
+            ServiceResponse::Done | ServiceResponse::Part if position < self.sent => {
+                self.groups[position].answers = Some((items, response == ServiceResponse::Part));
                 while let Some((answers, is_part)) = self.groups.front_mut().and_then(|first| first.answers.take()) {
                     if is_part {
                         self.on_part(&answers);
@@ -276,22 +290,22 @@ impl<T> Caller<T> {
                 self.obstacle.clear();
             }
             // The first group was not applied, so no later one was.
-            Response::Evicted if position == 0 && self.groups.front().is_some_and(|first| first.sends == 1) => {
+            ServiceResponse::Evicted if position == 0 && self.groups.front().is_some_and(|first| first.sends == 1) => {
                 self.groups.iter_mut().for_each(|group| group.sends = 0);
                 self.forget_session();
             }
-            Response::Evicted if position == 0 => self.fail_sent(
-                Why::Evicted,
+            ServiceResponse::Evicted if position == 0 => self.fail_sent(
+                CallGroupErrorKind::Evicted,
                 "the partition has ended this client's session, because it has too many or this one was away too long",
             ),
-            Response::Refused(words) if words == UNKNOWN_REQUEST && !self.is_node_older => {
+            ServiceResponse::Refused(words) if words == UNKNOWN_REQUEST && !self.is_node_older => {
                 self.begin_round();
                 self.is_node_older = true;
             }
-            Response::Refused(words) => self.fail_sent(Why::Refused, &words),
-            Response::Stopped(words) => self.fail_sent(Why::Stopped, &words),
+            ServiceResponse::Refused(words) => self.fail_sent(CallGroupErrorKind::Refused, &words),
+            ServiceResponse::Stopped(words) => self.fail_sent(CallGroupErrorKind::Stopped, &words),
             other => {
-                if let Response::Again(words) = other {
+                if let ServiceResponse::Again(words) = other {
                     self.obstacle = words;
                 }
                 self.begin_round();
@@ -305,7 +319,7 @@ impl<T> Caller<T> {
     fn on_part(&mut self, answers: &[u8]) {
         let first = &mut self.groups[0];
         let mut left = RequestItems(&first.items);
-        left.by_ref().take(Items(answers).count()).for_each(drop);
+        left.by_ref().take(ItemIter(answers).count()).for_each(drop);
         let answered_bytes = first.items.len() - left.0.len();
         first.items.drain(..answered_bytes);
         first.parts.extend_from_slice(answers);
@@ -339,7 +353,10 @@ impl<T> Caller<T> {
         while self.groups.front().is_some_and(|first| first.since + self.timeout <= now) {
             let obstacle =
                 if self.obstacle.is_empty() { "its leader does not answer" } else { &self.obstacle };
-            self.fail_sent(Why::TimedOut, &format!("no answer within {:?}: {obstacle}", self.timeout));
+            self.fail_sent(
+                CallGroupErrorKind::TimedOut,
+                &format!("no answer within {:?}: {obstacle}", self.timeout),
+            );
         }
         if self.rests_until.take_if(|until| *until <= now).is_some() || self.heard + SILENCE_MAX <= now {
             self.heard = now;
@@ -348,19 +365,24 @@ impl<T> Caller<T> {
     }
 
     /// Fails the first group and all that were sent. Nobody knows the session's next number then, so it is given up.
-    fn fail_sent(&mut self, why: Why, words: &str) {
+    fn fail_sent(&mut self, why: CallGroupErrorKind, words: &str) {
         let count = self.groups.iter().filter(|group| group.sends > 0).count().max(1).min(self.groups.len());
         for _ in 0..count {
             let sends = self.groups[0].sends;
-            let is_doubtful =
-                self.mode == Mode::Calls && sends > u32::from(why == Why::Refused && count == 1);
-            self.end_first(Err(Failed { why, words: words.to_owned(), is_doubtful, answered: Bytes::new() }));
+            let is_doubtful = self.mode == CallMode::Calls
+                && sends > u32::from(why == CallGroupErrorKind::Refused && count == 1);
+            self.end_first(Err(CallGroupError {
+                why,
+                words: words.to_owned(),
+                is_doubtful,
+                answered: Bytes::new(),
+            }));
         }
         self.forget_session();
     }
 
     /// Fails every group.
-    pub fn fail_all(&mut self, why: Why, words: &str) {
+    pub fn fail_all(&mut self, why: CallGroupErrorKind, words: &str) {
         while !self.groups.is_empty() {
             self.fail_sent(why, words);
         }
@@ -371,15 +393,15 @@ impl<T> Caller<T> {
         self.begin_round();
     }
 
-    fn end_first(&mut self, outcome: Result<Bytes, Failed>) {
-        let Some(Group { ticket, mut items, mut parts, .. }) = self.groups.pop_front() else { return };
+    fn end_first(&mut self, outcome: Result<Bytes, CallGroupError>) {
+        let Some(CallGroup { ticket, mut items, mut parts, .. }) = self.groups.pop_front() else { return };
         let outcome = match outcome {
             _ if parts.is_empty() => outcome,
             Ok(last) => {
                 parts.extend_from_slice(&last);
                 Ok(parts.into())
             }
-            Err(failed) => Err(Failed { answered: parts.into(), ..failed }),
+            Err(failed) => Err(CallGroupError { answered: parts.into(), ..failed }),
         };
         self.bytes -= items.len();
         items.clear();
@@ -388,7 +410,7 @@ impl<T> Caller<T> {
     }
 
     /// Returns the next group that has ended, with the items of its answers.
-    pub fn poll_ended(&mut self) -> Option<(T, Result<Bytes, Failed>)> {
+    pub fn poll_ended(&mut self) -> Option<(T, Result<Bytes, CallGroupError>)> {
         self.ended.pop_front()
     }
 }

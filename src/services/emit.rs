@@ -9,7 +9,7 @@ use std::fmt;
 use highwater_shards::batch::BatchWriter;
 use serde::{Deserialize, Serialize};
 
-use crate::wire::{EmitRefusal, Items, put_item};
+use crate::wire::{EmitRefusal, ItemIter, put_item};
 
 /// A larger record is refused without asking its topic.
 pub(crate) const RECORD_BYTES_MAX: usize = 1 << 20;
@@ -72,11 +72,11 @@ impl<'a> Emit<'a> {
 
 /// The three items of a record.
 #[derive(Clone, Copy)]
-pub(crate) struct Emitted<'a>(pub [&'a [u8]; 3]);
+pub(crate) struct EmittedRecord<'a>(pub [&'a [u8]; 3]);
 
-impl<'a> Emitted<'a> {
+impl<'a> EmittedRecord<'a> {
     pub fn all(items: &'a [u8]) -> impl Iterator<Item = Self> {
-        let mut items = Items(items).flatten();
+        let mut items = ItemIter(items).flatten();
         std::iter::from_fn(move || Some(Self([items.next()?, items.next()?, items.next()?])))
     }
 
@@ -91,7 +91,7 @@ impl<'a> Emitted<'a> {
     }
 
     pub fn partition(self) -> Option<u32> {
-        let index = Items(self.0[0].get(8..)?).next()?.ok()?;
+        let index = ItemIter(self.0[0].get(8..)?).next()?.ok()?;
         index.try_into().ok().map(u32::from_le_bytes)
     }
 
@@ -103,7 +103,7 @@ impl<'a> Emitted<'a> {
     pub fn write(self, batch: &mut BatchWriter, timestamp: impl Fn(i64) -> i64) {
         let [head, _, value] = self.0;
         let (time, more) = head.split_first_chunk().unwrap_or((&[0; 8], &[]));
-        let mut items = Items(more).flatten().skip(1);
+        let mut items = ItemIter(more).flatten().skip(1);
         let has_value = items.next().is_none_or(|flag| !flag.is_empty());
         let headers = Vec::from_iter(std::iter::from_fn(|| Some((items.next()?, items.next()))));
         let value = has_value.then_some(value);
@@ -126,7 +126,9 @@ impl RefusedRecord {
 
 impl fmt::Display for RefusedRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Some(Emitted([_, key, value])) = Emitted::all(&self.items).next() else { return Ok(()) };
+        let Some(EmittedRecord([_, key, value])) = EmittedRecord::all(&self.items).next() else {
+            return Ok(());
+        };
         let [topic, name] =
             [self.topic.as_bytes(), key].map(|all| all[..all.len().min(NAMED_BYTES_MAX)].escape_ascii());
         let why = match self.why {
@@ -152,8 +154,8 @@ impl RefusedRecords {
         self.bytes == self.kept.iter().map(RefusedRecord::bytes).sum::<usize>()
     }
 
-    pub fn add(&mut self, topic: &str, record: Emitted<'_>, why: EmitRefusal) {
-        let record = RefusedRecord { topic: topic.to_owned(), items: Emitted::join(&[record]), why };
+    pub fn add(&mut self, topic: &str, record: EmittedRecord<'_>, why: EmitRefusal) {
+        let record = RefusedRecord { topic: topic.to_owned(), items: EmittedRecord::join(&[record]), why };
         self.bytes += record.bytes();
         while self.bytes > REFUSED_BYTES_MAX
             && let Some(oldest) = self.kept.pop_front()

@@ -33,13 +33,13 @@ impl<K: Key + ?Sized> Key for &K {
 /// Returns a key that chooses the partition with this index.
 pub fn partition(index: u32) -> impl Key + Copy {
     #[derive(Clone, Copy)]
-    struct Index(u32);
-    impl Key for Index {
+    struct ExplicitPartition(u32);
+    impl Key for ExplicitPartition {
         fn partition(&self, _: u32) -> u32 {
             self.0
         }
     }
-    Index(index)
+    ExplicitPartition(index)
 }
 
 /// Returns the partition for `key`, in `0..partitions`.

@@ -1,6 +1,6 @@
 //! Replicated services: a program's deterministic state machine on each replica of each partition of a topic.
 //!
-//! Nothing here does I/O. A [`replica::Replica`] runs on the core that owns its partition, and a [`caller::Caller`] in
+//! Nothing here does I/O. A [`replica::ServiceReplica`] runs on the core that owns its partition, and a [`caller::PartitionCaller`] in
 //! each client. Both ask their driver for operations on logs, so [`testing`] runs the same code as a node does.
 //!
 //! - Everything that changes a state is an entry of the partition's log, and takes effect when it is applied. An entry

@@ -11,7 +11,7 @@ use highwater_shards::batch::{Attributes, BatchProducer, BatchWriter};
 use highwater_shards::ids::{ProducerEpoch, ProducerId, Sequence};
 use serde::{Deserialize, Serialize};
 
-use crate::emit::{Emitted, RefusedRecords};
+use crate::emit::{EmittedRecord, RefusedRecords};
 use crate::keys::of_key;
 use crate::wire::{EmitRefusal, FULL_BYTES, ITEMS_MAX, RefusedShipment, put_item};
 
@@ -19,7 +19,7 @@ use crate::wire::{EmitRefusal, FULL_BYTES, ITEMS_MAX, RefusedShipment, put_item}
 const PIECES: usize = 4;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Outbox {
+pub(crate) struct ServiceOutbox {
     /// The number of the first shipment.
     pub number: u64,
     /// The items of each shipment, and how many they are.
@@ -27,18 +27,18 @@ pub(crate) struct Outbox {
     /// The offset of the entry that has made the first shipment the first. Later entries add nothing to it.
     first_since: u64,
     bytes: usize,
-    pub route: Option<Route>,
+    pub route: Option<OutboxRoute>,
 }
 
 /// How shipments to a topic become batches of an idempotent producer.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Route {
+pub(crate) struct OutboxRoute {
     pub producer: u64,
     /// The next sequence number in each partition of the topic.
     pub sequences: Vec<u32>,
 }
 
-impl Outbox {
+impl ServiceOutbox {
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -74,15 +74,15 @@ impl Outbox {
     }
 
     /// Returns a record's partition. Without a key it depends on `source`, which keeps the order of such records.
-    fn partition_of(&self, record: Emitted<'_>, source: u32) -> Option<u32> {
+    fn partition_of(&self, record: EmittedRecord<'_>, source: u32) -> Option<u32> {
         let count = Some(self.route.as_ref()?.sequences.len() as u32).filter(|count| *count > 0)?;
         let by_key = || record.key().map_or(source, |key| of_key(key, count));
         Some(record.partition().unwrap_or_else(by_key) % count)
     }
 
     /// Returns the first shipment's records with their partitions.
-    fn records(&self, source: u32) -> impl Iterator<Item = (u32, Emitted<'_>)> {
-        Emitted::all(self.first().unwrap_or_default())
+    fn records(&self, source: u32) -> impl Iterator<Item = (u32, EmittedRecord<'_>)> {
+        EmittedRecord::all(self.first().unwrap_or_default())
             .map_while(move |record| Some((self.partition_of(record, source)?, record)))
     }
 
@@ -97,11 +97,11 @@ impl Outbox {
     ) {
         let Some((items, _)) = self.shipments.pop_front() else { return };
         (self.number, self.first_since, self.bytes) = (self.number + 1, entry, self.bytes - items.len());
-        let mut batches = BTreeMap::<u32, Vec<Emitted<'_>>>::new();
-        for record in Emitted::all(&items) {
+        let mut batches = BTreeMap::<u32, Vec<EmittedRecord<'_>>>::new();
+        for record in EmittedRecord::all(&items) {
             batches.entry(self.partition_of(record, source).unwrap_or(0)).or_default().push(record);
         }
-        let mut pieces: [Vec<Emitted<'_>>; PIECES] = Default::default();
+        let mut pieces: [Vec<EmittedRecord<'_>>; PIECES] = Default::default();
         for (partition, batch) in batches {
             let Some(&why) = shipment.batches.get(&partition) else { continue };
             for (at, record) in batch.iter().enumerate() {
@@ -114,7 +114,7 @@ impl Outbox {
             }
         }
         for piece in pieces.iter().rev().filter(|piece| !piece.is_empty()) {
-            let items = Emitted::join(piece);
+            let items = EmittedRecord::join(piece);
             self.bytes += items.len();
             self.shipments.push_front((items, piece.len()));
         }
@@ -143,7 +143,7 @@ impl Outbox {
         let reached: Vec<u32> = self.records(source).map(|(partition, ..)| partition).collect();
         let Some((bytes, _)) = self.shipments.pop_front() else { return };
         (self.number, self.first_since, self.bytes) = (number + 1, entry, self.bytes - bytes.len());
-        if let Some(Route { sequences, .. }) = &mut self.route {
+        if let Some(OutboxRoute { sequences, .. }) = &mut self.route {
             for partition in reached {
                 let sequence = &mut sequences[partition as usize];
                 *sequence = (*sequence + 1) & i32::MAX as u32;
@@ -155,7 +155,7 @@ impl Outbox {
     pub fn on_route(&mut self, number: u64, old: Option<u64>, producer: u64, partitions: u32) {
         if number == self.number && old == self.producer() {
             let sequences = vec![0; PARTITIONS_PER_TOPIC_MAX.min(partitions as usize)];
-            self.route = Some(Route { producer, sequences });
+            self.route = Some(OutboxRoute { producer, sequences });
         }
     }
 }

@@ -11,12 +11,16 @@ use rkyv::Archived;
 use rkyv::util::AlignedVec;
 use siphasher::sip::SipHasher13;
 
-use crate::books::Books;
-use crate::emit::{Emit, Emitted};
+use crate::books::StepEffects;
+use crate::emit::{Emit, EmittedRecord};
 use crate::keys::Key;
 use crate::message::{BYTES_MAX, Message, REPLY_BYTES_MAX, Reply};
 use crate::pushes::Address;
 use crate::wire::TypeSizes;
+
+// The name that released versions have for this type.
+#[doc(hidden)]
+pub use self::ServiceProgram as Program;
 
 /// A deterministic state machine. Every replica of every partition of the service's topic has one.
 ///
@@ -99,7 +103,7 @@ pub trait Lookup: Service {
 
 /// Lets the engine, which knows only a [`Service`], call its [`Lookup`].
 #[non_exhaustive]
-pub struct LookupFn<S>(fn(&S, &mut Turn, &[u8]) -> bool);
+pub struct LookupFn<S>(fn(&S, &mut StepContext, &[u8]) -> bool);
 
 impl<S: Lookup> LookupFn<S> {
     /// Returns the value for [`Service::LOOKUP`].
@@ -126,8 +130,8 @@ impl TypeSizes {
 /// What a service may know and do while it applies a command or handles a timer.
 #[non_exhaustive]
 pub struct Step<'a, S> {
-    books: &'a mut Books,
-    turn: &'a mut Turn,
+    books: &'a mut StepEffects,
+    turn: &'a mut StepContext,
     service: PhantomData<S>,
 }
 
@@ -184,7 +188,7 @@ impl<S: Service> Step<'_, S> {
     /// Like [`Self::send`], but returns `false` and sends nothing where that panics.
     #[must_use]
     pub fn try_send(&mut self, key: impl Key, command: &S::Command) -> bool {
-        let Turn { partitions, entry, encoded, digest, .. } = self.turn;
+        let StepContext { partitions, entry, encoded, digest, .. } = self.turn;
         let to = key.partition(*partitions);
         command.encode(encoded);
         if to >= *partitions || encoded.len() > BYTES_MAX {
@@ -215,7 +219,7 @@ impl<S: Service> Step<'_, S> {
         }
         let value = value.unwrap_or_default();
         self.turn.note(&[topic.as_bytes(), key, value]);
-        self.books.emit(self.turn.entry, topic, Emitted([head, key, value]));
+        self.books.emit(self.turn.entry, topic, EmittedRecord([head, key, value]));
     }
 
     /// Whether this partition can push to the address. If so, [`Service::closed`] is still to come for it. Ask before you
@@ -233,7 +237,7 @@ impl<S: Service> Step<'_, S> {
         if !self.is_open(to) {
             return false;
         }
-        let Turn { entry, encoded, digest, .. } = self.turn;
+        let StepContext { entry, encoded, digest, .. } = self.turn;
         push.encode(encoded);
         if encoded.len() > REPLY_BYTES_MAX {
             return false;
@@ -248,7 +252,7 @@ impl<S: Service> Step<'_, S> {
 
 /// The context and the buffers of the step that runs.
 #[derive(Debug, Default)]
-pub(crate) struct Turn {
+pub(crate) struct StepContext {
     pub index: u32,
     pub partitions: u32,
     /// The offsets of the entry and of its current record.
@@ -261,25 +265,25 @@ pub(crate) struct Turn {
     pub aligned: AlignedVec,
 }
 
-impl Turn {
+impl StepContext {
     fn note(&mut self, parts: &[&[u8]]) {
         parts.iter().for_each(|part| self.digest.write(part));
     }
 }
 
 /// A service without its types. `apply` and `query` return whether they could read their bytes.
-pub(crate) trait Machine: Any + Send {
-    fn apply(&mut self, books: &mut Books, turn: &mut Turn, command: &[u8]) -> bool;
-    fn query(&self, turn: &mut Turn, query: &[u8]) -> bool;
-    fn look_up(&self, turn: &mut Turn, request: &[u8]) -> bool;
-    fn closed(&mut self, books: &mut Books, turn: &mut Turn, address: Address);
+pub(crate) trait ErasedService: Any + Send {
+    fn apply(&mut self, books: &mut StepEffects, turn: &mut StepContext, command: &[u8]) -> bool;
+    fn query(&self, turn: &mut StepContext, query: &[u8]) -> bool;
+    fn look_up(&self, turn: &mut StepContext, request: &[u8]) -> bool;
+    fn closed(&mut self, books: &mut StepEffects, turn: &mut StepContext, address: Address);
     fn describe(&self) -> (Vec<(&'static str, f64)>, String);
-    fn timer(&mut self, books: &mut Books, turn: &mut Turn, id: u64);
+    fn timer(&mut self, books: &mut StepEffects, turn: &mut StepContext, id: u64);
     fn save(&self, version: u32, out: &mut dyn Write) -> io::Result<()>;
 }
 
-impl<S: Service> Machine for S {
-    fn apply(&mut self, books: &mut Books, turn: &mut Turn, command: &[u8]) -> bool {
+impl<S: Service> ErasedService for S {
+    fn apply(&mut self, books: &mut StepEffects, turn: &mut StepContext, command: &[u8]) -> bool {
         let mut aligned = std::mem::take(&mut turn.aligned);
         let Some(command) = S::Command::view(command, &mut aligned) else { return false };
         Service::apply(self, &mut Step { books, turn, service: PhantomData }, command)
@@ -288,16 +292,16 @@ impl<S: Service> Machine for S {
         true
     }
 
-    fn query(&self, turn: &mut Turn, query: &[u8]) -> bool {
+    fn query(&self, turn: &mut StepContext, query: &[u8]) -> bool {
         let query = S::Query::view(query, &mut turn.aligned);
         query.map(|query| Service::query(self, query).encode(&mut turn.encoded)).is_some()
     }
 
-    fn look_up(&self, turn: &mut Turn, request: &[u8]) -> bool {
+    fn look_up(&self, turn: &mut StepContext, request: &[u8]) -> bool {
         S::LOOKUP.is_some_and(|LookupFn(look_up)| look_up(self, turn, request))
     }
 
-    fn closed(&mut self, books: &mut Books, turn: &mut Turn, address: Address) {
+    fn closed(&mut self, books: &mut StepEffects, turn: &mut StepContext, address: Address) {
         Service::closed(self, &mut Step { books, turn, service: PhantomData }, address);
     }
 
@@ -305,7 +309,7 @@ impl<S: Service> Machine for S {
         (self.gauges(), self.status_line())
     }
 
-    fn timer(&mut self, books: &mut Books, turn: &mut Turn, id: u64) {
+    fn timer(&mut self, books: &mut StepEffects, turn: &mut StepContext, id: u64) {
         Service::timer(self, &mut Step { books, turn, service: PhantomData }, id);
     }
 
@@ -322,23 +326,23 @@ pub(crate) fn guarded<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     })
 }
 
-type Load = fn(u32, &mut dyn Read) -> io::Result<Box<dyn Machine>>;
+type LoadServiceFn = fn(u32, &mut dyn Read) -> io::Result<Box<dyn ErasedService>>;
 
 /// What all replicas of a service on one node share.
-pub struct Program {
+pub struct ServiceProgram {
     pub(crate) name: String,
     pub(crate) version: u32,
     pub(crate) snapshot_bytes: u64,
     pub(crate) upgrades_itself: bool,
     pub(crate) address_timeout: Duration,
     pub(crate) sizes: TypeSizes,
-    pub(crate) make: Box<dyn Fn() -> Box<dyn Machine> + Send + Sync>,
-    pub(crate) load: Load,
+    pub(crate) make: Box<dyn Fn() -> Box<dyn ErasedService> + Send + Sync>,
+    pub(crate) load: LoadServiceFn,
     /// Returns the version that a command needs, or `None` if it is malformed.
     pub(crate) since: fn(&[u8], &mut AlignedVec) -> Option<u32>,
 }
 
-impl Program {
+impl ServiceProgram {
     /// Returns [`Service::VERSION`].
     pub fn version(&self) -> u32 {
         self.version

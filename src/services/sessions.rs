@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::wire::{Calls, Response, SessionId};
+use crate::wire::{CallGroupHeader, CallerSessionId, ServiceResponse};
 
 const SESSIONS_MAX: usize = 4096;
 const ANSWER_BYTES_MAX: usize = 16 << 20;
@@ -17,15 +17,15 @@ pub(crate) const IDLE_MS_MAX: i64 = 600_000;
 pub(crate) const WINDOW: usize = 8;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Sessions {
-    by_id: BTreeMap<SessionId, Session>,
+pub(crate) struct CallerSessions {
+    by_id: BTreeMap<CallerSessionId, CallerSession>,
     /// The log's time and the session, by the offset of its last entry.
-    by_use: BTreeMap<u64, (i64, SessionId)>,
+    by_use: BTreeMap<u64, (i64, CallerSessionId)>,
     answer_bytes: usize,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Session {
+struct CallerSession {
     used_at: u64,
     /// The number of the next group.
     next: u64,
@@ -33,7 +33,7 @@ struct Session {
     responses: VecDeque<Bytes>,
 }
 
-impl Sessions {
+impl CallerSessions {
     pub fn len(&self) -> usize {
         self.by_id.len()
     }
@@ -44,29 +44,31 @@ impl Sessions {
             && self.by_use.iter().all(|(at, (_, id))| self.by_id.get(id).is_some_and(|of| of.used_at == *at))
     }
 
-    pub fn open(&mut self, id: SessionId, time_ms: i64) {
-        self.by_id.insert(id, Session { used_at: id.offset, ..Session::default() });
+    pub fn open(&mut self, id: CallerSessionId, time_ms: i64) {
+        self.by_id.insert(id, CallerSession { used_at: id.offset, ..CallerSession::default() });
         self.by_use.insert(id.offset, (time_ms, id));
     }
 
     /// Returns the response to a group that must not be applied.
-    pub fn refusal(&self, calls: &Calls) -> Option<Bytes> {
-        let Some(session) = self.by_id.get(&calls.session) else { return Some(Response::Evicted.encode()) };
+    pub fn refusal(&self, calls: &CallGroupHeader) -> Option<Bytes> {
+        let Some(session) = self.by_id.get(&calls.session) else {
+            return Some(ServiceResponse::Evicted.encode());
+        };
         let kept = match session.next.checked_sub(calls.number) {
             Some(0) => return None,
             Some(age) => session.responses.iter().rev().nth(age as usize - 1).cloned(),
             None => None,
         };
         let kept = kept.filter(|response| !response.is_empty());
-        Some(kept.unwrap_or_else(|| Response::Again("earlier calls have not arrived".into()).encode()))
+        Some(kept.unwrap_or_else(|| ServiceResponse::Again("earlier calls have not arrived".into()).encode()))
     }
 
-    /// After a [`Response::Part`], the numbers of all groups that may be on their way are used up.
-    pub fn on_applied(&mut self, calls: &Calls, offset: u64, time_ms: i64, response: Bytes) {
+    /// After a [`ServiceResponse::Part`], the numbers of all groups that may be on their way are used up.
+    pub fn on_applied(&mut self, calls: &CallGroupHeader, offset: u64, time_ms: i64, response: Bytes) {
         let session = self.by_id.get_mut(&calls.session).expect("it was not refused");
         self.by_use.remove(&std::mem::replace(&mut session.used_at, offset));
         self.by_use.insert(offset, (time_ms, calls.session));
-        let voided = if Response::is_part(&response) { WINDOW - 1 } else { 0 };
+        let voided = if ServiceResponse::is_part(&response) { WINDOW - 1 } else { 0 };
         session.next += 1 + voided as u64;
         self.answer_bytes += response.len();
         session.responses.push_back(response);

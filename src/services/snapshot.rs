@@ -14,15 +14,19 @@ use highwater_shards::ids::Offset;
 use highwater_shards::mail::ReadOut;
 use serde::{Deserialize, Serialize};
 
-use crate::service::Program;
-use crate::state::State;
-use crate::wire::{Saved, put, records};
+use crate::service::ServiceProgram;
+use crate::state::ServiceState;
+use crate::wire::{SnapshotReport, put, records};
+
+// The names that released versions have for these types.
+#[doc(hidden)]
+pub use self::{SnapshotLoad as Load, SnapshotPartition as Shelf, SnapshotSave as Save};
 
 /// A piece delays the other records of its disk and network by no more than it takes to write.
 const PIECE_BYTES: usize = 128 << 10;
 
 /// One partition of the topic of snapshots. Both methods wait for the leader, and repeat what fails for a while.
-pub trait Shelf {
+pub trait SnapshotPartition {
     /// Returns the batch's offset once it is committed.
     fn append(&mut self, batch: Bytes) -> io::Result<u64>;
     /// Reads from `offset` on, or from the oldest record if that is later.
@@ -31,7 +35,7 @@ pub trait Shelf {
 
 /// The key of a piece.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-struct Piece {
+struct SnapshotPieceKey {
     mark: u64,
     /// Attempts with the same mark and digest have the same pieces.
     digest: u64,
@@ -40,21 +44,21 @@ struct Piece {
 }
 
 /// A state that its replica has lent out to be saved.
-pub struct Save {
-    pub(crate) state: Box<State>,
+pub struct SnapshotSave {
+    pub(crate) state: Box<ServiceState>,
     /// Whether the snapshot is to be stored. Otherwise only its digest is wanted.
     pub is_stored: bool,
     /// Set when the replica needs its state back at once.
     pub(crate) is_called_off: Arc<AtomicBool>,
 }
 
-struct Digesting<'a> {
+struct DigestWriter<'a> {
     out: &'a mut dyn Write,
     digest: Digest,
     is_called_off: &'a AtomicBool,
 }
 
-impl Write for Digesting<'_> {
+impl Write for DigestWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.is_called_off.load(Ordering::Relaxed) {
             return Err(io::Error::other("this replica has become the leader"));
@@ -69,17 +73,17 @@ impl Write for Digesting<'_> {
     }
 }
 
-impl Save {
+impl SnapshotSave {
     /// Writes the snapshot to `out`, and gives the state back.
-    pub fn write(self, out: &mut dyn Write) -> (Box<State>, io::Result<Saved>) {
+    pub fn write(self, out: &mut dyn Write) -> (Box<ServiceState>, io::Result<SnapshotReport>) {
         let Self { state, is_called_off, .. } = self;
         let mut out =
-            Digesting { out, digest: Digest::new(CrcAlgorithm::Crc64Nvme), is_called_off: &is_called_off };
+            DigestWriter { out, digest: Digest::new(CrcAlgorithm::Crc64Nvme), is_called_off: &is_called_off };
         let mut buffered = io::BufWriter::with_capacity(PIECE_BYTES, &mut out);
         let written = state.save(&mut buffered).and_then(|()| buffered.flush());
         drop(buffered);
         let (mark, time_ms) = (state.own.next, state.own.books.time_ms);
-        let saved = Saved {
+        let saved = SnapshotReport {
             mark,
             time_ms,
             digest: out.digest.finalize(),
@@ -90,15 +94,20 @@ impl Save {
     }
 }
 
-/// Appends the snapshot that [`Save::write`] has written, and returns `saved` with its place.
-pub fn store(mut saved: Saved, written: &mut dyn Read, shelf: &mut dyn Shelf) -> io::Result<Saved> {
+/// Appends the snapshot that [`SnapshotSave::write`] has written, and returns `saved` with its place.
+pub fn store(
+    mut saved: SnapshotReport,
+    written: &mut dyn Read,
+    shelf: &mut dyn SnapshotPartition,
+) -> io::Result<SnapshotReport> {
     let (count, mut buffer) = (saved.bytes.div_ceil(PIECE_BYTES as u64), vec![0; PIECE_BYTES]);
     let mut digest = Digest::new(CrcAlgorithm::Crc64Nvme);
     for index in 0..count {
         let bytes = &mut buffer[..(saved.bytes - digest.get_amount()).min(PIECE_BYTES as u64) as usize];
         written.read_exact(bytes)?;
         digest.update(bytes);
-        let piece = Piece { mark: saved.mark, digest: saved.digest, index, is_last: index + 1 == count };
+        let piece =
+            SnapshotPieceKey { mark: saved.mark, digest: saved.digest, index, is_last: index + 1 == count };
         if piece.is_last && digest.finalize() != saved.digest {
             return Err(io::Error::other("its temporary file was damaged"));
         }
@@ -110,23 +119,23 @@ pub fn store(mut saved: Saved, written: &mut dyn Read, shelf: &mut dyn Shelf) ->
 }
 
 /// A request to load a snapshot.
-pub struct Load {
-    pub(crate) program: Arc<Program>,
+pub struct SnapshotLoad {
+    pub(crate) program: Arc<ServiceProgram>,
     /// The log has no entries before this offset.
     pub(crate) mark_min: u64,
 }
 
-impl Load {
+impl SnapshotLoad {
     /// Returns the state of the first whole snapshot from which the log leads on.
-    pub fn read(&self, shelf: &mut dyn Shelf) -> io::Result<Box<State>> {
-        let mut pieces = Pieces { shelf, next: Offset::ZERO, batches: Vec::new() };
+    pub fn read(&self, shelf: &mut dyn SnapshotPartition) -> io::Result<Box<ServiceState>> {
+        let mut pieces = SnapshotPieces { shelf, next: Offset::ZERO, batches: Vec::new() };
         let mut failure = None;
         while let Some((piece, left)) =
             pieces.find(|piece| piece.index == 0 && piece.mark >= self.mark_min)?
         {
             let after = pieces.next;
-            let mut reader = Reader { pieces: &mut pieces, piece, left };
-            let loaded = State::load(&self.program, &mut reader);
+            let mut reader = SnapshotPieceReader { pieces: &mut pieces, piece, left };
+            let loaded = ServiceState::load(&self.program, &mut reader);
             match loaded.and_then(|state| io::copy(&mut reader, &mut io::sink()).map(|_| state)) {
                 Ok(state) => return Ok(Box::new(state)),
                 Err(error) => failure = Some(error),
@@ -137,15 +146,18 @@ impl Load {
     }
 }
 
-struct Pieces<'a> {
-    shelf: &'a mut dyn Shelf,
+struct SnapshotPieces<'a> {
+    shelf: &'a mut dyn SnapshotPartition,
     next: Offset,
     /// The batches from `next` on that are read, the last one first.
     batches: Vec<Bytes>,
 }
 
-impl Pieces<'_> {
-    fn find(&mut self, is_wanted: impl Fn(&Piece) -> bool) -> io::Result<Option<(Piece, Bytes)>> {
+impl SnapshotPieces<'_> {
+    fn find(
+        &mut self,
+        is_wanted: impl Fn(&SnapshotPieceKey) -> bool,
+    ) -> io::Result<Option<(SnapshotPieceKey, Bytes)>> {
         loop {
             if self.batches.is_empty() {
                 self.batches = self.shelf.read(self.next)?.records;
@@ -164,16 +176,16 @@ impl Pieces<'_> {
     }
 }
 
-struct Reader<'a, 'b> {
-    pieces: &'a mut Pieces<'b>,
-    piece: Piece,
+struct SnapshotPieceReader<'a, 'b> {
+    pieces: &'a mut SnapshotPieces<'b>,
+    piece: SnapshotPieceKey,
     left: Bytes,
 }
 
-impl Read for Reader<'_, '_> {
+impl Read for SnapshotPieceReader<'_, '_> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         if self.left.is_empty() && !self.piece.is_last {
-            let Piece { mark, digest, index, .. } = self.piece;
+            let SnapshotPieceKey { mark, digest, index, .. } = self.piece;
             let next = self
                 .pieces
                 .find(|piece| (piece.mark, piece.digest, piece.index) == (mark, digest, index + 1))?;

@@ -9,15 +9,19 @@ use highwater_shards::batch::{BatchHeader, Record};
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
-use crate::books::Books;
+use crate::books::StepEffects;
 use crate::message::{Message as _, REPLY_BYTES_MAX, check_format, format};
 use crate::pushes::{Address, AddressChange};
-use crate::service::{Machine, Program, Turn, guarded};
-use crate::sessions::Sessions;
+use crate::service::{ErasedService, ServiceProgram, StepContext, guarded};
+use crate::sessions::CallerSessions;
 use crate::wire::{
-    Entry, Head, RequestItems, Response, Saved, ServiceDetails, SessionId, Void, is_marked, put, put_item,
-    records,
+    CallerSessionId, NoAnswerReason, RequestItems, ServiceDetails, ServiceEntry, ServiceEntryHeader,
+    ServiceResponse, SnapshotReport, is_marked, put, put_item, records,
 };
+
+// The name that released versions have for this type.
+#[doc(hidden)]
+pub use self::ServiceState as State;
 
 const SNAPSHOT_FORMAT: u8 = 1;
 const EXTENDED_FORMAT: u8 = 2;
@@ -27,39 +31,39 @@ const GAUGES_MAX: usize = 32;
 const STATUS_CHARS_MAX: usize = 200;
 
 /// A service's state, with all that the engine replicates beside it.
-pub struct State {
-    pub(crate) machine: Box<dyn Machine>,
-    pub(crate) own: Own,
+pub struct ServiceState {
+    pub(crate) machine: Box<dyn ErasedService>,
+    pub(crate) own: ServiceMeta,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Own {
+pub(crate) struct ServiceMeta {
     /// The offset of the next entry.
     pub next: u64,
     /// Covers every answer, timer, message and record that the service has made.
     pub digest: u64,
-    pub books: Books,
-    pub sessions: Sessions,
+    pub books: StepEffects,
+    pub sessions: CallerSessions,
     /// The number of the next shipment from each other partition.
     inboxes: BTreeMap<u32, u64>,
     pub bytes_since_mark: u64,
     /// The number of marks since the last snapshot was stored.
     pub marks: u32,
     /// The first report on the newest mark, and the newest snapshot that is stored.
-    pub reported: Option<Saved>,
-    pub snapshot: Option<Saved>,
+    pub reported: Option<SnapshotReport>,
+    pub snapshot: Option<SnapshotReport>,
 }
 
 /// Why a replica cannot go on. Its state may be half changed.
 #[derive(Clone, Debug)]
-pub(crate) struct Halt {
+pub(crate) struct ServiceHalt {
     /// The offset of the record, if skipping it would help.
     pub poison: Option<u64>,
     pub why: String,
 }
 
 /// What the replica has to do about an entry.
-pub(crate) enum Outcome {
+pub(crate) enum EntryOutcome {
     Nothing,
     Respond(Bytes),
     /// Two replicas have saved different bytes at this mark.
@@ -67,52 +71,54 @@ pub(crate) enum Outcome {
 }
 
 /// The answers of a group that is not typed share one limit, as they do on replicas of older releases.
-fn put_answer(response: &mut Vec<u8>, answer: Result<&[u8], Void>, is_typed: bool) {
+fn put_answer(response: &mut Vec<u8>, answer: Result<&[u8], NoAnswerReason>, is_typed: bool) {
     let used = if is_typed { 0 } else { response.len() };
     let fits = |answer: &&[u8]| used + answer.len() <= REPLY_BYTES_MAX;
-    let answer = answer.and_then(|answer| Some(answer).filter(fits).ok_or(Void::TooLarge));
+    let answer = answer.and_then(|answer| Some(answer).filter(fits).ok_or(NoAnswerReason::TooLarge));
     put_item(response, answer);
 }
 
-impl State {
-    pub(crate) fn new(program: &Program) -> Result<Self, String> {
-        guarded(|| Self { machine: (program.make)(), own: Own::default() })
+impl ServiceState {
+    pub(crate) fn new(program: &ServiceProgram) -> Result<Self, String> {
+        guarded(|| Self { machine: (program.make)(), own: ServiceMeta::default() })
     }
 
     /// Applies the entry at `turn.entry`, except for its records at the offsets in `skipped`.
     pub(crate) fn apply(
         &mut self,
-        program: &Program,
-        turn: &mut Turn,
-        (head, header, batch): (&Head, &BatchHeader, &[u8]),
+        program: &ServiceProgram,
+        turn: &mut StepContext,
+        (head, header, batch): (&ServiceEntryHeader, &BatchHeader, &[u8]),
         skipped: &[u64],
-    ) -> Result<Outcome, Halt> {
-        let Own { books, next, digest, bytes_since_mark, .. } = &mut self.own;
+    ) -> Result<EntryOutcome, ServiceHalt> {
+        let ServiceMeta { books, next, digest, bytes_since_mark, .. } = &mut self.own;
         *next = turn.entry + header.offsets();
         *bytes_since_mark += batch.len() as u64;
         books.time_ms = books.time_ms.max(header.base_timestamp_ms);
         match head.entry {
             _ if books.version == 0 => books.version = head.version,
-            Entry::Version(version) => books.version = books.version.max(version),
+            ServiceEntry::Version(version) => books.version = books.version.max(version),
             _ => {}
         }
         if books.version > program.version {
-            return Err(Halt { poison: None, why: too_new(books.version, program) });
+            return Err(ServiceHalt { poison: None, why: too_new(books.version, program) });
         }
-        if let (Entry::Calls(_) | Entry::TypedCalls(_) | Entry::Messages(..), Some(size)) =
-            (&head.entry, head.command_size)
+        if let (
+            ServiceEntry::Calls(_) | ServiceEntry::TypedCalls(_) | ServiceEntry::Messages(..),
+            Some(size),
+        ) = (&head.entry, head.command_size)
         {
             if size != program.sizes.command {
-                return Err(Halt { poison: None, why: resized(size, program) });
+                return Err(ServiceHalt { poison: None, why: resized(size, program) });
             }
-            if matches!(head.entry, Entry::TypedCalls(_)) {
+            if matches!(head.entry, ServiceEntry::TypedCalls(_)) {
                 books.extend().command_size = Some((books.version, size));
             }
         }
         turn.offset = turn.entry;
         turn.digest = SipHasher13::new_with_keys(*digest, 0);
         let outcome = guarded(|| self.run(turn, &head.entry, records(header, batch), skipped));
-        let outcome = outcome.flatten().map_err(|why| Halt { poison: Some(turn.offset), why })?;
+        let outcome = outcome.flatten().map_err(|why| ServiceHalt { poison: Some(turn.offset), why })?;
         self.own.digest = turn.digest.finish();
         self.own.sessions.evict(self.own.books.time_ms);
         Ok(outcome)
@@ -120,37 +126,37 @@ impl State {
 
     fn run<'a>(
         &mut self,
-        turn: &mut Turn,
-        entry: &Entry,
+        turn: &mut StepContext,
+        entry: &ServiceEntry,
         records: impl Iterator<Item = Record<'a>>,
         skipped: &[u64],
-    ) -> Result<Outcome, String> {
+    ) -> Result<EntryOutcome, String> {
         let own = &mut self.own;
         match entry {
-            Entry::Barrier | Entry::Version(_) => {}
-            Entry::Open(nonce) => {
-                let id = SessionId { offset: turn.entry, nonce: *nonce };
+            ServiceEntry::Barrier | ServiceEntry::Version(_) => {}
+            ServiceEntry::Open(nonce) => {
+                let id = CallerSessionId { offset: turn.entry, nonce: *nonce };
                 own.sessions.open(id, own.books.time_ms);
-                return Ok(Outcome::Respond(Response::Opened(id).encode()));
+                return Ok(EntryOutcome::Respond(ServiceResponse::Opened(id).encode()));
             }
-            Entry::Calls(calls) | Entry::TypedCalls(calls) => {
+            ServiceEntry::Calls(calls) | ServiceEntry::TypedCalls(calls) => {
                 if let Some(refusal) = own.sessions.refusal(calls) {
-                    return Ok(Outcome::Respond(refusal));
+                    return Ok(EntryOutcome::Respond(refusal));
                 }
                 let response =
-                    self.run_commands(turn, records, skipped, matches!(entry, Entry::TypedCalls(_)))?;
+                    self.run_commands(turn, records, skipped, matches!(entry, ServiceEntry::TypedCalls(_)))?;
                 self.own.sessions.on_applied(calls, turn.entry, self.own.books.time_ms, response.clone());
-                return Ok(Outcome::Respond(response));
+                return Ok(EntryOutcome::Respond(response));
             }
-            Entry::Messages(source, number) => {
+            ServiceEntry::Messages(source, number) => {
                 let next = own.inboxes.entry(*source).or_default();
                 if number >= next {
                     *next = number + 1;
                     self.run_commands(turn, records, skipped, false)?;
                 }
-                return Ok(Outcome::Respond(Response::Done.encode()));
+                return Ok(EntryOutcome::Respond(ServiceResponse::Done.encode()));
             }
-            Entry::Timers => {
+            ServiceEntry::Timers => {
                 for record in records {
                     turn.offset = turn.entry + u64::from(record.offset_delta);
                     let id = record.value.and_then(|id| id.try_into().ok()).map(u64::from_le_bytes);
@@ -160,22 +166,22 @@ impl State {
                     }
                 }
             }
-            Entry::Shipped { to, number, partitions } => {
+            ServiceEntry::Shipped { to, number, partitions } => {
                 if let Some(outbox) = own.books.outbox(to) {
                     outbox.on_shipped(turn.entry, *number, turn.index, *partitions);
                 }
             }
-            Entry::Route { to, number, old, producer, partitions } => {
+            ServiceEntry::Route { to, number, old, producer, partitions } => {
                 if let Some(outbox) = own.books.outbox(to) {
                     outbox.on_route(*number, *old, *producer, *partitions);
                 }
             }
-            Entry::Channels { confirmed, silent } => {
+            ServiceEntry::Channels { confirmed, silent } => {
                 let channels = &mut own.books.extend().channels;
                 confirmed.iter().for_each(|(id, next)| channels.confirm(*id, *next));
                 silent.iter().for_each(|id| channels.cut_off(turn.index, *id));
             }
-            Entry::Closed => {
+            ServiceEntry::Closed => {
                 for record in records {
                     turn.offset = turn.entry + u64::from(record.offset_delta);
                     let address =
@@ -186,36 +192,36 @@ impl State {
                     }
                 }
             }
-            Entry::Refused(shipment) => own.books.on_refused(turn.entry, turn.index, shipment),
-            Entry::Release { is_retry } => own.books.release_refused(turn.entry, *is_retry),
-            Entry::Mark(_) => (own.bytes_since_mark, own.marks) = (0, own.marks + 1),
-            Entry::Saved(saved) => return Ok(own.on_saved(*saved)),
+            ServiceEntry::Refused(shipment) => own.books.on_refused(turn.entry, turn.index, shipment),
+            ServiceEntry::Release { is_retry } => own.books.release_refused(turn.entry, *is_retry),
+            ServiceEntry::Mark(_) => (own.bytes_since_mark, own.marks) = (0, own.marks + 1),
+            ServiceEntry::Saved(saved) => return Ok(own.on_saved(*saved)),
         }
-        Ok(Outcome::Nothing)
+        Ok(EntryOutcome::Nothing)
     }
 
     fn run_commands<'a>(
         &mut self,
-        turn: &mut Turn,
+        turn: &mut StepContext,
         records: impl Iterator<Item = Record<'a>>,
         skipped: &[u64],
         is_typed: bool,
     ) -> Result<Bytes, String> {
-        let mut response = Response::begin(24 * (self.own.next - turn.entry) as usize);
+        let mut response = ServiceResponse::begin(24 * (self.own.next - turn.entry) as usize);
         for record in records {
             if is_typed && response.len() >= PART_BYTES {
-                Response::make_part(&mut response);
+                ServiceResponse::make_part(&mut response);
                 break;
             }
             turn.offset = turn.entry + u64::from(record.offset_delta);
             let answer = match record.value {
-                None => Err(Void::Unreadable),
+                None => Err(NoAnswerReason::Unreadable),
                 Some(change) if is_marked(&record) => {
                     self.change_address(turn, change, skipped);
                     turn.offset.encode(&mut turn.encoded);
                     Ok(&turn.encoded[..])
                 }
-                Some(_) if skipped.contains(&turn.offset) => Err(Void::Skipped),
+                Some(_) if skipped.contains(&turn.offset) => Err(NoAnswerReason::Skipped),
                 Some(command) if self.machine.apply(&mut self.own.books, turn, command) => {
                     Ok(&turn.encoded[..])
                 }
@@ -227,7 +233,7 @@ impl State {
         Ok(response.into())
     }
 
-    fn change_address(&mut self, turn: &mut Turn, change: &[u8], skipped: &[u64]) {
+    fn change_address(&mut self, turn: &mut StepContext, change: &[u8], skipped: &[u64]) {
         let books = &mut self.own.books;
         match AddressChange::decode(change, turn.index) {
             Some(AddressChange::Open(address)) => books.extend().channels.open(address),
@@ -253,18 +259,18 @@ impl State {
         }
     }
 
-    pub(crate) fn query(&self, turn: &mut Turn, queries: &[u8], is_typed: bool) -> Bytes {
-        let mut response = Response::begin(2 * queries.len());
+    pub(crate) fn query(&self, turn: &mut StepContext, queries: &[u8], is_typed: bool) -> Bytes {
+        let mut response = ServiceResponse::begin(2 * queries.len());
         for (query, is_lookup) in RequestItems(queries) {
             if is_typed && response.len() >= PART_BYTES {
-                Response::make_part(&mut response);
+                ServiceResponse::make_part(&mut response);
                 break;
             }
-            let ask = if is_lookup { Machine::look_up } else { Machine::query };
+            let ask = if is_lookup { ErasedService::look_up } else { ErasedService::query };
             let answer = match guarded(|| ask(&*self.machine, turn, query)) {
                 Ok(true) => Ok(&turn.encoded[..]),
-                Ok(false) => Err(Void::Unreadable),
-                Err(_) => Err(Void::Panicked),
+                Ok(false) => Err(NoAnswerReason::Unreadable),
+                Err(_) => Err(NoAnswerReason::Panicked),
             };
             put_answer(&mut response, answer, is_typed);
         }
@@ -284,7 +290,7 @@ impl State {
         guarded(|| self.machine.save(self.own.books.version, out)).map_err(io::Error::other)?
     }
 
-    pub(crate) fn load(program: &Program, saved: &mut dyn Read) -> io::Result<Self> {
+    pub(crate) fn load(program: &ServiceProgram, saved: &mut dyn Read) -> io::Result<Self> {
         let (mut formats, mut len, mut own) = ([0; 2], [0; 8], Vec::new());
         saved.read_exact(&mut formats)?;
         if !matches!(formats[0], SNAPSHOT_FORMAT | EXTENDED_FORMAT) {
@@ -293,7 +299,7 @@ impl State {
         check_format("the snapshot", formats[1]).map_err(io::Error::other)?;
         saved.read_exact(&mut len)?;
         (&mut *saved).take(u64::from_le_bytes(len)).read_to_end(&mut own)?;
-        let (mut own, rest) = postcard::take_from_bytes::<Own>(&own).map_err(io::Error::other)?;
+        let (mut own, rest) = postcard::take_from_bytes::<ServiceMeta>(&own).map_err(io::Error::other)?;
         if formats[0] == EXTENDED_FORMAT {
             own.books.extension = Some(postcard::from_bytes(rest).map_err(io::Error::other)?);
         }
@@ -314,8 +320,8 @@ impl State {
     }
 }
 
-impl Own {
-    fn on_saved(&mut self, saved: Saved) -> Outcome {
+impl ServiceMeta {
+    fn on_saved(&mut self, saved: SnapshotReport) -> EntryOutcome {
         // Trimming for a snapshot must leave every one that is taken later, in both topics.
         if saved.first.is_some()
             && self.snapshot.is_none_or(|old| old.mark < saved.mark && old.first < saved.first)
@@ -324,16 +330,16 @@ impl Own {
         }
         match self.reported {
             Some(other) if other.mark == saved.mark && other.digest != saved.digest => {
-                return Outcome::Differs(saved.mark);
+                return EntryOutcome::Differs(saved.mark);
             }
             Some(other) if other.mark >= saved.mark => {}
             _ => self.reported = Some(saved),
         }
-        Outcome::Nothing
+        EntryOutcome::Nothing
     }
 }
 
-fn resized(size: u32, program: &Program) -> String {
+fn resized(size: u32, program: &ServiceProgram) -> String {
     format!(
         "the layout of its `Command` has changed from {size} bytes to {}, so this program would misread commands. Keep \
          the size by boxing what is new; or take a snapshot with the old program while nobody calls, and raise `VERSION`",
@@ -341,7 +347,7 @@ fn resized(size: u32, program: &Program) -> String {
     )
 }
 
-fn too_new(version: u32, program: &Program) -> String {
+fn too_new(version: u32, program: &ServiceProgram) -> String {
     format!(
         "the partition has version {version}, and this node's program only {}; upgrade it",
         program.version

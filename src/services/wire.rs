@@ -2,11 +2,11 @@
 //!
 //! | | layout |
 //! |---|---|
-//! | request | the prefix of [`Access`], rkyv's format, perhaps [`Request::Typed`], a [`Request`], items |
-//! | response | a [`Response`], items |
-//! | entry | one record batch. The first key is 1, rkyv's format, a `Head`, and perhaps the size of the commands' type. Each value is a command, a timer's id or an address |
-//! | item | a length of 4 bytes, little-endian, and as many bytes; or a [`Void`] in place of the length |
-//! | marked item | a change of an address among commands, or a lookup among queries. In a request a `Void` precedes it, and in an entry it has a header |
+//! | request | the prefix of [`Access`], rkyv's format, perhaps [`ServiceRequest::Typed`], a [`ServiceRequest`], items |
+//! | response | a [`ServiceResponse`], items |
+//! | entry | one record batch. The first key is 1, rkyv's format, a `ServiceEntryHeader`, and perhaps the size of the commands' type. Each value is a command, a timer's id or an address |
+//! | item | a length of 4 bytes, little-endian, and as many bytes; or a [`NoAnswerReason`] in place of the length |
+//! | marked item | a change of an address among commands, or a lookup among queries. In a request a `NoAnswerReason` precedes it, and in an entry it has a header |
 //!
 //! Types are in postcard's encoding, so their variants keep their order and their fields.
 
@@ -19,10 +19,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::message::{BYTES_MAX, check_format, format, is_format};
 
+// The names that released versions have for these types.
+#[doc(hidden)]
+pub use self::{
+    CallGroupHeader as Calls, CallerSessionId as SessionId, ItemIter as Items, NoAnswerReason as Void,
+    ServiceReplicaStatus as Status, ServiceRequest as Request, ServiceResponse as Response,
+    ServiceStage as Stage, SnapshotReport as Saved,
+};
+
 const ENTRY_FORMAT: u8 = 1;
 /// Every release refuses with these words, by which a client recognises an older node.
 pub(crate) const UNKNOWN_REQUEST: &str = "the request is malformed, or from a newer release than this node's";
-/// The first byte of [`Response::Part`].
+/// The first byte of [`ServiceResponse::Part`].
 const PART: u8 = 8;
 /// The most items in one request or entry.
 pub(crate) const ITEMS_MAX: usize = 2048;
@@ -31,7 +39,7 @@ pub(crate) const FULL_BYTES: usize = 128 << 10;
 
 /// A client's session with one partition.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub struct SessionId {
+pub struct CallerSessionId {
     /// The offset of the entry that opened it, so no id comes back after an eviction.
     pub(crate) offset: u64,
     /// The client's random number, which tells it from a client of an earlier topic of that name.
@@ -40,8 +48,8 @@ pub struct SessionId {
 
 /// A numbered group of calls. It is applied once, and only after its predecessor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Calls {
-    pub(crate) session: SessionId,
+pub struct CallGroupHeader {
+    pub(crate) session: CallerSessionId,
     pub(crate) number: u64,
     /// The client has the answers of all earlier groups.
     pub(crate) answered_below: u64,
@@ -49,7 +57,7 @@ pub struct Calls {
 
 /// What a replica has found when it saved its state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Saved {
+pub struct SnapshotReport {
     /// The state has applied all entries below this offset.
     pub mark: u64,
     pub(crate) digest: u64,
@@ -89,11 +97,11 @@ pub struct ChannelPush {
 
 /// What is asked of a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Request {
+pub enum ServiceRequest {
     /// Opens a session for the client with this random number.
     Open(u64),
     /// The items are commands.
-    Calls(Calls),
+    Calls(CallGroupHeader),
     /// The items are queries.
     Queries {
         /// Whether any replica may answer from what it has applied.
@@ -102,12 +110,12 @@ pub enum Request {
     /// The items are commands from the partition `.0`, in its shipment number `.1`.
     Messages(u32, u64),
     /// Tells the leader of a snapshot.
-    Saved(Saved),
+    Saved(SnapshotReport),
     /// Orders a snapshot.
     Snapshot,
-    /// Asks for the replica's [`Status`].
+    /// Asks for the replica's [`ServiceReplicaStatus`].
     Describe,
-    /// Precedes the request of a client that knows [`Response::Part`].
+    /// Precedes the request of a client that knows [`ServiceResponse::Part`].
     Typed(TypeSizes),
     /// Waits for pushes.
     Poll(PushPoll),
@@ -120,7 +128,7 @@ pub enum Request {
     },
 }
 
-impl Request {
+impl ServiceRequest {
     fn access(&self) -> Access {
         match self {
             Self::Open(_) | Self::Calls(_) | Self::Poll(_) | Self::Typed(_) => Access::Write,
@@ -172,13 +180,13 @@ impl Request {
     }
 }
 
-/// What a replica says to a [`Request`].
+/// What a replica says to a [`ServiceRequest`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Response {
+pub enum ServiceResponse {
     /// The items are the answers, in order.
     Done,
     /// The session is open.
-    Opened(SessionId),
+    Opened(CallerSessionId),
     /// The request may or may not take effect, and is to be repeated at the leader. The text says why.
     Again(String),
     /// The session or the channel has ended.
@@ -187,17 +195,17 @@ pub enum Response {
     Refused(String),
     /// The partition stands still until an operator acts.
     Stopped(String),
-    /// Answers [`Request::Describe`]. [`ServiceDetails`] follow in place of items.
-    Status(Box<Status>),
-    /// Answers [`Request::Snapshot`] with the offset that the snapshot will have.
+    /// Answers [`ServiceRequest::Describe`]. [`ServiceDetails`] follow in place of items.
+    Status(Box<ServiceReplicaStatus>),
+    /// Answers [`ServiceRequest::Snapshot`] with the offset that the snapshot will have.
     Marked(u64),
     /// The items answer only the first of the group. The others and all later groups have no effect under their numbers.
     Part,
-    /// Answers [`Request::Poll`].
+    /// Answers [`ServiceRequest::Poll`].
     Pushes(Vec<ChannelPush>),
 }
 
-impl Response {
+impl ServiceResponse {
     /// Returns the response without items.
     pub fn encode(&self) -> Bytes {
         put(Vec::new(), self).into()
@@ -232,7 +240,7 @@ impl Response {
 /// What a replica of a service is doing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Stage {
+pub enum ServiceStage {
     /// It applies records that it has missed.
     #[default]
     Replaying,
@@ -249,14 +257,14 @@ pub enum Stage {
 /// One replica's view of its partition, for operators.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the names say it")]
-pub struct Status {
-    pub stage: Stage,
+pub struct ServiceReplicaStatus {
+    pub stage: ServiceStage,
     pub applied: u64,
     pub high_watermark: u64,
     /// The version that the log has, and the one of this node's program.
     pub version: u32,
     pub program_version: u32,
-    pub snapshot: Option<Saved>,
+    pub snapshot: Option<SnapshotReport>,
     /// The records that this replica has applied since its node started, and the time that they took.
     pub records: u64,
     pub apply_ns: u64,
@@ -270,7 +278,7 @@ pub struct Status {
     pub ports: Vec<u16>,
 }
 
-/// What a replica adds to its [`Status`], unless its node has an older release.
+/// What a replica adds to its [`ServiceReplicaStatus`], unless its node has an older release.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the names say it")]
 pub struct ServiceDetails {
@@ -283,7 +291,7 @@ pub struct ServiceDetails {
 }
 
 impl ServiceDetails {
-    /// Reads what follows a [`Response::Status`].
+    /// Reads what follows a [`ServiceResponse::Status`].
     pub fn decode(bytes: &[u8]) -> Self {
         postcard::from_bytes(bytes).unwrap_or_default()
     }
@@ -291,7 +299,7 @@ impl ServiceDetails {
 
 /// Why a command or query has no answer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Void {
+pub enum NoAnswerReason {
     /// It is malformed, or needs a version that the partition does not have yet. It had no effect.
     Unreadable,
     /// An operator has skipped it.
@@ -302,10 +310,11 @@ pub enum Void {
     TooLarge,
 }
 
-const VOIDS: [Void; 4] = [Void::Unreadable, Void::Skipped, Void::Panicked, Void::TooLarge];
+const VOIDS: [NoAnswerReason; 4] =
+    [NoAnswerReason::Unreadable, NoAnswerReason::Skipped, NoAnswerReason::Panicked, NoAnswerReason::TooLarge];
 
 #[inline]
-pub(crate) fn put_item(out: &mut Vec<u8>, item: Result<&[u8], Void>) {
+pub(crate) fn put_item(out: &mut Vec<u8>, item: Result<&[u8], NoAnswerReason>) {
     let len = item.map_or_else(|void| u32::MAX - void as u32, |bytes| bytes.len() as u32);
     out.extend_from_slice(&len.to_le_bytes());
     out.extend_from_slice(item.unwrap_or_default());
@@ -313,10 +322,10 @@ pub(crate) fn put_item(out: &mut Vec<u8>, item: Result<&[u8], Void>) {
 
 /// Iterates over items, and ends before a malformed one.
 #[derive(Clone, Debug)]
-pub struct Items<'a>(pub &'a [u8]);
+pub struct ItemIter<'a>(pub &'a [u8]);
 
-impl<'a> Iterator for Items<'a> {
-    type Item = Result<&'a [u8], Void>;
+impl<'a> Iterator for ItemIter<'a> {
+    type Item = Result<&'a [u8], NoAnswerReason>;
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
@@ -338,7 +347,7 @@ impl RequestItems<'_> {
     #[inline]
     pub fn put(out: &mut Vec<u8>, item: &[u8], is_marked: bool) {
         if is_marked {
-            put_item(out, Err(Void::Unreadable));
+            put_item(out, Err(NoAnswerReason::Unreadable));
         }
         put_item(out, Ok(item));
     }
@@ -349,7 +358,7 @@ impl<'a> Iterator for RequestItems<'a> {
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
-        let mut items = Items(self.0);
+        let mut items = ItemIter(self.0);
         let item = match items.next()? {
             Ok(item) => (item, false),
             Err(_) => (items.next()?.ok()?, true),
@@ -379,29 +388,29 @@ pub(crate) struct RefusedShipment {
 
 /// Where a partition's output goes.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub(crate) enum Target {
+pub(crate) enum OutboxTarget {
     Partition(u32),
     Topic(String),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) enum Entry {
+pub(crate) enum ServiceEntry {
     /// Does nothing. A query that waits for it sees all that was answered before the query came.
     Barrier,
     Open(u64),
-    Calls(Calls),
+    Calls(CallGroupHeader),
     Messages(u32, u64),
     /// Fires the timers in the values, if they are still due.
     Timers,
     /// The target has this shipment. A topic now has so many partitions.
     Shipped {
-        to: Target,
+        to: OutboxTarget,
         number: u64,
         partitions: u32,
     },
     /// Shipments to a topic use this producer id from `number` on, in place of `old`.
     Route {
-        to: Target,
+        to: OutboxTarget,
         number: u64,
         old: Option<u64>,
         producer: u64,
@@ -409,10 +418,10 @@ pub(crate) enum Entry {
     },
     /// The followers save their states here, and this node stores its own.
     Mark(u32),
-    Saved(Saved),
+    Saved(SnapshotReport),
     Version(u32),
-    /// Calls that may get a [`Response::Part`], and may be marked. This and all below need `FeatureLevel::PUSHES`.
-    TypedCalls(Calls),
+    /// Calls that may get a [`ServiceResponse::Part`], and may be marked. This and all below need `FeatureLevel::PUSHES`.
+    TypedCalls(CallGroupHeader),
     /// Channels have received their pushes below a number, or are cut off.
     Channels {
         confirmed: Vec<(u64, u64)>,
@@ -427,18 +436,18 @@ pub(crate) enum Entry {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Head {
+pub(crate) struct ServiceEntryHeader {
     /// The version of the leader's program. That of the first entry is the partition's first version.
     pub version: u32,
     /// How far the leader had applied the log, and its digest there.
     pub check: (u64, u64),
-    pub entry: Entry,
+    pub entry: ServiceEntry,
     /// The size of the leader's type of commands. Older releases neither write nor read it.
     #[serde(skip)]
     pub command_size: Option<u32>,
 }
 
-impl Head {
+impl ServiceEntryHeader {
     /// Returns the entry as a batch. `bytes` is about the size of the values, which say whether they are marked.
     pub fn encode<'a>(
         &self,

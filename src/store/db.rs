@@ -5,18 +5,18 @@
 //! | `format` | () | the version of this layout |
 //! | `bodies` | `identity` | the node's `Identity`, with a checksummed header (see `metadata::envelope`) |
 //! | `placement` | topic id and partition index, big endian | shard |
-//! | `handoffs`, which may be missing | the same | the fields of an `Arrival` |
+//! | `handoffs`, which may be missing | the same | the fields of a `HandoffNote` |
 //!
 //! Every commit is flushed before it returns. Opening the database checks the checksum of every page.
 
 use bytes::Bytes;
-use highwater_shards::handoff::{Arrival, Position};
+use highwater_shards::handoff::{HandoffNote, Position};
 use highwater_shards::ids::{PartitionId, PartitionIndex, ShardId, TopicId};
 use highwater_shards::log::Lsn;
 use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 
 use super::begin_write;
-use super::error::Failure;
+use super::error::StoreErrorCause;
 use super::identity::{IDENTITY, Identity};
 use crate::control::{Arrivals, Placements};
 use crate::metadata::envelope;
@@ -27,10 +27,10 @@ pub(super) const FORMAT: u32 = 2;
 const FORMAT_TABLE: TableDefinition<'_, (), u32> = TableDefinition::new("format");
 const BODIES: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("bodies");
 const PLACEMENT: TableDefinition<'_, [u8; 20], u16> = TableDefinition::new("placement");
-const HANDOFFS: TableDefinition<'_, [u8; 20], Note<'_>> = TableDefinition::new("handoffs");
+const HANDOFFS: TableDefinition<'_, [u8; 20], HandoffNoteRow<'_>> = TableDefinition::new("handoffs");
 
 /// The shard, its journal's id, a chunk and an entry, the former shard, and the log's state.
-type Note<'a> = (u16, u64, u64, u32, Option<u16>, Option<&'a [u8]>);
+type HandoffNoteRow<'a> = (u16, u64, u64, u32, Option<u16>, Option<&'a [u8]>);
 
 const IDENTITY_KEY: &str = "identity";
 
@@ -39,15 +39,16 @@ const IDENTITY_KEY: &str = "identity";
 const CACHE_BYTES: usize = 4 * 1024 * 1024;
 
 /// Opens the store's database. Tests open it on a simulated disk instead of a file.
-pub(super) type Opener = Box<dyn FnMut(&redb::Builder) -> Result<Database, redb::DatabaseError> + Send>;
+pub(super) type StoreDbOpener =
+    Box<dyn FnMut(&redb::Builder) -> Result<Database, redb::DatabaseError> + Send>;
 
-pub(super) struct Db {
+pub(super) struct StoreDb {
     /// The open database. `None` after a failed attempt to open it again.
     database: Option<Database>,
 }
 
-impl Db {
-    pub fn open(opener: &mut Opener) -> Result<Self, Failure> {
+impl StoreDb {
+    pub fn open(opener: &mut StoreDbOpener) -> Result<Self, StoreErrorCause> {
         let mut db = Self { database: None };
         db.reopen(opener)?;
         Ok(db)
@@ -55,7 +56,7 @@ impl Db {
 
     /// Closes the database and opens it again, which also clears the error that a failed
     /// write leaves behind. If reopening fails, the caller must retry it before calling any other method.
-    pub fn reopen(&mut self, opener: &mut Opener) -> Result<(), Failure> {
+    pub fn reopen(&mut self, opener: &mut StoreDbOpener) -> Result<(), StoreErrorCause> {
         self.database = None;
         let mut builder = Database::builder();
         builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true);
@@ -68,7 +69,7 @@ impl Db {
     }
 
     /// Returns the version of the layout, or `None` in a new store.
-    pub fn format(&self) -> Result<Option<u32>, Failure> {
+    pub fn format(&self) -> Result<Option<u32>, StoreErrorCause> {
         let txn = self.database().begin_read()?;
         match txn.open_table(FORMAT_TABLE) {
             Ok(table) => Ok(table.get(())?.map(|version| version.value())),
@@ -78,7 +79,7 @@ impl Db {
     }
 
     /// Writes the node's identity, and creates the tables if they are missing.
-    pub fn write_identity(&self, identity: &Identity) -> Result<(), Failure> {
+    pub fn write_identity(&self, identity: &Identity) -> Result<(), StoreErrorCause> {
         let txn = begin_write(self.database())?;
         txn.open_table(FORMAT_TABLE)?.insert((), FORMAT)?;
         txn.open_table(BODIES)?.insert(IDENTITY_KEY, &*envelope::seal(IDENTITY, identity))?;
@@ -88,7 +89,7 @@ impl Db {
 
     /// Reads the node's stored identity, such as its cluster id and node id. Returns `None` if no identity has been
     /// stored. The database must already be initialized.
-    pub fn identity(&self) -> Result<Option<Identity>, Failure> {
+    pub fn identity(&self) -> Result<Option<Identity>, StoreErrorCause> {
         let txn = self.database().begin_read()?;
         match txn.open_table(BODIES)?.get(IDENTITY_KEY)? {
             Some(bytes) => Ok(Some(envelope::open(IDENTITY, bytes.value())?)),
@@ -97,7 +98,7 @@ impl Db {
     }
 
     /// Reads the shard on which each partition is placed. The tables must exist.
-    pub fn placements(&self) -> Result<Vec<(PartitionId, ShardId)>, Failure> {
+    pub fn placements(&self) -> Result<Vec<(PartitionId, ShardId)>, StoreErrorCause> {
         let txn = self.database().begin_read()?;
         let mut placements = Vec::new();
         for row in txn.open_table(PLACEMENT)?.iter()? {
@@ -107,7 +108,7 @@ impl Db {
         Ok(placements)
     }
 
-    pub fn arrivals(&self) -> Result<Vec<(PartitionId, Arrival)>, Failure> {
+    pub fn arrivals(&self) -> Result<Vec<(PartitionId, HandoffNote)>, StoreErrorCause> {
         let table = match self.database().begin_read()?.open_table(HANDOFFS) {
             Err(redb::TableError::TableDoesNotExist(_)) => return Ok(Vec::new()),
             table => table?,
@@ -116,7 +117,7 @@ impl Db {
         for row in table.iter()? {
             let (partition, note) = row?;
             let (shard, journal, chunk, entry, from, state) = note.value();
-            let mut arrival = Arrival::new(ShardId(shard), Position::new(journal, Lsn { chunk, entry }));
+            let mut arrival = HandoffNote::new(ShardId(shard), Position::new(journal, Lsn { chunk, entry }));
             (arrival.from, arrival.state) = (from.map(ShardId), state.map(Bytes::copy_from_slice));
             arrivals.push((partition_of(partition.value()), arrival));
         }
@@ -127,13 +128,15 @@ impl Db {
     pub fn write<'a>(
         &self,
         all: impl Iterator<Item = (&'a Placements, &'a Arrivals)>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), StoreErrorCause> {
         let txn = begin_write(self.database())?;
         for (changes, arrivals) in all {
             for (partition, arrival) in arrivals {
                 let mut notes = txn.open_table(HANDOFFS)?;
                 match arrival {
-                    Some(Arrival { shard, since: Position { journal, lsn, .. }, from, state, .. }) => {
+                    Some(HandoffNote {
+                        shard, since: Position { journal, lsn, .. }, from, state, ..
+                    }) => {
                         let note = (
                             shard.0,
                             *journal,

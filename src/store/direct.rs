@@ -45,12 +45,12 @@ impl DirectFile {
 
 /// A buffer for writes, at an address that direct I/O accepts.
 #[derive(Debug)]
-pub struct Block {
+pub struct AlignedBuffer {
     bytes: Vec<u8>,
     start: usize,
 }
 
-impl Block {
+impl AlignedBuffer {
     /// Creates a buffer with room for `len` bytes.
     pub fn new(len: usize) -> Self {
         let bytes = vec![0; len + BLOCK];

@@ -89,15 +89,15 @@ pub enum StoreError {
     },
 }
 
-/// A store error without a file path. [`Failure::at`] adds the path.
+/// A store error without a file path. [`StoreErrorCause::at`] adds the path.
 #[derive(Debug)]
-pub(crate) enum Failure {
+pub(crate) enum StoreErrorCause {
     Redb(redb::Error),
     Envelope(EnvelopeError),
     Damaged(String),
 }
 
-impl Failure {
+impl StoreErrorCause {
     pub fn at(self, file: &std::path::Path) -> StoreError {
         let file = file.to_owned();
         match self {
@@ -121,7 +121,7 @@ impl Failure {
     }
 }
 
-impl From<EnvelopeError> for Failure {
+impl From<EnvelopeError> for StoreErrorCause {
     fn from(error: EnvelopeError) -> Self {
         Self::Envelope(error)
     }
@@ -129,7 +129,7 @@ impl From<EnvelopeError> for Failure {
 
 macro_rules! from_redb {
     ($($error:ident),*) => {
-        $(impl From<redb::$error> for Failure {
+        $(impl From<redb::$error> for StoreErrorCause {
             fn from(error: redb::$error) -> Self {
                 Self::Redb(error.into())
             }

@@ -151,9 +151,9 @@ impl StorageBackend for Backend {
 
 /// A folder of the file system.
 #[derive(Clone, Debug)]
-pub(crate) struct Directory(PathBuf);
+pub(crate) struct FsFolder(PathBuf);
 
-impl Directory {
+impl FsFolder {
     /// Returns a handle to a folder that exists.
     pub fn at(path: &Path) -> Self {
         Self(path.to_owned())
@@ -181,7 +181,7 @@ impl Directory {
     }
 }
 
-impl Folder for Directory {
+impl Folder for FsFolder {
     fn path(&self) -> &Path {
         &self.0
     }

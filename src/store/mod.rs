@@ -68,9 +68,13 @@ use std::path::{Path, PathBuf};
 
 pub use self::error::StoreError;
 pub use self::identity::Identity;
-pub use self::thread::{Found, Store, StoreEvent, open};
+pub use self::thread::{Store, StoreEvent, UnstartedStore, open};
 use crate::metadata::image::Incarnation;
 use highwater_shards::ids::{NodeId, PartitionId, ShardId};
+
+// The name that released versions have for this type.
+#[doc(hidden)]
+pub use self::UnstartedStore as Found;
 
 /// Name of the store's file in the data directory.
 pub const FILE_NAME: &str = "metadata.redb";
@@ -128,7 +132,7 @@ pub struct Opened {
     pub placements: Vec<(PartitionId, ShardId)>,
     /// The notes of the partitions that have changed shards.
     #[doc(hidden)]
-    pub arrivals: Vec<(PartitionId, highwater_shards::handoff::Arrival)>,
+    pub arrivals: Vec<(PartitionId, highwater_shards::handoff::HandoffNote)>,
     /// The handle for further writes.
     pub store: Store,
 }

@@ -16,13 +16,13 @@ use super::direct::BLOCK;
 /// Encodes and decodes the records of one file. The parameters are the sizes of two header fields, in bytes: `OWNER`
 /// for the log's id, and `LENGTH` for the body's length.
 #[derive(Clone, Copy)]
-pub struct Framing<const OWNER: usize, const LENGTH: usize> {
+pub struct RecordFraming<const OWNER: usize, const LENGTH: usize> {
     pub magic: [u8; 4],
     /// The id of the log that owns the file. A record with a different id in its header is not valid.
     pub owner: [u8; OWNER],
 }
 
-pub struct Record<'a> {
+pub struct FramedRecord<'a> {
     /// The round in which the record was written. A new round begins whenever writing restarts at the file's start.
     pub round: u64,
     /// The record's sequence number. Resets to 0 when the file wraps around.
@@ -30,7 +30,7 @@ pub struct Record<'a> {
     pub body: &'a [u8],
 }
 
-impl<const OWNER: usize, const LENGTH: usize> Framing<OWNER, LENGTH> {
+impl<const OWNER: usize, const LENGTH: usize> RecordFraming<OWNER, LENGTH> {
     const ROUND_AT: usize = 8 + OWNER;
     /// Size of the header in bytes.
     pub const HEAD: usize = Self::ROUND_AT + 16 + LENGTH;
@@ -54,13 +54,13 @@ impl<const OWNER: usize, const LENGTH: usize> Framing<OWNER, LENGTH> {
     }
 
     /// Returns the record at the offset `at` of the file, if there is a valid one.
-    pub fn read<'a>(&self, file: &'a [u8], at: usize) -> Option<Record<'a>> {
+    pub fn read<'a>(&self, file: &'a [u8], at: usize) -> Option<FramedRecord<'a>> {
         let bytes = file.get(at..)?;
         let round = self.claimed_round(bytes)?;
         let (number, length) = bytes[Self::ROUND_AT + 8..Self::HEAD].split_at(8);
         let record = bytes.get(..Self::HEAD.checked_add(usize::try_from(integer(length)).ok()?)?)?;
         let is_whole = crc(&record[8..]) == record[4..8];
-        is_whole.then(|| Record { round, number: integer(number), body: &record[Self::HEAD..] })
+        is_whole.then(|| FramedRecord { round, number: integer(number), body: &record[Self::HEAD..] })
     }
 
     /// Returns the file's wraparound counter from the record header at the start of `bytes`. Does not check the CRC.
@@ -71,7 +71,7 @@ impl<const OWNER: usize, const LENGTH: usize> Framing<OWNER, LENGTH> {
     }
 
     /// Looks for a record at each block boundary from offset `from` onwards, and returns the valid ones.
-    pub fn scan(self, file: &[u8], from: usize) -> impl Iterator<Item = Record<'_>> {
+    pub fn scan(self, file: &[u8], from: usize) -> impl Iterator<Item = FramedRecord<'_>> {
         (from..file.len()).step_by(BLOCK).filter_map(move |at| self.read(file, at))
     }
 }

@@ -35,7 +35,7 @@ fn config() -> StoreConfig {
     }
 }
 
-fn find(disk: &CrashDisk, config: &StoreConfig) -> Result<Found, StoreError> {
+fn find(disk: &CrashDisk, config: &StoreConfig) -> Result<UnstartedStore, StoreError> {
     let disk = disk.clone();
     open_with(config, Box::new(move |builder: &redb::Builder| builder.create_with_backend(disk.clone())))
 }

@@ -11,9 +11,9 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use super::ahead;
-use super::db::{Db, FORMAT, Opener};
+use super::db::{FORMAT, StoreDb, StoreDbOpener};
 use super::error::StoreError;
-use super::folder::{Directory, Folder as _};
+use super::folder::{Folder as _, FsFolder};
 use super::identity::{Identity, cluster_id};
 use super::{FILE_NAME, Opened, StoreConfig, file_in};
 use crate::control::forming::Founders;
@@ -41,7 +41,7 @@ pub enum StoreEvent {
 }
 
 #[derive(Debug)]
-enum Work {
+enum StoreWrite {
     Placements { id: KeepId, changes: Placements, arrivals: Arrivals },
     Cluster(Box<Identity>),
 }
@@ -49,16 +49,16 @@ enum Work {
 /// The handle to the store's thread. Dropping it waits until the thread has finished its work and ended.
 #[derive(Debug)]
 pub struct Store {
-    work: Option<SyncSender<Work>>,
+    work: Option<SyncSender<StoreWrite>>,
     thread: Option<JoinHandle<()>>,
 }
 
 /// A store that has been opened, but not started. Starting the store writes the node's new incarnation number and
 /// spawns the writer thread.
-pub struct Found {
+pub struct UnstartedStore {
     config: StoreConfig,
-    db: Db,
-    opener: Opener,
+    db: StoreDb,
+    opener: StoreDbOpener,
     /// The identity that the node's previous run stored; `None` in a new store.
     pub identity: Option<Identity>,
 }
@@ -68,8 +68,8 @@ pub struct Found {
 /// # Errors
 ///
 /// Fails if the store is damaged or in use, belongs to another node or cluster, or has an unsupported format version.
-pub fn open(config: &StoreConfig) -> Result<Found, StoreError> {
-    let folder = Directory::at(&config.data_dir);
+pub fn open(config: &StoreConfig) -> Result<UnstartedStore, StoreError> {
+    let folder = FsFolder::at(&config.data_dir);
     let opener = {
         let folder = folder.clone();
         Box::new(move |builder: &redb::Builder| ahead::create(builder, &folder, FILE_NAME))
@@ -84,10 +84,13 @@ fn io_error(file: &Path, error: &io::Error) -> StoreError {
     StoreError::Io { file: file.to_owned(), reason: error.to_string() }
 }
 
-pub(super) fn open_with(config: &StoreConfig, mut opener: Opener) -> Result<Found, StoreError> {
+pub(super) fn open_with(
+    config: &StoreConfig,
+    mut opener: StoreDbOpener,
+) -> Result<UnstartedStore, StoreError> {
     let file = file_in(&config.data_dir);
-    let at = |failure: super::error::Failure| failure.at(&file);
-    let db = Db::open(&mut opener).map_err(at)?;
+    let at = |failure: super::error::StoreErrorCause| failure.at(&file);
+    let db = StoreDb::open(&mut opener).map_err(at)?;
     let identity = match db.format().map_err(at)? {
         None => None,
         Some(FORMAT) => db.identity().map_err(at)?,
@@ -96,7 +99,7 @@ pub(super) fn open_with(config: &StoreConfig, mut opener: Opener) -> Result<Foun
     if let Some(known) = &identity {
         check_identity(config, known, &file)?;
     }
-    Ok(Found { config: config.clone(), db, opener, identity })
+    Ok(UnstartedStore { config: config.clone(), db, opener, identity })
 }
 
 /// Checks that the store belongs to the configured node and cluster.
@@ -112,7 +115,7 @@ fn check_identity(config: &StoreConfig, known: &Identity, file: &Path) -> Result
     Ok(())
 }
 
-impl Found {
+impl UnstartedStore {
     /// Writes the node's new incarnation number to the store, and starts the store's writer thread.
     ///
     /// - `disk` is the data directory's id, as recorded in the Raft log. The store must hold the same id.
@@ -129,7 +132,7 @@ impl Found {
         events: impl FnMut(StoreEvent) + Send + 'static,
     ) -> Result<Opened, StoreError> {
         let file = self.config.file();
-        let at = |failure: super::error::Failure| failure.at(&file);
+        let at = |failure: super::error::StoreErrorCause| failure.at(&file);
         let identity = match self.identity {
             Some(known) if known.disk == disk => {
                 Identity { incarnation: Incarnation(known.incarnation.0 + 1), ..known }
@@ -153,7 +156,7 @@ impl Found {
         let arrivals = self.db.arrivals().map_err(at)?;
         let (work, inbox) = sync_channel(WORK_MAX);
         let writer =
-            Writer { db: self.db, opener: self.opener, file: file.clone(), events: Box::new(events) };
+            StoreWriter { db: self.db, opener: self.opener, file: file.clone(), events: Box::new(events) };
         let thread = std::thread::Builder::new().name("hw-store".into()).spawn(move || writer.run(&inbox));
         let thread = thread.map_err(|error| io_error(&file, &error))?;
         let store = Store { work: Some(work), thread: Some(thread) };
@@ -168,7 +171,7 @@ impl Store {
     }
 
     pub(crate) fn keep_with_arrivals(&mut self, id: KeepId, changes: Placements, arrivals: Arrivals) {
-        self.send(Work::Placements { id, changes, arrivals });
+        self.send(StoreWrite::Placements { id, changes, arrivals });
     }
 
     /// Queues a write of the node's identity, which includes the cluster id and the clean shutdown marker.
@@ -176,10 +179,10 @@ impl Store {
     /// [`StoreEvent::ClusterKept`] reports when the write is durable. Dropping the store blocks until then, unless the
     /// disk is full.
     pub fn keep_cluster(&mut self, identity: Identity) {
-        self.send(Work::Cluster(Box::new(identity)));
+        self.send(StoreWrite::Cluster(Box::new(identity)));
     }
 
-    fn send(&mut self, work: Work) {
+    fn send(&mut self, work: StoreWrite) {
         let sender = self.work.as_ref().expect("it is taken away only when the store is dropped");
         match sender.try_send(work) {
             Ok(()) => {}
@@ -200,21 +203,21 @@ impl Drop for Store {
     }
 }
 
-struct Writer {
-    db: Db,
-    opener: Opener,
+struct StoreWriter {
+    db: StoreDb,
+    opener: StoreDbOpener,
     file: PathBuf,
     events: Box<dyn FnMut(StoreEvent) + Send>,
 }
 
 /// Why the store's thread ends.
-enum End {
+enum WriterExit {
     Dropped,
     Failed(StoreError),
 }
 
-impl Writer {
-    fn run(mut self, inbox: &Receiver<Work>) {
+impl StoreWriter {
+    fn run(mut self, inbox: &Receiver<StoreWrite>) {
         while let Ok(first) = inbox.recv() {
             let mut batch = vec![first];
             while batch.len() < WORK_MAX
@@ -224,19 +227,21 @@ impl Writer {
             }
             match self.write(batch, inbox) {
                 Ok(()) => {}
-                Err(End::Dropped) => return,
-                Err(End::Failed(error)) => return (self.events)(StoreEvent::Failed(error)),
+                Err(WriterExit::Dropped) => return,
+                Err(WriterExit::Failed(error)) => return (self.events)(StoreEvent::Failed(error)),
             }
         }
     }
 
     /// Makes the batch durable and reports the result of each item.
-    fn write(&mut self, batch: Vec<Work>, inbox: &Receiver<Work>) -> Result<(), End> {
+    fn write(&mut self, batch: Vec<StoreWrite>, inbox: &Receiver<StoreWrite>) -> Result<(), WriterExit> {
         let (mut placements, mut clusters) = (Vec::new(), Vec::new());
         for work in batch {
             match work {
-                Work::Placements { id, changes, arrivals } => placements.push((id, (changes, arrivals))),
-                Work::Cluster(identity) => clusters.push(identity),
+                StoreWrite::Placements { id, changes, arrivals } => {
+                    placements.push((id, (changes, arrivals)))
+                }
+                StoreWrite::Cluster(identity) => clusters.push(identity),
             }
         }
         for identity in clusters {
@@ -260,13 +265,17 @@ impl Writer {
                 placements.into_iter().for_each(|(id, _)| self.tell_failed(id, &error.to_string()));
                 Ok(())
             }
-            Err(error) => Err(End::Failed(error)),
+            Err(error) => Err(WriterExit::Failed(error)),
         }
     }
 
     /// Writes the node's identity. The node cannot work without it, so if the disk is full, the write is retried until
     /// there is space or the node stops.
-    fn write_cluster(&mut self, mut identity: Identity, inbox: &Receiver<Work>) -> Result<(), End> {
+    fn write_cluster(
+        &mut self,
+        mut identity: Identity,
+        inbox: &Receiver<StoreWrite>,
+    ) -> Result<(), WriterExit> {
         let mut has_warned = false;
         loop {
             let error = match self.db.write_identity(&identity).map_err(|failure| failure.at(&self.file)) {
@@ -275,7 +284,7 @@ impl Writer {
                     return Ok(());
                 }
                 Err(error @ StoreError::Full { .. }) => error,
-                Err(error) => return Err(End::Failed(error)),
+                Err(error) => return Err(WriterExit::Failed(error)),
             };
             if !std::mem::replace(&mut has_warned, true) {
                 let what = match identity.clean_stop {
@@ -286,29 +295,29 @@ impl Writer {
             }
             self.reopen(inbox)?;
             match inbox.recv_timeout(REOPEN_EVERY) {
-                Ok(Work::Placements { id, .. }) => self.tell_failed(id, &error.to_string()),
-                Ok(Work::Cluster(newer)) => identity = *newer,
+                Ok(StoreWrite::Placements { id, .. }) => self.tell_failed(id, &error.to_string()),
+                Ok(StoreWrite::Cluster(newer)) => identity = *newer,
                 Err(RecvTimeoutError::Timeout) => {}
-                Err(RecvTimeoutError::Disconnected) => return Err(End::Dropped),
+                Err(RecvTimeoutError::Disconnected) => return Err(WriterExit::Dropped),
             }
         }
     }
 
     /// Reopens the database, retrying while the disk is full. Work that arrives meanwhile is refused.
-    fn reopen(&mut self, inbox: &Receiver<Work>) -> Result<(), End> {
+    fn reopen(&mut self, inbox: &Receiver<StoreWrite>) -> Result<(), WriterExit> {
         loop {
             let file = &self.file;
             let error = match self.db.reopen(&mut self.opener).map_err(|failure| failure.at(file)) {
                 Ok(()) => return Ok(()),
                 Err(error @ StoreError::Full { .. }) => error,
-                Err(error) => return Err(End::Failed(error)),
+                Err(error) => return Err(WriterExit::Failed(error)),
             };
             match inbox.recv_timeout(REOPEN_EVERY) {
-                Ok(Work::Placements { id, .. }) => self.tell_failed(id, &error.to_string()),
+                Ok(StoreWrite::Placements { id, .. }) => self.tell_failed(id, &error.to_string()),
                 // This can only be the record of a clean stop. Without space for it, the stop does not count as clean.
-                Ok(Work::Cluster(_)) => {}
+                Ok(StoreWrite::Cluster(_)) => {}
                 Err(RecvTimeoutError::Timeout) => {}
-                Err(RecvTimeoutError::Disconnected) => return Err(End::Dropped),
+                Err(RecvTimeoutError::Disconnected) => return Err(WriterExit::Dropped),
             }
         }
     }

@@ -29,7 +29,7 @@
 //! A join request is never encrypted, because its receiver is not known yet. Its body is only a random number.
 
 use super::encryption::{self, Encryption};
-use super::identity::Id;
+use super::identity::GossipId;
 use super::keyring::{Keyring, TAG_BYTES};
 
 pub(super) const HEADER_BYTES: usize = 26;
@@ -107,8 +107,8 @@ impl Reject {
 
 /// A datagram whose tag was verified.
 #[derive(Debug)]
-pub(super) struct Opened<'a> {
-    pub from: Id,
+pub(super) struct VerifiedDatagram<'a> {
+    pub from: GossipId,
     pub from_boot: u64,
     pub number: u64,
     pub to_any: bool,
@@ -124,12 +124,12 @@ pub(super) fn key_of(datagram: &[u8]) -> Option<u8> {
 /// datagram is decrypted into `plaintext`.
 pub(super) fn open<'a>(
     keys: &mut Keyring,
-    own: Id,
+    own: GossipId,
     own_boot: u64,
     bytes_max: usize,
     datagram: &'a [u8],
     plaintext: &'a mut Vec<u8>,
-) -> Result<Opened<'a>, Reject> {
+) -> Result<VerifiedDatagram<'a>, Reject> {
     if datagram.len() <= FRAME_BYTES || datagram.len() > bytes_max {
         return Err(Reject::Size);
     }
@@ -146,7 +146,7 @@ pub(super) fn open<'a>(
         keys.apply_cipher(key, tag, &mut plaintext[CLEAR_BYTES..]);
         sealed = plaintext;
     }
-    let (to, to_boot) = if to_any { (Id::NOBODY, 0) } else { (own, own_boot) };
+    let (to, to_boot) = if to_any { (GossipId::NOBODY, 0) } else { (own, own_boot) };
     if !keys.verify(key, to.0, to_boot, sealed, tag) {
         return Err(Reject::Tag);
     }
@@ -155,8 +155,8 @@ pub(super) fn open<'a>(
             sealed[at..at + 8].try_into().expect("the length was checked: the header is whole"),
         )
     };
-    Ok(Opened {
-        from: Id(number(2)),
+    Ok(VerifiedDatagram {
+        from: GossipId(number(2)),
         from_boot: number(10),
         number: number(18),
         to_any,
@@ -167,8 +167,8 @@ pub(super) fn open<'a>(
 /// The receiver of a datagram. For `One`, the authentication tag covers the receiver's identity, so no other member
 /// accepts the datagram. `Any` is for join requests.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum To {
-    One { id: Id, boot: u64, number: u64 },
+pub(super) enum DatagramRecipient {
+    One { id: GossipId, boot: u64, number: u64 },
     Any,
 }
 
@@ -180,13 +180,19 @@ pub(super) fn begin(datagram: &mut Vec<u8>) {
 
 /// Completes a datagram: fills in its header and appends the tag. A datagram for a single receiver is also encrypted if
 /// the encryption settings of the sender and the receiver call for that.
-pub(super) fn seal(keys: &Keyring, own: Id, own_boot: u64, to: To, datagram: &mut Vec<u8>) {
+pub(super) fn seal(
+    keys: &Keyring,
+    own: GossipId,
+    own_boot: u64,
+    to: DatagramRecipient,
+    datagram: &mut Vec<u8>,
+) {
     let (version, to, to_boot, number) = match to {
-        To::One { id, boot, number } if encryption::applies(keys.encryption, boot) => {
+        DatagramRecipient::One { id, boot, number } if encryption::applies(keys.encryption, boot) => {
             (TO_ONE_ENCRYPTED, id, boot, number)
         }
-        To::One { id, boot, number } => (TO_ONE, id, boot, number),
-        To::Any => (TO_ANY, Id::NOBODY, 0, 0),
+        DatagramRecipient::One { id, boot, number } => (TO_ONE, id, boot, number),
+        DatagramRecipient::Any => (TO_ANY, GossipId::NOBODY, 0, 0),
     };
     datagram[0] = version;
     datagram[1] = keys.primary();
@@ -203,13 +209,13 @@ pub(super) fn seal(keys: &Keyring, own: Id, own_boot: u64, to: To, datagram: &mu
 /// A replay window. It tracks the highest sequence number received from a peer, and which of the latest 128 numbers
 /// have arrived.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Window {
+pub(super) struct ReplayWindow {
     highest: u64,
     /// Bit `n` is set if number `highest - n` was received.
     seen: u128,
 }
 
-impl Window {
+impl ReplayWindow {
     /// Creates a replay protection window that rejects all sequence numbers up to and including `number`.
     pub(super) fn from(number: u64) -> Self {
         Self { highest: number, seen: u128::MAX }
@@ -238,7 +244,7 @@ mod tests {
 
     #[test]
     fn a_window_takes_every_number_once_in_any_order_within_128() {
-        let mut window = Window::default();
+        let mut window = ReplayWindow::default();
         for number in [1, 5, 3, 4, 2, 130, 129, 6] {
             assert!(window.accept(number), "{number}");
             assert!(!window.accept(number), "{number} again");
@@ -246,7 +252,7 @@ mod tests {
         assert!(!window.accept(2), "too old to tell");
         assert!(!window.accept(0));
         assert!(window.accept(u64::MAX) && !window.accept(u64::MAX) && window.accept(u64::MAX - 127));
-        let mut window = Window::from(9);
+        let mut window = ReplayWindow::from(9);
         assert!(!window.accept(9) && !window.accept(3) && window.accept(10));
     }
 }

@@ -4,7 +4,7 @@
 
 use super::Membership;
 use super::auth::{FRAME_BYTES, TO_ANY};
-use super::identity::Id;
+use super::identity::GossipId;
 use super::keyring::{Keyring, TAG_BYTES};
 use super::wire;
 
@@ -15,7 +15,7 @@ pub fn reseal(keys: &Keyring, to: &Membership, datagram: &mut [u8]) {
         return;
     }
     datagram[1] = keys.primary();
-    let (id, boot) = if datagram[0] == TO_ANY { (Id::NOBODY, 0) } else { (to.id, to.boot) };
+    let (id, boot) = if datagram[0] == TO_ANY { (GossipId::NOBODY, 0) } else { (to.id, to.boot) };
     let (sealed, tag) = datagram.split_at_mut(datagram.len() - TAG_BYTES);
     tag.copy_from_slice(&keys.tag(id.0, boot, sealed));
 }

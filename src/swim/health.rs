@@ -9,9 +9,9 @@ const WORST: u32 = 8;
 
 /// The health score, from 0 (healthy) to [`WORST`].
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Health(u32);
+pub(super) struct LocalHealth(u32);
 
-impl Health {
+impl LocalHealth {
     pub(super) fn better(&mut self) {
         self.0 = self.0.saturating_sub(1);
     }

@@ -60,9 +60,9 @@ impl Status {
 
 /// A member's id. It is a hash of the member's name, so every node computes the same id. The id 0 means "no member".
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(super) struct Id(pub u64);
+pub(super) struct GossipId(pub u64);
 
-impl Id {
+impl GossipId {
     pub(super) const NOBODY: Self = Self(0);
 
     pub(super) fn of(name: &str) -> Self {
@@ -76,9 +76,9 @@ impl Id {
 
 /// Index into the member table. An index can be reused after its member is removed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(super) struct Slot(pub u32);
+pub(super) struct MemberIndex(pub u32);
 
-impl Slot {
+impl MemberIndex {
     /// The local member's index in the member table.
     pub(super) const SELF: Self = Self(0);
 

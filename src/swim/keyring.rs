@@ -33,12 +33,12 @@ pub(super) const TAG_BYTES: usize = 16;
 pub struct Keyring {
     cluster: Box<[u8]>,
     /// The installed keys. The first is the primary key, used for sending.
-    keys: Vec<Key>,
+    keys: Vec<InstalledKey>,
     /// This node's encryption policy. `None` if no policy was set: the node can then neither encrypt nor decrypt.
     pub(super) encryption: Option<Encryption>,
 }
 
-struct Key {
+struct InstalledKey {
     id: u8,
     /// The MAC state, initialized with the secret and the cluster name. It is boxed, so that moving the keyring
     /// leaves no copy of it in memory.
@@ -108,7 +108,7 @@ impl Keyring {
         let key = Hmac::clone(&mac).chain_update(CIPHER_LABEL).finalize();
         let key = Zeroizing::new(<[u8; 32]>::from(key.into_bytes()));
         let cipher = Box::new(Aes256Enc::new((&*key).into()));
-        self.keys.push(Key { id, mac, cipher, received: 0 });
+        self.keys.push(InstalledKey { id, mac, cipher, received: 0 });
         Ok(())
     }
 

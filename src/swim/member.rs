@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use highwater_shards::time::Instant;
 
-use super::auth::Window;
-use super::identity::{Id, Incarnation, Status, mix};
+use super::auth::ReplayWindow;
+use super::identity::{GossipId, Incarnation, Status, mix};
 use super::suspicion::Suspicion;
 
 #[derive(Debug)]
-pub(super) struct Member {
-    pub id: Id,
+pub(super) struct GossipMember {
+    pub id: GossipId,
     pub name: Arc<str>,
     pub addr: SocketAddr,
     pub metadata: Arc<[u8]>,
@@ -24,7 +24,7 @@ pub(super) struct Member {
     pub since: Instant,
     /// The suspicion's timer and accusers; `None` unless the member is a suspect.
     pub suspicion: Option<Box<Suspicion>>,
-    pub session: Session,
+    pub session: GossipSession,
     /// When this node last sent the member a notice that it was declared dead. A member that is in fact alive can then
     /// refute its death.
     pub told: Option<Instant>,
@@ -33,10 +33,10 @@ pub(super) struct Member {
 
 /// The sequence numbers and handshake state for one peer. A new session begins when the peer restarts.
 #[derive(Debug, Default)]
-pub(super) struct Session {
+pub(super) struct GossipSession {
     /// The sequence number of the last datagram that was sent to the peer.
     pub sent: u64,
-    pub window: Window,
+    pub window: ReplayWindow,
     /// Whether a datagram has arrived from the peer. Until then, outgoing datagrams are padded to the size of a
     /// handshake challenge. To prevent amplification, the peer does not challenge shorter datagrams.
     pub heard: bool,
@@ -52,7 +52,7 @@ pub(super) struct RelayAllowance {
     pub used: u8,
 }
 
-impl Member {
+impl GossipMember {
     /// Returns a hash of the member's id and incarnation. These digests are summed to hash the member table.
     pub(super) fn digest(&self) -> u64 {
         mix(self.id.0 ^ mix(self.incarnation.packed()))
@@ -61,7 +61,7 @@ impl Member {
 
 /// Encodes the member's full record with the given `status`, which must not be [`Status::Dead`]. Deaths use a shorter
 /// encoding that has no record.
-pub(super) fn put_record(out: &mut Vec<u8>, member: &Member, status: Status) {
+pub(super) fn put_record(out: &mut Vec<u8>, member: &GossipMember, status: Status) {
     out.push(match status {
         Status::Alive => 1,
         Status::Suspect => 2,
@@ -87,21 +87,21 @@ pub(super) fn put_record(out: &mut Vec<u8>, member: &Member, status: Status) {
     out.extend_from_slice(&member.metadata);
 }
 
-pub(super) fn put_suspect(out: &mut Vec<u8>, member: &Member, accuser: Id) {
+pub(super) fn put_suspect(out: &mut Vec<u8>, member: &GossipMember, accuser: GossipId) {
     put_claim(out, 4, member);
     out.extend_from_slice(&accuser.0.to_le_bytes());
 }
 
-pub(super) fn put_dead(out: &mut Vec<u8>, member: &Member, accuser: Id) {
+pub(super) fn put_dead(out: &mut Vec<u8>, member: &GossipMember, accuser: GossipId) {
     put_claim(out, 5, member);
     out.extend_from_slice(&accuser.0.to_le_bytes());
 }
 
-pub(super) fn put_left(out: &mut Vec<u8>, member: &Member) {
+pub(super) fn put_left(out: &mut Vec<u8>, member: &GossipMember) {
     put_claim(out, 6, member);
 }
 
-fn put_claim(out: &mut Vec<u8>, kind: u8, member: &Member) {
+fn put_claim(out: &mut Vec<u8>, kind: u8, member: &GossipMember) {
     out.push(kind);
     out.extend_from_slice(&member.id.0.to_le_bytes());
     out.extend_from_slice(&member.incarnation.packed().to_le_bytes());
@@ -110,7 +110,7 @@ fn put_claim(out: &mut Vec<u8>, kind: u8, member: &Member) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::identity::Slot;
+    use crate::identity::MemberIndex;
 
     #[test]
     fn a_member_takes_at_most_400_bytes() {
@@ -118,8 +118,8 @@ mod tests {
         // `places` is its entries in the index (which is at most 7/8 full, and half
         // full at worst), in the order of probing, in the queue and in the free list.
         let shared = 2 * (2 * 8) + 24;
-        let places = 2 * (size_of::<(Id, Slot)>() + 1) + 4 + 24 + 4;
-        let bytes = size_of::<Option<Member>>() + shared + places;
+        let places = 2 * (size_of::<(GossipId, MemberIndex)>() + 1) + 4 + 24 + 4;
+        let bytes = size_of::<Option<GossipMember>>() + shared + places;
         assert!(bytes <= 400, "{bytes}");
     }
 }

@@ -10,33 +10,33 @@ use highwater_shards::time::Instant;
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::RngCore as _;
 
-use super::identity::{Id, Slot, Status};
-use super::member::{Member, RelayAllowance, Session};
-use super::wire::{BUCKETS, Record};
+use super::identity::{GossipId, MemberIndex, Status};
+use super::member::{GossipMember, GossipSession, RelayAllowance};
+use super::wire::{BUCKETS, MemberRecord};
 use super::{MEMBERS_MAX, RETIRED_MAX};
 
 #[derive(Debug)]
-pub(super) struct Members {
-    slots: Vec<Option<Member>>,
-    free: Vec<Slot>,
-    by_id: Map<Id, Slot>,
+pub(super) struct MemberTable {
+    slots: Vec<Option<GossipMember>>,
+    free: Vec<MemberIndex>,
+    by_id: Map<GossipId, MemberIndex>,
     /// All live members except the local member, in the order in which they are probed.
-    order: Vec<Slot>,
+    order: Vec<MemberIndex>,
     /// Index in `order` of the next member to probe.
     next: usize,
     /// One hash per bucket of the table, for anti-entropy. Each is the sum of the digests of the bucket's live members.
     hashes: [u32; BUCKETS],
     /// `(time, table index, id)` of each member that died or left, oldest first. An entry is stale if its member is
     /// live again or was removed from the table.
-    tombstones: VecDeque<(Instant, Slot, Id)>,
+    tombstones: VecDeque<(Instant, MemberIndex, GossipId)>,
     /// Number of members that are dead or have left.
     gone: usize,
     /// The boot ids (random, one per process start) of members removed from the table, oldest first.
     retired: VecDeque<u64>,
 }
 
-impl Members {
-    pub(super) fn new(own: Member) -> Self {
+impl MemberTable {
+    pub(super) fn new(own: GossipMember) -> Self {
         let mut members = Self {
             slots: Vec::new(),
             free: Vec::new(),
@@ -48,31 +48,31 @@ impl Members {
             gone: 0,
             retired: VecDeque::new(),
         };
-        members.by_id.insert(own.id, Slot::SELF);
+        members.by_id.insert(own.id, MemberIndex::SELF);
         members.add_hash(&own);
         members.slots.push(Some(own));
         members
     }
 
-    pub(super) fn find(&self, id: Id) -> Option<Slot> {
+    pub(super) fn find(&self, id: GossipId) -> Option<MemberIndex> {
         self.by_id.get(&id).copied()
     }
 
-    pub(super) fn get(&self, slot: Slot) -> &Member {
+    pub(super) fn get(&self, slot: MemberIndex) -> &GossipMember {
         self.slots[slot.index()].as_ref().expect("slots of members that are no more are not kept")
     }
 
-    pub(super) fn get_mut(&mut self, slot: Slot) -> &mut Member {
+    pub(super) fn get_mut(&mut self, slot: MemberIndex) -> &mut GossipMember {
         self.slots[slot.index()].as_mut().expect("slots of members that are no more are not kept")
     }
 
     /// Whether the table index `slot` still belongs to member `id`.
-    pub(super) fn same(&self, slot: Slot, id: Id) -> bool {
+    pub(super) fn same(&self, slot: MemberIndex, id: GossipId) -> bool {
         self.slots.get(slot.index()).and_then(Option::as_ref).is_some_and(|member| member.id == id)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (Slot, &Member)> {
-        (0..).map(Slot).zip(&self.slots).filter_map(|(slot, member)| Some((slot, member.as_ref()?)))
+    pub(super) fn iter(&self) -> impl Iterator<Item = (MemberIndex, &GossipMember)> {
+        (0..).map(MemberIndex).zip(&self.slots).filter_map(|(slot, member)| Some((slot, member.as_ref()?)))
     }
 
     /// Returns the number of live members, including the local member.
@@ -81,7 +81,7 @@ impl Members {
     }
 
     /// Returns the live members except the local member.
-    pub(super) fn others(&self) -> &[Slot] {
+    pub(super) fn others(&self) -> &[MemberIndex] {
         &self.order
     }
 
@@ -99,22 +99,22 @@ impl Members {
         self.hashes.iter().fold(0, |sum: u32, hash| sum.wrapping_add(*hash))
     }
 
-    pub(super) fn bucket(id: Id) -> usize {
+    pub(super) fn bucket(id: GossipId) -> usize {
         (id.0 % BUCKETS as u64) as usize
     }
 
-    fn add_hash(&mut self, member: &Member) {
+    fn add_hash(&mut self, member: &GossipMember) {
         let hash = &mut self.hashes[Self::bucket(member.id)];
         *hash = hash.wrapping_add(member.digest() as u32);
     }
 
-    fn take_hash(&mut self, slot: Slot) {
+    fn take_hash(&mut self, slot: MemberIndex) {
         let (bucket, digest) = (Self::bucket(self.get(slot).id), self.get(slot).digest() as u32);
         self.hashes[bucket] = self.hashes[bucket].wrapping_sub(digest);
     }
 
     /// Changes a member's incarnation or status. Also updates the anti-entropy hashes, probe order and tombstones.
-    pub(super) fn change(&mut self, slot: Slot, now: Instant, change: impl FnOnce(&mut Member)) {
+    pub(super) fn change(&mut self, slot: MemberIndex, now: Instant, change: impl FnOnce(&mut GossipMember)) {
         let was = self.get(slot).status;
         if was.is_live() {
             self.take_hash(slot);
@@ -130,7 +130,7 @@ impl Members {
             let hash = &mut self.hashes[Self::bucket(id)];
             *hash = hash.wrapping_add(digest);
         }
-        if slot == Slot::SELF {
+        if slot == MemberIndex::SELF {
             return;
         }
         match (was.is_live(), is.is_live()) {
@@ -147,7 +147,7 @@ impl Members {
         }
     }
 
-    fn leave_order(&mut self, slot: Slot) {
+    fn leave_order(&mut self, slot: MemberIndex) {
         let place = self.order.iter().position(|other| *other == slot);
         let place = place.expect("every live member but this one stands in the order");
         self.order.remove(place);
@@ -160,14 +160,14 @@ impl Members {
     pub(super) fn add(
         &mut self,
         now: Instant,
-        record: &Record<'_>,
+        record: &MemberRecord<'_>,
         rng: &mut Xoshiro256PlusPlus,
-    ) -> Option<Slot> {
+    ) -> Option<MemberIndex> {
         if self.by_id.len() >= MEMBERS_MAX && !self.forget_oldest() {
             return None;
         }
-        let id = Id::of(record.name);
-        let member = Member {
+        let id = GossipId::of(record.name);
+        let member = GossipMember {
             id,
             name: record.name.into(),
             addr: record.addr,
@@ -177,13 +177,13 @@ impl Members {
             status: Status::Alive,
             since: now,
             suspicion: None,
-            session: Session { doubted: self.is_retired(record.boot), ..Session::default() },
+            session: GossipSession { doubted: self.is_retired(record.boot), ..GossipSession::default() },
             told: None,
             relays: RelayAllowance::default(),
         };
         let slot = self.free.pop().unwrap_or_else(|| {
             self.slots.push(None);
-            Slot(u32::try_from(self.slots.len() - 1).expect("the table is bounded"))
+            MemberIndex(u32::try_from(self.slots.len() - 1).expect("the table is bounded"))
         });
         self.add_hash(&member);
         self.slots[slot.index()] = Some(member);
@@ -200,7 +200,7 @@ impl Members {
 
     /// Removes the members that died or left before the given time. Calls `forgotten` with the table index of each
     /// removed member.
-    pub(super) fn forget_before(&mut self, before: Instant, mut forgotten: impl FnMut(Slot)) {
+    pub(super) fn forget_before(&mut self, before: Instant, mut forgotten: impl FnMut(MemberIndex)) {
         while let Some((since, slot, id)) = self.tombstones.front().copied() {
             if since >= before {
                 return;
@@ -220,7 +220,7 @@ impl Members {
         self.tombstones.front().map(|(since, _, _)| *since)
     }
 
-    fn is_tombstone(&self, since: Instant, slot: Slot, id: Id) -> bool {
+    fn is_tombstone(&self, since: Instant, slot: MemberIndex, id: GossipId) -> bool {
         self.same(slot, id) && !self.get(slot).status.is_live() && self.get(slot).since <= since
     }
 
@@ -234,7 +234,7 @@ impl Members {
         false
     }
 
-    fn forget(&mut self, slot: Slot) {
+    fn forget(&mut self, slot: MemberIndex) {
         let member = self.slots[slot.index()].take().expect("a tombstone stands in the table");
         self.by_id.remove(&member.id);
         self.free.push(slot);
@@ -246,7 +246,7 @@ impl Members {
     }
 
     /// Returns the next member to probe. Each round goes through all members in a new random order.
-    pub(super) fn next_target(&mut self, rng: &mut Xoshiro256PlusPlus) -> Option<Slot> {
+    pub(super) fn next_target(&mut self, rng: &mut Xoshiro256PlusPlus) -> Option<MemberIndex> {
         if self.next >= self.order.len() {
             self.next = 0;
             for last in (1..self.order.len()).rev() {
@@ -265,8 +265,8 @@ impl Members {
         &self,
         count: usize,
         rng: &mut Xoshiro256PlusPlus,
-        not: impl Fn(Slot) -> bool,
-        picked: &mut Vec<Slot>,
+        not: impl Fn(MemberIndex) -> bool,
+        picked: &mut Vec<MemberIndex>,
     ) {
         picked.clear();
         let others = &self.order;
@@ -281,7 +281,7 @@ impl Members {
             }
             return;
         }
-        let mut rest: [Slot; 64] = [Slot::SELF; 64];
+        let mut rest: [MemberIndex; 64] = [MemberIndex::SELF; 64];
         let mut len = 0;
         for slot in others.iter().take(rest.len()).filter(|slot| !not(**slot)) {
             rest[len] = *slot;
@@ -296,11 +296,11 @@ impl Members {
     }
 
     /// Returns a random member that died at `since` or later. Members that left do not count.
-    pub(super) fn random_dead(&self, since: Instant, rng: &mut Xoshiro256PlusPlus) -> Option<Slot> {
+    pub(super) fn random_dead(&self, since: Instant, rng: &mut Xoshiro256PlusPlus) -> Option<MemberIndex> {
         if self.gone == 0 {
             return None;
         }
-        let dead = |slot: Slot, id: Id| {
+        let dead = |slot: MemberIndex, id: GossipId| {
             self.same(slot, id) && self.get(slot).status == Status::Dead && self.get(slot).since >= since
         };
         let young = self.tombstones.partition_point(|(at, _, _)| *at < since);

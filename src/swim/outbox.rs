@@ -10,20 +10,20 @@ use super::OUTBOX_DATAGRAMS_MAX;
 use super::events::{Event, Output};
 
 #[derive(Debug, Default)]
-pub(super) struct Outbox {
+pub(super) struct GossipOutbox {
     bytes: Vec<u8>,
     datagrams: VecDeque<(SocketAddr, usize, usize)>,
-    notices: VecDeque<Notice>,
+    notices: VecDeque<GossipNotice>,
 }
 
 #[derive(Debug)]
-pub(super) enum Notice {
+pub(super) enum GossipNotice {
     Event(Event),
     ResolveSeeds,
     Gone,
 }
 
-impl Outbox {
+impl GossipOutbox {
     /// Queues a datagram. If the queue is full, drops the datagram and returns `false`.
     pub(super) fn send(&mut self, to: SocketAddr, datagram: &[u8]) -> bool {
         if self.datagrams.len() >= OUTBOX_DATAGRAMS_MAX {
@@ -35,16 +35,16 @@ impl Outbox {
         true
     }
 
-    pub(super) fn notify(&mut self, notice: Notice) {
+    pub(super) fn notify(&mut self, notice: GossipNotice) {
         self.notices.push_back(notice);
     }
 
     pub(super) fn poll(&mut self) -> Option<Output<'_>> {
         if let Some(notice) = self.notices.pop_front() {
             return Some(match notice {
-                Notice::Event(event) => Output::Event(event),
-                Notice::ResolveSeeds => Output::ResolveSeeds,
-                Notice::Gone => Output::Gone,
+                GossipNotice::Event(event) => Output::Event(event),
+                GossipNotice::ResolveSeeds => Output::ResolveSeeds,
+                GossipNotice::Gone => Output::Gone,
             });
         }
         match self.datagrams.pop_front() {

@@ -6,11 +6,11 @@
 
 use std::cmp::Reverse;
 
-use super::identity::Slot;
+use super::identity::MemberIndex;
 
 #[derive(Debug, Default)]
-pub(super) struct Queue {
-    heap: Vec<Entry>,
+pub(super) struct BroadcastQueue {
+    heap: Vec<QueuedBroadcast>,
     /// Maps a member's table index to its position in `heap`, or to [`NOWHERE`] if no update is queued for it.
     places: Vec<u32>,
     /// A logical clock that ticks once for each inserted update. Each new entry is stamped with this clock, so newer
@@ -20,21 +20,21 @@ pub(super) struct Queue {
 
 /// A pending update about one member. The entry with the smallest [`key`](Self::key) is sent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Entry {
+pub(super) struct QueuedBroadcast {
     pub sent: u32,
     newness: Reverse<u64>,
-    pub slot: Slot,
+    pub slot: MemberIndex,
 }
 
 const NOWHERE: u32 = u32::MAX;
 
-impl Entry {
+impl QueuedBroadcast {
     fn key(&self) -> (u32, Reverse<u64>) {
         (self.sent, self.newness)
     }
 }
 
-impl Queue {
+impl BroadcastQueue {
     pub(super) fn is_empty(&self) -> bool {
         self.heap.is_empty()
     }
@@ -43,19 +43,19 @@ impl Queue {
         self.heap.len()
     }
 
-    pub(super) fn contains(&self, slot: Slot) -> bool {
+    pub(super) fn contains(&self, slot: MemberIndex) -> bool {
         self.places.get(slot.index()).is_some_and(|place| *place != NOWHERE)
     }
 
     /// Queues an update about the member at table index `slot`, replacing any older update about it.
-    pub(super) fn put(&mut self, slot: Slot) {
+    pub(super) fn put(&mut self, slot: MemberIndex) {
         self.remove(slot);
         self.age += 1;
-        self.put_back(Entry { sent: 0, newness: Reverse(self.age), slot });
+        self.put_back(QueuedBroadcast { sent: 0, newness: Reverse(self.age), slot });
     }
 
     /// Requeues an entry that was taken with [`pop`](Self::pop). The entry keeps its age and its send count.
-    pub(super) fn put_back(&mut self, entry: Entry) {
+    pub(super) fn put_back(&mut self, entry: QueuedBroadcast) {
         assert!(!self.contains(entry.slot), "a member has one entry");
         if self.places.len() <= entry.slot.index() {
             self.places.resize(entry.slot.index() + 1, NOWHERE);
@@ -64,13 +64,13 @@ impl Queue {
         self.up(self.heap.len() - 1);
     }
 
-    pub(super) fn pop(&mut self) -> Option<Entry> {
+    pub(super) fn pop(&mut self) -> Option<QueuedBroadcast> {
         let first = *self.heap.first()?;
         self.remove(first.slot);
         Some(first)
     }
 
-    pub(super) fn remove(&mut self, slot: Slot) {
+    pub(super) fn remove(&mut self, slot: MemberIndex) {
         if !self.contains(slot) {
             return;
         }
@@ -124,20 +124,20 @@ mod tests {
     #[test]
     fn the_least_sent_and_then_the_newest_come_first_whatever_was_removed() {
         for seed in 0..200 {
-            let (mut draw, mut queue) = (seed, Queue::default());
+            let (mut draw, mut queue) = (seed, BroadcastQueue::default());
             let mut model: Vec<(u32, Reverse<u64>, u32)> = Vec::new();
             for age in 1..60 {
                 draw = mix(draw);
                 let slot = (draw % 12) as u32;
                 match draw >> 60 {
                     0..8 => {
-                        queue.put(Slot(slot));
+                        queue.put(MemberIndex(slot));
                         let age = queue.age;
                         model.retain(|entry| entry.2 != slot);
                         model.push((0, Reverse(age), slot));
                     }
                     8..11 => {
-                        queue.remove(Slot(slot));
+                        queue.remove(MemberIndex(slot));
                         model.retain(|entry| entry.2 != slot);
                     }
                     _ => {

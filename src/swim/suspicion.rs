@@ -9,7 +9,7 @@ use std::time::Duration;
 use highwater_shards::time::Instant;
 
 use super::config::SwimConfig;
-use super::identity::Id;
+use super::identity::GossipId;
 
 /// Maximum number of accusers of one suspect that are remembered, including the first.
 const ACCUSERS_MAX: usize = 8;
@@ -20,24 +20,24 @@ const VETOES_MAX: u8 = 10;
 #[derive(Debug)]
 pub(super) struct Suspicion {
     started: Instant,
-    accusers: [Id; ACCUSERS_MAX],
+    accusers: [GossipId; ACCUSERS_MAX],
     count: usize,
     vetoes: u8,
     pub deadline: Instant,
 }
 
 impl Suspicion {
-    /// Begins a suspicion. `accuser` is [`Id::NOBODY`] if no live accuser is known, for example if the suspicion was
+    /// Begins a suspicion. `accuser` is [`GossipId::NOBODY`] if no live accuser is known, for example if the suspicion was
     /// learned through anti-entropy.
-    pub(super) fn new(now: Instant, accuser: Id, limits: &Limits) -> Self {
-        let mut accusers = [Id::NOBODY; ACCUSERS_MAX];
+    pub(super) fn new(now: Instant, accuser: GossipId, limits: &SuspicionBounds) -> Self {
+        let mut accusers = [GossipId::NOBODY; ACCUSERS_MAX];
         accusers[0] = accuser;
         Self { started: now, accusers, count: 1, vetoes: 0, deadline: now + limits.timeout(0) }
     }
 
     /// Adds an accuser, which shortens the suspicion. Returns `false` if this
     /// accuser was counted before, or if there are enough accusers already.
-    pub(super) fn confirm(&mut self, accuser: Id, limits: &Limits) -> bool {
+    pub(super) fn confirm(&mut self, accuser: GossipId, limits: &SuspicionBounds) -> bool {
         let confirmations = self.count - 1;
         let most = (limits.confirmations as usize).min(ACCUSERS_MAX - 1);
         if confirmations >= most || self.accusers[..self.count].contains(&accuser) {
@@ -51,28 +51,28 @@ impl Suspicion {
 
     /// Returns the member that most recently raised or confirmed the suspicion. Gossip about the suspect carries this
     /// id.
-    pub(super) fn accuser(&self) -> Id {
+    pub(super) fn accuser(&self) -> GossipId {
         self.accusers[self.count - 1]
     }
 
     /// Whether the suspicion has enough confirmations for its timeout to be at the minimum.
-    pub(super) fn is_confirmed(&self, limits: &Limits) -> bool {
+    pub(super) fn is_confirmed(&self, limits: &SuspicionBounds) -> bool {
         self.count > limits.confirmations as usize
     }
 
     /// Whether `accuser` raised or confirmed this suspicion.
-    pub(super) fn is_by(&self, accuser: Id) -> bool {
+    pub(super) fn is_by(&self, accuser: GossipId) -> bool {
         self.accusers[..self.count].contains(&accuser)
     }
 
     /// Whether any member other than `own` raised or confirmed this suspicion.
-    pub(super) fn is_shared(&self, own: Id) -> bool {
-        self.accusers[..self.count].iter().any(|accuser| *accuser != own && *accuser != Id::NOBODY)
+    pub(super) fn is_shared(&self, own: GossipId) -> bool {
+        self.accusers[..self.count].iter().any(|accuser| *accuser != own && *accuser != GossipId::NOBODY)
     }
 
     /// Restarts the timer, because the suspect sent a datagram. Does nothing and returns `false` if the timer has
     /// already been restarted `VETOES_MAX` times.
-    pub(super) fn veto(&mut self, now: Instant, limits: &Limits) -> bool {
+    pub(super) fn veto(&mut self, now: Instant, limits: &SuspicionBounds) -> bool {
         if self.vetoes >= VETOES_MAX {
             return false;
         }
@@ -91,13 +91,13 @@ impl Suspicion {
 
 /// Bounds of the suspicion timeout, which depend on the number of members.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Limits {
+pub(super) struct SuspicionBounds {
     least: Duration,
     most: Duration,
     confirmations: u32,
 }
 
-impl Limits {
+impl SuspicionBounds {
     /// Computes the bounds for a cluster with this many live members, including the local member.
     pub(super) fn new(config: &SwimConfig, members: usize) -> Self {
         let members = u32::try_from(members).unwrap_or(u32::MAX).max(1);
@@ -166,7 +166,7 @@ mod tests {
 
     #[test]
     fn a_suspicion_gets_shorter_with_each_confirmation_as_in_the_paper() {
-        let limits = Limits::new(&paper(5), 128);
+        let limits = SuspicionBounds::new(&paper(5), 128);
         let seconds: Vec<f64> = (0..=4).map(|c| limits.timeout(c).as_secs_f64()).collect();
         let least = 5.0 * 128_f64.log10();
         for (c, is) in seconds.iter().enumerate() {
@@ -178,17 +178,17 @@ mod tests {
 
     #[test]
     fn two_members_wait_the_shortest_time_since_nobody_can_confirm() {
-        assert_eq!(Limits::new(&paper(3), 2).timeout(0), Duration::from_secs(3));
+        assert_eq!(SuspicionBounds::new(&paper(3), 2).timeout(0), Duration::from_secs(3));
     }
 
     #[test]
     fn an_accuser_counts_once_and_a_sign_of_life_a_bounded_number_of_times() {
-        let limits = Limits::new(&paper(3), 128);
-        let mut suspicion = Suspicion::new(Instant::ZERO, Id(1), &limits);
-        assert!(!suspicion.confirm(Id(1), &limits));
-        assert!(suspicion.confirm(Id(2), &limits) && !suspicion.confirm(Id(2), &limits));
-        assert!(suspicion.confirm(Id(3), &limits) && suspicion.confirm(Id(4), &limits));
-        assert!(!suspicion.confirm(Id(5), &limits), "three confirmations are all that count");
+        let limits = SuspicionBounds::new(&paper(3), 128);
+        let mut suspicion = Suspicion::new(Instant::ZERO, GossipId(1), &limits);
+        assert!(!suspicion.confirm(GossipId(1), &limits));
+        assert!(suspicion.confirm(GossipId(2), &limits) && !suspicion.confirm(GossipId(2), &limits));
+        assert!(suspicion.confirm(GossipId(3), &limits) && suspicion.confirm(GossipId(4), &limits));
+        assert!(!suspicion.confirm(GossipId(5), &limits), "three confirmations are all that count");
         assert_eq!(suspicion.deadline, Instant::ZERO + limits.timeout(3));
         let vetoes = (0..100).filter(|_| suspicion.veto(Instant::ZERO, &limits)).count();
         assert_eq!(vetoes, 10);

@@ -37,7 +37,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use super::auth::FRAME_BYTES;
-use super::identity::{Id, Incarnation, Status};
+use super::identity::{GossipId, Incarnation, Status};
 use super::{METADATA_BYTES_MAX, NAME_BYTES_MAX};
 
 /// Number of hash buckets into which anti-entropy divides the member table.
@@ -57,62 +57,62 @@ pub(super) const PAGE_ENTRY_BYTES: usize = 16;
 pub(super) const PULL_FIXED_BYTES: usize = FRAME_BYTES + 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Malformed;
+pub(super) struct MalformedDatagram;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Message<'a> {
+pub(super) enum GossipMessage<'a> {
     Ping { nonce: u32, view: u32 },
     Ack { nonce: u32, view: u32 },
-    PingRequest { nonce: u32, target: Id },
+    PingRequest { nonce: u32, target: GossipId },
     Nack { nonce: u32 },
     Gossip,
     Join { nonce: u128 },
     Challenge { answers: Option<u128>, challenge: u128 },
     Echo { challenge: u128 },
-    Hashes(Numbers<'a, 4>),
-    Page { buckets: u64, entries: Numbers<'a, 16> },
-    Pull(Numbers<'a, 8>),
+    Hashes(EncodedNumbers<'a, 4>),
+    Page { buckets: u64, entries: EncodedNumbers<'a, 16> },
+    Pull(EncodedNumbers<'a, 8>),
     Records,
 }
 
 /// A list of `N`-byte values, still in their wire encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Numbers<'a, const N: usize>(&'a [u8]);
+pub(super) struct EncodedNumbers<'a, const N: usize>(&'a [u8]);
 
-impl<'a, const N: usize> Numbers<'a, N> {
+impl<'a, const N: usize> EncodedNumbers<'a, N> {
     fn pieces(self) -> impl Iterator<Item = &'a [u8; N]> {
         self.0.chunks_exact(N).map(|piece| piece.try_into().expect("pieces of N bytes"))
     }
 }
 
-impl<'a> Numbers<'a, 4> {
+impl<'a> EncodedNumbers<'a, 4> {
     pub(super) fn hashes(self) -> impl Iterator<Item = u32> + 'a {
         self.pieces().map(|piece| u32::from_le_bytes(*piece))
     }
 }
 
-impl<'a> Numbers<'a, 8> {
-    pub(super) fn ids(self) -> impl Iterator<Item = Id> + 'a {
-        self.pieces().map(|piece| Id(u64::from_le_bytes(*piece)))
+impl<'a> EncodedNumbers<'a, 8> {
+    pub(super) fn ids(self) -> impl Iterator<Item = GossipId> + 'a {
+        self.pieces().map(|piece| GossipId(u64::from_le_bytes(*piece)))
     }
 }
 
-impl<'a> Numbers<'a, 16> {
-    pub(super) fn entries(self) -> impl Iterator<Item = (Id, Incarnation)> + 'a {
+impl<'a> EncodedNumbers<'a, 16> {
+    pub(super) fn entries(self) -> impl Iterator<Item = (GossipId, Incarnation)> + 'a {
         self.pieces().map(|piece| {
             let both = u128::from_le_bytes(*piece);
-            (Id(both as u64), Incarnation::unpack((both >> 64) as u64))
+            (GossipId(both as u64), Incarnation::unpack((both >> 64) as u64))
         })
     }
 }
 
 /// A membership update in a datagram: the sender's claim about one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum News<'a> {
-    Record(Record<'a>),
-    Suspect { id: Id, incarnation: Incarnation, accuser: Id },
-    Dead { id: Id, incarnation: Incarnation, accuser: Id },
-    Left { id: Id, incarnation: Incarnation },
+pub(super) enum MemberUpdate<'a> {
+    Record(MemberRecord<'a>),
+    Suspect { id: GossipId, incarnation: Incarnation, accuser: GossipId },
+    Dead { id: GossipId, incarnation: Incarnation, accuser: GossipId },
+    Left { id: GossipId, incarnation: Incarnation },
 }
 
 /// A gossip update with the full state of one member. Any node may send such an update about any member.
@@ -120,7 +120,7 @@ pub(super) enum News<'a> {
 /// `status` is the sending node's view of the member: alive, suspect or left. All other fields originate from the
 /// member itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Record<'a> {
+pub(super) struct MemberRecord<'a> {
     pub name: &'a str,
     pub incarnation: Incarnation,
     pub boot: u64,
@@ -131,106 +131,109 @@ pub(super) struct Record<'a> {
 
 /// A cursor over a datagram's body, which holds one message and then membership updates. Iterating yields the updates.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Reader<'a>(&'a [u8]);
+pub(super) struct DatagramReader<'a>(&'a [u8]);
 
-impl<'a> Reader<'a> {
-    fn take(&mut self, len: usize) -> Result<&'a [u8], Malformed> {
-        let (front, rest) = self.0.split_at_checked(len).ok_or(Malformed)?;
+impl<'a> DatagramReader<'a> {
+    fn take(&mut self, len: usize) -> Result<&'a [u8], MalformedDatagram> {
+        let (front, rest) = self.0.split_at_checked(len).ok_or(MalformedDatagram)?;
         self.0 = rest;
         Ok(front)
     }
 
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], Malformed> {
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], MalformedDatagram> {
         Ok(self.take(N)?.try_into().expect("as many bytes as were taken"))
     }
 
-    fn u8(&mut self) -> Result<u8, Malformed> {
+    fn u8(&mut self) -> Result<u8, MalformedDatagram> {
         Ok(self.array::<1>()?[0])
     }
 
-    fn u16(&mut self) -> Result<usize, Malformed> {
+    fn u16(&mut self) -> Result<usize, MalformedDatagram> {
         self.array().map(|bytes| usize::from(u16::from_le_bytes(bytes)))
     }
 
-    fn u32(&mut self) -> Result<u32, Malformed> {
+    fn u32(&mut self) -> Result<u32, MalformedDatagram> {
         self.array().map(u32::from_le_bytes)
     }
 
-    fn u64(&mut self) -> Result<u64, Malformed> {
+    fn u64(&mut self) -> Result<u64, MalformedDatagram> {
         self.array().map(u64::from_le_bytes)
     }
 
-    fn u128(&mut self) -> Result<u128, Malformed> {
+    fn u128(&mut self) -> Result<u128, MalformedDatagram> {
         self.array().map(u128::from_le_bytes)
     }
 
-    fn id(&mut self) -> Result<Id, Malformed> {
-        self.u64().map(Id)
+    fn id(&mut self) -> Result<GossipId, MalformedDatagram> {
+        self.u64().map(GossipId)
     }
 
-    fn incarnation(&mut self) -> Result<Incarnation, Malformed> {
+    fn incarnation(&mut self) -> Result<Incarnation, MalformedDatagram> {
         self.u64().map(Incarnation::unpack)
     }
 
-    fn addr(&mut self) -> Result<SocketAddr, Malformed> {
+    fn addr(&mut self) -> Result<SocketAddr, MalformedDatagram> {
         let ip: IpAddr = match self.u8()? {
             4 => Ipv4Addr::from(self.array::<4>()?).into(),
             6 => Ipv6Addr::from(self.array::<16>()?).into(),
-            _ => return Err(Malformed),
+            _ => return Err(MalformedDatagram),
         };
         let port = u16::from_le_bytes(self.array()?);
-        if ip.is_unspecified() || port == 0 { Err(Malformed) } else { Ok((ip, port).into()) }
+        if ip.is_unspecified() || port == 0 { Err(MalformedDatagram) } else { Ok((ip, port).into()) }
     }
 
-    fn record(&mut self, status: Status) -> Result<Record<'a>, Malformed> {
+    fn record(&mut self, status: Status) -> Result<MemberRecord<'a>, MalformedDatagram> {
         let len = usize::from(self.u8()?);
         if len == 0 || len > NAME_BYTES_MAX {
-            return Err(Malformed);
+            return Err(MalformedDatagram);
         }
-        let name = std::str::from_utf8(self.take(len)?).map_err(|_| Malformed)?;
+        let name = std::str::from_utf8(self.take(len)?).map_err(|_| MalformedDatagram)?;
         let (incarnation, boot, addr) = (self.incarnation()?, self.u64()?, self.addr()?);
         let len = self.u16()?;
         if len > METADATA_BYTES_MAX {
-            return Err(Malformed);
+            return Err(MalformedDatagram);
         }
-        Ok(Record { name, incarnation, boot, addr, metadata: self.take(len)?, status })
+        Ok(MemberRecord { name, incarnation, boot, addr, metadata: self.take(len)?, status })
     }
 
-    fn message(&mut self) -> Result<Message<'a>, Malformed> {
+    fn message(&mut self) -> Result<GossipMessage<'a>, MalformedDatagram> {
         Ok(match self.u8()? {
-            1 => Message::Ping { nonce: self.u32()?, view: self.u32()? },
-            2 => Message::Ack { nonce: self.u32()?, view: self.u32()? },
-            3 => Message::PingRequest { nonce: self.u32()?, target: self.id()? },
-            4 => Message::Nack { nonce: self.u32()? },
-            5 => Message::Gossip,
-            6 => Message::Join { nonce: self.u128()? },
-            7 => Message::Challenge { answers: None, challenge: self.u128()? },
-            8 => Message::Challenge { answers: Some(self.u128()?), challenge: self.u128()? },
-            9 => Message::Echo { challenge: self.u128()? },
-            10 => Message::Hashes(Numbers(self.take(BUCKETS * 4)?)),
+            1 => GossipMessage::Ping { nonce: self.u32()?, view: self.u32()? },
+            2 => GossipMessage::Ack { nonce: self.u32()?, view: self.u32()? },
+            3 => GossipMessage::PingRequest { nonce: self.u32()?, target: self.id()? },
+            4 => GossipMessage::Nack { nonce: self.u32()? },
+            5 => GossipMessage::Gossip,
+            6 => GossipMessage::Join { nonce: self.u128()? },
+            7 => GossipMessage::Challenge { answers: None, challenge: self.u128()? },
+            8 => GossipMessage::Challenge { answers: Some(self.u128()?), challenge: self.u128()? },
+            9 => GossipMessage::Echo { challenge: self.u128()? },
+            10 => GossipMessage::Hashes(EncodedNumbers(self.take(BUCKETS * 4)?)),
             11 => {
                 let (buckets, entries) = (self.u64()?, self.u16()?);
-                Message::Page { buckets, entries: Numbers(self.take(entries * PAGE_ENTRY_BYTES)?) }
+                GossipMessage::Page {
+                    buckets,
+                    entries: EncodedNumbers(self.take(entries * PAGE_ENTRY_BYTES)?),
+                }
             }
             12 => {
                 let ids = self.u16()?;
-                Message::Pull(Numbers(self.take(ids * 8)?))
+                GossipMessage::Pull(EncodedNumbers(self.take(ids * 8)?))
             }
-            13 => Message::Records,
-            _ => return Err(Malformed),
+            13 => GossipMessage::Records,
+            _ => return Err(MalformedDatagram),
         })
     }
 }
 
 /// Reads the message at the beginning of a body. Returns it with an iterator over the membership updates that follow.
-pub(super) fn read(body: &[u8]) -> Result<(Message<'_>, Reader<'_>), Malformed> {
-    let mut reader = Reader(body);
+pub(super) fn read(body: &[u8]) -> Result<(GossipMessage<'_>, DatagramReader<'_>), MalformedDatagram> {
+    let mut reader = DatagramReader(body);
     let message = reader.message()?;
     Ok((message, reader))
 }
 
-impl<'a> Iterator for Reader<'a> {
-    type Item = Result<News<'a>, Malformed>;
+impl<'a> Iterator for DatagramReader<'a> {
+    type Item = Result<MemberUpdate<'a>, MalformedDatagram>;
 
     fn next(&mut self) -> Option<Self::Item> {
         while let [0, rest @ ..] = self.0 {
@@ -247,74 +250,78 @@ impl<'a> Iterator for Reader<'a> {
     }
 }
 
-impl<'a> Reader<'a> {
-    fn news(&mut self) -> Result<News<'a>, Malformed> {
+impl<'a> DatagramReader<'a> {
+    fn news(&mut self) -> Result<MemberUpdate<'a>, MalformedDatagram> {
         Ok(match self.u8()? {
-            1 => News::Record(self.record(Status::Alive)?),
-            2 => News::Record(self.record(Status::Suspect)?),
-            3 => News::Record(self.record(Status::Left)?),
-            4 => News::Suspect { id: self.id()?, incarnation: self.incarnation()?, accuser: self.id()? },
-            5 => News::Dead { id: self.id()?, incarnation: self.incarnation()?, accuser: self.id()? },
-            6 => News::Left { id: self.id()?, incarnation: self.incarnation()? },
-            _ => return Err(Malformed),
+            1 => MemberUpdate::Record(self.record(Status::Alive)?),
+            2 => MemberUpdate::Record(self.record(Status::Suspect)?),
+            3 => MemberUpdate::Record(self.record(Status::Left)?),
+            4 => MemberUpdate::Suspect {
+                id: self.id()?,
+                incarnation: self.incarnation()?,
+                accuser: self.id()?,
+            },
+            5 => MemberUpdate::Dead { id: self.id()?, incarnation: self.incarnation()?, accuser: self.id()? },
+            6 => MemberUpdate::Left { id: self.id()?, incarnation: self.incarnation()? },
+            _ => return Err(MalformedDatagram),
         })
     }
 }
 
-impl Message<'_> {
+impl GossipMessage<'_> {
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         match *self {
-            Message::Ping { nonce, view } => {
+            GossipMessage::Ping { nonce, view } => {
                 out.push(1);
                 out.extend_from_slice(&nonce.to_le_bytes());
                 out.extend_from_slice(&view.to_le_bytes());
             }
-            Message::Ack { nonce, view } => {
+            GossipMessage::Ack { nonce, view } => {
                 out.push(2);
                 out.extend_from_slice(&nonce.to_le_bytes());
                 out.extend_from_slice(&view.to_le_bytes());
             }
-            Message::PingRequest { nonce, target } => {
+            GossipMessage::PingRequest { nonce, target } => {
                 out.push(3);
                 out.extend_from_slice(&nonce.to_le_bytes());
                 out.extend_from_slice(&target.0.to_le_bytes());
             }
-            Message::Nack { nonce } => {
+            GossipMessage::Nack { nonce } => {
                 out.push(4);
                 out.extend_from_slice(&nonce.to_le_bytes());
             }
-            Message::Gossip => out.push(5),
-            Message::Join { nonce } => {
+            GossipMessage::Gossip => out.push(5),
+            GossipMessage::Join { nonce } => {
                 out.push(6);
                 out.extend_from_slice(&nonce.to_le_bytes());
             }
-            Message::Challenge { answers, challenge } => {
+            GossipMessage::Challenge { answers, challenge } => {
                 out.push(if answers.is_some() { 8 } else { 7 });
                 if let Some(nonce) = answers {
                     out.extend_from_slice(&nonce.to_le_bytes());
                 }
                 out.extend_from_slice(&challenge.to_le_bytes());
             }
-            Message::Echo { challenge } => {
+            GossipMessage::Echo { challenge } => {
                 out.push(9);
                 out.extend_from_slice(&challenge.to_le_bytes());
             }
-            Message::Hashes(Numbers(bytes)) => {
+            GossipMessage::Hashes(EncodedNumbers(bytes)) => {
                 out.push(10);
                 out.extend_from_slice(bytes);
             }
-            Message::Page { buckets, entries: Numbers(bytes) } => {
+            GossipMessage::Page { buckets, entries: EncodedNumbers(bytes) } => {
                 out.push(11);
                 out.extend_from_slice(&buckets.to_le_bytes());
                 put_count(out, bytes.len() / PAGE_ENTRY_BYTES);
                 out.extend_from_slice(bytes);
             }
-            Message::Pull(Numbers(bytes)) => {
+            GossipMessage::Pull(EncodedNumbers(bytes)) => {
                 out.push(12);
                 put_count(out, bytes.len() / 8);
                 out.extend_from_slice(bytes);
             }
-            Message::Records => out.push(13),
+            GossipMessage::Records => out.push(13),
         }
     }
 }
@@ -324,19 +331,19 @@ fn put_count(out: &mut Vec<u8>, count: usize) {
     out.extend_from_slice(&count.to_le_bytes());
 }
 
-/// Encodes `hashes` for [`Message::Hashes`], overwriting the contents of `out`.
+/// Encodes `hashes` for [`GossipMessage::Hashes`], overwriting the contents of `out`.
 pub(super) fn hashes_bytes(hashes: impl Iterator<Item = u32>, out: &mut Vec<u8>) {
     out.clear();
     hashes.for_each(|hash| out.extend_from_slice(&hash.to_le_bytes()));
 }
 
-pub(super) fn put_entry(out: &mut Vec<u8>, id: Id, incarnation: Incarnation) {
+pub(super) fn put_entry(out: &mut Vec<u8>, id: GossipId, incarnation: Incarnation) {
     out.extend_from_slice(&id.0.to_le_bytes());
     out.extend_from_slice(&incarnation.packed().to_le_bytes());
 }
 
-/// Wraps already encoded `N`-byte values, for use as a list field in a [`Message`].
-pub(super) fn list<const N: usize>(bytes: &[u8]) -> Numbers<'_, N> {
+/// Wraps already encoded `N`-byte values, for use as a list field in a [`GossipMessage`].
+pub(super) fn list<const N: usize>(bytes: &[u8]) -> EncodedNumbers<'_, N> {
     assert!(bytes.len().is_multiple_of(N), "a list has whole pieces");
-    Numbers(bytes)
+    EncodedNumbers(bytes)
 }

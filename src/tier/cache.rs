@@ -26,17 +26,17 @@ pub(crate) const IDLE_TIME: Duration = Duration::from_secs(30);
 pub(crate) const RUN_BYTES_MAX: u64 = 4 << 20;
 
 /// An object, and a position in it.
-type Key = (Rc<str>, u64);
+type ChunkKey = (Rc<str>, u64);
 /// The chunks of one request by position, without those that are damaged.
-type Run = Rc<BTreeMap<u64, Bytes>>;
-type Download = Shared<LocalBoxFuture<'static, Result<Run, Fault>>>;
+type DownloadedChunks = Rc<BTreeMap<u64, Bytes>>;
+type SharedDownload = Shared<LocalBoxFuture<'static, Result<DownloadedChunks, Fault>>>;
 /// Whether an entry is unread, and the number of its last use. The lowest is evicted first.
-type Rank = (bool, u64);
+type EvictionRank = (bool, u64);
 
 #[derive(Default)]
-pub(crate) struct Cache {
-    entries: BTreeMap<Key, Entry>,
-    ranks: BTreeMap<Rank, (Key, Instant)>,
+pub(crate) struct DownloadCache {
+    entries: BTreeMap<ChunkKey, CachedDownload>,
+    ranks: BTreeMap<EvictionRank, (ChunkKey, Instant)>,
     uses: u64,
     /// `loading_bytes <= bytes`, and `unread_bytes <= bytes`.
     pub bytes: u64,
@@ -44,16 +44,16 @@ pub(crate) struct Cache {
     loading_bytes: u64,
 }
 
-struct Entry {
-    download: Download,
+struct CachedDownload {
+    download: SharedDownload,
     end: u64,
     bytes: u64,
-    rank: Rank,
+    rank: EvictionRank,
     is_loading: bool,
 }
 
-impl Cache {
-    fn find(&self, name: &Rc<str>, extent: Extent) -> Option<(&Key, &Entry)> {
+impl DownloadCache {
+    fn find(&self, name: &Rc<str>, extent: Extent) -> Option<(&ChunkKey, &CachedDownload)> {
         let before = self.entries.range(..=(Rc::clone(name), extent.at)).next_back();
         before.filter(|((of, _), entry)| of == name && extent.at < entry.end)
     }
@@ -71,13 +71,13 @@ impl Cache {
         }
     }
 
-    fn touch(&mut self, key: Key, is_unread: bool, now: Instant) {
+    fn touch(&mut self, key: ChunkKey, is_unread: bool, now: Instant) {
         if let Some(entry) = self.remove(&key) {
             self.insert(key, entry, is_unread, now);
         }
     }
 
-    fn insert(&mut self, key: Key, mut entry: Entry, is_unread: bool, now: Instant) {
+    fn insert(&mut self, key: ChunkKey, mut entry: CachedDownload, is_unread: bool, now: Instant) {
         self.uses += 1;
         entry.rank = (is_unread, self.uses);
         self.bytes += entry.bytes;
@@ -86,7 +86,7 @@ impl Cache {
         self.entries.insert(key, entry);
     }
 
-    fn remove(&mut self, key: &Key) -> Option<Entry> {
+    fn remove(&mut self, key: &ChunkKey) -> Option<CachedDownload> {
         let entry = self.entries.remove(key)?;
         self.bytes -= entry.bytes;
         self.unread_bytes -= entry.bytes * u64::from(entry.rank.0);
@@ -159,7 +159,7 @@ impl<W: World> Tier<W> {
         cache.unread_bytes.max(cache.loading_bytes) + bytes_of(extents) + ENTRY_BYTES <= unread_bytes_max
     }
 
-    fn begin_load(self: &Rc<Self>, name: &Rc<str>, extents: &[Extent]) -> Download {
+    fn begin_load(self: &Rc<Self>, name: &Rc<str>, extents: &[Extent]) -> SharedDownload {
         let (cache, key) = (&mut *self.cache.borrow_mut(), (Rc::clone(name), extents[0].at));
         let extents = Vec::from_iter(extents.iter().copied().take_while(|of| !cache.has(name, *of)));
         let (count, end, bytes) =
@@ -177,7 +177,13 @@ impl<W: World> Tier<W> {
             Ok(run)
         };
         let download = download.boxed_local().shared();
-        let entry = Entry { download: download.clone(), end, bytes, rank: Rank::default(), is_loading: true };
+        let entry = CachedDownload {
+            download: download.clone(),
+            end,
+            bytes,
+            rank: EvictionRank::default(),
+            is_loading: true,
+        };
         cache.insert(key.clone(), entry, true, self.world.now());
         cache.loading_bytes += bytes;
         let (tier, own) = (Rc::clone(self), download.clone());
@@ -193,7 +199,7 @@ impl<W: World> Tier<W> {
     }
 
     /// Downloads adjoining extents past the cache.
-    pub(crate) async fn download(&self, name: &str, extents: &[Extent]) -> Result<Run, Fault> {
+    pub(crate) async fn download(&self, name: &str, extents: &[Extent]) -> Result<DownloadedChunks, Fault> {
         let (first, mut run) = (extents[0].at, BTreeMap::new());
         // The second attempt tells damage on the way from damage in the bucket.
         for _ in 0..2 {

@@ -12,26 +12,26 @@ use highwater_metadata::image::Image;
 
 use crate::format::{CLUSTERS, SIGN, TOPICS};
 use crate::objects::{GENERATIONS, inventories};
-use crate::watch::Work;
+use crate::watch::TierActivity;
 use crate::{Fault, Tier, World};
 
 const OWNERS: &str = "owners";
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct Claim {
+pub(crate) struct PrefixClaim {
     pub generation: u64,
-    pub heartbeat: Option<Heartbeat>,
+    pub heartbeat: Option<ClaimHeartbeat>,
     pub cluster: String,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct Heartbeat {
+pub(crate) struct ClaimHeartbeat {
     pub wall_ms: i64,
     /// When the next one is due.
     pub interval_ms: i64,
 }
 
-impl Claim {
+impl PrefixClaim {
     pub fn name(&self) -> String {
         let beat = self.heartbeat.map(|beat| format!("-alive-{}-{}", beat.wall_ms, beat.interval_ms));
         format!("{OWNERS}/{}{}.{}", self.generation, beat.unwrap_or_default(), self.cluster)
@@ -43,7 +43,7 @@ impl Claim {
             [generation] => (generation, None),
             [generation, "alive", at, interval] => (
                 generation,
-                Some(Heartbeat { wall_ms: at.parse().ok()?, interval_ms: interval.parse().ok()? }),
+                Some(ClaimHeartbeat { wall_ms: at.parse().ok()?, interval_ms: interval.parse().ok()? }),
             ),
             _ => return None,
         };
@@ -61,7 +61,7 @@ fn has_history(image: &Image) -> bool {
 }
 
 /// Whether the cluster has owned the prefix before another one took it over.
-pub(crate) fn is_superseded(image: &Image, claims: &[Claim]) -> bool {
+pub(crate) fn is_superseded(image: &Image, claims: &[PrefixClaim]) -> bool {
     // A restored topic has another id than its folder.
     let mut own = image.tiers.shelves.iter().filter(|(topic, shelf)| shelf.folder.0 == **topic);
     own.any(|(_, shelf)| shelf.histories.values().any(|of| !of.spans.is_empty()))
@@ -69,7 +69,7 @@ pub(crate) fn is_superseded(image: &Image, claims: &[Claim]) -> bool {
 }
 
 /// Says why this cluster writes nothing, and what to do.
-pub(crate) fn refusal(image: &Image, claims: &[Claim], owner: &str) -> Fault {
+pub(crate) fn refusal(image: &Image, claims: &[PrefixClaim], owner: &str) -> Fault {
     let advice = if is_superseded(image, claims) {
         "that cluster has taken this one's place; move the clients there, and copy the records that only this one has \
          before you stop it"
@@ -83,15 +83,15 @@ pub(crate) fn refusal(image: &Image, claims: &[Claim], owner: &str) -> Fault {
 
 impl<W: World> Tier<W> {
     /// Returns all claims and heartbeats, newest first.
-    pub(crate) async fn claims(&self) -> Result<Vec<Claim>, Fault> {
+    pub(crate) async fn claims(&self) -> Result<Vec<PrefixClaim>, Fault> {
         let listed = self.world.list(OWNERS).await?;
-        let mut claims = Vec::from_iter(listed.iter().filter_map(|(name, _)| Claim::parse(name)));
+        let mut claims = Vec::from_iter(listed.iter().filter_map(|(name, _)| PrefixClaim::parse(name)));
         claims.sort_unstable_by(|a, b| b.cmp(a));
         Ok(claims)
     }
 
     /// Only the name counts, so a claim that exists will do.
-    pub(crate) async fn sign(&self, claim: &Claim) -> Result<(), Fault> {
+    pub(crate) async fn sign(&self, claim: &PrefixClaim) -> Result<(), Fault> {
         match self.world.put(&claim.name(), envelope::seal(SIGN, &self.world.wall_ms()).into()).await {
             Err(Fault::Exists(_)) => Ok(()),
             result => result,
@@ -99,18 +99,19 @@ impl<W: World> Tier<W> {
     }
 
     /// Writes a heartbeat, and the claim if it is lost. `own` is the result of [`Self::own_claim`].
-    pub(crate) async fn beat(&self, own: &[Claim]) -> Result<(), Fault> {
+    pub(crate) async fn beat(&self, own: &[PrefixClaim]) -> Result<(), Fault> {
         let Some(newest) = own.first() else { return Ok(()) };
         let wall_ms =
             self.world.wall_ms().max(newest.heartbeat.map_or(0, |last| last.wall_ms.saturating_add(1)));
-        let heartbeat = Some(Heartbeat { wall_ms, interval_ms: self.settings.interval.as_millis() as i64 });
-        self.sign(&Claim { heartbeat, ..newest.clone() }).await?;
-        let claim = Claim { heartbeat: None, ..newest.clone() };
+        let heartbeat =
+            Some(ClaimHeartbeat { wall_ms, interval_ms: self.settings.interval.as_millis() as i64 });
+        self.sign(&PrefixClaim { heartbeat, ..newest.clone() }).await?;
+        let claim = PrefixClaim { heartbeat: None, ..newest.clone() };
         if !own.contains(&claim) {
             self.sign(&claim).await?;
         }
         let beats = own.iter().filter(|of| of.heartbeat.is_some());
-        self.world.delete(beats.skip(GENERATIONS - 1).map(Claim::name).collect()).await
+        self.world.delete(beats.skip(GENERATIONS - 1).map(PrefixClaim::name).collect()).await
     }
 
     pub(crate) fn is_controller(&self) -> bool {
@@ -134,24 +135,25 @@ impl<W: World> Tier<W> {
 
     /// Fails unless this cluster may write. Returns its claims, newest first, or none until the controller has claimed
     /// an unused prefix.
-    pub(crate) async fn own_claim(&self) -> Result<Vec<Claim>, Fault> {
+    pub(crate) async fn own_claim(&self) -> Result<Vec<PrefixClaim>, Fault> {
         let mut result = self.judge_claims().await;
         if result.as_ref().is_ok_and(|own| !own.is_empty()) {
             result = self.check_current().await.and(result);
         }
         self.is_owner.set(result.as_ref().is_ok_and(|own| !own.is_empty()));
-        self.note(Work::Claim, result.as_ref().map(drop).map_err(Fault::to_string));
+        self.note(TierActivity::Claim, result.as_ref().map(drop).map_err(Fault::to_string));
         result
     }
 
-    pub(crate) async fn judge_claims(&self) -> Result<Vec<Claim>, Fault> {
+    pub(crate) async fn judge_claims(&self) -> Result<Vec<PrefixClaim>, Fault> {
         let (mut claims, image) = (self.claims().await?, self.world.image());
-        let first = Claim { generation: 0, heartbeat: None, cluster: image.cluster_id.to_string() };
+        let first = PrefixClaim { generation: 0, heartbeat: None, cluster: image.cluster_id.to_string() };
         if claims.is_empty() {
             if !self.is_controller() {
                 return Ok(claims);
             }
-            self.sign(&Claim { generation: self.judge_unclaimed(&image).await?, ..first.clone() }).await?;
+            self.sign(&PrefixClaim { generation: self.judge_unclaimed(&image).await?, ..first.clone() })
+                .await?;
             claims = self.claims().await?;
         }
         let mut newest = claims.iter().take_while(|claim| claim.rank() == claims[0].rank());
@@ -185,12 +187,12 @@ impl<W: World> Tier<W> {
     }
 
     /// Returns the clusters that have manifests or offsets here, the latest owner first.
-    pub(crate) async fn lineage(&self, claims: &[Claim]) -> Result<Vec<String>, Fault> {
+    pub(crate) async fn lineage(&self, claims: &[PrefixClaim]) -> Result<Vec<String>, Fault> {
         let (listed, mut all) = (self.world.list(CLUSTERS).await?, Vec::new());
         for cluster in BTreeSet::from_iter(listed.iter().filter_map(|(name, _)| name.split('/').nth(1))) {
             // A restore raises the object numbers, so they give the order even where claims are lost.
             let manifest = self.newest_manifest(&self.manifests(cluster).await?, &mut Vec::new()).await?;
-            let rank = claims.iter().find(|claim| claim.cluster == cluster).map(Claim::rank);
+            let rank = claims.iter().find(|claim| claim.cluster == cluster).map(PrefixClaim::rank);
             all.push((manifest.map(|(image, _)| image.tiers.object_next), rank, cluster.to_owned()));
         }
         all.sort_unstable();

@@ -6,7 +6,7 @@
 //! | `owners/GENERATION-alive-TIME-INTERVAL.CLUSTER` | a heartbeat, likewise |
 //! | `clusters/CLUSTER/manifest-REVISION`, `.COPY` | a snapshot of the metadata |
 //! | `clusters/CLUSTER/offsets-NODE.TIME` | the offsets of the groups that the node coordinates |
-//! | `topics/TOPIC-REVISION/NUMBER` | for each partition its batches and their [`Index`], or a page; then the [`Footer`] |
+//! | `topics/TOPIC-REVISION/NUMBER` | for each partition its batches and their [`SpanIndex`], or a page; then the [`ObjectFooter`] |
 //! | `topics/TOPIC-REVISION/patches/NUMBER/PARTITION/patch-RANDOM` | likewise, for something of that object that is lost |
 //!
 //! The metadata holds the checksum of each index and page, and an index that of each chunk of batches. So every byte that
@@ -101,7 +101,7 @@ pub fn open<T: DeserializeOwned>(schema: Schema, name: &str, bytes: &[u8]) -> Re
 
 /// What a restore needs to know of an object's topic when it has no manifest.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Label {
+pub struct ObjectLabel {
     pub topic: String,
     pub partitions: u32,
     pub replicas: u16,
@@ -113,12 +113,12 @@ pub struct Label {
 /// The end of an object: the label, which older objects and patches lack, and the list of parts. Each is followed by
 /// its length in 4 bytes.
 #[derive(Default)]
-pub struct Footer {
-    pub label: Option<Label>,
+pub struct ObjectFooter {
+    pub label: Option<ObjectLabel>,
     pub parts: Vec<Part>,
 }
 
-impl Footer {
+impl ObjectFooter {
     pub fn parse(tail: &[u8]) -> Option<Self> {
         fn last<T: DeserializeOwned>(schema: Schema, bytes: &[u8]) -> Option<(&[u8], T)> {
             let (rest, len) = bytes.split_last_chunk()?;
@@ -132,7 +132,7 @@ impl Footer {
 
 /// Whole batches that are checked together.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct Chunk {
+pub struct SpanChunk {
     pub end: Offset,
     pub len: u32,
     pub crc: u32,
@@ -141,19 +141,19 @@ pub struct Chunk {
 
 /// What a reader needs to know of a span's batches.
 #[derive(Default, Debug, Serialize, Deserialize)]
-pub struct Index {
-    pub chunks: Vec<Chunk>,
+pub struct SpanIndex {
+    pub chunks: Vec<SpanChunk>,
     /// Each leader epoch with its first offset in the span.
     pub epochs: Vec<(LeaderEpoch, Offset)>,
     /// Each aborted transaction's producer, its first offset, and the end of its last batch in the span.
     pub aborted: Vec<(ProducerId, Offset, Offset)>,
 }
 
-impl Index {
+impl SpanIndex {
     /// Returns the places of the chunks of `span`.
     pub fn extents(&self, span: &Span) -> Vec<Extent> {
         let (object, mut end) = (span.extent.object, span.extent.at.saturating_sub(span.bytes));
-        let place = |chunk: &Chunk| {
+        let place = |chunk: &SpanChunk| {
             end += u64::from(chunk.len);
             Extent { object, at: end - u64::from(chunk.len), len: chunk.len, crc: chunk.crc }
         };
@@ -182,17 +182,22 @@ pub fn batches(chunk: &[u8]) -> impl Iterator<Item = (BatchHeader, std::ops::Ran
 }
 
 /// Puts an object together.
-pub struct Writer {
+pub struct ObjectWriter {
     bytes: Vec<u8>,
     chunk_bytes: u32,
     pub parts: Vec<Part>,
     /// The partition whose batches are being added.
-    index: Index,
+    index: SpanIndex,
 }
 
-impl Writer {
+impl ObjectWriter {
     pub fn new(capacity: usize, chunk_bytes: u32) -> Self {
-        Self { bytes: Vec::with_capacity(capacity), chunk_bytes, parts: Vec::new(), index: Index::default() }
+        Self {
+            bytes: Vec::with_capacity(capacity),
+            chunk_bytes,
+            parts: Vec::new(),
+            index: SpanIndex::default(),
+        }
     }
 
     pub fn size(&self) -> u64 {
@@ -201,11 +206,11 @@ impl Writer {
 
     /// Adds the result of a `read_committed` read, and returns the offset after it.
     pub fn add(&mut self, records: &[Bytes], aborted: &[Aborted]) -> Option<Offset> {
-        let (Index { chunks, epochs, aborted: known }, mut end) = (&mut self.index, None);
+        let (SpanIndex { chunks, epochs, aborted: known }, mut end) = (&mut self.index, None);
         let mut open: Vec<Aborted> = aborted.to_vec();
         for (header, offsets, batch) in records.iter().flat_map(|batch| batches(batch)) {
             if chunks.last().is_none_or(|chunk| chunk.len + header.len > self.chunk_bytes) {
-                chunks.push(Chunk { end: offsets.end, len: 0, crc: 0, newest_ms: i64::MIN });
+                chunks.push(SpanChunk { end: offsets.end, len: 0, crc: 0, newest_ms: i64::MIN });
             }
             let chunk = chunks.last_mut()?;
             (chunk.end, chunk.len) = (offsets.end, chunk.len + header.len);
@@ -284,7 +289,7 @@ impl Writer {
         Extent { object: 0, at, len: sealed.len() as u32, crc: checksum(&sealed) }
     }
 
-    pub fn finish(mut self, label: Option<&Label>) -> (Bytes, Vec<Part>) {
+    pub fn finish(mut self, label: Option<&ObjectLabel>) -> (Bytes, Vec<Part>) {
         if let Some(label) = label {
             let len = self.put(LABEL, label).len;
             self.bytes.extend_from_slice(&len.to_le_bytes());

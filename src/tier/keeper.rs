@@ -16,10 +16,10 @@ use highwater_shards::time::Instant;
 
 use crate::chain::GAPS_FROM;
 use crate::format::{PAGE, checksum, folder_name, object_name, parse_name, patches_name};
-use crate::manifests::{Saved, folders};
+use crate::manifests::{SavedManifest, folders};
 use crate::objects::unless_lost;
-use crate::spans::Place;
-use crate::watch::Work;
+use crate::spans::PartitionSpan;
+use crate::watch::TierActivity;
 use crate::{Fault, Listed, REQUEST_TIME_MAX, Tier, World};
 
 const TICK: Duration = Duration::from_millis(500);
@@ -27,8 +27,8 @@ const TICK: Duration = Duration::from_millis(500);
 const PASSES_MAX: usize = 64;
 
 #[derive(Default)]
-struct Keeper {
-    saved: Saved,
+struct BucketMaintenance {
+    saved: SavedManifest,
     /// When garbage was first deleted. An upload may still have been under way, so it is deleted once more.
     deleted: BTreeMap<Garbage, Instant>,
 }
@@ -61,27 +61,27 @@ fn retained_from(history: &History, log: &LogConfig, wall_ms: i64) -> Offset {
 
 impl<W: World> Tier<W> {
     pub(crate) async fn keep(self: &Rc<Self>) {
-        let (mut keeper, mut due, mut has_failed) = (Keeper::default(), Instant::ZERO, false);
+        let (mut keeper, mut due, mut has_failed) = (BucketMaintenance::default(), Instant::ZERO, false);
         loop {
             self.world.sleep(TICK).await;
             // Only a manifest has the settings of a new topic.
             let has_news =
                 !has_failed && !folders(&self.world.image()).eq(keeper.saved.folders.iter().copied());
             if !self.is_controller() || !self.is_owner.get() {
-                self.note(Work::Keep, Ok(()));
+                self.note(TierActivity::Keep, Ok(()));
             } else if has_news || self.world.now() >= due {
                 let result = self.keep_once(&mut keeper).await;
                 has_failed = result.is_err();
                 due = self.world.now() + if has_failed { self.retry_time() } else { self.settings.interval };
                 self.note(
-                    Work::Keep,
+                    TierActivity::Keep,
                     result.map_err(|fault| format!("cannot save the manifest or apply retention: {fault}")),
                 );
             }
         }
     }
 
-    async fn keep_once(self: &Rc<Self>, keeper: &mut Keeper) -> Result<(), Fault> {
+    async fn keep_once(self: &Rc<Self>, keeper: &mut BucketMaintenance) -> Result<(), Fault> {
         let Some(claims) = self.own_claim().await.ok().filter(|own| !own.is_empty()) else { return Ok(()) };
         let signed = self.beat(&claims).await;
         let retained = self.retain().await;
@@ -110,7 +110,7 @@ impl<W: World> Tier<W> {
                         .find(|span| span.level > 0 || span.end > start)
                         .filter(|span| span.level > 0);
                     pages.extend(
-                        page.map(|&span| (topic, Place { folder: shelf.folder, index, span }, start)),
+                        page.map(|&span| (topic, PartitionSpan { folder: shelf.folder, index, span }, start)),
                     );
                 }
                 for starts in starts.chunks(ITEMS_MAX).map(<[_]>::to_vec) {
@@ -142,7 +142,7 @@ impl<W: World> Tier<W> {
     }
 
     /// Deletes the manifests that are no longer kept, and the garbage that none of the others needs.
-    async fn purge(&self, keeper: &mut Keeper, manifests: &[Listed]) -> Result<(), Fault> {
+    async fn purge(&self, keeper: &mut BucketMaintenance, manifests: &[Listed]) -> Result<(), Fault> {
         let Some(oldest) = self.oldest_kept(manifests) else { return Ok(()) };
         self.delete_listed(&manifests[..oldest]).await?;
         let (image, now) = (self.world.image(), self.world.now());

@@ -172,15 +172,15 @@ pub struct Tier<W: World> {
     pub world: W,
     settings: Settings,
     safeguards: Safeguards,
-    cache: RefCell<cache::Cache>,
-    readers: RefCell<reader::Readers>,
-    lookups: RefCell<spans::Lookups>,
-    watch: RefCell<watch::Watch>,
+    cache: RefCell<cache::DownloadCache>,
+    readers: RefCell<reader::RecentlyReadPartitions>,
+    lookups: RefCell<spans::SpanLookups>,
+    watch: RefCell<watch::TierMonitor>,
     /// Whether the bucket was this cluster's at the last look.
     is_owner: Cell<bool>,
     /// Whether the metadata is known to be as new as the bucket, or else what shows that it is not.
     is_current: Cell<bool>,
-    newer: RefCell<Option<numbers::Progress>>,
+    newer: RefCell<Option<numbers::UploadProgress>>,
     /// Whether object numbers have leapt to the clock since the node started.
     has_skipped: Cell<bool>,
 }

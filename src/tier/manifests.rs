@@ -19,7 +19,7 @@ use crate::{Fault, Listed, Tier, World};
 
 /// The last metadata that this node has saved.
 #[derive(Default)]
-pub(crate) struct Saved {
+pub(crate) struct SavedManifest {
     pub folders: Vec<Folder>,
     revision: Revision,
     /// The numbers of the first and the last manifest that hold it.
@@ -78,7 +78,7 @@ impl<W: World> Tier<W> {
     }
 
     /// Writes a manifest, unless `all` has enough copies of the present metadata.
-    pub(crate) async fn save(&self, saved: &mut Saved, all: &mut Vec<Listed>) -> Result<(), Fault> {
+    pub(crate) async fn save(&self, saved: &mut SavedManifest, all: &mut Vec<Listed>) -> Result<(), Fault> {
         let numbers = Vec::from_iter(all.iter().filter_map(|of| manifest_number(&of.name)));
         let (highest, known) =
             (numbers.last().map_or(saved.last, |last| saved.last.max(*last)), self.world.image());

@@ -22,13 +22,13 @@ const LISTINGS_MAX: usize = 16;
 
 /// How far uploads have come, as the bucket shows.
 #[derive(Default)]
-pub(crate) struct Progress {
+pub(crate) struct UploadProgress {
     object_next: u64,
     /// The uploads that were open then, if a manifest says.
     intents: Option<BTreeSet<u64>>,
 }
 
-impl Progress {
+impl UploadProgress {
     fn is_ahead_of(&self, own: &Tiers) -> bool {
         let has_ended = |object| self.intents.as_ref().is_some_and(|open| !open.contains(object));
         own.object_next < self.object_next
@@ -42,7 +42,7 @@ impl<W: World> Tier<W> {
         if self.is_current.get() {
             return Ok(());
         }
-        let is_behind = |seen: &Progress| seen.is_ahead_of(&self.world.image().tiers);
+        let is_behind = |seen: &UploadProgress| seen.is_ahead_of(&self.world.image().tiers);
         if !self.newer.borrow().as_ref().is_some_and(is_behind) {
             let seen = self.newest_uploads().await?;
             if is_behind(&seen) {
@@ -57,11 +57,11 @@ impl<W: World> Tier<W> {
         if self.is_current.get() { Ok(()) } else { Err(Fault::Other(words.into())) }
     }
 
-    async fn newest_uploads(&self) -> Result<Progress, Fault> {
+    async fn newest_uploads(&self) -> Result<UploadProgress, Fault> {
         let image = self.world.image();
         let manifest =
             self.newest_manifest(&self.manifests(&image.cluster_id).await?, &mut Vec::new()).await?;
-        let mut seen = manifest.map_or_else(Progress::default, |(saved, _)| Progress {
+        let mut seen = manifest.map_or_else(UploadProgress::default, |(saved, _)| UploadProgress {
             object_next: saved.tiers.object_next,
             intents: Some(saved.tiers.intents.keys().copied().collect()),
         });
@@ -74,7 +74,7 @@ impl<W: World> Tier<W> {
                 if let Some((_, object, false)) = parse_name(&listed.name)
                     && object >= seen.object_next
                 {
-                    seen = Progress { object_next: object + 1, intents: None };
+                    seen = UploadProgress { object_next: object + 1, intents: None };
                 }
             }
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use highwater_metadata::tiers::{Folder, Span};
 
-use crate::format::{Footer, folder_name, parse_name};
+use crate::format::{ObjectFooter, folder_name, parse_name};
 use crate::{Fault, Listed, Tier, World};
 
 /// So many manifests are kept at least, and as many generations of each node's offsets.
@@ -17,16 +17,16 @@ const FOOTER_BYTES_MAX: u64 = 40 * 1024;
 
 /// What a listing shows under one object number.
 #[derive(Default)]
-pub(crate) struct Entry {
+pub(crate) struct InventoryEntry {
     pub original: Option<Listed>,
     pub patches: Vec<Listed>,
 }
 
 /// The objects of a folder, by number.
-pub(crate) type Inventory = BTreeMap<u64, Entry>;
+pub(crate) type FolderInventory = BTreeMap<u64, InventoryEntry>;
 
-pub(crate) fn inventories(all: Vec<Listed>) -> BTreeMap<Folder, Inventory> {
-    let mut folders: BTreeMap<Folder, Inventory> = BTreeMap::new();
+pub(crate) fn inventories(all: Vec<Listed>) -> BTreeMap<Folder, FolderInventory> {
+    let mut folders: BTreeMap<Folder, FolderInventory> = BTreeMap::new();
     for listed in all {
         let Some((folder, object, is_patch)) = parse_name(&listed.name) else { continue };
         let entry = folders.entry(folder).or_default().entry(object).or_default();
@@ -39,7 +39,7 @@ pub(crate) fn inventories(all: Vec<Listed>) -> BTreeMap<Folder, Inventory> {
 }
 
 /// Whether the span's object exists, and is long enough for it.
-pub(crate) fn is_listed(inventory: &Inventory, Span { extent, .. }: &Span) -> bool {
+pub(crate) fn is_listed(inventory: &FolderInventory, Span { extent, .. }: &Span) -> bool {
     let original = inventory.get(&extent.object).and_then(|entry| entry.original.as_ref());
     original.is_some_and(|listed| listed.bytes >= extent.at + u64::from(extent.len))
 }
@@ -76,17 +76,17 @@ impl<W: World> Tier<W> {
         self.world.delete(all.iter().map(|of| of.name.clone()).collect()).await
     }
 
-    pub(crate) async fn inventory(&self, folder: Folder) -> Result<Inventory, Fault> {
+    pub(crate) async fn inventory(&self, folder: Folder) -> Result<FolderInventory, Fault> {
         let listed = self.world.list_dated(&folder_name(folder), None).await?;
         Ok(inventories(listed).remove(&folder).unwrap_or_default())
     }
 
     /// Reads the footer of an object that has so many `bytes`.
-    pub(crate) async fn footer(&self, name: &str, bytes: u64) -> Result<Footer, Fault> {
+    pub(crate) async fn footer(&self, name: &str, bytes: u64) -> Result<ObjectFooter, Fault> {
         // The second attempt tells damage on the way from damage in the bucket.
         for _ in (0..2).filter(|_| bytes > 0) {
             let tail = self.world.get(name, Some(bytes.saturating_sub(FOOTER_BYTES_MAX)..bytes)).await?;
-            if let Some(footer) = Footer::parse(&tail) {
+            if let Some(footer) = ObjectFooter::parse(&tail) {
                 return Ok(footer);
             }
         }
@@ -95,8 +95,8 @@ impl<W: World> Tier<W> {
 
     /// Returns the spans that an object holds, as a commit of all would have them. The patches of a lost object speak
     /// for it. An object of which nothing is known has no parts.
-    pub(crate) async fn contents(&self, object: u64, entry: &Entry) -> Result<Footer, Fault> {
-        let mut all = Footer::default();
+    pub(crate) async fn contents(&self, object: u64, entry: &InventoryEntry) -> Result<ObjectFooter, Fault> {
+        let mut all = ObjectFooter::default();
         for (at, listed) in entry.original.iter().chain(&entry.patches).enumerate() {
             let Some(footer) = unless_lost(self.footer(&listed.name, listed.bytes).await)? else { continue };
             all.parts.extend(footer.parts);

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::format::{self, OFFSETS, cluster_folder, offsets_number};
 use crate::objects::{GENERATIONS, REFRESH_INTERVALS};
-use crate::watch::Work;
+use crate::watch::TierActivity;
 use crate::{Fault, Listed, Tier, World};
 
 /// After so many intervals without a group, the node asks whether it is deleted.
@@ -20,7 +20,7 @@ const ASKED_MAX: usize = 256;
 pub type Offsets = BTreeMap<String, BTreeMap<(String, u32), u64>>;
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
-struct Group {
+struct SavedGroupOffsets {
     changed_ms: i64,
     offsets: BTreeMap<(String, u32), u64>,
     /// For how many intervals the node has been without it.
@@ -28,12 +28,12 @@ struct Group {
     absent: u32,
 }
 
-type Groups = BTreeMap<String, Group>;
+type SavedOffsetsByGroup = BTreeMap<String, SavedGroupOffsets>;
 
 #[derive(Default)]
-struct Saver {
+struct OffsetsSaver {
     /// `None` until the node's last generation is read.
-    groups: Option<Groups>,
+    groups: Option<SavedOffsetsByGroup>,
     /// How many more generations are to hold them.
     copies_due: usize,
     idle_intervals: u32,
@@ -41,19 +41,19 @@ struct Saver {
 
 impl<W: World> Tier<W> {
     pub(crate) async fn save_offsets(&self) {
-        let mut saver = Saver::default();
+        let mut saver = OffsetsSaver::default();
         loop {
             self.world.sleep(self.settings.interval).await;
             let is_due = self.is_owner.get() && !self.world.image().tiers.shelves.is_empty();
             let result = if is_due { self.save_changed(&mut saver).await } else { Ok(()) };
             self.note(
-                Work::Offsets,
+                TierActivity::Offsets,
                 result.map_err(|fault| format!("the offsets of groups are not saved: {fault}")),
             );
         }
     }
 
-    async fn save_changed(&self, saver: &mut Saver) -> Result<(), Fault> {
+    async fn save_changed(&self, saver: &mut OffsetsSaver) -> Result<(), Fault> {
         let (cluster, node) = (self.world.image().cluster_id.clone(), self.settings.node.to_string());
         let list =
             async || Ok::<_, Fault>(self.generations(&cluster).await?.remove(&node).unwrap_or_default());
@@ -80,7 +80,7 @@ impl<W: World> Tier<W> {
     }
 
     /// Returns whether anything has changed.
-    async fn update(&self, groups: &mut Groups) -> bool {
+    async fn update(&self, groups: &mut SavedOffsetsByGroup) -> bool {
         let (image, mut has_changed) = (self.world.image(), false);
         groups.values_mut().for_each(|group| group.absent = group.absent.saturating_add(1));
         for (group, mut offsets) in self.world.offsets().await {
@@ -92,7 +92,10 @@ impl<W: World> Tier<W> {
                 Some(known) if known.offsets == offsets && known.absent == 1 => known.absent = 0,
                 None if offsets.is_empty() => {}
                 _ => {
-                    groups.insert(group, Group { changed_ms: self.world.wall_ms(), offsets, absent: 0 });
+                    groups.insert(
+                        group,
+                        SavedGroupOffsets { changed_ms: self.world.wall_ms(), offsets, absent: 0 },
+                    );
                     has_changed = true;
                 }
             }
@@ -132,7 +135,7 @@ impl<W: World> Tier<W> {
         &self,
         all: &[Listed],
         lost: &mut Vec<String>,
-    ) -> Result<Option<(Groups, i64)>, Fault> {
+    ) -> Result<Option<(SavedOffsetsByGroup, i64)>, Fault> {
         for Listed { name, modified_ms, .. } in all.iter().rev() {
             match self.world.get(name, None).await.and_then(|bytes| format::open(OFFSETS, name, &bytes)) {
                 Err(fault) if fault.is_loss() => {

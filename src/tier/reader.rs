@@ -9,16 +9,16 @@ use bytes::Bytes;
 use highwater_metadata::tiers::{Change, Span};
 use highwater_shards::batch;
 use highwater_shards::ids::{LeaderEpoch, Offset, PartitionId};
-use highwater_shards::mail::tier::Job;
+use highwater_shards::mail::tier::TierJob;
 use highwater_shards::mail::{Answer, EpochEnd, Located, PartitionError, ReadEnds, ReadError, ReadOut};
 use highwater_shards::time::Instant;
 use highwater_shards::transaction::Aborted;
 
 use crate::cache::{IDLE_TIME, RUN_BYTES_MAX, bytes_of, run_of};
-use crate::format::{INDEX, Index, batches};
+use crate::format::{INDEX, SpanIndex, batches};
 use crate::repair::cause;
-use crate::spans::{Place, Source, Walk};
-use crate::watch::Work;
+use crate::spans::{PartitionSpan, SpanSource, SpanWalk};
+use crate::watch::TierActivity;
 use crate::{Fault, Tier, World};
 
 /// A fetch is answered as a whole, so this is how long a slow bucket can hold up a consumer's other partitions. The
@@ -34,13 +34,13 @@ const COPIED_BYTES_MAX: usize = 256 * 1024;
 
 /// The partitions that were read in this period and in the one before. They share the room for reading ahead.
 #[derive(Default)]
-pub(crate) struct Readers {
+pub(crate) struct RecentlyReadPartitions {
     current: BTreeSet<PartitionId>,
     before: usize,
     since: Instant,
 }
 
-impl Readers {
+impl RecentlyReadPartitions {
     fn add(&mut self, partition: PartitionId, now: Instant) {
         if now >= self.since + IDLE_TIME {
             let before = if now < self.since + 2 * IDLE_TIME { self.current.len() } else { 0 };
@@ -56,11 +56,11 @@ impl Readers {
 
 impl<W: World> Tier<W> {
     /// Returns the answer for the client. It always comes in bounded time.
-    pub async fn answer(self: Rc<Self>, partition: PartitionId, job: Job) -> Answer {
-        let wait = if matches!(job, Job::Read { .. }) { READ_WAIT } else { OTHER_WAIT };
+    pub async fn answer(self: Rc<Self>, partition: PartitionId, job: TierJob) -> Answer {
+        let wait = if matches!(job, TierJob::Read { .. }) { READ_WAIT } else { OTHER_WAIT };
         match self.within(wait, self.try_job(partition, &job)).await {
             Some(Ok(answer)) => answer,
-            Some(Err(fault)) if !matches!(job, Job::Delete { .. }) => {
+            Some(Err(fault)) if !matches!(job, TierJob::Delete { .. }) => {
                 self.note_unread(partition, &job, &fault.to_string());
                 job.failed()
             }
@@ -68,16 +68,17 @@ impl<W: World> Tier<W> {
         }
     }
 
-    fn note_unread(&self, partition: PartitionId, job: &Job, why: &str) {
+    fn note_unread(&self, partition: PartitionId, job: &TierJob, why: &str) {
         let image = self.world.image();
         let topic = image.topic_by_id(partition.topic).map_or("a deleted topic", |topic| &topic.name);
-        let at = if let Job::Read { from, .. } = job { format!(" at offset {from}") } else { String::new() };
-        self.note(Work::Read, Err(format!("{topic}/{} cannot be read{at}: {why}", partition.index)));
+        let at =
+            if let TierJob::Read { from, .. } = job { format!(" at offset {from}") } else { String::new() };
+        self.note(TierActivity::Read, Err(format!("{topic}/{} cannot be read{at}: {why}", partition.index)));
     }
 
-    async fn try_job(self: &Rc<Self>, partition: PartitionId, job: &Job) -> Result<Answer, Fault> {
+    async fn try_job(self: &Rc<Self>, partition: PartitionId, job: &TierJob) -> Result<Answer, Fault> {
         match *job {
-            Job::Read { from, ref ends, .. } => {
+            TierJob::Read { from, ref ends, .. } => {
                 let read = self.read(partition, from, job).await;
                 // Retention may have deleted the object meanwhile.
                 Ok(match (self.start_of(partition), read) {
@@ -89,14 +90,14 @@ impl<W: World> Tier<W> {
                     (_, read) => read?,
                 })
             }
-            Job::Search { at_ms, below, local } => {
+            TierJob::Search { at_ms, below, local } => {
                 let found = self.search(partition, at_ms).await?.filter(|found| found.offset < below);
                 Ok(Answer::Located(found.map_or(local, |found| Ok(Some(found)))))
             }
-            Job::EpochEnd { local } => {
+            TierJob::EpochEnd { local } => {
                 Ok(Answer::EpochEnd(Ok(Some(self.epoch_end(partition, local).await?))))
             }
-            Job::Delete { before } => {
+            TierJob::Delete { before } => {
                 let Some(folder) =
                     self.world.image().tiers.shelves.get(&partition.topic).map(|shelf| shelf.folder)
                 else {
@@ -121,9 +122,12 @@ impl<W: World> Tier<W> {
         partition: PartitionId,
         from: Offset,
         wanted: impl Fn(&Span) -> bool,
-    ) -> Result<Option<(Place, Option<LeaderEpoch>)>, Fault> {
-        let walk =
-            self.world.image().history(partition).map(|(folder, of)| Walk::new(folder, partition.index, of));
+    ) -> Result<Option<(PartitionSpan, Option<LeaderEpoch>)>, Fault> {
+        let walk = self
+            .world
+            .image()
+            .history(partition)
+            .map(|(folder, of)| SpanWalk::new(folder, partition.index, of));
         let Some(mut walk) = walk else { return Ok(None) };
         while let Some(place) = walk.next(self, |span| span.end > from && wanted(span)).await? {
             if place.span.level == 0 {
@@ -133,14 +137,19 @@ impl<W: World> Tier<W> {
         Ok(None)
     }
 
-    async fn read(self: &Rc<Self>, partition: PartitionId, from: Offset, job: &Job) -> Result<Answer, Fault> {
+    async fn read(
+        self: &Rc<Self>,
+        partition: PartitionId,
+        from: Offset,
+        job: &TierJob,
+    ) -> Result<Answer, Fault> {
         self.readers.borrow_mut().add(partition, self.world.now());
-        if let Job::Read { bytes_max: 0, first_whole: false, ends, .. } = job {
+        if let TierJob::Read { bytes_max: 0, first_whole: false, ends, .. } = job {
             return Ok(Answer::Read(Ok(ends.clone())));
         }
         let Some((place, _)) = self.seek(partition, from, |_| true).await? else { return Ok(job.late()) };
-        let read = async |source: &Source| {
-            let index: Index = self.decoded(INDEX, source).await?;
+        let read = async |source: &SpanSource| {
+            let index: SpanIndex = self.decoded(INDEX, source).await?;
             if index.find(from) == index.chunks.len() {
                 return Err(Fault::Damaged(source.name.to_string()));
             }
@@ -160,7 +169,7 @@ impl<W: World> Tier<W> {
         }
     }
 
-    fn known_hole(&self, place: Place, at: Offset) -> Option<(Offset, Offset)> {
+    fn known_hole(&self, place: PartitionSpan, at: Offset) -> Option<(Offset, Offset)> {
         let watch = self.watch.borrow();
         let hole = watch
             .suspects
@@ -175,11 +184,11 @@ impl<W: World> Tier<W> {
     async fn take(
         self: &Rc<Self>,
         partition: PartitionId,
-        Source { name, span }: &Source,
-        index: &Index,
-        job: &Job,
+        SpanSource { name, span }: &SpanSource,
+        index: &SpanIndex,
+        job: &TierJob,
     ) -> Result<Answer, Fault> {
-        let Job::Read { from, bytes_max, first_whole, is_committed, ref ends } = *job else {
+        let TierJob::Read { from, bytes_max, first_whole, is_committed, ref ends } = *job else {
             return Ok(job.late());
         };
         let (first, all) = (index.find(from), index.extents(span));
@@ -221,7 +230,7 @@ impl<W: World> Tier<W> {
             let tier = Rc::clone(self);
             self.world.spawn(Box::pin(async move { _ = tier.read_ahead(partition, end).await }));
         }
-        self.note(Work::Read, Ok(()));
+        self.note(TierActivity::Read, Ok(()));
         Ok(Answer::Read(Ok(ReadOut { records: taken, aborted, ..ends.clone() })))
     }
 
@@ -231,7 +240,7 @@ impl<W: World> Tier<W> {
         let mut left = share.min(AHEAD_RUNS * run_bytes);
         for _ in 0..AHEAD_RUNS {
             let source = self.seek(partition, from, |_| true).await.ok()??.0.original();
-            let index: Index = self.decoded(INDEX, &source).await.ok()?;
+            let index: SpanIndex = self.decoded(INDEX, &source).await.ok()?;
             let extents = index.extents(&source.span);
             for at in index.find(from)..extents.len() {
                 let run = run_of(&extents[at..], run_bytes);
@@ -250,7 +259,7 @@ impl<W: World> Tier<W> {
         let mut from = self.start_of(partition);
         while let Some((place, _)) = self.seek(partition, from, |span| span.newest_ms >= at_ms).await? {
             from = from.max(place.span.base);
-            let search = async |source: &Source| self.search_chunk(source, from, at_ms).await;
+            let search = async |source: &SpanSource| self.search_chunk(source, from, at_ms).await;
             match self.on_any_source(place, from, search).await? {
                 ControlFlow::Break(found) => return Ok(Some(found)),
                 ControlFlow::Continue(next) => from = next,
@@ -262,11 +271,11 @@ impl<W: World> Tier<W> {
     /// Searches the chunk that holds `from`, or says where to go on.
     async fn search_chunk(
         self: &Rc<Self>,
-        source: &Source,
+        source: &SpanSource,
         from: Offset,
         at_ms: i64,
     ) -> Result<ControlFlow<Located, Offset>, Fault> {
-        let index: Index = self.decoded(INDEX, source).await?;
+        let index: SpanIndex = self.decoded(INDEX, source).await?;
         let Some(at) = (index.find(from)..index.chunks.len()).find(|at| index.chunks[*at].newest_ms >= at_ms)
         else {
             return Ok(ControlFlow::Continue(source.span.end));
@@ -295,10 +304,10 @@ impl<W: World> Tier<W> {
             return Ok(EpochEnd { epoch: last.map_or(asked, |last| last.min(asked)), ..local });
         };
         let Span { base, end, epochs: (first, last), .. } = place.span;
-        let index = match self.decoded::<Index>(INDEX, &place.original()).await {
+        let index = match self.decoded::<SpanIndex>(INDEX, &place.original()).await {
             // The latest end that is possible lets no consumer think that its records were truncated.
             Err(fault) if fault.is_loss() => {
-                Index { epochs: vec![(first, base), (last, end)], ..Index::default() }
+                SpanIndex { epochs: vec![(first, base), (last, end)], ..SpanIndex::default() }
             }
             index => index?,
         };

@@ -9,27 +9,31 @@ use highwater_shards::ids::{NodeId, Offset, PartitionId};
 
 use crate::cache::{RUN_BYTES_MAX, run_of};
 use crate::chain::is_gap;
-use crate::format::{self, INDEX, Index, Writer, batches, patch_folder};
+use crate::format::{self, INDEX, ObjectWriter, SpanIndex, batches, patch_folder};
 use crate::objects::unless_lost;
-use crate::spans::{Place, Source};
+use crate::spans::{PartitionSpan, SpanSource};
 use crate::{Fault, Tier, World};
 
-pub(crate) type Ranges = Vec<Range<Offset>>;
+pub(crate) type OffsetRanges = Vec<Range<Offset>>;
 
-fn without(ranges: Ranges, sound: &Range<Offset>) -> Ranges {
+fn without(ranges: OffsetRanges, sound: &Range<Offset>) -> OffsetRanges {
     let rests = |of: Range<Offset>| [of.start..of.end.min(sound.start), of.start.max(sound.end)..of.end];
     ranges.into_iter().flat_map(rests).filter(|rest| !rest.is_empty()).collect()
 }
 
 /// Says in words what has happened to a span's object.
-pub(crate) fn cause(place: Place, loss: &Fault) -> String {
+pub(crate) fn cause(place: PartitionSpan, loss: &Fault) -> String {
     if is_gap(&place.span) { "no object holds them".into() } else { loss.to_string() }
 }
 
 impl<W: World> Tier<W> {
     /// Downloads a span past the cache. Returns the offsets from `start` on that neither its object nor a patch holds,
     /// and the cause.
-    pub(crate) async fn holes(&self, place: Place, start: Offset) -> Result<(Ranges, String), Fault> {
+    pub(crate) async fn holes(
+        &self,
+        place: PartitionSpan,
+        start: Offset,
+    ) -> Result<(OffsetRanges, String), Fault> {
         let (mut holes, original) =
             (Vec::from_iter(Some(place.span.base.max(start)..place.span.end)), place.original());
         let loss = match self.strike_sound(&original, &mut holes).await {
@@ -39,7 +43,11 @@ impl<W: World> Tier<W> {
         Ok((self.unpatched(place, holes).await?, cause(place, &loss)))
     }
 
-    pub(crate) async fn unpatched(&self, place: Place, mut ranges: Ranges) -> Result<Ranges, Fault> {
+    pub(crate) async fn unpatched(
+        &self,
+        place: PartitionSpan,
+        mut ranges: OffsetRanges,
+    ) -> Result<OffsetRanges, Fault> {
         if !ranges.is_empty() {
             for patch in self.patches(place).await? {
                 unless_lost(self.strike_sound(&patch, &mut ranges).await)?;
@@ -49,7 +57,11 @@ impl<W: World> Tier<W> {
     }
 
     /// Removes from `holes` what can be read from a source.
-    async fn strike_sound(&self, Source { name, span }: &Source, holes: &mut Ranges) -> Result<(), Fault> {
+    async fn strike_sound(
+        &self,
+        SpanSource { name, span }: &SpanSource,
+        holes: &mut OffsetRanges,
+    ) -> Result<(), Fault> {
         let mut strike = |sound| *holes = without(std::mem::take(holes), &sound);
         let head = self.download(name, &[span.extent]).await?;
         let Some(head) = head.get(&span.extent.at) else { return Ok(()) };
@@ -57,7 +69,7 @@ impl<W: World> Tier<W> {
             strike(span.base..span.end);
             return Ok(());
         }
-        let index: Index = format::open(INDEX, name, head)?;
+        let index: SpanIndex = format::open(INDEX, name, head)?;
         let (extents, mut done) = (index.extents(span), 0);
         while done < extents.len() {
             let run = run_of(&extents[done..], RUN_BYTES_MAX.min(self.settings.cache_bytes / 8));
@@ -71,7 +83,7 @@ impl<W: World> Tier<W> {
     }
 
     /// Uploads a rebuilt page. One with gaps is not stored, because their objects may be put back.
-    pub(crate) async fn patch_page(self: &Rc<Self>, place: Place) -> Result<bool, Fault> {
+    pub(crate) async fn patch_page(self: &Rc<Self>, place: PartitionSpan) -> Result<bool, Fault> {
         let (spans, mut writer) = (self.page(place).await?, self.writer(0));
         if spans.iter().any(is_gap) {
             return Ok(false);
@@ -86,7 +98,7 @@ impl<W: World> Tier<W> {
         &self,
         node: NodeId,
         partition: PartitionId,
-        place: Place,
+        place: PartitionSpan,
         hole: Range<Offset>,
     ) -> Result<Offset, Fault> {
         let has =
@@ -119,7 +131,7 @@ impl<W: World> Tier<W> {
     }
 
     /// Has readers pass over a hole.
-    pub(crate) async fn give_up(&self, place: Place, hole: Range<Offset>) -> Result<(), Fault> {
+    pub(crate) async fn give_up(&self, place: PartitionSpan, hole: Range<Offset>) -> Result<(), Fault> {
         let (Span { epochs: (epoch, _), aged_ms, .. }, mut writer) = (place.span, self.writer(0));
         for base in (hole.start.0..hole.end.0).step_by(FILLER_OFFSETS_MAX as usize) {
             writer.add(&[filler(Offset(base), (hole.end.0 - base).min(FILLER_OFFSETS_MAX), epoch)], &[]);
@@ -128,7 +140,7 @@ impl<W: World> Tier<W> {
         self.put_patch(place, writer).await
     }
 
-    async fn put_patch(&self, place: Place, writer: Writer) -> Result<(), Fault> {
+    async fn put_patch(&self, place: PartitionSpan, writer: ObjectWriter) -> Result<(), Fault> {
         let folder = patch_folder(place.folder, place.span.extent.object, place.index);
         self.create(&format!("{folder}/patch-{:016x}", self.world.random()), writer.finish(None).0).await?;
         self.forget_patches(place);

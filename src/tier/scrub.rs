@@ -14,8 +14,8 @@ use highwater_shards::ids::{Offset, PartitionId};
 use serde::{Deserialize, Serialize};
 
 use crate::objects::{is_listed, unless_lost};
-use crate::spans::{Place, Walk};
-use crate::watch::Work;
+use crate::spans::{PartitionSpan, SpanWalk};
+use crate::watch::TierActivity;
 use crate::{Fault, Tier, World};
 
 /// The intervals between two listings, between two rounds of downloads, and between two looks at a known hole.
@@ -55,7 +55,7 @@ pub struct Hole {
 }
 
 impl Hole {
-    pub(crate) fn new(topic: &str, place: Place, offsets: &Range<Offset>, cause: &str) -> Self {
+    pub(crate) fn new(topic: &str, place: PartitionSpan, offsets: &Range<Offset>, cause: &str) -> Self {
         let (first, last) = (offsets.start.0, offsets.end.0 - 1);
         Self { topic: topic.into(), partition: place.index.0, first, last, cause: cause.into() }
     }
@@ -103,7 +103,7 @@ impl Findings {
 }
 
 /// Returns the partition of a span and the start of its history, unless the span is deleted.
-fn holder(image: &Image, place: Place) -> Option<(PartitionId, Offset)> {
+fn holder(image: &Image, place: PartitionSpan) -> Option<(PartitionId, Offset)> {
     let (&topic, shelf) = image.tiers.shelves.iter().find(|(_, shelf)| shelf.folder == place.folder)?;
     let start = shelf.histories.get(&place.index)?.start;
     (start < place.span.end).then_some((PartitionId { topic, index: place.index }, start))
@@ -136,7 +136,7 @@ impl<W: World> Tier<W> {
         for topic in topics {
             let shelf = &image.tiers.shelves[&topic.id];
             for (&index, history) in &shelf.histories {
-                let mut walk = Walk::new(shelf.folder, index, history);
+                let mut walk = SpanWalk::new(shelf.folder, index, history);
                 let wanted = |span: &Span| {
                     (&*topic.name, index.0, span.end.0) > (&*from.0, from.1, from.2)
                         && span.end > history.start
@@ -156,7 +156,7 @@ impl<W: World> Tier<W> {
     }
 
     /// Checks and repairs one span, and remembers the holes that are left.
-    async fn check(self: &Rc<Self>, place: Place, accept_loss: bool) -> Result<Findings, Fault> {
+    async fn check(self: &Rc<Self>, place: PartitionSpan, accept_loss: bool) -> Result<Findings, Fault> {
         let findings = self.mend(place, accept_loss).await?;
         findings.repaired.iter().for_each(|hole| tracing::warn!("bucket: uploaded again {hole}"));
         findings.given_up.iter().for_each(|hole| tracing::warn!("bucket: gave up {hole}"));
@@ -169,11 +169,11 @@ impl<W: World> Tier<W> {
         }
         let first = watch.holes().next().map(|hole| format!("{hole}: {}", hole.remedy()));
         drop(watch);
-        self.note(Work::Holes, first.map_or(Ok(()), Err));
+        self.note(TierActivity::Holes, first.map_or(Ok(()), Err));
         Ok(findings)
     }
 
-    async fn mend(self: &Rc<Self>, place: Place, accept_loss: bool) -> Result<Findings, Fault> {
+    async fn mend(self: &Rc<Self>, place: PartitionSpan, accept_loss: bool) -> Result<Findings, Fault> {
         let (mut findings, is_page) = (Findings::default(), place.span.level > 0);
         let Some((_, start)) = holder(&self.world.image(), place) else { return Ok(findings) };
         let (mut holes, cause) = self.holes(place, start).await?;
@@ -228,14 +228,14 @@ impl<W: World> Tier<W> {
         Ok(findings)
     }
 
-    async fn has_footer(&self, place: Place) -> Result<bool, Fault> {
+    async fn has_footer(&self, place: PartitionSpan) -> Result<bool, Fault> {
         let name = place.original().name;
         let Some(bytes) = unless_lost(self.world.size(&name).await)? else { return Ok(false) };
         Ok(unless_lost(self.footer(&name, bytes).await)?.is_some())
     }
 
     /// Has a span checked soon.
-    pub(crate) fn suspect(&self, place: Place) {
+    pub(crate) fn suspect(&self, place: PartitionSpan) {
         let suspects = &mut self.watch.borrow_mut().suspects;
         if suspects.len() >= SUSPECTS_MAX && !suspects.contains_key(&place.key()) {
             suspects.pop_first();
@@ -254,7 +254,7 @@ impl<W: World> Tier<W> {
                 let result = self.scrub_once(is_deep).await;
                 rest = if is_deep && result == Ok(true) { ROUND_INTERVALS } else { LISTING_INTERVALS };
                 self.note(
-                    Work::Scrub,
+                    TierActivity::Scrub,
                     result.map(drop).map_err(|fault| format!("the scrub has failed: {fault}")),
                 );
             }
@@ -275,7 +275,7 @@ impl<W: World> Tier<W> {
         all.rotate_left(first);
         let (mut listed, mut result) = (None, Ok(!all.is_empty()));
         for (folder, index, history) in all {
-            let mut walk = Walk::new(folder, index, history);
+            let mut walk = SpanWalk::new(folder, index, history);
             loop {
                 if !(self.is_controller() && self.is_owner.get()) {
                     return Ok(false);
@@ -283,8 +283,9 @@ impl<W: World> Tier<W> {
                 if !is_deep && listed.as_ref().is_none_or(|(of, _)| *of != folder) {
                     listed = Some((folder, self.inventory(folder).await?));
                 }
-                let is_kept =
-                    |span: &_| holder(&self.world.image(), Place { folder, index, span: *span }).is_some();
+                let is_kept = |span: &_| {
+                    holder(&self.world.image(), PartitionSpan { folder, index, span: *span }).is_some()
+                };
                 let Some(place) = walk.next(self, is_kept).await? else { break };
                 if listed.as_ref().is_some_and(|(_, inventory)| is_listed(inventory, &place.span)) {
                     continue;

@@ -27,42 +27,42 @@ const FOOTERS_MAX: usize = 16;
 
 /// A span of one partition's history.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Place {
+pub(crate) struct PartitionSpan {
     pub folder: Folder,
     pub index: PartitionIndex,
     pub span: Span,
 }
 
-pub(crate) type PlaceKey = (Folder, PartitionIndex, Offset, u8);
+pub(crate) type PartitionSpanKey = (Folder, PartitionIndex, Offset, u8);
 
-impl Place {
-    pub fn key(&self) -> PlaceKey {
+impl PartitionSpan {
+    pub fn key(&self) -> PartitionSpanKey {
         (self.folder, self.index, self.span.base, self.span.level)
     }
 
-    pub fn original(&self) -> Source {
-        Source { name: object_name(self.folder, self.span.extent.object).into(), span: self.span }
+    pub fn original(&self) -> SpanSource {
+        SpanSource { name: object_name(self.folder, self.span.extent.object).into(), span: self.span }
     }
 }
 
-/// An object, and the span in it that holds all or some of a [`Place`].
+/// An object, and the span in it that holds all or some of a [`PartitionSpan`].
 #[derive(Clone)]
-pub(crate) struct Source {
+pub(crate) struct SpanSource {
     pub name: Rc<str>,
     pub span: Span,
 }
 
-type Lookup<T> = Shared<LocalBoxFuture<'static, Result<Vec<T>, Fault>>>;
+type SpanLookup<T> = Shared<LocalBoxFuture<'static, Result<Vec<T>, Fault>>>;
 
 /// The lookups that are under way or recent. They outlast the reads that wait for them.
 #[derive(Default)]
-pub(crate) struct Lookups {
-    patches: BTreeMap<PlaceKey, Lookup<Source>>,
-    pages: BTreeMap<PlaceKey, Lookup<Span>>,
+pub(crate) struct SpanLookups {
+    patches: BTreeMap<PartitionSpanKey, SpanLookup<SpanSource>>,
+    pages: BTreeMap<PartitionSpanKey, SpanLookup<Span>>,
 }
 
 /// Goes through the spans of a history in order, each page before its content.
-pub(crate) struct Walk {
+pub(crate) struct SpanWalk {
     folder: Folder,
     index: PartitionIndex,
     ahead: Vec<Span>,
@@ -70,7 +70,7 @@ pub(crate) struct Walk {
     pub skipped: Option<Span>,
 }
 
-impl Walk {
+impl SpanWalk {
     pub fn new(folder: Folder, index: PartitionIndex, history: &History) -> Self {
         Self { folder, index, ahead: history.spans.iter().rev().copied().collect(), skipped: None }
     }
@@ -80,10 +80,10 @@ impl Walk {
         &mut self,
         tier: &Rc<Tier<W>>,
         wanted: impl Fn(&Span) -> bool,
-    ) -> Result<Option<Place>, Fault> {
+    ) -> Result<Option<PartitionSpan>, Fault> {
         while let Some(span) = self.ahead.pop() {
             if wanted(&span) {
-                let place = Place { folder: self.folder, index: self.index, span };
+                let place = PartitionSpan { folder: self.folder, index: self.index, span };
                 if span.level > 0 {
                     self.ahead.extend(tier.page(place).await?.into_iter().rev());
                 }
@@ -100,7 +100,7 @@ impl<W: World> Tier<W> {
     pub(crate) async fn decoded<T: DeserializeOwned>(
         self: &Rc<Self>,
         schema: Schema,
-        Source { name, span }: &Source,
+        SpanSource { name, span }: &SpanSource,
     ) -> Result<T, Fault> {
         let bytes = self.load(name, &[span.extent]).await?;
         self.cache.borrow_mut().finish(name, span.extent, self.world.now());
@@ -114,9 +114,9 @@ impl<W: World> Tier<W> {
     /// Runs `read` on the original, and if that is lost, on the patches that hold the offset `at`.
     pub(crate) async fn on_any_source<T>(
         self: &Rc<Self>,
-        place: Place,
+        place: PartitionSpan,
         at: Offset,
-        read: impl AsyncFn(&Source) -> Result<T, Fault>,
+        read: impl AsyncFn(&SpanSource) -> Result<T, Fault>,
     ) -> Result<T, Fault> {
         let loss = match read(&place.original()).await {
             Err(fault) if fault.is_loss() => fault,
@@ -135,7 +135,7 @@ impl<W: World> Tier<W> {
         Err(loss)
     }
 
-    pub(crate) async fn patches(&self, place: Place) -> Result<Vec<Source>, Fault> {
+    pub(crate) async fn patches(&self, place: PartitionSpan) -> Result<Vec<SpanSource>, Fault> {
         let mut all = Vec::new();
         for listed in self
             .world
@@ -144,19 +144,19 @@ impl<W: World> Tier<W> {
         {
             let footer = unless_lost(self.footer(&listed.name, listed.bytes).await)?.unwrap_or_default();
             let parts = footer.parts.iter().filter(|part| part.span.level == place.span.level);
-            all.extend(parts.map(|part| Source { name: listed.name.as_str().into(), span: part.span }));
+            all.extend(parts.map(|part| SpanSource { name: listed.name.as_str().into(), span: part.span }));
         }
         // Records come before the filler that has given them up.
         all.sort_by_key(|patch| patch.span.newest_ms == i64::MIN);
         Ok(all)
     }
 
-    pub(crate) fn forget_patches(&self, place: Place) {
+    pub(crate) fn forget_patches(&self, place: PartitionSpan) {
         self.lookups.borrow_mut().patches.remove(&place.key());
     }
 
     /// Returns the content of a page. One that is lost is rebuilt from the objects that it stood for.
-    pub(crate) async fn page(self: &Rc<Self>, place: Place) -> Result<Vec<Span>, Fault> {
+    pub(crate) async fn page(self: &Rc<Self>, place: PartitionSpan) -> Result<Vec<Span>, Fault> {
         let stored =
             self.on_any_source(place, place.span.base, async |source| self.decoded(PAGE, source).await);
         if let Some(spans) = unless_lost(stored.await)? {
@@ -167,7 +167,10 @@ impl<W: World> Tier<W> {
             .await
     }
 
-    async fn rebuild(&self, Place { folder, index, span: page }: Place) -> Result<Vec<Span>, Fault> {
+    async fn rebuild(
+        &self,
+        PartitionSpan { folder, index, span: page }: PartitionSpan,
+    ) -> Result<Vec<Span>, Fault> {
         let (inventory, tiers) = (self.inventory(folder).await?, self.world.image().tiers.clone());
         let earlier = Vec::from_iter(inventory.range(..page.extent.object).rev().filter(|(object, _)| {
             !tiers.intents.contains_key(*object)
@@ -195,11 +198,11 @@ impl<W: World> Tier<W> {
     /// Runs `find` once for all who ask within the `time` after its success.
     fn look_up<T: Clone + 'static>(
         self: &Rc<Self>,
-        kind: fn(&mut Lookups) -> &mut BTreeMap<PlaceKey, Lookup<T>>,
-        place: Place,
+        kind: fn(&mut SpanLookups) -> &mut BTreeMap<PartitionSpanKey, SpanLookup<T>>,
+        place: PartitionSpan,
         time: Duration,
         find: impl Future<Output = Result<Vec<T>, Fault>> + 'static,
-    ) -> Lookup<T> {
+    ) -> SpanLookup<T> {
         let begin = || {
             let lookup = find.boxed_local().shared();
             let (tier, own) = (Rc::clone(self), lookup.clone());

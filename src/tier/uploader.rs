@@ -20,8 +20,8 @@ use highwater_shards::mail::tier::Backlog;
 use highwater_shards::mail::{Answer, Op};
 use highwater_shards::time::Instant;
 
-use crate::format::{Label, Writer, object_name};
-use crate::watch::Work;
+use crate::format::{ObjectLabel, ObjectWriter, object_name};
+use crate::watch::TierActivity;
 use crate::{Fault, Tier, World};
 
 const SURVEY_EVERY: Duration = Duration::from_millis(250);
@@ -32,7 +32,7 @@ const READ_BYTES: u32 = 256 * 1024;
 /// A fetch takes several whole chunks, so that nothing has to be kept for the next one.
 const CHUNK_BYTES_MAX: u64 = 128 * 1024;
 
-struct Lane {
+struct UploadJob {
     topic: TopicId,
     folder: Folder,
     partitions: Vec<Backlog>,
@@ -41,7 +41,7 @@ struct Lane {
 }
 
 #[derive(Default)]
-struct Lanes {
+struct UploadJobs {
     busy: BTreeSet<PartitionId>,
     /// Until when the partitions are left out that could not be read, so that they hold up no others.
     resting: BTreeMap<PartitionId, Instant>,
@@ -54,7 +54,7 @@ struct Lanes {
 impl<W: World> Tier<W> {
     pub(crate) async fn upload(self: &Rc<Self>) {
         let (nonces, mut lanes, mut running) =
-            (RefCell::new(BTreeSet::new()), Lanes::default(), FuturesUnordered::new());
+            (RefCell::new(BTreeSet::new()), UploadJobs::default(), FuturesUnordered::new());
         let (mut surveyed, mut tidied) = (false, Instant::ZERO);
         loop {
             let is_used = !self.world.image().tiers.shelves.is_empty();
@@ -85,7 +85,7 @@ impl<W: World> Tier<W> {
                 );
                 lanes.objects -= lane.objects;
                 lanes.paused_until = result.is_err().then(|| self.world.now() + self.retry_time());
-                self.note(Work::Upload, result.map_err(|fault| format!("uploads fail: {fault}")));
+                self.note(TierActivity::Upload, result.map_err(|fault| format!("uploads fail: {fault}")));
             }
         }
     }
@@ -121,7 +121,7 @@ impl<W: World> Tier<W> {
     }
 
     /// Chooses what to upload next: a full object, or else the topic that has waited longest.
-    fn next_lane(&self, backlog: &[Backlog], lanes: &mut Lanes) -> Option<Lane> {
+    fn next_lane(&self, backlog: &[Backlog], lanes: &mut UploadJobs) -> Option<UploadJob> {
         let (now, image, full) = (self.world.now(), self.world.image(), self.settings.object_bytes);
         let room = if lanes.paused_until.is_some() { 1 } else { self.settings.uploads_max }
             .checked_sub(lanes.objects)?;
@@ -154,7 +154,7 @@ impl<W: World> Tier<W> {
         let has_begun = image.history(first.partition).is_some_and(|(_, history)| !history.spans.is_empty());
         let objects = if has_begun { ((first.bytes / full) as usize).clamp(1, room) } else { 1 };
         let partitions = waiting.into_iter().map(|(_, of)| of).collect();
-        Some(Lane {
+        Some(UploadJob {
             topic,
             folder: image.tiers.shelves.get(&topic)?.folder,
             partitions,
@@ -163,14 +163,14 @@ impl<W: World> Tier<W> {
         })
     }
 
-    async fn run_lane(&self, lane: &mut Lane, nonces: &RefCell<BTreeSet<u64>>) -> Result<(), Fault> {
+    async fn run_lane(&self, lane: &mut UploadJob, nonces: &RefCell<BTreeSet<u64>>) -> Result<(), Fault> {
         if !self.has_skipped.get() {
             self.skip_numbers(0, ProducerId(0)).await?;
             self.has_skipped.set(true);
         }
         let (image, mut objects) = (self.world.image(), Vec::new());
-        let mut cursors = Vec::from_iter(lane.partitions.iter().map(|of| Cursor::new(of, &image)));
-        let label = image.topic_by_id(lane.topic).map(|topic| Label {
+        let mut cursors = Vec::from_iter(lane.partitions.iter().map(|of| UploadCursor::new(of, &image)));
+        let label = image.topic_by_id(lane.topic).map(|topic| ObjectLabel {
             topic: topic.name.to_string(),
             partitions: topic.partitions.len() as u32,
             replicas: topic.partitions.front().map_or(1, |state| state.replicas.len() as u16),
@@ -223,12 +223,12 @@ impl<W: World> Tier<W> {
         result
     }
 
-    pub(crate) fn writer(&self, capacity: usize) -> Writer {
-        Writer::new(capacity, (self.settings.object_bytes / 4).min(CHUNK_BYTES_MAX) as u32)
+    pub(crate) fn writer(&self, capacity: usize) -> ObjectWriter {
+        ObjectWriter::new(capacity, (self.settings.object_bytes / 4).min(CHUNK_BYTES_MAX) as u32)
     }
 
     /// Adds a partition's next records to the object, until that is full. Returns `false` if a read has failed.
-    async fn gather(&self, of: &Backlog, cursor: &mut Cursor, writer: &mut Writer) -> bool {
+    async fn gather(&self, of: &Backlog, cursor: &mut UploadCursor, writer: &mut ObjectWriter) -> bool {
         while cursor.next < of.below && writer.size() < self.settings.object_bytes {
             let read = Op::Read {
                 from_follower: false,
@@ -256,7 +256,7 @@ impl<W: World> Tier<W> {
     }
 
     /// Uploads an object under a new number, and returns that. It is never tried again under the same.
-    async fn put_object(&self, lane: &Lane, nonce: u64, bytes: Bytes) -> Result<u64, Fault> {
+    async fn put_object(&self, lane: &UploadJob, nonce: u64, bytes: Bytes) -> Result<u64, Fault> {
         let intent = Intent { node: self.settings.node, nonce, topic: lane.topic, folder: lane.folder };
         self.world.propose(Change::Begin(intent)).await?;
         let begun =
@@ -291,14 +291,14 @@ impl<W: World> Tier<W> {
 }
 
 /// Where a partition's next span begins, and where its next read does. They differ if the disk has lost records.
-struct Cursor {
+struct UploadCursor {
     /// Where the history starts.
     start: Offset,
     base: Offset,
     next: Offset,
 }
 
-impl Cursor {
+impl UploadCursor {
     fn new(backlog: &Backlog, image: &Image) -> Self {
         match image.history(backlog.partition).map(|(_, history)| history.start..history.end()) {
             Some(known) if !known.is_empty() => {

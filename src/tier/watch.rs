@@ -9,7 +9,7 @@ use highwater_shards::mail::tier::Backlog;
 use highwater_shards::time::{Instant, LogLimit};
 use serde::{Deserialize, Serialize};
 
-use crate::spans::{Place, PlaceKey};
+use crate::spans::{PartitionSpan, PartitionSpanKey};
 use crate::{Hole, Tier, World};
 
 /// The growth of the backlog is measured over one to two times this.
@@ -43,7 +43,7 @@ pub struct Status {
 
 /// What can fail. The first problem is the one that is shown.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Work {
+pub(crate) enum TierActivity {
     Claim,
     Upload,
     Keep,
@@ -54,19 +54,19 @@ pub(crate) enum Work {
 }
 
 #[derive(Default)]
-pub(crate) struct Watch {
+pub(crate) struct TierMonitor {
     pub status: Status,
     /// The spans that could not be read, with their holes once they are checked.
-    pub suspects: BTreeMap<PlaceKey, (Place, Vec<Hole>)>,
-    problems: BTreeMap<Work, (Instant, String)>,
-    limits: BTreeMap<Work, LogLimit>,
+    pub suspects: BTreeMap<PartitionSpanKey, (PartitionSpan, Vec<Hole>)>,
+    problems: BTreeMap<TierActivity, (Instant, String)>,
+    limits: BTreeMap<TierActivity, LogLimit>,
     /// Since when the records before an offset wait.
     waiting: BTreeMap<PartitionId, (Instant, Offset)>,
     /// The backlog at two earlier times.
     samples: Option<[(Instant, u64); 2]>,
 }
 
-impl Watch {
+impl TierMonitor {
     pub fn holes(&self) -> impl Iterator<Item = &Hole> {
         self.suspects.values().flat_map(|(_, holes)| holes)
     }
@@ -88,7 +88,7 @@ impl<W: World> Tier<W> {
         }
     }
 
-    pub(crate) fn note(&self, work: Work, result: Result<(), String>) {
+    pub(crate) fn note(&self, work: TierActivity, result: Result<(), String>) {
         let (watch, now) = (&mut *self.watch.borrow_mut(), self.world.now());
         match result {
             Err(words) => {
@@ -99,7 +99,7 @@ impl<W: World> Tier<W> {
             }
             Ok(())
                 if watch.problems.remove(&work).is_some()
-                    && work != Work::Read
+                    && work != TierActivity::Read
                     && watch.problems.is_empty() =>
             {
                 tracing::info!("bucket: it works again");
@@ -119,8 +119,8 @@ impl<W: World> Tier<W> {
             }
         }
         watch.problems.retain(|work, (at, _)| match work {
-            Work::Upload => leads,
-            Work::Read => now < *at + READ_FAULT_TIME,
+            TierActivity::Upload => leads,
+            TierActivity::Read => now < *at + READ_FAULT_TIME,
             _ => true,
         });
         let lag = watch.waiting.values().map(|(since, _)| now.since(*since)).max().unwrap_or_default();
@@ -132,7 +132,7 @@ impl<W: World> Tier<W> {
         let status = &mut watch.status;
         (status.backlog_bytes, status.lag_seconds) = (bytes, lag.as_secs());
         status.is_behind = lag > 3 * self.settings.interval + GROWTH_TIME;
-        let is_stuck = status.is_behind || watch.problems.keys().any(|work| *work <= Work::Upload);
+        let is_stuck = status.is_behind || watch.problems.keys().any(|work| *work <= TierActivity::Upload);
         let free = (is_stuck && growth > 0).then(|| self.world.disk_free_bytes()).flatten();
         status.full_in_seconds = free.map(|free| (free as f64 / growth as f64 * time.as_secs_f64()) as u64);
     }

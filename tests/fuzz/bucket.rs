@@ -5,35 +5,36 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use highwater::metadata::image::{FeatureLevel, Image, PartitionState, Topic};
-use highwater::metadata::tiers::{Folder, History, Part, Shelf};
+use highwater::metadata::tiers::{Folder, History, Part, TieredTopic};
 use highwater::metadata::{envelope, snapshot};
 use highwater_shards::ids::{LeaderEpoch, NodeId, PartitionIndex, ProducerId, Revision, TopicId};
 use highwater_sim::checkers::batches::{header, offsets};
 use highwater_sim::cluster::apps::restore_alone;
 use highwater_sim::rng::Rng;
 use highwater_tier::format::{
-    Footer, Label, OFFSETS, PARTS, Writer, checksum, cluster_folder, manifest_name, object_name,
+    OFFSETS, ObjectFooter, ObjectLabel, ObjectWriter, PARTS, checksum, cluster_folder, manifest_name,
+    object_name,
 };
 
-use crate::frames::Log;
-use crate::target::{Target, hold};
+use crate::frames::FuzzLog;
+use crate::target::{FuzzTarget, hold};
 
 const FOLDER: Folder = Folder(TopicId(7), Revision(3));
 const ENVELOPE_MAGIC: &[u8] = b"WH";
 
-pub struct Restored;
+pub struct BucketTarget;
 
 /// Returns an object with two spans and a page that stands for them, its parts, and its batches.
-fn object() -> (Bytes, Vec<Part>, Log) {
+fn object() -> (Bytes, Vec<Part>, FuzzLog) {
     let (mut writer, mut log, at) =
-        (Writer::new(0, 100), Log::default(), (PartitionIndex(0), LeaderEpoch(0)));
+        (ObjectWriter::new(0, 100), FuzzLog::default(), (PartitionIndex(0), LeaderEpoch(0)));
     (0..3).for_each(|number| log.push(&[number], b"value"));
     for batches in log.batches.chunks(2) {
         writer.add(batches, &[]);
         writer.close(at, offsets(&batches[0]).start, 1);
     }
     writer.fold(at, &Vec::from_iter(writer.parts.iter().map(|part| part.span)));
-    let label = Label {
+    let label = ObjectLabel {
         topic: "t".into(),
         partitions: 1,
         replicas: 1,
@@ -51,7 +52,7 @@ fn manifest(parts: &[Part]) -> Vec<u8> {
         [PartitionState { replicas: vec![NodeId(1)], ..PartitionState::default() }].into_iter().collect();
     let config = Arc::new([("remote.storage.enable".to_owned(), "true".to_owned())].into());
     image.put_topic(Topic { id: FOLDER.0, name: "t".into(), partitions, config });
-    let mut shelf = Shelf { folder: FOLDER, ..Shelf::default() };
+    let mut shelf = TieredTopic { folder: FOLDER, ..TieredTopic::default() };
     shelf
         .histories
         .insert(PartitionIndex(0), Arc::new(History { spans: vec![parts[2].span], ..History::default() }));
@@ -73,7 +74,7 @@ fn restore(file: &[u8]) -> Vec<Bytes> {
 
 /// Corrects the checksums of the indexes in the list of parts, which may change its length.
 fn with_sound_parts(object: &[u8]) -> Option<Vec<u8>> {
-    let (mut parts, (rest, len)) = (Footer::parse(object)?.parts, object.split_last_chunk()?);
+    let (mut parts, (rest, len)) = (ObjectFooter::parse(object)?.parts, object.split_last_chunk()?);
     for extent in parts.iter_mut().map(|part| &mut part.span.extent) {
         extent.crc = checksum(object.get(extent.at as usize..)?.get(..extent.len as usize)?);
     }
@@ -88,7 +89,7 @@ fn with_sound_parts(object: &[u8]) -> Option<Vec<u8>> {
     )
 }
 
-impl Target for Restored {
+impl FuzzTarget for BucketTarget {
     fn name(&self) -> &'static str {
         "bucket"
     }
@@ -116,7 +117,7 @@ impl Target for Restored {
 
     fn damaged(&self, _: &mut Rng, good: &[u8], bytes: &[u8]) -> Result<(), String> {
         let ((_, parts, log), served) = (object(), restore(bytes));
-        hold(Footer::parse(bytes).is_none_or(|footer| footer.parts == parts), || {
+        hold(ObjectFooter::parse(bytes).is_none_or(|footer| footer.parts == parts), || {
             "other parts are accepted".into()
         })?;
         let is_written = |batch: &Bytes| header(batch).records == 0 || log.batches.contains(batch);

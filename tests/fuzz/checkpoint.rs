@@ -14,13 +14,13 @@ use highwater_shards::log::journal::LogPosition;
 use highwater_shards::log::segment::SegmentMeta;
 use highwater_sim::rng::Rng;
 
-use crate::target::{Target, hold, put_crc, u32_at};
+use crate::target::{FuzzTarget, hold, put_crc, u32_at};
 
 const HEADER_BYTES: usize = 32;
 const TRAILER_BYTES: usize = 36;
 
 /// Fuzzes [`Checkpoint::parse_with_damage`], which decodes epochs and producers too.
-pub struct Parsed;
+pub struct CheckpointTarget;
 
 fn log(index: u32, segments: u64, producers: u64) -> LogState {
     let segment = |i: u64| SegmentMeta {
@@ -78,7 +78,7 @@ fn damage(index: u32) -> (PartitionId, Damage) {
     (log(index, 0, 0).partition, damage)
 }
 
-impl Target for Parsed {
+impl FuzzTarget for CheckpointTarget {
     fn name(&self) -> &'static str {
         "checkpoint"
     }

@@ -25,12 +25,12 @@ pub fn split(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 #[derive(Default)]
-pub struct Log {
+pub struct FuzzLog {
     pub start: Offset,
     pub batches: Vec<Bytes>,
 }
 
-impl Log {
+impl FuzzLog {
     pub fn end(&self) -> Offset {
         self.batches.last().map_or(self.start, |last| offsets(last).end)
     }

@@ -15,7 +15,7 @@ use highwater_shards::log::{FatalReason, Lsn, Mark, Note};
 use highwater_shards::time::Instant;
 use highwater_sim::rng::Rng;
 
-use crate::target::{Target, hold, put_crc, u32_at};
+use crate::target::{FuzzTarget, hold, put_crc, u32_at};
 
 const FILE_BYTES: usize = 8 * SECTOR;
 /// Maximum number of operations that recovery may ask for, whatever the files contain.
@@ -27,7 +27,7 @@ const CHUNK_HEADER_BYTES: usize = 64;
 const ON_DAMAGE: [OnDamage; 3] = [OnDamage::Refuse, OnDamage::Truncate, OnDamage::Repair];
 
 /// Fuzzes recovery, with and without a checkpoint.
-pub struct Recovered;
+pub struct JournalTarget;
 
 fn config(journal: u64, on_damage: OnDamage) -> JournalConfig {
     JournalConfig {
@@ -41,13 +41,13 @@ fn config(journal: u64, on_damage: OnDamage) -> JournalConfig {
 
 /// An entry that was replayed.
 #[derive(Clone, PartialEq, Eq, Debug)]
-enum Entry {
+enum RecoveredEntry {
     Batch { partition: PartitionId, base: Offset, lsn: Lsn, bytes: Bytes },
     Note { partition: PartitionId, note: Note, lsn: Lsn },
     Mark { partition: PartitionId, mark: Mark, lsn: Lsn },
 }
 
-impl Entry {
+impl RecoveredEntry {
     fn lsn(&self) -> Lsn {
         match self {
             Self::Batch { lsn, .. } | Self::Note { lsn, .. } | Self::Mark { lsn, .. } => *lsn,
@@ -144,8 +144,8 @@ fn split(first: u64, bytes: &[u8]) -> Files {
 }
 
 #[derive(Default)]
-struct Outcome {
-    entries: Vec<Entry>,
+struct JournalReplay {
+    entries: Vec<RecoveredEntry>,
     /// The fields of each [`JournalEvent::Lost`].
     losses: Vec<(Option<PartitionId>, Lsn)>,
     /// The id of the journal, once it is recovered.
@@ -153,7 +153,7 @@ struct Outcome {
     fatal: Option<FatalReason>,
 }
 
-fn recover(files: &mut Files, start: JournalStart, on_damage: OnDamage) -> Result<Outcome, String> {
+fn recover(files: &mut Files, start: JournalStart, on_damage: OnDamage) -> Result<JournalReplay, String> {
     let mut journal = Journal::new(config(0, on_damage), start);
     let (mut entries, mut losses) = (Vec::new(), Vec::new());
     for _ in 0..OPS_MAX {
@@ -163,25 +163,30 @@ fn recover(files: &mut Files, start: JournalStart, on_damage: OnDamage) -> Resul
                     hold(header.len as usize == bytes.len(), || {
                         format!("{header:?} of {} bytes", bytes.len())
                     })?;
-                    entries.push(Entry::Batch { partition, base, lsn, bytes });
+                    entries.push(RecoveredEntry::Batch { partition, base, lsn, bytes });
                 }
                 JournalEvent::ReplayedNote { partition, note, lsn } => {
-                    entries.push(Entry::Note { partition, note, lsn });
+                    entries.push(RecoveredEntry::Note { partition, note, lsn });
                 }
                 JournalEvent::ReplayedMark { partition, mark, lsn } => {
-                    entries.push(Entry::Mark { partition, mark, lsn });
+                    entries.push(RecoveredEntry::Mark { partition, mark, lsn });
                 }
                 JournalEvent::Lost { partition, upto } if on_damage == OnDamage::Repair => {
                     losses.push((partition, upto));
                 }
                 JournalEvent::CheckpointOutdated if on_damage == OnDamage::Repair && entries.is_empty() => {
-                    return Ok(Outcome::default());
+                    return Ok(JournalReplay::default());
                 }
                 JournalEvent::Recovered(_) => {
-                    return Ok(Outcome { entries, losses, journal: Some(journal.journal_id()), fatal: None });
+                    return Ok(JournalReplay {
+                        entries,
+                        losses,
+                        journal: Some(journal.journal_id()),
+                        fatal: None,
+                    });
                 }
                 JournalEvent::Fatal(reason) => {
-                    return Ok(Outcome { entries, losses, journal: None, fatal: Some(reason) });
+                    return Ok(JournalReplay { entries, losses, journal: None, fatal: Some(reason) });
                 }
                 other => return Err(format!("recovery says {other:?}")),
             }
@@ -216,7 +221,7 @@ fn starts(good: &[u8]) -> Result<Vec<JournalStart>, String> {
     Ok(starts)
 }
 
-impl Target for Recovered {
+impl FuzzTarget for JournalTarget {
     fn name(&self) -> &'static str {
         "journal"
     }

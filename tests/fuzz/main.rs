@@ -34,9 +34,9 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use highwater_sim::args::{self, Words};
+use highwater_sim::args::{self, ArgReader};
 use highwater_sim::rng::Rng;
-use target::{Target, targets};
+use target::{FuzzTarget, targets};
 
 const USAGE: &str = "\
 Fuzzes the decoders of the log's files, gossip, replication, queues, services and the bucket.
@@ -57,7 +57,7 @@ const ALLOCATION_BYTES: u64 = 4 << 20;
 const ALLOCATION_FACTOR: u64 = 32;
 
 #[derive(Debug)]
-struct Args {
+struct FuzzArgs {
     target: Option<String>,
     seed: u64,
     runs: u64,
@@ -65,9 +65,9 @@ struct Args {
     write_corpus: bool,
 }
 
-fn parse() -> Result<Args, String> {
+fn parse() -> Result<FuzzArgs, String> {
     let (mut target, mut seed, mut runs, mut seconds, mut write_corpus) = (None, None, None, None, false);
-    let mut words = Words::new(std::env::args().skip(1));
+    let mut words = ArgReader::new(std::env::args().skip(1));
     while let Some(option) = words.option() {
         match option {
             "--target" => target = Some(words.value()?),
@@ -85,15 +85,15 @@ fn parse() -> Result<Args, String> {
     } else {
         10_000
     };
-    Ok(Args { target, seed: seed.unwrap_or(0), runs: runs.unwrap_or(usual), seconds, write_corpus })
+    Ok(FuzzArgs { target, seed: seed.unwrap_or(0), runs: runs.unwrap_or(usual), seconds, write_corpus })
 }
 
-fn corpus_folder(target: &dyn Target) -> PathBuf {
+fn corpus_folder(target: &dyn FuzzTarget) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(target.name())
 }
 
 /// Reads the corpus files of a target. Returns their names and contents.
-fn corpus(target: &dyn Target) -> Result<Vec<(String, Vec<u8>)>, String> {
+fn corpus(target: &dyn FuzzTarget) -> Result<Vec<(String, Vec<u8>)>, String> {
     let folder = corpus_folder(target);
     let failed = |e: std::io::Error| format!("{}: {e}", folder.display());
     let mut files = Vec::new();
@@ -106,7 +106,7 @@ fn corpus(target: &dyn Target) -> Result<Vec<(String, Vec<u8>)>, String> {
     if files.is_empty() { Err(format!("{} is empty", folder.display())) } else { Ok(files) }
 }
 
-fn write_corpus(target: &dyn Target) -> Result<(), String> {
+fn write_corpus(target: &dyn FuzzTarget) -> Result<(), String> {
     let folder = corpus_folder(target);
     let failed = |e: std::io::Error| format!("{}: {e}", folder.display());
     if folder.exists() {
@@ -120,7 +120,7 @@ fn write_corpus(target: &dyn Target) -> Result<(), String> {
 }
 
 /// Runs one seed of a target.
-fn run(target: &dyn Target, corpus: &[(String, Vec<u8>)], seed: u64) -> Result<(), String> {
+fn run(target: &dyn FuzzTarget, corpus: &[(String, Vec<u8>)], seed: u64) -> Result<(), String> {
     let mut rng = Rng::new(seed, target.name(), 0);
     let (_, good) = rng.pick(corpus);
     let (_, other) = rng.pick(corpus);
@@ -195,7 +195,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn fuzz(args: &Args) -> Result<(), String> {
+fn fuzz(args: &FuzzArgs) -> Result<(), String> {
     let targets = targets();
     let chosen: Vec<_> =
         targets.iter().filter(|t| args.target.as_deref().is_none_or(|name| name == t.name())).collect();

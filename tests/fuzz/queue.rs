@@ -5,43 +5,47 @@ use std::time::Duration;
 use bytes::Bytes;
 use highwater::metadata::group_config::{DEAD_LETTERS, DELIVER_AT_HEADER, GroupConfig, ShareSettings};
 use highwater::metadata::queues::Origin;
-use highwater_queues::wire::{Call, Kind, Reply, Verb, Verdict, Want};
-use highwater_queues::{Context, Desk, Limits, Output, Paging, Place, QueueBudget, Terms};
+use highwater_queues::wire::{AckRange, AcknowledgeType, QueueCall, QueueReply, QueueRequest, TakeLimits};
+use highwater_queues::{
+    Output, Paging, QueueBudget, QueueLimits, QueueOpTarget, QueueSet, QueueSetContext, QueueSpec,
+};
 use highwater_shards::batch::{Attributes, BatchWriter};
 use highwater_shards::ids::{NodeId, PartitionId, Revision};
 use highwater_shards::time::Instant;
 use highwater_sim::checkers::batches::records;
 use highwater_sim::rng::Rng;
 
-use crate::frames::{self, Log};
-use crate::target::{Target, hold};
+use crate::frames::{self, FuzzLog};
+use crate::target::{FuzzTarget, hold};
 
-pub struct Worked;
+pub struct QueueTarget;
 
-struct Queue {
-    desk: Desk<usize>,
-    cx: Context,
-    records: Log,
-    ledger: Log,
+struct QueueHarness {
+    desk: QueueSet<usize>,
+    cx: QueueSetContext,
+    records: FuzzLog,
+    ledger: FuzzLog,
     replies: Vec<(usize, Bytes)>,
 }
 
-impl Queue {
+impl QueueHarness {
     /// Loads the frames that are no calls as the ledger, and then makes the calls.
     fn run(file: &[u8]) -> (Self, usize) {
-        let (calls, entries): (Vec<_>, Vec<_>) = frames::split(file).partition(|frame| Call::is_one(frame));
-        let (mut batch, mut ledger) = (BatchWriter::default(), Log::default());
+        let (calls, entries): (Vec<_>, Vec<_>) =
+            frames::split(file).partition(|frame| QueueCall::is_one(frame));
+        let (mut batch, mut ledger) = (BatchWriter::default(), FuzzLog::default());
         entries.into_iter().for_each(|entry| ledger.push(&[], entry));
         for due in
             ["0", "0", "0", "0", "0", "0", "0", "900", "60000", "700", "1500", "800", "1400", "1300", "50000"]
         {
             batch.push(0, None, Some(b"job"), &[(DELIVER_AT_HEADER.as_bytes(), Some(due.as_bytes()))]);
         }
-        let records = Log { batches: vec![batch.finish(Attributes::default(), None)], ..Log::default() };
+        let records =
+            FuzzLog { batches: vec![batch.finish(Attributes::default(), None)], ..FuzzLog::default() };
         let config = [(DEAD_LETTERS, "dlq.t"), ("highwater.share.deliver.at.enable", "true")];
         let settings =
             ShareSettings::of(&GroupConfig::from_iter(config.map(|(key, value)| (key.into(), value.into()))));
-        let terms = Terms {
+        let terms = QueueSpec {
             origin: Origin { revision: Revision(1), offset: Some(0) },
             leader_epoch: 1,
             settings,
@@ -49,9 +53,9 @@ impl Queue {
             paging: Paging::Enabled,
             is_compacted: false,
         };
-        let cx = Context { now: Instant::ZERO, wall_ms: 0, may_lead: true, is_tight: false };
+        let cx = QueueSetContext { now: Instant::ZERO, wall_ms: 0, may_lead: true, is_tight: false };
         let mut queue = Self {
-            desk: Desk::new(NodeId(1), "t".into(), 0).with_limits(&Limits::SMALL),
+            desk: QueueSet::new(NodeId(1), "t".into(), 0).with_limits(&QueueLimits::SMALL),
             cx,
             records,
             ledger,
@@ -60,7 +64,7 @@ impl Queue {
         queue.desk.set_budget(QueueBudget::alone(4 << 10));
         queue.desk.set_groups(cx, Revision(1), [("g".to_owned(), terms)].into());
         let mut made = 0;
-        for call in calls.into_iter().filter_map(Call::decode) {
+        for call in calls.into_iter().filter_map(QueueCall::decode) {
             (0..6).for_each(|_| queue.step());
             queue.desk.on_call(queue.cx, made, call);
             made += 1;
@@ -79,21 +83,21 @@ impl Queue {
                 Output::Respond(caller, reply) => self.replies.push((caller, reply)),
                 Output::EnablePaging | Output::Warn(..) => {}
                 Output::NewProducer(ticket) => self.desk.on_producer(self.cx, ticket, Ok(1)),
-                Output::Run(ticket, Place::Records, op) => {
+                Output::Run(ticket, QueueOpTarget::Records, op) => {
                     self.desk.on_answer(self.cx, ticket, self.records.run(op))
                 }
-                Output::Run(ticket, Place::Ledger, op) => {
+                Output::Run(ticket, QueueOpTarget::Ledger, op) => {
                     self.desk.on_answer(self.cx, ticket, self.ledger.run(op))
                 }
-                Output::Run(ticket, Place::Letters(_), op) => {
-                    self.desk.on_answer(self.cx, ticket, Log::default().run(op))
+                Output::Run(ticket, QueueOpTarget::Letters(_), op) => {
+                    self.desk.on_answer(self.cx, ticket, FuzzLog::default().run(op))
                 }
             }
         }
     }
 }
 
-impl Target for Worked {
+impl FuzzTarget for QueueTarget {
     fn name(&self) -> &'static str {
         "queue"
     }
@@ -103,22 +107,28 @@ impl Target for Worked {
     }
 
     fn generate(&self) -> Vec<(&'static str, Vec<u8>)> {
-        let kinds = (0..).zip([Kind::Accept, Kind::Release, Kind::Reject, Kind::Renew]);
-        let settle = Verb::Settle(kinds.map(|(at, kind)| Verdict { first: at, last: at, kind }).collect());
-        let take = Verb::Take(Want { records: 5, bytes: 1000, has_company: false });
+        let kinds = (0..).zip([
+            AcknowledgeType::Accept,
+            AcknowledgeType::Release,
+            AcknowledgeType::Reject,
+            AcknowledgeType::Renew,
+        ]);
+        let settle =
+            QueueRequest::Settle(kinds.map(|(at, kind)| AckRange { first: at, last: at, kind }).collect());
+        let take = QueueRequest::Take(TakeLimits { records: 5, bytes: 1000, has_company: false });
         let verbs = [
-            Verb::Watch(100),
+            QueueRequest::Watch(100),
             take.clone(),
             settle,
-            Verb::Revive(vec![0]),
+            QueueRequest::Revive(vec![0]),
             take,
-            Verb::Leave,
-            Verb::Describe,
+            QueueRequest::Leave,
+            QueueRequest::Describe,
         ];
-        let calls = frames::join(verbs.map(|verb| Call::new("g", 1, verb).encode()));
-        let (queue, _) = Queue::run(&calls);
+        let calls = frames::join(verbs.map(|verb| QueueCall::new("g", 1, verb).encode()));
+        let (queue, _) = QueueHarness::run(&calls);
         assert!(
-            matches!(Reply::decode(&queue.replies[6].1).0, Reply::Status(of) if of.counts.rejected == 1),
+            matches!(QueueReply::decode(&queue.replies[6].1).0, QueueReply::Status(of) if of.counts.rejected == 1),
             "the calls have their effects"
         );
         let ledger =
@@ -129,8 +139,8 @@ impl Target for Worked {
     }
 
     fn hostile(&self, _: &mut Rng, bytes: &[u8]) -> Result<(), String> {
-        frames::split(bytes).for_each(|frame| drop(Reply::decode(&Bytes::copy_from_slice(frame))));
-        let (queue, made) = Queue::run(bytes);
+        frames::split(bytes).for_each(|frame| drop(QueueReply::decode(&Bytes::copy_from_slice(frame))));
+        let (queue, made) = QueueHarness::run(bytes);
         let mut answered = Vec::from_iter(queue.replies.iter().map(|(caller, _)| *caller));
         answered.sort_unstable();
         hold(answered.iter().copied().eq(0..made), || format!("of {made} calls, {answered:?} are answered"))

@@ -17,11 +17,11 @@ use highwater_shards::log::segment::index::{
 use highwater_shards::log::segment::scan::{Check, FIRST_FRAME, Frame, Order, Scanned as Found, Scanner};
 use highwater_sim::rng::Rng;
 
-use crate::target::{Target, hold, put_crc, u32_at};
+use crate::target::{FuzzTarget, hold, put_crc, u32_at};
 
 /// Fuzzes [`Scanner`], which reads a segment from its start to rebuild an index, and from any
 /// position to serve records.
-pub struct Scanned;
+pub struct SegmentTarget;
 
 /// Returns the name of a segment in partition `index`.
 ///
@@ -97,7 +97,7 @@ fn rebuild<'a>(name: &SegmentName, bytes: &'a [u8]) -> Vec<(Frame, &'a [u8])> {
     frames
 }
 
-impl Scanned {
+impl SegmentTarget {
     /// Tries to decode a batch from a random byte range of the segment, as a reader with a corrupt index might.
     fn read<'a>(
         rng: &mut Rng,
@@ -131,7 +131,7 @@ impl Scanned {
     }
 }
 
-impl Target for Scanned {
+impl FuzzTarget for SegmentTarget {
     fn name(&self) -> &'static str {
         "segment"
     }
@@ -207,11 +207,11 @@ impl Target for Scanned {
 }
 
 /// Fuzzes [`Index::load`].
-pub struct Indexed;
+pub struct IndexTarget;
 
 const SEGMENT_BYTES: u64 = 1 << 30;
 
-impl Indexed {
+impl IndexTarget {
     fn load(name: &SegmentName, bytes: &[u8]) -> Result<Index, String> {
         let loaded = Index::load(name, bytes, SEGMENT_BYTES);
         let good = loaded.good_bytes as usize;
@@ -231,7 +231,7 @@ impl Indexed {
     }
 }
 
-impl Target for Indexed {
+impl FuzzTarget for IndexTarget {
     fn name(&self) -> &'static str {
         "index"
     }

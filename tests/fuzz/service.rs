@@ -6,12 +6,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use highwater::service::{Address, Archived, Emit, Message as _, Pushing, Service, Step};
-use highwater_services::caller::{Caller, Mode};
+use highwater_services::caller::{CallMode, PartitionCaller};
 use highwater_services::pushes::AddressChange;
-use highwater_services::replica::{Context, Done, Output, Place, Replica, Role};
-use highwater_services::service::Program;
-use highwater_services::snapshot::Shelf;
-use highwater_services::wire::{Items, PushPoll, Request, Response, ServiceDetails, TypeSizes};
+use highwater_services::replica::{
+    Output, ServiceContext, ServiceOpTarget, ServiceReplica, ServiceRole, SnapshotJobResult,
+};
+use highwater_services::service::ServiceProgram;
+use highwater_services::snapshot::SnapshotPartition;
+use highwater_services::wire::{
+    ItemIter, PushPoll, ServiceDetails, ServiceRequest, ServiceResponse, TypeSizes,
+};
 use highwater_shards::ids::{NodeId, Offset};
 use highwater_shards::mail::{Answer, Op, ReadOut};
 use highwater_shards::time::Instant;
@@ -19,8 +23,8 @@ use highwater_sim::checkers::batches::records;
 use highwater_sim::rng::Rng;
 use rkyv::util::AlignedVec;
 
-use crate::frames::{self, Log};
-use crate::target::{Target, hold};
+use crate::frames::{self, FuzzLog};
+use crate::target::{FuzzTarget, hold};
 
 /// The first byte of a frame says what it is. An entry goes on with the length of its key, and a snapshot with its mark.
 const ENTRY: u8 = 0;
@@ -28,16 +32,16 @@ const SNAPSHOT: u8 = 1;
 const REQUEST: u8 = 2;
 const RESPONSE: u8 = 3;
 
-pub struct Called;
+pub struct ServiceTarget;
 
 /// Has timers and all kinds of output, and accepts any command.
-struct Echo;
+struct EchoService;
 
-impl Pushing for Echo {
+impl Pushing for EchoService {
     type Push = u64;
 }
 
-impl Service for Echo {
+impl Service for EchoService {
     type Command = Vec<u8>;
     type Query = Vec<u8>;
     type Answer = u64;
@@ -65,11 +69,11 @@ impl Service for Echo {
     }
 }
 
-struct Partition {
-    replica: Replica<usize>,
-    cx: Context<'static>,
-    log: Log,
-    snapshots: Log,
+struct ServiceHarness {
+    replica: ServiceReplica<usize>,
+    cx: ServiceContext<'static>,
+    log: FuzzLog,
+    snapshots: FuzzLog,
     /// The ticket of the read that waits for records.
     watch: Option<u32>,
     requests: Vec<Bytes>,
@@ -77,7 +81,7 @@ struct Partition {
     saved: Vec<u8>,
 }
 
-impl Shelf for Log {
+impl SnapshotPartition for FuzzLog {
     fn append(&mut self, _: Bytes) -> io::Result<u64> {
         unreachable!("snapshots are only loaded")
     }
@@ -87,13 +91,16 @@ impl Shelf for Log {
     }
 }
 
-impl Partition {
+impl ServiceHarness {
     fn new() -> Self {
-        let program = Arc::new(Program::new("echo", || Echo));
-        let mut replica = Replica::new(&program, NodeId(1), 0, 1);
-        replica.set_role(Role { leads: true, ..Role::default() });
-        let cx =
-            Context { now: Instant::ZERO, wall_ms: 0, partitions_of: &|name| (name == "out").then_some(2) };
+        let program = Arc::new(ServiceProgram::new("echo", || EchoService));
+        let mut replica = ServiceReplica::new(&program, NodeId(1), 0, 1);
+        replica.set_role(ServiceRole { leads: true, ..ServiceRole::default() });
+        let cx = ServiceContext {
+            now: Instant::ZERO,
+            wall_ms: 0,
+            partitions_of: &|name| (name == "out").then_some(2),
+        };
         let (log, snapshots, watch, requests, responses, saved) = Default::default();
         Self { replica, cx, log, snapshots, watch, requests, responses, saved }
     }
@@ -113,19 +120,21 @@ impl Partition {
         while let Some(output) = replica.poll_output() {
             match output {
                 Output::Respond(caller, response) => self.responses.push((caller, response)),
-                Output::Run(ticket, Place::Own, op) => {
+                Output::Run(ticket, ServiceOpTarget::Own, op) => {
                     self.watch = self.watch.or(matches!(op, Op::Read { .. }).then_some(ticket));
                     replica.on_answer(cx, ticket, self.log.run(op));
                 }
-                Output::Run(ticket, _, op) => replica.on_answer(cx, ticket, Log::default().run(op)),
+                Output::Run(ticket, _, op) => replica.on_answer(cx, ticket, FuzzLog::default().run(op)),
                 Output::NewProducer(ticket) => replica.on_producer(cx, ticket, Ok(1)),
                 Output::Save(save) => {
                     self.saved = vec![SNAPSHOT, replica.status().applied as u8];
-                    replica.on_done(cx.now, Done::Returned(save.write(&mut self.saved).0));
+                    replica.on_done(cx.now, SnapshotJobResult::Returned(save.write(&mut self.saved).0));
                 }
                 Output::Load(load) => replica.on_done(
                     cx.now,
-                    Done::Loaded(load.read(&mut self.snapshots).map_err(|error| error.to_string())),
+                    SnapshotJobResult::Loaded(
+                        load.read(&mut self.snapshots).map_err(|error| error.to_string()),
+                    ),
                 ),
                 Output::Free(_) | Output::RaiseLevel(_) | Output::HandOver(..) => {}
             }
@@ -133,7 +142,7 @@ impl Partition {
     }
 
     /// Sends an item of so many bytes, as a client does.
-    fn converse(&mut self, caller: &mut Caller<()>, len: usize) {
+    fn converse(&mut self, caller: &mut PartitionCaller<()>, len: usize) {
         let mut item = AlignedVec::new();
         vec![7_u8; len].encode(&mut item);
         caller.push(&item, || (self.cx.now, ()));
@@ -142,7 +151,7 @@ impl Partition {
             caller.on_response(
                 self.cx.now,
                 token,
-                Response::decode(&self.responses[self.requests.len() - 1].1),
+                ServiceResponse::decode(&self.responses[self.requests.len() - 1].1),
             );
         }
         assert!(matches!(caller.poll_ended(), Some(((), Ok(_)))), "a sound request is answered");
@@ -151,11 +160,11 @@ impl Partition {
 
 /// Returns the log, snapshot, responses and requests of a short run. A typed client also has an address.
 fn files(is_typed: bool) -> [Vec<u8>; 4] {
-    let mut partition = Partition::new();
+    let mut partition = ServiceHarness::new();
     let [mut calls, mut queries] =
-        [Mode::Calls, Mode::Queries].map(|mode| Caller::new(mode, 1, Duration::MAX));
+        [CallMode::Calls, CallMode::Queries].map(|mode| PartitionCaller::new(mode, 1, Duration::MAX));
     if is_typed {
-        calls = calls.typed(TypeSizes::of::<Echo>());
+        calls = calls.typed(TypeSizes::of::<EchoService>());
         calls.push_with(
             (&AddressChange::Open(Address::new(0, 1, 0)).encode(), true),
             |()| true,
@@ -164,14 +173,14 @@ fn files(is_typed: bool) -> [Vec<u8>; 4] {
     }
     partition.converse(&mut calls, 1);
     partition.converse(&mut calls, 5);
-    partition.ask(Request::Snapshot.encode(&[]));
+    partition.ask(ServiceRequest::Snapshot.encode(&[]));
     partition.converse(&mut calls, 2);
     partition.converse(&mut queries, 3);
     if is_typed {
-        partition.ask(Request::Poll(PushPoll { channel: 1, opened_at: 0, next: 1 }).encode(&[]));
-        partition.ask(Request::Release { is_retry: true }.encode(&[]));
+        partition.ask(ServiceRequest::Poll(PushPoll { channel: 1, opened_at: 0, next: 1 }).encode(&[]));
+        partition.ask(ServiceRequest::Release { is_retry: true }.encode(&[]));
     }
-    partition.ask(Request::Describe.encode(&[]));
+    partition.ask(ServiceRequest::Describe.encode(&[]));
     let entries = partition.log.batches.iter().filter_map(|batch| {
         let record = records(batch).next()?;
         Some([&[ENTRY, record.key?.len() as u8], record.key?, record.value.unwrap_or_default()].concat())
@@ -185,7 +194,7 @@ fn files(is_typed: bool) -> [Vec<u8>; 4] {
     ]
 }
 
-impl Target for Called {
+impl FuzzTarget for ServiceTarget {
     fn name(&self) -> &'static str {
         "service"
     }
@@ -206,7 +215,8 @@ impl Target for Called {
     }
 
     fn hostile(&self, _: &mut Rng, bytes: &[u8]) -> Result<(), String> {
-        let (mut partition, mut caller) = (Partition::new(), Caller::new(Mode::Calls, 1, Duration::MAX));
+        let (mut partition, mut caller) =
+            (ServiceHarness::new(), PartitionCaller::new(CallMode::Calls, 1, Duration::MAX));
         for frame in frames::split(bytes) {
             match frame {
                 [ENTRY, len, rest @ ..] => {
@@ -220,18 +230,18 @@ impl Target for Called {
                 }
                 [REQUEST, request @ ..] => partition.ask(Bytes::copy_from_slice(request)),
                 [RESPONSE, response @ ..] => {
-                    ServiceDetails::decode(&Response::decode(&Bytes::copy_from_slice(response)).1);
+                    ServiceDetails::decode(&ServiceResponse::decode(&Bytes::copy_from_slice(response)).1);
                     caller.push(&[], || (Instant::ZERO, ()));
                     let token = caller.poll_request().map_or(0, |(token, _)| token);
                     caller.on_response(
                         Instant::ZERO,
                         token,
-                        Response::decode(&Bytes::copy_from_slice(response)),
+                        ServiceResponse::decode(&Bytes::copy_from_slice(response)),
                     );
                     caller
                         .poll_ended()
                         .and_then(|((), answers)| answers.ok())
-                        .inspect(|answers| Items(answers).for_each(drop));
+                        .inspect(|answers| ItemIter(answers).for_each(drop));
                 }
                 _ => {}
             }

@@ -20,11 +20,11 @@ use highwater_shards::stream::{
 };
 use highwater_sim::rng::Rng;
 
-use crate::target::{Target, hold, u32_at};
+use crate::target::{FuzzTarget, hold, u32_at};
 
 /// The fuzz target for replication frames. It runs the decoder [`Messages`] on both leader messages and follower
 /// messages. It also validates the decoded batches as a follower would.
-pub struct Spoken;
+pub struct StreamTarget;
 
 const ENDS: ReadEnds = ReadEnds { high_watermark: Offset(70), log_start: Offset(9) };
 
@@ -48,7 +48,7 @@ fn batch(number: i64, len: usize) -> Bytes {
 ///
 /// The list spans all corpus files, because the fuzzer may copy an intact batch from one file into another.
 static SENT: LazyLock<Vec<Bytes>> = LazyLock::new(|| {
-    let files = Spoken.generate().into_iter();
+    let files = StreamTarget.generate().into_iter();
     let sent: Vec<Bytes> =
         files.flat_map(|(_, bytes)| batches(&bytes.into())).map(|(_, covered)| covered).collect();
     assert_eq!(sent.len(), 6, "all that is sent is taken");
@@ -97,7 +97,7 @@ fn is_written_as_read(frame: &Bytes) -> Result<(), String> {
     comes_back(&read(frame), Encoder::from_leader)
 }
 
-impl Target for Spoken {
+impl FuzzTarget for StreamTarget {
     fn name(&self) -> &'static str {
         "stream"
     }

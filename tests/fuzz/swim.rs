@@ -15,7 +15,7 @@ use highwater::swim::{
 use highwater_shards::time::Instant;
 use highwater_sim::rng::Rng;
 
-use crate::target::{Target, hold};
+use crate::target::{FuzzTarget, hold};
 
 const MEMBERS: usize = 3;
 /// The member that gets the datagrams. They come from [`SENDER`].
@@ -26,7 +26,7 @@ const DELAY: Duration = Duration::from_millis(1);
 const ANSWERS_MAX: usize = 200;
 
 /// Fuzzes [`Membership::handle`], which decodes and handles datagrams.
-pub struct Received;
+pub struct GossipTarget;
 
 fn keys() -> Keyring {
     Keyring::new("fuzz", 7, &[7; 32]).expect("a secret of 32 bytes is long enough")
@@ -37,14 +37,14 @@ fn addr(member: usize) -> SocketAddr {
 }
 
 /// A datagram: its sender, its destination and its bytes.
-type Sent = (usize, SocketAddr, Vec<u8>);
+type SentDatagram = (usize, SocketAddr, Vec<u8>);
 
-struct World {
+struct GossipHarness {
     members: Vec<Membership>,
     now: Instant,
 }
 
-impl World {
+impl GossipHarness {
     /// Creates members that know each other.
     fn joined() -> Self {
         let member = |at: usize| {
@@ -66,7 +66,7 @@ impl World {
     }
 
     /// Returns what all members send now, then advances the time.
-    fn step(&mut self) -> Vec<Sent> {
+    fn step(&mut self) -> Vec<SentDatagram> {
         let mut all = Vec::new();
         for (from, member) in self.members.iter_mut().enumerate() {
             if member.poll_timeout().is_some_and(|at| at <= self.now) {
@@ -82,7 +82,7 @@ impl World {
         all
     }
 
-    fn deliver(&mut self, sent: Vec<Sent>, may: impl Fn(&Sent) -> bool) {
+    fn deliver(&mut self, sent: Vec<SentDatagram>, may: impl Fn(&SentDatagram) -> bool) {
         for one in sent {
             if !may(&one) {
                 continue;
@@ -116,7 +116,7 @@ impl World {
     }
 }
 
-impl Target for Received {
+impl FuzzTarget for GossipTarget {
     fn name(&self) -> &'static str {
         "swim"
     }
@@ -137,7 +137,7 @@ impl Target for Received {
             "pull",
             "records",
         ];
-        let mut world = World::joined();
+        let mut world = GossipHarness::joined();
         let mut found: Vec<(&'static str, Vec<u8>)> = Vec::new();
         // From now on the receiver gets no datagrams. So the others suspect it, ask each other for
         // probes, and have news to spread.
@@ -163,11 +163,11 @@ impl Target for Received {
     }
 
     fn seal(&self, bytes: &mut [u8]) {
-        forge::reseal(&keys(), &World::joined().members[RECEIVER], bytes);
+        forge::reseal(&keys(), &GossipHarness::joined().members[RECEIVER], bytes);
     }
 
     fn damaged(&self, _rng: &mut Rng, good: &[u8], bytes: &[u8]) -> Result<(), String> {
-        let mut world = World::joined();
+        let mut world = GossipHarness::joined();
         let before = world.table();
         let refused = world.members[RECEIVER].stats().rejected.iter().sum::<u64>();
         let (sent, told) = world.receive(bytes);
@@ -182,7 +182,7 @@ impl Target for Received {
 
     fn hostile(&self, rng: &mut Rng, bytes: &[u8]) -> Result<(), String> {
         let _ = forge::news_in(bytes);
-        let mut world = World::joined();
+        let mut world = GossipHarness::joined();
         let (sent, _) = world.receive(bytes);
         hold(sent <= ANSWERS_MAX, || format!("{sent} datagrams in answer to one"))?;
         let again = world.receive(bytes);

@@ -6,7 +6,7 @@ use crate::{bucket, checkpoint, journal, queue, segment, service, stream, swim};
 
 /// A fuzz target: a decoder, and the checks that decide whether its output is correct. To fuzz another decoder,
 /// implement this trait and add the new type to [`targets`].
-pub trait Target {
+pub trait FuzzTarget {
     /// Returns the name of the target and of its corpus folder.
     fn name(&self) -> &'static str;
 
@@ -32,17 +32,17 @@ pub trait Target {
     fn hostile(&self, rng: &mut Rng, bytes: &[u8]) -> Result<(), String>;
 }
 
-pub fn targets() -> Vec<Box<dyn Target>> {
+pub fn targets() -> Vec<Box<dyn FuzzTarget>> {
     vec![
-        Box::new(journal::Recovered),
-        Box::new(segment::Scanned),
-        Box::new(segment::Indexed),
-        Box::new(checkpoint::Parsed),
-        Box::new(swim::Received),
-        Box::new(stream::Spoken),
-        Box::new(queue::Worked),
-        Box::new(service::Called),
-        Box::new(bucket::Restored),
+        Box::new(journal::JournalTarget),
+        Box::new(segment::SegmentTarget),
+        Box::new(segment::IndexTarget),
+        Box::new(checkpoint::CheckpointTarget),
+        Box::new(swim::GossipTarget),
+        Box::new(stream::StreamTarget),
+        Box::new(queue::QueueTarget),
+        Box::new(service::ServiceTarget),
+        Box::new(bucket::BucketTarget),
     ]
 }
 

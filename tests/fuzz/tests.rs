@@ -74,7 +74,7 @@ fn sealing_leaves_good_files_as_they_are() {
 
 #[test]
 fn sealed_damage_gets_behind_the_crcs() {
-    let target = segment::Scanned;
+    let target = segment::SegmentTarget;
     let (_, good) = &target.generate()[1];
     let mut bytes = good.clone();
     // The damaged byte belongs to a record in the first batch. With valid CRCs, only the oracle

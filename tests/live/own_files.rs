@@ -32,14 +32,14 @@ const REPLACE: &str = "`highwater cluster replace 3`";
 const RECORD_BYTES: usize = 10_000;
 
 #[derive(Clone, Copy, PartialEq, Debug)]
-enum Harm {
+enum FileDamage {
     Flip,
     Cut,
     Remove,
     Older,
 }
 
-impl Harm {
+impl FileDamage {
     /// Damages the file `name` in place, so that a running node sees it too. Most files are mostly zeros, so the damage
     /// is in the middle of the other bytes.
     fn apply(self, home: &Home, name: &str) {
@@ -218,9 +218,9 @@ impl Trial {
     }
 
     /// Damages one file, while all nodes run or after all were killed. Returns whether the command was needed.
-    fn run(&mut self, name: &str, harm: Harm, kills_all: bool) -> bool {
+    fn run(&mut self, name: &str, harm: FileDamage, kills_all: bool) -> bool {
         self.provide(name);
-        if harm == Harm::Older {
+        if harm == FileDamage::Older {
             assert!(self.nodes[2].take().unwrap().stop().success());
             copy(&self.victim().data, &self.victim().root.join("older"));
             self.nodes[2] = Some(self.victim_to_start().start());
@@ -248,13 +248,13 @@ impl Trial {
     }
 
     /// Runs the cases, each with whether it needs the command.
-    fn run_all(&mut self, kills_all: bool, cases: &[(&str, Harm, bool)]) {
+    fn run_all(&mut self, kills_all: bool, cases: &[(&str, FileDamage, bool)]) {
         for (name, harm, is_replaced) in cases {
             assert_eq!(self.run(name, *harm, kills_all), *is_replaced, "{name}, {harm:?}");
         }
         if std::env::var("HIGHWATER_FILES").is_ok_and(|which| which == "all") {
             for name in FILES {
-                for harm in [Harm::Flip, Harm::Cut, Harm::Remove, Harm::Older] {
+                for harm in [FileDamage::Flip, FileDamage::Cut, FileDamage::Remove, FileDamage::Older] {
                     self.run(name, harm, kills_all);
                 }
             }
@@ -270,16 +270,16 @@ impl Trial {
 #[test]
 fn a_node_whose_files_are_damaged_while_it_runs_heals_or_is_replaced_with_its_logs() {
     let cases = [
-        ("gossip-keys", Harm::Cut, false),
-        ("owner", Harm::Flip, false),
-        ("metadata.redb", Harm::Remove, true),
+        ("gossip-keys", FileDamage::Cut, false),
+        ("owner", FileDamage::Flip, false),
+        ("metadata.redb", FileDamage::Remove, true),
     ];
     Trial::start("files-running", false).run_all(false, &cases);
 }
 
 #[test]
 fn after_a_kill_of_all_a_damaged_node_returns_with_the_records_that_only_it_has() {
-    let cases = [("raft/log.journal", Harm::Cut, true), ("raft/log.redb", Harm::Remove, true)];
+    let cases = [("raft/log.journal", FileDamage::Cut, true), ("raft/log.redb", FileDamage::Remove, true)];
     Trial::start("files-killed", true).run_all(true, &cases);
 }
 
@@ -333,14 +333,14 @@ fn a_standalone_node_is_told_to_restore_a_backup_and_nothing_is_moved() {
         assert!(node.stop().success());
         copy(&home.data, to);
     }
-    let remove = |name: &str| Harm::Remove.apply(&home, name);
+    let remove = |name: &str| FileDamage::Remove.apply(&home, name);
     let harms: [&dyn Fn(); 4] = [
         &|| remove("metadata.redb"),
-        &|| Harm::Cut.apply(&home, "raft/log.journal"),
+        &|| FileDamage::Cut.apply(&home, "raft/log.journal"),
         &|| {
             ["metadata.redb", "metadata.redb-ahead"]
                 .into_iter()
-                .for_each(|name| Harm::Older.apply(&home, name))
+                .for_each(|name| FileDamage::Older.apply(&home, name))
         },
         &|| copy(&older.join("raft"), &home.data.join("raft")),
     ];

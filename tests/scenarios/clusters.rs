@@ -8,9 +8,9 @@ use highwater_sim::cluster::config::{
     self, AIMED_FROM, DAMAGE_FROM, FORGETTING_FROM, GROUPS_FROM, QUORUM_FROM, SWARM_FROM, TRANSACTIONS_FROM,
 };
 use highwater_sim::cluster::{self, ClusterBuilder};
-use highwater_sim::config::{Config, Features, Topic};
-use highwater_sim::disk::Crash;
-use highwater_sim::world::{Counts, Fault, Outcome, World};
+use highwater_sim::config::{Config, Features, SimTopic};
+use highwater_sim::disk::CrashKind;
+use highwater_sim::world::{Counts, RunOutcome, SimFault, SimWorld};
 
 use crate::{check_paths, share_of};
 
@@ -37,7 +37,7 @@ fn a_clean_stop_counts_after_a_life_that_was_not_registered() {
         let config = Config {
             nodes: 2,
             shards: vec![1, 1],
-            topics: vec![Topic {
+            topics: vec![SimTopic {
                 partitions: 2,
                 replicas: 2,
                 isr_min: 2,
@@ -48,13 +48,13 @@ fn a_clean_stop_counts_after_a_life_that_was_not_registered() {
             duration: ms(4000),
             down: [ms(1000)..ms(1000), ms(1000)..ms(1000), ms(1000)..ms(1000)],
             script: vec![
-                (ms(1500), Fault::Stop(0)),
-                (ms(2300), Fault::Crash(1, Crash::Power)),
-                (ms(3200), Fault::Stop(0)),
+                (ms(1500), SimFault::Stop(0)),
+                (ms(2300), SimFault::Crash(1, CrashKind::Power)),
+                (ms(3200), SimFault::Stop(0)),
             ],
             ..config::with(seed, Features::default())
         };
-        let Outcome { violation, counts, .. } = World::new(config, ClusterBuilder, false).run();
+        let RunOutcome { violation, counts, .. } = SimWorld::new(config, ClusterBuilder, false).run();
         assert_eq!(violation, None, "seed {seed}");
         let stops = (counts.stops, counts.power_losses, counts.stops_before_registration);
         assert_eq!(stops, (2, 1, 1), "seed {seed}: the situation was not reached");
@@ -72,13 +72,16 @@ fn a_node_that_is_paused_while_it_stops_flushes_when_it_runs_again() {
         let config = Config {
             nodes: 1,
             shards: vec![2],
-            topics: vec![Topic { partitions: 2, replicas: 1, isr_min: 1, durability: Durability::Fsync }],
+            topics: vec![SimTopic { partitions: 2, replicas: 1, isr_min: 1, durability: Durability::Fsync }],
             duration: ms(8000),
             fault_lasts: ms(5000)..ms(5000),
-            script: vec![(ms(1500), Fault::Stop(0)), (ms(1500) + Duration::from_nanos(1), Fault::Pause(0))],
+            script: vec![
+                (ms(1500), SimFault::Stop(0)),
+                (ms(1500) + Duration::from_nanos(1), SimFault::Pause(0)),
+            ],
             ..config::with(seed, Features::default())
         };
-        let Outcome { violation, counts, .. } = World::new(config, ClusterBuilder, false).run();
+        let RunOutcome { violation, counts, .. } = SimWorld::new(config, ClusterBuilder, false).run();
         assert_eq!(violation, None, "seed {seed}");
         assert_eq!((counts.stops, counts.pauses), (1, 1), "seed {seed}: the situation was not reached");
     }
@@ -87,11 +90,11 @@ fn a_node_that_is_paused_while_it_stops_flushes_when_it_runs_again() {
 /// Kills two of five nodes at once, and returns how many batches are acknowledged while they are down.
 fn acked_without_two_of_five(first: usize, outdated: Option<usize>) -> u64 {
     let ms = Duration::from_millis;
-    let kill = |node: usize| (ms(1500), Fault::Crash(node % 5, Crash::Kill));
+    let kill = |node: usize| (ms(1500), SimFault::Crash(node % 5, CrashKind::Kill));
     let config = Config {
         nodes: 5,
         shards: vec![1; 5],
-        topics: vec![Topic { partitions: 1, replicas: 5, isr_min: 2, durability: Durability::Fsync }],
+        topics: vec![SimTopic { partitions: 1, replicas: 5, isr_min: 2, durability: Durability::Fsync }],
         quorum: true,
         outdated,
         batches: 600,
@@ -103,10 +106,10 @@ fn acked_without_two_of_five(first: usize, outdated: Option<usize>) -> u64 {
         script: vec![kill(first), kill(first + 1)],
         ..config::with(0, Features::default())
     };
-    let mut world = World::new(config, ClusterBuilder, false);
+    let mut world = SimWorld::new(config, ClusterBuilder, false);
     let before = world.acked_until(ms(3000)).expect("no invariant is broken");
     let acked = world.acked_until(ms(5000)).expect("no invariant is broken") - before;
-    let Outcome { violation, counts, .. } = world.run();
+    let RunOutcome { violation, counts, .. } = world.run();
     assert_eq!((violation, counts.kills), (None, 2));
     acked
 }

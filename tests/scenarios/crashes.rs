@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use highwater_sim::config::{Config, Features};
-use highwater_sim::disk::{Crash, DiskConfig};
+use highwater_sim::disk::{CrashKind, DiskConfig};
 use highwater_sim::node::ShardBuilder;
-use highwater_sim::world::{Fault, Outcome, World};
+use highwater_sim::world::{RunOutcome, SimFault, SimWorld};
 
 /// Exclusive upper limit for the simulation step at which a test injects a crash.
 const STEPS_MAX: u64 = 400;
@@ -30,17 +30,17 @@ fn small(seed: u64, features: Features) -> Config {
     }
 }
 
-fn run(config: Config) -> Outcome {
+fn run(config: Config) -> RunOutcome {
     let seed = config.seed;
     let (features, crash_at) = (config.features.names(), config.crash_at);
-    let outcome = World::new(config, ShardBuilder, false).run();
+    let outcome = SimWorld::new(config, ShardBuilder, false).run();
     assert_eq!(outcome.violation, None, "seed {seed}, crash at {crash_at:?}, {features:?}");
     outcome
 }
 
 /// Runs the same simulation repeatedly, and crashes the node one step later each time. A step is one input or output of
 /// the node. Stops when a run ends before its crash could happen.
-fn crash_at_every_step(seed: u64, features: Features, crash: Crash) {
+fn crash_at_every_step(seed: u64, features: Features, crash: CrashKind) {
     let crashed = |at: &u64| {
         let outcome = run(Config { crash_at: Some((*at, crash)), ..small(seed, features) });
         outcome.counts.lives == 2
@@ -51,24 +51,24 @@ fn crash_at_every_step(seed: u64, features: Features, crash: Crash) {
 
 #[test]
 fn crash_between_write_and_flush_loses_only_unacked() {
-    crash_at_every_step(1, Features::default(), Crash::Power);
+    crash_at_every_step(1, Features::default(), CrashKind::Power);
 }
 
 #[test]
 fn a_killed_process_loses_nothing_acked_at_any_step() {
-    crash_at_every_step(2, Features::default(), Crash::Kill);
+    crash_at_every_step(2, Features::default(), CrashKind::Kill);
 }
 
 #[test]
 fn replicated_records_survive_a_crash_as_a_prefix_at_any_step() {
     let features = Features { replicated: true, acks_leader: true, small_files: true, ..Features::default() };
-    crash_at_every_step(3, features, Crash::Power);
+    crash_at_every_step(3, features, CrashKind::Power);
 }
 
 #[test]
 fn idempotent_retries_after_a_crash_at_any_step_are_not_doubled() {
     let features = Features { idempotent: true, small_files: true, ..Features::default() };
-    crash_at_every_step(4, features, Crash::Power);
+    crash_at_every_step(4, features, CrashKind::Power);
 }
 
 /// Checks that recovered data survives a power loss that comes soon after a kill. A killed process leaves unflushed
@@ -81,7 +81,12 @@ fn what_recovery_found_survives_the_power_loss_that_follows() {
         config.duration = at(120);
         config.batches = 1000;
         config.script = (0..8)
-            .map(|i| (at(6 + 12 * i), Fault::Crash(0, if i % 2 == 0 { Crash::Kill } else { Crash::Power })))
+            .map(|i| {
+                (
+                    at(6 + 12 * i),
+                    SimFault::Crash(0, if i % 2 == 0 { CrashKind::Kill } else { CrashKind::Power }),
+                )
+            })
             .collect();
         assert!(run(config).counts.lives >= 3, "seed {seed}");
     }
@@ -95,8 +100,10 @@ fn a_clean_stop_flushes_what_was_only_in_memory() {
         // The flush interval is longer than the run, so that only a stop flushes.
         config.flush_interval = Duration::from_secs(3600);
         config.duration = Duration::from_millis(60);
-        config.script =
-            vec![(Duration::from_millis(10), Fault::Stop(0)), (Duration::from_millis(35), Fault::Stop(0))];
+        config.script = vec![
+            (Duration::from_millis(10), SimFault::Stop(0)),
+            (Duration::from_millis(35), SimFault::Stop(0)),
+        ];
         assert!(run(config).counts.lives >= 2, "seed {seed}");
     }
 }
@@ -110,8 +117,8 @@ fn a_flipped_bit_is_never_served() {
         let mut config = small(seed, Features::default());
         config.rot = true;
         config.duration = Duration::from_millis(60);
-        config.script = vec![(Duration::from_millis(20), Fault::Crash(0, Crash::Kill))];
-        let outcome = World::new(config, ShardBuilder, false).run();
+        config.script = vec![(Duration::from_millis(20), SimFault::Crash(0, CrashKind::Kill))];
+        let outcome = SimWorld::new(config, ShardBuilder, false).run();
         refused += u64::from(outcome.counts.records_audited == 0 && outcome.violation.is_none());
         // A damaged last chunk looks like one that was never completed, so its records are lost without an error.
         let lost = ["I1 acked", "I2 high watermark", "I10 visible", "I1 idempotence"];

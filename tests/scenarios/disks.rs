@@ -5,11 +5,11 @@ use std::time::Duration;
 use highwater_shards::ids::ShardId;
 use highwater_sim::config::{Config, Features};
 use highwater_sim::node::ShardBuilder;
-use highwater_sim::world::{Fault, Outcome, World};
+use highwater_sim::world::{RunOutcome, SimFault, SimWorld};
 
-fn run(config: Config) -> Outcome {
+fn run(config: Config) -> RunOutcome {
     let seed = config.seed;
-    let outcome = World::new(config, ShardBuilder, false).run();
+    let outcome = SimWorld::new(config, ShardBuilder, false).run();
     assert_eq!(outcome.violation, None, "seed {seed}");
     outcome
 }
@@ -23,7 +23,7 @@ fn a_failed_flush_ends_the_node_and_loses_nothing_acked() {
     for seed in 0..40 {
         let mut config = Config::with(seed, Features { idempotent: true, ..Features::default() });
         config.duration = at(100);
-        config.script = (1..4).map(|i| (at(20 * i), Fault::FailWrite(0, ShardId(0)))).collect();
+        config.script = (1..4).map(|i| (at(20 * i), SimFault::FailWrite(0, ShardId(0)))).collect();
         run(config);
     }
 }
@@ -33,7 +33,7 @@ fn a_failed_read_is_an_error_for_its_reader_only() {
     for seed in 0..40 {
         let mut config = Config::with(seed, Features::default());
         config.duration = at(100);
-        config.script = (1..8).map(|i| (at(10 * i), Fault::FailRead(0, ShardId(0)))).collect();
+        config.script = (1..8).map(|i| (at(10 * i), SimFault::FailRead(0, ShardId(0)))).collect();
         run(config);
     }
 }
@@ -46,7 +46,7 @@ fn a_full_disk_refuses_records_until_there_is_room() {
         let mut config = Config::with(seed, features);
         config.value_max = 6000;
         config.duration = at(200);
-        config.script = (0..5).map(|i| (at(3 + 40 * i), Fault::FullDisk(0))).collect();
+        config.script = (0..5).map(|i| (at(3 + 40 * i), SimFault::FullDisk(0))).collect();
         run(config);
     }
 }
@@ -56,7 +56,7 @@ fn a_slow_disk_answers_late_and_loses_nothing() {
     for seed in 0..20 {
         let mut config = Config::with(seed, Features { power_loss: true, ..Features::default() });
         config.slow_factor = 50;
-        config.script = (0..10).map(|i| (at(5 + 50 * i), Fault::SlowDisk(0))).collect();
+        config.script = (0..10).map(|i| (at(5 + 50 * i), SimFault::SlowDisk(0))).collect();
         run(config);
     }
 }

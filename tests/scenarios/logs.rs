@@ -3,7 +3,7 @@
 
 use highwater_sim::logs;
 use highwater_sim::logs::counts::Counts;
-use highwater_sim::logs::saboteur::Sabotage;
+use highwater_sim::logs::saboteur::LogSabotage;
 
 /// Maximum number of seeds to try when searching for a deliberately injected bug.
 const SEEDS: u64 = 1000;
@@ -38,7 +38,7 @@ fn enlarged_journal_files_do_not_outrun_a_slow_removal() {
 
 #[test]
 fn every_sabotage_of_a_logs_disk_is_caught() {
-    for sabotage in Sabotage::ALL {
+    for sabotage in LogSabotage::ALL {
         let caught = (0..SEEDS).find(|&seed| logs::run(seed, Some(sabotage), false).violation.is_some());
         assert!(caught.is_some(), "{sabotage:?}");
     }

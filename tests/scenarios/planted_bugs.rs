@@ -2,18 +2,18 @@
 //! into a toy shard, or corrupt a real shard's inputs and outputs.
 
 use highwater_sim::node::ShardBuilder;
-use highwater_sim::run::Job;
-use highwater_sim::saboteur::{Sabotage, SaboteurBuilder};
+use highwater_sim::run::RunParams;
+use highwater_sim::saboteur::{SaboteurBuilder, ShardSabotage};
 use highwater_sim::toy::{Bug, ToyBuilder};
-use highwater_sim::world::Builder;
+use highwater_sim::world::SimNodeBuilder;
 
 /// Number of seeds within which each bug must be found.
 const SEEDS: u64 = 300;
 
 /// Returns whether one of the `expected` checkers finds the bug. Findings of other checkers do not count.
-fn is_caught<B: Builder>(expected: &[&str], builder: impl Fn() -> B) -> bool {
+fn is_caught<B: SimNodeBuilder>(expected: &[&str], builder: impl Fn() -> B) -> bool {
     (0..SEEDS).any(|seed| {
-        let outcome = Job::of_seed(seed).run_with(builder(), false);
+        let outcome = RunParams::of_seed(seed).run_with(builder(), false);
         outcome.violation.is_some_and(|v| expected.contains(&v.checker))
     })
 }
@@ -40,15 +40,17 @@ fn every_bug_of_a_toy_is_caught() {
 
 #[test]
 fn every_sabotage_of_a_real_shard_is_caught() {
-    for sabotage in Sabotage::ALL {
+    for sabotage in ShardSabotage::ALL {
         let expected: &[&str] = match sabotage {
             // The shard itself notices that flushed data is missing.
-            Sabotage::EarlyWrites | Sabotage::NoSyncs | Sabotage::LostWrites => &["fatal", "I1 acked"],
-            Sabotage::WrongReads => &["fatal", "content"],
-            Sabotage::LostSends | Sabotage::LostMail => &["I9 answered"],
-            Sabotage::ReorderedMail => &["I1 order", "I1 idempotence"],
-            Sabotage::LostStop => &["I11 liveness"],
-            Sabotage::WrongOffsets => &["I1 acked"],
+            ShardSabotage::EarlyWrites | ShardSabotage::NoSyncs | ShardSabotage::LostWrites => {
+                &["fatal", "I1 acked"]
+            }
+            ShardSabotage::WrongReads => &["fatal", "content"],
+            ShardSabotage::LostSends | ShardSabotage::LostMail => &["I9 answered"],
+            ShardSabotage::ReorderedMail => &["I1 order", "I1 idempotence"],
+            ShardSabotage::LostStop => &["I11 liveness"],
+            ShardSabotage::WrongOffsets => &["I1 acked"],
         };
         let builder = || SaboteurBuilder { inner: ShardBuilder, sabotage };
         assert!(is_caught(expected, builder), "{sabotage:?}");

@@ -4,7 +4,7 @@
 use std::panic::catch_unwind;
 
 use highwater_sim::rafts;
-use highwater_sim::rafts::saboteur::Sabotage;
+use highwater_sim::rafts::saboteur::RaftSabotage;
 
 /// Number of seeds within which each planted bug must be found.
 const SEEDS: u64 = 300;
@@ -15,7 +15,7 @@ const ASSERTION: &str = "an assertion";
 /// Each bug must be found by a checker that is meant to find it, or by an assertion.
 #[test]
 fn every_sabotage_of_the_raft_group_is_caught() {
-    for sabotage in Sabotage::ALL.into_iter().step_by(if crate::runs_all_seeds() { 1 } else { 10 }) {
+    for sabotage in RaftSabotage::ALL.into_iter().step_by(if crate::runs_all_seeds() { 1 } else { 10 }) {
         let checker = |seed| match catch_unwind(|| rafts::run(seed, Some(sabotage), false)) {
             Ok(outcome) => outcome.violation.map(|violation| violation.checker),
             Err(_) => Some(ASSERTION),

@@ -1,6 +1,6 @@
 //! Simulates the Raft group of the metadata, with openraft and redb on simulated disks, for some random seeds.
 
-use highwater_sim::rafts::{self, Counts};
+use highwater_sim::rafts::{self, RaftRunCounts};
 
 use crate::{check_paths, share_of};
 
@@ -15,7 +15,7 @@ fn a_seed_of_the_raft_group_is_one_run() {
 
 #[test]
 fn the_raft_group_keeps_every_rule_and_every_path_is_reached() {
-    let mut counts = Counts::default();
+    let mut counts = RaftRunCounts::default();
     for seed in 0..share_of(40) {
         let outcome = rafts::run(seed, None, false);
         assert_eq!(outcome.violation, None, "seed {seed}");

@@ -1,20 +1,20 @@
 //! Runs a few random seeds of the simulator. The simulator's own binary runs thousands.
 
-use highwater_sim::run::{Job, Node};
+use highwater_sim::run::{NodeKind, RunParams};
 
 #[test]
 fn a_seed_is_one_run() {
     for seed in 0..16 {
-        let job = Job::of_seed(seed);
+        let job = RunParams::of_seed(seed);
         let (first, second) = (job.run(false), job.run(false));
         assert_eq!((first.hash, first.counts), (second.hash, second.counts), "{job}");
-        assert_ne!(first.hash, Job { seed: seed + 16, ..job }.run(false).hash);
+        assert_ne!(first.hash, RunParams { seed: seed + 16, ..job }.run(false).hash);
     }
 }
 
-fn keeps_every_invariant(node: Node, seeds: u64) {
+fn keeps_every_invariant(node: NodeKind, seeds: u64) {
     for seed in 0..seeds {
-        let job = Job { node, ..Job::of_seed(seed) };
+        let job = RunParams { node, ..RunParams::of_seed(seed) };
         let outcome = job.run(false);
         assert_eq!(outcome.violation, None, "{job}");
         assert!(outcome.counts.records_audited > 0, "{job}: nothing was audited");
@@ -23,15 +23,15 @@ fn keeps_every_invariant(node: Node, seeds: u64) {
 
 #[test]
 fn shards_keep_every_invariant() {
-    keeps_every_invariant(Node::Sim, 100);
+    keeps_every_invariant(NodeKind::Sim, 100);
 }
 
 #[test]
 fn shards_behind_kafka_keep_every_invariant() {
-    keeps_every_invariant(Node::Kafka, 100);
+    keeps_every_invariant(NodeKind::Kafka, 100);
 }
 
 #[test]
 fn the_toy_keeps_every_invariant() {
-    keeps_every_invariant(Node::Toy, 50);
+    keeps_every_invariant(NodeKind::Toy, 50);
 }

@@ -5,13 +5,13 @@ use std::str::FromStr;
 
 /// The arguments of a command line, which are read one by one.
 #[derive(Debug)]
-pub struct Words<I> {
+pub struct ArgReader<I> {
     left: I,
     /// The option that was read last, for error messages.
     word: String,
 }
 
-impl<I: Iterator<Item = String>> Words<I> {
+impl<I: Iterator<Item = String>> ArgReader<I> {
     pub fn new(words: I) -> Self {
         Self { left: words, word: String::new() }
     }

@@ -6,12 +6,12 @@ use std::time::Duration;
 use highwater_shards::ids::{Offset, PartitionId};
 use highwater_shards::mail::{Acks, Locate};
 
-use crate::checkers::{Verdict, broken, liveness};
-use crate::client::{Move, Open, Scene};
+use crate::checkers::{CheckResult, broken, liveness};
+use crate::client::{ClientContext, ClientStep, OpenCall};
 use crate::records::Uid;
 use crate::rng::Rng;
-use crate::shadow::Wanted;
-use crate::wire::{Call, ReadCall, Said};
+use crate::shadow::NewBatchParams;
+use crate::wire::{ReadCall, WireAnswer, WireCall};
 
 const READ_BYTES: u32 = 1 << 20;
 
@@ -19,7 +19,7 @@ const READ_BYTES: u32 = 1 << 20;
 pub struct Auditor {
     todo: Vec<PartitionId>,
     begun: bool,
-    stage: Stage,
+    stage: AuditStage,
     log: Vec<(u64, Uid)>,
     lanes: u64,
     /// Number of records read so far, from all replicas.
@@ -27,7 +27,7 @@ pub struct Auditor {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-enum Stage {
+enum AuditStage {
     #[default]
     Append,
     /// The auditor asks the leader for the partition's latest offset. The answer must be at least `end`, the offset
@@ -47,30 +47,30 @@ impl Auditor {
         format!("{:?} of {:?}", self.stage, self.todo.last())
     }
 
-    pub fn next_move(&mut self, scene: &mut Scene<'_>, rng: &mut Rng, open: usize) -> Move {
+    pub fn next_move(&mut self, scene: &mut ClientContext<'_>, rng: &mut Rng, open: usize) -> ClientStep {
         if !self.begun {
             self.begun = true;
             self.todo = scene.partitions.to_vec();
         }
-        let Some(&partition) = self.todo.last() else { return Move::Rest(Duration::from_secs(1)) };
+        let Some(&partition) = self.todo.last() else { return ClientStep::Rest(Duration::from_secs(1)) };
         if open > 0 {
-            return Move::Rest(Duration::from_millis(2));
+            return ClientStep::Rest(Duration::from_millis(2));
         }
         let leader = scene.leader(partition, rng);
         match &self.stage {
-            Stage::Append => {
+            AuditStage::Append => {
                 self.lanes += 1;
-                let mut wanted = Wanted::last(partition, self.lanes);
+                let mut wanted = NewBatchParams::last(partition, self.lanes);
                 scene.judge.on_wanted(&mut wanted);
                 let (uid, records) = scene.judge.shadow().make(&wanted);
                 let timeout = Duration::from_secs(2);
-                let call = Call::Append { partition, acks: Acks::All, timeout, records };
-                Move::Call(leader, call, vec![uid])
+                let call = WireCall::Append { partition, acks: Acks::All, timeout, records };
+                ClientStep::Call(leader, call, vec![uid])
             }
-            Stage::Locate { .. } => {
-                Move::Call(leader, Call::Locate { partition, at: Locate::Latest }, Vec::new())
+            AuditStage::Locate { .. } => {
+                ClientStep::Call(leader, WireCall::Locate { partition, at: Locate::Latest }, Vec::new())
             }
-            Stage::Read { replicas, at, .. } => {
+            AuditStage::Read { replicas, at, .. } => {
                 let read = ReadCall {
                     partition,
                     offset: Offset(*at),
@@ -79,34 +79,36 @@ impl Auditor {
                     wait: Duration::from_millis(20),
                     from_follower: true,
                 };
-                Move::Call(*replicas.last().expect("one is left"), Call::Read(read), Vec::new())
+                ClientStep::Call(*replicas.last().expect("one is left"), WireCall::Read(read), Vec::new())
             }
         }
     }
 
     /// Handles a response during the final read-back of all logs. Failed requests are retried until the audit times
     /// out.
-    pub fn hear(&mut self, open: &Open, said: Said, scene: &mut Scene<'_>) -> Verdict {
+    pub fn hear(&mut self, open: &OpenCall, said: WireAnswer, scene: &mut ClientContext<'_>) -> CheckResult {
         let partition = *self.todo.last().expect("a call is open");
         match (&mut self.stage, said) {
-            (Stage::Append, Said::Appended(Ok(base))) => {
+            (AuditStage::Append, WireAnswer::Appended(Ok(base))) => {
                 scene.judge.on_acked(open, open.uids[0], base.0, scene.now)?;
-                self.stage = Stage::Locate { end: base.0 + 1 };
+                self.stage = AuditStage::Locate { end: base.0 + 1 };
             }
-            (Stage::Locate { end }, Said::Located(Ok(Some(latest)))) => {
+            (AuditStage::Locate { end }, WireAnswer::Located(Ok(Some(latest)))) => {
                 scene.judge.on_latest(open, partition, latest.0, scene.now)?;
                 if latest.0 < *end {
                     let what = format!("{partition}: the end is {latest}, though {end} was acknowledged");
                     return Err(broken(liveness::NAME, what));
                 }
-                self.stage = Stage::Read {
+                self.stage = AuditStage::Read {
                     replicas: scene.replicas(partition),
                     at: scene.judge.deleted(partition),
                     end: latest.0,
                 };
             }
-            (Stage::Read { replicas, at, end }, Said::Read(Ok(said))) => {
-                let Call::Read(read) = &open.call else { return Err(broken("wire", "a read nobody sent")) };
+            (AuditStage::Read { replicas, at, end }, WireAnswer::Read(Ok(said))) => {
+                let WireCall::Read(read) = &open.call else {
+                    return Err(broken("wire", "a read nobody sent"));
+                };
                 let (batches, next) = scene.judge.on_read(open, read, &said, scene.now, scene.config)?;
                 self.log.extend(batches.iter().map(|b| (b.base_offset, b.uid)));
                 *at = next;
@@ -118,11 +120,11 @@ impl Auditor {
                     replicas.pop();
                     if replicas.is_empty() {
                         self.todo.pop();
-                        self.stage = Stage::Append;
+                        self.stage = AuditStage::Append;
                     }
                 }
             }
-            (_, Said::Appended(Err(_)) | Said::Located(Err(_)) | Said::Read(Err(_))) => {}
+            (_, WireAnswer::Appended(Err(_)) | WireAnswer::Located(Err(_)) | WireAnswer::Read(Err(_))) => {}
             (stage, said) => return Err(broken("wire", format!("at {stage:?} the auditor heard {said:?}"))),
         }
         Ok(())

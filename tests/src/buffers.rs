@@ -10,13 +10,13 @@ use crate::rng::Rng;
 /// The send buffer of a simulated connection. It holds bytes that the shard has sent and the kernel has not accepted
 /// yet.
 #[derive(Debug, Default)]
-pub struct Outbox {
+pub struct SimSendBuffer {
     parts: VecDeque<Bytes>,
     len: usize,
     closing: Option<CloseReason>,
 }
 
-impl Outbox {
+impl SimSendBuffer {
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
@@ -70,14 +70,14 @@ impl Outbox {
 
 /// The receive buffer of a simulated connection. It holds back incoming frames while the shard has paused receiving.
 #[derive(Debug, Default)]
-pub struct Inbox {
+pub struct SimReceiveBuffer {
     paused: bool,
     /// How many more frames to deliver despite the pause. Simulates frames that the I/O driver had already parsed.
     cut_already: u64,
     held: VecDeque<Bytes>,
 }
 
-impl Inbox {
+impl SimReceiveBuffer {
     /// Handles a frame that has arrived. Returns it if the shard receives it now, and `None` if it is held back.
     pub fn frame(&mut self, frame: Bytes) -> Option<Bytes> {
         if !self.paused {

@@ -1,4 +1,4 @@
-//! A simulated client, with one connection to each node. Its [`Role`] decides which calls it
+//! A simulated client, with one connection to each node. Its [`ClientRole`] decides which calls it
 //! sends. Most calls go to the leader that the client knows, and some to another node.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -13,15 +13,15 @@ use crate::auditor::Auditor;
 use crate::buffers::take_frame;
 use crate::checkers::{Violation, answered, broken};
 use crate::config::Config;
-use crate::consumer::Consumer;
-use crate::judge::{Judge, Known};
+use crate::consumer::SimConsumer;
+use crate::judge::{Judge, KnownWatermarks};
 use crate::net::{index_of, node_id};
-use crate::plane::Truth;
-use crate::producer::Producer;
+use crate::plane::CommittedAssignments;
+use crate::producer::SimProducer;
 use crate::records::Uid;
 use crate::rng::Rng;
-use crate::shadow::Boot;
-use crate::wire::{Call, Said, Wire};
+use crate::shadow::BootNumber;
+use crate::wire::{WireAnswer, WireCall, WireProtocol};
 
 /// How long a simulated client sleeps between steps once it has no work left.
 const IDLE: Duration = Duration::from_millis(200);
@@ -29,11 +29,11 @@ const IDLE: Duration = Duration::from_millis(200);
 const CALLS_MAX: u32 = 8;
 
 #[derive(Debug)]
-pub struct Client {
+pub struct SimClient {
     pub id: usize,
-    pub role: Role,
+    pub role: ClientRole,
     pub rng: Rng,
-    links: BTreeMap<usize, Link>,
+    links: BTreeMap<usize, ClientLink>,
     next_correlation: u32,
     /// The id of the client's latest scheduled wake-up. Wake-ups with older ids are ignored.
     pub appointment: u64,
@@ -41,11 +41,11 @@ pub struct Client {
 
 /// The client's end of a connection.
 #[derive(Debug)]
-struct Link {
+struct ClientLink {
     conn: ConnId,
-    life: Boot,
+    life: BootNumber,
     /// The calls that wait for an answer, oldest first.
-    open: VecDeque<Open>,
+    open: VecDeque<OpenCall>,
     received: BytesMut,
     /// Whether the client reads what the node sends. Clients pause at random.
     reading: bool,
@@ -54,17 +54,17 @@ struct Link {
 
 /// A call that waits for its answer.
 #[derive(Debug)]
-pub struct Open {
+pub struct OpenCall {
     correlation: u32,
-    pub call: Call,
+    pub call: WireCall,
     /// The ids of the batches that an append call carries, in order. Empty for other calls.
     pub uids: Vec<Uid>,
     pub sent_at: Instant,
-    pub known: Known,
+    pub known: KnownWatermarks,
     /// Index of the node to which the call was sent.
     pub node: usize,
     /// The incarnation (process run) of that node.
-    pub life: Boot,
+    pub life: BootNumber,
     /// Whether the client has done nothing that could delay the answer. This requires that:
     /// - no other call was waiting when this call was sent, and
     /// - the client has not paused reading since then.
@@ -72,15 +72,15 @@ pub struct Open {
 }
 
 #[derive(Debug)]
-pub enum Role {
-    Producer(Producer),
-    Consumer(Consumer),
+pub enum ClientRole {
+    Producer(SimProducer),
+    Consumer(SimConsumer),
     Auditor(Auditor),
 }
 
 /// An action of a client, which the simulation carries out.
 #[derive(Debug)]
-pub enum Act {
+pub enum ClientAction {
     /// Connects to a node. The second number selects one of its shards.
     Connect(usize, usize),
     Frame(usize, Bytes),
@@ -90,7 +90,7 @@ pub enum Act {
 
 /// What a client can see of the simulation on its turn.
 #[derive(Debug)]
-pub struct Scene<'a> {
+pub struct ClientContext<'a> {
     pub now: Instant,
     pub config: &'a Config,
     pub judge: &'a mut dyn Judge,
@@ -98,23 +98,23 @@ pub struct Scene<'a> {
     pub partitions: &'a [PartitionId],
     /// The leader and replicas of each partition, for routing calls. May be outdated. `None` in a single-node
     /// simulation.
-    pub truth: Option<&'a Truth>,
+    pub truth: Option<&'a CommittedAssignments>,
     /// Indexes of the nodes that accept connections.
     pub serving: Vec<usize>,
     /// Whether the faults are over.
     pub healing: bool,
 }
 
-/// What a client does next, as decided by its [`Role`].
+/// What a client does next, as decided by its [`ClientRole`].
 #[derive(Debug)]
-pub enum Move {
+pub enum ClientStep {
     /// Send a call. The fields are the node's index, the call, and the ids of any batches that the call appends.
-    Call(usize, Call, Vec<Uid>),
+    Call(usize, WireCall, Vec<Uid>),
     /// Do nothing until this time has passed or an answer arrives.
     Rest(Duration),
 }
 
-impl Scene<'_> {
+impl ClientContext<'_> {
     /// Returns the index of the node to which a client sends calls
     /// for a partition. This is usually the partition's leader.
     pub fn leader(&self, partition: PartitionId, rng: &mut Rng) -> usize {
@@ -137,8 +137,8 @@ impl Scene<'_> {
     }
 }
 
-impl Client {
-    pub fn new(id: usize, role: Role, rng: Rng) -> Self {
+impl SimClient {
+    pub fn new(id: usize, role: ClientRole, rng: Rng) -> Self {
         Self { id, role, rng, links: BTreeMap::new(), next_correlation: 0, appointment: 0 }
     }
 
@@ -146,17 +146,17 @@ impl Client {
     pub fn is_done(&self) -> bool {
         let idle = self.links.values().all(|l| l.open.is_empty());
         match &self.role {
-            Role::Producer(p) => idle && p.is_done(),
-            Role::Consumer(_) => true,
-            Role::Auditor(a) => a.is_done(),
+            ClientRole::Producer(p) => idle && p.is_done(),
+            ClientRole::Consumer(_) => true,
+            ClientRole::Auditor(a) => a.is_done(),
         }
     }
 
-    fn is_retired(&self, scene: &Scene<'_>) -> bool {
+    fn is_retired(&self, scene: &ClientContext<'_>) -> bool {
         match &self.role {
-            Role::Producer(p) => p.is_done(),
-            Role::Consumer(_) => scene.healing,
-            Role::Auditor(_) => false,
+            ClientRole::Producer(p) => p.is_done(),
+            ClientRole::Consumer(_) => scene.healing,
+            ClientRole::Auditor(_) => false,
         }
     }
 
@@ -166,15 +166,15 @@ impl Client {
 
     /// Runs one step of the client, and appends the resulting network actions to `acts`. Returns the delay until the
     /// next step. A response may trigger that step sooner.
-    pub fn turn<W: Wire>(
+    pub fn turn<W: WireProtocol>(
         &mut self,
         wire: &W,
-        scene: &mut Scene<'_>,
-        acts: &mut Vec<Act>,
+        scene: &mut ClientContext<'_>,
+        acts: &mut Vec<ClientAction>,
     ) -> Result<Duration, Violation> {
         for node in scene.serving.iter().copied() {
             if !self.links.contains_key(&node) && (self.links.is_empty() || self.rng.chance(300)) {
-                acts.push(Act::Connect(node, self.rng.index(16)));
+                acts.push(ClientAction::Connect(node, self.rng.index(16)));
             }
         }
         if self.links.is_empty() {
@@ -192,7 +192,7 @@ impl Client {
             && self.rng.chance(4)
             && let Some((&node, _)) = self.links.iter().next()
         {
-            acts.push(Act::Disconnect(node));
+            acts.push(ClientAction::Disconnect(node));
             return Ok(Duration::from_micros(100));
         }
         for (&node, link) in &mut self.links {
@@ -204,24 +204,24 @@ impl Client {
                 link.reading = !link.reading;
                 link.reading_since = scene.now;
                 link.open.iter_mut().for_each(|open| open.undisturbed = false);
-                acts.push(Act::Reading(node, link.reading));
+                acts.push(ClientAction::Reading(node, link.reading));
             }
         }
         for _ in 0..CALLS_MAX {
             let open = self.links.values().map(|l| l.open.len()).sum();
             let next = match &mut self.role {
-                Role::Producer(p) => p.next_move(scene, &mut self.rng, open),
-                Role::Consumer(c) => c.next_move(scene, &mut self.rng, open),
-                Role::Auditor(a) => a.next_move(scene, &mut self.rng, open),
+                ClientRole::Producer(p) => p.next_move(scene, &mut self.rng, open),
+                ClientRole::Consumer(c) => c.next_move(scene, &mut self.rng, open),
+                ClientRole::Auditor(a) => a.next_move(scene, &mut self.rng, open),
             };
             let (node, call, uids) = match next {
-                Move::Call(node, call, uids) => (node, call, uids),
-                Move::Rest(_) if open == 0 && self.is_retired(scene) => return Ok(IDLE),
-                Move::Rest(time) => return Ok(time),
+                ClientStep::Call(node, call, uids) => (node, call, uids),
+                ClientStep::Rest(_) if open == 0 && self.is_retired(scene) => return Ok(IDLE),
+                ClientStep::Rest(time) => return Ok(time),
             };
             let Some(link) = self.links.get_mut(&node) else {
                 // There is no connection to the node now.
-                if let Role::Producer(p) = &mut self.role {
+                if let ClientRole::Producer(p) = &mut self.role {
                     p.lost(&call, &uids, scene.now);
                 }
                 return Ok(self.rng.between(Duration::from_micros(500), Duration::from_millis(3)));
@@ -230,13 +230,13 @@ impl Client {
             self.next_correlation += 1;
             let (id, name) = (self.id, node_id(node));
             scene.tell(|| format!("client {id} sends call {correlation} to node {name}, batches {uids:?}"));
-            acts.push(Act::Frame(node, wire.encode(&call, correlation)));
+            acts.push(ClientAction::Frame(node, wire.encode(&call, correlation)));
             uids.iter().for_each(|&uid| scene.judge.on_sent(uid));
             if call.is_answered() {
                 let known = call.partition().map(|id| scene.judge.known(id, node)).unwrap_or_default();
                 let (life, undisturbed) = (link.life, link.open.is_empty() && link.reading);
                 let sent_at = scene.now;
-                link.open.push_back(Open {
+                link.open.push_back(OpenCall {
                     correlation,
                     call,
                     uids,
@@ -251,10 +251,10 @@ impl Client {
         Ok(Duration::from_micros(50))
     }
 
-    pub fn connected(&mut self, node: usize, life: Boot, conn: ConnId, now: Instant) {
+    pub fn connected(&mut self, node: usize, life: BootNumber, conn: ConnId, now: Instant) {
         let (open, received) = (VecDeque::new(), BytesMut::new());
-        self.links.insert(node, Link { conn, life, open, received, reading: true, reading_since: now });
-        if let Role::Producer(p) = &mut self.role {
+        self.links.insert(node, ClientLink { conn, life, open, received, reading: true, reading_since: now });
+        if let ClientRole::Producer(p) = &mut self.role {
             p.connected();
         }
     }
@@ -262,19 +262,19 @@ impl Client {
     /// Handles the end of the connection to a node. Its open calls will never be answered.
     pub fn disconnected(&mut self, node: usize) {
         if let Some(link) = self.links.remove(&node)
-            && let Role::Producer(p) = &mut self.role
+            && let ClientRole::Producer(p) = &mut self.role
         {
             link.open.iter().for_each(|open| p.lost(&open.call, &open.uids, open.sent_at));
         }
     }
 
     /// Handles bytes from a node. Returns whether they completed an answer, so that the client may act again.
-    pub fn receive<W: Wire>(
+    pub fn receive<W: WireProtocol>(
         &mut self,
         wire: &W,
         node: usize,
         bytes: &[u8],
-        scene: &mut Scene<'_>,
+        scene: &mut ClientContext<'_>,
     ) -> Result<bool, Violation> {
         let Some(link) = self.links.get_mut(&node) else { return Ok(false) };
         link.received.extend_from_slice(bytes);
@@ -293,38 +293,38 @@ impl Client {
             let id = self.id;
             scene.tell(|| format!("client {id}: {} -> {}", open.describe(), describe(&heard.said)));
             match &mut self.role {
-                Role::Producer(p) => p.hear(&open, heard.said, scene)?,
-                Role::Consumer(c) => c.hear(&open, heard.said, scene)?,
-                Role::Auditor(a) => a.hear(&open, heard.said, scene)?,
+                ClientRole::Producer(p) => p.hear(&open, heard.said, scene)?,
+                ClientRole::Consumer(c) => c.hear(&open, heard.said, scene)?,
+                ClientRole::Auditor(a) => a.hear(&open, heard.said, scene)?,
             }
         }
         Ok(any)
     }
 }
 
-impl Open {
+impl OpenCall {
     /// Whether the call is an append that waits for all in-sync replicas.
     pub fn is_for_all(&self) -> bool {
-        matches!(self.call, Call::Append { acks: Acks::All, .. })
+        matches!(self.call, WireCall::Append { acks: Acks::All, .. })
     }
 
     /// Describes the call for the printed trace.
     fn describe(&self) -> String {
         let what = match &self.call {
-            Call::Append { partition, acks, .. } => {
+            WireCall::Append { partition, acks, .. } => {
                 format!("append {:?} to {partition}, {acks:?}", self.uids)
             }
-            Call::Read(r) => format!("read {} at {}", r.partition, r.offset),
-            Call::Locate { partition, at } => format!("locate {at:?} of {partition}"),
-            Call::NewProducer => "new producer".to_owned(),
+            WireCall::Read(r) => format!("read {} at {}", r.partition, r.offset),
+            WireCall::Locate { partition, at } => format!("locate {at:?} of {partition}"),
+            WireCall::NewProducer => "new producer".to_owned(),
         };
         format!("call {} to node {}, {what}", self.correlation, node_id(self.node))
     }
 }
 
-fn describe(said: &Said) -> String {
+fn describe(said: &WireAnswer) -> String {
     match said {
-        Said::Read(Ok(r)) => format!("up to {}, {} bytes", r.high_watermark, r.records.len()),
+        WireAnswer::Read(Ok(r)) => format!("up to {}, {} bytes", r.high_watermark, r.records.len()),
         other => format!("{other:?}"),
     }
 }

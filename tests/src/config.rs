@@ -9,10 +9,10 @@ use std::time::Duration;
 use highwater_shards::ids::PartitionId;
 use highwater_shards::mail::Durability;
 
-use crate::disk::{Crash, DiskConfig};
+use crate::disk::{CrashKind, DiskConfig};
 pub use crate::features::{AppFeatures, Features};
 use crate::rng::Rng;
-use crate::world::Fault;
+use crate::world::SimFault;
 
 /// Maximum pause that a shard inserts between two large disk reads to give writes priority.
 ///
@@ -31,7 +31,7 @@ pub struct Config {
     /// Number of shards of each node.
     pub shards: Vec<u16>,
     /// The topics at the start of the run.
-    pub topics: Vec<Topic>,
+    pub topics: Vec<SimTopic>,
     pub producers: u32,
     pub consumers: u32,
     /// Maximum number of batches per producer. Producers also stop making batches when the run's fault phase ends.
@@ -96,15 +96,15 @@ pub struct Config {
     pub apps: AppFeatures,
     /// Faults to inject at fixed times, for tests of a specific scenario.
     /// The random faults enabled in `features` are injected as well.
-    pub script: Vec<(Duration, Fault)>,
+    pub script: Vec<(Duration, SimFault)>,
     /// Schedules a crash of node 0, as (event count, kind of crash).
     /// The node crashes after that many events. Every input or output of any shard is one event.
-    pub crash_at: Option<(u64, Crash)>,
+    pub crash_at: Option<(u64, CrashKind)>,
     /// Whether to corrupt a node's journals each time the node goes down.
     /// One bit of flushed data is flipped in each shard's journal.
     pub rot: bool,
     /// Which files of a cluster are damaged, if any. Its topics then have three replicas and flush before they answer.
-    pub damage: Option<Damage>,
+    pub damage: Option<DamageScope>,
     /// Whether records are deleted and compacted, sooner than nodes come back. Such a run has transactions.
     pub forgets: bool,
     /// Whether topics commit by quorum, an operator changes that, and disks stand still.
@@ -118,12 +118,12 @@ pub struct Config {
     /// A node that supports only the feature levels before majorities, until it restarts.
     pub outdated: Option<usize>,
     /// How nodes come and go, in a cluster that balances itself.
-    pub balancing: Option<crate::cluster::balancing::Balancing>,
+    pub balancing: Option<crate::cluster::balancing::BalancingScenario>,
 }
 
 /// The two kinds of damage that a cluster promises to repair.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Damage {
+pub enum DamageScope {
     /// Anything happens to the files of this node.
     OneNode(usize),
     /// Batches are damaged on all nodes, but each batch on only one.
@@ -132,7 +132,7 @@ pub enum Damage {
 
 /// The settings of a topic.
 #[derive(Clone, Copy, Debug)]
-pub struct Topic {
+pub struct SimTopic {
     pub partitions: u32,
     pub replicas: usize,
     pub isr_min: u32,
@@ -161,7 +161,7 @@ impl Config {
         let topic = |r: &mut Rng| {
             let replicated = features.replicated && r.flip();
             let durability = if replicated { Durability::Replicated } else { Durability::Fsync };
-            Topic { partitions, replicas: 1, isr_min: 1, durability }
+            SimTopic { partitions, replicas: 1, isr_min: 1, durability }
         };
         let net = us(5)..us(r.range(20..300));
         Self {
@@ -227,7 +227,7 @@ impl Config {
     }
 
     /// Returns the partition's entry of `topics`. The topics of applications have none.
-    pub fn topic(&self, partition: PartitionId) -> Option<&Topic> {
+    pub fn topic(&self, partition: PartitionId) -> Option<&SimTopic> {
         self.topics.get(usize::try_from(partition.topic.0).ok()? - 1)
     }
 
@@ -247,7 +247,7 @@ impl Config {
         // Any step may take up to ten times its usual maximum.
         let longest = |range: &Range<Duration>| range.end * 10;
         let may_be_slow =
-            self.features.slow_disk || self.script.iter().any(|f| matches!(f.1, Fault::SlowDisk(_)));
+            self.features.slow_disk || self.script.iter().any(|f| matches!(f.1, SimFault::SlowDisk(_)));
         let slow = if may_be_slow { self.slow_factor } else { 1 };
         let pieces = u32::try_from(bytes / self.socket_bytes).unwrap_or(u32::MAX) + 1;
         // Six hops are enough for a read that finds too little, the message that

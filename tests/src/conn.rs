@@ -6,27 +6,27 @@
 use bytes::{Bytes, BytesMut};
 use highwater_shards::ids::ShardId;
 
-use crate::buffers::{Inbox, Outbox};
-use crate::queue::Lane;
+use crate::buffers::{SimReceiveBuffer, SimSendBuffer};
+use crate::queue::FifoLane;
 use crate::rng::Rng;
-use crate::shadow::Boot;
+use crate::shadow::BootNumber;
 
 /// What a client sends to its shard.
 #[derive(Debug)]
-pub enum Up {
+pub enum ClientSend {
     Open,
     Frame(Bytes),
     Close,
 }
 
 #[derive(Debug)]
-pub struct Conn {
+pub struct SimConn {
     pub node: usize,
     pub shard: ShardId,
     pub client: usize,
     /// The incarnation of the node to which the client connected.
-    pub life: Boot,
-    pub up: Lane,
+    pub life: BootNumber,
+    pub up: FifoLane,
     /// Whether the connection is open as far as the shard knows.
     pub open: bool,
     /// Whether the client has closed its side of the connection.
@@ -34,8 +34,8 @@ pub struct Conn {
     /// Whether the shard's side of the connection is closed.
     /// The client may still receive bytes that the kernel has buffered.
     pub closed: bool,
-    pub inbox: Inbox,
-    pub outbox: Outbox,
+    pub inbox: SimReceiveBuffer,
+    pub outbox: SimSendBuffer,
     /// Bytes that the kernel has accepted and the client has not read.
     kernel: BytesMut,
     pub reading: bool,
@@ -43,19 +43,19 @@ pub struct Conn {
     pub arriving: bool,
 }
 
-impl Conn {
-    pub fn new(node: usize, shard: ShardId, client: usize, life: Boot) -> Self {
+impl SimConn {
+    pub fn new(node: usize, shard: ShardId, client: usize, life: BootNumber) -> Self {
         Self {
             node,
             shard,
             client,
             life,
-            up: Lane::default(),
+            up: FifoLane::default(),
             open: false,
             abandoned: false,
             closed: false,
-            inbox: Inbox::default(),
-            outbox: Outbox::default(),
+            inbox: SimReceiveBuffer::default(),
+            outbox: SimSendBuffer::default(),
             kernel: BytesMut::new(),
             reading: true,
             taking: false,

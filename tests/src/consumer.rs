@@ -6,32 +6,32 @@ use std::time::Duration;
 use highwater_shards::ids::{Offset, PartitionId};
 use highwater_shards::mail::{Locate, PartitionError};
 
-use crate::checkers::{Verdict, acked, broken, visible};
-use crate::client::{Move, Open, Scene};
+use crate::checkers::{CheckResult, acked, broken, visible};
+use crate::client::{ClientContext, ClientStep, OpenCall};
 use crate::config::PIPELINE_MAX;
 use crate::rng::Rng;
-use crate::wire::{Call, ReadCall, Said};
+use crate::wire::{ReadCall, WireAnswer, WireCall};
 
 /// A read limit in bytes that is larger than any log of a run.
 pub const READ_BYTES: u32 = 1 << 26;
 
 #[derive(Debug)]
-pub struct Consumer {
+pub struct SimConsumer {
     pipeline: usize,
     at: Option<(PartitionId, u64)>,
     /// Number of records read so far.
     pub records: u64,
 }
 
-impl Consumer {
+impl SimConsumer {
     pub fn new(rng: &mut Rng) -> Self {
         Self { pipeline: 1 + rng.index(PIPELINE_MAX as usize), at: None, records: 0 }
     }
 
-    pub fn next_move(&mut self, scene: &mut Scene<'_>, rng: &mut Rng, open: usize) -> Move {
+    pub fn next_move(&mut self, scene: &mut ClientContext<'_>, rng: &mut Rng, open: usize) -> ClientStep {
         let pause = rng.between(Duration::from_micros(50), scene.config.consumer_rests);
         if open >= self.pipeline || scene.partitions.is_empty() || scene.healing || rng.chance(250) {
-            return Move::Rest(pause);
+            return ClientStep::Rest(pause);
         }
         let (partition, offset) = match self.at.filter(|at| scene.partitions.contains(&at.0)) {
             Some(at) if !rng.chance(100) => at,
@@ -42,7 +42,7 @@ impl Consumer {
         let leader = scene.leader(partition, rng);
         if rng.chance(200) {
             let at = *rng.pick(&[Locate::Earliest, Locate::Latest, Locate::Latest, Locate::LargestTimestamp]);
-            return Move::Call(leader, Call::Locate { partition, at }, Vec::new());
+            return ClientStep::Call(leader, WireCall::Locate { partition, at }, Vec::new());
         }
         self.at = Some((partition, offset));
         let from_follower = scene.config.features.follower_reads && rng.chance(300);
@@ -55,12 +55,12 @@ impl Consumer {
             wait: Duration::from_millis(*rng.pick(&[0, 1, 10, 100])),
             from_follower,
         };
-        Move::Call(node, Call::Read(read), Vec::new())
+        ClientStep::Call(node, WireCall::Read(read), Vec::new())
     }
 
-    pub fn hear(&mut self, open: &Open, said: Said, scene: &mut Scene<'_>) -> Verdict {
+    pub fn hear(&mut self, open: &OpenCall, said: WireAnswer, scene: &mut ClientContext<'_>) -> CheckResult {
         match (&open.call, said) {
-            (Call::Read(read), Said::Read(Ok(said))) => {
+            (WireCall::Read(read), WireAnswer::Read(Ok(said))) => {
                 let (_, next) = scene.judge.on_read(open, read, &said, scene.now, scene.config)?;
                 self.records += next - read.offset.0;
                 if self.at == Some((read.partition, read.offset.0)) {
@@ -68,7 +68,7 @@ impl Consumer {
                 }
                 Ok(())
             }
-            (Call::Read(read), Said::Read(Err(PartitionError::OffsetOutOfRange))) => {
+            (WireCall::Read(read), WireAnswer::Read(Err(PartitionError::OffsetOutOfRange))) => {
                 let (partition, offset) = (read.partition, read.offset);
                 let least = scene.judge.least(partition, &open.known);
                 if !read.from_follower && (scene.judge.deleted(partition)..=least).contains(&offset.0) {
@@ -78,12 +78,13 @@ impl Consumer {
                 }
                 Ok(())
             }
-            (Call::Read(read), Said::Read(Err(PartitionError::Damaged { .. }))) => Err(broken(
+            (WireCall::Read(read), WireAnswer::Read(Err(PartitionError::Damaged { .. }))) => Err(broken(
                 acked::NAME,
                 format!("{}: the records at {} are given up", read.partition, read.offset),
             )),
-            (Call::Read(_), Said::Read(Err(_))) | (Call::Locate { .. }, Said::Located(Err(_))) => Ok(()),
-            (&Call::Locate { partition, at }, Said::Located(Ok(found))) => match (at, found) {
+            (WireCall::Read(_), WireAnswer::Read(Err(_)))
+            | (WireCall::Locate { .. }, WireAnswer::Located(Err(_))) => Ok(()),
+            (&WireCall::Locate { partition, at }, WireAnswer::Located(Ok(found))) => match (at, found) {
                 (Locate::Earliest, Some(start)) if start.0 <= scene.judge.deleted(partition) => Ok(()),
                 (Locate::Latest, Some(offset)) => scene.judge.on_latest(open, partition, offset.0, scene.now),
                 (Locate::LargestTimestamp, Some(offset)) => {

@@ -12,11 +12,11 @@ use highwater_shards::ids::{
 };
 use highwater_shards::mail::{Assignment, FromControl, PartitionConfig, ToControl};
 
-use crate::checkers::{Checkers, Verdict};
-use crate::config::{Config, Topic};
+use crate::checkers::{CheckResult, NodeCheckers};
+use crate::config::{Config, SimTopic};
 use crate::plane::{self, FromShard, Plane};
-use crate::wire::{Metadata, Wire};
-use crate::world::Upset;
+use crate::wire::{ScriptedMetadata, WireProtocol};
+use crate::world::ControlFault;
 
 /// The id of the node under test.
 const SELF: NodeId = NodeId(1);
@@ -27,21 +27,21 @@ const TOPICS_MIN: usize = 1;
 /// Maximum number of topics in a run that creates and deletes topics at random.
 const TOPICS_MAX: usize = 6;
 
-type Cx<'a, W> = plane::Cx<'a, W, ScriptedControl>;
+type ScriptedCx<'a, W> = plane::PlaneCx<'a, W, ScriptedControl>;
 
 #[derive(Debug)]
 pub struct ScriptedControl {
-    metadata: Arc<Metadata>,
+    metadata: Arc<ScriptedMetadata>,
     /// The latest state of each partition's assignment. The partition's shard may not have applied it yet.
-    states: BTreeMap<PartitionId, State>,
-    shards: Vec<ShardState>,
+    states: BTreeMap<PartitionId, ScriptedPartition>,
+    shards: Vec<ScriptedShard>,
     topics_made: u32,
     producers_made: u64,
     stopping: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct State {
+struct ScriptedPartition {
     /// Metadata revision of the partition's last change.
     changed: Revision,
     /// Whether the high watermark cannot advance.
@@ -50,7 +50,7 @@ struct State {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-struct ShardState {
+struct ScriptedShard {
     recovered: bool,
     ready: bool,
     stopped: bool,
@@ -58,7 +58,7 @@ struct ShardState {
 
 /// A change to a partition's assignment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Change {
+enum AssignmentChange {
     BumpEpoch,
     LoseLeader,
     RaiseIsrMin,
@@ -68,29 +68,29 @@ enum Change {
     Heal,
 }
 
-impl<W: Wire> Plane<W> for ScriptedControl {
+impl<W: WireProtocol> Plane<W> for ScriptedControl {
     /// The partition to heal when a timer fires. Healing undoes injected faults, such as the loss of the leader.
     type Event = PartitionId;
-    type Judge = Checkers;
+    type Judge = NodeCheckers;
 
     fn new(config: &Config) -> Self {
         Self {
             metadata: Arc::default(),
             states: BTreeMap::new(),
-            shards: vec![ShardState::default(); usize::from(config.shards[0])],
+            shards: vec![ScriptedShard::default(); usize::from(config.shards[0])],
             topics_made: 0,
             producers_made: 0,
             stopping: false,
         }
     }
 
-    fn begin(&mut self, cx: &mut Cx<'_, W>) -> Verdict {
+    fn begin(&mut self, cx: &mut ScriptedCx<'_, W>) -> CheckResult {
         cx.config.topics.iter().for_each(|topic| self.create_topic(*topic, cx));
         Ok(())
     }
 
     /// Handles a start of the node. Bumps the leader epoch of a random subset of the partitions, as an election would.
-    fn start(&mut self, _: usize, cx: &mut Cx<'_, W>) -> Verdict {
+    fn start(&mut self, _: usize, cx: &mut ScriptedCx<'_, W>) -> CheckResult {
         let lucky: Vec<_> = self.metadata.partitions.keys().copied().filter(|_| cx.rng.flip()).collect();
         if !lucky.is_empty() {
             let metadata = Arc::make_mut(&mut self.metadata);
@@ -106,10 +106,16 @@ impl<W: Wire> Plane<W> for ScriptedControl {
 
     fn down(&mut self, _: usize) {
         self.stopping = false;
-        self.shards.fill(ShardState::default());
+        self.shards.fill(ScriptedShard::default());
     }
 
-    fn on_said(&mut self, _: usize, shard: ShardId, said: FromShard<W>, cx: &mut Cx<'_, W>) -> Verdict {
+    fn on_said(
+        &mut self,
+        _: usize,
+        shard: ShardId,
+        said: FromShard<W>,
+        cx: &mut ScriptedCx<'_, W>,
+    ) -> CheckResult {
         let state = &mut self.shards[usize::from(shard.0)];
         match said {
             ToControl::Recovered { partitions } => {
@@ -149,29 +155,29 @@ impl<W: Wire> Plane<W> for ScriptedControl {
         Ok(())
     }
 
-    fn on_event(&mut self, partition: PartitionId, cx: &mut Cx<'_, W>) -> Verdict {
+    fn on_event(&mut self, partition: PartitionId, cx: &mut ScriptedCx<'_, W>) -> CheckResult {
         if self.metadata.partitions.contains_key(&partition) {
-            self.change(partition, Change::Heal, cx);
+            self.change(partition, AssignmentChange::Heal, cx);
         }
         Ok(())
     }
 
-    fn inflict(&mut self, upset: Upset, cx: &mut Cx<'_, W>) -> Verdict {
+    fn inflict(&mut self, upset: ControlFault, cx: &mut ScriptedCx<'_, W>) -> CheckResult {
         let partitions: Vec<_> = self.metadata.partitions.keys().copied().collect();
         let change = match upset {
-            Upset::Topics => {
+            ControlFault::Topics => {
                 self.create_or_delete(&partitions, cx);
                 return Ok(());
             }
-            Upset::StaleDelta => {
+            ControlFault::StaleDelta => {
                 self.repeat_old(partitions, cx);
                 return Ok(());
             }
-            Upset::BumpEpoch => Change::BumpEpoch,
-            Upset::LoseLeader => Change::LoseLeader,
-            Upset::RaiseIsrMin => Change::RaiseIsrMin,
-            Upset::WidenIsr => Change::WidenIsr,
-            Upset::Disturb | Upset::Operate | Upset::Commit => {
+            ControlFault::BumpEpoch => AssignmentChange::BumpEpoch,
+            ControlFault::LoseLeader => AssignmentChange::LoseLeader,
+            ControlFault::RaiseIsrMin => AssignmentChange::RaiseIsrMin,
+            ControlFault::WidenIsr => AssignmentChange::WidenIsr,
+            ControlFault::Disturb | ControlFault::Operate | ControlFault::Commit => {
                 unreachable!("only a cluster has other controllers and replicas")
             }
         };
@@ -184,14 +190,14 @@ impl<W: Wire> Plane<W> for ScriptedControl {
         Ok(())
     }
 
-    fn heal(&mut self, cx: &mut Cx<'_, W>) {
+    fn heal(&mut self, cx: &mut ScriptedCx<'_, W>) {
         for partition in self.metadata.partitions.keys().copied().collect::<Vec<_>>() {
-            self.change(partition, Change::Heal, cx);
+            self.change(partition, AssignmentChange::Heal, cx);
         }
     }
 
     /// Tells all shards to stop. Does nothing if any shard is still recovering.
-    fn stop(&mut self, _: usize, cx: &mut Cx<'_, W>) -> Verdict {
+    fn stop(&mut self, _: usize, cx: &mut ScriptedCx<'_, W>) -> CheckResult {
         if self.shards.iter().all(|s| s.ready) {
             self.stopping = true;
             let stop = |shard| (0, shard, FromControl::Stop { deadline: Duration::from_secs(5) });
@@ -222,7 +228,7 @@ impl ScriptedControl {
         (0..u16::try_from(self.shards.len()).expect("few shards")).map(ShardId)
     }
 
-    fn create_or_delete<W: Wire>(&mut self, partitions: &[PartitionId], cx: &mut Cx<'_, W>) {
+    fn create_or_delete<W: WireProtocol>(&mut self, partitions: &[PartitionId], cx: &mut ScriptedCx<'_, W>) {
         let mut topics: Vec<_> = partitions.iter().map(|p| p.topic).collect();
         topics.dedup();
         if topics.len() >= TOPICS_MAX || topics.len() > TOPICS_MIN && cx.rng.flip() {
@@ -232,7 +238,7 @@ impl ScriptedControl {
         }
     }
 
-    fn create_topic<W: Wire>(&mut self, new: Topic, cx: &mut Cx<'_, W>) {
+    fn create_topic<W: WireProtocol>(&mut self, new: SimTopic, cx: &mut ScriptedCx<'_, W>) {
         self.topics_made += 1;
         let topic = TopicId(u128::from(self.topics_made));
         let metadata = Arc::make_mut(&mut self.metadata);
@@ -256,7 +262,7 @@ impl ScriptedControl {
             };
             let shard = ShardId(u16::try_from(cx.rng.index(self.shards.len())).expect("few shards"));
             metadata.partitions.insert(partition, (shard, assignment));
-            let state = State { changed: metadata.revision, frozen: false };
+            let state = ScriptedPartition { changed: metadata.revision, frozen: false };
             self.states.insert(partition, state);
             cx.judge.add_partition(partition, new.durability);
             changed.push(partition);
@@ -264,7 +270,7 @@ impl ScriptedControl {
         self.publish(&changed, &[], cx);
     }
 
-    fn delete_topic<W: Wire>(&mut self, topic: TopicId, cx: &mut Cx<'_, W>) {
+    fn delete_topic<W: WireProtocol>(&mut self, topic: TopicId, cx: &mut ScriptedCx<'_, W>) {
         let metadata = Arc::make_mut(&mut self.metadata);
         metadata.revision.0 += 1;
         let gone = metadata.partitions.iter().filter(|(id, _)| id.topic == topic);
@@ -274,20 +280,25 @@ impl ScriptedControl {
         self.publish(&[], &unassign, cx);
     }
 
-    fn change<W: Wire>(&mut self, id: PartitionId, change: Change, cx: &mut Cx<'_, W>) {
+    fn change<W: WireProtocol>(
+        &mut self,
+        id: PartitionId,
+        change: AssignmentChange,
+        cx: &mut ScriptedCx<'_, W>,
+    ) {
         let metadata = Arc::make_mut(&mut self.metadata);
         metadata.revision.0 += 1;
         let (_, a) = metadata.partitions.get_mut(&id).expect("only what there is changes");
         a.partition_epoch.0 += 1;
         match change {
-            Change::BumpEpoch => a.leader_epoch.0 += 1,
-            Change::LoseLeader => {
+            AssignmentChange::BumpEpoch => a.leader_epoch.0 += 1,
+            AssignmentChange::LoseLeader => {
                 a.leader = None;
                 a.leader_epoch.0 += 1;
             }
-            Change::RaiseIsrMin => a.config.isr_min = 2,
-            Change::WidenIsr => a.isr = vec![SELF, OTHER],
-            Change::Heal => {
+            AssignmentChange::RaiseIsrMin => a.config.isr_min = 2,
+            AssignmentChange::WidenIsr => a.isr = vec![SELF, OTHER],
+            AssignmentChange::Heal => {
                 if a.leader.is_none() {
                     a.leader_epoch.0 += 1;
                 }
@@ -297,7 +308,7 @@ impl ScriptedControl {
             }
         }
         let frozen = a.isr.len() > 1 || a.config.isr_min > 1;
-        self.states.insert(id, State { changed: metadata.revision, frozen });
+        self.states.insert(id, ScriptedPartition { changed: metadata.revision, frozen });
         if frozen {
             cx.judge.high_watermark.set_withheld(id, true);
         } else {
@@ -308,9 +319,9 @@ impl ScriptedControl {
 
     /// Sends every ready shard a metadata delta with an old revision, which the shard must
     /// ignore. The delta unassigns all partitions, so a shard that applies it loses them.
-    fn repeat_old<W: Wire>(&self, partitions: Vec<PartitionId>, cx: &mut Cx<'_, W>) {
+    fn repeat_old<W: WireProtocol>(&self, partitions: Vec<PartitionId>, cx: &mut ScriptedCx<'_, W>) {
         let revision = Revision(cx.rng.below(self.metadata.revision.0) + 1);
-        let view = cx.wire.view(&Arc::new(Metadata { revision, ..Metadata::default() }));
+        let view = cx.wire.view(&Arc::new(ScriptedMetadata { revision, ..ScriptedMetadata::default() }));
         for shard in self.shard_ids().filter(|s| self.shards[usize::from(s.0)].ready && !self.stopping) {
             let (view, unassign) = (view.clone(), partitions.clone());
             cx.out.push((0, shard, FromControl::Delta { revision, view, assign: Vec::new(), unassign }));
@@ -319,7 +330,12 @@ impl ScriptedControl {
 
     /// Sends a metadata change to every shard that has recovered.
     /// The other shards get all of the metadata when they recover.
-    fn publish<W: Wire>(&self, changed: &[PartitionId], gone: &[(ShardId, PartitionId)], cx: &mut Cx<'_, W>) {
+    fn publish<W: WireProtocol>(
+        &self,
+        changed: &[PartitionId],
+        gone: &[(ShardId, PartitionId)],
+        cx: &mut ScriptedCx<'_, W>,
+    ) {
         for shard in self.shard_ids().filter(|s| self.shards[usize::from(s.0)].recovered) {
             let assigned = changed.iter().map(|id| &self.metadata.partitions[id]);
             let assign = assigned.filter(|(s, _)| *s == shard).map(|(_, a)| a.clone()).collect();
@@ -328,12 +344,12 @@ impl ScriptedControl {
         }
     }
 
-    fn tell<W: Wire>(
+    fn tell<W: WireProtocol>(
         &self,
         shard: ShardId,
         assign: Vec<Assignment>,
         unassign: Vec<PartitionId>,
-        cx: &mut Cx<'_, W>,
+        cx: &mut ScriptedCx<'_, W>,
     ) {
         let (revision, view) = (self.metadata.revision, cx.wire.view(&self.metadata));
         cx.out.push((0, shard, FromControl::Delta { revision, view, assign, unassign }));

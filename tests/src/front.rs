@@ -18,7 +18,9 @@ use highwater_shards::ids::{
 };
 use highwater_shards::mail::{Acks, Answer, Locate, Op, PartitionError, Token};
 
-use crate::wire::{Call, Heard, Metadata, ReadCall, ReadSaid, Said, Wire};
+use crate::wire::{
+    ReadCall, ScriptedMetadata, WireAnswer, WireCall, WireProtocol, WireReadAnswer, WireResponse,
+};
 
 /// The client side of the simulator's minimal test protocol. [`SimFront`] is the server side.
 #[derive(Clone, Copy, Debug, Default)]
@@ -31,37 +33,37 @@ pub struct SimFront;
 #[derive(Debug, Default)]
 pub struct SimSession {
     /// The requests in progress. Their tokens are consecutive, except for gaps left by appends with `acks=0`.
-    slots: VecDeque<Slot>,
+    slots: VecDeque<SimRequest>,
     /// The id (token) for the next request on this connection.
     next_token: u64,
 }
 
 #[derive(Debug)]
-struct Slot {
+struct SimRequest {
     token: Token,
     correlation: u32,
-    state: State,
+    state: SimRequestState,
 }
 
 #[derive(Debug)]
-enum State {
+enum SimRequestState {
     /// The request is an append with `acks=0`, which gets no response. If the append fails, the connection is closed.
     Unanswered,
     Asked,
-    Watching(ReadCall, ReadState),
-    Ready(Reply),
+    Watching(ReadCall, SimReadState),
+    Ready(SimReply),
 }
 
 /// An answer that waits until all earlier requests are answered.
 #[derive(Debug)]
-struct Reply {
+struct SimReply {
     /// The encoded response, without the records. The field for the shard's metadata revision is filled in on sending.
     head: BytesMut,
     records: Vec<Bytes>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum ReadState {
+enum SimReadState {
     First,
     Watching,
     Last,
@@ -72,14 +74,14 @@ const READ: u8 = 2;
 const LOCATE: u8 = 3;
 const NEW_PRODUCER: u8 = 4;
 
-impl Wire for SimWire {
+impl WireProtocol for SimWire {
     type Front = SimFront;
 
     fn front(&self) -> SimFront {
         SimFront
     }
 
-    fn view(&self, metadata: &Arc<Metadata>) -> Arc<Metadata> {
+    fn view(&self, metadata: &Arc<ScriptedMetadata>) -> Arc<ScriptedMetadata> {
         metadata.clone()
     }
 
@@ -87,11 +89,11 @@ impl Wire for SimWire {
         request::Reply::NewProducerId(Ok((producer, ProducerEpoch(0))))
     }
 
-    fn encode(&self, call: &Call, correlation: u32) -> Bytes {
+    fn encode(&self, call: &WireCall, correlation: u32) -> Bytes {
         let mut out = BytesMut::with_capacity(96);
         out.put_u32(correlation);
         match call {
-            Call::Append { partition, acks, timeout, records } => {
+            WireCall::Append { partition, acks, timeout, records } => {
                 out.reserve(records.len());
                 out.put_u8(APPEND);
                 put_partition(&mut out, *partition);
@@ -103,7 +105,7 @@ impl Wire for SimWire {
                 put_duration(&mut out, *timeout);
                 out.put_slice(records);
             }
-            Call::Read(read) => {
+            WireCall::Read(read) => {
                 out.put_u8(READ);
                 put_partition(&mut out, read.partition);
                 out.put_u64(read.offset.0);
@@ -112,7 +114,7 @@ impl Wire for SimWire {
                 put_duration(&mut out, read.wait);
                 out.put_u8(u8::from(read.from_follower));
             }
-            Call::Locate { partition, at } => {
+            WireCall::Locate { partition, at } => {
                 out.put_u8(LOCATE);
                 put_partition(&mut out, *partition);
                 let (kind, timestamp) = match at {
@@ -124,12 +126,12 @@ impl Wire for SimWire {
                 out.put_u8(kind);
                 out.put_i64(timestamp);
             }
-            Call::NewProducer => out.put_u8(NEW_PRODUCER),
+            WireCall::NewProducer => out.put_u8(NEW_PRODUCER),
         }
         out.freeze()
     }
 
-    fn decode(&self, _: &Call, mut frame: Bytes) -> Result<Heard, String> {
+    fn decode(&self, _: &WireCall, mut frame: Bytes) -> Result<WireResponse, String> {
         if frame.len() < 14 {
             return Err(format!("an answer of {} bytes", frame.len()));
         }
@@ -138,26 +140,26 @@ impl Wire for SimWire {
         let kind = frame.get_u8();
         let error = error_of(frame.get_u8());
         let said = match (kind, error) {
-            (APPEND, Some(e)) => Said::Appended(Err(e)),
-            (READ, Some(e)) => Said::Read(Err(e)),
-            (LOCATE, Some(e)) => Said::Located(Err(e)),
-            (APPEND, None) => Said::Appended(Ok(Offset(frame.get_u64()))),
-            (READ, None) => Said::Read(Ok(ReadSaid {
+            (APPEND, Some(e)) => WireAnswer::Appended(Err(e)),
+            (READ, Some(e)) => WireAnswer::Read(Err(e)),
+            (LOCATE, Some(e)) => WireAnswer::Located(Err(e)),
+            (APPEND, None) => WireAnswer::Appended(Ok(Offset(frame.get_u64()))),
+            (READ, None) => WireAnswer::Read(Ok(WireReadAnswer {
                 high_watermark: Offset(frame.get_u64()),
                 log_start: Offset(frame.get_u64()),
                 records: frame,
             })),
-            (LOCATE, None) => Said::Located(Ok((frame.get_u8() == 1).then(|| Offset(frame.get_u64())))),
-            (NEW_PRODUCER, None) => Said::Producer(ProducerId(frame.get_u64()), ProducerEpoch(0)),
+            (LOCATE, None) => WireAnswer::Located(Ok((frame.get_u8() == 1).then(|| Offset(frame.get_u64())))),
+            (NEW_PRODUCER, None) => WireAnswer::Producer(ProducerId(frame.get_u64()), ProducerEpoch(0)),
             (kind, error) => return Err(format!("an answer of kind {kind}, error {error:?}")),
         };
-        Ok(Heard { correlation, revision, said })
+        Ok(WireResponse { correlation, revision, said })
     }
 }
 
 impl Front for SimFront {
     type Session = SimSession;
-    type View = Arc<Metadata>;
+    type View = Arc<ScriptedMetadata>;
     type Request = Request;
     type Reply = request::Reply;
 
@@ -173,7 +175,7 @@ impl Front for SimFront {
         let kind = frame.get_u8();
         let token = Token(session.next_token);
         session.next_token += 1;
-        let mut slot = Slot { token, correlation, state: State::Asked };
+        let mut slot = SimRequest { token, correlation, state: SimRequestState::Asked };
         if kind == NEW_PRODUCER {
             cx.ask(token, Request::NewProducerId);
             session.slots.push_back(slot);
@@ -188,14 +190,14 @@ impl Front for SimFront {
             return cx.close(CloseReason::Malformed);
         };
         let Some(&(shard, _)) = cx.view.partitions.get(&partition) else {
-            if matches!(slot.state, State::Unanswered) {
+            if matches!(slot.state, SimRequestState::Unanswered) {
                 return cx.close(CloseReason::UnansweredError);
             }
-            slot.state = State::Ready(refusal(correlation, kind, PartitionError::NotOwned));
+            slot.state = SimRequestState::Ready(refusal(correlation, kind, PartitionError::NotOwned));
             session.slots.push_back(slot);
             return session.flush(cx);
         };
-        if let State::Watching(read, _) = slot.state
+        if let SimRequestState::Watching(read, _) = slot.state
             && !read.wait.is_zero()
         {
             cx.set_timer(token, cx.now + read.wait);
@@ -210,7 +212,7 @@ impl Front for SimFront {
         let correlation = slot.correlation;
         let reply = match answer {
             Answer::Appended(result) => {
-                if matches!(slot.state, State::Unanswered) {
+                if matches!(slot.state, SimRequestState::Unanswered) {
                     session.slots.remove(at);
                     if result.is_err() {
                         cx.close(CloseReason::UnansweredError);
@@ -225,10 +227,10 @@ impl Front for SimFront {
                 }
             }
             Answer::Read(result) => {
-                let State::Watching(read, state) = &mut slot.state else { return };
+                let SimRequestState::Watching(read, state) = &mut slot.state else { return };
                 match result {
-                    Ok(done) if done.watching && *state == ReadState::First => {
-                        *state = ReadState::Watching;
+                    Ok(done) if done.watching && *state == SimReadState::First => {
+                        *state = SimReadState::Watching;
                         return;
                     }
                     Ok(done) => {
@@ -268,7 +270,7 @@ impl Front for SimFront {
             | Answer::Called(_)
             | Answer::Tier(_) => return,
         };
-        session.slots[at].state = State::Ready(reply);
+        session.slots[at].state = SimRequestState::Ready(reply);
         session.flush(cx);
     }
 
@@ -285,13 +287,13 @@ impl Front for SimFront {
         let Some(at) = session.find(token) else { return };
         let correlation = session.slots[at].correlation;
         let reply = answered(correlation, NEW_PRODUCER, |out| out.put_u64(id.0), Vec::new());
-        session.slots[at].state = State::Ready(reply);
+        session.slots[at].state = SimRequestState::Ready(reply);
         session.flush(cx);
     }
 
     fn on_timeout(&mut self, cx: &mut Cx<'_, Self>, session: &mut SimSession, token: Token) {
         if let Some(at) = session.find(token) {
-            if let State::Watching(read, ReadState::Watching) = session.slots[at].state {
+            if let SimRequestState::Watching(read, SimReadState::Watching) = session.slots[at].state {
                 unwatch(cx, read.partition, token);
             }
             session.read_again(cx, at);
@@ -300,7 +302,8 @@ impl Front for SimFront {
 
     fn on_closed(&mut self, cx: &mut Cx<'_, Self>, session: &mut SimSession) {
         for slot in session.slots.drain(..) {
-            if let State::Watching(read, ReadState::Watching | ReadState::First) = slot.state {
+            if let SimRequestState::Watching(read, SimReadState::Watching | SimReadState::First) = slot.state
+            {
                 unwatch(cx, read.partition, slot.token);
             }
         }
@@ -310,7 +313,7 @@ impl Front for SimFront {
         session.slots.len()
     }
 
-    fn local_shard(view: &Arc<Metadata>, partition: PartitionId) -> Option<ShardId> {
+    fn local_shard(view: &Arc<ScriptedMetadata>, partition: PartitionId) -> Option<ShardId> {
         view.partitions.get(&partition).map(|p| p.0).or_else(|| view.image.local_shard(partition))
     }
 }
@@ -324,13 +327,13 @@ impl SimSession {
     /// The client gets the result of the retry even if it is empty.
     fn read_again(&mut self, cx: &mut Cx<'_, SimFront>, at: usize) {
         let slot = &mut self.slots[at];
-        let State::Watching(read, state) = &mut slot.state else { return };
+        let SimRequestState::Watching(read, state) = &mut slot.state else { return };
         // In state `First`, the answer to the first read is still on its way, and will end the read.
-        if *state == ReadState::Last {
+        if *state == SimReadState::Last {
             return;
         }
-        let was = std::mem::replace(state, ReadState::Last);
-        if was == ReadState::First {
+        let was = std::mem::replace(state, SimReadState::Last);
+        if was == SimReadState::First {
             return;
         }
         let (read, token) = (*read, slot.token);
@@ -339,7 +342,7 @@ impl SimSession {
             None => {
                 cx.cancel_timer(token);
                 let reply = refusal(slot.correlation, READ, PartitionError::NotOwned);
-                slot.state = State::Ready(reply);
+                slot.state = SimRequestState::Ready(reply);
                 self.flush(cx);
             }
         }
@@ -349,13 +352,13 @@ impl SimSession {
     fn flush(&mut self, cx: &mut Cx<'_, SimFront>) {
         loop {
             // A request without an answer does not hold up the answers behind it.
-            let waiting = self.slots.iter().position(|s| !matches!(s.state, State::Unanswered));
+            let waiting = self.slots.iter().position(|s| !matches!(s.state, SimRequestState::Unanswered));
             let Some(at) = waiting else { return };
-            if !matches!(self.slots[at].state, State::Ready(_)) {
+            if !matches!(self.slots[at].state, SimRequestState::Ready(_)) {
                 return;
             }
             let slot = self.slots.remove(at).expect("its place was just found");
-            if let State::Ready(Reply { mut head, records }) = slot.state {
+            if let SimRequestState::Ready(SimReply { mut head, records }) = slot.state {
                 head[8..16].copy_from_slice(&cx.view.revision.0.to_be_bytes());
                 let mut parts = vec![head.freeze()];
                 parts.extend(records);
@@ -367,7 +370,7 @@ impl SimSession {
 
 fn read_op(
     cx: &Cx<'_, SimFront>,
-    slot: &mut Slot,
+    slot: &mut SimRequest,
     partition: PartitionId,
     kind: u8,
     frame: &mut Bytes,
@@ -381,7 +384,7 @@ fn read_op(
                 _ => return None,
             };
             if acks == Acks::None {
-                slot.state = State::Unanswered;
+                slot.state = SimRequestState::Unanswered;
             }
             let deadline = cx.now + Duration::from_nanos(frame.get_u64());
             Some(Op::Append { acks, deadline, records: frame.split_off(0) })
@@ -395,7 +398,7 @@ fn read_op(
                 wait: Duration::from_nanos(frame.get_u64()),
                 from_follower: frame.get_u8() != 0,
             };
-            slot.state = State::Watching(read, ReadState::First);
+            slot.state = SimRequestState::Watching(read, SimReadState::First);
             Some(read_once(&read, if read.wait.is_zero() { 0 } else { read.bytes_min }))
         }
         LOCATE if frame.len() == 9 => {
@@ -430,7 +433,7 @@ fn read_once(read: &ReadCall, watch_below_bytes: u32) -> Op {
     }
 }
 
-fn answered(correlation: u32, kind: u8, body: impl FnOnce(&mut BytesMut), records: Vec<Bytes>) -> Reply {
+fn answered(correlation: u32, kind: u8, body: impl FnOnce(&mut BytesMut), records: Vec<Bytes>) -> SimReply {
     let mut out = BytesMut::with_capacity(48);
     out.put_u32(0);
     out.put_u32(correlation);
@@ -440,17 +443,17 @@ fn answered(correlation: u32, kind: u8, body: impl FnOnce(&mut BytesMut), record
     body(&mut out);
     let len = out.len() - 4 + records.iter().map(Bytes::len).sum::<usize>();
     out[..4].copy_from_slice(&u32::try_from(len).expect("a simulated answer is small").to_be_bytes());
-    Reply { head: out, records }
+    SimReply { head: out, records }
 }
 
-fn refusal(correlation: u32, kind: u8, error: PartitionError) -> Reply {
+fn refusal(correlation: u32, kind: u8, error: PartitionError) -> SimReply {
     let mut out = BytesMut::with_capacity(18);
     out.put_u32(14);
     out.put_u32(correlation);
     out.put_u64(0);
     out.put_u8(kind);
     out.put_u8(code_of(error));
-    Reply { head: out, records: Vec::new() }
+    SimReply { head: out, records: Vec::new() }
 }
 
 /// All errors, in the order of their codes in the protocol, which begin at 1.

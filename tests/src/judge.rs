@@ -1,33 +1,33 @@
 //! The interface through which the clients and the simulation report to the invariant checkers. It is implemented by
-//! [`crate::checkers::Checkers`] for a single node, and by [`crate::cluster::judge::ClusterCheckers`] for a cluster.
+//! [`crate::checkers::NodeCheckers`] for a single node, and by [`crate::cluster::judge::ClusterCheckers`] for a cluster.
 
 use std::fmt::Debug;
 use std::time::Duration;
 
 use highwater_shards::ids::{LeaderEpoch, Offset, PartitionId, Revision, ShardId};
 use highwater_shards::mail::{Assignment, PartitionError};
-use highwater_shards::shard::ReplicaLook;
+use highwater_shards::shard::ReplicaOffsets;
 use highwater_shards::time::Instant;
 
-use crate::checkers::high_watermark::Floor;
-use crate::checkers::revisions::Revisions;
-use crate::checkers::survivors::Remains;
-use crate::checkers::{Verdict, Violation, broken};
-use crate::client::Open;
+use crate::checkers::high_watermark::WatermarkFloor;
+use crate::checkers::revisions::RevisionChecker;
+use crate::checkers::survivors::FinalPartitionState;
+use crate::checkers::{CheckResult, Violation, broken};
+use crate::client::OpenCall;
 use crate::config::Config;
-use crate::plane::Truth;
-use crate::records::{Batch, Uid};
-use crate::shadow::{Shadow, Wanted};
-use crate::wire::{ReadCall, ReadSaid};
+use crate::plane::CommittedAssignments;
+use crate::records::{ServedBatch, Uid};
+use crate::shadow::{NewBatchParams, SentBatches};
+use crate::wire::{ReadCall, WireReadAnswer};
 use crate::world::Counts;
 
 /// A snapshot of what clients knew about a partition when a request was sent, mainly its high watermark.
 /// The response must not report an older state.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Known {
+pub struct KnownWatermarks {
     /// The high watermarks that clients had seen before a request. [`Judge::least`] derives the response's lower bound
     /// from these values. Used only in single-node runs.
-    pub floor: Floor,
+    pub floor: WatermarkFloor,
     /// Lower bound for the high watermark in a leader's response. Used only in cluster runs.
     /// The bound includes only the values that the target node must know.
     pub least: u64,
@@ -41,24 +41,24 @@ pub trait Judge: Debug {
     where
         Self: Sized;
 
-    fn shadow(&mut self) -> &mut Shadow;
+    fn shadow(&mut self) -> &mut SentBatches;
 
     /// Returns the trace lines that describe client requests and responses. `None` if the run prints no trace.
     fn story(&mut self) -> Option<&mut Vec<String>>;
 
     /// Returns the checker for metadata revisions. The revision reported on a client connection must never decrease.
-    fn revisions(&mut self) -> &mut Revisions;
+    fn revisions(&mut self) -> &mut RevisionChecker;
 
     /// Called before a producer builds a batch.
     /// Lets the checkers tag the batch with data for later checks, such as the broker's current incarnation.
-    fn on_wanted(&self, _: &mut Wanted) {}
+    fn on_wanted(&self, _: &mut NewBatchParams) {}
 
     fn on_sent(&mut self, _: Uid) {}
 
-    fn known(&self, partition: PartitionId, node: usize) -> Known;
+    fn known(&self, partition: PartitionId, node: usize) -> KnownWatermarks;
 
     /// Checks an acknowledgement, by which a producer learned that its batch is at offset `base`.
-    fn on_acked(&mut self, open: &Open, uid: Uid, base: u64, now: Instant) -> Verdict;
+    fn on_acked(&mut self, open: &OpenCall, uid: Uid, base: u64, now: Instant) -> CheckResult;
 
     /// Whether the log may lack a batch that was acknowledged with `Acks::All`.
     fn may_lose_acked(&self, _: PartitionId) -> bool {
@@ -66,7 +66,7 @@ pub trait Judge: Debug {
     }
 
     /// Whether a request's target node has led the partition, in one leader epoch, ever since the request was sent.
-    fn has_led(&self, _: &Open, _: PartitionId) -> bool {
+    fn has_led(&self, _: &OpenCall, _: PartitionId) -> bool {
         true
     }
 
@@ -75,7 +75,7 @@ pub trait Judge: Debug {
 
     /// Records that a batch was definitely refused, so the batch must never appear in the log.
     /// Fails if a client has already been told that the batch is in the log.
-    fn on_refused(&mut self, uid: Uid, error: PartitionError) -> Verdict {
+    fn on_refused(&mut self, uid: Uid, error: PartitionError) -> CheckResult {
         if self.is_in_log(uid) {
             return Err(broken("content", format!("{uid:?} is in the log and was refused: {error}")));
         }
@@ -85,7 +85,7 @@ pub trait Judge: Debug {
 
     /// Returns the lowest high watermark that a node may report for `partition`.
     /// `known` is the partition state that clients had seen before sending the request.
-    fn least(&self, partition: PartitionId, known: &Known) -> u64;
+    fn least(&self, partition: PartitionId, known: &KnownWatermarks) -> u64;
 
     /// Returns the offset below which clients have asked to delete the partition's records.
     fn deleted(&self, _: PartitionId) -> u64 {
@@ -95,32 +95,44 @@ pub trait Judge: Debug {
     /// Checks the records that a consumer got. Returns their batches and the offset to read next.
     fn on_read(
         &mut self,
-        open: &Open,
+        open: &OpenCall,
         read: &ReadCall,
-        said: &ReadSaid,
+        said: &WireReadAnswer,
         now: Instant,
         config: &Config,
-    ) -> Result<(Vec<Batch>, u64), Violation>;
+    ) -> Result<(Vec<ServedBatch>, u64), Violation>;
 
     /// Checks the response to a query for the latest offset, which is the end of the committed records.
-    fn on_latest(&mut self, open: &Open, partition: PartitionId, offset: u64, now: Instant) -> Verdict;
+    fn on_latest(
+        &mut self,
+        open: &OpenCall,
+        partition: PartitionId,
+        offset: u64,
+        now: Instant,
+    ) -> CheckResult;
 
     /// Checks the response to a query for the record with the largest timestamp.
     /// Called only if the query found a record.
-    fn on_largest(&mut self, open: &Open, partition: PartitionId, offset: Offset, now: Instant) -> Verdict;
+    fn on_largest(
+        &mut self,
+        open: &OpenCall,
+        partition: PartitionId,
+        offset: Offset,
+        now: Instant,
+    ) -> CheckResult;
 
     /// Checks the whole log of one replica.
     /// `log` lists the base offset and id of each batch read from the replica, up to offset `end`.
-    fn audit(&mut self, partition: PartitionId, node: usize, log: &[(u64, Uid)], end: u64) -> Verdict;
+    fn audit(&mut self, partition: PartitionId, node: usize, log: &[(u64, Uid)], end: u64) -> CheckResult;
 
     /// Checks that nothing is gone from a partition that one of its replicas knew as committed.
-    fn audit_remains(&self, _: PartitionId, _: &Remains<'_>) -> Verdict {
+    fn audit_remains(&self, _: PartitionId, _: &FinalPartitionState<'_>) -> CheckResult {
         Ok(())
     }
 
     fn on_start(&mut self, node: usize, life: u32);
 
-    fn on_mark(&mut self, _node: usize, _: highwater_shards::marks::Branch) {}
+    fn on_mark(&mut self, _node: usize, _: highwater_shards::marks::RareBranch) {}
 
     /// Records a node crash.
     ///
@@ -132,10 +144,10 @@ pub trait Judge: Debug {
     /// Handles a clean stop of a node, which has flushed everything.
     fn on_clean_stop(&mut self) {}
 
-    fn on_applied(&mut self, node: usize, shard: ShardId, revision: Revision) -> Verdict;
+    fn on_applied(&mut self, node: usize, shard: ShardId, revision: Revision) -> CheckResult;
 
     /// Checks the assignments that a control plane sends to a shard.
-    fn on_assigned(&mut self, _node: usize, _life: u32, _: &[Assignment]) -> Verdict {
+    fn on_assigned(&mut self, _node: usize, _life: u32, _: &[Assignment]) -> CheckResult {
         Ok(())
     }
 
@@ -145,13 +157,13 @@ pub trait Judge: Debug {
         _node: usize,
         _life: u32,
         _: PartitionId,
-        _: &ReplicaLook,
+        _: &ReplicaOffsets,
         _epoch_of: &dyn Fn(Offset) -> Option<LeaderEpoch>,
-    ) -> Verdict {
+    ) -> CheckResult {
         Ok(())
     }
 
-    fn on_truth(&mut self, _: &Truth) -> Verdict {
+    fn on_truth(&mut self, _: &CommittedAssignments) -> CheckResult {
         Ok(())
     }
 

@@ -17,7 +17,7 @@ use highwater_shards::ids::{Offset, PartitionId, ProducerEpoch, ProducerId, Topi
 use highwater_shards::mail::{Acks, Locate, PartitionError};
 
 use crate::net::node_id;
-use crate::wire::{Call, Heard, Metadata, ReadSaid, Said, Wire};
+use crate::wire::{ScriptedMetadata, WireAnswer, WireCall, WireProtocol, WireReadAnswer, WireResponse};
 
 #[derive(Clone, Debug)]
 pub struct KafkaWire {
@@ -41,14 +41,14 @@ const FETCH: (i16, i16) = (1, 11);
 const LIST_OFFSETS: (i16, i16) = (2, 7);
 const INIT_PRODUCER_ID: (i16, i16) = (22, 0);
 
-impl Wire for KafkaWire {
+impl WireProtocol for KafkaWire {
     type Front = Kafka;
 
     fn front(&self) -> Kafka {
         Kafka::new(self.config.clone())
     }
 
-    fn view(&self, metadata: &Arc<Metadata>) -> Arc<Image> {
+    fn view(&self, metadata: &Arc<ScriptedMetadata>) -> Arc<Image> {
         let mut topics: BTreeMap<TopicId, Vec<PartitionState>> = BTreeMap::new();
         let mut image = Image::default();
         image.revision = metadata.revision;
@@ -105,10 +105,10 @@ impl Wire for KafkaWire {
         }
     }
 
-    fn encode(&self, call: &Call, correlation: u32) -> Bytes {
+    fn encode(&self, call: &WireCall, correlation: u32) -> Bytes {
         let mut out = BytesMut::with_capacity(128);
         match call {
-            Call::Append { partition, acks, timeout, records } => {
+            WireCall::Append { partition, acks, timeout, records } => {
                 header(&mut out, PRODUCE, correlation);
                 out.put_i16(-1);
                 out.put_i16(match acks {
@@ -121,7 +121,7 @@ impl Wire for KafkaWire {
                 out.put_i32(length(records.len()));
                 out.put_slice(records);
             }
-            Call::Read(read) => {
+            WireCall::Read(read) => {
                 header(&mut out, FETCH, correlation);
                 out.put_i32(-1);
                 out.put_i32(millis(read.wait));
@@ -138,7 +138,7 @@ impl Wire for KafkaWire {
                 out.put_i32(0);
                 string(&mut out, "");
             }
-            Call::Locate { partition, at } => {
+            WireCall::Locate { partition, at } => {
                 header(&mut out, LIST_OFFSETS, correlation);
                 out.put_u8(0);
                 out.put_i32(-1);
@@ -158,7 +158,7 @@ impl Wire for KafkaWire {
                 });
                 out.put_slice(&[0, 0, 0]);
             }
-            Call::NewProducer => {
+            WireCall::NewProducer => {
                 header(&mut out, INIT_PRODUCER_ID, correlation);
                 out.put_i16(-1);
                 out.put_i32(60_000);
@@ -167,36 +167,36 @@ impl Wire for KafkaWire {
         out.freeze()
     }
 
-    fn decode(&self, call: &Call, mut frame: Bytes) -> Result<Heard, String> {
+    fn decode(&self, call: &WireCall, mut frame: Bytes) -> Result<WireResponse, String> {
         let short = |_| format!("a short answer to {call:?}");
         let b = &mut frame;
         let correlation = b.try_get_u32().map_err(short)?;
         let said = match call {
-            Call::Append { .. } => produced(b),
-            Call::Read(_) => fetched(b),
-            Call::Locate { .. } => located(b),
-            Call::NewProducer => new_producer(b),
+            WireCall::Append { .. } => produced(b),
+            WireCall::Read(_) => fetched(b),
+            WireCall::Locate { .. } => located(b),
+            WireCall::NewProducer => new_producer(b),
         };
         let said = said.map_err(short)??;
         if !frame.is_empty() {
             return Err(format!("{} bytes behind the answer to {call:?}", frame.len()));
         }
-        Ok(Heard { correlation, revision: None, said })
+        Ok(WireResponse { correlation, revision: None, said })
     }
 }
 
 /// A decoded answer. The outer error means that the frame is too short, the inner one that its content is unexpected.
-type Decoded = Result<Result<Said, String>, bytes::TryGetError>;
+type DecodedAnswer = Result<Result<WireAnswer, String>, bytes::TryGetError>;
 
-fn produced(b: &mut Bytes) -> Decoded {
+fn produced(b: &mut Bytes) -> DecodedAnswer {
     expect_one_partition(b)?;
     let error = b.try_get_i16()?;
     let base = b.try_get_i64()?;
     let (_append_time, _log_start, _throttle) = (b.try_get_i64()?, b.try_get_i64()?, b.try_get_i32()?);
-    Ok(refused(error).map(|e| Said::Appended(e.map_or_else(|| offset(base), Err))))
+    Ok(refused(error).map(|e| WireAnswer::Appended(e.map_or_else(|| offset(base), Err))))
 }
 
-fn fetched(b: &mut Bytes) -> Decoded {
+fn fetched(b: &mut Bytes) -> DecodedAnswer {
     let (_throttle, whole, _session) = (b.try_get_i32()?, b.try_get_i16()?, b.try_get_i32()?);
     if whole != 0 {
         return Ok(Err(format!("a fetch was refused as a whole: {whole}")));
@@ -211,7 +211,7 @@ fn fetched(b: &mut Bytes) -> Decoded {
         Err(e) => return Ok(Err(e)),
     };
     if let Some(error) = error {
-        return Ok(Ok(Said::Read(Err(error))));
+        return Ok(Ok(WireAnswer::Read(Err(error))));
     }
     if stable != high_watermark {
         return Ok(Err(format!(
@@ -219,14 +219,14 @@ fn fetched(b: &mut Bytes) -> Decoded {
         )));
     }
     let ends = offset(high_watermark).and_then(|h| offset(log_start).map(|l| (h, l)));
-    Ok(Ok(Said::Read(ends.map(|(high_watermark, log_start)| ReadSaid {
+    Ok(Ok(WireAnswer::Read(ends.map(|(high_watermark, log_start)| WireReadAnswer {
         high_watermark,
         log_start,
         records,
     }))))
 }
 
-fn located(b: &mut Bytes) -> Decoded {
+fn located(b: &mut Bytes) -> DecodedAnswer {
     let (_tags, _throttle, _topics) = (b.try_get_u8()?, b.try_get_i32()?, b.try_get_u8()?);
     let name = usize::from(b.try_get_u8()?).saturating_sub(1).min(b.len());
     b.advance(name);
@@ -235,16 +235,16 @@ fn located(b: &mut Bytes) -> Decoded {
     let (_timestamp, at, _epoch) = (b.try_get_i64()?, b.try_get_i64()?, b.try_get_i32()?);
     let (_, _, _) = (b.try_get_u8()?, b.try_get_u8()?, b.try_get_u8()?);
     let found = Offset::from_wire(at);
-    Ok(refused(error).map(|e| Said::Located(e.map_or(Ok(found), Err))))
+    Ok(refused(error).map(|e| WireAnswer::Located(e.map_or(Ok(found), Err))))
 }
 
-fn new_producer(b: &mut Bytes) -> Decoded {
+fn new_producer(b: &mut Bytes) -> DecodedAnswer {
     let (_throttle, error) = (b.try_get_i32()?, b.try_get_i16()?);
     let (id, epoch) = (b.try_get_u64()?, b.try_get_u16()?);
     if error != 0 {
         return Ok(Err(format!("no producer id: {error}")));
     }
-    Ok(Ok(Said::Producer(ProducerId(id), ProducerEpoch(epoch))))
+    Ok(Ok(WireAnswer::Producer(ProducerId(id), ProducerEpoch(epoch))))
 }
 
 /// Advances `b` to the partition's result in a response that has one topic and one partition.

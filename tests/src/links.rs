@@ -11,20 +11,20 @@ use bytes::{Bytes, BytesMut};
 use highwater_shards::ids::{ConnId, ShardId};
 use highwater_shards::time::Instant;
 
-use crate::buffers::{Inbox, Outbox, take_frame};
-use crate::queue::Lane;
+use crate::buffers::{SimReceiveBuffer, SimSendBuffer, take_frame};
+use crate::queue::FifoLane;
 use crate::rng::Rng;
 
 /// One of the two ends of a connection: 0 is the end that dialed, and 1 the other one.
-pub type Side = usize;
+pub type LinkSide = usize;
 
 #[derive(Debug)]
-pub struct Link {
-    pub ends: [End; 2],
+pub struct SimLink {
+    pub ends: [SimLinkEnd; 2],
 }
 
 #[derive(Debug)]
-pub struct End {
+pub struct SimLinkEnd {
     pub node: usize,
     pub shard: ShardId,
     pub life: u32,
@@ -33,24 +33,24 @@ pub struct End {
     pub open: bool,
     /// Whether this end is closed. The other end may not know that yet.
     pub closed: bool,
-    pub outbox: Outbox,
+    pub outbox: SimSendBuffer,
     /// Number of bytes that the kernel has accepted and the other end has not acknowledged.
     unconfirmed: usize,
     /// Bytes in transit to the other end, each piece with the earliest time of its arrival.
     pipe: VecDeque<(Instant, Bytes)>,
-    lane: Lane,
+    lane: FifoLane,
     /// Whether the connection is broken. Everything that this end sends afterwards is lost.
     severed: bool,
     pub taking: bool,
     pub moving: bool,
     /// Bytes that have arrived at this end and are not a whole frame yet.
     received: BytesMut,
-    pub inbox: Inbox,
+    pub inbox: SimReceiveBuffer,
     /// When this end lost contact with the other one; `None` while they are in contact.
     pub silent_since: Option<Instant>,
 }
 
-impl End {
+impl SimLinkEnd {
     pub fn new(node: usize, shard: ShardId, life: u32, conn: ConnId) -> Self {
         Self {
             node,
@@ -59,15 +59,15 @@ impl End {
             conn,
             open: false,
             closed: false,
-            outbox: Outbox::default(),
+            outbox: SimSendBuffer::default(),
             unconfirmed: 0,
             pipe: VecDeque::new(),
-            lane: Lane::default(),
+            lane: FifoLane::default(),
             severed: false,
             taking: false,
             moving: false,
             received: BytesMut::new(),
-            inbox: Inbox::default(),
+            inbox: SimReceiveBuffer::default(),
             silent_since: None,
         }
     }

@@ -9,12 +9,12 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use highwater_shards::marks::{self, Branch};
-use highwater_sim::args::{self, Words, number};
+use highwater_shards::marks::{self, RareBranch};
+use highwater_sim::args::{self, ArgReader, number};
 use highwater_sim::checkers::Violation;
 use highwater_sim::cluster::config::{AIMED_FROM, SWARM_FROM};
 use highwater_sim::config::AppFeatures;
-use highwater_sim::run::{Job, Node};
+use highwater_sim::run::{NodeKind, RunParams};
 use highwater_sim::{controls, logs, rafts};
 
 const BALANCER: &str = "balancer";
@@ -43,7 +43,7 @@ Runs the simulator. Every failure names the seed and the command that runs it ag
 ";
 
 #[derive(Clone, Debug)]
-struct Args {
+struct SimArgs {
     first: u64,
     end: u64,
     /// Minimum duration of the whole run. After the requested seeds, higher seeds run until this time has passed.
@@ -60,8 +60,8 @@ struct Args {
 
 /// One run to execute: which simulation, and with which random seed.
 #[derive(Clone, Copy, Debug)]
-enum Task {
-    Nodes(Job),
+enum SimRun {
+    Nodes(RunParams),
     /// Simulates the log storage of one shard, with this seed.
     Log(u64),
     /// Simulates the control planes of several nodes, with this seed.
@@ -70,32 +70,34 @@ enum Task {
     Raft(u64),
 }
 
-/// The result of a [`Task`].
-struct Ran {
+/// The result of a [`SimRun`].
+struct SimRunResult {
     hash: u64,
     time: Duration,
     violation: Option<Violation>,
     counts: Vec<(&'static str, u64)>,
-    marks: BTreeSet<Branch>,
+    marks: BTreeSet<RareBranch>,
 }
 
-impl Task {
+impl SimRun {
     /// Creates a task from a seed and the values of the `--node` and `--swarm` options.
     ///
     /// Returns `None` if `node` is not the name of a simulation.
     fn new(node: Option<&str>, seed: u64, swarm: Option<bool>) -> Option<Self> {
-        let usual = Job::of_seed(seed);
-        let job = Job { swarm: swarm.unwrap_or(usual.swarm), ..usual };
+        let usual = RunParams::of_seed(seed);
+        let job = RunParams { swarm: swarm.unwrap_or(usual.swarm), ..usual };
         Some(match node {
             None => Self::Nodes(job),
             Some("log") => Self::Log(seed),
             Some("control") => Self::Control(seed),
             Some("raft") => Self::Raft(seed),
-            Some(name) => Self::Nodes(Job { node: Node::ALL.into_iter().find(|n| n.name() == name)?, ..job }),
+            Some(name) => {
+                Self::Nodes(RunParams { node: NodeKind::ALL.into_iter().find(|n| n.name() == name)?, ..job })
+            }
         })
     }
 
-    fn run(self, print: bool) -> Ran {
+    fn run(self, print: bool) -> SimRunResult {
         let mut marks = BTreeSet::new();
         let (hash, time, violation, counts) = match self {
             Self::Nodes(job) => {
@@ -118,11 +120,11 @@ impl Task {
         };
         // Only the world of nodes takes the marks after each step.
         marks.extend(marks::take());
-        Ran { hash, time, violation, counts, marks }
+        SimRunResult { hash, time, violation, counts, marks }
     }
 }
 
-impl fmt::Display for Task {
+impl fmt::Display for SimRun {
     /// Writes the command that runs the task again.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (node, seed) = match self {
@@ -135,9 +137,9 @@ impl fmt::Display for Task {
     }
 }
 
-fn parse() -> Result<Args, String> {
+fn parse() -> Result<SimArgs, String> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let mut args = Args {
+    let mut args = SimArgs {
         first: 0,
         end: 1,
         at_least: Duration::ZERO,
@@ -150,7 +152,7 @@ fn parse() -> Result<Args, String> {
         trace: false,
     };
     let mut count = None;
-    let mut words = Words::new(std::env::args().skip(1));
+    let mut words = ArgReader::new(std::env::args().skip(1));
     while let Some(option) = words.option() {
         match option {
             "--seed" => {
@@ -174,7 +176,7 @@ fn parse() -> Result<Args, String> {
             }
             "--node" => {
                 let name = words.value()?;
-                if Task::new(Some(&name), 0, None).is_none() {
+                if SimRun::new(Some(&name), 0, None).is_none() {
                     return Err(format!("{name} is no node"));
                 }
                 args.node = Some(name);
@@ -211,7 +213,7 @@ fn parse() -> Result<Args, String> {
     Ok(args)
 }
 
-impl Args {
+impl SimArgs {
     fn is_one(&self) -> bool {
         self.end == self.first + 1 && self.at_least.is_zero()
     }
@@ -223,16 +225,16 @@ impl Args {
     }
 
     fn is_chosen(&self, seed: u64) -> bool {
-        let Task::Nodes(job) = self.task(seed) else { return true };
+        let SimRun::Nodes(job) = self.task(seed) else { return true };
         self.with.iter().all(|name| match name.as_str() {
             BALANCER => job.config().balancing.is_some(),
             name => job.config().apps.names().contains(&name),
         })
     }
 
-    fn task(&self, seed: u64) -> Task {
-        match Task::new(self.node.as_deref(), seed, self.swarm).expect("checked when it was read") {
-            Task::Nodes(job) => Task::Nodes(Job { allows_loss: self.allows_loss, ..job }),
+    fn task(&self, seed: u64) -> SimRun {
+        match SimRun::new(self.node.as_deref(), seed, self.swarm).expect("checked when it was read") {
+            SimRun::Nodes(job) => SimRun::Nodes(RunParams { allows_loss: self.allows_loss, ..job }),
             task => task,
         }
     }
@@ -242,7 +244,7 @@ impl Args {
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 thread_local! {
-    static RUNNING: Cell<Option<Task>> = const { Cell::new(None) };
+    static RUNNING: Cell<Option<SimRun>> = const { Cell::new(None) };
 }
 
 fn main() -> ExitCode {
@@ -262,7 +264,7 @@ fn main() -> ExitCode {
         usual(panic);
     }));
     let began = Instant::now();
-    if let (true, Task::Nodes(job)) = (args.is_one(), args.task(args.first)) {
+    if let (true, SimRun::Nodes(job)) = (args.is_one(), args.task(args.first)) {
         let config = job.config();
         println!("features: {}", [config.features.names(), config.apps.names()].concat().join(" "));
     }
@@ -295,7 +297,7 @@ fn main() -> ExitCode {
         }
         (counts, done, marks)
     };
-    let mut reached = BTreeMap::<Branch, u64>::new();
+    let mut reached = BTreeMap::<RareBranch, u64>::new();
     let (counts, done) = std::thread::scope(|scope| {
         let workers: Vec<_> = (0..args.jobs).map(|_| scope.spawn(run)).collect();
         let mut all = (Vec::new(), 0);
@@ -316,12 +318,12 @@ fn main() -> ExitCode {
 }
 
 /// Prints how many seeds have reached each mark, and then the marks that none has reached.
-fn print_marks(reached: &BTreeMap<Branch, u64>) {
+fn print_marks(reached: &BTreeMap<RareBranch, u64>) {
     for (mark, seeds) in reached {
         println!("  {seeds:>12} seeds reached {mark:?}");
     }
-    let missed: Vec<_> = Branch::ALL.iter().filter(|mark| !reached.contains_key(mark)).collect();
-    println!("{} of {} marks were never reached: {missed:?}", missed.len(), Branch::ALL.len());
+    let missed: Vec<_> = RareBranch::ALL.iter().filter(|mark| !reached.contains_key(mark)).collect();
+    println!("{} of {} marks were never reached: {missed:?}", missed.len(), RareBranch::ALL.len());
 }
 
 /// Adds the counters of `more` to those of `all`. Both have the

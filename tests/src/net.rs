@@ -16,7 +16,7 @@ pub fn index_of(node: NodeId) -> usize {
 
 /// Whether a node runs, and since when.
 #[derive(Clone, Copy, Debug)]
-pub struct Standing {
+pub struct ProcessState {
     pub up: bool,
     /// Whether an operator keeps it from starting.
     pub is_kept_down: bool,
@@ -31,8 +31,8 @@ pub struct Standing {
 }
 
 #[derive(Debug)]
-pub struct Net {
-    nodes: Vec<Standing>,
+pub struct SimNet {
+    nodes: Vec<ProcessState>,
     /// Number of active faults that block traffic from one node to another, as `cuts[from][to]`. This is a count
     /// because faults can overlap. The last row and the last column are for the controller.
     cuts: Vec<Vec<u32>>,
@@ -40,9 +40,9 @@ pub struct Net {
     lags: Vec<Vec<Duration>>,
 }
 
-impl Net {
+impl SimNet {
     pub fn new(nodes: usize) -> Self {
-        let down = Standing {
+        let down = ProcessState {
             up: false,
             is_kept_down: false,
             life: 0,
@@ -78,11 +78,11 @@ impl Net {
         self.nodes.len()
     }
 
-    pub fn node(&self, node: usize) -> &Standing {
+    pub fn node(&self, node: usize) -> &ProcessState {
         &self.nodes[node]
     }
 
-    pub fn node_mut(&mut self, node: usize) -> &mut Standing {
+    pub fn node_mut(&mut self, node: usize) -> &mut ProcessState {
         &mut self.nodes[node]
     }
 

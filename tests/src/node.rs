@@ -15,12 +15,12 @@ use crate::front::{SimFront, SimWire};
 use crate::kafka::KafkaWire;
 use crate::net::node_id;
 use crate::rng::Rng;
-use crate::world::{Builder, Plan};
+use crate::world::{ShardParams, SimNodeBuilder};
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ShardBuilder;
 
-impl Builder for ShardBuilder {
+impl SimNodeBuilder for ShardBuilder {
     type Wire = SimWire;
     type Machine = Shard<SimFront>;
     type Plane = ScriptedControl;
@@ -29,7 +29,7 @@ impl Builder for ShardBuilder {
         SimWire
     }
 
-    fn build(&mut self, plan: Plan<'_, SimFront>) -> Shard<SimFront> {
+    fn build(&mut self, plan: ShardParams<'_, SimFront>) -> Shard<SimFront> {
         Shard::new(shard_config(&plan), plan.front)
     }
 }
@@ -37,7 +37,7 @@ impl Builder for ShardBuilder {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct KafkaBuilder;
 
-impl Builder for KafkaBuilder {
+impl SimNodeBuilder for KafkaBuilder {
     type Wire = KafkaWire;
     type Machine = Shard<Kafka>;
     type Plane = ScriptedControl;
@@ -46,14 +46,14 @@ impl Builder for KafkaBuilder {
         KafkaWire::new(*Rng::new(config.seed, "kafka config", 0).pick(&[0, 10_000, 1 << 20]))
     }
 
-    fn build(&mut self, plan: Plan<'_, Kafka>) -> Shard<Kafka> {
+    fn build(&mut self, plan: ShardParams<'_, Kafka>) -> Shard<Kafka> {
         Shard::new(shard_config(&plan), plan.front)
     }
 }
 
 /// Returns the configuration of a shard, with limits so small that
 /// runs reach them. The limits are the same for all shards of a run.
-pub fn shard_config<F: Front>(plan: &Plan<'_, F>) -> ShardConfig {
+pub fn shard_config<F: Front>(plan: &ShardParams<'_, F>) -> ShardConfig {
     let config = plan.config;
     let mut r = Rng::new(config.seed, "shard config", 0);
     let batch_bytes_max = config.batch_bytes_max as usize;

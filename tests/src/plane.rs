@@ -3,34 +3,35 @@
 use std::collections::BTreeMap;
 
 use highwater_shards::front::Front;
-use highwater_shards::handoff::Homes;
+use highwater_shards::handoff::ShardPlacements;
 use highwater_shards::ids::{NodeId, PartitionId, RegistrationEpoch, ShardId};
 use highwater_shards::mail::{Answer, Assignment, FromControl, ToControl, Token};
-use highwater_shards::marks::Branch;
+use highwater_shards::marks::RareBranch;
 use highwater_shards::shard::BoxedHost;
 use highwater_shards::time::Instant;
 
-use crate::checkers::Verdict;
+use crate::checkers::CheckResult;
 use crate::config::Config;
 use crate::judge::Judge;
-use crate::net::{Net, Standing};
+use crate::net::{ProcessState, SimNet};
 use crate::rng::Rng;
-use crate::wire::Wire;
-use crate::world::{Counts, Intervention, Upset};
+use crate::wire::WireProtocol;
+use crate::world::{ControlFault, Counts, Intervention};
 
 /// A message from a control plane to a shard.
-pub type ToShard<W> = FromControl<<<W as Wire>::Front as Front>::View, <<W as Wire>::Front as Front>::Reply>;
+pub type ToShard<W> =
+    FromControl<<<W as WireProtocol>::Front as Front>::View, <<W as WireProtocol>::Front as Front>::Reply>;
 /// A message from a shard to its control plane.
-pub type FromShard<W> = ToControl<<<W as Wire>::Front as Front>::Request>;
+pub type FromShard<W> = ToControl<<<W as WireProtocol>::Front as Front>::Request>;
 
 /// The committed assignments, whether or not any node has applied them.
-pub type Truth = BTreeMap<PartitionId, Assignment>;
+pub type CommittedAssignments = BTreeMap<PartitionId, Assignment>;
 
 /// The context for a call to a control plane: the simulation's state, and queues for outgoing messages and timers.
-pub struct Cx<'a, W: Wire, P: Plane<W>> {
+pub struct PlaneCx<'a, W: WireProtocol, P: Plane<W>> {
     pub now: Instant,
     pub config: &'a Config,
-    pub net: &'a Net,
+    pub net: &'a SimNet,
     pub wire: &'a W,
     pub judge: &'a mut P::Judge,
     pub rng: &'a mut Rng,
@@ -38,12 +39,12 @@ pub struct Cx<'a, W: Wire, P: Plane<W>> {
     pub out: &'a mut Vec<(usize, ShardId, ToShard<W>)>,
     pub later: &'a mut Vec<(Instant, P::Event)>,
     /// The marks that control planes have reached, each with the index of the node.
-    pub marks: &'a mut Vec<(usize, Branch)>,
+    pub marks: &'a mut Vec<(usize, RareBranch)>,
     pub interventions: &'a mut Vec<Intervention>,
 }
 
 /// The control planes of all nodes.
-pub trait Plane<W: Wire>: Sized + 'static {
+pub trait Plane<W: WireProtocol>: Sized + 'static {
     /// An event that the control planes schedule for themselves. The simulation delivers the event when it is due.
     type Event;
     /// The invariant checkers for the nodes. Each implementation picks its own checkers, because different control
@@ -52,15 +53,15 @@ pub trait Plane<W: Wire>: Sized + 'static {
 
     fn new(config: &Config) -> Self;
 
-    fn begin(&mut self, cx: &mut Cx<'_, W, Self>) -> Verdict;
+    fn begin(&mut self, cx: &mut PlaneCx<'_, W, Self>) -> CheckResult;
 
     /// Starts the control plane of a node that has just booted.
     ///
     /// The control plane need not poll the node's shards: each shard reports when it has finished recovery.
-    fn start(&mut self, node: usize, cx: &mut Cx<'_, W, Self>) -> Verdict;
+    fn start(&mut self, node: usize, cx: &mut PlaneCx<'_, W, Self>) -> CheckResult;
 
     /// Returns what the node's database says of its partitions, if they can change shards.
-    fn homes(&self, _: usize) -> Option<Homes> {
+    fn homes(&self, _: usize) -> Option<ShardPlacements> {
         None
     }
 
@@ -71,7 +72,7 @@ pub trait Plane<W: Wire>: Sized + 'static {
     fn replace_disk(&mut self, _node: usize) {}
 
     /// Returns the host of each shard of a node that starts, or none.
-    fn hosts(&mut self, _node: usize, _: Standing) -> Vec<BoxedHost<W::Front>> {
+    fn hosts(&mut self, _node: usize, _: ProcessState) -> Vec<BoxedHost<W::Front>> {
         Vec::new()
     }
 
@@ -83,7 +84,7 @@ pub trait Plane<W: Wire>: Sized + 'static {
         false
     }
 
-    fn work(&mut self, _: &mut Cx<'_, W, Self>) -> Verdict {
+    fn work(&mut self, _: &mut PlaneCx<'_, W, Self>) -> CheckResult {
         Ok(())
     }
 
@@ -92,19 +93,19 @@ pub trait Plane<W: Wire>: Sized + 'static {
         node: usize,
         from: ShardId,
         said: FromShard<W>,
-        cx: &mut Cx<'_, W, Self>,
-    ) -> Verdict;
+        cx: &mut PlaneCx<'_, W, Self>,
+    ) -> CheckResult;
 
-    fn on_event(&mut self, event: Self::Event, cx: &mut Cx<'_, W, Self>) -> Verdict;
+    fn on_event(&mut self, event: Self::Event, cx: &mut PlaneCx<'_, W, Self>) -> CheckResult;
 
     /// Injects a control-plane disruption, such as a controller failover or a replica move.
-    fn inflict(&mut self, upset: Upset, cx: &mut Cx<'_, W, Self>) -> Verdict;
+    fn inflict(&mut self, upset: ControlFault, cx: &mut PlaneCx<'_, W, Self>) -> CheckResult;
 
     /// Ends the faults that [`Self::inflict`] began.
-    fn heal(&mut self, _: &mut Cx<'_, W, Self>) {}
+    fn heal(&mut self, _: &mut PlaneCx<'_, W, Self>) {}
 
     /// Stops the node cleanly, if that is possible now.
-    fn stop(&mut self, node: usize, cx: &mut Cx<'_, W, Self>) -> Verdict;
+    fn stop(&mut self, node: usize, cx: &mut PlaneCx<'_, W, Self>) -> CheckResult;
 
     /// Whether the node was told to stop.
     fn is_stopping(&self, node: usize) -> bool;
@@ -120,7 +121,7 @@ pub trait Plane<W: Wire>: Sized + 'static {
     /// Returns each partition's committed assignment, which names its leader and replicas.
     ///
     /// Returns `None` in a single-node simulation, where clients send every request to that node.
-    fn truth(&self) -> Option<&Truth> {
+    fn truth(&self) -> Option<&CommittedAssignments> {
         None
     }
 
@@ -145,10 +146,10 @@ pub trait Plane<W: Wire>: Sized + 'static {
     }
 
     /// Transfers the leadership of each listed partition to the node listed with it, if that node is in sync.
-    fn hand_over(&mut self, _: &[(PartitionId, NodeId)], _: &mut Cx<'_, W, Self>) {}
+    fn hand_over(&mut self, _: &[(PartitionId, NodeId)], _: &mut PlaneCx<'_, W, Self>) {}
 
     /// Begins to move a partition to `replicas`.
-    fn reassign(&mut self, _: PartitionId, _replicas: Vec<NodeId>, _: &mut Cx<'_, W, Self>) {}
+    fn reassign(&mut self, _: PartitionId, _replicas: Vec<NodeId>, _: &mut PlaneCx<'_, W, Self>) {}
 
     fn count(&self, _: &mut Counts) {}
 }

@@ -11,14 +11,14 @@ use highwater_shards::ids::{Offset, PartitionId};
 use highwater_shards::mail::{Acks, PartitionError};
 use highwater_shards::time::Instant;
 
-use crate::checkers::{Verdict, broken, content};
-use crate::client::{Move, Open, Scene};
+use crate::checkers::{CheckResult, broken, content};
+use crate::client::{ClientContext, ClientStep, OpenCall};
 use crate::config::Config;
 use crate::records::{self, Uid};
 use crate::rng::Rng;
-use crate::shadow::{Lane, Wanted};
-use crate::track::{OPEN_MAX, Track};
-use crate::wire::{Call, Said};
+use crate::shadow::{NewBatchParams, OrderingLane};
+use crate::track::{OPEN_MAX, SequenceTracker};
+use crate::wire::{WireAnswer, WireCall};
 
 /// Maximum number of batches between two long pauses.
 const BURST_MAX: u64 = 12;
@@ -28,7 +28,7 @@ const MULTI_MAX: u64 = 4;
 const BACKOFF: Duration = Duration::from_millis(3);
 
 #[derive(Debug)]
-pub struct Producer {
+pub struct SimProducer {
     client: u64,
     /// Number of batches that this producer has yet to create.
     budget: u32,
@@ -42,14 +42,14 @@ pub struct Producer {
     idempotent: bool,
     id: Option<(u64, u16)>,
     asked: bool,
-    tracks: BTreeMap<PartitionId, Track>,
+    tracks: BTreeMap<PartitionId, SequenceTracker>,
     /// Number of batches that were acknowledged.
     pub acked: u64,
     /// Number of append requests that were answered with an error.
     pub refused: u64,
 }
 
-impl Producer {
+impl SimProducer {
     pub fn new(client: usize, config: &Config, rng: &mut Rng) -> Self {
         Self {
             client: client as u64,
@@ -68,20 +68,20 @@ impl Producer {
     }
 
     pub fn is_done(&self) -> bool {
-        self.budget == 0 && self.tracks.values().all(Track::is_settled)
+        self.budget == 0 && self.tracks.values().all(SequenceTracker::is_settled)
     }
 
     fn acks(&self) -> Acks {
         if self.acks_leader { Acks::Leader } else { Acks::All }
     }
 
-    fn new_lane(&mut self) -> Lane {
+    fn new_lane(&mut self) -> OrderingLane {
         self.lanes_made += 1;
         self.lane()
     }
 
-    fn lane(&self) -> Lane {
-        Lane(self.client << 32 | self.lanes_made)
+    fn lane(&self) -> OrderingLane {
+        OrderingLane(self.client << 32 | self.lanes_made)
     }
 
     pub fn connected(&mut self) {
@@ -89,10 +89,10 @@ impl Producer {
     }
 
     /// Handles a call that could not be sent, or whose answer is lost.
-    pub fn lost(&mut self, call: &Call, uids: &[Uid], now: Instant) {
+    pub fn lost(&mut self, call: &WireCall, uids: &[Uid], now: Instant) {
         match call {
-            Call::NewProducer => self.asked = false,
-            Call::Append { partition, .. } => {
+            WireCall::NewProducer => self.asked = false,
+            WireCall::Append { partition, .. } => {
                 let Some(track) = self.tracks.get_mut(partition) else { return };
                 if let Some(at) = track.place(uids[0]) {
                     track.failed(at, now + BACKOFF);
@@ -102,13 +102,13 @@ impl Producer {
         }
     }
 
-    pub fn next_move(&mut self, scene: &mut Scene<'_>, rng: &mut Rng, open: usize) -> Move {
+    pub fn next_move(&mut self, scene: &mut ClientContext<'_>, rng: &mut Rng, open: usize) -> ClientStep {
         let pause = rng.between(Duration::from_micros(50), scene.config.producer_rests);
         if scene.healing {
             self.budget = 0;
         }
         if open >= self.pipeline || scene.partitions.is_empty() {
-            return Move::Rest(pause);
+            return ClientStep::Rest(pause);
         }
         // Batches for a deleted partition will never be acknowledged.
         self.tracks.retain(|partition, _| scene.partitions.contains(partition));
@@ -116,13 +116,13 @@ impl Producer {
             return call;
         }
         if self.budget == 0 || rng.chance(300) {
-            return Move::Rest(pause);
+            return ClientStep::Rest(pause);
         }
         if self.burst == 0 {
             self.burst = 1 + u32::try_from(rng.below(BURST_MAX)).expect("small");
             // The pauses spread the batches over the time until the faults end.
             let mean = scene.config.duration * self.burst / scene.config.batches;
-            return Move::Rest(rng.between(Duration::ZERO, mean * 2));
+            return ClientStep::Rest(rng.between(Duration::ZERO, mean * 2));
         }
         let partition = *rng.pick(scene.partitions);
         let made = if self.idempotent {
@@ -130,8 +130,8 @@ impl Producer {
         } else {
             Some(self.plain(partition, scene, rng))
         };
-        let Some(call) = made else { return Move::Rest(pause) };
-        if !matches!(call, Move::Call(_, Call::NewProducer, _)) {
+        let Some(call) = made else { return ClientStep::Rest(pause) };
+        if !matches!(call, ClientStep::Call(_, WireCall::NewProducer, _)) {
             self.budget -= 1;
             self.burst -= 1;
         }
@@ -139,17 +139,17 @@ impl Producer {
     }
 
     /// Returns a request that resends a failed batch, or `None` if no retry is due.
-    fn again(&mut self, scene: &mut Scene<'_>, rng: &mut Rng) -> Option<Move> {
+    fn again(&mut self, scene: &mut ClientContext<'_>, rng: &mut Rng) -> Option<ClientStep> {
         let acks = self.acks();
         for (&partition, track) in &mut self.tracks {
             let Some((uid, records)) = track.again(scene.now) else { continue };
-            let call = Call::Append { partition, acks, timeout: Duration::from_millis(500), records };
-            return Some(Move::Call(scene.leader(partition, rng), call, vec![uid]));
+            let call = WireCall::Append { partition, acks, timeout: Duration::from_millis(500), records };
+            return Some(ClientStep::Call(scene.leader(partition, rng), call, vec![uid]));
         }
         None
     }
 
-    fn plain(&mut self, partition: PartitionId, scene: &mut Scene<'_>, rng: &mut Rng) -> Move {
+    fn plain(&mut self, partition: PartitionId, scene: &mut ClientContext<'_>, rng: &mut Rng) -> ClientStep {
         // Batches that go to different nodes may overtake each other. Over one connection they stay in order.
         let lane = if scene.config.nodes > 1 { self.new_lane() } else { self.lane() };
         let features = scene.config.features;
@@ -173,36 +173,42 @@ impl Producer {
             records = records::damage(records, rng.draw());
             uids.iter().for_each(|&uid| scene.judge.shadow().of_mut(uid).refused = true);
         }
-        let call = Call::Append { partition, acks, timeout: timeout(rng), records };
-        Move::Call(scene.leader(partition, rng), call, uids)
+        let call = WireCall::Append { partition, acks, timeout: timeout(rng), records };
+        ClientStep::Call(scene.leader(partition, rng), call, uids)
     }
 
-    fn fresh(&mut self, partition: PartitionId, scene: &mut Scene<'_>, rng: &mut Rng) -> Option<Move> {
+    fn fresh(
+        &mut self,
+        partition: PartitionId,
+        scene: &mut ClientContext<'_>,
+        rng: &mut Rng,
+    ) -> Option<ClientStep> {
         let Some(id) = self.id else {
             let ask = !std::mem::replace(&mut self.asked, true) && !scene.serving.is_empty();
             self.asked = ask || self.asked && !scene.serving.is_empty();
-            return ask.then(|| Move::Call(*rng.pick(&scene.serving), Call::NewProducer, Vec::new()));
+            return ask
+                .then(|| ClientStep::Call(*rng.pick(&scene.serving), WireCall::NewProducer, Vec::new()));
         };
         if !self.tracks.contains_key(&partition) {
             let lane = self.new_lane();
-            self.tracks.insert(partition, Track::new(lane));
+            self.tracks.insert(partition, SequenceTracker::new(lane));
         }
         let acks = self.acks();
         let track = self.tracks.get_mut(&partition).expect("it is there now");
         let wanted = wanted(partition, track.lane(), scene, rng);
         let (uid, records) = track.make(id, wanted, scene.judge.shadow())?;
-        let call = Call::Append { partition, acks, timeout: timeout(rng), records };
-        Some(Move::Call(scene.leader(partition, rng), call, vec![uid]))
+        let call = WireCall::Append { partition, acks, timeout: timeout(rng), records };
+        Some(ClientStep::Call(scene.leader(partition, rng), call, vec![uid]))
     }
 
-    pub fn hear(&mut self, open: &Open, said: Said, scene: &mut Scene<'_>) -> Verdict {
+    pub fn hear(&mut self, open: &OpenCall, said: WireAnswer, scene: &mut ClientContext<'_>) -> CheckResult {
         match (said, &open.call) {
-            (Said::Producer(id, epoch), _) => {
+            (WireAnswer::Producer(id, epoch), _) => {
                 self.id = Some((id.0, epoch.0));
                 self.asked = false;
                 Ok(())
             }
-            (Said::Appended(result), &Call::Append { partition, .. }) => {
+            (WireAnswer::Appended(result), &WireCall::Append { partition, .. }) => {
                 match result {
                     Ok(_) => self.acked += open.uids.len() as u64,
                     Err(_) => self.refused += 1,
@@ -219,11 +225,11 @@ impl Producer {
 
     fn hear_idempotent(
         &mut self,
-        open: &Open,
+        open: &OpenCall,
         partition: PartitionId,
         result: Result<Offset, PartitionError>,
-        scene: &mut Scene<'_>,
-    ) -> Verdict {
+        scene: &mut ClientContext<'_>,
+    ) -> CheckResult {
         let uid = open.uids[0];
         let Some(track) = self.tracks.get_mut(&partition) else { return Ok(()) };
         let Some(at) = track.place(uid) else { return Ok(()) };
@@ -256,7 +262,11 @@ impl Producer {
     }
 }
 
-fn hear_plain(open: &Open, result: Result<Offset, PartitionError>, scene: &mut Scene<'_>) -> Verdict {
+fn hear_plain(
+    open: &OpenCall,
+    result: Result<Offset, PartitionError>,
+    scene: &mut ClientContext<'_>,
+) -> CheckResult {
     match result {
         Ok(Offset(mut base)) => {
             for &uid in &open.uids {
@@ -280,14 +290,20 @@ fn hear_plain(open: &Open, result: Result<Offset, PartitionError>, scene: &mut S
 }
 
 /// Returns the parameters of the next batch, with a random record count and a random value length.
-fn wanted(partition: PartitionId, lane: Lane, scene: &Scene<'_>, rng: &mut Rng) -> Wanted {
+fn wanted(
+    partition: PartitionId,
+    lane: OrderingLane,
+    scene: &ClientContext<'_>,
+    rng: &mut Rng,
+) -> NewBatchParams {
     let config = scene.config;
     let value_max = if rng.chance(10) { 40_000 } else { config.value_max };
     let records = u32::try_from(rng.range(1..u64::from(config.batch_records_max) + 1)).expect("small");
     // A record has about twenty bytes besides its value.
     let fits = (config.batch_bytes_max - 100) / records - 20;
     let value_len = u32::try_from(rng.range(8..u64::from(value_max.min(fits)) + 1)).expect("small");
-    let mut wanted = Wanted { partition, lane, boot: 1, records, value_len, stamp: None, frozen: None };
+    let mut wanted =
+        NewBatchParams { partition, lane, boot: 1, records, value_len, stamp: None, frozen: None };
     scene.judge.on_wanted(&mut wanted);
     wanted
 }

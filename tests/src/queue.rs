@@ -8,7 +8,7 @@ use highwater_shards::time::Instant;
 use crate::rng::Rng;
 
 #[derive(Debug)]
-pub struct Queue<E> {
+pub struct EventQueue<E> {
     heap: BinaryHeap<Reverse<(Instant, u32, u32)>>,
     /// The events. The `BinaryHeap` holds only indexes into this vector, so that its items are cheap to move.
     slots: Vec<Option<E>>,
@@ -16,7 +16,7 @@ pub struct Queue<E> {
     rng: Rng,
 }
 
-impl<E> Queue<E> {
+impl<E> EventQueue<E> {
     pub fn new(rng: Rng) -> Self {
         Self { heap: BinaryHeap::new(), slots: Vec::new(), free: Vec::new(), rng }
     }
@@ -46,11 +46,11 @@ impl<E> Queue<E> {
 
 /// Keeps the messages from one sender to one receiver in order, so that a later message never arrives earlier.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Lane {
+pub struct FifoLane {
     last: Instant,
 }
 
-impl Lane {
+impl FifoLane {
     /// Returns the arrival time of a message that is due at time `at`.
     /// The message is delayed if it would otherwise overtake the previous message.
     pub fn arrival(&mut self, at: Instant) -> Instant {

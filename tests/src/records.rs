@@ -38,7 +38,7 @@ impl Uid {
 
 /// The batch header fields that a broker uses to detect duplicates from an idempotent producer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Stamp {
+pub struct ProducerStamp {
     pub producer: u64,
     pub epoch: u16,
     pub sequence: u32,
@@ -46,18 +46,18 @@ pub struct Stamp {
 
 /// The parameters of a batch that [`build`] makes.
 #[derive(Clone, Copy, Debug)]
-pub struct Recipe {
+pub struct BatchSpec {
     pub uid: Uid,
     pub records: u32,
     /// Length of each record's value in bytes. Values are never shorter than 8 bytes, even if this is less.
     pub value_len: u32,
     /// Timestamp of all records, in ms.
     pub timestamp: i64,
-    pub stamp: Option<Stamp>,
+    pub stamp: Option<ProducerStamp>,
 }
 
 /// Appends a batch to `out`. Returns a hash of the part of the batch that a broker must not change.
-pub fn build(recipe: &Recipe, out: &mut BytesMut) -> u64 {
+pub fn build(recipe: &BatchSpec, out: &mut BytesMut) -> u64 {
     let start = out.len();
     let last_delta = i32::try_from(recipe.records - 1).expect("a simulated batch is small");
     out.put_u64(0);
@@ -79,7 +79,7 @@ pub fn build(recipe: &Recipe, out: &mut BytesMut) -> u64 {
     xxh3_64(&batch[16..])
 }
 
-pub(crate) fn put_stamp(out: &mut BytesMut, stamp: Option<Stamp>) {
+pub(crate) fn put_stamp(out: &mut BytesMut, stamp: Option<ProducerStamp>) {
     match stamp {
         Some(s) => {
             out.put_u64(s.producer);
@@ -102,7 +102,7 @@ pub(crate) fn seal(batch: &mut [u8]) {
     batch[17..21].copy_from_slice(&crc.to_be_bytes());
 }
 
-fn build_record(recipe: &Recipe, delta: u32, out: &mut BytesMut) {
+fn build_record(recipe: &BatchSpec, delta: u32, out: &mut BytesMut) {
     let value_len = recipe.value_len.max(8) as usize;
     // Attributes, timestamp delta, key length and number of headers take one byte each.
     let body = 1 + 1 + varint_len(i64::from(delta)) + 1 + varint_len(value_len as i64) + value_len + 1;
@@ -122,7 +122,7 @@ fn build_record(recipe: &Recipe, delta: u32, out: &mut BytesMut) {
 
 /// A batch that a broker returned.
 #[derive(Clone, Debug)]
-pub struct Batch {
+pub struct ServedBatch {
     pub base_offset: u64,
     pub leader_epoch: i32,
     pub records: u32,
@@ -133,7 +133,7 @@ pub struct Batch {
 }
 
 /// Parses the first batch of `records`.
-pub fn parse(records: &[u8]) -> Result<Batch, &'static str> {
+pub fn parse(records: &[u8]) -> Result<ServedBatch, &'static str> {
     if records.len() < HEADER {
         return Err("fewer bytes than the header of a batch");
     }
@@ -157,7 +157,7 @@ pub fn parse(records: &[u8]) -> Result<Batch, &'static str> {
     if rest.len() < 8 {
         return Err("the first record has no value");
     }
-    Ok(Batch {
+    Ok(ServedBatch {
         base_offset: u64::from_be_bytes(batch[..8].try_into().expect("eight bytes")),
         leader_epoch: u32_at(batch, 12).cast_signed(),
         records: u32_at(batch, 57),
@@ -225,8 +225,8 @@ pub(crate) fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
 mod tests {
     use super::*;
 
-    fn recipe() -> Recipe {
-        Recipe { uid: Uid(300), records: 3, value_len: 200, timestamp: 5, stamp: None }
+    fn recipe() -> BatchSpec {
+        BatchSpec { uid: Uid(300), records: 3, value_len: 200, timestamp: 5, stamp: None }
     }
 
     #[test]

@@ -6,21 +6,21 @@ use crate::cluster::{self, ClusterBuilder};
 use crate::config::Config;
 use crate::node::{KafkaBuilder, ShardBuilder};
 use crate::toy::ToyBuilder;
-use crate::world::{Builder, Outcome, World};
+use crate::world::{RunOutcome, SimNodeBuilder, SimWorld};
 
 /// The parameters of one simulation run: the random seed and the settings.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Job {
+pub struct RunParams {
     pub seed: u64,
     pub swarm: bool,
-    pub node: Node,
+    pub node: NodeKind,
     /// See [`Config::allows_loss`].
     pub allows_loss: bool,
 }
 
 /// The kind of node that is under test.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Node {
+pub enum NodeKind {
     /// Nodes run the production shard code, and clients use the simulator's minimal test protocol.
     Sim,
     /// Nodes run the production shard code, and clients use the Kafka wire protocol.
@@ -30,7 +30,7 @@ pub enum Node {
     Cluster,
 }
 
-impl Node {
+impl NodeKind {
     pub const ALL: [Self; 4] = [Self::Sim, Self::Kafka, Self::Toy, Self::Cluster];
 
     pub fn name(self) -> &'static str {
@@ -43,40 +43,40 @@ impl Node {
     }
 }
 
-impl Job {
+impl RunParams {
     /// Returns the default settings for a seed:
     /// - With an odd seed, each simulator feature is randomly turned on or off (swarm testing).
     /// - Clients use the Kafka protocol if `seed % 4` is 2 or 3, and the simulator's own protocol otherwise.
     pub fn of_seed(seed: u64) -> Self {
-        let node = if (seed / 2).is_multiple_of(2) { Node::Sim } else { Node::Kafka };
+        let node = if (seed / 2).is_multiple_of(2) { NodeKind::Sim } else { NodeKind::Kafka };
         Self { seed, swarm: seed % 2 == 1, node, allows_loss: false }
     }
 
     pub fn config(self) -> Config {
         match self.node {
-            Node::Cluster => {
+            NodeKind::Cluster => {
                 Config { allows_loss: self.allows_loss, ..cluster::config::of_seed(self.seed, self.swarm) }
             }
             _ => Config::of_seed(self.seed, self.swarm),
         }
     }
 
-    pub fn run(self, print: bool) -> Outcome {
+    pub fn run(self, print: bool) -> RunOutcome {
         match self.node {
-            Node::Sim => self.run_with(ShardBuilder, print),
-            Node::Kafka => self.run_with(KafkaBuilder, print),
-            Node::Toy => self.run_with(ToyBuilder::default(), print),
-            Node::Cluster => self.run_with(ClusterBuilder, print),
+            NodeKind::Sim => self.run_with(ShardBuilder, print),
+            NodeKind::Kafka => self.run_with(KafkaBuilder, print),
+            NodeKind::Toy => self.run_with(ToyBuilder::default(), print),
+            NodeKind::Cluster => self.run_with(ClusterBuilder, print),
         }
     }
 
     /// Runs this job's simulation with shards from `builder`, instead of the job's usual shard implementation.
-    pub fn run_with<B: Builder>(self, builder: B, print: bool) -> Outcome {
-        World::new(self.config(), builder, print).run()
+    pub fn run_with<B: SimNodeBuilder>(self, builder: B, print: bool) -> RunOutcome {
+        SimWorld::new(self.config(), builder, print).run()
     }
 }
 
-impl fmt::Display for Job {
+impl fmt::Display for RunParams {
     /// Writes the command that runs the job again.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let swarm = if self.swarm { "on" } else { "off" };

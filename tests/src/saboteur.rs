@@ -10,11 +10,11 @@ use highwater_shards::shard::{Input, Machine, Output};
 use highwater_shards::time::Instant;
 
 use crate::config::Config;
-use crate::world::{Builder, FrontOf, Plan};
+use crate::world::{FrontOf, ShardParams, SimNodeBuilder};
 
 /// A bug that [`Saboteur`] adds to a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Sabotage {
+pub enum ShardSabotage {
     /// The shard is told that a write is done before the disk has done it.
     EarlyWrites,
     /// The shard is told that syncs are done, but they never happen.
@@ -34,7 +34,7 @@ pub enum Sabotage {
     WrongOffsets,
 }
 
-impl Sabotage {
+impl ShardSabotage {
     pub const ALL: [Self; 9] = [
         Self::EarlyWrites,
         Self::NoSyncs,
@@ -52,10 +52,10 @@ impl Sabotage {
 #[derive(Clone, Copy, Debug)]
 pub struct SaboteurBuilder<B> {
     pub inner: B,
-    pub sabotage: Sabotage,
+    pub sabotage: ShardSabotage,
 }
 
-impl<B: Builder> Builder for SaboteurBuilder<B> {
+impl<B: SimNodeBuilder> SimNodeBuilder for SaboteurBuilder<B> {
     type Wire = B::Wire;
     type Machine = Saboteur<B::Machine>;
     type Plane = B::Plane;
@@ -64,7 +64,7 @@ impl<B: Builder> Builder for SaboteurBuilder<B> {
         self.inner.wire(config)
     }
 
-    fn build(&mut self, plan: Plan<'_, FrontOf<B>>) -> Saboteur<B::Machine> {
+    fn build(&mut self, plan: ShardParams<'_, FrontOf<B>>) -> Saboteur<B::Machine> {
         let inner = self.inner.build(plan);
         Saboteur {
             inner,
@@ -79,7 +79,7 @@ impl<B: Builder> Builder for SaboteurBuilder<B> {
 
 pub struct Saboteur<M: Machine> {
     inner: M,
-    sabotage: Sabotage,
+    sabotage: ShardSabotage,
     now: Instant,
     /// Disk operations that the shard was told are done, though the disk has not done them yet.
     told: Vec<OpNo>,
@@ -105,22 +105,22 @@ impl<M: Machine> Saboteur<M> {
         };
         let sabotage = self.sabotage;
         match sabotage {
-            Sabotage::EarlyWrites if is_write => {
+            ShardSabotage::EarlyWrites if is_write => {
                 self.told.push(no);
                 self.inner.handle(self.now, Input::Disk(event));
                 Some(op)
             }
-            Sabotage::NoSyncs if is_write => Some(match op {
+            ShardSabotage::NoSyncs if is_write => Some(match op {
                 DiskOp::Write { op, file, position, parts, .. } => {
                     DiskOp::Write { op, file, position, parts, sync: false }
                 }
                 other => other,
             }),
-            Sabotage::NoSyncs => {
+            ShardSabotage::NoSyncs => {
                 self.inner.handle(self.now, Input::Disk(event));
                 None
             }
-            Sabotage::LostWrites if is_write && self.every(7) => {
+            ShardSabotage::LostWrites if is_write && self.every(7) => {
                 self.inner.handle(self.now, Input::Disk(event));
                 None
             }
@@ -150,13 +150,13 @@ impl<M: Machine> Machine for Saboteur<M> {
                 return;
             }
             Input::Disk(DiskEvent::Read { result: Ok(bytes), .. })
-                if self.sabotage == Sabotage::WrongReads =>
+                if self.sabotage == ShardSabotage::WrongReads =>
             {
                 *bytes = self.spoil(bytes.clone());
             }
-            Input::Control(FromControl::Stop { .. }) if self.sabotage == Sabotage::LostStop => return,
+            Input::Control(FromControl::Stop { .. }) if self.sabotage == ShardSabotage::LostStop => return,
             Input::Mail(ShardMail::Answer { answer: Answer::Appended(Ok(a)), .. })
-                if self.sabotage == Sabotage::WrongOffsets && a.base_offset.0 % 5 == 3 =>
+                if self.sabotage == ShardSabotage::WrongOffsets && a.base_offset.0 % 5 == 3 =>
             {
                 a.base_offset.0 += 1;
             }
@@ -174,9 +174,11 @@ impl<M: Machine> Machine for Saboteur<M> {
                         return Some(Output::Disk(op));
                     }
                 }
-                Output::Send { .. } if self.sabotage == Sabotage::LostSends && self.every(30) => {}
-                Output::Mail { .. } if self.sabotage == Sabotage::LostMail && self.every(30) => {}
-                output @ Output::Mail { .. } if self.sabotage == Sabotage::ReorderedMail && self.every(3) => {
+                Output::Send { .. } if self.sabotage == ShardSabotage::LostSends && self.every(30) => {}
+                Output::Mail { .. } if self.sabotage == ShardSabotage::LostMail && self.every(30) => {}
+                output @ Output::Mail { .. }
+                    if self.sabotage == ShardSabotage::ReorderedMail && self.every(3) =>
+                {
                     self.late.push_back(output);
                 }
                 output => return Some(output),

@@ -4,29 +4,29 @@
 use bytes::{Bytes, BytesMut};
 use highwater_shards::ids::PartitionId;
 
-use crate::records::{self, Recipe, Stamp, Uid};
+use crate::records::{self, BatchSpec, ProducerStamp, Uid};
 
 /// Number of an incarnation of the node, counted from 1.
-pub type Boot = u32;
+pub type BootNumber = u32;
 
 /// Identifies a sequence of batches that must be in the log in the order in which they were made. The batches of
 /// one idempotent producer form such a sequence, and so do those that a plain producer sends over one connection.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Lane(pub u64);
+pub struct OrderingLane(pub u64);
 
 /// One batch that a producer made.
 #[derive(Clone, Debug)]
-pub struct Sent {
+pub struct SentBatch {
     pub partition: PartitionId,
-    pub lane: Lane,
+    pub lane: OrderingLane,
     pub records: u32,
     pub bytes: u32,
     /// Hash of the part of the batch that the node must not change.
     pub hash: u64,
     /// The node's incarnation number when the batch was first sent.
-    pub first_boot: Boot,
+    pub first_boot: BootNumber,
     /// The node's incarnation number when the batch was last sent.
-    pub last_boot: Boot,
+    pub last_boot: BootNumber,
     /// Whether the node told the producer that the batch is not in the log.
     pub refused: bool,
     /// Set if the batch was sent during a freeze: a period in which the partition's high watermark cannot advance. The
@@ -38,41 +38,41 @@ pub struct Sent {
 
 /// All batches of a run, indexed by [`Uid`].
 #[derive(Debug, Default)]
-pub struct Shadow {
-    sent: Vec<Sent>,
+pub struct SentBatches {
+    sent: Vec<SentBatch>,
     /// The date at which the run begins, in ms since the epoch.
     pub date_ms: i64,
 }
 
-/// The parameters of a batch that [`Shadow::make`] makes.
+/// The parameters of a batch that [`SentBatches::make`] makes.
 #[derive(Clone, Copy, Debug)]
-pub struct Wanted {
+pub struct NewBatchParams {
     pub partition: PartitionId,
-    pub lane: Lane,
-    pub boot: Boot,
+    pub lane: OrderingLane,
+    pub boot: BootNumber,
     pub records: u32,
     pub value_len: u32,
-    pub stamp: Option<Stamp>,
+    pub stamp: Option<ProducerStamp>,
     pub frozen: Option<u32>,
 }
 
-impl Wanted {
+impl NewBatchParams {
     /// Returns the parameters of a one-record batch, which is appended to a partition at the end of a run.
     ///
-    /// Pass a unique number as `no`. The batch then gets its own [`Lane`], which exempts it from ordering checks.
+    /// Pass a unique number as `no`. The batch then gets its own [`OrderingLane`], which exempts it from ordering checks.
     pub fn last(partition: PartitionId, no: u64) -> Self {
-        let lane = Lane(u64::from(u32::MAX) << 32 | no);
+        let lane = OrderingLane(u64::from(u32::MAX) << 32 | no);
         Self { partition, lane, boot: 1, records: 1, value_len: 8, stamp: None, frozen: None }
     }
 }
 
-impl Shadow {
+impl SentBatches {
     /// Makes a batch that differs from all others, and remembers it.
-    pub fn make(&mut self, wanted: &Wanted) -> (Uid, Bytes) {
+    pub fn make(&mut self, wanted: &NewBatchParams) -> (Uid, Bytes) {
         let uid = Uid(u32::try_from(self.sent.len()).expect("a run makes fewer than 2^32 batches"));
         let mut bytes =
             BytesMut::with_capacity(100 + wanted.records as usize * (wanted.value_len as usize + 16));
-        let recipe = Recipe {
+        let recipe = BatchSpec {
             uid,
             records: wanted.records,
             value_len: wanted.value_len,
@@ -80,7 +80,7 @@ impl Shadow {
             stamp: wanted.stamp,
         };
         let hash = records::build(&recipe, &mut bytes);
-        self.sent.push(Sent {
+        self.sent.push(SentBatch {
             partition: wanted.partition,
             lane: wanted.lane,
             records: wanted.records,
@@ -95,15 +95,15 @@ impl Shadow {
         (uid, bytes.freeze())
     }
 
-    pub fn get(&self, uid: Uid) -> Option<&Sent> {
+    pub fn get(&self, uid: Uid) -> Option<&SentBatch> {
         self.sent.get(uid.index())
     }
 
-    pub fn of(&self, uid: Uid) -> &Sent {
+    pub fn of(&self, uid: Uid) -> &SentBatch {
         &self.sent[uid.index()]
     }
 
-    pub fn of_mut(&mut self, uid: Uid) -> &mut Sent {
+    pub fn of_mut(&mut self, uid: Uid) -> &mut SentBatch {
         &mut self.sent[uid.index()]
     }
 

@@ -6,17 +6,17 @@ use std::fmt::Write as _;
 
 use bytes::Bytes;
 use highwater_shards::front::Front;
-use highwater_shards::handoff::{Handoff, Mail, Report};
+use highwater_shards::handoff::{Handoff, HandoffReport, Mail};
 use highwater_shards::ids::{NodeId, PartitionId, ShardId};
 use highwater_shards::log::disk::{DiskEvent, DiskOp, FileName, SegmentName};
 use highwater_shards::mail::{Answer, FromControl, Op, ShardMail, ToControl};
-use highwater_shards::marks::Branch;
+use highwater_shards::marks::RareBranch;
 use highwater_shards::shard::{ClientInput, Input, Output, PeerInput};
 use highwater_shards::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
 #[derive(Debug, Default)]
-pub struct Trace {
+pub struct RunTrace {
     hash: u64,
     events: u64,
     print: bool,
@@ -25,7 +25,7 @@ pub struct Trace {
     node: u32,
 }
 
-impl Trace {
+impl RunTrace {
     pub fn new(print: bool) -> Self {
         Self { print, ..Self::default() }
     }
@@ -115,7 +115,7 @@ impl Trace {
     }
 
     /// Prints that a node has reached a mark. The hash stays as it is, so a new mark changes no run's fingerprint.
-    pub fn mark(&self, now: Instant, node: NodeId, mark: Branch) {
+    pub fn mark(&self, now: Instant, node: NodeId, mark: RareBranch) {
         if self.print {
             println!("{:>13.6} ms  ** node {node} reaches the mark {mark:?}", millis(now));
         }
@@ -250,7 +250,7 @@ impl Trace {
                 self.word("request", &[conn.0, token.0]);
                 self.text(&format!("{request:?}"));
             }
-            ToControl::Handoff(Report::Sealed(number, _)) => self.word("sealed", &[*number]),
+            ToControl::Handoff(HandoffReport::Sealed(number, _)) => self.word("sealed", &[*number]),
             ToControl::Handoff(report) => self.text(&format!("{report:?}")),
             ToControl::HandOver(handovers) => self.text(&format!("{handovers:?}")),
             ToControl::AlterIsr { changes } => self.text(&format!("alter {changes:?}")),

@@ -6,20 +6,20 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use highwater_shards::time::Instant;
 
-use crate::records::{Stamp, Uid};
-use crate::shadow::{Lane, Shadow, Wanted};
+use crate::records::{ProducerStamp, Uid};
+use crate::shadow::{NewBatchParams, OrderingLane, SentBatches};
 
 /// Maximum number of unacknowledged batches per producer and partition. A broker remembers only this many batches
 /// for duplicate detection.
 pub const OPEN_MAX: usize = 5;
 
 #[derive(Debug)]
-pub struct Track {
-    lane: Lane,
+pub struct SequenceTracker {
+    lane: OrderingLane,
     sequence: u32,
     /// Number of batches made so far.
     made: usize,
-    unacked: VecDeque<Unacked>,
+    unacked: VecDeque<UnackedBatch>,
     /// Whether the broker has acknowledged any batch of this producer on this partition.
     ///
     /// While false, only one batch may be unacknowledged. The broker accepts any sequence number from a new producer,
@@ -33,7 +33,7 @@ pub struct Track {
 }
 
 #[derive(Debug)]
-struct Unacked {
+struct UnackedBatch {
     /// Number of batches that the producer made before this one.
     index: usize,
     uid: Uid,
@@ -41,8 +41,8 @@ struct Unacked {
     in_flight: bool,
 }
 
-impl Track {
-    pub fn new(lane: Lane) -> Self {
+impl SequenceTracker {
+    pub fn new(lane: OrderingLane) -> Self {
         Self {
             lane,
             sequence: 0,
@@ -54,7 +54,7 @@ impl Track {
         }
     }
 
-    pub fn lane(&self) -> Lane {
+    pub fn lane(&self) -> OrderingLane {
         self.lane
     }
 
@@ -82,8 +82,8 @@ impl Track {
     pub fn make(
         &mut self,
         (producer, epoch): (u64, u16),
-        mut wanted: Wanted,
-        shadow: &mut Shadow,
+        mut wanted: NewBatchParams,
+        shadow: &mut SentBatches,
     ) -> Option<(Uid, Bytes)> {
         let open_max = if self.known { OPEN_MAX } else { 1 };
         // The node remembers only the last few batches. The oldest open one
@@ -92,12 +92,12 @@ impl Track {
         if self.stalled || span >= open_max {
             return None;
         }
-        wanted.stamp = Some(Stamp { producer, epoch, sequence: self.sequence });
+        wanted.stamp = Some(ProducerStamp { producer, epoch, sequence: self.sequence });
         self.sequence += wanted.records;
         let (uid, records) = shadow.make(&wanted);
         let index = self.made;
         self.made += 1;
-        self.unacked.push_back(Unacked { index, uid, records: records.clone(), in_flight: true });
+        self.unacked.push_back(UnackedBatch { index, uid, records: records.clone(), in_flight: true });
         Some((uid, records))
     }
 

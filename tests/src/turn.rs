@@ -13,7 +13,7 @@ use crate::disk::SimDisk;
 use crate::rng::Rng;
 
 /// An input that waits for the next turn of the shard's loop.
-pub enum Item<F: Front> {
+pub enum TurnInput<F: Front> {
     Input(Input<F>),
     /// The completion of a disk operation whose simulated latency has elapsed.
     ///
@@ -29,7 +29,7 @@ pub enum Item<F: Front> {
 pub fn take<M: Machine>(
     machine: &mut M,
     disk: &mut SimDisk,
-    inbox: &mut VecDeque<Item<M::Front>>,
+    inbox: &mut VecDeque<TurnInput<M::Front>>,
     clock: Instant,
     rng: &mut Rng,
     mut see: impl FnMut(&Input<M::Front>),
@@ -42,8 +42,8 @@ pub fn take<M: Machine>(
     }
     for item in inbox.drain(..batch) {
         let input = match item {
-            Item::Input(input) => input,
-            Item::Disk(op) => Input::Disk(disk.complete(op)),
+            TurnInput::Input(input) => input,
+            TurnInput::Disk(op) => Input::Disk(disk.complete(op)),
         };
         see(&input);
         machine.handle(clock, input);

@@ -1,6 +1,6 @@
 //! The client protocol as the simulator sees it: calls and their answers, independent of how they are encoded.
 //!
-//! Another protocol needs only another [`Wire`]; the workload and the checkers stay the same.
+//! Another protocol needs only another [`WireProtocol`]; the workload and the checkers stay the same.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -15,7 +15,7 @@ use highwater_shards::mail::{Acks, Assignment, Locate, PartitionError};
 
 /// A request of a client.
 #[derive(Clone, Debug)]
-pub enum Call {
+pub enum WireCall {
     Append {
         partition: PartitionId,
         acks: Acks,
@@ -43,7 +43,7 @@ pub struct ReadCall {
     pub from_follower: bool,
 }
 
-impl Call {
+impl WireCall {
     /// Whether the node answers this call. It does not answer appends with `Acks::None`.
     pub fn is_answered(&self) -> bool {
         !matches!(self, Self::Append { acks: Acks::None, .. })
@@ -69,24 +69,24 @@ impl Call {
 
 /// A decoded response. It belongs to the oldest unanswered request on its connection.
 #[derive(Clone, Debug)]
-pub struct Heard {
+pub struct WireResponse {
     /// Correlation id that the client gave the call.
     pub correlation: u32,
     /// Revision of the metadata that the node used for the answer, if the protocol shows it.
     pub revision: Option<Revision>,
-    pub said: Said,
+    pub said: WireAnswer,
 }
 
 #[derive(Clone, Debug)]
-pub enum Said {
+pub enum WireAnswer {
     Appended(Result<Offset, PartitionError>),
-    Read(Result<ReadSaid, PartitionError>),
+    Read(Result<WireReadAnswer, PartitionError>),
     Located(Result<Option<Offset>, PartitionError>),
     Producer(ProducerId, ProducerEpoch),
 }
 
 #[derive(Clone, Debug)]
-pub struct ReadSaid {
+pub struct WireReadAnswer {
     pub high_watermark: Offset,
     pub log_start: Offset,
     /// Whole record batches, one after the other.
@@ -95,7 +95,7 @@ pub struct ReadSaid {
 
 /// The metadata that the scripted control core has committed.
 #[derive(Clone, Debug, Default)]
-pub struct Metadata {
+pub struct ScriptedMetadata {
     pub revision: Revision,
     pub partitions: BTreeMap<PartitionId, (ShardId, Assignment)>,
     /// All of it, in a cluster.
@@ -104,12 +104,12 @@ pub struct Metadata {
 
 /// Both sides of a client protocol. The server side is a [`Front`], which runs in each shard.
 /// The client side encodes requests and decodes responses.
-pub trait Wire: 'static {
+pub trait WireProtocol: 'static {
     type Front: Front;
 
     fn front(&self) -> Self::Front;
 
-    fn view(&self, metadata: &Arc<Metadata>) -> <Self::Front as Front>::View;
+    fn view(&self, metadata: &Arc<ScriptedMetadata>) -> <Self::Front as Front>::View;
 
     /// Builds the control core's reply to a request that a shard made on behalf of a client connection.
     ///
@@ -121,8 +121,8 @@ pub trait Wire: 'static {
     ) -> <Self::Front as Front>::Reply;
 
     /// Encodes a call as one frame, without the length prefix.
-    fn encode(&self, call: &Call, correlation: u32) -> Bytes;
+    fn encode(&self, call: &WireCall, correlation: u32) -> Bytes;
 
     /// Decodes the answer to `call` from one frame, without the length prefix.
-    fn decode(&self, call: &Call, frame: Bytes) -> Result<Heard, String>;
+    fn decode(&self, call: &WireCall, frame: Bytes) -> Result<WireResponse, String>;
 }

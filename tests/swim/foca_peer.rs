@@ -15,18 +15,18 @@ use highwater_shards::time::Instant;
 use highwater_sim::rng::Rng;
 use serde::{Deserialize, Serialize};
 
-use crate::peer::{Did, Peer, suspicion_time};
-use crate::world::{Said, Setup, addr, node_of};
+use crate::peer::{SwimPeer, SwimPeerOutput, suspicion_time};
+use crate::world::{ReportedState, SwimSetup, addr, node_of};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-struct Id {
+struct FocaId {
     node: u16,
     /// The incarnation of the member. Of two identities with the same address, the one with
     /// the higher incarnation wins.
     life: u32,
 }
 
-impl Identity for Id {
+impl Identity for FocaId {
     type Addr = u16;
 
     fn renew(&self) -> Option<Self> {
@@ -42,9 +42,9 @@ impl Identity for Id {
     }
 }
 
-struct Entropy(Rng);
+struct FocaRng(Rng);
 
-impl rand::TryRng for Entropy {
+impl rand::TryRng for FocaRng {
     type Error = Infallible;
 
     fn try_next_u32(&mut self) -> Result<u32, Infallible> {
@@ -66,59 +66,59 @@ impl rand::TryRng for Entropy {
 /// Collects the outputs of one foca instance: datagrams, timers and membership changes. The foca library delivers these
 /// outputs through its `Runtime` callback trait.
 #[derive(Default)]
-struct Heard {
+struct FocaOutputs {
     now: Instant,
     /// True while the foca library handles an expired suspicion timer. Distinguishes the deaths that this member
     /// declares from the deaths that it learns of through gossip.
     by_us: bool,
     sent: (u64, u64),
-    did: VecDeque<Did>,
-    timers: BTreeMap<(Instant, u64), Timer<Id>>,
+    did: VecDeque<SwimPeerOutput>,
+    timers: BTreeMap<(Instant, u64), Timer<FocaId>>,
     count: u64,
 }
 
-impl Runtime<Id> for &mut Heard {
-    fn notify(&mut self, notification: Notification<'_, Id>) {
+impl Runtime<FocaId> for &mut FocaOutputs {
+    fn notify(&mut self, notification: Notification<'_, FocaId>) {
         let (id, what) = match notification {
-            Notification::MemberUp(id) => (id, Said::Joined),
-            Notification::MemberDown(id) => (id, Said::Died { by_us: self.by_us }),
+            Notification::MemberUp(id) => (id, ReportedState::Joined),
+            Notification::MemberDown(id) => (id, ReportedState::Died { by_us: self.by_us }),
             _ => return,
         };
-        self.did.push_back(Did::Said { of: usize::from(id.node), what });
+        self.did.push_back(SwimPeerOutput::Said { of: usize::from(id.node), what });
     }
 
-    fn send_to(&mut self, to: Id, bytes: &[u8]) {
+    fn send_to(&mut self, to: FocaId, bytes: &[u8]) {
         self.sent = (self.sent.0 + 1, self.sent.1 + bytes.len() as u64);
-        self.did.push_back(Did::Send { to: addr(usize::from(to.node)), bytes: bytes.to_vec() });
+        self.did.push_back(SwimPeerOutput::Send { to: addr(usize::from(to.node)), bytes: bytes.to_vec() });
     }
 
-    fn submit_after(&mut self, timer: Timer<Id>, after: Duration) {
+    fn submit_after(&mut self, timer: Timer<FocaId>, after: Duration) {
         self.count += 1;
         self.timers.insert((self.now + after, self.count), timer);
     }
 }
 
-pub struct Theirs {
-    foca: Foca<Id, PostcardCodec, Entropy, NoCustomBroadcast>,
-    heard: Heard,
-    seeds: Vec<Id>,
+pub struct FocaPeer {
+    foca: Foca<FocaId, PostcardCodec, FocaRng, NoCustomBroadcast>,
+    heard: FocaOutputs,
+    seeds: Vec<FocaId>,
 }
 
-impl Peer for Theirs {
-    fn new(setup: &Setup, node: usize, life: u32, now: Instant) -> Self {
+impl SwimPeer for FocaPeer {
+    fn new(setup: &SwimSetup, node: usize, life: u32, now: Instant) -> Self {
         let members = u32::try_from(setup.members).ok().and_then(NonZeroU32::new).expect("a few members");
         let mut config = Config::new_lan(members);
         config.suspect_to_down_after = suspicion_time(setup);
-        let id = Id { node: u16::try_from(node).expect("few members"), life: life << 16 };
-        let entropy = Entropy(Rng::new(setup.seed, "foca member", node as u64 + (u64::from(life) << 32)));
+        let id = FocaId { node: u16::try_from(node).expect("few members"), life: life << 16 };
+        let entropy = FocaRng(Rng::new(setup.seed, "foca member", node as u64 + (u64::from(life) << 32)));
         let foca = Foca::new(id, config, entropy, PostcardCodec);
-        Self { foca, heard: Heard { now, ..Heard::default() }, seeds: Vec::new() }
+        Self { foca, heard: FocaOutputs { now, ..FocaOutputs::default() }, seeds: Vec::new() }
     }
 
     fn join(&mut self, now: Instant, seeds: Vec<SocketAddr>) {
         self.heard.now = now;
         let of =
-            |seed: &SocketAddr| Id { node: u16::try_from(node_of(*seed)).expect("few members"), life: 0 };
+            |seed: &SocketAddr| FocaId { node: u16::try_from(node_of(*seed)).expect("few members"), life: 0 };
         self.seeds = seeds.iter().map(of).collect();
         for seed in &self.seeds {
             let _ = self.foca.announce(*seed, &mut self.heard);
@@ -128,7 +128,7 @@ impl Peer for Theirs {
     fn leave(&mut self, now: Instant) {
         self.heard.now = now;
         let _ = self.foca.leave_cluster(&mut self.heard);
-        self.heard.did.push_back(Did::Gone);
+        self.heard.did.push_back(SwimPeerOutput::Gone);
     }
 
     fn datagram(&mut self, now: Instant, _: SocketAddr, bytes: &[u8]) {
@@ -146,7 +146,7 @@ impl Peer for Theirs {
         }
     }
 
-    fn poll(&mut self) -> Option<Did> {
+    fn poll(&mut self) -> Option<SwimPeerOutput> {
         self.heard.did.pop_front()
     }
 

@@ -45,8 +45,8 @@ use std::time::Duration;
 
 use highwater::swim::{Extensions, Keyring, forge};
 
-use crate::foca_peer::Theirs;
-use crate::peer::{Ours, Peer};
+use crate::foca_peer::FocaPeer;
+use crate::peer::{HighwaterPeer, SwimPeer};
 use crate::runs::{ANOMALOUS, LENGTHS_MS, PAPER_MEMBERS, PAUSES_MS, paper};
 use crate::stats::permille;
 
@@ -74,7 +74,7 @@ Measures the membership protocol in virtual time.
   ARM is swim, probe, suspicion, buddy, lifeguard, unfair, alone, deaf, all (default) or foca, the crate of that name
 ";
 
-struct Args {
+struct SwimArgs {
     command: String,
     seeds: Option<u64>,
     /// The number of the first seed.
@@ -95,12 +95,12 @@ struct Args {
     short: bool,
 }
 
-fn parse() -> Result<Args, String> {
+fn parse() -> Result<SwimArgs, String> {
     let mut words = std::env::args().skip(1);
     let command = words.next().ok_or("a command is missing")?;
     let jobs = std::thread::available_parallelism().map_or(1, usize::from);
     let arm = Extensions::ALL;
-    let mut args = Args {
+    let mut args = SwimArgs {
         command,
         seeds: None,
         first: 0,
@@ -138,11 +138,11 @@ fn parse() -> Result<Args, String> {
     Ok(args)
 }
 
-impl Args {
+impl SwimArgs {
     /// Returns the settings for one run. `seed` is an offset, which is added to the value of `--first`.
-    fn setup(&self, seed: u64, members: usize, alpha: u32) -> world::Setup {
+    fn setup(&self, seed: u64, members: usize, alpha: u32) -> world::SwimSetup {
         let setup = paper(self.first + seed, members, alpha, self.arm);
-        world::Setup { stands_still: self.still, ..setup }
+        world::SwimSetup { stands_still: self.still, ..setup }
     }
 }
 
@@ -174,8 +174,8 @@ fn main() -> ExitCode {
         "trace" => trace(&args),
         "cost" => cost(&args),
         "paper" => return paper_table(&args),
-        _ if args.foca => run::<Theirs>(&args),
-        _ => run::<Ours>(&args),
+        _ if args.foca => run::<FocaPeer>(&args),
+        _ => run::<HighwaterPeer>(&args),
     };
     if known.is_none() {
         eprintln!("{} is no command\n\n{USAGE}", args.command);
@@ -185,7 +185,7 @@ fn main() -> ExitCode {
 }
 
 /// Runs a command. Returns `None` if there is no such command.
-fn run<P: Peer>(args: &Args) -> Option<()> {
+fn run<P: SwimPeer>(args: &SwimArgs) -> Option<()> {
     match args.command.as_str() {
         "crash" => crash::<P>(args),
         "grid" => grid::<P>(args),
@@ -201,7 +201,7 @@ fn run<P: Peer>(args: &Args) -> Option<()> {
     Some(())
 }
 
-fn crash<P: Peer>(args: &Args) {
+fn crash<P: SwimPeer>(args: &SwimArgs) {
     let (alpha, members) = (args.alpha.unwrap_or(3), args.members.unwrap_or(PAPER_MEMBERS));
     let each = args.seeds.unwrap_or(5);
     let (mut first, mut full, mut wrong, mut crashed) = (Vec::new(), Vec::new(), 0, 0);
@@ -229,7 +229,7 @@ fn crash<P: Peer>(args: &Args) {
     }
 }
 
-fn grid<P: Peer>(args: &Args) {
+fn grid<P: SwimPeer>(args: &SwimArgs) {
     let (alpha, members) = (args.alpha.unwrap_or(3), args.members.unwrap_or(PAPER_MEMBERS));
     let each = args.seeds.unwrap_or(1);
     let mut cells = Vec::new();
@@ -263,7 +263,7 @@ fn grid<P: Peer>(args: &Args) {
     );
 }
 
-fn starve<P: Peer>(args: &Args) {
+fn starve<P: SwimPeer>(args: &SwimArgs) {
     let alpha = args.alpha.unwrap_or(4);
     let each = args.seeds.unwrap_or(50);
     let losses = args.loss.map_or(vec![0, 10, 20, 30, 40, 50], |loss| vec![loss]);
@@ -286,11 +286,11 @@ fn starve<P: Peer>(args: &Args) {
     }
 }
 
-fn runs_setup(setup: world::Setup, loss_permille: u32) -> world::Setup {
-    world::Setup { loss_permille, ..setup }
+fn runs_setup(setup: world::SwimSetup, loss_permille: u32) -> world::SwimSetup {
+    world::SwimSetup { loss_permille, ..setup }
 }
 
-fn quiet<P: Peer>(args: &Args) {
+fn quiet<P: SwimPeer>(args: &SwimArgs) {
     let (members, each) = (args.members.unwrap_or(PAPER_MEMBERS), args.seeds.unwrap_or(1000));
     let (alpha, loss) = (args.alpha.unwrap_or(3), args.loss.unwrap_or(50));
     let runs = stats::seeds(each, args.jobs, |seed| {
@@ -302,7 +302,7 @@ fn quiet<P: Peer>(args: &Args) {
     );
 }
 
-fn joins<P: Peer>(args: &Args) {
+fn joins<P: SwimPeer>(args: &SwimArgs) {
     let (members, each) = (args.members.unwrap_or(1000), args.seeds.unwrap_or(3));
     let most = Duration::from_secs(60);
     let runs = stats::seeds(each, args.jobs, |seed| runs::joins::<P>(args.setup(seed, members, 3), most));
@@ -317,7 +317,7 @@ fn joins<P: Peer>(args: &Args) {
     );
 }
 
-fn idle<P: Peer>(args: &Args) {
+fn idle<P: SwimPeer>(args: &SwimArgs) {
     let (members, each) = (args.members.unwrap_or(PAPER_MEMBERS), args.seeds.unwrap_or(3));
     let runs = stats::seeds(each, args.jobs, |seed| runs::idle::<P>(args.setup(seed, members, 3)));
     for (seed, (bytes, datagrams)) in runs.into_iter().enumerate() {
@@ -327,7 +327,7 @@ fn idle<P: Peer>(args: &Args) {
     }
 }
 
-fn split<P: Peer>(args: &Args) {
+fn split<P: SwimPeer>(args: &SwimArgs) {
     let (members, each) = (args.members.unwrap_or(PAPER_MEMBERS), args.seeds.unwrap_or(5));
     let runs = stats::seeds(each, args.jobs, |seed| runs::split::<P>(args.setup(seed, members, 3)));
     let mut times: Vec<Duration> = runs.into_iter().flatten().collect();
@@ -339,7 +339,7 @@ fn split<P: Peer>(args: &Args) {
     );
 }
 
-fn leave<P: Peer>(args: &Args) {
+fn leave<P: SwimPeer>(args: &SwimArgs) {
     let each = args.seeds.unwrap_or(1000);
     let loss = args.loss.unwrap_or(0);
     let runs = stats::seeds(each, args.jobs, |seed| {
@@ -352,7 +352,7 @@ fn leave<P: Peer>(args: &Args) {
     );
 }
 
-fn restart<P: Peer>(args: &Args) {
+fn restart<P: SwimPeer>(args: &SwimArgs) {
     let (members, each) = (args.members.unwrap_or(1000), args.seeds.unwrap_or(1));
     let runs = stats::seeds(each, args.jobs, |seed| runs::restart_all::<P>(args.setup(seed, members, 3)));
     for (seed, (dead, lacking)) in runs.into_iter().enumerate() {
@@ -363,10 +363,10 @@ fn restart<P: Peer>(args: &Args) {
     }
 }
 
-fn trace(args: &Args) -> Option<()> {
+fn trace(args: &SwimArgs) -> Option<()> {
     let each = args.seeds.unwrap_or(5);
     let members = args.members.unwrap_or(PAPER_MEMBERS);
-    let run = |seed| runs::crash::<Ours>(args.setup(seed, members, 3), 4).trace;
+    let run = |seed| runs::crash::<HighwaterPeer>(args.setup(seed, members, 3), 4).trace;
     let runs = stats::seeds(each, args.jobs, |seed| (run(seed), run(seed)));
     let same = runs.iter().filter(|(a, b)| a == b).count();
     println!(
@@ -379,9 +379,10 @@ fn trace(args: &Args) -> Option<()> {
 /// Measures the time that a member needs to authenticate a ping, handle it and sign the reply.
 ///
 /// Reports the time both with and without the two MAC computations.
-fn cost(args: &Args) -> Option<()> {
+fn cost(args: &SwimArgs) -> Option<()> {
     let members = args.members.unwrap_or(1000);
-    let mut world = world::World::<Ours>::joined(args.setup(args.seeds.unwrap_or(0), members, 3));
+    let mut world =
+        world::SwimWorld::<HighwaterPeer>::joined(args.setup(args.seeds.unwrap_or(0), members, 3));
     world.run(Duration::from_secs(120));
     let keys = Keyring::new(peer::CLUSTER, 1, &peer::SECRET).expect("a good secret");
     let (mut times, mut macs, mut rest) = (Vec::new(), Vec::new(), Vec::new());
@@ -423,7 +424,7 @@ fn cost(args: &Args) -> Option<()> {
 /// These cases are severe, so a few runs are enough to tell the protocol variants apart.
 const SHORT: [(usize, u64, u64); 3] = [(16, 8192, 64), (24, 2048, 16), (32, 32768, 1024)];
 
-fn paper_table(args: &Args) -> ExitCode {
+fn paper_table(args: &SwimArgs) -> ExitCode {
     let (alpha, members) = (args.alpha.unwrap_or(5), args.members.unwrap_or(PAPER_MEMBERS));
     let each = args.seeds.unwrap_or(1);
     let mut cells = Vec::new();
@@ -442,13 +443,13 @@ fn paper_table(args: &Args) -> ExitCode {
             let (length, pause) = (Duration::from_millis(length), Duration::from_millis(pause));
             let extensions = arm.extensions.unwrap_or(Extensions::SWIM);
             let setup = args.setup(run / cells.len() as u64, members, alpha);
-            let setup = world::Setup { extensions, stands_still: arm.stands_still, ..setup };
+            let setup = world::SwimSetup { extensions, stands_still: arm.stands_still, ..setup };
             match arm.extensions {
-                Some(_) => runs::interval::<Ours>(setup, count, length, pause),
-                None => runs::interval::<Theirs>(setup, count, length, pause),
+                Some(_) => runs::interval::<HighwaterPeer>(setup, count, length, pause),
+                None => runs::interval::<FocaPeer>(setup, count, length, pause),
             }
         });
-        rows.push((arm, paper::Sums::of(&runs)));
+        rows.push((arm, paper::VariantTotals::of(&runs)));
     }
     println!("interval runs: alpha {alpha}, {members} members, {} cells x {each} seeds", cells.len());
     print!("{}", paper::text(&rows));

@@ -13,7 +13,7 @@ use highwater::swim::Extensions;
 
 use crate::runs::IntervalRun;
 
-pub struct Arm {
+pub struct ProtocolVariant {
     pub name: &'static str,
     /// The SWIM extensions that this protocol variant enables. `None` selects the third-party foca crate as a baseline,
     /// instead of our implementation.
@@ -29,10 +29,14 @@ pub struct Arm {
 }
 
 /// Returns the protocol variants to compare. The variants from the Lifeguard paper come first, in the paper's order.
-pub fn arms() -> [Arm; 10] {
+pub fn arms() -> [ProtocolVariant; 10] {
     let swim = Extensions::SWIM;
-    let arm =
-        |name, extensions, paper| Arm { name, extensions: Some(extensions), stands_still: false, paper };
+    let arm = |name, extensions, paper| ProtocolVariant {
+        name,
+        extensions: Some(extensions),
+        stands_still: false,
+        paper,
+    };
     [
         arm("SWIM", swim, Some([100.0; 4])),
         // The paper gives messages and bytes only for Lifeguard as a whole.
@@ -45,16 +49,16 @@ pub fn arms() -> [Arm; 10] {
         arm("Buddy", Extensions { buddy: true, ..swim }, Some([94.1, 44.6, f64::NAN, f64::NAN])),
         arm("Lifeguard", Extensions::LIFEGUARD, Some([1.53, 1.89, 110.6, 98.0])),
         arm("Highwater", Extensions::ALL, None),
-        Arm { name: "foca 2.0", extensions: None, stands_still: false, paper: None },
-        Arm { stands_still: true, ..arm("Lifeguard, still", Extensions::LIFEGUARD, None) },
-        Arm { stands_still: true, ..arm("Highwater, still", Extensions::ALL, None) },
-        Arm { name: "foca 2.0, still", extensions: None, stands_still: true, paper: None },
+        ProtocolVariant { name: "foca 2.0", extensions: None, stands_still: false, paper: None },
+        ProtocolVariant { stands_still: true, ..arm("Lifeguard, still", Extensions::LIFEGUARD, None) },
+        ProtocolVariant { stands_still: true, ..arm("Highwater, still", Extensions::ALL, None) },
+        ProtocolVariant { name: "foca 2.0, still", extensions: None, stands_still: true, paper: None },
     ]
 }
 
 /// The results of one protocol variant, summed over all its runs.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Sums {
+pub struct VariantTotals {
     pub runs: u64,
     pub at_origin: u64,
     pub any: u64,
@@ -63,7 +67,7 @@ pub struct Sums {
     pub bytes: u64,
 }
 
-impl Sums {
+impl VariantTotals {
     pub fn of(runs: &[IntervalRun]) -> Self {
         let mut sums = Self { runs: runs.len() as u64, ..Self::default() };
         for run in runs {
@@ -91,7 +95,7 @@ impl Sums {
 ///
 /// A row shows the false-positive counts, then false positives and traffic as percentages of plain SWIM's results. The
 /// percentages from the Lifeguard paper follow in parentheses.
-pub fn text(rows: &[(Arm, Sums)]) -> String {
+pub fn text(rows: &[(ProtocolVariant, VariantTotals)]) -> String {
     let swim = rows[0].1;
     let mut out = String::new();
     let _ = writeln!(
@@ -129,7 +133,7 @@ pub fn text(rows: &[(Arm, Sums)]) -> String {
     out
 }
 
-pub fn csv(rows: &[(Arm, Sums)]) -> String {
+pub fn csv(rows: &[(ProtocolVariant, VariantTotals)]) -> String {
     let swim = rows[0].1;
     let mut out = String::from(
         "arm,runs,at_origin,false_deaths,at_healthy,datagrams,bytes,percent_of_swim,percent_at_healthy,percent_messages,\
@@ -165,7 +169,7 @@ const DECADE: f64 = 90.0;
 /// Draws an SVG bar chart of each protocol variant's false positives, as a percentage of plain SWIM's count.
 ///
 /// The axis is logarithmic. Measured values are blue, and the values from the Lifeguard paper are grey.
-pub fn svg(rows: &[(Arm, Sums)]) -> String {
+pub fn svg(rows: &[(ProtocolVariant, VariantTotals)]) -> String {
     let swim = rows[0].1;
     // The axis goes from `LEAST_PERCENT` to a thousand percent.
     let width = |percent: f64| (percent.max(LEAST_PERCENT) / LEAST_PERCENT).log10() * DECADE;
@@ -223,7 +227,7 @@ pub fn svg(rows: &[(Arm, Sums)]) -> String {
 ///
 /// # Errors
 /// Names the variant that breaks the ranking. Also fails if plain SWIM has no false deaths.
-pub fn order(rows: &[(Arm, Sums)]) -> Result<(), String> {
+pub fn order(rows: &[(ProtocolVariant, VariantTotals)]) -> Result<(), String> {
     let deaths = |name: &str| {
         let row = rows.iter().find(|(arm, _)| arm.name == name);
         row.map(|(_, sums)| sums.any).expect("the arm is one of those that ran")
@@ -253,8 +257,14 @@ pub fn order(rows: &[(Arm, Sums)]) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    fn rows(any: [u64; 10]) -> Vec<(Arm, Sums)> {
-        let sums = any.map(|any| Sums { any, at_healthy: any, datagrams: 10, bytes: 10, ..Sums::default() });
+    fn rows(any: [u64; 10]) -> Vec<(ProtocolVariant, VariantTotals)> {
+        let sums = any.map(|any| VariantTotals {
+            any,
+            at_healthy: any,
+            datagrams: 10,
+            bytes: 10,
+            ..VariantTotals::default()
+        });
         arms().into_iter().zip(sums).collect()
     }
 

@@ -1,4 +1,4 @@
-//! The `Peer` trait for a simulated cluster member, and its implementation for Highwater's SWIM code.
+//! The `SwimPeer` trait for a simulated cluster member, and its implementation for Highwater's SWIM code.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -7,24 +7,24 @@ use highwater::swim::{Entropy, Event, Input, Keyring, Membership, Output, Status
 use highwater_shards::time::Instant;
 use highwater_sim::rng::Rng;
 
-use crate::world::{Said, Setup, addr};
+use crate::world::{ReportedState, SwimSetup, addr};
 
 /// An output of a simulated cluster member: a datagram to send, or a membership event.
-pub enum Did {
+pub enum SwimPeerOutput {
     Send {
         to: SocketAddr,
         bytes: Vec<u8>,
     },
     Said {
         of: usize,
-        what: Said,
+        what: ReportedState,
     },
     /// The member has left.
     Gone,
 }
 
-pub trait Peer: Sized {
-    fn new(setup: &Setup, node: usize, life: u32, now: Instant) -> Self;
+pub trait SwimPeer: Sized {
+    fn new(setup: &SwimSetup, node: usize, life: u32, now: Instant) -> Self;
 
     fn join(&mut self, now: Instant, seeds: Vec<SocketAddr>);
 
@@ -35,7 +35,7 @@ pub trait Peer: Sized {
     fn timeout(&mut self, now: Instant);
 
     /// Returns the member's next output. After any call that changes the member, call `poll` until it returns `None`.
-    fn poll(&mut self) -> Option<Did>;
+    fn poll(&mut self) -> Option<SwimPeerOutput>;
 
     fn poll_timeout(&self) -> Option<Instant>;
 
@@ -56,7 +56,7 @@ pub const CLUSTER: &str = "experiment";
 /// The shared secret with which all members authenticate their datagrams.
 pub const SECRET: [u8; 32] = [7; 32];
 
-pub struct Ours {
+pub struct HighwaterPeer {
     pub member: Membership,
 }
 
@@ -68,8 +68,8 @@ fn of_name(name: &str) -> usize {
     name.strip_prefix("node-").and_then(|n| n.parse().ok()).expect("names are made here")
 }
 
-impl Peer for Ours {
-    fn new(setup: &Setup, node: usize, life: u32, now: Instant) -> Self {
+impl SwimPeer for HighwaterPeer {
+    fn new(setup: &SwimSetup, node: usize, life: u32, now: Instant) -> Self {
         let mut config = SwimConfig::new(&name(node), addr(node));
         if setup.paper_times {
             config = config.with_paper_times();
@@ -101,16 +101,18 @@ impl Peer for Ours {
         self.member.handle(now, Input::Timeout);
     }
 
-    fn poll(&mut self) -> Option<Did> {
+    fn poll(&mut self) -> Option<SwimPeerOutput> {
         loop {
             let said = match self.member.poll_output()? {
-                Output::Send { to, bytes } => return Some(Did::Send { to, bytes: bytes.to_vec() }),
-                Output::Gone => return Some(Did::Gone),
+                Output::Send { to, bytes } => {
+                    return Some(SwimPeerOutput::Send { to, bytes: bytes.to_vec() });
+                }
+                Output::Gone => return Some(SwimPeerOutput::Gone),
                 Output::Event(event) => said(&event),
                 _ => None,
             };
             if let Some((of, what)) = said {
-                return Some(Did::Said { of, what });
+                return Some(SwimPeerOutput::Said { of, what });
             }
         }
     }
@@ -138,18 +140,18 @@ impl Peer for Ours {
     }
 }
 
-fn said(event: &Event) -> Option<(usize, Said)> {
+fn said(event: &Event) -> Option<(usize, ReportedState)> {
     Some(match event {
-        Event::Joined { name, .. } => (of_name(name), Said::Joined),
-        Event::Suspected { name, .. } => (of_name(name), Said::Suspected),
-        Event::Alive { name, .. } => (of_name(name), Said::Alive),
-        Event::Left { name, .. } => (of_name(name), Said::Left),
-        Event::Died { name, by_us, .. } => (of_name(name), Said::Died { by_us: *by_us }),
+        Event::Joined { name, .. } => (of_name(name), ReportedState::Joined),
+        Event::Suspected { name, .. } => (of_name(name), ReportedState::Suspected),
+        Event::Alive { name, .. } => (of_name(name), ReportedState::Alive),
+        Event::Left { name, .. } => (of_name(name), ReportedState::Left),
+        Event::Died { name, by_us, .. } => (of_name(name), ReportedState::Died { by_us: *by_us }),
         _ => return None,
     })
 }
 
 /// Returns the suspicion time of plain SWIM: `alpha * log10(members)` probe intervals of one second.
-pub fn suspicion_time(setup: &Setup) -> Duration {
+pub fn suspicion_time(setup: &SwimSetup) -> Duration {
     Duration::from_secs_f64(f64::from(setup.alpha) * (setup.members as f64).log10().max(1.0))
 }

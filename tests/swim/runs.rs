@@ -7,8 +7,8 @@ use highwater::swim::Extensions;
 use highwater_shards::time::Instant;
 use highwater_sim::rng::Rng;
 
-use crate::peer::Peer;
-use crate::world::{Said, Setup, World};
+use crate::peer::SwimPeer;
+use crate::world::{ReportedState, SwimSetup, SwimWorld};
 
 /// Cluster size in the experiments of the Lifeguard paper, which extends SWIM.
 pub const PAPER_MEMBERS: usize = 128;
@@ -19,8 +19,8 @@ pub const LENGTHS_MS: [u64; 5] = [128, 512, 2048, 8192, 32768];
 /// Gaps between consecutive socket stalls, in milliseconds.
 pub const PAUSES_MS: [u64; 8] = [1, 4, 16, 64, 256, 1024, 4096, 16384];
 
-pub fn paper(seed: u64, members: usize, alpha: u32, extensions: Extensions) -> Setup {
-    Setup { seed, members, alpha, extensions, loss_permille: 0, paper_times: true, stands_still: false }
+pub fn paper(seed: u64, members: usize, alpha: u32, extensions: Extensions) -> SwimSetup {
+    SwimSetup { seed, members, alpha, extensions, loss_permille: 0, paper_times: true, stands_still: false }
 }
 
 /// The results of one crash experiment: the detection times, and the number of false positives.
@@ -36,9 +36,9 @@ pub struct Detection {
 }
 
 /// Crashes `crashed` members at the same time, and lets the others run for two minutes.
-pub fn crash<P: Peer>(setup: Setup, crashed: usize) -> Detection {
+pub fn crash<P: SwimPeer>(setup: SwimSetup, crashed: usize) -> Detection {
     let mut draw = Rng::new(setup.seed, "swim crash", crashed as u64);
-    let mut world = World::<P>::joined(setup);
+    let mut world = SwimWorld::<P>::joined(setup);
     let mut dead: Vec<usize> = Vec::new();
     while dead.len() < crashed {
         let node = 1 + draw.index(world.len() - 1);
@@ -54,7 +54,8 @@ pub fn crash<P: Peer>(setup: Setup, crashed: usize) -> Detection {
     world.run(Duration::from_secs(120));
     let mut detection = Detection { trace: world.trace, ..Detection::default() };
     for node in &dead {
-        let reports = world.reports.iter().filter(|r| r.of == *node && matches!(r.what, Said::Died { .. }));
+        let reports =
+            world.reports.iter().filter(|r| r.of == *node && matches!(r.what, ReportedState::Died { .. }));
         let times: Vec<Instant> = reports.map(|report| report.at).collect();
         if let Some(first) = times.iter().min() {
             detection.first.push(first.since(start));
@@ -69,7 +70,7 @@ pub fn crash<P: Peer>(setup: Setup, crashed: usize) -> Detection {
 
 /// How often healthy members were considered dead in a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct False {
+pub struct FalsePositives {
     /// Number of false death reports caused by the reporter's own suspicion timeout, rather than by gossip.
     pub at_origin: usize,
     /// Number of times that a healthy member was wrongly reported as dead, summed over all reporting members.
@@ -78,10 +79,14 @@ pub struct False {
     pub at_healthy: usize,
 }
 
-fn false_deaths<P>(world: &World<P>, of: impl Fn(usize) -> bool, healthy: impl Fn(usize) -> bool) -> False {
-    let mut count = False::default();
+fn false_deaths<P>(
+    world: &SwimWorld<P>,
+    of: impl Fn(usize) -> bool,
+    healthy: impl Fn(usize) -> bool,
+) -> FalsePositives {
+    let mut count = FalsePositives::default();
     for report in &world.reports {
-        if let Said::Died { by_us } = report.what
+        if let ReportedState::Died { by_us } = report.what
             && of(report.of)
         {
             count.any += 1;
@@ -94,7 +99,7 @@ fn false_deaths<P>(world: &World<P>, of: impl Fn(usize) -> bool, healthy: impl F
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct IntervalRun {
-    pub wrong: False,
+    pub wrong: FalsePositives,
     pub datagrams: u64,
     pub bytes: u64,
 }
@@ -103,8 +108,13 @@ pub struct IntervalRun {
 /// - `anomalous`: the number of members whose sockets block, all at the same time
 /// - `length`: how long the sockets stay blocked
 /// - `pause`: how long the sockets work before they block again
-pub fn interval<P: Peer>(setup: Setup, anomalous: usize, length: Duration, pause: Duration) -> IntervalRun {
-    let mut world = World::<P>::joined(setup);
+pub fn interval<P: SwimPeer>(
+    setup: SwimSetup,
+    anomalous: usize,
+    length: Duration,
+    pause: Duration,
+) -> IntervalRun {
+    let mut world = SwimWorld::<P>::joined(setup);
     let blocked = 1..=anomalous;
     let end = world.now + Duration::from_secs(120);
     while world.now < end {
@@ -135,9 +145,9 @@ pub struct StarveRun {
 }
 
 /// Delays all datagrams to five members by 0.5 to 2.5 seconds. After a minute, crashes a sixth member.
-pub fn starve<P: Peer>(setup: Setup) -> StarveRun {
+pub fn starve<P: SwimPeer>(setup: SwimSetup) -> StarveRun {
     let loss = setup.loss_permille;
-    let mut world = World::<P>::joined(Setup { loss_permille: 0, ..setup });
+    let mut world = SwimWorld::<P>::joined(SwimSetup { loss_permille: 0, ..setup });
     world.lose(loss);
     let starved = 1..=5;
     starved.clone().for_each(|node| world.starve(node));
@@ -148,7 +158,8 @@ pub fn starve<P: Peer>(setup: Setup) -> StarveRun {
     world.run(Duration::from_secs(60));
     let mut run = StarveRun::default();
     for of in (0..world.len()).filter(|of| *of != crashed) {
-        let died = world.reports.iter().any(|r| r.of == of && matches!(r.what, Said::Died { by_us: true }));
+        let died =
+            world.reports.iter().any(|r| r.of == of && matches!(r.what, ReportedState::Died { by_us: true }));
         let count = if starved.contains(&of) { &mut run.starved } else { &mut run.healthy };
         *count += usize::from(died);
     }
@@ -156,7 +167,9 @@ pub fn starve<P: Peer>(setup: Setup) -> StarveRun {
     let healthy = world.up().filter(|by| !starved.contains(by));
     let last = |by: usize| {
         let mut reports = world.reports.iter();
-        reports.find(|r| r.by == by && r.of == crashed && matches!(r.what, Said::Died { .. })).map(|r| r.at)
+        reports
+            .find(|r| r.by == by && r.of == crashed && matches!(r.what, ReportedState::Died { .. }))
+            .map(|r| r.at)
     };
     let times: Option<Vec<Instant>> = healthy.map(last).collect();
     run.detection = times.and_then(|times| times.into_iter().max()).map(|at| at.since(start));
@@ -164,9 +177,9 @@ pub fn starve<P: Peer>(setup: Setup) -> StarveRun {
 }
 
 /// Simulates one minute with packet loss as the only fault. Returns how often a live member was declared dead.
-pub fn quiet<P: Peer>(setup: Setup) -> usize {
+pub fn quiet<P: SwimPeer>(setup: SwimSetup) -> usize {
     let loss = setup.loss_permille;
-    let mut world = World::<P>::joined(Setup { loss_permille: 0, ..setup });
+    let mut world = SwimWorld::<P>::joined(SwimSetup { loss_permille: 0, ..setup });
     world.lose(loss);
     world.run(Duration::from_secs(60));
     false_deaths(&world, |_| true, |_| true).any
@@ -174,15 +187,15 @@ pub fn quiet<P: Peer>(setup: Setup) -> usize {
 
 /// Lets all members join at the same time through the same seed member. Returns for each
 /// member how long it took to know all others, or `None` if that took longer than `most`.
-pub fn joins<P: Peer>(setup: Setup, most: Duration) -> Vec<Option<Duration>> {
-    let mut world = World::<P>::new(setup);
+pub fn joins<P: SwimPeer>(setup: SwimSetup, most: Duration) -> Vec<Option<Duration>> {
+    let mut world = SwimWorld::<P>::new(setup);
     for node in 0..world.len() {
         world.join(node);
     }
     know_all(&mut world, most)
 }
 
-fn know_all<P: Peer>(world: &mut World<P>, most: Duration) -> Vec<Option<Duration>> {
+fn know_all<P: SwimPeer>(world: &mut SwimWorld<P>, most: Duration) -> Vec<Option<Duration>> {
     let (start, all) = (world.now, world.len());
     let mut known = vec![None; all];
     while known.iter().any(Option::is_none) && world.now.since(start) < most {
@@ -197,10 +210,10 @@ fn know_all<P: Peer>(world: &mut World<P>, most: Duration) -> Vec<Option<Duratio
 }
 
 /// Returns the bytes and datagrams that a member of a quiet cluster sends in a second.
-pub fn idle<P: Peer>(setup: Setup) -> (f64, f64) {
-    let mut world = World::<P>::joined(setup);
+pub fn idle<P: SwimPeer>(setup: SwimSetup) -> (f64, f64) {
+    let mut world = SwimWorld::<P>::joined(setup);
     world.run(Duration::from_secs(60));
-    let sum = |world: &World<P>| {
+    let sum = |world: &SwimWorld<P>| {
         (0..world.len()).fold((0, 0), |(bytes, datagrams), node| {
             let sent = world.member(node).sent();
             (bytes + sent.1, datagrams + sent.0)
@@ -216,9 +229,9 @@ pub fn idle<P: Peer>(setup: Setup) -> (f64, f64) {
 /// Partitions the network into two halves for ten minutes, then heals the partition.
 ///
 /// Returns the time from the healing until all members see each other as alive, or `None` after a two-minute timeout.
-pub fn split<P: Peer>(setup: Setup) -> Option<Duration> {
+pub fn split<P: SwimPeer>(setup: SwimSetup) -> Option<Duration> {
     let half = setup.members / 2;
-    let mut world = World::<P>::joined(setup);
+    let mut world = SwimWorld::<P>::joined(setup);
     world.split(|node| u8::from(node >= half));
     world.run(Duration::from_secs(600));
     world.split(|_| 0);
@@ -234,8 +247,8 @@ pub fn split<P: Peer>(setup: Setup) -> Option<Duration> {
 
 /// Lets seven of ten members leave, one each second. Returns how often a member that left was considered dead, and
 /// whether the other members agree on which ones remain.
-pub fn scale_down<P: Peer>(setup: Setup) -> (usize, bool) {
-    let mut world = World::<P>::joined(setup);
+pub fn scale_down<P: SwimPeer>(setup: SwimSetup) -> (usize, bool) {
+    let mut world = SwimWorld::<P>::joined(setup);
     for node in 3..10 {
         world.leave(node);
         world.run(Duration::from_secs(1));
@@ -248,9 +261,9 @@ pub fn scale_down<P: Peer>(setup: Setup) -> (usize, bool) {
 /// Restarts all members within one second, then waits 30 seconds. Returns two counts:
 /// - "dead" entries left in all membership lists combined
 /// - members that do not see the whole cluster as alive
-pub fn restart_all<P: Peer>(setup: Setup) -> (usize, usize) {
+pub fn restart_all<P: SwimPeer>(setup: SwimSetup) -> (usize, usize) {
     let mut draw = Rng::new(setup.seed, "swim restart", 0);
-    let mut world = World::<P>::joined(setup);
+    let mut world = SwimWorld::<P>::joined(setup);
     let mut times: Vec<(u64, usize)> =
         (0..world.len()).map(|node| (draw.below(1_000_000_000), node)).collect();
     times.sort_unstable();

@@ -13,14 +13,14 @@ use highwater_shards::time::Instant;
 use highwater_sim::rng::Rng;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::peer::{Did, Peer};
+use crate::peer::{SwimPeer, SwimPeerOutput};
 
 /// Time to process one queued datagram after a socket stall ends.
 const DRAIN: Duration = Duration::from_micros(20);
 
 /// The settings of a run, which are the same for all members.
 #[derive(Clone, Debug)]
-pub struct Setup {
+pub struct SwimSetup {
     pub seed: u64,
     pub members: usize,
     pub alpha: u32,
@@ -33,23 +33,23 @@ pub struct Setup {
     pub stands_still: bool,
 }
 
-pub struct World<P> {
+pub struct SwimWorld<P> {
     pub now: Instant,
-    setup: Setup,
+    setup: SwimSetup,
     rng: Rng,
-    queue: BinaryHeap<Reverse<(Instant, u64, What)>>,
+    queue: BinaryHeap<Reverse<(Instant, u64, SwimWorldEvent)>>,
     count: u64,
-    nodes: Vec<Node<P>>,
+    nodes: Vec<SwimNode<P>>,
     /// The side of a network split that each member is on. Only members on the same side can reach each other.
     sides: Vec<u8>,
     /// Hash of everything that was delivered and reported, in order.
     pub trace: u64,
-    pub reports: Vec<Report>,
+    pub reports: Vec<SwimReport>,
     /// Number of seed members, which are the contact points for joining. The seeds have the indexes `0..seeds`.
     seeds: usize,
 }
 
-struct Node<P> {
+struct SwimNode<P> {
     member: P,
     up: bool,
     life: u32,
@@ -66,15 +66,15 @@ struct Node<P> {
 
 /// What a member reported about another one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Report {
+pub struct SwimReport {
     pub at: Instant,
     pub by: usize,
     pub of: usize,
-    pub what: Said,
+    pub what: ReportedState,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Said {
+pub enum ReportedState {
     Joined,
     Suspected,
     Alive,
@@ -83,7 +83,7 @@ pub enum Said {
 }
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum What {
+enum SwimWorldEvent {
     Arrive { to: usize, from: usize, bytes: Vec<u8> },
     Wake { node: usize, life: u32 },
     Unblock { node: usize, life: u32 },
@@ -101,9 +101,9 @@ pub fn node_of(addr: SocketAddr) -> usize {
     usize::from(u16::from_be_bytes([a, b]))
 }
 
-impl<P: Peer> World<P> {
+impl<P: SwimPeer> SwimWorld<P> {
     /// Creates members that know nobody yet.
-    pub fn new(setup: Setup) -> Self {
+    pub fn new(setup: SwimSetup) -> Self {
         let mut world = Self {
             now: Instant::ZERO,
             rng: Rng::new(setup.seed, "swim net", 0),
@@ -121,7 +121,7 @@ impl<P: Peer> World<P> {
     }
 
     /// Creates members and runs them until they all know each other.
-    pub fn joined(setup: Setup) -> Self {
+    pub fn joined(setup: SwimSetup) -> Self {
         let mut world = Self::new(setup);
         for node in 0..world.nodes.len() {
             world.join(node);
@@ -137,8 +137,8 @@ impl<P: Peer> World<P> {
         panic!("seed {}: the members do not find each other", world.setup.seed);
     }
 
-    fn node(&self, node: usize, life: u32) -> Node<P> {
-        Node {
+    fn node(&self, node: usize, life: u32) -> SwimNode<P> {
+        SwimNode {
             member: P::new(&self.setup, node, life, self.now),
             up: true,
             life,
@@ -186,12 +186,12 @@ impl<P: Peer> World<P> {
         self.setup.loss_permille = permille;
     }
 
-    /// Blocks a member's sends and receives for `time`. Its timers pause too if [`Setup::stands_still`] is set.
+    /// Blocks a member's sends and receives for `time`. Its timers pause too if [`SwimSetup::stands_still`] is set.
     pub fn block(&mut self, node: usize, time: Duration) {
         let until = self.now + time;
         self.nodes[node].blocked = Some(until);
         let life = self.nodes[node].life;
-        self.at(until, What::Unblock { node, life });
+        self.at(until, SwimWorldEvent::Unblock { node, life });
     }
 
     pub fn run(&mut self, time: Duration) {
@@ -207,14 +207,14 @@ impl<P: Peer> World<P> {
         self.now = end;
     }
 
-    fn at(&mut self, at: Instant, what: What) {
+    fn at(&mut self, at: Instant, what: SwimWorldEvent) {
         self.count += 1;
         self.queue.push(Reverse((at, self.count, what)));
     }
 
-    fn step(&mut self, what: What) {
+    fn step(&mut self, what: SwimWorldEvent) {
         match what {
-            What::Arrive { to, from, bytes } => {
+            SwimWorldEvent::Arrive { to, from, bytes } => {
                 let node = &mut self.nodes[to];
                 if !node.up {
                     return;
@@ -226,7 +226,7 @@ impl<P: Peer> World<P> {
                 self.trace = xxh3_64_with_seed(&bytes, self.trace ^ self.now.as_nanos() ^ to as u64);
                 self.feed(to, |member, now| member.datagram(now, addr(from), &bytes));
             }
-            What::Wake { node, life } => {
+            SwimWorldEvent::Wake { node, life } => {
                 let this = &mut self.nodes[node];
                 if !this.up || this.life != life || this.wake != Some(self.now) {
                     return;
@@ -243,7 +243,7 @@ impl<P: Peer> World<P> {
                 }
                 self.feed(node, P::timeout);
             }
-            What::Unblock { node, life } => {
+            SwimWorldEvent::Unblock { node, life } => {
                 if self.nodes[node].life != life {
                     return;
                 }
@@ -251,15 +251,15 @@ impl<P: Peer> World<P> {
                 for (to, bytes) in std::mem::take(&mut self.nodes[node].unsent) {
                     self.transmit(node, to, bytes);
                 }
-                self.at(self.now, What::Drain { node, life });
+                self.at(self.now, SwimWorldEvent::Drain { node, life });
             }
-            What::Drain { node, life } => {
+            SwimWorldEvent::Drain { node, life } => {
                 let this = &mut self.nodes[node];
                 if !this.up || this.life != life || this.blocked.is_some() {
                     return;
                 }
                 if let Some((from, bytes)) = this.inbox.pop_front() {
-                    self.at(self.now + DRAIN, What::Drain { node, life });
+                    self.at(self.now + DRAIN, SwimWorldEvent::Drain { node, life });
                     self.feed(node, |member, now| member.datagram(now, from, &bytes));
                 } else {
                     self.feed(node, P::timeout);
@@ -279,12 +279,12 @@ impl<P: Peer> World<P> {
         let mut gone = false;
         while let Some(did) = this.member.poll() {
             match did {
-                Did::Send { to, bytes } => sends.push((to, bytes)),
-                Did::Said { of, what } => {
+                SwimPeerOutput::Send { to, bytes } => sends.push((to, bytes)),
+                SwimPeerOutput::Said { of, what } => {
                     self.trace = xxh3_64_with_seed(&[what.as_byte()], self.trace ^ of as u64);
-                    self.reports.push(Report { at: now, by: node, of, what });
+                    self.reports.push(SwimReport { at: now, by: node, of, what });
                 }
-                Did::Gone => gone = true,
+                SwimPeerOutput::Gone => gone = true,
             }
         }
         let (blocked, life) = (this.blocked.is_some(), this.life);
@@ -292,7 +292,7 @@ impl<P: Peer> World<P> {
         if due != this.wake {
             this.wake = due;
             if let Some(due) = due {
-                self.at(due, What::Wake { node, life });
+                self.at(due, SwimWorldEvent::Wake { node, life });
             }
         }
         if blocked {
@@ -320,7 +320,7 @@ impl<P: Peer> World<P> {
             at = (at + late).max(node.last_read);
             node.last_read = at;
         }
-        self.at(at, What::Arrive { to, from, bytes });
+        self.at(at, SwimWorldEvent::Arrive { to, from, bytes });
     }
 
     /// Returns the datagrams that reach a member within `time`, and withholds them from the member.
@@ -353,7 +353,7 @@ impl<P: Peer> World<P> {
     }
 }
 
-impl Said {
+impl ReportedState {
     fn as_byte(self) -> u8 {
         match self {
             Self::Joined => 0,

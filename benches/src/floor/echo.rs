@@ -11,14 +11,18 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::{FloorRow, Peer, listen};
+use super::{FloorRow, PeerProcess, listen};
 use crate::cli::EchoShape;
 use crate::cpu::CpuReading;
-use crate::load::lane::Lane;
-use crate::load::recorder::{Interval, Note, Phase, Recorder, Role, Window};
-use crate::load::schedule::Pace;
-use crate::load::worker::{Plan, Worker};
-use crate::load::{Answer, Arrival, Outbox, Reply, RunClock, Ticket, Wire, WireError};
+use crate::load::lane::LoadConnection;
+use crate::load::recorder::{
+    IntervalRecorder, IntervalStats, LatencyKind, MeasuredWindow, RunPhase, WorkerReport,
+};
+use crate::load::schedule::LoadPacing;
+use crate::load::worker::{LoadWorker, WorkerPlan};
+use crate::load::{
+    BatchArrival, LoadWire, LoadWireError, ParsedReply, ReplyStatus, RequestBuffer, RequestTicket, RunClock,
+};
 use crate::units::size;
 
 const WARMUP: Duration = Duration::from_millis(500);
@@ -31,14 +35,19 @@ pub struct EchoWire {
     pub message: Arc<[u8]>,
 }
 
-impl Wire for EchoWire {
-    fn encode(&mut self, _: &mut Ticket, out: &mut Outbox) {
+impl LoadWire for EchoWire {
+    fn encode(&mut self, _: &mut RequestTicket, out: &mut RequestBuffer) {
         out.push(&[], &self.message);
     }
 
-    fn decode(&mut self, _: &Ticket, bytes: &[u8], _: &mut Vec<Arrival>) -> Result<Option<Reply>, WireError> {
+    fn decode(
+        &mut self,
+        _: &RequestTicket,
+        bytes: &[u8],
+        _: &mut Vec<BatchArrival>,
+    ) -> Result<Option<ParsedReply>, LoadWireError> {
         let consumed = self.message.len();
-        let reply = Reply { consumed, records: 1, bytes: consumed as u64, answer: Answer::Done };
+        let reply = ParsedReply { consumed, records: 1, bytes: consumed as u64, answer: ReplyStatus::Done };
         Ok((bytes.len() >= consumed).then_some(reply))
     }
 
@@ -47,14 +56,14 @@ impl Wire for EchoWire {
     }
 }
 
-struct Shape {
+struct EchoFloorCase {
     name: String,
     bytes: usize,
     connections: usize,
     in_flight: usize,
 }
 
-fn shape_of(shape: EchoShape, window: usize, bytes: Option<usize>) -> Shape {
+fn shape_of(shape: EchoShape, window: usize, bytes: Option<usize>) -> EchoFloorCase {
     let (default_bytes, connections, in_flight) = match shape {
         EchoShape::PingPong => (100, 1, 1),
         EchoShape::Pipelined => (100, 1, window),
@@ -67,7 +76,12 @@ fn shape_of(shape: EchoShape, window: usize, bytes: Option<usize>) -> Shape {
         (1, n) => format!("{n} in flight"),
         (n, _) => format!("{n} connections"),
     };
-    Shape { name: format!("tokio echo, {what}, {}", size(bytes as u64)), bytes, connections, in_flight }
+    EchoFloorCase {
+        name: format!("tokio echo, {what}, {}", size(bytes as u64)),
+        bytes,
+        connections,
+        in_flight,
+    }
 }
 
 pub fn measure(
@@ -80,21 +94,27 @@ pub fn measure(
     if !(1..=MESSAGE_BYTES_MAX).contains(&shape.bytes) || shape.in_flight == 0 {
         bail!("messages must be 1 to {MESSAGE_BYTES_MAX} bytes, and --window at least 1");
     }
-    let peer = Peer::start(&["echo".into()])?;
+    let peer = PeerProcess::start(&["echo".into()])?;
     let message: Arc<[u8]> = vec![0x5A; shape.bytes].into();
     let mut lanes = Vec::new();
     for index in 0..shape.connections {
         let wire = EchoWire { address: peer.address, message: Arc::clone(&message) };
-        lanes.push(Lane::new(index, wire, peer.connect()?, shape.in_flight, READ_BYTES.max(shape.bytes * 2)));
+        lanes.push(LoadConnection::new(
+            index,
+            wire,
+            peer.connect()?,
+            shape.in_flight,
+            READ_BYTES.max(shape.bytes * 2),
+        ));
     }
     let start_ns = WARMUP.as_nanos() as u64;
-    let window = Window { start_ns, end_ns: start_ns + duration.as_nanos() as u64 };
-    let plan = Plan {
+    let window = MeasuredWindow { start_ns, end_ns: start_ns + duration.as_nanos() as u64 };
+    let plan = WorkerPlan {
         clock: RunClock::start(),
         window,
         drain_ns: 1_000_000_000,
         timeout_ns: 30_000_000_000,
-        pace: Pace::Closed,
+        pace: LoadPacing::Closed,
         quota: None,
         records_max: None,
         records_per_request: 1,
@@ -105,7 +125,7 @@ pub fn measure(
     };
     let clock = plan.clock;
     let (notes, seen) = channel();
-    let worker = Worker::new(plan, lanes, Recorder::new(0, Role::Answers, window, notes));
+    let worker = LoadWorker::new(plan, lanes, IntervalRecorder::new(0, LatencyKind::Answers, window, notes));
     let thread = std::thread::spawn(move || worker.run(shape.in_flight));
     std::thread::sleep(Duration::from_nanos(start_ns.saturating_sub(clock.now())));
     let before = CpuReading::of(peer.pid())?;
@@ -113,11 +133,13 @@ pub fn measure(
     std::thread::sleep(Duration::from_nanos(window.end_ns.saturating_sub(clock.now())));
     let after = CpuReading::of(peer.pid())?;
     let end_ns = clock.now();
-    let mut total = Interval::empty(Role::Answers, Phase::Measured, 0, 0);
+    let mut total = IntervalStats::empty(LatencyKind::Answers, RunPhase::Measured, 0, 0);
     for note in seen.iter() {
         match note {
-            Note::Interval { interval, .. } if interval.phase == Phase::Measured => total.add(&interval),
-            Note::Finished { result: Err(reason), .. } => bail!("the echo run stopped: {reason}"),
+            WorkerReport::Interval { interval, .. } if interval.phase == RunPhase::Measured => {
+                total.add(&interval)
+            }
+            WorkerReport::Finished { result: Err(reason), .. } => bail!("the echo run stopped: {reason}"),
             _ => {}
         }
     }

@@ -91,13 +91,13 @@ pub fn print(rows: &[FloorRow], unit: &str, is_json: bool) -> Result<()> {
 
 /// A child process that acts as the server in a network benchmark. The child runs this same executable, listens on a
 /// loopback port, and prints its address as its first line of output. Dropping this value kills the child.
-pub struct Peer {
+pub struct PeerProcess {
     child: Child,
     pub address: SocketAddr,
 }
 
-impl Peer {
-    pub fn start(arguments: &[String]) -> Result<Peer> {
+impl PeerProcess {
+    pub fn start(arguments: &[String]) -> Result<PeerProcess> {
         let program = std::env::current_exe().context("this program's own path")?;
         let mut child = Command::new(program)
             .arg("peer")
@@ -110,7 +110,7 @@ impl Peer {
         let mut line = String::new();
         BufReader::new(stdout).read_line(&mut line).context("the peer process said nothing")?;
         match line.trim().parse() {
-            Ok(address) => Ok(Peer { child, address }),
+            Ok(address) => Ok(PeerProcess { child, address }),
             Err(_) => {
                 let _ = child.kill();
                 bail!("the peer process did not say where it listens: `{}`", line.trim());
@@ -129,7 +129,7 @@ impl Peer {
     }
 }
 
-impl Drop for Peer {
+impl Drop for PeerProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 
-use super::{FloorRow, Peer, listen};
+use super::{FloorRow, PeerProcess, listen};
 use crate::units::size;
 
 const READ_BYTES: usize = 1 << 20;
@@ -17,7 +17,7 @@ pub fn measure(write_bytes: usize, duration: Duration) -> Result<FloorRow> {
     if !(1..=WRITE_BYTES_MAX).contains(&write_bytes) {
         bail!("--write-size must be 1 to {WRITE_BYTES_MAX} bytes");
     }
-    let peer = Peer::start(&["sink".into()])?;
+    let peer = PeerProcess::start(&["sink".into()])?;
     let mut stream = peer.connect()?;
     let chunk = vec![0x5A; write_bytes];
     let begin = Instant::now();

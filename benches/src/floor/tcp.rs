@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 
-use super::{FloorRow, Peer, listen};
+use super::{FloorRow, PeerProcess, listen};
 use crate::load::recorder::latency_histogram;
 use crate::units::size;
 
@@ -17,7 +17,7 @@ pub fn measure(bytes: usize, reply_bytes: usize, duration: Duration) -> Result<F
     if !(1..=MESSAGE_BYTES_MAX).contains(&bytes) || !(1..=MESSAGE_BYTES_MAX).contains(&reply_bytes) {
         bail!("messages must be 1 to {MESSAGE_BYTES_MAX} bytes");
     }
-    let peer = Peer::start(&["ping-pong".into(), bytes.to_string(), reply_bytes.to_string()])?;
+    let peer = PeerProcess::start(&["ping-pong".into(), bytes.to_string(), reply_bytes.to_string()])?;
     let mut stream = peer.connect()?;
     let message = vec![0x5A; bytes];
     let mut reply = vec![0; reply_bytes];

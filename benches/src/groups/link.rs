@@ -14,9 +14,9 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType};
 
 use super::member::REBALANCE_TIMEOUT_MS;
 use crate::kafka::whole_frame;
-use crate::load::io::{Inbox, Outbox, ReadState};
-use crate::load::{SECOND, WireError};
-use crate::socket::{Socket, is_secured};
+use crate::load::io::{ReadState, RequestBuffer, ResponseBuffer};
+use crate::load::{LoadWireError, SECOND};
+use crate::socket::{BrokerSocket, is_secured};
 
 /// The request timeout of Kafka's clients.
 const TIMEOUT_NS: u64 = 30 * SECOND;
@@ -27,7 +27,7 @@ const INBOX_BYTES: usize = 4 << 10;
 
 /// A request in flight.
 #[derive(Clone, Copy, Debug)]
-pub struct Sent {
+pub struct SentGroupRequest {
     pub member: usize,
     pub api: ApiKey,
     pub at_ns: u64,
@@ -35,7 +35,7 @@ pub struct Sent {
     pub bytes: usize,
 }
 
-impl Sent {
+impl SentGroupRequest {
     fn expires_ns(&self) -> u64 {
         self.at_ns
             + match self.api {
@@ -49,28 +49,28 @@ impl Sent {
     }
 }
 
-pub struct Link {
+pub struct MemberLink {
     pub address: SocketAddr,
-    stream: Option<Socket>,
+    stream: Option<BrokerSocket>,
     /// Whether the broker has answered on the present connection.
     pub is_proven: bool,
-    inbox: Inbox,
-    outbox: Outbox,
+    inbox: ResponseBuffer,
+    outbox: RequestBuffer,
     /// Requests in flight, in the order in which their answers come.
-    pending: VecDeque<Sent>,
+    pending: VecDeque<SentGroupRequest>,
     /// Correlation id of the oldest request in flight. The ids count up by one.
     first_correlation: i32,
     nothing: Arc<[u8]>,
 }
 
-impl Link {
-    pub fn new(address: SocketAddr) -> Link {
-        Link {
+impl MemberLink {
+    pub fn new(address: SocketAddr) -> MemberLink {
+        MemberLink {
             address,
             stream: None,
             is_proven: false,
-            inbox: Inbox::with_capacity(INBOX_BYTES),
-            outbox: Outbox::default(),
+            inbox: ResponseBuffer::with_capacity(INBOX_BYTES),
+            outbox: RequestBuffer::default(),
             pending: VecDeque::new(),
             first_correlation: 0,
             nothing: Arc::from([]),
@@ -84,7 +84,7 @@ impl Link {
     /// Opens the connection. The socket's epoll events carry `token`. This blocks only for TLS and for a login.
     pub fn open(&mut self, poller: &OwnedFd, token: u64) -> io::Result<()> {
         let stream = if is_secured() {
-            Socket::connect(self.address, CONNECT_TIMEOUT)?
+            BrokerSocket::connect(self.address, CONNECT_TIMEOUT)?
         } else {
             self.start_connect()?
         };
@@ -98,7 +98,7 @@ impl Link {
 
     /// Starts a non-blocking connect. Requests stay in the outbox until the connection is established. If connecting
     /// fails later, a read reports the error.
-    fn start_connect(&self) -> io::Result<Socket> {
+    fn start_connect(&self) -> io::Result<BrokerSocket> {
         let family = if self.address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         let socket = rustix::net::socket_with(family, SocketType::STREAM, flags, None)?;
@@ -112,7 +112,7 @@ impl Link {
     }
 
     /// Closes the connection, and returns the requests that were in flight.
-    pub fn close(&mut self) -> VecDeque<Sent> {
+    pub fn close(&mut self) -> VecDeque<SentGroupRequest> {
         self.stream = None;
         self.is_proven = false;
         self.inbox.clear();
@@ -133,7 +133,7 @@ impl Link {
         self.pending.front().is_some_and(|sent| now_ns > sent.expires_ns())
     }
 
-    pub fn send(&mut self, frame: &Bytes, sent: Sent) -> io::Result<()> {
+    pub fn send(&mut self, frame: &Bytes, sent: SentGroupRequest) -> io::Result<()> {
         self.outbox.push(frame, &self.nothing);
         self.pending.push_back(sent);
         self.flush()
@@ -155,10 +155,10 @@ impl Link {
     }
 
     /// Takes the next complete answer that was read. Returns it without its length prefix.
-    pub fn next_answer(&mut self) -> Result<Option<(Sent, Bytes)>, WireError> {
+    pub fn next_answer(&mut self) -> Result<Option<(SentGroupRequest, Bytes)>, LoadWireError> {
         let Some(total) = whole_frame(self.inbox.unread())? else { return Ok(None) };
         let Some(sent) = self.pending.pop_front() else {
-            return Err(WireError::Malformed("bytes came that no request asked for"));
+            return Err(LoadWireError::Malformed("bytes came that no request asked for"));
         };
         let frame = Bytes::copy_from_slice(&self.inbox.unread()[4..total]);
         self.inbox.consume(total);
@@ -166,7 +166,7 @@ impl Link {
         let expected = self.first_correlation;
         self.first_correlation = expected.wrapping_add(1);
         if got != expected {
-            return Err(WireError::Correlation { expected, got });
+            return Err(LoadWireError::Correlation { expected, got });
         }
         self.is_proven = true;
         Ok(Some((sent, frame)))

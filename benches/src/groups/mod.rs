@@ -21,19 +21,19 @@ use anyhow::{Context, Result, anyhow, bail};
 use bytes::Bytes;
 use highwater::kafka::api::{ApiKey, Call, decode_response, request_frame};
 
-use self::member::Member;
-use self::worker::{Fates, Worker};
+use self::member::BenchMember;
+use self::worker::{GroupWorker, MemberDisruptions};
 use crate::cli::GroupsArgs;
 use crate::collect::{CpuProbe, collect};
-use crate::kafka::client::{Client, Directory, TopicSpec};
+use crate::kafka::client::{BenchTopicSpec, LeaderDirectory, SetupClient};
 use crate::kafka::error_name;
-use crate::load::recorder::{Note, Role, Window};
-use crate::load::schedule::Pace;
-use crate::load::worker::Plan;
-use crate::load::{RunClock, WireError};
-use crate::report::groups::{Failover, GroupsReport};
-use crate::report::summary::{RunConfig, Summary};
-use crate::report::{Files, note};
+use crate::load::recorder::{LatencyKind, MeasuredWindow, WorkerReport};
+use crate::load::schedule::LoadPacing;
+use crate::load::worker::WorkerPlan;
+use crate::load::{LoadWireError, RunClock};
+use crate::report::groups::{CoordinatorFailover, GroupsReport};
+use crate::report::summary::{RunConfig, RunSummary};
+use crate::report::{ReportFiles, note};
 use crate::socket::resolve;
 use crate::units::grouped;
 
@@ -63,32 +63,32 @@ const APIS: [ApiKey; 6] = [
 ];
 
 /// The version in which each API is used.
-struct Versions(BTreeMap<ApiKey, i16>);
+struct GroupApiVersions(BTreeMap<ApiKey, i16>);
 
-impl Versions {
-    fn agreed(client: &Client) -> Result<Versions> {
+impl GroupApiVersions {
+    fn agreed(client: &SetupClient) -> Result<GroupApiVersions> {
         let agreed = |api: &ApiKey| {
             let ours = (api.version_min(), api.version_max());
             Ok((*api, client.version(api.wire(), ours, api.name())?))
         };
-        APIS.iter().map(agreed).collect::<Result<_>>().map(Versions)
+        APIS.iter().map(agreed).collect::<Result<_>>().map(GroupApiVersions)
     }
 
     fn frame<C: Call>(&self, correlation: i32, request: &C) -> Bytes {
         request_frame(self.0[&C::API], correlation, CLIENT_ID, request)
     }
 
-    fn read<C: Call>(&self, frame: &Bytes) -> Result<C::Response, WireError> {
+    fn read<C: Call>(&self, frame: &Bytes) -> Result<C::Response, LoadWireError> {
         let answer = decode_response::<C>(self.0[&C::API], frame);
-        let (_, answer) = answer.map_err(|error| WireError::Malformed(error.what))?;
+        let (_, answer) = answer.map_err(|error| LoadWireError::Malformed(error.what))?;
         Ok(answer)
     }
 }
 
 /// What all members of a run have in common.
-struct Setup {
+struct GroupRunSetup {
     brokers: Vec<SocketAddr>,
-    versions: Versions,
+    versions: GroupApiVersions,
     topic: String,
     partitions: i32,
     heartbeat_ns: u64,
@@ -100,7 +100,7 @@ struct Setup {
     is_failover: bool,
 }
 
-impl Setup {
+impl GroupRunSetup {
     /// Returns the request whose latency the run measures.
     fn measured(&self) -> ApiKey {
         if self.is_idle { ApiKey::Heartbeat } else { ApiKey::OffsetCommit }
@@ -108,7 +108,7 @@ impl Setup {
 }
 
 /// Lets all workers begin the load together, after all members have joined.
-struct Start {
+struct StartBarrier {
     clock: RunClock,
     /// Number of group members that have completed JoinGroup and SyncGroup, per worker thread.
     stable: Vec<AtomicUsize>,
@@ -116,19 +116,22 @@ struct Start {
     last_error: AtomicI16,
     /// The time in ns at which the workers start the benchmark, and their settings. Empty until all members have
     /// joined.
-    plan: OnceLock<(u64, Plan)>,
+    plan: OnceLock<(u64, WorkerPlan)>,
     abort: Arc<AtomicBool>,
 }
 
-type Threads = Vec<JoinHandle<Result<Fates, WireError>>>;
+type GroupWorkerThreads = Vec<JoinHandle<Result<MemberDisruptions, LoadWireError>>>;
 
-pub fn measure(args: &GroupsArgs) -> Result<Summary> {
+pub fn measure(args: &GroupsArgs) -> Result<RunSummary> {
     check(args)?;
-    let directory =
-        Directory { brokers: args.brokers.clone(), client_id: CLIENT_ID.into(), topic: args.topic.clone() };
+    let directory = LeaderDirectory {
+        brokers: args.brokers.clone(),
+        client_id: CLIENT_ID.into(),
+        topic: args.topic.clone(),
+    };
     let in_a_group = args.members.div_ceil(args.groups) as i32;
     let wanted = args.partitions.unwrap_or(in_a_group);
-    let spec = TopicSpec {
+    let spec = BenchTopicSpec {
         name: args.topic.clone(),
         partitions: wanted,
         replication: args.replication,
@@ -139,9 +142,9 @@ pub fn measure(args: &GroupsArgs) -> Result<Summary> {
     if partitions < wanted {
         bail!("topic `{}` has {partitions} partitions, not {wanted}: use another --topic", args.topic);
     }
-    let versions = Versions::agreed(&directory.connect()?)?;
+    let versions = GroupApiVersions::agreed(&directory.connect()?)?;
     let commit_version = versions.0[&ApiKey::OffsetCommit];
-    let setup = Arc::new(Setup {
+    let setup = Arc::new(GroupRunSetup {
         brokers: args.brokers.iter().map(|broker| resolve(broker)).collect::<Result<_>>()?,
         versions,
         topic: args.topic.clone(),
@@ -155,10 +158,10 @@ pub fn measure(args: &GroupsArgs) -> Result<Summary> {
     let is_shared = args.idle && args.groups == args.members;
     let connections = if is_shared { args.members.min(SHARED_CONNECTIONS) } else { args.members };
     let mut config = RunConfig::of_groups(args, commit_version, wanted as usize, connections);
-    let files = Files::open(&args.output, &config)?;
+    let files = ReportFiles::open(&args.output, &config)?;
     let mut probe = CpuProbe::new(args.server_pid, IDLE_WATCH)?;
 
-    let start = Arc::new(Start {
+    let start = Arc::new(StartBarrier {
         clock: RunClock::start(),
         stable: (0..args.threads).map(|_| AtomicUsize::new(0)).collect(),
         last_error: AtomicI16::new(0),
@@ -173,12 +176,12 @@ pub fn measure(args: &GroupsArgs) -> Result<Summary> {
 
     let begin_ns = start.clock.now();
     let start_ns = begin_ns + args.warmup.as_nanos() as u64;
-    let plan = Plan {
+    let plan = WorkerPlan {
         clock: start.clock,
-        window: Window { start_ns, end_ns: start_ns + args.duration.as_nanos() as u64 },
+        window: MeasuredWindow { start_ns, end_ns: start_ns + args.duration.as_nanos() as u64 },
         drain_ns: DRAIN_NS,
         timeout_ns: TIMEOUT_NS,
-        pace: Pace::Closed,
+        pace: LoadPacing::Closed,
         quota: None,
         records_max: None,
         records_per_request: 1,
@@ -188,7 +191,7 @@ pub fn measure(args: &GroupsArgs) -> Result<Summary> {
         spin_ns: 0,
     };
     assert!(start.plan.set((begin_ns, plan.clone())).is_ok(), "the load begins once");
-    let roles = vec![Role::Answers; args.threads];
+    let roles = vec![LatencyKind::Answers; args.threads];
     let mut outcome = collect(&seen, &roles, &plan, None, &mut probe, files)?;
     let mut report = GroupsReport { rejoins: 0, failover: None };
     let mut outages = Vec::new();
@@ -197,8 +200,8 @@ pub fn measure(args: &GroupsArgs) -> Result<Summary> {
         report.rejoins += fates.rejoins;
         outages.extend(fates.outages);
     }
-    report.failover = args.failover.then(|| Failover::of(&outages));
-    let mut summary = Summary::new(config, &mut outcome, None);
+    report.failover = args.failover.then(|| CoordinatorFailover::of(&outages));
+    let mut summary = RunSummary::new(config, &mut outcome, None);
     summary.groups = Some(report);
     Ok(summary)
 }
@@ -227,22 +230,22 @@ fn unix_ms() -> u64 {
 /// never waits for members left over from an interrupted run.
 fn start_workers(
     args: &GroupsArgs,
-    setup: &Arc<Setup>,
-    start: &Arc<Start>,
+    setup: &Arc<GroupRunSetup>,
+    start: &Arc<StartBarrier>,
     connections: usize,
-    notes: &Sender<Note>,
-) -> Result<Threads> {
+    notes: &Sender<WorkerReport>,
+) -> Result<GroupWorkerThreads> {
     let run = unix_ms();
-    let mut shares: Vec<Vec<Member>> = (0..args.threads).map(|_| Vec::new()).collect();
+    let mut shares: Vec<Vec<BenchMember>> = (0..args.threads).map(|_| Vec::new()).collect();
     for index in 0..args.members {
         let group = format!("{}-{run}-{}", args.topic, index % args.groups);
         let heartbeat_offset_ns = setup.heartbeat_ns * index as u64 / args.members as u64;
-        shares[index % args.threads].push(Member::new(group, heartbeat_offset_ns));
+        shares[index % args.threads].push(BenchMember::new(group, heartbeat_offset_ns));
     }
     let mut threads = Vec::new();
     for (index, members) in shares.into_iter().enumerate() {
         let lanes = members.len().min(connections.div_ceil(args.threads));
-        let worker = Worker::new(index, Arc::clone(setup), Arc::clone(start), members, lanes)?;
+        let worker = GroupWorker::new(index, Arc::clone(setup), Arc::clone(start), members, lanes)?;
         let notes = notes.clone();
         let thread = std::thread::Builder::new().name(format!("bench-{index}"));
         threads.push(thread.spawn(move || worker.run(notes)).context("a thread could not be started")?);
@@ -251,7 +254,11 @@ fn start_workers(
 }
 
 /// Waits until all members have joined. Fails if a worker stopped, or if this takes too long.
-fn wait_for_members(args: &GroupsArgs, start: &Start, mut threads: Threads) -> Result<Threads> {
+fn wait_for_members(
+    args: &GroupsArgs,
+    start: &StartBarrier,
+    mut threads: GroupWorkerThreads,
+) -> Result<GroupWorkerThreads> {
     let failure = loop {
         let joined: usize = start.stable.iter().map(|stable| stable.load(Ordering::Relaxed)).sum();
         let seconds = start.clock.now() as f64 / 1e9;

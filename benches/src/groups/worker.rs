@@ -15,16 +15,16 @@ use highwater::kafka::api::ApiKey;
 use rustix::buffer::spare_capacity;
 use rustix::event::{Timespec, epoll};
 
-use super::link::{Link, Sent};
-use super::member::{Member, Outcome};
-use super::{Setup, Start};
+use super::link::{MemberLink, SentGroupRequest};
+use super::member::{BenchMember, GroupRequestOutcome};
+use super::{GroupRunSetup, StartBarrier};
 use crate::load::io::ReadState;
-use crate::load::lane::Supply;
-use crate::load::recorder::{Note, Recorder, Role};
-use crate::load::schedule::{Pace, Schedule};
-use crate::load::worker::{Plan, Source};
-use crate::load::{RunClock, SECOND, Ticket, WireError};
-use crate::report::groups::Outage;
+use crate::load::lane::RequestSupply;
+use crate::load::recorder::{IntervalRecorder, LatencyKind, WorkerReport};
+use crate::load::schedule::{LoadPacing, OpenLoopSchedule};
+use crate::load::worker::{LoadSource, WorkerPlan};
+use crate::load::{LoadWireError, RequestTicket, RunClock, SECOND};
+use crate::report::groups::CoordinatorOutage;
 use crate::socket::resolve;
 
 /// How often the worker looks for overdue answers.
@@ -38,27 +38,27 @@ const EVENTS_MAX: usize = 256;
 const LOOKUP: usize = usize::MAX;
 
 /// A worker's state while it generates load, after all members have joined.
-struct Load {
-    plan: Plan,
-    source: Source,
-    recorder: Recorder,
+struct CommitLoad {
+    plan: WorkerPlan,
+    source: LoadSource,
+    recorder: IntervalRecorder,
 }
 
 /// The disruptions that one worker's group members saw during the load: a count of rejoins, and a list of coordinator
 /// outages.
 #[derive(Debug, Default)]
-pub struct Fates {
+pub struct MemberDisruptions {
     pub rejoins: u64,
-    pub outages: Vec<Outage>,
+    pub outages: Vec<CoordinatorOutage>,
 }
 
-pub struct Worker {
+pub struct GroupWorker {
     index: usize,
-    setup: Arc<Setup>,
-    start: Arc<Start>,
+    setup: Arc<GroupRunSetup>,
+    start: Arc<StartBarrier>,
     clock: RunClock,
-    members: Vec<Member>,
-    links: Vec<Link>,
+    members: Vec<BenchMember>,
+    links: Vec<MemberLink>,
     /// Finds a connection's index in `links` by `(broker address, connection number)`. Group members are spread
     /// round-robin over the connection numbers.
     routes: BTreeMap<(SocketAddr, usize), usize>,
@@ -72,19 +72,19 @@ pub struct Worker {
     /// Pending timers as `(expiry time in ns, member index)`, earliest first.
     timers: BinaryHeap<Reverse<(u64, usize)>>,
     next_housekeeping_ns: u64,
-    load: Option<Load>,
+    load: Option<CommitLoad>,
 }
 
-impl Worker {
+impl GroupWorker {
     pub fn new(
         index: usize,
-        setup: Arc<Setup>,
-        start: Arc<Start>,
-        members: Vec<Member>,
+        setup: Arc<GroupRunSetup>,
+        start: Arc<StartBarrier>,
+        members: Vec<BenchMember>,
         lanes: usize,
-    ) -> io::Result<Worker> {
+    ) -> io::Result<GroupWorker> {
         let poller = epoll::create(epoll::CreateFlags::CLOEXEC)?;
-        Ok(Worker {
+        Ok(GroupWorker {
             index,
             setup,
             clock: start.clock,
@@ -104,14 +104,14 @@ impl Worker {
 
     /// Joins all members to their groups, waits until the other workers are ready too, and then generates the load.
     /// Fails if the members could not join. Later failures are reported to the collector instead.
-    pub fn run(mut self, notes: Sender<Note>) -> Result<Fates, WireError> {
+    pub fn run(mut self, notes: Sender<WorkerReport>) -> Result<MemberDisruptions, LoadWireError> {
         // With the kernel's default timer slack, requests would be sent up to 50 us late.
         let _ = rustix::thread::set_current_timer_slack(std::num::NonZeroU64::new(1));
         self.serve_all()?;
         while self.start.plan.get().is_none() {
             if self.start.abort.load(Ordering::Relaxed) {
                 self.leave();
-                return Ok(Fates::default());
+                return Ok(MemberDisruptions::default());
             }
             self.turn()?;
             let stable = self.members.iter().filter(|member| member.is_stable()).count();
@@ -121,7 +121,7 @@ impl Worker {
         self.begin_load(notes);
         let result = self.carry_load();
         self.end_load(result);
-        let fates = Fates {
+        let fates = MemberDisruptions {
             rejoins: self.members.iter().map(|member| member.rejoins).sum::<u64>() - before,
             outages: self.members.iter().filter_map(|member| member.outage).collect(),
         };
@@ -129,18 +129,19 @@ impl Worker {
         Ok(fates)
     }
 
-    fn begin_load(&mut self, notes: Sender<Note>) {
+    fn begin_load(&mut self, notes: Sender<WorkerReport>) {
         let (begin_ns, mut plan) = self.start.plan.get().expect("the load begins with a plan").clone();
         if let Some(rate) = self.setup.rate {
-            let schedule = Schedule::new(rate, self.members.len(), self.setup.members, self.index);
-            plan.pace = Pace::Open(schedule.starting_at(begin_ns));
+            let schedule = OpenLoopSchedule::new(rate, self.members.len(), self.setup.members, self.index);
+            plan.pace = LoadPacing::Open(schedule.starting_at(begin_ns));
         }
-        let source = Source::new(&plan, self.members.len());
-        let recorder = Recorder::starting_at(begin_ns, self.index, Role::Answers, plan.window, notes);
-        self.load = Some(Load { plan, source, recorder });
+        let source = LoadSource::new(&plan, self.members.len());
+        let recorder =
+            IntervalRecorder::starting_at(begin_ns, self.index, LatencyKind::Answers, plan.window, notes);
+        self.load = Some(CommitLoad { plan, source, recorder });
     }
 
-    fn carry_load(&mut self) -> Result<(), WireError> {
+    fn carry_load(&mut self) -> Result<(), LoadWireError> {
         self.serve_all()?;
         while !self.is_finished() {
             self.turn()?;
@@ -154,7 +155,7 @@ impl Worker {
         if load.plan.abort.load(Ordering::Relaxed) || now >= end_ns + load.plan.drain_ns {
             return true;
         }
-        let is_settled = |member: &Member| self.open_since(member, end_ns).is_none();
+        let is_settled = |member: &BenchMember| self.open_since(member, end_ns).is_none();
         now >= end_ns && load.source.owed() == 0 && self.members.iter().all(is_settled)
     }
 
@@ -162,7 +163,7 @@ impl Worker {
     /// - In a commit benchmark, this is the unanswered commit.
     /// - In a heartbeat benchmark, this is the next heartbeat, sent or not. Heartbeats scheduled at or after the cutoff
     ///   `end_ns` are ignored.
-    fn open_since(&self, member: &Member, end_ns: u64) -> Option<u64> {
+    fn open_since(&self, member: &BenchMember, end_ns: u64) -> Option<u64> {
         if self.setup.is_idle {
             Some(member.heartbeat_due_ns).filter(|due| *due < end_ns)
         } else {
@@ -172,8 +173,8 @@ impl Worker {
 
     /// Ends the load phase. Records all outstanding requests as unanswered, and sends `result` to the thread that
     /// collects the statistics.
-    fn end_load(&mut self, result: Result<(), WireError>) {
-        let Load { plan, mut source, mut recorder } = self.load.take().expect("the load is under way");
+    fn end_load(&mut self, result: Result<(), LoadWireError>) {
+        let CommitLoad { plan, mut source, mut recorder } = self.load.take().expect("the load is under way");
         let now = self.clock.now();
         recorder.roll(now);
         for (index, member) in self.members.iter().enumerate() {
@@ -194,7 +195,7 @@ impl Worker {
                 let _ = self.send(index, ApiKey::LeaveGroup, now);
             }
         }
-        while self.clock.now() < now + LEAVE_NS && !self.links.iter().all(Link::is_idle) {
+        while self.clock.now() < now + LEAVE_NS && !self.links.iter().all(MemberLink::is_idle) {
             if self.turn().is_err() {
                 return;
             }
@@ -212,7 +213,7 @@ impl Worker {
 
     /// Runs one iteration of the event loop: sends the requests that are due, then waits for socket events and handles
     /// them.
-    fn turn(&mut self) -> Result<(), WireError> {
+    fn turn(&mut self) -> Result<(), LoadWireError> {
         let now = self.now();
         while let Some(index) = self.load.as_mut().and_then(|load| load.source.release(now)) {
             self.serve(index, now)?;
@@ -233,7 +234,7 @@ impl Worker {
         let mut events: Vec<epoll::Event> = Vec::with_capacity(EVENTS_MAX);
         match epoll::wait(&self.poller, spare_capacity(&mut events), Some(&timeout)) {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
-            Err(error) => return Err(WireError::Stopped(format!("epoll failed: {error}"))),
+            Err(error) => return Err(LoadWireError::Stopped(format!("epoll failed: {error}"))),
         }
         for event in &events {
             self.on_event(event.data.u64() as usize, event.flags)?;
@@ -250,7 +251,7 @@ impl Worker {
         Ok(())
     }
 
-    fn on_event(&mut self, link: usize, flags: epoll::EventFlags) -> Result<(), WireError> {
+    fn on_event(&mut self, link: usize, flags: epoll::EventFlags) -> Result<(), LoadWireError> {
         if self.links[link].flush().is_err() {
             let now = self.now();
             return self.lose(link, now);
@@ -273,15 +274,15 @@ impl Worker {
         }
     }
 
-    fn on_answer(&mut self, sent: Sent, frame: &Bytes, now: u64) -> Result<(), WireError> {
+    fn on_answer(&mut self, sent: SentGroupRequest, frame: &Bytes, now: u64) -> Result<(), LoadWireError> {
         let member = &mut self.members[sent.member];
         let heartbeat_due_ns = member.heartbeat_due_ns;
         let outcome = member.handle_answer(sent.api, frame, now, &self.setup)?;
         match outcome {
-            Outcome::Done if sent.api == self.setup.measured() => {
+            GroupRequestOutcome::Done if sent.api == self.setup.measured() => {
                 let ticket = match sent.api {
                     ApiKey::OffsetCommit => member.commit.take(),
-                    _ => Some(Ticket::new(0, heartbeat_due_ns, sent.at_ns)),
+                    _ => Some(RequestTicket::new(0, heartbeat_due_ns, sent.at_ns)),
                 };
                 member.free_since_ns = now;
                 if let (Some(load), Some(ticket)) = (&mut self.load, ticket)
@@ -293,9 +294,9 @@ impl Worker {
                     }
                 }
             }
-            Outcome::Done => {}
-            Outcome::Coordinator { host, port } => self.attach(sent.member, &host, port, now)?,
-            Outcome::Error(code) => {
+            GroupRequestOutcome::Done => {}
+            GroupRequestOutcome::Coordinator { host, port } => self.attach(sent.member, &host, port, now)?,
+            GroupRequestOutcome::Error(code) => {
                 self.start.last_error.store(code, Ordering::Relaxed);
                 if let Some(load) = &mut self.load {
                     load.recorder.on_error(code);
@@ -309,9 +310,9 @@ impl Worker {
     }
 
     /// Gives a member the connection to its coordinator.
-    fn attach(&mut self, member: usize, host: &str, port: i32, now: u64) -> Result<(), WireError> {
+    fn attach(&mut self, member: usize, host: &str, port: i32, now: u64) -> Result<(), LoadWireError> {
         let Ok(address) = resolve(&format!("{host}:{port}")) else {
-            return Err(WireError::Stopped(format!(
+            return Err(LoadWireError::Stopped(format!(
                 "the coordinator's address {host}:{port} does not resolve"
             )));
         };
@@ -324,10 +325,10 @@ impl Worker {
 
     /// Opens the connection for `address` and `lane` if necessary, and returns its index in `links`. Returns `None` if
     /// the attempt to connect fails at once.
-    fn open(&mut self, address: SocketAddr, lane: usize) -> Result<Option<usize>, WireError> {
+    fn open(&mut self, address: SocketAddr, lane: usize) -> Result<Option<usize>, LoadWireError> {
         let links = &mut self.links;
         let link = *self.routes.entry((address, lane)).or_insert_with(|| {
-            links.push(Link::new(address));
+            links.push(MemberLink::new(address));
             links.len() - 1
         });
         if self.links[link].is_open() {
@@ -338,9 +339,9 @@ impl Worker {
         }
         match self.links[link].open(&self.poller, link as u64) {
             Ok(()) => Ok(Some(link)),
-            Err(error) if error.raw_os_error() == Some(rustix::io::Errno::MFILE.raw_os_error()) => {
-                Err(WireError::Stopped("too many open files: raise the limit with `ulimit -n`".to_owned()))
-            }
+            Err(error) if error.raw_os_error() == Some(rustix::io::Errno::MFILE.raw_os_error()) => Err(
+                LoadWireError::Stopped("too many open files: raise the limit with `ulimit -n`".to_owned()),
+            ),
             Err(_) => {
                 self.retry_ns.insert(address, self.clock.now() + CONNECT_PAUSE_NS);
                 Ok(None)
@@ -348,13 +349,13 @@ impl Worker {
         }
     }
 
-    fn serve_all(&mut self) -> Result<(), WireError> {
+    fn serve_all(&mut self) -> Result<(), LoadWireError> {
         let now = self.now();
         (0..self.members.len()).try_for_each(|index| self.serve(index, now))
     }
 
     /// Sends what a member has to send now, and sets its timer.
-    fn serve(&mut self, index: usize, now: u64) -> Result<(), WireError> {
+    fn serve(&mut self, index: usize, now: u64) -> Result<(), LoadWireError> {
         if let Some(api) = self.members[index].next_request(now) {
             self.send(index, api, now)?;
         }
@@ -366,7 +367,7 @@ impl Worker {
             if member.commit.is_none()
                 && let Some(due_ns) = load.source.next_due(index, now)
             {
-                let ticket = Ticket::new(0, due_ns, now);
+                let ticket = RequestTicket::new(0, due_ns, now);
                 load.recorder.on_sent(&ticket, member.free_since_ns, now);
                 member.commit = Some(ticket);
             }
@@ -378,7 +379,7 @@ impl Worker {
         Ok(())
     }
 
-    fn send(&mut self, index: usize, api: ApiKey, now: u64) -> Result<(), WireError> {
+    fn send(&mut self, index: usize, api: ApiKey, now: u64) -> Result<(), LoadWireError> {
         let link = match self.members[index].link {
             Some(link) => link,
             None => {
@@ -393,7 +394,7 @@ impl Worker {
             }
         };
         let frame = self.members[index].encode(api, self.links[link].next_correlation(), &self.setup);
-        let sent = Sent { member: index, api, at_ns: now, bytes: frame.len() };
+        let sent = SentGroupRequest { member: index, api, at_ns: now, bytes: frame.len() };
         match self.links[link].send(&frame, sent) {
             Ok(()) => Ok(()),
             Err(_) => self.lose(link, now),
@@ -401,7 +402,7 @@ impl Worker {
     }
 
     /// Handles a broken connection. The group members that used the connection look up their coordinator again.
-    fn lose(&mut self, link: usize, now: u64) -> Result<(), WireError> {
+    fn lose(&mut self, link: usize, now: u64) -> Result<(), LoadWireError> {
         let address = self.links[link].address;
         if self.routes.get(&(address, LOOKUP)) == Some(&link) {
             self.broker += 1;
@@ -413,7 +414,7 @@ impl Worker {
             && self.links[link].is_proven
         {
             if !self.setup.is_failover {
-                return Err(WireError::Stopped(format!(
+                return Err(LoadWireError::Stopped(format!(
                     "the coordinator at {address} does not answer any more; with --failover the members go on"
                 )));
             }
@@ -434,7 +435,11 @@ impl Worker {
             if member.link == Some(link) {
                 member.lose_coordinator(now);
                 if self.load.is_some() {
-                    member.outage.get_or_insert(Outage { broke_ns: now, back_ns: None, has_rejoined: false });
+                    member.outage.get_or_insert(CoordinatorOutage {
+                        broke_ns: now,
+                        back_ns: None,
+                        has_rejoined: false,
+                    });
                 }
                 self.set_timer(index, now);
             }

@@ -21,7 +21,7 @@ pub const STAMP_BYTES: usize = 16;
 
 /// The contents of a batch to build.
 #[derive(Clone, Copy, Debug)]
-pub struct BatchSpec {
+pub struct BatchTemplateSpec {
     pub records: usize,
     /// Size of each record's value in bytes.
     pub value_bytes: usize,
@@ -31,14 +31,14 @@ pub struct BatchSpec {
     pub producer_epoch: i16,
 }
 
-pub struct Batch {
+pub struct BatchTemplate {
     pub bytes: Vec<u8>,
     /// Where the first record's value begins.
     pub first_value_at: usize,
 }
 
 /// Builds a batch of records without keys. Their values are random bytes, so that compression cannot make them smaller.
-pub fn build(spec: &BatchSpec) -> Batch {
+pub fn build(spec: &BatchTemplateSpec) -> BatchTemplate {
     assert!(spec.records > 0);
     let mut bytes = Vec::with_capacity(HEADER_BYTES + spec.records * (spec.value_bytes + 16));
     bytes.extend_from_slice(&0i64.to_be_bytes());
@@ -56,7 +56,7 @@ pub fn build(spec: &BatchSpec) -> Batch {
     bytes.extend_from_slice(&(spec.records as i32).to_be_bytes());
     assert_eq!(bytes.len(), HEADER_BYTES);
 
-    let mut noise = Noise(0x9E37_79B9_7F4A_7C15);
+    let mut noise = Xorshift(0x9E37_79B9_7F4A_7C15);
     let mut first_value_at = 0;
     let mut body = Vec::with_capacity(spec.value_bytes + 16);
     for offset_delta in 0..spec.records {
@@ -79,7 +79,7 @@ pub fn build(spec: &BatchSpec) -> Batch {
     bytes[LENGTH_AT..LENGTH_AT + 4].copy_from_slice(&length.to_be_bytes());
     let crc = crc32_iscsi(&bytes[ATTRIBUTES_AT..]);
     bytes[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_be_bytes());
-    Batch { bytes, first_value_at }
+    BatchTemplate { bytes, first_value_at }
 }
 
 /// Returns the CRC-32C of a buffer that consists of the modified prefix `changed` and an unmodified suffix. The suffix
@@ -99,9 +99,9 @@ fn put_varint(out: &mut Vec<u8>, value: i64) {
 }
 
 /// A xorshift generator: reproducible, and random enough that its output does not compress.
-struct Noise(u64);
+struct Xorshift(u64);
 
-impl Noise {
+impl Xorshift {
     fn fill(&mut self, out: &mut Vec<u8>, bytes: usize) {
         let end = out.len() + bytes;
         while out.len() < end {
@@ -117,7 +117,7 @@ impl Noise {
 
 /// One batch of a fetch answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Seen {
+pub struct FetchedBatchInfo {
     pub base_offset: i64,
     pub last_offset: i64,
     pub records: u64,
@@ -130,7 +130,7 @@ pub struct Seen {
 
 /// Iterates over the complete batches at the start of `records`. A broker may truncate the last batch of a Fetch
 /// answer. Such a partial batch is skipped.
-pub fn walk(records: &[u8]) -> impl Iterator<Item = Seen> + '_ {
+pub fn walk(records: &[u8]) -> impl Iterator<Item = FetchedBatchInfo> + '_ {
     let mut rest = records;
     std::iter::from_fn(move || {
         let header = rest.first_chunk::<HEADER_BYTES>()?;
@@ -146,7 +146,7 @@ pub fn walk(records: &[u8]) -> impl Iterator<Item = Seen> + '_ {
         let (batch, after) = rest.split_at(total);
         rest = after;
         let is_plain = attributes & 0b111 == 0;
-        Some(Seen {
+        Some(FetchedBatchInfo {
             base_offset,
             last_offset: base_offset.saturating_add(i64::from(last_delta)),
             records: u64::try_from(count).unwrap_or(0),
@@ -192,8 +192,8 @@ mod tests {
     use super::*;
     use kafka_protocol::records::RecordBatchDecoder;
 
-    fn spec(records: usize, value_bytes: usize) -> BatchSpec {
-        BatchSpec {
+    fn spec(records: usize, value_bytes: usize) -> BatchTemplateSpec {
+        BatchTemplateSpec {
             records,
             value_bytes,
             timestamp_ms: 1_700_000_000_000,
@@ -224,7 +224,7 @@ mod tests {
         let mut log = first.bytes.clone();
         log.extend_from_slice(&second.bytes);
         log.extend_from_slice(&second.bytes[..50]);
-        let seen: Vec<Seen> = walk(&log).collect();
+        let seen: Vec<FetchedBatchInfo> = walk(&log).collect();
         assert_eq!(seen.len(), 2);
         assert_eq!((seen[0].records, seen[0].last_offset, seen[0].stamp), (3, 2, Some((77, 88))));
         assert_eq!((seen[1].records, seen[1].stamp), (2, None));

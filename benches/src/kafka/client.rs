@@ -23,8 +23,8 @@ use kafka_protocol::protocol::{
     Decodable, HeaderVersion, Request, StrBytes, encode_request_header_into_buffer,
 };
 
-use super::{Verdict, error_name, judge};
-use crate::socket::{Socket, resolve, resolve_all};
+use super::{ErrorAction, error_name, judge};
+use crate::socket::{BrokerSocket, resolve, resolve_all};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for looking up a partition's leader during a run. The lookup blocks the thread that generates the load.
@@ -41,8 +41,8 @@ const INIT_PRODUCER_ID: (i16, i16) = (0, 1);
 const LIST_OFFSETS: (i16, i16) = (1, 5);
 
 /// One connection for control calls.
-pub struct Client {
-    stream: Socket,
+pub struct SetupClient {
+    stream: BrokerSocket,
     pub address: SocketAddr,
     client_id: StrBytes,
     next_correlation: i32,
@@ -50,9 +50,9 @@ pub struct Client {
     versions: BTreeMap<i16, (i16, i16)>,
 }
 
-impl Client {
+impl SetupClient {
     /// Connects to the first server of the list that answers ApiVersions.
-    pub fn connect(brokers: &[String], client_id: &str, timeout: Duration) -> Result<Client> {
+    pub fn connect(brokers: &[String], client_id: &str, timeout: Duration) -> Result<SetupClient> {
         let mut last = anyhow!("no broker address was given");
         for broker in brokers {
             let addresses = match resolve_all(broker) {
@@ -63,7 +63,7 @@ impl Client {
                 }
             };
             for address in addresses {
-                match Client::open(address, client_id, timeout) {
+                match SetupClient::open(address, client_id, timeout) {
                     Ok(client) => return Ok(client),
                     Err(error) => {
                         // A refused certificate or login says more than the silence of the name's other addresses.
@@ -79,13 +79,13 @@ impl Client {
         Err(last)
     }
 
-    pub fn open(address: SocketAddr, client_id: &str, timeout: Duration) -> Result<Client> {
-        let stream = Socket::connect(address, timeout)?;
+    pub fn open(address: SocketAddr, client_id: &str, timeout: Duration) -> Result<SetupClient> {
+        let stream = BrokerSocket::connect(address, timeout)?;
         stream.tcp.set_read_timeout(Some(timeout))?;
         stream.tcp.set_write_timeout(Some(timeout))?;
         let client_id = StrBytes::from_string(client_id.to_owned());
         let mut client =
-            Client { stream, address, client_id, next_correlation: 0, versions: BTreeMap::new() };
+            SetupClient { stream, address, client_id, next_correlation: 0, versions: BTreeMap::new() };
         // Every broker supports version 0.
         let answer = client.call(&ApiVersionsRequest::default(), 0)?;
         check(answer.error_code, "ApiVersions")?;
@@ -175,7 +175,7 @@ impl Client {
     }
 
     /// Returns the addresses of the partitions' leaders and of the controller, or `None` if the topic does not exist.
-    fn topic(&mut self, topic: &str, may_create: bool) -> Result<Option<Layout>> {
+    fn topic(&mut self, topic: &str, may_create: bool) -> Result<Option<TopicLeaders>> {
         let (answer, addresses) = self.metadata(topic, may_create)?;
         let controller = addresses.get(&answer.controller_id).copied();
         let Some(found) = answer.topics.first() else { bail!("the broker left the topic out of its answer") };
@@ -189,7 +189,7 @@ impl Client {
             .iter()
             .map(|partition| (partition.partition_index, addresses.get(&partition.leader_id).copied()))
             .collect();
-        Ok(Some(Layout { leaders, controller }))
+        Ok(Some(TopicLeaders { leaders, controller }))
     }
 
     /// Asks the broker for a new producer id and epoch.
@@ -235,7 +235,7 @@ impl Client {
                 .iter()
                 .flat_map(|topic| &topic.partitions)
                 .map(|partition| partition.error_code);
-            if !codes.any(|code| matches!(judge(code, false), Verdict::Retry | Verdict::Moved))
+            if !codes.any(|code| matches!(judge(code, false), ErrorAction::Retry | ErrorAction::Moved))
                 || Instant::now() >= deadline
             {
                 break answer;
@@ -259,14 +259,14 @@ fn check(code: i16, call: &str) -> Result<()> {
     if code == 0 { Ok(()) } else { bail!("{call} was answered with {}", error_name(code)) }
 }
 
-struct Layout {
+struct TopicLeaders {
     leaders: BTreeMap<i32, Option<SocketAddr>>,
     controller: Option<SocketAddr>,
 }
 
 /// The settings with which the topic of a run is created if it does not exist.
 #[derive(Clone, Debug)]
-pub struct TopicSpec {
+pub struct BenchTopicSpec {
     pub name: String,
     pub partitions: i32,
     pub replication: i16,
@@ -277,20 +277,20 @@ pub struct TopicSpec {
 
 /// Finds the leaders of one topic's partitions through any of the bootstrap brokers.
 #[derive(Clone, Debug)]
-pub struct Directory {
+pub struct LeaderDirectory {
     pub brokers: Vec<String>,
     pub client_id: String,
     pub topic: String,
 }
 
-impl Directory {
-    pub fn connect(&self) -> Result<Client> {
-        Client::connect(&self.brokers, &self.client_id, CALL_TIMEOUT)
+impl LeaderDirectory {
+    pub fn connect(&self) -> Result<SetupClient> {
+        SetupClient::connect(&self.brokers, &self.client_id, CALL_TIMEOUT)
     }
 
     /// Creates the topic unless it exists, and waits until every partition has a leader. Returns the leaders, and
     /// whether the topic was created.
-    pub fn ensure_topic(&self, spec: &TopicSpec) -> Result<(BTreeMap<i32, SocketAddr>, bool)> {
+    pub fn ensure_topic(&self, spec: &BenchTopicSpec) -> Result<(BTreeMap<i32, SocketAddr>, bool)> {
         let mut is_created = false;
         let deadline = Instant::now() + TOPIC_READY_TIMEOUT;
         loop {
@@ -324,9 +324,9 @@ impl Directory {
         }
     }
 
-    fn create_topic(&self, spec: &TopicSpec, controller: Option<SocketAddr>) -> Result<bool> {
+    fn create_topic(&self, spec: &BenchTopicSpec, controller: Option<SocketAddr>) -> Result<bool> {
         let mut client = match controller {
-            Some(address) => Client::open(address, &self.client_id, CALL_TIMEOUT)?,
+            Some(address) => SetupClient::open(address, &self.client_id, CALL_TIMEOUT)?,
             None => self.connect()?,
         };
         let version = client.version(CreateTopicsRequest::KEY, CREATE_TOPICS, "CreateTopics")?;
@@ -374,7 +374,7 @@ impl Directory {
 
     /// Returns the present leader of a partition, to reopen a connection that was lost.
     pub fn leader_address(&self, partition: i32) -> io::Result<SocketAddr> {
-        let found = Client::connect(&self.brokers, &self.client_id, LOOKUP_TIMEOUT)
+        let found = SetupClient::connect(&self.brokers, &self.client_id, LOOKUP_TIMEOUT)
             .and_then(|mut client| client.topic(&self.topic, false))
             .map_err(|error| io::Error::other(format!("{error:#}")))?;
         found.and_then(|layout| layout.leaders.get(&partition).copied().flatten()).ok_or_else(|| {
@@ -390,18 +390,18 @@ impl Directory {
     }
 
     /// Asks the leader of every partition for the start or the end of the partition's log.
-    pub fn offsets(&self, leaders: &BTreeMap<i32, SocketAddr>, edge: Edge) -> Result<BTreeMap<i32, i64>> {
+    pub fn offsets(&self, leaders: &BTreeMap<i32, SocketAddr>, edge: LogEdge) -> Result<BTreeMap<i32, i64>> {
         let mut by_leader: BTreeMap<SocketAddr, Vec<i32>> = BTreeMap::new();
         for (partition, leader) in leaders {
             by_leader.entry(*leader).or_default().push(*partition);
         }
         let timestamp = match edge {
-            Edge::Start => -2,
-            Edge::End => -1,
+            LogEdge::Start => -2,
+            LogEdge::End => -1,
         };
         let mut offsets = BTreeMap::new();
         for (leader, partitions) in by_leader {
-            let mut client = Client::open(leader, &self.client_id, CALL_TIMEOUT)
+            let mut client = SetupClient::open(leader, &self.client_id, CALL_TIMEOUT)
                 .with_context(|| format!("the leader at {leader} does not answer"))?;
             offsets.extend(client.offsets(&self.topic, &partitions, timestamp)?);
         }
@@ -412,13 +412,13 @@ impl Directory {
     }
 
     #[cfg(test)]
-    pub fn for_tests() -> Directory {
-        Directory { brokers: Vec::new(), client_id: "test".into(), topic: "orders".into() }
+    pub fn for_tests() -> LeaderDirectory {
+        LeaderDirectory { brokers: Vec::new(), client_id: "test".into(), topic: "orders".into() }
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Edge {
+pub enum LogEdge {
     Start,
     End,
 }

@@ -7,9 +7,11 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::client::Directory;
-use super::{Cursor, Verdict, batch, judge, whole_frame};
-use crate::load::{Answer, Arrival, Outbox, Reply, Ticket, Wire, WireError};
+use super::client::LeaderDirectory;
+use super::{ErrorAction, ResponseCursor, batch, judge, whole_frame};
+use crate::load::{
+    BatchArrival, LoadWire, LoadWireError, ParsedReply, ReplyStatus, RequestBuffer, RequestTicket,
+};
 
 pub const API_KEY: i16 = 1;
 pub const VERSIONS: (i16, i16) = (4, 11);
@@ -31,7 +33,7 @@ pub struct FetchSpec {
 
 /// The offset from which a partition is read next, and the offset at which reading ends.
 #[derive(Clone, Copy, Debug)]
-pub struct Position {
+pub struct ConsumeRange {
     pub partition: i32,
     /// Offset of the next record to read: `next_offset <= end_offset`.
     pub next_offset: i64,
@@ -40,16 +42,16 @@ pub struct Position {
 }
 
 pub struct FetchWire {
-    directory: Directory,
+    directory: LeaderDirectory,
     spec: FetchSpec,
-    positions: Vec<Position>,
+    positions: Vec<ConsumeRange>,
     request: Vec<u8>,
     next_correlation: i32,
     nothing: Arc<[u8]>,
 }
 
 impl FetchWire {
-    pub fn new(directory: Directory, spec: FetchSpec, positions: Vec<Position>) -> FetchWire {
+    pub fn new(directory: LeaderDirectory, spec: FetchSpec, positions: Vec<ConsumeRange>) -> FetchWire {
         assert!(!positions.is_empty());
         FetchWire {
             directory,
@@ -83,7 +85,7 @@ impl FetchWire {
         out.extend_from_slice(&1i32.to_be_bytes());
         out.extend_from_slice(&(spec.topic.len() as i16).to_be_bytes());
         out.extend_from_slice(spec.topic.as_bytes());
-        let is_wanted = |position: &&Position| position.next_offset < position.end_offset;
+        let is_wanted = |position: &&ConsumeRange| position.next_offset < position.end_offset;
         let count = self.positions.iter().filter(is_wanted).count();
         out.extend_from_slice(&(count as i32).to_be_bytes());
         for position in self.positions.iter().filter(is_wanted) {
@@ -114,9 +116,9 @@ impl FetchWire {
     /// `None` if it does not parse.
     fn read_answer(
         &mut self,
-        mut cursor: Cursor<'_>,
-        arrivals: &mut Vec<Arrival>,
-    ) -> Option<(Answer, u64, u64)> {
+        mut cursor: ResponseCursor<'_>,
+        arrivals: &mut Vec<BatchArrival>,
+    ) -> Option<(ReplyStatus, u64, u64)> {
         let version = self.spec.version;
         cursor.i32()?;
         if version >= 7 {
@@ -150,17 +152,17 @@ impl FetchWire {
                 bytes += some_bytes;
             }
         }
-        Some((failure.unwrap_or(Answer::Done), records, bytes))
+        Some((failure.unwrap_or(ReplyStatus::Done), records, bytes))
     }
 }
 
 /// Advances `position` past the batches in `log`. Returns the number of new records and bytes. In an end-to-end run,
 /// records of other runs are not counted.
 fn advance(
-    position: &mut Position,
+    position: &mut ConsumeRange,
     log: &[u8],
     run_id: Option<u64>,
-    arrivals: &mut Vec<Arrival>,
+    arrivals: &mut Vec<BatchArrival>,
 ) -> (u64, u64) {
     let (mut records, mut bytes) = (0, 0);
     for seen in batch::walk(log) {
@@ -174,10 +176,10 @@ fn advance(
         match (run_id, seen.stamp) {
             (None, _) => {}
             (Some(own), Some((id, due_ns))) if own == id => {
-                arrivals.push(Arrival { due_ns, records: fresh, is_foreign: false });
+                arrivals.push(BatchArrival { due_ns, records: fresh, is_foreign: false });
             }
             (Some(_), _) => {
-                arrivals.push(Arrival { due_ns: 0, records: fresh, is_foreign: true });
+                arrivals.push(BatchArrival { due_ns: 0, records: fresh, is_foreign: true });
                 continue;
             }
         }
@@ -187,16 +189,16 @@ fn advance(
     (records, bytes)
 }
 
-fn answer_of(code: i16) -> Answer {
+fn answer_of(code: i16) -> ReplyStatus {
     match judge(code, false) {
-        Verdict::Moved => Answer::Retry { code, moved: true },
-        Verdict::Refuse => Answer::Refused { code },
-        Verdict::Retry | Verdict::Success => Answer::Retry { code, moved: false },
+        ErrorAction::Moved => ReplyStatus::Retry { code, moved: true },
+        ErrorAction::Refuse => ReplyStatus::Refused { code },
+        ErrorAction::Retry | ErrorAction::Success => ReplyStatus::Retry { code, moved: false },
     }
 }
 
-impl Wire for FetchWire {
-    fn encode(&mut self, ticket: &mut Ticket, out: &mut Outbox) {
+impl LoadWire for FetchWire {
+    fn encode(&mut self, ticket: &mut RequestTicket, out: &mut RequestBuffer) {
         ticket.correlation = self.next_correlation;
         self.next_correlation = self.next_correlation.wrapping_add(1);
         self.build_request(ticket.correlation);
@@ -205,24 +207,24 @@ impl Wire for FetchWire {
 
     fn decode(
         &mut self,
-        ticket: &Ticket,
+        ticket: &RequestTicket,
         bytes: &[u8],
-        arrivals: &mut Vec<Arrival>,
-    ) -> Result<Option<Reply>, WireError> {
+        arrivals: &mut Vec<BatchArrival>,
+    ) -> Result<Option<ParsedReply>, LoadWireError> {
         let Some(total) = whole_frame(bytes)? else { return Ok(None) };
-        let mut cursor = Cursor::new(&bytes[4..total]);
+        let mut cursor = ResponseCursor::new(&bytes[4..total]);
         let correlation = cursor.i32().expect("a whole frame holds a correlation id");
         if correlation != ticket.correlation {
-            return Err(WireError::Correlation { expected: ticket.correlation, got: correlation });
+            return Err(LoadWireError::Correlation { expected: ticket.correlation, got: correlation });
         }
         let (answer, records, bytes) = self
             .read_answer(cursor, arrivals)
-            .ok_or(WireError::Malformed("a fetch answer is cut or inconsistent"))?;
-        if let Answer::Refused { code } = answer {
+            .ok_or(LoadWireError::Malformed("a fetch answer is cut or inconsistent"))?;
+        if let ReplyStatus::Refused { code } = answer {
             // The same fetch would be refused for ever.
-            return Err(WireError::Stopped(format!("a fetch was refused: {}", super::error_name(code))));
+            return Err(LoadWireError::Stopped(format!("a fetch was refused: {}", super::error_name(code))));
         }
-        Ok(Some(Reply { consumed: total, records, bytes, answer }))
+        Ok(Some(ParsedReply { consumed: total, records, bytes, answer }))
     }
 
     fn locate(&mut self) -> io::Result<SocketAddr> {
@@ -238,7 +240,7 @@ impl Wire for FetchWire {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kafka::batch::BatchSpec;
+    use crate::kafka::batch::BatchTemplateSpec;
     use bytes::{Buf, Bytes, BytesMut};
     use kafka_protocol::messages::fetch_response::{FetchableTopicResponse, PartitionData};
     use kafka_protocol::messages::{FetchRequest, FetchResponse, RequestHeader, ResponseHeader, TopicName};
@@ -255,8 +257,8 @@ mod tests {
             partition_max_bytes: 1 << 19,
             stamp_run_id,
         };
-        let position = |partition| Position { partition, next_offset: 2, end_offset };
-        FetchWire::new(Directory::for_tests(), spec, vec![position(0), position(1)])
+        let position = |partition| ConsumeRange { partition, next_offset: 2, end_offset };
+        FetchWire::new(LeaderDirectory::for_tests(), spec, vec![position(0), position(1)])
     }
 
     fn answer(version: i16, correlation: i32, code: i16, records: Option<Bytes>) -> Vec<u8> {
@@ -276,8 +278,13 @@ mod tests {
     }
 
     fn log() -> Bytes {
-        let spec =
-            BatchSpec { records: 5, value_bytes: 64, timestamp_ms: 5, producer_id: -1, producer_epoch: -1 };
+        let spec = BatchTemplateSpec {
+            records: 5,
+            value_bytes: 64,
+            timestamp_ms: 5,
+            producer_id: -1,
+            producer_epoch: -1,
+        };
         batch::build(&spec).bytes.into()
     }
 
@@ -285,8 +292,8 @@ mod tests {
     fn the_generated_codec_reads_our_requests_in_every_version() {
         for version in VERSIONS.0..=VERSIONS.1 {
             let mut wire = wire(version, i64::MAX, None);
-            let mut out = Outbox::default();
-            wire.encode(&mut Ticket::new(1, 0, 0), &mut out);
+            let mut out = RequestBuffer::default();
+            wire.encode(&mut RequestTicket::new(1, 0, 0), &mut out);
             let mut bytes = Vec::new();
             out.write_to(&mut bytes).unwrap();
             let mut bytes = Bytes::from(bytes);
@@ -306,13 +313,13 @@ mod tests {
         for version in VERSIONS.0..=VERSIONS.1 {
             let mut wire = wire(version, 5, None);
             let bytes = answer(version, 0, 0, Some(log()));
-            let ticket = Ticket::new(1, 0, 0);
+            let ticket = RequestTicket::new(1, 0, 0);
             for cut in 0..bytes.len() {
                 assert_eq!(wire.decode(&ticket, &bytes[..cut], &mut Vec::new()).unwrap(), None);
             }
             let reply = wire.decode(&ticket, &bytes, &mut Vec::new()).unwrap().unwrap();
             assert_eq!(reply.consumed, bytes.len());
-            assert_eq!((reply.answer, reply.records), (Answer::Done, 3));
+            assert_eq!((reply.answer, reply.records), (ReplyStatus::Done, 3));
             let position = wire.positions.iter().find(|p| p.partition == 1).unwrap();
             assert_eq!(position.next_offset, 5);
         }
@@ -323,7 +330,7 @@ mod tests {
         let mut wire = wire(11, i64::MAX, Some(42));
         let mut arrivals = Vec::new();
         let reply =
-            wire.decode(&Ticket::new(1, 0, 0), &answer(11, 0, 0, Some(log())), &mut arrivals).unwrap();
+            wire.decode(&RequestTicket::new(1, 0, 0), &answer(11, 0, 0, Some(log())), &mut arrivals).unwrap();
         assert_eq!(reply.unwrap().records, 0);
         assert!(arrivals[0].is_foreign && arrivals[0].records == 3);
     }
@@ -331,9 +338,9 @@ mod tests {
     #[test]
     fn a_moved_leader_is_looked_up_and_an_offset_out_of_range_ends_the_run() {
         let mut wire = wire(11, i64::MAX, None);
-        let ticket = Ticket::new(1, 0, 0);
+        let ticket = RequestTicket::new(1, 0, 0);
         let reply = wire.decode(&ticket, &answer(11, 0, 6, None), &mut Vec::new()).unwrap().unwrap();
-        assert_eq!(reply.answer, Answer::Retry { code: 6, moved: true });
+        assert_eq!(reply.answer, ReplyStatus::Retry { code: 6, moved: true });
         assert!(wire.decode(&ticket, &answer(11, 0, 1, None), &mut Vec::new()).is_err());
     }
 
@@ -346,7 +353,7 @@ mod tests {
                 let mut bytes = whole[..cut].to_vec();
                 let length = (cut - 4) as i32;
                 bytes[..4].copy_from_slice(&length.to_be_bytes());
-                let _ = wire.decode(&Ticket::new(1, 0, 0), &bytes, &mut Vec::new());
+                let _ = wire.decode(&RequestTicket::new(1, 0, 0), &bytes, &mut Vec::new());
             }
         }
     }

@@ -29,7 +29,7 @@ pub fn error_name(code: i16) -> String {
 
 /// What the client does after an answer with a given error code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum ErrorAction {
     Success,
     Retry,
     /// Look up the partition's leader again, then retry.
@@ -37,32 +37,32 @@ pub enum Verdict {
     Refuse,
 }
 
-pub fn judge(code: i16, is_idempotent: bool) -> Verdict {
+pub fn judge(code: i16, is_idempotent: bool) -> ErrorAction {
     match code {
-        0 => Verdict::Success,
+        0 => ErrorAction::Success,
         // Duplicate sequence number: the batch is in the log already, so the retry has succeeded.
-        46 if is_idempotent => Verdict::Success,
+        46 if is_idempotent => ErrorAction::Success,
         // Sequence number out of order: an earlier batch was refused. The order is right again once
         // that batch has been retried.
-        45 if is_idempotent => Verdict::Retry,
+        45 if is_idempotent => ErrorAction::Retry,
         // Unknown topic or partition, leader not available, not the leader, listener not found, fenced leader epoch,
         // unknown leader epoch, unknown topic id.
-        3 | 5 | 6 | 72 | 74 | 75 | 100 => Verdict::Moved,
+        3 | 5 | 6 | 72 | 74 | 75 | 100 => ErrorAction::Moved,
         // Timeout, broker or replica not available, network error, coordinator loading or not available, not enough
         // replicas (before or after the append), storage error, offset not available, throttling.
-        7 | 8 | 9 | 13 | 14 | 15 | 19 | 20 | 56 | 78 | 89 => Verdict::Retry,
-        _ => Verdict::Refuse,
+        7 | 8 | 9 | 13 | 14 | 15 | 19 | 20 | 56 | 78 | 89 => ErrorAction::Retry,
+        _ => ErrorAction::Refuse,
     }
 }
 
 /// Reads the big-endian fields of an answer in order. Its methods return `None` if too few bytes are left.
-pub struct Cursor<'a> {
+pub struct ResponseCursor<'a> {
     bytes: &'a [u8],
 }
 
-impl<'a> Cursor<'a> {
-    pub fn new(bytes: &'a [u8]) -> Cursor<'a> {
-        Cursor { bytes }
+impl<'a> ResponseCursor<'a> {
+    pub fn new(bytes: &'a [u8]) -> ResponseCursor<'a> {
+        ResponseCursor { bytes }
     }
 
     pub fn take(&mut self, count: usize) -> Option<&'a [u8]> {
@@ -96,15 +96,15 @@ impl<'a> Cursor<'a> {
 
 /// Returns the size of the answer at the start of `bytes`, including its length prefix, or
 /// `None` while it is incomplete.
-pub fn whole_frame(bytes: &[u8]) -> Result<Option<usize>, crate::load::WireError> {
+pub fn whole_frame(bytes: &[u8]) -> Result<Option<usize>, crate::load::LoadWireError> {
     let Some(prefix) = bytes.first_chunk::<4>() else { return Ok(None) };
     let length = i32::from_be_bytes(*prefix);
     if length < 4 {
-        return Err(crate::load::WireError::Malformed("its length is less than a header"));
+        return Err(crate::load::LoadWireError::Malformed("its length is less than a header"));
     }
     let total = length as usize + 4;
     if total > crate::load::io::INBOX_BYTES_MAX {
-        return Err(crate::load::WireError::TooLarge(total));
+        return Err(crate::load::LoadWireError::TooLarge(total));
     }
     Ok((bytes.len() >= total).then_some(total))
 }
@@ -123,7 +123,7 @@ mod tests {
     #[test]
     fn a_hostile_array_length_is_refused() {
         let bytes = i32::MAX.to_be_bytes();
-        assert_eq!(Cursor::new(&bytes).array(1), None);
+        assert_eq!(ResponseCursor::new(&bytes).array(1), None);
         assert!(whole_frame(&i32::MAX.to_be_bytes()).is_err());
         assert!(whole_frame(&(-1i32).to_be_bytes()).is_err());
         assert_eq!(whole_frame(&[0, 0, 0, 4, 0]).unwrap(), None);

@@ -11,10 +11,12 @@ use std::sync::Arc;
 
 use crc_fast::crc32_iscsi;
 
-use super::batch::{self, ATTRIBUTES_AT, BatchSpec, CRC_AT, HEADER_BYTES, SEQUENCE_AT, STAMP_BYTES};
-use super::client::Directory;
-use super::{Cursor, Verdict, judge, whole_frame};
-use crate::load::{Answer, Arrival, Outbox, Reply, Ticket, Wire, WireError};
+use super::batch::{self, ATTRIBUTES_AT, BatchTemplateSpec, CRC_AT, HEADER_BYTES, SEQUENCE_AT, STAMP_BYTES};
+use super::client::LeaderDirectory;
+use super::{ErrorAction, ResponseCursor, judge, whole_frame};
+use crate::load::{
+    BatchArrival, LoadWire, LoadWireError, ParsedReply, ReplyStatus, RequestBuffer, RequestTicket,
+};
 
 pub const API_KEY: i16 = 0;
 /// Lowest and highest version of Produce requests that this module encodes.
@@ -30,7 +32,7 @@ pub struct ProduceSpec {
     pub topic: String,
     pub acks: i16,
     pub timeout_ms: i32,
-    pub batch: BatchSpec,
+    pub batch: BatchTemplateSpec,
     /// The id of this benchmark run, if the run measures end-to-end latency. Each batch then carries this id and the
     /// batch's scheduled send time.
     pub stamp_run_id: Option<u64>,
@@ -38,15 +40,15 @@ pub struct ProduceSpec {
 
 /// The encoded batch of a [`ProduceSpec`], built once for all connections.
 #[derive(Clone)]
-pub struct Payload {
+pub struct ProducePayload {
     batch_head: Arc<[u8]>,
     tail: Arc<[u8]>,
     tail_crc: u32,
     stamp_at: Option<usize>,
 }
 
-impl Payload {
-    pub fn new(spec: &ProduceSpec) -> Payload {
+impl ProducePayload {
+    pub fn new(spec: &ProduceSpec) -> ProducePayload {
         let built = batch::build(&spec.batch);
         let mut bytes = built.bytes;
         let mut head_bytes = HEADER_BYTES;
@@ -58,13 +60,13 @@ impl Payload {
             head_bytes = built.first_value_at + STAMP_BYTES;
         }
         let tail = bytes.split_off(head_bytes);
-        Payload { batch_head: bytes.into(), tail_crc: crc32_iscsi(&tail), tail: tail.into(), stamp_at }
+        ProducePayload { batch_head: bytes.into(), tail_crc: crc32_iscsi(&tail), tail: tail.into(), stamp_at }
     }
 }
 
 /// The first part of an encoded Produce request to one partition, up to and including the batch fields that vary
-/// between requests. The remaining bytes never change, and are shared through [`Payload`].
-struct Frame {
+/// between requests. The remaining bytes never change, and are shared through [`ProducePayload`].
+struct ProduceHead {
     partition: i32,
     head: Vec<u8>,
     /// Where the batch begins in `head`.
@@ -72,8 +74,8 @@ struct Frame {
     next_sequence: i32,
 }
 
-impl Frame {
-    fn new(spec: &ProduceSpec, payload: &Payload, partition: i32) -> Frame {
+impl ProduceHead {
+    fn new(spec: &ProduceSpec, payload: &ProducePayload, partition: i32) -> ProduceHead {
         let batch_bytes = payload.batch_head.len() + payload.tail.len();
         let mut head = Vec::with_capacity(128 + payload.batch_head.len());
         head.extend_from_slice(&0i32.to_be_bytes());
@@ -93,7 +95,7 @@ impl Frame {
         head.extend_from_slice(&payload.batch_head);
         let length = (head.len() + payload.tail.len() - 4) as i32;
         head[..4].copy_from_slice(&length.to_be_bytes());
-        Frame { partition, head, batch_at, next_sequence: 0 }
+        ProduceHead { partition, head, batch_at, next_sequence: 0 }
     }
 }
 
@@ -104,10 +106,10 @@ fn put_string(out: &mut Vec<u8>, text: &str) {
 
 /// One connection that produces to the partitions of one leader, in turn.
 pub struct ProduceWire {
-    directory: Directory,
+    directory: LeaderDirectory,
     spec: ProduceSpec,
-    payload: Payload,
-    frames: Vec<Frame>,
+    payload: ProducePayload,
+    frames: Vec<ProduceHead>,
     next_frame: usize,
     next_correlation: i32,
     batch_bytes: u64,
@@ -115,9 +117,9 @@ pub struct ProduceWire {
 
 impl ProduceWire {
     pub fn new(
-        directory: Directory,
+        directory: LeaderDirectory,
         spec: ProduceSpec,
-        mut payload: Payload,
+        mut payload: ProducePayload,
         partitions: &[i32],
     ) -> ProduceWire {
         assert!(!partitions.is_empty());
@@ -130,7 +132,8 @@ impl ProduceWire {
         let crc = batch::crc_of_changed(&batch_head[ATTRIBUTES_AT..], payload.tail_crc, payload.tail.len());
         batch_head[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_be_bytes());
         payload.batch_head = batch_head.into();
-        let frames = partitions.iter().map(|partition| Frame::new(&spec, &payload, *partition)).collect();
+        let frames =
+            partitions.iter().map(|partition| ProduceHead::new(&spec, &payload, *partition)).collect();
         let batch_bytes = (spec.batch.records * spec.batch.value_bytes) as u64;
         ProduceWire { directory, spec, payload, frames, next_frame: 0, next_correlation: 0, batch_bytes }
     }
@@ -141,12 +144,12 @@ impl ProduceWire {
 }
 
 /// Returns the error code of a complete answer, which must be for exactly one partition.
-pub fn error_code(expected: i32, frame: &[u8]) -> Result<i16, WireError> {
-    let mut cursor = Cursor::new(&frame[4..]);
-    let cut = || WireError::Malformed("a produce answer is too short");
+pub fn error_code(expected: i32, frame: &[u8]) -> Result<i16, LoadWireError> {
+    let mut cursor = ResponseCursor::new(&frame[4..]);
+    let cut = || LoadWireError::Malformed("a produce answer is too short");
     let correlation = cursor.i32().ok_or_else(cut)?;
     if correlation != expected {
-        return Err(WireError::Correlation { expected, got: correlation });
+        return Err(LoadWireError::Correlation { expected, got: correlation });
     }
     let mut partition_error = || {
         cursor.array(1).filter(|topics| *topics == 1)?;
@@ -155,17 +158,18 @@ pub fn error_code(expected: i32, frame: &[u8]) -> Result<i16, WireError> {
         cursor.i32()?;
         cursor.i16()
     };
-    partition_error().ok_or(WireError::Malformed("a produce answer is not for one topic and one partition"))
+    partition_error()
+        .ok_or(LoadWireError::Malformed("a produce answer is not for one topic and one partition"))
 }
 
 /// Encodes one whole request with the correlation id 0.
 pub fn request(spec: &ProduceSpec, partition: i32) -> Vec<u8> {
-    let payload = Payload::new(spec);
-    [&Frame::new(spec, &payload, partition).head, &payload.tail[..]].concat()
+    let payload = ProducePayload::new(spec);
+    [&ProduceHead::new(spec, &payload, partition).head, &payload.tail[..]].concat()
 }
 
-impl Wire for ProduceWire {
-    fn encode(&mut self, ticket: &mut Ticket, out: &mut Outbox) {
+impl LoadWire for ProduceWire {
+    fn encode(&mut self, ticket: &mut RequestTicket, out: &mut RequestBuffer) {
         let is_idempotent = self.is_idempotent();
         if ticket.attempts == 0 {
             ticket.slot = self.next_frame as u32;
@@ -202,21 +206,21 @@ impl Wire for ProduceWire {
 
     fn decode(
         &mut self,
-        ticket: &Ticket,
+        ticket: &RequestTicket,
         bytes: &[u8],
-        _: &mut Vec<Arrival>,
-    ) -> Result<Option<Reply>, WireError> {
+        _: &mut Vec<BatchArrival>,
+    ) -> Result<Option<ParsedReply>, LoadWireError> {
         let Some(total) = whole_frame(bytes)? else { return Ok(None) };
         let code = error_code(ticket.correlation, &bytes[..total])?;
         let answer = match judge(code, self.is_idempotent()) {
-            Verdict::Success => Answer::Done,
-            Verdict::Retry => Answer::Retry { code, moved: false },
-            Verdict::Moved => Answer::Retry { code, moved: true },
-            Verdict::Refuse => Answer::Refused { code },
+            ErrorAction::Success => ReplyStatus::Done,
+            ErrorAction::Retry => ReplyStatus::Retry { code, moved: false },
+            ErrorAction::Moved => ReplyStatus::Retry { code, moved: true },
+            ErrorAction::Refuse => ReplyStatus::Refused { code },
         };
-        let records = if answer == Answer::Done { self.spec.batch.records as u64 } else { 0 };
-        let bytes = if answer == Answer::Done { self.batch_bytes } else { 0 };
-        Ok(Some(Reply { consumed: total, records, bytes, answer }))
+        let records = if answer == ReplyStatus::Done { self.spec.batch.records as u64 } else { 0 };
+        let bytes = if answer == ReplyStatus::Done { self.batch_bytes } else { 0 };
+        Ok(Some(ParsedReply { consumed: total, records, bytes, answer }))
     }
 
     fn locate(&mut self) -> io::Result<SocketAddr> {
@@ -256,17 +260,23 @@ mod tests {
             topic: "orders".into(),
             acks: -1,
             timeout_ms: 1000,
-            batch: BatchSpec { records, value_bytes, timestamp_ms: 5, producer_id: -1, producer_epoch: -1 },
+            batch: BatchTemplateSpec {
+                records,
+                value_bytes,
+                timestamp_ms: 5,
+                producer_id: -1,
+                producer_epoch: -1,
+            },
             stamp_run_id: stamp,
         };
-        let payload = Payload::new(&spec);
+        let payload = ProducePayload::new(&spec);
         let mut own = spec.clone();
         own.batch.producer_id = producer_id;
         own.batch.producer_epoch = if producer_id < 0 { -1 } else { 3 };
-        ProduceWire::new(Directory::for_tests(), own, payload, &[4, 9])
+        ProduceWire::new(LeaderDirectory::for_tests(), own, payload, &[4, 9])
     }
 
-    fn sent(out: &mut Outbox) -> Bytes {
+    fn sent(out: &mut RequestBuffer) -> Bytes {
         let mut bytes = Vec::new();
         out.write_to(&mut bytes).unwrap();
         bytes.into()
@@ -280,8 +290,8 @@ mod tests {
             {
                 let mut wire = wire(version, producer_id, stamp, records, value_bytes);
                 for nth in 0..5i32 {
-                    let mut ticket = Ticket::new(1, 1000 + nth as u64, 0);
-                    let mut out = Outbox::default();
+                    let mut ticket = RequestTicket::new(1, 1000 + nth as u64, 0);
+                    let mut out = RequestBuffer::default();
                     wire.encode(&mut ticket, &mut out);
                     let mut bytes = sent(&mut out);
                     assert_eq!(bytes.get_i32() as usize, bytes.len());
@@ -311,11 +321,11 @@ mod tests {
     #[test]
     fn a_retry_keeps_partition_and_sequence_and_gets_a_new_correlation_id() {
         let mut wire = wire(7, 55, None, 10, 100);
-        let mut out = Outbox::default();
-        let mut first = Ticket::new(1, 0, 0);
+        let mut out = RequestBuffer::default();
+        let mut first = RequestTicket::new(1, 0, 0);
         wire.encode(&mut first, &mut out);
         let before = first.clone();
-        wire.encode(&mut Ticket::new(2, 0, 0), &mut out);
+        wire.encode(&mut RequestTicket::new(2, 0, 0), &mut out);
         first.attempts = 1;
         wire.encode(&mut first, &mut out);
         assert_eq!((first.slot, first.sequence), (before.slot, before.sequence));
@@ -326,14 +336,14 @@ mod tests {
     fn answers_of_the_generated_codec_are_understood() {
         for version in VERSIONS.0..=VERSIONS.1 {
             for (code, expected) in [
-                (0, Answer::Done),
-                (6, Answer::Retry { code: 6, moved: true }),
-                (19, Answer::Retry { code: 19, moved: false }),
-                (87, Answer::Refused { code: 87 }),
+                (0, ReplyStatus::Done),
+                (6, ReplyStatus::Retry { code: 6, moved: true }),
+                (19, ReplyStatus::Retry { code: 19, moved: false }),
+                (87, ReplyStatus::Refused { code: 87 }),
             ] {
                 let mut wire = wire(version, -1, None, 1, 100);
-                let mut ticket = Ticket::new(1, 0, 0);
-                wire.encode(&mut ticket, &mut Outbox::default());
+                let mut ticket = RequestTicket::new(1, 0, 0);
+                wire.encode(&mut ticket, &mut RequestBuffer::default());
                 let partition = PartitionProduceResponse::default().with_index(4).with_error_code(code);
                 let topic = TopicProduceResponse::default()
                     .with_name(TopicName(StrBytes::from_static_str("orders")))

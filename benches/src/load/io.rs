@@ -13,14 +13,14 @@ pub const INBOX_BYTES_MAX: usize = 256 << 20;
 /// A connection's write buffer. Small requests are copied into the buffer. At most one large request body may follow
 /// them, and is held by reference instead of being copied.
 #[derive(Default)]
-pub struct Outbox {
+pub struct RequestBuffer {
     bytes: Vec<u8>,
     bytes_sent: usize,
     body: Option<Arc<[u8]>>,
     body_sent: usize,
 }
 
-impl Outbox {
+impl RequestBuffer {
     pub fn accepts(&self) -> bool {
         self.body.is_none() && self.bytes.len() < OUTBOX_BYTES_MAX
     }
@@ -90,15 +90,15 @@ pub enum ReadState {
 }
 
 /// Bytes that were read and not yet parsed. Grows to hold one whole answer, at most [`INBOX_BYTES_MAX`].
-pub struct Inbox {
+pub struct ResponseBuffer {
     buffer: Vec<u8>,
     start: usize,
     end: usize,
 }
 
-impl Inbox {
-    pub fn with_capacity(bytes: usize) -> Inbox {
-        Inbox { buffer: vec![0; bytes.clamp(4 << 10, INBOX_BYTES_MAX)], start: 0, end: 0 }
+impl ResponseBuffer {
+    pub fn with_capacity(bytes: usize) -> ResponseBuffer {
+        ResponseBuffer { buffer: vec![0; bytes.clamp(4 << 10, INBOX_BYTES_MAX)], start: 0, end: 0 }
     }
 
     pub fn clear(&mut self) {
@@ -187,7 +187,7 @@ mod tests {
     fn an_outbox_survives_partial_writes_of_head_and_body() {
         let body: Arc<[u8]> = (0..40_000u32).map(|i| i as u8).collect();
         let small: Arc<[u8]> = vec![7; 10].into();
-        let mut outbox = Outbox::default();
+        let mut outbox = RequestBuffer::default();
         outbox.push(b"one", &small);
         outbox.push(b"two", &body);
         assert!(!outbox.accepts(), "a second large request would be out of order");
@@ -202,7 +202,7 @@ mod tests {
     fn an_inbox_grows_for_a_long_answer_and_compacts_for_a_short_one() {
         let data: Vec<u8> = (0..100_000u32).map(|i| (i % 251) as u8).collect();
         let mut source = data.as_slice();
-        let mut inbox = Inbox::with_capacity(4096);
+        let mut inbox = ResponseBuffer::with_capacity(4096);
         while inbox.unread().len() < 50_000 {
             inbox.read_from(&mut source).unwrap();
         }

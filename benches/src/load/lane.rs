@@ -6,10 +6,10 @@ use std::collections::VecDeque;
 use std::io;
 use std::time::Duration;
 
-use super::io::{Inbox, Outbox, ReadState};
-use super::recorder::Recorder;
-use super::{Answer, Arrival, Ticket, Wire, WireError};
-use crate::socket::Socket;
+use super::io::{ReadState, RequestBuffer, ResponseBuffer};
+use super::recorder::IntervalRecorder;
+use super::{BatchArrival, LoadWire, LoadWireError, ReplyStatus, RequestTicket};
+use crate::socket::BrokerSocket;
 
 /// Pause in sending after a retriable error, so that a broker in trouble is not overloaded.
 const RETRY_PAUSE_NS: u64 = 20_000_000;
@@ -20,23 +20,23 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 pub const READ_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Decides when a connection may send its next new request.
-pub trait Supply {
+pub trait RequestSupply {
     /// Claims the next request for the connection with index `lane`. Returns the request's scheduled send time, which
     /// is at most `now_ns`. Returns `None` if no request is ready to send.
     fn next_due(&mut self, lane: usize, now_ns: u64) -> Option<u64>;
 }
 
-pub struct Lane<W> {
+pub struct LoadConnection<W> {
     index: usize,
     pub wire: W,
-    stream: Option<Socket>,
+    stream: Option<BrokerSocket>,
     is_blocking: bool,
-    inbox: Inbox,
-    outbox: Outbox,
+    inbox: ResponseBuffer,
+    outbox: RequestBuffer,
     /// Requests in flight, in the order in which their answers come. At most `in_flight_max`.
-    pending: VecDeque<Ticket>,
+    pending: VecDeque<RequestTicket>,
     /// Requests that wait to be sent again, oldest first. At most `in_flight_max`.
-    retries: VecDeque<Ticket>,
+    retries: VecDeque<RequestTicket>,
     in_flight_max: usize,
     /// End of the pause after an error. No request is sent before this time.
     resume_ns: u64,
@@ -45,26 +45,26 @@ pub struct Lane<W> {
     /// The time at which a request last completed and freed an in-flight slot, in nanoseconds since the run's start.
     free_since_ns: u64,
     next_serial: u64,
-    arrivals: Vec<Arrival>,
+    arrivals: Vec<BatchArrival>,
     /// Whether the present socket is in the worker's epoll set.
     pub is_registered: bool,
 }
 
-impl<W: Wire> Lane<W> {
+impl<W: LoadWire> LoadConnection<W> {
     pub fn new(
         index: usize,
         wire: W,
-        stream: impl Into<Socket>,
+        stream: impl Into<BrokerSocket>,
         in_flight_max: usize,
         inbox_bytes: usize,
-    ) -> Lane<W> {
-        Lane {
+    ) -> LoadConnection<W> {
+        LoadConnection {
             index,
             wire,
             stream: Some(stream.into()),
             is_blocking: true,
-            inbox: Inbox::with_capacity(inbox_bytes),
-            outbox: Outbox::default(),
+            inbox: ResponseBuffer::with_capacity(inbox_bytes),
+            outbox: RequestBuffer::default(),
             pending: VecDeque::with_capacity(in_flight_max),
             retries: VecDeque::new(),
             in_flight_max,
@@ -89,7 +89,7 @@ impl<W: Wire> Lane<W> {
         self.stream.as_ref().map(|stream| &stream.tcp)
     }
 
-    pub fn into_stream(self) -> Option<Socket> {
+    pub fn into_stream(self) -> Option<BrokerSocket> {
         self.stream
     }
 
@@ -109,8 +109,13 @@ impl<W: Wire> Lane<W> {
     /// Sends as many requests as the schedule and the in-flight limit allow.
     ///
     /// Returns true only with acks=0, once all queued requests are written to the socket. No responses will come, so
-    /// the caller must call [`Lane::complete_unanswered`]. The caller may then send more.
-    pub fn send(&mut self, now_ns: u64, supply: &mut impl Supply, recorder: &mut Recorder) -> bool {
+    /// the caller must call [`LoadConnection::complete_unanswered`]. The caller may then send more.
+    pub fn send(
+        &mut self,
+        now_ns: u64,
+        supply: &mut impl RequestSupply,
+        recorder: &mut IntervalRecorder,
+    ) -> bool {
         loop {
             let Some(stream) = self.stream.as_mut() else { return false };
             while self.pending.len() < self.in_flight_max && self.outbox.accepts() && now_ns >= self.resume_ns
@@ -121,7 +126,7 @@ impl<W: Wire> Lane<W> {
                     }
                     let due_ns = supply.next_due(self.index, now_ns)?;
                     self.next_serial += 1;
-                    Some(Ticket::new(self.next_serial, due_ns, now_ns))
+                    Some(RequestTicket::new(self.next_serial, due_ns, now_ns))
                 }) else {
                     break;
                 };
@@ -148,7 +153,13 @@ impl<W: Wire> Lane<W> {
     }
 
     /// Counts all requests in flight as done. Called with acks=0, once the kernel has taken all their bytes.
-    pub fn complete_unanswered(&mut self, now_ns: u64, records: u64, bytes: u64, recorder: &mut Recorder) {
+    pub fn complete_unanswered(
+        &mut self,
+        now_ns: u64,
+        records: u64,
+        bytes: u64,
+        recorder: &mut IntervalRecorder,
+    ) {
         for ticket in self.pending.drain(..) {
             recorder.on_done(&ticket, now_ns, records, bytes);
         }
@@ -164,7 +175,11 @@ impl<W: Wire> Lane<W> {
     }
 
     /// Handles all complete answers that were read. They count as received at `now_ns`.
-    pub fn take_answers(&mut self, now_ns: u64, recorder: &mut Recorder) -> Result<(), WireError> {
+    pub fn take_answers(
+        &mut self,
+        now_ns: u64,
+        recorder: &mut IntervalRecorder,
+    ) -> Result<(), LoadWireError> {
         if !self.wire.is_answered() {
             // Some servers answer requests with acks=0 anyway. These answers are dropped.
             self.inbox.clear();
@@ -178,8 +193,8 @@ impl<W: Wire> Lane<W> {
             let ticket = self.pending.pop_front().expect("its front was just looked at");
             self.free_since_ns = now_ns;
             match reply.answer {
-                Answer::Done => recorder.on_done(&ticket, now_ns, reply.records, reply.bytes),
-                Answer::Retry { code, moved: to_another } => {
+                ReplyStatus::Done => recorder.on_done(&ticket, now_ns, reply.records, reply.bytes),
+                ReplyStatus::Retry { code, moved: to_another } => {
                     recorder.on_records(reply.records, reply.bytes);
                     recorder.on_error(code);
                     recorder.on_retry();
@@ -187,11 +202,11 @@ impl<W: Wire> Lane<W> {
                     self.resume_ns = now_ns + RETRY_PAUSE_NS;
                     moved |= to_another;
                 }
-                Answer::Refused { code } => {
+                ReplyStatus::Refused { code } => {
                     recorder.on_error(code);
                     recorder.on_failed();
                     if self.wire.must_not_fail() {
-                        return Err(WireError::Stopped(format!(
+                        return Err(LoadWireError::Stopped(format!(
                             "an idempotent batch was refused ({}), so its successors would be too",
                             crate::kafka::error_name(code)
                         )));
@@ -200,7 +215,7 @@ impl<W: Wire> Lane<W> {
             }
         }
         if self.pending.is_empty() && !self.inbox.unread().is_empty() {
-            return Err(WireError::Malformed("bytes came that no request asked for"));
+            return Err(LoadWireError::Malformed("bytes came that no request asked for"));
         }
         for arrival in self.arrivals.drain(..) {
             if arrival.is_foreign {
@@ -216,7 +231,7 @@ impl<W: Wire> Lane<W> {
     }
 
     /// Handles a broken connection: all requests in flight are sent again after reconnecting.
-    pub fn lose_connection(&mut self, now_ns: u64, recorder: &mut Recorder) {
+    pub fn lose_connection(&mut self, now_ns: u64, recorder: &mut IntervalRecorder) {
         recorder.on_connection_lost();
         for _ in 0..self.pending.len() {
             recorder.on_retry();
@@ -226,7 +241,7 @@ impl<W: Wire> Lane<W> {
 
     /// Queues a request to be sent again. Retries keep the order in which the requests were first sent, because the
     /// sequence numbers of an idempotent producer must arrive in order.
-    fn retry(&mut self, ticket: Ticket) {
+    fn retry(&mut self, ticket: RequestTicket) {
         let place = self.retries.partition_point(|waiting| waiting.serial < ticket.serial);
         self.retries.insert(place, ticket);
     }
@@ -244,12 +259,12 @@ impl<W: Wire> Lane<W> {
 
     /// Opens a lost connection again, and returns true if it did. Fails if the connection has been down for
     /// longer than `give_up_after_ns`.
-    pub fn reconnect(&mut self, now_ns: u64, give_up_after_ns: u64) -> Result<bool, WireError> {
+    pub fn reconnect(&mut self, now_ns: u64, give_up_after_ns: u64) -> Result<bool, LoadWireError> {
         if self.stream.is_some() || now_ns < self.resume_ns {
             return Ok(false);
         }
         let opened = self.wire.locate().and_then(|address| {
-            let stream = Socket::connect(address, CONNECT_TIMEOUT)?;
+            let stream = BrokerSocket::connect(address, CONNECT_TIMEOUT)?;
             configure(&stream, self.is_blocking)?;
             Ok(stream)
         });
@@ -263,7 +278,7 @@ impl<W: Wire> Lane<W> {
             Err(error) => {
                 let since = *self.down_since_ns.get_or_insert(now_ns);
                 if now_ns.saturating_sub(since) > give_up_after_ns {
-                    return Err(WireError::Stopped(format!(
+                    return Err(LoadWireError::Stopped(format!(
                         "no connection to a leader for too long: {error}"
                     )));
                 }
@@ -275,8 +290,13 @@ impl<W: Wire> Lane<W> {
 
     /// Gives up requests that were first sent more than `timeout_ns` ago. If one of them is still in flight,
     /// the connection is closed.
-    pub fn expire(&mut self, now_ns: u64, timeout_ns: u64, recorder: &mut Recorder) -> Result<(), WireError> {
-        let is_old = |ticket: &Ticket| now_ns.saturating_sub(ticket.first_sent_ns) > timeout_ns;
+    pub fn expire(
+        &mut self,
+        now_ns: u64,
+        timeout_ns: u64,
+        recorder: &mut IntervalRecorder,
+    ) -> Result<(), LoadWireError> {
+        let is_old = |ticket: &RequestTicket| now_ns.saturating_sub(ticket.first_sent_ns) > timeout_ns;
         if self.pending.front().is_some_and(is_old) {
             self.lose_connection(now_ns, recorder);
         }
@@ -284,21 +304,23 @@ impl<W: Wire> Lane<W> {
             let ticket = self.retries.pop_front().expect("its front was just looked at");
             recorder.on_unanswered(ticket.due_ns, now_ns);
             if self.wire.must_not_fail() {
-                return Err(WireError::Stopped("an idempotent batch was not answered in time".to_owned()));
+                return Err(LoadWireError::Stopped(
+                    "an idempotent batch was not answered in time".to_owned(),
+                ));
             }
         }
         Ok(())
     }
 
     /// Counts all remaining requests as unanswered, at the end of the run.
-    pub fn abandon(&mut self, now_ns: u64, recorder: &mut Recorder) {
+    pub fn abandon(&mut self, now_ns: u64, recorder: &mut IntervalRecorder) {
         for ticket in self.pending.drain(..).chain(self.retries.drain(..)) {
             recorder.on_unanswered(ticket.due_ns, now_ns);
         }
     }
 }
 
-fn configure(stream: &Socket, is_blocking: bool) -> io::Result<()> {
+fn configure(stream: &BrokerSocket, is_blocking: bool) -> io::Result<()> {
     stream.tcp.set_nodelay(true)?;
     stream.tcp.set_nonblocking(!is_blocking)?;
     if is_blocking {

@@ -1,5 +1,5 @@
 //! The load engine: connections, the schedule of requests, and the requests in flight. It knows no protocol: a
-//! [`Wire`] encodes requests and decodes answers. So a Kafka produce, a Kafka fetch and a bare echo are
+//! [`LoadWire`] encodes requests and decodes answers. So a Kafka produce, a Kafka fetch and a bare echo are
 //! measured by the same client.
 
 pub mod io;
@@ -12,7 +12,7 @@ use std::io::Error as IoError;
 use std::net::SocketAddr;
 use std::time::Instant;
 
-pub use io::Outbox;
+pub use io::RequestBuffer;
 
 /// Number of nanoseconds in a second. The load engine measures all times in nanoseconds.
 pub const SECOND: u64 = 1_000_000_000;
@@ -33,7 +33,7 @@ impl RunClock {
 
 /// Tracks one request until its answer arrives. A retry reuses the ticket, so the latency includes all attempts.
 #[derive(Clone, Debug)]
-pub struct Ticket {
+pub struct RequestTicket {
     /// Serial number of the request on its connection. Requests
     /// are numbered in the order in which they were first sent.
     pub serial: u64,
@@ -43,7 +43,7 @@ pub struct Ticket {
     /// The time at which the request was first sent. This is never earlier than the scheduled send time, `due_ns`.
     pub first_sent_ns: u64,
     pub attempts: u32,
-    /// Id that the answer repeats, set by [`Wire::encode`].
+    /// Id that the answer repeats, set by [`LoadWire::encode`].
     pub correlation: i32,
     /// Index of the request's partition among the partitions of the connection.
     pub slot: u32,
@@ -51,15 +51,15 @@ pub struct Ticket {
     pub sequence: i32,
 }
 
-impl Ticket {
-    pub fn new(serial: u64, due_ns: u64, first_sent_ns: u64) -> Ticket {
-        Ticket { serial, due_ns, first_sent_ns, attempts: 0, correlation: 0, slot: 0, sequence: 0 }
+impl RequestTicket {
+    pub fn new(serial: u64, due_ns: u64, first_sent_ns: u64) -> RequestTicket {
+        RequestTicket { serial, due_ns, first_sent_ns, attempts: 0, correlation: 0, slot: 0, sequence: 0 }
     }
 }
 
 /// The server's answer to one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum ReplyStatus {
     Done,
     /// The request may be tried again. `moved` means that another server leads the partition now.
     Retry {
@@ -72,20 +72,20 @@ pub enum Answer {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub struct Reply {
+pub struct ParsedReply {
     /// Length of the answer in bytes, including its length prefix.
     pub consumed: usize,
     /// Number of records fetched or acknowledged. If some partitions succeeded, this can be above 0 even though the
     /// request must be retried.
     pub records: u64,
     pub bytes: u64,
-    pub answer: Answer,
+    pub answer: ReplyStatus,
 }
 
 /// A record batch that a consumer received. `due_ns` is the batch's scheduled send time, which the producer wrote into
 /// the batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Arrival {
+pub struct BatchArrival {
     pub due_ns: u64,
     pub records: u64,
     /// Whether the batch was written by something other than this benchmark run. If so, `due_ns` is meaningless.
@@ -95,7 +95,7 @@ pub struct Arrival {
 /// The server broke the protocol, or cannot be used for this run.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum WireError {
+pub enum LoadWireError {
     #[error("the server answered with correlation id {got} where {expected} was due")]
     Correlation { expected: i32, got: i32 },
     #[error("the server's answer does not parse: {0}")]
@@ -107,19 +107,19 @@ pub enum WireError {
 }
 
 /// The protocol of one connection: encodes requests and decodes answers. Answers come in the order of the requests.
-pub trait Wire {
+pub trait LoadWire {
     /// Appends one encoded request to `out`. `ticket` tracks the request until its response arrives.
     ///
-    /// The caller must first check with [`Outbox::accepts`] that `out` has room.
-    fn encode(&mut self, ticket: &mut Ticket, out: &mut Outbox);
+    /// The caller must first check with [`RequestBuffer::accepts`] that `out` has room.
+    fn encode(&mut self, ticket: &mut RequestTicket, out: &mut RequestBuffer);
 
     /// Decodes the answer to `ticket` from the start of `bytes`. Returns `None` while the answer is incomplete.
     fn decode(
         &mut self,
-        ticket: &Ticket,
+        ticket: &RequestTicket,
         bytes: &[u8],
-        arrivals: &mut Vec<Arrival>,
-    ) -> Result<Option<Reply>, WireError>;
+        arrivals: &mut Vec<BatchArrival>,
+    ) -> Result<Option<ParsedReply>, LoadWireError>;
 
     /// Returns the address of the server to connect to. May ask the cluster for it, which blocks
     /// for about a second at most.

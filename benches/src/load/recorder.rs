@@ -8,7 +8,7 @@ use std::sync::mpsc::Sender;
 
 use hdrhistogram::Histogram;
 
-use super::{SECOND, Ticket};
+use super::{RequestTicket, SECOND};
 
 /// Latencies are kept from 64 ns to 60 s with three significant digits; longer ones count as 60 s.
 pub const LATENCY_NS_MAX: u64 = 60 * SECOND;
@@ -38,7 +38,7 @@ impl StallDetector {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Phase {
+pub enum RunPhase {
     Warmup,
     Measured,
     Drain,
@@ -46,7 +46,7 @@ pub enum Phase {
 
 /// Which latency a worker thread measures: request to response, or producer to consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Role {
+pub enum LatencyKind {
     /// The worker measures the latency from a request's scheduled send time to its answer.
     Answers,
     /// The worker consumes records, and measures the latency from each record's scheduled send time to its arrival.
@@ -56,17 +56,17 @@ pub enum Role {
 /// The measured part of a run, between warm-up and drain: `0 <= start_ns <= end_ns`. `end_ns` is `u64::MAX` when the
 /// run ends after a number of records.
 #[derive(Clone, Copy, Debug)]
-pub struct Window {
+pub struct MeasuredWindow {
     pub start_ns: u64,
     pub end_ns: u64,
 }
 
-impl Window {
-    fn phase(&self, at_ns: u64) -> Phase {
+impl MeasuredWindow {
+    fn phase(&self, at_ns: u64) -> RunPhase {
         match at_ns {
-            at if at < self.start_ns => Phase::Warmup,
-            at if at < self.end_ns => Phase::Measured,
-            _ => Phase::Drain,
+            at if at < self.start_ns => RunPhase::Warmup,
+            at if at < self.end_ns => RunPhase::Measured,
+            _ => RunPhase::Drain,
         }
     }
 
@@ -82,9 +82,9 @@ impl Window {
 
 /// Counts and latencies of one interval, from one worker or added up over several.
 #[derive(Clone, Debug)]
-pub struct Interval {
-    pub role: Role,
-    pub phase: Phase,
+pub struct IntervalStats {
+    pub role: LatencyKind,
+    pub phase: RunPhase,
     /// Start of the interval, in nanoseconds since the run's start. Always less than `end_ns`.
     pub begin_ns: u64,
     pub end_ns: u64,
@@ -97,12 +97,12 @@ pub struct Interval {
     pub requests: u64,
     pub records: u64,
     pub bytes: u64,
-    pub troubles: Troubles,
+    pub troubles: TroubleCounts,
 }
 
 /// Counts of errors, retries and losses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Troubles {
+pub struct TroubleCounts {
     /// Number of answers with each Kafka error code, including those whose request was retried.
     pub errors: BTreeMap<i16, u64>,
     pub retried: u64,
@@ -117,8 +117,8 @@ pub struct Troubles {
     pub foreign: u64,
 }
 
-impl Troubles {
-    pub fn add(&mut self, other: &Troubles) {
+impl TroubleCounts {
+    pub fn add(&mut self, other: &TroubleCounts) {
         for (code, count) in &other.errors {
             *self.errors.entry(*code).or_default() += count;
         }
@@ -130,9 +130,9 @@ impl Troubles {
     }
 }
 
-impl Interval {
-    pub fn empty(role: Role, phase: Phase, begin_ns: u64, end_ns: u64) -> Interval {
-        Interval {
+impl IntervalStats {
+    pub fn empty(role: LatencyKind, phase: RunPhase, begin_ns: u64, end_ns: u64) -> IntervalStats {
+        IntervalStats {
             role,
             phase,
             begin_ns,
@@ -143,11 +143,11 @@ impl Interval {
             requests: 0,
             records: 0,
             bytes: 0,
-            troubles: Troubles::default(),
+            troubles: TroubleCounts::default(),
         }
     }
 
-    pub fn add(&mut self, other: &Interval) {
+    pub fn add(&mut self, other: &IntervalStats) {
         self.latencies.add(&other.latencies).expect("equal bounds");
         self.send_lag.add(&other.send_lag).expect("equal bounds");
         self.stalls += other.stalls;
@@ -160,10 +160,10 @@ impl Interval {
 }
 
 /// A message from a worker to the collector.
-pub enum Note {
+pub enum WorkerReport {
     Interval {
         worker: usize,
-        interval: Box<Interval>,
+        interval: Box<IntervalStats>,
     },
     /// The worker has ended; `Err` says why it had to stop early.
     Finished {
@@ -173,33 +173,46 @@ pub enum Note {
     },
 }
 
-pub struct Recorder {
+pub struct IntervalRecorder {
     worker: usize,
-    role: Role,
-    window: Window,
-    notes: Sender<Note>,
-    current: Interval,
+    role: LatencyKind,
+    window: MeasuredWindow,
+    notes: Sender<WorkerReport>,
+    current: IntervalStats,
     stalls: StallDetector,
     /// Number of records produced or fetched so far, including the warm-up. A produced record counts when acknowledged,
     /// or when sent if acks=0. The worker uses this count to decide when the run is over.
     pub records_done: u64,
 }
 
-impl Recorder {
-    pub fn new(worker: usize, role: Role, window: Window, notes: Sender<Note>) -> Recorder {
-        Recorder::starting_at(0, worker, role, window, notes)
+impl IntervalRecorder {
+    pub fn new(
+        worker: usize,
+        role: LatencyKind,
+        window: MeasuredWindow,
+        notes: Sender<WorkerReport>,
+    ) -> IntervalRecorder {
+        IntervalRecorder::starting_at(0, worker, role, window, notes)
     }
 
     /// Creates a recorder whose first interval begins at `begin_ns`, which must be the same for all workers.
     pub fn starting_at(
         begin_ns: u64,
         worker: usize,
-        role: Role,
-        window: Window,
-        notes: Sender<Note>,
-    ) -> Recorder {
-        let current = Interval::empty(role, window.phase(begin_ns), begin_ns, window.next_cut(begin_ns));
-        Recorder { worker, role, window, notes, current, stalls: StallDetector::default(), records_done: 0 }
+        role: LatencyKind,
+        window: MeasuredWindow,
+        notes: Sender<WorkerReport>,
+    ) -> IntervalRecorder {
+        let current = IntervalStats::empty(role, window.phase(begin_ns), begin_ns, window.next_cut(begin_ns));
+        IntervalRecorder {
+            worker,
+            role,
+            window,
+            notes,
+            current,
+            stalls: StallDetector::default(),
+            records_done: 0,
+        }
     }
 
     /// Sends all intervals that ended by `now_ns` to the collector. Must be called before
@@ -207,7 +220,7 @@ impl Recorder {
     pub fn roll(&mut self, now_ns: u64) {
         while now_ns >= self.current.end_ns {
             let begin = self.current.end_ns;
-            self.send(Interval::empty(
+            self.send(IntervalStats::empty(
                 self.role,
                 self.window.phase(begin),
                 begin,
@@ -216,13 +229,13 @@ impl Recorder {
         }
     }
 
-    fn send(&mut self, next: Interval) {
+    fn send(&mut self, next: IntervalStats) {
         let done = std::mem::replace(&mut self.current, next);
         // Sending fails only while the run is torn down, because the collector otherwise outlives the workers.
-        let _ = self.notes.send(Note::Interval { worker: self.worker, interval: Box::new(done) });
+        let _ = self.notes.send(WorkerReport::Interval { worker: self.worker, interval: Box::new(done) });
     }
 
-    pub fn on_sent(&mut self, ticket: &Ticket, free_since_ns: u64, now_ns: u64) {
+    pub fn on_sent(&mut self, ticket: &RequestTicket, free_since_ns: u64, now_ns: u64) {
         if self.is_measured(ticket.due_ns) {
             let lag = now_ns.saturating_sub(ticket.due_ns.max(free_since_ns));
             self.current.send_lag.saturating_record(lag);
@@ -230,11 +243,11 @@ impl Recorder {
     }
 
     /// Adds a completed request to the statistics. With acks=0, a request completes when it is written to the socket.
-    pub fn on_done(&mut self, ticket: &Ticket, now_ns: u64, records: u64, bytes: u64) {
+    pub fn on_done(&mut self, ticket: &RequestTicket, now_ns: u64, records: u64, bytes: u64) {
         self.current.requests += 1;
         self.on_records(records, bytes);
         // An empty fetch waited for data, so its latency says nothing about the server.
-        if self.role == Role::Answers && records > 0 {
+        if self.role == LatencyKind::Answers && records > 0 {
             self.record(ticket.due_ns, now_ns, 1);
         }
     }
@@ -246,13 +259,13 @@ impl Recorder {
     }
 
     pub fn on_arrival(&mut self, due_ns: u64, records: u64, now_ns: u64) {
-        if self.role == Role::Arrivals {
+        if self.role == LatencyKind::Arrivals {
             self.record(due_ns, now_ns, records);
         }
     }
 
     fn record(&mut self, due_ns: u64, now_ns: u64, count: u64) {
-        if self.is_measured(due_ns) || self.current.phase == Phase::Warmup {
+        if self.is_measured(due_ns) || self.current.phase == RunPhase::Warmup {
             self.current.latencies.saturating_record_n(now_ns.saturating_sub(due_ns), count);
         }
         if self.is_measured(due_ns) && self.stalls.begins_stall(due_ns, now_ns) {
@@ -288,17 +301,17 @@ impl Recorder {
     /// request's latency.
     pub fn on_unanswered(&mut self, due_ns: u64, now_ns: u64) {
         self.current.troubles.unanswered += 1;
-        if self.role == Role::Answers {
+        if self.role == LatencyKind::Answers {
             self.record(due_ns, now_ns, 1);
         }
     }
 
     pub fn finish(mut self, now_ns: u64, result: Result<(), String>) {
         self.roll(now_ns);
-        let next = Interval::empty(self.role, Phase::Drain, now_ns, u64::MAX);
+        let next = IntervalStats::empty(self.role, RunPhase::Drain, now_ns, u64::MAX);
         self.current.end_ns = now_ns.max(self.current.begin_ns + 1);
         self.send(next);
-        let _ = self.notes.send(Note::Finished { worker: self.worker, at_ns: now_ns, result });
+        let _ = self.notes.send(WorkerReport::Finished { worker: self.worker, at_ns: now_ns, result });
     }
 }
 
@@ -317,34 +330,34 @@ mod tests {
 
     #[test]
     fn intervals_are_cut_at_seconds_from_the_start_and_at_the_end() {
-        let window = Window { start_ns: 1_500_000_000, end_ns: 3_700_000_000 };
+        let window = MeasuredWindow { start_ns: 1_500_000_000, end_ns: 3_700_000_000 };
         let mut cuts = vec![0];
         while cuts.len() < 7 {
             cuts.push(window.next_cut(*cuts.last().unwrap()));
         }
         let millis: Vec<u64> = cuts.iter().map(|ns| ns / 1_000_000).collect();
         assert_eq!(millis, [0, 500, 1500, 2500, 3500, 3700, 4500]);
-        assert_eq!(window.phase(1_499_999_999), Phase::Warmup);
-        assert_eq!(window.phase(3_700_000_000), Phase::Drain);
+        assert_eq!(window.phase(1_499_999_999), RunPhase::Warmup);
+        assert_eq!(window.phase(3_700_000_000), RunPhase::Drain);
     }
 
     #[test]
     fn a_late_answer_counts_in_the_latencies_and_not_in_the_throughput() {
         let (notes, seen) = std::sync::mpsc::channel();
-        let window = Window { start_ns: SECOND, end_ns: 2 * SECOND };
-        let mut recorder = Recorder::new(0, Role::Answers, window, notes);
-        let ticket = Ticket::new(1, SECOND + 1, SECOND + 1);
+        let window = MeasuredWindow { start_ns: SECOND, end_ns: 2 * SECOND };
+        let mut recorder = IntervalRecorder::new(0, LatencyKind::Answers, window, notes);
+        let ticket = RequestTicket::new(1, SECOND + 1, SECOND + 1);
         recorder.roll(2 * SECOND + 5);
         recorder.on_done(&ticket, 2 * SECOND + 5, 1, 100);
         recorder.finish(2 * SECOND + 6, Ok(()));
         let (mut measured, mut drained, mut samples) = (0, 0, 0);
         for note in seen.iter() {
-            if let Note::Interval { interval, .. } = note {
+            if let WorkerReport::Interval { interval, .. } = note {
                 samples += interval.latencies.len();
                 match interval.phase {
-                    Phase::Measured => measured += interval.requests,
-                    Phase::Drain => drained += interval.requests,
-                    Phase::Warmup => {}
+                    RunPhase::Measured => measured += interval.requests,
+                    RunPhase::Drain => drained += interval.requests,
+                    RunPhase::Warmup => {}
                 }
             }
         }

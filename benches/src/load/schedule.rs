@@ -3,31 +3,31 @@
 
 /// The open-loop schedule of one worker: its n-th request is due at `first_ns + n * period`.
 #[derive(Clone, Copy, Debug)]
-pub struct Schedule {
+pub struct OpenLoopSchedule {
     first_ns: u64,
     /// The period in nanoseconds is `numerator / denominator`. It is a fraction, so that the rate does not drift.
     numerator: u128,
     denominator: u128,
 }
 
-impl Schedule {
+impl OpenLoopSchedule {
     /// Creates the send schedule of one worker thread. The worker gets the fraction `share / conns` of the total rate.
     /// - `rate`: requests per second of all workers together.
     /// - `share`: number of this worker's connections.
     /// - `lanes`: number of connections of all workers together.
     /// - `phase`: this worker's index, which staggers the workers' first requests.
-    pub fn new(rate: f64, share: usize, lanes: usize, phase: usize) -> Schedule {
+    pub fn new(rate: f64, share: usize, lanes: usize, phase: usize) -> OpenLoopSchedule {
         assert!(rate > 0.0 && share > 0 && share <= lanes);
         // The lowest rate is a thousandth of a request per second, which is one request in about 17 minutes.
         let milli_rate = ((rate * 1e3) as u128).max(1);
         let numerator = 1_000_000_000_000 * lanes as u128;
         let denominator = milli_rate * share as u128;
         let first_ns = (1_000_000_000_000 / milli_rate * phase as u128) as u64;
-        Schedule { first_ns, numerator, denominator }
+        OpenLoopSchedule { first_ns, numerator, denominator }
     }
 
     /// Moves the whole schedule to a later start.
-    pub fn starting_at(mut self, start_ns: u64) -> Schedule {
+    pub fn starting_at(mut self, start_ns: u64) -> OpenLoopSchedule {
         self.first_ns += start_ns;
         self
     }
@@ -39,11 +39,11 @@ impl Schedule {
 
 /// What decides when the next request is sent.
 #[derive(Clone, Copy, Debug)]
-pub enum Pace {
+pub enum LoadPacing {
     /// Closed loop: a connection sends a new request whenever it is below its limit of in-flight requests.
     Closed,
     /// Requests are sent when the schedule makes them due.
-    Open(Schedule),
+    Open(OpenLoopSchedule),
 }
 
 #[cfg(test)]
@@ -52,7 +52,7 @@ mod tests {
 
     #[test]
     fn an_odd_rate_does_not_drift() {
-        let schedule = Schedule::new(333.333, 1, 1, 0);
+        let schedule = OpenLoopSchedule::new(333.333, 1, 1, 0);
         assert_eq!(schedule.due_ns(0), 0);
         let drift = schedule.due_ns(333_333).abs_diff(1_000_000_000_000);
         assert!(drift < 10, "off by {drift} ns after 1000 s");
@@ -60,8 +60,8 @@ mod tests {
 
     #[test]
     fn workers_share_the_rate_by_their_connections() {
-        let (a, b) = (Schedule::new(1000.0, 3, 4, 0), Schedule::new(1000.0, 1, 4, 1));
-        let due = |s: &Schedule| (0..10_000).take_while(|n| s.due_ns(*n) < 1_000_000_000).count();
+        let (a, b) = (OpenLoopSchedule::new(1000.0, 3, 4, 0), OpenLoopSchedule::new(1000.0, 1, 4, 1));
+        let due = |s: &OpenLoopSchedule| (0..10_000).take_while(|n| s.due_ns(*n) < 1_000_000_000).count();
         assert_eq!(due(&a), 750);
         assert_eq!(due(&b), 250);
     }

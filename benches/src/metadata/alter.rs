@@ -5,8 +5,10 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use crate::kafka::{Cursor, Verdict, judge, whole_frame};
-use crate::load::{Answer, Arrival, Outbox, Reply, Ticket, Wire, WireError};
+use crate::kafka::{ErrorAction, ResponseCursor, judge, whole_frame};
+use crate::load::{
+    BatchArrival, LoadWire, LoadWireError, ParsedReply, ReplyStatus, RequestBuffer, RequestTicket,
+};
 
 const API_KEY: i16 = 44;
 const RESOURCE_TOPIC: i8 = 2;
@@ -65,8 +67,8 @@ fn put_string(out: &mut Vec<u8>, text: &str) {
     out.extend_from_slice(text.as_bytes());
 }
 
-impl Wire for AlterWire {
-    fn encode(&mut self, ticket: &mut Ticket, out: &mut Outbox) {
+impl LoadWire for AlterWire {
+    fn encode(&mut self, ticket: &mut RequestTicket, out: &mut RequestBuffer) {
         ticket.correlation = self.next_correlation;
         self.next_correlation = self.next_correlation.wrapping_add(1);
         self.next_value += 1;
@@ -80,12 +82,12 @@ impl Wire for AlterWire {
 
     fn decode(
         &mut self,
-        ticket: &Ticket,
+        ticket: &RequestTicket,
         bytes: &[u8],
-        _: &mut Vec<Arrival>,
-    ) -> Result<Option<Reply>, WireError> {
+        _: &mut Vec<BatchArrival>,
+    ) -> Result<Option<ParsedReply>, LoadWireError> {
         let Some(total) = whole_frame(bytes)? else { return Ok(None) };
-        let mut cursor = Cursor::new(&bytes[4..total]);
+        let mut cursor = ResponseCursor::new(&bytes[4..total]);
         let mut code = || {
             let correlation = cursor.i32()?;
             cursor.i32()?;
@@ -93,17 +95,22 @@ impl Wire for AlterWire {
             Some((correlation, cursor.i16()?))
         };
         let (correlation, code) =
-            code().ok_or(WireError::Malformed("an answer about settings is not for one topic"))?;
+            code().ok_or(LoadWireError::Malformed("an answer about settings is not for one topic"))?;
         if correlation != ticket.correlation {
-            return Err(WireError::Correlation { expected: ticket.correlation, got: correlation });
+            return Err(LoadWireError::Correlation { expected: ticket.correlation, got: correlation });
         }
         let answer = match judge(code, false) {
-            Verdict::Success => Answer::Done,
-            Verdict::Retry | Verdict::Moved => Answer::Retry { code, moved: false },
-            Verdict::Refuse => Answer::Refused { code },
+            ErrorAction::Success => ReplyStatus::Done,
+            ErrorAction::Retry | ErrorAction::Moved => ReplyStatus::Retry { code, moved: false },
+            ErrorAction::Refuse => ReplyStatus::Refused { code },
         };
-        let done = u64::from(answer == Answer::Done);
-        Ok(Some(Reply { consumed: total, records: done, bytes: done * self.frame.len() as u64, answer }))
+        let done = u64::from(answer == ReplyStatus::Done);
+        Ok(Some(ParsedReply {
+            consumed: total,
+            records: done,
+            bytes: done * self.frame.len() as u64,
+            answer,
+        }))
     }
 
     fn locate(&mut self) -> io::Result<SocketAddr> {
@@ -126,8 +133,8 @@ mod tests {
         let mut wire = AlterWire::new(([127, 0, 0, 1], 9092).into(), "orders", "test");
         let mut seen = std::collections::BTreeSet::new();
         for nth in 0..5 {
-            let (mut out, mut bytes) = (Outbox::default(), Vec::new());
-            let mut ticket = Ticket::new(1, 0, 0);
+            let (mut out, mut bytes) = (RequestBuffer::default(), Vec::new());
+            let mut ticket = RequestTicket::new(1, 0, 0);
             wire.encode(&mut ticket, &mut out);
             out.write_to(&mut bytes).unwrap();
             let mut bytes = Bytes::from(bytes);
@@ -150,13 +157,13 @@ mod tests {
     #[test]
     fn answers_of_the_generated_codec_are_understood() {
         for (code, expected) in [
-            (0, Answer::Done),
-            (7, Answer::Retry { code: 7, moved: false }),
-            (40, Answer::Refused { code: 40 }),
+            (0, ReplyStatus::Done),
+            (7, ReplyStatus::Retry { code: 7, moved: false }),
+            (40, ReplyStatus::Refused { code: 40 }),
         ] {
             let mut wire = AlterWire::new(([127, 0, 0, 1], 9092).into(), "orders", "test");
-            let mut ticket = Ticket::new(1, 0, 0);
-            wire.encode(&mut ticket, &mut Outbox::default());
+            let mut ticket = RequestTicket::new(1, 0, 0);
+            wire.encode(&mut ticket, &mut RequestBuffer::default());
             let one = AlterConfigsResourceResponse::default().with_error_code(code).with_resource_type(2);
             let response = IncrementalAlterConfigsResponse::default().with_responses(vec![one]);
             let mut body = BytesMut::new();

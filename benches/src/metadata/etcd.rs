@@ -10,7 +10,9 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use crate::load::{Answer, Arrival, Outbox, Reply, Ticket, Wire, WireError};
+use crate::load::{
+    BatchArrival, LoadWire, LoadWireError, ParsedReply, ReplyStatus, RequestBuffer, RequestTicket,
+};
 
 const VALUE_BYTES: usize = 200;
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -32,7 +34,7 @@ const END_HEADERS: u8 = 4;
 
 /// The receive state of one HTTP/2 stream, which carries one Put call.
 #[derive(Clone, Copy, Default)]
-struct Stream {
+struct Http2Stream {
     has_message: bool,
     has_ended: bool,
 }
@@ -43,7 +45,7 @@ pub struct EtcdWire {
     headers: Vec<u8>,
     message: Vec<u8>,
     next_stream: u32,
-    streams: BTreeMap<i32, Stream>,
+    streams: BTreeMap<i32, Http2Stream>,
     /// Number of bytes at the start of the receive buffer that are parsed, but not yet reported as consumed.
     looked_at: usize,
     /// Frames to send before the next request: the connection preface, and acknowledgements of the server's
@@ -79,12 +81,12 @@ impl EtcdWire {
         }
     }
 
-    fn on_frame(&mut self, kind: u8, flags: u8, stream: i32, payload: &[u8]) -> Result<(), WireError> {
+    fn on_frame(&mut self, kind: u8, flags: u8, stream: i32, payload: &[u8]) -> Result<(), LoadWireError> {
         match kind {
             SETTINGS if flags & ACK == 0 => put_frame(&mut self.due, SETTINGS, ACK, 0, &[]),
             PING if flags & ACK == 0 => put_frame(&mut self.due, PING, ACK, 0, payload),
-            GOAWAY => return Err(WireError::Stopped("etcd closes the connection".into())),
-            RST_STREAM => return Err(WireError::Stopped("etcd gave up a request".into())),
+            GOAWAY => return Err(LoadWireError::Stopped("etcd closes the connection".into())),
+            RST_STREAM => return Err(LoadWireError::Stopped("etcd gave up a request".into())),
             DATA | HEADERS => {
                 let seen = self.streams.entry(stream).or_default();
                 seen.has_message |= kind == DATA && !payload.is_empty();
@@ -122,8 +124,8 @@ fn put_frame(out: &mut Vec<u8>, kind: u8, flags: u8, stream: u32, payload: &[u8]
     out.extend_from_slice(payload);
 }
 
-impl Wire for EtcdWire {
-    fn encode(&mut self, ticket: &mut Ticket, out: &mut Outbox) {
+impl LoadWire for EtcdWire {
+    fn encode(&mut self, ticket: &mut RequestTicket, out: &mut RequestBuffer) {
         let mut bytes = std::mem::take(&mut self.due);
         put_frame(&mut bytes, HEADERS, END_HEADERS, self.next_stream, &self.headers);
         put_frame(&mut bytes, DATA, END_STREAM, self.next_stream, &self.message);
@@ -134,10 +136,10 @@ impl Wire for EtcdWire {
 
     fn decode(
         &mut self,
-        ticket: &Ticket,
+        ticket: &RequestTicket,
         bytes: &[u8],
-        _: &mut Vec<Arrival>,
-    ) -> Result<Option<Reply>, WireError> {
+        _: &mut Vec<BatchArrival>,
+    ) -> Result<Option<ParsedReply>, LoadWireError> {
         while let Some(head) = bytes[self.looked_at..].first_chunk::<HEAD_BYTES>() {
             let length = u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize;
             let stream = i32::from_be_bytes([head[5] & 127, head[6], head[7], head[8]]);
@@ -146,14 +148,15 @@ impl Wire for EtcdWire {
             self.looked_at = begin + length;
             self.on_frame(head[3], head[4], stream, payload)?;
         }
-        let Some(Stream { has_message, has_ended: true }) = self.streams.get(&ticket.correlation).copied()
+        let Some(Http2Stream { has_message, has_ended: true }) =
+            self.streams.get(&ticket.correlation).copied()
         else {
             return Ok(None);
         };
         self.streams.remove(&ticket.correlation);
-        let answer = if has_message { Answer::Done } else { Answer::Refused { code: -1 } };
+        let answer = if has_message { ReplyStatus::Done } else { ReplyStatus::Refused { code: -1 } };
         let (records, bytes) = (u64::from(has_message), self.message.len() as u64);
-        Ok(Some(Reply { consumed: std::mem::take(&mut self.looked_at), records, bytes, answer }))
+        Ok(Some(ParsedReply { consumed: std::mem::take(&mut self.looked_at), records, bytes, answer }))
     }
 
     fn locate(&mut self) -> io::Result<SocketAddr> {
@@ -171,11 +174,11 @@ impl Wire for EtcdWire {
 mod tests {
     use super::*;
 
-    fn wire() -> (EtcdWire, Ticket) {
+    fn wire() -> (EtcdWire, RequestTicket) {
         let mut wire = EtcdWire::new(([127, 0, 0, 1], 2379).into(), "k");
         wire.locate().unwrap();
-        let mut ticket = Ticket::new(1, 0, 0);
-        wire.encode(&mut ticket, &mut Outbox::default());
+        let mut ticket = RequestTicket::new(1, 0, 0);
+        wire.encode(&mut ticket, &mut RequestBuffer::default());
         (wire, ticket)
     }
 
@@ -192,8 +195,9 @@ mod tests {
             assert_eq!(wire.decode(&ticket, &bytes[..cut], &mut Vec::new()).unwrap(), None);
         }
         let reply = wire.decode(&ticket, &bytes, &mut Vec::new()).unwrap().unwrap();
-        assert_eq!((reply.consumed, reply.answer), (bytes.len(), Answer::Done));
-        let (mut next, mut out, mut sent) = (Ticket::new(2, 0, 0), Outbox::default(), Vec::new());
+        assert_eq!((reply.consumed, reply.answer), (bytes.len(), ReplyStatus::Done));
+        let (mut next, mut out, mut sent) =
+            (RequestTicket::new(2, 0, 0), RequestBuffer::default(), Vec::new());
         wire.encode(&mut next, &mut out);
         out.write_to(&mut sent).unwrap();
         assert_eq!(next.correlation, 3);
@@ -206,8 +210,8 @@ mod tests {
     #[test]
     fn streams_may_end_in_any_order() {
         let (mut wire, first) = wire();
-        let mut second = Ticket::new(2, 0, 0);
-        wire.encode(&mut second, &mut Outbox::default());
+        let mut second = RequestTicket::new(2, 0, 0);
+        wire.encode(&mut second, &mut RequestBuffer::default());
         let mut bytes = Vec::new();
         let mut end = |stream| {
             put_frame(&mut bytes, DATA, 0, stream, &[0, 0, 0, 0, 2, 10, 0]);
@@ -218,9 +222,9 @@ mod tests {
         let nothing = &mut Vec::new();
         assert_eq!(wire.decode(&first, &one, nothing).unwrap(), None);
         let reply = wire.decode(&first, &both, nothing).unwrap().unwrap();
-        assert_eq!((reply.consumed, reply.answer), (both.len(), Answer::Done));
+        assert_eq!((reply.consumed, reply.answer), (both.len(), ReplyStatus::Done));
         let reply = wire.decode(&second, &[], nothing).unwrap().unwrap();
-        assert_eq!((reply.consumed, reply.answer), (0, Answer::Done));
+        assert_eq!((reply.consumed, reply.answer), (0, ReplyStatus::Done));
     }
 
     #[test]
@@ -229,7 +233,7 @@ mod tests {
         let mut bytes = Vec::new();
         put_frame(&mut bytes, HEADERS, END_HEADERS | END_STREAM, 1, &[0x88]);
         let reply = wire.decode(&ticket, &bytes, &mut Vec::new()).unwrap().unwrap();
-        assert_eq!(reply.answer, Answer::Refused { code: -1 });
+        assert_eq!(reply.answer, ReplyStatus::Refused { code: -1 });
         let mut bytes = Vec::new();
         put_frame(&mut bytes, GOAWAY, 0, 0, &[0; 8]);
         assert!(wire.decode(&ticket, &bytes, &mut Vec::new()).is_err());

@@ -16,14 +16,16 @@ use self::alter::AlterWire;
 use self::etcd::EtcdWire;
 use crate::cli::MetadataArgs;
 use crate::floor::FloorRow;
-use crate::kafka::client::{Directory, TopicSpec};
-use crate::load::lane::Lane;
-use crate::load::recorder::{Interval, Note, Phase, Recorder, Role, Window};
-use crate::load::schedule::Pace;
-use crate::load::worker::{Plan, Worker};
-use crate::load::{RunClock, Wire};
+use crate::kafka::client::{BenchTopicSpec, LeaderDirectory};
+use crate::load::lane::LoadConnection;
+use crate::load::recorder::{
+    IntervalRecorder, IntervalStats, LatencyKind, MeasuredWindow, RunPhase, WorkerReport,
+};
+use crate::load::schedule::LoadPacing;
+use crate::load::worker::{LoadWorker, WorkerPlan};
+use crate::load::{LoadWire, RunClock};
 use crate::report::note;
-use crate::socket::{Socket, resolve};
+use crate::socket::{BrokerSocket, resolve};
 
 const INBOX_BYTES: usize = 64 << 10;
 const CONNECTIONS_MAX: usize = 10_000;
@@ -57,9 +59,12 @@ pub fn measure(args: &MetadataArgs) -> Result<FloorRow> {
 
 fn ensure_topics(args: &MetadataArgs, topics: &[String]) -> Result<()> {
     for topic in topics {
-        let directory =
-            Directory { brokers: args.brokers.clone(), client_id: CLIENT_ID.into(), topic: topic.clone() };
-        let spec = TopicSpec {
+        let directory = LeaderDirectory {
+            brokers: args.brokers.clone(),
+            client_id: CLIENT_ID.into(),
+            topic: topic.clone(),
+        };
+        let spec = BenchTopicSpec {
             name: topic.clone(),
             partitions: 1,
             replication: 1,
@@ -71,22 +76,26 @@ fn ensure_topics(args: &MetadataArgs, topics: &[String]) -> Result<()> {
     Ok(())
 }
 
-fn run<W: Wire + Send + 'static>(args: &MetadataArgs, mut wires: Vec<W>, name: String) -> Result<FloorRow> {
+fn run<W: LoadWire + Send + 'static>(
+    args: &MetadataArgs,
+    mut wires: Vec<W>,
+    name: String,
+) -> Result<FloorRow> {
     let mut lanes = Vec::new();
     for (index, mut wire) in wires.drain(..).enumerate() {
         let address = wire.locate()?;
-        let stream = Socket::connect(address, Duration::from_nanos(TIMEOUT_NS))
+        let stream = BrokerSocket::connect(address, Duration::from_nanos(TIMEOUT_NS))
             .with_context(|| format!("nobody answers at {address}"))?;
-        lanes.push(Lane::new(index, wire, stream, args.in_flight, INBOX_BYTES));
+        lanes.push(LoadConnection::new(index, wire, stream, args.in_flight, INBOX_BYTES));
     }
     let start_ns = args.warmup.as_nanos() as u64;
-    let window = Window { start_ns, end_ns: start_ns + args.duration.as_nanos() as u64 };
-    let plan = Plan {
+    let window = MeasuredWindow { start_ns, end_ns: start_ns + args.duration.as_nanos() as u64 };
+    let plan = WorkerPlan {
         clock: RunClock::start(),
         window,
         drain_ns: TIMEOUT_NS,
         timeout_ns: TIMEOUT_NS,
-        pace: Pace::Closed,
+        pace: LoadPacing::Closed,
         quota: None,
         records_max: None,
         records_per_request: 1,
@@ -96,20 +105,22 @@ fn run<W: Wire + Send + 'static>(args: &MetadataArgs, mut wires: Vec<W>, name: S
         spin_ns: 0,
     };
     let (notes, seen) = channel();
-    let worker = Worker::new(plan, lanes, Recorder::new(0, Role::Answers, window, notes));
+    let worker = LoadWorker::new(plan, lanes, IntervalRecorder::new(0, LatencyKind::Answers, window, notes));
     let in_flight = args.in_flight;
     let thread = std::thread::spawn(move || worker.run(in_flight));
-    let mut total = Interval::empty(Role::Answers, Phase::Measured, 0, 0);
+    let mut total = IntervalStats::empty(LatencyKind::Answers, RunPhase::Measured, 0, 0);
     for seen in seen.iter() {
         match seen {
-            Note::Interval { interval, .. } if interval.phase == Phase::Measured => total.add(&interval),
-            Note::Finished { result: Err(reason), .. } => bail!("the run stopped: {reason}"),
+            WorkerReport::Interval { interval, .. } if interval.phase == RunPhase::Measured => {
+                total.add(&interval)
+            }
+            WorkerReport::Finished { result: Err(reason), .. } => bail!("the run stopped: {reason}"),
             _ => {}
         }
     }
     thread.join().expect("the worker thread panicked");
     let troubles = &total.troubles;
-    if *troubles != crate::load::recorder::Troubles::default() {
+    if *troubles != crate::load::recorder::TroubleCounts::default() {
         note(&format!("troubles: {troubles:?}"));
     }
     if troubles.failed + troubles.unanswered > 0 {

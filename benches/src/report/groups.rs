@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
-use super::summary::{Mode, RunConfig};
+use super::summary::{RunConfig, RunMode};
 use crate::cli::GroupsArgs;
 use crate::units::{grouped, nanos};
 
@@ -53,7 +53,7 @@ impl RunConfig {
     ) -> RunConfig {
         let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         RunConfig {
-            mode: Mode::Groups,
+            mode: RunMode::Groups,
             label: args.output.label.clone(),
             started_unix_ms: since_epoch.as_millis() as u64,
             brokers: args.brokers.clone(),
@@ -85,7 +85,7 @@ impl RunConfig {
 
 /// One member's loss of its coordinator, and the member's recovery.
 #[derive(Clone, Copy, Debug)]
-pub struct Outage {
+pub struct CoordinatorOutage {
     pub broke_ns: u64,
     /// The time of the member's first successful commit after the outage, or `None` if it has not recovered. For idle
     /// members, a heartbeat counts instead of a commit.
@@ -98,12 +98,12 @@ pub struct GroupsReport {
     /// How often members had to join again during the load.
     pub rejoins: u64,
     /// How long members were without a coordinator. `None` without `--failover`.
-    pub failover: Option<Failover>,
+    pub failover: Option<CoordinatorFailover>,
 }
 
 /// How long members were without a coordinator. All times count from the first broken connection of any member.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Failover {
+pub struct CoordinatorFailover {
     /// Number of members that lost their coordinator.
     pub members: usize,
     /// Seconds until 99 % of the affected members were served again, or `None` if fewer recovered during the run.
@@ -112,8 +112,8 @@ pub struct Failover {
     pub rejoined: usize,
 }
 
-impl Failover {
-    pub fn of(outages: &[Outage]) -> Failover {
+impl CoordinatorFailover {
+    pub fn of(outages: &[CoordinatorOutage]) -> CoordinatorFailover {
         let broke_ns = outages.iter().map(|outage| outage.broke_ns).min().unwrap_or(0);
         let mut back_s: Vec<f64> = outages
             .iter()
@@ -122,7 +122,7 @@ impl Failover {
         back_s.sort_by(f64::total_cmp);
         let members = outages.len();
         let after = |count: usize| back_s.get(count.checked_sub(1)?).copied();
-        Failover {
+        CoordinatorFailover {
             members,
             p99_s: after((members * 99).div_ceil(100)),
             all_s: after(members),
@@ -165,8 +165,8 @@ impl GroupsReport {
 mod tests {
     use super::*;
 
-    fn outages(back_ms: impl Iterator<Item = Option<u64>>) -> Vec<Outage> {
-        let outage = |back_ms: Option<u64>| Outage {
+    fn outages(back_ms: impl Iterator<Item = Option<u64>>) -> Vec<CoordinatorOutage> {
+        let outage = |back_ms: Option<u64>| CoordinatorOutage {
             broke_ns: 5_000_000_000,
             back_ns: back_ms.map(|ms| 5_000_000_000 + ms * 1_000_000),
             has_rejoined: back_ms == Some(7),
@@ -176,11 +176,11 @@ mod tests {
 
     #[test]
     fn a_failover_is_over_for_all_when_the_last_member_is_served() {
-        let failover = Failover::of(&outages((1..=200).rev().map(Some)));
+        let failover = CoordinatorFailover::of(&outages((1..=200).rev().map(Some)));
         assert_eq!((failover.p99_s, failover.all_s, failover.rejoined), (Some(0.198), Some(0.2), 1));
-        let failover = Failover::of(&outages((1..=200).map(|ms| (ms > 1).then_some(ms))));
+        let failover = CoordinatorFailover::of(&outages((1..=200).map(|ms| (ms > 1).then_some(ms))));
         assert_eq!((failover.p99_s, failover.all_s), (Some(0.199), None));
         assert!(failover.text().contains("all not within the run"), "{}", failover.text());
-        assert_eq!(Failover::of(&[]), Failover::default());
+        assert_eq!(CoordinatorFailover::of(&[]), CoordinatorFailover::default());
     }
 }

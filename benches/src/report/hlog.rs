@@ -13,8 +13,8 @@ use anyhow::{Context, Result, anyhow};
 use hdrhistogram::serialization::V2DeflateSerializer;
 use hdrhistogram::serialization::interval_log::{IntervalLogWriterBuilder, Tag};
 
-use crate::collect::Second;
-use crate::load::recorder::{Interval, Phase};
+use crate::collect::SecondStats;
+use crate::load::recorder::{IntervalStats, RunPhase};
 
 /// Nanoseconds per millisecond. The histograms hold nanoseconds, but each line of the log states its maximum latency in
 /// milliseconds.
@@ -41,14 +41,15 @@ impl HistogramLog {
         Ok(HistogramLog { sink, serializer })
     }
 
-    pub fn write(&mut self, second: &Second) -> Result<()> {
+    pub fn write(&mut self, second: &SecondStats) -> Result<()> {
         let (headline, acks) = match (&second.arrivals, &second.answers) {
             (Some(arrivals), answers) => (Some(arrivals), answers.as_ref()),
             (None, answers) => (answers.as_ref(), None),
         };
         for (interval, tag) in [(headline, None), (acks, Tag::new("ack"))] {
             // Answers that came during the drain belong to the run. Seconds of the drain without answers are left out.
-            if let Some(interval) = interval.filter(|i| i.phase == Phase::Measured || !i.latencies.is_empty())
+            if let Some(interval) =
+                interval.filter(|i| i.phase == RunPhase::Measured || !i.latencies.is_empty())
             {
                 self.write_interval(interval, second, tag)?;
             }
@@ -56,7 +57,12 @@ impl HistogramLog {
         self.sink.flush().context("the histogram log")
     }
 
-    fn write_interval(&mut self, interval: &Interval, second: &Second, tag: Option<Tag<'_>>) -> Result<()> {
+    fn write_interval(
+        &mut self,
+        interval: &IntervalStats,
+        second: &SecondStats,
+        tag: Option<Tag<'_>>,
+    ) -> Result<()> {
         let mut line = Vec::new();
         IntervalLogWriterBuilder::new()
             .with_max_value_divisor(MAX_VALUE_DIVISOR)
@@ -78,15 +84,15 @@ impl HistogramLog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::load::recorder::{LATENCY_NS_MAX, Role, latency_histogram};
+    use crate::load::recorder::{LATENCY_NS_MAX, LatencyKind, latency_histogram};
     use hdrhistogram::Histogram;
     use hdrhistogram::serialization::Deserializer;
     use hdrhistogram::serialization::interval_log::{IntervalLogIterator, LogEntry};
     use std::sync::mpsc::{Sender, channel};
 
-    struct Pipe(Sender<Vec<u8>>);
+    struct ChannelWriter(Sender<Vec<u8>>);
 
-    impl Write for Pipe {
+    impl Write for ChannelWriter {
         fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
             self.0.send(bytes.to_vec()).unwrap();
             Ok(bytes.len())
@@ -97,29 +103,29 @@ mod tests {
         }
     }
 
-    fn second(at: f64, role: Role, values: &[u64]) -> Second {
-        let mut interval = Interval::empty(role, Phase::Measured, 0, 1);
+    fn second(at: f64, role: LatencyKind, values: &[u64]) -> SecondStats {
+        let mut interval = IntervalStats::empty(role, RunPhase::Measured, 0, 1);
         for value in values {
             interval.latencies.saturating_record(*value);
         }
         let (answers, arrivals) = match role {
-            Role::Answers => (Some(interval), None),
-            Role::Arrivals => {
-                let mut acks = Interval::empty(Role::Answers, Phase::Measured, 0, 1);
+            LatencyKind::Answers => (Some(interval), None),
+            LatencyKind::Arrivals => {
+                let mut acks = IntervalStats::empty(LatencyKind::Answers, RunPhase::Measured, 0, 1);
                 acks.latencies.saturating_record(1_000);
                 (Some(acks), Some(interval))
             }
         };
-        Second { phase: Phase::Measured, at, length: 1.0, answers, arrivals }
+        SecondStats { phase: RunPhase::Measured, at, length: 1.0, answers, arrivals }
     }
 
     #[test]
     fn what_is_logged_reads_back_equal() {
         let (to, from) = channel();
         let start = SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_000);
-        let mut log = HistogramLog::begin(Box::new(Pipe(to)), "a test", start).unwrap();
-        log.write(&second(0.0, Role::Answers, &[50_000, 60_000, LATENCY_NS_MAX * 2])).unwrap();
-        log.write(&second(1.0, Role::Arrivals, &[70_000])).unwrap();
+        let mut log = HistogramLog::begin(Box::new(ChannelWriter(to)), "a test", start).unwrap();
+        log.write(&second(0.0, LatencyKind::Answers, &[50_000, 60_000, LATENCY_NS_MAX * 2])).unwrap();
+        log.write(&second(1.0, LatencyKind::Arrivals, &[70_000])).unwrap();
         drop(log);
         let bytes: Vec<u8> = from.iter().flatten().collect();
 

@@ -4,8 +4,8 @@
 use std::fmt::Write;
 
 use super::groups::GroupsReport;
-use super::plot::{Chart, Scale, Series, Tick, escape, micros, nice_step, si};
-use super::summary::{Latency, Mode, Summary};
+use super::plot::{AxisScale, AxisTick, Chart, ChartSeries, escape, micros, nice_step, si};
+use super::summary::{LatencyReport, RunMode, RunSummary};
 use crate::units::{byte_rate, civil, grouped, size};
 
 const STYLE: &str = include_str!("page.css");
@@ -15,7 +15,7 @@ const COLORS: usize = 6;
 
 /// Renders the page. The results of a single run are shown as tiles, those of several runs as a table. The charts
 /// are the same in both cases.
-pub fn page(runs: &[&Summary]) -> String {
+pub fn page(runs: &[&RunSummary]) -> String {
     let title = match runs {
         [run] => run.config.label.clone().unwrap_or_else(|| run.config.title()),
         runs => format!("{} runs compared", runs.len()),
@@ -48,12 +48,12 @@ pub fn document(title: &str, body: &str, charts: &[Chart]) -> String {
     )
 }
 
-fn started(run: &Summary) -> String {
+fn started(run: &RunSummary) -> String {
     let (year, month, day, hour, minute, second) = civil(run.config.started_unix_ms / 1000);
     format!("{year}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02} UTC")
 }
 
-fn single_head(body: &mut String, run: &Summary, title: &str) {
+fn single_head(body: &mut String, run: &RunSummary, title: &str) {
     let subtitle = if run.config.label.is_some() { run.config.title() + " · " } else { String::new() };
     let _ = writeln!(
         body,
@@ -69,9 +69,9 @@ fn single_head(body: &mut String, run: &Summary, title: &str) {
     banner(body, run);
     let through = &run.throughput;
     let more = match run.config.mode {
-        Mode::Produce => format!("{} requests/s", grouped(through.requests_per_s)),
-        Mode::Consume | Mode::EndToEnd => format!("{} fetches/s", grouped(through.requests_per_s)),
-        Mode::Groups => String::new(),
+        RunMode::Produce => format!("{} requests/s", grouped(through.requests_per_s)),
+        RunMode::Consume | RunMode::EndToEnd => format!("{} fetches/s", grouped(through.requests_per_s)),
+        RunMode::Groups => String::new(),
     };
     body.push_str("<div class=\"tiles\">\n");
     let unit = format!("{}/s", run.config.unit());
@@ -111,7 +111,7 @@ fn tile(body: &mut String, name: &str, value: &str, unit: &str, more: &str) {
     );
 }
 
-fn banner(body: &mut String, run: &Summary) {
+fn banner(body: &mut String, run: &RunSummary) {
     let mut lines = Vec::new();
     if let Some(failure) = &run.failure {
         lines.push(format!("The run stopped early: {failure}"));
@@ -133,7 +133,7 @@ fn banner(body: &mut String, run: &Summary) {
     }
 }
 
-fn compare_head(body: &mut String, runs: &[&Summary], title: &str) {
+fn compare_head(body: &mut String, runs: &[&RunSummary], title: &str) {
     let tool = runs.first().map_or("", |run| &run.tool);
     let _ = writeln!(
         body,
@@ -173,7 +173,7 @@ fn nines(quantile: f64, count: u64) -> f64 {
     -rest.log10()
 }
 
-fn curve(latency: &Latency) -> Vec<(f64, f64)> {
+fn curve(latency: &LatencyReport) -> Vec<(f64, f64)> {
     let mut points: Vec<(f64, f64)> =
         latency.curve.iter().map(|(q, us)| (nines(*q, latency.count), *us)).collect();
     // Several of the highest quantiles fall on the last sample. Only the largest of their values is kept.
@@ -187,7 +187,7 @@ fn curve(latency: &Latency) -> Vec<(f64, f64)> {
     points
 }
 
-fn percentile_section(body: &mut String, charts: &mut Vec<Chart>, runs: &[&Summary]) {
+fn percentile_section(body: &mut String, charts: &mut Vec<Chart>, runs: &[&RunSummary]) {
     let mut lines = Vec::new();
     for (i, run) in runs.iter().enumerate() {
         let class = format!("c{}", i % COLORS);
@@ -210,16 +210,16 @@ fn percentile_section(body: &mut String, charts: &mut Vec<Chart>, runs: &[&Summa
         escape(&(meaning[..1].to_uppercase() + &meaning[1..]))
     );
     legend(body, lines.iter().map(|(name, class, _, is_dashed)| (name.as_str(), class.as_str(), *is_dashed)));
-    for (id, scale) in [("log", Scale::Log), ("linear", Scale::Linear)] {
+    for (id, scale) in [("log", AxisScale::Log), ("linear", AxisScale::Linear)] {
         let labels = ["0", "90", "99", "99.9", "99.99", "99.999", "99.9999", "99.99999", "99.999999"];
-        let mut ticks: Vec<Tick> = labels
+        let mut ticks: Vec<AxisTick> = labels
             .iter()
             .enumerate()
             .filter(|(i, _)| *i as f64 <= largest + 0.02)
-            .map(|(i, label)| Tick { at: i as f64, label: format!("{label} %") })
+            .map(|(i, label)| AxisTick { at: i as f64, label: format!("{label} %") })
             .collect();
-        ticks.push(Tick { at: nines(0.5, u64::MAX), label: "50 %".to_owned() });
-        let series = lines.iter().map(|(name, class, points, is_dashed)| Series {
+        ticks.push(AxisTick { at: nines(0.5, u64::MAX), label: "50 %".to_owned() });
+        let series = lines.iter().map(|(name, class, points, is_dashed)| ChartSeries {
             name: name.clone(),
             class: class.clone(),
             points: points.clone(),
@@ -245,12 +245,12 @@ fn percentile_section(body: &mut String, charts: &mut Vec<Chart>, runs: &[&Summa
     body.push_str("</section>\n");
 }
 
-fn headline_name(run: &Summary) -> &'static str {
+fn headline_name(run: &RunSummary) -> &'static str {
     match run.config.mode {
-        Mode::Produce => "acknowledgement",
-        Mode::Consume => "fetch",
-        Mode::EndToEnd => "end to end",
-        Mode::Groups => "answer",
+        RunMode::Produce => "acknowledgement",
+        RunMode::Consume => "fetch",
+        RunMode::EndToEnd => "end to end",
+        RunMode::Groups => "answer",
     }
 }
 
@@ -263,7 +263,7 @@ fn legend<'a>(body: &mut String, entries: impl Iterator<Item = (&'a str, &'a str
     body.push_str("</div>");
 }
 
-fn over_time_sections(body: &mut String, charts: &mut Vec<Chart>, runs: &[&Summary]) {
+fn over_time_sections(body: &mut String, charts: &mut Vec<Chart>, runs: &[&RunSummary]) {
     let last = runs.iter().flat_map(|run| &run.seconds).map(|second| second.at_s).fold(0.0, f64::max);
     if last <= 0.0 {
         return;
@@ -275,7 +275,7 @@ fn over_time_sections(body: &mut String, charts: &mut Vec<Chart>, runs: &[&Summa
     let mut latencies = Vec::new();
     for (i, run) in runs.iter().enumerate() {
         let class = format!("c{}", i % COLORS);
-        let line = |name: String, class: String, is_dashed, is_area, of: &dyn Fn(usize) -> f64| Series {
+        let line = |name: String, class: String, is_dashed, is_area, of: &dyn Fn(usize) -> f64| ChartSeries {
             name,
             class,
             points: run.seconds.iter().enumerate().map(|(i, second)| (second.at_s, of(i))).collect(),
@@ -307,44 +307,48 @@ fn over_time_sections(body: &mut String, charts: &mut Vec<Chart>, runs: &[&Summa
         (0..=(last / widest * 1.001) as usize)
             .map(|i| i as f64 * widest)
             .filter(|at| *at >= first)
-            .map(|at| Tick { at, label: format!("{} s", si(at).trim_end()) })
+            .map(|at| AxisTick { at, label: format!("{} s", si(at).trim_end()) })
             .collect::<Vec<_>>()
     };
-    let mut section =
-        |title: &str, note: &str, id: &str, unit: &'static str, scale: Scale, series: Vec<Series>| {
-            let chart = Chart {
-                id: id.to_owned(),
-                width: 520.0,
-                height: 290.0,
-                x_title: String::new(),
-                x_ticks: time_ticks(),
-                x_range: (first, last),
-                y_title: title.to_owned(),
-                y_scale: scale,
-                y_unit: unit,
-                x_unit: "seconds",
-                series,
-            };
-            let _ = write!(body, "<section><h2>{title}</h2><p class=\"sub\">{}</p>", escape(note));
-            if chart.series.len() > 1 {
-                legend(body, chart.series.iter().map(|s| (s.name.as_str(), s.class.as_str(), s.is_dashed)));
-            }
-            let _ = writeln!(body, "{}</section>", chart.svg());
-            charts.push(chart);
+    let mut section = |title: &str,
+                       note: &str,
+                       id: &str,
+                       unit: &'static str,
+                       scale: AxisScale,
+                       series: Vec<ChartSeries>| {
+        let chart = Chart {
+            id: id.to_owned(),
+            width: 520.0,
+            height: 290.0,
+            x_title: String::new(),
+            x_ticks: time_ticks(),
+            x_range: (first, last),
+            y_title: title.to_owned(),
+            y_scale: scale,
+            y_unit: unit,
+            x_unit: "seconds",
+            series,
         };
-    section("Throughput over time", &note, "rates", "count", Scale::Linear, rates);
+        let _ = write!(body, "<section><h2>{title}</h2><p class=\"sub\">{}</p>", escape(note));
+        if chart.series.len() > 1 {
+            legend(body, chart.series.iter().map(|s| (s.name.as_str(), s.class.as_str(), s.is_dashed)));
+        }
+        let _ = writeln!(body, "{}</section>", chart.svg());
+        charts.push(chart);
+    };
+    section("Throughput over time", &note, "rates", "count", AxisScale::Linear, rates);
     section(
         "Latency over time",
         "Of what was answered in each second",
         "latencies",
         "us",
-        Scale::Log,
+        AxisScale::Log,
         latencies,
     );
     body.push_str("</div>\n");
 }
 
-fn detail_section(body: &mut String, run: &Summary, is_named: bool) {
+fn detail_section(body: &mut String, run: &RunSummary, is_named: bool) {
     let config = &run.config;
     let heading = if is_named { run.label() } else { "This run".to_owned() };
     let _ = write!(
@@ -379,7 +383,7 @@ fn detail_section(body: &mut String, run: &Summary, is_named: bool) {
     for (name, value) in run.groups.iter().flat_map(GroupsReport::facts) {
         fact(name, value);
     }
-    if matches!(config.mode, Mode::Produce | Mode::EndToEnd) {
+    if matches!(config.mode, RunMode::Produce | RunMode::EndToEnd) {
         fact(
             "load",
             config
@@ -434,17 +438,17 @@ fn detail_section(body: &mut String, run: &Summary, is_named: bool) {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::collect::{Outcome, Point};
-    use crate::load::recorder::{Interval, Phase, Role, Troubles};
+    use crate::collect::{RunResults, TimelinePoint};
+    use crate::load::recorder::{IntervalStats, LatencyKind, RunPhase, TroubleCounts};
     use crate::report::summary::RunConfig;
 
-    pub fn summary(label: &str) -> Summary {
-        let mut answers = Interval::empty(Role::Answers, Phase::Measured, 0, 1);
+    pub fn summary(label: &str) -> RunSummary {
+        let mut answers = IntervalStats::empty(LatencyKind::Answers, RunPhase::Measured, 0, 1);
         for i in 0..100_000u64 {
             answers.latencies.saturating_record(50_000 + i * i % 900_000);
         }
         (answers.requests, answers.records, answers.bytes) = (100_000, 100_000, 100_000 << 10);
-        let point = |at: f64| Point {
+        let point = |at: f64| TimelinePoint {
             at,
             length: 1.0,
             records: 10_000,
@@ -454,19 +458,19 @@ pub(super) mod tests {
             max_ns: 900_000,
             troubles: 0,
         };
-        let mut outcome = Outcome {
+        let mut outcome = RunResults {
             window_ns: 10_000_000_000,
             answers,
             arrivals: None,
             points: (0..10).map(|at| point(f64::from(at))).collect(),
             acked: 100_000,
             received: None,
-            troubles: Troubles::default(),
+            troubles: TroubleCounts::default(),
             cpu: None,
             failure: Some("a <b>bold</b> reason".into()),
         };
         let config = RunConfig {
-            mode: Mode::Produce,
+            mode: RunMode::Produce,
             label: Some(label.to_owned()),
             started_unix_ms: 1_800_000_000_000,
             brokers: vec!["localhost:9092".into()],
@@ -488,7 +492,7 @@ pub(super) mod tests {
             records: None,
             groups: None,
         };
-        Summary::new(config, &mut outcome, None)
+        RunSummary::new(config, &mut outcome, None)
     }
 
     #[test]
@@ -539,7 +543,7 @@ pub(super) mod tests {
     fn a_summary_survives_json() {
         let run = summary("x");
         let text = serde_json::to_string(&run).unwrap();
-        let back: Summary = serde_json::from_str(&text).unwrap();
+        let back: RunSummary = serde_json::from_str(&text).unwrap();
         assert_eq!(page(&[&back]), page(&[&run]));
     }
 }

@@ -15,11 +15,11 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, Result};
 
 use crate::cli::OutputArgs;
-use crate::collect::Second;
-use crate::load::recorder::Phase;
+use crate::collect::SecondStats;
+use crate::load::recorder::RunPhase;
 use crate::units::{byte_rate, civil, grouped, nanos};
 use hlog::HistogramLog;
-use summary::{RunConfig, Summary};
+use summary::{RunConfig, RunSummary};
 
 /// Prints a note to standard error, so that the note does not mix with the results.
 pub fn note(text: &str) {
@@ -27,17 +27,17 @@ pub fn note(text: &str) {
 }
 
 /// Prints a progress line to standard error, with the throughput and latencies of a one-second period.
-pub fn progress_line(second: &Second) {
+pub fn progress_line(second: &SecondStats) {
     let Some(headline) = second.headline() else { return };
     // A second of the drain gets a line only if answers still came in it.
-    if second.phase == Phase::Drain && headline.requests == 0 && headline.records == 0 {
+    if second.phase == RunPhase::Drain && headline.requests == 0 && headline.records == 0 {
         return;
     }
-    let is_drain = second.phase == Phase::Drain;
+    let is_drain = second.phase == RunPhase::Drain;
     let phase = match second.phase {
-        Phase::Warmup => "warm-up",
-        Phase::Measured => "",
-        Phase::Drain => "drain",
+        RunPhase::Warmup => "warm-up",
+        RunPhase::Measured => "",
+        RunPhase::Drain => "drain",
     };
     // The drain may be shorter than a second, so its line shows a count instead of a rate.
     let rate = |count: u64| match is_drain {
@@ -70,7 +70,7 @@ pub fn progress_line(second: &Second) {
     if lost > 0 {
         line += &format!("   connections lost {lost}");
     }
-    if second.phase != Phase::Measured && io::stderr().is_terminal() {
+    if second.phase != RunPhase::Measured && io::stderr().is_terminal() {
         line = format!("\x1b[2m{line}\x1b[0m");
     }
     eprintln!("{line}");
@@ -78,13 +78,13 @@ pub fn progress_line(second: &Second) {
 
 /// Writes a run's result files: `latency.hlog`, `summary.json` and `report.html`. With `--no-files`, nothing is
 /// written.
-pub struct Files {
+pub struct ReportFiles {
     folder: Option<PathBuf>,
     starts_in: Duration,
     title: String,
 }
 
-impl Files {
+impl ReportFiles {
     /// Returns the folder for the files of a run, or `None` with `--no-files`.
     pub fn folder_of(output: &OutputArgs, config: &RunConfig) -> Option<PathBuf> {
         if output.no_files {
@@ -100,13 +100,13 @@ impl Files {
 
     /// Creates the folder for the results. Call this before the benchmark, so that a bad path does not waste a whole
     /// run.
-    pub fn open(output: &OutputArgs, config: &RunConfig) -> Result<Files> {
-        let folder = Files::folder_of(output, config);
+    pub fn open(output: &OutputArgs, config: &RunConfig) -> Result<ReportFiles> {
+        let folder = ReportFiles::folder_of(output, config);
         if let Some(folder) = &folder {
             fs::create_dir_all(folder)
                 .with_context(|| format!("the folder {} for results", folder.display()))?;
         }
-        Ok(Files { folder, starts_in: Duration::from_secs_f64(config.warmup_s), title: config.title() })
+        Ok(ReportFiles { folder, starts_in: Duration::from_secs_f64(config.warmup_s), title: config.title() })
     }
 
     /// Opens the histogram log, which is written while the run goes on.
@@ -123,7 +123,7 @@ impl Files {
     }
 
     /// Writes `summary.json` and `report.html` into the folder.
-    pub fn finish(folder: &Path, summary: &Summary) -> Result<()> {
+    pub fn finish(folder: &Path, summary: &RunSummary) -> Result<()> {
         let write = |name: &str, text: String| {
             let path = folder.join(name);
             fs::write(&path, text).with_context(|| path.display().to_string())

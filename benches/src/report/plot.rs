@@ -9,7 +9,7 @@ const TOP: f64 = 14.0;
 const BOTTOM: f64 = 44.0;
 
 /// One line of a chart.
-pub struct Series {
+pub struct ChartSeries {
     pub name: String,
     /// CSS color class: `c0` to `c5`.
     pub class: String,
@@ -21,13 +21,13 @@ pub struct Series {
 }
 
 /// A labelled place on an axis.
-pub struct Tick {
+pub struct AxisTick {
     pub at: f64,
     pub label: String,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Scale {
+pub enum AxisScale {
     Linear,
     Log,
 }
@@ -38,15 +38,15 @@ pub struct Chart {
     pub width: f64,
     pub height: f64,
     pub x_title: String,
-    pub x_ticks: Vec<Tick>,
+    pub x_ticks: Vec<AxisTick>,
     pub x_range: (f64, f64),
     pub y_title: String,
-    pub y_scale: Scale,
+    pub y_scale: AxisScale,
     /// How the page's script formats y values: `us`, `count` or `bytes`.
     pub y_unit: &'static str,
     /// How the page's script formats x values: `quantile`, `seconds`, or `shards` (their logarithm).
     pub x_unit: &'static str,
-    pub series: Vec<Series>,
+    pub series: Vec<ChartSeries>,
 }
 
 impl Chart {
@@ -102,7 +102,7 @@ impl Chart {
         out
     }
 
-    fn draw(&self, out: &mut String, y: &YAxis, series: &Series, bottom: f64) {
+    fn draw(&self, out: &mut String, y: &YAxis, series: &ChartSeries, bottom: f64) {
         let mut path = String::new();
         for (i, (px, py)) in series.points.iter().enumerate() {
             let command = if i == 0 { 'M' } else { 'L' };
@@ -158,8 +158,8 @@ impl Chart {
 
     fn y_at(&self, axis: &YAxis, y: f64) -> f64 {
         let share = match self.y_scale {
-            Scale::Linear => y / axis.to,
-            Scale::Log => (y.max(axis.from) / axis.from).ln() / (axis.to / axis.from).ln(),
+            AxisScale::Linear => y / axis.to,
+            AxisScale::Log => (y.max(axis.from) / axis.from).ln() / (axis.to / axis.from).ln(),
         };
         self.height - BOTTOM - share.clamp(0.0, 1.0) * (self.height - BOTTOM - TOP)
     }
@@ -170,13 +170,13 @@ impl Chart {
         let max = values().fold(0.0, f64::max).max(1e-3);
         let min = values().fold(f64::INFINITY, f64::min).min(max);
         match self.y_scale {
-            Scale::Linear => {
+            AxisScale::Linear => {
                 let step = nice_step(max / 5.0);
                 let count = (max / step * 1.02).ceil().max(1.0);
                 let ticks = (0..=count as usize).map(|i| self.y_tick(i as f64 * step)).collect();
                 YAxis { from: 0.0, to: count * step, ticks }
             }
-            Scale::Log => {
+            AxisScale::Log => {
                 // Steps of 1, 2 and 5 in each power of ten, from just below the least to just above the largest.
                 let ladder: Vec<f64> = (-3..=10)
                     .flat_map(|power| [1.0, 2.0, 5.0].map(|digit| digit * 10f64.powi(power)))
@@ -198,20 +198,20 @@ impl Chart {
         }
     }
 
-    fn y_tick(&self, at: f64) -> Tick {
+    fn y_tick(&self, at: f64) -> AxisTick {
         let label = match self.y_unit {
             "us" => micros(at),
             "bytes" => si(at) + "B/s",
             _ => si(at).trim_end().to_owned(),
         };
-        Tick { at, label }
+        AxisTick { at, label }
     }
 }
 
 struct YAxis {
     from: f64,
     to: f64,
-    ticks: Vec<Tick>,
+    ticks: Vec<AxisTick>,
 }
 
 /// Returns the smallest distance between ticks that is at least `least` and is 1, 2 or 5 times a power of ten.
@@ -265,19 +265,19 @@ pub fn escape(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn chart(points: Vec<(f64, f64)>, y_scale: Scale) -> Chart {
+    fn chart(points: Vec<(f64, f64)>, y_scale: AxisScale) -> Chart {
         Chart {
             id: "a".into(),
             width: 800.0,
             height: 300.0,
             x_title: "x".into(),
-            x_ticks: vec![Tick { at: 0.0, label: "<0>".into() }],
+            x_ticks: vec![AxisTick { at: 0.0, label: "<0>".into() }],
             x_range: (0.0, 10.0),
             y_title: "y".into(),
             y_scale,
             y_unit: "us",
             x_unit: "seconds",
-            series: vec![Series {
+            series: vec![ChartSeries {
                 name: "s".into(),
                 class: "c0".into(),
                 points,
@@ -297,7 +297,7 @@ mod tests {
 
     #[test]
     fn every_point_lies_inside_the_plot_on_both_scales() {
-        for scale in [Scale::Linear, Scale::Log] {
+        for scale in [AxisScale::Linear, AxisScale::Log] {
             let chart = chart(vec![(0.0, 12.0), (5.0, 90_000.0), (10.0, 3.0)], scale);
             let axis = chart.y_axis();
             assert!(axis.ticks.len() >= 3 && axis.ticks.len() <= 16, "{} ticks", axis.ticks.len());
@@ -313,7 +313,7 @@ mod tests {
 
     #[test]
     fn nothing_to_draw_and_odd_labels_still_give_valid_svg() {
-        let svg = chart(Vec::new(), Scale::Log).svg();
+        let svg = chart(Vec::new(), AxisScale::Log).svg();
         assert!(svg.starts_with("<svg") && svg.ends_with("</svg>"));
         assert!(svg.contains("&lt;0&gt;") && !svg.contains("NaN"));
     }

@@ -6,31 +6,31 @@ use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
 use super::groups::{GroupShape, GroupsReport};
-use super::warnings::{self, Warning};
-use crate::cli::{ConsumeArgs, ProduceArgs, RunArgs, TargetArgs};
-use crate::collect::Outcome;
-use crate::cpu::Host;
+use super::warnings::{self, RunWarning};
+use crate::cli::{BenchConsumeArgs, BenchProduceArgs, RunArgs, TargetArgs};
+use crate::collect::RunResults;
+use crate::cpu::BenchHost;
 use crate::kafka::error_name;
 use crate::load::SECOND;
-use crate::load::recorder::Troubles;
+use crate::load::recorder::TroubleCounts;
 use crate::units::{byte_rate, grouped, nanos, size};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Mode {
+pub enum RunMode {
     Produce,
     Consume,
     EndToEnd,
     Groups,
 }
 
-impl Mode {
+impl RunMode {
     pub fn name(self) -> &'static str {
         match self {
-            Mode::Produce => "produce",
-            Mode::Consume => "consume",
-            Mode::EndToEnd => "end-to-end",
-            Mode::Groups => "groups",
+            RunMode::Produce => "produce",
+            RunMode::Consume => "consume",
+            RunMode::EndToEnd => "end-to-end",
+            RunMode::Groups => "groups",
         }
     }
 }
@@ -38,7 +38,7 @@ impl Mode {
 /// The options of the run, plus values that depend on the topic or the broker, such as the API version.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RunConfig {
-    pub mode: Mode,
+    pub mode: RunMode,
     pub label: Option<String>,
     pub started_unix_ms: u64,
     pub brokers: Vec<String>,
@@ -67,7 +67,7 @@ pub struct RunConfig {
 }
 
 impl RunConfig {
-    fn common(mode: Mode, target: &TargetArgs, run: &RunArgs, label: Option<String>) -> RunConfig {
+    fn common(mode: RunMode, target: &TargetArgs, run: &RunArgs, label: Option<String>) -> RunConfig {
         let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         RunConfig {
             mode,
@@ -94,7 +94,12 @@ impl RunConfig {
         }
     }
 
-    pub fn of_produce(args: &ProduceArgs, mode: Mode, api_version: i16, partitions: usize) -> RunConfig {
+    pub fn of_produce(
+        args: &BenchProduceArgs,
+        mode: RunMode,
+        api_version: i16,
+        partitions: usize,
+    ) -> RunConfig {
         RunConfig {
             partitions,
             rate: args.rate,
@@ -103,18 +108,18 @@ impl RunConfig {
             in_flight: args.in_flight,
             acks: args.acks.name().to_owned(),
             idempotent: args.idempotent,
-            fetch_bytes: if mode == Mode::EndToEnd { args.fetch_size } else { 0 },
+            fetch_bytes: if mode == RunMode::EndToEnd { args.fetch_size } else { 0 },
             api_version,
             ..RunConfig::common(mode, &args.target, &args.run, args.output.label.clone())
         }
     }
 
-    pub fn of_consume(args: &ConsumeArgs, api_version: i16, partitions: usize) -> RunConfig {
+    pub fn of_consume(args: &BenchConsumeArgs, api_version: i16, partitions: usize) -> RunConfig {
         RunConfig {
             partitions,
             fetch_bytes: args.fetch_size,
             api_version,
-            ..RunConfig::common(Mode::Consume, &args.target, &args.run, args.output.label.clone())
+            ..RunConfig::common(RunMode::Consume, &args.target, &args.run, args.output.label.clone())
         }
     }
 
@@ -131,7 +136,7 @@ impl RunConfig {
         if let Some(groups) = &self.groups {
             return groups.title(self.rate);
         }
-        if self.mode == Mode::Consume {
+        if self.mode == RunMode::Consume {
             return format!(
                 "consume: {connections}, {partitions}, fetches of {}",
                 size(self.fetch_bytes as u64)
@@ -163,13 +168,13 @@ impl RunConfig {
             return groups.latency_meaning(self.rate);
         }
         match (self.mode, self.rate.is_some(), self.acks.as_str()) {
-            (Mode::Consume, ..) => "from fetch to its answer, fetches that brought records",
-            (Mode::EndToEnd, true, _) => {
+            (RunMode::Consume, ..) => "from fetch to its answer, fetches that brought records",
+            (RunMode::EndToEnd, true, _) => {
                 "from the record's intended send time to its arrival at the consumer"
             }
-            (Mode::EndToEnd, false, _) => "from the record's send time to its arrival at the consumer",
-            (Mode::Produce, true, "0") => "from a request's intended send time until the kernel took it",
-            (Mode::Produce, false, "0") => "from a request's send time until the kernel took it",
+            (RunMode::EndToEnd, false, _) => "from the record's send time to its arrival at the consumer",
+            (RunMode::Produce, true, "0") => "from a request's intended send time until the kernel took it",
+            (RunMode::Produce, false, "0") => "from a request's send time until the kernel took it",
             (_, true, _) => "from a request's intended send time to its acknowledgement",
             (_, false, _) => "from a request's send time to its acknowledgement",
         }
@@ -178,7 +183,7 @@ impl RunConfig {
 
 /// Latencies in microseconds.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Latency {
+pub struct LatencyReport {
     pub count: u64,
     pub min_us: f64,
     pub mean_us: f64,
@@ -192,10 +197,10 @@ pub struct Latency {
     pub curve: Vec<(f64, f64)>,
 }
 
-impl Latency {
-    pub fn of(histogram: &Histogram<u64>) -> Latency {
+impl LatencyReport {
+    pub fn of(histogram: &Histogram<u64>) -> LatencyReport {
         if histogram.is_empty() {
-            return Latency::default();
+            return LatencyReport::default();
         }
         let us = |ns: u64| ns as f64 / 1e3;
         let at = |q: f64| us(histogram.value_at_quantile(q));
@@ -204,7 +209,7 @@ impl Latency {
             .map(|step| (step.quantile_iterated_to(), us(step.value_iterated_to())))
             .collect();
         curve.dedup();
-        Latency {
+        LatencyReport {
             count: histogram.len(),
             min_us: us(histogram.min()),
             mean_us: histogram.mean() / 1e3,
@@ -301,17 +306,17 @@ pub struct SecondReport {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Summary {
+pub struct RunSummary {
     pub tool: String,
-    pub host: Host,
+    pub host: BenchHost,
     pub config: RunConfig,
     pub throughput: Throughput,
-    pub latency: Latency,
+    pub latency: LatencyReport,
     /// The latency from a produce request's scheduled send time to its acknowledgement. Set only in end-to-end runs.
-    pub ack_latency: Option<Latency>,
+    pub ack_latency: Option<LatencyReport>,
     /// How late the client itself sent its requests, compared with the schedule. Time spent waiting for a free
     /// in-flight slot is excluded. Large values mean that the client is the bottleneck. `None` in closed-loop runs.
-    pub send_lag: Option<Latency>,
+    pub send_lag: Option<LatencyReport>,
     /// How often requests took over 10 ms. Those of one client thread whose waits overlap count once.
     #[serde(default)]
     pub stalls: u64,
@@ -323,12 +328,12 @@ pub struct Summary {
     pub groups: Option<GroupsReport>,
     pub failure: Option<String>,
     #[serde(default)]
-    pub warnings: Vec<Warning>,
+    pub warnings: Vec<RunWarning>,
     pub seconds: Vec<SecondReport>,
 }
 
-impl Summary {
-    pub fn new(config: RunConfig, outcome: &mut Outcome, log_growth: Option<LogGrowth>) -> Summary {
+impl RunSummary {
+    pub fn new(config: RunConfig, outcome: &mut RunResults, log_growth: Option<LogGrowth>) -> RunSummary {
         let seconds_of = outcome.window_ns as f64 / SECOND as f64;
         let headline = outcome.headline();
         let throughput = Throughput {
@@ -369,13 +374,13 @@ impl Summary {
             })
             .collect();
         let is_open = config.rate.is_some();
-        let run = Summary {
+        let run = RunSummary {
             tool: format!("highwater-bench {}", env!("CARGO_PKG_VERSION")),
-            host: Host::here(),
+            host: BenchHost::here(),
             throughput,
-            latency: Latency::of(outcome.latencies()),
-            ack_latency: outcome.arrivals.is_some().then(|| Latency::of(&outcome.answers.latencies)),
-            send_lag: is_open.then(|| Latency::of(&outcome.answers.send_lag)),
+            latency: LatencyReport::of(outcome.latencies()),
+            ack_latency: outcome.arrivals.is_some().then(|| LatencyReport::of(&outcome.answers.latencies)),
+            send_lag: is_open.then(|| LatencyReport::of(&outcome.answers.send_lag)),
             stalls: headline.stalls,
             troubles: trouble_report(
                 &outcome.troubles,
@@ -389,7 +394,7 @@ impl Summary {
             seconds,
             config,
         };
-        Summary { warnings: warnings::of(&run), ..run }
+        RunSummary { warnings: warnings::of(&run), ..run }
     }
 
     pub fn label(&self) -> String {
@@ -415,9 +420,11 @@ impl Summary {
         }
         let through = &self.throughput;
         let requests = match self.config.mode {
-            Mode::Produce => format!("   {} requests/s", grouped(through.requests_per_s)),
-            Mode::Consume | Mode::EndToEnd => format!("   {} fetches/s", grouped(through.requests_per_s)),
-            Mode::Groups => String::new(),
+            RunMode::Produce => format!("   {} requests/s", grouped(through.requests_per_s)),
+            RunMode::Consume | RunMode::EndToEnd => {
+                format!("   {} fetches/s", grouped(through.requests_per_s))
+            }
+            RunMode::Groups => String::new(),
         };
         lines.push(format!(
             "throughput  {} {}/s   {}{requests}   over {}",
@@ -446,7 +453,7 @@ impl Summary {
                     .map_or(String::new(), |idle| format!("; idle before {:.2} %", idle * 100.0));
                 // Commits and heartbeats are requests themselves.
                 let per_record = match self.config.mode {
-                    Mode::Groups => String::new(),
+                    RunMode::Groups => String::new(),
                     _ => format!("   {:.3} us/record", server.us_per_record),
                 };
                 lines.push(format!(
@@ -485,14 +492,14 @@ fn us(us: f64) -> String {
     nanos((us * 1e3) as u64)
 }
 
-fn row(latency: &Latency) -> String {
+fn row(latency: &LatencyReport) -> String {
     if latency.count == 0 {
         return "no samples".to_owned();
     }
     latency.rows().map(|(name, value)| format!("{name} {}", us(value))).join("   ")
 }
 
-fn trouble_report(troubles: &Troubles, missing: Option<u64>) -> TroubleReport {
+fn trouble_report(troubles: &TroubleCounts, missing: Option<u64>) -> TroubleReport {
     let errors = troubles.errors.iter();
     TroubleReport {
         errors: errors

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::summary::Summary;
+use super::summary::RunSummary;
 use crate::units::{grouped, nanos};
 
 /// An open loop has held its rate if it reached this part of it.
@@ -24,21 +24,21 @@ pub enum WarningKind {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Warning {
+pub struct RunWarning {
     pub kind: WarningKind,
     pub text: String,
 }
 
-pub fn of(run: &Summary) -> Vec<Warning> {
+pub fn of(run: &RunSummary) -> Vec<RunWarning> {
     let all = [
         (WarningKind::RateNotHeld, rate_not_held(run)),
         (WarningKind::ClientLimited, client_saturated(run).or_else(|| client_late(run))),
         (WarningKind::TooShort, too_short(run)),
     ];
-    all.into_iter().filter_map(|(kind, text)| Some(Warning { kind, text: text? })).collect()
+    all.into_iter().filter_map(|(kind, text)| Some(RunWarning { kind, text: text? })).collect()
 }
 
-fn rate_not_held(run: &Summary) -> Option<String> {
+fn rate_not_held(run: &RunSummary) -> Option<String> {
     let (rate, reached) = (run.config.rate?, &run.throughput);
     // The last batch of each thread may fall just outside of the window.
     let records = reached.records + (run.config.batch.max(1) * run.config.threads) as u64;
@@ -53,7 +53,7 @@ fn rate_not_held(run: &Summary) -> Option<String> {
     })
 }
 
-fn client_saturated(run: &Summary) -> Option<String> {
+fn client_saturated(run: &RunSummary) -> Option<String> {
     // An open loop shows its limit as lateness, and the consumer of an end-to-end run is a further thread.
     let threads = run.config.threads + usize::from(run.ack_latency.is_some());
     let busy = run.cpu.as_ref().filter(|_| run.config.rate.is_none())?.client_cores / threads as f64;
@@ -65,7 +65,7 @@ fn client_saturated(run: &Summary) -> Option<String> {
     })
 }
 
-fn client_late(run: &Summary) -> Option<String> {
+fn client_late(run: &RunSummary) -> Option<String> {
     let lag = run.send_lag.as_ref().filter(|lag| lag.count > 0 && lag.p99_us > 0.5 * run.latency.p99_us)?;
     Some(format!(
         "The client itself sent late (p99 {}), so much of the tail is its own. Give it cores of its own",
@@ -73,7 +73,7 @@ fn client_late(run: &Summary) -> Option<String> {
     ))
 }
 
-fn too_short(run: &Summary) -> Option<String> {
+fn too_short(run: &RunSummary) -> Option<String> {
     // The records of one batch are one sample, although an end-to-end run counts each.
     let requests = run.ack_latency.as_ref().unwrap_or(&run.latency).count;
     let (name, one_in) = PERCENTILES.into_iter().find(|(_, one_in)| requests < TAIL_MIN * one_in)?;
@@ -89,14 +89,14 @@ mod tests {
     use super::WarningKind::{ClientLimited, RateNotHeld, TooShort};
     use super::*;
     use crate::report::html::tests::summary;
-    use crate::report::summary::{CpuReport, Latency};
+    use crate::report::summary::{CpuReport, LatencyReport};
 
     /// Returns the warnings for 10 sound seconds at 10,000 records a second, after `change`.
-    fn kinds(change: impl FnOnce(&mut Summary)) -> Vec<WarningKind> {
+    fn kinds(change: impl FnOnce(&mut RunSummary)) -> Vec<WarningKind> {
         let mut run = summary("sound");
         run.throughput.records = 100_000;
-        run.latency = Latency { count: 100_000, p99_us: 1000.0, ..Latency::default() };
-        run.send_lag = Some(Latency { p99_us: 100.0, ..run.latency.clone() });
+        run.latency = LatencyReport { count: 100_000, p99_us: 1000.0, ..LatencyReport::default() };
+        run.send_lag = Some(LatencyReport { p99_us: 100.0, ..run.latency.clone() });
         run.cpu = Some(CpuReport { client_us_per_request: 1.0, client_cores: 0.95, server: None });
         change(&mut run);
         of(&run).iter().map(|warning| warning.kind).collect()
@@ -120,7 +120,7 @@ mod tests {
     fn the_first_percentile_that_lacks_requests_is_named() {
         assert_eq!(kinds(|run| run.latency.count = 99_999), [TooShort]);
         let mut run = summary("short");
-        run.ack_latency = Some(Latency { count: 2000, ..Latency::default() });
+        run.ack_latency = Some(LatencyReport { count: 2000, ..LatencyReport::default() });
         assert!(too_short(&run).unwrap().contains("from p99.9 on"));
     }
 }

@@ -17,9 +17,9 @@ use highwater::{Config, Cores, Engine};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use serde::Serialize;
 
-use crate::cli::{Cli, Command, ScaleArgs};
-use crate::floor::{self, Peer};
-use crate::report::summary::Mode;
+use crate::cli::{BenchCli, BenchCommand, ScaleArgs};
+use crate::floor::{self, PeerProcess};
+use crate::report::summary::RunMode;
 use crate::run;
 
 /// Each shard gets this many partitions, and a connection for each.
@@ -28,7 +28,7 @@ const PER_SHARD: u32 = 4;
 const SATURATED: f64 = 0.85;
 
 #[derive(Debug, Default, Serialize)]
-struct Step {
+struct ScaleStep {
     shards: u32,
     is_pinned: bool,
     records_per_s: f64,
@@ -46,7 +46,7 @@ struct Step {
     limit: &'static str,
 }
 
-impl Step {
+impl ScaleStep {
     fn limit(&self) -> &'static str {
         let all = [
             (self.busiest_shard, "the shards"),
@@ -66,7 +66,7 @@ pub fn measure(args: &ScaleArgs) -> Result<()> {
     let counts: BTreeSet<u32> =
         if args.shards.is_empty() { doubling.collect() } else { args.shards.iter().copied().collect() };
     let stream = floor::stream::measure(64 << 10, Duration::from_millis(300))?.bytes_per_second;
-    let (mut steps, affinity) = (Vec::<Step>::new(), sched_getaffinity(None)?);
+    let (mut steps, affinity) = (Vec::<ScaleStep>::new(), sched_getaffinity(None)?);
     for shards in counts {
         let data = args.dir.join(format!("highwater-bench-scale-{}", std::process::id()));
         fs::create_dir(&data).with_context(|| format!("--dir {}", args.dir.display()))?;
@@ -74,7 +74,7 @@ pub fn measure(args: &ScaleArgs) -> Result<()> {
         sched_setaffinity(None, &affinity)?;
         fs::remove_dir_all(&data).with_context(|| data.display().to_string())?;
         let mut step = step.with_context(|| format!("with {shards} shards"))?;
-        let each = |step: &Step| step.records_per_s / f64::from(step.shards);
+        let each = |step: &ScaleStep| step.records_per_s / f64::from(step.shards);
         (step.efficiency, step.limit) = (each(&step) / each(steps.first().unwrap_or(&step)), step.limit());
         steps.push(step);
     }
@@ -86,13 +86,18 @@ pub fn measure(args: &ScaleArgs) -> Result<()> {
     Ok(())
 }
 
-fn measure_one(args: &ScaleArgs, (host, stream): (&Host, f64), shards: u32, data: &Path) -> Result<Step> {
+fn measure_one(
+    args: &ScaleArgs,
+    (host, stream): (&Host, f64),
+    shards: u32,
+    data: &Path,
+) -> Result<ScaleStep> {
     let wanted = Cores { shard_count: Some(shards), pin: Some(true), ..Cores::default() };
     let pinned: Vec<CoreId> =
         CorePlan::resolve(&wanted, host).into_iter().flat_map(|plan| plan.shards).flatten().collect();
     let mut arguments = vec!["node".to_owned(), data.display().to_string(), shards.to_string()];
     arguments.extend(pinned.iter().map(CoreId::to_string));
-    let node = Peer::start(&arguments)?;
+    let node = PeerProcess::start(&arguments)?;
     // The client's threads inherit this. They share a core with the control thread, which is idle.
     let mut others = CpuSet::new();
     host.allowed.iter().filter(|core| !pinned.contains(core)).for_each(|core| others.set(core.0.into()));
@@ -110,17 +115,17 @@ fn measure_one(args: &ScaleArgs, (host, stream): (&Host, f64), shards: u32, data
         128 << 20,
         64 << 20,
     );
-    let Command::Produce(load) = Cli::try_parse_from(line.split(' '))?.command else {
+    let BenchCommand::Produce(load) = BenchCli::try_parse_from(line.split(' '))?.command else {
         unreachable!("it says so")
     };
-    let before = Reading::take(node.pid(), data)?;
-    let summary = run::produce(&load, Mode::Produce)?;
+    let before = ScaleCounters::take(node.pid(), data)?;
+    let summary = run::produce(&load, RunMode::Produce)?;
     ensure!(summary.is_clean(), "the run was not clean:\n{}", summary.text());
-    let after = Reading::take(node.pid(), data)?;
+    let after = ScaleCounters::take(node.pid(), data)?;
     let (seconds, records) = (summary.throughput.window_s, summary.throughput.records.max(1) as f64);
     let busy =
         after.shard_seconds.iter().map(|(task, time)| time - before.shard_seconds.get(task).unwrap_or(&0.0));
-    Ok(Step {
+    Ok(ScaleStep {
         shards,
         is_pinned: !pinned.is_empty(),
         records_per_s: summary.throughput.records_per_s,
@@ -132,12 +137,12 @@ fn measure_one(args: &ScaleArgs, (host, stream): (&Host, f64), shards: u32, data
         client: summary.cpu.map_or(0.0, |cpu| cpu.client_cores) / f64::from(threads),
         disk: (after.disk_seconds - before.disk_seconds) / (after.at - before.at).as_secs_f64(),
         network: summary.throughput.bytes_per_s / (stream * f64::from(threads.min(shards))),
-        ..Step::default()
+        ..ScaleStep::default()
     })
 }
 
 /// The counters of the node and of its disk.
-struct Reading {
+struct ScaleCounters {
     at: Instant,
     /// The processor time of each shard, by its thread's folder in `/proc`.
     shard_seconds: BTreeMap<std::path::PathBuf, f64>,
@@ -146,7 +151,7 @@ struct Reading {
     messages: f64,
 }
 
-impl Reading {
+impl ScaleCounters {
     fn take(pid: u32, data: &Path) -> Result<Self> {
         let field = |file: &Path, at: usize| {
             fs::read_to_string(file).ok()?.split_whitespace().nth(at)?.parse::<f64>().ok()
@@ -204,11 +209,11 @@ mod tests {
 
     #[test]
     fn the_limit_is_the_first_thing_that_is_saturated() {
-        let pinned = || Step { is_pinned: true, busiest_shard: 0.5, ..Step::default() };
-        assert_eq!(Step { busiest_shard: 0.97, disk: 1.0, ..pinned() }.limit(), "the shards");
-        assert_eq!(Step { client: 0.9, ..pinned() }.limit(), "the client");
-        assert_eq!(Step { disk: 0.99, ..pinned() }.limit(), "the disk");
-        assert_eq!(Step { network: 0.9, ..pinned() }.limit(), "the network");
+        let pinned = || ScaleStep { is_pinned: true, busiest_shard: 0.5, ..ScaleStep::default() };
+        assert_eq!(ScaleStep { busiest_shard: 0.97, disk: 1.0, ..pinned() }.limit(), "the shards");
+        assert_eq!(ScaleStep { client: 0.9, ..pinned() }.limit(), "the client");
+        assert_eq!(ScaleStep { disk: 0.99, ..pinned() }.limit(), "the disk");
+        assert_eq!(ScaleStep { network: 0.9, ..pinned() }.limit(), "the network");
         assert!(pinned().limit().starts_with("waiting"));
     }
 }

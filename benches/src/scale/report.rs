@@ -1,12 +1,12 @@
 //! Shows the steps of `scale` as a table and as a page with plots.
 
-use super::Step;
+use super::ScaleStep;
 use crate::report::html::document;
-use crate::report::plot::{Chart, Scale, Series, Tick, escape, micros};
+use crate::report::plot::{AxisScale, AxisTick, Chart, ChartSeries, escape, micros};
 use crate::units::grouped;
 
 /// A plot's title, the unit of its values, and its value of a step.
-type Plot = (&'static str, &'static str, fn(&Step) -> f64);
+type Plot = (&'static str, &'static str, fn(&ScaleStep) -> f64);
 
 const PLOTS: [Plot; 3] = [
     ("Records per second", "count", |step| step.records_per_s),
@@ -16,7 +16,7 @@ const PLOTS: [Plot; 3] = [
     }),
 ];
 
-pub(super) fn text(steps: &[Step]) -> String {
+pub(super) fn text(steps: &[ScaleStep]) -> String {
     let mut text =
         "shards    records/s       p99  efficiency  for a record: CPU  calls  messages  limit\n".to_owned();
     for step in steps {
@@ -39,21 +39,21 @@ pub(super) fn text(steps: &[Step]) -> String {
     text
 }
 
-pub(super) fn page(steps: &[Step]) -> String {
-    let x = |step: &Step| f64::from(step.shards).log2();
+pub(super) fn page(steps: &[ScaleStep]) -> String {
+    let x = |step: &ScaleStep| f64::from(step.shards).log2();
     let first = steps.first().map_or(0.0, x);
     let chart = |(at, (title, y_unit, y)): (usize, Plot)| Chart {
         id: format!("plot-{at}"),
         width: 960.0,
         height: 260.0,
         x_title: "shards".into(),
-        x_ticks: steps.iter().map(|step| Tick { at: x(step), label: step.shards.to_string() }).collect(),
+        x_ticks: steps.iter().map(|step| AxisTick { at: x(step), label: step.shards.to_string() }).collect(),
         x_range: (first, steps.last().map_or(0.0, x).max(first + 1.0)),
         y_title: title.into(),
-        y_scale: Scale::Linear,
+        y_scale: AxisScale::Linear,
         y_unit,
         x_unit: "shards",
-        series: vec![Series {
+        series: vec![ChartSeries {
             name: title.into(),
             class: "c0".into(),
             points: steps.iter().map(|step| (x(step), y(step))).collect(),

@@ -12,9 +12,9 @@ pub(super) const UNPACKED_PER_BYTE_MAX: usize = 256;
 ///
 /// A batch's allowance is `UNPACKED_PER_BYTE_MAX` times its compressed size.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Excess(usize);
+pub(crate) struct DecompressionExcess(usize);
 
-impl Excess {
+impl DecompressionExcess {
     /// Whether validating `records` would decompress any batch, and so could raise this decompression-bomb counter.
     ///
     /// `reads_records` is true if the topic's settings make the leader inspect every record.

@@ -3,12 +3,12 @@
 //! Compressed records are decompressed, up to [`UNPACKED_BYTES_MAX`]. A search may return an approximate result if
 //! decompression fails, or if the header's max timestamp matches no record. See each function for details.
 
-use super::{BatchHeader, Excess, UNPACKED_BYTES_MAX, plain_records, record};
+use super::{BatchHeader, DecompressionExcess, UNPACKED_BYTES_MAX, plain_records, record};
 use crate::ids::Offset;
 
 /// The record that a search has found.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Found {
+pub struct TimestampMatch {
     /// The record's offset in the partition.
     pub offset: Offset,
     /// The record's timestamp, in ms since the Unix epoch.
@@ -27,10 +27,14 @@ const TIMED_BYTES_MIN: usize = 1024 * 1024;
 ///
 /// Sarama before 1.45.1 always sends -1, and librdkafka sends 0 for records without timestamps.
 pub fn max_timestamp_ms(header: &BatchHeader, batch: &[u8]) -> i64 {
-    max_timestamp_counted(header, batch, &mut Excess::default())
+    max_timestamp_counted(header, batch, &mut DecompressionExcess::default())
 }
 
-pub(super) fn max_timestamp_counted(header: &BatchHeader, batch: &[u8], excess: &mut Excess) -> i64 {
+pub(super) fn max_timestamp_counted(
+    header: &BatchHeader,
+    batch: &[u8],
+    excess: &mut DecompressionExcess,
+) -> i64 {
     if header.max_timestamp_ms > 0 || header.records == 0 {
         return header.max_timestamp_ms;
     }
@@ -57,14 +61,14 @@ pub fn first_at_or_after(
     batch: &[u8],
     from: Offset,
     timestamp_ms: i64,
-) -> Option<Found> {
+) -> Option<TimestampMatch> {
     let max_ms = max_timestamp_ms(header, batch);
     if max_ms < timestamp_ms || header.records == 0 {
         return None;
     }
     let base = header.base()?;
     let first_ms = if header.is_as_produced() { header.timestamp_ms(0) } else { max_ms };
-    let first = Found { offset: base.max(from), timestamp_ms: first_ms };
+    let first = TimestampMatch { offset: base.max(from), timestamp_ms: first_ms };
     if header.is_as_produced() && first_ms >= timestamp_ms && from <= base {
         return Some(first);
     }
@@ -78,13 +82,15 @@ pub fn first_at_or_after(
 /// Returns `None` if the batch is empty.
 ///
 /// If no such record can be read, falls back to the batch's last offset and the header's max timestamp.
-pub fn largest_timestamp(header: &BatchHeader, batch: &[u8], from: Offset) -> Option<Found> {
+pub fn largest_timestamp(header: &BatchHeader, batch: &[u8], from: Offset) -> Option<TimestampMatch> {
     if header.records == 0 {
         return None;
     }
     let base = header.base()?;
-    let last =
-        Found { offset: base.plus(header.last_offset_delta.into()), timestamp_ms: header.max_timestamp_ms };
+    let last = TimestampMatch {
+        offset: base.plus(header.last_offset_delta.into()),
+        timestamp_ms: header.max_timestamp_ms,
+    };
     let mut unpacked = Vec::new();
     let found = timestamps(header, batch, from, &mut unpacked)?
         .reduce(|best, found| if found.timestamp_ms > best.timestamp_ms { found } else { best });
@@ -100,10 +106,11 @@ fn timestamps<'a>(
     batch: &'a [u8],
     from: Offset,
     unpacked: &'a mut Vec<u8>,
-) -> Option<impl Iterator<Item = Found> + 'a> {
+) -> Option<impl Iterator<Item = TimestampMatch> + 'a> {
     let base = header.base()?;
     let records = plain_records(header, batch, UNPACKED_BYTES_MAX, unpacked).unwrap_or_default();
     let all = record::timestamps(records, header);
-    let found = all.map(move |(delta, timestamp_ms)| Found { offset: base.plus(delta.into()), timestamp_ms });
+    let found = all
+        .map(move |(delta, timestamp_ms)| TimestampMatch { offset: base.plus(delta.into()), timestamp_ms });
     Some(found.filter(move |found| found.offset >= from))
 }

@@ -7,8 +7,8 @@
 
 use super::excess::UNPACKED_PER_BYTE_MAX;
 use super::{
-    Attributes, BatchHeader, Batches, Compression, Excess, HEADER_BYTES, Rebuilt, UNPACKED_BYTES_MAX, codec,
-    plain_records, put_rebuilt, record,
+    Attributes, BatchHeader, Batches, Compression, DecompressionExcess, HEADER_BYTES, RebuiltBatch,
+    UNPACKED_BYTES_MAX, codec, plain_records, put_rebuilt, record,
 };
 use crate::error::PartitionError;
 
@@ -41,7 +41,7 @@ impl Intake {
         batches: &Batches<'_>,
         wall_ms: i64,
         batch_bytes_max: u32,
-        excess: &mut Excess,
+        excess: &mut DecompressionExcess,
         out: &'a mut Vec<u8>,
     ) -> Result<Batches<'a>, PartitionError> {
         out.clear();
@@ -91,7 +91,7 @@ impl Intake {
             put_rebuilt(
                 out,
                 batch,
-                Rebuilt { attributes, base_timestamp_ms, max_timestamp_ms, records, body },
+                RebuiltBatch { attributes, base_timestamp_ms, max_timestamp_ms, records, body },
             );
             headers.push(BatchHeader { len, attributes, max_timestamp_ms, ..*header });
         }
@@ -118,7 +118,7 @@ mod tests {
             validate_produced(&records, Limits { batch_bytes_max: 999, keys_required: false }).unwrap();
         let (intake, mut out) =
             (Intake { compression: Some(Compression::Lz4), ..Intake::default() }, Vec::new());
-        let stored = intake.apply(&batches, 1, 999, &mut Excess::default(), &mut out).unwrap();
+        let stored = intake.apply(&batches, 1, 999, &mut DecompressionExcess::default(), &mut out).unwrap();
         let expected = if HAS_CODECS { Compression::Lz4 } else { Compression::None };
         assert_eq!(stored.first().attributes.compression(), Some(expected));
     }

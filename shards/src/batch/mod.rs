@@ -45,21 +45,25 @@ use bytes::{BufMut, BytesMut};
 
 pub use builder::BatchBuilder;
 use codec::CodecError;
-pub(crate) use excess::Excess;
+pub(crate) use excess::DecompressionExcess;
 #[cfg_attr(not(internals), doc(hidden))]
 pub use filler::{FILLER_OFFSETS_MAX, filler};
 #[cfg_attr(not(internals), doc(hidden))]
-pub use found::{Found, first_at_or_after, largest_timestamp, max_timestamp_ms};
+pub use found::{TimestampMatch, first_at_or_after, largest_timestamp, max_timestamp_ms};
 #[cfg_attr(not(internals), doc(hidden))]
 pub use intake::Intake;
 pub(crate) use rebuild::put_emptied;
 #[cfg_attr(not(internals), doc(hidden))]
-pub use rebuild::{Rebuilt, put_rebuilt};
+pub use rebuild::{RebuiltBatch, put_rebuilt};
 pub use record::{Record, Records};
 pub use writer::BatchWriter;
 
 use crate::error::PartitionError;
 use crate::ids::{LeaderEpoch, Offset, Producer, ProducerEpoch, ProducerId, Sequence};
+
+// The names that released versions have for these types.
+#[doc(hidden)]
+pub use self::{RebuiltBatch as Rebuilt, TimestampMatch as Found};
 
 /// Size of a batch's header, in bytes. The records follow it.
 #[cfg_attr(not(internals), doc(hidden))]
@@ -461,14 +465,14 @@ impl<'a> Batches<'a> {
 /// Control batches are refused. An idempotent producer must send exactly one batch, with base offset 0.
 #[cfg_attr(not(internals), doc(hidden))]
 pub fn validate_produced(records: &[u8], limits: Limits) -> Result<Batches<'_>, BatchError> {
-    validate_counted(records, limits, &mut Excess::default())
+    validate_counted(records, limits, &mut DecompressionExcess::default())
 }
 
 /// Works like [`validate_produced`], and also updates `excess`, the counter that detects decompression bombs.
 pub(crate) fn validate_counted<'a>(
     records: &'a [u8],
     limits: Limits,
-    excess: &mut Excess,
+    excess: &mut DecompressionExcess,
 ) -> Result<Batches<'a>, BatchError> {
     if records.is_empty() {
         return Err(BatchError::Invalid("the record set is empty"));
@@ -500,7 +504,7 @@ fn validate_one(
     bytes: &[u8],
     limits: Limits,
     unpacked_bytes_max: &mut usize,
-    excess: &mut Excess,
+    excess: &mut DecompressionExcess,
 ) -> Result<BatchHeader, BatchError> {
     let header = parse_header(bytes)?;
     let batch = bytes.get(..header.len as usize).ok_or(BatchError::Corrupt)?;

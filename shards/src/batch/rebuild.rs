@@ -7,7 +7,7 @@ use super::{Attributes, CRC_AT, HEADER_BYTES, OUTSIDE_CRC_BYTES, PREFIX_BYTES};
 
 /// The new field values for a rewritten batch.
 #[derive(Clone, Copy, Debug)]
-pub struct Rebuilt<'a> {
+pub struct RebuiltBatch<'a> {
     /// The batch header's new `attributes` field. It must name the codec with which the new records are compressed.
     pub attributes: Attributes,
     /// The base of the timestamp deltas in `body`, in ms. If `attributes` has the delete horizon bit, this value is
@@ -23,7 +23,7 @@ pub struct Rebuilt<'a> {
 
 /// Appends a rewritten copy of `original` to `out`. The copy has the field values from `new` and a recomputed CRC.
 /// `original` must be one whole batch.
-pub fn put_rebuilt(out: &mut Vec<u8>, original: &[u8], new: Rebuilt<'_>) {
+pub fn put_rebuilt(out: &mut Vec<u8>, original: &[u8], new: RebuiltBatch<'_>) {
     let start = out.len();
     let header: &[u8; HEADER_BYTES] = original.first_chunk().expect("a batch is at least its header");
     let len =
@@ -51,6 +51,6 @@ pub(crate) fn put_emptied(out: &mut Vec<u8>, header: &super::BatchHeader, batch:
     put_rebuilt(
         out,
         batch,
-        Rebuilt { attributes, base_timestamp_ms: -1, max_timestamp_ms: -1, records: 0, body: &[] },
+        RebuiltBatch { attributes, base_timestamp_ms: -1, max_timestamp_ms: -1, records: 0, body: &[] },
     );
 }

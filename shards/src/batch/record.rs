@@ -16,9 +16,9 @@ const BAD: BatchError = BatchError::Invalid("a record's length fields do not mat
 
 /// The unread bytes of a record, or of all records of a batch. Its methods return `None` if the bytes are malformed.
 #[derive(Clone, Copy)]
-struct Cursor<'a>(&'a [u8]);
+struct RecordCursor<'a>(&'a [u8]);
 
-impl<'a> Cursor<'a> {
+impl<'a> RecordCursor<'a> {
     /// Reads a zigzag varint of at most `BITS` bits.
     #[inline(always)]
     fn varint<const BITS: u32>(&mut self) -> Option<i64> {
@@ -80,9 +80,9 @@ impl<'a> Cursor<'a> {
     /// Reads the timestamp delta and the offset delta of the next record.
     /// Returns them with the rest of the record, which begins with its key.
     #[inline(always)]
-    fn record(&mut self) -> Option<(i64, i64, Cursor<'a>)> {
+    fn record(&mut self) -> Option<(i64, i64, RecordCursor<'a>)> {
         let len = self.varint::<32>()?;
-        let mut record = Cursor(self.take(len)?);
+        let mut record = RecordCursor(self.take(len)?);
         record.take(1)?;
         let timestamp_delta = record.varint::<64>()?;
         let offset_delta = record.varint::<32>()?;
@@ -121,7 +121,7 @@ fn unzigzag(value: u64) -> i64 {
 /// Checks that `records` holds exactly `count` well-formed records, with offset deltas 0, 1, 2 and so on. If
 /// `keys_required` is set, every record must also have a key.
 pub(super) fn check_all(records: &[u8], count: u32, keys_required: bool) -> Result<(), BatchError> {
-    let mut left = Cursor(records);
+    let mut left = RecordCursor(records);
     let mut key_missing = false;
     for expected in 0..count {
         let (_, offset_delta, fields) = left.record().ok_or(BAD)?;
@@ -138,7 +138,7 @@ pub(super) fn check_all(records: &[u8], count: u32, keys_required: bool) -> Resu
 
 /// Returns the offset delta and the timestamp of each record, up to the first record that cannot be read.
 pub(super) fn timestamps(records: &[u8], header: &BatchHeader) -> impl Iterator<Item = (u32, i64)> {
-    let mut left = Cursor(records);
+    let mut left = RecordCursor(records);
     (0..header.records).map_while(move |_| {
         let (timestamp_delta, offset_delta, _) = left.record()?;
         Some((u32::try_from(offset_delta).ok()?, header.timestamp_ms(timestamp_delta)))
@@ -167,7 +167,7 @@ pub struct Record<'a> {
 impl<'a> Record<'a> {
     /// Returns the headers of the record, each with its key and its value.
     pub fn headers(&self) -> impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> + use<'a> {
-        let mut left = Cursor(self.fields);
+        let mut left = RecordCursor(self.fields);
         let count =
             left.skip_nullable().and_then(|()| left.skip_nullable()).and_then(|()| left.varint::<32>());
         (0..count.unwrap_or(0)).map_while(move |_| Some((left.nullable()??, left.nullable()?)))
@@ -208,7 +208,7 @@ impl<'a> Records<'a> {
     }
 
     fn read(&mut self) -> Result<Record<'a>, BatchError> {
-        let mut left = Cursor(self.left);
+        let mut left = RecordCursor(self.left);
         let (timestamp_delta_ms, offset_delta, fields) = left.record().ok_or(BAD)?;
         fields.check_fields().ok_or(BAD)?;
         let offset_delta = u32::try_from(offset_delta)
@@ -217,7 +217,7 @@ impl<'a> Records<'a> {
             .ok_or(BatchError::Invalid("the records' offsets do not ascend within the batch"))?;
         let bytes = &self.left[..self.left.len() - left.0.len()];
         // The length is read only to skip it, because it may take several bytes.
-        let mut body = Cursor(bytes);
+        let mut body = RecordCursor(bytes);
         body.varint::<32>().ok_or(BAD)?;
         let mut nullables = fields;
         let record = Record {

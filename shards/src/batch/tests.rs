@@ -363,12 +363,12 @@ fn timestamp_in_a_batch_that_cannot_be_unpacked_is_found_at_its_first_record() {
     let h = parse_header(&stored).unwrap();
     assert_eq!(
         first_at_or_after(&h, &stored, Offset(0), 150),
-        Some(Found { offset: Offset(10), timestamp_ms: 100 })
+        Some(TimestampMatch { offset: Offset(10), timestamp_ms: 100 })
     );
     assert_eq!(first_at_or_after(&h, &stored, Offset(0), 201), None);
     assert_eq!(
         largest_timestamp(&h, &stored, Offset(0)),
-        Some(Found { offset: Offset(13), timestamp_ms: 200 })
+        Some(TimestampMatch { offset: Offset(13), timestamp_ms: 200 })
     );
 }
 
@@ -425,7 +425,7 @@ fn thinned(batch: &[u8], stay: &[u32], horizon_ms: Option<i64>) -> Vec<u8> {
     }
     let attributes =
         if horizon_ms.is_some() { header.attributes.with_delete_horizon() } else { header.attributes };
-    let new = Rebuilt {
+    let new = RebuiltBatch {
         attributes,
         base_timestamp_ms: base_ms,
         max_timestamp_ms,
@@ -472,7 +472,7 @@ fn timestamp_is_found_in_a_compacted_batch() {
         assert_eq!(find(201), None);
         assert_eq!(
             largest_timestamp(&h, &some, Offset(0)),
-            Some(Found { offset: Offset(3), timestamp_ms: 200 })
+            Some(TimestampMatch { offset: Offset(3), timestamp_ms: 200 })
         );
     }
     let none = thinned(&bytes, &[], None);

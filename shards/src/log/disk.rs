@@ -165,7 +165,7 @@ pub struct OpNo(pub u64);
 
 /// Who waits for a [`DiskOp`]. The operation's number carries it, so that a driver can choose how and when to run it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Purpose {
+pub(crate) enum DiskPurpose {
     /// The log's own work: recovery, moves, truncation and checkpoints.
     Background = 0,
     /// The scrubber, repairs and compaction, for which nobody waits. They see the disk and not a cached copy.
@@ -180,17 +180,17 @@ impl OpNo {
     /// Position of the two bits that hold the purpose. The bit above them marks the journal's operations.
     const PURPOSE_AT: u32 = 61;
 
-    pub(crate) fn with_purpose(self, purpose: Purpose) -> Self {
+    pub(crate) fn with_purpose(self, purpose: DiskPurpose) -> Self {
         assert!(self.0 >> Self::PURPOSE_AT == 0, "the number leaves room for a purpose");
         Self(self.0 | (purpose as u64) << Self::PURPOSE_AT)
     }
 
-    pub(crate) fn purpose(self) -> Purpose {
+    pub(crate) fn purpose(self) -> DiskPurpose {
         match self.0 >> Self::PURPOSE_AT {
-            1 => Purpose::Check,
-            2 => Purpose::Replica,
-            3 => Purpose::Consumer,
-            _ => Purpose::Background,
+            1 => DiskPurpose::Check,
+            2 => DiskPurpose::Replica,
+            3 => DiskPurpose::Consumer,
+            _ => DiskPurpose::Background,
         }
     }
 }

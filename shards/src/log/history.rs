@@ -6,9 +6,9 @@ use crate::ids::{LeaderEpoch, Offset};
 
 /// A log's leader epochs, each with its first offset. An empty list objects to no batch.
 #[derive(Debug, Default)]
-pub(in crate::log) struct History(pub Vec<(LeaderEpoch, Offset)>);
+pub(in crate::log) struct StoredEpochs(pub Vec<(LeaderEpoch, Offset)>);
 
-impl History {
+impl StoredEpochs {
     /// See [`batch::is_foreign`].
     pub fn excludes(&self, batch: &[u8]) -> bool {
         batch::is_foreign(batch, |offset| {

@@ -139,7 +139,7 @@ pub enum Op {
     Call(Bytes),
     /// Concerns the records in a bucket.
     #[doc(hidden)]
-    Tier(Box<tier::Order>),
+    Tier(Box<tier::TierCommand>),
 }
 
 /// What [`Op::Locate`] looks for in the log.
@@ -178,7 +178,7 @@ pub enum Answer {
     Called(Result<Bytes, PartitionError>),
     /// A message for the thread that reaches the bucket.
     #[doc(hidden)]
-    Tier(Box<tier::Notice>),
+    Tier(Box<tier::TierNotice>),
 }
 
 impl Answer {
@@ -507,7 +507,7 @@ pub enum FromControl<V, R> {
     Repair(crate::repair::Directive),
     /// A step in moving a replica to another shard.
     #[doc(hidden)]
-    Handoff(crate::handoff::Handoff, crate::handoff::Order),
+    Handoff(crate::handoff::Handoff, crate::handoff::HandoffCommand),
     /// A replica has moved. The view says so, and has the revision of the last one.
     #[doc(hidden)]
     Placed(crate::handoff::Handoff, V),
@@ -574,7 +574,7 @@ pub enum ToControl<Q> {
     HandOver(Vec<crate::repair::Handover>),
     /// Concerns the moving of replicas between shards.
     #[doc(hidden)]
-    Handoff(crate::handoff::Report),
+    Handoff(crate::handoff::HandoffReport),
 }
 
 /// Messages from one shard to another of the same node.

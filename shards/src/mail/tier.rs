@@ -3,12 +3,16 @@
 use super::{Answer, EpochEnd, Located, PartitionError, ReadOut, ReplyTo};
 use crate::ids::{LeaderEpoch, Offset, PartitionId};
 
+// The names that released versions have for these types.
+#[doc(hidden)]
+pub use self::{TierCommand as Order, TierJob as Job, TierNotice as Notice};
+
 /// The content of [`super::Op::Tier`].
 #[derive(Clone, Debug)]
-pub enum Order {
-    /// Asks the shard for its [`Backlog`], and has it send its [`Job`]s to the sender from now on.
+pub enum TierCommand {
+    /// Asks the shard for its [`Backlog`], and has it send its [`TierJob`]s to the sender from now on.
     Survey,
-    /// Has the shard pass on the result of a [`Job`].
+    /// Has the shard pass on the result of a [`TierJob`].
     Finish(ReplyTo, Answer),
     /// Asks a leader for the first offset on its disk, or else for the last one in the bucket.
     Border { current_epoch: Option<LeaderEpoch>, is_local: bool },
@@ -16,9 +20,9 @@ pub enum Order {
 
 /// The content of [`Answer::Tier`].
 #[derive(Clone, Debug)]
-pub enum Notice {
+pub enum TierNotice {
     Backlog(Vec<Backlog>),
-    Job(ReplyTo, PartitionId, Job),
+    Job(ReplyTo, PartitionId, TierJob),
 }
 
 /// The part of a replica that its history does not have yet.
@@ -35,7 +39,7 @@ pub struct Backlog {
 
 /// An operation that needs the bucket or the metadata, with what the replica can say of it.
 #[derive(Clone, Debug)]
-pub enum Job {
+pub enum TierJob {
     /// `ends` is the answer without its records.
     Read {
         from: Offset,
@@ -59,7 +63,7 @@ pub enum Job {
     },
 }
 
-impl Job {
+impl TierJob {
     /// Returns the answer for a job that the bucket has failed. Clients try again.
     pub fn failed(&self) -> Answer {
         self.refusal(PartitionError::StorageFailed)

@@ -6,11 +6,11 @@
 //! damaged node is outvoted as soon as two of them have answered.
 
 use crate::ids::{NodeId, Offset};
-use crate::stream::Standing;
+use crate::stream::ReplicaLogInfo;
 
 /// One replica of the partition, as the elected one sees it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Voter {
+pub(crate) struct ElectionReplica {
     pub node: NodeId,
     /// Whether it is in the ISR or the ELR.
     pub is_eligible: bool,
@@ -18,12 +18,12 @@ pub(crate) struct Voter {
     pub is_running: bool,
     pub may_lead: bool,
     /// What it has said in this leader epoch. It takes no records of earlier leaders any more.
-    pub standing: Option<Standing>,
+    pub standing: Option<ReplicaLogInfo>,
 }
 
 /// How long the elected replica has waited for answers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Patience {
+pub(crate) enum CandidateWait {
     Waiting,
     /// Long enough to go on with one eligible replica that knows of no damage.
     Overdue,
@@ -32,7 +32,7 @@ pub(crate) enum Patience {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Verdict {
+pub(crate) enum ElectionVerdict {
     /// More answers are needed.
     Wait,
     /// This replica has the best log.
@@ -42,23 +42,23 @@ pub(crate) enum Verdict {
 }
 
 /// Whether `log` is known to lack records that `other` has seen committed.
-pub(crate) fn lacks_committed(log: &Standing, other: &Standing) -> bool {
+pub(crate) fn lacks_committed(log: &ReplicaLogInfo, other: &ReplicaLogInfo) -> bool {
     // With records of a later epoch, it has taken another way after a loss that was accepted.
     log.log_end < other.log_start
         || (log.log_end < other.high_watermark && log.last_epoch <= other.last_epoch)
 }
 
 /// Whether a leader's records from `hole` on cannot have been committed, if that takes two replicas (rule R43).
-pub(crate) fn is_uncommitted(own: &Standing, hole: Offset, others: &[Standing]) -> bool {
+pub(crate) fn is_uncommitted(own: &ReplicaLogInfo, hole: Offset, others: &[ReplicaLogInfo]) -> bool {
     let may_have_lost_it =
-        |log: &Standing| log.is_suspect && log.relinquished_end.is_none_or(|end| end > hole);
-    let lacks_it = |log: &Standing| log.log_end <= hole && !may_have_lost_it(log);
+        |log: &ReplicaLogInfo| log.is_suspect && log.relinquished_end.is_none_or(|end| end > hole);
+    let lacks_it = |log: &ReplicaLogInfo| log.log_end <= hole && !may_have_lost_it(log);
     own.high_watermark <= hole && !others.is_empty() && others.iter().all(lacks_it)
 }
 
 /// Chooses the replica with the best log. `voters` begins with the elected replica.
-pub(crate) fn decide(voters: &[Voter], patience: Patience) -> Verdict {
-    let accepts_loss = patience == Patience::Ended;
+pub(crate) fn decide(voters: &[ElectionReplica], patience: CandidateWait) -> ElectionVerdict {
+    let accepts_loss = patience == CandidateWait::Ended;
     if !accepts_loss && !has_enough_answers(voters, patience) {
         return wait_if_possible(voters);
     }
@@ -74,22 +74,22 @@ pub(crate) fn decide(voters: &[Voter], patience: Patience) -> Verdict {
         (has_committed, log.joined, log.log_end, !log.is_blind)
     });
     let Some((best, log)) = best else {
-        return Verdict::Stuck;
+        return ElectionVerdict::Stuck;
     };
 
     let is_outranked =
         answers(voters).any(|(_, other)| (other.joined, other.log_end) > (log.joined, log.log_end));
     let may_lose_records = lacks_any_committed(voters, &log) || (log.is_suspect && is_outranked);
     if may_lose_records && !accepts_loss {
-        return Verdict::Stuck;
+        return ElectionVerdict::Stuck;
     }
     if !best.is_running {
-        return Verdict::Wait;
+        return ElectionVerdict::Wait;
     }
-    Verdict::Best(best.node)
+    ElectionVerdict::Best(best.node)
 }
 
-fn has_enough_answers(voters: &[Voter], patience: Patience) -> bool {
+fn has_enough_answers(voters: &[ElectionReplica], patience: CandidateWait) -> bool {
     if count_eligible_logs(voters, |log| log.is_proven) > 0 || all_answered_and_one_is_undamaged(voters) {
         return true;
     }
@@ -98,19 +98,23 @@ fn has_enough_answers(voters: &[Voter], patience: Patience) -> bool {
     }
 
     let has_two = has_spare_answer(voters, 1);
-    has_two || patience == Patience::Overdue
+    has_two || patience == CandidateWait::Overdue
 }
 
 /// Like [`decide`], for a partition that commits by quorum: only among `needed` eligible replicas is one sure to have a
 /// committed record (rule R49). So no log but the best will do, even if that is on a node that cannot lead.
-pub(crate) fn decide_by_quorum(voters: &[Voter], needed: usize, patience: Patience) -> Verdict {
-    if patience == Patience::Ended {
+pub(crate) fn decide_by_quorum(
+    voters: &[ElectionReplica],
+    needed: usize,
+    patience: CandidateWait,
+) -> ElectionVerdict {
+    if patience == CandidateWait::Ended {
         return decide(voters, patience);
     }
 
     let has_proven_quorum = count_eligible_logs(voters, |log| log.is_proven) >= needed;
     let has_undamaged_quorum = count_eligible_logs(voters, |log| !log.is_suspect) >= needed;
-    let may_stop_waiting = has_spare_answer(voters, needed) || patience == Patience::Overdue;
+    let may_stop_waiting = has_spare_answer(voters, needed) || patience == CandidateWait::Overdue;
     let is_enough = has_proven_quorum
         || (has_undamaged_quorum && may_stop_waiting)
         || all_answered_and_one_is_undamaged(voters);
@@ -123,7 +127,7 @@ pub(crate) fn decide_by_quorum(voters: &[Voter], needed: usize, patience: Patien
 
     // Other replicas can only add records that are not committed, unless a disk has lost some.
     let needs_others = !has_proven_quorum || eligible_answers(voters).any(|(_, log)| log.is_blind);
-    let is_contender = |voter: &Voter, log: &Standing| {
+    let is_contender = |voter: &ElectionReplica, log: &ReplicaLogInfo| {
         (voter.is_eligible || needs_others) && !(log.is_beyond_repair && has_whole)
     };
     let contenders = answers(voters).filter(|(voter, log)| is_contender(voter, log));
@@ -135,44 +139,46 @@ pub(crate) fn decide_by_quorum(voters: &[Voter], needed: usize, patience: Patien
         (has_committed, position, !log.is_blind, can_lead_now)
     });
     let Some((best, best_log)) = best else {
-        return Verdict::Stuck;
+        return ElectionVerdict::Stuck;
     };
     if lacks_any_committed(voters, &best_log) {
-        return Verdict::Stuck;
+        return ElectionVerdict::Stuck;
     }
 
     if let Some((elected, own_log)) = answers(voters).next()
         && is_contender(elected, &own_log)
         && has_all_records_of(&own_log, &best_log)
     {
-        return Verdict::Best(elected.node);
+        return ElectionVerdict::Best(elected.node);
     }
-    Verdict::Best(best.node)
+    ElectionVerdict::Best(best.node)
 }
 
 /// Returns the replicas that have answered, each with its log.
-fn answers(voters: &[Voter]) -> impl DoubleEndedIterator<Item = (&Voter, Standing)> {
+fn answers(
+    voters: &[ElectionReplica],
+) -> impl DoubleEndedIterator<Item = (&ElectionReplica, ReplicaLogInfo)> {
     voters.iter().filter_map(|voter| Some((voter, voter.standing?)))
 }
 
-fn eligible_answers(voters: &[Voter]) -> impl Iterator<Item = (&Voter, Standing)> {
+fn eligible_answers(voters: &[ElectionReplica]) -> impl Iterator<Item = (&ElectionReplica, ReplicaLogInfo)> {
     answers(voters).filter(|(voter, _)| voter.is_eligible)
 }
 
-fn count_eligible_logs(voters: &[Voter], predicate: fn(&Standing) -> bool) -> usize {
+fn count_eligible_logs(voters: &[ElectionReplica], predicate: fn(&ReplicaLogInfo) -> bool) -> usize {
     eligible_answers(voters).filter(|(_, log)| predicate(log)).count()
 }
 
-fn all_answered(voters: &[Voter]) -> bool {
+fn all_answered(voters: &[ElectionReplica]) -> bool {
     voters.iter().all(|voter| voter.standing.is_some())
 }
 
-fn all_answered_and_one_is_undamaged(voters: &[Voter]) -> bool {
+fn all_answered_and_one_is_undamaged(voters: &[ElectionReplica]) -> bool {
     all_answered(voters) && answers(voters).any(|(_, log)| !log.is_suspect)
 }
 
 /// Whether there are more than `needed` answers. One more outvotes a replica that has lost records without knowing it.
-fn has_spare_answer(voters: &[Voter], needed: usize) -> bool {
+fn has_spare_answer(voters: &[ElectionReplica], needed: usize) -> bool {
     let eligible_voters = voters.iter().filter(|voter| voter.is_eligible).count();
     if eligible_voters > needed {
         return eligible_answers(voters).count() > needed;
@@ -184,22 +190,22 @@ fn has_spare_answer(voters: &[Voter], needed: usize) -> bool {
 }
 
 /// Returns the verdict for answers that do not suffice.
-fn wait_if_possible(voters: &[Voter]) -> Verdict {
-    if all_answered(voters) { Verdict::Stuck } else { Verdict::Wait }
+fn wait_if_possible(voters: &[ElectionReplica]) -> ElectionVerdict {
+    if all_answered(voters) { ElectionVerdict::Stuck } else { ElectionVerdict::Wait }
 }
 
 /// Whether `log` is known to lack records that any replica has seen committed.
-fn lacks_any_committed(voters: &[Voter], log: &Standing) -> bool {
+fn lacks_any_committed(voters: &[ElectionReplica], log: &ReplicaLogInfo) -> bool {
     answers(voters).any(|(_, other)| lacks_committed(log, &other))
 }
 
-fn is_whole(voters: &[Voter], log: &Standing) -> bool {
+fn is_whole(voters: &[ElectionReplica], log: &ReplicaLogInfo) -> bool {
     let is_damaged = log.is_suspect || log.is_blind || log.is_beyond_repair;
     !is_damaged && !lacks_any_committed(voters, log)
 }
 
 /// A log that ends in the same epoch as `other`, and no earlier, has all its records.
-fn has_all_records_of(log: &Standing, other: &Standing) -> bool {
+fn has_all_records_of(log: &ReplicaLogInfo, other: &ReplicaLogInfo) -> bool {
     if log.last_epoch != other.last_epoch || log.is_blind != other.is_blind {
         return false;
     }
@@ -211,18 +217,23 @@ mod tests {
     use super::*;
     use crate::ids::LeaderEpoch;
 
-    fn log(joined: u32, log_end: u64) -> Standing {
+    fn log(joined: u32, log_end: u64) -> ReplicaLogInfo {
         let epoch = Some(LeaderEpoch(joined));
-        Standing { joined: epoch, last_epoch: epoch, log_end: Offset(log_end), ..Standing::default() }
+        ReplicaLogInfo {
+            joined: epoch,
+            last_epoch: epoch,
+            log_end: Offset(log_end),
+            ..ReplicaLogInfo::default()
+        }
     }
 
-    fn suspect(log: Standing) -> Option<Standing> {
-        Some(Standing { is_suspect: true, ..log })
+    fn suspect(log: ReplicaLogInfo) -> Option<ReplicaLogInfo> {
+        Some(ReplicaLogInfo { is_suspect: true, ..log })
     }
 
     /// Nodes 1 and 2 are eligible, and node 1 is elected.
-    fn voters(logs: [Option<Standing>; 3]) -> Vec<Voter> {
-        let voter = |(node, standing): (u32, Option<Standing>)| Voter {
+    fn voters(logs: [Option<ReplicaLogInfo>; 3]) -> Vec<ElectionReplica> {
+        let voter = |(node, standing): (u32, Option<ReplicaLogInfo>)| ElectionReplica {
             node: NodeId(node),
             is_eligible: node < 3,
             is_running: standing.is_some(),
@@ -232,77 +243,81 @@ mod tests {
         (1..).zip(logs).map(voter).collect()
     }
 
-    fn verdict(logs: [Option<Standing>; 3], patience: Patience) -> Verdict {
+    fn verdict(logs: [Option<ReplicaLogInfo>; 3], patience: CandidateWait) -> ElectionVerdict {
         decide(&voters(logs), patience)
     }
 
-    fn best(node: u32) -> Verdict {
-        Verdict::Best(NodeId(node))
+    fn best(node: u32) -> ElectionVerdict {
+        ElectionVerdict::Best(NodeId(node))
     }
 
     #[test]
     fn two_eligible_replicas_must_answer_and_the_longest_log_wins() {
         let (short, long) = (Some(log(1, 500)), Some(log(1, 1000)));
-        assert_eq!(verdict([short, None, None], Patience::Waiting), Verdict::Wait);
-        assert_eq!(verdict([short, None, Some(log(1, 700))], Patience::Waiting), Verdict::Wait);
-        assert_eq!(verdict([short, long, None], Patience::Waiting), best(2));
-        assert_eq!(verdict([long, long, long], Patience::Waiting), best(1));
-        assert_eq!(verdict([short, short, long], Patience::Waiting), best(3));
+        assert_eq!(verdict([short, None, None], CandidateWait::Waiting), ElectionVerdict::Wait);
+        assert_eq!(verdict([short, None, Some(log(1, 700))], CandidateWait::Waiting), ElectionVerdict::Wait);
+        assert_eq!(verdict([short, long, None], CandidateWait::Waiting), best(2));
+        assert_eq!(verdict([long, long, long], CandidateWait::Waiting), best(1));
+        assert_eq!(verdict([short, short, long], CandidateWait::Waiting), best(3));
     }
 
     #[test]
     fn the_joined_epoch_outranks_the_epoch_of_the_last_record() {
-        let joined = Standing { joined: Some(LeaderEpoch(3)), ..log(1, 10) };
-        assert_eq!(verdict([Some(log(2, 12)), Some(joined), None], Patience::Waiting), best(2));
+        let joined = ReplicaLogInfo { joined: Some(LeaderEpoch(3)), ..log(1, 10) };
+        assert_eq!(verdict([Some(log(2, 12)), Some(joined), None], CandidateWait::Waiting), best(2));
     }
 
     #[test]
     fn a_proven_eligible_replica_ends_the_wait() {
-        let proven = Some(Standing { is_proven: true, ..log(1, 9) });
-        assert_eq!(verdict([proven, None, None], Patience::Waiting), best(1));
-        assert_eq!(verdict([Some(log(1, 9)), None, proven], Patience::Waiting), Verdict::Wait);
+        let proven = Some(ReplicaLogInfo { is_proven: true, ..log(1, 9) });
+        assert_eq!(verdict([proven, None, None], CandidateWait::Waiting), best(1));
+        assert_eq!(verdict([Some(log(1, 9)), None, proven], CandidateWait::Waiting), ElectionVerdict::Wait);
     }
 
     #[test]
     fn after_the_wait_only_a_replica_that_knows_of_no_damage_goes_on_alone() {
-        assert_eq!(verdict([Some(log(1, 9)), None, None], Patience::Overdue), best(1));
-        assert_eq!(verdict([suspect(log(1, 9)), None, Some(log(1, 5))], Patience::Overdue), Verdict::Wait);
-        assert_eq!(verdict([suspect(log(1, 9)), None, None], Patience::Ended), best(1));
+        assert_eq!(verdict([Some(log(1, 9)), None, None], CandidateWait::Overdue), best(1));
+        assert_eq!(
+            verdict([suspect(log(1, 9)), None, Some(log(1, 5))], CandidateWait::Overdue),
+            ElectionVerdict::Wait
+        );
+        assert_eq!(verdict([suspect(log(1, 9)), None, None], CandidateWait::Ended), best(1));
     }
 
     #[test]
     fn if_all_know_of_damage_an_operator_must_accept_the_loss() {
         let all = [suspect(log(1, 5)), suspect(log(1, 9)), suspect(log(1, 7))];
-        assert_eq!(verdict(all, Patience::Overdue), Verdict::Stuck);
-        assert_eq!(verdict(all, Patience::Ended), best(2));
+        assert_eq!(verdict(all, CandidateWait::Overdue), ElectionVerdict::Stuck);
+        assert_eq!(verdict(all, CandidateWait::Ended), best(2));
     }
 
     #[test]
     fn without_an_elr_all_running_replicas_are_heard() {
         let mut all = voters([Some(log(1, 5)), Some(log(1, 7)), None]);
         (all[1].is_eligible, all[2].is_running) = (false, true);
-        assert_eq!(decide(&all, Patience::Waiting), Verdict::Wait);
+        assert_eq!(decide(&all, CandidateWait::Waiting), ElectionVerdict::Wait);
         all[2].is_running = false;
-        assert_eq!(decide(&all, Patience::Waiting), best(2));
+        assert_eq!(decide(&all, CandidateWait::Waiting), best(2));
     }
 
     #[test]
     fn a_log_that_ends_below_what_another_saw_committed_loses_unless_it_has_gone_on() {
-        let committed = Some(Standing { high_watermark: Offset(1000), ..log(1, 1000) });
-        let idle = Standing { joined: Some(LeaderEpoch(4)), ..log(1, 500) };
-        assert_eq!(verdict([Some(idle), committed, None], Patience::Waiting), best(2));
-        assert_eq!(verdict([Some(log(4, 600)), committed, None], Patience::Waiting), best(1));
+        let committed = Some(ReplicaLogInfo { high_watermark: Offset(1000), ..log(1, 1000) });
+        let idle = ReplicaLogInfo { joined: Some(LeaderEpoch(4)), ..log(1, 500) };
+        assert_eq!(verdict([Some(idle), committed, None], CandidateWait::Waiting), best(2));
+        assert_eq!(verdict([Some(log(4, 600)), committed, None], CandidateWait::Waiting), best(1));
     }
 
     #[test]
     fn records_that_no_other_replica_has_reached_are_uncommitted() {
-        let own = |committed| Standing { high_watermark: Offset(committed), ..log(2, 9) };
+        let own = |committed| ReplicaLogInfo { high_watermark: Offset(committed), ..log(2, 9) };
         assert!(is_uncommitted(&own(5), Offset(5), &[log(2, 5), log(1, 3)]));
         assert!(!is_uncommitted(&own(5), Offset(5), &[log(2, 6), log(1, 3)]));
         assert!(!is_uncommitted(&own(6), Offset(5), &[log(2, 5), log(2, 5)]));
         assert!(!is_uncommitted(&own(5), Offset(5), &[suspect(log(2, 5)).unwrap()]));
         assert!(!is_uncommitted(&own(5), Offset(5), &[]));
-        let gave_up = |end| Standing { is_suspect: true, relinquished_end: Some(Offset(end)), ..log(2, 5) };
+        let gave_up =
+            |end| ReplicaLogInfo { is_suspect: true, relinquished_end: Some(Offset(end)), ..log(2, 5) };
         assert!(is_uncommitted(&own(5), Offset(5), &[gave_up(5)]));
         assert!(!is_uncommitted(&own(5), Offset(5), &[gave_up(6)]));
     }
@@ -311,8 +326,8 @@ mod tests {
     fn a_better_log_that_cannot_lead_blocks_only_a_known_loss() {
         let mut all = voters([Some(log(1, 5)), Some(log(1, 7)), None]);
         all[1].may_lead = false;
-        assert_eq!(decide(&all, Patience::Waiting), best(1));
+        assert_eq!(decide(&all, CandidateWait::Waiting), best(1));
         all[0].standing = suspect(log(1, 5));
-        assert_eq!(decide(&all, Patience::Waiting), Verdict::Stuck);
+        assert_eq!(decide(&all, CandidateWait::Waiting), ElectionVerdict::Stuck);
     }
 }

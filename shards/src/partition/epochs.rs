@@ -12,11 +12,11 @@ use crate::mail::EpochEnd;
 /// The leader epochs of a log, each with its first offset. Both the epochs and the offsets ascend strictly.
 #[derive(Clone, Debug, Default)]
 pub struct EpochCache {
-    entries: Vec<Entry>,
+    entries: Vec<EpochEntry>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Entry {
+struct EpochEntry {
     epoch: LeaderEpoch,
     start: Offset,
 }
@@ -32,7 +32,7 @@ impl EpochCache {
         while self.entries.last().is_some_and(|last| last.start >= start) {
             self.entries.pop();
         }
-        self.entries.push(Entry { epoch, start });
+        self.entries.push(EpochEntry { epoch, start });
     }
 
     /// Records that `offsets` have `epoch`, in a log that ends at `log_end`. Returns whether that is news.
@@ -42,10 +42,11 @@ impl EpochCache {
         {
             return false;
         }
-        let behind = self.epoch_of(end).filter(|_| end < log_end).map(|epoch| Entry { epoch, start: end });
+        let behind =
+            self.epoch_of(end).filter(|_| end < log_end).map(|epoch| EpochEntry { epoch, start: end });
         let later = self.entries.split_off(self.entries.partition_point(|e| e.start < end));
         self.entries.retain(|e| e.epoch <= epoch && e.start < start);
-        for entry in [Entry { epoch, start }].into_iter().chain(behind).chain(later) {
+        for entry in [EpochEntry { epoch, start }].into_iter().chain(behind).chain(later) {
             self.begin(entry.epoch, entry.start);
         }
         true

@@ -6,11 +6,15 @@
 
 #[doc(hidden)]
 pub use self::{AppliedEnds as Learnt, Truncation as Mend};
-use super::{Partition, Role};
+use super::{Partition, PartitionRole};
 use crate::batch::BatchHeader;
 use crate::ids::{LeaderEpoch, NodeId, Offset};
 use crate::mail::ReadEnds;
 use crate::time::Instant;
+
+// The name that released versions have for this type.
+#[doc(hidden)]
+pub use self::BatchMismatch as Misfit;
 
 /// The leader that a replica follows, and the epoch of that leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -26,7 +30,7 @@ pub struct Follower {
 /// The reason why a batch from the leader does not continue the follower's log (rule R22).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum Misfit {
+pub enum BatchMismatch {
     /// The batch was sent in a different leader epoch, or this replica is not a follower.
     #[error("they belong to another leader epoch than the one this replica follows")]
     OtherEpoch,
@@ -79,8 +83,8 @@ impl Partition {
     /// Returns the replica's follower state, or `None` if it is not a follower.
     pub fn follower(&self) -> Option<&Follower> {
         match &self.role {
-            Role::Follower(follower) => Some(follower),
-            Role::Leader(_) | Role::None => None,
+            PartitionRole::Follower(follower) => Some(follower),
+            PartitionRole::Leader(_) | PartitionRole::None => None,
         }
     }
 
@@ -137,11 +141,15 @@ impl Partition {
     /// whole. The caller must then move the empty log back to the base offset before appending.
     ///
     /// # Errors
-    /// [`Misfit`] says why the batch does not continue this log.
-    pub fn fits(&self, epoch: LeaderEpoch, header: &BatchHeader) -> Result<(Offset, LeaderEpoch), Misfit> {
-        let follower = self.follower().ok_or(Misfit::OtherEpoch)?;
+    /// [`BatchMismatch`] says why the batch does not continue this log.
+    pub fn fits(
+        &self,
+        epoch: LeaderEpoch,
+        header: &BatchHeader,
+    ) -> Result<(Offset, LeaderEpoch), BatchMismatch> {
+        let follower = self.follower().ok_or(BatchMismatch::OtherEpoch)?;
         if follower.epoch != epoch {
-            return Err(Misfit::OtherEpoch);
+            return Err(BatchMismatch::OtherEpoch);
         }
         self.continues(header, follower.epoch)
     }
@@ -151,15 +159,15 @@ impl Partition {
         &self,
         header: &BatchHeader,
         followed: LeaderEpoch,
-    ) -> Result<(Offset, LeaderEpoch), Misfit> {
+    ) -> Result<(Offset, LeaderEpoch), BatchMismatch> {
         let base = header
             .base()
             .filter(|&base| base == self.ends.log || self.begins_within(base, header))
-            .ok_or(Misfit::Offset { found: header.base_offset, end: self.ends.log })?;
+            .ok_or(BatchMismatch::Offset { found: header.base_offset, end: self.ends.log })?;
         let last = self.epochs.latest().unwrap_or_default();
         let batch_epoch = LeaderEpoch::from_wire(header.leader_epoch)
             .filter(|&found| found >= last && found <= followed)
-            .ok_or(Misfit::BatchEpoch { found: header.leader_epoch, last, followed })?;
+            .ok_or(BatchMismatch::BatchEpoch { found: header.leader_epoch, last, followed })?;
         Ok((base, batch_epoch))
     }
 

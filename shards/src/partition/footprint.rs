@@ -3,7 +3,7 @@
 
 use std::iter::Sum;
 
-use super::{Partition, Role};
+use super::{Partition, PartitionRole};
 use crate::batch::BatchHeader;
 use crate::ids::{Offset, ProducerId};
 use crate::time::Instant;
@@ -14,7 +14,7 @@ pub(crate) const FENCE_BYTES: usize = 160;
 
 /// The memory for the producers of one or more replicas, in bytes.
 #[derive(Clone, Copy, Default, Debug)]
-pub(crate) struct Footprint {
+pub(crate) struct ProducerMemory {
     /// The producers' epochs and sequence numbers.
     pub sequences: usize,
     /// The earlier states that a truncation would restore.
@@ -23,13 +23,13 @@ pub(crate) struct Footprint {
     pub fences: usize,
 }
 
-impl Footprint {
+impl ProducerMemory {
     pub fn bytes(self) -> usize {
         self.sequences + self.undo + self.fences
     }
 }
 
-impl Sum for Footprint {
+impl Sum for ProducerMemory {
     fn sum<I: Iterator<Item = Self>>(all: I) -> Self {
         all.fold(Self::default(), |a, b| Self {
             sequences: a.sequences + b.sequences,
@@ -59,8 +59,8 @@ impl Partition {
         }
     }
 
-    pub(crate) fn footprint(&self) -> Footprint {
-        Footprint {
+    pub(crate) fn footprint(&self) -> ProducerMemory {
+        ProducerMemory {
             sequences: self.producers.bytes(),
             undo: self.producers.undo_bytes(),
             fences: self.ledger().map_or(0, |ledger| ledger.fences.len() * FENCE_BYTES),
@@ -93,7 +93,7 @@ impl Partition {
     pub(crate) fn forget_fences(&mut self, oldest_ms: i64) {
         let Some(ledger) = &mut self.ledger else { return };
         ledger.expire(oldest_ms);
-        if let Role::Leader(leader) = &mut self.role {
+        if let PartitionRole::Leader(leader) = &mut self.role {
             leader.marked.retain(|id, _| ledger.fences.contains_key(id));
         }
     }

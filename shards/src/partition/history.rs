@@ -5,7 +5,7 @@ use super::Partition;
 use super::epochs::EpochCache;
 use crate::batch::BatchHeader;
 use crate::ids::{LeaderEpoch, Offset};
-use crate::stream::Epochs;
+use crate::stream::EpochsResponse;
 
 /// The most epochs that a replica tells another. These are the newest.
 const TOLD_MAX: usize = 4096;
@@ -31,16 +31,16 @@ impl Partition {
     }
 
     /// Returns the epochs as far as they are exact.
-    pub(crate) fn epochs_to_tell(&self) -> Epochs {
+    pub(crate) fn epochs_to_tell(&self) -> EpochsResponse {
         let end = self.derived_end().unwrap_or(self.ends.log);
         let mut starts = self.epochs.to_list();
         starts.retain(|&(_, start)| start < end);
         starts.drain(..starts.len().saturating_sub(TOLD_MAX));
-        Epochs { joined: self.joined_epoch(), high_watermark: self.high_watermark, end, starts }
+        EpochsResponse { joined: self.joined_epoch(), high_watermark: self.high_watermark, end, starts }
     }
 
     /// Takes over another replica's epochs where the two logs must agree. Returns the first offset at which they did not.
-    pub(crate) fn adopt_epochs(&mut self, other: &Epochs) -> Option<Offset> {
+    pub(crate) fn adopt_epochs(&mut self, other: &EpochsResponse) -> Option<Offset> {
         let ends = other.starts.iter().skip(1).map(|&(_, start)| start).chain([other.end]);
         let spans: Vec<_> =
             other.starts.iter().zip(ends).map(|(&(epoch, start), end)| (epoch, start..end)).collect();

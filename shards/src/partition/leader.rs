@@ -5,22 +5,26 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::isr::{Ends, EntryThreshold, InSync, NodeStatus};
-use super::{Partition, Role};
+use super::{Partition, PartitionRole};
 use crate::ids::{LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, RegistrationEpoch};
 use crate::mail::{Assignment, IsrChange, PartitionError};
 use crate::stream::{Refusal, Subscribe};
 use crate::time::Instant;
 use crate::transaction::Stamp;
 
+// The name that released versions have for this type.
+#[doc(hidden)]
+pub use self::SubscribeOutcome as Followed;
+
 /// The state of a replica that leads, during one leader epoch.
 #[derive(Debug)]
-pub(super) struct Leader {
+pub(super) struct LeaderRole {
     pub epoch: LeaderEpoch,
     /// The offset at which this epoch's records begin. While the high watermark is below this offset, the leader does
     /// not know which records were committed by earlier leaders (rules R3 and R16 in `shards/README.md`).
     pub epoch_start: Offset,
     pub in_sync: InSync,
-    pub join: Join,
+    pub join: EpochJoin,
     /// Whether it takes no records, because its disk stands still and it has asked a follower to take the lead.
     pub is_resigning: bool,
     /// The producers with a transaction that the coordinator verified in this leader epoch. An entry is removed when
@@ -36,7 +40,7 @@ pub(super) struct Leader {
 /// Whether a leader's disk says that it has joined its epoch. Until a quorum's disks say so, the records of earlier epochs
 /// could lose a later comparison of logs, so they are not committed (rule R36).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Join {
+pub(super) enum EpochJoin {
     /// The replicas do not compare their logs.
     Unneeded,
     /// The journal write with this sequence number will say so.
@@ -46,7 +50,7 @@ pub(super) enum Join {
 
 /// The leader's response to a subscription request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Followed {
+pub enum SubscribeOutcome {
     /// The subscription is accepted. The leader sends records, beginning at the requested offset.
     Accepted {
         /// The leader's current epoch.
@@ -71,11 +75,11 @@ impl Partition {
         self.removal.cut(self.ends.log);
         let mut in_sync = InSync::new(self.node, now, &assignment.replicas, &assignment.isr);
         in_sync.on_local(now, self.ends);
-        self.role = Role::Leader(Leader {
+        self.role = PartitionRole::Leader(LeaderRole {
             epoch,
             epoch_start: self.ends.log,
             in_sync,
-            join: Join::Unneeded,
+            join: EpochJoin::Unneeded,
             is_resigning: false,
             verified: BTreeMap::new(),
             marked: BTreeMap::new(),
@@ -86,22 +90,29 @@ impl Partition {
     /// Validates a follower's subscription request, which names the follower's log end offset. On acceptance, that
     /// offset becomes the follower's tracked progress. Otherwise the tracked progress is unchanged (rule R21 in
     /// `shards/README.md`).
-    pub fn follow(&mut self, node: NodeId, registration: RegistrationEpoch, asked: &Subscribe) -> Followed {
-        let Role::Leader(leader) = &mut self.role else { return Followed::Refused(Refusal::NotLeader) };
+    pub fn follow(
+        &mut self,
+        node: NodeId,
+        registration: RegistrationEpoch,
+        asked: &Subscribe,
+    ) -> SubscribeOutcome {
+        let PartitionRole::Leader(leader) = &mut self.role else {
+            return SubscribeOutcome::Refused(Refusal::NotLeader);
+        };
         if asked.leader_epoch < leader.epoch {
-            return Followed::Refused(Refusal::FencedEpoch);
+            return SubscribeOutcome::Refused(Refusal::FencedEpoch);
         }
         if asked.leader_epoch > leader.epoch {
-            return Followed::Refused(Refusal::UnknownEpoch);
+            return SubscribeOutcome::Refused(Refusal::UnknownEpoch);
         }
         if node == self.node
             || !leader.in_sync.is_replica(node)
             || leader.in_sync.is_stale(node, registration)
         {
-            return Followed::Refused(Refusal::NotReplica);
+            return SubscribeOutcome::Refused(Refusal::NotReplica);
         }
         let out_of_range =
-            Followed::Refused(Refusal::OutOfRange { start: self.log_start, end: self.ends.log });
+            SubscribeOutcome::Refused(Refusal::OutOfRange { start: self.log_start, end: self.ends.log });
         if asked.offset < self.log_start {
             return out_of_range;
         }
@@ -109,13 +120,13 @@ impl Partition {
             // All records of this log have later epochs, so the logs have no record in common.
             let Some(known) = self.epochs.end_of(last_epoch, self.ends.log) else { return out_of_range };
             if known.epoch < last_epoch || known.end < asked.offset {
-                return Followed::Diverging { epoch: known.epoch, end: known.end };
+                return SubscribeOutcome::Diverging { epoch: known.epoch, end: known.end };
             }
         } else if asked.offset > self.ends.log {
             return out_of_range;
         }
         leader.in_sync.on_subscribed(node, registration, asked.offset);
-        Followed::Accepted { epoch: leader.epoch }
+        SubscribeOutcome::Accepted { epoch: leader.epoch }
     }
 
     /// Applies the progress that a follower has acknowledged, and advances the high watermark if possible.
@@ -127,7 +138,7 @@ impl Partition {
         ends: Ends,
         log_start: Offset,
     ) {
-        if let Role::Leader(leader) = &mut self.role {
+        if let PartitionRole::Leader(leader) = &mut self.role {
             leader.in_sync.on_progress(now, node, registration, ends, log_start);
             self.advance_high_watermark();
         }
@@ -135,7 +146,7 @@ impl Partition {
 
     /// Discards the progress that `node` acknowledged under a broker epoch older than `registration`.
     pub fn forget_before(&mut self, node: NodeId, registration: RegistrationEpoch) {
-        if let Role::Leader(leader) = &mut self.role {
+        if let PartitionRole::Leader(leader) = &mut self.role {
             leader.in_sync.forget_before(node, registration);
         }
     }
@@ -149,10 +160,10 @@ impl Partition {
         standing: impl Fn(NodeId) -> Option<NodeStatus>,
     ) -> Option<IsrChange> {
         let bar = self.bar();
-        let Role::Leader(leader) = &mut self.role else { return None };
+        let PartitionRole::Leader(leader) = &mut self.role else { return None };
         let quorum = self.quorum.as_ref().map(|quorum| (quorum, self.config.isr_min));
         // The leader's own copy counts only once it has joined its epoch.
-        if quorum.is_some() && matches!(leader.join, Join::Flushing(_)) {
+        if quorum.is_some() && matches!(leader.join, EpochJoin::Flushing(_)) {
             return None;
         }
         let bar = EntryThreshold { epoch_start: leader.epoch_start, ..bar };
@@ -168,14 +179,14 @@ impl Partition {
 
     /// Sets the followers whose disks stand still. Returns those that the next ISR proposal leaves out for that.
     pub(crate) fn set_stalled(&mut self, is_stalled: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
-        let Role::Leader(leader) = &mut self.role else { return Vec::new() };
+        let PartitionRole::Leader(leader) = &mut self.role else { return Vec::new() };
         leader.in_sync.stalled = leader.in_sync.holding_up(self.config.isr_min, is_stalled);
         leader.in_sync.stalled.clone()
     }
 
     /// Makes a leader refuse records, or take them again. Returns whether that is a change.
     pub(crate) fn set_resigning(&mut self, is_resigning: bool) -> bool {
-        let Role::Leader(leader) = &mut self.role else { return false };
+        let PartitionRole::Leader(leader) = &mut self.role else { return false };
         std::mem::replace(&mut leader.is_resigning, is_resigning) != is_resigning
     }
 
@@ -207,7 +218,7 @@ impl Partition {
     ///
     /// Call this only if the proposal is certain never to take effect. A timeout does not prove that.
     pub fn on_isr_refused(&mut self, now: Instant, partition_epoch: crate::ids::PartitionEpoch) {
-        if let Role::Leader(leader) = &mut self.role {
+        if let PartitionRole::Leader(leader) = &mut self.role {
             leader.in_sync.on_refused(now, partition_epoch);
             self.advance_high_watermark();
         }
@@ -232,15 +243,15 @@ impl Partition {
     /// them (rule R45). The high watermark never decreases, and does not move while the ISR is smaller than the
     /// configured minimum.
     pub(super) fn advance_high_watermark(&mut self) {
-        let Role::Leader(leader) = &self.role else { return };
+        let PartitionRole::Leader(leader) = &self.role else { return };
         if !leader.in_sync.has_quorum(self.config.isr_min) {
             return;
         }
         let has_joined = |end: &Offset| match leader.join {
             // A follower that is still joining acknowledges one offset less (rule R36), which may lie within a batch.
-            Join::Unneeded if self.quorum.is_none() => end.plus(1) != leader.epoch_start,
-            Join::Flushing(_) => false,
-            Join::Unneeded | Join::Durable => *end >= leader.epoch_start,
+            EpochJoin::Unneeded if self.quorum.is_none() => end.plus(1) != leader.epoch_start,
+            EpochJoin::Flushing(_) => false,
+            EpochJoin::Unneeded | EpochJoin::Durable => *end >= leader.epoch_start,
         };
         let end = match &self.quorum {
             Some(quorum) => leader.in_sync.quorum_end(quorum, self.config.durability),
@@ -263,8 +274,8 @@ impl Partition {
     /// Returns the ISR and the progress of all replicas, or `None` if this replica does not lead.
     pub fn in_sync(&self) -> Option<&InSync> {
         match &self.role {
-            Role::Leader(leader) => Some(&leader.in_sync),
-            Role::Follower(_) | Role::None => None,
+            PartitionRole::Leader(leader) => Some(&leader.in_sync),
+            PartitionRole::Follower(_) | PartitionRole::None => None,
         }
     }
 
@@ -321,15 +332,15 @@ impl Partition {
         if below < self.leader()?.epoch_start { Err(PartitionError::OffsetNotAvailable) } else { Ok(()) }
     }
 
-    pub(super) fn leader(&self) -> Result<&Leader, PartitionError> {
+    pub(super) fn leader(&self) -> Result<&LeaderRole, PartitionError> {
         match &self.role {
-            Role::Leader(leader) => Ok(leader),
-            Role::Follower(_) | Role::None => Err(PartitionError::NotLeader),
+            PartitionRole::Leader(leader) => Ok(leader),
+            PartitionRole::Follower(_) | PartitionRole::None => Err(PartitionError::NotLeader),
         }
     }
 
     /// Whether the latest assignment makes this replica the leader. The leadership lease is not checked.
     pub fn is_leader(&self) -> bool {
-        matches!(self.role, Role::Leader(_))
+        matches!(self.role, PartitionRole::Leader(_))
     }
 }

@@ -33,23 +33,27 @@ use crate::mail::{Assignment, Durability, EpochEnd, PartitionConfig, PartitionEr
 use crate::quorum::Quorum;
 use crate::repair::Veto;
 use crate::stream::Handle;
-use crate::tier::Tiered;
+use crate::tier::TieredRange;
 use crate::time::Instant;
 use crate::transaction::ledger::Ledger;
 
 use epochs::EpochCache;
 use follower::Follower;
 use isr::Ends;
-use leader::Leader;
+use leader::LeaderRole;
 use producers::{Check, Producers};
 use waiters::Waiters;
 
+// The names that released versions have for these types.
+#[doc(hidden)]
+pub use self::{AssignmentEffect as Assigned, SubscribedFollowers as Audience};
+
 #[derive(Debug)]
-enum Role {
+enum PartitionRole {
     /// The replica is offline: the partition has no leader, or it is assigned only to other nodes, or no assignment has
     /// arrived since recovery.
     None,
-    Leader(Leader),
+    Leader(LeaderRole),
     Follower(Follower),
 }
 
@@ -62,7 +66,7 @@ pub struct Partition {
     /// The topic id and index of the partition.
     pub id: PartitionId,
     node: NodeId,
-    role: Role,
+    role: PartitionRole,
     partition_epoch: PartitionEpoch,
     config: PartitionConfig,
     epochs: EpochCache,
@@ -81,17 +85,17 @@ pub struct Partition {
     /// Whether the partition has other replicas, and all of them say how complete their logs are.
     pub(crate) compares: bool,
     /// Changed only by `Replicas::change_trust`, which tells the storage.
-    pub(crate) trust: trust::Trust,
-    pub(crate) prognosis: repair::Prognosis,
+    pub(crate) trust: trust::ReplicaTrust,
+    pub(crate) prognosis: repair::Repairability,
     /// What the metadata says of a veto in the leader epoch of the latest assignment.
     pub(crate) veto: Option<Veto>,
     /// The quorum settings of the latest assignment, if the partition commits by quorum.
     pub(crate) quorum: Option<Quorum>,
     /// See [`Damage::derived_end`](crate::log::checkpoint::Damage::derived_end).
     derived_end: Option<Offset>,
-    pub(crate) removal: removal::Removal,
+    pub(crate) removal: removal::TombstoneRemoval,
     /// What is in the bucket, if the topic is tiered.
-    pub(crate) tiered: Option<Box<Tiered>>,
+    pub(crate) tiered: Option<Box<TieredRange>>,
     log_start: Offset,
     ends: Ends,
     high_watermark: Offset,
@@ -103,13 +107,13 @@ pub struct Partition {
     pub waiters: Waiters,
     /// A list of subscribed followers, for programs that embed this crate and implement their own replication. The
     /// built-in replication does not use this field.
-    pub audience: Audience,
+    pub audience: SubscribedFollowers,
 }
 
 /// The followers that subscribe to a partition.
 #[derive(Debug, Default)]
 #[cfg_attr(not(internals), doc(hidden))]
-pub struct Audience {
+pub struct SubscribedFollowers {
     /// The subscriptions, at most one per node.
     pub members: Vec<Member>,
     /// Whether an update to the followers is scheduled.
@@ -131,7 +135,7 @@ pub struct Member {
 /// The effect of an [`Assignment`] on a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[cfg_attr(not(internals), doc(hidden))]
-pub enum Assigned {
+pub enum AssignmentEffect {
     /// The assignment was ignored, because its partition epoch is older than the replica's (rule R2 in
     /// `shards/README.md`).
     Stale,
@@ -175,7 +179,7 @@ impl Partition {
         Self {
             id,
             node,
-            role: Role::None,
+            role: PartitionRole::None,
             partition_epoch: PartitionEpoch::default(),
             config: PartitionConfig::default(),
             epochs: EpochCache::default(),
@@ -187,12 +191,12 @@ impl Partition {
             is_fully_replicated: false,
             joined: None,
             compares: false,
-            trust: trust::Trust::default(),
-            prognosis: repair::Prognosis::default(),
+            trust: trust::ReplicaTrust::default(),
+            prognosis: repair::Repairability::default(),
             veto: None,
             quorum: None,
             derived_end: None,
-            removal: removal::Removal::default(),
+            removal: removal::TombstoneRemoval::default(),
             tiered: None,
             log_start: Offset::ZERO,
             ends: Ends::default(),
@@ -200,7 +204,7 @@ impl Partition {
             acknowledged_early: Offset::ZERO,
             bytes_written: 0,
             waiters: Waiters::default(),
-            audience: Audience::default(),
+            audience: SubscribedFollowers::default(),
         }
     }
 
@@ -222,8 +226,8 @@ impl Partition {
     /// Returns the leader epoch in which this replica leads, or `None` if it does not lead.
     pub fn leads(&self) -> Option<LeaderEpoch> {
         match &self.role {
-            Role::Leader(leader) => Some(leader.epoch),
-            Role::None | Role::Follower(_) => None,
+            PartitionRole::Leader(leader) => Some(leader.epoch),
+            PartitionRole::None | PartitionRole::Follower(_) => None,
         }
     }
 
@@ -245,10 +249,10 @@ impl Partition {
 
     /// Updates the replica's role and settings from an [`Assignment`], the partition's committed metadata. The log does
     /// not change.
-    pub fn assign(&mut self, now: Instant, assignment: &Assignment) -> Assigned {
+    pub fn assign(&mut self, now: Instant, assignment: &Assignment) -> AssignmentEffect {
         assert_eq!(assignment.partition, self.id, "an assignment went to another partition");
         if assignment.partition_epoch < self.partition_epoch {
-            return Assigned::Stale;
+            return AssignmentEffect::Stale;
         }
         self.partition_epoch = assignment.partition_epoch;
         self.config = assignment.config;
@@ -257,18 +261,18 @@ impl Partition {
             return self.assign_follower(assignment);
         }
         let assigned = match &mut self.role {
-            Role::Leader(leader) if leader.epoch == assignment.leader_epoch => {
+            PartitionRole::Leader(leader) if leader.epoch == assignment.leader_epoch => {
                 leader.in_sync.on_committed(
                     now,
                     assignment.partition_epoch,
                     &assignment.replicas,
                     &assignment.isr,
                 );
-                Assigned::Leading
+                AssignmentEffect::Leading
             }
             _ => {
                 self.lead(now, assignment);
-                Assigned::LeadingAnew
+                AssignmentEffect::LeadingAnew
             }
         };
         self.advance_high_watermark();
@@ -285,19 +289,22 @@ impl Partition {
         assignment.leader == Some(self.node) && self.leads() != Some(assignment.leader_epoch)
     }
 
-    fn assign_follower(&mut self, assignment: &Assignment) -> Assigned {
+    fn assign_follower(&mut self, assignment: &Assignment) -> AssignmentEffect {
         // If this replica led and appended nothing, its leader epoch has no records and is forgotten.
         self.epochs.cut(self.ends.log);
         let Some(leader) = assignment.leader.filter(|_| assignment.replicas.contains(&self.node)) else {
-            self.role = Role::None;
-            return Assigned::NotLeading;
+            self.role = PartitionRole::None;
+            return AssignmentEffect::NotLeading;
         };
         let epoch = assignment.leader_epoch;
         let in_sync = assignment.isr.contains(&self.node);
-        let before = std::mem::replace(&mut self.role, Role::Follower(Follower { leader, epoch, in_sync }));
+        let before =
+            std::mem::replace(&mut self.role, PartitionRole::Follower(Follower { leader, epoch, in_sync }));
         match before {
-            Role::Follower(known) if known.leader == leader && known.epoch == epoch => Assigned::Following,
-            _ => Assigned::FollowingAnew,
+            PartitionRole::Follower(known) if known.leader == leader && known.epoch == epoch => {
+                AssignmentEffect::Following
+            }
+            _ => AssignmentEffect::FollowingAnew,
         }
     }
 
@@ -490,7 +497,7 @@ impl Partition {
     }
 
     fn on_local_progress(&mut self, now: Instant) {
-        if let Role::Leader(leader) = &mut self.role {
+        if let PartitionRole::Leader(leader) = &mut self.role {
             leader.in_sync.on_local(now, self.ends);
         }
         self.advance_high_watermark();

@@ -40,7 +40,7 @@ const ENTRY_BYTES: usize = 160;
 /// The further memory that a producer takes from its second batch on.
 const HISTORY_BYTES: usize = 160;
 /// The memory that one entry of the undo log takes.
-pub(crate) const UNDO_BYTES: usize = size_of::<Undo>();
+pub(crate) const UNDO_BYTES: usize = size_of::<ProducerUndo>();
 
 /// The result of checking a batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -59,45 +59,45 @@ pub enum Check {
 #[derive(Debug)]
 pub struct Producers {
     // This map is ordered and not hashed, because clients choose the ids that they send.
-    by_id: BTreeMap<ProducerId, Entry>,
-    /// The number of entries that are `Entry::Several`.
+    by_id: BTreeMap<ProducerId, StoredProducer>,
+    /// The number of entries that are `StoredProducer::Several`.
     several: usize,
-    /// All producers, ordered by the time of their last activity (`Producer::noted`), oldest first.
+    /// All producers, ordered by the time of their last activity (`ProducerSequences::noted`), oldest first.
     by_idleness: BTreeSet<(Instant, ProducerId)>,
     /// When the last unknown producer came.
     last_added: Instant,
     /// The undo log: the producer state before each recent batch, in offset order.
-    undo: VecDeque<Undo>,
+    undo: VecDeque<ProducerUndo>,
     producers_max: usize,
 }
 
 /// The state of a producer before the batch at `base_offset`. `before` is `None` if the producer was unknown.
 #[derive(Clone, Copy, Debug)]
-struct Undo {
+struct ProducerUndo {
     base_offset: Offset,
     id: ProducerId,
-    before: Option<Producer>,
+    before: Option<ProducerSequences>,
 }
 
-/// A [`Producer`] as it is stored. Most short-lived producers send a partition one batch, and so take little memory.
+/// A [`ProducerSequences`] as it is stored. Most short-lived producers send a partition one batch, and so take little memory.
 #[derive(Debug)]
-enum Entry {
-    Single { epoch: ProducerEpoch, noted: Instant, batch: Kept },
-    Several(Box<Producer>),
+enum StoredProducer {
+    Single { epoch: ProducerEpoch, noted: Instant, batch: BatchMetadata },
+    Several(Box<ProducerSequences>),
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Producer {
+struct ProducerSequences {
     epoch: ProducerEpoch,
     noted: Instant,
     /// The producer's most recent batches, in log order. Only `batches[..kept]` is valid, and that slice is never
     /// empty.
-    batches: [Kept; BATCHES_KEPT],
+    batches: [BatchMetadata; BATCHES_KEPT],
     kept: usize,
 }
 
 #[derive(Clone, Copy, Default, Debug)]
-struct Kept {
+struct BatchMetadata {
     first: Sequence,
     last: Sequence,
     base_offset: Offset,
@@ -188,10 +188,10 @@ impl Producers {
             self.undo.pop_front();
         }
         let before = self.get(id);
-        self.undo.push_back(Undo { base_offset, id, before });
+        self.undo.push_back(ProducerUndo { base_offset, id, before });
         let mut producer = match before {
             Some(known) if now - known.noted < IDLE_GRAIN && known.noted >= self.last_added => known,
-            Some(known) => Producer { noted: self.after_all(now), ..known },
+            Some(known) => ProducerSequences { noted: self.after_all(now), ..known },
             None => {
                 if self.by_id.len() >= self.producers_max
                     && let Some((_, idlest)) = self.idlest(is_spared)
@@ -199,13 +199,13 @@ impl Producers {
                     self.forget(idlest);
                 }
                 self.last_added = self.after_all(now);
-                Producer { epoch, noted: self.last_added, batches: Default::default(), kept: 0 }
+                ProducerSequences { epoch, noted: self.last_added, batches: Default::default(), kept: 0 }
             }
         };
         if producer.epoch != epoch {
             (producer.epoch, producer.kept) = (epoch, 0);
         }
-        producer.push(Kept { first: base_sequence, last, base_offset });
+        producer.push(BatchMetadata { first: base_sequence, last, base_offset });
         self.put(id, producer);
     }
 
@@ -215,21 +215,24 @@ impl Producers {
         self.by_idleness.last().map_or(now, |&(noted, _)| now.max(noted + Duration::from_nanos(1)))
     }
 
-    fn get(&self, id: ProducerId) -> Option<Producer> {
-        self.by_id.get(&id).map(Entry::unpack)
+    fn get(&self, id: ProducerId) -> Option<ProducerSequences> {
+        self.by_id.get(&id).map(StoredProducer::unpack)
     }
 
-    fn put(&mut self, id: ProducerId, producer: Producer) {
-        if let Some(Entry::Several(known)) = self.by_id.get_mut(&id)
+    fn put(&mut self, id: ProducerId, producer: ProducerSequences) {
+        if let Some(StoredProducer::Several(known)) = self.by_id.get_mut(&id)
             && known.noted == producer.noted
         {
             **known = producer;
             return;
         }
         self.forget(id);
-        let Producer { epoch, noted, batches: [batch, ..], kept } = producer;
-        let entry =
-            if kept > 1 { Entry::Several(Box::new(producer)) } else { Entry::Single { epoch, noted, batch } };
+        let ProducerSequences { epoch, noted, batches: [batch, ..], kept } = producer;
+        let entry = if kept > 1 {
+            StoredProducer::Several(Box::new(producer))
+        } else {
+            StoredProducer::Single { epoch, noted, batch }
+        };
         self.several += usize::from(kept > 1);
         self.by_id.insert(id, entry);
         self.by_idleness.insert((noted, id));
@@ -237,7 +240,7 @@ impl Producers {
 
     pub(crate) fn forget(&mut self, id: ProducerId) {
         if let Some(entry) = self.by_id.remove(&id) {
-            self.several -= usize::from(matches!(entry, Entry::Several(_)));
+            self.several -= usize::from(matches!(entry, StoredProducer::Several(_)));
             assert!(
                 self.by_idleness.remove(&(entry.unpack().noted, id)),
                 "both maps hold the same producers"
@@ -293,7 +296,7 @@ impl Producers {
     /// Returns the saved producer states that a checkpoint needs to undo truncated batches, in offset order. `settled`
     /// is the lowest offset that may still be truncated.
     pub fn superseded(&self, settled: Offset) -> Vec<Superseded> {
-        let superseded = |undo: &Undo| Superseded {
+        let superseded = |undo: &ProducerUndo| Superseded {
             id: undo.id,
             by: undo.base_offset,
             before: undo.before.map(|producer| producer.state(undo.id)),
@@ -311,14 +314,14 @@ impl Producers {
         let first = PRODUCERS_MAX.saturating_sub(list.len()) as u64;
         for (nanos, state) in (first..).zip(list) {
             producers.last_added = now + Duration::from_nanos(nanos);
-            if let Some(producer) = Producer::from_state(producers.last_added, state) {
+            if let Some(producer) = ProducerSequences::from_state(producers.last_added, state) {
                 producers.put(state.id, producer);
             }
         }
-        let undo = superseded.iter().map(|Superseded { id, by, before }| Undo {
+        let undo = superseded.iter().map(|Superseded { id, by, before }| ProducerUndo {
             base_offset: *by,
             id: *id,
-            before: before.as_ref().and_then(|state| Producer::from_state(now, state)),
+            before: before.as_ref().and_then(|state| ProducerSequences::from_state(now, state)),
         });
         producers.undo = undo.take(UNDO_MAX).collect();
         producers
@@ -346,7 +349,7 @@ impl Producers {
                 && let Some(before) = end.0.checked_sub(1)
                 && producer.kept == 0
             {
-                producer.push(Kept::none_before(next.first, Offset(before)));
+                producer.push(BatchMetadata::none_before(next.first, Offset(before)));
             }
             if producer.kept == 0 { self.forget(id) } else { self.put(id, producer) }
         }
@@ -354,10 +357,10 @@ impl Producers {
 
     /// Undoes the effect of one batch on its producer's state. Does nothing if the producer has expired or been
     /// evicted.
-    fn put_back(&mut self, undo: Undo) {
+    fn put_back(&mut self, undo: ProducerUndo) {
         let Some(known) = self.get(undo.id) else { return };
         match undo.before {
-            Some(before) => self.put(undo.id, Producer { noted: known.noted, ..before }),
+            Some(before) => self.put(undo.id, ProducerSequences { noted: known.noted, ..before }),
             None => self.forget(undo.id),
         }
     }
@@ -396,19 +399,19 @@ impl Producers {
     }
 }
 
-impl Entry {
-    fn unpack(&self) -> Producer {
+impl StoredProducer {
+    fn unpack(&self) -> ProducerSequences {
         match *self {
             Self::Single { epoch, noted, batch } => {
-                Producer { epoch, noted, batches: [batch; BATCHES_KEPT], kept: 1 }
+                ProducerSequences { epoch, noted, batches: [batch; BATCHES_KEPT], kept: 1 }
             }
             Self::Several(ref producer) => **producer,
         }
     }
 }
 
-impl Producer {
-    fn newest(&self) -> Kept {
+impl ProducerSequences {
+    fn newest(&self) -> BatchMetadata {
         self.batches[self.kept - 1]
     }
 
@@ -416,7 +419,7 @@ impl Producer {
     fn from_state(now: Instant, state: &ProducerState) -> Option<Self> {
         let mut producer = Self { epoch: state.epoch, noted: now, batches: Default::default(), kept: 0 };
         for batch in &state.batches {
-            producer.push(Kept { first: batch.first, last: batch.last, base_offset: batch.base });
+            producer.push(BatchMetadata { first: batch.first, last: batch.last, base_offset: batch.base });
         }
         (producer.kept > 0).then_some(producer)
     }
@@ -429,7 +432,7 @@ impl Producer {
     }
 
     /// Removes the producer's batches at or after `end`, and returns the first removed batch.
-    fn cut(&mut self, end: Offset) -> Option<Kept> {
+    fn cut(&mut self, end: Offset) -> Option<BatchMetadata> {
         let mut first = None;
         while self.kept > 0 && self.batches[self.kept - 1].base_offset >= end {
             self.kept -= 1;
@@ -438,7 +441,7 @@ impl Producer {
         first
     }
 
-    fn push(&mut self, batch: Kept) {
+    fn push(&mut self, batch: BatchMetadata) {
         self.kept -= usize::from(self.kept == 1 && self.batches[0].is_none());
         if self.kept == BATCHES_KEPT {
             self.batches.rotate_left(1);
@@ -450,7 +453,7 @@ impl Producer {
     }
 }
 
-impl Kept {
+impl BatchMetadata {
     /// Returns a placeholder that records only a producer's next expected sequence number. It stands in for remembered
     /// batches that were all truncated, and never matches a retried batch.
     ///
@@ -638,7 +641,7 @@ mod tests {
             assert!(p.by_idleness.iter().map(|(_, id)| id.0).eq([3, 2, 1]));
             assert_eq!(p.bytes(), 3 * ENTRY_BYTES + HISTORY_BYTES);
         }
-        assert_eq!(size_of::<Entry>(), 32);
+        assert_eq!(size_of::<StoredProducer>(), 32);
     }
 
     #[test]

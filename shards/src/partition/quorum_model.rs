@@ -7,10 +7,10 @@
 
 use std::collections::BTreeSet;
 
-use super::election::{Patience, Verdict, Voter, decide_by_quorum};
+use super::election::{CandidateWait, ElectionReplica, ElectionVerdict, decide_by_quorum};
 use crate::ids::{LeaderEpoch, NodeId, Offset};
 use crate::quorum::{Quorum, wanted_among};
-use crate::stream::Standing;
+use crate::stream::ReplicaLogInfo;
 
 /// A set of replicas, a bit for each.
 type Set = u8;
@@ -55,13 +55,13 @@ enum Switch {
 
 /// What decides how many copies are wanted.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-struct Terms {
+struct QuorumSettings {
     minimum: u8,
     holders: u8,
     takes_majority: bool,
 }
 
-impl Terms {
+impl QuorumSettings {
     fn wanted(self) -> u8 {
         match self.takes_majority {
             true => wanted_among(self.holders.into(), self.minimum.into()) as u8,
@@ -89,7 +89,7 @@ struct Replica {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Lead {
     isr: Set,
-    terms: Terms,
+    terms: QuorumSettings,
     proposed: Option<Set>,
     /// Whether the metadata has not changed since the leader saw it.
     is_current: bool,
@@ -133,9 +133,9 @@ impl<const N: usize> State<N> {
         new
     }
 
-    fn terms(&self, flaw: Option<Flaw>) -> Terms {
+    fn terms(&self, flaw: Option<Flaw>) -> QuorumSettings {
         let takes_majority = self.switch != Switch::Ahead && flaw != Some(Flaw::MinimumIsEnough);
-        Terms { minimum: self.minimum, holders: len(self.isr | self.elr), takes_majority }
+        QuorumSettings { minimum: self.minimum, holders: len(self.isr | self.elr), takes_majority }
     }
 
     fn answers_needed(&self) -> usize {
@@ -229,7 +229,7 @@ impl<const N: usize> State<N> {
         let terms = self.terms(flaw);
         if changes > 0 {
             let minimum = 5 - self.minimum;
-            let wanted = Terms { minimum, ..terms }.wanted();
+            let wanted = QuorumSettings { minimum, ..terms }.wanted();
             let assured = if flaw == Some(Flaw::AssuresAtOnce) { wanted } else { self.assured.min(wanted) };
             next.push(self.changed(|s| (s.minimum, s.assured, s.left.1) = (minimum, assured, changes - 1)));
         }
@@ -300,7 +300,7 @@ impl<const N: usize> State<N> {
         let voter = |other: usize| {
             let Replica { joined, record, .. } = self.replicas[other];
             let last_epoch = record.map(|epoch| LeaderEpoch(epoch.into()));
-            let standing = Standing {
+            let standing = ReplicaLogInfo {
                 joined: if flaw == Some(Flaw::NoJoinedEpoch) {
                     last_epoch
                 } else {
@@ -309,9 +309,9 @@ impl<const N: usize> State<N> {
                 last_epoch,
                 log_end: Offset(record.is_some().into()),
                 is_proven: true,
-                ..Standing::default()
+                ..ReplicaLogInfo::default()
             };
-            Voter {
+            ElectionReplica {
                 node: NodeId(other as u32),
                 is_eligible: (self.isr | self.elr) & (1 << other) != 0,
                 is_running: true,
@@ -320,10 +320,10 @@ impl<const N: usize> State<N> {
             }
         };
         let needed = self.answers_needed() - usize::from(flaw == Some(Flaw::OneAnswerFewer));
-        let voters: [Voter; N] = std::array::from_fn(|at| voter((node + at) % N));
-        match decide_by_quorum(&voters, needed, Patience::Waiting) {
-            Verdict::Best(best) => Some(self.replicas[best.0 as usize].record),
-            Verdict::Wait | Verdict::Stuck => None,
+        let voters: [ElectionReplica; N] = std::array::from_fn(|at| voter((node + at) % N));
+        match decide_by_quorum(&voters, needed, CandidateWait::Waiting) {
+            ElectionVerdict::Best(best) => Some(self.replicas[best.0 as usize].record),
+            ElectionVerdict::Wait | ElectionVerdict::Stuck => None,
         }
     }
 }

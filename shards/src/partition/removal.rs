@@ -7,7 +7,7 @@ use crate::ids::Offset;
 
 /// `removable <= removed` and `applied <= removed`.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Removal {
+pub(crate) struct TombstoneRemoval {
     /// All replicas have compacted this far.
     pub removable: Offset,
     /// This log or another may lack tombstones and markers below this offset.
@@ -19,7 +19,7 @@ pub(crate) struct Removal {
     pub recopied: Offset,
 }
 
-impl Removal {
+impl TombstoneRemoval {
     pub fn cut(&mut self, end: Offset) {
         for offset in [&mut self.removable, &mut self.removed, &mut self.applied, &mut self.recopied] {
             *offset = end.min(*offset);

@@ -10,9 +10,9 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use super::removal::Removal;
+use super::removal::TombstoneRemoval;
 use crate::ids::Offset;
-use crate::marks::{self, Branch};
+use crate::marks::{self, RareBranch};
 use crate::time::Instant;
 
 /// The delay after the first pass that leaves holes. It doubles with each further one.
@@ -21,16 +21,16 @@ const PASS_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// What has come of a replica's attempts to get the records that it lacks.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Prognosis {
+pub(crate) struct Repairability {
     /// No other replica has them.
     pub is_unrepairable: bool,
-    /// See [`Standing::is_beyond_repair`](crate::stream::Standing::is_beyond_repair).
+    /// See [`ReplicaLogInfo::is_beyond_repair`](crate::stream::ReplicaLogInfo::is_beyond_repair).
     pub is_beyond_repair: bool,
 }
 
 /// The replicas from which a log may be completed. Only a log that agrees with its leader's, or that is the best, has any.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Source {
+pub(crate) enum RepairSource {
     None,
     Leader,
     Followers,
@@ -38,17 +38,17 @@ pub(crate) enum Source {
 
 /// The log, as it is when a step is chosen.
 #[derive(Clone, Debug)]
-pub(crate) struct Facts<'a> {
+pub(crate) struct LogCondition<'a> {
     pub offsets: Range<Offset>,
     pub holes: &'a [Range<Offset>],
     pub derived_end: Option<Offset>,
     pub cleaned: Offset,
-    pub removal: Removal,
-    pub source: Source,
+    pub removal: TombstoneRemoval,
+    pub source: RepairSource,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Step {
+pub(crate) enum RepairStep {
     /// Nothing can be done until something changes.
     Wait,
     /// Writes the segment with the first hole from this offset on anew, and fetches only what it lacks.
@@ -63,7 +63,7 @@ pub(crate) enum Step {
 
 /// How the writing of a segment has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Rewritten {
+pub(crate) enum RewriteOutcome {
     Done,
     /// Nobody supplied what the segment lacks.
     InVain,
@@ -72,18 +72,18 @@ pub(crate) enum Rewritten {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-enum Phase {
+enum RepairPhase {
     #[default]
     Idle,
     /// Once the segment is written, all its records before `fetched_to` and all earlier ones are from another log.
     Rewriting { fetched_to: Offset },
 }
 
-const RECOPYING: Phase = Phase::Rewriting { fetched_to: Offset(u64::MAX) };
+const RECOPYING: RepairPhase = RepairPhase::Rewriting { fetched_to: Offset(u64::MAX) };
 
 #[derive(Debug, Default)]
-pub(crate) struct Repair {
-    phase: Phase,
+pub(crate) struct ReplicaRepair {
+    phase: RepairPhase,
     /// This pass has tried the holes before this offset.
     from: Offset,
     /// The number of passes in a row that have left holes.
@@ -100,7 +100,7 @@ pub(crate) struct Repair {
     pub logged: u64,
 }
 
-impl Repair {
+impl ReplicaRepair {
     pub fn rests_until(&self) -> Instant {
         self.rests_until
     }
@@ -114,7 +114,7 @@ impl Repair {
         (self.accepts_loss, self.from, self.rests_until) = (true, Offset::ZERO, now);
     }
 
-    fn is_stale(&self, log: &Facts<'_>) -> bool {
+    fn is_stale(&self, log: &LogCondition<'_>) -> bool {
         self.ends_stale
             || (!self.accepts_loss
                 && log.removal.has_lost_tombstones(log.offsets.start, log.cleaned, log.holes))
@@ -122,8 +122,9 @@ impl Repair {
 
     /// Returns the offset from which the log is to be read now, for its producers and transactions. Call
     /// [`Self::on_derived`] when that read has ended.
-    pub fn poll_derive(&mut self, log: &Facts<'_>) -> Option<Offset> {
-        let is_recopying = self.phase == RECOPYING || (self.is_stale(log) && log.source == Source::Leader);
+    pub fn poll_derive(&mut self, log: &LogCondition<'_>) -> Option<Offset> {
+        let is_recopying =
+            self.phase == RECOPYING || (self.is_stale(log) && log.source == RepairSource::Leader);
         let from = log.derived_end.filter(|from| !log.holes.iter().any(|hole| hole.contains(from)))?;
         (!is_recopying && !std::mem::replace(&mut self.is_deriving, true)).then_some(from)
     }
@@ -132,46 +133,46 @@ impl Repair {
         self.is_deriving = false;
     }
 
-    pub fn next(&self, log: &Facts<'_>) -> Step {
+    pub fn next(&self, log: &LogCondition<'_>) -> RepairStep {
         if log.holes.is_empty() && !self.ends_stale {
-            return if log.derived_end.is_none() { Step::Whole } else { Step::Wait };
+            return if log.derived_end.is_none() { RepairStep::Whole } else { RepairStep::Wait };
         }
-        if log.source == Source::None || self.phase != Phase::Idle {
-            return Step::Wait;
+        if log.source == RepairSource::None || self.phase != RepairPhase::Idle {
+            return RepairStep::Wait;
         }
         if !self.is_stale(log) {
             let has_untried = log.holes.iter().any(|hole| hole.end > self.from || hole.start >= self.from);
-            return if has_untried { Step::Fill(self.from) } else { Step::EndPass };
+            return if has_untried { RepairStep::Fill(self.from) } else { RepairStep::EndPass };
         }
         let from = log.removal.recopied.max(log.offsets.start);
         match log.source {
-            Source::Leader if from >= log.offsets.end => Step::Resume,
-            Source::Leader if self.from <= from => Step::Recopy(from),
+            RepairSource::Leader if from >= log.offsets.end => RepairStep::Resume,
+            RepairSource::Leader if self.from <= from => RepairStep::Recopy(from),
             // A leader passes the lead on, and recopies as a follower.
-            _ => Step::EndPass,
+            _ => RepairStep::EndPass,
         }
     }
 
     /// Notes that the storage has begun `step`, which [`Self::next`] has just returned for `log`.
-    pub fn on_begun(&mut self, step: Step, log: &Facts<'_>) {
-        assert_eq!(self.phase, Phase::Idle, "one segment is written at a time");
-        assert_ne!(log.source, Source::None, "records come only from a log that agrees");
+    pub fn on_begun(&mut self, step: RepairStep, log: &LogCondition<'_>) {
+        assert_eq!(self.phase, RepairPhase::Idle, "one segment is written at a time");
+        assert_ne!(log.source, RepairSource::None, "records come only from a log that agrees");
         self.phase = match step {
-            Step::Recopy(_) => {
+            RepairStep::Recopy(_) => {
                 assert_eq!(
                     log.source,
-                    Source::Leader,
+                    RepairSource::Leader,
                     "only a leader is sure to have applied the tombstones"
                 );
-                marks::reach(Branch::RecopyBegins);
+                marks::reach(RareBranch::RecopyBegins);
                 RECOPYING
             }
-            Step::Fill(from) => {
+            RepairStep::Fill(from) => {
                 assert!(!self.is_stale(log), "a filled hole would hide the lost tombstones");
-                marks::reach(Branch::RepairBegins);
+                marks::reach(RareBranch::RepairBegins);
                 let own_from = log.removal.recopied.max(log.offsets.start);
                 let first = log.holes.first().filter(|hole| from <= hole.start && hole.start <= own_from);
-                Phase::Rewriting { fetched_to: first.map_or(Offset::ZERO, |hole| hole.end) }
+                RepairPhase::Rewriting { fetched_to: first.map_or(Offset::ZERO, |hole| hole.end) }
             }
             other => unreachable!("{other:?} writes no segment"),
         };
@@ -187,31 +188,35 @@ impl Repair {
     pub fn on_rewritten(
         &mut self,
         now: Instant,
-        outcome: Rewritten,
+        outcome: RewriteOutcome,
         end: Offset,
         took: Duration,
     ) -> (Offset, Instant) {
         // The segment was begun by an earlier repair if the log was whole for a moment.
         let fetched_to = match std::mem::take(&mut self.phase) {
-            Phase::Rewriting { fetched_to } if outcome == Rewritten::Done => fetched_to.min(end),
+            RepairPhase::Rewriting { fetched_to } if outcome == RewriteOutcome::Done => fetched_to.min(end),
             _ => Offset::ZERO,
         };
         let (rest, again) = match outcome {
-            Rewritten::Done => (Duration::ZERO, Duration::ZERO),
-            Rewritten::InVain => {
+            RewriteOutcome::Done => (Duration::ZERO, Duration::ZERO),
+            RewriteOutcome::InVain => {
                 self.from = end;
                 (took * 4, Duration::ZERO)
             }
-            Rewritten::Cancelled => (took * 4, (took * 4).max(PASS_WAIT_MIN)),
+            RewriteOutcome::Cancelled => (took * 4, (took * 4).max(PASS_WAIT_MIN)),
         };
-        marks::reach(if outcome == Rewritten::Done { Branch::RepairDone } else { Branch::RepairFails });
+        marks::reach(if outcome == RewriteOutcome::Done {
+            RareBranch::RepairDone
+        } else {
+            RareBranch::RepairFails
+        });
         self.rests_until = now + if self.accepts_loss { again } else { rest.max(again) };
         (fetched_to, now + again)
     }
 
     /// Returns whether every other replica has said that it lacks a range too, and the time of the next pass.
     pub fn end_pass(&mut self, now: Instant) -> (bool, Instant) {
-        assert_eq!(self.phase, Phase::Idle, "a pass ends between segments");
+        assert_eq!(self.phase, RepairPhase::Idle, "a pass ends between segments");
         let wait = PASS_WAIT_MIN.saturating_mul(1 << self.passes.min(20)).min(PASS_WAIT_MAX);
         (self.from, self.passes, self.accepts_loss) = (Offset::ZERO, self.passes + 1, false);
         self.rests_until = self.rests_until.max(now + PASS_WAIT_MIN);
@@ -226,22 +231,27 @@ mod tests {
     const HOLES: [Range<Offset>; 2] = [Offset(12)..Offset(13), Offset(31)..Offset(32)];
 
     /// Returns a follower's log of 50 records, whose leader has removed tombstones up to 40.
-    fn log(cleaned: u64) -> Facts<'static> {
-        Facts {
+    fn log(cleaned: u64) -> LogCondition<'static> {
+        LogCondition {
             offsets: Offset(0)..Offset(50),
             holes: &HOLES,
             derived_end: None,
             cleaned: Offset(cleaned),
-            removal: Removal { removed: Offset(40), ..Removal::default() },
-            source: Source::Leader,
+            removal: TombstoneRemoval { removed: Offset(40), ..TombstoneRemoval::default() },
+            source: RepairSource::Leader,
         }
     }
 
     /// Carries out the next step, on a segment that ends at `end`.
-    fn rewrite(repair: &mut Repair, log: &mut Facts<'_>, outcome: Rewritten, end: u64) -> Step {
+    fn rewrite(
+        repair: &mut ReplicaRepair,
+        log: &mut LogCondition<'_>,
+        outcome: RewriteOutcome,
+        end: u64,
+    ) -> RepairStep {
         let step = repair.next(log);
         repair.on_begun(step, log);
-        assert_eq!(repair.next(log), Step::Wait);
+        assert_eq!(repair.next(log), RepairStep::Wait);
         let (recopied, _) = repair.on_rewritten(Instant::ZERO, outcome, Offset(end), Duration::ZERO);
         log.removal.recopied = log.removal.recopied.max(recopied);
         step
@@ -249,35 +259,45 @@ mod tests {
 
     #[test]
     fn a_pass_tries_each_hole_once() {
-        let (mut repair, mut log) = (Repair::default(), log(40));
-        assert_eq!(rewrite(&mut repair, &mut log, Rewritten::InVain, 20), Step::Fill(Offset(0)));
-        assert_eq!(rewrite(&mut repair, &mut log, Rewritten::InVain, 40), Step::Fill(Offset(20)));
-        assert_eq!(repair.next(&log), Step::EndPass);
+        let (mut repair, mut log) = (ReplicaRepair::default(), log(40));
+        assert_eq!(rewrite(&mut repair, &mut log, RewriteOutcome::InVain, 20), RepairStep::Fill(Offset(0)));
+        assert_eq!(rewrite(&mut repair, &mut log, RewriteOutcome::InVain, 40), RepairStep::Fill(Offset(20)));
+        assert_eq!(repair.next(&log), RepairStep::EndPass);
         repair.end_pass(Instant::ZERO);
-        assert_eq!(repair.next(&log), Step::Fill(Offset(0)));
+        assert_eq!(repair.next(&log), RepairStep::Fill(Offset(0)));
     }
 
     #[test]
     fn a_hole_with_lost_tombstones_is_filled_only_after_all_before_it_is_recopied() {
-        let (mut repair, mut log) = (Repair::default(), log(20));
-        assert_eq!(repair.next(&Facts { source: Source::Followers, ..log.clone() }), Step::EndPass);
+        let (mut repair, mut log) = (ReplicaRepair::default(), log(20));
+        assert_eq!(
+            repair.next(&LogCondition { source: RepairSource::Followers, ..log.clone() }),
+            RepairStep::EndPass
+        );
         for from in [0, 10, 20, 30] {
             assert_eq!(
-                rewrite(&mut repair, &mut log, Rewritten::Done, from + 10),
-                Step::Recopy(Offset(from))
+                rewrite(&mut repair, &mut log, RewriteOutcome::Done, from + 10),
+                RepairStep::Recopy(Offset(from))
             );
         }
-        assert_eq!(repair.next(&Facts { holes: &[], ..log }), Step::Whole);
+        assert_eq!(repair.next(&LogCondition { holes: &[], ..log }), RepairStep::Whole);
     }
 
     #[test]
     fn a_log_that_ends_before_removed_tombstones_resumes_once_it_is_recopied() {
-        let mut repair = Repair { ends_stale: true, ..Repair::default() };
-        let mut log =
-            Facts { offsets: Offset(5)..Offset(10), holes: &[], derived_end: Some(Offset(5)), ..log(0) };
+        let mut repair = ReplicaRepair { ends_stale: true, ..ReplicaRepair::default() };
+        let mut log = LogCondition {
+            offsets: Offset(5)..Offset(10),
+            holes: &[],
+            derived_end: Some(Offset(5)),
+            ..log(0)
+        };
         assert_eq!(repair.poll_derive(&log), None);
-        assert_eq!(rewrite(&mut repair, &mut log, Rewritten::Cancelled, 10), Step::Recopy(Offset(5)));
-        assert_eq!(rewrite(&mut repair, &mut log, Rewritten::Done, 10), Step::Recopy(Offset(5)));
-        assert_eq!(repair.next(&log), Step::Resume);
+        assert_eq!(
+            rewrite(&mut repair, &mut log, RewriteOutcome::Cancelled, 10),
+            RepairStep::Recopy(Offset(5))
+        );
+        assert_eq!(rewrite(&mut repair, &mut log, RewriteOutcome::Done, 10), RepairStep::Recopy(Offset(5)));
+        assert_eq!(repair.next(&log), RepairStep::Resume);
     }
 }

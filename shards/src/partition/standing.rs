@@ -1,12 +1,12 @@
 //! What a replica knows about how complete it is: its position in a comparison of logs, and the part of its log that its
 //! producers and transactions do not reflect yet. This module is pure.
 
-use super::leader::Join;
+use super::leader::EpochJoin;
 use super::producers::Producers;
-use super::{Partition, Role};
+use super::{Partition, PartitionRole};
 use crate::batch::BatchHeader;
 use crate::ids::{LeaderEpoch, NodeId, Offset, PartitionEpoch};
-use crate::stream::Standing;
+use crate::stream::ReplicaLogInfo;
 use crate::time::Instant;
 use crate::transaction::ledger::Entry;
 
@@ -30,18 +30,18 @@ impl Partition {
 
     /// Keeps a new leader's high watermark where it is until the journal write `sequence` is durable.
     pub(crate) fn join_as_leader(&mut self, sequence: u64) {
-        let Role::Leader(leader) = &mut self.role else { return };
-        leader.join = Join::Flushing(sequence);
+        let PartitionRole::Leader(leader) = &mut self.role else { return };
+        leader.join = EpochJoin::Flushing(sequence);
         let epoch = leader.epoch;
         self.join(epoch);
     }
 
     /// Notes that the journal is durable up to the write `sequence`.
     pub(crate) fn on_join_flushed(&mut self, sequence: u64) {
-        if let Role::Leader(leader) = &mut self.role
-            && matches!(leader.join, Join::Flushing(needed) if needed <= sequence)
+        if let PartitionRole::Leader(leader) = &mut self.role
+            && matches!(leader.join, EpochJoin::Flushing(needed) if needed <= sequence)
         {
-            leader.join = Join::Durable;
+            leader.join = EpochJoin::Durable;
             self.advance_high_watermark();
         }
     }
@@ -49,7 +49,7 @@ impl Partition {
     /// Whether this replica waits for its shard's journal, which no other shard could report on.
     pub(crate) fn awaits_journal(&self) -> bool {
         self.ends.flushed < self.ends.log
-            || self.leader().is_ok_and(|leader| matches!(leader.join, Join::Flushing(_)))
+            || self.leader().is_ok_and(|leader| matches!(leader.join, EpochJoin::Flushing(_)))
     }
 
     /// Returns the offset at which this leader's epoch begins.
@@ -63,8 +63,8 @@ impl Partition {
     }
 
     /// Describes the log, as far as the replica knows it without its storage.
-    pub(crate) fn standing(&self) -> Standing {
-        Standing {
+    pub(crate) fn standing(&self) -> ReplicaLogInfo {
+        ReplicaLogInfo {
             joined: self.joined_epoch(),
             last_epoch: self.position().1,
             log_start: self.log_start,
@@ -74,7 +74,7 @@ impl Partition {
             is_suspect: self.trust.is_suspect(),
             is_beyond_repair: self.prognosis.is_beyond_repair,
             is_blind: self.derived_end.is_some(),
-            ..Standing::default()
+            ..ReplicaLogInfo::default()
         }
     }
 

@@ -1,8 +1,8 @@
 //! Tests of how a leader answers a subscription, and of what a follower does with the answer. Each rule is tested
 //! separately.
 
-use super::follower::{AppliedEnds, Misfit, Truncation};
-use super::leader::Followed;
+use super::follower::{AppliedEnds, BatchMismatch, Truncation};
+use super::leader::SubscribeOutcome;
 use super::*;
 use crate::batch::{BatchBuilder, parse_header, put_patched};
 use crate::ids::{PartitionIndex, RegistrationEpoch, TopicId};
@@ -37,7 +37,7 @@ fn replica(start: u64, epochs: &[(u32, u64)], end: u64) -> Partition {
     partition
 }
 
-fn assign(partition: &mut Partition, leader: NodeId, epoch: u32) -> Assigned {
+fn assign(partition: &mut Partition, leader: NodeId, epoch: u32) -> AssignmentEffect {
     let assignment = Assignment {
         partition: ID,
         leader: Some(leader),
@@ -52,17 +52,17 @@ fn assign(partition: &mut Partition, leader: NodeId, epoch: u32) -> Assigned {
 
 fn leader(start: u64, epochs: &[(u32, u64)], end: u64, epoch: u32) -> Partition {
     let mut partition = replica(start, epochs, end);
-    assert_eq!(assign(&mut partition, US, epoch), Assigned::LeadingAnew);
+    assert_eq!(assign(&mut partition, US, epoch), AssignmentEffect::LeadingAnew);
     partition
 }
 
 fn follower(start: u64, epochs: &[(u32, u64)], end: u64, epoch: u32) -> Partition {
     let mut partition = replica(start, epochs, end);
-    assert_eq!(assign(&mut partition, THEM, epoch), Assigned::FollowingAnew);
+    assert_eq!(assign(&mut partition, THEM, epoch), AssignmentEffect::FollowingAnew);
     partition
 }
 
-fn ask(leader: &mut Partition, leader_epoch: u32, offset: u64, last_epoch: Option<u32>) -> Followed {
+fn ask(leader: &mut Partition, leader_epoch: u32, offset: u64, last_epoch: Option<u32>) -> SubscribeOutcome {
     let asked = Subscribe {
         handle: Handle(1),
         partition: ID,
@@ -73,11 +73,11 @@ fn ask(leader: &mut Partition, leader_epoch: u32, offset: u64, last_epoch: Optio
     leader.follow(THEM, LIFE, &asked)
 }
 
-fn diverging(epoch: u32, end: u64) -> Followed {
-    Followed::Diverging { epoch: LeaderEpoch(epoch), end: Offset(end) }
+fn diverging(epoch: u32, end: u64) -> SubscribeOutcome {
+    SubscribeOutcome::Diverging { epoch: LeaderEpoch(epoch), end: Offset(end) }
 }
 
-const ACCEPTED: Followed = Followed::Accepted { epoch: LeaderEpoch(6) };
+const ACCEPTED: SubscribeOutcome = SubscribeOutcome::Accepted { epoch: LeaderEpoch(6) };
 const EPOCHS: &[(u32, u64)] = &[(1, 0), (3, 10), (5, 20)];
 
 #[test]
@@ -93,11 +93,15 @@ fn r02_an_assignment_that_is_older_than_what_is_known_changes_nothing() {
         isr: vec![THEM],
         config: PartitionConfig::default(),
     };
-    assert_eq!(partition.assign(Instant::ZERO, &old), Assigned::Stale);
+    assert_eq!(partition.assign(Instant::ZERO, &old), AssignmentEffect::Stale);
     assert!(partition.is_leader());
     old.partition_epoch = PartitionEpoch(9);
-    assert_eq!(partition.assign(Instant::ZERO, &old), Assigned::FollowingAnew);
-    assert_eq!(partition.assign(Instant::ZERO, &old), Assigned::Following, "the same again is no news");
+    assert_eq!(partition.assign(Instant::ZERO, &old), AssignmentEffect::FollowingAnew);
+    assert_eq!(
+        partition.assign(Instant::ZERO, &old),
+        AssignmentEffect::Following,
+        "the same again is no news"
+    );
 }
 
 #[test]
@@ -111,10 +115,10 @@ fn r03_a_leaders_epoch_begins_at_the_end_of_its_log() {
 #[test]
 fn r04_a_subscription_of_another_epoch_is_refused_by_its_direction() {
     let mut partition = leader(0, EPOCHS, 30, 6);
-    assert_eq!(ask(&mut partition, 5, 30, Some(5)), Followed::Refused(Refusal::FencedEpoch));
-    assert_eq!(ask(&mut partition, 7, 30, Some(5)), Followed::Refused(Refusal::UnknownEpoch));
+    assert_eq!(ask(&mut partition, 5, 30, Some(5)), SubscribeOutcome::Refused(Refusal::FencedEpoch));
+    assert_eq!(ask(&mut partition, 7, 30, Some(5)), SubscribeOutcome::Refused(Refusal::UnknownEpoch));
     let mut partition = follower(0, EPOCHS, 30, 6);
-    assert_eq!(ask(&mut partition, 6, 30, Some(5)), Followed::Refused(Refusal::NotLeader));
+    assert_eq!(ask(&mut partition, 6, 30, Some(5)), SubscribeOutcome::Refused(Refusal::NotLeader));
 }
 
 #[test]
@@ -137,7 +141,7 @@ fn r19_the_largest_common_epoch_and_its_end_are_the_answer_where_logs_part() {
 #[test]
 fn r19_an_offset_before_the_log_is_out_of_range() {
     let mut partition = leader(15, &[(3, 15), (5, 20)], 30, 6);
-    let out = Followed::Refused(Refusal::OutOfRange { start: Offset(15), end: Offset(30) });
+    let out = SubscribeOutcome::Refused(Refusal::OutOfRange { start: Offset(15), end: Offset(30) });
     assert_eq!(ask(&mut partition, 6, 14, Some(3)), out);
     assert_eq!(ask(&mut partition, 6, 31, None), out);
     assert_eq!(ask(&mut partition, 6, 18, Some(2)), out, "no record of epoch 2 or before is left");
@@ -204,16 +208,16 @@ fn r20_asking_and_cutting_ends_with_a_common_log() {
             loop {
                 let (offset, last_epoch) = follower.position();
                 match ask(&mut leader, 6, offset.0, last_epoch.map(|e| e.0)) {
-                    Followed::Accepted { .. } => break,
-                    Followed::Diverging { epoch, end } => {
+                    SubscribeOutcome::Accepted { .. } => break,
+                    SubscribeOutcome::Diverging { epoch, end } => {
                         let Truncation::Cut { end } = follower.truncation_for_divergence(epoch, end) else {
                             panic!("a cut")
                         };
                         assert!(end < follower.log_end(), "each round cuts: {ours:?} {theirs:?}");
                         follower.cut(end);
                     }
-                    Followed::Refused(Refusal::OutOfRange { .. }) => follower.cut(Offset(0)),
-                    Followed::Refused(other) => panic!("{other:?}"),
+                    SubscribeOutcome::Refused(Refusal::OutOfRange { .. }) => follower.cut(Offset(0)),
+                    SubscribeOutcome::Refused(other) => panic!("{other:?}"),
                 }
                 rounds += 1;
                 assert!(rounds <= 4, "{ours:?} {theirs:?}");
@@ -251,7 +255,7 @@ fn r22_only_what_comes_next_fits() {
     let fits = |epoch, base, batch_epoch| own.fits(LeaderEpoch(epoch), &header(base, batch_epoch));
     assert_eq!(fits(6, 30, 5), Ok((Offset(30), LeaderEpoch(5))));
     assert_eq!(fits(6, 30, 6), Ok((Offset(30), LeaderEpoch(6))));
-    assert_eq!(fits(5, 30, 5), Err(Misfit::OtherEpoch));
+    assert_eq!(fits(5, 30, 5), Err(BatchMismatch::OtherEpoch));
     for (base, batch_epoch) in [(29, 5), (31, 5), (30, 7), (30, 4)] {
         assert!(fits(6, base, batch_epoch).is_err(), "{base} {batch_epoch}");
     }

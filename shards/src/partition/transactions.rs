@@ -9,12 +9,12 @@
 
 use std::collections::BTreeMap;
 
-use super::{Partition, Role};
+use super::{Partition, PartitionRole};
 use crate::batch::{BatchHeader, BatchProducer};
 use crate::ids::{Offset, ProducerId};
 use crate::mail::PartitionError;
 use crate::time::Instant;
-use crate::transaction::ledger::{Entry, FENCES_MAX, Fence, Ledger};
+use crate::transaction::ledger::{Entry, FENCES_MAX, Ledger, ProducerFence};
 use crate::transaction::marker::TxnMarker;
 use crate::transaction::{ActiveProducer, Ending, Outcome, Producer, Stamp};
 
@@ -69,7 +69,7 @@ impl Partition {
         self.forget_fences(wall_ms.saturating_sub_unsigned(self.producer_expiry.as_secs() * 1000));
     }
 
-    fn fence(&self, id: ProducerId) -> Option<&Fence> {
+    fn fence(&self, id: ProducerId) -> Option<&ProducerFence> {
         self.ledger()?.fences.get(&id)
     }
 
@@ -94,7 +94,7 @@ impl Partition {
     ///
     /// Applies only if `batch` has sequence 0 or `begins_at_zero` is set (KIP-890).
     pub fn on_unverified(&mut self, batch: BatchProducer, begins_at_zero: bool) {
-        if let Role::Leader(leader) = &mut self.role
+        if let PartitionRole::Leader(leader) = &mut self.role
             && (begins_at_zero || batch.base_sequence.0 == 0)
             && !self.producers.knows(batch.id)
         {
@@ -151,7 +151,7 @@ impl Partition {
     /// is ignored. The caller must have requested the confirmation in the current leader epoch.
     pub fn on_verified(&mut self, producer: Producer, stamp: Stamp) -> bool {
         let is_current = stamp > self.last_stamp(producer.id);
-        if is_current && let Role::Leader(leader) = &mut self.role {
+        if is_current && let PartitionRole::Leader(leader) = &mut self.role {
             leader.verified.insert(producer.id, producer.epoch);
         }
         is_current
@@ -184,7 +184,7 @@ impl Partition {
     /// Records that the leader has appended a commit or abort marker. The producer's next transaction needs a new
     /// verification.
     pub fn on_marked(&mut self, ending: Ending) {
-        let (Role::Leader(leader), Some(ledger)) = (&mut self.role, &self.ledger) else { return };
+        let (PartitionRole::Leader(leader), Some(ledger)) = (&mut self.role, &self.ledger) else { return };
         let (Ending::Decided(producer, ..) | Ending::Forced(producer)) = ending;
         leader.verified.remove(&producer.id);
         leader.starting.remove(&producer.id);

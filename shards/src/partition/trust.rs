@@ -12,10 +12,10 @@
 //! runs may still be in the ISR, which then proves nothing. Catching up proves a suspect replica too, since a move may make
 //! it the only one in the same step in which it enters the ISR.
 
-use crate::marks::{self, Branch};
+use crate::marks::{self, RareBranch};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) enum Trust {
+pub(crate) enum ReplicaTrust {
     /// Its node has started, and the disk may have lost records without a trace.
     #[default]
     Unproven,
@@ -31,7 +31,7 @@ pub(crate) enum Trust {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Transition {
+pub(crate) enum TrustTransition {
     /// Recovery reports damage.
     Damaged,
     /// It has to give up records. The checkpoint with this number will make that known after a restart.
@@ -54,7 +54,7 @@ pub(crate) enum Transition {
     Follows,
 }
 
-impl Trust {
+impl ReplicaTrust {
     pub fn is_proven(self) -> bool {
         matches!(self, Self::Proven | Self::LossAccepted)
     }
@@ -69,43 +69,43 @@ impl Trust {
     }
 
     #[must_use]
-    pub fn after(self, transition: Transition) -> Self {
+    pub fn after(self, transition: TrustTransition) -> Self {
         let next = match transition {
-            Transition::Damaged => {
+            TrustTransition::Damaged => {
                 assert_eq!(self, Self::Unproven, "a replica that may be in an ISR relinquishes");
                 Self::Suspect
             }
-            Transition::Relinquishes(checkpoint) => {
+            TrustTransition::Relinquishes(checkpoint) => {
                 assert!(!self.must_catch_up(), "a replica relinquishes once until it has caught up");
-                marks::reach(Branch::Relinquishes);
+                marks::reach(RareBranch::Relinquishes);
                 Self::Relinquishing(checkpoint)
             }
-            Transition::RelinquishesMore(checkpoint) => {
+            TrustTransition::RelinquishesMore(checkpoint) => {
                 assert!(self.must_catch_up(), "it has relinquished before");
                 Self::Relinquishing(checkpoint)
             }
-            Transition::Stored => {
+            TrustTransition::Stored => {
                 assert!(matches!(self, Self::Relinquishing(_)), "only a replica that waits is told");
-                marks::reach(Branch::RelinquishingStored);
+                marks::reach(RareBranch::RelinquishingStored);
                 Self::Refilling
             }
-            Transition::CaughtUp => {
+            TrustTransition::CaughtUp => {
                 assert!(self.is_suspect(), "any other replica is proven by the ISR");
                 if self.must_catch_up() {
-                    marks::reach(Branch::Refilled);
+                    marks::reach(RareBranch::Refilled);
                 }
                 Self::Proven
             }
-            Transition::InSync if self.must_catch_up() || self.is_proven() => self,
-            Transition::Won if self.is_proven() => self,
-            Transition::InSync | Transition::Won => Self::Proven,
-            Transition::WonByOperator => Self::LossAccepted,
-            Transition::Excused if self.is_suspect() => Self::Unproven,
-            Transition::Follows if self == Self::LossAccepted => Self::Proven,
-            Transition::Excused | Transition::Follows => self,
+            TrustTransition::InSync if self.must_catch_up() || self.is_proven() => self,
+            TrustTransition::Won if self.is_proven() => self,
+            TrustTransition::InSync | TrustTransition::Won => Self::Proven,
+            TrustTransition::WonByOperator => Self::LossAccepted,
+            TrustTransition::Excused if self.is_suspect() => Self::Unproven,
+            TrustTransition::Follows if self == Self::LossAccepted => Self::Proven,
+            TrustTransition::Excused | TrustTransition::Follows => self,
         };
         if self == Self::Suspect && next.is_proven() {
-            marks::reach(Branch::SuspectProven);
+            marks::reach(RareBranch::SuspectProven);
         }
         next
     }
@@ -113,11 +113,11 @@ impl Trust {
 
 #[cfg(test)]
 mod tests {
-    use super::Transition::*;
+    use super::TrustTransition::*;
     use super::*;
 
-    fn after(transitions: &[Transition]) -> Trust {
-        transitions.iter().fold(Trust::default(), |trust, &transition| trust.after(transition))
+    fn after(transitions: &[TrustTransition]) -> ReplicaTrust {
+        transitions.iter().fold(ReplicaTrust::default(), |trust, &transition| trust.after(transition))
     }
 
     #[test]
@@ -132,8 +132,8 @@ mod tests {
 
     #[test]
     fn an_accepted_loss_holds_for_as_long_as_the_replica_leads() {
-        assert_eq!(after(&[Damaged, WonByOperator, InSync, Won]), Trust::LossAccepted);
-        assert_eq!(after(&[Damaged, WonByOperator, Follows]), Trust::Proven);
-        assert_eq!(after(&[Damaged, Excused]), Trust::Unproven);
+        assert_eq!(after(&[Damaged, WonByOperator, InSync, Won]), ReplicaTrust::LossAccepted);
+        assert_eq!(after(&[Damaged, WonByOperator, Follows]), ReplicaTrust::Proven);
+        assert_eq!(after(&[Damaged, Excused]), ReplicaTrust::Unproven);
     }
 }

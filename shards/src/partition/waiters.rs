@@ -24,7 +24,7 @@ pub struct Waiter {
 
 /// A fetch request that is notified once, when the high watermark passes `offset`.
 #[derive(Clone, Copy, Debug)]
-struct Watch {
+struct FetchWatch {
     offset: Offset,
     reply_to: ReplyTo,
 }
@@ -38,9 +38,9 @@ pub struct Waiters {
     /// The deadline of the timer that expires produce requests; `None` if the timer is not set. The timer stays set
     /// even after the requests complete.
     armed: Option<Instant>,
-    watches: Vec<Watch>,
+    watches: Vec<FetchWatch>,
     /// Pending `read_committed` fetch requests, which wait for the last stable offset to advance.
-    stable_watches: Vec<Watch>,
+    stable_watches: Vec<FetchWatch>,
 }
 
 impl Waiters {
@@ -85,12 +85,12 @@ impl Waiters {
 
     /// Registers a fetch request to be notified once, when the high watermark passes `offset`.
     pub fn watch(&mut self, offset: Offset, reply_to: ReplyTo) {
-        self.watches.push(Watch { offset, reply_to });
+        self.watches.push(FetchWatch { offset, reply_to });
     }
 
     /// Registers a fetch request to be notified once, when the last stable offset passes `offset`.
     pub fn watch_stable(&mut self, offset: Offset, reply_to: ReplyTo) {
-        self.stable_watches.push(Watch { offset, reply_to });
+        self.stable_watches.push(FetchWatch { offset, reply_to });
     }
 
     /// Removes the fetch requests registered for `reply_to`, without notifying them.
@@ -109,7 +109,7 @@ impl Waiters {
         Self::wake(&mut self.stable_watches, last_stable, tell);
     }
 
-    fn wake(watches: &mut Vec<Watch>, end: Offset, mut tell: impl FnMut(ReplyTo)) {
+    fn wake(watches: &mut Vec<FetchWatch>, end: Offset, mut tell: impl FnMut(ReplyTo)) {
         watches.retain(|w| {
             let keep = w.offset >= end;
             if !keep {

@@ -1,7 +1,7 @@
 //! The sleep and wake protocol between cores. A sender wakes the
 //! receiver only if the receiver has announced that it sleeps.
 //!
-//! Each receiving core has one `Bell`, which holds the flag `asleep`. All senders to that core share the flag.
+//! Each receiving core has one `SleepFlag`, which holds the flag `asleep`. All senders to that core share the flag.
 //! - The receiver sets `asleep`, executes a fence, and checks all its message rings once more. It parks only if they
 //!   are empty.
 //! - A sender pushes a message, executes a fence, and reads `asleep`. If the flag is set, the sender clears it and
@@ -15,17 +15,17 @@
 use super::sync::{AtomicBool, Ordering, fence};
 
 #[derive(Debug)]
-pub struct Bell {
+pub struct SleepFlag {
     asleep: AtomicBool,
 }
 
-impl Default for Bell {
+impl Default for SleepFlag {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl Bell {
+impl SleepFlag {
     pub fn new() -> Self {
         Self { asleep: AtomicBool::new(false) }
     }

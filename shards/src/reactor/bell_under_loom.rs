@@ -11,14 +11,14 @@ mod sync {
 #[expect(clippy::duplicate_mod, reason = "with other atomics")]
 mod bell;
 
-use bell::Bell;
+use bell::SleepFlag;
 use loom::sync::Arc;
 use loom::sync::atomic::AtomicUsize;
 use loom::thread;
 use sync::Ordering;
 
 struct Core {
-    bell: Bell,
+    bell: SleepFlag,
     // One slot per message. A slot is written only once, just as a real ring never repeats a position number.
     // The tests cannot reuse a slot, because loom does not order a plain store after an earlier atomic swap.
     slots: [AtomicUsize; 2],
@@ -28,7 +28,7 @@ struct Core {
 impl Core {
     fn new() -> Arc<Self> {
         Arc::new(Self {
-            bell: Bell::new(),
+            bell: SleepFlag::new(),
             slots: [AtomicUsize::new(0), AtomicUsize::new(0)],
             wakes: AtomicUsize::new(0),
         })

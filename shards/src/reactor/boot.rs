@@ -23,8 +23,10 @@ use super::lifecycle::{ExitReporter, file_cores};
 pub use super::lifecycle::{ShardExit, StartError};
 use super::mailbox::{Doorbell, Full, Receiver, Sender, mailbox};
 use super::outside::Gate;
-use super::places::{Places, Shares};
-use super::uring::{self, Backend, Device, KernelUse, LinkConfig, Mailboxes, Seat, Spin, Start};
+use super::places::{DescriptorPermits, DescriptorShares};
+use super::uring::{
+    self, DeviceHandle, IoBackend, KernelUse, LinkConfig, Mailboxes, ShardThreadArgs, SharedDevice, Spin,
+};
 use crate::front::Front;
 use crate::ids::ShardId;
 use crate::mail::{ShardMail, ToControl};
@@ -93,25 +95,28 @@ impl Executors {
     /// # Errors
     ///
     /// Fails if the host or the executors rule out what is wanted.
-    pub fn backend(&self, wanted: Option<Backend>) -> Result<(Backend, Option<StartError>), StartError> {
+    pub fn backend(&self, wanted: Option<IoBackend>) -> Result<(IoBackend, Option<StartError>), StartError> {
         let needs_uring = !matches!(self, Self::None);
-        if wanted == Some(Backend::Epoll) {
+        if wanted == Some(IoBackend::Epoll) {
             if needs_uring {
                 return Err(StartError::GlommioNeedsUring { why: "`cores.io` is `epoll`".into() });
             }
-            return Ok((Backend::Epoll, None));
+            return Ok((IoBackend::Epoll, None));
         }
         match uring::check_host() {
-            Ok(()) => Ok((Backend::Uring, None)),
+            Ok(()) => Ok((IoBackend::Uring, None)),
             Err(error @ StartError::Resources { .. }) => Err(error),
             Err(error) if needs_uring => Err(StartError::GlommioNeedsUring { why: error.to_string() }),
             Err(error) if wanted.is_some() => Err(error),
-            Err(error) => Ok((Backend::Epoll, Some(error))),
+            Err(error) => Ok((IoBackend::Epoll, Some(error))),
         }
     }
 
     /// Starts one shard. Returns its thread, or `None` if the embedding program owns the thread.
-    fn launch<M: Machine + 'static>(&self, start: Start<M>) -> Result<Option<JoinHandle<()>>, StartError> {
+    fn launch<M: Machine + 'static>(
+        &self,
+        start: ShardThreadArgs<M>,
+    ) -> Result<Option<JoinHandle<()>>, StartError> {
         let run = match self {
             Self::None => uring::run,
             #[cfg(not(feature = "glommio"))]
@@ -154,19 +159,19 @@ pub struct Shards<F: Front> {
     /// 2. read each shard's messages from `links`, and collect ended shards with [`Self::try_exit`]
     /// 3. call [`Self::may_sleep`] before it sleeps again
     pub doorbell: Arc<Doorbell>,
-    exits: Exits,
+    exits: ShardExits,
     threads: Vec<JoinHandle<()>>,
 }
 
 /// Receives each shard's exit status. The channel closes when all shards have ended, including shards that run on the
 /// embedding program's executors.
-struct Exits {
+struct ShardExits {
     channel: mpsc::Receiver<(ShardId, ShardExit)>,
     /// Handles to the shards that are ended at once, without flushing, when this value is dropped.
     tied: Vec<Gate>,
 }
 
-impl Drop for Exits {
+impl Drop for ShardExits {
     fn drop(&mut self) {
         self.tied.iter().for_each(Gate::cancel);
         while !self.tied.is_empty() && self.channel.recv_timeout(CANCEL_MAX).is_ok() {}
@@ -274,7 +279,7 @@ pub fn start_on<M: Machine + 'static>(
 /// Returns the first failure. No shard is left running.
 pub fn start_with<M: Machine + 'static>(
     executors: &Executors,
-    backend: Backend,
+    backend: IoBackend,
     setups: Vec<ShardSetup<M>>,
 ) -> Result<Shards<M::Front>, StartError> {
     assert!(!setups.is_empty(), "a process has a shard at least");
@@ -293,8 +298,8 @@ pub fn start_with<M: Machine + 'static>(
     let count = setups.len();
     let spare_core = std::thread::available_parallelism().is_ok_and(|cores| cores.get() > count);
     let limit = raise_open_files();
-    let shares = Shares::of(limit, count, setups.iter().map(|setup| setup.open_files_max).sum());
-    let places = Arc::new(Places::new(shares, limit));
+    let shares = DescriptorShares::of(limit, count, setups.iter().map(|setup| setup.open_files_max).sum());
+    let places = Arc::new(DescriptorPermits::new(shares, limit));
     let (sockets, addresses) = bind_all(&setups, shares.backlog)?;
     let resources = |error| StartError::Resources { error };
     let control = Arc::new(Doorbell::new().map_err(resources)?);
@@ -310,16 +315,17 @@ pub fn start_with<M: Machine + 'static>(
     for ((setup, listeners), mail) in setups.into_iter().zip(sockets).zip(mails) {
         let (go_sender, go) = mpsc::channel();
         let (ready, set_up) = mpsc::channel();
-        starting.push(Starting {
+        starting.push(StartingShard {
             shard: setup.shard,
             set_up,
             go: Some(go_sender),
             doorbell: Arc::clone(&mail.doorbell),
         });
-        let device =
-            devices.entry(device_of(&setup.journal_dir)).or_insert_with(|| Arc::new(Device::new(count)));
-        let start = Start {
-            seat: Seat { device: Arc::clone(device), doorbells: Arc::clone(&doorbells) },
+        let device = devices
+            .entry(device_of(&setup.journal_dir))
+            .or_insert_with(|| Arc::new(SharedDevice::new(count)));
+        let start = ShardThreadArgs {
+            seat: DeviceHandle { device: Arc::clone(device), doorbells: Arc::clone(&doorbells) },
             shard: setup.shard,
             core: setup.core,
             journal_dir: setup.journal_dir,
@@ -346,7 +352,7 @@ pub fn start_with<M: Machine + 'static>(
         };
         threads.extend(executors.launch(start)?);
     }
-    let rings = starting.iter().map(Starting::ring).collect::<Result<Vec<_>, _>>()?;
+    let rings = starting.iter().map(StartingShard::ring).collect::<Result<Vec<_>, _>>()?;
     for shard in starting {
         shard.go(rings.clone());
     }
@@ -355,7 +361,7 @@ pub fn start_with<M: Machine + 'static>(
         gates,
         addresses,
         doorbell: control,
-        exits: Exits { channel: exits, tied: Vec::new() },
+        exits: ShardExits { channel: exits, tied: Vec::new() },
         threads,
     })
 }
@@ -367,14 +373,14 @@ fn device_of(dir: &Path) -> Option<u64> {
 }
 
 /// A handle to a shard that was launched but is not serving yet. Dropping the handle ends the shard.
-struct Starting {
+struct StartingShard {
     shard: ShardId,
     set_up: mpsc::Receiver<Result<RawFd, StartError>>,
     go: Option<mpsc::Sender<Vec<RawFd>>>,
     doorbell: Arc<Doorbell>,
 }
 
-impl Starting {
+impl StartingShard {
     /// Waits until the shard is set up. Returns the descriptor of its io_uring.
     fn ring(&self) -> Result<RawFd, StartError> {
         self.set_up.recv().unwrap_or(Err(StartError::NotRun { shard: self.shard }))
@@ -387,7 +393,7 @@ impl Starting {
     }
 }
 
-impl Drop for Starting {
+impl Drop for StartingShard {
     fn drop(&mut self) {
         // A shard on an executor looks at the channel only when its doorbell rings.
         self.go = None;
@@ -407,10 +413,10 @@ fn raise_open_files() -> usize {
     limit.current.map_or(usize::MAX, |n| usize::try_from(n).unwrap_or(usize::MAX))
 }
 
-type Ends<F> = (Vec<Mailboxes<F>>, Vec<ControlLink<F>>);
+type MailboxEnds<F> = (Vec<Mailboxes<F>>, Vec<ControlLink<F>>);
 
 /// Creates one message queue for each ordered pair of cores.
-fn connect<F: Front>(doorbells: &[Arc<Doorbell>], control: &Arc<Doorbell>) -> Ends<F> {
+fn connect<F: Front>(doorbells: &[Arc<Doorbell>], control: &Arc<Doorbell>) -> MailboxEnds<F> {
     let count = doorbells.len();
     let mut to: Vec<Vec<Option<Sender<ShardMail>>>> = Vec::new();
     let mut from: Vec<Vec<Receiver<ShardMail>>> = (0..count).map(|_| Vec::new()).collect();
@@ -444,9 +450,9 @@ fn mail_slots(shards: usize) -> usize {
     (4096 / shards).clamp(64, 1024)
 }
 
-type Bound = (Vec<Vec<OwnedFd>>, Vec<Vec<SocketAddr>>);
+type BoundListeners = (Vec<Vec<OwnedFd>>, Vec<Vec<SocketAddr>>);
 
-fn bind_all<M>(setups: &[ShardSetup<M>], backlog: usize) -> Result<Bound, StartError> {
+fn bind_all<M>(setups: &[ShardSetup<M>], backlog: usize) -> Result<BoundListeners, StartError> {
     // Holds each shared address as it is configured and as it was first
     // bound, so that port 0 becomes the same port for all shards.
     let mut shared: Vec<(SocketAddr, SocketAddr)> = Vec::new();
@@ -459,12 +465,12 @@ fn bind_all<M>(setups: &[ShardSetup<M>], backlog: usize) -> Result<Bound, StartE
             // A shard that names port 0 several times gets several ports, and shares each with the other shards.
             let before = setup.listen[..index].iter().filter(|other| *other == listen).count();
             let (socket, bound) = match *listen {
-                Listen::Own(address) => bind(address, Share::Alone, backlog)?,
+                Listen::Own(address) => bind(address, PortSharing::Alone, backlog)?,
                 Listen::Shared(address) => {
                     match shared.iter().filter(|(asked, _)| *asked == address).nth(before) {
-                        Some(&(_, bound)) => bind(bound, Share::Next, backlog)?,
+                        Some(&(_, bound)) => bind(bound, PortSharing::Next, backlog)?,
                         None => {
-                            let (socket, bound) = bind(address, Share::First, backlog)?;
+                            let (socket, bound) = bind(address, PortSharing::First, backlog)?;
                             shared.push((address, bound));
                             (socket, bound)
                         }
@@ -481,19 +487,23 @@ fn bind_all<M>(setups: &[ShardSetup<M>], backlog: usize) -> Result<Bound, StartE
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Share {
+enum PortSharing {
     Alone,
     /// The first socket that this process binds to a shared address. Other shards bind the same address later.
     First,
     Next,
 }
 
-fn bind(address: SocketAddr, share: Share, backlog: usize) -> Result<(OwnedFd, SocketAddr), StartError> {
-    if share == Share::First && address.port() != 0 {
+fn bind(
+    address: SocketAddr,
+    share: PortSharing,
+    backlog: usize,
+) -> Result<(OwnedFd, SocketAddr), StartError> {
+    if share == PortSharing::First && address.port() != 0 {
         // A bind with SO_REUSEPORT would succeed even if another process listens on the
         // address with the same option. A bind without the option detects that process.
         let mut tries = 0;
-        while let Err(error) = bind(address, Share::Alone, backlog) {
+        while let Err(error) = bind(address, PortSharing::Alone, backlog) {
             tries += 1;
             if tries == PORT_TRIES || !matches!(error, StartError::AddressInUse { .. }) {
                 return Err(error);
@@ -509,7 +519,7 @@ fn bind(address: SocketAddr, share: Share, backlog: usize) -> Result<(OwnedFd, S
     let socket =
         rustix::net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None).map_err(failed)?;
     sockopt::set_socket_reuseaddr(&socket, true).map_err(failed)?;
-    if share != Share::Alone {
+    if share != PortSharing::Alone {
         sockopt::set_socket_reuseport(&socket, true).map_err(failed)?;
     }
     // Accepted sockets inherit this option.

@@ -12,7 +12,7 @@ use crossbeam_queue::ArrayQueue;
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::io::Errno;
 
-use super::bell::Bell;
+use super::bell::SleepFlag;
 
 /// The error returned by a push when the mailbox is full. It contains the rejected message.
 #[derive(Debug, thiserror::Error)]
@@ -23,7 +23,7 @@ pub struct Full<T>(pub T);
 /// senders can write to wake the core.
 #[derive(Debug)]
 pub struct Doorbell {
-    bell: Bell,
+    bell: SleepFlag,
     eventfd: OwnedFd,
 }
 
@@ -35,7 +35,7 @@ impl Doorbell {
     /// Fails if the process has no file descriptors left.
     pub fn new() -> io::Result<Self> {
         let eventfd = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
-        Ok(Self { bell: Bell::new(), eventfd })
+        Ok(Self { bell: SleepFlag::new(), eventfd })
     }
 
     /// Wakes the receiver if it sleeps. A sender calls this after its pushes.
@@ -72,13 +72,13 @@ impl Doorbell {
     }
 
     /// Marks the receiver as asleep if the callback `empty` reports that no message is waiting. Returns whether the
-    /// receiver may sleep. See [`Bell::may_sleep`].
+    /// receiver may sleep. See [`SleepFlag::may_sleep`].
     #[must_use = "parking without leave loses wake-ups"]
     pub fn may_sleep(&self, empty: impl FnOnce() -> bool) -> bool {
         self.bell.may_sleep(empty)
     }
 
-    /// Announces that the receiver is awake. See [`Bell::up`].
+    /// Announces that the receiver is awake. See [`SleepFlag::up`].
     pub fn up(&self) {
         self.bell.up();
     }

@@ -46,7 +46,7 @@ pub trait Answers: Send + Sync {
 /// The callback of `Gate::observe`. It runs on the shard's thread.
 pub(super) type OnObserved = Box<dyn FnOnce(Observation) + Send>;
 
-enum Message {
+enum GateMessage {
     Enter(ConnId, Arc<dyn Answers>),
     Op(ConnId, Token, PartitionId, Op),
     Leave(ConnId),
@@ -65,8 +65,8 @@ pub(super) enum FromOutside {
     Cancel,
 }
 
-struct Door {
-    messages: SegQueue<Message>,
+struct GateShared {
+    messages: SegQueue<GateMessage>,
     doorbell: Arc<Doorbell>,
     last: AtomicU64,
     has_ended: AtomicBool,
@@ -78,7 +78,7 @@ struct Door {
 
 /// A handle through which other threads of the process reach one shard. Clones refer to the same shard.
 #[derive(Clone)]
-pub struct Gate(Arc<Door>);
+pub struct Gate(Arc<GateShared>);
 
 impl fmt::Debug for Gate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -88,7 +88,7 @@ impl fmt::Debug for Gate {
 
 impl Gate {
     pub(super) fn new(doorbell: &Arc<Doorbell>) -> Self {
-        Self(Arc::new(Door {
+        Self(Arc::new(GateShared {
             messages: SegQueue::new(),
             doorbell: Arc::clone(doorbell),
             last: AtomicU64::new(0),
@@ -106,14 +106,14 @@ impl Gate {
         inside.push(Arc::downgrade(&answers));
         drop(inside);
         let visitor = Visitor { gate: self.clone(), conn, answers: Arc::clone(&answers) };
-        visitor.send(Message::Enter(conn, answers));
+        visitor.send(GateMessage::Enter(conn, answers));
         visitor
     }
 
     /// Tells the shard that the embedding program has work for it. The shard's protocol handler receives this wake-up
     /// as an empty frame; see [`Front::has_inside`](crate::front::Front::has_inside).
     pub fn knock(&self) {
-        self.0.messages.push(Message::Knock);
+        self.0.messages.push(GateMessage::Knock);
         self.0.doorbell.ring();
     }
 
@@ -121,7 +121,7 @@ impl Gate {
     /// the next few seconds. `reply` receives the report on the shard's thread, so it must not block. It is never
     /// called if the shard has ended.
     pub fn observe(&self, reply: impl FnOnce(Observation) + Send + 'static) {
-        self.0.messages.push(Message::Observe(Box::new(reply)));
+        self.0.messages.push(GateMessage::Observe(Box::new(reply)));
         self.0.doorbell.ring();
     }
 
@@ -133,7 +133,7 @@ impl Gate {
 
     /// Ends the shard at once, without flushing anything.
     pub(super) fn cancel(&self) {
-        self.0.messages.push(Message::Cancel);
+        self.0.messages.push(GateMessage::Cancel);
         self.0.doorbell.ring();
     }
 
@@ -163,10 +163,10 @@ impl fmt::Debug for Visitor {
 impl Visitor {
     /// Sends an operation to the shard. The answer comes with the same `token`.
     pub fn submit(&self, token: Token, partition: PartitionId, op: Op) {
-        self.send(Message::Op(self.conn, token, partition, op));
+        self.send(GateMessage::Op(self.conn, token, partition, op));
     }
 
-    fn send(&self, message: Message) {
+    fn send(&self, message: GateMessage) {
         let door = &self.gate.0;
         door.messages.push(message);
         door.doorbell.ring();
@@ -179,24 +179,24 @@ impl Visitor {
 
 impl Drop for Visitor {
     fn drop(&mut self) {
-        self.gate.0.messages.push(Message::Leave(self.conn));
+        self.gate.0.messages.push(GateMessage::Leave(self.conn));
         self.gate.0.doorbell.ring();
     }
 }
 
 /// The receiving end of a [`Gate`]. The shard uses it to take messages from other threads and to answer them.
-pub(super) struct Visitors {
+pub(super) struct GateReceiver {
     gate: Gate,
     inside: Map<ConnId, Arc<dyn Answers>>,
 }
 
-impl Drop for Visitors {
+impl Drop for GateReceiver {
     fn drop(&mut self) {
         SHARDS_HERE.set(SHARDS_HERE.get().saturating_sub(1));
     }
 }
 
-impl Visitors {
+impl GateReceiver {
     pub fn new(gate: Gate) -> Self {
         SHARDS_HERE.set(SHARDS_HERE.get() + 1);
         gate.0.thread.get_or_init(|| std::thread::current().id());
@@ -212,16 +212,16 @@ impl Visitors {
     fn next(&mut self) -> Option<FromOutside> {
         loop {
             match self.gate.0.messages.pop()? {
-                Message::Enter(conn, answers) => {
+                GateMessage::Enter(conn, answers) => {
                     self.inside.insert(conn, answers);
                 }
-                Message::Leave(conn) => {
+                GateMessage::Leave(conn) => {
                     self.inside.remove(&conn);
                 }
-                Message::Observe(reply) => return Some(FromOutside::Observe(reply)),
-                Message::Knock => return Some(FromOutside::Knock),
-                Message::Cancel => return Some(FromOutside::Cancel),
-                Message::Op(conn, token, partition, op) => {
+                GateMessage::Observe(reply) => return Some(FromOutside::Observe(reply)),
+                GateMessage::Knock => return Some(FromOutside::Knock),
+                GateMessage::Cancel => return Some(FromOutside::Cancel),
+                GateMessage::Op(conn, token, partition, op) => {
                     let reply_to = ReplyTo { shard: OUTSIDE, conn, token };
                     return Some(FromOutside::Mail(ShardMail::Op { reply_to, partition, op }));
                 }

@@ -18,7 +18,7 @@ const BACKLOG_MAX: usize = 4096;
 
 /// How the process's file descriptors are divided.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Shares {
+pub(super) struct DescriptorShares {
     /// The number of segments and indexes that each shard may keep open.
     pub files_of_shard: usize,
     pub clients: usize,
@@ -29,7 +29,7 @@ pub(super) struct Shares {
     pub backlog: usize,
 }
 
-impl Shares {
+impl DescriptorShares {
     /// Divides the process's open file limit between clients, log files and a reserve. `files` is the configured number
     /// of open segments and indexes, summed over all shards.
     pub fn of(limit: usize, shards: usize, files: usize) -> Self {
@@ -44,7 +44,7 @@ impl Shares {
 
 /// Counts the client connections of the process, and limits their number.
 #[derive(Debug)]
-pub(super) struct Places {
+pub(super) struct DescriptorPermits {
     max: usize,
     limit: usize,
     taken: AtomicUsize,
@@ -55,24 +55,24 @@ pub(super) struct Places {
 
 /// A permit for one client connection, or for one lent descriptor. Dropping it makes room for another.
 #[derive(Debug)]
-pub(super) struct Place(Arc<Places>);
+pub(super) struct DescriptorPermit(Arc<DescriptorPermits>);
 
-impl Places {
-    pub fn new(shares: Shares, limit: usize) -> Self {
+impl DescriptorPermits {
+    pub fn new(shares: DescriptorShares, limit: usize) -> Self {
         Self { max: shares.clients, limit, taken: AtomicUsize::new(0), is_told: AtomicBool::new(false) }
     }
 
     /// Returns a permit for a file beyond its shard's share, as long as half of the permits stay free for clients.
-    pub fn lend(self: &Arc<Self>) -> Option<Place> {
+    pub fn lend(self: &Arc<Self>) -> Option<DescriptorPermit> {
         let lent =
             self.taken.fetch_update(Relaxed, Relaxed, |taken| (taken < self.max / 2).then_some(taken + 1));
-        lent.ok().map(|_| Place(Arc::clone(self)))
+        lent.ok().map(|_| DescriptorPermit(Arc::clone(self)))
     }
 
     /// Returns a permit for a client connection, or `None` if the limit is reached. The first refusal is logged.
-    pub fn take(self: &Arc<Self>) -> Option<Place> {
+    pub fn take(self: &Arc<Self>) -> Option<DescriptorPermit> {
         if self.taken.fetch_add(1, Relaxed) < self.max {
-            return Some(Place(Arc::clone(self)));
+            return Some(DescriptorPermit(Arc::clone(self)));
         }
         self.taken.fetch_sub(1, Relaxed);
         if !self.is_told.swap(true, Relaxed) {
@@ -88,7 +88,7 @@ impl Places {
     }
 }
 
-impl Drop for Place {
+impl Drop for DescriptorPermit {
     fn drop(&mut self) {
         if self.0.taken.fetch_sub(1, Relaxed) <= self.0.max / 2 {
             self.0.is_told.store(false, Relaxed);
@@ -103,7 +103,8 @@ mod tests {
     #[test]
     fn storage_peers_and_health_keep_their_part_of_a_low_limit() {
         let shares = |limit, shards, files| {
-            let Shares { files_of_shard, clients, backlog } = Shares::of(limit, shards, files);
+            let DescriptorShares { files_of_shard, clients, backlog } =
+                DescriptorShares::of(limit, shards, files);
             (files_of_shard, clients, backlog)
         };
         assert_eq!(shares(1024, 1, 512), (256, 512, 128));
@@ -115,7 +116,10 @@ mod tests {
 
     #[test]
     fn files_borrow_only_what_leaves_half_of_the_places_to_clients() {
-        let places = Arc::new(Places::new(Shares { files_of_shard: 0, clients: 10, backlog: 1 }, 20));
+        let places = Arc::new(DescriptorPermits::new(
+            DescriptorShares { files_of_shard: 0, clients: 10, backlog: 1 },
+            20,
+        ));
         let _client = places.take();
         let lent = Vec::from_iter(std::iter::from_fn(|| places.lend()));
         let clients = Vec::from_iter(std::iter::from_fn(|| places.take()));
@@ -124,7 +128,10 @@ mod tests {
 
     #[test]
     fn a_place_is_taken_once_and_free_again_when_it_is_dropped() {
-        let places = Arc::new(Places::new(Shares { files_of_shard: 0, clients: 2, backlog: 1 }, 10));
+        let places = Arc::new(DescriptorPermits::new(
+            DescriptorShares { files_of_shard: 0, clients: 2, backlog: 1 },
+            10,
+        ));
         let (first, second) = (places.take(), places.take());
         assert!(first.is_some() && second.is_some() && places.take().is_none());
         drop(first);

@@ -8,10 +8,10 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::handoffs::relayed;
-use super::pull::Pull;
-use super::{CONTROL, ClientInput, Output, Shard, Stop, Timer};
-use crate::front::{Act, Certified, CloseReason, Cx, DuplexEvent, Front};
-use crate::host::{Completion, GuestId, HostInput};
+use super::pull::ShardAffinity;
+use super::{CONTROL, ClientInput, Output, Shard, ShardStopStage, ShardTimer};
+use crate::front::{Act, CloseReason, Cx, DuplexEvent, Front, VerifiedCertificate};
+use crate::host::{GuestCompletion, GuestId, HostInput};
 use crate::ids::{ConnId, Map, PartitionId, ShardId};
 use crate::mail::{Answer, Op, PartitionError, ReplyTo, ShardMail, ToControl, Token};
 use crate::time::Instant;
@@ -21,8 +21,8 @@ use crate::time::Instant;
 /// old version.
 const EARLY_MAX: Duration = Duration::from_secs(5);
 
-pub(super) struct Clients<F: Front> {
-    pub by_id: Map<ConnId, Client<F>>,
+pub(super) struct ClientConnections<F: Front> {
+    pub by_id: Map<ConnId, ClientConnection<F>>,
     /// Total number of response bytes not yet sent, over all clients.
     unsent_bytes: usize,
     closed: BTreeMap<CloseReason, u64>,
@@ -38,12 +38,12 @@ pub(super) struct Clients<F: Front> {
     pub movers: Vec<ConnId>,
 }
 
-pub(super) struct Client<F: Front> {
+pub(super) struct ClientConnection<F: Front> {
     pub peer: SocketAddr,
     /// The client's session, or `None` until the node is ready. Until then, arriving frames are kept in `waiting`.
     pub session: Option<F::Session>,
     /// The client's TLS certificate, kept until its session is opened.
-    certificate: Option<Certified>,
+    certificate: Option<VerifiedCertificate>,
     pub unsent_bytes: usize,
     /// Frames queued while the client's requests are paused. The driver stops receiving during a pause, so the queue
     /// holds only frames that were already read.
@@ -52,12 +52,12 @@ pub(super) struct Client<F: Front> {
     /// Whether the end of the client's input follows `waiting`.
     is_end_waiting: bool,
     pub closing: bool,
-    pub pull: Pull,
+    pub pull: ShardAffinity,
 }
 
-impl<F: Front> Client<F> {
+impl<F: Front> ClientConnection<F> {
     pub fn new(peer: SocketAddr, closing: bool) -> Self {
-        let (session, certificate, waiting, pull) = (None, None, VecDeque::new(), Pull::default());
+        let (session, certificate, waiting, pull) = (None, None, VecDeque::new(), ShardAffinity::default());
         Self {
             peer,
             session,
@@ -72,7 +72,7 @@ impl<F: Front> Client<F> {
     }
 }
 
-impl<F: Front> Default for Clients<F> {
+impl<F: Front> Default for ClientConnections<F> {
     fn default() -> Self {
         Self {
             by_id: Map::default(),
@@ -87,7 +87,7 @@ impl<F: Front> Default for Clients<F> {
     }
 }
 
-impl<F: Front> Clients<F> {
+impl<F: Front> ClientConnections<F> {
     pub fn len(&self) -> usize {
         self.by_id.len() - usize::from(self.by_id.contains_key(&ConnId::INSIDE))
     }
@@ -154,9 +154,10 @@ impl<F: Front> Shard<F> {
 
     fn on_opened(&mut self, conn: ConnId, peer: SocketAddr) {
         self.replicas.stats.connections_opened += u64::from(conn != ConnId::INSIDE);
-        let old = self.clients.by_id.insert(conn, Client::new(peer, self.stop != Stop::No));
+        let old =
+            self.clients.by_id.insert(conn, ClientConnection::new(peer, self.stop != ShardStopStage::No));
         assert!(old.is_none(), "a connection id is never used twice");
-        if self.stop != Stop::No {
+        if self.stop != ShardStopStage::No {
             self.outputs.push_back(Output::Close { conn, flush: false, reason: CloseReason::Stopping });
         } else if self.clients.is_ready {
             self.open_session(conn);
@@ -168,7 +169,7 @@ impl<F: Front> Shard<F> {
 
     fn arm_early(&mut self) {
         if let Some(&(until, _)) = self.clients.early.front() {
-            self.timers.set(Timer::Early, until);
+            self.timers.set(ShardTimer::Early, until);
         }
     }
 
@@ -197,7 +198,7 @@ impl<F: Front> Shard<F> {
         }
     }
 
-    pub(super) fn certify(&mut self, conn: ConnId, certificate: Certified) {
+    pub(super) fn certify(&mut self, conn: ConnId, certificate: VerifiedCertificate) {
         match self.clients.by_id.get_mut(&conn) {
             Some(client) if client.session.is_none() => client.certificate = Some(certificate),
             _ => self.with_session(conn, |front, cx, session| front.on_certified(cx, session, &certificate)),
@@ -252,7 +253,7 @@ impl<F: Front> Shard<F> {
     fn may_take(&self, conn: ConnId) -> bool {
         let Some(client) = self.clients.by_id.get(&conn) else { return false };
         let Some(session) = &client.session else { return false };
-        self.stop == Stop::No
+        self.stop == ShardStopStage::No
             && !client.closing
             && !client.pull.is_leaving()
             && client.unsent_bytes <= self.config.unsent_bytes_max
@@ -264,7 +265,7 @@ impl<F: Front> Shard<F> {
 
     fn on_closed(&mut self, conn: ConnId, reason: CloseReason) {
         let Some(client) = self.clients.by_id.get_mut(&conn) else { return };
-        if reason == CloseReason::Peer && self.stop == Stop::No {
+        if reason == CloseReason::Peer && self.stop == ShardStopStage::No {
             // The driver has forgotten the connection, so nothing more may be sent to it.
             client.closing = true;
             let frames = std::mem::take(&mut client.waiting).into();
@@ -282,7 +283,7 @@ impl<F: Front> Shard<F> {
 
     pub(super) fn on_reply(&mut self, conn: ConnId, token: Token, reply: F::Reply) {
         if let Some(guest) = GuestId::at(conn) {
-            return self.tell_host(HostInput::Completed(guest, token, Completion::Reply(reply)));
+            return self.tell_host(HostInput::Completed(guest, token, GuestCompletion::Reply(reply)));
         }
         self.with_session(conn, |front, cx, session| front.on_reply(cx, session, token, reply));
         self.go_on(conn);
@@ -303,7 +304,7 @@ impl<F: Front> Shard<F> {
                 continue;
             }
             if let Some(guest) = GuestId::at(conn) {
-                self.tell_host(HostInput::Completed(guest, token, Completion::Answer(answer)));
+                self.tell_host(HostInput::Completed(guest, token, GuestCompletion::Answer(answer)));
                 continue;
             }
             if let Some(conn) = relayed(conn) {
@@ -322,7 +323,7 @@ impl<F: Front> Shard<F> {
             return;
         }
         self.clients.is_ready = true;
-        self.timers.cancel(Timer::Early);
+        self.timers.cancel(ShardTimer::Early);
         for (_, conn) in std::mem::take(&mut self.clients.early) {
             self.open_session(conn);
             self.go_on(conn);
@@ -352,8 +353,8 @@ impl<F: Front> Shard<F> {
                     self.outputs.push_back(Output::Control(ToControl::Request { conn, token, request }));
                 }
                 Act::Send { parts } => self.send(conn, parts),
-                Act::SetTimer { token, at } => self.timers.set(Timer::Session(conn, token), at),
-                Act::CancelTimer { token } => self.timers.cancel(Timer::Session(conn, token)),
+                Act::SetTimer { token, at } => self.timers.set(ShardTimer::Session(conn, token), at),
+                Act::CancelTimer { token } => self.timers.cancel(ShardTimer::Session(conn, token)),
                 Act::Answer { to, answer } => self.replicas.answer(to, answer),
                 Act::Close { reason } => self.close(conn, reason),
                 Act::LimitFrames { bytes_max } => {

@@ -6,16 +6,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::replication::Role;
-use super::{Output, Shard, Stop, Timer};
+use super::replication::ReplicationRole;
+use super::{Output, Shard, ShardStopStage, ShardTimer};
 use crate::front::Front;
-use crate::handoff::{Handoff, Mail, Order, Position, Report};
+use crate::handoff::{Handoff, HandoffCommand, HandoffReport, Mail, Position};
 use crate::host::HostInput;
 use crate::ids::{ConnId, Map, PartitionId, ShardId};
 use crate::log::Slot;
-use crate::log::storage::Detached;
+use crate::log::storage::DetachedLog;
 use crate::mail::{Answer, Op, PartitionError, ReplyTo, ShardMail, ToControl, Token};
-use crate::marks::{self, Branch};
+use crate::marks::{self, RareBranch};
 use crate::partition::Partition;
 use crate::partition::waiters::Waiter;
 use crate::time::Instant;
@@ -28,31 +28,31 @@ const DRAIN_MAX: Duration = Duration::from_secs(1);
 const RELAYED: u8 = ConnId::NODES - 1;
 
 #[derive(Debug, Default)]
-pub(super) struct Handoffs {
-    leaving: Option<Leaving>,
+pub(super) struct ShardHandoffs {
+    leaving: Option<OutgoingHandoff>,
     /// The owners of the partitions that have changed shards. Sessions and other threads may still name an earlier one.
     routes: Map<PartitionId, ShardId>,
     /// The requests of this shard's sessions that wait for the barrier.
-    rerouting: Option<(PartitionId, Vec<Submitted>)>,
+    rerouting: Option<(PartitionId, Vec<SubmittedOp>)>,
     /// The handoff that is complete here once the host has passed on what it keeps of the partition.
     rerouted: Option<u64>,
 }
 
-type Submitted = (ConnId, Token, Op);
+type SubmittedOp = (ConnId, Token, Op);
 
 #[derive(Debug)]
-struct Leaving {
+struct OutgoingHandoff {
     handoff: Handoff,
     slot: Slot,
     since: Position,
-    stage: Stage,
+    stage: OutgoingHandoffStage,
     /// When the shard began to hold requests, and those requests.
     held: (Instant, Vec<(ReplyTo, Op)>),
-    role: Role,
+    role: ReplicationRole,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Stage {
+enum OutgoingHandoffStage {
     /// The replica serves, and its log is being written out.
     Warming,
     /// New requests are held, and those that have begun are ending.
@@ -65,11 +65,11 @@ enum Stage {
 
 /// A replica between two shards.
 #[derive(Debug)]
-struct Parcel {
+struct ReplicaInTransit {
     partition: Box<Partition>,
-    log: (Detached, Position),
+    log: (DetachedLog, Position),
     waiters: Vec<Waiter>,
-    role: Role,
+    role: ReplicationRole,
 }
 
 /// Returns the connection of another thread that `conn` stands for, if it is a relayed one.
@@ -78,7 +78,7 @@ pub(super) fn relayed(conn: ConnId) -> Option<ConnId> {
 }
 
 impl<F: Front> Shard<F> {
-    fn report(&mut self, report: Report) {
+    fn report(&mut self, report: HandoffReport) {
         self.outputs.push_back(Output::Control(ToControl::Handoff(report)));
     }
 
@@ -87,22 +87,22 @@ impl<F: Front> Shard<F> {
         self.outputs.push_back(Output::Mail { to, mail });
     }
 
-    pub(super) fn on_order(&mut self, handoff: Handoff, order: Order) {
+    pub(super) fn on_order(&mut self, handoff: Handoff, order: HandoffCommand) {
         let is_current = self.handoffs.leaving.as_ref().is_some_and(|leaving| leaving.handoff == handoff);
         let refusal = match order {
-            Order::Expect => match self.replicas.storage.expect(handoff.partition) {
-                Ok(since) => return self.report(Report::Expecting(handoff.number, since)),
+            HandoffCommand::Expect => match self.replicas.storage.expect(handoff.partition) {
+                Ok(since) => return self.report(HandoffReport::Expecting(handoff.number, since)),
                 Err(why) => why,
             },
-            Order::Prepare(since) => match self.begin_leaving(handoff, since) {
+            HandoffCommand::Prepare(since) => match self.begin_leaving(handoff, since) {
                 Ok(()) => return,
                 Err(why) => why,
             },
-            Order::Cancel if is_current => return self.stay(),
-            Order::Leave if is_current && self.stop == Stop::No => return self.leave(),
-            Order::Cancel | Order::Leave => return,
+            HandoffCommand::Cancel if is_current => return self.stay(),
+            HandoffCommand::Leave if is_current && self.stop == ShardStopStage::No => return self.leave(),
+            HandoffCommand::Cancel | HandoffCommand::Leave => return,
         };
-        self.report(Report::Refused(handoff.number, refusal));
+        self.report(HandoffReport::Refused(handoff.number, refusal));
     }
 
     fn obstacle(&self, slot: Slot) -> Option<&'static str> {
@@ -115,24 +115,26 @@ impl<F: Front> Shard<F> {
         let is_busy = self.replicas.storage.has_stale_syncs();
         self.obstacle(slot).or(is_busy.then_some("its core is busy")).map_or(Ok(()), Err)?;
         self.replicas.storage.begin_leaving(slot);
-        self.timers.set(Timer::Handoff, self.replicas.now + WARM_MAX);
-        let (stage, held, role) = (Stage::Warming, Default::default(), Role::default());
-        self.handoffs.leaving = Some(Leaving { handoff, slot, since, stage, held, role });
+        self.timers.set(ShardTimer::Handoff, self.replicas.now + WARM_MAX);
+        let (stage, held, role) =
+            (OutgoingHandoffStage::Warming, Default::default(), ReplicationRole::default());
+        self.handoffs.leaving = Some(OutgoingHandoff { handoff, slot, since, stage, held, role });
         Ok(())
     }
 
     /// Takes the steps that are possible once the storage has nothing more to do. Returns whether there was one.
     pub(super) fn step_handoffs(&mut self) -> bool {
         while let Some((partition, since)) = self.replicas.storage.poll_stored() {
-            self.report(Report::Stored(partition, since));
+            self.report(HandoffReport::Stored(partition, since));
         }
         if let Some(number) = self.handoffs.rerouted.take_if(|_| !self.hosting.is_handing_over()) {
-            self.report(Report::Rerouted(number));
+            self.report(HandoffReport::Rerouted(number));
         }
-        let Some(&Leaving { handoff, slot, since, stage, .. }) = self.handoffs.leaving.as_ref() else {
+        let Some(&OutgoingHandoff { handoff, slot, since, stage, .. }) = self.handoffs.leaving.as_ref()
+        else {
             return false;
         };
-        if stage == Stage::Sealed {
+        if stage == OutgoingHandoffStage::Sealed {
             return false;
         }
         if let Some(why) = self.obstacle(slot) {
@@ -142,21 +144,21 @@ impl<F: Front> Shard<F> {
         let (now, is_ready) = (self.replicas.now, self.replicas.storage.is_ready_to_leave());
         let leaving = self.handoffs.leaving.as_mut().expect("it was just seen");
         match stage {
-            Stage::Warming if is_ready => {
-                (leaving.stage, leaving.held.0) = (Stage::Draining, now);
+            OutgoingHandoffStage::Warming if is_ready => {
+                (leaving.stage, leaving.held.0) = (OutgoingHandoffStage::Draining, now);
                 leaving.role = self.replication.freeze(slot);
-                self.timers.set(Timer::Handoff, now + DRAIN_MAX);
+                self.timers.set(ShardTimer::Handoff, now + DRAIN_MAX);
             }
-            Stage::Draining if self.replicas.is_drained(slot) => {
-                marks::reach(Branch::HandoffFrozen);
-                leaving.stage = Stage::Frozen;
+            OutgoingHandoffStage::Draining if self.replicas.is_drained(slot) => {
+                marks::reach(RareBranch::HandoffFrozen);
+                leaving.stage = OutgoingHandoffStage::Frozen;
                 self.replicas.storage.freeze();
             }
-            Stage::Frozen if is_ready && !self.replicas.partitions[slot].awaits_journal() => {
-                leaving.stage = Stage::Sealed;
-                self.timers.cancel(Timer::Handoff);
+            OutgoingHandoffStage::Frozen if is_ready && !self.replicas.partitions[slot].awaits_journal() => {
+                leaving.stage = OutgoingHandoffStage::Sealed;
+                self.timers.cancel(ShardTimer::Handoff);
                 let state = self.replicas.storage.seal(slot, handoff.to, since, &self.replicas.partitions);
-                self.report(Report::Sealed(handoff.number, state));
+                self.report(HandoffReport::Sealed(handoff.number, state));
             }
             _ => return false,
         }
@@ -165,15 +167,17 @@ impl<F: Front> Shard<F> {
 
     pub(super) fn give_up_leaving(&mut self, why: &'static str) {
         if let Some(leaving) = &self.handoffs.leaving {
-            self.report(Report::Refused(leaving.handoff.number, why));
+            self.report(HandoffReport::Refused(leaving.handoff.number, why));
             self.stay();
         }
     }
 
     fn stay(&mut self) {
-        let Some(Leaving { handoff, slot, held, role, .. }) = self.handoffs.leaving.take() else { return };
-        marks::reach(Branch::HandoffGivenUp);
-        self.timers.cancel(Timer::Handoff);
+        let Some(OutgoingHandoff { handoff, slot, held, role, .. }) = self.handoffs.leaving.take() else {
+            return;
+        };
+        marks::reach(RareBranch::HandoffGivenUp);
+        self.timers.cancel(ShardTimer::Handoff);
         self.replicas.storage.stay();
         self.replication.thaw(slot, &role);
         held.1.into_iter().for_each(|(to, op)| self.run(to, handoff.partition, op));
@@ -181,7 +185,7 @@ impl<F: Front> Shard<F> {
 
     /// Prepares for the shard's stop. A sealed replica serves no more, because it may be another shard's by now.
     pub(super) fn stop_handoffs(&mut self) {
-        match self.handoffs.leaving.as_mut().filter(|leaving| leaving.stage == Stage::Sealed) {
+        match self.handoffs.leaving.as_mut().filter(|leaving| leaving.stage == OutgoingHandoffStage::Sealed) {
             Some(leaving) => {
                 let partition = leaving.handoff.partition;
                 std::mem::take(&mut leaving.held.1)
@@ -193,14 +197,15 @@ impl<F: Front> Shard<F> {
     }
 
     fn leave(&mut self) {
-        let Some(Leaving { handoff, slot, since, held, role, .. }) = self.handoffs.leaving.take() else {
+        let Some(OutgoingHandoff { handoff, slot, since, held, role, .. }) = self.handoffs.leaving.take()
+        else {
             return;
         };
         self.replication.detach(slot, handoff.to);
         let (partition, log, mut waiters) = self.replicas.detach(slot);
         waiters.iter_mut().for_each(|waiter| waiter.reply_to = self.pass_on(waiter.reply_to, true));
         self.handoffs.routes.insert(handoff.partition, handoff.to);
-        let parcel = Arc::new(Parcel { partition, log: (log, since), waiters, role });
+        let parcel = Arc::new(ReplicaInTransit { partition, log: (log, since), waiters, role });
         self.mail(handoff.to, ShardMail::Handoff(Mail::Replica(handoff, parcel)));
         held.1.into_iter().for_each(|(to, op)| self.run(to, handoff.partition, op));
         let nanos = u64::try_from((self.replicas.now - held.0).as_nanos()).unwrap_or(u64::MAX);
@@ -230,9 +235,11 @@ impl<F: Front> Shard<F> {
             return Some(op);
         }
         let is_answered = !matches!(op, Op::Unwatch);
-        let is_held = |of: &&mut Leaving| of.handoff.partition == partition && of.stage > Stage::Warming;
+        let is_held = |of: &&mut OutgoingHandoff| {
+            of.handoff.partition == partition && of.stage > OutgoingHandoffStage::Warming
+        };
         if let Some(leaving) = self.handoffs.leaving.as_mut().filter(is_held) {
-            if self.stop == Stop::No {
+            if self.stop == ShardStopStage::No {
                 leaving.held.1.push((to, op));
             } else if is_answered {
                 self.replicas.answer(to, Answer::refusal(&op, PartitionError::NotLeader));
@@ -255,7 +262,7 @@ impl<F: Front> Shard<F> {
         &mut self,
         named: ShardId,
         partition: PartitionId,
-        (conn, token, op): Submitted,
+        (conn, token, op): SubmittedOp,
     ) -> Option<(ShardId, Op)> {
         if self.handoffs.routes.is_empty() {
             return Some((named, op));
@@ -273,7 +280,7 @@ impl<F: Front> Shard<F> {
         // The old owner's requests take one way before and after.
         if self.remote_ops > 0 && handoff.from != self.config.shard {
             self.handoffs.rerouting = Some((handoff.partition, Vec::new()));
-            marks::reach(Branch::HandoffBarrier);
+            marks::reach(RareBranch::HandoffBarrier);
             self.mail(handoff.from, ShardMail::Handoff(Mail::Barrier(handoff, self.config.shard)));
         } else {
             self.handoffs.rerouted = Some(handoff.number);
@@ -309,19 +316,19 @@ impl<F: Front> Shard<F> {
         }
     }
 
-    fn arrive(&mut self, handoff: Handoff, parcel: Parcel) {
-        let Parcel { partition, log, waiters, role } = parcel;
+    fn arrive(&mut self, handoff: Handoff, parcel: ReplicaInTransit) {
+        let ReplicaInTransit { partition, log, waiters, role } = parcel;
         waiters.iter().for_each(|waiter| self.take_back(waiter.reply_to, true));
-        if self.stop != Stop::No {
-            marks::reach(Branch::HandoffMeetsStop);
+        if self.stop != ShardStopStage::No {
+            marks::reach(RareBranch::HandoffMeetsStop);
             // The next start finds the log in the note of the handoff.
             self.handoffs.routes.remove(&handoff.partition);
             let refusal = Answer::Appended(Err(PartitionError::NotLeader));
             return waiters.iter().for_each(|waiter| self.replicas.answer(waiter.reply_to, refusal.clone()));
         }
-        marks::reach(Branch::HandoffArrived);
+        marks::reach(RareBranch::HandoffArrived);
         let slot = self.replicas.attach(partition, log, waiters);
         self.replication.attach(&mut self.replicas, slot, role);
-        self.report(Report::Arrived(handoff.number));
+        self.report(HandoffReport::Arrived(handoff.number));
     }
 }

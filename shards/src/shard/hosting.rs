@@ -2,24 +2,24 @@
 
 use std::collections::VecDeque;
 
-use super::{Output, Shard, Stop, Timer};
+use super::{Output, Shard, ShardStopStage, ShardTimer};
 use crate::front::Front;
 use crate::handoff::Mail;
-use crate::host::{Host, HostInput, HostOutput, ShardState};
+use crate::host::{Host, HostContext, HostInput, HostOutput};
 use crate::mail::{Answer, PartitionError, ShardMail, ToControl};
 use crate::time::Instant;
 
 /// A host that has the metadata and the control core of the protocol `F`.
 pub type BoxedHost<F> = Box<dyn Host<<F as Front>::View, <F as Front>::Request, <F as Front>::Reply>>;
 
-pub(super) struct Hosting<F: Front> {
+pub(super) struct HostRunner<F: Front> {
     host: Option<BoxedHost<F>>,
     /// An output can be a call to the same host. One queue keeps the order of both inputs' outputs.
     outputs: VecDeque<HostOutput<F::Request>>,
     pub lease_until: Option<Instant>,
 }
 
-impl<F: Front> Hosting<F> {
+impl<F: Front> HostRunner<F> {
     pub fn new(host: Option<BoxedHost<F>>) -> Self {
         Self { host, outputs: VecDeque::new(), lease_until: None }
     }
@@ -38,9 +38,9 @@ impl<F: Front> Shard<F> {
             return;
         };
         let now = self.replicas.now;
-        let is_serving = self.clients.is_ready && self.stop == Stop::No;
+        let is_serving = self.clients.is_ready && self.stop == ShardStopStage::No;
         let may_lead = self.hosting.lease_until.is_none_or(|until| until > now);
-        host.handle(&ShardState { now, view, is_serving, may_lead }, input, &mut self.hosting.outputs);
+        host.handle(&HostContext { now, view, is_serving, may_lead }, input, &mut self.hosting.outputs);
         while let Some(output) = self.hosting.outputs.pop_front() {
             self.on_host_output(output);
         }
@@ -58,11 +58,11 @@ impl<F: Front> Shard<F> {
                     request,
                 }));
             }
-            HostOutput::SetTimer(guest, token, at) => self.timers.set(Timer::Guest(guest, token), at),
+            HostOutput::SetTimer(guest, token, at) => self.timers.set(ShardTimer::Guest(guest, token), at),
             HostOutput::SetTimerAtLatest(guest, token, at) => {
-                self.timers.set_at_latest(Timer::Guest(guest, token), at)
+                self.timers.set_at_latest(ShardTimer::Guest(guest, token), at)
             }
-            HostOutput::CancelTimer(guest, token) => self.timers.cancel(Timer::Guest(guest, token)),
+            HostOutput::CancelTimer(guest, token) => self.timers.cancel(ShardTimer::Guest(guest, token)),
             HostOutput::Answer(to, answer) => self.replicas.answer(to, answer),
             HostOutput::HandOver(to, state) => self.mail(to, ShardMail::Handoff(Mail::Guests(state))),
         }

@@ -167,7 +167,7 @@ pub enum Output<F: Front> {
 
 /// An output of the replication code. Unlike `Output`, this type is not generic over the client protocol.
 #[derive(Debug)]
-pub(super) enum Out {
+pub(super) enum ReplicationOutput {
     AlterIsr(Vec<IsrChange>),
     HandOver(Vec<Handover>),
     Dial { node: NodeId, shard: ShardId },
@@ -176,15 +176,15 @@ pub(super) enum Out {
     Close { conn: ConnId, reason: CloseReason },
 }
 
-impl<F: Front> From<Out> for Output<F> {
-    fn from(out: Out) -> Self {
+impl<F: Front> From<ReplicationOutput> for Output<F> {
+    fn from(out: ReplicationOutput) -> Self {
         match out {
-            Out::AlterIsr(changes) => Self::Control(ToControl::AlterIsr { changes }),
-            Out::HandOver(handovers) => Self::Control(ToControl::HandOver(handovers)),
-            Out::Dial { node, shard } => Self::Control(ToControl::Dial { node, shard }),
-            Out::Send { conn, parts } => Self::Send { conn, parts },
-            Out::Receive { conn, on } => Self::Receive { conn, on },
-            Out::Close { conn, reason } => Self::Close { conn, flush: false, reason },
+            ReplicationOutput::AlterIsr(changes) => Self::Control(ToControl::AlterIsr { changes }),
+            ReplicationOutput::HandOver(handovers) => Self::Control(ToControl::HandOver(handovers)),
+            ReplicationOutput::Dial { node, shard } => Self::Control(ToControl::Dial { node, shard }),
+            ReplicationOutput::Send { conn, parts } => Self::Send { conn, parts },
+            ReplicationOutput::Receive { conn, on } => Self::Receive { conn, on },
+            ReplicationOutput::Close { conn, reason } => Self::Close { conn, flush: false, reason },
         }
     }
 }

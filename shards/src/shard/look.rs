@@ -8,7 +8,7 @@ use crate::time::Instant;
 
 /// The state of one replica. `log_start <= high_watermark <= log_end` and `flushed_end <= log_end` always hold.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct ReplicaLook {
+pub struct ReplicaOffsets {
     /// The leader epoch in which the replica leads, or `None` if it does not lead.
     pub leads: Option<LeaderEpoch>,
     /// The log start offset, below which records are deleted.
@@ -24,11 +24,11 @@ pub struct ReplicaLook {
 impl<F: Front> Shard<F> {
     /// Returns the state of this shard's replica of `partition`. The result is `None`
     /// if the shard has no such replica, or has not received its assignments yet.
-    pub fn look(&self, partition: PartitionId) -> Option<ReplicaLook> {
+    pub fn look(&self, partition: PartitionId) -> Option<ReplicaOffsets> {
         self.view.as_ref()?;
         let partition = &self.replicas.partitions[self.replicas.slot(partition)?];
         let ends = partition.ends();
-        Some(ReplicaLook {
+        Some(ReplicaOffsets {
             leads: partition.leads(),
             log_start: partition.log_start(),
             high_watermark: partition.high_watermark(),

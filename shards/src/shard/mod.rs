@@ -29,30 +29,34 @@ pub use config::{ReplicationConfig, ShardMemory};
 pub use hosting::BoxedHost;
 #[doc(hidden)]
 pub use io::{ClientInput, FatalReason, Input, Output, PeerInput};
-pub use look::ReplicaLook;
+pub use look::ReplicaOffsets;
 #[doc(hidden)]
 pub use replicas::Fairness;
 
-use crate::front::{Certified, ClientCertificate, Duplex, DuplexEvent, Front};
-use crate::handoff::{Homes, Report, Traveller};
-use crate::host::{Completion, GuestId, HostInput};
+use crate::front::{ClientCertificate, Duplex, DuplexEvent, Front, VerifiedCertificate};
+use crate::handoff::{HandoffReport, MovingClient, ShardPlacements};
+use crate::host::{GuestCompletion, GuestId, HostInput};
 use crate::ids::{ConnId, NodeId, Offset, PartitionId, Revision, ShardId, TopicId};
 use crate::log::Note;
 use crate::log::journal::{Cut, OnDamage, RecoveryReport};
 use crate::log::storage::budgets::Budgets;
 use crate::log::storage::{StorageConfig, StorageEvent, StorageReport};
-use crate::mail::tier::Order;
+use crate::mail::tier::TierCommand;
 use crate::mail::{Answer, FromControl, Op, ReplyTo, ShardMail, ToControl, Token};
 use crate::observation::Observation;
 use crate::stats::ShardStats;
-use crate::tier::{Histories, Tiered};
+use crate::tier::{Histories, TieredRange};
 use crate::time::{Instant, TimerTable};
 
-use clients::Clients;
-use handoffs::Handoffs;
-use hosting::Hosting;
-use replicas::{ProducerBudget, Replicas, Topics};
-use replication::Replication;
+use clients::ClientConnections;
+use handoffs::ShardHandoffs;
+use hosting::HostRunner;
+use replicas::{ProducerBudget, Replicas, TopicLookup};
+use replication::ShardReplication;
+
+// The name that released versions have for this type.
+#[doc(hidden)]
+pub use self::ReplicaOffsets as ReplicaLook;
 
 /// The longest time between two calls of [`Machine::set_wall_clock`] while a state machine runs.
 pub const WALL_CLOCK_EVERY: Duration = Duration::from_secs(1);
@@ -97,7 +101,7 @@ pub trait Machine {
 
     /// Like [`Self::on_certificate`]. See [`Front::on_certified`].
     #[doc(hidden)]
-    fn on_certified(&mut self, conn: ConnId, certified: Certified) {
+    fn on_certified(&mut self, conn: ConnId, certified: VerifiedCertificate) {
         self.on_certificate(conn, certified.certificate);
     }
 
@@ -150,13 +154,13 @@ pub trait Machine {
 
     /// Forgets such a client and returns it with its destination, or returns `None` if it stays after all.
     #[doc(hidden)]
-    fn release(&mut self, _: ConnId) -> Option<(ShardId, Traveller)> {
+    fn release(&mut self, _: ConnId) -> Option<(ShardId, MovingClient)> {
         None
     }
 
     /// Takes a client that another shard has released. If this core `is_crowded`, the client goes back.
     #[doc(hidden)]
-    fn receive(&mut self, now: Instant, conn: ConnId, traveller: Traveller, is_crowded: bool) {
+    fn receive(&mut self, now: Instant, conn: ConnId, traveller: MovingClient, is_crowded: bool) {
         let _ = (now, conn, traveller, is_crowded);
     }
 
@@ -198,7 +202,7 @@ impl ShardConfig {
 const CONTROL: ConnId = ConnId(u64::MAX);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-enum Timer {
+enum ShardTimer {
     Session(ConnId, Token),
     Guest(GuestId, Token),
     /// The deadline for a client that connected before the node was ready. If the node is still not ready, the shard
@@ -217,21 +221,21 @@ pub struct Shard<F: Front> {
     front: F,
     view: Option<F::View>,
     revision: Option<Revision>,
-    clients: Clients<F>,
+    clients: ClientConnections<F>,
     replicas: Replicas,
-    replication: Replication,
-    handoffs: Handoffs,
-    hosting: Hosting<F>,
+    replication: ShardReplication,
+    handoffs: ShardHandoffs,
+    hosting: HostRunner<F>,
     histories: Histories<F::View>,
-    timers: TimerTable<Timer>,
+    timers: TimerTable<ShardTimer>,
     /// The number of operations in flight to other shards.
     remote_ops: usize,
     outputs: VecDeque<Output<F>>,
-    stop: Stop,
+    stop: ShardStopStage,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Stop {
+enum ShardStopStage {
     No,
     /// All appended records are being flushed, and no new requests are accepted.
     Flushing,
@@ -240,11 +244,11 @@ enum Stop {
     Done,
 }
 
-/// Wraps a cluster metadata snapshot to implement the `Topics` lookups, so that callers need not know the snapshot's
+/// Wraps a cluster metadata snapshot to implement the `TopicLookup` lookups, so that callers need not know the snapshot's
 /// type.
-struct Seen<F: Front>(F::View, fn(&F::View, PartitionId) -> Option<Tiered>);
+struct ViewTopics<F: Front>(F::View, fn(&F::View, PartitionId) -> Option<TieredRange>);
 
-impl<F: Front> Topics for Seen<F> {
+impl<F: Front> TopicLookup for ViewTopics<F> {
     fn name(&self, topic: TopicId) -> Option<&str> {
         F::topic_name(&self.0, topic)
     }
@@ -253,7 +257,7 @@ impl<F: Front> Topics for Seen<F> {
         F::local_shard(&self.0, partition)
     }
 
-    fn tiered(&self, partition: PartitionId) -> Option<Tiered> {
+    fn tiered(&self, partition: PartitionId) -> Option<TieredRange> {
         self.1(&self.0, partition)
     }
 }
@@ -265,16 +269,16 @@ impl<F: Front> Shard<F> {
             front,
             view: None,
             revision: None,
-            clients: Clients::default(),
+            clients: ClientConnections::default(),
             replicas: Replicas::new(&config),
-            replication: Replication::new(config.replication),
-            handoffs: Handoffs::default(),
-            hosting: Hosting::new(None),
+            replication: ShardReplication::new(config.replication),
+            handoffs: ShardHandoffs::default(),
+            hosting: HostRunner::new(None),
             histories: Histories { of: |_, _| None, changed: |_, _| Vec::new() },
             timers: TimerTable::default(),
             remote_ops: 0,
             outputs: VecDeque::new(),
-            stop: Stop::No,
+            stop: ShardStopStage::No,
             memory: ShardMemory::default(),
             config,
         }
@@ -322,7 +326,7 @@ impl<F: Front> Shard<F> {
     /// Tells recovery which partitions have changed shards.
     #[doc(hidden)]
     #[must_use]
-    pub fn with_homes(mut self, homes: Arc<Homes>) -> Self {
+    pub fn with_homes(mut self, homes: Arc<ShardPlacements>) -> Self {
         self.replicas.storage.set_homes(homes);
         self
     }
@@ -348,7 +352,7 @@ impl<F: Front> Shard<F> {
     #[doc(hidden)]
     #[must_use]
     pub fn with_host(self, host: Option<BoxedHost<F>>) -> Self {
-        Self { hosting: Hosting::new(host), ..self }
+        Self { hosting: HostRunner::new(host), ..self }
     }
 
     /// Makes the shard serve and retain the partitions of tiered topics by their histories.
@@ -361,7 +365,7 @@ impl<F: Front> Shard<F> {
     fn set_view(&mut self, view: F::View) {
         self.front.on_view(self.replicas.now, &view);
         self.replication.set_throttles(self.front.throttles(&view));
-        self.replicas.topics = Some(Box::new(Seen::<F>(view.clone(), self.histories.of)));
+        self.replicas.topics = Some(Box::new(ViewTopics::<F>(view.clone(), self.histories.of)));
         for partition in self.view.iter().flat_map(|old| (self.histories.changed)(old, &view)) {
             self.replicas.slot(partition).into_iter().for_each(|slot| self.replicas.learn_history(slot));
         }
@@ -428,10 +432,10 @@ impl<F: Front> Shard<F> {
         match mail {
             // These concern the shard, wherever a partition is by now.
             ShardMail::Op { reply_to, op: Op::Tier(order), .. }
-                if !matches!(*order, Order::Border { .. }) =>
+                if !matches!(*order, TierCommand::Border { .. }) =>
             {
                 match *order {
-                    Order::Finish(to, answer) => self.replicas.answer(to, answer),
+                    TierCommand::Finish(to, answer) => self.replicas.answer(to, answer),
                     _ => self.replicas.survey(reply_to),
                 }
             }
@@ -480,13 +484,13 @@ impl<F: Front> Shard<F> {
     fn on_timeout(&mut self, now: Instant) {
         while let Some(timer) = self.timers.pop_due(now) {
             match timer {
-                Timer::Session(conn, token) => self.on_session_timeout(conn, token),
-                Timer::Guest(guest, token) => {
-                    self.tell_host(HostInput::Completed(guest, token, Completion::Timeout))
+                ShardTimer::Session(conn, token) => self.on_session_timeout(conn, token),
+                ShardTimer::Guest(guest, token) => {
+                    self.tell_host(HostInput::Completed(guest, token, GuestCompletion::Timeout))
                 }
-                Timer::Early => self.expire_early(),
-                Timer::Handoff => self.give_up_leaving("its log could not be written out in time"),
-                Timer::Stop => {
+                ShardTimer::Early => self.expire_early(),
+                ShardTimer::Handoff => self.give_up_leaving("its log could not be written out in time"),
+                ShardTimer::Stop => {
                     self.stop_host();
                     self.close_all(false);
                     self.replication.close_all();
@@ -496,7 +500,7 @@ impl<F: Front> Shard<F> {
         self.replication.on_timeout(&mut self.replicas);
         self.replicas.on_timeout();
         let load = self.replicas.usage.report(now);
-        self.outputs.extend(load.map(|load| Output::Control(ToControl::Handoff(Report::Load(load)))));
+        self.outputs.extend(load.map(|load| Output::Control(ToControl::Handoff(HandoffReport::Load(load)))));
     }
 
     /// Handles the log's pending events, and runs the queued appends for which the log now has room. Returns whether it
@@ -567,12 +571,12 @@ impl<F: Front> Shard<F> {
     /// Begins the shutdown. The shard stops accepting requests and flushes all appended records. It then answers the
     /// pending requests and closes its connections.
     fn begin_stop(&mut self, deadline: Duration) {
-        if self.stop != Stop::No {
+        if self.stop != ShardStopStage::No {
             return;
         }
-        self.stop = Stop::Flushing;
+        self.stop = ShardStopStage::Flushing;
         self.replicas.is_stopping = true;
-        self.timers.set(Timer::Stop, self.replicas.now + deadline);
+        self.timers.set(ShardTimer::Stop, self.replicas.now + deadline);
         self.pause_all_clients();
         self.stop_handoffs();
         self.replication.stop_following();
@@ -584,15 +588,15 @@ impl<F: Front> Shard<F> {
         self.replicas.refuse_all_waiters();
         self.deliver();
         self.stop_host();
-        self.stop = Stop::Closing;
+        self.stop = ShardStopStage::Closing;
         self.close_all(true);
         self.replication.close_all();
         self.finish_stop();
     }
 
     fn finish_stop(&mut self) {
-        if self.stop == Stop::Closing && self.clients.is_empty() && self.replication.is_empty() {
-            self.stop = Stop::Done;
+        if self.stop == ShardStopStage::Closing && self.clients.is_empty() && self.replication.is_empty() {
+            self.stop = ShardStopStage::Done;
             self.outputs.push_back(Output::Control(ToControl::Stopped));
         }
     }
@@ -627,7 +631,7 @@ impl<F: Front> Machine for Shard<F> {
         self.certify(conn, certificate.into());
     }
 
-    fn on_certified(&mut self, conn: ConnId, certified: Certified) {
+    fn on_certified(&mut self, conn: ConnId, certified: VerifiedCertificate) {
         self.certify(conn, certified);
     }
 
@@ -719,11 +723,11 @@ impl<F: Front> Machine for Shard<F> {
         self.clients.movers.pop()
     }
 
-    fn release(&mut self, conn: ConnId) -> Option<(ShardId, Traveller)> {
+    fn release(&mut self, conn: ConnId) -> Option<(ShardId, MovingClient)> {
         self.pack(conn)
     }
 
-    fn receive(&mut self, now: Instant, conn: ConnId, traveller: Traveller, is_crowded: bool) {
+    fn receive(&mut self, now: Instant, conn: ConnId, traveller: MovingClient, is_crowded: bool) {
         (self.replicas.now, self.replication.now) = (now, now);
         self.unpack(conn, traveller, is_crowded);
     }

@@ -3,11 +3,11 @@
 //! The shard takes no more of the client's requests, and waits until all are answered. The driver then moves the socket
 //! together with the session. The client notices nothing but that pause.
 
-use super::clients::Client;
-use super::pull::Stage;
-use super::{Output, Shard, Stop};
+use super::clients::ClientConnection;
+use super::pull::ClientMoveStage;
+use super::{Output, Shard, ShardStopStage};
 use crate::front::{CloseReason, Cx, Front};
-use crate::handoff::Traveller;
+use crate::handoff::MovingClient;
 use crate::ids::{ConnId, ShardId};
 
 impl<F: Front> Shard<F> {
@@ -22,7 +22,7 @@ impl<F: Front> Shard<F> {
             && shard != self.config.shard
             && client.session.as_ref().is_some_and(|session| self.front.may_move(conn, session))
         {
-            client.pull.stage = Stage::Draining(false);
+            client.pull.stage = ClientMoveStage::Draining(false);
         }
     }
 
@@ -30,49 +30,51 @@ impl<F: Front> Shard<F> {
     pub(super) fn offer(&mut self, conn: ConnId) {
         let Some(client) = self.clients.by_id.get_mut(&conn) else { return };
         let is_idle = client.session.as_ref().is_some_and(|session| self.front.in_flight(session) == 0);
-        if let (Stage::Draining(is_return), 0, true) = (client.pull.stage, client.unsent_bytes, is_idle) {
-            client.pull.stage = Stage::Offered(is_return);
+        if let (ClientMoveStage::Draining(is_return), 0, true) =
+            (client.pull.stage, client.unsent_bytes, is_idle)
+        {
+            client.pull.stage = ClientMoveStage::Offered(is_return);
             self.clients.movers.push(conn);
         }
     }
 
-    pub(super) fn pack(&mut self, conn: ConnId) -> Option<(ShardId, Traveller)> {
+    pub(super) fn pack(&mut self, conn: ConnId) -> Option<(ShardId, MovingClient)> {
         let (client, view) = (self.clients.by_id.get_mut(&conn)?, self.view.as_ref()?);
-        let Stage::Offered(is_return) = std::mem::take(&mut client.pull.stage) else { return None };
+        let ClientMoveStage::Offered(is_return) = std::mem::take(&mut client.pull.stage) else { return None };
         let is_fit =
             |session: &F::Session| self.front.may_move(conn, session) && self.front.in_flight(session) == 0;
-        let is_open = self.stop == Stop::No && !client.closing && client.unsent_bytes == 0;
+        let is_open = self.stop == ShardStopStage::No && !client.closing && client.unsent_bytes == 0;
         let Some(session) = client.session.take_if(|session| is_open && is_fit(session)) else {
             client.pull.lead = 0;
             self.go_on(conn);
             return None;
         };
-        let Client { peer, waiting: frames, pull, .. } = self.clients.by_id.remove(&conn)?;
+        let ClientConnection { peer, waiting: frames, pull, .. } = self.clients.by_id.remove(&conn)?;
         let (shard, mut acts) = (self.config.shard, Vec::new());
         let mut cx = Cx { now: self.replicas.now, shard, conn, view, acts: &mut acts };
         let session = self.front.pack(&mut cx, session);
         self.run_acts(conn, acts);
         let from = (!is_return).then_some(shard);
-        Some((pull.favourite, Traveller { peer, session, frames, moves: pull.moves + 1, from }))
+        Some((pull.favourite, MovingClient { peer, session, frames, moves: pull.moves + 1, from }))
     }
 
-    pub(super) fn unpack(&mut self, conn: ConnId, traveller: Traveller, is_crowded: bool) {
-        let Traveller { peer, session, frames, moves, from } = traveller;
-        let Some(view) = self.view.as_ref().filter(|_| self.stop == Stop::No) else {
-            self.clients.by_id.insert(conn, Client::new(peer, true));
+    pub(super) fn unpack(&mut self, conn: ConnId, traveller: MovingClient, is_crowded: bool) {
+        let MovingClient { peer, session, frames, moves, from } = traveller;
+        let Some(view) = self.view.as_ref().filter(|_| self.stop == ShardStopStage::No) else {
+            self.clients.by_id.insert(conn, ClientConnection::new(peer, true));
             return self.outputs.push_back(Output::Close {
                 conn,
                 flush: false,
                 reason: CloseReason::Stopping,
             });
         };
-        let (mut client, mut acts) = (Client::new(peer, false), Vec::new());
+        let (mut client, mut acts) = (ClientConnection::new(peer, false), Vec::new());
         let mut cx = Cx { now: self.replicas.now, shard: self.config.shard, conn, view, acts: &mut acts };
         (client.session, client.waiting) = (Some(self.front.unpack(&mut cx, session)), frames);
         client.pull.moves = moves;
         match from {
             Some(from) if is_crowded => {
-                (client.pull.favourite, client.pull.stage) = (from, Stage::Draining(true))
+                (client.pull.favourite, client.pull.stage) = (from, ClientMoveStage::Draining(true))
             }
             Some(_) => self.replicas.stats.connections_moved += 1,
             None => {}

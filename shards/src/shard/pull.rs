@@ -10,15 +10,15 @@ const LOSS: u32 = 3;
 
 /// Where a client's operations go.
 #[derive(Debug, Default)]
-pub(super) struct Pull {
+pub(super) struct ShardAffinity {
     pub favourite: ShardId,
     pub lead: u32,
     pub moves: u32,
-    pub stage: Stage,
+    pub stage: ClientMoveStage,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) enum Stage {
+pub(super) enum ClientMoveStage {
     #[default]
     Staying,
     /// The client's requests are ending. The field says that it goes back to where it came from.
@@ -26,10 +26,10 @@ pub(super) enum Stage {
     Offered(bool),
 }
 
-impl Pull {
+impl ShardAffinity {
     #[inline]
     pub fn is_leaving(&self) -> bool {
-        self.stage != Stage::Staying
+        self.stage != ClientMoveStage::Staying
     }
 
     /// Counts an operation, and returns whether its shard has won the client.
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     fn wins(pattern: &[u16]) -> bool {
-        let mut pull = Pull::default();
+        let mut pull = ShardAffinity::default();
         pattern.iter().cycle().take(10_000).any(|&shard| pull.count(ShardId(shard)))
     }
 

@@ -12,13 +12,13 @@ use crate::ids::{LeaderEpoch, Offset, PartitionId, PartitionIndex, ShardId, Topi
 /// The messages that one side of a stream sends: [`FromFollower`] or [`FromLeader`].
 pub trait Message: Sized {
     /// Decodes a message's fields. `kind` is the message type byte that precedes them.
-    fn read(kind: u8, fields: &mut Fields<'_>) -> Result<Self, StreamError>;
+    fn read(kind: u8, fields: &mut FrameCursor<'_>) -> Result<Self, StreamError>;
 }
 
 /// Iterates over the messages of one frame. Iteration stops after the first decoding error.
 #[derive(Debug)]
 pub struct Messages<'a, M> {
-    fields: Fields<'a>,
+    fields: FrameCursor<'a>,
     failed: bool,
     kind: PhantomData<M>,
 }
@@ -31,7 +31,11 @@ impl<'a, M> Messages<'a, M> {
 
     /// Resumes decoding `frame` at the [`Self::position`] of an earlier iterator.
     pub fn from(frame: &'a Bytes, position: usize) -> Self {
-        Self { fields: Fields { frame, at: position.min(frame.len()) }, failed: false, kind: PhantomData }
+        Self {
+            fields: FrameCursor { frame, at: position.min(frame.len()) },
+            failed: false,
+            kind: PhantomData,
+        }
     }
 
     /// Returns the byte position of the next message in the frame.
@@ -55,12 +59,12 @@ impl<M: Message> Iterator for Messages<'_, M> {
 
 /// A read cursor over the frame that is being decoded.
 #[derive(Debug)]
-pub struct Fields<'a> {
+pub struct FrameCursor<'a> {
     frame: &'a Bytes,
     at: usize,
 }
 
-impl Fields<'_> {
+impl FrameCursor<'_> {
     pub(super) fn take<const N: usize>(&mut self) -> Result<[u8; N], StreamError> {
         let bytes = self.frame[self.at..].first_chunk().ok_or(StreamError::CutShort)?;
         self.at += N;
@@ -134,7 +138,7 @@ impl Fields<'_> {
 }
 
 impl Message for FromFollower {
-    fn read(kind: u8, fields: &mut Fields<'_>) -> Result<Self, StreamError> {
+    fn read(kind: u8, fields: &mut FrameCursor<'_>) -> Result<Self, StreamError> {
         Ok(match kind {
             0 => Self::Hello(fields.hello()?),
             1 => Self::Subscribe(Subscribe {
@@ -164,7 +168,7 @@ impl Message for FromFollower {
 }
 
 impl Message for FromLeader {
-    fn read(kind: u8, fields: &mut Fields<'_>) -> Result<Self, StreamError> {
+    fn read(kind: u8, fields: &mut FrameCursor<'_>) -> Result<Self, StreamError> {
         Ok(match kind {
             0 => Self::Hello(fields.hello()?),
             16 => Self::Accepted {

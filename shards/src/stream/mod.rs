@@ -43,7 +43,9 @@ use crate::mail::ReadEnds;
 
 pub use decode::{Message, Messages};
 pub use encode::Encoder;
-pub(crate) use repair::{Epochs, Repair, Standing, Supply, Terms, Want, WithRepair};
+pub(crate) use repair::{
+    EpochsResponse, LeaderOffsets, RangeRequest, RangeResponse, RepairMessage, ReplicaLogInfo, WithRepair,
+};
 
 /// Largest frame that a shard accepts from a peer, in bytes. Frames are normally far smaller, but one large batch makes
 /// a large frame.

@@ -1,7 +1,7 @@
 //! The messages with which replicas compare and repair their logs.
 //!
 //! A follower sends them only to a node whose registration says that it knows them. A leader sends them only for a
-//! subscription that came with a [`Standing`]. Those from 36 on need feature level 7. Each begins with the subscription's
+//! subscription that came with a [`ReplicaLogInfo`]. Those from 36 on need feature level 7. Each begins with the subscription's
 //! handle, which `Stalled` does not use. An epoch of -1 is none.
 //!
 //! ```text
@@ -22,14 +22,14 @@
 
 use bytes::{BufMut, Bytes};
 
-use super::decode::Fields;
+use super::decode::FrameCursor;
 use super::{Encoder, Handle, Message, StreamError};
 use crate::ids::{LeaderEpoch, Offset};
 use crate::mail::EpochEnd;
 
 /// A follower's description of its log. It precedes the subscription, and is sent again when it changes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Standing {
+pub(crate) struct ReplicaLogInfo {
     /// The newest leader epoch whose start the log has reached.
     pub joined: Option<LeaderEpoch>,
     /// The leader epoch of the last record.
@@ -54,7 +54,7 @@ pub(crate) struct Standing {
     pub is_stale: bool,
 }
 
-impl Standing {
+impl ReplicaLogInfo {
     /// Whether the replica knows of nothing that it lacks.
     pub fn is_whole(&self) -> bool {
         !(self.has_holes || self.is_blind || self.is_suspect || self.is_stale)
@@ -63,7 +63,7 @@ impl Standing {
 
 /// What a leader tells a follower before it accepts the subscription, and again when it changes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Terms {
+pub(crate) struct LeaderOffsets {
     pub epoch_start: Offset,
     /// All replicas have compacted this far, so tombstones and markers below it may go.
     pub removable: Offset,
@@ -73,7 +73,7 @@ pub(crate) struct Terms {
 
 /// A request for the batches of `from..to`, in either direction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Want {
+pub(crate) struct RangeRequest {
     pub from: Offset,
     pub to: Offset,
     /// The sender may not know which transactions below this offset were aborted.
@@ -82,9 +82,9 @@ pub(crate) struct Want {
     pub anchor: Option<LeaderEpoch>,
 }
 
-/// The answer to a [`Want`].
+/// The answer to a [`RangeRequest`].
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Supply {
+pub(crate) struct RangeResponse {
     pub from: Offset,
     pub log_start: Offset,
     /// Without batches, the next offset that the sender may have. That is `from` if it cannot tell yet.
@@ -93,9 +93,9 @@ pub(crate) struct Supply {
     pub batches: Bytes,
 }
 
-/// The answer to [`Repair::WantEpochs`].
+/// The answer to [`RepairMessage::WantEpochs`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Epochs {
+pub(crate) struct EpochsResponse {
     pub joined: Option<LeaderEpoch>,
     pub high_watermark: Offset,
     /// The offset up to which the last epoch is known to last.
@@ -104,8 +104,8 @@ pub(crate) struct Epochs {
     pub starts: Vec<(LeaderEpoch, Offset)>,
 }
 
-impl Epochs {
-    fn read(f: &mut Fields<'_>) -> Result<Self, StreamError> {
+impl EpochsResponse {
+    fn read(f: &mut FrameCursor<'_>) -> Result<Self, StreamError> {
         let mut all =
             Self { joined: epoch(f)?, high_watermark: f.offset()?, end: f.offset()?, starts: Vec::new() };
         for _ in 0..f.u32()? {
@@ -121,12 +121,12 @@ impl Epochs {
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Repair {
-    Standing(Standing),
-    Terms(Terms),
-    Want(Want),
-    Supply(Supply),
-    /// An elected replica asks for what follows its last record. The answer is a [`Supply`], or `Diverges`.
+pub(crate) enum RepairMessage {
+    Standing(ReplicaLogInfo),
+    Terms(LeaderOffsets),
+    Want(RangeRequest),
+    Supply(RangeResponse),
+    /// An elected replica asks for what follows its last record. The answer is a [`RangeResponse`], or `Diverges`.
     Tail {
         from: Offset,
         last_epoch: Option<LeaderEpoch>,
@@ -141,36 +141,36 @@ pub(crate) enum Repair {
     StartAnew,
     /// A replica whose leader epochs were read from its segments asks for those of the other.
     WantEpochs,
-    Epochs(Epochs),
+    Epochs(EpochsResponse),
 }
 
 /// A message `M` of replication, or one of repair.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum WithRepair<M> {
     Plain(M),
-    Repair(Handle, Repair),
+    Repair(Handle, RepairMessage),
 }
 
 impl Encoder {
-    pub(crate) fn repair(&mut self, handle: Handle, message: Repair) {
+    pub(crate) fn repair(&mut self, handle: Handle, message: RepairMessage) {
         let wire = |epoch: Option<LeaderEpoch>| epoch.map_or(-1, LeaderEpoch::wire);
         let kind = match message {
-            Repair::Standing(_) => 32,
-            Repair::Terms(_) => 33,
-            Repair::Want(_) => 34,
-            Repair::Supply(_) => 35,
-            Repair::Tail { .. } => 36,
-            Repair::Diverges(_) => 37,
-            Repair::Stalled => 38,
-            Repair::Succeed => 39,
-            Repair::StartAnew => 40,
-            Repair::WantEpochs => 48,
-            Repair::Epochs(_) => 49,
+            RepairMessage::Standing(_) => 32,
+            RepairMessage::Terms(_) => 33,
+            RepairMessage::Want(_) => 34,
+            RepairMessage::Supply(_) => 35,
+            RepairMessage::Tail { .. } => 36,
+            RepairMessage::Diverges(_) => 37,
+            RepairMessage::Stalled => 38,
+            RepairMessage::Succeed => 39,
+            RepairMessage::StartAnew => 40,
+            RepairMessage::WantEpochs => 48,
+            RepairMessage::Epochs(_) => 49,
         };
         self.put(kind, |out| {
             out.put_u32(handle.0);
             match &message {
-                Repair::Standing(s) => {
+                RepairMessage::Standing(s) => {
                     out.put_i32(wire(s.joined));
                     out.put_i32(wire(s.last_epoch));
                     [s.log_start, s.log_end, s.high_watermark, s.cleaned]
@@ -190,23 +190,23 @@ impl Encoder {
                         out.put_u64(end.0);
                     }
                 }
-                Repair::Terms(t) => {
+                RepairMessage::Terms(t) => {
                     [t.epoch_start, t.removable, t.removed].iter().for_each(|o| out.put_u64(o.0))
                 }
-                Repair::Want(w) => {
+                RepairMessage::Want(w) => {
                     [w.from, w.to, w.cleaned].iter().for_each(|o| out.put_u64(o.0));
                     out.put_i32(wire(w.anchor));
                 }
-                Repair::Supply(s) => {
+                RepairMessage::Supply(s) => {
                     [s.from, s.log_start, s.resumes].iter().for_each(|o| out.put_u64(o.0));
                     out.put_u32(u32::try_from(s.batches.len()).expect("a read is smaller than a frame"));
                 }
-                Repair::Tail { from, last_epoch } => {
+                RepairMessage::Tail { from, last_epoch } => {
                     out.put_u64(from.0);
                     out.put_i32(wire(*last_epoch));
                 }
-                Repair::WantEpochs => {}
-                Repair::Epochs(e) => {
+                RepairMessage::WantEpochs => {}
+                RepairMessage::Epochs(e) => {
                     out.put_i32(wire(e.joined));
                     [e.high_watermark, e.end].iter().for_each(|o| out.put_u64(o.0));
                     out.put_u32(u32::try_from(e.starts.len()).expect("only the newest are told"));
@@ -215,14 +215,14 @@ impl Encoder {
                         out.put_u64(start.0);
                     }
                 }
-                Repair::Diverges(EpochEnd { epoch, end }) => {
+                RepairMessage::Diverges(EpochEnd { epoch, end }) => {
                     out.put_i32(epoch.wire());
                     out.put_u64(end.0);
                 }
-                Repair::Stalled | Repair::Succeed | Repair::StartAnew => {}
+                RepairMessage::Stalled | RepairMessage::Succeed | RepairMessage::StartAnew => {}
             }
         });
-        if let Repair::Supply(Supply { batches, .. }) = message
+        if let RepairMessage::Supply(RangeResponse { batches, .. }) = message
             && !batches.is_empty()
         {
             self.put_part(batches);
@@ -230,12 +230,12 @@ impl Encoder {
     }
 }
 
-fn epoch(fields: &mut Fields<'_>) -> Result<Option<LeaderEpoch>, StreamError> {
+fn epoch(fields: &mut FrameCursor<'_>) -> Result<Option<LeaderEpoch>, StreamError> {
     fields.take().map(i32::from_be_bytes).map(LeaderEpoch::from_wire)
 }
 
 impl<M: Message> Message for WithRepair<M> {
-    fn read(kind: u8, f: &mut Fields<'_>) -> Result<Self, StreamError> {
+    fn read(kind: u8, f: &mut FrameCursor<'_>) -> Result<Self, StreamError> {
         if !(32..=40).contains(&kind) && !(48..=49).contains(&kind) {
             return M::read(kind, f).map(Self::Plain);
         }
@@ -252,7 +252,7 @@ impl<M: Message> Message for WithRepair<M> {
                 if log_start > log_end || high_watermark > log_end {
                     return Err(StreamError::Impossible("a log start or high watermark above the log end"));
                 }
-                Repair::Standing(Standing {
+                RepairMessage::Standing(ReplicaLogInfo {
                     joined,
                     last_epoch,
                     log_start,
@@ -268,12 +268,12 @@ impl<M: Message> Message for WithRepair<M> {
                     is_stale,
                 })
             }
-            33 => Repair::Terms(Terms {
+            33 => RepairMessage::Terms(LeaderOffsets {
                 epoch_start: f.offset()?,
                 removable: f.offset()?,
                 removed: f.offset()?,
             }),
-            34 => Repair::Want(Want {
+            34 => RepairMessage::Want(RangeRequest {
                 from: f.offset()?,
                 to: f.offset()?,
                 cleaned: f.offset()?,
@@ -281,18 +281,18 @@ impl<M: Message> Message for WithRepair<M> {
             }),
             35 => {
                 let (from, log_start, resumes) = (f.offset()?, f.offset()?, f.offset()?);
-                Repair::Supply(Supply { from, log_start, resumes, batches: f.bytes()? })
+                RepairMessage::Supply(RangeResponse { from, log_start, resumes, batches: f.bytes()? })
             }
-            36 => Repair::Tail { from: f.offset()?, last_epoch: epoch(f)? },
+            36 => RepairMessage::Tail { from: f.offset()?, last_epoch: epoch(f)? },
             37 => {
                 let epoch = epoch(f)?.ok_or(StreamError::Impossible("a negative leader epoch"))?;
-                Repair::Diverges(EpochEnd { epoch, end: f.offset()? })
+                RepairMessage::Diverges(EpochEnd { epoch, end: f.offset()? })
             }
-            48 => Repair::WantEpochs,
-            49 => Repair::Epochs(Epochs::read(f)?),
-            38 => Repair::Stalled,
-            39 => Repair::Succeed,
-            _ => Repair::StartAnew,
+            48 => RepairMessage::WantEpochs,
+            49 => RepairMessage::Epochs(EpochsResponse::read(f)?),
+            38 => RepairMessage::Stalled,
+            39 => RepairMessage::Succeed,
+            _ => RepairMessage::StartAnew,
         };
         Ok(Self::Repair(handle, message))
     }
@@ -304,38 +304,45 @@ mod tests {
     use crate::frame::PREFIX;
     use crate::stream::{FromLeader, Messages};
 
-    fn all() -> Vec<Repair> {
+    fn all() -> Vec<RepairMessage> {
         let (a, b, c) = (Offset(1), Offset(2), Offset(3));
-        let standing =
-            Standing { joined: Some(LeaderEpoch(7)), log_end: c, is_blind: true, ..Standing::default() };
+        let standing = ReplicaLogInfo {
+            joined: Some(LeaderEpoch(7)),
+            log_end: c,
+            is_blind: true,
+            ..ReplicaLogInfo::default()
+        };
         vec![
-            Repair::Standing(standing),
-            Repair::Terms(Terms { epoch_start: c, removable: a, removed: b }),
-            Repair::Supply(Supply {
+            RepairMessage::Standing(standing),
+            RepairMessage::Terms(LeaderOffsets { epoch_start: c, removable: a, removed: b }),
+            RepairMessage::Supply(RangeResponse {
                 from: b,
                 log_start: a,
                 resumes: c,
                 batches: Bytes::from_static(b"batches"),
             }),
-            Repair::Want(Want { from: a, to: c, cleaned: b, anchor: None }),
+            RepairMessage::Want(RangeRequest { from: a, to: c, cleaned: b, anchor: None }),
         ]
     }
 
-    fn of_level_7() -> Vec<Repair> {
+    fn of_level_7() -> Vec<RepairMessage> {
         let (epoch, end) = (LeaderEpoch(7), Offset(3));
-        let tail = Repair::Tail { from: end, last_epoch: Some(epoch) };
+        let tail = RepairMessage::Tail { from: end, last_epoch: Some(epoch) };
         vec![
             tail,
-            Repair::Diverges(EpochEnd { epoch, end }),
-            Repair::Stalled,
-            Repair::Succeed,
-            Repair::StartAnew,
+            RepairMessage::Diverges(EpochEnd { epoch, end }),
+            RepairMessage::Stalled,
+            RepairMessage::Succeed,
+            RepairMessage::StartAnew,
         ]
     }
 
-    fn of_epochs(starts: [(u32, u64); 2]) -> Vec<Repair> {
+    fn of_epochs(starts: [(u32, u64); 2]) -> Vec<RepairMessage> {
         let starts = starts.map(|(epoch, start)| (LeaderEpoch(epoch), Offset(start))).into();
-        vec![Repair::Epochs(Epochs { end: Offset(9), starts, ..Epochs::default() }), Repair::WantEpochs]
+        vec![
+            RepairMessage::Epochs(EpochsResponse { end: Offset(9), starts, ..EpochsResponse::default() }),
+            RepairMessage::WantEpochs,
+        ]
     }
 
     #[test]
@@ -352,14 +359,17 @@ mod tests {
         }
     }
 
-    fn frame(messages: Vec<Repair>) -> Bytes {
+    fn frame(messages: Vec<RepairMessage>) -> Bytes {
         let mut encoder = Encoder::default();
         messages.into_iter().for_each(|message| encoder.repair(Handle(9), message));
         Bytes::from(encoder.take().unwrap().concat()).slice(PREFIX..)
     }
 
-    fn of_level_10() -> Vec<Repair> {
-        vec![Repair::Standing(Standing { relinquished_end: Some(Offset(7)), ..Standing::default() })]
+    fn of_level_10() -> Vec<RepairMessage> {
+        vec![RepairMessage::Standing(ReplicaLogInfo {
+            relinquished_end: Some(Offset(7)),
+            ..ReplicaLogInfo::default()
+        })]
     }
 
     #[test]

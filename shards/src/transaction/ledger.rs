@@ -39,14 +39,14 @@ impl Entry {
 
 /// The start of a transaction: its producer epoch and its first offset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Begun {
+pub(crate) struct TxnStart {
     pub epoch: ProducerEpoch,
     pub first: Offset,
 }
 
 /// What the ledger remembers of a producer's last commit or abort marker, in order to fence older epochs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Fence {
+pub(crate) struct ProducerFence {
     pub epoch: ProducerEpoch,
     pub coordinator_epoch: LeaderEpoch,
     pub timestamp_ms: i64,
@@ -56,21 +56,21 @@ pub(crate) struct Fence {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Ledger {
     /// The open transactions, which have no commit or abort marker yet.
-    open: BTreeMap<ProducerId, Begun>,
+    open: BTreeMap<ProducerId, TxnStart>,
     /// The first offset of each transaction in `open`.
     firsts: BTreeSet<Offset>,
     /// Recently ended transactions, kept so that a log truncation can reopen them. Each is identified by its producer
     /// and the offset of its commit or abort marker. Sorted by that offset.
-    pub(crate) ended: VecDeque<((ProducerId, Offset), Begun)>,
+    pub(crate) ended: VecDeque<((ProducerId, Offset), TxnStart)>,
     /// The aborted transactions, by producer and marker offset.
-    pub(crate) aborted: BTreeMap<(ProducerId, Offset), Begun>,
+    pub(crate) aborted: BTreeMap<(ProducerId, Offset), TxnStart>,
     /// The offset below which aborted transactions are no longer tracked. The transactions that ended below it have no
     /// records left in the log.
     pub(crate) forgotten: Offset,
     /// Each producer's epoch and coordinator epoch, from its last commit or abort marker. Used for fencing.
     ///
     /// Truncation does not roll the epochs back, because the coordinator persisted them before it sent the marker.
-    pub(crate) fences: BTreeMap<ProducerId, Fence>,
+    pub(crate) fences: BTreeMap<ProducerId, ProducerFence>,
 }
 
 impl Ledger {
@@ -81,7 +81,7 @@ impl Ledger {
     pub fn record(&mut self, entry: Entry, settled: Offset) {
         let Entry { producer: Producer { id, epoch }, base, timestamp_ms, marker } = entry;
         let Some(TxnMarker { outcome, coordinator_epoch }) = marker else {
-            return self.begin(id, Begun { epoch, first: base });
+            return self.begin(id, TxnStart { epoch, first: base });
         };
         while self.ended.front().is_some_and(|((_, marker), _)| *marker < settled) {
             self.ended.pop_front();
@@ -97,18 +97,18 @@ impl Ledger {
             let mut times: Vec<i64> = self.fences.values().map(|fence| fence.timestamp_ms).collect();
             self.expire(*times.select_nth_unstable(FENCES_MAX / 2).1);
         }
-        self.fences.insert(id, Fence { epoch, coordinator_epoch, timestamp_ms });
+        self.fences.insert(id, ProducerFence { epoch, coordinator_epoch, timestamp_ms });
     }
 
     /// Opens a transaction, unless the producer has an open one.
-    pub(crate) fn begin(&mut self, id: ProducerId, begun: Begun) {
+    pub(crate) fn begin(&mut self, id: ProducerId, begun: TxnStart) {
         self.open.entry(id).or_insert_with(|| {
             self.firsts.insert(begun.first);
             begun
         });
     }
 
-    pub(crate) fn open(&self) -> &BTreeMap<ProducerId, Begun> {
+    pub(crate) fn open(&self) -> &BTreeMap<ProducerId, TxnStart> {
         &self.open
     }
 

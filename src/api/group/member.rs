@@ -10,10 +10,10 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::membership::{Membership, Step};
-use crate::api::site::Site;
+use super::membership::{AssignmentReconciler, AssignmentStep};
+use crate::api::site::HandleEnv;
 use crate::client::ANSWER_GRACE;
-use crate::client::line::{Line, Unanswered};
+use crate::client::line::{PipelinedConnection, RequestFailure};
 use crate::handle::{Error, ErrorKind, Result};
 use crate::kafka::api::Call;
 use crate::kafka::errors::ErrorCode;
@@ -38,7 +38,7 @@ const REBALANCE_MAX: Duration = Duration::from_secs(300);
 const LEAVES: i32 = -1;
 
 /// A command from the group handle to the member task.
-pub(super) enum Order {
+pub(super) enum GroupMemberCommand {
     /// The program has released the revoked partitions.
     GaveUp,
     Commit {
@@ -50,7 +50,7 @@ pub(super) enum Order {
 }
 
 /// A notification from the member task to the group handle.
-pub(super) enum News {
+pub(super) enum GroupMemberEvent {
     /// Newly assigned partitions, as `(partition, last committed offset)` pairs.
     Take(Vec<(u32, Option<u64>)>),
     GiveUp(Vec<u32>),
@@ -59,14 +59,14 @@ pub(super) enum News {
     Failed(Error),
 }
 
-pub(super) struct Member {
-    pub site: Arc<Site>,
+pub(super) struct GroupMemberTask {
+    pub site: Arc<HandleEnv>,
     pub group: String,
     pub topic: String,
     pub id: String,
-    pub news: mpsc::UnboundedSender<News>,
-    membership: Membership,
-    coordinator: Option<Line>,
+    pub news: mpsc::UnboundedSender<GroupMemberEvent>,
+    membership: AssignmentReconciler,
+    coordinator: Option<PipelinedConnection>,
     pub epoch: Arc<AtomicI32>,
     /// Timeout of requests to the coordinator: twice the heartbeat interval, within fixed bounds. A short timeout lets
     /// the member find the new coordinator after a failover, before its session expires.
@@ -78,7 +78,7 @@ pub(super) struct Member {
 }
 
 /// Why a request to the coordinator failed.
-enum Refused {
+enum CoordinatorFailure {
     /// The coordinator has moved or is unavailable.
     Elsewhere,
     /// The request can be retried soon. Either:
@@ -91,40 +91,39 @@ enum Refused {
     Final(Error),
 }
 
-impl From<Unanswered> for Refused {
-    fn from(why: Unanswered) -> Self {
+impl From<RequestFailure> for CoordinatorFailure {
+    fn from(why: RequestFailure) -> Self {
         tracing::debug!("{}", why.failure.message);
         Self::Elsewhere
     }
 }
 
-fn check(code: i16, message: Option<&str>) -> Result<(), Refused> {
+fn check(code: i16, message: Option<&str>) -> Result<(), CoordinatorFailure> {
     use ErrorCode as E;
     match E::ALL.iter().find(|known| known.wire() == code) {
         Some(E::None) => Ok(()),
         Some(E::NotCoordinator | E::CoordinatorNotAvailable | E::CoordinatorLoadInProgress) => {
-            Err(Refused::Elsewhere)
+            Err(CoordinatorFailure::Elsewhere)
         }
-        Some(E::StaleMemberEpoch) => Err(Refused::Behind),
-        Some(E::UnknownMemberId | E::FencedMemberEpoch) => Err(Refused::Gone),
-        Some(E::GroupAuthorizationFailed | E::TopicAuthorizationFailed) => Err(Refused::Final(Error::new(
-            ErrorKind::Denied,
-            "no ACL allows this user to read the group and its topic",
-        ))),
+        Some(E::StaleMemberEpoch) => Err(CoordinatorFailure::Behind),
+        Some(E::UnknownMemberId | E::FencedMemberEpoch) => Err(CoordinatorFailure::Gone),
+        Some(E::GroupAuthorizationFailed | E::TopicAuthorizationFailed) => Err(CoordinatorFailure::Final(
+            Error::new(ErrorKind::Denied, "no ACL allows this user to read the group and its topic"),
+        )),
         _ => {
             let why = message.map_or_else(|| format!("error {code} of the coordinator"), str::to_owned);
-            Err(Refused::Final(Error::new(ErrorKind::Invalid, why)))
+            Err(CoordinatorFailure::Final(Error::new(ErrorKind::Invalid, why)))
         }
     }
 }
 
-impl Member {
+impl GroupMemberTask {
     pub fn new(
-        site: &Arc<Site>,
+        site: &Arc<HandleEnv>,
         group: &str,
         topic: &str,
         id: String,
-        news: mpsc::UnboundedSender<News>,
+        news: mpsc::UnboundedSender<GroupMemberEvent>,
     ) -> Self {
         Self {
             site: Arc::clone(site),
@@ -132,7 +131,7 @@ impl Member {
             topic: topic.to_owned(),
             id,
             news,
-            membership: Membership::default(),
+            membership: AssignmentReconciler::default(),
             coordinator: None,
             epoch: Arc::default(),
             timeout: TIMEOUT,
@@ -143,7 +142,7 @@ impl Member {
     }
 
     /// Keeps the member in its group until the program leaves the group, drops the group handle, or stops the engine.
-    pub async fn run(mut self, mut orders: mpsc::UnboundedReceiver<Order>) {
+    pub async fn run(mut self, mut orders: mpsc::UnboundedReceiver<GroupMemberCommand>) {
         let left = loop {
             if self.site.has_stopped() {
                 return;
@@ -179,10 +178,10 @@ impl Member {
 
     /// Handles a command. For `Leave`, this method only returns the command's reply channel. The caller then leaves the
     /// group and sends the reply.
-    fn on_order(&mut self, order: Order) -> Option<oneshot::Sender<Result<()>>> {
+    fn on_order(&mut self, order: GroupMemberCommand) -> Option<oneshot::Sender<Result<()>>> {
         match order {
-            Order::GaveUp => self.membership.gave_up(),
-            Order::Commit { partition, done, .. }
+            GroupMemberCommand::GaveUp => self.membership.gave_up(),
+            GroupMemberCommand::Commit { partition, done, .. }
                 if !self.membership.owned().any(|owned| owned == partition) =>
             {
                 let why = format!(
@@ -192,11 +191,11 @@ impl Member {
                 // Nobody may be waiting.
                 let _ = done.send(Err(Error::new(ErrorKind::NotAvailable, why)));
             }
-            Order::Commit { partition, offset, done } => {
+            GroupMemberCommand::Commit { partition, offset, done } => {
                 self.commits.insert(partition, offset);
                 self.waiting.push(done);
             }
-            Order::Leave(left) => return Some(left),
+            GroupMemberCommand::Leave(left) => return Some(left),
         }
         None
     }
@@ -204,10 +203,10 @@ impl Member {
     async fn speak(&mut self) {
         match self.heartbeat().await {
             Ok(()) => self.reconcile().await,
-            Err(Refused::Elsewhere | Refused::Behind) => self.look_again(),
-            Err(Refused::Gone) => self.lose_all(),
-            Err(Refused::Final(error)) => {
-                self.tell(News::Failed(error));
+            Err(CoordinatorFailure::Elsewhere | CoordinatorFailure::Behind) => self.look_again(),
+            Err(CoordinatorFailure::Gone) => self.lose_all(),
+            Err(CoordinatorFailure::Final(error)) => {
+                self.tell(GroupMemberEvent::Failed(error));
                 self.due = Instant::now() + TIMEOUT;
             }
         }
@@ -217,7 +216,7 @@ impl Member {
     fn lose_all(&mut self) {
         let lost = self.membership.lose_all();
         if !lost.is_empty() {
-            self.tell(News::Lost(lost));
+            self.tell(GroupMemberEvent::Lost(lost));
         }
         self.due = Instant::now();
     }
@@ -227,7 +226,7 @@ impl Member {
         self.due = Instant::now() + RETRY;
     }
 
-    fn tell(&self, news: News) {
+    fn tell(&self, news: GroupMemberEvent) {
         // Without its handle the member leaves at its next turn.
         let _ = self.news.send(news);
     }
@@ -235,19 +234,21 @@ impl Member {
     /// Notifies the program of assigned or revoked partitions.
     async fn reconcile(&mut self) {
         match self.membership.next() {
-            Some(Step::GiveUp(partitions)) => self.tell(News::GiveUp(partitions)),
-            Some(Step::Take(partitions)) => loop {
+            Some(AssignmentStep::GiveUp(partitions)) => self.tell(GroupMemberEvent::GiveUp(partitions)),
+            Some(AssignmentStep::Take(partitions)) => loop {
                 match self.committed(&partitions).await {
-                    Ok(offsets) => return self.tell(News::Take(offsets)),
+                    Ok(offsets) => return self.tell(GroupMemberEvent::Take(offsets)),
                     Err(_) if self.site.has_stopped() => return,
-                    Err(Refused::Gone) => return self.lose_all(),
+                    Err(CoordinatorFailure::Gone) => return self.lose_all(),
                     // The member's epoch or the offsets are about to change. Its other work goes on meanwhile.
-                    Err(Refused::Behind) => {
+                    Err(CoordinatorFailure::Behind) => {
                         self.due = Instant::now() + RETRY;
                         return self.membership.put_off(&partitions);
                     }
-                    Err(Refused::Final(error)) => return self.tell(News::Failed(error)),
-                    Err(Refused::Elsewhere) => {
+                    Err(CoordinatorFailure::Final(error)) => {
+                        return self.tell(GroupMemberEvent::Failed(error));
+                    }
+                    Err(CoordinatorFailure::Elsewhere) => {
                         self.coordinator = None;
                         sleep(RETRY).await;
                     }
@@ -261,19 +262,22 @@ impl Member {
         &mut self,
         versions: RangeInclusive<i16>,
         request: C,
-    ) -> Result<C::Response, Refused> {
+    ) -> Result<C::Response, CoordinatorFailure> {
         let line = match &mut self.coordinator {
             Some(line) => line,
             none => {
-                let node =
-                    self.site.coordinator(Resource::Group(&self.group)).await.map_err(Refused::Final)?;
-                none.insert(self.site.line(node.ok_or(Refused::Elsewhere)?))
+                let node = self
+                    .site
+                    .coordinator(Resource::Group(&self.group))
+                    .await
+                    .map_err(CoordinatorFailure::Final)?;
+                none.insert(self.site.line(node.ok_or(CoordinatorFailure::Elsewhere)?))
             }
         };
         Ok(line.call(versions, self.timeout + ANSWER_GRACE, request).await?)
     }
 
-    async fn heartbeat(&mut self) -> Result<(), Refused> {
+    async fn heartbeat(&mut self) -> Result<(), CoordinatorFailure> {
         let image = self.site.image();
         let topic = image.topic(&self.topic).map(|topic| topic.id);
         let epoch = self.membership.epoch;
@@ -312,7 +316,7 @@ impl Member {
     }
 
     /// Returns the committed offset of each of these partitions.
-    async fn committed(&mut self, partitions: &[u32]) -> Result<Vec<(u32, Option<u64>)>, Refused> {
+    async fn committed(&mut self, partitions: &[u32]) -> Result<Vec<(u32, Option<u64>)>, CoordinatorFailure> {
         let indexes = partitions.iter().filter_map(|p| i32::try_from(*p).ok()).collect();
         let topic = OffsetFetchRequestTopics { name: self.topic.clone(), partition_indexes: indexes };
         let group = OffsetFetchRequestGroup {
@@ -325,12 +329,12 @@ impl Member {
             OffsetFetchRequest { groups: vec![group], require_stable: true, ..OffsetFetchRequest::default() };
         // The first version that asks for several groups, and the last one that names topics.
         let answer = self.call(8..=9, request).await?;
-        let group = answer.groups.first().ok_or(Refused::Elsewhere)?;
+        let group = answer.groups.first().ok_or(CoordinatorFailure::Elsewhere)?;
         check(group.error_code, None)?;
         let told: Vec<_> = group.topics.iter().flat_map(|topic| &topic.partitions).collect();
         if told.iter().any(|told| told.error_code == ErrorCode::UnstableOffsetCommit.wire()) {
             // A transaction of the previous owner is still open.
-            return Err(Refused::Behind);
+            return Err(CoordinatorFailure::Behind);
         }
         let offset = |partition: &u32| {
             let told = told.iter().find(|told| u32::try_from(told.partition_index) == Ok(*partition));
@@ -348,8 +352,8 @@ impl Member {
         let outcome = loop {
             match self.try_commit().await {
                 Ok(()) => break Ok(()),
-                Err(Refused::Final(error)) => break Err(error),
-                Err(Refused::Gone) => {
+                Err(CoordinatorFailure::Final(error)) => break Err(error),
+                Err(CoordinatorFailure::Gone) => {
                     self.due = Instant::now();
                     let why = "another member has these partitions, and goes on after the last commit";
                     break Err(Error::new(ErrorKind::NotAvailable, why));
@@ -358,8 +362,8 @@ impl Member {
                     break Err(Error::new(ErrorKind::TimedOut, "the coordinator is unreachable").unknown());
                 }
                 // If this fails, the next try says why.
-                Err(Refused::Behind) => _ = self.heartbeat().await,
-                Err(Refused::Elsewhere) => {
+                Err(CoordinatorFailure::Behind) => _ = self.heartbeat().await,
+                Err(CoordinatorFailure::Elsewhere) => {
                     self.coordinator = None;
                     sleep(RETRY).await;
                 }
@@ -372,7 +376,7 @@ impl Member {
         }
     }
 
-    async fn try_commit(&mut self) -> Result<(), Refused> {
+    async fn try_commit(&mut self) -> Result<(), CoordinatorFailure> {
         let partition = |(partition, offset): (&u32, &u64)| OffsetCommitRequestPartition {
             partition_index: i32::try_from(*partition).unwrap_or(i32::MAX),
             committed_offset: i64::try_from(*offset).unwrap_or(i64::MAX),

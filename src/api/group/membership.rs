@@ -8,14 +8,14 @@ use std::collections::BTreeSet;
 
 /// The next assignment change to report to the program.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Step {
-    /// The program must release these partitions; [`Membership::gave_up`] confirms the release.
+pub(super) enum AssignmentStep {
+    /// The program must release these partitions; [`AssignmentReconciler::gave_up`] confirms the release.
     GiveUp(Vec<u32>),
     Take(Vec<u32>),
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Membership {
+pub(super) struct AssignmentReconciler {
     /// The member epoch last received from the coordinator; 0 while the member is not in the group.
     pub epoch: i32,
     owned: BTreeSet<u32>,
@@ -26,7 +26,7 @@ pub(super) struct Membership {
     pub is_news: bool,
 }
 
-impl Membership {
+impl AssignmentReconciler {
     pub fn owned(&self) -> impl Iterator<Item = u32> {
         self.owned.iter().copied()
     }
@@ -38,13 +38,13 @@ impl Membership {
     }
 
     /// Returns the partitions that the application must release or take over next, if any. Releases come first.
-    pub fn next(&mut self) -> Option<Step> {
+    pub fn next(&mut self) -> Option<AssignmentStep> {
         if !self.leaving.is_empty() {
             return None;
         }
         self.leaving = self.owned.difference(&self.target).copied().collect();
         if !self.leaving.is_empty() {
-            return Some(Step::GiveUp(self.leaving.clone()));
+            return Some(AssignmentStep::GiveUp(self.leaving.clone()));
         }
         let new: Vec<u32> = self.target.difference(&self.owned).copied().collect();
         if new.is_empty() {
@@ -52,10 +52,10 @@ impl Membership {
         }
         self.owned.extend(&new);
         self.is_news = true;
-        Some(Step::Take(new))
+        Some(AssignmentStep::Take(new))
     }
 
-    /// Undoes a `Step::Take`, so that [`Self::next`] offers the partitions again.
+    /// Undoes an `AssignmentStep::Take`, so that [`Self::next`] offers the partitions again.
     ///
     /// Call this only right after a heartbeat. Otherwise an earlier ownership change might never be reported to the
     /// coordinator, because this method cancels the pending report.
@@ -84,36 +84,36 @@ impl Membership {
 mod tests {
     use super::*;
 
-    fn told(member: &mut Membership, epoch: i32, target: &[u32]) {
+    fn told(member: &mut AssignmentReconciler, epoch: i32, target: &[u32]) {
         member.on_answer(epoch, Some(target.iter().copied().collect()));
     }
 
     #[test]
     fn partitions_are_given_up_before_others_are_taken() {
-        let mut member = Membership::default();
+        let mut member = AssignmentReconciler::default();
         told(&mut member, 1, &[0, 1, 2]);
-        assert_eq!(member.next(), Some(Step::Take(vec![0, 1, 2])));
+        assert_eq!(member.next(), Some(AssignmentStep::Take(vec![0, 1, 2])));
         member.put_off(&[0, 1, 2]);
         assert!(!member.is_news);
-        assert_eq!(member.next(), Some(Step::Take(vec![0, 1, 2])));
+        assert_eq!(member.next(), Some(AssignmentStep::Take(vec![0, 1, 2])));
         assert_eq!((member.next(), member.is_news), (None, true));
 
         told(&mut member, 2, &[2, 3]);
-        assert_eq!(member.next(), Some(Step::GiveUp(vec![0, 1])));
+        assert_eq!(member.next(), Some(AssignmentStep::GiveUp(vec![0, 1])));
         assert_eq!(member.next(), None, "the program is not done with them");
         assert_eq!(member.owned().collect::<Vec<_>>(), [0, 1, 2], "so nobody else may have them");
         // Meanwhile the coordinator changes its mind.
         told(&mut member, 3, &[1, 2, 4]);
         member.gave_up();
         assert_eq!(member.owned().collect::<Vec<_>>(), [2]);
-        assert_eq!(member.next(), Some(Step::Take(vec![1, 4])));
+        assert_eq!(member.next(), Some(AssignmentStep::Take(vec![1, 4])));
         member.on_answer(4, None);
         assert_eq!((member.next(), member.epoch), (None, 4));
     }
 
     #[test]
     fn a_member_that_was_taken_for_dead_loses_all_and_joins_anew() {
-        let mut member = Membership::default();
+        let mut member = AssignmentReconciler::default();
         told(&mut member, 7, &[0, 1]);
         member.next();
         assert_eq!(member.lose_all(), [0, 1]);

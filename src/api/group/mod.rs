@@ -12,10 +12,10 @@ use std::time::Duration;
 use futures_util::Stream;
 use tokio::sync::{mpsc, oneshot};
 
-use self::member::{Member, News, Order};
+use self::member::{GroupMemberCommand, GroupMemberEvent, GroupMemberTask};
 use super::consumer::{Consumer, ConsumerBuilder, Start};
-use super::record::{Readers, Records};
-use super::site::Site;
+use super::record::{GroupTopic, Records};
+use super::site::HandleEnv;
 use crate::entropy::entropy;
 use crate::handle::{Error, ErrorKind, Pending, Result, block_on_for, until_stopped, wait_on};
 use crate::metadata::cluster_id::ClusterId;
@@ -24,14 +24,14 @@ use crate::metadata::cluster_id::ClusterId;
 #[derive(Clone, Debug)]
 #[must_use = "`join` makes the member"]
 pub struct GroupBuilder {
-    site: Arc<Site>,
+    site: Arc<HandleEnv>,
     group: String,
     topic: String,
     start: Start,
 }
 
 impl GroupBuilder {
-    pub(super) fn new(site: &Arc<Site>, group: &str, topic: &str) -> Self {
+    pub(super) fn new(site: &Arc<HandleEnv>, group: &str, topic: &str) -> Self {
         let (group, topic) = (group.to_owned(), topic.to_owned());
         Self { site: Arc::clone(site), group, topic, start: Start::Earliest }
     }
@@ -56,14 +56,14 @@ impl GroupBuilder {
             _ => Vec::new(),
         };
         let consumer = builder.open_resting()?;
-        let readers = Readers { group: self.group.as_str().into(), topic: consumer.roads.id };
+        let readers = GroupTopic { group: self.group.as_str().into(), topic: consumer.roads.id };
         let failed =
             |why: String| Error::new(ErrorKind::Invalid, format!("cannot join `{}`: {why}", self.group));
         let id = entropy().map_err(|error| failed(error.to_string()))?;
         let (tell, news) = mpsc::unbounded_channel();
         let (orders, inbox) = mpsc::unbounded_channel();
         let id = ClusterId(u128::from_ne_bytes(id)).to_string();
-        let member = Member::new(&self.site, &self.group, &self.topic, id.clone(), tell);
+        let member = GroupMemberTask::new(&self.site, &self.group, &self.topic, id.clone(), tell);
         let (member_id, epoch) = (id, Arc::clone(&member.epoch));
         self.site.spawn(member.run(inbox));
         Ok(Group {
@@ -100,12 +100,12 @@ pub enum GroupEvent {
 /// its committed offsets. Dropping a member makes it leave the group.
 pub struct Group {
     consumer: Consumer,
-    readers: Readers,
+    readers: GroupTopic,
     member_id: String,
     /// The member epoch that the coordinator has told last.
     epoch: Arc<AtomicI32>,
-    orders: mpsc::UnboundedSender<Order>,
-    news: mpsc::UnboundedReceiver<News>,
+    orders: mpsc::UnboundedSender<GroupMemberCommand>,
+    news: mpsc::UnboundedReceiver<GroupMemberEvent>,
     start: Start,
     /// The positions that replace `start` in the first assignment, by partition.
     first_starts: Vec<Start>,
@@ -144,7 +144,7 @@ impl Group {
         if let Err(deleted) = self.consumer.roads.check_topic() {
             return Pending::ready(Err(deleted));
         }
-        self.order(|done| Order::Commit { partition, offset: next, done })
+        self.order(|done| GroupMemberCommand::Commit { partition, offset: next, done })
     }
 
     /// Moves the read position of one of this member's partitions. The committed offset stays.
@@ -181,17 +181,17 @@ impl Group {
     fn release(&mut self) {
         if std::mem::take(&mut self.gives_up) {
             // Without its task there are no further events.
-            let _ = self.orders.send(Order::GaveUp);
+            let _ = self.orders.send(GroupMemberCommand::GaveUp);
         }
     }
 
     /// Leaves the group. When the result is ready, the coordinator has freed this member's partitions for the other
     /// members.
     pub fn leave(self) -> Pending<()> {
-        self.order(Order::Leave)
+        self.order(GroupMemberCommand::Leave)
     }
 
-    fn order(&self, order: impl FnOnce(oneshot::Sender<Result<()>>) -> Order) -> Pending<()> {
+    fn order(&self, order: impl FnOnce(oneshot::Sender<Result<()>>) -> GroupMemberCommand) -> Pending<()> {
         let (done, outcome) = Pending::channel(Error::stopped);
         // If the member's task has ended, `done` is dropped.
         let _ = self.orders.send(order(done));
@@ -209,9 +209,9 @@ impl Group {
         }
     }
 
-    fn on_news(&mut self, news: News) -> Result<GroupEvent> {
+    fn on_news(&mut self, news: GroupMemberEvent) -> Result<GroupEvent> {
         match news {
-            News::Take(partitions) => {
+            GroupMemberEvent::Take(partitions) => {
                 let first_starts = std::mem::take(&mut self.first_starts);
                 for (partition, committed) in &partitions {
                     let start = first_starts.get(*partition as usize).copied().unwrap_or(self.start);
@@ -219,17 +219,17 @@ impl Group {
                 }
                 Ok(GroupEvent::Assigned(partitions.into_iter().map(|(partition, _)| partition).collect()))
             }
-            News::GiveUp(partitions) => {
+            GroupMemberEvent::GiveUp(partitions) => {
                 self.gives_up = true;
                 self.rest(&partitions)?;
                 Ok(GroupEvent::Revoked(partitions))
             }
-            News::Lost(partitions) => {
+            GroupMemberEvent::Lost(partitions) => {
                 self.gives_up = false;
                 self.rest(&partitions)?;
                 Ok(GroupEvent::Lost(partitions))
             }
-            News::Failed(error) => Err(error),
+            GroupMemberEvent::Failed(error) => Err(error),
         }
     }
 

@@ -11,18 +11,18 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use highwater_host::HostMail;
-use highwater_host::snapshots::{ANSWER_MAX, Link, SnapshotJob, SnapshotLog, SnapshotWork};
-use highwater_services::replica::Done;
-use highwater_services::snapshot::{self, Save};
+use highwater_host::snapshots::{ANSWER_MAX, SnapshotJob, SnapshotLink, SnapshotLog, SnapshotWork};
+use highwater_services::replica::SnapshotJobResult;
+use highwater_services::snapshot::{self, SnapshotSave};
 use highwater_shards::ids::ShardId;
 use highwater_shards::mail::{Answer, Op, Token};
 use highwater_shards::reactor::clock;
 use highwater_shards::reactor::outside::Answers;
 use highwater_shards::time::Instant;
 
-use super::Hosts;
-use crate::api::roads::Roads;
-use crate::api::site::Site;
+use super::HostsShared;
+use crate::api::roads::LeaderRoutes;
+use crate::api::site::HandleEnv;
 
 /// Runs `job` on a new thread, or here if there can be none.
 pub(super) fn beside(job: impl FnOnce() + Send + 'static) {
@@ -38,20 +38,26 @@ pub(super) fn beside(job: impl FnOnce() + Send + 'static) {
     sender.send(Box::new(job)).unwrap_or_else(|refused| refused.0());
 }
 
-pub(super) fn run(hosts: &Hosts, SnapshotJob { work, partition, topic, results, .. }: SnapshotJob) {
+pub(super) fn run(hosts: &HostsShared, SnapshotJob { work, partition, topic, results, .. }: SnapshotJob) {
     let report = |done| {
         results.push(done);
         (0..hosts.mail.len() as u16)
             .for_each(|shard| hosts.post(ShardId(shard), HostMail::JobProgress(partition)));
     };
     let site = Arc::clone(hosts.site().expect("there are jobs only once the node has booted"));
-    let mut link =
-        Snapshots { site, topic, index: partition.index.0, roads: None, channel: mpsc::channel(), last: 0 };
+    let mut link = SnapshotPartitionLink {
+        site,
+        topic,
+        index: partition.index.0,
+        roads: None,
+        channel: mpsc::channel(),
+        last: 0,
+    };
     let mut log = SnapshotLog::new(&mut link);
     match work {
         SnapshotWork::Save { save: order, is_urgent } => save(order, is_urgent, &hosts.folder, log, report),
         SnapshotWork::Load(load) => {
-            report(Done::Loaded(load.read(&mut log).map_err(|error| error.to_string())))
+            report(SnapshotJobResult::Loaded(load.read(&mut log).map_err(|error| error.to_string())))
         }
         SnapshotWork::Free(state) => drop(state),
     }
@@ -76,13 +82,19 @@ impl<W: io::Write> io::Write for YieldingWriter<W> {
     }
 }
 
-fn save(save: Save, is_urgent: bool, folder: &Path, mut log: SnapshotLog<'_>, report: impl Fn(Done)) {
+fn save(
+    save: SnapshotSave,
+    is_urgent: bool,
+    folder: &Path,
+    mut log: SnapshotLog<'_>,
+    report: impl Fn(SnapshotJobResult),
+) {
     let file = save.is_stored.then(|| temporary_file(folder));
     let (state, saved) = match &file {
         Some(Ok(file)) => save.write(&mut YieldingWriter { out: file, is_urgent }),
         _ => save.write(&mut YieldingWriter { out: io::sink(), is_urgent }),
     };
-    report(Done::Returned(state));
+    report(SnapshotJobResult::Returned(state));
     // Not earlier: the replica may be elected and need its state, and only root could raise the priority again.
     if !is_urgent {
         let _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), 19);
@@ -95,7 +107,7 @@ fn save(save: Save, is_urgent: bool, folder: &Path, mut log: SnapshotLog<'_>, re
         }
         None => Ok(saved),
     });
-    report(Done::Saved(stored.map_err(|error| error.to_string())));
+    report(SnapshotJobResult::Saved(stored.map_err(|error| error.to_string())));
 }
 
 /// Returns a file without a name, which no crash leaves behind.
@@ -112,11 +124,11 @@ fn temporary_file(folder: &Path) -> io::Result<File> {
     std::fs::remove_file(path).map(|()| file)
 }
 
-type Answered = (Token, Answer);
+type TokenAnswer = (Token, Answer);
 
-struct Post(mpsc::Sender<Answered>);
+struct SnapshotAnswers(mpsc::Sender<TokenAnswer>);
 
-impl Answers for Post {
+impl Answers for SnapshotAnswers {
     fn on_answer(&self, token: Token, answer: Answer) {
         // The job may have been given up.
         let _ = self.0.send((token, answer));
@@ -126,22 +138,22 @@ impl Answers for Post {
 }
 
 /// One partition of a service's topic of snapshots, wherever its leader is.
-struct Snapshots {
-    site: Arc<Site>,
+struct SnapshotPartitionLink {
+    site: Arc<HandleEnv>,
     topic: String,
     index: u32,
-    roads: Option<Roads>,
-    channel: (mpsc::Sender<Answered>, mpsc::Receiver<Answered>),
+    roads: Option<LeaderRoutes>,
+    channel: (mpsc::Sender<TokenAnswer>, mpsc::Receiver<TokenAnswer>),
     last: u64,
 }
 
-impl fmt::Display for Snapshots {
+impl fmt::Display for SnapshotPartitionLink {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.topic, self.index)
     }
 }
 
-impl Link for Snapshots {
+impl SnapshotLink for SnapshotPartitionLink {
     fn now(&self) -> Instant {
         clock::now()
     }
@@ -154,8 +166,8 @@ impl Link for Snapshots {
     fn run(&mut self, op: Op) -> Result<Answer, String> {
         let image = self.site.image();
         let topic = image.topic(&self.topic).ok_or("there is no such topic")?;
-        let post = || Arc::new(Post(self.channel.0.clone()));
-        let roads = self.roads.get_or_insert_with(|| Roads::new(topic, &self.site, post()));
+        let post = || Arc::new(SnapshotAnswers(self.channel.0.clone()));
+        let roads = self.roads.get_or_insert_with(|| LeaderRoutes::new(topic, &self.site, post()));
         self.last += 1;
         if !roads.submit(self.index, Token(self.last), op).unwrap_or(false) {
             return Err("it has no leader".into());

@@ -8,42 +8,42 @@ use std::sync::{Arc, OnceLock};
 
 use crossbeam_queue::SegQueue;
 use highwater_host::snapshots::SnapshotJob;
-use highwater_host::{Driver, HostMail};
+use highwater_host::{HostDriver, HostMail};
 use highwater_shards::ids::{NodeId, PartitionId, ShardId, TopicId};
 use highwater_shards::mail::{Answer, Op, Token};
 use highwater_shards::reactor::clock;
 use highwater_shards::reactor::outside::{Answers, Gate};
 use highwater_shards::time::Instant;
 
-use super::roads::Roads;
-use super::site::Site;
+use super::roads::LeaderRoutes;
+use super::site::HandleEnv;
 use crate::metadata::image::Image;
 
 /// What the hosts of one node share.
-pub(super) struct Hosts {
+pub(super) struct HostsShared {
     /// Holds the temporary files of snapshots.
     folder: PathBuf,
     /// Set once the node has booted, with the ports of its protocols.
-    node: OnceLock<(Arc<Site>, Vec<u16>)>,
+    node: OnceLock<(Arc<HandleEnv>, Vec<u16>)>,
     mail: Vec<SegQueue<HostMail>>,
 }
 
-impl Hosts {
+impl HostsShared {
     pub fn new(folder: PathBuf, shards: usize) -> Arc<Self> {
         let mail = std::iter::repeat_with(SegQueue::new).take(shards).collect();
         Arc::new(Self { folder, node: OnceLock::new(), mail })
     }
 
-    pub fn driver(self: &Arc<Self>, shard: ShardId) -> Box<dyn Driver> {
+    pub fn driver(self: &Arc<Self>, shard: ShardId) -> Box<dyn HostDriver> {
         Box::new(NodeDriver { hosts: Arc::clone(self), shard, roads: BTreeMap::new() })
     }
 
-    pub fn start(&self, site: &Arc<Site>, ports: Vec<u16>) {
+    pub fn start(&self, site: &Arc<HandleEnv>, ports: Vec<u16>) {
         self.node.get_or_init(|| (Arc::clone(site), ports));
         site.gates.iter().for_each(Gate::knock);
     }
 
-    pub fn site(&self) -> Option<&Arc<Site>> {
+    pub fn site(&self) -> Option<&Arc<HandleEnv>> {
         self.node.get().map(|(site, _)| site)
     }
 
@@ -55,9 +55,9 @@ impl Hosts {
     }
 }
 
-struct Post(Arc<Hosts>, ShardId);
+struct HostAnswers(Arc<HostsShared>, ShardId);
 
-impl Answers for Post {
+impl Answers for HostAnswers {
     fn on_answer(&self, token: Token, answer: Answer) {
         self.0.post(self.1, HostMail::Answer(token, answer));
     }
@@ -66,12 +66,12 @@ impl Answers for Post {
 }
 
 struct NodeDriver {
-    hosts: Arc<Hosts>,
+    hosts: Arc<HostsShared>,
     shard: ShardId,
-    roads: BTreeMap<TopicId, Roads>,
+    roads: BTreeMap<TopicId, LeaderRoutes>,
 }
 
-impl Driver for NodeDriver {
+impl HostDriver for NodeDriver {
     fn is_ready(&self) -> bool {
         self.hosts.site().is_some()
     }
@@ -92,7 +92,8 @@ impl Driver for NodeDriver {
         let Some((topic, site)) = view.topic_by_id(partition.topic).zip(self.hosts.site()) else {
             return false;
         };
-        let open = || Roads::new(topic, site, Arc::new(Post(Arc::clone(&self.hosts), self.shard)));
+        let open =
+            || LeaderRoutes::new(topic, site, Arc::new(HostAnswers(Arc::clone(&self.hosts), self.shard)));
         self.roads.entry(topic.id).or_insert_with(open).submit_to(
             topic,
             view,

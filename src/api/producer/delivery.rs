@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crossbeam_queue::SegQueue;
 
-use crate::api::gathering::Interest;
+use crate::api::gathering::WaiterInterest;
 use crate::handle::{Result, block_on_for, wait_on};
 
 /// Where a record was written.
@@ -21,21 +21,21 @@ pub struct Placed {
 
 /// The outcome of one batch, which all of its records share.
 #[derive(Debug)]
-pub(super) struct Ticket {
+pub(super) struct BatchTicket {
     partition: u32,
     /// The offset of the batch's first record, or the error. The cell is empty until the batch has completed.
     outcome: OnceLock<Result<u64>>,
     waiting: SegQueue<Waker>,
-    pub interest: Interest,
+    pub interest: WaiterInterest,
 }
 
-impl Ticket {
+impl BatchTicket {
     pub fn new(partition: u32) -> Arc<Self> {
         Arc::new(Self {
             partition,
             outcome: OnceLock::new(),
             waiting: SegQueue::new(),
-            interest: Interest::default(),
+            interest: WaiterInterest::default(),
         })
     }
 
@@ -52,12 +52,12 @@ impl Ticket {
 /// sent anyway, and [`Producer::flush`](crate::api::Producer::flush) reports any error.
 #[derive(Clone, Debug)]
 pub struct Delivery {
-    ticket: Arc<Ticket>,
+    ticket: Arc<BatchTicket>,
     index: u32,
 }
 
 impl Delivery {
-    pub(super) fn new(ticket: &Arc<Ticket>, index: u32) -> Self {
+    pub(super) fn new(ticket: &Arc<BatchTicket>, index: u32) -> Self {
         Self { ticket: Arc::clone(ticket), index }
     }
 

@@ -14,41 +14,41 @@ use highwater_shards::ids::Sequence;
 use highwater_shards::mail::{Appended, PartitionError};
 use highwater_shards::time::Instant;
 
-use super::delivery::{Delivery, Ticket};
-use crate::api::gathering::{Gathering, Interest};
+use super::delivery::{BatchTicket, Delivery};
+use crate::api::gathering::{CoalescingWindow, WaiterInterest};
 use crate::api::record::Record;
-use crate::api::site::Identity;
+use crate::api::site::ProducerIdAndEpoch;
 use crate::handle::{Error, Outcome};
 
 const TRIES_MAX: Duration = Duration::from_secs(120);
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Terms {
+pub(super) struct SendOptions {
     /// Delivery timeout: how long a batch is retried before its records fail.
     pub timeout: Duration,
     pub codec: Compression,
 }
 
-impl Default for Terms {
+impl Default for SendOptions {
     fn default() -> Self {
         Self { timeout: TRIES_MAX, codec: Compression::None }
     }
 }
 
 #[derive(Debug)]
-struct Filling {
+struct UnsealedBatch {
     writer: BatchWriter,
     /// Number of bytes that the records occupy in the producer's buffer.
     room: usize,
-    ticket: Arc<Ticket>,
+    ticket: Arc<BatchTicket>,
 }
 
 #[derive(Debug)]
-struct Flight {
+struct InFlightBatch {
     bytes: Bytes,
     room: usize,
     records: u32,
-    ticket: Arc<Ticket>,
+    ticket: Arc<BatchTicket>,
     /// The deadline for retries.
     until: Instant,
     /// Whether an earlier attempt failed with an unknown outcome, so that the records may already be in the log.
@@ -57,7 +57,7 @@ struct Flight {
 
 /// The producer's next step after a response.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Next {
+pub(super) enum SendOutcome {
     /// The batch succeeded, or it failed and will not be retried. The value is the number of bytes freed in the
     /// producer's buffer.
     Done(usize),
@@ -69,32 +69,32 @@ pub(super) enum Next {
 }
 
 #[derive(Debug)]
-pub(super) struct Lane {
-    terms: Terms,
+pub(super) struct PartitionSendQueue {
+    terms: SendOptions,
     index: u32,
     /// The size up to which records are added to a batch. A larger record gets a batch of its own.
     pub batch_bytes_max: usize,
-    filling: VecDeque<Filling>,
-    flight: Option<Flight>,
+    filling: VecDeque<UnsealedBatch>,
+    flight: Option<InFlightBatch>,
     /// Whether the current batch was sent and awaits its response.
     is_sent: bool,
     /// The linger deadline of the newest batch. `None` if that batch is ready to be sent.
     lingers_until: Option<Instant>,
     /// Whether a timer is set to call [`Self::on_linger_alarm`].
     has_alarm: bool,
-    gathering: Gathering,
+    gathering: CoalescingWindow,
     /// Whether a timer is set for the end of the coalescing window.
     pub has_gathering_alarm: bool,
-    identity: Option<Identity>,
+    identity: Option<ProducerIdAndEpoch>,
     sequence: u32,
     /// The first error since the last call to `take_error`.
     failed: Option<Error>,
 }
 
-impl Lane {
+impl PartitionSendQueue {
     pub fn new(index: u32, batch_bytes_max: usize) -> Self {
         Self {
-            terms: Terms::default(),
+            terms: SendOptions::default(),
             index,
             batch_bytes_max,
             filling: VecDeque::new(),
@@ -102,7 +102,7 @@ impl Lane {
             is_sent: false,
             lingers_until: None,
             has_alarm: false,
-            gathering: Gathering::default(),
+            gathering: CoalescingWindow::default(),
             has_gathering_alarm: false,
             identity: None,
             sequence: 0,
@@ -110,7 +110,7 @@ impl Lane {
         }
     }
 
-    pub fn with(self, terms: Terms) -> Self {
+    pub fn with(self, terms: SendOptions) -> Self {
         Self { terms, ..self }
     }
 
@@ -118,7 +118,7 @@ impl Lane {
     /// `Delivery`, and whether a new batch was started.
     pub fn push(&mut self, record: &Record<'_>, now_ms: i64) -> (Delivery, bool) {
         let len = record.bytes();
-        let fits = |last: &Filling| last.writer.bytes() + len <= self.batch_bytes_max;
+        let fits = |last: &UnsealedBatch| last.writer.bytes() + len <= self.batch_bytes_max;
         let is_new = !self.filling.back().is_some_and(fits);
         if is_new {
             // A batch tends to be about as large as the one before it, and growing it would copy its records again.
@@ -126,7 +126,7 @@ impl Lane {
             let before = before.or(self.flight.as_ref().map(|flight| flight.bytes.len())).unwrap_or(0);
             let writer =
                 BatchWriter::with_capacity((len + before + before / 2).min(self.batch_bytes_max.max(len)));
-            self.filling.push_back(Filling { writer, room: 0, ticket: Ticket::new(self.index) });
+            self.filling.push_back(UnsealedBatch { writer, room: 0, ticket: BatchTicket::new(self.index) });
         }
         let last = self.filling.back_mut().expect("there is one now");
         let delivery = Delivery::new(&last.ticket, last.writer.records());
@@ -141,7 +141,7 @@ impl Lane {
     }
 
     /// If the next batch should wait for further records, returns until when, and who waits for it.
-    pub fn gathers(&self, now: Instant) -> Option<(Instant, &Interest)> {
+    pub fn gathers(&self, now: Instant) -> Option<(Instant, &WaiterInterest)> {
         let until = self.gathering.holds_until(now).filter(|_| self.can_send() && self.filling.len() == 1)?;
         Some((until, &self.filling[0].ticket.interest))
     }
@@ -170,12 +170,12 @@ impl Lane {
     }
 
     /// Returns the batch to send now, unless a batch is already in flight.
-    pub fn next(&mut self, now: Instant, identity: Option<Identity>) -> Option<Bytes> {
+    pub fn next(&mut self, now: Instant, identity: Option<ProducerIdAndEpoch>) -> Option<Bytes> {
         if self.is_sent {
             return None;
         }
         if self.can_send() {
-            let Filling { writer, room, ticket } = self.filling.pop_front()?;
+            let UnsealedBatch { writer, room, ticket } = self.filling.pop_front()?;
             if self.identity != identity {
                 (self.identity, self.sequence) = (identity, 0);
             }
@@ -187,7 +187,7 @@ impl Lane {
             self.gathering.on_sent(now);
             let records = writer.records();
             let bytes = writer.finish_with(self.terms.codec, producer);
-            self.flight = Some(Flight {
+            self.flight = Some(InFlightBatch {
                 bytes,
                 room,
                 records,
@@ -200,9 +200,9 @@ impl Lane {
         self.flight.as_ref().map(|flight| flight.bytes.clone())
     }
 
-    pub fn on_answer(&mut self, now: Instant, answer: Result<Appended, PartitionError>) -> Next {
+    pub fn on_answer(&mut self, now: Instant, answer: Result<Appended, PartitionError>) -> SendOutcome {
         self.is_sent = false;
-        let Some(mut flight) = self.flight.take() else { return Next::Done(0) };
+        let Some(mut flight) = self.flight.take() else { return SendOutcome::Done(0) };
         let room = flight.room;
         match answer {
             Ok(appended) => {
@@ -210,20 +210,20 @@ impl Lane {
                 let was_alone = flight.records == 1 && self.filling.is_empty();
                 self.gathering.on_answered(now, &flight.ticket.interest, was_alone);
                 flight.ticket.end(Ok(appended.base_offset.0));
-                Next::Done(room)
+                SendOutcome::Done(room)
             }
             Err(error) => {
                 let told = Error::from(error);
                 flight.is_doubtful |= told.outcome() == Outcome::Unknown;
                 if is_passing(error) && now < flight.until {
                     self.flight = Some(flight);
-                    return Next::Again;
+                    return SendOutcome::Again;
                 }
                 let needs_id = flight.is_doubtful || error == PartitionError::OutOfOrderSequence;
                 let told = if flight.is_doubtful { told.unknown() } else { told };
                 self.failed.get_or_insert_with(|| told.clone());
                 flight.ticket.end(Err(told));
-                if needs_id { Next::Lost(room) } else { Next::Done(room) }
+                if needs_id { SendOutcome::Lost(room) } else { SendOutcome::Done(room) }
             }
         }
     }
@@ -277,14 +277,14 @@ mod tests {
     use super::*;
     use crate::api::ErrorKind;
 
-    const ID: Option<Identity> = Some((ProducerId(7), ProducerEpoch(0)));
+    const ID: Option<ProducerIdAndEpoch> = Some((ProducerId(7), ProducerEpoch(0)));
 
-    fn push(lane: &mut Lane) -> Delivery {
+    fn push(lane: &mut PartitionSendQueue) -> Delivery {
         lane.push(&Record::new("x"), 5).0
     }
 
     /// Returns the base sequence and record count of the next batch.
-    fn sent(lane: &mut Lane) -> Option<(u32, u32)> {
+    fn sent(lane: &mut PartitionSendQueue) -> Option<(u32, u32)> {
         let header = parse_header(&lane.next(Instant::ZERO, ID)?).unwrap();
         Some((header.producer.unwrap().base_sequence.0, header.records))
     }
@@ -300,12 +300,12 @@ mod tests {
 
     #[test]
     fn what_comes_while_a_batch_is_under_way_is_the_next_one() {
-        let mut lane = Lane::new(3, 1000);
+        let mut lane = PartitionSendQueue::new(3, 1000);
         let first = push(&mut lane);
         assert_eq!(sent(&mut lane), Some((0, 1)));
         let rest = [push(&mut lane), push(&mut lane)];
         assert_eq!(sent(&mut lane), None, "one at a time");
-        assert!(matches!(lane.on_answer(Instant::ZERO, appended(40)), Next::Done(1..)));
+        assert!(matches!(lane.on_answer(Instant::ZERO, appended(40)), SendOutcome::Done(1..)));
         assert_eq!(sent(&mut lane), Some((1, 2)));
         lane.on_answer(Instant::ZERO, appended(41));
         let places = [first].into_iter().chain(rest).map(|each| each.wait().unwrap());
@@ -318,16 +318,16 @@ mod tests {
 
     #[test]
     fn records_that_are_sent_again_keep_their_sequence_numbers() {
-        let mut lane = Lane::new(0, 1000);
+        let mut lane = PartitionSendQueue::new(0, 1000);
         let record = push(&mut lane);
         for error in [PartitionError::NotLeader, PartitionError::TimedOut] {
             assert_eq!(sent(&mut lane), Some((0, 1)));
-            assert_eq!(lane.on_answer(Instant::ZERO, Err(error)), Next::Again);
+            assert_eq!(lane.on_answer(Instant::ZERO, Err(error)), SendOutcome::Again);
         }
         assert_eq!(sent(&mut lane), Some((0, 1)));
         // They may be in the log since the time ran out. So the numbers that follow are unknown.
         let late = Instant::ZERO + TRIES_MAX;
-        assert!(matches!(lane.on_answer(late, Err(PartitionError::NotLeader)), Next::Lost(_)));
+        assert!(matches!(lane.on_answer(late, Err(PartitionError::NotLeader)), SendOutcome::Lost(_)));
         assert_eq!(record.wait().unwrap_err().outcome(), Outcome::Unknown);
         assert_eq!(lane.take_error().map(|error| error.kind()), Some(ErrorKind::NotAvailable));
     }
@@ -335,7 +335,7 @@ mod tests {
     #[test]
     fn a_batch_lingers_until_its_own_time_or_until_it_is_full() {
         let at = |ms| Instant::ZERO + Duration::from_millis(ms);
-        let mut lane = Lane::new(0, 1000);
+        let mut lane = PartitionSendQueue::new(0, 1000);
         push(&mut lane);
         assert!(lane.linger(at(5)));
         push(&mut lane);
@@ -350,10 +350,13 @@ mod tests {
 
     #[test]
     fn refused_records_take_no_sequence_numbers() {
-        let mut lane = Lane::new(0, 1000);
+        let mut lane = PartitionSendQueue::new(0, 1000);
         let record = push(&mut lane);
         sent(&mut lane);
-        assert!(matches!(lane.on_answer(Instant::ZERO, Err(PartitionError::KeyMissing)), Next::Done(_)));
+        assert!(matches!(
+            lane.on_answer(Instant::ZERO, Err(PartitionError::KeyMissing)),
+            SendOutcome::Done(_)
+        ));
         assert_eq!(record.wait().unwrap_err().outcome(), Outcome::NotWritten);
         push(&mut lane);
         assert_eq!(sent(&mut lane), Some((0, 1)));

@@ -29,13 +29,13 @@ use highwater_shards::time::Instant;
 
 pub use delivery::{Delivery, Placed};
 
-use super::inbox::{Inbox, Owner};
+use super::inbox::{InboxOwner, ResponseInbox};
 use super::record::Record;
-use super::roads::Roads;
-use super::site::{Identity, Site};
+use super::roads::LeaderRoutes;
+use super::site::{HandleEnv, ProducerIdAndEpoch};
 use crate::handle::{Error, ErrorKind, Pending, Result, block_on};
 use crate::metadata::image::Topic;
-use lane::{Lane, Next, Terms};
+use lane::{PartitionSendQueue, SendOptions, SendOutcome};
 
 /// Backoff before a retry.
 const RETRY: Duration = Duration::from_millis(20);
@@ -50,17 +50,17 @@ const LINGER_MAX: Duration = Duration::from_secs(3600);
 #[derive(Clone, Debug)]
 #[must_use = "`open` makes the producer"]
 pub struct ProducerBuilder {
-    site: Arc<Site>,
+    site: Arc<HandleEnv>,
     topic: String,
     acks: Acks,
     buffer_bytes: usize,
     linger: Duration,
     is_idempotent: bool,
-    terms: Terms,
+    terms: SendOptions,
 }
 
 impl ProducerBuilder {
-    pub(super) fn new(site: &Arc<Site>, topic: &str) -> Self {
+    pub(super) fn new(site: &Arc<HandleEnv>, topic: &str) -> Self {
         Self {
             site: Arc::clone(site),
             topic: topic.to_owned(),
@@ -68,7 +68,7 @@ impl ProducerBuilder {
             buffer_bytes: 32 << 20,
             linger: Duration::ZERO,
             is_idempotent: true,
-            terms: Terms::default(),
+            terms: SendOptions::default(),
         }
     }
 
@@ -125,7 +125,7 @@ impl ProducerBuilder {
             return Err(Error::stopped());
         }
         super::service::check_ordinary(topic)?;
-        let mut core = Core {
+        let mut core = RecordAccumulator {
             terms: self.terms,
             lanes: Vec::new(),
             revision: image.revision,
@@ -140,12 +140,12 @@ impl ProducerBuilder {
             todo: Vec::new(),
         };
         core.adopt(topic, self.site.batch_bytes_max(topic, &image));
-        let shared = Arc::new_cyclic(|this: &Weak<Shared>| {
-            let inbox = Inbox::new(this.clone() as Weak<dyn Owner>);
-            Shared {
+        let shared = Arc::new_cyclic(|this: &Weak<ProducerShared>| {
+            let inbox = ResponseInbox::new(this.clone() as Weak<dyn InboxOwner>);
+            ProducerShared {
                 this: this.clone(),
                 topic: self.topic.clone(),
-                roads: Roads::new(topic, &self.site, Arc::clone(&inbox) as _),
+                roads: LeaderRoutes::new(topic, &self.site, Arc::clone(&inbox) as _),
                 inbox,
                 core: Mutex::new(core),
                 room: SegQueue::new(),
@@ -158,7 +158,7 @@ impl ProducerBuilder {
         if self.is_idempotent {
             shared.renew(Duration::ZERO);
         }
-        Ok(Producer(Arc::new(Handle(shared))))
+        Ok(Producer(Arc::new(ProducerHandle(shared))))
     }
 }
 
@@ -166,7 +166,7 @@ impl ProducerBuilder {
 ///
 /// Records that were enqueued are delivered even if the producer is dropped, as long as the engine runs.
 #[derive(Clone)]
-pub struct Producer(Arc<Handle>);
+pub struct Producer(Arc<ProducerHandle>);
 
 impl fmt::Debug for Producer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -227,7 +227,7 @@ impl Producer {
         let shared = Arc::clone(&self.0.0);
         let last: Vec<Delivery> = shared.with(|core| {
             core.send_all(&shared);
-            core.lanes.iter().filter_map(Lane::last).collect()
+            core.lanes.iter().filter_map(PartitionSendQueue::last).collect()
         });
         Pending::new(async move {
             for delivery in last {
@@ -235,7 +235,10 @@ impl Producer {
                 let _ = delivery.await;
             }
             let error = shared.with(|core| {
-                core.lanes.iter_mut().map(Lane::take_error).fold(core.refused.take(), Option::or)
+                core.lanes
+                    .iter_mut()
+                    .map(PartitionSendQueue::take_error)
+                    .fold(core.refused.take(), Option::or)
             });
             error.map_or(Ok(()), Err)
         })
@@ -243,22 +246,22 @@ impl Producer {
 }
 
 /// The handle that all clones of a producer share. Pending records are still sent after the last clone is dropped.
-struct Handle(Arc<Shared>);
+struct ProducerHandle(Arc<ProducerShared>);
 
-impl Drop for Handle {
+impl Drop for ProducerHandle {
     fn drop(&mut self) {
         self.0.with(|core| core.send_all(&self.0));
         Arc::clone(&self.0).keep_until_idle();
     }
 }
 
-struct Shared {
+struct ProducerShared {
     this: Weak<Self>,
     topic: String,
-    site: Arc<Site>,
-    roads: Roads,
-    inbox: Arc<Inbox>,
-    core: Mutex<Core>,
+    site: Arc<HandleEnv>,
+    roads: LeaderRoutes,
+    inbox: Arc<ResponseInbox>,
+    core: Mutex<RecordAccumulator>,
     /// Wakers of the callers that wait for room in the buffer.
     room: SegQueue<Waker>,
     acks: Acks,
@@ -266,9 +269,9 @@ struct Shared {
     linger: Duration,
 }
 
-struct Core {
-    terms: Terms,
-    lanes: Vec<Lane>,
+struct RecordAccumulator {
+    terms: SendOptions,
+    lanes: Vec<PartitionSendQueue>,
     /// The revision of the metadata from which `bytes_max` and the number of send queues were taken.
     revision: Revision,
     /// The topic's `max.message.bytes`.
@@ -279,7 +282,7 @@ struct Core {
     has_freed: bool,
     /// The partition that receives records without a key. It advances round-robin with each new batch.
     turn: usize,
-    identity: Option<Identity>,
+    identity: Option<ProducerIdAndEpoch>,
     /// Whether a request for a new producer id is pending. No new batch can be sent meanwhile.
     is_renewing: bool,
     /// The error with which every record fails once the engine has stopped or the topic is deleted.
@@ -290,12 +293,12 @@ struct Core {
     todo: Vec<usize>,
 }
 
-impl Shared {
+impl ProducerShared {
     /// Runs `work` with `self.core` locked, then handles any append results that were queued meanwhile.
     ///
     /// Shards never wait for this lock: they queue their results for the lock's holder. Code that locks directly must
     /// therefore unlock with [`Self::release`], which checks the queue.
-    fn with<T>(&self, work: impl FnOnce(&mut Core) -> T) -> T {
+    fn with<T>(&self, work: impl FnOnce(&mut RecordAccumulator) -> T) -> T {
         let mut core = self.core.lock().unwrap_or_else(PoisonError::into_inner);
         let result = work(&mut core);
         if self.release(core) {
@@ -307,7 +310,7 @@ impl Shared {
     fn push<'a>(&self, record: Record<'a>) -> Result<Delivery, Full<'a>> {
         self.with(|core| {
             let len = record.bytes();
-            let has_room = |core: &Core| core.used == 0 || core.used + len <= self.buffer_bytes;
+            let has_room = |core: &RecordAccumulator| core.used == 0 || core.used + len <= self.buffer_bytes;
             if !has_room(core) {
                 core.send_all(self);
             }
@@ -315,7 +318,7 @@ impl Shared {
         })
     }
 
-    fn take(&self, core: &mut Core, record: &Record<'_>, len: usize) -> Delivery {
+    fn take(&self, core: &mut RecordAccumulator, record: &Record<'_>, len: usize) -> Delivery {
         if !core.allows(len)
             || record.partition.is_some_and(|partition| partition as usize >= core.lanes.len())
         {
@@ -351,7 +354,7 @@ impl Shared {
     }
 
     /// Picks up partitions that were added to the topic, and a change of its size limit.
-    fn refresh(&self, core: &mut Core) {
+    fn refresh(&self, core: &mut RecordAccumulator) {
         let image = self.site.image();
         if std::mem::replace(&mut core.revision, image.revision) != image.revision
             && let Some(topic) = image.topic_by_id(self.roads.id)
@@ -360,7 +363,7 @@ impl Shared {
         }
     }
 
-    fn refusal(&self, core: &Core, index: usize, len: usize) -> Option<Error> {
+    fn refusal(&self, core: &RecordAccumulator, index: usize, len: usize) -> Option<Error> {
         if core.ended.is_some() {
             return core.ended.clone();
         }
@@ -380,7 +383,7 @@ impl Shared {
 
     /// Unlocks `self.core`. Returns `true` if append results are queued or a shard has just stopped. The caller must
     /// then call `on_answers`.
-    fn release(&self, mut core: MutexGuard<'_, Core>) -> bool {
+    fn release(&self, mut core: MutexGuard<'_, RecordAccumulator>) -> bool {
         let (has_freed, is_over) = (std::mem::take(&mut core.has_freed), core.ended.is_some());
         drop(core);
         if has_freed || is_over {
@@ -406,7 +409,7 @@ impl Shared {
     }
 
     /// Whether the send queue's next batch waits for further records. It is then sent when it is polled, or by a timer.
-    fn holds(&self, lane: &mut Lane, index: usize, now: Instant) -> bool {
+    fn holds(&self, lane: &mut PartitionSendQueue, index: usize, now: Instant) -> bool {
         let Some((until, interest)) = lane.gathers(now) else { return false };
         let resume = |is_alarm: bool| {
             let this = self.this.clone();
@@ -467,7 +470,8 @@ impl Shared {
 
     /// Keeps the shared state alive until all records are acknowledged.
     fn keep_until_idle(self: Arc<Self>) {
-        let is_done = self.with(|core| core.ended.is_some() || core.lanes.iter().all(Lane::is_idle));
+        let is_done =
+            self.with(|core| core.ended.is_some() || core.lanes.iter().all(PartitionSendQueue::is_idle));
         if !is_done {
             let site = Arc::clone(&self.site);
             site.alarm().after(RETRY, move || self.keep_until_idle());
@@ -477,12 +481,12 @@ impl Shared {
 
 /// Returns a `Delivery` that has already failed with `error`, for a record that could not be enqueued.
 fn refused(index: usize, error: Error) -> Delivery {
-    let ticket = delivery::Ticket::new(u32::try_from(index).unwrap_or(u32::MAX));
+    let ticket = delivery::BatchTicket::new(u32::try_from(index).unwrap_or(u32::MAX));
     ticket.end(Err(error));
     Delivery::new(&ticket, 0)
 }
 
-impl Owner for Shared {
+impl InboxOwner for ProducerShared {
     fn on_answers(&self) {
         fence(Ordering::SeqCst);
         loop {
@@ -504,14 +508,14 @@ impl Owner for Shared {
     }
 }
 
-impl Core {
+impl RecordAccumulator {
     /// Takes over the topic's partitions and its size limit.
     fn adopt(&mut self, topic: &Topic, bytes_max: usize) {
         let batch_bytes_max = BATCH_BYTES_MAX.min(bytes_max);
         self.bytes_max = bytes_max;
         self.lanes.iter_mut().for_each(|lane| lane.batch_bytes_max = batch_bytes_max);
         let new = (0..).take(topic.partitions.len()).skip(self.lanes.len());
-        self.lanes.extend(new.map(|index| Lane::new(index, batch_bytes_max).with(self.terms)));
+        self.lanes.extend(new.map(|index| PartitionSendQueue::new(index, batch_bytes_max).with(self.terms)));
     }
 
     /// Whether the topic takes a batch with one record of `len` bytes.
@@ -520,7 +524,7 @@ impl Core {
     }
 
     /// Ends the linger time of all batches, then sends the batches that are ready (see [`Self::work`]).
-    fn send_all(&mut self, shared: &Shared) {
+    fn send_all(&mut self, shared: &ProducerShared) {
         for (index, lane) in self.lanes.iter_mut().enumerate() {
             if lane.end_linger() && lane.can_send() {
                 self.todo.push(index);
@@ -530,7 +534,7 @@ impl Core {
     }
 
     /// Handles responses, and sends the batches that are ready.
-    fn work(&mut self, shared: &Shared) {
+    fn work(&mut self, shared: &ProducerShared) {
         while let Some((Token(token), answer)) = shared.inbox.next() {
             let Answer::Appended(answer) = answer else { unreachable!("a producer only appends") };
             let index = usize::try_from(token).expect("it is the index of a partition");
@@ -558,17 +562,17 @@ impl Core {
 
     fn on_answer(
         &mut self,
-        shared: &Shared,
+        shared: &ProducerShared,
         index: usize,
         answer: Result<highwater_shards::mail::Appended, PartitionError>,
     ) {
         match self.lanes[index].on_answer(clock::now(), answer) {
-            Next::Again => shared.later(RETRY, index),
-            next @ (Next::Done(room) | Next::Lost(room)) => {
+            SendOutcome::Again => shared.later(RETRY, index),
+            next @ (SendOutcome::Done(room) | SendOutcome::Lost(room)) => {
                 self.used -= room;
                 self.has_freed = true;
                 self.todo.push(index);
-                if matches!(next, Next::Lost(_)) && self.identity.is_some() && !self.is_renewing {
+                if matches!(next, SendOutcome::Lost(_)) && self.identity.is_some() && !self.is_renewing {
                     self.is_renewing = true;
                     shared.renew(Duration::ZERO);
                 }

@@ -12,17 +12,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use highwater_shards::front::{Certified, CloseReason, Cx, Duplex, DuplexEvent, Front};
+use highwater_shards::front::{CloseReason, Cx, Duplex, DuplexEvent, Front, VerifiedCertificate};
 use highwater_shards::ids::{ConnId, ShardId};
 use highwater_shards::mail::{Answer, Token};
 use highwater_shards::stats::ProtocolStats;
 use highwater_shards::time::Instant;
 use tokio::sync::oneshot;
 
-use super::session::Task;
+use super::session::SessionTask;
 use super::wakes::{SessionWaker, WakeQueue};
-use super::{OnCore, Protocol, ProtocolContext, Session};
-use crate::api::subscription::Feeds;
+use super::{Protocol, ProtocolContext, ProtocolCoreState, Session};
+use crate::api::subscription::TopicFeeds;
 use crate::metadata::image::Image;
 use crate::metadata::request::{Reply, Request};
 use crate::metadata::security::login::Verdict;
@@ -37,9 +37,9 @@ const TIMER: Token = Token(0);
 /// Stands for the core's feeds among the sessions that are woken.
 const FEEDS: ConnId = ConnId::INSIDE;
 
-pub(in crate::api) struct Running {
+pub(in crate::api) struct RunningSession {
     session: Session,
-    tasks: FuturesUnordered<Task>,
+    tasks: FuturesUnordered<SessionTask>,
     waker: Waker,
     verdicts: BTreeMap<Token, oneshot::Sender<Verdict>>,
     /// When the client was last known to be alive, and when bytes of it last arrived.
@@ -51,7 +51,7 @@ pub(in crate::api) struct Running {
     timer: Option<Instant>,
 }
 
-impl Running {
+impl RunningSession {
     /// Returns whether the session has ended.
     fn poll_tasks(&mut self) -> bool {
         let shared = &self.session.shared;
@@ -138,7 +138,7 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningSession {
     fn drop(&mut self) {
         // Other sessions may keep clones of this one, and tasks that were never run refer to it.
         let shared = &self.session.shared;
@@ -152,7 +152,7 @@ impl Drop for Running {
 
 pub(in crate::api) struct ProtocolFront<P> {
     protocol: Rc<P>,
-    core: Rc<OnCore>,
+    core: Rc<ProtocolCoreState>,
     woken: Arc<WakeQueue>,
     feeds_waker: Arc<SessionWaker>,
 }
@@ -164,12 +164,12 @@ impl<P: Protocol> ProtocolFront<P> {
         let mut limits = protocol.connection_limits();
         limits.frame_bytes = limits.frame_bytes.min(context.frame_bytes_max);
         limits.unsent_bytes = limits.unsent_bytes.min(context.unsent_bytes_max);
-        let core = OnCore {
+        let core = ProtocolCoreState {
             context: Arc::clone(context),
             limits,
             frame_len: P::IS_RAW.then_some(P::frame_len),
             services: RefCell::default(),
-            feeds: Feeds::new(
+            feeds: TopicFeeds::new(
                 &context.tails,
                 context.memory.answers_bytes_max / 2,
                 Arc::clone(&feeds_waker).into(),
@@ -183,7 +183,11 @@ impl<P: Protocol> ProtocolFront<P> {
     }
 
     /// Applies an event to a connection, and polls the tasks that it wakes without a way through the queue.
-    fn step(cx: &mut Cx<'_, Self>, slot: &mut Option<Running>, event: impl FnOnce(&mut Running)) {
+    fn step(
+        cx: &mut Cx<'_, Self>,
+        slot: &mut Option<RunningSession>,
+        event: impl FnOnce(&mut RunningSession),
+    ) {
         let Some(running) = slot else { return };
         if running.session.shared.waker.begin_poll() {
             running.waker.wake_by_ref();
@@ -197,7 +201,7 @@ impl<P: Protocol> ProtocolFront<P> {
 }
 
 impl<P: Protocol> Front for ProtocolFront<P> {
-    type Session = Option<Running>;
+    type Session = Option<RunningSession>;
     type View = Arc<Image>;
     type Request = Request;
     type Reply = Reply;
@@ -214,8 +218,8 @@ impl<P: Protocol> Front for ProtocolFront<P> {
         Some(Duplex { idle: self.core.limits.idle })
     }
 
-    fn open(&mut self, cx: &mut Cx<'_, Self>, peer: SocketAddr) -> Option<Running> {
-        let OnCore { context, limits, connections, .. } = &*self.core;
+    fn open(&mut self, cx: &mut Cx<'_, Self>, peer: SocketAddr) -> Option<RunningSession> {
+        let ProtocolCoreState { context, limits, connections, .. } = &*self.core;
         let Some(site) = context.hosts.site() else {
             cx.close(CloseReason::Stopping);
             return None;
@@ -234,7 +238,7 @@ impl<P: Protocol> Front for ProtocolFront<P> {
         let (protocol, served) = (Rc::clone(&self.protocol), session.clone());
         // The first poll comes after the client's certificate.
         session.add_task(async move { protocol.serve(served).await }, true);
-        Some(Running {
+        Some(RunningSession {
             session,
             tasks: FuturesUnordered::new(),
             waker: waker.into(),
@@ -246,7 +250,12 @@ impl<P: Protocol> Front for ProtocolFront<P> {
         })
     }
 
-    fn on_certified(&mut self, cx: &mut Cx<'_, Self>, running: &mut Option<Running>, certified: &Certified) {
+    fn on_certified(
+        &mut self,
+        cx: &mut Cx<'_, Self>,
+        running: &mut Option<RunningSession>,
+        certified: &VerifiedCertificate,
+    ) {
         let rules = &self.core.context.security.mapping_rules;
         let users = rules.users(&certified.certificate.subject, &certified.java_subject);
         match running {
@@ -258,7 +267,7 @@ impl<P: Protocol> Front for ProtocolFront<P> {
         }
     }
 
-    fn on_frame(&mut self, cx: &mut Cx<'_, Self>, running: &mut Option<Running>, frame: Bytes) {
+    fn on_frame(&mut self, cx: &mut Cx<'_, Self>, running: &mut Option<RunningSession>, frame: Bytes) {
         self.core.count("bytes_received", frame.len());
         let now = cx.now;
         Self::step(cx, running, |running| {
@@ -267,8 +276,8 @@ impl<P: Protocol> Front for ProtocolFront<P> {
         });
     }
 
-    fn on_duplex(&mut self, cx: &mut Cx<'_, Self>, running: &mut Option<Running>, event: DuplexEvent) {
-        Self::step(cx, running, |Running { session, lingers_since, .. }| match event {
+    fn on_duplex(&mut self, cx: &mut Cx<'_, Self>, running: &mut Option<RunningSession>, event: DuplexEvent) {
+        Self::step(cx, running, |RunningSession { session, lingers_since, .. }| match event {
             DuplexEvent::Sent(bytes) => {
                 *lingers_since = None;
                 session.count("bytes_sent", bytes);
@@ -295,11 +304,23 @@ impl<P: Protocol> Front for ProtocolFront<P> {
         }
     }
 
-    fn on_answer(&mut self, cx: &mut Cx<'_, Self>, running: &mut Option<Running>, _: Token, _: Answer) {
+    fn on_answer(
+        &mut self,
+        cx: &mut Cx<'_, Self>,
+        running: &mut Option<RunningSession>,
+        _: Token,
+        _: Answer,
+    ) {
         Self::step(cx, running, |_| {});
     }
 
-    fn on_reply(&mut self, _: &mut Cx<'_, Self>, running: &mut Option<Running>, token: Token, reply: Reply) {
+    fn on_reply(
+        &mut self,
+        _: &mut Cx<'_, Self>,
+        running: &mut Option<RunningSession>,
+        token: Token,
+        reply: Reply,
+    ) {
         let done = running.as_mut().and_then(|running| running.verdicts.remove(&token));
         if let (Some(done), Reply::Login(verdict)) = (done, reply) {
             // The task may have given the login up.
@@ -307,18 +328,18 @@ impl<P: Protocol> Front for ProtocolFront<P> {
         }
     }
 
-    fn on_timeout(&mut self, cx: &mut Cx<'_, Self>, running: &mut Option<Running>, _: Token) {
+    fn on_timeout(&mut self, cx: &mut Cx<'_, Self>, running: &mut Option<RunningSession>, _: Token) {
         Self::step(cx, running, |running| running.timer = None);
     }
 
-    fn on_closed(&mut self, cx: &mut Cx<'_, Self>, running: &mut Option<Running>) {
+    fn on_closed(&mut self, cx: &mut Cx<'_, Self>, running: &mut Option<RunningSession>) {
         *running = None;
         cx.cancel_timer(TIMER);
     }
 
-    fn in_flight(&self, running: &Option<Running>) -> usize {
+    fn in_flight(&self, running: &Option<RunningSession>) -> usize {
         let is_full =
-            |of: &Running| of.tasks.len() >= TASKS_MAX || of.session.shared.inbound.borrow().is_full();
+            |of: &RunningSession| of.tasks.len() >= TASKS_MAX || of.session.shared.inbound.borrow().is_full();
         if running.as_ref().is_some_and(is_full) { usize::MAX } else { 0 }
     }
 

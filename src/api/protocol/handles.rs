@@ -1,11 +1,11 @@
 //! The engine's handles for a session, within its user's ACLs. Those are checked when a handle is made.
 
-use highwater_services::wire::{Request as ServiceRequest, Response};
+use highwater_services::wire::{ServiceRequest, ServiceResponse};
 use highwater_shards::ids::PartitionIndex;
 use highwater_shards::mail::{Answer, Op};
 
 use super::Session;
-use crate::api::rights::Rights;
+use crate::api::rights::HandleRights;
 use crate::api::roads::run_once;
 use crate::api::service::{Key, Service, ServiceHandle};
 use crate::api::{
@@ -31,8 +31,8 @@ impl Session {
         !self.is_checked || self.shared.rights.borrow().allow(&self.shared.site, operation, resource)
     }
 
-    fn rights(&self) -> Rights {
-        if self.is_checked { self.shared.rights.borrow().clone() } else { Rights::ALL }
+    fn rights(&self) -> HandleRights {
+        if self.is_checked { self.shared.rights.borrow().clone() } else { HandleRights::ALL }
     }
 
     fn authorize(&self, operation: Operation, topic: &str) -> Result<()> {
@@ -199,7 +199,9 @@ impl Session {
         };
         let answer = run_once(site, topic, index, Op::Call(ServiceRequest::Describe.encode(&[]))).await;
         let Answer::Called(Ok(response)) = answer else { return Err(unknown()) };
-        let (Response::Status(status), _) = Response::decode(&response) else { return Err(unknown()) };
+        let (ServiceResponse::Status(status), _) = ServiceResponse::decode(&response) else {
+            return Err(unknown());
+        };
         let port = *status.ports.get(self.shared.core.context.index).ok_or_else(unknown)?;
         Ok(Some(crate::control::forming::show(&crate::metadata::image::Endpoint {
             port,

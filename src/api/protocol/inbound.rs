@@ -7,7 +7,7 @@ use std::task::{Context, Poll, Waker};
 use bytes::{Bytes, BytesMut};
 use highwater_shards::ids::ConnId;
 
-use super::OnCore;
+use super::ProtocolCoreState;
 use crate::handle::{Error, ErrorKind};
 
 /// What a connection may buffer on its own account.
@@ -20,8 +20,8 @@ pub(super) struct LargeFrames {
     waiting: BTreeMap<ConnId, Waker>,
 }
 
-pub(super) struct Inbound {
-    core: Rc<OnCore>,
+pub(super) struct InboundBuffer {
+    core: Rc<ProtocolCoreState>,
     conn: ConnId,
     next: Option<Bytes>,
     /// The bytes behind `next`, and the length of the frame that they begin, once that is known.
@@ -37,8 +37,8 @@ pub(super) struct Inbound {
     pub taken: usize,
 }
 
-impl Inbound {
-    pub fn new(core: &Rc<OnCore>, conn: ConnId) -> Self {
+impl InboundBuffer {
+    pub fn new(core: &Rc<ProtocolCoreState>, conn: ConnId) -> Self {
         let (core, rest) = (Rc::clone(core), BytesMut::new());
         Self {
             core,

@@ -23,9 +23,9 @@ use highwater_shards::shard::ShardMemory;
 pub(super) use self::front::ProtocolFront;
 pub use self::session::Session;
 pub use self::session_handle::SessionHandle;
-use super::host::Hosts;
-use super::resident::Waiting;
-use super::subscription::{Feeds, TailReaders};
+use super::host::HostsShared;
+use super::resident::AnyResidentQueues;
+use super::subscription::{TailReaders, TopicFeeds};
 use crate::handle::Result;
 use crate::kafka::security::SecurityConfig;
 
@@ -113,9 +113,9 @@ impl ProtocolLimits {
 
 /// What all cores of one protocol share.
 pub(super) struct ProtocolContext {
-    pub hosts: Arc<Hosts>,
+    pub hosts: Arc<HostsShared>,
     pub security: SecurityConfig,
-    pub resident: Option<Waiting>,
+    pub resident: Option<AnyResidentQueues>,
     /// The protocol's position among those of the node.
     pub index: usize,
     pub tails: Arc<TailReaders>,
@@ -129,21 +129,21 @@ pub(super) struct ProtocolContext {
 type FrameLen = fn(&[u8]) -> Result<Option<usize>>;
 
 /// What the sessions of one protocol on one core share.
-struct OnCore {
+struct ProtocolCoreState {
     context: Arc<ProtocolContext>,
     limits: ProtocolLimits,
     /// `None` if the shard cuts the frames.
     frame_len: Option<FrameLen>,
     /// One handle for each service, so that the calls of all sessions travel together.
     services: RefCell<BTreeMap<String, Box<dyn Any>>>,
-    feeds: Feeds,
+    feeds: TopicFeeds,
     large_frames: RefCell<inbound::LargeFrames>,
     connections: Cell<u64>,
     unsent_bytes: Cell<usize>,
     events: RefCell<BTreeMap<&'static str, u64>>,
 }
 
-impl OnCore {
+impl ProtocolCoreState {
     fn count(&self, event: &'static str, amount: usize) {
         *self.events.borrow_mut().entry(event).or_default() += amount as u64;
     }

@@ -5,13 +5,13 @@ use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 
-use super::OnCore;
+use super::ProtocolCoreState;
 
 /// Fewer shared bytes than this are copied, which is cheaper than a part of their own.
 const SHARED_BYTES_MIN: usize = 4096;
 
-pub(super) struct Outbound {
-    core: Rc<OnCore>,
+pub(super) struct OutboundBuffer {
+    core: Rc<ProtocolCoreState>,
     /// What the shard gets next: `parts`, and then `copied`.
     parts: Vec<Bytes>,
     copied: Vec<u8>,
@@ -25,8 +25,8 @@ pub(super) struct Outbound {
     pub is_broken: bool,
 }
 
-impl Outbound {
-    pub fn new(core: &Rc<OnCore>) -> Self {
+impl OutboundBuffer {
+    pub fn new(core: &Rc<ProtocolCoreState>) -> Self {
         let (parts, copied, waiting) = Default::default();
         Self {
             core: Rc::clone(core),

@@ -15,19 +15,19 @@ use futures_util::FutureExt as _;
 use highwater_shards::ids::ConnId;
 use tokio::sync::oneshot;
 
-use super::inbound::Inbound;
-use super::outbound::Outbound;
+use super::inbound::InboundBuffer;
+use super::outbound::OutboundBuffer;
 use super::wakes::SessionWaker;
-use super::{OnCore, SessionHandle, TIME_MAX};
-use crate::api::rights::Rights;
-use crate::api::site::Site;
+use super::{ProtocolCoreState, SessionHandle, TIME_MAX};
+use crate::api::rights::HandleRights;
+use crate::api::site::HandleEnv;
 use crate::handle::{Error, ErrorKind, Result};
 use crate::metadata::security::login::{LoginCheck, Verdict};
 
 const ANONYMOUS: &str = "ANONYMOUS";
 
 /// A task ends with whether the connection is to be closed.
-pub(super) type Task = Pin<Box<dyn Future<Output = bool>>>;
+pub(super) type SessionTask = Pin<Box<dyn Future<Output = bool>>>;
 
 /// One client's connection. Clones refer to the same one, and any task of its core may send through them.
 #[derive(Clone)]
@@ -39,16 +39,16 @@ pub struct Session {
 }
 
 pub(super) struct SessionState {
-    pub core: Rc<OnCore>,
-    pub site: Arc<Site>,
+    pub core: Rc<ProtocolCoreState>,
+    pub site: Arc<HandleEnv>,
     pub waker: Arc<SessionWaker>,
     peer: SocketAddr,
     user: RefCell<String>,
-    pub rights: RefCell<Rights>,
-    pub inbound: RefCell<Inbound>,
-    pub outbound: RefCell<Outbound>,
+    pub rights: RefCell<HandleRights>,
+    pub inbound: RefCell<InboundBuffer>,
+    pub outbound: RefCell<OutboundBuffer>,
     /// Tasks that were not polled yet. `None` once the connection is closed.
-    pub spawned: RefCell<Option<Vec<Task>>>,
+    pub spawned: RefCell<Option<Vec<SessionTask>>>,
     pub logins: RefCell<Vec<(LoginCheck, oneshot::Sender<Verdict>)>>,
     pub keep_alive: Cell<Option<Duration>>,
     pub is_disconnected: Cell<bool>,
@@ -69,8 +69,8 @@ impl fmt::Debug for Session {
 
 impl Session {
     pub(super) fn new(
-        core: &Rc<OnCore>,
-        site: &Arc<Site>,
+        core: &Rc<ProtocolCoreState>,
+        site: &Arc<HandleEnv>,
         conn: ConnId,
         peer: SocketAddr,
         waker: Arc<SessionWaker>,
@@ -81,9 +81,9 @@ impl Session {
             waker,
             peer,
             user: RefCell::new(ANONYMOUS.into()),
-            rights: RefCell::new(Rights::of(&[ANONYMOUS.into()], peer.ip(), &core.context.security)),
-            inbound: RefCell::new(Inbound::new(core, conn)),
-            outbound: RefCell::new(Outbound::new(core)),
+            rights: RefCell::new(HandleRights::of(&[ANONYMOUS.into()], peer.ip(), &core.context.security)),
+            inbound: RefCell::new(InboundBuffer::new(core, conn)),
+            outbound: RefCell::new(OutboundBuffer::new(core)),
             spawned: RefCell::new(Some(Vec::new())),
             logins: RefCell::default(),
             keep_alive: Cell::new(None),
@@ -229,7 +229,7 @@ impl Session {
     }
 
     pub(super) fn set_user(&self, spellings: &[String]) {
-        self.shared.rights.replace(Rights::of(
+        self.shared.rights.replace(HandleRights::of(
             spellings,
             self.peer().ip(),
             &self.shared.core.context.security,

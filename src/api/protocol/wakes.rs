@@ -8,18 +8,18 @@ use std::task::Wake;
 use crossbeam_queue::SegQueue;
 use highwater_shards::ids::{ConnId, ShardId};
 
-use crate::api::host::Hosts;
+use crate::api::host::HostsShared;
 
 /// The sessions of one protocol on one core that are to be polled.
 pub(super) struct WakeQueue {
-    hosts: Arc<Hosts>,
+    hosts: Arc<HostsShared>,
     shard: ShardId,
     sessions: SegQueue<ConnId>,
     has_knocked: AtomicBool,
 }
 
 impl WakeQueue {
-    pub fn new(hosts: &Arc<Hosts>, shard: ShardId) -> Arc<Self> {
+    pub fn new(hosts: &Arc<HostsShared>, shard: ShardId) -> Arc<Self> {
         let (sessions, has_knocked) = Default::default();
         Arc::new(Self { hosts: Arc::clone(hosts), shard, sessions, has_knocked })
     }

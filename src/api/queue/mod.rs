@@ -12,13 +12,15 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::future::{BoxFuture, FutureExt as _, join_all};
 use futures_util::stream::FuturesUnordered;
-use highwater_queues::wire::{Acquired, Kind, Reply, Verb, Verdict, Want};
+use highwater_queues::wire::{
+    AckRange, AcknowledgeType, AcquiredRange, QueueReply, QueueRequest, TakeLimits,
+};
 use highwater_shards::ids::Offset;
 use tokio::sync::{Mutex, oneshot};
 
-use self::calls::Calls;
-use super::rights::Rights;
-use super::site::Site;
+use self::calls::WorkerCalls;
+use super::rights::HandleRights;
+use super::site::HandleEnv;
 use super::{Records, service};
 use crate::handle::{Error, ErrorKind, Pending, Result};
 use crate::kafka::messages::fetch::PartitionData;
@@ -36,14 +38,14 @@ const SHARED_WATCH_MS: u32 = 100;
 #[derive(Debug)]
 #[must_use = "call `open`"]
 pub struct QueueBuilder {
-    site: Arc<Site>,
+    site: Arc<HandleEnv>,
     group: String,
     topic: String,
     settings: Vec<ConfigChange>,
-    rights: Rights,
+    rights: HandleRights,
 }
 
-async fn change(site: &Site, group: &str, edit: Edit) -> Result<()> {
+async fn change(site: &HandleEnv, group: &str, edit: Edit) -> Result<()> {
     match site.client.ask(Request::Queues(vec![QueueChange { group: group.to_owned(), edit }])).await {
         Some(request::Reply::AlterConfigs(mut all)) if all.len() == 1 => {
             all.remove(0).map_err(Error::refused)
@@ -53,17 +55,17 @@ async fn change(site: &Site, group: &str, edit: Edit) -> Result<()> {
 }
 
 impl QueueBuilder {
-    pub(super) fn new(site: &Arc<Site>, group: &str, topic: &str) -> Self {
+    pub(super) fn new(site: &Arc<HandleEnv>, group: &str, topic: &str) -> Self {
         Self {
             site: Arc::clone(site),
             group: group.to_owned(),
             topic: topic.to_owned(),
             settings: Vec::new(),
-            rights: Rights::ALL,
+            rights: HandleRights::ALL,
         }
     }
 
-    pub(super) fn within(self, rights: Rights) -> Self {
+    pub(super) fn within(self, rights: HandleRights) -> Self {
         Self { rights, ..self }
     }
 
@@ -87,11 +89,11 @@ impl QueueBuilder {
             change(&site, &group, Edit::Open(Some(topic.id))).await?;
             let worker = crate::entropy::entropy()
                 .map_err(|error| Error::new(ErrorKind::Environment, error.to_string()))?;
-            let calls = Calls::new(&site, group, &topic, u64::from_ne_bytes(worker));
+            let calls = WorkerCalls::new(&site, group, &topic, u64::from_ne_bytes(worker));
             // A group that begins at the end must have found it before the caller publishes.
             let mut rests = 0..1000;
             for index in 0..topic.partitions.len() as u32 {
-                while !matches!(calls.call(index, Verb::Describe).await.0, Reply::Status(_))
+                while !matches!(calls.call(index, QueueRequest::Describe).await.0, QueueReply::Status(_))
                     && rests.next().is_some()
                 {
                     rest(&site).await;
@@ -102,7 +104,7 @@ impl QueueBuilder {
     }
 }
 
-fn rest(site: &Site) -> impl Future<Output = ()> + use<> {
+fn rest(site: &HandleEnv) -> impl Future<Output = ()> + use<> {
     let (wake, woken) = oneshot::channel();
     site.alarm().after(REST, move || _ = wake.send(()));
     woken.map(drop)
@@ -142,8 +144,8 @@ pub struct Job {
 /// # }
 /// ```
 pub struct Queue {
-    calls: Arc<Calls>,
-    taker: Arc<Mutex<Taker>>,
+    calls: Arc<WorkerCalls>,
+    taker: Arc<Mutex<TakeState>>,
 }
 
 impl fmt::Debug for Queue {
@@ -154,17 +156,17 @@ impl fmt::Debug for Queue {
 
 /// What a [`Queue::take`] leaves for the next one, even if it is dropped.
 #[derive(Default)]
-struct Taker {
+struct TakeState {
     partitions: u32,
     /// The partitions to ask, and those that are watched or rest.
     due: VecDeque<u32>,
     waiting: FuturesUnordered<BoxFuture<'static, u32>>,
-    taking: Option<(u32, BoxFuture<'static, (Reply, Bytes)>)>,
+    taking: Option<(u32, BoxFuture<'static, (QueueReply, Bytes)>)>,
     jobs: Vec<Job>,
 }
 
-impl Taker {
-    async fn take(&mut self, calls: &Calls, count: usize) -> Result<Vec<Job>> {
+impl TakeState {
+    async fn take(&mut self, calls: &WorkerCalls, count: usize) -> Result<Vec<Job>> {
         while self.jobs.is_empty() {
             if calls.site.has_stopped() {
                 return Err(Error::stopped());
@@ -181,12 +183,12 @@ impl Taker {
             self.due.extend(std::iter::from_fn(|| self.waiting.next().now_or_never()?));
             match self.due.pop_front() {
                 Some(index) => {
-                    let want = Want {
+                    let want = TakeLimits {
                         records: count.try_into().unwrap_or(u32::MAX),
                         bytes: TAKE_BYTES,
                         has_company: false,
                     };
-                    self.taking = Some((index, calls.call(index, Verb::Take(want))));
+                    self.taking = Some((index, calls.call(index, QueueRequest::Take(want))));
                 }
                 None => self.due.extend(self.waiting.next().await),
             }
@@ -195,15 +197,15 @@ impl Taker {
         Ok(std::mem::replace(&mut self.jobs, rest))
     }
 
-    fn on_reply(&mut self, calls: &Calls, index: u32, reply: Reply, records: Bytes) -> Result<()> {
+    fn on_reply(&mut self, calls: &WorkerCalls, index: u32, reply: QueueReply, records: Bytes) -> Result<()> {
         match reply {
-            Reply::Taken { acquired, .. } if acquired.is_empty() => {
+            QueueReply::Taken { acquired, .. } if acquired.is_empty() => {
                 let is_shared = self.partitions as usize > calls.lanes() && !calls.roads.is_led_here(index);
-                let watch =
-                    calls.call(index, Verb::Watch(if is_shared { SHARED_WATCH_MS } else { WATCH_MS }));
+                let watch = calls
+                    .call(index, QueueRequest::Watch(if is_shared { SHARED_WATCH_MS } else { WATCH_MS }));
                 self.waiting.push(watch.map(move |_| index).boxed());
             }
-            Reply::Taken { acquired, .. } => {
+            QueueReply::Taken { acquired, .. } => {
                 self.due.push_back(index);
                 self.jobs = jobs(calls, index, &acquired, records)?;
             }
@@ -227,7 +229,7 @@ impl Taker {
     }
 }
 
-fn jobs(calls: &Calls, partition: u32, acquired: &[Acquired], records: Bytes) -> Result<Vec<Job>> {
+fn jobs(calls: &WorkerCalls, partition: u32, acquired: &[AcquiredRange], records: Bytes) -> Result<Vec<Job>> {
     let read = super::record::fetched(&PartitionData { records: Some(records), ..PartitionData::default() });
     let records = Records::new(&calls.topic, partition, Offset(0), read)?;
     let counts = acquired.iter().flat_map(|run| (run.first..=run.last).map(|_| run.count));
@@ -263,45 +265,45 @@ impl Queue {
     /// Finishes jobs. Once that has succeeded, they never come again. If a lock has expired or a leader has changed, it
     /// fails with [`ErrorKind::Evicted`], and the jobs of that partition come again.
     pub fn accept<'a>(&self, jobs: impl IntoIterator<Item = &'a Job>) -> Pending<()> {
-        self.settle(jobs, Kind::Accept)
+        self.settle(jobs, AcknowledgeType::Accept)
     }
 
     /// Gives jobs back, for another delivery.
     pub fn release<'a>(&self, jobs: impl IntoIterator<Item = &'a Job>) -> Pending<()> {
-        self.settle(jobs, Kind::Release)
+        self.settle(jobs, AcknowledgeType::Release)
     }
 
     /// Gives jobs up. They become dead letters, if the group has a topic for those.
     pub fn reject<'a>(&self, jobs: impl IntoIterator<Item = &'a Job>) -> Pending<()> {
-        self.settle(jobs, Kind::Reject)
+        self.settle(jobs, AcknowledgeType::Reject)
     }
 
     /// Restarts the locks of jobs that need more time.
     pub fn renew<'a>(&self, jobs: impl IntoIterator<Item = &'a Job>) -> Pending<()> {
-        self.settle(jobs, Kind::Renew)
+        self.settle(jobs, AcknowledgeType::Renew)
     }
 
-    fn settle<'a>(&self, jobs: impl IntoIterator<Item = &'a Job>, kind: Kind) -> Pending<()> {
+    fn settle<'a>(&self, jobs: impl IntoIterator<Item = &'a Job>, kind: AcknowledgeType) -> Pending<()> {
         let mut places = Vec::from_iter(jobs.into_iter().map(|job| (job.partition, job.offset)));
         places.sort_unstable();
         let mut all = BTreeMap::new();
         for (index, offset) in places {
-            Verdict { first: offset, last: offset, kind }.push(all.entry(index).or_default());
+            AckRange { first: offset, last: offset, kind }.push(all.entry(index).or_default());
         }
         let topic = Arc::clone(&self.calls.topic);
         let call = |(index, verdicts)| {
-            self.calls.call(index, Verb::Settle(verdicts)).map(move |(reply, _)| (index, reply))
+            self.calls.call(index, QueueRequest::Settle(verdicts)).map(move |(reply, _)| (index, reply))
         };
         let replies = join_all(Vec::from_iter(all.into_iter().map(call)));
         Pending::new(async move {
             replies.await.into_iter().try_for_each(|(index, reply)| {
                 let error = |kind, words| Error::new(kind, format!("{topic}/{index}: {words}"));
                 match reply {
-                    Reply::Done => Ok(()),
-                    Reply::NotHeld => {
+                    QueueReply::Done => Ok(()),
+                    QueueReply::NotHeld => {
                         Err(error(ErrorKind::Evicted, "a lock has expired, or the leader has changed"))
                     }
-                    Reply::NoRenewal => {
+                    QueueReply::NoRenewal => {
                         Err(error(ErrorKind::Invalid, "the group does not allow renewing locks"))
                     }
                     _ => Err(error(
@@ -318,6 +320,6 @@ impl Queue {
 impl Drop for Queue {
     fn drop(&mut self) {
         (0..self.calls.site.partitions(&self.calls.topic) as u32)
-            .for_each(|index| self.calls.tell(index, Verb::Leave));
+            .for_each(|index| self.calls.tell(index, QueueRequest::Leave));
     }
 }

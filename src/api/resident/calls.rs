@@ -10,8 +10,8 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::Resident;
 use super::core::Partition;
-use super::saves::Saves;
-use crate::api::site::Site;
+use super::saves::SaveThread;
+use crate::api::site::HandleEnv;
 use crate::handle::{Error, ErrorKind, Pending, Result};
 
 /// Maximum number of calls in a shard's queue. The same limit applies separately to the calls that a shard defers until
@@ -31,7 +31,7 @@ impl<T> Caller<T> {
 }
 
 /// A call that has not been passed to `Resident::call` yet.
-pub(super) struct Queued<R: Resident> {
+pub(super) struct QueuedResidentCall<R: Resident> {
     pub partition: Partition,
     /// The metadata revision that the caller saw when it made the call. The shard may still be at an older revision.
     pub revision: Revision,
@@ -39,7 +39,7 @@ pub(super) struct Queued<R: Resident> {
     pub caller: Caller<R::Answer>,
 }
 
-impl<R: Resident> Queued<R> {
+impl<R: Resident> QueuedResidentCall<R> {
     pub fn refuse_as_overload(self) {
         let why =
             format!("{CALLS_MAX} calls wait for the core of {} already: try again later", self.partition);
@@ -48,18 +48,18 @@ impl<R: Resident> Queued<R> {
 }
 
 /// What the engine keeps in order to reach the application's `Resident` objects, one on each shard.
-pub(in crate::api) struct Residents<R: Resident> {
+pub(in crate::api) struct ResidentQueues<R: Resident> {
     /// The queue of calls to each shard.
-    pub(super) queues: Arc<[mpsc::Sender<Queued<R>>]>,
+    pub(super) queues: Arc<[mpsc::Sender<QueuedResidentCall<R>>]>,
     /// Keeps the snapshot writer alive until the shards have stopped. Dropping the writer blocks until the final
     /// snapshots are written.
-    pub(super) _saves: Arc<Saves>,
+    pub(super) _saves: Arc<SaveThread>,
 }
 
 /// A handle for sending requests from any thread to your application's per-core objects (see [`Resident`]).
 pub struct Calls<R: Resident> {
-    queues: Arc<[mpsc::Sender<Queued<R>>]>,
-    site: Arc<Site>,
+    queues: Arc<[mpsc::Sender<QueuedResidentCall<R>>]>,
+    site: Arc<HandleEnv>,
 }
 
 impl<R: Resident> Clone for Calls<R> {
@@ -75,8 +75,8 @@ impl<R: Resident> fmt::Debug for Calls<R> {
 }
 
 impl<R: Resident> Calls<R> {
-    pub(in crate::api) fn new(site: &Arc<Site>, residents: &(dyn Any + Send + Sync)) -> Option<Self> {
-        let queues = Arc::clone(&residents.downcast_ref::<Residents<R>>()?.queues);
+    pub(in crate::api) fn new(site: &Arc<HandleEnv>, residents: &(dyn Any + Send + Sync)) -> Option<Self> {
+        let queues = Arc::clone(&residents.downcast_ref::<ResidentQueues<R>>()?.queues);
         Some(Self { queues, site: Arc::clone(site) })
     }
 
@@ -99,7 +99,7 @@ impl<R: Resident> Calls<R> {
             || Error::new(ErrorKind::NotAvailable, "the call was dropped without an answer").unknown();
         let shard = usize::from(image.local_shard(partition.id).expect("this node leads it").0);
         let (caller, answer) = Pending::channel(unanswered);
-        let queued = Queued { partition, revision: image.revision, call, caller: Caller(caller) };
+        let queued = QueuedResidentCall { partition, revision: image.revision, call, caller: Caller(caller) };
         let sent = self.queues[shard].try_send(queued);
         drop(image);
         match sent {

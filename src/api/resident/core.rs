@@ -74,9 +74,9 @@ pub struct AppendId(pub(super) u64);
 pub struct ReadId(pub(super) u64);
 
 /// The partition and start offset of each unanswered read.
-pub(super) type Reads = BTreeMap<ReadId, (Partition, Offset)>;
+pub(super) type ResidentReads = BTreeMap<ReadId, (Partition, Offset)>;
 
-pub(super) enum Action {
+pub(super) enum ResidentAction {
     Read { id: ReadId },
     Append { id: AppendId, partition: PartitionId, records: Bytes },
     SetTimer { id: u32, at: Instant },
@@ -90,8 +90,8 @@ pub struct Core<'a> {
     pub(super) shard: ShardId,
     pub(super) view: &'a Image,
     pub(super) last_op: &'a mut u64,
-    pub(super) reads: &'a mut Reads,
-    pub(super) actions: &'a mut Vec<Action>,
+    pub(super) reads: &'a mut ResidentReads,
+    pub(super) actions: &'a mut Vec<ResidentAction>,
 }
 
 impl fmt::Debug for Core<'_> {
@@ -133,7 +133,7 @@ impl Core<'_> {
         records.iter().for_each(|record| record.write(&mut batch, now_ms));
         *self.last_op += 1;
         let (id, records) = (AppendId(*self.last_op), batch.finish(Attributes::default(), None));
-        self.actions.push(Action::Append { id, partition: to.id, records });
+        self.actions.push(ResidentAction::Append { id, partition: to.id, records });
         id
     }
 
@@ -150,17 +150,17 @@ impl Core<'_> {
         *self.last_op += 1;
         let id = ReadId(*self.last_op);
         self.reads.insert(id, (partition.clone(), Offset(from)));
-        self.actions.push(Action::Read { id });
+        self.actions.push(ResidentAction::Read { id });
         Ok(id)
     }
 
     /// Schedules one call of [`Resident::timer`](super::Resident::timer) after `time`. Replaces any timer with this id.
     pub fn set_timer(&mut self, id: u32, time: Duration) {
-        self.actions.push(Action::SetTimer { id, at: self.now + time });
+        self.actions.push(ResidentAction::SetTimer { id, at: self.now + time });
     }
 
     /// Cancels the timer with this id, if it is set.
     pub fn cancel_timer(&mut self, id: u32) {
-        self.actions.push(Action::CancelTimer { id });
+        self.actions.push(ResidentAction::CancelTimer { id });
     }
 }

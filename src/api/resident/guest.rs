@@ -7,19 +7,19 @@ use std::task::{self, Poll, Waker};
 use std::time::Duration;
 
 use crossbeam_queue::SegQueue;
-use highwater_host::{Context, Departure, Generation, Guest, GuestEvent};
-use highwater_shards::host::Completion;
+use highwater_host::{AssignmentGeneration, Guest, GuestContext, GuestDeparture, GuestEvent};
+use highwater_shards::host::GuestCompletion;
 use highwater_shards::ids::{Offset, PartitionId, ShardId};
 use highwater_shards::mail::{Answer, Token};
 use highwater_shards::time::Instant;
 use tokio::sync::mpsc;
 
 use super::Resident;
-use super::calls::{CALLS_MAX, Queued, Residents};
+use super::calls::{CALLS_MAX, QueuedResidentCall, ResidentQueues};
 use super::core::{AppendId, Partition, ReadId};
-use super::replay::{Followed, Tenant, records_of};
-use super::retention::Retention;
-use super::saves::{Job, Saves};
+use super::replay::{ResidentPartition, ResidentRunner, records_of};
+use super::retention::RetentionGuard;
+use super::saves::{SaveThread, SaveThreadJob};
 use crate::config::Config;
 use crate::handle::{Error, ErrorKind, Result, block_on};
 use crate::metadata::topic_config::TopicDefaults;
@@ -40,15 +40,15 @@ pub(in crate::api) fn prepare<R: Resident>(
     make: Arc<dyn Fn(ShardId) -> R + Send + Sync>,
     config: &Config,
     shards: usize,
-) -> io::Result<(Residents<R>, impl Fn(ShardId) -> AnyGuest + Send + Sync + use<R>)> {
-    let saves = Arc::new(Saves::start(&config.storage.data_dir)?);
+) -> io::Result<(ResidentQueues<R>, impl Fn(ShardId) -> AnyGuest + Send + Sync + use<R>)> {
+    let saves = Arc::new(SaveThread::start(&config.storage.data_dir)?);
     let receivers: Vec<_> = (0..shards).map(|_| SegQueue::new()).collect();
     let queues = receivers.iter().map(|place| {
         let (sender, receiver) = mpsc::channel(CALLS_MAX);
         place.push(receiver);
         sender
     });
-    let residents = Residents::<R> { queues: queues.collect(), _saves: Arc::clone(&saves) };
+    let residents = ResidentQueues::<R> { queues: queues.collect(), _saves: Arc::clone(&saves) };
     let defaults = config.topic_defaults();
     let guest = move |shard: ShardId| {
         let calls = receivers[usize::from(shard.0)].pop().expect("each shard is made once");
@@ -59,14 +59,14 @@ pub(in crate::api) fn prepare<R: Resident>(
 }
 
 pub(super) struct ResidentGuest<R: Resident> {
-    pub tenant: Tenant<R>,
-    calls: mpsc::Receiver<Queued<R>>,
+    pub tenant: ResidentRunner<R>,
+    calls: mpsc::Receiver<QueuedResidentCall<R>>,
     /// The calls that must wait, by partition. Either the replay has not reached the high watermark yet, or this shard's
     /// metadata is older than the sender's.
-    held: BTreeMap<PartitionId, Vec<Queued<R>>>,
+    held: BTreeMap<PartitionId, Vec<QueuedResidentCall<R>>>,
     held_count: usize,
-    retention: Retention,
-    followed: BTreeMap<PartitionId, Followed>,
+    retention: RetentionGuard,
+    followed: BTreeMap<PartitionId, ResidentPartition>,
     /// Whether there may be saves of partitions that the node no longer has.
     needs_sweep: bool,
     /// When the partition that has moved ends here at the latest, once it has had all its calls.
@@ -76,25 +76,25 @@ pub(super) struct ResidentGuest<R: Resident> {
 impl<R: Resident> ResidentGuest<R> {
     pub fn new(
         state: R,
-        calls: mpsc::Receiver<Queued<R>>,
-        saves: Arc<Saves>,
+        calls: mpsc::Receiver<QueuedResidentCall<R>>,
+        saves: Arc<SaveThread>,
         defaults: TopicDefaults,
     ) -> Self {
         Self {
-            tenant: Tenant::new(state, saves),
+            tenant: ResidentRunner::new(state, saves),
             calls,
             held: BTreeMap::new(),
             held_count: 0,
-            retention: Retention::new(defaults),
+            retention: RetentionGuard::new(defaults),
             followed: BTreeMap::new(),
             needs_sweep: true,
             leaves_by: None,
         }
     }
 
-    fn on_metadata(&mut self, cx: &mut Context<'_>) {
+    fn on_metadata(&mut self, cx: &mut GuestContext<'_>) {
         if std::mem::take(&mut self.needs_sweep) {
-            self.tenant.saves.send(Job::Sweep(Arc::clone(cx.view)));
+            self.tenant.saves.send(SaveThreadJob::Sweep(Arc::clone(cx.view)));
         }
         for partition in Vec::from_iter(self.held.keys().copied()) {
             self.release(cx, partition);
@@ -103,7 +103,7 @@ impl<R: Resident> ResidentGuest<R> {
     }
 
     /// Asks to keep the records of the topics that this shard replays.
-    fn review_retention(&mut self, cx: &mut Context<'_>) {
+    fn review_retention(&mut self, cx: &mut GuestContext<'_>) {
         let ids: BTreeSet<_> = self.followed.keys().map(|partition| partition.topic).collect();
         let topics = ids.into_iter().filter_map(|id| cx.view.topic_by_id(id).map(|topic| &**topic));
         let topics = topics.filter(|topic| !self.tenant.state.tolerates_gaps(&topic.name));
@@ -112,14 +112,14 @@ impl<R: Resident> ResidentGuest<R> {
         }
     }
 
-    fn end(&mut self, cx: &mut Context<'_>, partition: PartitionId) {
+    fn end(&mut self, cx: &mut GuestContext<'_>, partition: PartitionId) {
         if let Some(followed) = self.followed.remove(&partition) {
             self.tenant.end(cx, followed);
         }
     }
 
     /// Whether the call can be delivered to the application now. `Ok(false)` defers the call, and `Err` fails it.
-    fn can_handle(&self, cx: &Context<'_>, queued: &Queued<R>) -> Result<bool> {
+    fn can_handle(&self, cx: &GuestContext<'_>, queued: &QueuedResidentCall<R>) -> Result<bool> {
         let partition = &queued.partition;
         if let Some(followed) = self.followed.get(&partition.id) {
             return followed.has_caught_up();
@@ -140,7 +140,7 @@ impl<R: Resident> ResidentGuest<R> {
         }
     }
 
-    fn on_queued(&mut self, cx: &mut Context<'_>, queued: Queued<R>) {
+    fn on_queued(&mut self, cx: &mut GuestContext<'_>, queued: QueuedResidentCall<R>) {
         match self.can_handle(cx, &queued) {
             Ok(true) => self
                 .tenant
@@ -155,13 +155,13 @@ impl<R: Resident> ResidentGuest<R> {
     }
 
     /// Retries the deferred calls of a partition.
-    fn release(&mut self, cx: &mut Context<'_>, partition: PartitionId) {
+    fn release(&mut self, cx: &mut GuestContext<'_>, partition: PartitionId) {
         let held = self.held.remove(&partition).unwrap_or_default();
         self.held_count -= held.len();
         held.into_iter().for_each(|queued| self.on_queued(cx, queued));
     }
 
-    fn take_calls(&mut self, cx: &mut Context<'_>) {
+    fn take_calls(&mut self, cx: &mut GuestContext<'_>) {
         // Calls that arrive meanwhile wake the shard again. `try_recv` could block while a sender is preempted.
         for _ in 0..self.calls.len() {
             let Poll::Ready(Some(queued)) =
@@ -174,7 +174,7 @@ impl<R: Resident> ResidentGuest<R> {
     }
 
     /// Handles the outcome of one of the application's appends or reads.
-    fn on_answer(&mut self, cx: &mut Context<'_>, token: Token, answer: Answer) {
+    fn on_answer(&mut self, cx: &mut GuestContext<'_>, token: Token, answer: Answer) {
         if let Answer::Appended(appended) = answer {
             let offset = appended.map(|at| at.base_offset.0).map_err(Error::from);
             let partition = self.tenant.appends.remove(&AppendId(token.0));
@@ -190,7 +190,7 @@ impl<R: Resident> ResidentGuest<R> {
         }
     }
 
-    fn on_step(&mut self, cx: &mut Context<'_>, partition: PartitionId, answer: Answer) {
+    fn on_step(&mut self, cx: &mut GuestContext<'_>, partition: PartitionId, answer: Answer) {
         let Some(followed) = self.followed.get_mut(&partition) else { return };
         self.tenant.on_step(cx, followed, answer);
         if followed.has_caught_up() != Ok(false) {
@@ -216,18 +216,18 @@ impl<R: Resident> Drop for ResidentGuest<R> {
 }
 
 impl<R: Resident> Guest for ResidentGuest<R> {
-    fn wanted(&mut self, cx: &Context<'_>) -> BTreeMap<PartitionId, Generation> {
+    fn wanted(&mut self, cx: &GuestContext<'_>) -> BTreeMap<PartitionId, AssignmentGeneration> {
         let mut led = BTreeMap::new();
         for topic in cx.view.topics().filter(|topic| self.tenant.state.follows(&topic.name)) {
             let own = (0..).zip(&topic.partitions).filter(|(_, state)| state.leader == Some(cx.node));
             let own =
                 own.filter_map(|(index, _)| Partition::led_by(cx.node, cx.view, &topic.name, index).ok());
-            led.extend(own.map(|(partition, epoch)| (partition.id, Generation(epoch.0.into()))));
+            led.extend(own.map(|(partition, epoch)| (partition.id, AssignmentGeneration(epoch.0.into()))));
         }
         led
     }
 
-    fn on_partition(&mut self, cx: &mut Context<'_>, id: PartitionId, event: GuestEvent) {
+    fn on_partition(&mut self, cx: &mut GuestContext<'_>, id: PartitionId, event: GuestEvent) {
         match event {
             GuestEvent::Assigned => {
                 self.followed.entry(id).or_insert_with(|| {
@@ -241,18 +241,20 @@ impl<R: Resident> Guest for ResidentGuest<R> {
                 self.needs_sweep = true;
                 self.end(cx, id);
             }
-            GuestEvent::Completed(_, Completion::Answer(answer)) => self.on_step(cx, id, answer),
+            GuestEvent::Completed(_, GuestCompletion::Answer(answer)) => self.on_step(cx, id, answer),
             GuestEvent::Completed(..) => self.on_step(cx, id, Answer::Readable),
             GuestEvent::Wake => {}
         }
     }
 
-    fn on_shard(&mut self, cx: &mut Context<'_>, event: GuestEvent) {
+    fn on_shard(&mut self, cx: &mut GuestContext<'_>, event: GuestEvent) {
         match event {
             GuestEvent::Assigned => self.on_metadata(cx),
             GuestEvent::Wake => self.take_calls(cx),
-            GuestEvent::Completed(token, Completion::Answer(answer)) => self.on_answer(cx, token, answer),
-            GuestEvent::Completed(_, Completion::Reply(reply)) => {
+            GuestEvent::Completed(token, GuestCompletion::Answer(answer)) => {
+                self.on_answer(cx, token, answer)
+            }
+            GuestEvent::Completed(_, GuestCompletion::Reply(reply)) => {
                 self.retention.on_reply(&reply);
                 cx.set_timer(RETENTION, cx.now + RETRY_SLOWLY);
             }
@@ -266,22 +268,22 @@ impl<R: Resident> Guest for ResidentGuest<R> {
 
     /// The resident handles the calls that it has, sees its appends committed, saves and ends. Only then does the next one
     /// begin, from that save. So a partition never has two residents, and calls keep their order.
-    fn depart(&mut self, cx: &mut Context<'_>, partition: PartitionId) -> Departure {
+    fn depart(&mut self, cx: &mut GuestContext<'_>, partition: PartitionId) -> GuestDeparture {
         if self.held.contains_key(&partition) {
-            return Departure::NotYet;
+            return GuestDeparture::NotYet;
         }
         let due = *self.leaves_by.get_or_insert(cx.now + LEAVE_MAX);
-        let is_busy = |followed: &Followed| followed.lags() || self.is_appending(partition);
+        let is_busy = |followed: &ResidentPartition| followed.lags() || self.is_appending(partition);
         if cx.now < due && self.followed.get(&partition).is_some_and(is_busy) {
             cx.of_shard().set_timer(LEAVE, due);
-            return Departure::NotYet;
+            return GuestDeparture::NotYet;
         }
         self.end(cx, partition);
         // The next resident must find these records in the log.
         if self.is_appending(partition) {
-            return Departure::NotYet;
+            return GuestDeparture::NotYet;
         }
         self.leaves_by = None;
-        Departure::Empty
+        GuestDeparture::Empty
     }
 }

@@ -29,9 +29,9 @@ pub(super) use self::guest::prepare;
 use super::record::Records;
 use crate::handle::Result;
 
-/// A type-erased `Residents<R>`: the queues that carry requests to the application's object on each shard.
+/// A type-erased `ResidentQueues<R>`: the queues that carry requests to the application's object on each shard.
 /// [`Engine::resident`](super::Engine::resident) downcasts it.
-pub(super) type Waiting = Arc<dyn Any + Send + Sync>;
+pub(super) type AnyResidentQueues = Arc<dyn Any + Send + Sync>;
 
 /// State that lives on a core of the node, such as the accounts or order book of that core's partitions. Each shard
 /// creates one instance on its thread. No method may block, because that would stall all partitions of the core.

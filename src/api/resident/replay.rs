@@ -1,20 +1,20 @@
 //! Replays the log of a partition into a resident, and runs the resident's callbacks.
 //!
 //! A resident can *follow* a partition that its shard leads. This is unrelated to follower replicas. The replay restarts
-//! in each leader epoch, and [`Stage`] lists its steps.
+//! in each leader epoch, and [`ResidentReplayStage`] lists its steps.
 
 use std::sync::mpsc::{Receiver, TryRecvError};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use highwater_host::Context;
+use highwater_host::GuestContext;
 use highwater_shards::ids::{LeaderEpoch, Map, Offset, PartitionId};
 use highwater_shards::mail::{Acks, Answer, Locate, Op, PartitionError, ReadError, ReadOut, Token};
 use highwater_shards::time::Instant;
 
 use super::Resident;
-use super::core::{Action, AppendId, Core, Partition, Reads};
-use super::saves::{Saved, Saves};
+use super::core::{AppendId, Core, Partition, ResidentAction, ResidentReads};
+use super::saves::{ResidentSnapshot, SaveThread};
 use crate::api::record::Records;
 use crate::handle::{Error, ErrorKind, Result};
 
@@ -31,12 +31,12 @@ const REPAIR_MAX: Duration = Duration::from_secs(30);
 /// A replay waits for one operation or timer at a time.
 const STEP: Token = Token(0);
 
-enum Stage {
+enum ResidentReplayStage {
     /// The latest snapshot is being read from disk.
-    Loading(Receiver<Saved>),
+    Loading(Receiver<ResidentSnapshot>),
     /// The snapshot is being checked against the log. The snapshot is discarded if it includes records that have since
     /// been lost from the end of the log.
-    Checking(Saved),
+    Checking(ResidentSnapshot),
     /// The replay is looking up the high watermark, which it must reach before the application gets requests.
     /// `Resident::begins` has already been called.
     Locating,
@@ -48,10 +48,10 @@ enum Stage {
     Failed(Error),
 }
 
-pub(super) struct Followed {
+pub(super) struct ResidentPartition {
     partition: Partition,
     epoch: LeaderEpoch,
-    stage: Stage,
+    stage: ResidentReplayStage,
     /// The offset of the next record to pass to the application. Always `>= saved`, the offset of the application's
     /// latest snapshot.
     next: Offset,
@@ -60,7 +60,7 @@ pub(super) struct Followed {
     pub appended: Offset,
     /// Tells whether a snapshot is still being written to disk. The I/O thread owns the snapshot until the write ends,
     /// so this weak reference is live only until then.
-    saving: Weak<Saved>,
+    saving: Weak<ResidentSnapshot>,
     /// Whether the state began with a snapshot.
     is_resumed: bool,
     /// The last backoff, or zero if the last operation succeeded.
@@ -71,7 +71,7 @@ pub(super) struct Followed {
     damage: Option<Error>,
 }
 
-impl Followed {
+impl ResidentPartition {
     /// Whether the state has yet to see the application's own last append.
     pub fn lags(&self) -> bool {
         self.has_caught_up().is_ok() && self.next < self.appended
@@ -82,9 +82,11 @@ impl Followed {
             return Err(damage.clone());
         }
         match &self.stage {
-            Stage::Reading { until } => Ok(self.next >= *until),
-            Stage::Failed(error) => Err(error.clone()),
-            Stage::Loading(_) | Stage::Checking(_) | Stage::Locating => Ok(false),
+            ResidentReplayStage::Reading { until } => Ok(self.next >= *until),
+            ResidentReplayStage::Failed(error) => Err(error.clone()),
+            ResidentReplayStage::Loading(_)
+            | ResidentReplayStage::Checking(_)
+            | ResidentReplayStage::Locating => Ok(false),
         }
     }
 
@@ -114,7 +116,7 @@ impl Followed {
 
     fn fail(&mut self, error: Error) {
         tracing::error!(%error, "{}: the resident cannot follow the log, so its calls fail", self.partition);
-        self.stage = Stage::Failed(error);
+        self.stage = ResidentReplayStage::Failed(error);
     }
 }
 
@@ -149,26 +151,31 @@ pub(super) fn records_of(
 }
 
 /// The embedding application's object on one shard, and the appends and reads that the object has started.
-pub(super) struct Tenant<R> {
+pub(super) struct ResidentRunner<R> {
     pub state: R,
-    pub saves: Arc<Saves>,
+    pub saves: Arc<SaveThread>,
     /// The id of the application's latest append or read.
     last_op: u64,
     /// The partitions of its unanswered appends.
     pub appends: Map<AppendId, PartitionId>,
-    pub reads: Reads,
-    actions: Vec<Action>,
+    pub reads: ResidentReads,
+    actions: Vec<ResidentAction>,
 }
 
-impl<R: Resident> Tenant<R> {
-    pub fn new(state: R, saves: Arc<Saves>) -> Self {
+impl<R: Resident> ResidentRunner<R> {
+    pub fn new(state: R, saves: Arc<SaveThread>) -> Self {
         let (appends, reads, actions) = Default::default();
         Self { state, saves, last_op: 0, appends, reads, actions }
     }
 
-    pub fn follow(&mut self, cx: &mut Context<'_>, partition: Partition, epoch: LeaderEpoch) -> Followed {
-        let stage = Stage::Loading(self.saves.load(partition.id));
-        let mut followed = Followed {
+    pub fn follow(
+        &mut self,
+        cx: &mut GuestContext<'_>,
+        partition: Partition,
+        epoch: LeaderEpoch,
+    ) -> ResidentPartition {
+        let stage = ResidentReplayStage::Loading(self.saves.load(partition.id));
+        let mut followed = ResidentPartition {
             partition,
             epoch,
             stage,
@@ -185,16 +192,16 @@ impl<R: Resident> Tenant<R> {
         followed
     }
 
-    pub fn end(&mut self, cx: &mut Context<'_>, mut followed: Followed) {
+    pub fn end(&mut self, cx: &mut GuestContext<'_>, mut followed: ResidentPartition) {
         cx.submit_here(followed.partition.id, STEP, Op::Unwatch);
-        if !matches!(followed.stage, Stage::Loading(_) | Stage::Checking(_)) {
+        if !matches!(followed.stage, ResidentReplayStage::Loading(_) | ResidentReplayStage::Checking(_)) {
             self.save(&mut followed);
             self.call(cx, |state, core| state.ends(core, &followed.partition));
         }
     }
 
     /// Runs an application callback, then performs the actions that it requested.
-    pub fn call(&mut self, cx: &mut Context<'_>, call: impl FnOnce(&mut R, &mut Core<'_>)) {
+    pub fn call(&mut self, cx: &mut GuestContext<'_>, call: impl FnOnce(&mut R, &mut Core<'_>)) {
         let Self { state, last_op, appends, reads, actions, .. } = self;
         call(
             state,
@@ -204,29 +211,34 @@ impl<R: Resident> Tenant<R> {
         let mut cx = cx.of_shard();
         for action in actions.drain(..) {
             match action {
-                Action::Append { id, partition, records } => {
+                ResidentAction::Append { id, partition, records } => {
                     appends.insert(id, partition);
                     let op = Op::Append { acks: Acks::All, deadline: cx.now + APPEND_MAX, records };
                     cx.submit(partition, Token(id.0), op);
                 }
-                Action::Read { id } => {
+                ResidentAction::Read { id } => {
                     let (partition, from) = &reads[&id];
                     cx.submit(partition.id, Token(id.0), read_op(None, *from, 0));
                 }
-                Action::SetTimer { id, at } => cx.set_timer(Token(id.into()), at),
-                Action::CancelTimer { id } => cx.cancel_timer(Token(id.into())),
+                ResidentAction::SetTimer { id, at } => cx.set_timer(Token(id.into()), at),
+                ResidentAction::CancelTimer { id } => cx.cancel_timer(Token(id.into())),
             }
         }
     }
 
-    fn begin(&mut self, cx: &mut Context<'_>, followed: &mut Followed, saved: Option<Saved>) {
+    fn begin(
+        &mut self,
+        cx: &mut GuestContext<'_>,
+        followed: &mut ResidentPartition,
+        saved: Option<ResidentSnapshot>,
+    ) {
         followed.next = Offset(saved.as_ref().map_or(0, |saved| saved.next));
         followed.is_resumed = saved.is_some();
-        (followed.saved, followed.stage) = (followed.next, Stage::Locating);
+        (followed.saved, followed.stage) = (followed.next, ResidentReplayStage::Locating);
         self.call(cx, |state, core| state.begins(core, &followed.partition, saved.map(|saved| saved.state)));
     }
 
-    fn apply(&mut self, cx: &mut Context<'_>, followed: &mut Followed, read: ReadOut) {
+    fn apply(&mut self, cx: &mut GuestContext<'_>, followed: &mut ResidentPartition, read: ReadOut) {
         match Records::new(&followed.partition.topic, followed.partition.index(), followed.next, read) {
             // The snapshot may hold a key whose tombstone is gone. The compacted log alone does not.
             Ok(records)
@@ -252,8 +264,8 @@ impl<R: Resident> Tenant<R> {
     }
 
     /// Handles a log that starts after the next record that the application needs.
-    fn on_gap(&self, followed: &mut Followed, log_start: Offset) {
-        let Followed { partition, next, .. } = &*followed;
+    fn on_gap(&self, followed: &mut ResidentPartition, log_start: Offset) {
+        let ResidentPartition { partition, next, .. } = &*followed;
         if self.state.tolerates_gaps(partition.topic()) {
             followed.next = log_start;
             return;
@@ -266,40 +278,40 @@ impl<R: Resident> Tenant<R> {
         followed.fail(Error::new(ErrorKind::Damaged, words));
     }
 
-    fn save(&mut self, followed: &mut Followed) {
+    fn save(&mut self, followed: &mut ResidentPartition) {
         if std::mem::replace(&mut followed.saved, followed.next) < followed.next
             && let Some(state) = self.state.save(&followed.partition)
         {
-            let saved = Saved { epoch: followed.epoch, next: followed.next.0, state };
+            let saved = ResidentSnapshot { epoch: followed.epoch, next: followed.next.0, state };
             followed.saving = self.saves.save(followed.partition.id, saved);
         }
     }
 
     /// Starts the next step of replaying a partition's log into the application. The steps, in order: load the
     /// application's snapshot, validate it, look up the high watermark, read records.
-    fn step(&mut self, cx: &mut Context<'_>, followed: &mut Followed) {
+    fn step(&mut self, cx: &mut GuestContext<'_>, followed: &mut ResidentPartition) {
         let current_epoch = Some(followed.epoch);
         let op = match &followed.stage {
-            Stage::Loading(loading) => {
+            ResidentReplayStage::Loading(loading) => {
                 match loading.try_recv() {
-                    Ok(saved) => followed.stage = Stage::Checking(saved),
+                    Ok(saved) => followed.stage = ResidentReplayStage::Checking(saved),
                     Err(TryRecvError::Disconnected) => self.begin(cx, followed, None),
                     Err(TryRecvError::Empty) => return cx.set_timer(STEP, cx.now + RETRY),
                 }
                 return self.step(cx, followed);
             }
-            Stage::Checking(saved) => Op::EpochEnd { current_epoch, epoch: saved.epoch },
-            Stage::Locating => Op::Locate { current_epoch, at: Locate::Latest },
-            Stage::Reading { .. } => read_op(current_epoch, followed.next, 1),
-            Stage::Failed(_) => return,
+            ResidentReplayStage::Checking(saved) => Op::EpochEnd { current_epoch, epoch: saved.epoch },
+            ResidentReplayStage::Locating => Op::Locate { current_epoch, at: Locate::Latest },
+            ResidentReplayStage::Reading { .. } => read_op(current_epoch, followed.next, 1),
+            ResidentReplayStage::Failed(_) => return,
         };
         cx.submit_here(followed.partition.id, STEP, op);
     }
 
-    pub fn on_step(&mut self, cx: &mut Context<'_>, followed: &mut Followed, answer: Answer) {
+    pub fn on_step(&mut self, cx: &mut GuestContext<'_>, followed: &mut ResidentPartition, answer: Answer) {
         followed.note(cx.now, &answer);
         match (answer, &followed.stage) {
-            (Answer::EpochEnd(Ok(end)), Stage::Checking(saved)) => {
+            (Answer::EpochEnd(Ok(end)), ResidentReplayStage::Checking(saved)) => {
                 // An unclean election, or a power failure under `replicated`, can take back committed records.
                 let is_valid = end.is_some_and(|end| end.end.0 >= saved.next);
                 if !is_valid {
@@ -311,7 +323,9 @@ impl<R: Resident> Tenant<R> {
                 let saved = is_valid.then(|| saved.clone());
                 self.begin(cx, followed, saved);
             }
-            (Answer::Located(Ok(Some(end))), _) => followed.stage = Stage::Reading { until: end.offset },
+            (Answer::Located(Ok(Some(end))), _) => {
+                followed.stage = ResidentReplayStage::Reading { until: end.offset }
+            }
             (Answer::Read(Ok(read)), _) if !read.records.is_empty() => self.apply(cx, followed, read),
             (Answer::Read(Ok(read)), _) if read.watching => return,
             (

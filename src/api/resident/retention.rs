@@ -14,7 +14,7 @@ use crate::metadata::topic_config::{ConfigSource, TopicDefaults, partition_confi
 
 const RETENTION_MS: &str = "retention.ms";
 
-pub(super) struct Retention {
+pub(super) struct RetentionGuard {
     defaults: TopicDefaults,
     /// Whether a request is unanswered. Only one is sent at a time.
     is_asking: bool,
@@ -22,7 +22,7 @@ pub(super) struct Retention {
     warned: BTreeSet<TopicId>,
 }
 
-impl Retention {
+impl RetentionGuard {
     pub fn new(defaults: TopicDefaults) -> Self {
         Self { defaults, is_asking: false, warned: BTreeSet::new() }
     }

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::descriptors::wait_to_open;
 use crate::metadata::envelope::{self, Schema};
 use crate::metadata::image::Image;
-use crate::store::folder::{Directory, Folder as _};
+use crate::store::folder::{Folder as _, FsFolder};
 
 const SAVED: Schema = Schema { name: "saved state of a resident", kind: 24, schema: 1 };
 /// Maximum size of a snapshot in bytes. Larger snapshots are not saved.
@@ -25,7 +25,7 @@ const STATE_BYTES_MAX: usize = 1 << 31;
 
 /// A snapshot of one partition's state. This struct is an on-disk format.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Saved {
+pub(super) struct ResidentSnapshot {
     /// The leader epoch in which the state was saved.
     pub epoch: LeaderEpoch,
     /// The offset of the first record that the snapshot does not cover.
@@ -33,66 +33,68 @@ pub(super) struct Saved {
     pub state: Bytes,
 }
 
-pub(super) enum Job {
-    Load(PartitionId, mpsc::Sender<Saved>),
-    Save(PartitionId, Arc<Saved>),
+pub(super) enum SaveThreadJob {
+    Load(PartitionId, mpsc::Sender<ResidentSnapshot>),
+    Save(PartitionId, Arc<ResidentSnapshot>),
     /// Removes the snapshot files of partitions that have no replica on this node.
     Sweep(Arc<Image>),
     End,
 }
 
 /// The handle to the I/O thread. Dropping it waits until all snapshots are written.
-pub(super) struct Saves {
+pub(super) struct SaveThread {
     /// The I/O thread's job queue. It needs no bound: each partition has at most one periodic snapshot queued, plus a
     /// few jobs per leader change.
-    pub jobs: mpsc::Sender<Job>,
+    pub jobs: mpsc::Sender<SaveThreadJob>,
     pub thread: Option<JoinHandle<()>>,
 }
 
-impl Saves {
+impl SaveThread {
     pub fn start(data_dir: &Path) -> io::Result<Self> {
-        let ((jobs, queue), folder) = (mpsc::channel(), Directory::at(&data_dir.join("residents")));
+        let ((jobs, queue), folder) = (mpsc::channel(), FsFolder::at(&data_dir.join("residents")));
         let thread =
             std::thread::Builder::new().name("engine-saves".into()).spawn(move || run(&folder, &queue))?;
         Ok(Self { jobs, thread: Some(thread) })
     }
 
     /// Reads a partition's latest snapshot. If no snapshot can be read, the returned channel closes without a message.
-    pub fn load(&self, partition: PartitionId) -> mpsc::Receiver<Saved> {
+    pub fn load(&self, partition: PartitionId) -> mpsc::Receiver<ResidentSnapshot> {
         let (found, loading) = mpsc::channel();
-        self.send(Job::Load(partition, found));
+        self.send(SaveThreadJob::Load(partition, found));
         loading
     }
 
     /// Queues a write of the application's snapshot for a partition. The returned `Weak` can be upgraded only while the
     /// write is pending.
-    pub fn save(&self, partition: PartitionId, saved: Saved) -> Weak<Saved> {
+    pub fn save(&self, partition: PartitionId, saved: ResidentSnapshot) -> Weak<ResidentSnapshot> {
         let saved = Arc::new(saved);
-        self.send(Job::Save(partition, Arc::clone(&saved)));
+        self.send(SaveThreadJob::Save(partition, Arc::clone(&saved)));
         Arc::downgrade(&saved)
     }
 
-    pub fn send(&self, job: Job) {
+    pub fn send(&self, job: SaveThreadJob) {
         // The thread ends early only by a panic, which was reported.
         let _ = self.jobs.send(job);
     }
 }
 
-impl Drop for Saves {
+impl Drop for SaveThread {
     fn drop(&mut self) {
-        self.send(Job::End);
+        self.send(SaveThreadJob::End);
         self.thread.take().map(JoinHandle::join);
     }
 }
 
-fn run(folder: &Directory, jobs: &mpsc::Receiver<Job>) {
+fn run(folder: &FsFolder, jobs: &mpsc::Receiver<SaveThreadJob>) {
     for job in jobs {
         let (what, done) = match job {
             // The partition may have ended since it asked.
-            Job::Load(partition, to) => ("load", load(folder, partition).map(|saved| drop(to.send(saved)))),
-            Job::Save(partition, saved) => ("save", save(folder, partition, &saved)),
-            Job::Sweep(image) => ("remove", sweep(folder, &image)),
-            Job::End => return,
+            SaveThreadJob::Load(partition, to) => {
+                ("load", load(folder, partition).map(|saved| drop(to.send(saved))))
+            }
+            SaveThreadJob::Save(partition, saved) => ("save", save(folder, partition, &saved)),
+            SaveThreadJob::Sweep(image) => ("remove", sweep(folder, &image)),
+            SaveThreadJob::End => return,
         };
         if let Some(error) = done.err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
             let folder = folder.path().display();
@@ -105,20 +107,20 @@ fn name(partition: PartitionId) -> String {
     format!("{:032x}-{}", partition.topic.0, partition.index.0)
 }
 
-fn load(folder: &Directory, partition: PartitionId) -> io::Result<Saved> {
+fn load(folder: &FsFolder, partition: PartitionId) -> io::Result<ResidentSnapshot> {
     let name = name(partition);
     let bytes = wait_to_open(&folder.path().join(&name), std::fs::read)?;
     envelope::open(SAVED, &bytes).map_err(|error| io::Error::other(format!("{name}: {error}")))
 }
 
-fn save(folder: &Directory, partition: PartitionId, saved: &Saved) -> io::Result<()> {
+fn save(folder: &FsFolder, partition: PartitionId, saved: &ResidentSnapshot) -> io::Result<()> {
     if saved.state.len() > STATE_BYTES_MAX {
         return Err(io::Error::other(format!("{}: the state is larger than 2 GiB", name(partition))));
     }
-    Directory::make(folder.path())?.replace(&name(partition), &envelope::seal(SAVED, saved))
+    FsFolder::make(folder.path())?.replace(&name(partition), &envelope::seal(SAVED, saved))
 }
 
-fn sweep(folder: &Directory, image: &Image) -> io::Result<()> {
+fn sweep(folder: &FsFolder, image: &Image) -> io::Result<()> {
     let entries = wait_to_open(folder.path(), std::fs::read_dir)?;
     let kept: BTreeSet<String> = image.local_shards().map(|(partition, _)| name(partition)).collect();
     for entry in entries {

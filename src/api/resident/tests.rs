@@ -5,18 +5,18 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use highwater_host::snapshots::SnapshotJob;
-use highwater_host::{Driver, HostMail, ShardHost};
+use highwater_host::{HostDriver, HostMail, ShardHost};
 use highwater_shards::batch::{Attributes, BatchWriter, filler};
-use highwater_shards::host::{Completion, GuestId, Host as _, HostInput, HostOutput, ShardState};
+use highwater_shards::host::{GuestCompletion, GuestId, Host as _, HostContext, HostInput, HostOutput};
 use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionId, PartitionIndex, ShardId, TopicId};
 use highwater_shards::mail::{
     Answer, EpochEnd, Located, Op, PartitionError, ReadEnds, ReadError, ReadOut, Token,
 };
 use highwater_shards::time::Instant;
 
-use super::calls::Queued;
+use super::calls::QueuedResidentCall;
 use super::guest::ResidentGuest;
-use super::saves::{Job, Saved, Saves};
+use super::saves::{ResidentSnapshot, SaveThread, SaveThreadJob};
 use super::*;
 use crate::api::{Engine, Error, ErrorKind, Pending, Record, Topic as NewTopic};
 use crate::config::Config;
@@ -131,7 +131,7 @@ fn number(bytes: &[u8]) -> i64 {
 /// A resident needs nothing of its host's driver.
 struct NoDriver;
 
-impl Driver for NoDriver {
+impl HostDriver for NoDriver {
     fn is_ready(&self) -> bool {
         true
     }
@@ -163,8 +163,8 @@ struct Rig {
     host: ShardHost,
     view: Arc<Image>,
     now: Instant,
-    calls: tokio::sync::mpsc::Sender<Queued<Ledger>>,
-    jobs: mpsc::Receiver<Job>,
+    calls: tokio::sync::mpsc::Sender<QueuedResidentCall<Ledger>>,
+    jobs: mpsc::Receiver<SaveThreadJob>,
     /// The last operation or timer.
     token: (GuestId, Token),
     /// The sender of the last request to the control core, which is the resident as a whole.
@@ -178,7 +178,7 @@ impl Rig {
 
     fn with(defaults: TopicDefaults) -> Self {
         let ((calls, queue), (saves, jobs)) = (tokio::sync::mpsc::channel(8), mpsc::channel());
-        let saves = Arc::new(Saves { jobs: saves, thread: None });
+        let saves = Arc::new(SaveThread { jobs: saves, thread: None });
         let mut host = ShardHost::new(NodeId(1), ShardId(0), Box::new(NoDriver), 0);
         host.add(Box::new(ResidentGuest::new(Ledger::default(), queue, saves, defaults)));
         Self {
@@ -199,7 +199,7 @@ impl Rig {
     /// Returns a short description of the last operation or timer that the input leads to.
     fn step(&mut self, input: HostInput<Reply>) -> String {
         let (mut outputs, mut shown) = (VecDeque::new(), String::new());
-        let state = ShardState { now: self.now, view: &self.view, is_serving: true, may_lead: true };
+        let state = HostContext { now: self.now, view: &self.view, is_serving: true, may_lead: true };
         self.host.handle(&state, input, &mut outputs);
         for output in outputs {
             (self.token, shown) = match output {
@@ -224,7 +224,7 @@ impl Rig {
 
     /// Makes node `leader` the partition's leader in the given epoch. The `saved` argument is the snapshot that the
     /// fake disk returns, if asked.
-    fn elect(&mut self, leader: u32, epoch: u32, saved: Option<Saved>) -> String {
+    fn elect(&mut self, leader: u32, epoch: u32, saved: Option<ResidentSnapshot>) -> String {
         let state = PartitionState {
             leader: Some(NodeId(leader)),
             leader_epoch: LeaderEpoch(epoch),
@@ -237,8 +237,8 @@ impl Rig {
         image.put_topic(topic);
         self.view = Arc::new(image);
         self.step(HostInput::Wake);
-        let load = self.jobs.try_iter().filter(|job| matches!(job, Job::Load(..))).last();
-        if let (Some(Job::Load(_, to)), Some(saved)) = (load, saved) {
+        let load = self.jobs.try_iter().filter(|job| matches!(job, SaveThreadJob::Load(..))).last();
+        if let (Some(SaveThreadJob::Load(_, to)), Some(saved)) = (load, saved) {
             to.send(saved).unwrap();
         }
         self.expire()
@@ -246,18 +246,22 @@ impl Rig {
 
     fn expire(&mut self) -> String {
         self.now = self.now + Duration::from_secs(1);
-        self.step(HostInput::Completed(self.token.0, self.token.1, Completion::Timeout))
+        self.step(HostInput::Completed(self.token.0, self.token.1, GuestCompletion::Timeout))
     }
 
     fn answer(&mut self, answer: Answer) -> String {
-        self.step(HostInput::Completed(self.token.0, self.token.1, Completion::Answer(answer)))
+        self.step(HostInput::Completed(self.token.0, self.token.1, GuestCompletion::Answer(answer)))
     }
 
     fn balance(&mut self) -> Pending<i64> {
         let (partition, _) = Partition::led_by(NodeId(1), &self.view, "transfers", 0).unwrap();
         let (caller, answer) = Pending::channel(Error::stopped);
-        let queued =
-            Queued { partition, revision: self.view.revision, call: Call::Balance, caller: Caller(caller) };
+        let queued = QueuedResidentCall {
+            partition,
+            revision: self.view.revision,
+            call: Call::Balance,
+            caller: Caller(caller),
+        };
         self.calls.try_send(queued).unwrap();
         self.step(HostInput::Wake);
         answer
@@ -308,7 +312,7 @@ fn answers_of_an_earlier_epoch_are_ignored_and_a_deposed_leader_fails_its_calls(
 fn a_save_counts_only_if_the_log_still_has_its_records() {
     for (epoch_end, read, balance) in [(10, "read 10", 70), (9, "read 0", 0)] {
         let (mut rig, epoch) = (Rig::new(), LeaderEpoch(3));
-        let saved = Saved { epoch, next: 10, state: 70_i64.to_le_bytes().to_vec().into() };
+        let saved = ResidentSnapshot { epoch, next: 10, state: 70_i64.to_le_bytes().to_vec().into() };
         assert_eq!(rig.elect(1, 4, Some(saved)), "check");
         assert_eq!(
             rig.answer(Answer::EpochEnd(Ok(Some(EpochEnd { epoch, end: Offset(epoch_end) })))),
@@ -322,7 +326,7 @@ fn a_save_counts_only_if_the_log_still_has_its_records() {
 /// Returns a rig whose resident has resumed at offset 10 with a balance of 70, and has to reach offset 20.
 fn resumed() -> Rig {
     let (mut rig, epoch) = (Rig::new(), LeaderEpoch(3));
-    rig.elect(1, 4, Some(Saved { epoch, next: 10, state: 70_i64.to_le_bytes().to_vec().into() }));
+    rig.elect(1, 4, Some(ResidentSnapshot { epoch, next: 10, state: 70_i64.to_le_bytes().to_vec().into() }));
     rig.answer(Answer::EpochEnd(Ok(Some(EpochEnd { epoch, end: Offset(20) }))));
     assert_eq!(rig.answer(high_watermark(20)), "read 10");
     rig

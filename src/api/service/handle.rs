@@ -16,12 +16,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crossbeam_queue::SegQueue;
-use highwater_services::caller::{Caller, Failed, Mode, Why};
+use highwater_services::caller::{CallGroupError, CallGroupErrorKind, CallMode, PartitionCaller};
 use highwater_services::keys::Key;
 use highwater_services::message::{BYTES_MAX, Message, Reply};
 use highwater_services::pushes::AddressChange;
 use highwater_services::service::{Lookup, Service};
-use highwater_services::wire::{Items, Response, TypeSizes};
+use highwater_services::wire::{ItemIter, ServiceResponse, TypeSizes};
 use highwater_shards::ids::{NodeId, PartitionIndex};
 use highwater_shards::mail::{Answer, Op, Token};
 use highwater_shards::reactor::clock;
@@ -30,9 +30,9 @@ use highwater_shards::time::Instant;
 use rkyv::util::AlignedVec;
 
 use super::senders::ChannelSlot;
-use crate::api::gathering::{Gathering, Interest};
-use crate::api::roads::Roads;
-use crate::api::site::Site;
+use crate::api::gathering::{CoalescingWindow, WaiterInterest};
+use crate::api::roads::LeaderRoutes;
+use crate::api::site::HandleEnv;
 use crate::entropy::entropy;
 use crate::handle::{Error, ErrorKind, Result, block_on_for, sleep_on, wait_on};
 
@@ -42,7 +42,7 @@ const WAITING_BYTES_MAX: usize = 16 << 20;
 /// How often a queue that waits looks whether its partition has another leader.
 const LOOK_EVERY: Duration = Duration::from_millis(25);
 const SUSPICIOUS: Duration = Duration::from_millis(250);
-const MODES: [Mode; 3] = [Mode::Calls, Mode::Queries, Mode::Stale];
+const MODES: [CallMode; 3] = [CallMode::Calls, CallMode::Queries, CallMode::Stale];
 /// A token has the queue's index in its high bits, and the caller's own token below.
 const LANE_SHIFT: u32 = 44;
 
@@ -50,10 +50,10 @@ thread_local!(pub(super) static BUFFER: RefCell<AlignedVec> = RefCell::default()
 
 /// The outcome of a group of calls.
 #[derive(Debug, Default)]
-struct Ticket {
-    outcome: OnceLock<GroupOutcome>,
+struct CallGroupTicket {
+    outcome: OnceLock<CallGroupOutcome>,
     waiting: SegQueue<std::task::Waker>,
-    interest: Interest,
+    interest: WaiterInterest,
     /// For queries, the calls that have to end before they are sent.
     after: Option<Arc<Self>>,
     /// For calls, whether queries wait for them, and whether they open or close addresses.
@@ -62,7 +62,7 @@ struct Ticket {
 }
 
 #[derive(Debug)]
-struct GroupOutcome {
+struct CallGroupOutcome {
     /// The answers as items, and where each begins.
     items: Bytes,
     starts: Vec<usize>,
@@ -70,14 +70,14 @@ struct GroupOutcome {
     error: Option<Error>,
 }
 
-impl Ticket {
+impl CallGroupTicket {
     fn end(&self, items: Bytes, error: Option<Error>) {
-        let (mut left, mut starts) = (Items(&items), Vec::with_capacity(Items(&items).count()));
+        let (mut left, mut starts) = (ItemIter(&items), Vec::with_capacity(ItemIter(&items).count()));
         while let (start, Some(_)) = (items.len() - left.0.len(), left.next()) {
             starts.push(start);
         }
         // The first outcome counts.
-        let _ = self.outcome.set(GroupOutcome { items, starts, error });
+        let _ = self.outcome.set(CallGroupOutcome { items, starts, error });
         fence(Ordering::SeqCst);
         std::iter::from_fn(|| self.waiting.pop()).for_each(std::task::Waker::wake);
     }
@@ -88,9 +88,9 @@ impl Ticket {
 #[must_use = "this is the only way to learn of an error"]
 #[non_exhaustive]
 pub struct Answering<T> {
-    ticket: Arc<Ticket>,
+    ticket: Arc<CallGroupTicket>,
     position: usize,
-    lanes: Arc<Lanes>,
+    lanes: Arc<CallQueues>,
     answer: PhantomData<fn() -> T>,
 }
 
@@ -106,8 +106,8 @@ impl<T: Reply> Answering<T> {
             Error::new(ErrorKind::Invalid, "the service's answer is not of the type that this handle has")
                 .unknown()
         };
-        let GroupOutcome { items, starts, error } = self.ticket.outcome.get()?;
-        Some(match starts.get(self.position).and_then(|start| Items(&items[*start..]).next()) {
+        let CallGroupOutcome { items, starts, error } = self.ticket.outcome.get()?;
+        Some(match starts.get(self.position).and_then(|start| ItemIter(&items[*start..]).next()) {
             Some(Ok(item)) => BUFFER.with_borrow_mut(|buffer| T::decode(item, buffer)).ok_or_else(unreadable),
             Some(Err(void)) => Err(error_of("", void.failed())),
             None => Err(error.clone().unwrap_or_else(unreadable)),
@@ -145,14 +145,15 @@ impl<T: Reply> Future for Answering<T> {
     }
 }
 
-fn error_of(prefix: &str, Failed { why, words, is_doubtful, .. }: Failed) -> Error {
+fn error_of(prefix: &str, CallGroupError { why, words, is_doubtful, .. }: CallGroupError) -> Error {
     let kind = match why {
-        Why::TimedOut => ErrorKind::TimedOut,
-        Why::Evicted => ErrorKind::Evicted,
-        Why::Refused => ErrorKind::Invalid,
-        Why::Stopped => ErrorKind::ServiceStopped,
+        CallGroupErrorKind::TimedOut => ErrorKind::TimedOut,
+        CallGroupErrorKind::Evicted => ErrorKind::Evicted,
+        CallGroupErrorKind::Refused => ErrorKind::Invalid,
+        CallGroupErrorKind::Stopped => ErrorKind::ServiceStopped,
     };
-    let error = Error::new(kind, if why == Why::Stopped { words } else { format!("{prefix}{words}") });
+    let error =
+        Error::new(kind, if why == CallGroupErrorKind::Stopped { words } else { format!("{prefix}{words}") });
     if is_doubtful { error.unknown() } else { error }
 }
 
@@ -162,7 +163,7 @@ fn error_of(prefix: &str, Failed { why, words, is_doubtful, .. }: Failed) -> Err
 /// order in which they were made, and those that are made while others are under way travel together.
 #[non_exhaustive]
 pub struct ServiceHandle<S> {
-    pub(super) lanes: Arc<Lanes>,
+    pub(super) lanes: Arc<CallQueues>,
     may_read: bool,
     pub(super) may_write: bool,
     service: PhantomData<fn(S)>,
@@ -181,8 +182,8 @@ impl<S> fmt::Debug for ServiceHandle<S> {
 }
 
 impl<S: Service> ServiceHandle<S> {
-    pub(in crate::api) fn open(site: &Arc<Site>, name: &str) -> Result<Self> {
-        let lanes = Lanes::open(site, name, TypeSizes::of::<S>(), TIMEOUT)?;
+    pub(in crate::api) fn open(site: &Arc<HandleEnv>, name: &str) -> Result<Self> {
+        let lanes = CallQueues::open(site, name, TypeSizes::of::<S>(), TIMEOUT)?;
         Ok(Self { lanes, may_read: true, may_write: true, service: PhantomData })
     }
 
@@ -199,11 +200,14 @@ impl<S: Service> ServiceHandle<S> {
     /// # Errors
     /// When the service has been deleted.
     pub fn with_timeout(&self, time: Duration) -> Result<Self> {
-        let Lanes { site, name, .. } = &*self.lanes;
+        let CallQueues { site, name, .. } = &*self.lanes;
         if !self.is_current() {
             return Err(super::deleted(name));
         }
-        Ok(Self { lanes: Lanes::open(site, name, TypeSizes::of::<S>(), time.min(30 * TIMEOUT))?, ..*self })
+        Ok(Self {
+            lanes: CallQueues::open(site, name, TypeSizes::of::<S>(), time.min(30 * TIMEOUT))?,
+            ..*self
+        })
     }
 
     /// Whether the service has not been deleted since the handle was opened.
@@ -218,22 +222,28 @@ impl<S: Service> ServiceHandle<S> {
 
     /// Has the partition of `key` apply a command. This neither blocks nor allocates.
     pub fn call(&self, key: impl Key, command: &S::Command) -> Answering<S::Answer> {
-        self.begin(&key, Mode::Calls, command, false)
+        self.begin(&key, CallMode::Calls, command, false)
     }
 
     /// Asks the partition of `key`. The answer reflects this handle's earlier calls, and every call that anybody had an
     /// answer to before. This costs a commit, which queries at the same time share.
     pub fn query(&self, key: impl Key, query: &S::Query) -> Answering<S::Answer> {
-        self.begin(&key, Mode::Queries, query, false)
+        self.begin(&key, CallMode::Queries, query, false)
     }
 
     /// Asks the nearest replica, which may be behind: this node's, or else the leader.
     pub fn query_stale(&self, key: impl Key, query: &S::Query) -> Answering<S::Answer> {
-        self.begin(&key, Mode::Stale, query, false)
+        self.begin(&key, CallMode::Stale, query, false)
     }
 
-    fn begin<T>(&self, key: &impl Key, mode: Mode, message: &impl Message, is_marked: bool) -> Answering<T> {
-        let is_allowed = if mode == Mode::Calls { self.may_write } else { self.may_read };
+    fn begin<T>(
+        &self,
+        key: &impl Key,
+        mode: CallMode,
+        message: &impl Message,
+        is_marked: bool,
+    ) -> Answering<T> {
+        let is_allowed = if mode == CallMode::Calls { self.may_write } else { self.may_read };
         if !is_allowed {
             return self.lanes.answering(Err(Error::denied(&self.lanes.name)));
         }
@@ -248,51 +258,51 @@ impl<S: Service> ServiceHandle<S> {
 impl<S: Lookup> ServiceHandle<S> {
     /// Like [`Self::query`], with the types of [`Lookup`].
     pub fn look_up(&self, key: impl Key, request: &S::Request) -> Answering<S::Response> {
-        self.begin_lookup(&key, Mode::Queries, request)
+        self.begin_lookup(&key, CallMode::Queries, request)
     }
 
     /// Like [`Self::query_stale`], with the types of [`Lookup`].
     pub fn look_up_stale(&self, key: impl Key, request: &S::Request) -> Answering<S::Response> {
-        self.begin_lookup(&key, Mode::Stale, request)
+        self.begin_lookup(&key, CallMode::Stale, request)
     }
 
-    fn begin_lookup(&self, key: &impl Key, mode: Mode, request: &S::Request) -> Answering<S::Response> {
+    fn begin_lookup(&self, key: &impl Key, mode: CallMode, request: &S::Request) -> Answering<S::Response> {
         const { assert!(S::LOOKUP.is_some(), "set `Service::LOOKUP` to `Some(LookupFn::new())`") };
         self.begin(key, mode, request, true)
     }
 }
 
-pub(super) struct Lanes {
+pub(super) struct CallQueues {
     this: Weak<Self>,
     pub name: String,
-    pub site: Arc<Site>,
-    pub roads: Roads,
+    pub site: Arc<HandleEnv>,
+    pub roads: LeaderRoutes,
     /// One for each partition.
     pub channels: Vec<ChannelSlot>,
-    lanes: Vec<Lane>,
+    lanes: Vec<CallQueue>,
     has_ended: AtomicBool,
 }
 
-struct Lane {
-    state: Mutex<State>,
+struct CallQueue {
+    state: Mutex<CallQueueState>,
     /// `None` only asks for a look at the queue.
     responses: SegQueue<Option<(u64, Answer)>>,
 }
 
-struct State {
-    caller: Caller<Arc<Ticket>>,
+struct CallQueueState {
+    caller: PartitionCaller<Arc<CallGroupTicket>>,
     /// The node that has the requests of this round.
     node: Option<NodeId>,
     /// Whether this node's replica has turned a stale query away.
     needs_leader: bool,
     alarm: Option<Instant>,
-    gathering: Gathering,
+    gathering: CoalescingWindow,
 }
 
 /// Takes the responses, without keeping the queues alive.
-struct Post(Weak<Lanes>);
+struct CallAnswers(Weak<CallQueues>);
 
-impl Answers for Post {
+impl Answers for CallAnswers {
     fn on_answer(&self, Token(token): Token, answer: Answer) {
         let Some(lanes) = self.0.upgrade() else { return };
         let index = (token >> LANE_SHIFT) as usize;
@@ -306,27 +316,27 @@ impl Answers for Post {
     }
 }
 
-impl Lanes {
-    fn open(site: &Arc<Site>, name: &str, sizes: TypeSizes, timeout: Duration) -> Result<Arc<Self>> {
+impl CallQueues {
+    fn open(site: &Arc<HandleEnv>, name: &str, sizes: TypeSizes, timeout: Duration) -> Result<Arc<Self>> {
         let image = site.image();
         let topic = image.topic(name).ok_or_else(|| Error::no_service(name))?;
         let nonce = entropy().map_err(|error| Error::new(ErrorKind::Environment, error.to_string()))?;
         let lane = |mode| {
-            let caller = Caller::new(mode, u64::from_ne_bytes(nonce), timeout).typed(sizes);
-            let state = Mutex::new(State {
+            let caller = PartitionCaller::new(mode, u64::from_ne_bytes(nonce), timeout).typed(sizes);
+            let state = Mutex::new(CallQueueState {
                 caller,
                 node: None,
                 needs_leader: false,
                 alarm: None,
-                gathering: Gathering::default(),
+                gathering: CoalescingWindow::default(),
             });
-            Lane { state, responses: SegQueue::new() }
+            CallQueue { state, responses: SegQueue::new() }
         };
         Ok(Arc::new_cyclic(|this: &Weak<Self>| Self {
             this: this.clone(),
             name: name.to_owned(),
             site: Arc::clone(site),
-            roads: Roads::new(topic, site, Arc::new(Post(this.clone()))),
+            roads: LeaderRoutes::new(topic, site, Arc::new(CallAnswers(this.clone()))),
             lanes: topic.partitions.iter().flat_map(|_| MODES.map(lane)).collect(),
             channels: topic.partitions.iter().map(|_| ChannelSlot::default()).collect(),
             has_ended: AtomicBool::new(site.has_stopped()),
@@ -342,9 +352,9 @@ impl Lanes {
     }
 
     #[inline]
-    fn answering<T>(self: &Arc<Self>, pushed: Result<(Arc<Ticket>, usize)>) -> Answering<T> {
+    fn answering<T>(self: &Arc<Self>, pushed: Result<(Arc<CallGroupTicket>, usize)>) -> Answering<T> {
         let (ticket, position) = pushed.unwrap_or_else(|error| {
-            let ticket = Arc::new(Ticket::default());
+            let ticket = Arc::new(CallGroupTicket::default());
             ticket.end(Bytes::new(), Some(error));
             (ticket, 0)
         });
@@ -357,17 +367,17 @@ impl Lanes {
             AddressChange::Open(address) => (address, WAITING_BYTES_MAX),
             AddressChange::Close(address) => (address, usize::MAX),
         };
-        let pushed = self.push(address.partition(), Mode::Calls, (&change.encode(), true), bytes_max)?;
+        let pushed = self.push(address.partition(), CallMode::Calls, (&change.encode(), true), bytes_max)?;
         Ok(self.answering(Ok(pushed)))
     }
 
     fn push(
         &self,
         partition: u32,
-        mode: Mode,
+        mode: CallMode,
         item: (&[u8], bool),
         bytes_max: usize,
-    ) -> Result<(Arc<Ticket>, usize)> {
+    ) -> Result<(Arc<CallGroupTicket>, usize)> {
         let first = partition as usize * MODES.len();
         let index = first + mode as usize;
         let unknown = || self.error(partition, ErrorKind::Unknown, "there is no such partition");
@@ -375,17 +385,19 @@ impl Lanes {
         if item.0.len() > BYTES_MAX {
             return Err(self.error(partition, ErrorKind::Invalid, "a command or query may have 512 KiB"));
         }
-        let after = if mode == Mode::Queries { self.follow_calls(first) } else { None };
-        let suits = |ticket: &Arc<Ticket>| {
+        let after = if mode == CallMode::Queries { self.follow_calls(first) } else { None };
+        let suits = |ticket: &Arc<CallGroupTicket>| {
             after
                 .as_ref()
                 .is_none_or(|calls| ticket.after.as_ref().is_some_and(|own| Arc::ptr_eq(own, calls)))
         };
-        let begin = || (clock::now(), Arc::new(Ticket { after: after.clone(), ..Ticket::default() }));
+        let begin = || {
+            (clock::now(), Arc::new(CallGroupTicket { after: after.clone(), ..CallGroupTicket::default() }))
+        };
         let mut state = lane.state.lock().unwrap_or_else(PoisonError::into_inner);
         let pushed = (state.caller.bytes() < bytes_max).then(|| {
             let (ticket, position) = state.caller.push_with(item, suits, begin);
-            if item.1 && mode == Mode::Calls {
+            if item.1 && mode == CallMode::Calls {
                 ticket.has_addresses.store(true, Ordering::Relaxed);
             }
             (Arc::clone(ticket), position)
@@ -401,7 +413,7 @@ impl Lanes {
     }
 
     /// Returns the queue's last calls that are under way. Their end resumes the partition's queries.
-    fn follow_calls(&self, index: usize) -> Option<Arc<Ticket>> {
+    fn follow_calls(&self, index: usize) -> Option<Arc<CallGroupTicket>> {
         let state = self.lanes[index].state.lock().unwrap_or_else(PoisonError::into_inner);
         let calls = state.caller.newest_group().cloned();
         calls.iter().for_each(|calls| calls.is_followed.store(true, Ordering::Relaxed));
@@ -424,20 +436,20 @@ impl Lanes {
         }
     }
 
-    fn work(&self, index: usize, mut state: MutexGuard<'_, State>) {
+    fn work(&self, index: usize, mut state: MutexGuard<'_, CallQueueState>) {
         let (now, partition) = (clock::now(), (index / MODES.len()) as u32);
         for (token, answer) in std::iter::from_fn(|| self.lanes[index].responses.pop()).flatten() {
             let response = match answer {
-                Answer::Called(Ok(response)) => Response::decode(&response),
-                Answer::Called(Err(error)) => (Response::Again(super::words_of(error)), Bytes::new()),
+                Answer::Called(Ok(response)) => ServiceResponse::decode(&response),
+                Answer::Called(Err(error)) => (ServiceResponse::Again(super::words_of(error)), Bytes::new()),
                 _ => unreachable!("a call is answered with a response"),
             };
-            state.needs_leader = matches!(response.0, Response::Again(_));
+            state.needs_leader = matches!(response.0, ServiceResponse::Again(_));
             if state.needs_leader {
                 self.site.doubt_metadata();
             }
-            let State { caller, gathering, .. } = &mut *state;
-            if let (Response::Done, Some((ticket, is_alone))) = (&response.0, caller.oldest_group()) {
+            let CallQueueState { caller, gathering, .. } = &mut *state;
+            if let (ServiceResponse::Done, Some((ticket, is_alone))) = (&response.0, caller.oldest_group()) {
                 gathering.on_answered(now, &ticket.interest, is_alone);
             }
             caller.on_response(now, token, response);
@@ -447,7 +459,7 @@ impl Lanes {
             ended = self.send(index, &mut state, now).err();
         }
         if ended.is_some() {
-            state.caller.fail_all(Why::Stopped, "");
+            state.caller.fail_all(CallGroupErrorKind::Stopped, "");
         }
         let groups: Vec<_> = std::iter::from_fn(|| state.caller.poll_ended()).collect();
         let held_until = state.caller.open_group().and(state.gathering.holds_until(now));
@@ -466,7 +478,7 @@ impl Lanes {
                 Err(failed) => self.fail(partition, &ticket, failed, ended.as_ref()),
             }
             if ticket.is_followed.load(Ordering::Relaxed) {
-                let queries = index + Mode::Queries as usize;
+                let queries = index + CallMode::Queries as usize;
                 self.lanes[queries].responses.push(None);
                 self.catch_up(queries);
             }
@@ -474,7 +486,7 @@ impl Lanes {
     }
 
     /// `ended` says why the handle as a whole has failed, if it has.
-    fn fail(&self, partition: u32, ticket: &Ticket, failed: Failed, ended: Option<&Error>) {
+    fn fail(&self, partition: u32, ticket: &CallGroupTicket, failed: CallGroupError, ended: Option<&Error>) {
         if ticket.has_addresses.load(Ordering::Relaxed) {
             self.channels[partition as usize].on_failed_change();
         }
@@ -487,11 +499,11 @@ impl Lanes {
         ticket.end(answered, Some(error));
     }
 
-    fn send(&self, index: usize, state: &mut State, now: Instant) -> Result<()> {
+    fn send(&self, index: usize, state: &mut CallQueueState, now: Instant) -> Result<()> {
         let (image, partition) = (self.site.image(), (index / MODES.len()) as u32);
         let topic = image.topic_by_id(self.roads.id).ok_or_else(|| super::deleted(&self.name))?;
         let of = topic.partition(PartitionIndex(partition));
-        let is_near = MODES[index % MODES.len()] == Mode::Stale
+        let is_near = MODES[index % MODES.len()] == CallMode::Stale
             && !state.needs_leader
             && of.is_some_and(|of| of.replicas.contains(&self.site.node));
         let node = if is_near { Some(self.site.node) } else { of.and_then(|of| of.leader) };
@@ -514,7 +526,7 @@ impl Lanes {
                 state.caller.on_response(
                     now,
                     token,
-                    (Response::Again("it has no leader".into()), Bytes::new()),
+                    (ServiceResponse::Again("it has no leader".into()), Bytes::new()),
                 );
             }
         }
@@ -522,7 +534,7 @@ impl Lanes {
     }
 
     /// Whether the next group waits for further calls, or its queries for earlier ones.
-    fn holds(&self, index: usize, state: &State, now: Instant) -> bool {
+    fn holds(&self, index: usize, state: &CallQueueState, now: Instant) -> bool {
         let after = state.caller.next_group().and_then(|ticket| ticket.after.as_ref());
         if after.is_some_and(|calls| calls.outcome.get().is_none()) {
             return true;

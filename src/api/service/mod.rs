@@ -65,7 +65,7 @@ pub use highwater_services::pushes::Address;
 pub use highwater_services::service::{Lookup, LookupFn, Pushing, Service, Step};
 pub use rkyv::{self, Archived};
 
-use super::site::{CHANGE_MAX, Site};
+use super::site::{CHANGE_MAX, HandleEnv};
 use super::topic::Topic;
 use crate::config::{Cluster, Mode};
 use crate::handle::{Error, ErrorKind, Result};
@@ -109,7 +109,7 @@ pub(super) fn replicated(Topic(mut log): Topic, cluster: &Cluster) -> Topic {
 
 /// Creates the two topics of a service unless they exist, and keeps trying while the cluster lacks nodes.
 pub(super) async fn create(
-    site: Arc<Site>,
+    site: Arc<HandleEnv>,
     Topic(log): Topic,
     outcome: tokio::sync::watch::Sender<Result<()>>,
 ) {
@@ -129,7 +129,7 @@ pub(super) async fn create(
     }
 }
 
-async fn try_to_create(site: &Arc<Site>, log: &NewTopic) -> Result<()> {
+async fn try_to_create(site: &Arc<HandleEnv>, log: &NewTopic) -> Result<()> {
     let with = |mut topic: NewTopic, purpose: Purpose| {
         let half = topic.replication_factor.unwrap_or(1).div_ceil(2).to_string();
         let usual =
@@ -175,7 +175,7 @@ async fn try_to_create(site: &Arc<Site>, log: &NewTopic) -> Result<()> {
 }
 
 /// Makes sure that a new service cannot load the state of a deleted one, and has the newest format that all nodes know.
-async fn prepare(site: &Site, name: &str) -> Result<()> {
+async fn prepare(site: &HandleEnv, name: &str) -> Result<()> {
     let (image, snapshots) = (site.image(), snapshots_of(name));
     if image.topic(name).is_some() {
         return Ok(());
@@ -195,7 +195,7 @@ async fn prepare(site: &Site, name: &str) -> Result<()> {
 }
 
 async fn ensure(
-    site: &Arc<Site>,
+    site: &Arc<HandleEnv>,
     topic: NewTopic,
     purpose: Purpose,
 ) -> Result<Arc<crate::metadata::image::Topic>> {

@@ -12,16 +12,16 @@ use highwater_services::keys::Key;
 use highwater_services::message::Reply;
 use highwater_services::pushes::{Address, AddressChange};
 use highwater_services::service::Pushing;
-use highwater_services::wire::{PushPoll, Request, Response};
+use highwater_services::wire::{PushPoll, ServiceRequest, ServiceResponse};
 use highwater_shards::ids::PartitionIndex;
 use highwater_shards::mail::{Answer, Op, Token};
 use highwater_shards::reactor::clock;
 use highwater_shards::reactor::outside::Answers;
 use tokio::sync::mpsc;
 
-use super::handle::{Answering, BUFFER, Lanes, ServiceHandle};
+use super::handle::{Answering, BUFFER, CallQueues, ServiceHandle};
 use super::senders::{ChannelSlot, PushSender, ReceiverTable, UnreadPushes};
-use crate::api::roads::Roads;
+use crate::api::roads::LeaderRoutes;
 use crate::entropy::entropy;
 use crate::handle::{Error, ErrorKind, Result, sleep_on};
 use crate::metadata::image::Image;
@@ -59,7 +59,7 @@ impl<S: Pushing> ServiceHandle<S> {
 }
 
 impl<T: Reply> PushReceiver<T> {
-    fn open(lanes: &Arc<Lanes>, partition: u32, timeout: Duration) -> Result<Self> {
+    fn open(lanes: &Arc<CallQueues>, partition: u32, timeout: Duration) -> Result<Self> {
         let unknown = || lanes.error(partition, ErrorKind::Unknown, "there is no such partition");
         let place = lanes.channels.get(partition as usize).ok_or_else(unknown)?;
         let (sender, messages) = mpsc::unbounded_channel();
@@ -136,7 +136,7 @@ impl<T> fmt::Debug for PushReceiver<T> {
 
 #[derive(Clone)]
 struct ReceiverChannel {
-    lanes: Arc<Lanes>,
+    lanes: Arc<CallQueues>,
     partition: u32,
     id: u64,
 }
@@ -217,7 +217,8 @@ impl ChannelPoller {
         let (channel, lanes) = (&self.channel, &self.channel.lanes);
         let (sender, mut answers) = mpsc::unbounded_channel();
         // A poll would hold up the calls on their connection.
-        let open = |topic: &Arc<_>| Roads::new(topic, &lanes.site, Arc::new(PollAnswers(sender.clone())));
+        let open =
+            |topic: &Arc<_>| LeaderRoutes::new(topic, &lanes.site, Arc::new(PollAnswers(sender.clone())));
         let Some(roads) = lanes.site.image().topic(&lanes.name).map(open) else {
             return super::deleted(&lanes.name);
         };
@@ -230,7 +231,7 @@ impl ChannelPoller {
                 return error;
             }
             match response {
-                Some(Response::Pushes(pushes)) => {
+                Some(ServiceResponse::Pushes(pushes)) => {
                     // A deposed leader has no pushes either.
                     if pushes.is_empty() {
                         lanes.site.doubt_metadata();
@@ -240,13 +241,13 @@ impl ChannelPoller {
                         push.slots.iter().for_each(|slot| channel.deliver(*slot, &push.message));
                     }
                 }
-                Some(Response::Evicted) => {
+                Some(ServiceResponse::Evicted) => {
                     let why = "the receiver is cut off: its process was silent too long, or the partition has too many \
                                addresses or unconfirmed pushes";
                     return channel.error(ErrorKind::Evicted, why);
                 }
-                Some(Response::Refused(why)) => return channel.error(ErrorKind::Invalid, &why),
-                Some(Response::Stopped(why)) => return Error::new(ErrorKind::ServiceStopped, why),
+                Some(ServiceResponse::Refused(why)) => return channel.error(ErrorKind::Invalid, &why),
+                Some(ServiceResponse::Stopped(why)) => return Error::new(ErrorKind::ServiceStopped, why),
                 _ if clock::now().since(heard) / 2 > self.timeout.max(POLL_MAX) => {
                     return channel
                         .error(ErrorKind::TimedOut, "the receiver is cut off, because no leader answers");
@@ -275,21 +276,24 @@ impl ChannelPoller {
     /// Returns `None` if the leader does not answer, or is replaced meanwhile.
     async fn ask(
         &self,
-        roads: &Roads,
+        roads: &LeaderRoutes,
         answers: &mut mpsc::UnboundedReceiver<(Token, Answer)>,
         token: Token,
         poll: PushPoll,
-    ) -> Option<Response> {
+    ) -> Option<ServiceResponse> {
         let (site, partition) = (&self.channel.lanes.site, self.channel.partition);
         let leader =
             |image: &Image| image.topic_by_id(roads.id)?.partition(PartitionIndex(partition))?.leader;
         let (asked, mut images) = (leader(&site.image()), site.images.clone());
-        roads.submit(partition, token, Op::Call(Request::Poll(poll).encode(&[]))).ok()?.then_some(())?;
+        roads
+            .submit(partition, token, Op::Call(ServiceRequest::Poll(poll).encode(&[])))
+            .ok()?
+            .then_some(())?;
         let answer = async {
             loop {
                 match answers.recv().await? {
                     (other, _) if other != token => {}
-                    (_, Answer::Called(Ok(response))) => return Some(Response::decode(&response).0),
+                    (_, Answer::Called(Ok(response))) => return Some(ServiceResponse::decode(&response).0),
                     _ => return None,
                 }
             }

@@ -13,10 +13,10 @@ use highwater_shards::reactor::outside::Answers as _;
 
 use super::cache::RecordSpan;
 use crate::api::Records;
-use crate::api::consumer::Signal;
-use crate::api::inbox::Inbox;
-use crate::api::roads::Roads;
-use crate::api::site::Site;
+use crate::api::consumer::ReaderWaker;
+use crate::api::inbox::ResponseInbox;
+use crate::api::roads::LeaderRoutes;
+use crate::api::site::HandleEnv;
 use crate::handle::{Error, ErrorKind, Result};
 use crate::metadata::image::Topic;
 
@@ -26,27 +26,27 @@ const RETRY: Duration = Duration::from_millis(50);
 const IS_RETRY: u64 = 1 << 32;
 
 /// A read that has ended, and the subscribers that have waited for it.
-pub(super) struct LogRead {
+pub(super) struct CatchUpRead {
     pub partition: u32,
     pub span: Result<RecordSpan>,
     pub subscribers: Vec<u64>,
 }
 
 pub(super) struct CatchUpReader {
-    site: Arc<Site>,
+    site: Arc<HandleEnv>,
     topic: Arc<str>,
-    roads: Roads,
-    inbox: Arc<Inbox>,
-    signal: Arc<Signal>,
+    roads: LeaderRoutes,
+    inbox: Arc<ResponseInbox>,
+    signal: Arc<ReaderWaker>,
     /// The offsets that subscribers wait for, by partition. The first is being read.
     wanted: BTreeMap<u32, VecDeque<(u64, u64)>>,
 }
 
 impl CatchUpReader {
-    pub fn new(site: &Arc<Site>, topic: &Topic) -> Self {
-        let signal = Arc::new(Signal(AtomicWaker::new()));
-        let inbox = Inbox::new(Arc::<Signal>::downgrade(&signal));
-        let roads = Roads::new(topic, site, Arc::clone(&inbox) as _);
+    pub fn new(site: &Arc<HandleEnv>, topic: &Topic) -> Self {
+        let signal = Arc::new(ReaderWaker(AtomicWaker::new()));
+        let inbox = ResponseInbox::new(Arc::<ReaderWaker>::downgrade(&signal));
+        let roads = LeaderRoutes::new(topic, site, Arc::clone(&inbox) as _);
         Self {
             site: Arc::clone(site),
             topic: Arc::clone(&topic.name),
@@ -93,7 +93,7 @@ impl CatchUpReader {
         self.site.alarm().after(RETRY, move || inbox.on_answer(token, Answer::Readable));
     }
 
-    pub fn poll(&mut self, waker: &Waker) -> Option<LogRead> {
+    pub fn poll(&mut self, waker: &Waker) -> Option<CatchUpRead> {
         self.signal.0.register(waker);
         loop {
             let (Token(token), answer) = self.inbox.next()?;
@@ -134,7 +134,7 @@ impl CatchUpReader {
                 queue.iter().filter(|(wanted, _)| is_served(*wanted)).map(|(_, id)| *id).collect();
             queue.retain(|(wanted, _)| !is_served(*wanted));
             self.read(partition);
-            return Some(LogRead { partition, span, subscribers });
+            return Some(CatchUpRead { partition, span, subscribers });
         }
     }
 }

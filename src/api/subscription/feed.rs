@@ -11,12 +11,12 @@ use std::task::{Context, Poll, Waker};
 use highwater_shards::ids::{Map, TopicId};
 
 use super::cache::{RecordSpan, SpanCache};
-use super::catch_up::{CatchUpReader, LogRead};
+use super::catch_up::{CatchUpRead, CatchUpReader};
 use super::keys::KeyIndex;
 use super::tail::{TailEvent, TailReaders, TailShare};
 use super::{KeyFilter, SharedRecord, Subscription};
 use crate::api::Records;
-use crate::api::site::Site;
+use crate::api::site::HandleEnv;
 use crate::handle::{Error, Result};
 
 /// The most that each of a core's two caches holds. The log's own cache is behind them.
@@ -36,7 +36,7 @@ impl SpanCaches {
     }
 }
 
-pub(in crate::api) struct Feeds {
+pub(in crate::api) struct TopicFeeds {
     tails: Arc<TailReaders>,
     caches: Rc<RefCell<SpanCaches>>,
     by_topic: RefCell<BTreeMap<TopicId, Weak<RefCell<TopicFeed>>>>,
@@ -44,14 +44,14 @@ pub(in crate::api) struct Feeds {
     waker: Waker,
 }
 
-impl Feeds {
+impl TopicFeeds {
     pub fn new(tails: &Arc<TailReaders>, bytes_max: usize, waker: Waker) -> Self {
         let cache = || SpanCache::new(CACHE_BYTES_MAX.min(bytes_max / 2));
         let caches = Rc::new(RefCell::new(SpanCaches { recent: cache(), older: cache() }));
         Self { tails: Arc::clone(tails), caches, by_topic: RefCell::default(), waker }
     }
 
-    pub async fn subscribe(&self, site: &Arc<Site>, topic: &str) -> Result<Subscription> {
+    pub async fn subscribe(&self, site: &Arc<HandleEnv>, topic: &str) -> Result<Subscription> {
         let feed = self.feed(site, topic)?;
         let id = feed.borrow_mut().add();
         let mut subscription = Subscription { feed, id };
@@ -60,7 +60,7 @@ impl Feeds {
         Ok(subscription)
     }
 
-    fn feed(&self, site: &Arc<Site>, name: &str) -> Result<Rc<RefCell<TopicFeed>>> {
+    fn feed(&self, site: &Arc<HandleEnv>, name: &str) -> Result<Rc<RefCell<TopicFeed>>> {
         let image = site.image();
         let topic = image.topic(name).ok_or_else(|| Error::no_topic(name))?;
         if let Some(feed) = self.by_topic.borrow().get(&topic.id).and_then(Weak::upgrade) {
@@ -94,7 +94,7 @@ impl Feeds {
 }
 
 #[derive(Default)]
-struct Subscriber {
+struct FeedSubscriber {
     filters: Vec<KeyFilter>,
     /// For each partition, the offsets that hold all its records for this subscriber up to the feed's end. It wants
     /// nothing before their start, also if they are empty.
@@ -107,7 +107,7 @@ struct Subscriber {
     error: Option<Error>,
 }
 
-impl Subscriber {
+impl FeedSubscriber {
     fn add_unread(&mut self, partition: u32, offsets: Range<u64>) {
         let index = partition as usize;
         self.unread.resize(self.unread.len().max(index + 1), 0..0);
@@ -148,7 +148,7 @@ pub(super) struct TopicFeed {
     /// How far the tail has come in each partition. Empty until it has begun.
     pub ends: Vec<u64>,
     index: KeyIndex,
-    subscribers: Map<u64, Subscriber>,
+    subscribers: Map<u64, FeedSubscriber>,
     last_id: u64,
 }
 
@@ -157,7 +157,7 @@ const KNOWN: &str = "a subscriber stays as long as its subscription";
 impl TopicFeed {
     fn add(&mut self) -> u64 {
         self.last_id += 1;
-        self.subscribers.insert(self.last_id, Subscriber::default());
+        self.subscribers.insert(self.last_id, FeedSubscriber::default());
         self.last_id
     }
 
@@ -180,7 +180,7 @@ impl TopicFeed {
             match event.unwrap_or_else(|| TailEvent::Failed(Error::stopped())) {
                 TailEvent::Ends(ends) => {
                     self.ends = ends;
-                    self.subscribers.values_mut().for_each(Subscriber::wake);
+                    self.subscribers.values_mut().for_each(FeedSubscriber::wake);
                 }
                 TailEvent::Records(records) => self.on_tail(&records),
                 TailEvent::Failed(error) => {
@@ -196,7 +196,7 @@ impl TopicFeed {
         true
     }
 
-    fn on_log_read(&mut self, LogRead { partition, span, subscribers }: LogRead) {
+    fn on_log_read(&mut self, CatchUpRead { partition, span, subscribers }: CatchUpRead) {
         let error = span.map(|span| self.caches.borrow_mut().older.insert(self.topic, partition, span)).err();
         for id in subscribers {
             let Some(subscriber) = self.subscribers.get_mut(&id) else { continue };

@@ -22,16 +22,16 @@ impl KeyFilter {
     }
 }
 
-type ByKey = BTreeMap<Vec<u8>, BTreeSet<u64>>;
+type SubscribersByKey = BTreeMap<Vec<u8>, BTreeSet<u64>>;
 
 #[derive(Default)]
 pub(super) struct KeyIndex {
-    exact: ByKey,
-    prefixes: ByKey,
+    exact: SubscribersByKey,
+    prefixes: SubscribersByKey,
 }
 
 impl KeyIndex {
-    fn place<'a>(&mut self, filter: &'a KeyFilter) -> (&mut ByKey, &'a [u8]) {
+    fn place<'a>(&mut self, filter: &'a KeyFilter) -> (&mut SubscribersByKey, &'a [u8]) {
         match filter {
             KeyFilter::Exact(key) => (&mut self.exact, key),
             KeyFilter::Prefix(key) => (&mut self.prefixes, key),

@@ -16,8 +16,8 @@ use std::future::poll_fn;
 use std::rc::Rc;
 
 pub use self::cache::SharedRecord;
-pub(super) use self::feed::Feeds;
 use self::feed::TopicFeed;
+pub(super) use self::feed::TopicFeeds;
 pub use self::keys::KeyFilter;
 pub(super) use self::tail::TailReaders;
 use crate::handle::Result;

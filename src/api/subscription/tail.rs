@@ -9,7 +9,7 @@ use futures_util::FutureExt as _;
 use highwater_shards::ids::TopicId;
 use tokio::sync::mpsc;
 
-use crate::api::site::Site;
+use crate::api::site::HandleEnv;
 use crate::api::{ConsumerBuilder, Records};
 use crate::handle::{Error, Result};
 use crate::metadata::image::Topic;
@@ -26,19 +26,19 @@ pub(super) enum TailEvent {
     Failed(Error),
 }
 
-type ToCore = mpsc::Sender<TailEvent>;
+type TailSender = mpsc::Sender<TailEvent>;
 
 /// One core's share of a reader, which ends with the last of them.
 pub(super) struct TailShare {
     pub events: mpsc::Receiver<TailEvent>,
-    _joins: mpsc::UnboundedSender<ToCore>,
+    _joins: mpsc::UnboundedSender<TailSender>,
 }
 
 #[derive(Default)]
-pub(in crate::api) struct TailReaders(Mutex<BTreeMap<TopicId, mpsc::WeakUnboundedSender<ToCore>>>);
+pub(in crate::api) struct TailReaders(Mutex<BTreeMap<TopicId, mpsc::WeakUnboundedSender<TailSender>>>);
 
 impl TailReaders {
-    pub(super) fn join(&self, site: &Arc<Site>, topic: &Topic) -> TailShare {
+    pub(super) fn join(&self, site: &Arc<HandleEnv>, topic: &Topic) -> TailShare {
         let (core, events) = mpsc::channel(QUEUED_MAX);
         let mut readers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(joins) = readers.get(&topic.id).and_then(mpsc::WeakUnboundedSender::upgrade)
@@ -64,8 +64,8 @@ impl TailReaders {
 
 async fn read(
     consumer: ConsumerBuilder,
-    joining: &mut mpsc::UnboundedReceiver<ToCore>,
-    cores: &mut Vec<ToCore>,
+    joining: &mut mpsc::UnboundedReceiver<TailSender>,
+    cores: &mut Vec<TailSender>,
 ) -> Result<()> {
     let gather = async { while joining.recv_many(cores, usize::MAX).await > 0 {} };
     let (mut consumer, mut ends) = tokio::select! {
@@ -97,7 +97,7 @@ async fn read(
     }
 }
 
-async fn tell(cores: &[ToCore], event: impl Fn() -> TailEvent) {
+async fn tell(cores: &[TailSender], event: impl Fn() -> TailEvent) {
     for core in cores {
         // The core's last subscriber may have gone.
         let _ = core.send(event()).await;

@@ -6,7 +6,7 @@ use highwater_shards::batch::{Attributes, BatchBuilder, BatchProducer};
 use highwater_shards::ids::{ProducerEpoch, ProducerId, Sequence};
 
 use crate::api::{Engine, Start, Topic};
-use crate::client::Client;
+use crate::client::BlockingClient;
 use crate::handle::block_on;
 use crate::kafka::api::Call;
 use crate::kafka::messages::coordinator::FindCoordinatorRequest;
@@ -20,7 +20,7 @@ fn call<C: Call>(nodes: &[Engine], version: i16, request: &C, code: fn(&C::Respo
     let responses = nodes.iter().cycle().map(|node| {
         std::thread::sleep(Duration::from_millis(20));
         let address = node.addresses().clients.unwrap().to_string();
-        Client::connect_one_with(&address, Duration::from_secs(120), &Default::default())
+        BlockingClient::connect_one_with(&address, Duration::from_secs(120), &Default::default())
             .unwrap()
             .call_up_to(version, version, request)
             .unwrap()

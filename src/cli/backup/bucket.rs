@@ -7,10 +7,10 @@ use highwater_shards::reactor::clock;
 use serde_json::json;
 
 use crate::cli::AdminArgs;
-use crate::cli::output::{Table, count, printable, refused, show, size};
-use crate::cli::progress::{Progress, step};
+use crate::cli::output::{TextTable, count, printable, refused, show, size};
+use crate::cli::progress::{ProgressLine, step};
 use crate::error::{ExitStatus, Failure};
-use crate::runtime::bucket::{Report, RestoreProgress};
+use crate::runtime::bucket::{BucketRestoreReport, RestoreProgress};
 
 /// The arguments of `highwater restore bucket`.
 #[derive(Debug, Args)]
@@ -47,13 +47,14 @@ pub(super) fn restore(args: &BucketArgs, out: &mut dyn Write) -> Result<(), Fail
         ];
         // An older node refuses the options that it does not know.
         let given = orders.into_iter().filter(|(_, value)| !value.is_null() && *value != false);
-        let (mut answer, mut line) = (post("/bucket/restore?background", &given.collect())?, Progress::new());
+        let (mut answer, mut line) =
+            (post("/bucket/restore?background", &given.collect())?, ProgressLine::new());
         while let Ok(progress) = answer.read::<RestoreProgress>() {
             let doing = if apply { "restoring" } else { "reading the bucket" };
             line.show(&format!("{doing}: {} so far", count(progress.lookups as usize, "lookup")));
             answer = post("/bucket/restore/result", &json!(progress))?;
         }
-        answer.read::<Report>()
+        answer.read::<BucketRestoreReport>()
     };
     let plan = ask(false)?;
     if plan.has_losses && !args.accept_loss {
@@ -76,10 +77,10 @@ pub(super) fn restore(args: &BucketArgs, out: &mut dyn Write) -> Result<(), Fail
     if failures.is_empty() { Ok(()) } else { Err(refused(failures.join("\n"))) }
 }
 
-fn describe(plan: &Report) -> String {
+fn describe(plan: &BucketRestoreReport) -> String {
     let (cluster, silent) = (printable(&plan.cluster_id), plan.silent_seconds);
     let warning = if plan.may_live { ", so it may still run" } else { "" };
-    let mut table = Table::figures(&["TOPIC", "PARTITIONS", "OFFSETS", "SIZE"]);
+    let mut table = TextTable::figures(&["TOPIC", "PARTITIONS", "OFFSETS", "SIZE"]);
     for topic in &plan.tiered {
         table.row([
             printable(&topic.name),
@@ -88,7 +89,7 @@ fn describe(plan: &Report) -> String {
             size(topic.bytes),
         ]);
     }
-    let mut ranges = Table::figures(&["PARTITION", "START", "END"]);
+    let mut ranges = TextTable::figures(&["PARTITION", "START", "END"]);
     for topic in &plan.tiered {
         for (index, range) in &topic.ranges {
             ranges.row([

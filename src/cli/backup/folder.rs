@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::cli::output::{count, file_error, refused, show, size};
-use crate::cli::progress::{Progress, step};
+use crate::cli::progress::{ProgressLine, step};
 use crate::error::{ExitStatus, Failure};
 use crate::metadata::image::Incarnation;
 use crate::runtime::data_dir::{DataDir, DataDirError, LOCK, OLDER_COPY, PARTITIONS, RESTORED};
@@ -36,25 +36,25 @@ const DEPTH_MAX: usize = 8;
 const CHUNK_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Manifest {
+pub(super) struct BackupManifest {
     format: u32,
     /// The checksum of `content` in its JSON form.
     crc: u64,
-    content: Content,
+    content: BackupContents,
 }
 
 /// The contents of a backup. Paths are relative to the data directory.
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Content {
+struct BackupContents {
     /// The node that owns the data directory; `None` if its metadata store could not be read.
     #[serde(skip_serializing_if = "Option::is_none")]
     node: Option<NodeId>,
     folders: Vec<PathBuf>,
-    files: Vec<Entry>,
+    files: Vec<BackupFile>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Entry {
+struct BackupFile {
     path: PathBuf,
     /// Other hard links to this file.
     links: Vec<PathBuf>,
@@ -64,19 +64,19 @@ struct Entry {
 }
 
 /// Makes a hard link. Tests substitute a file system that cannot.
-type Link = fn(&Path, &Path) -> io::Result<()>;
+type HardLinkFn = fn(&Path, &Path) -> io::Result<()>;
 
 /// The folder that files are copied to.
-struct Target<'a> {
+struct CopyDestination<'a> {
     folder: &'a Path,
-    link: Link,
+    link: HardLinkFn,
     /// Whether a link that cannot be made is replaced by a copy. If not, it is left out.
     copies_links: bool,
     /// The user and group that get the files; `None` leaves them to this process.
     owner: Option<(u32, u32)>,
 }
 
-impl Target<'_> {
+impl CopyDestination<'_> {
     fn create(&self, path: &Path) -> io::Result<File> {
         let file = create(path)?;
         self.owner.map_or(Ok(()), |(user, group)| fchown(&file, Some(user), Some(group)))?;
@@ -102,11 +102,11 @@ impl Target<'_> {
     }
 }
 
-pub(super) fn back_up(data_dir: &Path, backup: &Path) -> Result<Manifest, Failure> {
+pub(super) fn back_up(data_dir: &Path, backup: &Path) -> Result<BackupManifest, Failure> {
     back_up_with(data_dir, backup, |path, name| fs::hard_link(path, name))
 }
 
-fn back_up_with(data_dir: &Path, backup: &Path, link: Link) -> Result<Manifest, Failure> {
+fn back_up_with(data_dir: &Path, backup: &Path, link: HardLinkFn) -> Result<BackupManifest, Failure> {
     if !data_dir.join(FILE_NAME).exists() {
         let why = "is not the data directory of a node; name that with --data-dir or --config";
         return Err(refused(format!("{} {why}", data_dir.display())));
@@ -116,9 +116,9 @@ fn back_up_with(data_dir: &Path, backup: &Path, link: Link) -> Result<Manifest, 
         return Err(refused(why));
     }
     check_empty(backup)?;
-    let mut content = Content::default();
+    let mut content = BackupContents::default();
     content.scan(data_dir, Path::new(""), &mut BTreeMap::new()).map_err(file_error(data_dir))?;
-    let target = Target { folder: &backup.join(DATA), link, copies_links: false, owner: None };
+    let target = CopyDestination { folder: &backup.join(DATA), link, copies_links: false, owner: None };
     if content.copy(data_dir, Some(&target))? > 0 {
         // The marker is not in the manifest, so it is never restored.
         let why =
@@ -127,7 +127,7 @@ fn back_up_with(data_dir: &Path, backup: &Path, link: Link) -> Result<Manifest, 
     }
     let scratch = backup.join("scratch");
     content.node = owner(data_dir, &scratch).map_err(file_error(&scratch))?;
-    let manifest = Manifest { format: FORMAT, crc: content.crc(), content };
+    let manifest = BackupManifest { format: FORMAT, crc: content.crc(), content };
     let bytes = serde_json::to_vec(&manifest).map_err(|error| refused(error.to_string()))?;
     write_new(&backup.join(MANIFEST), &bytes)?;
     Ok(manifest)
@@ -158,8 +158,8 @@ fn owner(data_dir: &Path, scratch: &Path) -> io::Result<Option<NodeId>> {
     fs::remove_dir_all(scratch).map(|()| node)
 }
 
-pub(super) fn verify(backup: &Path) -> Result<Manifest, Failure> {
-    let mut manifest = Manifest::read(backup)?;
+pub(super) fn verify(backup: &Path) -> Result<BackupManifest, Failure> {
+    let mut manifest = BackupManifest::read(backup)?;
     manifest.content.copy(&backup.join(DATA), None)?;
     Ok(manifest)
 }
@@ -169,7 +169,7 @@ pub(super) fn restore(
     backup: &Path,
     data_dir: &Path,
     configured: Option<NodeId>,
-) -> Result<Manifest, Failure> {
+) -> Result<BackupManifest, Failure> {
     restore_with(backup, data_dir, configured, |path, name| fs::hard_link(path, name))
 }
 
@@ -177,9 +177,9 @@ fn restore_with(
     backup: &Path,
     data_dir: &Path,
     configured: Option<NodeId>,
-    link: Link,
-) -> Result<Manifest, Failure> {
-    let mut manifest = Manifest::read(backup)?;
+    link: HardLinkFn,
+) -> Result<BackupManifest, Failure> {
+    let mut manifest = BackupManifest::read(backup)?;
     if let Some((owner, node)) = manifest.content.node.zip(configured)
         && owner != node
     {
@@ -192,7 +192,7 @@ fn restore_with(
     let absolute = std::path::absolute(data_dir).map_err(file_error(data_dir))?;
     let missing: Vec<&Path> = absolute.ancestors().take_while(|folder| !folder.exists()).collect();
     let home = absolute.ancestors().nth(missing.len()).unwrap_or(&absolute);
-    let target = Target { folder: data_dir, link, copies_links: true, owner: heir(home, data_dir)? };
+    let target = CopyDestination { folder: data_dir, link, copies_links: true, owner: heir(home, data_dir)? };
     let _held = hold(data_dir)?;
     // No node starts from a directory with this file.
     let marker = data_dir.join(OLDER_COPY);
@@ -228,7 +228,7 @@ fn heir(home: &Path, data_dir: &Path) -> Result<Option<(u32, u32)>, Failure> {
     Ok(Some((found.uid(), found.gid())))
 }
 
-impl Manifest {
+impl BackupManifest {
     fn read(backup: &Path) -> Result<Self, Failure> {
         let path = backup.join(MANIFEST);
         let file = File::open(&path).map_err(|error| damaged(&path, error))?;
@@ -237,7 +237,7 @@ impl Manifest {
         if manifest.format != FORMAT {
             return Err(refused(format!("{} was written by a newer release: use that one", path.display())));
         }
-        let Content { folders, files, .. } = &manifest.content;
+        let BackupContents { folders, files, .. } = &manifest.content;
         let paths = files.iter().flat_map(|file| file.links.iter().chain([&file.path])).chain(folders);
         let stays_inside =
             paths.flat_map(|path| path.components()).all(|part| matches!(part, Component::Normal(_)));
@@ -255,7 +255,7 @@ impl Manifest {
     }
 }
 
-impl Content {
+impl BackupContents {
     fn bytes(&self) -> u64 {
         self.files.iter().fold(0, |sum, file| sum.saturating_add(file.bytes))
     }
@@ -284,7 +284,9 @@ impl Content {
                 let index = *inodes.entry((found.dev(), found.ino())).or_insert(self.files.len());
                 match self.files.get_mut(index) {
                     Some(same) => same.links.push(path),
-                    None => self.files.push(Entry { path, links: Vec::new(), bytes: found.len(), crc: None }),
+                    None => {
+                        self.files.push(BackupFile { path, links: Vec::new(), bytes: found.len(), crc: None })
+                    }
                 }
             }
         }
@@ -294,11 +296,11 @@ impl Content {
     /// Reads each listed file from the folder `from` and verifies its checksum. If the listing has no checksum for a
     /// file yet, the computed one is stored in it. If `to` is given, the files are also copied durably to that folder.
     /// Returns the number of hard links that could not be made.
-    fn copy(&mut self, from: &Path, to: Option<&Target<'_>>) -> Result<usize, Failure> {
+    fn copy(&mut self, from: &Path, to: Option<&CopyDestination<'_>>) -> Result<usize, Failure> {
         let folders: Vec<_> =
             self.folders.iter().filter_map(|folder| Some(to?.folder.join(folder))).collect();
         folders.iter().try_for_each(|folder| fs::create_dir_all(folder).map_err(file_error(folder)))?;
-        let (mut progress, mut done, total) = (Progress::new(), 0, size(self.bytes()));
+        let (mut progress, mut done, total) = (ProgressLine::new(), 0, size(self.bytes()));
         let (mut chunk, mut unlinked) = (vec![0; CHUNK_BYTES], 0);
         for entry in &mut self.files {
             let (source, target) =
@@ -438,7 +440,7 @@ mod tests {
         fs::create_dir_all(&node).unwrap();
         fs::write(node.join(FILE_NAME), "content").unwrap();
         fs::hard_link(node.join(FILE_NAME), node.join("zlink")).unwrap();
-        let refuse: Link = |_, _| Err(io::ErrorKind::PermissionDenied.into());
+        let refuse: HardLinkFn = |_, _| Err(io::ErrorKind::PermissionDenied.into());
         back_up_with(&node, &backup, refuse).unwrap();
         verify(&backup).unwrap();
         assert!(!backup.join(DATA).join("zlink").exists(), "the bytes are stored once");

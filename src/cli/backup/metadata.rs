@@ -15,7 +15,7 @@ use crate::cli::progress::step;
 use crate::error::Failure;
 use crate::metadata::image::Image;
 use crate::metadata::snapshot;
-use crate::runtime::restore::Restored;
+use crate::runtime::restore::MetadataRestoreReport;
 
 /// Maximum size of a backup file. The file is sent to the admin port in base64, and must fit in one request.
 const FILE_BYTES_MAX: u64 = 48 << 20;
@@ -40,7 +40,7 @@ pub(super) fn verify(file: &Path, done: &str, json: bool, out: &mut dyn Write) -
 pub(super) fn restore(args: &FileArgs, out: &mut dyn Write) -> Result<(), Failure> {
     let (bytes, image) = read(&args.file)?;
     step(&format!("restoring {}", describe(&image)));
-    let report: Restored =
+    let report: MetadataRestoreReport =
         args.admin.post("/metadata/restore", &json!({"base64": BASE64_STANDARD.encode(bytes)}))?;
     let kinds: Vec<_> = report
         .restored

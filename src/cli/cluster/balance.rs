@@ -8,14 +8,14 @@ use highwater_shards::ids::NodeId;
 use serde_json::{Value, json};
 
 use crate::cli::AdminArgs;
-use crate::cli::cores::{self, Placement};
-use crate::cli::moves::{self, Move, Pace, layout, noting_level, summary};
-use crate::cli::output::{Table, count, list, print, printable, refused, show, size};
-use crate::cli::planning::Planned;
-use crate::cli::progress::{Progress, step};
+use crate::cli::cores::{self, CoreLayout};
+use crate::cli::moves::{self, MoveLimitArgs, PartitionMove, layout, noting_level, summary};
+use crate::cli::output::{TextTable, count, list, print, printable, refused, show, size};
+use crate::cli::planning::LayoutPlan;
+use crate::cli::progress::{ProgressLine, step};
 use crate::control::balancing::{BalancePlan, Goal, NodeTotals};
 use crate::error::Failure;
-use crate::runtime::layout::{Layout, Node, Partition};
+use crate::runtime::layout::{ClusterLayout, NodeLayout, PartitionLayout};
 
 /// Maximum number of partitions listed in a plan's text output. The JSON output lists all of them.
 const SHOWN_MAX: usize = 20;
@@ -29,7 +29,7 @@ pub struct DrainArgs {
     #[arg(long)]
     replicas: bool,
     #[command(flatten)]
-    pace: Pace,
+    pace: MoveLimitArgs,
     #[command(flatten)]
     pub(super) admin: AdminArgs,
 }
@@ -50,7 +50,7 @@ pub struct RebalanceArgs {
     #[arg(long)]
     execute: bool,
     #[command(flatten)]
-    pace: Pace,
+    pace: MoveLimitArgs,
     #[command(flatten)]
     pub(super) admin: AdminArgs,
 }
@@ -67,7 +67,7 @@ impl DrainArgs {
         let goal = Goal::Evacuate { node: id, may_shrink: &|_| false };
         if self.replicas {
             // A plan that is impossible is refused before anything changes.
-            Planned::new(admin, goal)?.complete()?;
+            LayoutPlan::new(admin, goal)?.complete()?;
         }
         drain(admin, id)?;
         step(&format!("draining node {id}: handing over the lead of {}", count(leaders, "partition")));
@@ -85,7 +85,7 @@ impl DrainArgs {
     /// Waits until the node leads no partition. The node can hand a partition over only when
     /// another replica is in sync.
     fn wait_for_handover(&self, id: NodeId) -> Result<(), Failure> {
-        let mut progress = Progress::new();
+        let mut progress = ProgressLine::new();
         loop {
             let mut led = layout(&self.admin)?.partitions;
             led.retain(|partition| partition.leader == Some(id));
@@ -118,9 +118,14 @@ pub(super) fn drain(admin: &AdminArgs, id: NodeId) -> Result<(), Failure> {
 }
 
 /// Takes all replicas off a drained node. Ledgers may arrive later than their topics, and take another round.
-pub(super) fn evacuate(admin: &AdminArgs, id: NodeId, goal: Goal<'_>, pace: &Pace) -> Result<(), Failure> {
+pub(super) fn evacuate(
+    admin: &AdminArgs,
+    id: NodeId,
+    goal: Goal<'_>,
+    pace: &MoveLimitArgs,
+) -> Result<(), Failure> {
     while node(admin, id)?.replicas > 0 {
-        let planned = Planned::new(admin, goal)?.complete()?;
+        let planned = LayoutPlan::new(admin, goal)?.complete()?;
         let moves = planned.moves(|partition| partition.replicas.contains(&id));
         step(&format!("taking {} off node {id}", count(moves.len(), "replica")));
         pace.carry_out(admin, &moves)?;
@@ -132,7 +137,7 @@ impl UndrainArgs {
     pub(super) fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
         let (admin, id) = (&self.admin, NodeId(self.node));
         admin.post::<Value>("/cluster/undrain", &json!({ "node": id }))?;
-        let mut progress = Progress::new();
+        let mut progress = ProgressLine::new();
         while node(admin, id)?.is_up && progress.elapsed() < admin.timeout() {
             let partitions = layout(admin)?.partitions;
             let held = partitions.iter().filter(|partition| partition.replicas.contains(&id));
@@ -148,12 +153,12 @@ impl UndrainArgs {
     }
 }
 
-fn node(admin: &AdminArgs, id: NodeId) -> Result<Node, Failure> {
+fn node(admin: &AdminArgs, id: NodeId) -> Result<NodeLayout, Failure> {
     summary(admin)?.nodes.remove(&id).ok_or_else(|| moves::not_a_member(id))
 }
 
 fn report(admin: &AdminArgs, id: NodeId, drained: bool, out: &mut dyn Write) -> Result<(), Failure> {
-    let Node { leaders, replicas, is_up, .. } = node(admin, id)?;
+    let NodeLayout { leaders, replicas, is_up, .. } = node(admin, id)?;
     let has = format!("it leads {} and holds {}", count(leaders, "partition"), count(replicas, "replica"));
     let text = match (drained, replicas) {
         (true, _) => format!("node {id} is drained: {has}. `highwater cluster undrain {id}` ends this"),
@@ -170,14 +175,14 @@ fn report(admin: &AdminArgs, id: NodeId, drained: bool, out: &mut dyn Write) -> 
 impl RebalanceArgs {
     pub(super) fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
         let admin = &self.admin;
-        let planned = Planned::new(admin, Goal::Rebalance)?;
-        let (Planned { layout, plan, obstacles }, moves) = (&planned, planned.moves(|_| true));
+        let planned = LayoutPlan::new(admin, Goal::Rebalance)?;
+        let (LayoutPlan { layout, plan, obstacles }, moves) = (&planned, planned.moves(|_| true));
         if !admin.json {
             print(out, &render(layout, plan, &moves))?;
         }
         obstacles.iter().for_each(|obstacle| step(&format!("warning: {obstacle}")));
         let moved: BTreeSet<_> = moves.iter().map(|it| it.partition.id()).collect();
-        let handovers = |layout: &Layout| {
+        let handovers = |layout: &ClusterLayout| {
             layout
                 .partitions
                 .iter()
@@ -195,7 +200,7 @@ impl RebalanceArgs {
             leaderships = leaderships.saturating_sub(left);
         }
         // Replicas that have just arrived count too.
-        let placement = Placement::of(admin);
+        let placement = CoreLayout::of(admin);
         let core_moves = placement.plan();
         if !admin.json {
             print(out, &placement.render())?;
@@ -240,7 +245,7 @@ impl RebalanceArgs {
 }
 
 /// Whether the preferred replica could lead the partition, but does not.
-fn awaits_handover(layout: &Layout, partition: &Partition) -> bool {
+fn awaits_handover(layout: &ClusterLayout, partition: &PartitionLayout) -> bool {
     partition.replicas.first().is_some_and(|id| {
         partition.leader != Some(*id)
             && partition.in_sync.contains(id)
@@ -257,9 +262,9 @@ fn node_to_json((id, [before, after]): &(NodeId, [NodeTotals; 2])) -> Value {
     })
 }
 
-fn render(layout: &Layout, plan: &BalancePlan, moves: &[Move<'_>]) -> String {
+fn render(layout: &ClusterLayout, plan: &BalancePlan, moves: &[PartitionMove<'_>]) -> String {
     let mut table =
-        Table::text(&["NODE", "REPLICAS", "PREFERRED LEADERS", "LEADS NOW", "STORED", "WRITTEN/S", ""]);
+        TextTable::text(&["NODE", "REPLICAS", "PREFERRED LEADERS", "LEADS NOW", "STORED", "WRITTEN/S", ""]);
     for (id, [before, after]) in &plan.nodes {
         table.row([
             id.to_string(),
@@ -278,7 +283,7 @@ fn render(layout: &Layout, plan: &BalancePlan, moves: &[Move<'_>]) -> String {
             count(pinned, "pinned partition")
         );
     }
-    for Move { partition, to, reason, .. } in moves.iter().take(SHOWN_MAX) {
+    for PartitionMove { partition, to, reason, .. } in moves.iter().take(SHOWN_MAX) {
         let why = reason.map_or_else(|| "in progress".into(), |reason| reason.to_string());
         text += &format!(
             "  {}  {} -> {}  {why}\n",

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::cli::AdminArgs;
 use crate::cli::admin::report;
 use crate::cli::moves::noting_level;
-use crate::cli::output::{Table, list, printable, refused, show, size};
+use crate::cli::output::{TextTable, list, printable, refused, show, size};
 use crate::control::balancing::BalancerStatus;
 use crate::error::Failure;
 
@@ -48,7 +48,7 @@ impl BalanceArgs {
         })?;
         let mut text = render(&status);
         for (title, moves) in [("PLANNED", &status.next), ("BEGUN LATELY", &status.latest)] {
-            let mut table = Table::text(&[title, "FROM", "TO", "SIZE", "REASON"]);
+            let mut table = TextTable::text(&[title, "FROM", "TO", "SIZE", "REASON"]);
             for it in moves {
                 let name = printable(&format!("{}:{}", it.topic, it.partition));
                 table.row([name, list(&it.from), list(&it.to), size(it.size_bytes), printable(&it.reason)]);

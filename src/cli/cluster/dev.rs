@@ -34,7 +34,7 @@ const SECRET_BYTES: usize = 32;
 const LINE_BYTES_MAX: usize = 64 * 1024;
 
 /// The ports of a node, all on the loopback address.
-struct Ports {
+struct DevPorts {
     clients: u16,
     peers: u16,
     admin: u16,
@@ -51,15 +51,15 @@ impl DevClusterArgs {
         runtime.block_on(self.supervise())
     }
 
-    fn ports(&self, node: u16) -> Ports {
+    fn ports(&self, node: u16) -> DevPorts {
         let clients = self.port + PORT_STEP * (node - 1);
-        Ports { clients, peers: clients + 1, admin: clients + 2 }
+        DevPorts { clients, peers: clients + 1, admin: clients + 2 }
     }
 
     /// Returns the arguments of one node. The user's settings come last, so that they take precedence.
     fn arguments(&self, node: u16, secret: &Path) -> Vec<String> {
         let local = |port: u16| format!("127.0.0.1:{port}");
-        let Ports { clients, peers, admin } = self.ports(node);
+        let DevPorts { clients, peers, admin } = self.ports(node);
         let seeds: Vec<String> = (1..=self.nodes).map(|other| local(self.ports(other).peers)).collect();
         let mut arguments: Vec<String> = [
             "serve",
@@ -105,8 +105,8 @@ impl DevClusterArgs {
         let mut nodes = JoinSet::new();
         let mut failure = None;
         for number in 1..=self.nodes {
-            let Ports { clients, peers, admin } = self.ports(number);
-            let node = Node {
+            let DevPorts { clients, peers, admin } = self.ports(number);
+            let node = DevNode {
                 number,
                 program: program.clone(),
                 arguments: self.arguments(number, &secret),
@@ -152,7 +152,7 @@ impl DevClusterArgs {
 }
 
 /// The program and arguments that are used to start and restart one node.
-struct Node {
+struct DevNode {
     number: u16,
     program: PathBuf,
     arguments: Vec<String>,
@@ -160,7 +160,7 @@ struct Node {
     listens: String,
 }
 
-impl Node {
+impl DevNode {
     fn start(&self) -> Result<Child, Failure> {
         let child = start(&self.program, self.number, &self.arguments)
             .map_err(|e| environment(format!("node {} cannot be started: {e}", self.number)))?;

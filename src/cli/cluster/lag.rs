@@ -11,9 +11,9 @@ use serde_json::json;
 
 use crate::cli::AdminArgs;
 use crate::cli::moves::summary;
-use crate::cli::orders::{Follower, Order};
-use crate::cli::output::{Table, count, or_dash, show};
-use crate::cli::progress::Progress;
+use crate::cli::orders::{FollowerLagTotals, SupervisorCommand};
+use crate::cli::output::{TextTable, count, or_dash, show};
+use crate::cli::progress::ProgressLine;
 use crate::error::Failure;
 
 /// The period over which acknowledgement latency is measured.
@@ -26,7 +26,7 @@ const SLOW_FACTOR: u64 = 3;
 const SLOW_US: u64 = 2000;
 
 #[derive(Debug, Default, Serialize)]
-struct Link {
+struct ReplicationLink {
     follower: NodeId,
     leader: NodeId,
     out_of_sync: u64,
@@ -37,8 +37,8 @@ struct Link {
 }
 
 pub(super) fn run(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure> {
-    let sample = || Order::Followers.give_all::<BTreeMap<NodeId, Follower>>(admin);
-    let (before, mut progress) = (sample()?, Progress::new());
+    let sample = || SupervisorCommand::Followers.give_all::<BTreeMap<NodeId, FollowerLagTotals>>(admin);
+    let (before, mut progress) = (sample()?, ProgressLine::new());
     while progress.elapsed() < WINDOW {
         progress.wait("timing acknowledgements");
     }
@@ -51,8 +51,8 @@ pub(super) fn run(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure>
             let ack_us = then.and_then(|then| {
                 now.acks_us.checked_sub(then.acks_us)?.checked_div(now.acks.checked_sub(then.acks)?)
             });
-            let Follower { out_of_sync, lag_records, lag_ms, .. } = now;
-            links.push(Link { follower, leader, out_of_sync, lag_records, lag_ms, ack_us });
+            let FollowerLagTotals { out_of_sync, lag_records, lag_ms, .. } = now;
+            links.push(ReplicationLink { follower, leader, out_of_sync, lag_records, lag_ms, ack_us });
         }
     }
     let (slowest, verdict) = judge(&mut links).unzip();
@@ -60,7 +60,7 @@ pub(super) fn run(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure>
     let nodes = summary(admin)?.nodes;
     let is_up = |id| nodes.get(&id).is_some_and(|node| node.is_up);
     let mut table =
-        Table::figures(&["FOLLOWER", "LEADER", "OUT OF SYNC", "RECORDS BEHIND", "MS BEHIND", "ACK MS"]);
+        TextTable::figures(&["FOLLOWER", "LEADER", "OUT OF SYNC", "RECORDS BEHIND", "MS BEHIND", "ACK MS"]);
     for link in &links {
         table.row([
             link.follower.to_string(),
@@ -78,7 +78,7 @@ pub(super) fn run(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure>
 
 /// Sorts the leader-follower pairs, worst first. If the worst follower is out of sync, behind or slow, returns its id
 /// and an explanation.
-fn judge(links: &mut [Link]) -> Option<(NodeId, String)> {
+fn judge(links: &mut [ReplicationLink]) -> Option<(NodeId, String)> {
     links.sort_by_key(|link| Reverse((link.out_of_sync, link.lag_ms / BEHIND_MS, link.ack_us)));
     let worst = links.first()?;
     let node = worst.follower;
@@ -115,14 +115,19 @@ mod tests {
 
     #[test]
     fn only_a_follower_that_stands_out_is_named() {
-        let slowest = |second: Link| {
-            let first = Link { follower: NodeId(1), lag_ms: 3, ack_us: Some(1000), ..Link::default() };
-            judge(&mut [first, Link { follower: NodeId(2), ..second }]).map(|(node, _)| node.0)
+        let slowest = |second: ReplicationLink| {
+            let first = ReplicationLink {
+                follower: NodeId(1),
+                lag_ms: 3,
+                ack_us: Some(1000),
+                ..ReplicationLink::default()
+            };
+            judge(&mut [first, ReplicationLink { follower: NodeId(2), ..second }]).map(|(node, _)| node.0)
         };
-        assert_eq!(slowest(Link { ack_us: Some(2500), ..Link::default() }), None);
-        assert_eq!(slowest(Link { ack_us: Some(100), ..Link::default() }), None);
-        assert_eq!(slowest(Link { ack_us: Some(9000), ..Link::default() }), Some(2));
-        assert_eq!(slowest(Link { lag_ms: 900, ..Link::default() }), Some(2));
-        assert_eq!(slowest(Link { out_of_sync: 1, ..Link::default() }), Some(2));
+        assert_eq!(slowest(ReplicationLink { ack_us: Some(2500), ..ReplicationLink::default() }), None);
+        assert_eq!(slowest(ReplicationLink { ack_us: Some(100), ..ReplicationLink::default() }), None);
+        assert_eq!(slowest(ReplicationLink { ack_us: Some(9000), ..ReplicationLink::default() }), Some(2));
+        assert_eq!(slowest(ReplicationLink { lag_ms: 900, ..ReplicationLink::default() }), Some(2));
+        assert_eq!(slowest(ReplicationLink { out_of_sync: 1, ..ReplicationLink::default() }), Some(2));
     }
 }

@@ -9,8 +9,8 @@ use serde::Deserialize;
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use crate::cli::admin::{Admin, Client, change, report};
-use crate::cli::output::{Align, Table, pretty, print, printable};
+use crate::cli::admin::{AdminApi, AdminHttpClient, change, report};
+use crate::cli::output::{Align, TextTable, pretty, print, printable};
 use crate::cli::progress::warn_of_strays;
 use crate::cli::{AdminArgs, KeysCommand, MembersArgs, MembersCommand};
 use crate::config::Secret;
@@ -19,7 +19,7 @@ use crate::error::{ExitStatus, Failure};
 impl MembersArgs {
     /// Runs the command against the node given in its arguments, and prints to `out` (standard output).
     pub fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
-        self.run_with(&mut Client::new(self.node())?, out)
+        self.run_with(&mut AdminHttpClient::new(self.node())?, out)
     }
 
     fn node(&self) -> &AdminArgs {
@@ -31,7 +31,7 @@ impl MembersArgs {
         }
     }
 
-    fn run_with(&self, node: &mut dyn Admin, out: &mut dyn Write) -> Result<(), Failure> {
+    fn run_with(&self, node: &mut dyn AdminApi, out: &mut dyn Write) -> Result<(), Failure> {
         let admin = self.node();
         let Some(MembersCommand::Keys(keys)) = &self.command else {
             let (value, members) = look(node)?;
@@ -50,7 +50,7 @@ impl MembersArgs {
     }
 }
 
-fn install(node: &mut dyn Admin, file: &Path) -> Result<String, Failure> {
+fn install(node: &mut dyn AdminApi, file: &Path) -> Result<String, Failure> {
     change(node, "/members/keys/install", &json!({ "secret": *secret_text(file)? }))
 }
 
@@ -65,7 +65,7 @@ pub(super) fn secret_text(file: &Path) -> Result<Zeroizing<String>, Failure> {
     Ok(Zeroizing::new(text.to_owned()))
 }
 
-fn look(node: &mut dyn Admin) -> Result<(serde_json::Value, Members), Failure> {
+fn look(node: &mut dyn AdminApi) -> Result<(serde_json::Value, MembersResponse), Failure> {
     let answer = node.get("/members")?;
     Ok((answer.read()?, answer.read()?))
 }
@@ -73,9 +73,9 @@ fn look(node: &mut dyn Admin) -> Result<(serde_json::Value, Members), Failure> {
 /// The fields of the node's response that are displayed. Others are ignored, for compatibility across versions.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Members {
-    members: Vec<Member>,
-    keys: Vec<Key>,
+struct MembersResponse {
+    members: Vec<GossipMemberRow>,
+    keys: Vec<GossipKeyRow>,
     local_health: u32,
     /// The reason why the member list is empty; `None` if it is not empty.
     waits_for: Option<String>,
@@ -83,7 +83,7 @@ struct Members {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Member {
+struct GossipMemberRow {
     name: String,
     address: String,
     status: String,
@@ -93,25 +93,25 @@ struct Member {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Key {
+struct GossipKeyRow {
     key: u8,
     in_use: bool,
     received: u64,
 }
 
-impl Members {
+impl MembersResponse {
     fn render(&self) -> String {
         if let Some(why) = &self.waits_for {
             return format!("no members: {}\n", printable(why));
         }
-        let mut table = Table::new(&[
+        let mut table = TextTable::new(&[
             ("NODE", Align::Right),
             ("GOSSIP", Align::Left),
             ("STATUS", Align::Left),
             ("LIFE", Align::Right),
             ("VERSION", Align::Left),
         ]);
-        let mut members: Vec<&Member> = self.members.iter().collect();
+        let mut members: Vec<&GossipMemberRow> = self.members.iter().collect();
         members.sort_by_key(|member| (member.name.parse::<u32>().unwrap_or(u32::MAX), &member.name));
         for member in members {
             table.row([
@@ -138,7 +138,7 @@ impl Members {
             return format!("no keys: {}\n", printable(why));
         }
         let mut table =
-            Table::new(&[("KEY", Align::Right), ("IN USE", Align::Left), ("RECEIVED", Align::Right)]);
+            TextTable::new(&[("KEY", Align::Right), ("IN USE", Align::Left), ("RECEIVED", Align::Right)]);
         for key in &self.keys {
             let in_use = if key.in_use { "yes" } else { "no" };
             table.row([key.key.to_string(), in_use.to_owned(), key.received.to_string()]);
@@ -152,7 +152,7 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
-    use crate::cli::admin::Answer;
+    use crate::cli::admin::AdminResponse;
     use crate::cli::{InstallArgs, KeyArgs};
 
     /// A node that answers every request with `answer`, and records the requests.
@@ -161,15 +161,15 @@ mod tests {
         answer: Value,
     }
 
-    impl Admin for Node {
-        fn get(&mut self, path: &str) -> Result<Answer, Failure> {
+    impl AdminApi for Node {
+        fn get(&mut self, path: &str) -> Result<AdminResponse, Failure> {
             self.asked.push(path.to_owned());
-            Ok(Answer { status: 200, body: self.answer.clone() })
+            Ok(AdminResponse { status: 200, body: self.answer.clone() })
         }
 
-        fn post(&mut self, path: &str, body: &Value) -> Result<Answer, Failure> {
+        fn post(&mut self, path: &str, body: &Value) -> Result<AdminResponse, Failure> {
             self.asked.push(format!("{path} {body}"));
-            Ok(Answer { status: 200, body: json!({ "done": "so be it" }) })
+            Ok(AdminResponse { status: 200, body: json!({ "done": "so be it" }) })
         }
 
         fn pause(&mut self, _: std::time::Duration) -> bool {

@@ -22,19 +22,19 @@ use std::io::Write;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::cli::admin::{Admin, Client, change, report};
+use crate::cli::admin::{AdminApi, AdminHttpClient, change, report};
 use crate::cli::output::{count, pretty, print};
 use crate::cli::{AdminArgs, ClusterCommand, damage, set_aside};
 use crate::error::Failure;
-use status::Status;
+use status::ClusterStatus;
 
 impl ClusterCommand {
     /// Runs the command against the node given in its arguments, and prints to `out` (standard output).
     pub fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
-        self.run_with(&mut Client::new(self.admin())?, out)
+        self.run_with(&mut AdminHttpClient::new(self.admin())?, out)
     }
 
-    fn run_with(&self, node: &mut dyn Admin, out: &mut dyn Write) -> Result<(), Failure> {
+    fn run_with(&self, node: &mut dyn AdminApi, out: &mut dyn Write) -> Result<(), Failure> {
         match self {
             Self::Status(args) => status(node, args, out),
             Self::Drain(args) => args.run(out),
@@ -65,7 +65,7 @@ impl ClusterCommand {
     }
 }
 
-fn status(node: &mut dyn Admin, args: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure> {
+fn status(node: &mut dyn AdminApi, args: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure> {
     let (mut value, status) = look(node)?;
     let mut text = status.render();
     // The status needs no login, and must show while the cluster is in trouble.
@@ -92,12 +92,12 @@ fn status(node: &mut dyn Admin, args: &AdminArgs, out: &mut dyn Write) -> Result
     print(out, &if args.json { pretty(&value) } else { text })
 }
 
-fn look(node: &mut dyn Admin) -> Result<(Value, Status), Failure> {
+fn look(node: &mut dyn AdminApi) -> Result<(Value, ClusterStatus), Failure> {
     let answer = node.get("/cluster")?;
     Ok((answer.read()?, answer.read()?))
 }
 
 /// Reads a route that an older release lacks, or that needs a login.
-fn if_known<T: DeserializeOwned>(node: &mut dyn Admin, path: &str) -> Option<T> {
+fn if_known<T: DeserializeOwned>(node: &mut dyn AdminApi, path: &str) -> Option<T> {
     node.get(path).ok()?.read().ok()
 }

@@ -7,19 +7,19 @@ use serde_json::json;
 
 use super::balance::{drain, evacuate};
 use super::{if_known, look};
-use crate::cli::admin::{Admin, Client, LOOK_AGAIN, change, report};
-use crate::cli::moves::Pace;
+use crate::cli::admin::{AdminApi, AdminHttpClient, LOOK_AGAIN, change, report};
+use crate::cli::moves::MoveLimitArgs;
 use crate::cli::output::{printable, refused};
-use crate::cli::planning::Planned;
+use crate::cli::planning::LayoutPlan;
 use crate::cli::progress::step;
 use crate::cli::{RemoveArgs, damage};
 use crate::control::balancing::{Blocker, Goal};
 use crate::error::{ExitStatus, Failure};
 use crate::metadata::slots::is_internal;
-use crate::runtime::damage::Finding;
-use crate::runtime::layout::Layout;
+use crate::runtime::damage::DamageFinding;
+use crate::runtime::layout::ClusterLayout;
 
-pub(super) fn run(node: &mut dyn Admin, args: &RemoveArgs, out: &mut dyn Write) -> Result<(), Failure> {
+pub(super) fn run(node: &mut dyn AdminApi, args: &RemoveArgs, out: &mut dyn Write) -> Result<(), Failure> {
     let (admin, id) = (&args.admin, NodeId(args.node));
     if args.force {
         warn_if_needed(node, id.0);
@@ -28,7 +28,7 @@ pub(super) fn run(node: &mut dyn Admin, args: &RemoveArgs, out: &mut dyn Write) 
     let advice = "remove it once `highwater cluster status` shows no damage and nothing set aside";
     let mut obstacles = Vec::from_iter(needs_files_of(node, id.0).map(|why| format!("{why}: {advice}")));
     let (mut has_replicas, mut is_asked) = (false, false);
-    if let Some(layout) = if_known::<Layout>(node, "/cluster/moving") {
+    if let Some(layout) = if_known::<ClusterLayout>(node, "/cluster/moving") {
         let status = look(node)?.1;
         obstacles.extend(status.needs_vote_of(id.0));
         has_replicas = layout.nodes.get(&id).is_some_and(|node| node.replicas > 0);
@@ -38,7 +38,7 @@ pub(super) fn run(node: &mut dyn Admin, args: &RemoveArgs, out: &mut dyn Write) 
     let goal = Goal::Evacuate { node: id, may_shrink: &|topic| args.fewer_replicas || is_internal(topic) };
     let mut hint = "";
     if has_replicas {
-        let planned = Planned::new(admin, goal)?;
+        let planned = LayoutPlan::new(admin, goal)?;
         obstacles.extend(planned.obstacles);
         if !args.fewer_replicas && planned.plan.blocked.iter().any(|(_, why)| *why == Blocker::TooFewNodes) {
             hint = "\nWith --fewer-replicas, partitions that have a replica on every node lose one instead";
@@ -51,9 +51,9 @@ pub(super) fn run(node: &mut dyn Admin, args: &RemoveArgs, out: &mut dyn Write) 
     }
     let done = if has_replicas {
         drain(admin, id)?;
-        evacuate(admin, id, goal, &Pace::USUAL)?;
+        evacuate(admin, id, goal, &MoveLimitArgs::USUAL)?;
         // The timeout begins anew after the moves.
-        take_out(&mut Client::new(admin)?, args)
+        take_out(&mut AdminHttpClient::new(admin)?, args)
     } else {
         take_out(node, args)
     };
@@ -73,7 +73,7 @@ pub(super) fn run(node: &mut dyn Admin, args: &RemoveArgs, out: &mut dyn Write) 
 /// Removes a node from the cluster, and waits until it is gone. The request is repeated meanwhile, because a new
 /// metadata leader would not know of an unfinished removal.
 fn take_out(
-    node: &mut dyn Admin,
+    node: &mut dyn AdminApi,
     &RemoveArgs { node: id, force, .. }: &RemoveArgs,
 ) -> Result<String, Failure> {
     let body = json!({ "node": id, "force": force });
@@ -97,17 +97,17 @@ fn take_out(
 }
 
 /// Describes records that node `id` has set aside, or a damaged replica whose repair may need its files.
-fn needs_files_of(node: &mut dyn Admin, id: u32) -> Option<String> {
+fn needs_files_of(node: &mut dyn AdminApi, id: u32) -> Option<String> {
     let survey = damage::look_if_known(node).ok()??;
     if let Some(folder) = survey.set_aside.iter().flat_map(|all| &all.folders).find(|it| it.node.0 == id) {
         return Some(printable(&folder.summary()));
     }
-    let needs = |it: &&Finding| it.node.0 != id && it.is_damaged() && it.replicas.contains(&NodeId(id));
+    let needs = |it: &&DamageFinding| it.node.0 != id && it.is_damaged() && it.replicas.contains(&NodeId(id));
     let summary = survey.replicas.iter().find(needs)?.summary();
     Some(printable(&format!("{summary}, and node {id} may have the only good copy")))
 }
 
-pub(super) fn warn_if_needed(node: &mut dyn Admin, id: u32) {
+pub(super) fn warn_if_needed(node: &mut dyn AdminApi, id: u32) {
     if let Some(why) = needs_files_of(node, id) {
         step(&format!("warning: {why}: keep its data directory"));
     }

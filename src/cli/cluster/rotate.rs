@@ -10,10 +10,10 @@ use clap::Args;
 use super::members::secret_text;
 use crate::cli::AdminArgs;
 use crate::cli::admin::report;
-use crate::cli::orders::Order;
+use crate::cli::orders::SupervisorCommand;
 use crate::cli::output::{count, refused};
 use crate::cli::progress::step;
-use crate::cli::rotation::{Fingerprint, Step, fingerprint};
+use crate::cli::rotation::{RotationStep, SecretFingerprint, fingerprint};
 use crate::entropy::entropy;
 use crate::error::Failure;
 
@@ -49,8 +49,8 @@ impl RotateArgs {
     fn rotate(&self) -> Result<usize, Failure> {
         let given = self.file.as_deref().map(secret_text).transpose()?;
         // After an interrupted rotation both secrets are in use. One of them has to be free before it is replaced.
-        let old = self.everywhere(Step::Check)?[0];
-        self.everywhere(Step::Use(old))?;
+        let old = self.everywhere(RotationStep::Check)?[0];
+        self.everywhere(RotationStep::Use(old))?;
         let new = match given {
             Some(secret) if fingerprint(secret.as_bytes()) == old => old,
             Some(secret) => self.offer(&secret)?,
@@ -58,24 +58,24 @@ impl RotateArgs {
                 .fold(self.offer_random(), |offered, _| offered.or_else(|_| self.offer_random()))?,
         };
         step("1 of 3: all nodes accept the new secret");
-        self.everywhere(Step::Use(new))?;
+        self.everywhere(RotationStep::Use(new))?;
         step("2 of 3: all nodes use the new secret");
-        let nodes = self.everywhere(Step::Retire)?.len();
+        let nodes = self.everywhere(RotationStep::Retire)?.len();
         step("3 of 3: all nodes refuse the old secret");
         Ok(nodes)
     }
 
-    fn offer_random(&self) -> Result<Fingerprint, Failure> {
+    fn offer_random(&self) -> Result<SecretFingerprint, Failure> {
         self.offer(&BASE64_STANDARD.encode(entropy::<32>().map_err(|error| refused(error.to_string()))?))
     }
 
-    fn offer(&self, secret: &str) -> Result<Fingerprint, Failure> {
-        self.everywhere(Step::Accept(secret.into())).map(|_| fingerprint(secret.as_bytes()))
+    fn offer(&self, secret: &str) -> Result<SecretFingerprint, Failure> {
+        self.everywhere(RotationStep::Accept(secret.into())).map(|_| fingerprint(secret.as_bytes()))
     }
 
     /// Runs `step` on every node. Returns the fingerprint of the secret that each node then uses; the list is never
     /// empty.
-    fn everywhere(&self, step: Step) -> Result<Vec<Fingerprint>, Failure> {
-        Order::Rotate(step).give_all(&self.admin)?.into_values().collect()
+    fn everywhere(&self, step: RotationStep) -> Result<Vec<SecretFingerprint>, Failure> {
+        SupervisorCommand::Rotate(step).give_all(&self.admin)?.into_values().collect()
     }
 }

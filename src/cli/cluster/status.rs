@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use highwater_shards::ids::NodeId;
 use serde::Deserialize;
 
-use crate::cli::output::{Align, Table, count, list, or_dash, printable};
+use crate::cli::output::{Align, TextTable, count, list, or_dash, printable};
 use crate::control::membership::Obstacle;
 use crate::control::outages::Outage;
 
@@ -15,7 +15,7 @@ const SILENT_MS: u64 = 3_000;
 /// The response to `GET /cluster`. Unknown fields are ignored, for compatibility across versions.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Status {
+pub(super) struct ClusterStatus {
     /// The node that has answered.
     pub node: Option<u32>,
     cluster_id: String,
@@ -28,14 +28,14 @@ pub(super) struct Status {
     pub ready: bool,
     /// The reason why the node has not formed or joined a cluster yet.
     pub forming: Option<String>,
-    pub nodes: Vec<Node>,
-    members: Vec<Member>,
+    pub nodes: Vec<BrokerRow>,
+    members: Vec<RaftMemberRow>,
 }
 
 /// A node that is registered as a broker.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Node {
+pub(super) struct BrokerRow {
     pub id: u32,
     pub host: String,
     pub port: u16,
@@ -53,7 +53,7 @@ pub(super) struct Node {
 /// A node that has a copy of the metadata log, as a voter or a learner.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Member {
+struct RaftMemberRow {
     id: u32,
     address: String,
     votes: bool,
@@ -62,7 +62,7 @@ struct Member {
     silent_ms: Option<u64>,
 }
 
-impl Status {
+impl ClusterStatus {
     /// Returns the ids of the registered brokers, followed by the ids of the metadata voters and learners.
     fn ids(&self) -> impl Iterator<Item = u32> {
         self.nodes.iter().map(|node| node.id).chain(self.members.iter().map(|member| member.id))
@@ -80,7 +80,7 @@ impl Status {
     /// Describes why the metadata cannot do without node `id`, if that is plain to see.
     pub(super) fn needs_vote_of(&self, id: u32) -> Option<String> {
         self.members.iter().find(|member| member.id == id && member.votes)?;
-        let votes = |node: &Node| self.members.iter().any(|member| member.id == node.id && member.votes);
+        let votes = |node: &BrokerRow| self.members.iter().any(|member| member.id == node.id && member.votes);
         let others = || self.nodes.iter().filter(|node| node.id != id && node.may_vote);
         let up = others().filter(|node| !node.fenced).count();
         let down = Vec::from_iter(others().filter(|node| node.fenced && votes(node)).map(|node| node.id));
@@ -108,7 +108,7 @@ impl Status {
             count(self.partitions, "partition"),
             if self.ready { "" } else { "; the node that was asked is not ready" }
         );
-        let mut table = Table::new(&[
+        let mut table = TextTable::new(&[
             ("NODE", Align::Right),
             ("CLIENTS", Align::Left),
             ("PEERS", Align::Left),
@@ -138,7 +138,7 @@ impl Status {
         out
     }
 
-    fn state(&self, id: u32, node: Option<&Node>, member: Option<&Member>) -> String {
+    fn state(&self, id: u32, node: Option<&BrokerRow>, member: Option<&RaftMemberRow>) -> String {
         let silent = member.and_then(|member| member.silent_ms).filter(|silent| *silent >= SILENT_MS);
         match (node, silent) {
             _ if self.leader == Some(id) => "leader".into(),

@@ -6,29 +6,29 @@ use std::time::Duration;
 use highwater_shards::repair::RepairState;
 
 use super::*;
-use crate::cli::admin::Answer;
+use crate::cli::admin::AdminResponse;
 use crate::cli::{JoinArgs, RemoveArgs, TransferArgs};
 use crate::error::ExitStatus;
-use crate::runtime::damage::Survey;
+use crate::runtime::damage::DamageSurvey;
 use crate::runtime::damage::tests::{damaged, survey, whole};
 
 struct Script {
-    answers: VecDeque<(&'static str, Answer)>,
+    answers: VecDeque<(&'static str, AdminResponse)>,
     asked: Vec<String>,
     pauses_left: usize,
     /// What the node knows of damage, or `None` if its release is older.
-    damage: Option<Survey>,
+    damage: Option<DamageSurvey>,
 }
 
 impl Script {
     fn new(answers: &[(&'static str, u16, Value)]) -> Self {
         let answers = answers
             .iter()
-            .map(|(path, status, body)| (*path, Answer { status: *status, body: body.clone() }));
+            .map(|(path, status, body)| (*path, AdminResponse { status: *status, body: body.clone() }));
         Self { answers: answers.collect(), asked: Vec::new(), pauses_left: 2, damage: None }
     }
 
-    fn take(&mut self, path: &str, body: String) -> Result<Answer, Failure> {
+    fn take(&mut self, path: &str, body: String) -> Result<AdminResponse, Failure> {
         self.asked.push(format!("{path}{body}"));
         let (expected, answer) =
             self.answers.pop_front().unwrap_or_else(|| panic!("asked too often: {:?}", self.asked));
@@ -37,21 +37,21 @@ impl Script {
     }
 }
 
-impl Admin for Script {
-    fn get(&mut self, path: &str) -> Result<Answer, Failure> {
+impl AdminApi for Script {
+    fn get(&mut self, path: &str) -> Result<AdminResponse, Failure> {
         if path == "/cluster/damage" {
-            return Ok(Answer {
+            return Ok(AdminResponse {
                 status: if self.damage.is_some() { 200 } else { 404 },
                 body: json!(self.damage),
             });
         }
         if ["/cluster/moving", "/cluster/outages", "/cluster/balance"].contains(&path) {
-            return Ok(Answer { status: 404, body: Value::Null });
+            return Ok(AdminResponse { status: 404, body: Value::Null });
         }
         self.take(path, String::new())
     }
 
-    fn post(&mut self, path: &str, body: &Value) -> Result<Answer, Failure> {
+    fn post(&mut self, path: &str, body: &Value) -> Result<AdminResponse, Failure> {
         self.take(path, format!(" {body}"))
     }
 

@@ -7,9 +7,9 @@ use clap::Args;
 use highwater_shards::ids::NodeId;
 use serde_json::json;
 
-use super::status::Status;
+use super::status::ClusterStatus;
 use super::wait::{ORDERS_LEVEL, wait_until_whole};
-use crate::cli::orders::Order;
+use crate::cli::orders::SupervisorCommand;
 use crate::cli::output::{count, refused, show};
 use crate::cli::progress::step;
 use crate::cli::{AdminArgs, moves};
@@ -47,7 +47,7 @@ impl UpgradeArgs {
         if let Ok(layout) = moves::layout(admin) {
             moves::prefer(admin, layout.partitions.iter());
         }
-        let level = admin.get::<Status>("/cluster")?.feature_level;
+        let level = admin.get::<ClusterStatus>("/cluster")?.feature_level;
         let text = format!("restarted {}; the cluster uses feature level {level}", count(ids.len(), "node"));
         show(out, admin.json, &text, &json!({"restarted": ids, "feature_level": level}))
     }
@@ -57,7 +57,7 @@ impl UpgradeArgs {
     /// All replicas must be in sync. Unless the operator gave a restart command, each node must also be able to execute
     /// its installed binary.
     fn prepare(&self) -> Result<Vec<u32>, Failure> {
-        let status: Status = self.admin.get("/cluster")?;
+        let status: ClusterStatus = self.admin.get("/cluster")?;
         let mut ids: Vec<u32> = status.nodes.iter().map(|node| node.id).collect();
         if let Some(unknown) = self.node.iter().find(|id| !ids.contains(id)) {
             return Err(refused(format!("node {unknown} is not in the cluster")));
@@ -71,7 +71,7 @@ impl UpgradeArgs {
                     format!("the release of node {} cannot restart itself: use `--with COMMAND`", node.id);
                 return Err(refused(why));
             }
-            let program: String = Order::CheckProgram.give(&self.admin, NodeId(node.id))?;
+            let program: String = SupervisorCommand::CheckProgram.give(&self.admin, NodeId(node.id))?;
             step(&format!("node {} will run {program}", node.id));
         }
         Ok(ids)
@@ -91,7 +91,7 @@ impl UpgradeArgs {
             if !ended.success() {
                 return Err(refused(format!("`{line}` failed ({ended})")));
             }
-        } else if let Err(failure) = Order::Restart.give::<String>(&self.admin, NodeId(id))
+        } else if let Err(failure) = SupervisorCommand::Restart.give::<String>(&self.admin, NodeId(id))
             // The node may have stopped before its answer was sent.
             && failure.status != ExitStatus::Unreachable
         {

@@ -2,16 +2,16 @@
 
 use std::io::Write;
 
-use super::status::{Node, Status};
-use crate::cli::admin::{self, Admin as _, report};
+use super::status::{BrokerRow, ClusterStatus};
+use crate::cli::admin::{self, AdminApi as _, report};
 use crate::cli::output::{count, printable, refused};
-use crate::cli::progress::Progress;
+use crate::cli::progress::ProgressLine;
 use crate::cli::{AdminArgs, damage, moves, set_aside, topic};
-use crate::client::Client;
+use crate::client::BlockingClient;
 use crate::config::HostPort;
 use crate::error::{ExitStatus, Failure};
-use crate::runtime::damage::{Next, Silence};
-use crate::runtime::set_aside::Inventory;
+use crate::runtime::damage::{NoReportReason, RepairAdvice};
+use crate::runtime::set_aside::SetAsideInventory;
 
 /// The lowest feature level at which nodes accept operator commands (`/nodes/order`) and serve `/cluster/moving`.
 pub(super) const ORDERS_LEVEL: u16 = 5;
@@ -30,14 +30,18 @@ pub(super) fn run(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure>
 /// Waits until a node can be restarted. Records that are set aside do not hold that up, because their files stay.
 pub(super) fn wait_until_whole(
     admin: &AdminArgs,
-    restarted: Option<&Node>,
+    restarted: Option<&BrokerRow>,
     seconds: u64,
-) -> Result<Status, Failure> {
+) -> Result<ClusterStatus, Failure> {
     Ok(wait(admin, restarted, seconds)?.0)
 }
 
-fn wait(admin: &AdminArgs, restarted: Option<&Node>, seconds: u64) -> Result<(Status, Inventory), Failure> {
-    let mut progress = Progress::new();
+fn wait(
+    admin: &AdminArgs,
+    restarted: Option<&BrokerRow>,
+    seconds: u64,
+) -> Result<(ClusterStatus, SetAsideInventory), Failure> {
+    let mut progress = ProgressLine::new();
     loop {
         match check_whole(admin, restarted) {
             Err(why) if why.status != ExitStatus::Usage && progress.elapsed().as_secs() < seconds => {
@@ -52,8 +56,11 @@ fn wait(admin: &AdminArgs, restarted: Option<&Node>, seconds: u64) -> Result<(St
 ///
 /// `restarted` may hold a node as it was before a restart. The check then also fails until that node's incarnation
 /// number has increased.
-fn check_whole(admin: &AdminArgs, restarted: Option<&Node>) -> Result<(Status, Inventory), Failure> {
-    let status: Status = admin.get("/cluster")?;
+fn check_whole(
+    admin: &AdminArgs,
+    restarted: Option<&BrokerRow>,
+) -> Result<(ClusterStatus, SetAsideInventory), Failure> {
+    let status: ClusterStatus = admin.get("/cluster")?;
     if let Some(why) = &status.forming {
         return Err(refused(format!("in no cluster yet: {}", printable(why))));
     }
@@ -79,7 +86,7 @@ fn check_whole(admin: &AdminArgs, restarted: Option<&Node>) -> Result<(Status, I
 
 /// Fails while a replica of a service could not take over yet. A node of an older release does not say.
 fn check_services(admin: &AdminArgs) -> Result<(), Failure> {
-    let answer = admin::Client::new(admin)?.get("/cluster/services")?;
+    let answer = admin::AdminHttpClient::new(admin)?.get("/cluster/services")?;
     if answer.status == 404 {
         return Ok(());
     }
@@ -89,13 +96,13 @@ fn check_services(admin: &AdminArgs) -> Result<(), Failure> {
 }
 
 /// Fails while a replica is damaged, or is elected and does not lead yet. Returns what is set aside.
-fn check_damage(admin: &AdminArgs) -> Result<Inventory, Failure> {
-    let Some(survey) = damage::look_if_known(&mut admin::Client::new(admin)?)? else {
-        return Ok(Inventory::default());
+fn check_damage(admin: &AdminArgs) -> Result<SetAsideInventory, Failure> {
+    let Some(survey) = damage::look_if_known(&mut admin::AdminHttpClient::new(admin)?)? else {
+        return Ok(SetAsideInventory::default());
     };
     if let Some(first) = survey.replicas.first() {
         let mut why = first.summary();
-        if first.next != Next::Wait {
+        if first.next != RepairAdvice::Wait {
             why += &format!(": {}", damage::advice(first));
         }
         if survey.replicas.len() > 1 {
@@ -105,13 +112,13 @@ fn check_damage(admin: &AdminArgs) -> Result<Inventory, Failure> {
     }
     // A node of an older release knows of no damage, and must not hold up its own upgrade.
     let aside = survey.set_aside.unwrap_or_default();
-    match survey.unknown.iter().chain(&aside.unknown).find(|(_, why)| **why != Silence::TooOld) {
+    match survey.unknown.iter().chain(&aside.unknown).find(|(_, why)| **why != NoReportReason::TooOld) {
         Some((id, why)) => Err(refused(damage::silence(*id, *why))),
         None => Ok(aside),
     }
 }
 
-fn under_replicated(admin: &AdminArgs, status: &Status) -> Result<usize, Failure> {
+fn under_replicated(admin: &AdminArgs, status: &ClusterStatus) -> Result<usize, Failure> {
     let Some(old) = status.nodes.iter().find(|node| node.feature_level < ORDERS_LEVEL) else {
         let layout = moves::summary(admin)?;
         // This also finds nodes that are stopping, and removed nodes whose replicas have no new place.
@@ -125,7 +132,7 @@ fn under_replicated(admin: &AdminArgs, status: &Status) -> Result<usize, Failure
     };
     // Such a release reports ISRs only on its Kafka port, which has neither TLS nor logins.
     let address = HostPort { host: old.host.clone(), port: old.port }.to_string();
-    let mut client = Client::connect_one_with(&address, admin.timeout(), &Default::default())?;
+    let mut client = BlockingClient::connect_one_with(&address, admin.timeout(), &Default::default())?;
     let topics = topic::metadata(&mut client, None)?.topics;
     Ok(topics
         .iter()

@@ -7,14 +7,14 @@ use clap::Args;
 use highwater_shards::repair::DAMAGED_LISTED_MAX;
 use serde_json::{Value, json};
 
-use super::{Stall, advice, look};
+use super::{ProgressTimeout, advice, look};
 use crate::cli::AdminArgs;
-use crate::cli::admin::{Admin, Client};
-use crate::cli::output::{Table, count, printable, refused, show};
-use crate::cli::progress::{Progress, step};
+use crate::cli::admin::{AdminApi, AdminHttpClient};
+use crate::cli::output::{TextTable, count, printable, refused, show};
+use crate::cli::progress::{ProgressLine, step};
 use crate::cli::values::{Target, target};
 use crate::error::{ExitStatus, Failure};
-use crate::runtime::damage::{Finding, Next, Survey};
+use crate::runtime::damage::{DamageFinding, DamageSurvey, RepairAdvice};
 
 pub(in crate::cli) const HELP: &str = "\
 Examples:
@@ -50,7 +50,7 @@ pub struct AcceptLossArgs {
 
 impl AcceptLossArgs {
     pub(in crate::cli) fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
-        self.run_with(&mut Client::new(&self.admin)?, out)
+        self.run_with(&mut AdminHttpClient::new(&self.admin)?, out)
     }
 
     pub(in crate::cli) fn target(&self) -> Result<Option<Target>, Failure> {
@@ -64,9 +64,9 @@ impl AcceptLossArgs {
         }
     }
 
-    pub(super) fn run_with(&self, node: &mut dyn Admin, out: &mut dyn Write) -> Result<(), Failure> {
+    pub(super) fn run_with(&self, node: &mut dyn AdminApi, out: &mut dyn Write) -> Result<(), Failure> {
         let target = self.target()?;
-        let is_chosen = |it: &Finding| {
+        let is_chosen = |it: &DamageFinding| {
             let names = |index: i32| index.cast_unsigned() == it.partition;
             target
                 .as_ref()
@@ -74,7 +74,7 @@ impl AcceptLossArgs {
         };
         let survey = self.settled(node, &is_chosen)?;
         let losses = self.losses(&survey)?;
-        let mut table = Table::text(&["PARTITION", "LEADER", "TO GIVE UP"]);
+        let mut table = TextTable::text(&["PARTITION", "LEADER", "TO GIVE UP"]);
         losses.iter().for_each(|it| table.row([it.name(), it.node.to_string(), self.range(it)]));
         if losses.is_empty() || !self.yes {
             let text = match losses.is_empty() {
@@ -93,9 +93,10 @@ impl AcceptLossArgs {
             now.lost_offsets.checked_sub(before.map_or(0, |before| before.lost_offsets))
         });
         let lost: u64 = lost.sum();
-        let is_left = |loss: &&Finding| after.replicas.iter().any(|it| it.name() == loss.name());
+        let is_left = |loss: &&DamageFinding| after.replicas.iter().any(|it| it.name() == loss.name());
         let (left, done): (Vec<_>, Vec<_>) = losses.iter().partition(is_left);
-        let line = |it: &&Finding| printable(&format!("{}: gave up {}", it.name(), self.range(it))) + "\n";
+        let line =
+            |it: &&DamageFinding| printable(&format!("{}: gave up {}", it.name(), self.range(it))) + "\n";
         let mut text: String = done.iter().map(line).collect();
         if losses.iter().any(|it| !it.holes.is_empty()) {
             // A running replica may have had a part of a range.
@@ -113,7 +114,7 @@ impl AcceptLossArgs {
         }
     }
 
-    fn range(&self, finding: &Finding) -> String {
+    fn range(&self, finding: &DamageFinding) -> String {
         match finding.is_damaged() {
             true => finding.lacks(),
             false => "any records that only the other replicas have".into(),
@@ -121,13 +122,17 @@ impl AcceptLossArgs {
     }
 
     /// Returns the chosen replicas once no repair of them advances any more.
-    fn settled(&self, node: &mut dyn Admin, is_chosen: &dyn Fn(&Finding) -> bool) -> Result<Survey, Failure> {
-        let (mut progress, mut stall) = (Progress::new(), Stall::new(self.admin.timeout()));
+    fn settled(
+        &self,
+        node: &mut dyn AdminApi,
+        is_chosen: &dyn Fn(&DamageFinding) -> bool,
+    ) -> Result<DamageSurvey, Failure> {
+        let (mut progress, mut stall) = (ProgressLine::new(), ProgressTimeout::new(self.admin.timeout()));
         loop {
             let mut survey = look(node)?;
             survey.replicas.retain(is_chosen);
-            let goes_on = survey.replicas.iter().any(|it| it.next == Next::Wait);
-            match survey.replicas.iter().find(|it| it.next != Next::RestoreOrAcceptLoss) {
+            let goes_on = survey.replicas.iter().any(|it| it.next == RepairAdvice::Wait);
+            match survey.replicas.iter().find(|it| it.next != RepairAdvice::RestoreOrAcceptLoss) {
                 Some(open) if !stall.is_over(progress.elapsed(), &survey, !goes_on) => {
                     progress.wait(&format!("waiting: {}", open.summary()))
                 }
@@ -137,12 +142,13 @@ impl AcceptLossArgs {
     }
 
     /// Returns the elected replicas that are to give records up. Fails if a safer step exists for any partition.
-    fn losses(&self, survey: &Survey) -> Result<Vec<Finding>, Failure> {
-        let losses: Vec<Finding> = survey.replicas.iter().filter(|it| it.is_elected()).cloned().collect();
+    fn losses(&self, survey: &DamageSurvey) -> Result<Vec<DamageFinding>, Failure> {
+        let losses: Vec<DamageFinding> =
+            survey.replicas.iter().filter(|it| it.is_elected()).cloned().collect();
         let mut refusals = Vec::new();
         for it in &survey.replicas {
             let otherwise = match it.is_elected() {
-                true if self.force || it.next == Next::RestoreOrAcceptLoss => continue,
+                true if self.force || it.next == RepairAdvice::RestoreOrAcceptLoss => continue,
                 true => "; if that cannot be done, add --force",
                 // Only a leader gives records up. A follower is repaired from it.
                 false if !losses.is_empty() => continue,
@@ -159,16 +165,16 @@ impl AcceptLossArgs {
 
     /// Sends the request to each partition's elected leader, and again if the lead passes to a better log. Returns the
     /// replicas of these partitions that are still damaged in the end.
-    fn give_up(&self, node: &mut dyn Admin, losses: &[Finding]) -> Result<Survey, Failure> {
-        let (mut progress, mut stall) = (Progress::new(), Stall::new(self.admin.timeout()));
-        let names: BTreeSet<String> = losses.iter().map(Finding::name).collect();
+    fn give_up(&self, node: &mut dyn AdminApi, losses: &[DamageFinding]) -> Result<DamageSurvey, Failure> {
+        let (mut progress, mut stall) = (ProgressLine::new(), ProgressTimeout::new(self.admin.timeout()));
+        let names: BTreeSet<String> = losses.iter().map(DamageFinding::name).collect();
         let (mut ordered, mut due) = (BTreeSet::new(), losses.to_vec());
         // The leader's report can be missing for a moment while the lead passes on.
         let mut was_whole = false;
         loop {
             let order =
-                |it: &Finding| json!({ "topic": it.topic, "partition": it.partition, "node": it.node });
-            let mut survey: Survey = match due.is_empty() {
+                |it: &DamageFinding| json!({ "topic": it.topic, "partition": it.partition, "node": it.node });
+            let mut survey: DamageSurvey = match due.is_empty() {
                 true => look(node)?,
                 false => {
                     node.post("/partitions/accept-loss", &Value::from_iter(due.iter().map(order)))?.read()?
@@ -178,9 +184,9 @@ impl AcceptLossArgs {
                 due.iter().filter(|it| survey.nodes.contains_key(&it.node)).map(|it| (it.name(), it.node)),
             );
             survey.replicas.retain(|it| names.contains(&it.name()));
-            let is_due = |it: &&Finding| {
+            let is_due = |it: &&DamageFinding| {
                 it.is_elected()
-                    && (self.force || it.next == Next::RestoreOrAcceptLoss)
+                    && (self.force || it.next == RepairAdvice::RestoreOrAcceptLoss)
                     && !ordered.contains(&(it.name(), it.node))
             };
             due = survey.replicas.iter().filter(is_due).cloned().collect();
@@ -190,17 +196,18 @@ impl AcceptLossArgs {
                 return Ok(survey);
             }
             if stall.is_over(progress.elapsed(), &survey, false) {
-                let unknown =
-                    |it: &Finding| refused(format!("node {} stopped answering; run this again", it.node));
+                let unknown = |it: &DamageFinding| {
+                    refused(format!("node {} stopped answering; run this again", it.node))
+                };
                 return silent.map_or(Ok(survey), |it| Err(unknown(it)));
             }
-            progress.wait(&survey.replicas.first().map_or_else(|| "waiting".into(), Finding::summary));
+            progress.wait(&survey.replicas.first().map_or_else(|| "waiting".into(), DamageFinding::summary));
         }
     }
 }
 
 /// Fails if the chosen partitions may have losses that `survey` does not list.
-fn check_listed(survey: &Survey) -> Result<(), Failure> {
+fn check_listed(survey: &DamageSurvey) -> Result<(), Failure> {
     match survey.unlisted {
         0 => Ok(()),
         more => Err(refused(format!(

@@ -7,27 +7,27 @@ use highwater_shards::repair::RepairState::{Unrepairable, Waiting};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::cli::admin::Answer;
+use crate::cli::admin::AdminResponse;
 use crate::cli::{Cli, Command, LogCommand, PartitionCommand};
 use crate::error::ExitStatus;
 use crate::runtime::damage::tests::{damaged, survey, whole};
 
 /// Answers each request with the next survey, and repeats the last one.
 struct Script {
-    surveys: VecDeque<Survey>,
+    surveys: VecDeque<DamageSurvey>,
     orders: Vec<Value>,
 }
 
-impl Admin for Script {
-    fn get(&mut self, _: &str) -> Result<Answer, Failure> {
+impl AdminApi for Script {
+    fn get(&mut self, _: &str) -> Result<AdminResponse, Failure> {
         let body = json!(self.surveys[0]);
         if self.surveys.len() > 1 {
             self.surveys.pop_front();
         }
-        Ok(Answer { status: 200, body })
+        Ok(AdminResponse { status: 200, body })
     }
 
-    fn post(&mut self, path: &str, body: &Value) -> Result<Answer, Failure> {
+    fn post(&mut self, path: &str, body: &Value) -> Result<AdminResponse, Failure> {
         self.orders.push(body.clone());
         self.get(path)
     }
@@ -38,7 +38,7 @@ impl Admin for Script {
 }
 
 /// Returns the command's result, its output, and the requests that it sent.
-fn run(line: &str, surveys: &[Survey]) -> (Result<(), Failure>, String, Vec<Value>) {
+fn run(line: &str, surveys: &[DamageSurvey]) -> (Result<(), Failure>, String, Vec<Value>) {
     let mut node = Script { surveys: surveys.iter().cloned().collect(), orders: Vec::new() };
     let mut out = Vec::new();
     let result = match Cli::parse_from(format!("highwater {line} --timeout 1").split(' ')).into_command() {
@@ -49,15 +49,15 @@ fn run(line: &str, surveys: &[Survey]) -> (Result<(), Failure>, String, Vec<Valu
     (result, String::from_utf8(out).unwrap(), node.orders)
 }
 
-fn all_whole() -> Survey {
+fn all_whole() -> DamageSurvey {
     survey([whole(), whole(), whole()])
 }
 
-fn lost() -> Survey {
+fn lost() -> DamageSurvey {
     survey([damaged(Unrepairable), damaged(Waiting), damaged(Waiting)])
 }
 
-fn with_node_2(change: impl FnOnce(&mut crate::runtime::damage::Counts)) -> Survey {
+fn with_node_2(change: impl FnOnce(&mut crate::runtime::damage::RepairTotals)) -> DamageSurvey {
     let mut survey = all_whole();
     change(survey.nodes.get_mut(&NodeId(2)).unwrap());
     survey
@@ -82,7 +82,7 @@ fn verify_orders_again_when_a_node_has_restarted() {
 
 #[test]
 fn verify_takes_no_node_for_whole_that_it_has_not_checked() {
-    let surveys = [survey([whole(), Err(Silence::Down), Err(Silence::TooOld)])];
+    let surveys = [survey([whole(), Err(NoReportReason::Down), Err(NoReportReason::TooOld)])];
     for line in ["log verify", "log verify --no-wait"] {
         let why = run(line, &surveys).0.unwrap_err().message;
         assert!(why.contains("node 2 is down") && why.contains("node 3 runs a release"), "{why}");
@@ -103,7 +103,7 @@ fn a_loss_is_only_shown_without_yes_and_only_for_the_chosen_partition() {
 
 #[test]
 fn a_loss_that_a_dead_node_may_prevent_needs_force() {
-    let waiting = survey([damaged(Waiting), whole(), Err(Silence::Down)]);
+    let waiting = survey([damaged(Waiting), whole(), Err(NoReportReason::Down)]);
     let (result, _, orders) = run("partition accept-loss --all --yes", std::slice::from_ref(&waiting));
     assert!(result.unwrap_err().message.contains("start node 3") && orders.is_empty());
     // The request is sent, and the scripted node does not act on it.

@@ -7,13 +7,15 @@ use clap::Args;
 use highwater_shards::ids::NodeId;
 use serde_json::json;
 
-use super::{Stall, look, render, silence};
+use super::{ProgressTimeout, look, render, silence};
 use crate::cli::AdminArgs;
-use crate::cli::admin::{Admin, Client};
+use crate::cli::admin::{AdminApi, AdminHttpClient};
 use crate::cli::output::{count, refused, show, size};
-use crate::cli::progress::Progress;
+use crate::cli::progress::ProgressLine;
 use crate::error::{ExitStatus, Failure};
-use crate::runtime::damage::{Counts, Finding, Next, Silence, Survey, nodes};
+use crate::runtime::damage::{
+    DamageFinding, DamageSurvey, NoReportReason, RepairAdvice, RepairTotals, nodes,
+};
 
 pub(in crate::cli) const HELP: &str = "\
 Examples:
@@ -39,30 +41,32 @@ pub struct VerifyArgs {
 }
 
 /// The check of one node.
-struct Check {
+struct NodeCheck {
     /// The node's figures before it got the request.
-    before: Counts,
+    before: RepairTotals,
     is_done: bool,
 }
 
-type Checks = BTreeMap<NodeId, Check>;
+type NodeChecks = BTreeMap<NodeId, NodeCheck>;
 
 impl VerifyArgs {
     pub(in crate::cli) fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
-        self.run_with(&mut Client::new(&self.admin)?, out)
+        self.run_with(&mut AdminHttpClient::new(&self.admin)?, out)
     }
 
-    pub(super) fn run_with(&self, node: &mut dyn Admin, out: &mut dyn Write) -> Result<(), Failure> {
-        let (mut progress, mut stall) = (Progress::new(), Stall::new(self.admin.timeout()));
-        let mut checks = Checks::new();
+    pub(super) fn run_with(&self, node: &mut dyn AdminApi, out: &mut dyn Write) -> Result<(), Failure> {
+        let (mut progress, mut stall) = (ProgressLine::new(), ProgressTimeout::new(self.admin.timeout()));
+        let mut checks = NodeChecks::new();
         loop {
             let survey = self.poll(node, &mut checks)?;
             let is_checking =
                 survey.nodes.keys().any(|id| !checks.get(id).is_some_and(|check| check.is_done));
-            let may_answer = |silence: &Silence| matches!(silence, Silence::NoAnswer | Silence::NotReady);
+            let may_answer = |silence: &NoReportReason| {
+                matches!(silence, NoReportReason::NoAnswer | NoReportReason::NotReady)
+            };
             let goes_on = is_checking
                 || survey.unknown.values().any(may_answer)
-                || survey.replicas.iter().any(|finding| finding.next == Next::Wait);
+                || survey.replicas.iter().any(|finding| finding.next == RepairAdvice::Wait);
             let is_whole = survey.total(|it| it.damaged + it.comparing) == 0;
             if self.no_wait || (is_whole && !goes_on) || stall.is_over(progress.elapsed(), &survey, !goes_on)
             {
@@ -83,8 +87,8 @@ impl VerifyArgs {
 
     /// Returns the state of the chosen nodes, after ordering a check on those that have none: also on a node that has
     /// restarted or returned since the last call.
-    fn poll(&self, node: &mut dyn Admin, checks: &mut Checks) -> Result<Survey, Failure> {
-        let is_same = |a: &Counts, b: &Counts| a.started_ms == b.started_ms;
+    fn poll(&self, node: &mut dyn AdminApi, checks: &mut NodeChecks) -> Result<DamageSurvey, Failure> {
+        let is_same = |a: &RepairTotals, b: &RepairTotals| a.started_ms == b.started_ms;
         let before = self.chosen(look(node)?)?;
         checks.retain(|id, check| before.nodes.get(id).is_none_or(|now| is_same(now, &check.before)));
         let due: Vec<NodeId> = before.nodes.keys().copied().filter(|id| !checks.contains_key(id)).collect();
@@ -98,12 +102,12 @@ impl VerifyArgs {
                 checks.remove(id);
                 continue;
             };
-            checks.entry(*id).or_insert(Check { before, is_done: false }).is_done |= now.checks_left == 0;
+            checks.entry(*id).or_insert(NodeCheck { before, is_done: false }).is_done |= now.checks_left == 0;
         }
         Ok(survey)
     }
 
-    fn chosen(&self, mut survey: Survey) -> Result<Survey, Failure> {
+    fn chosen(&self, mut survey: DamageSurvey) -> Result<DamageSurvey, Failure> {
         let exists = |id| survey.nodes.contains_key(&id) || survey.unknown.contains_key(&id);
         if let Some(id) = self.node.iter().find(|id| !exists(NodeId(**id))) {
             return Err(refused(format!("node {id} is not in the cluster")));
@@ -115,7 +119,7 @@ impl VerifyArgs {
         Ok(survey)
     }
 
-    fn report(&self, survey: &Survey, checks: &Checks, out: &mut dyn Write) -> Result<(), Failure> {
+    fn report(&self, survey: &DamageSurvey, checks: &NodeChecks, out: &mut dyn Write) -> Result<(), Failure> {
         let (checked, unfinished): (Vec<NodeId>, Vec<NodeId>) = survey
             .nodes
             .keys()
@@ -134,7 +138,7 @@ impl VerifyArgs {
             (text, json!({ "started": checked, "unknown": survey.unknown }))
         } else {
             let damaged = survey.total(|it| it.damaged);
-            if damaged > 0 || survey.replicas.iter().any(Finding::is_damaged) {
+            if damaged > 0 || survey.replicas.iter().any(DamageFinding::is_damaged) {
                 status = ExitStatus::Damaged;
                 faults.insert(0, format!("damage is left in {}", count(damaged, "replica")));
             } else if let comparing @ 1.. = survey.total(|it| it.comparing) {
@@ -165,8 +169,9 @@ impl VerifyArgs {
 }
 
 /// Returns by how much a counter has grown since the checks began.
-fn since(survey: &Survey, checks: &Checks, counter: fn(&Counts) -> u64) -> u64 {
-    let grown =
-        |(id, check): (&NodeId, &Check)| counter(survey.nodes.get(id)?).checked_sub(counter(&check.before));
+fn since(survey: &DamageSurvey, checks: &NodeChecks, counter: fn(&RepairTotals) -> u64) -> u64 {
+    let grown = |(id, check): (&NodeId, &NodeCheck)| {
+        counter(survey.nodes.get(id)?).checked_sub(counter(&check.before))
+    };
     checks.iter().filter_map(grown).sum()
 }

@@ -18,12 +18,12 @@ use serde_json::{Value, json};
 
 use self::args::{GroupArgs, GroupCommand, Position, ResetArgs};
 use crate::cli::NodeArgs;
-use crate::cli::connect::Connection;
+use crate::cli::connect::KafkaConnection;
 use crate::cli::output::{
-    Align, Outcome, Table, check_code, count, or_dash, pretty, print, printable, words_of,
+    Align, CommandResults, TextTable, check_code, count, or_dash, pretty, print, printable, words_of,
 };
 use crate::cli::progress::step;
-use crate::cli::topic::{Leader, ask_offsets, metadata, name_of, offsets, offsets_at};
+use crate::cli::topic::{LeaderAddress, ask_offsets, metadata, name_of, offsets, offsets_at};
 use crate::error::{ExitStatus, Failure};
 use crate::groups::subscription::Assignment;
 use crate::kafka::messages::cluster::DescribeClusterRequest;
@@ -36,7 +36,7 @@ use crate::kafka::messages::groups::{
 use crate::kafka::messages::metadata::MetadataResponse;
 
 /// A topic name and a partition index.
-type Partition = (String, i32);
+type TopicAndIndex = (String, i32);
 /// The error codes returned while a group's coordinator is loading, is unavailable or has moved.
 const NOT_READY: [i16; 3] = [14, 15, 16];
 /// Backoff between two attempts to reach the coordinators.
@@ -107,12 +107,12 @@ fn retry<T>(node: &NodeArgs, attempt: impl Fn() -> Result<T, AttemptError>) -> R
 
 /// Connects to a group's coordinator, with retries: the coordinator is briefly unavailable when groups are first used,
 /// or after a node goes down.
-fn coordinator(node: &NodeArgs, group: &str) -> Result<Connection, Failure> {
+fn coordinator(node: &NodeArgs, group: &str) -> Result<KafkaConnection, Failure> {
     retry(node, || find_coordinator(node, group))
 }
 
 /// Tries once to connect to the group's coordinator.
-fn find_coordinator(node: &NodeArgs, group: &str) -> Result<Connection, AttemptError> {
+fn find_coordinator(node: &NodeArgs, group: &str) -> Result<KafkaConnection, AttemptError> {
     let request = FindCoordinatorRequest { key: group.to_owned(), ..FindCoordinatorRequest::default() };
     let request = FindCoordinatorRequest { coordinator_keys: vec![group.to_owned()], ..request };
     let answer = node.connect()?.call(1, &request)?;
@@ -124,7 +124,7 @@ fn find_coordinator(node: &NodeArgs, group: &str) -> Result<Connection, AttemptE
     if code != 0 {
         return Err(AttemptError::of_code(group, code));
     }
-    let mut client = Leader::new(id, host, port).connect(node).map_err(AttemptError::of_broker)?;
+    let mut client = LeaderAddress::new(id, host, port).connect(node).map_err(AttemptError::of_broker)?;
     let request =
         DescribeGroupsRequest { groups: vec![group.to_owned()], ..DescribeGroupsRequest::default() };
     let answer = client.call(1, &request).map_err(AttemptError::of_broker)?;
@@ -143,7 +143,7 @@ fn collect_groups(node: &NodeArgs) -> Result<Vec<ListedGroup>, AttemptError> {
     }
     let mut groups = Vec::new();
     for broker in &cluster.brokers {
-        let answer = Leader::new(broker.broker_id, &broker.host, broker.port)
+        let answer = LeaderAddress::new(broker.broker_id, &broker.host, broker.port)
             .connect(node)
             .and_then(|mut client| client.call(4, &ListGroupsRequest::default()))
             .map_err(AttemptError::of_broker)?;
@@ -172,7 +172,7 @@ fn list(node: &NodeArgs, out: &mut dyn Write) -> Result<(), Failure> {
     if groups.is_empty() {
         return print(out, "no groups; a consumer makes one when it subscribes\n");
     }
-    let mut table = Table::text(&["GROUP", "STATE", "PROTOCOL"]);
+    let mut table = TextTable::text(&["GROUP", "STATE", "PROTOCOL"]);
     for group in &groups {
         table.row([printable(&group.group_id), group.group_state.clone(), group.group_type.clone()]);
     }
@@ -181,21 +181,21 @@ fn list(node: &NodeArgs, out: &mut dyn Write) -> Result<(), Failure> {
 
 /// A group's progress in one partition, and the member that consumes it.
 #[derive(Debug, Default)]
-struct Progress {
+struct ConsumerProgress {
     committed: Option<i64>,
     end: Option<i64>,
     /// The member that consumes this partition, as `(client id, host)`.
     owner: Option<(String, String)>,
 }
 
-impl Progress {
+impl ConsumerProgress {
     fn lag(&self) -> Option<i64> {
         Some((self.end? - self.committed?).max(0))
     }
 }
 
 /// Returns all committed offsets of the group, by partition.
-fn committed(client: &mut Connection, group: &str) -> Result<BTreeMap<Partition, i64>, Failure> {
+fn committed(client: &mut KafkaConnection, group: &str) -> Result<BTreeMap<TopicAndIndex, i64>, Failure> {
     // Up to version 7 a request is about one group, and all of its offsets are asked for by naming no topics.
     let request =
         OffsetFetchRequest { group_id: group.to_owned(), topics: None, ..OffsetFetchRequest::default() };
@@ -214,25 +214,25 @@ fn committed(client: &mut Connection, group: &str) -> Result<BTreeMap<Partition,
 
 /// A group's description, from either the classic or the consumer protocol.
 #[derive(Debug, Default)]
-struct Description {
+struct GroupOverview {
     name: String,
     state: String,
     /// The group's protocol: `classic` or `consumer`.
     kind: &'static str,
     /// The name of the group's assignor.
     assignor: String,
-    members: Vec<Owner>,
+    members: Vec<AssignedMember>,
 }
 
 /// A group member and the partitions assigned to it.
 #[derive(Debug, Default)]
-struct Owner {
+struct AssignedMember {
     client_id: String,
     host: String,
-    partitions: Vec<Partition>,
+    partitions: Vec<TopicAndIndex>,
 }
 
-impl From<DescribedGroupMember> for Owner {
+impl From<DescribedGroupMember> for AssignedMember {
     fn from(member: DescribedGroupMember) -> Self {
         // An assignment of another kind of client may have any format.
         let assigned = Assignment::decode(&member.member_assignment).unwrap_or_default().partitions;
@@ -242,7 +242,7 @@ impl From<DescribedGroupMember> for Owner {
     }
 }
 
-impl From<consumer_describe::Member> for Owner {
+impl From<consumer_describe::Member> for AssignedMember {
     fn from(member: consumer_describe::Member) -> Self {
         let assigned = member.assignment.topic_partitions.into_iter();
         let partitions =
@@ -252,16 +252,16 @@ impl From<consumer_describe::Member> for Owner {
 }
 
 /// Looks up a group with `DescribeGroups`. If there is no such classic group, tries `ConsumerGroupDescribe`.
-fn find(client: &mut Connection, name: &str) -> Result<Description, Failure> {
+fn find(client: &mut KafkaConnection, name: &str) -> Result<GroupOverview, Failure> {
     let request = DescribeGroupsRequest { groups: vec![name.to_owned()], ..DescribeGroupsRequest::default() };
     let classic = client.call(1, &request)?.groups.into_iter().next().unwrap_or_default();
     if classic.error_code == 0 && classic.group_state != "Dead" {
-        return Ok(Description {
+        return Ok(GroupOverview {
             name: classic.group_id,
             state: classic.group_state,
             kind: "classic",
             assignor: classic.protocol_data,
-            members: classic.members.into_iter().map(Owner::from).collect(),
+            members: classic.members.into_iter().map(AssignedMember::from).collect(),
         });
     }
     if classic.error_code != 0 && classic.error_code != UNKNOWN_GROUP {
@@ -272,17 +272,17 @@ fn find(client: &mut Connection, name: &str) -> Result<Description, Failure> {
     if group.error_code != 0 {
         return Err(refused(name, group.error_code));
     }
-    Ok(Description {
+    Ok(GroupOverview {
         name: group.group_id,
         state: group.group_state,
         kind: "consumer",
         assignor: group.assignor_name,
-        members: group.members.into_iter().map(Owner::from).collect(),
+        members: group.members.into_iter().map(AssignedMember::from).collect(),
     })
 }
 
 fn describe(args: &GroupArgs, out: &mut dyn Write) -> Result<(), Failure> {
-    let mut outcome = Outcome::new(args.node.json);
+    let mut outcome = CommandResults::new(args.node.json);
     for name in &args.names {
         match describe_one(&args.node, name) {
             Ok((text, json)) => outcome.done(text, json),
@@ -299,7 +299,7 @@ fn describe_one(node: &NodeArgs, name: &str) -> Result<(String, Value), Failure>
         return shares::describe(&mut client, &group);
     }
     let group = find(&mut client, name)?;
-    let mut all: BTreeMap<Partition, Progress> = BTreeMap::new();
+    let mut all: BTreeMap<TopicAndIndex, ConsumerProgress> = BTreeMap::new();
     for (partition, offset) in committed(&mut client, name)? {
         all.entry(partition).or_default().committed = Some(offset);
     }
@@ -319,7 +319,7 @@ fn describe_one(node: &NodeArgs, name: &str) -> Result<(String, Value), Failure>
     Ok((text_of(&group, &all), json_of(&group, &all)))
 }
 
-fn text_of(group: &Description, all: &BTreeMap<Partition, Progress>) -> String {
+fn text_of(group: &GroupOverview, all: &BTreeMap<TopicAndIndex, ConsumerProgress>) -> String {
     let columns = [
         ("TOPIC", Align::Left),
         ("PARTITION", Align::Right),
@@ -329,7 +329,7 @@ fn text_of(group: &Description, all: &BTreeMap<Partition, Progress>) -> String {
         ("MEMBER", Align::Left),
         ("HOST", Align::Left),
     ];
-    let mut table = Table::new(&columns);
+    let mut table = TextTable::new(&columns);
     for ((topic, partition), progress) in all {
         let (member, host) = progress.owner.clone().unwrap_or_else(|| ("-".to_owned(), "-".to_owned()));
         table.row([
@@ -354,7 +354,7 @@ fn text_of(group: &Description, all: &BTreeMap<Partition, Progress>) -> String {
     head + table.render("  ").trim_end_matches('\n')
 }
 
-fn json_of(group: &Description, all: &BTreeMap<Partition, Progress>) -> Value {
+fn json_of(group: &GroupOverview, all: &BTreeMap<TopicAndIndex, ConsumerProgress>) -> Value {
     let partitions: Vec<Value> = all
         .iter()
         .map(|((topic, partition), progress)| {
@@ -375,7 +375,7 @@ fn json_of(group: &Description, all: &BTreeMap<Partition, Progress>) -> Value {
 fn delete(args: &GroupArgs, out: &mut dyn Write) -> Result<(), Failure> {
     // A wrong address or login is reported once, not for each group.
     args.node.connect()?;
-    let mut outcome = Outcome::new(args.node.json);
+    let mut outcome = CommandResults::new(args.node.json);
     let mut status = ExitStatus::Refused;
     for name in &args.names {
         let request = DeleteGroupsRequest { groups_names: vec![name.clone()] };
@@ -438,12 +438,12 @@ fn reset(args: &ResetArgs, out: &mut dyn Write) -> Result<(), Failure> {
 /// Prints the old and the new offset of each partition in `after`.
 fn print_reset(
     args: &ResetArgs,
-    before: &BTreeMap<Partition, i64>,
-    after: &BTreeMap<Partition, i64>,
+    before: &BTreeMap<TopicAndIndex, i64>,
+    after: &BTreeMap<TopicAndIndex, i64>,
     out: &mut dyn Write,
 ) -> Result<(), Failure> {
     if args.node.json {
-        let partition = |((topic, partition), offset): (&Partition, &i64)| {
+        let partition = |((topic, partition), offset): (&TopicAndIndex, &i64)| {
             let before = before.get(&(topic.clone(), *partition));
             json!({"topic": topic, "partition": partition, "before": before, "after": offset})
         };
@@ -457,7 +457,7 @@ fn print_reset(
         ("BEFORE", Align::Right),
         ("AFTER", Align::Right),
     ];
-    let mut table = Table::new(&columns);
+    let mut table = TextTable::new(&columns);
     for (at, offset) in after {
         let before = or_dash(before.get(at));
         table.row([printable(&at.0), at.1.to_string(), before, offset.to_string()]);
@@ -471,8 +471,8 @@ fn print_reset(
 fn wanted(
     args: &ResetArgs,
     known: &MetadataResponse,
-    before: &BTreeMap<Partition, i64>,
-) -> Result<Vec<Partition>, Failure> {
+    before: &BTreeMap<TopicAndIndex, i64>,
+) -> Result<Vec<TopicAndIndex>, Failure> {
     if args.targets.is_empty() {
         return Ok(before.keys().cloned().collect());
     }
@@ -500,8 +500,8 @@ fn wanted(
 fn positions(
     args: &ResetArgs,
     known: &MetadataResponse,
-    wanted: &[Partition],
-) -> Result<BTreeMap<Partition, i64>, Failure> {
+    wanted: &[TopicAndIndex],
+) -> Result<BTreeMap<TopicAndIndex, i64>, Failure> {
     let ends = offsets(known, &mut ask_offsets(&args.node));
     let times = match args.to {
         Position::Time(ms) => offsets_at(known, ms, &mut ask_offsets(&args.node)),
@@ -538,10 +538,10 @@ fn positions(
 
 /// Commits the offsets. Returns the error code of each partition that the coordinator refused.
 fn commit(
-    client: &mut Connection,
+    client: &mut KafkaConnection,
     group: &str,
-    offsets: &BTreeMap<Partition, i64>,
-) -> Result<BTreeMap<Partition, i16>, Failure> {
+    offsets: &BTreeMap<TopicAndIndex, i64>,
+) -> Result<BTreeMap<TopicAndIndex, i16>, Failure> {
     let mut topics: Vec<OffsetCommitRequestTopic> = Vec::new();
     for ((name, partition_index), offset) in offsets {
         if topics.last().is_none_or(|last| last.name != *name) {
@@ -575,7 +575,7 @@ mod tests {
 
     #[test]
     fn lag_is_what_is_left_to_read() {
-        let progress = |committed, end| Progress { committed, end, owner: None };
+        let progress = |committed, end| ConsumerProgress { committed, end, owner: None };
         assert_eq!(progress(Some(3), Some(10)).lag(), Some(7));
         assert_eq!(progress(Some(12), Some(10)).lag(), Some(0), "records were deleted");
         assert_eq!(progress(None, Some(10)).lag(), None);

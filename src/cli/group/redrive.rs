@@ -7,16 +7,16 @@
 use std::collections::BTreeMap;
 use std::io::Write;
 
-use highwater_queues::wire::{Call, Reply, Verb};
+use highwater_queues::wire::{QueueCall, QueueReply, QueueRequest};
 use highwater_shards::ids::TopicId;
 use serde_json::json;
 
 use super::args::RedriveArgs;
-use super::{AttemptError, Partition, commit, committed, coordinator, refused, retry};
+use super::{AttemptError, TopicAndIndex, commit, committed, coordinator, refused, retry};
 use crate::api::Read;
 use crate::cli::NodeArgs;
 use crate::cli::output::{count, pretty, print, printable};
-use crate::cli::topic::{Router, ask_offsets, metadata, offsets};
+use crate::cli::topic::{LeaderRouter, ask_offsets, metadata, offsets};
 use crate::cli::values::Target;
 use crate::error::{ExitStatus, Failure};
 use crate::kafka::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
@@ -38,10 +38,10 @@ fn letters_topic(node: &NodeArgs, group: &str) -> Result<String, Failure> {
 }
 
 /// The partition that a letter names. The letters of older releases have no id of the topic.
-type LetterSource = (Partition, Option<TopicId>);
+type DeadLetterSource = (TopicAndIndex, Option<TopicId>);
 
 /// Returns the record that a dead letter of this group names.
-fn named(letter: &Read<'_>, group: &str) -> Option<(LetterSource, u64)> {
+fn named(letter: &Read<'_>, group: &str) -> Option<(DeadLetterSource, u64)> {
     let header = |name: &str| {
         let is_it = |(own, _): &(&[u8], _)| own.strip_prefix(b"__dlq.errors.") == Some(name.as_bytes());
         str::from_utf8(letter.headers().find(is_it)?.1?).ok()
@@ -52,11 +52,11 @@ fn named(letter: &Read<'_>, group: &str) -> Option<(LetterSource, u64)> {
 }
 
 /// Returns the timestamp of a partition's first record.
-fn oldest_ms(node: &NodeArgs, at: &Partition) -> Result<Option<i64>, Failure> {
+fn oldest_ms(node: &NodeArgs, at: &TopicAndIndex) -> Result<Option<i64>, Failure> {
     let (mut client, target) = (node.connect()?, Target { topic: at.0.clone(), partition: None });
     let known = metadata(&mut client, Some(std::slice::from_ref(&target.topic)))?;
     let Some(&(Some(start), _)) = offsets(&known, &mut ask_offsets(node)).get(at) else { return Ok(None) };
-    let records = Router::new(&mut client, node, &target)?.retry(|router| router.read(at.1, start))?;
+    let records = LeaderRouter::new(&mut client, node, &target)?.retry(|router| router.read(at.1, start))?;
     Ok(records.iter().next().map(|record| record.timestamp_ms()))
 }
 
@@ -88,10 +88,10 @@ fn put_back(node: &NodeArgs, group: &str, letters: &[Read<'_>]) -> Result<(usize
 fn revive(
     node: &NodeArgs,
     group: &str,
-    ((topic, index), id): &LetterSource,
+    ((topic, index), id): &DeadLetterSource,
     offsets: Vec<u64>,
 ) -> Result<usize, Failure> {
-    let call = Call::new(group, 0, Verb::Revive(offsets)).encode();
+    let call = QueueCall::new(group, 0, QueueRequest::Revive(offsets)).encode();
     // From version 13 on, a request names its topic by id.
     let (lowest, highest) = if id.is_some() { (13, 13) } else { (9, 12) };
     retry(node, || {
@@ -111,8 +111,8 @@ fn revive(
             .flat_map(|topic| topic.partition_responses)
             .next()
             .unwrap_or_default();
-        match (told.error_code, Reply::decode(&told.service_response).0) {
-            (0, Reply::Revived(count)) => Ok(count as usize),
+        match (told.error_code, QueueReply::decode(&told.service_response).0) {
+            (0, QueueReply::Revived(count)) => Ok(count as usize),
             // The topic was deleted.
             (3 | 100, _) => Ok(0),
             (0 | 6 | 7, _) => Err(AttemptError::Transient(refusal(format!(
@@ -127,7 +127,7 @@ fn revive(
 pub(super) fn run(RedriveArgs { group, node }: &RedriveArgs, out: &mut dyn Write) -> Result<(), Failure> {
     let target = Target { topic: letters_topic(node, group)?, partition: None };
     let (own, mut client) = (format!("{group}.redrive"), node.connect()?);
-    let mut router = Router::new(&mut client, node, &target)?;
+    let mut router = LeaderRouter::new(&mut client, node, &target)?;
     let mut keeper = coordinator(node, &own)?;
     let done = committed(&mut keeper, &own)?;
     let (mut letters, mut back) = (0, 0);

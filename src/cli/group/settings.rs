@@ -6,8 +6,8 @@ use std::io::Write;
 use serde_json::json;
 
 use super::args::SettingsArgs;
-use crate::cli::connect::Connection;
-use crate::cli::output::{Table, check_code, pretty, print, printable};
+use crate::cli::connect::KafkaConnection;
+use crate::cli::output::{TextTable, check_code, pretty, print, printable};
 use crate::error::{ExitStatus, Failure};
 use crate::kafka::messages::cluster::{
     AlterConfigsResource, AlterableConfig, DescribeConfigsRequest, DescribeConfigsResource,
@@ -19,7 +19,7 @@ const SET: i8 = 0;
 const DELETE: i8 = 1;
 
 /// Returns the value of each setting of a group.
-pub(super) fn of(client: &mut Connection, group: &str) -> Result<BTreeMap<String, String>, Failure> {
+pub(super) fn of(client: &mut KafkaConnection, group: &str) -> Result<BTreeMap<String, String>, Failure> {
     let resource = DescribeConfigsResource {
         resource_type: RESOURCE_GROUP,
         resource_name: group.to_owned(),
@@ -67,7 +67,7 @@ pub(super) fn run(
     if node.json {
         return print(out, &pretty(&json!({ "group": group, "settings": settings })));
     }
-    let mut table = Table::text(&["SETTING", "VALUE"]);
+    let mut table = TextTable::text(&["SETTING", "VALUE"]);
     settings.iter().for_each(|(name, value)| table.row([printable(name), printable(value)]));
     print(out, &table.render(""))
 }

@@ -2,28 +2,31 @@
 
 use std::collections::BTreeMap;
 
-use highwater_queues::wire::{Reply, Status};
+use highwater_queues::wire::{QueueReply, QueueStatus};
 use highwater_shards::reactor::clock;
 use serde_json::{Value, json};
 
-use super::{Partition, refused};
-use crate::cli::connect::Connection;
-use crate::cli::output::{Align, Table, count, or_dash, printable};
+use super::{TopicAndIndex, refused};
+use crate::cli::connect::KafkaConnection;
+use crate::cli::output::{Align, TextTable, count, or_dash, printable};
 use crate::error::Failure;
 use crate::kafka::messages::shares::{
-    AlterShareGroupOffsetsRequest, AskedGroup, DescribeShareGroupOffsetsRequest, DescribedGroup,
-    PartitionStart, ShareGroupDescribeRequest, TopicStarts,
+    AlterShareGroupOffsetsRequest, DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsRequestGroup,
+    DescribedGroup, PartitionStart, ShareGroupDescribeRequest, TopicStarts,
 };
-use crate::runtime::queues::Summary;
+use crate::runtime::queues::QueueSummary;
 
 /// Returns `None` for any other group, and from a node that has no share groups.
-pub(super) fn find(client: &mut Connection, name: &str) -> Option<DescribedGroup> {
+pub(super) fn find(client: &mut KafkaConnection, name: &str) -> Option<DescribedGroup> {
     let request = ShareGroupDescribeRequest { group_ids: vec![name.to_owned()], ..Default::default() };
     client.call(1, &request).ok()?.groups.pop().filter(|group| group.error_code == 0)
 }
 
-fn statuses(client: &mut Connection, name: &str) -> Result<BTreeMap<Partition, Option<Status>>, Failure> {
-    let groups = vec![AskedGroup { group_id: name.to_owned(), topics: None }];
+fn statuses(
+    client: &mut KafkaConnection,
+    name: &str,
+) -> Result<BTreeMap<TopicAndIndex, Option<QueueStatus>>, Failure> {
+    let groups = vec![DescribeShareGroupOffsetsRequestGroup { group_id: name.to_owned(), topics: None }];
     let request = DescribeShareGroupOffsetsRequest { groups, wants_status: true };
     let (group, mut all) = (client.call(0, &request)?.groups.pop().unwrap_or_default(), BTreeMap::new());
     if group.error_code != 0 {
@@ -31,25 +34,31 @@ fn statuses(client: &mut Connection, name: &str) -> Result<BTreeMap<Partition, O
     }
     for topic in group.topics {
         for told in topic.partitions {
-            let status =
-                if let Reply::Status(status) = Reply::decode(&told.status).0 { Some(*status) } else { None };
+            let status = if let QueueReply::Status(status) = QueueReply::decode(&told.status).0 {
+                Some(*status)
+            } else {
+                None
+            };
             all.insert((topic.topic_name.clone(), told.partition_index), status);
         }
     }
     Ok(all)
 }
 
-pub(super) fn starts(client: &mut Connection, name: &str) -> Result<BTreeMap<Partition, i64>, Failure> {
-    let start = |status: Option<Status>| status.map_or(-1, |status| status.start.cast_signed());
+pub(super) fn starts(
+    client: &mut KafkaConnection,
+    name: &str,
+) -> Result<BTreeMap<TopicAndIndex, i64>, Failure> {
+    let start = |status: Option<QueueStatus>| status.map_or(-1, |status| status.start.cast_signed());
     Ok(statuses(client, name)?.into_iter().map(|(at, status)| (at, start(status))).collect())
 }
 
 /// Returns the error code of each partition that was refused.
 pub(super) fn alter(
-    client: &mut Connection,
+    client: &mut KafkaConnection,
     name: &str,
-    offsets: &BTreeMap<Partition, i64>,
-) -> Result<BTreeMap<Partition, i16>, Failure> {
+    offsets: &BTreeMap<TopicAndIndex, i64>,
+) -> Result<BTreeMap<TopicAndIndex, i16>, Failure> {
     let mut topics = BTreeMap::<_, Vec<_>>::new();
     for ((topic, partition_index), start_offset) in offsets.clone() {
         topics.entry(topic).or_default().push(PartitionStart { partition_index, start_offset });
@@ -68,7 +77,10 @@ pub(super) fn alter(
         .collect())
 }
 
-pub(super) fn describe(client: &mut Connection, group: &DescribedGroup) -> Result<(String, Value), Failure> {
+pub(super) fn describe(
+    client: &mut KafkaConnection,
+    group: &DescribedGroup,
+) -> Result<(String, Value), Failure> {
     const FIGURES: [(&str, &str); 7] = [
         ("PARTITION", "partition"),
         ("START", "start_offset"),
@@ -82,10 +94,10 @@ pub(super) fn describe(client: &mut Connection, group: &DescribedGroup) -> Resul
     columns.extend(FIGURES.map(|(title, _)| (title, Align::Right)));
     columns.extend([("OLDEST", Align::Right), ("MOST TRIED", Align::Left)]);
     let (mut table, mut whole, mut rows, now_ms) =
-        (Table::new(&columns), Summary::default(), Vec::new(), clock::wall_ms());
+        (TextTable::new(&columns), QueueSummary::default(), Vec::new(), clock::wall_ms());
     for ((topic, index), status) in statuses(client, &group.group_id)? {
         whole.add(&topic, index.cast_unsigned(), status.as_ref(), now_ms);
-        let mut row = Summary::row(&topic, index.cast_unsigned(), status.as_ref(), now_ms);
+        let mut row = QueueSummary::row(&topic, index.cast_unsigned(), status.as_ref(), now_ms);
         row["expired"] = json!(status.as_ref().map(|status| status.expired.count));
         let [partition, start, waiting, in_flight, delayed, retried, expired] =
             FIGURES.map(|(_, key)| or_dash(row[key].as_u64()));

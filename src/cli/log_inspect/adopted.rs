@@ -10,21 +10,21 @@ use highwater_shards::log::segment::format::FRAME_HEADER_BYTES;
 use highwater_shards::log::segment::scan::FIRST_FRAME;
 use serde_json::json;
 
-use super::file::Source;
-use super::report::{Report, Severity, batch_fields};
-use super::{Failure, Known};
+use super::file::InspectedFile;
+use super::report::{FindingSeverity, InspectionReport, batch_fields};
+use super::{Failure, SegmentExpectations};
 
 const WINDOW_BYTES: u64 = 4 << 20;
 
 pub fn inspect(
     path: &Path,
     name: SegmentName,
-    report: &mut Report<'_>,
-    known: &mut Known,
+    report: &mut InspectionReport<'_>,
+    known: &mut SegmentExpectations,
 ) -> Result<(), Failure> {
     known.seen.insert(name);
     let (mut scan, mut batches, mut len) = (ChunkScan::new(name), Vec::new(), WINDOW_BYTES);
-    let scanned = Source::open(path).and_then(|source| {
+    let scanned = InspectedFile::open(path).and_then(|source| {
         loop {
             let window = source.read(scan.position, len)?;
             let is_last = (window.len() as u64) < len;
@@ -55,15 +55,20 @@ pub fn inspect(
         report.item("batch", path, [vec![("position", json!(position))], batch_fields(header)].concat())?;
     }
     let index = path.with_extension("index");
-    let layout = Source::whole(&index).ok().and_then(|bytes| Layout::parse(&name, &bytes));
+    let layout = InspectedFile::whole(&index).ok().and_then(|bytes| Layout::parse(&name, &bytes));
     if layout.is_none() {
-        report.finding(&index, 0, Severity::Noted, "the index is missing or damaged; reads rebuild it")?;
+        report.finding(
+            &index,
+            0,
+            FindingSeverity::Noted,
+            "the index is missing or damaged; reads rebuild it",
+        )?;
     }
     let found = FIRST_FRAME + batch_bytes + (batches.len() * FRAME_HEADER_BYTES) as u64;
     // A running node may return the file to its journal during the scan.
     if known.promised(&name).or(layout.map(|layout| layout.segment().bytes)) > Some(found) && path.exists() {
         let reason = format!("no valid chunk begins here, but the segment continues at offset {}", scan.next);
-        report.finding(path, scan.position, Severity::Damaged, reason)?;
+        report.finding(path, scan.position, FindingSeverity::Damaged, reason)?;
     }
     Ok(())
 }

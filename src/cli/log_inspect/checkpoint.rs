@@ -7,13 +7,17 @@ use highwater_shards::log::checkpoint::{BadCheckpoint, Checkpoint, Damage, LogSt
 use highwater_shards::log::disk::{FolderName, SegmentName};
 use serde_json::{Value, json};
 
-use super::file::Source;
-use super::report::{Report, Severity};
-use super::{Known, shard_of};
+use super::file::InspectedFile;
+use super::report::{FindingSeverity, InspectionReport};
+use super::{SegmentExpectations, shard_of};
 use crate::error::Failure;
 
-pub fn inspect(path: &Path, report: &mut Report<'_>, known: &mut Known) -> Result<(), Failure> {
-    let bytes = match Source::whole(path) {
+pub fn inspect(
+    path: &Path,
+    report: &mut InspectionReport<'_>,
+    known: &mut SegmentExpectations,
+) -> Result<(), Failure> {
+    let bytes = match InspectedFile::whole(path) {
         Ok(bytes) => bytes,
         Err(e) => return report.unreadable(path, 0, &e),
     };
@@ -25,7 +29,7 @@ pub fn inspect(path: &Path, report: &mut Report<'_>, known: &mut Known) -> Resul
                 BadCheckpoint::Crc(position) | BadCheckpoint::Value { position, .. } => position,
                 _ => 0,
             };
-            return report.finding(path, position, Severity::Damaged, bad);
+            return report.finding(path, position, FindingSeverity::Damaged, bad);
         }
     };
     let (kind, file, position, sequence) = match checkpoint.resume {
@@ -77,7 +81,7 @@ fn report_damage(
     path: &Path,
     log: &LogState,
     damage: &Damage,
-    report: &mut Report<'_>,
+    report: &mut InspectionReport<'_>,
 ) -> Result<(), Failure> {
     let name = format!("the log in partitions/{}", FolderName(log.partition));
     for hole in &damage.holes {
@@ -93,17 +97,17 @@ fn report_damage(
     if damage.is_start_unknown {
         let reason =
             format!("the start of {name} was lost with a checkpoint, so a hole there may be deleted records");
-        report.finding(path, 0, Severity::Noted, reason)?;
+        report.finding(path, 0, FindingSeverity::Noted, reason)?;
     }
     if damage.removed.0 > 0 {
         let reason =
             format!("{name} has records from a log that was compacted up to offset {}", damage.removed);
-        report.finding(path, 0, Severity::Noted, reason)?;
+        report.finding(path, 0, FindingSeverity::Noted, reason)?;
     }
     if let Some(from) = damage.derived_end {
         let reason =
             format!("{name} must be read again from offset {from}, for its producers and transactions");
-        report.finding(path, 0, Severity::Noted, reason)?;
+        report.finding(path, 0, FindingSeverity::Noted, reason)?;
     }
     Ok(())
 }

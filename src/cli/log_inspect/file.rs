@@ -9,13 +9,13 @@ use std::path::Path;
 pub const WHOLE_BYTES_MAX: u64 = 1 << 30;
 
 #[derive(Debug)]
-pub struct Source {
+pub struct InspectedFile {
     file: File,
     /// Length of the file in bytes when it was opened. Bytes that are appended later are ignored.
     pub bytes: u64,
 }
 
-impl Source {
+impl InspectedFile {
     pub fn open(path: &Path) -> io::Result<Self> {
         let file = File::open(path)?;
         let bytes = file.metadata()?.len();

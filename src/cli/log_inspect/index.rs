@@ -7,13 +7,13 @@ use highwater_shards::log::segment::index::{BadIndex, Index, IndexEntry, parse_i
 use highwater_shards::log::segment::scan::{Check, Scanned, Scanner};
 use serde_json::json;
 
-use super::file::Source;
-use super::report::{Report, Severity};
+use super::file::InspectedFile;
+use super::report::{FindingSeverity, InspectionReport};
 use super::{INDEX_BIT, segment_of};
 use crate::error::Failure;
 
-pub fn inspect(path: &Path, report: &mut Report<'_>) -> Result<(), Failure> {
-    let bytes = match Source::whole(path) {
+pub fn inspect(path: &Path, report: &mut InspectionReport<'_>) -> Result<(), Failure> {
+    let bytes = match InspectedFile::whole(path) {
         Ok(bytes) => bytes,
         Err(e) => return report.unreadable(path, 0, &e),
     };
@@ -24,7 +24,7 @@ pub fn inspect(path: &Path, report: &mut Report<'_>) -> Result<(), Failure> {
             return report.damaged(path, bad);
         }
     };
-    let segment = Source::open(&path.with_extension("log")).ok();
+    let segment = InspectedFile::open(&path.with_extension("log")).ok();
     let segment_bytes = segment.as_ref().map_or(u64::MAX, |segment| segment.bytes);
     let loaded = Index::load(&name, &bytes, segment_bytes);
     report.file(
@@ -46,7 +46,7 @@ pub fn inspect(path: &Path, report: &mut Report<'_>) -> Result<(), Failure> {
     }
     if segment.is_none() {
         let reason = "its segment file is missing, so the index entries were not checked against it";
-        report.finding(path, 0, Severity::Noted, reason)?;
+        report.finding(path, 0, FindingSeverity::Noted, reason)?;
     }
     for entry in loaded.index.entries() {
         report.item(
@@ -65,14 +65,14 @@ pub fn inspect(path: &Path, report: &mut Report<'_>) -> Result<(), Failure> {
                 Err(e) => format!("cannot be checked, because reading the segment there failed: {e}"),
             };
             let reason = format!("the entry for offset {} {wrong}", entry.offset);
-            report.finding(path, entry.position, Severity::Damaged, reason)?;
+            report.finding(path, entry.position, FindingSeverity::Damaged, reason)?;
         }
     }
     if let Some(bad) = loaded.bad {
         // Nothing guarantees that an index is synced, so a node rebuilds whatever follows the good part.
         let severity = match bad {
-            BadIndex::CutShort | BadIndex::Beyond => Severity::Torn,
-            _ => Severity::Damaged,
+            BadIndex::CutShort | BadIndex::Beyond => FindingSeverity::Torn,
+            _ => FindingSeverity::Damaged,
         };
         report.finding(path, loaded.good_bytes, severity, bad)?;
     }
@@ -81,7 +81,7 @@ pub fn inspect(path: &Path, report: &mut Report<'_>) -> Result<(), Failure> {
 
 /// Checks that `entry` points to the start of a batch whose base offset matches the entry. Returns a description of the
 /// problem, if any.
-fn leads_to(seed: &Seed, segment: &Source, entry: &IndexEntry) -> std::io::Result<Option<String>> {
+fn leads_to(seed: &Seed, segment: &InspectedFile, entry: &IndexEntry) -> std::io::Result<Option<String>> {
     let prefix = segment.read(entry.position, FRAME_PREFIX_BYTES as u64)?;
     let mut scanner = Scanner::new(*seed, Check::Headers, &prefix, entry.position, segment.bytes);
     Ok(match scanner.scan() {

@@ -15,20 +15,20 @@ use highwater_shards::log::{FatalReason, Lsn, Mark, Note};
 use highwater_shards::time::Instant;
 use serde_json::{Value, json};
 
-use super::Known;
-use super::file::Source;
-use super::report::{Fields, Report, Severity, batch_fields};
+use super::SegmentExpectations;
+use super::file::InspectedFile;
+use super::report::{FindingSeverity, InspectionReport, ReportFields, batch_fields};
 use crate::error::Failure;
 
-struct File<'a> {
+struct InspectedJournalFile<'a> {
     path: &'a Path,
-    source: Source,
+    source: InspectedFile,
     header: Result<JournalFile, BadJournalFile>,
-    counts: Counts,
+    counts: JournalTotals,
 }
 
 #[derive(Clone, Copy, Default)]
-struct Counts {
+struct JournalTotals {
     batches: u64,
     batch_bytes: u64,
     notes: u64,
@@ -37,7 +37,7 @@ struct Counts {
     last: Option<Lsn>,
 }
 
-impl Counts {
+impl JournalTotals {
     fn add(&mut self, lsn: Lsn) {
         self.first.get_or_insert(lsn);
         self.last = Some(lsn);
@@ -45,10 +45,14 @@ impl Counts {
 }
 
 /// Inspects a journal. `paths` lists either all of the journal's files or a consecutive range of them.
-pub fn inspect(paths: &[PathBuf], report: &mut Report<'_>, known: &mut Known) -> Result<(), Failure> {
+pub fn inspect(
+    paths: &[PathBuf],
+    report: &mut InspectionReport<'_>,
+    known: &mut SegmentExpectations,
+) -> Result<(), Failure> {
     let mut files = BTreeMap::new();
     for path in paths {
-        let read = Source::open(path).and_then(|source| Ok((source.read(0, SECTOR as u64)?, source)));
+        let read = InspectedFile::open(path).and_then(|source| Ok((source.read(0, SECTOR as u64)?, source)));
         let (sector, source) = match read {
             Ok(read) => read,
             Err(e) => {
@@ -60,7 +64,10 @@ pub fn inspect(paths: &[PathBuf], report: &mut Report<'_>, known: &mut Known) ->
         let by_name = path.file_name().and_then(|name| FileNo::parse(name.to_str()?));
         match by_name.or(header.ok().map(|header| header.file)) {
             Some(file) => {
-                files.insert(file, File { path, source, header, counts: Counts::default() });
+                files.insert(
+                    file,
+                    InspectedJournalFile { path, source, header, counts: JournalTotals::default() },
+                );
             }
             None => {
                 report.file("journal", path, vec![("file_bytes", json!(source.bytes))])?;
@@ -73,12 +80,16 @@ pub fn inspect(paths: &[PathBuf], report: &mut Report<'_>, known: &mut Known) ->
     }
     let Some(first) = files.values().next() else { return Ok(()) };
     let folder = first.path.parent().unwrap_or(first.path).to_owned();
-    let mut pass = Pass { start: start(&folder, &files, known), folder, files };
+    let mut pass = JournalInspection { start: start(&folder, &files, known), folder, files };
     pass.run(report, known)
 }
 
 /// Returns the position at which recovery begins.
-fn start(folder: &Path, files: &BTreeMap<FileNo, File<'_>>, known: &Known) -> JournalStart {
+fn start(
+    folder: &Path,
+    files: &BTreeMap<FileNo, InspectedJournalFile<'_>>,
+    known: &SegmentExpectations,
+) -> JournalStart {
     // After a clean stop, a node reads nothing of the journal. The inspection verifies all of it nevertheless.
     if let Some(&(resume @ Resume::From { .. }, journal, incarnation)) = known.resume.get(folder) {
         return JournalStart::At { resume, journal, incarnation };
@@ -94,21 +105,25 @@ fn start(folder: &Path, files: &BTreeMap<FileNo, File<'_>>, known: &Known) -> Jo
 }
 
 /// How a run of recovery ended.
-enum Ended {
+enum DryRunOutcome {
     Recovered(RecoveryReport),
     Fatal(FatalReason),
 }
 
-struct Pass<'a> {
+struct JournalInspection<'a> {
     folder: PathBuf,
     start: JournalStart,
-    files: BTreeMap<FileNo, File<'a>>,
+    files: BTreeMap<FileNo, InspectedJournalFile<'a>>,
 }
 
-impl Pass<'_> {
-    fn run(&mut self, report: &mut Report<'_>, known: &mut Known) -> Result<(), Failure> {
+impl JournalInspection<'_> {
+    fn run(
+        &mut self,
+        report: &mut InspectionReport<'_>,
+        known: &mut SegmentExpectations,
+    ) -> Result<(), Failure> {
         // The summary of a file is printed before its entries, so listing the entries takes a second run.
-        let mut counts: BTreeMap<FileNo, Counts> = BTreeMap::new();
+        let mut counts: BTreeMap<FileNo, JournalTotals> = BTreeMap::new();
         let ended = self.recover(&mut |event| {
             match event {
                 JournalEvent::Replayed { lsn, bytes, .. } => {
@@ -145,13 +160,15 @@ impl Pass<'_> {
                         "this recycled file still has the header of {}: it has not been written again yet",
                         header.file
                     );
-                    report.finding(file.path, 0, Severity::Noted, reason)?;
+                    report.finding(file.path, 0, FindingSeverity::Noted, reason)?;
                 }
                 Ok(_) => {}
-                Err(bad @ BadJournalFile::Empty) => report.finding(file.path, 0, Severity::Noted, bad)?,
+                Err(bad @ BadJournalFile::Empty) => {
+                    report.finding(file.path, 0, FindingSeverity::Noted, bad)?
+                }
                 Err(bad @ BadJournalFile::Version(_)) => report.damaged(file.path, bad)?,
                 // If records were lost with this file, recovery reports that.
-                Err(bad) => report.finding(file.path, 0, Severity::Torn, bad)?,
+                Err(bad) => report.finding(file.path, 0, FindingSeverity::Torn, bad)?,
             }
         }
         if report.lists {
@@ -159,14 +176,15 @@ impl Pass<'_> {
             self.recover(&mut |event| files.list(event, report))?;
         }
         match ended {
-            Ended::Recovered(recovered) => self.report_cut(&recovered, report),
-            Ended::Fatal(reason) => report.damaged(&self.folder, reason),
+            DryRunOutcome::Recovered(recovered) => self.report_cut(&recovered, report),
+            DryRunOutcome::Fatal(reason) => report.damaged(&self.folder, reason),
         }
     }
 
     /// Returns which journal file contains the entry at `lsn`.
     fn file_of(&self, lsn: Lsn) -> FileNo {
-        let begun = |file: &File<'_>| file.header.is_ok_and(|header| header.first <= lsn.chunk);
+        let begun =
+            |file: &InspectedJournalFile<'_>| file.header.is_ok_and(|header| header.first <= lsn.chunk);
         let mut files = self.files.iter().rev();
         // A recycled file that was not written again still has the header of an older file, so it is skipped.
         files
@@ -174,9 +192,9 @@ impl Pass<'_> {
             .map_or(FileNo(0), |(&no, _)| no)
     }
 
-    fn list(&self, event: &JournalEvent, report: &mut Report<'_>) -> Result<(), Failure> {
+    fn list(&self, event: &JournalEvent, report: &mut InspectionReport<'_>) -> Result<(), Failure> {
         let path = |lsn| self.files.get(&self.file_of(lsn)).map_or(&*self.folder, |file| file.path);
-        let fields = |lsn: Lsn, partition: highwater_shards::ids::PartitionId| -> Fields {
+        let fields = |lsn: Lsn, partition: highwater_shards::ids::PartitionId| -> ReportFields {
             vec![
                 ("lsn", json!(lsn_text(lsn))),
                 ("topic_id", json!(partition.topic.to_string())),
@@ -211,7 +229,11 @@ impl Pass<'_> {
         }
     }
 
-    fn report_cut(&self, recovered: &RecoveryReport, report: &mut Report<'_>) -> Result<(), Failure> {
+    fn report_cut(
+        &self,
+        recovered: &RecoveryReport,
+        report: &mut InspectionReport<'_>,
+    ) -> Result<(), Failure> {
         let Some(cut) = recovered.cut else { return Ok(()) };
         let path = self.files.get(&cut.file).map_or(&*self.folder, |file| file.path);
         let why = match cut.reason {
@@ -226,9 +248,9 @@ impl Pass<'_> {
             CutReason::Entry => "an entry of the chunk is damaged",
         };
         let (severity, lost) = if cut.damaged {
-            (Severity::Damaged, "flushed records are missing on this node")
+            (FindingSeverity::Damaged, "flushed records are missing on this node")
         } else {
-            (Severity::Torn, "nothing proves that they had been flushed")
+            (FindingSeverity::Torn, "nothing proves that they had been flushed")
         };
         let reason = format!("the valid journal ends here: {why}; {} bytes follow; {lost}", cut.bytes_after);
         report.finding(path, cut.position, severity, reason)
@@ -238,7 +260,7 @@ impl Pass<'_> {
     fn recover(
         &self,
         on_event: &mut dyn FnMut(&JournalEvent) -> Result<(), Failure>,
-    ) -> Result<Ended, Failure> {
+    ) -> Result<DryRunOutcome, Failure> {
         let header = self.files.values().find_map(|file| file.header.ok());
         // Without any header no entry is found, whatever the journal's id.
         let (shard, id) = header.map_or_else(Default::default, |header| (header.shard, header.journal));
@@ -247,8 +269,8 @@ impl Pass<'_> {
         loop {
             while let Some(event) = journal.poll_event() {
                 match event {
-                    JournalEvent::Recovered(report) => return Ok(Ended::Recovered(report)),
-                    JournalEvent::Fatal(reason) => return Ok(Ended::Fatal(reason)),
+                    JournalEvent::Recovered(report) => return Ok(DryRunOutcome::Recovered(report)),
+                    JournalEvent::Fatal(reason) => return Ok(DryRunOutcome::Fatal(reason)),
                     event => on_event(&event)?,
                 }
             }
@@ -282,7 +304,7 @@ fn lsn_text(lsn: Lsn) -> String {
     format!("{}.{}", lsn.chunk, lsn.entry)
 }
 
-fn file_fields(file: &File<'_>) -> Fields {
+fn file_fields(file: &InspectedJournalFile<'_>) -> ReportFields {
     let header = file.header.ok();
     let counts = file.counts;
     vec![

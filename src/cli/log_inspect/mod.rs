@@ -32,8 +32,8 @@ use crate::cli::output::file_error;
 use crate::cli::{InspectArgs, LogCommand};
 use crate::error::{ExitStatus, Failure};
 use crate::runtime::set_aside::{self, INDEX_BIT};
-use file::Source;
-use report::{Report, Severity};
+use file::InspectedFile;
+use report::{FindingSeverity, InspectionReport};
 
 /// Maximum number of folder levels searched below the given path. Three is enough to reach every file from the parent
 /// of a data directory.
@@ -53,7 +53,7 @@ impl LogCommand {
 /// Facts collected from checkpoints and journals. These facts determine how much of each segment must be present and
 /// valid.
 #[derive(Debug, Default)]
-struct Known {
+struct SegmentExpectations {
     /// For each segment, the number of bytes that a checkpoint guarantees to be present and valid.
     ///
     /// `None` if the checkpoints of two shards list the segment, as after a partition move. Either checkpoint could be
@@ -70,7 +70,7 @@ struct Known {
     seen: BTreeSet<SegmentName>,
 }
 
-impl Known {
+impl SegmentExpectations {
     /// Returns how many bytes of a segment must be present and valid according to its checkpoint. Returns `None` if
     /// there is no checkpoint to rely on for this segment.
     fn promised(&self, name: &SegmentName) -> Option<u64> {
@@ -79,7 +79,7 @@ impl Known {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Kind {
+enum LogFileKind {
     Journal,
     Segment,
     Index,
@@ -92,19 +92,19 @@ fn inspect(args: &InspectArgs, out: &mut dyn Write) -> Result<(), Failure> {
     let path = &args.path;
     let environment = &file_error(path);
     let is_folder = std::fs::metadata(path).map_err(environment)?.is_dir();
-    let mut report = Report::new(out, args.json, args.batches);
-    let mut known = Known::default();
+    let mut report = InspectionReport::new(out, args.json, args.batches);
+    let mut known = SegmentExpectations::default();
     if is_folder {
         let mut files = Vec::new();
         walk(path, DEPTH_MAX, &mut files).map_err(environment)?;
         files.sort_by(|(_, a), (_, b)| a.cmp(b));
         let is_whole = ["partitions", "journal-0"].iter().any(|folder| path.join(folder).is_dir());
         let mut journals: BTreeMap<PathBuf, Vec<PathBuf>> = BTreeMap::new();
-        for (_, path) in files.iter().filter(|(kind, _)| *kind == Kind::Journal) {
+        for (_, path) in files.iter().filter(|(kind, _)| *kind == LogFileKind::Journal) {
             journals.entry(path.parent().unwrap_or(path).to_owned()).or_default().push(path.clone());
         }
         // Checkpoints and journals are inspected first, because they say what the segments must contain.
-        for (_, path) in files.iter().filter(|(kind, _)| *kind == Kind::Checkpoint) {
+        for (_, path) in files.iter().filter(|(kind, _)| *kind == LogFileKind::Checkpoint) {
             checkpoint::inspect(path, &mut report, &mut known)?;
         }
         for files in journals.into_values() {
@@ -112,12 +112,13 @@ fn inspect(args: &InspectArgs, out: &mut dyn Write) -> Result<(), Failure> {
         }
         for (kind, path) in &files {
             // No checkpoint speaks of a file that was set aside, even if it names one like it.
-            let known = if is_in_aside_folder(path) { &mut Known::default() } else { &mut known };
+            let known =
+                if is_in_aside_folder(path) { &mut SegmentExpectations::default() } else { &mut known };
             match kind {
-                Kind::Segment => segment::inspect(path, &mut report, known)?,
-                Kind::Index => index::inspect(path, &mut report)?,
-                Kind::Adopted(name) => adopted::inspect(path, *name, &mut report, known)?,
-                Kind::Checkpoint | Kind::Journal => {}
+                LogFileKind::Segment => segment::inspect(path, &mut report, known)?,
+                LogFileKind::Index => index::inspect(path, &mut report)?,
+                LogFileKind::Adopted(name) => adopted::inspect(path, *name, &mut report, known)?,
+                LogFileKind::Checkpoint | LogFileKind::Journal => {}
             }
         }
         if is_whole {
@@ -125,13 +126,15 @@ fn inspect(args: &InspectArgs, out: &mut dyn Write) -> Result<(), Failure> {
         }
     } else {
         match kind_of(path).map_err(environment)? {
-            Some(Kind::Checkpoint) => checkpoint::inspect(path, &mut report, &mut known)?,
-            Some(Kind::Journal) => journal::inspect(std::slice::from_ref(path), &mut report, &mut known)?,
-            Some(Kind::Segment) => segment::inspect(path, &mut report, &mut known)?,
-            Some(Kind::Adopted(name)) => {
+            Some(LogFileKind::Checkpoint) => checkpoint::inspect(path, &mut report, &mut known)?,
+            Some(LogFileKind::Journal) => {
+                journal::inspect(std::slice::from_ref(path), &mut report, &mut known)?
+            }
+            Some(LogFileKind::Segment) => segment::inspect(path, &mut report, &mut known)?,
+            Some(LogFileKind::Adopted(name)) => {
                 adopted::inspect(&path.with_extension("log"), name, &mut report, &mut known)?
             }
-            Some(Kind::Index) => index::inspect(path, &mut report)?,
+            Some(LogFileKind::Index) => index::inspect(path, &mut report)?,
             None => {
                 let message = format!("{}: neither a journal, segment, index nor checkpoint", path.display());
                 return Err(Failure::new(ExitStatus::Refused, message));
@@ -142,7 +145,7 @@ fn inspect(args: &InspectArgs, out: &mut dyn Write) -> Result<(), Failure> {
 }
 
 /// Finds all journal, segment, index and checkpoint files below `folder`. Symbolic links are not followed.
-fn walk(folder: &Path, depth: usize, found: &mut Vec<(Kind, PathBuf)>) -> std::io::Result<()> {
+fn walk(folder: &Path, depth: usize, found: &mut Vec<(LogFileKind, PathBuf)>) -> std::io::Result<()> {
     for entry in std::fs::read_dir(folder)? {
         let entry = entry?;
         let (path, kind) = (entry.path(), entry.file_type()?);
@@ -151,7 +154,7 @@ fn walk(folder: &Path, depth: usize, found: &mut Vec<(Kind, PathBuf)>) -> std::i
             walk(&path, depth - 1, found)?;
         } else if kind.is_file() {
             match kind_of(&path) {
-                Ok(Some(Kind::Adopted(_))) if segment_of(&path, ".index").is_some() => {}
+                Ok(Some(LogFileKind::Adopted(_))) if segment_of(&path, ".index").is_some() => {}
                 Ok(Some(kind)) => found.push((kind, path)),
                 Ok(None) => {}
                 // A running node may delete files during the search.
@@ -164,30 +167,30 @@ fn walk(folder: &Path, depth: usize, found: &mut Vec<(Kind, PathBuf)>) -> std::i
 }
 
 /// Returns the kind of a file, or `None` if it is not part of a log.
-fn kind_of(path: &Path) -> std::io::Result<Option<Kind>> {
+fn kind_of(path: &Path) -> std::io::Result<Option<LogFileKind>> {
     if let Some(name) =
         segment_of(path, ".log").or_else(|| segment_of(path, ".index")).filter(SegmentName::is_adopted)
     {
-        return Ok(Some(Kind::Adopted(name)));
+        return Ok(Some(LogFileKind::Adopted(name)));
     }
-    let begin = Source::open(path)?.read(0, 4)?;
+    let begin = InspectedFile::open(path)?.read(0, 4)?;
     let by_magic = match <[u8; 4]>::try_from(&begin[..]) {
-        Ok(JOURNAL_MAGIC) => Some(Kind::Journal),
-        Ok(SEGMENT_MAGIC) => Some(Kind::Segment),
-        Ok(INDEX_MAGIC) => Some(Kind::Index),
-        Ok(CHECKPOINT_MAGIC) => Some(Kind::Checkpoint),
+        Ok(JOURNAL_MAGIC) => Some(LogFileKind::Journal),
+        Ok(SEGMENT_MAGIC) => Some(LogFileKind::Segment),
+        Ok(INDEX_MAGIC) => Some(LogFileKind::Index),
+        Ok(CHECKPOINT_MAGIC) => Some(LogFileKind::Checkpoint),
         _ => None,
     };
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     let by_name = || {
         if FileNo::parse(name).is_some() {
-            Some(Kind::Journal)
+            Some(LogFileKind::Journal)
         } else if segment_of(path, ".log").is_some() {
-            Some(Kind::Segment)
+            Some(LogFileKind::Segment)
         } else if segment_of(path, ".index").is_some() {
-            Some(Kind::Index)
+            Some(LogFileKind::Index)
         } else {
-            (name == "checkpoint").then_some(Kind::Checkpoint)
+            (name == "checkpoint").then_some(LogFileKind::Checkpoint)
         }
     };
     Ok(by_magic.or_else(by_name))
@@ -202,8 +205,9 @@ fn segment_of(path: &Path, suffix: &str) -> Option<SegmentName> {
     let mut name = SegmentName::parse(partition, path.file_name()?.to_str()?.strip_suffix(suffix)?)?;
     // A partition's own files keep their names when they are moved aside.
     let is_moved = || {
-        let header =
-            Source::open(path).and_then(|file| file.read(0, SEGMENT_HEADER_BYTES as u64)).unwrap_or_default();
+        let header = InspectedFile::open(path)
+            .and_then(|file| file.read(0, SEGMENT_HEADER_BYTES as u64))
+            .unwrap_or_default();
         name.is_adopted()
             || SegmentHeader::parse_of(&name, &header).is_ok()
             || parse_index_header(&header) == Ok(name)
@@ -231,12 +235,16 @@ fn shard_of(path: &Path) -> Option<ShardId> {
 }
 
 /// Reports segments that are listed in a checkpoint but missing from disk.
-fn missing(root: &Path, report: &mut Report<'_>, known: &Known) -> Result<(), Failure> {
+fn missing(
+    root: &Path,
+    report: &mut InspectionReport<'_>,
+    known: &SegmentExpectations,
+) -> Result<(), Failure> {
     for name in known.promised.keys().filter(|name| !known.seen.contains(name)) {
         let path =
             root.join("partitions").join(FolderName(name.partition).to_string()).join(format!("{name}.log"));
         let promised = known.promised(name).is_some();
-        let severity = if promised { Severity::Damaged } else { Severity::Noted };
+        let severity = if promised { FindingSeverity::Damaged } else { FindingSeverity::Noted };
         report.finding(&path, 0, severity, "this segment file is missing, but a checkpoint names it")?;
     }
     Ok(())

@@ -12,7 +12,7 @@ use crate::error::{ExitStatus, Failure};
 
 /// The severity of a problem or observation that the inspection reports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Severity {
+pub enum FindingSeverity {
     /// Required data is missing or invalid.
     Damaged,
     /// A torn write that a crash left after the durable part of a file. The node truncates or rebuilds this tail at
@@ -22,7 +22,7 @@ pub enum Severity {
     Noted,
 }
 
-impl Severity {
+impl FindingSeverity {
     fn name(self) -> &'static str {
         match self {
             Self::Damaged => "damaged",
@@ -33,9 +33,9 @@ impl Severity {
 }
 
 /// Field names and values, in the order in which they are printed.
-pub type Fields = Vec<(&'static str, Value)>;
+pub type ReportFields = Vec<(&'static str, Value)>;
 
-pub struct Report<'a> {
+pub struct InspectionReport<'a> {
     out: &'a mut dyn Write,
     json: bool,
     /// Whether to print each file's items, such as batches and index entries.
@@ -47,19 +47,19 @@ pub struct Report<'a> {
     is_closed: bool,
 }
 
-impl<'a> Report<'a> {
+impl<'a> InspectionReport<'a> {
     pub fn new(out: &'a mut dyn Write, json: bool, lists: bool) -> Self {
         Self { out, json, lists, files: 0, damaged: 0, torn: 0, is_closed: false }
     }
 
     /// Prints a line for a file, with a summary of its contents.
-    pub fn file(&mut self, kind: &'static str, path: &Path, fields: Fields) -> Result<(), Failure> {
+    pub fn file(&mut self, kind: &'static str, path: &Path, fields: ReportFields) -> Result<(), Failure> {
         self.files += 1;
         self.line(kind, path, false, fields)
     }
 
     /// Prints one item of a file, such as a batch or an index entry, if `lists` is set.
-    pub fn item(&mut self, kind: &'static str, path: &Path, fields: Fields) -> Result<(), Failure> {
+    pub fn item(&mut self, kind: &'static str, path: &Path, fields: ReportFields) -> Result<(), Failure> {
         if self.lists { self.line(kind, path, true, fields) } else { Ok(()) }
     }
 
@@ -67,13 +67,13 @@ impl<'a> Report<'a> {
         &mut self,
         path: &Path,
         position: u64,
-        severity: Severity,
+        severity: FindingSeverity,
         reason: impl ToString,
     ) -> Result<(), Failure> {
         match severity {
-            Severity::Damaged => self.damaged += 1,
-            Severity::Torn => self.torn += 1,
-            Severity::Noted => {}
+            FindingSeverity::Damaged => self.damaged += 1,
+            FindingSeverity::Torn => self.torn += 1,
+            FindingSeverity::Noted => {}
         }
         let reason = reason.to_string();
         if self.json {
@@ -90,13 +90,13 @@ impl<'a> Report<'a> {
 
     /// Reports damage that concerns a file as a whole.
     pub fn damaged(&mut self, path: &Path, reason: impl ToString) -> Result<(), Failure> {
-        self.finding(path, 0, Severity::Damaged, reason)
+        self.finding(path, 0, FindingSeverity::Damaged, reason)
     }
 
     /// Reports an unreadable file. A missing file does not count as damage, because a running node deletes files.
     pub fn unreadable(&mut self, path: &Path, position: u64, error: &io::Error) -> Result<(), Failure> {
         let is_gone = error.kind() == io::ErrorKind::NotFound;
-        let severity = if is_gone { Severity::Noted } else { Severity::Damaged };
+        let severity = if is_gone { FindingSeverity::Noted } else { FindingSeverity::Damaged };
         self.finding(path, position, severity, format!("it cannot be read: {error}"))
     }
 
@@ -124,7 +124,7 @@ impl<'a> Report<'a> {
         kind: &'static str,
         path: &Path,
         is_item: bool,
-        fields: Fields,
+        fields: ReportFields,
     ) -> Result<(), Failure> {
         let text = if self.json {
             let mut object = Map::new();
@@ -159,7 +159,7 @@ impl<'a> Report<'a> {
 }
 
 /// Returns the fields to print for a batch in a segment or in the journal.
-pub fn batch_fields(header: &BatchHeader) -> Fields {
+pub fn batch_fields(header: &BatchHeader) -> ReportFields {
     let codec = match header.attributes.compression() {
         Some(Compression::None) => "none",
         Some(Compression::Gzip) => "gzip",

@@ -6,16 +6,20 @@ use highwater_shards::log::segment::format::{SEGMENT_HEADER_BYTES, Seed, Segment
 use highwater_shards::log::segment::scan::{BadFrame, Check, FIRST_FRAME, Frame, Order, Scanned, Scanner};
 use serde_json::json;
 
-use super::file::Source;
-use super::report::{Report, Severity, batch_fields};
-use super::{INDEX_BIT, Known, is_aside, is_in_aside_folder, segment_of};
+use super::file::InspectedFile;
+use super::report::{FindingSeverity, InspectionReport, batch_fields};
+use super::{INDEX_BIT, SegmentExpectations, is_aside, is_in_aside_folder, segment_of};
 use crate::error::Failure;
 
 /// Size in bytes of one read from the file. A larger batch is read whole.
 const READ_BYTES: u64 = 4 << 20;
 
-pub fn inspect(path: &Path, report: &mut Report<'_>, known: &mut Known) -> Result<(), Failure> {
-    let source = match Source::open(path) {
+pub fn inspect(
+    path: &Path,
+    report: &mut InspectionReport<'_>,
+    known: &mut SegmentExpectations,
+) -> Result<(), Failure> {
+    let source = match InspectedFile::open(path) {
         Ok(source) => source,
         Err(e) => return report.unreadable(path, 0, &e),
     };
@@ -34,12 +38,12 @@ pub fn inspect(path: &Path, report: &mut Report<'_>, known: &mut Known) -> Resul
             let is_new = by_name.is_some_and(|name| !is_aside(&name))
                 && !known.promised.is_empty()
                 && promised.is_none();
-            let severity = if is_new { Severity::Torn } else { Severity::Damaged };
+            let severity = if is_new { FindingSeverity::Torn } else { FindingSeverity::Damaged };
             return report.finding(path, 0, severity, bad);
         }
     };
     let has_checkpoint = !known.promised.is_empty() && !is_aside(&header.name);
-    let mut pass = Pass { path, source, header, promised: None, has_checkpoint };
+    let mut pass = SegmentInspection { path, source, header, promised: None, has_checkpoint };
     pass.promised = known.promised(&header.name);
     if by_name.is_some_and(|name| name != header.name) {
         report.damaged(path, "the header names another segment than the file name does")?;
@@ -48,9 +52,9 @@ pub fn inspect(path: &Path, report: &mut Report<'_>, known: &mut Known) -> Resul
 }
 
 /// The state of one segment file's inspection.
-struct Pass<'a> {
+struct SegmentInspection<'a> {
     path: &'a Path,
-    source: Source,
+    source: InspectedFile,
     header: SegmentHeader,
     promised: Option<u64>,
     has_checkpoint: bool,
@@ -62,12 +66,12 @@ const FINDINGS_MAX: usize = 1_000;
 /// The first [`FINDINGS_MAX`] problems found in one file, each with its position. If there are more, only the position
 /// of the next one is kept.
 #[derive(Default)]
-struct Findings {
+struct FileFindings {
     first: Vec<(u64, String)>,
     more_from: Option<u64>,
 }
 
-impl Findings {
+impl FileFindings {
     fn add(&mut self, position: u64, reason: String) {
         if self.first.len() < FINDINGS_MAX {
             self.first.push((position, reason));
@@ -79,7 +83,7 @@ impl Findings {
 
 /// Totals over the valid frames of a segment.
 #[derive(Default)]
-struct Counts {
+struct SegmentTotals {
     batches: u64,
     records: u64,
     bytes: u64,
@@ -88,7 +92,7 @@ struct Counts {
     max_timestamp_ms: Option<i64>,
 }
 
-impl Counts {
+impl SegmentTotals {
     fn add(&mut self, frame: &Frame) {
         self.batches += 1;
         self.records += u64::from(frame.header.records);
@@ -99,21 +103,21 @@ impl Counts {
     }
 }
 
-impl Pass<'_> {
+impl SegmentInspection<'_> {
     /// Returns how severe a finding at `position` is.
-    fn severity(&self, position: u64) -> Severity {
+    fn severity(&self, position: u64) -> FindingSeverity {
         match self.promised {
-            Some(bytes) if position >= bytes => Severity::Torn,
-            None if self.has_checkpoint => Severity::Torn,
-            _ => Severity::Damaged,
+            Some(bytes) if position >= bytes => FindingSeverity::Torn,
+            None if self.has_checkpoint => FindingSeverity::Torn,
+            _ => FindingSeverity::Damaged,
         }
     }
 
-    fn run(&self, report: &mut Report<'_>) -> Result<(), Failure> {
+    fn run(&self, report: &mut InspectionReport<'_>) -> Result<(), Failure> {
         let name = self.header.name;
         // The summary of the file is known only at its end but printed
         // above the frames, so listing them takes a second pass.
-        let mut findings = Findings::default();
+        let mut findings = FileFindings::default();
         let counts = self.scan(&mut findings, &mut |_| Ok(()))?;
         report.file(
             "segment",
@@ -139,10 +143,10 @@ impl Pass<'_> {
         )?;
         if is_aside(&name) || is_in_aside_folder(self.path) {
             let reason = "these committed records were set aside, and no log has them; see `highwater log set-aside list`";
-            report.finding(self.path, 0, Severity::Noted, reason)?;
+            report.finding(self.path, 0, FindingSeverity::Noted, reason)?;
         }
         if report.lists {
-            self.scan(&mut Findings::default(), &mut |frame| {
+            self.scan(&mut FileFindings::default(), &mut |frame| {
                 let mut fields = vec![("position", json!(frame.position))];
                 fields.extend(batch_fields(&frame.header));
                 report.item("batch", self.path, fields)
@@ -157,7 +161,7 @@ impl Pass<'_> {
         }
         if let Some(bytes) = self.promised.filter(|bytes| *bytes > self.source.bytes) {
             let reason = format!("the file ends here; a checkpoint says that it has {bytes} bytes");
-            report.finding(self.path, self.source.bytes, Severity::Damaged, reason)?;
+            report.finding(self.path, self.source.bytes, FindingSeverity::Damaged, reason)?;
         }
         Ok(())
     }
@@ -165,11 +169,11 @@ impl Pass<'_> {
     /// Calls `on_frame` for every valid frame, and adds every problem to `findings`.
     fn scan(
         &self,
-        findings: &mut Findings,
+        findings: &mut FileFindings,
         on_frame: &mut dyn FnMut(&Frame) -> Result<(), Failure>,
-    ) -> Result<Counts, Failure> {
+    ) -> Result<SegmentTotals, Failure> {
         let seed = Seed::of_segment(&self.header.name);
-        let (mut order, mut counts) = (Order::new(&self.header.name), Counts::default());
+        let (mut order, mut counts) = (Order::new(&self.header.name), SegmentTotals::default());
         let (mut position, mut need) = (FIRST_FRAME, 0);
         loop {
             let window = match self.source.read(position, READ_BYTES.max(need)) {

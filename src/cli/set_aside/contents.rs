@@ -6,43 +6,45 @@ use highwater_shards::ids::{NodeId, ProducerId};
 use highwater_shards::transaction::Outcome;
 use highwater_shards::transaction::marker::TxnMarker;
 
-use super::files::{Batch, Item, NodeFolder, Place, Reader, Segment};
-use crate::cli::admin::Admin;
-use crate::cli::progress::Progress;
+use super::files::{
+    BatchOrDamage, EpochAndOffset, NodeFolder, SetAsideBatch, SetAsideReader, SetAsideSegment,
+};
+use crate::cli::admin::AdminApi;
+use crate::cli::progress::ProgressLine;
 use crate::error::Failure;
 
 #[derive(Default)]
-pub(super) struct Contents<'a> {
+pub(super) struct SetAsideContents<'a> {
     /// The segments that have batches, each with the place of its first one.
-    pub segments: Vec<(Place, Segment<'a>)>,
+    pub segments: Vec<(EpochAndOffset, SetAsideSegment<'a>)>,
     /// The first damage of each node's folder.
     pub damage: BTreeMap<NodeId, String>,
     pub oldest_ms: Option<i64>,
     /// For the marker of each transaction, the place of its first batch and its outcome.
-    ended: BTreeMap<(ProducerId, Place), (Place, Outcome)>,
+    ended: BTreeMap<(ProducerId, EpochAndOffset), (EpochAndOffset, Outcome)>,
     /// The first batch of each transaction whose marker has not come yet.
-    begun: BTreeMap<ProducerId, Place>,
+    begun: BTreeMap<ProducerId, EpochAndOffset>,
     /// The first batches of the transactions whose marker one copy lacks.
-    unended: Vec<(ProducerId, Place)>,
+    unended: Vec<(ProducerId, EpochAndOffset)>,
 }
 
-impl<'a> Contents<'a> {
-    pub fn read(node: &mut dyn Admin, copies: &'a [NodeFolder<'a>]) -> Result<Self, Failure> {
-        let (mut all, mut progress, mut unpacked) = (Self::default(), Progress::new(), Vec::new());
+impl<'a> SetAsideContents<'a> {
+    pub fn read(node: &mut dyn AdminApi, copies: &'a [NodeFolder<'a>]) -> Result<Self, Failure> {
+        let (mut all, mut progress, mut unpacked) = (Self::default(), ProgressLine::new(), Vec::new());
         for copy in copies {
             for segment in copy.segments() {
-                let (mut reader, mut first) = (Reader::open(node, segment)?, None);
+                let (mut reader, mut first) = (SetAsideReader::open(node, segment)?, None);
                 if reader.stands_alone {
                     all.on_break();
                 }
                 while let Some(item) = reader.next(node)? {
                     progress.show(&format!("checking {} on node {}", segment.file.name, copy.folder.node));
                     let checked = match item {
-                        Item::Batch(batch) => {
+                        BatchOrDamage::Batch(batch) => {
                             first.get_or_insert(batch.place());
                             all.on_batch(&batch, &mut unpacked)
                         }
-                        Item::Damage(why) => Err(why),
+                        BatchOrDamage::Damage(why) => Err(why),
                     };
                     if let Err(why) = checked {
                         all.on_damage(segment, &why);
@@ -59,7 +61,7 @@ impl<'a> Contents<'a> {
     }
 
     /// Returns how the transaction of the batch at `place` has ended, or `None` if no copy has its marker.
-    pub fn outcome(&self, producer: ProducerId, place: Place) -> Option<Outcome> {
+    pub fn outcome(&self, producer: ProducerId, place: EpochAndOffset) -> Option<Outcome> {
         let ((ended, _), (first, outcome)) = self.ended.range((producer, place)..).next()?;
         (*ended == producer && *first <= place).then_some(*outcome)
     }
@@ -68,7 +70,7 @@ impl<'a> Contents<'a> {
         self.unended.iter().any(|(producer, first)| self.outcome(*producer, *first).is_none())
     }
 
-    fn on_batch(&mut self, batch: &Batch, unpacked: &mut Vec<u8>) -> Result<(), String> {
+    fn on_batch(&mut self, batch: &SetAsideBatch, unpacked: &mut Vec<u8>) -> Result<(), String> {
         let (header, producer) = (&batch.header, batch.header.transactional().map(|it| it.id));
         if header.attributes.is_control() {
             if let Some((producer, marker)) = producer.zip(TxnMarker::parse(header, &batch.bytes))
@@ -89,7 +91,7 @@ impl<'a> Contents<'a> {
         Ok(())
     }
 
-    fn on_damage(&mut self, Segment { copy, file, .. }: Segment<'_>, why: &str) {
+    fn on_damage(&mut self, SetAsideSegment { copy, file, .. }: SetAsideSegment<'_>, why: &str) {
         let (node, folder) = (copy.folder.node, &copy.folder.folder);
         let described = || format!("partitions/{folder}/{} on node {node} is not whole: {why}", file.name);
         self.damage.entry(node).or_insert_with(described);

@@ -10,16 +10,16 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::chosen;
-use super::contents::Contents;
-use super::files::{Batch, Item, NodeFolder, Reader};
-use super::sink::{Origin, Sink, TopicSink};
-use crate::cli::admin::{Admin, Client};
+use super::contents::SetAsideContents;
+use super::files::{BatchOrDamage, NodeFolder, SetAsideBatch, SetAsideReader};
+use super::sink::{ExportSink, RecordOrigin, TopicSink};
+use crate::cli::admin::{AdminApi, AdminHttpClient};
 use crate::cli::output::{count, printable, refused, show};
-use crate::cli::progress::Progress;
+use crate::cli::progress::ProgressLine;
 use crate::cli::values::{Target, target};
 use crate::cli::{AdminArgs, NodeArgs};
 use crate::error::{ExitStatus, Failure};
-use crate::runtime::set_aside::Folder;
+use crate::runtime::set_aside::SetAsideFolder;
 use crate::text::command;
 
 pub(super) const HELP: &str = "\
@@ -39,7 +39,7 @@ pub struct ExportArgs {
     to: Target,
     /// What to do with the records of transactions whose end was not set aside [default: refuse]
     #[arg(long, value_enum, value_name = "WHAT")]
-    open_transactions: Option<OpenTransactions>,
+    open_transactions: Option<OpenTransactionPolicy>,
     /// Write what can be read of damaged files. Their folders stay
     #[arg(long)]
     skip_damaged: bool,
@@ -51,7 +51,7 @@ pub struct ExportArgs {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
-enum OpenTransactions {
+enum OpenTransactionPolicy {
     /// Write them, as if the transactions had committed
     Write,
     /// Leave them out and delete them, as if the transactions had aborted
@@ -60,7 +60,7 @@ enum OpenTransactions {
 
 /// What became of one partition's records.
 #[derive(Debug, Default, Serialize)]
-pub(super) struct Exported {
+pub(super) struct ExportSummary {
     partition: String,
     pub written: u64,
     /// The records that the topic had from an earlier run.
@@ -76,7 +76,7 @@ impl ExportArgs {
     pub(super) fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
         let AdminArgs { json, timeout_s, access, .. } = self.admin.clone();
         let kafka = NodeArgs { bootstrap: self.bootstrap.clone(), json, timeout_s, access };
-        let node = &mut Client::new(&self.admin)?;
+        let node = &mut AdminHttpClient::new(&self.admin)?;
         let folders = chosen(node, &self.source, None)?;
         let (mut sink, mut done) = (TopicSink::new(&kafka, &self.to)?, Vec::new());
         let ended = folders.chunk_by(|a, b| a.folder == b.folder).try_for_each(|folders| {
@@ -95,13 +95,13 @@ impl ExportArgs {
     /// Exports one partition, of which each of `folders` is one node's.
     pub(super) fn export(
         &self,
-        node: &mut dyn Admin,
-        folders: &[Folder],
-        sink: &mut dyn Sink,
-    ) -> Result<Exported, Failure> {
+        node: &mut dyn AdminApi,
+        folders: &[SetAsideFolder],
+        sink: &mut dyn ExportSink,
+    ) -> Result<ExportSummary, Failure> {
         let copies =
             folders.iter().map(|folder| NodeFolder::open(node, folder)).collect::<Result<Vec<_>, _>>()?;
-        let (contents, partition) = (Contents::read(node, &copies)?, folders[0].name());
+        let (contents, partition) = (SetAsideContents::read(node, &copies)?, folders[0].name());
         if let Some(damage) = contents.damage.values().next().filter(|_| !self.skip_damaged) {
             let advice =
                 "nothing of this partition was written or deleted; --skip-damaged writes what can be read";
@@ -114,7 +114,7 @@ impl ExportArgs {
             ))));
         }
         let damage = contents.damage.values().cloned().collect();
-        let mut exported = Exported { partition, damage, ..Exported::default() };
+        let mut exported = ExportSummary { partition, damage, ..ExportSummary::default() };
         if let Some(oldest_ms) = contents.oldest_ms {
             let written = sink.begin(&folders[0], oldest_ms);
             let written = written.and_then(|()| self.write(node, &contents, sink, &mut exported));
@@ -134,18 +134,18 @@ impl ExportArgs {
     /// Merges the segments of all nodes by place. Only segments that overlap are open at the same time.
     fn write(
         &self,
-        node: &mut dyn Admin,
-        contents: &Contents<'_>,
-        sink: &mut dyn Sink,
-        exported: &mut Exported,
+        node: &mut dyn AdminApi,
+        contents: &SetAsideContents<'_>,
+        sink: &mut dyn ExportSink,
+        exported: &mut ExportSummary,
     ) -> Result<(), Failure> {
         let firsts = contents.segments.iter().enumerate();
-        let mut due: BTreeMap<_, Option<(Batch, Reader<'_>)>> =
+        let mut due: BTreeMap<_, Option<(SetAsideBatch, SetAsideReader<'_>)>> =
             firsts.map(|(index, (first, _))| ((*first, index), None)).collect();
-        let (mut progress, mut seen) = (Progress::new(), BTreeSet::new());
+        let (mut progress, mut seen) = (ProgressLine::new(), BTreeSet::new());
         while let Some(((place, index), open)) = due.pop_first() {
             let mut reader = match open {
-                None => Reader::open(node, contents.segments[index].1)?,
+                None => SetAsideReader::open(node, contents.segments[index].1)?,
                 Some((batch, reader)) => {
                     // Epochs repeat after a restore, so only the CRC tells that two nodes have the same batch.
                     let crc = batch.bytes[..OUTSIDE_CRC_BYTES].last_chunk().expect("the header ends with it");
@@ -160,13 +160,15 @@ impl ExportArgs {
             };
             while let Some(item) = reader.next(node)? {
                 match item {
-                    Item::Batch(batch) => {
+                    BatchOrDamage::Batch(batch) => {
                         due.insert((batch.place(), index), Some((batch, reader)));
                         break;
                     }
-                    Item::Damage(_)
+                    BatchOrDamage::Damage(_)
                         if contents.damage.contains_key(&contents.segments[index].1.copy.folder.node) => {}
-                    Item::Damage(why) => return Err(damaged("a file was damaged after its check", &why)),
+                    BatchOrDamage::Damage(why) => {
+                        return Err(damaged("a file was damaged after its check", &why));
+                    }
                 }
             }
         }
@@ -175,11 +177,11 @@ impl ExportArgs {
 
     fn write_batch(
         &self,
-        batch: &Batch,
+        batch: &SetAsideBatch,
         crc: u32,
-        contents: &Contents<'_>,
-        sink: &mut dyn Sink,
-        exported: &mut Exported,
+        contents: &SetAsideContents<'_>,
+        sink: &mut dyn ExportSink,
+        exported: &mut ExportSummary,
     ) -> Result<(), Failure> {
         let (header, mut unpacked) = (&batch.header, Vec::new());
         // The check has reported a batch whose records cannot be decoded.
@@ -188,14 +190,14 @@ impl ExportArgs {
         };
         match header.transactional().map(|producer| contents.outcome(producer.id, batch.place())) {
             Some(Some(Outcome::Abort)) => exported.aborted += records.len() as u64,
-            Some(None) if self.open_transactions != Some(OpenTransactions::Write) => {
+            Some(None) if self.open_transactions != Some(OpenTransactionPolicy::Write) => {
                 exported.open += records.len() as u64;
             }
             _ => {
                 let codec = header.attributes.compression().unwrap_or(Compression::None);
                 for record in records {
                     let offset = header.base_offset + i64::from(record.offset_delta);
-                    let origin = Origin { epoch: header.leader_epoch, crc, offset };
+                    let origin = RecordOrigin { epoch: header.leader_epoch, crc, offset };
                     if sink.has(origin) {
                         exported.written_before += 1;
                     } else {
@@ -209,7 +211,7 @@ impl ExportArgs {
     }
 }
 
-impl Exported {
+impl ExportSummary {
     fn summary(&self, to: &Target) -> String {
         let left_out = [
             (self.written_before, "that it had already"),

@@ -14,10 +14,10 @@ use highwater_shards::log::segment::scan::{BadFrame, Check, FIRST_FRAME, Scanned
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use crate::cli::admin::Admin;
+use crate::cli::admin::AdminApi;
 use crate::cli::output::refused;
 use crate::error::Failure;
-use crate::runtime::set_aside::{FileOrder, Folder, INDEX_BIT, Stored, partition_of};
+use crate::runtime::set_aside::{INDEX_BIT, SetAsideFile, SetAsideFolder, SetAsideRequest, partition_of};
 
 /// The most files that one request deletes.
 const REMOVED_MAX: usize = 64;
@@ -25,63 +25,64 @@ const REMOVED_MAX: usize = 64;
 const BYTES_MAX: usize = 1 << 30;
 
 /// A leader epoch and an offset. Records that were appended later have a later place, even in another history.
-pub(super) type Place = (i32, i64);
+pub(super) type EpochAndOffset = (i32, i64);
 
 /// One node's folder, with the files that it had when it was opened. Files that come later are never deleted.
 pub(super) struct NodeFolder<'a> {
-    pub folder: &'a Folder,
-    files: Vec<Stored>,
+    pub folder: &'a SetAsideFolder,
+    files: Vec<SetAsideFile>,
 }
 
 #[derive(Clone, Copy)]
-pub(super) struct Segment<'a> {
+pub(super) struct SetAsideSegment<'a> {
     pub copy: &'a NodeFolder<'a>,
-    pub file: &'a Stored,
+    pub file: &'a SetAsideFile,
     name: SegmentName,
 }
 
-pub(super) struct Batch {
+pub(super) struct SetAsideBatch {
     pub header: BatchHeader,
     pub bytes: Bytes,
 }
 
-pub(super) enum Item {
-    Batch(Batch),
+pub(super) enum BatchOrDamage {
+    Batch(SetAsideBatch),
     /// A part of the file cannot be read, for this reason.
     Damage(String),
 }
 
 impl<'a> NodeFolder<'a> {
-    pub fn open(node: &mut dyn Admin, folder: &'a Folder) -> Result<Self, Failure> {
-        Ok(Self { folder, files: order(node, folder, &FileOrder::List)? })
+    pub fn open(node: &mut dyn AdminApi, folder: &'a SetAsideFolder) -> Result<Self, Failure> {
+        Ok(Self { folder, files: order(node, folder, &SetAsideRequest::List)? })
     }
 
     /// Returns the segments, ordered by their first offset.
-    pub fn segments(&self) -> impl Iterator<Item = Segment<'_>> {
+    pub fn segments(&self) -> impl Iterator<Item = SetAsideSegment<'_>> {
         self.files.iter().filter_map(move |file| {
             let name =
                 SegmentName::parse(partition_of(&self.folder.folder)?, file.name.strip_suffix(".log")?)?;
-            Some(Segment { copy: self, file, name })
+            Some(SetAsideSegment { copy: self, file, name })
         })
     }
 
     /// Deletes the files from the first to the last, so that no transaction's records outlast its marker.
-    pub fn remove(&self, node: &mut dyn Admin) -> Result<(), Failure> {
-        let remove = |some: &[Stored]| order(node, self.folder, &FileOrder::Remove(some.to_vec()));
+    pub fn remove(&self, node: &mut dyn AdminApi) -> Result<(), Failure> {
+        let remove =
+            |some: &[SetAsideFile]| order(node, self.folder, &SetAsideRequest::Remove(some.to_vec()));
         self.files.chunks(REMOVED_MAX).try_for_each(remove)
     }
 
     /// Appends the file's bytes from `position` on to `bytes`, until that has the length `len` or the file ends.
     fn read(
         &self,
-        node: &mut dyn Admin,
-        file: &Stored,
+        node: &mut dyn AdminApi,
+        file: &SetAsideFile,
         position: u64,
         len: usize,
         bytes: &mut Vec<u8>,
     ) -> Result<(), Failure> {
         while bytes.len() < len && position + (bytes.len() as u64) < file.bytes {
-            let read = FileOrder::Read { file: file.clone(), position: position + bytes.len() as u64 };
+            let read = SetAsideRequest::Read { file: file.clone(), position: position + bytes.len() as u64 };
             let text: String = order(node, self.folder, &read)?;
             if text.is_empty() || BASE64_STANDARD.decode_vec(text, bytes).is_err() {
                 return Err(refused(format!("node {} sent no valid part of a file", self.folder.node)));
@@ -91,12 +92,16 @@ impl<'a> NodeFolder<'a> {
     }
 }
 
-fn order<T: DeserializeOwned>(node: &mut dyn Admin, of: &Folder, order: &FileOrder) -> Result<T, Failure> {
+fn order<T: DeserializeOwned>(
+    node: &mut dyn AdminApi,
+    of: &SetAsideFolder,
+    order: &SetAsideRequest,
+) -> Result<T, Failure> {
     node.post("/logs/set-aside", &json!({ "node": of.node, "folder": of.folder, "order": order }))?.read()
 }
 
-impl Batch {
-    pub fn place(&self) -> Place {
+impl SetAsideBatch {
+    pub fn place(&self) -> EpochAndOffset {
         (self.header.leader_epoch, self.header.base_offset)
     }
 
@@ -110,8 +115,8 @@ impl Batch {
 }
 
 /// Goes through a segment, and past its damage. It checks every bit of the batches that it returns.
-pub(super) struct Reader<'a> {
-    segment: Segment<'a>,
+pub(super) struct SetAsideReader<'a> {
+    segment: SetAsideSegment<'a>,
     /// The segment's name as a follower's own writing gives it, and as it was in the partition's folder.
     names: [SegmentName; 2],
     /// Whether the file holds all that was set aside at one time, and is no part of a longer log.
@@ -122,11 +127,11 @@ pub(super) struct Reader<'a> {
     /// The file's bytes from `position` on, as far as they were read.
     window: Bytes,
     is_in_damage: bool,
-    found: VecDeque<Item>,
+    found: VecDeque<BatchOrDamage>,
 }
 
-impl<'a> Reader<'a> {
-    pub fn open(node: &mut dyn Admin, segment: Segment<'a>) -> Result<Self, Failure> {
+impl<'a> SetAsideReader<'a> {
+    pub fn open(node: &mut dyn AdminApi, segment: SetAsideSegment<'a>) -> Result<Self, Failure> {
         let (name, mut aside) = (segment.name, segment.name);
         aside.partition.index.0 |= INDEX_BIT;
         let mut reader = Self {
@@ -162,7 +167,7 @@ impl<'a> Reader<'a> {
         Ok(reader)
     }
 
-    pub fn next(&mut self, node: &mut dyn Admin) -> Result<Option<Item>, Failure> {
+    pub fn next(&mut self, node: &mut dyn AdminApi) -> Result<Option<BatchOrDamage>, Failure> {
         while self.found.is_empty() && self.position < self.segment.file.bytes {
             match self.adopted {
                 Some((scan, end)) => self.scan_chunks(node, scan, end)?,
@@ -183,7 +188,7 @@ impl<'a> Reader<'a> {
         Ok(self.found.pop_front())
     }
 
-    fn scan_frame(&mut self, node: &mut dyn Admin) -> Result<(), Failure> {
+    fn scan_frame(&mut self, node: &mut dyn AdminApi) -> Result<(), Failure> {
         let scan = |name: &SegmentName| {
             let (seed, end) = (Seed::of_segment(name), self.segment.file.bytes);
             Scanner::new(seed, Check::All, &self.window, self.position, end).scan()
@@ -191,8 +196,9 @@ impl<'a> Reader<'a> {
         let scanned = self.names.iter().map(scan).find(|found| *found != Scanned::Bad(BadFrame::Crc));
         match scanned.unwrap_or(Scanned::Bad(BadFrame::Crc)) {
             Scanned::Frame(frame) => {
-                let batch = Batch { header: frame.header, bytes: self.window.slice(frame.batch.clone()) };
-                self.found.push_back(Item::Batch(batch));
+                let batch =
+                    SetAsideBatch { header: frame.header, bytes: self.window.slice(frame.batch.clone()) };
+                self.found.push_back(BatchOrDamage::Batch(batch));
                 self.is_in_damage = false;
                 self.advance(frame.end_position());
             }
@@ -209,13 +215,13 @@ impl<'a> Reader<'a> {
 
     fn scan_chunks(
         &mut self,
-        node: &mut dyn Admin,
+        node: &mut dyn AdminApi,
         mut scan: ChunkScan,
         end: Option<Offset>,
     ) -> Result<(), Failure> {
         let stopped = scan.scan(self.window.clone(), |_, header, bytes| {
             if end.is_none_or(|end| header.base() < Some(end)) {
-                self.found.push_back(Item::Batch(Batch { header: *header, bytes }));
+                self.found.push_back(BatchOrDamage::Batch(SetAsideBatch { header: *header, bytes }));
             }
         });
         self.adopted = Some((scan, end));
@@ -231,11 +237,11 @@ impl<'a> Reader<'a> {
 
     fn on_damage(&mut self, why: impl ToString) {
         if !std::mem::replace(&mut self.is_in_damage, true) {
-            self.found.push_back(Item::Damage(why.to_string()));
+            self.found.push_back(BatchOrDamage::Damage(why.to_string()));
         }
     }
 
-    fn fill(&mut self, node: &mut dyn Admin, len: usize) -> Result<(), Failure> {
+    fn fill(&mut self, node: &mut dyn AdminApi, len: usize) -> Result<(), Failure> {
         let mut bytes = self.window.to_vec();
         self.segment.copy.read(node, self.segment.file, self.position, len, &mut bytes)?;
         self.window = bytes.into();

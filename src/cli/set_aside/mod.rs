@@ -16,13 +16,13 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use self::files::NodeFolder;
-use super::admin::{Admin, Client};
-use super::output::{Table, count, printable, refused, show, size};
+use super::admin::{AdminApi, AdminHttpClient};
+use super::output::{TextTable, count, printable, refused, show, size};
 use super::progress::step;
 use super::values::{Target, target};
 use super::{AdminArgs, damage};
 use crate::error::Failure;
-use crate::runtime::set_aside::{Folder, Inventory, LISTED_MAX};
+use crate::runtime::set_aside::{LISTED_MAX, SetAsideFolder, SetAsideInventory};
 use crate::text::command;
 
 pub(super) const HELP: &str = "\
@@ -77,7 +77,7 @@ impl SetAsideCommand {
 }
 
 fn list(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure> {
-    let all = look(&mut Client::new(admin)?)?;
+    let all = look(&mut AdminHttpClient::new(admin)?)?;
     let text = match all.folders.first() {
         Some(first) => table(&all.folders) + &advice(first),
         None if all.unknown.is_empty() => "nothing is set aside".into(),
@@ -88,7 +88,7 @@ fn list(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure> {
 
 impl DiscardArgs {
     fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
-        let node = &mut Client::new(&self.admin)?;
+        let node = &mut AdminHttpClient::new(&self.admin)?;
         let folders = chosen(node, &self.source, self.node)?;
         if self.yes {
             folders.iter().try_for_each(|folder| NodeFolder::open(node, folder)?.remove(node))?;
@@ -103,7 +103,7 @@ impl DiscardArgs {
 }
 
 /// Asks for the folders of all nodes, and warns of those that the answer may lack.
-fn look(node: &mut dyn Admin) -> Result<Inventory, Failure> {
+fn look(node: &mut dyn AdminApi) -> Result<SetAsideInventory, Failure> {
     let too_old = || refused("the node does not know this command: upgrade it, or ask another one");
     let all = damage::look_if_known(node)?.and_then(|survey| survey.set_aside).ok_or_else(too_old)?;
     for (id, why) in &all.unknown {
@@ -117,7 +117,11 @@ fn look(node: &mut dyn Admin) -> Result<Inventory, Failure> {
 }
 
 /// Returns the folders of `source`, and fails if there is none.
-fn chosen(node: &mut dyn Admin, source: &Target, only: Option<u32>) -> Result<Vec<Folder>, Failure> {
+fn chosen(
+    node: &mut dyn AdminApi,
+    source: &Target,
+    only: Option<u32>,
+) -> Result<Vec<SetAsideFolder>, Failure> {
     let mut folders = look(node)?.folders;
     folders.retain(|it| {
         (it.topic_name() == source.topic || it.topic_id == source.topic)
@@ -132,8 +136,8 @@ fn chosen(node: &mut dyn Admin, source: &Target, only: Option<u32>) -> Result<Ve
     Ok(folders)
 }
 
-fn table(folders: &[Folder]) -> String {
-    let mut table = Table::text(&["PARTITION", "NODE", "SET ASIDE", "FOLDER"]);
+fn table(folders: &[SetAsideFolder]) -> String {
+    let mut table = TextTable::text(&["PARTITION", "NODE", "SET ASIDE", "FOLDER"]);
     for it in folders {
         table.row([printable(&it.name()), it.node.to_string(), size(it.bytes), printable(&it.folder)]);
     }
@@ -141,7 +145,7 @@ fn table(folders: &[Folder]) -> String {
 }
 
 /// Says what to do about a folder, with the safe step first.
-pub(super) fn advice(folder: &Folder) -> String {
+pub(super) fn advice(folder: &SetAsideFolder) -> String {
     printable(&format!(
         "no log has these records: `{}` writes them into a topic, and `highwater log set-aside discard` deletes them",
         command("log set-aside export", folder.topic_name(), " --to TOPIC")
@@ -149,7 +153,7 @@ pub(super) fn advice(folder: &Folder) -> String {
 }
 
 /// Renders the section of `cluster status`, which is empty if nothing is set aside.
-pub(super) fn render(all: &Inventory) -> String {
+pub(super) fn render(all: &SetAsideInventory) -> String {
     let Some(first) = all.folders.first() else { return String::new() };
     let (shown, rest) = all.folders.split_at(all.folders.len().min(SHOWN_MAX));
     let more = match rest.len() as u64 + all.unlisted {

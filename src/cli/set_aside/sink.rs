@@ -8,16 +8,16 @@ use highwater_shards::ids::Sequence;
 use highwater_shards::reactor::clock::wall_ms;
 
 use crate::cli::NodeArgs;
-use crate::cli::connect::Connection;
+use crate::cli::connect::KafkaConnection;
 use crate::cli::output::{check_code, printable, refused};
-use crate::cli::progress::Progress;
-use crate::cli::topic::{EARLIEST, LATEST, RESOURCE_TOPIC, Router, new_producer};
+use crate::cli::progress::ProgressLine;
+use crate::cli::topic::{EARLIEST, LATEST, LeaderRouter, RESOURCE_TOPIC, new_producer};
 use crate::cli::values::Target;
 use crate::error::Failure;
 use crate::kafka::messages::cluster::{DescribeConfigsRequest, DescribeConfigsResource};
 use crate::kafka::messages::offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
 use crate::kafka::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
-use crate::runtime::set_aside::Folder;
+use crate::runtime::set_aside::SetAsideFolder;
 
 /// Its value is `TOPIC_ID:PARTITION:LEADER_EPOCH:OFFSET:BATCH_CRC`.
 const ORIGIN: &[u8] = b"__set_aside.origin";
@@ -27,7 +27,7 @@ const FRAMING_BYTES: usize = 64;
 
 /// Identifies a record within what was set aside of a partition.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) struct Origin {
+pub(super) struct RecordOrigin {
     pub epoch: i32,
     /// The CRC of the record's batch.
     pub crc: u32,
@@ -35,14 +35,14 @@ pub(super) struct Origin {
 }
 
 /// Takes the records of one partition after the other. Tests substitute a list.
-pub(super) trait Sink {
+pub(super) trait ExportSink {
     /// Begins with the partition of `folder`. None of its records is older than `oldest_ms`.
-    fn begin(&mut self, folder: &Folder, oldest_ms: i64) -> Result<(), Failure>;
+    fn begin(&mut self, folder: &SetAsideFolder, oldest_ms: i64) -> Result<(), Failure>;
     /// Whether an earlier run has written the record.
-    fn has(&self, origin: Origin) -> bool;
+    fn has(&self, origin: RecordOrigin) -> bool;
     fn push(
         &mut self,
-        origin: Origin,
+        origin: RecordOrigin,
         at_ms: i64,
         record: &Record<'_>,
         codec: Compression,
@@ -54,14 +54,14 @@ pub(super) trait Sink {
 pub(super) struct TopicSink<'a> {
     node: &'a NodeArgs,
     target: &'a Target,
-    router: Router<'a>,
+    router: LeaderRouter<'a>,
     config: BTreeMap<String, String>,
     /// The partition that is written, and the producer with its next sequence number there.
     lane: Option<(i32, BatchProducer)>,
     /// The part of the origin that names the partition.
     source: String,
     /// The records that the partition has from earlier runs: for the first of each run of offsets, the last offset.
-    present: BTreeMap<Origin, i64>,
+    present: BTreeMap<RecordOrigin, i64>,
     batch: BatchWriter,
     codec: Compression,
 }
@@ -72,7 +72,7 @@ impl<'a> TopicSink<'a> {
         Ok(Self {
             node,
             target,
-            router: Router::new(&mut client, node, target)?,
+            router: LeaderRouter::new(&mut client, node, target)?,
             config: config(&mut client, &target.topic)?,
             lane: None,
             source: String::new(),
@@ -119,7 +119,7 @@ impl<'a> TopicSink<'a> {
     /// Reads the partition from the first record that is recent enough to come from an earlier run.
     fn find_present(&mut self, partition: i32, oldest_ms: i64) -> Result<(), Failure> {
         let mut from = self.offset_at(partition, if oldest_ms < 0 { EARLIEST } else { oldest_ms })?;
-        let (end, mut progress) = (self.offset_at(partition, LATEST)?, Progress::new());
+        let (end, mut progress) = (self.offset_at(partition, LATEST)?, ProgressLine::new());
         self.present.clear();
         while (0..end).contains(&from) {
             progress.show(&format!("looking for records of an earlier run, at offset {from} of {end}"));
@@ -127,7 +127,7 @@ impl<'a> TopicSink<'a> {
             for record in &records {
                 let value = record.headers().filter(|(name, _)| *name == ORIGIN).last().and_then(|it| it.1);
                 let Some(origin) = value.and_then(|value| self.parse(value)) else { continue };
-                let before = Origin { offset: origin.offset.saturating_sub(1), ..origin };
+                let before = RecordOrigin { offset: origin.offset.saturating_sub(1), ..origin };
                 let last = self.present.entry(self.run_of(before).unwrap_or(origin)).or_default();
                 *last = origin.offset.max(*last);
             }
@@ -136,20 +136,20 @@ impl<'a> TopicSink<'a> {
         Ok(())
     }
 
-    fn parse(&self, value: &[u8]) -> Option<Origin> {
+    fn parse(&self, value: &[u8]) -> Option<RecordOrigin> {
         let mut fields = str::from_utf8(value).ok()?.strip_prefix(&self.source)?.split(':');
         let (epoch, offset) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
-        Some(Origin { epoch, offset, crc: u32::from_str_radix(fields.next()?, 16).ok()? })
+        Some(RecordOrigin { epoch, offset, crc: u32::from_str_radix(fields.next()?, 16).ok()? })
     }
 
-    fn run_of(&self, origin: Origin) -> Option<Origin> {
+    fn run_of(&self, origin: RecordOrigin) -> Option<RecordOrigin> {
         let (first, last) = self.present.range(..=origin).next_back()?;
         ((first.epoch, first.crc) == (origin.epoch, origin.crc) && origin.offset <= *last).then_some(*first)
     }
 }
 
-impl Sink for TopicSink<'_> {
-    fn begin(&mut self, folder: &Folder, oldest_ms: i64) -> Result<(), Failure> {
+impl ExportSink for TopicSink<'_> {
+    fn begin(&mut self, folder: &SetAsideFolder, oldest_ms: i64) -> Result<(), Failure> {
         self.check_settings(oldest_ms)?;
         let mut partitions = self.router.partitions.keys();
         let partition = *partitions.nth(folder.partition as usize % partitions.len()).expect("there is one");
@@ -158,13 +158,13 @@ impl Sink for TopicSink<'_> {
         self.find_present(partition, oldest_ms)
     }
 
-    fn has(&self, origin: Origin) -> bool {
+    fn has(&self, origin: RecordOrigin) -> bool {
         self.run_of(origin).is_some()
     }
 
     fn push(
         &mut self,
-        origin: Origin,
+        origin: RecordOrigin,
         at_ms: i64,
         record: &Record<'_>,
         codec: Compression,
@@ -203,7 +203,7 @@ impl Sink for TopicSink<'_> {
     }
 }
 
-fn config(client: &mut Connection, topic: &str) -> Result<BTreeMap<String, String>, Failure> {
+fn config(client: &mut KafkaConnection, topic: &str) -> Result<BTreeMap<String, String>, Failure> {
     let resource = DescribeConfigsResource {
         resource_type: RESOURCE_TOPIC,
         resource_name: topic.into(),

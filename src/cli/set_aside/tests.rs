@@ -19,12 +19,12 @@ use highwater_shards::transaction::marker::TxnMarker;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 
-use super::export::{ExportArgs, Exported};
-use super::sink::{Origin, Sink};
-use crate::cli::admin::{Admin, Answer};
+use super::export::{ExportArgs, ExportSummary};
+use super::sink::{ExportSink, RecordOrigin};
+use crate::cli::admin::{AdminApi, AdminResponse};
 use crate::cli::output::refused;
 use crate::error::{ExitStatus, Failure};
-use crate::runtime::set_aside::{FileOrder, Folder, INDEX_BIT, Stored, folder_of};
+use crate::runtime::set_aside::{INDEX_BIT, SetAsideFile, SetAsideFolder, SetAsideRequest, folder_of};
 
 const PARTITION: PartitionId = PartitionId { topic: TopicId(7), index: PartitionIndex(2) };
 
@@ -48,18 +48,18 @@ impl Nodes {
         self.0.entry((node, format!("{name}.log"))).or_insert(file)
     }
 
-    fn export(&mut self, flags: &str, list: &mut List) -> Result<Exported, Failure> {
+    fn export(&mut self, flags: &str, list: &mut List) -> Result<ExportSummary, Failure> {
         #[derive(Parser)]
         struct Line {
             #[command(flatten)]
             args: ExportArgs,
         }
-        let folder = |(node, _): &(u32, _)| Folder {
+        let folder = |(node, _): &(u32, _)| SetAsideFolder {
             node: NodeId(*node),
             folder: folder_of(PARTITION),
-            ..Folder::default()
+            ..SetAsideFolder::default()
         };
-        let mut folders: Vec<Folder> = self.0.keys().map(folder).collect();
+        let mut folders: Vec<SetAsideFolder> = self.0.keys().map(folder).collect();
         folders.dedup_by_key(|folder| folder.node);
         Line::parse_from(format!("export t --to u {flags}").split_whitespace())
             .args
@@ -67,33 +67,33 @@ impl Nodes {
     }
 }
 
-impl Admin for Nodes {
-    fn get(&mut self, path: &str) -> Result<Answer, Failure> {
+impl AdminApi for Nodes {
+    fn get(&mut self, path: &str) -> Result<AdminResponse, Failure> {
         unreachable!("{path}")
     }
 
-    fn post(&mut self, _: &str, body: &Value) -> Result<Answer, Failure> {
+    fn post(&mut self, _: &str, body: &Value) -> Result<AdminResponse, Failure> {
         let node = u32::deserialize(&body["node"]).unwrap();
-        let body = match FileOrder::deserialize(&body["order"]).unwrap() {
-            FileOrder::List => {
+        let body = match SetAsideRequest::deserialize(&body["order"]).unwrap() {
+            SetAsideRequest::List => {
                 let own = self.0.iter().filter(|((at, _), _)| *at == node);
-                let stored = own.map(|((_, name), file)| Stored {
+                let stored = own.map(|((_, name), file)| SetAsideFile {
                     name: name.clone(),
                     bytes: file.len() as u64,
                     modified_ns: 0,
                 });
                 json!(Vec::from_iter(stored))
             }
-            FileOrder::Read { file, position } => {
+            SetAsideRequest::Read { file, position } => {
                 let rest = &self.0[&(node, file.name)][position as usize..];
                 BASE64_STANDARD.encode(&rest[..rest.len().min(50)]).into()
             }
-            FileOrder::Remove(files) => {
+            SetAsideRequest::Remove(files) => {
                 self.0.retain(|(at, name), _| *at != node || files.iter().all(|file| file.name != *name));
                 Value::Null
             }
         };
-        Ok(Answer { status: 200, body })
+        Ok(AdminResponse { status: 200, body })
     }
 
     fn pause(&mut self, _: Duration) -> bool {
@@ -103,7 +103,7 @@ impl Admin for Nodes {
 
 #[derive(Default)]
 struct List {
-    records: Vec<(Origin, u8)>,
+    records: Vec<(RecordOrigin, u8)>,
     is_unacknowledged: bool,
 }
 
@@ -113,18 +113,18 @@ impl List {
     }
 }
 
-impl Sink for List {
-    fn begin(&mut self, _: &Folder, _: i64) -> Result<(), Failure> {
+impl ExportSink for List {
+    fn begin(&mut self, _: &SetAsideFolder, _: i64) -> Result<(), Failure> {
         Ok(())
     }
 
-    fn has(&self, origin: Origin) -> bool {
+    fn has(&self, origin: RecordOrigin) -> bool {
         self.records.iter().any(|(known, _)| *known == origin)
     }
 
     fn push(
         &mut self,
-        origin: Origin,
+        origin: RecordOrigin,
         at_ms: i64,
         record: &Record<'_>,
         _: Compression,

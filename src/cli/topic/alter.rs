@@ -7,8 +7,8 @@ use serde_json::json;
 
 use super::RESOURCE_TOPIC;
 use crate::cli::NodeArgs;
-use crate::cli::connect::Connection;
-use crate::cli::output::{Outcome, printable, refused};
+use crate::cli::connect::KafkaConnection;
+use crate::cli::output::{CommandResults, printable, refused};
 use crate::cli::values::key_and_value;
 use crate::error::Failure;
 use crate::kafka::messages::admin::{CreatePartitionsRequest, CreatePartitionsTopic};
@@ -53,7 +53,7 @@ pub struct AddPartitionsArgs {
 }
 
 impl AlterArgs {
-    pub(super) fn run(&self, client: &mut Connection, out: &mut dyn Write) -> Result<(), Failure> {
+    pub(super) fn run(&self, client: &mut KafkaConnection, out: &mut dyn Write) -> Result<(), Failure> {
         // A node, like Kafka, accepts the deletion of any key, so a typo would seem to work.
         if let Some(key) = self.unset.iter().find(|key| !topic_config::names().any(|name| name == *key)) {
             return Err(refused(format!("topics have no setting `{key}`; see `highwater topic describe`")));
@@ -77,7 +77,7 @@ impl AlterArgs {
         let said =
             |c: &AlterableConfig| format!("{} is {}", c.name, c.value.as_deref().unwrap_or("the default"));
         let said = configs.iter().map(said).collect::<Vec<_>>().join(", ");
-        let mut outcome = Outcome::new(self.node.json);
+        let mut outcome = CommandResults::new(self.node.json);
         for topic in &answer.responses {
             let name = printable(&topic.resource_name);
             match topic.error_code {
@@ -90,7 +90,7 @@ impl AlterArgs {
 }
 
 impl AddPartitionsArgs {
-    pub(super) fn run(&self, client: &mut Connection, out: &mut dyn Write) -> Result<(), Failure> {
+    pub(super) fn run(&self, client: &mut KafkaConnection, out: &mut dyn Write) -> Result<(), Failure> {
         let count = self.total;
         let topic = |name: &String| CreatePartitionsTopic { name: name.clone(), count, assignments: None };
         let request = CreatePartitionsRequest {
@@ -99,7 +99,7 @@ impl AddPartitionsArgs {
             validate_only: false,
         };
         let answer = client.call(0, &request)?;
-        let mut outcome = Outcome::new(self.node.json);
+        let mut outcome = CommandResults::new(self.node.json);
         for topic in &answer.results {
             let name = printable(&topic.name);
             match topic.error_code {

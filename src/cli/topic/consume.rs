@@ -7,12 +7,12 @@ use std::ops::Range;
 use clap::Args;
 use highwater_shards::ids::Offset;
 
-use super::format::{Line, Template};
-use super::router::Router;
+use super::format::{JsonRecord, Template};
+use super::router::LeaderRouter;
 use super::{EARLIEST, LATEST};
 use crate::api::{Records, fetched};
 use crate::cli::NodeArgs;
-use crate::cli::connect::Connection;
+use crate::cli::connect::KafkaConnection;
 use crate::cli::output::{refused, write};
 use crate::cli::progress::step;
 use crate::cli::values::{Position, Target, position, target};
@@ -56,11 +56,11 @@ pub struct ConsumeArgs {
 }
 
 /// The offsets that are still to be read, by partition.
-type Unread = BTreeMap<i32, Range<i64>>;
+type UnreadOffsets = BTreeMap<i32, Range<i64>>;
 
 impl ConsumeArgs {
-    pub(super) fn run(&self, client: &mut Connection, out: &mut dyn Write) -> Result<(), Failure> {
-        let mut router = Router::new(client, &self.node, &self.target)?;
+    pub(super) fn run(&self, client: &mut KafkaConnection, out: &mut dyn Write) -> Result<(), Failure> {
+        let mut router = LeaderRouter::new(client, &self.node, &self.target)?;
         let mut unread = router.retry(|router| self.ranges(router))?;
         let (mut left, mut is_idle) = (self.count.unwrap_or(u64::MAX), false);
         loop {
@@ -115,7 +115,7 @@ impl ConsumeArgs {
         Err(Failure::new(status, format!("{topic}:{index} cannot be read at offset {offset}: {why}")))
     }
 
-    fn ranges(&self, router: &mut Router<'_>) -> Result<Unread, Failure> {
+    fn ranges(&self, router: &mut LeaderRouter<'_>) -> Result<UnreadOffsets, Failure> {
         let time = if let Position::Time(time) = self.from { time } else { EARLIEST };
         let (firsts, ends) = (self.offsets(router, time)?, self.offsets(router, LATEST)?);
         if let Position::Offset(offset) = self.from
@@ -140,7 +140,7 @@ impl ConsumeArgs {
         Ok(ends.into_iter().map(range).collect())
     }
 
-    fn offsets(&self, router: &mut Router<'_>, timestamp: i64) -> Result<BTreeMap<i32, i64>, Failure> {
+    fn offsets(&self, router: &mut LeaderRouter<'_>, timestamp: i64) -> Result<BTreeMap<i32, i64>, Failure> {
         let mut found = BTreeMap::new();
         for group in router.by_leader(router.partitions.keys().copied()) {
             let asked =
@@ -164,7 +164,7 @@ impl ConsumeArgs {
         Ok(found)
     }
 
-    fn request(&self, partitions: &[i32], unread: &Unread, max_wait_ms: i32) -> FetchRequest {
+    fn request(&self, partitions: &[i32], unread: &UnreadOffsets, max_wait_ms: i32) -> FetchRequest {
         let asked = |&partition| FetchPartition {
             partition,
             fetch_offset: unread[&partition].start,
@@ -209,7 +209,8 @@ impl ConsumeArgs {
             }
             *left -= 1;
             if self.node.json {
-                serde_json::to_writer(&mut text, &Line::from(&record)).expect("a vector takes any line");
+                serde_json::to_writer(&mut text, &JsonRecord::from(&record))
+                    .expect("a vector takes any line");
                 text.push(b'\n');
             } else {
                 self.format.write(&record, for_terminal, &mut text);

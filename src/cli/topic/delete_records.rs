@@ -5,10 +5,10 @@ use std::io::{Read, Write};
 
 use serde_json::json;
 
-use super::{AskOffsets, Leader, leaders, metadata, name_of, offsets};
-use crate::cli::output::{Outcome, printable, words_of};
+use super::{LeaderAddress, ListOffsetsFn, leaders, metadata, name_of, offsets};
+use crate::cli::output::{CommandResults, printable, words_of};
 use crate::cli::{Before, DeleteRecordsArgs};
-use crate::client::Client;
+use crate::client::BlockingClient;
 use crate::error::Failure;
 use crate::kafka::messages::metadata::MetadataResponse;
 use crate::kafka::messages::offsets::{
@@ -22,21 +22,21 @@ const UNKNOWN_PARTITION: i16 = 3;
 const NO_LEADER: i16 = 5;
 
 /// Sends a DeleteRecords request to one leader.
-pub(super) type AskDeletion<'a> =
-    &'a mut dyn FnMut(&Leader, &DeleteRecordsRequest) -> Result<DeleteRecordsResponse, Failure>;
+pub(super) type DeleteRecordsFn<'a> =
+    &'a mut dyn FnMut(&LeaderAddress, &DeleteRecordsRequest) -> Result<DeleteRecordsResponse, Failure>;
 
 pub(super) fn delete_records<S: Read + Write>(
-    client: &mut Client<S>,
+    client: &mut BlockingClient<S>,
     args: &DeleteRecordsArgs,
-    ask: AskDeletion<'_>,
-    ask_offsets: AskOffsets<'_>,
+    ask: DeleteRecordsFn<'_>,
+    ask_offsets: ListOffsetsFn<'_>,
     out: &mut dyn Write,
 ) -> Result<(), Failure> {
     let mut names: Vec<String> = args.targets.iter().map(|target| target.topic.clone()).collect();
     names.sort_unstable();
     names.dedup();
     let answer = metadata(client, Some(&names))?;
-    let mut outcome = Outcome::new(args.node.json);
+    let mut outcome = CommandResults::new(args.node.json);
     let mut asked = wanted(args, &answer, &mut outcome);
     let mut beyond = Vec::new();
     for leader in leaders(&answer) {
@@ -79,7 +79,7 @@ pub(super) fn delete_records<S: Read + Write>(
 fn wanted(
     args: &DeleteRecordsArgs,
     metadata: &MetadataResponse,
-    outcome: &mut Outcome,
+    outcome: &mut CommandResults,
 ) -> BTreeMap<(String, i32), i32> {
     let mut asked = BTreeMap::new();
     for target in &args.targets {
@@ -137,7 +137,7 @@ fn show(
     answer: &DeleteRecordsResponse,
     asked: &mut BTreeMap<(String, i32), i32>,
     beyond: &mut Vec<(String, i32)>,
-    outcome: &mut Outcome,
+    outcome: &mut CommandResults,
 ) {
     for topic in &answer.topics {
         for p in &topic.partitions {

@@ -12,18 +12,18 @@ use crate::cli::output::printable;
 /// A record as one line of JSON. The partition and the offset are ignored when the line is read as input.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(super) struct Line {
+pub(super) struct JsonRecord {
     pub partition: u32,
     pub offset: u64,
     pub timestamp_ms: Option<i64>,
-    pub key: Option<Blob>,
-    pub value: Option<Blob>,
-    pub headers: Vec<(Blob, Option<Blob>)>,
+    pub key: Option<JsonBytes>,
+    pub value: Option<JsonBytes>,
+    pub headers: Vec<(JsonBytes, Option<JsonBytes>)>,
 }
 
-impl From<&Read<'_>> for Line {
+impl From<&Read<'_>> for JsonRecord {
     fn from(record: &Read<'_>) -> Self {
-        let blob = |bytes: &[u8]| Blob(bytes.into());
+        let blob = |bytes: &[u8]| JsonBytes(bytes.into());
         Self {
             partition: record.partition(),
             offset: record.offset(),
@@ -38,18 +38,18 @@ impl From<&Read<'_>> for Line {
 /// Bytes that are encoded in JSON as a string if they are valid UTF-8, and otherwise as `{"base64": "..."}`. In the
 /// input, any other JSON value stands for its own text.
 #[derive(Debug, Clone, Serialize)]
-#[serde(into = "Encoded")]
-pub(super) struct Blob(pub Vec<u8>);
+#[serde(into = "TextOrBase64")]
+pub(super) struct JsonBytes(pub Vec<u8>);
 
 #[derive(Serialize, Deserialize)]
 #[serde(untagged, deny_unknown_fields)]
-enum Encoded {
+enum TextOrBase64 {
     Text(String),
     Binary { base64: String },
 }
 
-impl From<Blob> for Encoded {
-    fn from(blob: Blob) -> Self {
+impl From<JsonBytes> for TextOrBase64 {
+    fn from(blob: JsonBytes) -> Self {
         match String::from_utf8(blob.0) {
             Ok(text) => Self::Text(text),
             Err(error) => Self::Binary { base64: BASE64_STANDARD.encode(error.as_bytes()) },
@@ -57,14 +57,14 @@ impl From<Blob> for Encoded {
     }
 }
 
-impl<'de> Deserialize<'de> for Blob {
+impl<'de> Deserialize<'de> for JsonBytes {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         use serde::de::Error as _;
         // A parsed value would lose the order of its keys and the digits of its numbers.
         let text = <&RawValue>::deserialize(deserializer)?.get();
         match serde_json::from_str(text) {
-            Ok(Encoded::Text(text)) => Ok(Self(text.into())),
-            Ok(Encoded::Binary { base64 }) => {
+            Ok(TextOrBase64::Text(text)) => Ok(Self(text.into())),
+            Ok(TextOrBase64::Binary { base64 }) => {
                 BASE64_STANDARD.decode(base64).map(Self).map_err(D::Error::custom)
             }
             Err(_) if text.starts_with('"') => Err(D::Error::custom("a string has half a surrogate pair")),
@@ -75,10 +75,10 @@ impl<'de> Deserialize<'de> for Blob {
 
 /// A parsed `--format`.
 #[derive(Debug, Clone)]
-pub(super) struct Template(Vec<Piece>);
+pub(super) struct Template(Vec<TemplatePart>);
 
 #[derive(Debug, Clone, Copy)]
-enum Piece {
+enum TemplatePart {
     Literal(char),
     Key,
     Value,
@@ -94,21 +94,21 @@ impl Template {
         while let Some(first) = chars.next() {
             let second = if matches!(first, '%' | '\\') { chars.next() } else { None };
             pieces.push(match (first, second) {
-                ('%', Some('k')) => Piece::Key,
-                ('%', Some('v' | 's')) => Piece::Value,
-                ('%', Some('h')) => Piece::Headers,
-                ('%', Some('p')) => Piece::Partition,
-                ('%', Some('o')) => Piece::Offset,
-                ('%', Some('T')) => Piece::Timestamp,
-                ('\\', Some('n')) => Piece::Literal('\n'),
-                ('\\', Some('t')) => Piece::Literal('\t'),
+                ('%', Some('k')) => TemplatePart::Key,
+                ('%', Some('v' | 's')) => TemplatePart::Value,
+                ('%', Some('h')) => TemplatePart::Headers,
+                ('%', Some('p')) => TemplatePart::Partition,
+                ('%', Some('o')) => TemplatePart::Offset,
+                ('%', Some('T')) => TemplatePart::Timestamp,
+                ('\\', Some('n')) => TemplatePart::Literal('\n'),
+                ('\\', Some('t')) => TemplatePart::Literal('\t'),
                 ('%' | '\\', _) if second != Some(first) => {
                     return Err(r"expected text with %k %v %h %p %o %T %% \n \t \\".into());
                 }
-                _ => Piece::Literal(first),
+                _ => TemplatePart::Literal(first),
             });
         }
-        if pieces.iter().all(|piece| matches!(piece, Piece::Literal(_))) {
+        if pieces.iter().all(|piece| matches!(piece, TemplatePart::Literal(_))) {
             return Err(r"expected a template with a field, such as '%k=%v\n'; for JSON, use --json".into());
         }
         Ok(Self(pieces))
@@ -122,13 +122,13 @@ impl Template {
         };
         for piece in &self.0 {
             match piece {
-                Piece::Literal(c) => out.extend(c.encode_utf8(&mut [0; 4]).bytes()),
-                Piece::Key => put(out, record.key()),
-                Piece::Value => put(out, record.value()),
-                Piece::Partition => out.extend(record.partition().to_string().bytes()),
-                Piece::Offset => out.extend(record.offset().to_string().bytes()),
-                Piece::Timestamp => out.extend(record.timestamp_ms().to_string().bytes()),
-                Piece::Headers => {
+                TemplatePart::Literal(c) => out.extend(c.encode_utf8(&mut [0; 4]).bytes()),
+                TemplatePart::Key => put(out, record.key()),
+                TemplatePart::Value => put(out, record.value()),
+                TemplatePart::Partition => out.extend(record.partition().to_string().bytes()),
+                TemplatePart::Offset => out.extend(record.offset().to_string().bytes()),
+                TemplatePart::Timestamp => out.extend(record.timestamp_ms().to_string().bytes()),
+                TemplatePart::Headers => {
                     for (at, (name, value)) in record.headers().enumerate() {
                         out.extend((at > 0).then_some(b','));
                         put(out, Some(name));

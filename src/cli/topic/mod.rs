@@ -21,11 +21,11 @@ use highwater_shards::ids::TopicId;
 use serde_json::{Value, json};
 
 pub(in crate::cli) use self::produce::new_producer;
-pub(in crate::cli) use self::router::Router;
-use crate::cli::connect::Connection;
-use crate::cli::output::{self, Align, Outcome, Table, count, or_dash, pretty, print, printable};
+pub(in crate::cli) use self::router::LeaderRouter;
+use crate::cli::connect::KafkaConnection;
+use crate::cli::output::{self, Align, CommandResults, TextTable, count, or_dash, pretty, print, printable};
 use crate::cli::{CreateArgs, DeleteArgs, DescribeArgs, NodeArgs, TopicCommand};
-use crate::client::Client;
+use crate::client::BlockingClient;
 use crate::error::Failure;
 use crate::kafka::messages::admin::{
     CreatableTopic, CreatableTopicConfig, CreateTopicsRequest, DeleteTopicState, DeleteTopicsRequest,
@@ -64,8 +64,9 @@ impl TopicCommand {
             Self::Describe(args) => describe(&mut client, args, &mut offsets_of, out),
             Self::Delete(args) => delete(&mut client, args, out),
             Self::DeleteRecords(args) => {
-                let mut ask =
-                    |leader: &Leader, request: &DeleteRecordsRequest| leader.connect(node)?.call(0, request);
+                let mut ask = |leader: &LeaderAddress, request: &DeleteRecordsRequest| {
+                    leader.connect(node)?.call(0, request)
+                };
                 delete_records::delete_records(&mut client, args, &mut ask, &mut offsets_of, out)
             }
         }
@@ -73,7 +74,7 @@ impl TopicCommand {
 }
 
 fn create<S: Read + Write>(
-    client: &mut Client<S>,
+    client: &mut BlockingClient<S>,
     args: &CreateArgs,
     out: &mut dyn Write,
 ) -> Result<(), Failure> {
@@ -96,7 +97,7 @@ fn create<S: Read + Write>(
     };
     // From version 4 on, a node replaces -1 with its own default.
     let answer = client.call(4, &request)?;
-    let mut outcome = Outcome::new(args.node.json);
+    let mut outcome = CommandResults::new(args.node.json);
     for topic in &answer.topics {
         let name = printable(&topic.name);
         match topic.error_code {
@@ -121,7 +122,7 @@ fn create<S: Read + Write>(
 }
 
 fn delete<S: Read + Write>(
-    client: &mut Client<S>,
+    client: &mut BlockingClient<S>,
     args: &DeleteArgs,
     out: &mut dyn Write,
 ) -> Result<(), Failure> {
@@ -133,7 +134,7 @@ fn delete<S: Read + Write>(
         timeout_ms: args.node.timeout_ms(),
     };
     let answer = client.call(1, &request)?;
-    let mut outcome = Outcome::new(args.node.json);
+    let mut outcome = CommandResults::new(args.node.json);
     for topic in &answer.responses {
         let raw = topic.name.clone().unwrap_or_default();
         let name = printable(&raw);
@@ -150,7 +151,7 @@ fn delete<S: Read + Write>(
 
 /// Fetches the metadata of the named topics, or of all topics, without creating any.
 pub(in crate::cli) fn metadata<S: Read + Write>(
-    client: &mut Client<S>,
+    client: &mut BlockingClient<S>,
     names: Option<&[String]>,
 ) -> Result<MetadataResponse, Failure> {
     let topic =
@@ -165,7 +166,7 @@ pub(in crate::cli) fn metadata<S: Read + Write>(
 }
 
 fn list<S: Read + Write>(
-    client: &mut Client<S>,
+    client: &mut BlockingClient<S>,
     args: &NodeArgs,
     out: &mut dyn Write,
 ) -> Result<(), Failure> {
@@ -190,7 +191,7 @@ fn list<S: Read + Write>(
         return print(out, "no topics; create one with `highwater topic create NAME`\n");
     }
     let mut table =
-        Table::new(&[("TOPIC", Align::Left), ("PARTITIONS", Align::Right), ("REPLICAS", Align::Right)]);
+        TextTable::new(&[("TOPIC", Align::Left), ("PARTITIONS", Align::Right), ("REPLICAS", Align::Right)]);
     for topic in &answer.topics {
         let cells =
             [printable(name_of(topic)), topic.partitions.len().to_string(), replicas(topic).to_string()];
@@ -201,19 +202,19 @@ fn list<S: Read + Write>(
 
 /// A node that leads partitions, at the address that the metadata gives for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Leader {
+pub(crate) struct LeaderAddress {
     pub id: i32,
     pub address: String,
 }
 
-impl Leader {
+impl LeaderAddress {
     pub(in crate::cli) fn new(id: i32, host: &str, port: i32) -> Self {
         let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
         Self { id, address }
     }
 
     /// Connects to this leader's address, using the connection settings in `node`.
-    pub(in crate::cli) fn connect(&self, node: &NodeArgs) -> Result<Connection, Failure> {
+    pub(in crate::cli) fn connect(&self, node: &NodeArgs) -> Result<KafkaConnection, Failure> {
         node.connect_to(&self.address).map_err(|failure| {
             let why = format!(
                 "{}; node {} advertises this address (`cluster.client_addr_advertised`)",
@@ -225,29 +226,29 @@ impl Leader {
 }
 
 /// Maps `(topic, partition index)` to `(first offset, high watermark)`. An offset is `None` if it is unknown.
-pub(in crate::cli) type Offsets = BTreeMap<(String, i32), (Option<i64>, Option<i64>)>;
+pub(in crate::cli) type OffsetBounds = BTreeMap<(String, i32), (Option<i64>, Option<i64>)>;
 
 /// Sends a ListOffsets request to one leader.
-pub(in crate::cli) type AskOffsets<'a> =
-    &'a mut dyn FnMut(&Leader, &ListOffsetsRequest) -> Result<ListOffsetsResponse, Failure>;
+pub(in crate::cli) type ListOffsetsFn<'a> =
+    &'a mut dyn FnMut(&LeaderAddress, &ListOffsetsRequest) -> Result<ListOffsetsResponse, Failure>;
 
 /// Returns a function that connects to a given leader and sends it a ListOffsets request.
 pub(in crate::cli) fn ask_offsets(
     node: &NodeArgs,
-) -> impl FnMut(&Leader, &ListOffsetsRequest) -> Result<ListOffsetsResponse, Failure> {
+) -> impl FnMut(&LeaderAddress, &ListOffsetsRequest) -> Result<ListOffsetsResponse, Failure> {
     move |leader, request| leader.connect(node)?.call(1, request)
 }
 
 fn describe<S: Read + Write>(
-    client: &mut Client<S>,
+    client: &mut BlockingClient<S>,
     args: &DescribeArgs,
-    ask: AskOffsets<'_>,
+    ask: ListOffsetsFn<'_>,
     out: &mut dyn Write,
 ) -> Result<(), Failure> {
     let answer = metadata(client, Some(&args.names))?;
     let offsets = offsets(&answer, ask);
     let mut configs = topic_configs(client, &args.names)?;
-    let mut outcome = Outcome::new(args.node.json);
+    let mut outcome = CommandResults::new(args.node.json);
     for topic in &answer.topics {
         let name = name_of(topic);
         if topic.error_code != 0 {
@@ -261,14 +262,14 @@ fn describe<S: Read + Write>(
 }
 
 /// Returns every broker in `metadata` as a potential partition leader.
-pub(in crate::cli) fn leaders(metadata: &MetadataResponse) -> impl Iterator<Item = Leader> {
-    metadata.brokers.iter().map(|broker| Leader::new(broker.node_id, &broker.host, broker.port))
+pub(in crate::cli) fn leaders(metadata: &MetadataResponse) -> impl Iterator<Item = LeaderAddress> {
+    metadata.brokers.iter().map(|broker| LeaderAddress::new(broker.node_id, &broker.host, broker.port))
 }
 
 /// Requests each partition's offsets from its leader. Partitions whose leader does not respond are omitted, so that the
 /// caller can still print the other partitions.
-pub(in crate::cli) fn offsets(metadata: &MetadataResponse, ask: AskOffsets<'_>) -> Offsets {
-    let mut found = Offsets::new();
+pub(in crate::cli) fn offsets(metadata: &MetadataResponse, ask: ListOffsetsFn<'_>) -> OffsetBounds {
+    let mut found = OffsetBounds::new();
     for (at, offset) in offsets_at(metadata, EARLIEST, ask) {
         found.entry(at).or_default().0 = Some(offset);
     }
@@ -282,7 +283,7 @@ pub(in crate::cli) fn offsets(metadata: &MetadataResponse, ask: AskOffsets<'_>) 
 pub(in crate::cli) fn offsets_at(
     metadata: &MetadataResponse,
     timestamp: i64,
-    ask: AskOffsets<'_>,
+    ask: ListOffsetsFn<'_>,
 ) -> BTreeMap<(String, i32), i64> {
     let mut found = BTreeMap::new();
     for leader in leaders(metadata) {
@@ -316,7 +317,7 @@ pub(in crate::cli) fn offsets_at(
 
 /// Fetches each topic's config overrides, without the inherited defaults.
 fn topic_configs<S: Read + Write>(
-    client: &mut Client<S>,
+    client: &mut BlockingClient<S>,
     names: &[String],
 ) -> Result<BTreeMap<String, BTreeMap<String, String>>, Failure> {
     let resource = |name: &String| DescribeConfigsResource {
@@ -339,7 +340,7 @@ fn topic_configs<S: Read + Write>(
 fn describe_text(
     topic: &MetadataResponseTopic,
     config: &BTreeMap<String, String>,
-    offsets: &Offsets,
+    offsets: &OffsetBounds,
 ) -> String {
     let columns = [
         ("PARTITION", Align::Right),
@@ -350,7 +351,7 @@ fn describe_text(
         ("START", Align::Right),
         ("END", Align::Right),
     ];
-    let mut table = Table::new(&columns);
+    let mut table = TextTable::new(&columns);
     for p in sorted(topic) {
         let (start, end) = offset_of(topic, p.partition_index, offsets);
         let leader = known(p.leader_id);
@@ -376,7 +377,7 @@ fn describe_text(
 fn describe_json(
     topic: &MetadataResponseTopic,
     config: &BTreeMap<String, String>,
-    offsets: &Offsets,
+    offsets: &OffsetBounds,
 ) -> Value {
     let partitions: Vec<Value> = sorted(topic)
         .into_iter()
@@ -399,7 +400,11 @@ fn sorted(topic: &MetadataResponseTopic) -> Vec<&MetadataResponsePartition> {
     partitions
 }
 
-fn offset_of(topic: &MetadataResponseTopic, partition: i32, offsets: &Offsets) -> (Option<i64>, Option<i64>) {
+fn offset_of(
+    topic: &MetadataResponseTopic,
+    partition: i32,
+    offsets: &OffsetBounds,
+) -> (Option<i64>, Option<i64>) {
     offsets.get(&(name_of(topic).to_owned(), partition)).copied().unwrap_or_default()
 }
 

@@ -13,13 +13,13 @@ use highwater_shards::ids::{ProducerEpoch, ProducerId, Sequence};
 use highwater_shards::reactor::clock::wall_ms;
 use serde_json::json;
 
-use super::format::{Blob, Line};
-use super::router::Router;
+use super::format::{JsonBytes, JsonRecord};
+use super::router::LeaderRouter;
 use crate::api::partition_of_key;
 use crate::cli::NodeArgs;
-use crate::cli::connect::Connection;
+use crate::cli::connect::KafkaConnection;
 use crate::cli::output::{count, refused, show, words_of};
-use crate::cli::progress::{Progress, step};
+use crate::cli::progress::{ProgressLine, step};
 use crate::cli::values::{Target, key_and_value, target};
 use crate::error::Failure;
 use crate::kafka::messages::cluster::{DescribeConfigsRequest, DescribeConfigsResource};
@@ -51,13 +51,13 @@ pub struct ProduceArgs {
     header: Vec<(String, String)>,
     /// The format of each input line
     #[arg(long, value_enum, default_value = "text")]
-    format: Input,
+    format: InputFormat,
     #[command(flatten)]
     pub(super) node: NodeArgs,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Input {
+enum InputFormat {
     /// Each line is the value of a record
     Text,
     /// Each line is a record in the format that `topic consume --json` prints
@@ -65,12 +65,12 @@ enum Input {
 }
 
 impl ProduceArgs {
-    pub(super) fn run(&self, client: &mut Connection, out: &mut dyn Write) -> Result<(), Failure> {
-        let router = Router::new(client, &self.node, &self.target)?;
+    pub(super) fn run(&self, client: &mut KafkaConnection, out: &mut dyn Write) -> Result<(), Failure> {
+        let router = LeaderRouter::new(client, &self.node, &self.target)?;
         let first = new_producer(client)?;
         let lanes = router.partitions.keys().map(|index| (*index, first, BatchWriter::default())).collect();
         let mut producer =
-            Producer { args: self, router, lanes, turn: first.id.0 as usize, bytes: 0, written: 0 };
+            ConsoleProducer { args: self, router, lanes, turn: first.id.0 as usize, bytes: 0, written: 0 };
         let copied = producer.copy_input(self.batch_bytes_max(client).unwrap_or(SEND_BYTES).min(SEND_BYTES));
         let said = format!("wrote {} to {}", count(producer.written, "record"), self.target);
         show(out, self.node.json, &said, &json!({"topic": self.target.topic, "records": producer.written}))?;
@@ -78,7 +78,7 @@ impl ProduceArgs {
     }
 
     /// Returns the topic's `max.message.bytes`, if this client may read it.
-    fn batch_bytes_max(&self, client: &mut Connection) -> Option<usize> {
+    fn batch_bytes_max(&self, client: &mut KafkaConnection) -> Option<usize> {
         let resource = DescribeConfigsResource {
             resource_type: super::RESOURCE_TOPIC,
             resource_name: self.target.topic.clone(),
@@ -89,8 +89,8 @@ impl ProduceArgs {
     }
 
     /// Parses a line with its line end. Returns `None` if it holds no record.
-    fn parse_line(&self, line: &[u8], is_first: bool) -> Result<Option<Line>, String> {
-        let is_json = matches!(self.format, Input::Json);
+    fn parse_line(&self, line: &[u8], is_first: bool) -> Result<Option<JsonRecord>, String> {
+        let is_json = matches!(self.format, InputFormat::Json);
         let text = line.strip_suffix(b"\r\n").or_else(|| line.strip_suffix(b"\n")).unwrap_or(line);
         if text.len() as u64 >= LINE_BYTES_MAX {
             return Err(format!("it exceeds {} MiB", LINE_BYTES_MAX >> 20));
@@ -104,18 +104,18 @@ impl ProduceArgs {
         if is_empty { Ok(None) } else { self.parse(text).map(Some) }
     }
 
-    fn parse(&self, text: &[u8]) -> Result<Line, String> {
-        let blob = |bytes: &[u8]| Some(Blob(bytes.into()));
+    fn parse(&self, text: &[u8]) -> Result<JsonRecord, String> {
+        let blob = |bytes: &[u8]| Some(JsonBytes(bytes.into()));
         match (self.format, &self.key_separator) {
-            (Input::Json, _) => serde_json::from_slice(text).map_err(|error| error.to_string()),
-            (Input::Text, None) => Ok(Line { value: blob(text), ..Line::default() }),
-            (Input::Text, Some(separator)) => {
+            (InputFormat::Json, _) => serde_json::from_slice(text).map_err(|error| error.to_string()),
+            (InputFormat::Text, None) => Ok(JsonRecord { value: blob(text), ..JsonRecord::default() }),
+            (InputFormat::Text, Some(separator)) => {
                 let at = text.windows(separator.len()).position(|window| window == separator.as_bytes());
                 let at = at.ok_or_else(|| format!("it has no key separator `{separator}`"))?;
-                Ok(Line {
+                Ok(JsonRecord {
                     key: blob(&text[..at]),
                     value: blob(&text[at + separator.len()..]),
-                    ..Line::default()
+                    ..JsonRecord::default()
                 })
             }
         }
@@ -123,7 +123,7 @@ impl ProduceArgs {
 }
 
 /// Asks for the id of an idempotent producer.
-pub(in crate::cli) fn new_producer(client: &mut Connection) -> Result<BatchProducer, Failure> {
+pub(in crate::cli) fn new_producer(client: &mut KafkaConnection) -> Result<BatchProducer, Failure> {
     let granted = client.call(0, &InitProducerIdRequest::default())?;
     if granted.error_code != 0 {
         return Err(refused(format!("cannot get a producer id: {}", words_of(granted.error_code))));
@@ -135,9 +135,9 @@ pub(in crate::cli) fn new_producer(client: &mut Connection) -> Result<BatchProdu
     })
 }
 
-struct Producer<'a> {
+struct ConsoleProducer<'a> {
     args: &'a ProduceArgs,
-    router: Router<'a>,
+    router: LeaderRouter<'a>,
     /// One entry per partition: `(partition index, producer state with the next sequence number, unsent records)`.
     lanes: Vec<(i32, BatchProducer, BatchWriter)>,
     /// Round-robin counter that selects the partition for records without a key. It advances each time the buffered
@@ -149,9 +149,9 @@ struct Producer<'a> {
     written: u64,
 }
 
-impl Producer<'_> {
+impl ConsoleProducer<'_> {
     fn copy_input(&mut self, bytes_max: usize) -> Result<(), Failure> {
-        let mut progress = (!stdin().is_terminal()).then(Progress::new);
+        let mut progress = (!stdin().is_terminal()).then(ProgressLine::new);
         if progress.is_none() {
             step("each line becomes a record; Ctrl-D ends the input");
         }
@@ -185,8 +185,8 @@ impl Producer<'_> {
         Ok(())
     }
 
-    fn push(&mut self, line: &Line) {
-        fn bytes(blob: &Option<Blob>) -> Option<&[u8]> {
+    fn push(&mut self, line: &JsonRecord) {
+        fn bytes(blob: &Option<JsonBytes>) -> Option<&[u8]> {
             blob.as_ref().map(|blob| &blob.0[..])
         }
         let key = bytes(&line.key).or(self.args.key.as_deref().map(str::as_bytes));

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use highwater_shards::ids::Offset;
 
-use super::{Leader, leaders, metadata};
+use super::{LeaderAddress, leaders, metadata};
 use crate::api::{Records, fetched};
-use crate::cli::connect::Connection;
+use crate::cli::connect::KafkaConnection;
 use crate::cli::output::{count, refused, why_refused, words_of};
 use crate::cli::patience::{first_to_answer, watch};
-use crate::cli::progress::Progress;
+use crate::cli::progress::ProgressLine;
 use crate::cli::{NodeArgs, Target};
 use crate::error::{ExitStatus, Failure};
 use crate::kafka::api::Call;
@@ -32,20 +32,24 @@ const RETRIABLE: [ErrorCode; 7] = [
     ErrorCode::OffsetNotAvailable,
 ];
 
-pub(in crate::cli) struct Router<'a> {
+pub(in crate::cli) struct LeaderRouter<'a> {
     node: &'a NodeArgs,
     target: &'a Target,
-    brokers: Vec<Leader>,
+    brokers: Vec<LeaderAddress>,
     /// Maps each selected partition to its leader's id, or to -1 if the partition has no leader.
     pub partitions: BTreeMap<i32, i32>,
-    connections: BTreeMap<i32, Connection>,
+    connections: BTreeMap<i32, KafkaConnection>,
     /// The address of the leader that got the latest request.
     called: Option<String>,
 }
 
-impl<'a> Router<'a> {
+impl<'a> LeaderRouter<'a> {
     /// Looks up the partition leaders. Fails if `target` matches no partition.
-    pub fn new(client: &mut Connection, node: &'a NodeArgs, target: &'a Target) -> Result<Self, Failure> {
+    pub fn new(
+        client: &mut KafkaConnection,
+        node: &'a NodeArgs,
+        target: &'a Target,
+    ) -> Result<Self, Failure> {
         Self::of(&describe(client, &target.topic)?, node, target)
     }
 
@@ -170,7 +174,7 @@ impl<'a> Router<'a> {
                 Err(failure) if failure.status == ExitStatus::Unreachable => failure,
                 ended => return ended,
             };
-            let progress = progress.get_or_insert_with(Progress::new);
+            let progress = progress.get_or_insert_with(ProgressLine::new);
             if progress.elapsed() >= self.node.timeout() {
                 return Err(failure);
             }
@@ -185,7 +189,7 @@ impl<'a> Router<'a> {
     }
 }
 
-fn describe(client: &mut Connection, topic: &str) -> Result<MetadataResponse, Failure> {
+fn describe(client: &mut KafkaConnection, topic: &str) -> Result<MetadataResponse, Failure> {
     let answer = metadata(client, Some(&[topic.to_owned()]))?;
     match answer.topics.iter().map(|topic| topic.error_code).find(|code| *code != 0) {
         None => Ok(answer),

@@ -66,8 +66,8 @@ impl Scripted {
         self
     }
 
-    fn client(self) -> Client<Self> {
-        Client::start(self, "test:1").unwrap_or_else(|failure| panic!("{failure}"))
+    fn client(self) -> BlockingClient<Self> {
+        BlockingClient::start(self, "test:1").unwrap_or_else(|failure| panic!("{failure}"))
     }
 }
 
@@ -266,7 +266,7 @@ fn zebra() -> Scripted {
     Scripted::node().newest::<MetadataRequest>(2, &metadata).newest::<DescribeConfigsRequest>(3, &configs)
 }
 
-fn describe_zebra(json: bool, ask: AskOffsets<'_>) -> (String, Result<(), Failure>) {
+fn describe_zebra(json: bool, ask: ListOffsetsFn<'_>) -> (String, Result<(), Failure>) {
     let args = DescribeArgs { names: names(&["zebra"]), node: node_args(json) };
     let mut client = zebra().client();
     run(|out| describe(&mut client, &args, ask, out))
@@ -275,7 +275,7 @@ fn describe_zebra(json: bool, ask: AskOffsets<'_>) -> (String, Result<(), Failur
 #[test]
 fn describe_asks_each_leader_for_the_offsets_of_what_it_leads() {
     let mut asked = Vec::new();
-    let mut ask = |leader: &Leader, request: &ListOffsetsRequest| {
+    let mut ask = |leader: &LeaderAddress, request: &ListOffsetsRequest| {
         let p = &request.topics[0].partitions;
         asked.push((leader.address.clone(), p.len(), p[0].timestamp));
         let partition =
@@ -298,7 +298,8 @@ fn describe_asks_each_leader_for_the_offsets_of_what_it_leads() {
 
 #[test]
 fn describe_goes_on_without_the_offsets_of_a_silent_leader() {
-    let mut ask = |_: &Leader, _: &ListOffsetsRequest| Err(Failure::new(ExitStatus::Unreachable, "silent"));
+    let mut ask =
+        |_: &LeaderAddress, _: &ListOffsetsRequest| Err(Failure::new(ExitStatus::Unreachable, "silent"));
     let (out, result) = describe_zebra(true, &mut ask);
     assert_eq!(result, Ok(()));
     let value: Value = serde_json::from_str(&out).unwrap();
@@ -326,7 +327,7 @@ fn an_older_node_is_asked_in_its_own_version_or_not_at_all() {
 
 #[test]
 fn what_is_no_node_is_called_so() {
-    let start = |node: Scripted| Client::start(node, "test:1").map(|_| ()).unwrap_err();
+    let start = |node: Scripted| BlockingClient::start(node, "test:1").map(|_| ()).unwrap_err();
     for (node, want) in [
         (
             Scripted::default().raw(b"HTTP/1.1 400 Bad Request\r\n"),
@@ -363,7 +364,7 @@ fn a_closed_port_and_a_bad_address_say_what_to_do() {
             "nothing listens on {address}; if the node listens elsewhere, name that with --bootstrap HOST:PORT"
         )
     );
-    let leader = Leader { id: 7, address: address.clone() };
+    let leader = LeaderAddress { id: 7, address: address.clone() };
     let failure = leader.connect(&node_args(false)).err().unwrap();
     assert!(
         failure.message.starts_with(&format!("nothing listens on {address}; node 7 advertises this address")),
@@ -404,7 +405,7 @@ fn two_leaders(topic: &str, partitions: i32) -> MetadataResponse {
 fn records_are_deleted_at_the_leader_of_each_partition() {
     let mut client = Scripted::node().newest::<MetadataRequest>(2, &two_leaders("a", 4)).client();
     let mut asked = Vec::new();
-    let mut ask = |leader: &Leader, request: &DeleteRecordsRequest| {
+    let mut ask = |leader: &LeaderAddress, request: &DeleteRecordsRequest| {
         let of = |p: &DeleteRecordsPartition| (p.partition_index, p.offset);
         let partitions: Vec<_> = request.topics[0].partitions.iter().map(of).collect();
         asked.push((leader.address.clone(), partitions.clone(), request.timeout_ms));
@@ -419,7 +420,7 @@ fn records_are_deleted_at_the_leader_of_each_partition() {
             ..Default::default()
         })
     };
-    let mut ends = |_: &Leader, request: &ListOffsetsRequest| {
+    let mut ends = |_: &LeaderAddress, request: &ListOffsetsRequest| {
         let end = |p: &ListOffsetsPartition| ListOffsetsPartitionResponse {
             partition_index: p.partition_index,
             offset: if p.timestamp == LATEST { 60 } else { 0 },
@@ -448,7 +449,7 @@ fn records_are_deleted_at_the_leader_of_each_partition() {
 #[test]
 fn partitions_that_do_not_exist_or_get_no_answer_fail_by_name() {
     let mut client = Scripted::node().newest::<MetadataRequest>(2, &two_leaders("a", 4)).client();
-    let mut ask = |leader: &Leader, request: &DeleteRecordsRequest| {
+    let mut ask = |leader: &LeaderAddress, request: &DeleteRecordsRequest| {
         assert_eq!(request.topics[0].partitions[0].offset, -1, "the high watermark");
         match leader.id {
             1 => Ok(DeleteRecordsResponse::default()),
@@ -457,7 +458,7 @@ fn partitions_that_do_not_exist_or_get_no_answer_fail_by_name() {
     };
     let targets = [("a", Some(0)), ("a", Some(1)), ("a", Some(9)), ("b", None)];
     let args = delete_records_args(&targets, Before::Latest, true);
-    let mut ends = |_: &Leader, _: &ListOffsetsRequest| panic!("nothing was out of range");
+    let mut ends = |_: &LeaderAddress, _: &ListOffsetsRequest| panic!("nothing was out of range");
     let (out, result) = run(|out| delete_records(&mut client, &args, &mut ask, &mut ends, out));
     assert_eq!(out, "[]\n");
     let message = result.unwrap_err().message;

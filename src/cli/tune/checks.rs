@@ -5,23 +5,23 @@ use std::path::Path;
 
 use highwater_shards::reactor::boot::StartError;
 
-use self::Verdict::{Advice, Fine, Unknown, Wrong};
-use super::host::{Change, Host};
+use self::TuneVerdict::{Advice, Fine, Unknown, Wrong};
+use super::host::{KernelFiles, KernelSettingChange};
 use super::interrupts::{network_cards, of_device, shard_cores};
-use super::node::{Limit, Node};
+use super::node::{LimitSource, ResourceLimit};
 use crate::config::show_cores;
 use crate::runtime::io_backend::EPOLL_COST;
 
 const CPUS: &str = "sys/devices/system/cpu";
 const IO_URING_DISABLED: &str = "proc/sys/kernel/io_uring_disabled";
 const IO_URING_GROUP: &str = "proc/sys/kernel/io_uring_group";
-const MEMLOCK: Limit =
-    Limit { label: "Max locked memory", key: "LimitMEMLOCK", default: "8M", is_raised: false };
-const NOFILE: Limit =
-    Limit { label: "Max open files", key: "LimitNOFILE", default: "1024:524288", is_raised: true };
+const MEMLOCK: ResourceLimit =
+    ResourceLimit { label: "Max locked memory", key: "LimitMEMLOCK", default: "8M", is_raised: false };
+const NOFILE: ResourceLimit =
+    ResourceLimit { label: "Max open files", key: "LimitNOFILE", default: "1024:524288", is_raised: true };
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Verdict {
+pub enum TuneVerdict {
     Fine,
     /// A node would work on this host, but a change is recommended.
     Advice,
@@ -30,7 +30,7 @@ pub enum Verdict {
     Unknown,
 }
 
-impl Verdict {
+impl TuneVerdict {
     pub fn word(self) -> &'static str {
         match self {
             Fine => "ok",
@@ -40,35 +40,40 @@ impl Verdict {
         }
     }
 
-    fn because(self, text: impl Into<String>) -> Finding {
-        Finding { name: "", verdict: self, text: text.into(), changes: Vec::new() }
+    fn because(self, text: impl Into<String>) -> TuneFinding {
+        TuneFinding { name: "", verdict: self, text: text.into(), changes: Vec::new() }
     }
 
     /// Reports on one kernel setting. The finding is `Fine` if `changes` is empty. Otherwise its severity is `self`.
     ///
     /// `now` describes the current value, and `why` is the reason to change it.
-    fn unless_set(self, now: &str, why: &str, changes: impl IntoIterator<Item = Change>) -> Finding {
+    fn unless_set(
+        self,
+        now: &str,
+        why: &str,
+        changes: impl IntoIterator<Item = KernelSettingChange>,
+    ) -> TuneFinding {
         let changes = Vec::from_iter(changes);
         if changes.is_empty() {
             return Fine.because(now);
         }
-        Finding { changes, ..self.because(format!("{now}: {why}; `highwater tune apply` changes it")) }
+        TuneFinding { changes, ..self.because(format!("{now}: {why}; `highwater tune apply` changes it")) }
     }
 }
 
 #[derive(Debug)]
-pub struct Finding {
+pub struct TuneFinding {
     pub name: &'static str,
-    pub verdict: Verdict,
+    pub verdict: TuneVerdict,
     pub text: String,
-    pub changes: Vec<Change>,
+    pub changes: Vec<KernelSettingChange>,
 }
 
 /// Runs all checks on the host. `folder` is the node's data directory, or its nearest existing ancestor.
-pub fn all(host: &Host, folder: &Path) -> Vec<Finding> {
-    let node = &Node::find(host, folder);
+pub fn all(host: &KernelFiles, folder: &Path) -> Vec<TuneFinding> {
+    let node = &LimitSource::find(host, folder);
     let disk = host.disk_under(folder);
-    let of_disk = |check: fn(&Host, &str) -> Option<Finding>| check(host, disk.as_ref()?);
+    let of_disk = |check: fn(&KernelFiles, &str) -> Option<TuneFinding>| check(host, disk.as_ref()?);
     let findings = [
         ("kernel", kernel(host)),
         ("io_uring", Some(io_uring(host, node))),
@@ -117,10 +122,13 @@ pub fn all(host: &Host, folder: &Path) -> Vec<Finding> {
         ("write_cache", of_disk(write_cache)),
     ];
     let hidden = || Unknown.because("not visible on this host");
-    findings.into_iter().map(|(name, finding)| Finding { name, ..finding.unwrap_or_else(hidden) }).collect()
+    findings
+        .into_iter()
+        .map(|(name, finding)| TuneFinding { name, ..finding.unwrap_or_else(hidden) })
+        .collect()
 }
 
-fn kernel(host: &Host) -> Option<Finding> {
+fn kernel(host: &KernelFiles) -> Option<TuneFinding> {
     let release = host.value("proc/sys/kernel/osrelease")?;
     let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse::<u32>().ok());
     Some(match (numbers.next()??, numbers.next()??) {
@@ -135,10 +143,10 @@ fn kernel(host: &Host) -> Option<Finding> {
     })
 }
 
-fn io_uring(host: &Host, node: &Node) -> Finding {
+fn io_uring(host: &KernelFiles, node: &LimitSource) -> TuneFinding {
     match highwater_shards::reactor::uring::check_host() {
         Ok(()) => Fine.because("this process can set up a ring"),
-        Err(_) if !matches!(node, Node::Shell) && host.number(IO_URING_DISABLED) == Some(1) => {
+        Err(_) if !matches!(node, LimitSource::Shell) && host.number(IO_URING_DISABLED) == Some(1) => {
             Unknown.because("this shell may not use io_uring; `io_uring_disabled` says whether the node may")
         }
         Err(error @ StartError::Resources { .. }) => Wrong.because(error.to_string()),
@@ -148,7 +156,7 @@ fn io_uring(host: &Host, node: &Node) -> Finding {
 
 /// The switch is 0 for everybody, 1 for the members of `io_uring_group`, and 2 for nobody. Whoever set it wanted to keep
 /// the host's other users out, so no change opens io_uring to more than the node's own group.
-fn io_uring_switch(host: &Host, node: &Node) -> Finding {
+fn io_uring_switch(host: &KernelFiles, node: &LimitSource) -> TuneFinding {
     let Some(now) = host.value(IO_URING_DISABLED) else {
         return Fine.because("this kernel has no such switch");
     };
@@ -156,7 +164,7 @@ fn io_uring_switch(host: &Host, node: &Node) -> Finding {
         return Fine.because(now);
     }
     let groups = node.groups(host);
-    let own = groups.first().filter(|own| **own != 0 && !matches!(node, Node::Shell));
+    let own = groups.first().filter(|own| **own != 0 && !matches!(node, LimitSource::Shell));
     let allowed = match (host.value(IO_URING_GROUP).and_then(|group| group.parse::<u32>().ok()), own) {
         (Some(allowed), _) if groups.contains(&allowed) => allowed,
         (Some(allowed), _) => {
@@ -181,7 +189,7 @@ fn io_uring_switch(host: &Host, node: &Node) -> Finding {
     )
 }
 
-fn seccomp(host: &Host) -> Option<Finding> {
+fn seccomp(host: &KernelFiles) -> Option<TuneFinding> {
     Some(match host.words("proc/self/status", "Seccomp:")? == ["0"] {
         true => Fine.because("no filter on this process"),
         false => Advice.because(
@@ -190,7 +198,13 @@ fn seccomp(host: &Host) -> Option<Finding> {
     })
 }
 
-fn limit(host: &Host, node: &Node, limit: &Limit, (wanted, unit): (u64, &str), why: &str) -> Option<Finding> {
+fn limit(
+    host: &KernelFiles,
+    node: &LimitSource,
+    limit: &ResourceLimit,
+    (wanted, unit): (u64, &str),
+    why: &str,
+) -> Option<TuneFinding> {
     Some(match node.limit(host, limit)? {
         u64::MAX => Fine.because(format!("unlimited in {node}")),
         now if now < wanted => {
@@ -200,21 +214,22 @@ fn limit(host: &Host, node: &Node, limit: &Limit, (wanted, unit): (u64, &str), w
     })
 }
 
-fn cores(host: &Host, node: &Node) -> Option<Finding> {
+fn cores(host: &KernelFiles, node: &LimitSource) -> Option<TuneFinding> {
     let allowed = host.words(&node.file("status"), "Cpus_allowed_list:")?.concat();
-    let who = if matches!(node, Node::Running(_)) { "the running node" } else { "this process" };
+    let who = if matches!(node, LimitSource::Running(_)) { "the running node" } else { "this process" };
     Some(Fine.because(format!("online {}, {who} may use {allowed}", host.value(&format!("{CPUS}/online"))?)))
 }
 
-fn governor(host: &Host) -> Option<Finding> {
+fn governor(host: &KernelFiles) -> Option<TuneFinding> {
     let files: Vec<String> =
         host.numbered(CPUS, "cpu").into_iter().map(|cpu| cpu + "/cpufreq/scaling_governor").collect();
-    let changes: Vec<Change> = files.iter().filter_map(|file| host.change(file, "performance")).collect();
+    let changes: Vec<KernelSettingChange> =
+        files.iter().filter_map(|file| host.change(file, "performance")).collect();
     let now = changes.first().map(|change| change.old.clone()).or_else(|| host.value(files.first()?))?;
     Some(Advice.unless_set(&now, "a core that clocks down answers its first requests late", changes))
 }
 
-fn boot_option(host: &Host, file: &str, why: &str) -> Finding {
+fn boot_option(host: &KernelFiles, file: &str, why: &str) -> TuneFinding {
     match host.value(&format!("{CPUS}/{file}")).filter(|cores| !matches!(&**cores, "" | "(null)")) {
         Some(cores) => Fine
             .because(format!("{cores} (shards go there if CPUAffinity or taskset lets the node use them)")),
@@ -222,12 +237,12 @@ fn boot_option(host: &Host, file: &str, why: &str) -> Finding {
     }
 }
 
-fn huge_pages(host: &Host) -> Option<Finding> {
+fn huge_pages(host: &KernelFiles) -> Option<TuneFinding> {
     let now = host.value("sys/kernel/mm/transparent_hugepage/enabled")?;
     Some(Fine.because(format!("{now}; a node switches them off for itself")))
 }
 
-fn dirty_ratio(host: &Host) -> Option<Finding> {
+fn dirty_ratio(host: &KernelFiles) -> Option<TuneFinding> {
     let paths = ["proc/sys/vm/dirty_background_ratio", "proc/sys/vm/dirty_ratio"];
     let (background, limit) = (host.number(paths[0])?, host.number(paths[1])?);
     let changes = [
@@ -242,7 +257,7 @@ fn dirty_ratio(host: &Host) -> Option<Finding> {
     ))
 }
 
-fn swap(host: &Host) -> Option<Finding> {
+fn swap(host: &KernelFiles) -> Option<TuneFinding> {
     let path = "proc/sys/vm/swappiness";
     let now = host.number(path)?;
     if host.words("proc/swaps", "/").is_none() {
@@ -255,14 +270,14 @@ fn swap(host: &Host) -> Option<Finding> {
     ))
 }
 
-fn somaxconn(host: &Host) -> Option<Finding> {
+fn somaxconn(host: &KernelFiles) -> Option<TuneFinding> {
     let path = "proc/sys/net/core/somaxconn";
     let now = host.number(path)?;
     let change = host.change(path, "4096").filter(|_| now < 4096);
     Some(Advice.unless_set(&now.to_string(), "bursts of new connections overflow the accept queue", change))
 }
 
-fn interrupts(host: &Host) -> Finding {
+fn interrupts(host: &KernelFiles) -> TuneFinding {
     let mut names =
         host.numbered("proc", "").into_iter().filter_map(|process| host.value(&(process + "/comm")));
     match names.any(|name| name == "irqbalance") {
@@ -271,7 +286,7 @@ fn interrupts(host: &Host) -> Finding {
     }
 }
 
-fn network_interrupts(host: &Host, node: &Node) -> Option<Finding> {
+fn network_interrupts(host: &KernelFiles, node: &LimitSource) -> Option<TuneFinding> {
     let (shards, mut said, mut advice) = (shard_cores(host, node), Vec::new(), None);
     for card in network_cards(host) {
         let Some((irqs, cores)) = of_device(host, &format!("sys/class/net/{card}")) else { continue };
@@ -291,12 +306,12 @@ fn network_interrupts(host: &Host, node: &Node) -> Option<Finding> {
     Some(advice.map_or_else(|| Fine.because(&said), |advice| Advice.because(format!("{said}: {advice}"))))
 }
 
-fn disk_interrupts(host: &Host, disk: &str) -> Option<Finding> {
+fn disk_interrupts(host: &KernelFiles, disk: &str) -> Option<TuneFinding> {
     let (_, cores) = of_device(host, &format!("sys/block/{disk}"))?;
     Some(Fine.because(format!("{disk} on cores {}", show_cores(&cores))))
 }
 
-fn file_system(host: &Host, folder: &Path) -> Option<Finding> {
+fn file_system(host: &KernelFiles, folder: &Path) -> Option<TuneFinding> {
     let kind = host.mount_of(folder)?.kind;
     let now = format!("{kind} at {}", folder.display());
     let why = match &*kind {
@@ -310,11 +325,11 @@ fn file_system(host: &Host, folder: &Path) -> Option<Finding> {
     Some(Advice.because(format!("{now}: {why}")))
 }
 
-fn rotates(host: &Host, disk: &str) -> Option<bool> {
+fn rotates(host: &KernelFiles, disk: &str) -> Option<bool> {
     Some(host.number(&format!("sys/block/{disk}/queue/rotational"))? == 1)
 }
 
-fn rotation(host: &Host, disk: &str) -> Option<Finding> {
+fn rotation(host: &KernelFiles, disk: &str) -> Option<TuneFinding> {
     Some(match rotates(host, disk)? {
         true => Advice
             .because(format!("{disk} reports that it rotates; `highwater tune disk` measures its flushes")),
@@ -322,7 +337,7 @@ fn rotation(host: &Host, disk: &str) -> Option<Finding> {
     })
 }
 
-fn scheduler(host: &Host, disk: &str) -> Option<Finding> {
+fn scheduler(host: &KernelFiles, disk: &str) -> Option<TuneFinding> {
     let path = format!("sys/block/{disk}/queue/scheduler");
     let change = host.change(&path, "none").filter(|_| rotates(host, disk) == Some(false));
     Some(Advice.unless_set(
@@ -332,7 +347,7 @@ fn scheduler(host: &Host, disk: &str) -> Option<Finding> {
     ))
 }
 
-fn write_cache(host: &Host, disk: &str) -> Option<Finding> {
+fn write_cache(host: &KernelFiles, disk: &str) -> Option<TuneFinding> {
     match &*host.value(&format!("sys/block/{disk}/queue/write_cache"))? {
         "write through" => {
             Some(Fine.because("write through: a finished write is durable, and flushes are free"))

@@ -20,7 +20,7 @@ use crate::cli::output::{environment, pretty, print};
 use crate::cli::serve::load_or_refuse;
 use crate::config::Sources;
 use crate::error::{ExitStatus, Failure};
-use crate::store::direct::{BLOCK, Block, DirectFile};
+use crate::store::direct::{AlignedBuffer, BLOCK, DirectFile};
 
 const MIB: u64 = 1 << 20;
 const WINDOW_STEP: u64 = 64 << 10;
@@ -30,7 +30,7 @@ const FILE_BYTES_MAX: u64 = 1024 * MIB;
 const WRITERS: u64 = 4;
 
 #[derive(Debug, Default, Serialize)]
-pub struct Measured {
+pub struct DiskMeasurement {
     pub disk_bytes: u64,
     pub bytes_per_second: u64,
     pub flush_us_median: u64,
@@ -38,7 +38,7 @@ pub struct Measured {
 }
 
 /// Settings for the configuration's `storage` section, as `(key, value in bytes)` pairs.
-pub type Settings = [(&'static str, u64); 4];
+pub type SuggestedSettings = [(&'static str, u64); 4];
 
 impl DiskArgs {
     pub(super) fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
@@ -51,7 +51,7 @@ impl DiskArgs {
             let storage: Value = settings.iter().copied().collect();
             pretty(&json!({ "measured": measured, "storage": storage }))
         } else {
-            let (mib, Measured { flush_us_median, flush_us_p99, .. }) =
+            let (mib, DiskMeasurement { flush_us_median, flush_us_p99, .. }) =
                 (measured.bytes_per_second / MIB, measured);
             let head = format!(
                 "# Durable writes: {mib} MiB/s in bulk; 4 KiB take {flush_us_median} us (p99 {flush_us_p99} us).\n"
@@ -66,7 +66,7 @@ impl DiskArgs {
     }
 }
 
-fn measure(folder: &Path, time: Duration) -> io::Result<Measured> {
+fn measure(folder: &Path, time: Duration) -> io::Result<DiskMeasurement> {
     let space = rustix::fs::statvfs(folder)?;
     let file_bytes_max = FILE_BYTES_MAX.min(space.f_bavail * space.f_frsize / 4);
     if file_bytes_max < WRITERS * MIB {
@@ -97,7 +97,7 @@ fn measure(folder: &Path, time: Duration) -> io::Result<Measured> {
             .map(|writer| Ok(writer.join().expect("a writer does not panic")?.len()))
             .sum::<io::Result<u64>>()
     })?;
-    Ok(Measured {
+    Ok(DiskMeasurement {
         disk_bytes: space.f_blocks * space.f_frsize,
         bytes_per_second: ((large * MIB) as f64 / began.elapsed().as_secs_f64()) as u64,
         flush_us_median: small.value_at_quantile(0.5),
@@ -113,7 +113,7 @@ fn write_for(
     places: impl Iterator<Item = u64>,
     time: Duration,
 ) -> io::Result<Histogram<u64>> {
-    let mut block = Block::new(bytes as usize);
+    let mut block = AlignedBuffer::new(bytes as usize);
     let data = block.first(bytes as usize);
     // A disk that compresses would be too fast with zeros.
     Xoshiro256PlusPlus::seed_from_u64(bytes).fill_bytes(data);
@@ -140,7 +140,7 @@ fn write_for(
 ///
 /// The journal file size is left unchanged: it limits the batch size, and all nodes must have the same batch size
 /// limit.
-pub fn settings(measured: &Measured, journal_file_bytes: u64) -> Settings {
+pub fn settings(measured: &DiskMeasurement, journal_file_bytes: u64) -> SuggestedSettings {
     let speed = measured.bytes_per_second / MIB;
     let checkpoint = speed
         .next_power_of_two()
@@ -162,7 +162,7 @@ fn shown(bytes: u64) -> String {
 
 /// Returns the YAML `text` with `settings` written into its `storage` section. Other lines and all comments are
 /// preserved.
-pub fn with_settings(text: &str, settings: &Settings) -> String {
+pub fn with_settings(text: &str, settings: &SuggestedSettings) -> String {
     let code = |line: &str| line.split('#').next().unwrap_or_default().trim_end().to_owned();
     let indent_of = |line: &str| line.len() - line.trim_start().len();
     let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
@@ -197,7 +197,7 @@ pub fn with_settings(text: &str, settings: &Settings) -> String {
 }
 
 /// Writes the settings into the configuration file, unless that would make the configuration invalid.
-pub fn write(path: &Path, sources: Sources, settings: &Settings) -> Result<(), Failure> {
+pub fn write(path: &Path, sources: Sources, settings: &SuggestedSettings) -> Result<(), Failure> {
     let (name, old) = sources.file.clone().unwrap_or_default();
     let unchanged = |status, why: String| {
         Failure::new(status, format!("{name} is unchanged; add the settings above by hand. {why}"))

@@ -5,20 +5,20 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-pub struct Host {
+pub struct KernelFiles {
     /// The folder that holds `proc` and `sys`. Paths of kernel settings are relative to this folder.
     pub root: PathBuf,
 }
 
 /// A change of one kernel setting.
 #[derive(Debug)]
-pub struct Change {
+pub struct KernelSettingChange {
     pub file: PathBuf,
     pub old: String,
     pub new: String,
 }
 
-impl Host {
+impl KernelFiles {
     pub fn text(&self, path: &str) -> Option<String> {
         fs::read_to_string(self.root.join(path)).ok()
     }
@@ -55,9 +55,9 @@ impl Host {
 
     /// Returns the change that sets `path` to `new`. Returns `None` if the setting already has
     /// that value or does not exist.
-    pub fn change(&self, path: &str, new: &str) -> Option<Change> {
+    pub fn change(&self, path: &str, new: &str) -> Option<KernelSettingChange> {
         let old = self.value(path).filter(|old| old != new)?;
-        Some(Change { file: self.root.join(path), old, new: new.into() })
+        Some(KernelSettingChange { file: self.root.join(path), old, new: new.into() })
     }
 
     /// Returns the name of the disk (not the partition) that holds `folder`, or `None` if its file
@@ -95,7 +95,7 @@ pub struct Mount {
     pub kind: String,
 }
 
-impl Change {
+impl KernelSettingChange {
     pub fn apply(&self) -> io::Result<()> {
         let mut file = fs::File::options().write(true).truncate(true).open(&self.file)?;
         file.write_all(format!("{}\n", self.new).as_bytes())?;

@@ -3,18 +3,18 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use super::host::Host;
-use super::node::Node;
+use super::host::KernelFiles;
+use super::node::LimitSource;
 use crate::config::{CoreId, parse_cores};
 
-type Cores = BTreeSet<CoreId>;
+type CoreSet = BTreeSet<CoreId>;
 
-fn cores(list: &str) -> Cores {
+fn cores(list: &str) -> CoreSet {
     parse_cores(list).unwrap_or_default().into_iter().collect()
 }
 
 /// Returns the interrupts of a device in `sys`, and the cores on which they fall.
-pub fn of_device(host: &Host, device: &str) -> Option<(Vec<String>, Cores)> {
+pub fn of_device(host: &KernelFiles, device: &str) -> Option<(Vec<String>, CoreSet)> {
     // They belong to the PCI function, which lies above a virtio or NVMe device.
     let path = host.root.join(device).join("device").canonicalize().ok()?;
     let listed = path.ancestors().take(3).find_map(|above| fs::read_dir(above.join("msi_irqs")).ok())?;
@@ -25,17 +25,17 @@ pub fn of_device(host: &Host, device: &str) -> Option<(Vec<String>, Cores)> {
         let list = |file: &str| host.value(&format!("proc/irq/{irq}/{file}")).filter(|list| !list.is_empty());
         cores(&list("effective_affinity_list").or_else(|| list("smp_affinity_list")).unwrap_or_default())
     };
-    let all: Cores = numbers.iter().flat_map(falls_on).collect();
+    let all: CoreSet = numbers.iter().flat_map(falls_on).collect();
     (!all.is_empty()).then(|| (numbers.iter().map(u32::to_string).collect(), all))
 }
 
-pub fn network_cards(host: &Host) -> BTreeSet<String> {
+pub fn network_cards(host: &KernelFiles) -> BTreeSet<String> {
     let cards = fs::read_dir(host.root.join("sys/class/net")).into_iter().flatten().flatten();
     cards.filter_map(|card| card.file_name().into_string().ok()).collect()
 }
 
 /// Returns the cores to which the running node has pinned shards.
-pub fn shard_cores(host: &Host, node: &Node) -> Cores {
+pub fn shard_cores(host: &KernelFiles, node: &LimitSource) -> CoreSet {
     let tasks = host.numbered(&node.file("task"), "").into_iter();
     let shards = tasks
         .filter(|task| host.value(&format!("{task}/comm")).is_some_and(|name| name.starts_with("shard-")));

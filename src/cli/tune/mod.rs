@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use self::checks::{Finding, Verdict};
-use self::host::{Change, Host};
+use self::checks::{TuneFinding, TuneVerdict};
+use self::host::{KernelFiles, KernelSettingChange};
 use super::output::{environment, pretty, print, refused};
 use super::serve::{load_or_refuse, with_file};
 use crate::config::{Config, Sources};
@@ -38,7 +38,7 @@ pub enum TuneCommand {
 }
 
 #[derive(Debug, Args)]
-struct Common {
+struct CommonTuneArgs {
     /// The node's data directory; it need not exist yet [default: the configuration's storage.data_dir]
     #[arg(value_name = "DATA_DIR")]
     data_dir: Option<PathBuf>,
@@ -53,7 +53,7 @@ struct Common {
 #[derive(Debug, Args)]
 pub struct HostArgs {
     #[command(flatten)]
-    common: Common,
+    common: CommonTuneArgs,
     /// The folder that contains the host's `proc` and `sys` file systems
     #[arg(long, value_name = "DIR", default_value = "/")]
     root: PathBuf,
@@ -71,7 +71,7 @@ pub struct ApplyArgs {
 #[derive(Debug, Args)]
 pub struct DiskArgs {
     #[command(flatten)]
-    common: Common,
+    common: CommonTuneArgs,
     /// How long to measure
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=3600))]
     seconds: u32,
@@ -94,7 +94,7 @@ impl TuneCommand {
     }
 }
 
-impl Common {
+impl CommonTuneArgs {
     fn sources(&self) -> Result<Sources, Failure> {
         with_file(super::Overrides::default().sources(), self.config.as_deref())
     }
@@ -114,26 +114,27 @@ impl Common {
 }
 
 impl HostArgs {
-    fn findings(&self) -> Result<Vec<Finding>, Failure> {
+    fn findings(&self) -> Result<Vec<TuneFinding>, Failure> {
         if !self.root.join("proc/sys").is_dir() {
             let why =
                 format!("there is no proc/sys under {}: mount it, or correct --root", self.root.display());
             return Err(environment(why));
         }
-        Ok(checks::all(&Host { root: self.root.clone() }, &self.common.folder()?))
+        Ok(checks::all(&KernelFiles { root: self.root.clone() }, &self.common.folder()?))
     }
 
     fn check(&self, out: &mut dyn Write) -> Result<(), Failure> {
         let findings = self.findings()?;
-        let line = |f: &Finding| format!("{:<8} {:<18} {}\n", f.verdict.word(), f.name, f.text);
-        let object = |f: &Finding| json!({ "verdict": f.verdict.word(), "check": f.name, "text": f.text });
+        let line = |f: &TuneFinding| format!("{:<8} {:<18} {}\n", f.verdict.word(), f.name, f.text);
+        let object =
+            |f: &TuneFinding| json!({ "verdict": f.verdict.word(), "check": f.name, "text": f.text });
         let text = if self.common.json {
             pretty(&findings.iter().map(object).collect())
         } else {
             findings.iter().map(line).collect()
         };
         print(out, &text)?;
-        match findings.iter().find(|finding| finding.verdict == Verdict::Wrong) {
+        match findings.iter().find(|finding| finding.verdict == TuneVerdict::Wrong) {
             Some(wrong) => Err(refused(format!("a node would not start here: see `{}` above", wrong.name))),
             None => Ok(()),
         }
@@ -144,7 +145,7 @@ impl ApplyArgs {
     fn run(&self, out: &mut dyn Write) -> Result<(), Failure> {
         let (mut text, mut objects, mut failures) = (String::new(), Vec::new(), Vec::new());
         for change in self.host.findings()?.into_iter().flat_map(|finding| finding.changes) {
-            let (file, Change { old, new, .. }) = (change.file.display().to_string(), &change);
+            let (file, KernelSettingChange { old, new, .. }) = (change.file.display().to_string(), &change);
             let result = (!self.dry_run).then(|| change.apply());
             match &result {
                 None => text += &format!("would: echo {new} > {file}        # now {old}\n"),

@@ -5,7 +5,7 @@ use std::fmt;
 use std::fs;
 use std::path::Path;
 
-use super::host::Host;
+use super::host::KernelFiles;
 use crate::runtime::data_dir::LOCK;
 
 const UNIT: &str = "highwater.service";
@@ -13,7 +13,7 @@ const UNIT: &str = "highwater.service";
 const UNIT_FOLDERS: [&str; 5] = ["lib", "usr/lib", "usr/local/lib", "run", "etc"];
 
 /// Where the node's limits and groups come from.
-pub enum Node {
+pub enum LimitSource {
     /// The process that holds the data directory. The field is its folder in `proc`.
     Running(String),
     /// The installed systemd unit. The field is its text, followed by the texts of its drop-ins.
@@ -22,7 +22,7 @@ pub enum Node {
 }
 
 /// The names of a resource limit.
-pub struct Limit {
+pub struct ResourceLimit {
     /// The limit's label in `proc`.
     pub label: &'static str,
     /// The limit's key in a unit.
@@ -33,8 +33,8 @@ pub struct Limit {
     pub is_raised: bool,
 }
 
-impl Node {
-    pub fn find(host: &Host, data_dir: &Path) -> Self {
+impl LimitSource {
+    pub fn find(host: &KernelFiles, data_dir: &Path) -> Self {
         let pid = fs::read_to_string(data_dir.join(LOCK)).ok().and_then(|pid| pid.trim().parse::<u32>().ok());
         // The file outlives the node, so another process may have that id by now.
         let process = pid.filter(|pid| *pid != std::process::id()).map(|pid| format!("proc/{pid}"));
@@ -53,7 +53,7 @@ impl Node {
     }
 
     /// Returns the value of `limit` that the node works with. `u64::MAX` stands for no limit.
-    pub fn limit(&self, host: &Host, limit: &Limit) -> Option<u64> {
+    pub fn limit(&self, host: &KernelFiles, limit: &ResourceLimit) -> Option<u64> {
         let [soft, hard] = match self {
             Self::Unit(unit) => {
                 let value = values(unit, limit.key).last().unwrap_or(limit.default);
@@ -68,7 +68,7 @@ impl Node {
     }
 
     /// Returns the ids of the node's groups, beginning with its own.
-    pub fn groups(&self, host: &Host) -> Vec<u32> {
+    pub fn groups(&self, host: &KernelFiles) -> Vec<u32> {
         let Self::Unit(unit) = self else {
             let ids = |label| host.words(&self.file("status"), label).unwrap_or_default();
             let all = ids("Gid:").into_iter().take(1).chain(ids("Groups:"));
@@ -93,7 +93,7 @@ impl Node {
     }
 }
 
-impl fmt::Display for Node {
+impl fmt::Display for LimitSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Running(_) => "the running node",
@@ -104,7 +104,7 @@ impl fmt::Display for Node {
 }
 
 /// Reads the unit and its drop-ins, in the order in which systemd applies them.
-fn unit(host: &Host) -> Option<String> {
+fn unit(host: &KernelFiles) -> Option<String> {
     let folders = UNIT_FOLDERS.map(|folder| format!("{folder}/systemd/system/{UNIT}"));
     let unit = folders.iter().rev().find_map(|file| host.text(file)).filter(|text| !text.is_empty())?;
     let drop_ins: BTreeMap<_, _> = folders

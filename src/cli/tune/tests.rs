@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 
-use super::disk::{self, Measured, Settings};
+use super::disk::{self, DiskMeasurement, SuggestedSettings};
 use super::*;
 
 const UNIT: &str = "usr/lib/systemd/system/highwater.service";
@@ -28,7 +28,7 @@ const FILES: [(&str, &str, &str); 16] = [
     ("sys/block/sdz/queue/scheduler", "none [mq-deadline]", "none"),
 ];
 
-const SETTINGS: Settings = [
+const SETTINGS: SuggestedSettings = [
     ("checkpoint_bytes", 128 << 20),
     ("journal_bytes_max", 512 << 20),
     ("compaction_bytes_per_second", 9 << 20),
@@ -66,7 +66,7 @@ impl Tree {
     }
 
     fn run(&self, command: fn(HostArgs) -> TuneCommand) -> (bool, String) {
-        let common = Common { data_dir: Some(self.0.join("not/yet")), config: None, json: false };
+        let common = CommonTuneArgs { data_dir: Some(self.0.join("not/yet")), config: None, json: false };
         let mut out = Vec::new();
         let is_ok = command(HostArgs { common, root: self.0.clone() }).run(&mut out).is_ok();
         (is_ok, String::from_utf8(out).unwrap())
@@ -174,10 +174,10 @@ fn settings_follow_the_disk_and_are_always_valid() {
     for (mib_per_second, disk_gib, checkpoint_mib) in
         [(0, 0, 64), (100, 500, 128), (900, 500, 1024), (900, 10, 256), (90_000, 9000, 4096)]
     {
-        let measured = Measured {
+        let measured = DiskMeasurement {
             disk_bytes: disk_gib << 30,
             bytes_per_second: mib_per_second << 20,
-            ..Measured::default()
+            ..DiskMeasurement::default()
         };
         let text =
             disk::with_settings(&crate::config::render_reference(), &disk::settings(&measured, 64 << 20));
@@ -221,7 +221,7 @@ fn interrupts_are_traced_to_their_cores_and_those_on_a_few_shards_get_advice() {
         tree.put(&format!("proc/irq/{irq}/effective_affinity_list"), core);
     }
     let finding = |name| {
-        let all = checks::all(&host::Host { root: tree.0.clone() }, &tree.0);
+        let all = checks::all(&host::KernelFiles { root: tree.0.clone() }, &tree.0);
         all.into_iter().find(|finding| finding.name == name).unwrap().text
     };
     assert_eq!(finding("disk_interrupts"), "sdz on cores 0-1");

@@ -7,10 +7,10 @@ use crate::kafka::security::Mechanism;
 use crate::kafka::security::principal::MappingRules;
 
 /// The settings for client logins that are directly under `security`, not in one of its subsections.
-pub(super) const USERS: &[Key] = &[
+pub(super) const USERS: &[ConfigKey] = &[
     key!(
         "security.superusers",
-        UserNames,
+        UserNamesShape,
         |c| c.security.clients.superusers,
         ["Users to whom ACLs do not apply, and who may use the admin port. The same on all nodes."]
     ),
@@ -25,7 +25,7 @@ pub(super) const USERS: &[Key] = &[
     ),
     key!(
         "security.principal_mapping_rules",
-        Rules,
+        MappingRulesShape,
         |c| c.security.clients.mapping_rules,
         [
             "Maps the subject of a client's certificate to a user, as Kafka's ssl.principal.mapping.rules does.",
@@ -34,10 +34,10 @@ pub(super) const USERS: &[Key] = &[
     ),
 ];
 
-pub(super) const KEYS: &[Key] = &[
+pub(super) const KEYS: &[ConfigKey] = &[
     key!(
         "security.sasl.mechanisms",
-        Or("auto", Mechanisms),
+        Or("auto", MechanismsShape),
         |c| c.security.clients.mechanisms,
         [
             "`auto`: SCRAM-SHA-256, SCRAM-SHA-512, PLAIN, and OAUTHBEARER if it has a JWKS. PLAIN works only over TLS."
@@ -45,7 +45,7 @@ pub(super) const KEYS: &[Key] = &[
     ),
     key!(
         "security.sasl.plain_without_tls",
-        Flag,
+        BoolShape,
         |c| c.security.clients.plain_without_tls,
         [
             "Whether SASL_PLAINTEXT offers PLAIN too. Whoever can read the network's traffic then reads the passwords."
@@ -59,19 +59,19 @@ pub(super) const KEYS: &[Key] = &[
     ),
     key!(
         "security.acl.enabled",
-        Flag,
+        BoolShape,
         |c| c.security.clients.acls,
         ["Whether clients other than superusers need ACLs. The same on all nodes."]
     ),
     key!(
         "security.acl.allow_if_no_acl",
-        Flag,
+        BoolShape,
         |c| c.security.clients.allow_if_no_acl,
         ["Whether everybody may use a resource that no ACL covers. The cluster is such a resource, too."]
     ),
     key!(
         "security.oauth.jwks_url",
-        Or("none", Text { what: "a URL", len_max: 2048 }),
+        Or("none", TextShape { what: "a URL", len_max: 2048 }),
         |c| c.security.clients.oauth.jwks_url,
         ["Where the issuer publishes its keys."]
     ),
@@ -89,19 +89,19 @@ pub(super) const KEYS: &[Key] = &[
     ),
     key!(
         "security.oauth.issuer",
-        Or("none", Text { what: "a text", len_max: 2048 }),
+        Or("none", TextShape { what: "a text", len_max: 2048 }),
         |c| c.security.clients.oauth.issuer,
         ["The `iss` claim that tokens must have."]
     ),
     key!(
         "security.oauth.audience",
-        Or("none", Text { what: "a text", len_max: 2048 }),
+        Or("none", TextShape { what: "a text", len_max: 2048 }),
         |c| c.security.clients.oauth.audience,
         ["A value that the `aud` claim of tokens must contain."]
     ),
     key!(
         "security.oauth.audience_claim",
-        Or("none", Text { what: "a name", len_max: 255 }),
+        Or("none", TextShape { what: "a name", len_max: 255 }),
         |c| c.security.clients.oauth.audience_claim,
         [
             "The claim in which `audience` is looked for, such as `client_id` for Cognito's access tokens. `none`: no",
@@ -110,7 +110,7 @@ pub(super) const KEYS: &[Key] = &[
     ),
     key!(
         "security.oauth.user_claim",
-        Text { what: "a name", len_max: 255 },
+        TextShape { what: "a name", len_max: 255 },
         |c| c.security.clients.oauth.user_claim,
         ["The claim that names the user."]
     ),
@@ -129,19 +129,19 @@ pub(super) const KEYS: &[Key] = &[
 ];
 
 /// Parses user names, given as a list or as text in the format of Kafka's `super.users`.
-struct UserNames;
+struct UserNamesShape;
 
-impl Shape for UserNames {
+impl ValueShape for UserNamesShape {
     type Value = BTreeSet<String>;
 
     fn expected(&self) -> String {
         r#"a list of users such as [admin, "CN=ops,O=Example"], or `User:admin;User:CN=ops,O=Example`"#.into()
     }
 
-    fn read(&self, raw: &Raw) -> Option<Self::Value> {
+    fn read(&self, raw: &RawSetting) -> Option<Self::Value> {
         let names = match raw {
             // The commas of a distinguished name do not separate users.
-            Raw::Text(text) if text.contains([';', '=']) => {
+            RawSetting::Text(text) if text.contains([';', '=']) => {
                 (!text.starts_with('[')).then(|| text.split(';').map(str::trim).collect())?
             }
             _ => raw.items()?,
@@ -160,16 +160,16 @@ impl Shape for UserNames {
     }
 }
 
-struct Mechanisms;
+struct MechanismsShape;
 
-impl Shape for Mechanisms {
+impl ValueShape for MechanismsShape {
     type Value = Vec<Mechanism>;
 
     fn expected(&self) -> String {
         format!("a list of one or more of {}", Mechanism::ALL.map(Mechanism::name).join(", "))
     }
 
-    fn read(&self, raw: &Raw) -> Option<Self::Value> {
+    fn read(&self, raw: &RawSetting) -> Option<Self::Value> {
         let named =
             |name: &str| Mechanism::ALL.into_iter().find(|known| known.name().eq_ignore_ascii_case(name));
         raw.items().filter(|names| !names.is_empty())?.into_iter().map(named).collect()
@@ -180,9 +180,9 @@ impl Shape for Mechanisms {
     }
 }
 
-struct Rules;
+struct MappingRulesShape;
 
-impl Shape for Rules {
+impl ValueShape for MappingRulesShape {
     type Value = MappingRules;
 
     fn expected(&self) -> String {
@@ -190,9 +190,9 @@ impl Shape for Rules {
          back references or Unicode classes such as \\p{L}".into()
     }
 
-    fn read(&self, raw: &Raw) -> Option<MappingRules> {
+    fn read(&self, raw: &RawSetting) -> Option<MappingRules> {
         match raw {
-            Raw::List(rules) => rules.join(",").parse().ok(),
+            RawSetting::List(rules) => rules.join(",").parse().ok(),
             _ => raw.text()?.parse().ok(),
         }
     }

@@ -3,12 +3,12 @@
 use super::*;
 use crate::config::{BalanceMode, Congestion, Transport};
 
-impl Words for BalanceMode {
+impl Keywords for BalanceMode {
     const ALL: &'static [(&'static str, Self)] =
         &[("off", Self::Off), ("advise", Self::Advise), ("on", Self::On)];
 }
 
-pub(super) const KEYS: &[Key] = &[
+pub(super) const KEYS: &[ConfigKey] = &[
     key!(
         "cluster.node_id",
         NodeNumber,
@@ -28,7 +28,7 @@ pub(super) const KEYS: &[Key] = &[
     ),
     key!(
         "cluster.rack",
-        Or("none", Text { what: "a text", len_max: 255 }),
+        Or("none", TextShape { what: "a text", len_max: 255 }),
         |c| c.cluster.rack,
         [
             "The failure domain of this node. Replicas are spread over racks, and consumers that name theirs (client.rack)",
@@ -38,7 +38,7 @@ pub(super) const KEYS: &[Key] = &[
     key!("cluster.client_addr", Addr, |c| c.cluster.client_addr, ["IP address and port for Kafka clients."]),
     key!(
         "cluster.client_addr_advertised",
-        Or("auto", Advertised),
+        Or("auto", AdvertisedShape),
         |c| c.cluster.client_addr_advertised,
         [
             "HOST:PORT that clients are told to connect to. `auto`: the same as client_addr, or the name of this host when that",
@@ -53,7 +53,7 @@ pub(super) const KEYS: &[Key] = &[
     ),
     key!(
         "cluster.cluster_addr_advertised",
-        Or("auto", Advertised),
+        Or("auto", AdvertisedShape),
         |c| c.cluster.cluster_addr_advertised,
         [
             "HOST:PORT that other nodes are told to connect to. `auto`: the same as cluster_addr, or the name of this host when",
@@ -407,7 +407,7 @@ pub(super) const KEYS: &[Key] = &[
     ),
     key!(
         "cluster.placement.rack_aware",
-        Flag,
+        BoolShape,
         |c| c.cluster.placement.rack_aware,
         ["Whether the replicas of a partition are spread over racks (cluster.rack), with any strategy.",]
     ),

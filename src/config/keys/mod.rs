@@ -1,4 +1,4 @@
-//! The table of all configuration keys. Each entry gives a key's name, its value type ([`Shape`]), its field in
+//! The table of all configuration keys. Each entry gives a key's name, its value type ([`ValueShape`]), its field in
 //! the configuration, and its documentation.
 //!
 //! This is the only list of keys. A key that is not in it is
@@ -8,7 +8,7 @@ use std::marker::PhantomData;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use super::listeners::{ClientAuth, Listeners};
+use super::listeners::{ClientAuth, ListenersShape};
 use super::names::NodeNumber;
 use super::remote::Url;
 use super::shape::*;
@@ -20,7 +20,7 @@ use crate::metadata::placement::{Strategy, VIRTUAL_NODES_MAX};
 use crate::metadata::topic_config::{BATCH_BYTES_LIMIT, SEGMENT_BYTES_MIN};
 
 #[derive(Clone, Copy)]
-pub struct Key {
+pub struct ConfigKey {
     /// The key's section and name, joined by dots.
     pub path: &'static str,
     /// The key's documentation, as lines of text. `config show-default` prints it.
@@ -28,14 +28,14 @@ pub struct Key {
     /// Describes the key's valid values. Error messages put this text after "must be".
     pub expected: fn() -> String,
     /// Describes a rejected value. Error messages put this text after "found".
-    pub found: fn(&Raw) -> String,
+    pub found: fn(&RawSetting) -> String,
     /// Parses a value and stores it in the key's field. Returns false if the value is not valid for this key.
-    pub set: fn(&mut Config, &Raw) -> bool,
+    pub set: fn(&mut Config, &RawSetting) -> bool,
     /// Returns the field's value as YAML on one line.
     pub show: fn(&Config) -> String,
 }
 
-impl Key {
+impl ConfigKey {
     /// Returns the last part of the path, which is the key's name within its section.
     pub fn name(&self) -> &'static str {
         self.path.rsplit('.').next().unwrap_or(self.path)
@@ -49,7 +49,7 @@ impl Key {
 
 macro_rules! key {
     ($path:literal, $shape:expr, |$c:ident| $field:expr, [$($doc:literal),+ $(,)?]) => {
-        Key {
+        ConfigKey {
             path: $path,
             doc: &[$($doc),+],
             expected: || $shape.expected(),
@@ -75,20 +75,20 @@ const fn words<T>() -> OneOf<T> {
     OneOf(PhantomData)
 }
 
-const fn ms(min: u64, max: u64) -> Time {
-    Time { unit: TimeUnit::Ms, min: Duration::from_millis(min), max: Duration::from_millis(max) }
+const fn ms(min: u64, max: u64) -> DurationShape {
+    DurationShape { unit: TimeUnit::Ms, min: Duration::from_millis(min), max: Duration::from_millis(max) }
 }
 
-const fn us(min: u64, max: u64) -> Time {
-    Time { unit: TimeUnit::Us, min: Duration::from_micros(min), max: Duration::from_micros(max) }
+const fn us(min: u64, max: u64) -> DurationShape {
+    DurationShape { unit: TimeUnit::Us, min: Duration::from_micros(min), max: Duration::from_micros(max) }
 }
 
-const fn size(min: u64, max: u64, step: u64) -> Size {
-    Size { min, max, step }
+const fn size(min: u64, max: u64, step: u64) -> SizeShape {
+    SizeShape { min, max, step }
 }
 
-const fn count(what: &'static str, min: u32, max: u32) -> Count {
-    Count { what, min, max }
+const fn count(what: &'static str, min: u32, max: u32) -> CountShape {
+    CountShape { what, min, max }
 }
 
 const KIB: u64 = 1 << 10;
@@ -133,12 +133,12 @@ pub const SECTIONS: &[(&str, &str)] = &[
 
 /// All configuration keys, in the order in which `config show-default` prints them. A section's own keys must be
 /// adjacent: `a.b.x` may not come between `a.y` and `a.z`.
-pub static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
+pub static KEYS: LazyLock<Vec<ConfigKey>> = LazyLock::new(|| {
     [TOP, cluster::KEYS, clients::USERS, security::KEYS, clients::KEYS, node::KEYS].concat()
 });
 
 /// The top-level keys, which belong to no section.
-const TOP: &[Key] = &[
+const TOP: &[ConfigKey] = &[
     key!(
         "profile",
         Or("none", words::<Profile>()),
@@ -159,16 +159,16 @@ const TOP: &[Key] = &[
     ),
 ];
 
-impl Words for Profile {
+impl Keywords for Profile {
     const ALL: &'static [(&'static str, Self)] =
         &[("latency", Self::Latency), ("throughput", Self::Throughput), ("dev", Self::Dev)];
 }
 
-impl Words for Durability {
+impl Keywords for Durability {
     const ALL: &'static [(&'static str, Self)] = &[("fsync", Self::Fsync), ("replicated", Self::Replicated)];
 }
 
-impl Words for Strategy {
+impl Keywords for Strategy {
     const ALL: &'static [(&'static str, Self)] = &[
         ("round_robin", Self::RoundRobin),
         ("least_loaded", Self::LeastLoaded),
@@ -176,35 +176,35 @@ impl Words for Strategy {
     ];
 }
 
-impl Words for CleanupPolicy {
+impl Keywords for CleanupPolicy {
     const ALL: &'static [(&'static str, Self)] =
         &[("delete", Self::Delete), ("compact", Self::Compact), ("compact,delete", Self::CompactAndDelete)];
 }
 
-impl Words for OnDamage {
+impl Keywords for OnDamage {
     const ALL: &'static [(&'static str, Self)] =
         &[("repair", Self::Repair), ("stop", Self::Refuse), ("truncate", Self::Truncate)];
 }
 
-impl Words for Routing {
+impl Keywords for Routing {
     const ALL: &'static [(&'static str, Self)] = &[("node", Self::Node), ("core", Self::Core)];
 }
 
-impl Words for Io {
+impl Keywords for Io {
     const ALL: &'static [(&'static str, Self)] =
         &[("auto", Self::Auto), ("uring", Self::Uring), ("epoll", Self::Epoll)];
 }
 
-impl Words for Runtime {
+impl Keywords for Runtime {
     const ALL: &'static [(&'static str, Self)] = &[("uring", Self::Uring), ("glommio", Self::Glommio)];
 }
 
-impl Words for AdminMessages {
+impl Keywords for AdminMessages {
     const ALL: &'static [(&'static str, Self)] =
         &[("loopback", Self::Loopback), ("anywhere", Self::Anywhere), ("nowhere", Self::Nowhere)];
 }
 
-impl Words for LogFormat {
+impl Keywords for LogFormat {
     const ALL: &'static [(&'static str, Self)] = &[("human", Self::Human), ("json", Self::Json)];
 }
 
@@ -221,7 +221,7 @@ pub fn profile_text(profile: Profile) -> &'static str {
 const SEEDS_MAX: usize = 9;
 const SEEDS_MAX_U32: u32 = SEEDS_MAX as u32;
 
-impl Words for Mode {
+impl Keywords for Mode {
     const ALL: &'static [(&'static str, Self)] =
         &[("standalone", Self::Standalone), ("cluster", Self::Cluster)];
 }
@@ -233,14 +233,14 @@ const VOTER: &str = "voter";
 const LEADER: &str = "leader-eligible";
 const REPLICA: &str = "replica-eligible";
 
-impl Shape for RolesShape {
+impl ValueShape for RolesShape {
     type Value = Roles;
 
     fn expected(&self) -> String {
         format!("a list with one or more of {VOTER}, {REPLICA}, and {LEADER} (which needs {REPLICA} too)")
     }
 
-    fn read(&self, raw: &Raw) -> Option<Roles> {
+    fn read(&self, raw: &RawSetting) -> Option<Roles> {
         let mut roles = Roles { voter: false, leader: false, replica: false };
         for word in raw.items()? {
             let role = match word {
@@ -266,14 +266,14 @@ impl Shape for RolesShape {
 /// Parses and prints the cluster secret setting. It prints [`SECRET_HIDDEN`] in place of the secret.
 struct SecretText;
 
-impl Shape for SecretText {
+impl ValueShape for SecretText {
     type Value = Secret;
 
     fn expected(&self) -> String {
         format!("a text of {SECRET_BYTES_MIN} to {SECRET_BYTES_MAX} bytes")
     }
 
-    fn read(&self, raw: &Raw) -> Option<Secret> {
+    fn read(&self, raw: &RawSetting) -> Option<Secret> {
         // The text that `show` writes is too short to be accepted as a secret.
         Secret::new(raw.text()?.as_bytes())
     }
@@ -301,15 +301,15 @@ struct LogLevel;
 
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 
-impl Shape for LogLevel {
+impl ValueShape for LogLevel {
     type Value = String;
 
     fn expected(&self) -> String {
         "error, warn, info, debug, trace or off, or pairs such as `info,highwater::kafka=debug`".into()
     }
 
-    fn read(&self, raw: &Raw) -> Option<String> {
-        let Raw::Text(text) = raw else { return None };
+    fn read(&self, raw: &RawSetting) -> Option<String> {
+        let RawSetting::Text(text) = raw else { return None };
         let level = |text: &str| LEVELS.iter().any(|level| level.eq_ignore_ascii_case(text));
         let target = |text: &str| {
             !text.is_empty()

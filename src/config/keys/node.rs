@@ -2,7 +2,7 @@
 
 use super::*;
 
-pub(super) const KEYS: &[Key] = &[
+pub(super) const KEYS: &[ConfigKey] = &[
     key!(
         "cores.control",
         Or("auto", OneCore),
@@ -25,7 +25,7 @@ pub(super) const KEYS: &[Key] = &[
     ),
     key!(
         "cores.pin",
-        Or("auto", Flag),
+        Or("auto", BoolShape),
         |c| c.cores.pin,
         [
             "Whether threads are pinned to their cores. `auto`: when cores are named, or when each thread has a core to itself,",
@@ -61,7 +61,7 @@ pub(super) const KEYS: &[Key] = &[
     ),
     key!(
         "cores.balance",
-        Or("auto", Flag),
+        Or("auto", BoolShape),
         |c| c.cores.balance,
         [
             "Whether hot partitions move to idle shards, and Kafka clients to their partitions. `auto`: yes, but",
@@ -70,7 +70,7 @@ pub(super) const KEYS: &[Key] = &[
     ),
     key!(
         "cores.reserved",
-        Reserved,
+        ReservationsShape,
         |c| c.cores.reserved,
         [
             "Shards that only one topic or partition uses, counted from 0, such as [\"orders=2-3\", \"quotes:0=4\"].",
@@ -189,7 +189,7 @@ pub(super) const KEYS: &[Key] = &[
     ),
     key!(
         "storage.remote.region",
-        Or("auto", Text { what: "a region", len_max: 64 }),
+        Or("auto", TextShape { what: "a region", len_max: 64 }),
         |c| c.storage.remote.region,
         ["The region of an S3 bucket. `auto`: AWS_REGION, or else us-east-1."]
     ),
@@ -212,7 +212,7 @@ pub(super) const KEYS: &[Key] = &[
     ),
     key!(
         "storage.remote.host_identity",
-        Flag,
+        BoolShape,
         |c| c.storage.remote.host_identity,
         [
             "Whether a node without credentials takes the role of its host or pod, from the cloud's metadata service."
@@ -257,7 +257,7 @@ pub(super) const KEYS: &[Key] = &[
     ),
     key!(
         "kafka.listeners",
-        Listeners,
+        ListenersShape,
         |c| c.kafka.listeners,
         [
             "Named listeners in place of cluster.client_addr, with the same names on all nodes, such as",
@@ -267,7 +267,7 @@ pub(super) const KEYS: &[Key] = &[
     ),
     key!(
         "kafka.auto_create_topics",
-        Flag,
+        BoolShape,
         |c| c.kafka.auto_create_topics,
         ["Whether a topic is created when a client first asks for it.",]
     ),
@@ -384,7 +384,7 @@ pub(super) const KEYS: &[Key] = &[
     ),
     key!(
         "admin.metrics_user",
-        Or("none", Text { what: "a user's name", len_max: 255 }),
+        Or("none", TextShape { what: "a user's name", len_max: 255 }),
         |c| c.admin.metrics_user,
         ["With a login: a user who may read /metrics without being a superuser."]
     ),

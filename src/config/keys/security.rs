@@ -3,7 +3,7 @@
 use super::*;
 use crate::config::Encryption;
 
-pub(super) const KEYS: &[Key] = &[
+pub(super) const KEYS: &[ConfigKey] = &[
     key!(
         "security.cluster_secret",
         Or("none", SecretText),

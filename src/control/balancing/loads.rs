@@ -32,7 +32,7 @@ pub struct LoadReport {
 /// What the planner knows beside the metadata. With the default, it evens out numbers only.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct Loads {
+pub struct ClusterLoads {
     pub(super) partitions: BTreeMap<PartitionId, PartitionLoad>,
     pub(super) disks: BTreeMap<NodeId, (u64, u64)>,
     pub(super) disk_percent_max: u32,
@@ -48,7 +48,7 @@ pub(super) struct PartitionLoad {
     pub bytes_per_second: f64,
 }
 
-impl Loads {
+impl ClusterLoads {
     /// Whether the node's disk has to be relieved.
     pub(super) fn is_full(&self, node: NodeId) -> bool {
         let free_min = |bytes: u64| bytes / 100 * u64::from(100 - self.disk_percent_max);
@@ -58,15 +58,15 @@ impl Loads {
 
 #[derive(Debug, Default)]
 pub(super) struct LoadMeter {
-    pub loads: Loads,
-    counters: BTreeMap<PartitionId, Counter>,
+    pub loads: ClusterLoads,
+    counters: BTreeMap<PartitionId, WriteCounter>,
     since: Option<Instant>,
     /// How many partitions each topic had then. These are not new, however late their leaders first report.
     old: BTreeMap<TopicId, usize>,
 }
 
 #[derive(Debug)]
-struct Counter {
+struct WriteCounter {
     /// Counters of different leaderships cannot be compared.
     leader_epoch: LeaderEpoch,
     at: Instant,
@@ -108,7 +108,8 @@ impl LoadMeter {
                 }
                 let is_old = self.old.get(&id.topic).is_some_and(|count| (id.index.0 as usize) < *count);
                 let span = if is_old { Duration::ZERO } else { age };
-                let first = Counter { leader_epoch, at: now, written, span, latest_bytes_per_second: 0.0 };
+                let first =
+                    WriteCounter { leader_epoch, at: now, written, span, latest_bytes_per_second: 0.0 };
                 let counter = self.counters.entry(id).or_insert(first);
                 let passed = now.since(counter.at);
                 if counter.leader_epoch == leader_epoch && counter.written <= written && !passed.is_zero() {

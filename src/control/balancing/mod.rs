@@ -16,7 +16,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use highwater_metadata::balance::{BalanceChange, Move, Reason};
+use highwater_metadata::balance::{BalanceChange, BalanceMove, MoveReason};
 use highwater_metadata::image::{FeatureLevel, Image, PartitionState};
 use highwater_metadata::request::Refusal;
 use highwater_shards::ids::{NodeId, PartitionId};
@@ -25,7 +25,7 @@ use highwater_shards::time::Instant;
 use self::absences::Absences;
 pub use self::config::{BalanceMode, BalancerConfig};
 use self::loads::LoadMeter;
-pub use self::loads::{LoadReport, Loads};
+pub use self::loads::{ClusterLoads, LoadReport};
 use self::model::{is_whole, target};
 pub use self::planner::{BalancePlan, Blocker, Goal, NodeTotals, PlannedMove, plan};
 pub use self::status::{BalancerStatus, ShownMove};
@@ -52,7 +52,7 @@ pub struct NodeBalancer {
     meter: LoadMeter,
     survey_at: Instant,
     /// What the plan was made for.
-    premises: Premises,
+    premises: PlanAssumptions,
     /// The moves of the plan that have not begun.
     queue: VecDeque<PlannedMove>,
     /// Since when every plan has had moves.
@@ -68,7 +68,7 @@ pub struct NodeBalancer {
 }
 
 #[derive(PartialEq, Eq, Debug, Default)]
-struct Premises {
+struct PlanAssumptions {
     term: u64,
     may_act: bool,
     open: Vec<NodeId>,
@@ -86,7 +86,7 @@ impl NodeBalancer {
             absences: Absences::default(),
             meter: LoadMeter::default(),
             survey_at: Instant::ZERO,
-            premises: Premises::default(),
+            premises: PlanAssumptions::default(),
             queue: VecDeque::new(),
             uneven_since: None,
             approved_at: None,
@@ -186,7 +186,7 @@ impl NodeBalancer {
         self.latest.truncate(SHOWN_MAX);
     }
 
-    pub fn loads(&self) -> &Loads {
+    pub fn loads(&self) -> &ClusterLoads {
         &self.meter.loads
     }
 
@@ -221,7 +221,7 @@ impl NodeBalancer {
             .absences
             .down(now)
             .filter(|(_, down)| self.config.dead_after.is_some_and(|after| *down >= after));
-        let premises = Premises {
+        let premises = PlanAssumptions {
             term: image.controller_term,
             may_act: self.mode(image) == BalanceMode::On
                 && image.feature_level >= FeatureLevel::BALANCE
@@ -269,8 +269,14 @@ impl NodeBalancer {
         away.chain(silent).chain(has_others.then(|| "other moves have to finish first".into())).collect()
     }
 
-    fn change(&self, id: PartitionId, replicas: Vec<NodeId>, reason: Reason, image: &Image) -> BalanceChange {
-        let mut new = Move::new(replicas, reason);
+    fn change(
+        &self,
+        id: PartitionId,
+        replicas: Vec<NodeId>,
+        reason: MoveReason,
+        image: &Image,
+    ) -> BalanceChange {
+        let mut new = BalanceMove::new(replicas, reason);
         new.automatic =
             Some((image.controller_term, image.partition(id).expect("it was just seen").partition_epoch));
         new.bytes_per_second = self.rate_of(id);
@@ -290,7 +296,7 @@ impl NodeBalancer {
             let (rate, wanted) = (moving.bytes_per_second.unwrap_or(0), self.rate_of(id).unwrap_or(0));
             if let Some(why) = self.reason_to_cancel(now, image, id, state) {
                 let (from, to) = (target(state).collect(), fallback(state));
-                let back = PlannedMove { partition: id, from, to, reason: Reason::Cancelled, bytes: 0 };
+                let back = PlannedMove { partition: id, from, to, reason: MoveReason::Cancelled, bytes: 0 };
                 let reason = format!("{}, because {why}", back.reason);
                 self.proposed.push(ShownMove::of(&back, image).map(|shown| ShownMove { reason, ..shown }));
                 changes.push(self.change(id, back.to, back.reason, image));
@@ -320,13 +326,13 @@ impl NodeBalancer {
             _ if is_pinned => Some("the partition was pinned".into()),
             _ if self.meter.loads.damaged.contains(&id) => Some("a replica is damaged".into()),
             _ if is_lost(node) || image.is_drained(node) => Some(format!("node {node} is down or drained")),
-            _ => self.premises.full.contains(&node).then(|| Reason::DiskFull(node).to_string()),
+            _ => self.premises.full.contains(&node).then(|| MoveReason::DiskFull(node).to_string()),
         })
     }
 
     /// Takes the moves off the plan for which their nodes have room now, and drops those that are out of date.
     fn take_next_moves(&mut self, image: &Image) -> Vec<PlannedMove> {
-        let mut busy: BTreeMap<End, u32> = BTreeMap::new();
+        let mut busy: BTreeMap<MoveSide, u32> = BTreeMap::new();
         for end in own_moves(image).flat_map(|(.., state)| ends(state, state.adding.iter().copied())) {
             *busy.entry(end).or_default() += 1;
         }
@@ -338,7 +344,7 @@ impl NodeBalancer {
                 {
                     false
                 }
-                Reason::Dead(_) => state.leader.is_some() && !state.is_reassigned(),
+                MoveReason::Dead(_) => state.leader.is_some() && !state.is_reassigned(),
                 _ => is_whole(state),
             };
             let Some(state) = image.partition(planned.partition).filter(is_ready) else { continue };
@@ -359,17 +365,17 @@ impl NodeBalancer {
 
 /// A node's part in a move.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum End {
+enum MoveSide {
     Sender(NodeId),
     Receiver(NodeId),
 }
 
-fn ends(state: &PartitionState, adding: impl Iterator<Item = NodeId>) -> impl Iterator<Item = End> {
-    adding.map(End::Receiver).chain(state.leader.map(End::Sender))
+fn ends(state: &PartitionState, adding: impl Iterator<Item = NodeId>) -> impl Iterator<Item = MoveSide> {
+    adding.map(MoveSide::Receiver).chain(state.leader.map(MoveSide::Sender))
 }
 
 /// Returns the balancer's moves in progress. One without a leader copies nothing, and is left as it is.
-fn own_moves(image: &Image) -> impl Iterator<Item = (PartitionId, &Move, &PartitionState)> {
+fn own_moves(image: &Image) -> impl Iterator<Item = (PartitionId, &BalanceMove, &PartitionState)> {
     let own = image.balance.moves.iter().filter(|(_, moving)| moving.automatic.is_some());
     own.filter_map(|(id, moving)| {
         Some((*id, moving, image.partition(*id).filter(|state| state.leader.is_some())?))

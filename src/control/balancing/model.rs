@@ -3,15 +3,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use highwater_metadata::balance::Reason;
+use highwater_metadata::balance::MoveReason;
 use highwater_metadata::image::{Image, PartitionState};
 use highwater_metadata::queues::is_ledger;
 use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex};
 
-use super::loads::Loads;
+use super::loads::ClusterLoads;
 
 /// Bytes, bytes a second, and a count.
-pub(super) type Weight = [f64; 3];
+pub(super) type PartitionWeight = [f64; 3];
 pub(super) const BYTES: usize = 0;
 pub(super) const TRAFFIC: usize = 1;
 pub(super) const COUNT: usize = 2;
@@ -20,7 +20,7 @@ pub(super) const COUNT: usize = 2;
 pub(super) const DISK_MARGIN: f64 = 0.10;
 
 #[derive(Debug)]
-pub(super) struct Model {
+pub(super) struct ClusterModel {
     pub nodes: Vec<ModelNode>,
     pub partitions: Vec<ModelPartition>,
     /// The open nodes of each rack.
@@ -50,11 +50,11 @@ pub(super) struct ModelPartition {
     /// The replicas before the plan.
     pub before: Vec<usize>,
     pub replicas: Vec<usize>,
-    pub weight: Weight,
+    pub weight: PartitionWeight,
     /// Whether the partition is whole, at rest and not pinned, so that it may move without need.
     pub is_free: bool,
     /// The first reason for which the plan has changed it.
-    pub reason: Option<Reason>,
+    pub reason: Option<MoveReason>,
 }
 
 pub(super) fn target(state: &PartitionState) -> impl Iterator<Item = NodeId> {
@@ -65,8 +65,8 @@ pub(super) fn is_whole(state: &PartitionState) -> bool {
     state.leader.is_some() && !state.is_reassigned() && state.isr.len() == state.replicas.len()
 }
 
-impl Model {
-    pub fn new(image: &Image, loads: &Loads, rack_aware: bool, gone: &BTreeSet<NodeId>) -> Self {
+impl ClusterModel {
+    pub fn new(image: &Image, loads: &ClusterLoads, rack_aware: bool, gone: &BTreeSet<NodeId>) -> Self {
         let disk_limit = f64::from(loads.disk_percent_max) / 100.0;
         let mut model = Self { nodes: Vec::new(), partitions: Vec::new(), racks: Vec::new(), disk_limit };
         let mut racks = BTreeMap::new();
@@ -108,7 +108,7 @@ impl Model {
     }
 
     /// Adds partitions that move as one, under the id of the first.
-    fn add(&mut self, parts: &[(PartitionId, &PartitionState)], image: &Image, loads: &Loads) {
+    fn add(&mut self, parts: &[(PartitionId, &PartitionState)], image: &Image, loads: &ClusterLoads) {
         let (mut weight, mut is_free) = ([0.0, 0.0, 1.0], true);
         for (id, state) in parts {
             let load = loads.partitions.get(id).copied().unwrap_or_default();
@@ -176,7 +176,7 @@ impl Model {
     }
 
     /// Moves, adds or drops one replica.
-    pub fn shift(&mut self, partition: usize, from: Option<usize>, to: Option<usize>, why: Reason) {
+    pub fn shift(&mut self, partition: usize, from: Option<usize>, to: Option<usize>, why: MoveReason) {
         let ModelPartition { before, replicas, weight, reason, .. } = &mut self.partitions[partition];
         assert!(to.is_none_or(|to| !replicas.contains(&to)), "a node has one replica of a partition");
         match from.and_then(|from| replicas.iter().position(|node| *node == from)) {

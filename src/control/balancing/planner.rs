@@ -5,13 +5,13 @@
 
 use std::collections::BTreeSet;
 
-use highwater_metadata::balance::Reason;
+use highwater_metadata::balance::MoveReason;
 use highwater_metadata::image::Image;
 use highwater_shards::ids::{NodeId, PartitionId};
 
-use super::loads::Loads;
-use super::model::{BYTES, COUNT, DISK_MARGIN, Model, ModelPartition, TRAFFIC};
-use super::search::{AT_REST, Role, SETTLING, Search, Thresholds};
+use super::loads::ClusterLoads;
+use super::model::{BYTES, COUNT, ClusterModel, DISK_MARGIN, ModelPartition, TRAFFIC};
+use super::search::{AT_REST, BalancedRole, LocalSearch, SETTLING, Thresholds};
 
 #[derive(Clone, Copy)]
 #[non_exhaustive]
@@ -46,7 +46,7 @@ pub struct PlannedMove {
     pub partition: PartitionId,
     pub from: Vec<NodeId>,
     pub to: Vec<NodeId>,
-    pub reason: Reason,
+    pub reason: MoveReason,
     /// The size of one replica.
     pub bytes: u64,
 }
@@ -85,17 +85,18 @@ pub enum Blocker {
     Damaged,
 }
 
-pub fn plan(image: &Image, loads: &Loads, rack_aware: bool, goal: Goal<'_>) -> BalancePlan {
+pub fn plan(image: &Image, loads: &ClusterLoads, rack_aware: bool, goal: Goal<'_>) -> BalancePlan {
     let gone = match goal {
         Goal::Maintain { dead, .. } => dead.clone(),
         Goal::Evacuate { node, .. } => [node].into(),
         Goal::Rebalance | Goal::Resize { .. } => BTreeSet::new(),
     };
-    let mut model = Model::new(image, loads, rack_aware, &gone);
+    let mut model = ClusterModel::new(image, loads, rack_aware, &gone);
     // The small partitions come last, to fill the gaps.
     let mut order: Vec<usize> = (0..model.partitions.len()).collect();
     order.sort_by(|a, b| model.partitions[*b].weight[BYTES].total_cmp(&model.partitions[*a].weight[BYTES]));
-    let mut planner = Planner { image, loads, goal, search: Search::new(&mut model, Role::Replica) };
+    let mut planner =
+        BalancePlanner { image, loads, goal, search: LocalSearch::new(&mut model, BalancedRole::Replica) };
     let mut plan = BalancePlan::default();
     for &partition in &order {
         let id = planner.search.model.partitions[partition].id;
@@ -110,7 +111,7 @@ pub fn plan(image: &Image, loads: &Loads, rack_aware: bool, goal: Goal<'_>) -> B
     if let Some(thresholds) = thresholds(goal, loads) {
         order.iter().for_each(|partition| planner.spread(*partition));
         planner.search.even_out(thresholds);
-        Search::new(&mut model, Role::Leader).even_out(thresholds);
+        LocalSearch::new(&mut model, BalancedRole::Leader).even_out(thresholds);
     }
     let [before, after] = [totals(&model, |it| &it.before), totals(&model, |it| &it.replicas)];
     plan.nodes =
@@ -121,7 +122,7 @@ pub fn plan(image: &Image, loads: &Loads, rack_aware: bool, goal: Goal<'_>) -> B
 }
 
 /// Returns `None` unless the goal is to even out.
-fn thresholds(goal: Goal<'_>, loads: &Loads) -> Option<Thresholds> {
+fn thresholds(goal: Goal<'_>, loads: &ClusterLoads) -> Option<Thresholds> {
     let mut thresholds = SETTLING;
     match goal {
         Goal::Maintain { evens: true, settles: true, .. } => {}
@@ -138,7 +139,7 @@ fn thresholds(goal: Goal<'_>, loads: &Loads) -> Option<Thresholds> {
     Some(thresholds)
 }
 
-fn totals(model: &Model, replicas: fn(&ModelPartition) -> &Vec<usize>) -> Vec<NodeTotals> {
+fn totals(model: &ClusterModel, replicas: fn(&ModelPartition) -> &Vec<usize>) -> Vec<NodeTotals> {
     let mut all = vec![NodeTotals::default(); model.nodes.len()];
     for partition in &model.partitions {
         for (place, &node) in replicas(partition).iter().enumerate() {
@@ -151,7 +152,7 @@ fn totals(model: &Model, replicas: fn(&ModelPartition) -> &Vec<usize>) -> Vec<No
     all
 }
 
-fn move_of(model: &Model, partition: &ModelPartition) -> Option<PlannedMove> {
+fn move_of(model: &ClusterModel, partition: &ModelPartition) -> Option<PlannedMove> {
     let ModelPartition { id, before, replicas, weight, .. } = partition;
     let reason = partition.reason?;
     let is_same =
@@ -160,41 +161,42 @@ fn move_of(model: &Model, partition: &ModelPartition) -> Option<PlannedMove> {
     (!is_same).then_some(PlannedMove { partition: *id, from, to, reason, bytes: weight[BYTES] as u64 })
 }
 
-struct Planner<'a> {
+struct BalancePlanner<'a> {
     image: &'a Image,
-    loads: &'a Loads,
+    loads: &'a ClusterLoads,
     goal: Goal<'a>,
-    search: Search<'a>,
+    search: LocalSearch<'a>,
 }
 
-impl Planner<'_> {
+impl BalancePlanner<'_> {
     /// Makes the changes of one partition that the goal demands.
     fn meet_goal(&mut self, partition: usize) -> Result<(), Blocker> {
-        let Model { nodes, partitions, .. } = &*self.search.model;
+        let ClusterModel { nodes, partitions, .. } = &*self.search.model;
         let ModelPartition { id, ref replicas, .. } = partitions[partition];
         let count = replicas.len();
         let gone: Vec<_> =
             replicas.iter().filter(|at| nodes[**at].is_gone).map(|at| (*at, nodes[*at].id)).collect();
         match self.goal {
             Goal::Resize { partitions, replicas } if partitions.contains(&id) => {
-                (count..replicas).try_for_each(|_| self.add(partition, None, Reason::ReplicationFactor))?;
+                (count..replicas)
+                    .try_for_each(|_| self.add(partition, None, MoveReason::ReplicationFactor))?;
                 (replicas..count).try_for_each(|_| {
-                    self.remove(partition, self.least_needed(partition), Reason::ReplicationFactor)
+                    self.remove(partition, self.least_needed(partition), MoveReason::ReplicationFactor)
                 })
             }
             Goal::Evacuate { may_shrink, .. } => gone.into_iter().try_for_each(|(from, node)| {
                 let shrinks =
                     count > 1 && self.image.topic_by_id(id.topic).is_some_and(|it| may_shrink(&it.name));
-                match self.add(partition, Some(from), Reason::Leaving(node)) {
+                match self.add(partition, Some(from), MoveReason::Leaving(node)) {
                     Err(Blocker::TooFewNodes) if shrinks => {
-                        self.remove(partition, from, Reason::Leaving(node))
+                        self.remove(partition, from, MoveReason::Leaving(node))
                     }
                     added => added,
                 }
             }),
             _ => gone
                 .into_iter()
-                .try_for_each(|(from, node)| self.add(partition, Some(from), Reason::Dead(node))),
+                .try_for_each(|(from, node)| self.add(partition, Some(from), MoveReason::Dead(node))),
         }
     }
 
@@ -207,7 +209,7 @@ impl Planner<'_> {
     }
 
     /// Adds a replica that is needed, in place of the one on `from`.
-    fn add(&mut self, partition: usize, from: Option<usize>, reason: Reason) -> Result<(), Blocker> {
+    fn add(&mut self, partition: usize, from: Option<usize>, reason: MoveReason) -> Result<(), Blocker> {
         self.in_sync(partition)?;
         let model = &*self.search.model;
         // Only an operator fills a disk beyond its limit.
@@ -225,7 +227,7 @@ impl Planner<'_> {
         Ok(())
     }
 
-    fn remove(&mut self, partition: usize, from: usize, reason: Reason) -> Result<(), Blocker> {
+    fn remove(&mut self, partition: usize, from: usize, reason: MoveReason) -> Result<(), Blocker> {
         let (model, in_sync) = (&*self.search.model, self.in_sync(partition)?);
         let is_in_sync = |node: &usize| in_sync.contains(&model.nodes[*node].id);
         if is_in_sync(&from) && !model.partitions[partition].replicas.iter().all(is_in_sync) {
@@ -274,7 +276,7 @@ impl Planner<'_> {
 
     /// Takes replicas off a full disk until it is well below its limit. Returns whether it gets below the limit at all.
     fn relieve(&mut self, from: usize) -> bool {
-        let excess = |model: &Model, margin: f64| {
+        let excess = |model: &ClusterModel, margin: f64| {
             let node = &model.nodes[from];
             node.disk
                 .map_or(0.0, |(size, used)| used - node.leaving_bytes - size * (model.disk_limit - margin))
@@ -291,7 +293,12 @@ impl Planner<'_> {
             if let Some(to) =
                 self.destination(partition, Some(from), |to| model.may_move(partition, from, to))
             {
-                self.search.shift(partition, Some(from), Some(to), Reason::DiskFull(model.nodes[from].id));
+                self.search.shift(
+                    partition,
+                    Some(from),
+                    Some(to),
+                    MoveReason::DiskFull(model.nodes[from].id),
+                );
             }
         }
         excess(self.search.model, 0.0) <= 0.0
@@ -315,7 +322,7 @@ impl Planner<'_> {
             let helps =
                 |to: usize| beside(model.nodes[to].rack) < here && model.may_move(partition, from, to);
             if let Some(to) = self.destination(partition, Some(from), helps) {
-                self.search.shift(partition, Some(from), Some(to), Reason::Racks);
+                self.search.shift(partition, Some(from), Some(to), MoveReason::Racks);
             }
         }
     }

@@ -6,32 +6,32 @@
 
 use std::collections::BTreeSet;
 
-use highwater_metadata::balance::{Measure, Reason};
+use highwater_metadata::balance::{Measure, MoveReason};
 
-use super::model::{BYTES, COUNT, Model, TRAFFIC, Weight};
+use super::model::{BYTES, COUNT, ClusterModel, PartitionWeight, TRAFFIC};
 use super::shares;
 
 /// Deviations, as parts of a node's share.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Thresholds {
     /// The search starts on a node only beyond `start`, and then goes on to `stop`.
-    pub start: Weight,
-    pub stop: Weight,
+    pub start: PartitionWeight,
+    pub stop: PartitionWeight,
     /// A move has to help even if the measurements are off by this much.
-    noise: Weight,
+    noise: PartitionWeight,
 }
 
-const STOP: Weight = [0.06, 0.06, 0.1];
+const STOP: PartitionWeight = [0.06, 0.06, 0.1];
 pub(super) const AT_REST: Thresholds =
     Thresholds { start: [0.09, 0.09, 0.2], stop: STOP, noise: [0.02, 0.02, 0.0] };
 /// These apply after moves, so that no node is left at the edge of [`AT_REST`].
 pub(super) const SETTLING: Thresholds =
     Thresholds { start: [0.075, 0.075, 0.2], stop: STOP, noise: [0.01, 0.01, 0.0] };
 /// A smaller share counts as this much, so that a few records or a trickle move nothing.
-const SHARE_MIN: Weight = [16.0 * 1024.0 * 1024.0, 256.0 * 1024.0, 1.0];
+const SHARE_MIN: PartitionWeight = [16.0 * 1024.0 * 1024.0, 256.0 * 1024.0, 1.0];
 /// The factors of the penalty: for any deviation, and for its part beyond [`STOP`].
-const PENALTY: Weight = [1.0, 1.0, 0.3];
-const PENALTY_BEYOND: Weight = [8.0, 8.0, 0.0];
+const PENALTY: PartitionWeight = [1.0, 1.0, 0.3];
+const PENALTY_BEYOND: PartitionWeight = [8.0, 8.0, 0.0];
 /// A smaller gain is an error of rounding.
 const GAIN_MIN: f64 = 1e-12;
 /// Each step chooses among this many helpful moves with each of this many other nodes.
@@ -41,28 +41,28 @@ const PARTNERS_MAX: usize = 4;
 const TRIES_MAX: usize = 10_000_000;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Role {
+pub(super) enum BalancedRole {
     Replica,
     Leader,
 }
 
 #[derive(Debug)]
-pub(super) struct Search<'a> {
-    pub model: &'a mut Model,
-    role: Role,
+pub(super) struct LocalSearch<'a> {
+    pub model: &'a mut ClusterModel,
+    role: BalancedRole,
     /// The nodes that take part.
     members: Vec<usize>,
-    shares: Vec<Weight>,
-    loads: Vec<Weight>,
+    shares: Vec<PartitionWeight>,
+    loads: Vec<PartitionWeight>,
     /// The partitions in which each node has the role.
     pub held: Vec<BTreeSet<usize>>,
-    noise: Weight,
+    noise: PartitionWeight,
     tries: usize,
 }
 
 /// One move, or an exchange with the partition `back`.
 #[derive(Clone, Copy, Debug)]
-struct Shift {
+struct CandidateMove {
     partition: usize,
     back: Option<usize>,
     from: usize,
@@ -74,16 +74,18 @@ fn penalty(measure: usize, deviation: f64) -> f64 {
     PENALTY[measure] * deviation * deviation + PENALTY_BEYOND[measure] * beyond * beyond
 }
 
-impl<'a> Search<'a> {
-    pub fn new(model: &'a mut Model, role: Role) -> Self {
-        let members =
-            model.open_nodes().filter(|node| role == Role::Replica || model.nodes[*node].may_lead).collect();
+impl<'a> LocalSearch<'a> {
+    pub fn new(model: &'a mut ClusterModel, role: BalancedRole) -> Self {
+        let members = model
+            .open_nodes()
+            .filter(|node| role == BalancedRole::Replica || model.nodes[*node].may_lead)
+            .collect();
         let (loads, held) = (vec![[0.0; 3]; model.nodes.len()], vec![BTreeSet::new(); model.nodes.len()]);
         let mut search =
             Self { model, role, members, shares: Vec::new(), loads, held, noise: SETTLING.noise, tries: 0 };
         for partition in 0..search.model.partitions.len() {
             let replicas = search.model.partitions[partition].replicas.clone();
-            for node in replicas.into_iter().take(if role == Role::Leader { 1 } else { usize::MAX }) {
+            for node in replicas.into_iter().take(if role == BalancedRole::Leader { 1 } else { usize::MAX }) {
                 search.count(partition, node, true);
             }
         }
@@ -91,15 +93,15 @@ impl<'a> Search<'a> {
         let mean =
             |measure: usize| members.iter().map(|node| loads[*node][measure] / members.len() as f64).sum();
         search.shares = match role {
-            Role::Replica => shares::of_replicas(search.model),
-            Role::Leader => vec![std::array::from_fn(mean); loads.len()],
+            BalancedRole::Replica => shares::of_replicas(search.model),
+            BalancedRole::Leader => vec![std::array::from_fn(mean); loads.len()],
         };
         search
     }
 
-    fn weight(&self, partition: usize) -> Weight {
+    fn weight(&self, partition: usize) -> PartitionWeight {
         let [bytes, traffic, count] = self.model.partitions[partition].weight;
-        [if self.role == Role::Replica { bytes } else { 0.0 }, traffic, count]
+        [if self.role == BalancedRole::Replica { bytes } else { 0.0 }, traffic, count]
     }
 
     fn count(&mut self, partition: usize, node: usize, is_held: bool) {
@@ -113,10 +115,10 @@ impl<'a> Search<'a> {
     }
 
     /// Passes the role on. Replicas can also be added and dropped.
-    pub fn shift(&mut self, partition: usize, from: Option<usize>, to: Option<usize>, reason: Reason) {
+    pub fn shift(&mut self, partition: usize, from: Option<usize>, to: Option<usize>, reason: MoveReason) {
         from.into_iter().for_each(|from| self.count(partition, from, false));
         to.into_iter().for_each(|to| self.count(partition, to, true));
-        if self.role == Role::Replica {
+        if self.role == BalancedRole::Replica {
             return self.model.shift(partition, from, to, reason);
         }
         let partition = &mut self.model.partitions[partition];
@@ -151,7 +153,7 @@ impl<'a> Search<'a> {
     /// Brings the nodes that deviate by more than `start` to within `stop`, as far as the partitions allow it.
     pub fn even_out(&mut self, Thresholds { start, stop, noise }: Thresholds) {
         // A node leads fewer partitions than it holds, so their errors cancel less.
-        self.noise = noise.map(|noise| if self.role == Role::Leader { 2.0 * noise } else { noise });
+        self.noise = noise.map(|noise| if self.role == BalancedRole::Leader { 2.0 * noise } else { noise });
         let (mut started, mut stuck, mut has_moved) = (BTreeSet::new(), BTreeSet::new(), false);
         while self.tries < TRIES_MAX {
             let distance = |&(node, measure): &(usize, usize)| self.deviation(node, measure).abs();
@@ -177,20 +179,22 @@ impl<'a> Search<'a> {
         let best = self
             .best(node, measure, false)
             .or_else(|| may_exchange.then(|| self.best(node, measure, true))?);
-        let Some(Shift { partition, back, from, to }) = best else { return false };
+        let Some(CandidateMove { partition, back, from, to }) = best else { return false };
         let what = match self.role {
-            Role::Replica => [Measure::Bytes, Measure::Traffic, Measure::Replicas][measure],
-            Role::Leader if measure == TRAFFIC => Measure::LeaderTraffic,
-            Role::Leader => Measure::Leaders,
+            BalancedRole::Replica => [Measure::Bytes, Measure::Traffic, Measure::Replicas][measure],
+            BalancedRole::Leader if measure == TRAFFIC => Measure::LeaderTraffic,
+            BalancedRole::Leader => Measure::Leaders,
         };
-        let reason =
-            if deviation > 0.0 { Reason::Above } else { Reason::Below }(self.model.nodes[node].id, what);
+        let reason = if deviation > 0.0 { MoveReason::Above } else { MoveReason::Below }(
+            self.model.nodes[node].id,
+            what,
+        );
         self.shift(partition, Some(from), Some(to), reason);
         back.into_iter().for_each(|back| self.shift(back, Some(to), Some(from), reason));
         true
     }
 
-    fn best(&mut self, node: usize, measure: usize, exchanges: bool) -> Option<Shift> {
+    fn best(&mut self, node: usize, measure: usize, exchanges: bool) -> Option<CandidateMove> {
         let gives = self.deviation(node, measure) > 0.0;
         let gap = |&(from, to): &(usize, usize)| self.deviation(from, measure) - self.deviation(to, measure);
         let pairs = self.members.iter().map(|&other| if gives { (node, other) } else { (other, node) });
@@ -202,9 +206,9 @@ impl<'a> Search<'a> {
                 true => self.movable(to, from).take(CHOICES_MAX).map(Some).collect(),
                 false => vec![None],
             };
-            let shifts = self
-                .movable(from, to)
-                .flat_map(|partition| backs.iter().map(move |&back| Shift { partition, back, from, to }));
+            let shifts = self.movable(from, to).flat_map(|partition| {
+                backs.iter().map(move |&back| CandidateMove { partition, back, from, to })
+            });
             let helpful =
                 shifts.inspect(|_| tries += 1).filter_map(|shift| Some((self.score(shift, measure)?, shift)));
             helpful.take(CHOICES_MAX).max_by(|a, b| a.0.total_cmp(&b.0))
@@ -221,15 +225,19 @@ impl<'a> Search<'a> {
         let first = self.tries.wrapping_mul(0x9e37_79b9) % self.model.partitions.len().max(1);
         let held = self.held[from].range(first..).chain(self.held[from].range(..first));
         held.copied().filter(move |&at| match (self.role, &self.model.partitions[at]) {
-            (Role::Replica, _) => self.model.may_move(at, from, to),
-            (Role::Leader, partition) => partition.is_free && partition.replicas.contains(&to),
+            (BalancedRole::Replica, _) => self.model.may_move(at, from, to),
+            (BalancedRole::Leader, partition) => partition.is_free && partition.replicas.contains(&to),
         })
     }
 
     /// Returns a shift's gain for its size, if it helps both `measure` and the whole.
-    fn score(&self, Shift { partition, back, from, to }: Shift, measure: usize) -> Option<f64> {
+    fn score(
+        &self,
+        CandidateMove { partition, back, from, to }: CandidateMove,
+        measure: usize,
+    ) -> Option<f64> {
         let (there, returned) = (self.weight(partition), back.map_or([0.0; 3], |back| self.weight(back)));
-        let gains: Weight = std::array::from_fn(|measure| {
+        let gains: PartitionWeight = std::array::from_fn(|measure| {
             let change = there[measure] - returned[measure];
             -self.rise(from, measure, -change) - self.rise(to, measure, change)
         });

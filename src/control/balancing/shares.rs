@@ -5,14 +5,14 @@
 
 use std::collections::BTreeMap;
 
-use super::model::{Model, Weight};
+use super::model::{ClusterModel, PartitionWeight};
 
 /// The steps of the bisection, which leave an error of a trillionth of the total.
 const STEPS: usize = 40;
 
 /// Returns the share of each node. That of a node which is not open has no meaning.
-pub(super) fn of_replicas(model: &Model) -> Vec<Weight> {
-    let mut by_factor: BTreeMap<usize, Weight> = BTreeMap::new();
+pub(super) fn of_replicas(model: &ClusterModel) -> Vec<PartitionWeight> {
+    let mut by_factor: BTreeMap<usize, PartitionWeight> = BTreeMap::new();
     for partition in &model.partitions {
         let nodes = partition.replicas.iter().map(|node| &model.nodes[*node]);
         let sum = by_factor.entry(nodes.filter(|node| node.is_open || node.is_gone).count()).or_default();

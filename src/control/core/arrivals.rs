@@ -5,15 +5,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use highwater_shards::handoff::{Arrival, Position};
+use highwater_shards::handoff::{HandoffNote, Position};
 use highwater_shards::ids::{PartitionId, ShardId};
 
 use super::Control;
 use crate::io::Arrivals;
 
 #[derive(Debug, Default)]
-pub(super) struct Notes {
-    all: BTreeMap<PartitionId, Arrival>,
+pub(super) struct ArrivalNotes {
+    all: BTreeMap<PartitionId, HandoffNote>,
     /// The shards whose checkpoints do not reflect a partition's last handoff yet.
     unstored: BTreeSet<(PartitionId, ShardId)>,
     unwritten: BTreeSet<PartitionId>,
@@ -27,7 +27,7 @@ impl Control {
     /// Sets the notes that the node's database has of handoffs.
     #[doc(hidden)]
     #[must_use]
-    pub fn with_arrivals(mut self, arrivals: impl IntoIterator<Item = (PartitionId, Arrival)>) -> Self {
+    pub fn with_arrivals(mut self, arrivals: impl IntoIterator<Item = (PartitionId, HandoffNote)>) -> Self {
         for (partition, mut arrival) in arrivals {
             let placed = self.image.local_shard(partition);
             if arrival.shard.0 >= self.config.shards || placed.is_some_and(|shard| shard != arrival.shard) {
@@ -48,8 +48,8 @@ impl Control {
     }
 }
 
-impl Notes {
-    pub fn insert(&mut self, partition: PartitionId, arrival: Arrival) {
+impl ArrivalNotes {
+    pub fn insert(&mut self, partition: PartitionId, arrival: HandoffNote) {
         let shards = arrival.from.into_iter().flat_map(|from| [from, arrival.shard]);
         self.unstored.extend(shards.map(|shard| (partition, shard)));
         self.all.insert(partition, arrival);

@@ -15,7 +15,7 @@
 use crate::limits::{GATHER_ENOUGH, GATHER_MIN, GATHER_SKIPS_MAX};
 
 #[derive(Debug, Default)]
-pub(super) struct Gather {
+pub(super) struct ProposalLinger {
     /// Number of queued requests to wait for before proposing the next metadata log entry. A timer bounds the wait.
     /// Zero means no wait.
     wanted: usize,
@@ -26,7 +26,7 @@ pub(super) struct Gather {
     in_vain: u32,
 }
 
-impl Gather {
+impl ProposalLinger {
     /// Updates the target batch size for the next metadata log entry. Call this when an entry commits.
     ///
     /// - `answered` is the number of requests that the committed entry served.

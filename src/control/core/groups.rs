@@ -7,7 +7,7 @@ use highwater_shards::time::Instant;
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::RngCore as _;
 
-use super::{Asker, Control, Phase};
+use super::{Control, ControlPhase, RequestSource};
 use highwater_groups::{AskId, Draw, GroupOffset};
 use highwater_metadata::command::Command;
 use highwater_metadata::groups::request::{GroupError, GroupRequest};
@@ -15,9 +15,9 @@ use highwater_metadata::image::Image;
 use highwater_metadata::request::{Refusal, Reply};
 
 #[derive(Debug)]
-struct Entropy<'a>(&'a mut Xoshiro256PlusPlus);
+struct MemberIdRng<'a>(&'a mut Xoshiro256PlusPlus);
 
-impl Draw for Entropy<'_> {
+impl Draw for MemberIdRng<'_> {
     fn draw(&mut self) -> u128 {
         u128::from(self.0.next_u64()) << 64 | u128::from(self.0.next_u64())
     }
@@ -58,27 +58,32 @@ impl Control {
         self.stop.is_none() && self.lease.is_none_or(|until| until > self.now)
     }
 
-    pub(super) fn on_group_request(&mut self, asker: Asker, request: GroupRequest) {
+    pub(super) fn on_group_request(&mut self, asker: RequestSource, request: GroupRequest) {
         let ask = self.next_ask();
         self.group_askers.insert(ask, asker);
         self.wind();
         let leads = self.may_coordinate();
-        self.groups.handle(&mut Entropy(&mut self.entropy), ask, request, leads);
+        self.groups.handle(&mut MemberIdRng(&mut self.entropy), ask, request, leads);
     }
 
     /// Passes the committed metadata to the group and transaction coordinators. `has_deleted` is true if topics may
     /// have been deleted.
     pub(super) fn look_at_groups(&mut self, has_deleted: bool) {
         let takes_part = match self.phase {
-            Phase::Assigning { .. } | Phase::Joining { .. } | Phase::Serving | Phase::Leaving { .. } => true,
-            Phase::Starting | Phase::Lingering | Phase::Stopping { .. } | Phase::Departing | Phase::Over => {
-                false
-            }
+            ControlPhase::Assigning { .. }
+            | ControlPhase::Joining { .. }
+            | ControlPhase::Serving
+            | ControlPhase::Leaving { .. } => true,
+            ControlPhase::Starting
+            | ControlPhase::Lingering
+            | ControlPhase::Stopping { .. }
+            | ControlPhase::Departing
+            | ControlPhase::Over => false,
         };
         self.wind();
         let none = Image::default();
         let image = if takes_part { &self.image } else { &none };
-        self.groups.on_image(&mut Entropy(&mut self.entropy), image);
+        self.groups.on_image(&mut MemberIdRng(&mut self.entropy), image);
         self.transactions.on_image(self.config.register.node, image);
         if has_deleted && takes_part {
             self.groups.on_topics_deleted();
@@ -89,7 +94,7 @@ impl Control {
     pub(super) fn work_groups(&mut self) {
         self.wind();
         if self.groups.poll_timeout().is_some_and(|at| at <= self.now) {
-            self.groups.on_timeout(&mut Entropy(&mut self.entropy));
+            self.groups.on_timeout(&mut MemberIdRng(&mut self.entropy));
         }
         while let Some((number, partition, op)) = self.groups.poll_op() {
             self.submit(number, partition, op);
@@ -106,13 +111,13 @@ impl Control {
     /// Returns a command that stores up to `room` bytes of pending group state changes. If `is_first` is true, the
     /// first change is included even if it exceeds `room`.
     pub(super) fn group_command(&mut self, room: usize, is_first: bool) -> Option<Command> {
-        let changes = self.groups.changes(&mut Entropy(&mut self.entropy), room, is_first);
+        let changes = self.groups.changes(&mut MemberIdRng(&mut self.entropy), room, is_first);
         (!changes.is_empty()).then(|| Command::ChangeGroups { node: self.node(), changes })
     }
 
     pub(super) fn on_groups_changed(&mut self, results: Vec<Result<(), Refusal>>) {
         self.wind();
         let results = results.into_iter().map(|r| r.map_err(|_| GroupError::NotCoordinator)).collect();
-        self.groups.on_stored(&mut Entropy(&mut self.entropy), results);
+        self.groups.on_stored(&mut MemberIdRng(&mut self.entropy), results);
     }
 }

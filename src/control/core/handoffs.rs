@@ -7,14 +7,14 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use highwater_shards::handoff::{Arrival, Handoff, Order, Position, Report};
+use highwater_shards::handoff::{Handoff, HandoffCommand, HandoffNote, HandoffReport, Position};
 use highwater_shards::ids::{PartitionId, ShardId};
 use highwater_shards::mail::FromControl;
-use highwater_shards::marks::{self, Branch};
+use highwater_shards::marks::{self, RareBranch};
 use highwater_shards::time::Instant;
 
-use super::{Control, Phase, Timer};
-use crate::balancer::{Balancer, LOOK_EVERY};
+use super::{Control, ControlPhase, ControlTimer};
+use crate::balancer::{LOOK_EVERY, ShardBalancer};
 use crate::io::{LocalId, Output};
 use crate::reservations::Reservations;
 use highwater_metadata::image::Image;
@@ -26,15 +26,15 @@ const RETRY: Duration = Duration::from_millis(100);
 const RETRY_SLOWLY: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
-pub(super) struct Handoffs {
-    balancer: Balancer,
-    wishes: VecDeque<Wish>,
-    current: Option<Current>,
+pub(super) struct HandoffQueue {
+    balancer: ShardBalancer,
+    wishes: VecDeque<HandoffRequest>,
+    current: Option<ActiveHandoff>,
     number: u64,
 }
 
 #[derive(Debug)]
-struct Wish {
+struct HandoffRequest {
     partition: PartitionId,
     to: ShardId,
     asker: Option<LocalId>,
@@ -45,18 +45,18 @@ struct Wish {
 }
 
 #[derive(Debug)]
-struct Current {
+struct ActiveHandoff {
     handoff: Handoff,
-    wish: Wish,
-    step: Step,
+    wish: HandoffRequest,
+    step: HandoffProgress,
 }
 
 #[derive(Debug)]
-enum Step {
+enum HandoffProgress {
     Expecting,
     Preparing(Position),
     /// The note waits for its turn to be written.
-    Sealed(Arrival),
+    Sealed(HandoffNote),
     Deciding,
     /// The replica is on its way, and the control core's own messages for it wait.
     Leaving(Vec<Output>),
@@ -64,14 +64,16 @@ enum Step {
     Rerouting(u16),
 }
 
-impl Handoffs {
+impl HandoffQueue {
     pub fn new(shards: u16) -> Self {
-        Self { balancer: Balancer::new(shards), wishes: VecDeque::new(), current: None, number: 0 }
+        Self { balancer: ShardBalancer::new(shards), wishes: VecDeque::new(), current: None, number: 0 }
     }
 
     /// Whether the shards must not hear of changes now, because it is open which of them has the partition.
     pub fn holds_publications(&self) -> bool {
-        self.current.as_ref().is_some_and(|current| matches!(current.step, Step::Deciding | Step::Leaving(_)))
+        self.current.as_ref().is_some_and(|current| {
+            matches!(current.step, HandoffProgress::Deciding | HandoffProgress::Leaving(_))
+        })
     }
 }
 
@@ -89,7 +91,7 @@ impl Control {
         Self { reservations, ..self }
     }
 
-    fn order(&mut self, shard: ShardId, handoff: Handoff, order: Order) {
+    fn order(&mut self, shard: ShardId, handoff: Handoff, order: HandoffCommand) {
         self.outputs.push_back(Output::ToShard { shard, message: FromControl::Handoff(handoff, order) });
     }
 
@@ -100,7 +102,14 @@ impl Control {
         until: Option<Instant>,
     ) {
         let why = "other moves or changes came first";
-        self.handoffs.wishes.push_back(Wish { partition, to, asker, not_before: self.now, until, why });
+        self.handoffs.wishes.push_back(HandoffRequest {
+            partition,
+            to,
+            asker,
+            not_before: self.now,
+            until,
+            why,
+        });
     }
 
     pub(super) fn on_move(&mut self, id: LocalId, partition: PartitionId, to: ShardId) {
@@ -137,7 +146,7 @@ impl Control {
         }
     }
 
-    fn grant(&mut self, wish: &Wish, result: Result<(), &str>) {
+    fn grant(&mut self, wish: &HandoffRequest, result: Result<(), &str>) {
         if let Err(why) = result {
             tracing::debug!("{} stays on its core: {why}", wish.partition);
         }
@@ -147,7 +156,7 @@ impl Control {
     /// Begins the next handoff, if none is under way.
     pub(super) fn begin_handoff(&mut self) {
         let mut left = self.handoffs.wishes.len();
-        while left > 0 && self.handoffs.current.is_none() && self.phase == Phase::Serving {
+        while left > 0 && self.handoffs.current.is_none() && self.phase == ControlPhase::Serving {
             left -= 1;
             let wish = self.handoffs.wishes.pop_front().expect("they were counted");
             let (partition, to) = (wish.partition, wish.to);
@@ -160,11 +169,12 @@ impl Control {
                 Some(from) if wish.not_before <= self.now && self.is_at_rest(partition) => {
                     self.handoffs.number += 1;
                     let handoff = Handoff::new(self.handoffs.number, partition, (from, to));
-                    self.order(to, handoff, Order::Expect);
-                    self.handoffs.current = Some(Current { handoff, wish, step: Step::Expecting });
+                    self.order(to, handoff, HandoffCommand::Expect);
+                    self.handoffs.current =
+                        Some(ActiveHandoff { handoff, wish, step: HandoffProgress::Expecting });
                 }
                 Some(_) => {
-                    self.timers.set_at_latest(Timer::Wishes, wish.not_before.max(self.now + RETRY));
+                    self.timers.set_at_latest(ControlTimer::Wishes, wish.not_before.max(self.now + RETRY));
                     self.handoffs.wishes.push_back(wish);
                 }
             }
@@ -177,15 +187,19 @@ impl Control {
 
     /// Gives up the current handoff if it is not decided and concerns a partition that `is_affected`.
     pub(super) fn cancel_handoff(&mut self, why: &'static str, is_affected: impl Fn(PartitionId) -> bool) {
-        let is_open = |current: &mut Current| {
-            matches!(current.step, Step::Expecting | Step::Preparing(_) | Step::Sealed(_))
-                && is_affected(current.handoff.partition)
+        let is_open = |current: &mut ActiveHandoff| {
+            matches!(
+                current.step,
+                HandoffProgress::Expecting | HandoffProgress::Preparing(_) | HandoffProgress::Sealed(_)
+            ) && is_affected(current.handoff.partition)
         };
-        let Some(Current { handoff, wish, .. }) = self.handoffs.current.take_if(is_open) else { return };
-        self.order(handoff.from, handoff, Order::Cancel);
+        let Some(ActiveHandoff { handoff, wish, .. }) = self.handoffs.current.take_if(is_open) else {
+            return;
+        };
+        self.order(handoff.from, handoff, HandoffCommand::Cancel);
         let not_before = self.now + if wish.until.is_some() { RETRY } else { RETRY_SLOWLY };
-        self.timers.set_at_latest(Timer::Wishes, not_before);
-        self.handoffs.wishes.push_back(Wish { not_before, why, ..wish });
+        self.timers.set_at_latest(ControlTimer::Wishes, not_before);
+        self.handoffs.wishes.push_back(HandoffRequest { not_before, why, ..wish });
     }
 
     pub(super) fn stop_handoffs(&mut self) {
@@ -195,47 +209,47 @@ impl Control {
         }
     }
 
-    pub(super) fn on_report(&mut self, shard: ShardId, report: Report) {
+    pub(super) fn on_report(&mut self, shard: ShardId, report: HandoffReport) {
         let number = match report {
-            Report::Load(load) => {
+            HandoffReport::Load(load) => {
                 self.handoffs.balancer.on_load(self.now, shard, load);
-                return self.timers.set_at_latest(Timer::Shards, self.now + LOOK_EVERY);
+                return self.timers.set_at_latest(ControlTimer::Shards, self.now + LOOK_EVERY);
             }
-            Report::Stored(partition, since) => {
+            HandoffReport::Stored(partition, since) => {
                 self.arrivals.on_stored(partition, shard, since, self.image.local_shard(partition).is_some());
                 self.send_publications();
                 return self.begin_handoff();
             }
-            Report::Expecting(number, _)
-            | Report::Sealed(number, _)
-            | Report::Refused(number, _)
-            | Report::Arrived(number)
-            | Report::Rerouted(number) => number,
+            HandoffReport::Expecting(number, _)
+            | HandoffReport::Sealed(number, _)
+            | HandoffReport::Refused(number, _)
+            | HandoffReport::Arrived(number)
+            | HandoffReport::Rerouted(number) => number,
         };
         let Some(current) = self.handoffs.current.as_mut().filter(|of| of.handoff.number == number) else {
             return;
         };
         let handoff = current.handoff;
         match (report, &mut current.step) {
-            (Report::Refused(_, why), _) => self.cancel_handoff(why, |_| true),
-            (Report::Expecting(_, since), Step::Expecting) => {
-                current.step = Step::Preparing(since);
-                self.order(handoff.from, handoff, Order::Prepare(since));
+            (HandoffReport::Refused(_, why), _) => self.cancel_handoff(why, |_| true),
+            (HandoffReport::Expecting(_, since), HandoffProgress::Expecting) => {
+                current.step = HandoffProgress::Preparing(since);
+                self.order(handoff.from, handoff, HandoffCommand::Prepare(since));
             }
-            (Report::Sealed(_, state), Step::Preparing(since)) => {
-                let mut arrival = Arrival::new(handoff.to, *since);
+            (HandoffReport::Sealed(_, state), HandoffProgress::Preparing(since)) => {
+                let mut arrival = HandoffNote::new(handoff.to, *since);
                 (arrival.from, arrival.state) = (Some(handoff.from), Some(state));
-                current.step = Step::Sealed(arrival);
+                current.step = HandoffProgress::Sealed(arrival);
                 self.send_publications();
             }
-            (Report::Arrived(_), Step::Leaving(held)) => {
+            (HandoffReport::Arrived(_), HandoffProgress::Leaving(held)) => {
                 self.outputs.extend(std::mem::take(held));
-                current.step = Step::Rerouting(self.config.shards);
+                current.step = HandoffProgress::Rerouting(self.config.shards);
                 self.on_arrived(handoff);
             }
-            (Report::Rerouted(_), Step::Rerouting(left @ 2..)) => *left -= 1,
-            (Report::Rerouted(_), Step::Rerouting(_)) => {
-                let Current { wish, .. } = self.handoffs.current.take().expect("it was just seen");
+            (HandoffReport::Rerouted(_), HandoffProgress::Rerouting(left @ 2..)) => *left -= 1,
+            (HandoffReport::Rerouted(_), HandoffProgress::Rerouting(_)) => {
+                let ActiveHandoff { wish, .. } = self.handoffs.current.take().expect("it was just seen");
                 self.grant(&wish, Ok(()));
             }
             (report, step) => unreachable!("{report:?} does not follow {step:?}"),
@@ -246,7 +260,9 @@ impl Control {
     /// Returns the new placement of a sealed replica, and notes its arrival. Writing both decides the handoff.
     pub(super) fn decide_handoff(&mut self) -> Option<(PartitionId, ShardId)> {
         let current = self.handoffs.current.as_mut()?;
-        let (Step::Sealed(arrival), Handoff { partition, to, .. }) = (&current.step, current.handoff) else {
+        let (HandoffProgress::Sealed(arrival), Handoff { partition, to, .. }) =
+            (&current.step, current.handoff)
+        else {
             return None;
         };
         if self.publications.concern(partition) {
@@ -254,16 +270,16 @@ impl Control {
             return None;
         }
         self.arrivals.insert(partition, arrival.clone());
-        marks::reach(Branch::HandoffDeciding);
-        current.step = Step::Deciding;
+        marks::reach(RareBranch::HandoffDeciding);
+        current.step = HandoffProgress::Deciding;
         Some((partition, to))
     }
 
     pub(super) fn on_handoff_decided(&mut self) {
         let current = self.handoffs.current.as_mut().expect("a decided handoff is not cancelled");
         let handoff = current.handoff;
-        current.step = Step::Leaving(Vec::new());
-        self.order(handoff.from, handoff, Order::Leave);
+        current.step = HandoffProgress::Leaving(Vec::new());
+        self.order(handoff.from, handoff, HandoffCommand::Leave);
     }
 
     fn on_arrived(&mut self, handoff: Handoff) {
@@ -293,7 +309,8 @@ impl Control {
         } = &mut output
             && self.handoffs.number > 0
         {
-            if let Some(Current { handoff, step: Step::Leaving(held), .. }) = &mut self.handoffs.current
+            if let Some(ActiveHandoff { handoff, step: HandoffProgress::Leaving(held), .. }) =
+                &mut self.handoffs.current
                 && handoff.partition == *partition
             {
                 held.push(output);

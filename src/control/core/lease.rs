@@ -3,9 +3,9 @@
 use highwater_shards::mail::FromControl;
 use highwater_shards::time::Instant;
 
-use super::{Control, Phase};
+use super::{Control, ControlPhase};
 use crate::io::{LeaseId, Output};
-use crate::lease::{Asking, Standing, Times, may_grant};
+use crate::lease::{ControllerRaftState, LeaseRequest, Times, may_grant};
 
 impl Control {
     /// Tries to renew this node's partition leadership lease.
@@ -13,9 +13,9 @@ impl Control {
     /// - If another node is the Raft leader, this node asks that leader for the renewal.
     /// - If this node is the Raft leader, it grants the renewal itself, provided that a quorum has responded recently.
     ///   `standing` holds the time since the last contact with a quorum.
-    pub(super) fn renew_lease(&mut self, standing: Option<Standing>) {
+    pub(super) fn renew_lease(&mut self, standing: Option<ControllerRaftState>) {
         let Some(epoch) = self.this().filter(|info| !info.fenced).map(|info| info.epoch) else { return };
-        let asking = Asking { node: self.node(), epoch };
+        let asking = LeaseRequest { node: self.node(), epoch };
         match (self.leader, standing) {
             (Some(leader), _) if leader != asking.node => {
                 self.outputs.push_back(Output::AskForLease { leader, asking, asked: self.now });
@@ -29,17 +29,22 @@ impl Control {
         }
     }
 
-    pub(super) fn on_lease_asked(&mut self, id: LeaseId, asking: Asking, standing: Standing) {
+    pub(super) fn on_lease_asked(
+        &mut self,
+        id: LeaseId,
+        asking: LeaseRequest,
+        standing: ControllerRaftState,
+    ) {
         let granted = self.grants(asking, standing);
         self.outputs.push_back(Output::AnswerLease { id, granted });
     }
 
-    fn grants(&self, asking: Asking, standing: Standing) -> bool {
+    fn grants(&self, asking: LeaseRequest, standing: ControllerRaftState) -> bool {
         self.counts_on(self.config.lease, standing, asking)
     }
 
     /// Whether this node, as the controller, may grant the requested lease.
-    pub fn counts_on(&self, times: Times, standing: Standing, asking: Asking) -> bool {
+    pub fn counts_on(&self, times: Times, standing: ControllerRaftState, asking: LeaseRequest) -> bool {
         let is_being_fenced = self.fencing.contains(&asking.node) || self.liveness.is_decided(asking.node);
         self.leads() && may_grant(&self.image, times, standing, asking, is_being_fenced)
     }
@@ -58,12 +63,15 @@ impl Control {
     /// their first assignments. Also does nothing once the shards are stopping.
     pub(super) fn tell_lease(&mut self) {
         let lead = match self.phase {
-            Phase::Assigning { .. }
-            | Phase::Joining { .. }
-            | Phase::Serving
-            | Phase::Leaving { .. }
-            | Phase::Lingering => true,
-            Phase::Starting | Phase::Stopping { .. } | Phase::Departing | Phase::Over => false,
+            ControlPhase::Assigning { .. }
+            | ControlPhase::Joining { .. }
+            | ControlPhase::Serving
+            | ControlPhase::Leaving { .. }
+            | ControlPhase::Lingering => true,
+            ControlPhase::Starting
+            | ControlPhase::Stopping { .. }
+            | ControlPhase::Departing
+            | ControlPhase::Over => false,
         };
         if let Some(until) = self.lease.filter(|_| lead) {
             for shard in self.shard_ids() {

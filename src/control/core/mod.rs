@@ -35,23 +35,23 @@ use highwater_shards::time::{Instant, LogLimit, TimerTable};
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::SeedableRng;
 
-use self::arrivals::Notes;
-use self::gather::Gather;
-use self::handoffs::Handoffs;
+use self::arrivals::ArrivalNotes;
+use self::gather::ProposalLinger;
+use self::handoffs::HandoffQueue;
 use self::isr::IsrProposals;
-use self::propose::{Proposed, Retry};
+use self::propose::{ProposalBackoff, ProposedEntry};
 use self::publish::Publications;
-use self::repair::Comparisons;
-use self::transactions::{Relay, Then};
+use self::repair::LogComparisons;
+use self::transactions::{TxnContinuation, TxnRelay};
 use super::io::{ControlFatal, Input, LocalId, Output, ProposalId};
 use super::lease::Times;
 use super::limits::{BALANCE_EVERY, KEEP_RETRY, LEADER_WAIT, REQUEST_TIMEOUT_MAX, REQUESTS_MAX};
 use super::liveness::Liveness;
-use super::plan::{Plan, Terms};
+use super::plan::{RequestParams, RequestPlan};
 use super::producer_ids::ProducerIds;
-use super::refill::Refill;
+use super::refill::ReplicaRefill;
 use super::reservations::Reservations;
-use super::review::Review;
+use super::review::PreferredLeaderScan;
 use super::shard_load::ShardLoad;
 use highwater_groups::transactions::{TxnCoordinator, TxnStats};
 use highwater_groups::{AskId, Coordinator, GroupStats};
@@ -122,7 +122,7 @@ pub struct Control {
     /// The named listeners that this node advertises.
     listeners: Vec<Advertised>,
     listeners_logged: LogLimit,
-    phase: Phase,
+    phase: ControlPhase,
     /// All committed metadata, plus this node's partition-to-shard mapping. The mapping may not be durable yet.
     image: Image,
     /// Whether this node has registered with the cluster since it started. Once this is true, a node missing from the
@@ -135,15 +135,15 @@ pub struct Control {
     /// [`LEADER_WAIT`] or longer. If so, requests are refused without delay.
     is_leaderless: bool,
     /// State of the controller's task that moves partition leadership back to preferred replicas.
-    review: Review,
+    review: PreferredLeaderScan,
     /// State of the controller's task that reassigns the replicas of removed nodes.
-    refill: Refill,
+    refill: ReplicaRefill,
     /// Whether the metadata may call for the feature level of majorities. The controller clears this if it does not.
     may_await_majorities: bool,
     /// The nodes with which this one has just founded the cluster, until the metadata says that the cluster is new.
     founders: Option<Vec<NodeId>>,
     isr_proposals: IsrProposals,
-    comparisons: Comparisons,
+    comparisons: LogComparisons,
     /// When this node's partition leadership lease expires; `None` until the first lease is granted.
     lease: Option<Instant>,
     /// Time of the last input.
@@ -152,23 +152,23 @@ pub struct Control {
     wall: (Instant, i64),
     groups: Coordinator,
     /// Where to send the reply for each request pending at the group coordinator.
-    group_askers: BTreeMap<AskId, Asker>,
+    group_askers: BTreeMap<AskId, RequestSource>,
     ask_last: u64,
     transactions: TxnCoordinator,
-    relay: Relay,
+    relay: TxnRelay,
     liveness: Liveness,
     /// Nodes whose fencing is proposed and not committed yet.
     fencing: BTreeSet<NodeId>,
     load: ShardLoad,
     reservations: Reservations,
-    handoffs: Handoffs,
-    arrivals: Notes,
-    shards: Vec<Shard>,
+    handoffs: HandoffQueue,
+    arrivals: ArrivalNotes,
+    shards: Vec<ShardProgress>,
     /// Shutdown timeout of the shards; `None` until a stop is requested.
     stop: Option<Duration>,
-    /// Time that the shards will have left to stop when [`Timer::Stop`] next fires.
+    /// Time that the shards will have left to stop when [`ControlTimer::Stop`] next fires.
     stop_wait: Duration,
-    requests: BTreeMap<RequestNo, PendingRequest>,
+    requests: BTreeMap<RequestNo, PendingControlRequest>,
     request_next: RequestNo,
     /// The local metadata (`image`) is fresh enough to answer requests numbered below this value. Every change
     /// committed before those requests arrived has been applied.
@@ -178,22 +178,22 @@ pub struct Control {
     /// Requests that wait for a producer id.
     id_queue: VecDeque<RequestNo>,
     ids: ProducerIds,
-    proposal: Option<Proposed>,
+    proposal: Option<ProposedEntry>,
     proposal_next: ProposalId,
-    retry: Retry,
-    gather: Gather,
+    retry: ProposalBackoff,
+    gather: ProposalLinger,
     /// Replies that are held back until the shards have applied a metadata change. The key is the metadata revision
     /// that contains the change.
     replies: BTreeMap<Revision, Vec<(RequestNo, Reply)>>,
     publications: Publications,
-    timers: TimerTable<Timer>,
+    timers: TimerTable<ControlTimer>,
     entropy: Xoshiro256PlusPlus,
     outputs: VecDeque<Output>,
     stats: ControlStats,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Phase {
+enum ControlPhase {
     /// The node waits until it is registered and every shard has recovered.
     Starting,
     /// Startup: the node waits until every shard has applied its first partition assignments. `revision` is the
@@ -228,7 +228,7 @@ enum Phase {
 }
 
 #[derive(Debug, Default)]
-struct Shard {
+struct ShardProgress {
     /// Partitions that the shard found in its journal at startup. `None` until the shard finishes recovery. Reset to
     /// `None` when the node first assigns partitions to shards.
     recovered: Option<Vec<PartitionId>>,
@@ -240,21 +240,21 @@ struct Shard {
 struct RequestNo(u64);
 
 #[derive(Debug)]
-struct PendingRequest {
-    asker: Asker,
+struct PendingControlRequest {
+    asker: RequestSource,
     request: Request,
     /// The commands planned for the request; `None` until planning has begun.
-    plan: Option<Plan>,
+    plan: Option<RequestPlan>,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Asker {
+enum RequestSource {
     Session { shard: ShardId, conn: ConnId, token: Token },
     Local(LocalId),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-enum Timer {
+enum ControlTimer {
     Request(RequestNo),
     /// This timer ends the delay after a failed proposal.
     Retry,
@@ -282,18 +282,18 @@ impl Control {
         Self {
             listeners: Vec::new(),
             listeners_logged: LogLimit::default(),
-            phase: Phase::Starting,
+            phase: ControlPhase::Starting,
             is_registered: false,
             leader: None,
             term: 0,
             metadata_bytes_max: usize::MAX,
             is_leaderless: false,
-            review: Review::default(),
-            refill: Refill::default(),
+            review: PreferredLeaderScan::default(),
+            refill: ReplicaRefill::default(),
             may_await_majorities: true,
             founders: None,
             isr_proposals: IsrProposals::default(),
-            comparisons: Comparisons::default(),
+            comparisons: LogComparisons::default(),
             lease: None,
             now: Instant::ZERO,
             wall: (Instant::ZERO, 0),
@@ -301,14 +301,14 @@ impl Control {
             group_askers: BTreeMap::new(),
             ask_last: 0,
             transactions: TxnCoordinator::default(),
-            relay: Relay::default(),
+            relay: TxnRelay::default(),
             liveness: Liveness::default(),
             fencing: BTreeSet::new(),
             load: ShardLoad::of(&image, config.shards),
             reservations: Reservations::default(),
-            handoffs: Handoffs::new(config.shards),
-            arrivals: Notes::default(),
-            shards: (0..config.shards).map(|_| Shard::default()).collect(),
+            handoffs: HandoffQueue::new(config.shards),
+            arrivals: ArrivalNotes::default(),
+            shards: (0..config.shards).map(|_| ShardProgress::default()).collect(),
             stop: None,
             stop_wait: Duration::ZERO,
             requests: BTreeMap::new(),
@@ -319,8 +319,8 @@ impl Control {
             ids: ProducerIds::default(),
             proposal: None,
             proposal_next: ProposalId(0),
-            retry: Retry::default(),
-            gather: Gather::default(),
+            retry: ProposalBackoff::default(),
+            gather: ProposalLinger::default(),
             replies: BTreeMap::new(),
             publications: Publications::default(),
             timers: TimerTable::default(),
@@ -386,7 +386,7 @@ impl Control {
 
     /// Handles one input. Inputs are ignored once the control core has stopped or failed.
     pub fn handle(&mut self, now: Instant, input: Input) {
-        if self.phase == Phase::Over {
+        if self.phase == ControlPhase::Over {
             return;
         }
         self.now = now;
@@ -411,9 +411,9 @@ impl Control {
             Input::Kept { id } => self.on_kept(id),
             Input::KeepFailed { id, reason } => {
                 self.on_keep_failed(id, &reason);
-                self.timers.set(Timer::Keep, now + KEEP_RETRY);
+                self.timers.set(ControlTimer::Keep, now + KEEP_RETRY);
             }
-            Input::Local { id, request } => self.on_request(now, Asker::Local(id), request),
+            Input::Local { id, request } => self.on_request(now, RequestSource::Local(id), request),
             Input::TxnCalled { id, result } => self.on_txn_result(id.0, result),
             Input::Move { id, partition, to } => {
                 self.on_move(id, partition, to);
@@ -467,7 +467,7 @@ impl Control {
 
     /// Whether this node serves clients: it is unfenced, every shard has its partitions, and it is not stopping.
     pub fn is_ready(&self) -> bool {
-        self.phase == Phase::Serving
+        self.phase == ControlPhase::Serving
     }
 
     /// Returns the current counters and state, for metrics.
@@ -500,7 +500,7 @@ impl Control {
 
     fn fatal(&mut self, reason: ControlFatal) {
         self.outputs.push_back(Output::Fatal(reason));
-        self.phase = Phase::Over;
+        self.phase = ControlPhase::Over;
     }
 
     fn on_shard(&mut self, now: Instant, shard: ShardId, message: ToControl<Request>) {
@@ -515,11 +515,13 @@ impl Control {
                 self.on_applied();
             }
             ToControl::Request { conn, token, request } => {
-                self.on_request(now, Asker::Session { shard, conn, token }, request);
+                self.on_request(now, RequestSource::Session { shard, conn, token }, request);
             }
             ToControl::Stopped => {
                 state.stopped = true;
-                if matches!(self.phase, Phase::Stopping { .. }) && self.shards.iter().all(|s| s.stopped) {
+                if matches!(self.phase, ControlPhase::Stopping { .. })
+                    && self.shards.iter().all(|s| s.stopped)
+                {
                     self.on_all_stopped();
                 }
             }
@@ -537,11 +539,13 @@ impl Control {
         }
     }
 
-    fn on_request(&mut self, now: Instant, asker: Asker, request: Request) {
+    fn on_request(&mut self, now: Instant, asker: RequestSource, request: Request) {
         self.stats.requests += 1;
         let request = match request {
             Request::Group(request) => return self.on_group_request(asker, request),
-            Request::Transaction(request) => return self.call(self.node(), request, Then::Reply(asker)),
+            Request::Transaction(request) => {
+                return self.call(self.node(), request, TxnContinuation::Reply(asker));
+            }
             Request::TxnOffsets(offsets) => return self.on_txn_offsets(asker, offsets),
             request => request,
         };
@@ -556,7 +560,7 @@ impl Control {
             None
         };
         if let Some(refusal) = refusal {
-            let reply = Plan::refused(&request, &refusal);
+            let reply = RequestPlan::refused(&request, &refusal);
             self.send_reply(asker, reply);
             return;
         }
@@ -564,9 +568,9 @@ impl Control {
         self.request_next.0 += 1;
         let is_for_id = matches!(request, Request::NewProducerId);
         (if is_for_id { &mut self.id_queue } else { &mut self.queue }).push_back(no);
-        let timeout = Terms::of(&request).timeout.min(REQUEST_TIMEOUT_MAX);
-        self.timers.set(Timer::Request(no), now + timeout);
-        self.requests.insert(no, PendingRequest { asker, request, plan: None });
+        let timeout = RequestParams::of(&request).timeout.min(REQUEST_TIMEOUT_MAX);
+        self.timers.set(ControlTimer::Request(no), now + timeout);
+        self.requests.insert(no, PendingControlRequest { asker, request, plan: None });
         self.hand_out_ids();
     }
 
@@ -633,14 +637,14 @@ impl Control {
     /// still await their first assignments.
     fn act_on_image(&mut self, publish: impl FnOnce(&mut Self)) {
         match self.phase {
-            Phase::Starting => self.assign_when_all_recovered(),
-            Phase::Assigning { .. }
-            | Phase::Joining { .. }
-            | Phase::Serving
-            | Phase::Leaving { .. }
-            | Phase::Lingering
-            | Phase::Stopping { assigned: true } => publish(self),
-            Phase::Stopping { assigned: false } | Phase::Departing | Phase::Over => {}
+            ControlPhase::Starting => self.assign_when_all_recovered(),
+            ControlPhase::Assigning { .. }
+            | ControlPhase::Joining { .. }
+            | ControlPhase::Serving
+            | ControlPhase::Leaving { .. }
+            | ControlPhase::Lingering
+            | ControlPhase::Stopping { assigned: true } => publish(self),
+            ControlPhase::Stopping { assigned: false } | ControlPhase::Departing | ControlPhase::Over => {}
         }
         self.on_applied();
     }
@@ -648,7 +652,7 @@ impl Control {
     /// Stops the control core with an error if this node was removed from the cluster, or if a newer process has
     /// registered with the same node id.
     fn look_at_this_node(&mut self) {
-        if self.phase == Phase::Over {
+        if self.phase == ControlPhase::Over {
             return;
         }
         let own = self.config.register.incarnation;
@@ -671,23 +675,23 @@ impl Control {
         }
         self.plan_balance();
         if leader.is_none() {
-            self.timers.set(Timer::Leader, now + LEADER_WAIT);
+            self.timers.set(ControlTimer::Leader, now + LEADER_WAIT);
             return;
         }
         self.is_leaderless = false;
-        self.timers.cancel(Timer::Leader);
+        self.timers.cancel(ControlTimer::Leader);
         // A new leader may accept what the last one could not, so the node's own proposals are retried without delay.
-        self.timers.cancel(Timer::Retry);
-        self.retry = Retry::default();
+        self.timers.cancel(ControlTimer::Retry);
+        self.retry = ProposalBackoff::default();
     }
 
     /// Schedules preferred leader election if this node is the controller of a multi-node cluster; otherwise cancels
     /// it.
     fn plan_balance(&mut self) {
         if self.leads() && self.image.nodes.len() > 1 {
-            self.timers.set_at_latest(Timer::Balance, self.now + BALANCE_EVERY);
+            self.timers.set_at_latest(ControlTimer::Balance, self.now + BALANCE_EVERY);
         } else {
-            self.timers.cancel(Timer::Balance);
+            self.timers.cancel(ControlTimer::Balance);
         }
     }
 
@@ -719,7 +723,7 @@ impl Control {
                 plan.give_up(refusal);
                 plan.reply()
             }
-            None => Plan::refused(&asked.request, refusal),
+            None => RequestPlan::refused(&asked.request, refusal),
         };
         self.answer(no, reply);
     }
@@ -734,7 +738,7 @@ impl Control {
         if !self.requests.contains_key(&no) {
             return;
         }
-        if self.phase == Phase::Serving && self.is_known(revision, no) {
+        if self.phase == ControlPhase::Serving && self.is_known(revision, no) {
             self.answer(no, reply);
         } else {
             self.replies.entry(revision).or_default().push((no, reply));
@@ -744,15 +748,15 @@ impl Control {
     /// Answers the request, unless it has timed out.
     fn answer(&mut self, no: RequestNo, reply: Reply) {
         if let Some(asked) = self.requests.remove(&no) {
-            self.timers.cancel(Timer::Request(no));
+            self.timers.cancel(ControlTimer::Request(no));
             self.send_reply(asked.asker, reply);
         }
     }
 
-    fn send_reply(&mut self, asker: Asker, reply: Reply) {
+    fn send_reply(&mut self, asker: RequestSource, reply: Reply) {
         self.outputs.push_back(match asker {
-            Asker::Local(id) => Output::LocalReply { id, reply },
-            Asker::Session { shard, conn, token } => {
+            RequestSource::Local(id) => Output::LocalReply { id, reply },
+            RequestSource::Session { shard, conn, token } => {
                 Output::ToShard { shard, message: FromControl::Reply { conn, token, reply } }
             }
         });
@@ -766,27 +770,27 @@ impl Control {
         let applied = self.applied_everywhere();
         self.publications.on_applied(applied);
         self.send_publications();
-        if let Phase::Assigning { revision } = self.phase
+        if let ControlPhase::Assigning { revision } = self.phase
             && applied >= revision
         {
-            self.phase = Phase::Joining { unfenced: None };
+            self.phase = ControlPhase::Joining { unfenced: None };
         }
-        if let Phase::Joining { unfenced: None } = self.phase
+        if let ControlPhase::Joining { unfenced: None } = self.phase
             && self.is_registered
             && self.this().is_some_and(|info| !info.fenced)
         {
-            self.phase = Phase::Joining { unfenced: Some(self.image.revision) };
+            self.phase = ControlPhase::Joining { unfenced: Some(self.image.revision) };
         }
-        if let Phase::Joining { unfenced: Some(revision) } = self.phase
+        if let ControlPhase::Joining { unfenced: Some(revision) } = self.phase
             && applied >= revision
         {
-            self.phase = Phase::Serving;
+            self.phase = ControlPhase::Serving;
             self.outputs.push_back(Output::Ready);
             self.heed_reservations();
             self.begin_handoff();
         }
         self.go_on_leaving();
-        if matches!(self.phase, Phase::Starting | Phase::Assigning { .. }) {
+        if matches!(self.phase, ControlPhase::Starting | ControlPhase::Assigning { .. }) {
             return;
         }
         let told: Vec<Revision> =
@@ -810,8 +814,8 @@ impl Control {
     /// them in order.
     fn is_known(&self, revision: Revision, no: RequestNo) -> bool {
         let own = match self.requests.get(&no).map(|asked| asked.asker) {
-            Some(Asker::Session { shard, .. }) => Some(shard),
-            Some(Asker::Local(_)) => None,
+            Some(RequestSource::Session { shard, .. }) => Some(shard),
+            Some(RequestSource::Local(_)) => None,
             // Nobody waits for the answer any more.
             None => return true,
         };
@@ -824,26 +828,26 @@ impl Control {
     fn on_timeout(&mut self, now: Instant) {
         while let Some(timer) = self.timers.pop_due(now) {
             match timer {
-                Timer::Request(no) => {
+                ControlTimer::Request(no) => {
                     self.stats.requests_timed_out += 1;
                     self.queue.retain(|waiting| *waiting != no);
                     self.id_queue.retain(|waiting| *waiting != no);
                     let words = "the change did not complete in time; it may still take effect";
                     self.give_up(no, &Refusal::new(Why::TimedOut, words));
                 }
-                Timer::Retry => self.retry.is_due(),
-                Timer::Gather => self.gather.on_timeout(),
-                Timer::Leader => self.on_leaderless(),
-                Timer::Balance => self.on_balance(),
-                Timer::Shards => {
+                ControlTimer::Retry => self.retry.is_due(),
+                ControlTimer::Gather => self.gather.on_timeout(),
+                ControlTimer::Leader => self.on_leaderless(),
+                ControlTimer::Balance => self.on_balance(),
+                ControlTimer::Shards => {
                     self.balance_shards();
                     self.begin_handoff();
                 }
-                Timer::Wishes => self.begin_handoff(),
-                Timer::Keep => self.keep_again(),
-                Timer::Leave => self.stop_shards(),
-                Timer::Stop => self.wait_for_shards(),
-                Timer::Depart => self.end(),
+                ControlTimer::Wishes => self.begin_handoff(),
+                ControlTimer::Keep => self.keep_again(),
+                ControlTimer::Leave => self.stop_shards(),
+                ControlTimer::Stop => self.wait_for_shards(),
+                ControlTimer::Depart => self.end(),
             }
         }
     }

@@ -17,12 +17,12 @@ use std::collections::BTreeSet;
 use highwater_shards::time::Instant;
 use rand_xoshiro::rand_core::RngCore;
 
-use super::{Control, Phase, RequestNo, Timer, no_leader};
+use super::{Control, ControlPhase, ControlTimer, RequestNo, no_leader};
 use crate::io::{ControlFatal, Output, ProposalId};
 use crate::limits::{
     CHANGES_WAITING_MAX, ENTRY_BYTES_MAX, ENTRY_PARTITIONS_MAX, GATHER_MAX, RETRY_MAX, RETRY_MIN,
 };
-use crate::plan::{Basis, Plan, Step};
+use crate::plan::{PlanContext, PlannedCommand, RequestPlan};
 use highwater_metadata::apply::Outcome;
 use highwater_metadata::balance::BalanceChange;
 use highwater_metadata::command::{Command, ConfigChange, ConfigOp, Entry, PRODUCER_ID_BLOCK};
@@ -34,7 +34,7 @@ use highwater_metadata::topic_config;
 
 /// A proposed entry that has neither been committed nor failed yet.
 #[derive(Debug)]
-pub(super) struct Proposed {
+pub(super) struct ProposedEntry {
     pub(super) id: ProposalId,
     /// Whether a snapshot was installed while the entry was in flight. If so, this node may never learn whether the
     /// entry was committed.
@@ -44,15 +44,15 @@ pub(super) struct Proposed {
     drafted: Vec<Outcome>,
     /// The commands that the node itself initiated, such as its registration, as opposed to commands for client
     /// requests. Each is paired with its index in the proposed log entry.
-    own: Vec<(Own, usize)>,
-    requests: Vec<InEntry>,
+    own: Vec<(InternalCommand, usize)>,
+    requests: Vec<ProposedRequest>,
     /// The number of the first request to arrive after this log entry was built. Once the entry commits, the local
     /// metadata is fresh enough to answer all earlier requests.
     request_next: RequestNo,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Own {
+enum InternalCommand {
     Register,
     Listeners,
     Unfence,
@@ -75,7 +75,7 @@ enum Own {
 /// A request that waits for a proposed metadata log entry to commit. The entry holds the request's commands, or the
 /// request's answer assumes changes that the entry makes for others.
 #[derive(Debug)]
-struct InEntry {
+struct ProposedRequest {
     no: RequestNo,
     /// Whether processing of this request began with an earlier metadata log entry.
     goes_on: bool,
@@ -87,24 +87,24 @@ struct InEntry {
     steps: Vec<(usize, Vec<usize>)>,
     /// The request's commands that were left out of the proposed log entry, because a dry run showed no change. Each is
     /// paired with the outcome of that dry run.
-    held: Vec<(Step, Outcome)>,
+    held: Vec<(PlannedCommand, Outcome)>,
 }
 
 /// Backoff state after a failed proposal. It delays the commands that the node proposes on its own behalf.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Retry {
+pub(super) struct ProposalBackoff {
     failures: u32,
     waits: bool,
 }
 
-impl Retry {
+impl ProposalBackoff {
     pub(super) fn is_due(&mut self) {
         self.waits = false;
     }
 }
 
 /// The log entry being built, and a copy of the metadata with the entry applied.
-struct Draft {
+struct DraftEntry {
     image: Image,
     entry: Entry,
     outcomes: Vec<Outcome>,
@@ -112,7 +112,7 @@ struct Draft {
     partitions: usize,
 }
 
-impl Draft {
+impl DraftEntry {
     fn add(&mut self, command: Command) -> usize {
         let (_, outcome) = self.image.try_out(&command);
         self.bytes += command.weight();
@@ -127,7 +127,7 @@ impl Draft {
 
     /// Whether the command in `step` fits into the metadata log entry being built. The first command always fits: large
     /// requests are already split into commands that are small enough.
-    fn has_room(&self, step: &Step) -> bool {
+    fn has_room(&self, step: &PlannedCommand) -> bool {
         self.is_empty()
             || (self.bytes + step.weight <= ENTRY_BYTES_MAX
                 && self.partitions + step.partitions <= ENTRY_PARTITIONS_MAX)
@@ -137,7 +137,7 @@ impl Draft {
 impl Control {
     /// Starts the next proposal when none is in flight and work is pending.
     pub(super) fn propose_next(&mut self) {
-        let over = matches!(self.phase, Phase::Stopping { .. } | Phase::Over);
+        let over = matches!(self.phase, ControlPhase::Stopping { .. } | ControlPhase::Over);
         if self.proposal.is_some() || self.leader.is_none() || over {
             return;
         }
@@ -147,27 +147,27 @@ impl Control {
         let reviews = looks && (self.review.is_due() || self.refill.is_due(&self.image));
         let takes_requests = stays && !self.queue.is_empty() && !self.is_congested();
         let of_shards = !self.isr_proposals.is_empty() || !self.comparisons.handovers.is_empty();
-        let isr_proposals = self.phase != Phase::Departing && of_shards && !self.retry.waits;
+        let isr_proposals = self.phase != ControlPhase::Departing && of_shards && !self.retry.waits;
         let groups = !self.retry.waits && self.groups.wants_to_store();
         if own.is_empty() && !reviews && !isr_proposals && !groups {
             if !takes_requests {
                 return;
             }
             if self.gather.waits(self.queue.len()) {
-                self.timers.set_at_latest(Timer::Gather, self.now + GATHER_MAX);
+                self.timers.set_at_latest(ControlTimer::Gather, self.now + GATHER_MAX);
                 return;
             }
         }
-        self.timers.cancel(Timer::Gather);
+        self.timers.cancel(ControlTimer::Gather);
         let id = self.proposal_next;
-        let mut draft = Draft {
+        let mut draft = DraftEntry {
             image: self.image.clone(),
             entry: Entry::default(),
             outcomes: Vec::new(),
             bytes: 0,
             partitions: 0,
         };
-        let mut proposed = Proposed {
+        let mut proposed = ProposedEntry {
             id,
             in_doubt: false,
             drafted: Vec::new(),
@@ -176,7 +176,7 @@ impl Control {
             request_next: self.request_next,
         };
         for (own, command) in own {
-            if own == Own::ReserveIds {
+            if own == InternalCommand::ReserveIds {
                 self.ids.on_reserving();
             }
             proposed.own.push((own, draft.add(command)));
@@ -187,7 +187,7 @@ impl Control {
         if groups {
             let room = ENTRY_BYTES_MAX.saturating_sub(draft.bytes);
             if let Some(command) = self.group_command(room, draft.is_empty()) {
-                proposed.own.push((Own::Groups, draft.add(command)));
+                proposed.own.push((InternalCommand::Groups, draft.add(command)));
             }
         }
         if takes_requests {
@@ -196,11 +196,11 @@ impl Control {
         if reviews {
             let room = ENTRY_BYTES_MAX.saturating_sub(draft.bytes);
             if let Some(command) = self.review.next(&draft.image, room) {
-                proposed.own.push((Own::Review, draft.add(command)));
+                proposed.own.push((InternalCommand::Review, draft.add(command)));
             }
             let room = ENTRY_BYTES_MAX.saturating_sub(draft.bytes);
             if let Some(command) = self.refill.next(&draft.image, &self.config.placement, room) {
-                proposed.own.push((Own::Refill, draft.add(command)));
+                proposed.own.push((InternalCommand::Refill, draft.add(command)));
             }
         }
         if draft.is_empty() && !proposed.requests.iter().any(|part| part.needs_barrier) {
@@ -237,39 +237,41 @@ impl Control {
     }
 
     /// Returns the commands that this node proposes on its own behalf.
-    fn wanted(&mut self) -> Vec<(Own, Command)> {
+    fn wanted(&mut self) -> Vec<(InternalCommand, Command)> {
         let mut all = Vec::new();
         let node = self.node();
         if self.stop.is_some() {
             let own = self.this().filter(|this| this.incarnation == self.config.register.incarnation);
             if let Some(epoch) = own.map(|this| this.epoch).filter(|_| !self.retry.waits) {
                 match self.phase {
-                    Phase::Leaving { left: None } => {
-                        all.push((Own::Stop, Command::StopNode { node, epoch }));
+                    ControlPhase::Leaving { left: None } => {
+                        all.push((InternalCommand::Stop, Command::StopNode { node, epoch }));
                     }
-                    Phase::Departing => all.push((Own::Depart, Command::FenceNode { node, epoch })),
+                    ControlPhase::Departing => {
+                        all.push((InternalCommand::Depart, Command::FenceNode { node, epoch }))
+                    }
                     _ => {}
                 }
             }
             return all;
         }
         if !self.retry.waits {
-            let registers = self.phase == Phase::Starting && !self.is_registered;
+            let registers = self.phase == ControlPhase::Starting && !self.is_registered;
             if registers {
-                all.push((Own::Register, Command::RegisterNode(self.config.register.clone())));
+                all.push((InternalCommand::Register, Command::RegisterNode(self.config.register.clone())));
             }
-            let has_applied = matches!(self.phase, Phase::Joining { .. } | Phase::Serving);
+            let has_applied = matches!(self.phase, ControlPhase::Joining { .. } | ControlPhase::Serving);
             if has_applied {
-                all.extend(self.advertise_listeners().map(|command| (Own::Listeners, command)));
+                all.extend(self.advertise_listeners().map(|command| (InternalCommand::Listeners, command)));
             }
             if has_applied && let Some(this) = self.this().filter(|this| this.fenced) {
-                all.push((Own::Unfence, Command::UnfenceNode { node, epoch: this.epoch }));
+                all.push((InternalCommand::Unfence, Command::UnfenceNode { node, epoch: this.epoch }));
             }
-            all.extend(self.finish_founding().map(|command| (Own::Founding, command)));
+            all.extend(self.finish_founding().map(|command| (InternalCommand::Founding, command)));
             // If the image has a newer term than this node, the node is about to hear that it was deposed.
             let is_news = self.term > self.image.controller_term;
             if self.leads() && is_news && (registers || self.is_registered) {
-                all.push((Own::TakeControl, Command::TakeControl { node, term: self.term }));
+                all.push((InternalCommand::TakeControl, Command::TakeControl { node, term: self.term }));
                 let defaults = topic_config::not_cluster_wide_yet(&self.image, &self.config.defaults);
                 let set = |(key, value): (&str, &str)| ConfigChange {
                     key: key.to_owned(),
@@ -277,19 +279,19 @@ impl Control {
                 };
                 let defaults: Vec<ConfigChange> = defaults.map(set).collect();
                 if !defaults.is_empty() {
-                    all.push((Own::Defaults, Command::SetClusterConfig(defaults)));
+                    all.push((InternalCommand::Defaults, Command::SetClusterConfig(defaults)));
                 }
             }
         }
         if self.leads() && !self.retry.waits {
             all.extend(self.fences());
-            all.extend(self.raise_to_majorities().map(|command| (Own::Majorities, command)));
+            all.extend(self.raise_to_majorities().map(|command| (InternalCommand::Majorities, command)));
         }
         let may_reserve = self.is_registered || !all.is_empty();
         let reserves = self.ids.wants_block(self.id_queue.len());
         if may_reserve && reserves && (!self.retry.waits || !self.id_queue.is_empty()) {
             let command = Command::ReserveProducerIds { node, count: PRODUCER_ID_BLOCK };
-            all.push((Own::ReserveIds, command));
+            all.push((InternalCommand::ReserveIds, command));
         }
         all
     }
@@ -327,7 +329,7 @@ impl Control {
     }
 
     /// Returns the commands that fence the nodes which the failure detector considers dead.
-    fn fences(&mut self) -> Vec<(Own, Command)> {
+    fn fences(&mut self) -> Vec<(InternalCommand, Command)> {
         let mut all = Vec::new();
         for (node, why) in self.liveness.take_decided(self.now) {
             if let Some(info) = self.image.nodes.get(&node).filter(|info| !info.fenced) {
@@ -336,7 +338,7 @@ impl Control {
                 );
                 self.stats.fences += 1;
                 self.fencing.insert(node);
-                all.push((Own::Fence, Command::FenceNode { node, epoch: info.epoch }));
+                all.push((InternalCommand::Fence, Command::FenceNode { node, epoch: info.epoch }));
             }
         }
         all
@@ -348,13 +350,14 @@ impl Control {
     }
 
     /// Adds the commands of queued requests to the entry being built, until it is full.
-    fn take_requests(&mut self, draft: &mut Draft, proposed: &mut Proposed) {
+    fn take_requests(&mut self, draft: &mut DraftEntry, proposed: &mut ProposedEntry) {
         while let Some(&no) = self.queue.front() {
             let goes_on = self.requests[&no].plan.is_some();
-            let mut part = InEntry { no, goes_on, needs_barrier: false, steps: Vec::new(), held: Vec::new() };
+            let mut part =
+                ProposedRequest { no, goes_on, needs_barrier: false, steps: Vec::new(), held: Vec::new() };
             let taken_whole = self.take_request(draft, &mut part);
             let asked = &self.requests[&no];
-            let is_complete = asked.plan.as_ref().is_some_and(Plan::is_complete);
+            let is_complete = asked.plan.as_ref().is_some_and(RequestPlan::is_complete);
             let relies_on_entry = !draft.is_empty() || part.needs_barrier;
             if taken_whole {
                 self.queue.pop_front();
@@ -371,12 +374,12 @@ impl Control {
     }
 
     /// Adds a request's commands to the entry being built. Returns `false` if some have to wait for the next entry.
-    fn take_request(&mut self, draft: &mut Draft, part: &mut InEntry) -> bool {
+    fn take_request(&mut self, draft: &mut DraftEntry, part: &mut ProposedRequest) -> bool {
         let node = self.node();
         let is_alone = self.leads() && self.image.nodes.len() <= 1;
         let asked = self.requests.get_mut(&part.no).expect("what is queued was not answered");
         let may_be_stale = !is_alone && part.no >= self.barrier && !is_repeated(&asked.request);
-        let mut basis = Basis {
+        let mut basis = PlanContext {
             image: &draft.image,
             defaults: &self.config.defaults,
             placement: &self.config.placement,
@@ -384,7 +387,7 @@ impl Control {
             node,
         };
         let plan = asked.plan.get_or_insert_with(|| {
-            let mut plan = Plan::new(&asked.request, &mut basis);
+            let mut plan = RequestPlan::new(&asked.request, &mut basis);
             plan.check_memory(&asked.request, &basis, self.metadata_bytes_max);
             if !draft.is_empty() {
                 plan.rely_on_entry();
@@ -436,29 +439,29 @@ impl Control {
         true
     }
 
-    fn take_isr_proposals(&mut self, draft: &mut Draft, proposed: &mut Proposed) {
+    fn take_isr_proposals(&mut self, draft: &mut DraftEntry, proposed: &mut ProposedEntry) {
         let Some(epoch) = self.this().map(|this| this.epoch) else { return };
         let room = ENTRY_BYTES_MAX.saturating_sub(draft.bytes);
         let node = self.node();
         if let Some(command) = self.isr_proposals.command(node, epoch, &self.image, room) {
-            proposed.own.push((Own::AlterIsr, draft.add(command)));
+            proposed.own.push((InternalCommand::AlterIsr, draft.add(command)));
         }
         if let Some(command) = self.handover_command(ENTRY_BYTES_MAX.saturating_sub(draft.bytes)) {
-            proposed.own.push((Own::HandOver, draft.add(command)));
+            proposed.own.push((InternalCommand::HandOver, draft.add(command)));
         }
     }
 
-    pub(super) fn on_own_entry(&mut self, proposed: Proposed, outcomes: Vec<Outcome>) {
+    pub(super) fn on_own_entry(&mut self, proposed: ProposedEntry, outcomes: Vec<Outcome>) {
         let revision = self.image.revision;
         let as_drafted = outcomes == proposed.drafted;
-        self.retry = Retry::default();
+        self.retry = ProposalBackoff::default();
         self.barrier = proposed.request_next;
         self.fencing.clear();
         let mut outcomes: Vec<Option<Outcome>> = outcomes.into_iter().map(Some).collect();
         let mut take = |at: usize| outcomes[at].take().expect("each command has one outcome");
         let mut again = Vec::new();
         self.gather.on_answered(proposed.requests.len(), self.queue.len());
-        for InEntry { no, goes_on, steps, held, .. } in proposed.requests {
+        for ProposedRequest { no, goes_on, steps, held, .. } in proposed.requests {
             let Some(asked) = self.requests.get_mut(&no) else { continue };
             let Some(plan) = &mut asked.plan else { continue };
             let is_begun = goes_on || !steps.is_empty();
@@ -496,28 +499,28 @@ impl Control {
         }
     }
 
-    fn on_own_outcome(&mut self, own: Own, outcome: Outcome) {
+    fn on_own_outcome(&mut self, own: InternalCommand, outcome: Outcome) {
         match (own, outcome) {
-            (Own::Register, Outcome::Registered(Ok(()))) => self.is_registered = true,
-            (Own::Register, Outcome::Registered(Err(refusal))) => {
+            (InternalCommand::Register, Outcome::Registered(Ok(()))) => self.is_registered = true,
+            (InternalCommand::Register, Outcome::Registered(Err(refusal))) => {
                 self.fatal(ControlFatal::RegistrationRefused(refusal.message));
             }
             // A refusal means that this node's registration or role has changed, which the image shows.
-            (Own::Unfence | Own::Stop | Own::Fence, Outcome::Fenced(_))
-            | (Own::TakeControl, Outcome::ControlTaken(_))
-            | (Own::Defaults, Outcome::ClusterConfigSet(_))
-            | (Own::Listeners, Outcome::NodeConfigSet(_))
-            | (Own::Majorities, Outcome::FeatureLevelSet(_))
-            | (Own::Founding, Outcome::Stored(_))
+            (InternalCommand::Unfence | InternalCommand::Stop | InternalCommand::Fence, Outcome::Fenced(_))
+            | (InternalCommand::TakeControl, Outcome::ControlTaken(_))
+            | (InternalCommand::Defaults, Outcome::ClusterConfigSet(_))
+            | (InternalCommand::Listeners, Outcome::NodeConfigSet(_))
+            | (InternalCommand::Majorities, Outcome::FeatureLevelSet(_))
+            | (InternalCommand::Founding, Outcome::Stored(_))
             // The shard learns the result from its next assignment.
-            | (Own::HandOver, Outcome::Elected(_))
+            | (InternalCommand::HandOver, Outcome::Elected(_))
             // A later pass looks again at partitions that could not be changed.
-            | (Own::Review, Outcome::Elected(_) | Outcome::Reassigned(_))
-            | (Own::Refill, Outcome::Reassigned(_) | Outcome::NodeRemoved(_)) => {}
-            (Own::AlterIsr, Outcome::IsrAltered(results)) => self.on_isr_altered(results),
-            (Own::Groups, Outcome::GroupsChanged(results)) => self.on_groups_changed(results),
-            (Own::Depart, Outcome::Fenced(_)) => self.end(),
-            (Own::ReserveIds, Outcome::ProducerIds(result)) => {
+            | (InternalCommand::Review, Outcome::Elected(_) | Outcome::Reassigned(_))
+            | (InternalCommand::Refill, Outcome::Reassigned(_) | Outcome::NodeRemoved(_)) => {}
+            (InternalCommand::AlterIsr, Outcome::IsrAltered(results)) => self.on_isr_altered(results),
+            (InternalCommand::Groups, Outcome::GroupsChanged(results)) => self.on_groups_changed(results),
+            (InternalCommand::Depart, Outcome::Fenced(_)) => self.end(),
+            (InternalCommand::ReserveIds, Outcome::ProducerIds(result)) => {
                 self.ids.on_reserved(result.as_ref().ok().copied());
                 if let Err(refusal) = &result {
                     self.refuse_ids(refusal);
@@ -543,7 +546,7 @@ impl Control {
             Refusal { message: reason, ..no_leader() }
         };
         let mut again = Vec::new();
-        for InEntry { no, goes_on, needs_barrier, steps, held } in proposed.requests {
+        for ProposedRequest { no, goes_on, needs_barrier, steps, held } in proposed.requests {
             if !steps.is_empty() || needs_barrier {
                 self.queue.retain(|waiting| *waiting != no);
                 self.give_up(no, &refusal);
@@ -559,25 +562,25 @@ impl Control {
         self.queue_again(again);
         for (own, _) in proposed.own {
             match own {
-                Own::ReserveIds => {
+                InternalCommand::ReserveIds => {
                     self.ids.on_reserved(None);
                     self.refuse_ids(&refusal);
                 }
-                Own::AlterIsr => self.isr_proposals.on_failed(),
-                Own::Groups => self.groups.on_store_failed(),
-                Own::Fence => self.liveness.on_failed(),
-                Own::Refill => self.refill.restart(),
-                Own::Review => self.review.restart(),
-                Own::Register
-                | Own::HandOver
-                | Own::Listeners
-                | Own::Unfence
-                | Own::TakeControl
-                | Own::Defaults
-                | Own::Majorities
-                | Own::Founding
-                | Own::Stop
-                | Own::Depart => {}
+                InternalCommand::AlterIsr => self.isr_proposals.on_failed(),
+                InternalCommand::Groups => self.groups.on_store_failed(),
+                InternalCommand::Fence => self.liveness.on_failed(),
+                InternalCommand::Refill => self.refill.restart(),
+                InternalCommand::Review => self.review.restart(),
+                InternalCommand::Register
+                | InternalCommand::HandOver
+                | InternalCommand::Listeners
+                | InternalCommand::Unfence
+                | InternalCommand::TakeControl
+                | InternalCommand::Defaults
+                | InternalCommand::Majorities
+                | InternalCommand::Founding
+                | InternalCommand::Stop
+                | InternalCommand::Depart => {}
             }
         }
         self.wait_to_retry(now);
@@ -588,8 +591,8 @@ impl Control {
         let wait = RETRY_MIN.saturating_mul(1 << self.retry.failures.min(10)).min(RETRY_MAX);
         // The jitter adds up to half of the delay, so that nodes do not all retry at the same time.
         let jitter = wait.mul_f64(f64::from(self.entropy.next_u32()) / f64::from(u32::MAX) / 2.0);
-        self.retry = Retry { failures: self.retry.failures + 1, waits: true };
-        self.timers.set(Timer::Retry, now + wait + jitter);
+        self.retry = ProposalBackoff { failures: self.retry.failures + 1, waits: true };
+        self.timers.set(ControlTimer::Retry, now + wait + jitter);
     }
 
     /// Puts requests back at the front of the queue, in their order.

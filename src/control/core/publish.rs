@@ -12,7 +12,7 @@ use std::sync::Arc;
 use highwater_shards::ids::{PartitionId, PartitionIndex, Revision, ShardId};
 use highwater_shards::mail::{Assignment, FromControl, PartitionConfig, PeerNode};
 
-use super::{Control, Phase};
+use super::{Control, ControlPhase};
 use crate::io::{ControlFatal, KeepId, Output, Placements};
 use crate::limits::DELTAS_MAX;
 use crate::shard_load::ShardLoad;
@@ -22,7 +22,7 @@ use highwater_metadata::topic_config::{TopicDefaults, partition_config};
 
 /// Changes that are sent to the shards together.
 #[derive(Debug)]
-struct Batch {
+struct PublicationBatch {
     view: Arc<Image>,
     assign: BTreeSet<PartitionId>,
     /// Partitions to unassign, each with its shard. Several shards may hold an old log of the same partition.
@@ -31,7 +31,7 @@ struct Batch {
     keep: Placements,
 }
 
-impl Batch {
+impl PublicationBatch {
     fn concerns(&self, partition: PartitionId) -> bool {
         self.assign.contains(&partition) || self.unassign.iter().any(|(of, _)| *of == partition)
     }
@@ -55,8 +55,8 @@ impl Batch {
 
 /// What a write to the node's database is for.
 #[derive(Debug)]
-enum Keeping {
-    Batch(Batch),
+enum StoreWritePurpose {
+    Batch(PublicationBatch),
     /// The new shard of a partition, which decides its handoff.
     Handoff(PartitionId, ShardId),
     /// Notes of handoffs, for which nobody waits.
@@ -68,7 +68,7 @@ enum Keeping {
 pub(super) struct Publications {
     /// The changes that wait for a disk write of the partition-to-shard mapping, and the id of that write. The shards
     /// are told once the write is durable.
-    keeping: Option<(KeepId, Keeping)>,
+    keeping: Option<(KeepId, StoreWritePurpose)>,
     /// Whether the last write of the partition-to-shard mapping failed. Consecutive failures are logged only once.
     keep_failed: bool,
     /// Whether the write for `keeping` has failed, and waits to be repeated.
@@ -76,7 +76,7 @@ pub(super) struct Publications {
     keep_next: u64,
     /// Partition assignment changes that are queued for the shards, oldest first. They wait behind any in-flight write
     /// of the partition-to-shard mapping.
-    waiting: VecDeque<Batch>,
+    waiting: VecDeque<PublicationBatch>,
     /// The revisions (metadata log positions) that were sent to the shards, but that some shard has not yet applied.
     told: VecDeque<Revision>,
     /// The list of nodes that was last sent to the shards.
@@ -104,10 +104,10 @@ impl Publications {
         self.untold().map(|batch| batch.assign.len() + batch.unassign.len()).sum()
     }
 
-    fn untold(&self) -> impl Iterator<Item = &Batch> {
+    fn untold(&self) -> impl Iterator<Item = &PublicationBatch> {
         let keeping = self.keeping.iter().filter_map(|(_, keeping)| match keeping {
-            Keeping::Batch(batch) => Some(batch),
-            Keeping::Handoff(..) | Keeping::Notes => None,
+            StoreWritePurpose::Batch(batch) => Some(batch),
+            StoreWritePurpose::Handoff(..) | StoreWritePurpose::Notes => None,
         });
         keeping.chain(&self.waiting)
     }
@@ -137,7 +137,7 @@ impl Publications {
 }
 
 /// The result of comparing the partition-to-shard mapping with the logs that the shards recovered.
-struct Reconciled {
+struct Reconciliation {
     changes: Placements,
     /// Logs of partitions that have no replica on this node, each with the shard that holds it.
     strays: Vec<(PartitionId, ShardId)>,
@@ -146,19 +146,19 @@ struct Reconciled {
 impl Control {
     /// Sends the shards all of their partitions, once this node is registered and every shard has recovered.
     pub(super) fn assign_when_all_recovered(&mut self) {
-        let ready_to_assign = self.phase == Phase::Starting
+        let ready_to_assign = self.phase == ControlPhase::Starting
             && self.is_registered
             && self.shards.iter().all(|s| s.recovered.is_some());
         if !ready_to_assign {
             return;
         }
-        let Reconciled { mut changes, strays } = match self.reconcile() {
+        let Reconciliation { mut changes, strays } = match self.reconcile() {
             Ok(reconciled) => reconciled,
             Err(reason) => return self.fatal(reason),
         };
         self.load = ShardLoad::of(&self.image, self.config.shards);
         self.place_all(&mut changes);
-        self.phase = Phase::Assigning { revision: self.image.revision };
+        self.phase = ControlPhase::Assigning { revision: self.image.revision };
         self.tell_lease();
         let all = self.image.local_shards().map(|(id, _)| id).collect();
         self.push_publication(all, strays.into_iter().collect(), changes);
@@ -170,7 +170,7 @@ impl Control {
     ///
     /// A recovered log may belong to a partition that no longer has a replica on this node, for example because the
     /// topic was deleted. Such logs are returned in `strays`, for the caller to unassign.
-    fn reconcile(&mut self) -> Result<Reconciled, ControlFatal> {
+    fn reconcile(&mut self) -> Result<Reconciliation, ControlFatal> {
         let mut changes = Vec::new();
         let mut held: BTreeMap<PartitionId, Vec<ShardId>> = BTreeMap::new();
         for (shard, state) in (0..).map(ShardId).zip(&mut self.shards) {
@@ -209,7 +209,7 @@ impl Control {
                 "deleting the records of {count} partitions that no longer have a replica on this node"
             );
         }
-        Ok(Reconciled { changes, strays })
+        Ok(Reconciliation { changes, strays })
     }
 
     fn belongs_here(&self, partition: PartitionId) -> bool {
@@ -234,7 +234,7 @@ impl Control {
     }
 
     /// Removes a partition from the partition-to-shard mapping, because it no longer has a replica on this node.
-    fn displace(&mut self, partition: PartitionId, out: &mut Moved) {
+    fn displace(&mut self, partition: PartitionId, out: &mut LocalReplicaChanges) {
         let shard = self.image.local_shard(partition);
         let last = shard.or(self.arrivals.last_shard(partition));
         self.arrivals.on_displaced(partition, last.filter(|_| self.image.partition(partition).is_some()));
@@ -247,7 +247,7 @@ impl Control {
 
     /// Sends the changes of a committed entry to the shards.
     pub(super) fn publish(&mut self, old: &Image, delta: &Delta) {
-        let mut moved = Moved::default();
+        let mut moved = LocalReplicaChanges::default();
         for &partition in &delta.removed {
             self.displace(partition, &mut moved);
         }
@@ -286,7 +286,7 @@ impl Control {
     /// Resends all assignments to the shards after a snapshot is installed, because a snapshot does not say what
     /// changed.
     pub(super) fn publish_all(&mut self, old: &Image) {
-        let mut moved = Moved::default();
+        let mut moved = LocalReplicaChanges::default();
         for (partition, _) in old.local_shards() {
             if !self.belongs_here(partition) {
                 self.displace(partition, &mut moved);
@@ -318,7 +318,7 @@ impl Control {
         unassign: BTreeSet<(PartitionId, ShardId)>,
         keep: Placements,
     ) {
-        let batch = Batch { view: Arc::new(self.image.clone()), assign, unassign, keep };
+        let batch = PublicationBatch { view: Arc::new(self.image.clone()), assign, unassign, keep };
         let later = match self.publications.waiting.back_mut() {
             Some(last) => last.merge(batch).err(),
             None => Some(batch),
@@ -335,9 +335,9 @@ impl Control {
         }
         self.arrivals.end_write(true);
         match keeping {
-            Keeping::Batch(batch) => self.tell(batch),
-            Keeping::Handoff(..) => self.on_handoff_decided(),
-            Keeping::Notes => {}
+            StoreWritePurpose::Batch(batch) => self.tell(batch),
+            StoreWritePurpose::Handoff(..) => self.on_handoff_decided(),
+            StoreWritePurpose::Notes => {}
         }
         self.send_publications();
     }
@@ -353,7 +353,12 @@ impl Control {
         self.arrivals.end_write(false);
         self.publications.is_unwritten = true;
         // A full disk must not keep the shards from hearing of new leaders for the sake of a note.
-        if self.publications.keeping.take_if(|(_, keeping)| matches!(keeping, Keeping::Notes)).is_some() {
+        if self
+            .publications
+            .keeping
+            .take_if(|(_, keeping)| matches!(keeping, StoreWritePurpose::Notes))
+            .is_some()
+        {
             self.send_publications();
         }
     }
@@ -362,19 +367,19 @@ impl Control {
         match self.publications.keeping.take() {
             Some((_, keeping)) if self.publications.is_unwritten => self.keep(keeping),
             None if self.arrivals.has_unwritten() && !self.handoffs.holds_publications() => {
-                self.keep(Keeping::Notes)
+                self.keep(StoreWritePurpose::Notes)
             }
             keeping => self.publications.keeping = keeping,
         }
     }
 
-    fn keep(&mut self, keeping: Keeping) {
+    fn keep(&mut self, keeping: StoreWritePurpose) {
         let id = KeepId(self.publications.keep_next);
         self.publications.keep_next += 1;
         let changes = match &keeping {
-            Keeping::Batch(batch) => batch.keep.clone(),
-            &Keeping::Handoff(partition, shard) => vec![(partition, Some(shard))],
-            Keeping::Notes => Vec::new(),
+            StoreWritePurpose::Batch(batch) => batch.keep.clone(),
+            &StoreWritePurpose::Handoff(partition, shard) => vec![(partition, Some(shard))],
+            StoreWritePurpose::Notes => Vec::new(),
         };
         self.outputs.push_back(match self.arrivals.begin_write() {
             arrivals if arrivals.is_empty() => Output::Keep { id, changes },
@@ -386,26 +391,26 @@ impl Control {
     pub(super) fn send_publications(&mut self) {
         while self.publications.keeping.is_none() && !self.handoffs.holds_publications() {
             if let Some((partition, shard)) = self.decide_handoff() {
-                self.keep(Keeping::Handoff(partition, shard));
+                self.keep(StoreWritePurpose::Handoff(partition, shard));
             } else if self.publications.told.len() < DELTAS_MAX
                 && let Some(batch) = self.publications.waiting.pop_front()
             {
                 if batch.keep.is_empty() {
                     self.tell(batch);
                 } else {
-                    self.keep(Keeping::Batch(batch));
+                    self.keep(StoreWritePurpose::Batch(batch));
                 }
             } else if self.arrivals.has_unwritten() && !self.publications.keep_failed {
-                self.keep(Keeping::Notes);
+                self.keep(StoreWritePurpose::Notes);
             } else {
                 return;
             }
         }
     }
 
-    fn tell(&mut self, batch: Batch) {
+    fn tell(&mut self, batch: PublicationBatch) {
         self.cancel_handoff("its replicas or settings keep changing", |partition| batch.concerns(partition));
-        let Batch { view, assign, unassign, .. } = batch;
+        let PublicationBatch { view, assign, unassign, .. } = batch;
         self.publications.view = Some(Arc::clone(&view));
         let shards = usize::from(self.config.shards);
         let mut assigns = vec![Vec::new(); shards];
@@ -456,7 +461,7 @@ impl Control {
 /// - `changes`: updates to write to the partition-to-shard mapping on disk.
 /// - `unassign`: partitions to drop, each with the shard that must drop it.
 #[derive(Debug, Default)]
-struct Moved {
+struct LocalReplicaChanges {
     changes: Placements,
     unassign: BTreeSet<(PartitionId, ShardId)>,
 }

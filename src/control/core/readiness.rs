@@ -2,14 +2,14 @@
 //!
 //! This module runs on the control core and is pure.
 
-use super::{Control, Phase};
+use super::{Control, ControlPhase};
 
 impl Control {
     /// Describes what this node is waiting for. Returns `None` if the node is serving clients.
     pub fn waits_for(&self) -> Option<String> {
         let what = match self.phase {
-            Phase::Serving => return None,
-            Phase::Starting => {
+            ControlPhase::Serving => return None,
+            ControlPhase::Starting => {
                 let recovering = self.shard_ids().zip(&self.shards).filter(|(_, s)| s.recovered.is_none());
                 let recovering: Vec<String> = recovering.map(|(id, _)| id.to_string()).collect();
                 match (recovering.is_empty(), self.leader) {
@@ -27,15 +27,15 @@ impl Control {
                     }
                 }
             }
-            Phase::Assigning { .. } => "waiting for the shards to take over their partitions".into(),
-            Phase::Joining { .. } if self.leader.is_none() => {
+            ControlPhase::Assigning { .. } => "waiting for the shards to take over their partitions".into(),
+            ControlPhase::Joining { .. } if self.leader.is_none() => {
                 "waiting for a leader of the metadata log, which will unfence this node".into()
             }
-            Phase::Joining { .. } => "waiting for this node to be unfenced".into(),
-            Phase::Leaving { .. } | Phase::Lingering => {
+            ControlPhase::Joining { .. } => "waiting for this node to be unfenced".into(),
+            ControlPhase::Leaving { .. } | ControlPhase::Lingering => {
                 "stopping: handing partition leadership over to other nodes".into()
             }
-            Phase::Stopping { .. } | Phase::Departing | Phase::Over => "stopping".into(),
+            ControlPhase::Stopping { .. } | ControlPhase::Departing | ControlPhase::Over => "stopping".into(),
         };
         Some(what)
     }

@@ -10,7 +10,7 @@ use highwater_metadata::command::{Command, HANDOVER_WEIGHT};
 use highwater_metadata::image::{FeatureLevel, Image};
 use highwater_shards::ids::{LeaderEpoch, PartitionId, PartitionIndex, ShardId};
 use highwater_shards::mail::{Assignment, FromControl};
-use highwater_shards::repair::{Directive, Elected, Handover, Peer, Reason};
+use highwater_shards::repair::{Directive, ElectionParams, Handover, HandoverReason, Peer};
 
 use super::Control;
 use crate::io::Output;
@@ -19,7 +19,7 @@ use crate::io::Output;
 const SHORT_WAIT_SHARE: u32 = 10;
 
 #[derive(Debug)]
-pub(super) struct Comparisons {
+pub(super) struct LogComparisons {
     wait: Duration,
     /// The partitions that stopped cleanly with this node, each with the leader epoch of its next election.
     clean_stops: BTreeMap<PartitionId, LeaderEpoch>,
@@ -29,7 +29,7 @@ pub(super) struct Comparisons {
     pub handovers: BTreeMap<PartitionId, Handover>,
 }
 
-impl Default for Comparisons {
+impl Default for LogComparisons {
     fn default() -> Self {
         Self {
             wait: Duration::from_secs(30),
@@ -97,7 +97,7 @@ impl Control {
         }
     }
 
-    /// Sends an [`Elected`] for those of `assignments` that commit by quorum, or in which this node leads alone.
+    /// Sends an [`ElectionParams`] for those of `assignments` that commit by quorum, or in which this node leads alone.
     pub(super) fn tell_elected(&mut self, shard: ShardId, view: &Image, assignments: &[Assignment]) {
         let quorums: BTreeMap<_, _> =
             assignments.iter().filter_map(|a| Some((a.partition, view.quorum(a.partition)?))).collect();
@@ -111,9 +111,9 @@ impl Control {
                 self.comparisons.clean_stops.get(&assignment.partition) == Some(&state.leader_epoch);
             let is_short = state.recovering || follows_clean_stop;
             let wait = self.comparisons.wait / if is_short { SHORT_WAIT_SHARE } else { 1 };
-            Some(Elected::new(assignment.partition, state.elr.clone(), wait))
+            Some(ElectionParams::new(assignment.partition, state.elr.clone(), wait))
         });
-        let terms: Vec<Elected> = terms.collect();
+        let terms: Vec<ElectionParams> = terms.collect();
         if self.repairs() && !terms.is_empty() {
             self.direct(shard, Directive::Elected(terms));
         }
@@ -135,8 +135,8 @@ impl Control {
     pub(super) fn handover_command(&mut self, bytes_max: usize) -> Option<Command> {
         let reason = self.comparisons.handovers.first_key_value()?.1.reason;
         let (command, level): (fn(Vec<Handover>) -> Command, _) = match reason {
-            Reason::Veto => (Command::RaiseVeto, FeatureLevel::VETO),
-            Reason::VetoUpheld => (Command::UpholdVeto, FeatureLevel::VETO),
+            HandoverReason::Veto => (Command::RaiseVeto, FeatureLevel::VETO),
+            HandoverReason::VetoUpheld => (Command::UpholdVeto, FeatureLevel::VETO),
             _ => (Command::HandOver, FeatureLevel::REPAIR),
         };
         let is_known = self.image.nodes.values().all(|node| node.feature_level >= level);

@@ -17,7 +17,7 @@ use std::time::Duration;
 use highwater_shards::ids::RegistrationEpoch;
 use highwater_shards::mail::FromControl;
 
-use super::{Control, Phase, Timer};
+use super::{Control, ControlPhase, ControlTimer};
 use crate::io::Output;
 use crate::limits::{DEPART_MAX, LEAVE_MAX, LINGER, STOP_GRACE, STOP_STEP};
 
@@ -28,9 +28,9 @@ impl Control {
         }
         self.stop = Some(deadline);
         self.stop_handoffs();
-        if self.phase == Phase::Serving && self.has_others() {
-            self.phase = Phase::Leaving { left: None };
-            self.timers.set(Timer::Leave, self.now + LEAVE_MAX);
+        if self.phase == ControlPhase::Serving && self.has_others() {
+            self.phase = ControlPhase::Leaving { left: None };
+            self.timers.set(ControlTimer::Leave, self.now + LEAVE_MAX);
             // The log may already say that this node is stopping.
             self.go_on_leaving();
         } else {
@@ -46,20 +46,22 @@ impl Control {
     /// Advances the leadership handover. The handover first waits for a committed entry that marks this node as
     /// stopping, and then for every shard to apply that entry.
     pub(super) fn go_on_leaving(&mut self) {
-        if self.phase == (Phase::Leaving { left: None }) && self.this().is_none_or(|info| info.stopping) {
-            self.phase = Phase::Leaving { left: Some(self.image.revision) };
+        if self.phase == (ControlPhase::Leaving { left: None })
+            && self.this().is_none_or(|info| info.stopping)
+        {
+            self.phase = ControlPhase::Leaving { left: Some(self.image.revision) };
         }
-        if let Phase::Leaving { left: Some(revision) } = self.phase
+        if let ControlPhase::Leaving { left: Some(revision) } = self.phase
             && self.applied_everywhere() >= revision
         {
-            self.phase = Phase::Lingering;
-            self.timers.set(Timer::Leave, self.now + LINGER);
+            self.phase = ControlPhase::Lingering;
+            self.timers.set(ControlTimer::Leave, self.now + LINGER);
         }
     }
 
     pub(super) fn stop_shards(&mut self) {
-        self.timers.cancel(Timer::Leave);
-        self.phase = Phase::Stopping { assigned: self.phase != Phase::Starting };
+        self.timers.cancel(ControlTimer::Leave);
+        self.phase = ControlPhase::Stopping { assigned: self.phase != ControlPhase::Starting };
         let deadline = self.stop.expect("a node stops when it is told to");
         for shard in self.shard_ids() {
             self.outputs.push_back(Output::ToShard { shard, message: FromControl::Stop { deadline } });
@@ -77,14 +79,14 @@ impl Control {
         // Count down in short steps. If the process is suspended, it then loses one step, not the whole timeout.
         let step = self.stop_wait.min(STOP_STEP);
         self.stop_wait -= step;
-        self.timers.set(Timer::Stop, self.now + step);
+        self.timers.set(ControlTimer::Stop, self.now + step);
     }
 
     pub(super) fn on_all_stopped(&mut self) {
-        self.timers.cancel(Timer::Stop);
+        self.timers.cancel(ControlTimer::Stop);
         if self.has_others() && self.this().is_some_and(|info| !info.fenced) {
-            self.phase = Phase::Departing;
-            self.timers.set(Timer::Depart, self.now + DEPART_MAX);
+            self.phase = ControlPhase::Departing;
+            self.timers.set(ControlTimer::Depart, self.now + DEPART_MAX);
         } else {
             self.end();
         }
@@ -97,6 +99,6 @@ impl Control {
         let own = self.this().filter(|info| info.incarnation == self.config.register.incarnation);
         let clean: Option<RegistrationEpoch> = own.filter(|_| late.is_empty()).map(|info| info.epoch);
         self.outputs.push_back(Output::Stopped { late, clean });
-        self.phase = Phase::Over;
+        self.phase = ControlPhase::Over;
     }
 }

@@ -20,7 +20,7 @@ use highwater_shards::ids::{LeaderEpoch, NodeId, PartitionId, ShardId};
 use highwater_shards::mail::{Answer, FromControl, Op, PartitionError};
 use highwater_shards::transaction::{Claim, Ending, Producer, Verification, Write};
 
-use super::{Asker, Control};
+use super::{Control, RequestSource};
 use crate::io::{Output, TxnCallId};
 
 /// Flag bit in the id of a log read or append. It is set if the transaction coordinator issued the operation.
@@ -32,10 +32,10 @@ const MARKER_WAIT: Duration = Duration::from_secs(5);
 
 /// Tracks the transaction requests in flight.
 #[derive(Debug, Default)]
-pub(super) struct Relay {
+pub(super) struct TxnRelay {
     /// What to do with the result of each pending request, keyed by request number. This covers both local and remote
     /// requests.
-    then: BTreeMap<u64, Then>,
+    then: BTreeMap<u64, TxnContinuation>,
     /// Progress of each request that appends transaction markers, keyed by request number. The value holds one result
     /// per marker, and the number of markers still outstanding.
     marked: BTreeMap<u64, (Vec<Result<(), TxnError>>, usize)>,
@@ -48,20 +48,20 @@ pub(super) struct Relay {
 
 /// What to do with the result of a request.
 #[derive(Debug)]
-pub(super) enum Then {
-    Reply(Asker),
+pub(super) enum TxnContinuation {
+    Reply(RequestSource),
     /// Tell a shard whether its partitions are part of a producer's transaction. The fields are the coordinator that
     /// was asked, the shard, and the ids of the shard's requests.
     Verified(NodeId, ShardId, Vec<u64>),
     /// Commit these offsets, if the coordinator confirms that the group's `__consumer_offsets` partition is part of the
     /// transaction. That partition's leader epoch must still equal the last field.
-    Commit(Asker, Box<TxnOffsets>, LeaderEpoch),
+    Commit(RequestSource, Box<TxnOffsets>, LeaderEpoch),
     Marked(Markers),
 }
 
 impl Control {
     /// Sends a request to `node`, which may be this node.
-    pub(super) fn call(&mut self, node: NodeId, request: TxnRequest, then: Then) {
+    pub(super) fn call(&mut self, node: NodeId, request: TxnRequest, then: TxnContinuation) {
         let ask = self.next_ask();
         self.relay.then.insert(ask.0, then);
         if node != self.node() {
@@ -88,11 +88,11 @@ impl Control {
         }
     }
 
-    fn proceed(&mut self, then: Then, result: TxnResult) {
+    fn proceed(&mut self, then: TxnContinuation, result: TxnResult) {
         match then {
-            Then::Reply(asker) => self.send_reply(asker, Reply::Transaction(result)),
-            Then::Marked(markers) => self.transactions.on_marked(&markers, &result),
-            Then::Verified(node, shard, numbers) => {
+            TxnContinuation::Reply(asker) => self.send_reply(asker, Reply::Transaction(result)),
+            TxnContinuation::Marked(markers) => self.transactions.on_marked(&markers, &result),
+            TxnContinuation::Verified(node, shard, numbers) => {
                 for number in &numbers {
                     self.relay.verifying.remove(&(node, shard, *number));
                 }
@@ -111,7 +111,7 @@ impl Control {
                     message: FromControl::Verified { numbers, verdict },
                 });
             }
-            Then::Commit(asker, offsets, epoch) => {
+            TxnContinuation::Commit(asker, offsets, epoch) => {
                 let error = match result {
                     Ok(TxnReply::Verified(stamp)) => {
                         let ask = self.next_ask();
@@ -139,7 +139,13 @@ impl Control {
         self.image.slot_of_transaction(&claim.id)?.coordinator
     }
 
-    fn verify(&mut self, claim: Claim, producer: Producer, partitions: Vec<PartitionId>, then: Then) {
+    fn verify(
+        &mut self,
+        claim: Claim,
+        producer: Producer,
+        partitions: Vec<PartitionId>,
+        then: TxnContinuation,
+    ) {
         let Some(node) = self.coordinator_of(&claim) else {
             return self.proceed(then, Err(TxnError::NotCoordinator));
         };
@@ -164,11 +170,11 @@ impl Control {
         }
         for ((node, claim, producer), wanted) in all {
             let (numbers, partitions) = wanted.into_iter().unzip();
-            self.verify(claim, producer, partitions, Then::Verified(node, shard, numbers));
+            self.verify(claim, producer, partitions, TxnContinuation::Verified(node, shard, numbers));
         }
     }
 
-    pub(super) fn on_txn_offsets(&mut self, asker: Asker, offsets: Box<TxnOffsets>) {
+    pub(super) fn on_txn_offsets(&mut self, asker: RequestSource, offsets: Box<TxnOffsets>) {
         let slot = self.image.slot_of_group(&offsets.commit.caller.group);
         let Some(slot) = slot.filter(|slot| slot.coordinator == Some(self.node()) && self.may_coordinate())
         else {
@@ -176,7 +182,12 @@ impl Control {
                 .send_reply(asker, Reply::Group(GroupReply::CommitOffsets(Err(GroupError::NotCoordinator))));
         };
         let (claim, producer) = (offsets.claim.clone(), offsets.producer);
-        self.verify(claim, producer, vec![slot.partition], Then::Commit(asker, offsets, slot.epoch));
+        self.verify(
+            claim,
+            producer,
+            vec![slot.partition],
+            TxnContinuation::Commit(asker, offsets, slot.epoch),
+        );
     }
 
     fn append_markers(&mut self, request: u64, ending: Ending, partitions: &[(PartitionId, LeaderEpoch)]) {
@@ -260,7 +271,7 @@ impl Control {
                 self.on_txn_result(ask.0, result);
             } else if let Some(markers) = self.transactions.poll_markers() {
                 let request = TxnRequest::Mark(markers.ending, markers.partitions.clone());
-                self.call(markers.node, request, Then::Marked(markers));
+                self.call(markers.node, request, TxnContinuation::Marked(markers));
             } else if let Some((number, partition, op)) = self.transactions.poll_op() {
                 self.submit(number | OF_COORDINATOR, partition, op);
             } else {

@@ -47,9 +47,13 @@ use rand_xoshiro::rand_core::{RngCore as _, SeedableRng as _};
 use serde::{Deserialize, Serialize};
 
 pub use self::identity::{ClusterId, Digest, Founders, Member, NotAClusterId, show};
-use self::rounds::{AskedNode, Verdict};
+use self::rounds::{RoundOutcome, SeedQuery};
 use self::wire::{JoinAnswer, Refused};
 use highwater_metadata::image::Endpoint;
+
+// The name that released versions have for this type.
+#[doc(hidden)]
+pub use self::FormationState as Standing;
 
 /// Maximum number of seeds. Every seed becomes a Raft voter, and more voters would only slow down commits.
 pub const SEEDS_MAX: usize = 9;
@@ -83,12 +87,12 @@ pub struct Who {
     /// The configured seeds, sorted.
     pub seeds: Vec<Endpoint>,
     /// Whether the node that answers is in a cluster.
-    pub standing: Standing,
+    pub standing: FormationState,
 }
 
 /// Whether a node is in a cluster. New variants are added at the end.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Standing {
+pub enum FormationState {
     /// The node is in no cluster.
     Fresh {
         /// The node's proposal for the initial members of a new cluster, as a hash of the member list. `None` until the
@@ -292,11 +296,11 @@ pub enum Fatal {
 }
 
 #[derive(Debug)]
-enum Phase {
+enum FormingPhase {
     /// The node backs off before querying the seeds again.
     Pausing,
     /// The node waits until all seeds have answered or the round times out.
-    Asking(Vec<AskedNode>),
+    Asking(Vec<SeedQuery>),
     /// The node waits until its join request is answered or times out.
     Joining {
         call: CallId,
@@ -319,7 +323,7 @@ pub struct Forming {
     /// The only cluster that this node may join.
     only: Option<ClusterId>,
     rng: Xoshiro256PlusPlus,
-    phase: Phase,
+    phase: FormingPhase,
     timer: Instant,
     /// The initial members that this node proposes for a new cluster. Peers learn the proposal when they query this
     /// node. The proposal never changes while this node is querying the seeds.
@@ -351,7 +355,7 @@ impl Forming {
             may_found: true,
             only: None,
             rng: Xoshiro256PlusPlus::seed_from_u64(config.seed),
-            phase: Phase::Pausing,
+            phase: FormingPhase::Pausing,
             timer: Instant::ZERO,
             proposal: None,
             pause: PAUSE_MIN,
@@ -379,36 +383,42 @@ impl Forming {
     /// Returns the answer to [`wire::CALL_WHO`] while this node is in no cluster.
     pub fn who(&self) -> Who {
         let proposes = self.proposal.as_ref().map(Founders::digest);
-        Who { member: self.member.clone(), seeds: self.seeds.clone(), standing: Standing::Fresh { proposes } }
+        Who {
+            member: self.member.clone(),
+            seeds: self.seeds.clone(),
+            standing: FormationState::Fresh { proposes },
+        }
     }
 
     /// Handles one input. Inputs are ignored once the node has founded a cluster, joined one, or failed.
     pub fn handle(&mut self, now: Instant, input: Input) {
         let since = *self.since.get_or_insert(now);
         match (input, &mut self.phase) {
-            (_, Phase::Done) => {}
+            (_, FormingPhase::Done) => {}
             (Input::Timeout, _) if now < self.timer => {}
-            (Input::Timeout, Phase::Pausing) => self.begin_round(now),
-            (Input::Timeout, Phase::Asking(_)) => self.end_round(now),
-            (Input::Timeout, Phase::Joining { at, .. }) => {
+            (Input::Timeout, FormingPhase::Pausing) => self.begin_round(now),
+            (Input::Timeout, FormingPhase::Asking(_)) => self.end_round(now),
+            (Input::Timeout, FormingPhase::Joining { at, .. }) => {
                 let what = format!("{} did not answer the join request in time", show(at));
                 self.say(now, since, what);
                 self.pause(now);
             }
-            (Input::Heard { call, from }, Phase::Asking(asked)) => {
+            (Input::Heard { call, from }, FormingPhase::Asking(asked)) => {
                 // Answers to an earlier round do not count: they may be from before this node made its proposal.
                 if let Some(asked) = asked.iter_mut().find(|asked| asked.call == Some(call)) {
                     asked.heard(from);
                 }
-                if asked.iter().all(AskedNode::is_done) {
+                if asked.iter().all(SeedQuery::is_done) {
                     self.end_round(now);
                 }
             }
-            (Input::JoinAnswered { call, answer }, Phase::Joining { call: open, .. }) if call == *open => {
+            (Input::JoinAnswered { call, answer }, FormingPhase::Joining { call: open, .. })
+                if call == *open =>
+            {
                 self.on_join_answer(now, since, answer);
             }
             (Input::Heard { .. } | Input::JoinAnswered { .. }, _) => {}
-            (Input::AskedBy(node), Phase::Pausing) => {
+            (Input::AskedBy(node), FormingPhase::Pausing) => {
                 // The other node has probably just started, so the next round begins before the pause would end.
                 if self.heard.insert(node) {
                     self.timer = self.timer.min(now + PAUSE_MIN / 2);
@@ -417,7 +427,7 @@ impl Forming {
             (Input::AskedBy(_), _) => {}
             (Input::JoinThrough(at), phase) => {
                 self.join_through = Some(at);
-                if matches!(phase, Phase::Pausing) {
+                if matches!(phase, FormingPhase::Pausing) {
                     self.timer = now;
                 }
             }
@@ -431,7 +441,7 @@ impl Forming {
 
     /// Returns the time at which [`Input::Timeout`] is due, or `None` once formation has succeeded or failed.
     pub fn poll_timeout(&self) -> Option<Instant> {
-        (!matches!(self.phase, Phase::Done)).then_some(self.timer)
+        (!matches!(self.phase, FormingPhase::Done)).then_some(self.timer)
     }
 
     fn next_call(&mut self) -> CallId {
@@ -446,15 +456,15 @@ impl Forming {
         let mut all = Vec::with_capacity(seeds.len() + 1);
         for (target, is_seed) in seeds.into_iter().chain(also.map(|at| (at, false))) {
             if target == self.member.at {
-                all.push(AskedNode::myself(target, is_seed));
+                all.push(SeedQuery::myself(target, is_seed));
             } else {
                 let call = self.next_call();
                 self.outputs.push_back(Output::Ask { call, seed: target.clone() });
-                all.push(AskedNode::new(target, is_seed, call));
+                all.push(SeedQuery::new(target, is_seed, call));
             }
         }
-        let done = all.iter().all(AskedNode::is_done);
-        self.phase = Phase::Asking(all);
+        let done = all.iter().all(SeedQuery::is_done);
+        self.phase = FormingPhase::Asking(all);
         self.timer = now + ROUND_TIME_MAX;
         if done {
             self.end_round(now);
@@ -462,40 +472,46 @@ impl Forming {
     }
 
     fn end_round(&mut self, now: Instant) {
-        let Phase::Asking(asked) = std::mem::replace(&mut self.phase, Phase::Pausing) else { return };
+        let FormingPhase::Asking(asked) = std::mem::replace(&mut self.phase, FormingPhase::Pausing) else {
+            return;
+        };
         let since = self.since.unwrap_or(now);
-        self.heard = asked.iter().flat_map(AskedNode::nodes).map(|who| who.member.node).collect();
+        self.heard = asked.iter().flat_map(SeedQuery::nodes).map(|who| who.member.node).collect();
         let verdict = match (rounds::judge(&self.member, self.may_found, &self.seeds, &asked), self.only) {
-            (Verdict::Formed { cluster, .. }, Some(theirs)) if cluster != theirs => {
-                Verdict::Fatal(Fatal::Refused {
+            (RoundOutcome::Formed { cluster, .. }, Some(theirs)) if cluster != theirs => {
+                RoundOutcome::Fatal(Fatal::Refused {
                     cluster,
                     why: Refused::OtherCluster { ours: cluster, theirs },
                 })
             }
-            (Verdict::AllFresh { .. } | Verdict::Waiting(_), Some(only)) => Verdict::Waiting(format!(
-                "this node has partition logs of cluster {only}, and no seed answers as a member of that: start the \
+            (RoundOutcome::AllFresh { .. } | RoundOutcome::Waiting(_), Some(only)) => {
+                RoundOutcome::Waiting(format!(
+                    "this node has partition logs of cluster {only}, and no seed answers as a member of that: start the \
                  other nodes. If none of them has its metadata, restore all from backups with `highwater restore node`"
-            )),
+                ))
+            }
             (verdict, _) => verdict,
         };
         match verdict {
-            Verdict::Fatal(fatal @ Fatal::UnderOldIdentity { .. }) if now.since(since) < REPLACED_WITHIN => {
+            RoundOutcome::Fatal(fatal @ Fatal::UnderOldIdentity { .. })
+                if now.since(since) < REPLACED_WITHIN =>
+            {
                 self.say(now, since, fatal.to_string());
                 self.pause(now);
             }
-            Verdict::Fatal(fatal) => self.finish(Output::Fatal(fatal)),
-            Verdict::Founded { cluster, founders } => self.finish(Output::Found { cluster, founders }),
-            Verdict::Formed { cluster, through } => {
+            RoundOutcome::Fatal(fatal) => self.finish(Output::Fatal(fatal)),
+            RoundOutcome::Founded { cluster, founders } => self.finish(Output::Found { cluster, founders }),
+            RoundOutcome::Formed { cluster, through } => {
                 // The member to ask is chosen at random each time, so that
                 // a member that cannot help does not keep this node out.
                 let choice = self.rng.next_u64() % u64::try_from(through.len()).expect("a few");
                 let (node, at) = through[usize::try_from(choice).expect("a few")].clone();
                 let call = self.next_call();
                 self.outputs.push_back(Output::Join { call, node, at: at.clone(), cluster });
-                self.phase = Phase::Joining { call, cluster, at };
+                self.phase = FormingPhase::Joining { call, cluster, at };
                 self.timer = now + JOIN_TIME_MAX;
             }
-            Verdict::AllFresh { founders, agree } => {
+            RoundOutcome::AllFresh { founders, agree } => {
                 let mine = self.proposal.as_ref() == Some(&founders);
                 match agree {
                     Some(digest) if mine && digest == founders.digest() => {
@@ -516,7 +532,7 @@ impl Forming {
                     }
                 }
             }
-            Verdict::Waiting(what) => {
+            RoundOutcome::Waiting(what) => {
                 self.say(now, since, what);
                 self.pause(now);
             }
@@ -524,7 +540,9 @@ impl Forming {
     }
 
     fn on_join_answer(&mut self, now: Instant, since: Instant, answer: Result<JoinAnswer, String>) {
-        let Phase::Joining { cluster, at, .. } = std::mem::replace(&mut self.phase, Phase::Pausing) else {
+        let FormingPhase::Joining { cluster, at, .. } =
+            std::mem::replace(&mut self.phase, FormingPhase::Pausing)
+        else {
             return;
         };
         let what = match answer {
@@ -552,11 +570,11 @@ impl Forming {
 
     fn finish(&mut self, output: Output) {
         self.outputs.push_back(output);
-        self.phase = Phase::Done;
+        self.phase = FormingPhase::Done;
     }
 
     fn pause(&mut self, now: Instant) {
-        self.phase = Phase::Pausing;
+        self.phase = FormingPhase::Pausing;
         let half = u64::try_from(self.pause.as_nanos() / 2).expect("a second");
         self.timer = now + Duration::from_nanos(half + self.rng.next_u64() % (half + 1));
         self.pause = (self.pause * 2).min(PAUSE_MAX);

@@ -4,12 +4,12 @@
 use highwater_shards::ids::NodeId;
 
 use super::identity::{ClusterId, Digest, Founders, Member, show};
-use super::{CallId, Fatal, Heard, Rejection, SEEDS_MAX, Standing, Who};
+use super::{CallId, Fatal, FormationState, Heard, Rejection, SEEDS_MAX, Who};
 use highwater_metadata::image::Endpoint;
 
 /// An address queried in this round, and its responses.
 #[derive(Debug)]
-pub(super) struct AskedNode {
+pub(super) struct SeedQuery {
     target: Endpoint,
     /// Whether the address is a seed. If not, an operator supplied the address, and it is used only to join an existing
     /// cluster.
@@ -20,7 +20,7 @@ pub(super) struct AskedNode {
     heard: Option<Result<Vec<Heard>, String>>,
 }
 
-impl AskedNode {
+impl SeedQuery {
     pub(super) fn new(target: Endpoint, is_seed: bool, call: CallId) -> Self {
         Self { target, is_seed, call: Some(call), heard: None }
     }
@@ -53,7 +53,7 @@ impl AskedNode {
 
 /// The result of querying all seeds once.
 #[derive(Debug)]
-pub(super) enum Verdict {
+pub(super) enum RoundOutcome {
     Fatal(Fatal),
     /// The other initial members have already created the cluster, and counted this node among them. The node's disk id
     /// still matches, so no join request is needed.
@@ -86,7 +86,7 @@ pub(super) enum Verdict {
 /// - This node's address is in `seeds`.
 /// - This node's address is in the seed list of every responding seed, and `may_found` is true. At least one seed
 ///   must have responded, and `seeds` must have fewer than [`SEEDS_MAX`] entries.
-pub(super) fn judge(me: &Member, may_found: bool, seeds: &[Endpoint], asked: &[AskedNode]) -> Verdict {
+pub(super) fn judge(me: &Member, may_found: bool, seeds: &[Endpoint], asked: &[SeedQuery]) -> RoundOutcome {
     let rejected = asked.iter().find_map(|asked| {
         asked.answers().find_map(|heard| match heard {
             Heard::Rejected(why) => Some((asked.target.clone(), why)),
@@ -94,19 +94,19 @@ pub(super) fn judge(me: &Member, may_found: bool, seeds: &[Endpoint], asked: &[A
         })
     });
     if let Some((at, why)) = rejected {
-        return Verdict::Fatal(match why {
+        return RoundOutcome::Fatal(match why {
             Rejection::SameNodeId => Fatal::NodeIdTaken { node: me.node, at },
             Rejection::DiskReplaced => Fatal::UnderOldIdentity { node: me.node, at },
         });
     }
-    if let Some(fatal) = asked.iter().flat_map(AskedNode::nodes).find_map(|who| mistaken_identity(me, who)) {
-        return Verdict::Fatal(fatal);
+    if let Some(fatal) = asked.iter().flat_map(SeedQuery::nodes).find_map(|who| mistaken_identity(me, who)) {
+        return RoundOutcome::Fatal(fatal);
     }
     if let Some(verdict) = join_or_found_with(me, asked) {
         return verdict;
     }
     // Nodes may leave themselves out of their own seeds. All others have to name such a node.
-    let others = || asked.iter().filter(|asked| asked.is_seed).flat_map(AskedNode::nodes);
+    let others = || asked.iter().filter(|asked| asked.is_seed).flat_map(SeedQuery::nodes);
     let is_named = || others().next().is_some() && others().all(|who| who.seeds.contains(&me.at));
     let is_seed = seeds.contains(&me.at) || (may_found && seeds.len() < SEEDS_MAX && is_named());
     let seeds = &with(seeds, &me.at);
@@ -122,7 +122,7 @@ pub(super) fn judge(me: &Member, may_found: bool, seeds: &[Endpoint], asked: &[A
                 show(&me.at)
             ),
         );
-        return Verdict::Waiting(reasons.join("; "));
+        return RoundOutcome::Waiting(reasons.join("; "));
     }
     found_anew(me, seeds, asked)
 }
@@ -141,15 +141,15 @@ fn mistaken_identity(me: &Member, who: &Who) -> Option<Fatal> {
 /// - If two different clusters are reported, this node fails.
 /// - If this node is an initial member and its disk id still matches, it starts without a join request.
 /// - Otherwise this node asks to join.
-fn join_or_found_with(me: &Member, asked: &[AskedNode]) -> Option<Verdict> {
-    let formed = asked.iter().flat_map(AskedNode::nodes).filter_map(|who| match &who.standing {
-        Standing::Formed { cluster, founders } => Some((who, *cluster, founders)),
-        Standing::Fresh { .. } => None,
+fn join_or_found_with(me: &Member, asked: &[SeedQuery]) -> Option<RoundOutcome> {
+    let formed = asked.iter().flat_map(SeedQuery::nodes).filter_map(|who| match &who.standing {
+        FormationState::Formed { cluster, founders } => Some((who, *cluster, founders)),
+        FormationState::Fresh { .. } => None,
     });
     let formed: Vec<(&Who, ClusterId, &Founders)> = formed.collect();
     let &(first, cluster, _) = formed.first()?;
     if let Some((other, second, _)) = formed.iter().find(|(_, other, _)| *other != cluster) {
-        return Some(Verdict::Fatal(Fatal::TwoClusters {
+        return Some(RoundOutcome::Fatal(Fatal::TwoClusters {
             first: cluster,
             first_at: first.member.at.clone(),
             second: *second,
@@ -159,7 +159,7 @@ fn join_or_found_with(me: &Member, asked: &[AskedNode]) -> Option<Verdict> {
     for (_, _, founders) in &formed {
         match founders.get(me.node) {
             Some(founder) if founder.disk == me.disk => {
-                return Some(Verdict::Founded { cluster, founders: (*founders).clone() });
+                return Some(RoundOutcome::Founded { cluster, founders: (*founders).clone() });
             }
             // The cluster decides whether this disk may replace a lost one.
             Some(_) | None => {}
@@ -168,12 +168,12 @@ fn join_or_found_with(me: &Member, asked: &[AskedNode]) -> Option<Verdict> {
     let mut through: Vec<(NodeId, Endpoint)> =
         formed.iter().map(|(who, ..)| (who.member.node, who.member.at.clone())).collect();
     through.dedup();
-    Some(Verdict::Formed { cluster, through })
+    Some(RoundOutcome::Formed { cluster, through })
 }
 
 /// Decides whether the seeds can create a new cluster. The caller has checked that no responding seed belongs to a
 /// cluster.
-fn found_anew(me: &Member, seeds: &[Endpoint], asked: &[AskedNode]) -> Verdict {
+fn found_anew(me: &Member, seeds: &[Endpoint], asked: &[SeedQuery]) -> RoundOutcome {
     let mut members: Vec<(Member, &Endpoint)> = Vec::new();
     let mut proposals = Vec::new();
     let mut reasons = Vec::new();
@@ -210,11 +210,11 @@ fn found_anew(me: &Member, seeds: &[Endpoint], asked: &[AskedNode]) -> Verdict {
             // The only seed agrees with itself.
             let agree = proposals.first().copied().unwrap_or_else(|| Some(founders.digest()));
             let agree = agree.filter(|first| proposals.iter().all(|other| *other == Some(*first)));
-            Verdict::AllFresh { founders, agree }
+            RoundOutcome::AllFresh { founders, agree }
         }
         None => {
             let of = seeds.len();
-            Verdict::Waiting(format!(
+            RoundOutcome::Waiting(format!(
                 "{ready} of {of} seeds are ready to found the cluster; {}",
                 reasons.join("; ")
             ))
@@ -226,7 +226,7 @@ fn found_anew(me: &Member, seeds: &[Endpoint], asked: &[AskedNode]) -> Verdict {
 /// member list that it proposes.
 ///
 /// An error gives the reason why not, such as a host name that resolves to two nodes.
-fn member_of(me: &Member, seeds: &[Endpoint], asked: &AskedNode) -> Result<(Member, Option<Digest>), String> {
+fn member_of(me: &Member, seeds: &[Endpoint], asked: &SeedQuery) -> Result<(Member, Option<Digest>), String> {
     let name = show(&asked.target);
     let mut found: Option<(&Member, Option<&Who>)> = None;
     let mut failed: Option<&str> = None;
@@ -278,7 +278,7 @@ fn member_of(me: &Member, seeds: &[Endpoint], asked: &AskedNode) -> Result<(Memb
             member.node
         ));
     }
-    let Standing::Fresh { proposes } = &who.standing else {
+    let FormationState::Fresh { proposes } = &who.standing else {
         return Err(format!("{name} is in a cluster already"));
     };
     Ok((member.clone(), *proposes))

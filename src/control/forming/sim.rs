@@ -329,7 +329,7 @@ impl World {
         let formed = it.formed.clone().map(|(cluster, founders)| Who {
             member: it.member.clone(),
             seeds: it.seeds.clone(),
-            standing: Standing::Formed { cluster, founders },
+            standing: FormationState::Formed { cluster, founders },
         });
         formed.or_else(|| Some(it.forming.as_ref()?.who()))
     }
@@ -341,7 +341,7 @@ impl World {
         }
         if self.plan.planted == Planted::AgreeAtOnce
             && let (Heard::Who(who), Some(forming)) = (&mut heard, &it.forming)
-            && let (Standing::Fresh { proposes }, Standing::Fresh { proposes: mine }) =
+            && let (FormationState::Fresh { proposes }, FormationState::Fresh { proposes: mine }) =
                 (&mut who.standing, forming.who().standing)
         {
             *proposes = mine;

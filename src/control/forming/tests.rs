@@ -22,11 +22,11 @@ fn founders() -> Founders {
 }
 
 fn fresh(member: Member, proposes: Option<Digest>) -> Heard {
-    Heard::Who(Box::new(Who { member, seeds: seeds(), standing: Standing::Fresh { proposes } }))
+    Heard::Who(Box::new(Who { member, seeds: seeds(), standing: FormationState::Fresh { proposes } }))
 }
 
 fn formed(member: Member, founders: Founders) -> Heard {
-    let standing = Standing::Formed { cluster: founders.cluster_id(), founders };
+    let standing = FormationState::Formed { cluster: founders.cluster_id(), founders };
     Heard::Who(Box::new(Who { member, seeds: seeds(), standing }))
 }
 
@@ -96,8 +96,8 @@ fn others(proposes: Option<Digest>) -> impl Fn(&Endpoint) -> Result<Vec<Heard>, 
 
 fn proposes(rig: &Rig) -> Option<Digest> {
     match rig.forming.who().standing {
-        Standing::Fresh { proposes } => proposes,
-        Standing::Formed { .. } => panic!("formed"),
+        FormationState::Fresh { proposes } => proposes,
+        FormationState::Formed { .. } => panic!("formed"),
     }
 }
 

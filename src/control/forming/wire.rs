@@ -127,7 +127,7 @@ pub fn decode_who(bytes: &[u8]) -> Result<Who, WireError> {
     let seeds = who.seeds.len() <= SEEDS_MAX && who.seeds.iter().all(is_endpoint);
     check(seeds, "seeds")?;
     check(is_endpoint(&who.member.at), "address")?;
-    if let super::Standing::Formed { cluster, founders } = &who.standing {
+    if let super::FormationState::Formed { cluster, founders } = &who.standing {
         check_founders(*cluster, founders)?;
     }
     Ok(who)
@@ -193,14 +193,14 @@ fn is_endpoint(at: &Endpoint) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Digest, Standing};
+    use super::super::{Digest, FormationState};
     use super::*;
 
     fn at(host: &str) -> Endpoint {
         Endpoint { host: host.into(), port: 9093 }
     }
 
-    fn who(standing: Standing) -> Who {
+    fn who(standing: FormationState) -> Who {
         let member = Member { node: NodeId(7), disk: DiskId(u128::MAX / 3), at: at("n7") };
         Who { member, seeds: vec![at("n7"), at("::1")], standing }
     }
@@ -209,9 +209,9 @@ mod tests {
         let founders =
             Founders::new(vec![Member { node: NodeId(1), disk: DiskId(1), at: at("n1") }]).unwrap();
         vec![
-            who(Standing::Fresh { proposes: None }),
-            who(Standing::Fresh { proposes: Some(Digest(9)) }),
-            who(Standing::Formed { cluster: founders.cluster_id(), founders }),
+            who(FormationState::Fresh { proposes: None }),
+            who(FormationState::Fresh { proposes: Some(Digest(9)) }),
+            who(FormationState::Formed { cluster: founders.cluster_id(), founders }),
         ]
     }
 

@@ -77,7 +77,7 @@ pub struct LogMember {
 
 /// This node's time as the leader of one term.
 #[derive(Debug)]
-pub(super) struct Tenure {
+pub(super) struct LeaderTerm {
     pub term: u64,
     since: Instant,
     /// The disk of each member, and when this leader first saw the member with it.
@@ -86,7 +86,7 @@ pub(super) struct Tenure {
     silent_looks: BTreeMap<NodeId, u32>,
 }
 
-impl Tenure {
+impl LeaderTerm {
     pub fn new(term: u64, since: Instant) -> Self {
         Self { term, since, seen: BTreeMap::new(), silent_looks: BTreeMap::new() }
     }
@@ -167,7 +167,7 @@ mod tests {
 
     #[test]
     fn a_silence_is_told_once_and_its_end_too() {
-        let mut tenure = Tenure::new(1, Instant::ZERO);
+        let mut tenure = LeaderTerm::new(1, Instant::ZERO);
         let mut look = |seconds: &[u64]| {
             let node = |seconds: &u64| Node {
                 disk: DiskId(1),

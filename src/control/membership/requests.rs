@@ -23,7 +23,7 @@ use super::{Admission, HEARD_WITHIN, Obstacle, View, admit};
 use crate::forming::wire::{Joining, Refused};
 use crate::forming::{ClusterId, Member};
 
-pub(super) enum Removal {
+pub(super) enum RemovalStep {
     /// The node has to lose its vote first. It ends as soon as the metadata drops it, and the other voters may have no
     /// majority without it.
     Demote,
@@ -32,7 +32,12 @@ pub(super) enum Removal {
     Leave,
 }
 
-pub(super) fn removal(view: &View, image: &Image, node: NodeId, force: bool) -> Result<Removal, Unchanged> {
+pub(super) fn removal(
+    view: &View,
+    image: &Image,
+    node: NodeId,
+    force: bool,
+) -> Result<RemovalStep, Unchanged> {
     let info = image.nodes.get(&node);
     if force && image.serves(node) {
         let why = format!("node {node} is running: only a dead node can be removed by force");
@@ -48,13 +53,13 @@ pub(super) fn removal(view: &View, image: &Image, node: NodeId, force: bool) -> 
         check_removal(view, node)?;
     }
     Ok(match info {
-        _ if node == view.leader => Removal::Demote,
-        None => Removal::Leave,
-        Some(_) if !force && view.nodes.get(&node).is_some_and(|member| member.votes) => Removal::Demote,
-        Some(_) if !force => Removal::Record(NodeChange::Remove),
+        _ if node == view.leader => RemovalStep::Demote,
+        None => RemovalStep::Leave,
+        Some(_) if !force && view.nodes.get(&node).is_some_and(|member| member.votes) => RemovalStep::Demote,
+        Some(_) if !force => RemovalStep::Record(NodeChange::Remove),
         // The node stays in the image until the controller has moved its replicas to other nodes.
-        Some(info) if info.disk == DiskId::ANY => Removal::Record(NodeChange::GiveUpDisk),
-        Some(_) => Removal::Record(NodeChange::Fence),
+        Some(info) if info.disk == DiskId::ANY => RemovalStep::Record(NodeChange::GiveUpDisk),
+        Some(_) => RemovalStep::Record(NodeChange::Fence),
     })
 }
 
@@ -74,22 +79,27 @@ fn check_removal(view: &View, node: NodeId) -> Result<(), Unchanged> {
 
 /// What came of recording that a node's disk is lost.
 #[derive(Debug)]
-pub(super) enum Loss {
+pub(super) enum DiskLossState {
     Untried,
     Recorded,
     /// The node alone has some records. The text says how to give them up.
     Refused(String),
 }
 
-pub(super) enum Replacement {
+pub(super) enum ReplacementStep {
     Record,
     Act(Action),
     Answer(Changed),
 }
 
-pub(super) fn replacement(view: &View, facts: Facts<'_>, node: NodeId, loss: &Loss) -> Replacement {
+pub(super) fn replacement(
+    view: &View,
+    facts: Facts<'_>,
+    node: NodeId,
+    loss: &DiskLossState,
+) -> ReplacementStep {
     let Some(info) = facts.image.nodes.get(&node) else {
-        return Replacement::Answer(Err(refusal(Obstacle::NotAMember(node))));
+        return ReplacementStep::Answer(Err(refusal(Obstacle::NotAMember(node))));
     };
     let member = view.nodes.get(&node);
     let is_heard = member.is_some_and(|member| member.silent < HEARD_WITHIN);
@@ -98,27 +108,31 @@ pub(super) fn replacement(view: &View, facts: Facts<'_>, node: NodeId, loss: &Lo
     if info.disk == DiskId::ANY && (member.is_none() || has_answered) {
         let done =
             format!("node {node} may come back under its id, with its partition logs or without: start it");
-        return Replacement::Answer(Ok(done));
+        return ReplacementStep::Answer(Ok(done));
     }
-    let has_registered = matches!(loss, Loss::Recorded) && info.disk != DiskId::ANY;
+    let has_registered = matches!(loss, DiskLossState::Recorded) && info.disk != DiskId::ANY;
     if is_heard || !info.fenced || has_registered {
         let why = format!("node {node} was heard just now: only a dead one is replaced");
-        return Replacement::Answer(Err(Unchanged::not_now(why)));
+        return ReplacementStep::Answer(Err(Unchanged::not_now(why)));
     }
     if let Some(unchanged) = member.and_then(|_| check_removal(view, node).err()) {
-        return Replacement::Answer(Err(unchanged));
+        return ReplacementStep::Answer(Err(unchanged));
     }
     match (loss, member) {
-        (Loss::Untried, _) => Replacement::Record,
-        (Loss::Refused(why), _) if info.disk == DiskId::NONE => {
-            Replacement::Answer(Err(Unchanged::refused(why)))
+        (DiskLossState::Untried, _) => ReplacementStep::Record,
+        (DiskLossState::Refused(why), _) if info.disk == DiskId::NONE => {
+            ReplacementStep::Answer(Err(Unchanged::refused(why)))
         }
-        (Loss::Refused(why), Some(member)) if member.disk == VACANT => Replacement::Answer(Ok(format!(
-            "node {node} may come back under its id, but only with its partition logs: start it. If those are lost, \
+        (DiskLossState::Refused(why), Some(member)) if member.disk == VACANT => {
+            ReplacementStep::Answer(Ok(format!(
+                "node {node} may come back under its id, but only with its partition logs: start it. If those are lost, \
              note that {why}"
-        ))),
-        (_, Some(_)) => Replacement::Act(Action::Remove(node)),
-        (_, None) => Replacement::Act(Action::Add(Member { node, disk: VACANT, at: info.cluster.clone() })),
+            )))
+        }
+        (_, Some(_)) => ReplacementStep::Act(Action::Remove(node)),
+        (_, None) => {
+            ReplacementStep::Act(Action::Add(Member { node, disk: VACANT, at: info.cluster.clone() }))
+        }
     }
 }
 

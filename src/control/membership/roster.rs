@@ -13,8 +13,8 @@ use highwater_shards::time::Instant;
 
 use super::action::Action;
 use super::change::{Change, Changed, Unchanged};
-use super::facts::{Facts, Tenure};
-use super::requests::{self, Loss, Removal, Replacement};
+use super::facts::{Facts, LeaderTerm};
+use super::requests::{self, DiskLossState, RemovalStep, ReplacementStep};
 use super::{Admission, DEAD_AFTER, HEARD_WITHIN, Step, View, next};
 use crate::forming::wire::Joining;
 use crate::forming::{ClusterId, Member};
@@ -54,7 +54,7 @@ pub enum Output {
 }
 
 #[derive(Debug)]
-enum Pending {
+enum PendingMembershipChange {
     Transfer(NodeId),
     /// The node loses its vote, and is removed after that.
     Demotion {
@@ -65,7 +65,7 @@ enum Pending {
     /// `loss` is `None` while the metadata is being changed.
     Replacement {
         node: NodeId,
-        loss: Option<Loss>,
+        loss: Option<DiskLossState>,
         deadline: Instant,
     },
 }
@@ -77,7 +77,7 @@ pub struct Roster {
     voters: Option<u32>,
     /// The minimum election timeout of the metadata log.
     patience: Duration,
-    tenure: Option<Tenure>,
+    tenure: Option<LeaderTerm>,
     /// The change of the members that is under way.
     step: Option<Ticket>,
     has_handed_over: bool,
@@ -85,7 +85,7 @@ pub struct Roster {
     wanted: BTreeMap<BTreeSet<NodeId>, Instant>,
     /// The nodes that are to leave the Raft group. The metadata already says so.
     leaving: BTreeSet<NodeId>,
-    pending: BTreeMap<Ticket, Pending>,
+    pending: BTreeMap<Ticket, PendingMembershipChange>,
     ticket_last: u64,
     outputs: VecDeque<Output>,
 }
@@ -145,8 +145,8 @@ impl Roster {
                     .map(|removal| self.remove(facts.now, ticket, *node, removal))
             }
             (Some(view), &Change::Replace(node)) => {
-                let (loss, deadline) = (Some(Loss::Untried), facts.now + REPLACE_TIME_MAX);
-                self.pending.insert(ticket, Pending::Replacement { node, loss, deadline });
+                let (loss, deadline) = (Some(DiskLossState::Untried), facts.now + REPLACE_TIME_MAX);
+                self.pending.insert(ticket, PendingMembershipChange::Replacement { node, loss, deadline });
                 self.advance_replacements(facts, &view);
                 Ok(())
             }
@@ -181,11 +181,14 @@ impl Roster {
     fn view(&mut self, facts: Facts<'_>) -> Option<View> {
         let term = Some(facts.log.term).filter(|_| facts.log.leader == Some(self.me.node));
         if term != self.tenure.as_ref().map(|tenure| tenure.term) {
-            self.tenure = term.map(|term| Tenure::new(term, facts.now));
+            self.tenure = term.map(|term| LeaderTerm::new(term, facts.now));
             (self.step, self.has_handed_over) = (None, false);
             self.wanted.clear();
             self.leaving.clear();
-            let ended = self.pending.iter().filter(|(_, pending)| !matches!(pending, Pending::Transfer(_)));
+            let ended = self
+                .pending
+                .iter()
+                .filter(|(_, pending)| !matches!(pending, PendingMembershipChange::Transfer(_)));
             for ticket in Vec::from_iter(ended.map(|(ticket, _)| *ticket)) {
                 self.answer(ticket, Err(deposed()));
             }
@@ -193,9 +196,11 @@ impl Roster {
         let nodes = self.tenure.as_mut()?.members(facts, self.me.node, self.patience);
         self.leaving.retain(|node| nodes.contains_key(node));
         let demoted = self.pending.values().filter_map(|pending| match pending {
-            Pending::Demotion { node, .. } => Some(node),
-            Pending::Removal(node) => nodes.get(node).filter(|member| !member.votes).and(Some(node)),
-            Pending::Transfer(_) | Pending::Replacement { .. } => None,
+            PendingMembershipChange::Demotion { node, .. } => Some(node),
+            PendingMembershipChange::Removal(node) => {
+                nodes.get(node).filter(|member| !member.votes).and(Some(node))
+            }
+            PendingMembershipChange::Transfer(_) | PendingMembershipChange::Replacement { .. } => None,
         });
         let leaving = self.leaving.iter().chain(demoted).copied().collect();
         Some(View {
@@ -252,27 +257,32 @@ impl Roster {
             return Ok(());
         }
         view.check_transfer(to).map_err(requests::refusal)?;
-        self.pending.insert(ticket, Pending::Transfer(to));
+        self.pending.insert(ticket, PendingMembershipChange::Transfer(to));
         self.outputs.push_back(Output::Act(ticket, Action::TransferLeader(to)));
         Ok(())
     }
 
-    fn remove(&mut self, now: Instant, ticket: Ticket, node: NodeId, how: Removal) {
+    fn remove(&mut self, now: Instant, ticket: Ticket, node: NodeId, how: RemovalStep) {
         match how {
-            Removal::Demote => {
-                self.pending.insert(ticket, Pending::Demotion { node, deadline: now + REPLACE_TIME_MAX });
+            RemovalStep::Demote => {
+                self.pending.insert(
+                    ticket,
+                    PendingMembershipChange::Demotion { node, deadline: now + REPLACE_TIME_MAX },
+                );
             }
-            Removal::Record(change) => {
-                self.pending.insert(ticket, Pending::Removal(node));
+            RemovalStep::Record(change) => {
+                self.pending.insert(ticket, PendingMembershipChange::Removal(node));
                 self.outputs.push_back(Output::Record(ticket, node, change));
             }
-            Removal::Leave => self.let_leave(ticket, node),
+            RemovalStep::Leave => self.let_leave(ticket, node),
         }
     }
 
     fn advance_demotions(&mut self, facts: Facts<'_>, view: &View) {
         for ticket in Vec::from_iter(self.pending.keys().copied()) {
-            let Pending::Demotion { node, deadline } = self.pending[&ticket] else { continue };
+            let PendingMembershipChange::Demotion { node, deadline } = self.pending[&ticket] else {
+                continue;
+            };
             if self.step.is_none() && view.nodes.get(&node).is_none_or(|member| !member.votes) {
                 match requests::removal(view, facts.image, node, false) {
                     Ok(how) => self.remove(facts.now, ticket, node, how),
@@ -292,31 +302,35 @@ impl Roster {
 
     fn replaced(&self) -> impl Iterator<Item = NodeId> {
         self.pending.values().filter_map(|pending| match pending {
-            Pending::Replacement { node, .. } => Some(*node),
-            Pending::Transfer(_) | Pending::Demotion { .. } | Pending::Removal(_) => None,
+            PendingMembershipChange::Replacement { node, .. } => Some(*node),
+            PendingMembershipChange::Transfer(_)
+            | PendingMembershipChange::Demotion { .. }
+            | PendingMembershipChange::Removal(_) => None,
         })
     }
 
     fn advance_replacements(&mut self, facts: Facts<'_>, view: &View) {
         for ticket in Vec::from_iter(self.pending.keys().copied()) {
             let is_busy = self.step.is_some() || self.has_handed_over || view.is_joint;
-            let Some(Pending::Replacement { node, loss, deadline }) = self.pending.get_mut(&ticket) else {
+            let Some(PendingMembershipChange::Replacement { node, loss, deadline }) =
+                self.pending.get_mut(&ticket)
+            else {
                 continue;
             };
             match loss.as_ref().map(|loss| requests::replacement(view, facts, *node, loss)) {
                 // Until a step is committed, a new leader may undo what the members show already.
-                Some(Replacement::Answer(changed)) if !is_busy || changed.is_err() => {
+                Some(ReplacementStep::Answer(changed)) if !is_busy || changed.is_err() => {
                     self.answer(ticket, changed)
                 }
                 _ if facts.now >= *deadline => {
                     let why = "the members of the metadata log could not be changed in time";
                     self.answer(ticket, Err(Unchanged::not_now(why)));
                 }
-                Some(Replacement::Record) => {
+                Some(ReplacementStep::Record) => {
                     *loss = None;
                     self.outputs.push_back(Output::Record(ticket, *node, NodeChange::ReplaceDisk));
                 }
-                Some(Replacement::Act(action)) if !is_busy => self.act_if_answered(facts, action),
+                Some(ReplacementStep::Act(action)) if !is_busy => self.act_if_answered(facts, action),
                 _ => {}
             }
         }
@@ -325,12 +339,16 @@ impl Roster {
     fn on_recorded(&mut self, ticket: Ticket, result: Result<(), Refusal>) {
         match (self.pending.get_mut(&ticket), result) {
             (None, _) => {}
-            (Some(Pending::Replacement { loss, .. }), Ok(())) => *loss = Some(Loss::Recorded),
-            (Some(Pending::Replacement { loss, .. }), Err(refusal)) if refusal.why == Why::NodeInUse => {
-                *loss = Some(Loss::Refused(refusal.message));
+            (Some(PendingMembershipChange::Replacement { loss, .. }), Ok(())) => {
+                *loss = Some(DiskLossState::Recorded)
             }
-            (Some(&mut Pending::Removal(node)), Ok(())) => self.let_leave(ticket, node),
-            (Some(Pending::Transfer(_) | Pending::Demotion { .. }), _) => {
+            (Some(PendingMembershipChange::Replacement { loss, .. }), Err(refusal))
+                if refusal.why == Why::NodeInUse =>
+            {
+                *loss = Some(DiskLossState::Refused(refusal.message));
+            }
+            (Some(&mut PendingMembershipChange::Removal(node)), Ok(())) => self.let_leave(ticket, node),
+            (Some(PendingMembershipChange::Transfer(_) | PendingMembershipChange::Demotion { .. }), _) => {
                 unreachable!("these do not change the metadata")
             }
             (Some(_), Err(refusal)) => self.answer(ticket, Err(refusal.into())),
@@ -338,7 +356,7 @@ impl Roster {
     }
 
     fn on_acted(&mut self, ticket: Ticket, error: Option<String>) {
-        if let Some(&Pending::Transfer(to)) = self.pending.get(&ticket) {
+        if let Some(&PendingMembershipChange::Transfer(to)) = self.pending.get(&ticket) {
             let changed =
                 error.map_or_else(|| Ok(format!("node {to} leads")), |why| Err(Unchanged::not_now(why)));
             return self.answer(ticket, changed);

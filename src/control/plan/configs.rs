@@ -8,9 +8,9 @@ use highwater_metadata::node_config;
 use highwater_metadata::quotas::QuotaChange;
 use highwater_metadata::topic_config::{self, REMOTE, feature_level, feature_level_of_value};
 
-pub(super) fn alter(plan: &mut Plan, resources: &[AlterConfig], basis: &Basis<'_>) {
-    let mut once = Once::new(resources.iter().map(|r| &r.resource));
-    let mut pack = Pack::new(Command::SetTopicConfig);
+pub(super) fn alter(plan: &mut RequestPlan, resources: &[AlterConfig], basis: &PlanContext<'_>) {
+    let mut once = DuplicateCheck::new(resources.iter().map(|r| &r.resource));
+    let mut pack = CommandPacker::new(Command::SetTopicConfig);
     let mut levels = Vec::new();
     for (slot, AlterConfig { resource, changes }) in resources.iter().enumerate() {
         // Any key may be deleted. If it cannot have a value, the deletion stays out of the log, where it would be
@@ -68,9 +68,9 @@ pub(super) fn alter(plan: &mut Plan, resources: &[AlterConfig], basis: &Basis<'_
     plan.raise_level(levels.into_iter(), basis.image);
 }
 
-pub(super) fn alter_quotas(plan: &mut Plan, changes: &[QuotaChange], basis: &Basis<'_>) {
-    let mut once = Once::new(changes.iter().map(|change| &change.entity));
-    let mut pack = Pack::new(Command::AlterQuotas);
+pub(super) fn alter_quotas(plan: &mut RequestPlan, changes: &[QuotaChange], basis: &PlanContext<'_>) {
+    let mut once = DuplicateCheck::new(changes.iter().map(|change| &change.entity));
+    let mut pack = CommandPacker::new(Command::AlterQuotas);
     let supported = check_level(FeatureLevel::KAFKA_SETTINGS, "quotas", basis.image);
     for (slot, change) in changes.iter().enumerate() {
         match once.check(&change.entity, "an entity").and(supported.clone()) {
@@ -100,7 +100,7 @@ fn setting(change: &ConfigChange) -> (&String, Option<&str>) {
 
 /// Checks that the setting's value is within this node's limits, and that every node's release supports the value.
 /// These checks run only during planning, not when the committed change is applied.
-pub(super) fn check(name: &str, value: Option<&str>, basis: &Basis<'_>) -> Result<(), Refusal> {
+pub(super) fn check(name: &str, value: Option<&str>, basis: &PlanContext<'_>) -> Result<(), Refusal> {
     if let Some(value) = value {
         basis.defaults.check(name, value)?;
     }

@@ -17,11 +17,11 @@ use highwater_metadata::request::{MorePartitions, NewTopic};
 use highwater_metadata::slots::new_internal_topic;
 use highwater_metadata::topic_config::shorten;
 
-pub(super) fn topics(plan: &mut Plan, topics: &[NewTopic], basis: &mut Basis<'_>) {
-    let mut once = Once::new(topics.iter().map(|t| &t.name));
+pub(super) fn topics(plan: &mut RequestPlan, topics: &[NewTopic], basis: &mut PlanContext<'_>) {
+    let mut once = DuplicateCheck::new(topics.iter().map(|t| &t.name));
     let mut room = PARTITIONS_PER_REQUEST_MAX;
-    let mut pack = Pack::new(Command::CreateTopics);
-    let mut site = Site::new(basis.image);
+    let mut pack = CommandPacker::new(Command::CreateTopics);
+    let mut site = PlacementInput::new(basis.image);
     for (slot, topic) in topics.iter().enumerate() {
         let new = match once.check(&topic.name, "a topic").and_then(|()| new_topic(topic, room, basis, &site))
         {
@@ -54,7 +54,7 @@ pub(super) fn topics(plan: &mut Plan, topics: &[NewTopic], basis: &mut Basis<'_>
                     plan.pin_last(id, PartitionIndex(0), basis.image);
                 }
             }
-            Ok(Some(known)) => plan.slots[slot] = Some(Ok(Done::Created(known))),
+            Ok(Some(known)) => plan.slots[slot] = Some(Ok(ItemOutcome::Created(known))),
             Err(refusal) => plan.refuse(slot, refusal),
         }
     }
@@ -64,8 +64,8 @@ pub(super) fn topics(plan: &mut Plan, topics: &[NewTopic], basis: &mut Basis<'_>
 fn new_topic(
     topic: &NewTopic,
     room: usize,
-    basis: &mut Basis<'_>,
-    site: &Site,
+    basis: &mut PlanContext<'_>,
+    site: &PlacementInput,
 ) -> Result<CreateTopic, Refusal> {
     let id = draw_topic_id(basis.entropy);
     basis.image.check_new_name(&topic.name, topic.automatic)?;
@@ -115,8 +115,8 @@ fn new_replicas(
     topic: &NewTopic,
     id: TopicId,
     room: usize,
-    basis: &Basis<'_>,
-    site: &Site,
+    basis: &PlanContext<'_>,
+    site: &PlacementInput,
 ) -> Result<Vec<Vec<NodeId>>, Refusal> {
     if !topic.assignment.is_empty() {
         return assigned_replicas(topic, room);
@@ -133,14 +133,14 @@ fn new_replicas(
 /// The input to replica placement: the nodes that can take new replicas, and each node's load.
 ///
 /// When a request creates several topics, the load includes the request's topics that were already placed.
-pub(crate) struct Site {
+pub(crate) struct PlacementInput {
     pub nodes: Vec<NodeView>,
     pub load: Load,
     /// The nodes that would take replicas if they were up, those with the fewest first.
     absent: Vec<NodeView>,
 }
 
-impl Site {
+impl PlacementInput {
     pub fn new(image: &Image) -> Self {
         let all = || image.nodes.values().map(AsRef::as_ref);
         let view = |node: &NodeInfo| NodeView { rack: node.rack.clone(), ..NodeView::new(node.id) };
@@ -229,11 +229,11 @@ fn assigned_replicas(topic: &NewTopic, room: usize) -> Result<Vec<Vec<NodeId>>, 
     Ok(sets.into_values().cloned().collect())
 }
 
-pub(super) fn partitions(plan: &mut Plan, topics: &[MorePartitions], basis: &Basis<'_>) {
-    let mut once = Once::new(topics.iter().map(|t| &t.topic));
+pub(super) fn partitions(plan: &mut RequestPlan, topics: &[MorePartitions], basis: &PlanContext<'_>) {
+    let mut once = DuplicateCheck::new(topics.iter().map(|t| &t.topic));
     let mut room = PARTITIONS_PER_REQUEST_MAX;
-    let mut pack = Pack::new(Command::CreatePartitions);
-    let mut site = Site::new(basis.image);
+    let mut pack = CommandPacker::new(Command::CreatePartitions);
+    let mut site = PlacementInput::new(basis.image);
     for (slot, more) in topics.iter().enumerate() {
         let checked =
             once.check(&more.topic, "a topic").and_then(|()| more_partitions(more, room, basis, &site));
@@ -269,8 +269,8 @@ pub(super) fn partitions(plan: &mut Plan, topics: &[MorePartitions], basis: &Bas
 fn more_partitions(
     more: &MorePartitions,
     room: usize,
-    basis: &Basis<'_>,
-    site: &Site,
+    basis: &PlanContext<'_>,
+    site: &PlacementInput,
 ) -> Result<CreatePartitions, Refusal> {
     let id = known(&more.topic, basis.image)?;
     check_internal(id, basis.image)?;

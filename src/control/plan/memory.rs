@@ -12,7 +12,7 @@ use highwater_metadata::slots::is_internal;
 use highwater_metadata::topic_config::REMOTE;
 use highwater_shards::ids::TopicId;
 
-use super::{Basis, Plan};
+use super::{PlanContext, RequestPlan};
 
 /// The memory that every node takes for a topic.
 const TOPIC_BYTES: usize = 8 * 1024;
@@ -27,9 +27,9 @@ const HISTORY_BYTES: usize = 6 * 1024;
 /// One share group in one partition.
 const QUEUE_BYTES: usize = 4096;
 
-impl Plan {
+impl RequestPlan {
     /// Refuses the request's remaining items if they do not all fit into `bytes_max`.
-    pub fn check_memory(&mut self, request: &Request, basis: &Basis<'_>, bytes_max: usize) {
+    pub fn check_memory(&mut self, request: &Request, basis: &PlanContext<'_>, bytes_max: usize) {
         let image = basis.image;
         let rules = image.security.users.len() + image.security.acls.len() + image.quotas.len();
         let partitions = |growth: usize| {
@@ -103,7 +103,7 @@ fn bytes_of(image: &Image, topics: usize, partitions: usize, replicas: usize) ->
     topics * TOPIC_BYTES + partitions * PARTITION_BYTES + replicas * REPLICA_BYTES / nodes
 }
 
-fn topic_bytes(topic: &NewTopic, basis: &Basis<'_>) -> usize {
+fn topic_bytes(topic: &NewTopic, basis: &PlanContext<'_>) -> usize {
     if is_internal(&topic.name) || basis.image.topic(&topic.name).is_some() {
         return 0;
     }

@@ -20,7 +20,7 @@ use std::time::Duration;
 use highwater_shards::ids::{NodeId, PartitionIndex, TopicId};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
-pub(super) use self::create::Site;
+pub(super) use self::create::PlacementInput;
 use super::limits::{ITEMS_MAX, REQUEST_TIMEOUT, STEP_BYTES_MAX, STEP_PARTITIONS_MAX};
 use highwater_metadata::apply::Outcome;
 use highwater_metadata::balance::BalanceChange;
@@ -38,7 +38,7 @@ use highwater_metadata::slots::{OFFSETS_TOPIC, TRANSACTIONS_TOPIC, is_internal};
 use highwater_metadata::topic_config::{InvalidSetting, TopicDefaults};
 
 /// The metadata and settings from which a plan is made.
-pub struct Basis<'a> {
+pub struct PlanContext<'a> {
     pub image: &'a Image,
     pub defaults: &'a TopicDefaults,
     pub placement: &'a Placement,
@@ -49,32 +49,32 @@ pub struct Basis<'a> {
 }
 
 /// The properties common to all kinds of request, such as the timeout. To add a kind of request, handle it in
-/// `Terms::of`, and turn it into commands in [`Plan::new`].
+/// `RequestParams::of`, and turn it into commands in [`RequestPlan::new`].
 #[derive(Clone, Copy, Debug)]
-pub struct Terms {
+pub struct RequestParams {
     pub timeout: Duration,
     /// Whether the request is only to be validated, without any change.
     pub validate_only: bool,
     /// Number of items in the request; each gets its own result.
     items: usize,
     /// Makes the reply from the results of all items.
-    reply: fn(Results) -> Reply,
+    reply: fn(ItemResults) -> Reply,
 }
 
-impl Terms {
+impl RequestParams {
     pub fn of(request: &Request) -> Self {
-        let (timeout, validate_only, items, reply): (_, _, _, fn(Results) -> Reply) = match request {
+        let (timeout, validate_only, items, reply): (_, _, _, fn(ItemResults) -> Reply) = match request {
             Request::CreateTopics { topics, validate_only, timeout } => {
                 (*timeout, *validate_only, topics.len(), |results| {
                     Reply::CreateTopics(results.each(|done| match done {
-                        Done::Created(topic) => topic,
+                        ItemOutcome::Created(topic) => topic,
                         other => unreachable!("creating a topic does not come to {other:?}"),
                     }))
                 })
             }
             Request::DeleteTopics { topics, timeout } => (*timeout, false, topics.len(), |results| {
                 Reply::DeleteTopics(results.each(|done| match done {
-                    Done::Deleted(topic) => topic,
+                    ItemOutcome::Deleted(topic) => topic,
                     other => unreachable!("deleting a topic does not come to {other:?}"),
                 }))
             }),
@@ -118,7 +118,7 @@ impl Terms {
             }
             Request::Security(changes) => (REQUEST_TIMEOUT, false, changes.len(), |results| {
                 Reply::Security(results.each(|done| match done {
-                    Done::Secured(deleted) => deleted,
+                    ItemOutcome::Secured(deleted) => deleted,
                     other => unreachable!("changing users or ACLs does not come to {other:?}"),
                 }))
             }),
@@ -147,13 +147,13 @@ impl Terms {
 
 /// The results of all items of a request, in their order.
 #[derive(Debug)]
-struct Results {
-    items: Vec<Result<Done, Refusal>>,
+struct ItemResults {
+    items: Vec<Result<ItemOutcome, Refusal>>,
     partitions: Option<Vec<PartitionRef>>,
 }
 
-impl Results {
-    fn each<T>(self, map: impl Fn(Done) -> T) -> Vec<Result<T, Refusal>> {
+impl ItemResults {
+    fn each<T>(self, map: impl Fn(ItemOutcome) -> T) -> Vec<Result<T, Refusal>> {
         self.items.into_iter().map(|result| result.map(&map)).collect()
     }
 
@@ -164,13 +164,13 @@ impl Results {
 
 /// The metadata commands that carry out one request, and the request's results so far.
 #[derive(Debug)]
-pub struct Plan {
-    pub terms: Terms,
+pub struct RequestPlan {
+    pub terms: RequestParams,
     /// Whether the request explicitly asks to set the cluster's feature level. This is false if the plan raises the
     /// level only because another change needs it.
     sets_level: bool,
     /// The result of each item of the request; `None` until it is known.
-    slots: Vec<Option<Result<Done, Refusal>>>,
+    slots: Vec<Option<Result<ItemOutcome, Refusal>>>,
     /// Indexes into `slots` of the results that depend on an uncommitted metadata log entry.
     tentative: Vec<usize>,
     /// The partitions that an ElectLeaders request applies to, in the order of their results. Unused for other
@@ -179,7 +179,7 @@ pub struct Plan {
     /// If the request names no partitions, the planner sets this field to the partitions that need an election.
     partitions: Option<Vec<PartitionRef>>,
     /// Steps that are still to be proposed, in order.
-    steps: VecDeque<Step>,
+    steps: VecDeque<PlannedCommand>,
 }
 
 /// One metadata command that carries out part of a request.
@@ -187,7 +187,7 @@ pub struct Plan {
 /// The command covers some of the request's items, such as topics. `slots` lists the indexes of these items in the
 /// request, in the order of the command's results.
 #[derive(Debug)]
-pub struct Step {
+pub struct PlannedCommand {
     pub command: Command,
     pub slots: Vec<usize>,
     /// Upper bound on the command's size in a metadata log entry, in bytes.
@@ -199,18 +199,18 @@ pub struct Step {
 }
 
 #[derive(Debug)]
-enum Done {
+enum ItemOutcome {
     Created(CreatedTopic),
     Deleted(DeletedTopic),
     Secured(Vec<Acl>),
     Changed,
 }
 
-impl Plan {
+impl RequestPlan {
     /// Translates a request into the metadata commands that carry it out.
     ///
     /// The request must not be `Group`, `Transaction`, `TxnOffsets` or `NewProducerId`.
-    pub fn new(request: &Request, basis: &mut Basis<'_>) -> Self {
+    pub fn new(request: &Request, basis: &mut PlanContext<'_>) -> Self {
         let mut plan = Self::of(request);
         match request {
             Request::CreateTopics { topics, .. } => {
@@ -265,7 +265,7 @@ impl Plan {
 
     /// Returns the initial plan for `request`, with no commands and no results yet.
     fn of(request: &Request) -> Self {
-        let terms = Terms::of(request);
+        let terms = RequestParams::of(request);
         let partitions = match request {
             Request::ElectLeaders { partitions, .. } => partitions.clone(),
             _ => None,
@@ -283,7 +283,7 @@ impl Plan {
 
     fn push(&mut self, command: Command, slots: Vec<usize>, partitions: usize) {
         let weight = command.weight();
-        self.steps.push_back(Step { command, slots, weight, partitions, pin: None });
+        self.steps.push_back(PlannedCommand { command, slots, weight, partitions, pin: None });
     }
 
     /// Pins the partitions of `topic` from `first` on, which the last step creates.
@@ -305,7 +305,13 @@ impl Plan {
         if let Some((level, slot)) = needed.filter(|&(level, _)| level > image.feature_level) {
             let command = Command::SetFeatureLevel(level);
             let weight = command.weight();
-            self.steps.push_front(Step { command, slots: vec![slot], weight, partitions: 0, pin: None });
+            self.steps.push_front(PlannedCommand {
+                command,
+                slots: vec![slot],
+                weight,
+                partitions: 0,
+                pin: None,
+            });
         }
     }
 
@@ -316,7 +322,7 @@ impl Plan {
     /// Returns the next metadata command to propose.
     ///
     /// Commands that are no longer needed are dropped, such as a command for a topic that was already refused.
-    pub fn next_step(&mut self) -> Option<&Step> {
+    pub fn next_step(&mut self) -> Option<&PlannedCommand> {
         while let Some(step) = self.steps.front()
             && step.slots.iter().all(|&slot| self.slots[slot].is_some())
         {
@@ -325,7 +331,7 @@ impl Plan {
         self.steps.front()
     }
 
-    pub fn take_step(&mut self) -> Option<Step> {
+    pub fn take_step(&mut self) -> Option<PlannedCommand> {
         self.next_step()?;
         self.steps.pop_front()
     }
@@ -334,7 +340,7 @@ impl Plan {
     ///
     /// A command is skipped if it would change nothing after the pending metadata log entry. Call this if that entry
     /// fails or does not have the predicted effect.
-    pub fn put_back(&mut self, held: Vec<(Step, Outcome)>) {
+    pub fn put_back(&mut self, held: Vec<(PlannedCommand, Outcome)>) {
         for (step, _) in held.into_iter().rev() {
             self.steps.push_front(step);
         }
@@ -342,18 +348,21 @@ impl Plan {
 
     /// Records the results of a step.
     pub fn fill(&mut self, slots: &[usize], outcome: Outcome) {
-        fn all<T>(results: Vec<Result<T, Refusal>>, done: impl Fn(T) -> Done) -> Vec<Result<Done, Refusal>> {
+        fn all<T>(
+            results: Vec<Result<T, Refusal>>,
+            done: impl Fn(T) -> ItemOutcome,
+        ) -> Vec<Result<ItemOutcome, Refusal>> {
             results.into_iter().map(|result| result.map(&done)).collect()
         }
         let results = match outcome {
-            Outcome::Created(results) => all(results, Done::Created),
-            Outcome::Deleted(results) => all(results, Done::Deleted),
-            Outcome::Secured(result) => all(vec![result], Done::Secured),
+            Outcome::Created(results) => all(results, ItemOutcome::Created),
+            Outcome::Deleted(results) => all(results, ItemOutcome::Deleted),
+            Outcome::Secured(result) => all(vec![result], ItemOutcome::Secured),
             Outcome::Grown(results)
             | Outcome::TopicConfigSet(results)
             | Outcome::QuotasAltered(results)
             | Outcome::Elected(results)
-            | Outcome::Reassigned(results) => all(results, |()| Done::Changed),
+            | Outcome::Reassigned(results) => all(results, |()| ItemOutcome::Changed),
             // The change that the request asked for follows in a later step.
             Outcome::FeatureLevelSet(Ok(())) if !self.sets_level => return,
             Outcome::ClusterConfigSet(result)
@@ -361,7 +370,7 @@ impl Plan {
             | Outcome::Fenced(result)
             | Outcome::NodeRemoved(result)
             | Outcome::Stored(result)
-            | Outcome::FeatureLevelSet(result) => all(vec![result], |()| Done::Changed),
+            | Outcome::FeatureLevelSet(result) => all(vec![result], |()| ItemOutcome::Changed),
             // A later step creates the partitions, unless staging them failed.
             Outcome::Staged(Ok(())) => return,
             Outcome::Staged(Err(refusal)) => vec![Err(refusal)],
@@ -417,7 +426,7 @@ impl Plan {
     /// Returns the reply to the request. Every item of the request must already have its result.
     pub fn reply(self) -> Reply {
         let items = self.slots.into_iter().map(|slot| slot.expect("the plan is complete")).collect();
-        (self.terms.reply)(Results { items, partitions: self.partitions })
+        (self.terms.reply)(ItemResults { items, partitions: self.partitions })
     }
 
     /// Splits a replica assignment into chunks that each fit into one metadata command.
@@ -451,7 +460,7 @@ impl Plan {
 }
 
 /// Packs items of one kind into commands, each small enough for one entry of the metadata log.
-struct Pack<T> {
+struct CommandPacker<T> {
     command: fn(Vec<T>) -> Command,
     items: Vec<T>,
     slots: Vec<usize>,
@@ -459,12 +468,12 @@ struct Pack<T> {
     partitions: usize,
 }
 
-impl<T> Pack<T> {
+impl<T> CommandPacker<T> {
     fn new(command: fn(Vec<T>) -> Command) -> Self {
         Self { command, items: Vec::new(), slots: Vec::new(), bytes: 0, partitions: 0 }
     }
 
-    fn add(&mut self, plan: &mut Plan, slot: usize, item: T, bytes: usize, partitions: usize) {
+    fn add(&mut self, plan: &mut RequestPlan, slot: usize, item: T, bytes: usize, partitions: usize) {
         if self.bytes + bytes > STEP_BYTES_MAX || self.partitions + partitions > STEP_PARTITIONS_MAX {
             self.finish(plan);
         }
@@ -474,7 +483,7 @@ impl<T> Pack<T> {
         self.partitions += partitions;
     }
 
-    fn finish(&mut self, plan: &mut Plan) {
+    fn finish(&mut self, plan: &mut RequestPlan) {
         if !self.items.is_empty() {
             let command = (self.command)(std::mem::take(&mut self.items));
             plan.push(command, std::mem::take(&mut self.slots), self.partitions);
@@ -484,12 +493,12 @@ impl<T> Pack<T> {
 }
 
 /// A check that refuses duplicate items in a request, and items beyond [`ITEMS_MAX`].
-struct Once<'a, K> {
+struct DuplicateCheck<'a, K> {
     seen: BTreeMap<&'a K, u32>,
     taken: usize,
 }
 
-impl<'a, K: Ord> Once<'a, K> {
+impl<'a, K: Ord> DuplicateCheck<'a, K> {
     fn new(keys: impl Iterator<Item = &'a K>) -> Self {
         let mut seen = BTreeMap::new();
         for key in keys {
@@ -511,10 +520,10 @@ impl<'a, K: Ord> Once<'a, K> {
     }
 }
 
-fn delete_topics(plan: &mut Plan, topics: &[TopicRef], basis: &Basis<'_>) {
+fn delete_topics(plan: &mut RequestPlan, topics: &[TopicRef], basis: &PlanContext<'_>) {
     let ids: Vec<Result<TopicId, Refusal>> = topics.iter().map(|topic| resolve(topic, basis.image)).collect();
-    let mut once = Once::new(ids.iter().filter_map(|id| id.as_ref().ok()));
-    let mut pack = Pack::new(Command::DeleteTopics);
+    let mut once = DuplicateCheck::new(ids.iter().filter_map(|id| id.as_ref().ok()));
+    let mut pack = CommandPacker::new(Command::DeleteTopics);
     for (slot, id) in ids.iter().enumerate() {
         let checked =
             id.as_ref().map_err(Clone::clone).and_then(|id| once.check(id, "a topic").map(|()| *id));
@@ -576,7 +585,7 @@ fn check_level(level: FeatureLevel, what: &str, image: &Image) -> Result<(), Ref
     Err(Refusal::new(Why::InvalidConfig, words))
 }
 
-fn change_node(plan: &mut Plan, node: NodeId, change: NodeChange, basis: &Basis<'_>) {
+fn change_node(plan: &mut RequestPlan, node: NodeId, change: NodeChange, basis: &PlanContext<'_>) {
     match (basis.image.nodes.get(&node), change) {
         (None, _) => {
             let words = format!("node {node} is not in the cluster");

@@ -12,10 +12,10 @@ const TOPIC_BYTES: usize = 22;
 /// Maximum encoded size of a partition index in a command, in bytes.
 const INDEX_BYTES: usize = 5;
 
-pub(super) fn reassign(plan: &mut Plan, partitions: &[Reassignment], basis: &Basis<'_>) {
-    let mut once = Once::new(partitions.iter().map(|wanted| &wanted.partition));
+pub(super) fn reassign(plan: &mut RequestPlan, partitions: &[Reassignment], basis: &PlanContext<'_>) {
+    let mut once = DuplicateCheck::new(partitions.iter().map(|wanted| &wanted.partition));
     let pins = basis.image.feature_level >= FeatureLevel::BALANCE;
-    let mut pack = Pack::new(if pins { Command::Place } else { Command::Reassign });
+    let mut pack = CommandPacker::new(if pins { Command::Place } else { Command::Reassign });
     for (slot, Reassignment { partition, replicas }) in partitions.iter().enumerate() {
         let topic = once.check(partition, "a partition").and_then(|()| known(&partition.topic, basis.image));
         match topic {
@@ -31,7 +31,7 @@ pub(super) fn reassign(plan: &mut Plan, partitions: &[Reassignment], basis: &Bas
     pack.finish(plan);
 }
 
-pub(super) fn balance(plan: &mut Plan, changes: &[BalanceChange], image: &Image) {
+pub(super) fn balance(plan: &mut RequestPlan, changes: &[BalanceChange], image: &Image) {
     if let Err(refusal) = check_level(FeatureLevel::BALANCE, "balancing", image) {
         return plan.give_up(&refusal);
     }
@@ -40,10 +40,10 @@ pub(super) fn balance(plan: &mut Plan, changes: &[BalanceChange], image: &Image)
     }
 }
 
-pub(super) fn elect(plan: &mut Plan, kind: ElectionKind, basis: &Basis<'_>) {
+pub(super) fn elect(plan: &mut RequestPlan, kind: ElectionKind, basis: &PlanContext<'_>) {
     let all = plan.partitions.take().unwrap_or_else(|| all_to_elect(kind, basis.image));
     plan.slots = all.iter().map(|_| None).collect();
-    let mut once = Once::new(all.iter());
+    let mut once = DuplicateCheck::new(all.iter());
     let command: fn(Vec<_>) -> Command = match kind {
         ElectionKind::Preferred => {
             |topics| Command::ElectLeaders(ElectLeaders { kind: ElectionKind::Preferred, topics })
@@ -52,7 +52,7 @@ pub(super) fn elect(plan: &mut Plan, kind: ElectionKind, basis: &Basis<'_>) {
             |topics| Command::ElectLeaders(ElectLeaders { kind: ElectionKind::Unclean, topics })
         }
     };
-    let mut pack = Pack::new(command);
+    let mut pack = CommandPacker::new(command);
     for (slot, partition) in all.iter().enumerate() {
         match once.check(partition, "a partition").and_then(|()| known(&partition.topic, basis.image)) {
             Ok(topic) => {

@@ -4,7 +4,7 @@ use highwater_metadata::command::{Edit, QueueChange};
 
 use super::*;
 
-pub(super) fn changes(plan: &mut Plan, changes: &[QueueChange], image: &Image) {
+pub(super) fn changes(plan: &mut RequestPlan, changes: &[QueueChange], image: &Image) {
     for (slot, change) in changes.iter().enumerate() {
         if let Err(refusal) = push(plan, slot, change.clone(), image) {
             plan.refuse(slot, refusal);
@@ -13,7 +13,12 @@ pub(super) fn changes(plan: &mut Plan, changes: &[QueueChange], image: &Image) {
     plan.raise_level(changes.iter().map(|_| FeatureLevel::QUEUES), image);
 }
 
-pub(super) fn push(plan: &mut Plan, slot: usize, change: QueueChange, image: &Image) -> Result<(), Refusal> {
+pub(super) fn push(
+    plan: &mut RequestPlan,
+    slot: usize,
+    change: QueueChange,
+    image: &Image,
+) -> Result<(), Refusal> {
     check_level(FeatureLevel::QUEUES, "share groups and the settings of groups", image)?;
     if change.weight() > STEP_BYTES_MAX {
         return Err(Refusal::new(Why::LimitReached, "the change of the group is too large: split it"));

@@ -1,7 +1,7 @@
 //! Turns each requested change to a user or an ACL into one command for the metadata log. This module does no I/O. It
 //! runs on the control core, which handles the cluster's metadata.
 
-use super::{Plan, check_level};
+use super::{RequestPlan, check_level};
 use crate::limits::{ENTRY_PARTITIONS_MAX, ITEMS_MAX};
 use highwater_metadata::command::Command;
 use highwater_metadata::image::{FeatureLevel, Image};
@@ -14,7 +14,7 @@ use highwater_metadata::security::SecurityChange;
 /// takes about as long as one such change.
 const ACLS_PER_PARTITION: usize = 100;
 
-pub(super) fn changes(plan: &mut Plan, changes: &[SecurityChange], image: &Image) {
+pub(super) fn changes(plan: &mut RequestPlan, changes: &[SecurityChange], image: &Image) {
     if changes.len() > ITEMS_MAX {
         let words = format!("more than {ITEMS_MAX} items in one request: split it");
         return plan.give_up(&Refusal::new(Why::LimitReached, words));

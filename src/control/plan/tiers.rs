@@ -6,7 +6,7 @@ use highwater_metadata::topic_config::{REMOTE, change as changed, inherited, is_
 
 use super::*;
 
-pub(super) fn change(plan: &mut Plan, change: &Change, image: &Image) {
+pub(super) fn change(plan: &mut RequestPlan, change: &Change, image: &Image) {
     match check_level(FeatureLevel::TIERS, "tiered storage", image) {
         Ok(()) => {
             plan.push(Command::Tier(change.clone()), vec![0], 0);
@@ -20,7 +20,7 @@ pub(super) fn change(plan: &mut Plan, change: &Change, image: &Image) {
 pub(super) fn check_changes(
     old: &BTreeMap<String, String>,
     changes: &[ConfigChange],
-    basis: &Basis<'_>,
+    basis: &PlanContext<'_>,
 ) -> Result<(), Refusal> {
     if is_tiered(old) || changes.iter().all(|change| change.key != REMOTE) {
         return Ok(());

@@ -13,7 +13,7 @@ use highwater_metadata::groups::consumer::{Assignor, Partitions};
 
 /// One member's input to the assignors.
 #[derive(Clone, Debug, Default)]
-pub struct Candidate<'a> {
+pub struct AssignorMember<'a> {
     pub id: &'a str,
     pub instance: Option<&'a str>,
     pub topics: Rc<BTreeSet<TopicId>>,
@@ -24,7 +24,7 @@ pub struct Candidate<'a> {
 /// Returns the new target assignment of each member. `topics` gives the partition count of every topic.
 pub fn assign(
     assignor: Assignor,
-    members: Vec<Candidate<'_>>,
+    members: Vec<AssignorMember<'_>>,
     topics: &BTreeMap<TopicId, u32>,
 ) -> Vec<Partitions> {
     match assignor {
@@ -34,7 +34,7 @@ pub fn assign(
 }
 
 /// Balances partition counts across the members, preserving existing assignments where possible.
-fn uniform(mut members: Vec<Candidate<'_>>, topics: &BTreeMap<TopicId, u32>) -> Vec<Partitions> {
+fn uniform(mut members: Vec<AssignorMember<'_>>, topics: &BTreeMap<TopicId, u32>) -> Vec<Partitions> {
     let mut taken: BTreeSet<(TopicId, u32)> = BTreeSet::new();
     let mut shares: Vec<Partitions> = Vec::with_capacity(members.len());
     for member in &mut members {
@@ -99,7 +99,7 @@ fn widest_gap(
 
 /// Splits each topic into contiguous partition ranges, in member order. Static members come first, sorted by instance
 /// id, so that they keep their partitions across a restart.
-fn range(members: &[Candidate<'_>], topics: &BTreeMap<TopicId, u32>) -> Vec<Partitions> {
+fn range(members: &[AssignorMember<'_>], topics: &BTreeMap<TopicId, u32>) -> Vec<Partitions> {
     let mut order: Vec<usize> = (0..members.len()).collect();
     order.sort_by_key(|&at| (Reverse(members[at].instance.is_some()), members[at].instance, members[at].id));
     let mut shares = vec![Partitions::new(); members.len()];
@@ -130,8 +130,8 @@ mod tests {
         all.iter().map(|(topic, partitions)| (*topic, partitions.iter().copied().collect())).collect()
     }
 
-    fn member<'a>(id: &'a str, topics: &[TopicId], target: &[(TopicId, &[u32])]) -> Candidate<'a> {
-        Candidate {
+    fn member<'a>(id: &'a str, topics: &[TopicId], target: &[(TopicId, &[u32])]) -> AssignorMember<'a> {
+        AssignorMember {
             id,
             topics: Rc::new(topics.iter().copied().collect()),
             target: partitions(target),

@@ -6,7 +6,9 @@
 use highwater_shards::time::Instant;
 
 use super::convert::{encode, partitions_of};
-use super::{Group, Member, Reports, plain, rebalance_timeout, session_of};
+use super::{
+    LiveConsumerGroup, LiveConsumerMember, UnreportedPartitions, plain, rebalance_timeout, session_of,
+};
 use crate::subscription::Subscription;
 use crate::{AskId, Cx, classic};
 use highwater_metadata::groups::CONSUMER;
@@ -20,7 +22,7 @@ fn protocols(kept: &ConsumerMember) -> Result<&ClassicProtocols, GroupError> {
     kept.classic.as_ref().ok_or(GroupError::UnknownMember)
 }
 
-impl Group {
+impl LiveConsumerGroup {
     pub fn join(&mut self, cx: &mut Cx<'_>, ask: AskId, join: Join) {
         match self.try_join(cx, &join) {
             Ok(joined) => cx.after_store.push((ask, GroupReply::Join(Ok(Box::new(joined))))),
@@ -54,7 +56,7 @@ impl Group {
         }
         let member = self.members.get_mut(&id).expect("it was found or added");
         // A JoinGroup request always lists the member's current partitions, so no later report is awaited.
-        member.reports = Reports::default();
+        member.reports = UnreportedPartitions::default();
         let mut new = ConsumerMember::clone(&member.kept);
         new.client_id.clone_from(&join.client_id);
         new.client_host.clone_from(&join.client_host);
@@ -94,7 +96,7 @@ impl Group {
         id: &str,
         instance: Option<&String>,
         generation: i32,
-    ) -> Result<&mut Member, GroupError> {
+    ) -> Result<&mut LiveConsumerMember, GroupError> {
         if let Some(instance) = instance {
             let known = self.statics.get(instance).ok_or(GroupError::UnknownMember)?;
             if known != id {

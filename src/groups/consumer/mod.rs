@@ -27,10 +27,10 @@ use std::time::Duration;
 use highwater_shards::ids::TopicId;
 use highwater_shards::time::Instant;
 
-use self::assign::{Candidate, assign};
-use self::names::Names;
-use self::reports::{Reports, each};
-use self::topics::{Rights, Subscriber, Topics};
+use self::assign::{AssignorMember, assign};
+use self::names::SubscribedNames;
+use self::reports::{UnreportedPartitions, each};
+use self::topics::{MemberSubscription, SubscribedTopics, TopicPermissions};
 pub use self::topics::{compile, is_pattern};
 use super::{AskId, Cx};
 use highwater_metadata::groups::GROUP_BYTES_MAX;
@@ -52,7 +52,7 @@ const MEMBER_BYTES: usize = 512;
 const HELD_BYTES: usize = 160;
 
 #[derive(Debug, Default)]
-pub struct Group {
+pub struct LiveConsumerGroup {
     /// The session timeout of the members that use the consumer protocol.
     session: Duration,
     epoch: i32,
@@ -60,20 +60,20 @@ pub struct Group {
     target_epoch: i32,
     /// When the group became empty, in ms since the Unix epoch.
     since_ms: i64,
-    members: BTreeMap<String, Member>,
+    members: BTreeMap<String, LiveConsumerMember>,
     /// The current member id of each static member, by instance id.
     statics: BTreeMap<String, String>,
-    holders: Holders,
-    topics: Topics,
-    unsaved: Unsaved,
+    holders: OwnerCounts,
+    topics: SubscribedTopics,
+    unsaved: UnsavedChanges,
 }
 
 #[derive(Debug, Default)]
-struct Member {
+struct LiveConsumerMember {
     /// The member's persistent state, which is or will be stored in the metadata log.
     kept: Arc<ConsumerMember>,
     /// The subscribed topic names. `persistent` may hold only a reference to them.
-    names: Arc<Names>,
+    names: Arc<SubscribedNames>,
     expires: Instant,
     /// The deadline for the member's next step in a rebalance. A member that misses the deadline is removed. The group
     /// can mix members of both protocols, and the step depends on the protocol:
@@ -81,18 +81,18 @@ struct Member {
     /// - A consumer-protocol member must release its revoked partitions.
     /// - A classic-protocol member must send JoinGroup or SyncGroup.
     act_until: Option<Instant>,
-    rights: Rights,
-    reports: Reports,
+    rights: TopicPermissions,
+    reports: UnreportedPartitions,
 }
 
-impl Member {
+impl LiveConsumerMember {
     /// Whether the stored member has a reference in place of its topic names.
     fn refers(&self) -> bool {
         names::referred(&self.kept.topics).is_some()
     }
 
-    fn subscriber<'a>(&'a self, id: &'a str) -> Subscriber<'a> {
-        Subscriber { id, kept: &self.kept, names: &self.names, rights: &self.rights }
+    fn subscriber<'a>(&'a self, id: &'a str) -> MemberSubscription<'a> {
+        MemberSubscription { id, kept: &self.kept, names: &self.names, rights: &self.rights }
     }
 
     fn describe(&self) -> Arc<ConsumerMember> {
@@ -107,9 +107,9 @@ impl Member {
 /// For each partition, the number of members that own it or are revoking it. The count can exceed 1 only in a group
 /// converted from the classic protocol.
 #[derive(Debug, Default)]
-struct Holders(BTreeMap<(TopicId, u32), u32>);
+struct OwnerCounts(BTreeMap<(TopicId, u32), u32>);
 
-impl Holders {
+impl OwnerCounts {
     fn add(&mut self, member: &ConsumerMember) {
         for held in held(member) {
             *self.0.entry(held).or_default() += 1;
@@ -138,16 +138,16 @@ fn held(member: &ConsumerMember) -> impl Iterator<Item = (TopicId, u32)> + '_ {
 
 /// Changes not yet stored in the metadata log.
 #[derive(Debug, Default)]
-struct Unsaved {
+struct UnsavedChanges {
     is_whole: bool,
     has_changed: bool,
     members: BTreeSet<String>,
     /// The earlier changes that are now being written to the metadata log. The other fields hold the changes made since
     /// that write began.
-    storing: Option<Box<Unsaved>>,
+    storing: Option<Box<UnsavedChanges>>,
 }
 
-impl Unsaved {
+impl UnsavedChanges {
     fn add(&mut self, member: &str) {
         self.has_changed = true;
         if !self.members.contains(member) {
@@ -170,7 +170,7 @@ fn is_within(some: &Partitions, assigned: &Assigned) -> bool {
     some.iter().all(|(topic, all)| all.iter().all(|partition| has(topic, partition)))
 }
 
-impl Group {
+impl LiveConsumerGroup {
     /// Restores a group from its stored state. All session timeouts restart at `from`.
     pub fn restored(from: Instant, session: Duration, stored: &ConsumerGroup) -> Self {
         let mut group = Self {
@@ -186,13 +186,13 @@ impl Group {
             }
             group.holders.add(kept);
             let act_until = (!kept.revoking.is_empty()).then(|| from + rebalance_timeout(kept));
-            let member = Member {
+            let member = LiveConsumerMember {
                 kept: kept.clone(),
                 names,
                 expires: from + session_of(kept, session),
                 act_until,
-                rights: Rights::Unknown,
-                reports: Reports::default(),
+                rights: TopicPermissions::Unknown,
+                reports: UnreportedPartitions::default(),
             };
             group.members.insert(id.clone(), member);
         }
@@ -305,13 +305,13 @@ impl Group {
         let id = &beat.member;
         let member = self.members.get_mut(id).expect("it was admitted");
         let before = member.kept.clone();
-        let rights = beat.subject.clone().map_or(Rights::All, Rights::Of);
+        let rights = beat.subject.clone().map_or(TopicPermissions::All, TopicPermissions::Of);
         if rights != member.rights && !before.pattern.is_empty() {
             self.topics.invalidate();
         }
         member.rights = rights;
         if beat.epoch == 0 {
-            member.reports = Reports::default();
+            member.reports = UnreportedPartitions::default();
         } else if let Some(owned) = &beat.owned {
             member.reports.on_report(&before.assigned, owned);
         }
@@ -409,7 +409,10 @@ impl Group {
             self.statics.insert(instance.clone(), id.to_owned());
         }
         let kept = ConsumerMember { instance: instance.cloned(), ..ConsumerMember::default() };
-        self.members.insert(id.to_owned(), Member { kept: Arc::new(kept), ..Member::default() });
+        self.members.insert(
+            id.to_owned(),
+            LiveConsumerMember { kept: Arc::new(kept), ..LiveConsumerMember::default() },
+        );
         self.unsaved.add(id);
         Ok(())
     }
@@ -469,11 +472,8 @@ impl Group {
     fn set_targets(&mut self, image: &Image) {
         let subscribers = self.members.iter().map(|(id, member)| member.subscriber(id));
         let topics = self.topics.of_each(image, subscribers.clone());
-        let candidates = subscribers.zip(topics).map(|(Subscriber { id, kept, .. }, topics)| Candidate {
-            id,
-            instance: kept.instance.as_deref(),
-            topics,
-            target: kept.target.clone(),
+        let candidates = subscribers.zip(topics).map(|(MemberSubscription { id, kept, .. }, topics)| {
+            AssignorMember { id, instance: kept.instance.as_deref(), topics, target: kept.target.clone() }
         });
         let targets = assign(self.assignor(), candidates.collect(), &self.topics.all);
         for ((id, member), target) in self.members.iter_mut().zip(targets) {
@@ -515,7 +515,7 @@ impl Group {
             !all.is_empty()
         });
         let deadline = cx.now + rebalance_timeout(kept);
-        let subscriber = Subscriber { id, kept, names: &member.names, rights: &member.rights };
+        let subscriber = MemberSubscription { id, kept, names: &member.names, rights: &member.rights };
         let topics = LazyCell::new(|| self.topics.of(cx.image, subscriber));
         if member.reports.must_wait(cx.now, deadline, &revoking, |topic| topics.contains(&topic)) {
             (assigned, revoking) = (kept.assigned.clone(), Partitions::new());
@@ -635,14 +635,16 @@ impl Group {
 
     /// Returns the next time at which [`Self::on_timeout`] must be called.
     pub fn due(&self) -> Option<Instant> {
-        let of = |member: &Member| member.act_until.map_or(member.expires, |until| until.min(member.expires));
+        let of = |member: &LiveConsumerMember| {
+            member.act_until.map_or(member.expires, |until| until.min(member.expires))
+        };
         self.members.values().map(of).min()
     }
 
     /// Removes and returns the members that missed a deadline: either the session timeout or `act_until`, the deadline
     /// to revoke partitions or rejoin.
     pub fn on_timeout(&mut self, cx: &Cx<'_>) -> Vec<String> {
-        let is_late = |member: &Member| {
+        let is_late = |member: &LiveConsumerMember| {
             member.expires <= cx.now || member.act_until.is_some_and(|until| until <= cx.now)
         };
         let late: Vec<String> =

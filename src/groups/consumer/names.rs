@@ -13,14 +13,14 @@ use highwater_metadata::groups::GROUP_BYTES_MAX;
 use highwater_metadata::groups::consumer::ConsumerGroup;
 use siphasher::sip128::{Hasher128 as _, SipHasher24};
 
-use super::Group;
+use super::LiveConsumerGroup;
 
 /// The start of a stored reference to a set of names. The set's digest follows in hexadecimal.
 const REFERENCE: &str = "same topics as ";
 
 /// The topic names of a subscription.
 #[derive(Debug, Default)]
-pub struct Names {
+pub struct SubscribedNames {
     pub all: BTreeSet<String>,
     /// Identifies the set; 0 for the empty set.
     pub digest: u128,
@@ -28,7 +28,7 @@ pub struct Names {
     pub weight: usize,
 }
 
-impl Names {
+impl SubscribedNames {
     fn new(mut all: BTreeSet<String>) -> Self {
         all.retain(|name| !name.starts_with(REFERENCE));
         let mut hasher = SipHasher24::new();
@@ -52,10 +52,10 @@ pub fn referred(stored: &BTreeSet<String>) -> Option<u128> {
 }
 
 /// Returns the names of each member of a stored group, in the order of the members.
-pub fn resolve(group: &ConsumerGroup) -> Vec<Arc<Names>> {
+pub fn resolve(group: &ConsumerGroup) -> Vec<Arc<SubscribedNames>> {
     let mut sets = BTreeMap::new();
     let mut digest_of = |stored: &BTreeSet<String>| {
-        let names = Names::new(stored.clone());
+        let names = SubscribedNames::new(stored.clone());
         sets.entry(names.digest).or_insert_with(|| Arc::new(names)).digest
     };
     let stored = group.members.values().map(|member| &member.topics);
@@ -65,10 +65,10 @@ pub fn resolve(group: &ConsumerGroup) -> Vec<Arc<Names>> {
     digests.iter().map(|digest| sets.get(digest).cloned().unwrap_or_default()).collect()
 }
 
-impl Group {
+impl LiveConsumerGroup {
     /// Subscribes a member to `topics`. Returns whether that is a change.
     pub(super) fn subscribe(&mut self, id: &str, topics: BTreeSet<String>) -> bool {
-        let names = Names::new(topics);
+        let names = SubscribedNames::new(topics);
         if names.digest == self.members[id].names.digest {
             return false;
         }
@@ -101,7 +101,7 @@ impl Group {
     }
 
     /// Returns each distinct set of names once.
-    pub(super) fn distinct_names(&self) -> impl Iterator<Item = &Names> {
+    pub(super) fn distinct_names(&self) -> impl Iterator<Item = &SubscribedNames> {
         let mut seen = BTreeSet::new();
         self.members.values().map(|member| &*member.names).filter(move |names| seen.insert(names.digest))
     }

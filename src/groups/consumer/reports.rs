@@ -19,7 +19,7 @@ use highwater_shards::ids::TopicId;
 use highwater_shards::time::Instant;
 
 #[derive(Debug, Default)]
-pub struct Reports {
+pub struct UnreportedPartitions {
     /// The assigned partitions that no heartbeat has yet reported as owned. `None` until the member first sends a list
     /// of owned partitions.
     unreported: Option<BTreeSet<(TopicId, u32)>>,
@@ -37,7 +37,7 @@ pub fn each(assigned: &Assigned) -> impl Iterator<Item = (TopicId, u32)> + '_ {
     assigned.iter().flat_map(|(&topic, all)| all.keys().map(move |&partition| (topic, partition)))
 }
 
-impl Reports {
+impl UnreportedPartitions {
     /// Records the partitions that a heartbeat lists as owned.
     pub fn on_report(&mut self, assigned: &Assigned, owned: &Partitions) {
         let unreported = self.unreported.get_or_insert_with(|| each(assigned).collect());

@@ -11,7 +11,7 @@ use highwater_shards::ids::{Revision, TopicId};
 use highwater_shards::time::Instant;
 use regex::bytes::{Regex, RegexBuilder};
 
-use super::names::Names;
+use super::names::SubscribedNames;
 use highwater_metadata::groups::consumer::ConsumerMember;
 use highwater_metadata::image::Image;
 use highwater_metadata::patterns::Dialect;
@@ -43,7 +43,7 @@ pub fn compile(pattern: &str) -> Option<Regex> {
 /// A member's permissions on the topics that match its regex subscription. A matching topic is not assigned to the
 /// member if the member lacks permission for it.
 #[derive(Debug, Default, PartialEq)]
-pub enum Rights {
+pub enum TopicPermissions {
     /// The member has not yet sent a heartbeat to this coordinator, so its ACLs cannot be checked. If the cluster has
     /// ACLs, the member keeps the topics already assigned to it, but its regex adds no others.
     #[default]
@@ -56,15 +56,15 @@ pub enum Rights {
 
 /// What decides a member's topics.
 #[derive(Clone, Copy)]
-pub struct Subscriber<'a> {
+pub struct MemberSubscription<'a> {
     pub id: &'a str,
     pub kept: &'a ConsumerMember,
-    pub names: &'a Names,
-    pub rights: &'a Rights,
+    pub names: &'a SubscribedNames,
+    pub rights: &'a TopicPermissions,
 }
 
 #[derive(Debug, Default)]
-pub struct Topics {
+pub struct SubscribedTopics {
     /// The partition count of each existing topic that at least one member subscribes to.
     pub all: BTreeMap<TopicId, u32>,
     /// The metadata revision from which `all` was computed.
@@ -77,7 +77,7 @@ pub struct Topics {
     restricted: BTreeMap<String, BTreeSet<TopicId>>,
 }
 
-impl Topics {
+impl SubscribedTopics {
     /// Whether the metadata has changed since [`Self::all`] was computed.
     pub fn is_stale(&self, image: &Image) -> bool {
         self.revision != image.revision
@@ -88,7 +88,7 @@ impl Topics {
         &mut self,
         now: Instant,
         image: &Image,
-        members: impl Iterator<Item = Subscriber<'a>> + Clone,
+        members: impl Iterator<Item = MemberSubscription<'a>> + Clone,
     ) -> bool {
         let used: BTreeSet<&String> = members.clone().map(|member| &member.kept.pattern).collect();
         self.patterns.retain(|pattern, _| used.contains(pattern));
@@ -102,7 +102,7 @@ impl Topics {
                 is_current = false;
             }
         }
-        let restrict = |Subscriber { id, kept, rights, .. }| {
+        let restrict = |MemberSubscription { id, kept, rights, .. }| {
             self.restrict(image, kept, rights).map(|topics| (id.to_owned(), topics))
         };
         let restricted: BTreeMap<_, _> = members.clone().filter_map(restrict).collect();
@@ -126,12 +126,17 @@ impl Topics {
 
     /// Filters the topics that match the member's regex by the member's permissions (`rights`), and returns the
     /// permitted topics. Returns `None` if no filtering is needed, because every matching topic is permitted.
-    fn restrict(&self, image: &Image, member: &ConsumerMember, rights: &Rights) -> Option<BTreeSet<TopicId>> {
+    fn restrict(
+        &self,
+        image: &Image,
+        member: &ConsumerMember,
+        rights: &TopicPermissions,
+    ) -> Option<BTreeSet<TopicId>> {
         let (matching, acls) = (self.patterns.get(&member.pattern)?, &image.security.acls);
         let may_get = |id: &TopicId| match rights {
-            Rights::All => true,
-            Rights::Unknown => acls.is_empty() || member.target.contains_key(id),
-            Rights::Of(subject) => image.topic_by_id(*id).is_some_and(|topic| {
+            TopicPermissions::All => true,
+            TopicPermissions::Unknown => acls.is_empty() || member.target.contains_key(id),
+            TopicPermissions::Of(subject) => image.topic_by_id(*id).is_some_and(|topic| {
                 image.allows(subject, Operation::Describe, Resource::Topic(&topic.name))
             }),
         };
@@ -144,7 +149,7 @@ impl Topics {
     }
 
     /// Returns a key that is equal only for members with equal topics.
-    fn kind<'a>(&self, member: Subscriber<'a>) -> (u128, &'a str, Option<&'a str>) {
+    fn kind<'a>(&self, member: MemberSubscription<'a>) -> (u128, &'a str, Option<&'a str>) {
         (
             member.names.digest,
             &member.kept.pattern,
@@ -156,7 +161,7 @@ impl Topics {
     pub fn of_each<'a>(
         &self,
         image: &Image,
-        members: impl Iterator<Item = Subscriber<'a>>,
+        members: impl Iterator<Item = MemberSubscription<'a>>,
     ) -> Vec<Rc<BTreeSet<TopicId>>> {
         let mut known = BTreeMap::new();
         members
@@ -167,7 +172,7 @@ impl Topics {
     }
 
     /// Returns the existing topics that `member` subscribes to.
-    pub fn of(&self, image: &Image, member: Subscriber<'_>) -> BTreeSet<TopicId> {
+    pub fn of(&self, image: &Image, member: MemberSubscription<'_>) -> BTreeSet<TopicId> {
         let named = member.names.all.iter().filter_map(|name| image.topic(name)).map(|topic| topic.id);
         let matching = self.restricted.get(member.id).or_else(|| self.patterns.get(&member.kept.pattern));
         named.chain(matching.into_iter().flatten().copied()).collect()

@@ -7,21 +7,21 @@ use highwater_metadata::groups::request::{CommitOffsets, GroupError};
 use highwater_shards::time::LogLimit;
 
 use super::Coordinator;
-use crate::known::Known;
-use crate::offsets::Offsets;
+use crate::known::GroupEntry;
+use crate::offsets::OffsetTable;
 
 /// The memory that the metadata takes for a group without members. Every node holds the groups of all coordinators.
 const STORED_GROUP_BYTES: usize = 384;
 
 /// A part of the node's memory, and how much of it the coordinator uses.
 #[derive(Debug)]
-pub(super) struct Share {
+pub(super) struct MemoryShare {
     pub bytes: usize,
     bytes_max: usize,
     warning: LogLimit,
 }
 
-impl Default for Share {
+impl Default for MemoryShare {
     fn default() -> Self {
         Self { bytes: 0, bytes_max: usize::MAX, warning: LogLimit::default() }
     }
@@ -29,7 +29,7 @@ impl Default for Share {
 
 /// Returns the memory that the coordinator takes for a group without members and offsets.
 pub(super) fn group_bytes(name: &str) -> usize {
-    size_of::<Known>() + 256 + 3 * name.len()
+    size_of::<GroupEntry>() + 256 + 3 * name.len()
 }
 
 impl Coordinator {
@@ -50,7 +50,7 @@ impl Coordinator {
         if !self.has_room(group, 0) {
             return Err(GroupError::GroupFull);
         }
-        let Share { bytes, bytes_max, warning } = &mut self.member_share;
+        let MemoryShare { bytes, bytes_max, warning } = &mut self.member_share;
         if *bytes + self.image.member_bytes() < *bytes_max {
             return Ok(());
         }
@@ -66,7 +66,7 @@ impl Coordinator {
 
     /// Checks that there is room for the offsets that a commit adds.
     pub(super) fn admit_commit(&mut self, commit: &CommitOffsets) -> Result<(), GroupError> {
-        let none = Offsets::default();
+        let none = OffsetTable::default();
         let offsets = self.groups.get(&commit.caller.group).map_or(&none, |known| &known.offsets);
         let growth = commit.topics.iter().map(|(topic, partitions)| offsets.growth(topic, partitions)).sum();
         if self.has_room(&commit.caller.group, growth) { Ok(()) } else { Err(GroupError::CommitTooLarge) }
@@ -74,7 +74,7 @@ impl Coordinator {
 
     /// Whether a group, which may be new, can take `growth` more bytes. Logs a refusal.
     fn has_room(&mut self, group: &str, mut growth: usize) -> bool {
-        let Share { bytes, bytes_max, warning } = &mut self.group_share;
+        let MemoryShare { bytes, bytes_max, warning } = &mut self.group_share;
         if !self.groups.contains_key(group) {
             // The last eighth is for the groups that exist.
             growth += group_bytes(group) + *bytes_max / 8;

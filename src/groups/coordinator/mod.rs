@@ -22,15 +22,15 @@ use highwater_shards::mail::{Answer, Op};
 use highwater_shards::stats::Latencies;
 use highwater_shards::time::{Instant, TimerTable};
 
-use self::memory::{Share, group_bytes};
+use self::memory::{MemoryShare, group_bytes};
 use super::classic::{SESSION_MAX, SESSION_MIN, has_valid_session, new_id};
 use super::consumer::is_pattern;
-use super::group::Group;
-use super::known::Known;
-use super::offsets::{Change, Kept, Offsets};
-use super::record::{Logged, Record as _};
-use super::slot::{Commit, Heard, SLOT_NUMBERS, Slot, Txn, index_of, led_by};
-use super::uncommitted::Uncommitted;
+use super::group::LiveGroup;
+use super::known::GroupEntry;
+use super::offsets::{OffsetChange, OffsetTable, StoredOffset};
+use super::record::{CoordinatorLogItem, CoordinatorRecord as _};
+use super::slot::{SLOT_NUMBERS, SlotLog, SlotOutcome, SlotWrite, TxnRole, index_of, led_by};
+use super::uncommitted::UncommittedOffsets;
 use super::{AskId, Cx, Draw};
 use highwater_metadata::groups::StoredGroup;
 use highwater_metadata::groups::request::{
@@ -50,7 +50,7 @@ const COMMIT_BYTES_MAX: usize = 32 << 20;
 const PROTOCOLS_MAX: usize = 100;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-enum Timer {
+enum GroupTimer {
     Group(u64),
     Expire,
     Shares,
@@ -92,7 +92,7 @@ pub struct GroupOffset {
 
 /// Identifies what is waiting for an append to the offsets topic to complete.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Waiter {
+enum OffsetsWaiter {
     /// A client's OffsetCommit request, with its arrival time.
     Commit(AskId, Instant),
     /// A client's request to delete offsets. The request's results are collected in `Coordinator::partial`.
@@ -106,10 +106,10 @@ enum Waiter {
 
 /// An OffsetFetch that waits for earlier commits, so that the consumer does not resume from a stale offset.
 #[derive(Debug)]
-struct Fetch {
+struct PendingOffsetFetch {
     ask: AskId,
     index: PartitionIndex,
-    /// The response is held until [`Slot::ended`] reaches this value. That counter counts the finished writes to the
+    /// The response is held until [`SlotLog::ended`] reaches this value. That counter counts the finished writes to the
     /// group's partition of the offsets topic.
     after: u64,
     fetch: FetchOffsets,
@@ -134,7 +134,7 @@ pub struct Coordinator {
     pub consumer_session: Duration,
     now: Instant,
     wall_ms: i64,
-    slots: BTreeMap<PartitionIndex, Slot<Waiter>>,
+    slots: BTreeMap<PartitionIndex, SlotLog<OffsetsWaiter>>,
     /// The partitions of the offsets topic that have a read or append to send, now or after a backoff.
     active: BTreeSet<PartitionIndex>,
     /// The latest cluster metadata; empty while this node is not participating in the cluster.
@@ -143,17 +143,17 @@ pub struct Coordinator {
     image_at: Instant,
     /// The partition count of the offsets topic.
     slot_count: usize,
-    groups: BTreeMap<String, Box<Known>>,
+    groups: BTreeMap<String, Box<GroupEntry>>,
     /// The share groups that have members.
-    shares: BTreeMap<String, shares::ShareGroup>,
+    shares: BTreeMap<String, shares::LiveShareGroup>,
     /// The memory of the groups and their offsets.
-    group_share: Share,
-    member_share: Share,
-    uncommitted: Uncommitted,
+    group_share: MemoryShare,
+    member_share: MemoryShare,
+    uncommitted: UncommittedOffsets,
     names: BTreeMap<u64, String>,
     last: u64,
     last_op: u64,
-    timers: TimerTable<Timer>,
+    timers: TimerTable<GroupTimer>,
     /// Groups whose state is to be stored in the metadata log.
     to_store: BTreeSet<String>,
     /// The changes in the in-flight metadata log proposal, in order. Each entry is `(group id, whether the group is
@@ -161,7 +161,7 @@ pub struct Coordinator {
     storing: Vec<(String, bool)>,
     /// The per-item results so far of each pending OffsetDelete or DeleteGroups request.
     partial: BTreeMap<AskId, Vec<Option<Result<(), GroupError>>>>,
-    fetches: Vec<Fetch>,
+    fetches: Vec<PendingOffsetFetch>,
     replies: Vec<(AskId, GroupReply)>,
     stats: GroupStats,
 }
@@ -191,9 +191,9 @@ impl Coordinator {
             slot_count: 0,
             groups: BTreeMap::new(),
             shares: BTreeMap::new(),
-            group_share: Share::default(),
-            member_share: Share::default(),
-            uncommitted: Uncommitted::default(),
+            group_share: MemoryShare::default(),
+            member_share: MemoryShare::default(),
+            uncommitted: UncommittedOffsets::default(),
             names: BTreeMap::new(),
             last: 0,
             last_op: 0,
@@ -216,7 +216,7 @@ impl Coordinator {
     pub fn stats(&self) -> GroupStats {
         let members = self.groups.values().map(|known| known.group.members());
         let members =
-            members.chain(self.shares.values().map(shares::ShareGroup::members)).sum::<usize>() as u64;
+            members.chain(self.shares.values().map(shares::LiveShareGroup::members)).sum::<usize>() as u64;
         let topics = self.groups.values().flat_map(|known| known.offsets.topics());
         let offsets = topics.map(|(_, partitions)| partitions.len() as u64).sum();
         GroupStats {
@@ -248,7 +248,7 @@ impl Coordinator {
     /// that it no longer leads.
     pub fn on_image(&mut self, draw: &mut dyn Draw, image: &Image) {
         let led = led_by(self.node, image.offsets_topic());
-        let is_current = |index: &PartitionIndex, slot: &Slot<Waiter>| {
+        let is_current = |index: &PartitionIndex, slot: &SlotLog<OffsetsWaiter>| {
             led.get(index) == Some(&(slot.partition, slot.epoch))
         };
         let lost: Vec<PartitionIndex> =
@@ -271,12 +271,13 @@ impl Coordinator {
                     "coordinating the groups of __consumer_offsets-{index} in leader epoch {epoch}"
                 );
                 self.active.insert(index);
-                Slot::new(partition, epoch)
+                SlotLog::new(partition, epoch)
             });
         }
         (self.image, self.image_at) = (image.clone(), self.now);
         if !self.slots.is_empty() {
-            self.timers.set_at_latest(Timer::Expire, self.now + EXPIRE_EVERY.min(self.offsets_retention));
+            self.timers
+                .set_at_latest(GroupTimer::Expire, self.now + EXPIRE_EVERY.min(self.offsets_retention));
         }
     }
 
@@ -302,19 +303,25 @@ impl Coordinator {
             self.group_share.bytes -= group_bytes(name) + known.offsets.bytes();
             self.member_share.bytes -= known.member_bytes;
             self.names.remove(&known.no);
-            self.timers.cancel(Timer::Group(known.no));
+            self.timers.cancel(GroupTimer::Group(known.no));
             self.to_store.remove(name);
         }
     }
 
-    fn commit(&mut self, group: &str, changes: Vec<Change>, waiter: Waiter, txn: Option<Txn>) {
+    fn commit(
+        &mut self,
+        group: &str,
+        changes: Vec<OffsetChange>,
+        waiter: OffsetsWaiter,
+        txn: Option<TxnRole>,
+    ) {
         if changes.is_empty() {
             return self.end(group, waiter, Ok(()));
         }
         let index = slot_of(group, self.slot_count);
         match self.slots.get_mut(&index) {
             Some(slot) => {
-                slot.commit(Commit { changes, waiter, txn });
+                slot.commit(SlotWrite { changes, waiter, txn });
                 self.active.insert(index);
             }
             None => self.end(group, waiter, Err(GroupError::NotCoordinator)),
@@ -326,7 +333,7 @@ impl Coordinator {
         &mut self,
         draw: &mut dyn Draw,
         name: &str,
-        call: impl FnOnce(&mut Group, &mut Cx<'_>) -> T,
+        call: impl FnOnce(&mut LiveGroup, &mut Cx<'_>) -> T,
     ) -> Option<T> {
         let known = self.groups.get_mut(name)?;
         let mut cx = Cx {
@@ -348,8 +355,8 @@ impl Coordinator {
             known.on_converted();
         }
         match known.group.due() {
-            Some(at) => self.timers.set(Timer::Group(known.no), at),
-            None => self.timers.cancel(Timer::Group(known.no)),
+            Some(at) => self.timers.set(GroupTimer::Group(known.no), at),
+            None => self.timers.cancel(GroupTimer::Group(known.no)),
         }
         if known.is_storing {
             return Some(result);
@@ -362,12 +369,12 @@ impl Coordinator {
         Some(result)
     }
 
-    fn add_group(&mut self, name: &str, group: Group, offsets: Offsets) {
+    fn add_group(&mut self, name: &str, group: LiveGroup, offsets: OffsetTable) {
         self.last += 1;
         self.names.insert(self.last, name.to_owned());
-        let known = Known::new(self.last, group, offsets);
+        let known = GroupEntry::new(self.last, group, offsets);
         if let Some(at) = known.group.due() {
-            self.timers.set(Timer::Group(known.no), at);
+            self.timers.set(GroupTimer::Group(known.no), at);
         }
         self.group_share.bytes += group_bytes(name) + known.offsets.bytes();
         self.member_share.bytes += known.member_bytes;
@@ -440,7 +447,7 @@ impl Coordinator {
                 }
             }
             GroupRequest::Leave { group, members } => GroupReply::Leave(named(self, &group).map(|()| {
-                let leave = |group: &mut Group, cx: &mut Cx<'_>| {
+                let leave = |group: &mut LiveGroup, cx: &mut Cx<'_>| {
                     members.iter().map(|member| group.leave(cx, member)).collect()
                 };
                 let unknown = || members.iter().map(|_| Err(GroupError::UnknownMember)).collect();
@@ -458,7 +465,7 @@ impl Coordinator {
                     Ok(()) => {
                         let index = slot_of(&fetch.group, self.slot_count);
                         let after = self.slots[&index].ends_of(&fetch.group);
-                        self.fetches.push(Fetch { ask, index, after, fetch, requires_stable });
+                        self.fetches.push(PendingOffsetFetch { ask, index, after, fetch, requires_stable });
                         return self.answer_fetches(index);
                     }
                     Err(error) => GroupReply::FetchOffsets(Err(error)),
@@ -514,7 +521,7 @@ impl Coordinator {
         if !join.member.is_empty() {
             return Err(GroupError::UnknownMember);
         }
-        self.add_group(&join.group, Group::default(), Offsets::default());
+        self.add_group(&join.group, LiveGroup::default(), OffsetTable::default());
         Ok(())
     }
 
@@ -534,7 +541,7 @@ impl Coordinator {
             Some(_) => Ok(()),
             None if beat.epoch != 0 => Err(GroupError::UnknownGroup),
             None => {
-                self.add_group(&beat.group, Group::default(), Offsets::default());
+                self.add_group(&beat.group, LiveGroup::default(), OffsetTable::default());
                 Ok(())
             }
         }
@@ -558,12 +565,12 @@ impl Coordinator {
         }
     }
 
-    fn commit_offsets(&mut self, ask: AskId, commit: CommitOffsets, txn: Option<Txn>) {
+    fn commit_offsets(&mut self, ask: AskId, commit: CommitOffsets, txn: Option<TxnRole>) {
         if let Err(error) = self.admit_commit(&commit) {
             return self.replies.push((ask, GroupReply::CommitOffsets(Err(error))));
         }
         let Caller { group, member, .. } = commit.caller;
-        if let Some(Group::Classic(classic)) = self.groups.get_mut(&group).map(|known| &mut known.group) {
+        if let Some(LiveGroup::Classic(classic)) = self.groups.get_mut(&group).map(|known| &mut known.group) {
             classic.on_commit(self.now, &member);
         }
         let at_ms = self.wall_ms;
@@ -571,8 +578,8 @@ impl Coordinator {
         for (topic, partitions) in commit.topics {
             let topic_id = self.image.topic(&topic).map(|topic| topic.id);
             for (partition, committed) in partitions {
-                let new = Some(Kept { committed, at_ms, topic_id });
-                let change = Change { group: group.clone(), topic: topic.clone(), partition, new };
+                let new = Some(StoredOffset { committed, at_ms, topic_id });
+                let change = OffsetChange { group: group.clone(), topic: topic.clone(), partition, new };
                 bytes += change.bytes_max();
                 if bytes > COMMIT_BYTES_MAX {
                     return self
@@ -582,7 +589,7 @@ impl Coordinator {
                 changes.push(change);
             }
         }
-        self.commit(&group, changes, Waiter::Commit(ask, self.now), txn);
+        self.commit(&group, changes, OffsetsWaiter::Commit(ask, self.now), txn);
     }
 
     /// Answers the waiting OffsetFetch requests for partition `index` of the offsets topic. A request is answered only
@@ -590,10 +597,11 @@ impl Coordinator {
     /// partition's waiting requests fail.
     fn answer_fetches(&mut self, index: PartitionIndex) {
         let state = self.slots.get(&index).map(|slot| (slot.ended, slot.is_ready()));
-        let is_due = |f: &Fetch| f.index == index && state.is_none_or(|(ended, _)| f.after <= ended);
+        let is_due =
+            |f: &PendingOffsetFetch| f.index == index && state.is_none_or(|(ended, _)| f.after <= ended);
         let (due, left) = std::mem::take(&mut self.fetches).into_iter().partition(is_due);
         self.fetches = left;
-        for Fetch { ask, fetch, requires_stable, .. } in due {
+        for PendingOffsetFetch { ask, fetch, requires_stable, .. } in due {
             let reply = match state {
                 Some((_, true)) => self.fetched(&fetch, requires_stable),
                 Some((_, false)) => GroupReply::FetchOffsets(Err(GroupError::Loading)),
@@ -623,30 +631,30 @@ impl Coordinator {
     }
 
     /// Tells `waiter` the result of the append that it was waiting for.
-    fn end(&mut self, group: &str, waiter: Waiter, result: Result<(), GroupError>) {
+    fn end(&mut self, group: &str, waiter: OffsetsWaiter, result: Result<(), GroupError>) {
         match waiter {
-            Waiter::Commit(ask, since) => {
+            OffsetsWaiter::Commit(ask, since) => {
                 self.stats.commit_times.record(self.now.since(since));
                 self.replies.push((ask, GroupReply::CommitOffsets(result)));
             }
-            Waiter::Delete(ask) => {
+            OffsetsWaiter::Delete(ask) => {
                 let results = self.partial.remove(&ask).unwrap_or_default().into_iter().flatten().collect();
                 self.replies.push((ask, GroupReply::DeleteOffsets(result.map(|()| results))));
             }
-            Waiter::Remove if result.is_ok() => {
+            OffsetsWaiter::Remove if result.is_ok() => {
                 if let Some(known) = self.groups.get_mut(group) {
                     known.is_emptied = true;
                 }
                 self.to_store.insert(group.to_owned());
             }
-            Waiter::Remove => self.end_removal(group, result),
-            Waiter::Marker(ask) => self.replies.push((ask, GroupReply::CommitOffsets(result))),
-            Waiter::Nobody => {}
+            OffsetsWaiter::Remove => self.end_removal(group, result),
+            OffsetsWaiter::Marker(ask) => self.replies.push((ask, GroupReply::CommitOffsets(result))),
+            OffsetsWaiter::Nobody => {}
         }
     }
 
-    fn apply(&mut self, change: Change) {
-        let Change { group, topic, partition, new } = change;
+    fn apply(&mut self, change: OffsetChange) {
+        let OffsetChange { group, topic, partition, new } = change;
         if let Some(known) = self.groups.get_mut(&group) {
             self.group_share.bytes -= known.offsets.bytes();
             known.offsets.put(&topic, partition, new);
@@ -658,9 +666,9 @@ impl Coordinator {
                 self.forget(&group);
             }
         } else if new.is_some() {
-            let mut offsets = Offsets::default();
+            let mut offsets = OffsetTable::default();
             offsets.put(&topic, partition, new);
-            self.add_group(&group, Group::default(), offsets);
+            self.add_group(&group, LiveGroup::default(), offsets);
         }
     }
 
@@ -673,15 +681,15 @@ impl Coordinator {
             self.active.insert(index);
         }
         match heard {
-            Heard::Nothing if has_lease => {}
+            SlotOutcome::Nothing if has_lease => {}
             // The node may be cut off, and then the slot makes no progress until the outage ends.
-            Heard::Nothing => {
+            SlotOutcome::Nothing => {
                 for commit in slot.abandon() {
                     self.stats.commits_failed += 1;
                     self.end(commit.group(), commit.waiter, Err(GroupError::NotCoordinator));
                 }
             }
-            Heard::Read { changes, is_first, read_back } => {
+            SlotOutcome::Read { changes, is_first, read_back } => {
                 changes.into_iter().for_each(|logged| self.replay(index, logged));
                 for commit in read_back {
                     self.stats.commits += commit.changes.len() as u64;
@@ -691,15 +699,17 @@ impl Coordinator {
                     self.take_over(index);
                 }
             }
-            Heard::Appended(commits) => {
-                for Commit { changes, waiter, .. } in commits {
+            SlotOutcome::Appended(commits) => {
+                for SlotWrite { changes, waiter, .. } in commits {
                     self.stats.commits += changes.len() as u64;
                     let group = changes[0].group.clone();
-                    changes.into_iter().for_each(|change| self.replay(index, Logged::Plain(change)));
+                    changes
+                        .into_iter()
+                        .for_each(|change| self.replay(index, CoordinatorLogItem::Plain(change)));
                     self.end(&group, waiter, Ok(()));
                 }
             }
-            Heard::Failed(commits) => {
+            SlotOutcome::Failed(commits) => {
                 for commit in commits {
                     self.stats.commits_failed += 1;
                     self.end(commit.group(), commit.waiter, Err(GroupError::NotAvailable));
@@ -713,7 +723,7 @@ impl Coordinator {
     /// session timeouts restart.
     fn take_over(&mut self, index: PartitionIndex) {
         // Replaying the commits and tombstones of a deleted group leaves it without offsets.
-        let is_deleted = |name: &str, known: &Known| {
+        let is_deleted = |name: &str, known: &GroupEntry| {
             slot_of(name, self.slot_count) == index && known.group.is_empty() && known.offsets.is_empty()
         };
         let deleted: Vec<String> = self
@@ -735,14 +745,14 @@ impl Coordinator {
             }
             // The last coordinator may go on to confirm sessions until its lease is over.
             let (_, session) = self.image.times_of_group(&name, "consumer", self.consumer_session);
-            self.replace_group(&name, Group::restored(self.now + self.lease, session, &stored));
+            self.replace_group(&name, LiveGroup::restored(self.now + self.lease, session, &stored));
         }
         let names = self.groups.keys().filter(|name| slot_of(name, self.slot_count) == index);
         names.cloned().collect::<Vec<_>>().iter().for_each(|name| self.remove_orphans(name));
     }
 
     /// Replaces the members of a group, and keeps its offsets.
-    fn replace_group(&mut self, name: &str, group: Group) {
+    fn replace_group(&mut self, name: &str, group: LiveGroup) {
         let offsets =
             self.groups.get_mut(name).map(|known| std::mem::take(&mut known.offsets)).unwrap_or_default();
         self.group_share.bytes -= offsets.bytes();
@@ -781,9 +791,9 @@ impl Coordinator {
             && let Some(timer) = self.timers.pop_due(self.now)
         {
             match timer {
-                Timer::Group(no) => {
+                GroupTimer::Group(no) => {
                     let Some(name) = self.names.get(&no).cloned() else { continue };
-                    let expired = self.with_group(draw, &name, Group::on_timeout).unwrap_or_default();
+                    let expired = self.with_group(draw, &name, LiveGroup::on_timeout).unwrap_or_default();
                     self.stats.expired += expired.len() as u64;
                     for member in expired {
                         tracing::info!(
@@ -791,10 +801,10 @@ impl Coordinator {
                         );
                     }
                 }
-                Timer::Shares => self.expire_share_members(),
-                Timer::Expire => {
+                GroupTimer::Shares => self.expire_share_members(),
+                GroupTimer::Expire => {
                     self.expire();
-                    self.timers.set(Timer::Expire, self.now + EXPIRE_EVERY.min(self.offsets_retention));
+                    self.timers.set(GroupTimer::Expire, self.now + EXPIRE_EVERY.min(self.offsets_retention));
                 }
             }
         }

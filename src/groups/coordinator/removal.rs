@@ -7,9 +7,9 @@ use highwater_metadata::groups::CONSUMER;
 use highwater_metadata::groups::request::{GroupError, GroupReply};
 use highwater_metadata::slots::slot_of;
 
-use super::{Coordinator, Waiter};
+use super::{Coordinator, OffsetsWaiter};
 use crate::AskId;
-use crate::offsets::Change;
+use crate::offsets::OffsetChange;
 
 impl Coordinator {
     /// Removes the offsets of topics that were deleted.
@@ -22,7 +22,7 @@ impl Coordinator {
     /// them.
     pub(super) fn remove_orphans(&mut self, group: &str) {
         let gone = self.partitions_of(group, |topic| self.image.topic(topic).is_none());
-        self.remove_offsets(group, gone, Waiter::Nobody);
+        self.remove_offsets(group, gone, OffsetsWaiter::Nobody);
     }
 
     /// Returns the partitions in which a group has a committed or pending offset. `is_wanted` filters them by topic.
@@ -37,17 +37,17 @@ impl Coordinator {
             .collect()
     }
 
-    fn pending(&self, group: &str) -> impl Iterator<Item = &Change> {
+    fn pending(&self, group: &str) -> impl Iterator<Item = &OffsetChange> {
         self.slots.get(&slot_of(group, self.slot_count)).into_iter().flat_map(move |slot| slot.pending(group))
     }
 
     /// Appends tombstones for a group's offsets in `partitions`.
-    fn remove_offsets(&mut self, group: &str, mut partitions: Vec<(String, i32)>, waiter: Waiter) {
+    fn remove_offsets(&mut self, group: &str, mut partitions: Vec<(String, i32)>, waiter: OffsetsWaiter) {
         partitions.sort_unstable();
         partitions.dedup();
-        let changes: Vec<Change> = partitions
+        let changes: Vec<OffsetChange> = partitions
             .into_iter()
-            .map(|(topic, partition)| Change { group: group.to_owned(), topic, partition, new: None })
+            .map(|(topic, partition)| OffsetChange { group: group.to_owned(), topic, partition, new: None })
             .collect();
         self.commit(group, changes, waiter, None);
     }
@@ -84,7 +84,7 @@ impl Coordinator {
             }
         }
         self.partial.insert(ask, results);
-        self.remove_offsets(group, gone, Waiter::Delete(ask));
+        self.remove_offsets(group, gone, OffsetsWaiter::Delete(ask));
         Ok(())
     }
 
@@ -119,7 +119,7 @@ impl Coordinator {
             return;
         }
         let all = self.partitions_of(name, |_| true);
-        self.remove_offsets(name, all, Waiter::Remove);
+        self.remove_offsets(name, all, OffsetsWaiter::Remove);
     }
 
     fn fill(&mut self, ask: AskId, at: usize, result: Result<(), GroupError>) {
@@ -180,7 +180,7 @@ impl Coordinator {
             if is_empty && known.offsets.is_empty() && !known.is_going {
                 self.remove_group(&name, None);
             } else if !old.is_empty() {
-                self.remove_offsets(&name, old, Waiter::Nobody);
+                self.remove_offsets(&name, old, OffsetsWaiter::Nobody);
             }
         }
     }

@@ -15,7 +15,7 @@ use highwater_metadata::image::Image;
 use highwater_metadata::slots::slot_of;
 use highwater_shards::time::Instant;
 
-use super::{Coordinator, Timer};
+use super::{Coordinator, GroupTimer};
 
 const SESSION: Duration = Duration::from_secs(45);
 /// A member that waits for a topic to be created asks this often.
@@ -26,13 +26,13 @@ const MEMBERS_MAX: usize = 1000;
 const WIDTH_MIN: usize = 16;
 
 #[derive(Debug, Default)]
-pub(super) struct ShareGroup {
+pub(super) struct LiveShareGroup {
     epoch: i32,
-    members: BTreeMap<String, Member>,
+    members: BTreeMap<String, LiveShareMember>,
 }
 
 #[derive(Debug)]
-struct Member {
+struct LiveShareMember {
     /// Its `target` is what it was last told.
     kept: ConsumerMember,
     /// The epoch in its last request. It repeats that if the response was lost.
@@ -48,7 +48,7 @@ fn arc(rank: usize, members: usize, partitions: usize) -> impl Iterator<Item = u
     (0..width).map(move |step| ((rank * partitions / members + step) % partitions) as u32)
 }
 
-impl ShareGroup {
+impl LiveShareGroup {
     pub fn members(&self) -> usize {
         self.members.len()
     }
@@ -98,7 +98,8 @@ impl Coordinator {
         }
         let (interval, session) = self.image.times_of_group(name, "share", SESSION);
         let group = self.shares.entry(beat.group.clone()).or_default();
-        let new = || Member { kept: ConsumerMember::default(), claimed: 0, expires: self.now, bytes: 0 };
+        let new =
+            || LiveShareMember { kept: ConsumerMember::default(), claimed: 0, expires: self.now, bytes: 0 };
         let member = group.members.entry(id.clone()).or_insert_with(new);
         (member.claimed, member.expires) = (beat.epoch, self.now + session);
         let (kept, is_whole) = (&mut member.kept, beat.topics.is_some());
@@ -110,7 +111,7 @@ impl Coordinator {
         let assigned = group.assignment(&self.image, &id);
         let has_changed = beat.epoch == 0 || group.members[&id].kept.target != assigned;
         let epoch = has_changed.then(|| group.next_epoch());
-        let Member { kept, bytes, .. } = group.members.get_mut(&id).expect("it was just put there");
+        let LiveShareMember { kept, bytes, .. } = group.members.get_mut(&id).expect("it was just put there");
         (kept.epoch, kept.target) = (epoch.unwrap_or(kept.epoch), assigned);
         let texts = [name, &id, &kept.client_id, kept.rack.as_deref().unwrap_or_default()].into_iter();
         let texts: usize =
@@ -118,7 +119,7 @@ impl Coordinator {
         let partitions: usize = kept.target.values().map(|all| 128 + 8 * all.len()).sum();
         self.member_share.bytes -= std::mem::replace(bytes, 1024 + texts + partitions);
         self.member_share.bytes += *bytes;
-        self.timers.set_at_latest(Timer::Shares, self.now + SWEEP_EVERY);
+        self.timers.set_at_latest(GroupTimer::Shares, self.now + SWEEP_EVERY);
         // The session opens the topics of an assignment, so it sees the assignment until all of them are open.
         let open = self.image.share_groups.get(name);
         let is_open = open.is_some_and(|open| kept.target.keys().all(|topic| open.contains_key(topic)));
@@ -156,7 +157,7 @@ impl Coordinator {
         });
         self.stats.expired += expired;
         if !self.shares.is_empty() {
-            self.timers.set(Timer::Shares, now + SWEEP_EVERY);
+            self.timers.set(GroupTimer::Shares, now + SWEEP_EVERY);
         }
     }
 

@@ -6,7 +6,7 @@ use highwater_metadata::slots::slot_of;
 
 use super::Coordinator;
 use crate::Draw;
-use crate::group::Group;
+use crate::group::LiveGroup;
 
 /// Maximum size of one update to a group's stored state, in bytes. The update must fit in a metadata log entry, which
 /// is limited to 1 MiB.
@@ -85,7 +85,7 @@ impl Coordinator {
         self.refuse_waiting(draw, name, GroupError::GroupFull);
         let stored = self.image.groups().find(|(stored, _)| ***stored == *name);
         let group = stored
-            .map(|(_, stored)| Group::restored(self.now, self.consumer_session, stored))
+            .map(|(_, stored)| LiveGroup::restored(self.now, self.consumer_session, stored))
             .unwrap_or_default();
         self.replace_group(name, group);
     }

@@ -8,11 +8,11 @@ use highwater_metadata::slots::slot_of;
 use highwater_shards::ids::{LeaderEpoch, PartitionIndex};
 use highwater_shards::transaction::{Ending, Producer, Stamp};
 
-use super::{Coordinator, Waiter};
+use super::{Coordinator, OffsetsWaiter};
 use crate::AskId;
-use crate::offsets::{Change, Offsets};
-use crate::record::Logged;
-use crate::slot::{Commit, Txn};
+use crate::offsets::{OffsetChange, OffsetTable};
+use crate::record::CoordinatorLogItem;
+use crate::slot::{SlotWrite, TxnRole};
 
 impl Coordinator {
     /// Commits offsets as part of the transaction of `producer`. The reply is [`GroupReply::CommitOffsets`].
@@ -31,7 +31,7 @@ impl Coordinator {
         epoch: LeaderEpoch,
     ) {
         match self.may_commit_in_transaction(&commit, epoch) {
-            Ok(()) => self.commit_offsets(ask, commit, Some(Txn::Pending(producer, stamp))),
+            Ok(()) => self.commit_offsets(ask, commit, Some(TxnRole::Pending(producer, stamp))),
             Err(error) => self.replies.push((ask, GroupReply::CommitOffsets(Err(error)))),
         }
     }
@@ -66,10 +66,10 @@ impl Coordinator {
     pub fn end_transaction(&mut self, ask: AskId, index: PartitionIndex, epoch: LeaderEpoch, ending: Ending) {
         match self.slots.get_mut(&index).filter(|slot| slot.epoch == epoch && slot.is_ready()) {
             Some(slot) => {
-                slot.commit(Commit {
+                slot.commit(SlotWrite {
                     changes: Vec::new(),
-                    waiter: Waiter::Marker(ask),
-                    txn: Some(Txn::End(ending)),
+                    waiter: OffsetsWaiter::Marker(ask),
+                    txn: Some(TxnRole::End(ending)),
                 });
                 self.active.insert(index);
             }
@@ -79,14 +79,14 @@ impl Coordinator {
 
     /// Applies a record or transaction marker that was read from the offsets topic. `index` is the partition that it
     /// came from.
-    pub(super) fn replay(&mut self, index: PartitionIndex, logged: Logged<Change>) {
+    pub(super) fn replay(&mut self, index: PartitionIndex, logged: CoordinatorLogItem<OffsetChange>) {
         match logged {
-            Logged::Plain(change) => {
+            CoordinatorLogItem::Plain(change) => {
                 self.uncommitted.supersede(&change);
                 self.apply(change);
             }
-            Logged::Pending(producer, change) => self.uncommitted.put(index, producer, change),
-            Logged::End(producer, outcome) => {
+            CoordinatorLogItem::Pending(producer, change) => self.uncommitted.put(index, producer, change),
+            CoordinatorLogItem::End(producer, outcome) => {
                 self.uncommitted
                     .end(index, producer, outcome)
                     .into_iter()
@@ -99,7 +99,7 @@ impl Coordinator {
     pub(super) fn fetched(&self, fetch: &FetchOffsets, requires_stable: bool) -> GroupReply {
         let offsets = match self.groups.get(&fetch.group) {
             Some(known) => known.offsets.fetch(&self.image, fetch.topics.as_deref()),
-            None => Offsets::default().fetch(&self.image, fetch.topics.as_deref()),
+            None => OffsetTable::default().fetch(&self.image, fetch.topics.as_deref()),
         };
         let unstable: BTreeSet<_> =
             self.uncommitted.partitions(&fetch.group).take_while(|_| requires_stable).cloned().collect();

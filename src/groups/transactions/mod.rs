@@ -27,11 +27,11 @@ use highwater_shards::time::{Instant, LogLimit, TimerTable};
 use highwater_shards::transaction::Ending;
 
 use self::memory::id_bytes;
-use self::stored::Stored;
+use self::stored::TxnRecord;
 use crate::AskId;
 use crate::consumer::compile;
-use crate::record::Logged;
-use crate::slot::{Commit, Heard, SLOT_NUMBERS, Slot, index_of, led_by};
+use crate::record::CoordinatorLogItem;
+use crate::slot::{SLOT_NUMBERS, SlotLog, SlotOutcome, SlotWrite, index_of, led_by};
 
 /// Number of unused producer ids that a coordinator keeps in reserve.
 const SPARE_IDS: usize = 8;
@@ -41,23 +41,23 @@ pub const RESERVED_ID_BITS: u32 = 40;
 
 /// A numeric handle for a transactional id, valid while the id is loaded.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-struct No(u64);
+struct TxnNumber(u64);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-enum Timer {
+enum TxnTimer {
     /// The timer for the current state of a transactional id. The action on expiry depends on the state:
     ///
     /// - An ongoing transaction is aborted.
     /// - A committing or aborting transaction resends its markers.
     /// - An idle transactional id is deleted.
-    State(No),
+    State(TxnNumber),
     /// This timer fails requests that have waited too long.
-    Requests(No),
+    Requests(TxnNumber),
 }
 
 /// A transactional id with its pending work.
 #[derive(Debug, Default)]
-struct Entry {
+struct TxnEntry {
     id: Arc<str>,
     slot: PartitionIndex,
     txn: Option<Transaction>,
@@ -75,12 +75,12 @@ struct Entry {
     /// Requests that arrived while the transaction was committing or aborting. They run once it completes, which spares
     /// the client a retry backoff.
     blocked: Vec<(AskId, TxnStep)>,
-    marking: Option<Marking>,
+    marking: Option<PendingMarkers>,
 }
 
 /// The second phase of the two-phase commit: writing the transaction markers.
 #[derive(Debug)]
-struct Marking {
+struct PendingMarkers {
     ending: Ending,
     /// The partitions that still need the marker. While a marker is in flight to a partition, the value is the epoch of
     /// the leader that it was sent to. Otherwise the value is `None`.
@@ -90,7 +90,7 @@ struct Marking {
 /// Transaction markers to send to one node. Pass the node's response to [`TxnCoordinator::on_marked`].
 #[derive(Clone, Debug)]
 pub struct Markers {
-    no: No,
+    no: TxnNumber,
     /// The leader of the partitions, which may be this node.
     pub node: NodeId,
     /// The transaction marker to append to each partition.
@@ -124,15 +124,15 @@ pub struct TxnCoordinator {
     /// The partitions of `__transaction_state` that this node leads.
     ///
     /// Each pending write is tagged with `(handle of the transactional id, version of its state)`.
-    slots: BTreeMap<PartitionIndex, Slot<(No, u64), Stored>>,
+    slots: BTreeMap<PartitionIndex, SlotLog<(TxnNumber, u64), TxnRecord>>,
     /// The partitions of `__transaction_state` for which this coordinator may have a read or append to send, now or
     /// after a backoff.
     active: BTreeSet<PartitionIndex>,
     /// The transactional ids with unwritten changes, by partition of `__transaction_state`. The next append to that
     /// partition writes their state.
-    dirty: BTreeMap<PartitionIndex, BTreeSet<No>>,
-    entries: BTreeMap<No, Entry>,
-    numbers: BTreeMap<Arc<str>, No>,
+    dirty: BTreeMap<PartitionIndex, BTreeSet<TxnNumber>>,
+    entries: BTreeMap<TxnNumber, TxnEntry>,
+    numbers: BTreeMap<Arc<str>, TxnNumber>,
     /// The memory that the entries take, and its limit.
     bytes: usize,
     bytes_max: Option<usize>,
@@ -145,7 +145,7 @@ pub struct TxnCoordinator {
     last_op: u64,
     ids: Vec<ProducerId>,
     restored_at: ProducerId,
-    timers: TimerTable<Timer>,
+    timers: TimerTable<TxnTimer>,
     replies: VecDeque<(AskId, TxnResult)>,
     markers: VecDeque<Markers>,
     stats: TxnStats,
@@ -186,35 +186,35 @@ impl TxnCoordinator {
         for (index, (partition, epoch)) in led {
             self.slots.entry(index).or_insert_with(|| {
                 self.active.insert(index);
-                Slot::new(partition, epoch)
+                SlotLog::new(partition, epoch)
             });
         }
         self.image = image.clone();
     }
 
-    fn select(&self, is_wanted: impl Fn(PartitionIndex) -> bool) -> Vec<No> {
+    fn select(&self, is_wanted: impl Fn(PartitionIndex) -> bool) -> Vec<TxnNumber> {
         self.entries.iter().filter(|(_, entry)| is_wanted(entry.slot)).map(|(no, _)| *no).collect()
     }
 
-    fn entry(&mut self, no: No) -> &mut Entry {
+    fn entry(&mut self, no: TxnNumber) -> &mut TxnEntry {
         self.entries.get_mut(&no).expect("an entry outlives its timers and writes")
     }
 
-    fn find_or_add(&mut self, slot: PartitionIndex, id: Arc<str>) -> No {
+    fn find_or_add(&mut self, slot: PartitionIndex, id: Arc<str>) -> TxnNumber {
         *self.numbers.entry(Arc::clone(&id)).or_insert_with(|| {
             self.last += 1;
             self.bytes += id_bytes(&id);
-            self.entries.insert(No(self.last), Entry { id, slot, ..Entry::default() });
-            No(self.last)
+            self.entries.insert(TxnNumber(self.last), TxnEntry { id, slot, ..TxnEntry::default() });
+            TxnNumber(self.last)
         })
     }
 
-    fn forget(&mut self, no: No) {
+    fn forget(&mut self, no: TxnNumber) {
         let entry = self.entries.remove(&no).expect("the caller found it");
         self.bytes -= id_bytes(&entry.id);
         self.numbers.remove(&entry.id);
-        self.timers.cancel(Timer::State(no));
-        self.timers.cancel(Timer::Requests(no));
+        self.timers.cancel(TxnTimer::State(no));
+        self.timers.cancel(TxnTimer::Requests(no));
     }
 
     /// Returns the partition of `__transaction_state` that stores the transactional id `id`. Fails unless this node
@@ -248,7 +248,7 @@ impl TxnCoordinator {
         self.check(id)?;
         let entry = &self.entries[self.numbers.get(id).ok_or(TxnError::NotFound)?];
         let mut txn = entry.txn.clone().ok_or(TxnError::NotFound)?;
-        if let Some(Marking { left, .. }) = &entry.marking {
+        if let Some(PendingMarkers { left, .. }) = &entry.marking {
             txn.partitions.retain(|name, indexes| {
                 let Some(topic) = self.image.topic(name) else { return false };
                 indexes.retain(|index| left.contains_key(&topic.partition_id(*index)));
@@ -263,7 +263,7 @@ impl TxnCoordinator {
     /// # Errors
     /// Fails if this node is still loading a partition of `__transaction_state`, or if the filter's pattern is invalid.
     pub fn list(&self, filter: &TxnFilter) -> TxnResult {
-        if !self.slots.values().all(Slot::was_read) {
+        if !self.slots.values().all(SlotLog::was_read) {
             return Err(TxnError::Loading);
         }
         let pattern =
@@ -289,9 +289,9 @@ impl TxnCoordinator {
             let slot = self.slots.get_mut(index).expect("only slots of this node are active");
             if slot.is_idle() {
                 for no in self.dirty.remove(index).unwrap_or_default() {
-                    let Entry { id, txn, version, .. } = &self.entries[&no];
-                    let changes = vec![Stored(Arc::clone(id), txn.clone())];
-                    slot.commit(Commit { changes, waiter: (no, *version), txn: None });
+                    let TxnEntry { id, txn, version, .. } = &self.entries[&no];
+                    let changes = vec![TxnRecord(Arc::clone(id), txn.clone())];
+                    slot.commit(SlotWrite { changes, waiter: (no, *version), txn: None });
                 }
             }
             let number = (self.last_op + 1) * SLOT_NUMBERS + u64::from(index.0);
@@ -309,9 +309,9 @@ impl TxnCoordinator {
         let is_loading = !slot.was_read();
         self.active.insert(index);
         match slot.on_answer(self.now, number, answer) {
-            Heard::Read { changes, is_first, .. } if is_loading => {
+            SlotOutcome::Read { changes, is_first, .. } if is_loading => {
                 for logged in changes {
-                    if let Logged::Plain(Stored(id, txn)) = logged {
+                    if let CoordinatorLogItem::Plain(TxnRecord(id, txn)) = logged {
                         let no = self.find_or_add(index, id);
                         match txn {
                             Some(txn) => self.entry(no).txn = Some(txn),
@@ -324,14 +324,14 @@ impl TxnCoordinator {
                 }
             }
             // Later reads find only this coordinator's own records.
-            Heard::Read { .. } | Heard::Nothing => {}
-            Heard::Appended(commits) => {
-                for Commit { waiter: (no, version), .. } in commits {
+            SlotOutcome::Read { .. } | SlotOutcome::Nothing => {}
+            SlotOutcome::Appended(commits) => {
+                for SlotWrite { waiter: (no, version), .. } in commits {
                     self.entry(no).stored = version;
                     self.advance(no);
                 }
             }
-            Heard::Failed(commits) => {
+            SlotOutcome::Failed(commits) => {
                 self.dirty.entry(index).or_default().extend(commits.iter().map(|commit| commit.waiter.0));
             }
         }

@@ -7,8 +7,8 @@ use std::time::Duration;
 use highwater_metadata::transactions::{Transaction, TxnError, TxnReply, TxnResult, TxnState, TxnStep};
 use highwater_shards::transaction::{Ending, Outcome, Stamp};
 
-use super::rules::Rules;
-use super::{Markers, Marking, No, Timer, TxnCoordinator};
+use super::rules::TxnRules;
+use super::{Markers, PendingMarkers, TxnCoordinator, TxnNumber, TxnTimer};
 use crate::AskId;
 
 /// How long a producer's requests may go without progress before they fail with a retriable error. A request waits for
@@ -38,29 +38,33 @@ impl TxnCoordinator {
     /// Takes over a transactional id after a coordinator failover, and continues any unfinished commit or abort.
     ///
     /// The id's timeout keeps its original start, measured by the wall clock. No other timeout depends on that clock.
-    pub(super) fn take_over(&mut self, no: No) {
+    pub(super) fn take_over(&mut self, no: TxnNumber) {
         if let Some((lasts, since_ms)) = self.entries[&no].txn.as_ref().map(|txn| lifetime(txn, self.expiry))
         {
             let passed =
                 Duration::from_millis(u64::try_from(self.wall_ms.saturating_sub(since_ms)).unwrap_or(0));
-            self.timers.set(Timer::State(no), self.now + lasts.saturating_sub(passed));
+            self.timers.set(TxnTimer::State(no), self.now + lasts.saturating_sub(passed));
         }
         self.advance(no);
     }
 
-    fn stamp(&mut self, no: No) -> Stamp {
+    fn stamp(&mut self, no: TxnNumber) -> Stamp {
         self.last += 1;
         Stamp { coordinator_epoch: self.slots[&self.entries[&no].slot].epoch, serial: self.last }
     }
 
     /// Calls `change` on the transaction. If the call alters `txn.state`, the producer id or the producer epoch, this
     /// method queues a log write and restarts the transaction's timer.
-    fn change<T>(&mut self, no: No, change: impl FnOnce(&mut Rules<'_>, &mut Option<Transaction>) -> T) -> T {
+    fn change<T>(
+        &mut self,
+        no: TxnNumber,
+        change: impl FnOnce(&mut TxnRules<'_>, &mut Option<Transaction>) -> T,
+    ) -> T {
         let entry = self.entries.get_mut(&no).expect("the caller found it");
         let phase = |txn: &Transaction| (txn.state, txn.producer);
         let before = entry.txn.as_ref().map(phase);
         let result = change(
-            &mut Rules {
+            &mut TxnRules {
                 wall_ms: self.wall_ms,
                 image: &self.image,
                 ids: &mut self.ids,
@@ -70,7 +74,7 @@ impl TxnCoordinator {
         );
         if entry.txn.as_ref().map(phase) != before {
             if let Some(txn) = &entry.txn {
-                self.timers.set(Timer::State(no), self.now + lifetime(txn, self.expiry).0);
+                self.timers.set(TxnTimer::State(no), self.now + lifetime(txn, self.expiry).0);
             }
             entry.entered = entry.version + 1;
             self.store(no);
@@ -78,7 +82,7 @@ impl TxnCoordinator {
         result
     }
 
-    fn store(&mut self, no: No) {
+    fn store(&mut self, no: TxnNumber) {
         let entry = self.entry(no);
         entry.version += 1;
         let slot = entry.slot;
@@ -86,7 +90,7 @@ impl TxnCoordinator {
         self.active.insert(slot);
     }
 
-    pub(super) fn take_step(&mut self, no: No, ask: AskId, step: TxnStep) {
+    pub(super) fn take_step(&mut self, no: TxnNumber, ask: AskId, step: TxnStep) {
         let stamp = self.stamp(no);
         let result = self.change(no, |rules, txn| rules.apply(txn, &step, stamp));
         if result == Err(TxnError::Concurrent) {
@@ -104,15 +108,15 @@ impl TxnCoordinator {
     }
 
     /// Queues replies and markers for sending, once the state that they depend on has been written to the log.
-    pub(super) fn advance(&mut self, no: No) {
+    pub(super) fn advance(&mut self, no: TxnNumber) {
         let entry = self.entries.get_mut(&no).expect("the caller found it");
         let ready = entry.held.partition_point(|(version, ..)| *version <= entry.stored);
         self.replies.extend(entry.held.drain(..ready).map(|(_, ask, result)| (ask, result)));
         if ready > 0 && entry.blocked.is_empty() {
-            self.timers.cancel(Timer::Requests(no));
+            self.timers.cancel(TxnTimer::Requests(no));
         }
         if !(entry.held.is_empty() && entry.blocked.is_empty()) {
-            self.timers.set_at_latest(Timer::Requests(no), self.now + WAIT_MAX);
+            self.timers.set_at_latest(TxnTimer::Requests(no), self.now + WAIT_MAX);
         }
         match entry.txn.as_ref().map(|txn| txn.state) {
             None if entry.stored == entry.version => self.forget(no),
@@ -123,12 +127,13 @@ impl TxnCoordinator {
         }
     }
 
-    fn begin_marking(&mut self, no: No, outcome: Outcome) {
+    fn begin_marking(&mut self, no: TxnNumber, outcome: Outcome) {
         let stamp = self.stamp(no);
         let txn = self.entries[&no].txn.as_ref().expect("its outcome is decided");
         let topics = txn.partitions.iter().filter_map(|(name, all)| Some((self.image.topic(name)?, all)));
         let left = topics.flat_map(|(topic, all)| all.iter().map(|index| (topic.partition_id(*index), None)));
-        let marking = Marking { ending: Ending::Decided(txn.producer, outcome, stamp), left: left.collect() };
+        let marking =
+            PendingMarkers { ending: Ending::Decided(txn.producer, outcome, stamp), left: left.collect() };
         self.entry(no).marking = Some(marking);
         self.send_markers(no);
     }
@@ -136,9 +141,9 @@ impl TxnCoordinator {
     /// Sends the transaction's commit or abort marker to each partition that still lacks it.
     ///
     /// Skips deleted partitions, and partitions whose current leader already has the marker in flight.
-    fn send_markers(&mut self, no: No) {
+    fn send_markers(&mut self, no: TxnNumber) {
         let entry = self.entries.get_mut(&no).expect("the caller found it");
-        let Some(Marking { ending, left }) = &mut entry.marking else { return };
+        let Some(PendingMarkers { ending, left }) = &mut entry.marking else { return };
         let mut by_node: BTreeMap<_, Vec<_>> = BTreeMap::new();
         left.retain(|&partition, sent| {
             let Some(state) = self.image.partition(partition) else { return false };
@@ -156,14 +161,15 @@ impl TxnCoordinator {
             ending,
             partitions,
         }));
-        self.timers.set(Timer::State(no), self.now + RETRY);
+        self.timers.set(TxnTimer::State(no), self.now + RETRY);
         self.complete_if_marked(no);
     }
 
     /// Handles the result of sending `markers`.
     pub fn on_marked(&mut self, markers: &Markers, result: &TxnResult) {
         let marking = self.entries.get_mut(&markers.no).and_then(|entry| entry.marking.as_mut());
-        let Some(Marking { left, .. }) = marking.filter(|marking| marking.ending == markers.ending) else {
+        let Some(PendingMarkers { left, .. }) = marking.filter(|marking| marking.ending == markers.ending)
+        else {
             return;
         };
         for (at, (partition, epoch)) in markers.partitions.iter().enumerate() {
@@ -179,9 +185,9 @@ impl TxnCoordinator {
         self.complete_if_marked(markers.no);
     }
 
-    fn complete_if_marked(&mut self, no: No) {
+    fn complete_if_marked(&mut self, no: TxnNumber) {
         let done = self.entry(no).marking.take_if(|marking| marking.left.is_empty());
-        let Some(Marking { ending: Ending::Decided(_, outcome, _), .. }) = done else { return };
+        let Some(PendingMarkers { ending: Ending::Decided(_, outcome, _), .. }) = done else { return };
         match outcome {
             Outcome::Commit => self.stats.committed += 1,
             Outcome::Abort => self.stats.aborted += 1,
@@ -195,7 +201,7 @@ impl TxnCoordinator {
 
     /// Fails all waiting requests of this transactional id. `unstored` is the error for requests that wait for a log
     /// write. `blocked` is the error for requests that wait for markers to be written.
-    pub(super) fn refuse_waiting(&mut self, no: No, unstored: TxnError, blocked: TxnError) {
+    pub(super) fn refuse_waiting(&mut self, no: TxnNumber, unstored: TxnError, blocked: TxnError) {
         let entry = self.entries.get_mut(&no).expect("the caller found it");
         self.replies.extend(entry.held.drain(..).map(|(_, ask, _)| (ask, Err(unstored))));
         self.replies.extend(entry.blocked.drain(..).map(|(ask, _)| (ask, Err(blocked))));
@@ -205,8 +211,10 @@ impl TxnCoordinator {
     pub fn on_timeout(&mut self) {
         while let Some(timer) = self.timers.pop_due(self.now) {
             match timer {
-                Timer::Requests(no) => self.refuse_waiting(no, TxnError::NotAvailable, TxnError::Concurrent),
-                Timer::State(no) => match self.entries[&no].txn.as_ref().map(|txn| txn.state) {
+                TxnTimer::Requests(no) => {
+                    self.refuse_waiting(no, TxnError::NotAvailable, TxnError::Concurrent)
+                }
+                TxnTimer::State(no) => match self.entries[&no].txn.as_ref().map(|txn| txn.state) {
                     Some(TxnState::Ongoing) => self.time_out(no),
                     Some(TxnState::Prepare(_)) => self.send_markers(no),
                     Some(TxnState::Empty | TxnState::Complete(_)) | None => {
@@ -217,9 +225,9 @@ impl TxnCoordinator {
         }
     }
 
-    fn time_out(&mut self, no: No) {
+    fn time_out(&mut self, no: TxnNumber) {
         if self.change(no, |rules, txn| txn.as_mut().map(|txn| rules.time_out(txn))) != Some(Ok(())) {
-            return self.timers.set(Timer::State(no), self.now + RETRY);
+            return self.timers.set(TxnTimer::State(no), self.now + RETRY);
         }
         self.stats.timed_out += 1;
         let id = &self.entries[&no].id;

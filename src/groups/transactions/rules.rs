@@ -19,7 +19,7 @@ use crate::record::APPEND_BYTES_MAX;
 const EPOCH_MAX: ProducerEpoch = ProducerEpoch(i16::MAX as u16);
 
 /// The context needed to change the state of a transactional id.
-pub struct Rules<'a> {
+pub struct TxnRules<'a> {
     pub wall_ms: i64,
     pub image: &'a Image,
     /// The reserve of unused producer ids.
@@ -44,7 +44,7 @@ fn check(txn: Option<&mut Transaction>, producer: Producer) -> Result<&mut Trans
     Err(if is_known { TxnError::Fenced } else { TxnError::WrongProducerId })
 }
 
-impl Rules<'_> {
+impl TxnRules<'_> {
     /// Applies a producer's request to the state of its transactional id.
     ///
     /// `stamp` is the current logical time. It is returned when partitions are added or verified, so that their leaders

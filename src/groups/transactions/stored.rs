@@ -13,21 +13,21 @@ use highwater_shards::ids::{PartitionIndex, ProducerEpoch, ProducerId, TopicId};
 use highwater_shards::transaction::Producer;
 
 use crate::offsets::{get_text, put_text};
-use crate::record::Record;
+use crate::record::CoordinatorRecord;
 use crate::subscription::get_many;
 
 const VERSION: [u8; 2] = [0, 0];
 
 /// One record: a transactional id and its state. A state of `None` is a tombstone.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Stored(pub Arc<str>, pub Option<Transaction>);
+pub struct TxnRecord(pub Arc<str>, pub Option<Transaction>);
 
 /// Returns an upper bound on the size of the record value for a transaction that includes `partitions`, in bytes.
 pub fn value_bytes_max(partitions: &BTreeMap<Arc<str>, BTreeSet<PartitionIndex>>) -> usize {
     64 + partitions.iter().map(|(topic, all)| 6 + topic.len() + 4 * all.len()).sum::<usize>()
 }
 
-impl Record for Stored {
+impl CoordinatorRecord for TxnRecord {
     fn bytes_max(&self) -> usize {
         32 + self.0.len() + self.1.as_ref().map_or(0, |txn| value_bytes_max(&txn.partitions))
     }

@@ -32,11 +32,11 @@ use highwater_shards::mail::{Answer, Op, PartitionError, ReadError, ReadOut};
 use highwater_shards::time::Instant;
 use highwater_shards::transaction::Aborted;
 
-use self::sessions::Terms;
+use self::sessions::FetchSessionParams;
 use super::api::{ApiKey, begin_response};
 use super::errors::ErrorCode;
 use super::messages::fetch::{DAMAGED_TAG, DamagedRange, ForgottenTopic};
-use super::request::{Header, Kafka, Step};
+use super::request::{Kafka, RequestContext, RequestStep};
 use super::route::{Brokers, TopicKey, check_epoch, followers_in, read_topic, route_read, topic_size_min};
 use super::security::Operation;
 use super::wire::{DecodeError, Reader, Version, Wire, Writer};
@@ -44,10 +44,10 @@ use highwater_metadata::image::{Image, Topic};
 
 /// One Fetch request from its arrival to its response.
 #[derive(Debug, Default)]
-pub(super) struct Fetch {
+pub(super) struct PendingFetch {
     /// The topics in the order of the request, each with its number of partitions. `partitions` has the same order.
     topics: Vec<(TopicKey, usize)>,
-    partitions: Vec<Partition>,
+    partitions: Vec<PartitionFetch>,
     /// The id of the request's session; 0 if it has none.
     session: i32,
     read_committed: bool,
@@ -73,7 +73,7 @@ pub(super) struct Fetch {
 }
 
 #[derive(Debug, Default)]
-struct Partition {
+struct PartitionFetch {
     index: i32,
     offset: i64,
     current_epoch: Option<LeaderEpoch>,
@@ -88,7 +88,7 @@ struct Partition {
     /// Candidates for the preferred read replica: the in-sync followers in the client's rack. Empty unless
     /// this node is the leader.
     nearer: Vec<NodeId>,
-    state: State,
+    state: PartitionReadState,
     /// Whether the response can omit the partition, because nothing has changed since the fetch session's last
     /// response.
     is_known: bool,
@@ -107,46 +107,46 @@ struct Partition {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-enum State {
+enum PartitionReadState {
     #[default]
     Idle,
     Reading,
     Watching,
 }
 
-impl Fetch {
+impl PendingFetch {
     pub fn start(
         kafka: &mut Kafka,
         cx: &mut Cx<'_, Kafka>,
-        header: &Header,
+        header: &RequestContext,
         r: &mut Reader<'_>,
         quota_bytes_max: usize,
         login_expiry: Instant,
-    ) -> Result<Step<Self>, DecodeError> {
+    ) -> Result<RequestStep<Self>, DecodeError> {
         let (mut fetch, terms) = Self::read(kafka, cx, header, r).map_err(|e| e.within("FetchRequest"))?;
         if let Err(code) =
             kafka.fetch_sessions.enter(cx, header, terms, &mut fetch, kafka.limits.session_partitions_max)
         {
             kafka.stats.error(ApiKey::Fetch, code);
-            return Ok(Step::Answer(vec![without_partitions(header, code, 0)]));
+            return Ok(RequestStep::Answer(vec![without_partitions(header, code, 0)]));
         }
         if header.throttle_ms > 0 {
-            return Ok(Step::Answer(vec![without_partitions(header, ErrorCode::None, fetch.session)]));
+            return Ok(RequestStep::Answer(vec![without_partitions(header, ErrorCode::None, fetch.session)]));
         }
         fetch.budget = fetch.budget.min(quota_bytes_max);
         fetch.deadline = fetch.deadline.map(|at| at.min(login_expiry));
         Ok(match fetch.proceed(kafka, cx, header) {
-            Some(answer) => Step::Answer(answer),
-            None => Step::Wait(fetch),
+            Some(answer) => RequestStep::Answer(answer),
+            None => RequestStep::Wait(fetch),
         })
     }
 
     fn read<'a>(
         kafka: &Kafka,
         cx: &Cx<'_, Kafka>,
-        header: &Header,
+        header: &RequestContext,
         r: &mut Reader<'a>,
-    ) -> Result<(Self, Terms<'a>), DecodeError> {
+    ) -> Result<(Self, FetchSessionParams<'a>), DecodeError> {
         let v = header.v;
         let by_id = v.number >= 13;
         if v.number <= 14 {
@@ -172,7 +172,7 @@ impl Fetch {
             let count = r.array_len(v, partition_size_min(v))?;
             fetch.partitions.reserve(count);
             for _ in 0..count {
-                fetch.route(kafka.config.node, cx.view, topic, Partition::read(r, v)?);
+                fetch.route(kafka.config.node, cx.view, topic, PartitionFetch::read(r, v)?);
             }
             r.skip_tags(v)?;
             if count > 0 {
@@ -183,7 +183,7 @@ impl Fetch {
         let rack = if v.number >= 11 { r.required_str(v)? } else { "" };
         r.skip_tags(v)?;
         fetch.choose_replicas(0, kafka.config.node, cx.view, rack);
-        Ok((fetch, Terms { id, epoch, forgotten, rack }))
+        Ok((fetch, FetchSessionParams { id, epoch, forgotten, rack }))
     }
 
     /// Adds a partition to this fetch, and looks up the shard that serves it. If the partition cannot be read here,
@@ -193,7 +193,7 @@ impl Fetch {
         this: NodeId,
         image: &Image,
         topic: Result<&Topic, ErrorCode>,
-        mut partition: Partition,
+        mut partition: PartitionFetch,
     ) {
         let target = topic.and_then(|topic| route_read(image, this, topic, partition.index));
         match target {
@@ -234,7 +234,7 @@ impl Fetch {
         &mut self,
         kafka: &mut Kafka,
         cx: &mut Cx<'_, Kafka>,
-        header: &Header,
+        header: &RequestContext,
         part: usize,
         answer: Answer,
     ) -> Option<Vec<Bytes>> {
@@ -242,11 +242,11 @@ impl Fetch {
             Answer::Read(result) => self.on_read(part, result),
             Answer::Readable => {
                 let partition = &mut self.partitions[part];
-                if partition.state != State::Watching {
+                if partition.state != PartitionReadState::Watching {
                     // The message was on its way when the watch ended.
                     return None;
                 }
-                partition.state = State::Idle;
+                partition.state = PartitionReadState::Idle;
                 self.watching -= 1;
                 self.submit(cx, header, part);
             }
@@ -257,8 +257,8 @@ impl Fetch {
 
     fn on_read(&mut self, part: usize, result: Result<ReadOut, ReadError>) {
         let partition = &mut self.partitions[part];
-        assert!(partition.state == State::Reading, "a read is answered once");
-        partition.state = State::Idle;
+        assert!(partition.state == PartitionReadState::Reading, "a read is answered once");
+        partition.state = PartitionReadState::Idle;
         self.reading -= 1;
         self.budget += partition.granted;
         partition.granted = 0;
@@ -275,7 +275,7 @@ impl Fetch {
                 // The first batch may be larger than the limit of the read, if it had to be returned whole.
                 self.budget = self.budget.saturating_sub(partition.held);
                 if out.watching {
-                    partition.state = State::Watching;
+                    partition.state = PartitionReadState::Watching;
                     self.watching += 1;
                 }
             }
@@ -299,7 +299,7 @@ impl Fetch {
         &mut self,
         kafka: &mut Kafka,
         cx: &mut Cx<'_, Kafka>,
-        header: &Header,
+        header: &RequestContext,
     ) -> Option<Vec<Bytes>> {
         self.timer_set = false;
         self.deadline = None;
@@ -311,7 +311,7 @@ impl Fetch {
         &mut self,
         kafka: &mut Kafka,
         cx: &mut Cx<'_, Kafka>,
-        header: &Header,
+        header: &RequestContext,
     ) -> Option<Vec<Bytes>> {
         let has_parked = self.session != 0 && self.take_due(kafka, cx, header);
         while self.next < self.partitions.len() {
@@ -359,7 +359,7 @@ impl Fetch {
     }
 
     /// Submits a read of the partition, and drops the records of its previous read.
-    fn submit(&mut self, cx: &mut Cx<'_, Kafka>, header: &Header, part: usize) {
+    fn submit(&mut self, cx: &mut Cx<'_, Kafka>, header: &RequestContext, part: usize) {
         let partition = &mut self.partitions[part];
         let Some((shard, id)) = partition.target else { return };
         self.held -= partition.held;
@@ -371,7 +371,7 @@ impl Fetch {
         // so this may be the only one with records for the answer.
         partition.forced = self.reading == 0 && self.held == 0;
         self.budget -= partition.granted;
-        partition.state = State::Reading;
+        partition.state = PartitionReadState::Reading;
         self.reading += 1;
         let watch_below =
             if self.deadline.is_some() { self.bytes_min.min(partition.granted.max(1)) } else { 0 };
@@ -390,10 +390,10 @@ impl Fetch {
 
     /// Reads a partition again, this time allowing its first batch to exceed the byte limits. Without this read, an
     /// oversized batch would block the consumer.
-    fn force(&mut self, cx: &mut Cx<'_, Kafka>, header: &Header, part: usize) {
+    fn force(&mut self, cx: &mut Cx<'_, Kafka>, header: &RequestContext, part: usize) {
         let partition = &mut self.partitions[part];
-        if partition.state == State::Watching {
-            partition.state = State::Idle;
+        if partition.state == PartitionReadState::Watching {
+            partition.state = PartitionReadState::Idle;
             self.watching -= 1;
             if let Some((shard, id)) = partition.target {
                 cx.submit(shard, id, header.token(part), Op::Unwatch);
@@ -403,13 +403,14 @@ impl Fetch {
     }
 
     /// Cancels this request's timer and its subscriptions to new records.
-    pub fn end(&mut self, cx: &mut Cx<'_, Kafka>, header: &Header) {
+    pub fn end(&mut self, cx: &mut Cx<'_, Kafka>, header: &RequestContext) {
         for (part, partition) in self.partitions.iter_mut().enumerate() {
             // A current read may be about to begin a watch. If it does not, ending the watch does nothing.
-            if let (State::Watching | State::Reading, Some((shard, id))) = (partition.state, partition.target)
+            if let (PartitionReadState::Watching | PartitionReadState::Reading, Some((shard, id))) =
+                (partition.state, partition.target)
             {
                 cx.submit(shard, id, header.token(part), Op::Unwatch);
-                partition.state = State::Idle;
+                partition.state = PartitionReadState::Idle;
             }
         }
         self.watching = 0;
@@ -418,10 +419,10 @@ impl Fetch {
         }
     }
 
-    fn encode(&mut self, header: &Header, brokers: Brokers<'_>) -> Vec<Bytes> {
+    fn encode(&mut self, header: &RequestContext, brokers: Brokers<'_>) -> Vec<Bytes> {
         let v = header.v;
         let names: usize = self.topics.iter().map(|(key, _)| key.len_max() + 6).sum();
-        let mut answer = Parts::new(header, 32 + names + 52 * self.partitions.len());
+        let mut answer = FetchResponseWriter::new(header, 32 + names + 52 * self.partitions.len());
         answer.w.i32(0);
         if v.number >= 7 {
             answer.w.i16(ErrorCode::None.wire());
@@ -468,7 +469,7 @@ impl Fetch {
     }
 }
 
-impl Partition {
+impl PartitionFetch {
     fn read(r: &mut Reader<'_>, v: Version) -> Result<Self, DecodeError> {
         let index = r.i32()?;
         let current_epoch = if v.number >= 9 { LeaderEpoch::from_wire(r.i32()?) } else { None };
@@ -513,7 +514,7 @@ fn non_negative(wire: i32) -> usize {
 }
 
 /// Encodes a response without partitions, for a request that failed as a whole or is throttled.
-fn without_partitions(header: &Header, code: ErrorCode, session: i32) -> Bytes {
+fn without_partitions(header: &RequestContext, code: ErrorCode, session: i32) -> Bytes {
     let mut w = begin_response(ApiKey::Fetch, header.v, header.correlation, 32);
     w.i32(header.throttle_ms);
     if header.v.number >= 7 {
@@ -527,14 +528,14 @@ fn without_partitions(header: &Header, code: ErrorCode, session: i32) -> Bytes {
 
 /// A response under construction. `w` holds everything except the record bytes, which stay in `records` to avoid a
 /// copy. Each entry of `records` is `(insertion position in w, record bytes)`.
-struct Parts {
+struct FetchResponseWriter {
     w: Writer,
     records: Vec<(usize, Vec<Bytes>)>,
     records_len: usize,
 }
 
-impl Parts {
-    fn new(header: &Header, capacity: usize) -> Self {
+impl FetchResponseWriter {
+    fn new(header: &RequestContext, capacity: usize) -> Self {
         let w = begin_response(ApiKey::Fetch, header.v, header.correlation, capacity);
         Self { w, records: Vec::new(), records_len: 0 }
     }

@@ -12,11 +12,11 @@ use highwater_shards::front::Cx;
 use highwater_shards::ids::{ConnId, TopicId};
 use highwater_shards::mail::{Op, Token};
 
-use super::{Fetch, Partition, State};
+use super::{PartitionFetch, PartitionReadState, PendingFetch};
 use crate::errors::ErrorCode;
-use crate::fetch_state::{Entry, Key, Session, Sessions};
+use crate::fetch_state::{CachedPartition, FetchSession, FetchSessionCache, FetchSessionKey};
 use crate::messages::fetch::ForgottenTopic;
-use crate::request::{Header, Kafka};
+use crate::request::{Kafka, RequestContext};
 use crate::route::TopicKey;
 use crate::security::Operation;
 
@@ -24,7 +24,7 @@ use crate::security::Operation;
 const PARTITIONS_MIN: usize = 16;
 
 /// The session-related fields of a Fetch request.
-pub(super) struct Terms<'a> {
+pub(super) struct FetchSessionParams<'a> {
     pub id: i32,
     /// The session epoch: -1 for no session, 0 to open one, then incremented with each request.
     pub epoch: i32,
@@ -36,18 +36,18 @@ fn following(number: i32) -> i32 {
     number.checked_add(1).unwrap_or(1)
 }
 
-impl Sessions {
+impl FetchSessionCache {
     /// Opens, continues or closes the connection's fetch session (KIP-227), as the request demands. If the request
     /// opens or continues a session, the partitions of `fetch` are moved into that session.
     pub(super) fn enter(
         &mut self,
         cx: &mut Cx<'_, Kafka>,
-        header: &Header,
-        terms: Terms<'_>,
-        fetch: &mut Fetch,
+        header: &RequestContext,
+        terms: FetchSessionParams<'_>,
+        fetch: &mut PendingFetch,
         partitions_max: usize,
     ) -> Result<(), ErrorCode> {
-        let has_long_name = |fetch: &Fetch| {
+        let has_long_name = |fetch: &PendingFetch| {
             fetch
                 .topics
                 .iter()
@@ -64,7 +64,8 @@ impl Sessions {
             }
             id = following(self.last_id);
             self.last_id = id;
-            self.by_conn.insert(cx.conn, Session { id, version: header.v.number, ..Session::default() });
+            self.by_conn
+                .insert(cx.conn, FetchSession { id, version: header.v.number, ..FetchSession::default() });
         }
         let session = self
             .by_conn
@@ -91,7 +92,7 @@ impl Sessions {
     }
 
     /// Returns the connection's session without its long polls, so that it can go on at another shard.
-    pub fn take(&mut self, cx: &mut Cx<'_, Kafka>) -> Option<Session> {
+    pub fn take(&mut self, cx: &mut Cx<'_, Kafka>) -> Option<FetchSession> {
         let mut session = self.by_conn.remove(&cx.conn)?;
         self.partitions -= session.entries.len();
         session.unpark_all(cx);
@@ -99,7 +100,7 @@ impl Sessions {
     }
 
     /// Continues a session from another shard. If it does not fit, the client begins a new one.
-    pub fn put(&mut self, conn: ConnId, session: Session, partitions_max: usize) {
+    pub fn put(&mut self, conn: ConnId, session: FetchSession, partitions_max: usize) {
         if self.partitions + session.entries.len() <= partitions_max {
             self.partitions += session.entries.len();
             self.by_conn.insert(conn, session);
@@ -117,13 +118,13 @@ impl Sessions {
         true
     }
 
-    fn of(&mut self, header: &Header) -> &mut Session {
+    fn of(&mut self, header: &RequestContext) -> &mut FetchSession {
         self.by_conn.get_mut(&header.conn).expect("a session outlives its requests")
     }
 }
 
-impl Session {
-    fn update(&mut self, cx: &mut Cx<'_, Kafka>, terms: Terms<'_>, fetch: &mut Fetch) {
+impl FetchSession {
+    fn update(&mut self, cx: &mut Cx<'_, Kafka>, terms: FetchSessionParams<'_>, fetch: &mut PendingFetch) {
         self.next_epoch = following(terms.epoch);
         // A request that does not wait must see all records, also those whose watches are just firing.
         if fetch.deadline.is_none()
@@ -135,13 +136,13 @@ impl Session {
             self.unpark_all(cx);
         }
         (fetch.session, fetch.complete) = (self.id, false);
-        for (key, Partition { offset, current_epoch, bytes_max, .. }) in fetch.take_partitions() {
+        for (key, PartitionFetch { offset, current_epoch, bytes_max, .. }) in fetch.take_partitions() {
             let entry = self.entries.entry(key).or_insert_with_key(|key| {
                 self.due.push(key.clone());
-                Entry::default()
+                CachedPartition::default()
             });
             let watch = entry.watch;
-            *entry = Entry { offset, current_epoch, bytes_max, told: entry.told, watch: None };
+            *entry = CachedPartition { offset, current_epoch, bytes_max, told: entry.told, watch: None };
             self.unpark(cx, watch);
         }
         if terms.epoch == 0 || terms.forgotten.is_empty() {
@@ -172,11 +173,16 @@ impl Session {
     }
 }
 
-impl Fetch {
+impl PendingFetch {
     /// Adds to this request the partitions of its fetch session that may have something new to report.
     ///
     /// Returns `true` if the session also has idle partitions, whose new records could still arrive for this request.
-    pub(super) fn take_due(&mut self, kafka: &mut Kafka, cx: &Cx<'_, Kafka>, header: &Header) -> bool {
+    pub(super) fn take_due(
+        &mut self,
+        kafka: &mut Kafka,
+        cx: &Cx<'_, Kafka>,
+        header: &RequestContext,
+    ) -> bool {
         let due = std::mem::take(&mut kafka.fetch_sessions.of(header).due);
         let session = &kafka.fetch_sessions.by_conn[&header.conn];
         let first = self.partitions.len();
@@ -184,8 +190,8 @@ impl Fetch {
             let name = &keys[0].0;
             let topic = kafka.authorize_found(cx.view, header, Operation::Read, name, name.find(cx.view));
             for key in keys {
-                let Entry { offset, current_epoch, bytes_max, .. } = session.entries[key];
-                let partition = Partition::new(key.1, offset, current_epoch, bytes_max);
+                let CachedPartition { offset, current_epoch, bytes_max, .. } = session.entries[key];
+                let partition = PartitionFetch::new(key.1, offset, current_epoch, bytes_max);
                 self.route(kafka.config.node, cx.view, topic, partition);
             }
             self.topics.push((name.clone(), keys.len()));
@@ -200,7 +206,7 @@ impl Fetch {
     /// - Every other partition is queued to be read again.
     ///
     /// Call this before the request ends, because ending cancels the subscriptions that the request still owns.
-    pub(super) fn park(&mut self, kafka: &mut Kafka, header: &Header) {
+    pub(super) fn park(&mut self, kafka: &mut Kafka, header: &RequestContext) {
         let session = kafka.fetch_sessions.of(header);
         let mut served = Vec::new();
         let topics = self.topics.iter().flat_map(|(topic, count)| std::iter::repeat_n(topic, *count));
@@ -212,8 +218,8 @@ impl Fetch {
             partition.is_known = partition.held == 0 && ends.is_some() && entry.told == ends;
             entry.told = ends;
             match (partition.held, partition.state, partition.target) {
-                (0, State::Watching, Some(target)) => {
-                    partition.state = State::Idle;
+                (0, PartitionReadState::Watching, Some(target)) => {
+                    partition.state = PartitionReadState::Idle;
                     entry.watch = Some(header.token(part));
                     session.parked.insert(header.token(part), (key, target));
                 }
@@ -236,7 +242,7 @@ impl Fetch {
         }
     }
 
-    fn take_partitions(&mut self) -> impl Iterator<Item = (Key, Partition)> + use<> {
+    fn take_partitions(&mut self) -> impl Iterator<Item = (FetchSessionKey, PartitionFetch)> + use<> {
         let topics = std::mem::take(&mut self.topics)
             .into_iter()
             .flat_map(|(topic, count)| std::iter::repeat_n(topic, count));

@@ -21,7 +21,7 @@ pub const ANONYMOUS: &str = "ANONYMOUS";
 const WARNINGS_MAX: u32 = 20;
 
 #[derive(Debug)]
-pub struct Identity {
+pub struct ClientIdentity {
     pub user: Arc<str>,
     /// The name that Kafka gives the client's certificate, if it is not `user`. Both names stand for the client.
     pub alias: Option<String>,
@@ -32,16 +32,16 @@ pub struct Identity {
 }
 
 #[derive(Debug, Default)]
-pub struct Clients {
-    identities: Map<ConnId, Identity>,
+pub struct ClientIdentities {
+    identities: Map<ConnId, ClientIdentity>,
     logins: BTreeMap<&'static str, LoginStats>,
     /// Number of SASL exchanges so far. This counter makes each nonce unique.
     pub exchanges: u64,
-    pub failed_logins: Warnings,
-    pub denials: Warnings,
+    pub failed_logins: WarningLimiter,
+    pub denials: WarningLimiter,
 }
 
-impl Clients {
+impl ClientIdentities {
     /// Sets or replaces the user of a connection.
     pub fn identify(
         &mut self,
@@ -58,7 +58,7 @@ impl Clients {
             Arc::new(alias.into_iter().fold(subject, Subject::also_named))
         });
         let alias = alias.map(str::to_owned);
-        self.identities.insert(conn, Identity { user: user.into(), alias, is_super, subject });
+        self.identities.insert(conn, ClientIdentity { user: user.into(), alias, is_super, subject });
     }
 
     pub fn forget(&mut self, conn: ConnId) {
@@ -66,15 +66,15 @@ impl Clients {
     }
 
     /// Forgets a connection that goes to another shard.
-    pub fn take(&mut self, conn: ConnId) -> Identity {
+    pub fn take(&mut self, conn: ConnId) -> ClientIdentity {
         self.identities.remove(&conn).expect("a connection has a user from its opening to its end")
     }
 
-    pub fn put(&mut self, conn: ConnId, identity: Identity) {
+    pub fn put(&mut self, conn: ConnId, identity: ClientIdentity) {
         self.identities.insert(conn, identity);
     }
 
-    pub fn of(&self, conn: ConnId) -> &Identity {
+    pub fn of(&self, conn: ConnId) -> &ClientIdentity {
         self.identities.get(&conn).expect("a connection has a user from its opening to its end")
     }
 
@@ -90,12 +90,12 @@ impl Clients {
 
 /// A rate limit for warnings that clients can cause.
 #[derive(Debug, Default)]
-pub struct Warnings {
+pub struct WarningLimiter {
     minute_end: Cell<Instant>,
     left: Cell<u32>,
 }
 
-impl Warnings {
+impl WarningLimiter {
     pub fn log(&self, now: Instant, line: fmt::Arguments<'_>) {
         if now >= self.minute_end.get() {
             self.minute_end.set(now + Duration::from_secs(60));

@@ -13,17 +13,17 @@ use regex::bytes::{Captures, Regex, RegexBuilder};
 #[derive(Clone, Debug)]
 pub struct MappingRules {
     text: String,
-    rules: Vec<Rule>,
+    rules: Vec<MappingRule>,
 }
 
 #[derive(Clone, Debug)]
-enum Rule {
+enum MappingRule {
     Default,
-    Replace(Box<Replace>),
+    Replace(Box<ReplaceRule>),
 }
 
 #[derive(Clone, Debug)]
-struct Replace {
+struct ReplaceRule {
     /// The pattern as Java reads it.
     anywhere: Regex,
     /// The same, for a whole subject.
@@ -42,7 +42,10 @@ pub struct InvalidRules;
 impl MappingRules {
     /// Returns the user for a distinguished name, or `None` if no rule gives a name.
     pub fn user(&self, subject: &str) -> Option<String> {
-        self.rules.iter().find_map(|rule| rule.apply(subject, Replace::once)).filter(|user| !user.is_empty())
+        self.rules
+            .iter()
+            .find_map(|rule| rule.apply(subject, ReplaceRule::once))
+            .filter(|user| !user.is_empty())
     }
 
     /// Returns the names of a client: that of [`Self::user`], then the one that Kafka gives it, if that differs.
@@ -53,8 +56,8 @@ impl MappingRules {
     pub fn users(&self, subject: &str, java_subject: &str) -> Vec<String> {
         let (mut own, mut kafkas) = (None, None);
         for rule in &self.rules {
-            kafkas = kafkas.or_else(|| rule.apply(java_subject, Replace::everywhere));
-            own = rule.apply(subject, Replace::once);
+            kafkas = kafkas.or_else(|| rule.apply(java_subject, ReplaceRule::everywhere));
+            own = rule.apply(subject, ReplaceRule::once);
             if own.is_some() {
                 break;
             }
@@ -65,15 +68,15 @@ impl MappingRules {
     }
 }
 
-impl Rule {
+impl MappingRule {
     /// Returns `None` if the rule does not match.
-    fn apply(&self, subject: &str, replace: fn(&Replace, &[u8]) -> Option<Vec<u8>>) -> Option<String> {
+    fn apply(&self, subject: &str, replace: fn(&ReplaceRule, &[u8]) -> Option<Vec<u8>>) -> Option<String> {
         let Self::Replace(rule) = self else { return Some(subject.to_owned()) };
         Some((rule.case)(str::from_utf8(&replace(rule, subject.as_bytes())?).unwrap_or_default()))
     }
 }
 
-impl Replace {
+impl ReplaceRule {
     fn new(pattern: &str, replacement: &str, case: fn(&str) -> String) -> Option<Self> {
         let build = |text: &str, is_unicode| RegexBuilder::new(text).unicode(is_unicode).build().ok();
         // `(?i)` compiles only for bytes, because the tables of Unicode are left out. Java folds only ASCII, too.
@@ -154,9 +157,9 @@ fn split_at_slash(text: &str) -> Option<(&str, &str)> {
 }
 
 /// Parses the rule at the beginning of `text`. Returns the rule and the text that follows it.
-fn rule(text: &str) -> Option<(Rule, &str)> {
+fn rule(text: &str) -> Option<(MappingRule, &str)> {
     if let Some(rest) = text.strip_prefix("DEFAULT") {
-        return Some((Rule::Default, rest));
+        return Some((MappingRule::Default, rest));
     }
     let (pattern, rest) = split_at_slash(text.strip_prefix("RULE:")?)?;
     let (replacement, rest) = split_at_slash(rest)?;
@@ -165,7 +168,7 @@ fn rule(text: &str) -> Option<(Rule, &str)> {
         Some(("U", rest)) => (str::to_uppercase, rest),
         _ => (str::to_owned, rest),
     };
-    Some((Rule::Replace(Replace::new(pattern, replacement, case)?.into()), rest))
+    Some((MappingRule::Replace(ReplaceRule::new(pattern, replacement, case)?.into()), rest))
 }
 
 impl FromStr for MappingRules {
@@ -186,7 +189,7 @@ impl FromStr for MappingRules {
 
 impl Default for MappingRules {
     fn default() -> Self {
-        Self { text: "DEFAULT".to_owned(), rules: vec![Rule::Default] }
+        Self { text: "DEFAULT".to_owned(), rules: vec![MappingRule::Default] }
     }
 }
 

@@ -7,6 +7,12 @@ use super::consumer_describe::Assignment as DescribedAssignment;
 use super::consumer_heartbeat::{ConsumerGroupHeartbeatResponse, TopicPartitions};
 use super::*;
 
+// The names that released versions have for these types.
+#[doc(hidden)]
+pub use self::{
+    DescribeShareGroupOffsetsRequestGroup as AskedGroup, DescribeShareGroupOffsetsRequestTopic as AskedTopic,
+};
+
 messages! {
     struct ShareGroupHeartbeatRequest {
         group_id: String;
@@ -152,17 +158,17 @@ messages! {
     }
 
     struct DescribeShareGroupOffsetsRequest {
-        groups: Vec<AskedGroup>;
+        groups: Vec<DescribeShareGroupOffsetsRequestGroup>;
         /// Highwater's own: asks for each partition's `status`.
         wants_status: bool, tag 10_000;
     }
 
-    struct AskedGroup {
+    struct DescribeShareGroupOffsetsRequestGroup {
         group_id: String;
-        topics: Option<Vec<AskedTopic>>;
+        topics: Option<Vec<DescribeShareGroupOffsetsRequestTopic>>;
     }
 
-    struct AskedTopic {
+    struct DescribeShareGroupOffsetsRequestTopic {
         topic_name: String;
         partitions: Vec<i32>;
     }

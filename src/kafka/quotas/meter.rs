@@ -14,7 +14,7 @@ use imbl::OrdMap;
 use super::QUOTAS;
 use crate::api::ApiKey;
 use crate::messages::admin::{CreatePartitionsRequest, CreateTopicsRequest, DeleteTopicsRequest};
-use crate::request::{Header, KafkaConfig};
+use crate::request::{KafkaConfig, RequestContext};
 use crate::wire::{DecodeError, Reader};
 
 /// The cost of one request under the `request_percentage` quota: 0.005% of a second, or 50 microseconds. The cost is
@@ -26,7 +26,7 @@ const UNANNOUNCED_MAX: Duration = Duration::from_secs(1);
 
 /// The sender of a request.
 #[derive(Clone, Copy)]
-pub(crate) struct Client<'a> {
+pub(crate) struct QuotaClient<'a> {
     pub user: &'a str,
     /// Another name of the user. Its quotas apply where `user` has none.
     pub alias: Option<&'a str>,
@@ -36,7 +36,7 @@ pub(crate) struct Client<'a> {
 
 /// A quota that applies to a connection.
 #[derive(Clone, Copy, Debug)]
-struct Allowance {
+struct AppliedQuota {
     /// The key of the usage account to charge. Connections that share a quota have the same key.
     account: u64,
     per_second: f64,
@@ -45,20 +45,20 @@ struct Allowance {
 /// Caches the quotas that apply to one connection. The cache is valid until the cluster's quota settings, the user or
 /// the client id change.
 #[derive(Debug, Default)]
-pub(crate) struct Meter {
+pub(crate) struct QuotaMeter {
     quotas: OrdMap<Entity, Rates>,
     user: String,
     client_id: String,
     /// The connection's allowance for each kind of quota, indexed by [`Quota`]. `None` means unlimited.
-    allowances: [Option<Allowance>; QUOTAS.len()],
+    allowances: [Option<AppliedQuota>; QUOTAS.len()],
     /// Whether the last Fetch was throttled. If so, the next Fetch is served even if the quota is still exceeded.
     /// Without this rule, other clients that share the quota could keep it exceeded and starve this connection.
     has_waited: bool,
 }
 
-impl Meter {
+impl QuotaMeter {
     /// Repeats the quota lookup if the cluster's quotas, the user or the client id have changed.
-    pub fn refresh(&mut self, image: &Image, client: Client<'_>) {
+    pub fn refresh(&mut self, image: &Image, client: QuotaClient<'_>) {
         if self.quotas.ptr_eq(&image.quotas) && self.user == client.user && self.client_id == client.id {
             return;
         }
@@ -90,7 +90,7 @@ impl Meter {
                 // A new rate opens a new account, without the debt of the old one.
                 let account = BuildHasherDefault::<DefaultHasher>::new().hash_one((quota, rate, names));
                 self.allowances[quota as usize]
-                    .get_or_insert(Allowance { account, per_second: rate.value() });
+                    .get_or_insert(AppliedQuota { account, per_second: rate.value() });
             }
         }
     }
@@ -101,7 +101,7 @@ impl Meter {
         &mut self,
         config: &KafkaConfig,
         image: &Image,
-        header: &mut Header,
+        header: &mut RequestContext,
         mut r: Reader<'_>,
     ) -> Result<Duration, DecodeError> {
         let now = header.arrived;
@@ -156,8 +156,9 @@ impl Meter {
     }
 
     fn charge(&self, config: &KafkaConfig, now: Instant, quota: Quota, amount: f64) -> Duration {
-        let charge =
-            |Allowance { account, per_second }| config.quota_usage.charge(now, account, amount / per_second);
+        let charge = |AppliedQuota { account, per_second }| {
+            config.quota_usage.charge(now, account, amount / per_second)
+        };
         self.allowances[quota as usize].map_or(Duration::ZERO, charge)
     }
 }
@@ -166,7 +167,7 @@ impl Meter {
 fn mutations(
     config: &KafkaConfig,
     image: &Image,
-    header: &Header,
+    header: &RequestContext,
     r: &mut Reader<'_>,
 ) -> Result<usize, DecodeError> {
     let has = |name: &str| image.topic(name).map_or(0, |topic| topic.partitions.len());

@@ -13,15 +13,15 @@ use highwater_metadata::quotas::{Entity, EntityType, Quota, QuotaChange, Rate};
 use highwater_metadata::request::{Refusal, Reply, Request};
 use highwater_shards::front::Cx;
 
-pub(super) use self::meter::{Client, Meter};
-use super::asking::{Asking, counted, invalid};
+pub(super) use self::meter::{QuotaClient, QuotaMeter};
+use super::asking::{PartialResponse, counted, invalid};
 use super::errors::ErrorCode;
 use super::messages::quotas::{
     AlterClientQuotasRequest, AlterClientQuotasResponse, AlteredEntryData, ComponentData,
     DescribeClientQuotasRequest, DescribeClientQuotasResponse, EntityData, EntryData, OpData,
     RequestedEntryData, ValueData,
 };
-use super::request::{Header, Kafka, Parts, Step};
+use super::request::{Kafka, RequestContext, RequestStep, ResponseParts};
 use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
 
@@ -38,7 +38,7 @@ const QUOTAS: [(Quota, &str, Option<f64>); 5] = [
 ];
 
 /// An AlterClientQuotas request that waits for the control core.
-pub(super) type Waiting = Asking<AlteredEntryData>;
+pub(super) type PendingQuotaChange = PartialResponse<AlteredEntryData>;
 
 fn entity_type(name: &str) -> Result<EntityType, Refusal> {
     let found = TYPES.iter().find(|(_, known)| *known == name);
@@ -63,9 +63,9 @@ fn check_parts<T>(parts: &BTreeMap<EntityType, T>, count: usize) -> Result<(), R
 /// - `None`: any name, including the default.
 /// - `Some(None)`: only the default, as in "the default user quota".
 /// - `Some(Some(name))`: exactly that name.
-type Filter<'a> = BTreeMap<EntityType, Option<&'a Option<String>>>;
+type QuotaFilter<'a> = BTreeMap<EntityType, Option<&'a Option<String>>>;
 
-fn filter(components: &[ComponentData]) -> Result<Filter<'_>, (ErrorCode, Refusal)> {
+fn filter(components: &[ComponentData]) -> Result<QuotaFilter<'_>, (ErrorCode, Refusal)> {
     let mut parts = BTreeMap::new();
     for ComponentData { entity_type: kind, match_type, r#match: name } in components {
         let kind = entity_type(kind).map_err(|refusal| (ErrorCode::UnsupportedVersion, refusal))?;
@@ -84,9 +84,9 @@ fn filter(components: &[ComponentData]) -> Result<Filter<'_>, (ErrorCode, Refusa
 pub(super) fn describe(
     kafka: &mut Kafka,
     image: &Image,
-    header: &Header,
+    header: &RequestContext,
     r: &mut Reader<'_>,
-) -> Result<Parts, DecodeError> {
+) -> Result<ResponseParts, DecodeError> {
     let request: DescribeClientQuotasRequest = header.body(r)?;
     let wanted = match filter(&request.components) {
         Ok(wanted) => wanted,
@@ -122,11 +122,11 @@ pub(super) fn describe(
 pub(super) fn alter(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,
-    header: &Header,
+    header: &RequestContext,
     r: &mut Reader<'_>,
-) -> Result<Step<Waiting>, DecodeError> {
+) -> Result<RequestStep<PendingQuotaChange>, DecodeError> {
     let AlterClientQuotasRequest { entries, validate_only } = header.body(r)?;
-    let (mut asking, mut changes) = (Asking::new(), Vec::new());
+    let (mut asking, mut changes) = (PartialResponse::new(), Vec::new());
     let permitted =
         kafka.authorize(cx.view, header, Operation::AlterConfigs, Resource::Cluster).map_err(Refusal::from);
     for entry in entries {
@@ -135,10 +135,10 @@ pub(super) fn alter(
         asking.put(kafka, header, result, change, &mut changes);
     }
     if changes.is_empty() {
-        return Ok(Step::Answer(altered(header, asking.known())));
+        return Ok(RequestStep::Answer(altered(header, asking.known())));
     }
     cx.ask(header.whole(), Request::AlterQuotas { changes, validate_only });
-    Ok(Step::Wait(asking))
+    Ok(RequestStep::Wait(asking))
 }
 
 fn change(entry: &RequestedEntryData) -> Result<QuotaChange, Refusal> {
@@ -176,11 +176,16 @@ fn change(entry: &RequestedEntryData) -> Result<QuotaChange, Refusal> {
     Ok(QuotaChange { entity, rates })
 }
 
-pub(super) fn on_reply(kafka: &mut Kafka, header: &Header, asking: Waiting, reply: Reply) -> Parts {
+pub(super) fn on_reply(
+    kafka: &mut Kafka,
+    header: &RequestContext,
+    asking: PendingQuotaChange,
+    reply: Reply,
+) -> ResponseParts {
     let Reply::AlterQuotas(results) = reply else { unreachable!("the reply is that of the request's name") };
     altered(header, asking.fill(kafka, header, results, |_, _, ()| {}))
 }
 
-fn altered(header: &Header, entries: Vec<AlteredEntryData>) -> Parts {
+fn altered(header: &RequestContext, entries: Vec<AlteredEntryData>) -> ResponseParts {
     header.answer(&AlterClientQuotasResponse { throttle_time_ms: 0, entries })
 }

@@ -7,7 +7,7 @@ use highwater_shards::ids::ConnId;
 
 use super::{Operation, Resource};
 use crate::errors::ErrorCode;
-use crate::request::{Header, Kafka};
+use crate::request::{Kafka, RequestContext};
 use crate::route::TopicKey;
 use highwater_metadata::image::{Image, Topic};
 use highwater_metadata::request::{Refusal, Why};
@@ -18,19 +18,19 @@ use highwater_metadata::security::authorizer::Subject;
 /// the resource only by its id.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("not authorized: this needs an ACL that allows `{}` on the {}", .operation.name(), .resource_type.name())]
-pub(crate) struct Denied {
+pub(crate) struct AccessDenied {
     operation: Operation,
     resource_type: ResourceType,
 }
 
-impl From<Denied> for ErrorCode {
-    fn from(denied: Denied) -> Self {
+impl From<AccessDenied> for ErrorCode {
+    fn from(denied: AccessDenied) -> Self {
         Why::Denied(denied.resource_type).into()
     }
 }
 
-impl From<Denied> for Refusal {
-    fn from(denied: Denied) -> Self {
+impl From<AccessDenied> for Refusal {
+    fn from(denied: AccessDenied) -> Self {
         Self::new(Why::Denied(denied.resource_type), denied.to_string())
     }
 }
@@ -43,7 +43,7 @@ impl Kafka {
 
     /// Returns the identity of the client that sent a request, or `None` if no ACLs apply to that client.
     #[inline]
-    pub(crate) fn subject(&self, header: &Header) -> Option<&Arc<Subject>> {
+    pub(crate) fn subject(&self, header: &RequestContext) -> Option<&Arc<Subject>> {
         if self.config.security.acls { self.clients.of(header.conn).subject.as_ref() } else { None }
     }
 
@@ -51,7 +51,7 @@ impl Kafka {
     pub(crate) fn allows(
         &self,
         image: &Image,
-        header: &Header,
+        header: &RequestContext,
         operation: Operation,
         resource: Resource<'_>,
     ) -> bool {
@@ -63,10 +63,10 @@ impl Kafka {
     pub(crate) fn authorize(
         &self,
         image: &Image,
-        header: &Header,
+        header: &RequestContext,
         operation: Operation,
         resource: Resource<'_>,
-    ) -> Result<(), Denied> {
+    ) -> Result<(), AccessDenied> {
         match self.subject(header) {
             Some(subject) if !image.allows(subject, operation, resource) => {
                 Err(self.deny(subject, header, operation, resource))
@@ -79,25 +79,25 @@ impl Kafka {
     fn deny(
         &self,
         subject: &Subject,
-        header: &Header,
+        header: &RequestContext,
         operation: Operation,
         resource: Resource<'_>,
-    ) -> Denied {
+    ) -> AccessDenied {
         let (api, name) = (header.api.name(), operation.name());
         self.clients
             .denials
             .log(header.arrived, format_args!("{api}: ACLs deny `{name}` on {resource} to {subject}"));
-        Denied { operation, resource_type: resource.parts().0 }
+        AccessDenied { operation, resource_type: resource.parts().0 }
     }
 
     /// Checks that the sender may create or delete a topic. An ACL on either the cluster or the topic can allow this.
     pub(crate) fn authorize_topic_change(
         &self,
         image: &Image,
-        header: &Header,
+        header: &RequestContext,
         operation: Operation,
         name: &str,
-    ) -> Result<(), Denied> {
+    ) -> Result<(), AccessDenied> {
         if self.allows(image, header, operation, Resource::Cluster) {
             return Ok(());
         }
@@ -112,7 +112,7 @@ impl Kafka {
     pub(crate) fn authorize_found<'i>(
         &self,
         image: &Image,
-        header: &Header,
+        header: &RequestContext,
         operation: Operation,
         key: &TopicKey,
         found: Result<&'i Topic, ErrorCode>,
@@ -127,7 +127,11 @@ impl Kafka {
 
     /// Checks that the sender may get a producer id for idempotent writes. Write access to any
     /// topic is enough (KIP-679).
-    pub(crate) fn authorize_idempotence(&self, image: &Image, header: &Header) -> Result<(), Denied> {
+    pub(crate) fn authorize_idempotence(
+        &self,
+        image: &Image,
+        header: &RequestContext,
+    ) -> Result<(), AccessDenied> {
         if self.subject(header).is_none_or(|subject| image.security.acls.allows_any_write(subject)) {
             return Ok(());
         }
@@ -135,7 +139,7 @@ impl Kafka {
     }
 
     /// Returns the operations that the sender may do with `resource`, as a bit field (KIP-430).
-    pub(crate) fn operations(&self, image: &Image, header: &Header, resource: Resource<'_>) -> i32 {
+    pub(crate) fn operations(&self, image: &Image, header: &RequestContext, resource: Resource<'_>) -> i32 {
         let all = resource.operations();
         let allowed = self.subject(header).map_or(all, |subject| image.allowed(subject, all, resource));
         if allowed & Operation::Describe.bit() == 0 { 0 } else { allowed.into() }
@@ -147,7 +151,7 @@ impl Kafka {
         &self,
         is_asked: bool,
         image: &Image,
-        header: &Header,
+        header: &RequestContext,
         resource: Resource<'_>,
     ) -> i32 {
         if is_asked { self.operations(image, header, resource) } else { i32::MIN }

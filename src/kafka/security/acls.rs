@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use highwater_shards::front::Cx;
 
-use super::changes::Waiting;
-use crate::asking::{Asking, invalid};
+use super::changes::PendingSecurityChange;
+use crate::asking::{PartialResponse, invalid};
 use crate::messages::security::*;
-use crate::request::{Header, Kafka, Parts, Step};
+use crate::request::{Kafka, RequestContext, RequestStep, ResponseParts};
 use crate::wire::{DecodeError, Reader, Wire as _};
 use highwater_metadata::image::Image;
 use highwater_metadata::request::{Refusal, Why};
@@ -24,9 +24,9 @@ pub const MATCH: i8 = 2;
 pub(crate) fn describe(
     kafka: &mut Kafka,
     image: &Image,
-    header: &Header,
+    header: &RequestContext,
     r: &mut Reader<'_>,
-) -> Result<Parts, DecodeError> {
+) -> Result<ResponseParts, DecodeError> {
     // The request has the same fields as one filter of DeleteAcls.
     let request = DeleteAclsFilter::decode(r, header.v)?;
     let mut response = DescribeAclsResponse::default();
@@ -58,35 +58,35 @@ fn by_resource<'a>(acls: impl Iterator<Item = &'a Acl>) -> Vec<DescribeAclsResou
 pub(crate) fn create(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,
-    header: &Header,
+    header: &RequestContext,
     r: &mut Reader<'_>,
-) -> Result<Step<Waiting>, DecodeError> {
+) -> Result<RequestStep<PendingSecurityChange>, DecodeError> {
     let request: CreateAclsRequest = header.body(r)?;
     let permitted = check_may_alter(kafka, cx.view, header);
-    let (mut asking, mut changes) = (Asking::new(), Vec::new());
+    let (mut asking, mut changes) = (PartialResponse::new(), Vec::new());
     for creation in request.creations {
         let acl = permitted.clone().and_then(|()| acl(creation).ok_or_else(unknown_number));
         let change = acl.map(SecurityChange::CreateAcl);
         asking.put(kafka, header, AclCreationResult::default(), change, &mut changes);
     }
-    Ok(Waiting::CreateAcls(asking).submit(kafka, cx, header, changes))
+    Ok(PendingSecurityChange::CreateAcls(asking).submit(kafka, cx, header, changes))
 }
 
 pub(crate) fn delete(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,
-    header: &Header,
+    header: &RequestContext,
     r: &mut Reader<'_>,
-) -> Result<Step<Waiting>, DecodeError> {
+) -> Result<RequestStep<PendingSecurityChange>, DecodeError> {
     let request: DeleteAclsRequest = header.body(r)?;
     let permitted = check_may_alter(kafka, cx.view, header);
-    let (mut asking, mut changes) = (Asking::new(), Vec::new());
+    let (mut asking, mut changes) = (PartialResponse::new(), Vec::new());
     for asked in request.filters {
         let filter = permitted.clone().and_then(|()| filter(asked).ok_or_else(unknown_number));
         let change = filter.map(SecurityChange::DeleteAcls);
         asking.put(kafka, header, DeleteAclsFilterResult::default(), change, &mut changes);
     }
-    Ok(Waiting::DeleteAcls(asking).submit(kafka, cx, header, changes))
+    Ok(PendingSecurityChange::DeleteAcls(asking).submit(kafka, cx, header, changes))
 }
 
 fn check_enabled(kafka: &Kafka) -> Result<(), Refusal> {
@@ -99,7 +99,7 @@ fn check_enabled(kafka: &Kafka) -> Result<(), Refusal> {
     ))
 }
 
-fn check_may_alter(kafka: &Kafka, image: &Image, header: &Header) -> Result<(), Refusal> {
+fn check_may_alter(kafka: &Kafka, image: &Image, header: &RequestContext) -> Result<(), Refusal> {
     check_enabled(kafka)?;
     Ok(kafka.authorize(image, header, Operation::Alter, Resource::Cluster)?)
 }

@@ -3,38 +3,38 @@
 
 use highwater_shards::front::Cx;
 
-use crate::asking::Asking;
+use crate::asking::PartialResponse;
 use crate::messages::security::*;
-use crate::request::{Header, Kafka, Parts, Step};
+use crate::request::{Kafka, RequestContext, RequestStep, ResponseParts};
 use highwater_metadata::request::{Reply, Request};
 use highwater_metadata::security::SecurityChange;
 use highwater_metadata::security::acl::Acl;
 
 /// A request that waits for the control core's reply. It holds the part of the response that is already known.
 #[derive(Debug)]
-pub(crate) enum Waiting {
-    CreateAcls(Asking<AclCreationResult>),
-    DeleteAcls(Asking<DeleteAclsFilterResult>),
-    AlterUsers(Asking<AlterUserScramCredentialsResult>),
+pub(crate) enum PendingSecurityChange {
+    CreateAcls(PartialResponse<AclCreationResult>),
+    DeleteAcls(PartialResponse<DeleteAclsFilterResult>),
+    AlterUsers(PartialResponse<AlterUserScramCredentialsResult>),
 }
 
-impl Waiting {
+impl PendingSecurityChange {
     /// Sends the valid changes to the control core, or answers at once if there are none.
     pub(super) fn submit(
         self,
         kafka: &mut Kafka,
         cx: &mut Cx<'_, Kafka>,
-        header: &Header,
+        header: &RequestContext,
         changes: Vec<SecurityChange>,
-    ) -> Step<Self> {
+    ) -> RequestStep<Self> {
         if changes.is_empty() {
-            return Step::Answer(self.on_reply(kafka, header, Reply::Security(Vec::new())));
+            return RequestStep::Answer(self.on_reply(kafka, header, Reply::Security(Vec::new())));
         }
         cx.ask(header.whole(), Request::Security(changes));
-        Step::Wait(self)
+        RequestStep::Wait(self)
     }
 
-    pub fn on_reply(self, kafka: &mut Kafka, header: &Header, reply: Reply) -> Parts {
+    pub fn on_reply(self, kafka: &mut Kafka, header: &RequestContext, reply: Reply) -> ResponseParts {
         let Reply::Security(results) = reply else { unreachable!("the reply is that of the request's name") };
         match self {
             Self::CreateAcls(asking) => {

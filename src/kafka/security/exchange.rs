@@ -13,10 +13,10 @@ const INVALID_TOKEN: &str = r#"{"status":"invalid_token"}"#;
 const ANOTHER_USER: &str = "acting as another user is not supported";
 
 /// What the session has to do next.
-pub(super) enum Next {
-    /// Send this message, and pass the client's answer to [`Exchange::on_message`].
+pub(super) enum SaslStep {
+    /// Send this message, and pass the client's answer to [`SaslExchange::on_message`].
     Challenge(String),
-    /// Submit this check to the control core, and pass the result to [`Exchange::on_verdict`].
+    /// Submit this check to the control core, and pass the result to [`SaslExchange::on_verdict`].
     Check(LoginCheck),
     /// The client has logged in. `last` is the server's final message.
     Accept { user: String, last: String, valid_for: Option<Duration> },
@@ -26,16 +26,16 @@ pub(super) enum Next {
     Drop(String),
 }
 
-pub(super) struct Exchange {
+pub(super) struct SaslExchange {
     pub mechanism: Mechanism,
     /// The user name that the client claims. It is empty until the client sends a name.
     pub claimed: String,
     nonce: String,
-    state: State,
+    state: SaslState,
 }
 
 #[derive(Default)]
-enum State {
+enum SaslState {
     #[default]
     Start,
     /// The user is not in this node's metadata, which may be stale. The exchange waits for the metadata to catch up.
@@ -51,62 +51,62 @@ enum State {
     InvalidToken(String),
 }
 
-impl Exchange {
+impl SaslExchange {
     /// Begins an exchange. `nonce` must be unpredictable and have no comma.
     pub fn new(mechanism: Mechanism, nonce: String) -> Self {
-        Self { mechanism, claimed: String::new(), nonce, state: State::Start }
+        Self { mechanism, claimed: String::new(), nonce, state: SaslState::Start }
     }
 
-    pub fn on_message(&mut self, security: &Security, message: &[u8]) -> Next {
+    pub fn on_message(&mut self, security: &Security, message: &[u8]) -> SaslStep {
         let Ok(message) = str::from_utf8(message) else { return self.malformed() };
         match (std::mem::take(&mut self.state), self.mechanism) {
-            (State::Start, Mechanism::Scram(scram)) => match ClientFirst::parse(message) {
+            (SaslState::Start, Mechanism::Scram(scram)) => match ClientFirst::parse(message) {
                 Ok(client) => {
-                    self.challenge(security, scram, client).unwrap_or(Next::Check(LoginCheck::CatchUp))
+                    self.challenge(security, scram, client).unwrap_or(SaslStep::Check(LoginCheck::CatchUp))
                 }
-                Err(error) => Next::Reject(error.to_string()),
+                Err(error) => SaslStep::Reject(error.to_string()),
             },
-            (State::Start, Mechanism::Plain) => self.plain(message),
-            (State::Start, Mechanism::OAuthBearer) => {
+            (SaslState::Start, Mechanism::Plain) => self.plain(message),
+            (SaslState::Start, Mechanism::OAuthBearer) => {
                 self.bearer(message).unwrap_or_else(|| self.malformed())
             }
-            (State::Challenged(server), _) => match server.finish(message) {
+            (SaslState::Challenged(server), _) => match server.finish(message) {
                 _ if is_outdated(&server, security) => password_changed(),
-                Ok(last) => Next::Accept { user: server.client.user, last, valid_for: None },
+                Ok(last) => SaslStep::Accept { user: server.client.user, last, valid_for: None },
                 Err(ScramError::ClientProof) => {
-                    self.state = State::WrongProof(server);
-                    Next::Check(LoginCheck::CatchUp)
+                    self.state = SaslState::WrongProof(server);
+                    SaslStep::Check(LoginCheck::CatchUp)
                 }
-                Err(error) => Next::Reject(error.to_string()),
+                Err(error) => SaslStep::Reject(error.to_string()),
             },
-            (State::InvalidToken(why), _) => Next::Reject(why),
-            (State::UnknownUser(..) | State::WrongProof(_) | State::Checking, _) => {
+            (SaslState::InvalidToken(why), _) => SaslStep::Reject(why),
+            (SaslState::UnknownUser(..) | SaslState::WrongProof(_) | SaslState::Checking, _) => {
                 unreachable!("no request starts during a check")
             }
         }
     }
 
-    pub fn on_verdict(&mut self, security: &Security, verdict: Verdict) -> Next {
-        let wrong_password = || Next::Reject(WRONG_PASSWORD.to_owned());
+    pub fn on_verdict(&mut self, security: &Security, verdict: Verdict) -> SaslStep {
+        let wrong_password = || SaslStep::Reject(WRONG_PASSWORD.to_owned());
         match (std::mem::take(&mut self.state), verdict) {
-            (_, Verdict::Unavailable(why)) => Next::Drop(why),
-            (State::UnknownUser(scram, client), _) => {
+            (_, Verdict::Unavailable(why)) => SaslStep::Drop(why),
+            (SaslState::UnknownUser(scram, client), _) => {
                 self.challenge(security, scram, client).unwrap_or_else(wrong_password)
             }
-            (State::WrongProof(server), _) if is_outdated(&server, security) => password_changed(),
-            (State::WrongProof(_), _) => wrong_password(),
-            (State::Checking, Verdict::Accepted { user, valid_for }) => {
+            (SaslState::WrongProof(server), _) if is_outdated(&server, security) => password_changed(),
+            (SaslState::WrongProof(_), _) => wrong_password(),
+            (SaslState::Checking, Verdict::Accepted { user, valid_for }) => {
                 if self.claimed.is_empty() || self.claimed == user {
-                    Next::Accept { user, last: String::new(), valid_for }
+                    SaslStep::Accept { user, last: String::new(), valid_for }
                 } else {
-                    Next::Reject(ANOTHER_USER.to_owned())
+                    SaslStep::Reject(ANOTHER_USER.to_owned())
                 }
             }
-            (State::Checking, Verdict::Rejected(why)) if self.mechanism == Mechanism::OAuthBearer => {
-                self.state = State::InvalidToken(why);
-                Next::Challenge(INVALID_TOKEN.to_owned())
+            (SaslState::Checking, Verdict::Rejected(why)) if self.mechanism == Mechanism::OAuthBearer => {
+                self.state = SaslState::InvalidToken(why);
+                SaslStep::Challenge(INVALID_TOKEN.to_owned())
             }
-            (State::Checking, Verdict::Rejected(why)) => Next::Reject(why),
+            (SaslState::Checking, Verdict::Rejected(why)) => SaslStep::Reject(why),
             (_, verdict) => unreachable!("{verdict:?} answers no check of this exchange"),
         }
     }
@@ -114,44 +114,46 @@ impl Exchange {
     /// Returns why the client's OAUTHBEARER token was rejected. The reason is available from the server's error
     /// challenge until the client answers that challenge.
     pub fn refusal(&self) -> Option<&str> {
-        if let State::InvalidToken(why) = &self.state { Some(why) } else { None }
+        if let SaslState::InvalidToken(why) = &self.state { Some(why) } else { None }
     }
 
     /// Answers the first message of SCRAM. Returns `None` if the user has no credential.
-    fn challenge(&mut self, security: &Security, scram: Scram, client: ClientFirst) -> Option<Next> {
+    fn challenge(&mut self, security: &Security, scram: Scram, client: ClientFirst) -> Option<SaslStep> {
         self.claimed.clone_from(&client.user);
         let Some(credential) = security.credential(&client.user, scram).cloned() else {
-            self.state = State::UnknownUser(scram, client);
+            self.state = SaslState::UnknownUser(scram, client);
             return None;
         };
         let server = ScramServer { scram, client, credential, nonce: self.nonce.clone() };
         let first = server.first();
-        self.state = State::Challenged(server);
-        Some(Next::Challenge(first))
+        self.state = SaslState::Challenged(server);
+        Some(SaslStep::Challenge(first))
     }
 
-    fn plain(&mut self, message: &str) -> Next {
+    fn plain(&mut self, message: &str) -> SaslStep {
         let [acts_as, user, password] = message.splitn(4, '\0').collect::<Vec<_>>()[..] else {
             return self.malformed();
         };
         user.clone_into(&mut self.claimed);
         if !acts_as.is_empty() && acts_as != user {
-            return Next::Reject(ANOTHER_USER.to_owned());
+            return SaslStep::Reject(ANOTHER_USER.to_owned());
         }
-        self.state = State::Checking;
-        Next::Check(LoginCheck::Password { user: user.to_owned(), password: password.to_owned() })
+        self.state = SaslState::Checking;
+        SaslStep::Check(LoginCheck::Password { user: user.to_owned(), password: password.to_owned() })
     }
 
-    fn bearer(&mut self, message: &str) -> Option<Next> {
+    fn bearer(&mut self, message: &str) -> Option<SaslStep> {
         let (acts_as, pairs) = split_gs2(message)?;
         let (scheme, token) =
             pairs.split('\x01').find_map(|pair| pair.strip_prefix("auth="))?.split_once(' ')?;
-        (self.claimed, self.state) = (acts_as, State::Checking);
-        scheme.eq_ignore_ascii_case("bearer").then(|| Next::Check(LoginCheck::Token(token.trim().to_owned())))
+        (self.claimed, self.state) = (acts_as, SaslState::Checking);
+        scheme
+            .eq_ignore_ascii_case("bearer")
+            .then(|| SaslStep::Check(LoginCheck::Token(token.trim().to_owned())))
     }
 
-    fn malformed(&self) -> Next {
-        Next::Reject(format!("the message is not one of {}", self.mechanism.name()))
+    fn malformed(&self) -> SaslStep {
+        SaslStep::Reject(format!("the message is not one of {}", self.mechanism.name()))
     }
 }
 
@@ -161,6 +163,6 @@ fn is_outdated(server: &ScramServer, security: &Security) -> bool {
 
 /// Drops the connection because the password changed during the login. The client has already received the old salt,
 /// and its proof depends on that salt. Only a new exchange can verify the new password.
-fn password_changed() -> Next {
-    Next::Drop("the password was changed during the login".to_owned())
+fn password_changed() -> SaslStep {
+    SaslStep::Drop("the password was changed during the login".to_owned())
 }

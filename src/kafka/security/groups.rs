@@ -2,7 +2,7 @@
 //! This module is pure.
 
 use super::{Operation, Resource};
-use crate::request::{Header, Kafka};
+use crate::request::{Kafka, RequestContext};
 use highwater_metadata::groups::consumer::ConsumerMember;
 use highwater_metadata::groups::request::{GroupError, GroupReply, GroupRequest};
 use highwater_metadata::image::Image;
@@ -11,7 +11,7 @@ use highwater_metadata::image::Image;
 pub(crate) fn authorize(
     kafka: &Kafka,
     image: &Image,
-    header: &Header,
+    header: &RequestContext,
     request: &mut GroupRequest,
 ) -> Result<(), GroupError> {
     let Some(subject) = kafka.subject(header) else { return Ok(()) };
@@ -56,7 +56,7 @@ pub(crate) fn authorize(
 pub(crate) fn permitted(
     kafka: &Kafka,
     image: &Image,
-    header: &Header,
+    header: &RequestContext,
     operation: Operation,
     groups: &mut Vec<String>,
 ) -> Vec<String> {
@@ -77,7 +77,7 @@ pub(crate) fn then_denied<T>(
 }
 
 /// Removes the groups and topics that the sender may not describe.
-pub(crate) fn redact(kafka: &Kafka, image: &Image, header: &Header, reply: &mut GroupReply) {
+pub(crate) fn redact(kafka: &Kafka, image: &Image, header: &RequestContext, reply: &mut GroupReply) {
     if kafka.subject(header).is_none() {
         return;
     }

@@ -11,11 +11,11 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
-use highwater_shards::front::{Certified, Cx};
+use highwater_shards::front::{Cx, VerifiedCertificate};
 use highwater_shards::ids::ConnId;
 use highwater_shards::time::Instant;
 
-use super::exchange::{Exchange, Next};
+use super::exchange::{SaslExchange, SaslStep};
 use super::{Mechanism, Scram, scram};
 use crate::api::{self, ApiKey};
 use crate::errors::ErrorCode;
@@ -23,7 +23,7 @@ use crate::identity::clients::ANONYMOUS;
 use crate::messages::security::{
     SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse,
 };
-use crate::request::{Header, Kafka, LOGIN, Parts};
+use crate::request::{Kafka, LOGIN, RequestContext, ResponseParts};
 use crate::wire::{DecodeError, Reader, Writer};
 use highwater_metadata::request::{Reply, Request};
 
@@ -37,22 +37,22 @@ const FOREVER: Instant = Instant::from_nanos(u64::MAX);
 
 /// The authentication state of one connection.
 #[derive(Debug)]
-pub(crate) struct Login {
+pub(crate) struct LoginState {
     peer: SocketAddr,
     /// The time at which the login expires. After that, only the requests needed to log in are accepted.
     authenticated_until: Instant,
     /// The mechanism of the first successful login.
     mechanism: Option<Mechanism>,
-    attempt: Option<Box<Attempt>>,
+    attempt: Option<Box<LoginAttempt>>,
     /// Number of requests received while the client was not logged in. The count starts when the connection opens or
     /// its login expires.
     requests: u8,
     has_timer: bool,
-    phase: Phase,
+    phase: LoginPhase,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Phase {
+enum LoginPhase {
     Ready,
     /// The connection is waiting for the control core to check the client's login.
     Checking,
@@ -60,14 +60,14 @@ enum Phase {
     Failed,
 }
 
-struct Attempt {
-    exchange: Exchange,
+struct LoginAttempt {
+    exchange: SaslExchange,
     /// The header of the latest SASL request. `None` after SaslHandshake v0, because the client then sends bare SASL
     /// messages without Kafka headers.
-    header: Option<Header>,
+    header: Option<RequestContext>,
 }
 
-impl fmt::Debug for Attempt {
+impl fmt::Debug for LoginAttempt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.exchange.mechanism.name())
     }
@@ -81,7 +81,7 @@ fn allows_plain(kafka: &Kafka, conn: ConnId) -> bool {
     kafka.config.listener(conn).protocol.has_tls() || kafka.config.security.plain_without_tls
 }
 
-impl Login {
+impl LoginState {
     pub fn open(kafka: &mut Kafka, cx: &mut Cx<'_, Kafka>, peer: SocketAddr) -> Self {
         kafka.clients.identify(&kafka.config.security, cx.conn, ANONYMOUS, None, peer.ip());
         let has_sasl = has_sasl(kafka, cx.conn);
@@ -97,7 +97,7 @@ impl Login {
             attempt: None,
             requests: 0,
             has_timer: has_sasl,
-            phase: Phase::Ready,
+            phase: LoginPhase::Ready,
         }
     }
 
@@ -108,16 +108,16 @@ impl Login {
 
     /// Whether the next request can start.
     pub fn is_ready(&self) -> bool {
-        self.phase == Phase::Ready
+        self.phase == LoginPhase::Ready
     }
 
     /// Whether the connection has to be closed.
     pub fn has_failed(&self) -> bool {
-        self.phase == Phase::Failed
+        self.phase == LoginPhase::Failed
     }
 
     /// Derives the user from the client certificate, unless the listener uses SASL.
-    pub fn on_certificate(&mut self, kafka: &mut Kafka, cx: &Cx<'_, Kafka>, certified: &Certified) {
+    pub fn on_certificate(&mut self, kafka: &mut Kafka, cx: &Cx<'_, Kafka>, certified: &VerifiedCertificate) {
         if has_sasl(kafka, cx.conn) {
             return;
         }
@@ -175,9 +175,9 @@ impl Login {
         &mut self,
         kafka: &mut Kafka,
         cx: &Cx<'_, Kafka>,
-        header: &Header,
+        header: &RequestContext,
         r: &mut Reader<'_>,
-    ) -> Result<Parts, DecodeError> {
+    ) -> Result<ResponseParts, DecodeError> {
         let request: SaslHandshakeRequest = header.body(r)?;
         let offered = self.offered(kafka, cx.conn);
         let mechanisms: Vec<String> = offered.iter().map(|mechanism| mechanism.name().to_owned()).collect();
@@ -195,8 +195,8 @@ impl Login {
         } else if let Some(&mechanism) =
             offered.iter().find(|mechanism| mechanism.name() == request.mechanism)
         {
-            let exchange = Exchange::new(mechanism, nonce(kafka, cx));
-            self.attempt = Some(Box::new(Attempt { exchange, header: (!is_raw).then_some(*header) }));
+            let exchange = SaslExchange::new(mechanism, nonce(kafka, cx));
+            self.attempt = Some(Box::new(LoginAttempt { exchange, header: (!is_raw).then_some(*header) }));
             ErrorCode::None
         } else {
             let (asked, offered) = (format!("{:.20}", request.mechanism), mechanisms.join(", "));
@@ -225,7 +225,7 @@ impl Login {
         &mut self,
         kafka: &mut Kafka,
         cx: &mut Cx<'_, Kafka>,
-        header: &Header,
+        header: &RequestContext,
         r: &mut Reader<'_>,
     ) -> Result<(), DecodeError> {
         let request: SaslAuthenticateRequest = header.body(r)?;
@@ -244,7 +244,7 @@ impl Login {
     fn on_message(&mut self, kafka: &mut Kafka, cx: &mut Cx<'_, Kafka>, message: &[u8]) {
         let exchange = &mut self.attempt.as_mut().expect("the caller found it").exchange;
         let next = if message.len() > LOGIN_BYTES_MAX as usize {
-            Next::Reject(format!("a SASL message has at most {LOGIN_BYTES_MAX} bytes"))
+            SaslStep::Reject(format!("a SASL message has at most {LOGIN_BYTES_MAX} bytes"))
         } else {
             exchange.on_message(&cx.view.security, message)
         };
@@ -255,25 +255,25 @@ impl Login {
         let Reply::Login(verdict) = reply else { unreachable!("the reply is that of the request's name") };
         // The attempt is gone if it has timed out.
         if let Some(attempt) = &mut self.attempt {
-            self.phase = Phase::Ready;
+            self.phase = LoginPhase::Ready;
             let next = attempt.exchange.on_verdict(&cx.view.security, verdict);
             self.proceed(kafka, cx, next);
         }
     }
 
-    fn proceed(&mut self, kafka: &mut Kafka, cx: &mut Cx<'_, Kafka>, next: Next) {
+    fn proceed(&mut self, kafka: &mut Kafka, cx: &mut Cx<'_, Kafka>, next: SaslStep) {
         let attempt = self.attempt.as_ref().expect("the caller found it");
         let (header, mechanism) = (attempt.header, attempt.exchange.mechanism);
         match next {
-            Next::Challenge(message) => send(kafka, cx, header, message, None),
-            Next::Check(check) => {
-                self.phase = Phase::Checking;
+            SaslStep::Challenge(message) => send(kafka, cx, header, message, None),
+            SaslStep::Check(check) => {
+                self.phase = LoginPhase::Checking;
                 cx.ask(LOGIN, Request::Login(check));
             }
-            Next::Accept { user, .. } if self.mechanism.is_some() && **kafka.user(cx.conn) != *user => {
-                self.proceed(kafka, cx, Next::Reject("a connection cannot change its user".to_owned()));
+            SaslStep::Accept { user, .. } if self.mechanism.is_some() && **kafka.user(cx.conn) != *user => {
+                self.proceed(kafka, cx, SaslStep::Reject("a connection cannot change its user".to_owned()));
             }
-            Next::Accept { user, last, valid_for } => {
+            SaslStep::Accept { user, last, valid_for } => {
                 let lifetime = valid_for.into_iter().chain(kafka.config.security.reauthenticate_after).min();
                 self.authenticated_until = lifetime.map_or(FOREVER, |lifetime| cx.now + lifetime);
                 (self.mechanism, self.attempt, self.requests) = (Some(mechanism), None, 0);
@@ -284,13 +284,13 @@ impl Login {
                 cx.limit_frames(None);
                 send(kafka, cx, header, last, lifetime);
             }
-            Next::Reject(why) => {
+            SaslStep::Reject(why) => {
                 if let Some(header) = &header {
                     refuse(kafka, cx, header, ErrorCode::SaslAuthenticationFailed, &why);
                 }
                 self.fail(kafka, cx.now, &why);
             }
-            Next::Drop(why) => self.fail(kafka, cx.now, &why),
+            SaslStep::Drop(why) => self.fail(kafka, cx.now, &why),
         }
     }
 
@@ -321,10 +321,10 @@ impl Login {
     }
 
     fn fail(&mut self, kafka: &mut Kafka, now: Instant, why: &str) {
-        self.phase = Phase::Failed;
+        self.phase = LoginPhase::Failed;
         let mut client = self.peer.to_string();
         if let Some(attempt) = self.attempt.take() {
-            let Exchange { mechanism, claimed, .. } = attempt.exchange;
+            let SaslExchange { mechanism, claimed, .. } = attempt.exchange;
             kafka.clients.logins_by(mechanism.name()).failed += 1;
             client += &format!(" with {}", mechanism.name());
             if !claimed.is_empty() {
@@ -348,7 +348,7 @@ fn nonce(kafka: &mut Kafka, cx: &Cx<'_, Kafka>) -> String {
 fn send(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,
-    header: Option<Header>,
+    header: Option<RequestContext>,
     message: String,
     lifetime: Option<Duration>,
 ) {
@@ -368,7 +368,7 @@ fn send(
     }));
 }
 
-fn refuse(kafka: &mut Kafka, cx: &mut Cx<'_, Kafka>, header: &Header, code: ErrorCode, why: &str) {
+fn refuse(kafka: &mut Kafka, cx: &mut Cx<'_, Kafka>, header: &RequestContext, code: ErrorCode, why: &str) {
     kafka.stats.answered(header.api, cx.now - header.arrived);
     let error_code = kafka.error_code(header, code);
     let error_message = Some(format!("Authentication failed: {why}"));

@@ -6,11 +6,11 @@
 use super::{Operation, Resource};
 use crate::api::ApiKey;
 use crate::messages::{configs, controller, log_dirs, quotas, replicas, security};
-use crate::request::{Header, Kafka, Parts};
+use crate::request::{Kafka, RequestContext, ResponseParts};
 use highwater_metadata::image::Image;
 
 /// Returns the response that refuses a request as a whole, or `None` if the request may go to its handler.
-pub(crate) fn refusal(kafka: &mut Kafka, image: &Image, header: &Header) -> Option<Parts> {
+pub(crate) fn refusal(kafka: &mut Kafka, image: &Image, header: &RequestContext) -> Option<ResponseParts> {
     kafka.subject(header)?;
     /// Checks the sender's cluster ACL for the given operation. If access is denied, builds a `$response` with the
     /// error in its `error_code` field.

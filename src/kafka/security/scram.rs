@@ -32,13 +32,13 @@ pub enum ScramError {
     ServerProof,
 }
 
-type Key = Zeroizing<Vec<u8>>;
+type ScramKey = Zeroizing<Vec<u8>>;
 
-pub(super) fn mac(scram: Scram, key: &[u8], text: &[u8]) -> Key {
+pub(super) fn mac(scram: Scram, key: &[u8], text: &[u8]) -> ScramKey {
     macro_rules! with {
         ($hash:ty) => {{
             let mac = Hmac::<$hash>::new_from_slice(key).expect("HMAC takes keys of any length");
-            Key::new(mac.chain_update(text).finalize().into_bytes().to_vec())
+            ScramKey::new(mac.chain_update(text).finalize().into_bytes().to_vec())
         }};
     }
     match scram {
@@ -54,8 +54,8 @@ fn hash(scram: Scram, bytes: &[u8]) -> Vec<u8> {
     }
 }
 
-fn xor(one: &[u8], other: &[u8]) -> Key {
-    Key::new(one.iter().zip(other).map(|(a, b)| a ^ b).collect())
+fn xor(one: &[u8], other: &[u8]) -> ScramKey {
+    ScramKey::new(one.iter().zip(other).map(|(a, b)| a ^ b).collect())
 }
 
 /// Compares two byte strings in constant time.
@@ -66,13 +66,13 @@ fn same(one: &[u8], other: &[u8]) -> bool {
 
 /// Runs PBKDF2. This takes milliseconds, so a shard must not call it.
 pub fn salt_password(scram: Scram, password: &[u8], salt: &[u8], iterations: u32) -> Zeroizing<Vec<u8>> {
-    Key::new(match scram {
+    ScramKey::new(match scram {
         Scram::Sha256 => pbkdf2::pbkdf2_hmac_array::<Sha256, 32>(password, salt, iterations).to_vec(),
         Scram::Sha512 => pbkdf2::pbkdf2_hmac_array::<Sha512, 64>(password, salt, iterations).to_vec(),
     })
 }
 
-fn client_key(scram: Scram, salted_password: &[u8]) -> Key {
+fn client_key(scram: Scram, salted_password: &[u8]) -> ScramKey {
     mac(scram, salted_password, b"Client Key")
 }
 
@@ -198,10 +198,10 @@ impl ScramServer {
 /// The client's side of an exchange: call [`Self::first`], [`Self::answer`] and [`Self::finish`] in this order.
 pub struct ScramClient {
     scram: Scram,
-    password: Key,
+    password: ScramKey,
     nonce: String,
     bare: String,
-    server_signature: Option<Key>,
+    server_signature: Option<ScramKey>,
 }
 
 impl ScramClient {
@@ -209,7 +209,13 @@ impl ScramClient {
     pub fn new(scram: Scram, user: &str, password: impl AsRef<[u8]>, nonce: impl AsRef<[u8]>) -> Self {
         let nonce = BASE64.encode(nonce);
         let bare = format!("n={},r={nonce}", user.replace('=', "=3D").replace(',', "=2C"));
-        Self { scram, password: Key::new(password.as_ref().to_vec()), nonce, bare, server_signature: None }
+        Self {
+            scram,
+            password: ScramKey::new(password.as_ref().to_vec()),
+            nonce,
+            bare,
+            server_signature: None,
+        }
     }
 
     /// Returns the client's first message.

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use highwater_shards::front::Cx;
 
-use super::changes::Waiting;
+use super::changes::PendingSecurityChange;
 use super::{Operation, Resource, scram};
-use crate::asking::{Asking, counted};
+use crate::asking::{PartialResponse, counted};
 use crate::errors::ErrorCode;
 use crate::messages::security::*;
-use crate::request::{Header, Kafka, Parts, Step};
+use crate::request::{Kafka, RequestContext, RequestStep, ResponseParts};
 use crate::wire::{DecodeError, Reader};
 use highwater_metadata::image::Image;
 use highwater_metadata::request::{Refusal, Why};
@@ -20,9 +20,9 @@ use highwater_metadata::security::users::{Credential, Scram};
 pub(crate) fn describe(
     kafka: &mut Kafka,
     image: &Image,
-    header: &Header,
+    header: &RequestContext,
     r: &mut Reader<'_>,
-) -> Result<Parts, DecodeError> {
+) -> Result<ResponseParts, DecodeError> {
     let request: DescribeUserScramCredentialsRequest = header.body(r)?;
     let users = &image.security.users;
     let mut counts = counted(request.users.iter().flatten().map(|user| &user.name));
@@ -54,9 +54,9 @@ type Alteration<'a> = (i8, Option<&'a ScramCredentialUpsertion>);
 pub(crate) fn alter(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,
-    header: &Header,
+    header: &RequestContext,
     r: &mut Reader<'_>,
-) -> Result<Step<Waiting>, DecodeError> {
+) -> Result<RequestStep<PendingSecurityChange>, DecodeError> {
     let request: AlterUserScramCredentialsRequest = header.body(r)?;
     let mut users: BTreeMap<&String, Vec<Alteration<'_>>> = BTreeMap::new();
     for deletion in &request.deletions {
@@ -65,7 +65,7 @@ pub(crate) fn alter(
     for upsertion in &request.upsertions {
         users.entry(&upsertion.name).or_default().push((upsertion.mechanism, Some(upsertion)));
     }
-    let (mut asking, mut changes) = (Asking::new(), Vec::new());
+    let (mut asking, mut changes) = (PartialResponse::new(), Vec::new());
     for (name, alterations) in users {
         let change = authorize(kafka, cx.view, header, name)
             .and_then(|()| alterations.into_iter().map(credential).collect())
@@ -73,10 +73,10 @@ pub(crate) fn alter(
         let result = AlterUserScramCredentialsResult { user: name.clone(), ..Default::default() };
         asking.put(kafka, header, result, change, &mut changes);
     }
-    Ok(Waiting::AlterUsers(asking).submit(kafka, cx, header, changes))
+    Ok(PendingSecurityChange::AlterUsers(asking).submit(kafka, cx, header, changes))
 }
 
-fn authorize(kafka: &Kafka, image: &Image, header: &Header, user: &str) -> Result<(), Refusal> {
+fn authorize(kafka: &Kafka, image: &Image, header: &RequestContext, user: &str) -> Result<(), Refusal> {
     kafka.authorize(image, header, Operation::Alter, Resource::Cluster)?;
     // This holds even without ACLs, because a superuser's password also opens the admin port.
     if kafka.config.security.superusers.contains(user) && !kafka.clients.of(header.conn).is_super {

@@ -11,17 +11,17 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use highwater_metadata::image::Image;
-use highwater_queues::wire::{Kind, Reply, Verb, Verdict, Want};
+use highwater_queues::wire::{AckRange, AcknowledgeType, QueueReply, QueueRequest, TakeLimits};
 use highwater_shards::front::Cx;
 use highwater_shards::ids::{PartitionId, PartitionIndex, TopicId};
 use highwater_shards::mail::Answer;
 use highwater_shards::time::Instant;
 
-use super::sessions::{CLOSE, ShareSessions, State};
+use super::sessions::{CLOSE, SharePartitionState, ShareSessions};
 use crate::api::{ApiKey, begin_response};
 use crate::errors::ErrorCode;
 use crate::messages::shares::*;
-use crate::request::{Header, Kafka, Parts, Step};
+use crate::request::{Kafka, RequestContext, RequestStep, ResponseParts};
 use crate::route::{Brokers, route};
 use crate::security::{Operation, Resource};
 use crate::wire::{DecodeError, ELEMENTS_MAX, Reader, Wire};
@@ -36,7 +36,7 @@ pub(crate) struct ShareFetch {
     session: u64,
     closes: bool,
     /// What the response still has room for.
-    want: Want,
+    want: TakeLimits,
     /// What it still lacks of the client's minimum.
     lacking_bytes: usize,
     deadline: Instant,
@@ -55,8 +55,14 @@ fn partition_id(topic: TopicId, index: i32) -> PartitionId {
     PartitionId { topic, index: PartitionIndex(index.cast_unsigned()) }
 }
 
-fn verdicts(batches: &[AcknowledgementBatch], may_renew: bool) -> Option<Vec<Verdict>> {
-    const KINDS: [Kind; 5] = [Kind::Gap, Kind::Accept, Kind::Release, Kind::Reject, Kind::Renew];
+fn verdicts(batches: &[AcknowledgementBatch], may_renew: bool) -> Option<Vec<AckRange>> {
+    const KINDS: [AcknowledgeType; 5] = [
+        AcknowledgeType::Gap,
+        AcknowledgeType::Accept,
+        AcknowledgeType::Release,
+        AcknowledgeType::Reject,
+        AcknowledgeType::Renew,
+    ];
     let (mut all, mut from) = (Vec::new(), 0);
     for batch in batches {
         let (first, last) = (u64::try_from(batch.first_offset).ok()?, u64::try_from(batch.last_offset).ok()?);
@@ -65,8 +71,10 @@ fn verdicts(batches: &[AcknowledgementBatch], may_renew: bool) -> Option<Vec<Ver
         (all.len() + types.len() <= ELEMENTS_MAX).then_some(())?;
         (first >= from && (types.len() == 1 || types.len() as u64 == count)).then_some(())?;
         for (offset, kind) in (first..).zip(types) {
-            let kind = *KINDS.get(usize::from(*kind)).filter(|kind| may_renew || **kind != Kind::Renew)?;
-            Verdict { first: offset, last: if types.len() == 1 { last } else { offset }, kind }
+            let kind = *KINDS
+                .get(usize::from(*kind))
+                .filter(|kind| may_renew || **kind != AcknowledgeType::Renew)?;
+            AckRange { first: offset, last: if types.len() == 1 { last } else { offset }, kind }
                 .push(&mut all);
         }
         from = last + 1;
@@ -75,7 +83,7 @@ fn verdicts(batches: &[AcknowledgementBatch], may_renew: bool) -> Option<Vec<Ver
 }
 
 /// Checks that the sender may take and settle records of a partition, and that this node leads it.
-fn check(kafka: &Kafka, image: &Image, header: &Header, id: PartitionId) -> Result<(), ErrorCode> {
+fn check(kafka: &Kafka, image: &Image, header: &RequestContext, id: PartitionId) -> Result<(), ErrorCode> {
     let topic = image.topic_by_id(id.topic).ok_or(ErrorCode::UnknownTopicId)?;
     kafka.authorize(image, header, Operation::Read, Resource::Topic(&topic.name))?;
     route(image, kafka.config.node, topic, id.index.0.cast_signed()).map(drop)
@@ -86,11 +94,11 @@ impl ShareFetch {
     pub fn start(
         kafka: &mut Kafka,
         cx: &mut Cx<'_, Kafka>,
-        header: &Header,
+        header: &RequestContext,
         r: &mut Reader<'_>,
         sessions: &mut ShareSessions,
         limits: (usize, Instant),
-    ) -> Result<Step<Self>, DecodeError> {
+    ) -> Result<RequestStep<Self>, DecodeError> {
         let request = if header.api == ApiKey::ShareFetch {
             header.body(r)?
         } else {
@@ -112,26 +120,28 @@ impl ShareFetch {
             Ok(()) => {}
             Err(ErrorCode::ShareSessionLimitReached) if cx.now < deadline => {
                 cx.set_timer(header.whole(), deadline);
-                return Ok(Step::Wait(Self { is_over_limit: true, ..Self::default() }));
+                return Ok(RequestStep::Wait(Self { is_over_limit: true, ..Self::default() }));
             }
-            Err(code) => return Ok(Step::Answer(refusal(kafka, header, code))),
+            Err(code) => return Ok(RequestStep::Answer(refusal(kafka, header, code))),
         }
         fetch.settle(kafka, cx, header, sessions, &request);
         if !(fetch.closes || request.is_renew_ack || request.max_bytes == 0 || header.throttle_ms > 0) {
             let (records, bytes) =
                 (request.max_records.max(0).cast_unsigned(), request.max_bytes.max(0).cast_unsigned());
             let bytes = bytes.min(kafka.config.fetch_bytes_max).min(limits.0.try_into().unwrap_or(u32::MAX));
-            fetch.want = Want { records, bytes, has_company: false };
+            fetch.want = TakeLimits { records, bytes, has_company: false };
             (fetch.deadline, fetch.lacking_bytes) = (deadline, request.min_bytes.max(0) as usize);
         }
-        Ok(fetch.proceed(kafka, cx, header, sessions, true).map_or(Step::Wait(fetch), Step::Answer))
+        Ok(fetch
+            .proceed(kafka, cx, header, sessions, true)
+            .map_or(RequestStep::Wait(fetch), RequestStep::Answer))
     }
 
     fn enter(
         &mut self,
         kafka: &mut Kafka,
         cx: &mut Cx<'_, Kafka>,
-        header: &Header,
+        header: &RequestContext,
         sessions: &mut ShareSessions,
         request: &ShareFetchRequest,
     ) -> Result<(), ErrorCode> {
@@ -183,7 +193,7 @@ impl ShareFetch {
         &mut self,
         kafka: &mut Kafka,
         cx: &mut Cx<'_, Kafka>,
-        header: &Header,
+        header: &RequestContext,
         sessions: &ShareSessions,
         request: &ShareFetchRequest,
     ) {
@@ -200,7 +210,7 @@ impl ShareFetch {
                             cx,
                             id,
                             header.token(self.settled.len()),
-                            Verb::Settle(all),
+                            QueueRequest::Settle(all),
                         );
                     }
                     Err(code) => self.tell(id).acknowledge_error_code = kafka.error_code(header, code),
@@ -218,19 +228,19 @@ impl ShareFetch {
         &mut self,
         kafka: &mut Kafka,
         cx: &mut Cx<'_, Kafka>,
-        header: &Header,
+        header: &RequestContext,
         sessions: &mut ShareSessions,
         part: usize,
         answer: Answer,
-    ) -> Option<Parts> {
+    ) -> Option<ResponseParts> {
         let (reply, records) = super::replied(&answer);
         if part != TAKE {
             let (code, words) = match reply {
-                Reply::Done => (ErrorCode::None, None),
-                Reply::NotHeld => {
+                QueueReply::Done => (ErrorCode::None, None),
+                QueueReply::NotHeld => {
                     (ErrorCode::InvalidRecordState, Some("the lock has expired, or the leader has changed"))
                 }
-                Reply::NoRenewal => {
+                QueueReply::NoRenewal => {
                     (ErrorCode::InvalidRecordState, Some("the group does not allow renewing locks"))
                 }
                 _ => (
@@ -248,17 +258,17 @@ impl ShareFetch {
         }
         let (id, session) = (self.taking.take()?, sessions.all.get_mut(&self.session)?);
         match reply {
-            Reply::Taken { acquired, is_alone: true } if acquired.is_empty() => {
-                session.partitions.insert(id, State::Woken);
+            QueueReply::Taken { acquired, is_alone: true } if acquired.is_empty() => {
+                session.partitions.insert(id, SharePartitionState::Woken);
                 self.turns_left.get_or_insert(session.partitions.len() - 1);
             }
-            Reply::Taken { acquired, .. } if acquired.is_empty() => sessions.watch(cx, self.session, id),
-            Reply::Taken { acquired, is_alone } => {
+            QueueReply::Taken { acquired, .. } if acquired.is_empty() => sessions.watch(cx, self.session, id),
+            QueueReply::Taken { acquired, is_alone } => {
                 let count: u64 = acquired.iter().map(|run| run.last - run.first + 1).sum();
                 let bytes = self.want.bytes.saturating_sub(records.len() as u32);
                 let left =
                     if is_alone || bytes == 0 { 0 } else { self.want.records.saturating_sub(count as u32) };
-                self.want = Want { records: left, bytes, has_company: true };
+                self.want = TakeLimits { records: left, bytes, has_company: true };
                 self.lacking_bytes = self.lacking_bytes.saturating_sub(records.len());
                 if self.lacking_bytes == 0 {
                     self.turns_left.get_or_insert(session.partitions.len() - 1);
@@ -281,7 +291,7 @@ impl ShareFetch {
                     delivery_count: run.count.cast_signed(),
                 }));
             }
-            _ => _ = session.partitions.insert(id, State::Resting),
+            _ => _ = session.partitions.insert(id, SharePartitionState::Resting),
         }
         self.proceed(kafka, cx, header, sessions, false)
     }
@@ -291,9 +301,9 @@ impl ShareFetch {
         &mut self,
         kafka: &mut Kafka,
         cx: &mut Cx<'_, Kafka>,
-        header: &Header,
+        header: &RequestContext,
         sessions: &mut ShareSessions,
-    ) -> Option<Parts> {
+    ) -> Option<ResponseParts> {
         self.deadline = Instant::ZERO;
         self.proceed(kafka, cx, header, sessions, false)
     }
@@ -303,10 +313,10 @@ impl ShareFetch {
         &mut self,
         kafka: &mut Kafka,
         cx: &mut Cx<'_, Kafka>,
-        header: &Header,
+        header: &RequestContext,
         sessions: &mut ShareSessions,
         is_rested: bool,
-    ) -> Option<Parts> {
+    ) -> Option<ResponseParts> {
         if self.is_over_limit {
             cx.cancel_timer(header.whole());
             return Some(refusal(kafka, header, ErrorCode::ShareSessionLimitReached));
@@ -319,8 +329,8 @@ impl ShareFetch {
             session
                 .partitions
                 .values_mut()
-                .filter(|state| **state == State::Resting)
-                .for_each(|state| *state = State::Due);
+                .filter(|state| **state == SharePartitionState::Resting)
+                .for_each(|state| *state = SharePartitionState::Due);
         }
         let count = session.partitions.len();
         for _ in 0..count {
@@ -332,7 +342,7 @@ impl ShareFetch {
                 .range((session.turn.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
             let Some((&id, &state)) = behind.chain(&session.partitions).next() else { break };
             (session.turn, self.turns_left) = (Some(id), self.turns_left.map(|left| left - 1));
-            if !matches!(state, State::Due | State::Woken) {
+            if !matches!(state, SharePartitionState::Due | SharePartitionState::Woken) {
                 continue;
             }
             if let Err(code) = check(kafka, cx.view, header, id) {
@@ -340,17 +350,17 @@ impl ShareFetch {
                 self.turns_left.get_or_insert(count - 1);
                 continue;
             }
-            session.partitions.insert(id, State::Due);
+            session.partitions.insert(id, SharePartitionState::Due);
             let verb = match self.told.get(&id).and_then(|told| told.acquired_records.last()) {
-                Some(run) => Verb::TakeFrom(self.want, run.last_offset.cast_unsigned() + 1),
-                None => Verb::Take(self.want),
+                Some(run) => QueueRequest::TakeFrom(self.want, run.last_offset.cast_unsigned() + 1),
+                None => QueueRequest::Take(self.want),
             };
             session.call(cx, id, header.token(TAKE), verb);
             self.taking = Some(id);
             return None;
         }
         if self.want.records > 0 && self.turns_left.is_none() && cx.now < self.deadline {
-            let rests = session.partitions.values().any(|state| *state == State::Resting);
+            let rests = session.partitions.values().any(|state| *state == SharePartitionState::Resting);
             cx.set_timer(
                 header.whole(),
                 if rests { self.deadline.min(cx.now + REST) } else { self.deadline },
@@ -380,7 +390,7 @@ impl ShareFetch {
         &mut self,
         kafka: &Kafka,
         image: &Image,
-        header: &Header,
+        header: &RequestContext,
         lock_ms: i32,
     ) -> ShareFetchResponse {
         let mut response = ShareFetchResponse { acquisition_lock_timeout_ms: lock_ms, ..Default::default() };
@@ -416,11 +426,11 @@ impl ShareFetch {
     }
 }
 
-fn refusal(kafka: &mut Kafka, header: &Header, code: ErrorCode) -> Parts {
+fn refusal(kafka: &mut Kafka, header: &RequestContext, code: ErrorCode) -> ResponseParts {
     encode(header, ShareFetchResponse { error_code: kafka.error_code(header, code), ..Default::default() })
 }
 
-fn encode(header: &Header, mut response: ShareFetchResponse) -> Parts {
+fn encode(header: &RequestContext, mut response: ShareFetchResponse) -> ResponseParts {
     if header.api == ApiKey::ShareFetch {
         response.throttle_time_ms = header.throttle_ms;
         let partitions = response.responses.iter().flat_map(|topic| &topic.partitions);

@@ -18,7 +18,7 @@ use crate::messages::consumer_describe::Assignment;
 use crate::messages::shares::{
     DescribedGroup, Member, ShareGroupDescribeRequest, ShareGroupDescribeResponse, ShareGroupHeartbeatRequest,
 };
-use crate::request::{Header, Kafka, Step};
+use crate::request::{Kafka, RequestContext, RequestStep};
 use crate::security::groups::{authorize, permitted, redact, then_denied};
 use crate::security::{Operation, Resource};
 use crate::wire::{DecodeError, Reader};
@@ -27,15 +27,20 @@ use crate::wire::{DecodeError, Reader};
 const RETRY: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
-pub(crate) enum Waiting {
+pub(crate) enum PendingShareMemberRequest {
     Heartbeat(String),
     /// The member hears of its partitions once the group is known to consume them.
     Opening(MemberState),
     Describe(ShareGroupDescribeRequest),
 }
 
-fn refuse(kafka: &mut Kafka, header: &Header, code: ErrorCode, words: impl ToString) -> Step<Waiting> {
-    Step::Answer(header.answer(&consumers::refused(kafka.error_code(header, code), words)))
+fn refuse(
+    kafka: &mut Kafka,
+    header: &RequestContext,
+    code: ErrorCode,
+    words: impl ToString,
+) -> RequestStep<PendingShareMemberRequest> {
+    RequestStep::Answer(header.answer(&consumers::refused(kafka.error_code(header, code), words)))
 }
 
 fn check(image: &Image, request: &ShareGroupHeartbeatRequest) -> Result<(), (ErrorCode, &'static str)> {
@@ -61,10 +66,10 @@ fn check(image: &Image, request: &ShareGroupHeartbeatRequest) -> Result<(), (Err
 pub(super) fn heartbeat(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,
-    header: &Header,
+    header: &RequestContext,
     request: ShareGroupHeartbeatRequest,
     (peer, client_id): (SocketAddr, Option<&str>),
-) -> Step<Waiting> {
+) -> RequestStep<PendingShareMemberRequest> {
     let checked = check(cx.view, &request);
     let mut beat = GroupRequest::ShareHeartbeat(Box::new(ConsumerHeartbeat {
         group: request.group_id.clone(),
@@ -83,24 +88,24 @@ pub(super) fn heartbeat(
         return refuse(kafka, header, code, words);
     }
     cx.ask(header.whole(), Request::Group(beat));
-    Step::Wait(Waiting::Heartbeat(request.group_id))
+    RequestStep::Wait(PendingShareMemberRequest::Heartbeat(request.group_id))
 }
 
 pub(super) fn describe(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,
-    header: &Header,
+    header: &RequestContext,
     r: &mut Reader<'_>,
-) -> Result<Step<Waiting>, DecodeError> {
+) -> Result<RequestStep<PendingShareMemberRequest>, DecodeError> {
     let mut request: ShareGroupDescribeRequest = header.body(r)?;
     r.check_repeats(request.group_ids.iter())?;
     let groups = permitted(kafka, cx.view, header, Operation::Describe, &mut request.group_ids);
     if groups.is_empty() {
         let none = Reply::Group(GroupReply::DescribeConsumers(Vec::new()));
-        return Ok(Waiting::Describe(request).on_reply(kafka, cx, header, none));
+        return Ok(PendingShareMemberRequest::Describe(request).on_reply(kafka, cx, header, none));
     }
     cx.ask(header.whole(), Request::Group(GroupRequest::DescribeShares { groups }));
-    Ok(Step::Wait(Waiting::Describe(request)))
+    Ok(RequestStep::Wait(PendingShareMemberRequest::Describe(request)))
 }
 
 /// Returns the changes that make the group a consumer of the member's topics.
@@ -116,20 +121,20 @@ fn openings(image: &Image, group: &str, state: &MemberState) -> Vec<QueueChange>
         .collect()
 }
 
-impl Waiting {
+impl PendingShareMemberRequest {
     pub fn on_reply(
         self,
         kafka: &mut Kafka,
         cx: &mut Cx<'_, Kafka>,
-        header: &Header,
+        header: &RequestContext,
         reply: Reply,
-    ) -> Step<Self> {
+    ) -> RequestStep<Self> {
         let state = match (self, reply) {
             (Self::Heartbeat(group), Reply::Group(GroupReply::ConsumerHeartbeat(Ok(state)))) => {
                 let changes = openings(cx.view, &group, &state);
                 if !changes.is_empty() {
                     cx.ask(header.whole(), Request::Queues(changes));
-                    return Step::Wait(Self::Opening(state));
+                    return RequestStep::Wait(Self::Opening(state));
                 }
                 state
             }
@@ -157,13 +162,13 @@ impl Waiting {
                 let groups = groups
                     .map(|(name, found)| described(kafka, cx.view, header, (name, is_asked), found))
                     .collect();
-                return Step::Answer(
+                return RequestStep::Answer(
                     header.answer(&ShareGroupDescribeResponse { throttle_time_ms: 0, groups }),
                 );
             }
             (_, other) => unreachable!("the reply is that of the request's name, not {other:?}"),
         };
-        Step::Answer(header.answer(&consumers::heard(state)))
+        RequestStep::Answer(header.answer(&consumers::heard(state)))
     }
 }
 
@@ -175,7 +180,7 @@ pub(super) fn plain(error: GroupError) -> GroupError {
 fn described(
     kafka: &mut Kafka,
     image: &Image,
-    header: &Header,
+    header: &RequestContext,
     (group_id, wants_operations): (String, bool),
     found: Result<DescribedConsumers, GroupError>,
 ) -> DescribedGroup {

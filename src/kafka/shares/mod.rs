@@ -13,7 +13,7 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use highwater_metadata::image::{Image, Topic};
 use highwater_metadata::request::Reply;
-use highwater_queues::wire::{self, Call, Verb};
+use highwater_queues::wire::{self, QueueCall, QueueRequest};
 use highwater_shards::front::Cx;
 use highwater_shards::ids::{ConnId, PartitionId, PartitionIndex, ShardId};
 use highwater_shards::mail::{Answer, Op};
@@ -22,7 +22,7 @@ pub(super) use self::fetch::ShareFetch;
 pub(super) use self::sessions::ShareSessions;
 use super::api::ApiKey;
 use super::errors::ErrorCode;
-use super::request::{Header, Kafka, Parts, Step};
+use super::request::{Kafka, RequestContext, RequestStep, ResponseParts};
 use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
 
@@ -31,39 +31,41 @@ const CALL_BYTES_MAX: usize = 1 << 20;
 
 /// A request that waits for the coordinator, the metadata log or leaders.
 #[derive(Debug)]
-pub(super) enum Waiting {
-    Members(members::Waiting),
-    Describing(offsets::Describing),
-    Changing(offsets::Changing),
+pub(super) enum PendingShareRequest {
+    Members(members::PendingShareMemberRequest),
+    Describing(offsets::ShareOffsetsQuery),
+    Changing(offsets::ShareOffsetsChange),
 }
 
 pub(super) fn start(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,
-    header: &Header,
+    header: &RequestContext,
     r: &mut Reader<'_>,
     client: (SocketAddr, Option<&str>),
-) -> Result<Step<Waiting>, DecodeError> {
+) -> Result<RequestStep<PendingShareRequest>, DecodeError> {
     Ok(match header.api {
         ApiKey::ShareGroupHeartbeat => {
-            members::heartbeat(kafka, cx, header, header.body(r)?, client).map(Waiting::Members)
+            members::heartbeat(kafka, cx, header, header.body(r)?, client).map(PendingShareRequest::Members)
         }
-        ApiKey::ShareGroupDescribe => members::describe(kafka, cx, header, r)?.map(Waiting::Members),
+        ApiKey::ShareGroupDescribe => {
+            members::describe(kafka, cx, header, r)?.map(PendingShareRequest::Members)
+        }
         ApiKey::DescribeShareGroupOffsets => {
-            offsets::Describing::start(cx, header, r)?.map(Waiting::Describing)
+            offsets::ShareOffsetsQuery::start(cx, header, r)?.map(PendingShareRequest::Describing)
         }
-        _ => offsets::Changing::start(kafka, cx, header, r)?.map(Waiting::Changing),
+        _ => offsets::ShareOffsetsChange::start(kafka, cx, header, r)?.map(PendingShareRequest::Changing),
     })
 }
 
-impl Waiting {
+impl PendingShareRequest {
     pub fn on_reply(
         self,
         kafka: &mut Kafka,
         cx: &mut Cx<'_, Kafka>,
-        header: &Header,
+        header: &RequestContext,
         reply: Reply,
-    ) -> Step<Self> {
+    ) -> RequestStep<Self> {
         match self {
             Self::Members(waiting) => waiting.on_reply(kafka, cx, header, reply).map(Self::Members),
             Self::Describing(waiting) => waiting.on_reply(kafka, cx, header, reply).map(Self::Describing),
@@ -75,15 +77,15 @@ impl Waiting {
         &mut self,
         kafka: &mut Kafka,
         cx: &mut Cx<'_, Kafka>,
-        header: &Header,
+        header: &RequestContext,
         part: usize,
         answer: Answer,
-    ) -> Option<Parts> {
+    ) -> Option<ResponseParts> {
         let Self::Describing(waiting) = self else { return None };
         waiting.on_answer(kafka, cx, header, part, answer)
     }
 
-    pub fn on_timeout(&mut self, cx: &mut Cx<'_, Kafka>, header: &Header) {
+    pub fn on_timeout(&mut self, cx: &mut Cx<'_, Kafka>, header: &RequestContext) {
         if let Self::Describing(waiting) = self {
             waiting.ask(cx, header);
         }
@@ -91,21 +93,24 @@ impl Waiting {
 }
 
 /// Returns the reply of a partition's queues, with its records. A call that has not reached them can be repeated.
-fn replied(answer: &Answer) -> (wire::Reply, Bytes) {
+fn replied(answer: &Answer) -> (wire::QueueReply, Bytes) {
     match answer {
-        Answer::Called(Ok(bytes)) => wire::Reply::decode(bytes),
-        _ => (wire::Reply::Again, Bytes::new()),
+        Answer::Called(Ok(bytes)) => wire::QueueReply::decode(bytes),
+        _ => (wire::QueueReply::Again, Bytes::new()),
     }
 }
 
 /// Whether a client's call keeps to the limits of size and time that a remote worker has.
-fn is_bounded(call: &Call<'_>) -> bool {
+fn is_bounded(call: &QueueCall<'_>) -> bool {
     const TAKE_BYTES_MAX: u32 = 8 << 20;
     const WATCH_MS_MAX: u32 = 5000;
     match call.verb {
-        Verb::Take(want) => want.bytes <= TAKE_BYTES_MAX,
-        Verb::Watch(ms) => ms <= WATCH_MS_MAX,
-        _ => matches!(call.verb, Verb::Settle(_) | Verb::Leave | Verb::Describe | Verb::Revive(_)),
+        QueueRequest::Take(want) => want.bytes <= TAKE_BYTES_MAX,
+        QueueRequest::Watch(ms) => ms <= WATCH_MS_MAX,
+        _ => matches!(
+            call.verb,
+            QueueRequest::Settle(_) | QueueRequest::Leave | QueueRequest::Describe | QueueRequest::Revive(_)
+        ),
     }
 }
 
@@ -113,12 +118,12 @@ fn is_bounded(call: &Call<'_>) -> bool {
 pub(super) fn admit(
     kafka: &Kafka,
     image: &Image,
-    header: &Header,
+    header: &RequestContext,
     (topic, index): (&Topic, i32),
     bytes: Bytes,
 ) -> Result<((ShardId, PartitionId), Op), ErrorCode> {
     let is_readable = header.v.flexible && bytes.len() <= CALL_BYTES_MAX;
-    let call = is_readable.then(|| Call::decode(&bytes)).flatten().ok_or(ErrorCode::InvalidRecord)?;
+    let call = is_readable.then(|| QueueCall::decode(&bytes)).flatten().ok_or(ErrorCode::InvalidRecord)?;
     kafka.authorize(image, header, Operation::Read, Resource::Group(call.group))?;
     if header.conn.listener() != ConnId::NODES && !is_bounded(&call) {
         return Err(ErrorCode::InvalidRecord);

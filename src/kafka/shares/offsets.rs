@@ -6,7 +6,7 @@ use highwater_metadata::command::{Edit, QueueChange};
 use highwater_metadata::groups::request::{DescribedConsumers, GroupError, GroupReply, GroupRequest};
 use highwater_metadata::image::{Image, Topic};
 use highwater_metadata::request::{Reply, Request, Why};
-use highwater_queues::wire::{self, Call, Verb};
+use highwater_queues::wire::{self, QueueCall, QueueRequest};
 use highwater_shards::front::Cx;
 use highwater_shards::ids::{PartitionId, PartitionIndex};
 use highwater_shards::mail::{Answer, Op};
@@ -15,7 +15,7 @@ use super::members::plain;
 use crate::api::ApiKey;
 use crate::errors::{ErrorCode, refused};
 use crate::messages::shares::*;
-use crate::request::{Header, Kafka, Parts, Step};
+use crate::request::{Kafka, RequestContext, RequestStep, ResponseParts};
 use crate::route::find_partition;
 use crate::security::{Operation, Resource};
 use crate::wire::{DecodeError, Reader};
@@ -30,7 +30,7 @@ fn groups_in(reply: Reply) -> Vec<Result<DescribedConsumers, GroupError>> {
 }
 
 #[derive(Debug)]
-pub(crate) struct Describing {
+pub(crate) struct ShareOffsetsQuery {
     request: DescribeShareGroupOffsetsRequest,
     response: DescribeShareGroupOffsetsResponse,
     /// The partitions whose leaders have not told yet, each with its group's, topic's and own position in the response.
@@ -38,26 +38,26 @@ pub(crate) struct Describing {
     asked: usize,
 }
 
-impl Describing {
+impl ShareOffsetsQuery {
     pub fn start(
         cx: &mut Cx<'_, Kafka>,
-        header: &Header,
+        header: &RequestContext,
         r: &mut Reader<'_>,
-    ) -> Result<Step<Self>, DecodeError> {
+    ) -> Result<RequestStep<Self>, DecodeError> {
         let request: DescribeShareGroupOffsetsRequest = header.body(r)?;
         r.check_repeats(request.groups.iter().map(|group| &group.group_id))?;
         let groups = request.groups.iter().map(|group| group.group_id.clone()).collect();
         cx.ask(header.whole(), Request::Group(GroupRequest::DescribeShares { groups }));
-        Ok(Step::Wait(Self { request, response: Default::default(), open: Vec::new(), asked: 0 }))
+        Ok(RequestStep::Wait(Self { request, response: Default::default(), open: Vec::new(), asked: 0 }))
     }
 
     pub fn on_reply(
         mut self,
         kafka: &mut Kafka,
         cx: &mut Cx<'_, Kafka>,
-        header: &Header,
+        header: &RequestContext,
         reply: Reply,
-    ) -> Step<Self> {
+    ) -> RequestStep<Self> {
         for (asked, found) in std::mem::take(&mut self.request.groups).into_iter().zip(groups_in(reply)) {
             let allowed =
                 kafka.authorize(cx.view, header, Operation::Describe, Resource::Group(&asked.group_id));
@@ -73,19 +73,23 @@ impl Describing {
             self.response.groups.push(group);
         }
         self.ask(cx, header);
-        if self.asked == 0 { Step::Answer(header.answer(&self.response)) } else { Step::Wait(self) }
+        if self.asked == 0 {
+            RequestStep::Answer(header.answer(&self.response))
+        } else {
+            RequestStep::Wait(self)
+        }
     }
 
     fn list(
         &mut self,
         kafka: &mut Kafka,
         image: &Image,
-        header: &Header,
+        header: &RequestContext,
         group: &mut GroupOffsets,
-        topics: Option<Vec<AskedTopic>>,
+        topics: Option<Vec<DescribeShareGroupOffsetsRequestTopic>>,
     ) {
         let known = image.share_groups.get(group.group_id.as_str());
-        let whole = |topic: &Topic| AskedTopic {
+        let whole = |topic: &Topic| DescribeShareGroupOffsetsRequestTopic {
             topic_name: topic.name.to_string(),
             partitions: (0..topic.partitions.len() as i32).collect(),
         };
@@ -97,7 +101,7 @@ impl Describing {
             });
             all.map(|topic| whole(topic)).collect()
         });
-        for AskedTopic { topic_name, partitions } in topics {
+        for DescribeShareGroupOffsetsRequestTopic { topic_name, partitions } in topics {
             let denied =
                 kafka.authorize(image, header, Operation::Describe, Resource::Topic(&topic_name)).err();
             let topic_id = image
@@ -135,10 +139,10 @@ impl Describing {
     }
 
     /// Asks for all that is open. This core passes a call on to wherever its leader is.
-    pub fn ask(&mut self, cx: &mut Cx<'_, Kafka>, header: &Header) {
+    pub fn ask(&mut self, cx: &mut Cx<'_, Kafka>, header: &RequestContext) {
         for (part, (id, at)) in self.open.iter().enumerate().filter_map(|(part, open)| Some((part, (*open)?)))
         {
-            let call = Call::new(&self.response.groups[at[0]].group_id, 0, Verb::Describe);
+            let call = QueueCall::new(&self.response.groups[at[0]].group_id, 0, QueueRequest::Describe);
             cx.submit(
                 cx.view.local_shard(id).unwrap_or(cx.shard),
                 id,
@@ -153,14 +157,14 @@ impl Describing {
         &mut self,
         kafka: &mut Kafka,
         cx: &mut Cx<'_, Kafka>,
-        header: &Header,
+        header: &RequestContext,
         part: usize,
         answer: Answer,
-    ) -> Option<Parts> {
+    ) -> Option<ResponseParts> {
         let (_, [group, topic, partition]) = self.open[part]?;
         let told = &mut self.response.groups[group].topics[topic].partitions[partition];
         let reply = super::replied(&answer).0;
-        if let wire::Reply::Status(status) = &reply {
+        if let wire::QueueReply::Status(status) = &reply {
             (told.start_offset, told.lag) = (status.start.cast_signed(), status.lag.cast_signed());
             told.status = if self.request.wants_status { reply.encode() } else { Default::default() };
             self.open[part] = None;
@@ -178,23 +182,23 @@ impl Describing {
     }
 }
 
-type Outcome = Result<(), (ErrorCode, Option<String>)>;
+type ShareOffsetResult = Result<(), (ErrorCode, Option<String>)>;
 
 /// AlterShareGroupOffsets, or DeleteShareGroupOffsets as one without partitions.
 #[derive(Debug)]
-pub(crate) struct Changing {
+pub(crate) struct ShareOffsetsChange {
     request: AlterShareGroupOffsetsRequest,
     /// Those of the topics. One that is `Ok` waits for the metadata log.
-    outcomes: Vec<Outcome>,
+    outcomes: Vec<ShareOffsetResult>,
 }
 
-impl Changing {
+impl ShareOffsetsChange {
     pub fn start(
         kafka: &mut Kafka,
         cx: &mut Cx<'_, Kafka>,
-        header: &Header,
+        header: &RequestContext,
         r: &mut Reader<'_>,
-    ) -> Result<Step<Self>, DecodeError> {
+    ) -> Result<RequestStep<Self>, DecodeError> {
         let (request, operation) = if header.api == ApiKey::AlterShareGroupOffsets {
             (header.body(r)?, Operation::Read)
         } else {
@@ -206,18 +210,23 @@ impl Changing {
         };
         let changing = Self { request, outcomes: Vec::new() };
         if kafka.authorize(cx.view, header, operation, Resource::Group(&changing.request.group_id)).is_err() {
-            return Ok(Step::Answer(changing.answer(kafka, cx.view, header, Some(GroupError::GroupDenied))));
+            return Ok(RequestStep::Answer(changing.answer(
+                kafka,
+                cx.view,
+                header,
+                Some(GroupError::GroupDenied),
+            )));
         }
         let groups = vec![changing.request.group_id.clone()];
         cx.ask(header.whole(), Request::Group(GroupRequest::DescribeShares { groups }));
-        Ok(Step::Wait(changing))
+        Ok(RequestStep::Wait(changing))
     }
 
     fn edit(
         &self,
         kafka: &Kafka,
         image: &Image,
-        header: &Header,
+        header: &RequestContext,
         asked: &TopicStarts,
     ) -> Result<Edit, ErrorCode> {
         kafka.authorize(image, header, Operation::Read, Resource::Topic(&asked.topic_name))?;
@@ -239,9 +248,9 @@ impl Changing {
         mut self,
         kafka: &mut Kafka,
         cx: &mut Cx<'_, Kafka>,
-        header: &Header,
+        header: &RequestContext,
         reply: Reply,
-    ) -> Step<Self> {
+    ) -> RequestStep<Self> {
         if let Reply::AlterConfigs(results) = reply {
             for (outcome, result) in self.outcomes.iter_mut().filter(|outcome| outcome.is_ok()).zip(results) {
                 *outcome = result.map_err(|refusal| match refusal.why {
@@ -249,7 +258,7 @@ impl Changing {
                     _ => refused(refusal),
                 });
             }
-            return Step::Answer(self.answer(kafka, cx.view, header, None));
+            return RequestStep::Answer(self.answer(kafka, cx.view, header, None));
         }
         let error = match groups_in(reply).remove(0) {
             Ok(group) => (!group.members.is_empty()).then_some(GroupError::NotEmpty),
@@ -264,14 +273,20 @@ impl Changing {
             );
         }
         if changes.is_empty() {
-            return Step::Answer(self.answer(kafka, cx.view, header, error));
+            return RequestStep::Answer(self.answer(kafka, cx.view, header, error));
         }
         cx.ask(header.whole(), Request::Queues(changes));
-        Step::Wait(self)
+        RequestStep::Wait(self)
     }
 
-    fn answer(self, kafka: &mut Kafka, image: &Image, header: &Header, error: Option<GroupError>) -> Parts {
-        let mut code = |outcome: Outcome| {
+    fn answer(
+        self,
+        kafka: &mut Kafka,
+        image: &Image,
+        header: &RequestContext,
+        error: Option<GroupError>,
+    ) -> ResponseParts {
+        let mut code = |outcome: ShareOffsetResult| {
             outcome.err().map_or((0, None), |(code, words)| (kafka.error_code(header, code), words))
         };
         let (error_code, error_message) =

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use highwater_metadata::group_config::ShareSettings;
 use highwater_metadata::image::Image;
-use highwater_queues::wire::{Call, Reply, Verb, Want};
+use highwater_queues::wire::{QueueCall, QueueReply, QueueRequest, TakeLimits};
 use highwater_shards::front::Cx;
 use highwater_shards::ids::{PartitionId, Revision};
 use highwater_shards::mail::{Answer, Op, Token};
@@ -24,7 +24,7 @@ const SESSION_ITEMS: usize = 4;
 const NAME_BYTES_MAX: usize = highwater_metadata::queues::NAME_BYTES_MAX;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum State {
+pub(super) enum SharePartitionState {
     Due,
     /// Its leader has woken this session, and wakes no other until it hears from this one.
     Woken,
@@ -42,24 +42,24 @@ pub(super) struct ShareSession {
     worker: u64,
     /// The epoch of the next request.
     epoch: i32,
-    pub partitions: BTreeMap<PartitionId, State>,
+    pub partitions: BTreeMap<PartitionId, SharePartitionState>,
     /// The partition that was asked last. The next request begins behind it.
     pub turn: Option<PartitionId>,
     lock_ms: Option<(Revision, i32)>,
 }
 
 impl ShareSession {
-    pub fn call(&self, cx: &mut Cx<'_, Kafka>, id: PartitionId, token: Token, verb: Verb) {
-        let op = Op::Call(Call::new(&self.group, self.worker, verb).encode());
+    pub fn call(&self, cx: &mut Cx<'_, Kafka>, id: PartitionId, token: Token, verb: QueueRequest) {
+        let op = Op::Call(QueueCall::new(&self.group, self.worker, verb).encode());
         cx.submit(cx.view.local_shard(id).unwrap_or(cx.shard), id, token, op);
     }
 
     /// Lets the leaders that have woken this session wake another.
     pub fn pass(&mut self, cx: &mut Cx<'_, Kafka>) {
-        let woken = self.partitions.iter().filter(|(_, state)| **state == State::Woken);
+        let woken = self.partitions.iter().filter(|(_, state)| **state == SharePartitionState::Woken);
         for id in Vec::from_iter(woken.map(|(id, _)| *id)) {
-            self.call(cx, id, share_watch(0), Verb::Take(Want::default()));
-            self.partitions.insert(id, State::Due);
+            self.call(cx, id, share_watch(0), QueueRequest::Take(TakeLimits::default()));
+            self.partitions.insert(id, SharePartitionState::Due);
         }
     }
 
@@ -131,10 +131,10 @@ impl ShareSessions {
         let Some(session) = self.all.get_mut(&number) else { return Ok(()) };
         match session.partitions.get(&id) {
             None => count(kafka, 1)?,
-            Some(State::Forgotten) => {}
+            Some(SharePartitionState::Forgotten) => {}
             Some(_) => return Ok(()),
         }
-        session.partitions.insert(id, State::Due);
+        session.partitions.insert(id, SharePartitionState::Due);
         Ok(())
     }
 
@@ -143,11 +143,11 @@ impl ShareSessions {
         let Some(session) = self.all.get_mut(&number) else { return };
         let Some(state) = session.partitions.remove(&id) else { return };
         if image.partition(id).is_some_and(|partition| partition.leader == Some(kafka.config.node)) {
-            session.partitions.insert(id, State::Forgotten);
+            session.partitions.insert(id, SharePartitionState::Forgotten);
         } else {
             kafka.share_session_items -= 1;
         }
-        if let State::Watching(watch) = state {
+        if let SharePartitionState::Watching(watch) = state {
             self.watches.remove(&watch);
         }
     }
@@ -156,7 +156,7 @@ impl ShareSessions {
         let Some(session) = self.all.remove(&number) else { return };
         kafka.share_session_items -= SESSION_ITEMS + session.partitions.len();
         self.watches.retain(|_, (of, _)| *of != number);
-        session.partitions.keys().for_each(|id| session.call(cx, *id, share_watch(0), Verb::Leave));
+        session.partitions.keys().for_each(|id| session.call(cx, *id, share_watch(0), QueueRequest::Leave));
     }
 
     pub fn close_all(&mut self, kafka: &mut Kafka, cx: &mut Cx<'_, Kafka>) {
@@ -166,8 +166,8 @@ impl ShareSessions {
     pub(super) fn watch(&mut self, cx: &mut Cx<'_, Kafka>, number: u64, id: PartitionId) {
         let watch = self.next();
         let Some(session) = self.all.get_mut(&number) else { return };
-        session.partitions.insert(id, State::Watching(watch));
-        session.call(cx, id, share_watch(watch), Verb::Watch(WATCH_MS));
+        session.partitions.insert(id, SharePartitionState::Watching(watch));
+        session.call(cx, id, share_watch(watch), QueueRequest::Watch(WATCH_MS));
         self.watches.insert(watch, (number, id));
     }
 
@@ -181,9 +181,14 @@ impl ShareSessions {
     ) -> bool {
         let Some((number, id)) = self.watches.remove(&watch) else { return false };
         let session = self.all.get_mut(&number).expect("a session's watches end with it");
-        session
-            .partitions
-            .insert(id, if super::replied(answer).0 == Reply::Done { State::Woken } else { State::Resting });
+        session.partitions.insert(
+            id,
+            if super::replied(answer).0 == QueueReply::Done {
+                SharePartitionState::Woken
+            } else {
+                SharePartitionState::Resting
+            },
+        );
         if wanting != Some(number) {
             session.pass(cx);
         }

@@ -32,10 +32,10 @@ fn pause(client: &Client) -> Duration {
 
 #[test]
 fn a_quota_applies_to_either_spelling_of_a_certificates_subject() {
-    use highwater_shards::front::{Certified, ClientCertificate};
+    use highwater_shards::front::{ClientCertificate, VerifiedCertificate};
     let mut client = Client::new();
     let certificate = ClientCertificate { subject: "CN=a=b".into() };
-    let certified = Certified { certificate, java_subject: r"CN=a\=b".into() };
+    let certified = VerifiedCertificate { certificate, java_subject: r"CN=a\=b".into() };
     client.call(|kafka, cx, session| kafka.on_certified(cx, session, &certified));
     for (user, seconds) in [(None, 2), (Some(r"CN=a\=b"), 6), (Some("CN=a=b"), 3)] {
         limit(&mut client, &[(User, user)], Quota::Produce, f64::from(1200 / seconds));

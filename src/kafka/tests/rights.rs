@@ -371,7 +371,7 @@ fn check(api: ApiKey, v: i16) -> ApiKey {
         ApiKey::DescribeShareGroupOffsets => {
             let request = m!(
                 shares::DescribeShareGroupOffsetsRequest,
-                groups = [m!(shares::AskedGroup, group_id = "g")]
+                groups = [m!(shares::DescribeShareGroupOffsetsRequestGroup, group_id = "g")]
             );
             let code = |rights: &[Right]| {
                 let found = GroupReply::DescribeConsumers(vec![Ok(Default::default())]);

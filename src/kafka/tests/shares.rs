@@ -1,6 +1,6 @@
 //! Share sessions, against partition leaders whose replies the tests choose.
 
-use highwater_queues::wire::{self, Acquired, Kind, Verb, Verdict, Want};
+use highwater_queues::wire::{self, AckRange, AcknowledgeType, AcquiredRange, QueueRequest, TakeLimits};
 
 use super::*;
 use crate::messages::shares::{AcknowledgementBatch, ShareFetchRequest, SharePartition, ShareTopic};
@@ -28,61 +28,65 @@ pub fn fetch(epoch: i32, partitions: &[i32], types: &'static [u8]) -> ShareFetch
 }
 
 impl Client {
-    fn calls(&mut self) -> Vec<(Token, u32, Verb)> {
+    fn calls(&mut self) -> Vec<(Token, u32, QueueRequest)> {
         let call = |sent: Submitted| {
             let Op::Call(bytes) = sent.op else { panic!("{:?}", sent.op) };
-            (sent.token, sent.partition.index.0, wire::Call::decode(&bytes).unwrap().verb)
+            (sent.token, sent.partition.index.0, wire::QueueCall::decode(&bytes).unwrap().verb)
         };
         self.take_ops().into_iter().map(call).collect()
     }
 
-    fn desk(&mut self, token: Token, reply: wire::Reply) {
+    fn desk(&mut self, token: Token, reply: wire::QueueReply) {
         self.answer(token, Answer::Called(Ok(reply.encode())));
     }
 }
 
-fn taken(count: u64) -> wire::Reply {
-    let acquired = count.checked_sub(1).map(|last| Acquired { first: 0, last, count: 1 });
-    wire::Reply::Taken { acquired: acquired.into_iter().collect(), is_alone: false }
+fn taken(count: u64) -> wire::QueueReply {
+    let acquired = count.checked_sub(1).map(|last| AcquiredRange { first: 0, last, count: 1 });
+    wire::QueueReply::Taken { acquired: acquired.into_iter().collect(), is_alone: false }
 }
 
 #[test]
 fn partitions_share_the_limit_and_a_response_waits_for_its_acknowledgements() {
     let mut client = Client::new();
     client.request(2, 1, &fetch(0, &[0, 1], &[]));
-    let [(token, 0, Verb::Take(Want { records: 10, has_company: false, .. }))] = client.calls()[..] else {
+    let [(token, 0, QueueRequest::Take(TakeLimits { records: 10, has_company: false, .. }))] =
+        client.calls()[..]
+    else {
         panic!()
     };
     client.desk(token, taken(3));
-    let [(token, 1, Verb::Take(Want { records: 7, has_company: true, .. }))] = client.calls()[..] else {
+    let [(token, 1, QueueRequest::Take(TakeLimits { records: 7, has_company: true, .. }))] =
+        client.calls()[..]
+    else {
         panic!()
     };
     client.desk(token, taken(0));
-    let [(watch, 1, Verb::Watch(_))] = client.calls()[..] else { panic!() };
+    let [(watch, 1, QueueRequest::Watch(_))] = client.calls()[..] else { panic!() };
     assert_eq!(
         client.response::<ShareFetchRequest>(2).1.responses[0].partitions[0].acquired_records[0].last_offset,
         2
     );
 
     // A session without a request passes a wake-up on.
-    client.desk(watch, wire::Reply::Done);
-    assert!(matches!(client.calls()[..], [(_, 1, Verb::Take(Want { records: 0, .. }))]));
+    client.desk(watch, wire::QueueReply::Done);
+    assert!(matches!(client.calls()[..], [(_, 1, QueueRequest::Take(TakeLimits { records: 0, .. }))]));
 
     client.request(2, 2, &fetch(1, &[0], &[1, 1, 3]));
     let calls = client.calls();
-    let verdicts =
-        [(0, 1, Kind::Accept), (2, 2, Kind::Reject)].map(|(first, last, kind)| Verdict { first, last, kind });
-    assert_eq!(calls[0].2, Verb::Settle(verdicts.into()));
+    let verdicts = [(0, 1, AcknowledgeType::Accept), (2, 2, AcknowledgeType::Reject)]
+        .map(|(first, last, kind)| AckRange { first, last, kind });
+    assert_eq!(calls[0].2, QueueRequest::Settle(verdicts.into()));
     client.desk(calls[1].0, taken(10));
     assert!(client.frames().is_empty());
-    client.desk(calls[0].0, wire::Reply::NotHeld);
+    client.desk(calls[0].0, wire::QueueReply::NotHeld);
     assert_eq!(
         client.response::<ShareFetchRequest>(2).1.responses[0].partitions[0].acknowledge_error_code,
         121
     );
 
     client.hang_up();
-    assert!(matches!(client.calls()[..], [(_, 0, Verb::Leave), (_, 1, Verb::Leave)]));
+    assert!(matches!(client.calls()[..], [(_, 0, QueueRequest::Leave), (_, 1, QueueRequest::Leave)]));
 }
 
 #[test]
@@ -105,13 +109,15 @@ fn a_fetch_waits_for_its_minimum_unless_the_next_record_needs_a_response_of_its_
     client.request(2, 1, &ShareFetchRequest { min_bytes: 1000, ..fetch(0, &[0], &[]) });
     let token = client.calls()[0].0;
     client.desk(token, taken(3));
-    let [(token, 0, Verb::TakeFrom(Want { records: 7, .. }, 3))] = client.calls()[..] else { panic!() };
+    let [(token, 0, QueueRequest::TakeFrom(TakeLimits { records: 7, .. }, 3))] = client.calls()[..] else {
+        panic!()
+    };
     client.desk(token, taken(0));
-    let [(watch, 0, Verb::Watch(_))] = client.calls()[..] else { panic!() };
+    let [(watch, 0, QueueRequest::Watch(_))] = client.calls()[..] else { panic!() };
     assert!(client.frames().is_empty());
-    client.desk(watch, wire::Reply::Done);
+    client.desk(watch, wire::QueueReply::Done);
     let token = client.calls()[0].0;
-    client.desk(token, wire::Reply::Taken { acquired: Vec::new(), is_alone: true });
+    client.desk(token, wire::QueueReply::Taken { acquired: Vec::new(), is_alone: true });
     assert_eq!(
         client.response::<ShareFetchRequest>(2).1.responses[0].partitions[0].acquired_records.len(),
         1
@@ -151,5 +157,5 @@ fn locks_in_a_forgotten_partition_end_with_the_session() {
     request.forgotten_topics_data[0].partitions.push(0);
     client.request(2, 2, &request);
     client.hang_up();
-    assert!(matches!(client.calls()[..], [(_, 0, Verb::Leave)]));
+    assert!(matches!(client.calls()[..], [(_, 0, QueueRequest::Leave)]));
 }

@@ -19,7 +19,7 @@ use super::coordinator::create;
 use super::errors::ErrorCode;
 use super::messages::offsets::{InitProducerIdRequest, InitProducerIdResponse};
 use super::messages::transactions::*;
-use super::request::{Header, Kafka, Parts, Step};
+use super::request::{Kafka, RequestContext, RequestStep, ResponseParts};
 use super::route::find_partition;
 use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
@@ -31,11 +31,11 @@ const BUMPS_EPOCH_FROM: i16 = 5;
 
 /// A request that waits for the control core.
 #[derive(Debug)]
-pub(super) enum Waiting {
-    Producer(Response),
+pub(super) enum PendingTxnRequest {
+    Producer(TxnResponse),
     /// An AddOffsetsToTxn request that waits for the creation of the offsets topic.
     OffsetsTopic(AddOffsetsToTxnRequest),
-    Tool(tools::Waiting),
+    Tool(tools::PendingTxnAdminRequest),
 }
 
 /// The response to a transaction request, kept while the request waits for its coordinator. There is one variant per
@@ -43,7 +43,7 @@ pub(super) enum Waiting {
 ///
 /// Partitions that failed validation already have their error codes. The coordinator's reply fills in the rest.
 #[derive(Debug)]
-pub(super) enum Response {
+pub(super) enum TxnResponse {
     Init,
     AddPartitions(AddPartitionsToTxnResponse),
     AddOffsets,
@@ -53,17 +53,17 @@ pub(super) enum Response {
 
 /// The result of validating a producer's request: the response to fill in, and what to do next. `Ok` holds the internal
 /// request to submit, and `Err` holds an error to return at once.
-type Planned = (Response, Result<Request, ErrorCode>);
+type ValidatedTxnRequest = (TxnResponse, Result<Request, ErrorCode>);
 
 /// The client that sent a request, for authorization.
 #[derive(Clone, Copy)]
-struct Sender<'a> {
+struct TxnRequester<'a> {
     kafka: &'a Kafka,
     image: &'a Image,
-    header: &'a Header,
+    header: &'a RequestContext,
 }
 
-impl Sender<'_> {
+impl TxnRequester<'_> {
     fn may(self, operation: Operation, resource: Resource<'_>) -> Result<(), ErrorCode> {
         Ok(self.kafka.authorize(self.image, self.header, operation, resource)?)
     }
@@ -80,25 +80,25 @@ impl Sender<'_> {
 pub(super) fn start(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,
-    header: &Header,
+    header: &RequestContext,
     r: &mut Reader<'_>,
-) -> Result<Step<Waiting>, DecodeError> {
-    let sender = Sender { kafka, image: cx.view, header };
+) -> Result<RequestStep<PendingTxnRequest>, DecodeError> {
+    let sender = TxnRequester { kafka, image: cx.view, header };
     let planned = match header.api {
-        ApiKey::InitProducerId => (Response::Init, init(sender, &header.body(r)?)),
+        ApiKey::InitProducerId => (TxnResponse::Init, init(sender, &header.body(r)?)),
         ApiKey::AddPartitionsToTxn => add_partitions(sender, header.body(r)?),
         ApiKey::AddOffsetsToTxn => {
             let request = header.body(r)?;
             let asked = add_offsets(sender, &request);
             if asked == Err(ErrorCode::CoordinatorLoadInProgress) {
                 cx.ask(header.whole(), create(vec![new_offsets_topic(cx.view)]));
-                return Ok(Step::Wait(Waiting::OffsetsTopic(request)));
+                return Ok(RequestStep::Wait(PendingTxnRequest::OffsetsTopic(request)));
             }
-            (Response::AddOffsets, asked)
+            (TxnResponse::AddOffsets, asked)
         }
         ApiKey::TxnOffsetCommit => commit_offsets(sender, header.body(r)?),
-        ApiKey::EndTxn => (Response::End, end(sender, &header.body(r)?)),
-        _ => return Ok(tools::start(kafka, cx, header, r)?.map(Waiting::Tool)),
+        ApiKey::EndTxn => (TxnResponse::End, end(sender, &header.body(r)?)),
+        _ => return Ok(tools::start(kafka, cx, header, r)?.map(PendingTxnRequest::Tool)),
     };
     Ok(ask(kafka, cx, header, planned))
 }
@@ -106,15 +106,15 @@ pub(super) fn start(
 fn ask(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,
-    header: &Header,
-    (response, request): Planned,
-) -> Step<Waiting> {
+    header: &RequestContext,
+    (response, request): ValidatedTxnRequest,
+) -> RequestStep<PendingTxnRequest> {
     match request {
         Ok(request) => {
             cx.ask(header.whole(), request);
-            Step::Wait(Waiting::Producer(response))
+            RequestStep::Wait(PendingTxnRequest::Producer(response))
         }
-        Err(code) => Step::Answer(respond(kafka, header, response, Err(code))),
+        Err(code) => RequestStep::Answer(respond(kafka, header, response, Err(code))),
     }
 }
 
@@ -127,8 +127,8 @@ fn step(id: &str, step: TxnStep) -> Request {
     Request::Transaction(TxnRequest::Step(id.into(), step))
 }
 
-fn init(sender: Sender<'_>, request: &InitProducerIdRequest) -> Result<Request, ErrorCode> {
-    let Sender { kafka, image, header } = sender;
+fn init(sender: TxnRequester<'_>, request: &InitProducerIdRequest) -> Result<Request, ErrorCode> {
+    let TxnRequester { kafka, image, header } = sender;
     match &request.transactional_id {
         Some(id) => sender.may_use(id)?,
         None => kafka.authorize_idempotence(image, header)?,
@@ -150,7 +150,7 @@ fn init(sender: Sender<'_>, request: &InitProducerIdRequest) -> Result<Request, 
 }
 
 /// Plans an AddPartitionsToTxn request, which adds all of its partitions or none.
-fn add_partitions(sender: Sender<'_>, request: AddPartitionsToTxnRequest) -> Planned {
+fn add_partitions(sender: TxnRequester<'_>, request: AddPartitionsToTxnRequest) -> ValidatedTxnRequest {
     let (mut response, mut found) = (AddPartitionsToTxnResponse::default(), Vec::new());
     let allowed = sender.may_use(&request.v3_and_below_transactional_id);
     for AddPartitionsToTxnTopic { name, partitions } in request.v3_and_below_topics {
@@ -173,19 +173,19 @@ fn add_partitions(sender: Sender<'_>, request: AddPartitionsToTxnRequest) -> Pla
     let producer = producer_of(request.v3_and_below_producer_id, request.v3_and_below_producer_epoch);
     let all = found.into_iter().collect::<Option<_>>().ok_or(ErrorCode::OperationNotAttempted);
     (
-        Response::AddPartitions(response),
+        TxnResponse::AddPartitions(response),
         allowed.and(all).map(|all| step(&request.v3_and_below_transactional_id, TxnStep::Add(producer, all))),
     )
 }
 
-fn add_offsets(sender: Sender<'_>, request: &AddOffsetsToTxnRequest) -> Result<Request, ErrorCode> {
+fn add_offsets(sender: TxnRequester<'_>, request: &AddOffsetsToTxnRequest) -> Result<Request, ErrorCode> {
     sender.may_commit(&request.transactional_id, &request.group_id)?;
     let slot = sender.image.slot_of_group(&request.group_id).ok_or(ErrorCode::CoordinatorLoadInProgress)?;
     let producer = producer_of(request.producer_id, request.producer_epoch);
     Ok(step(&request.transactional_id, TxnStep::Add(producer, vec![slot.partition])))
 }
 
-fn commit_offsets(sender: Sender<'_>, request: TxnOffsetCommitRequest) -> Planned {
+fn commit_offsets(sender: TxnRequester<'_>, request: TxnOffsetCommitRequest) -> ValidatedTxnRequest {
     let (mut response, mut topics) = (TxnOffsetCommitResponse::default(), Vec::new());
     let allowed = sender.may_commit(&request.transactional_id, &request.group_id);
     for TxnOffsetCommitRequestTopic { name, partitions } in request.topics {
@@ -212,7 +212,7 @@ fn commit_offsets(sender: Sender<'_>, request: TxnOffsetCommitRequest) -> Planne
         response.topics.push(TxnOffsetCommitResponseTopic { name, partitions });
     }
     if topics.is_empty() {
-        return (Response::Offsets(response), Err(ErrorCode::OperationNotAttempted));
+        return (TxnResponse::Offsets(response), Err(ErrorCode::OperationNotAttempted));
     }
     let caller = Caller {
         group: request.group_id,
@@ -228,10 +228,10 @@ fn commit_offsets(sender: Sender<'_>, request: TxnOffsetCommitRequest) -> Planne
         producer: producer_of(request.producer_id, request.producer_epoch),
         commit: CommitOffsets { caller, topics, knows_missing_groups: true },
     };
-    (Response::Offsets(response), Ok(Request::TxnOffsets(Box::new(offsets))))
+    (TxnResponse::Offsets(response), Ok(Request::TxnOffsets(Box::new(offsets))))
 }
 
-fn end(sender: Sender<'_>, request: &EndTxnRequest) -> Result<Request, ErrorCode> {
+fn end(sender: TxnRequester<'_>, request: &EndTxnRequest) -> Result<Request, ErrorCode> {
     sender.may_use(&request.transactional_id)?;
     let end = TxnStep::End {
         producer: producer_of(request.producer_id, request.producer_epoch),
@@ -246,19 +246,20 @@ fn end(sender: Sender<'_>, request: &EndTxnRequest) -> Result<Request, ErrorCode
 pub(super) fn on_reply(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,
-    header: &Header,
+    header: &RequestContext,
     part: usize,
-    waiting: Waiting,
+    waiting: PendingTxnRequest,
     reply: Reply,
-) -> Step<Waiting> {
+) -> RequestStep<PendingTxnRequest> {
     let response = match waiting {
-        Waiting::Producer(response) => response,
-        Waiting::OffsetsTopic(request) => {
-            let asked = add_offsets(Sender { kafka, image: cx.view, header }, &request);
-            return ask(kafka, cx, header, (Response::AddOffsets, asked));
+        PendingTxnRequest::Producer(response) => response,
+        PendingTxnRequest::OffsetsTopic(request) => {
+            let asked = add_offsets(TxnRequester { kafka, image: cx.view, header }, &request);
+            return ask(kafka, cx, header, (TxnResponse::AddOffsets, asked));
         }
-        Waiting::Tool(waiting) => {
-            return tools::on_reply(kafka, cx.view, header, part, waiting, reply).map(Waiting::Tool);
+        PendingTxnRequest::Tool(waiting) => {
+            return tools::on_reply(kafka, cx.view, header, part, waiting, reply)
+                .map(PendingTxnRequest::Tool);
         }
     };
     let result = match reply {
@@ -273,11 +274,11 @@ pub(super) fn on_reply(
         Reply::Group(GroupReply::CommitOffsets(result)) => result.map(|()| None).map_err(ErrorCode::from),
         other => unreachable!("the reply is that of the request's name, not {other:?}"),
     };
-    Step::Answer(respond(kafka, header, response, result))
+    RequestStep::Answer(respond(kafka, header, response, result))
 }
 
 /// Maps an error to the code that this version of the request uses for it (KIP-588, KIP-890).
-pub(super) fn for_version(header: &Header, code: ErrorCode) -> ErrorCode {
+pub(super) fn for_version(header: &RequestContext, code: ErrorCode) -> ErrorCode {
     match (code, header.api, header.v.number) {
         (ErrorCode::ProducerFenced, ApiKey::InitProducerId, ..4)
         | (ErrorCode::ProducerFenced, ApiKey::TxnOffsetCommit, _)
@@ -289,16 +290,16 @@ pub(super) fn for_version(header: &Header, code: ErrorCode) -> ErrorCode {
 }
 
 /// Adds an error to the statistics, and returns its wire code for this version of the request.
-fn wire_code(kafka: &mut Kafka, header: &Header, code: impl Into<ErrorCode>) -> i16 {
+fn wire_code(kafka: &mut Kafka, header: &RequestContext, code: impl Into<ErrorCode>) -> i16 {
     kafka.error_code(header, for_version(header, code.into()))
 }
 
 fn respond(
     kafka: &mut Kafka,
-    header: &Header,
-    response: Response,
+    header: &RequestContext,
+    response: TxnResponse,
     result: Result<Option<Producer>, ErrorCode>,
-) -> Parts {
+) -> ResponseParts {
     let (throttle_time_ms, error_code) =
         (0, result.map_or_else(|code| wire_code(kafka, header, code), |_| 0));
     let (producer_id, producer_epoch) = match result {
@@ -306,23 +307,23 @@ fn respond(
         _ => (-1, -1),
     };
     match response {
-        Response::Init => header.answer(&InitProducerIdResponse {
+        TxnResponse::Init => header.answer(&InitProducerIdResponse {
             throttle_time_ms,
             error_code,
             producer_id,
             producer_epoch,
         }),
-        Response::End => {
+        TxnResponse::End => {
             header.answer(&EndTxnResponse { throttle_time_ms, error_code, producer_id, producer_epoch })
         }
-        Response::AddOffsets => header.answer(&AddOffsetsToTxnResponse { throttle_time_ms, error_code }),
-        Response::AddPartitions(mut response) => {
+        TxnResponse::AddOffsets => header.answer(&AddOffsetsToTxnResponse { throttle_time_ms, error_code }),
+        TxnResponse::AddPartitions(mut response) => {
             let all =
                 response.results_by_topic_v3_and_below.iter_mut().flat_map(|t| &mut t.results_by_partition);
             all.filter(|p| p.partition_error_code == 0).for_each(|p| p.partition_error_code = error_code);
             header.answer(&response)
         }
-        Response::Offsets(mut response) => {
+        TxnResponse::Offsets(mut response) => {
             let all = response.topics.iter_mut().flat_map(|topic| &mut topic.partitions);
             all.filter(|p| p.error_code == 0).for_each(|p| p.error_code = error_code);
             header.answer(&response)

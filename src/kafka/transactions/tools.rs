@@ -16,9 +16,9 @@ use highwater_shards::transaction::{ActiveProducer, Ending};
 use super::{producer_of, wire_code};
 use crate::api::ApiKey;
 use crate::errors::ErrorCode;
-use crate::gather::{Gather, Place};
+use crate::gather::{Gather, GatherContext};
 use crate::messages::transactions::*;
-use crate::request::{Header, Kafka, Step};
+use crate::request::{Kafka, RequestContext, RequestStep};
 use crate::route::find_partition;
 use crate::security::{Operation, Resource};
 use crate::wire::{DecodeError, Reader};
@@ -27,7 +27,7 @@ use crate::wire::{DecodeError, Reader};
 const UNUSED_STATES: [&str; 2] = ["Dead", "PrepareEpochFence"];
 
 #[derive(Debug)]
-pub(crate) enum Waiting {
+pub(crate) enum PendingTxnAdminRequest {
     List(ListTransactionsResponse),
     Describe(Vec<String>),
     /// The partial response, and the number of abort markers that still await the control core's reply.
@@ -37,9 +37,9 @@ pub(crate) enum Waiting {
 pub(super) fn start(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,
-    header: &Header,
+    header: &RequestContext,
     r: &mut Reader<'_>,
-) -> Result<Step<Waiting>, DecodeError> {
+) -> Result<RequestStep<PendingTxnAdminRequest>, DecodeError> {
     let (waiting, request) = match header.api {
         ApiKey::ListTransactions => list(header.body(r)?),
         ApiKey::DescribeTransactions => {
@@ -51,18 +51,25 @@ pub(super) fn start(
             {
                 let nothing =
                     Reply::Transaction(Ok(TxnReply::Described(vec![Err(TxnError::NotFound); ids.len()])));
-                return Ok(on_reply(kafka, cx.view, header, 0, Waiting::Describe(ids), nothing));
+                return Ok(on_reply(
+                    kafka,
+                    cx.view,
+                    header,
+                    0,
+                    PendingTxnAdminRequest::Describe(ids),
+                    nothing,
+                ));
             }
-            (Waiting::Describe(ids.clone()), TxnRequest::Describe(ids))
+            (PendingTxnAdminRequest::Describe(ids.clone()), TxnRequest::Describe(ids))
         }
         ApiKey::WriteTxnMarkers => return Ok(abort(kafka, cx, header, header.body(r)?)),
         api => unreachable!("{api:?} is not about transactions"),
     };
     cx.ask(header.whole(), Request::Transaction(request));
-    Ok(Step::Wait(waiting))
+    Ok(RequestStep::Wait(waiting))
 }
 
-fn list(request: ListTransactionsRequest) -> (Waiting, TxnRequest) {
+fn list(request: ListTransactionsRequest) -> (PendingTxnAdminRequest, TxnRequest) {
     let filter = TxnFilter {
         states: request.state_filters.into_iter().collect(),
         producers: request.producer_id_filters.iter().map(|id| ProducerId(id.cast_unsigned())).collect(),
@@ -73,7 +80,10 @@ fn list(request: ListTransactionsRequest) -> (Waiting, TxnRequest) {
         |name: &str| TxnState::ALL.map(TxnState::name).contains(&name) || UNUSED_STATES.contains(&name);
     let unknown_state_filters = filter.states.iter().filter(|name| !is_known(name)).cloned().collect();
     (
-        Waiting::List(ListTransactionsResponse { unknown_state_filters, ..Default::default() }),
+        PendingTxnAdminRequest::List(ListTransactionsResponse {
+            unknown_state_filters,
+            ..Default::default()
+        }),
         TxnRequest::List(filter),
     )
 }
@@ -83,9 +93,9 @@ fn list(request: ListTransactionsRequest) -> (Waiting, TxnRequest) {
 fn abort(
     kafka: &mut Kafka,
     cx: &mut Cx<'_, Kafka>,
-    header: &Header,
+    header: &RequestContext,
     request: WriteTxnMarkersRequest,
-) -> Step<Waiting> {
+) -> RequestStep<PendingTxnAdminRequest> {
     let (mut response, mut waiting) = (WriteTxnMarkersResponse::default(), 0);
     let is_broker = kafka.allows(cx.view, header, Operation::ClusterAction, Resource::Cluster);
     let operation = if is_broker { Operation::ClusterAction } else { Operation::Alter };
@@ -114,25 +124,29 @@ fn abort(
     aborted(header, response, waiting)
 }
 
-fn aborted(header: &Header, response: WriteTxnMarkersResponse, waiting: usize) -> Step<Waiting> {
+fn aborted(
+    header: &RequestContext,
+    response: WriteTxnMarkersResponse,
+    waiting: usize,
+) -> RequestStep<PendingTxnAdminRequest> {
     if waiting == 0 {
-        Step::Answer(header.answer(&response))
+        RequestStep::Answer(header.answer(&response))
     } else {
-        Step::Wait(Waiting::Abort(response, waiting))
+        RequestStep::Wait(PendingTxnAdminRequest::Abort(response, waiting))
     }
 }
 
 pub(super) fn on_reply(
     kafka: &mut Kafka,
     image: &Image,
-    header: &Header,
+    header: &RequestContext,
     part: usize,
-    waiting: Waiting,
+    waiting: PendingTxnAdminRequest,
     reply: Reply,
-) -> Step<Waiting> {
+) -> RequestStep<PendingTxnAdminRequest> {
     let Reply::Transaction(result) = reply else { unreachable!("the reply is that of the request's name") };
     match (waiting, result) {
-        (Waiting::List(mut response), Ok(TxnReply::Listed(mut all))) => {
+        (PendingTxnAdminRequest::List(mut response), Ok(TxnReply::Listed(mut all))) => {
             all.retain(|(id, ..)| {
                 kafka.allows(image, header, Operation::Describe, Resource::TransactionalId(id))
                     && crate::coordinator::lists(kafka, image, header, image.slot_of_transaction(id))
@@ -143,20 +157,20 @@ pub(super) fn on_reply(
                 transaction_state: state.name().to_owned(),
             };
             response.transaction_states = all.into_iter().map(listed).collect();
-            Step::Answer(header.answer(&response))
+            RequestStep::Answer(header.answer(&response))
         }
-        (Waiting::List(_), Err(error)) => {
+        (PendingTxnAdminRequest::List(_), Err(error)) => {
             let error_code = wire_code(kafka, header, error);
-            Step::Answer(header.answer(&ListTransactionsResponse { error_code, ..Default::default() }))
+            RequestStep::Answer(header.answer(&ListTransactionsResponse { error_code, ..Default::default() }))
         }
-        (Waiting::Describe(ids), Ok(TxnReply::Described(all))) => {
+        (PendingTxnAdminRequest::Describe(ids), Ok(TxnReply::Described(all))) => {
             let transaction_states =
                 ids.into_iter().zip(all).map(|(id, txn)| described(kafka, image, header, id, txn)).collect();
-            Step::Answer(
+            RequestStep::Answer(
                 header.answer(&DescribeTransactionsResponse { transaction_states, ..Default::default() }),
             )
         }
-        (Waiting::Abort(mut response, waiting), Ok(TxnReply::Marked(results))) => {
+        (PendingTxnAdminRequest::Abort(mut response, waiting), Ok(TxnReply::Marked(results))) => {
             let partitions = response.markers[part].topics.iter_mut().flat_map(|topic| &mut topic.partitions);
             for (partition, result) in partitions.filter(|p| p.error_code == 0).zip(results) {
                 partition.error_code = result.map_or_else(|error| wire_code(kafka, header, error), |()| 0);
@@ -170,7 +184,7 @@ pub(super) fn on_reply(
 fn described(
     kafka: &mut Kafka,
     image: &Image,
-    header: &Header,
+    header: &RequestContext,
     transactional_id: String,
     txn: Result<Transaction, TxnError>,
 ) -> TransactionState {
@@ -222,7 +236,7 @@ impl Gather for DescribeProducersRequest {
         *asked
     }
 
-    fn question(&self, _: Place<'_>, _: &i32) -> Result<Option<Op>, ErrorCode> {
+    fn question(&self, _: GatherContext<'_>, _: &i32) -> Result<Option<Op>, ErrorCode> {
         Ok(Some(Op::DescribeProducers))
     }
 
@@ -234,7 +248,7 @@ impl Gather for DescribeProducersRequest {
         &mut told.error_code
     }
 
-    fn fill(told: &mut Self::Item, _: &Header, answer: Answer) -> Result<(), ErrorCode> {
+    fn fill(told: &mut Self::Item, _: &RequestContext, answer: Answer) -> Result<(), ErrorCode> {
         let Answer::Producers(result) = answer else { unreachable!("the answer is that of the operation") };
         let state = |active: ActiveProducer| ProducerState {
             producer_id: active.producer.id.0.cast_signed(),

@@ -5,7 +5,7 @@
 use highwater_shards::ids::{PartitionId, PartitionIndex, TopicId};
 
 use super::unknown;
-use crate::balance::{BalanceChange, Move, Reason};
+use crate::balance::{BalanceChange, BalanceMove, MoveReason};
 use crate::command::{ElectionKind, NewReplicas};
 use crate::delta::Delta;
 use crate::image::{FeatureLevel, Image, PartitionState};
@@ -53,10 +53,10 @@ impl Image {
         Ok(())
     }
 
-    fn begin_move(&mut self, id: PartitionId, new: &Move, delta: &mut Delta) -> Result<(), Refusal> {
+    fn begin_move(&mut self, id: PartitionId, new: &BalanceMove, delta: &mut Delta) -> Result<(), Refusal> {
         if let Some(decided_for) = new.automatic {
             let is_stale = decided_for != (self.controller_term, self.known_partition(id)?.0.partition_epoch);
-            let is_paused = self.balance.is_paused && new.reason != Reason::Cancelled;
+            let is_paused = self.balance.is_paused && new.reason != MoveReason::Cancelled;
             let is_pinned = self.balance.pinned.contains(&id) && !new.reason.overrides_pin();
             if is_stale || is_paused || is_pinned {
                 return Err(Refusal::new(
@@ -75,7 +75,7 @@ impl Image {
         for id in ledger.into_iter().chain([id]) {
             if self.partition(id).is_some_and(PartitionState::is_reassigned) {
                 self.balance.moves.insert(id, new.clone());
-            } else if new.reason != Reason::Cancelled {
+            } else if new.reason != MoveReason::Cancelled {
                 // A replica that cannot lead now is elected by the controller's periodic preferred leader scan.
                 let _ = self.elect_leader(ElectionKind::Preferred, id, delta);
             }

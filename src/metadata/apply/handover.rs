@@ -2,7 +2,7 @@
 //!
 //! This module runs on the control core, and is pure and deterministic.
 
-use highwater_shards::marks::{self, Branch};
+use highwater_shards::marks::{self, RareBranch};
 use highwater_shards::repair::Handover;
 
 use crate::delta::Delta;
@@ -30,14 +30,14 @@ impl Image {
             let isr = if old.isr.contains(&to) {
                 old.isr.clone()
             } else {
-                marks::reach(Branch::HandoverLeavesIsr);
+                marks::reach(RareBranch::HandoverLeavesIsr);
                 vec![to]
             };
             let led = PartitionState { leader: Some(to), ..new };
             new = self.settle(id, &led, Target { isr, ..Target::of(old) }, &rules).unwrap_or(led);
             new.leader_epoch.0 = old.leader_epoch.0 + 1;
         } else {
-            marks::reach(Branch::HandoverRefused);
+            marks::reach(RareBranch::HandoverRefused);
         }
         // Also after a refusal, the new partition epoch tells the leader that its request can no longer be granted.
         new.partition_epoch.0 = old.partition_epoch.0 + 1;

@@ -4,7 +4,7 @@
 //! This module runs on the control core, and is pure and deterministic.
 
 use highwater_shards::ids::{PartitionId, TopicId};
-use highwater_shards::marks::{self, Branch};
+use highwater_shards::marks::{self, RareBranch};
 
 use super::quorum::{commit, wanted};
 use crate::command::{AlterIsr, NewIsr};
@@ -46,7 +46,7 @@ impl Image {
         if confirmed.is_some() {
             (spoken.isr, spoken.elr) = (isr.clone(), Vec::new());
         } else if quorum.is_some() {
-            marks::reach(Branch::IsrTooSmallToConfirm);
+            marks::reach(RareBranch::IsrTooSmallToConfirm);
         }
         let assured = confirmed.unwrap_or(quorum.map(|quorum| quorum.assured));
         let target = Target { isr, ..Target::of(&spoken) };
@@ -118,7 +118,7 @@ impl Image {
             // A stopping leader keeps the partitions that no one else can lead, and stays in their ISR.
             let eligible = |info: &&std::sync::Arc<_>| is_eligible(info, *epoch, *node == sender);
             if self.nodes.get(node).filter(eligible).is_none() {
-                marks::reach(Branch::IsrMemberIneligible);
+                marks::reach(RareBranch::IsrMemberIneligible);
                 let words = format!(
                     "node {node} cannot be in the ISR of partition {id}: it is fenced, stopping, removed or registered anew"
                 );

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use highwater_shards::ids::{NodeId, PartitionId, TopicId};
 use imbl::OrdMap;
 
-use super::quorum::{Copies, commit, id_at, wanted};
+use super::quorum::{RequiredCopies, commit, id_at, wanted};
 use crate::command::{ElectLeaders, ElectionKind};
 use crate::delta::Delta;
 use crate::election::{Elect, Rules, Target, settle_under};
@@ -119,7 +119,7 @@ impl Image {
     pub(super) fn on_settings_changed(
         &mut self,
         topic: TopicId,
-        before: (Settings, Option<Copies>),
+        before: (Settings, Option<RequiredCopies>),
         delta: &mut Delta,
     ) {
         let known = self.topic_by_id(topic).expect("its settings changed");

@@ -6,11 +6,11 @@
 //! it, and rises only by the leader's ISR proposal, which *confirms* that its members have the wanted copies.
 
 use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, TopicId};
-use highwater_shards::marks::{self, Branch};
+use highwater_shards::marks::{self, RareBranch};
 use highwater_shards::quorum::{Quorum, wanted_among};
 
 use crate::delta::Delta;
-use crate::election::Commit;
+use crate::election::CommitGuarantee;
 use crate::image::{FeatureLevel, Image, PartitionState, Topic};
 use crate::topic_config;
 
@@ -23,7 +23,7 @@ pub(super) fn id_at(topic: TopicId, at: usize) -> PartitionId {
 
 /// How many copies a topic that commits by quorum asks for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Copies {
+pub(super) struct RequiredCopies {
     min: usize,
     /// Whether a majority of the holders is wanted where that is more.
     takes_majority: bool,
@@ -32,18 +32,18 @@ pub(super) struct Copies {
 /// Returns how many replicas are to commit a record, given the topic's required copies. `None` means the whole ISR.
 ///
 /// A reassignment that may end or be cancelled at any moment drops members of the ISR, so the others need every record.
-pub(super) fn wanted(of_topic: Option<Copies>, state: &PartitionState) -> Option<usize> {
+pub(super) fn wanted(of_topic: Option<RequiredCopies>, state: &PartitionState) -> Option<usize> {
     let may_drop = match &state.adding[..] {
         [] => !state.removing.is_empty(),
         adding => adding.iter().any(|node| state.isr.contains(node)),
     };
-    let Copies { min, takes_majority } = of_topic.filter(|_| !may_drop)?;
+    let RequiredCopies { min, takes_majority } = of_topic.filter(|_| !may_drop)?;
     Some(if takes_majority { wanted_among(state.isr.len() + state.elr.len(), min) } else { min })
 }
 
 /// Returns the rule under which a partition with `assured` copies changes.
-pub(super) fn commit(assured: Option<usize>) -> Commit {
-    assured.map_or(Commit::Isr, |_| Commit::Quorum)
+pub(super) fn commit(assured: Option<usize>) -> CommitGuarantee {
+    assured.map_or(CommitGuarantee::Isr, |_| CommitGuarantee::Quorum)
 }
 
 /// Returns how many of the `assured` copies in `old` are left on the holders for which `stays` is true.
@@ -68,9 +68,9 @@ impl Image {
         Some(quorum)
     }
 
-    pub(super) fn quorum_of(&self, topic: &Topic) -> Option<Copies> {
+    pub(super) fn quorum_of(&self, topic: &Topic) -> Option<RequiredCopies> {
         let takes_majority = self.feature_level >= FeatureLevel::MAJORITIES;
-        topic_config::quorum(&topic.config, self).map(|min| Copies { min, takes_majority })
+        topic_config::quorum(&topic.config, self).map(|min| RequiredCopies { min, takes_majority })
     }
 
     /// Whether the cluster can rise to [`FeatureLevel::MAJORITIES`], and one of `topics` would want more copies there.
@@ -78,7 +78,7 @@ impl Image {
     pub fn awaits_majorities<'a>(&self, mut topics: impl Iterator<Item = &'a Topic>) -> bool {
         let gains = |topic: &Topic| {
             self.quorum_of(topic).is_some_and(|now| {
-                let then = Copies { takes_majority: true, ..now };
+                let then = RequiredCopies { takes_majority: true, ..now };
                 topic.partitions.iter().any(|state| wanted(Some(then), state) != wanted(Some(now), state))
             })
         };
@@ -93,14 +93,14 @@ impl Image {
         for topic in topics {
             let Some(before) = self.quorum_of(&topic) else { continue };
             assert!(!before.takes_majority, "the level rises once");
-            let after = Copies { takes_majority: true, ..before };
+            let after = RequiredCopies { takes_majority: true, ..before };
             let mut changed = Vec::new();
             for (at, state) in topic.partitions.iter().enumerate() {
                 // Any replica may be in a pending ISR proposal, so the present holders do not decide this.
                 if wanted_among(state.replicas.len(), before.min) == before.min {
                     continue;
                 }
-                marks::reach(Branch::MajorityBegins);
+                marks::reach(RareBranch::MajorityBegins);
                 // Without an entry, the records so far would count as having the copies that are wanted from now on.
                 let id = id_at(topic.id, at);
                 let assured = self.assured(id, Some(before), state);
@@ -118,7 +118,7 @@ impl Image {
     pub(super) fn assured(
         &self,
         id: PartitionId,
-        of_topic: Option<Copies>,
+        of_topic: Option<RequiredCopies>,
         state: &PartitionState,
     ) -> Option<usize> {
         self.assured.get(&id).copied().or_else(|| wanted(of_topic, state))
@@ -136,13 +136,13 @@ impl Image {
     pub(super) fn recount(
         &mut self,
         id: PartitionId,
-        of_topic: Option<Copies>,
+        of_topic: Option<RequiredCopies>,
         (old, new): (&PartitionState, &PartitionState),
     ) {
         let Some(assured) = self.assured(id, of_topic, old) else { return };
         let left = copies_left(assured, old, |node| new.isr.contains(node) || new.elr.contains(node));
         if left < assured {
-            marks::reach(Branch::AssuredFalls);
+            marks::reach(RareBranch::AssuredFalls);
         }
         // If no copy is sure to be left, an election asks every holder.
         self.assure(id, Some(left.max(1)), wanted(of_topic, new));

@@ -1,4 +1,4 @@
-//! Applies changes of what is in the bucket, and keeps each [`Shelf`] in step with its topic's settings.
+//! Applies changes of what is in the bucket, and keeps each [`TieredTopic`] in step with its topic's settings.
 //!
 //! This module runs on the control core, and is pure and deterministic.
 
@@ -10,7 +10,7 @@ use highwater_shards::ids::{LeaderEpoch, PartitionId, PartitionIndex, Revision, 
 use crate::delta::Delta;
 use crate::image::{FeatureLevel, Image};
 use crate::request::{Refusal, Why};
-use crate::tiers::{Change, Folder, Garbage, History, Intent, Part, Shelf, Span};
+use crate::tiers::{Change, Folder, Garbage, History, Intent, Part, Span, TieredTopic};
 use crate::topic_config::{REMOTE, check_tiering, is_tiered};
 
 impl Image {
@@ -53,7 +53,7 @@ impl Image {
             Change::Await { name, folder, epoch, spans, worn } => {
                 let shelf = self.tiers.awaited.entry(name.clone()).or_default();
                 if shelf.folder != *folder {
-                    *shelf = Shelf { folder: *folder, ..Shelf::default() };
+                    *shelf = TieredTopic { folder: *folder, ..TieredTopic::default() };
                 }
                 shelf.epoch = shelf.epoch.max(*epoch);
                 shelf.worn.extend(worn.iter().copied());
@@ -146,7 +146,7 @@ impl Image {
             .map_or(LeaderEpoch(0), |shelf| shelf.epoch)
     }
 
-    /// Adds or removes a topic's [`Shelf`] after the topic was created, configured or deleted.
+    /// Adds or removes a topic's [`TieredTopic`] after the topic was created, configured or deleted.
     pub(super) fn align_shelf(&mut self, id: TopicId) {
         match self
             .topic_by_id(id)
@@ -159,7 +159,10 @@ impl Image {
                 let folders = (self.revision.0..).map(|since| Folder(id, Revision(since)));
                 let mut free =
                     folders.filter(|folder| !self.tiers.garbage.contains_key(&Garbage::Folder(*folder)));
-                let new = Shelf { folder: free.next().expect("there are endless many"), ..Shelf::default() };
+                let new = TieredTopic {
+                    folder: free.next().expect("there are endless many"),
+                    ..TieredTopic::default()
+                };
                 let shelf = self.tiers.awaited.remove(&*name).unwrap_or(new);
                 self.tiers.shelves.insert(id, shelf);
             }

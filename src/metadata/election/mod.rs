@@ -18,7 +18,7 @@
 use std::sync::Arc;
 
 use highwater_shards::ids::NodeId;
-use highwater_shards::marks::{self, Branch};
+use highwater_shards::marks::{self, RareBranch};
 use imbl::OrdMap;
 
 use super::image::{NodeInfo, PartitionState};
@@ -90,7 +90,7 @@ pub struct Rules<'a> {
 
 /// Whether a node can lead.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Fitness {
+enum LeaderEligibility {
     /// The node is removed or fenced, or is not allowed to lead (`capabilities.leader` is false).
     Unfit,
     /// The node is stopping: it keeps leading partitions that no other node can lead, but gets no new leaderships.
@@ -101,12 +101,12 @@ enum Fitness {
 /// Applies a requested change of replicas and ISR to a partition, and derives the new leader and epochs. Returns `None`
 /// if nothing changes.
 pub fn settle(old: &PartitionState, target: Target, rules: &Rules<'_>) -> Option<PartitionState> {
-    settle_under(Commit::Isr, old, target, rules)
+    settle_under(CommitGuarantee::Isr, old, target, rules)
 }
 
 /// Which members of the ISR and the ELR are known to have every committed record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Commit {
+pub(crate) enum CommitGuarantee {
     /// All of them.
     Isr,
     /// Only some number of them, so none may be forgotten.
@@ -115,7 +115,7 @@ pub(crate) enum Commit {
 
 /// Like [`settle`], under either rule of commit.
 pub(crate) fn settle_under(
-    commit: Commit,
+    commit: CommitGuarantee,
     old: &PartitionState,
     target: Target,
     rules: &Rules<'_>,
@@ -123,10 +123,11 @@ pub(crate) fn settle_under(
     let Target { replicas, adding, removing, isr, lost, last_leader, elect } = target;
     let mut new = PartitionState { replicas, adding, removing, isr, last_leader, ..old.clone() };
     new.isr.retain(|node| new.replicas.contains(node));
-    if commit == Commit::Isr || new.removing.is_empty() {
+    if commit == CommitGuarantee::Isr || new.removing.is_empty() {
         complete_reassignment(&mut new);
     }
-    let forgets = |new: &PartitionState| commit == Commit::Isr && new.isr.len() >= rules.effective_min(new);
+    let forgets =
+        |new: &PartitionState| commit == CommitGuarantee::Isr && new.isr.len() >= rules.effective_min(new);
     if forgets(&new) {
         new.elr.clear();
     } else {
@@ -134,16 +135,16 @@ pub(crate) fn settle_under(
     }
     new.leader = None;
     match choose(old, &new, elect, rules) {
-        Some(Choice::Clean(leader)) => {
+        Some(LeaderChoice::Clean(leader)) => {
             new.leader = Some(leader);
             if !new.isr.contains(&leader) {
-                marks::reach(Branch::ElrElected);
+                marks::reach(RareBranch::ElrElected);
                 new.isr = vec![leader];
                 new.elr.retain(|node| *node != leader);
             }
             new.recovering &= old.leader == Some(leader);
         }
-        Some(Choice::Last(leader) | Choice::Unclean(leader)) => {
+        Some(LeaderChoice::Last(leader) | LeaderChoice::Unclean(leader)) => {
             new.leader = Some(leader);
             // The other replicas were in sync with another log: they have to catch up with this leader's.
             (new.isr, new.elr) = (vec![leader], Vec::new());
@@ -178,11 +179,11 @@ pub(crate) fn settle_under(
 }
 
 impl Rules<'_> {
-    fn fitness(&self, node: NodeId) -> Fitness {
+    fn fitness(&self, node: NodeId) -> LeaderEligibility {
         match self.nodes.get(&node) {
-            Some(info) if info.can_lead() => Fitness::Fit,
-            Some(info) if !info.fenced && info.capabilities.leader => Fitness::Leaving,
-            _ => Fitness::Unfit,
+            Some(info) if info.can_lead() => LeaderEligibility::Fit,
+            Some(info) if !info.fenced && info.capabilities.leader => LeaderEligibility::Leaving,
+            _ => LeaderEligibility::Unfit,
         }
     }
 
@@ -217,7 +218,7 @@ fn find_eligible(old: &PartitionState, new: &mut PartitionState, lost: Option<No
     new.elr = new.replicas.iter().filter(is).copied().collect();
 }
 
-enum Choice {
+enum LeaderChoice {
     Clean(NodeId),
     /// The ISR and the ELR are both empty, so the partition's most recent leader is elected again. That node may have
     /// lost acknowledged records.
@@ -237,8 +238,13 @@ enum Choice {
 /// - any other replica, if an unclean election is allowed
 ///
 /// In the first four cases, drained nodes come after all others. A stopping leader stays if those cases find no node.
-fn choose(old: &PartitionState, new: &PartitionState, elect: Elect, rules: &Rules<'_>) -> Option<Choice> {
-    let can = |node: &NodeId| rules.fitness(*node) == Fitness::Fit;
+fn choose(
+    old: &PartitionState,
+    new: &PartitionState,
+    elect: Elect,
+    rules: &Rules<'_>,
+) -> Option<LeaderChoice> {
+    let can = |node: &NodeId| rules.fitness(*node) == LeaderEligibility::Fit;
     let in_sync = |node: &NodeId| new.isr.contains(node) && can(node);
     let preferred = new.replicas.first().filter(|first| elect == Elect::Preferred && in_sync(first));
     let stays = old.leader.as_ref().filter(|leader| in_sync(leader));
@@ -250,24 +256,25 @@ fn choose(old: &PartitionState, new: &PartitionState, elect: Elect, rules: &Rule
     let undrained = preferred.into_iter().chain(candidates.clone()).find(|node| !rules.nodes[*node].drained);
     // A drained node leads only if the partition would be offline otherwise.
     if let Some(leader) = undrained.or_else(|| candidates.next()) {
-        return Some(Choice::Clean(*leader));
+        return Some(LeaderChoice::Clean(*leader));
     }
-    let goes_on = |leader: &NodeId| new.isr.contains(leader) && rules.fitness(*leader) != Fitness::Unfit;
+    let goes_on =
+        |leader: &NodeId| new.isr.contains(leader) && rules.fitness(*leader) != LeaderEligibility::Unfit;
     if let Some(leader) = old.leader.filter(goes_on) {
-        return Some(Choice::Clean(leader));
+        return Some(LeaderChoice::Clean(leader));
     }
     if new.isr.is_empty() && new.elr.is_empty() {
         // A last leader that has restarted is fenced, and is not elected before its new incarnation serves.
         let last = new.last_leader.filter(|last| new.replicas.contains(last) && can(last));
         if let Some(leader) = last {
-            marks::reach(Branch::LastLeaderElected);
-            return Some(Choice::Last(leader));
+            marks::reach(RareBranch::LastLeaderElected);
+            return Some(LeaderChoice::Last(leader));
         }
     }
     if rules.unclean || elect == Elect::Unclean {
         let leader = new.replicas.iter().find(|node| can(node))?;
-        marks::reach(Branch::UncleanElected);
-        return Some(Choice::Unclean(*leader));
+        marks::reach(RareBranch::UncleanElected);
+        return Some(LeaderChoice::Unclean(*leader));
     }
     None
 }

@@ -8,7 +8,7 @@ use highwater_shards::ids::NodeId;
 
 use super::{Load, NODES_MAX, NodeView, PlacementError};
 
-pub(super) struct Board {
+pub(super) struct NodeTable {
     ids: Vec<NodeId>,
     /// Each node's rack, as an index in `0..rack_count`.
     racks: Vec<usize>,
@@ -22,7 +22,7 @@ pub(super) struct Board {
     total: u64,
 }
 
-impl Board {
+impl NodeTable {
     pub(super) fn new(nodes: &[NodeView], load: &Load, rack_aware: bool) -> Result<Self, PlacementError> {
         if nodes.len() > NODES_MAX {
             return Err(PlacementError::TooManyNodes);
@@ -181,7 +181,7 @@ impl Board {
     /// - `factor`: the replication factor.
     pub(super) fn must_take(&self, left: usize, factor: usize) -> MustTake {
         if !self.bounded {
-            return MustTake { of: Of::None, count: 0 };
+            return MustTake { of: MustTakeFrom::None, count: 0 };
         }
         let (left, factor) = (left as u64, factor as u64);
         let node_room: Vec<u64> = self.room.iter().map(|room| u64::from(*room)).collect();
@@ -191,12 +191,12 @@ impl Board {
                 rack_room[*rack] += room;
             }
             if let Some((large, count)) = large(&rack_room, left, factor) {
-                return MustTake { of: Of::Racks(large), count };
+                return MustTake { of: MustTakeFrom::Racks(large), count };
             }
         }
         match large(&node_room, left, factor) {
-            Some((large, count)) => MustTake { of: Of::Nodes(large), count },
-            None => MustTake { of: Of::None, count: 0 },
+            Some((large, count)) => MustTake { of: MustTakeFrom::Nodes(large), count },
+            None => MustTake { of: MustTakeFrom::None, count: 0 },
         }
     }
 }
@@ -220,11 +220,11 @@ fn large(room: &[u64], left: u64, factor: u64) -> Option<(Vec<bool>, usize)> {
 }
 
 pub(super) struct MustTake {
-    of: Of,
+    of: MustTakeFrom,
     count: usize,
 }
 
-enum Of {
+enum MustTakeFrom {
     None,
     Nodes(Vec<bool>),
     Racks(Vec<bool>),
@@ -240,14 +240,14 @@ impl MustTake {
     /// - `left`: the number of replicas that still need a node.
     pub(super) fn narrows<'a>(
         &'a self,
-        board: &'a Board,
+        board: &'a NodeTable,
         set: &[usize],
         left: usize,
     ) -> impl Fn(usize) -> bool + 'a {
         let large = |node: usize| match &self.of {
-            Of::None => false,
-            Of::Nodes(large) => large[node],
-            Of::Racks(large) => large[board.racks[node]],
+            MustTakeFrom::None => false,
+            MustTakeFrom::Nodes(large) => large[node],
+            MustTakeFrom::Racks(large) => large[board.racks[node]],
         };
         let taken = set.iter().filter(|node| large(**node)).count();
         let narrow = self.count.saturating_sub(taken) >= left;

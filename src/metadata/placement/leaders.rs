@@ -22,7 +22,7 @@ pub(super) fn choose(sets: &mut [Vec<usize>], leads: &mut [u32]) {
 /// to C. A then leads one partition fewer, C leads one more, and B's count is unchanged. The balance is optimal once no
 /// chain improves it. In graph terms, the chains are augmenting paths.
 pub(super) fn even_out(sets: &mut [Vec<usize>], leads: &mut [u32]) {
-    let mut offers = Offers::new(sets, leads.len());
+    let mut offers = LeaderCandidates::new(sets, leads.len());
     // Nodes at which no chain can begin. This stays true for such a node `n`: all nodes that
     // chains from `n` reach lead at most one partition fewer than `n`. Later chains begin at nodes
     // that lead no more partitions than `n`, so none of them ends at a node that `n` reaches.
@@ -45,11 +45,11 @@ pub(super) fn even_out(sets: &mut [Vec<usize>], leads: &mut [u32]) {
 
 /// The possible leadership handovers: `by_leader[a][b]` lists the partitions that node `a` leads and node `b` could
 /// lead. The lists are cleaned up lazily, so they may still hold partitions that `a` no longer leads.
-struct Offers {
+struct LeaderCandidates {
     by_leader: Vec<BTreeMap<usize, Vec<u32>>>,
 }
 
-impl Offers {
+impl LeaderCandidates {
     fn new(sets: &[Vec<usize>], nodes: usize) -> Self {
         let mut offers = Self { by_leader: vec![BTreeMap::new(); nodes] };
         for (partition, set) in (0..).zip(sets) {

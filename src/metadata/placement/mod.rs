@@ -55,9 +55,9 @@ use std::collections::BTreeMap;
 use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, TopicId};
 use serde::{Deserialize, Serialize};
 
-use self::board::Board;
+use self::board::NodeTable;
 pub use self::move_plan::{MovePlan, NodeChange, PartitionChange};
-use self::ring::{Ring, mix};
+use self::ring::{HashRing, mix};
 
 /// Default number of points that each node has on the hash ring.
 pub const VIRTUAL_NODES: u32 = 150;
@@ -362,37 +362,37 @@ impl Placement {
         planner::refill(self, (nodes, load), partitions, gone)
     }
 
-    fn board(&self, nodes: &[NodeView], load: &Load) -> Result<Board, PlacementError> {
+    fn board(&self, nodes: &[NodeView], load: &Load) -> Result<NodeTable, PlacementError> {
         if !(1..=VIRTUAL_NODES_MAX).contains(&self.virtual_nodes) {
             return Err(PlacementError::VirtualNodes(self.virtual_nodes));
         }
-        Board::new(nodes, load, self.rack_aware)
+        NodeTable::new(nodes, load, self.rack_aware)
     }
 
     /// Returns the order that breaks ties between equally good nodes. `turn` is the number of partitions that were
     /// placed earlier; round-robin uses it to continue where it left off.
-    fn order(&self, board: &Board, turn: u64) -> Order {
+    fn order(&self, board: &NodeTable, turn: u64) -> TieBreak {
         match self.strategy {
-            Strategy::ConsistentHash => Order::Ring(Ring::new(board.all_ids(), self.virtual_nodes)),
+            Strategy::ConsistentHash => TieBreak::Ring(HashRing::new(board.all_ids(), self.virtual_nodes)),
             Strategy::RoundRobin | Strategy::LeastLoaded => {
-                Order::Rounds { nodes: board.racks_in_turn(), turn }
+                TieBreak::Rounds { nodes: board.racks_in_turn(), turn }
             }
         }
     }
 }
 
 /// The order that breaks ties between nodes that are equally good for a partition.
-enum Order {
+enum TieBreak {
     /// Assigns leaders round-robin. As in Kafka, the followers shift one place further along the node list after each
     /// pass over the nodes. This keeps a leader from always having the same followers.
     Rounds {
         nodes: Vec<usize>,
         turn: u64,
     },
-    Ring(Ring),
+    Ring(HashRing),
 }
 
-impl Order {
+impl TieBreak {
     /// Ranks the nodes for partition `index` of `topic`, and writes each node's rank to `positions[node]`. Rank 0 is
     /// the most preferred, and there are no ties.
     fn positions(&self, topic: TopicId, index: u64, positions: &mut [u32]) {

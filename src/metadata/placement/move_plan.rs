@@ -102,8 +102,8 @@ impl MovePlan {
 impl fmt::Display for MovePlan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.change {
-            Change::Join(ids) => write!(f, "{} joins: ", List(ids))?,
-            Change::Leave(ids) => write!(f, "{} leaves: ", List(ids))?,
+            Change::Join(ids) => write!(f, "{} joins: ", DisplayNodes(ids))?,
+            Change::Leave(ids) => write!(f, "{} leaves: ", DisplayNodes(ids))?,
             Change::Replace { dead, with } => write!(f, "node {with} replaces node {dead}: ")?,
         }
         let moves = self.moves();
@@ -125,8 +125,8 @@ impl fmt::Display for MovePlan {
         }
         writeln!(f, "{:>10}  {:>22}  {:>22}", "node", "replicas", "leaders")?;
         for node in &self.nodes {
-            let replicas = Step(node.replicas_before, node.replicas_after).to_string();
-            let leaders = Step(node.leaders_before, node.leaders_after).to_string();
+            let replicas = CountChange(node.replicas_before, node.replicas_after).to_string();
+            let leaders = CountChange(node.leaders_before, node.leaders_after).to_string();
             writeln!(f, "{:>10}  {replicas:>22}  {leaders:>22}", node.node.0)?;
         }
         for change in self.partitions.iter().take(SHOWN_MAX) {
@@ -141,9 +141,9 @@ impl fmt::Display for MovePlan {
 }
 
 /// Shows nodes as "node 4" or "nodes 4, 5".
-struct List<'a>(&'a [NodeId]);
+struct DisplayNodes<'a>(&'a [NodeId]);
 
-impl fmt::Display for List<'_> {
+impl fmt::Display for DisplayNodes<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.0.len() == 1 { "node " } else { "nodes " })?;
         for (n, id) in self.0.iter().enumerate() {
@@ -154,9 +154,9 @@ impl fmt::Display for List<'_> {
 }
 
 /// Shows a node's replica or leader count before and after a plan, as "3 -> 5 (+2)".
-struct Step(u32, u32);
+struct CountChange(u32, u32);
 
-impl fmt::Display for Step {
+impl fmt::Display for CountChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self(before, after) = *self;
         write!(f, "{before} -> {after} ({:+})", i64::from(after) - i64::from(before))

@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BinaryHeap};
 
 use highwater_shards::ids::{Map, NodeId, TopicId};
 
-use super::board::Board;
+use super::board::NodeTable;
 use super::ring::mix;
 use super::{
-    Change, Load, MovePlan, NodeChange, NodeView, Order, PartitionChange, Placed, Placement, PlacementError,
-    Strategy, leaders, point,
+    Change, Load, MovePlan, NodeChange, NodeView, PartitionChange, Placed, Placement, PlacementError,
+    Strategy, TieBreak, leaders, point,
 };
 
 pub(super) fn plan(
@@ -21,7 +21,7 @@ pub(super) fn plan(
     change: &Change,
 ) -> Result<MovePlan, PlacementError> {
     let load: Load = partitions.iter().map(|p| &p.replicas[..]).collect();
-    let mut work = Work::new(placement, (nodes, &load), partitions)?;
+    let mut work = MovePlanner::new(placement, (nodes, &load), partitions)?;
     let mut shortfall = 0;
     match change {
         Change::Join(ids) => {
@@ -48,7 +48,7 @@ pub(super) fn rebalance(
     partitions: &[Placed],
 ) -> Result<MovePlan, PlacementError> {
     let load: Load = partitions.iter().map(|p| &p.replicas[..]).collect();
-    let mut work = Work::new(placement, (nodes, &load), partitions)?;
+    let mut work = MovePlanner::new(placement, (nodes, &load), partitions)?;
     let mean = work.board.total() / nodes.len().max(1) as u64;
     // The second round spreads the remainder of the division.
     for share in [mean, mean + 1] {
@@ -72,7 +72,7 @@ pub(super) fn refill(
     partitions: &[Placed],
     gone: &[NodeId],
 ) -> Result<Vec<Vec<NodeId>>, PlacementError> {
-    let mut work = Work::new(placement, site, partitions)?;
+    let mut work = MovePlanner::new(placement, site, partitions)?;
     work.clear(gone, None)?;
     let refilled = partitions.iter().zip(&work.sets).map(|(placed, set)| {
         let mut after: Vec<NodeId> = set.iter().map(|node| work.id(*node)).collect();
@@ -83,10 +83,10 @@ pub(super) fn refill(
     Ok(refilled.collect())
 }
 
-struct Work<'a> {
+struct MovePlanner<'a> {
     strategy: Strategy,
-    board: Board,
-    order: Order,
+    board: NodeTable,
+    order: TieBreak,
     partitions: &'a [Placed],
     /// Each partition's replicas, as node indexes. The nodes are numbered in this order:
     /// - the nodes that can take new replicas (the field `table`)
@@ -100,7 +100,7 @@ struct Work<'a> {
     topic_load: Map<(usize, usize), u32>,
 }
 
-impl<'a> Work<'a> {
+impl<'a> MovePlanner<'a> {
     fn new(
         placement: &Placement,
         (nodes, load): (&[NodeView], &Load),
@@ -234,8 +234,9 @@ impl<'a> Work<'a> {
 
     /// Lists, for each node, the replicas that the node could give to the joining node `newcomer`. A replica qualifies
     /// if its move does not reduce rack diversity. `newcomers` lists all joining nodes, which give no replicas.
-    fn offers(&self, newcomer: usize, newcomers: &[usize]) -> Vec<Offers> {
-        let mut offers: Vec<Offers> = (0..self.board.len()).map(|_| Offers::default()).collect();
+    fn offers(&self, newcomer: usize, newcomers: &[usize]) -> Vec<MovableReplicas> {
+        let mut offers: Vec<MovableReplicas> =
+            (0..self.board.len()).map(|_| MovableReplicas::default()).collect();
         let mut positions = vec![0; self.board.len()];
         for (partition, set) in self.sets.iter().enumerate() {
             if set.contains(&newcomer) {
@@ -270,7 +271,7 @@ impl<'a> Work<'a> {
         offers
     }
 
-    fn next_offer(&self, offers: &mut Offers, newcomer: usize) -> Option<usize> {
+    fn next_offer(&self, offers: &mut MovableReplicas, newcomer: usize) -> Option<usize> {
         while let Some((_, _, partition)) = offers.first.pop() {
             if self.sets[partition].contains(&newcomer) {
                 continue;
@@ -378,7 +379,7 @@ impl<'a> Work<'a> {
 
 /// The replicas that an existing node can give to a joining node.
 #[derive(Default)]
-struct Offers {
+struct MovableReplicas {
     /// The partitions to move first, with the best candidate at the end. Each tuple is
     /// `(rack cost, tie-breaker, partition index)`, and the lowest tuple is best. A negative rack cost means that the
     /// move improves rack diversity.

@@ -13,13 +13,13 @@ pub(super) fn mix(x: u64) -> u64 {
     x ^ (x >> 31)
 }
 
-pub(super) struct Ring {
+pub(super) struct HashRing {
     /// The points in ascending order, each with the index of its node.
     points: Vec<(u64, u32)>,
     nodes: usize,
 }
 
-impl Ring {
+impl HashRing {
     pub(super) fn new(ids: &[NodeId], virtual_nodes: u32) -> Self {
         let mut points = Vec::with_capacity(ids.len() * virtual_nodes as usize);
         for (node, id) in (0..).zip(ids) {
@@ -60,7 +60,7 @@ mod tests {
     #[test]
     fn a_walk_meets_every_node_once_and_a_new_node_only_steps_in_between() {
         let ids: Vec<NodeId> = (0..9).map(NodeId).collect();
-        let (before, after) = (Ring::new(&ids[..8], 50), Ring::new(&ids, 50));
+        let (before, after) = (HashRing::new(&ids[..8], 50), HashRing::new(&ids, 50));
         let (mut old, mut new) = (vec![0; 8], vec![0; 9]);
         for point in (0..500).map(mix) {
             before.positions(point, &mut old);

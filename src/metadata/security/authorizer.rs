@@ -125,7 +125,7 @@ fn key_of(principal: &str) -> u64 {
 
 /// An ACL, preprocessed for authorization checks.
 #[derive(Clone, PartialEq)]
-struct Rule {
+struct AclRule {
     key: u64,
     /// The client address to which the rule applies; `None` matches every host.
     host: Option<IpAddr>,
@@ -134,7 +134,7 @@ struct Rule {
     acl: Arc<Acl>,
 }
 
-impl Rule {
+impl AclRule {
     fn new(acl: Arc<Acl>) -> Self {
         use Operation::*;
         let host = acl.host.parse().ok().map(|host: IpAddr| host.to_canonical());
@@ -151,13 +151,13 @@ impl Rule {
 
 /// The literal and prefixed ACL rules for one resource name, each sorted by a hash of the principal.
 #[derive(Clone, PartialEq, Default)]
-struct Rules {
-    literal: Vec<Rule>,
-    prefixed: Vec<Rule>,
+struct AclRules {
+    literal: Vec<AclRule>,
+    prefixed: Vec<AclRule>,
 }
 
 /// An authorization check in progress. The `u16` fields are bit sets of operations.
-struct Decision<'a> {
+struct AclCheck<'a> {
     subject: &'a Subject,
     wanted: u16,
     allowed: u16,
@@ -165,9 +165,9 @@ struct Decision<'a> {
     is_covered: bool,
 }
 
-impl Decision<'_> {
+impl AclCheck<'_> {
     #[inline]
-    fn consider(&mut self, rules: &[Rule]) {
+    fn consider(&mut self, rules: &[AclRule]) {
         if rules.is_empty() {
             return;
         }
@@ -180,7 +180,7 @@ impl Decision<'_> {
 
     /// Considers the rules of one principal, which are at the start of `rules`.
     #[inline]
-    fn consider_first(&mut self, rules: &[Rule], principal: &str, key: u64) {
+    fn consider_first(&mut self, rules: &[AclRule], principal: &str, key: u64) {
         for rule in rules.iter().take_while(|rule| rule.key == key) {
             if rule.operations & self.wanted != 0
                 && rule.host.is_none_or(|only| only == self.subject.host)
@@ -201,7 +201,7 @@ pub struct Acls {
     all: OrdSet<Arc<Acl>>,
     /// One trie per resource type, which maps resource names to their rules. The wildcard name is stored as the empty
     /// prefix.
-    index: Arc<[Trie<Rules>; ResourceType::ALL.len()]>,
+    index: Arc<[Trie<AclRules>; ResourceType::ALL.len()]>,
 }
 
 impl Acls {
@@ -224,7 +224,7 @@ impl Acls {
     /// sets.
     pub fn allowed(&self, subject: &Subject, wanted: u16, resource: Resource<'_>) -> u16 {
         let (resource_type, name) = resource.parts();
-        let mut decision = Decision { subject, wanted, allowed: 0, denied: 0, is_covered: false };
+        let mut decision = AclCheck { subject, wanted, allowed: 0, denied: 0, is_covered: false };
         self.index[slot_of(resource_type)].walk(name.as_bytes(), |rules, is_whole| {
             decision.consider(&rules.prefixed);
             if is_whole {
@@ -275,7 +275,7 @@ impl Acls {
     pub fn insert(&mut self, acl: Acl) {
         let acl = Arc::new(acl);
         if self.all.insert(acl.clone()).is_none() {
-            let new = Rule::new(acl.clone());
+            let new = AclRule::new(acl.clone());
             self.update(&acl, |rules| rules.insert(rules.partition_point(|rule| rule.key < new.key), new));
         }
     }
@@ -294,7 +294,7 @@ impl Acls {
     }
 
     /// Finds the list of rules in which `acl` belongs, and calls `change` on that list.
-    fn update(&mut self, acl: &Acl, change: impl FnOnce(&mut Vec<Rule>)) {
+    fn update(&mut self, acl: &Acl, change: impl FnOnce(&mut Vec<AclRule>)) {
         let (name, pattern) =
             if acl.is_wildcard() { ("", Pattern::Prefixed) } else { (&*acl.name, acl.pattern) };
         let trie = &mut Arc::make_mut(&mut self.index)[slot_of(acl.resource_type)];

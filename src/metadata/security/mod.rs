@@ -26,7 +26,7 @@ use self::users::{Credential, Scram, User};
 
 /// The users and ACLs of a cluster.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
-#[serde(from = "Stored", into = "Stored")]
+#[serde(from = "StoredSecurity", into = "StoredSecurity")]
 pub struct Security {
     /// The users that have a password, by name. Each has at least one credential.
     pub users: OrdMap<String, Arc<User>>,
@@ -53,20 +53,20 @@ impl Security {
 
 /// The form of [`Security`] in a snapshot.
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct StoredSecurity {
     users: Vec<(String, Arc<User>)>,
     acls: Vec<Acl>,
 }
 
-impl From<Security> for Stored {
+impl From<Security> for StoredSecurity {
     fn from(security: Security) -> Self {
         let acls = security.acls.matching(&AclFilter::default()).cloned().collect();
         Self { users: security.users.into_iter().collect(), acls }
     }
 }
 
-impl From<Stored> for Security {
-    fn from(stored: Stored) -> Self {
+impl From<StoredSecurity> for Security {
+    fn from(stored: StoredSecurity) -> Self {
         Self { users: stored.users.into_iter().collect(), acls: stored.acls.into_iter().collect() }
     }
 }

@@ -238,7 +238,7 @@ pub struct ConfigEntry {
 
 /// The values that a setting allows.
 #[derive(Debug)]
-enum Allowed {
+enum TopicSettingValues {
     /// A whole number from `min` to `max`, both included.
     Number {
         min: i64,
@@ -256,13 +256,13 @@ enum Allowed {
 }
 
 #[derive(Debug)]
-struct Setting {
+struct TopicSetting {
     name: &'static str,
     /// The name of the broker setting that holds the cluster-wide default, if there is one.
     broker_name: Option<&'static str>,
     kind: ConfigKind,
     default: &'static str,
-    allowed: Allowed,
+    allowed: TopicSettingValues,
     doc: &'static str,
 }
 
@@ -535,7 +535,7 @@ fn fraction(text: &str) -> Option<f64> {
     text.parse().ok().filter(|number| (0.0..=1.0).contains(number))
 }
 
-fn setting(name: &str) -> Result<&'static Setting, InvalidSetting> {
+fn setting(name: &str) -> Result<&'static TopicSetting, InvalidSetting> {
     match SETTINGS.binary_search_by(|s| s.name.cmp(name)) {
         Ok(at) => Ok(&SETTINGS[at]),
         Err(_) if UNSUPPORTED.binary_search(&name).is_ok() => {
@@ -547,7 +547,7 @@ fn setting(name: &str) -> Result<&'static Setting, InvalidSetting> {
 
 /// Returns a setting's value from each config source. The effective value comes first, and the built-in default last.
 fn values<'a>(
-    setting: &Setting,
+    setting: &TopicSetting,
     topic: Option<&'a Topic>,
     image: &'a Image,
     defaults: &'a TopicDefaults,
@@ -564,7 +564,7 @@ fn values<'a>(
 }
 
 fn value<'a>(
-    setting: &Setting,
+    setting: &TopicSetting,
     topic: Option<&'a Topic>,
     image: &'a Image,
     defaults: &'a TopicDefaults,
@@ -573,7 +573,7 @@ fn value<'a>(
 }
 
 fn entry(
-    setting: &'static Setting,
+    setting: &'static TopicSetting,
     topic: Option<&Topic>,
     image: &Image,
     defaults: &TopicDefaults,
@@ -611,32 +611,32 @@ fn items_of(list: &str) -> impl Iterator<Item = &str> {
     list.split(',').map(str::trim).filter(|item| !item.is_empty())
 }
 
-impl Setting {
+impl TopicSetting {
     fn check(&self, value: &str) -> Result<(), InvalidSetting> {
         let rule = match self.allowed {
-            Allowed::Number { min, max } => match value.parse::<i64>() {
+            TopicSettingValues::Number { min, max } => match value.parse::<i64>() {
                 Ok(number) if (min..=max).contains(&number) => return Ok(()),
                 _ if max == i64::MAX => format!("it must be a whole number of at least {min}"),
                 _ => format!("it must be a whole number from {min} to {max}"),
             },
-            Allowed::Fraction if fraction(value).is_some() => return Ok(()),
-            Allowed::Fraction => "it must be a number from 0 to 1".to_owned(),
-            Allowed::OneOf(values) if values.contains(&value) => return Ok(()),
-            Allowed::OneOf(values) => format!("it must be one of {}", values.join(", ")),
-            Allowed::ListOf(values) => {
+            TopicSettingValues::Fraction if fraction(value).is_some() => return Ok(()),
+            TopicSettingValues::Fraction => "it must be a number from 0 to 1".to_owned(),
+            TopicSettingValues::OneOf(values) if values.contains(&value) => return Ok(()),
+            TopicSettingValues::OneOf(values) => format!("it must be one of {}", values.join(", ")),
+            TopicSettingValues::ListOf(values) => {
                 let mut items = items_of(value).peekable();
                 if items.peek().is_some() && items.all(|item| values.contains(&item)) {
                     return Ok(());
                 }
                 format!("it must be a list of {}, not empty", values.join(", "))
             }
-            Allowed::Replicas | Allowed::Offsets if value.len() > VALUE_BYTES_MAX => {
+            TopicSettingValues::Replicas | TopicSettingValues::Offsets if value.len() > VALUE_BYTES_MAX => {
                 format!("it may have {VALUE_BYTES_MAX} bytes at most")
             }
-            Allowed::Replicas if value == "*" || replica_list(value).is_some() => return Ok(()),
-            Allowed::Replicas => "it must be a list of partition:broker pairs, or *".to_owned(),
-            Allowed::Offsets if pairs::<u64>(value).is_some() => return Ok(()),
-            Allowed::Offsets => "it must be a list of partition:offset pairs".to_owned(),
+            TopicSettingValues::Replicas if value == "*" || replica_list(value).is_some() => return Ok(()),
+            TopicSettingValues::Replicas => "it must be a list of partition:broker pairs, or *".to_owned(),
+            TopicSettingValues::Offsets if pairs::<u64>(value).is_some() => return Ok(()),
+            TopicSettingValues::Offsets => "it must be a list of partition:offset pairs".to_owned(),
         };
         Err(InvalidSetting::Value { name: self.name, value: shorten(value), rule })
     }

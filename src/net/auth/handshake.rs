@@ -7,9 +7,9 @@
 use highwater_shards::ids::NodeId;
 use hmac::Mac;
 
-use super::hello::{self, Hello, Offer, PeerIdentity, Purpose, Role};
+use super::hello::{self, HandshakeRole, PeerHello, PeerIdentity, Purpose, TransportOffer};
 use super::session::{self, Keys, TAG_LEN};
-use super::terms::Terms;
+use super::terms::TransportParams;
 use super::{ClusterId, DiskId, HELLO_LEN, NONCE_LEN, PROOF_OF_ACCEPTOR, PROOF_OF_DIALER, Secret};
 use highwater_metadata::image::Incarnation;
 
@@ -27,7 +27,7 @@ const WELCOME: u8 = 0;
 
 /// What the cluster's metadata records about a peer. The handshake compares it with the identity that the peer claims.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Known {
+pub struct KnownPeer {
     /// The node's disk id according to the cluster's metadata.
     pub disk: Option<DiskId>,
     /// The node's incarnation according to the cluster's metadata.
@@ -35,7 +35,7 @@ pub struct Known {
 }
 
 /// Looks up what this node's metadata records about another node.
-pub type Knows<'a> = &'a dyn Fn(NodeId) -> Known;
+pub type PeerLookup<'a> = &'a dyn Fn(NodeId) -> KnownPeer;
 
 /// Why a handshake failed before the other end was authenticated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -142,7 +142,7 @@ impl Refusal {
 }
 
 /// The outcome of a handshake between two nodes that know the secret.
-pub struct Judged {
+pub struct HandshakeOutcome {
     /// The authenticated identity of the other end.
     pub peer: PeerIdentity,
     /// The keys that authenticate the frames after the handshake.
@@ -151,14 +151,14 @@ pub struct Judged {
     pub purpose: Purpose,
     /// Why the connection is refused, or `None` if both ends accept it.
     pub refusal: Option<Refusal>,
-    pub(crate) terms: Terms,
+    pub(crate) terms: TransportParams,
     me: PeerIdentity,
     /// The node that the dialer meant to reach.
     meant: Option<NodeId>,
     pub(crate) dialed: bool,
 }
 
-impl Judged {
+impl HandshakeOutcome {
     /// Verifies the dialer's last handshake message, which says whether the dialer accepts the connection. If the
     /// dialer refuses, stores the reason in [`Self::refusal`], unless this node has already refused.
     pub fn opened(&mut self, open: &[u8; OPEN_LEN]) -> Result<(), HandshakeError> {
@@ -236,7 +236,7 @@ fn judge(
     meant: Option<NodeId>,
     acceptor: NodeId,
     purpose: Purpose,
-    knows: Knows<'_>,
+    knows: PeerLookup<'_>,
 ) -> Option<Refusal> {
     let known = knows(peer.node);
     if let (Some(mine), Some(its)) = (me.cluster, peer.cluster)
@@ -280,11 +280,11 @@ impl Dialer {
     /// Begins the handshake. `to` is the node that the dialer wants to reach, if known. `nonce` is fresh entropy, used
     /// once.
     pub fn new(me: PeerIdentity, to: Option<NodeId>, purpose: Purpose, nonce: &[u8; NONCE_LEN]) -> Self {
-        let mine = hello::encode(&me, Role::Dialer, to, purpose, nonce);
+        let mine = hello::encode(&me, HandshakeRole::Dialer, to, purpose, nonce);
         Self { me, to, purpose, mine, its: [0; HELLO_LEN], proof: [0; PROOF_LEN], peer: None }
     }
 
-    pub(crate) fn offering(mut self, offer: Offer) -> Self {
+    pub(crate) fn offering(mut self, offer: TransportOffer) -> Self {
         offer.write(&mut self.mine);
         self
     }
@@ -317,7 +317,7 @@ impl Dialer {
 
     /// Decodes and stores the acceptor's hello.
     pub(crate) fn hear(&mut self, its: &[u8; HELLO_LEN]) -> Result<(), HandshakeError> {
-        let hello = hello::decode(its, Role::Acceptor).ok_or(HandshakeError::NotAPeer)?;
+        let hello = hello::decode(its, HandshakeRole::Acceptor).ok_or(HandshakeError::NotAPeer)?;
         self.its = *its;
         self.peer = Some(hello.identity);
         Ok(())
@@ -332,8 +332,8 @@ impl Dialer {
         self,
         secret: &Secret,
         verdict: &[u8; VERDICT_LEN],
-        knows: Knows<'_>,
-    ) -> Result<(Judged, [u8; OPEN_LEN]), HandshakeError> {
+        knows: PeerLookup<'_>,
+    ) -> Result<(HandshakeOutcome, [u8; OPEN_LEN]), HandshakeError> {
         let peer = self.peer.expect("the proof comes before the verdict");
         let (code, its_proof) = verdict.split_at(CODE_LEN);
         let mut mac = secret.over(PROOF_OF_ACCEPTOR, &self.mine, &self.its);
@@ -341,7 +341,7 @@ impl Dialer {
         mac.update(code);
         mac.verify_slice(its_proof).map_err(|_| HandshakeError::WrongSecret)?;
         let mut keys = session::keys(secret, &self.mine, &self.its, &self.proof, its_proof, true);
-        let terms = Terms::new(secret, &self.mine, &self.its);
+        let terms = TransportParams::new(secret, &self.mine, &self.its);
         let own = judge(&self.me, &peer, self.to, peer.node, self.purpose, knows).or(terms.refusal);
         let mut open = [0; OPEN_LEN];
         open[0] = own.map_or(WELCOME, |refusal| refusal as u8);
@@ -349,7 +349,7 @@ impl Dialer {
         open[CODE_LEN..].copy_from_slice(&tag);
         let refusal = own.or(Refusal::from_code(code[0]));
         let Self { me, to: meant, purpose, .. } = self;
-        Ok((Judged { peer, keys, purpose, refusal, terms, me, meant, dialed: true }, open))
+        Ok((HandshakeOutcome { peer, keys, purpose, refusal, terms, me, meant, dialed: true }, open))
     }
 }
 
@@ -366,23 +366,23 @@ impl Acceptor {
         its: &[u8; HELLO_LEN],
         nonce: &[u8; NONCE_LEN],
     ) -> Result<Self, HandshakeError> {
-        hello::decode(its, Role::Dialer).ok_or(HandshakeError::NotAPeer)?;
-        Ok(Self { mine: hello::encode(me, Role::Acceptor, None, Purpose::Calls, nonce), its: *its })
+        hello::decode(its, HandshakeRole::Dialer).ok_or(HandshakeError::NotAPeer)?;
+        Ok(Self { mine: hello::encode(me, HandshakeRole::Acceptor, None, Purpose::Calls, nonce), its: *its })
     }
 
-    pub(crate) fn offering(mut self, offer: Offer) -> Self {
+    pub(crate) fn offering(mut self, offer: TransportOffer) -> Self {
         offer.write(&mut self.mine);
         self
     }
 
     /// Returns the purpose stated in the dialer's hello. The dialer is not authenticated yet.
     pub fn purpose(&self) -> Purpose {
-        hello::decode(&self.its, Role::Dialer).expect("it was decoded once already").purpose
+        hello::decode(&self.its, HandshakeRole::Dialer).expect("it was decoded once already").purpose
     }
 
     /// Returns the cluster named in the dialer's hello, which its proof covers.
     pub(crate) fn cluster(&self) -> Option<ClusterId> {
-        hello::decode(&self.its, Role::Dialer).expect("it was decoded once already").identity.cluster
+        hello::decode(&self.its, HandshakeRole::Dialer).expect("it was decoded once already").identity.cluster
     }
 
     /// Returns the second message of the handshake.
@@ -398,9 +398,9 @@ impl Acceptor {
         &self,
         secret: &Secret,
         proof: &[u8; PROOF_LEN],
-        knows: Knows<'_>,
+        knows: PeerLookup<'_>,
         obstacle: Option<Refusal>,
-    ) -> Result<(Judged, [u8; VERDICT_LEN]), HandshakeError> {
+    ) -> Result<(HandshakeOutcome, [u8; VERDICT_LEN]), HandshakeError> {
         let mac = secret.over(PROOF_OF_DIALER, &self.its, &self.mine);
         mac.verify_slice(proof).map_err(|_| HandshakeError::WrongSecret)?;
         Ok(self.decide(secret, proof, knows, obstacle))
@@ -413,9 +413,9 @@ impl Acceptor {
         &self,
         secret: &Secret,
         proof: &[u8; PROOF_LEN],
-        knows: Knows<'_>,
+        knows: PeerLookup<'_>,
         obstacle: Option<Refusal>,
-    ) -> Result<(Judged, [u8; VERDICT_LEN]), HandshakeError> {
+    ) -> Result<(HandshakeOutcome, [u8; VERDICT_LEN]), HandshakeError> {
         let mac = secret.mac(super::PROOF_OVER_QUIC).chain_update(self.its);
         mac.verify_slice(proof).map_err(|_| HandshakeError::WrongSecret)?;
         Ok(self.decide(secret, proof, knows, obstacle))
@@ -425,13 +425,13 @@ impl Acceptor {
         &self,
         secret: &Secret,
         proof: &[u8; PROOF_LEN],
-        knows: Knows<'_>,
+        knows: PeerLookup<'_>,
         obstacle: Option<Refusal>,
-    ) -> (Judged, [u8; VERDICT_LEN]) {
-        let terms = Terms::new(secret, &self.its, &self.mine);
-        let me = hello::decode(&self.mine, Role::Acceptor).expect("made by this node").identity;
-        let Hello { identity: peer, to, purpose } =
-            hello::decode(&self.its, Role::Dialer).expect("it was decoded once already");
+    ) -> (HandshakeOutcome, [u8; VERDICT_LEN]) {
+        let terms = TransportParams::new(secret, &self.its, &self.mine);
+        let me = hello::decode(&self.mine, HandshakeRole::Acceptor).expect("made by this node").identity;
+        let PeerHello { identity: peer, to, purpose } =
+            hello::decode(&self.its, HandshakeRole::Dialer).expect("it was decoded once already");
         let refusal = judge(&me, &peer, to, me.node, purpose, knows).or(terms.refusal).or(obstacle);
         let mut verdict = [0; VERDICT_LEN];
         verdict[0] = refusal.map_or(WELCOME, |refusal| refusal as u8);
@@ -440,6 +440,6 @@ impl Acceptor {
         mac.update(&verdict[..CODE_LEN]);
         verdict[CODE_LEN..].copy_from_slice(&mac.finalize().into_bytes());
         let keys = session::keys(secret, &self.its, &self.mine, proof, &verdict[CODE_LEN..], false);
-        (Judged { peer, keys, purpose, refusal, terms, me, meant: to, dialed: false }, verdict)
+        (HandshakeOutcome { peer, keys, purpose, refusal, terms, me, meant: to, dialed: false }, verdict)
     }
 }

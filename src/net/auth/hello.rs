@@ -92,7 +92,7 @@ pub enum Purpose {
 /// The encryption and QUIC support that a node advertises in its hello. The default value advertises neither, which
 /// matches a node that speaks protocol version 1.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Offer {
+pub(crate) struct TransportOffer {
     /// The node's encryption setting; `None` if the node cannot use TLS.
     pub encryption: Option<Encryption>,
     /// Whether the node has a certificate issued by a private CA.
@@ -100,7 +100,7 @@ pub(crate) struct Offer {
     pub quic_port: Option<u16>,
 }
 
-impl Offer {
+impl TransportOffer {
     /// Adds the offer to an encoded hello.
     pub(super) fn write(self, hello: &mut [u8; HELLO_LEN]) {
         let encryption = ENCRYPTIONS.iter().position(|one| *one == self.encryption).expect("all are listed");
@@ -121,14 +121,14 @@ impl Offer {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Role {
+pub(super) enum HandshakeRole {
     Dialer = 1,
     Acceptor = 2,
 }
 
 /// The content of a received hello.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Hello {
+pub(super) struct PeerHello {
     pub identity: PeerIdentity,
     /// The node that the dialer means to reach, if it names one.
     pub to: Option<NodeId>,
@@ -138,7 +138,7 @@ pub(super) struct Hello {
 
 pub(super) fn encode(
     me: &PeerIdentity,
-    role: Role,
+    role: HandshakeRole,
     to: Option<NodeId>,
     purpose: Purpose,
     nonce: &[u8; NONCE_LEN],
@@ -172,7 +172,7 @@ pub(super) fn encode(
 
 /// Decodes a hello. Returns `None` if it is malformed or if the sender's role is not `role`. The content is not
 /// authenticated yet.
-pub(super) fn decode(hello: &[u8; HELLO_LEN], role: Role) -> Option<Hello> {
+pub(super) fn decode(hello: &[u8; HELLO_LEN], role: HandshakeRole) -> Option<PeerHello> {
     let flags = hello[11];
     let version = u16::from_le_bytes(array(hello, 8));
     if hello[..8] != *MAGIC || hello[10] != role as u8 || version == 0 {
@@ -190,7 +190,7 @@ pub(super) fn decode(hello: &[u8; HELLO_LEN], role: Role) -> Option<Hello> {
             to: ShardId(u16::from_le_bytes(array(hello, 22))),
         },
     };
-    Some(Hello {
+    Some(PeerHello {
         purpose,
         identity: PeerIdentity {
             node: NodeId(u32::from_le_bytes(array(hello, 12))),

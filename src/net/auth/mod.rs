@@ -47,15 +47,20 @@ use zeroize::Zeroizing;
 pub use handshake::Refusal;
 #[cfg_attr(not(internals), doc(hidden))]
 pub use handshake::{
-    Acceptor, Dialer, HandshakeError, Judged, Known, Knows, OPEN_LEN, PROOF_LEN, VERDICT_LEN,
+    Acceptor, Dialer, HandshakeError, HandshakeOutcome, KnownPeer, OPEN_LEN, PROOF_LEN, PeerLookup,
+    VERDICT_LEN,
 };
 pub use hello::{ClusterId, DiskId, PeerIdentity, VERSION};
 #[cfg_attr(not(internals), doc(hidden))]
 pub use hello::{HELLO_LEN, NONCE_LEN, Purpose};
-pub(crate) use hello::{Offer, VERSION_KAFKA};
+pub(crate) use hello::{TransportOffer, VERSION_KAFKA};
 pub use highwater_gossip::Encryption;
 #[cfg(feature = "tls")]
-pub(crate) use terms::Credential;
+pub(crate) use terms::TlsCredential;
+
+// The names that released versions have for these types.
+#[doc(hidden)]
+pub use self::{HandshakeOutcome as Judged, KnownPeer as Known, PeerLookup as Knows};
 
 /// Minimum length of a secret, in bytes. 32 random bytes are better.
 #[cfg_attr(not(internals), doc(hidden))]
@@ -64,21 +69,21 @@ pub const SECRET_LEN_MIN: usize = 16;
 const LABEL_LEN: usize = 24;
 /// A prefix that states the purpose of a MAC (domain separation). All labels have the same length, so no label is a
 /// prefix of another, and MACs for different purposes never have the same input.
-type Label = [u8; LABEL_LEN];
-const PROOF_OF_DIALER: &Label = b"highwater peers: dialer ";
-const PROOF_OF_ACCEPTOR: &Label = b"highwater peers: accept ";
-const EXTRACT: &Label = b"highwater peers: session";
-const KEY_OF_DIALER: &Label = b"highwater peers: from d ";
-const GOSSIP_KEY: &Label = b"highwater gossip: secret";
-const GOSSIP_NUMBER: &Label = b"highwater gossip: number";
-const KEY_OF_ACCEPTOR: &Label = b"highwater peers: from a ";
-const TLS_BINDING: &Label = b"highwater peers: binding";
+type MacLabel = [u8; LABEL_LEN];
+const PROOF_OF_DIALER: &MacLabel = b"highwater peers: dialer ";
+const PROOF_OF_ACCEPTOR: &MacLabel = b"highwater peers: accept ";
+const EXTRACT: &MacLabel = b"highwater peers: session";
+const KEY_OF_DIALER: &MacLabel = b"highwater peers: from d ";
+const GOSSIP_KEY: &MacLabel = b"highwater gossip: secret";
+const GOSSIP_NUMBER: &MacLabel = b"highwater gossip: number";
+const KEY_OF_ACCEPTOR: &MacLabel = b"highwater peers: from a ";
+const TLS_BINDING: &MacLabel = b"highwater peers: binding";
 #[cfg(feature = "tls")]
-pub(crate) const TLS_KEY: &Label = b"highwater peers: tls key";
+pub(crate) const TLS_KEY: &MacLabel = b"highwater peers: tls key";
 #[cfg(feature = "quic")]
-pub(crate) const QUIC_TOKEN: &Label = b"highwater quic: initial ";
+pub(crate) const QUIC_TOKEN: &MacLabel = b"highwater quic: initial ";
 #[cfg(feature = "quic")]
-const PROOF_OVER_QUIC: &Label = b"highwater quic: dialer  ";
+const PROOF_OVER_QUIC: &MacLabel = b"highwater quic: dialer  ";
 
 /// The secret that all nodes of a cluster share. It is wiped when it is dropped, and can be neither copied nor printed.
 pub struct Secret {
@@ -114,17 +119,17 @@ impl Secret {
     }
 
     /// Derives a key from the secret, for the purpose that `label` names.
-    pub(crate) fn derive(&self, label: &Label) -> Zeroizing<[u8; 32]> {
+    pub(crate) fn derive(&self, label: &MacLabel) -> Zeroizing<[u8; 32]> {
         Zeroizing::new(self.mac(label).finalize().into_bytes().into())
     }
 
     /// Starts a MAC over `label`.
-    pub(crate) fn mac(&self, label: &Label) -> Hmac<Sha256> {
+    pub(crate) fn mac(&self, label: &MacLabel) -> Hmac<Sha256> {
         (*self.keyed).clone().chain_update(label)
     }
 
     /// Starts a MAC over `label` and the hello messages of the dialer and the acceptor.
-    fn over(&self, label: &Label, dialer: &[u8; HELLO_LEN], acceptor: &[u8; HELLO_LEN]) -> Hmac<Sha256> {
+    fn over(&self, label: &MacLabel, dialer: &[u8; HELLO_LEN], acceptor: &[u8; HELLO_LEN]) -> Hmac<Sha256> {
         self.mac(label).chain_update(dialer).chain_update(acceptor)
     }
 }

@@ -14,7 +14,7 @@ use hmac::{Hmac, Mac};
 use sha2::Sha256;
 use zeroize::Zeroizing;
 
-use super::{EXTRACT, HELLO_LEN, KEY_OF_ACCEPTOR, KEY_OF_DIALER, Label, Secret, keyed};
+use super::{EXTRACT, HELLO_LEN, KEY_OF_ACCEPTOR, KEY_OF_DIALER, MacLabel, Secret, keyed};
 
 /// Length of a frame's authentication tag, a truncated HMAC-SHA256, in bytes.
 pub const TAG_LEN: usize = 16;
@@ -95,7 +95,7 @@ pub(super) fn keys(
     extract.update(acceptor_proof);
     let root: Zeroizing<[u8; 32]> = Zeroizing::new(extract.finalize().into_bytes().into());
     let root = keyed(&root[..]);
-    let expand = |label: &Label| {
+    let expand = |label: &MacLabel| {
         let mut mac = (*root).clone();
         mac.update(label);
         let key: Zeroizing<[u8; 32]> = Zeroizing::new(mac.finalize().into_bytes().into());

@@ -5,12 +5,12 @@
 
 use hmac::Mac as _;
 
-use super::hello::Offer;
+use super::hello::TransportOffer;
 use super::{Encryption, HELLO_LEN, Refusal, Secret, TLS_BINDING};
 
 /// The kind of key that both ends use to authenticate a TLS session.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Credential {
+pub(crate) enum TlsCredential {
     /// The key that is derived from the cluster's secret.
     Derived = 0,
     /// Each node's own key, with a certificate issued by a private CA.
@@ -19,9 +19,9 @@ pub(crate) enum Credential {
 
 #[derive(Clone, Copy, Debug)]
 #[cfg_attr(not(feature = "quic"), expect(dead_code, reason = "only TLS and QUIC read all terms"))]
-pub(crate) struct Terms {
+pub(crate) struct TransportParams {
     /// The credential for TLS; `None` if the connection is not encrypted.
-    pub tls: Option<Credential>,
+    pub tls: Option<TlsCredential>,
     /// Index of the cluster secret that the handshake used. A node has two secrets during a rotation.
     pub secret: usize,
     /// Ties the TLS session to the authentication handshake before it. The value is a MAC over that handshake's opening
@@ -34,16 +34,16 @@ pub(crate) struct Terms {
     pub refusal: Option<Refusal>,
 }
 
-impl Terms {
+impl TransportParams {
     pub(super) fn new(secret: &Secret, dialer: &[u8; HELLO_LEN], acceptor: &[u8; HELLO_LEN]) -> Self {
-        let offers = [dialer, acceptor].map(Offer::read);
+        let offers = [dialer, acceptor].map(TransportOffer::read);
         let are_certified = offers.iter().all(|offer| offer.has_certificate);
-        let credential = if are_certified { Credential::Certificate } else { Credential::Derived };
+        let credential = if are_certified { TlsCredential::Certificate } else { TlsCredential::Derived };
         let tls = Encryption::is_agreed(offers.map(|offer| offer.encryption)).then_some(credential);
         let mut strict = offers.iter().filter(|offer| offer.encryption == Some(Encryption::Required));
         let refusal = strict.find_map(|offer| match tls {
             None => Some(Refusal::NoEncryption),
-            Some(Credential::Derived) if offer.has_certificate => Some(Refusal::NoCertificate),
+            Some(TlsCredential::Derived) if offer.has_certificate => Some(Refusal::NoCertificate),
             Some(_) => None,
         });
         let mac = secret.over(TLS_BINDING, dialer, acceptor).finalize().into_bytes();

@@ -21,25 +21,25 @@ pub(crate) fn node(id: u32, cluster: Option<&str>) -> PeerIdentity {
 
 const CLUSTER: Option<&str> = Some("MDEyMzQ1Njc4OWFiY2RlZg");
 const OTHER: Option<&str> = Some("AAAAAAAAAAAAAAAAAAAAAA");
-const NOBODY: Knows<'static> = &|_| Known { disk: None, registered: None };
+const NOBODY: PeerLookup<'static> = &|_| KnownPeer { disk: None, registered: None };
 
 /// The parameters of a test handshake between two nodes.
-struct Play<'a> {
+struct HandshakeSetup<'a> {
     dialer: PeerIdentity,
     acceptor: PeerIdentity,
     to: Option<NodeId>,
     dialers_secret: Secret,
     acceptors_secret: Secret,
     purpose: Purpose,
-    dialer_knows: Knows<'a>,
-    acceptor_knows: Knows<'a>,
+    dialer_knows: PeerLookup<'a>,
+    acceptor_knows: PeerLookup<'a>,
     obstacle: Option<Refusal>,
     nonces: (u8, u8),
 }
 
-type Outcome = Result<Judged, HandshakeError>;
+type Outcome = Result<HandshakeOutcome, HandshakeError>;
 
-impl Play<'_> {
+impl HandshakeSetup<'_> {
     fn good() -> Self {
         Self {
             dialer: node(1, CLUSTER),
@@ -98,7 +98,7 @@ fn welcome(outcome: &Outcome) -> bool {
 }
 
 /// Asserts that both ends refuse with `refusal`. Returns the dialer's and the acceptor's explanations, in that order.
-fn refused(play: &Play<'_>, refusal: Refusal) -> (String, String) {
+fn refused(play: &HandshakeSetup<'_>, refusal: Refusal) -> (String, String) {
     let (dialed, accepted) = play.run();
     let (dialed, accepted) = (dialed.ok().unwrap(), accepted.ok().unwrap());
     assert_eq!((dialed.refusal, accepted.refusal), (Some(refusal), Some(refusal)));
@@ -116,7 +116,7 @@ fn talk(a: &mut Keys, b: &mut Keys) {
 
 #[test]
 fn two_nodes_that_know_the_secret_learn_who_the_other_is_and_share_keys() {
-    let (dialed, accepted) = Play::good().run();
+    let (dialed, accepted) = HandshakeSetup::good().run();
     let (mut dialed, mut accepted) = (dialed.ok().unwrap(), accepted.ok().unwrap());
     assert_eq!((dialed.peer, accepted.peer), (node(2, CLUSTER), node(1, CLUSTER)));
     assert_eq!((dialed.refusal, accepted.refusal), (None, None));
@@ -126,7 +126,8 @@ fn two_nodes_that_know_the_secret_learn_who_the_other_is_and_share_keys() {
 #[test]
 fn a_node_without_a_cluster_may_talk_to_any_and_a_dialer_need_not_know_whom_it_reaches() {
     for (a, b) in [(None, CLUSTER), (CLUSTER, None), (None, None)] {
-        let play = Play { dialer: node(1, a), acceptor: node(2, b), to: None, ..Play::good() };
+        let play =
+            HandshakeSetup { dialer: node(1, a), acceptor: node(2, b), to: None, ..HandshakeSetup::good() };
         let (dialed, accepted) = play.run();
         assert!(welcome(&dialed) && welcome(&accepted));
     }
@@ -134,7 +135,7 @@ fn a_node_without_a_cluster_may_talk_to_any_and_a_dialer_need_not_know_whom_it_r
 
 #[test]
 fn a_node_that_calls_its_own_address_finds_itself() {
-    let play = Play { acceptor: node(1, CLUSTER), to: None, ..Play::good() };
+    let play = HandshakeSetup { acceptor: node(1, CLUSTER), to: None, ..HandshakeSetup::good() };
     let (dialed, accepted) = play.run();
     assert!(welcome(&accepted));
     assert_eq!(dialed.ok().unwrap().peer, node(1, CLUSTER));
@@ -143,7 +144,7 @@ fn a_node_that_calls_its_own_address_finds_itself() {
 #[test]
 fn another_secret_proves_nothing_at_either_end() {
     let other = || Secret::new(b"the secret of this clusteR").unwrap();
-    let (_, accepted) = Play { dialers_secret: other(), ..Play::good() }.run();
+    let (_, accepted) = HandshakeSetup { dialers_secret: other(), ..HandshakeSetup::good() }.run();
     assert_eq!(accepted.err(), Some(HandshakeError::WrongSecret));
     // The dialer detects an acceptor that accepts everybody without knowing the secret.
     let mut dialer = Dialer::new(node(1, CLUSTER), None, Purpose::Calls, &[7; NONCE_LEN]);
@@ -159,8 +160,10 @@ fn another_secret_proves_nothing_at_either_end() {
 
 #[test]
 fn two_formed_clusters_refuse_each_other_at_both_ends_and_name_both() {
-    let (dialer, acceptor) =
-        refused(&Play { acceptor: node(2, OTHER), ..Play::good() }, Refusal::OtherCluster);
+    let (dialer, acceptor) = refused(
+        &HandshakeSetup { acceptor: node(2, OTHER), ..HandshakeSetup::good() },
+        Refusal::OtherCluster,
+    );
     for text in [dialer, acceptor] {
         assert!(text.contains(CLUSTER.unwrap()) && text.contains(OTHER.unwrap()), "{text}");
     }
@@ -168,44 +171,49 @@ fn two_formed_clusters_refuse_each_other_at_both_ends_and_name_both() {
 
 #[test]
 fn a_call_for_one_node_that_reaches_another_is_refused_at_both_ends() {
-    let (dialer, acceptor) = refused(&Play { to: Some(NodeId(5)), ..Play::good() }, Refusal::WrongNode);
+    let (dialer, acceptor) =
+        refused(&HandshakeSetup { to: Some(NodeId(5)), ..HandshakeSetup::good() }, Refusal::WrongNode);
     assert!(dialer.starts_with("node 1 called node 5 and reached node 2"), "{dialer}");
     assert_eq!(dialer, acceptor);
 }
 
 #[test]
 fn a_node_id_that_is_known_with_another_disk_is_refused_whoever_knows_it() {
-    let replaced: Knows<'_> = &|_| Known { disk: Some(DiskId(77)), registered: None };
-    let (dialer, acceptor) = refused(&Play { acceptor_knows: replaced, ..Play::good() }, Refusal::OtherDisk);
+    let replaced: PeerLookup<'_> = &|_| KnownPeer { disk: Some(DiskId(77)), registered: None };
+    let (dialer, acceptor) =
+        refused(&HandshakeSetup { acceptor_knows: replaced, ..HandshakeSetup::good() }, Refusal::OtherDisk);
     assert!(
         acceptor.contains("the disk of node 1") && dialer.contains("this node 1"),
         "{acceptor}; {dialer}"
     );
-    let (dialer, _) = refused(&Play { dialer_knows: replaced, ..Play::good() }, Refusal::OtherDisk);
+    let (dialer, _) =
+        refused(&HandshakeSetup { dialer_knows: replaced, ..HandshakeSetup::good() }, Refusal::OtherDisk);
     assert!(dialer.contains("the disk of node 2"), "{dialer}");
-    let right: Knows<'_> = &|node| Known { disk: Some(DiskId(u128::from(node.0) * 1000)), registered: None };
-    let (dialed, accepted) = Play { acceptor_knows: right, dialer_knows: right, ..Play::good() }.run();
+    let right: PeerLookup<'_> =
+        &|node| KnownPeer { disk: Some(DiskId(u128::from(node.0) * 1000)), registered: None };
+    let (dialed, accepted) =
+        HandshakeSetup { acceptor_knows: right, dialer_knows: right, ..HandshakeSetup::good() }.run();
     assert!(welcome(&dialed) && welcome(&accepted));
 }
 
 #[test]
 fn a_node_that_claims_the_acceptors_own_id_is_refused() {
     let dialer = PeerIdentity { disk: DiskId(5), ..node(2, CLUSTER) };
-    let (_, acceptor) = refused(&Play { dialer, ..Play::good() }, Refusal::SameNodeId);
+    let (_, acceptor) = refused(&HandshakeSetup { dialer, ..HandshakeSetup::good() }, Refusal::SameNodeId);
     assert!(acceptor.contains("two nodes have the id 2"), "{acceptor}");
 }
 
 #[test]
 fn an_acceptor_without_room_says_so() {
     let obstacle = Some(Refusal::TooManyConnections);
-    refused(&Play { obstacle, ..Play::good() }, Refusal::TooManyConnections);
+    refused(&HandshakeSetup { obstacle, ..HandshakeSetup::good() }, Refusal::TooManyConnections);
 }
 
 /// Returns the handshake parameters for a shard-to-shard stream. Each node knows the other's current incarnation.
-fn stream<'a>() -> Play<'a> {
-    let knows: Knows<'_> = &|_| Known { disk: None, registered: Some(Incarnation(3)) };
+fn stream<'a>() -> HandshakeSetup<'a> {
+    let knows: PeerLookup<'_> = &|_| KnownPeer { disk: None, registered: Some(Incarnation(3)) };
     let purpose = Purpose::Stream { from: ShardId(5), to: ShardId(0x0203) };
-    Play { purpose, dialer_knows: knows, acceptor_knows: knows, ..Play::good() }
+    HandshakeSetup { purpose, dialer_knows: knows, acceptor_knows: knows, ..HandshakeSetup::good() }
 }
 
 #[test]
@@ -214,29 +222,33 @@ fn a_stream_between_registered_nodes_is_opened_and_both_ends_know_its_shards() {
     assert!(welcome(&dialed) && welcome(&accepted));
     let (dialed, accepted) = (dialed.ok().unwrap(), accepted.ok().unwrap());
     assert_eq!((dialed.purpose, accepted.purpose), (stream().purpose, stream().purpose));
-    let (calls, _) = Play::good().run();
+    let (calls, _) = HandshakeSetup::good().run();
     assert_eq!(calls.ok().unwrap().purpose, Purpose::Calls);
 }
 
 #[test]
 fn a_stream_with_a_node_that_is_not_registered_as_it_is_now_is_refused_whoever_knows_it() {
-    let earlier: Knows<'_> = &|_| Known { disk: None, registered: Some(Incarnation(2)) };
-    let later: Knows<'_> = &|_| Known { disk: None, registered: Some(Incarnation(4)) };
+    let earlier: PeerLookup<'_> = &|_| KnownPeer { disk: None, registered: Some(Incarnation(2)) };
+    let later: PeerLookup<'_> = &|_| KnownPeer { disk: None, registered: Some(Incarnation(4)) };
     for knows in [NOBODY, earlier, later] {
-        refused(&Play { acceptor_knows: knows, ..stream() }, Refusal::NotRegistered);
-        refused(&Play { dialer_knows: knows, ..stream() }, Refusal::NotRegistered);
-        let (dialed, accepted) = Play { purpose: Purpose::Calls, acceptor_knows: knows, ..stream() }.run();
+        refused(&HandshakeSetup { acceptor_knows: knows, ..stream() }, Refusal::NotRegistered);
+        refused(&HandshakeSetup { dialer_knows: knows, ..stream() }, Refusal::NotRegistered);
+        let (dialed, accepted) =
+            HandshakeSetup { purpose: Purpose::Calls, acceptor_knows: knows, ..stream() }.run();
         assert!(welcome(&dialed) && welcome(&accepted), "calls do not ask for it");
     }
     for (a, b) in [(None, CLUSTER), (CLUSTER, None), (None, None)] {
-        refused(&Play { dialer: node(1, a), acceptor: node(2, b), ..stream() }, Refusal::NotRegistered);
+        refused(
+            &HandshakeSetup { dialer: node(1, a), acceptor: node(2, b), ..stream() },
+            Refusal::NotRegistered,
+        );
     }
-    refused(&Play { acceptor: node(1, CLUSTER), to: None, ..stream() }, Refusal::NotRegistered);
+    refused(&HandshakeSetup { acceptor: node(1, CLUSTER), to: None, ..stream() }, Refusal::NotRegistered);
 }
 
 #[test]
 fn any_changed_bit_of_any_message_ends_the_handshake() {
-    for play in [Play::good(), stream()] {
+    for play in [HandshakeSetup::good(), stream()] {
         for (message, len) in [HELLO_LEN, HELLO_LEN, PROOF_LEN, VERDICT_LEN, OPEN_LEN].into_iter().enumerate()
         {
             for bit in 0..len * 8 {
@@ -258,10 +270,10 @@ fn any_changed_bit_of_any_message_ends_the_handshake() {
 #[test]
 fn a_replayed_handshake_proves_nothing_to_either_end() {
     let mut recorded = vec![Vec::new(); 5];
-    let _ = Play::good().run_altered(|at, bytes| recorded[at] = bytes.to_vec());
+    let _ = HandshakeSetup::good().run_altered(|at, bytes| recorded[at] = bytes.to_vec());
     // The dialer's messages are replayed to an acceptor, which draws a fresh nonce as always.
-    let again = Play { nonces: (7, 9), ..Play::good() };
-    let replay = |messages: [usize; 3], play: &Play<'_>| {
+    let again = HandshakeSetup { nonces: (7, 9), ..HandshakeSetup::good() };
+    let replay = |messages: [usize; 3], play: &HandshakeSetup<'_>| {
         play.run_altered(|at, bytes| {
             if messages.contains(&at) {
                 bytes.copy_from_slice(&recorded[at]);
@@ -271,14 +283,14 @@ fn a_replayed_handshake_proves_nothing_to_either_end() {
     let (_, accepted) = replay([0, 2, 4], &again);
     assert_eq!(accepted.err(), Some(HandshakeError::WrongSecret));
     // The acceptor's messages are replayed to a dialer with a fresh nonce.
-    let again = Play { nonces: (6, 8), ..Play::good() };
+    let again = HandshakeSetup { nonces: (6, 8), ..HandshakeSetup::good() };
     let mut dialer = Dialer::new(again.dialer, again.to, again.purpose, &[6; NONCE_LEN]);
     dialer.prove(&secret(), recorded[1].as_slice().try_into().unwrap()).unwrap();
     let verdict = recorded[3].as_slice().try_into().unwrap();
     assert_eq!(dialer.finish(&secret(), verdict, NOBODY).err(), Some(HandshakeError::WrongSecret));
     // A frame of one connection does not pass on the next, even if the dialer's nonce is the same.
-    let (first, _) = Play::good().run();
-    let (_, second) = Play { nonces: (7, 9), ..Play::good() }.run();
+    let (first, _) = HandshakeSetup::good().run();
+    let (_, second) = HandshakeSetup { nonces: (7, 9), ..HandshakeSetup::good() }.run();
     let (mut first, mut second) = (first.ok().unwrap(), second.ok().unwrap());
     let tag = first.keys.send.sign(b"frame");
     assert!(second.keys.receive.verify(b"frame", &tag).is_err());
@@ -301,7 +313,7 @@ fn words_that_are_sent_back_to_their_author_prove_nothing() {
     let back = Acceptor::new(&node(2, CLUSTER), acceptor.hello(), &[9; NONCE_LEN]);
     assert_eq!(back.err(), Some(HandshakeError::NotAPeer));
     // A frame that is sent back to its sender has the wrong direction.
-    let (dialed, _) = Play::good().run();
+    let (dialed, _) = HandshakeSetup::good().run();
     let mut keys = dialed.ok().unwrap().keys;
     let tag = keys.send.sign(b"frame");
     assert!(keys.receive.verify(b"frame", &tag).is_err());
@@ -310,7 +322,7 @@ fn words_that_are_sent_back_to_their_author_prove_nothing() {
 #[test]
 fn a_newer_version_is_told_and_does_not_keep_two_nodes_apart() {
     let newer = PeerIdentity { version: 9, ..node(1, CLUSTER) };
-    let (dialed, accepted) = Play { dialer: newer, ..Play::good() }.run();
+    let (dialed, accepted) = HandshakeSetup { dialer: newer, ..HandshakeSetup::good() }.run();
     assert!(welcome(&dialed));
     assert_eq!(accepted.ok().unwrap().peer.version, 9);
 }
@@ -330,14 +342,19 @@ fn nothing_is_allocated_before_the_dialer_has_proven_the_secret() {
 #[test]
 fn the_handshake_stays_as_it_is_on_the_wire() {
     let released = |id| PeerIdentity { version: 1, ..node(id, CLUSTER) };
-    let play = Play { dialer: released(1), acceptor: released(2), ..Play::good() };
+    let play = HandshakeSetup { dialer: released(1), acceptor: released(2), ..HandshakeSetup::good() };
     let mut bytes = Vec::new();
     let _ = play.run_altered(|_, message| bytes.extend_from_slice(message));
     let sum =
         |bytes: &[u8]| bytes.iter().fold(0u64, |sum, b| sum.wrapping_mul(31).wrapping_add(u64::from(*b)));
     assert_eq!(bytes[..24], *b"HWPEERS\0\x01\0\x01\x03\x01\0\0\0\x02\0\0\0\0\0\0\0");
-    let of_stream =
-        hello::encode(&released(1), hello::Role::Dialer, Some(NodeId(2)), stream().purpose, &[7; NONCE_LEN]);
+    let of_stream = hello::encode(
+        &released(1),
+        hello::HandshakeRole::Dialer,
+        Some(NodeId(2)),
+        stream().purpose,
+        &[7; NONCE_LEN],
+    );
     assert_eq!(of_stream[..24], *b"HWPEERS\0\x01\0\x01\x07\x01\0\0\0\x02\0\0\0\x05\0\x03\x02");
     assert_eq!(of_stream[24..], bytes[24..HELLO_LEN]);
     assert_eq!(bytes.len(), 2 * HELLO_LEN + PROOF_LEN + VERDICT_LEN + OPEN_LEN);

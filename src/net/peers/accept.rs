@@ -21,14 +21,14 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use super::channel::Channel;
-use super::connection::{self, Handler, Liveness, Pipe};
+use super::channel::RpcChannel;
+use super::connection::{self, Keepalive, MessageHandler, SendPipe};
 use super::handshake;
-use super::{BAD_TLS, Inner};
-use crate::auth::{Acceptor, HandshakeError, Judged, PeerIdentity, Purpose, Refusal};
-use crate::frame::{FrameError, Header, Message, Type};
-use crate::outbox::Outgoing;
-use crate::refusals::Who;
+use super::{BAD_TLS, PeersInner};
+use crate::auth::{Acceptor, HandshakeError, HandshakeOutcome, PeerIdentity, Purpose, Refusal};
+use crate::frame::{FrameType, RpcFrameError, RpcFrameHeader, RpcMessage};
+use crate::outbox::QueuedMessage;
+use crate::refusals::RefusedAddress;
 use crate::stats::add;
 use crate::{BODY_MAX, Class, Incoming, REFUSAL_MAX};
 
@@ -39,33 +39,33 @@ const TOO_MANY_CALLS: &str = "the node has too many calls to answer; try again l
 
 /// This node's inbound connections.
 #[derive(Default)]
-pub(super) struct Inbound {
+pub(super) struct InboundConnections {
     next: u64,
     /// The connections that are not authenticated yet, keyed by an id that increases with each new connection.
-    pub(super) unproven: BTreeMap<u64, Unproven>,
-    proven: BTreeMap<u64, Proven>,
-    by_address: BTreeMap<IpAddr, Count>,
+    pub(super) unproven: BTreeMap<u64, UnauthenticatedConnection>,
+    proven: BTreeMap<u64, AuthenticatedConnection>,
+    by_address: BTreeMap<IpAddr, ConnectionCounts>,
 }
 
-pub(super) struct Unproven {
+pub(super) struct UnauthenticatedConnection {
     from: IpAddr,
     until: Instant,
     task: AbortHandle,
 }
 
-struct Proven {
+struct AuthenticatedConnection {
     from: IpAddr,
     peer: PeerIdentity,
     task: AbortHandle,
 }
 
 #[derive(Clone, Copy, Default)]
-struct Count {
+struct ConnectionCounts {
     unproven: usize,
     proven: usize,
 }
 
-impl Inbound {
+impl InboundConnections {
     /// Returns the connection counts as `(authenticated, unauthenticated)`.
     pub fn counts(&self) -> (u64, u64) {
         (self.proven.len() as u64, self.unproven.len() as u64)
@@ -86,11 +86,11 @@ impl Inbound {
         }
     }
 
-    fn count(&self, from: IpAddr) -> Count {
+    fn count(&self, from: IpAddr) -> ConnectionCounts {
         self.by_address.get(&from).copied().unwrap_or_default()
     }
 
-    fn recount(&mut self, from: IpAddr, change: impl FnOnce(&mut Count)) {
+    fn recount(&mut self, from: IpAddr, change: impl FnOnce(&mut ConnectionCounts)) {
         let count = self.by_address.entry(from).or_default();
         change(count);
         if count.unproven == 0 && count.proven == 0 {
@@ -101,14 +101,14 @@ impl Inbound {
     /// Removes an unauthenticated connection, aborts its task, and returns the remote address. If the connection's own
     /// task calls this, the call must be the last thing that the task does.
     fn remove_unproven(&mut self, id: u64) -> Option<IpAddr> {
-        let Unproven { from, task, .. } = self.unproven.remove(&id)?;
+        let UnauthenticatedConnection { from, task, .. } = self.unproven.remove(&id)?;
         task.abort();
         self.recount(from, |count| count.unproven -= 1);
         Some(from)
     }
 
     fn remove_proven(&mut self, id: u64) {
-        if let Some(Proven { from, task, .. }) = self.proven.remove(&id) {
+        if let Some(AuthenticatedConnection { from, task, .. }) = self.proven.remove(&id) {
             task.abort();
             self.recount(from, |count| count.proven -= 1);
         }
@@ -121,7 +121,7 @@ impl Inbound {
 }
 
 /// Accepts connections until the task is aborted.
-pub(super) async fn serve(inner: Rc<Inner>, listener: TcpListener) {
+pub(super) async fn serve(inner: Rc<PeersInner>, listener: TcpListener) {
     let mut failure = LogLimit::default();
     loop {
         let overdue = inner.inbound.borrow().unproven.first_key_value().map(|(id, u)| (*id, u.until));
@@ -153,7 +153,7 @@ pub(super) async fn serve(inner: Rc<Inner>, listener: TcpListener) {
     }
 }
 
-impl Inner {
+impl PeersInner {
     fn let_in(self: &Rc<Self>, stream: TcpStream, from: IpAddr) {
         let limits = &self.config.limits;
         let crowded = |limit| format!("{limit} connections wait for their handshake already");
@@ -170,7 +170,7 @@ impl Inner {
         inbound.next += 1;
         let task = tokio::task::spawn_local(greet(Rc::clone(self), stream, from, id)).abort_handle();
         let until = Instant::now() + self.config.handshake_timeout;
-        inbound.unproven.insert(id, Unproven { from, until, task });
+        inbound.unproven.insert(id, UnauthenticatedConnection { from, until, task });
         inbound.recount(from, |count| count.unproven += 1);
     }
 
@@ -182,7 +182,7 @@ impl Inner {
     }
 
     pub(super) fn note_inbound(&self, from: IpAddr, reason: &'static str, why: &str) {
-        self.note_refusal(Who::Inbound(from), reason, &format!("from {from}: {why}"));
+        self.note_refusal(RefusedAddress::Inbound(from), reason, &format!("from {from}: {why}"));
     }
 
     /// Returns the reason to refuse a new connection, if there is one. Checks only conditions that do not depend on the
@@ -202,7 +202,7 @@ impl Inner {
 
     /// Handles the outcome of an inbound handshake, and returns whether both ends accept the connection. A refusal is
     /// counted in the metrics. An accepted connection ends this node's reconnect backoff for the peer.
-    pub(super) fn on_judged(&self, from: IpAddr, judged: &Judged) -> bool {
+    pub(super) fn on_judged(&self, from: IpAddr, judged: &HandshakeOutcome) -> bool {
         match (judged.refusal, judged.why()) {
             (Some(refusal), Some(why)) if refusal.is_passing() => {
                 self.count_refusal(refusal.name(), &format!("from {from}: {why}"));
@@ -224,7 +224,7 @@ impl Inner {
         self: &Rc<Self>,
         from: IpAddr,
         peer: PeerIdentity,
-        channel: impl Future<Output = io::Result<Channel>> + 'static,
+        channel: impl Future<Output = io::Result<RpcChannel>> + 'static,
     ) {
         let mut inbound = self.inbound.borrow_mut();
         let (id, inner) = (inbound.next, Rc::clone(self));
@@ -243,14 +243,14 @@ impl Inner {
             }
             inner.inbound.borrow_mut().remove_proven(id);
         });
-        inbound.proven.insert(id, Proven { from, peer, task: task.abort_handle() });
+        inbound.proven.insert(id, AuthenticatedConnection { from, peer, task: task.abort_handle() });
         inbound.recount(from, |count| count.proven += 1);
     }
 }
 
 /// Runs the handshake with an unknown peer. This function's future must stay small, because every unauthenticated
 /// connection holds one.
-async fn greet(inner: Rc<Inner>, mut stream: TcpStream, from: IpAddr, id: u64) {
+async fn greet(inner: Rc<PeersInner>, mut stream: TcpStream, from: IpAddr, id: u64) {
     let credentials = inner.credentials();
     let hear = |hello: &_| {
         // The nonce is drawn only now, so that a connection without a hello costs no entropy.
@@ -274,23 +274,29 @@ async fn greet(inner: Rc<Inner>, mut stream: TcpStream, from: IpAddr, id: u64) {
     inner.inbound.borrow_mut().remove_unproven(id);
 }
 
-fn welcome(inner: &Rc<Inner>, stream: TcpStream, from: IpAddr, tls: Option<Tls>, judged: Judged) {
+fn welcome(
+    inner: &Rc<PeersInner>,
+    stream: TcpStream,
+    from: IpAddr,
+    tls: Option<Tls>,
+    judged: HandshakeOutcome,
+) {
     if let Err(error) = inner.set_up(&stream, judged.purpose, false) {
         return tracing::debug!(%from, "a peer's connection broke right after its handshake: {error}");
     }
     match judged.purpose {
-        Purpose::Calls => inner.admit(from, judged.peer, Channel::over_tcp(stream, tls, judged.keys)),
+        Purpose::Calls => inner.admit(from, judged.peer, RpcChannel::over_tcp(stream, tls, judged.keys)),
         Purpose::Stream { .. } => inner.give_stream(stream, from, &judged, tls),
         Purpose::Kafka => inner.give_kafka(stream, judged.peer.node, tls),
     }
 }
 
 /// Answers a peer's calls until its connection ends.
-async fn answer(inner: &Rc<Inner>, channel: Channel, from: IpAddr, peer: PeerIdentity) {
+async fn answer(inner: &Rc<PeersInner>, channel: RpcChannel, from: IpAddr, peer: PeerIdentity) {
     let node = peer.node;
     let counters = inner.counters_of(node);
-    let pipe = Rc::new(Pipe::new(inner.config.limits.queued_bytes_max));
-    let mut answerer = Answerer {
+    let pipe = Rc::new(SendPipe::new(inner.config.limits.queued_bytes_max));
+    let mut answerer = ServerEnd {
         peer: Rc::new(peer),
         pipe: Rc::clone(&pipe),
         open: [const { Cell::new(0) }; 3].into(),
@@ -298,7 +304,7 @@ async fn answer(inner: &Rc<Inner>, channel: Channel, from: IpAddr, peer: PeerIde
         early_kinds: channel.early_kinds,
         inner: Rc::clone(inner),
     };
-    let liveness = Liveness { ping_after: None, silence_max: inner.config.silence_max * 2 };
+    let liveness = Keepalive { ping_after: None, silence_max: inner.config.silence_max * 2 };
     let ended = connection::run(channel, &pipe, &counters, liveness, &mut answerer).await;
     tracing::debug!(peer = %node, "connection from a peer ended: {ended}");
     if let Some(reason) = ended.violation() {
@@ -308,47 +314,47 @@ async fn answer(inner: &Rc<Inner>, channel: Channel, from: IpAddr, peer: PeerIde
 
 /// A memory reservation for one incoming request. The reserved bytes count against this node's limit for unanswered
 /// requests. Dropping the reservation releases the bytes.
-struct Charge {
+struct IncomingReservation {
     bytes: usize,
     of: Rc<Cell<usize>>,
 }
 
-impl Drop for Charge {
+impl Drop for IncomingReservation {
     fn drop(&mut self) {
         self.of.set(self.of.get() - self.bytes);
     }
 }
 
 /// The server end of a connection.
-struct Answerer {
-    inner: Rc<Inner>,
+struct ServerEnd {
+    inner: Rc<PeersInner>,
     peer: Rc<PeerIdentity>,
-    pipe: Rc<Pipe>,
+    pipe: Rc<SendPipe>,
     /// Number of pending calls in each class, indexed by [`Class`].
     open: Rc<[Cell<usize>; 3]>,
-    /// The memory reservation ([`Charge`]) of each partly received request, indexed by [`Class`].
-    charges: [Option<Charge>; 3],
-    /// The RPC types to accept, or `None` to accept all. See [`Channel::early_kinds`].
+    /// The memory reservation ([`IncomingReservation`]) of each partly received request, indexed by [`Class`].
+    charges: [Option<IncomingReservation>; 3],
+    /// The RPC types to accept, or `None` to accept all. See [`RpcChannel::early_kinds`].
     early_kinds: Option<&'static [u16]>,
 }
 
-impl Handler for Answerer {
-    fn wanted(&mut self, header: &Header) -> bool {
+impl MessageHandler for ServerEnd {
+    fn wanted(&mut self, header: &RpcFrameHeader) -> bool {
         let limits = &self.inner.config.limits;
         let held = &self.inner.incoming_bytes;
         let class = header.class as usize;
         let room = held.get() + header.body_len <= limits.incoming_bytes_max
             && self.open[class].get() < limits.calls_max;
-        if room && header.what == Type::Call {
+        if room && header.what == FrameType::Call {
             held.set(held.get() + header.body_len);
-            self.charges[class] = Some(Charge { bytes: header.body_len, of: Rc::clone(held) });
+            self.charges[class] = Some(IncomingReservation { bytes: header.body_len, of: Rc::clone(held) });
         }
         room
     }
 
-    fn on_message(&mut self, message: Message) -> Result<(), FrameError> {
-        let Message { what: Type::Call, class, kind, call, body } = message else {
-            return Err(FrameError::Unknown);
+    fn on_message(&mut self, message: RpcMessage) -> Result<(), RpcFrameError> {
+        let RpcMessage { what: FrameType::Call, class, kind, call, body } = message else {
+            return Err(RpcFrameError::Unknown);
         };
         let charge = self.charges[class as usize].take();
         let refuse = |why: &str| put(&self.pipe, class, kind, call, Err(why.to_owned()));
@@ -363,7 +369,7 @@ impl Handler for Answerer {
             }
             add(&self.inner.counters_of(self.peer.node).early_calls, 1);
         }
-        let pipe: Weak<Pipe> = Rc::downgrade(&self.pipe);
+        let pipe: Weak<SendPipe> = Rc::downgrade(&self.pipe);
         let open = Rc::clone(&self.open);
         open[class as usize].set(open[class as usize].get() + 1);
         let reply = Box::new(move |answer| {
@@ -390,15 +396,15 @@ impl Handler for Answerer {
 }
 
 /// Sends the response to a call, or the reason for its refusal.
-fn put(pipe: &Pipe, class: Class, kind: u16, call: u64, answer: Result<Bytes, String>) {
+fn put(pipe: &SendPipe, class: Class, kind: u16, call: u64, answer: Result<Bytes, String>) {
     let refusal = |why: &str| {
         let end = (0..=why.len().min(REFUSAL_MAX)).rfind(|end| why.is_char_boundary(*end)).unwrap_or(0);
         let body = Bytes::copy_from_slice(&why.as_bytes()[..end]);
-        Outgoing { what: Type::Refusal, class, kind, call, body }
+        QueuedMessage { what: FrameType::Refusal, class, kind, call, body }
     };
     let outgoing = match answer {
         Ok(body) if body.len() > BODY_MAX => refusal("the answer is too large"),
-        Ok(body) => Outgoing { what: Type::Answer, class, kind, call, body },
+        Ok(body) => QueuedMessage { what: FrameType::Answer, class, kind, call, body },
         Err(why) => refusal(&why),
     };
     let mut outbox = pipe.outbox.borrow_mut();

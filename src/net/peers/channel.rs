@@ -7,27 +7,27 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
 use crate::auth::session::Keys;
-use crate::stats::Transport;
+use crate::stats::FrameTransport;
 
-pub(super) trait Duplex: AsyncRead + AsyncWrite + Unpin {}
+pub(super) trait AsyncStream: AsyncRead + AsyncWrite + Unpin {}
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Duplex for S {}
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncStream for S {}
 
-pub(super) struct Channel {
-    pub stream: Box<dyn Duplex>,
+pub(super) struct RpcChannel {
+    pub stream: Box<dyn AsyncStream>,
     pub keys: Keys,
-    pub transport: Transport,
+    pub transport: FrameTransport,
     /// The RPC types allowed on this channel, or `None` to allow all. Only QUIC streams opened with 0-RTT data are
     /// restricted, because an attacker can replay such data.
     pub early_kinds: Option<&'static [u16]>,
 }
 
-impl Channel {
-    pub fn plain(stream: impl Duplex + 'static, keys: Keys) -> Self {
-        Self { stream: Box::new(stream), keys, transport: Transport::Tcp, early_kinds: None }
+impl RpcChannel {
+    pub fn plain(stream: impl AsyncStream + 'static, keys: Keys) -> Self {
+        Self { stream: Box::new(stream), keys, transport: FrameTransport::Tcp, early_kinds: None }
     }
 
-    pub fn encrypted(stream: Box<dyn Duplex>, transport: Transport) -> Self {
+    pub fn encrypted(stream: Box<dyn AsyncStream>, transport: FrameTransport) -> Self {
         Self { stream, keys: Keys::untagged(), transport, early_kinds: None }
     }
 
@@ -36,12 +36,12 @@ impl Channel {
     pub async fn over_tcp(stream: TcpStream, tls: Option<Tls>, keys: Keys) -> io::Result<Self> {
         Ok(match tls {
             None => Self::plain(stream, keys),
-            Some(tls) => Self::encrypted(begin_tls(stream, tls).await?, Transport::Tls),
+            Some(tls) => Self::encrypted(begin_tls(stream, tls).await?, FrameTransport::Tls),
         })
     }
 }
 
-async fn begin_tls(stream: TcpStream, tls: Tls) -> io::Result<Box<dyn Duplex>> {
+async fn begin_tls(stream: TcpStream, tls: Tls) -> io::Result<Box<dyn AsyncStream>> {
     match (tls, stream) {
         #[cfg(feature = "tls")]
         (Tls::Client(config), stream) => Ok(Box::new(

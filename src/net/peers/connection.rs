@@ -1,5 +1,5 @@
 //! One authenticated connection over any byte stream. Its reader reassembles frames into messages, and its writer sends
-//! the content of the outbox. The client end and the server end each supply their own [`Handler`].
+//! the content of the outbox. The client end and the server end each supply their own [`MessageHandler`].
 //!
 //! This module runs on the control core's thread. It lets other tasks run after each large read or write.
 
@@ -11,10 +11,12 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, Re
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::channel::Channel;
+use super::channel::RpcChannel;
 use crate::auth::session::FrameKey;
-use crate::frame::{self, Assembler, FRAME_MAX, FrameError, Header, Message, Opened, Type};
-use crate::outbox::Outbox;
+use crate::frame::{
+    self, Assembler, FRAME_MAX, FrameType, RpcFrameError, RpcFrameHeader, RpcMessage, VerifiedFrame,
+};
+use crate::outbox::RpcOutbox;
 use crate::stats::{PeerCounters, add};
 
 /// Initial size of the reader's buffer, in bytes. It grows when a frame needs more.
@@ -23,31 +25,35 @@ const BUFFER_MIN: usize = 8 * 1024;
 const TURN: usize = FRAME_MAX / 2;
 
 /// The outbox of one end of a connection, and the signal that wakes its writer.
-pub(super) struct Pipe {
-    pub outbox: RefCell<Outbox>,
+pub(super) struct SendPipe {
+    pub outbox: RefCell<RpcOutbox>,
     pub bell: Notify,
     /// Set when the outbox has no room for a response because the peer is not reading. The connection then ends.
     pub overrun: Cell<bool>,
 }
 
-impl Pipe {
+impl SendPipe {
     pub fn new(bytes_max: [usize; 3]) -> Self {
-        Self { outbox: RefCell::new(Outbox::new(bytes_max)), bell: Notify::new(), overrun: Cell::new(false) }
+        Self {
+            outbox: RefCell::new(RpcOutbox::new(bytes_max)),
+            bell: Notify::new(),
+            overrun: Cell::new(false),
+        }
     }
 }
 
 /// Handles the messages that the other end of a connection sends.
-pub(super) trait Handler {
+pub(super) trait MessageHandler {
     /// Decides whether to buffer a message's body or discard it. `header` comes from the message's first frame.
-    fn wanted(&mut self, header: &Header) -> bool;
-    fn on_message(&mut self, message: Message) -> Result<(), FrameError>;
+    fn wanted(&mut self, header: &RpcFrameHeader) -> bool;
+    fn on_message(&mut self, message: RpcMessage) -> Result<(), RpcFrameError>;
     /// Whether the connection has been unused for long enough to be closed.
     fn is_idle(&self) -> bool;
 }
 
 /// Keepalive settings, with which one end detects a dead peer.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Liveness {
+pub(super) struct Keepalive {
     /// This end sends a ping after it has received nothing for this long. `None` if only the other end pings.
     pub ping_after: Option<Duration>,
     /// This end closes the connection after it has received nothing for this long.
@@ -55,7 +61,7 @@ pub(super) struct Liveness {
 }
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Ended {
+pub(super) enum DisconnectReason {
     #[error("the peer closed the connection")]
     Closed,
     #[error("the connection broke: {0}")]
@@ -67,10 +73,10 @@ pub(super) enum Ended {
     #[error("the peer does not read the answers to its calls")]
     Overrun,
     #[error("{0}")]
-    Frame(#[from] FrameError),
+    Frame(#[from] RpcFrameError),
 }
 
-impl Ended {
+impl DisconnectReason {
     /// Returns a metrics label if an invalid frame or invalid TLS data ended the connection, and `None` otherwise.
     pub fn violation(&self) -> Option<&'static str> {
         match self {
@@ -83,13 +89,13 @@ impl Ended {
 
 /// Runs the connection until it ends.
 pub(super) async fn run(
-    channel: Channel,
-    pipe: &Pipe,
+    channel: RpcChannel,
+    pipe: &SendPipe,
     counters: &PeerCounters,
-    liveness: Liveness,
-    handler: &mut impl Handler,
-) -> Ended {
-    let Channel { stream, keys, transport, .. } = channel;
+    liveness: Keepalive,
+    handler: &mut impl MessageHandler,
+) -> DisconnectReason {
+    let RpcChannel { stream, keys, transport, .. } = channel;
     let _open = counters.open(transport);
     let (read, write) = tokio::io::split(stream);
     let ended = tokio::select! {
@@ -107,13 +113,13 @@ enum Never {}
 async fn send<S: AsyncWrite>(
     mut stream: WriteHalf<S>,
     mut key: FrameKey,
-    pipe: &Pipe,
+    pipe: &SendPipe,
     counters: &PeerCounters,
-) -> Result<Never, Ended> {
+) -> Result<Never, DisconnectReason> {
     let mut bytes = Vec::new();
     loop {
         if pipe.overrun.get() {
-            return Err(Ended::Overrun);
+            return Err(DisconnectReason::Overrun);
         }
         bytes.clear();
         let frames = pipe.outbox.borrow_mut().fill(&mut key, &mut bytes);
@@ -134,11 +140,11 @@ async fn send<S: AsyncWrite>(
 async fn receive<S: AsyncRead>(
     mut stream: ReadHalf<S>,
     mut key: FrameKey,
-    pipe: &Pipe,
+    pipe: &SendPipe,
     counters: &PeerCounters,
-    liveness: Liveness,
-    handler: &mut impl Handler,
-) -> Result<Never, Ended> {
+    liveness: Keepalive,
+    handler: &mut impl MessageHandler,
+) -> Result<Never, DisconnectReason> {
     let mut buffer = vec![0; BUFFER_MIN];
     let mut filled = 0;
     let mut assembler = Assembler::default();
@@ -151,10 +157,10 @@ async fn receive<S: AsyncRead>(
         };
         let Ok(read) = tokio::time::timeout_at(wake_at, stream.read(&mut buffer[filled..])).await else {
             if handler.is_idle() {
-                return Err(Ended::Idle);
+                return Err(DisconnectReason::Idle);
             }
             if heard.elapsed() >= liveness.silence_max {
-                return Err(Ended::Silent(liveness.silence_max));
+                return Err(DisconnectReason::Silent(liveness.silence_max));
             }
             pinged = true;
             pipe.outbox.borrow_mut().ping();
@@ -167,7 +173,7 @@ async fn receive<S: AsyncRead>(
             read => read?,
         };
         if len == 0 {
-            return Err(Ended::Closed);
+            return Err(DisconnectReason::Closed);
         }
         heard = Instant::now();
         pinged = false;
@@ -175,13 +181,13 @@ async fn receive<S: AsyncRead>(
         add(&counters.bytes_in, len as u64);
         let mut used = 0;
         while let Some(frame) = frame::open(&buffer[used..filled], &mut key)? {
-            let Opened { header, chunk, used: len } = frame;
+            let VerifiedFrame { header, chunk, used: len } = frame;
             used += len;
             add(&counters.frames_in, 1);
-            if header.what == Type::Ping {
+            if header.what == FrameType::Ping {
                 pipe.outbox.borrow_mut().pong();
                 pipe.bell.notify_one();
-            } else if header.what != Type::Pong
+            } else if header.what != FrameType::Pong
                 && let Some(message) = assembler.add(&header, chunk, |header| handler.wanted(header))?
             {
                 handler.on_message(message)?;
@@ -193,7 +199,7 @@ async fn receive<S: AsyncRead>(
             buffer.resize(FRAME_MAX, 0);
         }
         if pipe.overrun.get() {
-            return Err(Ended::Overrun);
+            return Err(DisconnectReason::Overrun);
         }
         if len >= TURN {
             tokio::task::yield_now().await;

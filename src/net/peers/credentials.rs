@@ -11,21 +11,21 @@ use std::sync::Arc;
 use highwater_shards::ids::NodeId;
 use highwater_shards::reactor::tls::Tls;
 
-use super::{Inner, Peers};
-use crate::auth::{HandshakeError, Judged, Offer, Secret, VERDICT_LEN};
+use super::{Peers, PeersInner};
+use crate::auth::{HandshakeError, HandshakeOutcome, Secret, TransportOffer, VERDICT_LEN};
 #[cfg(feature = "tls")]
 use crate::{
-    auth::Credential,
-    tls::{self, Certificate, Trust},
+    auth::TlsCredential,
+    tls::{self, Certificate, TlsTrust},
 };
 
-type Verdict = Result<(Judged, [u8; VERDICT_LEN]), HandshakeError>;
+type AcceptResult = Result<(HandshakeOutcome, [u8; VERDICT_LEN]), HandshakeError>;
 
 #[derive(Clone, Default)]
-pub(super) struct Credentials {
+pub(super) struct NodeCredentials {
     /// The secret with which this node dials, optionally followed by a second secret that it also accepts.
     pub secrets: Rc<[Secret]>,
-    pub offer: Offer,
+    pub offer: TransportOffer,
     /// The TLS key derived from each entry of `secrets`.
     #[cfg(feature = "tls")]
     keys: Vec<Arc<rustls::sign::CertifiedKey>>,
@@ -33,10 +33,10 @@ pub(super) struct Credentials {
     certificate: Option<Arc<Certificate>>,
 }
 
-impl Credentials {
+impl NodeCredentials {
     /// Authenticates the dialer by running the callback with each accepted cluster secret. Returns the first success,
     /// and records in it which secret matched.
-    pub fn verdict(&self, under: impl Fn(&Secret) -> Verdict) -> Verdict {
+    pub fn verdict(&self, under: impl Fn(&Secret) -> AcceptResult) -> AcceptResult {
         for (index, secret) in self.secrets.iter().enumerate() {
             if let Ok((mut judged, verdict)) = under(secret) {
                 judged.terms.secret = index;
@@ -51,16 +51,16 @@ impl Credentials {
     ///
     /// `secret` is an index into `self.secrets`, which holds two cluster secrets during a rotation.
     #[cfg(feature = "tls")]
-    pub fn trust(&self, credential: Credential, secret: usize, peer: Option<NodeId>) -> Option<Trust> {
+    pub fn trust(&self, credential: TlsCredential, secret: usize, peer: Option<NodeId>) -> Option<TlsTrust> {
         Some(match credential {
-            Credential::Derived => Trust::Derived(Arc::clone(&self.keys[secret])),
-            Credential::Certificate => Trust::Certified { own: self.certificate.clone()?, peer },
+            TlsCredential::Derived => TlsTrust::Derived(Arc::clone(&self.keys[secret])),
+            TlsCredential::Certificate => TlsTrust::Certified { own: self.certificate.clone()?, peer },
         })
     }
 
     /// Returns the settings for starting TLS on an authenticated connection, or `None` if the nodes chose plaintext.
     #[cfg(feature = "tls")]
-    pub fn tls(&self, judged: &Judged) -> Option<Tls> {
+    pub fn tls(&self, judged: &HandshakeOutcome) -> Option<Tls> {
         let terms = &judged.terms;
         let trust =
             self.trust(terms.tls?, terms.secret, Some(judged.peer.node)).expect("this node offered it");
@@ -71,7 +71,7 @@ impl Credentials {
     }
 
     #[cfg(not(feature = "tls"))]
-    pub fn tls(&self, judged: &Judged) -> Option<Tls> {
+    pub fn tls(&self, judged: &HandshakeOutcome) -> Option<Tls> {
         assert!(judged.terms.tls.is_none(), "this build offers no encryption");
         None
     }
@@ -115,12 +115,12 @@ impl Peers {
     }
 }
 
-impl Inner {
-    pub(super) fn credentials(&self) -> Rc<Credentials> {
+impl PeersInner {
+    pub(super) fn credentials(&self) -> Rc<NodeCredentials> {
         Rc::clone(&self.credentials.borrow())
     }
 
-    pub(super) fn change_credentials(&self, change: impl FnOnce(&mut Credentials)) {
+    pub(super) fn change_credentials(&self, change: impl FnOnce(&mut NodeCredentials)) {
         change(Rc::make_mut(&mut self.credentials.borrow_mut()));
         #[cfg(feature = "quic")]
         if let Some(quic) = self.quic.get() {

@@ -9,12 +9,12 @@ use highwater_shards::ids::NodeId;
 use highwater_shards::reactor::tls::Tls;
 use tokio::net::TcpStream;
 
-use super::channel::Channel;
-use super::handshake::{self, Own};
-use super::{BAD_TLS, Inner, tcp};
+use super::channel::RpcChannel;
+use super::handshake::{self, DialerParams};
+use super::{BAD_TLS, PeersInner, tcp};
 use crate::CallError;
-use crate::auth::{HandshakeError, Judged, PeerIdentity, Purpose, Refusal};
-use crate::refusals::Who;
+use crate::auth::{HandshakeError, HandshakeOutcome, PeerIdentity, Purpose, Refusal};
+use crate::refusals::RefusedAddress;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DialError {
@@ -31,38 +31,43 @@ pub(super) enum DialError {
 }
 
 /// A TCP connection that both ends have accepted. TLS has not begun yet.
-pub(super) struct Dialed {
+pub(super) struct DialedSocket {
     pub stream: TcpStream,
-    pub judged: Box<Judged>,
+    pub judged: Box<HandshakeOutcome>,
     pub tls: Option<Tls>,
     pub address: SocketAddr,
 }
 
 /// A connection that is ready for calls.
-pub(super) struct Connected {
-    pub channel: Channel,
+pub(super) struct ReadyConnection {
+    pub channel: RpcChannel,
     pub peer: PeerIdentity,
     pub address: SocketAddr,
 }
 
-impl Inner {
+impl PeersInner {
     /// Opens a connection for calls: a QUIC stream if both nodes offer QUIC and it works, and TCP otherwise.
-    pub(super) async fn connect(&self, at: &Endpoint, to: Option<NodeId>) -> Result<Connected, DialError> {
+    pub(super) async fn connect(
+        &self,
+        at: &Endpoint,
+        to: Option<NodeId>,
+    ) -> Result<ReadyConnection, DialError> {
         #[cfg(feature = "quic")]
         if let Some(Ok(connected)) = self.connect_quic(at, to, None).await {
             return Ok(connected);
         }
-        let Dialed { stream, judged, tls, address } = self.dial(at, to, Purpose::Calls).await?;
+        let DialedSocket { stream, judged, tls, address } = self.dial(at, to, Purpose::Calls).await?;
         #[cfg(feature = "quic")]
         self.learn_route(at, address.ip(), &judged);
-        let Judged { peer, keys, .. } = *judged;
-        let channel = tokio::time::timeout(self.config.connect_timeout, Channel::over_tcp(stream, tls, keys))
-            .await
-            .map_err(|_| DialError::TimedOut)?
-            .map_err(|error| match error.kind() {
-                std::io::ErrorKind::InvalidData => DialError::Tls { at: address, error },
-                _ => error.into(),
-            })?;
+        let HandshakeOutcome { peer, keys, .. } = *judged;
+        let channel =
+            tokio::time::timeout(self.config.connect_timeout, RpcChannel::over_tcp(stream, tls, keys))
+                .await
+                .map_err(|_| DialError::TimedOut)?
+                .map_err(|error| match error.kind() {
+                    std::io::ErrorKind::InvalidData => DialError::Tls { at: address, error },
+                    _ => error.into(),
+                })?;
         #[cfg(feature = "quic")]
         match self.connect_quic(at, to, None).await {
             Some(Ok(connected)) => return Ok(connected),
@@ -71,11 +76,11 @@ impl Inner {
                     "QUIC to node {} failed, so calls use TCP; check its UDP port: {error}",
                     peer.node
                 );
-                self.note_refusal(Who::Outbound(address), "no quic", &why);
+                self.note_refusal(RefusedAddress::Outbound(address), "no quic", &why);
             }
             None => {}
         }
-        Ok(Connected { channel, peer, address })
+        Ok(ReadyConnection { channel, peer, address })
     }
 
     /// Connects to a node over TCP and runs the handshake. It is an error if either end refuses the connection.
@@ -84,14 +89,14 @@ impl Inner {
         at: &Endpoint,
         to: Option<NodeId>,
         purpose: Purpose,
-    ) -> Result<Dialed, DialError> {
+    ) -> Result<DialedSocket, DialError> {
         let limit = self.config.connect_timeout;
         let dial = async {
             let (mut stream, at) =
                 tcp::connect(at, limit).await.inspect_err(|error| self.note_port(to, error))?;
             self.set_up(&stream, purpose, true)?;
             let credentials = self.credentials();
-            let own = Own {
+            let own = DialerParams {
                 secret: &credentials.secrets[0],
                 me: self.me.get(),
                 offer: credentials.offer,
@@ -102,7 +107,7 @@ impl Inner {
                 .map_err(|error| DialError::Handshake { at, error })?;
             match (judged.refusal, judged.why()) {
                 (Some(refusal), Some(why)) => Err(DialError::Refused { at, refusal, why }),
-                _ => Ok(Dialed { stream, tls: credentials.tls(&judged), judged, address: at }),
+                _ => Ok(DialedSocket { stream, tls: credentials.tls(&judged), judged, address: at }),
             }
         };
         tokio::time::timeout(limit, dial).await.unwrap_or(Err(DialError::TimedOut))
@@ -127,7 +132,7 @@ impl Inner {
         };
         match error {
             DialError::Refused { refusal, .. } if refusal.is_passing() => self.count_refusal(reason, why),
-            _ => self.note_refusal(Who::Outbound(*at), reason, why),
+            _ => self.note_refusal(RefusedAddress::Outbound(*at), reason, why),
         }
     }
 }

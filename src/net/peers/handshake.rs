@@ -8,17 +8,17 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use highwater_shards::ids::NodeId;
 
 use crate::auth::{
-    Acceptor, Dialer, HELLO_LEN, HandshakeError, Judged, Knows, NONCE_LEN, OPEN_LEN, Offer, PROOF_LEN,
-    PeerIdentity, Purpose, Secret, VERDICT_LEN,
+    Acceptor, Dialer, HELLO_LEN, HandshakeError, HandshakeOutcome, NONCE_LEN, OPEN_LEN, PROOF_LEN,
+    PeerIdentity, PeerLookup, Purpose, Secret, TransportOffer, VERDICT_LEN,
 };
 
 /// The inputs that the dialing node needs for a handshake. They include its secret, its identity, and a function that
 /// looks up other nodes in its metadata.
-pub(super) struct Own<'a> {
+pub(super) struct DialerParams<'a> {
     pub secret: &'a Secret,
     pub me: PeerIdentity,
-    pub offer: Offer,
-    pub knows: Knows<'a>,
+    pub offer: TransportOffer,
+    pub knows: PeerLookup<'a>,
 }
 
 /// Returns fresh entropy for one handshake.
@@ -28,14 +28,14 @@ pub(super) fn nonce() -> io::Result<[u8; NONCE_LEN]> {
     if drawn == NONCE_LEN { Ok(nonce) } else { Err(io::Error::other("the host has too little entropy")) }
 }
 
-/// Runs the handshake on an outbound connection. A refused connection also returns `Ok`, with [`Judged::refusal`] set.
+/// Runs the handshake on an outbound connection. A refused connection also returns `Ok`, with [`HandshakeOutcome::refusal`] set.
 pub(super) async fn dial<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
-    own: &Own<'_>,
+    own: &DialerParams<'_>,
     to: Option<NodeId>,
     purpose: Purpose,
     nonce: &[u8; NONCE_LEN],
-) -> Result<Box<Judged>, HandshakeError> {
+) -> Result<Box<HandshakeOutcome>, HandshakeError> {
     let mut dialer = Dialer::new(own.me, to, purpose, nonce).offering(own.offer);
     send(stream, dialer.hello()).await?;
     let mut hello = [0; HELLO_LEN];
@@ -58,15 +58,18 @@ pub(super) async fn dial<S: AsyncRead + AsyncWrite + Unpin>(
 /// - `hear` handles the dialer's hello message.
 /// - `judge` verifies the dialer's proof that it knows the secret.
 ///
-/// A refused connection also returns `Ok`, with the reason in [`Judged::refusal`].
+/// A refused connection also returns `Ok`, with the reason in [`HandshakeOutcome::refusal`].
 ///
 /// This function's future must stay small, because every unauthenticated connection has such a future. Each local value
 /// is therefore dropped right after its use.
 pub(super) async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     hear: impl FnOnce(&[u8; HELLO_LEN]) -> Result<Acceptor, HandshakeError>,
-    judge: impl FnOnce(&Acceptor, &[u8; PROOF_LEN]) -> Result<(Judged, [u8; VERDICT_LEN]), HandshakeError>,
-) -> Result<Box<Judged>, HandshakeError> {
+    judge: impl FnOnce(
+        &Acceptor,
+        &[u8; PROOF_LEN],
+    ) -> Result<(HandshakeOutcome, [u8; VERDICT_LEN]), HandshakeError>,
+) -> Result<Box<HandshakeOutcome>, HandshakeError> {
     let mut judged = {
         let acceptor = {
             let mut hello = [0; HELLO_LEN];

@@ -14,7 +14,7 @@ use highwater_shards::reactor::tls::Tls;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 
-use super::{ACCEPTED_MAX, Inner, Peers};
+use super::{ACCEPTED_MAX, Peers, PeersInner};
 use crate::CallError;
 use crate::auth::{Purpose, Refusal, VERSION_KAFKA};
 
@@ -79,7 +79,7 @@ impl Peers {
     }
 }
 
-impl Inner {
+impl PeersInner {
     pub(super) fn kafka_obstacle(&self) -> Option<Refusal> {
         match &*self.kafka.borrow() {
             Some(accepted) => (accepted.capacity() == 0).then_some(Refusal::TooManyConnections),

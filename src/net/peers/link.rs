@@ -15,54 +15,54 @@ use rand_xoshiro::rand_core::RngCore;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::channel::Channel;
-use super::connection::{self, Ended, Handler, Liveness, Pipe};
+use super::channel::RpcChannel;
+use super::connection::{self, DisconnectReason, Keepalive, MessageHandler, SendPipe};
 use super::{Config, Limits};
 use crate::auth::DiskId;
-use crate::frame::{FrameError, Header, Message, Type};
-use crate::outbox::Outgoing;
+use crate::frame::{FrameType, RpcFrameError, RpcFrameHeader, RpcMessage};
+use crate::outbox::QueuedMessage;
 use crate::stats::{PeerCounters, add};
 use crate::{BODY_MAX, CallError, Class, REFUSAL_MAX};
 
 /// A connection that lasted at least this long is reopened without backoff.
 pub(super) const GOOD: Duration = Duration::from_secs(1);
 
-pub(super) struct Link {
-    pub pipe: Pipe,
+pub(super) struct RpcLink {
+    pub pipe: SendPipe,
     pub counters: Rc<PeerCounters>,
     /// The disk id of the connected peer, or `None` if there is no connection.
     pub disk: Cell<Option<DiskId>>,
     limits: Limits,
     idle_max: Duration,
-    state: RefCell<State>,
+    state: RefCell<RpcLinkState>,
 }
 
-struct State {
+struct RpcLinkState {
     /// The end time of the reconnect backoff, and the error that started the backoff. Until that time, new calls fail
     /// at once with that error.
     away: Option<(Instant, String)>,
     failures: u32,
-    pending: BTreeMap<u64, Pending>,
+    pending: BTreeMap<u64, PendingRpc>,
     /// Number of pending calls in each class, indexed by [`Class`].
     calls: [usize; 3],
     call_next: u64,
     last_call: Instant,
 }
 
-struct Pending {
+struct PendingRpc {
     class: Class,
     reply: oneshot::Sender<Result<Bytes, CallError>>,
 }
 
-impl Link {
+impl RpcLink {
     pub fn new(config: &Config, counters: Rc<PeerCounters>) -> Self {
         Self {
-            pipe: Pipe::new(config.limits.queued_bytes_max),
+            pipe: SendPipe::new(config.limits.queued_bytes_max),
             counters,
             disk: Cell::new(None),
             limits: config.limits.clone(),
             idle_max: config.idle_max,
-            state: RefCell::new(State {
+            state: RefCell::new(RpcLinkState {
                 away: None,
                 failures: 0,
                 pending: BTreeMap::new(),
@@ -95,7 +95,7 @@ impl Link {
     ) -> Result<Bytes, CallError> {
         let (reply, answer) = oneshot::channel();
         let call = self.enter(class, kind, body, reply)?;
-        let _given_up = GivenUp { link: self, class, call };
+        let _given_up = CancelGuard { link: self, class, call };
         self.pipe.bell.notify_one();
         match tokio::time::timeout(deadline, answer).await {
             Ok(Ok(answer)) => answer,
@@ -125,12 +125,12 @@ impl Link {
             return Err(CallError::Full);
         }
         let call = state.call_next;
-        let outgoing = Outgoing { what: Type::Call, class, kind, call, body };
+        let outgoing = QueuedMessage { what: FrameType::Call, class, kind, call, body };
         self.pipe.outbox.borrow_mut().push(outgoing).map_err(|_| CallError::Full)?;
         state.call_next += 1;
         state.calls[class as usize] += 1;
         state.last_call = now;
-        state.pending.insert(call, Pending { class, reply });
+        state.pending.insert(call, PendingRpc { class, reply });
         Ok(call)
     }
 
@@ -142,9 +142,10 @@ impl Link {
     }
 
     /// Runs the connection until it ends, and then fails all pending calls.
-    pub async fn run(&self, channel: Channel, liveness: Liveness) -> Ended {
+    pub async fn run(&self, channel: RpcChannel, liveness: Keepalive) -> DisconnectReason {
         add(&self.counters.dialed, 1);
-        let ended = connection::run(channel, &self.pipe, &self.counters, liveness, &mut Caller(self)).await;
+        let ended =
+            connection::run(channel, &self.pipe, &self.counters, liveness, &mut ClientEnd(self)).await;
         self.fail_all(&ended.to_string());
         ended
     }
@@ -195,13 +196,13 @@ impl Link {
 }
 
 /// A drop guard that cancels a pending RPC when the caller stops waiting for the response.
-struct GivenUp<'a> {
-    link: &'a Link,
+struct CancelGuard<'a> {
+    link: &'a RpcLink,
     class: Class,
     call: u64,
 }
 
-impl Drop for GivenUp<'_> {
+impl Drop for CancelGuard<'_> {
     fn drop(&mut self) {
         let mut state = self.link.state.borrow_mut();
         if state.pending.remove(&self.call).is_some() {
@@ -212,19 +213,19 @@ impl Drop for GivenUp<'_> {
 }
 
 /// The client end of a connection.
-struct Caller<'a>(&'a Link);
+struct ClientEnd<'a>(&'a RpcLink);
 
-impl Handler for Caller<'_> {
-    fn wanted(&mut self, header: &Header) -> bool {
-        let fits = header.what != Type::Refusal || header.body_len <= REFUSAL_MAX;
+impl MessageHandler for ClientEnd<'_> {
+    fn wanted(&mut self, header: &RpcFrameHeader) -> bool {
+        let fits = header.what != FrameType::Refusal || header.body_len <= REFUSAL_MAX;
         fits && self.0.state.borrow().pending.contains_key(&header.call)
     }
 
-    fn on_message(&mut self, message: Message) -> Result<(), FrameError> {
+    fn on_message(&mut self, message: RpcMessage) -> Result<(), RpcFrameError> {
         let is_answer = match message.what {
-            Type::Answer => true,
-            Type::Refusal => false,
-            _ => return Err(FrameError::Unknown),
+            FrameType::Answer => true,
+            FrameType::Refusal => false,
+            _ => return Err(RpcFrameError::Unknown),
         };
         let Some(body) = message.body else { return Ok(()) };
         let mut state = self.0.state.borrow_mut();

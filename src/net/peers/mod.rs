@@ -1,4 +1,4 @@
-//! This module manages this node's connections to its peers. It holds the peers' addresses, a [`Link`] for each
+//! This module manages this node's connections to its peers. It holds the peers' addresses, a [`RpcLink`] for each
 //! outbound RPC connection, and the listener for inbound connections.
 //!
 //! This code runs on the control core's thread, inside a `LocalSet`; nothing in here is `Send`.
@@ -42,17 +42,17 @@ use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use super::auth::{Acceptor, ClusterId, DiskId, Known, PeerIdentity, Purpose, Secret};
-use super::refusals::{Refusals, Who};
-use super::stats::{NetStats, Open, PeerCounters, add};
+use super::auth::{Acceptor, ClusterId, DiskId, KnownPeer, PeerIdentity, Purpose, Secret};
+use super::refusals::{RefusalLog, RefusedAddress};
+use super::stats::{NetStats, OpenConnectionGuard, PeerCounters, add};
 use super::{CallError, Class, Incoming, Network};
-use accept::Inbound;
-use connection::{Ended, Liveness};
-use credentials::Credentials;
-use dial::Connected;
+use accept::InboundConnections;
+use connection::{DisconnectReason, Keepalive};
+use credentials::NodeCredentials;
+use dial::ReadyConnection;
 use highwater_metadata::image::Endpoint;
-use link::Link;
-use streams::Streams;
+use link::RpcLink;
+use streams::StreamRegistry;
 
 pub use config::{Config, Limits, Options};
 #[cfg_attr(not(internals), doc(hidden))]
@@ -73,15 +73,15 @@ const BAD_TLS: &str = "bad tls";
 /// The connections of this node with all of its peers. A clone is another handle to them.
 #[derive(Clone)]
 pub struct Peers {
-    inner: Rc<Inner>,
+    inner: Rc<PeersInner>,
 }
 
-struct Inner {
+struct PeersInner {
     config: Config,
     options: Options,
-    credentials: RefCell<Rc<Credentials>>,
+    credentials: RefCell<Rc<NodeCredentials>>,
     #[cfg(feature = "quic")]
-    quic: std::cell::OnceCell<quic::Quic>,
+    quic: std::cell::OnceCell<quic::QuicEndpoint>,
     me: Cell<PeerIdentity>,
     addresses: RefCell<BTreeMap<NodeId, Endpoint>>,
     /// The id of each node's data directory, according to the cluster metadata. A node that presents another id is
@@ -91,9 +91,9 @@ struct Inner {
     doubts_disks: Cell<bool>,
     /// The outbound RPC links, keyed by peer and priority class. A link that several classes share is stored once,
     /// under the most urgent of them. For example, a link for `Urgent` and `Append` calls is stored under `Urgent`.
-    links: RefCell<BTreeMap<(NodeId, Class), Kept>>,
-    inbound: RefCell<Inbound>,
-    streams: RefCell<Streams>,
+    links: RefCell<BTreeMap<(NodeId, Class), LinkTask>>,
+    inbound: RefCell<InboundConnections>,
+    streams: RefCell<StreamRegistry>,
     kafka: RefCell<Option<mpsc::Sender<KafkaStream>>>,
     /// Takes the nodes whose ports are closed.
     closed_ports: RefCell<Option<mpsc::Sender<NodeId>>>,
@@ -101,15 +101,15 @@ struct Inner {
     incoming_bytes: Rc<Cell<usize>>,
     one_offs: Cell<u64>,
     counters: RefCell<BTreeMap<NodeId, Rc<PeerCounters>>>,
-    refusals: RefCell<Refusals>,
+    refusals: RefCell<RefusalLog>,
     random: RefCell<Xoshiro256PlusPlus>,
     started: Instant,
     door: Cell<Option<AbortHandle>>,
 }
 
 /// An outbound link to a peer, and the background task that connects and reconnects it.
-struct Kept {
-    link: Rc<Link>,
+struct LinkTask {
+    link: Rc<RpcLink>,
     task: AbortHandle,
 }
 
@@ -139,7 +139,7 @@ impl Peers {
         assert!(cfg!(feature = "tls") || options.encryption.is_none(), "encryption needs the feature `tls`");
         let (incoming, receiver) = mpsc::channel(config.limits.incoming_max);
         let next = options.next_secret.take();
-        let inner = Rc::new(Inner {
+        let inner = Rc::new(PeersInner {
             options,
             credentials: RefCell::default(),
             #[cfg(feature = "quic")]
@@ -193,7 +193,7 @@ impl Peers {
     /// and its connections are closed.
     pub fn set_disk(&self, node: NodeId, disk: DiskId) {
         if self.inner.disks.borrow_mut().insert(node, disk) != Some(disk) {
-            let is_other = |link: &Link| link.disk.get().is_some_and(|its| its != disk);
+            let is_other = |link: &RpcLink| link.disk.get().is_some_and(|its| its != disk);
             self.inner.close_links(|of, link| of == node && is_other(link), "the node has another disk");
             self.inner.inbound.borrow_mut().close(|peer| peer.node == node && peer.disk != disk);
         }
@@ -256,9 +256,9 @@ impl Peers {
             if let Some(answer) = inner.call_early(at, class, kind, body.clone(), deadline).await {
                 return answer;
             }
-            let Connected { channel, peer, .. } =
+            let ReadyConnection { channel, peer, .. } =
                 inner.connect(at, None).await.map_err(|e| inner.undialed(at, &e))?;
-            let link = Link::new(&inner.config, Rc::default());
+            let link = RpcLink::new(&inner.config, Rc::default());
             tokio::select! {
                 biased;
                 answer = link.call(class, kind, body, deadline) => answer.map(|answer| (peer, answer)),
@@ -317,29 +317,29 @@ impl Network for Peers {
     }
 }
 
-impl Inner {
-    fn link(self: &Rc<Self>, to: NodeId, class: Class) -> Option<Rc<Link>> {
+impl PeersInner {
+    fn link(self: &Rc<Self>, to: NodeId, class: Class) -> Option<Rc<RpcLink>> {
         let has_quic = self.credentials.borrow().offer.quic_port.is_some();
         let lane = if has_quic { class } else { self.options.lane(class) };
         if let Some(kept) = self.links.borrow().get(&(to, lane)) {
             return Some(Rc::clone(&kept.link));
         }
         let at = self.addresses.borrow().get(&to)?.clone();
-        let link = Rc::new(Link::new(&self.config, self.counters_of(to)));
+        let link = Rc::new(RpcLink::new(&self.config, self.counters_of(to)));
         let task = tokio::task::spawn_local(Rc::clone(self).keep_linked(to, at, Rc::clone(&link)));
         self.links
             .borrow_mut()
-            .insert((to, lane), Kept { link: Rc::clone(&link), task: task.abort_handle() });
+            .insert((to, lane), LinkTask { link: Rc::clone(&link), task: task.abort_handle() });
         Some(link)
     }
 
-    fn close_links(&self, of: impl Fn(NodeId, &Link) -> bool, why: &str) {
-        let closes = |((node, _), kept): (&(NodeId, Class), &Kept)| of(*node, &kept.link);
+    fn close_links(&self, of: impl Fn(NodeId, &RpcLink) -> bool, why: &str) {
+        let closes = |((node, _), kept): (&(NodeId, Class), &LinkTask)| of(*node, &kept.link);
         let closed: Vec<_> =
             self.links.borrow().iter().filter(|entry| closes(*entry)).map(|(at, _)| *at).collect();
         for at in closed {
             let kept = self.links.borrow_mut().remove(&at);
-            if let Some(Kept { link, task }) = kept {
+            if let Some(LinkTask { link, task }) = kept {
                 task.abort();
                 link.fail_all(why);
             }
@@ -347,7 +347,7 @@ impl Inner {
     }
 
     /// Opens a connection whenever the link has something to send but is not connected.
-    async fn keep_linked(self: Rc<Self>, to: NodeId, at: Endpoint, link: Rc<Link>) {
+    async fn keep_linked(self: Rc<Self>, to: NodeId, at: Endpoint, link: Rc<RpcLink>) {
         let mut was_linked = false;
         let mut early = None;
         loop {
@@ -359,7 +359,7 @@ impl Inner {
                 }
             };
             match connected {
-                Ok(Connected { channel, peer, address }) => {
+                Ok(ReadyConnection { channel, peer, address }) => {
                     if std::mem::replace(&mut was_linked, true) {
                         add(&link.counters.reconnects, 1);
                     }
@@ -370,16 +370,18 @@ impl Inner {
                     let why = format!("node {to} at {address}: {ended}");
                     tracing::debug!("connection ended: {why}");
                     if let Some(reason) = ended.violation() {
-                        self.note_refusal(Who::Outbound(address), reason, &why);
+                        self.note_refusal(RefusedAddress::Outbound(address), reason, &why);
                     }
-                    if !matches!(ended, Ended::Idle) {
+                    if !matches!(ended, DisconnectReason::Idle) {
                         link.ended(
                             began.elapsed(),
                             &why,
                             &self.config.backoff,
                             &mut self.random.borrow_mut(),
                         );
-                        if began.elapsed() >= link::GOOD && matches!(ended, Ended::Closed | Ended::Io(_)) {
+                        if began.elapsed() >= link::GOOD
+                            && matches!(ended, DisconnectReason::Closed | DisconnectReason::Io(_))
+                        {
                             early = self.look_for_port(to, &at).await;
                         }
                     }
@@ -399,23 +401,23 @@ impl Inner {
         tracing::debug!("peer connection refused: {why}");
     }
 
-    fn note_refusal(&self, who: Who, reason: &'static str, why: &str) {
+    fn note_refusal(&self, who: RefusedAddress, reason: &'static str, why: &str) {
         if let Some(suppressed) = self.refusals.borrow_mut().note(self.started.elapsed(), who, reason) {
             tracing::warn!(suppressed, "peer connection refused: {why}");
         }
     }
 
-    fn known(&self, node: NodeId) -> Known {
-        Known { disk: self.disks.borrow().get(&node).copied(), registered: self.registered(node) }
+    fn known(&self, node: NodeId) -> KnownPeer {
+        KnownPeer { disk: self.disks.borrow().get(&node).copied(), registered: self.registered(node) }
     }
 
     /// Like [`Self::known`], for the node that has dialed `acceptor`.
-    fn knows_of(&self, acceptor: &Acceptor) -> impl Fn(NodeId) -> Known {
+    fn knows_of(&self, acceptor: &Acceptor) -> impl Fn(NodeId) -> KnownPeer {
         let is_member = acceptor.cluster().is_some() && acceptor.purpose() == Purpose::Calls;
         let doubts = self.doubts_disks.get() && is_member;
         move |node| {
             let known = self.known(node);
-            Known { disk: known.disk.filter(|_| !doubts), ..known }
+            KnownPeer { disk: known.disk.filter(|_| !doubts), ..known }
         }
     }
 
@@ -427,14 +429,14 @@ impl Inner {
         Rc::clone(counters.entry(node).or_default())
     }
 
-    fn one_off(&self) -> Result<Open<'_>, CallError> {
+    fn one_off(&self) -> Result<OpenConnectionGuard<'_>, CallError> {
         if self.one_offs.get() >= self.config.limits.one_off_max as u64 {
             return Err(CallError::Full);
         }
-        Ok(Open::new(&self.one_offs))
+        Ok(OpenConnectionGuard::new(&self.one_offs))
     }
 
-    fn dialers_liveness(&self) -> Liveness {
-        Liveness { ping_after: Some(self.config.ping_after), silence_max: self.config.silence_max }
+    fn dialers_liveness(&self) -> Keepalive {
+        Keepalive { ping_after: Some(self.config.ping_after), silence_max: self.config.silence_max }
     }
 }

@@ -10,8 +10,8 @@ use highwater_metadata::image::Endpoint;
 use highwater_shards::ids::NodeId;
 use tokio::sync::mpsc;
 
-use super::dial::{Connected, DialError};
-use super::{Inner, Peers};
+use super::dial::{DialError, ReadyConnection};
+use super::{Peers, PeersInner};
 
 /// Maximum number of reports that wait. Further ones are dropped; the next attempt to connect repeats them.
 const REPORTS_MAX: usize = 64;
@@ -29,7 +29,7 @@ impl Peers {
     }
 }
 
-impl Inner {
+impl PeersInner {
     /// Reports `node` if `error`, with which a connection to it failed, shows that its port is closed.
     pub(super) fn note_port(&self, node: Option<NodeId>, error: &io::Error) {
         let is_linked = |node| {
@@ -44,7 +44,7 @@ impl Inner {
     }
 
     /// Connects again at once after a connection has broken, if closed ports are reported at all.
-    pub(super) async fn look_for_port(&self, to: NodeId, at: &Endpoint) -> Option<Connected> {
+    pub(super) async fn look_for_port(&self, to: NodeId, at: &Endpoint) -> Option<ReadyConnection> {
         use io::ErrorKind::ConnectionReset;
         let looks = if self.closed_ports.borrow().is_some() { LOOKS_MAX } else { 0 };
         for _ in 0..looks {

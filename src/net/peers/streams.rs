@@ -21,9 +21,9 @@ use highwater_shards::reactor::tls::Tls;
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, mpsc};
 
-use super::dial::Dialed;
-use super::{CallError, Inner, Peers};
-use crate::auth::{Judged, Purpose, Refusal};
+use super::dial::DialedSocket;
+use super::{CallError, Peers, PeersInner};
+use crate::auth::{HandshakeOutcome, Purpose, Refusal};
 use crate::stats::add;
 use highwater_metadata::image::{Endpoint, Incarnation};
 
@@ -65,15 +65,15 @@ pub struct Stream {
 }
 
 #[derive(Default)]
-pub(super) struct Streams {
+pub(super) struct StreamRegistry {
     registered: BTreeMap<NodeId, Registration>,
-    taker: Option<Taker>,
+    taker: Option<StreamSink>,
     /// One semaphore per peer, which limits how many streams are being opened to that peer at once.
     dials: BTreeMap<NodeId, Rc<Semaphore>>,
 }
 
 /// Delivers accepted streams to the local shards.
-struct Taker {
+struct StreamSink {
     shards: u16,
     accepted: mpsc::Sender<Stream>,
 }
@@ -83,7 +83,7 @@ impl Peers {
     /// streams arrive.
     pub fn take_streams(&self, shards: u16) -> mpsc::Receiver<Stream> {
         let (accepted, streams) = mpsc::channel(ACCEPTED_MAX);
-        self.inner.streams.borrow_mut().taker = Some(Taker { shards, accepted });
+        self.inner.streams.borrow_mut().taker = Some(StreamSink { shards, accepted });
         streams
     }
 
@@ -114,7 +114,7 @@ impl Peers {
     }
 }
 
-impl Inner {
+impl PeersInner {
     async fn open_stream(
         &self,
         from: ShardId,
@@ -129,7 +129,7 @@ impl Inner {
         };
         let _place = places.acquire().await.expect("nobody closes it");
         let purpose = Purpose::Stream { from, to: shard };
-        let Dialed { stream, judged, tls, .. } =
+        let DialedSocket { stream, judged, tls, .. } =
             self.dial(at, Some(to), purpose).await.map_err(|error| self.undialed(at, &error))?;
         let broken = |error: std::io::Error| CallError::Unreachable(error.to_string());
         let epoch = self.registered_as(to, judged.peer.incarnation);
@@ -162,7 +162,13 @@ impl Inner {
     }
 
     /// Hands an inbound stream to its shard, or closes the stream if the handover is no longer possible.
-    pub(super) fn give_stream(&self, socket: TcpStream, from: IpAddr, judged: &Judged, tls: Option<Tls>) {
+    pub(super) fn give_stream(
+        &self,
+        socket: TcpStream,
+        from: IpAddr,
+        judged: &HandshakeOutcome,
+        tls: Option<Tls>,
+    ) {
         let Purpose::Stream { from: remote_shard, to: local_shard } = judged.purpose else {
             unreachable!("only streams are given away")
         };

@@ -7,7 +7,7 @@ use std::time::Duration;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpStream, lookup_host};
 
-use super::Inner;
+use super::PeersInner;
 use crate::auth::Purpose;
 use crate::frame::FRAME_MAX;
 use highwater_metadata::image::Endpoint;
@@ -42,7 +42,7 @@ pub(super) async fn connect(endpoint: &Endpoint, limit: Duration) -> io::Result<
     Err(last)
 }
 
-impl Inner {
+impl PeersInner {
     /// Configures a socket so that small writes are not delayed and a dead host is detected.
     ///
     /// On a stream between shards, only TCP keepalive detects a dead host while the stream is idle, because shards send

@@ -42,7 +42,7 @@ pub(crate) fn derive_key(secret: &Secret) -> Arc<CertifiedKey> {
 
 /// How the two ends of a TLS session authenticate each other.
 #[derive(Clone, Debug)]
-pub(crate) enum Trust {
+pub(crate) enum TlsTrust {
     /// Both ends authenticate with the same key pair, which is derived from the cluster secret.
     Derived(Arc<CertifiedKey>),
     /// Each end presents a certificate, and both certificates must name the same cluster. If `peer` is set, the remote
@@ -50,7 +50,7 @@ pub(crate) enum Trust {
     Certified { own: Arc<Certificate>, peer: Option<NodeId> },
 }
 
-impl Trust {
+impl TlsTrust {
     /// Returns the TLS settings for the side that opens connections. Session resumption is turned off.
     pub fn client(self, alpn: &[u8]) -> ClientConfig {
         let builder = ClientConfig::builder_with_provider(provider())

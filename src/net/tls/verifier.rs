@@ -9,11 +9,11 @@ use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, PeerIncompatible, SignatureScheme,
 };
 
-use super::Trust;
+use super::TlsTrust;
 
-type Verified = Result<HandshakeSignatureValid, Error>;
+type SignatureResult = Result<HandshakeSignatureValid, Error>;
 
-impl Trust {
+impl TlsTrust {
     /// Verifies the public key or certificate chain that the peer presents.
     pub fn verify(
         &self,
@@ -32,7 +32,7 @@ impl Trust {
         message: &[u8],
         leaf: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
-    ) -> Verified {
+    ) -> SignatureResult {
         let algorithms = provider().signature_verification_algorithms;
         match self {
             Self::Derived(_) => {
@@ -43,7 +43,7 @@ impl Trust {
     }
 }
 
-impl ServerCertVerifier for Trust {
+impl ServerCertVerifier for TlsTrust {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
@@ -60,7 +60,7 @@ impl ServerCertVerifier for Trust {
         _: &[u8],
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
-    ) -> Verified {
+    ) -> SignatureResult {
         Err(PeerIncompatible::Tls12NotOffered.into())
     }
 
@@ -69,7 +69,7 @@ impl ServerCertVerifier for Trust {
         message: &[u8],
         leaf: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
-    ) -> Verified {
+    ) -> SignatureResult {
         self.verify_signature(message, leaf, signature)
     }
 
@@ -82,7 +82,7 @@ impl ServerCertVerifier for Trust {
     }
 }
 
-impl ClientCertVerifier for Trust {
+impl ClientCertVerifier for TlsTrust {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }
@@ -101,7 +101,7 @@ impl ClientCertVerifier for Trust {
         _: &[u8],
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
-    ) -> Verified {
+    ) -> SignatureResult {
         Err(PeerIncompatible::Tls12NotOffered.into())
     }
 
@@ -110,7 +110,7 @@ impl ClientCertVerifier for Trust {
         message: &[u8],
         leaf: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
-    ) -> Verified {
+    ) -> SignatureResult {
         self.verify_signature(message, leaf, signature)
     }
 

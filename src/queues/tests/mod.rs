@@ -6,11 +6,11 @@ mod waiting;
 use std::time::Duration;
 
 use self::rig::Rig;
-use crate::Limits;
-use crate::wire::{Acquired, Kind, Reply, Verb, Verdict};
+use crate::QueueLimits;
+use crate::wire::{AckRange, AcknowledgeType, AcquiredRange, QueueReply, QueueRequest};
 
 const SECOND: Duration = Duration::from_secs(1);
-const SLOTS_MAX: usize = Limits::SMALL.slots_max;
+const SLOTS_MAX: usize = QueueLimits::SMALL.slots_max;
 const LIMIT: &str = "share.delivery.count.limit";
 const LETTERS: (&str, &str) = ("errors.deadletterqueue.topic.name", "dlq.t");
 const TIMED: (&str, &str) = ("highwater.share.deliver.at.enable", "true");
@@ -25,25 +25,25 @@ fn rig(settings: &[(&str, &str)], records: u64) -> Rig {
     rig
 }
 
-fn settle(rig: &mut Rig, worker: u64, first: u64, last: u64, kind: Kind) -> Reply {
-    rig.ask(worker, Verb::Settle(vec![Verdict { first, last, kind }]))
+fn settle(rig: &mut Rig, worker: u64, first: u64, last: u64, kind: AcknowledgeType) -> QueueReply {
+    rig.ask(worker, QueueRequest::Settle(vec![AckRange { first, last, kind }]))
 }
 
-fn run(first: u64, last: u64, count: u16) -> Acquired {
-    Acquired { first, last, count }
+fn run(first: u64, last: u64, count: u16) -> AcquiredRange {
+    AcquiredRange { first, last, count }
 }
 
 #[test]
 fn a_worker_that_never_answers_loses_its_locks_unless_it_renews_them() {
     let mut rig = rig(&[], 3);
     assert_eq!(rig.take(1, 10), [run(0, 2, 1)]);
-    assert_eq!(settle(&mut rig, 2, 0, 0, Kind::Accept), Reply::NotHeld);
-    assert_eq!(settle(&mut rig, 1, 0, 3, Kind::Accept), Reply::NotHeld, "all or nothing");
+    assert_eq!(settle(&mut rig, 2, 0, 0, AcknowledgeType::Accept), QueueReply::NotHeld);
+    assert_eq!(settle(&mut rig, 1, 0, 3, AcknowledgeType::Accept), QueueReply::NotHeld, "all or nothing");
     rig.run(SECOND / 2);
-    assert_eq!(settle(&mut rig, 1, 1, 1, Kind::Renew), Reply::Done);
+    assert_eq!(settle(&mut rig, 1, 1, 1, AcknowledgeType::Renew), QueueReply::Done);
     assert_eq!(rig.take(2, 10), [run(0, 0, 2), run(2, 2, 2)]);
-    assert_eq!(settle(&mut rig, 1, 0, 0, Kind::Accept), Reply::NotHeld);
-    assert_eq!(settle(&mut rig, 1, 1, 1, Kind::Accept), Reply::Done);
+    assert_eq!(settle(&mut rig, 1, 0, 0, AcknowledgeType::Accept), QueueReply::NotHeld);
+    assert_eq!(settle(&mut rig, 1, 1, 1, AcknowledgeType::Accept), QueueReply::Done);
 }
 
 #[test]
@@ -51,17 +51,21 @@ fn a_poison_record_has_its_last_delivery_alone_and_becomes_one_letter() {
     let mut rig = rig(&[(LIMIT, "3"), LETTERS], 3);
     for count in 1..=2 {
         assert_eq!(rig.take(1, 10), [run(0, 2, count)]);
-        rig.ask(1, Verb::Leave);
+        rig.ask(1, QueueRequest::Leave);
     }
     for offset in 0..3 {
         assert_eq!(rig.take(1, 10), [run(offset, offset, 3)]);
-        let verb = Verb::Settle(vec![Verdict { first: offset, last: offset, kind: Kind::Accept }]);
-        rig.ask(1, if offset == 1 { Verb::Leave } else { verb });
+        let verb = QueueRequest::Settle(vec![AckRange {
+            first: offset,
+            last: offset,
+            kind: AcknowledgeType::Accept,
+        }]);
+        rig.ask(1, if offset == 1 { QueueRequest::Leave } else { verb });
     }
     rig.run(SECOND);
     assert_eq!(rig.letters.end(), 1);
     assert_eq!((rig.status().start, rig.status().lag), (3, 0));
-    assert_eq!(rig.ask(0, Verb::Revive(vec![1, 99])), Reply::Revived(1));
+    assert_eq!(rig.ask(0, QueueRequest::Revive(vec![1, 99])), QueueReply::Revived(1));
     assert_eq!(rig.take(1, 10), [run(1, 1, 1)]);
 }
 
@@ -72,7 +76,7 @@ fn the_wait_between_deliveries_doubles_up_to_its_limit() {
     let mut rig = rig(&backoff, 1);
     rig.take(1, 1);
     for seconds in [2, 4, 5] {
-        settle(&mut rig, 1, 0, 0, Kind::Release);
+        settle(&mut rig, 1, 0, 0, AcknowledgeType::Release);
         let since = rig.now;
         rig.take(1, 1);
         assert_eq!((rig.now.since(since) + SECOND / 2).as_secs(), seconds);
@@ -89,15 +93,15 @@ fn any_number_of_delayed_records_holds_up_no_other_and_survives_an_election() {
     rig.produce([(None, None)]);
     assert_eq!(rig.take(9, 10), [run(count, count, 1)]);
     assert!(rig.now.as_nanos() < 10_000_000_000);
-    settle(&mut rig, 9, count, count, Kind::Accept);
+    settle(&mut rig, 9, count, count, AcknowledgeType::Accept);
     rig.elect(2);
     rig.run(SECOND);
     assert_eq!((rig.status().delayed, rig.status().waiting()), (count, 0));
     let mut delivered = Vec::new();
     while rig.status().lag > 0 {
-        for Acquired { first, last, .. } in rig.take(9, 10) {
+        for AcquiredRange { first, last, .. } in rig.take(9, 10) {
             delivered.extend(first..=last);
-            settle(&mut rig, 9, first, last, Kind::Accept);
+            settle(&mut rig, 9, first, last, AcknowledgeType::Accept);
         }
     }
     delivered.sort_unstable();
@@ -118,16 +122,16 @@ fn a_record_holds_back_its_key_and_no_other() {
     let mut rig = rig(&[ORDERED], 0);
     rig.produce([Some(1), Some(1), Some(2), None, None].map(|key| (key, None)));
     assert_eq!(rig.take(1, 10), [run(0, 0, 1), run(2, 4, 1)]);
-    settle(&mut rig, 1, 0, 0, Kind::Release);
+    settle(&mut rig, 1, 0, 0, AcknowledgeType::Release);
     assert_eq!(rig.take(1, 10), [run(0, 0, 2)]);
-    settle(&mut rig, 1, 0, 0, Kind::Reject);
+    settle(&mut rig, 1, 0, 0, AcknowledgeType::Reject);
     assert_eq!(rig.take(1, 10), [run(1, 1, 1)]);
 }
 
 #[test]
 fn no_worker_gets_more_than_its_share_of_the_locks() {
     let mut rig = rig(&[("share.partition.max.record.locks", "12")], 40);
-    (1..=3).for_each(|worker| _ = rig.ask(worker, Verb::Take(Default::default())));
+    (1..=3).for_each(|worker| _ = rig.ask(worker, QueueRequest::Take(Default::default())));
     assert_eq!(
         [1, 2, 3].map(|worker| rig.take(worker, 100)),
         [[run(0, 3, 1)], [run(4, 7, 1)], [run(8, 11, 1)]]
@@ -140,7 +144,7 @@ fn a_group_follows_a_log_that_has_lost_its_end() {
     let mut rig = rig(&[], 5);
     rig.produce([(None, None); 5]);
     while rig.take(1, 10).last().unwrap().last < 9 {}
-    settle(&mut rig, 1, 0, 9, Kind::Accept);
+    settle(&mut rig, 1, 0, 9, AcknowledgeType::Accept);
     rig.records.0.pop_last();
     rig.elect(2);
     rig.run(SECOND);
@@ -164,11 +168,11 @@ fn a_deposed_leader_with_a_shorter_log_brings_no_record_back() {
     let mut rig = rig(&[], 6);
     rig.elect(2);
     assert_eq!(rig.take(1, 10), [run(0, 5, 1)]);
-    assert_eq!(settle(&mut rig, 1, 0, 5, Kind::Accept), Reply::Done);
+    assert_eq!(settle(&mut rig, 1, 0, 5, AcknowledgeType::Accept), QueueReply::Done);
     let whole = std::mem::take(&mut rig.records);
     rig.produce([(None, None); 3]);
     rig.elect(1);
-    rig.ask(1, Verb::Watch(5000));
+    rig.ask(1, QueueRequest::Watch(5000));
     rig.run(5 * SECOND);
     rig.records = whole;
     rig.elect(3);

@@ -11,8 +11,8 @@ use highwater_shards::ids::{NodeId, Offset, PartitionId, Revision};
 use highwater_shards::mail::{Answer, Appended, Located, Op, PartitionError, ReadEnds, ReadError, ReadOut};
 use highwater_shards::time::Instant;
 
-use crate::wire::{Acquired, Call, Reply, Status, Verb, Want};
-use crate::{Context, Desk, Limits, Output, Paging, Place, QueueBudget, Terms};
+use crate::wire::{AcquiredRange, QueueCall, QueueReply, QueueRequest, QueueStatus, TakeLimits};
+use crate::{Output, Paging, QueueBudget, QueueLimits, QueueOpTarget, QueueSet, QueueSetContext, QueueSpec};
 
 /// That of a node with 256 MiB.
 pub const BUDGET_BYTES: usize = 5 << 20;
@@ -94,11 +94,11 @@ pub struct Rig {
     pub ledger: Log,
     pub letters: Log,
     /// For the next election.
-    pub terms: Terms,
-    pub limits: &'static Limits,
+    pub terms: QueueSpec,
+    pub limits: &'static QueueLimits,
     pub warnings: Vec<String>,
-    pub desk: Desk<()>,
-    reply: Option<Reply>,
+    pub desk: QueueSet<()>,
+    reply: Option<QueueReply>,
 }
 
 impl Rig {
@@ -108,7 +108,7 @@ impl Rig {
             all.map(|(key, value)| ((*key).into(), (*value).into())),
         ));
         let letters_to = settings.dead_letters.as_ref().map(|_| Ok(PartitionId::default()));
-        let terms = Terms {
+        let terms = QueueSpec {
             origin: Origin { revision: Revision(1), offset: Some(0) },
             leader_epoch: 0,
             settings,
@@ -123,8 +123,8 @@ impl Rig {
             ledger,
             letters,
             terms,
-            desk: Desk::new(NodeId(0), "t".into(), 0),
-            limits: &Limits::SMALL,
+            desk: QueueSet::new(NodeId(0), "t".into(), 0),
+            limits: &QueueLimits::SMALL,
             warnings: Vec::new(),
             reply: None,
         };
@@ -134,9 +134,9 @@ impl Rig {
 
     /// Replaces the queue set with that of another node, which leads in this epoch.
     pub fn elect(&mut self, leader_epoch: u32) {
-        self.desk = Desk::new(NodeId(leader_epoch), "t".into(), 0).with_limits(self.limits);
+        self.desk = QueueSet::new(NodeId(leader_epoch), "t".into(), 0).with_limits(self.limits);
         self.desk.set_budget(QueueBudget::alone(BUDGET_BYTES));
-        let groups = [("g".to_owned(), Terms { leader_epoch, ..self.terms.clone() })];
+        let groups = [("g".to_owned(), QueueSpec { leader_epoch, ..self.terms.clone() })];
         self.desk.set_groups(self.context(), Revision(1), groups.into());
     }
 
@@ -144,8 +144,8 @@ impl Rig {
         1_800_000_000_000 + (self.now.as_nanos() / 1_000_000) as i64
     }
 
-    fn context(&self) -> Context {
-        Context { now: self.now, wall_ms: self.wall_ms(), may_lead: true, is_tight: false }
+    fn context(&self) -> QueueSetContext {
+        QueueSetContext { now: self.now, wall_ms: self.wall_ms(), may_lead: true, is_tight: false }
     }
 
     /// Appends one batch of records with these keys and times.
@@ -170,17 +170,17 @@ impl Rig {
         self.desk.drive(cx);
         while let Some(output) = self.desk.poll_output() {
             match output {
-                Output::Respond((), reply) => self.reply = Some(Reply::decode(&reply).0),
+                Output::Respond((), reply) => self.reply = Some(QueueReply::decode(&reply).0),
                 Output::EnablePaging => panic!("no test needs that"),
                 Output::Warn(_, words) => self.warnings.push(words),
                 Output::NewProducer(ticket) => self.desk.on_producer(cx, ticket, Ok(1)),
-                Output::Run(ticket, Place::Records, op) => {
+                Output::Run(ticket, QueueOpTarget::Records, op) => {
                     self.desk.on_answer(cx, ticket, self.records.run(op))
                 }
-                Output::Run(ticket, Place::Ledger, op) => {
+                Output::Run(ticket, QueueOpTarget::Ledger, op) => {
                     self.desk.on_answer(cx, ticket, self.ledger.run(op))
                 }
-                Output::Run(ticket, Place::Letters(_), op) => {
+                Output::Run(ticket, QueueOpTarget::Letters(_), op) => {
                     self.desk.on_answer(cx, ticket, self.letters.run(op))
                 }
             }
@@ -192,30 +192,32 @@ impl Rig {
     }
 
     /// Makes a call, as often as it is answered with `Again`.
-    pub fn ask(&mut self, worker: u64, verb: Verb) -> Reply {
+    pub fn ask(&mut self, worker: u64, verb: QueueRequest) -> QueueReply {
         loop {
-            self.desk.on_call(self.context(), (), Call::new("g", worker, verb.clone()));
+            self.desk.on_call(self.context(), (), QueueCall::new("g", worker, verb.clone()));
             while self.reply.is_none() {
                 self.step();
             }
-            if let Some(reply) = self.reply.take().filter(|reply| *reply != Reply::Again) {
+            if let Some(reply) = self.reply.take().filter(|reply| *reply != QueueReply::Again) {
                 return reply;
             }
         }
     }
 
     /// Waits for records.
-    pub fn take(&mut self, worker: u64, records: u32) -> Vec<Acquired> {
+    pub fn take(&mut self, worker: u64, records: u32) -> Vec<AcquiredRange> {
         loop {
-            match self.ask(worker, Verb::Take(Want { records, bytes: u32::MAX, has_company: false })) {
-                Reply::Taken { acquired, .. } if !acquired.is_empty() => return acquired,
-                _ => self.ask(worker, Verb::Watch(60_000)),
+            match self
+                .ask(worker, QueueRequest::Take(TakeLimits { records, bytes: u32::MAX, has_company: false }))
+            {
+                QueueReply::Taken { acquired, .. } if !acquired.is_empty() => return acquired,
+                _ => self.ask(worker, QueueRequest::Watch(60_000)),
             };
         }
     }
 
-    pub fn status(&mut self) -> Status {
-        let Reply::Status(status) = self.ask(0, Verb::Describe) else { panic!("no status") };
+    pub fn status(&mut self) -> QueueStatus {
+        let QueueReply::Status(status) = self.ask(0, QueueRequest::Describe) else { panic!("no status") };
         *status
     }
 }

@@ -13,9 +13,12 @@ fn accept(rig: &mut Rig, count: usize) -> Vec<(u64, i64)> {
         all.extend(
             acquired.iter().flat_map(|run| run.first..=run.last).map(|offset| (offset, rig.wall_ms())),
         );
-        let verdicts =
-            acquired.iter().map(|&Acquired { first, last, .. }| Verdict { first, last, kind: Kind::Accept });
-        assert_eq!(rig.ask(1, Verb::Settle(verdicts.collect())), Reply::Done);
+        let verdicts = acquired.iter().map(|&AcquiredRange { first, last, .. }| AckRange {
+            first,
+            last,
+            kind: AcknowledgeType::Accept,
+        });
+        assert_eq!(rig.ask(1, QueueRequest::Settle(verdicts.collect())), QueueReply::Done);
     }
     all
 }
@@ -71,7 +74,7 @@ fn records_for_tomorrow_do_not_keep_the_ledger_from_being_trimmed() {
 
 #[test]
 fn any_number_of_records_can_back_off_or_wait_for_their_letters() {
-    for kind in [Kind::Release, Kind::Reject] {
+    for kind in [AcknowledgeType::Release, AcknowledgeType::Reject] {
         let (mut rig, count) =
             (rig(&[("highwater.share.retry.backoff.ms", "60000"), LETTERS], 0), 10 * SLOTS_MAX as u64);
         let letters_to = rig.terms.letters_to.replace(Err("there is no topic".into()));
@@ -84,11 +87,14 @@ fn any_number_of_records_can_back_off_or_wait_for_their_letters() {
         rig.terms.letters_to = letters_to;
         rig.elect(3);
         rig.run(20 * SECOND);
-        if kind == Kind::Release {
+        if kind == AcknowledgeType::Release {
             assert_eq!(rig.take(1, 1), [run(0, 0, 2)]);
             assert!(are_each_once(&accept(&mut rig, count as usize), count));
         }
-        assert_eq!((rig.status().lag, rig.letters.end()), (0, if kind == Kind::Reject { count } else { 0 }));
+        assert_eq!(
+            (rig.status().lag, rig.letters.end()),
+            (0, if kind == AcknowledgeType::Reject { count } else { 0 })
+        );
     }
 }
 
@@ -103,7 +109,7 @@ fn deferred_ranges_become_runs_once_all_nodes_can_read_those() {
     assert!(!has_pages(&rig));
     rig.terms.paging = Paging::Enabled;
     rig.elect(3);
-    rig.ask(1, Verb::Watch(10_000));
+    rig.ask(1, QueueRequest::Watch(10_000));
     assert!(has_pages(&rig));
     let delivered = accept(&mut rig, 600);
     assert!(are_each_once(&delivered, 600));
@@ -116,7 +122,7 @@ fn records_that_the_log_loses_while_they_wait_are_counted_and_named() {
     delay(&mut rig, 600, 60_000, 9973);
     rig.records.1 = 250;
     assert!(accept(&mut rig, 350).iter().all(|(offset, _)| *offset >= 250));
-    rig.ask(1, Verb::Watch(10_000));
+    rig.ask(1, QueueRequest::Watch(10_000));
     assert!(rig.status().problem.unwrap().starts_with("250 of the records at offsets 0 to 249 expired"));
     assert!(rig.warnings[0].contains("expired"));
     rig.elect(2);
@@ -142,10 +148,10 @@ fn a_run_forgets_the_records_that_the_log_has_lost_at_its_end() {
     delay(&mut rig, 200, 60_000, 9973);
     rig.records.0.retain(|end, _| *end <= 100);
     rig.elect(2);
-    rig.ask(1, Verb::Watch(1000));
+    rig.ask(1, QueueRequest::Watch(1000));
     rig.produce([(None, None); 100]);
     assert!(are_each_once(&accept(&mut rig, 200), 200));
-    rig.ask(1, Verb::Watch(20_000));
+    rig.ask(1, QueueRequest::Watch(20_000));
     assert_eq!(rig.status().lag, 0);
 }
 
@@ -172,8 +178,8 @@ fn the_batches_of_delayed_records_do_not_keep_others_from_being_read_ahead() {
     let mut count = 0;
     for _ in 0..30 {
         rig.run(SECOND / 20);
-        for Acquired { first, last, .. } in rig.take(1, 10) {
-            settle(&mut rig, 1, first, last, Kind::Accept);
+        for AcquiredRange { first, last, .. } in rig.take(1, 10) {
+            settle(&mut rig, 1, first, last, AcknowledgeType::Accept);
             count += 1;
         }
     }
@@ -185,7 +191,7 @@ fn the_batches_of_delayed_records_do_not_keep_others_from_being_read_ahead() {
 fn ordinary_and_delayed_jobs_are_on_time_within_the_budget_of_a_small_node() {
     let jobs: i64 = std::env::var("QUEUE_JOBS").map_or(40_000, |count| count.parse().unwrap());
     let mut rig = rig(&[TIMED], 0);
-    rig.limits = &Limits::USUAL;
+    rig.limits = &QueueLimits::USUAL;
     rig.elect(2);
     rig.status();
     // By offset: the time of each job that has not come yet, and whether it is delayed.
@@ -212,17 +218,22 @@ fn ordinary_and_delayed_jobs_are_on_time_within_the_budget_of_a_small_node() {
             );
             calm_ms = rig.wall_ms() + 2000;
         }
-        let want = crate::wire::Want { records: 500, bytes: u32::MAX, has_company: false };
-        let Reply::Taken { acquired, .. } = rig.ask(1, Verb::Take(want)) else { panic!("no jobs") };
+        let want = crate::wire::TakeLimits { records: 500, bytes: u32::MAX, has_company: false };
+        let QueueReply::Taken { acquired, .. } = rig.ask(1, QueueRequest::Take(want)) else {
+            panic!("no jobs")
+        };
         for offset in acquired.iter().flat_map(|run| run.first..=run.last) {
             let (due_ms, is_delayed) = times[offset as usize].take().expect("a job comes once");
             assert!(due_ms <= rig.wall_ms(), "the job at {offset} is early");
             lateness[usize::from(is_delayed)]
                 .push((due_ms >= calm_ms).then(|| (rig.wall_ms() - due_ms) as u32));
         }
-        let verdicts =
-            acquired.iter().map(|&Acquired { first, last, .. }| Verdict { first, last, kind: Kind::Accept });
-        rig.ask(1, Verb::Settle(verdicts.collect()));
+        let verdicts = acquired.iter().map(|&AcquiredRange { first, last, .. }| AckRange {
+            first,
+            last,
+            kind: AcknowledgeType::Accept,
+        });
+        rig.ask(1, QueueRequest::Settle(verdicts.collect()));
         bytes_max = bytes_max.max(rig.desk.usage().bytes());
     }
     println!("at most {} KiB", bytes_max >> 10);

@@ -1,6 +1,6 @@
 //! Keeps a member that has started from voting and following until it knows what it may have acknowledged before.
 //!
-//! This driver runs on the control core. It asks the other voters for their [`Position`], and [`rules`] decides.
+//! This driver runs on the control core. It asks the other voters for their [`MemberPosition`], and [`rules`] decides.
 //! Meanwhile it holds back the calls by which this member would count towards a majority, and its own candidacy.
 
 mod rules;
@@ -13,18 +13,18 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use highwater_shards::ids::NodeId;
-use highwater_shards::marks::{self, Branch};
+use highwater_shards::marks::{self, RareBranch};
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::VoteRequest;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
-use self::rules::{ColdStart, Verdict};
-use super::Group;
+use self::rules::{ColdStart, ColdStartOutcome};
+use super::RaftGroup;
 use super::log::LogReader;
 use super::types::{LogId, TypeConfig, Vote, node_id, raft_id};
-use super::wire::{self, AskPosition, Body, POSITION, PRE_VOTE, Position};
+use super::wire::{self, Body, MemberPosition, POSITION, PRE_VOTE, PositionRequest};
 use crate::net::{CallError, Class, Network};
 
 /// The candidate of a vote that only raises the term. No node has this id.
@@ -45,38 +45,38 @@ pub(super) struct ElectionWait {
 
 /// The log that a candidate needs for this member's vote.
 #[derive(Clone, Copy, Debug)]
-struct Floor(Option<LogId>);
+struct VoteFloor(Option<LogId>);
 
 /// Admits a member's votes and acknowledgements.
-pub(super) struct Gate {
+pub(super) struct VoteGate {
     /// `None` while the member waits.
-    floor: Cell<Option<Floor>>,
+    floor: Cell<Option<VoteFloor>>,
     /// Not a `watch`, which wakes its waiters in random order: a seed of the simulator must be one run.
     opened: Notify,
     /// How long a call is held back before it is refused.
     hold: Duration,
-    state: RefCell<State>,
+    state: RefCell<VoteGateState>,
 }
 
 #[derive(Default)]
-struct State {
+struct VoteGateState {
     /// The last leader or candidate that was held back.
     caller: Option<NodeId>,
-    /// See [`Position::active`].
+    /// See [`MemberPosition::active`].
     active: Option<BTreeSet<NodeId>>,
-    /// See [`Position::given_up`].
+    /// See [`MemberPosition::given_up`].
     given_up: Option<(BTreeSet<NodeId>, Instant)>,
     waits_for: Option<String>,
 }
 
-impl State {
+impl VoteGateState {
     fn given_up(&self) -> BTreeSet<NodeId> {
         let recent = self.given_up.as_ref().filter(|(_, at)| at.elapsed() < GIVEN_UP_FOR);
         recent.map(|(nodes, _)| nodes.clone()).unwrap_or_default()
     }
 }
 
-impl Gate {
+impl VoteGate {
     pub fn closed(hold: Duration) -> Self {
         Self { floor: Cell::new(None), opened: Notify::new(), hold, state: RefCell::default() }
     }
@@ -86,7 +86,7 @@ impl Gate {
     }
 
     fn open_above(&self, floor: Option<LogId>) {
-        self.floor.set(Some(Floor(floor)));
+        self.floor.set(Some(VoteFloor(floor)));
         self.opened.notify_waiters();
     }
 
@@ -108,8 +108,8 @@ impl Gate {
     pub async fn admit_vote(&self, caller: Option<NodeId>, last_log: Option<LogId>) -> Result<(), String> {
         self.admit(caller).await?;
         match self.floor.get() {
-            Some(Floor(floor)) if last_log < floor => {
-                marks::reach(Branch::CandidateBelowFloor);
+            Some(VoteFloor(floor)) if last_log < floor => {
+                marks::reach(RareBranch::CandidateBelowFloor);
                 Err("another voter has a better log than the candidate".into())
             }
             _ => Ok(()),
@@ -131,28 +131,28 @@ impl Gate {
     /// Answers another member's question. `applied` may be ahead of the log while a snapshot is installed.
     pub async fn position(
         &self,
-        group: &Group,
+        group: &RaftGroup,
         log: &LogReader,
         applied: Option<LogId>,
-    ) -> Result<Position, String> {
+    ) -> Result<MemberPosition, String> {
         // The stored vote of a leader that has restarted still says that it leads.
         let vote = group.with_raft_state(|state| *state.vote_ref()).await.map_err(|it| it.to_string())?;
         let acked = group.metrics().borrow_watched().last_quorum_acked;
         let state = self.state.borrow();
-        Ok(Position {
+        Ok(MemberPosition {
             quorum_age: acked.map(|at| at.into_inner().elapsed()),
             active: state.active.clone(),
             given_up: state.given_up(),
-            ..Position::new(vote, log.last().max(applied))
+            ..MemberPosition::new(vote, log.last().max(applied))
         })
     }
 }
 
 /// Asks the other voters until the gate can be opened.
-pub(super) struct Asker<N> {
+pub(super) struct VoterPoller<N> {
     pub me: NodeId,
-    pub gate: Rc<Gate>,
-    pub group: Group,
+    pub gate: Rc<VoteGate>,
+    pub group: RaftGroup,
     pub log: LogReader,
     pub net: N,
     /// The pause between two questions to the same member.
@@ -161,7 +161,7 @@ pub(super) struct Asker<N> {
     pub patience: Duration,
 }
 
-impl<N: Network> Asker<N> {
+impl<N: Network> VoterPoller<N> {
     /// Opens the gate if no voter has to be asked. Otherwise returns the task that will open it.
     pub async fn begin(self, wait: Option<ElectionWait>) -> Option<impl Future<Output = ()>> {
         let configs = self.group.with_raft_state(|state| {
@@ -179,10 +179,10 @@ impl<N: Network> Asker<N> {
         };
         Some(async move {
             let began = Instant::now();
-            let Verdict { mut term, overdue } = self.ask_all(&mut start, began, wait.wait).await;
+            let ColdStartOutcome { mut term, overdue } = self.ask_all(&mut start, began, wait.wait).await;
             self.gate.state.borrow_mut().waits_for = None;
             if is_voter && !overdue.is_empty() {
-                marks::reach(Branch::VoterOverdue);
+                marks::reach(RareBranch::VoterOverdue);
                 tracing::warn!(
                     "electing a metadata leader without {}: if a node has started from an older copy of its data \
                      directory, the latest changes may be lost",
@@ -215,7 +215,7 @@ impl<N: Network> Asker<N> {
         }
     }
 
-    async fn ask_all(&self, start: &mut ColdStart, began: Instant, wait: Duration) -> Verdict {
+    async fn ask_all(&self, start: &mut ColdStart, began: Instant, wait: Duration) -> ColdStartOutcome {
         let ask_after = |pause, node| async move {
             sleep(pause).await;
             (node, began.elapsed(), self.ask(node).await)
@@ -256,13 +256,13 @@ impl<N: Network> Asker<N> {
         }
     }
 
-    async fn ask(&self, node: NodeId) -> Option<Position> {
-        match self.call(node, POSITION, &AskPosition).await {
+    async fn ask(&self, node: NodeId) -> Option<MemberPosition> {
+        match self.call(node, POSITION, &PositionRequest).await {
             // An older release does not know the call. A pre-vote changes nothing, and its answer has the essentials.
             Err(CallError::Refused(_)) => {
                 let request = VoteRequest::<TypeConfig>::new(Vote::new(0, raft_id(self.me)), None);
                 let answer = self.call(node, PRE_VOTE, &request).await.ok()?;
-                Some(Position::new(answer.vote, answer.last_log_id))
+                Some(MemberPosition::new(answer.vote, answer.last_log_id))
             }
             answer => answer.ok(),
         }

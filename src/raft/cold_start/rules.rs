@@ -12,11 +12,11 @@ use std::time::Duration;
 use highwater_shards::ids::NodeId;
 
 use crate::raft::types::{LogId, raft_id};
-use crate::raft::wire::Position;
+use crate::raft::wire::MemberPosition;
 
 /// What a member has to respect from the end of its wait on.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(super) struct Verdict {
+pub(super) struct ColdStartOutcome {
     /// The member may have voted in any term up to this one.
     pub term: u64,
     /// The voters that were waited for in vain. They alone may have committed entries.
@@ -31,7 +31,7 @@ pub(super) struct ColdStart {
     wait: Duration,
     /// When the wait began. Until a majority is there or somebody asks for this member, it holds up nothing.
     needed_at: Option<Duration>,
-    answers: BTreeMap<NodeId, Position>,
+    answers: BTreeMap<NodeId, MemberPosition>,
     /// The members that were asked in vain at least once.
     silent: BTreeSet<NodeId>,
     /// The voters that an operator or another member has given up.
@@ -47,7 +47,7 @@ impl ColdStart {
     }
 
     /// Takes the answer to a question that was sent at `asked`.
-    pub fn handle_answer(&mut self, asked: Duration, from: NodeId, position: Position) {
+    pub fn handle_answer(&mut self, asked: Duration, from: NodeId, position: MemberPosition) {
         assert_ne!(from, self.me, "a member cannot vouch for itself");
         self.is_led |= position.leads(from) && position.quorum_age.is_some_and(|age| age < asked);
         self.handle_given_up(&position.given_up);
@@ -82,12 +82,12 @@ impl ColdStart {
     }
 
     /// Returns `None` while the member has to wait.
-    pub fn verdict(&self, now: Duration) -> Option<Verdict> {
+    pub fn verdict(&self, now: Duration) -> Option<ColdStartOutcome> {
         let mut overdue = self.missing();
         overdue.retain(|voter| !self.is_led && !self.has_leader_with_majority() && !self.is_fenced(*voter));
         let is_late = self.deadline().is_some_and(|deadline| deadline <= now);
         let is_given_up = |voter| self.silent.contains(voter) && (is_late || self.given_up.contains(voter));
-        overdue.iter().all(is_given_up).then(|| Verdict {
+        overdue.iter().all(is_given_up).then(|| ColdStartOutcome {
             term: self.answers.values().map(|position| position.vote.leader_id.term).max().unwrap_or(0),
             overdue,
         })
@@ -118,7 +118,7 @@ impl ColdStart {
     }
 }
 
-impl Position {
+impl MemberPosition {
     fn leads(&self, node: NodeId) -> bool {
         self.vote.committed && self.vote.leader_id.voted_for == raft_id(node)
     }
@@ -144,12 +144,12 @@ mod tests {
         start
     }
 
-    fn restarted(term: u64, index: u64) -> Position {
-        Position::new(Vote::new(term, 9), Some(LogId::new_term_index(term, index)))
+    fn restarted(term: u64, index: u64) -> MemberPosition {
+        MemberPosition::new(Vote::new(term, 9), Some(LogId::new_term_index(term, index)))
     }
 
-    fn following(leader: u64) -> Position {
-        Position { vote: Vote::new_committed(4, leader), ..restarted(4, 20) }
+    fn following(leader: u64) -> MemberPosition {
+        MemberPosition { vote: Vote::new_committed(4, leader), ..restarted(4, 20) }
     }
 
     fn overdue(start: &ColdStart, now: Duration) -> Option<BTreeSet<NodeId>> {
@@ -159,17 +159,17 @@ mod tests {
     #[test]
     fn a_new_member_and_a_sole_voter_do_not_wait() {
         for voters in [&[][..], &[1]] {
-            assert_eq!(among(voters).verdict(Duration::ZERO), Some(Verdict::default()));
+            assert_eq!(among(voters).verdict(Duration::ZERO), Some(ColdStartOutcome::default()));
         }
     }
 
     #[test]
     fn once_all_voters_answer_a_candidate_needs_the_best_of_their_logs() {
         let mut start = among(&[1, 2, 3]);
-        start.handle_answer(SOON, NodeId(3), Position { vote: Vote::new(7, 3), ..restarted(2, 90) });
+        start.handle_answer(SOON, NodeId(3), MemberPosition { vote: Vote::new(7, 3), ..restarted(2, 90) });
         assert_eq!((start.verdict(SOON), start.missing()), (None, nodes(&[2])));
         start.handle_answer(SOON, NodeId(2), restarted(3, 40));
-        assert_eq!(start.verdict(SOON), Some(Verdict { term: 7, overdue: nodes(&[]) }));
+        assert_eq!(start.verdict(SOON), Some(ColdStartOutcome { term: 7, overdue: nodes(&[]) }));
         assert_eq!(start.best_log(), Some((LogId::new_term_index(3, 40), NodeId(2))));
         start.handle_answer(SOON, NodeId(2), restarted(2, 80));
         assert_eq!(start.best_log(), Some((LogId::new_term_index(2, 90), NodeId(3))), "node 2 lost its tail");
@@ -204,7 +204,7 @@ mod tests {
 
     #[test]
     fn a_fenced_voter_is_not_waited_for() {
-        let knows = |active| Position { active: Some(nodes(active)), ..following(1) };
+        let knows = |active| MemberPosition { active: Some(nodes(active)), ..following(1) };
         let mut start = among(&[1, 2, 3]);
         start.handle_answer(SOON, NodeId(3), knows(&[1, 2, 3]));
         assert_eq!(start.verdict(SOON), None);
@@ -214,7 +214,7 @@ mod tests {
 
     #[test]
     fn a_leader_counts_only_if_a_majority_has_acknowledged_it_since_the_start() {
-        let leader = |age| Position { quorum_age: Some(age), ..following(3) };
+        let leader = |age| MemberPosition { quorum_age: Some(age), ..following(3) };
         let mut start = among(&[1, 2, 3]);
         start.handle_answer(SOON, NodeId(3), leader(2 * SOON));
         assert_eq!(start.verdict(SOON), None, "this member may have elected another since");
@@ -254,7 +254,7 @@ mod tests {
         assert_eq!(overdue(&start, SOON), Some(nodes(&[2])));
 
         let mut other = among(&[1, 2, 3]);
-        other.handle_answer(SOON, NodeId(3), Position { given_up: nodes(&[2]), ..restarted(2, 9) });
+        other.handle_answer(SOON, NodeId(3), MemberPosition { given_up: nodes(&[2]), ..restarted(2, 9) });
         assert_eq!(overdue(&other, SOON), Some(nodes(&[2])));
     }
 }

@@ -1,6 +1,6 @@
 //! The redb database that stores the Raft log.
 //!
-//! Changes first go to the [`Journal`], a write-ahead file. A checkpoint copies them into the tables when the journal
+//! Changes first go to the [`RaftJournal`], a write-ahead file. A checkpoint copies them into the tables when the journal
 //! is full, or when the log is opened. The journal is then reused from its start. Each use is a numbered *round*.
 //!
 //! | table | key | value |
@@ -34,10 +34,10 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::super::types::{DiskId, LogEntry, LogId, Payload, TypeConfig, Vote};
-use super::journal::{self, Journal};
+use super::journal::{self, RaftJournal};
 use crate::metadata::envelope::{self, Schema};
 use crate::store::begin_write;
-use crate::store::error::{Failure, StoreError};
+use crate::store::error::{StoreError, StoreErrorCause};
 use crate::store::folder::Backend;
 
 /// Version of the log's layout on disk. Version 1 had no journal.
@@ -55,13 +55,13 @@ const ENTRY: Schema = Schema { name: "entry of the metadata log", kind: 19, sche
 const CACHE_BYTES: usize = 16 * 1024 * 1024;
 
 /// Opens the log's database. Tests open it on a simulated disk instead of a file.
-pub type Opener = Box<dyn FnMut(&redb::Builder) -> Result<Database, redb::DatabaseError> + Send>;
+pub type LogDbOpener = Box<dyn FnMut(&redb::Builder) -> Result<Database, redb::DatabaseError> + Send>;
 
 /// The files of a Raft log.
-pub struct Place {
+pub struct RaftLogFiles {
     /// Path of the database, for error messages.
     pub file: PathBuf,
-    pub opener: Opener,
+    pub opener: LogDbOpener,
     pub journal: Backend,
     /// File that records how far the journal is known to be durable.
     pub mark: Backend,
@@ -72,13 +72,13 @@ pub struct Place {
 type EntryPayload = openraft::type_config::alias::PayloadOf<TypeConfig>;
 
 #[derive(Serialize)]
-struct StoredRef<'a> {
+struct StoredEntryRef<'a> {
     term: u64,
     payload: &'a EntryPayload,
 }
 
 #[derive(Deserialize)]
-struct Stored {
+struct StoredEntry {
     term: u64,
     payload: EntryPayload,
 }
@@ -89,7 +89,7 @@ const CHANGE_HEAD: usize = 13;
 
 /// A change of the log. A batch of changes becomes durable atomically.
 #[derive(Debug)]
-pub(super) enum Op<'a> {
+pub(super) enum RaftLogOp<'a> {
     Append(&'a [LogEntry]),
     /// Removes the entry with this index and all later ones.
     TruncateFrom(u64),
@@ -101,7 +101,7 @@ pub(super) enum Op<'a> {
 
 /// The Raft log's disk id and vote, and its committed, purged, first and last positions.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Marks {
+pub(super) struct RaftLogMeta {
     pub disk: DiskId,
     pub vote: Option<Vote>,
     pub committed: Option<LogId>,
@@ -113,29 +113,29 @@ pub(super) struct Marks {
     pub last: Option<LogId>,
 }
 
-pub(super) struct Db {
+pub(super) struct RaftLogDb {
     pub file: PathBuf,
-    opener: Mutex<Opener>,
+    opener: Mutex<LogDbOpener>,
     /// The open database. `None` while it is being reopened after a failed write, and after the log is closed.
     database: RwLock<Option<Database>>,
     /// The journal, which only the log thread uses. `None` once the log is closed.
-    journal: Mutex<Option<Journal>>,
+    journal: Mutex<Option<RaftJournal>>,
     closed: AtomicBool,
 }
 
-/// Where `Db::write` stored a batch of changes: in the write-ahead journal, or directly in the database.
+/// Where `RaftLogDb::write` stored a batch of changes: in the write-ahead journal, or directly in the database.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum In {
+pub(super) enum WriteDestination {
     Journal,
     /// The journal was full, so the batch and the journal's contents were both committed to the database.
     Database,
 }
 
-impl Db {
+impl RaftLogDb {
     /// Opens the log, or creates it with the disk id `disk`.
-    pub fn open(place: Place, disk: DiskId) -> Result<(Arc<Self>, Marks), StoreError> {
-        let Place { file, mut opener, journal, mark, journal_bytes } = place;
-        let at = |failure: Failure| failure.at(&file);
+    pub fn open(place: RaftLogFiles, disk: DiskId) -> Result<(Arc<Self>, RaftLogMeta), StoreError> {
+        let RaftLogFiles { file, mut opener, journal, mark, journal_bytes } = place;
+        let at = |failure: StoreErrorCause| failure.at(&file);
         let database = open(&mut opener).map_err(at)?;
         let is_new = match format_of(&database).map_err(at)? {
             Some(FORMAT) => false,
@@ -147,11 +147,11 @@ impl Db {
         if is_new {
             // The journal is created first, so that a database never exists without one.
             journal::make(&journal, journal_bytes)
-                .map_err(|error| at(Failure::Redb(redb::Error::Io(error))))?;
+                .map_err(|error| at(StoreErrorCause::Redb(redb::Error::Io(error))))?;
             found_new(&database, disk).map_err(at)?;
         }
         let (disk, round) = read_owner(&database).map_err(at)?;
-        let mut journal = Journal::open(journal, mark, disk, round).map_err(at)?;
+        let mut journal = RaftJournal::open(journal, mark, disk, round).map_err(at)?;
         if !journal.changes().is_empty() {
             store(&database, journal.changes(), round + 1).map_err(at)?;
             journal.begin_round();
@@ -173,7 +173,10 @@ impl Db {
         database.as_ref().map(f)
     }
 
-    fn required<T>(&self, f: impl FnOnce(&Database) -> Result<T, Failure>) -> Result<T, Failure> {
+    fn required<T>(
+        &self,
+        f: impl FnOnce(&Database) -> Result<T, StoreErrorCause>,
+    ) -> Result<T, StoreErrorCause> {
         let database = self.database.read().unwrap_or_else(PoisonError::into_inner);
         f(database
             .as_ref()
@@ -182,24 +185,27 @@ impl Db {
 
     /// Makes `ops` durable, atomically and in order, and returns where they were stored. They normally go to the
     /// write-ahead journal. If the journal is full, one database transaction commits its contents and `ops`.
-    pub fn write<'a>(&self, ops: impl Iterator<Item = Op<'a>>) -> Result<In, Failure> {
+    pub fn write<'a>(
+        &self,
+        ops: impl Iterator<Item = RaftLogOp<'a>>,
+    ) -> Result<WriteDestination, StoreErrorCause> {
         let mut journal = self.journal.lock().unwrap_or_else(PoisonError::into_inner);
         let journal =
-            journal.as_mut().ok_or_else(|| Failure::Damaged("the metadata log is closed".into()))?;
+            journal.as_mut().ok_or_else(|| StoreErrorCause::Damaged("the metadata log is closed".into()))?;
         let changes = journal.begin();
         ops.for_each(|op| op.encode(changes));
         if journal.has_room() {
-            journal.write().map_err(|error| Failure::Redb(redb::Error::Io(error)))?;
-            return Ok(In::Journal);
+            journal.write().map_err(|error| StoreErrorCause::Redb(redb::Error::Io(error)))?;
+            return Ok(WriteDestination::Journal);
         }
         self.required(|database| store(database, journal.changes(), journal.round() + 1))?;
         journal.begin_round();
-        Ok(In::Database)
+        Ok(WriteDestination::Database)
     }
 
     /// Reopens the database, which is necessary after a failed write: redb then rejects all further writes. If
     /// reopening fails, retry it before the next write.
-    pub fn reopen(&self) -> Result<(), Failure> {
+    pub fn reopen(&self) -> Result<(), StoreErrorCause> {
         let mut database = self.database.write().unwrap_or_else(PoisonError::into_inner);
         *database = None;
         let mut opener = self.opener.lock().unwrap_or_else(PoisonError::into_inner);
@@ -230,13 +236,13 @@ impl Db {
     }
 }
 
-fn open(opener: &mut Opener) -> Result<Database, Failure> {
+fn open(opener: &mut LogDbOpener) -> Result<Database, StoreErrorCause> {
     let mut builder = Database::builder();
     builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true);
     Ok(opener(&builder)?)
 }
 
-fn format_of(database: &Database) -> Result<Option<u32>, Failure> {
+fn format_of(database: &Database) -> Result<Option<u32>, StoreErrorCause> {
     let txn = database.begin_read()?;
     match txn.open_table(FORMAT_TABLE) {
         Ok(table) => Ok(table.get(())?.map(|version| version.value())),
@@ -245,7 +251,7 @@ fn format_of(database: &Database) -> Result<Option<u32>, Failure> {
     }
 }
 
-fn found_new(database: &Database, disk: DiskId) -> Result<(), Failure> {
+fn found_new(database: &Database, disk: DiskId) -> Result<(), StoreErrorCause> {
     let txn = begin_write(database)?;
     txn.open_table(FORMAT_TABLE)?.insert((), FORMAT)?;
     {
@@ -259,29 +265,30 @@ fn found_new(database: &Database, disk: DiskId) -> Result<(), Failure> {
 
 /// Reads the two values that identify valid records in the write-ahead journal: the data directory's id and the round
 /// number. The round number increases each time the journal file is reused.
-fn read_owner(database: &Database) -> Result<(DiskId, u64), Failure> {
+fn read_owner(database: &Database) -> Result<(DiskId, u64), StoreErrorCause> {
     let marks = database.begin_read()?.open_table(MARKS)?;
-    let disk = mark(&marks, "disk", DISK)?.ok_or_else(|| Failure::Damaged("it has no disk id".into()))?;
+    let disk =
+        mark(&marks, "disk", DISK)?.ok_or_else(|| StoreErrorCause::Damaged("it has no disk id".into()))?;
     let round = marks.get(ROUND)?.and_then(|bytes| Some(u64::from_le_bytes(*bytes.value().first_chunk()?)));
-    Ok((disk, round.ok_or_else(|| Failure::Damaged("the round of its journal is missing".into()))?))
+    Ok((disk, round.ok_or_else(|| StoreErrorCause::Damaged("the round of its journal is missing".into()))?))
 }
 
 fn mark<T: DeserializeOwned>(
     table: &impl ReadableTable<&'static str, &'static [u8]>,
     key: &str,
     schema: Schema,
-) -> Result<Option<T>, Failure> {
+) -> Result<Option<T>, StoreErrorCause> {
     Ok(table.get(key)?.map(|bytes| envelope::open(schema, bytes.value())).transpose()?)
 }
 
-fn read_marks(database: &Database, disk: DiskId) -> Result<Marks, Failure> {
+fn read_marks(database: &Database, disk: DiskId) -> Result<RaftLogMeta, StoreErrorCause> {
     let txn = database.begin_read()?;
     let marks = txn.open_table(MARKS)?;
     let purged: Option<LogId> = mark(&marks, "purged", LOG_ID)?;
     let entries = txn.open_table(ENTRIES)?;
     let last = match entries.last()? {
         Some((index, bytes)) => {
-            let entry: Stored = envelope::open(ENTRY, bytes.value())?;
+            let entry: StoredEntry = envelope::open(ENTRY, bytes.value())?;
             Some(LogId::new_term_index(entry.term, index.value()))
         }
         None => purged,
@@ -291,25 +298,33 @@ fn read_marks(database: &Database, disk: DiskId) -> Result<Marks, Failure> {
         None => last.map_or(0, |last| last.index + 1),
     };
     let (vote, committed) = (mark(&marks, "vote", VOTE)?, mark(&marks, "committed", LOG_ID)?);
-    Ok(Marks { disk, vote, committed, purged, first, last })
+    Ok(RaftLogMeta { disk, vote, committed, purged, first, last })
 }
 
-impl Op<'_> {
+impl RaftLogOp<'_> {
     fn encode(self, out: &mut Vec<u8>) {
         match self {
-            Op::Append(entries) => {
+            RaftLogOp::Append(entries) => {
                 for entry in entries {
-                    let stored = StoredRef { term: entry.log_id.leader_id.term, payload: &entry.payload };
-                    put_change(out, What::Entry, entry.log_id.index, &envelope::seal(ENTRY, &stored));
+                    let stored =
+                        StoredEntryRef { term: entry.log_id.leader_id.term, payload: &entry.payload };
+                    put_change(
+                        out,
+                        RaftLogOpKind::Entry,
+                        entry.log_id.index,
+                        &envelope::seal(ENTRY, &stored),
+                    );
                 }
             }
-            Op::TruncateFrom(first) => put_change(out, What::TruncateFrom, first, &[]),
-            Op::Purge(upto) => put_change(out, What::Purge, upto.index, &envelope::seal(LOG_ID, &upto)),
-            Op::Vote(vote) => put_change(out, What::Vote, 0, &envelope::seal(VOTE, &vote)),
-            Op::Committed(Some(upto)) => {
-                put_change(out, What::Committed, upto.index, &envelope::seal(LOG_ID, &upto));
+            RaftLogOp::TruncateFrom(first) => put_change(out, RaftLogOpKind::TruncateFrom, first, &[]),
+            RaftLogOp::Purge(upto) => {
+                put_change(out, RaftLogOpKind::Purge, upto.index, &envelope::seal(LOG_ID, &upto))
             }
-            Op::Committed(None) => put_change(out, What::Committed, 0, &[]),
+            RaftLogOp::Vote(vote) => put_change(out, RaftLogOpKind::Vote, 0, &envelope::seal(VOTE, &vote)),
+            RaftLogOp::Committed(Some(upto)) => {
+                put_change(out, RaftLogOpKind::Committed, upto.index, &envelope::seal(LOG_ID, &upto));
+            }
+            RaftLogOp::Committed(None) => put_change(out, RaftLogOpKind::Committed, 0, &[]),
         }
     }
 }
@@ -317,7 +332,7 @@ impl Op<'_> {
 /// The kind of a change in the journal, stored as the first byte of the change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
-enum What {
+enum RaftLogOpKind {
     Entry = 1,
     TruncateFrom,
     Purge,
@@ -325,7 +340,7 @@ enum What {
     Committed,
 }
 
-impl What {
+impl RaftLogOpKind {
     fn of(byte: u8) -> Option<Self> {
         [Self::Entry, Self::TruncateFrom, Self::Purge, Self::Vote, Self::Committed]
             .into_iter()
@@ -333,7 +348,7 @@ impl What {
     }
 }
 
-fn put_change(out: &mut Vec<u8>, what: What, index: u64, bytes: &[u8]) {
+fn put_change(out: &mut Vec<u8>, what: RaftLogOpKind, index: u64, bytes: &[u8]) {
     out.push(what as u8);
     out.extend_from_slice(&index.to_le_bytes());
     out.extend_from_slice(&u32::try_from(bytes.len()).expect("an entry has a bound far below").to_le_bytes());
@@ -342,36 +357,36 @@ fn put_change(out: &mut Vec<u8>, what: What, index: u64, bytes: &[u8]) {
 
 /// Removes and returns the first change in `changes`. Returns `None` if that change is incomplete or of an unknown
 /// kind.
-fn take_change<'a>(changes: &mut &'a [u8]) -> Option<(What, u64, &'a [u8])> {
+fn take_change<'a>(changes: &mut &'a [u8]) -> Option<(RaftLogOpKind, u64, &'a [u8])> {
     let (head, rest) = changes.split_at_checked(CHANGE_HEAD)?;
     let index = u64::from_le_bytes(*head[1..].first_chunk()?);
     let len = u32::from_le_bytes(*head[9..].first_chunk()?);
     let (bytes, rest) = rest.split_at_checked(usize::try_from(len).ok()?)?;
     *changes = rest;
-    Some((What::of(head[0])?, index, bytes))
+    Some((RaftLogOpKind::of(head[0])?, index, bytes))
 }
 
 /// Checkpoints the write-ahead journal: applies `changes` to the tables and stores the next round number, in one
 /// transaction. Recovery replays only journal records with the stored round number, so it skips these changes.
-fn store(database: &Database, mut changes: &[u8], round: u64) -> Result<(), Failure> {
+fn store(database: &Database, mut changes: &[u8], round: u64) -> Result<(), StoreErrorCause> {
     let txn = begin_write(database)?;
     {
         let mut entries = txn.open_table(ENTRIES)?;
         let mut marks = txn.open_table(MARKS)?;
         while !changes.is_empty() {
             let Some((what, index, bytes)) = take_change(&mut changes) else {
-                return Err(Failure::Damaged("the journal beside it holds an invalid change".into()));
+                return Err(StoreErrorCause::Damaged("the journal beside it holds an invalid change".into()));
             };
             match what {
-                What::Entry => drop(entries.insert(index, bytes)?),
-                What::TruncateFrom => entries.retain_in(index.., |_, _| false)?,
-                What::Purge => {
+                RaftLogOpKind::Entry => drop(entries.insert(index, bytes)?),
+                RaftLogOpKind::TruncateFrom => entries.retain_in(index.., |_, _| false)?,
+                RaftLogOpKind::Purge => {
                     entries.retain_in(..=index, |_, _| false)?;
                     marks.insert("purged", bytes)?;
                 }
-                What::Vote => drop(marks.insert("vote", bytes)?),
-                What::Committed if bytes.is_empty() => drop(marks.remove("committed")?),
-                What::Committed => drop(marks.insert("committed", bytes)?),
+                RaftLogOpKind::Vote => drop(marks.insert("vote", bytes)?),
+                RaftLogOpKind::Committed if bytes.is_empty() => drop(marks.remove("committed")?),
+                RaftLogOpKind::Committed => drop(marks.insert("committed", bytes)?),
             }
         }
         marks.insert(ROUND, &round.to_le_bytes()[..])?;
@@ -379,7 +394,7 @@ fn store(database: &Database, mut changes: &[u8], round: u64) -> Result<(), Fail
     Ok(txn.commit()?)
 }
 
-fn read(database: &Database, range: Range<u64>, bytes_max: usize) -> Result<Vec<LogEntry>, Failure> {
+fn read(database: &Database, range: Range<u64>, bytes_max: usize) -> Result<Vec<LogEntry>, StoreErrorCause> {
     let txn = database.begin_read()?;
     let table = txn.open_table(ENTRIES)?;
     let (mut found, mut bytes, mut next) = (Vec::new(), 0, range.start);
@@ -393,12 +408,12 @@ fn read(database: &Database, range: Range<u64>, bytes_max: usize) -> Result<Vec<
         if bytes > bytes_max && !found.is_empty() {
             return Ok(found);
         }
-        let Stored { term, payload } = envelope::open(ENTRY, stored.value())?;
+        let StoredEntry { term, payload } = envelope::open(ENTRY, stored.value())?;
         found.push(LogEntry { log_id: LogId::new_term_index(term, index), payload });
         next += 1;
     }
     if next < range.end {
-        return Err(Failure::Damaged(format!("entry {next} of the metadata log is missing")));
+        return Err(StoreErrorCause::Damaged(format!("entry {next} of the metadata log is missing")));
     }
     Ok(found)
 }

@@ -25,17 +25,17 @@ use std::io;
 use redb::StorageBackend;
 
 use super::super::types::DiskId;
-use crate::store::direct::{BLOCK, Block};
-use crate::store::error::Failure;
+use crate::store::direct::{AlignedBuffer, BLOCK};
+use crate::store::error::StoreErrorCause;
 use crate::store::folder::Backend;
-use crate::store::record::Framing;
+use crate::store::record::RecordFraming;
 
-type Records = Framing<16, 4>;
-type Mark = Framing<16, 0>;
-const HEAD: usize = Records::HEAD;
-const MARK_BYTES: usize = Mark::HEAD;
+type JournalFraming = RecordFraming<16, 4>;
+type MarkFraming = RecordFraming<16, 0>;
+const HEAD: usize = JournalFraming::HEAD;
+const MARK_BYTES: usize = MarkFraming::HEAD;
 
-pub(super) struct Journal {
+pub(super) struct RaftJournal {
     file: Backend,
     mark: Backend,
     len: usize,
@@ -45,7 +45,7 @@ pub(super) struct Journal {
     number: u64,
     /// Offset of the next record in the file.
     at: usize,
-    record: Block,
+    record: AlignedBuffer,
     /// The encoded changes since the last checkpoint into the Raft log's database. A batch that is still being built is
     /// at the end.
     changes: Vec<u8>,
@@ -53,12 +53,12 @@ pub(super) struct Journal {
     recorded: usize,
 }
 
-fn records_of(disk: DiskId) -> Records {
-    Framing { magic: *b"HWRJ", owner: disk.0.to_le_bytes() }
+fn records_of(disk: DiskId) -> JournalFraming {
+    RecordFraming { magic: *b"HWRJ", owner: disk.0.to_le_bytes() }
 }
 
-fn mark_of(disk: DiskId) -> Mark {
-    Framing { magic: *b"HWRM", owner: disk.0.to_le_bytes() }
+fn mark_of(disk: DiskId) -> MarkFraming {
+    RecordFraming { magic: *b"HWRM", owner: disk.0.to_le_bytes() }
 }
 
 /// Reads the journal's last known durable position from the file `mark`. Returns `None` if that file holds no valid
@@ -81,21 +81,21 @@ pub(super) fn make(file: &impl StorageBackend, bytes: u64) -> io::Result<()> {
         file.set_len(bytes)?;
     }
     let len = usize::try_from(bytes).map_err(io::Error::other)?;
-    file.write(0, Block::new(len).first(len))?;
+    file.write(0, AlignedBuffer::new(len).first(len))?;
     file.sync_data()
 }
 
-impl Journal {
+impl RaftJournal {
     /// Opens the journal and recovers the changes that are not in the database yet. [`Self::changes`] then returns
     /// them.
     ///
     /// The file is reused in numbered rounds, and `round` is the current one. Records left from earlier rounds are
     /// ignored.
-    pub fn open(file: Backend, mark: Backend, disk: DiskId, round: u64) -> Result<Self, Failure> {
-        let io = |error| Failure::Redb(redb::Error::Io(error));
+    pub fn open(file: Backend, mark: Backend, disk: DiskId, round: u64) -> Result<Self, StoreErrorCause> {
+        let io = |error| StoreErrorCause::Redb(redb::Error::Io(error));
         let len = usize::try_from(file.len().map_err(io)?).unwrap_or(0) / BLOCK * BLOCK;
         if len == 0 {
-            return Err(Failure::Damaged("the journal beside it is missing".into()));
+            return Err(StoreErrorCause::Damaged("the journal beside it is missing".into()));
         }
         let mut bytes = vec![0; len];
         file.read(0, &mut bytes).map_err(io)?;
@@ -104,25 +104,36 @@ impl Journal {
             && (record.round, record.number) == (round, number)
         {
             changes.extend_from_slice(record.body);
-            at += Records::taken(record.body.len());
+            at += JournalFraming::taken(record.body.len());
             number += 1;
         }
         let behind = records_of(disk).scan(&bytes, at);
         let mut later = behind.filter(|record| (record.round, record.number) > (round, number));
         if let Some(later) = later.next() {
-            return Err(Failure::Damaged(format!(
+            return Err(StoreErrorCause::Damaged(format!(
                 "record {number} of round {round} of the journal beside it is unreadable, and record {} of round {} was \
                  written after it",
                 later.number, later.round
             )));
         }
         if read_mark(&mark, disk).map_err(io)?.is_some_and(|durable| durable > (round, number)) {
-            return Err(Failure::Damaged(format!(
+            return Err(StoreErrorCause::Damaged(format!(
                 "record {number} of round {round} of the journal beside it is unreadable, and was durable"
             )));
         }
         let recorded = changes.len();
-        Ok(Self { file, mark, len, disk, round, number, at, record: Block::new(len), changes, recorded })
+        Ok(Self {
+            file,
+            mark,
+            len,
+            disk,
+            round,
+            number,
+            at,
+            record: AlignedBuffer::new(len),
+            changes,
+            recorded,
+        })
     }
 
     pub fn round(&self) -> u64 {
@@ -144,14 +155,14 @@ impl Journal {
 
     /// Whether the pending changes fit into the rest of the file.
     pub fn has_room(&self) -> bool {
-        Records::taken(self.changes.len() - self.recorded) <= self.len - self.at
+        JournalFraming::taken(self.changes.len() - self.recorded) <= self.len - self.at
     }
 
     /// Makes the pending changes durable. After an error they may or may not be durable. The caller can safely retry
     /// the whole batch.
     pub fn write(&mut self) -> io::Result<()> {
         let changes = &self.changes[self.recorded..];
-        let len = Records::taken(changes.len());
+        let len = JournalFraming::taken(changes.len());
         let record = self.record.first(len);
         let (covered, rest) = record.split_at_mut(HEAD + changes.len());
         covered[HEAD..].copy_from_slice(changes);
@@ -199,17 +210,17 @@ mod tests {
         file
     }
 
-    fn open(file: &CrashDisk, round: u64) -> Result<Journal, String> {
+    fn open(file: &CrashDisk, round: u64) -> Result<RaftJournal, String> {
         // A power failure may lose the mark, so this opens the journal without it.
         open_with(file, &CrashDisk::default(), round)
     }
 
-    fn open_with(file: &CrashDisk, mark: &CrashDisk, round: u64) -> Result<Journal, String> {
+    fn open_with(file: &CrashDisk, mark: &CrashDisk, round: u64) -> Result<RaftJournal, String> {
         let backend = |disk: &CrashDisk| Backend::new(disk.clone());
-        Journal::open(backend(file), backend(mark), DISK, round).map_err(|failure| format!("{failure:?}"))
+        RaftJournal::open(backend(file), backend(mark), DISK, round).map_err(|failure| format!("{failure:?}"))
     }
 
-    fn append(journal: &mut Journal, changes: &[u8]) {
+    fn append(journal: &mut RaftJournal, changes: &[u8]) {
         journal.begin().extend_from_slice(changes);
         assert!(journal.has_room());
         journal.write().unwrap();
@@ -242,7 +253,7 @@ mod tests {
     #[test]
     fn a_record_has_room_or_is_not_begun() {
         let mut journal = open(&new(), 0).unwrap();
-        let has_room = |journal: &mut Journal, len: usize| {
+        let has_room = |journal: &mut RaftJournal, len: usize| {
             journal.begin().extend(std::iter::repeat_n(1, len));
             journal.has_room()
         };
@@ -292,7 +303,7 @@ mod tests {
         let file = new();
         append(&mut open(&file, 0).unwrap(), b"of the disk before");
         let mark = Backend::new(CrashDisk::default());
-        let other = Journal::open(Backend::new(file), mark, DiskId(8), 0).map_err(|_| "refused").unwrap();
+        let other = RaftJournal::open(Backend::new(file), mark, DiskId(8), 0).map_err(|_| "refused").unwrap();
         assert_eq!(other.changes(), b"");
     }
 

@@ -28,11 +28,11 @@ use futures_util::stream::{self, StreamExt as _};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use tokio::sync::{Notify, mpsc, oneshot};
 
-pub use self::db::Place;
-use self::db::{Db, Marks, weight};
+pub use self::db::RaftLogFiles;
+use self::db::{RaftLogDb, RaftLogMeta, weight};
 pub use self::thread::{Contents, LogWriter};
-use self::thread::{Progress, Write};
-use super::metrics::Counters;
+use self::thread::{LogWriterProgress, RaftLogWrite};
+use super::metrics::RaftCounters;
 use super::types::{DiskId, LogEntry, LogId, TypeConfig, Vote};
 use crate::store::StoreError;
 
@@ -55,15 +55,15 @@ const TAIL_BYTES_MAX: usize = 16 * 1024 * 1024;
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
 /// An open log whose writer does not run yet.
-pub(super) struct OpenLog {
-    db: Arc<Db>,
-    marks: Marks,
+pub(super) struct UnstartedLog {
+    db: Arc<RaftLogDb>,
+    marks: RaftLogMeta,
 }
 
-impl OpenLog {
+impl UnstartedLog {
     /// Opens the log, or creates it with the disk id `disk`.
-    pub fn open(place: Place, disk: DiskId) -> Result<Self, StoreError> {
-        let (db, marks) = Db::open(place, disk)?;
+    pub fn open(place: RaftLogFiles, disk: DiskId) -> Result<Self, StoreError> {
+        let (db, marks) = RaftLogDb::open(place, disk)?;
         Ok(Self { db, marks })
     }
 
@@ -100,11 +100,11 @@ impl OpenLog {
     /// Starts the writer. `run` spawns the writer's thread and returns a guard that joins the thread on drop.
     pub fn start(
         self,
-        counters: Counters,
+        counters: RaftCounters,
         run: impl FnOnce(LogWriter) -> io::Result<Box<dyn Any>>,
     ) -> io::Result<LogStore> {
         let (queue, inbox) = mpsc::channel(QUEUE_MAX);
-        let progress = Arc::new(Progress::default());
+        let progress = Arc::new(LogWriterProgress::default());
         let (db, told) = (Arc::clone(&self.db), Arc::clone(&progress));
         let writer = LogWriter {
             db,
@@ -116,11 +116,19 @@ impl OpenLog {
             failed: None,
         };
         let writer = run(writer)?;
-        let Marks { vote, committed, purged, first, last, .. } = self.marks;
-        let state =
-            State { vote, committed, purged, first, last, tail: VecDeque::new(), tail_bytes: 0, writes: 0 };
+        let RaftLogMeta { vote, committed, purged, first, last, .. } = self.marks;
+        let state = RaftLogState {
+            vote,
+            committed,
+            purged,
+            first,
+            last,
+            tail: VecDeque::new(),
+            tail_bytes: 0,
+            writes: 0,
+        };
         let (state, deferred) = (RefCell::new(state), Notify::new());
-        let shared = Shared { db: self.db, progress, state, queue: queue.downgrade(), deferred };
+        let shared = RaftLogShared { db: self.db, progress, state, queue: queue.downgrade(), deferred };
         Ok(LogStore { reader: LogReader(Rc::new(shared)), queue, writer })
     }
 }
@@ -129,24 +137,24 @@ impl OpenLog {
 pub struct LogStore {
     reader: LogReader,
     // `queue` must be dropped before `writer`, as it is in this order: the writer ends only when the queue is closed.
-    queue: mpsc::Sender<Write>,
+    queue: mpsc::Sender<RaftLogWrite>,
     #[expect(dead_code, reason = "its drop waits for the writer")]
     writer: Box<dyn Any>,
 }
 
 #[derive(Clone)]
-pub struct LogReader(Rc<Shared>);
+pub struct LogReader(Rc<RaftLogShared>);
 
-struct Shared {
-    db: Arc<Db>,
-    progress: Arc<Progress>,
-    state: RefCell<State>,
-    queue: mpsc::WeakSender<Write>,
+struct RaftLogShared {
+    db: Arc<RaftLogDb>,
+    progress: Arc<LogWriterProgress>,
+    state: RefCell<RaftLogState>,
+    queue: mpsc::WeakSender<RaftLogWrite>,
     /// Signals that a new commit index waits for the next flush.
     deferred: Notify,
 }
 
-struct State {
+struct RaftLogState {
     vote: Option<Vote>,
     committed: Option<LogId>,
     purged: Option<LogId>,
@@ -156,22 +164,22 @@ struct State {
     /// Id of the last entry, or of the last purged entry if the log is empty. Never less than `purged`.
     last: Option<LogId>,
     /// Copies of the latest entries, up to `last` and without gaps.
-    tail: VecDeque<Kept>,
+    tail: VecDeque<CachedEntry>,
     tail_bytes: usize,
     /// Number of writes that were given to the log's thread so far.
     writes: u64,
 }
 
 /// A log entry in memory.
-struct Kept {
+struct CachedEntry {
     entry: LogEntry,
     bytes: usize,
-    /// Sequence number of the write that contains the entry. The entry is in the database once `Progress::written`
+    /// Sequence number of the write that contains the entry. The entry is in the database once `LogWriterProgress::written`
     /// reaches this number.
     write: u64,
 }
 
-impl State {
+impl RaftLogState {
     /// Returns the index of the first entry in memory, or of the next entry if none is in memory.
     fn tail_start(&self) -> u64 {
         match self.tail.front() {
@@ -190,13 +198,13 @@ impl State {
             }
             self.last = Some(entry.log_id);
             self.tail_bytes += bytes;
-            self.tail.push_back(Kept { entry: entry.clone(), bytes, write: self.writes });
+            self.tail.push_back(CachedEntry { entry: entry.clone(), bytes, write: self.writes });
         }
         while self.tail_bytes > TAIL_BYTES_MAX && self.drop_first(|kept| kept.write <= written) {}
     }
 
     /// Evicts the oldest cached entry if it satisfies `is_one`. Returns whether an entry was evicted.
-    fn drop_first(&mut self, is_one: impl Fn(&Kept) -> bool) -> bool {
+    fn drop_first(&mut self, is_one: impl Fn(&CachedEntry) -> bool) -> bool {
         let Some(bytes) = self.tail.front().filter(|kept| is_one(kept)).map(|kept| kept.bytes) else {
             return false;
         };
@@ -281,7 +289,7 @@ impl LogReader {
             if let Ok(place) = queue.try_reserve() {
                 self.0.state.borrow_mut().writes += 1;
                 self.0.progress.waiting.fetch_add(1, Ordering::Release);
-                place.send(Write::FlushCommitted(self.committed()));
+                place.send(RaftLogWrite::FlushCommitted(self.committed()));
             }
         }
     }
@@ -304,10 +312,10 @@ impl LogReader {
     }
 }
 
-fn read_tail(tail: &VecDeque<Kept>, start: u64, range: Range<u64>, bytes_max: usize) -> Vec<LogEntry> {
+fn read_tail(tail: &VecDeque<CachedEntry>, start: u64, range: Range<u64>, bytes_max: usize) -> Vec<LogEntry> {
     let at = |index: u64| usize::try_from(index - start).expect("the tail is in memory");
     let mut bytes = 0;
-    let within = |kept: &&Kept| {
+    let within = |kept: &&CachedEntry| {
         let first = bytes == 0;
         bytes += kept.bytes;
         first || bytes <= bytes_max
@@ -378,7 +386,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
 impl LogStore {
     /// Reserves a slot in the log thread's queue, so that enqueuing a write needs no `await`. Cancellation then cannot
     /// separate an in-memory update from its write.
-    async fn place(&self) -> io::Result<mpsc::Permit<'_, Write>> {
+    async fn place(&self) -> io::Result<mpsc::Permit<'_, RaftLogWrite>> {
         self.queue.reserve().await.map_err(|_| io::Error::other("the thread of the metadata log has ended"))
     }
 
@@ -414,7 +422,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let place = self.place().await?;
         self.reader.0.state.borrow_mut().writes += 1;
         self.wait();
-        place.send(Write::Vote { vote: *vote, done, at: clock() });
+        place.send(RaftLogWrite::Vote { vote: *vote, done, at: clock() });
         durable.await.map_err(io::Error::other)??;
         self.reader.0.state.borrow_mut().vote = Some(*vote);
         Ok(())
@@ -425,7 +433,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let mut state = self.reader.0.state.borrow_mut();
         state.writes += 1;
         state.committed = committed;
-        place.send(Write::Committed(committed));
+        place.send(RaftLogWrite::Committed(committed));
         self.reader.0.deferred.notify_one();
         Ok(())
     }
@@ -450,7 +458,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let written = self.reader.0.progress.written.load(Ordering::Acquire);
         self.reader.0.state.borrow_mut().push(&entries, written);
         self.wait();
-        place.send(Write::Append { entries, flushed, at: clock() });
+        place.send(RaftLogWrite::Append { entries, flushed, at: clock() });
         Ok(())
     }
 
@@ -459,7 +467,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.reader.0.state.borrow_mut().truncate(last);
         let (done, durable) = oneshot::channel();
         self.wait();
-        place.send(Write::TruncateFrom { first: next(last), done });
+        place.send(RaftLogWrite::TruncateFrom { first: next(last), done });
         // Waits until the truncation is durable, because openraft may install a snapshot
         // next. Entries that contradict the snapshot must not reappear after a crash.
         durable.await.map_err(io::Error::other)?
@@ -468,7 +476,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
         let place = self.place().await?;
         self.reader.0.state.borrow_mut().purge(upto);
-        place.send(Write::Purge(upto));
+        place.send(RaftLogWrite::Purge(upto));
         Ok(())
     }
 }

@@ -10,16 +10,16 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use tokio::task::LocalSet;
 
-use super::super::host::{Backend, Threads, Workers as _};
-use super::super::older::OwnIncarnation;
-use super::super::state::{Shared as StateShared, StateMachine};
+use super::super::host::{Backend, ThreadWorkers, Workers as _};
+use super::super::older::ProposalTagger;
+use super::super::state::{RaftShared, StateMachineAdapter};
 use super::super::types::Payload;
-use super::super::{Event, machine::Machine};
+use super::super::{Event, machine::AppliedState};
 use super::*;
 use crate::control::Input;
 use crate::metadata::image::Image;
 use crate::store::crash_disk::CrashDisk;
-use crate::store::folder::Directory;
+use crate::store::folder::FsFolder;
 
 const DISK: DiskId = DiskId(7);
 /// Size of the journal. It is small, so that it fills up often. Each time it does, its changes move to the database.
@@ -60,20 +60,20 @@ impl Disks {
     }
 }
 
-fn open(disks: &Disks) -> OpenLog {
+fn open(disks: &Disks) -> UnstartedLog {
     try_open(disks).unwrap()
 }
 
-fn try_open(disks: &Disks) -> Result<OpenLog, StoreError> {
+fn try_open(disks: &Disks) -> Result<UnstartedLog, StoreError> {
     let Disks { database, journal, mark } = disks.clone();
     let opener = Box::new(move |builder: &redb::Builder| builder.create_with_backend(database.clone()));
     let (journal, mark) = (Backend::new(journal), Backend::new(mark));
-    let place = Place { file: "log.redb".into(), opener, journal, mark, journal_bytes: JOURNAL_BYTES };
-    OpenLog::open(place, DISK)
+    let place = RaftLogFiles { file: "log.redb".into(), opener, journal, mark, journal_bytes: JOURNAL_BYTES };
+    UnstartedLog::open(place, DISK)
 }
 
 fn start(disk: &Disks) -> LogStore {
-    open(disk).start(Counters::default(), |writer| Threads.start_log(writer)).unwrap()
+    open(disk).start(RaftCounters::default(), |writer| ThreadWorkers.start_log(writer)).unwrap()
 }
 
 fn entry(term: u64, index: u64) -> LogEntry {
@@ -135,7 +135,8 @@ fn a_new_life_goes_on_where_the_last_one_ended() {
         assert_eq!(opened.committed(), Some(LogId::new_term_index(1, 6)));
         assert_eq!(opened.purged(), Some(LogId::new_term_index(1, 2)));
         assert!(!opened.is_new());
-        let mut log = opened.start(Counters::default(), |writer| Threads.start_log(writer)).unwrap();
+        let mut log =
+            opened.start(RaftCounters::default(), |writer| ThreadWorkers.start_log(writer)).unwrap();
         let expected: Vec<LogEntry> = (3..8).map(|index| entry(1, index)).chain([entry(3, 8)]).collect();
         assert_eq!(all(&log).await, expected);
         assert_eq!(log.reader().vote(), Some(vote));
@@ -178,7 +179,7 @@ fn what_was_promised_and_is_damaged_is_refused() {
 
 /// What the test wrote to the log. The first `durable` entries were acknowledged as durable.
 #[derive(Clone, Debug, Default)]
-struct Promised {
+struct ExpectedLog {
     entries: Vec<LogEntry>,
     durable: usize,
     vote: Option<Vote>,
@@ -192,7 +193,7 @@ fn a_crash_at_any_write_loses_nothing_that_was_flushed() {
     for seed in 0..60 {
         let mut random = Xoshiro256PlusPlus::seed_from_u64(seed);
         let mut disk = Disks::default();
-        let mut promised = Promised::default();
+        let mut promised = ExpectedLog::default();
         let mut term = 1;
         for _ in 0..4 {
             run(async {
@@ -210,7 +211,7 @@ fn a_crash_at_any_write_loses_nothing_that_was_flushed() {
                 }
                 let vote = log.reader().vote();
                 assert!(vote >= promised.vote, "seed {seed}: {vote:?} after {:?}", promised.vote);
-                promised = Promised { durable: found.len(), entries: found, vote };
+                promised = ExpectedLog { durable: found.len(), entries: found, vote };
                 term = term.max(vote.map_or(0, |vote| vote.leader_id.term)) + 1;
                 let mut waiting = Vec::new();
                 for _ in 0..random.next_u32() % 12 {
@@ -319,8 +320,8 @@ fn reads_are_bounded_and_long_logs_leave_memory() {
 fn work_that_waits_together_is_flushed_together() {
     run(async {
         let disk = Disks::default();
-        let counters = Counters::default();
-        let mut log = open(&disk).start(counters.clone(), |writer| Threads.start_log(writer)).unwrap();
+        let counters = RaftCounters::default();
+        let mut log = open(&disk).start(counters.clone(), |writer| ThreadWorkers.start_log(writer)).unwrap();
         // A full disk holds the first write up until the others wait behind it.
         disk.fail_writes(Some(io::ErrorKind::StorageFull));
         let mut waiting = vec![append(&mut log, vec![entry(1, 0)]).await];
@@ -364,24 +365,24 @@ impl Drop for Folder {
 #[derive(Default)]
 struct Build(AtomicU64);
 
-impl StoreBuilder<TypeConfig, LogStore, StateMachine, Folder> for Build {
-    async fn build(&self) -> Result<(Folder, LogStore, StateMachine), StorageError<TypeConfig>> {
+impl StoreBuilder<TypeConfig, LogStore, StateMachineAdapter, Folder> for Build {
+    async fn build(&self) -> Result<(Folder, LogStore, StateMachineAdapter), StorageError<TypeConfig>> {
         let number = self.0.fetch_add(1, Ordering::Relaxed);
         let folder = std::env::temp_dir().join(format!("highwater-suite-{}-{number}", std::process::id()));
         // A killed test process with the same id may have left it.
         let _ = std::fs::remove_dir_all(&folder);
-        let directory = Arc::new(Directory::make(&folder).unwrap());
+        let directory = Arc::new(FsFolder::make(&folder).unwrap());
         let (events, inbox) = mpsc::channel(16);
         tokio::task::spawn_local(keep_image(inbox));
-        let shared = StateShared::new(
-            (directory, Rc::new(Threads)),
-            crate::raft::owner::Owner::Control(events),
-            Counters::default(),
-            Machine::default(),
-            OwnIncarnation::new(NodeId(1), 1, 0),
+        let shared = RaftShared::new(
+            (directory, Rc::new(ThreadWorkers)),
+            crate::raft::owner::StateOwner::Control(events),
+            RaftCounters::default(),
+            AppliedState::default(),
+            ProposalTagger::new(NodeId(1), 1, 0),
             None,
         );
-        Ok((Folder(folder), start(&Disks::default()), StateMachine::new(Rc::new(shared))))
+        Ok((Folder(folder), start(&Disks::default()), StateMachineAdapter::new(Rc::new(shared))))
     }
 }
 

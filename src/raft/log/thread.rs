@@ -17,9 +17,9 @@ use std::time::{Duration, Instant};
 use openraft::storage::IOFlushed;
 use tokio::sync::{mpsc, oneshot};
 
-use super::super::metrics::{Counters, record};
+use super::super::metrics::{RaftCounters, record};
 use super::super::types::{LogEntry, LogId, TypeConfig, Vote};
-use super::db::{Db, In, Op};
+use super::db::{RaftLogDb, RaftLogOp, WriteDestination};
 use crate::store::StoreError;
 
 /// Number of log entries at which a batch stops accepting writes.
@@ -29,7 +29,7 @@ const LAZY_MAX: usize = 256;
 /// Delay before retrying a write that failed because the disk was full.
 const RETRY_EVERY: Duration = Duration::from_millis(500);
 
-pub(super) enum Write {
+pub(super) enum RaftLogWrite {
     Append {
         entries: Vec<LogEntry>,
         flushed: IOFlushed<TypeConfig>,
@@ -50,14 +50,14 @@ pub(super) enum Write {
     FlushCommitted(Option<LogId>),
 }
 
-impl Write {
-    fn op(&self) -> Op<'_> {
+impl RaftLogWrite {
+    fn op(&self) -> RaftLogOp<'_> {
         match self {
-            Self::Append { entries, .. } => Op::Append(entries),
-            Self::Vote { vote, .. } => Op::Vote(*vote),
-            Self::TruncateFrom { first, .. } => Op::TruncateFrom(*first),
-            Self::Purge(upto) => Op::Purge(*upto),
-            Self::Committed(upto) | Self::FlushCommitted(upto) => Op::Committed(*upto),
+            Self::Append { entries, .. } => RaftLogOp::Append(entries),
+            Self::Vote { vote, .. } => RaftLogOp::Vote(*vote),
+            Self::TruncateFrom { first, .. } => RaftLogOp::TruncateFrom(*first),
+            Self::Purge(upto) => RaftLogOp::Purge(*upto),
+            Self::Committed(upto) | Self::FlushCommitted(upto) => RaftLogOp::Committed(*upto),
         }
     }
 
@@ -76,7 +76,7 @@ impl Write {
 
 /// State that the log's thread and the control core share.
 #[derive(Debug, Default)]
-pub(super) struct Progress {
+pub(super) struct LogWriterProgress {
     /// Number of writes that have been applied to the database. This excludes writes that are still queued, or are only
     /// in the write-ahead journal.
     pub written: AtomicU64,
@@ -91,12 +91,12 @@ pub(super) struct Progress {
 /// The writer of the Raft log. A thread calls [`LogWriter::run`]; the simulator instead calls `next`, `write` and `end`
 /// itself.
 pub struct LogWriter {
-    pub(super) db: Arc<Db>,
-    pub(super) progress: Arc<Progress>,
-    pub(super) counters: Counters,
-    pub(super) queue: mpsc::Receiver<Write>,
+    pub(super) db: Arc<RaftLogDb>,
+    pub(super) progress: Arc<LogWriterProgress>,
+    pub(super) counters: RaftCounters,
+    pub(super) queue: mpsc::Receiver<RaftLogWrite>,
     /// Writes that were taken off the queue and are not acknowledged yet.
-    pub(super) batch: Vec<Write>,
+    pub(super) batch: Vec<RaftLogWrite>,
     /// Number of writes that are in the journal but not yet in the database.
     pub(super) journaled: u64,
     pub(super) failed: Option<String>,
@@ -131,7 +131,7 @@ impl LogWriter {
         true
     }
 
-    fn take(&mut self, first: Write) {
+    fn take(&mut self, first: RaftLogWrite) {
         let mut entries = first.entries();
         self.batch.push(first);
         while entries < BATCH_ENTRIES_MAX
@@ -144,14 +144,17 @@ impl LogWriter {
 
     /// Returns how many votes and entries the current batch contains.
     pub fn contents(&self) -> Contents {
-        let votes = self.batch.iter().filter(|write| matches!(write, Write::Vote { .. })).count();
-        Contents { votes, entries: self.batch.iter().map(Write::entries).sum() }
+        let votes = self.batch.iter().filter(|write| matches!(write, RaftLogWrite::Vote { .. })).count();
+        Contents { votes, entries: self.batch.iter().map(RaftLogWrite::entries).sum() }
     }
 
     /// Flushes the current batch if a caller is waiting for it, or if it has reached `LAZY_MAX` writes. Then notifies
     /// the waiting callers. If the disk is full, returns the delay before the next attempt.
     pub fn write(&mut self) -> Option<Duration> {
-        if self.failed.is_none() && self.batch.len() < LAZY_MAX && self.batch.iter().all(Write::is_lazy) {
+        if self.failed.is_none()
+            && self.batch.len() < LAZY_MAX
+            && self.batch.iter().all(RaftLogWrite::is_lazy)
+        {
             return None;
         }
         self.write_and_answer()
@@ -193,7 +196,7 @@ impl LogWriter {
         match written {
             Ok(stored) => {
                 self.journaled += batch.len() as u64;
-                if stored == In::Database {
+                if stored == WriteDestination::Database {
                     self.progress.written.fetch_add(self.journaled, Ordering::Release);
                     self.journaled = 0;
                 }
@@ -204,7 +207,7 @@ impl LogWriter {
                 return None;
             }
         }
-        let entries = batch.iter().map(Write::entries).sum::<usize>() as u64;
+        let entries = batch.iter().map(RaftLogWrite::entries).sum::<usize>() as u64;
         self.counters.count(|stats| {
             stats.flushes += 1;
             stats.entries_written += entries;
@@ -217,11 +220,11 @@ impl LogWriter {
 
     /// Tries to make the batch durable. When the disk is full, the whole batch is retried, which is safe because
     /// all of its writes are idempotent.
-    fn attempt(&self) -> Result<In, StoreError> {
+    fn attempt(&self) -> Result<WriteDestination, StoreError> {
         let was_full = self.progress.full.load(Ordering::Relaxed);
         // After a failed write, the database accepts no more until it is opened again.
         let opened = if was_full { self.db.reopen() } else { Ok(()) };
-        let written = opened.and_then(|()| self.db.write(self.batch.iter().map(Write::op)));
+        let written = opened.and_then(|()| self.db.write(self.batch.iter().map(RaftLogWrite::op)));
         let result = written.map_err(|failure| failure.at(&self.db.file));
         let is_full = matches!(result, Err(StoreError::Full { .. }));
         match (was_full, is_full) {
@@ -247,13 +250,13 @@ impl LogWriter {
     }
 
     /// Sends `result` to every caller that waits for the batch. Skipping a caller would leave openraft waiting forever.
-    fn answer(&self, batch: Vec<Write>, result: Result<(), &String>) {
+    fn answer(&self, batch: Vec<RaftLogWrite>, result: Result<(), &String>) {
         let waited = batch.iter().filter(|write| !write.is_lazy()).count() as u64;
         self.counters.count(|stats| {
             for write in &batch {
                 match write {
-                    Write::Append { at, .. } => record(&mut stats.append_nanos, at.elapsed()),
-                    Write::Vote { at, .. } => record(&mut stats.vote_nanos, at.elapsed()),
+                    RaftLogWrite::Append { at, .. } => record(&mut stats.append_nanos, at.elapsed()),
+                    RaftLogWrite::Vote { at, .. } => record(&mut stats.vote_nanos, at.elapsed()),
                     _ => {}
                 }
             }
@@ -261,10 +264,12 @@ impl LogWriter {
         let error = || result.map_err(|why| io::Error::other(why.clone()));
         for write in batch {
             match write {
-                Write::Append { flushed, .. } => flushed.io_completed(error()),
+                RaftLogWrite::Append { flushed, .. } => flushed.io_completed(error()),
                 // Sending fails only if the caller no longer waits.
-                Write::Vote { done, .. } | Write::TruncateFrom { done, .. } => drop(done.send(error())),
-                Write::Purge(_) | Write::Committed(_) | Write::FlushCommitted(_) => {}
+                RaftLogWrite::Vote { done, .. } | RaftLogWrite::TruncateFrom { done, .. } => {
+                    drop(done.send(error()))
+                }
+                RaftLogWrite::Purge(_) | RaftLogWrite::Committed(_) | RaftLogWrite::FlushCommitted(_) => {}
             }
         }
         self.progress.waiting.fetch_sub(waited, Ordering::Release);

@@ -24,9 +24,9 @@ pub(super) const MEMBERS: Schema = Schema { name: "members of a Raft store", kin
 pub(super) const CALL_MAX: Duration = Duration::from_secs(5);
 pub(super) const RETRY: Duration = Duration::from_millis(50);
 
-pub(super) type Members = BTreeMap<NodeId, Member>;
+pub(super) type MembersById = BTreeMap<NodeId, Member>;
 
-pub(super) fn answer(call: Incoming, members: &Members) {
+pub(super) fn answer(call: Incoming, members: &MembersById) {
     call.answer(envelope::seal(MEMBERS, members).into());
 }
 
@@ -35,7 +35,10 @@ pub(super) fn answer(call: Incoming, members: &Members) {
 /// - Returns the initial membership if no founder belongs to a group yet.
 /// - Returns `None` if no bootstrap is needed, because the group exists and includes this member.
 /// - Fails if the group exists without this member.
-pub(super) async fn agree(peers: &Peers, founders: &BTreeMap<NodeId, HostPort>) -> Result<Option<Members>> {
+pub(super) async fn agree(
+    peers: &Peers,
+    founders: &BTreeMap<NodeId, HostPort>,
+) -> Result<Option<MembersById>> {
     let (me, mut logged) = (peers.me(), Vec::new());
     let lost = || {
         let why = format!(
@@ -45,15 +48,15 @@ pub(super) async fn agree(peers: &Peers, founders: &BTreeMap<NodeId, HostPort>) 
         Error::new(ErrorKind::Invalid, why)
     };
     loop {
-        let (mut empty, mut missing) = (Members::new(), Vec::new());
+        let (mut empty, mut missing) = (MembersById::new(), Vec::new());
         for (&node, at) in founders {
             let answer = match node == me.node {
-                true => Ok((me, Ok(Members::new()))),
+                true => Ok((me, Ok(MembersById::new()))),
                 false => {
                     let answer = peers
                         .call_endpoint(&at.into(), Class::Urgent, MEMBERS.kind, Bytes::new(), CALL_MAX)
                         .await;
-                    answer.map(|(peer, body)| (peer, envelope::open::<Members>(MEMBERS, &body)))
+                    answer.map(|(peer, body)| (peer, envelope::open::<MembersById>(MEMBERS, &body)))
                 }
             };
             match answer {

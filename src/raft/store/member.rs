@@ -13,8 +13,8 @@ use highwater_shards::ids::NodeId;
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::sync::{mpsc, watch};
 
-use super::founding::{self, CALL_MAX, MEMBERS, Members, RETRY};
-use super::replica::{COMMANDS, Done, Erased, Versioned};
+use super::founding::{self, CALL_MAX, MEMBERS, MembersById, RETRY};
+use super::replica::{COMMANDS, ErasedMachine, ResultCallback, VersionedMachine};
 use super::{COMMAND_BYTES_MAX, StoreConfig};
 use crate::config::HostPort;
 use crate::control::ProposalId;
@@ -25,14 +25,14 @@ use crate::metadata::image::Incarnation;
 use crate::net::Incoming;
 use crate::net::auth::{ClusterId, PeerIdentity, VERSION};
 use crate::net::peers::{self, Peers};
-use crate::raft::host::Threads;
-use crate::raft::owner::{Owner, Replica as _, Report, ToStore};
+use crate::raft::host::ThreadWorkers;
+use crate::raft::owner::{OwnerEvent, RecoverableState as _, StateOwner, ToStore};
 use crate::raft::types::node_id;
 use crate::raft::{
     self, AdminError, DiskId, EVENTS_MAX, REPLACED_BY_SNAPSHOT, Raft, RaftConfig, RaftError, Storage,
 };
 use crate::store::StoreError;
-use crate::store::folder::{Directory, Folder as _};
+use crate::store::folder::{Folder as _, FsFolder};
 
 /// The capacity of each of a member's two queues: one for proposals, and one for other operations. An operation fails
 /// if the queue that it needs is full.
@@ -46,27 +46,27 @@ const STORES: ClusterId = ClusterId(u128::from_be_bytes(*b"highwater stores"));
 const IDENTITY: Schema = Schema { name: "member of a Raft store", kind: 23, schema: 1 };
 
 /// A queued operation: an encoded command, or a linearizable read if `command` is `None`.
-pub(super) struct Proposal {
+pub(super) struct StoreProposal {
     pub command: Option<Bytes>,
-    pub done: Done,
+    pub done: ResultCallback,
 }
 
-pub(super) enum Order {
-    Read(Done),
-    Status(Done),
-    Add(NodeId, HostPort, Done),
-    Remove(NodeId, Done),
+pub(super) enum MemberRequest {
+    Read(ResultCallback),
+    Status(ResultCallback),
+    Add(NodeId, HostPort, ResultCallback),
+    Remove(NodeId, ResultCallback),
     Stop,
 }
 
 /// The status of the local Raft store replica, published on a watch channel. The channel closes once the replica has
 /// stopped and released the lock on its data directory.
-pub(super) struct Progress {
+pub(super) struct StoreProgress {
     pub version: u64,
     pub failure: Option<Error>,
 }
 
-impl Progress {
+impl StoreProgress {
     /// Returns the error for operations on a Raft store that has stopped. This is the failure that stopped the store,
     /// if there was a failure.
     pub fn error(&self) -> Error {
@@ -74,10 +74,11 @@ impl Progress {
     }
 }
 
-type Handle = (mpsc::Sender<Proposal>, mpsc::Sender<Order>, watch::Receiver<Progress>);
+type MemberChannels =
+    (mpsc::Sender<StoreProposal>, mpsc::Sender<MemberRequest>, watch::Receiver<StoreProgress>);
 
-pub(super) fn start(config: StoreConfig, machine: Box<dyn Erased>) -> Result<Handle> {
-    let mut state = Versioned { machine, version: 0 };
+pub(super) fn start(config: StoreConfig, machine: Box<dyn ErasedMachine>) -> Result<MemberChannels> {
+    let mut state = VersionedMachine { machine, version: 0 };
     let (lock, storage, incarnation) = open(&config, &mut state)?;
     let raft = RaftConfig {
         heartbeat: config.election_timeout / 3,
@@ -92,9 +93,9 @@ pub(super) fn start(config: StoreConfig, machine: Box<dyn Erased>) -> Result<Han
         Error::new(ErrorKind::Invalid, format!("`election_timeout` cannot work: {error}"))
     })?;
     let ((propose, proposals), (order, orders)) = (mpsc::channel(WAITING_MAX), mpsc::channel(WAITING_MAX));
-    let (progress, watched) = watch::channel(Progress { version: state.version, failure: None });
+    let (progress, watched) = watch::channel(StoreProgress { version: state.version, failure: None });
     let member =
-        Member { state, proposals, orders, progress: progress.clone(), flight: None, overflow: None };
+        StoreMember { state, proposals, orders, progress: progress.clone(), flight: None, overflow: None };
     let run = move || {
         let _lock = lock;
         let runtime =
@@ -117,11 +118,11 @@ pub(super) fn start(config: StoreConfig, machine: Box<dyn Erased>) -> Result<Han
 
 /// Locks the data directory, restores `state` from it, and increments the start counter stored there. Returns the lock
 /// file, the Raft storage and the new count.
-fn open(config: &StoreConfig, state: &mut Versioned) -> Result<(File, Storage, Incarnation)> {
+fn open(config: &StoreConfig, state: &mut VersionedMachine) -> Result<(File, Storage, Incarnation)> {
     let path = config.data_dir.display();
     let failed = |error| environment(format!("{path}: {error}"));
     let folder =
-        Arc::new(Directory::make(&std::path::absolute(&config.data_dir).map_err(failed)?).map_err(failed)?);
+        Arc::new(FsFolder::make(&std::path::absolute(&config.data_dir).map_err(failed)?).map_err(failed)?);
     let disk = DiskId(u128::from_ne_bytes(entropy().map_err(environment)?));
     // Opening the log writes to it, so the lock comes first.
     let lock = File::create(folder.path().join("lock")).map_err(failed)?;
@@ -152,22 +153,22 @@ fn open(config: &StoreConfig, state: &mut Versioned) -> Result<(File, Storage, I
 /// The callbacks to run when this member's pending proposal is applied. A member proposes one log entry at a time, as a
 /// batch of commands. Linearizable reads wait for the same entry.
 #[derive(Default)]
-struct Flight {
-    commands: Vec<Done>,
-    reads: Vec<Done>,
+struct InFlightCallbacks {
+    commands: Vec<ResultCallback>,
+    reads: Vec<ResultCallback>,
 }
 
-struct Member {
-    state: Versioned,
-    proposals: mpsc::Receiver<Proposal>,
-    orders: mpsc::Receiver<Order>,
-    progress: watch::Sender<Progress>,
-    flight: Option<Flight>,
+struct StoreMember {
+    state: VersionedMachine,
+    proposals: mpsc::Receiver<StoreProposal>,
+    orders: mpsc::Receiver<MemberRequest>,
+    progress: watch::Sender<StoreProgress>,
+    flight: Option<InFlightCallbacks>,
     /// A proposal that did not fit into the previous log entry and waits for the next.
-    overflow: Option<Proposal>,
+    overflow: Option<StoreProposal>,
 }
 
-impl Member {
+impl StoreMember {
     async fn run(mut self, config: StoreConfig, raft: RaftConfig, storage: Storage) -> Result<()> {
         let StoreConfig { node, listener, founders, secret, .. } = config;
         listener.set_nonblocking(true).map_err(environment)?;
@@ -189,11 +190,11 @@ impl Member {
                 tokio::select! {
                     members = &mut agreed => break members?,
                     Some(call) = calls.recv() => match call.kind == MEMBERS.kind {
-                        true => founding::answer(call, &Members::new()),
+                        true => founding::answer(call, &MembersById::new()),
                         false => call.refuse("this member has not reached the other founders yet"),
                     },
                     order = self.orders.recv(), if early.len() < WAITING_MAX => match order {
-                        None | Some(Order::Stop) => return Ok(()),
+                        None | Some(MemberRequest::Stop) => return Ok(()),
                         Some(order) => early.push(order),
                     },
                 }
@@ -201,7 +202,8 @@ impl Member {
         }
         founders.iter().for_each(|(node, at)| peers.set_peer(*node, at.into()));
         let (owner, mut reports) = mpsc::channel(EVENTS_MAX);
-        let raft = Raft::start_for(Owner::Store(owner), raft, storage, peers.clone(), Rc::new(Threads));
+        let raft =
+            Raft::start_for(StateOwner::Store(owner), raft, storage, peers.clone(), Rc::new(ThreadWorkers));
         let raft = raft.await.map_err(ended)?;
         if let Some(members) = found_with {
             raft.initialize(&members).await.map_err(refused)?;
@@ -238,7 +240,7 @@ impl Member {
                     false => raft.on_call(call),
                 },
                 order = self.orders.recv() => match order {
-                    None | Some(Order::Stop) => return Ok(()),
+                    None | Some(MemberRequest::Stop) => return Ok(()),
                     Some(order) => self.on_order(raft, peers, order),
                 },
             }
@@ -246,8 +248,8 @@ impl Member {
     }
 
     /// Proposes one log entry. It holds the proposal `first`, and as many of the waiting proposals as fit.
-    fn propose(&mut self, raft: &Raft, first: Proposal) {
-        let (mut flight, mut commands, mut bytes) = (Flight::default(), Vec::new(), 0);
+    fn propose(&mut self, raft: &Raft, first: StoreProposal) {
+        let (mut flight, mut commands, mut bytes) = (InFlightCallbacks::default(), Vec::new(), 0);
         for proposal in std::iter::once(first)
             .chain(std::iter::from_fn(|| self.proposals.try_recv().ok()))
             .take(WAITING_MAX)
@@ -271,15 +273,16 @@ impl Member {
         raft.propose_bytes(ProposalId(0), envelope::seal(COMMANDS, &commands).into(), false);
     }
 
-    fn on_report(&mut self, report: Report) -> Result<()> {
+    fn on_report(&mut self, report: OwnerEvent) -> Result<()> {
         match report {
-            Report::Committed { revision, proposal, entry } => {
+            OwnerEvent::Committed { revision, proposal, entry } => {
                 let flight = self.flight.take_if(|_| proposal.is_some()).unwrap_or_default();
                 self.state.apply(revision, &entry, flight.commands).map_err(damaged)?;
                 flight.reads.into_iter().for_each(|done| self.read(done));
             }
-            Report::ProposalFailed { reason, .. } => {
-                let Flight { commands, reads } = self.flight.take().expect("only a proposal in flight fails");
+            OwnerEvent::ProposalFailed { reason, .. } => {
+                let InFlightCallbacks { commands, reads } =
+                    self.flight.take().expect("only a proposal in flight fails");
                 let was_applied = reason == REPLACED_BY_SNAPSHOT;
                 let error = Error::new(ErrorKind::NotAvailable, reason);
                 let error = if was_applied { error.unknown() } else { error };
@@ -288,9 +291,11 @@ impl Member {
                     .into_iter()
                     .for_each(|done| if was_applied { self.read(done) } else { done(Err(error.clone())) });
             }
-            Report::Installed { revision, state } => self.state.restore(revision, state).map_err(damaged)?,
-            Report::Leadership { .. } => {}
-            Report::Failed(error) => return Err(ended(error)),
+            OwnerEvent::Installed { revision, state } => {
+                self.state.restore(revision, state).map_err(damaged)?
+            }
+            OwnerEvent::Leadership { .. } => {}
+            OwnerEvent::Failed(error) => return Err(ended(error)),
         }
         let version = self.state.version;
         self.progress
@@ -298,23 +303,27 @@ impl Member {
         Ok(())
     }
 
-    fn read(&mut self, done: Done) {
+    fn read(&mut self, done: ResultCallback) {
         done(Ok(&mut *self.state.machine));
     }
 
-    fn on_order(&mut self, raft: &Raft, peers: &Peers, order: Order) {
+    fn on_order(&mut self, raft: &Raft, peers: &Peers, order: MemberRequest) {
         let (raft, peers) = (raft.clone(), peers.clone());
         match order {
-            Order::Read(done) => self.read(done),
-            Order::Status(done) => done(Ok(&mut raft.status())),
-            Order::Add(node, at, done) => spawn(done, async move { add(&raft, &peers, node, &at).await }),
-            Order::Remove(node, done) => spawn(done, async move { raft.remove(node).await.map_err(refused) }),
-            Order::Stop => unreachable!("it ends the loop that receives it"),
+            MemberRequest::Read(done) => self.read(done),
+            MemberRequest::Status(done) => done(Ok(&mut raft.status())),
+            MemberRequest::Add(node, at, done) => {
+                spawn(done, async move { add(&raft, &peers, node, &at).await })
+            }
+            MemberRequest::Remove(node, done) => {
+                spawn(done, async move { raft.remove(node).await.map_err(refused) })
+            }
+            MemberRequest::Stop => unreachable!("it ends the loop that receives it"),
         }
     }
 }
 
-fn spawn(done: Done, change: impl Future<Output = Result<()>> + 'static) {
+fn spawn(done: ResultCallback, change: impl Future<Output = Result<()>> + 'static) {
     tokio::task::spawn_local(async move {
         done(change.await.as_mut().map(|unit| unit as &mut dyn Any).map_err(|error| error.clone()));
     });
@@ -350,7 +359,7 @@ async fn add(raft: &Raft, peers: &Peers, node: NodeId, at: &HostPort) -> Result<
 async fn tell_members(raft: Raft, call: Incoming) {
     let members = raft.0.group.with_raft_state(|state| {
         let nodes = state.membership_state.effective().nodes();
-        nodes.filter_map(|(id, member)| Some((node_id(*id)?, member.clone()))).collect::<Members>()
+        nodes.filter_map(|(id, member)| Some((node_id(*id)?, member.clone()))).collect::<MembersById>()
     });
     match members.await {
         Ok(members) if !members.is_empty() => founding::answer(call, &members),

@@ -24,7 +24,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{mpsc, watch};
 
-use self::member::{Order, Progress, Proposal};
+use self::member::{MemberRequest, StoreProgress, StoreProposal};
 use super::{ENTRY_BYTES_MAX, Status};
 use crate::config::HostPort;
 use crate::handle::{Error, ErrorKind, Pending, Result};
@@ -131,9 +131,9 @@ impl StoreConfig {
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub struct Store<M> {
-    proposals: mpsc::Sender<Proposal>,
-    orders: mpsc::Sender<Order>,
-    progress: watch::Receiver<Progress>,
+    proposals: mpsc::Sender<StoreProposal>,
+    orders: mpsc::Sender<MemberRequest>,
+    progress: watch::Receiver<StoreProgress>,
     machine: PhantomData<fn() -> M>,
 }
 
@@ -187,18 +187,18 @@ impl<M: StateMachine> Store<M> {
             Err(error) => return invalid(format!("postcard cannot encode and decode this command: {error}")),
         };
         let take = |answer: &mut Option<M::Answer>| answer.take().expect("a command is answered once");
-        self.send(&self.proposals, take, |done| Proposal { command, done })
+        self.send(&self.proposals, take, |done| StoreProposal { command, done })
     }
 
     /// Performs a linearizable read, which sees every command that completed on any member before this call. It costs
     /// one round of log replication, shared with other reads and commands.
     pub fn read<T: Send + 'static>(&self, read: impl FnOnce(&M) -> T + Send + 'static) -> Pending<T> {
-        self.send(&self.proposals, |state: &mut M| read(state), |done| Proposal { command: None, done })
+        self.send(&self.proposals, |state: &mut M| read(state), |done| StoreProposal { command: None, done })
     }
 
     /// Reads this member's state without contacting other members, so the result may lack recent commands.
     pub fn read_local<T: Send + 'static>(&self, read: impl FnOnce(&M) -> T + Send + 'static) -> Pending<T> {
-        self.send(&self.orders, |state: &mut M| read(state), Order::Read)
+        self.send(&self.orders, |state: &mut M| read(state), MemberRequest::Read)
     }
 
     /// Waits until this member's state is newer than version `seen`, and returns the new version. The version is 0 for
@@ -213,17 +213,17 @@ impl<M: StateMachine> Store<M> {
 
     /// Returns the leader, the voters and the positions in the log, as this member sees them.
     pub fn status(&self) -> Pending<Status> {
-        self.send(&self.orders, |status: &mut Status| status.clone(), Order::Status)
+        self.send(&self.orders, |status: &mut Status| status.clone(), MemberRequest::Status)
     }
 
     /// Adds a running member, and promotes it to voter once it has caught up. Only the leader can do this.
     pub fn add_member(&self, node: NodeId, at: HostPort) -> Pending<()> {
-        self.send(&self.orders, |(): &mut ()| (), |done| Order::Add(node, at, done))
+        self.send(&self.orders, |(): &mut ()| (), |done| MemberRequest::Add(node, at, done))
     }
 
     /// Removes a member for good. Only the leader can do this.
     pub fn remove_member(&self, node: NodeId) -> Pending<()> {
-        self.send(&self.orders, |(): &mut ()| (), |done| Order::Remove(node, done))
+        self.send(&self.orders, |(): &mut ()| (), |done| MemberRequest::Remove(node, done))
     }
 
     /// Stops the member and unlocks its folder. If the member had already failed, returns that error.
@@ -231,7 +231,7 @@ impl<M: StateMachine> Store<M> {
         let Self { orders, mut progress, .. } = self;
         Pending::begun(async move {
             // A member that has ended takes no requests.
-            let _ = orders.send(Order::Stop).await;
+            let _ = orders.send(MemberRequest::Stop).await;
             while progress.changed().await.is_ok() {}
             progress.borrow().failure.clone().map_or(Ok(()), Err)
         })
@@ -243,7 +243,7 @@ impl<M: StateMachine> Store<M> {
         &self,
         queue: &mpsc::Sender<Q>,
         finish: impl FnOnce(&mut V) -> T + Send + 'static,
-        message: impl FnOnce(replica::Done) -> Q,
+        message: impl FnOnce(replica::ResultCallback) -> Q,
     ) -> Pending<T> {
         let (sender, outcome) = tokio::sync::oneshot::channel();
         let done = Box::new(move |value: Result<&mut dyn Any>| {

@@ -9,7 +9,7 @@ use highwater_shards::ids::Revision;
 use super::StateMachine;
 use crate::handle::Result;
 use crate::metadata::envelope::{self, Schema};
-use crate::raft::owner::{Replica, State};
+use crate::raft::owner::{RecoverableState, SnapshotState};
 
 /// The format of a Raft log entry: a list of encoded commands. The list is empty if the entry serves only as a barrier
 /// for linearizable reads.
@@ -18,18 +18,18 @@ pub(super) const COMMANDS: Schema = Schema { name: "commands of a Raft store", k
 const STATE_BYTES_MAX: usize = 1 << 31;
 
 /// The callback that receives an operation's result. The value is type-erased, so the callback must downcast it.
-pub(super) type Done = Box<dyn FnOnce(Result<&mut dyn Any>) + Send>;
+pub(super) type ResultCallback = Box<dyn FnOnce(Result<&mut dyn Any>) + Send>;
 
-pub(super) trait Erased: Any + Send {
+pub(super) trait ErasedMachine: Any + Send {
     /// Decodes and applies a command, and passes the answer to `done`. The answer is passed as a type-erased
     /// `&mut Option<Answer>`, so that `done` can take ownership of it.
-    fn apply_encoded(&mut self, command: &[u8], done: Option<Done>) -> postcard::Result<()>;
+    fn apply_encoded(&mut self, command: &[u8], done: Option<ResultCallback>) -> postcard::Result<()>;
     fn save(&self) -> postcard::Result<Vec<u8>>;
     fn load(&mut self, saved: &[u8]) -> postcard::Result<()>;
 }
 
-impl<M: StateMachine> Erased for M {
-    fn apply_encoded(&mut self, command: &[u8], done: Option<Done>) -> postcard::Result<()> {
+impl<M: StateMachine> ErasedMachine for M {
+    fn apply_encoded(&mut self, command: &[u8], done: Option<ResultCallback>) -> postcard::Result<()> {
         let answer = self.apply(postcard::from_bytes(command)?);
         if let Some(done) = done {
             done(Ok(&mut Some(answer)));
@@ -47,16 +47,21 @@ impl<M: StateMachine> Erased for M {
     }
 }
 
-pub(super) struct Versioned {
-    pub machine: Box<dyn Erased>,
+pub(super) struct VersionedMachine {
+    pub machine: Box<dyn ErasedMachine>,
     /// The revision of the state. Applying a command or restoring a snapshot sets it.
     pub version: u64,
 }
 
-impl Versioned {
+impl VersionedMachine {
     /// Applies a log entry, which is a batch of commands, to the state machine. The callbacks in `waiting` receive the
     /// commands' answers, in order. That list is empty if another member proposed the entry.
-    pub fn apply(&mut self, revision: Revision, entry: &[u8], waiting: Vec<Done>) -> Result<(), String> {
+    pub fn apply(
+        &mut self,
+        revision: Revision,
+        entry: &[u8],
+        waiting: Vec<ResultCallback>,
+    ) -> Result<(), String> {
         let commands: Vec<Bytes> = envelope::open(COMMANDS, entry).map_err(|error| error.to_string())?;
         let mut waiting = waiting.into_iter();
         for command in commands {
@@ -77,9 +82,9 @@ impl Versioned {
     }
 }
 
-impl Replica for Versioned {
-    fn restore(&mut self, revision: Revision, state: State) -> Result<(), String> {
-        let State::Program(saved) = state else {
+impl RecoverableState for VersionedMachine {
+    fn restore(&mut self, revision: Revision, state: SnapshotState) -> Result<(), String> {
+        let SnapshotState::Program(saved) = state else {
             return Err("the snapshot belongs to a node, not to a Raft store".into());
         };
         self.version = revision.0;

@@ -129,12 +129,12 @@ impl HubState {
 
 /// The network as one node sees it.
 #[derive(Clone)]
-pub(super) struct Line {
+pub(super) struct NodeNetwork {
     pub me: NodeId,
     pub hub: Hub,
 }
 
-impl Network for Line {
+impl Network for NodeNetwork {
     async fn call(
         &self,
         to: NodeId,
@@ -190,7 +190,7 @@ impl Network for Line {
 
 /// The state that a test node has collected from its Raft events.
 #[derive(Default)]
-pub(super) struct Seen {
+pub(super) struct ObservedState {
     pub image: Image,
     pub committed: Vec<ProposalId>,
     pub failed: Vec<(ProposalId, String)>,
@@ -210,14 +210,14 @@ pub(super) struct Node {
     pub full: Arc<AtomicBool>,
     pub incarnation: u64,
     pub raft: Option<Raft>,
-    pub seen: Rc<RefCell<Seen>>,
+    pub seen: Rc<RefCell<ObservedState>>,
     pub proposals: u64,
 }
 
 impl Node {
     pub fn folder(&self) -> Arc<dyn Folder> {
-        Arc::new(Mixed {
-            files: Directory::make(&self.folder).unwrap(),
+        Arc::new(HybridFolder {
+            files: FsFolder::make(&self.folder).unwrap(),
             disk: self.disk.clone(),
             records: self.records.clone(),
             journal: self.journal.clone(),
@@ -228,16 +228,16 @@ impl Node {
 
 /// The Raft folder of a test node. It stores snapshots in real files, but keeps the log in memory.
 #[derive(Debug)]
-struct Mixed {
+struct HybridFolder {
     /// Whether there is no space for snapshots.
     full: Arc<AtomicBool>,
-    pub files: Directory,
+    pub files: FsFolder,
     pub disk: MemoryDisk,
     pub records: MemoryDisk,
     pub journal: MemoryDisk,
 }
 
-impl Folder for Mixed {
+impl Folder for HybridFolder {
     fn path(&self) -> &Path {
         self.files.path()
     }
@@ -305,7 +305,7 @@ pub(super) fn run(test: impl AsyncFnOnce()) {
     LocalSet::new().block_on(&runtime, test());
 }
 
-async fn control_loop(seen: Rc<RefCell<Seen>>, mut events: mpsc::Receiver<Event>) {
+async fn control_loop(seen: Rc<RefCell<ObservedState>>, mut events: mpsc::Receiver<Event>) {
     while let Some(event) = events.recv().await {
         let mut seen = seen.borrow_mut();
         match event {
@@ -403,8 +403,8 @@ impl World {
         state.incarnation += 1;
         let opened = open_in(state.folder(), member(node).disk).unwrap();
         let config = RaftConfig { node, incarnation: Incarnation(state.incarnation), ..self.config.clone() };
-        let line = Line { me: node, hub: self.hub.clone() };
-        state.seen = Rc::new(RefCell::new(Seen { image: opened.image, ..Seen::default() }));
+        let line = NodeNetwork { me: node, hub: self.hub.clone() };
+        state.seen = Rc::new(RefCell::new(ObservedState { image: opened.image, ..ObservedState::default() }));
         let (raft, events) = Raft::start(config, opened.storage, line).await.unwrap();
         tokio::task::spawn_local(control_loop(Rc::clone(&state.seen), events));
         self.hub.0.borrow_mut().running.insert(node, raft.clone());
@@ -472,7 +472,7 @@ impl World {
         self.nodes.iter().filter(|(_, state)| state.raft.is_some()).map(|(node, _)| *node).collect()
     }
 
-    pub fn seen(&self, node: NodeId) -> std::cell::Ref<'_, Seen> {
+    pub fn seen(&self, node: NodeId) -> std::cell::Ref<'_, ObservedState> {
         self.nodes[&node].seen.borrow()
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{Bucket, Orders, restore};
+use super::{BucketHandle, RestoreOptions, restore};
 use crate::control::membership::change::Unchanged;
 
 /// So many restores are remembered. At most the last two have not ended.
@@ -24,16 +24,16 @@ pub(crate) struct RestoreProgress {
 
 pub(super) struct BackgroundRestore {
     id: String,
-    orders: Orders,
+    orders: RestoreOptions,
     result: Option<Result<Value, String>>,
 }
 
 /// Oldest first.
 pub(super) type BackgroundRestores = VecDeque<BackgroundRestore>;
 
-impl Bucket {
+impl BucketHandle {
     /// Returns the id of a restore with these options, which begins unless it is running.
-    pub fn begin_restore(&self, orders: Orders) -> Result<String, String> {
+    pub fn begin_restore(&self, orders: RestoreOptions) -> Result<String, String> {
         if let Some(same) =
             self.restores.borrow().iter().find(|of| of.result.is_none() && of.orders == orders)
         {

@@ -7,7 +7,7 @@ use highwater_shards::mail::ReadOut;
 use highwater_shards::transaction::Aborted;
 use highwater_tier::World as _;
 
-use super::Node;
+use super::NodeTierIo;
 use crate::error::Failure;
 use crate::kafka::errors::ErrorCode;
 use crate::kafka::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
@@ -18,7 +18,7 @@ pub(super) const CALL_TIME: Duration = Duration::from_secs(10);
 /// Followers serve only clients that name a rack. No node is in this one, so a leader does not point elsewhere.
 const RACK: &str = "(the bucket)";
 
-impl Node {
+impl NodeTierIo {
     /// Runs a call that may be repeated.
     pub(super) async fn call<T: Send + 'static>(
         &self,

@@ -9,7 +9,7 @@ use crate::config::{Remote, read_text};
 const CREDENTIALS_BYTES_MAX: usize = 64 * 1024;
 
 /// By name in lower case.
-pub(super) type Variables = BTreeMap<String, Zeroizing<String>>;
+pub(super) type CredentialVariables = BTreeMap<String, Zeroizing<String>>;
 
 /// Returns a value without its quotes, and without a comment after it.
 fn value_of(text: &str) -> &str {
@@ -26,14 +26,14 @@ fn value_of(text: &str) -> &str {
 
 /// Parses `NAME=value` lines, as in a file for a shell, for systemd or for `~/.aws/credentials`, or a key of Google's.
 /// Returns the number of the first line that is neither.
-fn parse(text: &str) -> Result<Variables, usize> {
+fn parse(text: &str) -> Result<CredentialVariables, usize> {
     if text.trim_start().starts_with('{') {
-        return Ok(Variables::from([(
+        return Ok(CredentialVariables::from([(
             "google_service_account_key".into(),
             Zeroizing::new(text.trim().into()),
         )]));
     }
-    let (mut variables, mut is_wanted) = (Variables::new(), true);
+    let (mut variables, mut is_wanted) = (CredentialVariables::new(), true);
     let has_default = text.split(['\n', '\r']).any(|line| value_of(line) == "[default]");
     for (number, line) in (1..)
         .zip(text.lines())
@@ -52,7 +52,7 @@ fn parse(text: &str) -> Result<Variables, usize> {
 }
 
 /// Returns the provider's variables, whose names begin with `family`, and where they are from.
-fn variables(config: &Remote, family: &str) -> Result<(Variables, String), String> {
+fn variables(config: &Remote, family: &str) -> Result<(CredentialVariables, String), String> {
     let (mut all, source) = match &config.credentials_file {
         Some(path) => {
             let parsed = parse(&read_text(path, CREDENTIALS_BYTES_MAX)?);
@@ -75,7 +75,7 @@ fn variables(config: &Remote, family: &str) -> Result<(Variables, String), Strin
 ///
 /// Where the library finds no complete set, it asks the host's metadata service. So without `host_identity` the names
 /// must be exactly those that it knows.
-pub(super) fn read(config: &Remote, scheme: &str) -> Result<(Variables, String), String> {
+pub(super) fn read(config: &Remote, scheme: &str) -> Result<(CredentialVariables, String), String> {
     let (family, needed) = match scheme {
         "s3" => ("aws_", "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"),
         "gs" => ("google_", "a service account's key"),

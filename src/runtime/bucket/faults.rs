@@ -9,7 +9,7 @@ use object_store::Error;
 use zeroize::Zeroizing;
 
 /// A request that has failed.
-pub(super) struct Failed<'a> {
+pub(super) struct FailedRequest<'a> {
     pub url: &'a str,
     /// Where the credentials are from.
     pub source: &'a str,
@@ -34,7 +34,7 @@ pub(super) fn is_unsupported(error: &Error) -> bool {
         || Zeroizing::new(error.to_string()).contains("status code: 501")
 }
 
-impl Failed<'_> {
+impl FailedRequest<'_> {
     /// [`Fault::Denied`] means that other credentials or settings are needed.
     pub fn fault(&self, error: &Error) -> Fault {
         let (text, Self { url, source, verb, name }) = (Zeroizing::new(error.to_string()), self);
@@ -153,7 +153,7 @@ mod tests {
                 "GET http://h/b?sig=hunter2 - Server returned non-2xx status code: {status}: \
                  <Error><Code>{code}</Code><Token>hunter2</Token></Error>"
             );
-            let failed = Failed { url: "s3://b", source: "keys", verb: "get", name: "x" };
+            let failed = FailedRequest { url: "s3://b", source: "keys", verb: "get", name: "x" };
             let fault = failed.fault(&Error::Generic { store: "S3", source: answer.into() });
             assert!(fault.to_string().contains(words) && !fault.to_string().contains("hunter2"), "{fault}");
             assert_eq!(matches!(fault, Fault::Denied(_)), is_denied, "{fault}");

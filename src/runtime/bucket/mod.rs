@@ -21,7 +21,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{LocalBoxFuture, join_all};
 use highwater_shards::ids::{NodeId, Offset, PartitionId};
-use highwater_shards::mail::tier::{Backlog, Notice, Order};
+use highwater_shards::mail::tier::{Backlog, TierCommand, TierNotice};
 use highwater_shards::mail::{Answer, Op, PartitionError, ReadOut, Token};
 use highwater_shards::reactor::clock;
 use highwater_shards::reactor::outside::{Answers, Gate, Visitor};
@@ -34,8 +34,8 @@ use tokio::task::{LocalSet, spawn_local};
 
 use self::background::BackgroundRestores;
 pub(crate) use self::background::RestoreProgress;
-pub(crate) use self::restore::{Orders, Report};
-use self::store::Store;
+pub(crate) use self::restore::{BucketRestoreReport, RestoreOptions};
+use self::store::BucketClient;
 use super::{Command, NodeClient, NodeError, ask};
 use crate::config::{Config, CorePlan, Remote};
 use crate::metadata::image::Image;
@@ -52,22 +52,22 @@ const JOBS_MAX: usize = 4096;
 const UPLOADS_MAX: u64 = 8;
 
 /// What an operator has asked for. One runs at a time.
-type Task = Box<dyn FnOnce(Rc<Tier<Node>>) -> LocalBoxFuture<'static, ()> + Send>;
+type OperatorTask = Box<dyn FnOnce(Rc<Tier<NodeTierIo>>) -> LocalBoxFuture<'static, ()> + Send>;
 
 /// What the admin port has of the thread.
 #[derive(Clone)]
-pub(crate) struct Bucket {
+pub(crate) struct BucketHandle {
     status: watch::Receiver<Status>,
-    tasks: mpsc::Sender<Task>,
+    tasks: mpsc::Sender<OperatorTask>,
     restores: watch::Sender<BackgroundRestores>,
 }
 
-impl Bucket {
+impl BucketHandle {
     pub fn status(&self) -> Status {
         self.status.borrow().clone()
     }
 
-    pub async fn restore(&self, orders: Orders) -> Result<Report, String> {
+    pub async fn restore(&self, orders: RestoreOptions) -> Result<BucketRestoreReport, String> {
         self.run(async move |tier| restore::run(&tier, orders).await).await
     }
 
@@ -79,29 +79,29 @@ impl Bucket {
         self.run(async |tier| tier.resume().await.map_err(|fault| fault.to_string())).await
     }
 
-    fn reserve(&self) -> Result<mpsc::Permit<'_, Task>, &'static str> {
+    fn reserve(&self) -> Result<mpsc::Permit<'_, OperatorTask>, &'static str> {
         self.tasks.try_reserve().map_err(|_| "another restore or check of the bucket is under way")
     }
 
     async fn run<T: Send + 'static>(
         &self,
-        task: impl AsyncFnOnce(Rc<Tier<Node>>) -> Result<T, String> + Send + 'static,
+        task: impl AsyncFnOnce(Rc<Tier<NodeTierIo>>) -> Result<T, String> + Send + 'static,
     ) -> Result<T, String> {
         let (reply, report) = oneshot::channel();
-        let task: Task = Box::new(|tier| Box::pin(async move { _ = reply.send(task(tier).await) }));
+        let task: OperatorTask = Box::new(|tier| Box::pin(async move { _ = reply.send(task(tier).await) }));
         self.reserve()?.send(task);
         report.await.map_err(|_| "the node is stopping")?
     }
 }
 
 /// A bucket whose credentials are read.
-pub(super) struct Opened(Store);
+pub(super) struct OpenedBucket(BucketClient);
 
-fn open(config: &Remote) -> Result<Option<Store>, String> {
+fn open(config: &Remote) -> Result<Option<BucketClient>, String> {
     config
         .url
         .as_ref()
-        .map(|url| Store::open(config, url).map_err(|why| format!("cannot use {url}: {why}")))
+        .map(|url| BucketClient::open(config, url).map_err(|why| format!("cannot use {url}: {why}")))
         .transpose()
 }
 
@@ -111,7 +111,7 @@ pub(super) fn check(config: &Remote) -> Option<String> {
     config.url.as_ref().filter(|url| !url.starts_with("file:")).and_then(|_| open(config).err())
 }
 
-impl Opened {
+impl OpenedBucket {
     /// A node that `is_new` does not start if the bucket refuses it. Any other has clients to serve, and only says so.
     pub fn new(config: &Remote, is_new: bool) -> Result<Option<Self>, NodeError> {
         if is_new && let Some(store) = open(config).map_err(NodeError::Bucket)? {
@@ -136,7 +136,7 @@ impl Opened {
         gates: &[Gate],
         commands: &mpsc::Sender<Command>,
         images: watch::Receiver<Arc<Image>>,
-    ) -> std::io::Result<Bucket> {
+    ) -> std::io::Result<BucketHandle> {
         let (remote, half) = (&config.storage.remote, memory_bytes / 2);
         let object_bytes = remote.object_bytes.min(half / 2);
         let settings = Settings {
@@ -151,7 +151,8 @@ impl Opened {
         safeguards.delete_delay = remote.delete_delay;
         safeguards.scrub_bytes_per_second = remote.scrub_bytes_per_second;
         let (answers, inbox) = mpsc::unbounded_channel();
-        let enter = |(shard, gate): (usize, &Gate)| gate.enter(Arc::new(Mailbox(shard, answers.clone())));
+        let enter =
+            |(shard, gate): (usize, &Gate)| gate.enter(Arc::new(ShardAnswerSender(shard, answers.clone())));
         let (shards, commands) = (gates.iter().enumerate().map(enter).collect(), commands.downgrade());
         let ((status_sender, status), (tasks, queued)) =
             (watch::channel(Status::default()), mpsc::channel(1));
@@ -163,7 +164,7 @@ impl Opened {
             _ = cores.map(|cores| sched_setaffinity(None, &cores));
             _ = rustix::process::nice(10);
             let (store, count) = (self.0, Cell::new(u64::from_ne_bytes(seed) >> 1));
-            let node = Node {
+            let node = NodeTierIo {
                 store,
                 shards,
                 clients: RefCell::default(),
@@ -177,7 +178,7 @@ impl Opened {
             LocalSet::new().block_on(&runtime, serve(tier, inbox, status_sender, queued));
             runtime.shutdown_background();
         })?;
-        Ok(Bucket { status, tasks, restores: watch::Sender::default() })
+        Ok(BucketHandle { status, tasks, restores: watch::Sender::default() })
     }
 }
 
@@ -192,10 +193,10 @@ fn spare_cores(plan: &CorePlan) -> Option<CpuSet> {
     Some(cores)
 }
 
-struct Mailbox(usize, mpsc::UnboundedSender<(usize, Token, Answer)>);
+struct ShardAnswerSender(usize, mpsc::UnboundedSender<(usize, Token, Answer)>);
 
 // The channel is bounded by the operations that clients have in flight. Without the thread the node is ending.
-impl Answers for Mailbox {
+impl Answers for ShardAnswerSender {
     fn on_answer(&self, token: Token, answer: Answer) {
         _ = self.1.send((self.0, token, answer));
     }
@@ -204,10 +205,10 @@ impl Answers for Mailbox {
 }
 
 async fn serve(
-    tier: Rc<Tier<Node>>,
+    tier: Rc<Tier<NodeTierIo>>,
     mut inbox: mpsc::UnboundedReceiver<(usize, Token, Answer)>,
     status: watch::Sender<Status>,
-    mut tasks: mpsc::Receiver<Task>,
+    mut tasks: mpsc::Receiver<OperatorTask>,
 ) {
     spawn_local(Rc::clone(&tier).run());
     let own = Rc::clone(&tier);
@@ -229,7 +230,7 @@ async fn serve(
             },
         };
         if let Answer::Tier(notice) = &answer
-            && let Notice::Job(to, partition, job) = Notice::clone(notice)
+            && let TierNotice::Job(to, partition, job) = TierNotice::clone(notice)
         {
             let (tier, jobs) = (Rc::clone(&tier), Rc::clone(&jobs));
             spawn_local(async move {
@@ -239,7 +240,7 @@ async fn serve(
                 tier.world.shards[shard].submit(
                     Token(0),
                     partition,
-                    Op::Tier(Box::new(Order::Finish(to, answer))),
+                    Op::Tier(Box::new(TierCommand::Finish(to, answer))),
                 );
             });
         } else if let Some(asker) = tier.world.asked.borrow_mut().remove(&token) {
@@ -248,8 +249,8 @@ async fn serve(
     }
 }
 
-struct Node {
-    store: Store,
+struct NodeTierIo {
+    store: BucketClient,
     clients: RefCell<BTreeMap<NodeId, NodeClient>>,
     shards: Vec<Visitor>,
     asked: RefCell<BTreeMap<Token, oneshot::Sender<Answer>>>,
@@ -261,7 +262,7 @@ struct Node {
     data_dir: PathBuf,
 }
 
-impl Node {
+impl NodeTierIo {
     async fn command<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Option<T> {
         ask(&self.commands.upgrade()?, command).await
     }
@@ -276,7 +277,7 @@ impl Node {
     }
 }
 
-impl World for Node {
+impl World for NodeTierIo {
     fn now(&self) -> Instant {
         clock::now()
     }
@@ -333,11 +334,12 @@ impl World for Node {
     }
 
     async fn survey(&self) -> Vec<Backlog> {
-        let survey = |shard| self.submit(shard, PartitionId::default(), Op::Tier(Box::new(Order::Survey)));
+        let survey =
+            |shard| self.submit(shard, PartitionId::default(), Op::Tier(Box::new(TierCommand::Survey)));
         let mut all = Vec::new();
         for answer in join_all(self.shards.iter().map(survey)).await {
             if let Some(Answer::Tier(notice)) = answer
-                && let Notice::Backlog(backlog) = *notice
+                && let TierNotice::Backlog(backlog) = *notice
             {
                 all.extend(backlog);
             }

@@ -13,7 +13,7 @@ use object_store::{Certificate, ClientOptions, CredentialProvider, Error, Object
 use zeroize::{Zeroize as _, Zeroizing};
 
 use super::checksums::Md5Connector;
-use super::credentials::{self, Variables};
+use super::credentials::{self, CredentialVariables};
 use crate::config::{Remote, read_text};
 
 /// With the retries, a request stays below [`highwater_tier::REQUEST_TIME_MAX`].
@@ -30,15 +30,15 @@ pub(super) struct Provider {
 }
 
 /// The keys of an S3 bucket, which are wiped when the last request has let go of them.
-struct Keys(Arc<AwsCredential>);
+struct S3Keys(Arc<AwsCredential>);
 
-impl std::fmt::Debug for Keys {
+impl std::fmt::Debug for S3Keys {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Keys(hidden)")
+        f.write_str("S3Keys(hidden)")
     }
 }
 
-impl Drop for Keys {
+impl Drop for S3Keys {
     fn drop(&mut self) {
         if let Some(keys) = Arc::get_mut(&mut self.0) {
             keys.secret_key.zeroize();
@@ -47,7 +47,7 @@ impl Drop for Keys {
     }
 }
 
-impl CredentialProvider for Keys {
+impl CredentialProvider for S3Keys {
     type Credential = AwsCredential;
 
     fn get_credential<'own: 'call, 'call>(&'own self) -> BoxFuture<'call, Result<Arc<AwsCredential>, Error>> {
@@ -64,7 +64,7 @@ fn certificates(path: &std::path::Path) -> Result<Vec<Certificate>, String> {
 /// Passes on the variables that a builder knows.
 fn configured<B, K: std::str::FromStr>(
     builder: B,
-    variables: &Variables,
+    variables: &CredentialVariables,
     set: impl Fn(B, K, &str) -> B,
 ) -> B {
     let known = variables.iter().filter_map(|(name, value)| Some((name.parse().ok()?, value.as_str())));
@@ -124,7 +124,7 @@ impl Provider {
                 builder = config.region.iter().fold(builder, AmazonS3Builder::with_region);
                 if let Some(secret_key) = secret {
                     let keys =
-                        Keys(Arc::new(AwsCredential { key_id: id.unwrap_or_default(), secret_key, token }));
+                        S3Keys(Arc::new(AwsCredential { key_id: id.unwrap_or_default(), secret_key, token }));
                     if keys.0.key_id.is_empty()
                         || ![Some(&keys.0.key_id), keys.0.token.as_ref()]
                             .iter()

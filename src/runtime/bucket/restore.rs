@@ -8,7 +8,7 @@ use std::time::Duration;
 use highwater_tier::{Consent, Restore, Tier, World as _};
 use serde::{Deserialize, Serialize};
 
-use super::Node;
+use super::NodeTierIo;
 use super::calls::CALL_TIME;
 use crate::kafka::errors::ErrorCode;
 use crate::kafka::messages::groups::{
@@ -18,7 +18,7 @@ use crate::metadata::request::Request;
 use crate::metadata::services::Purpose;
 use crate::metadata::slots::{is_internal, new_offsets_topic};
 use crate::runtime::Command;
-use crate::runtime::restore::{Restored, restore};
+use crate::runtime::restore::{MetadataRestoreReport, restore};
 
 /// How often a commit is tried while its coordinator is not ready, and the pause in between.
 const TRIES: u32 = 150;
@@ -28,7 +28,7 @@ const MISSING_MAX: usize = 100_000;
 
 #[derive(Clone, Copy, PartialEq, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(crate) struct Orders {
+pub(crate) struct RestoreOptions {
     /// Without it the report only says what would be done.
     pub apply: bool,
     /// Whether to go on although the old cluster may still run.
@@ -40,11 +40,11 @@ pub(crate) struct Orders {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Report {
+pub(crate) struct BucketRestoreReport {
     pub cluster_id: String,
     pub silent_seconds: i64,
     pub may_live: bool,
-    pub tiered: Vec<Tiered>,
+    pub tiered: Vec<TieredTopicSummary>,
     /// The topics that come back without records.
     pub empty: Vec<String>,
     pub users: usize,
@@ -57,11 +57,11 @@ pub(crate) struct Report {
     pub manifest: Option<String>,
     pub manifest_age_seconds: Option<i64>,
     pub offsets_age_seconds: Option<i64>,
-    pub done: Option<Restored>,
+    pub done: Option<MetadataRestoreReport>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Tiered {
+pub(crate) struct TieredTopicSummary {
     pub name: String,
     pub partitions: usize,
     pub offsets: u64,
@@ -71,7 +71,10 @@ pub(crate) struct Tiered {
     pub ranges: BTreeMap<u32, Range<u64>>,
 }
 
-pub(super) async fn run(tier: &Rc<Tier<Node>>, orders: Orders) -> Result<Report, String> {
+pub(super) async fn run(
+    tier: &Rc<Tier<NodeTierIo>>,
+    orders: RestoreOptions,
+) -> Result<BucketRestoreReport, String> {
     let mut plan = tier
         .plan_restore_until(orders.until_ms.unwrap_or(i64::MAX))
         .await
@@ -82,14 +85,14 @@ pub(super) async fn run(tier: &Rc<Tier<Node>>, orders: Orders) -> Result<Report,
             && !is_internal(&topic.name)
             && plan.topics.binary_search_by(|of| of.name.as_str().cmp(&topic.name)).is_err()
     };
-    let tiered = plan.topics.iter().map(|of| Tiered {
+    let tiered = plan.topics.iter().map(|of| TieredTopicSummary {
         name: of.name.clone(),
         partitions: of.partitions,
         offsets: of.offsets,
         bytes: of.bytes,
         ranges: of.ranges().collect(),
     });
-    let mut report = Report {
+    let mut report = BucketRestoreReport {
         cluster_id: image.cluster_id.to_string(),
         silent_seconds: plan.silent_ms / 1000,
         may_live: plan.may_live,
@@ -118,7 +121,7 @@ pub(super) async fn run(tier: &Rc<Tier<Node>>, orders: Orders) -> Result<Report,
     Ok(report)
 }
 
-async fn apply(tier: &Tier<Node>, plan: &Restore) -> Result<Restored, String> {
+async fn apply(tier: &Tier<NodeTierIo>, plan: &Restore) -> Result<MetadataRestoreReport, String> {
     let (node, stopping) = (&tier.world, "the node is stopping");
     tier.await_topics(plan).await.map_err(|fault| fault.to_string())?;
     let mut done = restore(&plan.image, &node.commands.upgrade().ok_or(stopping)?).await.ok_or(stopping)?;
@@ -158,7 +161,7 @@ async fn apply(tier: &Tier<Node>, plan: &Restore) -> Result<Restored, String> {
     Ok(done)
 }
 
-async fn commit(node: &Node, request: OffsetCommitRequest) -> Result<(), String> {
+async fn commit(node: &NodeTierIo, request: OffsetCommitRequest) -> Result<(), String> {
     let mut why = String::from("it has no coordinator");
     for tried in 0..TRIES {
         if tried > 0 {

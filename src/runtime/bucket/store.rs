@@ -14,7 +14,7 @@ use object_store::path::Path;
 use object_store::{Error, ObjectMeta, ObjectStoreExt as _, PutMode, PutOptions};
 
 use super::checksums::ContentMd5;
-use super::faults::{Failed, is_unsupported};
+use super::faults::{FailedRequest, is_unsupported};
 use super::provider::Provider;
 use crate::config::Remote;
 
@@ -22,7 +22,7 @@ const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_
 /// The credentials are read again at most this often.
 const REOPEN_EVERY: Duration = Duration::from_secs(1);
 
-pub(super) struct Store {
+pub(super) struct BucketClient {
     provider: RefCell<Arc<Provider>>,
     opened: Cell<Instant>,
     config: Remote,
@@ -35,7 +35,7 @@ fn path(provider: &Provider, name: &str) -> Path {
     provider.prefix.parts().chain(name.split('/').map(Into::into)).collect()
 }
 
-impl Store {
+impl BucketClient {
     /// Reads the credentials, and sends no request.
     pub fn open(config: &Remote, url: &str) -> Result<Self, String> {
         let (provider, opened) = (Arc::new(Provider::open(config, url)?).into(), clock::now().into());
@@ -52,7 +52,7 @@ impl Store {
         let mut pauses = RETRY_PAUSES.into_iter();
         loop {
             let provider = Arc::clone(&self.provider.borrow());
-            let failed = Failed { url: &self.url, source: &provider.source, verb, name };
+            let failed = FailedRequest { url: &self.url, source: &provider.source, verb, name };
             match (
                 attempt(&provider, &path(&provider, name)).await.map_err(|error| failed.fault(&error)),
                 pauses.next(),

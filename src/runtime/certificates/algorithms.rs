@@ -30,14 +30,14 @@ pub(super) static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::ne
 });
 
 /// Takes a public key, the hash of a message, and a signature.
-type Verify = fn(&[u8], &[u8], &[u8]) -> Result<(), p521::ecdsa::Error>;
+type VerifyFn = fn(&[u8], &[u8], &[u8]) -> Result<(), p521::ecdsa::Error>;
 
 #[derive(Debug)]
 struct Ecdsa {
     curve: AlgorithmIdentifier,
     signature: AlgorithmIdentifier,
     hash: &'static digest::Algorithm,
-    verify: Verify,
+    verify: VerifyFn,
 }
 
 macro_rules! ecdsa {

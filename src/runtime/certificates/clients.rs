@@ -31,7 +31,7 @@ const RSA_KEY_BYTES_MIN: usize = 2048 / 8 + 8;
 
 /// Why a certificate is refused, and how to make one that is not.
 #[derive(Debug, thiserror::Error)]
-enum Refusal {
+enum CertificateRefusal {
     #[error(
         "its key is not P-256, P-384, P-521, Ed25519, or RSA of 2048 to 8192 bits: make a new one with `openssl req \
          -newkey ec -pkeyopt ec_paramgen_curve:P-256`"
@@ -74,21 +74,21 @@ enum Refusal {
     Extension,
 }
 
-impl From<Refusal> for Error {
-    fn from(refusal: Refusal) -> Self {
+impl From<CertificateRefusal> for Error {
+    fn from(refusal: CertificateRefusal) -> Self {
         CertificateError::Other(OtherError(Arc::new(refusal))).into()
     }
 }
 
 #[derive(Debug)]
-pub(super) struct Clients {
+pub(super) struct ClientVerifier {
     chains: Arc<dyn ClientCertVerifier>,
     /// The certificates of the CA file.
     trusted: Vec<CertificateDer<'static>>,
     anchors: Vec<TrustAnchor<'static>>,
 }
 
-impl Clients {
+impl ClientVerifier {
     pub fn new(cas: &Pem, client_auth: ClientAuth) -> Result<Self, String> {
         let provider =
             CryptoProvider { signature_verification_algorithms: *ALGORITHMS, ..(*provider()).clone() };
@@ -108,22 +108,22 @@ impl Clients {
         let is_issuer = |ca: &&TrustAnchor<'_>| *ca.subject == *issuer && ca.name_constraints.is_none();
         let keys: Vec<_> = self.anchors.iter().filter(is_issuer).map(spki_for_anchor).collect();
         if keys.is_empty() || tbs.extensions().is_some() {
-            return Err(Refusal::Version.into());
+            return Err(CertificateRefusal::Version.into());
         }
         let id = id_of(tbs.signature())?;
         let algorithms: Vec<_> =
             ALGORITHMS.all.iter().copied().filter(|known| *known.signature_alg_id() == *id).collect();
         if algorithms.is_empty() || parsed.signature_algorithm() != tbs.signature() {
-            return Err(Refusal::Algorithm.into());
+            return Err(CertificateRefusal::Algorithm.into());
         }
         let signed = AnyRef::from_der(leaf).and_then(|all| SliceReader::new(all.value())?.tlv_bytes());
         let (signed, signature) = (signed.map_err(damaged)?, parsed.signature().raw_bytes());
         let is_signed = keys.iter().any(|key| has_signed(key, &algorithms, signed, signature));
-        if is_signed { Ok(()) } else { Err(Refusal::Signature.into()) }
+        if is_signed { Ok(()) } else { Err(CertificateRefusal::Signature.into()) }
     }
 }
 
-impl ClientCertVerifier for Clients {
+impl ClientCertVerifier for ClientVerifier {
     fn verify_client_cert(
         &self,
         leaf: &CertificateDer<'_>,
@@ -213,7 +213,7 @@ fn check_key(tbs: &TbsCertificate) -> Result<(), Error> {
     let is_known = ALGORITHMS.all.iter().any(|known| *known.public_key_alg_id() == *id);
     let is_short =
         *id == *alg_id::RSA_ENCRYPTION && key.subject_public_key.raw_bytes().len() < RSA_KEY_BYTES_MIN;
-    if is_known && !is_short { Ok(()) } else { Err(Refusal::Key.into()) }
+    if is_known && !is_short { Ok(()) } else { Err(CertificateRefusal::Key.into()) }
 }
 
 fn id_of(algorithm: &AlgorithmIdentifier) -> Result<Vec<u8>, Error> {
@@ -235,16 +235,16 @@ fn with_cause(error: Error) -> Error {
     use CertificateError as Fault;
     let Error::InvalidCertificate(fault) = &error else { return error };
     let refusal = match fault {
-        Fault::BadSignature => Refusal::Signature,
-        Fault::InvalidPurposeContext { .. } => Refusal::Purpose,
+        Fault::BadSignature => CertificateRefusal::Signature,
+        Fault::InvalidPurposeContext { .. } => CertificateRefusal::Purpose,
         Fault::UnsupportedSignatureAlgorithmContext { .. }
-        | Fault::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => Refusal::Algorithm,
+        | Fault::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => CertificateRefusal::Algorithm,
         Fault::Other(OtherError(other)) => match other.downcast_ref() {
-            Some(webpki::Error::CaUsedAsEndEntity) => Refusal::MarkedAsCa,
+            Some(webpki::Error::CaUsedAsEndEntity) => CertificateRefusal::MarkedAsCa,
             Some(webpki::Error::EndEntityUsedAsCa | webpki::Error::UnsupportedCertVersion) => {
-                Refusal::Intermediate
+                CertificateRefusal::Intermediate
             }
-            Some(webpki::Error::UnsupportedCriticalExtension) => Refusal::Extension,
+            Some(webpki::Error::UnsupportedCriticalExtension) => CertificateRefusal::Extension,
             _ => return error,
         },
         _ => return error,

@@ -45,13 +45,13 @@ pub struct CertificateStats {
 }
 
 /// The contents of a listener's certificate, key and client CA files.
-struct Files {
+struct CertificateFiles {
     chain: Pem,
     key: Pem,
     client_cas: Option<Pem>,
 }
 
-impl Files {
+impl CertificateFiles {
     fn read(Tls { files, client_auth, .. }: &Tls) -> Result<Self, String> {
         let (Some(chain), Some(key)) = (&files.cert_file, &files.key_file) else {
             return Err("set `security.tls.cert_file` and `security.tls.key_file`".into());
@@ -73,7 +73,7 @@ impl Files {
 /// A certificate that is ready for service.
 #[derive(Clone)]
 #[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "a build without TLS never has one"))]
-struct Loaded {
+struct LoadedCertificate {
     tls: Arc<ListenerTls>,
     /// The certificate in `tls`, prepared for connections between nodes. `None` if it is not meant for that use.
     #[cfg(feature = "tls")]
@@ -87,7 +87,7 @@ struct Loaded {
 /// The identity that a certificate is expected to be issued for.
 #[derive(Clone)]
 #[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "a build without TLS checks no certificate"))]
-enum Subject {
+enum ExpectedSubject {
     /// The host name that a listener advertises to clients, and that its certificate should cover.
     Host(String),
     /// The certificate must name this node id. Such a certificate authenticates this node to other nodes.
@@ -96,13 +96,13 @@ enum Subject {
 
 /// A listener with TLS.
 #[derive(Clone)]
-struct Site {
+struct ListenerCertificate {
     name: String,
-    subject: Option<Subject>,
+    subject: Option<ExpectedSubject>,
     /// The indexes of this listener's addresses in the list of listen addresses. That list is the same on all shards.
     indexes: Vec<u8>,
     settings: Tls,
-    loaded: Loaded,
+    loaded: LoadedCertificate,
     /// The digest of the certificate files in use. A reload hashes the files on disk again, to see if they changed.
     digest: [u8; 32],
     /// Why the last reload failed.
@@ -114,14 +114,23 @@ struct Site {
 use server::build;
 
 #[cfg(not(feature = "tls"))]
-fn build(_: &Files, _: ClientAuth, _: Option<&Subject>) -> Result<Loaded, String> {
+fn build(
+    _: &CertificateFiles,
+    _: ClientAuth,
+    _: Option<&ExpectedSubject>,
+) -> Result<LoadedCertificate, String> {
     Err(crate::pem::NO_TLS.into())
 }
 
-impl Site {
-    fn load(name: &str, subject: Option<Subject>, indexes: Vec<u8>, settings: Tls) -> Result<Self, String> {
+impl ListenerCertificate {
+    fn load(
+        name: &str,
+        subject: Option<ExpectedSubject>,
+        indexes: Vec<u8>,
+        settings: Tls,
+    ) -> Result<Self, String> {
         let named = |why| format!("listener {name}: {why}");
-        let files = Files::read(&settings).map_err(named)?;
+        let files = CertificateFiles::read(&settings).map_err(named)?;
         let loaded = build(&files, settings.client_auth, subject.as_ref()).map_err(named)?;
         let (name, digest) = (name.into(), files.digest());
         let mut site = Self { name, subject, indexes, settings, loaded, digest, failure: None, warn_at_s: 0 };
@@ -139,7 +148,7 @@ impl Site {
     }
 
     fn try_reload(&mut self) -> Result<(), String> {
-        let files = Files::read(&self.settings)?;
+        let files = CertificateFiles::read(&self.settings)?;
         if files.digest() == self.digest {
             return Ok(());
         }
@@ -179,8 +188,8 @@ fn now_s() -> i64 {
 
 /// The certificates of all listeners.
 pub(crate) struct Certificates {
-    sender: watch::Sender<Vec<Site>>,
-    sites: watch::Receiver<Vec<Site>>,
+    sender: watch::Sender<Vec<ListenerCertificate>>,
+    sites: watch::Receiver<Vec<ListenerCertificate>>,
     interval: Duration,
     /// Maps the index of each listen address to the digest of the certificate files last sent to the shards.
     handed_out: BTreeMap<u8, [u8; 32]>,
@@ -195,24 +204,29 @@ impl Certificates {
         for listener in config.listeners().iter().filter(|listener| listener.protocol.has_tls()) {
             let indexes =
                 (0..).zip(&all).filter(|(_, other)| other.name == listener.name).map(|(index, _)| index);
-            let host = Some(Subject::Host(listener.advertised().host));
-            sites.push(Site::load(&listener.name, host, indexes.collect(), listener.tls(shared))?);
+            let host = Some(ExpectedSubject::Host(listener.advertised().host));
+            sites.push(ListenerCertificate::load(
+                &listener.name,
+                host,
+                indexes.collect(),
+                listener.tls(shared),
+            )?);
         }
         if protocols > 0 && shared.files.cert_file.is_some() {
             let indexes = (0..).skip(all.len()).take(protocols).collect();
-            sites.push(Site::load("program", None, indexes, shared.clone())?);
+            sites.push(ListenerCertificate::load("program", None, indexes, shared.clone())?);
         }
         let peer = config.security.peer.clone();
         if peer.cert_file.is_some() {
             let files =
                 TlsFiles { cert_file: peer.cert_file, key_file: peer.key_file, client_ca_file: peer.ca_file };
             let settings = Tls { files, client_auth: ClientAuth::Required, ..shared.clone() };
-            let subject = Some(Subject::Node(config.cluster.node_id));
-            sites.push(Site::load("cluster", subject, Vec::new(), settings)?);
+            let subject = Some(ExpectedSubject::Node(config.cluster.node_id));
+            sites.push(ListenerCertificate::load("cluster", subject, Vec::new(), settings)?);
         }
         if config.admin_access() == AdminAccess::Login {
             let settings = Tls { client_auth: ClientAuth::None, ..shared.clone() };
-            sites.push(Site::load(ADMIN, None, Vec::new(), settings)?);
+            sites.push(ListenerCertificate::load(ADMIN, None, Vec::new(), settings)?);
         }
         let (sender, sites) = watch::channel(sites);
         Ok(Self { sender, sites, interval: shared.reload_interval, handed_out: BTreeMap::new() })
@@ -233,7 +247,7 @@ impl Certificates {
                 tokio::time::sleep(interval).await;
                 let mut sites = sender.borrow().clone();
                 let reloaded = tokio::task::spawn_blocking(move || {
-                    sites.iter_mut().for_each(Site::reload);
+                    sites.iter_mut().for_each(ListenerCertificate::reload);
                     sites
                 });
                 let Ok(sites) = reloaded.await else { return };
@@ -264,7 +278,7 @@ impl Certificates {
     }
 
     pub fn stats(&self) -> Vec<CertificateStats> {
-        let of = |site: &Site| CertificateStats {
+        let of = |site: &ListenerCertificate| CertificateStats {
             listener: site.name.clone(),
             expiry_s: site.loaded.valid_s.end - now_s(),
             is_stale: site.failure.is_some(),

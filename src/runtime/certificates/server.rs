@@ -12,15 +12,15 @@ use x509_cert::certificate::Certificate;
 use x509_cert::der::Decode as _;
 use x509_cert::time::Time;
 
-use super::clients::Clients;
-use super::{Files, Loaded, Subject};
+use super::clients::ClientVerifier;
+use super::{CertificateFiles, ExpectedSubject, LoadedCertificate};
 use crate::config::ClientAuth;
 
 pub(super) fn build(
-    files: &Files,
+    files: &CertificateFiles,
     client_auth: ClientAuth,
-    subject: Option<&Subject>,
-) -> Result<Loaded, String> {
+    subject: Option<&ExpectedSubject>,
+) -> Result<LoadedCertificate, String> {
     let identity = files.chain.with_key(&files.key)?;
     let leaf = &identity.cert[0];
     let parsed = Certificate::from_der(leaf).map_err(|e| files.chain.fault(format!("is not X.509: {e}")))?;
@@ -31,7 +31,7 @@ pub(super) fn build(
     let names = |host: &str| {
         verify_server_name(&ParsedCertificate::try_from(leaf).ok()?, &ServerName::try_from(host).ok()?).ok()
     };
-    if let Some(Subject::Host(host)) = subject
+    if let Some(ExpectedSubject::Host(host)) = subject
         && names(host).is_none()
     {
         warnings.push(format!(
@@ -46,7 +46,7 @@ pub(super) fn build(
     }
 
     let mut for_peers = None;
-    if let (Some(Subject::Node(node)), Some(cas)) = (subject, &files.client_cas) {
+    if let (Some(ExpectedSubject::Node(node)), Some(cas)) = (subject, &files.client_cas) {
         let checked = crate::net::tls::Certificate::new(Arc::new(identity.clone()), cas.roots()?, *node);
         for_peers =
             Some(Arc::new(checked.map_err(|why| files.chain.fault(format!("cannot be used: {why}")))?));
@@ -54,7 +54,7 @@ pub(super) fn build(
 
     let verifier = match &files.client_cas {
         None => WebPkiClientVerifier::no_client_auth(),
-        Some(cas) => Arc::new(Clients::new(cas, client_auth)?),
+        Some(cas) => Arc::new(ClientVerifier::new(cas, client_auth)?),
     };
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
@@ -66,7 +66,7 @@ pub(super) fn build(
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     let tls = Arc::new(ListenerTls::new(Arc::new(config), verifier));
-    Ok(Loaded {
+    Ok(LoadedCertificate {
         tls,
         for_peers,
         valid_s: seconds(validity.not_before)..seconds(validity.not_after),

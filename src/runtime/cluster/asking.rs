@@ -11,7 +11,7 @@ use highwater_shards::ids::NodeId;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::{Cluster, State, TaskResult};
+use super::{ClusterDriver, ClusterPhase, TaskResult};
 use crate::control::forming::wire::{
     CALL_JOIN, CALL_WHO, JoinAnswer, Joining, decode_join_answer, decode_who, encode_joining,
 };
@@ -31,7 +31,7 @@ const JOIN_TIME_MAX: Duration = Duration::from_secs(12);
 /// Delay before a node retries announcing itself to its cluster.
 const ANNOUNCE_EVERY: Duration = Duration::from_secs(1);
 
-impl Cluster {
+impl ClusterDriver {
     /// Resolves `seed`, and asks the node at each address for its identity and its cluster.
     pub(super) fn ask(&self, call: CallId, seed: Endpoint) {
         let (Some(peers), me, tell) = (self.peers.clone(), self.member.clone(), self.tell.clone()) else {
@@ -55,7 +55,7 @@ impl Cluster {
 
     fn joining(&self) -> Joining {
         let cluster = match &self.state {
-            State::Running(running) => Some(running.cluster),
+            ClusterPhase::Running(running) => Some(running.cluster),
             _ => None,
         };
         Joining { member: self.member.clone(), voter: self.may_vote, cluster }
@@ -64,7 +64,7 @@ impl Cluster {
     /// Announces this node to the cluster, in case the node's address has changed. The response says whether the node
     /// was removed from the cluster while it was away.
     pub(super) fn announce(&self) {
-        let (Some(peers), State::Running(running)) = (self.peers.clone(), &self.state) else { return };
+        let (Some(peers), ClusterPhase::Running(running)) = (self.peers.clone(), &self.state) else { return };
         let (joining, raft, seeds) = (self.joining(), running.raft.clone(), self.seeds.clone());
         tokio::task::spawn_local(announce(peers, joining, raft, seeds, self.tell.clone()));
     }

@@ -15,7 +15,7 @@ use super::lease::on_asking;
 use super::orders::CALL_ORDER;
 use super::quorum::{self, CALL_QUORUM};
 use super::transactions::{CALL_TXN, on_txn_call};
-use super::{CALL_QUERY, Cluster, Effect, OnChanged, Running, State};
+use super::{CALL_QUERY, ClusterDriver, ClusterEffect, ClusterPhase, JoinedCluster, OnChanged};
 use crate::config::HostPort;
 use crate::control::forming::wire::{
     CALL_JOIN, CALL_JOIN_FORWARDED, CALL_WHO, JoinAnswer, Joining, decode_joining, encode_join_answer,
@@ -37,13 +37,13 @@ use crate::runtime::NodeError;
 const FORWARD_TIME_MAX: Duration = Duration::from_secs(10);
 const TRANSFER_TIME_MAX: Duration = Duration::from_secs(5);
 
-impl Cluster {
+impl ClusterDriver {
     pub(super) fn on_call(
         &mut self,
         now: Instant,
         call: Incoming,
         image: &Image,
-    ) -> Result<Vec<Effect>, NodeError> {
+    ) -> Result<Vec<ClusterEffect>, NodeError> {
         match call.kind {
             CALL_WHO => {
                 let from = call.from;
@@ -55,7 +55,7 @@ impl Cluster {
             }
             CALL_JOIN | CALL_JOIN_FORWARDED => self.on_joining(call, image),
             _ => {
-                let State::Running(running) = &mut self.state else {
+                let ClusterPhase::Running(running) = &mut self.state else {
                     call.refuse("this node is in no cluster yet");
                     return Ok(Vec::new());
                 };
@@ -70,7 +70,7 @@ impl Cluster {
                 } else if call.kind == CALL_TXN {
                     return Ok(on_txn_call(call).into_iter().collect());
                 } else if call.kind == CALL_LEASE {
-                    return Ok(on_asking(running, call).map(Effect::Input).into_iter().collect());
+                    return Ok(on_asking(running, call).map(ClusterEffect::Input).into_iter().collect());
                 } else if let (CALL_BALANCER, Some(balancer)) = (call.kind, &self.balancer) {
                     balancer.clone().on_call(call);
                 } else if let (CALL_QUERY, Some(on_query)) = (call.kind, &self.on_query) {
@@ -96,7 +96,7 @@ impl Cluster {
             Ok(joining) => joining,
             Err(error) => return call.refuse(&error.to_string()),
         };
-        let State::Running(running) = &mut self.state else {
+        let ClusterPhase::Running(running) = &mut self.state else {
             return answer(call, &JoinAnswer::NotNow("that node is in no cluster itself yet".into()));
         };
         let is_forwarded = call.kind == CALL_JOIN_FORWARDED;
@@ -140,7 +140,7 @@ impl Cluster {
     }
 
     fn on_joining_at_leader(&mut self, call: Incoming, joining: Joining, image: &Image) {
-        let State::Running(running) = &mut self.state else { return };
+        let ClusterPhase::Running(running) = &mut self.state else { return };
         let node = joining.member.node;
         let admission = match running.members.admit(image, running.cluster, &joining) {
             Ok(admission) => admission,
@@ -177,7 +177,7 @@ impl Cluster {
     }
 }
 
-fn on_change(running: &mut Running, call: Incoming, image: &Image) -> Vec<Effect> {
+fn on_change(running: &mut JoinedCluster, call: Incoming, image: &Image) -> Vec<ClusterEffect> {
     let change = match decode_change(&call.body) {
         Ok(Change::JoinThrough(_)) => {
             call.refuse("a request to join must go to the node that is to join");
@@ -209,11 +209,11 @@ pub(super) fn forward_change(peers: Peers, leader: NodeId, change: Change, reply
     });
 }
 
-fn is_of(running: &Running, call: &Incoming) -> bool {
+fn is_of(running: &JoinedCluster, call: &Incoming) -> bool {
     call.peer().is_some_and(|peer| peer.cluster == Some(running.cluster))
 }
 
-fn welcome(running: &Running) -> JoinAnswer {
+fn welcome(running: &JoinedCluster) -> JoinAnswer {
     JoinAnswer::Welcome { cluster: running.cluster, founders: running.founders.clone() }
 }
 

@@ -11,15 +11,15 @@ use highwater_shards::ids::{NodeId, ShardId};
 use highwater_shards::reactor::handover::ToDriver;
 use tokio::sync::oneshot;
 
-use super::{Cluster, Effect};
-use crate::client::{ANSWER_GRACE, Access, Client, Transport};
+use super::{ClusterDriver, ClusterEffect};
+use crate::client::{ANSWER_GRACE, BlockingClient, BlockingStream, ConnectionSecurity};
 use crate::control::forming::show;
 use crate::error::{ExitStatus, Failure};
 use crate::metadata::image::{Endpoint, Image};
 use crate::net::peers::KafkaStream;
 
 /// A blocking client of one node.
-pub(crate) type NodeClient = Client<Box<dyn Transport>>;
+pub(crate) type NodeClient = BlockingClient<Box<dyn BlockingStream>>;
 
 /// How to reach a node's Kafka protocol handler.
 #[derive(Debug)]
@@ -46,20 +46,22 @@ impl KafkaRoute {
                     stream.into_blocking(timeout + ANSWER_GRACE).map_err(|e| failed(e.to_string()))?;
                 Ok(NodeClient::start(Box::new(stream), &format!("node {node}"))?.on(socket))
             }
-            Self::Port(at) => Client::connect_one_with(&show(&at), timeout, &Access::default()),
+            Self::Port(at) => {
+                BlockingClient::connect_one_with(&show(&at), timeout, &ConnectionSecurity::default())
+            }
             Self::Failed(why) => Err(failed(why)),
         }
     }
 }
 
-impl Cluster {
+impl ClusterDriver {
     /// Opens a Kafka connection to a node. A failure to send on `reply` is ignored, because the requester may be gone.
     pub fn open_kafka(
         &mut self,
         node: NodeId,
         image: &Image,
         reply: oneshot::Sender<KafkaRoute>,
-    ) -> Option<Effect> {
+    ) -> Option<ClusterEffect> {
         if node == self.member.node {
             let end = |socket: UnixStream| KafkaStream { socket: socket.into(), tls: None };
             let (route, effect) = match UnixStream::pair() {
@@ -84,9 +86,9 @@ impl Cluster {
     }
 
     /// Assigns an accepted internal Kafka connection to a shard, round-robin.
-    pub(super) fn on_kafka(&mut self, KafkaStream { socket, tls }: KafkaStream) -> Effect {
+    pub(super) fn on_kafka(&mut self, KafkaStream { socket, tls }: KafkaStream) -> ClusterEffect {
         let next = self.kafka_shard.0 + 1;
         self.kafka_shard = ShardId(if usize::from(next) < self.dials.len() { next } else { 0 });
-        Effect::ToDriver { shard: self.kafka_shard, message: ToDriver::AdoptClient { socket, tls } }
+        ClusterEffect::ToDriver { shard: self.kafka_shard, message: ToDriver::AdoptClient { socket, tls } }
     }
 }

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use highwater_shards::ids::NodeId;
 use highwater_shards::time::Instant;
 
-use super::{Cluster, Running, Slots, State, TaskResult};
-use crate::control::lease::{Asking, CALL_LEASE, Standing, decode_asking, encode_asking};
+use super::{ClusterDriver, ClusterPhase, JoinedCluster, TaskResult, TaskSlots};
+use crate::control::lease::{CALL_LEASE, ControllerRaftState, LeaseRequest, decode_asking, encode_asking};
 use crate::control::{Input, LeaseId};
 use crate::net::{Class, Incoming, Network as _};
 use crate::raft::Status;
@@ -20,28 +20,28 @@ use crate::raft::Status;
 const ASKED_MAX: usize = 4;
 
 /// The pending lease requests.
-pub(super) struct Leases {
+pub(super) struct PendingLeaseCalls {
     /// Timeout of a lease request, equal to the lease duration. A lease starts when it is requested, so a response
     /// after this timeout could only grant an expired lease.
     answer_time_max: Duration,
     /// The count of this node's in-flight lease requests.
-    asked: Slots,
+    asked: TaskSlots,
     /// Lease requests from other nodes that await a response.
     calls: BTreeMap<LeaseId, Incoming>,
     last: u64,
 }
 
-impl Leases {
+impl PendingLeaseCalls {
     pub fn new(answer_time_max: Duration) -> Self {
-        Self { answer_time_max, asked: Slots::default(), calls: BTreeMap::new(), last: 0 }
+        Self { answer_time_max, asked: TaskSlots::default(), calls: BTreeMap::new(), last: 0 }
     }
 }
 
-impl Cluster {
+impl ClusterDriver {
     /// Returns an `Input::RenewLease`, which tells the control core to renew this node's lease. Call this every
     /// [`super::LOOK_EVERY`]. A standalone node needs no lease, because no other node can lead in its place.
     pub(super) fn renew_lease(&self) -> Option<Input> {
-        let (State::Running(running), Some(_)) = (&self.state, &self.peers) else { return None };
+        let (ClusterPhase::Running(running), Some(_)) = (&self.state, &self.peers) else { return None };
         let (me, status) = (self.member.node, running.raft.status());
         let standing = standing(&status, &BTreeMap::from([(me, Duration::ZERO)]), me);
         Some(Input::RenewLease { standing: standing.filter(|_| status.leader == Some(me)) })
@@ -49,8 +49,8 @@ impl Cluster {
 
     /// Requests a lease from the metadata leader. If the request is refused or times out, the current lease is not
     /// extended.
-    pub fn ask_for_lease(&self, leader: NodeId, asking: &Asking, asked: Instant) {
-        let (State::Running(running), Some(peers)) = (&self.state, &self.peers) else { return };
+    pub fn ask_for_lease(&self, leader: NodeId, asking: &LeaseRequest, asked: Instant) {
+        let (ClusterPhase::Running(running), Some(peers)) = (&self.state, &self.peers) else { return };
         let Some(slot) = running.leases.asked.take(ASKED_MAX) else { return };
         let time_max = running.leases.answer_time_max;
         let (peers, tell, body) = (peers.clone(), self.tell.clone(), Bytes::from(encode_asking(asking)));
@@ -64,7 +64,7 @@ impl Cluster {
     }
 
     pub fn answer_lease(&mut self, id: LeaseId, granted: bool) {
-        if let State::Running(running) = &mut self.state
+        if let ClusterPhase::Running(running) = &mut self.state
             && let Some(call) = running.leases.calls.remove(&id)
         {
             call.answer(Bytes::from_static(if granted { &[1] } else { &[0] }));
@@ -73,7 +73,7 @@ impl Cluster {
 }
 
 /// Handles another node's request for a partition leadership lease.
-pub(super) fn on_asking(running: &mut Running, call: Incoming) -> Option<Input> {
+pub(super) fn on_asking(running: &mut JoinedCluster, call: Incoming) -> Option<Input> {
     let asking = match decode_asking(&call.body) {
         Ok(asking) if asking.node == call.from => asking,
         Ok(_) => {
@@ -98,9 +98,13 @@ pub(super) fn on_asking(running: &mut Running, call: Incoming) -> Option<Input> 
 
 /// Returns the time since this leader last heard from a quorum, and from the node that requests a lease. Returns `None`
 /// unless the leader has heard from both in this term.
-fn standing(status: &Status, heard: &BTreeMap<NodeId, Duration>, asking: NodeId) -> Option<Standing> {
+fn standing(
+    status: &Status,
+    heard: &BTreeMap<NodeId, Duration>,
+    asking: NodeId,
+) -> Option<ControllerRaftState> {
     let is_sole_voter = status.voters.iter().eq([&status.node]);
     let quorum_age = if is_sole_voter { Duration::ZERO } else { status.quorum_age? };
     let heard_age = *heard.get(&asking)?;
-    Some(Standing { node: status.node, term: status.term, quorum_age, heard_age })
+    Some(ControllerRaftState { node: status.node, term: status.term, quorum_age, heard_age })
 }

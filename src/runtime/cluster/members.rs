@@ -12,7 +12,7 @@ use highwater_shards::reactor::clock;
 use tokio::sync::{mpsc, oneshot};
 
 use super::calls::{act, endpoint};
-use super::{Effect, OnChanged, TaskResult};
+use super::{ClusterEffect, OnChanged, TaskResult};
 use crate::control;
 use crate::control::forming::wire::Joining;
 use crate::control::forming::{ClusterId, Member};
@@ -29,7 +29,7 @@ use crate::raft::{self, AdminError, Raft};
 const HAND_OVER_TIME_MAX: Duration = Duration::from_secs(2);
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(10);
 
-pub(super) struct Members {
+pub(super) struct MembershipDriver {
     roster: Roster,
     raft: Raft,
     /// The minimum election timeout of the metadata log.
@@ -42,7 +42,7 @@ pub(super) struct Members {
     given_up: Option<u64>,
 }
 
-impl Members {
+impl MembershipDriver {
     pub(super) fn new(
         me: Member,
         voters: Option<u32>,
@@ -62,13 +62,13 @@ impl Members {
         }
     }
 
-    pub(super) fn handle(&mut self, image: &Image, input: Input) -> Vec<Effect> {
+    pub(super) fn handle(&mut self, image: &Image, input: Input) -> Vec<ClusterEffect> {
         self.call(image, |roster, facts| roster.handle(facts, input));
         self.carry_out()
     }
 
     /// Takes an operator's request.
-    pub(super) fn change(&mut self, image: &Image, change: &Change, reply: OnChanged) -> Vec<Effect> {
+    pub(super) fn change(&mut self, image: &Image, change: &Change, reply: OnChanged) -> Vec<ClusterEffect> {
         let ticket = self.call(image, |roster, facts| roster.handle_change(facts, change));
         self.replies.insert(ticket, reply);
         self.carry_out()
@@ -109,7 +109,7 @@ impl Members {
         call(&mut self.roster, Facts { now: clock::now(), log: &log, image })
     }
 
-    fn carry_out(&mut self) -> Vec<Effect> {
+    fn carry_out(&mut self) -> Vec<ClusterEffect> {
         let mut effects = Vec::new();
         while let Some(output) = self.roster.poll_output() {
             match output {
@@ -120,7 +120,7 @@ impl Members {
                 Output::Record(ticket, node, change) => {
                     let (reply, replied) = oneshot::channel();
                     let request = Request::ChangeNode { node, change, timeout: REQUEST_TIME_MAX };
-                    effects.push(Effect::Request { request, reply });
+                    effects.push(ClusterEffect::Request { request, reply });
                     self.report(async move {
                         let Ok(Reply::ChangeNode(result)) = replied.await else { return None };
                         Some(Input::Recorded(ticket, result))
@@ -129,7 +129,7 @@ impl Members {
                 Output::Answer(ticket, changed) => {
                     self.replies.remove(&ticket).expect("a request is answered once")(changed);
                 }
-                Output::Heard(heard) => effects.push(Effect::Input(control::Input::Heard(heard))),
+                Output::Heard(heard) => effects.push(ClusterEffect::Input(control::Input::Heard(heard))),
             }
         }
         effects

@@ -28,19 +28,19 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Interval, MissedTickBehavior};
 
 use self::balancer::{BalancerDriver, BalancerSetup};
-use self::gossip::{Gossip, GossipSetup};
+use self::gossip::{GossipDriver, GossipSetup};
 pub use self::gossip::{GossipView, KeyChange, KeySecret, MemberInfo};
 pub use self::kafka::KafkaRoute;
 pub(crate) use self::kafka::NodeClient;
-use self::lease::Leases;
-use self::members::Members;
+use self::lease::PendingLeaseCalls;
+use self::members::MembershipDriver;
 pub use self::orders::Order;
 pub(in crate::runtime) use self::transport::PeersSetup;
 use super::NodeError;
 use crate::control::balancing::BalanceMode;
 use crate::control::forming::wire::JoinAnswer;
 use crate::control::forming::{
-    self, CallId, ClusterId, Forming, FormingConfig, Founders, Heard, Member, Output, Standing, Who,
+    self, CallId, ClusterId, FormationState, Forming, FormingConfig, Founders, Heard, Member, Output, Who,
 };
 use crate::control::lease::Times;
 use crate::control::liveness::{Hint, Sign};
@@ -53,7 +53,7 @@ use crate::net::Incoming;
 use crate::net::auth::{PeerIdentity, VERSION};
 use crate::net::peers::{KafkaStream, Peers, Registration, Stream};
 use crate::net::stats::NetStats;
-use crate::raft::{self, AdminError, Alone, Raft, RaftConfig, RaftError, RaftStats, Status};
+use crate::raft::{self, AdminError, NoNetwork, Raft, RaftConfig, RaftError, RaftStats, Status};
 use crate::runtime::fronts::Fronts;
 
 /// Interval between two runs of the periodic cluster tasks. These tasks check whether the Raft membership should
@@ -66,7 +66,7 @@ const TOLD_MAX: usize = 256;
 pub(in crate::runtime) const CALL_QUERY: u16 = 0x0340;
 
 /// The settings for forming or joining a cluster.
-pub(in crate::runtime) struct Setup {
+pub(in crate::runtime) struct ClusterSetup {
     /// This node, with its advertised address.
     pub member: Member,
     pub incarnation: Incarnation,
@@ -87,7 +87,7 @@ pub(in crate::runtime) struct Setup {
     pub seed: u64,
 }
 
-pub(in crate::runtime) struct Cluster {
+pub(in crate::runtime) struct ClusterDriver {
     member: Member,
     may_vote: bool,
     /// Endpoints of the configured seeds, sorted by host and port.
@@ -108,10 +108,10 @@ pub(in crate::runtime) struct Cluster {
     /// The shard that got the last Kafka connection.
     kafka_shard: ShardId,
     /// The number of pending connection attempts to remote shards, for each local shard.
-    dials: Vec<Slots>,
+    dials: Vec<TaskSlots>,
     /// The node registrations from the cluster metadata, as last passed to `peers`.
     registered: Vec<(NodeId, Registration)>,
-    state: State,
+    state: ClusterPhase,
     /// The reason why this node has not formed or joined a cluster yet.
     waits_for: String,
     tell: mpsc::Sender<TaskResult>,
@@ -121,53 +121,53 @@ pub(in crate::runtime) struct Cluster {
     program: Option<mpsc::Sender<Order>>,
     /// Counts the transaction calls in flight, keyed by `(target node, is_marker)`. Calls that write transaction
     /// markers have their own limit.
-    txn_calls: std::collections::BTreeMap<(NodeId, bool), Slots>,
-    pin: Pin,
+    txn_calls: std::collections::BTreeMap<(NodeId, bool), TaskSlots>,
+    pin: ControlAffinity,
 }
 
-enum State {
+enum ClusterPhase {
     Forming {
         forming: Box<Forming>,
-        start: Start,
+        start: RaftStartParams,
     },
     /// The node has found its cluster, and the cluster's id is being made durable.
     Keeping {
         cluster: ClusterId,
         founders: Founders,
-        start: Start,
+        start: RaftStartParams,
     },
-    Running(Box<Running>),
+    Running(Box<JoinedCluster>),
     Over,
 }
 
 /// Startup parameters of the metadata log.
-struct Start {
+struct RaftStartParams {
     config: RaftConfig,
     storage: raft::Storage,
     gossip: Option<GossipSetup>,
     incarnation: Incarnation,
 }
 
-struct Running {
+struct JoinedCluster {
     raft: Raft,
     events: mpsc::Receiver<raft::Event>,
     incarnation: Incarnation,
     cluster: ClusterId,
     founders: Founders,
-    members: Members,
+    members: MembershipDriver,
     tick: Interval,
-    gossip: Option<Gossip>,
-    leases: Leases,
+    gossip: Option<GossipDriver>,
+    leases: PendingLeaseCalls,
 }
 
 /// The control thread's CPU affinity: `to` is its pinned core, and `anywhere` is all cores that the process may use.
 #[derive(Clone)]
-pub(in crate::runtime) struct Pin {
+pub(in crate::runtime) struct ControlAffinity {
     pub to: Option<usize>,
     pub anywhere: rustix::thread::CpuSet,
 }
 
-impl Pin {
+impl ControlAffinity {
     /// Unpins the control thread. Threads that it starts after this call may run on any core.
     fn loosen(&self) {
         if self.to.is_some() {
@@ -190,11 +190,11 @@ impl Pin {
     }
 }
 
-/// An event returned by [`Cluster::next`].
-pub(in crate::runtime) enum Next {
+/// An event returned by [`ClusterDriver::next`].
+pub(in crate::runtime) enum RaftOrClusterEvent {
     /// An event of the metadata log, which the control loop handles itself.
     Raft(raft::Event),
-    /// An event to pass to [`Cluster::handle`].
+    /// An event to pass to [`ClusterDriver::handle`].
     Cluster(ClusterEvent),
 }
 
@@ -241,13 +241,13 @@ pub(in crate::runtime) enum TaskResult {
 }
 
 /// An action that the control loop has to carry out.
-pub(in crate::runtime) enum Effect {
+pub(in crate::runtime) enum ClusterEffect {
     Input(control::Input),
     /// Tell the failure detector that the node's port is closed.
     PortClosed(NodeId),
     /// Tell the control core that these nodes have just founded a cluster that is to balance itself.
     Founded(Vec<NodeId>),
-    /// Persist the node's cluster identity, then call [`Cluster::start_log`].
+    /// Persist the node's cluster identity, then call [`ClusterDriver::start_log`].
     Keep {
         cluster: ClusterId,
         founders: Founders,
@@ -277,10 +277,10 @@ pub struct ClusterView {
 /// Callback that delivers the result of a change to its requester.
 pub(in crate::runtime) type OnChanged = Box<dyn FnOnce(Changed)>;
 
-impl Cluster {
+impl ClusterDriver {
     /// Starts the connections to peers. [`Self::begin`] then starts the metadata log.
-    pub fn new(setup: Setup, pin: Pin) -> Result<Self, NodeError> {
-        let Setup { member, incarnation, may_vote, mut seeds, shards, seed, .. } = setup;
+    pub fn new(setup: ClusterSetup, pin: ControlAffinity) -> Result<Self, NodeError> {
+        let ClusterSetup { member, incarnation, may_vote, mut seeds, shards, seed, .. } = setup;
         seeds.sort_unstable_by(|a, b| (&a.host, a.port).cmp(&(&b.host, b.port)));
         let (mut handle, mut calls, mut streams, mut gossip) = (None, None, None, None);
         let (mut kafka, mut closed_ports) = (None, None);
@@ -301,14 +301,14 @@ impl Cluster {
             (handle, calls) = (Some(peers), Some(incoming));
         }
         let (tell, told) = mpsc::channel(TOLD_MAX);
-        let start = Start { config: setup.raft, storage: setup.storage, gossip, incarnation };
+        let start = RaftStartParams { config: setup.raft, storage: setup.storage, gossip, incarnation };
         let state = match setup.formed {
-            Some((cluster, founders)) => State::Keeping { cluster, founders, start },
+            Some((cluster, founders)) => ClusterPhase::Keeping { cluster, founders, start },
             None => {
                 let config = FormingConfig { member: member.clone(), seeds: seeds.clone(), seed };
                 let forming = Forming::new(config).only_into(setup.rejoins);
                 let forming = if may_vote { forming } else { forming.joins_only() };
-                State::Forming { forming: Box::new(forming), start }
+                ClusterPhase::Forming { forming: Box::new(forming), start }
             }
         };
         Ok(Self {
@@ -324,7 +324,7 @@ impl Cluster {
             kafka,
             closed_ports,
             kafka_shard: ShardId(0),
-            dials: (0..shards).map(|_| Slots::default()).collect(),
+            dials: (0..shards).map(|_| TaskSlots::default()).collect(),
             registered: Vec::new(),
             state,
             waits_for: "it has just started".into(),
@@ -338,15 +338,15 @@ impl Cluster {
 
     /// Starts the metadata log if the node is in a cluster. Otherwise starts the search for a cluster. The search
     /// advances as the caller handles the events from [`Self::next`].
-    pub async fn begin(&mut self) -> Result<Vec<Effect>, NodeError> {
+    pub async fn begin(&mut self) -> Result<Vec<ClusterEffect>, NodeError> {
         match &self.state {
-            State::Keeping { .. } => self.start_log().await,
+            ClusterPhase::Keeping { .. } => self.start_log().await,
             _ => Ok(Vec::new()),
         }
     }
 
     /// Waits for the next event from peers, the metadata log, timers and tasks. Cancel-safe.
-    pub async fn next(&mut self, now: impl Fn() -> Instant) -> Next {
+    pub async fn next(&mut self, now: impl Fn() -> Instant) -> RaftOrClusterEvent {
         let Self { calls, streams, kafka, closed_ports, told, state, .. } = self;
         let call = next_of(calls);
         let stream = async {
@@ -357,10 +357,10 @@ impl Cluster {
         };
         let told = async { told.recv().await.expect("this node holds a sender itself") };
         let event = match state {
-            State::Running(running) => tokio::select! {
+            ClusterPhase::Running(running) => tokio::select! {
                 event = running.events.recv() => {
                     let ended = || raft::Event::Failed(RaftError::Fatal("its tasks have ended".into()));
-                    return Next::Raft(event.unwrap_or_else(ended));
+                    return RaftOrClusterEvent::Raft(event.unwrap_or_else(ended));
                 }
                 call = call => ClusterEvent::Call(call),
                 stream = stream => stream,
@@ -369,7 +369,7 @@ impl Cluster {
                 node = next_of(closed_ports) => ClusterEvent::PortClosed(node),
                 _ = running.tick.tick() => ClusterEvent::Look,
             },
-            State::Forming { forming, .. } => {
+            ClusterPhase::Forming { forming, .. } => {
                 let wait = forming.poll_timeout().map(|at| at.since(now()));
                 let timer = async {
                     match wait {
@@ -384,13 +384,13 @@ impl Cluster {
                     () = timer => ClusterEvent::Timer,
                 }
             }
-            State::Keeping { .. } | State::Over => tokio::select! {
+            ClusterPhase::Keeping { .. } | ClusterPhase::Over => tokio::select! {
                 call = call => ClusterEvent::Call(call),
                 stream = stream => stream,
                 told = told => ClusterEvent::TaskResult(told),
             },
         };
-        Next::Cluster(event)
+        RaftOrClusterEvent::Cluster(event)
     }
 
     pub fn handle(
@@ -398,7 +398,7 @@ impl Cluster {
         now: Instant,
         happened: ClusterEvent,
         image: &Image,
-    ) -> Result<Vec<Effect>, NodeError> {
+    ) -> Result<Vec<ClusterEffect>, NodeError> {
         match happened {
             ClusterEvent::Call(call) => self.on_call(now, call, image),
             ClusterEvent::Stream(stream) => Ok(vec![streams::on_stream(stream)]),
@@ -417,13 +417,18 @@ impl Cluster {
     ///
     /// Also call this as soon as the metadata leader changes. The lease must be renewed before it expires, and the new
     /// leader should notice quickly if the old leader died.
-    pub fn look_and_renew(&mut self, image: &Image) -> Vec<Effect> {
+    pub fn look_and_renew(&mut self, image: &Image) -> Vec<ClusterEffect> {
         let mut effects = self.look(image);
-        effects.extend(self.renew_lease().map(Effect::Input));
+        effects.extend(self.renew_lease().map(ClusterEffect::Input));
         effects
     }
 
-    fn on_told(&mut self, now: Instant, told: TaskResult, image: &Image) -> Result<Vec<Effect>, NodeError> {
+    fn on_told(
+        &mut self,
+        now: Instant,
+        told: TaskResult,
+        image: &Image,
+    ) -> Result<Vec<ClusterEffect>, NodeError> {
         match told {
             TaskResult::Heard { call, from } => self.form(now, forming::Input::Heard { call, from }),
             TaskResult::JoinAnswered { call, answer } => {
@@ -433,25 +438,25 @@ impl Cluster {
                 Ok(vec![streams::on_dialed(from, node, shard, stream)])
             }
             TaskResult::Announced(answer) => match (answer, &self.state) {
-                (JoinAnswer::Refused(why), State::Running(running)) => {
+                (JoinAnswer::Refused(why), ClusterPhase::Running(running)) => {
                     Err(NodeError::Forming(forming::Fatal::Refused { cluster: running.cluster, why }))
                 }
                 _ => Ok(Vec::new()),
             },
             TaskResult::Members(input) => match &mut self.state {
-                State::Running(running) => Ok(running.members.handle(image, input)),
+                ClusterPhase::Running(running) => Ok(running.members.handle(image, input)),
                 _ => Ok(Vec::new()),
             },
             TaskResult::TxnCalled { id, result } => {
-                Ok(vec![Effect::Input(control::Input::TxnCalled { id, result })])
+                Ok(vec![ClusterEffect::Input(control::Input::TxnCalled { id, result })])
             }
-            TaskResult::Leased { asked } => Ok(vec![Effect::Input(control::Input::Leased { asked })]),
+            TaskResult::Leased { asked } => Ok(vec![ClusterEffect::Input(control::Input::Leased { asked })]),
         }
     }
 
     /// Passes one input to the state machine that forms a cluster, and carries out its outputs.
-    fn form(&mut self, now: Instant, input: forming::Input) -> Result<Vec<Effect>, NodeError> {
-        let State::Forming { forming, .. } = &mut self.state else { return Ok(Vec::new()) };
+    fn form(&mut self, now: Instant, input: forming::Input) -> Result<Vec<ClusterEffect>, NodeError> {
+        let ClusterPhase::Forming { forming, .. } = &mut self.state else { return Ok(Vec::new()) };
         forming.handle(now, input);
         let outputs: Vec<Output> = std::iter::from_fn(|| forming.poll_output()).collect();
         let mut effects = Vec::new();
@@ -483,21 +488,23 @@ impl Cluster {
         Ok(effects)
     }
 
-    fn keep(&mut self, cluster: ClusterId, founders: Founders) -> Effect {
-        let State::Forming { start, .. } = std::mem::replace(&mut self.state, State::Over) else {
+    fn keep(&mut self, cluster: ClusterId, founders: Founders) -> ClusterEffect {
+        let ClusterPhase::Forming { start, .. } = std::mem::replace(&mut self.state, ClusterPhase::Over)
+        else {
             unreachable!("only who forms comes into a cluster")
         };
-        self.state = State::Keeping { cluster, founders: founders.clone(), start };
-        Effect::Keep { cluster, founders }
+        self.state = ClusterPhase::Keeping { cluster, founders: founders.clone(), start };
+        ClusterEffect::Keep { cluster, founders }
     }
 
     /// Starts the metadata log. Call this once the node's cluster identity is durable.
-    pub async fn start_log(&mut self) -> Result<Vec<Effect>, NodeError> {
-        let State::Keeping { cluster, founders, start } = std::mem::replace(&mut self.state, State::Over)
+    pub async fn start_log(&mut self) -> Result<Vec<ClusterEffect>, NodeError> {
+        let ClusterPhase::Keeping { cluster, founders, start } =
+            std::mem::replace(&mut self.state, ClusterPhase::Over)
         else {
             unreachable!("the log starts once, when the cluster is known")
         };
-        let Start { config, storage, gossip, incarnation } = start;
+        let RaftStartParams { config, storage, gossip, incarnation } = start;
         let patience = config.election_min;
         let is_new = storage.is_new();
         self.pin.loosen();
@@ -509,16 +516,18 @@ impl Cluster {
                 }
                 Raft::start(config, storage, peers.clone()).await
             }
-            None => Raft::start(config, storage, Alone).await,
+            None => Raft::start(config, storage, NoNetwork).await,
         };
         self.pin.hold()?;
         let (raft, events) = started?;
-        let mut effects = vec![Effect::Input(control::Input::ClusterId(cluster.to_string().into()))];
+        let mut effects = vec![ClusterEffect::Input(control::Input::ClusterId(cluster.to_string().into()))];
         // Only founders create the log. Any other node gets it from the log's leader.
         if is_new && founders.get(self.member.node).is_some_and(|founder| founder.disk == self.member.disk) {
             let mode = self.balancer.as_ref().map(|balancer| balancer.setup.config.get().mode);
             if matches!(mode, Some(None | Some(BalanceMode::On))) {
-                effects.push(Effect::Founded(founders.members().iter().map(|member| member.node).collect()));
+                effects.push(ClusterEffect::Founded(
+                    founders.members().iter().map(|member| member.node).collect(),
+                ));
             }
             let members = founders.members().iter().map(|member| (member.node, calls::raft_member(member)));
             match raft.initialize(&members.collect()).await {
@@ -533,14 +542,20 @@ impl Cluster {
         }
         let mut tick = tokio::time::interval(LOOK_EVERY);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let members =
-            Members::new(self.member.clone(), self.voters, patience, raft.clone(), self.tell.clone());
-        let gossip =
-            gossip.map(|setup| Gossip::start(setup, self.member.node, incarnation, cluster, &self.seeds));
+        let members = MembershipDriver::new(
+            self.member.clone(),
+            self.voters,
+            patience,
+            raft.clone(),
+            self.tell.clone(),
+        );
+        let gossip = gossip
+            .map(|setup| GossipDriver::start(setup, self.member.node, incarnation, cluster, &self.seeds));
         let gossip = gossip.transpose()?;
-        let leases = Leases::new(Times::of(patience).lease);
-        let running = Running { raft, events, incarnation, cluster, founders, members, tick, gossip, leases };
-        self.state = State::Running(Box::new(running));
+        let leases = PendingLeaseCalls::new(Times::of(patience).lease);
+        let running =
+            JoinedCluster { raft, events, incarnation, cluster, founders, members, tick, gossip, leases };
+        self.state = ClusterPhase::Running(Box::new(running));
         self.announce();
         Ok(effects)
     }
@@ -549,7 +564,7 @@ impl Cluster {
     /// practice, because a node proposes only after it has learned of a leader.
     pub fn propose(&self, proposal: ProposalId, entry: &Entry) {
         match &self.state {
-            State::Running(running) => running.raft.propose(proposal, entry),
+            ClusterPhase::Running(running) => running.raft.propose(proposal, entry),
             _ => unreachable!("nobody leads a log that has not started"),
         }
     }
@@ -561,29 +576,29 @@ impl Cluster {
         change: Change,
         image: &Image,
         reply: OnChanged,
-    ) -> Result<Vec<Effect>, NodeError> {
+    ) -> Result<Vec<ClusterEffect>, NodeError> {
         let mut effects = Vec::new();
         match (&mut self.state, &self.peers, change) {
             (_, None, _) => {
                 reply(Err(Unchanged::refused("this node is standalone (`cluster.mode: standalone`)")))
             }
-            (State::Forming { .. }, _, Change::JoinThrough(at)) => {
+            (ClusterPhase::Forming { .. }, _, Change::JoinThrough(at)) => {
                 reply(Ok(format!(
                     "asking {} to let this node join; `highwater cluster status` shows when it has joined",
                     forming::show(&at)
                 )));
                 effects = self.form(now, forming::Input::JoinThrough(at))?;
             }
-            (State::Forming { .. } | State::Keeping { .. } | State::Over, ..) => {
+            (ClusterPhase::Forming { .. } | ClusterPhase::Keeping { .. } | ClusterPhase::Over, ..) => {
                 reply(Err(Unchanged::not_now("this node is in no cluster yet")));
             }
-            (State::Running(running), _, Change::JoinThrough(_)) => {
+            (ClusterPhase::Running(running), _, Change::JoinThrough(_)) => {
                 reply(Err(Unchanged::refused(format!(
                     "this node is in cluster {} already",
                     running.cluster
                 ))));
             }
-            (State::Running(running), Some(peers), change) => {
+            (ClusterPhase::Running(running), Some(peers), change) => {
                 let leader = running.raft.status().leader;
                 // The request needs a leader, whose election may be waiting for this very node.
                 if let Change::Replace(node) | Change::RemoveByForce(node) = change {
@@ -602,8 +617,8 @@ impl Cluster {
     }
 
     /// Updates the addresses of the Raft members. On the leader, also checks whether the membership should change.
-    fn look(&mut self, image: &Image) -> Vec<Effect> {
-        let State::Running(running) = &mut self.state else { return Vec::new() };
+    fn look(&mut self, image: &Image) -> Vec<ClusterEffect> {
+        let ClusterPhase::Running(running) = &mut self.state else { return Vec::new() };
         if let Some(gossip) = &mut running.gossip {
             gossip.know(image);
             gossip.check_keys();
@@ -616,16 +631,16 @@ impl Cluster {
     /// Handles a hint from gossip about another node. If that node is reported dead, the metadata leader immediately
     /// checks whether the node still responds. If the dead node is the leader itself, the other nodes try to elect a
     /// new leader without waiting for their election timeout.
-    fn on_hint(&mut self, hint: Hint, image: &Image) -> Vec<Effect> {
+    fn on_hint(&mut self, hint: Hint, image: &Image) -> Vec<ClusterEffect> {
         let is_gone = matches!(hint.sign, Sign::Died | Sign::Left);
         #[cfg(feature = "quic")]
         if let Some(peers) = &self.peers {
             // Any sign of one incarnation shows that the earlier ones have ended.
             peers.close_quic(hint.node, Incarnation(hint.incarnation.0.saturating_sub(u64::from(!is_gone))));
         }
-        let mut effects = vec![Effect::Input(control::Input::Hint(hint))];
+        let mut effects = vec![ClusterEffect::Input(control::Input::Hint(hint))];
         if is_gone {
-            if let State::Running(running) = &self.state {
+            if let ClusterPhase::Running(running) = &self.state {
                 running.members.on_gone(hint.node);
             }
             effects.extend(self.look(image));
@@ -634,11 +649,11 @@ impl Cluster {
     }
 
     /// Replaces a metadata leader whose process has ended, and has the leader fence any such node.
-    fn on_port_closed(&mut self, node: NodeId, image: &Image) -> Vec<Effect> {
-        if let State::Running(running) = &mut self.state {
+    fn on_port_closed(&mut self, node: NodeId, image: &Image) -> Vec<ClusterEffect> {
+        if let ClusterPhase::Running(running) = &mut self.state {
             running.members.on_port_closed(node);
         }
-        let mut effects = vec![Effect::PortClosed(node)];
+        let mut effects = vec![ClusterEffect::PortClosed(node)];
         if image.serves(node) {
             effects.extend(self.look(image));
         }
@@ -650,7 +665,7 @@ impl Cluster {
         if self.peers.is_none() {
             return Err("this node is standalone (`cluster.mode: standalone`)".into());
         }
-        let State::Running(running) = &mut self.state else {
+        let ClusterPhase::Running(running) = &mut self.state else {
             return Err("this node is in no cluster yet".into());
         };
         running.gossip.as_mut().expect("a node with peers gossips").change_keys(change)
@@ -659,14 +674,14 @@ impl Cluster {
     /// Transfers the leadership of the metadata log when this node begins to stop, so that the other nodes need not
     /// wait for an election timeout.
     pub fn on_stop(&mut self) {
-        if let State::Running(running) = &mut self.state {
+        if let ClusterPhase::Running(running) = &mut self.state {
             running.members.hand_over();
         }
     }
 
     /// Announces that this node has stopped, so that other nodes need not wait for failure detection.
     pub fn leave(&mut self) {
-        if let State::Running(running) = &mut self.state
+        if let ClusterPhase::Running(running) = &mut self.state
             && let Some(gossip) = &mut running.gossip
         {
             gossip.leave();
@@ -675,30 +690,33 @@ impl Cluster {
 
     fn who(&self) -> Option<Who> {
         match &self.state {
-            State::Forming { forming, .. } => Some(forming.who()),
-            State::Running(running) => Some(Who {
+            ClusterPhase::Forming { forming, .. } => Some(forming.who()),
+            ClusterPhase::Running(running) => Some(Who {
                 member: self.member.clone(),
                 seeds: self.seeds.clone(),
-                standing: Standing::Formed { cluster: running.cluster, founders: running.founders.clone() },
+                standing: FormationState::Formed {
+                    cluster: running.cluster,
+                    founders: running.founders.clone(),
+                },
             }),
-            State::Keeping { .. } | State::Over => None,
+            ClusterPhase::Keeping { .. } | ClusterPhase::Over => None,
         }
     }
 
     /// Describes the voters that the metadata log waits for, if it does.
     pub fn waits_for_voters(&self) -> Option<String> {
-        let State::Running(running) = &self.state else { return None };
+        let ClusterPhase::Running(running) = &self.state else { return None };
         running.raft.waits_for()
     }
 
     pub fn view(&self) -> ClusterView {
         let net = self.peers.as_ref().map(Peers::stats);
         match &self.state {
-            State::Running(running) => ClusterView {
+            ClusterPhase::Running(running) => ClusterView {
                 forming: None,
                 raft: Some((running.raft.settled_status(), running.raft.stats())),
                 net,
-                gossip: running.gossip.as_ref().map(Gossip::view),
+                gossip: running.gossip.as_ref().map(GossipDriver::view),
             },
             _ => ClusterView { forming: Some(self.waits_for.clone()), net, ..ClusterView::default() },
         }
@@ -706,8 +724,8 @@ impl Cluster {
 
     /// Stops the metadata log and the connections to peers. Events of the log are discarded from then on.
     pub async fn shutdown(mut self) {
-        if let State::Running(running) = std::mem::replace(&mut self.state, State::Over) {
-            let Running { raft, mut events, .. } = *running;
+        if let ClusterPhase::Running(running) = std::mem::replace(&mut self.state, ClusterPhase::Over) {
+            let JoinedCluster { raft, mut events, .. } = *running;
             // The state machine may still deliver entries after the group has stopped.
             tokio::task::spawn_local(async move { while events.recv().await.is_some() {} });
             raft.shutdown().await;
@@ -731,30 +749,30 @@ async fn next_of<T>(from: &mut Option<mpsc::Receiver<T>>) -> T {
 }
 
 /// Waits until gossip reports a change in some node's state. Never returns if `gossip` is `None`.
-async fn heard_by(gossip: &mut Option<Gossip>) -> Hint {
+async fn heard_by(gossip: &mut Option<GossipDriver>) -> Hint {
     match gossip {
         Some(gossip) => gossip.next().await,
         None => std::future::pending().await,
     }
 }
 
-/// Counts running tasks, to limit their number. A task holds a [`Slot`] while it runs.
+/// Counts running tasks, to limit their number. A task holds a [`TaskSlot`] while it runs.
 #[derive(Clone, Default)]
-struct Slots(Rc<Cell<usize>>);
+struct TaskSlots(Rc<Cell<usize>>);
 
-struct Slot(Rc<Cell<usize>>);
+struct TaskSlot(Rc<Cell<usize>>);
 
-impl Slots {
-    fn take(&self, max: usize) -> Option<Slot> {
+impl TaskSlots {
+    fn take(&self, max: usize) -> Option<TaskSlot> {
         if self.0.get() >= max {
             return None;
         }
         self.0.set(self.0.get() + 1);
-        Some(Slot(Rc::clone(&self.0)))
+        Some(TaskSlot(Rc::clone(&self.0)))
     }
 }
 
-impl Drop for Slot {
+impl Drop for TaskSlot {
     fn drop(&mut self) {
         self.0.set(self.0.get() - 1);
     }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use highwater_shards::ids::NodeId;
 use tokio::sync::{mpsc, oneshot};
 
-use super::Cluster;
+use super::ClusterDriver;
 use crate::net::{Class, Incoming, Network as _};
 
 pub(super) const CALL_ORDER: u16 = 0x0320;
@@ -23,7 +23,7 @@ pub struct Order {
     pub reply: oneshot::Sender<Result<Bytes, String>>,
 }
 
-impl Cluster {
+impl ClusterDriver {
     pub fn send_orders_to(&mut self, program: mpsc::Sender<Order>) {
         self.program = Some(program);
     }

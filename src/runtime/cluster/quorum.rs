@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use highwater_shards::reactor::clock;
 
-use super::{Cluster, State};
+use super::{ClusterDriver, ClusterPhase};
 use crate::metadata::envelope::{Schema, open, seal};
 use crate::metadata::operation::{Quorum, QuorumMember};
 use crate::net::{Class, Incoming, Network as _};
@@ -16,12 +16,12 @@ pub(super) const CALL_QUORUM: u16 = 0x0330;
 const QUORUM: Schema = Schema { name: "description of the quorum", kind: CALL_QUORUM, schema: 1 };
 const CALL_TIME_MAX: Duration = Duration::from_secs(5);
 
-impl Cluster {
+impl ClusterDriver {
     /// Returns the leader's view of the Raft group, or this node's own view if the leader is unknown or does not
     /// respond. Returns `None` if this node is in no cluster.
     pub fn quorum(&self) -> impl Future<Output = Option<Quorum>> + use<> {
         let status = match &self.state {
-            State::Running(running) => Some(running.raft.status()),
+            ClusterPhase::Running(running) => Some(running.raft.status()),
             _ => None,
         };
         let peers = self.peers.clone();

@@ -7,7 +7,7 @@ use std::time::Duration;
 use highwater_shards::ids::NodeId;
 use tokio::sync::oneshot;
 
-use super::{Cluster, Effect, TaskResult};
+use super::{ClusterDriver, ClusterEffect, TaskResult};
 use crate::control::TxnCallId;
 use crate::metadata::request::{Reply, Request};
 use crate::metadata::transactions::{TxnError, TxnRequest};
@@ -25,7 +25,7 @@ const CALL_TIME_MAX: Duration = Duration::from_secs(6);
 /// markers have a separate quota of the same size. RPCs over the limit fail and are retried.
 const CALLS_MAX: usize = 256;
 
-impl Cluster {
+impl ClusterDriver {
     pub fn call_txn(&mut self, id: TxnCallId, node: NodeId, request: &TxnRequest) {
         let (peers, tell, body) = (self.peers.clone(), self.tell.clone(), seal(REQUEST, request));
         // Verifications may wait for markers, so each kind has a limit of its own.
@@ -50,7 +50,7 @@ impl Cluster {
 }
 
 /// Passes another node's request to the control core, and sends the reply back to that node.
-pub(super) fn on_txn_call(call: Incoming) -> Option<Effect> {
+pub(super) fn on_txn_call(call: Incoming) -> Option<ClusterEffect> {
     let request = match open(REQUEST, &call.body) {
         Ok(request) => Request::Transaction(request),
         Err(error) => {
@@ -64,5 +64,5 @@ pub(super) fn on_txn_call(call: Incoming) -> Option<Effect> {
             call.answer(seal(RESULT, &result).into());
         }
     });
-    Some(Effect::Request { request, reply })
+    Some(ClusterEffect::Request { request, reply })
 }

@@ -6,7 +6,7 @@ use tokio::sync::mpsc;
 use tracing::warn;
 
 use super::gossip::{DerivedKeys, GossipSetup};
-use super::{Cluster, State};
+use super::{ClusterDriver, ClusterPhase};
 use crate::config::{self, Config, Congestion, Encryption, PeerSecurity, Security};
 use crate::net::Incoming;
 use crate::net::auth::{PeerIdentity, Secret};
@@ -18,13 +18,13 @@ use crate::runtime::NodeError;
 #[cfg(feature = "quic")]
 const EARLY_CALLS: &[u16] = &[crate::control::forming::wire::CALL_WHO];
 
-struct Secrets {
+struct ClusterSecrets {
     current: Secret,
     next: Option<Secret>,
     gossip: DerivedKeys,
 }
 
-impl Secrets {
+impl ClusterSecrets {
     fn read(security: &Security) -> Result<Self, String> {
         let current = security.secret()?.ok_or("a node of a cluster needs `security.cluster_secret`")?;
         let next = security.next_secret()?.filter(|next| *next != current);
@@ -48,8 +48,8 @@ impl PeersSetup {
     /// Reads the secrets and binds the sockets.
     pub fn listen(config: &Config) -> Result<Self, NodeError> {
         let (cluster, address) = (&config.cluster, config.cluster.cluster_addr);
-        let Secrets { current, next, gossip: keys } =
-            Secrets::read(&config.security).map_err(NodeError::Secret)?;
+        let ClusterSecrets { current, next, gossip: keys } =
+            ClusterSecrets::read(&config.security).map_err(NodeError::Secret)?;
         let failed = |error: std::io::Error| NodeError::Peers { address, reason: error.to_string() };
         let listener = TcpListener::bind(address).map_err(failed)?;
         listener.set_nonblocking(true).map_err(failed)?;
@@ -125,21 +125,21 @@ fn warn_of_gaps(peer: &PeerSecurity) {
     }
 }
 
-impl Cluster {
+impl ClusterDriver {
     /// Reloads the secrets, and applies them to new connections and to gossip. Returns whether they changed. On error,
     /// the old secrets stay in use.
     pub fn reload_secrets(&mut self, security: &Security) -> Result<bool, String> {
         let Some(peers) = &self.peers else { return Ok(false) };
-        let Secrets { current, next, gossip: keys } = Secrets::read(security)?;
+        let ClusterSecrets { current, next, gossip: keys } = ClusterSecrets::read(security)?;
         let has_changed = match &mut self.state {
-            State::Forming { start, .. } | State::Keeping { start, .. } => {
+            ClusterPhase::Forming { start, .. } | ClusterPhase::Keeping { start, .. } => {
                 let setup = start.gossip.as_mut().expect("a node with peers gossips");
                 std::mem::replace(&mut setup.keys, keys) != setup.keys
             }
-            State::Running(running) => {
+            ClusterPhase::Running(running) => {
                 running.gossip.as_mut().expect("a node with peers gossips").set_derived_keys(keys)?
             }
-            State::Over => false,
+            ClusterPhase::Over => false,
         };
         if has_changed {
             peers.set_secrets(current, next);

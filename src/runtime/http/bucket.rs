@@ -10,17 +10,21 @@ use hyper::{Method, Request, Uri};
 use serde_json::json;
 
 use super::operations::{read, respond};
-use super::{Answer, cluster, not_allowed};
+use super::{RouteResponse, cluster, not_allowed};
 use crate::control::membership::change::Unchanged;
 use crate::runtime::bucket::RestoreProgress;
-use crate::runtime::page::Page;
+use crate::runtime::page::AdminPage;
 
 const RESTORE: &str = "/bucket/restore";
 const RESULT: &str = "/bucket/restore/result";
 const VERIFY: &str = "/bucket/verify";
 pub(super) const ROUTES: [&str; 4] = [RESTORE, RESULT, VERIFY, "/bucket/resume"];
 
-pub(super) async fn change(request: Request<Incoming>, client: SocketAddr, page: &Page) -> Answer {
+pub(super) async fn change(
+    request: Request<Incoming>,
+    client: SocketAddr,
+    page: &AdminPage,
+) -> RouteResponse {
     if request.method() != Method::POST {
         return not_allowed("POST", "only POST is answered here\n");
     }
@@ -31,7 +35,7 @@ pub(super) async fn change(request: Request<Incoming>, client: SocketAddr, page:
     }
 }
 
-async fn carry_out(page: &Page, uri: &Uri, body: &[u8]) -> Result<String, Unchanged> {
+async fn carry_out(page: &AdminPage, uri: &Uri, body: &[u8]) -> Result<String, Unchanged> {
     let bucket = page.local.bucket.as_ref();
     let bucket =
         bucket.ok_or_else(|| Unchanged::refused("this node has no bucket: set `storage.remote.url`"))?;

@@ -28,7 +28,7 @@ use tokio::sync::mpsc;
 use zeroize::Zeroizing;
 
 use super::super::{Command, ask};
-use super::{Answer, typed};
+use super::{RouteResponse, typed};
 use crate::config::HostPort;
 use crate::control::membership::change::{Change, Changed, Unchanged};
 use crate::metadata::image::Endpoint;
@@ -69,7 +69,7 @@ pub(super) fn is_change(path: &str) -> bool {
 }
 
 /// Carries out the requested change, or responds with the reason for refusing it.
-pub(super) async fn change(path: &str, body: &[u8], commands: &mpsc::Sender<Command>) -> Answer {
+pub(super) async fn change(path: &str, body: &[u8], commands: &mpsc::Sender<Command>) -> RouteResponse {
     let change = match parse(path, body) {
         Ok(change) => change,
         Err(why) => return refused(StatusCode::BAD_REQUEST, &why),
@@ -90,7 +90,7 @@ pub(super) async fn body_within<B>(
     request: Request<B>,
     client: SocketAddr,
     bytes_max: usize,
-) -> Result<Zeroizing<Vec<u8>>, Answer>
+) -> Result<Zeroizing<Vec<u8>>, RouteResponse>
 where
     B: Body<Data = Bytes>,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
@@ -148,7 +148,7 @@ fn is_local(ip: IpAddr) -> bool {
     ip.to_canonical().is_loopback()
 }
 
-pub(super) fn answer(changed: &Changed) -> Answer {
+pub(super) fn answer(changed: &Changed) -> RouteResponse {
     match changed {
         Ok(done) => json(StatusCode::OK, &serde_json::json!({ "done": done })),
         Err(Unchanged { why, try_again }) => {
@@ -158,11 +158,11 @@ pub(super) fn answer(changed: &Changed) -> Answer {
     }
 }
 
-pub(super) fn refused(status: StatusCode, why: &str) -> Answer {
+pub(super) fn refused(status: StatusCode, why: &str) -> RouteResponse {
     json(status, &serde_json::json!({ "error": why, "try_again": false }))
 }
 
-pub(super) fn json(status: StatusCode, body: &serde_json::Value) -> Answer {
+pub(super) fn json(status: StatusCode, body: &serde_json::Value) -> RouteResponse {
     typed(status, "application/json", format!("{body}\n"))
 }
 

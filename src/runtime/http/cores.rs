@@ -14,9 +14,9 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::operations::{read, respond};
-use super::{Answer, cluster, not_allowed};
+use super::{RouteResponse, cluster, not_allowed};
 use crate::control::membership::change::Unchanged;
-use crate::runtime::page::Page;
+use crate::runtime::page::AdminPage;
 
 pub(super) const MOVE: &str = "/partitions/move-core";
 const BODY_BYTES_MAX: usize = 64 << 10;
@@ -24,20 +24,24 @@ const MOVES_MAX: usize = 64;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Body {
+struct CoreMovesBody {
     node: NodeId,
-    moves: Vec<Move>,
+    moves: Vec<CoreMoveEntry>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Move {
+struct CoreMoveEntry {
     topic: String,
     partition: PartitionIndex,
     core: ShardId,
 }
 
-pub(super) async fn change(request: Request<Incoming>, client: SocketAddr, page: &Page) -> Answer {
+pub(super) async fn change(
+    request: Request<Incoming>,
+    client: SocketAddr,
+    page: &AdminPage,
+) -> RouteResponse {
     if request.method() != Method::POST {
         return not_allowed("POST", "only POST is answered here\n");
     }
@@ -47,15 +51,15 @@ pub(super) async fn change(request: Request<Incoming>, client: SocketAddr, page:
     }
 }
 
-async fn carry_out(page: &Page, body: &[u8]) -> Result<String, Unchanged> {
-    let (Body { node, moves }, image) = (read(body)?, page.local.image());
+async fn carry_out(page: &AdminPage, body: &[u8]) -> Result<String, Unchanged> {
+    let (CoreMovesBody { node, moves }, image) = (read(body)?, page.local.image());
     if !image.nodes.contains_key(&node) {
         return Err(Unchanged::refused(format!("node {node} is not in the cluster")));
     }
     if moves.len() > MOVES_MAX {
         return Err(Unchanged::refused(format!("a request may have {MOVES_MAX} moves")));
     }
-    let find = |Move { topic: name, partition, core }| {
+    let find = |CoreMoveEntry { topic: name, partition, core }| {
         let topic = image.topic(&name).filter(|topic| topic.partition(partition).is_some());
         let topic = topic.ok_or_else(|| Unchanged::refused(format!("{name}:{partition} does not exist")))?;
         Ok((topic.partition_id(partition), core))

@@ -1,4 +1,4 @@
-//! The routes for damage and its repair. Each answers with a [`Survey`] of all nodes, taken after the command.
+//! The routes for damage and its repair. Each answers with a [`DamageSurvey`] of all nodes, taken after the command.
 //!
 //! | route | body | effect |
 //! |---|---|---|
@@ -6,7 +6,7 @@
 //! | `/logs/verify` | `{"nodes": [1]}` | these nodes check all their segments |
 //! | `/partitions/accept-loss` | `[{"topic": "t", "partition": 0, "node": 1}]` | the node, if it is the elected leader, gives up the records that no running replica has |
 //!
-//! [`Survey`]: crate::runtime::damage::Survey
+//! [`DamageSurvey`]: crate::runtime::damage::DamageSurvey
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -17,15 +17,15 @@ use hyper::{Method, Request};
 use serde::Deserialize;
 
 use super::operations::{read, respond};
-use super::{Answer, cluster, not_allowed};
+use super::{RouteResponse, cluster, not_allowed};
 use crate::control::membership::change::Unchanged;
 use crate::metadata::image::Image;
-use crate::runtime::page::{Page, RepairOrder};
+use crate::runtime::page::{AdminPage, RepairCommand};
 
 const VERIFY: &str = "/logs/verify";
 const BODY_BYTES_MAX: usize = 4 << 20;
 
-type Orders = BTreeMap<NodeId, RepairOrder>;
+type RepairCommands = BTreeMap<NodeId, RepairCommand>;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -46,11 +46,15 @@ pub(super) fn is_change(path: &str) -> bool {
     matches!(path, VERIFY | "/partitions/accept-loss")
 }
 
-pub(super) async fn look(page: &Page) -> Answer {
-    respond(survey(page, |_| Ok(Orders::new())).await)
+pub(super) async fn look(page: &AdminPage) -> RouteResponse {
+    respond(survey(page, |_| Ok(RepairCommands::new())).await)
 }
 
-pub(super) async fn change(request: Request<Incoming>, client: SocketAddr, page: &Page) -> Answer {
+pub(super) async fn change(
+    request: Request<Incoming>,
+    client: SocketAddr,
+    page: &AdminPage,
+) -> RouteResponse {
     if request.method() != Method::POST {
         return not_allowed("POST", "only POST is answered here\n");
     }
@@ -62,8 +66,8 @@ pub(super) async fn change(request: Request<Incoming>, client: SocketAddr, page:
 }
 
 async fn survey(
-    page: &Page,
-    orders: impl FnOnce(&Image) -> Result<Orders, Unchanged>,
+    page: &AdminPage,
+    orders: impl FnOnce(&Image) -> Result<RepairCommands, Unchanged>,
 ) -> Result<String, Unchanged> {
     let image = page.local.image();
     if image.nodes.is_empty() {
@@ -73,20 +77,20 @@ async fn survey(
     Ok(serde_json::to_string(&page.survey(image, orders).await).expect("its keys are numbers"))
 }
 
-fn checks(image: &Image, body: &[u8]) -> Result<Orders, Unchanged> {
+fn checks(image: &Image, body: &[u8]) -> Result<RepairCommands, Unchanged> {
     let order = |node| match image.nodes.contains_key(&node) {
-        true => Ok((node, RepairOrder::Verify)),
+        true => Ok((node, RepairCommand::Verify)),
         false => Err(Unchanged::refused(format!("node {node} is not in the cluster"))),
     };
     read::<VerifyBody>(body)?.nodes.into_iter().map(order).collect()
 }
 
-fn losses(image: &Image, body: &[u8]) -> Result<Orders, Unchanged> {
+fn losses(image: &Image, body: &[u8]) -> Result<RepairCommands, Unchanged> {
     let mut all: BTreeMap<NodeId, Vec<_>> = BTreeMap::new();
     for LossBody { topic: name, partition, node } in read::<Vec<_>>(body)? {
         let topic = image.topic(&name).filter(|topic| topic.partition(partition).is_some());
         let topic = topic.ok_or_else(|| Unchanged::refused(format!("{name}:{partition} does not exist")))?;
         all.entry(node).or_default().push(topic.partition_id(partition));
     }
-    Ok(all.into_iter().map(|(node, partitions)| (node, RepairOrder::AcceptLoss(partitions))).collect())
+    Ok(all.into_iter().map(|(node, partitions)| (node, RepairCommand::AcceptLoss(partitions))).collect())
 }

@@ -18,7 +18,7 @@ use tokio::net::TcpStream;
 use tokio::sync::{Mutex, Semaphore, watch};
 use zeroize::Zeroizing;
 
-use super::{Answer, text};
+use super::{RouteResponse, text};
 use crate::config::{AdminAccess, ClientSecurity, Config};
 use crate::kafka::security::scram::verify_password;
 use crate::metadata::image::Image;
@@ -30,18 +30,18 @@ const REFUSAL_DELAY: Duration = Duration::from_millis(250);
 /// The admin paths, besides the health checks, that need no login. The list applies in two cases, both with
 /// `admin.access: auto`:
 /// - The port is open to other hosts and has no login. Only local clients may use the other paths.
-/// - The port listens on loopback and requires a login for the other paths (see `Guard::is_loopback_login`).
+/// - The port listens on loopback and requires a login for the other paths (see `AdminGuard::is_loopback_login`).
 const PUBLIC: [&str; 3] = ["/metrics", "/cluster", "/members"];
 
-pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+pub(super) trait AdminStream: AsyncRead + AsyncWrite + Unpin + Send {}
 
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> AdminStream for T {}
 
 /// Marks a request as coming from a superuser, who may make changes from any host.
 #[derive(Clone, Copy)]
 pub(super) struct Superuser;
 
-pub(in crate::runtime) struct Guard {
+pub(in crate::runtime) struct AdminGuard {
     access: AdminAccess,
     /// Whether the port requires a login although it listens only on loopback. Passwords are then accepted without TLS.
     ///
@@ -57,7 +57,7 @@ pub(in crate::runtime) struct Guard {
     certificate: Box<dyn Fn() -> Option<Arc<ListenerTls>> + Send + Sync>,
 }
 
-impl Guard {
+impl AdminGuard {
     /// Creates the guard. `certificate` returns the port's current certificate.
     pub fn new(
         config: &Config,
@@ -93,7 +93,7 @@ impl Guard {
 
     /// Performs the TLS handshake if the port has a certificate and the client starts one. Returns the stream, and
     /// whether it uses TLS.
-    pub(super) async fn accept(&self, socket: TcpStream) -> io::Result<(Box<dyn Stream>, bool)> {
+    pub(super) async fn accept(&self, socket: TcpStream) -> io::Result<(Box<dyn AdminStream>, bool)> {
         let mut first = [0];
         socket.peek(&mut first).await?;
         let certificate = (self.certificate)().filter(|_| first == [HANDSHAKE_RECORD]);
@@ -117,7 +117,7 @@ impl Guard {
         request: &mut Request<B>,
         client: SocketAddr,
         has_tls: bool,
-    ) -> Option<Answer> {
+    ) -> Option<RouteResponse> {
         let path = request.uri().path();
         let is_local = client.ip().to_canonical().is_loopback();
         let why = match self.access {
@@ -202,7 +202,7 @@ mod tests {
         let sasl =
             "kafka: {listeners: {SASL_PLAINTEXT: {addr: '127.0.0.1:9092'}}}\nsecurity: {superusers: [admin]}";
         for config in [with_acls, Config::from_yaml(sasl).unwrap()] {
-            let guard = Guard::new(&config, watch::channel(Arc::default()).1, || None);
+            let guard = AdminGuard::new(&config, watch::channel(Arc::default()).1, || None);
             for (path, status) in [("/metrics", None), ("/metadata/backup", Some(StatusCode::UNAUTHORIZED))] {
                 let mut request = Request::post(path).body(()).unwrap();
                 let refusal = guard.refuse(&mut request, ([127, 0, 0, 1], 1).into(), false).await;
@@ -214,7 +214,7 @@ mod tests {
     #[tokio::test]
     async fn other_hosts_get_only_the_released_routes_from_an_unprotected_port() {
         let config = Config::from_yaml("admin: {addr: ':9094'}").unwrap();
-        let guard = Guard::new(&config, watch::channel(Arc::default()).1, || None);
+        let guard = AdminGuard::new(&config, watch::channel(Arc::default()).1, || None);
         for (path, ip, passes) in [
             ("/metrics", [192, 0, 2, 1], true),
             ("/readyz", [192, 0, 2, 1], true),

@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use zeroize::{Zeroize as _, Zeroizing};
 
 use super::super::{Command, KeyChange, KeySecret, MemberInfo, Snapshot, ask};
-use super::Answer;
+use super::RouteResponse;
 use super::cluster::{json, refused};
 use crate::swim::Reject;
 
@@ -44,7 +44,11 @@ pub(super) fn is_change(path: &str) -> bool {
 }
 
 /// Carries out the requested change, or responds with the reason for refusing it.
-pub(super) async fn change(path: &str, body: Zeroizing<Vec<u8>>, commands: &mpsc::Sender<Command>) -> Answer {
+pub(super) async fn change(
+    path: &str,
+    body: Zeroizing<Vec<u8>>,
+    commands: &mpsc::Sender<Command>,
+) -> RouteResponse {
     let change = match parse(path, body) {
         Ok(change) => change,
         Err(why) => return refused(StatusCode::BAD_REQUEST, &why),

@@ -38,12 +38,12 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc};
 
 use super::metrics;
-use super::page::Page;
+use super::page::AdminPage;
 use super::{Command, Snapshot, ask};
 use crate::metadata::image::DiskId;
 use crate::raft::Status;
-use guard::Guard;
-use operations::Operation;
+use guard::AdminGuard;
+use operations::AdminOperation;
 
 /// Maximum number of open connections. Further connections wait to be accepted.
 const CONNECTIONS_MAX: usize = 32;
@@ -73,14 +73,14 @@ const INDEX: &str = "Highwater\n\n\
     /cluster  the cluster in short, as JSON; `highwater cluster` changes it\n\
     /members  who is alive as this node sees it, as JSON; `highwater members keys` changes the keys of gossip\n";
 
-type Answer = Response<Full<Bytes>>;
+type RouteResponse = Response<Full<Bytes>>;
 
 /// Serves admin requests until the runtime ends.
 pub(super) async fn serve(
     listener: TcpListener,
     commands: mpsc::Sender<Command>,
-    page: Arc<Page>,
-    guard: Guard,
+    page: Arc<AdminPage>,
+    guard: AdminGuard,
 ) {
     let guard = Arc::new(guard);
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
@@ -121,8 +121,8 @@ async fn converse(
     socket: TcpStream,
     client: SocketAddr,
     commands: &mpsc::Sender<Command>,
-    page: &Page,
-    guard: &Guard,
+    page: &AdminPage,
+    guard: &AdminGuard,
     steps: &AtomicU32,
 ) {
     let Ok(Ok((socket, has_tls))) = tokio::time::timeout(OPENING_TIMEOUT, guard.accept(socket)).await else {
@@ -166,10 +166,10 @@ async fn answer(
     request: Request<Incoming>,
     client: SocketAddr,
     commands: &mpsc::Sender<Command>,
-    page: &Page,
-) -> Answer {
+    page: &AdminPage,
+) -> RouteResponse {
     let path = request.uri().path();
-    if cluster::is_change(path) || members::is_change(path) || Operation::of(path).is_some() {
+    if cluster::is_change(path) || members::is_change(path) || AdminOperation::of(path).is_some() {
         return change(request, client, commands).await;
     }
     if damage::is_change(path) {
@@ -256,7 +256,7 @@ async fn answer(
 }
 
 /// Answers a request for one of the routes that change something.
-async fn change<B>(request: Request<B>, client: SocketAddr, commands: &mpsc::Sender<Command>) -> Answer
+async fn change<B>(request: Request<B>, client: SocketAddr, commands: &mpsc::Sender<Command>) -> RouteResponse
 where
     B: Body<Data = Bytes>,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
@@ -265,8 +265,8 @@ where
         return not_allowed("POST", "only POST is answered here\n");
     }
     let path = request.uri().path().to_owned();
-    let operation = Operation::of(&path);
-    let bytes_max = operation.map_or(cluster::BODY_BYTES_MAX, Operation::body_bytes_max);
+    let operation = AdminOperation::of(&path);
+    let bytes_max = operation.map_or(cluster::BODY_BYTES_MAX, AdminOperation::body_bytes_max);
     match (cluster::body_within(request, client, bytes_max).await, operation) {
         (Err(refused), _) => refused,
         (Ok(body), Some(operation)) => operation.answer(&body, commands).await,
@@ -275,13 +275,13 @@ where
     }
 }
 
-fn not_allowed(allowed: &'static str, words: &'static str) -> Answer {
+fn not_allowed(allowed: &'static str, words: &'static str) -> RouteResponse {
     let mut refused = text(StatusCode::METHOD_NOT_ALLOWED, words);
     refused.headers_mut().insert(ALLOW, HeaderValue::from_static(allowed));
     refused
 }
 
-fn readiness(snapshot: &Snapshot) -> Answer {
+fn readiness(snapshot: &Snapshot) -> RouteResponse {
     let what = match (&snapshot.forming, &snapshot.waits_for) {
         _ if snapshot.ready => return text(StatusCode::OK, "ready\n"),
         (Some(forming), _) => format!("not ready: in no cluster yet: {forming}\n"),
@@ -291,7 +291,7 @@ fn readiness(snapshot: &Snapshot) -> Answer {
     text(StatusCode::SERVICE_UNAVAILABLE, what)
 }
 
-fn health(snapshot: &Snapshot) -> Answer {
+fn health(snapshot: &Snapshot) -> RouteResponse {
     let silent = snapshot.shards.iter().filter(|(_, stats)| stats.is_none());
     let silent: Vec<String> = silent.map(|(shard, _)| shard.to_string()).collect();
     if silent.is_empty() {
@@ -374,11 +374,11 @@ fn cluster(snapshot: &Snapshot) -> String {
     format!("{summary:#}\n")
 }
 
-fn text(status: StatusCode, body: impl Into<Bytes>) -> Answer {
+fn text(status: StatusCode, body: impl Into<Bytes>) -> RouteResponse {
     typed(status, "text/plain; charset=utf-8", body)
 }
 
-fn typed(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Answer {
+fn typed(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> RouteResponse {
     let mut answer = Response::new(Full::new(body.into()));
     *answer.status_mut() = status;
     answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));

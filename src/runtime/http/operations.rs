@@ -24,23 +24,23 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
-use super::{Answer, cluster, typed};
+use super::{RouteResponse, cluster, typed};
 use crate::control::membership::change::Unchanged;
 use crate::metadata::apply::REPLICAS_MAX;
-use crate::metadata::balance::{BalanceChange, Move, Reason};
+use crate::metadata::balance::{BalanceChange, BalanceMove, MoveReason};
 use crate::metadata::image::{FeatureLevel, Image};
 use crate::metadata::request::{
     ElectionKind, NodeChange, PartitionRef, Reassignment, Refusal, Reply, Request, Why,
 };
 use crate::metadata::snapshot;
-use crate::runtime::layout::Layout;
+use crate::runtime::layout::ClusterLayout;
 use crate::runtime::restore::restore;
 use crate::runtime::{Command, Order, ask};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy)]
-pub(super) enum Operation {
+pub(super) enum AdminOperation {
     Node(NodeChange),
     Reassign,
     Rebalance,
@@ -64,12 +64,12 @@ struct PartitionBody {
     topic: String,
     partition: PartitionIndex,
     replicas: Option<Vec<NodeId>>,
-    reason: Option<Reason>,
+    reason: Option<MoveReason>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct OrderBody {
+struct SupervisorCommandBody {
     node: Option<NodeId>,
     order: Value,
 }
@@ -80,7 +80,7 @@ struct BackupBody {
     base64: String,
 }
 
-impl Operation {
+impl AdminOperation {
     pub fn of(path: &str) -> Option<Self> {
         Some(match path {
             "/cluster/drain" => Self::Node(NodeChange::Drain),
@@ -108,7 +108,7 @@ impl Operation {
         }
     }
 
-    pub async fn answer(self, body: &[u8], commands: &mpsc::Sender<Command>) -> Answer {
+    pub async fn answer(self, body: &[u8], commands: &mpsc::Sender<Command>) -> RouteResponse {
         respond(self.carry_out(body, commands).await)
     }
 
@@ -125,7 +125,7 @@ impl Operation {
                 fields.ok_or_else(|| invalid("a move needs valid `replicas` and a `reason`"))?;
             let nodes = Vec::from_iter(replicas.iter().map(|node| node.0));
             tracing::info!("an operator moves {name}:{index} to nodes {nodes:?}: {reason}");
-            Ok(BalanceChange::Move(topic.partition_id(index), Move::new(replicas, reason)))
+            Ok(BalanceChange::Move(topic.partition_id(index), BalanceMove::new(replicas, reason)))
         };
         match self {
             // There is nothing to undo, which is no reason to raise the feature level.
@@ -153,7 +153,7 @@ impl Operation {
                 Request::ElectLeaders { kind, partitions, timeout: TIMEOUT }
             }
             Self::Order => {
-                let OrderBody { node, order } = read(body)?;
+                let SupervisorCommandBody { node, order } = read(body)?;
                 let body = order.to_string().into();
                 let answer =
                     ask(commands, |reply| Command::Order { node, order: Order { body, reply } }).await;
@@ -192,12 +192,13 @@ impl Operation {
     }
 }
 
-pub(super) async fn layout(only_moving: bool, commands: &mpsc::Sender<Command>) -> Answer {
+pub(super) async fn layout(only_moving: bool, commands: &mpsc::Sender<Command>) -> RouteResponse {
     let Some((image, placement)) = ask(commands, |reply| Command::Metadata { reply }).await else {
         return respond(Err(stopping()));
     };
     let render = move || {
-        serde_json::to_string(&Layout::of(&image, placement, only_moving)).expect("its keys are numbers")
+        serde_json::to_string(&ClusterLayout::of(&image, placement, only_moving))
+            .expect("its keys are numbers")
     };
     respond(aside(render).await)
 }
@@ -209,7 +210,7 @@ pub(super) async fn aside<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.map_err(|_| stopping())
 }
 
-pub(super) fn respond(result: Result<String, Unchanged>) -> Answer {
+pub(super) fn respond(result: Result<String, Unchanged>) -> RouteResponse {
     match result {
         Ok(body) => typed(StatusCode::OK, "application/json", body),
         Err(unchanged) => cluster::answer(&Err(unchanged)),

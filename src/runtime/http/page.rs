@@ -12,9 +12,9 @@ use hyper::http::uri::Authority;
 use hyper::{StatusCode, Uri};
 
 use super::cluster::refused;
-use super::{Answer, typed};
+use super::{RouteResponse, typed};
 use crate::config::AdminMessages;
-use crate::runtime::page::{Detail, Page, Position};
+use crate::runtime::page::{AdminPage, DetailScope, ExcerptPosition};
 
 /// The path, the content type and the text of each file.
 const FILES: [(&str, &str, &str); 3] = [
@@ -29,7 +29,7 @@ const _: () =
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-type Refusal = (StatusCode, String);
+type RouteError = (StatusCode, String);
 
 /// Whether [`answer`] handles this request. The page is served at `/` only if the client accepts HTML. For other
 /// clients, `/` returns the list of routes.
@@ -40,7 +40,12 @@ pub(super) fn is_for_page(path: &str, headers: &HeaderMap) -> bool {
     }
 }
 
-pub(super) async fn answer(page: &Page, uri: &Uri, headers: &HeaderMap, client: SocketAddr) -> Answer {
+pub(super) async fn answer(
+    page: &AdminPage,
+    uri: &Uri,
+    headers: &HeaderMap,
+    client: SocketAddr,
+) -> RouteResponse {
     let mut answer =
         route(page, uri, headers, client).await.unwrap_or_else(|(status, why)| refused(status, &why));
     answer.headers_mut().insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
@@ -48,12 +53,17 @@ pub(super) async fn answer(page: &Page, uri: &Uri, headers: &HeaderMap, client: 
     answer
 }
 
-async fn route(page: &Page, uri: &Uri, headers: &HeaderMap, client: SocketAddr) -> Result<Answer, Refusal> {
+async fn route(
+    page: &AdminPage,
+    uri: &Uri,
+    headers: &HeaderMap,
+    client: SocketAddr,
+) -> Result<RouteResponse, RouteError> {
     check_host(&page.hosts, headers)?;
     if let Some(&(_, content_type, text)) = FILES.iter().find(|(path, ..)| *path == uri.path()) {
         return Ok(typed(StatusCode::OK, content_type, text));
     }
-    let query = Parameters(uri.query().unwrap_or_default());
+    let query = QueryString(uri.query().unwrap_or_default());
     let (name, skip) = (query.get::<String>("name")?.unwrap_or_default(), query.get("skip")?.unwrap_or(0));
     let not_found = |why: String| (StatusCode::NOT_FOUND, why);
     let json = match uri.path() {
@@ -65,9 +75,9 @@ async fn route(page: &Page, uri: &Uri, headers: &HeaderMap, client: SocketAddr) 
         "/api/cores" => {
             let focus = query.get("node")?.map(NodeId).zip(query.get("core")?);
             page.cores(match query.get::<String>("only")?.as_deref() {
-                Some("near") => Detail::Around(focus),
-                Some("slowest") => Detail::Slowest,
-                _ => Detail::All,
+                Some("near") => DetailScope::Around(focus),
+                Some("slowest") => DetailScope::Slowest,
+                _ => DetailScope::All,
             })
             .await
         }
@@ -88,9 +98,9 @@ async fn route(page: &Page, uri: &Uri, headers: &HeaderMap, client: SocketAddr) 
         "/api/messages" => {
             check_reader(page.messages, headers, client.ip())?;
             let position = match (query.get("from")?, query.get("time")?) {
-                (Some(offset), _) => Position::From(offset),
-                (None, Some(ms)) => Position::Time(ms),
-                (None, None) => Position::Before(query.get("before")?.unwrap_or(u64::MAX)),
+                (Some(offset), _) => ExcerptPosition::From(offset),
+                (None, Some(ms)) => ExcerptPosition::Time(ms),
+                (None, None) => ExcerptPosition::Before(query.get("before")?.unwrap_or(u64::MAX)),
             };
             let excerpts = page.excerpts(&name, query.get("partition")?.map(PartitionIndex), position).await;
             excerpts.ok_or_else(|| not_found(format!("there is no topic `{name}` with this partition")))?
@@ -110,7 +120,7 @@ fn host_of(headers: &HeaderMap) -> String {
     authority.map(|at| at.host().trim_matches(['[', ']']).to_ascii_lowercase()).unwrap_or_default()
 }
 
-pub(super) fn check_host(known: &[String], headers: &HeaderMap) -> Result<(), Refusal> {
+pub(super) fn check_host(known: &[String], headers: &HeaderMap) -> Result<(), RouteError> {
     let host = host_of(headers);
     if host == "localhost"
         || host.parse::<IpAddr>().is_ok()
@@ -126,7 +136,7 @@ pub(super) fn check_host(known: &[String], headers: &HeaderMap) -> Result<(), Re
 
 /// Checks that the `admin.messages` setting lets this client read record contents. A request with a proxy header, such
 /// as `X-Forwarded-For`, counts as remote.
-fn check_reader(allowed: AdminMessages, headers: &HeaderMap, client: IpAddr) -> Result<(), Refusal> {
+fn check_reader(allowed: AdminMessages, headers: &HeaderMap, client: IpAddr) -> Result<(), RouteError> {
     let (host, is_loopback) = (host_of(headers), |ip: IpAddr| ip.to_canonical().is_loopback());
     let is_forwarded =
         ["forwarded", "x-forwarded-for", "x-real-ip", "via"].iter().any(|name| headers.contains_key(*name));
@@ -144,10 +154,10 @@ fn check_reader(allowed: AdminMessages, headers: &HeaderMap, client: IpAddr) -> 
 }
 
 /// The query string of a request.
-struct Parameters<'a>(&'a str);
+struct QueryString<'a>(&'a str);
 
-impl Parameters<'_> {
-    fn get<T: FromStr>(&self, name: &str) -> Result<Option<T>, Refusal> {
+impl QueryString<'_> {
+    fn get<T: FromStr>(&self, name: &str) -> Result<Option<T>, RouteError> {
         let value = self.0.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
         let invalid = || (StatusCode::BAD_REQUEST, format!("the parameter `{name}` is not valid"));
         value.map(|value| unescape(value).and_then(|text| text.parse().ok()).ok_or_else(invalid)).transpose()
@@ -205,10 +215,10 @@ mod tests {
 
     #[test]
     fn parameters_are_unescaped_and_bad_ones_refused() {
-        assert_eq!(Parameters("names=x&name=gr%C3%BCn+%26").get("name"), Ok(Some("grün &".to_owned())));
-        assert_eq!(Parameters("name=x").get::<u32>("skip"), Ok(None));
+        assert_eq!(QueryString("names=x&name=gr%C3%BCn+%26").get("name"), Ok(Some("grün &".to_owned())));
+        assert_eq!(QueryString("name=x").get::<u32>("skip"), Ok(None));
         for bad in ["skip=%", "skip=%3", "skip=%ff", "skip=-1", "skip=99999999999"] {
-            assert!(Parameters(bad).get::<u32>("skip").is_err(), "{bad}");
+            assert!(QueryString(bad).get::<u32>("skip").is_err(), "{bad}");
         }
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! | route | body | answer |
 //! |---|---|---|
-//! | `/logs/set-aside` | `{"node": 1, "folder": "NAME.set-aside", "order": "list"}` | see [`FileOrder`] |
+//! | `/logs/set-aside` | `{"node": 1, "folder": "NAME.set-aside", "order": "list"}` | see [`SetAsideRequest`] |
 
 use std::net::SocketAddr;
 
@@ -13,24 +13,28 @@ use hyper::{Method, Request};
 use serde::Deserialize;
 
 use super::operations::{read, respond};
-use super::{Answer, cluster, not_allowed};
+use super::{RouteResponse, cluster, not_allowed};
 use crate::config::AdminMessages;
 use crate::control::membership::change::Unchanged;
-use crate::runtime::page::Page;
-use crate::runtime::set_aside::{FileOrder, partition_of};
+use crate::runtime::page::AdminPage;
+use crate::runtime::set_aside::{SetAsideRequest, partition_of};
 
 pub(super) const ROUTE: &str = "/logs/set-aside";
 const BODY_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Body {
+struct SetAsideBody {
     node: NodeId,
     folder: String,
-    order: FileOrder,
+    order: SetAsideRequest,
 }
 
-pub(super) async fn change(request: Request<Incoming>, client: SocketAddr, page: &Page) -> Answer {
+pub(super) async fn change(
+    request: Request<Incoming>,
+    client: SocketAddr,
+    page: &AdminPage,
+) -> RouteResponse {
     if request.method() != Method::POST {
         return not_allowed("POST", "only POST is answered here\n");
     }
@@ -40,14 +44,14 @@ pub(super) async fn change(request: Request<Incoming>, client: SocketAddr, page:
     }
 }
 
-async fn carry_out(page: &Page, body: &[u8]) -> Result<String, Unchanged> {
-    let Body { node, folder, order } = read(body)?;
+async fn carry_out(page: &AdminPage, body: &[u8]) -> Result<String, Unchanged> {
+    let SetAsideBody { node, folder, order } = read(body)?;
     let partition =
         partition_of(&folder).ok_or_else(|| Unchanged::refused("no set-aside folder has this name"))?;
     if !page.local.image().nodes.contains_key(&node) {
         return Err(Unchanged::refused(format!("node {node} is not in the cluster")));
     }
-    if matches!((&order, page.messages), (FileOrder::Read { .. }, AdminMessages::Nowhere)) {
+    if matches!((&order, page.messages), (SetAsideRequest::Read { .. }, AdminMessages::Nowhere)) {
         let why =
             "the admin port of this node shows no records (`admin.messages: nowhere`): ask a node that does";
         return Err(Unchanged::refused(why));

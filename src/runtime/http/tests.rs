@@ -14,10 +14,17 @@ async fn listen(snapshot: Option<Snapshot>) -> SocketAddr {
     let address = listener.local_addr().unwrap();
     let (commands, mut inbox) = mpsc::channel(8);
     let (config, (_, images)) = (crate::Config::default(), tokio::sync::watch::channel(Arc::default()));
-    let guard = Guard::new(&config, images.clone(), || None);
-    let (page, _) = Page::new(
+    let guard = AdminGuard::new(&config, images.clone(), || None);
+    let (page, _) = AdminPage::new(
         &config,
-        crate::runtime::page::Local::new(&config, Default::default(), &[], &[], &commands, images),
+        crate::runtime::page::LocalQueryHandler::new(
+            &config,
+            Default::default(),
+            &[],
+            &[],
+            &commands,
+            images,
+        ),
     );
     tokio::spawn(serve(listener, commands, page, guard));
     tokio::spawn(async move {

@@ -21,10 +21,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use super::Helper;
-use super::jwt::{self, Invalid, Keys};
-use super::refresh::Refresh;
-use crate::client::Access;
+use super::CryptoWorker;
+use super::jwt::{self, JwkSet, TokenError};
+use super::refresh::RefreshLimiter;
+use crate::client::ConnectionSecurity;
 use crate::config::OAuth;
 use crate::metadata::security::login::Verdict;
 
@@ -34,19 +34,19 @@ const LOAD_GAP: Duration = Duration::from_secs(1);
 /// Maximum size of a key set, in bytes.
 const JWKS_BYTES_MAX: usize = 1 << 20;
 
-type Loaded = Result<Keys, Box<dyn Error + Send + Sync>>;
+type JwksResult = Result<JwkSet, Box<dyn Error + Send + Sync>>;
 
 #[derive(Clone)]
-enum Source {
+enum JwksSource {
     File(PathBuf),
     Url(Uri, Option<TlsConnector>),
 }
 
 pub(super) struct Issuer {
     config: OAuth,
-    source: Source,
-    keys: RefCell<Arc<Keys>>,
-    refresh: Refresh,
+    source: JwksSource,
+    keys: RefCell<Arc<JwkSet>>,
+    refresh: RefreshLimiter,
 }
 
 impl Issuer {
@@ -55,16 +55,16 @@ impl Issuer {
     pub fn new(config: &OAuth) -> Result<Option<Self>, String> {
         let (source, keys) = match (&config.jwks_file, &config.jwks_url) {
             (Some(path), _) => {
-                (Source::File(path.clone()), read(path).map_err(|why| failed(path.display(), why))?)
+                (JwksSource::File(path.clone()), read(path).map_err(|why| failed(path.display(), why))?)
             }
-            (None, Some(url)) => (url_source(url, config.ca_file.as_deref())?, Keys::default()),
+            (None, Some(url)) => (url_source(url, config.ca_file.as_deref())?, JwkSet::default()),
             (None, None) => return Ok(None),
         };
         Ok(Some(Self {
             config: config.clone(),
             source,
             keys: Arc::new(keys).into(),
-            refresh: Refresh::new(LOAD_GAP),
+            refresh: RefreshLimiter::new(LOAD_GAP),
         }))
     }
 
@@ -84,13 +84,13 @@ impl Issuer {
     }
 
     /// Verifies a token. An error means that the keys could not be loaded.
-    pub async fn check(&self, helper: &Helper, token: String) -> Result<Verdict, String> {
+    pub async fn check(&self, helper: &CryptoWorker, token: String) -> Result<Verdict, String> {
         let verify = || {
             let (keys, token) = (Arc::clone(&self.keys.borrow()), token.clone());
             helper.run(move || keys.claims(&token))
         };
         let mut claims = verify().await?;
-        if claims == Err(Invalid::UnknownKey) {
+        if claims == Err(TokenError::UnknownKey) {
             self.load().await?;
             claims = verify().await?;
         }
@@ -103,10 +103,10 @@ impl Issuer {
     async fn load(&self) -> Result<(), String> {
         let update = async {
             let keys = match self.source.clone() {
-                Source::File(path) => {
+                JwksSource::File(path) => {
                     tokio::task::spawn_blocking(move || read(&path)).await.map_err(|e| e.to_string())?
                 }
-                Source::Url(url, tls) => Box::pin(fetch(&url, tls)).await,
+                JwksSource::Url(url, tls) => Box::pin(fetch(&url, tls)).await,
             };
             self.keys.replace(Arc::new(keys.map_err(|why| why.to_string())?));
             // An empty set still replaces the old keys, because the issuer has withdrawn them.
@@ -117,8 +117,8 @@ impl Issuer {
             }
         };
         self.refresh.run(update).await.map_err(|why| match &self.source {
-            Source::File(path) => failed(path.display(), why),
-            Source::Url(url, _) => failed(url, why),
+            JwksSource::File(path) => failed(path.display(), why),
+            JwksSource::Url(url, _) => failed(url, why),
         })
     }
 }
@@ -127,7 +127,7 @@ fn failed(source: impl std::fmt::Display, why: impl std::fmt::Display) -> String
     format!("cannot load the JWKS from {}: {why}", crate::config::redact(&source.to_string()))
 }
 
-fn read(path: &Path) -> Loaded {
+fn read(path: &Path) -> JwksResult {
     let mut bytes = Vec::new();
     File::open(path)?.take(JWKS_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
     if bytes.len() > JWKS_BYTES_MAX {
@@ -135,23 +135,24 @@ fn read(path: &Path) -> Loaded {
             format!("a JWKS has at most {} MiB, and this file is larger", JWKS_BYTES_MAX >> 20).into()
         );
     }
-    Ok(Keys::parse(&bytes)?)
+    Ok(JwkSet::parse(&bytes)?)
 }
 
-fn url_source(text: &str, ca_file: Option<&Path>) -> Result<Source, String> {
+fn url_source(text: &str, ca_file: Option<&Path>) -> Result<JwksSource, String> {
     let url: Uri = text.parse().map_err(|why| failed(text, why))?;
     if url.scheme_str() == Some("http") {
         tracing::warn!(
             "the JWKS at {} is loaded without TLS: whoever can change it on its way can log in as anybody",
             crate::config::redact(text)
         );
-        return Ok(Source::Url(url, None));
+        return Ok(JwksSource::Url(url, None));
     }
-    let config = Access { ca_file: ca_file.map(Path::to_owned), ..Access::default() }.config()?;
-    Ok(Source::Url(url, Some(Arc::new(config).into())))
+    let config = ConnectionSecurity { ca_file: ca_file.map(Path::to_owned), ..ConnectionSecurity::default() }
+        .config()?;
+    Ok(JwksSource::Url(url, Some(Arc::new(config).into())))
 }
 
-async fn fetch(url: &Uri, tls: Option<TlsConnector>) -> Loaded {
+async fn fetch(url: &Uri, tls: Option<TlsConnector>) -> JwksResult {
     let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
     let port = url.port_u16().unwrap_or(if tls.is_some() { 443 } else { 80 });
     let stream = TcpStream::connect((host, port)).await?;
@@ -161,7 +162,7 @@ async fn fetch(url: &Uri, tls: Option<TlsConnector>) -> Loaded {
     }
 }
 
-async fn get(url: &Uri, stream: impl AsyncRead + AsyncWrite + Unpin) -> Loaded {
+async fn get(url: &Uri, stream: impl AsyncRead + AsyncWrite + Unpin) -> JwksResult {
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     let request = Request::get(url.path_and_query().map_or("/", |path| path.as_str()))
         .header(HOST, url.authority().map_or("", |authority| authority.as_str()))
@@ -172,9 +173,9 @@ async fn get(url: &Uri, stream: impl AsyncRead + AsyncWrite + Unpin) -> Loaded {
     let exchange = async move {
         let response = sender.send_request(request).await?;
         if response.status() != StatusCode::OK {
-            return Loaded::Err(format!("the server answers {}", response.status()).into());
+            return JwksResult::Err(format!("the server answers {}", response.status()).into());
         }
-        Ok(Keys::parse(&Limited::new(response.into_body(), JWKS_BYTES_MAX).collect().await?.to_bytes())?)
+        Ok(JwkSet::parse(&Limited::new(response.into_body(), JWKS_BYTES_MAX).collect().await?.to_bytes())?)
     };
     // The connection ends when the exchange has dropped its sender.
     tokio::join!(exchange, connection).0

@@ -21,22 +21,22 @@ const OF_CURVES: [&str; 4] = ["ES256", "ES384", "EdDSA", "Ed25519"];
 
 /// The public keys of an issuer, each with its `kid`, which may be null.
 #[derive(Default)]
-pub(super) struct Keys(Vec<(Value, Key)>);
+pub(super) struct JwkSet(Vec<(Value, Jwk)>);
 
-struct Key {
-    public: Public,
+struct Jwk {
+    public: PublicKey,
     /// The algorithms that a token may name. An issuer can limit a key to one.
     algorithms: Vec<&'static str>,
 }
 
-enum Public {
+enum PublicKey {
     Rsa(RsaPublicKeyComponents<Vec<u8>>),
     Curve(UnparsedPublicKey<Vec<u8>>),
 }
 
 /// Why a token is refused. The reason is sent to the client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub(super) enum Invalid {
+pub(super) enum TokenError {
     #[error("the token is not a signed JSON Web Token")]
     Malformed,
     #[error(
@@ -65,11 +65,11 @@ fn decode(text: &str) -> Option<Vec<u8>> {
     URL_SAFE_NO_PAD.decode(text.trim_end_matches('=')).ok()
 }
 
-fn json(part: &str) -> Result<Value, Invalid> {
-    decode(part).and_then(|bytes| serde_json::from_slice(&bytes).ok()).ok_or(Invalid::Malformed)
+fn json(part: &str) -> Result<Value, TokenError> {
+    decode(part).and_then(|bytes| serde_json::from_slice(&bytes).ok()).ok_or(TokenError::Malformed)
 }
 
-impl Key {
+impl Jwk {
     /// Parses a JSON Web Key. Returns `None` if its type or purpose is unsupported.
     fn parse(jwk: &Value) -> Option<Self> {
         let field = |name: &str| decode(jwk[name].as_str()?);
@@ -77,11 +77,11 @@ impl Key {
         let number = |name| Some(field(name)?.into_iter().skip_while(|byte| *byte == 0).collect());
         let point = || Some([vec![4], field("x")?, field("y")?].concat());
         let curve = |algorithm: &'static dyn signature::VerificationAlgorithm, bytes| {
-            Public::Curve(UnparsedPublicKey::new(algorithm, bytes))
+            PublicKey::Curve(UnparsedPublicKey::new(algorithm, bytes))
         };
         let (public, mut algorithms) = match (jwk["kty"].as_str()?, jwk["crv"].as_str()) {
             ("RSA", _) => (
-                Public::Rsa(RsaPublicKeyComponents { n: number("n")?, e: number("e")? }),
+                PublicKey::Rsa(RsaPublicKeyComponents { n: number("n")?, e: number("e")? }),
                 RSA.map(|(name, _)| name).into(),
             ),
             ("EC", Some("P-256")) => (curve(&signature::ECDSA_P256_SHA256_FIXED, point()?), vec!["ES256"]),
@@ -97,20 +97,20 @@ impl Key {
     fn has_signed(&self, algorithm: &str, text: &[u8], signature: &[u8]) -> bool {
         self.algorithms.contains(&algorithm)
             && match &self.public {
-                Public::Rsa(key) => RSA
+                PublicKey::Rsa(key) => RSA
                     .iter()
                     .any(|(name, how)| *name == algorithm && key.verify(how, text, signature).is_ok()),
-                Public::Curve(key) => key.verify(text, signature).is_ok(),
+                PublicKey::Curve(key) => key.verify(text, signature).is_ok(),
             }
     }
 }
 
-impl Keys {
+impl JwkSet {
     pub fn parse(jwks: &[u8]) -> Result<Self, String> {
         let jwks: Value = serde_json::from_str(&config::decode(jwks)?)
             .map_err(|error| format!("it is not JSON: {error}"))?;
         let keys = jwks["keys"].as_array().ok_or("it has no list `keys`")?;
-        Ok(Self(keys.iter().filter_map(|jwk| Some((jwk["kid"].clone(), Key::parse(jwk)?))).collect()))
+        Ok(Self(keys.iter().filter_map(|jwk| Some((jwk["kid"].clone(), Jwk::parse(jwk)?))).collect()))
     }
 
     pub fn is_empty(&self) -> bool {
@@ -118,20 +118,20 @@ impl Keys {
     }
 
     /// Verifies the token's signature, and returns its claims.
-    pub fn claims(&self, token: &str) -> Result<Value, Invalid> {
-        let (signed, signature) = token.rsplit_once('.').ok_or(Invalid::Malformed)?;
-        let (header, claims) = signed.split_once('.').ok_or(Invalid::Malformed)?;
-        let (header, signature) = (json(header)?, decode(signature).ok_or(Invalid::Malformed)?);
+    pub fn claims(&self, token: &str) -> Result<Value, TokenError> {
+        let (signed, signature) = token.rsplit_once('.').ok_or(TokenError::Malformed)?;
+        let (header, claims) = signed.split_once('.').ok_or(TokenError::Malformed)?;
+        let (header, signature) = (json(header)?, decode(signature).ok_or(TokenError::Malformed)?);
         let is_supported =
             |name: &&str| OF_CURVES.contains(name) || RSA.iter().any(|(known, _)| known == name);
         let (Some(algorithm), Value::Null) = (header["alg"].as_str().filter(is_supported), &header["crit"])
         else {
-            return Err(Invalid::Algorithm);
+            return Err(TokenError::Algorithm);
         };
         let mut candidates = self.0.iter().filter(|(id, _)| header["kid"].is_null() || header["kid"] == *id);
         if !candidates.any(|(_, key)| key.has_signed(algorithm, signed.as_bytes(), &signature)) {
             let is_known = self.0.iter().any(|(id, _)| !id.is_null() && header["kid"] == *id);
-            return Err(if is_known { Invalid::Signature } else { Invalid::UnknownKey });
+            return Err(if is_known { TokenError::Signature } else { TokenError::UnknownKey });
         }
         json(claims)
     }
@@ -139,7 +139,11 @@ impl Keys {
 
 /// Checks the claims of a token whose signature has been verified. `now_ms` is the current Unix time. Returns the user,
 /// and how long the token remains valid.
-pub(super) fn accept(claims: &Value, expected: &OAuth, now_ms: i64) -> Result<(String, Duration), Invalid> {
+pub(super) fn accept(
+    claims: &Value,
+    expected: &OAuth,
+    now_ms: i64,
+) -> Result<(String, Duration), TokenError> {
     let is = |claim: &Value, expected: &Option<String>| expected.as_ref().is_some_and(|text| claim == text);
     let has_audience = |claim: &Value| {
         let audiences = claim.as_array().map_or(std::slice::from_ref(claim), Vec::as_slice);
@@ -147,20 +151,21 @@ pub(super) fn accept(claims: &Value, expected: &OAuth, now_ms: i64) -> Result<(S
     };
     let (now, skew) = (now_ms as f64 / 1000.0, expected.clock_skew.as_secs_f64());
     if !is(&claims["iss"], &expected.issuer) {
-        return Err(Invalid::Issuer);
+        return Err(TokenError::Issuer);
     }
     if expected.audience_claim.as_ref().is_some_and(|name| !has_audience(&claims[name])) {
-        return Err(Invalid::Audience);
+        return Err(TokenError::Audience);
     }
     if claims.get("nbf").is_some_and(|from| from.as_f64().is_none_or(|from| from > now + skew)) {
-        return Err(Invalid::Early);
+        return Err(TokenError::Early);
     }
     let left = claims["exp"]
         .as_f64()
         .map(|until| until + skew - now)
         .filter(|left| *left > 0.0)
-        .ok_or(Invalid::Expired)?;
-    let user = claims[&expected.user_claim].as_str().filter(|user| !user.is_empty()).ok_or(Invalid::User)?;
+        .ok_or(TokenError::Expired)?;
+    let user =
+        claims[&expected.user_claim].as_str().filter(|user| !user.is_empty()).ok_or(TokenError::User)?;
     Ok((user.to_owned(), Duration::try_from_secs_f64(left).unwrap_or(Duration::MAX)))
 }
 
@@ -175,16 +180,16 @@ mod tests {
         let expected = OAuth { issuer: Some("i".into()), audience: Some("a".into()), ..OAuth::default() };
         for (claim, value, result) in [
             ("aud", json!(["b", "a"]), Ok(130)),
-            ("aud", json!(["b"]), Err(Invalid::Audience)),
-            ("aud", json!(null), Err(Invalid::Audience)),
-            ("iss", json!("j"), Err(Invalid::Issuer)),
+            ("aud", json!(["b"]), Err(TokenError::Audience)),
+            ("aud", json!(null), Err(TokenError::Audience)),
+            ("iss", json!("j"), Err(TokenError::Issuer)),
             ("exp", json!(971), Ok(1)),
-            ("exp", json!(970), Err(Invalid::Expired)),
-            ("exp", json!(null), Err(Invalid::Expired)),
+            ("exp", json!(970), Err(TokenError::Expired)),
+            ("exp", json!(null), Err(TokenError::Expired)),
             ("exp", json!(1e300), Ok(u64::MAX)),
             ("nbf", json!(1030), Ok(130)),
-            ("nbf", json!(1031), Err(Invalid::Early)),
-            ("sub", json!(""), Err(Invalid::User)),
+            ("nbf", json!(1031), Err(TokenError::Early)),
+            ("sub", json!(""), Err(TokenError::User)),
         ] {
             let mut claims = json!({"iss": "i", "aud": "a", "sub": "ann", "exp": 1100});
             claims[claim] = value;
@@ -200,9 +205,9 @@ mod tests {
     fn the_operator_names_the_claim_with_the_audience_or_none() {
         let claims = json!({"iss": "i", "client_id": "a", "sub": "ann", "exp": 1100});
         for (settings, result) in [
-            ("audience: a", Err(Invalid::Audience)),
+            ("audience: a", Err(TokenError::Audience)),
             ("audience: a, audience_claim: client_id", Ok(())),
-            ("audience: b, audience_claim: client_id", Err(Invalid::Audience)),
+            ("audience: b, audience_claim: client_id", Err(TokenError::Audience)),
             ("audience_claim: none", Ok(())),
         ] {
             let text = format!("security: {{oauth: {{jwks_file: keys, issuer: i, {settings}}}}}");
@@ -215,7 +220,7 @@ mod tests {
     fn a_key_set_may_be_saved_by_windows() {
         let text = "\u{feff}{\"keys\": [{\"kty\": \"RSA\", \"n\": \"AQAB\", \"e\": \"AQAB\"}]}\r\n";
         for bytes in [text.into(), text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>()] {
-            assert!(!Keys::parse(&bytes).unwrap().is_empty());
+            assert!(!JwkSet::parse(&bytes).unwrap().is_empty());
         }
     }
 
@@ -228,7 +233,7 @@ mod tests {
             json!(7),
         ] {
             let token = format!("{}.e30.", URL_SAFE_NO_PAD.encode(header.to_string()));
-            assert_eq!(Keys::default().claims(&token), Err(Invalid::Algorithm), "{header}");
+            assert_eq!(JwkSet::default().claims(&token), Err(TokenError::Algorithm), "{header}");
         }
     }
 }

@@ -24,7 +24,7 @@ use highwater_shards::time::LogLimit;
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking, spawn_local};
 
-use self::refresh::Refresh;
+use self::refresh::RefreshLimiter;
 use super::{Command, ask};
 use crate::config::{Config, Mode, read_password, stray_characters};
 use crate::entropy::entropy;
@@ -46,7 +46,7 @@ const CATCH_UP_GAP: Duration = Duration::from_millis(250);
 const FIRST_USER_RETRY: Duration = Duration::from_millis(100);
 const STOPPING: &str = "the node is stopping";
 
-/// The settings of [`Logins`], including the contents of the configured files.
+/// The settings of [`LoginChecks`], including the contents of the configured files.
 pub(super) struct LoginSetup {
     is_alone: bool,
     first_user: Option<SecurityChange>,
@@ -101,25 +101,25 @@ fn first_user(path: &Path, superusers: &BTreeSet<String>) -> Result<SecurityChan
 }
 
 /// Identifies the client session that waits for the result of a login check.
-pub(super) type Asker = (ShardId, ConnId, Token);
+pub(super) type LoginRequester = (ShardId, ConnId, Token);
 
 /// The login checks in progress.
-pub(super) struct Logins {
-    checker: Rc<Checker>,
-    checks: JoinSet<(Asker, Verdict)>,
+pub(super) struct LoginChecks {
+    checker: Rc<LoginChecker>,
+    checks: JoinSet<(LoginRequester, Verdict)>,
 }
 
-impl Logins {
+impl LoginChecks {
     /// Sets up login checking. Starts background tasks that create the initial user and periodically load the OAuth
     /// issuer's keys, each only if configured.
     pub fn start(setup: LoginSetup, images: watch::Receiver<Arc<Image>>) -> Self {
-        let checker = Rc::new(Checker {
+        let checker = Rc::new(LoginChecker {
             is_alone: setup.is_alone,
             lacks_first_user: Cell::new(setup.first_user.is_some()),
             commands: setup.commands,
             images,
-            barrier: Refresh::new(CATCH_UP_GAP),
-            helper: Helper::default(),
+            barrier: RefreshLimiter::new(CATCH_UP_GAP),
+            helper: CryptoWorker::default(),
             #[cfg(feature = "tls")]
             issuer: setup.issuer.map(jwks::Issuer::start),
         });
@@ -131,7 +131,7 @@ impl Logins {
 
     /// Starts a login check and returns `None`; the verdict arrives later through [`Self::next`]. If too many checks
     /// are in progress, returns `Verdict::Unavailable` instead.
-    pub fn begin(&mut self, asker: Asker, check: LoginCheck) -> Option<Verdict> {
+    pub fn begin(&mut self, asker: LoginRequester, check: LoginCheck) -> Option<Verdict> {
         if self.checks.len() >= CHECKS_MAX {
             return Some(Verdict::Unavailable(format!("{CHECKS_MAX} logins are in progress already")));
         }
@@ -143,34 +143,34 @@ impl Logins {
     }
 
     /// Waits for the next verdict. Returns `None` at once if no check is in progress.
-    pub async fn next(&mut self) -> Option<(Asker, Verdict)> {
+    pub async fn next(&mut self) -> Option<(LoginRequester, Verdict)> {
         Some(self.checks.join_next().await?.expect("a check neither panics nor is cancelled"))
     }
 }
 
 /// Runs password and token checks on a blocking thread, one at a time and in order.
 #[derive(Default)]
-struct Helper(Mutex<()>);
+struct CryptoWorker(Mutex<()>);
 
-impl Helper {
+impl CryptoWorker {
     async fn run<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> Result<T, String> {
         let _turn = self.0.lock().await;
         spawn_blocking(job).await.map_err(|error| error.to_string())
     }
 }
 
-struct Checker {
+struct LoginChecker {
     is_alone: bool,
     lacks_first_user: Cell<bool>,
     commands: mpsc::WeakSender<Command>,
     images: watch::Receiver<Arc<Image>>,
-    barrier: Refresh,
-    helper: Helper,
+    barrier: RefreshLimiter,
+    helper: CryptoWorker,
     #[cfg(feature = "tls")]
     issuer: Option<Rc<jwks::Issuer>>,
 }
 
-impl Checker {
+impl LoginChecker {
     /// Runs a login check. An error explains why no verdict is possible at the moment.
     async fn check(&self, check: LoginCheck) -> Result<Verdict, String> {
         match check {

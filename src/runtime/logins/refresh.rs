@@ -12,7 +12,7 @@ const TIME_MAX: Duration = Duration::from_secs(10);
 /// crowding out logins that need no update.
 const WAITERS_MAX: usize = 256;
 
-pub(super) struct Refresh {
+pub(super) struct RefreshLimiter {
     /// Minimum time between the beginnings of two updates.
     gap: Duration,
     waiters: Semaphore,
@@ -21,7 +21,7 @@ pub(super) struct Refresh {
     last: Mutex<Option<(Instant, Result<(), String>)>>,
 }
 
-impl Refresh {
+impl RefreshLimiter {
     pub fn new(gap: Duration) -> Self {
         Self { gap, waiters: Semaphore::new(WAITERS_MAX), last: Mutex::default() }
     }
@@ -58,7 +58,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn callers_that_arrive_during_an_update_share_the_next() {
         let (refresh, start, began) =
-            (Refresh::new(Duration::from_secs(3)), Instant::now(), RefCell::new(Vec::new()));
+            (RefreshLimiter::new(Duration::from_secs(3)), Instant::now(), RefCell::new(Vec::new()));
         let update = async || {
             began.borrow_mut().push(start.elapsed().as_secs());
             tokio::time::sleep(Duration::from_secs(1)).await;

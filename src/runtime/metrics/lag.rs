@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex};
 use tokio::sync::mpsc;
 
-use super::{Exposition, Kind, Snapshot};
+use super::{Exposition, MetricKind, Snapshot};
 use crate::groups::GroupOffset;
 use crate::kafka::messages::offsets::{
     ListOffsetsPartition, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic,
@@ -25,17 +25,17 @@ const LIST_OFFSETS_VERSION: i16 = 1;
 /// The ListOffsets timestamp that requests the high watermark.
 const LATEST: i64 = -1;
 
-pub(super) type HighWatermarks = BTreeMap<PartitionId, u64>;
+pub(super) type WatermarksByPartition = BTreeMap<PartitionId, u64>;
 /// Partition indexes by topic name.
-type Partitions<'a> = BTreeMap<&'a str, BTreeSet<i32>>;
+type PartitionsByTopic<'a> = BTreeMap<&'a str, BTreeSet<i32>>;
 
 fn id_of(image: &Image, topic: &str, index: i32) -> Option<PartitionId> {
     Some(image.topic(topic)?.partition_id(PartitionIndex(index.try_into().ok()?)))
 }
 
 /// Returns the high watermarks of the local in-sync replicas listed in `snapshot`.
-pub(super) fn local(snapshot: &Snapshot) -> HighWatermarks {
-    let Some((status, _)) = &snapshot.raft else { return HighWatermarks::new() };
+pub(super) fn local(snapshot: &Snapshot) -> WatermarksByPartition {
+    let Some((status, _)) = &snapshot.raft else { return WatermarksByPartition::new() };
     let is_in_sync = |id| snapshot.image.partition(id).is_some_and(|state| state.isr.contains(&status.node));
     let replicas = snapshot.shards.iter().flat_map(|(_, stats)| stats).flat_map(|stats| &stats.partitions);
     replicas.filter(|r| is_in_sync(r.partition)).map(|r| (r.partition, r.high_watermark.0)).collect()
@@ -44,9 +44,9 @@ pub(super) fn local(snapshot: &Snapshot) -> HighWatermarks {
 /// Returns the high watermarks needed to compute consumer lag. They come from local in-sync replicas where possible.
 /// For any other partition with a committed offset, the leader is asked. A partition is omitted if its leader times
 /// out.
-pub(super) async fn gather(snapshot: &Snapshot, commands: &mpsc::Sender<Command>) -> HighWatermarks {
+pub(super) async fn gather(snapshot: &Snapshot, commands: &mpsc::Sender<Command>) -> WatermarksByPartition {
     let (image, mut known) = (&*snapshot.image, local(snapshot));
-    let mut missing: BTreeMap<NodeId, Partitions<'_>> = BTreeMap::new();
+    let mut missing: BTreeMap<NodeId, PartitionsByTopic<'_>> = BTreeMap::new();
     for at in &snapshot.group_offsets {
         let id = id_of(image, &at.topic, at.partition).filter(|id| !known.contains_key(id));
         if let Some(leader) = id.and_then(|id| image.partition(id)?.leader) {
@@ -68,7 +68,7 @@ pub(super) async fn gather(snapshot: &Snapshot, commands: &mpsc::Sender<Command>
     known
 }
 
-fn request(partitions: &Partitions<'_>) -> ListOffsetsRequest {
+fn request(partitions: &PartitionsByTopic<'_>) -> ListOffsetsRequest {
     let latest =
         |&partition_index| ListOffsetsPartition { partition_index, timestamp: LATEST, ..Default::default() };
     let topics = partitions.iter().map(|(&name, indexes)| ListOffsetsTopic {
@@ -92,7 +92,7 @@ async fn list_offsets(
 
 /// Renders one lag series per group and topic. A series is omitted if any partition's lag is unknown, because the
 /// sum would be too low.
-pub(super) fn render(snapshot: &Snapshot, high_watermarks: &HighWatermarks) -> String {
+pub(super) fn render(snapshot: &Snapshot, high_watermarks: &WatermarksByPartition) -> String {
     let lag_of = |at: &GroupOffset| {
         let end = high_watermarks.get(&id_of(&snapshot.image, &at.topic, at.partition)?)?;
         // A negative offset means that nothing is committed.
@@ -102,7 +102,11 @@ pub(super) fn render(snapshot: &Snapshot, high_watermarks: &HighWatermarks) -> S
     let is_truncated = snapshot.control.groups.offsets > snapshot.group_offsets.len() as u64;
     let mut unknown = u64::from(is_truncated && topics.next_back().is_some());
     let (mut out, name) = (Exposition::default(), "highwater_group_lag_records");
-    out.family(name, Kind::Gauge, "Records after the group's committed offsets, summed over the topic.");
+    out.family(
+        name,
+        MetricKind::Gauge,
+        "Records after the group's committed offsets, summed over the topic.",
+    );
     for offsets in topics {
         match offsets.iter().map(lag_of).sum::<Option<u64>>() {
             Some(lag) => out.sample(name, &[("group", &offsets[0].group), ("topic", &offsets[0].topic)], lag),
@@ -110,7 +114,11 @@ pub(super) fn render(snapshot: &Snapshot, high_watermarks: &HighWatermarks) -> S
         }
     }
     let name = "highwater_group_lags_unknown";
-    out.family(name, Kind::Gauge, "Pairs of group and topic with committed offsets whose lag is unknown.");
+    out.family(
+        name,
+        MetricKind::Gauge,
+        "Pairs of group and topic with committed offsets whose lag is unknown.",
+    );
     out.sample(name, &[], unknown);
     out.text
 }

@@ -50,7 +50,7 @@ const BUCKETS: [(u64, &str); 18] = [
 ];
 
 #[derive(Clone, Copy)]
-enum Kind {
+enum MetricKind {
     Counter,
     Gauge,
     Histogram,
@@ -59,17 +59,17 @@ enum Kind {
 /// A metric family. `value` reads one sample from a set of statistics `S`, such as those of one shard.
 struct Family<S> {
     name: &'static str,
-    kind: Kind,
+    kind: MetricKind,
     help: &'static str,
     value: fn(&S) -> u64,
 }
 
 const fn counter<S>(name: &'static str, help: &'static str, value: fn(&S) -> u64) -> Family<S> {
-    Family { name, kind: Kind::Counter, help, value }
+    Family { name, kind: MetricKind::Counter, help, value }
 }
 
 const fn gauge<S>(name: &'static str, help: &'static str, value: fn(&S) -> u64) -> Family<S> {
-    Family { name, kind: Kind::Gauge, help, value }
+    Family { name, kind: MetricKind::Gauge, help, value }
 }
 
 const CONTROL: [Family<ControlStats>; 21] = [
@@ -237,9 +237,9 @@ const MEMBER_STATUSES: [swim::Status; 4] =
     [swim::Status::Alive, swim::Status::Suspect, swim::Status::Dead, swim::Status::Left];
 
 /// A latency metric family, as `(name, help text, function that returns its histogram)`.
-type Latency<S> = (&'static str, &'static str, fn(&S) -> &Histogram<u64>);
+type LatencyFamily<S> = (&'static str, &'static str, fn(&S) -> &Histogram<u64>);
 
-const RAFT_LATENCIES: [Latency<RaftStats>; 4] = [
+const RAFT_LATENCIES: [LatencyFamily<RaftStats>; 4] = [
     ("highwater_raft_proposal_seconds", "Time until a proposal is applied on this node.", |s| {
         &s.proposal_nanos
     }),
@@ -252,7 +252,7 @@ const RAFT_LATENCIES: [Latency<RaftStats>; 4] = [
     }),
 ];
 
-const LOOP_LATENCIES: [Latency<LoopStats>; 2] = [
+const LOOP_LATENCIES: [LatencyFamily<LoopStats>; 2] = [
     ("highwater_control_lag_seconds", "How late the timers of the control core fire.", |s| &s.lag_nanos),
     (
         "highwater_control_delta_seconds",
@@ -400,11 +400,15 @@ pub(super) fn set_aside(folders: u64) -> String {
 
 pub(super) fn io_backend(io: &super::io_backend::IoStatus) -> String {
     let mut out = Exposition::default();
-    out.family("highwater_io_backend", Kind::Gauge, "The shards' back end, `uring` or `epoll`; always 1.");
+    out.family(
+        "highwater_io_backend",
+        MetricKind::Gauge,
+        "The shards' back end, `uring` or `epoll`; always 1.",
+    );
     out.sample("highwater_io_backend", &[("backend", &io.name())], 1);
     out.family(
         "highwater_io_fallback",
-        Kind::Gauge,
+        MetricKind::Gauge,
         "1 if the node runs on epoll because the host denies io_uring.",
     );
     out.sample("highwater_io_fallback", &[], u8::from(io.fallback.is_some()));
@@ -413,14 +417,14 @@ pub(super) fn io_backend(io: &super::io_backend::IoStatus) -> String {
 
 fn render(snapshot: &Snapshot, process: &ProcessStats) -> String {
     let mut out = Exposition::default();
-    out.family("highwater_build_info", Kind::Gauge, "The version of the node; always 1.");
+    out.family("highwater_build_info", MetricKind::Gauge, "The version of the node; always 1.");
     out.sample("highwater_build_info", &[("version", &env!("CARGO_PKG_VERSION"))], 1);
-    out.family("highwater_ready", Kind::Gauge, "Whether clients can be served.");
+    out.family("highwater_ready", MetricKind::Gauge, "Whether clients can be served.");
     out.sample("highwater_ready", &[], u8::from(snapshot.ready));
     process.render(&mut out);
     out.whole(&CONTROL, &snapshot.control);
     for (name, help, recorded) in LOOP_LATENCIES {
-        out.family(name, Kind::Histogram, help);
+        out.family(name, MetricKind::Histogram, help);
         out.latencies(name, &[], recorded(&snapshot.control_loop), 1);
     }
     out.whole(&IMAGE, &snapshot.image);
@@ -443,7 +447,7 @@ fn render(snapshot: &Snapshot, process: &ProcessStats) -> String {
 fn raft(out: &mut Exposition, status: &Status, stats: &RaftStats) {
     out.whole(&RAFT_STATUS, status);
     let name = "highwater_raft_lag_entries";
-    out.family(name, Kind::Gauge, "Entries by which a member lags. Only the Raft leader reports it.");
+    out.family(name, MetricKind::Gauge, "Entries by which a member lags. Only the Raft leader reports it.");
     for (node, progress) in &status.progress {
         let next = |index: Option<u64>| index.map_or(0, |index| index + 1);
         let lag = next(status.last_log).saturating_sub(next(progress.matched));
@@ -451,26 +455,26 @@ fn raft(out: &mut Exposition, status: &Status, stats: &RaftStats) {
     }
     out.whole(&RAFT, stats);
     for (name, help, recorded) in RAFT_LATENCIES {
-        out.family(name, Kind::Histogram, help);
+        out.family(name, MetricKind::Histogram, help);
         out.latencies(name, &[], recorded(stats), 1);
     }
 }
 
 fn gossip(out: &mut Exposition, view: &GossipView) {
     let name = "highwater_members";
-    out.family(name, Kind::Gauge, "Members as this node sees them, itself included, by status.");
+    out.family(name, MetricKind::Gauge, "Members as this node sees them, itself included, by status.");
     for status in MEMBER_STATUSES {
         let count = view.members.iter().filter(|member| member.status == status).count();
         out.sample(name, &[("status", &status.name())], count);
     }
     out.whole(&GOSSIP, view);
     let name = "highwater_gossip_rejected_datagrams_total";
-    out.family(name, Kind::Counter, "Datagrams rejected, by reason.");
+    out.family(name, MetricKind::Counter, "Datagrams rejected, by reason.");
     for (reject, count) in Reject::ALL.iter().zip(view.stats.rejected) {
         out.sample(name, &[("reason", &reject.name())], count);
     }
     let name = "highwater_gossip_key_datagrams_total";
-    out.family(name, Kind::Counter, "Authenticated datagrams received, by gossip key.");
+    out.family(name, MetricKind::Counter, "Authenticated datagrams received, by gossip key.");
     for (key, received) in &view.keys {
         out.sample(name, &[("key", key)], received);
     }
@@ -480,7 +484,7 @@ fn shards(out: &mut Exposition, snapshot: &Snapshot) {
     let name = "highwater_shard_up";
     out.family(
         name,
-        Kind::Gauge,
+        MetricKind::Gauge,
         "1 if the shard answered the scrape in time. Otherwise its other metrics are absent.",
     );
     for (shard, stats) in &snapshot.shards {
@@ -498,14 +502,14 @@ fn shards(out: &mut Exposition, snapshot: &Snapshot) {
     repair::render(out, &up);
     protocols::render(out, &up);
     let name = "highwater_connections_closed_total";
-    out.family(name, Kind::Counter, "Client connections closed, by reason.");
+    out.family(name, MetricKind::Counter, "Client connections closed, by reason.");
     for (shard, stats) in &up {
         for (reason, count) in &stats.connections_closed {
             out.sample(name, &[("shard", shard), ("reason", reason)], count);
         }
     }
     let name = "highwater_logins_total";
-    out.family(name, Kind::Counter, "Logins of clients, by mechanism and result.");
+    out.family(name, MetricKind::Counter, "Logins of clients, by mechanism and result.");
     for (shard, stats) in &up {
         for logins in &stats.logins {
             for (result, count) in [("accepted", logins.accepted), ("failed", logins.failed)] {
@@ -518,7 +522,7 @@ fn shards(out: &mut Exposition, snapshot: &Snapshot) {
         }
     }
     let name = "highwater_reactor_events_total";
-    out.family(name, Kind::Counter, "What the shard's loop did, by event.");
+    out.family(name, MetricKind::Counter, "What the shard's loop did, by event.");
     for (shard, stats) in &up {
         for (event, count) in &stats.driver {
             out.sample(name, &[("shard", shard), ("event", event)], count);
@@ -527,7 +531,7 @@ fn shards(out: &mut Exposition, snapshot: &Snapshot) {
     let name = "highwater_request_errors_total";
     out.family(
         name,
-        Kind::Counter,
+        MetricKind::Counter,
         "Errors answered, one for each partition, topic or resource that had one.",
     );
     for (shard, stats) in &up {
@@ -538,7 +542,7 @@ fn shards(out: &mut Exposition, snapshot: &Snapshot) {
         }
     }
     let name = "highwater_request_seconds";
-    out.family(name, Kind::Histogram, "From the arrival of a request to its answer.");
+    out.family(name, MetricKind::Histogram, "From the arrival of a request to its answer.");
     for (shard, stats) in &up {
         for request in &stats.front.requests {
             let RequestStats { name: api, requests, latency, latency_sum, .. } = request;
@@ -547,7 +551,7 @@ fn shards(out: &mut Exposition, snapshot: &Snapshot) {
         }
     }
     let name = "highwater_append_seconds";
-    out.family(name, Kind::Histogram, "From the arrival of an append at its partition to its answer.");
+    out.family(name, MetricKind::Histogram, "From the arrival of an append at its partition to its answer.");
     for (shard, stats) in &up {
         if let Some(recorded) = &stats.append_latency {
             out.latencies(name, &[("shard", shard)], recorded, 1);
@@ -556,7 +560,7 @@ fn shards(out: &mut Exposition, snapshot: &Snapshot) {
     let name = "highwater_turn_cpu_seconds";
     out.family(
         name,
-        Kind::Histogram,
+        MetricKind::Histogram,
         "Processor time of a turn of the shard's loop. New requests wait for its end.",
     );
     for (shard, stats) in &up {
@@ -566,14 +570,18 @@ fn shards(out: &mut Exposition, snapshot: &Snapshot) {
     }
     stalls(out, &up);
     let name = "highwater_handoff_pause_seconds";
-    out.family(name, Kind::Histogram, "How long requests waited while a replica moved to another shard.");
+    out.family(
+        name,
+        MetricKind::Histogram,
+        "How long requests waited while a replica moved to another shard.",
+    );
     for (shard, stats) in &up {
         if let Some(recorded) = &stats.handoff_pauses {
             out.latencies(name, &[("shard", shard)], recorded, 1);
         }
     }
     let name = "highwater_flush_seconds";
-    out.family(name, Kind::Histogram, "From handing a synced write to the disk to its completion.");
+    out.family(name, MetricKind::Histogram, "From handing a synced write to the disk to its completion.");
     for (shard, stats) in &up {
         if let Some(recorded) = &stats.flush_latency {
             out.latencies(name, &[("shard", shard)], recorded, 1);
@@ -583,33 +591,41 @@ fn shards(out: &mut Exposition, snapshot: &Snapshot) {
 
 fn stalls(out: &mut Exposition, up: &[(ShardId, &ShardStats)]) {
     let name = "highwater_turn_seconds";
-    out.family(name, Kind::Histogram, "Wall time of a turn of the shard's loop, without waiting for work.");
+    out.family(
+        name,
+        MetricKind::Histogram,
+        "Wall time of a turn of the shard's loop, without waiting for work.",
+    );
     for (shard, stats) in up {
         if let Some(recorded) = &stats.stalls.turn_times {
             out.latencies(name, &[("shard", shard)], recorded, 1);
         }
     }
     let name = "highwater_stalls_total";
-    out.family(name, Kind::Counter, "Turns of the shard's loop that took 2 ms or more, by cause.");
+    out.family(name, MetricKind::Counter, "Turns of the shard's loop that took 2 ms or more, by cause.");
     for (shard, stats) in up {
         for (cause, count) in &stats.stalls.by_cause {
             out.sample(name, &[("shard", shard), ("cause", &cause.name())], count);
         }
     }
     let name = "highwater_page_faults_total";
-    out.family(name, Kind::Counter, "Page faults of the shard's thread.");
+    out.family(name, MetricKind::Counter, "Page faults of the shard's thread.");
     for (shard, stats) in up {
         out.sample(name, &[("shard", shard)], stats.stalls.page_faults);
     }
     let name = "highwater_journal_write_seconds";
-    out.family(name, Kind::Histogram, "How long a write to the journal took, without its flush.");
+    out.family(name, MetricKind::Histogram, "How long a write to the journal took, without its flush.");
     for (shard, stats) in up {
         if let Some(recorded) = &stats.stalls.journal_writes {
             out.latencies(name, &[("shard", shard)], recorded, 1);
         }
     }
     let name = "highwater_answer_held_seconds";
-    out.family(name, Kind::Histogram, "How long a produce response was delayed as backpressure, by reason.");
+    out.family(
+        name,
+        MetricKind::Histogram,
+        "How long a produce response was delayed as backpressure, by reason.",
+    );
     for (shard, stats) in up {
         for (reason, recorded) in &stats.stalls.held_answers {
             out.latencies(name, &[("shard", shard), ("reason", reason)], recorded, 1);
@@ -632,7 +648,7 @@ fn partitions(out: &mut Exposition, snapshot: &Snapshot) {
     let help = format!(
         "Partitions of this node whose offsets are left out; the metrics list {PARTITIONS_MAX} at most."
     );
-    out.family(name, Kind::Gauge, &help);
+    out.family(name, MetricKind::Gauge, &help);
     out.sample(name, &[], all.saturating_sub(listed.len() as u64));
     for family in &PARTITION {
         let name = out.head(family);
@@ -645,13 +661,17 @@ fn partitions(out: &mut Exposition, snapshot: &Snapshot) {
 
 fn groups(out: &mut Exposition, snapshot: &Snapshot) {
     let (name, stats) = ("highwater_group_commit_seconds", &snapshot.control.groups);
-    out.family(name, Kind::Histogram, "From a commit's arrival at its coordinator to its answer.");
+    out.family(name, MetricKind::Histogram, "From a commit's arrival at its coordinator to its answer.");
     out.powers(name, &[], &stats.commit_times);
     let name = "highwater_group_offsets_unlisted";
-    out.family(name, Kind::Gauge, "Committed offsets left out of the metrics to limit their size.");
+    out.family(name, MetricKind::Gauge, "Committed offsets left out of the metrics to limit their size.");
     out.sample(name, &[], stats.offsets.saturating_sub(snapshot.group_offsets.len() as u64));
     let name = "highwater_group_committed_offset";
-    out.family(name, Kind::Gauge, "The group's committed offset. Its lag is the high watermark minus this.");
+    out.family(
+        name,
+        MetricKind::Gauge,
+        "The group's committed offset. Its lag is the high watermark minus this.",
+    );
     for at in &snapshot.group_offsets {
         out.sample(
             name,
@@ -688,9 +708,19 @@ impl ProcessStats {
             out.family(name, kind, help);
             out.sample(name, &[], value);
         };
-        one("process_cpu_seconds_total", Kind::Counter, "Processor time of the process.", &self.cpu_seconds);
-        one("process_resident_memory_bytes", Kind::Gauge, "Memory of the process.", &self.resident_bytes);
-        one("process_open_fds", Kind::Gauge, "Open file descriptors of the process.", &self.open_fds);
+        one(
+            "process_cpu_seconds_total",
+            MetricKind::Counter,
+            "Processor time of the process.",
+            &self.cpu_seconds,
+        );
+        one(
+            "process_resident_memory_bytes",
+            MetricKind::Gauge,
+            "Memory of the process.",
+            &self.resident_bytes,
+        );
+        one("process_open_fds", MetricKind::Gauge, "Open file descriptors of the process.", &self.open_fds);
     }
 }
 
@@ -701,11 +731,11 @@ struct Exposition {
 }
 
 impl Exposition {
-    fn family(&mut self, name: &str, kind: Kind, help: &str) {
+    fn family(&mut self, name: &str, kind: MetricKind, help: &str) {
         let kind = match kind {
-            Kind::Counter => "counter",
-            Kind::Gauge => "gauge",
-            Kind::Histogram => "histogram",
+            MetricKind::Counter => "counter",
+            MetricKind::Gauge => "gauge",
+            MetricKind::Histogram => "histogram",
         };
         self.line(format_args!("# HELP {name} {help}\n# TYPE {name} {kind}\n"));
     }
@@ -748,7 +778,7 @@ impl Exposition {
     fn latencies<N: Counter>(
         &mut self,
         name: &str,
-        labels: &[Label<'_>],
+        labels: &[MetricLabel<'_>],
         recorded: &Histogram<N>,
         unit_nanos: u64,
     ) {
@@ -769,7 +799,7 @@ impl Exposition {
     }
 
     /// Writes the buckets, sum and count of a latency histogram with power-of-two buckets.
-    fn powers(&mut self, name: &str, labels: &[Label<'_>], times: &Latencies) {
+    fn powers(&mut self, name: &str, labels: &[MetricLabel<'_>], times: &Latencies) {
         let bucket = format!("{name}_bucket");
         for power in POWERS {
             let bound = Duration::from_micros(1 << power).as_secs_f64();
@@ -786,9 +816,9 @@ impl Exposition {
     }
 }
 
-type Label<'a> = (&'static str, &'a dyn Display);
+type MetricLabel<'a> = (&'static str, &'a dyn Display);
 
-fn with_bound<'a>(labels: &[Label<'a>], bound: &'a dyn Display) -> Vec<Label<'a>> {
+fn with_bound<'a>(labels: &[MetricLabel<'a>], bound: &'a dyn Display) -> Vec<MetricLabel<'a>> {
     labels.iter().copied().chain([("le", bound)]).collect()
 }
 

@@ -4,7 +4,7 @@
 
 use std::fmt::Display;
 
-use super::{Exposition, Family, Kind, counter, gauge};
+use super::{Exposition, Family, MetricKind, counter, gauge};
 use crate::net::Class;
 use crate::net::stats::{ClassStats, NetStats, PeerStats};
 
@@ -63,7 +63,7 @@ const CALL_FAILURES: [CallFailure; 4] = [
 pub(super) fn render(out: &mut Exposition, net: &NetStats) {
     out.whole(&NET, net);
     let name = "highwater_peer_refusals_total";
-    out.family(name, Kind::Counter, "Connections of or to other nodes that were refused, by reason.");
+    out.family(name, MetricKind::Counter, "Connections of or to other nodes that were refused, by reason.");
     for (reason, count) in &net.refusals {
         out.sample(name, &[("reason", reason)], count);
     }
@@ -74,14 +74,14 @@ pub(super) fn render(out: &mut Exposition, net: &NetStats) {
         }
     }
     let name = "highwater_peer_call_failures_total";
-    out.family(name, Kind::Counter, "Calls to the node without an answer, by class and reason.");
+    out.family(name, MetricKind::Counter, "Calls to the node without an answer, by class and reason.");
     for_each_class(net, |labels, stats| {
         for (reason, value) in CALL_FAILURES {
             out.sample(name, &[labels[0], labels[1], ("reason", &reason)], value(stats));
         }
     });
     let name = "highwater_peer_call_seconds";
-    out.family(name, Kind::Histogram, "From a call to the node to its answer, by class.");
+    out.family(name, MetricKind::Histogram, "From a call to the node to its answer, by class.");
     for_each_class(net, |labels, stats| {
         if let Some(recorded) = &stats.latency_us {
             out.latencies(name, &labels, recorded, 1_000);

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use super::{Exposition, Family, counter, gauge};
-use crate::runtime::queues::{Led, Summary};
+use crate::runtime::queues::{QueuePartitionStatus, QueueSummary};
 
-const QUEUES: [Family<Summary>; 14] = [
+const QUEUES: [Family<QueueSummary>; 14] = [
     gauge("queue_waiting_records", "Records that wait for a worker, or for their key.", |q| q.waiting),
     gauge("queue_in_flight_records", "Records that workers hold.", |q| q.in_flight),
     gauge("queue_delayed_records", "Records that wait for a time.", |q| q.delayed),
@@ -34,8 +34,8 @@ const QUEUES: [Family<Summary>; 14] = [
     ),
 ];
 
-pub(in crate::runtime) fn render(all: &[Led], now_ms: i64) -> String {
-    let (mut out, mut sums) = (Exposition::default(), BTreeMap::<_, Summary>::new());
+pub(in crate::runtime) fn render(all: &[QueuePartitionStatus], now_ms: i64) -> String {
+    let (mut out, mut sums) = (Exposition::default(), BTreeMap::<_, QueueSummary>::new());
     for ((group, topic, index), status) in all {
         sums.entry((group, topic)).or_default().add(topic, *index, Some(status), now_ms);
     }

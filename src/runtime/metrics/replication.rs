@@ -7,7 +7,7 @@
 use highwater_shards::ids::ShardId;
 use highwater_shards::stats::{FollowerStats, ReplicationStats, ShardStats};
 
-use super::{Exposition, Family, Kind, Label, counter, gauge};
+use super::{Exposition, Family, MetricKind, MetricLabel, counter, gauge};
 
 const REPLICATION: [Family<ReplicationStats>; 23] = [
     gauge("partitions_led", "Partitions that the shard leads.", |r| r.leading),
@@ -88,7 +88,11 @@ const FOLLOWER: [Family<FollowerStats>; 2] = [
 
 pub(super) fn render(out: &mut Exposition, up: &[(ShardId, &ShardStats)]) {
     let name = "highwater_replication_lag_seconds";
-    out.family(name, Kind::Gauge, "The longest lag of an in-sync follower, over the partitions led here.");
+    out.family(
+        name,
+        MetricKind::Gauge,
+        "The longest lag of an in-sync follower, over the partitions led here.",
+    );
     for (shard, stats) in up {
         out.sample(name, &[("shard", shard)], stats.replication.lag_max.as_secs_f64());
     }
@@ -103,15 +107,18 @@ pub(super) fn render(out: &mut Exposition, up: &[(ShardId, &ShardStats)]) {
         for_each_follower(up, |labels, follower| out.sample(&name, labels, (family.value)(follower)));
     }
     let name = "highwater_follower_lag_seconds";
-    out.family(name, Kind::Gauge, "The node's longest lag, over the partitions led here.");
+    out.family(name, MetricKind::Gauge, "The node's longest lag, over the partitions led here.");
     for_each_follower(up, |labels, follower| out.sample(name, labels, follower.lag_max.as_secs_f64()));
     let name = "highwater_follower_ack_seconds";
     let help = "From sending records to the node to their acknowledgement, while its replica is in sync.";
-    out.family(name, Kind::Histogram, help);
+    out.family(name, MetricKind::Histogram, help);
     for_each_follower(up, |labels, follower| out.powers(name, labels, &follower.acks));
 }
 
-fn for_each_follower(up: &[(ShardId, &ShardStats)], mut each: impl FnMut(&[Label<'_>], &FollowerStats)) {
+fn for_each_follower(
+    up: &[(ShardId, &ShardStats)],
+    mut each: impl FnMut(&[MetricLabel<'_>], &FollowerStats),
+) {
     for (shard, stats) in up {
         for follower in &stats.followers {
             each(&[("shard", shard), ("node", &follower.node)], follower);

@@ -7,8 +7,8 @@ use highwater_shards::ids::NodeId;
 use highwater_shards::observation::{TURN_BOUNDS, Trace};
 use serde_json::{Value, json};
 
-use super::query::{CoreDetail, Query, ReplicaFigures, StallFigures};
-use super::{Page, ROWS_MAX, off_core, topic_name};
+use super::query::{CoreDetail, PageQuery, ReplicaFigures, StallFigures};
+use super::{AdminPage, ROWS_MAX, off_core, topic_name};
 use crate::metadata::image::Image;
 
 /// Up to this many cores in a cluster, each gets a column.
@@ -18,7 +18,7 @@ const GROUP: usize = 8;
 
 /// Which cores are described in full. Of the others, only `busy_percent` says anything.
 #[derive(Clone, Copy)]
-pub enum Detail {
+pub enum DetailScope {
     All,
     /// The neighbours of this core, or of the busiest.
     Around(Option<(NodeId, usize)>),
@@ -26,10 +26,10 @@ pub enum Detail {
     Slowest,
 }
 
-type Nodes = BTreeMap<NodeId, Vec<CoreDetail>>;
+type CoresByNode = BTreeMap<NodeId, Vec<CoreDetail>>;
 
-impl Detail {
-    fn choose(self, nodes: &Nodes) -> BTreeSet<(NodeId, usize)> {
+impl DetailScope {
+    fn choose(self, nodes: &CoresByNode) -> BTreeSet<(NodeId, usize)> {
         let cores = nodes
             .iter()
             .flat_map(|(&id, cores)| cores.iter().enumerate().map(move |(at, one)| ((id, at), one)));
@@ -53,19 +53,19 @@ impl Detail {
     }
 }
 
-impl Page {
-    pub async fn cores(&self, detail: Detail) -> String {
+impl AdminPage {
+    pub async fn cores(&self, detail: DetailScope) -> String {
         let image = self.local.image();
         let (answers, turns, stalls) = tokio::join!(
-            self.ask_all(&image, Query::Cores),
-            self.ask_all(&image, Query::Turns),
-            self.ask_all(&image, Query::Stalls)
+            self.ask_all(&image, PageQuery::Cores),
+            self.ask_all(&image, PageQuery::Turns),
+            self.ask_all(&image, PageQuery::Stalls)
         );
         off_core(move || {
             let ((mut nodes, missing), turns) =
                 (answers.decode::<Vec<CoreDetail>>(), turns.decode::<Vec<Vec<u64>>>().0);
             let (stalls, _) = stalls.decode::<Vec<Option<StallFigures>>>();
-            if matches!(detail, Detail::Slowest) {
+            if matches!(detail, DetailScope::Slowest) {
                 nodes.values_mut().flatten().for_each(|one| one.busiest.clear());
             }
             let chosen = detail.choose(&nodes);
@@ -132,11 +132,14 @@ mod tests {
             samples: 0,
             traces: None,
         };
-        let mut nodes: Nodes = (1..=12).map(|id| (NodeId(id), vec![core(0.1); 64])).collect();
+        let mut nodes: CoresByNode = (1..=12).map(|id| (NodeId(id), vec![core(0.1); 64])).collect();
         nodes.get_mut(&NodeId(5)).unwrap()[20] = core(0.9);
         let group = |node, first: usize| (first..first + 8).map(|at| (NodeId(node), at)).collect();
-        assert_eq!(Detail::Around(None).choose(&nodes), group(5, 16));
-        assert_eq!(Detail::Around(Some((NodeId(2), 63))).choose(&nodes), group(2, 56));
-        assert_eq!([Detail::Slowest, Detail::All].map(|detail| detail.choose(&nodes).len()), [100, 768]);
+        assert_eq!(DetailScope::Around(None).choose(&nodes), group(5, 16));
+        assert_eq!(DetailScope::Around(Some((NodeId(2), 63))).choose(&nodes), group(2, 56));
+        assert_eq!(
+            [DetailScope::Slowest, DetailScope::All].map(|detail| detail.choose(&nodes).len()),
+            [100, 768]
+        );
     }
 }

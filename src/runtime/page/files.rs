@@ -5,13 +5,14 @@ use std::path::Path;
 
 use serde_json::json;
 
-use super::Page;
-use super::query::{FileFigures, Query};
+use super::AdminPage;
+use super::query::{FileFigures, PageQuery};
 
-impl Page {
+impl AdminPage {
     /// Returns the [`FileFigures`] by node as JSON.
     pub async fn files(&self) -> String {
-        let (nodes, missing) = self.ask_all(&self.local.image(), Query::Files).await.decode::<FileFigures>();
+        let (nodes, missing) =
+            self.ask_all(&self.local.image(), PageQuery::Files).await.decode::<FileFigures>();
         json!({ "nodes": nodes, "missing": missing }).to_string()
     }
 }

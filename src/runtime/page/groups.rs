@@ -7,21 +7,21 @@ use std::sync::Arc;
 use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex};
 use serde_json::{Value, json};
 
-use super::query::{GroupFigures, Query};
-use super::{Page, ROWS_MAX, Replicas, off_core, topic_name};
+use super::query::{GroupFigures, PageQuery};
+use super::{AdminPage, FiguresByReplica, ROWS_MAX, off_core, topic_name};
 use crate::groups::subscription::Assignment;
 use crate::metadata::groups::{CONSUMER, StoredGroup};
 use crate::metadata::image::Image;
 
-struct Gathered {
+struct GroupViewData {
     image: Arc<Image>,
     /// The consumer groups, by the node that coordinates them.
     groups: BTreeMap<NodeId, Vec<GroupFigures>>,
-    leaders: Replicas,
+    leaders: FiguresByReplica,
     missing: Vec<NodeId>,
 }
 
-impl Page {
+impl AdminPage {
     pub async fn groups(&self) -> String {
         let all = self.gather(None).await;
         off_core(move || json!({ "groups": all.rows(), "missing": all.missing }).to_string()).await
@@ -34,9 +34,9 @@ impl Page {
         off_core(move || one.detail(skip)).await
     }
 
-    async fn gather(&self, only: Option<String>) -> Gathered {
+    async fn gather(&self, only: Option<String>) -> GroupViewData {
         let image = self.local.image();
-        let (answers, shared) = (self.ask_all(&image, Query::Groups(only)).await, Arc::clone(&image));
+        let (answers, shared) = (self.ask_all(&image, PageQuery::Groups(only)).await, Arc::clone(&image));
         let (groups, missing, queries) = off_core(move || {
             let (groups, missing) = answers.decode::<Vec<GroupFigures>>();
             let mut wanted: BTreeMap<NodeId, BTreeSet<PartitionId>> = BTreeMap::new();
@@ -46,16 +46,16 @@ impl Page {
                 }
             }
             let queries =
-                wanted.into_iter().map(|(leader, ids)| (leader, Query::Replicas(Vec::from_iter(ids))));
+                wanted.into_iter().map(|(leader, ids)| (leader, PageQuery::Replicas(Vec::from_iter(ids))));
             (groups, missing, queries.collect())
         })
         .await;
         let answers = self.ask(queries).await;
-        Gathered { image, groups, leaders: off_core(move || answers.replicas()).await, missing }
+        GroupViewData { image, groups, leaders: off_core(move || answers.replicas()).await, missing }
     }
 }
 
-impl Gathered {
+impl GroupViewData {
     fn high_watermark(&self, id: PartitionId) -> Option<u64> {
         Some(self.leaders.leader(&self.image, id)?.state.high_watermark.0)
     }

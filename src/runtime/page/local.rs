@@ -11,8 +11,10 @@ use highwater_shards::reactor::outside::Gate;
 use highwater_shards::repair::Directive;
 use tokio::sync::{Mutex, Semaphore, mpsc, oneshot, watch};
 
-use super::query::{Excerpt, GroupFigures, NodeFigures, Position, Query, RepairOrder, SCHEMA, TopicFigures};
-use super::sampler::{Sample, Sampler};
+use super::query::{
+    Excerpt, ExcerptPosition, GroupFigures, NodeFigures, PageQuery, RepairCommand, SCHEMA, TopicFigures,
+};
+use super::sampler::{NodeSample, Sampler};
 use super::set_aside::SetAsideFolders;
 use super::{QUERY_TIME_MAX, files, messages, off_core};
 use crate::config::{Config, CoreId};
@@ -22,8 +24,8 @@ use crate::metadata::image::Image;
 use crate::metadata::request::{Reply, Request};
 use crate::net::body::seal;
 #[cfg(feature = "remote")]
-use crate::runtime::bucket::{Bucket, Status};
-use crate::runtime::damage::{Report, Silence};
+use crate::runtime::bucket::{BucketHandle, Status};
+use crate::runtime::damage::{NoReportReason, NodeRepairReport};
 use crate::runtime::data_dir::{PARTITIONS, space};
 use crate::runtime::io_backend::IoStatus;
 use crate::runtime::{Command, ask};
@@ -38,7 +40,7 @@ const MESSAGES_MAX: u64 = 50;
 /// Maximum number of partitions to read when a query asks for the messages of a whole topic.
 const EXCERPTS_MAX: usize = 8;
 
-pub struct Local {
+pub struct LocalQueryHandler {
     started_ms: i64,
     pub(in crate::runtime) io: IoStatus,
     /// The node, and its number of shards.
@@ -56,10 +58,10 @@ pub struct Local {
     /// A lock that is held while messages are read, so that only one batch at a time is decompressed.
     reading: Mutex<()>,
     #[cfg(feature = "remote")]
-    pub(in crate::runtime) bucket: Option<Bucket>,
+    pub(in crate::runtime) bucket: Option<BucketHandle>,
 }
 
-impl Local {
+impl LocalQueryHandler {
     /// Creates the handler for queries about this node. For each shard, `cores` holds its CPU core and `gates` holds a
     /// handle to reach it.
     pub(in crate::runtime) fn new(
@@ -93,7 +95,7 @@ impl Local {
     }
 
     #[cfg(feature = "remote")]
-    pub(in crate::runtime) fn with_bucket(self, bucket: Option<Bucket>) -> Self {
+    pub(in crate::runtime) fn with_bucket(self, bucket: Option<BucketHandle>) -> Self {
         Self { bucket, ..self }
     }
 
@@ -106,7 +108,7 @@ impl Local {
         };
         self.bucket
             .as_ref()
-            .map(Bucket::status)
+            .map(BucketHandle::status)
             .or_else(|| (!self.image().tiers.shelves.is_empty()).then(lack))
     }
 
@@ -121,33 +123,35 @@ impl Local {
 
     /// Answers a query from the admin page with this node's data, serialized for the wire. Returns an error message if
     /// the node cannot answer, for example because too many queries are in progress.
-    pub async fn answer(self: Arc<Self>, query: Query) -> Result<Vec<u8>, String> {
+    pub async fn answer(self: Arc<Self>, query: PageQuery) -> Result<Vec<u8>, String> {
         let _permit = match self.queries.try_acquire() {
             Ok(permit) => permit,
             // A refusal of these queries means that the node does not know them.
-            Err(_) if matches!(query, Query::Damage | Query::Repair(_) | Query::SetAside { .. }) => {
-                return Ok(seal(SCHEMA, &Err::<(), _>(Silence::NoAnswer)));
+            Err(_)
+                if matches!(query, PageQuery::Damage | PageQuery::Repair(_) | PageQuery::SetAside { .. }) =>
+            {
+                return Ok(seal(SCHEMA, &Err::<(), _>(NoReportReason::NoAnswer)));
             }
             Err(_) => return Err("too many queries at once".into()),
         };
         match query {
-            Query::Repair(order) => return Ok(seal(SCHEMA, &self.repair(order).await)),
-            Query::Io => return Ok(seal(SCHEMA, &self.io)),
-            Query::Placed => return Ok(seal(SCHEMA, &self.placed().await)),
-            Query::Move(moves) => return Ok(seal(SCHEMA, &self.move_replicas(moves).await)),
-            Query::Handoffs => return Ok(seal(SCHEMA, &self.handoffs().await)),
-            Query::Queues => return Ok(seal(SCHEMA, &self.queues().await)),
-            Query::Bucket => {
+            PageQuery::Repair(order) => return Ok(seal(SCHEMA, &self.repair(order).await)),
+            PageQuery::Io => return Ok(seal(SCHEMA, &self.io)),
+            PageQuery::Placed => return Ok(seal(SCHEMA, &self.placed().await)),
+            PageQuery::Move(moves) => return Ok(seal(SCHEMA, &self.move_replicas(moves).await)),
+            PageQuery::Handoffs => return Ok(seal(SCHEMA, &self.handoffs().await)),
+            PageQuery::Queues => return Ok(seal(SCHEMA, &self.queues().await)),
+            PageQuery::Bucket => {
                 #[cfg(feature = "remote")]
                 if let Some(status) = self.bucket_status() {
                     return Ok(seal(SCHEMA, &status));
                 }
                 return Err("this node has no bucket".into());
             }
-            Query::Services => return Ok(seal(SCHEMA, &self.services().await.0)),
-            Query::ServiceDetails => return Ok(seal(SCHEMA, &self.services().await.1)),
-            Query::SetAside { .. } => return Ok(seal(SCHEMA, &self.set_aside.list().await)),
-            Query::SetAsideFiles(of, order) => {
+            PageQuery::Services => return Ok(seal(SCHEMA, &self.services().await.0)),
+            PageQuery::ServiceDetails => return Ok(seal(SCHEMA, &self.services().await.1)),
+            PageQuery::SetAside { .. } => return Ok(seal(SCHEMA, &self.set_aside.list().await)),
+            PageQuery::SetAsideFiles(of, order) => {
                 return Ok(seal(SCHEMA, &self.set_aside.carry_out(of, order).await));
             }
             _ => {}
@@ -156,43 +160,43 @@ impl Local {
         let is_partial = sample.cores.iter().any(|core| core.figures.is_silent);
         Ok(match query {
             // The page names a node that refuses, but could not tell that its answer is incomplete.
-            Query::Topics | Query::Messages { .. } if is_partial => {
+            PageQuery::Topics | PageQuery::Messages { .. } if is_partial => {
                 return Err("a core does not answer".into());
             }
-            Query::Node => seal(SCHEMA, &self.node(&sample).await),
-            Query::Files => {
+            PageQuery::Node => seal(SCHEMA, &self.node(&sample).await),
+            PageQuery::Files => {
                 let data_dir = self.data_dir.clone();
                 seal(SCHEMA, &off_core(move || files::measure(&data_dir)).await)
             }
-            Query::Damage => {
-                let report = Report { started_ms: self.started_ms, shards: sample.repairs.clone() };
-                seal(SCHEMA, &Ok::<_, Silence>(report))
+            PageQuery::Damage => {
+                let report = NodeRepairReport { started_ms: self.started_ms, shards: sample.repairs.clone() };
+                seal(SCHEMA, &Ok::<_, NoReportReason>(report))
             }
-            Query::Repair(_)
-            | Query::Io
-            | Query::Placed
-            | Query::Move(_)
-            | Query::Handoffs
-            | Query::Services
-            | Query::ServiceDetails
-            | Query::Bucket
-            | Query::SetAside { .. }
-            | Query::SetAsideFiles(..)
-            | Query::Queues => {
+            PageQuery::Repair(_)
+            | PageQuery::Io
+            | PageQuery::Placed
+            | PageQuery::Move(_)
+            | PageQuery::Handoffs
+            | PageQuery::Services
+            | PageQuery::ServiceDetails
+            | PageQuery::Bucket
+            | PageQuery::SetAside { .. }
+            | PageQuery::SetAsideFiles(..)
+            | PageQuery::Queues => {
                 unreachable!("it was answered above")
             }
-            Query::Cores => seal(SCHEMA, &sample.cores),
-            Query::Stalls => seal(SCHEMA, &sample.stalls),
-            Query::Turns => seal(SCHEMA, &sample.turns),
-            Query::Topics => off_core(move || seal(SCHEMA, &topics(&sample))).await,
-            Query::Replicas(ids) => {
+            PageQuery::Cores => seal(SCHEMA, &sample.cores),
+            PageQuery::Stalls => seal(SCHEMA, &sample.stalls),
+            PageQuery::Turns => seal(SCHEMA, &sample.turns),
+            PageQuery::Topics => off_core(move || seal(SCHEMA, &topics(&sample))).await,
+            PageQuery::Replicas(ids) => {
                 off_core(move || {
                     seal(SCHEMA, &Vec::from_iter(ids.iter().filter_map(|id| sample.replicas.get(id))))
                 })
                 .await
             }
-            Query::Groups(only) => seal(SCHEMA, &self.groups(only).await?),
-            Query::Messages { topic, partition, position } => {
+            PageQuery::Groups(only) => seal(SCHEMA, &self.groups(only).await?),
+            PageQuery::Messages { topic, partition, position } => {
                 // Queries must not pile up behind a read from a stuck disk.
                 let turn = tokio::time::timeout(QUERY_TIME_MAX, self.reading.lock()).await;
                 let _reading = turn.map_err(|_| "an earlier read of messages has not ended")?;
@@ -201,21 +205,22 @@ impl Local {
         })
     }
 
-    async fn repair(&self, order: Option<RepairOrder>) -> Result<Report, Silence> {
+    async fn repair(&self, order: Option<RepairCommand>) -> Result<NodeRepairReport, NoReportReason> {
         let directives = match order {
             None => Vec::new(),
-            Some(RepairOrder::Verify) => vec![Directive::Verify],
-            Some(RepairOrder::AcceptLoss(all)) => all.into_iter().map(Directive::AcceptLoss).collect(),
+            Some(RepairCommand::Verify) => vec![Directive::Verify],
+            Some(RepairCommand::AcceptLoss(all)) => all.into_iter().map(Directive::AcceptLoss).collect(),
         };
         if self.command(|reply| Command::Repair { directives, reply }).await != Some(true) {
-            return Err(Silence::NotReady);
+            return Err(NoReportReason::NotReady);
         }
         // A shard gets this request through the same queue as the repair command, and so after it.
-        let snapshot = self.command(|reply| Command::Snapshot { reply }).await.ok_or(Silence::NotReady)?;
+        let snapshot =
+            self.command(|reply| Command::Snapshot { reply }).await.ok_or(NoReportReason::NotReady)?;
         let shards = snapshot.shards.into_iter().map(|(_, stats)| Some(stats?.repair));
-        Ok(Report {
+        Ok(NodeRepairReport {
             started_ms: self.started_ms,
-            shards: shards.collect::<Option<_>>().ok_or(Silence::NoAnswer)?,
+            shards: shards.collect::<Option<_>>().ok_or(NoReportReason::NoAnswer)?,
         })
     }
 
@@ -226,7 +231,7 @@ impl Local {
         off_core(move || folders.iter().filter_map(|folder| space(folder)).min_by_key(free_permille)).await
     }
 
-    async fn node(&self, sample: &Sample) -> NodeFigures {
+    async fn node(&self, sample: &NodeSample) -> NodeFigures {
         let (disk_bytes, disk_free_bytes) = self.disk().await.unwrap_or_default();
         NodeFigures {
             version: env!("CARGO_PKG_VERSION").into(),
@@ -279,10 +284,10 @@ impl Local {
 
     async fn messages(
         &self,
-        sample: &Sample,
+        sample: &NodeSample,
         topic: TopicId,
         partition: Option<PartitionIndex>,
-        position: Position,
+        position: ExcerptPosition,
     ) -> Vec<Excerpt> {
         let id = |index| PartitionId { topic, index: partition.unwrap_or(PartitionIndex(index)) };
         let mut led: Vec<_> =
@@ -302,7 +307,7 @@ impl Local {
     }
 }
 
-fn topics(sample: &Sample) -> BTreeMap<TopicId, TopicFigures> {
+fn topics(sample: &NodeSample) -> BTreeMap<TopicId, TopicFigures> {
     let mut topics: BTreeMap<TopicId, TopicFigures> = BTreeMap::new();
     for (id, replica) in &sample.replicas {
         topics.entry(id.topic).or_default().include(TopicFigures::of(replica));

@@ -11,7 +11,7 @@ use highwater_shards::reactor::outside::{Answers, Gate};
 use tokio::sync::mpsc;
 
 use super::off_core;
-use super::query::{Excerpt, Message, Position, Preview};
+use super::query::{Excerpt, ExcerptPosition, Preview, RecordPreview};
 
 const READ_BYTES_MAX: u32 = 256 << 10;
 /// Maximum number of log reads to fetch the records that the admin page shows for one partition.
@@ -25,24 +25,24 @@ const KEY_BYTES_MAX: usize = 256;
 const HEADERS_MAX: usize = 16;
 
 /// Reads at most `count` records. Fewer are read if the partition's records are large.
-pub async fn read(gate: &Gate, replica: &Replica, position: Position, count: u64) -> Excerpt {
+pub async fn read(gate: &Gate, replica: &Replica, position: ExcerptPosition, count: u64) -> Excerpt {
     let record_bytes = replica.size_bytes / replica.log_end.0.saturating_sub(replica.log_start.0).max(1);
     let count = (2 * u64::from(READ_BYTES_MAX) / record_bytes.max(1)).clamp(1, count);
     let mut excerpt = Excerpt { partition: replica.partition.index, ..Excerpt::default() };
     excerpt.error =
-        Reader { gate, partition: replica.partition }.fill(&mut excerpt, position, count).await.err();
+        ExcerptReader { gate, partition: replica.partition }.fill(&mut excerpt, position, count).await.err();
     excerpt
 }
 
-struct Reader<'a> {
+struct ExcerptReader<'a> {
     gate: &'a Gate,
     partition: PartitionId,
 }
 
-struct Reply(mpsc::Sender<Option<Answer>>);
+struct ReadAnswerSender(mpsc::Sender<Option<Answer>>);
 
 // Only the first event counts, and the reader may be gone, so a failed send does not matter.
-impl Answers for Reply {
+impl Answers for ReadAnswerSender {
     fn on_answer(&self, _: Token, answer: Answer) {
         let _ = self.0.try_send(Some(answer));
     }
@@ -52,17 +52,17 @@ impl Answers for Reply {
     }
 }
 
-impl Reader<'_> {
-    async fn fill(&self, excerpt: &mut Excerpt, position: Position, count: u64) -> Result<(), String> {
+impl ExcerptReader<'_> {
+    async fn fill(&self, excerpt: &mut Excerpt, position: ExcerptPosition, count: u64) -> Result<(), String> {
         let start = self.locate(Locate::Earliest).await?.unwrap_or(0);
         let mut end = self.locate(Locate::Latest).await?.unwrap_or(start);
         let from = match position {
-            Position::Before(offset) => {
+            ExcerptPosition::Before(offset) => {
                 end = end.min(offset.max(start + count));
                 end.saturating_sub(count)
             }
-            Position::From(offset) => offset,
-            Position::Time(ms) => self.locate(Locate::Timestamp(ms.max(0))).await?.unwrap_or(end),
+            ExcerptPosition::From(offset) => offset,
+            ExcerptPosition::Time(ms) => self.locate(Locate::Timestamp(ms.max(0))).await?.unwrap_or(end),
         };
         excerpt.from = from.min(end).max(start);
         excerpt.next = excerpt.from;
@@ -111,7 +111,7 @@ impl Reader<'_> {
 
 pub(super) async fn run(gate: &Gate, partition: PartitionId, op: Op) -> Result<Answer, String> {
     let (reply, mut answer) = mpsc::channel(1);
-    let visitor = gate.enter(Arc::new(Reply(reply)));
+    let visitor = gate.enter(Arc::new(ReadAnswerSender(reply)));
     visitor.submit(Token(0), partition, op);
     answer.recv().await.flatten().ok_or_else(|| "the node is stopping".to_owned())
 }
@@ -143,7 +143,7 @@ fn decode(batches: &[Bytes], end: u64, count: u64, excerpt: &mut Excerpt) -> Res
             if offset >= from {
                 let short = |bytes: &[u8]| preview(bytes, KEY_BYTES_MAX);
                 let headers = record.headers().take(HEADERS_MAX);
-                excerpt.messages.push(Message {
+                excerpt.messages.push(RecordPreview {
                     offset,
                     timestamp_ms: header.timestamp_ms(record.timestamp_delta_ms),
                     key: record.key.map(short),

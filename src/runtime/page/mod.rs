@@ -36,12 +36,12 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::time::Instant;
 
-pub(super) use self::cores::Detail;
+pub(super) use self::cores::DetailScope;
 use self::handoffs::MOVE_TIME_MAX;
-pub(super) use self::local::Local;
-pub(super) use self::query::{Position, RepairOrder};
-use self::query::{Query, ReplicaFigures, SCHEMA};
-use super::cluster::{CALL_QUERY, Cluster};
+pub(super) use self::local::LocalQueryHandler;
+pub(super) use self::query::{ExcerptPosition, RepairCommand};
+use self::query::{PageQuery, ReplicaFigures, SCHEMA};
+use super::cluster::{CALL_QUERY, ClusterDriver};
 use crate::config::{AdminMessages, Config};
 use crate::metadata::image::Image;
 use crate::metadata::topic_config::TopicDefaults;
@@ -58,46 +58,46 @@ const CALLS_MAX: usize = 64;
 const ROWS_MAX: usize = 100;
 
 /// Builds the JSON for each view of the admin page.
-pub(super) struct Page {
+pub(super) struct AdminPage {
     /// The host names under which the page is served, besides `localhost` and IP addresses.
     pub hosts: Vec<String>,
     pub messages: AdminMessages,
     node: NodeId,
     defaults: TopicDefaults,
-    addresses: problems::Addresses,
-    pub local: Arc<Local>,
-    calls: mpsc::Sender<Call>,
+    addresses: problems::AddressFlags,
+    pub local: Arc<LocalQueryHandler>,
+    calls: mpsc::Sender<RelayedQuery>,
     /// The cached JSON of the full and of the brief overview, with its timestamp. All viewers share this cache.
     overview: [Mutex<Option<(Instant, String)>>; 2],
 }
 
 /// Relays queries between the admin page and the peer connections. Only the control core's thread can use those
 /// connections.
-pub(super) struct Relay {
-    local: Arc<Local>,
-    calls: mpsc::Receiver<Call>,
+pub(super) struct QueryRelay {
+    local: Arc<LocalQueryHandler>,
+    calls: mpsc::Receiver<RelayedQuery>,
 }
 
-struct Call {
+struct RelayedQuery {
     to: NodeId,
-    query: Query,
+    query: PageQuery,
     reply: oneshot::Sender<Result<Bytes, CallError>>,
 }
 
 /// Replica statistics, keyed by partition and node.
 #[derive(Default)]
-struct Replicas(BTreeMap<(PartitionId, NodeId), ReplicaFigures>);
+struct FiguresByReplica(BTreeMap<(PartitionId, NodeId), ReplicaFigures>);
 
-impl Replicas {
+impl FiguresByReplica {
     fn leader(&self, image: &Image, id: PartitionId) -> Option<&ReplicaFigures> {
         self.0.get(&(id, image.partition(id)?.leader?)).filter(|replica| replica.state.is_leader)
     }
 }
 
 /// The encoded answers of several nodes.
-struct Answers(Vec<(NodeId, Result<Bytes, CallError>)>);
+struct NodeAnswers(Vec<(NodeId, Result<Bytes, CallError>)>);
 
-impl Answers {
+impl NodeAnswers {
     /// Returns the decoded answers keyed by node, and a list of the nodes that gave no usable answer.
     fn decode<T: DeserializeOwned>(&self) -> (BTreeMap<NodeId, T>, Vec<NodeId>) {
         let (mut answers, mut missing) = (BTreeMap::new(), Vec::new());
@@ -110,9 +110,9 @@ impl Answers {
         (answers, missing)
     }
 
-    fn replicas(&self) -> Replicas {
+    fn replicas(&self) -> FiguresByReplica {
         let nodes = self.decode::<Vec<ReplicaFigures>>().0.into_iter();
-        Replicas(
+        FiguresByReplica(
             nodes
                 .flat_map(|(node, all)| all.into_iter().map(move |one| ((one.state.partition, node), one)))
                 .collect(),
@@ -120,8 +120,8 @@ impl Answers {
     }
 }
 
-impl Page {
-    pub fn new(config: &Config, local: Local) -> (Arc<Self>, Relay) {
+impl AdminPage {
+    pub fn new(config: &Config, local: LocalQueryHandler) -> (Arc<Self>, QueryRelay) {
         let (local, (calls, queued)) = (Arc::new(local), mpsc::channel(CALLS_MAX));
         let mut hosts = config.admin.hosts.clone();
         hosts.extend([config.cluster.advertised().host, config.cluster.cluster_advertised().host]);
@@ -130,15 +130,15 @@ impl Page {
             messages: config.admin.messages,
             node: config.cluster.node_id,
             defaults: config.topic_defaults(),
-            addresses: problems::Addresses::of(config),
+            addresses: problems::AddressFlags::of(config),
             local: Arc::clone(&local),
             calls,
             overview: Default::default(),
         };
-        (Arc::new(page), Relay { local, calls: queued })
+        (Arc::new(page), QueryRelay { local, calls: queued })
     }
 
-    async fn ask_one(&self, to: NodeId, query: Query) -> Result<Bytes, CallError> {
+    async fn ask_one(&self, to: NodeId, query: PageQuery) -> Result<Bytes, CallError> {
         let stopping = || CallError::Refused("the node is stopping".into());
         if to == self.node {
             // A task of its own finishes the query even if the viewer leaves, so that the limit on queries holds.
@@ -148,31 +148,31 @@ impl Page {
             return answer.map_err(|_| stopping())?.map(Bytes::from).map_err(CallError::Refused);
         }
         let (reply, answer) = oneshot::channel();
-        self.calls.send(Call { to, query, reply }).await.map_err(|_| stopping())?;
+        self.calls.send(RelayedQuery { to, query, reply }).await.map_err(|_| stopping())?;
         answer.await.map_err(|_| stopping())?
     }
 
-    async fn ask(&self, queries: Vec<(NodeId, Query)>) -> Answers {
+    async fn ask(&self, queries: Vec<(NodeId, PageQuery)>) -> NodeAnswers {
         let ask = |(to, query)| async move { (to, self.ask_one(to, query).await) };
-        Answers(join_all(queries.into_iter().map(ask)).await)
+        NodeAnswers(join_all(queries.into_iter().map(ask)).await)
     }
 
     /// Sends a query to all nodes that are not fenced.
-    async fn ask_all(&self, image: &Image, query: Query) -> Answers {
+    async fn ask_all(&self, image: &Image, query: PageQuery) -> NodeAnswers {
         let queries =
             image.nodes.values().filter(|node| !node.fenced).map(|node| (node.id, query.clone())).collect();
         self.ask(queries).await
     }
 }
 
-impl Relay {
+impl QueryRelay {
     /// Starts sending and answering queries. Call this within the control core's `LocalSet`.
-    pub fn start(self, mut cluster: Cluster) -> Cluster {
+    pub fn start(self, mut cluster: ClusterDriver) -> ClusterDriver {
         let Self { local, mut calls } = self;
         let on_call = move |call| drop(tokio::task::spawn_local(answer(Arc::clone(&local), call)));
         let Some(peers) = cluster.serve_queries(Box::new(on_call)) else { return cluster };
         tokio::task::spawn_local(async move {
-            while let Some(Call { to, query, reply }) = calls.recv().await {
+            while let Some(RelayedQuery { to, query, reply }) = calls.recv().await {
                 let peers = peers.clone();
                 let deadline = time_max(&query);
                 tokio::task::spawn_local(async move {
@@ -186,15 +186,17 @@ impl Relay {
     }
 }
 
-fn time_max(query: &Query) -> Duration {
+fn time_max(query: &PageQuery) -> Duration {
     match query {
-        Query::Node | Query::Io | Query::Damage | Query::SetAside { is_for_page: true } => OVERVIEW_TIME_MAX,
-        Query::Move(_) => MOVE_TIME_MAX,
+        PageQuery::Node | PageQuery::Io | PageQuery::Damage | PageQuery::SetAside { is_for_page: true } => {
+            OVERVIEW_TIME_MAX
+        }
+        PageQuery::Move(_) => MOVE_TIME_MAX,
         _ => QUERY_TIME_MAX,
     }
 }
 
-async fn answer(local: Arc<Local>, call: Incoming) {
+async fn answer(local: Arc<LocalQueryHandler>, call: Incoming) {
     let answer = match open(SCHEMA, &call.body) {
         Ok(query) => local.answer(query).await,
         Err(error) => Err(error.to_string()),

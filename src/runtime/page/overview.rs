@@ -8,19 +8,19 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::problems::io_backend::of_fallback;
-use super::problems::{Addresses, Facts, Node, Problem, State};
-use super::query::{CoreFigures, NodeFigures, Query};
-use super::{Answers, Page, off_core};
+use super::problems::{AddressFlags, ClusterProblem, DiagnosisInput, NodeCondition, NodeRow};
+use super::query::{CoreFigures, NodeFigures, PageQuery};
+use super::{AdminPage, NodeAnswers, off_core};
 use crate::control::outages::outages;
 use crate::metadata::image::{DiskId, Image, NodeInfo};
 use crate::net::CallError;
-use crate::runtime::damage::Survey;
+use crate::runtime::damage::DamageSurvey;
 use crate::runtime::{Command, Snapshot};
 
 /// How long an overview is served before a new one is made.
 const FRESH: Duration = Duration::from_millis(250);
 
-impl Page {
+impl AdminPage {
     /// Returns the overview as JSON, or `None` if the node is stopping. If it `is_brief`, it has no streams, and one core
     /// for each node that stands for all.
     pub async fn overview(&self, is_brief: bool) -> Option<String> {
@@ -30,12 +30,12 @@ impl Page {
         }
         let snapshot = self.local.command(|reply| Command::Snapshot { reply }).await?;
         // Fenced nodes are asked too, to tell one that is starting from one that is down.
-        let queries = snapshot.image.nodes.keys().map(|node| (*node, Query::Node)).collect();
+        let queries = snapshot.image.nodes.keys().map(|node| (*node, PageQuery::Node)).collect();
         let (answers, damage, set_aside, io, bucket) = tokio::join!(
             self.ask(queries),
-            self.ask_all(&snapshot.image, Query::Damage),
+            self.ask_all(&snapshot.image, PageQuery::Damage),
             self.set_aside(&snapshot.image, true),
-            self.ask_all(&snapshot.image, Query::Io),
+            self.ask_all(&snapshot.image, PageQuery::Io),
             self.bucket_problem(&snapshot.image)
         );
         let (this, addresses) = (self.node, self.addresses.clone());
@@ -56,10 +56,12 @@ impl Page {
     }
 
     #[cfg_attr(not(feature = "remote"), expect(unused_variables, reason = "there is no bucket"))]
-    async fn bucket_problem(&self, image: &Image) -> Option<Problem> {
+    async fn bucket_problem(&self, image: &Image) -> Option<ClusterProblem> {
         #[cfg(feature = "remote")]
         if self.local.bucket_status().is_some() {
-            return super::problems::bucket::of_bucket(&self.ask_all(image, Query::Bucket).await.decode().0);
+            return super::problems::bucket::of_bucket(
+                &self.ask_all(image, PageQuery::Bucket).await.decode().0,
+            );
         }
         None
     }
@@ -68,14 +70,14 @@ impl Page {
 fn render(
     this: NodeId,
     snapshot: &Snapshot,
-    answers: &Answers,
-    (survey, bucket, fallback): (&Survey, Option<Problem>, Option<Problem>),
-    addresses: &Addresses,
+    answers: &NodeAnswers,
+    (survey, bucket, fallback): (&DamageSurvey, Option<ClusterProblem>, Option<ClusterProblem>),
+    addresses: &AddressFlags,
     is_brief: bool,
 ) -> String {
     let (image, mut nodes) = (&*snapshot.image, nodes(snapshot, answers));
     let waits_for = snapshot.forming.as_deref().or(snapshot.waits_for.as_deref()).filter(|_| !snapshot.ready);
-    let facts = Facts {
+    let facts = DiagnosisInput {
         image,
         nodes: &nodes,
         has_controller: snapshot.control.leader.is_some(),
@@ -132,7 +134,7 @@ fn summed(cores: &[CoreFigures]) -> CoreFigures {
     sum
 }
 
-fn nodes(snapshot: &Snapshot, answers: &Answers) -> Vec<Node> {
+fn nodes(snapshot: &Snapshot, answers: &NodeAnswers) -> Vec<NodeRow> {
     let (image, raft) = (&snapshot.image, snapshot.raft.as_ref().map(|(status, _)| status));
     let (mut figures, _) = answers.decode::<NodeFigures>();
     let mut leaders: BTreeMap<NodeId, usize> = BTreeMap::new();
@@ -149,7 +151,7 @@ fn nodes(snapshot: &Snapshot, answers: &Answers) -> Vec<Node> {
         {
             continue;
         }
-        nodes.push(Node {
+        nodes.push(NodeRow {
             id: *id,
             address: crate::control::forming::show(&info.client),
             rack: info.rack.clone(),
@@ -164,13 +166,13 @@ fn nodes(snapshot: &Snapshot, answers: &Answers) -> Vec<Node> {
     nodes
 }
 
-fn state(info: &NodeInfo, is_alive: bool) -> State {
+fn state(info: &NodeInfo, is_alive: bool) -> NodeCondition {
     match is_alive {
-        false if info.is_active() => State::Unreachable,
-        false => State::Down,
-        true if info.stopping => State::Stopping,
-        true if info.fenced => State::Starting,
-        true if info.drained => State::Drained,
-        true => State::Up,
+        false if info.is_active() => NodeCondition::Unreachable,
+        false => NodeCondition::Down,
+        true if info.stopping => NodeCondition::Stopping,
+        true if info.fenced => NodeCondition::Starting,
+        true if info.drained => NodeCondition::Drained,
+        true => NodeCondition::Up,
     }
 }

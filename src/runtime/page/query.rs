@@ -6,14 +6,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::net::body::Schema;
 use crate::runtime::cluster::CALL_QUERY;
-use crate::runtime::set_aside::FileOrder;
+use crate::runtime::set_aside::SetAsideRequest;
 
 /// The schema of queries and answers. Increase its `schema` number when any query or answer type changes. The admin
 /// page shows no statistics for a node with a different number.
 pub const SCHEMA: Schema = Schema { name: "page query", kind: CALL_QUERY, schema: 1 };
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum Query {
+pub enum PageQuery {
     /// Requests the node's [`NodeFigures`].
     Node,
     /// Requests a [`CoreDetail`] for each shard.
@@ -26,21 +26,21 @@ pub enum Query {
     Groups(Option<String>),
     /// Requests an [`Excerpt`] of `partition`, if the node leads it. If `partition` is `None`, the node returns
     /// excerpts of the busiest partitions that it leads in `topic`.
-    Messages { topic: TopicId, partition: Option<PartitionIndex>, position: Position },
+    Messages { topic: TopicId, partition: Option<PartitionIndex>, position: ExcerptPosition },
     /// Requests the node's [`FileFigures`]. New variants come last, so that the schema stays: a node of an older
     /// release refuses only these queries.
     Files,
-    /// Requests a `Result<Report, Silence>` of the node's damage, from the sample that all viewers share.
+    /// Requests a `Result<NodeRepairReport, NoReportReason>` of the node's damage, from the sample that all viewers share.
     Damage,
     /// Requests the same from the shards themselves, after they have taken the command, if there is one.
-    Repair(Option<RepairOrder>),
+    Repair(Option<RepairCommand>),
     /// Requests each shard's recent turns, counted as in `Observation::turns`.
     Turns,
-    /// Requests the node's [`Placed`].
+    /// Requests the node's [`ReplicaShards`].
     Placed,
     /// Moves the node's replicas to these shards. The answer has a `Result<(), String>` for each.
     Move(Vec<(PartitionId, ShardId)>),
-    /// Requests the node's latest [`Moved`].
+    /// Requests the node's latest [`RecentHandoff`].
     Handoffs,
     /// Requests the status of each replica of a service, by partition.
     Services,
@@ -48,10 +48,10 @@ pub enum Query {
     Queues,
     /// Requests the status of the node's bucket.
     Bucket,
-    /// Requests a `Result<Listing, Silence>` of the node's set-aside folders.
+    /// Requests a `Result<SetAsideListing, NoReportReason>` of the node's set-aside folders.
     SetAside { is_for_page: bool },
     /// Runs a request on the set-aside folder of a partition. The answer is a `Result<String, String>` with JSON.
-    SetAsideFiles(PartitionId, FileOrder),
+    SetAsideFiles(PartitionId, SetAsideRequest),
     /// Requests the node's `IoStatus`.
     Io,
     /// Requests an `Option<StallFigures>` for each shard.
@@ -69,7 +69,7 @@ pub struct StallFigures {
 
 /// The shards of a node's replicas.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Placed {
+pub struct ReplicaShards {
     pub shards: u16,
     pub replicas: Vec<(PartitionId, ShardId)>,
     /// The moves that would even out their numbers.
@@ -78,7 +78,7 @@ pub struct Placed {
 
 /// A replica that has changed shards.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Moved {
+pub struct RecentHandoff {
     pub ago_ms: i64,
     pub partition: PartitionId,
     pub from: ShardId,
@@ -86,7 +86,7 @@ pub struct Moved {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum RepairOrder {
+pub enum RepairCommand {
     Verify,
     AcceptLoss(Vec<PartitionId>),
 }
@@ -204,7 +204,7 @@ pub struct GroupFigures {
 
 /// Which records of a partition to read.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub enum Position {
+pub enum ExcerptPosition {
     /// Reads backward from this offset, or from the high watermark if that is lower.
     Before(u64),
     /// Reads forward from this offset, or from the log start offset if that is higher.
@@ -219,13 +219,13 @@ pub struct Excerpt {
     pub partition: PartitionIndex,
     pub from: u64,
     pub next: u64,
-    pub messages: Vec<Message>,
+    pub messages: Vec<RecordPreview>,
     /// Why some or all records could not be read.
     pub error: Option<String>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Message {
+pub struct RecordPreview {
     pub offset: u64,
     pub timestamp_ms: i64,
     pub key: Option<Preview>,

@@ -6,39 +6,46 @@ use std::sync::Arc;
 use highwater_shards::ids::NodeId;
 use serde::de::DeserializeOwned;
 
-use super::query::{Query, RepairOrder, SCHEMA};
-use super::{Answers, Page, off_core};
+use super::query::{PageQuery, RepairCommand, SCHEMA};
+use super::{AdminPage, NodeAnswers, off_core};
 use crate::metadata::image::Image;
 use crate::net::CallError;
 use crate::net::body::open;
-use crate::runtime::damage::{Silence, Survey};
-use crate::runtime::set_aside::Inventory;
+use crate::runtime::damage::{DamageSurvey, NoReportReason};
+use crate::runtime::set_aside::SetAsideInventory;
 
-impl Page {
+impl AdminPage {
     /// Sends each node its command, if it has one, and returns what all nodes know afterwards.
-    pub async fn survey(&self, image: Arc<Image>, mut orders: BTreeMap<NodeId, RepairOrder>) -> Survey {
+    pub async fn survey(
+        &self,
+        image: Arc<Image>,
+        mut orders: BTreeMap<NodeId, RepairCommand>,
+    ) -> DamageSurvey {
         let running = image.nodes.values().filter(|node| !node.fenced);
-        let queries = running.map(|node| (node.id, Query::Repair(orders.remove(&node.id)))).collect();
+        let queries = running.map(|node| (node.id, PageQuery::Repair(orders.remove(&node.id)))).collect();
         let (answers, set_aside) = tokio::join!(self.ask(queries), self.set_aside(&image, false));
         off_core(move || answers.survey(&image, set_aside)).await
     }
 }
 
-impl Answers {
-    /// Decodes the answers to [`Query::Damage`] or [`Query::Repair`].
-    pub(super) fn survey(&self, image: &Image, set_aside: Inventory) -> Survey {
-        Survey { set_aside: Some(set_aside), ..Survey::of(image, self.reports(image)) }
+impl NodeAnswers {
+    /// Decodes the answers to [`PageQuery::Damage`] or [`PageQuery::Repair`].
+    pub(super) fn survey(&self, image: &Image, set_aside: SetAsideInventory) -> DamageSurvey {
+        DamageSurvey { set_aside: Some(set_aside), ..DamageSurvey::of(image, self.reports(image)) }
     }
 
-    /// Decodes answers of the form `Result<T, Silence>`. A node that was not asked is down.
-    pub(super) fn reports<T: DeserializeOwned>(&self, image: &Image) -> BTreeMap<NodeId, Result<T, Silence>> {
+    /// Decodes answers of the form `Result<T, NoReportReason>`. A node that was not asked is down.
+    pub(super) fn reports<T: DeserializeOwned>(
+        &self,
+        image: &Image,
+    ) -> BTreeMap<NodeId, Result<T, NoReportReason>> {
         let mut reports: BTreeMap<_, _> =
-            image.nodes.keys().map(|node| (*node, Err(Silence::Down))).collect();
+            image.nodes.keys().map(|node| (*node, Err(NoReportReason::Down))).collect();
         for (node, answer) in &self.0 {
             let report = match answer {
-                Ok(bytes) => open(SCHEMA, bytes).unwrap_or(Err(Silence::TooOld)),
-                Err(CallError::Refused(_)) => Err(Silence::TooOld),
-                Err(_) => Err(Silence::NoAnswer),
+                Ok(bytes) => open(SCHEMA, bytes).unwrap_or(Err(NoReportReason::TooOld)),
+                Err(CallError::Refused(_)) => Err(NoReportReason::TooOld),
+                Err(_) => Err(NoReportReason::NoAnswer),
             };
             reports.insert(*node, report);
         }

@@ -32,7 +32,7 @@ const BUSIEST_MAX: usize = 24;
 
 /// A snapshot of the metrics of all shards on this node.
 #[derive(Default)]
-pub struct Sample {
+pub struct NodeSample {
     pub cores: Vec<CoreDetail>,
     pub streams: Vec<StreamFigures>,
     pub replicas: BTreeMap<PartitionId, ReplicaFigures>,
@@ -42,11 +42,11 @@ pub struct Sample {
 }
 
 pub struct Sampler {
-    shards: Vec<Watched>,
-    latest: Option<(Instant, Arc<Sample>)>,
+    shards: Vec<SampledShard>,
+    latest: Option<(Instant, Arc<NodeSample>)>,
 }
 
-struct Watched {
+struct SampledShard {
     gate: Gate,
     cpu: Option<u16>,
     /// The outstanding observation request. A stuck shard is not sent a second request.
@@ -59,18 +59,18 @@ impl Sampler {
     /// - the handle through which other threads reach the shard
     /// - the CPU to which the shard is pinned, if any
     pub fn new(shards: impl Iterator<Item = (Gate, Option<u16>)>) -> Self {
-        let watched = |(gate, cpu)| Watched { gate, cpu, pending: None, history: VecDeque::new() };
+        let watched = |(gate, cpu)| SampledShard { gate, cpu, pending: None, history: VecDeque::new() };
         Self { shards: shards.map(watched).collect(), latest: None }
     }
 
-    pub async fn sample(&mut self) -> Arc<Sample> {
+    pub async fn sample(&mut self) -> Arc<NodeSample> {
         if let Some((_, sample)) = self.latest.as_ref().filter(|(at, _)| at.elapsed() < FRESH) {
             return Arc::clone(sample);
         }
-        let spans = join_all(self.shards.iter_mut().map(Watched::span)).await;
+        let spans = join_all(self.shards.iter_mut().map(SampledShard::span)).await;
         let cpus: Vec<_> = self.shards.iter().map(|shard| shard.cpu).collect();
         let sample = off_core(move || {
-            let mut sample = Sample::default();
+            let mut sample = NodeSample::default();
             for ((shard, cpu), span) in (0..).map(ShardId).zip(cpus).zip(spans) {
                 let core = CoreFigures { shard, cpu, is_silent: span.is_none(), ..CoreFigures::default() };
                 let (old, new) = span.unwrap_or_default();
@@ -84,7 +84,7 @@ impl Sampler {
     }
 }
 
-impl Watched {
+impl SampledShard {
     /// Samples the shard's counters. Returns an earlier sample and the new sample, for computing rates. Returns `None`
     /// if the shard does not answer.
     async fn span(&mut self) -> Option<(Arc<Observation>, Arc<Observation>)> {
@@ -116,7 +116,7 @@ impl Watched {
     }
 }
 
-impl Sample {
+impl NodeSample {
     fn add_core(&mut self, core: CoreFigures, old: &Observation, new: &Observation) {
         let (shard, seconds) = (core.shard, (new.at - old.at).as_secs_f32().max(1e-3));
         let rate = |old: u64, new: u64| new.saturating_sub(old) as f32 / seconds;
@@ -194,7 +194,7 @@ mod tests {
     fn rates_follow_each_partition_and_a_new_or_recreated_replica_has_none() {
         let old = observation(10, &[(0, 100), (1, 100), (2, 900)]);
         let new = observation(12, &[(3, 5000), (2, 10), (0, 120), (1, 300)]);
-        let mut sample = Sample::default();
+        let mut sample = NodeSample::default();
         sample.add_core(CoreFigures::default(), &old, &new);
         let CoreDetail { figures, busiest, .. } = &sample.cores[0];
         let rates: Vec<_> = busiest.iter().map(|r| (r.state.partition.index.0, r.bytes_in)).collect();

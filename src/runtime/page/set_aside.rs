@@ -16,23 +16,25 @@ use highwater_shards::log::disk::SegmentName;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
-use super::query::{Query, SCHEMA};
-use super::{Page, QUERY_TIME_MAX, off_core};
+use super::query::{PageQuery, SCHEMA};
+use super::{AdminPage, QUERY_TIME_MAX, off_core};
 use crate::metadata::image::Image;
 use crate::net::CallError;
 use crate::net::body::open;
-use crate::runtime::damage::Silence;
-use crate::runtime::set_aside::{FileOrder, Inventory, LISTED_MAX, Listing, Stored, folder_of, partition_of};
+use crate::runtime::damage::NoReportReason;
+use crate::runtime::set_aside::{
+    LISTED_MAX, SetAsideFile, SetAsideInventory, SetAsideListing, SetAsideRequest, folder_of, partition_of,
+};
 
-/// The size of the answer to [`FileOrder::Read`], before Base64.
+/// The size of the answer to [`SetAsideRequest::Read`], before Base64.
 const READ_BYTES: u64 = 512 << 10;
 
-impl Page {
+impl AdminPage {
     /// Returns what all nodes have set aside. If it `is_for_page`, a node gets less time to answer.
-    pub(super) async fn set_aside(&self, image: &Arc<Image>, is_for_page: bool) -> Inventory {
+    pub(super) async fn set_aside(&self, image: &Arc<Image>, is_for_page: bool) -> SetAsideInventory {
         let (answers, image) =
-            (self.ask_all(image, Query::SetAside { is_for_page }).await, Arc::clone(image));
-        off_core(move || Inventory::of(&image, answers.reports(&image))).await
+            (self.ask_all(image, PageQuery::SetAside { is_for_page }).await, Arc::clone(image));
+        off_core(move || SetAsideInventory::of(&image, answers.reports(&image))).await
     }
 
     /// Sends a node a request for one of its folders, and returns the answer as JSON.
@@ -40,9 +42,9 @@ impl Page {
         &self,
         node: NodeId,
         of: PartitionId,
-        order: FileOrder,
+        order: SetAsideRequest,
     ) -> Result<String, String> {
-        let answer = match self.ask_one(node, Query::SetAsideFiles(of, order)).await {
+        let answer = match self.ask_one(node, PageQuery::SetAsideFiles(of, order)).await {
             Ok(bytes) => open(SCHEMA, &bytes).map_err(|error| error.to_string()).and_then(|answer| answer),
             Err(CallError::Refused(why)) => Err(format!("it is busy, or its release is too old ({why})")),
             Err(error) => Err(error.to_string()),
@@ -59,11 +61,11 @@ impl SetAsideFolders {
         Self(Arc::new(Mutex::new(data_dir.join("partitions"))))
     }
 
-    pub async fn list(&self) -> Result<Listing, Silence> {
-        self.in_turn(list).await.map_err(|_| Silence::NoAnswer)
+    pub async fn list(&self) -> Result<SetAsideListing, NoReportReason> {
+        self.in_turn(list).await.map_err(|_| NoReportReason::NoAnswer)
     }
 
-    pub(super) async fn carry_out(&self, of: PartitionId, order: FileOrder) -> Result<String, String> {
+    pub(super) async fn carry_out(&self, of: PartitionId, order: SetAsideRequest) -> Result<String, String> {
         let work = move |partitions: &Path| Ok(carry_out(partitions, of, order)?.to_string());
         self.in_turn(work).await.map_err(|error| error.to_string())
     }
@@ -81,13 +83,13 @@ impl SetAsideFolders {
     }
 }
 
-fn list(partitions: &Path) -> io::Result<Listing> {
+fn list(partitions: &Path) -> io::Result<SetAsideListing> {
     let mut found = Vec::new();
     for entry in entries(partitions)? {
         found.extend(entry?.file_name().to_str().and_then(partition_of));
     }
     found.sort_unstable();
-    let mut listing = Listing::default();
+    let mut listing = SetAsideListing::default();
     for partition in found {
         let bytes = match files(&partitions.join(folder_of(partition)), partition) {
             // A cancelled write leaves an empty folder.
@@ -104,9 +106,9 @@ fn list(partitions: &Path) -> io::Result<Listing> {
     Ok(listing)
 }
 
-fn carry_out(partitions: &Path, partition: PartitionId, order: FileOrder) -> io::Result<Value> {
+fn carry_out(partitions: &Path, partition: PartitionId, order: SetAsideRequest) -> io::Result<Value> {
     let folder = partitions.join(folder_of(partition));
-    let unchanged = |file: &Stored| {
+    let unchanged = |file: &SetAsideFile| {
         let path = folder.join(&file.name);
         let is_same = is_own(&file.name, partition)
             && fs::symlink_metadata(&path)
@@ -115,13 +117,13 @@ fn carry_out(partitions: &Path, partition: PartitionId, order: FileOrder) -> io:
         is_same.then_some(path).ok_or_else(changed)
     };
     match order {
-        FileOrder::List => Ok(json!(files(&folder, partition)?)),
-        FileOrder::Read { file, position } => {
+        SetAsideRequest::List => Ok(json!(files(&folder, partition)?)),
+        SetAsideRequest::Read { file, position } => {
             let mut bytes = vec![0; file.bytes.saturating_sub(position).min(READ_BYTES) as usize];
             File::open(unchanged(&file)?)?.read_exact_at(&mut bytes, position)?;
             Ok(BASE64_STANDARD.encode(bytes).into())
         }
-        FileOrder::Remove(files) => {
+        SetAsideRequest::Remove(files) => {
             let paths = files.iter().map(unchanged).collect::<io::Result<Vec<_>>>()?;
             paths.iter().try_for_each(fs::remove_file)?;
             let changed = if fs::remove_dir(&folder).is_ok() { partitions } else { &folder };
@@ -132,7 +134,7 @@ fn carry_out(partitions: &Path, partition: PartitionId, order: FileOrder) -> io:
     }
 }
 
-fn files(folder: &Path, partition: PartitionId) -> io::Result<Vec<Stored>> {
+fn files(folder: &Path, partition: PartitionId) -> io::Result<Vec<SetAsideFile>> {
     let mut files = Vec::new();
     for entry in entries(folder)? {
         let entry = entry?;
@@ -161,9 +163,9 @@ fn is_own(name: &str, partition: PartitionId) -> bool {
     stem.is_some_and(|stem| SegmentName::parse(partition, stem).is_some())
 }
 
-fn stored(name: &str, found: &Metadata) -> Option<Stored> {
+fn stored(name: &str, found: &Metadata) -> Option<SetAsideFile> {
     let modified_ns = found.mtime().wrapping_mul(1_000_000_000).wrapping_add(found.mtime_nsec());
-    found.is_file().then(|| Stored { name: name.into(), bytes: found.len(), modified_ns })
+    found.is_file().then(|| SetAsideFile { name: name.into(), bytes: found.len(), modified_ns })
 }
 
 #[cfg(test)]
@@ -188,16 +190,18 @@ mod tests {
 
         let order = |order| carry_out(&root, id(0), order);
         let listed = |folder: &str| files(&root.join(folder), id(0)).unwrap().remove(0);
-        let read = |file, position| order(FileOrder::Read { file, position });
+        let read = |file, position| order(SetAsideRequest::Read { file, position });
         assert_eq!(read(listed(&aside), 1).unwrap(), BASE64_STANDARD.encode("bc"));
         assert_eq!(read(listed(&aside), u64::MAX).unwrap(), "");
-        let outside = Stored { name: format!("../{own}/{LOG}"), ..listed(&own) };
-        assert!(read(outside.clone(), 0).is_err() && order(FileOrder::Remove(vec![outside])).is_err());
+        let outside = SetAsideFile { name: format!("../{own}/{LOG}"), ..listed(&own) };
+        assert!(read(outside.clone(), 0).is_err() && order(SetAsideRequest::Remove(vec![outside])).is_err());
 
         let before = listed(&aside);
         fs::write(root.join(&aside).join(LOG), "abcd").unwrap();
-        assert!(order(FileOrder::Remove(vec![before])).unwrap_err().to_string().contains("has changed"));
-        order(FileOrder::Remove(vec![listed(&aside)])).unwrap();
+        assert!(
+            order(SetAsideRequest::Remove(vec![before])).unwrap_err().to_string().contains("has changed")
+        );
+        order(SetAsideRequest::Remove(vec![listed(&aside)])).unwrap();
         assert!(list(&root).unwrap().total == 0 && !root.join(aside).exists());
         assert!(root.join(own).join(LOG).exists());
         fs::remove_dir_all(root).unwrap();

@@ -7,22 +7,22 @@ use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, TopicId};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::query::{Excerpt, Position, Query, ReplicaFigures, TopicFigures};
-use super::{Answers, Page, ROWS_MAX, Replicas, off_core, topic_name};
+use super::query::{Excerpt, ExcerptPosition, PageQuery, ReplicaFigures, TopicFigures};
+use super::{AdminPage, FiguresByReplica, NodeAnswers, ROWS_MAX, off_core, topic_name};
 use crate::metadata::image::{Image, PartitionState, Topic};
 use crate::metadata::topic_config::{self, ConfigSource};
 
 /// Counts of partitions that need attention. `offline`, `under_min_isr` and `under_replicated` are disjoint: a
 /// partition counts only toward the most severe one that applies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
-pub struct Health {
+pub struct TopicHealth {
     pub offline: usize,
     pub under_min_isr: usize,
     pub under_replicated: usize,
     pub moving: usize,
 }
 
-impl Health {
+impl TopicHealth {
     pub fn of<'a>(
         image: &Image,
         topic: &Topic,
@@ -53,19 +53,19 @@ struct TopicRow<'a> {
     name: &'a str,
     partitions: usize,
     replication_factor: usize,
-    health: Health,
+    health: TopicHealth,
     #[serde(flatten)]
     figures: TopicFigures,
 }
 
 /// Each topic's metrics, summed over the nodes that answered the query.
-struct Sums {
+struct TopicTotals {
     topics: BTreeMap<TopicId, TopicFigures>,
     missing: Vec<NodeId>,
 }
 
-impl Sums {
-    fn of(answers: &Answers) -> Self {
+impl TopicTotals {
+    fn of(answers: &NodeAnswers) -> Self {
         let (nodes, missing) = answers.decode::<BTreeMap<TopicId, TopicFigures>>();
         let mut sums = Self { topics: BTreeMap::new(), missing };
         for (id, figures) in nodes.into_values().flatten() {
@@ -79,18 +79,18 @@ impl Sums {
             name: &topic.name,
             partitions: topic.partitions.len(),
             replication_factor: topic.partitions.front().map_or(0, replication_factor),
-            health: Health::of(image, topic, &topic.partitions),
+            health: TopicHealth::of(image, topic, &topic.partitions),
             figures: self.topics.get(&topic.id).copied().unwrap_or_default(),
         }
     }
 }
 
-impl Page {
+impl AdminPage {
     pub async fn topics(&self) -> String {
         let image = self.local.image();
-        let answers = self.ask_all(&image, Query::Topics).await;
+        let answers = self.ask_all(&image, PageQuery::Topics).await;
         off_core(move || {
-            let sums = Sums::of(&answers);
+            let sums = TopicTotals::of(&answers);
             let topics: Vec<_> = image.topics().map(|topic| sums.row(&image, topic)).collect();
             json!({ "topics": topics, "missing": sums.missing }).to_string()
         })
@@ -106,8 +106,8 @@ impl Page {
             move |state: &PartitionState| !only_unhealthy || state.isr.len() < state.replicas.len();
         let (total, ids) = select(vec![Arc::clone(&topic)], skip, is_listed).await;
         let (sums, replicas) = tokio::join!(
-            self.ask_all(&image, Query::Topics),
-            self.ask_all(&image, Query::Replicas(ids.clone()))
+            self.ask_all(&image, PageQuery::Topics),
+            self.ask_all(&image, PageQuery::Replicas(ids.clone()))
         );
         let settings = topic_config::describe(&topic, &image, &self.defaults).into_iter().map(|entry| {
             let source = match entry.source {
@@ -120,7 +120,7 @@ impl Page {
             json!({ "name": entry.name, "value": entry.value, "source": source, "doc": entry.doc })
         });
         let render = move || {
-            let (sums, replicas) = (Sums::of(&sums), replicas.replicas());
+            let (sums, replicas) = (TopicTotals::of(&sums), replicas.replicas());
             let rows = ids.into_iter().filter_map(|id| partition(&image, &topic, &replicas, id));
             let view = json!({
                 "topic": sums.row(&image, &topic),
@@ -140,11 +140,11 @@ impl Page {
         &self,
         name: &str,
         partition: Option<PartitionIndex>,
-        position: Position,
+        position: ExcerptPosition,
     ) -> Option<String> {
         let image = self.local.image();
         let topic = image.topic(name)?;
-        let query = Query::Messages { topic: topic.id, partition, position };
+        let query = PageQuery::Messages { topic: topic.id, partition, position };
         let answers = match partition {
             Some(index) => {
                 self.ask(Vec::from_iter(topic.partition(index)?.leader.map(|leader| (leader, query)))).await
@@ -164,7 +164,7 @@ impl Page {
         let image = self.local.image();
         let topics = image.topics_from(TopicId(0)).cloned().collect();
         let (total, ids) = select(topics, skip, PartitionState::is_reassigned).await;
-        let replicas = self.ask_all(&image, Query::Replicas(ids.clone())).await.replicas();
+        let replicas = self.ask_all(&image, PageQuery::Replicas(ids.clone())).await.replicas();
         let moves = ids.into_iter().filter_map(|id| reassignment(&image, &replicas, id));
         let balancer = self.local.command(|reply| crate::runtime::Command::BalancerStatus { reply }).await;
         let summary = balancer.as_ref().map(|status| status.summary());
@@ -196,7 +196,7 @@ fn lag(leader: &ReplicaFigures, node: NodeId) -> u64 {
     lag.min(leader.state.log_end.0.saturating_sub(leader.state.log_start.0))
 }
 
-fn partition(image: &Image, topic: &Topic, replicas: &Replicas, id: PartitionId) -> Option<Value> {
+fn partition(image: &Image, topic: &Topic, replicas: &FiguresByReplica, id: PartitionId) -> Option<Value> {
     let (state, leader) = (topic.partition(id.index)?, replicas.leader(image, id));
     let replica = |node: &NodeId| {
         // A leader knows nothing of a follower that has been down since its election.
@@ -208,7 +208,7 @@ fn partition(image: &Image, topic: &Topic, replicas: &Replicas, id: PartitionId)
         "leader": state.leader,
         "leader_epoch": state.leader_epoch,
         "replicas": Value::from_iter(state.replicas.iter().map(replica)),
-        "health": Health::of(image, topic, [state]),
+        "health": TopicHealth::of(image, topic, [state]),
         "shard": leader.map(|leader| leader.shard),
         "log_start": leader.map(|leader| leader.state.log_start),
         "high_watermark": leader.map(|leader| leader.state.high_watermark),
@@ -217,7 +217,7 @@ fn partition(image: &Image, topic: &Topic, replicas: &Replicas, id: PartitionId)
     }))
 }
 
-fn reassignment(image: &Image, replicas: &Replicas, id: PartitionId) -> Option<Value> {
+fn reassignment(image: &Image, replicas: &FiguresByReplica, id: PartitionId) -> Option<Value> {
     let (state, leader) = (image.partition(id)?, replicas.leader(image, id));
     // A move is as far as its slowest new replica. One that has not reported yet has copied nothing.
     let copies = state.adding.iter().map(|node| replicas.0.get(&(id, *node)));

@@ -47,7 +47,7 @@ use std::time::{Duration, Instant as Clock};
 
 use highwater_shards::time::Instant;
 
-use self::socket::Socket;
+use self::socket::GossipSocket;
 use crate::config::HostPort;
 use crate::entropy::entropy;
 use crate::swim::{
@@ -55,8 +55,8 @@ use crate::swim::{
     SwimConfig, SwimStats,
 };
 
-pub(in crate::runtime) use self::names::Names;
-pub(in crate::runtime) use self::socket::Port;
+pub(in crate::runtime) use self::names::NameResolver;
+pub(in crate::runtime) use self::socket::GossipPort;
 pub use self::socket::bind;
 
 /// Maximum number of datagrams handled before timers run. This is more than the socket buffer can hold, so every
@@ -81,8 +81,8 @@ pub enum StartError {
 /// [`Swim::next`] is awaited.
 pub struct Swim {
     membership: Membership,
-    socket: Socket,
-    seeds: Names,
+    socket: GossipSocket,
+    seeds: NameResolver,
     /// Time zero of the member's clock.
     started: Clock,
     events: VecDeque<Event>,
@@ -111,17 +111,17 @@ impl Swim {
     }
 
     pub(in crate::runtime) fn start_on(
-        socket: Port,
+        socket: GossipPort,
         config: SwimConfig,
         keys: Keyring,
         seeds: Vec<HostPort>,
     ) -> Result<Self, StartError> {
         let membership = Membership::new(config, keys, &Entropy(entropy()?), Instant::ZERO)?;
-        let mut seeds = Names::new(seeds, u64::from_ne_bytes(entropy()?));
+        let mut seeds = NameResolver::new(seeds, u64::from_ne_bytes(entropy()?));
         seeds.ask();
         Ok(Self {
             membership,
-            socket: Socket::new(socket)?,
+            socket: GossipSocket::new(socket)?,
             seeds,
             started: Clock::now(),
             events: VecDeque::new(),

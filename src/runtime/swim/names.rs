@@ -21,8 +21,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of addresses that are used for one name.
 const ADDRESSES_PER_NAME_MAX: usize = 8;
 
-pub(in crate::runtime) struct Names {
-    names: Vec<Name>,
+pub(in crate::runtime) struct NameResolver {
+    names: Vec<ResolvedName>,
     lookup: Option<JoinHandle<Vec<Vec<SocketAddr>>>>,
     failures: u32,
     /// The next lookup does not begin before this time.
@@ -33,13 +33,13 @@ pub(in crate::runtime) struct Names {
     rng: Xoshiro256PlusPlus,
 }
 
-struct Name {
+struct ResolvedName {
     at: HostPort,
     /// The addresses from the last successful lookup. They are kept when later lookups fail.
     found: Vec<SocketAddr>,
 }
 
-impl Names {
+impl NameResolver {
     pub(in crate::runtime) fn new(names: Vec<HostPort>, seed: u64) -> Self {
         let mut all = Self {
             names: Vec::new(),
@@ -67,7 +67,7 @@ impl Names {
                     known.map(|name| name.found.clone()).unwrap_or_default()
                 }
             };
-            Name { at, found }
+            ResolvedName { at, found }
         };
         self.names = names.into_iter().map(find).collect();
         // The lookup in progress is for the old names.
@@ -116,7 +116,7 @@ impl Names {
         }
     }
 
-    fn unresolved(&self) -> impl Iterator<Item = &Name> {
+    fn unresolved(&self) -> impl Iterator<Item = &ResolvedName> {
         self.names.iter().filter(|name| name.at.host.parse::<IpAddr>().is_err())
     }
 
@@ -149,7 +149,7 @@ impl Names {
     }
 }
 
-impl Drop for Names {
+impl Drop for NameResolver {
     fn drop(&mut self) {
         if let Some(lookup) = &self.lookup {
             lookup.abort();
@@ -183,7 +183,7 @@ mod tests {
 
     #[tokio::test]
     async fn addresses_need_no_lookup_and_names_get_one() {
-        let mut all = Names::new(names(&["10.0.0.1:1", "[::1]:2"]), 1);
+        let mut all = NameResolver::new(names(&["10.0.0.1:1", "[::1]:2"]), 1);
         all.ask();
         let want: Vec<SocketAddr> = ["10.0.0.1:1", "[::1]:2"].map(|text| text.parse().unwrap()).into();
         assert_eq!(all.next().await, want);
@@ -197,7 +197,7 @@ mod tests {
 
     #[test]
     fn pauses_grow_while_a_name_is_missing_and_a_missing_name_keeps_its_addresses() {
-        let mut all = Names::new(names(&["a.example:1", "10.0.0.1:1", "b.example:2"]), 1);
+        let mut all = NameResolver::new(names(&["a.example:1", "10.0.0.1:1", "b.example:2"]), 1);
         let [a, b]: [SocketAddr; 2] = ["10.0.0.7:1", "10.0.0.8:2"].map(|text| text.parse().unwrap());
         all.on_answers(vec![vec![a], vec![b]]);
         let mut pauses = Vec::new();

@@ -18,7 +18,7 @@ use crate::net::peers::quic::SharedSocket;
 const RECEIVE_BYTES: usize = 1 << 20;
 
 /// A bound socket, which gossip may share with QUIC.
-pub(in crate::runtime) struct Port {
+pub(in crate::runtime) struct GossipPort {
     pub udp: UdpSocket,
     /// The socket wrapper that gossip shares with QUIC, or `None` if gossip has the port to itself. If the port is
     /// shared, gossip must receive datagrams through this wrapper instead of `udp`.
@@ -26,7 +26,7 @@ pub(in crate::runtime) struct Port {
     shared: Option<Arc<SharedSocket>>,
 }
 
-impl From<UdpSocket> for Port {
+impl From<UdpSocket> for GossipPort {
     fn from(udp: UdpSocket) -> Self {
         Self {
             udp,
@@ -37,7 +37,7 @@ impl From<UdpSocket> for Port {
 }
 
 #[cfg(feature = "quic")]
-impl Port {
+impl GossipPort {
     /// Starts sharing the socket with QUIC, and returns the shared socket.
     pub fn share(&mut self) -> io::Result<Arc<SharedSocket>> {
         let shared = Arc::new(SharedSocket::new(self.udp.try_clone()?)?);
@@ -45,8 +45,8 @@ impl Port {
     }
 }
 
-pub(super) struct Socket {
-    port: Port,
+pub(super) struct GossipSocket {
+    port: GossipPort,
     /// A second handle to the socket, used only to wait for readiness.
     ready: tokio::net::UdpSocket,
     is_v6: bool,
@@ -68,9 +68,9 @@ pub fn bind(addr: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket.into())
 }
 
-impl Socket {
+impl GossipSocket {
     /// Wraps a bound socket. Call this inside the runtime that will drive the socket.
-    pub(super) fn new(port: impl Into<Port>) -> io::Result<Self> {
+    pub(super) fn new(port: impl Into<GossipPort>) -> io::Result<Self> {
         let port = port.into();
         let socket = &port.udp;
         socket.set_nonblocking(true)?;
@@ -149,8 +149,8 @@ mod tests {
     #[tokio::test]
     async fn an_ipv6_wildcard_socket_talks_to_ipv4_under_its_plain_address() {
         let Ok(both) = bind("[::]:0".parse().unwrap()) else { return };
-        let both = Socket::new(both).unwrap();
-        let four = Socket::new(bind("127.0.0.1:0".parse().unwrap()).unwrap()).unwrap();
+        let both = GossipSocket::new(both).unwrap();
+        let four = GossipSocket::new(bind("127.0.0.1:0".parse().unwrap()).unwrap()).unwrap();
         let to: SocketAddr = ([127, 0, 0, 1], both.local_addr().unwrap().port()).into();
         assert!(four.send(to, b"to v6"));
         let mut buffer = [0; 16];
@@ -166,7 +166,7 @@ mod tests {
     #[tokio::test]
     async fn a_datagram_longer_than_the_buffer_is_cut_and_the_next_one_is_whole() {
         let [one, two] =
-            [(); 2].map(|()| Socket::new(bind("127.0.0.1:0".parse().unwrap()).unwrap()).unwrap());
+            [(); 2].map(|()| GossipSocket::new(bind("127.0.0.1:0".parse().unwrap()).unwrap()).unwrap());
         let to = two.local_addr().unwrap();
         assert!(one.send(to, &[1; 100]) && one.send(to, &[2; 8]));
         two.readable().await;

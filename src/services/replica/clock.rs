@@ -5,7 +5,7 @@
 
 use highwater_shards::time::Instant;
 
-use super::Context;
+use super::ServiceContext;
 
 /// A time that is ahead loses one part in so many, so that it meets the clocks again.
 const SLOWING: i64 = 128;
@@ -17,13 +17,13 @@ pub(super) struct LogClock {
 }
 
 impl LogClock {
-    pub fn time_ms(&self, cx: Context<'_>) -> i64 {
+    pub fn time_ms(&self, cx: ServiceContext<'_>) -> i64 {
         let Some((time_ms, seen)) = self.ahead else { return cx.wall_ms };
         let passed_ms = cx.now.since(seen).as_millis() as i64;
         cx.wall_ms.max(time_ms.saturating_add(passed_ms - passed_ms / SLOWING))
     }
 
-    pub fn observe(&mut self, cx: Context<'_>, log_ms: i64) {
+    pub fn observe(&mut self, cx: ServiceContext<'_>, log_ms: i64) {
         let own_ms = self.time_ms(cx);
         if log_ms > own_ms {
             self.ahead = Some((log_ms, cx.now));

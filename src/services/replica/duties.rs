@@ -14,10 +14,13 @@ use highwater_shards::time::Instant;
 
 use super::peers::status_in;
 use super::{
-    Busy, Context, Duty, OPERATION_MAX, Output, Phase, Place, PushLevel, Replica, Task, append, offset_of,
+    BackgroundWork, OPERATION_MAX, Output, PushLevel, ServiceContext, ServiceOpPurpose, ServiceOpTarget,
+    ServicePhase, ServiceReplica, WorkAttempt, append, offset_of,
 };
-use crate::outbox::Outbox;
-use crate::wire::{EmitRefusal, Entry, ITEMS_MAX, RefusedShipment, Request, Response, Target};
+use crate::outbox::ServiceOutbox;
+use crate::wire::{
+    EmitRefusal, ITEMS_MAX, OutboxTarget, RefusedShipment, ServiceEntry, ServiceRequest, ServiceResponse,
+};
 
 /// An attempt without an answer is repeated after this long, because its target may have a new leader.
 const ATTEMPT_MAX: Duration = Duration::from_secs(2);
@@ -28,13 +31,18 @@ const SLEEP_MS_MAX: u64 = 1000;
 /// A record whose step is further ahead of the node's clock gets the clock's time.
 const AHEAD_MS_MAX: i64 = 60_000;
 
-impl<C> Replica<C> {
-    pub(super) fn do_duties(&mut self, cx: Context<'_>) -> Option<Instant> {
+impl<C> ServiceReplica<C> {
+    pub(super) fn do_duties(&mut self, cx: ServiceContext<'_>) -> Option<Instant> {
         let applied = self.status.applied;
         self.duties.retain(|_, busy| busy.until > cx.now && busy.past.is_none_or(|past| applied <= past));
-        if let Some(saved) = self.unreported.filter(|_| self.is_free(&Duty::Report)) {
-            let report = Op::Call(Request::Saved(saved).encode(&[]));
-            self.begin(cx, Duty::Report, [(Place::Partition(self.turn.index), report)], None);
+        if let Some(saved) = self.unreported.filter(|_| self.is_free(&BackgroundWork::Report)) {
+            let report = Op::Call(ServiceRequest::Saved(saved).encode(&[]));
+            self.begin(
+                cx,
+                BackgroundWork::Report,
+                [(ServiceOpTarget::Partition(self.turn.index), report)],
+                None,
+            );
         }
         let timer = if self.role.leads && self.is_current { self.lead(cx) } else { None };
         let others = [timer, self.serve_polls(cx), self.seek_successor(cx)];
@@ -49,9 +57,9 @@ impl<C> Replica<C> {
     }
 
     /// Answers polls, logs what they show, and has the service told of dead addresses.
-    fn serve_polls(&mut self, cx: Context<'_>) -> Option<Instant> {
+    fn serve_polls(&mut self, cx: ServiceContext<'_>) -> Option<Instant> {
         let mut channels = None;
-        if let Phase::Applying(state) = &mut self.phase {
+        if let ServicePhase::Applying(state) = &mut self.phase {
             let all = &mut state.own.books.extension.as_mut()?.channels;
             while let Some(id) = all.changed.pop_first() {
                 self.polls.serve(cx.now, id, all);
@@ -65,45 +73,52 @@ impl<C> Replica<C> {
         let swept = is_due.then(|| self.polls.sweep(cx.now, self.program.address_timeout, channels));
         let due = self.polls.due(channels);
         if let Some(channels) =
-            channels.filter(|of| !of.dead.is_empty() && !self.duties.contains_key(&Duty::Closed))
+            channels.filter(|of| !of.dead.is_empty() && !self.duties.contains_key(&BackgroundWork::Closed))
         {
             let dead = Vec::from_iter(channels.dead.iter().take(ITEMS_MAX).map(|address| address.to_bytes()));
-            self.end_with_values(cx, Duty::Closed, Entry::Closed, &dead);
+            self.end_with_values(cx, BackgroundWork::Closed, ServiceEntry::Closed, &dead);
         }
-        if let Some(entry) = swept.flatten().filter(|_| self.is_free(&Duty::Channels)) {
-            self.end_with(cx, Duty::Channels, entry);
+        if let Some(entry) = swept.flatten().filter(|_| self.is_free(&BackgroundWork::Channels)) {
+            self.end_with(cx, BackgroundWork::Channels, entry);
         }
         due
     }
 
     /// Fails until the newer kinds of entries may be logged, and asks the cluster for that if it can.
-    pub(super) fn need_level(&mut self, cx: Context<'_>) -> Result<(), &'static str> {
+    pub(super) fn need_level(&mut self, cx: ServiceContext<'_>) -> Result<(), &'static str> {
         match self.role.level {
             PushLevel::Reached => Ok(()),
             PushLevel::Unsupported => Err("this needs feature level 12; upgrade all nodes"),
             PushLevel::Supported => {
-                if self.is_free(&Duty::RaiseLevel) {
+                if self.is_free(&BackgroundWork::RaiseLevel) {
                     let ticket = self.new_ticket();
                     self.outputs.push_back(Output::RaiseLevel(ticket));
-                    self.duties.insert(Duty::RaiseLevel, Busy::new(cx.now + ATTEMPT_MAX, Vec::new()));
+                    self.duties.insert(
+                        BackgroundWork::RaiseLevel,
+                        WorkAttempt::new(cx.now + ATTEMPT_MAX, Vec::new()),
+                    );
                 }
                 Err("the cluster is raising its feature level")
             }
         }
     }
 
-    pub(super) fn is_free(&self, duty: &Duty) -> bool {
+    pub(super) fn is_free(&self, duty: &BackgroundWork) -> bool {
         !self.duties.contains_key(duty)
     }
 
     /// Returns when the next timer is due.
-    fn lead(&mut self, cx: Context<'_>) -> Option<Instant> {
+    fn lead(&mut self, cx: ServiceContext<'_>) -> Option<Instant> {
         let own = &self.state()?.own;
-        let has_output = |outbox: &Outbox| outbox.first().is_some();
-        let partitions =
-            own.books.partitions.iter().filter(|of| has_output(of.1)).map(|of| Target::Partition(*of.0));
+        let has_output = |outbox: &ServiceOutbox| outbox.first().is_some();
+        let partitions = own
+            .books
+            .partitions
+            .iter()
+            .filter(|of| has_output(of.1))
+            .map(|of| OutboxTarget::Partition(*of.0));
         let topics =
-            own.books.topics.iter().filter(|of| has_output(of.1)).map(|of| Target::Topic(of.0.clone()));
+            own.books.topics.iter().filter(|of| has_output(of.1)).map(|of| OutboxTarget::Topic(of.0.clone()));
         let targets: Vec<_> = partitions.chain(topics).collect();
         let threshold = self.program.snapshot_bytes.max(own.reported.map_or(0, |saved| saved.bytes));
         let wants_mark = own.bytes_since_mark >= threshold;
@@ -111,21 +126,26 @@ impl<C> Replica<C> {
 
         targets.into_iter().for_each(|to| self.ship(cx, to));
         if wants_mark
-            && self.is_free(&Duty::Mark)
+            && self.is_free(&BackgroundWork::Mark)
             && let Some(node) = self.storer()
         {
-            self.end_with(cx, Duty::Mark, Entry::Mark(node.0));
+            self.end_with(cx, BackgroundWork::Mark, ServiceEntry::Mark(node.0));
         }
-        if let Some(snapshot) = untrimmed.filter(|_| self.is_free(&Duty::Trim)) {
+        if let Some(snapshot) = untrimmed.filter(|_| self.is_free(&BackgroundWork::Trim)) {
             // The log goes first. Once its start is on disk, no crash can leave it too short for the snapshot.
-            self.begin(cx, Duty::Trim, [(Place::Own, trim(cx, snapshot.mark))], Some(Entry::Saved(snapshot)));
+            self.begin(
+                cx,
+                BackgroundWork::Trim,
+                [(ServiceOpTarget::Own, trim(cx, snapshot.mark))],
+                Some(ServiceEntry::Saved(snapshot)),
+            );
         }
         self.choose_version(cx);
         self.fire_timers(cx)
     }
 
-    fn fire_timers(&mut self, cx: Context<'_>) -> Option<Instant> {
-        let books = &self.state().filter(|_| self.is_free(&Duty::Timers))?.own.books;
+    fn fire_timers(&mut self, cx: ServiceContext<'_>) -> Option<Instant> {
+        let books = &self.state().filter(|_| self.is_free(&BackgroundWork::Timers))?.own.books;
         let time_ms = self.clock.time_ms(cx);
         let (first_ms, _) = books.timers.iter().next()?;
         if first_ms > time_ms {
@@ -133,7 +153,7 @@ impl<C> Replica<C> {
         }
         let due = books.timers.iter().take_while(|(at_ms, _)| *at_ms <= time_ms).take(ITEMS_MAX);
         let ids: Vec<_> = due.map(|(_, id)| id.to_le_bytes()).collect();
-        self.end_with_values(cx, Duty::Timers, Entry::Timers, &ids);
+        self.end_with_values(cx, BackgroundWork::Timers, ServiceEntry::Timers, &ids);
         None
     }
 
@@ -145,25 +165,25 @@ impl<C> Replica<C> {
         follower.copied().or(self.role.others.is_empty().then_some(self.node))
     }
 
-    fn ship(&mut self, cx: Context<'_>, to: Target) {
-        let (duty, source) = (Duty::Ship(to.clone()), self.turn.index);
+    fn ship(&mut self, cx: ServiceContext<'_>, to: OutboxTarget) {
+        let (duty, source) = (BackgroundWork::Ship(to.clone()), self.turn.index);
         let Some(state) = self.state().filter(|_| self.is_free(&duty)) else { return };
         let books = &state.own.books;
         let name = match &to {
-            Target::Topic(name) => name,
-            Target::Partition(index) => {
+            OutboxTarget::Topic(name) => name,
+            OutboxTarget::Partition(index) => {
                 let outbox = &books.partitions[index];
                 let sizes = (self.role.level == PushLevel::Reached).then_some(self.program.sizes);
-                let request = Request::Messages(source, outbox.number);
+                let request = ServiceRequest::Messages(source, outbox.number);
                 let step = (
-                    Place::Partition(*index),
+                    ServiceOpTarget::Partition(*index),
                     Op::Call(request.encode_typed(sizes, outbox.first().unwrap_or_default())),
                 );
                 return self.begin(
                     cx,
                     duty,
                     [step],
-                    Some(Entry::Shipped { to, number: outbox.number, partitions: 0 }),
+                    Some(ServiceEntry::Shipped { to, number: outbox.number, partitions: 0 }),
                 );
             }
         };
@@ -190,16 +210,16 @@ impl<C> Replica<C> {
         let is_restamped = self.restamped.contains(name);
         let timestamp =
             |time_ms| if is_restamped || time_ms > cx.wall_ms + AHEAD_MS_MAX { cx.wall_ms } else { time_ms };
-        let step = |(index, batch)| (Place::Topic(name.clone(), index), append(cx, batch));
+        let step = |(index, batch)| (ServiceOpTarget::Topic(name.clone(), index), append(cx, batch));
         let steps =
             Vec::from_iter(outbox.batches(source, books.epoch(name), timestamp).into_iter().map(step));
-        self.begin(cx, duty.clone(), steps, Some(Entry::Shipped { to, number, partitions }));
+        self.begin(cx, duty.clone(), steps, Some(ServiceEntry::Shipped { to, number, partitions }));
         self.duties.entry(duty).and_modify(|busy| busy.refused = Some(refused));
     }
 
-    fn end_refused(&mut self, cx: Context<'_>, duty: Duty, shipment: Box<RefusedShipment>) {
+    fn end_refused(&mut self, cx: ServiceContext<'_>, duty: BackgroundWork, shipment: Box<RefusedShipment>) {
         match self.need_level(cx) {
-            Ok(()) => self.end_with(cx, duty, Entry::Refused(shipment)),
+            Ok(()) => self.end_with(cx, duty, ServiceEntry::Refused(shipment)),
             Err(why) => {
                 self.put_off(cx, duty, RETRY_SLOWLY, &format!("it has to split a refused batch, and {why}"))
             }
@@ -207,22 +227,26 @@ impl<C> Replica<C> {
     }
 
     /// Asks for a producer id: the first for a topic, or another because the topic has lost records or was made anew.
-    fn reroute(&mut self, cx: Context<'_>, to: Target, number: u64) {
-        let (Target::Topic(name), Phase::Applying(state)) = (&to, &mut self.phase) else { return };
+    fn reroute(&mut self, cx: ServiceContext<'_>, to: OutboxTarget, number: u64) {
+        let (OutboxTarget::Topic(name), ServicePhase::Applying(state)) = (&to, &mut self.phase) else {
+            return;
+        };
         let old = state.own.books.outbox(&to).and_then(|outbox| outbox.producer());
         let Some(partitions) = (cx.partitions_of)(name) else { return };
-        let (ticket, duty) = (self.new_ticket(), Duty::Ship(to.clone()));
-        let route = Entry::Route { to, number, old, producer: 0, partitions };
-        self.tasks.insert(ticket, Task::Step(duty.clone(), Place::Own, Some(route)));
-        self.duties.insert(duty, Busy::new(cx.now + ATTEMPT_MAX, vec![ticket]));
+        let (ticket, duty) = (self.new_ticket(), BackgroundWork::Ship(to.clone()));
+        let route = ServiceEntry::Route { to, number, old, producer: 0, partitions };
+        self.tasks.insert(ticket, ServiceOpPurpose::Step(duty.clone(), ServiceOpTarget::Own, Some(route)));
+        self.duties.insert(duty, WorkAttempt::new(cx.now + ATTEMPT_MAX, vec![ticket]));
         self.outputs.push_back(Output::NewProducer(ticket));
     }
 
     /// Handles the outcome of an [`Output::NewProducer`].
-    pub fn on_producer(&mut self, cx: Context<'_>, ticket: u32, id: Result<u64, String>) {
-        let Some(Task::Step(duty, _, Some(mut entry))) = self.tasks.remove(&ticket) else { return };
+    pub fn on_producer(&mut self, cx: ServiceContext<'_>, ticket: u32, id: Result<u64, String>) {
+        let Some(ServiceOpPurpose::Step(duty, _, Some(mut entry))) = self.tasks.remove(&ticket) else {
+            return;
+        };
         match (id, &mut entry) {
-            (Ok(id), Entry::Route { producer, .. }) => {
+            (Ok(id), ServiceEntry::Route { producer, .. }) => {
                 *producer = id;
                 self.end_with(cx, duty, entry);
             }
@@ -232,53 +256,60 @@ impl<C> Replica<C> {
 
     pub(super) fn begin(
         &mut self,
-        cx: Context<'_>,
-        duty: Duty,
-        steps: impl IntoIterator<Item = (Place, Op)>,
-        then: Option<Entry>,
+        cx: ServiceContext<'_>,
+        duty: BackgroundWork,
+        steps: impl IntoIterator<Item = (ServiceOpTarget, Op)>,
+        then: Option<ServiceEntry>,
     ) {
-        let run = |(place, op): (Place, Op)| {
-            self.run(place.clone(), op, Task::Step(duty.clone(), place, then.clone()))
+        let run = |(place, op): (ServiceOpTarget, Op)| {
+            self.run(place.clone(), op, ServiceOpPurpose::Step(duty.clone(), place, then.clone()))
         };
         let waiting: Vec<u32> = steps.into_iter().map(run).collect();
         match then {
             Some(entry) if waiting.is_empty() => self.end_with(cx, duty, entry),
-            _ => _ = self.duties.insert(duty, Busy::new(cx.now + ATTEMPT_MAX, waiting)),
+            _ => _ = self.duties.insert(duty, WorkAttempt::new(cx.now + ATTEMPT_MAX, waiting)),
         }
     }
 
-    pub(super) fn end_with(&mut self, cx: Context<'_>, duty: Duty, entry: Entry) {
+    pub(super) fn end_with(&mut self, cx: ServiceContext<'_>, duty: BackgroundWork, entry: ServiceEntry) {
         self.end_with_values::<0>(cx, duty, entry, &[]);
     }
 
     fn end_with_values<const N: usize>(
         &mut self,
-        cx: Context<'_>,
-        duty: Duty,
-        entry: Entry,
+        cx: ServiceContext<'_>,
+        duty: BackgroundWork,
+        entry: ServiceEntry,
         values: &[[u8; N]],
     ) {
         let records = values.iter().map(|value| (Some(&value[..]), false));
         let batch = self.head(entry).encode(self.clock.time_ms(cx), (N + 4) * values.len(), records);
-        let waiting = vec![self.run(Place::Own, append(cx, batch), Task::Logged(duty.clone()))];
-        self.duties.insert(duty, Busy::new(cx.now + OPERATION_MAX, waiting));
+        let waiting =
+            vec![self.run(ServiceOpTarget::Own, append(cx, batch), ServiceOpPurpose::Logged(duty.clone()))];
+        self.duties.insert(duty, WorkAttempt::new(cx.now + OPERATION_MAX, waiting));
     }
 
-    fn put_off(&mut self, cx: Context<'_>, duty: Duty, time: Duration, why: &str) {
+    fn put_off(&mut self, cx: ServiceContext<'_>, duty: BackgroundWork, time: Duration, why: &str) {
         let what = match &duty {
-            Duty::Ship(Target::Topic(name)) => format!("emit to {name:?}"),
-            Duty::Ship(Target::Partition(index)) => format!("send to its partition {index}"),
-            Duty::Trim => "trim its logs".into(),
-            Duty::Upgrade => format!("go on to version {}", self.program.version),
+            BackgroundWork::Ship(OutboxTarget::Topic(name)) => format!("emit to {name:?}"),
+            BackgroundWork::Ship(OutboxTarget::Partition(index)) => format!("send to its partition {index}"),
+            BackgroundWork::Trim => "trim its logs".into(),
+            BackgroundWork::Upgrade => format!("go on to version {}", self.program.version),
             _ => "append to its log".into(),
         };
-        if duty != Duty::Report {
+        if duty != BackgroundWork::Report {
             self.obstacles.insert(Some(duty.clone()), format!("{self} cannot {what} yet: {why}"));
         }
-        self.duties.insert(duty, Busy::new(cx.now + time, Vec::new()));
+        self.duties.insert(duty, WorkAttempt::new(cx.now + time, Vec::new()));
     }
 
-    pub(super) fn on_logged(&mut self, cx: Context<'_>, ticket: u32, duty: Duty, answer: &Answer) {
+    pub(super) fn on_logged(
+        &mut self,
+        cx: ServiceContext<'_>,
+        ticket: u32,
+        duty: BackgroundWork,
+        answer: &Answer,
+    ) {
         let Some(busy) = self.duties.get_mut(&duty).filter(|busy| busy.waiting == [ticket]) else { return };
         match offset_of(answer) {
             Ok(offset) => {
@@ -291,11 +322,11 @@ impl<C> Replica<C> {
 
     pub(super) fn on_step(
         &mut self,
-        cx: Context<'_>,
+        cx: ServiceContext<'_>,
         ticket: u32,
-        duty: Duty,
-        place: Place,
-        then: Option<Entry>,
+        duty: BackgroundWork,
+        place: ServiceOpTarget,
+        then: Option<ServiceEntry>,
         answer: Answer,
     ) {
         let Some(busy) = self.duties.get_mut(&duty).filter(|busy| busy.waiting.contains(&ticket)) else {
@@ -305,19 +336,19 @@ impl<C> Replica<C> {
         let is_last = busy.waiting.is_empty();
         let mut outcome = check(&answer);
         match (place, &answer) {
-            (Place::Node(node, _), _) if duty == Duty::HandOver => {
+            (ServiceOpTarget::Node(node, _), _) if duty == BackgroundWork::HandOver => {
                 return self.on_standby(cx, node, status_in(&answer).as_deref(), is_last);
             }
-            (Place::Node(node, _), _) => {
+            (ServiceOpTarget::Node(node, _), _) => {
                 let pause = if self.status.version == 0 { 5 * RETRY } else { RETRY_SLOWLY };
                 outcome = self.check_version(node, status_in(&answer).as_deref()).map_err(|why| (why, pause));
             }
-            (Place::Topic(name, index), Answer::Appended(appended)) => {
+            (ServiceOpTarget::Topic(name, index), Answer::Appended(appended)) => {
                 let shipment = busy.refused.as_mut().expect("a shipment to a topic has this");
                 match appended {
                     Err(PartitionError::OutOfOrderSequence) => {
                         let number = shipment.number;
-                        return self.reroute(cx, Target::Topic(name), number);
+                        return self.reroute(cx, OutboxTarget::Topic(name), number);
                     }
                     Err(PartitionError::InvalidTimestamp | PartitionError::TimestampTooOld) => {
                         self.restamped.insert(name);
@@ -341,15 +372,15 @@ impl<C> Replica<C> {
         }
         match (&duty, then) {
             _ if !is_last => {}
-            (Duty::Trim, Some(Entry::Saved(snapshot))) => {
-                let step = (Place::Snapshots, trim(cx, snapshot.first.unwrap_or_default()));
+            (BackgroundWork::Trim, Some(ServiceEntry::Saved(snapshot))) => {
+                let step = (ServiceOpTarget::Snapshots, trim(cx, snapshot.first.unwrap_or_default()));
                 self.trimming_below = snapshot.mark;
                 self.begin(cx, duty, [step], None);
             }
             (_, Some(entry)) => self.end_with(cx, duty, entry),
             (_, None) => {
                 match duty {
-                    Duty::Trim => self.trimmed_below = self.trimming_below,
+                    BackgroundWork::Trim => self.trimmed_below = self.trimming_below,
                     _ => self.unreported = None,
                 }
                 self.duties.remove(&duty);
@@ -359,7 +390,7 @@ impl<C> Replica<C> {
     }
 }
 
-fn trim(cx: Context<'_>, before: u64) -> Op {
+fn trim(cx: ServiceContext<'_>, before: u64) -> Op {
     Op::DeleteRecords { before: Some(Offset(before)), deadline: cx.now + OPERATION_MAX }
 }
 
@@ -376,9 +407,9 @@ fn lasting(error: PartitionError) -> Option<EmitRefusal> {
 /// Fails with why a step has failed, and when to try again.
 fn check(answer: &Answer) -> Result<(), (String, Duration)> {
     match answer {
-        Answer::Called(Ok(response)) => match Response::decode(response).0 {
-            Response::Again(why) => Err((why, RETRY)),
-            Response::Refused(why) | Response::Stopped(why) => Err((why, RETRY_SLOWLY)),
+        Answer::Called(Ok(response)) => match ServiceResponse::decode(response).0 {
+            ServiceResponse::Again(why) => Err((why, RETRY)),
+            ServiceResponse::Refused(why) | ServiceResponse::Stopped(why) => Err((why, RETRY_SLOWLY)),
             _ => Ok(()),
         },
         Answer::Called(Err(error)) | Answer::Appended(Err(error)) | Answer::Deleted(Err(error)) => {

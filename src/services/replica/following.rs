@@ -10,10 +10,12 @@ use highwater_shards::ids::Offset;
 use highwater_shards::mail::{Answer, Op, PartitionError, ReadError, ReadOut};
 use highwater_shards::time::Instant;
 
-use super::{Awaited, Context, Done, Output, Phase, Place, Replica};
-use crate::snapshot::{Load, Save};
-use crate::state::{Halt, Outcome, State};
-use crate::wire::{Entry, Head, Response};
+use super::{
+    AwaitedEntry, Output, ServiceContext, ServiceOpTarget, ServicePhase, ServiceReplica, SnapshotJobResult,
+};
+use crate::snapshot::{SnapshotLoad, SnapshotSave};
+use crate::state::{EntryOutcome, ServiceHalt, ServiceState};
+use crate::wire::{ServiceEntry, ServiceEntryHeader, ServiceResponse};
 
 /// What is applied in one turn of the core's loop.
 const READ_BYTES: u32 = 128 << 10;
@@ -22,17 +24,17 @@ const RETRY: Duration = Duration::from_millis(5);
 const RETRY_SLOWLY: Duration = Duration::from_secs(1);
 const DIGESTS_MAX: usize = 4096;
 
-impl<C> Replica<C> {
+impl<C> ServiceReplica<C> {
     /// Begins the next read if it is due. Otherwise returns when it will be.
-    pub(super) fn read_on(&mut self, cx: Context<'_>) -> Option<Instant> {
+    pub(super) fn read_on(&mut self, cx: ServiceContext<'_>) -> Option<Instant> {
         let due = self.reading.err()?;
         if due > cx.now {
             return Some(due);
         }
-        if matches!(self.phase, Phase::Blank) {
-            match State::new(&self.program) {
-                Ok(state) => self.enter(Phase::Applying(Box::new(state))),
-                Err(why) => self.stop(Halt { poison: None, why }),
+        if matches!(self.phase, ServicePhase::Blank) {
+            match ServiceState::new(&self.program) {
+                Ok(state) => self.enter(ServicePhase::Applying(Box::new(state))),
+                Err(why) => self.stop(ServiceHalt { poison: None, why }),
             }
         }
         let read = Op::Read {
@@ -46,20 +48,21 @@ impl<C> Replica<C> {
         };
         let ticket = self.new_ticket();
         self.reading = Ok(ticket);
-        self.outputs.push_back(Output::Run(ticket, Place::Own, read));
+        self.outputs.push_back(Output::Run(ticket, ServiceOpTarget::Own, read));
         None
     }
 
-    pub(super) fn on_read(&mut self, cx: Context<'_>, answer: Answer) {
+    pub(super) fn on_read(&mut self, cx: ServiceContext<'_>, answer: Answer) {
         match answer {
             Answer::Read(Ok(read)) => self.on_records(cx, &read),
             Answer::Read(Err(ReadError { error: PartitionError::OffsetOutOfRange, ends: Some(ends) })) => {
                 if self.status.applied < ends.log_start.0 {
-                    self.enter(Phase::Loading);
+                    self.enter(ServicePhase::Loading);
                     let obstacle = self.obstacles.remove_entry(&None);
                     self.let_go("the replica loads a snapshot");
                     self.obstacles.extend(obstacle);
-                    let load = Load { program: Arc::clone(&self.program), mark_min: ends.log_start.0 };
+                    let load =
+                        SnapshotLoad { program: Arc::clone(&self.program), mark_min: ends.log_start.0 };
                     self.outputs.push_back(Output::Load(load));
                 } else {
                     self.on_log_lost(cx);
@@ -76,7 +79,7 @@ impl<C> Replica<C> {
     }
 
     /// Handles a log that has lost what was committed, which takes an unclean election or damage that was given up.
-    fn on_log_lost(&mut self, cx: Context<'_>) {
+    fn on_log_lost(&mut self, cx: ServiceContext<'_>) {
         tracing::warn!(
             "{self}: the log has lost records below offset {}; building the state anew",
             self.status.applied
@@ -85,7 +88,7 @@ impl<C> Replica<C> {
         self.reading = Err(cx.now + RETRY_SLOWLY);
     }
 
-    fn on_records(&mut self, cx: Context<'_>, read: &ReadOut) {
+    fn on_records(&mut self, cx: ServiceContext<'_>, read: &ReadOut) {
         self.obstacles.remove(&None);
         self.status.high_watermark = read.high_watermark.0;
         if !read.watching {
@@ -99,17 +102,17 @@ impl<C> Replica<C> {
         }
     }
 
-    fn apply(&mut self, cx: Context<'_>, batch: &Bytes) -> Result<(), Halt> {
-        let Phase::Applying(state) = &mut self.phase else { return Ok(()) };
+    fn apply(&mut self, cx: ServiceContext<'_>, batch: &Bytes) -> Result<(), ServiceHalt> {
+        let ServicePhase::Applying(state) = &mut self.phase else { return Ok(()) };
         let header = parse_header(batch).expect("the log has checked it");
         let base = header.base().unwrap_or_default().0;
         if base < state.own.next && header.records > 0 {
             self.on_log_lost(cx);
             return Ok(());
         }
-        let head = match Head::decode(&header, batch) {
+        let head = match ServiceEntryHeader::decode(&header, batch) {
             Err(_) if self.role.skipped.contains(&base) => None,
-            head => head.map_err(|why| Halt { poison: Some(base), why })?,
+            head => head.map_err(|why| ServiceHalt { poison: Some(base), why })?,
         };
         let Some(head) = head else {
             state.own.next = base + header.offsets();
@@ -123,16 +126,16 @@ impl<C> Replica<C> {
         self.compare(head.check);
         self.note_progress();
         match outcome {
-            Outcome::Respond(response) => {
-                let waiter = Awaited::of(&head.entry).and_then(|entry| self.waiters.remove(&entry));
+            EntryOutcome::Respond(response) => {
+                let waiter = AwaitedEntry::of(&head.entry).and_then(|entry| self.waiters.remove(&entry));
                 self.outputs.extend(waiter.map(|(caller, _)| Output::Respond(caller, response)));
             }
-            Outcome::Differs(mark) => {
+            EntryOutcome::Differs(mark) => {
                 self.on_difference(&format!("have saved different states at offset {mark}"))
             }
-            Outcome::Nothing => {}
+            EntryOutcome::Nothing => {}
         }
-        if let Entry::Mark(storer) = head.entry {
+        if let ServiceEntry::Mark(storer) = head.entry {
             self.on_mark(storer == self.node.0);
         }
         Ok(())
@@ -176,50 +179,50 @@ impl<C> Replica<C> {
             return;
         }
         let is_called_off = Arc::default();
-        if let Phase::Applying(state) =
-            std::mem::replace(&mut self.phase, Phase::Saving(Arc::clone(&is_called_off)))
+        if let ServicePhase::Applying(state) =
+            std::mem::replace(&mut self.phase, ServicePhase::Saving(Arc::clone(&is_called_off)))
         {
             (self.is_saving, self.reading) = (true, Err(Instant::ZERO));
-            self.outputs.push_back(Output::Save(Save { state, is_stored, is_called_off }));
+            self.outputs.push_back(Output::Save(SnapshotSave { state, is_stored, is_called_off }));
         }
     }
 
     /// Handles the result of an [`Output::Save`] or an [`Output::Load`].
-    pub fn on_done(&mut self, now: Instant, done: Done) {
+    pub fn on_done(&mut self, now: Instant, done: SnapshotJobResult) {
         match done {
-            Done::Returned(state) if matches!(self.phase, Phase::Saving(_)) => {
-                self.phase = Phase::Applying(state)
+            SnapshotJobResult::Returned(state) if matches!(self.phase, ServicePhase::Saving(_)) => {
+                self.phase = ServicePhase::Applying(state)
             }
-            Done::Returned(state) => {
+            SnapshotJobResult::Returned(state) => {
                 self.outputs.push_back(Output::Free(state));
-                self.enter(Phase::Blank);
+                self.enter(ServicePhase::Blank);
             }
-            Done::Saved(saved) => {
+            SnapshotJobResult::Saved(saved) => {
                 self.is_saving = false;
                 let failed = |why: &String| {
                     tracing::warn!("{self}: snapshot abandoned; the next one replaces it: {why}")
                 };
                 self.unreported = saved.inspect_err(failed).ok();
             }
-            Done::Loaded(Ok(state)) => {
+            SnapshotJobResult::Loaded(Ok(state)) => {
                 tracing::info!("{self}: loaded the snapshot of offset {}", state.own.next);
-                self.enter(Phase::Applying(state));
+                self.enter(ServicePhase::Applying(state));
             }
-            Done::Loaded(Err(why)) => {
+            SnapshotJobResult::Loaded(Err(why)) => {
                 let words = format!("{self} cannot load a snapshot, and keeps trying: {why}");
                 if self.obstacles.insert(None, words.clone()).is_none_or(|old| old != words) {
                     tracing::warn!("{words}");
                 }
-                self.enter(Phase::Blank);
+                self.enter(ServicePhase::Blank);
                 self.reading = Err(now + RETRY_SLOWLY);
             }
         }
     }
 
-    fn stop(&mut self, halt: Halt) {
+    fn stop(&mut self, halt: ServiceHalt) {
         let words = self.explain(&halt);
         tracing::error!("{words}");
-        self.enter(Phase::Stopped(halt));
-        self.dismiss(&Response::Stopped(words));
+        self.enter(ServicePhase::Stopped(halt));
+        self.dismiss(&ServiceResponse::Stopped(words));
     }
 }

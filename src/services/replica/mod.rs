@@ -1,7 +1,7 @@
 //! One replica of one partition of a service. It runs on the core that owns the partition's log.
 //!
 //! Every replica applies what is committed (`following`). The leader also turns requests into entries (`requests`), and
-//! logs what time and other logs bring about (`background`). After any input, call [`Replica::drive`] and take
+//! logs what time and other logs bring about (`background`). After any input, call [`ServiceReplica::drive`] and take
 //! the outputs.
 
 mod clock;
@@ -24,17 +24,27 @@ use highwater_shards::time::Instant;
 
 use self::clock::LogClock;
 use self::polls::PushPolls;
-use crate::service::{Program, Turn};
-use crate::snapshot::{Load, Save};
-use crate::state::{Halt, State};
-use crate::wire::{Entry, Head, RefusedShipment, Response, Saved, Stage, Status, Target};
+use crate::service::{ServiceProgram, StepContext};
+use crate::snapshot::{SnapshotLoad, SnapshotSave};
+use crate::state::{ServiceHalt, ServiceState};
+use crate::wire::{
+    OutboxTarget, RefusedShipment, ServiceEntry, ServiceEntryHeader, ServiceReplicaStatus, ServiceResponse,
+    ServiceStage, SnapshotReport,
+};
+
+// The names that released versions have for these types.
+#[doc(hidden)]
+pub use self::{
+    ServiceContext as Context, ServiceOpTarget as Place, ServiceReplica as Replica, ServiceRole as Role,
+    SnapshotJobResult as Done,
+};
 
 /// How long an operation on a log may wait for its replicas.
 const OPERATION_MAX: Duration = Duration::from_secs(10);
 
 /// What a replica needs to know of its node.
 #[derive(Clone, Copy)]
-pub struct Context<'a> {
+pub struct ServiceContext<'a> {
     /// The monotonic time.
     pub now: Instant,
     /// The node's clock, in ms since 1970.
@@ -45,7 +55,7 @@ pub struct Context<'a> {
 
 /// What the metadata says of the partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Role {
+pub struct ServiceRole {
     /// Whether this node leads.
     pub leads: bool,
     /// The other replicas.
@@ -76,7 +86,7 @@ pub enum PushLevel {
 
 /// Where an operation runs.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Place {
+pub enum ServiceOpTarget {
     /// This replica's log.
     Own,
     /// Another node's replica of a partition of this service.
@@ -93,60 +103,60 @@ pub enum Place {
 pub enum Output<C> {
     /// Sends a response.
     Respond(C, Bytes),
-    /// Runs an operation, and passes its answer to [`Replica::on_answer`] with this ticket.
-    Run(u32, Place, Op),
-    /// Gets a new producer id for [`Replica::on_producer`].
+    /// Runs an operation, and passes its answer to [`ServiceReplica::on_answer`] with this ticket.
+    Run(u32, ServiceOpTarget, Op),
+    /// Gets a new producer id for [`ServiceReplica::on_producer`].
     NewProducer(u32),
-    /// Asks the cluster for `FeatureLevel::PUSHES`. The outcome shows in the next [`Role`].
+    /// Asks the cluster for `FeatureLevel::PUSHES`. The outcome shows in the next [`ServiceRole`].
     RaiseLevel(u32),
-    /// Asks the cluster to let this node lead. The outcome shows in the next [`Role`].
+    /// Asks the cluster to let this node lead. The outcome shows in the next [`ServiceRole`].
     HandOver(u32, NodeId),
-    /// Saves the state on another thread, for [`Replica::on_done`].
-    Save(Save),
-    /// Loads a state on another thread, for [`Replica::on_done`].
-    Load(Load),
+    /// Saves the state on another thread, for [`ServiceReplica::on_done`].
+    Save(SnapshotSave),
+    /// Loads a state on another thread, for [`ServiceReplica::on_done`].
+    Load(SnapshotLoad),
     /// Frees a state on another thread, because a large one takes long.
-    Free(Box<State>),
+    Free(Box<ServiceState>),
 }
 
 /// The results of work on another thread.
-pub enum Done {
+pub enum SnapshotJobResult {
     /// The state of [`Output::Save`] is back. [`Self::Saved`] follows.
-    Returned(Box<State>),
+    Returned(Box<ServiceState>),
     /// The snapshot has its digest, and is stored if that was asked for.
-    Saved(Result<Saved, String>),
+    Saved(Result<SnapshotReport, String>),
     /// Ends [`Output::Load`].
-    Loaded(Result<Box<State>, String>),
+    Loaded(Result<Box<ServiceState>, String>),
 }
 
-enum Phase {
+enum ServicePhase {
     /// There is no state. The next one begins at offset 0.
     Blank,
     Loading,
-    Applying(Box<State>),
+    Applying(Box<ServiceState>),
     /// The state is lent out. Setting the flag brings it back early.
     Saving(Arc<AtomicBool>),
     /// Like `Saving`, but the state will be of no use.
     Outdated,
-    Stopped(Halt),
+    Stopped(ServiceHalt),
 }
 
 /// Identifies the entry whose effect a caller waits for. Any copy of it in the log will do.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Awaited {
+enum AwaitedEntry {
     Open(u64),
     Calls(u64, u64),
     Messages(u32, u64),
 }
 
-impl Awaited {
-    fn of(entry: &Entry) -> Option<Self> {
+impl AwaitedEntry {
+    fn of(entry: &ServiceEntry) -> Option<Self> {
         match *entry {
-            Entry::Open(nonce) => Some(Self::Open(nonce)),
-            Entry::Calls(calls) | Entry::TypedCalls(calls) => {
+            ServiceEntry::Open(nonce) => Some(Self::Open(nonce)),
+            ServiceEntry::Calls(calls) | ServiceEntry::TypedCalls(calls) => {
                 Some(Self::Calls(calls.session.offset ^ calls.session.nonce, calls.number))
             }
-            Entry::Messages(source, number) => Some(Self::Messages(source, number)),
+            ServiceEntry::Messages(source, number) => Some(Self::Messages(source, number)),
             _ => None,
         }
     }
@@ -154,9 +164,9 @@ impl Awaited {
 
 /// Work that a replica begins by itself. One of each kind is under way at a time.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Duty {
+enum BackgroundWork {
     Timers,
-    Ship(Target),
+    Ship(OutboxTarget),
     Mark,
     Trim,
     Upgrade,
@@ -169,7 +179,7 @@ enum Duty {
 
 /// Background work is not begun again before `until`, unless the log is applied beyond `past`.
 #[derive(Debug)]
-struct Busy {
+struct WorkAttempt {
     until: Instant,
     past: Option<u64>,
     /// The operations of this attempt that have not succeeded yet.
@@ -178,7 +188,7 @@ struct Busy {
     refused: Option<Box<RefusedShipment>>,
 }
 
-impl Busy {
+impl WorkAttempt {
     fn new(until: Instant, waiting: Vec<u32>) -> Self {
         Self { until, past: None, waiting, refused: None }
     }
@@ -191,26 +201,26 @@ struct QueryGroup {
 }
 
 /// What is to happen with the answer to an operation.
-enum Task<C> {
-    Request(Awaited),
+enum ServiceOpPurpose<C> {
+    Request(AwaitedEntry),
     Barrier(Vec<(C, QueryGroup)>),
     /// The caller only waits for the commit.
     Commit(C),
     /// The entry that ends background work is being appended.
-    Logged(Duty),
+    Logged(BackgroundWork),
     /// A step of background work. The entry is appended once all steps of the attempt have succeeded.
-    Step(Duty, Place, Option<Entry>),
+    Step(BackgroundWork, ServiceOpTarget, Option<ServiceEntry>),
 }
 
 /// See the module.
-pub struct Replica<C> {
-    program: Arc<Program>,
+pub struct ServiceReplica<C> {
+    program: Arc<ServiceProgram>,
     node: NodeId,
-    role: Role,
-    phase: Phase,
-    turn: Turn,
+    role: ServiceRole,
+    phase: ServicePhase,
+    turn: StepContext,
     /// The figures for operators. `applied` and `version` also stand in for a state that is lent out.
-    status: Status,
+    status: ServiceReplicaStatus,
     digest: u64,
     /// `(offset, digest)` after each entry that no leader's digest has confirmed yet.
     digests: VecDeque<(u64, u64)>,
@@ -219,16 +229,16 @@ pub struct Replica<C> {
     /// The ticket of the read or watch, or else when to read next.
     reading: Result<u32, Instant>,
     is_saving: bool,
-    unreported: Option<Saved>,
+    unreported: Option<SnapshotReport>,
     /// The marks of the snapshots for which both logs are being trimmed, and are trimmed.
     trimming_below: u64,
     trimmed_below: u64,
     /// The first proof that the service is not deterministic.
     difference: Option<String>,
     /// Why the last attempt at each kind of work has failed, or under `None`, why the state cannot be built.
-    obstacles: BTreeMap<Option<Duty>, String>,
+    obstacles: BTreeMap<Option<BackgroundWork>, String>,
     /// Each caller with the ticket of its append.
-    waiters: BTreeMap<Awaited, (C, u32)>,
+    waiters: BTreeMap<AwaitedEntry, (C, u32)>,
     /// Queries that wait for the next barrier, and those that wait for theirs to be applied.
     queries: Vec<(C, QueryGroup)>,
     barriers: VecDeque<(u64, Vec<(C, QueryGroup)>)>,
@@ -242,28 +252,31 @@ pub struct Replica<C> {
     empty_since: Option<Instant>,
     /// Since when this replica leads without a state to answer from.
     unready_since: Option<Instant>,
-    duties: BTreeMap<Duty, Busy>,
-    tasks: BTreeMap<u32, Task<C>>,
+    duties: BTreeMap<BackgroundWork, WorkAttempt>,
+    tasks: BTreeMap<u32, ServiceOpPurpose<C>>,
     last_ticket: u32,
     outputs: VecDeque<Output<C>>,
 }
 
-impl<C> fmt::Display for Replica<C> {
+impl<C> fmt::Display for ServiceReplica<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "service {}:{}", self.program.name, self.turn.index)
     }
 }
 
-impl<C> Replica<C> {
+impl<C> ServiceReplica<C> {
     /// Returns a replica that has applied nothing.
-    pub fn new(program: &Arc<Program>, node: NodeId, index: u32, partitions: u32) -> Self {
+    pub fn new(program: &Arc<ServiceProgram>, node: NodeId, index: u32, partitions: u32) -> Self {
         Self {
             program: Arc::clone(program),
             node,
-            role: Role::default(),
-            phase: Phase::Blank,
-            turn: Turn { index, partitions, ..Turn::default() },
-            status: Status { program_version: program.version, ..Status::default() },
+            role: ServiceRole::default(),
+            phase: ServicePhase::Blank,
+            turn: StepContext { index, partitions, ..StepContext::default() },
+            status: ServiceReplicaStatus {
+                program_version: program.version,
+                ..ServiceReplicaStatus::default()
+            },
             digest: 0,
             digests: VecDeque::new(),
             is_current: false,
@@ -292,10 +305,10 @@ impl<C> Replica<C> {
     }
 
     /// Handles new metadata.
-    pub fn set_role(&mut self, role: Role) {
+    pub fn set_role(&mut self, role: ServiceRole) {
         let old = std::mem::replace(&mut self.role, role);
         let reached = match &self.phase {
-            Phase::Stopped(_) => u64::MAX,
+            ServicePhase::Stopped(_) => u64::MAX,
             _ => self.status.applied,
         };
         if self.role.skipped.iter().any(|offset| *offset < reached && !old.skipped.contains(offset)) {
@@ -303,7 +316,7 @@ impl<C> Replica<C> {
         }
         if old.leads != self.role.leads {
             self.let_go("the partition's leader has changed");
-            if let (Phase::Saving(is_called_off), true) = (&self.phase, self.role.leads) {
+            if let (ServicePhase::Saving(is_called_off), true) = (&self.phase, self.role.leads) {
                 is_called_off.store(true, Ordering::Relaxed);
             }
         }
@@ -311,18 +324,18 @@ impl<C> Replica<C> {
 
     /// Tells all callers to try again, and forgets all operations. The replica can go on at another core after that.
     pub fn let_go(&mut self, why: &str) {
-        self.dismiss(&Response::Again(why.to_owned()));
+        self.dismiss(&ServiceResponse::Again(why.to_owned()));
     }
 
-    fn dismiss(&mut self, response: &Response) {
+    fn dismiss(&mut self, response: &ServiceResponse) {
         let mut queries = std::mem::take(&mut self.queries);
         queries.extend(self.barriers.drain(..).flat_map(|(_, queries)| queries));
         let mut callers: Vec<C> =
             std::mem::take(&mut self.waiters).into_values().map(|(caller, _)| caller).collect();
         for task in std::mem::take(&mut self.tasks).into_values() {
             match task {
-                Task::Barrier(more) => queries.extend(more),
-                Task::Commit(caller) => callers.push(caller),
+                ServiceOpPurpose::Barrier(more) => queries.extend(more),
+                ServiceOpPurpose::Commit(caller) => callers.push(caller),
                 _ => {}
             }
         }
@@ -339,18 +352,18 @@ impl<C> Replica<C> {
     /// Gives up the state and the callers, before the replica is dropped or builds its state anew.
     pub fn start_over(&mut self) {
         match &self.phase {
-            Phase::Saving(is_called_off) => {
+            ServicePhase::Saving(is_called_off) => {
                 is_called_off.store(true, Ordering::Relaxed);
-                self.phase = Phase::Outdated;
+                self.phase = ServicePhase::Outdated;
             }
-            Phase::Loading | Phase::Outdated => {}
-            _ => self.enter(Phase::Blank),
+            ServicePhase::Loading | ServicePhase::Outdated => {}
+            _ => self.enter(ServicePhase::Blank),
         }
         self.let_go("the replica builds its state anew");
     }
 
-    fn enter(&mut self, phase: Phase) {
-        if let Phase::Applying(state) = std::mem::replace(&mut self.phase, phase) {
+    fn enter(&mut self, phase: ServicePhase) {
+        if let ServicePhase::Applying(state) = std::mem::replace(&mut self.phase, phase) {
             self.outputs.push_back(Output::Free(state));
         }
         self.is_current = false;
@@ -359,7 +372,7 @@ impl<C> Replica<C> {
     }
 
     fn note_progress(&mut self) {
-        if let Phase::Applying(state) = &self.phase {
+        if let ServicePhase::Applying(state) = &self.phase {
             let own = &state.own;
             (self.status.applied, self.status.version, self.digest) =
                 (own.next, own.books.version, own.digest);
@@ -368,23 +381,25 @@ impl<C> Replica<C> {
     }
 
     /// Handles the answer to an [`Output::Run`].
-    pub fn on_answer(&mut self, cx: Context<'_>, ticket: u32, answer: Answer) {
+    pub fn on_answer(&mut self, cx: ServiceContext<'_>, ticket: u32, answer: Answer) {
         if self.reading == Ok(ticket) {
             return self.on_read(cx, answer);
         }
         match self.tasks.remove(&ticket) {
-            Some(Task::Logged(duty)) => self.on_logged(cx, ticket, duty, &answer),
-            Some(Task::Step(duty, place, then)) => self.on_step(cx, ticket, duty, place, then, answer),
+            Some(ServiceOpPurpose::Logged(duty)) => self.on_logged(cx, ticket, duty, &answer),
+            Some(ServiceOpPurpose::Step(duty, place, then)) => {
+                self.on_step(cx, ticket, duty, place, then, answer)
+            }
             Some(task) => self.on_appended(ticket, task, &answer),
             None => {}
         }
     }
 
     /// Begins what is due, and returns when more will be.
-    pub fn drive(&mut self, cx: Context<'_>) -> Option<Instant> {
+    pub fn drive(&mut self, cx: ServiceContext<'_>) -> Option<Instant> {
         let read_at = self.read_on(cx);
         self.serve_queries(cx);
-        if let Phase::Applying(state) = &self.phase {
+        if let ServicePhase::Applying(state) = &self.phase {
             self.clock.observe(cx, state.own.books.time_ms);
         }
         read_at.into_iter().chain(self.do_duties(cx)).min()
@@ -401,24 +416,25 @@ impl<C> Replica<C> {
     }
 
     /// Returns the figures for operators.
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> ServiceReplicaStatus {
         let problem = self.difference.as_ref().or(self.obstacles.values().next()).cloned();
-        let mut status = Status { problem: problem.or_else(|| self.name_refused()), ..self.status.clone() };
+        let mut status =
+            ServiceReplicaStatus { problem: problem.or_else(|| self.name_refused()), ..self.status.clone() };
         status.stage = match &self.phase {
-            Phase::Applying(state) => {
+            ServicePhase::Applying(state) => {
                 let (books, (to_partitions, to_topics)) =
                     (&state.own.books, state.own.books.unshipped_bytes());
                 (status.sessions, status.timers) =
                     (state.own.sessions.len() as u64, books.timers.len() as u64);
                 status.unshipped_bytes = (to_partitions + to_topics) as u64;
-                if self.is_current { Stage::Running } else { Stage::Replaying }
+                if self.is_current { ServiceStage::Running } else { ServiceStage::Replaying }
             }
-            Phase::Blank | Phase::Outdated => Stage::Replaying,
-            Phase::Loading => Stage::Loading,
-            Phase::Saving(_) => Stage::Saving,
-            Phase::Stopped(halt) => {
+            ServicePhase::Blank | ServicePhase::Outdated => ServiceStage::Replaying,
+            ServicePhase::Loading => ServiceStage::Loading,
+            ServicePhase::Saving(_) => ServiceStage::Saving,
+            ServicePhase::Stopped(halt) => {
                 (status.poison, status.problem) = (halt.poison, Some(self.explain(halt)));
-                Stage::Stopped
+                ServiceStage::Stopped
             }
         };
         status
@@ -435,7 +451,7 @@ impl<C> Replica<C> {
         ))
     }
 
-    fn explain(&self, Halt { poison, why }: &Halt) -> String {
+    fn explain(&self, ServiceHalt { poison, why }: &ServiceHalt) -> String {
         let Some(offset) = poison else { return format!("{self} has stopped on node {}: {why}", self.node) };
         format!(
             "{self} has stopped at offset {offset}: {why}. Restart its nodes with a program that can apply this, or \
@@ -444,8 +460,8 @@ impl<C> Replica<C> {
         )
     }
 
-    pub(crate) fn state(&self) -> Option<&State> {
-        if let Phase::Applying(state) = &self.phase { Some(state) } else { None }
+    pub(crate) fn state(&self) -> Option<&ServiceState> {
+        if let ServicePhase::Applying(state) = &self.phase { Some(state) } else { None }
     }
 
     fn new_ticket(&mut self) -> u32 {
@@ -453,31 +469,31 @@ impl<C> Replica<C> {
         self.last_ticket
     }
 
-    fn run(&mut self, place: Place, op: Op, task: Task<C>) -> u32 {
+    fn run(&mut self, place: ServiceOpTarget, op: Op, task: ServiceOpPurpose<C>) -> u32 {
         let ticket = self.new_ticket();
         self.tasks.insert(ticket, task);
         self.outputs.push_back(Output::Run(ticket, place, op));
         ticket
     }
 
-    fn head(&self, entry: Entry) -> Head {
+    fn head(&self, entry: ServiceEntry) -> ServiceEntryHeader {
         let version = if self.status.version == 0 { self.first_version } else { self.program.version };
         let command_size = Some(self.program.sizes.command);
-        Head { version, check: (self.status.applied, self.digest), entry, command_size }
+        ServiceEntryHeader { version, check: (self.status.applied, self.digest), entry, command_size }
     }
 
     /// Appends an entry that has no values.
-    fn log(&mut self, cx: Context<'_>, entry: Entry, task: Task<C>) -> u32 {
+    fn log(&mut self, cx: ServiceContext<'_>, entry: ServiceEntry, task: ServiceOpPurpose<C>) -> u32 {
         let batch = self.head(entry).encode(self.clock.time_ms(cx), 0, std::iter::empty());
-        self.run(Place::Own, append(cx, batch), task)
+        self.run(ServiceOpTarget::Own, append(cx, batch), task)
     }
 
-    fn respond(&mut self, caller: C, response: &Response) {
+    fn respond(&mut self, caller: C, response: &ServiceResponse) {
         self.outputs.push_back(Output::Respond(caller, response.encode()));
     }
 }
 
-fn append(cx: Context<'_>, records: Bytes) -> Op {
+fn append(cx: ServiceContext<'_>, records: Bytes) -> Op {
     Op::Append { acks: Acks::All, deadline: cx.now + OPERATION_MAX, records }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use highwater_shards::time::Instant;
 
 use crate::pushes::PushChannels;
-use crate::wire::{Entry, PushPoll, Response};
+use crate::wire::{PushPoll, ServiceEntry, ServiceResponse};
 
 /// A poll is answered after this long, also without pushes.
 const HOLD: Duration = Duration::from_secs(1);
@@ -14,7 +14,7 @@ const SWEEP_EVERY: Duration = Duration::from_millis(100);
 /// A channel that holds so much does not wait for the next sweep.
 const URGENT_BYTES: usize = 1 << 20;
 
-struct Polled<C> {
+struct ChannelPollState<C> {
     held: Option<C>,
     next: u64,
     /// When the last poll came or was answered.
@@ -22,9 +22,9 @@ struct Polled<C> {
 }
 
 pub(super) struct PushPolls<C> {
-    by_channel: BTreeMap<u64, Polled<C>>,
+    by_channel: BTreeMap<u64, ChannelPollState<C>>,
     sweep_at: Instant,
-    pub responses: Vec<(C, Response)>,
+    pub responses: Vec<(C, ServiceResponse)>,
 }
 
 impl<C> PushPolls<C> {
@@ -40,11 +40,13 @@ impl<C> PushPolls<C> {
     /// `channels` is `None` while the state is being saved.
     pub fn on_poll(&mut self, now: Instant, caller: C, poll: PushPoll, channels: Option<&PushChannels>) {
         if channels.is_none() && !self.by_channel.contains_key(&poll.channel) {
-            return self.responses.push((caller, Response::Again("the leader is taking a snapshot".into())));
+            return self
+                .responses
+                .push((caller, ServiceResponse::Again("the leader is taking a snapshot".into())));
         }
-        let polled = Polled { held: Some(caller), next: poll.next, heard: now };
+        let polled = ChannelPollState { held: Some(caller), next: poll.next, heard: now };
         if let Some(earlier) = self.by_channel.insert(poll.channel, polled).and_then(|old| old.held) {
-            self.responses.push((earlier, Response::Again("a newer poll replaces it".into())));
+            self.responses.push((earlier, ServiceResponse::Again("a newer poll replaces it".into())));
         }
         if let Some(channels) = channels {
             self.serve(now, poll.channel, channels);
@@ -54,7 +56,7 @@ impl<C> PushPolls<C> {
     pub fn serve(&mut self, now: Instant, id: u64, channels: &PushChannels) {
         let Some(polled) = self.by_channel.get_mut(&id) else { return };
         let Some(channel) = channels.by_id.get(&id) else {
-            self.responses.extend(polled.held.take().map(|caller| (caller, Response::Evicted)));
+            self.responses.extend(polled.held.take().map(|caller| (caller, ServiceResponse::Evicted)));
             self.by_channel.remove(&id);
             return;
         };
@@ -66,7 +68,8 @@ impl<C> PushPolls<C> {
             Some(pushes) if pushes.is_empty() => polled.held = Some(caller),
             pushes => {
                 polled.heard = now;
-                self.responses.push((caller, pushes.map_or(Response::Evicted, Response::Pushes)));
+                self.responses
+                    .push((caller, pushes.map_or(ServiceResponse::Evicted, ServiceResponse::Pushes)));
             }
         }
     }
@@ -83,7 +86,7 @@ impl<C> PushPolls<C> {
         now: Instant,
         timeout: Duration,
         channels: Option<&PushChannels>,
-    ) -> Option<Entry> {
+    ) -> Option<ServiceEntry> {
         // A leader that was paused could not hear anybody.
         let was_paused = now.since(self.sweep_at) > HOLD;
         self.sweep_at = now + SWEEP_EVERY;
@@ -92,18 +95,19 @@ impl<C> PushPolls<C> {
                 polled.heard = now;
             } else if let Some(caller) = polled.held.take_if(|_| now.since(polled.heard) >= HOLD) {
                 polled.heard = now;
-                self.responses.push((caller, Response::Pushes(Vec::new())));
+                self.responses.push((caller, ServiceResponse::Pushes(Vec::new())));
             }
         }
         let (mut confirmed, mut silent) = (Vec::new(), Vec::new());
         for (id, channel) in &channels?.by_id {
-            let polled = self.by_channel.entry(*id).or_insert(Polled { held: None, next: 0, heard: now });
+            let polled =
+                self.by_channel.entry(*id).or_insert(ChannelPollState { held: None, next: 0, heard: now });
             if polled.held.is_none() && now.since(polled.heard) > timeout {
                 silent.push(*id);
             } else if polled.next > channel.first && channel.bytes > 0 {
                 confirmed.push((*id, polled.next));
             }
         }
-        (!confirmed.is_empty() || !silent.is_empty()).then_some(Entry::Channels { confirmed, silent })
+        (!confirmed.is_empty() || !silent.is_empty()).then_some(ServiceEntry::Channels { confirmed, silent })
     }
 }

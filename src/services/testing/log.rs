@@ -9,13 +9,13 @@ use highwater_shards::batch::{parse_header, put_patched};
 use highwater_shards::ids::{LeaderEpoch, Offset};
 use highwater_shards::mail::{Appended, PartitionError, ReadEnds, ReadError, ReadOut};
 
-use crate::snapshot::Shelf;
+use crate::snapshot::SnapshotPartition;
 
 /// A log recognises so many of a producer's last batches.
 const REMEMBERED: usize = 5;
 
 #[derive(Default)]
-pub(super) struct Log {
+pub(super) struct SimulatedLog {
     pub start: u64,
     pub end: u64,
     pub batches: BTreeMap<u64, Bytes>,
@@ -23,7 +23,7 @@ pub(super) struct Log {
     producers: BTreeMap<u64, VecDeque<(u32, u32)>>,
 }
 
-impl Log {
+impl SimulatedLog {
     pub fn append(&mut self, batch: &[u8]) -> Result<Appended, PartitionError> {
         let header = parse_header(batch).expect("a replica has written it");
         let (base_offset, log_start) = (Offset(self.end), Offset(self.start));
@@ -73,12 +73,12 @@ impl Log {
 }
 
 /// A topic of snapshots. `copies` says how often the next batch is stored: 0 is a failure, and 2 a lost answer.
-pub(super) struct Unsteady<'a> {
-    pub log: &'a mut Log,
+pub(super) struct FlakySnapshotPartition<'a> {
+    pub log: &'a mut SimulatedLog,
     pub copies: &'a mut dyn FnMut() -> u64,
 }
 
-impl Shelf for Unsteady<'_> {
+impl SnapshotPartition for FlakySnapshotPartition<'_> {
     fn append(&mut self, batch: Bytes) -> io::Result<u64> {
         let last = (0..(self.copies)()).filter_map(|_| self.log.append(&batch).ok()).last();
         last.map(|at| at.base_offset.0).ok_or_else(|| io::Error::other("the simulation has cut the link"))

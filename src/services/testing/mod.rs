@@ -15,14 +15,16 @@ use highwater_shards::batch::parse_header;
 use highwater_shards::time::Instant;
 use rkyv::util::AlignedVec;
 
-use self::log::Log;
+use self::log::SimulatedLog;
 use self::receivers::{POLLS, SimulatedReceiver};
-use self::world::{NODES, Return, World};
-use crate::caller::{Caller, Failed, Mode};
+use self::world::{NODES, ReturnAddress, SimulatedCluster};
+use crate::caller::{CallGroupError, CallMode, PartitionCaller};
 use crate::keys::Key;
 use crate::message::{Message, Reply};
-use crate::service::{Lookup, Program, Service, Turn};
-use crate::wire::{Items, Request, RequestItems, Response, Stage, TypeSizes, records};
+use crate::service::{Lookup, Service, ServiceProgram, StepContext};
+use crate::wire::{
+    ItemIter, RequestItems, ServiceRequest, ServiceResponse, ServiceStage, TypeSizes, records,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// How often the client looks at its timers and at who leads.
@@ -35,9 +37,9 @@ const SILENCE_MAX: Duration = Duration::from_millis(500);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct CallId(usize);
 
-struct Lane {
+struct SimulatedCallQueue {
     /// A group's ticket is its index in `groups`.
-    caller: Caller<usize>,
+    caller: PartitionCaller<usize>,
     /// Where the client believes the leader to be.
     node: usize,
 }
@@ -48,12 +50,12 @@ struct Lane {
 /// snapshots are taken and loaded. The same seed and calls give the same run.
 #[non_exhaustive]
 pub struct Simulation<S> {
-    world: World,
+    world: SimulatedCluster,
     /// For each partition the queue of its calls, and then that of its queries.
-    lanes: Vec<Lane>,
+    lanes: Vec<SimulatedCallQueue>,
     /// The group of each call, and its position there.
     calls: Vec<(usize, usize)>,
-    groups: Vec<Option<Result<Bytes, Failed>>>,
+    groups: Vec<Option<Result<Bytes, CallGroupError>>>,
     /// All queries of each partition, as items. Their answers show state that `save` leaves out.
     queries: Vec<Vec<u8>>,
     receivers: Vec<SimulatedReceiver>,
@@ -68,11 +70,13 @@ impl<S: Service> Simulation<S> {
     /// If `partitions` is 0.
     pub fn new(seed: u64, partitions: u32, make: impl Fn() -> S + Send + Sync + 'static) -> Self {
         assert!(partitions > 0, "a service needs a partition");
-        let lane =
-            |mode| Lane { caller: Caller::new(mode, seed, TIMEOUT).typed(TypeSizes::of::<S>()), node: 0 };
+        let lane = |mode| SimulatedCallQueue {
+            caller: PartitionCaller::new(mode, seed, TIMEOUT).typed(TypeSizes::of::<S>()),
+            node: 0,
+        };
         Self {
-            world: World::new(Program::new("simulated", make), partitions as usize, seed),
-            lanes: (0..partitions).flat_map(|_| [Mode::Calls, Mode::Queries].map(lane)).collect(),
+            world: SimulatedCluster::new(ServiceProgram::new("simulated", make), partitions as usize, seed),
+            lanes: (0..partitions).flat_map(|_| [CallMode::Calls, CallMode::Queries].map(lane)).collect(),
             calls: Vec::new(),
             groups: Vec::new(),
             queries: vec![Vec::new(); partitions as usize],
@@ -85,7 +89,7 @@ impl<S: Service> Simulation<S> {
     /// Creates a topic to which the service emits, or gives it more partitions.
     pub fn create_topic(&mut self, name: &str, partitions: u32) {
         let logs = self.world.topics.entry(name.to_owned()).or_default();
-        logs.resize_with(logs.len().max(partitions.max(1) as usize), Log::default);
+        logs.resize_with(logs.len().max(partitions.max(1) as usize), SimulatedLog::default);
     }
 
     /// Returns a number below `bound` that follows from the seed, for a test's own choices.
@@ -153,7 +157,7 @@ impl<S: Service> Simulation<S> {
         let (group, position) = self.calls[call.0];
         let outcome = self.groups[group].as_ref()?;
         let items = outcome.as_ref().unwrap_or_else(|failed| &failed.answered);
-        Some(match Items(items).nth(position) {
+        Some(match ItemIter(items).nth(position) {
             Some(Ok(item)) => {
                 T::decode(item, &mut AlignedVec::new()).ok_or("the answer cannot be read".into())
             }
@@ -168,12 +172,12 @@ impl<S: Service> Simulation<S> {
         while self.world.now < until {
             self.world.run(until.min(self.next_tick));
             for (lane, token, response) in std::mem::take(&mut self.world.responses) {
-                let response = Response::decode(&response);
+                let response = ServiceResponse::decode(&response);
                 if lane == POLLS {
                     self.on_polled(token, response.0);
                     continue;
                 }
-                if matches!(response.0, Response::Again(_)) {
+                if matches!(response.0, ServiceResponse::Again(_)) {
                     self.lanes[lane].node = self.world.leaders[lane / 2];
                 }
                 self.lanes[lane].caller.on_response(self.world.now, token, response);
@@ -208,7 +212,7 @@ impl<S: Service> Simulation<S> {
     fn serve(&mut self, index: usize) {
         let lane = &mut self.lanes[index];
         while let Some((token, frame)) = lane.caller.poll_request() {
-            self.world.request(lane.node, index / 2, frame, Return::Client(index, token));
+            self.world.request(lane.node, index / 2, frame, ReturnAddress::Client(index, token));
         }
         while let Some((group, outcome)) = lane.caller.poll_ended() {
             self.groups[group] = Some(outcome);
@@ -230,7 +234,8 @@ impl<S: Service> Simulation<S> {
 
     fn check(&mut self) -> Result<(), String> {
         self.rest()?;
-        (0..self.world.logs.len()).for_each(|partition| self.world.order(partition, Request::Snapshot, &[]));
+        (0..self.world.logs.len())
+            .for_each(|partition| self.world.order(partition, ServiceRequest::Snapshot, &[]));
         self.rest()?;
         // One node keeps its state, so that later calls show what a snapshot has left out.
         for node in 0..NODES - 1 {
@@ -240,7 +245,7 @@ impl<S: Service> Simulation<S> {
                 let saved = self.world.nodes.each_ref().map(|node| {
                     let (state, mut bytes) = (node.seats[partition].replica.state()?, Vec::new());
                     state.save(&mut bytes).ok()?;
-                    Some((bytes, state.query(&mut Turn::default(), &self.queries[partition], false)))
+                    Some((bytes, state.query(&mut StepContext::default(), &self.queries[partition], false)))
                 });
                 if saved.iter().any(|other| other.is_none() || *other != saved[0]) {
                     return Err(format!(
@@ -262,8 +267,9 @@ impl<S: Service> Simulation<S> {
             self.world.problem.take().map_or(Ok(()), Err)?;
             let seats = self.world.nodes.iter().flat_map(|node| node.seats.iter().zip(&self.world.logs));
             let mut states = seats.map(|(seat, log)| (seat.replica.status(), log.end));
-            let restless = states
-                .find(|(of, end)| of.stage != Stage::Running || of.applied < *end || of.unshipped_bytes > 0);
+            let restless = states.find(|(of, end)| {
+                of.stage != ServiceStage::Running || of.applied < *end || of.unshipped_bytes > 0
+            });
             if restless.is_none() && self.lanes.iter().all(|lane| lane.caller.is_idle()) {
                 return Ok(());
             }

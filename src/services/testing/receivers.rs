@@ -6,13 +6,13 @@ use bytes::Bytes;
 use highwater_shards::time::Instant;
 use rkyv::util::AlignedVec;
 
-use super::world::Return;
+use super::world::ReturnAddress;
 use super::{CallId, Simulation};
 use crate::keys::Key;
 use crate::message::Reply as _;
 use crate::pushes::{Address, AddressChange};
 use crate::service::{Pushing, Service};
-use crate::wire::{PushPoll, Request, Response};
+use crate::wire::{PushPoll, ServiceRequest, ServiceResponse};
 
 /// Stands for a queue in the responses to polls. Their tokens have the receiver's index above the poll's number.
 pub(super) const POLLS: usize = usize::MAX;
@@ -59,29 +59,29 @@ impl<S: Service> Simulation<S> {
             {
                 self.receivers[index].poll_at = Some(self.world.now + REPEAT_AFTER);
                 let poll = PushPoll { channel: index as u64, opened_at, next: next.into() };
-                let to = Return::Client(POLLS, poll.channel << 32 | poll.next);
+                let to = ReturnAddress::Client(POLLS, poll.channel << 32 | poll.next);
                 self.world.request(
                     self.world.leaders[partition],
                     partition,
-                    Request::Poll(poll).encode(&[]),
+                    ServiceRequest::Poll(poll).encode(&[]),
                     to,
                 );
             }
         }
     }
 
-    pub(super) fn on_polled(&mut self, token: u64, response: Response) {
+    pub(super) fn on_polled(&mut self, token: u64, response: ServiceResponse) {
         let receiver = &mut self.receivers[(token >> 32) as usize];
         match response {
             _ if receiver.next != token as u32 => {}
-            Response::Pushes(pushes) => {
+            ServiceResponse::Pushes(pushes) => {
                 receiver.next += pushes.len() as u32;
                 receiver.poll_at = Some(self.world.now);
                 for push in pushes {
                     receiver.messages.extend(std::iter::repeat_n(push.message, push.slots.len()));
                 }
             }
-            Response::Evicted => receiver.poll_at = None,
+            ServiceResponse::Evicted => receiver.poll_at = None,
             _ => {}
         }
     }

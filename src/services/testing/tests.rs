@@ -324,11 +324,11 @@ fn malformed_requests_change_and_stop_nothing() {
     run.calls.push((*group, position));
     let sound = run.call(partition(0), &Command::Deposit { id: 1, account: 0, cents: 1 });
     for _ in 0..2000 {
-        let mut frame = Request::Queries { is_stale: false }.encode(&[2, 0, 0, 0, 1, 2]).to_vec();
+        let mut frame = ServiceRequest::Queries { is_stale: false }.encode(&[2, 0, 0, 0, 1, 2]).to_vec();
         let at = run.random(frame.len() as u64) as usize;
         frame[at] = run.random(256) as u8;
         frame.truncate(at + 1 + run.random(8) as usize);
-        run.world.request(run.world.leaders[0], 0, frame.into(), Return::Nobody);
+        run.world.request(run.world.leaders[0], 0, frame.into(), ReturnAddress::Nobody);
     }
     run.settle().unwrap();
     assert!(run.answer(CallId(1)).unwrap().unwrap_err().contains("cannot read"));
@@ -344,7 +344,7 @@ fn an_evicted_client_goes_on_only_if_its_calls_cannot_have_been_applied() {
     let crowd = |run: &mut Simulation<Ledger>| {
         run.world.is_hostile = false;
         for nonce in 0..5000 {
-            run.world.order(0, Request::Open(1000 + nonce), &[]);
+            run.world.order(0, ServiceRequest::Open(1000 + nonce), &[]);
             run.world.run(run.world.now + Duration::from_micros(100));
         }
     };

@@ -14,49 +14,51 @@ use highwater_shards::time::Instant;
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::{RngCore as _, SeedableRng as _};
 
-use super::log::{Log, Unsteady};
-use crate::replica::{Context, Done, Output, Place, Replica, Role};
-use crate::service::Program;
-use crate::snapshot::{self, Load, Save};
-use crate::wire::{Request, Response, Saved, Stage};
+use super::log::{FlakySnapshotPartition, SimulatedLog};
+use crate::replica::{
+    Output, ServiceContext, ServiceOpTarget, ServiceReplica, ServiceRole, SnapshotJobResult,
+};
+use crate::service::ServiceProgram;
+use crate::snapshot::{self, SnapshotLoad, SnapshotSave};
+use crate::wire::{ServiceRequest, ServiceResponse, ServiceStage, SnapshotReport};
 
 pub(super) const NODES: usize = 3;
 const EPOCH_MS: i64 = 1_800_000_000_000;
 
 /// One incarnation of a replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct ReplicaLife {
+pub(super) struct ReplicaIncarnation {
     node: usize,
     life: u64,
     partition: usize,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Return {
+pub(super) enum ReturnAddress {
     Nobody,
     /// The client's queue and token.
     Client(usize, u64),
-    Replica(ReplicaLife, u32),
+    Replica(ReplicaIncarnation, u32),
 }
 
-enum Event {
-    Request(usize, usize, Bytes, Return),
-    Response(Return, Bytes),
-    Run(ReplicaLife, u32, Place, Op),
-    Answer(ReplicaLife, u32, Answer),
-    Producer(ReplicaLife, u32),
+enum SimulationEvent {
+    Request(usize, usize, Bytes, ReturnAddress),
+    Response(ReturnAddress, Bytes),
+    Run(ReplicaIncarnation, u32, ServiceOpTarget, Op),
+    Answer(ReplicaIncarnation, u32, Answer),
+    Producer(ReplicaIncarnation, u32),
     /// The node hears of the partition's leader and high watermark.
     Learn(usize, usize),
-    Wake(ReplicaLife),
-    Save(ReplicaLife, Save),
-    Store(ReplicaLife, Saved, Vec<u8>),
-    Load(ReplicaLife, Load),
+    Wake(ReplicaIncarnation),
+    Save(ReplicaIncarnation, SnapshotSave),
+    Store(ReplicaIncarnation, SnapshotReport, Vec<u8>),
+    Load(ReplicaIncarnation, SnapshotLoad),
     Elect(usize),
     Heal(usize),
 }
 
-pub(super) struct Seat {
-    pub replica: Replica<Return>,
+pub(super) struct SimulatedReplica {
+    pub replica: ServiceReplica<ReturnAddress>,
     known: u64,
     watch: Option<(u32, u64)>,
     wake: Option<Instant>,
@@ -65,26 +67,26 @@ pub(super) struct Seat {
 }
 
 #[derive(Default)]
-pub(super) struct Node {
+pub(super) struct SimulatedNode {
     /// Empty while the node is down.
-    pub seats: Vec<Seat>,
+    pub seats: Vec<SimulatedReplica>,
     life: u64,
     is_cut_off: bool,
     skew_ms: i64,
 }
 
-pub(super) struct World {
-    program: Arc<Program>,
+pub(super) struct SimulatedCluster {
+    program: Arc<ServiceProgram>,
     random: Xoshiro256PlusPlus,
     pub now: Instant,
-    events: BTreeMap<(Instant, u64), Event>,
+    events: BTreeMap<(Instant, u64), SimulationEvent>,
     count: u64,
     pub is_hostile: bool,
-    pub nodes: [Node; NODES],
+    pub nodes: [SimulatedNode; NODES],
     pub leaders: Vec<usize>,
-    pub logs: Vec<Log>,
-    shelves: Vec<Log>,
-    pub topics: BTreeMap<String, Vec<Log>>,
+    pub logs: Vec<SimulatedLog>,
+    shelves: Vec<SimulatedLog>,
+    pub topics: BTreeMap<String, Vec<SimulatedLog>>,
     pub skipped: Vec<(usize, u64)>,
     pub responses: Vec<(usize, u64, Bytes)>,
     /// The first thing that a replica has reported about the service.
@@ -92,9 +94,9 @@ pub(super) struct World {
     pub loads: u64,
 }
 
-impl World {
-    pub fn new(program: Program, partitions: usize, seed: u64) -> Self {
-        let logs = || std::iter::repeat_with(Log::default).take(partitions).collect();
+impl SimulatedCluster {
+    pub fn new(program: ServiceProgram, partitions: usize, seed: u64) -> Self {
+        let logs = || std::iter::repeat_with(SimulatedLog::default).take(partitions).collect();
         let mut world = Self {
             program: Arc::new(program),
             random: Xoshiro256PlusPlus::seed_from_u64(seed),
@@ -130,28 +132,28 @@ impl World {
         self.now + Duration::from_micros(20 + self.below(micros_max))
     }
 
-    fn at(&mut self, time: Instant, event: Event) {
+    fn at(&mut self, time: Instant, event: SimulationEvent) {
         self.count += 1;
         self.events.insert((time, self.count), event);
     }
 
-    fn soon(&mut self, event: Event) {
+    fn soon(&mut self, event: SimulationEvent) {
         let time = self.arrival();
         self.at(time, event);
     }
 
-    fn within(&mut self, millis: u64, event: Event) {
+    fn within(&mut self, millis: u64, event: SimulationEvent) {
         let time = self.now + Duration::from_millis(self.below(millis));
         self.at(time, event);
     }
 
-    pub fn request(&mut self, node: usize, partition: usize, frame: Bytes, to: Return) {
-        self.soon(Event::Request(node, partition, frame, to));
+    pub fn request(&mut self, node: usize, partition: usize, frame: Bytes, to: ReturnAddress) {
+        self.soon(SimulationEvent::Request(node, partition, frame, to));
     }
 
     /// Sends a request of an operator, who does not wait for its response.
-    pub fn order(&mut self, partition: usize, request: Request, items: &[u8]) {
-        self.request(self.leaders[partition], partition, request.encode(items), Return::Nobody);
+    pub fn order(&mut self, partition: usize, request: ServiceRequest, items: &[u8]) {
+        self.request(self.leaders[partition], partition, request.encode(items), ReturnAddress::Nobody);
     }
 
     fn is_reachable(&self, node: usize) -> bool {
@@ -170,15 +172,15 @@ impl World {
             }
             4 => {
                 self.leaders[partition] = node;
-                self.within(50, Event::Elect(partition));
+                self.within(50, SimulationEvent::Elect(partition));
             }
             5 => self.nodes[node].skew_ms = self.below(4000) as i64 - 2000,
             6 => {
-                let address = ReplicaLife { node, life: self.nodes[node].life, partition };
+                let address = ReplicaIncarnation { node, life: self.nodes[node].life, partition };
                 self.with(address, |replica, _| replica.let_go("the partition moves to another core"));
             }
             7 if self.below(4) == 0 => (0..NODES).for_each(|node| self.crash(node)),
-            _ => self.order(partition, Request::Snapshot, &[]),
+            _ => self.order(partition, ServiceRequest::Snapshot, &[]),
         }
     }
 
@@ -189,8 +191,8 @@ impl World {
     }
 
     fn after_loss(&mut self, node: usize) {
-        (0..self.logs.len()).for_each(|partition| self.within(300, Event::Elect(partition)));
-        self.within(1500, Event::Heal(node));
+        (0..self.logs.len()).for_each(|partition| self.within(300, SimulationEvent::Elect(partition)));
+        self.within(1500, SimulationEvent::Heal(node));
     }
 
     pub fn heal(&mut self, node: usize) {
@@ -198,18 +200,25 @@ impl World {
         own.is_cut_off = false;
         if own.seats.is_empty() {
             own.life += 1;
-            let replica = |index| Replica::new(&self.program, NodeId(node as u32), index, count as u32);
-            let seat = |replica| Seat { replica, known: 0, watch: None, wake: None, last_run: Instant::ZERO };
+            let replica =
+                |index| ServiceReplica::new(&self.program, NodeId(node as u32), index, count as u32);
+            let seat = |replica| SimulatedReplica {
+                replica,
+                known: 0,
+                watch: None,
+                wake: None,
+                last_run: Instant::ZERO,
+            };
             own.seats = (0..count as u32).map(replica).map(seat).collect();
         }
-        (0..count).for_each(|partition| self.soon(Event::Elect(partition)));
+        (0..count).for_each(|partition| self.soon(SimulationEvent::Elect(partition)));
     }
 
     pub fn look_for_problems(&mut self) {
         for seat in self.nodes.iter().flat_map(|node| &node.seats) {
             let status = seat.replica.status();
             let is_lasting = |words: &String| {
-                status.stage == Stage::Stopped
+                status.stage == ServiceStage::Stopped
                     || words.contains("not deterministic")
                     || words.contains("cannot load")
             };
@@ -230,86 +239,95 @@ impl World {
         }
     }
 
-    fn handle(&mut self, event: Event) {
+    fn handle(&mut self, event: SimulationEvent) {
         match event {
-            Event::Request(node, _, _, to) if self.nodes[node].seats.is_empty() || self.is_unlucky(300) => {
-                self.soon(Event::Response(to, Response::Again("the connection broke".into()).encode()));
+            SimulationEvent::Request(node, _, _, to)
+                if self.nodes[node].seats.is_empty() || self.is_unlucky(300) =>
+            {
+                self.soon(SimulationEvent::Response(
+                    to,
+                    ServiceResponse::Again("the connection broke".into()).encode(),
+                ));
             }
-            Event::Request(node, partition, frame, to) => {
-                let address = ReplicaLife { node, life: self.nodes[node].life, partition };
+            SimulationEvent::Request(node, partition, frame, to) => {
+                let address = ReplicaIncarnation { node, life: self.nodes[node].life, partition };
                 self.with(address, |replica, cx| replica.on_request(cx, to, &frame, &[]));
             }
-            Event::Response(to, mut response) => {
+            SimulationEvent::Response(to, mut response) => {
                 if self.is_unlucky(100) {
-                    response = Response::Again("the connection broke".into()).encode();
+                    response = ServiceResponse::Again("the connection broke".into()).encode();
                 }
                 match to {
-                    Return::Nobody => {}
-                    Return::Client(lane, token) => self.responses.push((lane, token, response)),
-                    Return::Replica(of, ticket) => {
-                        self.handle(Event::Answer(of, ticket, Answer::Called(Ok(response))))
+                    ReturnAddress::Nobody => {}
+                    ReturnAddress::Client(lane, token) => self.responses.push((lane, token, response)),
+                    ReturnAddress::Replica(of, ticket) => {
+                        self.handle(SimulationEvent::Answer(of, ticket, Answer::Called(Ok(response))))
                     }
                 }
             }
-            Event::Run(from, ticket, place, op) => self.execute(from, ticket, place, &op),
-            Event::Answer(to, ticket, answer) => {
+            SimulationEvent::Run(from, ticket, place, op) => self.execute(from, ticket, place, &op),
+            SimulationEvent::Answer(to, ticket, answer) => {
                 self.with(to, |replica, cx| replica.on_answer(cx, ticket, answer))
             }
-            Event::Producer(to, ticket) => {
+            SimulationEvent::Producer(to, ticket) => {
                 let id = self.count;
                 self.with(to, |replica, cx| replica.on_producer(cx, ticket, Ok(id)));
             }
-            Event::Learn(node, partition) if self.is_reachable(node) => self.learn(node, partition),
-            Event::Learn(..) => {}
-            Event::Wake(address) => self.with(address, |_, _| {}),
-            Event::Save(of, save) => {
+            SimulationEvent::Learn(node, partition) if self.is_reachable(node) => self.learn(node, partition),
+            SimulationEvent::Learn(..) => {}
+            SimulationEvent::Wake(address) => self.with(address, |_, _| {}),
+            SimulationEvent::Save(of, save) => {
                 let (is_stored, mut bytes) = (save.is_stored, Vec::new());
                 let (state, saved) = save.write(&mut bytes);
-                self.done(of, Done::Returned(state));
+                self.done(of, SnapshotJobResult::Returned(state));
                 match saved {
-                    Ok(saved) if is_stored => self.within(200, Event::Store(of, saved, bytes)),
-                    saved => self.done(of, Done::Saved(saved.map_err(|error| error.to_string()))),
+                    Ok(saved) if is_stored => self.within(200, SimulationEvent::Store(of, saved, bytes)),
+                    saved => {
+                        self.done(of, SnapshotJobResult::Saved(saved.map_err(|error| error.to_string())))
+                    }
                 }
             }
-            Event::Store(of, saved, bytes) => {
+            SimulationEvent::Store(of, saved, bytes) => {
                 let mut copies =
                     [0; 8].map(|_| if self.is_unlucky(8) { 2 * self.below(2) } else { 1 }).into_iter();
                 let log = &mut self.shelves[of.partition];
                 let stored = snapshot::store(
                     saved,
                     &mut &bytes[..],
-                    &mut Unsteady { log, copies: &mut || copies.next().unwrap_or(1) },
+                    &mut FlakySnapshotPartition { log, copies: &mut || copies.next().unwrap_or(1) },
                 );
-                self.done(of, Done::Saved(stored.map_err(|error| error.to_string())));
+                self.done(of, SnapshotJobResult::Saved(stored.map_err(|error| error.to_string())));
             }
-            Event::Load(of, load) => {
+            SimulationEvent::Load(of, load) => {
                 self.loads += 1;
-                let loaded =
-                    load.read(&mut Unsteady { log: &mut self.shelves[of.partition], copies: &mut || 1 });
-                self.done(of, Done::Loaded(loaded.map_err(|error| error.to_string())));
+                let loaded = load.read(&mut FlakySnapshotPartition {
+                    log: &mut self.shelves[of.partition],
+                    copies: &mut || 1,
+                });
+                self.done(of, SnapshotJobResult::Loaded(loaded.map_err(|error| error.to_string())));
             }
-            Event::Elect(partition) => {
+            SimulationEvent::Elect(partition) => {
                 let first = self.leaders[partition];
                 let able =
                     (first..first + NODES).map(|node| node % NODES).find(|node| self.is_reachable(*node));
                 self.leaders[partition] = able.unwrap_or(first);
                 self.tell_all(partition);
             }
-            Event::Heal(node) => self.heal(node),
+            SimulationEvent::Heal(node) => self.heal(node),
         }
     }
 
-    fn done(&mut self, to: ReplicaLife, done: Done) {
+    fn done(&mut self, to: ReplicaIncarnation, done: SnapshotJobResult) {
         self.with(to, |replica, cx| replica.on_done(cx.now, done));
     }
 
     pub fn tell_all(&mut self, partition: usize) {
-        (0..NODES).for_each(|node| self.soon(Event::Learn(node, partition)));
+        (0..NODES).for_each(|node| self.soon(SimulationEvent::Learn(node, partition)));
     }
 
     fn learn(&mut self, node: usize, partition: usize) {
         let others = || (0..NODES).filter(move |other| *other != node);
-        let role = Role {
+        let role = ServiceRole {
             leads: self.leaders[partition] == node,
             others: others().map(|other| NodeId(other as u32)).collect(),
             in_sync: others()
@@ -322,9 +340,9 @@ impl World {
                 .filter(|(of, _)| *of == partition)
                 .map(|(_, offset)| *offset)
                 .collect(),
-            ..Role::default()
+            ..ServiceRole::default()
         };
-        let address = ReplicaLife { node, life: self.nodes[node].life, partition };
+        let address = ReplicaIncarnation { node, life: self.nodes[node].life, partition };
         let (seat, end) = (&mut self.nodes[node].seats[partition], self.logs[partition].end);
         seat.known = end;
         let woken = seat.watch.take_if(|(_, known)| *known < end);
@@ -334,13 +352,14 @@ impl World {
         });
     }
 
-    fn execute(&mut self, from: ReplicaLife, ticket: u32, place: Place, op: &Op) {
-        let ReplicaLife { node, partition, .. } = from;
+    fn execute(&mut self, from: ReplicaIncarnation, ticket: u32, place: ServiceOpTarget, op: &Op) {
+        let ReplicaIncarnation { node, partition, .. } = from;
         let is_refused = self.is_unlucky(100)
-            || (place == Place::Own && (self.leaders[partition] != node || !self.is_reachable(node)));
+            || (place == ServiceOpTarget::Own
+                && (self.leaders[partition] != node || !self.is_reachable(node)));
         let log = match &place {
-            Place::Snapshots => &mut self.shelves[partition],
-            Place::Topic(name, index) => {
+            ServiceOpTarget::Snapshots => &mut self.shelves[partition],
+            ServiceOpTarget::Topic(name, index) => {
                 &mut self.topics.get_mut(name).expect("the replica has seen it")[*index as usize]
             }
             _ => &mut self.logs[partition],
@@ -354,63 +373,70 @@ impl World {
         if self.is_unlucky(50) {
             answer = Answer::refusal(op, PartitionError::TimedOut);
         }
-        self.soon(Event::Answer(from, ticket, answer));
-        if place == Place::Own {
+        self.soon(SimulationEvent::Answer(from, ticket, answer));
+        if place == ServiceOpTarget::Own {
             self.tell_all(partition);
         }
     }
 
-    fn seat(&mut self, at: ReplicaLife) -> Option<&mut Seat> {
+    fn seat(&mut self, at: ReplicaIncarnation) -> Option<&mut SimulatedReplica> {
         let node = &mut self.nodes[at.node];
         node.seats.get_mut(at.partition).filter(|_| node.life == at.life)
     }
 
     /// Gives a replica an input, if it still lives, and carries out what follows.
-    fn with(&mut self, at: ReplicaLife, input: impl FnOnce(&mut Replica<Return>, Context<'_>)) {
+    fn with(
+        &mut self,
+        at: ReplicaIncarnation,
+        input: impl FnOnce(&mut ServiceReplica<ReturnAddress>, ServiceContext<'_>),
+    ) {
         let (now, node, topics) = (self.now, &mut self.nodes[at.node], &self.topics);
         let wall_ms = EPOCH_MS + (now.as_nanos() / 1_000_000) as i64 + node.skew_ms;
         let Some(seat) = node.seats.get_mut(at.partition).filter(|_| node.life == at.life) else { return };
-        let cx =
-            Context { now, wall_ms, partitions_of: &|name| topics.get(name).map(|logs| logs.len() as u32) };
+        let cx = ServiceContext {
+            now,
+            wall_ms,
+            partitions_of: &|name| topics.get(name).map(|logs| logs.len() as u32),
+        };
         input(&mut seat.replica, cx);
         let due =
             seat.replica.drive(cx).filter(|due| seat.wake.is_none_or(|wake| wake <= now || *due < wake));
         seat.wake = due.or(seat.wake);
-        due.into_iter().for_each(|due| self.at(due, Event::Wake(at)));
+        due.into_iter().for_each(|due| self.at(due, SimulationEvent::Wake(at)));
         while let Some(output) = self.seat(at).and_then(|seat| seat.replica.poll_output()) {
             self.carry_out(at, output);
         }
     }
 
-    fn carry_out(&mut self, at: ReplicaLife, output: Output<Return>) {
+    fn carry_out(&mut self, at: ReplicaIncarnation, output: Output<ReturnAddress>) {
         match output {
-            Output::Respond(to, response) => self.soon(Event::Response(to, response)),
+            Output::Respond(to, response) => self.soon(SimulationEvent::Response(to, response)),
             Output::Run(ticket, _, Op::Read { offset, .. }) => {
                 let count = 1 + self.below(8) as usize;
                 let seat = &mut self.nodes[at.node].seats[at.partition];
                 let read = self.logs[at.partition].read(offset.0, seat.known, count);
                 seat.watch = read.as_ref().is_ok_and(|read| read.watching).then_some((ticket, seat.known));
-                self.at(self.now, Event::Answer(at, ticket, Answer::Read(read)));
+                self.at(self.now, SimulationEvent::Answer(at, ticket, Answer::Read(read)));
             }
             Output::Run(ticket, place, Op::Call(frame)) => {
                 let (node, partition) = match place {
-                    Place::Node(node, index) => (node.0 as usize, index as usize),
-                    Place::Partition(index) => (self.leaders[index as usize], index as usize),
+                    ServiceOpTarget::Node(node, index) => (node.0 as usize, index as usize),
+                    ServiceOpTarget::Partition(index) => (self.leaders[index as usize], index as usize),
                     _ => unreachable!("only services take calls"),
                 };
-                self.request(node, partition, frame, Return::Replica(at, ticket));
+                self.request(node, partition, frame, ReturnAddress::Replica(at, ticket));
             }
             Output::Run(ticket, place, op) => {
                 let mut time = self.arrival();
-                if let Some(seat) = self.seat(at).filter(|_| place == Place::Own) {
+                if let Some(seat) = self.seat(at).filter(|_| place == ServiceOpTarget::Own) {
                     time = time.max(seat.last_run);
                     seat.last_run = time;
                 }
-                self.at(time, Event::Run(at, ticket, place, op));
+                self.at(time, SimulationEvent::Run(at, ticket, place, op));
             }
-            Output::NewProducer(ticket) => self.soon(Event::Producer(at, ticket)),
-            Output::Save(save) => self.within(100, Event::Save(at, save)),
-            Output::Load(load) => self.within(100, Event::Load(at, load)),
+            Output::NewProducer(ticket) => self.soon(SimulationEvent::Producer(at, ticket)),
+            Output::Save(save) => self.within(100, SimulationEvent::Save(at, save)),
+            Output::Load(load) => self.within(100, SimulationEvent::Load(at, load)),
             Output::Free(_) => {}
             Output::RaiseLevel(_) | Output::HandOver(..) => unreachable!("the role gives no cause for it"),
         }

@@ -28,11 +28,11 @@ use redb::{BackendError, Database, DatabaseError, StorageBackend};
 
 use super::direct::BLOCK;
 use super::folder::Folder;
-use super::record::{Framing, Record};
+use super::record::{FramedRecord, RecordFraming};
 
-type Records = Framing<0, 8>;
-const RECORDS: Records = Framing { magic: *b"1AWH", owner: [] };
-const HEAD: usize = Records::HEAD;
+type WriteAheadFraming = RecordFraming<0, 8>;
+const RECORDS: WriteAheadFraming = RecordFraming { magic: *b"1AWH", owner: [] };
+const HEAD: usize = WriteAheadFraming::HEAD;
 /// A write-ahead entry with this value in its length field resizes the database file instead of writing to it.
 const SET_LEN: u64 = u64::MAX;
 
@@ -67,20 +67,20 @@ pub fn create(builder: &redb::Builder, folder: &dyn Folder, name: &str) -> Resul
     }
     let (main, records) = (folder.backend(name)?, folder.backend(&records)?);
     folder.sync()?;
-    builder.create_with_backend(Ahead::open(main, records, folder.round_bytes())?)
+    builder.create_with_backend(WriteAheadBackend::open(main, records, folder.round_bytes())?)
 }
 
 /// A database's file together with its write-ahead file.
 #[derive(Debug)]
-pub struct Ahead<B> {
+pub struct WriteAheadBackend<B> {
     main: B,
     records: B,
     round_bytes: u64,
-    state: Mutex<State>,
+    state: Mutex<WriteAheadState>,
 }
 
 #[derive(Debug)]
-struct State {
+struct WriteAheadState {
     /// The record being built. It begins with room for the header.
     record: Vec<u8>,
     round: u64,
@@ -92,7 +92,7 @@ struct State {
     failed: bool,
 }
 
-impl State {
+impl WriteAheadState {
     /// Pads the current record to whole blocks and fills in its header.
     fn seal(&mut self) {
         RECORDS.seal(&mut self.record, self.round, self.number);
@@ -115,7 +115,7 @@ fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_le_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
-impl<B: StorageBackend> Ahead<B> {
+impl<B: StorageBackend> WriteAheadBackend<B> {
     /// Opens the database file `main` with its write-ahead file `records`. Replays the write-ahead records into the
     /// database file.
     fn open(main: B, records: B, round_bytes: u64) -> io::Result<Self> {
@@ -138,19 +138,19 @@ impl<B: StorageBackend> Ahead<B> {
                 records.write(at, &zeros[..len])?;
             }
         }
-        let state = State { record: vec![0; HEAD], round: last, number: 0, at: 0, failed: false };
+        let state = WriteAheadState { record: vec![0; HEAD], round: last, number: 0, at: 0, failed: false };
         let ahead = Self { main, records, round_bytes, state: Mutex::new(state) };
         ahead.begin_round(&mut ahead.lock())?;
         Ok(ahead)
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, WriteAheadState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Starts a new round, that is, a new pass over the write-ahead file from offset 0. All earlier changes must
     /// already be durable in the database file.
-    fn begin_round(&self, state: &mut State) -> io::Result<()> {
+    fn begin_round(&self, state: &mut WriteAheadState) -> io::Result<()> {
         // The new number is higher than that of every round in the file, even of rounds that were cut off.
         state.round = state.round.wrapping_add(1);
         (state.number, state.at) = (0, 0);
@@ -158,7 +158,7 @@ impl<B: StorageBackend> Ahead<B> {
         self.append(state)
     }
 
-    fn append(&self, state: &mut State) -> io::Result<()> {
+    fn append(&self, state: &mut WriteAheadState) -> io::Result<()> {
         state.seal();
         self.records.write(state.at, &state.record)?;
         self.records.sync_data()?;
@@ -171,7 +171,7 @@ impl<B: StorageBackend> Ahead<B> {
         Ok(())
     }
 
-    fn flush(&self, state: &mut State) -> io::Result<()> {
+    fn flush(&self, state: &mut WriteAheadState) -> io::Result<()> {
         if state.record.len() == HEAD {
             return Ok(());
         }
@@ -195,11 +195,11 @@ impl<B: StorageBackend> Ahead<B> {
 ///   small to tear.
 fn replay(bytes: &[u8], main: &impl StorageBackend) -> io::Result<()> {
     let (mut at, mut next) = (0, None);
-    while let Some(Record { round, number, body: mut parts }) = RECORDS.read(bytes, at) {
+    while let Some(FramedRecord { round, number, body: mut parts }) = RECORDS.read(bytes, at) {
         if (round, number) != next.unwrap_or((round, 0)) {
             break;
         }
-        at += Records::taken(parts.len());
+        at += WriteAheadFraming::taken(parts.len());
         next = Some((round, number + 1));
         while let (Some(first), Some(second)) = (u64_at(parts, 0), u64_at(parts, 8)) {
             parts = &parts[16..];
@@ -231,7 +231,7 @@ fn replay(bytes: &[u8], main: &impl StorageBackend) -> io::Result<()> {
     }
 }
 
-impl<B: StorageBackend> StorageBackend for Ahead<B> {
+impl<B: StorageBackend> StorageBackend for WriteAheadBackend<B> {
     fn len(&self) -> io::Result<u64> {
         self.main.len()
     }

@@ -8,7 +8,7 @@ use redb::{ReadableDatabase, ReadableTable, TableDefinition};
 
 use super::*;
 use crate::store::crash_disk::CrashDisk;
-use crate::store::folder::Directory;
+use crate::store::folder::FsFolder;
 
 const TABLE: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("t");
 /// Size of the write-ahead file in these tests, in bytes. The size is small, so that the tests cover both wraparound
@@ -29,7 +29,7 @@ impl Disks {
     fn open(&self) -> Database {
         let mut builder = Database::builder();
         builder.set_check_integrity_on_open(true);
-        let ahead = Ahead::open(self.main.clone(), self.records.clone(), SMALL_ROUND).unwrap();
+        let ahead = WriteAheadBackend::open(self.main.clone(), self.records.clone(), SMALL_ROUND).unwrap();
         builder.create_with_backend(ahead).unwrap()
     }
 
@@ -89,7 +89,7 @@ fn what_was_committed_is_there_after_any_crash() {
 fn a_record_that_was_flushed_and_is_damaged_is_refused() {
     const ROUND: u64 = 4 * 1024 * 1024;
     let (main, records) = (CrashDisk::default(), CrashDisk::default());
-    let ahead = Ahead::open(main.clone(), records.clone(), ROUND).unwrap();
+    let ahead = WriteAheadBackend::open(main.clone(), records.clone(), ROUND).unwrap();
     let database = Database::builder().create_with_backend(ahead).unwrap();
     for number in 1..=5 {
         put(&database, number, 500);
@@ -101,7 +101,8 @@ fn a_record_that_was_flushed_and_is_damaged_is_refused() {
     for at in flushed {
         let mut bytes = whole.clone();
         bytes[at + HEAD + 20] ^= 1;
-        let opened = Ahead::open(CrashDisk::holding(main.bytes()), CrashDisk::holding(bytes), ROUND);
+        let opened =
+            WriteAheadBackend::open(CrashDisk::holding(main.bytes()), CrashDisk::holding(bytes), ROUND);
         let refused = opened.err().unwrap_or_else(|| panic!("the record at {at} was taken for the end"));
         assert_eq!(refused.kind(), io::ErrorKind::InvalidData, "{refused}");
     }
@@ -113,7 +114,7 @@ fn a_file_that_was_never_flushed_comes_back_from_its_records() {
     const ROUND: u64 = 4 * 1024 * 1024;
     let (main, records) = (CrashDisk::default(), CrashDisk::default());
     let open = |main: &CrashDisk, records: &CrashDisk| {
-        let ahead = Ahead::open(main.clone(), records.clone(), ROUND).unwrap();
+        let ahead = WriteAheadBackend::open(main.clone(), records.clone(), ROUND).unwrap();
         Database::builder().create_with_backend(ahead).unwrap()
     };
     let database = open(&main, &records);
@@ -132,7 +133,7 @@ fn a_database_whose_making_was_cut_short_is_made_anew() {
     let path = std::env::temp_dir().join(format!("highwater-ahead-{}", std::process::id()));
     // A test process with the same id may have been killed and have left this folder.
     let _ = fs::remove_dir_all(&path);
-    let folder = Directory::make(&path).unwrap();
+    let folder = FsFolder::make(&path).unwrap();
     fs::write(path.join(unfinished(NAME)), [0; 10_000]).unwrap();
     fs::write(path.join(beside(NAME)), [1; 10_000]).unwrap();
     let database = create(&Database::builder(), &folder, NAME).unwrap();
@@ -177,7 +178,7 @@ fn a_power_cut_amid_writes_leaves_a_commit_whole_or_out() {
 #[test]
 fn records_of_another_round_are_not_written_again() {
     let mut bytes = Vec::new();
-    let mut state = State { record: vec![0; HEAD], round: 7, number: 0, at: 0, failed: false };
+    let mut state = WriteAheadState { record: vec![0; HEAD], round: 7, number: 0, at: 0, failed: false };
     for (round, number) in [(7, 0), (7, 1), (6, 2), (6, 3)] {
         state.clear();
         (state.round, state.number) = (round, number);

@@ -13,14 +13,14 @@ use highwater_shards::ids::Map;
 use highwater_shards::time::Instant;
 use siphasher::sip128::{Hasher128 as _, SipHasher24};
 
-use super::{Membership, Peer, nanos};
-use crate::auth::{self, Opened, Reject, To, Window};
-use crate::identity::{Id, Slot, Status};
+use super::{GossipPeer, Membership, nanos};
+use crate::auth::{self, DatagramRecipient, Reject, ReplayWindow, VerifiedDatagram};
+use crate::identity::{GossipId, MemberIndex, Status};
 use crate::keyring::TAG_BYTES;
-use crate::member::{self, Session};
+use crate::member::{self, GossipSession};
 use crate::members::below;
-use crate::outbox::Notice;
-use crate::wire::{self, CHALLENGE_BYTES, JOIN_BYTES, Message};
+use crate::outbox::GossipNotice;
+use crate::wire::{self, CHALLENGE_BYTES, GossipMessage, JOIN_BYTES};
 use crate::{GREETED_MAX, SEEDS_MAX};
 
 /// How often handshake challenges change. A challenge is valid for the period in which it was issued, plus one more.
@@ -30,7 +30,7 @@ const CHALLENGE_PERIOD: Duration = Duration::from_secs(10);
 const PROVEN_MAX: usize = 8192;
 
 #[derive(Debug)]
-pub(crate) struct Hello {
+pub(crate) struct GossipHandshakes {
     key: [u64; 2],
     seeds: Vec<SocketAddr>,
     /// Nonces of the pending join requests, oldest first.
@@ -39,27 +39,27 @@ pub(crate) struct Hello {
     /// The last sequence number sent to any unknown peer. Per-peer counters start here, so no peer sees a number twice.
     number: u64,
     nonces: u64,
-    greeted: Vec<Greeted>,
+    greeted: Vec<GreetedPeer>,
     greetings: u64,
     /// The last accepted handshake response of each peer process, kept to detect replays.
     ///
     /// Maps `(member id, boot id)` to `(challenge period, sequence number)`. A new response must have a higher sequence
     /// number.
-    proven: Map<(Id, u64), (u64, u64)>,
+    proven: Map<(GossipId, u64), (u64, u64)>,
 }
 
 /// A peer that has passed a handshake challenge, but is not in the member table yet.
 #[derive(Debug)]
-struct Greeted {
-    id: Id,
+struct GreetedPeer {
+    id: GossipId,
     boot: u64,
     addr: SocketAddr,
-    session: Session,
+    session: GossipSession,
     /// The order in which this peer completed its handshake. The peer with the lowest value is evicted first.
     greeting: u64,
 }
 
-impl Hello {
+impl GossipHandshakes {
     pub(crate) fn new(key: [u64; 2]) -> Self {
         Self {
             key,
@@ -87,30 +87,30 @@ impl Hello {
         self.due = None;
     }
 
-    pub(crate) fn greeted(&self, id: Id, boot: u64) -> Option<usize> {
+    pub(crate) fn greeted(&self, id: GossipId, boot: u64) -> Option<usize> {
         self.greeted.iter().position(|peer| peer.id == id && peer.boot == boot)
     }
 
-    pub(crate) fn session(&mut self, at: usize) -> &mut Session {
+    pub(crate) fn session(&mut self, at: usize) -> &mut GossipSession {
         &mut self.greeted[at].session
     }
 
-    pub(crate) fn peer(&mut self, at: usize) -> (Id, u64, SocketAddr, &mut Session) {
+    pub(crate) fn peer(&mut self, at: usize) -> (GossipId, u64, SocketAddr, &mut GossipSession) {
         let peer = &mut self.greeted[at];
         (peer.id, peer.boot, peer.addr, &mut peer.session)
     }
 
     /// Removes a peer from the list of non-members that completed the handshake, and returns the peer's session. Call
     /// this when the peer becomes a member. Returns `None` if the peer is not in the list.
-    pub(crate) fn adopt(&mut self, id: Id, boot: u64) -> Option<Session> {
+    pub(crate) fn adopt(&mut self, id: GossipId, boot: u64) -> Option<GossipSession> {
         self.greeted(id, boot).map(|at| self.greeted.swap_remove(at).session)
     }
 
-    pub(crate) fn new_session(&self, doubted: bool) -> Session {
-        Session { sent: self.number, doubted, ..Session::default() }
+    pub(crate) fn new_session(&self, doubted: bool) -> GossipSession {
+        GossipSession { sent: self.number, doubted, ..GossipSession::default() }
     }
 
-    fn greet(&mut self, opened: &Opened<'_>, addr: SocketAddr) -> usize {
+    fn greet(&mut self, opened: &VerifiedDatagram<'_>, addr: SocketAddr) -> usize {
         if let Some(at) = self.greeted(opened.from, opened.from_boot) {
             self.greeted.swap_remove(at);
         }
@@ -119,12 +119,12 @@ impl Hello {
             self.greeted.swap_remove(oldest.expect("the list is full"));
         }
         self.greetings += 1;
-        let window = Window::from(opened.number);
-        self.greeted.push(Greeted {
+        let window = ReplayWindow::from(opened.number);
+        self.greeted.push(GreetedPeer {
             id: opened.from,
             boot: opened.from_boot,
             addr,
-            session: Session { sent: self.number, window, heard: true, doubted: false },
+            session: GossipSession { sent: self.number, window, heard: true, doubted: false },
             greeting: self.greetings,
         });
         self.greeted.len() - 1
@@ -132,7 +132,13 @@ impl Hello {
 
     /// Validates and records a handshake response. The response must echo an unexpired challenge from this member, and
     /// must not be a replay.
-    fn accept_echo(&mut self, now: Instant, opened: &Opened<'_>, addr: SocketAddr, challenge: u128) -> bool {
+    fn accept_echo(
+        &mut self,
+        now: Instant,
+        opened: &VerifiedDatagram<'_>,
+        addr: SocketAddr,
+        challenge: u128,
+    ) -> bool {
         let period = period(now);
         let mut good = [period, period.saturating_sub(1)].into_iter();
         if !good.any(|period| self.challenge(period, opened, addr) == challenge) {
@@ -159,7 +165,7 @@ impl Hello {
         hasher.finish128().as_u128()
     }
 
-    fn challenge(&self, period: u64, opened: &Opened<'_>, addr: SocketAddr) -> u128 {
+    fn challenge(&self, period: u64, opened: &VerifiedDatagram<'_>, addr: SocketAddr) -> u128 {
         let ip = match addr.ip() {
             IpAddr::V4(ip) => ip.to_ipv6_mapped(),
             IpAddr::V6(ip) => ip,
@@ -189,7 +195,7 @@ impl Membership {
 
     pub(crate) fn run_hello(&mut self, now: Instant) {
         if self.hello.due.is_some_and(|due| due <= now) {
-            self.outbox.notify(Notice::ResolveSeeds);
+            self.outbox.notify(GossipNotice::ResolveSeeds);
             self.ask_seeds(now);
         }
     }
@@ -199,7 +205,7 @@ impl Membership {
         if self.hello.seeds.is_empty() {
             return;
         }
-        let own = self.members.get(Slot::SELF).addr;
+        let own = self.members.get(MemberIndex::SELF).addr;
         for at in 0..self.hello.seeds.len() {
             let seed = self.hello.seeds[at];
             if seed == own || self.members.lives_at(seed) {
@@ -212,11 +218,11 @@ impl Membership {
             }
             self.hello.asked.push(nonce);
             auth::begin(&mut self.packet);
-            Message::Join { nonce }.write(&mut self.packet);
+            GossipMessage::Join { nonce }.write(&mut self.packet);
             // The join is as long as its answer, so that a forged
             // source address never gets more bytes than were sent here.
             self.packet.resize(JOIN_BYTES - TAG_BYTES, 0);
-            self.seal_and_push(To::Any, seed);
+            self.seal_and_push(DatagramRecipient::Any, seed);
         }
         let alone = self.members.others().is_empty();
         let usual = if alone { self.config.ping_interval } else { self.config.seed_interval };
@@ -235,11 +241,11 @@ impl Membership {
         &mut self,
         now: Instant,
         from: SocketAddr,
-        opened: &Opened<'_>,
+        opened: &VerifiedDatagram<'_>,
         len: usize,
     ) -> Result<(), Reject> {
         let (message, mut rest) = wire::read(opened.body).map_err(|_| Reject::Malformed)?;
-        let Message::Join { nonce } = message else { return Err(Reject::Malformed) };
+        let GossipMessage::Join { nonce } = message else { return Err(Reject::Malformed) };
         if rest.next().is_some() || len < JOIN_BYTES {
             return Err(Reject::Malformed);
         }
@@ -258,7 +264,7 @@ impl Membership {
         &mut self,
         now: Instant,
         from: SocketAddr,
-        opened: &Opened<'_>,
+        opened: &VerifiedDatagram<'_>,
         len: usize,
     ) -> Result<(), Reject> {
         if self.leaving {
@@ -266,17 +272,17 @@ impl Membership {
         }
         let (message, _) = wire::read(opened.body).map_err(|_| Reject::Malformed)?;
         match message {
-            Message::Challenge { answers: Some(nonce), challenge } => {
+            GossipMessage::Challenge { answers: Some(nonce), challenge } => {
                 let Some(at) = self.hello.asked.iter().position(|asked| *asked == nonce) else {
                     return Err(Reject::Unasked);
                 };
                 self.hello.asked.remove(at);
-                let peer = Peer::Greeted(self.hello.greet(opened, from));
+                let peer = GossipPeer::Greeted(self.hello.greet(opened, from));
                 self.send_echo(peer, challenge);
                 Ok(())
             }
-            Message::Challenge { .. } => Err(Reject::Unasked),
-            Message::Echo { challenge } => {
+            GossipMessage::Challenge { .. } => Err(Reject::Unasked),
+            GossipMessage::Echo { challenge } => {
                 if !self.hello.accept_echo(now, opened, from, challenge) {
                     return Err(Reject::Unasked);
                 }
@@ -287,12 +293,12 @@ impl Membership {
                         // again that it is live, so its session begins anew.
                         member.session.doubted = false;
                         member.session.heard = true;
-                        member.session.window = Window::from(opened.number);
-                        return self.on_body(now, Peer::Member(slot), opened.body);
+                        member.session.window = ReplayWindow::from(opened.number);
+                        return self.on_body(now, GossipPeer::Member(slot), opened.body);
                     }
                 }
                 let at = self.hello.greet(opened, from);
-                self.on_body(now, Peer::Greeted(at), opened.body)
+                self.on_body(now, GossipPeer::Greeted(at), opened.body)
             }
             _ => {
                 if len >= CHALLENGE_BYTES {
@@ -303,7 +309,13 @@ impl Membership {
         }
     }
 
-    fn challenge(&mut self, now: Instant, from: SocketAddr, opened: &Opened<'_>, answers: Option<u128>) {
+    fn challenge(
+        &mut self,
+        now: Instant,
+        from: SocketAddr,
+        opened: &VerifiedDatagram<'_>,
+        answers: Option<u128>,
+    ) {
         let challenge = self.hello.challenge(period(now), opened, from);
         let (id, boot) = (opened.from, opened.from_boot);
         let known = self.members.find(id).filter(|slot| self.members.get(*slot).boot == boot);
@@ -315,20 +327,20 @@ impl Membership {
         *sent += 1;
         let number = *sent;
         auth::begin(&mut self.packet);
-        Message::Challenge { answers, challenge }.write(&mut self.packet);
+        GossipMessage::Challenge { answers, challenge }.write(&mut self.packet);
         self.stats.challenges += 1;
-        self.seal_and_push(To::One { id, boot, number }, from);
+        self.seal_and_push(DatagramRecipient::One { id, boot, number }, from);
     }
 
     /// Answers a peer's handshake challenge by echoing it, which proves that this member's datagrams are not replays.
     /// The answer includes this member's name, address, incarnation and metadata.
-    pub(crate) fn send_echo(&mut self, peer: Peer, challenge: u128) {
+    pub(crate) fn send_echo(&mut self, peer: GossipPeer, challenge: u128) {
         if self.leaving {
             return;
         }
         auth::begin(&mut self.packet);
-        Message::Echo { challenge }.write(&mut self.packet);
-        member::put_record(&mut self.packet, self.members.get(Slot::SELF), Status::Alive);
+        GossipMessage::Echo { challenge }.write(&mut self.packet);
+        member::put_record(&mut self.packet, self.members.get(MemberIndex::SELF), Status::Alive);
         self.send_packet(peer);
     }
 
@@ -336,14 +348,14 @@ impl Membership {
     ///
     /// If the peer has restarted, also sends the peer's own previous record. The peer can then pick a higher
     /// incarnation.
-    pub(crate) fn welcome(&mut self, peer: Peer) {
+    pub(crate) fn welcome(&mut self, peer: GossipPeer) {
         auth::begin(&mut self.packet);
-        Message::Records.write(&mut self.packet);
+        GossipMessage::Records.write(&mut self.packet);
         if self.leaving {
             return;
         }
-        member::put_record(&mut self.packet, self.members.get(Slot::SELF), Status::Alive);
-        if let Peer::Greeted(at) = peer
+        member::put_record(&mut self.packet, self.members.get(MemberIndex::SELF), Status::Alive);
+        if let GossipPeer::Greeted(at) = peer
             && let Some(slot) = self.members.find(self.hello.greeted[at].id)
         {
             member::put_record(&mut self.packet, self.members.get(slot), Status::Alive);
@@ -355,21 +367,21 @@ impl Membership {
     /// longer known.
     ///
     /// The updates can invalidate the index in `peer`, for example by moving the sender into the member table.
-    pub(crate) fn settled(&self, peer: Peer, id: Id, boot: u64) -> Option<Peer> {
+    pub(crate) fn settled(&self, peer: GossipPeer, id: GossipId, boot: u64) -> Option<GossipPeer> {
         match peer {
-            Peer::Member(slot) => self.members.same(slot, id).then_some(peer),
-            Peer::Greeted(_) => {
+            GossipPeer::Member(slot) => self.members.same(slot, id).then_some(peer),
+            GossipPeer::Greeted(_) => {
                 let member = self.members.find(id).filter(|slot| self.members.get(*slot).boot == boot);
-                let greeted = || self.hello.greeted(id, boot).map(Peer::Greeted);
-                member.map(Peer::Member).or_else(greeted)
+                let greeted = || self.hello.greeted(id, boot).map(GossipPeer::Greeted);
+                member.map(GossipPeer::Member).or_else(greeted)
             }
         }
     }
 
-    pub(crate) fn name_of(&mut self, peer: Peer) -> (Id, u64) {
+    pub(crate) fn name_of(&mut self, peer: GossipPeer) -> (GossipId, u64) {
         match peer {
-            Peer::Member(slot) => (self.members.get(slot).id, self.members.get(slot).boot),
-            Peer::Greeted(at) => (self.hello.greeted[at].id, self.hello.greeted[at].boot),
+            GossipPeer::Member(slot) => (self.members.get(slot).id, self.members.get(slot).boot),
+            GossipPeer::Greeted(at) => (self.hello.greeted[at].id, self.hello.greeted[at].boot),
         }
     }
 }

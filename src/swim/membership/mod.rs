@@ -17,24 +17,24 @@ use rand_xoshiro::rand_core::SeedableRng as _;
 use siphasher::sip::SipHasher24;
 
 use super::METADATA_BYTES_MAX;
-use super::auth::{self, Reject, To};
+use super::auth::{self, DatagramRecipient, Reject};
 use super::config::{ConfigError, SwimConfig};
 use super::encryption;
 use super::events::{Event, Input, MemberView, Output, SwimStats};
-use super::health::Health;
-use super::identity::{Id, Incarnation, Slot, Status};
+use super::health::LocalHealth;
+use super::identity::{GossipId, Incarnation, MemberIndex, Status};
 use super::keyring::Keyring;
-use super::member::{Member, RelayAllowance, Session};
-use super::members::Members;
-use super::outbox::{Notice, Outbox};
-use super::queue::Queue;
-use super::suspicion::Limits;
-use super::wire::{self, CHALLENGE_BYTES, Message};
-use hello::Hello;
-use probe::Probes;
-use rumors::Allowance;
-use silence::Silence;
-use sync::Sync;
+use super::member::{GossipMember, GossipSession, RelayAllowance};
+use super::members::MemberTable;
+use super::outbox::{GossipNotice, GossipOutbox};
+use super::queue::BroadcastQueue;
+use super::suspicion::SuspicionBounds;
+use super::wire::{self, CHALLENGE_BYTES, GossipMessage};
+use hello::GossipHandshakes;
+use probe::ProbeState;
+use rumors::NewMemberLimiter;
+use silence::SilenceDetector;
+use sync::AntiEntropy;
 
 /// Secret random bytes: the only source of randomness in a [`Membership`].
 pub struct Entropy(pub [u8; 32]);
@@ -56,19 +56,19 @@ impl Entropy {
 pub struct Membership {
     pub(crate) config: SwimConfig,
     pub(crate) keys: Keyring,
-    pub(crate) id: Id,
+    pub(crate) id: GossipId,
     pub(crate) boot: u64,
     pub(crate) rng: Xoshiro256PlusPlus,
-    pub(crate) members: Members,
-    pub(crate) queue: Queue,
-    pub(crate) outbox: Outbox,
-    pub(crate) health: Health,
-    pub(crate) probes: Probes,
-    pub(crate) hello: Hello,
-    pub(crate) sync: Sync,
-    pub(crate) allowance: Allowance,
-    pub(crate) silence: Silence,
-    pub(crate) suspects: Vec<Slot>,
+    pub(crate) members: MemberTable,
+    pub(crate) queue: BroadcastQueue,
+    pub(crate) outbox: GossipOutbox,
+    pub(crate) health: LocalHealth,
+    pub(crate) probes: ProbeState,
+    pub(crate) hello: GossipHandshakes,
+    pub(crate) sync: AntiEntropy,
+    pub(crate) allowance: NewMemberLimiter,
+    pub(crate) silence: SilenceDetector,
+    pub(crate) suspects: Vec<MemberIndex>,
     /// When to check for expired suspicions. This may be before the earliest expiry, but never after it.
     pub(crate) suspects_due: Option<Instant>,
     pub(crate) gossip_due: Option<Instant>,
@@ -81,13 +81,13 @@ pub struct Membership {
     pub(crate) packet: Vec<u8>,
     /// The buffer into which received datagrams are decrypted.
     plaintext: Vec<u8>,
-    pub(crate) picked: Vec<Slot>,
+    pub(crate) picked: Vec<MemberIndex>,
 }
 
 /// A handle to a remote process: either a member, or a non-member that has completed the join handshake.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Peer {
-    Member(Slot),
+pub(crate) enum GossipPeer {
+    Member(MemberIndex),
     Greeted(usize),
 }
 
@@ -101,8 +101,8 @@ impl Membership {
         now: Instant,
     ) -> Result<Self, ConfigError> {
         config.check()?;
-        let own = Member {
-            id: Id::of(&config.name),
+        let own = GossipMember {
+            id: GossipId::of(&config.name),
             name: config.name.as_str().into(),
             addr: config.addr,
             metadata: config.metadata.as_slice().into(),
@@ -111,7 +111,7 @@ impl Membership {
             status: Status::Alive,
             since: now,
             suspicion: None,
-            session: Session::default(),
+            session: GossipSession::default(),
             told: None,
             relays: RelayAllowance::default(),
         };
@@ -121,15 +121,15 @@ impl Membership {
             id: own.id,
             boot: own.boot,
             rng: Xoshiro256PlusPlus::seed_from_u64(entropy.derive(4)),
-            members: Members::new(own),
-            queue: Queue::default(),
-            outbox: Outbox::default(),
-            health: Health::default(),
-            probes: Probes::default(),
-            hello: Hello::new(challenges),
-            sync: Sync::default(),
-            allowance: Allowance::new(now),
-            silence: Silence::new(now),
+            members: MemberTable::new(own),
+            queue: BroadcastQueue::default(),
+            outbox: GossipOutbox::default(),
+            health: LocalHealth::default(),
+            probes: ProbeState::default(),
+            hello: GossipHandshakes::new(challenges),
+            sync: AntiEntropy::default(),
+            allowance: NewMemberLimiter::new(now),
+            silence: SilenceDetector::new(now),
             suspects: Vec::new(),
             suspects_due: None,
             gossip_due: None,
@@ -163,7 +163,7 @@ impl Membership {
         if self.leaving {
             return;
         }
-        self.members.change(Slot::SELF, now, |own| {
+        self.members.change(MemberIndex::SELF, now, |own| {
             own.addr = addr;
             own.incarnation = own.incarnation.refuted();
         });
@@ -277,15 +277,15 @@ impl Membership {
 
     /// Returns the datagram's sender, and rejects replays. Returns `None` if the sender must first pass the handshake,
     /// for example because it has restarted.
-    fn session_of(&mut self, opened: &auth::Opened<'_>) -> Result<Option<Peer>, Reject> {
+    fn session_of(&mut self, opened: &auth::VerifiedDatagram<'_>) -> Result<Option<GossipPeer>, Reject> {
         let slot = self.members.find(opened.from).filter(|slot| {
             let member = self.members.get(*slot);
             member.boot == opened.from_boot && !member.session.doubted
         });
         let (peer, session) = match slot {
-            Some(slot) => (Peer::Member(slot), &mut self.members.get_mut(slot).session),
+            Some(slot) => (GossipPeer::Member(slot), &mut self.members.get_mut(slot).session),
             None => match self.hello.greeted(opened.from, opened.from_boot) {
-                Some(at) => (Peer::Greeted(at), self.hello.session(at)),
+                Some(at) => (GossipPeer::Greeted(at), self.hello.session(at)),
                 None => return Ok(None),
             },
         };
@@ -297,46 +297,46 @@ impl Membership {
     }
 
     /// Handles the body of a datagram that is authentic and not a replay.
-    pub(crate) fn on_body(&mut self, now: Instant, peer: Peer, body: &[u8]) -> Result<(), Reject> {
+    pub(crate) fn on_body(&mut self, now: Instant, peer: GossipPeer, body: &[u8]) -> Result<(), Reject> {
         let (message, news) = wire::read(body).map_err(|_| Reject::Malformed)?;
-        if let Peer::Member(slot) = peer {
+        if let GossipPeer::Member(slot) = peer {
             self.silence.hear(now);
             self.on_sign_of_life(now, slot);
         }
         // The news is applied first, so that the answer to the message can carry the refutation of an accusation.
-        let merge = matches!(message, Message::Records);
+        let merge = matches!(message, GossipMessage::Records);
         let (id, boot) = self.name_of(peer);
-        let greeted = matches!(peer, Peer::Greeted(_));
+        let greeted = matches!(peer, GossipPeer::Greeted(_));
         self.on_news(now, peer, news, merge)?;
         // The news may have made the peer a member, or have shown
         // that the peer has restarted since it sent the datagram.
         let Some(peer) = self.settled(peer, id, boot) else { return Ok(()) };
-        if greeted && matches!((peer, message), (Peer::Member(_), Message::Records)) {
+        if greeted && matches!((peer, message), (GossipPeer::Member(_), GossipMessage::Records)) {
             // This is the seed's answer to a join, so the seed's table is fetched without delay.
             self.start_sync(now, peer);
         }
         match message {
-            Message::Ping { nonce, view } => {
-                self.send(peer, Message::Ack { nonce, view: self.members.view() }, true);
+            GossipMessage::Ping { nonce, view } => {
+                self.send(peer, GossipMessage::Ack { nonce, view: self.members.view() }, true);
                 self.compare_views(now, peer, view);
             }
-            Message::Ack { nonce, view } => {
+            GossipMessage::Ack { nonce, view } => {
                 self.on_ack(peer, nonce);
                 self.compare_views(now, peer, view);
             }
-            Message::PingRequest { nonce, target } => self.on_ping_request(now, peer, nonce, target)?,
-            Message::Nack { nonce } => self.on_nack(peer, nonce),
-            Message::Gossip | Message::Records => {}
-            Message::Join { .. } => return Err(Reject::Unasked),
-            Message::Challenge { challenge, .. } => {
+            GossipMessage::PingRequest { nonce, target } => self.on_ping_request(now, peer, nonce, target)?,
+            GossipMessage::Nack { nonce } => self.on_nack(peer, nonce),
+            GossipMessage::Gossip | GossipMessage::Records => {}
+            GossipMessage::Join { .. } => return Err(Reject::Unasked),
+            GossipMessage::Challenge { challenge, .. } => {
                 self.send_echo(peer, challenge);
                 // The peer has ignored all datagrams that it got before the echo, so the tables have to be compared.
                 self.arm_sync(now, Some(id));
             }
-            Message::Echo { .. } => self.welcome(peer),
-            Message::Hashes(hashes) => self.on_hashes(peer, hashes),
-            Message::Page { buckets, entries } => self.on_page(now, peer, buckets, entries),
-            Message::Pull(ids) => self.on_pull(peer, ids),
+            GossipMessage::Echo { .. } => self.welcome(peer),
+            GossipMessage::Hashes(hashes) => self.on_hashes(peer, hashes),
+            GossipMessage::Page { buckets, entries } => self.on_page(now, peer, buckets, entries),
+            GossipMessage::Pull(ids) => self.on_pull(peer, ids),
         }
         Ok(())
     }
@@ -386,7 +386,7 @@ impl Membership {
     }
 
     /// Sends a message to the peer. If `news` is true, queued updates are piggybacked in the remaining space.
-    pub(crate) fn send(&mut self, peer: Peer, message: Message<'_>, news: bool) {
+    pub(crate) fn send(&mut self, peer: GossipPeer, message: GossipMessage<'_>, news: bool) {
         let mut packet = std::mem::take(&mut self.packet);
         auth::begin(&mut packet);
         message.write(&mut packet);
@@ -398,13 +398,13 @@ impl Membership {
     }
 
     /// Adds the header and authentication tag to the datagram in `self.packet`, and queues the datagram for `peer`.
-    pub(crate) fn send_packet(&mut self, peer: Peer) {
+    pub(crate) fn send_packet(&mut self, peer: GossipPeer) {
         let (id, boot, addr, session) = match peer {
-            Peer::Member(slot) => {
+            GossipPeer::Member(slot) => {
                 let member = self.members.get_mut(slot);
                 (member.id, member.boot, member.addr, &mut member.session)
             }
-            Peer::Greeted(at) => self.hello.peer(at),
+            GossipPeer::Greeted(at) => self.hello.peer(at),
         };
         session.sent += 1;
         let number = session.sent;
@@ -416,10 +416,10 @@ impl Membership {
                 self.packet.resize(least, 0);
             }
         }
-        self.seal_and_push(To::One { id, boot, number }, addr);
+        self.seal_and_push(DatagramRecipient::One { id, boot, number }, addr);
     }
 
-    pub(crate) fn seal_and_push(&mut self, to: To, addr: SocketAddr) {
+    pub(crate) fn seal_and_push(&mut self, to: DatagramRecipient, addr: SocketAddr) {
         auth::seal(&self.keys, self.id, self.boot, to, &mut self.packet);
         assert!(self.packet.len() <= self.config.datagram_bytes_max, "what is written is bounded");
         if self.outbox.send(addr, &self.packet) {
@@ -432,25 +432,25 @@ impl Membership {
     }
 
     pub(crate) fn event(&mut self, event: Event) {
-        self.outbox.notify(Notice::Event(event));
+        self.outbox.notify(GossipNotice::Event(event));
     }
 
     /// Returns the bounds of the suspicion timeout at the current size of the cluster.
-    pub(crate) fn limits(&self) -> Limits {
-        Limits::new(&self.config, self.members.live())
+    pub(crate) fn limits(&self) -> SuspicionBounds {
+        SuspicionBounds::new(&self.config, self.members.live())
     }
 
     /// Queues an update about the local member.
     pub(crate) fn spread_self(&mut self, now: Instant) {
-        self.queue.put(Slot::SELF);
+        self.queue.put(MemberIndex::SELF);
         self.arm_gossip(now);
     }
 
     fn set_metadata(&mut self, now: Instant, metadata: &[u8]) {
-        if metadata.len() > METADATA_BYTES_MAX || *self.members.get(Slot::SELF).metadata == *metadata {
+        if metadata.len() > METADATA_BYTES_MAX || *self.members.get(MemberIndex::SELF).metadata == *metadata {
             return;
         }
-        self.members.change(Slot::SELF, now, |own| {
+        self.members.change(MemberIndex::SELF, now, |own| {
             own.metadata = metadata.into();
             own.incarnation = own.incarnation.refuted();
         });
@@ -461,12 +461,12 @@ impl Membership {
         if std::mem::replace(&mut self.leaving, true) {
             return;
         }
-        self.members.change(Slot::SELF, now, |own| own.status = Status::Left);
+        self.members.change(MemberIndex::SELF, now, |own| own.status = Status::Left);
         self.probes.stop();
         self.hello.stop();
         self.reconnect_due = None;
         if self.members.others().is_empty() {
-            self.outbox.notify(Notice::Gone);
+            self.outbox.notify(GossipNotice::Gone);
             return;
         }
         self.spread_self(now);
@@ -474,7 +474,7 @@ impl Membership {
         let mut picked = std::mem::take(&mut self.picked);
         self.members.pick(LEAVE_TOLD_MAX, &mut self.rng, |_| false, &mut picked);
         for slot in &picked {
-            self.send(Peer::Member(*slot), Message::Gossip, true);
+            self.send(GossipPeer::Member(*slot), GossipMessage::Gossip, true);
         }
         self.picked = picked;
     }

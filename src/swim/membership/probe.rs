@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use highwater_shards::time::Instant;
 
-use super::{Membership, Peer, nanos};
+use super::{GossipPeer, Membership, nanos};
 use crate::auth::Reject;
-use crate::identity::{Id, Slot, Status};
+use crate::identity::{GossipId, MemberIndex, Status};
 use crate::members::below;
-use crate::wire::Message;
+use crate::wire::GossipMessage;
 use crate::{RELAYS_MAX, RELAYS_PER_SECOND_MAX};
 
 /// How many members, on average, probe a new suspect as soon as they hear of it. These extra probes are called second
@@ -24,21 +24,21 @@ const OUT_OF_TURN_MAX: usize = 4;
 const PASSED_OVER_MAX: usize = 32;
 
 #[derive(Debug, Default)]
-pub(crate) struct Probes {
+pub(crate) struct ProbeState {
     /// Probes in flight: at most one regular probe and [`OUT_OF_TURN_MAX`] extra probes of new suspects.
-    under_way: Vec<Probe>,
+    under_way: Vec<ActiveProbe>,
     /// When the current regular probe ends and the next one begins.
     next_at: Option<Instant>,
     nonce: u32,
-    relays: Vec<Relay>,
+    relays: Vec<RelayedProbe>,
     /// The next wake-up time for probes run on behalf of other members. It may be early, but is never late.
     relays_due: Option<Instant>,
 }
 
 #[derive(Debug)]
-struct Probe {
-    slot: Slot,
-    id: Id,
+struct ActiveProbe {
+    slot: MemberIndex,
+    id: GossipId,
     nonce: u32,
     /// Whether this is the regular probe, sent once per ping interval. Otherwise it is an extra probe of a new suspect.
     in_turn: bool,
@@ -55,31 +55,31 @@ struct Probe {
 
 /// A probe on behalf of another member.
 #[derive(Debug)]
-struct Relay {
+struct RelayedProbe {
     nonce: u32,
-    target: Id,
-    requester: Slot,
-    requester_id: Id,
+    target: GossipId,
+    requester: MemberIndex,
+    requester_id: GossipId,
     requester_nonce: u32,
     nack_at: Option<Instant>,
     ends_at: Instant,
 }
 
-impl Probe {
+impl ActiveProbe {
     fn due(&self) -> Instant {
         self.ask_at.unwrap_or(self.ends_at)
     }
 }
 
-impl Relay {
+impl RelayedProbe {
     fn due(&self) -> Instant {
         self.nack_at.unwrap_or(self.ends_at)
     }
 }
 
-impl Probes {
+impl ProbeState {
     pub(crate) fn due(&self) -> Option<Instant> {
-        let probes = self.under_way.iter().map(Probe::due).min();
+        let probes = self.under_way.iter().map(ActiveProbe::due).min();
         [probes, self.next_at, self.relays_due].into_iter().flatten().min()
     }
 
@@ -146,10 +146,10 @@ impl Membership {
     }
 
     /// Starts a probe. Returns the time at which it ends.
-    fn start_probe(&mut self, now: Instant, slot: Slot, in_turn: bool) -> Instant {
+    fn start_probe(&mut self, now: Instant, slot: MemberIndex, in_turn: bool) -> Instant {
         let nonce = self.probes.next_nonce();
         let ends_at = now + self.health.scaled(self.config.ping_interval);
-        self.probes.under_way.push(Probe {
+        self.probes.under_way.push(ActiveProbe {
             slot,
             id: self.members.get(slot).id,
             nonce,
@@ -162,7 +162,7 @@ impl Membership {
             void: false,
         });
         self.stats.probes += 1;
-        self.send(Peer::Member(slot), Message::Ping { nonce, view: self.members.view() }, true);
+        self.send(GossipPeer::Member(slot), GossipMessage::Ping { nonce, view: self.members.view() }, true);
         ends_at
     }
 
@@ -173,7 +173,7 @@ impl Membership {
     /// - the timeout is already at its minimum.
     ///
     /// A skipped suspect is sent a gossip message about the suspicion instead of a ping.
-    fn next_in_turn(&mut self) -> Option<Slot> {
+    fn next_in_turn(&mut self) -> Option<MemberIndex> {
         let limits = self.limits();
         for _ in 0..PASSED_OVER_MAX.min(self.members.others().len()) {
             let slot = self.members.next_target(&mut self.rng)?;
@@ -183,14 +183,14 @@ impl Membership {
             if !passed {
                 return Some(slot);
             }
-            self.send(Peer::Member(slot), Message::Gossip, true);
+            self.send(GossipPeer::Member(slot), GossipMessage::Gossip, true);
         }
         self.members.next_target(&mut self.rng)
     }
 
     /// Decides at random whether to probe a new suspect immediately. On average, each suspect gets [`SECOND_OPINIONS`]
     /// such probes from the whole cluster.
-    pub(crate) fn consider_second_opinion(&mut self, now: Instant, slot: Slot) {
+    pub(crate) fn consider_second_opinion(&mut self, now: Instant, slot: MemberIndex) {
         let probes = &self.probes.under_way;
         if self.config.extensions.second_opinion
             && !self.leaving
@@ -213,7 +213,7 @@ impl Membership {
         members.pick(self.config.indirect_probes, &mut self.rng, unfit, &mut picked);
         for relay in &picked {
             self.stats.indirect_probes += 1;
-            self.send(Peer::Member(*relay), Message::PingRequest { nonce, target }, true);
+            self.send(GossipPeer::Member(*relay), GossipMessage::PingRequest { nonce, target }, true);
         }
         let probe = &mut self.probes.under_way[at];
         probe.relays = u32::try_from(picked.len()).expect("a handful of relays");
@@ -223,7 +223,7 @@ impl Membership {
 
     /// Ends an unanswered probe and marks its target as a suspect. The failure is ignored if this process was stalled
     /// or received no datagrams at all during the probe.
-    fn judge_probe(&mut self, now: Instant, probe: &Probe) {
+    fn judge_probe(&mut self, now: Instant, probe: &ActiveProbe) {
         let silent = self.is_silent_since(probe.began, now);
         if probe.void || silent {
             self.stats.probes_void += 1;
@@ -248,7 +248,7 @@ impl Membership {
     /// missing nack. With the `fair_health` option, the first matching rule applies:
     /// - If most nacks arrived, the penalty is 0.
     /// - If other members also suspect the target, only the missing nacks count.
-    fn blame(&self, probe: &Probe) -> u32 {
+    fn blame(&self, probe: &ActiveProbe) -> u32 {
         let suspicion = self.members.get(probe.slot).suspicion.as_ref();
         let shared = suspicion.is_some_and(|suspicion| suspicion.is_shared(self.id));
         // Nacks from most relays show that this member can send and receive.
@@ -260,7 +260,7 @@ impl Membership {
         }
     }
 
-    pub(crate) fn on_ack(&mut self, peer: Peer, nonce: u32) {
+    pub(crate) fn on_ack(&mut self, peer: GossipPeer, nonce: u32) {
         let (from, _) = self.name_of(peer);
         let mut probes = self.probes.under_way.iter();
         let answered =
@@ -277,15 +277,15 @@ impl Membership {
         };
         let relay = relays.swap_remove(at);
         if self.members.same(relay.requester, relay.requester_id) {
-            let ack = Message::Ack { nonce: relay.requester_nonce, view: self.members.view() };
-            self.send(Peer::Member(relay.requester), ack, true);
+            let ack = GossipMessage::Ack { nonce: relay.requester_nonce, view: self.members.view() };
+            self.send(GossipPeer::Member(relay.requester), ack, true);
         }
     }
 
-    pub(crate) fn on_nack(&mut self, peer: Peer, nonce: u32) {
+    pub(crate) fn on_nack(&mut self, peer: GossipPeer, nonce: u32) {
         let mut probes = self.probes.under_way.iter_mut();
         if let Some(probe) = probes.find(|probe| probe.nonce == nonce && probe.ask_at.is_none())
-            && matches!(peer, Peer::Member(_))
+            && matches!(peer, GossipPeer::Member(_))
         {
             probe.nacks_missing = probe.nacks_missing.saturating_sub(1);
             self.stats.nacks += 1;
@@ -296,11 +296,11 @@ impl Membership {
     pub(crate) fn on_ping_request(
         &mut self,
         now: Instant,
-        peer: Peer,
+        peer: GossipPeer,
         nonce: u32,
-        target: Id,
+        target: GossipId,
     ) -> Result<(), Reject> {
-        let Peer::Member(requester) = peer else { return Err(Reject::Relay) };
+        let GossipPeer::Member(requester) = peer else { return Err(Reject::Relay) };
         let second = Duration::from_secs(1);
         let member = self.members.get_mut(requester);
         let allowance = &mut member.relays;
@@ -314,7 +314,7 @@ impl Membership {
         allowance.used += 1;
         let requester_id = member.id;
         if target == self.id {
-            self.send(peer, Message::Ack { nonce, view: self.members.view() }, true);
+            self.send(peer, GossipMessage::Ack { nonce, view: self.members.view() }, true);
             return Ok(());
         }
         let slot = self.members.find(target).filter(|slot| self.members.get(*slot).status.is_live());
@@ -326,7 +326,7 @@ impl Membership {
         // A nack that is sent at this time reaches the requester before
         // its probe ends, even if its intervals are the shortest.
         let nack_at = now + (self.config.ping_interval - self.config.ping_timeout) * 4 / 5;
-        self.probes.relays.push(Relay {
+        self.probes.relays.push(RelayedProbe {
             nonce: own_nonce,
             target,
             requester,
@@ -337,7 +337,11 @@ impl Membership {
         });
         self.probes.relays_due = Some(self.probes.relays_due.map_or(nack_at, |due| due.min(nack_at)));
         self.stats.relays += 1;
-        self.send(Peer::Member(slot), Message::Ping { nonce: own_nonce, view: self.members.view() }, false);
+        self.send(
+            GossipPeer::Member(slot),
+            GossipMessage::Ping { nonce: own_nonce, view: self.members.view() },
+            false,
+        );
         Ok(())
     }
 
@@ -348,7 +352,7 @@ impl Membership {
                 relay.nack_at = None;
                 let (requester, id, nonce) = (relay.requester, relay.requester_id, relay.requester_nonce);
                 if self.members.same(requester, id) {
-                    self.send(Peer::Member(requester), Message::Nack { nonce }, true);
+                    self.send(GossipPeer::Member(requester), GossipMessage::Nack { nonce }, true);
                 }
             }
             if self.probes.relays[at].ends_at <= now {
@@ -357,6 +361,6 @@ impl Membership {
                 at += 1;
             }
         }
-        self.probes.relays_due = self.probes.relays.iter().map(Relay::due).min();
+        self.probes.relays_due = self.probes.relays.iter().map(RelayedProbe::due).min();
     }
 }

@@ -12,17 +12,17 @@ use std::time::Duration;
 
 use highwater_shards::time::Instant;
 
-use super::{Membership, Peer, nanos};
+use super::{GossipPeer, Membership, nanos};
 use crate::auth::{self, Reject};
 use crate::events::Event;
-use crate::identity::{Id, Incarnation, Slot, Status};
+use crate::identity::{GossipId, Incarnation, MemberIndex, Status};
 use crate::keyring::TAG_BYTES;
 use crate::member;
 use crate::members::below;
-use crate::outbox::Notice;
-use crate::queue::Entry;
+use crate::outbox::GossipNotice;
+use crate::queue::QueuedBroadcast;
 use crate::suspicion::Suspicion;
-use crate::wire::{Message, News, Reader, Record};
+use crate::wire::{DatagramReader, GossipMessage, MemberRecord, MemberUpdate};
 use crate::{NEW_PER_DATAGRAM_MAX, NEW_PER_SECOND_MAX};
 
 /// Piggybacking stops once this many queued updates have failed to fit into the datagram's remaining space.
@@ -30,12 +30,12 @@ const MISFITS_MAX: usize = 4;
 
 /// A token bucket that limits how many new members are accepted per second.
 #[derive(Debug)]
-pub(crate) struct Allowance {
+pub(crate) struct NewMemberLimiter {
     left: u32,
     since: Instant,
 }
 
-impl Allowance {
+impl NewMemberLimiter {
     pub(crate) fn new(now: Instant) -> Self {
         Self { left: NEW_PER_SECOND_MAX, since: now }
     }
@@ -65,7 +65,7 @@ impl Allowance {
 /// - `accused`: whether an update claimed that the local member is not alive.
 /// - `pulled`: whether an update has triggered a request for missing member details. Only one update may do so.
 #[derive(Default)]
-struct Effects {
+struct UpdateEffects {
     new_members: usize,
     accused: bool,
     pulled: bool,
@@ -77,22 +77,22 @@ impl Membership {
     pub(crate) fn on_news(
         &mut self,
         now: Instant,
-        peer: Peer,
-        news: Reader<'_>,
+        peer: GossipPeer,
+        news: DatagramReader<'_>,
         merge: bool,
     ) -> Result<(), Reject> {
-        let mut effects = Effects::default();
+        let mut effects = UpdateEffects::default();
         let mut result = Ok(());
         for item in news {
             match item {
-                Ok(News::Record(record)) => self.on_record(now, &record, merge, &mut effects),
-                Ok(News::Suspect { id, incarnation, accuser }) => {
+                Ok(MemberUpdate::Record(record)) => self.on_record(now, &record, merge, &mut effects),
+                Ok(MemberUpdate::Suspect { id, incarnation, accuser }) => {
                     self.on_accusation(now, peer, (id, incarnation), accuser, Status::Suspect, &mut effects);
                 }
-                Ok(News::Dead { id, incarnation, accuser }) => {
+                Ok(MemberUpdate::Dead { id, incarnation, accuser }) => {
                     self.on_accusation(now, peer, (id, incarnation), accuser, Status::Dead, &mut effects);
                 }
-                Ok(News::Left { id, incarnation }) => {
+                Ok(MemberUpdate::Left { id, incarnation }) => {
                     self.on_accusation(now, peer, (id, incarnation), id, Status::Left, &mut effects);
                 }
                 Err(_) => {
@@ -104,15 +104,21 @@ impl Membership {
         if effects.accused {
             self.refute(now);
             // The peer still believes the accusation, so it gets the refutation without delay.
-            if matches!(peer, Peer::Member(_)) {
-                self.send(peer, Message::Gossip, true);
+            if matches!(peer, GossipPeer::Member(_)) {
+                self.send(peer, GossipMessage::Gossip, true);
             }
         }
         result
     }
 
-    fn on_record(&mut self, now: Instant, record: &Record<'_>, merge: bool, effects: &mut Effects) {
-        let id = Id::of(record.name);
+    fn on_record(
+        &mut self,
+        now: Instant,
+        record: &MemberRecord<'_>,
+        merge: bool,
+        effects: &mut UpdateEffects,
+    ) {
+        let id = GossipId::of(record.name);
         if id == self.id {
             self.on_record_of_self(now, record, effects);
             return;
@@ -139,8 +145,8 @@ impl Membership {
         }
     }
 
-    fn on_record_of_self(&mut self, now: Instant, record: &Record<'_>, effects: &mut Effects) {
-        let own = self.members.get(Slot::SELF);
+    fn on_record_of_self(&mut self, now: Instant, record: &MemberRecord<'_>, effects: &mut UpdateEffects) {
+        let own = self.members.get(MemberIndex::SELF);
         if self.leaving || record.incarnation < own.incarnation {
             return;
         }
@@ -154,11 +160,11 @@ impl Membership {
             Some(boot_count) => Incarnation { boot_count, refutation: 0 },
             None => rumored.refuted(),
         };
-        self.members.change(Slot::SELF, now, |own| own.incarnation = above);
+        self.members.change(MemberIndex::SELF, now, |own| own.incarnation = above);
         self.spread_self(now);
     }
 
-    fn on_new(&mut self, now: Instant, record: &Record<'_>, merge: bool, effects: &mut Effects) {
+    fn on_new(&mut self, now: Instant, record: &MemberRecord<'_>, merge: bool, effects: &mut UpdateEffects) {
         if record.status == Status::Left || self.leaving {
             return;
         }
@@ -184,7 +190,7 @@ impl Membership {
     ///
     /// `merge` marks an update from anti-entropy, which needs no gossip. Such an update only replaces outdated news
     /// that is already queued.
-    fn pass_on(&mut self, now: Instant, slot: Slot, merge: bool) {
+    fn pass_on(&mut self, now: Instant, slot: MemberIndex, merge: bool) {
         if merge {
             // Older news of the member may be queued, and has to be replaced.
             if self.queue.contains(slot) {
@@ -197,7 +203,7 @@ impl Membership {
     }
 
     /// Sets up the sequence numbers and handshake state for a member that is new or has restarted.
-    fn begin_session(&mut self, slot: Slot) {
+    fn begin_session(&mut self, slot: MemberIndex) {
         let (id, boot) = (self.members.get(slot).id, self.members.get(slot).boot);
         let doubted = self.members.is_retired(boot);
         let proven = self.hello.adopt(id, boot);
@@ -208,7 +214,7 @@ impl Membership {
     ///
     /// - `record` is the received state. Its incarnation is higher than the one in the table.
     /// - `merge` is true if the state came from anti-entropy rather than gossip.
-    fn renew(&mut self, now: Instant, slot: Slot, record: &Record<'_>, merge: bool) {
+    fn renew(&mut self, now: Instant, slot: MemberIndex, record: &MemberRecord<'_>, merge: bool) {
         let member = self.members.get(slot);
         let (was, other_life) = (member.status, member.boot != record.boot);
         let changed = *member.metadata != *record.metadata || member.addr != record.addr;
@@ -262,20 +268,20 @@ impl Membership {
     fn on_accusation(
         &mut self,
         now: Instant,
-        peer: Peer,
-        (id, incarnation): (Id, Incarnation),
-        accuser: Id,
+        peer: GossipPeer,
+        (id, incarnation): (GossipId, Incarnation),
+        accuser: GossipId,
         status: Status,
-        effects: &mut Effects,
+        effects: &mut UpdateEffects,
     ) {
         if id == self.id {
-            let own = self.members.get(Slot::SELF).incarnation;
+            let own = self.members.get(MemberIndex::SELF).incarnation;
             if self.leaving {
                 return;
             }
             effects.accused |= incarnation == own;
             if incarnation < own && self.config.extensions.reassert {
-                self.reassert(now, Slot::SELF);
+                self.reassert(now, MemberIndex::SELF);
             }
             return;
         }
@@ -307,7 +313,7 @@ impl Membership {
     }
 
     /// Queues the member's current state for gossip, unless an update about the member is already queued.
-    fn reassert(&mut self, now: Instant, slot: Slot) {
+    fn reassert(&mut self, now: Instant, slot: MemberIndex) {
         if !self.queue.contains(slot) {
             self.stats.reassertions += 1;
             self.queue.put(slot);
@@ -317,7 +323,7 @@ impl Membership {
 
     /// Suspects a live member, or confirms an existing suspicion. `accuser` is `None` for a suspicion learned through
     /// anti-entropy, which does not count as a confirmation.
-    pub(crate) fn suspect(&mut self, now: Instant, slot: Slot, accuser: Option<Id>) {
+    pub(crate) fn suspect(&mut self, now: Instant, slot: MemberIndex, accuser: Option<GossipId>) {
         // Neither the accused itself nor an unknown or dead member counts as an accuser.
         let accuser = accuser
             .filter(|id| *id != self.members.get(slot).id)
@@ -335,7 +341,7 @@ impl Membership {
             }
             return;
         }
-        let suspicion = Suspicion::new(now, accuser.unwrap_or(Id::NOBODY), &limits);
+        let suspicion = Suspicion::new(now, accuser.unwrap_or(GossipId::NOBODY), &limits);
         let deadline = suspicion.deadline;
         member.suspicion = Some(Box::new(suspicion));
         self.members.change(slot, now, |member| member.status = Status::Suspect);
@@ -352,12 +358,12 @@ impl Membership {
         self.suspects_due = Some(self.suspects_due.map_or(deadline, |due| due.min(deadline)));
     }
 
-    fn end_suspicion(&mut self, slot: Slot) {
+    fn end_suspicion(&mut self, slot: MemberIndex) {
         self.members.get_mut(slot).suspicion = None;
         self.suspects.retain(|other| *other != slot);
     }
 
-    fn mark_dead(&mut self, now: Instant, slot: Slot, by_us: bool) {
+    fn mark_dead(&mut self, now: Instant, slot: MemberIndex, by_us: bool) {
         self.end_suspicion(slot);
         self.members.change(slot, now, |member| member.status = Status::Dead);
         self.stats.deaths += 1;
@@ -370,7 +376,7 @@ impl Membership {
         }
     }
 
-    fn mark_left(&mut self, now: Instant, slot: Slot) {
+    fn mark_left(&mut self, now: Instant, slot: MemberIndex) {
         let was = self.members.get(slot).status;
         if was == Status::Left {
             return;
@@ -389,7 +395,7 @@ impl Membership {
         if self.suspects_due.is_none_or(|due| due > now) {
             return;
         }
-        let deadline = |members: &crate::members::Members, slot: Slot| {
+        let deadline = |members: &crate::members::MemberTable, slot: MemberIndex| {
             members.get(slot).suspicion.as_ref().map(|suspicion| suspicion.deadline)
         };
         let mut at = 0;
@@ -406,7 +412,7 @@ impl Membership {
 
     /// Handles an authentic datagram received directly from the member in `slot`, which proves that the member is
     /// alive.
-    pub(crate) fn on_sign_of_life(&mut self, now: Instant, slot: Slot) {
+    pub(crate) fn on_sign_of_life(&mut self, now: Instant, slot: MemberIndex) {
         match self.members.get(slot).status {
             Status::Suspect if self.config.extensions.evidence_veto => {
                 let limits = self.limits();
@@ -422,16 +428,16 @@ impl Membership {
     /// Notifies a member that it was declared dead, so that it can refute the claim.
     ///
     /// Each member gets at most one notice per `ping_interval`. Set `again` to bypass this limit.
-    pub(crate) fn tell_dead(&mut self, now: Instant, slot: Slot, again: bool) {
+    pub(crate) fn tell_dead(&mut self, now: Instant, slot: MemberIndex, again: bool) {
         let member = self.members.get(slot);
         if !again && member.told.is_some_and(|told| now.since(told) < self.config.ping_interval) {
             return;
         }
         self.members.get_mut(slot).told = Some(now);
         auth::begin(&mut self.packet);
-        Message::Gossip.write(&mut self.packet);
+        GossipMessage::Gossip.write(&mut self.packet);
         member::put_dead(&mut self.packet, self.members.get(slot), self.id);
-        self.send_packet(Peer::Member(slot));
+        self.send_packet(GossipPeer::Member(slot));
     }
 
     pub(crate) fn run_reconnect(&mut self, now: Instant) {
@@ -446,7 +452,7 @@ impl Membership {
     }
 
     fn refute(&mut self, now: Instant) {
-        self.members.change(Slot::SELF, now, |own| own.incarnation = own.incarnation.refuted());
+        self.members.change(MemberIndex::SELF, now, |own| own.incarnation = own.incarnation.refuted());
         self.stats.refutations += 1;
         if self.config.extensions.local_health {
             self.health.worse(1);
@@ -454,12 +460,12 @@ impl Membership {
         self.spread_self(now);
     }
 
-    fn named(&self, slot: Slot) -> (std::sync::Arc<str>, Incarnation) {
+    fn named(&self, slot: MemberIndex) -> (std::sync::Arc<str>, Incarnation) {
         let member = self.members.get(slot);
         (member.name.clone(), member.incarnation)
     }
 
-    fn joined_event(&mut self, slot: Slot) {
+    fn joined_event(&mut self, slot: MemberIndex) {
         let member = self.members.get(slot);
         let (name, incarnation) = (member.name.clone(), member.incarnation);
         let (addr, metadata) = (member.addr, member.metadata.clone());
@@ -481,7 +487,7 @@ impl Membership {
         self.gossip_due = None;
         if self.queue.is_empty() || self.members.others().is_empty() {
             if self.leaving {
-                self.outbox.notify(Notice::Gone);
+                self.outbox.notify(GossipNotice::Gone);
             }
             return;
         }
@@ -498,7 +504,7 @@ impl Membership {
             }
         }
         for slot in &picked {
-            self.send(Peer::Member(*slot), Message::Gossip, true);
+            self.send(GossipPeer::Member(*slot), GossipMessage::Gossip, true);
         }
         self.picked = picked;
         self.gossip_due = Some(now + self.config.gossip_interval);
@@ -506,9 +512,9 @@ impl Membership {
 
     /// Piggybacks membership updates on the datagram. If the receiver is suspected or declared dead, that update comes
     /// first. Then come the updates that were sent least often.
-    pub(crate) fn add_news(&mut self, peer: Peer, packet: &mut Vec<u8>) {
+    pub(crate) fn add_news(&mut self, peer: GossipPeer, packet: &mut Vec<u8>) {
         let most = self.config.datagram_bytes_max - TAG_BYTES;
-        if let Peer::Member(slot) = peer {
+        if let GossipPeer::Member(slot) = peer {
             let member = self.members.get(slot);
             match (member.status, &member.suspicion) {
                 (Status::Suspect, Some(suspicion)) if self.config.extensions.buddy => {
@@ -522,7 +528,7 @@ impl Membership {
             return;
         }
         let limit = self.config.retransmit_multiplier * (self.members.live().ilog10() + 1);
-        let mut taken: [Option<Entry>; 64] = [None; 64];
+        let mut taken: [Option<QueuedBroadcast>; 64] = [None; 64];
         let (mut count, mut misfits, mut records) = (0, 0, 0);
         while count < taken.len() && misfits < MISFITS_MAX && records < NEW_PER_DATAGRAM_MAX {
             let Some(mut entry) = self.queue.pop() else { break };
@@ -544,7 +550,7 @@ impl Membership {
 
     /// Writes an update about a member. Returns `true` if it wrote a full record, from which a receiver can add a
     /// member that it does not know yet.
-    fn put_news(&self, slot: Slot, packet: &mut Vec<u8>) -> bool {
+    fn put_news(&self, slot: MemberIndex, packet: &mut Vec<u8>) -> bool {
         let member = self.members.get(slot);
         match (member.status, &member.suspicion) {
             (Status::Alive, _) => {

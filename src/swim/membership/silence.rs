@@ -17,14 +17,14 @@ use super::Membership;
 const USUAL_INTERVALS: u32 = 2;
 
 #[derive(Debug)]
-pub(crate) struct Silence {
+pub(crate) struct SilenceDetector {
     /// When the last datagram from any other member arrived.
     heard: Instant,
     /// The end of the silent period that has already been added to the suspicion deadlines.
     waited: Instant,
 }
 
-impl Silence {
+impl SilenceDetector {
     pub(crate) fn new(now: Instant) -> Self {
         Self { heard: now, waited: now }
     }
@@ -101,10 +101,10 @@ mod tests {
     #[test]
     fn time_is_waited_once_from_the_usual_on_and_not_beyond_the_bound() {
         let at = |seconds: u64| Instant::ZERO + Duration::from_secs(seconds);
-        let wait = |silence: &mut Silence, now: u64| {
+        let wait = |silence: &mut SilenceDetector, now: u64| {
             silence.wait(at(now), Duration::from_secs(2), Duration::from_secs(10)).as_secs()
         };
-        let mut silence = Silence::new(at(5));
+        let mut silence = SilenceDetector::new(at(5));
         let waits: Vec<u64> = [5, 7, 8, 8, 12, 30, 40].iter().map(|now| wait(&mut silence, *now)).collect();
         assert_eq!(waits, [0, 0, 1, 0, 4, 5, 0]);
         silence.hear(at(40));

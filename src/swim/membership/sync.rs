@@ -13,14 +13,16 @@ use std::time::Duration;
 
 use highwater_shards::time::Instant;
 
-use super::{Membership, Peer};
+use super::{GossipPeer, Membership};
 use crate::NEW_PER_DATAGRAM_MAX;
 use crate::auth;
-use crate::identity::{Id, Slot, Status};
+use crate::identity::{GossipId, MemberIndex, Status};
 use crate::keyring::TAG_BYTES;
 use crate::member;
-use crate::members::{Members, below};
-use crate::wire::{self, BUCKETS, Message, Numbers, PAGE_ENTRY_BYTES, PAGE_FIXED_BYTES, PULL_FIXED_BYTES};
+use crate::members::{MemberTable, below};
+use crate::wire::{
+    self, BUCKETS, EncodedNumbers, GossipMessage, PAGE_ENTRY_BYTES, PAGE_FIXED_BYTES, PULL_FIXED_BYTES,
+};
 
 /// Maximum number of datagrams ("pages") in the reply to an anti-entropy request.
 const PAGES_MAX: usize = 4;
@@ -32,14 +34,14 @@ const PATIENCE_INTERVALS: u32 = 10;
 const FEW_NEWS: usize = 16;
 
 #[derive(Debug, Default)]
-pub(crate) struct Sync {
+pub(crate) struct AntiEntropy {
     due: Option<Instant>,
     /// The member to compare tables with. If it is `None` or not live any more, a random member is chosen.
-    with: Option<Id>,
+    with: Option<GossipId>,
     last: Option<Instant>,
 }
 
-impl Sync {
+impl AntiEntropy {
     pub(crate) fn due(&self) -> Option<Instant> {
         self.due
     }
@@ -51,7 +53,7 @@ impl Sync {
 
 impl Membership {
     /// Schedules anti-entropy if `view`, the hash of the peer's member table, differs from the local table's hash.
-    pub(crate) fn compare_views(&mut self, now: Instant, peer: Peer, view: u32) {
+    pub(crate) fn compare_views(&mut self, now: Instant, peer: GossipPeer, view: u32) {
         if view == self.members.view() || self.sync.due.is_some() || self.leaving {
             return;
         }
@@ -69,7 +71,7 @@ impl Membership {
         self.arm_sync(now, Some(id));
     }
 
-    pub(crate) fn arm_sync(&mut self, now: Instant, with: Option<Id>) {
+    pub(crate) fn arm_sync(&mut self, now: Instant, with: Option<GossipId>) {
         if self.sync.due.is_none() {
             self.sync.with = with;
             self.sync.due = Some(now + self.jittered(self.config.ping_interval / 2));
@@ -90,20 +92,20 @@ impl Membership {
             Some(slot) => slot,
             None => others[below(&mut self.rng, others.len())],
         };
-        self.start_sync(now, Peer::Member(slot));
+        self.start_sync(now, GossipPeer::Member(slot));
     }
 
-    pub(crate) fn start_sync(&mut self, now: Instant, peer: Peer) {
+    pub(crate) fn start_sync(&mut self, now: Instant, peer: GossipPeer) {
         self.sync.last = Some(now);
         self.stats.syncs += 1;
         let mut bytes = Vec::with_capacity(BUCKETS * 4);
         wire::hashes_bytes(self.members.hashes(), &mut bytes);
-        self.send(peer, Message::Hashes(wire::list(&bytes)), false);
+        self.send(peer, GossipMessage::Hashes(wire::list(&bytes)), false);
     }
 
     /// Responds to a peer's bucket hashes with the local entries of the buckets that differ. Starts at a random bucket,
     /// so that the page limit does not always cut off the same buckets.
-    pub(crate) fn on_hashes(&mut self, peer: Peer, theirs: Numbers<'_, 4>) {
+    pub(crate) fn on_hashes(&mut self, peer: GossipPeer, theirs: EncodedNumbers<'_, 4>) {
         let mut differing = [false; BUCKETS];
         for (bucket, (ours, theirs)) in self.members.hashes().zip(theirs.hashes()).enumerate() {
             differing[bucket] = ours != theirs;
@@ -112,12 +114,12 @@ impl Membership {
             return;
         }
         let first = below(&mut self.rng, BUCKETS);
-        let mut entries: Vec<(usize, Id, super::Incarnation)> = self
+        let mut entries: Vec<(usize, GossipId, super::Incarnation)> = self
             .members
             .iter()
-            .filter(|(_, member)| member.status.is_live() && differing[Members::bucket(member.id)])
+            .filter(|(_, member)| member.status.is_live() && differing[MemberTable::bucket(member.id)])
             .map(|(_, member)| {
-                let place = (Members::bucket(member.id) + BUCKETS - first) % BUCKETS;
+                let place = (MemberTable::bucket(member.id) + BUCKETS - first) % BUCKETS;
                 (place, member.id, member.incarnation)
             })
             .collect();
@@ -128,7 +130,7 @@ impl Membership {
             let start = entries.partition_point(|entry| entry.0 < place);
             let end = entries.partition_point(|entry| entry.0 <= place);
             if bytes.len() / PAGE_ENTRY_BYTES + (end - start) > room && mask != 0 {
-                self.send(peer, Message::Page { buckets: mask, entries: wire::list(&bytes) }, false);
+                self.send(peer, GossipMessage::Page { buckets: mask, entries: wire::list(&bytes) }, false);
                 (mask, pages) = (0, pages + 1);
                 bytes.clear();
                 if pages == PAGES_MAX {
@@ -144,7 +146,7 @@ impl Membership {
                 wire::put_entry(&mut bytes, *id, *incarnation);
             }
             if mask == 0 {
-                self.send(peer, Message::Page { buckets: 0, entries: wire::list(&bytes) }, false);
+                self.send(peer, GossipMessage::Page { buckets: 0, entries: wire::list(&bytes) }, false);
                 pages += 1;
                 bytes.clear();
                 if pages == PAGES_MAX {
@@ -153,11 +155,17 @@ impl Membership {
             }
         }
         if mask != 0 {
-            self.send(peer, Message::Page { buckets: mask, entries: wire::list(&bytes) }, false);
+            self.send(peer, GossipMessage::Page { buckets: mask, entries: wire::list(&bytes) }, false);
         }
     }
 
-    pub(crate) fn on_page(&mut self, now: Instant, peer: Peer, buckets: u64, entries: Numbers<'_, 16>) {
+    pub(crate) fn on_page(
+        &mut self,
+        now: Instant,
+        peer: GossipPeer,
+        buckets: u64,
+        entries: EncodedNumbers<'_, 16>,
+    ) {
         let most = (self.config.datagram_bytes_max - PULL_FIXED_BYTES) / 8;
         let most = most.min(NEW_PER_DATAGRAM_MAX * RECORD_DATAGRAMS_MAX);
         let mut new_left = self.allowance.left(now) as usize;
@@ -192,7 +200,7 @@ impl Membership {
         }
         listed.sort_unstable();
         for (slot, member) in self.members.iter() {
-            let whole = buckets >> Members::bucket(member.id) & 1 == 1;
+            let whole = buckets >> MemberTable::bucket(member.id) & 1 == 1;
             if whole && member.status.is_live() && listed.binary_search(&member.id).is_err() {
                 owed.push(slot);
             }
@@ -209,17 +217,17 @@ impl Membership {
     }
 
     /// Requests the records of these members from the peer.
-    pub(crate) fn pull(&mut self, peer: Peer, ids: &[Id]) {
+    pub(crate) fn pull(&mut self, peer: GossipPeer, ids: &[GossipId]) {
         let bytes: Vec<u8> = ids.iter().flat_map(|id| id.0.to_le_bytes()).collect();
-        self.send(peer, Message::Pull(wire::list(&bytes)), false);
+        self.send(peer, GossipMessage::Pull(wire::list(&bytes)), false);
     }
 
-    pub(crate) fn on_pull(&mut self, peer: Peer, ids: Numbers<'_, 8>) {
-        let slots: Vec<Slot> = ids.ids().filter_map(|id| self.members.find(id)).collect();
+    pub(crate) fn on_pull(&mut self, peer: GossipPeer, ids: EncodedNumbers<'_, 8>) {
+        let slots: Vec<MemberIndex> = ids.ids().filter_map(|id| self.members.find(id)).collect();
         self.send_records(peer, &slots);
     }
 
-    fn send_records(&mut self, peer: Peer, slots: &[Slot]) {
+    fn send_records(&mut self, peer: GossipPeer, slots: &[MemberIndex]) {
         let most = self.config.datagram_bytes_max - TAG_BYTES;
         let mut slots =
             slots.iter().filter(|slot| self.members.get(**slot).status != Status::Dead).peekable();
@@ -227,7 +235,7 @@ impl Membership {
         while slots.peek().is_some() && packets.len() < RECORD_DATAGRAMS_MAX {
             let mut packet = Vec::with_capacity(most);
             auth::begin(&mut packet);
-            Message::Records.write(&mut packet);
+            GossipMessage::Records.write(&mut packet);
             let mut records = 0;
             while let Some(slot) = slots.peek() {
                 let (member, mark) = (self.members.get(**slot), packet.len());

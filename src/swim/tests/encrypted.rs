@@ -2,8 +2,8 @@
 
 use super::Encryption::{Off, On, Required};
 use super::*;
-use crate::auth::To;
-use crate::identity::Id;
+use crate::auth::DatagramRecipient;
+use crate::identity::GossipId;
 
 const METADATA: &[u8] = b"confidential metadata";
 
@@ -72,8 +72,8 @@ fn sealed(body: &[u8]) -> Vec<u8> {
     let mut datagram = Vec::new();
     auth::begin(&mut datagram);
     datagram.extend_from_slice(body);
-    let to = To::One { id: Id(3), boot: 0xe7c3_5b00_0000_0004, number: 5 };
-    auth::seal(&keys().with_encryption(On), Id(1), 2, to, &mut datagram);
+    let to = DatagramRecipient::One { id: GossipId(3), boot: 0xe7c3_5b00_0000_0004, number: 5 };
+    auth::seal(&keys().with_encryption(On), GossipId(1), 2, to, &mut datagram);
     datagram
 }
 

@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
-use super::super::auth::{self, To};
-use super::super::identity::{Id, mix};
+use super::super::auth::{self, DatagramRecipient};
+use super::super::identity::{GossipId, mix};
 use super::super::wire;
 use super::*;
 
@@ -42,8 +42,9 @@ pub fn bodies(seeds: Range<u64>) {
         auth::begin(&mut bytes);
         bytes.extend_from_slice(&body);
         let number = (1 << 32) + seed;
-        let to = if below(20) == 0 { To::Any } else { To::One { id, boot, number } };
-        let from = if below(10) == 0 { (Id(seed), seed) } else { (from, from_boot) };
+        let to =
+            if below(20) == 0 { DatagramRecipient::Any } else { DatagramRecipient::One { id, boot, number } };
+        let from = if below(10) == 0 { (GossipId(seed), seed) } else { (from, from_boot) };
         auth::seal(&keys(), from.0, from.1, to, &mut bytes);
         let before = net.node(0).stats().rejected;
         net.feed(0, Input::Datagram { from: addr(1), bytes: &bytes });

@@ -1,4 +1,4 @@
-use super::super::identity::{Id, Slot};
+use super::super::identity::{GossipId, MemberIndex};
 use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -180,14 +180,14 @@ fn the_same_seed_sends_the_same_bytes() {
 fn a_suspect_hears_of_it_first_in_whatever_it_is_sent() {
     let mut net = Net::joined(4);
     let member = net.node(0);
-    let slot = member.members.find(Id::of("n1")).unwrap();
-    member.suspect(Instant::ZERO + SECOND, slot, Some(Id::of("n2")));
+    let slot = member.members.find(GossipId::of("n1")).unwrap();
+    member.suspect(Instant::ZERO + SECOND, slot, Some(GossipId::of("n2")));
     let mut packet = Vec::new();
     // Other news is newer, but is still written after the suspicion.
-    member.queue.put(Slot::SELF);
-    member.add_news(super::super::membership::Peer::Member(slot), &mut packet);
+    member.queue.put(MemberIndex::SELF);
+    member.add_news(super::super::membership::GossipPeer::Member(slot), &mut packet);
     assert_eq!(packet[0], 4, "a suspicion");
-    assert_eq!(packet[1..9], Id::of("n1").0.to_le_bytes());
+    assert_eq!(packet[1..9], GossipId::of("n1").0.to_le_bytes());
 }
 
 #[test]
@@ -197,12 +197,12 @@ fn an_old_accusation_is_answered_with_what_is_known() {
     net.run(SECOND * 2);
     let record_len = net.record.len();
     let mut packet = vec![5, 4];
-    packet.extend_from_slice(&Id::of("n1").0.to_le_bytes());
+    packet.extend_from_slice(&GossipId::of("n1").0.to_le_bytes());
     packet.extend_from_slice(&Incarnation { boot_count: 1, refutation: 0 }.packed().to_le_bytes());
-    packet.extend_from_slice(&Id::of("n2").0.to_le_bytes());
+    packet.extend_from_slice(&GossipId::of("n2").0.to_le_bytes());
     let now = net.now;
     let member = net.node(0);
-    let peer = super::super::membership::Peer::Member(member.members.find(Id::of("n2")).unwrap());
+    let peer = super::super::membership::GossipPeer::Member(member.members.find(GossipId::of("n2")).unwrap());
     member.on_body(now, peer, &packet).unwrap();
     assert_eq!(member.stats().reassertions, 1);
     net.run(SECOND);

@@ -3,9 +3,9 @@
 use hmac::{Hmac, Mac};
 use sha2::Sha256;
 
-use super::super::auth::{self, FRAME_BYTES, To};
-use super::super::identity::{Id, Slot, mix};
-use super::super::membership::Peer;
+use super::super::auth::{self, DatagramRecipient, FRAME_BYTES};
+use super::super::identity::{GossipId, MemberIndex, mix};
+use super::super::membership::GossipPeer;
 use super::super::wire::{self, CHALLENGE_BYTES, JOIN_BYTES};
 use super::*;
 
@@ -23,13 +23,13 @@ fn forged(net: &mut Net, from: usize, to: usize, number: u64, body: &[u8]) -> Ve
     auth::begin(&mut bytes);
     bytes.extend_from_slice(body);
     let sender = net.node(from);
-    auth::seal(&keys(), sender.id, sender.boot, To::One { id, boot, number }, &mut bytes);
+    auth::seal(&keys(), sender.id, sender.boot, DatagramRecipient::One { id, boot, number }, &mut bytes);
     bytes
 }
 
 /// Returns a valid datagram with the sender's next sequence number.
 fn next(net: &mut Net, from: usize, to: usize, body: &[u8]) -> Vec<u8> {
-    let slot = net.node(from).members.find(Id::of(&format!("n{to}"))).unwrap();
+    let slot = net.node(from).members.find(GossipId::of(&format!("n{to}"))).unwrap();
     let session = &mut net.node(from).members.get_mut(slot).session;
     session.sent += 1;
     let number = session.sent;
@@ -38,10 +38,10 @@ fn next(net: &mut Net, from: usize, to: usize, body: &[u8]) -> Vec<u8> {
 
 fn claim(kind: u8, of: &str, incarnation: Incarnation, accuser: &str) -> Vec<u8> {
     let mut body = vec![5, kind];
-    body.extend_from_slice(&Id::of(of).0.to_le_bytes());
+    body.extend_from_slice(&GossipId::of(of).0.to_le_bytes());
     body.extend_from_slice(&incarnation.packed().to_le_bytes());
     if kind != 6 {
-        body.extend_from_slice(&Id::of(accuser).0.to_le_bytes());
+        body.extend_from_slice(&GossipId::of(accuser).0.to_le_bytes());
     }
     body
 }
@@ -116,7 +116,7 @@ fn rule_2_an_altered_or_misdirected_datagram_is_dropped_without_a_reply() {
     let (id, boot) = (net.node(0).id, net.node(0).boot);
     let (own, own_boot) = (net.node(1).id, net.node(1).boot);
     let other = Keyring::new("another", 1, SECRET).unwrap();
-    auth::seal(&other, own, own_boot, To::One { id, boot, number: 1 << 40 }, &mut elsewhere);
+    auth::seal(&other, own, own_boot, DatagramRecipient::One { id, boot, number: 1 << 40 }, &mut elsewhere);
     silent(&mut net, 0, &elsewhere);
     assert_eq!(net.table(0), table);
     // The unaltered datagram is answered.
@@ -245,9 +245,9 @@ fn rule_6_replies_go_to_known_addresses_and_strangers_get_no_more_than_they_sent
         bytes.push(5);
         bytes.resize(26 + len, 0);
         let (id, boot) = (net.node(0).id, net.node(0).boot);
-        let stranger = Id::of("stranger");
-        let one = To::One { id, boot, number: 1 };
-        for to in [one, To::Any] {
+        let stranger = GossipId::of("stranger");
+        let one = DatagramRecipient::One { id, boot, number: 1 };
+        for to in [one, DatagramRecipient::Any] {
             let mut bytes = bytes.clone();
             if to_any(to) {
                 bytes[26] = 6;
@@ -264,8 +264,8 @@ fn rule_6_replies_go_to_known_addresses_and_strangers_get_no_more_than_they_sent
     assert_eq!((CHALLENGE_BYTES, JOIN_BYTES), (59, 75));
 }
 
-fn to_any(to: To) -> bool {
-    matches!(to, To::Any)
+fn to_any(to: DatagramRecipient) -> bool {
+    matches!(to, DatagramRecipient::Any)
 }
 
 #[test]
@@ -273,7 +273,7 @@ fn rule_7_indirect_probes_are_for_members_bounded_and_carry_no_news() {
     let mut net = Net::joined(4);
     let request = |of: &str, nonce: u8| {
         let mut body = vec![3, nonce, 0, 0, 0];
-        body.extend_from_slice(&Id::of(of).0.to_le_bytes());
+        body.extend_from_slice(&GossipId::of(of).0.to_le_bytes());
         body
     };
     // n0 has queued news, which must not be in the datagrams of a probe for another member.
@@ -294,11 +294,12 @@ fn rule_7_indirect_probes_are_for_members_bounded_and_carry_no_news() {
     // There is also a limit for all requesters together.
     let now = net.now;
     let member = net.node(0);
-    let (requester, target) = (member.members.find(Id::of("n1")).unwrap(), Id::of("n2"));
+    let (requester, target) = (member.members.find(GossipId::of("n1")).unwrap(), GossipId::of("n2"));
     let mut taken = 0;
     for nonce in 0..1000 {
         member.members.get_mut(requester).relays.used = 0;
-        taken += usize::from(member.on_ping_request(now, Peer::Member(requester), nonce, target).is_ok());
+        taken +=
+            usize::from(member.on_ping_request(now, GossipPeer::Member(requester), nonce, target).is_ok());
     }
     assert!((RELAYS_MAX - 10..=RELAYS_MAX).contains(&taken), "{taken}");
 }
@@ -418,7 +419,7 @@ fn rule_11_only_known_accusers_confirm_once_and_merges_never_do() {
     assert_eq!(confirmations(&mut net), 1);
     // A record from a table in which n2 is a suspect does not confirm the suspicion.
     let mut body = vec![13];
-    let slot = net.node(0).members.find(Id::of("n2")).unwrap();
+    let slot = net.node(0).members.find(GossipId::of("n2")).unwrap();
     member::put_record(&mut body, net.node(0).members.get(slot), Status::Suspect);
     let bytes = next(&mut net, 4, 0, &body);
     net.feed(0, Input::Datagram { from: addr(4), bytes: &bytes });
@@ -450,5 +451,5 @@ fn a_boot_that_was_forgotten_must_prove_itself_again() {
     net.feed(0, Input::Datagram { from: addr(2), bytes: &recorded });
     assert_eq!(net.status(0, 1), Some(Status::Alive), "the recording accuses n1 in vain");
     assert!(rejected(net.node(0), Reject::UnknownBoot) > 0);
-    assert_eq!(net.node(0).members.get(Slot::SELF).status, Status::Alive);
+    assert_eq!(net.node(0).members.get(MemberIndex::SELF).status, Status::Alive);
 }

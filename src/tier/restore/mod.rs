@@ -11,14 +11,14 @@ use std::rc::Rc;
 
 use futures_util::future::try_join_all;
 use highwater_metadata::image::Image;
-use highwater_metadata::tiers::{Change, Folder, Garbage, ITEMS_MAX, Shelf};
+use highwater_metadata::tiers::{Change, Folder, Garbage, ITEMS_MAX, TieredTopic};
 use highwater_shards::ids::{Offset, PartitionIndex, ProducerId};
 
-use crate::claim::{Claim, is_superseded, refusal};
+use crate::claim::{PrefixClaim, is_superseded, refusal};
 use crate::format::{self, SIGN};
 use crate::numbers::NUMBERS_SKIPPED;
 use crate::objects::unless_lost;
-use crate::spans::Place;
+use crate::spans::PartitionSpan;
 use crate::{Fault, Offsets, Tier, World};
 
 /// A cluster that has been silent for three of its intervals, and for this long, is taken to be gone.
@@ -50,8 +50,8 @@ pub struct Restore {
     /// Whether any of that is a loss that the operator has to accept.
     pub has_losses: bool,
     consent: Consent,
-    gaps: Vec<(Place, Range<Offset>)>,
-    claims: Vec<Claim>,
+    gaps: Vec<(PartitionSpan, Range<Offset>)>,
+    claims: Vec<PrefixClaim>,
     generation: u64,
     object_next: u64,
     /// The time of the last write to the bucket.
@@ -74,7 +74,7 @@ pub struct TopicRestore {
     pub partitions: usize,
     pub offsets: u64,
     pub bytes: u64,
-    shelf: Shelf,
+    shelf: TieredTopic,
 }
 
 impl TopicRestore {
@@ -226,7 +226,7 @@ impl<W: World> Tier<W> {
         let mut interval_ms = USUAL_INTERVAL_MS.max(self.settings.interval.as_millis() as i64);
         if let Some(newest) = self.with_retries(async || self.claims().await).await?.first() {
             // An older release has no heartbeats, and writes the time into its claim.
-            let name = Claim { heartbeat: None, ..newest.clone() }.name();
+            let name = PrefixClaim { heartbeat: None, ..newest.clone() }.name();
             let signed =
                 self.world.get(&name, None).await.and_then(|bytes| format::open(SIGN, &name, &bytes));
             plan.written_ms = plan.written_ms.max(unless_lost(signed)?.unwrap_or(0));
@@ -298,14 +298,17 @@ impl<W: World> Tier<W> {
                 .propose(Change::Inherit { object_next: 0, producer_id_next: ProducerId(0), garbage })
                 .await?;
         }
-        let give_up = async |(place, gap): &(Place, Range<Offset>)| {
+        let give_up = async |(place, gap): &(PartitionSpan, Range<Offset>)| {
             self.with_retries(async || self.give_up(*place, gap.clone()).await).await
         };
         for some in plan.gaps.chunks(REQUESTS_MAX).filter(|_| plan.consent.accept_loss) {
             try_join_all(some.iter().map(give_up)).await?;
         }
-        let claim =
-            Claim { generation: plan.generation, heartbeat: None, cluster: image.cluster_id.to_string() };
+        let claim = PrefixClaim {
+            generation: plan.generation,
+            heartbeat: None,
+            cluster: image.cluster_id.to_string(),
+        };
         self.with_retries(async || self.sign(&claim).await).await?;
         self.with_retries(async || self.beat(&self.own_claim().await?).await).await
     }
@@ -319,8 +322,9 @@ fn check_twin(TopicRestore { name, shelf, .. }: &TopicRestore, own: &Image) -> R
             "this cluster has a topic '{name}' of its own: restore into a new cluster"
         )));
     };
-    let ends =
-        |shelf: &Shelf| Vec::from_iter(shelf.histories.iter().map(|(at, of)| (*at, of.start, of.end())));
+    let ends = |shelf: &TieredTopic| {
+        Vec::from_iter(shelf.histories.iter().map(|(at, of)| (*at, of.start, of.end())))
+    };
     if ends(restored) != ends(shelf) {
         return Err(Fault::Other(format!(
             "topic '{name}' has changed here or in the bucket since this cluster restored it: restore into a new cluster"

@@ -6,15 +6,15 @@ use std::sync::Arc;
 
 use futures_util::future::try_join_all;
 use highwater_metadata::image::{Image, PartitionState, Topic};
-use highwater_metadata::tiers::{Folder, Garbage, Shelf, Span};
+use highwater_metadata::tiers::{Folder, Garbage, Span, TieredTopic};
 use highwater_metadata::topic_config::{REMOTE, is_tiered};
 use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionIndex, TopicId};
 
 use super::{REQUESTS_MAX, Restore, TopicRestore};
 use crate::chain::{GAPS_FROM, chain, gap, is_gap};
-use crate::format::{Label, TOPICS, folder_name, object_name};
-use crate::objects::{Inventory, inventories, is_listed};
-use crate::spans::Place;
+use crate::format::{ObjectLabel, TOPICS, folder_name, object_name};
+use crate::objects::{FolderInventory, inventories, is_listed};
+use crate::spans::PartitionSpan;
 use crate::{Fault, Hole, Tier, World};
 
 const EPOCHS_SKIPPED: u32 = 1000;
@@ -25,11 +25,11 @@ const CHECKS_MAX: usize = 8;
 
 /// What the objects after the manifest say of a topic.
 #[derive(Default)]
-struct Later {
+struct UploadsAfterManifest {
     spans: BTreeMap<PartitionIndex, Vec<Span>>,
     /// How far the histories are known to be deleted.
     starts: BTreeMap<PartitionIndex, Offset>,
-    label: Option<Label>,
+    label: Option<ObjectLabel>,
 }
 
 impl<W: World> Tier<W> {
@@ -74,7 +74,8 @@ impl<W: World> Tier<W> {
             for _ in topic.partitions.len() as u32..counts.max().unwrap_or(0).min(PARTITIONS_MAX) {
                 topic.partitions.push_back(first.clone());
             }
-            let mut shelf = id.map_or(Shelf { folder, ..Shelf::default() }, |id| tiers.shelves[id].clone());
+            let mut shelf =
+                id.map_or(TieredTopic { folder, ..TieredTopic::default() }, |id| tiers.shelves[id].clone());
             roll_forward(&mut shelf, later);
             let epochs = shelf.histories.values().filter_map(|history| Some(history.spans.last()?.epochs.1));
             let newest = epochs.chain(topic.partitions.iter().map(|state| state.leader_epoch)).max();
@@ -97,10 +98,10 @@ impl<W: World> Tier<W> {
         &self,
         plan: &mut Restore,
         folder: Folder,
-        inventory: &Inventory,
+        inventory: &FolderInventory,
         is_known: bool,
-    ) -> Result<Later, Fault> {
-        let (tiers, mut later) = (plan.image.tiers.clone(), Later::default());
+    ) -> Result<UploadsAfterManifest, Fault> {
+        let (tiers, mut later) = (plan.image.tiers.clone(), UploadsAfterManifest::default());
         let is_later = |at: &u64| *at >= tiers.object_next || tiers.intents.contains_key(at);
         let is_garbage = |at: &u64| tiers.garbage.contains_key(&Garbage::Object(folder, *at));
         let objects =
@@ -135,13 +136,17 @@ impl<W: World> Tier<W> {
         self: &Rc<Self>,
         plan: &mut Restore,
         topic: &str,
-        shelf: &Shelf,
-        inventory: &Inventory,
+        shelf: &TieredTopic,
+        inventory: &FolderInventory,
     ) -> Result<(), Fault> {
-        let start = |place: &Place| shelf.histories[&place.index].start;
+        let start = |place: &PartitionSpan| shelf.histories[&place.index].start;
         let (mut ahead, mut unlisted) = (Vec::new(), Vec::new());
         for (&index, history) in &shelf.histories {
-            ahead.extend(history.spans.iter().map(|&span| Place { folder: shelf.folder, index, span }));
+            ahead.extend(history.spans.iter().map(|&span| PartitionSpan {
+                folder: shelf.folder,
+                index,
+                span,
+            }));
         }
         while !ahead.is_empty() {
             let mut pages = Vec::new();
@@ -157,10 +162,10 @@ impl<W: World> Tier<W> {
             }
             let reads = pages.iter().map(|&page| self.with_retries(async move || self.page(page).await));
             for (page, spans) in pages.iter().zip(try_join_all(reads).await?) {
-                ahead.extend(spans.into_iter().map(|span| Place { span, ..*page }));
+                ahead.extend(spans.into_iter().map(|span| PartitionSpan { span, ..*page }));
             }
         }
-        unlisted.sort_by_key(Place::key);
+        unlisted.sort_by_key(PartitionSpan::key);
         for some in unlisted.chunks(CHECKS_MAX) {
             let checks = some
                 .iter()
@@ -176,12 +181,12 @@ impl<W: World> Tier<W> {
     }
 }
 
-fn last_object(inventory: &Inventory) -> u64 {
+fn last_object(inventory: &FolderInventory) -> u64 {
     inventory.range(..GAPS_FROM).next_back().map_or(0, |(object, _)| *object)
 }
 
 /// Describes a topic that only its objects know of, with one partition.
-fn unknown_topic(image: &Image, folder: Folder, label: Option<&Label>, nodes: usize) -> Topic {
+fn unknown_topic(image: &Image, folder: Folder, label: Option<&ObjectLabel>, nodes: usize) -> Topic {
     let name = label.map(|label| label.topic.clone()).filter(|name| {
         // The topic may have been tiered after the manifest.
         image.topic_like(name).is_none_or(|twin| twin.id == folder.0 && !is_tiered(&twin.config))
@@ -205,7 +210,7 @@ fn unknown_topic(image: &Image, folder: Folder, label: Option<&Label>, nodes: us
 }
 
 /// Extends each history to its last span, across all gaps.
-fn roll_forward(shelf: &mut Shelf, Later { spans, starts, .. }: Later) {
+fn roll_forward(shelf: &mut TieredTopic, UploadsAfterManifest { spans, starts, .. }: UploadsAfterManifest) {
     let (mut added, mut sharers) = (BTreeSet::new(), BTreeMap::<u64, u32>::new());
     for (index, candidates) in spans {
         let history = Arc::make_mut(shelf.histories.entry(index).or_default());

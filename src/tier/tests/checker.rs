@@ -8,7 +8,7 @@ use highwater_metadata::tiers::{PAGE_SPANS, Span};
 use highwater_metadata::topic_config::{TopicDefaults, whole_log};
 use highwater_shards::batch::parse_header;
 use highwater_shards::ids::{Offset, PartitionId};
-use highwater_shards::mail::tier::Job;
+use highwater_shards::mail::tier::TierJob;
 use highwater_shards::mail::{Answer, PartitionError};
 use highwater_shards::transaction::ledger::CommittedFilter;
 
@@ -120,17 +120,23 @@ impl Cluster {
     }
 
     /// Checks the answer to a job that began when the history started at `start`. Returns whether it is no refusal.
-    pub fn check_answer(&self, partition: PartitionId, start: Offset, job: &Job, answer: &Answer) -> bool {
+    pub fn check_answer(
+        &self,
+        partition: PartitionId,
+        start: Offset,
+        job: &TierJob,
+        answer: &Answer,
+    ) -> bool {
         let Some(truth) = self.key(partition).and_then(|key| self.truth.get(&key)) else { return false };
         let tiered = self.image.tiered(partition).unwrap();
         match (job, answer) {
-            (Job::Read { .. }, Answer::Read(Ok(out)))
+            (TierJob::Read { .. }, Answer::Read(Ok(out)))
                 if parse_header(&out.records[0]).unwrap().records == 0 =>
             {
                 assert!(self.has_gaps || !self.bucket.lost.is_empty(), "sound records are given up");
             }
-            (Job::Search { .. } | Job::EpochEnd { .. }, _) if self.has_gaps => return false,
-            (Job::Read { from, .. }, Answer::Read(Ok(out))) => {
+            (TierJob::Search { .. } | TierJob::EpochEnd { .. }, _) if self.has_gaps => return false,
+            (TierJob::Read { from, .. }, Answer::Read(Ok(out))) => {
                 let (expected, mut filter) =
                     (truth.iter().filter(|batch| batch.end > *from), CommittedFilter::new(&out.aborted));
                 assert!(!out.records.is_empty() && expected.clone().count() >= out.records.len());
@@ -145,13 +151,13 @@ impl Cluster {
                     );
                 }
             }
-            (Job::Read { from, .. }, Answer::Read(Err(refusal)))
+            (TierJob::Read { from, .. }, Answer::Read(Err(refusal)))
                 if refusal.error == PartitionError::OffsetOutOfRange =>
             {
                 assert!(*from < tiered.start, "a record that exists is out of range");
             }
-            (Job::Search { .. } | Job::EpochEnd { .. }, _) if start < tiered.start => return false,
-            (Job::Search { at_ms, below, .. }, Answer::Located(Ok(found))) => {
+            (TierJob::Search { .. } | TierJob::EpochEnd { .. }, _) if start < tiered.start => return false,
+            (TierJob::Search { at_ms, below, .. }, Answer::Located(Ok(found))) => {
                 let first = truth
                     .iter()
                     .find(|batch| batch.end > start && batch.at_ms >= *at_ms)
@@ -162,7 +168,7 @@ impl Cluster {
                     "a search by time"
                 );
             }
-            (Job::EpochEnd { local }, Answer::EpochEnd(Ok(Some(found)))) => {
+            (TierJob::EpochEnd { local }, Answer::EpochEnd(Ok(Some(found)))) => {
                 let next = truth
                     .iter()
                     .find(|batch| batch.end > start && batch.epoch > local.epoch)

@@ -1,4 +1,4 @@
-//! Three nodes with the real metadata and modelled logs, which keep to the shard's rules in [`Tiered`].
+//! Three nodes with the real metadata and modelled logs, which keep to the shard's rules in [`TieredRange`].
 
 use std::cell::{RefCell, RefMut};
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use highwater_shards::ids::{
 };
 use highwater_shards::mail::tier::Backlog;
 use highwater_shards::mail::{Op, ReadOut};
-use highwater_shards::tier::Tiered;
+use highwater_shards::tier::TieredRange;
 use highwater_shards::transaction::marker::TxnMarker;
 use highwater_shards::transaction::{self, Aborted, Producer};
 use rand_xoshiro::Xoshiro256PlusPlus;
@@ -197,7 +197,7 @@ impl Cluster {
         for partition in Self::partitions(&image) {
             let (state, key) = (image.partition(partition).unwrap(), self.key(partition).unwrap());
             let log = self.nodes.get_mut(&node).unwrap().logs.entry(partition).or_default();
-            let tiered: Tiered = image.tiered(partition).unwrap();
+            let tiered: TieredRange = image.tiered(partition).unwrap();
             if state.leader == Some(node) && log.epoch != Some(state.leader_epoch) {
                 let epoch_of = |at| log.batches.iter().find(|batch| batch.end > at).map(|batch| batch.epoch);
                 if !tiered.is_continued_by(log.start..log.end(), epoch_of) {

@@ -9,12 +9,12 @@ use highwater_metadata::apply::Outcome;
 use highwater_metadata::command::{Command, CreateTopic};
 use highwater_metadata::topic_config::TopicDefaults;
 use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionId, PartitionIndex, TopicId};
-use highwater_shards::mail::tier::Job;
+use highwater_shards::mail::tier::TierJob;
 use highwater_shards::mail::{EpochEnd, ReadOut};
 
 use super::bucket::DELAY_MS;
 use super::cluster::{Cluster, NODES, Sim};
-use super::outside::Outside;
+use super::outside::FaultyWorld;
 use crate::{Consent, Fault, REQUEST_TIME_MAX, Restore, Safeguards, Settings, Tier};
 
 pub const SECOND: Duration = Duration::from_secs(1);
@@ -22,7 +22,7 @@ const TICK: Duration = Duration::from_millis(200);
 
 pub struct Driver {
     pub sim: Rc<Sim>,
-    pub tiers: BTreeMap<NodeId, Rc<Tier<Outside>>>,
+    pub tiers: BTreeMap<NodeId, Rc<Tier<FaultyWorld>>>,
     pub settings: Settings,
     pub answers: Rc<Cell<u64>>,
 }
@@ -66,7 +66,7 @@ impl Driver {
             scrub_bytes_per_second: 64 << 20,
         };
         let settings = Settings { node, ..self.settings.clone() };
-        let tier = Tier::with_safeguards(Outside(Rc::clone(&self.sim), node), settings, safeguards);
+        let tier = Tier::with_safeguards(FaultyWorld(Rc::clone(&self.sim), node), settings, safeguards);
         self.sim.cluster().nodes.get_mut(&node).unwrap().is_down = false;
         self.sim.executor.spawn(Some(node), Rc::clone(&tier).run());
         self.tiers.insert(node, tier);
@@ -147,12 +147,12 @@ impl Driver {
         };
         let at = tiered.start.plus(self.below(tiered.end.0 - tiered.start.0));
         let job = match self.below(100) {
-            0..20 => Job::Search {
+            0..20 => TierJob::Search {
                 at_ms: self.sim.wall_ms() - self.below(60_000) as i64,
                 below: tiered.end,
                 local: Ok(None),
             },
-            20..30 => Job::EpochEnd {
+            20..30 => TierJob::EpochEnd {
                 local: EpochEnd { epoch: LeaderEpoch(self.below(12) as u32), end: tiered.end },
             },
             _ => read(at, self.below(2000) as usize),
@@ -160,11 +160,11 @@ impl Driver {
         self.ask(node, partition, job);
     }
 
-    pub fn ask(&mut self, node: NodeId, partition: PartitionId, job: Job) {
+    pub fn ask(&mut self, node: NodeId, partition: PartitionId, job: TierJob) {
         let (sim, tier, answers) =
             (Rc::clone(&self.sim), Rc::clone(&self.tiers[&node]), Rc::clone(&self.answers));
         let mut cluster = self.sim.cluster();
-        if let Job::Delete { before } = job {
+        if let TierJob::Delete { before } = job {
             let key = cluster.key(partition).unwrap();
             let deleted = cluster.deleted.entry(key).or_default();
             *deleted = before.max(*deleted);
@@ -219,7 +219,10 @@ impl Driver {
         }
     }
 
-    pub fn block_on<T: 'static>(&mut self, task: impl AsyncFnOnce(Rc<Tier<Outside>>) -> T + 'static) -> T {
+    pub fn block_on<T: 'static>(
+        &mut self,
+        task: impl AsyncFnOnce(Rc<Tier<FaultyWorld>>) -> T + 'static,
+    ) -> T {
         let (result, tier) = (Rc::new(Cell::new(None)), Rc::clone(&self.tiers[&NODES[0]]));
         let own = Rc::clone(&result);
         self.sim.executor.spawn(None, async move { own.set(Some(task(tier).await)) });
@@ -280,7 +283,7 @@ impl Driver {
     }
 }
 
-pub fn read(from: Offset, bytes_max: usize) -> Job {
+pub fn read(from: Offset, bytes_max: usize) -> TierJob {
     let ends = ReadOut { high_watermark: Offset(u64::MAX), ..ReadOut::default() };
-    Job::Read { from, bytes_max, first_whole: true, is_committed: true, ends }
+    TierJob::Read { from, bytes_max, first_whole: true, is_committed: true, ends }
 }

@@ -10,7 +10,7 @@ use super::bucket::Bucket;
 use super::cluster::{Cluster, NODES};
 use super::driver::{Driver, SECOND, read};
 use super::loaded;
-use crate::format::{Footer, TOPICS};
+use crate::format::{ObjectFooter, TOPICS};
 use crate::{Consent, Findings, Scope};
 
 pub const ANYHOW: Consent = Consent { force: true, accept_loss: true, read_only: false };
@@ -95,7 +95,7 @@ fn filled(keeps_logs: bool) -> (Driver, Vec<PartitionId>) {
 
 /// Whether an object held the record at an offset.
 fn held(bucket: &Bucket, name: &str, partition: PartitionId, offset: Offset) -> bool {
-    let parts = Footer::parse(&bucket.written[name]).unwrap_or_default().parts;
+    let parts = ObjectFooter::parse(&bucket.written[name]).unwrap_or_default().parts;
     parts.iter().any(|of| {
         of.index == partition.index && of.span.level == 0 && (of.span.base..of.span.end).contains(&offset)
     })
@@ -169,7 +169,7 @@ fn the_scrub_repairs_without_a_reader_and_patches_expire_with_their_records() {
     );
     for partition in partitions {
         let before = driver.history(partition).end();
-        driver.ask(NODES[0], partition, highwater_shards::mail::tier::Job::Delete { before });
+        driver.ask(NODES[0], partition, highwater_shards::mail::tier::TierJob::Delete { before });
     }
     driver.finish();
     assert_eq!(driver.sim.cluster().bucket.names(TOPICS), [""; 0]);

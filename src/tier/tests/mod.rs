@@ -14,7 +14,7 @@ mod rivals;
 use highwater_metadata::command::Command;
 use highwater_metadata::tiers::{Change, History, Part};
 use highwater_shards::ids::{Offset, PartitionId};
-use highwater_shards::mail::tier::Job;
+use highwater_shards::mail::tier::TierJob;
 
 use self::cluster::NODES;
 use self::driver::{Driver, SECOND, read};
@@ -136,7 +136,7 @@ fn uploads_go_on_after_retention_or_a_deletion_has_emptied_the_history() {
     driver.sim.cluster().is_bucket_away = true;
     driver.run(2 * SECOND, 100);
     let before = Offset(driver.sim.cluster().nodes[&NODES[0]].logs[&partition].committed.0 - 1);
-    driver.ask(NODES[0], partition, Job::Delete { before });
+    driver.ask(NODES[0], partition, TierJob::Delete { before });
     driver.run(SECOND, 100);
     driver.heal();
     driver.run(3 * SECOND, 100);
@@ -206,7 +206,7 @@ fn a_long_history_keeps_the_metadata_small_and_is_read_with_few_requests() {
         driver.answers.get() == 1 && driver.sim.cluster().requests - before < 24,
         "indexes beyond the read-ahead are read"
     );
-    driver.ask(NODES[0], partition, Job::Delete { before: Offset(history.end().0 - 9) });
+    driver.ask(NODES[0], partition, TierJob::Delete { before: Offset(history.end().0 - 9) });
     driver.finish();
     assert!(driver.history(partition).spans.len() < 10);
 }

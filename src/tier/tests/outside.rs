@@ -19,9 +19,9 @@ use highwater_shards::time::Instant;
 use super::cluster::{Cluster, Sim};
 use crate::{Fault, Listed, Offsets, REQUEST_TIME_MAX, World};
 
-pub struct Outside(pub Rc<Sim>, pub NodeId);
+pub struct FaultyWorld(pub Rc<Sim>, pub NodeId);
 
-impl Outside {
+impl FaultyWorld {
     /// Runs `effect` never, once or twice, and perhaps long after the answer. It `is_down` for all attempts.
     async fn attempt<T>(
         &self,
@@ -55,7 +55,7 @@ impl Outside {
     }
 }
 
-impl World for Outside {
+impl World for FaultyWorld {
     fn now(&self) -> Instant {
         self.0.executor.now.get()
     }

@@ -16,10 +16,10 @@ use highwater_shards::time::Instant;
 
 use super::driver::SECOND;
 use super::loaded;
-use super::outside::Outside;
+use super::outside::FaultyWorld;
 use crate::{Fault, Offsets, Settings, Tier, World};
 
-struct ReleasedWorld(Outside);
+struct ReleasedWorld(FaultyWorld);
 
 macro_rules! forward {
     ($(fn $name:ident($($argument:ident: $type:ty),*) $(-> $result:ty)?;)*) => {
@@ -62,7 +62,7 @@ fn a_world_with_only_the_released_methods_restores_a_bucket() {
         let Settings { node, interval, object_bytes, uploads_max, cache_bytes, defaults } =
             own.settings.clone();
         let settings = Settings { node, interval, object_bytes, uploads_max, cache_bytes, defaults };
-        let tier = Tier::new(ReleasedWorld(Outside(Rc::clone(&own.world.0), node)), settings);
+        let tier = Tier::new(ReleasedWorld(FaultyWorld(Rc::clone(&own.world.0), node)), settings);
         let plan = tier.plan_restore().await.unwrap();
         tier.await_topics(&plan).await.unwrap();
         (tier, plan)

@@ -4,7 +4,7 @@ use futures_util::future::join_all;
 use highwater_shards::batch::parse_header;
 use highwater_shards::ids::Offset;
 use highwater_shards::mail::Answer;
-use highwater_shards::mail::tier::Job;
+use highwater_shards::mail::tier::TierJob;
 
 use super::cluster::{Cluster, NODES};
 use super::driver::{Driver, SECOND, read};
@@ -32,7 +32,7 @@ fn a_replay_downloads_each_byte_about_once_within_the_cache() {
                     left.rotate_left(1);
                     let fetch = left.iter_mut().enumerate().map(async |(at, (partition, unread))| {
                         let mut job = read(unread.start, fetch_bytes);
-                        if let Job::Read { first_whole, .. } = &mut job {
+                        if let TierJob::Read { first_whole, .. } = &mut job {
                             *first_whole = at == 0;
                         }
                         if let Answer::Read(Ok(out)) = tier.clone().answer(*partition, job).await

@@ -9,14 +9,14 @@ use std::time::Duration;
 use rustix::process::Signal;
 use serde_json::json;
 
-use super::Site;
+use super::Installation;
 use crate::node::{Node, wait_for};
 
 const LIMIT: &str = "hw config set cluster.replication.catch_up_bytes_per_second";
 
 #[test]
 fn each_task_of_the_day_is_one_command_and_no_record_is_lost() {
-    let site = &Site::new("day", 3);
+    let site = &Installation::new("day", 3);
     let [first, second, third] = [1, 2, 3].map(|id| site.start(id));
     site.says("hw cluster wait", "3 nodes up");
     site.run("hw topic create orders -p 6 -r 3 --config min.insync.replicas=2");
@@ -42,7 +42,7 @@ fn each_task_of_the_day_is_one_command_and_no_record_is_lost() {
     site.run(&format!("seq {written} > expected; hw topic consume orders | sort -n | cmp - expected"));
 }
 
-fn drain(site: &Site) {
+fn drain(site: &Installation) {
     site.refuses("hw cluster drain 9", "not in the cluster");
     site.refuses("hw cluster drain 3 --replicas", "add a node first");
     site.says("hw cluster drain 3", "it leads 0 partitions and holds 6 replicas");
@@ -62,7 +62,7 @@ fn drain(site: &Site) {
     });
 }
 
-fn freeze(site: &Site, first: &Node) {
+fn freeze(site: &Installation, first: &Node) {
     first.signal(Signal::STOP);
     site.says(
         "seq 9 | sed 's/$/:v/' | hw topic produce pairs -K : & hw cluster lag 2>&1; wait $!",
@@ -81,7 +81,7 @@ fn freeze(site: &Site, first: &Node) {
     assert_eq!(site.run("hw topic consume pairs | wc -l"), "9\n");
 }
 
-fn move_and_find_the_slow_follower(site: &Site) {
+fn move_and_find_the_slow_follower(site: &Installation) {
     site.run("hw topic create bulk -p 1 -r 1; hw partition move bulk --to 1");
     site.says("seq -f %010000g 4000 | hw topic produce bulk", "wrote 4000 records");
     let largest = || site.json("hw cluster disk")["topics"][0]["disk_bytes"].as_u64();
@@ -98,7 +98,7 @@ fn move_and_find_the_slow_follower(site: &Site) {
     site.says("hw topic consume bulk | wc -l; hw topic delete bulk", "4000");
 }
 
-fn replace(site: &Site, third: Node) -> Node {
+fn replace(site: &Installation, third: Node) -> Node {
     third.kill();
     site.says("rm -r data3; hw cluster replace 3", "may come back");
     wait_for("the replaced node", || {
@@ -112,7 +112,7 @@ fn replace(site: &Site, third: Node) -> Node {
     third
 }
 
-fn rotate(site: &Site) {
+fn rotate(site: &Installation) {
     // An earlier rotation was interrupted when only node 2 used the new secret.
     site.says(
         "echo a secret in between | tee secret1.next secret2.next > secret3.next; hw config reload",
@@ -126,7 +126,7 @@ fn rotate(site: &Site) {
     // In the upgrade that follows, a node that starts from its file has to be accepted by those that reloaded.
 }
 
-fn upgrade(site: &Site) {
+fn upgrade(site: &Installation) {
     let install = |script: &str| {
         std::fs::write(site.path("script"), format!("#!/bin/sh\n{script}\n")).unwrap();
         site.run("install script new; mv new highwater");
@@ -141,7 +141,7 @@ fn upgrade(site: &Site) {
     assert_eq!(site.run("grep -c serve runs"), "3\n");
 }
 
-fn restore(site: &Site, nodes: [Node; 3]) -> [Node; 3] {
+fn restore(site: &Installation, nodes: [Node; 3]) -> [Node; 3] {
     let while_stopped = |nodes: [Node; 3], line: &str| {
         nodes.iter().for_each(Node::terminate);
         nodes.into_iter().for_each(|mut node| assert!(node.wait_exit().success()));

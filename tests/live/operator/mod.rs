@@ -14,11 +14,11 @@ use serde_json::Value;
 use crate::node::{Home, Node, free_port, without_own_settings};
 
 /// A test installation in one folder. The folder holds the binary, plus `nodeN.yaml`, `secretN` and `dataN` per node.
-struct Site {
+struct Installation {
     homes: Vec<Home>,
 }
 
-impl Site {
+impl Installation {
     fn new(name: &str, nodes: usize) -> Self {
         let site = Self { homes: (0..nodes).map(|_| Home::new(name)).collect() };
         let peers: Vec<_> = (0..nodes).map(|_| format!("127.0.0.1:{}", free_port())).collect();

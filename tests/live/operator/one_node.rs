@@ -3,12 +3,12 @@
 use rustix::process::Signal;
 use serde_json::json;
 
-use super::Site;
+use super::Installation;
 use crate::node::wait_for;
 
 #[test]
 fn records_keep_their_keys_headers_times_and_bytes() {
-    let site = Site::new("records", 1);
+    let site = Installation::new("records", 1);
     let _node = site.start(1);
     site.run("hw cluster wait; hw topic create a b -p 1 --config retention.ms=-1");
     site.run(
@@ -38,7 +38,7 @@ fn records_keep_their_keys_headers_times_and_bytes() {
 
 #[test]
 fn the_disk_of_a_node_without_records_is_accounted_for() {
-    let site = Site::new("disk-use", 1);
+    let site = Installation::new("disk-use", 1);
     let _node = site.start(1);
     site.says("hw cluster wait; hw cluster disk", "JOURNALS");
     let node = wait_for("a journal file", || {
@@ -50,7 +50,7 @@ fn the_disk_of_a_node_without_records_is_accounted_for() {
 
 #[test]
 fn a_reload_applies_what_it_can_and_names_the_rest() {
-    let site = Site::new("reload", 1);
+    let site = Installation::new("reload", 1);
     let node = site.start(1);
     site.says("hw cluster wait; hw config diff", "no changes");
     site.run(r"printf 'log: {level: warn}\nkafka: {connections_max: 77}\n' >> node1.yaml");
@@ -73,7 +73,7 @@ fn a_reload_applies_what_it_can_and_names_the_rest() {
 
 #[test]
 fn the_metadata_is_restored_into_a_new_cluster() {
-    let site = Site::new("metadata", 1);
+    let site = Installation::new("metadata", 1);
     site.run("sed -i 's/secret1/secret1, superusers: [User:ANONYMOUS], acl: {enabled: true}/' node1.yaml");
     let node = site.start(1);
     site.run("hw cluster wait; hw topic create a -p 1 --config segment.ms=100000; hw topic add-partitions a --total 3");
@@ -101,7 +101,7 @@ fn the_metadata_is_restored_into_a_new_cluster() {
 
 #[test]
 fn completion_and_man_pages_know_the_commands() {
-    let site = Site::new("docs", 1);
+    let site = Installation::new("docs", 1);
     site.run("./highwater completion bash > script; bash -n script; grep -q add-partitions script");
     site.run("./highwater man pages; grep -q replicas pages/highwater-cluster-drain.1");
 }

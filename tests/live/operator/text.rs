@@ -3,13 +3,13 @@
 use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
 use kafka_protocol::messages::{FindCoordinatorRequest, GroupId, JoinGroupRequest};
 
-use super::Site;
+use super::Installation;
 use crate::node::{Home, wait_for};
 use crate::wire::{Conn, NONE};
 
 #[test]
 fn produce_takes_lines_as_windows_saves_them() {
-    let site = Site::new("produce-text", 1);
+    let site = Installation::new("produce-text", 1);
     let _node = site.start(1);
     site.run("hw cluster wait; hw topic create a -p 1");
     site.run(r"printf '\357\273\277k:v\r\nl:a\rb\r\n' | hw topic produce a -K :");
@@ -19,7 +19,7 @@ fn produce_takes_lines_as_windows_saves_them() {
 
 #[test]
 fn produce_takes_any_json_as_a_value_and_keeps_its_text() {
-    let site = Site::new("produce-json", 1);
+    let site = Installation::new("produce-json", 1);
     let _node = site.start(1);
     site.run("hw cluster wait; hw topic create a -p 1");
     let values =
@@ -36,7 +36,7 @@ fn produce_takes_any_json_as_a_value_and_keeps_its_text() {
 
 #[test]
 fn an_advised_command_takes_no_name_for_a_flag() {
-    let site = Site::new("advice", 1);
+    let site = Installation::new("advice", 1);
     let _node = site.start(1);
     let said = site.ends(r#"hw cluster wait; "$PROGRAM" topic produce --timeout 120 -- --json"#, 1);
     let advice = said.split('`').find_map(|part| part.strip_prefix("highwater topic create")).unwrap();
@@ -45,7 +45,7 @@ fn an_advised_command_takes_no_name_for_a_flag() {
 
 #[test]
 fn a_secret_with_stray_characters_stays_the_same_secret_and_is_named() {
-    let site = Site::new("stray-secret", 2);
+    let site = Installation::new("stray-secret", 2);
     // The second node stands for one of a release that takes the bytes as they are.
     let secret = "\u{feff}the first secret of the day";
     std::fs::write(site.path("secret1"), format!("{secret}\r\n")).unwrap();

@@ -16,55 +16,55 @@ use highwater_shards::ids::PartitionId;
 use highwater_shards::mail::Durability;
 use highwater_shards::time::Instant;
 
-use super::{Verdict, Violation, broken};
+use super::{CheckResult, Violation, broken};
 use crate::records::Uid;
-use crate::shadow::{Boot, Sent, Shadow};
+use crate::shadow::{BootNumber, SentBatch, SentBatches};
 
 pub const NAME: &str = "I1 acked";
 
 #[derive(Debug, Default)]
-pub struct Acked {
-    logs: BTreeMap<PartitionId, Log>,
+pub struct AckedChecker {
+    logs: BTreeMap<PartitionId, AckedLog>,
 }
 
 #[derive(Debug)]
-struct Log {
+struct AckedLog {
     durability: Durability,
     /// The known batches of the log by base offset. They never overlap.
-    places: BTreeMap<u64, Place>,
+    places: BTreeMap<u64, AckedBatch>,
     /// The node has promised to keep all batches that begin below this offset for ever.
     firm_end: u64,
     /// How much of the log is known to have survived a restart. For example, `(3, 100)` means that all batches below
     /// offset 100 were still present after the node's boot number 3.
-    confirmed: (Boot, u64),
+    confirmed: (BootNumber, u64),
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Place {
+struct AckedBatch {
     uid: Uid,
     records: u64,
     firm: bool,
     /// The latest run of the node's process in which the batch was known to be at this offset.
-    boot: Boot,
+    boot: BootNumber,
     since: Instant,
 }
 
 /// The position of a batch in the log, as the node reported it in an acknowledgement or a read response.
 #[derive(Clone, Copy, Debug)]
-pub struct Statement {
+pub struct ReportedPosition {
     pub partition: PartitionId,
     pub base: u64,
     pub uid: Uid,
     /// The run of the node's process that sent the response.
-    pub boot: Boot,
+    pub boot: BootNumber,
     pub now: Instant,
     /// Whether the response guarantees that the batch stays at offset `base` across all crashes.
     pub durable: bool,
 }
 
-impl Acked {
+impl AckedChecker {
     pub fn add(&mut self, partition: PartitionId, durability: Durability) {
-        let log = Log { durability, places: BTreeMap::new(), firm_end: 0, confirmed: (0, 0) };
+        let log = AckedLog { durability, places: BTreeMap::new(), firm_end: 0, confirmed: (0, 0) };
         self.logs.insert(partition, log);
     }
 
@@ -72,7 +72,12 @@ impl Acked {
         self.logs[&partition].durability == Durability::Fsync
     }
 
-    pub fn learn(&mut self, shadow: &mut Shadow, told: &Statement, present: Boot) -> Verdict {
+    pub fn learn(
+        &mut self,
+        shadow: &mut SentBatches,
+        told: &ReportedPosition,
+        present: BootNumber,
+    ) -> CheckResult {
         let log = self.logs.get_mut(&told.partition).expect("partitions are added when they are made");
         // A crash may have taken the batch since an earlier incarnation made the
         // claim. So such a claim counts only where nothing newer contradicts it.
@@ -105,7 +110,7 @@ impl Acked {
             return Ok(());
         }
         log.cut(shadow, told, overlap.unwrap_or(told.base))?;
-        let place = Place { uid: told.uid, records, firm: false, boot: told.boot, since: told.now };
+        let place = AckedBatch { uid: told.uid, records, firm: false, boot: told.boot, since: told.now };
         log.places.insert(told.base, place);
         shadow.of_mut(told.uid).base = Some(told.base);
         log.follow(told, &sent);
@@ -117,11 +122,11 @@ impl Acked {
     /// Returns `None` if that part of the log is not fully known for `boot`, the process run that serves the read.
     pub fn end_of_read(
         &self,
-        shadow: &Shadow,
+        shadow: &SentBatches,
         partition: PartitionId,
         offset: u64,
         bytes: u32,
-        boot: Boot,
+        boot: BootNumber,
     ) -> Option<u64> {
         let places = &self.logs[&partition].places;
         let (&first, _) = places.range(..=offset).next_back()?;
@@ -145,7 +150,13 @@ impl Acked {
     ///
     /// In the simulation, all records of a batch share one timestamp, and batches with higher ids have larger
     /// timestamps.
-    pub fn is_not_largest(&self, partition: PartitionId, offset: u64, end: u64, boot: Boot) -> Option<Uid> {
+    pub fn is_not_largest(
+        &self,
+        partition: PartitionId,
+        offset: u64,
+        end: u64,
+        boot: BootNumber,
+    ) -> Option<Uid> {
         let places = &self.logs[&partition].places;
         let (&base, said) = places.range(..=offset).next_back()?;
         if said.boot < boot || base + said.records <= offset {
@@ -162,9 +173,9 @@ impl Acked {
     ///
     /// Replicated topics must flush each append within `flush_within`. A batch that a client saw longer ago than that
     /// is therefore on disk, and must survive.
-    pub fn crash(&mut self, now: Instant, boot: Boot, flush_within: Duration) {
+    pub fn crash(&mut self, now: Instant, boot: BootNumber, flush_within: Duration) {
         for log in self.logs.values_mut().filter(|l| l.durability == Durability::Replicated) {
-            let aged = |p: &Place| p.boot == boot && p.since + flush_within < now;
+            let aged = |p: &AckedBatch| p.boot == boot && p.since + flush_within < now;
             let last = log.places.iter().rev().find(|(_, p)| aged(p)).map(|(&base, _)| base);
             if let Some(base) = last {
                 log.firm_to(base, boot);
@@ -173,7 +184,7 @@ impl Acked {
     }
 
     /// Records a clean stop, after which all batches must survive. `boot` identifies the process run that stopped.
-    pub fn clean_stop(&mut self, boot: Boot) {
+    pub fn clean_stop(&mut self, boot: BootNumber) {
         for log in self.logs.values_mut() {
             let last = log.places.iter().rev().find(|(_, p)| p.boot == boot).map(|(&base, _)| base);
             if let Some(base) = last {
@@ -184,10 +195,16 @@ impl Acked {
 
     /// Checks that a full read of the log lacks no batch that was promised as durable, or seen since the last restart.
     ///
-    /// - `seen` lists the batches that were read. Pass each to [`Acked::learn`] first.
+    /// - `seen` lists the batches that were read. Pass each to [`AckedChecker::learn`] first.
     /// - `end` is the log's end offset.
     /// - `boot` is the process run that served the read.
-    pub fn audit(&self, partition: PartitionId, seen: &[(u64, Uid)], end: u64, boot: Boot) -> Verdict {
+    pub fn audit(
+        &self,
+        partition: PartitionId,
+        seen: &[(u64, Uid)],
+        end: u64,
+        boot: BootNumber,
+    ) -> CheckResult {
         let log = &self.logs[&partition];
         let mut seen = seen.iter().peekable();
         for (&base, place) in &log.places {
@@ -206,7 +223,7 @@ impl Acked {
     }
 }
 
-impl Place {
+impl AckedBatch {
     fn promise(&self) -> String {
         if self.firm {
             "was promised for ever".to_owned()
@@ -216,12 +233,12 @@ impl Place {
     }
 }
 
-impl Log {
+impl AckedLog {
     /// Extends what is known about a reported batch to the batches before it:
     ///
     /// - If the batch survived a crash, they survived too.
     /// - If the batch is durable, they are durable too.
-    fn follow(&mut self, told: &Statement, sent: &Sent) {
+    fn follow(&mut self, told: &ReportedPosition, sent: &SentBatch) {
         // A crash leaves a prefix of the log, so a batch that survived it confirms all batches before it.
         let (boot, upto) = self.confirmed;
         let from = if boot == told.boot { upto } else { 0 };
@@ -246,7 +263,7 @@ impl Log {
     /// Marks the batches up to and including the batch at offset `base` as durable.
     ///
     /// Skips batches not seen since the process run `boot` began, because an earlier crash may have lost them.
-    fn firm_to(&mut self, base: u64, boot: Boot) {
+    fn firm_to(&mut self, base: u64, boot: BootNumber) {
         for (_, place) in self.places.range_mut(self.firm_end.min(base)..=base) {
             place.firm |= place.boot >= boot;
         }
@@ -266,7 +283,7 @@ impl Log {
     /// - batches last seen before a crash that preceded the first send of the reported batch
     ///
     /// Returns a violation if such a batch was durable, or if no crash can explain an overlap.
-    fn cut(&mut self, shadow: &mut Shadow, told: &Statement, from: u64) -> Verdict {
+    fn cut(&mut self, shadow: &mut SentBatches, told: &ReportedPosition, from: u64) -> CheckResult {
         let sent = shadow.of(told.uid);
         let (end, first_boot) = (told.base + u64::from(sent.records), sent.first_boot);
         let mut gone = Vec::new();
@@ -289,7 +306,7 @@ impl Log {
     }
 }
 
-fn conflict(told: &Statement, base: u64, place: &Place) -> Violation {
+fn conflict(told: &ReportedPosition, base: u64, place: &AckedBatch) -> Violation {
     let what = format!(
         "{}: {:?} at {} speaks against {:?} at {base}, which {}",
         told.partition,

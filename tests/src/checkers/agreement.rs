@@ -8,19 +8,19 @@ use std::collections::BTreeMap;
 use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionId};
 use highwater_shards::mail::Assignment;
 
-use super::{Verdict, broken};
+use super::{CheckResult, broken};
 
 pub const NAME: &str = "I4 agreement";
 
 #[derive(Debug, Default)]
-pub struct Agreement {
+pub struct AgreementChecker {
     /// The end of each partition's committed records, as a pair:
     /// - the largest high watermark that any leader has had
     /// - the leader epoch of the last committed record
     last: BTreeMap<PartitionId, (Offset, LeaderEpoch)>,
 }
 
-impl Agreement {
+impl AgreementChecker {
     /// Called when a leader has committed all records before `high_watermark`.
     /// `epoch` is the leader epoch of the last of these records.
     pub fn on_committed(&mut self, partition: PartitionId, high_watermark: Offset, epoch: LeaderEpoch) {
@@ -39,7 +39,7 @@ impl Agreement {
     ///
     /// - `truth` is the partition's current assignment, including its ISR.
     /// - `found` is the leader epoch of the replica's record at the last committed offset.
-    pub fn check(&self, truth: &Assignment, node: NodeId, found: Option<LeaderEpoch>) -> Verdict {
+    pub fn check(&self, truth: &Assignment, node: NodeId, found: Option<LeaderEpoch>) -> CheckResult {
         let Some(&(end, epoch)) = self.last.get(&truth.partition) else { return Ok(()) };
         if found != Some(epoch) && truth.isr.contains(&node) {
             let what = format!(

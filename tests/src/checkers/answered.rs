@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use highwater_shards::time::Instant;
 
-use super::{Verdict, broken};
-use crate::wire::Call;
+use super::{CheckResult, broken};
+use crate::wire::WireCall;
 
 pub const NAME: &str = "I9 answered";
 
@@ -16,7 +16,7 @@ pub const ALLOWANCE: Duration = Duration::from_secs(5);
 
 /// Checks that an answer belongs to the oldest open call of its connection.
 /// `correlation` is the id in the answer, and `expected` that of the call.
-pub fn on_answer(correlation: u32, expected: Option<u32>) -> Verdict {
+pub fn on_answer(correlation: u32, expected: Option<u32>) -> CheckResult {
     match expected {
         Some(e) if e == correlation => Ok(()),
         Some(e) => {
@@ -28,7 +28,7 @@ pub fn on_answer(correlation: u32, expected: Option<u32>) -> Verdict {
 
 /// Checks that a connection's oldest unanswered request has not waited too long. Do not call this while the client has
 /// paused reading responses.
-pub fn on_waiting(open: &Call, sent_at: Instant, now: Instant) -> Verdict {
+pub fn on_waiting(open: &WireCall, sent_at: Instant, now: Instant) -> CheckResult {
     if now.since(sent_at) > open.patience() + ALLOWANCE {
         let waited = now.since(sent_at);
         return Err(broken(NAME, format!("no answer and no close after {waited:?}: {open:?}")));

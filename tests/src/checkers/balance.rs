@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use highwater::metadata::balance::{BalanceChange, Move, Reason};
+use highwater::metadata::balance::{BalanceChange, BalanceMove, MoveReason};
 use highwater::metadata::command::{Command, Entry};
 use highwater::metadata::image::{Image, PartitionState};
 use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex};
 use highwater_shards::time::Instant;
 
-use super::{Verdict, broken};
-use crate::cluster::balancing::Balancing;
+use super::{CheckResult, broken};
+use crate::cluster::balancing::BalancingScenario;
 use crate::net::node_id;
 
 const NAME: &str = "balancing";
@@ -23,7 +23,7 @@ pub struct BalanceChecker {
     pub moves: u64,
 }
 
-pub fn ensure(holds: bool, what: impl FnOnce() -> String) -> Verdict {
+pub fn ensure(holds: bool, what: impl FnOnce() -> String) -> CheckResult {
     if holds { Ok(()) } else { Err(broken(NAME, what())) }
 }
 
@@ -39,7 +39,13 @@ fn racks(image: &Image, nodes: &[NodeId]) -> usize {
 
 impl BalanceChecker {
     /// Checks an entry that is about to be applied to `image`.
-    pub fn on_entry(&mut self, now: Instant, entry: &Entry, image: &Image, run: &Balancing) -> Verdict {
+    pub fn on_entry(
+        &mut self,
+        now: Instant,
+        entry: &Entry,
+        image: &Image,
+        run: &BalancingScenario,
+    ) -> CheckResult {
         let is_long =
             |since: &Instant| run.balancer.dead_after.is_some_and(|after| now.since(*since) >= after);
         self.dead.extend(self.down_since.iter().filter(|(_, since)| is_long(since)).map(|(node, _)| *node));
@@ -60,16 +66,24 @@ impl BalanceChecker {
         Ok(())
     }
 
-    fn check_move(&self, id: PartitionId, new: &Move, [old, image]: [&Image; 2], run: &Balancing) -> Verdict {
+    fn check_move(
+        &self,
+        id: PartitionId,
+        new: &BalanceMove,
+        [old, image]: [&Image; 2],
+        run: &BalancingScenario,
+    ) -> CheckResult {
         let [before, after] = [old, image].map(|image| image.partition(id).expect("it has changed"));
         let says = |what: &'static str| move || format!("{new:?} of {id} {what}: {before:?}");
         let factor = before.replicas.len() - before.adding.len();
         ensure(new.replicas.len() == factor, says("changes the number of replicas"))?;
         ensure(after.isr.len() >= before.isr.len().min(factor), says("drops a replica that is in sync"))?;
         match new.reason {
-            Reason::Cancelled => return Ok(()),
+            MoveReason::Cancelled => return Ok(()),
             // Under other faults, a controller can miss a short return, or learn of it late.
-            Reason::Dead(node) => ensure(!run.is_calm || self.dead.contains(&node), says("comes too early"))?,
+            MoveReason::Dead(node) => {
+                ensure(!run.is_calm || self.dead.contains(&node), says("comes too early"))?
+            }
             _ => {
                 ensure(
                     racks(image, &new.replicas) >= racks(image, &before.replicas),
@@ -89,7 +103,7 @@ impl BalanceChecker {
 }
 
 /// Checks that a node which returns from a long absence has been replaced, if enough others were there.
-pub fn check_replaced(node: usize, image: &Image) -> Verdict {
+pub fn check_replaced(node: usize, image: &Image) -> CheckResult {
     let is_possible = image.nodes.values().filter(|info| info.is_active()).count() >= 3;
     let held = partitions(image).find(|(_, state)| state.replicas.contains(&node_id(node)));
     ensure(!is_possible || held.is_none(), || format!("a dead node still has {held:?}"))
@@ -97,7 +111,7 @@ pub fn check_replaced(node: usize, image: &Image) -> Verdict {
 
 /// Checks that racks are apart, and that disks and traffic are within 10 % of the mean. With racks, each of which has a
 /// copy of everything, that is the mean of the node's rack.
-pub fn check_even(image: &Image, run: &Balancing) -> Verdict {
+pub fn check_even(image: &Image, run: &BalancingScenario) -> CheckResult {
     let mut sums: BTreeMap<NodeId, [u64; 2]> = image.nodes.keys().map(|node| (*node, [0; 2])).collect();
     for (id, state) in partitions(image) {
         let is_spread = racks(image, &state.replicas) >= state.replicas.len().min(3);

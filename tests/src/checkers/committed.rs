@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use highwater_shards::ids::{NodeId, PartitionId};
 
-use super::{Verdict, broken};
+use super::{CheckResult, broken};
 use crate::records::Uid;
 
 pub const NAME: &str = "I1 acked";
@@ -17,13 +17,13 @@ pub const AGREEMENT: &str = "I4 agreement";
 pub const VANISHED: &str = "I10 visible";
 
 #[derive(Debug, Default)]
-pub struct Committed {
-    logs: BTreeMap<PartitionId, BTreeMap<u64, Place>>,
+pub struct CommittedChecker {
+    logs: BTreeMap<PartitionId, BTreeMap<u64, CommittedBatch>>,
     bases: BTreeMap<Uid, u64>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Place {
+struct CommittedBatch {
     uid: Uid,
     records: u64,
     /// Leader epoch in the batch's header; `None` until a consumer has read the batch.
@@ -34,7 +34,7 @@ struct Place {
 
 /// The position of a batch in the log, as a node reported it to a producer or a consumer.
 #[derive(Clone, Copy, Debug)]
-pub struct Statement {
+pub struct ReportedCommit {
     pub partition: PartitionId,
     pub base: u64,
     pub uid: Uid,
@@ -43,8 +43,8 @@ pub struct Statement {
     pub shown: Option<i32>,
 }
 
-impl Committed {
-    pub fn learn(&mut self, told: &Statement) -> Verdict {
+impl CommittedChecker {
+    pub fn learn(&mut self, told: &ReportedCommit) -> CheckResult {
         let log = self.logs.entry(told.partition).or_default();
         let end = told.base + told.records;
         let before = log.range(..told.base).next_back().filter(|(b, p)| **b + p.records > told.base);
@@ -73,7 +73,7 @@ impl Committed {
             let what = format!("{}: {:?} stands at {base} and at {}", told.partition, told.uid, told.base);
             return Err(broken(NAME, what));
         }
-        let place = log.entry(told.base).or_insert(Place {
+        let place = log.entry(told.base).or_insert(CommittedBatch {
             uid: told.uid,
             records: told.records,
             epoch: None,
@@ -114,14 +114,14 @@ impl Committed {
     /// Checks that the replica on `node` has every committed batch that was not deleted.
     ///
     /// `seen` lists all of the replica's batches in `offsets`. Each of these batches must already have been passed to
-    /// [`Committed::learn`].
+    /// [`CommittedChecker::learn`].
     pub fn audit(
         &self,
         partition: PartitionId,
         node: NodeId,
         seen: &[(u64, Uid)],
         offsets: Range<u64>,
-    ) -> Verdict {
+    ) -> CheckResult {
         let Some(log) = self.logs.get(&partition) else { return Ok(()) };
         let (mut seen, end) = (seen.iter().peekable(), offsets.end);
         for (&base, place) in log.range(offsets) {
@@ -147,7 +147,7 @@ impl Committed {
     }
 }
 
-impl Place {
+impl CommittedBatch {
     fn promise(&self) -> &'static str {
         if self.acked { "was acknowledged" } else { "a consumer had seen" }
     }

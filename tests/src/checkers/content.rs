@@ -3,13 +3,13 @@
 
 use highwater_shards::ids::PartitionId;
 
-use super::{Verdict, broken};
-use crate::records::Batch;
-use crate::shadow::Shadow;
+use super::{CheckResult, broken};
+use crate::records::ServedBatch;
+use crate::shadow::SentBatches;
 
 pub const NAME: &str = "content";
 
-pub fn check(shadow: &Shadow, partition: PartitionId, batch: &Batch) -> Verdict {
+pub fn check(shadow: &SentBatches, partition: PartitionId, batch: &ServedBatch) -> CheckResult {
     let at = batch.base_offset;
     let Some(sent) = shadow.get(batch.uid) else {
         return Err(broken(NAME, format!("{partition} at {at}: nobody sent {:?}", batch.uid)));

@@ -5,18 +5,18 @@ use std::collections::BTreeMap;
 
 use highwater_shards::ids::{NodeId, Offset, PartitionId};
 
-use super::{Verdict, broken};
+use super::{CheckResult, broken};
 
 pub const NAME: &str = "I14 deletions";
 
 #[derive(Debug, Default)]
-pub struct Deletions {
+pub struct DeletionChecker {
     asked: BTreeMap<PartitionId, Offset>,
     answered: BTreeMap<PartitionId, Offset>,
     pub count: u64,
 }
 
-impl Deletions {
+impl DeletionChecker {
     /// Returns the offset below which records may be gone.
     pub fn asked(&self, partition: PartitionId) -> Offset {
         self.asked.get(&partition).copied().unwrap_or_default()
@@ -33,7 +33,7 @@ impl Deletions {
     }
 
     /// Checks a replica's log start. `leads` is whether it leads in the latest leader epoch.
-    pub fn check(&self, partition: PartitionId, node: NodeId, log_start: Offset, leads: bool) -> Verdict {
+    pub fn check(&self, partition: PartitionId, node: NodeId, log_start: Offset, leads: bool) -> CheckResult {
         let (asked, answered) = (self.asked(partition), self.answered.get(&partition).copied());
         let what = match answered {
             _ if log_start > asked => format!("only records before {asked} were to be deleted"),

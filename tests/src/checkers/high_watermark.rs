@@ -10,18 +10,18 @@ use highwater_shards::ids::PartitionId;
 use highwater_shards::mail::Durability;
 use highwater_shards::time::Instant;
 
-use super::{Verdict, broken};
-use crate::shadow::Boot;
+use super::{CheckResult, broken};
+use crate::shadow::BootNumber;
 
 pub const NAME: &str = "I2 high watermark";
 
 #[derive(Debug, Default)]
-pub struct HighWatermarks {
-    marks: BTreeMap<PartitionId, Mark>,
+pub struct NodeWatermarkChecker {
+    marks: BTreeMap<PartitionId, ObservedWatermark>,
 }
 
 #[derive(Debug)]
-struct Mark {
+struct ObservedWatermark {
     fsync: bool,
     /// The highest value that clients have received during the node's current boot.
     boot: u64,
@@ -39,31 +39,38 @@ struct Mark {
 
 /// What clients knew of the high watermark when a request was sent. The response must not report less.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Floor {
+pub struct WatermarkFloor {
     boot: u64,
     ever: u64,
     withheld: bool,
     withholdings: u32,
 }
 
-impl HighWatermarks {
+impl NodeWatermarkChecker {
     pub fn add(&mut self, partition: PartitionId, durability: Durability) {
         let fsync = durability == Durability::Fsync;
         self.marks.insert(
             partition,
-            Mark { fsync, boot: 0, ever: 0, withheld: false, withholdings: 0, heard: Vec::new() },
+            ObservedWatermark {
+                fsync,
+                boot: 0,
+                ever: 0,
+                withheld: false,
+                withholdings: 0,
+                heard: Vec::new(),
+            },
         );
     }
 
-    pub fn floor(&self, partition: PartitionId) -> Floor {
+    pub fn floor(&self, partition: PartitionId) -> WatermarkFloor {
         let m = &self.marks[&partition];
-        Floor { boot: m.boot, ever: m.ever, withheld: m.withheld, withholdings: m.withholdings }
+        WatermarkFloor { boot: m.boot, ever: m.ever, withheld: m.withheld, withholdings: m.withholdings }
     }
 
     /// Returns the lower bound for the high watermark in a response. Take `floor` when the request is sent.
     ///
     /// Values from before a restart count only for fsync topics, and only if the high watermark was free to advance.
-    pub fn least(&self, partition: PartitionId, floor: Floor) -> u64 {
+    pub fn least(&self, partition: PartitionId, floor: WatermarkFloor) -> u64 {
         let m = &self.marks[&partition];
         // What clients heard from earlier incarnations counts only if the high
         // watermark could advance when the request was sent, and at all times since.
@@ -81,7 +88,14 @@ impl HighWatermarks {
     ///
     /// - `boot` is the node incarnation that sent the response.
     /// - `present` is the node's current incarnation.
-    pub fn passed(&mut self, partition: PartitionId, end: u64, boot: Boot, present: Boot, now: Instant) {
+    pub fn passed(
+        &mut self,
+        partition: PartitionId,
+        end: u64,
+        boot: BootNumber,
+        present: BootNumber,
+        now: Instant,
+    ) {
         let m = self.marks.get_mut(&partition).expect("partitions are added when they are made");
         if m.fsync {
             m.ever = m.ever.max(end);
@@ -104,11 +118,11 @@ impl HighWatermarks {
         &mut self,
         partition: PartitionId,
         high_watermark: u64,
-        floor: Floor,
-        boot: Boot,
-        present: Boot,
+        floor: WatermarkFloor,
+        boot: BootNumber,
+        present: BootNumber,
         now: Instant,
-    ) -> Verdict {
+    ) -> CheckResult {
         // The answer may be one of an earlier incarnation. So it is compared with
         // what was known at the time of the request, not with what is known now.
         let least = self.least(partition, floor);

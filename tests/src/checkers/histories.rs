@@ -10,7 +10,7 @@ use highwater::metadata::topic_config::{TopicDefaults, whole_log};
 use highwater_shards::ids::{Offset, PartitionId};
 
 use super::batches::{offsets, split};
-use super::{Verdict, broken};
+use super::{CheckResult, broken};
 
 pub const NAME: &str = "bucket";
 
@@ -63,7 +63,7 @@ impl HistoryChecker {
         (before, after): (&Image, &Image),
         wall_ms: i64,
         object: impl Fn(Folder, u64) -> Option<Bytes>,
-    ) -> Verdict {
+    ) -> CheckResult {
         let fail = |what: String| broken(NAME, format!("{partition}: {what}"));
         let Some(((folder, new), topic)) = after.history(partition).zip(after.topic_by_id(partition.topic))
         else {

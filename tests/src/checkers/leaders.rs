@@ -5,23 +5,23 @@ use std::collections::BTreeMap;
 
 use highwater_shards::ids::{LeaderEpoch, NodeId, PartitionId};
 
-use super::{Verdict, broken};
+use super::{CheckResult, broken};
 
 pub const NAME: &str = "I5 leaders";
 
 #[derive(Debug, Default)]
-pub struct Leaders {
+pub struct LeaderChecker {
     by_epoch: BTreeMap<(PartitionId, LeaderEpoch), (NodeId, u32)>,
 }
 
-impl Leaders {
+impl LeaderChecker {
     pub fn on_leader(
         &mut self,
         partition: PartitionId,
         epoch: LeaderEpoch,
         node: NodeId,
         life: u32,
-    ) -> Verdict {
+    ) -> CheckResult {
         let first = *self.by_epoch.entry((partition, epoch)).or_insert((node, life));
         if first != (node, life) {
             let what = format!(

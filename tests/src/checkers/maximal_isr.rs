@@ -13,16 +13,16 @@ use highwater_shards::ids::{NodeId, Offset, PartitionId};
 use highwater_shards::mail::{Assignment, Durability};
 use highwater_shards::quorum::Quorum;
 
-use super::{Verdict, broken};
+use super::{CheckResult, broken};
 
 pub const NAME: &str = "I3 maximal ISR";
 
 #[derive(Debug, Default)]
-pub struct MaximalIsr {
+pub struct MaximalIsrChecker {
     ends: BTreeMap<(PartitionId, NodeId), Offset>,
 }
 
-impl MaximalIsr {
+impl MaximalIsrChecker {
     /// Records the log end and the flushed end of a replica.
     pub fn on_ends(&mut self, truth: &Assignment, node: NodeId, log_end: Offset, flushed_end: Offset) {
         let end = match truth.config.durability {
@@ -45,7 +45,7 @@ impl MaximalIsr {
         quorum: Option<&Quorum>,
         committed: Offset,
         excused: Option<NodeId>,
-    ) -> Verdict {
+    ) -> CheckResult {
         if let Some(quorum) = quorum {
             return self.check_copies(truth, quorum, committed, excused);
         }
@@ -69,7 +69,7 @@ impl MaximalIsr {
         quorum: &Quorum,
         committed: Offset,
         excused: Option<NodeId>,
-    ) -> Verdict {
+    ) -> CheckResult {
         let end = |node| self.ends.get(&(truth.partition, node)).copied().unwrap_or_default();
         let holders = || truth.isr.iter().chain(&quorum.elr).copied();
         let copies = holders().filter(|&node| end(node) >= committed || Some(node) == excused).count();

@@ -1,7 +1,7 @@
 //! The simulator's invariant checkers, one per file. A checker is told what happened, and reports any violation of its
 //! invariant.
 //!
-//! - The single-node checkers are collected in [`Checkers`]. They know only what clients and the node's control core
+//! - The single-node checkers are collected in [`NodeCheckers`]. They know only what clients and the node's control core
 //!   can see, and the times of crashes.
 //! - The cluster checkers also see the log ends and high watermarks of the replicas.
 
@@ -34,12 +34,12 @@ use highwater_shards::ids::{Offset, PartitionId, Revision, ShardId};
 use highwater_shards::mail::Durability;
 use highwater_shards::time::Instant;
 
-use crate::client::Open;
+use crate::client::OpenCall;
 use crate::config::Config;
-use crate::judge::{Judge, Known};
-use crate::records::{self, Batch, Uid};
-use crate::shadow::{Boot, Shadow, Wanted};
-use crate::wire::{ReadCall, ReadSaid};
+use crate::judge::{Judge, KnownWatermarks};
+use crate::records::{self, ServedBatch, Uid};
+use crate::shadow::{BootNumber, NewBatchParams, SentBatches};
+use crate::wire::{ReadCall, WireReadAnswer};
 
 /// A broken invariant.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -50,7 +50,7 @@ pub struct Violation {
     pub what: String,
 }
 
-pub type Verdict = Result<(), Violation>;
+pub type CheckResult = Result<(), Violation>;
 
 pub fn broken(checker: &'static str, what: impl Into<String>) -> Violation {
     Violation { checker, what: what.into() }
@@ -58,7 +58,11 @@ pub fn broken(checker: &'static str, what: impl Into<String>) -> Violation {
 
 /// Checks the answer to one read, without comparing it with other answers. Returns its batches and the offset to read
 /// next.
-pub fn check_read(shadow: &Shadow, read: &ReadCall, said: &ReadSaid) -> Result<(Vec<Batch>, u64), Violation> {
+pub fn check_read(
+    shadow: &SentBatches,
+    read: &ReadCall,
+    said: &WireReadAnswer,
+) -> Result<(Vec<ServedBatch>, u64), Violation> {
     let (partition, offset) = (read.partition, read.offset);
     let mut batches = Vec::new();
     let mut rest = &said.records[..];
@@ -76,21 +80,21 @@ pub fn check_read(shadow: &Shadow, read: &ReadCall, said: &ReadSaid) -> Result<(
     Ok((batches, next))
 }
 
-/// The checkers of a single node, and the [`Shadow`] with which they compare its answers.
+/// The checkers of a single node, and the [`SentBatches`] with which they compare its answers.
 #[derive(Debug, Default)]
-pub struct Checkers {
-    shadow: Shadow,
-    acked: acked::Acked,
-    pub high_watermark: high_watermark::HighWatermarks,
-    revisions: revisions::Revisions,
-    pub visible: visible::Visible,
+pub struct NodeCheckers {
+    shadow: SentBatches,
+    acked: acked::AckedChecker,
+    pub high_watermark: high_watermark::NodeWatermarkChecker,
+    revisions: revisions::RevisionChecker,
+    pub visible: visible::VisibilityChecker,
     /// The number of the single simulated node's current process run, or of the next run while the node is down.
     /// Responses from earlier runs may be outdated.
-    boot: Boot,
+    boot: BootNumber,
     story: Option<Vec<String>>,
 }
 
-impl Checkers {
+impl NodeCheckers {
     pub fn add_partition(&mut self, partition: PartitionId, durability: Durability) {
         self.acked.add(partition, durability);
         self.high_watermark.add(partition, durability);
@@ -101,12 +105,12 @@ impl Checkers {
     /// timeout.
     fn check_awake(
         &self,
-        open: &Open,
+        open: &OpenCall,
         read: &ReadCall,
         bytes: usize,
         now: Instant,
         config: &Config,
-    ) -> Verdict {
+    ) -> CheckResult {
         let (partition, offset) = (read.partition, read.offset);
         let enough = match read.bytes_min {
             1 => Some(offset.0 + 1),
@@ -133,12 +137,12 @@ impl Checkers {
     }
 }
 
-impl Judge for Checkers {
+impl Judge for NodeCheckers {
     fn new(print: bool) -> Self {
         Self { story: print.then(Vec::new), ..Self::default() }
     }
 
-    fn shadow(&mut self) -> &mut Shadow {
+    fn shadow(&mut self) -> &mut SentBatches {
         &mut self.shadow
     }
 
@@ -146,11 +150,11 @@ impl Judge for Checkers {
         self.story.as_mut()
     }
 
-    fn revisions(&mut self) -> &mut revisions::Revisions {
+    fn revisions(&mut self) -> &mut revisions::RevisionChecker {
         &mut self.revisions
     }
 
-    fn on_wanted(&self, wanted: &mut Wanted) {
+    fn on_wanted(&self, wanted: &mut NewBatchParams) {
         wanted.boot = self.boot;
         wanted.frozen = self.visible.freeze(wanted.partition);
     }
@@ -159,14 +163,14 @@ impl Judge for Checkers {
         self.shadow.of_mut(uid).last_boot = self.boot;
     }
 
-    fn known(&self, partition: PartitionId, _: usize) -> Known {
-        Known { floor: self.high_watermark.floor(partition), ..Known::default() }
+    fn known(&self, partition: PartitionId, _: usize) -> KnownWatermarks {
+        KnownWatermarks { floor: self.high_watermark.floor(partition), ..KnownWatermarks::default() }
     }
 
-    fn on_acked(&mut self, open: &Open, uid: Uid, base: u64, now: Instant) -> Verdict {
+    fn on_acked(&mut self, open: &OpenCall, uid: Uid, base: u64, now: Instant) -> CheckResult {
         let (partition, boot) = (self.shadow.of(uid).partition, open.life);
         let durable = open.is_for_all() && self.acked.is_fsync(partition);
-        let told = acked::Statement { partition, base, uid, boot, now, durable };
+        let told = acked::ReportedPosition { partition, base, uid, boot, now, durable };
         self.acked.learn(&mut self.shadow, &told, self.boot)?;
         if open.is_for_all() {
             let end = base + u64::from(self.shadow.of(uid).records);
@@ -183,18 +187,18 @@ impl Judge for Checkers {
         self.shadow.of(uid).base.is_some()
     }
 
-    fn least(&self, partition: PartitionId, known: &Known) -> u64 {
+    fn least(&self, partition: PartitionId, known: &KnownWatermarks) -> u64 {
         self.high_watermark.least(partition, known.floor)
     }
 
     fn on_read(
         &mut self,
-        open: &Open,
+        open: &OpenCall,
         read: &ReadCall,
-        said: &ReadSaid,
+        said: &WireReadAnswer,
         now: Instant,
         config: &Config,
-    ) -> Result<(Vec<Batch>, u64), Violation> {
+    ) -> Result<(Vec<ServedBatch>, u64), Violation> {
         let (partition, boot) = (read.partition, open.life);
         self.on_latest(open, partition, said.high_watermark.0, now)?;
         let (batches, next) = check_read(&self.shadow, read, said)?;
@@ -202,7 +206,7 @@ impl Judge for Checkers {
         for batch in &batches {
             self.visible.check(&self.shadow, partition, batch)?;
             let (base, uid) = (batch.base_offset, batch.uid);
-            let told = acked::Statement { partition, base, uid, boot, now, durable };
+            let told = acked::ReportedPosition { partition, base, uid, boot, now, durable };
             self.acked.learn(&mut self.shadow, &told, self.boot)?;
         }
         if open.undisturbed && read.bytes_min > 0 && boot == self.boot {
@@ -211,11 +215,23 @@ impl Judge for Checkers {
         Ok((batches, next))
     }
 
-    fn on_latest(&mut self, open: &Open, partition: PartitionId, offset: u64, now: Instant) -> Verdict {
+    fn on_latest(
+        &mut self,
+        open: &OpenCall,
+        partition: PartitionId,
+        offset: u64,
+        now: Instant,
+    ) -> CheckResult {
         self.high_watermark.on_seen(partition, offset, open.known.floor, open.life, self.boot, now)
     }
 
-    fn on_largest(&mut self, open: &Open, partition: PartitionId, offset: Offset, now: Instant) -> Verdict {
+    fn on_largest(
+        &mut self,
+        open: &OpenCall,
+        partition: PartitionId,
+        offset: Offset,
+        now: Instant,
+    ) -> CheckResult {
         let least = self.least(partition, &open.known);
         if open.life == self.boot
             && let Some(better) = self.acked.is_not_largest(partition, offset.0, least, open.life)
@@ -227,7 +243,7 @@ impl Judge for Checkers {
         Ok(())
     }
 
-    fn audit(&mut self, partition: PartitionId, _: usize, log: &[(u64, Uid)], end: u64) -> Verdict {
+    fn audit(&mut self, partition: PartitionId, _: usize, log: &[(u64, Uid)], end: u64) -> CheckResult {
         self.acked.audit(partition, log, end, self.boot)?;
         order::audit(&self.shadow, partition, log)
     }
@@ -250,7 +266,7 @@ impl Judge for Checkers {
         self.on_end();
     }
 
-    fn on_applied(&mut self, _: usize, shard: ShardId, revision: Revision) -> Verdict {
+    fn on_applied(&mut self, _: usize, shard: ShardId, revision: Revision) -> CheckResult {
         self.revisions.on_applied(shard, revision)
     }
 }

@@ -1,21 +1,21 @@
 //! Checks that the log keeps each producer's batches in their original order.
 //!
-//! Order is required only within a [`Lane`]. An idempotent producer has one lane. A non-idempotent producer has one
+//! Order is required only within an [`OrderingLane`]. An idempotent producer has one lane. A non-idempotent producer has one
 //! lane per connection. This check is part of invariant I1, that acknowledged batches stay readable.
 
 use std::collections::BTreeMap;
 
 use highwater_shards::ids::PartitionId;
 
-use super::{Verdict, broken};
+use super::{CheckResult, broken};
 use crate::records::Uid;
-use crate::shadow::{Lane, Shadow};
+use crate::shadow::{OrderingLane, SentBatches};
 
 pub const NAME: &str = "I1 order";
 
 /// Checks the order of the batches in a whole log. `log` is sorted by offset.
-pub fn audit(shadow: &Shadow, partition: PartitionId, log: &[(u64, Uid)]) -> Verdict {
-    let mut last: BTreeMap<Lane, Uid> = BTreeMap::new();
+pub fn audit(shadow: &SentBatches, partition: PartitionId, log: &[(u64, Uid)]) -> CheckResult {
+    let mut last: BTreeMap<OrderingLane, Uid> = BTreeMap::new();
     for &(at, uid) in log {
         let before = last.insert(shadow.of(uid).lane, uid);
         if let Some(before) = before.filter(|&b| b >= uid) {

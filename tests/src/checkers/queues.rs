@@ -6,17 +6,17 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use highwater::metadata::group_config::ShareSettings;
-use highwater_queues::wire::{Expiry, Kind};
+use highwater_queues::wire::{AcknowledgeType, ExpiredRecords};
 use highwater_shards::time::Instant;
 
 use super::batches::Visibility;
-use super::{Verdict, broken};
+use super::{CheckResult, broken};
 
 pub const NAME: &str = "queues";
 
 /// A record as its producer has sent it.
 #[derive(Clone, Default)]
-pub struct Job {
+pub struct ProducedJob {
     pub id: usize,
     pub key: Option<u8>,
     pub due_ms: i64,
@@ -24,11 +24,11 @@ pub struct Job {
 }
 
 /// A node, and how often it has claimed a ledger. Locks last no longer than that.
-pub type Tenure = (usize, u64);
+pub type LedgerClaim = (usize, u64);
 
 /// One record that a leader hands out, for a call that was sent at `asked`.
 #[derive(Clone, Copy, Debug)]
-pub struct Delivery {
+pub struct ObservedDelivery {
     pub offset: u64,
     pub count: u16,
     pub worker: u64,
@@ -37,18 +37,18 @@ pub struct Delivery {
     /// By the leader's clock.
     pub wall_ms: i64,
     /// `None` if it has changed during the call.
-    pub tenure: Option<Tenure>,
+    pub tenure: Option<LedgerClaim>,
     /// The log start that this leader had confirmed to a client before the call.
     pub log_start: u64,
 }
 
 #[derive(Default)]
-struct Seen {
-    job: Job,
+struct JobHistory {
+    job: ProducedJob,
     first: Option<Instant>,
     count: u16,
     /// The last delivery, until its worker gives it back.
-    lock: Option<Delivery>,
+    lock: Option<ObservedDelivery>,
     is_accepted: bool,
     is_rejected: bool,
     /// When its acceptance was confirmed, and the last release with the count of that delivery.
@@ -59,7 +59,7 @@ struct Seen {
 #[derive(Default)]
 pub struct QueueChecker {
     /// The jobs that were acknowledged or delivered, by offset.
-    seen: BTreeMap<u64, Seen>,
+    seen: BTreeMap<u64, JobHistory>,
     /// A client has asked to delete the records below this offset.
     pub deleted: u64,
     /// The key and id of each job that was sent, if the topic is compacted.
@@ -67,15 +67,18 @@ pub struct QueueChecker {
 }
 
 impl QueueChecker {
-    pub fn on_placed(&mut self, offset: u64, job: &Job) -> Verdict {
-        let known = self.seen.entry(offset).or_insert_with(|| Seen { job: job.clone(), ..Seen::default() });
+    pub fn on_placed(&mut self, offset: u64, job: &ProducedJob) -> CheckResult {
+        let known = self
+            .seen
+            .entry(offset)
+            .or_insert_with(|| JobHistory { job: job.clone(), ..JobHistory::default() });
         if known.job.id != job.id {
             return Err(broken(NAME, format!("two jobs have the offset {offset}")));
         }
         Ok(())
     }
 
-    fn is_owed(&self, settings: &ShareSettings, offset: u64, job: &Job) -> bool {
+    fn is_owed(&self, settings: &ShareSettings, offset: u64, job: &ProducedJob) -> bool {
         let is_before = |id: usize| self.seen.range(..=offset).any(|(_, seen)| seen.job.id == id);
         let is_replaced = self.keys.iter().any(|&(key, id)| job.key == Some(key) && !is_before(id));
         // Compaction also removes aborted records.
@@ -85,17 +88,24 @@ impl QueueChecker {
             && (!needs_commit || job.visibility.get() == Visibility::Visible)
     }
 
-    pub fn on_delivery(&mut self, settings: &ShareSettings, job: &Job, delivery: Delivery) -> Verdict {
-        let Delivery { offset, count, asked, now, wall_ms, tenure, .. } = delivery;
+    pub fn on_delivery(
+        &mut self,
+        settings: &ShareSettings,
+        job: &ProducedJob,
+        delivery: ObservedDelivery,
+    ) -> CheckResult {
+        let ObservedDelivery { offset, count, asked, now, wall_ms, tenure, .. } = delivery;
         self.on_placed(offset, job)?;
         let seen = &self.seen[&offset];
-        let is_in_line = |other: &Seen| settings.is_ordered && job.key.is_some() && other.job.key == job.key;
-        let is_skipped = |(at, other): (&u64, &Seen)| {
+        let is_in_line =
+            |other: &JobHistory| settings.is_ordered && job.key.is_some() && other.job.key == job.key;
+        let is_skipped = |(at, other): (&u64, &JobHistory)| {
             is_in_line(other) && other.first.is_none() && self.is_owed(settings, *at, &other.job)
         };
-        let is_ahead =
-            |(_, other): (&u64, &Seen)| is_in_line(other) && other.first.is_some_and(|first| first < asked);
-        let is_held = |lock: Delivery| {
+        let is_ahead = |(_, other): (&u64, &JobHistory)| {
+            is_in_line(other) && other.first.is_some_and(|first| first < asked)
+        };
+        let is_held = |lock: ObservedDelivery| {
             tenure.is_some() && lock.tenure == tenure && now < lock.asked.min(asked) + settings.lock
         };
         let faults = [
@@ -121,26 +131,26 @@ impl QueueChecker {
         Ok(())
     }
 
-    /// A worker is about to send this verdict, or with [`Kind::Release`] to leave.
-    pub fn on_verdict(&mut self, worker: u64, offset: u64, kind: Kind) {
+    /// A worker is about to send this verdict, or with [`AcknowledgeType::Release`] to leave.
+    pub fn on_verdict(&mut self, worker: u64, offset: u64, kind: AcknowledgeType) {
         let seen = self.seen.entry(offset).or_default();
-        seen.is_accepted |= kind == Kind::Accept;
-        seen.is_rejected |= kind == Kind::Reject;
+        seen.is_accepted |= kind == AcknowledgeType::Accept;
+        seen.is_rejected |= kind == AcknowledgeType::Reject;
         seen.lock.take_if(|lock| lock.worker == worker);
     }
 
-    pub fn on_confirmed(&mut self, now: Instant, offset: u64, count: u16, kind: Kind) {
+    pub fn on_confirmed(&mut self, now: Instant, offset: u64, count: u16, kind: AcknowledgeType) {
         let seen = self.seen.entry(offset).or_default();
         match kind {
-            Kind::Accept => seen.confirmed = seen.confirmed.or(Some(now)),
-            Kind::Release => seen.released = Some((now, count)),
+            AcknowledgeType::Accept => seen.confirmed = seen.confirmed.or(Some(now)),
+            AcknowledgeType::Release => seen.released = Some((now, count)),
             _ => {}
         }
     }
 
     /// Returns a job without a key that was due at this time, and was never delivered.
     pub fn overdue(&self, settings: &ShareSettings, offsets: Range<u64>, wall_ms: i64) -> Option<u64> {
-        let is_overdue = |(offset, seen): &(&u64, &Seen)| {
+        let is_overdue = |(offset, seen): &(&u64, &JobHistory)| {
             seen.first.is_none()
                 && seen.job.key.is_none()
                 && seen.job.due_ms <= wall_ms
@@ -150,7 +160,13 @@ impl QueueChecker {
     }
 
     /// The queue says that it has finished all below `end`. `letters` are the offsets that its dead letters name.
-    pub fn audit(&self, settings: &ShareSettings, end: u64, letters: &[u64], expired: Expiry) -> Verdict {
+    pub fn audit(
+        &self,
+        settings: &ShareSettings,
+        end: u64,
+        letters: &[u64],
+        expired: ExpiredRecords,
+    ) -> CheckResult {
         if BTreeSet::from_iter(letters).len() < letters.len() {
             return Err(broken(NAME, format!("a dead letter is written twice: {letters:?}")));
         }

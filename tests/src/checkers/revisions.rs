@@ -7,23 +7,23 @@ use std::collections::BTreeMap;
 
 use highwater_shards::ids::{ConnId, Revision, ShardId};
 
-use super::{Verdict, broken};
+use super::{CheckResult, broken};
 
 pub const NAME: &str = "I7 revisions";
 
 #[derive(Debug, Default)]
-pub struct Revisions {
+pub struct RevisionChecker {
     applied: BTreeMap<ShardId, Revision>,
     shown: BTreeMap<ConnId, Revision>,
 }
 
-impl Revisions {
+impl RevisionChecker {
     pub fn boot(&mut self) {
         self.applied.clear();
         self.shown.clear();
     }
 
-    pub fn on_applied(&mut self, shard: ShardId, revision: Revision) -> Verdict {
+    pub fn on_applied(&mut self, shard: ShardId, revision: Revision) -> CheckResult {
         let before = self.applied.insert(shard, revision);
         match before.filter(|&b| b >= revision) {
             Some(b) => Err(broken(NAME, format!("shard {shard} applied {revision} after {b}"))),
@@ -31,7 +31,7 @@ impl Revisions {
         }
     }
 
-    pub fn on_shown(&mut self, conn: ConnId, revision: Revision) -> Verdict {
+    pub fn on_shown(&mut self, conn: ConnId, revision: Revision) -> CheckResult {
         let before = self.shown.insert(conn, revision);
         match before.filter(|&b| b > revision) {
             Some(b) => Err(broken(NAME, format!("connection {conn} was shown {revision} after {b}"))),

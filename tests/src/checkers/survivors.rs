@@ -10,21 +10,21 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionId};
-use highwater_shards::shard::ReplicaLook;
+use highwater_shards::shard::ReplicaOffsets;
 
-use super::{Verdict, broken};
+use super::{CheckResult, broken};
 
 pub const NAME: &str = "I15 survivors";
 
 #[derive(Debug, Default)]
-pub struct Survivors {
-    replicas: BTreeMap<(PartitionId, NodeId), Knowledge>,
+pub struct SurvivorChecker {
+    replicas: BTreeMap<(PartitionId, NodeId), KnownCommitted>,
     /// The offsets that the leader of each epoch has written.
     written: BTreeMap<(PartitionId, LeaderEpoch), Range<u64>>,
 }
 
 #[derive(Debug, Default)]
-struct Knowledge {
+struct KnownCommitted {
     /// The offsets of each leader epoch that the replica has had on its disk and below its high watermark.
     committed: BTreeMap<LeaderEpoch, Range<u64>>,
     /// The replica's current log is in `committed` up to here.
@@ -41,7 +41,7 @@ pub struct AsideFile {
 }
 
 /// What is left of a partition at the end of a run.
-pub struct Remains<'a> {
+pub struct FinalPartitionState<'a> {
     /// The records before this offset were deleted on purpose.
     pub deleted: u64,
     /// Whether compaction or damage may have taken batches from a replica before it set its log aside.
@@ -53,7 +53,7 @@ pub struct Remains<'a> {
     pub set_aside: &'a dyn Fn(NodeId) -> Vec<AsideFile>,
 }
 
-impl Survivors {
+impl SurvivorChecker {
     /// Notes that the leader of `epoch` has a log that ends at `end`.
     pub fn on_leader(
         &mut self,
@@ -73,7 +73,7 @@ impl Survivors {
         &mut self,
         partition: PartitionId,
         node: NodeId,
-        look: &ReplicaLook,
+        look: &ReplicaOffsets,
         epoch_of: &dyn Fn(Offset) -> Option<LeaderEpoch>,
     ) {
         let known = self.replicas.entry((partition, node)).or_default();
@@ -95,7 +95,7 @@ impl Survivors {
         self.written.get(&(partition, epoch)).is_some_and(|written| written.contains(&at))
     }
 
-    pub fn audit(&self, partition: PartitionId, remains: &Remains<'_>) -> Verdict {
+    pub fn audit(&self, partition: PartitionId, remains: &FinalPartitionState<'_>) -> CheckResult {
         for (&(_, node), known) in self.replicas.iter().filter(|((id, _), _)| *id == partition) {
             let files = (remains.set_aside)(node);
             for (&epoch, range) in &known.committed {
@@ -134,16 +134,16 @@ mod tests {
 
     /// Audits a replica that knew 0..6 of epoch 1, beside a leader that has the first `kept` of those.
     fn audit(kept: u64, deleted: u64, aside: &[(Range<u64>, u32)], has_gaps: bool) -> bool {
-        let (partition, mut survivors) = (PartitionId::default(), Survivors::default());
+        let (partition, mut survivors) = (PartitionId::default(), SurvivorChecker::default());
         let (log_start, high_watermark, log_end) = (Offset(0), Offset(6), Offset(9));
-        let look = ReplicaLook { leads: None, log_start, high_watermark, log_end, flushed_end: log_end };
+        let look = ReplicaOffsets { leads: None, log_start, high_watermark, log_end, flushed_end: log_end };
         let on_leader = |at: Offset| Some(LeaderEpoch(if at.0 < kept { 1 } else { 2 }));
         survivors.on_leader(partition, LeaderEpoch(1), log_end, &|_| Some(LeaderEpoch(1)));
         survivors.on_leader(partition, LeaderEpoch(2), log_end, &on_leader);
         survivors.on_look(partition, NodeId(1), &look, &|_| Some(LeaderEpoch(1)));
         let batches =
             || aside.iter().map(|(offsets, epoch)| (offsets.clone(), LeaderEpoch(*epoch))).collect();
-        let remains = Remains {
+        let remains = FinalPartitionState {
             deleted,
             has_gaps,
             offsets: deleted..log_end.0,

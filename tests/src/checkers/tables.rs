@@ -5,27 +5,27 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use highwater_shards::ids::{NodeId, PartitionId};
 
-use super::transactions::{Part, Transactions};
-use super::{Verdict, broken};
+use super::transactions::{TransactionChecker, TxnBatchId};
+use super::{CheckResult, broken};
 use crate::rng::Rng;
 
 pub const NAME: &str = "I13 tables";
 
 /// The batches of each partition. Each has a key of its own, and may delete the key of an earlier one.
 #[derive(Debug, Default)]
-pub struct Tables {
-    batches: BTreeMap<PartitionId, Vec<(Part, Option<Part>)>>,
+pub struct TableChecker {
+    batches: BTreeMap<PartitionId, Vec<(TxnBatchId, Option<TxnBatchId>)>>,
 }
 
-impl Tables {
+impl TableChecker {
     /// Registers a batch. Returns the committed key that it is to delete, if any.
     pub fn write(
         &mut self,
         partition: PartitionId,
-        key: Part,
-        all: &Transactions,
+        key: TxnBatchId,
+        all: &TransactionChecker,
         rng: &mut Rng,
-    ) -> Option<Part> {
+    ) -> Option<TxnBatchId> {
         let batches = self.batches.entry(partition).or_default();
         let earlier = batches.get(rng.index(batches.len().max(1))).map(|&(key, _)| key);
         let deletes = earlier.filter(|&(txn, _)| all.outcome(txn) == Some(true));
@@ -38,9 +38,9 @@ impl Tables {
         &self,
         partition: PartitionId,
         node: NodeId,
-        keys: &BTreeSet<Part>,
-        all: &Transactions,
-    ) -> Verdict {
+        keys: &BTreeSet<TxnBatchId>,
+        all: &TransactionChecker,
+    ) -> CheckResult {
         let batches = self.batches.get(&partition).map_or(&[][..], Vec::as_slice);
         for &(key, _) in batches.iter().filter(|(key, _)| all.outcome(key.0) == Some(true)) {
             let tombstones = batches.iter().filter(|(_, deletes)| *deletes == Some(key));

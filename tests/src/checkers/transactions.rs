@@ -13,23 +13,23 @@ use std::collections::BTreeMap;
 
 use highwater_shards::ids::{Offset, PartitionId};
 
-use super::{Verdict, broken};
+use super::{CheckResult, broken};
 
 pub const NAME: &str = "I12 transactions";
 
 /// Identifies a batch as `(transaction id, index of the batch within the transaction)`.
-pub type Part = (usize, usize);
+pub type TxnBatchId = (usize, usize);
 
 #[derive(Debug, Default)]
-pub struct Transactions {
-    all: Vec<Transaction>,
+pub struct TransactionChecker {
+    all: Vec<ObservedTransaction>,
     /// The outcome for the batch at each offset: `true` if consumers delivered the batch, `false` if they skipped it as
     /// aborted.
     delivered: BTreeMap<(PartitionId, Offset), bool>,
 }
 
 #[derive(Debug, Default)]
-struct Transaction {
+struct ObservedTransaction {
     group: usize,
     /// The consumer group's committed offset, as read at the start of this transaction.
     input: i64,
@@ -39,14 +39,14 @@ struct Transaction {
     seen: BTreeMap<usize, Offset>,
 }
 
-impl Transactions {
+impl TransactionChecker {
     /// Registers a new transaction, and returns its id.
     ///
     /// - `group` is the consumer group whose committed offset the transaction advances.
     /// - `input` is that offset at the start of the transaction.
     /// - `parts` is the number of batches in the transaction.
     pub fn begin(&mut self, group: usize, input: i64, parts: usize) -> usize {
-        self.all.push(Transaction { group, input, parts, ..Transaction::default() });
+        self.all.push(ObservedTransaction { group, input, parts, ..ObservedTransaction::default() });
         self.all.len() - 1
     }
 
@@ -68,9 +68,9 @@ impl Transactions {
         &mut self,
         partition: PartitionId,
         at: Offset,
-        (number, part): Part,
+        (number, part): TxnBatchId,
         delivers: bool,
-    ) -> Verdict {
+    ) -> CheckResult {
         let txn = &mut self.all[number];
         let what = if *self.delivered.entry((partition, at)).or_insert(delivers) != delivers {
             "is committed for one consumer and aborted for another"
@@ -85,7 +85,7 @@ impl Transactions {
     }
 
     /// Checks a group's transactions against its final offset, after all logs were read to their ends.
-    pub fn audit(&self, group: usize, offset: i64) -> Verdict {
+    pub fn audit(&self, group: usize, offset: i64) -> CheckResult {
         let mut inputs = Vec::new();
         for (number, txn) in self.all.iter().enumerate().filter(|(_, txn)| txn.group == group) {
             if txn.seen.len() == txn.parts {

@@ -6,20 +6,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use highwater_shards::ids::{NodeId, Offset, PartitionId};
 use highwater_shards::mail::Assignment;
 
-use super::{Verdict, broken};
+use super::{CheckResult, broken};
 
 pub const NAME: &str = "I6 truncation";
 
 #[derive(Debug, Default)]
-pub struct Truncations {
-    replicas: BTreeMap<(PartitionId, NodeId), Replica>,
+pub struct TruncationChecker {
+    replicas: BTreeMap<(PartitionId, NodeId), TrackedReplica>,
     /// Replicas that were removed from their node. If such a replica returns, it need not have its old records.
     left: BTreeSet<(PartitionId, NodeId)>,
     pub count: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Replica {
+struct TrackedReplica {
     life: u32,
     log_end: Offset,
     flushed_end: Offset,
@@ -29,14 +29,14 @@ struct Replica {
 
 /// The observed state of a replica.
 #[derive(Clone, Copy, Debug)]
-pub struct Seen {
+pub struct ObservedReplica {
     pub node: NodeId,
     pub life: u32,
     pub log_end: Offset,
     pub flushed_end: Offset,
 }
 
-impl Truncations {
+impl TruncationChecker {
     /// Records that `node` no longer holds a replica of the partition. If the node later gets the partition back, an
     /// empty log does not count as data loss.
     pub fn on_left(&mut self, partition: PartitionId, node: NodeId) {
@@ -57,15 +57,15 @@ impl Truncations {
     /// - `truth` is the partition's current assignment, including its ISR.
     /// - `committed` is the largest high watermark that any leader has had so far.
     /// - `seen` is the replica's current state.
-    pub fn on_seen(&mut self, truth: &Assignment, committed: Offset, seen: &Seen) -> Verdict {
-        let Seen { node, life, log_end, flushed_end } = *seen;
+    pub fn on_seen(&mut self, truth: &Assignment, committed: Offset, seen: &ObservedReplica) -> CheckResult {
+        let ObservedReplica { node, life, log_end, flushed_end } = *seen;
         let partition = truth.partition;
         if !truth.replicas.contains(&node) {
             return Ok(());
         }
         let last = self.replicas.get(&(partition, node)).copied();
         let may_be_voided = last.is_some_and(|last| last.may_be_voided && last.log_end == log_end);
-        self.replicas.insert((partition, node), Replica { life, log_end, flushed_end, may_be_voided });
+        self.replicas.insert((partition, node), TrackedReplica { life, log_end, flushed_end, may_be_voided });
         let Some(last) = last else { return Ok(()) };
         if last.life != life {
             // An empty log has nothing on its disk.

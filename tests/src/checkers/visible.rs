@@ -8,15 +8,15 @@ use std::collections::BTreeMap;
 
 use highwater_shards::ids::PartitionId;
 
-use super::{Verdict, broken};
-use crate::records::Batch;
-use crate::shadow::Shadow;
-use crate::wire::{ReadCall, ReadSaid};
+use super::{CheckResult, broken};
+use crate::records::ServedBatch;
+use crate::shadow::SentBatches;
+use crate::wire::{ReadCall, WireReadAnswer};
 
 pub const NAME: &str = "I10 visible";
 
 #[derive(Debug, Default)]
-pub struct Visible {
+pub struct VisibilityChecker {
     freezes: BTreeMap<PartitionId, Freeze>,
 }
 
@@ -26,7 +26,7 @@ struct Freeze {
     on: bool,
 }
 
-impl Visible {
+impl VisibilityChecker {
     pub fn add(&mut self, partition: PartitionId) {
         self.freezes.insert(partition, Freeze::default());
     }
@@ -52,7 +52,7 @@ impl Visible {
         f.on.then_some(f.count)
     }
 
-    pub fn check(&self, shadow: &Shadow, partition: PartitionId, batch: &Batch) -> Verdict {
+    pub fn check(&self, shadow: &SentBatches, partition: PartitionId, batch: &ServedBatch) -> CheckResult {
         let now = self.freeze(partition);
         if now.is_some() && shadow.of(batch.uid).frozen == now {
             let (uid, at) = (batch.uid, batch.base_offset);
@@ -71,7 +71,7 @@ impl Visible {
 /// - Their leader epochs never decrease.
 /// - No batch extends beyond the high watermark.
 /// - There is at least one batch if the requested offset is below the high watermark.
-pub fn check_shape(read: &ReadCall, said: &ReadSaid, batches: &[Batch]) -> Verdict {
+pub fn check_shape(read: &ReadCall, said: &WireReadAnswer, batches: &[ServedBatch]) -> CheckResult {
     let (partition, offset, hw) = (read.partition, read.offset.0, said.high_watermark.0);
     let wrong = |what: String| Err(broken(NAME, format!("{partition}: a read at {offset}: {what}")));
     let Some(first) = batches.first() else {

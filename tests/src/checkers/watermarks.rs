@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 
 use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionId};
 
-use super::{Verdict, broken};
+use super::{CheckResult, broken};
 
 pub const NAME: &str = "I2 high watermark";
 
 #[derive(Debug, Default)]
-pub struct Watermarks {
+pub struct ClusterWatermarkChecker {
     /// The latest leader epoch of each partition, with the last high watermark that its leader was seen to have.
     epochs: BTreeMap<PartitionId, (LeaderEpoch, Offset)>,
     /// The largest high watermark that any leader of a partition has had. Everything below it is committed.
@@ -24,14 +24,14 @@ pub struct Watermarks {
     led: BTreeMap<(PartitionId, NodeId), LeaderEpoch>,
 }
 
-impl Watermarks {
+impl ClusterWatermarkChecker {
     pub fn on_leader(
         &mut self,
         partition: PartitionId,
         node: NodeId,
         epoch: LeaderEpoch,
         high_watermark: Offset,
-    ) -> Verdict {
+    ) -> CheckResult {
         self.led.insert((partition, node), epoch);
         let last = self.epochs.entry(partition).or_insert((epoch, high_watermark));
         if last.0 == epoch && high_watermark < last.1 {
@@ -79,7 +79,7 @@ impl Watermarks {
         epoch: LeaderEpoch,
         offset: u64,
         floor: u64,
-    ) -> Verdict {
+    ) -> CheckResult {
         if offset < floor {
             let what = format!("{partition}: the end is {offset}, though {floor} had been heard before");
             return Err(broken(NAME, what));

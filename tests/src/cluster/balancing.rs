@@ -12,16 +12,16 @@ use highwater_shards::mail::Durability;
 use highwater_shards::time::Instant;
 
 use super::config::{self, Config};
-use crate::config::{Features, Topic};
-use crate::disk::Crash;
+use crate::config::{Features, SimTopic};
+use crate::disk::CrashKind;
 use crate::rng::Rng;
-use crate::world::Fault;
+use crate::world::SimFault;
 
 /// The seeds of these runs. Every hundredth has 100 nodes.
 pub const BALANCING_SEEDS: Range<u64> = 1 << 44..1 << 45;
 
 #[derive(Clone, Debug)]
-pub struct Balancing {
+pub struct BalancingScenario {
     pub balancer: BalancerConfig,
     /// The nodes take this many racks in turn.
     pub racks: usize,
@@ -56,7 +56,7 @@ pub fn of_seed(seed: u64, features: Features) -> Config {
         seed,
         nodes,
         shards: (0..nodes).map(|_| *r.pick(&[1, 1, 1, 2])).collect(),
-        topics: vec![Topic { partitions, replicas: 3, isr_min: 2, durability: Durability::Fsync }],
+        topics: vec![SimTopic { partitions, replicas: 3, isr_min: 2, durability: Durability::Fsync }],
         quorum: r.chance(300),
         duration: ms(6000),
         fault_every: ms(200)..ms(1500),
@@ -70,8 +70,8 @@ pub fn of_seed(seed: u64, features: Features) -> Config {
         streams: if is_calm { base.net.clone() } else { base.streams.clone() },
         file_bytes: 64 * 1024,
         batch_bytes_max: 16 * 1024,
-        script: dead.map(|node| (ms(3000), Fault::Crash(node, Crash::Power))).collect(),
-        balancing: Some(Balancing { balancer, racks, founders, absences, is_calm, seed }),
+        script: dead.map(|node| (ms(3000), SimFault::Crash(node, CrashKind::Power))).collect(),
+        balancing: Some(BalancingScenario { balancer, racks, founders, absences, is_calm, seed }),
         ..base
     }
 }
@@ -84,7 +84,7 @@ fn draw_settings(r: &mut Rng) -> BalancerConfig {
     balancer
 }
 
-impl Balancing {
+impl BalancingScenario {
     /// Draws whether a run with applications has a balancer too. On three nodes it would move only leaders.
     pub fn beside_apps(config: &Config) -> Option<Self> {
         let (seed, founders) = (config.seed, config.nodes);

@@ -7,10 +7,10 @@ use highwater_shards::ids::PartitionId;
 use highwater_shards::mail::{Durability, LogConfig};
 
 pub use crate::config::Config;
-use crate::config::{AppFeatures, Damage, Features, Topic};
+use crate::config::{AppFeatures, DamageScope, Features, SimTopic};
 use crate::disk::DiskConfig;
 use crate::rng::Rng;
-use crate::world::Fault;
+use crate::world::SimFault;
 
 /// The lowest seed whose run has consumer groups. Runs with consumer groups take longer than the others.
 pub const GROUPS_FROM: u64 = 1 << 32;
@@ -50,7 +50,7 @@ pub fn of_seed(seed: u64, swarm: bool) -> Config {
     if is_wide {
         (config.nodes, config.shards) = (12, vec![64; 12]);
         config.topics =
-            vec![Topic { partitions: 1536, replicas: 3, isr_min: 2, durability: Durability::Fsync }];
+            vec![SimTopic { partitions: 1536, replicas: 3, isr_min: 2, durability: Durability::Fsync }];
         (config.duration, config.relieve_every) = (Duration::from_millis(500), None);
         config.file_bytes = 64 * 1024;
         config.batch_bytes_max = 16 * 1024;
@@ -86,19 +86,19 @@ pub fn with(seed: u64, features: Features) -> Config {
         let isr_min = if replicas > 1 && r.chance(700) { 2 } else { 1 };
         let durable = !replicated || isr_min < 2 || r.flip();
         let durability = if durable { Durability::Fsync } else { Durability::Replicated };
-        Topic { partitions: small(r, 1..6), replicas, isr_min, durability }
+        SimTopic { partitions: small(r, 1..6), replicas, isr_min, durability }
     };
     let speed = if r.chance(800) { 1 } else { 8 };
     let file_kib = if features.small_files { *r.pick(&[64, 128, 256]) } else { 1024 };
     let lasts = ms(r.range(120..1500));
     // About as long as a leadership lease: the control planes derive their timeouts from the session.
     let session = ms(r.range(60..300));
-    let mut topics: Vec<Topic> = (0..r.range(1..3)).map(|_| topic(r)).collect();
+    let mut topics: Vec<SimTopic> = (0..r.range(1..3)).map(|_| topic(r)).collect();
     let transactions =
         if workload >= DAMAGE_FROM { forgets || r.chance(300) } else { workload >= TRANSACTIONS_FROM };
     if transactions {
         let (replicas, isr_min) = (nodes.min(3), small(r, 1..3));
-        topics.extend([3, 2, 1].map(|partitions| Topic {
+        topics.extend([3, 2, 1].map(|partitions| SimTopic {
             partitions,
             replicas,
             isr_min,
@@ -111,7 +111,7 @@ pub fn with(seed: u64, features: Features) -> Config {
         let isr_min = small(&mut Rng::new(seed, "groups", 0), 1..3);
         // Members of groups share the partitions of the first topic.
         topics[0].partitions = topics[0].partitions.max(3);
-        topics.push(Topic { partitions: 2, replicas, isr_min, durability: Durability::Fsync });
+        topics.push(SimTopic { partitions: 2, replicas, isr_min, durability: Durability::Fsync });
     }
     let config = Config {
         seed,
@@ -203,7 +203,7 @@ fn with_apps(mut config: Config, r: &mut Rng) -> Config {
     let longer = Duration::from_millis(*r.pick(&[0, 200, 1000]));
     Config {
         apps,
-        balancing: super::balancing::Balancing::beside_apps(&config),
+        balancing: super::balancing::BalancingScenario::beside_apps(&config),
         session: config.session + longer,
         lag_max: config.lag_max + longer * 5 / 4,
         peace: config.peace + longer,
@@ -255,7 +255,7 @@ fn with_majorities(mut config: Config) -> Config {
         config.outdated = Some(node);
         config
             .script
-            .push((config.peace + r.between(Duration::ZERO, config.duration / 2), Fault::Stop(node)));
+            .push((config.peace + r.between(Duration::ZERO, config.duration / 2), SimFault::Stop(node)));
     }
     config
 }
@@ -264,7 +264,8 @@ fn with_damage(mut config: Config, r: &mut Rng) -> Config {
     for topic in &mut config.topics {
         (topic.replicas, topic.isr_min) = (3, 2);
     }
-    let damage = if r.chance(750) { Damage::OneNode(r.index(config.nodes)) } else { Damage::OneCopy };
+    let damage =
+        if r.chance(750) { DamageScope::OneNode(r.index(config.nodes)) } else { DamageScope::OneCopy };
     Config { damage: Some(damage), ..config }
 }
 

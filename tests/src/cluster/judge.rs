@@ -5,57 +5,57 @@ use std::collections::BTreeMap;
 
 use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionId, Revision, ShardId};
 use highwater_shards::mail::Assignment;
-use highwater_shards::marks::Branch;
+use highwater_shards::marks::RareBranch;
 use highwater_shards::quorum::Quorum;
-use highwater_shards::shard::ReplicaLook;
+use highwater_shards::shard::ReplicaOffsets;
 use highwater_shards::time::Instant;
 
 use super::node_id;
-use crate::checkers::agreement::Agreement;
-use crate::checkers::committed::{self, Committed};
-use crate::checkers::deletions::Deletions;
-use crate::checkers::leaders::Leaders;
-use crate::checkers::maximal_isr::MaximalIsr;
-use crate::checkers::revisions::Revisions;
-use crate::checkers::survivors::{Remains, Survivors};
-use crate::checkers::truncation::{Seen, Truncations};
-use crate::checkers::watermarks::Watermarks;
-use crate::checkers::{Verdict, Violation, check_read, order};
-use crate::client::Open;
+use crate::checkers::agreement::AgreementChecker;
+use crate::checkers::committed::{self, CommittedChecker};
+use crate::checkers::deletions::DeletionChecker;
+use crate::checkers::leaders::LeaderChecker;
+use crate::checkers::maximal_isr::MaximalIsrChecker;
+use crate::checkers::revisions::RevisionChecker;
+use crate::checkers::survivors::{FinalPartitionState, SurvivorChecker};
+use crate::checkers::truncation::{ObservedReplica, TruncationChecker};
+use crate::checkers::watermarks::ClusterWatermarkChecker;
+use crate::checkers::{CheckResult, Violation, check_read, order};
+use crate::client::OpenCall;
 use crate::config::Config;
-use crate::judge::{Judge, Known};
-use crate::plane::Truth;
-use crate::records::{Batch, Uid};
-use crate::shadow::Shadow;
-use crate::wire::{ReadCall, ReadSaid};
+use crate::judge::{Judge, KnownWatermarks};
+use crate::plane::CommittedAssignments;
+use crate::records::{ServedBatch, Uid};
+use crate::shadow::SentBatches;
+use crate::wire::{ReadCall, WireReadAnswer};
 use crate::world::Counts;
 
 #[derive(Debug, Default)]
 pub struct ClusterCheckers {
-    shadow: Shadow,
+    shadow: SentBatches,
     /// Checks that the metadata revision in the responses on a client connection never decreases.
-    revisions: Revisions,
-    pub(super) committed: Committed,
-    pub(super) deletions: Deletions,
+    revisions: RevisionChecker,
+    pub(super) committed: CommittedChecker,
+    pub(super) deletions: DeletionChecker,
     /// The node whose disks may lose anything. It must have all committed records only when it leads.
     pub(super) victim: Option<NodeId>,
     /// Whether replicas may lack acknowledged records.
     pub(super) allows_loss: bool,
-    survivors: Survivors,
-    watermarks: Watermarks,
-    maximal_isr: MaximalIsr,
-    agreement: Agreement,
-    leaders: Leaders,
-    truncations: Truncations,
+    survivors: SurvivorChecker,
+    watermarks: ClusterWatermarkChecker,
+    maximal_isr: MaximalIsrChecker,
+    agreement: AgreementChecker,
+    leaders: LeaderChecker,
+    truncations: TruncationChecker,
     /// The committed assignment of each partition.
-    truth: Truth,
+    truth: CommittedAssignments,
     /// The committed settings of the partitions that commit by quorum.
     quorums: BTreeMap<PartitionId, Quorum>,
     /// A cache of replica states that have passed the replication invariant checks, by partition.
     /// A partition's entries are dropped when its assignment changes or its high watermark advances.
-    passed: BTreeMap<PartitionId, Vec<Passed>>,
+    passed: BTreeMap<PartitionId, Vec<CheckedReplica>>,
     /// Metadata revisions that the shards of each node applied.
-    applied: Vec<Revisions>,
+    applied: Vec<RevisionChecker>,
     shrinks: u64,
     expansions: u64,
     follower_reads: u64,
@@ -64,10 +64,10 @@ pub struct ClusterCheckers {
 
 /// A replica's state when the invariant checks last passed. The checks are skipped until the state changes.
 #[derive(Debug)]
-struct Passed {
+struct CheckedReplica {
     node: NodeId,
     life: u32,
-    look: ReplicaLook,
+    look: ReplicaOffsets,
     /// The offset of the last committed record, and that offset's leader epoch in this replica's log.
     last: Option<(Offset, Option<LeaderEpoch>)>,
 }
@@ -106,7 +106,7 @@ impl Judge for ClusterCheckers {
         Self { story: print.then(Vec::new), ..Self::default() }
     }
 
-    fn shadow(&mut self) -> &mut Shadow {
+    fn shadow(&mut self) -> &mut SentBatches {
         &mut self.shadow
     }
 
@@ -114,30 +114,30 @@ impl Judge for ClusterCheckers {
         self.story.as_mut()
     }
 
-    fn revisions(&mut self) -> &mut Revisions {
+    fn revisions(&mut self) -> &mut RevisionChecker {
         &mut self.revisions
     }
 
-    fn known(&self, partition: PartitionId, node: usize) -> Known {
+    fn known(&self, partition: PartitionId, node: usize) -> KnownWatermarks {
         let node = node_id(node);
         let led = self.watermarks.led(partition, node).filter(|&epoch| epoch == self.latest_epoch(partition));
-        Known { least: self.watermarks.floor(partition, node), led, ..Known::default() }
+        KnownWatermarks { least: self.watermarks.floor(partition, node), led, ..KnownWatermarks::default() }
     }
 
     /// Records an acknowledged batch as committed.
     /// Ignores appends with `acks=1`, whose acknowledgement guarantees nothing.
-    fn on_acked(&mut self, open: &Open, uid: Uid, base: u64, _: Instant) -> Verdict {
+    fn on_acked(&mut self, open: &OpenCall, uid: Uid, base: u64, _: Instant) -> CheckResult {
         if !open.is_for_all() {
             return Ok(());
         }
         let sent = self.shadow.of(uid);
         let (partition, records) = (sent.partition, u64::from(sent.records));
-        self.committed.learn(&committed::Statement { partition, base, uid, records, shown: None })?;
+        self.committed.learn(&committed::ReportedCommit { partition, base, uid, records, shown: None })?;
         self.watermarks.heard(partition, self.latest_epoch(partition), base + records);
         Ok(())
     }
 
-    fn has_led(&self, open: &Open, partition: PartitionId) -> bool {
+    fn has_led(&self, open: &OpenCall, partition: PartitionId) -> bool {
         open.known.led == Some(self.latest_epoch(partition))
     }
 
@@ -145,7 +145,7 @@ impl Judge for ClusterCheckers {
         self.committed.is_known(uid)
     }
 
-    fn least(&self, _: PartitionId, known: &Known) -> u64 {
+    fn least(&self, _: PartitionId, known: &KnownWatermarks) -> u64 {
         known.least
     }
 
@@ -155,16 +155,16 @@ impl Judge for ClusterCheckers {
 
     fn on_read(
         &mut self,
-        open: &Open,
+        open: &OpenCall,
         read: &ReadCall,
-        said: &ReadSaid,
+        said: &WireReadAnswer,
         _: Instant,
         _: &Config,
-    ) -> Result<(Vec<Batch>, u64), Violation> {
+    ) -> Result<(Vec<ServedBatch>, u64), Violation> {
         let partition = read.partition;
         let (batches, next) = check_read(&self.shadow, read, said)?;
         for batch in &batches {
-            self.committed.learn(&committed::Statement {
+            self.committed.learn(&committed::ReportedCommit {
                 partition,
                 base: batch.base_offset,
                 uid: batch.uid,
@@ -179,43 +179,49 @@ impl Judge for ClusterCheckers {
         Ok((batches, next))
     }
 
-    fn on_latest(&mut self, open: &Open, partition: PartitionId, offset: u64, _: Instant) -> Verdict {
+    fn on_latest(&mut self, open: &OpenCall, partition: PartitionId, offset: u64, _: Instant) -> CheckResult {
         self.watermarks.on_latest(partition, self.latest_epoch(partition), offset, open.known.least)
     }
 
-    fn on_largest(&mut self, _: &Open, partition: PartitionId, offset: Offset, _: Instant) -> Verdict {
+    fn on_largest(
+        &mut self,
+        _: &OpenCall,
+        partition: PartitionId,
+        offset: Offset,
+        _: Instant,
+    ) -> CheckResult {
         self.watermarks.heard(partition, self.latest_epoch(partition), offset.0 + 1);
         Ok(())
     }
 
-    fn audit(&mut self, partition: PartitionId, node: usize, log: &[(u64, Uid)], end: u64) -> Verdict {
+    fn audit(&mut self, partition: PartitionId, node: usize, log: &[(u64, Uid)], end: u64) -> CheckResult {
         self.committed.audit(partition, node_id(node), log, self.deleted(partition)..end)?;
         order::audit(&self.shadow, partition, log)
     }
 
-    fn audit_remains(&self, partition: PartitionId, remains: &Remains<'_>) -> Verdict {
+    fn audit_remains(&self, partition: PartitionId, remains: &FinalPartitionState<'_>) -> CheckResult {
         self.survivors.audit(partition, remains)
     }
 
-    fn on_mark(&mut self, node: usize, mark: Branch) {
-        if mark == Branch::StaleLogResumes {
+    fn on_mark(&mut self, node: usize, mark: RareBranch) {
+        if mark == RareBranch::StaleLogResumes {
             self.truncations.on_recopied(node_id(node));
         }
     }
 
     fn on_start(&mut self, node: usize, _: u32) {
         if self.applied.len() <= node {
-            self.applied.resize_with(node + 1, Revisions::default);
+            self.applied.resize_with(node + 1, RevisionChecker::default);
         }
         self.applied[node].boot();
     }
 
-    fn on_applied(&mut self, node: usize, shard: ShardId, revision: Revision) -> Verdict {
+    fn on_applied(&mut self, node: usize, shard: ShardId, revision: Revision) -> CheckResult {
         self.applied[node].on_applied(shard, revision)
     }
 
     /// Checks that each leader epoch has only one leader. Ignores assignments that do not name `node` as leader.
-    fn on_assigned(&mut self, node: usize, life: u32, assign: &[Assignment]) -> Verdict {
+    fn on_assigned(&mut self, node: usize, life: u32, assign: &[Assignment]) -> CheckResult {
         let node = node_id(node);
         for a in assign.iter().filter(|a| a.leader == Some(node)) {
             self.leaders.on_leader(a.partition, a.leader_epoch, node, life)?;
@@ -228,9 +234,9 @@ impl Judge for ClusterCheckers {
         node: usize,
         life: u32,
         partition: PartitionId,
-        look: &ReplicaLook,
+        look: &ReplicaOffsets,
         epoch_of: &dyn Fn(Offset) -> Option<LeaderEpoch>,
-    ) -> Verdict {
+    ) -> CheckResult {
         let node = node_id(node);
         let passed = self.passed.entry(partition).or_default();
         if let Some(before) = passed.iter().find(|before| before.node == node)
@@ -249,11 +255,11 @@ impl Judge for ClusterCheckers {
         if self.allows_loss {
             return look.leads.map_or(Ok(()), |epoch| self.leaders.on_leader(partition, epoch, node, life));
         }
-        let ReplicaLook { leads, log_start, high_watermark, log_end, flushed_end } = *look;
+        let ReplicaOffsets { leads, log_start, high_watermark, log_end, flushed_end } = *look;
         let committed = self.watermarks.committed(partition);
         // The end of an empty log is its start, which may not be on disk yet.
         let stored = if flushed_end == log_start { Offset::ZERO } else { flushed_end };
-        let seen = Seen { node, life, log_end, flushed_end: stored };
+        let seen = ObservedReplica { node, life, log_end, flushed_end: stored };
         let leads_now = leads == Some(truth.leader_epoch);
         let excused = self.victim.filter(|&victim| victim != node || !leads_now);
         let quorum = self.quorums.get(&partition);
@@ -283,13 +289,13 @@ impl Judge for ClusterCheckers {
         let last = end.map(|end| Offset(end.0 - 1)).map(|at| (at, epoch_of(at)));
         let has_advanced = leads.is_some() && high_watermark > committed;
         passed.retain(|before| before.node != node && !has_advanced);
-        passed.push(Passed { node, life, look: *look, last });
+        passed.push(CheckedReplica { node, life, look: *look, last });
         let claims = |at: Offset| quorum.is_none() || leads_now || at < high_watermark;
         last.filter(|&(at, _)| excused != Some(node) && claims(at))
             .map_or(Ok(()), |(_, epoch)| self.agreement.check(truth, node, epoch))
     }
 
-    fn on_truth(&mut self, truth: &Truth) -> Verdict {
+    fn on_truth(&mut self, truth: &CommittedAssignments) -> CheckResult {
         for (id, now) in truth {
             let known = self.truth.get(id);
             if known.is_some_and(|k| k.partition_epoch == now.partition_epoch) {

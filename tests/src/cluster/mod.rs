@@ -31,22 +31,22 @@ use crate::front::{SimFront, SimWire};
 pub use crate::net::{index_of, node_id};
 use crate::node::shard_config;
 use crate::rng::Rng;
-use crate::world::{Builder, Outcome, Plan, World};
+use crate::world::{RunOutcome, ShardParams, SimNodeBuilder, SimWorld};
 
 /// Builds the nodes of a cluster.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ClusterBuilder;
 
-impl Builder for ClusterBuilder {
+impl SimNodeBuilder for ClusterBuilder {
     type Wire = SimWire;
     type Machine = Shard<SimFront>;
-    type Plane = controls::Planes;
+    type Plane = controls::ControlPlanes;
 
     fn wire(&self, _: &config::Config) -> SimWire {
         SimWire
     }
 
-    fn build(&mut self, plan: Plan<'_, SimFront>) -> Shard<SimFront> {
+    fn build(&mut self, plan: ShardParams<'_, SimFront>) -> Shard<SimFront> {
         let mut config = shard_config(&plan);
         let own = plan.homes.placed.iter().filter(|(_, shard)| **shard == plan.shard);
         config.storage.owned = Owned::Listed(Arc::new(own.map(|(&partition, _)| partition).collect()));
@@ -94,6 +94,6 @@ impl Builder for ClusterBuilder {
 }
 
 /// Runs one seed. With `print`, every event is printed. Odd seeds have a random subset of the features.
-pub fn run(seed: u64, print: bool) -> Outcome {
-    World::new(config::of_seed(seed, seed % 2 == 1), ClusterBuilder, print).run()
+pub fn run(seed: u64, print: bool) -> RunOutcome {
+    SimWorld::new(config::of_seed(seed, seed % 2 == 1), ClusterBuilder, print).run()
 }

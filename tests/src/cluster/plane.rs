@@ -9,14 +9,14 @@ use highwater_shards::ids::PartitionId;
 use highwater_shards::mail::{Assignment, FromControl, LogConfig, PartitionConfig};
 
 use super::config::Config;
-use super::controls::Planes;
+use super::controls::ControlPlanes;
 use crate::front::SimWire;
 use crate::plane;
-use crate::wire::Metadata;
+use crate::wire::ScriptedMetadata;
 
 pub type ToShard = plane::ToShard<SimWire>;
 pub type FromShard = plane::FromShard<SimWire>;
-pub type Cx<'a> = plane::Cx<'a, SimWire, Planes>;
+pub type ClusterCx<'a> = plane::PlaneCx<'a, SimWire, ControlPlanes>;
 
 /// Returns a partition's assignment from `image`, with the topic settings from `config` if that has them.
 pub fn assignment(image: &Image, id: PartitionId, config: &Config) -> Option<Assignment> {
@@ -42,12 +42,16 @@ pub fn assignment(image: &Image, id: PartitionId, config: &Config) -> Option<Ass
     })
 }
 
-fn simplified(view: &Arc<Image>, config: &Config) -> Arc<Metadata> {
+fn simplified(view: &Arc<Image>, config: &Config) -> Arc<ScriptedMetadata> {
     let local = view.local_shards();
     let partitions = local.filter_map(|(id, shard)| {
         Some((id, (shard, config.topic(id).and_then(|_| assignment(view, id, config))?)))
     });
-    Arc::new(Metadata { revision: view.revision, partitions: partitions.collect(), image: Arc::clone(view) })
+    Arc::new(ScriptedMetadata {
+        revision: view.revision,
+        partitions: partitions.collect(),
+        image: Arc::clone(view),
+    })
 }
 
 /// Converts a control plane message for delivery to a simulated shard.

@@ -17,12 +17,12 @@ use highwater::metadata::request::{Reply, Request, Why};
 use highwater_shards::ids::{LeaderEpoch, NodeId, PartitionId, ProducerId, TopicId};
 use highwater_shards::mail::Assignment;
 
-use super::Counts;
-use super::oracle::Oracle;
-use crate::checkers::{Verdict, broken};
+use super::ControlRunCounts;
+use super::oracle::MetadataLogOracle;
+use crate::checkers::{CheckResult, broken};
 
 #[derive(Debug, Default)]
-pub struct Checkers {
+pub struct ControlCheckers {
     /// For each node, the latest metadata image that was checked against the metadata log.
     images: BTreeMap<NodeId, Image>,
     /// The node that led in each leader epoch of a partition, and the node's incarnation.
@@ -36,8 +36,8 @@ pub struct Checkers {
     refused: Vec<String>,
 }
 
-impl Checkers {
-    pub fn image(&mut self, node: NodeId, image: &Image, oracle: &Oracle) -> Verdict {
+impl ControlCheckers {
+    pub fn image(&mut self, node: NodeId, image: &Image, oracle: &MetadataLogOracle) -> CheckResult {
         let of_log = |image: &Image| oracle.image(usize::try_from(image.revision.0).expect("few entries"));
         let before = self.images.insert(node, image.clone()).unwrap_or_default();
         if image.still_agrees_with(of_log(image), (&before, of_log(&before))) {
@@ -48,7 +48,7 @@ impl Checkers {
     }
 
     /// Checks that each leader epoch has only one leader. Called when a shard of `node` applies a partition assignment.
-    pub fn assigned(&mut self, node: NodeId, life: u32, assignment: &Assignment) -> Verdict {
+    pub fn assigned(&mut self, node: NodeId, life: u32, assignment: &Assignment) -> CheckResult {
         if assignment.leader != Some(node) {
             return Ok(());
         }
@@ -65,7 +65,12 @@ impl Checkers {
     }
 
     /// Checks and counts the answer to a request.
-    pub fn answered(&mut self, request: &Request, reply: Reply, counts: &mut Counts) -> Verdict {
+    pub fn answered(
+        &mut self,
+        request: &Request,
+        reply: Reply,
+        counts: &mut ControlRunCounts,
+    ) -> CheckResult {
         match (request, reply) {
             (Request::NewProducerId, Reply::NewProducerId(Ok((id, _)))) => {
                 counts.producer_ids += 1;
@@ -150,7 +155,7 @@ impl Checkers {
     }
 
     /// Checks at the end of a run that the metadata log matches the responses to topic creations and deletions.
-    pub fn end(&self, oracle: &Oracle) -> Verdict {
+    pub fn end(&self, oracle: &MetadataLogOracle) -> CheckResult {
         let mut made: BTreeMap<TopicId, Arc<str>> = BTreeMap::new();
         for entries in 1..=oracle.len() {
             let changed = oracle.image(entries).topics_changed_since(oracle.image(entries - 1));
@@ -178,7 +183,7 @@ impl Checkers {
     }
 }
 
-fn note(why: Why, counts: &mut Counts) {
+fn note(why: Why, counts: &mut ControlRunCounts) {
     match why {
         Why::NoController => counts.no_controller += 1,
         Why::TimedOut => counts.timed_out += 1,

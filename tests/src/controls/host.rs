@@ -10,16 +10,16 @@ use highwater::metadata::command::RegisterNode;
 use highwater::metadata::image::{DiskId, Endpoint, FeatureLevel, Incarnation};
 use highwater::metadata::placement::Placement;
 use highwater::metadata::topic_config::TopicDefaults;
-use highwater_shards::handoff::{Arrival, Homes};
+use highwater_shards::handoff::{HandoffNote, ShardPlacements};
 use highwater_shards::ids::{NodeId, PartitionId, RegistrationEpoch, ShardId};
 use highwater_shards::mail::FromControl;
 use highwater_shards::time::Instant;
 
-use super::oracle::Oracle;
+use super::oracle::MetadataLogOracle;
 use crate::checkers::{Violation, broken};
 
 #[derive(Debug)]
-pub struct Host {
+pub struct ControlHarness {
     pub id: NodeId,
     pub rack: Option<String>,
     /// Number of the node's incarnation, which grows with each start.
@@ -38,9 +38,9 @@ pub struct Host {
     /// The shard that owns each of the node's partitions. This survives a restart.
     placements: BTreeMap<PartitionId, ShardId>,
     /// The notes of handoffs. They survive a restart too.
-    arrivals: BTreeMap<PartitionId, Arrival>,
+    arrivals: BTreeMap<PartitionId, HandoffNote>,
     /// An older copy of the placements and the notes, which takes their place when the node ends.
-    older: Option<Homes>,
+    older: Option<ShardPlacements>,
     /// The id of the node's pending proposal to the metadata log, if any.
     /// A proposal is pending until the node learns its outcome.
     pub proposal: Option<ProposalId>,
@@ -52,7 +52,7 @@ pub struct Host {
 
 /// An event that the simulation schedules for a node's control plane.
 #[derive(Debug)]
-pub enum Event {
+pub enum HarnessEvent {
     Input(Input),
     /// A proposal to the metadata log is lost.
     Lost(ProposalId),
@@ -67,7 +67,7 @@ pub enum Event {
 
 /// The control plane settings that each simulation chooses when it starts a node.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct HarnessSettings {
     pub seed: u64,
     pub shards: u16,
     pub lease: Times,
@@ -76,7 +76,7 @@ pub struct Settings {
     pub feature_level: FeatureLevel,
 }
 
-impl Host {
+impl ControlHarness {
     pub fn new(id: NodeId) -> Self {
         Self {
             id,
@@ -98,7 +98,7 @@ impl Host {
     }
 
     /// Starts a new incarnation of the control plane from what the node's disk holds.
-    pub fn start(&mut self, oracle: &Oracle, settings: Settings) {
+    pub fn start(&mut self, oracle: &MetadataLogOracle, settings: HarnessSettings) {
         self.life += 1;
         self.awaits_entry = false;
         (self.ready, self.stopping, self.proposal, self.term) = (false, false, None, 0);
@@ -131,7 +131,7 @@ impl Host {
     }
 
     /// Has the node start next time with nothing but a snapshot of the metadata.
-    pub fn replace_disk(&mut self, oracle: &Oracle) {
+    pub fn replace_disk(&mut self, oracle: &MetadataLogOracle) {
         *self = Self {
             life: self.life,
             disk: DiskId(self.disk.0 + 100),
@@ -140,8 +140,8 @@ impl Host {
         };
     }
 
-    pub fn homes(&self) -> Homes {
-        Homes::new(self.placements.clone(), self.arrivals.clone())
+    pub fn homes(&self) -> ShardPlacements {
+        ShardPlacements::new(self.placements.clone(), self.arrivals.clone())
     }
 
     /// Has the node start next time with the placements and notes that it has now.
@@ -189,7 +189,7 @@ impl Host {
     }
 
     /// Applies the next entry of the metadata log. Returns the input that tells the control plane of it.
-    pub fn next_entry(&mut self, node: usize, oracle: &Oracle) -> Option<Input> {
+    pub fn next_entry(&mut self, node: usize, oracle: &MetadataLogOracle) -> Option<Input> {
         let (entry, origin) = oracle.entry(self.applied)?.clone();
         self.applied += 1;
         let own = origin.filter(|&(at, life, _)| (at, life) == (node, self.life)).map(|(.., own)| own);
@@ -202,19 +202,19 @@ impl Host {
 
     /// Applies an event to the host, and returns the resulting input for the control plane.
     /// Returns `None` if the event is a leader announcement from an outdated term.
-    pub fn on_event(&mut self, event: Event) -> Option<Input> {
+    pub fn on_event(&mut self, event: HarnessEvent) -> Option<Input> {
         match event {
-            Event::Input(input) => Some(input),
-            Event::Lost(proposal) => {
+            HarnessEvent::Input(input) => Some(input),
+            HarnessEvent::Lost(proposal) => {
                 self.proposal = None;
                 Some(Input::ProposalFailed { proposal, reason: "lost".to_owned() })
             }
-            Event::Leader { term, .. } if term < self.term => None,
-            Event::Leader { term, leader } => {
+            HarnessEvent::Leader { term, .. } if term < self.term => None,
+            HarnessEvent::Leader { term, leader } => {
                 self.term = term;
                 Some(Input::Leadership { term, leader })
             }
-            Event::Keep(id, changes, arrivals) => {
+            HarnessEvent::Keep(id, changes, arrivals) => {
                 for (partition, arrival) in arrivals {
                     match arrival {
                         Some(arrival) => drop(self.arrivals.insert(partition, arrival)),

@@ -23,16 +23,16 @@ use crate::checkers::Violation;
 
 /// The result of a run. `violation` is `None` if every invariant held.
 #[derive(Clone, Debug)]
-pub struct Outcome {
+pub struct ControlRunOutcome {
     pub hash: u64,
-    pub counts: Counts,
+    pub counts: ControlRunCounts,
     pub time: Duration,
     pub violation: Option<Violation>,
 }
 
 /// Counters of what happened in runs. They show that the runs reached each code path.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Counts {
+pub struct ControlRunCounts {
     pub entries: u64,
     pub lives: u64,
     pub snapshots: u64,
@@ -54,7 +54,7 @@ pub struct Counts {
     pub leaders_changed: u64,
 }
 
-impl Counts {
+impl ControlRunCounts {
     pub fn named(&self) -> [(&'static str, u64); 19] {
         [
             ("entries", self.entries),
@@ -107,6 +107,6 @@ impl Counts {
 }
 
 /// Runs one seed. With `print`, every event is printed.
-pub fn run(seed: u64, print: bool) -> Outcome {
-    world::World::new(seed, print).run()
+pub fn run(seed: u64, print: bool) -> ControlRunOutcome {
+    world::ControlWorld::new(seed, print).run()
 }

@@ -13,8 +13,8 @@ use highwater_shards::ids::{NodeId, PartitionId, Revision};
 use highwater_shards::mail::{Assignment, FromControl, PeerNode};
 use highwater_shards::time::Instant;
 
-use super::host::{Host, Settings};
-use super::oracle::Oracle;
+use super::host::{ControlHarness, HarnessSettings};
+use super::oracle::MetadataLogOracle;
 use crate::rng::Rng;
 
 pub const SHARDS: u16 = 2;
@@ -24,8 +24,8 @@ const STRATEGIES: [Strategy; 3] = [Strategy::RoundRobin, Strategy::ConsistentHas
 pub type ToShard = FromControl<Arc<Image>, Reply>;
 
 #[derive(Debug)]
-pub struct Node {
-    pub host: Host,
+pub struct ControlSimNode {
+    pub host: ControlHarness,
     /// When the last scheduled timer event is due.
     pub timer: Option<Instant>,
     pub shards: [FakeShard; SHARDS as usize],
@@ -45,13 +45,13 @@ pub struct FakeShard {
     pub held: Vec<PartitionId>,
 }
 
-impl Node {
+impl ControlSimNode {
     pub fn new(id: NodeId) -> Self {
-        Self { host: Host::new(id), timer: None, shards: Default::default() }
+        Self { host: ControlHarness::new(id), timer: None, shards: Default::default() }
     }
 
     /// Starts a new incarnation of the node from what its disk holds.
-    pub fn start(&mut self, oracle: &Oracle, rng: &mut Rng) {
+    pub fn start(&mut self, oracle: &MetadataLogOracle, rng: &mut Rng) {
         self.timer = None;
         for shard in &mut self.shards {
             if shard.revision > Revision::default() {
@@ -61,7 +61,7 @@ impl Node {
             let held = std::mem::take(&mut shard.held);
             *shard = FakeShard { held, ..FakeShard::default() };
         }
-        let settings = Settings {
+        let settings = HarnessSettings {
             seed: rng.draw(),
             shards: SHARDS,
             first_rebalance_delay: Duration::from_secs(3),

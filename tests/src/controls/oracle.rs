@@ -6,27 +6,27 @@ use highwater::metadata::command::{Command, Entry};
 use highwater::metadata::image::Image;
 use highwater_shards::ids::{PartitionId, Revision};
 
-use super::Counts;
+use super::ControlRunCounts;
 
 /// Largest size of a proposed entry with its envelope, in bytes.
 pub const ENTRY_BYTES_MAX: usize = 64 * 1024 + 16;
 
 /// The origin of an entry: the index of the node that proposed it, the node's incarnation, and the proposal.
-pub type Origin = (usize, u32, ProposalId);
+pub type EntryOrigin = (usize, u32, ProposalId);
 
 #[derive(Debug)]
-pub struct Oracle {
+pub struct MetadataLogOracle {
     pub term: u64,
     /// Index of the node that leads the log; `None` while there is no leader.
     pub leader: Option<usize>,
-    entries: Vec<(Entry, Option<Origin>)>,
+    entries: Vec<(Entry, Option<EntryOrigin>)>,
     /// The metadata image at each revision; `images[0]` is empty.
     images: Vec<Image>,
     /// Number of entries at the start of the log that are only available as a snapshot.
     pub compacted: usize,
 }
 
-impl Oracle {
+impl MetadataLogOracle {
     pub fn new() -> Self {
         let mut image = Image::default();
         image.cluster_id = "simulated".into();
@@ -50,7 +50,7 @@ impl Oracle {
         self.images.last().expect("the empty one is always there")
     }
 
-    pub fn append(&mut self, entry: Entry, origin: Option<Origin>, counts: &mut Counts) {
+    pub fn append(&mut self, entry: Entry, origin: Option<EntryOrigin>, counts: &mut ControlRunCounts) {
         let mut image = self.newest().clone();
         let (delta, _) = image.apply(Revision(image.revision.0 + 1), &entry);
         counts.entries += 1;
@@ -78,12 +78,12 @@ impl Oracle {
     }
 
     /// Returns the log entry at the zero-based index `after`, and the proposal that produced the entry, if any.
-    pub fn entry(&self, after: usize) -> Option<&(Entry, Option<Origin>)> {
+    pub fn entry(&self, after: usize) -> Option<&(Entry, Option<EntryOrigin>)> {
         self.entries.get(after)
     }
 }
 
-impl Default for Oracle {
+impl Default for MetadataLogOracle {
     fn default() -> Self {
         Self::new()
     }

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use highwater::metadata::image::{Image, PartitionState};
 use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex};
 
-use crate::checkers::{Verdict, broken};
+use crate::checkers::{CheckResult, broken};
 
 /// Checks that the partitions in `new` are valid, and that their transitions from `old` are legal.
-pub fn check(old: &Image, new: &Image) -> Verdict {
+pub fn check(old: &Image, new: &Image) -> CheckResult {
     // An unchanged partition can only become invalid through a change of the nodes.
     let none = Image::default();
     for topic in new.topics_changed_since(if old.nodes == new.nodes { old } else { &none }) {
@@ -28,7 +28,7 @@ pub fn check(old: &Image, new: &Image) -> Verdict {
     Ok(())
 }
 
-fn state_holds(id: PartitionId, state: &PartitionState, image: &Image) -> Verdict {
+fn state_holds(id: PartitionId, state: &PartitionState, image: &Image) -> CheckResult {
     let wrong =
         |what: &str| Err(broken("partitions", format!("{id} {what} at {}: {state:?}", image.revision)));
     let held = |nodes: &[NodeId]| nodes.iter().all(|node| state.replicas.contains(node));
@@ -53,7 +53,7 @@ fn state_holds(id: PartitionId, state: &PartitionState, image: &Image) -> Verdic
     }
 }
 
-fn step_holds(id: PartitionId, old: &PartitionState, new: &PartitionState, image: &Image) -> Verdict {
+fn step_holds(id: PartitionId, old: &PartitionState, new: &PartitionState, image: &Image) -> CheckResult {
     let wrong = |what: &str| Err(broken("partitions", format!("{id} {what}: {old:?} {new:?}")));
     if old == new {
         return Ok(());

@@ -16,13 +16,13 @@ use highwater_shards::mail::{FromControl, IsrChange, ToControl};
 use highwater_shards::time::Instant;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::checkers::Checkers;
+use super::checkers::ControlCheckers;
 use super::host;
-use super::node::{Node, SHARDS};
-use super::oracle::{ENTRY_BYTES_MAX, Oracle, Origin};
-use super::{Counts, Outcome, partitions};
-use crate::checkers::{Verdict, Violation, broken};
-use crate::queue::Queue;
+use super::node::{ControlSimNode, SHARDS};
+use super::oracle::{ENTRY_BYTES_MAX, EntryOrigin, MetadataLogOracle};
+use super::{ControlRunCounts, ControlRunOutcome, partitions};
+use crate::checkers::{CheckResult, Violation, broken};
+use crate::queue::EventQueue;
 use crate::rng::Rng;
 
 const NODES: usize = 3;
@@ -38,26 +38,26 @@ const STAGING_EVERY: u64 = 32;
 const STEPS_MAX: u64 = 2_000_000;
 
 #[derive(Debug)]
-enum Event {
+enum ControlWorldEvent {
     /// The workload sends a request to a random node.
     Ask,
     /// The script injects a fault.
     Fault,
     /// A proposal reaches the leader of the metadata log.
     Arrive {
-        origin: Origin,
+        origin: EntryOrigin,
         entry: Entry,
     },
     Start {
         node: usize,
     },
     /// An event for one node: the node's index, its incarnation (start count), and the event.
-    Node(usize, u32, ForNode),
+    Node(usize, u32, ControlNodeEvent),
 }
 
 #[derive(Debug)]
-enum ForNode {
-    Host(host::Event),
+enum ControlNodeEvent {
+    Host(host::HarnessEvent),
     /// The leaders on the node propose ISR changes, as if followers lagged or had caught up.
     ProposeIsr,
     /// The node gets the next entry of the metadata log, or a snapshot.
@@ -68,56 +68,56 @@ enum ForNode {
 }
 
 #[derive(Debug)]
-pub struct World {
+pub struct ControlWorld {
     rng: Rng,
-    queue: Queue<Event>,
+    queue: EventQueue<ControlWorldEvent>,
     now: Instant,
-    oracle: Oracle,
-    nodes: Vec<Node>,
+    oracle: MetadataLogOracle,
+    nodes: Vec<ControlSimNode>,
     /// Unanswered requests. Maps a request number to (receiving node's index, node's incarnation, request).
     asked: BTreeMap<u64, (usize, u32, Request)>,
     asked_next: u64,
     /// Number of partitions of a large topic.
     large_partitions: u32,
-    checkers: Checkers,
-    counts: Counts,
+    checkers: ControlCheckers,
+    counts: ControlRunCounts,
     healing: bool,
     steps: u64,
     hash: u64,
     print: bool,
 }
 
-impl World {
+impl ControlWorld {
     pub fn new(seed: u64, print: bool) -> Self {
         let mut world = Self {
             rng: Rng::new(seed, "controls", 0),
-            queue: Queue::new(Rng::new(seed, "controls queue", 0)),
+            queue: EventQueue::new(Rng::new(seed, "controls queue", 0)),
             now: Instant::ZERO,
-            oracle: Oracle::new(),
-            nodes: (1..).take(NODES).map(|id| Node::new(NodeId(id))).collect(),
+            oracle: MetadataLogOracle::new(),
+            nodes: (1..).take(NODES).map(|id| ControlSimNode::new(NodeId(id))).collect(),
             asked: BTreeMap::new(),
             asked_next: 0,
             large_partitions: if seed % STAGING_EVERY == 1 { 2500 } else { 20 },
-            checkers: Checkers::default(),
-            counts: Counts::default(),
+            checkers: ControlCheckers::default(),
+            counts: ControlRunCounts::default(),
             healing: false,
             steps: 0,
             hash: 0,
             print,
         };
         for node in 0..NODES {
-            world.after(500, Event::Start { node });
+            world.after(500, ControlWorldEvent::Start { node });
         }
         world.elect();
-        world.after(1000, Event::Ask);
-        world.after(3000, Event::Fault);
+        world.after(1000, ControlWorldEvent::Ask);
+        world.after(3000, ControlWorldEvent::Fault);
         world
     }
 
-    pub fn run(mut self) -> Outcome {
+    pub fn run(mut self) -> ControlRunOutcome {
         let violation = self.run_to_the_end().err();
         let time = Duration::from_nanos(self.now.as_nanos());
-        Outcome { hash: self.hash, counts: self.counts, time, violation }
+        ControlRunOutcome { hash: self.hash, counts: self.counts, time, violation }
     }
 
     fn run_to_the_end(&mut self) -> Result<(), Violation> {
@@ -151,19 +151,21 @@ impl World {
         })
     }
 
-    fn note(&mut self, event: &Event) {
+    fn note(&mut self, event: &ControlWorldEvent) {
         let (kind, node, detail) = match event {
-            Event::Ask => (0, 0, self.asked_next),
-            Event::Fault => (1, 0, 0),
-            Event::Arrive { origin, entry } => (2, origin.0, entry.commands.len() as u64),
-            Event::Start { node } => (3, *node, 0),
-            Event::Node(node, life, event) => match event {
-                ForNode::Host(host::Event::Keep(_, changes, _)) => (4, *node, changes.len() as u64),
-                ForNode::Host(event) => (5, *node, xxh3_64(format!("{event:?}").as_bytes())),
-                ForNode::ProposeIsr => (6, *node, u64::from(*life)),
-                ForNode::Deliver => (7, *node, u64::from(*life)),
-                ForNode::Shard(shard) => (8, *node, u64::from(shard.0)),
-                ForNode::Timer => (9, *node, u64::from(*life)),
+            ControlWorldEvent::Ask => (0, 0, self.asked_next),
+            ControlWorldEvent::Fault => (1, 0, 0),
+            ControlWorldEvent::Arrive { origin, entry } => (2, origin.0, entry.commands.len() as u64),
+            ControlWorldEvent::Start { node } => (3, *node, 0),
+            ControlWorldEvent::Node(node, life, event) => match event {
+                ControlNodeEvent::Host(host::HarnessEvent::Keep(_, changes, _)) => {
+                    (4, *node, changes.len() as u64)
+                }
+                ControlNodeEvent::Host(event) => (5, *node, xxh3_64(format!("{event:?}").as_bytes())),
+                ControlNodeEvent::ProposeIsr => (6, *node, u64::from(*life)),
+                ControlNodeEvent::Deliver => (7, *node, u64::from(*life)),
+                ControlNodeEvent::Shard(shard) => (8, *node, u64::from(shard.0)),
+                ControlNodeEvent::Timer => (9, *node, u64::from(*life)),
             },
         };
         let numbers = [kind, node as u64, detail].map(u64::to_le_bytes);
@@ -175,7 +177,7 @@ impl World {
     }
 
     /// Schedules an event at a random time within the next `ms_max` milliseconds.
-    fn after(&mut self, ms_max: u64, event: Event) {
+    fn after(&mut self, ms_max: u64, event: ControlWorldEvent) {
         let delay = self.rng.between(Duration::from_micros(10), Duration::from_millis(ms_max));
         self.queue.push(self.now + delay, event);
     }
@@ -185,24 +187,26 @@ impl World {
         self.nodes[node].host.life == life && self.nodes[node].host.control.is_some()
     }
 
-    fn on_event(&mut self, event: Event) -> Verdict {
+    fn on_event(&mut self, event: ControlWorldEvent) -> CheckResult {
         match event {
-            Event::Ask => self.on_ask(),
-            Event::Fault => self.on_fault(),
-            Event::Start { node } => self.on_start(node),
-            Event::Arrive { origin, entry } => self.on_arrive(origin, entry),
-            Event::Node(node, life, event) if self.is_up(node, life) => self.on_node_event(node, event),
-            Event::Node(..) => Ok(()),
+            ControlWorldEvent::Ask => self.on_ask(),
+            ControlWorldEvent::Fault => self.on_fault(),
+            ControlWorldEvent::Start { node } => self.on_start(node),
+            ControlWorldEvent::Arrive { origin, entry } => self.on_arrive(origin, entry),
+            ControlWorldEvent::Node(node, life, event) if self.is_up(node, life) => {
+                self.on_node_event(node, event)
+            }
+            ControlWorldEvent::Node(..) => Ok(()),
         }
     }
 
-    fn on_node_event(&mut self, node: usize, event: ForNode) -> Verdict {
+    fn on_node_event(&mut self, node: usize, event: ControlNodeEvent) -> CheckResult {
         let input = match event {
-            ForNode::Host(event) => self.nodes[node].host.on_event(event),
-            ForNode::ProposeIsr => return self.on_isr_proposal(node),
-            ForNode::Deliver => return self.on_deliver(node),
-            ForNode::Shard(shard) => return self.on_shard(node, shard),
-            ForNode::Timer => {
+            ControlNodeEvent::Host(event) => self.nodes[node].host.on_event(event),
+            ControlNodeEvent::ProposeIsr => return self.on_isr_proposal(node),
+            ControlNodeEvent::Deliver => return self.on_deliver(node),
+            ControlNodeEvent::Shard(shard) => return self.on_shard(node, shard),
+            ControlNodeEvent::Timer => {
                 self.nodes[node].timer.take_if(|at| *at <= self.now);
                 let control = self.nodes[node].host.control.as_ref().expect("it is up");
                 control.poll_timeout().filter(|&at| at <= self.now).map(|_| Input::Timeout)
@@ -214,7 +218,7 @@ impl World {
         }
     }
 
-    fn input(&mut self, node: usize, input: Input) -> Verdict {
+    fn input(&mut self, node: usize, input: Input) -> CheckResult {
         let host = &mut self.nodes[node].host;
         let outputs = host.handle(self.now, input)?;
         let (life, timer) = (host.life, host.control.as_ref().and_then(Control::poll_timeout));
@@ -224,12 +228,12 @@ impl World {
         if let Some(at) = timer
             && self.nodes[node].timer.replace(at) != timer
         {
-            self.queue.push(at.max(self.now), Event::Node(node, life, ForNode::Timer));
+            self.queue.push(at.max(self.now), ControlWorldEvent::Node(node, life, ControlNodeEvent::Timer));
         }
         Ok(())
     }
 
-    fn on_output(&mut self, node: usize, output: Output) -> Verdict {
+    fn on_output(&mut self, node: usize, output: Output) -> CheckResult {
         let life = self.nodes[node].host.life;
         match output {
             Output::Propose { proposal, entry } => {
@@ -240,19 +244,19 @@ impl World {
                 if Entry::decode(&bytes).as_ref() != Ok(&entry) {
                     return Err(broken("bounds", "an entry does not survive its encoding"));
                 }
-                self.after(20, Event::Arrive { origin: (node, life, proposal), entry });
+                self.after(20, ControlWorldEvent::Arrive { origin: (node, life, proposal), entry });
             }
             Output::ToShard { shard, message } => {
                 self.nodes[node].shards[usize::from(shard.0)].told.push_back(message);
-                self.after(5, Event::Node(node, life, ForNode::Shard(shard)));
+                self.after(5, ControlWorldEvent::Node(node, life, ControlNodeEvent::Shard(shard)));
             }
             Output::Keep { id, changes } => {
                 let kept = if !self.healing && self.rng.chance(50) {
-                    host::Event::Input(Input::KeepFailed { id, reason: "disk full".to_owned() })
+                    host::HarnessEvent::Input(Input::KeepFailed { id, reason: "disk full".to_owned() })
                 } else {
-                    host::Event::Keep(id, changes, Vec::new())
+                    host::HarnessEvent::Keep(id, changes, Vec::new())
                 };
-                self.after(10, Event::Node(node, life, ForNode::Host(kept)));
+                self.after(10, ControlWorldEvent::Node(node, life, ControlNodeEvent::Host(kept)));
             }
             Output::LocalReply { id, reply } => {
                 let Some((_, _, request)) = self.asked.remove(&id.0) else {
@@ -281,7 +285,7 @@ impl World {
         Ok(())
     }
 
-    fn on_start(&mut self, node: usize) -> Verdict {
+    fn on_start(&mut self, node: usize) -> CheckResult {
         if self.nodes[node].host.control.is_some() {
             return Ok(());
         }
@@ -289,8 +293,8 @@ impl World {
         self.nodes[node].start(&self.oracle, &mut self.rng);
         let life = self.nodes[node].host.life;
         self.tell_leader_to(node);
-        self.after(50, Event::Node(node, life, ForNode::Deliver));
-        self.after(500, Event::Node(node, life, ForNode::ProposeIsr));
+        self.after(50, ControlWorldEvent::Node(node, life, ControlNodeEvent::Deliver));
+        self.after(500, ControlWorldEvent::Node(node, life, ControlNodeEvent::ProposeIsr));
         for shard in 0..SHARDS {
             let partitions = self.nodes[node].shards[usize::from(shard)].held.clone();
             let message = ToControl::Recovered { partitions };
@@ -305,7 +309,7 @@ impl World {
 
     /// Delivers the next entry of the metadata log to the node, or a snapshot if
     /// that entry was compacted. Sometimes the node gets nothing for a while.
-    fn on_deliver(&mut self, node: usize) -> Verdict {
+    fn on_deliver(&mut self, node: usize) -> CheckResult {
         let (id, life, applied) =
             (self.nodes[node].host.id, self.nodes[node].host.life, self.nodes[node].host.applied);
         if self.healing && applied == self.oracle.len() {
@@ -313,7 +317,7 @@ impl World {
             return Ok(());
         }
         let pause = if !self.healing && self.rng.chance(5) { 4000 } else { 10 };
-        self.after(pause, Event::Node(node, life, ForNode::Deliver));
+        self.after(pause, ControlWorldEvent::Node(node, life, ControlNodeEvent::Deliver));
         if applied < self.oracle.compacted {
             self.counts.snapshots += 1;
             self.nodes[node].host.applied = self.oracle.compacted;
@@ -328,7 +332,14 @@ impl World {
                 && (applied..self.oracle.compacted).any(covered)
             {
                 self.counts.proposals_in_doubt += 1;
-                self.after(50, Event::Node(node, life, ForNode::Host(host::Event::Lost(proposal))));
+                self.after(
+                    50,
+                    ControlWorldEvent::Node(
+                        node,
+                        life,
+                        ControlNodeEvent::Host(host::HarnessEvent::Lost(proposal)),
+                    ),
+                );
             }
         } else if let Some(input) = self.nodes[node].host.next_entry(node, &self.oracle) {
             self.input(node, input)?;
@@ -339,22 +350,29 @@ impl World {
         self.checkers.image(id, control.image(), &self.oracle)
     }
 
-    fn on_arrive(&mut self, origin: Origin, entry: Entry) -> Verdict {
+    fn on_arrive(&mut self, origin: EntryOrigin, entry: Entry) -> CheckResult {
         let (node, life, proposal) = origin;
         if self.oracle.leader.is_none() {
             // The node's driver tries again until the log has a leader.
-            self.after(500, Event::Arrive { origin, entry });
+            self.after(500, ControlWorldEvent::Arrive { origin, entry });
             return Ok(());
         }
         if !self.healing && self.rng.chance(60) {
             self.counts.proposals_lost += 1;
-            self.after(50, Event::Node(node, life, ForNode::Host(host::Event::Lost(proposal))));
+            self.after(
+                50,
+                ControlWorldEvent::Node(
+                    node,
+                    life,
+                    ControlNodeEvent::Host(host::HarnessEvent::Lost(proposal)),
+                ),
+            );
             return Ok(());
         }
         self.append(entry, Some(origin))
     }
 
-    fn on_shard(&mut self, node: usize, shard: ShardId) -> Verdict {
+    fn on_shard(&mut self, node: usize, shard: ShardId) -> CheckResult {
         let (id, life) = (self.nodes[node].host.id, self.nodes[node].host.life);
         let at = usize::from(shard.0);
         let Some(message) = self.nodes[node].shards[at].told.pop_front() else { return Ok(()) };
@@ -403,9 +421,9 @@ impl World {
 
     /// Proposes random ISR changes for partitions that the node leads.
     /// Once the faults have ended, always proposes an ISR of all eligible replicas.
-    fn on_isr_proposal(&mut self, node: usize) -> Verdict {
+    fn on_isr_proposal(&mut self, node: usize) -> CheckResult {
         let (id, life) = (self.nodes[node].host.id, self.nodes[node].host.life);
-        self.after(400, Event::Node(node, life, ForNode::ProposeIsr));
+        self.after(400, ControlWorldEvent::Node(node, life, ControlNodeEvent::ProposeIsr));
         for shard in 0..SHARDS {
             let state = &self.nodes[node].shards[usize::from(shard)];
             let epoch =
@@ -457,14 +475,14 @@ impl World {
                 self.elect();
             }
         }
-        self.after(6000, Event::Start { node });
+        self.after(6000, ControlWorldEvent::Start { node });
     }
 
-    fn on_ask(&mut self) -> Verdict {
+    fn on_ask(&mut self) -> CheckResult {
         if self.healing {
             return Ok(());
         }
-        self.after(150, Event::Ask);
+        self.after(150, ControlWorldEvent::Ask);
         let node = self.rng.index(NODES);
         if self.nodes[node].host.control.is_none() {
             return Ok(());
@@ -559,11 +577,11 @@ impl World {
         }
     }
 
-    fn on_fault(&mut self) -> Verdict {
+    fn on_fault(&mut self) -> CheckResult {
         if self.healing {
             return Ok(());
         }
-        self.after(2500, Event::Fault);
+        self.after(2500, ControlWorldEvent::Fault);
         match self.rng.below(10) {
             0 | 1 => {
                 let node = self.rng.index(NODES);
@@ -589,7 +607,7 @@ impl World {
         Ok(())
     }
 
-    fn append(&mut self, entry: Entry, origin: Option<Origin>) -> Verdict {
+    fn append(&mut self, entry: Entry, origin: Option<EntryOrigin>) -> CheckResult {
         let mut old = self.oracle.newest().clone();
         // The oracle makes the image after the last command.
         for command in &entry.commands[..entry.commands.len().saturating_sub(1)] {
@@ -602,14 +620,17 @@ impl World {
         partitions::check(&old, self.oracle.newest())?;
         for node in 0..NODES {
             if std::mem::take(&mut self.nodes[node].host.awaits_entry) {
-                self.after(10, Event::Node(node, self.nodes[node].host.life, ForNode::Deliver));
+                self.after(
+                    10,
+                    ControlWorldEvent::Node(node, self.nodes[node].host.life, ControlNodeEvent::Deliver),
+                );
             }
         }
         Ok(())
     }
 
     /// Creates a topic with several replicas, some of them on fenced nodes.
-    fn create_replicated(&mut self) -> Verdict {
+    fn create_replicated(&mut self) -> CheckResult {
         let nodes: Vec<NodeId> = self.oracle.newest().nodes.keys().copied().collect();
         if nodes.is_empty() {
             return Ok(());
@@ -642,8 +663,8 @@ impl World {
 
     fn tell_leader_to(&mut self, node: usize) {
         let leader = self.oracle.leader.map(|at| self.nodes[at].host.id);
-        let event = ForNode::Host(host::Event::Leader { term: self.oracle.term, leader });
-        self.after(300, Event::Node(node, self.nodes[node].host.life, event));
+        let event = ControlNodeEvent::Host(host::HarnessEvent::Leader { term: self.oracle.term, leader });
+        self.after(300, ControlWorldEvent::Node(node, self.nodes[node].host.life, event));
     }
 
     /// Ends all faults: every node starts, and one of them leads.
@@ -660,7 +681,7 @@ impl World {
 
     /// Checks at the end of a run that the cluster has converged (invariant I11 in `shards/README.md`).
     /// Also checks that every response agrees with the metadata log.
-    fn end(&mut self) -> Verdict {
+    fn end(&mut self) -> CheckResult {
         let newest = self.oracle.newest();
         let late = |what: String| Err(broken("I11 liveness", what));
         if let Some((no, (node, _, request))) = self.asked.iter().next() {
@@ -689,7 +710,7 @@ impl World {
 
     /// Checks that the node's shards own exactly the partitions that
     /// the metadata image assigns to the node, with the same leaders.
-    fn check_shards(&self, node: &Node, image: &Image) -> Verdict {
+    fn check_shards(&self, node: &ControlSimNode, image: &Image) -> CheckResult {
         let mut owned = 0;
         for (shard, state) in (0..).map(ShardId).zip(&node.shards) {
             for (&partition, assignment) in &state.owned {

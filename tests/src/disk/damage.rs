@@ -13,10 +13,10 @@ use super::sectors::SectorFile;
 use crate::records;
 
 /// The content of each file at an earlier time.
-pub(super) type Backup = BTreeMap<FileName, Bytes>;
+pub(super) type DiskBackup = BTreeMap<FileName, Bytes>;
 
 #[derive(Clone, Copy, Debug)]
-enum Harm {
+enum FileFault {
     Flip,
     Zero,
     Cut,
@@ -69,22 +69,23 @@ impl SimDisk {
             FileName::Segment(_) | FileName::Index(_) => kind > 2,
         });
         let file = *files.get(self.rng.index(files.len().max(1)))?;
-        let harms = [Harm::Flip, Harm::Zero, Harm::Cut, Harm::Remove, Harm::OlderCopy];
+        let harms =
+            [FileFault::Flip, FileFault::Zero, FileFault::Cut, FileFault::Remove, FileFault::OlderCopy];
         // A process keeps its journal files open, so it would not see them go.
         let is_open = is_running && matches!(file, FileName::Journal(_));
         let harm = *self.rng.pick(&harms[..if is_open { 2 } else { harms.len() }]);
         let mut content = self.content(file).to_vec();
         let at = self.rng.index(content.iter().rposition(|&byte| byte != 0)? + 1);
         match harm {
-            Harm::Flip => content[at] ^= 1 << self.rng.index(8),
-            Harm::Zero => {
+            FileFault::Flip => content[at] ^= 1 << self.rng.index(8),
+            FileFault::Zero => {
                 let len = *self.rng.pick(&[512, SECTOR, usize::MAX]);
                 content.iter_mut().skip(at / 512 * 512).take(len).for_each(|byte| *byte = 0);
             }
-            Harm::Cut => content.truncate(at),
-            Harm::OlderCopy if is_running && self.is_in_journal(file) => return None,
-            Harm::OlderCopy => content = self.backup.get(&file)?.to_vec(),
-            Harm::Remove => {
+            FileFault::Cut => content.truncate(at),
+            FileFault::OlderCopy if is_running && self.is_in_journal(file) => return None,
+            FileFault::OlderCopy => content = self.backup.get(&file)?.to_vec(),
+            FileFault::Remove => {
                 self.forget(file);
                 return Some(format!("{file} is removed"));
             }
@@ -102,7 +103,7 @@ impl SimDisk {
         let batch_at = |at: usize| Some((at, records::parse(&content[at..]).ok()?));
         let batches: Vec<_> = (0..content.len()).filter_map(batch_at).collect();
         // A flip may have changed a base offset, which no checksum covers. Its neighbour then does not follow it.
-        let follows = |pair: &&[(usize, records::Batch)]| {
+        let follows = |pair: &&[(usize, records::ServedBatch)]| {
             pair[0].1.base_offset.wrapping_add(u64::from(pair[0].1.records)) == pair[1].1.base_offset
         };
         let mut eligible: Vec<_> = batches.windows(2).filter(follows).map(|pair| &pair[0]).collect();

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use highwater_shards::ids::{Offset, PartitionId};
 use highwater_shards::log::disk::{FileName, SegmentName};
 
-use super::mood::Mood;
+use super::mood::CrashOdds;
 use super::pages::PageFile;
 use crate::rng::Rng;
 
@@ -19,12 +19,12 @@ pub(super) type Inode = Rc<RefCell<PageFile>>;
 /// `older` starts with the durable version. Each version is tagged with the sequence number of the change that
 /// replaced it.
 #[derive(Debug)]
-struct Unsynced<T> {
+struct UnsyncedValue<T> {
     now: T,
     older: Vec<(u64, T)>,
 }
 
-impl<T: Clone> Unsynced<T> {
+impl<T: Clone> UnsyncedValue<T> {
     fn new(now: T) -> Self {
         Self { now, older: Vec::new() }
     }
@@ -38,7 +38,7 @@ impl<T: Clone> Unsynced<T> {
         self.older.retain(|&(number, _)| number > up_to);
     }
 
-    fn lose_power(&mut self, mood: Mood, rng: &mut Rng) {
+    fn lose_power(&mut self, mood: CrashOdds, rng: &mut Rng) {
         let mut older = std::mem::take(&mut self.older);
         if older.is_empty() || mood.keeps(rng) {
             return;
@@ -49,12 +49,12 @@ impl<T: Clone> Unsynced<T> {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Folders {
-    folders: BTreeMap<PartitionId, Unsynced<bool>>,
-    names: BTreeMap<FileName, Unsynced<Option<Inode>>>,
+pub(super) struct SimFolders {
+    folders: BTreeMap<PartitionId, UnsyncedValue<bool>>,
+    names: BTreeMap<FileName, UnsyncedValue<Option<Inode>>>,
 }
 
-impl Folders {
+impl SimFolders {
     pub(super) fn find(&self, file: FileName) -> Option<&Inode> {
         self.names.get(&file)?.now.as_ref()
     }
@@ -62,11 +62,11 @@ impl Folders {
     /// Returns the inode of `file`. Creates the file and its partition's folder if they are missing.
     /// A creation stays unsynced until a sync covers the sequence number `number`.
     pub(super) fn make(&mut self, file: FileName, partition: PartitionId, number: u64) -> Inode {
-        let folder = self.folders.entry(partition).or_insert_with(|| Unsynced::new(false));
+        let folder = self.folders.entry(partition).or_insert_with(|| UnsyncedValue::new(false));
         if !folder.now {
             folder.set(true, number);
         }
-        let name = self.names.entry(file).or_insert_with(|| Unsynced::new(None));
+        let name = self.names.entry(file).or_insert_with(|| UnsyncedValue::new(None));
         if let Some(inode) = &name.now {
             return Rc::clone(inode);
         }
@@ -120,7 +120,7 @@ impl Folders {
         self.names.iter().filter_map(|(&file, name)| Some((file, name.now.as_ref()?)))
     }
 
-    pub(super) fn lose_power(&mut self, mood: Mood, rng: &mut Rng) {
+    pub(super) fn lose_power(&mut self, mood: CrashOdds, rng: &mut Rng) {
         for folder in self.folders.values_mut() {
             folder.lose_power(mood, rng);
         }

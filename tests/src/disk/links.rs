@@ -6,14 +6,14 @@ use std::rc::Rc;
 
 use highwater_shards::log::disk::{DiskError, FileName, FileNo, SegmentName};
 
-use super::sectors::Shared;
-use super::{InFlight, SimDisk};
+use super::sectors::SharedSectorFile;
+use super::{SimDisk, SimDiskOp};
 
 impl SimDisk {
     /// Returns one journal file number for each segment that is a hard link to `file`.
     ///
     /// Recycling renumbers a journal file. Each result is the number that `file` had when the link was made.
-    fn links_of(&self, file: &Shared) -> Vec<FileNo> {
+    fn links_of(&self, file: &SharedSectorFile) -> Vec<FileNo> {
         if Rc::strong_count(file) == 1 {
             return Vec::new();
         }
@@ -48,7 +48,7 @@ impl SimDisk {
     }
 
     pub(super) fn check_link(&mut self, file: FileNo, segment: SegmentName) -> Result<(), String> {
-        let is_written = |f: &InFlight| matches!(f, InFlight::Write { file: other, .. } if *other == file);
+        let is_written = |f: &SimDiskOp| matches!(f, SimDiskOp::Write { file: other, .. } if *other == file);
         if self.in_flight.values().any(is_written) {
             return Err(format!("{file} is adopted while it is written"));
         }

@@ -28,9 +28,9 @@ mod sectors;
 #[cfg(test)]
 mod tests;
 
-use folders::{Folders, Inode, partition_of};
-use mood::Mood;
-use sectors::{SectorFile, Shared, sector};
+use folders::{Inode, SimFolders, partition_of};
+use mood::CrashOdds;
+use sectors::{SectorFile, SharedSectorFile, sector};
 
 /// How long the disk's operations usually take in one run.
 #[derive(Clone, Debug)]
@@ -71,7 +71,7 @@ pub struct DiskFaults {
 
 /// How a process ended, which decides what its disk keeps.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Crash {
+pub enum CrashKind {
     /// The process died: writes that the kernel accepted stay visible, though not durable.
     Kill,
     /// The power was lost: data that was not synced is kept, lost or torn.
@@ -79,7 +79,7 @@ pub enum Crash {
 }
 
 #[derive(Debug)]
-enum InFlight {
+enum SimDiskOp {
     List,
     Prepare {
         file: FileNo,
@@ -164,7 +164,7 @@ enum InFlight {
 pub struct SimDisk {
     config: DiskConfig,
     pub faults: DiskFaults,
-    journals: BTreeMap<FileNo, Shared>,
+    journals: BTreeMap<FileNo, SharedSectorFile>,
     /// Journal files that are read-only because the running process has hard-linked them as segments.
     /// A file leaves this set when its segment is removed and the journal reuses the file.
     adopted: BTreeSet<FileNo>,
@@ -175,13 +175,13 @@ pub struct SimDisk {
     is_rotten: bool,
     /// Removed journal files, each with the number of the change that removed
     /// it. Until their folder is synced, a power loss may restore them.
-    removed: BTreeMap<FileNo, (u64, Shared)>,
+    removed: BTreeMap<FileNo, (u64, SharedSectorFile)>,
     checkpoint: Option<Bytes>,
-    folders: Folders,
-    backup: damage::Backup,
+    folders: SimFolders,
+    backup: damage::DiskBackup,
     /// Segments as they were before they were last cut or removed.
-    truncated: damage::Backup,
-    in_flight: BTreeMap<OpNo, InFlight>,
+    truncated: damage::DiskBackup,
+    in_flight: BTreeMap<OpNo, SimDiskOp>,
     /// The number of the last change to any file or folder. Changes are numbered in order.
     changes: u64,
     rng: Rng,
@@ -197,7 +197,7 @@ impl SimDisk {
             is_rotten: false,
             removed: BTreeMap::new(),
             checkpoint: None,
-            folders: Folders::default(),
+            folders: SimFolders::default(),
             backup: BTreeMap::new(),
             truncated: BTreeMap::new(),
             in_flight: BTreeMap::new(),
@@ -245,15 +245,15 @@ impl SimDisk {
             return Err(format!("{no:?} is given while an operation of that number is in flight"));
         }
         let flying = match op {
-            DiskOp::List { .. } => InFlight::List,
+            DiskOp::List { .. } => SimDiskOp::List,
             DiskOp::Link { file, segment, .. } => {
                 self.check_link(file, segment)?;
-                InFlight::Link { file, segment }
+                SimDiskOp::Link { file, segment }
             }
             DiskOp::Return { to, .. } if self.journals.contains_key(&to) => {
                 return Err(format!("a file returns as {to}, which exists"));
             }
-            DiskOp::Return { segment, to, size, .. } => InFlight::Return { segment, to, size },
+            DiskOp::Return { segment, to, size, .. } => SimDiskOp::Return { segment, to, size },
             DiskOp::Put { file: FileName::Segment(name), .. }
             | DiskOp::Cut { file: FileName::Segment(name), .. }
                 if name.is_adopted() =>
@@ -264,54 +264,54 @@ impl SimDisk {
                 if size == 0 || !size.is_multiple_of(SECTOR as u64) {
                     return Err(format!("{file} is prepared with {size} bytes, no whole sectors"));
                 }
-                InFlight::Prepare { file, size, asked }
+                SimDiskOp::Prepare { file, size, asked }
             }
             DiskOp::Recycle { from, to, .. } => {
                 self.check_recycle(from, to)?;
-                InFlight::Recycle { from, to, asked }
+                SimDiskOp::Recycle { from, to, asked }
             }
             DiskOp::Write { file, position, parts, sync, .. } => {
                 self.check_not_adopted(file)?;
                 let data = self.check_write(file, position, &parts)?;
-                InFlight::Write { file, first: sector(position), data, parts, sync }
+                SimDiskOp::Write { file, first: sector(position), data, parts, sync }
             }
             DiskOp::Put { file, position, parts, .. } => self.put(file, position, parts)?,
             DiskOp::Sync { file: FileName::Journal(file), .. } => {
                 self.journal(file)?;
-                InFlight::SyncJournal { file, asked }
+                SimDiskOp::SyncJournal { file, asked }
             }
             DiskOp::Sync { file, .. } => {
                 in_folder(file)?;
                 match self.folders.find(file) {
                     Some(inode) => {
                         inode.borrow_mut().ask_sync(asked);
-                        InFlight::Sync { inode: Rc::clone(inode), asked }
+                        SimDiskOp::Sync { inode: Rc::clone(inode), asked }
                     }
-                    None => InFlight::Missing { is_sync: true },
+                    None => SimDiskOp::Missing { is_sync: true },
                 }
             }
-            DiskOp::SyncFolder { partition, .. } => InFlight::SyncFolder { partition, asked },
+            DiskOp::SyncFolder { partition, .. } => SimDiskOp::SyncFolder { partition, asked },
             DiskOp::Read { file: FileName::Journal(file), position, len, .. } => {
                 self.journal(file)?;
-                InFlight::ReadJournal { file, position, len }
+                SimDiskOp::ReadJournal { file, position, len }
             }
             DiskOp::Read { file, position, len, .. } => {
                 in_folder(file)?;
                 match self.folders.find(file) {
-                    Some(inode) => InFlight::Read { inode: Rc::clone(inode), position, len },
-                    None => InFlight::Missing { is_sync: false },
+                    Some(inode) => SimDiskOp::Read { inode: Rc::clone(inode), position, len },
+                    None => SimDiskOp::Missing { is_sync: false },
                 }
             }
             DiskOp::Replace { file, parts, .. } => {
                 is_checkpoint(file)?;
-                if self.in_flight.values().any(|f| matches!(f, InFlight::Replace { .. })) {
+                if self.in_flight.values().any(|f| matches!(f, SimDiskOp::Replace { .. })) {
                     return Err("the checkpoint is replaced while it is being replaced".into());
                 }
-                InFlight::Replace { content: parts.concat().into(), asked }
+                SimDiskOp::Replace { content: parts.concat().into(), asked }
             }
             DiskOp::Load { file, .. } => {
                 is_checkpoint(file)?;
-                InFlight::Load
+                SimDiskOp::Load
             }
             DiskOp::Cut { file, len, .. } => self.cut(file, len)?,
             DiskOp::Remove { file, .. } => {
@@ -319,18 +319,18 @@ impl SimDisk {
                     return Err("the checkpoint is replaced, never removed".into());
                 }
                 self.copy_before_truncation(file);
-                InFlight::Remove { file }
+                SimDiskOp::Remove { file }
             }
-            DiskOp::RemoveFolder { partition, .. } => InFlight::RemoveFolder { partition },
-            DiskOp::ListFolder { partition, .. } => InFlight::ListFolder { partition },
-            DiskOp::ListFolders { .. } => InFlight::ListFolders,
+            DiskOp::RemoveFolder { partition, .. } => SimDiskOp::RemoveFolder { partition },
+            DiskOp::ListFolder { partition, .. } => SimDiskOp::ListFolder { partition },
+            DiskOp::ListFolders { .. } => SimDiskOp::ListFolders,
         };
         self.in_flight.insert(no, flying);
         let factor = self.faults.slow.max(1);
         Ok((no, self.rng.tailed(&usual) * factor))
     }
 
-    fn journal(&self, file: FileNo) -> Result<&Shared, String> {
+    fn journal(&self, file: FileNo) -> Result<&SharedSectorFile, String> {
         self.journals.get(&file).ok_or_else(|| format!("{file} does not exist"))
     }
 
@@ -339,20 +339,20 @@ impl SimDisk {
         if self.adopted.contains(&from) {
             return Err(format!("{from} is recycled although it was adopted"));
         }
-        let makes_to = |f: &InFlight| match f {
-            InFlight::Prepare { file, .. } => *file == to,
-            InFlight::Recycle { to: other, .. } => *other == to,
+        let makes_to = |f: &SimDiskOp| match f {
+            SimDiskOp::Prepare { file, .. } => *file == to,
+            SimDiskOp::Recycle { to: other, .. } => *other == to,
             _ => false,
         };
         if self.journals.contains_key(&to) || self.in_flight.values().any(makes_to) {
             return Err(format!("{from} is to become {to}, which exists"));
         }
-        let uses_from = |f: &InFlight| match f {
-            InFlight::Write { file, .. }
-            | InFlight::SyncJournal { file, .. }
-            | InFlight::ReadJournal { file, .. }
-            | InFlight::Remove { file: FileName::Journal(file) }
-            | InFlight::Recycle { from: file, .. } => *file == from,
+        let uses_from = |f: &SimDiskOp| match f {
+            SimDiskOp::Write { file, .. }
+            | SimDiskOp::SyncJournal { file, .. }
+            | SimDiskOp::ReadJournal { file, .. }
+            | SimDiskOp::Remove { file: FileName::Journal(file) }
+            | SimDiskOp::Recycle { from: file, .. } => *file == from,
             _ => false,
         };
         if self.in_flight.values().any(uses_from) {
@@ -388,7 +388,7 @@ impl SimDisk {
     }
 
     /// Starts a [`DiskOp::Put`], and creates its file if it is missing, as the kernel does on open.
-    fn put(&mut self, file: FileName, position: u64, parts: Vec<Bytes>) -> Result<InFlight, String> {
+    fn put(&mut self, file: FileName, position: u64, parts: Vec<Bytes>) -> Result<SimDiskOp, String> {
         let partition = in_folder(file)?;
         if parts.len() > PUT_PARTS_MAX {
             return Err(format!("{file}: a put of {} parts", parts.len()));
@@ -401,28 +401,28 @@ impl SimDisk {
         let inode = self.folders.make(file, partition, self.changes);
         for flying in self.in_flight.values() {
             match flying {
-                InFlight::Put { inode: other, position: p, len: l, .. }
+                SimDiskOp::Put { inode: other, position: p, len: l, .. }
                     if Rc::ptr_eq(other, &inode) && *p < end && position < p + l =>
                 {
                     return Err(format!("{file}: a put at {position} lies over another one at {p}"));
                 }
-                InFlight::Cut { inode: Some(other), len: l } if Rc::ptr_eq(other, &inode) && *l < end => {
+                SimDiskOp::Cut { inode: Some(other), len: l } if Rc::ptr_eq(other, &inode) && *l < end => {
                     return Err(format!("{file}: a put at {position} while it is cut to {l}"));
                 }
                 _ => {}
             }
         }
-        Ok(InFlight::Put { inode, position, parts, len })
+        Ok(SimDiskOp::Put { inode, position, parts, len })
     }
 
-    fn cut(&mut self, file: FileName, len: u64) -> Result<InFlight, String> {
+    fn cut(&mut self, file: FileName, len: u64) -> Result<SimDiskOp, String> {
         let partition = in_folder(file)?;
         self.check_not_removed(file, partition)?;
         self.copy_before_truncation(file);
         let len = usize::try_from(len).unwrap_or(usize::MAX);
         let inode = self.folders.find(file).map(Rc::clone);
-        let put_behind = |f: &InFlight| match (f, &inode) {
-            (InFlight::Put { inode: other, position, len: l, .. }, Some(inode)) => {
+        let put_behind = |f: &SimDiskOp| match (f, &inode) {
+            (SimDiskOp::Put { inode: other, position, len: l, .. }, Some(inode)) => {
                 Rc::ptr_eq(other, inode) && position + l > len
             }
             _ => false,
@@ -430,13 +430,13 @@ impl SimDisk {
         if self.in_flight.values().any(put_behind) {
             return Err(format!("{file}: it is cut to {len} while a put behind that is in flight"));
         }
-        Ok(InFlight::Cut { inode, len })
+        Ok(SimDiskOp::Cut { inode, len })
     }
 
     fn check_not_removed(&self, file: FileName, partition: PartitionId) -> Result<(), String> {
-        let removes = |f: &InFlight| match f {
-            InFlight::Remove { file: other } => *other == file,
-            InFlight::RemoveFolder { partition: other } => *other == partition,
+        let removes = |f: &SimDiskOp| match f {
+            SimDiskOp::Remove { file: other } => *other == file,
+            SimDiskOp::RemoveFolder { partition: other } => *other == partition,
             _ => false,
         };
         if self.in_flight.values().any(removes) {
@@ -451,7 +451,7 @@ impl SimDisk {
     pub fn complete(&mut self, op: OpNo) -> DiskEvent {
         let flying = self.in_flight.remove(&op).expect("the world completes each operation once");
         match flying {
-            InFlight::List => {
+            SimDiskOp::List => {
                 let list = self.journals.iter().map(|(&no, f)| (no, f.borrow().len())).collect();
                 DiskEvent::listed(
                     op,
@@ -459,36 +459,36 @@ impl SimDisk {
                     self.journals.keys().copied().filter(|&file| self.is_linked(file)).collect(),
                 )
             }
-            InFlight::Prepare { file, size, asked } => {
+            SimDiskOp::Prepare { file, size, asked } => {
                 let result = self.room().map(|()| self.create(file, size, asked));
                 DiskEvent::Prepared { op, result }
             }
-            InFlight::Link { file, segment } => {
+            SimDiskOp::Link { file, segment } => {
                 DiskEvent::Done { op, result: self.write_works().and_then(|()| self.link(file, segment)) }
             }
-            InFlight::Return { segment, to, size } => {
+            SimDiskOp::Return { segment, to, size } => {
                 DiskEvent::Done { op, result: self.give_back(segment, to, size) }
             }
-            InFlight::Recycle { from, .. } if self.is_linked(from) => {
+            SimDiskOp::Recycle { from, .. } if self.is_linked(from) => {
                 DiskEvent::Prepared { op, result: Err(DiskError::NotReusable) }
             }
-            InFlight::Recycle { from, to, asked } => {
+            SimDiskOp::Recycle { from, to, asked } => {
                 self.rename(from, to, asked);
                 DiskEvent::Prepared { op, result: Ok(()) }
             }
-            InFlight::Write { file, first, data, parts, .. }
+            SimDiskOp::Write { file, first, data, parts, .. }
                 if self.faults.full && self.faults.copies_on_write =>
             {
-                let mood = Mood::draw(&mut self.rng);
+                let mood = CrashOdds::draw(&mut self.rng);
                 self.half_write(mood, file, first, &data);
                 DiskEvent::Unwritten { op, parts }
             }
-            InFlight::Write { file, first, data, sync, .. } => {
+            SimDiskOp::Write { file, first, data, sync, .. } => {
                 let result = if sync { self.sync_works() } else { self.write_works() };
                 self.write(file, first, &data, sync && result.is_ok(), result.is_err());
                 DiskEvent::Written { op, result }
             }
-            InFlight::SyncJournal { file, asked } => {
+            SimDiskOp::SyncJournal { file, asked } => {
                 let result = self.sync_works();
                 if result.is_ok()
                     && let Some(f) = self.journals.get_mut(&file)
@@ -497,21 +497,21 @@ impl SimDisk {
                 }
                 DiskEvent::Synced { op, result }
             }
-            InFlight::ReadJournal { file, position, len } => {
+            SimDiskOp::ReadJournal { file, position, len } => {
                 let result = self.read_works().and_then(|()| match self.journals.get(&file) {
                     Some(f) => Ok(f.borrow().read(position, len)),
                     None => Err(DiskError::Missing),
                 });
                 DiskEvent::Read { op, result }
             }
-            InFlight::Put { inode, position, parts, len } => {
+            SimDiskOp::Put { inode, position, parts, len } => {
                 let result = self.room().and_then(|()| self.write_works());
                 let take = if result.is_ok() { len } else { self.rng.index(len + 1) };
                 self.changes += 1;
                 inode.borrow_mut().write(position, &parts, take, self.changes);
                 DiskEvent::Written { op, result }
             }
-            InFlight::Sync { inode, asked } => {
+            SimDiskOp::Sync { inode, asked } => {
                 let result = self.sync_works();
                 match result {
                     Ok(()) => inode.borrow_mut().sync(asked),
@@ -519,13 +519,13 @@ impl SimDisk {
                 }
                 DiskEvent::Synced { op, result }
             }
-            InFlight::Read { inode, position, len } => {
+            SimDiskOp::Read { inode, position, len } => {
                 let result = self.read_works().map(|()| inode.borrow().read(position, len));
                 DiskEvent::Read { op, result }
             }
-            InFlight::Missing { is_sync: true } => DiskEvent::Synced { op, result: Err(DiskError::Missing) },
-            InFlight::Missing { is_sync: false } => DiskEvent::Read { op, result: Err(DiskError::Missing) },
-            InFlight::Cut { inode, len } => {
+            SimDiskOp::Missing { is_sync: true } => DiskEvent::Synced { op, result: Err(DiskError::Missing) },
+            SimDiskOp::Missing { is_sync: false } => DiskEvent::Read { op, result: Err(DiskError::Missing) },
+            SimDiskOp::Cut { inode, len } => {
                 let result = self.write_works();
                 if let (Ok(()), Some(inode)) = (result, inode) {
                     self.changes += 1;
@@ -533,31 +533,31 @@ impl SimDisk {
                 }
                 DiskEvent::Done { op, result }
             }
-            InFlight::SyncFolder { partition, asked } => {
+            SimDiskOp::SyncFolder { partition, asked } => {
                 let result = self.sync_works().map(|()| self.folders.sync(partition, asked));
                 DiskEvent::Synced { op, result }
             }
-            InFlight::Replace { content, asked } => {
+            SimDiskOp::Replace { content, asked } => {
                 let result = self.room().and_then(|()| self.sync_works());
                 if result.is_ok() {
                     self.replace(content, asked);
                 }
                 DiskEvent::Done { op, result }
             }
-            InFlight::Load => {
+            SimDiskOp::Load => {
                 let result = self.read_works().map(|()| self.checkpoint.clone());
                 DiskEvent::Loaded { op, result }
             }
-            InFlight::Remove { file } => {
+            SimDiskOp::Remove { file } => {
                 self.remove(file);
                 DiskEvent::Done { op, result: Ok(()) }
             }
-            InFlight::RemoveFolder { partition } => {
+            SimDiskOp::RemoveFolder { partition } => {
                 self.changes += 1;
                 self.folders.remove_folder(partition, self.changes);
                 DiskEvent::Done { op, result: Ok(()) }
             }
-            InFlight::ListFolder { partition } => {
+            SimDiskOp::ListFolder { partition } => {
                 let result = self.read_works().map(|()| {
                     let files = self.folders.files_of(partition).into_iter();
                     let size = |file| self.folders.find(file).expect("listed").borrow().len() as u64;
@@ -565,7 +565,7 @@ impl SimDisk {
                 });
                 DiskEvent::FolderListed { op, result }
             }
-            InFlight::ListFolders => {
+            SimDiskOp::ListFolders => {
                 let result = self.read_works().map(|()| self.folders.partitions());
                 DiskEvent::FoldersListed { op, result }
             }
@@ -639,13 +639,13 @@ impl SimDisk {
     }
 
     /// Ends the process that uses the disk. Its operations in flight take effect fully, partly or not at all.
-    pub fn crash(&mut self, crash: Crash) {
-        let mood = Mood::draw(&mut self.rng);
+    pub fn crash(&mut self, crash: CrashKind) {
+        let mood = CrashOdds::draw(&mut self.rng);
         for flying in std::mem::take(&mut self.in_flight).into_values() {
             self.half_do(mood, flying);
         }
         self.adopted.clear();
-        if crash == Crash::Power {
+        if crash == CrashKind::Power {
             for f in self.journals.values_mut() {
                 f.borrow_mut().lose_power(mood, &mut self.rng);
             }
@@ -661,10 +661,10 @@ impl SimDisk {
     }
 
     /// Applies all, part or none of an operation that was in flight when its process ended.
-    fn half_do(&mut self, mood: Mood, flying: InFlight) {
+    fn half_do(&mut self, mood: CrashOdds, flying: SimDiskOp) {
         match flying {
-            InFlight::Write { file, first, data, .. } => self.half_write(mood, file, first, &data),
-            InFlight::Put { inode, position, parts, len } => {
+            SimDiskOp::Write { file, first, data, .. } => self.half_write(mood, file, first, &data),
+            SimDiskOp::Put { inode, position, parts, len } => {
                 let take = if mood.keeps(&mut self.rng) {
                     len
                 } else if mood.tears(&mut self.rng) {
@@ -675,7 +675,7 @@ impl SimDisk {
                 self.changes += 1;
                 inode.borrow_mut().write(position, &parts, take, self.changes);
             }
-            InFlight::RemoveFolder { partition } => {
+            SimDiskOp::RemoveFolder { partition } => {
                 for file in self.folders.files_of(partition) {
                     if mood.keeps(&mut self.rng) {
                         self.remove(file);
@@ -686,31 +686,31 @@ impl SimDisk {
                     self.folders.remove_folder(partition, self.changes);
                 }
             }
-            InFlight::Prepare { .. } | InFlight::Replace { .. } if self.faults.full => {}
-            InFlight::Prepare { file, size, asked } if mood.keeps(&mut self.rng) => {
+            SimDiskOp::Prepare { .. } | SimDiskOp::Replace { .. } if self.faults.full => {}
+            SimDiskOp::Prepare { file, size, asked } if mood.keeps(&mut self.rng) => {
                 self.create(file, size, asked);
             }
-            InFlight::Link { file, segment } if mood.keeps(&mut self.rng) => _ = self.link(file, segment),
-            InFlight::Return { segment, to, size } if mood.keeps(&mut self.rng) => {
+            SimDiskOp::Link { file, segment } if mood.keeps(&mut self.rng) => _ = self.link(file, segment),
+            SimDiskOp::Return { segment, to, size } if mood.keeps(&mut self.rng) => {
                 _ = self.give_back(segment, to, size)
             }
-            InFlight::Recycle { from, to, asked } if !self.is_linked(from) && mood.keeps(&mut self.rng) => {
+            SimDiskOp::Recycle { from, to, asked } if !self.is_linked(from) && mood.keeps(&mut self.rng) => {
                 self.rename(from, to, asked);
             }
-            InFlight::Replace { content, asked } if mood.keeps(&mut self.rng) => {
+            SimDiskOp::Replace { content, asked } if mood.keeps(&mut self.rng) => {
                 self.replace(content, asked);
             }
-            InFlight::Cut { inode: Some(inode), len } if mood.keeps(&mut self.rng) => {
+            SimDiskOp::Cut { inode: Some(inode), len } if mood.keeps(&mut self.rng) => {
                 self.changes += 1;
                 inode.borrow_mut().cut(len, self.changes);
             }
-            InFlight::Remove { file } if mood.keeps(&mut self.rng) => self.remove(file),
+            SimDiskOp::Remove { file } if mood.keeps(&mut self.rng) => self.remove(file),
             _ => {}
         }
     }
 
     /// Applies a random subset of the sectors of a write to a journal file, some of them torn.
-    fn half_write(&mut self, mood: Mood, file: FileNo, first: usize, data: &Bytes) {
+    fn half_write(&mut self, mood: CrashOdds, file: FileNo, first: usize, data: &Bytes) {
         for i in 0..data.len() / SECTOR {
             let new = data.slice(i * SECTOR..(i + 1) * SECTOR);
             if mood.keeps(&mut self.rng) {

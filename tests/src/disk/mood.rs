@@ -7,12 +7,12 @@ use crate::rng::Rng;
 /// Each piece of data is kept, lost, or torn (mixed with the older content).
 /// Every crash draws new probabilities, so some crashes lose everything and others very little.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Mood {
+pub(super) struct CrashOdds {
     keep: u32,
     tear: u32,
 }
 
-impl Mood {
+impl CrashOdds {
     pub(super) fn draw(rng: &mut Rng) -> Self {
         match rng.below(4) {
             0 => Self { keep: 0, tear: 0 },

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use highwater_shards::log::disk::{FileNo, SECTOR};
 
-use super::mood::{Mood, tear};
-use super::sectors::Shared;
+use super::mood::{CrashOdds, tear};
+use super::sectors::SharedSectorFile;
 use crate::rng::Rng;
 
 /// Size of a page in bytes. A power loss keeps, loses or tears each page independently.
@@ -18,19 +18,19 @@ pub(super) const PAGE: usize = 4096;
 pub(super) struct PageFile {
     /// The content that readers see.
     data: Vec<u8>,
-    dirty: BTreeMap<usize, Dirty>,
+    dirty: BTreeMap<usize, DirtyPage>,
     /// The file's earlier lengths, starting with the durable length.
     /// Each length is tagged with the sequence number of the change that replaced it.
     lens: Vec<(u64, usize)>,
     /// The latest sync request covers all changes up to this sequence number.
     barrier: u64,
     /// Set if this segment is a hard link to a journal file. Holds the journal file's number when linked, and its data.
-    pub(super) link: Option<(FileNo, Shared)>,
+    pub(super) link: Option<(FileNo, SharedSectorFile)>,
 }
 
 /// A page whose visible content is not durable.
 #[derive(Debug, Default)]
-struct Dirty {
+struct DirtyPage {
     /// The page's earlier versions, starting with the durable version. A version may be shorter than a full page.
     /// Each version is tagged with the sequence number of the change that replaced it.
     ///
@@ -116,7 +116,7 @@ impl PageFile {
         self.dirty.values_mut().for_each(|dirty| dirty.given_up = true);
     }
 
-    pub(super) fn lose_power(&mut self, mood: Mood, rng: &mut Rng) {
+    pub(super) fn lose_power(&mut self, mood: CrashOdds, rng: &mut Rng) {
         if let Some((_, file)) = &self.link {
             file.borrow_mut().lose_power(mood, rng);
         }

@@ -8,25 +8,25 @@ use std::rc::Rc;
 use bytes::{Bytes, BytesMut};
 use highwater_shards::log::disk::SECTOR;
 
-use super::mood::{Mood, tear};
+use super::mood::{CrashOdds, tear};
 use crate::rng::Rng;
 
 /// The new content of a sector from one unsynced write. A power loss may discard this content.
 #[derive(Debug)]
-struct Version {
+struct SectorVersion {
     number: u64,
     data: Bytes,
 }
 
 /// A journal file, shared by all hard links to it.
-pub(super) type Shared = Rc<RefCell<SectorFile>>;
+pub(super) type SharedSectorFile = Rc<RefCell<SectorFile>>;
 
 /// The sectors of a journal file. An empty [`Bytes`] stands for a sector of zeros.
 #[derive(Debug)]
 pub(super) struct SectorFile {
     durable: Vec<Bytes>,
     /// The unsynced writes to each sector, by sector index. Each list is in order of completion.
-    unsynced: BTreeMap<usize, Vec<Version>>,
+    unsynced: BTreeMap<usize, Vec<SectorVersion>>,
 }
 
 impl SectorFile {
@@ -51,7 +51,7 @@ impl SectorFile {
     /// Writes `new` to sector `at` without syncing, so a power loss may undo the write.
     /// `number` is the write's sequence number.
     pub(super) fn write(&mut self, at: usize, new: Bytes, number: u64) {
-        self.unsynced.entry(at).or_default().push(Version { number, data: new });
+        self.unsynced.entry(at).or_default().push(SectorVersion { number, data: new });
     }
 
     /// Like [`Self::write`], but writes a torn mixture of the current content and `new`.
@@ -91,7 +91,7 @@ impl SectorFile {
         out.freeze()
     }
 
-    pub(super) fn lose_power(&mut self, mood: Mood, rng: &mut Rng) {
+    pub(super) fn lose_power(&mut self, mood: CrashOdds, rng: &mut Rng) {
         for (at, versions) in std::mem::take(&mut self.unsynced) {
             // The disk may hold any version that is newer than the durable one.
             let chosen = &versions[rng.index(versions.len())].data;

@@ -45,7 +45,7 @@ fn first_byte(disk: &mut SimDisk, at: u64) -> u8 {
 
 /// Returns the distinct values that the first byte of sector `at` can have after a crash.
 /// For each of many seeds, runs `act` on a new disk and then crashes the disk.
-fn outcomes(at: u64, crash: Crash, act: impl Fn(&mut SimDisk)) -> Vec<u8> {
+fn outcomes(at: u64, crash: CrashKind, act: impl Fn(&mut SimDisk)) -> Vec<u8> {
     let mut seen: Vec<u8> = (0..200)
         .map(|seed| {
             let mut d = disk(seed);
@@ -61,17 +61,17 @@ fn outcomes(at: u64, crash: Crash, act: impl Fn(&mut SimDisk)) -> Vec<u8> {
 
 #[test]
 fn a_synced_write_survives_and_an_unsynced_one_may_not() {
-    let seen = outcomes(0, Crash::Power, |d| drop(finish(d, write(1, 0, 7, true))));
+    let seen = outcomes(0, CrashKind::Power, |d| drop(finish(d, write(1, 0, 7, true))));
     assert_eq!(seen, [7]);
-    let seen = outcomes(0, Crash::Power, |d| drop(finish(d, write(1, 0, 7, false))));
+    let seen = outcomes(0, CrashKind::Power, |d| drop(finish(d, write(1, 0, 7, false))));
     assert_eq!(seen, [0, 7]);
-    let seen = outcomes(0, Crash::Kill, |d| drop(finish(d, write(1, 0, 7, false))));
+    let seen = outcomes(0, CrashKind::Kill, |d| drop(finish(d, write(1, 0, 7, false))));
     assert_eq!(seen, [7], "what the kernel took outlives the process");
 }
 
 #[test]
 fn a_synced_write_says_nothing_of_earlier_ones() {
-    let seen = outcomes(0, Crash::Power, |d| {
+    let seen = outcomes(0, CrashKind::Power, |d| {
         finish(d, write(1, 0, 7, false));
         finish(d, write(2, 1, 8, true));
     });
@@ -87,8 +87,8 @@ fn a_sync_covers_what_was_done_when_it_was_asked_for_and_nothing_later() {
         d.complete(flying);
         d.complete(sync);
     };
-    assert_eq!(outcomes(0, Crash::Power, sync), [7]);
-    assert_eq!(outcomes(1, Crash::Power, sync), [0, 8]);
+    assert_eq!(outcomes(0, CrashKind::Power, sync), [7]);
+    assert_eq!(outcomes(1, CrashKind::Power, sync), [0, 8]);
 }
 
 #[test]
@@ -96,9 +96,9 @@ fn a_write_in_flight_is_kept_lost_or_torn_but_never_spreads() {
     let fly = |d: &mut SimDisk| {
         d.submit(write(1, 1, 7, true)).unwrap();
     };
-    assert_eq!(outcomes(1, Crash::Power, fly), [0, 7]);
-    assert_eq!(outcomes(0, Crash::Power, fly), [0]);
-    assert_eq!(outcomes(2, Crash::Power, fly), [0]);
+    assert_eq!(outcomes(1, CrashKind::Power, fly), [0, 7]);
+    assert_eq!(outcomes(0, CrashKind::Power, fly), [0]);
+    assert_eq!(outcomes(2, CrashKind::Power, fly), [0]);
 }
 
 #[test]
@@ -205,7 +205,7 @@ fn journals(d: &mut SimDisk) -> Vec<u64> {
 
 /// Runs `act` on a new disk, crashes the disk, and inspects it with `look`.
 /// Repeats this for many seeds, and returns the distinct results of `look`.
-fn seen<T: Ord>(crash: Crash, act: impl Fn(&mut SimDisk), look: impl Fn(&mut SimDisk) -> T) -> Vec<T> {
+fn seen<T: Ord>(crash: CrashKind, act: impl Fn(&mut SimDisk), look: impl Fn(&mut SimDisk) -> T) -> Vec<T> {
     let mut all: Vec<T> = (0..400)
         .map(|seed| {
             let mut d = disk(seed);
@@ -261,23 +261,23 @@ fn a_put_is_read_back_with_zeros_in_the_gap_before_it() {
 #[test]
 fn a_synced_put_survives_and_an_unsynced_one_is_kept_lost_or_torn_by_the_page() {
     let synced = |d: &mut SimDisk| durable(d, 0, 3 * PAGE, 1);
-    assert_eq!(seen(Crash::Power, synced, bytes_at(0..4 * PAGE)), [[1]]);
+    assert_eq!(seen(CrashKind::Power, synced, bytes_at(0..4 * PAGE)), [[1]]);
     let over = |d: &mut SimDisk| {
         durable(d, 0, 3 * PAGE, 1);
         drop(finish(d, put(1, 0, PAGE, 2 * PAGE, 2)));
     };
     let look = |d: &mut SimDisk| (bytes_at(PAGE..2 * PAGE)(d), bytes_at(2 * PAGE..3 * PAGE)(d));
-    let both = seen(Crash::Power, over, look);
+    let both = seen(CrashKind::Power, over, look);
     for one in [vec![1], vec![2], vec![1, 2]] {
         for other in [vec![1], vec![2], vec![1, 2]] {
             assert!(both.contains(&(one.clone(), other.clone())), "{one:?} {other:?} in {both:?}");
         }
     }
     assert_eq!(both.len(), 9, "{both:?}");
-    assert_eq!(seen(Crash::Power, over, bytes_at(0..PAGE)), [[1]], "no other page is touched");
-    assert_eq!(seen(Crash::Power, over, len_of), [3 * PAGE]);
+    assert_eq!(seen(CrashKind::Power, over, bytes_at(0..PAGE)), [[1]], "no other page is touched");
+    assert_eq!(seen(CrashKind::Power, over, len_of), [3 * PAGE]);
     assert_eq!(
-        seen(Crash::Kill, over, look),
+        seen(CrashKind::Kill, over, look),
         [(vec![2], vec![2])],
         "what the kernel took outlives the process"
     );
@@ -290,11 +290,11 @@ fn an_append_never_harms_what_was_durable_in_its_page() {
         drop(finish(d, put(1, 0, 1000, 9000, 2)));
         drop(finish(d, put(1, 0, 10_000, 100, 3)));
     };
-    assert_eq!(seen(Crash::Power, act, bytes_at(0..1000)), [[1]]);
-    let lens = seen(Crash::Power, act, len_of);
+    assert_eq!(seen(CrashKind::Power, act, bytes_at(0..1000)), [[1]]);
+    let lens = seen(CrashKind::Power, act, len_of);
     assert_eq!((lens[0], *lens.last().unwrap()), (1000, 10_100));
     assert!(lens.len() > 10, "any length between the durable and the newest: {lens:?}");
-    let kept = seen(Crash::Power, act, bytes_at(4096..8192));
+    let kept = seen(CrashKind::Power, act, bytes_at(4096..8192));
     for bytes in [vec![], vec![0], vec![2], vec![0, 2]] {
         assert!(kept.contains(&bytes), "{bytes:?} in {kept:?}");
     }
@@ -311,8 +311,8 @@ fn a_sync_covers_the_puts_done_when_it_was_asked_for_and_their_length() {
         d.complete(OpNo(1));
         d.complete(OpNo(2));
     };
-    assert_eq!(seen(Crash::Power, act, bytes_at(0..100)), [[1]]);
-    let tail = seen(Crash::Power, act, bytes_at(100..200));
+    assert_eq!(seen(CrashKind::Power, act, bytes_at(0..100)), [[1]]);
+    let tail = seen(CrashKind::Power, act, bytes_at(100..200));
     assert!(tail.contains(&vec![]) && tail.contains(&vec![2]), "{tail:?}");
     // Of two syncs in flight, the later one covers more writes, whichever completes first.
     let two = |d: &mut SimDisk| {
@@ -325,8 +325,8 @@ fn a_sync_covers_the_puts_done_when_it_was_asked_for_and_their_length() {
         d.complete(OpNo(3));
         d.complete(OpNo(2));
     };
-    assert_eq!(seen(Crash::Power, two, bytes_at(0..100)), [[1, 2]]);
-    let middle = seen(Crash::Power, two, bytes_at(100..150));
+    assert_eq!(seen(CrashKind::Power, two, bytes_at(0..100)), [[1, 2]]);
+    let middle = seen(CrashKind::Power, two, bytes_at(100..150));
     assert!(middle.contains(&vec![2]) && middle.contains(&vec![3]), "{middle:?}");
     assert!(middle.iter().all(|b| *b != [0] && !b.is_empty()), "{middle:?}");
 }
@@ -341,14 +341,14 @@ fn a_failed_sync_is_not_made_good_by_the_next_one_unless_the_page_is_written_aga
         assert!(matches!(event, DiskEvent::Synced { result: Err(DiskError::Io(_)), .. }));
         sync_file(d, 0);
     };
-    let seen_bytes = seen(Crash::Power, failed, bytes_at(0..100));
+    let seen_bytes = seen(CrashKind::Power, failed, bytes_at(0..100));
     assert!(seen_bytes.contains(&vec![0]) && seen_bytes.contains(&vec![1]), "{seen_bytes:?}");
     let again = |d: &mut SimDisk| {
         failed(d);
         finish(d, put(1, 0, 50, 1, 1));
         sync_file(d, 0);
     };
-    assert_eq!(seen(Crash::Power, again, bytes_at(0..100)), [[1]]);
+    assert_eq!(seen(CrashKind::Power, again, bytes_at(0..100)), [[1]]);
 }
 
 #[test]
@@ -357,10 +357,10 @@ fn a_put_in_flight_comes_to_any_part_of_it() {
         durable(d, 0, 10, 1);
         d.submit(put(1, 0, 10, 10, 2)).unwrap();
     };
-    let lens = seen(Crash::Kill, act, len_of);
+    let lens = seen(CrashKind::Kill, act, len_of);
     assert_eq!((lens[0], *lens.last().unwrap()), (10, 20));
     assert!(lens.len() > 5, "{lens:?}");
-    assert_eq!(seen(Crash::Kill, act, bytes_at(0..10)), [[1]]);
+    assert_eq!(seen(CrashKind::Kill, act, bytes_at(0..10)), [[1]]);
 }
 
 #[test]
@@ -374,13 +374,13 @@ fn names_are_kept_or_lost_one_by_one_until_the_folder_is_synced() {
     };
     let look = |d: &mut SimDisk| (content(d, 0).is_some(), content(d, 1).is_some(), content(d, 2).is_some());
     let all = [(true, false, false), (true, false, true), (true, true, false), (true, true, true)];
-    assert_eq!(seen(Crash::Power, three, look), all, "a synced file with a lost name is gone");
-    assert_eq!(seen(Crash::Kill, three, look), [(true, true, true)]);
+    assert_eq!(seen(CrashKind::Power, three, look), all, "a synced file with a lost name is gone");
+    assert_eq!(seen(CrashKind::Kill, three, look), [(true, true, true)]);
     let synced = |d: &mut SimDisk| {
         three(d);
         sync_folder(d);
     };
-    assert_eq!(seen(Crash::Power, synced, look), [(true, true, true)]);
+    assert_eq!(seen(CrashKind::Power, synced, look), [(true, true, true)]);
     let removed = |d: &mut SimDisk| {
         synced(d);
         finish(d, remove(0));
@@ -388,13 +388,13 @@ fn names_are_kept_or_lost_one_by_one_until_the_folder_is_synced() {
         assert_eq!(content(d, 0), None);
     };
     assert_eq!(
-        seen(Crash::Power, removed, look),
+        seen(CrashKind::Power, removed, look),
         [(false, false, true), (false, true, true), (true, false, true), (true, true, true)]
     );
-    assert_eq!(seen(Crash::Kill, removed, look), [(false, false, true)]);
+    assert_eq!(seen(CrashKind::Kill, removed, look), [(false, false, true)]);
     let back = |d: &mut SimDisk| content(d, 0).unwrap_or_default();
     assert_eq!(
-        seen(Crash::Power, removed, back),
+        seen(CrashKind::Power, removed, back),
         [Bytes::new(), Bytes::from(vec![1; 10])],
         "a file that comes back has its bytes"
     );
@@ -402,7 +402,7 @@ fn names_are_kept_or_lost_one_by_one_until_the_folder_is_synced() {
         removed(d);
         sync_folder(d);
     };
-    assert_eq!(seen(Crash::Power, gone, look), [(false, false, true)]);
+    assert_eq!(seen(CrashKind::Power, gone, look), [(false, false, true)]);
 }
 
 #[test]
@@ -414,7 +414,7 @@ fn a_folder_sync_covers_the_names_there_when_it_was_asked_for() {
         d.complete(OpNo(2));
     };
     let look = |d: &mut SimDisk| (content(d, 0).is_some(), content(d, 1).is_some());
-    assert_eq!(seen(Crash::Power, act, look), [(true, false), (true, true)]);
+    assert_eq!(seen(CrashKind::Power, act, look), [(true, false), (true, true)]);
 }
 
 #[test]
@@ -424,26 +424,26 @@ fn an_unsynced_folder_may_vanish_with_all_in_it() {
         sync_file(d, 0);
     };
     let look = |d: &mut SimDisk| (folders(d).len(), content(d, 0).is_some());
-    assert_eq!(seen(Crash::Power, act, look), [(0, false), (1, false), (1, true)]);
-    assert_eq!(seen(Crash::Kill, act, look), [(1, true)]);
+    assert_eq!(seen(CrashKind::Power, act, look), [(0, false), (1, false), (1, true)]);
+    assert_eq!(seen(CrashKind::Kill, act, look), [(1, true)]);
     let removed = |d: &mut SimDisk| {
         durable(d, 0, 10, 1);
         durable(d, 1, 10, 1);
         finish(d, DiskOp::RemoveFolder { op: OP, partition: partition(1) });
         assert_eq!(look(d), (0, false));
     };
-    let after = seen(Crash::Power, removed, |d| (folders(d).len(), files(d).len()));
+    let after = seen(CrashKind::Power, removed, |d| (folders(d).len(), files(d).len()));
     assert_eq!(after, [(0, 0), (1, 0), (1, 1), (1, 2)]);
     let gone = |d: &mut SimDisk| {
         removed(d);
         sync_folder(d);
     };
-    assert_eq!(seen(Crash::Power, gone, look), [(0, false)]);
+    assert_eq!(seen(CrashKind::Power, gone, look), [(0, false)]);
     let flying = |d: &mut SimDisk| {
         durable(d, 0, 10, 1);
         d.submit(DiskOp::RemoveFolder { op: OP, partition: partition(1) }).unwrap();
     };
-    assert_eq!(seen(Crash::Kill, flying, look), [(0, false), (1, false), (1, true)]);
+    assert_eq!(seen(CrashKind::Kill, flying, look), [(0, false), (1, false), (1, true)]);
 }
 
 #[test]
@@ -455,23 +455,23 @@ fn a_cut_is_as_open_as_a_write_until_it_is_synced() {
         finish(d, cut(0, 2 * PAGE));
         assert_eq!(len_of(d), PAGE + 10, "a shorter file stays as it is");
     };
-    let lens = seen(Crash::Power, act, len_of);
+    let lens = seen(CrashKind::Power, act, len_of);
     assert_eq!((lens[0], *lens.last().unwrap()), (PAGE + 10, 3 * PAGE));
-    assert_eq!(seen(Crash::Power, act, bytes_at(0..PAGE + 10)), [[1]]);
-    let behind = seen(Crash::Power, act, bytes_at(2 * PAGE..3 * PAGE));
+    assert_eq!(seen(CrashKind::Power, act, bytes_at(0..PAGE + 10)), [[1]]);
+    let behind = seen(CrashKind::Power, act, bytes_at(2 * PAGE..3 * PAGE));
     assert!(behind.contains(&vec![]) && behind.contains(&vec![1]), "{behind:?}");
     let synced = |d: &mut SimDisk| {
         act(d);
         sync_file(d, 0);
     };
-    assert_eq!(seen(Crash::Power, synced, len_of), [PAGE + 10]);
+    assert_eq!(seen(CrashKind::Power, synced, len_of), [PAGE + 10]);
     let then_put = |d: &mut SimDisk| {
         synced(d);
         finish(d, put(1, 0, PAGE + 10, 10, 2));
         sync_file(d, 0);
     };
-    assert_eq!(seen(Crash::Power, then_put, len_of), [PAGE + 20]);
-    assert_eq!(seen(Crash::Power, then_put, bytes_at(PAGE + 10..3 * PAGE)), [[2]]);
+    assert_eq!(seen(CrashKind::Power, then_put, len_of), [PAGE + 20]);
+    assert_eq!(seen(CrashKind::Power, then_put, bytes_at(PAGE + 10..3 * PAGE)), [[2]]);
     let mut d = disk(1);
     assert!(matches!(finish(&mut d, cut(9, 0)), DiskEvent::Done { result: Ok(()), .. }), "none is there");
 }
@@ -483,14 +483,14 @@ fn a_replaced_checkpoint_is_the_old_or_the_new_one_and_durable_when_it_is_done()
         finish(d, replace(1, b"one"));
         finish(d, replace(1, b"two"));
     };
-    assert_eq!(seen(Crash::Power, done, load), [Some(Bytes::from_static(b"two"))]);
+    assert_eq!(seen(CrashKind::Power, done, load), [Some(Bytes::from_static(b"two"))]);
     let flying = |d: &mut SimDisk| {
         finish(d, replace(1, b"one"));
         d.submit(replace(1, b"two")).unwrap();
     };
     let either = [Some(Bytes::from_static(b"one")), Some(Bytes::from_static(b"two"))];
-    assert_eq!(seen(Crash::Power, flying, load), either);
-    assert_eq!(seen(Crash::Kill, flying, load), either);
+    assert_eq!(seen(CrashKind::Power, flying, load), either);
+    assert_eq!(seen(CrashKind::Kill, flying, load), either);
     let mut d = disk(1);
     d.faults.full = true;
     let event = finish(&mut d, replace(1, b"one"));
@@ -506,9 +506,9 @@ fn a_recycled_journal_file_has_its_new_number_for_good() {
         let event = finish(d, recycle());
         assert!(matches!(event, DiskEvent::Prepared { result: Ok(()), .. }));
     };
-    assert_eq!(seen(Crash::Power, done, journals), [[5]]);
+    assert_eq!(seen(CrashKind::Power, done, journals), [[5]]);
     let flying = |d: &mut SimDisk| assert_eq!(d.submit(recycle()).unwrap().0, OpNo(7));
-    assert_eq!(seen(Crash::Power, flying, journals), [[3], [5]]);
+    assert_eq!(seen(CrashKind::Power, flying, journals), [[3], [5]]);
     let mut d = disk(1);
     done(&mut d);
     let read = DiskOp::Read { op: OP, file: FileName::Journal(FileNo(5)), position: 0, len: 1 };
@@ -529,13 +529,13 @@ fn a_removed_journal_file_may_come_back_until_its_folder_is_synced() {
         finish(d, DiskOp::Remove { op: OP, file: FileName::Journal(FILE) });
         assert_eq!(journals(d), [0; 0]);
     };
-    assert_eq!(seen(Crash::Power, removed, journals), [vec![], vec![3]]);
-    assert_eq!(seen(Crash::Kill, removed, journals), [[0; 0]]);
+    assert_eq!(seen(CrashKind::Power, removed, journals), [vec![], vec![3]]);
+    assert_eq!(seen(CrashKind::Kill, removed, journals), [[0; 0]]);
     let then_replaced = |d: &mut SimDisk| {
         removed(d);
         finish(d, replace(1, b"one"));
     };
-    assert_eq!(seen(Crash::Power, then_replaced, journals), [[0; 0]]);
+    assert_eq!(seen(CrashKind::Power, then_replaced, journals), [[0; 0]]);
 }
 
 #[test]
@@ -635,7 +635,7 @@ fn rot_flips_one_bit_of_a_file_that_is_asked_for() {
 
 #[test]
 fn a_write_that_finds_no_room_comes_back_and_may_have_left_anything() {
-    let seen = outcomes(1, Crash::Kill, |d| {
+    let seen = outcomes(1, CrashKind::Kill, |d| {
         finish(d, write(1, 1, 1, true));
         (d.faults.full, d.faults.copies_on_write) = (true, true);
         match finish(d, write(2, 1, 2, true)) {
@@ -644,7 +644,7 @@ fn a_write_that_finds_no_room_comes_back_and_may_have_left_anything() {
         }
     });
     assert_eq!(seen, [1, 2]);
-    let seen = outcomes(1, Crash::Power, |d| {
+    let seen = outcomes(1, CrashKind::Power, |d| {
         (d.faults.full, d.faults.copies_on_write) = (true, true);
         finish(d, write(1, 1, 1, true));
         (d.faults.full, d.faults.copies_on_write) = (false, false);

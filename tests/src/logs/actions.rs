@@ -10,16 +10,16 @@ use highwater_shards::ids::{LeaderEpoch, Offset};
 use highwater_shards::log::Slot;
 use highwater_shards::log::journal::{AppendRefused, Marker, Urgency};
 
-use super::batches::{self, Draft, Recipe};
+use super::batches::{self, KeyedBatchSpec, RecordSpec};
 use super::checkers::answers::ANSWER_MAX;
-use super::history::{Batch, What};
-use super::world::{LIVENESS, Sizes, World};
-use crate::checkers::{Verdict, Violation, broken};
-use crate::records::Stamp;
+use super::history::{ModelBatch, ModelChange};
+use super::world::{BatchSizes, LIVENESS, LogWorld};
+use crate::checkers::{CheckResult, Violation, broken};
+use crate::records::ProducerStamp;
 
-impl World {
+impl LogWorld {
     /// Takes one random action, then lets some time pass.
-    pub fn act(&mut self) -> Verdict {
+    pub fn act(&mut self) -> CheckResult {
         let w = self.config.weights;
         let mut n = u32::try_from(self.dice.act.below(u64::from(w.sum()))).expect("small");
         let i = self.dice.act.index(self.partitions.len());
@@ -118,14 +118,14 @@ impl World {
         self.storage.as_mut().expect("alive").configure(slot, &settings);
     }
 
-    fn recipe(&mut self, i: usize) -> Recipe {
+    fn recipe(&mut self, i: usize) -> KeyedBatchSpec {
         let wall_ms = self.wall_ms();
         let r = &mut self.dice.batch;
         let p = &mut self.partitions[i];
-        let is_tiny = self.sizes == Sizes::Tiny;
+        let is_tiny = self.sizes == BatchSizes::Tiny;
         let count = if is_tiny { 1 } else { *r.pick(&[1, 1, 2, 5]) };
-        let is_large =
-            self.sizes == Sizes::Large || !is_tiny && r.chance(if self.config.is_bulk { 950 } else { 30 });
+        let is_large = self.sizes == BatchSizes::Large
+            || !is_tiny && r.chance(if self.config.is_bulk { 950 } else { 30 });
         let least = 61 + 40 * count;
         let value_max = if is_tiny {
             8
@@ -140,7 +140,7 @@ impl World {
             _ => wall_ms,
         };
         let records = (0..count)
-            .map(|_| Draft {
+            .map(|_| RecordSpec {
                 timestamp_ms: at_ms + i64::try_from(r.below(3)).expect("small"),
                 key: (!r.chance(50))
                     .then(|| u32::try_from(r.below(u64::from(self.config.keys))).expect("small")),
@@ -159,14 +159,14 @@ impl World {
             if r.chance(50) {
                 *next = (next.0 + 1, 0);
             }
-            Stamp { producer, epoch: next.0, sequence: next.1 }
+            ProducerStamp { producer, epoch: next.0, sequence: next.1 }
         });
-        Recipe { base: p.history.now.end, epoch: p.epoch, stamp, records }
+        KeyedBatchSpec { base: p.history.now.end, epoch: p.epoch, stamp, records }
     }
 
     /// Appends one batch to each log, and fails if a batch is refused.
     /// Call this only while the storage is idle and no fault is active.
-    pub fn take_one_each(&mut self) -> Verdict {
+    pub fn take_one_each(&mut self) -> CheckResult {
         for i in 0..self.partitions.len() {
             let before = self.counts.refused;
             self.append(i)?;
@@ -184,11 +184,11 @@ impl World {
 
     /// Fills the journal twice over with tiny batches, each in a separate write.
     /// Fails if the log keeps refusing a batch for more than a minute.
-    pub fn fill(&mut self) -> Verdict {
+    pub fn fill(&mut self) -> CheckResult {
         let chunks = self.storage_config.journal_bytes_max / 4096 * 2;
         let mut waits = 0;
         self.mark("fill the journal");
-        self.sizes = Sizes::Tiny;
+        self.sizes = BatchSizes::Tiny;
         for _ in 0..chunks {
             loop {
                 let before = self.counts.refused;
@@ -216,10 +216,10 @@ impl World {
 
     /// Appends large batches to one partition, as its only producer. The producer has a limited
     /// number of batches in flight, and sends the next one when an earlier one is answered.
-    fn produce(&mut self, i: usize) -> Verdict {
+    fn produce(&mut self, i: usize) -> CheckResult {
         let in_flight = *self.dice.act.pick(&[1, 2, 4, 8]);
         let mut left = self.dice.act.range(10..60);
-        self.sizes = Sizes::Large;
+        self.sizes = BatchSizes::Large;
         while left > 0 && self.is_alive() {
             let mut wait = ANSWER_MAX * 2;
             while self.answers.owed() < in_flight && left > 0 {
@@ -238,11 +238,11 @@ impl World {
             }
             self.end_faults();
         }
-        self.sizes = Sizes::Mixed;
+        self.sizes = BatchSizes::Mixed;
         Ok(())
     }
 
-    fn append(&mut self, i: usize) -> Verdict {
+    fn append(&mut self, i: usize) -> CheckResult {
         if !self.is_alive() {
             return Ok(());
         }
@@ -279,7 +279,7 @@ impl World {
             let count = u32::try_from(recipe.records.len()).expect("small");
             p.producers.insert(s.producer, (s.epoch, s.sequence + count));
         }
-        let batch = Rc::new(Batch {
+        let batch = Rc::new(ModelBatch {
             base: parsed.base,
             end: parsed.end,
             epoch: recipe.epoch,
@@ -291,7 +291,7 @@ impl World {
         if self.config.rots {
             p.ever.push(Rc::clone(&batch));
         }
-        p.history.push(marker, What::Batch(batch));
+        p.history.push(marker, ModelChange::Batch(batch));
         Ok(())
     }
 
@@ -322,7 +322,7 @@ impl World {
     }
 
     /// Truncates a log, as a follower does before it takes the records of a newer leader.
-    fn truncate(&mut self, i: usize) -> Verdict {
+    fn truncate(&mut self, i: usize) -> CheckResult {
         let p = &self.partitions[i];
         let Some(slot) = p.slot.filter(|_| !p.is_start_behind) else { return Ok(()) };
         let state = &p.history.now;
@@ -350,7 +350,7 @@ impl World {
         self.counts.truncations_of_moved += u64::from(is_moved);
         let p = &mut self.partitions[i];
         p.lose(0, end);
-        p.history.push(marker, What::Truncated { end });
+        p.history.push(marker, ModelChange::Truncated { end });
         p.high_watermark = p.high_watermark.min(end);
         p.epoch += 1;
         p.cursor = p.cursor.min(end);
@@ -358,7 +358,7 @@ impl World {
     }
 
     /// Moves the log start offset forward, as DeleteRecords does.
-    fn advance(&mut self, i: usize) -> Verdict {
+    fn advance(&mut self, i: usize) -> CheckResult {
         let p = &self.partitions[i];
         let state = &p.history.now;
         if p.slot.is_none() || p.is_start_behind || p.high_watermark <= state.start {
@@ -381,7 +381,7 @@ impl World {
         self.counts.starts += 1;
         let p = &mut self.partitions[i];
         p.lose(start, u64::MAX);
-        p.history.push(marker, What::Started { start });
+        p.history.push(marker, ModelChange::Started { start });
         Ok(true)
     }
 
@@ -394,7 +394,7 @@ impl World {
         Ok(is_done)
     }
 
-    fn drop_log(&mut self, i: usize) -> Verdict {
+    fn drop_log(&mut self, i: usize) -> CheckResult {
         let Some(slot) = self.partitions[i].slot else { return Ok(()) };
         self.tell(|| format!("** drop {i}"));
         let now = self.now;

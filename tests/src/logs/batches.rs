@@ -3,22 +3,22 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::records::{HEADER, Stamp, crc_of, put_stamp, put_varint, seal, take_varint, u32_at};
+use crate::records::{HEADER, ProducerStamp, crc_of, put_stamp, put_varint, seal, take_varint, u32_at};
 use crate::rng::Rng;
 
 /// The parameters of a batch that [`build`] makes.
 #[derive(Clone, Debug)]
-pub struct Recipe {
+pub struct KeyedBatchSpec {
     pub base: u64,
     pub epoch: u32,
-    pub stamp: Option<Stamp>,
-    pub records: Vec<Draft>,
+    pub stamp: Option<ProducerStamp>,
+    pub records: Vec<RecordSpec>,
 }
 
 /// The parameters of one record in a batch that [`build`] makes. Without
 /// a `value_len`, the record is a tombstone, which deletes its key.
 #[derive(Clone, Copy, Debug)]
-pub struct Draft {
+pub struct RecordSpec {
     pub timestamp_ms: i64,
     pub key: Option<u32>,
     pub value_len: Option<u32>,
@@ -26,7 +26,7 @@ pub struct Draft {
 
 /// A record that was decoded from a batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Record {
+pub struct KeyedRecord {
     pub offset: u64,
     pub timestamp_ms: i64,
     pub key: Option<Bytes>,
@@ -35,7 +35,7 @@ pub struct Record {
 
 /// The header of a batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Header {
+pub struct KeyedBatchHeader {
     pub base: u64,
     /// One past the last offset of the batch.
     pub end: u64,
@@ -53,7 +53,7 @@ pub struct Header {
 pub const HORIZON: u16 = 1 << 6;
 
 /// Builds a batch in the form in which a log stores it, with its base offset and leader epoch.
-pub fn build(recipe: &Recipe, rng: &mut Rng) -> Bytes {
+pub fn build(recipe: &KeyedBatchSpec, rng: &mut Rng) -> Bytes {
     let size: usize = recipe.records.iter().map(|r| 40 + r.value_len.unwrap_or(0) as usize).sum();
     let mut out = BytesMut::with_capacity(HEADER + size);
     let base_ms = recipe.records[0].timestamp_ms;
@@ -106,7 +106,7 @@ pub fn build(recipe: &Recipe, rng: &mut Rng) -> Bytes {
 }
 
 /// Reads the header of a batch and checks its length and CRC.
-pub fn parse(batch: &[u8]) -> Result<Header, &'static str> {
+pub fn parse(batch: &[u8]) -> Result<KeyedBatchHeader, &'static str> {
     if batch.len() < HEADER {
         return Err("fewer bytes than the header of a batch");
     }
@@ -121,7 +121,7 @@ pub fn parse(batch: &[u8]) -> Result<Header, &'static str> {
     }
     let u64_at = |at: usize| u64::from_be_bytes(batch[at..at + 8].try_into().expect("eight bytes"));
     let base = u64_at(0);
-    Ok(Header {
+    Ok(KeyedBatchHeader {
         base,
         end: base + u64::from(u32_at(batch, 23)) + 1,
         len: batch.len(),
@@ -135,7 +135,7 @@ pub fn parse(batch: &[u8]) -> Result<Header, &'static str> {
 }
 
 /// Decodes the records of a batch. `header` is what [`parse`] returned for it.
-pub fn records(batch: &Bytes, header: &Header) -> Result<Vec<Record>, &'static str> {
+pub fn records(batch: &Bytes, header: &KeyedBatchHeader) -> Result<Vec<KeyedRecord>, &'static str> {
     let mut rest = &batch[HEADER..];
     let mut out = Vec::with_capacity(header.records as usize);
     for _ in 0..header.records {
@@ -144,7 +144,7 @@ pub fn records(batch: &Bytes, header: &Header) -> Result<Vec<Record>, &'static s
     if rest.is_empty() { Ok(out) } else { Err("bytes are left behind the last record") }
 }
 
-fn record(batch: &Bytes, rest: &mut &[u8], header: &Header) -> Option<Record> {
+fn record(batch: &Bytes, rest: &mut &[u8], header: &KeyedBatchHeader) -> Option<KeyedRecord> {
     take_varint(rest)?;
     *rest = rest.get(1..)?;
     let timestamp_ms = header.base_ms + take_signed(rest)?;
@@ -152,7 +152,7 @@ fn record(batch: &Bytes, rest: &mut &[u8], header: &Header) -> Option<Record> {
     let key = field(batch, rest)?;
     let value = field(batch, rest)?;
     take_varint(rest)?;
-    Some(Record { offset, timestamp_ms, key, value })
+    Some(KeyedRecord { offset, timestamp_ms, key, value })
 }
 
 fn take_signed(rest: &mut &[u8]) -> Option<i64> {
@@ -176,8 +176,8 @@ mod tests {
 
     #[test]
     fn records_read_back_as_they_were_drafted() {
-        let draft = |key, value_len, timestamp_ms| Draft { timestamp_ms, key, value_len };
-        let recipe = Recipe {
+        let draft = |key, value_len, timestamp_ms| RecordSpec { timestamp_ms, key, value_len };
+        let recipe = KeyedBatchSpec {
             base: 40,
             epoch: 3,
             stamp: None,

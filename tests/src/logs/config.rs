@@ -14,7 +14,7 @@ use crate::rng::Rng;
 
 /// Relative frequency of each kind of action. Some runs leave some kinds out.
 #[derive(Clone, Copy, Debug)]
-pub struct Weights {
+pub struct ActionWeights {
     pub append: u32,
     pub truncate: u32,
     pub start: u32,
@@ -28,7 +28,7 @@ pub struct Weights {
     pub fault: u32,
 }
 
-impl Weights {
+impl ActionWeights {
     pub fn sum(&self) -> u32 {
         self.append
             + self.truncate
@@ -52,7 +52,7 @@ pub struct Config {
     /// Number of random actions (appends, reads, faults and so on) after each start of the shard.
     pub actions: u64,
     pub disk: DiskConfig,
-    pub weights: Weights,
+    pub weights: ActionWeights,
     pub batch_bytes_max: u32,
     pub keys: u32,
     /// Maximum length of a record's value, in bytes. Batches that are deliberately made large ignore this limit.
@@ -108,7 +108,7 @@ impl Config {
                 read: us(10 * speed)..us(80 * speed),
                 prepare: us(100 * speed)..us(600 * speed),
             },
-            weights: Weights {
+            weights: ActionWeights {
                 append: 60 * r.pick(&[1, 1, 2]),
                 truncate: times(&mut r, 5),
                 start: times(&mut r, 3),

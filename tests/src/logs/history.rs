@@ -6,12 +6,12 @@ use std::rc::Rc;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::batches::Header;
-use crate::records::Stamp;
+use super::batches::KeyedBatchHeader;
+use crate::records::ProducerStamp;
 
 /// A batch that was appended.
 #[derive(Debug)]
-pub struct Batch {
+pub struct ModelBatch {
     pub base: u64,
     pub end: u64,
     pub epoch: u32,
@@ -20,44 +20,44 @@ pub struct Batch {
     pub max_ms: i64,
     /// The wall clock when the batch was appended, in ms since the epoch.
     pub wall_ms: i64,
-    pub stamp: Option<Stamp>,
+    pub stamp: Option<ProducerStamp>,
 }
 
 /// What one entry of the journal did to the log.
 #[derive(Clone, Debug)]
-pub enum What {
-    Batch(Rc<Batch>),
+pub enum ModelChange {
+    Batch(Rc<ModelBatch>),
     Truncated { end: u64 },
     Started { start: u64 },
     Dropped,
 }
 
 #[derive(Clone, Debug)]
-struct Entry {
+struct ModelEntry {
     /// The entry's position in the journal (a chunk sequence number).
     /// The exact position of a log deletion is unknown, so a deletion uses the position of the preceding entry.
     marker: u64,
     /// Upper bound for the entry's position in the journal. `None` if not yet known.
     marker_max: Option<u64>,
-    what: What,
+    what: ModelChange,
 }
 
 /// A fingerprint of all appends and truncations since a log was created.
 /// The fingerprint ignores the log start offset, which retention can move without the test's involvement.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Known {
+pub struct LogFingerprint {
     pub count: u32,
     pub hash: u64,
 }
 
-impl Known {
+impl LogFingerprint {
     pub fn batch(&mut self, base: u64, len: usize, epoch: u32, records: u32, base_ms: i64) {
         self.mix([1, base, len as u64, u64::from(epoch), u64::from(records), base_ms.cast_unsigned()]);
     }
 
-    pub fn stored(&mut self, batch: &Batch) {
+    pub fn stored(&mut self, batch: &ModelBatch) {
         let h = super::batches::parse(&batch.bytes).expect("the world makes good batches");
-        let Header { base, len, epoch, records, base_ms, .. } = h;
+        let KeyedBatchHeader { base, len, epoch, records, base_ms, .. } = h;
         self.batch(base, len, epoch, records, base_ms);
     }
 
@@ -83,29 +83,29 @@ impl Known {
 
 /// The epoch and the last batches of each producer, by producer id. A batch
 /// is given by its first sequence number, its last one and its base offset.
-pub type Producers = BTreeMap<u64, (u16, Vec<(u32, u32, u64)>)>;
+pub type ModelProducers = BTreeMap<u64, (u16, Vec<(u32, u32, u64)>)>;
 
 /// The state of a partition's log at one moment.
 #[derive(Clone, Debug, Default)]
-pub struct State {
+pub struct ModelState {
     /// Whether anything was written to the log since it was created.
     pub exists: bool,
     /// The log start offset; `start <= end`.
     pub start: u64,
     pub end: u64,
     /// The batches of the log, in offset order. The first batch contains the log start offset.
-    pub batches: VecDeque<Rc<Batch>>,
-    pub known: Known,
+    pub batches: VecDeque<Rc<ModelBatch>>,
+    pub known: LogFingerprint,
     /// How many times the partition's log has been deleted. Each deletion is followed by a new, empty log.
     pub drops: u32,
     /// Each leader epoch with the offset at which it began.
     pub epochs: Vec<(u32, u64)>,
 }
 
-impl State {
-    fn apply(&mut self, what: &What) {
+impl ModelState {
+    fn apply(&mut self, what: &ModelChange) {
         match what {
-            What::Batch(batch) => {
+            ModelChange::Batch(batch) => {
                 self.exists = true;
                 if self.epochs.last().is_none_or(|e| e.0 < batch.epoch) {
                     self.epochs.push((batch.epoch, batch.base));
@@ -114,7 +114,7 @@ impl State {
                 self.end = batch.end;
                 self.batches.push_back(Rc::clone(batch));
             }
-            What::Truncated { end } => {
+            ModelChange::Truncated { end } => {
                 self.exists = true;
                 self.known.truncated(*end);
                 self.end = self.end.min(*end);
@@ -123,11 +123,11 @@ impl State {
                     self.batches.pop_back();
                 }
             }
-            What::Started { start } => {
+            ModelChange::Started { start } => {
                 self.exists = true;
                 self.begin_at(*start);
             }
-            What::Dropped => *self = Self { drops: self.drops + 1, ..Self::default() },
+            ModelChange::Dropped => *self = Self { drops: self.drops + 1, ..Self::default() },
         }
     }
 
@@ -151,8 +151,8 @@ impl State {
     }
 
     /// Returns the last five batches of each producer.
-    pub fn producers(&self) -> Producers {
-        let mut all: Producers = BTreeMap::new();
+    pub fn producers(&self) -> ModelProducers {
+        let mut all: ModelProducers = BTreeMap::new();
         for batch in &self.batches {
             if let Some(s) = batch.stamp {
                 let last = s.sequence + u32::try_from(batch.end - batch.base - 1).expect("small");
@@ -172,11 +172,11 @@ impl State {
 
 /// The state of a partition's log after a crash, without its batches.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Outline {
+pub struct ModelOutline {
     pub exists: bool,
     pub start: u64,
     pub end: u64,
-    pub known: Known,
+    pub known: LogFingerprint,
     pub drops: u32,
 }
 
@@ -185,7 +185,7 @@ pub struct Outline {
 /// The test is not told the change's position in the journal.
 /// `marker` is an upper bound: the position of the next entry that the log accepts.
 #[derive(Clone, Copy, Debug)]
-struct Retained {
+struct RetentionStart {
     start: u64,
     marker: Option<u64>,
     /// The generation of the log to which this start offset belongs. Each deletion of the log starts a new generation.
@@ -193,22 +193,22 @@ struct Retained {
 }
 
 #[derive(Debug, Default)]
-pub struct History {
+pub struct LogModel {
     /// The durable state of the log, which survives any crash.
-    settled: State,
+    settled: ModelState,
     /// Entries that are not durable yet, oldest first. A crash may undo any number of them, beginning with the last.
-    pending: VecDeque<Entry>,
-    retained: VecDeque<Retained>,
+    pending: VecDeque<ModelEntry>,
+    retained: VecDeque<RetentionStart>,
     /// The state after all entries.
-    pub now: State,
+    pub now: ModelState,
 }
 
-impl History {
+impl LogModel {
     /// Adds an entry that the log accepted.
     /// `marker` is the entry's position in the journal, and never decreases between calls.
-    pub fn push(&mut self, marker: u64, what: What) {
+    pub fn push(&mut self, marker: u64, what: ModelChange) {
         self.now.apply(&what);
-        self.pending.push_back(Entry { marker, marker_max: Some(marker), what });
+        self.pending.push_back(ModelEntry { marker, marker_max: Some(marker), what });
     }
 
     /// Records the deletion of the log.
@@ -216,15 +216,15 @@ impl History {
     /// The deletion's exact position in the journal is unknown. `after` is an inclusive lower bound.
     /// The next entry of any log supplies the upper bound.
     pub fn drop_after(&mut self, after: u64) {
-        self.now.apply(&What::Dropped);
-        self.pending.push_back(Entry { marker: after, marker_max: None, what: What::Dropped });
+        self.now.apply(&ModelChange::Dropped);
+        self.pending.push_back(ModelEntry { marker: after, marker_max: None, what: ModelChange::Dropped });
     }
 
     /// Adds a new log start that retention has set.
     pub fn retained(&mut self, start: u64) {
         self.now.exists = true;
         self.now.begin_at(start);
-        self.retained.push_back(Retained { start, marker: None, drops: self.now.drops });
+        self.retained.push_back(RetentionStart { start, marker: None, drops: self.now.drops });
     }
 
     /// Notes that the journal, which all logs share, has accepted an entry at position `marker`.
@@ -262,13 +262,13 @@ impl History {
     /// Returns the base offset of the first batch that a crash may undo, or the end of the log if there is none.
     pub fn flushed_end(&self) -> u64 {
         let first = self.pending.iter().find_map(|e| match &e.what {
-            What::Batch(b) if self.is_live(b) => Some(b.base),
+            ModelChange::Batch(b) if self.is_live(b) => Some(b.base),
             _ => None,
         });
         first.unwrap_or(self.now.end)
     }
 
-    fn is_live(&self, batch: &Rc<Batch>) -> bool {
+    fn is_live(&self, batch: &Rc<ModelBatch>) -> bool {
         let i = self.now.batches.partition_point(|b| b.base < batch.base);
         self.now.batches.get(i).is_some_and(|b| Rc::ptr_eq(b, batch))
     }
@@ -282,7 +282,7 @@ impl History {
     ///
     /// A log deletion has no exact position, so it may lie on either side of the cut.
     /// Such a deletion survives if `with_drop` is true.
-    fn kept(&self, cut: u64, with_drop: bool) -> impl Iterator<Item = &Entry> {
+    fn kept(&self, cut: u64, with_drop: bool) -> impl Iterator<Item = &ModelEntry> {
         self.pending
             .iter()
             .take_while(move |e| e.marker_max.is_some_and(|m| m <= cut) || with_drop && e.marker <= cut)
@@ -292,24 +292,31 @@ impl History {
     ///
     /// The test only knows a range for the position of a log deletion.
     /// If the range spans the cut, the deletion survives if `with_drop` is true.
-    pub fn outline(&self, cut: u64, with_drop: bool) -> Outline {
+    pub fn outline(&self, cut: u64, with_drop: bool) -> ModelOutline {
         let s = &self.settled;
-        let mut o = Outline { exists: s.exists, start: s.start, end: s.end, known: s.known, drops: s.drops };
+        let mut o =
+            ModelOutline { exists: s.exists, start: s.start, end: s.end, known: s.known, drops: s.drops };
         for entry in self.kept(cut, with_drop) {
             o.exists = true;
             match &entry.what {
-                What::Batch(b) => {
+                ModelChange::Batch(b) => {
                     o.end = b.end;
                     o.known.stored(b);
                 }
-                What::Truncated { end } => {
+                ModelChange::Truncated { end } => {
                     o.end = o.end.min(*end);
                     o.known.truncated(*end);
                 }
-                What::Started { start } => o.start = o.start.max(*start),
-                What::Dropped => {
+                ModelChange::Started { start } => o.start = o.start.max(*start),
+                ModelChange::Dropped => {
                     let drops = o.drops + 1;
-                    o = Outline { exists: false, start: 0, end: 0, known: Known::default(), drops };
+                    o = ModelOutline {
+                        exists: false,
+                        start: 0,
+                        end: 0,
+                        known: LogFingerprint::default(),
+                        drops,
+                    };
                 }
             }
         }
@@ -318,12 +325,12 @@ impl History {
 
     /// Returns the start offsets that retention has set but that are not durable yet.
     ///
-    /// `drops` selects the log's generation, which grows with each deletion of the log; see [`State::drops`].
+    /// `drops` selects the log's generation, which grows with each deletion of the log; see [`ModelState::drops`].
     pub fn open_starts(&self, drops: u32) -> impl Iterator<Item = u64> {
         self.retained.iter().filter(move |r| r.drops == drops).map(|r| r.start)
     }
 
-    pub fn state_at(&self, cut: u64, with_drop: bool) -> State {
+    pub fn state_at(&self, cut: u64, with_drop: bool) -> ModelState {
         let mut state = self.settled.clone();
         for entry in self.kept(cut, with_drop) {
             state.apply(&entry.what);
@@ -339,7 +346,7 @@ impl History {
     /// Returns `false`, and changes nothing, if this case does not apply.
     pub fn settle_dropped(&mut self, cut: u64) -> bool {
         let told = self.kept(cut, false).count();
-        let open: VecDeque<Entry> = self.kept(cut, true).skip(told).cloned().collect();
+        let open: VecDeque<ModelEntry> = self.kept(cut, true).skip(told).cloned().collect();
         // If a later entry was accepted, the journal has the deletion.
         if open.is_empty() || open.iter().any(|e| e.marker_max.is_some()) {
             return false;
@@ -347,12 +354,12 @@ impl History {
         let (before, now) = (self.state_at(cut, false), self.state_at(cut, true));
         self.settle(before);
         self.now = now;
-        self.pending = open.into_iter().map(|e| Entry { marker: cut, marker_max: None, ..e }).collect();
+        self.pending = open.into_iter().map(|e| ModelEntry { marker: cut, marker_max: None, ..e }).collect();
         true
     }
 
     /// Replaces the history by the state that a crash left.
-    pub fn settle(&mut self, state: State) {
+    pub fn settle(&mut self, state: ModelState) {
         self.now = state.clone();
         self.settled = state;
         self.pending.clear();

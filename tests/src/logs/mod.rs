@@ -21,11 +21,11 @@ use std::time::Duration;
 
 use crate::checkers::Violation;
 use counts::Counts;
-use saboteur::Sabotage;
+use saboteur::LogSabotage;
 
 /// The result of a run. `violation` is `None` if every invariant held.
 #[derive(Clone, Debug)]
-pub struct Outcome {
+pub struct LogRunOutcome {
     pub hash: u64,
     pub counts: Counts,
     pub time: Duration,
@@ -33,12 +33,12 @@ pub struct Outcome {
 }
 
 /// Runs one seed. With `print`, every event is printed.
-pub fn run(seed: u64, sabotage: Option<Sabotage>, print: bool) -> Outcome {
+pub fn run(seed: u64, sabotage: Option<LogSabotage>, print: bool) -> LogRunOutcome {
     let mut config = config::Config::of_seed(seed);
-    if sabotage == Some(Sabotage::LostCuts) {
+    if sabotage == Some(LogSabotage::LostCuts) {
         // A lost truncation only shows if recovery has no checkpoint and must rely on the files.
         config.lost_checkpoints = 500;
         config.weights.truncate = 30;
     }
-    world::World::new(config, sabotage, print).run()
+    world::LogWorld::new(config, sabotage, print).run()
 }

@@ -8,12 +8,12 @@ use highwater_shards::log::storage::{Found, FoundBatch, ReadRequest};
 
 use super::batches;
 use super::checkers::content::{self, IssuedRead};
-use super::world::{LIVENESS, Phase, World};
-use crate::checkers::{Verdict, Violation, broken};
+use super::world::{LIVENESS, LogWorld, LogWorldPhase};
+use crate::checkers::{CheckResult, Violation, broken};
 
 /// A read that waits for the disk.
 #[derive(Clone, Debug)]
-pub enum Reading {
+pub enum OpenLogRead {
     Batches {
         partition: usize,
         asked: IssuedRead,
@@ -30,14 +30,14 @@ pub enum Reading {
     },
 }
 
-impl World {
+impl LogWorld {
     fn ticket(&mut self) -> u64 {
         self.tickets += 1;
         self.tickets
     }
 
     /// Reads from a random offset of a log.
-    pub fn read(&mut self, i: usize) -> Verdict {
+    pub fn read(&mut self, i: usize) -> CheckResult {
         let Some(slot) = self.partitions[i].slot else { return Ok(()) };
         let p = &mut self.partitions[i];
         let now = &p.history.now;
@@ -76,13 +76,13 @@ impl World {
             Found::Nothing => self.on_batches(i, &asked, &[]),
             Found::Later => {
                 self.counts.later_reads += 1;
-                self.readings.insert(ticket, Reading::Batches { partition: i, asked });
+                self.readings.insert(ticket, OpenLogRead::Batches { partition: i, asked });
                 Ok(())
             }
         }
     }
 
-    fn on_batches(&mut self, i: usize, asked: &IssuedRead, read: &[Bytes]) -> Verdict {
+    fn on_batches(&mut self, i: usize, asked: &IssuedRead, read: &[Bytes]) -> CheckResult {
         let wall_ms = self.wall_ms();
         let p = &mut self.partitions[i];
         self.counts.compacted_reads += u64::from(p.rules.compacted);
@@ -94,7 +94,7 @@ impl World {
     }
 
     /// Searches a log for a random timestamp, and checks the result.
-    pub fn find(&mut self, i: usize) -> Verdict {
+    pub fn find(&mut self, i: usize) -> CheckResult {
         let Some(slot) = self.partitions[i].slot else { return Ok(()) };
         let p = &self.partitions[i];
         let now = &p.history.now;
@@ -126,19 +126,19 @@ impl World {
             }
             FoundBatch::Nothing => content::check_found(&self.partitions[i], timestamp_ms, &asked, None),
             FoundBatch::Later => {
-                self.readings.insert(ticket, Reading::Timestamp { partition: i, timestamp_ms, asked });
+                self.readings.insert(ticket, OpenLogRead::Timestamp { partition: i, timestamp_ms, asked });
                 Ok(())
             }
         }
     }
 
-    pub fn on_read(&mut self, ticket: u64, result: Result<Vec<Bytes>, ReadFault>) -> Verdict {
+    pub fn on_read(&mut self, ticket: u64, result: Result<Vec<Bytes>, ReadFault>) -> CheckResult {
         match self.readings.remove(&ticket) {
-            Some(Reading::Whole { .. }) => {
-                self.readings.insert(ticket, Reading::Whole { answer: Some(result) });
+            Some(OpenLogRead::Whole { .. }) => {
+                self.readings.insert(ticket, OpenLogRead::Whole { answer: Some(result) });
                 Ok(())
             }
-            Some(Reading::Batches { partition, asked }) => match result {
+            Some(OpenLogRead::Batches { partition, asked }) => match result {
                 Ok(read) => self.on_batches(partition, &asked, &read),
                 Err(fault) => self.on_fault(partition, &asked, &fault),
             },
@@ -146,8 +146,8 @@ impl World {
         }
     }
 
-    pub fn on_found(&mut self, ticket: u64, result: Result<Option<Bytes>, ReadFault>) -> Verdict {
-        let Some(Reading::Timestamp { partition, timestamp_ms, asked }) = self.readings.remove(&ticket)
+    pub fn on_found(&mut self, ticket: u64, result: Result<Option<Bytes>, ReadFault>) -> CheckResult {
+        let Some(OpenLogRead::Timestamp { partition, timestamp_ms, asked }) = self.readings.remove(&ticket)
         else {
             return Err(broken(content::NAME, format!("search {ticket} is answered")));
         };
@@ -161,7 +161,7 @@ impl World {
     }
 
     /// Checks that a failed read has a valid reason, such as an injected fault.
-    fn on_fault(&mut self, i: usize, asked: &IssuedRead, fault: &ReadFault) -> Verdict {
+    fn on_fault(&mut self, i: usize, asked: &IssuedRead, fault: &ReadFault) -> CheckResult {
         let p = &self.partitions[i];
         let is_explained = match fault {
             ReadFault::Gone => {
@@ -205,12 +205,12 @@ impl World {
             Found::Nothing => return Ok(Some(Vec::new())),
             Found::Later => {}
         }
-        self.readings.insert(ticket, Reading::Whole { answer: None });
+        self.readings.insert(ticket, OpenLogRead::Whole { answer: None });
         self.drain()?;
         let patience = self.now + std::time::Duration::from_secs(60);
         loop {
             match self.readings.get_mut(&ticket) {
-                Some(Reading::Whole { answer }) => {
+                Some(OpenLogRead::Whole { answer }) => {
                     if let Some(answer) = answer.take() {
                         self.readings.remove(&ticket);
                         return match answer {
@@ -235,7 +235,7 @@ impl World {
     ///
     /// Returns `None` if the simulated process crashes meanwhile, or if a read fails after an injected fault.
     pub fn read_all(&mut self, slot: Slot, from: u64, end: u64) -> Result<Option<Vec<Bytes>>, Violation> {
-        assert_eq!(self.phase, Phase::Comparing, "nothing else reads now");
+        assert_eq!(self.phase, LogWorldPhase::Comparing, "nothing else reads now");
         let mut all = Vec::new();
         let mut next = from;
         while next < end {

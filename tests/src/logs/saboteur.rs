@@ -3,7 +3,7 @@
 use highwater_shards::log::disk::{DiskEvent, DiskOp, FileName};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Sabotage {
+pub enum LogSabotage {
     /// The log is told that syncs of folders are done, but they never happen.
     NoFolderSyncs,
     /// Segment syncs report success immediately, but take effect much later.
@@ -27,7 +27,7 @@ pub enum Sabotage {
     NoCompactionSyncs,
 }
 
-impl Sabotage {
+impl LogSabotage {
     pub const ALL: [Self; 10] = [
         Self::NoFolderSyncs,
         Self::LateSegmentSyncs,
@@ -44,7 +44,7 @@ impl Sabotage {
 
 /// What happens to a disk operation of the log.
 #[derive(Debug)]
-pub enum Fate {
+pub enum DiskOpTreatment {
     /// The operation goes to the disk unchanged.
     Done(DiskOp),
     /// The log gets this completion event immediately. The disk executes the operation later, and the real
@@ -55,34 +55,38 @@ pub enum Fate {
 }
 
 /// Decides what happens to a disk operation. `count` is the number of operations so far.
-pub fn fate(sabotage: Option<Sabotage>, op: DiskOp, count: u64) -> Fate {
-    use Sabotage as S;
-    let Some(sabotage) = sabotage else { return Fate::Done(op) };
+pub fn fate(sabotage: Option<LogSabotage>, op: DiskOp, count: u64) -> DiskOpTreatment {
+    use LogSabotage;
+    let Some(sabotage) = sabotage else { return DiskOpTreatment::Done(op) };
     match (&op, sabotage) {
-        (DiskOp::SyncFolder { op, .. }, S::NoFolderSyncs)
-        | (DiskOp::Sync { op, file: FileName::Segment(_) }, S::NoSegmentSyncs) => {
-            Fate::Lost(DiskEvent::Synced { op: *op, result: Ok(()) })
+        (DiskOp::SyncFolder { op, .. }, LogSabotage::NoFolderSyncs)
+        | (DiskOp::Sync { op, file: FileName::Segment(_) }, LogSabotage::NoSegmentSyncs) => {
+            DiskOpTreatment::Lost(DiskEvent::Synced { op: *op, result: Ok(()) })
         }
-        (&DiskOp::Sync { op: no, file: FileName::Segment(_) }, S::LateSegmentSyncs) => {
-            Fate::Early(DiskEvent::Synced { op: no, result: Ok(()) }, op)
+        (&DiskOp::Sync { op: no, file: FileName::Segment(_) }, LogSabotage::LateSegmentSyncs) => {
+            DiskOpTreatment::Early(DiskEvent::Synced { op: no, result: Ok(()) }, op)
         }
-        (&DiskOp::Write { op: no, .. }, S::EarlyWrites) => {
-            Fate::Early(DiskEvent::Written { op: no, result: Ok(()) }, op)
+        (&DiskOp::Write { op: no, .. }, LogSabotage::EarlyWrites) => {
+            DiskOpTreatment::Early(DiskEvent::Written { op: no, result: Ok(()) }, op)
         }
-        (&DiskOp::Prepare { op: no, .. }, S::EarlyPrepares)
-        | (&DiskOp::Recycle { op: no, .. }, S::EarlyRecycles) => {
-            Fate::Early(DiskEvent::Prepared { op: no, result: Ok(()) }, op)
+        (&DiskOp::Prepare { op: no, .. }, LogSabotage::EarlyPrepares)
+        | (&DiskOp::Recycle { op: no, .. }, LogSabotage::EarlyRecycles) => {
+            DiskOpTreatment::Early(DiskEvent::Prepared { op: no, result: Ok(()) }, op)
         }
-        (DiskOp::Cut { op, file: FileName::Segment(_), .. }, S::LostCuts)
-        | (DiskOp::Replace { op, .. }, S::LostCheckpoints) => {
-            Fate::Lost(DiskEvent::Done { op: *op, result: Ok(()) })
+        (DiskOp::Cut { op, file: FileName::Segment(_), .. }, LogSabotage::LostCuts)
+        | (DiskOp::Replace { op, .. }, LogSabotage::LostCheckpoints) => {
+            DiskOpTreatment::Lost(DiskEvent::Done { op: *op, result: Ok(()) })
         }
-        (DiskOp::Put { op, file: FileName::Segment(_), .. }, S::LostPuts) if count.is_multiple_of(7) => {
-            Fate::Lost(DiskEvent::Written { op: *op, result: Ok(()) })
+        (DiskOp::Put { op, file: FileName::Segment(_), .. }, LogSabotage::LostPuts)
+            if count.is_multiple_of(7) =>
+        {
+            DiskOpTreatment::Lost(DiskEvent::Written { op: *op, result: Ok(()) })
         }
-        (DiskOp::Sync { op, file: FileName::Segment(name) }, S::NoCompactionSyncs) if name.generation > 0 => {
-            Fate::Lost(DiskEvent::Synced { op: *op, result: Ok(()) })
+        (DiskOp::Sync { op, file: FileName::Segment(name) }, LogSabotage::NoCompactionSyncs)
+            if name.generation > 0 =>
+        {
+            DiskOpTreatment::Lost(DiskEvent::Synced { op: *op, result: Ok(()) })
         }
-        _ => Fate::Done(op),
+        _ => DiskOpTreatment::Done(op),
     }
 }

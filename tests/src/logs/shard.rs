@@ -11,28 +11,28 @@ use highwater_shards::log::storage::Noted;
 use highwater_shards::log::{Lsn, Note, Slot};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::history::{Known, Producers};
-use super::world::Partition;
-use crate::checkers::{Verdict, broken};
+use super::history::{LogFingerprint, ModelProducers};
+use super::world::LogWorldPartition;
+use crate::checkers::{CheckResult, broken};
 
 const NAME: &str = "noted";
 
 /// The id of a fake producer whose state carries test data through checkpoints.
 ///
-/// The test data is the fingerprint of the log's history ([`Known`]). Recovery restores it like any producer's state.
+/// The test data is the fingerprint of the log's history ([`LogFingerprint`]). Recovery restores it like any producer's state.
 const COUNTER: u64 = 1 << 60;
 
 /// The state of one log as the shard rebuilds it during recovery, from the checkpoint and the replayed journal entries.
 #[derive(Clone, Debug, Default)]
-pub struct Heard {
+pub struct ReplayedLogState {
     pub is_restored: bool,
     pub is_replayed: bool,
     pub is_truncated: bool,
     /// Whether the last replayed entry deleted the log.
     pub is_dropped: bool,
-    pub known: Known,
+    pub known: LogFingerprint,
     pub epochs: Vec<(u32, u64)>,
-    pub producers: Producers,
+    pub producers: ModelProducers,
     pub high_watermark: u64,
 }
 
@@ -40,23 +40,23 @@ pub struct Heard {
 /// - the index of the partition
 /// - the hash of the log's history of appends and truncations
 /// - the hash of the high watermark, the leader epochs and the producer states
-pub type Digests = BTreeSet<(usize, Known64, u64)>;
-type Known64 = u64;
+pub type Digests = BTreeSet<(usize, FingerprintHash, u64)>;
+type FingerprintHash = u64;
 
 /// Gives the storage each log's high watermark, leader epochs and producer state, by implementing [`Noted`].
-pub struct View<'a> {
-    pub partitions: &'a [Partition],
+pub struct ShardStub<'a> {
+    pub partitions: &'a [LogWorldPartition],
     pub is_recovered: bool,
     pub digests: &'a RefCell<Digests>,
 }
 
-impl View<'_> {
-    fn find(&self, slot: Slot) -> Option<(usize, &Partition)> {
+impl ShardStub<'_> {
+    fn find(&self, slot: Slot) -> Option<(usize, &LogWorldPartition)> {
         self.partitions.iter().enumerate().find(|(_, p)| p.slot == Some(slot))
     }
 }
 
-impl Noted for View<'_> {
+impl Noted for ShardStub<'_> {
     fn noted(&self, slot: Slot, state: &mut LogState) {
         let Some((i, p)) = self.find(slot) else { return };
         let (known, epochs, producers) = if self.is_recovered {
@@ -95,12 +95,12 @@ fn digest(state: &LogState) -> u64 {
     xxh3_64(format!("{:?}{:?}{:?}", state.high_watermark, state.epochs, state.producers).as_bytes())
 }
 
-impl Heard {
+impl ReplayedLogState {
     /// Loads the recovered state of partition `i`, and checks that the test supplied this state for a checkpoint.
     ///
     /// - `digests`: hashes of all states that the test has supplied
     /// - `fresh`: the history hash to start from if the state has none; a new log keeps an empty history instead
-    pub fn restored(&mut self, i: usize, state: &LogState, fresh: u64, digests: &Digests) -> Verdict {
+    pub fn restored(&mut self, i: usize, state: &LogState, fresh: u64, digests: &Digests) -> CheckResult {
         if self.is_restored || self.is_replayed {
             return Err(broken(NAME, format!("{}: restored twice, or after an entry", state.partition)));
         }
@@ -114,13 +114,13 @@ impl Heard {
         match state.producers.iter().find(|p| p.id.0 == COUNTER) {
             Some(p) => {
                 let b = p.batches[0];
-                self.known = Known { count: b.first.0, hash: b.base.0 };
+                self.known = LogFingerprint { count: b.first.0, hash: b.base.0 };
                 if !digests.contains(&(i, self.known.hash, digest(state))) {
                     return Err(broken(NAME, format!("{}: {state:?} was never noted", state.partition)));
                 }
             }
             None if state.noted == Lsn::ZERO && state.end == Offset::ZERO => {}
-            None => self.known = Known { count: 1, hash: fresh },
+            None => self.known = LogFingerprint { count: 1, hash: fresh },
         }
         Ok(())
     }
@@ -167,7 +167,7 @@ impl Heard {
 
 /// Checks the state of a log that was rebuilt by a scan of its segments:
 /// the leader epochs and producers must match the log's batches.
-pub fn check_rebuilt(p: &Partition) -> Verdict {
+pub fn check_rebuilt(p: &LogWorldPartition) -> CheckResult {
     if p.rules.compacted {
         return Ok(());
     }

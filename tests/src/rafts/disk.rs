@@ -32,7 +32,7 @@ const BLOCK: usize = 4096;
 
 /// Selects which kinds of sync the disk skips while still reporting success.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Lies {
+pub struct SkippedSyncs {
     /// Whether file syncs are skipped. After this flag is cleared, a file's next sync also persists the skipped writes.
     pub files: bool,
     /// Whether syncs of the folder do nothing.
@@ -41,26 +41,26 @@ pub struct Lies {
 
 /// A handle to a node's disk. The handle stops working when the node loses power.
 #[derive(Clone)]
-pub struct Disk {
-    state: Arc<Mutex<State>>,
+pub struct RaftSimDisk {
+    state: Arc<Mutex<RaftDiskState>>,
     life: u64,
 }
 
-struct State {
+struct RaftDiskState {
     /// Number of times that the disk was powered on. A disk handle from an earlier power-on fails all operations.
     life: u64,
     powered: bool,
-    files: BTreeMap<u64, Data>,
+    files: BTreeMap<u64, SimFileData>,
     names: BTreeMap<String, u64>,
     durable_names: BTreeMap<String, u64>,
     /// Changes of file names since the last sync of the folder, oldest first.
-    renamings: Vec<Naming>,
+    renamings: Vec<DirectoryChange>,
     next_file: u64,
     ops: u64,
     /// The power is lost at the disk operation with this number; `None` if no power loss is planned.
     ends_at: Option<u64>,
     full: bool,
-    lies: Lies,
+    lies: SkippedSyncs,
     rng: Rng,
     hash: u64,
     crashes: u64,
@@ -68,16 +68,16 @@ struct State {
 }
 
 /// All files of a disk at one moment, as a snapshot of a file system has them.
-pub struct Copy(BTreeMap<String, Vec<u8>>);
+pub struct DiskSnapshot(BTreeMap<String, Vec<u8>>);
 
 #[derive(Clone)]
-enum Naming {
+enum DirectoryChange {
     Put { name: String, file: u64 },
     Remove { name: String },
     Rename { from: String, to: String },
 }
 
-impl Naming {
+impl DirectoryChange {
     fn apply(&self, names: &mut BTreeMap<String, u64>) {
         match self {
             Self::Put { name, file } => {
@@ -96,19 +96,19 @@ impl Naming {
 }
 
 #[derive(Default)]
-struct Data {
+struct SimFileData {
     synced: Vec<u8>,
     /// The content that readers see, synced or not.
     current: Vec<u8>,
-    unsynced: Vec<Change>,
+    unsynced: Vec<UnsyncedChange>,
 }
 
-enum Change {
+enum UnsyncedChange {
     Write { at: usize, bytes: Vec<u8> },
     Size(usize),
 }
 
-impl Change {
+impl UnsyncedChange {
     fn apply(&self, data: &mut Vec<u8>) {
         match self {
             Self::Write { at, bytes } => {
@@ -130,12 +130,12 @@ fn place(offset: u64) -> usize {
     usize::try_from(offset).expect("a simulated file is small")
 }
 
-impl State {
+impl RaftDiskState {
     /// Simulates a power loss. Keeps what is synced, and a random part of the rest.
     fn crash(&mut self) {
         self.powered = false;
         self.ends_at = None;
-        self.lies = Lies::default();
+        self.lies = SkippedSyncs::default();
         self.crashes += 1;
         let kept = self.rng.index(self.renamings.len() + 1);
         for naming in self.renamings.drain(..).take(kept) {
@@ -149,12 +149,12 @@ impl State {
             let kept_per_mille = *self.rng.pick(&[0, 200, 500, 800, 1000]);
             for change in data.unsynced.drain(..) {
                 match &change {
-                    Change::Size(_) => change.apply(&mut data.synced),
-                    Change::Write { at, bytes } => {
+                    UnsyncedChange::Size(_) => change.apply(&mut data.synced),
+                    UnsyncedChange::Write { at, bytes } => {
                         for (n, sector) in bytes.chunks(SECTOR).enumerate() {
                             if self.rng.chance(kept_per_mille) {
                                 let at = at + n * SECTOR;
-                                Change::Write { at, bytes: sector.to_vec() }.apply(&mut data.synced);
+                                UnsyncedChange::Write { at, bytes: sector.to_vec() }.apply(&mut data.synced);
                             } else {
                                 self.lost_writes += 1;
                             }
@@ -172,9 +172,9 @@ impl State {
     }
 }
 
-impl Disk {
+impl RaftSimDisk {
     pub fn new(rng: Rng) -> Self {
-        let state = State {
+        let state = RaftDiskState {
             life: 0,
             powered: false,
             files: BTreeMap::new(),
@@ -185,7 +185,7 @@ impl Disk {
             ops: 0,
             ends_at: None,
             full: false,
-            lies: Lies::default(),
+            lies: SkippedSyncs::default(),
             rng,
             hash: 0,
             crashes: 0,
@@ -194,7 +194,7 @@ impl Disk {
         Self { state: Arc::new(Mutex::new(state)), life: 0 }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, RaftDiskState> {
         self.state.lock().expect("nothing panics while it holds the disk")
     }
 
@@ -215,9 +215,9 @@ impl Disk {
         }
     }
 
-    pub fn copy(&self) -> Copy {
+    pub fn copy(&self) -> DiskSnapshot {
         let state = self.state();
-        Copy(
+        DiskSnapshot(
             state
                 .names
                 .iter()
@@ -227,7 +227,7 @@ impl Disk {
     }
 
     /// Replaces all files with those of `copy`.
-    pub fn restore(&self, copy: Copy) {
+    pub fn restore(&self, copy: DiskSnapshot) {
         let mut state = self.state();
         assert!(!state.powered, "a copy is put back while the node is down");
         state.files.clear();
@@ -235,7 +235,9 @@ impl Disk {
         for (name, bytes) in copy.0 {
             state.next_file += 1;
             let file = state.next_file;
-            state.files.insert(file, Data { synced: bytes.clone(), current: bytes, unsynced: Vec::new() });
+            state
+                .files
+                .insert(file, SimFileData { synced: bytes.clone(), current: bytes, unsynced: Vec::new() });
             state.names.insert(name, file);
         }
         state.next_file += 1;
@@ -267,7 +269,7 @@ impl Disk {
         self.state().full
     }
 
-    pub fn set_lies(&self, lies: Lies) {
+    pub fn set_lies(&self, lies: SkippedSyncs) {
         self.state().lies = lies;
     }
 
@@ -289,7 +291,7 @@ impl Disk {
         what: &str,
         numbers: [u64; 2],
         bytes: &[u8],
-        f: impl FnOnce(&mut State) -> io::Result<T>,
+        f: impl FnOnce(&mut RaftDiskState) -> io::Result<T>,
     ) -> io::Result<T> {
         let mut state = self.state();
         if !state.powered || state.life != self.life {
@@ -308,10 +310,10 @@ impl Disk {
         f(&mut state)
     }
 
-    fn change(&self, file: u64, what: &str, change: Change) -> io::Result<()> {
+    fn change(&self, file: u64, what: &str, change: UnsyncedChange) -> io::Result<()> {
         let (numbers, bytes) = match &change {
-            Change::Write { at, bytes } => ([file, *at as u64], bytes.clone()),
-            Change::Size(size) => ([file, *size as u64], Vec::new()),
+            UnsyncedChange::Write { at, bytes } => ([file, *at as u64], bytes.clone()),
+            UnsyncedChange::Size(size) => ([file, *size as u64], Vec::new()),
         };
         self.op(what, numbers, &bytes, |state| {
             if state.full {
@@ -360,58 +362,58 @@ impl Disk {
         Ok(state.files.get(&file).ok_or_else(gone)?.current.len() as u64)
     }
 
-    fn make(&self, name: &str) -> io::Result<Opened> {
+    fn make(&self, name: &str) -> io::Result<SimFile> {
         let file = self.op("create", [0, 0], name.as_bytes(), |state| {
             if state.full {
                 return Err(io::ErrorKind::StorageFull.into());
             }
             let file = state.next_file;
             state.next_file += 1;
-            state.files.insert(file, Data::default());
-            state.rename(Naming::Put { name: name.to_owned(), file });
+            state.files.insert(file, SimFileData::default());
+            state.rename(DirectoryChange::Put { name: name.to_owned(), file });
             Ok(file)
         })?;
-        Ok(Opened { disk: self.clone(), file })
+        Ok(SimFile { disk: self.clone(), file })
     }
 
-    fn find_or_make(&self, name: &str) -> io::Result<Opened> {
+    fn find_or_make(&self, name: &str) -> io::Result<SimFile> {
         match self.find(name)? {
             Some(file) => Ok(file),
             None => self.make(name),
         }
     }
 
-    fn find(&self, name: &str) -> io::Result<Option<Opened>> {
+    fn find(&self, name: &str) -> io::Result<Option<SimFile>> {
         let state = self.state();
         if !state.powered || state.life != self.life {
             return Err(gone());
         }
         let file = state.names.get(name).copied();
-        Ok(file.map(|file| Opened { disk: self.clone(), file }))
+        Ok(file.map(|file| SimFile { disk: self.clone(), file }))
     }
 }
 
-impl State {
-    fn rename(&mut self, naming: Naming) {
+impl RaftDiskState {
+    fn rename(&mut self, naming: DirectoryChange) {
         naming.apply(&mut self.names);
         self.renamings.push(naming);
     }
 }
 
-impl fmt::Debug for Disk {
+impl fmt::Debug for RaftSimDisk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Disk").field("life", &self.life).finish_non_exhaustive()
+        f.debug_struct("RaftSimDisk").field("life", &self.life).finish_non_exhaustive()
     }
 }
 
 /// An open file.
 #[derive(Debug)]
-struct Opened {
-    disk: Disk,
+struct SimFile {
+    disk: RaftSimDisk,
     file: u64,
 }
 
-impl Folder for Disk {
+impl Folder for RaftSimDisk {
     fn path(&self) -> &Path {
         Path::new("raft")
     }
@@ -425,7 +427,7 @@ impl Folder for Disk {
     }
 
     fn direct(&self, name: &str) -> io::Result<Backend> {
-        Ok(Backend::new(Direct(self.find_or_make(name)?)))
+        Ok(Backend::new(SimDirectFile(self.find_or_make(name)?)))
     }
 
     fn round_bytes(&self) -> u64 {
@@ -447,7 +449,7 @@ impl Folder for Disk {
     fn remove(&self, name: &str) -> io::Result<()> {
         self.op("remove", [0, 0], name.as_bytes(), |state| {
             if state.names.contains_key(name) {
-                state.rename(Naming::Remove { name: name.to_owned() });
+                state.rename(DirectoryChange::Remove { name: name.to_owned() });
             }
             Ok(())
         })
@@ -458,7 +460,7 @@ impl Folder for Disk {
             if !state.names.contains_key(from) {
                 return Err(io::ErrorKind::NotFound.into());
             }
-            state.rename(Naming::Rename { from: from.to_owned(), to: to.to_owned() });
+            state.rename(DirectoryChange::Rename { from: from.to_owned(), to: to.to_owned() });
             Ok(())
         })
     }
@@ -474,7 +476,7 @@ impl Folder for Disk {
     }
 }
 
-impl File for Opened {
+impl File for SimFile {
     fn size(&self) -> io::Result<u64> {
         self.disk.size_of(self.file)
     }
@@ -484,7 +486,7 @@ impl File for Opened {
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        let change = Change::Write { at: place(offset), bytes: bytes.to_vec() };
+        let change = UnsyncedChange::Write { at: place(offset), bytes: bytes.to_vec() };
         self.disk.change(self.file, "write", change)
     }
 
@@ -493,7 +495,7 @@ impl File for Opened {
     }
 }
 
-impl StorageBackend for Opened {
+impl StorageBackend for SimFile {
     fn len(&self) -> io::Result<u64> {
         self.disk.size_of(self.file)
     }
@@ -503,7 +505,7 @@ impl StorageBackend for Opened {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.disk.change(self.file, "size", Change::Size(place(len)))
+        self.disk.change(self.file, "size", UnsyncedChange::Size(place(len)))
     }
 
     fn sync_data(&self) -> io::Result<()> {
@@ -521,9 +523,9 @@ impl StorageBackend for Opened {
 
 /// A file whose writes are durable when they return. A power loss during a write may leave a part of it.
 #[derive(Debug)]
-struct Direct(Opened);
+struct SimDirectFile(SimFile);
 
-impl StorageBackend for Direct {
+impl StorageBackend for SimDirectFile {
     fn len(&self) -> io::Result<u64> {
         self.0.len()
     }

@@ -22,14 +22,14 @@ pub mod world;
 
 use std::time::Duration;
 
-use self::saboteur::Sabotage;
+use self::saboteur::RaftSabotage;
 use crate::checkers::Violation;
 
 /// The result of a run. `violation` is `None` if every invariant held.
 #[derive(Clone, Debug)]
-pub struct Outcome {
+pub struct RaftRunOutcome {
     pub hash: u64,
-    pub counts: Counts,
+    pub counts: RaftRunCounts,
     pub time: Duration,
     pub violation: Option<Violation>,
 }
@@ -38,11 +38,11 @@ macro_rules! counts {
     ($($(#[$doc:meta])* $name:ident: $words:literal,)*) => {
         /// Counters of what happened in runs. They show that the runs reached each code path.
         #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-        pub struct Counts {
+        pub struct RaftRunCounts {
             $($(#[$doc])* pub $name: u64,)*
         }
 
-        impl Counts {
+        impl RaftRunCounts {
             pub fn named(&self) -> Vec<(&'static str, u64)> {
                 vec![$(($words, self.$name),)*]
             }
@@ -81,8 +81,8 @@ counts! {
 }
 
 /// Runs one seed. With `print`, every event is printed.
-pub fn run(seed: u64, sabotage: Option<Sabotage>, print: bool) -> Outcome {
+pub fn run(seed: u64, sabotage: Option<RaftSabotage>, print: bool) -> RaftRunOutcome {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let runtime = builder.enable_time().start_paused(true).build().expect("it needs nothing of the system");
-    runtime.block_on(async { world::World::new(seed, sabotage, print).run().await })
+    runtime.block_on(async { world::RaftWorld::new(seed, sabotage, print).run().await })
 }

@@ -1,6 +1,6 @@
 //! The network between the nodes, on which calls and answers are late, out of order, or lost.
 //!
-//! Messages are queued in the [`Hub`], so that they arrive even if their
+//! Messages are queued in the [`RaftSimNet`], so that they arrive even if their
 //! sender has ended. A node that has lost its power sends nothing any more.
 
 use std::cell::RefCell;
@@ -15,35 +15,35 @@ use highwater_shards::time::Instant;
 use tokio::sync::oneshot;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::disk::Disk;
-use super::world::Event;
-use crate::queue::Queue;
+use super::disk::RaftSimDisk;
+use super::world::RaftWorldEvent;
+use crate::queue::EventQueue;
 use crate::rng::Rng;
 
 /// The outcome of a call: the answer's bytes, or why there is none.
-pub type Answer = Result<Bytes, CallError>;
+pub type RaftCallResult = Result<Bytes, CallError>;
 
 /// A call in transit.
 #[derive(Debug)]
-pub struct Call {
+pub struct CallInTransit {
     pub from: NodeId,
     pub to: NodeId,
     pub class: Class,
     pub kind: u16,
     pub body: Bytes,
-    pub reply: oneshot::Sender<Answer>,
+    pub reply: oneshot::Sender<RaftCallResult>,
 }
 
 /// An answer in transit, with the call that it answers.
 #[derive(Debug)]
-pub struct Reply {
-    pub call: Call,
-    pub answer: Answer,
+pub struct ReplyInTransit {
+    pub call: CallInTransit,
+    pub answer: RaftCallResult,
 }
 
 /// How well the network works at present.
 #[derive(Clone, Copy, Debug)]
-pub struct Mood {
+pub struct NetConditions {
     /// Chance, in thousandths, that a call or an answer is lost.
     pub lost: u32,
     pub delay_max: Duration,
@@ -51,15 +51,15 @@ pub struct Mood {
     pub ordered: bool,
 }
 
-impl Mood {
+impl NetConditions {
     pub const CALM: Self = Self { lost: 0, delay_max: Duration::from_millis(3), ordered: true };
 }
 
 /// The simulated network, with the queue of all future events. The messages in transit are among these events.
 #[derive(Debug)]
-pub struct Hub {
-    pub queue: Queue<Event>,
-    pub mood: Mood,
+pub struct RaftSimNet {
+    pub queue: EventQueue<RaftWorldEvent>,
+    pub mood: NetConditions,
     /// Paths that are cut: what the first node sends to the second is lost.
     pub cut: BTreeSet<(NodeId, NodeId)>,
     /// The latest scheduled arrival time, keyed by sender, receiver and priority class. Keeps delivery in FIFO order.
@@ -72,11 +72,11 @@ pub struct Hub {
     print: bool,
 }
 
-impl Hub {
+impl RaftSimNet {
     pub fn new(seed: u64, print: bool) -> Self {
         Self {
-            queue: Queue::new(Rng::new(seed, "raft queue", 0)),
-            mood: Mood::CALM,
+            queue: EventQueue::new(Rng::new(seed, "raft queue", 0)),
+            mood: NetConditions::CALM,
             cut: BTreeSet::new(),
             arrives: BTreeMap::new(),
             began: tokio::time::Instant::now(),
@@ -98,7 +98,7 @@ impl Hub {
         self.began + Duration::from_nanos(at.as_nanos())
     }
 
-    pub fn after(&mut self, delay: Duration, event: Event) {
+    pub fn after(&mut self, delay: Duration, event: RaftWorldEvent) {
         let at = Instant::from_nanos(self.now().as_nanos() + nanos(delay));
         self.queue.push(at, event);
     }
@@ -113,27 +113,27 @@ impl Hub {
         }
     }
 
-    pub fn send_call(&mut self, call: Call) {
+    pub fn send_call(&mut self, call: CallInTransit) {
         self.calls += 1;
         let way = (call.from, call.to, call.class);
         self.note(&format!("{} -> {} call {:#06x}", call.from, call.to, call.kind), &call.body);
-        self.send(way, Event::Call(call));
+        self.send(way, RaftWorldEvent::Call(call));
     }
 
-    pub fn send_reply(&mut self, reply: Reply) {
-        let Call { from, to, class, kind, .. } = reply.call;
+    pub fn send_reply(&mut self, reply: ReplyInTransit) {
+        let CallInTransit { from, to, class, kind, .. } = reply.call;
         let (what, bytes): (_, &[u8]) = match &reply.answer {
             Ok(bytes) => ("answer".to_owned(), bytes),
             Err(error) => (error.to_string(), &[]),
         };
         self.note(&format!("{to} -> {from} {kind:#06x}: {what}"), bytes);
-        self.send((to, from, class), Event::Reply(reply));
+        self.send((to, from, class), RaftWorldEvent::Reply(reply));
     }
 
     /// Schedules the delivery of an RPC request or reply. Drops the message instead if the path is cut, or at random.
     ///
     /// The node that made the RPC is not told of a drop, and waits until its deadline.
-    fn send(&mut self, way: (NodeId, NodeId, Class), event: Event) {
+    fn send(&mut self, way: (NodeId, NodeId, Class), event: RaftWorldEvent) {
         if self.cut.contains(&(way.0, way.1)) || self.rng.chance(self.mood.lost) {
             self.lost += 1;
             self.queue_lost(event);
@@ -151,14 +151,14 @@ impl Hub {
 
     /// Parks the reply channel of a dropped message in the event queue, so that the RPC times out. Closing the channel
     /// now would make the RPC fail immediately.
-    fn queue_lost(&mut self, event: Event) {
+    fn queue_lost(&mut self, event: RaftWorldEvent) {
         const LONG: Duration = Duration::from_secs(300);
         let reply = match event {
-            Event::Call(call) => call.reply,
-            Event::Reply(reply) => reply.call.reply,
+            RaftWorldEvent::Call(call) => call.reply,
+            RaftWorldEvent::Reply(reply) => reply.call.reply,
             _ => return,
         };
-        self.after(LONG, Event::Forget(reply));
+        self.after(LONG, RaftWorldEvent::Forget(reply));
     }
 }
 
@@ -168,17 +168,24 @@ fn nanos(time: Duration) -> u64 {
 
 /// The connection of one incarnation of a node to the simulated network.
 #[derive(Clone)]
-pub struct Line {
+pub struct SimTransport {
     pub me: NodeId,
-    pub disk: Disk,
-    pub hub: Rc<RefCell<Hub>>,
+    pub disk: RaftSimDisk,
+    pub hub: Rc<RefCell<RaftSimNet>>,
 }
 
-impl Network for Line {
-    async fn call(&self, to: NodeId, class: Class, kind: u16, body: Bytes, deadline: Duration) -> Answer {
+impl Network for SimTransport {
+    async fn call(
+        &self,
+        to: NodeId,
+        class: Class,
+        kind: u16,
+        body: Bytes,
+        deadline: Duration,
+    ) -> RaftCallResult {
         let (reply, answer) = oneshot::channel();
         if self.disk.is_powered() {
-            self.hub.borrow_mut().send_call(Call { from: self.me, to, class, kind, body, reply });
+            self.hub.borrow_mut().send_call(CallInTransit { from: self.me, to, class, kind, body, reply });
         }
         match tokio::time::timeout(deadline, answer).await {
             Ok(Ok(answer)) => answer,

@@ -22,10 +22,10 @@ use tokio::sync::mpsc;
 use tokio::task::LocalSet;
 use tokio::time::sleep;
 
-use super::disk::{Disk, Lies};
-use super::net::{Call, Hub, Line, Reply};
-use super::saboteur::Sabotage;
-use super::workers::Slow;
+use super::disk::{RaftSimDisk, SkippedSyncs};
+use super::net::{CallInTransit, RaftSimNet, ReplyInTransit, SimTransport};
+use super::saboteur::RaftSabotage;
+use super::workers::SimDiskWorkers;
 use crate::rng::Rng;
 
 /// The wall clock at the start of a run.
@@ -33,7 +33,7 @@ const WALL: Duration = Duration::from_secs(1_800_000_000);
 
 /// A request of the simulation to a node.
 #[derive(Debug)]
-pub enum Order {
+pub enum RaftNodeCommand {
     Propose { proposal: ProposalId, entry: Entry },
     Found(BTreeMap<NodeId, Member>),
     Transfer(NodeId),
@@ -45,7 +45,7 @@ pub enum Order {
 
 /// What a node reports to the simulation.
 #[derive(Debug)]
-pub enum Seen {
+pub enum RaftNodeReport {
     /// The node has started, and found this metadata image and these log entries on its disk.
     Opened {
         image: Image,
@@ -76,7 +76,7 @@ pub enum Seen {
     Ended(String),
 }
 
-impl Seen {
+impl RaftNodeReport {
     pub fn words(&self) -> String {
         match self {
             Self::Opened { image, entries } => {
@@ -96,7 +96,7 @@ impl Seen {
 
 /// The configuration of a node.
 #[derive(Clone, Debug)]
-pub struct Setup {
+pub struct RaftNodeSetup {
     pub raft: RaftConfig,
     pub election_wait: Duration,
     pub usual: Range<Duration>,
@@ -104,28 +104,28 @@ pub struct Setup {
     /// answered a vote request. `ends_after_append` is the same for appends.
     pub ends_after_vote: u32,
     pub ends_after_append: u32,
-    pub sabotage: Option<Sabotage>,
+    pub sabotage: Option<RaftSabotage>,
 }
 
 pub fn member(node: NodeId) -> Member {
     Member { disk: DiskId(u128::from(node.0)), cluster_addr: format!("node-{node}:9093") }
 }
 
-pub struct Node {
+pub struct RaftSimNode {
     pub id: NodeId,
-    pub disk: Disk,
+    pub disk: RaftSimDisk,
     pub lives: u64,
-    pub life: Option<Life>,
+    pub life: Option<RunningIncarnation>,
 }
 
 /// The current incarnation of a node. Dropping it ends the node immediately.
-pub struct Life {
-    pub disk: Disk,
+pub struct RunningIncarnation {
+    pub disk: RaftSimDisk,
     pub tasks: LocalSet,
     pub stalled: bool,
-    pub orders: mpsc::UnboundedSender<Order>,
-    pub calls: mpsc::UnboundedSender<Call>,
-    pub seen: Rc<RefCell<Vec<Seen>>>,
+    pub orders: mpsc::UnboundedSender<RaftNodeCommand>,
+    pub calls: mpsc::UnboundedSender<CallInTransit>,
+    pub seen: Rc<RefCell<Vec<RaftNodeReport>>>,
     pub raft: Rc<OnceCell<Raft>>,
     /// Number of proposals whose outcome is not known yet.
     pub proposals: u32,
@@ -136,19 +136,27 @@ pub struct Life {
     pub calm: Rc<Cell<bool>>,
 }
 
-impl Node {
+impl RaftSimNode {
     pub fn new(id: NodeId, seed: u64) -> Self {
-        Self { id, disk: Disk::new(Rng::new(seed, "raft disk", u64::from(id.0))), lives: 0, life: None }
+        Self {
+            id,
+            disk: RaftSimDisk::new(Rng::new(seed, "raft disk", u64::from(id.0))),
+            lives: 0,
+            life: None,
+        }
     }
 
-    pub fn start(&mut self, setup: &Setup, hub: &Rc<RefCell<Hub>>, rng: Rng) {
+    pub fn start(&mut self, setup: &RaftNodeSetup, hub: &Rc<RefCell<RaftSimNet>>, rng: Rng) {
         self.lives += 1;
         let disk = self.disk.power_on();
-        disk.set_lies(Lies { files: false, folder: setup.sabotage == Some(Sabotage::NoFolderSync) });
+        disk.set_lies(SkippedSyncs {
+            files: false,
+            folder: setup.sabotage == Some(RaftSabotage::NoFolderSync),
+        });
         let (orders, ordered) = mpsc::unbounded_channel();
         let (calls, called) = mpsc::unbounded_channel();
         let (seen, raft, revision, calm) = (Rc::default(), Rc::default(), Rc::default(), Rc::default());
-        let body = Body {
+        let body = RaftNodeLoop {
             id: self.id,
             disk: disk.clone(),
             hub: Rc::clone(hub),
@@ -162,7 +170,7 @@ impl Node {
         };
         let tasks = LocalSet::new();
         tasks.spawn_local(body.live(ordered, called));
-        self.life = Some(Life {
+        self.life = Some(RunningIncarnation {
             disk,
             tasks,
             stalled: false,
@@ -178,21 +186,21 @@ impl Node {
 }
 
 /// The state of a node's control loop.
-struct Body {
+struct RaftNodeLoop {
     id: NodeId,
-    disk: Disk,
-    hub: Rc<RefCell<Hub>>,
-    seen: Rc<RefCell<Vec<Seen>>>,
+    disk: RaftSimDisk,
+    hub: Rc<RefCell<RaftSimNet>>,
+    seen: Rc<RefCell<Vec<RaftNodeReport>>>,
     raft: Rc<OnceCell<Raft>>,
-    setup: Setup,
+    setup: RaftNodeSetup,
     rng: Rc<RefCell<Rng>>,
     image: Image,
     revision: Rc<Cell<Revision>>,
     calm: Rc<Cell<bool>>,
 }
 
-impl Body {
-    fn tell(&self, seen: Seen) {
+impl RaftNodeLoop {
+    fn tell(&self, seen: RaftNodeReport) {
         self.revision.set(self.image.revision);
         if self.disk.is_powered() {
             self.seen.borrow_mut().push(seen);
@@ -201,8 +209,8 @@ impl Body {
 
     async fn live(
         mut self,
-        mut orders: mpsc::UnboundedReceiver<Order>,
-        mut calls: mpsc::UnboundedReceiver<Call>,
+        mut orders: mpsc::UnboundedReceiver<RaftNodeCommand>,
+        mut calls: mpsc::UnboundedReceiver<CallInTransit>,
     ) {
         let begun = self.begin().await;
         let (raft, mut events) = match begun {
@@ -216,24 +224,24 @@ impl Body {
                 Some(call) = calls.recv() => self.on_call(&raft, call),
                 event = events.recv() => match event {
                     Some(event) => self.on_event(event).await,
-                    None => return self.tell(Seen::Ended("the events have ended".into())),
+                    None => return self.tell(RaftNodeReport::Ended("the events have ended".into())),
                 },
                 Some(order) = orders.recv() => self.obey(&raft, order),
             }
         }
     }
 
-    async fn begin(&mut self) -> Result<(Raft, mpsc::Receiver<Event>), Seen> {
+    async fn begin(&mut self) -> Result<(Raft, mpsc::Receiver<Event>), RaftNodeReport> {
         let opened = raft::open_in(Arc::new(self.disk.clone()), member(self.id).disk);
         let Opened { storage, image } = opened.map_err(|error| match error {
-            StoreError::Full { .. } => Seen::NoSpace,
-            error => Seen::Ended(error.to_string()),
+            StoreError::Full { .. } => RaftNodeReport::NoSpace,
+            error => RaftNodeReport::Ended(error.to_string()),
         })?;
-        let entries = storage.entries().map_err(|error| Seen::Ended(error.to_string()))?;
+        let entries = storage.entries().map_err(|error| RaftNodeReport::Ended(error.to_string()))?;
         self.image = image.clone();
-        self.tell(Seen::Opened { image, entries });
-        let line = Line { me: self.id, disk: self.disk.clone(), hub: Rc::clone(&self.hub) };
-        let workers = Slow {
+        self.tell(RaftNodeReport::Opened { image, entries });
+        let line = SimTransport { me: self.id, disk: self.disk.clone(), hub: Rc::clone(&self.hub) };
+        let workers = SimDiskWorkers {
             disk: self.disk.clone(),
             rng: Rc::clone(&self.rng),
             usual: self.setup.usual.clone(),
@@ -242,10 +250,10 @@ impl Body {
         let wall = WALL + Duration::from_nanos(self.hub.borrow().now().as_nanos());
         let storage = storage.with_election_wait(self.setup.election_wait, wall);
         let started = Raft::start_with(self.setup.raft.clone(), storage, line, Rc::new(workers)).await;
-        started.map_err(|error| Seen::Ended(error.to_string()))
+        started.map_err(|error| RaftNodeReport::Ended(error.to_string()))
     }
 
-    fn on_call(&self, raft: &Raft, call: Call) {
+    fn on_call(&self, raft: &Raft, call: CallInTransit) {
         let (incoming, answered) = Incoming::new(call.from, call.kind, call.body.clone());
         raft.on_call(incoming);
         let (disk, hub, rng) = (self.disk.clone(), Rc::clone(&self.hub), Rc::clone(&self.rng));
@@ -262,7 +270,7 @@ impl Body {
                 Err(_) => Err(CallError::Refused("dropped".into())),
             };
             if disk.is_powered() {
-                hub.borrow_mut().send_reply(Reply { call, answer });
+                hub.borrow_mut().send_reply(ReplyInTransit { call, answer });
                 if ends > 0 && rng.borrow_mut().chance(ends) {
                     disk.crash();
                 }
@@ -281,24 +289,25 @@ impl Body {
         match event {
             Event::Input(Input::Committed { revision, proposal, entry }) => {
                 self.image.apply(revision, &entry);
-                if self.setup.sabotage == Some(Sabotage::AppliedTwice) && self.rng.borrow_mut().chance(5) {
+                if self.setup.sabotage == Some(RaftSabotage::AppliedTwice) && self.rng.borrow_mut().chance(5)
+                {
                     self.image.apply(revision, &entry);
                 }
-                self.tell(Seen::Committed { revision, proposal, entry, image: self.image.clone() });
+                self.tell(RaftNodeReport::Committed { revision, proposal, entry, image: self.image.clone() });
             }
             Event::Input(Input::Image(image)) => {
                 self.image = *image;
-                self.tell(Seen::Installed(self.image.clone()));
+                self.tell(RaftNodeReport::Installed(self.image.clone()));
             }
             Event::Input(Input::ProposalFailed { proposal, reason }) => {
-                self.tell(Seen::ProposalFailed { proposal, reason });
+                self.tell(RaftNodeReport::ProposalFailed { proposal, reason });
             }
             Event::Input(Input::Leadership { term, leader }) => {
-                self.tell(Seen::Leadership { term, leader });
+                self.tell(RaftNodeReport::Leadership { term, leader });
             }
             Event::WantImage { revision, reply } => {
                 let mut image = self.image.clone();
-                if self.setup.sabotage == Some(Sabotage::SnapshotSkips) {
+                if self.setup.sabotage == Some(RaftSabotage::SnapshotSkips) {
                     // The image reserves a thousand producer ids that no entry of the log reserves.
                     let entry =
                         Entry { commands: vec![Command::ReserveProducerIds { node: self.id, count: 1000 }] };
@@ -307,31 +316,31 @@ impl Body {
                 // The receiver may be gone.
                 let _ = reply.send(Box::new(image));
             }
-            Event::Failed(RaftError::OlderCopy { .. }) => self.tell(Seen::OlderCopy),
-            Event::Failed(error) => self.tell(Seen::Ended(error.to_string())),
-            other => self.tell(Seen::Ended(format!("an unknown event: {other:?}"))),
+            Event::Failed(RaftError::OlderCopy { .. }) => self.tell(RaftNodeReport::OlderCopy),
+            Event::Failed(error) => self.tell(RaftNodeReport::Ended(error.to_string())),
+            other => self.tell(RaftNodeReport::Ended(format!("an unknown event: {other:?}"))),
         }
     }
 
-    fn obey(&self, raft: &Raft, order: Order) {
-        if let Order::Propose { proposal, entry } = &order {
+    fn obey(&self, raft: &Raft, order: RaftNodeCommand) {
+        if let RaftNodeCommand::Propose { proposal, entry } = &order {
             return raft.propose(*proposal, entry);
         }
         const TRANSFER: Duration = Duration::from_secs(2);
         let (raft, seen, disk) = (raft.clone(), Rc::clone(&self.seen), self.disk.clone());
         tokio::task::spawn_local(async move {
             let result = match order {
-                Order::Propose { .. } => return,
-                Order::Found(members) => {
+                RaftNodeCommand::Propose { .. } => return,
+                RaftNodeCommand::Found(members) => {
                     // This fails if the log has entries, since a cluster then exists already.
                     drop(raft.initialize(&members).await);
                     return;
                 }
-                Order::Transfer(to) => raft.transfer_leader(to, TRANSFER).await,
-                Order::Learner(node) => raft.add_learner(node, member(node)).await,
-                Order::Promote(node) => raft.promote(node).await,
-                Order::Demote(node) => raft.demote(node).await,
-                Order::Probe { entries, bytes } => {
+                RaftNodeCommand::Transfer(to) => raft.transfer_leader(to, TRANSFER).await,
+                RaftNodeCommand::Learner(node) => raft.add_learner(node, member(node)).await,
+                RaftNodeCommand::Promote(node) => raft.promote(node).await,
+                RaftNodeCommand::Demote(node) => raft.demote(node).await,
+                RaftNodeCommand::Probe { entries, bytes } => {
                     let probes = (0..entries).map(|n| {
                         let raft = raft.clone();
                         let bytes = vec![u8::try_from(n % 251).expect("below 251"); bytes];
@@ -345,7 +354,7 @@ impl Body {
                 }
             };
             if result.is_ok() && disk.is_powered() {
-                seen.borrow_mut().push(Seen::Administered);
+                seen.borrow_mut().push(RaftNodeReport::Administered);
             }
         });
     }

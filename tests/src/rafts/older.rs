@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use highwater_shards::ids::NodeId;
 
-use super::checkers::history::Number;
-use super::disk::Copy;
+use super::checkers::history::ProposalNumber;
+use super::disk::DiskSnapshot;
 use crate::rng::Rng;
 
 /// A wait for missing voters that no run outlasts.
@@ -19,24 +19,24 @@ pub const ENDLESS: Duration = Duration::from_secs(3600);
 pub const RESTORE_TIME: Duration = Duration::from_secs(2);
 
 /// The node that returns from older copies in this run.
-pub struct Victim {
+pub struct RolledBackNode {
     pub at: usize,
-    pub copy: Option<Copy>,
+    pub copy: Option<DiskSnapshot>,
     pub was_restored: bool,
     pub rng: Rng,
 }
 
 /// Stands in for the controller, which fences a node that is down by an entry of the log.
 #[derive(Default)]
-pub struct Fences {
+pub struct FencingStub {
     /// For each node that is down, the first proposal that was made since.
-    down: BTreeMap<NodeId, Number>,
+    down: BTreeMap<NodeId, ProposalNumber>,
     /// For each running node, the highest proposal that it has applied since its own registration.
-    applied: BTreeMap<NodeId, Number>,
+    applied: BTreeMap<NodeId, ProposalNumber>,
 }
 
-impl Fences {
-    pub fn on_crashed(&mut self, node: NodeId, next: Number) {
+impl FencingStub {
+    pub fn on_crashed(&mut self, node: NodeId, next: ProposalNumber) {
         self.applied.remove(&node);
         self.down.insert(node, next);
     }
@@ -46,7 +46,7 @@ impl Fences {
     }
 
     /// Notes that `node` has applied a proposal of its own.
-    pub fn on_applied(&mut self, node: NodeId, number: Number) {
+    pub fn on_applied(&mut self, node: NodeId, number: ProposalNumber) {
         let applied = self.applied.entry(node).or_default();
         *applied = number.max(*applied);
     }

@@ -6,12 +6,12 @@ use highwater::raft::wire::{self, AppendEntriesRequest, AppendEntriesResponse, V
 use highwater::raft::{APPEND, VOTE};
 use highwater_shards::ids::NodeId;
 
-use super::net::{Answer, Call, Reply};
+use super::net::{CallInTransit, RaftCallResult, ReplyInTransit};
 use crate::rng::Rng;
 
 /// A silent bug that is injected into the Raft group, to test that the checkers detect it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Sabotage {
+pub enum RaftSabotage {
     /// A vote is answered before it is durable.
     VoteBeforeSync,
     /// Appended entries are acknowledged before they are durable.
@@ -39,7 +39,7 @@ pub enum Sabotage {
     NeverHealed,
 }
 
-impl Sabotage {
+impl RaftSabotage {
     pub const ALL: [Self; 12] = [
         Self::VoteBeforeSync,
         Self::AppendBeforeSync,
@@ -77,22 +77,27 @@ impl Sabotage {
 }
 
 /// Tampers with an incoming Raft RPC. May return a forged response, in which case the node never sees the RPC.
-pub fn on_call(sabotage: Option<Sabotage>, rng: &mut Rng, call: &mut Call) -> Option<Answer> {
-    use Sabotage as S;
-    let sabotage =
-        sabotage.filter(|s| matches!(s, S::CommitTooFar | S::EntryAltered | S::AppendNeverTaken))?;
+pub fn on_call(
+    sabotage: Option<RaftSabotage>,
+    rng: &mut Rng,
+    call: &mut CallInTransit,
+) -> Option<RaftCallResult> {
+    use RaftSabotage;
+    let sabotage = sabotage.filter(|s| {
+        matches!(s, RaftSabotage::CommitTooFar | RaftSabotage::EntryAltered | RaftSabotage::AppendNeverTaken)
+    })?;
     if call.kind != APPEND {
         return None;
     }
     let mut rpc: AppendEntriesRequest<_> = wire::decode(APPEND, &call.body).ok()?;
     let last = rpc.entries.last()?.log_id;
     match sabotage {
-        S::CommitTooFar => rpc.leader_commit = Some(last),
-        S::AppendNeverTaken if rng.chance(50) => {
+        RaftSabotage::CommitTooFar => rpc.leader_commit = Some(last),
+        RaftSabotage::AppendNeverTaken if rng.chance(50) => {
             let answer = AppendEntriesResponse::Success;
             return Some(Ok(wire::encode_answer::<AppendEntriesRequest<_>>(APPEND, &answer)));
         }
-        S::EntryAltered if rng.chance(20) => {
+        RaftSabotage::EntryAltered if rng.chance(20) => {
             for entry in &mut rpc.entries {
                 if let EntryPayload::Normal(Payload::Entry { body, .. }) = &mut entry.payload {
                     let other = Command::ReserveProducerIds { node: NodeId(1), count: 1 };
@@ -107,8 +112,8 @@ pub fn on_call(sabotage: Option<Sabotage>, rng: &mut Rng, call: &mut Call) -> Op
 }
 
 /// Tampers with a Raft RPC response before the requesting node receives it.
-pub fn on_reply(sabotage: Option<Sabotage>, reply: &mut Reply) {
-    let (Some(Sabotage::VoteForged), VOTE, Ok(bytes)) = (sabotage, reply.call.kind, &reply.answer) else {
+pub fn on_reply(sabotage: Option<RaftSabotage>, reply: &mut ReplyInTransit) {
+    let (Some(RaftSabotage::VoteForged), VOTE, Ok(bytes)) = (sabotage, reply.call.kind, &reply.answer) else {
         return;
     };
     let asked = wire::decode::<VoteRequest<_>>(VOTE, &reply.call.body);

@@ -10,43 +10,43 @@ use std::time::Duration;
 use highwater::raft::host::{LogWriter, Work, Workers};
 use tokio::time::sleep;
 
-use super::disk::{Disk, Lies};
-use super::saboteur::Sabotage;
+use super::disk::{RaftSimDisk, SkippedSyncs};
+use super::saboteur::RaftSabotage;
 use crate::rng::Rng;
 
-pub struct Slow {
-    pub disk: Disk,
+pub struct SimDiskWorkers {
+    pub disk: RaftSimDisk,
     pub rng: Rc<RefCell<Rng>>,
     /// Usual latency of the disk.
     pub usual: Range<Duration>,
-    pub sabotage: Option<Sabotage>,
+    pub sabotage: Option<RaftSabotage>,
 }
 
-impl Slow {
+impl SimDiskWorkers {
     fn pause(&self) -> Duration {
         self.rng.borrow_mut().tailed(&self.usual)
     }
 }
 
-impl Workers for Slow {
+impl Workers for SimDiskWorkers {
     fn start_log(&self, mut writer: LogWriter) -> io::Result<Box<dyn Any>> {
         let slow =
             Self { disk: self.disk.clone(), rng: Rc::clone(&self.rng), usual: self.usual.clone(), ..*self };
         tokio::task::spawn_local(async move {
-            let folder = slow.sabotage == Some(Sabotage::NoFolderSync);
+            let folder = slow.sabotage == Some(RaftSabotage::NoFolderSync);
             while writer.next().await {
                 sleep(slow.pause()).await;
                 let contents = writer.contents();
                 let files = match slow.sabotage {
-                    Some(Sabotage::VoteBeforeSync) => contents.votes > 0,
-                    Some(Sabotage::AppendBeforeSync) => contents.entries > 0 && contents.votes == 0,
+                    Some(RaftSabotage::VoteBeforeSync) => contents.votes > 0,
+                    Some(RaftSabotage::AppendBeforeSync) => contents.entries > 0 && contents.votes == 0,
                     _ => false,
                 };
-                slow.disk.set_lies(Lies { files, folder });
+                slow.disk.set_lies(SkippedSyncs { files, folder });
                 while let Some(pause) = writer.write() {
                     sleep(pause).await;
                 }
-                slow.disk.set_lies(Lies { files: false, folder });
+                slow.disk.set_lies(SkippedSyncs { files: false, folder });
             }
             writer.end();
         });

@@ -20,14 +20,14 @@ use highwater::raft::{Member, REPLACED_BY_SNAPSHOT, RaftConfig, Status};
 use highwater_shards::ids::{NodeId, Revision};
 use tokio::sync::oneshot;
 
-use super::checkers::Checkers;
-use super::checkers::history::{Number, entry_of};
-use super::net::{Answer, Call, Hub, Mood, Reply};
-use super::node::{Life, Node, Order, Seen, Setup, member};
-use super::older::{ENDLESS, Fences, RESTORE_TIME, Victim};
-use super::saboteur::{self, Sabotage};
-use super::{Counts, Outcome};
-use crate::checkers::{Verdict, Violation, broken};
+use super::checkers::RaftCheckers;
+use super::checkers::history::{ProposalNumber, entry_of};
+use super::net::{CallInTransit, NetConditions, RaftCallResult, RaftSimNet, ReplyInTransit};
+use super::node::{RaftNodeCommand, RaftNodeReport, RaftNodeSetup, RaftSimNode, RunningIncarnation, member};
+use super::older::{ENDLESS, FencingStub, RESTORE_TIME, RolledBackNode};
+use super::saboteur::{self, RaftSabotage};
+use super::{RaftRunCounts, RaftRunOutcome};
+use crate::checkers::{CheckResult, Violation, broken};
 use crate::rng::Rng;
 
 /// Duration of the first phase of a run, in which proposals are made and faults are injected.
@@ -45,11 +45,11 @@ const PROPOSALS_MAX: u32 = 4;
 const STEPS_MAX: u64 = 5_000_000;
 
 #[derive(Debug)]
-pub enum Event {
-    Call(Call),
-    Reply(Reply),
+pub enum RaftWorldEvent {
+    Call(CallInTransit),
+    Reply(ReplyInTransit),
     /// Frees the reply channel of a lost RPC. Scheduled late, so that the sender sees a timeout, not a closed channel.
-    Forget(oneshot::Sender<Answer>),
+    Forget(oneshot::Sender<RaftCallResult>),
     Start(usize),
     Found(usize),
     Ask,
@@ -69,44 +69,44 @@ pub enum Event {
     Look,
 }
 
-pub struct World {
-    hub: Rc<RefCell<Hub>>,
-    nodes: Vec<Node>,
-    setups: Vec<Setup>,
+pub struct RaftWorld {
+    hub: Rc<RefCell<RaftSimNet>>,
+    nodes: Vec<RaftSimNode>,
+    setups: Vec<RaftNodeSetup>,
     founders: BTreeMap<NodeId, Member>,
     rng: Rng,
     order: Rng,
-    checkers: Checkers,
-    counts: Counts,
-    sabotage: Option<Sabotage>,
-    victim: Option<Victim>,
-    fences: Fences,
+    checkers: RaftCheckers,
+    counts: RaftRunCounts,
+    sabotage: Option<RaftSabotage>,
+    victim: Option<RolledBackNode>,
+    fences: FencingStub,
     /// The nodes that are kept down, each until some time of the run.
     down_until: BTreeMap<usize, Duration>,
-    next_number: Number,
+    next_number: ProposalNumber,
     seed: u64,
     /// Upper limits on the message loss and delay that this run injects, and whether messages stay in order.
-    worst: Mood,
-    healing: Option<Healing>,
+    worst: NetConditions,
+    healing: Option<HealingProgress>,
     violation: Option<Violation>,
     steps: u64,
 }
 
 /// The recovery after the faults. Every member makes one more proposal, which must succeed.
 #[derive(Debug, Default)]
-struct Healing {
+struct HealingProgress {
     since: Duration,
-    given: BTreeMap<NodeId, Number>,
+    given: BTreeMap<NodeId, ProposalNumber>,
     done: BTreeSet<NodeId>,
 }
 
-impl World {
-    pub fn new(seed: u64, sabotage: Option<Sabotage>, print: bool) -> Self {
+impl RaftWorld {
+    pub fn new(seed: u64, sabotage: Option<RaftSabotage>, print: bool) -> Self {
         let mut rng = Rng::new(seed, "rafts", 0);
         let founders: u32 = *rng.pick(&[1, 3, 3, 3, 4, 5]);
         let learners = u32::from(rng.chance(300));
         let ids = (1..=founders + learners).map(NodeId);
-        let nodes: Vec<Node> = ids.clone().map(|id| Node::new(id, seed)).collect();
+        let nodes: Vec<RaftSimNode> = ids.clone().map(|id| RaftSimNode::new(id, seed)).collect();
         let (snapshot_every, keep_entries) = (rng.range(4..50), rng.range(0..15));
         let disk_max = *rng.pick(&[2, 5, 20, 60]);
         let crashes = rng.chance(500);
@@ -115,7 +115,7 @@ impl World {
         let mut older = Rng::new(seed, "raft older copy", 0);
         let has_victim = founders >= 3 && sabotage.is_none() && older.chance(400);
         let election_wait = if has_victim { ENDLESS } else { Duration::from_millis(older.below(3000)) };
-        let victim = has_victim.then(|| Victim {
+        let victim = has_victim.then(|| RolledBackNode {
             at: older.index(founders as usize),
             copy: None,
             was_restored: false,
@@ -134,26 +134,26 @@ impl World {
                 ..RaftConfig::new(id, Incarnation(1))
             };
             let usual = Duration::from_millis(1)..Duration::from_millis(disk_max);
-            Setup { raft, election_wait, usual, ends_after_vote, ends_after_append, sabotage }
+            RaftNodeSetup { raft, election_wait, usual, ends_after_vote, ends_after_append, sabotage }
         });
         let setups = setups.collect();
-        let worst = Mood {
+        let worst = NetConditions {
             lost: *rng.pick(&[0, 50, 200, 400]),
             delay_max: Duration::from_millis(*rng.pick(&[3, 30, 100, 400])),
             ordered: rng.flip(),
         };
         Self {
-            hub: Rc::new(RefCell::new(Hub::new(seed, print))),
+            hub: Rc::new(RefCell::new(RaftSimNet::new(seed, print))),
             nodes,
             setups,
             founders: (1..=founders).map(NodeId).map(|id| (id, member(id))).collect(),
             rng,
             order: Rng::new(seed, "raft order", 0),
-            checkers: Checkers::default(),
-            counts: Counts::default(),
+            checkers: RaftCheckers::default(),
+            counts: RaftRunCounts::default(),
             sabotage,
             victim,
-            fences: Fences::default(),
+            fences: FencingStub::default(),
             down_until: BTreeMap::new(),
             next_number: 1,
             seed,
@@ -164,23 +164,23 @@ impl World {
         }
     }
 
-    pub async fn run(mut self) -> Outcome {
+    pub async fn run(mut self) -> RaftRunOutcome {
         for node in 0..self.nodes.len() {
             // Most nodes start together, some much later.
             let late = if self.rng.chance(150) { 10_000 } else { 300 };
             let at = Duration::from_millis(self.rng.below(late));
-            self.after(at, Event::Start(node));
+            self.after(at, RaftWorldEvent::Start(node));
         }
         self.hub.borrow_mut().mood.ordered = self.worst.ordered;
-        self.after(Duration::from_millis(500), Event::Ask);
-        self.after(Duration::from_millis(1500), Event::Fault);
-        self.after(Duration::from_secs(2), Event::Administer);
-        self.after(Duration::from_secs(2), Event::Copy);
-        self.after(WORK, Event::Heal);
+        self.after(Duration::from_millis(500), RaftWorldEvent::Ask);
+        self.after(Duration::from_millis(1500), RaftWorldEvent::Fault);
+        self.after(Duration::from_secs(2), RaftWorldEvent::Administer);
+        self.after(Duration::from_secs(2), RaftWorldEvent::Copy);
+        self.after(WORK, RaftWorldEvent::Heal);
         while self.violation.is_none() {
             let event = self.next_event().await;
             let Some(event) = event else { break };
-            let is_over = matches!(event, Event::Look) && self.healed();
+            let is_over = matches!(event, RaftWorldEvent::Look) && self.healed();
             if let Err(violation) = self.on_event(event) {
                 self.violation = Some(violation);
             }
@@ -191,7 +191,7 @@ impl World {
         self.end()
     }
 
-    fn end(mut self) -> Outcome {
+    fn end(mut self) -> RaftRunOutcome {
         let hub = self.hub.borrow();
         let disks = self.nodes.iter().map(|node| node.disk.hash());
         let hash = disks.fold(hub.hash, |hash, disk| hash.rotate_left(7) ^ disk);
@@ -207,10 +207,10 @@ impl World {
         self.counts.log_entries = self.checkers.entries.count();
         self.counts.committed = self.checkers.history.count();
         let time = Duration::from_nanos(hub.now().as_nanos());
-        Outcome { hash, counts: self.counts, time, violation: self.violation.clone() }
+        RaftRunOutcome { hash, counts: self.counts, time, violation: self.violation.clone() }
     }
 
-    fn after(&self, delay: Duration, event: Event) {
+    fn after(&self, delay: Duration, event: RaftWorldEvent) {
         self.hub.borrow_mut().after(delay, event);
     }
 
@@ -220,7 +220,7 @@ impl World {
 
     /// Runs the nodes until the next event is due, and returns the
     /// event. Returns `None` if an invariant is broken before that.
-    async fn next_event(&mut self) -> Option<Event> {
+    async fn next_event(&mut self) -> Option<RaftWorldEvent> {
         let mut alarm = pin!(tokio::time::sleep(Duration::ZERO));
         poll_fn(|cx| {
             self.run_nodes(cx);
@@ -257,7 +257,7 @@ impl World {
             }
             // The task reports its end through `seen`, so its result does not matter.
             let _ = Pin::new(&mut life.tasks).poll(cx);
-            let seen: Vec<Seen> = life.seen.borrow_mut().drain(..).collect();
+            let seen: Vec<RaftNodeReport> = life.seen.borrow_mut().drain(..).collect();
             for seen in seen {
                 if let Err(violation) = self.on_seen(at, seen) {
                     self.violation = Some(violation);
@@ -283,22 +283,22 @@ impl World {
             true => Duration::from_millis(self.rng.range(1..100)),
             false => Duration::from_millis(self.rng.range(100..6000)),
         };
-        self.after(pause, Event::Start(at));
+        self.after(pause, RaftWorldEvent::Start(at));
     }
 
-    fn on_seen(&mut self, at: usize, seen: Seen) -> Verdict {
+    fn on_seen(&mut self, at: usize, seen: RaftNodeReport) -> CheckResult {
         let id = self.nodes[at].id;
         let note = format!("   node {id}: {}", seen.words());
         self.hub.borrow_mut().note(&note, &[]);
         match seen {
-            Seen::Opened { image, entries } => {
+            RaftNodeReport::Opened { image, entries } => {
                 self.checkers.on_entries(None, &entries)?;
                 if image.revision > Revision(0) {
                     self.checkers.history.image(id, &image)?;
                 }
                 Ok(())
             }
-            Seen::Committed { revision, proposal, entry, image } => {
+            RaftNodeReport::Committed { revision, proposal, entry, image } => {
                 self.counts.applied += 1;
                 self.checkers.history.applied(id, revision, &entry, &image)?;
                 let Some(number) = proposal.map(number_of) else { return Ok(()) };
@@ -316,11 +316,11 @@ impl World {
                     false => Ok(()),
                 }
             }
-            Seen::Installed(image) => {
+            RaftNodeReport::Installed(image) => {
                 self.counts.snapshots_installed += 1;
                 self.checkers.history.image(id, &image)
             }
-            Seen::ProposalFailed { proposal, reason } => {
+            RaftNodeReport::ProposalFailed { proposal, reason } => {
                 self.settled(at);
                 let number = number_of(proposal);
                 let passed_over = reason == REPLACED_BY_SNAPSHOT;
@@ -343,26 +343,32 @@ impl World {
                     false => Ok(()),
                 }
             }
-            Seen::Leadership { term, leader: Some(leader) } => self.checkers.leaders.told(term, leader),
-            Seen::Leadership { .. } => Ok(()),
-            Seen::Administered => {
+            RaftNodeReport::Leadership { term, leader: Some(leader) } => {
+                self.checkers.leaders.told(term, leader)
+            }
+            RaftNodeReport::Leadership { .. } => Ok(()),
+            RaftNodeReport::Administered => {
                 self.counts.administered += 1;
                 Ok(())
             }
             // A leader remembers what the node had acknowledged, and refuses it. The next leader takes it back.
-            Seen::OlderCopy if self.victim.as_ref().is_some_and(|it| it.at == at && it.was_restored) => {
+            RaftNodeReport::OlderCopy
+                if self.victim.as_ref().is_some_and(|it| it.at == at && it.was_restored) =>
+            {
                 self.nodes[at].life.iter().for_each(|life| life.disk.crash());
                 Ok(())
             }
-            Seen::OlderCopy => Err(broken("lives", format!("node {id} is taken for an older copy"))),
-            Seen::NoSpace => {
+            RaftNodeReport::OlderCopy => {
+                Err(broken("lives", format!("node {id} is taken for an older copy")))
+            }
+            RaftNodeReport::NoSpace => {
                 // The node is started again, as a supervisor would do.
                 if let Some(life) = &self.nodes[at].life {
                     life.disk.crash();
                 }
                 Ok(())
             }
-            Seen::Ended(why) => Err(broken("lives", format!("node {id} cannot go on: {why}"))),
+            RaftNodeReport::Ended(why) => Err(broken("lives", format!("node {id} cannot go on: {why}"))),
         }
     }
 
@@ -381,38 +387,38 @@ impl World {
         }
     }
 
-    fn on_event(&mut self, event: Event) -> Verdict {
+    fn on_event(&mut self, event: RaftWorldEvent) -> CheckResult {
         match event {
-            Event::Call(call) => self.on_call(call)?,
-            Event::Reply(reply) => self.on_reply(reply)?,
-            Event::Forget(_) => {}
-            Event::Start(at) => self.start(at),
-            Event::Found(at) => self.found(at),
-            Event::Ask => self.ask(),
-            Event::Administer => self.administer(),
-            Event::Fault => self.fault(),
-            Event::Copy => self.copy(),
-            Event::Restore => self.restore(),
-            Event::GoOn { node, life } => {
+            RaftWorldEvent::Call(call) => self.on_call(call)?,
+            RaftWorldEvent::Reply(reply) => self.on_reply(reply)?,
+            RaftWorldEvent::Forget(_) => {}
+            RaftWorldEvent::Start(at) => self.start(at),
+            RaftWorldEvent::Found(at) => self.found(at),
+            RaftWorldEvent::Ask => self.ask(),
+            RaftWorldEvent::Administer => self.administer(),
+            RaftWorldEvent::Fault => self.fault(),
+            RaftWorldEvent::Copy => self.copy(),
+            RaftWorldEvent::Restore => self.restore(),
+            RaftWorldEvent::GoOn { node, life } => {
                 if self.nodes[node].lives == life
                     && let Some(life) = &mut self.nodes[node].life
                 {
                     life.stalled = false;
                 }
             }
-            Event::SpaceAgain(node) => self.nodes[node].disk.set_full(false),
-            Event::Calm => self.calm(),
-            Event::Heal => self.heal(),
-            Event::Look => self.look()?,
+            RaftWorldEvent::SpaceAgain(node) => self.nodes[node].disk.set_full(false),
+            RaftWorldEvent::Calm => self.calm(),
+            RaftWorldEvent::Heal => self.heal(),
+            RaftWorldEvent::Look => self.look()?,
         }
         Ok(())
     }
 
-    fn on_call(&mut self, mut call: Call) -> Verdict {
+    fn on_call(&mut self, mut call: CallInTransit) -> CheckResult {
         let taken = saboteur::on_call(self.sabotage, &mut self.rng, &mut call);
         self.checkers.on_call(&call)?;
         if let Some(answer) = taken {
-            self.hub.borrow_mut().send_reply(Reply { call, answer });
+            self.hub.borrow_mut().send_reply(ReplyInTransit { call, answer });
             return Ok(());
         }
         let at = self.at(call.to);
@@ -421,13 +427,13 @@ impl World {
             Some(life) => drop(life.calls.send(call)),
             None => {
                 let answer = Err(CallError::Unreachable(format!("node {} is down", call.to)));
-                self.hub.borrow_mut().send_reply(Reply { call, answer });
+                self.hub.borrow_mut().send_reply(ReplyInTransit { call, answer });
             }
         }
         Ok(())
     }
 
-    fn on_reply(&mut self, mut reply: Reply) -> Verdict {
+    fn on_reply(&mut self, mut reply: ReplyInTransit) -> CheckResult {
         saboteur::on_reply(self.sabotage, &mut reply);
         self.checkers.on_reply(&reply)?;
         // The caller may have given up, or be gone.
@@ -444,7 +450,7 @@ impl World {
             return;
         }
         if let Some(left) = self.down_until.get(&at).and_then(|until| until.checked_sub(self.now())) {
-            return self.after(left + Duration::from_millis(1), Event::Start(at));
+            return self.after(left + Duration::from_millis(1), RaftWorldEvent::Start(at));
         }
         let lives = self.nodes[at].lives + 1;
         let id = self.nodes[at].id;
@@ -452,7 +458,7 @@ impl World {
         self.running().into_iter().for_each(|other| self.tell_active(other));
         let seed = self.rng.draw();
         self.setups[at].raft.seed = seed;
-        if self.sabotage != Some(Sabotage::LivesAlike) {
+        if self.sabotage != Some(RaftSabotage::LivesAlike) {
             self.setups[at].raft.incarnation = Incarnation(lives);
         }
         let rng = Rng::new(self.seed, "raft life", lives << 32 | u64::from(id.0));
@@ -466,7 +472,7 @@ impl World {
         // The first thing that a node does is to register.
         let register = RegisterNode { node: id, incarnation: Incarnation(lives), ..RegisterNode::default() };
         let entry = Entry { commands: vec![Command::RegisterNode(register)] };
-        self.order(at, Order::Propose { proposal: ProposalId(REGISTRATION), entry });
+        self.order(at, RaftNodeCommand::Propose { proposal: ProposalId(REGISTRATION), entry });
         if self.founders.contains_key(&id) {
             self.found(at);
         }
@@ -479,17 +485,17 @@ impl World {
             return;
         }
         let mut founders = self.founders.clone();
-        if self.sabotage == Some(Sabotage::FoundedTwice) && id == NodeId(1) {
+        if self.sabotage == Some(RaftSabotage::FoundedTwice) && id == NodeId(1) {
             founders.retain(|node, _| *node == id);
         }
-        self.order(at, Order::Found(founders));
+        self.order(at, RaftNodeCommand::Found(founders));
         let again = Duration::from_millis(self.rng.range(200..1000));
-        self.after(again, Event::Found(at));
+        self.after(again, RaftWorldEvent::Found(at));
     }
 
-    fn order(&mut self, at: usize, order: Order) {
+    fn order(&mut self, at: usize, order: RaftNodeCommand) {
         if let Some(life) = &mut self.nodes[at].life {
-            if matches!(order, Order::Propose { .. }) {
+            if matches!(order, RaftNodeCommand::Propose { .. }) {
                 life.proposals += 1;
             }
             // A node that is ending accepts no requests.
@@ -519,14 +525,14 @@ impl World {
             }
         }
         let again = Duration::from_millis(self.rng.range(5..120));
-        self.after(again, Event::Ask);
+        self.after(again, RaftWorldEvent::Ask);
     }
 
-    fn propose(&mut self, at: usize) -> Number {
+    fn propose(&mut self, at: usize) -> ProposalNumber {
         let number = self.next_number;
         self.next_number += 1;
         let entry = entry_of(self.nodes[at].id, number);
-        self.order(at, Order::Propose { proposal: ProposalId(u64::from(number)), entry });
+        self.order(at, RaftNodeCommand::Propose { proposal: ProposalId(u64::from(number)), entry });
         number
     }
 
@@ -545,14 +551,14 @@ impl World {
         });
         if let Some(leader) = leader {
             let order = match self.rng.below(8) {
-                0 | 1 => Order::Transfer(to),
-                2..=4 if self.victim.is_some() => Order::Transfer(to),
-                2 => Order::Demote(to),
-                3 | 4 => Order::Promote(to),
-                5 => Order::Learner(to),
-                _ => Order::Probe { entries: self.rng.range(1..200), bytes: self.rng.index(2000) },
+                0 | 1 => RaftNodeCommand::Transfer(to),
+                2..=4 if self.victim.is_some() => RaftNodeCommand::Transfer(to),
+                2 => RaftNodeCommand::Demote(to),
+                3 | 4 => RaftNodeCommand::Promote(to),
+                5 => RaftNodeCommand::Learner(to),
+                _ => RaftNodeCommand::Probe { entries: self.rng.range(1..200), bytes: self.rng.index(2000) },
             };
-            if matches!(order, Order::Probe { .. }) && self.rng.flip() {
+            if matches!(order, RaftNodeCommand::Probe { .. }) && self.rng.flip() {
                 // Few other entries span several sectors, so this is where a power loss can tear a record.
                 let (at, ops) = (*self.rng.pick(&running), self.rng.range(1..12));
                 self.nodes[at].disk.crash_after(ops);
@@ -560,7 +566,7 @@ impl World {
             self.order(leader, order);
         }
         let again = Duration::from_millis(self.rng.range(100..4000));
-        self.after(again, Event::Administer);
+        self.after(again, RaftWorldEvent::Administer);
     }
 
     fn fault(&mut self) {
@@ -597,7 +603,7 @@ impl World {
                 }
             }
             6 => {
-                let mood = Mood {
+                let mood = NetConditions {
                     lost: u32::try_from(self.rng.below(u64::from(self.worst.lost) + 1)).expect("below 1000"),
                     delay_max: self.rng.between(Duration::ZERO, self.worst.delay_max),
                     ordered: self.worst.ordered,
@@ -610,19 +616,19 @@ impl World {
                 if let Some(life) = &mut self.nodes[at].life {
                     life.stalled = true;
                     self.counts.stalls += 1;
-                    self.after(pause, Event::GoOn { node: at, life: lives });
+                    self.after(pause, RaftWorldEvent::GoOn { node: at, life: lives });
                 }
             }
             9 => {
                 self.nodes[at].disk.set_full(true);
                 self.counts.full_disks += 1;
                 let pause = Duration::from_millis(self.rng.range(50..4000));
-                self.after(pause, Event::SpaceAgain(at));
+                self.after(pause, RaftWorldEvent::SpaceAgain(at));
             }
             _ => self.calm(),
         }
         let again = Duration::from_millis(self.rng.range(50..2500));
-        self.after(again, Event::Fault);
+        self.after(again, RaftWorldEvent::Fault);
     }
 
     fn crash(&mut self, at: usize) {
@@ -639,7 +645,7 @@ impl World {
         let now = self.now();
         let Some(victim) = self.victim.as_mut().filter(|_| self.healing.is_none()) else { return };
         if !is_ready {
-            return self.after(LOOK, Event::Copy);
+            return self.after(LOOK, RaftWorldEvent::Copy);
         }
         victim.copy = Some(self.nodes[victim.at].disk.copy());
         let (other, ends) = (victim.rng.index(self.nodes.len()), victim.rng.flip());
@@ -652,7 +658,7 @@ impl World {
             let paths = self.nodes.iter().flat_map(|node| [(id, node.id), (node.id, id)]);
             self.hub.borrow_mut().cut.extend(paths);
         }
-        self.after(pause, Event::Restore);
+        self.after(pause, RaftWorldEvent::Restore);
     }
 
     /// Puts the copy back. Some other nodes end at the same moment, and may return later than the victim.
@@ -670,9 +676,9 @@ impl World {
         node.disk.restore(victim.copy.take().expect("a copy comes first"));
         self.hub.borrow_mut().note(&format!("** node {} gets the older copy", node.id), &[]);
         self.counts.older_copies += 1;
-        self.after(RESTORE_TIME, Event::Calm);
-        self.after(Duration::from_millis(victim.rng.range(3000..9000)), Event::Copy);
-        self.victim = Some(Victim { was_restored: true, ..victim });
+        self.after(RESTORE_TIME, RaftWorldEvent::Calm);
+        self.after(Duration::from_millis(victim.rng.range(3000..9000)), RaftWorldEvent::Copy);
+        self.victim = Some(RolledBackNode { was_restored: true, ..victim });
     }
 
     fn keep_down(&mut self, at: usize, until: Duration) {
@@ -684,18 +690,18 @@ impl World {
     fn calm(&mut self) {
         let mut hub = self.hub.borrow_mut();
         hub.cut.clear();
-        hub.mood = Mood { ordered: self.worst.ordered, ..Mood::CALM };
+        hub.mood = NetConditions { ordered: self.worst.ordered, ..NetConditions::CALM };
     }
 
     /// Ends all faults, so that the group can recover.
     fn heal(&mut self) {
         self.calm();
         self.hub.borrow_mut().note("** it heals", &[]);
-        if self.sabotage == Some(Sabotage::NeverHealed) {
+        if self.sabotage == Some(RaftSabotage::NeverHealed) {
             let (first, last) = (self.nodes[0].id, self.nodes[self.nodes.len() - 1].id);
             self.hub.borrow_mut().cut.extend([(first, last), (last, first)]);
         }
-        self.healing = Some(Healing { since: self.now(), ..Healing::default() });
+        self.healing = Some(HealingProgress { since: self.now(), ..HealingProgress::default() });
         if self.victim.as_ref().is_some_and(|victim| victim.was_restored) {
             // A leader that refuses the victim does so for all of its term.
             for at in self.running() {
@@ -717,7 +723,7 @@ impl World {
                 None => self.start(at),
             }
         }
-        self.after(LOOK, Event::Look);
+        self.after(LOOK, RaftWorldEvent::Look);
     }
 
     /// Returns the indexes of the group's members, as the leader of the latest term knows them.
@@ -732,12 +738,12 @@ impl World {
         }
     }
 
-    fn look(&mut self) -> Verdict {
+    fn look(&mut self) -> CheckResult {
         let members = self.members();
         let healing = self.healing.as_ref().expect("one looks while it heals");
         let since = healing.since;
         // Only nodes that are up are asked for their last proposal. Others follow at a later check.
-        let is_missing = |node: &Node| node.life.is_some() && !healing.given.contains_key(&node.id);
+        let is_missing = |node: &RaftSimNode| node.life.is_some() && !healing.given.contains_key(&node.id);
         let missing: Vec<usize> = members.into_iter().filter(|at| is_missing(&self.nodes[*at])).collect();
         for at in missing {
             let number = self.propose(at);
@@ -757,7 +763,7 @@ impl World {
             let what = format!("{HEAL:?} after the last fault it has not converged: {}", said.join("; "));
             return Err(broken("I11 convergence", what));
         }
-        self.after(LOOK, Event::Look);
+        self.after(LOOK, RaftWorldEvent::Look);
         Ok(())
     }
 
@@ -768,7 +774,7 @@ impl World {
         let Some(healing) = &self.healing else { return false };
         let newest = self.checkers.history.newest();
         let applied = |at: &usize| {
-            let life: Option<&Life> = self.nodes[*at].life.as_ref();
+            let life: Option<&RunningIncarnation> = self.nodes[*at].life.as_ref();
             healing.done.contains(&self.nodes[*at].id)
                 && life.is_some_and(|life| life.revision.get() == newest)
         };
@@ -779,10 +785,10 @@ impl World {
 /// The proposal id of all node registrations. Other proposals are numbered from 1.
 const REGISTRATION: u64 = 0;
 
-fn number_of(proposal: ProposalId) -> Number {
-    Number::try_from(proposal.0).expect("a run has few proposals")
+fn number_of(proposal: ProposalId) -> ProposalNumber {
+    ProposalNumber::try_from(proposal.0).expect("a run has few proposals")
 }
 
-fn is_numbered(number: Number) -> bool {
+fn is_numbered(number: ProposalNumber) -> bool {
     u64::from(number) != REGISTRATION
 }

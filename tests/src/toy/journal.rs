@@ -19,7 +19,7 @@ pub(super) const CHUNK_HEADER: usize = 20;
 pub(super) const WINDOW: u32 = 64 * 1024;
 
 #[derive(Debug, Default)]
-pub(super) struct Journal {
+pub(super) struct ToyJournal {
     pub(super) ops: u64,
     pub(super) position: u64,
     pub(super) chunk: u64,
@@ -33,7 +33,7 @@ pub(super) struct Journal {
     pub(super) found: BytesMut,
 }
 
-impl Journal {
+impl ToyJournal {
     pub(super) fn op(&mut self) -> OpNo {
         self.ops += 1;
         OpNo(self.ops)
@@ -63,30 +63,30 @@ impl Journal {
     }
 
     /// Parses the next chunk in the bytes that recovery has read.
-    pub(super) fn next_chunk(&mut self, bug: Option<Bug>) -> Found {
-        let Some(mut header) = self.found.get(..CHUNK_HEADER) else { return Found::Part };
+    pub(super) fn next_chunk(&mut self, bug: Option<Bug>) -> ToyJournalItem {
+        let Some(mut header) = self.found.get(..CHUNK_HEADER) else { return ToyJournalItem::Part };
         let sound = header.get_u32() == MAGIC && header.get_u64() == self.chunk;
         let (len, crc) = (header.get_u32() as usize, header.get_u32());
         if !sound || len as u64 > FILE_BYTES {
-            return Found::End;
+            return ToyJournalItem::End;
         }
         let whole = (CHUNK_HEADER + len).next_multiple_of(SECTOR);
         if self.found.len() < whole {
-            return Found::Part;
+            return ToyJournalItem::Part;
         }
         let body = Bytes::copy_from_slice(&self.found[CHUNK_HEADER..CHUNK_HEADER + len]);
         if crc_of(self.chunk, &body) != crc && bug != Some(Bug::RecoversWithoutCrc) {
-            return Found::End;
+            return ToyJournalItem::End;
         }
         self.found.advance(whole);
         self.position += whole as u64;
         self.chunk += 1;
-        Found::Chunk(body)
+        ToyJournalItem::Chunk(body)
     }
 }
 
 /// What the journal holds at the position that recovery has reached.
-pub(super) enum Found {
+pub(super) enum ToyJournalItem {
     Chunk(Bytes),
     /// An incomplete chunk. More bytes must be read before the chunk can be parsed.
     Part,

@@ -19,13 +19,13 @@ use highwater_shards::mail::{
 use highwater_shards::shard::{ClientInput, FatalReason, Input, Machine, Output};
 use highwater_shards::time::{Instant, TimerTable};
 
-use self::journal::{FILE, FILE_BYTES, Found, Journal, WINDOW};
-use self::partition::{Partition, Waiter};
+use self::journal::{FILE, FILE_BYTES, ToyJournal, ToyJournalItem, WINDOW};
+use self::partition::{ToyPartition, ToyWaiter};
 use crate::config::Config;
 use crate::control::ScriptedControl;
 use crate::front::{SimFront, SimWire};
 use crate::records::HEADER;
-use crate::world::{Builder, Plan};
+use crate::world::{ShardParams, SimNodeBuilder};
 
 /// A deliberate bug that a test can enable in the toy shard, the minimal shard that is used to test the checkers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -91,21 +91,21 @@ pub struct ToyBuilder {
     pub bug: Option<Bug>,
 }
 
-impl Builder for ToyBuilder {
+impl SimNodeBuilder for ToyBuilder {
     type Wire = SimWire;
-    type Machine = Toy;
+    type Machine = ToyShard;
     type Plane = ScriptedControl;
 
     fn wire(&self, _: &Config) -> SimWire {
         SimWire
     }
 
-    fn build(&mut self, plan: Plan<'_, SimFront>) -> Toy {
-        Toy::new(plan.shard, plan.front, self.bug)
+    fn build(&mut self, plan: ShardParams<'_, SimFront>) -> ToyShard {
+        ToyShard::new(plan.shard, plan.front, self.bug)
     }
 }
 
-pub struct Toy {
+pub struct ToyShard {
     shard: ShardId,
     front: SimFront,
     bug: Option<Bug>,
@@ -114,14 +114,14 @@ pub struct Toy {
     sessions: BTreeMap<ConnId, <SimFront as Front>::Session>,
     acts: Vec<Act<SimFront>>,
     timers: TimerTable<(ConnId, Token)>,
-    partitions: BTreeMap<PartitionId, Partition>,
-    journal: Journal,
+    partitions: BTreeMap<PartitionId, ToyPartition>,
+    journal: ToyJournal,
     outputs: VecDeque<Output<SimFront>>,
     stopping: bool,
     sends: u64,
 }
 
-impl Toy {
+impl ToyShard {
     fn new(shard: ShardId, front: SimFront, bug: Option<Bug>) -> Self {
         let mut toy = Self {
             shard,
@@ -133,7 +133,7 @@ impl Toy {
             acts: Vec::new(),
             timers: TimerTable::default(),
             partitions: BTreeMap::new(),
-            journal: Journal::default(),
+            journal: ToyJournal::default(),
             outputs: VecDeque::new(),
             stopping: false,
             sends: 0,
@@ -244,7 +244,7 @@ impl Toy {
                     Ok((base, end)) => {
                         let durable_later = acks == Acks::All && bug != Some(Bug::AcksBeforeFlush);
                         if durable_later && end > partition.high_watermark {
-                            partition.waiters.push(Waiter { end, base, deadline, to });
+                            partition.waiters.push(ToyWaiter { end, base, deadline, to });
                             return None;
                         }
                         Some(appended(base))
@@ -382,12 +382,12 @@ impl Toy {
         self.journal.found.extend_from_slice(bytes);
         loop {
             let mut batches = match self.journal.next_chunk(self.bug) {
-                Found::Chunk(body) => body,
-                Found::Part if bytes.len() == WINDOW as usize => {
+                ToyJournalItem::Chunk(body) => body,
+                ToyJournalItem::Part if bytes.len() == WINDOW as usize => {
                     let read = self.journal.read();
                     return self.outputs.push_back(Output::Disk(read));
                 }
-                Found::Part | Found::End => return self.recovered(),
+                ToyJournalItem::Part | ToyJournalItem::End => return self.recovered(),
             };
             while batches.len() > 20 {
                 let topic = TopicId(batches.get_u128());
@@ -497,7 +497,7 @@ impl Toy {
     }
 }
 
-impl Machine for Toy {
+impl Machine for ToyShard {
     type Front = SimFront;
 
     fn handle(&mut self, now: Instant, input: Input<SimFront>) {

@@ -10,30 +10,30 @@ use highwater_shards::mail::{
 use highwater_shards::time::Instant;
 
 use super::Bug;
-use super::journal::Journal;
+use super::journal::ToyJournal;
 use crate::records;
 
 #[derive(Debug, Default)]
-pub(super) struct Partition {
+pub(super) struct ToyPartition {
     pub(super) assignment: Option<Assignment>,
-    pub(super) log: Vec<Stored>,
+    pub(super) log: Vec<ToyBatch>,
     pub(super) end: u64,
     pub(super) flushed: u64,
     pub(super) high_watermark: u64,
-    pub(super) waiters: Vec<Waiter>,
+    pub(super) waiters: Vec<ToyWaiter>,
     pub(super) watchers: Vec<ReplyTo>,
-    pub(super) producers: BTreeMap<u64, VecDeque<Remembered>>,
+    pub(super) producers: BTreeMap<u64, VecDeque<ToySequence>>,
 }
 
 #[derive(Debug)]
-pub(super) struct Stored {
+pub(super) struct ToyBatch {
     pub(super) base: u64,
     pub(super) records: u32,
     pub(super) bytes: Bytes,
 }
 
 #[derive(Debug)]
-pub(super) struct Waiter {
+pub(super) struct ToyWaiter {
     pub(super) end: u64,
     pub(super) base: u64,
     pub(super) deadline: Instant,
@@ -41,13 +41,13 @@ pub(super) struct Waiter {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Remembered {
+pub(super) struct ToySequence {
     pub(super) sequence: u32,
     pub(super) next: u32,
     pub(super) base: u64,
 }
 
-impl Partition {
+impl ToyPartition {
     pub(super) fn led(&self) -> Option<&Assignment> {
         self.assignment.as_ref().filter(|a| a.leader.is_some())
     }
@@ -63,7 +63,7 @@ impl Partition {
         records: &Bytes,
         acks: Acks,
         bug: Option<Bug>,
-        journal: &mut Journal,
+        journal: &mut ToyJournal,
     ) -> Result<(u64, u64), PartitionError> {
         if acks == Acks::All && self.too_few() && bug != Some(Bug::IgnoresIsr) {
             return Err(PartitionError::NotEnoughReplicas);
@@ -118,13 +118,13 @@ impl Partition {
         let base = self.end;
         if let Some((producer, sequence)) = stamp(&bytes).filter(|_| keep_producers) {
             let known = self.producers.entry(producer).or_default();
-            known.push_back(Remembered { sequence, next: sequence + records, base });
+            known.push_back(ToySequence { sequence, next: sequence + records, base });
             if known.len() > 5 {
                 known.pop_front();
             }
         }
         self.end += u64::from(records);
-        self.log.push(Stored { base, records, bytes });
+        self.log.push(ToyBatch { base, records, bytes });
     }
 
     pub(super) fn advance(&mut self, bug: Option<Bug>) {

@@ -6,10 +6,10 @@ use std::time::Duration;
 use highwater_shards::ids::{NodeId, PartitionId};
 use highwater_shards::time::Instant;
 
-use super::aims::Aimed;
-use super::{Builder, Event, Phase, World};
-use crate::checkers::Verdict;
-use crate::disk::Crash;
+use super::aims::TriggeredFault;
+use super::{SimNodeBuilder, SimWorld, WorldEvent, WorldPhase};
+use crate::checkers::CheckResult;
+use crate::disk::CrashKind;
 use crate::net::{index_of, node_id};
 use crate::plane::Plane;
 
@@ -17,7 +17,7 @@ use crate::plane::Plane;
 const POLL: Duration = Duration::from_millis(10);
 
 #[derive(Debug)]
-pub(super) struct Absence {
+pub(super) struct NodeAbsence {
     pub node: usize,
     partition: PartitionId,
     /// The replicas that the partition is moving to.
@@ -27,7 +27,7 @@ pub(super) struct Absence {
     rests_until: Instant,
 }
 
-impl<B: Builder> World<B> {
+impl<B: SimNodeBuilder> SimWorld<B> {
     pub(super) fn begin_absence(&mut self) {
         let Some(truth) = self.plane.truth().filter(|_| self.absence.is_none()) else { return };
         let compacted: Vec<_> = truth.values().filter(|now| now.config.log.compact).collect();
@@ -40,15 +40,15 @@ impl<B: Builder> World<B> {
         }
         let (partition, moves_left) = (now.partition, rng.range(1..4));
         self.absence =
-            Some(Absence { node, partition, target: Vec::new(), moves_left, rests_until: self.now });
+            Some(NodeAbsence { node, partition, target: Vec::new(), moves_left, rests_until: self.now });
         self.trace.note(self.now, &format!("node {} stays away while {partition} moves", node_id(node)));
         if self.net.node(node).up {
-            self.nodes[node].doom.get_or_insert((self.trace.events(), Crash::Kill));
+            self.nodes[node].doom.get_or_insert((self.trace.events(), CrashKind::Kill));
         }
-        self.after(POLL, Event::Absence);
+        self.after(POLL, WorldEvent::Absence);
     }
 
-    pub(super) fn step_absence(&mut self) -> Verdict {
+    pub(super) fn step_absence(&mut self) -> CheckResult {
         let Some(mut absence) = self.absence.take() else { return Ok(()) };
         let (away, partition) = (node_id(absence.node), absence.partition);
         let replicas = self.plane.truth().expect("it is a cluster")[&partition].replicas.clone();
@@ -62,7 +62,7 @@ impl<B: Builder> World<B> {
         // An operator's other moves, or the faults, may keep this one from ending.
         let is_overdue = self.now > absence.rests_until + Duration::from_secs(2);
         let is_due = self.now >= absence.rests_until && (has_moved || is_overdue);
-        if self.phase != Phase::Faults || (is_due && absence.moves_left == 0) {
+        if self.phase != WorldPhase::Faults || (is_due && absence.moves_left == 0) {
             let stay = replicas.iter().copied().filter(|&node| node != away).take(2);
             let mut back: Vec<NodeId> = stay.chain([away]).collect();
             back.extend(others.into_iter().filter(|node| !replicas.contains(node)).take(3 - back.len()));
@@ -77,28 +77,28 @@ impl<B: Builder> World<B> {
             absence.target = target.clone().unwrap_or_default();
         }
         self.absence = Some(absence);
-        self.after(POLL, Event::Absence);
+        self.after(POLL, WorldEvent::Absence);
         target.map_or(Ok(()), |target| self.reassign(partition, target))
     }
 
     /// Gives the partition back. Often its replicas restart first, and so know only what their disks say.
-    fn end_absence(&mut self, node: usize, partition: PartitionId, replicas: Vec<NodeId>) -> Verdict {
+    fn end_absence(&mut self, node: usize, partition: PartitionId, replicas: Vec<NodeId>) -> CheckResult {
         self.counts.absences += 1;
         if self.dice.provoke.chance(700) {
             for &replica in &replicas {
-                self.inflict_aimed(Aimed::Crash {
+                self.inflict_aimed(TriggeredFault::Crash {
                     node: index_of(replica),
-                    crash: Crash::Kill,
+                    crash: CrashKind::Kill,
                     returns: true,
                 });
             }
         }
         let pause = self.dice.provoke.between(Duration::from_millis(1), Duration::from_millis(300));
-        self.after(pause, Event::Restart(node));
+        self.after(pause, WorldEvent::Restart(node));
         self.reassign(partition, replicas)
     }
 
-    fn reassign(&mut self, partition: PartitionId, replicas: Vec<NodeId>) -> Verdict {
+    fn reassign(&mut self, partition: PartitionId, replicas: Vec<NodeId>) -> CheckResult {
         self.counts.moves += 1;
         self.trace.note(self.now, &format!("an operator moves {partition} to {replicas:?}"));
         self.with_plane(|plane, cx| {

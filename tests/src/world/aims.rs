@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use highwater_shards::ids::{PartitionId, ShardId};
-use highwater_shards::marks::{self, Branch};
+use highwater_shards::marks::{self, RareBranch};
 
-use super::{Builder, Event, Fault, Phase, World};
-use crate::config::{Config, Damage};
-use crate::disk::Crash;
+use super::{SimFault, SimNodeBuilder, SimWorld, WorldEvent, WorldPhase};
+use crate::config::{Config, DamageScope};
+use crate::disk::CrashKind;
 use crate::judge::Judge;
 use crate::net::{index_of, node_id};
 use crate::plane::Plane;
@@ -22,14 +22,14 @@ use crate::rng::Rng;
 const DISK_STEPS_MAX: u64 = 24;
 
 #[derive(Debug)]
-pub(super) struct Aims {
-    pub reached: BTreeSet<Branch>,
-    targets: BTreeMap<Branch, Target>,
-    waiting: Vec<Waiting>,
+pub(super) struct FaultTriggers {
+    pub reached: BTreeSet<RareBranch>,
+    targets: BTreeMap<RareBranch, FaultTrigger>,
+    waiting: Vec<PendingFault>,
 }
 
 #[derive(Debug)]
-struct Target {
+struct FaultTrigger {
     rng: Rng,
     /// How often the mark was reached since the faults began.
     hits: u64,
@@ -37,35 +37,35 @@ struct Target {
 
 /// A fault that follows a mark.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Aimed {
+pub(super) enum TriggeredFault {
     /// The node ends before its next output. With `returns`, it starts again before the others notice.
     Crash {
         node: usize,
-        crash: Crash,
+        crash: CrashKind,
         returns: bool,
     },
-    Other(Fault),
+    Other(SimFault),
 }
 
 /// A fault that is due when a node has taken more steps.
 #[derive(Debug)]
-struct Waiting {
+struct PendingFault {
     node: usize,
     /// Whether only operations of the disk count as steps. Otherwise each output does.
     is_for_disk: bool,
     steps: u64,
-    fault: Aimed,
+    fault: TriggeredFault,
 }
 
-impl Aims {
+impl FaultTriggers {
     pub fn new(config: &Config) -> Self {
         // An earlier run on this thread may have left some.
         marks::take().for_each(drop);
-        let target = |&mark: &Branch| {
+        let target = |&mark: &RareBranch| {
             let mut rng = Rng::new(config.seed, &format!("aim at {mark:?}"), 0);
-            rng.chance(config.aimed_marks).then_some((mark, Target { rng, hits: 0 }))
+            rng.chance(config.aimed_marks).then_some((mark, FaultTrigger { rng, hits: 0 }))
         };
-        let targets = Branch::ALL.iter().filter_map(target).collect();
+        let targets = RareBranch::ALL.iter().filter_map(target).collect();
         Self { reached: BTreeSet::new(), targets, waiting: Vec::new() }
     }
 
@@ -74,7 +74,7 @@ impl Aims {
     }
 }
 
-impl<B: Builder> World<B> {
+impl<B: SimNodeBuilder> SimWorld<B> {
     /// Attributes the marks since the last call to a shard.
     pub(super) fn take_marks(&mut self, node: usize, shard: ShardId) {
         for mark in marks::take() {
@@ -83,11 +83,11 @@ impl<B: Builder> World<B> {
     }
 
     /// Handles a mark of a shard, or with `None` of the node's control plane.
-    pub(super) fn on_mark(&mut self, node: usize, shard: Option<ShardId>, mark: Branch) {
+    pub(super) fn on_mark(&mut self, node: usize, shard: Option<ShardId>, mark: RareBranch) {
         self.aims.reached.insert(mark);
         self.judge.on_mark(node, mark);
         self.trace.mark(self.now, node_id(node), mark);
-        let may_fail = self.phase == Phase::Faults && self.now >= self.faults_from;
+        let may_fail = self.phase == WorldPhase::Faults && self.now >= self.faults_from;
         let Some(target) = self.aims.targets.get_mut(&mark).filter(|_| may_fail) else { return };
         target.hits += 1;
         // A rare mark is sure of its fault, and a frequent one leaves the cluster time to get on.
@@ -98,42 +98,51 @@ impl<B: Builder> World<B> {
         let fault = self.draw_aimed(node, shard, rng);
         match rng.below(8) {
             0..3 => self.inflict_aimed(fault),
-            3 => self.aims.waiting.push(Waiting { node, is_for_disk: false, steps: rng.below(8), fault }),
+            3 => {
+                self.aims.waiting.push(PendingFault { node, is_for_disk: false, steps: rng.below(8), fault })
+            }
             4..7 => {
                 let most = *rng.pick(&[4, DISK_STEPS_MAX]);
-                self.aims.waiting.push(Waiting { node, is_for_disk: true, steps: rng.below(most), fault });
+                self.aims.waiting.push(PendingFault {
+                    node,
+                    is_for_disk: true,
+                    steps: rng.below(most),
+                    fault,
+                });
             }
             _ => {
                 let most = Duration::from_millis(*rng.pick(&[2, 20, 200]));
-                self.after(rng.between(Duration::ZERO, most), Event::Aimed(fault));
+                self.after(rng.between(Duration::ZERO, most), WorldEvent::Aimed(fault));
             }
         }
     }
 
-    fn draw_aimed(&self, node: usize, shard: Option<ShardId>, rng: &mut Rng) -> Aimed {
+    fn draw_aimed(&self, node: usize, shard: Option<ShardId>, rng: &mut Rng) -> TriggeredFault {
         let nodes = self.config.nodes;
         let other = (node + 1 + rng.index(nodes - 1)) % nodes;
         let leader =
             self.partition_in_trouble(node, shard, rng).and_then(|id| self.plane.truth()?[&id].leader);
         let leader = leader.map(index_of).filter(|&leader| leader != node).unwrap_or(other);
-        let crash = *rng.pick(&[Crash::Kill, Crash::Power]);
+        let crash = *rng.pick(&[CrashKind::Kill, CrashKind::Power]);
         let damaged = match self.config.damage {
-            Some(Damage::OneNode(victim)) => victim,
+            Some(DamageScope::OneNode(victim)) => victim,
             _ => node,
         };
         let kinds = if self.config.damage.is_some() { 16 } else { 13 };
         match rng.below(kinds) {
-            0 => Aimed::Crash { node, crash, returns: false },
-            1..4 => Aimed::Crash { node, crash, returns: true },
-            4..7 => Aimed::Crash { node: leader, crash, returns: rng.chance(300) },
-            7 => Aimed::Crash { node: other, crash, returns: false },
-            8 => Aimed::Other(Fault::Stop(leader)),
-            9 => Aimed::Other(Fault::Stop(*rng.pick(&[node, other]))),
-            10 => Aimed::Other(Fault::Blackout),
-            11 => Aimed::Other(*rng.pick(&[Fault::CutBoth(node, leader), Fault::BreakLinks(node, leader)])),
-            12 => Aimed::Other(Fault::Isolate { node: leader, unheard: true, deaf: true }),
-            13 => Aimed::Other(Fault::Damage(damaged)),
-            _ => Aimed::Other(Fault::Holes(damaged)),
+            0 => TriggeredFault::Crash { node, crash, returns: false },
+            1..4 => TriggeredFault::Crash { node, crash, returns: true },
+            4..7 => TriggeredFault::Crash { node: leader, crash, returns: rng.chance(300) },
+            7 => TriggeredFault::Crash { node: other, crash, returns: false },
+            8 => TriggeredFault::Other(SimFault::Stop(leader)),
+            9 => TriggeredFault::Other(SimFault::Stop(*rng.pick(&[node, other]))),
+            10 => TriggeredFault::Other(SimFault::Blackout),
+            11 => TriggeredFault::Other(
+                *rng.pick(&[SimFault::CutBoth(node, leader), SimFault::BreakLinks(node, leader)]),
+            ),
+            12 => TriggeredFault::Other(SimFault::Isolate { node: leader, unheard: true, deaf: true }),
+            13 => TriggeredFault::Other(SimFault::Damage(damaged)),
+            _ => TriggeredFault::Other(SimFault::Holes(damaged)),
         }
     }
 
@@ -156,7 +165,7 @@ impl<B: Builder> World<B> {
 
     /// Counts an output of a node towards the faults that wait for it.
     pub(super) fn on_step(&mut self, node: usize, is_of_disk: bool) {
-        let is_due = |waiting: &mut Waiting| {
+        let is_due = |waiting: &mut PendingFault| {
             let counts = waiting.node == node && (is_of_disk || !waiting.is_for_disk);
             counts && waiting.steps.checked_sub(1).map(|left| waiting.steps = left).is_none()
         };
@@ -166,19 +175,19 @@ impl<B: Builder> World<B> {
     }
 
     /// Lets a fault happen as soon as the current step allows.
-    pub(super) fn inflict_aimed(&mut self, fault: Aimed) {
-        if self.phase != Phase::Faults {
+    pub(super) fn inflict_aimed(&mut self, fault: TriggeredFault) {
+        if self.phase != WorldPhase::Faults {
             return;
         }
         self.counts.aimed_faults += 1;
         self.trace.note(self.now, &format!("aimed at a mark: {fault:?}"));
         match fault {
-            Aimed::Crash { node, crash, returns } if self.net.node(node).up => {
+            TriggeredFault::Crash { node, crash, returns } if self.net.node(node).up => {
                 self.nodes[node].doom = Some((self.trace.events(), crash));
                 self.nodes[node].returns_at_once = returns;
             }
-            Aimed::Crash { .. } => {}
-            Aimed::Other(fault) => self.after(Duration::ZERO, Event::Inflict(fault)),
+            TriggeredFault::Crash { .. } => {}
+            TriggeredFault::Other(fault) => self.after(Duration::ZERO, WorldEvent::Inflict(fault)),
         }
     }
 }

@@ -7,26 +7,26 @@ use highwater_shards::front::CloseReason;
 use highwater_shards::ids::ConnId;
 use highwater_shards::shard::{ClientInput, Input};
 
-use super::{Builder, Event, Item, Place, World};
-use crate::checkers::Verdict;
-use crate::client::Act;
-use crate::conn::{Conn, Up};
+use super::{ConnEndpoint, SimNodeBuilder, SimWorld, TurnInput, WorldEvent};
+use crate::checkers::CheckResult;
+use crate::client::ClientAction;
+use crate::conn::{ClientSend, SimConn};
 
-impl<B: Builder> World<B> {
-    fn client_conn(&mut self, id: ConnId) -> &mut Conn {
+impl<B: SimNodeBuilder> SimWorld<B> {
+    fn client_conn(&mut self, id: ConnId) -> &mut SimConn {
         match self.place(id) {
-            Place::Client(c) => c,
-            Place::Peer(..) => unreachable!("a client's connection is none between nodes"),
+            ConnEndpoint::Client(c) => c,
+            ConnEndpoint::Peer(..) => unreachable!("a client's connection is none between nodes"),
         }
     }
 
     fn deliver_client(&mut self, id: ConnId, input: ClientInput) {
         let c = self.client_conn(id);
         let (node, shard) = (c.node, c.shard);
-        self.deliver(node, shard, Item::Input(Input::Client(input)));
+        self.deliver(node, shard, TurnInput::Input(Input::Client(input)));
     }
 
-    pub(super) fn on_up(&mut self, id: ConnId, up: Up) {
+    pub(super) fn on_up(&mut self, id: ConnId, up: ClientSend) {
         let c = self.client_conn(id);
         let (node, life, closed) = (c.node, c.life, c.closed);
         if closed || !self.net.is_life(node, life) {
@@ -34,15 +34,15 @@ impl<B: Builder> World<B> {
         }
         let c = self.client_conn(id);
         let input = match up {
-            Up::Open => {
+            ClientSend::Open => {
                 c.open = true;
                 ClientInput::Opened { conn: id, peer: SocketAddr::from((Ipv4Addr::LOCALHOST, 1)) }
             }
-            Up::Frame(frame) => match c.inbox.frame(frame) {
+            ClientSend::Frame(frame) => match c.inbox.frame(frame) {
                 Some(frame) => ClientInput::Frame { conn: id, frame },
                 None => return,
             },
-            Up::Close => {
+            ClientSend::Close => {
                 (c.open, c.closed) = (false, true);
                 ClientInput::Closed { conn: id, reason: CloseReason::Peer }
             }
@@ -51,7 +51,9 @@ impl<B: Builder> World<B> {
     }
 
     pub(super) fn receive(&mut self, id: ConnId, on: bool) {
-        let Some(Place::Client(c)) = self.places.get_mut(usize::try_from(id.0).expect("few")) else { return };
+        let Some(ConnEndpoint::Client(c)) = self.places.get_mut(usize::try_from(id.0).expect("few")) else {
+            return;
+        };
         if c.open {
             for frame in c.inbox.receive(on, &mut self.dice.net) {
                 self.deliver_client(id, ClientInput::Frame { conn: id, frame });
@@ -70,17 +72,19 @@ impl<B: Builder> World<B> {
         c.arriving |= arrive;
         if take {
             let delay = self.dice.net.between(Duration::ZERO, Duration::from_micros(5));
-            self.after(delay, Event::Take(id));
+            self.after(delay, WorldEvent::Take(id));
         }
         if arrive {
             let delay = self.dice.net.tailed(&self.config.net);
-            self.after(delay, Event::Arrive(id));
+            self.after(delay, WorldEvent::Arrive(id));
         }
     }
 
     pub(super) fn on_take(&mut self, id: ConnId) {
         let socket_bytes = self.config.socket_bytes;
-        let Some(Place::Client(c)) = self.places.get_mut(usize::try_from(id.0).expect("few")) else { return };
+        let Some(ConnEndpoint::Client(c)) = self.places.get_mut(usize::try_from(id.0).expect("few")) else {
+            return;
+        };
         c.taking = false;
         if !c.can_take(socket_bytes) {
             return;
@@ -101,7 +105,7 @@ impl<B: Builder> World<B> {
         self.pump(id);
     }
 
-    pub(super) fn on_arrive(&mut self, id: ConnId) -> Verdict {
+    pub(super) fn on_arrive(&mut self, id: ConnId) -> CheckResult {
         let c = self.client_conn(id);
         c.arriving = false;
         if !c.has_arrivals() {
@@ -122,34 +126,34 @@ impl<B: Builder> World<B> {
         }
         if answered || ended {
             let appointment = self.appoint(client);
-            self.after(Duration::ZERO, Event::Turn(client, appointment));
+            self.after(Duration::ZERO, WorldEvent::Turn(client, appointment));
         }
         self.pump(id);
         Ok(())
     }
 
-    pub(super) fn act(&mut self, client: usize, act: Act) {
+    pub(super) fn act(&mut self, client: usize, act: ClientAction) {
         match act {
-            Act::Connect(node, nth) => {
+            ClientAction::Connect(node, nth) => {
                 let ready: Vec<_> = self.ready(node).collect();
                 let (shard, life) = (ready[nth % ready.len()], self.net.node(node).life);
-                let id = self.new_conn(Place::Client(Conn::new(node, shard, client, life)));
+                let id = self.new_conn(ConnEndpoint::Client(SimConn::new(node, shard, client, life)));
                 self.clients[client].connected(node, life, id, self.now);
-                self.send_up(id, Up::Open);
+                self.send_up(id, ClientSend::Open);
             }
-            Act::Frame(node, frame) => {
+            ClientAction::Frame(node, frame) => {
                 if let Some(id) = self.clients[client].conn(node) {
-                    self.send_up(id, Up::Frame(frame));
+                    self.send_up(id, ClientSend::Frame(frame));
                 }
             }
-            Act::Disconnect(node) => {
+            ClientAction::Disconnect(node) => {
                 if let Some(id) = self.clients[client].conn(node) {
                     self.client_conn(id).abandoned = true;
-                    self.send_up(id, Up::Close);
+                    self.send_up(id, ClientSend::Close);
                     self.clients[client].disconnected(node);
                 }
             }
-            Act::Reading(node, on) => {
+            ClientAction::Reading(node, on) => {
                 if let Some(id) = self.clients[client].conn(node) {
                     self.client_conn(id).reading = on;
                     self.pump(id);
@@ -158,9 +162,9 @@ impl<B: Builder> World<B> {
         }
     }
 
-    fn send_up(&mut self, id: ConnId, up: Up) {
+    fn send_up(&mut self, id: ConnId, up: ClientSend) {
         let at = self.now + self.dice.net.tailed(&self.config.net);
         let at = self.client_conn(id).up.arrival(at);
-        self.queue.push(at, Event::Up(id, up));
+        self.queue.push(at, WorldEvent::Up(id, up));
     }
 }

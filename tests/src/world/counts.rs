@@ -3,18 +3,18 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use highwater_shards::marks::Branch;
+use highwater_shards::marks::RareBranch;
 
 use crate::checkers::Violation;
 use crate::counts::counts;
 
 /// The result of a run. `violation` is `None` if every invariant held.
 #[derive(Clone, Debug)]
-pub struct Outcome {
+pub struct RunOutcome {
     pub hash: u64,
     pub counts: Counts,
     /// The marks that the run has reached.
-    pub marks: BTreeSet<Branch>,
+    pub marks: BTreeSet<RareBranch>,
     pub time: Duration,
     pub violation: Option<Violation>,
 }

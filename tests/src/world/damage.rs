@@ -6,27 +6,27 @@ use highwater_shards::mail::FromControl;
 use highwater_shards::repair::{Directive, RepairStats};
 use highwater_shards::shard::Input;
 
-use super::{Builder, Event, Fault, Phase, World};
-use crate::checkers::{Verdict, broken};
-use crate::config::Damage;
+use super::{SimFault, SimNodeBuilder, SimWorld, WorldEvent, WorldPhase};
+use crate::checkers::{CheckResult, broken};
+use crate::config::DamageScope;
 use crate::net::node_id;
 use crate::plane::Plane;
-use crate::turn::Item;
+use crate::turn::TurnInput;
 
-impl<B: Builder> World<B> {
+impl<B: SimNodeBuilder> SimWorld<B> {
     /// Damages a file on one of the node's disks, if the run's budget allows that.
     pub(super) fn damage(&mut self, node: usize) {
         let (is_running, nodes) = (self.net.node(node).up, self.config.nodes as u64);
         let shard = self.dice.fault.index(self.nodes[node].hosts.len());
         let disk = &mut self.nodes[node].with_folders(shard).disk;
         let done = match self.config.damage {
-            Some(Damage::OneNode(victim)) if victim == node => {
+            Some(DamageScope::OneNode(victim)) if victim == node => {
                 if self.dice.fault.chance(300) {
                     return disk.back_up();
                 }
                 disk.damage(is_running)
             }
-            Some(Damage::OneCopy) => disk.damage_batch(|base| base % nodes == node as u64),
+            Some(DamageScope::OneCopy) => disk.damage_batch(|base| base % nodes == node as u64),
             _ => None,
         };
         if let Some(done) = done {
@@ -38,7 +38,7 @@ impl<B: Builder> World<B> {
     /// Damages several segments of one partition, most often of a compacted one. An operator may then have them checked.
     pub(super) fn make_holes(&mut self, node: usize) {
         let count = 2 + self.dice.provoke.index(3);
-        if self.config.damage == Some(Damage::OneNode(node)) {
+        if self.config.damage == Some(DamageScope::OneNode(node)) {
             let wants_compacted = self.config.forgets && self.dice.provoke.chance(800);
             let all = self.plane.truth().into_iter().flat_map(|truth| truth.values());
             let own = all.filter(|now| now.replicas.contains(&node_id(node)));
@@ -56,33 +56,34 @@ impl<B: Builder> World<B> {
                 self.deliver(
                     node,
                     shard,
-                    Item::Input(Input::Control(FromControl::Repair(Directive::Verify))),
+                    TurnInput::Input(Input::Control(FromControl::Repair(Directive::Verify))),
                 );
             }
         }
     }
 
     /// Makes the first events, whose answers have the marks that other faults aim at. This repeats itself.
-    pub(super) fn provoke(&mut self) -> Verdict {
-        if self.phase != Phase::Faults {
+    pub(super) fn provoke(&mut self) -> CheckResult {
+        if self.phase != WorldPhase::Faults {
             return Ok(());
         }
         let next = self.dice.provoke.between(Duration::from_millis(300), Duration::from_secs(2));
-        self.after(next, Event::Provoke);
+        self.after(next, WorldEvent::Provoke);
         if self.config.absences {
             self.begin_absence();
         }
         let node = match self.config.damage {
-            Some(Damage::OneNode(victim)) => victim,
-            Some(Damage::OneCopy) => self.dice.provoke.index(self.config.nodes),
+            Some(DamageScope::OneNode(victim)) => victim,
+            Some(DamageScope::OneCopy) => self.dice.provoke.index(self.config.nodes),
             None => return Ok(()),
         };
-        self.inflict(Fault::Holes(node))
+        self.inflict(SimFault::Holes(node))
     }
 
     /// Damages the disks of a node that has just gone down, some of the time.
     pub(super) fn damage_while_down(&mut self, node: usize) {
-        while self.config.damage.is_some() && self.phase == Phase::Faults && self.dice.fault.chance(600) {
+        while self.config.damage.is_some() && self.phase == WorldPhase::Faults && self.dice.fault.chance(600)
+        {
             self.damage(node);
         }
     }
@@ -106,7 +107,7 @@ impl<B: Builder> World<B> {
     }
 
     /// Checks that a sound disk is never taken for a damaged one.
-    pub(super) fn check_repairs(&self) -> Verdict {
+    pub(super) fn check_repairs(&self) -> CheckResult {
         if self.counts.repairs > 0 && self.counts.damages == 0 && !self.config.features.disk_errors {
             return Err(broken("false alarm", "a segment was written anew, though no disk was damaged"));
         }

@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use highwater_shards::ids::{ConnId, Offset, PartitionId, ShardId};
 
-use super::{Builder, Event, Phase, Place, World};
-use crate::checkers::Verdict;
-use crate::config::{Config, Damage};
-use crate::disk::{Crash, DiskFaults};
+use super::{ConnEndpoint, SimNodeBuilder, SimWorld, WorldEvent, WorldPhase};
+use crate::checkers::CheckResult;
+use crate::config::{Config, DamageScope};
+use crate::disk::{CrashKind, DiskFaults};
 use crate::net::{index_of, node_id};
 use crate::plane::Plane;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Fault {
-    Crash(usize, Crash),
+pub enum SimFault {
+    Crash(usize, CrashKind),
     Blackout,
     Stop(usize),
     Pause(usize),
@@ -49,12 +49,12 @@ pub enum Fault {
     /// Damages several segments of the node at once.
     Holes(usize),
     /// A control-plane disruption, such as a controller failover or a replica move.
-    Metadata(Upset),
+    Metadata(ControlFault),
 }
 
 /// A control-plane event that is injected to disturb the nodes, such as a controller failover or a replica move.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Upset {
+pub enum ControlFault {
     /// The controller loses its leadership. A new election is held, either immediately or after a delay.
     Disturb,
     /// An operator moves replicas, or elects a preferred leader.
@@ -72,7 +72,7 @@ pub enum Upset {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum Kind {
+pub(super) enum SimFaultKind {
     Kill,
     Power,
     Blackout,
@@ -91,45 +91,52 @@ pub(super) enum Kind {
     FullDisk,
     DiskError,
     Damage,
-    Metadata(Upset),
+    Metadata(ControlFault),
 }
 
-fn kinds(config: &Config) -> Vec<Kind> {
+fn kinds(config: &Config) -> Vec<SimFaultKind> {
     let f = &config.features;
     let all = [
-        (f.kill, Kind::Kill),
-        (f.kill, Kind::Kill),
-        (f.power_loss, Kind::Power),
-        (f.power_loss, Kind::Power),
-        (f.blackout && !config.is_frugal(), Kind::Blackout),
-        (f.clean_stop, Kind::Stop),
-        (f.pause, Kind::Pause),
-        (f.stall, Kind::Stall),
-        (f.cut_one_way, Kind::Cut),
-        (f.cut_both_ways, Kind::CutBoth),
-        (f.isolate, Kind::Isolate),
-        (f.cut_control, Kind::CutControl),
-        (f.broken_links, Kind::BreakLinks),
-        (f.slow_links, Kind::SlowLinks),
-        (f.slow_links, Kind::SlowLinks),
-        (f.slow_links, Kind::SlowNetwork),
-        (f.slow_disk, Kind::SlowDisk),
-        (f.slow_disk && config.quorum, Kind::StallDisk),
-        (f.moves && config.quorum, Kind::Metadata(Upset::Commit)),
-        (f.full_disk, Kind::FullDisk),
-        (f.disk_errors, Kind::DiskError),
-        (f.controllers, Kind::Metadata(Upset::Disturb)),
-        (f.controllers, Kind::Metadata(Upset::Disturb)),
-        (f.moves, Kind::Metadata(Upset::Operate)),
-        (f.moves, Kind::Metadata(Upset::Operate)),
-        (f.topics, Kind::Metadata(Upset::Topics)),
-        (f.epochs, Kind::Metadata(Upset::BumpEpoch)),
-        (f.leaderless, Kind::Metadata(Upset::LoseLeader)),
-        (f.isr_min, Kind::Metadata(Upset::RaiseIsrMin)),
-        (f.isr_wide, Kind::Metadata(Upset::WidenIsr)),
-        (f.stale_deltas, Kind::Metadata(Upset::StaleDelta)),
+        (f.kill, SimFaultKind::Kill),
+        (f.kill, SimFaultKind::Kill),
+        (f.power_loss, SimFaultKind::Power),
+        (f.power_loss, SimFaultKind::Power),
+        (f.blackout && !config.is_frugal(), SimFaultKind::Blackout),
+        (f.clean_stop, SimFaultKind::Stop),
+        (f.pause, SimFaultKind::Pause),
+        (f.stall, SimFaultKind::Stall),
+        (f.cut_one_way, SimFaultKind::Cut),
+        (f.cut_both_ways, SimFaultKind::CutBoth),
+        (f.isolate, SimFaultKind::Isolate),
+        (f.cut_control, SimFaultKind::CutControl),
+        (f.broken_links, SimFaultKind::BreakLinks),
+        (f.slow_links, SimFaultKind::SlowLinks),
+        (f.slow_links, SimFaultKind::SlowLinks),
+        (f.slow_links, SimFaultKind::SlowNetwork),
+        (f.slow_disk, SimFaultKind::SlowDisk),
+        (f.slow_disk && config.quorum, SimFaultKind::StallDisk),
+        (f.moves && config.quorum, SimFaultKind::Metadata(ControlFault::Commit)),
+        (f.full_disk, SimFaultKind::FullDisk),
+        (f.disk_errors, SimFaultKind::DiskError),
+        (f.controllers, SimFaultKind::Metadata(ControlFault::Disturb)),
+        (f.controllers, SimFaultKind::Metadata(ControlFault::Disturb)),
+        (f.moves, SimFaultKind::Metadata(ControlFault::Operate)),
+        (f.moves, SimFaultKind::Metadata(ControlFault::Operate)),
+        (f.topics, SimFaultKind::Metadata(ControlFault::Topics)),
+        (f.epochs, SimFaultKind::Metadata(ControlFault::BumpEpoch)),
+        (f.leaderless, SimFaultKind::Metadata(ControlFault::LoseLeader)),
+        (f.isr_min, SimFaultKind::Metadata(ControlFault::RaiseIsrMin)),
+        (f.isr_wide, SimFaultKind::Metadata(ControlFault::WidenIsr)),
+        (f.stale_deltas, SimFaultKind::Metadata(ControlFault::StaleDelta)),
     ];
-    let damage = [Kind::Damage, Kind::Damage, Kind::Damage, Kind::Damage, Kind::Blackout, Kind::Kill];
+    let damage = [
+        SimFaultKind::Damage,
+        SimFaultKind::Damage,
+        SimFaultKind::Damage,
+        SimFaultKind::Damage,
+        SimFaultKind::Blackout,
+        SimFaultKind::Kill,
+    ];
     all.into_iter()
         .chain(damage.map(|kind| (config.damage.is_some(), kind)))
         .filter(|k| k.0)
@@ -137,9 +144,9 @@ fn kinds(config: &Config) -> Vec<Kind> {
         .collect()
 }
 
-impl<B: Builder> World<B> {
-    pub(super) fn on_fault(&mut self) -> Verdict {
-        if self.phase != Phase::Faults {
+impl<B: SimNodeBuilder> SimWorld<B> {
+    pub(super) fn on_fault(&mut self) -> CheckResult {
+        if self.phase != WorldPhase::Faults {
             return Ok(());
         }
         let next = self.dice.fault.between(self.config.fault_every.start, self.config.fault_every.end);
@@ -147,7 +154,7 @@ impl<B: Builder> World<B> {
         let count = if self.config.storm { 3 + self.dice.fault.index(3) } else { 1 };
         // After several faults at once, the next ones come later. Otherwise the cluster would never recover.
         let rest = u32::try_from(count).expect("few");
-        self.after(next * rest, Event::Fault);
+        self.after(next * rest, WorldEvent::Fault);
         for _ in 0..count {
             if kinds.is_empty() {
                 return Ok(());
@@ -155,7 +162,8 @@ impl<B: Builder> World<B> {
             let kind = *self.dice.fault.pick(&kinds);
             kinds.retain(|&k| k != kind);
             let fault = self.draw(kind);
-            let loses_memory = matches!(fault, Fault::Crash(..) | Fault::FailWrite(..) | Fault::FailRead(..));
+            let loses_memory =
+                matches!(fault, SimFault::Crash(..) | SimFault::FailWrite(..) | SimFault::FailRead(..));
             if !loses_memory || self.may_lose_memory() {
                 self.inflict(fault)?;
             }
@@ -163,7 +171,7 @@ impl<B: Builder> World<B> {
         Ok(())
     }
 
-    fn draw(&mut self, kind: Kind) -> Fault {
+    fn draw(&mut self, kind: SimFaultKind) -> SimFault {
         let rng = &mut self.dice.fault;
         let nodes = self.config.nodes;
         let node = rng.index(nodes);
@@ -172,36 +180,36 @@ impl<B: Builder> World<B> {
             ShardId(u16::try_from(rng.below(u64::from(self.config.shards[node]))).expect("few shards"));
         let controller = self.net.controller();
         match kind {
-            Kind::Kill => Fault::Crash(node, Crash::Kill),
-            Kind::Power => Fault::Crash(node, Crash::Power),
-            Kind::Blackout => Fault::Blackout,
-            Kind::Stop => Fault::Stop(node),
-            Kind::Pause => Fault::Pause(node),
-            Kind::Stall => Fault::Stall(node, shard),
-            Kind::Cut => Fault::Cut(node, other),
-            Kind::CutBoth => Fault::CutBoth(node, other),
-            Kind::Isolate => {
+            SimFaultKind::Kill => SimFault::Crash(node, CrashKind::Kill),
+            SimFaultKind::Power => SimFault::Crash(node, CrashKind::Power),
+            SimFaultKind::Blackout => SimFault::Blackout,
+            SimFaultKind::Stop => SimFault::Stop(node),
+            SimFaultKind::Pause => SimFault::Pause(node),
+            SimFaultKind::Stall => SimFault::Stall(node, shard),
+            SimFaultKind::Cut => SimFault::Cut(node, other),
+            SimFaultKind::CutBoth => SimFault::CutBoth(node, other),
+            SimFaultKind::Isolate => {
                 let how = rng.below(3);
-                Fault::Isolate { node, unheard: how != 0, deaf: how != 1 }
+                SimFault::Isolate { node, unheard: how != 0, deaf: how != 1 }
             }
-            Kind::CutControl => match rng.below(3) {
-                0 => Fault::Cut(node, controller),
-                1 => Fault::Cut(controller, node),
-                _ => Fault::CutBoth(node, controller),
+            SimFaultKind::CutControl => match rng.below(3) {
+                0 => SimFault::Cut(node, controller),
+                1 => SimFault::Cut(controller, node),
+                _ => SimFault::CutBoth(node, controller),
             },
-            Kind::BreakLinks => Fault::BreakLinks(node, other),
-            Kind::SlowLinks => Fault::SlowLinks(node, rng.flip().then_some(other)),
-            Kind::SlowNetwork => Fault::SlowNetwork,
-            Kind::SlowDisk => Fault::SlowDisk(node),
-            Kind::StallDisk => Fault::StallDisk(node),
-            Kind::FullDisk => Fault::FullDisk(node),
-            Kind::DiskError if rng.flip() => Fault::FailWrite(node, shard),
-            Kind::DiskError => Fault::FailRead(node, shard),
-            Kind::Damage => match self.config.damage {
-                Some(Damage::OneNode(victim)) => Fault::Damage(victim),
-                _ => Fault::Damage(node),
+            SimFaultKind::BreakLinks => SimFault::BreakLinks(node, other),
+            SimFaultKind::SlowLinks => SimFault::SlowLinks(node, rng.flip().then_some(other)),
+            SimFaultKind::SlowNetwork => SimFault::SlowNetwork,
+            SimFaultKind::SlowDisk => SimFault::SlowDisk(node),
+            SimFaultKind::StallDisk => SimFault::StallDisk(node),
+            SimFaultKind::FullDisk => SimFault::FullDisk(node),
+            SimFaultKind::DiskError if rng.flip() => SimFault::FailWrite(node, shard),
+            SimFaultKind::DiskError => SimFault::FailRead(node, shard),
+            SimFaultKind::Damage => match self.config.damage {
+                Some(DamageScope::OneNode(victim)) => SimFault::Damage(victim),
+                _ => SimFault::Damage(node),
             },
-            Kind::Metadata(upset) => Fault::Metadata(upset),
+            SimFaultKind::Metadata(upset) => SimFault::Metadata(upset),
         }
     }
 
@@ -217,144 +225,144 @@ impl<B: Builder> World<B> {
 
     pub(super) fn is_unharmed(&self) -> bool {
         let may_fail = |n: usize| {
-            self.nodes[n].doom.is_some() || (self.nodes[n].fatal_expected && self.phase == Phase::Faults)
+            self.nodes[n].doom.is_some() || (self.nodes[n].fatal_expected && self.phase == WorldPhase::Faults)
         };
         self.plane.is_whole()
             && (0..self.config.nodes).all(|n| self.ready(n).next().is_some() && !may_fail(n))
     }
 
-    pub(super) fn inflict(&mut self, fault: Fault) -> Verdict {
+    pub(super) fn inflict(&mut self, fault: SimFault) -> CheckResult {
         let lasts = self.config.fault_lasts.clone();
         let lasts = self.dice.fault.between(lasts.start, lasts.end);
         self.inflict_for(fault, lasts)
     }
 
-    pub(super) fn inflict_for(&mut self, fault: Fault, lasts: Duration) -> Verdict {
+    pub(super) fn inflict_for(&mut self, fault: SimFault, lasts: Duration) -> CheckResult {
         self.trace.note(self.now, &format!("fault: {fault:?}"));
         let soon = self.trace.events() + self.dice.fault.below(100);
         match fault {
-            Fault::Crash(node, crash) => {
+            SimFault::Crash(node, crash) => {
                 if self.net.node(node).up {
                     self.nodes[node].doom.get_or_insert((soon, crash));
                 }
             }
-            Fault::Blackout => {
+            SimFault::Blackout => {
                 for node in 0..self.config.nodes {
                     if self.net.node(node).up && self.dice.fault.chance(900) {
-                        self.crash(node, Crash::Power);
+                        self.crash(node, CrashKind::Power);
                     }
                 }
             }
             // A node cannot stop cleanly while its disk stands still.
-            Fault::Stop(node) => {
+            SimFault::Stop(node) => {
                 if self.net.runs(node, self.now) && self.nodes[node].disk_resumes <= self.now {
                     self.stop(node)?;
                 }
             }
-            Fault::Pause(node) => {
+            SimFault::Pause(node) => {
                 self.counts.pauses += 1;
-                self.goes_on(Kind::Pause, lasts);
+                self.goes_on(SimFaultKind::Pause, lasts);
                 let until = self.now + lasts;
                 let standing = self.net.node_mut(node);
                 standing.paused_until = standing.paused_until.max(until);
             }
-            Fault::Stall(node, shard) => {
-                self.goes_on(Kind::Stall, lasts / 4);
+            SimFault::Stall(node, shard) => {
+                self.goes_on(SimFaultKind::Stall, lasts / 4);
                 let until = self.now + lasts / 4;
                 self.host(node, shard).stalled_until = until;
             }
-            Fault::Cut(..) | Fault::CutBoth(..) | Fault::Isolate { .. } => {
+            SimFault::Cut(..) | SimFault::CutBoth(..) | SimFault::Isolate { .. } => {
                 self.counts.cuts += 1;
-                self.goes_on(Kind::Cut, lasts);
+                self.goes_on(SimFaultKind::Cut, lasts);
                 for (from, to) in self.ways(fault) {
                     self.net.cut(from, to);
                     self.links_fall_silent(from, to);
                 }
-                self.after(lasts, Event::Undo(fault));
+                self.after(lasts, WorldEvent::Undo(fault));
             }
-            Fault::BreakLinks(a, b) => {
-                self.goes_on(Kind::BreakLinks, Duration::ZERO);
+            SimFault::BreakLinks(a, b) => {
+                self.goes_on(SimFaultKind::BreakLinks, Duration::ZERO);
                 self.break_links(a, b);
             }
-            Fault::SlowLinks(from, to) => {
+            SimFault::SlowLinks(from, to) => {
                 self.counts.slow_links += 1;
-                self.goes_on(Kind::SlowLinks, lasts);
+                self.goes_on(SimFaultKind::SlowLinks, lasts);
                 let lag = self.dice.fault.between(Duration::from_millis(2), self.config.lag_max / 2);
                 for to in (0..self.config.nodes).filter(|&n| to.is_none_or(|to| n == to)) {
                     self.net.set_lag(from, to, lag);
                 }
-                self.after(lasts, Event::Undo(fault));
+                self.after(lasts, WorldEvent::Undo(fault));
                 if self.config.features.moves && self.dice.fault.flip() {
                     let soon = self.dice.fault.between(Duration::ZERO, lasts);
-                    self.after(soon, Event::Relieve(from));
+                    self.after(soon, WorldEvent::Relieve(from));
                 }
             }
-            Fault::SlowNetwork => {
+            SimFault::SlowNetwork => {
                 self.counts.slow_networks += 1;
                 // A shorter fault would be over before any delayed message arrives.
                 let lasts = lasts.max(self.config.lag_max * 2);
-                self.goes_on(Kind::SlowNetwork, lasts);
+                self.goes_on(SimFaultKind::SlowNetwork, lasts);
                 let nodes = self.config.nodes;
                 let most = self.dice.fault.between(Duration::from_millis(4), self.config.lag_max / 2);
                 for (from, to) in (0..nodes).flat_map(|from| (0..nodes).map(move |to| (from, to))) {
                     let lag = self.dice.fault.between(Duration::ZERO, most);
                     self.net.set_lag(from, to, lag);
                 }
-                self.after(lasts, Event::Undo(fault));
+                self.after(lasts, WorldEvent::Undo(fault));
                 if self.config.features.moves {
-                    self.after(Duration::ZERO, Event::HandOver);
+                    self.after(Duration::ZERO, WorldEvent::HandOver);
                 }
             }
-            Fault::SlowDisk(node) => {
+            SimFault::SlowDisk(node) => {
                 self.counts.bad_disks += 1;
-                self.goes_on(Kind::SlowDisk, lasts);
+                self.goes_on(SimFaultKind::SlowDisk, lasts);
                 let factor = self.config.slow_factor;
                 self.nodes[node].slow_until = self.now + lasts;
                 self.nodes[node].hosts.iter_mut().for_each(|h| h.disk.faults.slow = factor);
-                self.after(lasts, Event::Undo(fault));
+                self.after(lasts, WorldEvent::Undo(fault));
             }
-            Fault::StallDisk(node) => {
+            SimFault::StallDisk(node) => {
                 if !self.plane.is_stopping(node) {
                     let lasts = self.dice.fault.between(Duration::from_millis(700), Duration::from_secs(2));
                     self.counts.stalled_disks += 1;
-                    self.goes_on(Kind::StallDisk, lasts);
+                    self.goes_on(SimFaultKind::StallDisk, lasts);
                     self.nodes[node].disk_resumes = self.nodes[node].disk_resumes.max(self.now + lasts);
                 }
             }
-            Fault::FullDisk(node) => {
+            SimFault::FullDisk(node) => {
                 self.counts.bad_disks += 1;
-                self.goes_on(Kind::FullDisk, lasts);
+                self.goes_on(SimFaultKind::FullDisk, lasts);
                 self.nodes[node].full_until = self.now + lasts;
                 self.nodes[node].hosts.iter_mut().for_each(|h| h.disk.faults.full = true);
-                self.after(lasts, Event::Undo(fault));
+                self.after(lasts, WorldEvent::Undo(fault));
             }
-            Fault::FailWrite(node, shard) | Fault::FailRead(node, shard) => {
+            SimFault::FailWrite(node, shard) | SimFault::FailRead(node, shard) => {
                 if self.net.node(node).up {
                     self.counts.bad_disks += 1;
                     self.nodes[node].fatal_expected = true;
                     // Nodes of the first release cannot fill the hole that an unreadable sector leaves in a truncation.
                     // In a journal it is damage, which a budget may allow only on another node.
                     let spares_bytes = match self.config.damage {
-                        Some(Damage::OneNode(victim)) => victim != node,
-                        Some(Damage::OneCopy) => true,
+                        Some(DamageScope::OneNode(victim)) => victim != node,
+                        Some(DamageScope::OneCopy) => true,
                         None => !self.config.forgets,
                     };
                     let faults = &mut self.host(node, shard).disk.faults;
                     faults.spares_bytes = spares_bytes;
                     match fault {
-                        Fault::FailWrite(..) => faults.fail_next_write = true,
+                        SimFault::FailWrite(..) => faults.fail_next_write = true,
                         _ => faults.fail_next_read = true,
                     }
                 }
             }
-            Fault::Damage(node) => (0..=self.dice.fault.below(3)).for_each(|_| self.damage(node)),
-            Fault::Holes(node) => self.make_holes(node),
-            Fault::Metadata(upset) => {
+            SimFault::Damage(node) => (0..=self.dice.fault.below(3)).for_each(|_| self.damage(node)),
+            SimFault::Holes(node) => self.make_holes(node),
+            SimFault::Metadata(upset) => {
                 match upset {
-                    Upset::Operate => self.counts.moves += 1,
+                    ControlFault::Operate => self.counts.moves += 1,
                     _ => {
                         self.counts.disturbances += 1;
-                        self.goes_on(Kind::Metadata(upset), Duration::ZERO);
+                        self.goes_on(SimFaultKind::Metadata(upset), Duration::ZERO);
                     }
                 }
                 self.with_plane(|plane, cx| plane.inflict(upset, cx))?;
@@ -365,7 +373,7 @@ impl<B: Builder> World<B> {
 
     /// Records that a fault has begun, for the statistics on overlapping faults. `lasts` is the fault's duration.
     /// All network partitions count as one kind of fault.
-    pub(super) fn goes_on(&mut self, kind: Kind, lasts: Duration) {
+    pub(super) fn goes_on(&mut self, kind: SimFaultKind, lasts: Duration) {
         let until = self.now + lasts;
         let known = self.going_on.entry(kind).or_insert(until);
         *known = until.max(*known);
@@ -376,7 +384,7 @@ impl<B: Builder> World<B> {
     }
 
     /// Moves leadership away from a node. Each partition goes to the next node in its replica list, if in sync.
-    pub(super) fn relieve(&mut self, node: usize) -> Verdict {
+    pub(super) fn relieve(&mut self, node: usize) -> CheckResult {
         let led = self.plane.truth().into_iter().flatten().filter(|(_, a)| a.leader == Some(node_id(node)));
         let next = led.map(|(&id, now)| {
             let own = now.replicas.iter().position(|&n| n == node_id(node)).unwrap_or_default();
@@ -390,12 +398,13 @@ impl<B: Builder> World<B> {
         })
     }
 
-    pub(super) fn relieve_any(&mut self) -> Verdict {
-        let Some(every) = self.config.relieve_every.clone().filter(|_| self.phase == Phase::Faults) else {
+    pub(super) fn relieve_any(&mut self) -> CheckResult {
+        let Some(every) = self.config.relieve_every.clone().filter(|_| self.phase == WorldPhase::Faults)
+        else {
             return Ok(());
         };
         let next = self.dice.fault.between(every.start, every.end);
-        self.after(next, Event::RelieveAny);
+        self.after(next, WorldEvent::RelieveAny);
         let node = self.dice.fault.index(self.config.nodes);
         self.relieve(node)
     }
@@ -403,13 +412,13 @@ impl<B: Builder> World<B> {
     /// Moves the leadership of some partitions to the in-sync replica with the shortest log, while the network is slow.
     ///
     /// This provokes log divergence: the other replicas end up with records that the new leader lacks.
-    pub(super) fn hand_over(&mut self) -> Verdict {
-        let is_slow = self.going_on.get(&Kind::SlowNetwork).is_some_and(|&until| until > self.now);
-        if self.phase != Phase::Faults || !is_slow {
+    pub(super) fn hand_over(&mut self) -> CheckResult {
+        let is_slow = self.going_on.get(&SimFaultKind::SlowNetwork).is_some_and(|&until| until > self.now);
+        if self.phase != WorldPhase::Faults || !is_slow {
             return Ok(());
         }
         let next = self.dice.fault.between(Duration::from_millis(1), self.config.lag_max / 8);
-        self.after(next, Event::HandOver);
+        self.after(next, WorldEvent::HandOver);
         let mut next = Vec::new();
         for (&id, now) in self.plane.truth().into_iter().flatten() {
             let ends = now.isr.iter().filter_map(|&n| Some((self.log_end(index_of(n), id)?, n)));
@@ -433,11 +442,11 @@ impl<B: Builder> World<B> {
     }
 
     /// Returns the paths that a fault cuts, as pairs of sender and receiver.
-    fn ways(&self, fault: Fault) -> Vec<(usize, usize)> {
+    fn ways(&self, fault: SimFault) -> Vec<(usize, usize)> {
         match fault {
-            Fault::Cut(a, b) => vec![(a, b)],
-            Fault::CutBoth(a, b) => vec![(a, b), (b, a)],
-            Fault::Isolate { node, unheard, deaf } => {
+            SimFault::Cut(a, b) => vec![(a, b)],
+            SimFault::CutBoth(a, b) => vec![(a, b), (b, a)],
+            SimFault::Isolate { node, unheard, deaf } => {
                 let others = (0..=self.config.nodes).filter(|&n| n != node);
                 let mut ways = Vec::new();
                 for other in others {
@@ -450,20 +459,22 @@ impl<B: Builder> World<B> {
         }
     }
 
-    pub(super) fn undo(&mut self, fault: Fault) {
-        if self.phase != Phase::Faults {
+    pub(super) fn undo(&mut self, fault: SimFault) {
+        if self.phase != WorldPhase::Faults {
             return;
         }
         match fault {
-            Fault::SlowDisk(node) => self.nodes[node].hosts.iter_mut().for_each(|h| h.disk.faults.slow = 1),
-            Fault::SlowLinks(from, _) => {
+            SimFault::SlowDisk(node) => {
+                self.nodes[node].hosts.iter_mut().for_each(|h| h.disk.faults.slow = 1)
+            }
+            SimFault::SlowLinks(from, _) => {
                 (0..self.config.nodes).for_each(|to| self.net.set_lag(from, to, Duration::ZERO));
             }
-            Fault::SlowNetwork => self.net.end_lags(),
-            Fault::FullDisk(node) => {
+            SimFault::SlowNetwork => self.net.end_lags(),
+            SimFault::FullDisk(node) => {
                 self.nodes[node].hosts.iter_mut().for_each(|h| h.disk.faults.full = false);
             }
-            Fault::Cut(..) | Fault::CutBoth(..) | Fault::Isolate { .. } => {
+            SimFault::Cut(..) | SimFault::CutBoth(..) | SimFault::Isolate { .. } => {
                 for (from, to) in self.ways(fault) {
                     self.net.mend(from, to);
                 }
@@ -474,9 +485,9 @@ impl<B: Builder> World<B> {
     }
 
     /// Ends all faults, so that the nodes can recover before the audit.
-    pub(super) fn heal(&mut self) -> Verdict {
+    pub(super) fn heal(&mut self) -> CheckResult {
         self.trace.note(self.now, "the faults are over");
-        self.phase = Phase::Healing;
+        self.phase = WorldPhase::Healing;
         self.healed_at = self.now;
         self.net.mend_all();
         if self.config.nodes > 1 {
@@ -496,7 +507,7 @@ impl<B: Builder> World<B> {
         }
         self.links_speak();
         for i in 0..self.places.len() {
-            if matches!(self.places[i], Place::Client(_)) {
+            if matches!(self.places[i], ConnEndpoint::Client(_)) {
                 self.pump(ConnId(i as u64));
             }
         }

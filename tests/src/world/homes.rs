@@ -7,10 +7,10 @@ use highwater_shards::ids::{PartitionId, ShardId};
 use highwater_shards::log::disk::{DiskError, FileName, FileNo};
 use highwater_shards::log::storage::claims::NodeFiles;
 
-use super::Builder;
-use super::nodes::Node;
+use super::SimNodeBuilder;
+use super::nodes::SimNode;
 
-impl<B: Builder> NodeFiles for Node<B> {
+impl<B: SimNodeBuilder> NodeFiles for SimNode<B> {
     fn checkpoint(&mut self, shard: ShardId) -> Option<Bytes> {
         Some(self.hosts[usize::from(shard.0)].disk.content(FileName::Checkpoint))
     }

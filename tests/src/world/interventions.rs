@@ -7,12 +7,12 @@ use highwater_shards::ids::{ConnId, PartitionId, ShardId};
 use highwater_shards::mail::{Op, ReplyTo, ShardMail, Token};
 use highwater_shards::shard::{ClientInput, Input};
 
-use super::nodes::Node;
-use super::{Builder, Event, Fault, Phase, World};
-use crate::checkers::Verdict;
-use crate::disk::Crash;
+use super::nodes::SimNode;
+use super::{SimFault, SimNodeBuilder, SimWorld, WorldEvent, WorldPhase};
+use crate::checkers::CheckResult;
+use crate::disk::CrashKind;
 use crate::plane::Plane;
-use crate::turn::Item;
+use crate::turn::TurnInput;
 
 /// The sender of the operations that come from a node's other threads.
 pub(super) const THREADS: ShardId = ShardId(u16::MAX);
@@ -23,7 +23,7 @@ pub enum Intervention {
     Op(usize, ShardId, Token, PartitionId, Op),
     Knock(usize, ShardId),
     /// Has no effect once the faults are over.
-    Fault(Fault, Duration),
+    Fault(SimFault, Duration),
     /// Kills the node once all replicas are whole, and keeps it down.
     TakeDown(usize),
     BringBack {
@@ -32,33 +32,33 @@ pub enum Intervention {
     },
 }
 
-impl<B: Builder> World<B> {
-    pub(super) fn intervene(&mut self, intervention: Intervention) -> Verdict {
+impl<B: SimNodeBuilder> SimWorld<B> {
+    pub(super) fn intervene(&mut self, intervention: Intervention) -> CheckResult {
         match intervention {
             Intervention::Op(node, shard, token, partition, op) => {
                 let reply_to = ReplyTo { shard: THREADS, conn: ConnId(0), token };
                 self.deliver(
                     node,
                     shard,
-                    Item::Input(Input::Mail(ShardMail::Op { reply_to, partition, op })),
+                    TurnInput::Input(Input::Mail(ShardMail::Op { reply_to, partition, op })),
                 );
             }
             Intervention::Knock(node, shard) => {
                 let knock = ClientInput::Frame { conn: ConnId::INSIDE, frame: Bytes::new() };
-                self.deliver(node, shard, Item::Input(Input::Client(knock)));
+                self.deliver(node, shard, TurnInput::Input(Input::Client(knock)));
             }
-            Intervention::Fault(fault, lasts) if self.phase == Phase::Faults => {
+            Intervention::Fault(fault, lasts) if self.phase == WorldPhase::Faults => {
                 return self.inflict_for(fault, lasts);
             }
             Intervention::Fault(..) => {}
-            Intervention::TakeDown(node) => self.after(Duration::ZERO, Event::TakeDown(node)),
+            Intervention::TakeDown(node) => self.after(Duration::ZERO, WorldEvent::TakeDown(node)),
             Intervention::BringBack { node, has_new_disk } => {
                 if has_new_disk {
-                    self.nodes[node] = Node::new(node, &self.config);
+                    self.nodes[node] = SimNode::new(node, &self.config);
                     self.plane.replace_disk(node);
                 }
                 self.net.node_mut(node).is_kept_down = false;
-                self.after(Duration::ZERO, Event::Restart(node));
+                self.after(Duration::ZERO, WorldEvent::Restart(node));
             }
         }
         Ok(())
@@ -66,9 +66,9 @@ impl<B: Builder> World<B> {
 
     pub(super) fn take_down(&mut self, node: usize) {
         if !self.is_unharmed() || self.unrepaired().is_some() || self.absence.is_some() {
-            return self.after(Duration::from_millis(10), Event::TakeDown(node));
+            return self.after(Duration::from_millis(10), WorldEvent::TakeDown(node));
         }
         self.net.node_mut(node).is_kept_down = true;
-        self.crash(node, Crash::Kill);
+        self.crash(node, CrashKind::Kill);
     }
 }

@@ -9,27 +9,27 @@ use highwater_shards::ids::ConnId;
 use highwater_shards::shard::{Input, PeerInput};
 use highwater_shards::time::Instant;
 
-use super::{Builder, Dial, Event, Item, Place, World};
-use crate::disk::Crash;
-use crate::links::{End, Link, Side};
+use super::{ConnEndpoint, SimDial, SimNodeBuilder, SimWorld, TurnInput, WorldEvent};
+use crate::disk::CrashKind;
+use crate::links::{LinkSide, SimLink, SimLinkEnd};
 use crate::net::node_id;
 use crate::plane::Plane;
 
 /// Retransmission timeout of the simulated TCP connections.
 const RESEND: Duration = Duration::from_millis(3);
 
-impl<B: Builder> World<B> {
-    pub(super) fn place(&mut self, conn: ConnId) -> &mut Place {
+impl<B: SimNodeBuilder> SimWorld<B> {
+    pub(super) fn place(&mut self, conn: ConnId) -> &mut ConnEndpoint {
         &mut self.places[usize::try_from(conn.0).expect("connections are counted from 0")]
     }
 
-    pub(super) fn new_conn(&mut self, place: Place) -> ConnId {
+    pub(super) fn new_conn(&mut self, place: ConnEndpoint) -> ConnId {
         self.places.push(place);
         ConnId(self.places.len() as u64 - 1)
     }
 
     pub(super) fn open_links(&self) -> u64 {
-        let is_open = |end: &End| end.open && self.net.is_life(end.node, end.life);
+        let is_open = |end: &SimLinkEnd| end.open && self.net.is_life(end.node, end.life);
         self.links.iter().filter(|link| link.ends.iter().all(is_open)).count() as u64
     }
 
@@ -39,9 +39,9 @@ impl<B: Builder> World<B> {
 
     /// Simulates a shard's attempt to connect to another node. Schedules either the opening of the connection or the
     /// failure of the attempt.
-    pub(super) fn on_dial(&mut self, dial: Dial) {
-        let Dial { node, shard, life, to, to_shard } = dial;
-        let failed = Event::DialFailed(dial);
+    pub(super) fn on_dial(&mut self, dial: SimDial) {
+        let SimDial { node, shard, life, to, to_shard } = dial;
+        let failed = WorldEvent::DialFailed(dial);
         let is_there = self.net.node(to).up && to_shard.0 < self.config.shards[to];
         let known = self.plane.registration(node).is_some() && self.plane.registration(to).is_some();
         if !self.both_ways(node, to) || (!self.net.node(to).up && self.dice.net.flip()) {
@@ -62,22 +62,22 @@ impl<B: Builder> World<B> {
         let ends = [(node, shard), (to, to_shard)];
         let mut side = 0;
         let ends = ends.map(|(node, shard)| {
-            let conn = self.new_conn(Place::Peer(at, side));
+            let conn = self.new_conn(ConnEndpoint::Peer(at, side));
             side += 1;
-            End::new(node, shard, self.net.node(node).life, conn)
+            SimLinkEnd::new(node, shard, self.net.node(node).life, conn)
         });
-        self.links.push(Link { ends });
+        self.links.push(SimLink { ends });
         // The dialed end learns of the connection first.
-        self.after(there, Event::Opened(at, 1));
-        self.after(there + back, Event::Opened(at, 0));
+        self.after(there, WorldEvent::Opened(at, 1));
+        self.after(there + back, WorldEvent::Opened(at, 0));
     }
 
-    pub(super) fn on_dial_failed(&mut self, dial: Dial) {
-        let Dial { node, shard, life, to, to_shard } = dial;
+    pub(super) fn on_dial_failed(&mut self, dial: SimDial) {
+        let SimDial { node, shard, life, to, to_shard } = dial;
         if self.net.is_life(node, life) {
             self.counts.dials_failed += 1;
             let input = PeerInput::DialFailed { node: node_id(to), shard: to_shard };
-            self.deliver(node, shard, Item::Input(Input::Peer(input)));
+            self.deliver(node, shard, TurnInput::Input(Input::Peer(input)));
         }
     }
 
@@ -86,10 +86,10 @@ impl<B: Builder> World<B> {
         let [end, to] = &mut self.links[link].ends;
         end.closed = true;
         let (node, shard, life, to, to_shard) = (end.node, end.shard, end.life, to.node, to.shard);
-        self.on_dial_failed(Dial { node, shard, life, to, to_shard });
+        self.on_dial_failed(SimDial { node, shard, life, to, to_shard });
     }
 
-    pub(super) fn on_link_opened(&mut self, link: usize, side: Side) {
+    pub(super) fn on_link_opened(&mut self, link: usize, side: LinkSide) {
         let [dialer, dialed] = &self.links[link].ends;
         let (dialer, dialed) = (dialer.node, dialed.node);
         let other = &self.links[link].ends[1 - side];
@@ -112,11 +112,11 @@ impl<B: Builder> World<B> {
         self.links[link].ends[side].open = true;
         let input =
             PeerInput::Opened { conn, node: node_id(other_node), remote_shard, epoch, dialed: side == 0 };
-        self.deliver(node, shard, Item::Input(Input::Peer(input)));
+        self.deliver(node, shard, TurnInput::Input(Input::Peer(input)));
         self.link_pump(link, 1 - side);
     }
 
-    pub(super) fn link_send(&mut self, link: usize, side: Side, parts: Vec<Bytes>) {
+    pub(super) fn link_send(&mut self, link: usize, side: LinkSide, parts: Vec<Bytes>) {
         let end = &mut self.links[link].ends[side];
         if end.open {
             end.outbox.send(parts);
@@ -124,18 +124,18 @@ impl<B: Builder> World<B> {
         }
     }
 
-    pub(super) fn link_receive(&mut self, link: usize, side: Side, on: bool) {
+    pub(super) fn link_receive(&mut self, link: usize, side: LinkSide, on: bool) {
         let end = &mut self.links[link].ends[side];
         let (node, shard, conn) = (end.node, end.shard, end.conn);
         if end.open {
             for frame in end.inbox.receive(on, &mut self.dice.net) {
                 let input = PeerInput::Frame { conn, frame };
-                self.deliver(node, shard, Item::Input(Input::Peer(input)));
+                self.deliver(node, shard, TurnInput::Input(Input::Peer(input)));
             }
         }
     }
 
-    pub(super) fn link_close(&mut self, link: usize, side: Side, flush: bool, reason: CloseReason) {
+    pub(super) fn link_close(&mut self, link: usize, side: LinkSide, flush: bool, reason: CloseReason) {
         let end = &mut self.links[link].ends[side];
         if end.open
             && let Some(reason) = end.outbox.close(flush, reason)
@@ -145,22 +145,22 @@ impl<B: Builder> World<B> {
     }
 
     /// Schedules the next transfers of the bytes that `side` sends, if there are any.
-    fn link_pump(&mut self, link: usize, side: Side) {
+    fn link_pump(&mut self, link: usize, side: LinkSide) {
         let socket_bytes = self.config.socket_bytes;
         let end = &mut self.links[link].ends[side];
         if !end.taking && end.can_take(socket_bytes) {
             end.taking = true;
             let delay = self.dice.net.between(Duration::ZERO, Duration::from_micros(5));
-            self.after(delay, Event::LinkTake(link, side));
+            self.after(delay, WorldEvent::LinkTake(link, side));
         }
         let end = &mut self.links[link].ends[side];
         if let Some(at) = end.next_arrival().filter(|_| !end.moving) {
             end.moving = true;
-            self.queue.push(at.max(self.now), Event::LinkMove(link, side));
+            self.queue.push(at.max(self.now), WorldEvent::LinkMove(link, side));
         }
     }
 
-    pub(super) fn on_link_take(&mut self, link: usize, side: Side) {
+    pub(super) fn on_link_take(&mut self, link: usize, side: LinkSide) {
         let socket_bytes = self.config.socket_bytes;
         let (from, to) = (self.links[link].ends[side].node, self.links[link].ends[1 - side].node);
         let arrives = self.now + self.dice.net.tailed(&self.config.streams) + self.net.lag(from, to);
@@ -171,7 +171,7 @@ impl<B: Builder> World<B> {
         }
         let bytes = end.take(socket_bytes, arrives, &mut self.dice.net);
         let (node, shard, conn, reason) = (end.node, end.shard, end.conn, end.outbox.flushed_for_close());
-        self.deliver(node, shard, Item::Input(Input::Peer(PeerInput::Sent { conn, bytes })));
+        self.deliver(node, shard, TurnInput::Input(Input::Peer(PeerInput::Sent { conn, bytes })));
         if let Some(reason) = reason {
             self.end_over(link, side, reason);
         }
@@ -182,7 +182,7 @@ impl<B: Builder> World<B> {
     ///
     /// Retries later if the path is cut, the receiving node is down, or the receiver has not yet
     /// accepted the connection.
-    pub(super) fn on_link_move(&mut self, link: usize, side: Side) {
+    pub(super) fn on_link_move(&mut self, link: usize, side: LinkSide) {
         let (from, to) = (self.links[link].ends[side].node, self.links[link].ends[1 - side].node);
         let to_life = self.links[link].ends[1 - side].life;
         self.links[link].ends[side].moving = false;
@@ -194,7 +194,7 @@ impl<B: Builder> World<B> {
             // A running host resets a connection that it does not know. A host that is down does not answer.
             if self.net.node(to).up && self.net.is_open(to, from) {
                 let delay = self.dice.net.tailed(&self.config.net);
-                self.after(delay, Event::LinkOver(link, side));
+                self.after(delay, WorldEvent::LinkOver(link, side));
             } else {
                 self.falls_silent(link, side);
                 self.move_later(link, side);
@@ -210,7 +210,7 @@ impl<B: Builder> World<B> {
             let (node, shard, conn) = (end.node, end.shard, end.conn);
             for frame in end.receive_bytes(&bytes) {
                 let input = PeerInput::Frame { conn, frame };
-                self.deliver(node, shard, Item::Input(Input::Peer(input)));
+                self.deliver(node, shard, TurnInput::Input(Input::Peer(input)));
             }
             if self.net.is_open(to, from) {
                 self.links[link].ends[side].silent_since = None;
@@ -223,34 +223,34 @@ impl<B: Builder> World<B> {
         self.link_pump(link, side);
     }
 
-    fn move_later(&mut self, link: usize, side: Side) {
+    fn move_later(&mut self, link: usize, side: LinkSide) {
         let end = &mut self.links[link].ends[side];
         if !end.closed && !end.moving && self.net.is_life(end.node, end.life) {
             end.moving = true;
-            self.after(RESEND, Event::LinkMove(link, side));
+            self.after(RESEND, WorldEvent::LinkMove(link, side));
         }
     }
 
     /// Starts the dead-peer timeout for endpoint `side` of the connection `link`. The endpoint closes the connection
     /// unless contact with the peer resumes in time.
-    fn falls_silent(&mut self, link: usize, side: Side) {
+    fn falls_silent(&mut self, link: usize, side: LinkSide) {
         let now = self.now;
         let patience = self.dice.net.between(self.config.silence.start, self.config.silence.end);
         let end = &mut self.links[link].ends[side];
         if end.silent_since.is_none() && !end.closed {
             end.silent_since = Some(now);
-            self.after(patience, Event::LinkSilent(link, side, now));
+            self.after(patience, WorldEvent::LinkSilent(link, side, now));
         }
     }
 
-    pub(super) fn on_link_silent(&mut self, link: usize, side: Side, since: Instant) {
+    pub(super) fn on_link_silent(&mut self, link: usize, side: LinkSide, since: Instant) {
         if self.links[link].ends[side].silent_since == Some(since) {
             self.link_over(link, side);
         }
     }
 
     /// Closes endpoint `side` of a connection after a remote close, a reset or a timeout, and notifies its shard.
-    pub(super) fn link_over(&mut self, link: usize, side: Side) {
+    pub(super) fn link_over(&mut self, link: usize, side: LinkSide) {
         let end = &self.links[link].ends[side];
         if end.open {
             self.end_over(link, side, CloseReason::Peer);
@@ -261,23 +261,23 @@ impl<B: Builder> World<B> {
 
     /// Closes endpoint `side` of a connection, and notifies its shard. The peer is notified too, unless the network
     /// path to the peer is cut.
-    fn end_over(&mut self, link: usize, side: Side, reason: CloseReason) {
+    fn end_over(&mut self, link: usize, side: LinkSide, reason: CloseReason) {
         let end = &mut self.links[link].ends[side];
         (end.open, end.closed) = (false, true);
         let (node, shard, conn) = (end.node, end.shard, end.conn);
-        self.deliver(node, shard, Item::Input(Input::Peer(PeerInput::Closed { conn, reason })));
+        self.deliver(node, shard, TurnInput::Input(Input::Peer(PeerInput::Closed { conn, reason })));
         self.farewell(link, side);
     }
 
     /// Notifies the peer that endpoint `side` has closed the connection, like a TCP FIN. If the network path is cut,
     /// starts the peer's timeout instead.
-    fn farewell(&mut self, link: usize, side: Side) {
+    fn farewell(&mut self, link: usize, side: LinkSide) {
         let (from, to) = (self.links[link].ends[side].node, self.links[link].ends[1 - side].node);
         if self.net.is_open(from, to) {
             // The message arrives after the next bytes in transit.
             let last = self.links[link].ends[side].next_arrival().unwrap_or(self.now);
             let delay = self.dice.net.tailed(&self.config.net) + last.since(self.now);
-            self.after(delay, Event::LinkOver(link, 1 - side));
+            self.after(delay, WorldEvent::LinkOver(link, 1 - side));
         } else {
             self.falls_silent(link, 1 - side);
         }
@@ -285,7 +285,7 @@ impl<B: Builder> World<B> {
 
     /// Closes the connections of a node that has ended. If only the process died, its kernel closes them,
     /// and the other ends learn of it. After a power loss the other ends hear nothing, and time out.
-    pub(super) fn links_of_dead(&mut self, node: usize, crash: Crash) {
+    pub(super) fn links_of_dead(&mut self, node: usize, crash: CrashKind) {
         for link in 0..self.links.len() {
             for side in 0..2 {
                 let end = &mut self.links[link].ends[side];
@@ -298,8 +298,8 @@ impl<B: Builder> World<B> {
                     continue;
                 }
                 match crash {
-                    Crash::Kill => self.farewell(link, side),
-                    Crash::Power => self.falls_silent(link, 1 - side),
+                    CrashKind::Kill => self.farewell(link, side),
+                    CrashKind::Power => self.falls_silent(link, 1 - side),
                 }
             }
         }
@@ -322,7 +322,7 @@ impl<B: Builder> World<B> {
                 } else {
                     self.dice.net.tailed(&self.config.net)
                 };
-                self.after(delay, Event::LinkOver(link, side));
+                self.after(delay, WorldEvent::LinkOver(link, side));
             }
         }
     }
@@ -358,7 +358,7 @@ impl<B: Builder> World<B> {
                     self.link_pump(link, side);
                 } else if self.net.node(b).up {
                     let delay = self.dice.net.tailed(&self.config.net);
-                    self.after(delay, Event::LinkOver(link, side));
+                    self.after(delay, WorldEvent::LinkOver(link, side));
                 }
             }
         }

@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use highwater_shards::front::Front;
-use highwater_shards::handoff::Homes;
+use highwater_shards::handoff::ShardPlacements;
 use highwater_shards::ids::{ConnId, PartitionId, ShardId};
 use highwater_shards::log::disk::OpNo;
 use highwater_shards::log::storage::budgets::Budgets;
@@ -34,42 +34,42 @@ use highwater_shards::shard::{BoxedHost, Machine, Shard};
 use highwater_shards::time::Instant;
 
 use crate::auditor::Auditor;
-use crate::checkers::{Verdict, Violation, broken, liveness};
-use crate::client::{Act, Client, Role, Scene};
+use crate::checkers::{CheckResult, Violation, broken, liveness};
+use crate::client::{ClientAction, ClientContext, ClientRole, SimClient};
 use crate::config::Config;
-use crate::conn::{Conn, Up};
-use crate::consumer::Consumer;
+use crate::conn::{ClientSend, SimConn};
+use crate::consumer::SimConsumer;
 use crate::judge::Judge;
-use crate::links::{Link, Side};
-use crate::net::{Net, node_id};
-use crate::plane::{Cx, Plane, ToShard, Truth};
-use crate::producer::Producer;
-use crate::queue::Queue;
+use crate::links::{LinkSide, SimLink};
+use crate::net::{SimNet, node_id};
+use crate::plane::{CommittedAssignments, Plane, PlaneCx, ToShard};
+use crate::producer::SimProducer;
+use crate::queue::EventQueue;
 use crate::rng::Rng;
-use crate::trace::Trace;
-use crate::turn::Item;
-use crate::wire::Wire;
+use crate::trace::RunTrace;
+use crate::turn::TurnInput;
+use crate::wire::WireProtocol;
 
-use absence::Absence;
-use aims::{Aimed, Aims};
-pub use counts::{Counts, Outcome};
-use faults::Kind;
-pub use faults::{Fault, Upset};
+use absence::NodeAbsence;
+use aims::{FaultTriggers, TriggeredFault};
+pub use counts::{Counts, RunOutcome};
+use faults::SimFaultKind;
+pub use faults::{ControlFault, SimFault};
 pub use interventions::Intervention;
-use nodes::Node;
+use nodes::SimNode;
 
 /// Maximum number of shard inputs and outputs in one run. Exceeding this limit indicates an endless loop.
 const EVENTS_MAX: u64 = 4_000_000;
 
 /// Builds the shards of the nodes under test.
-pub trait Builder: Sized + 'static {
-    type Wire: Wire;
+pub trait SimNodeBuilder: Sized + 'static {
+    type Wire: WireProtocol;
     type Machine: Machine<Front = FrontOf<Self>>;
     type Plane: Plane<Self::Wire>;
 
     fn wire(&self, config: &Config) -> Self::Wire;
 
-    fn build(&mut self, plan: Plan<'_, FrontOf<Self>>) -> Self::Machine;
+    fn build(&mut self, plan: ShardParams<'_, FrontOf<Self>>) -> Self::Machine;
 
     /// Returns the real `Shard` behind a simulated shard, so that checkers can inspect its replicas.
     /// Returning `None` skips these checks.
@@ -78,12 +78,12 @@ pub trait Builder: Sized + 'static {
     }
 }
 
-pub type FrontOf<B> = <<B as Builder>::Wire as Wire>::Front;
-type PlaneEvent<B> = <<B as Builder>::Plane as Plane<<B as Builder>::Wire>>::Event;
-type JudgeOf<B> = <<B as Builder>::Plane as Plane<<B as Builder>::Wire>>::Judge;
+pub type FrontOf<B> = <<B as SimNodeBuilder>::Wire as WireProtocol>::Front;
+type PlaneEvent<B> = <<B as SimNodeBuilder>::Plane as Plane<<B as SimNodeBuilder>::Wire>>::Event;
+type JudgeOf<B> = <<B as SimNodeBuilder>::Plane as Plane<<B as SimNodeBuilder>::Wire>>::Judge;
 
 /// The parameters with which a shard is built when its node starts.
-pub struct Plan<'a, F: Front> {
+pub struct ShardParams<'a, F: Front> {
     pub config: &'a Config,
     pub node: usize,
     pub shard: ShardId,
@@ -91,13 +91,13 @@ pub struct Plan<'a, F: Front> {
     pub seed: u64,
     pub front: F,
     pub host: Option<BoxedHost<F>>,
-    pub homes: Arc<Homes>,
+    pub homes: Arc<ShardPlacements>,
     /// What the node's shards share, once the first has made it.
     pub budgets: &'a mut Option<Budgets>,
 }
 
 /// A scheduled event for one shard. The event applies only to the node incarnation for which it was scheduled.
-enum ForShard<W: Wire> {
+enum SimShardEvent<W: WireProtocol> {
     Wake,
     Timeout(u64),
     Disk(OpNo),
@@ -109,7 +109,7 @@ enum ForShard<W: Wire> {
 
 /// A shard's attempt to connect to another node.
 #[derive(Clone, Copy)]
-struct Dial {
+struct SimDial {
     node: usize,
     shard: ShardId,
     life: u32,
@@ -117,34 +117,34 @@ struct Dial {
     to_shard: ShardId,
 }
 
-enum Event<B: Builder> {
-    Shard(usize, ShardId, u32, ForShard<B::Wire>),
+enum WorldEvent<B: SimNodeBuilder> {
+    Shard(usize, ShardId, u32, SimShardEvent<B::Wire>),
     Plane(PlaneEvent<B>),
-    Dial(Dial),
-    DialFailed(Dial),
-    Opened(usize, Side),
-    LinkTake(usize, Side),
-    LinkMove(usize, Side),
+    Dial(SimDial),
+    DialFailed(SimDial),
+    Opened(usize, LinkSide),
+    LinkTake(usize, LinkSide),
+    LinkMove(usize, LinkSide),
     /// One end of a connection between shards learns that the other end has closed.
-    LinkOver(usize, Side),
+    LinkOver(usize, LinkSide),
     /// A dead-peer timeout expires on a connection between shards.
     ///
     /// The given side closes the connection unless contact has resumed. The `Instant` is when contact was lost.
-    LinkSilent(usize, Side, Instant),
-    Up(ConnId, Up),
+    LinkSilent(usize, LinkSide, Instant),
+    Up(ConnId, ClientSend),
     /// The kernel accepts bytes that a shard sends to a client.
     Take(ConnId),
     /// A client receives bytes, or learns that its connection is closed.
     Arrive(ConnId),
     Turn(usize, u64),
     Fault,
-    Inflict(Fault),
-    Aimed(Aimed),
+    Inflict(SimFault),
+    Aimed(TriggeredFault),
     /// Damages segments, or begins an absence.
     Provoke,
     /// The operator looks whether the absence can take its next step.
     Absence,
-    Undo(Fault),
+    Undo(SimFault),
     Restart(usize),
     TakeDown(usize),
     Stop(usize, u32),
@@ -160,7 +160,7 @@ enum Event<B: Builder> {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Phase {
+enum WorldPhase {
     Faults,
     Healing,
     Audit,
@@ -168,13 +168,13 @@ enum Phase {
 }
 
 /// What a [`ConnId`] refers to: a client's connection, or one end of a connection between shards.
-enum Place {
-    Client(Conn),
-    Peer(usize, Side),
+enum ConnEndpoint {
+    Client(SimConn),
+    Peer(usize, LinkSide),
 }
 
 /// Random number streams, one for each purpose.
-struct Dice {
+struct WorldRngs {
     wake: Rng,
     mail: Rng,
     net: Rng,
@@ -185,27 +185,27 @@ struct Dice {
     provoke: Rng,
 }
 
-pub struct World<B: Builder> {
+pub struct SimWorld<B: SimNodeBuilder> {
     config: Config,
     builder: B,
     wire: B::Wire,
     plane: B::Plane,
     now: Instant,
-    net: Net,
-    nodes: Vec<Node<B>>,
-    queue: Queue<Event<B>>,
-    trace: Trace,
-    dice: Dice,
-    places: Vec<Place>,
-    links: Vec<Link>,
-    clients: Vec<Client>,
+    net: SimNet,
+    nodes: Vec<SimNode<B>>,
+    queue: EventQueue<WorldEvent<B>>,
+    trace: RunTrace,
+    dice: WorldRngs,
+    places: Vec<ConnEndpoint>,
+    links: Vec<SimLink>,
+    clients: Vec<SimClient>,
     judge: JudgeOf<B>,
     counts: Counts,
     /// When the latest fault of each kind ends.
-    going_on: BTreeMap<Kind, Instant>,
-    aims: Aims,
-    absence: Option<Absence>,
-    phase: Phase,
+    going_on: BTreeMap<SimFaultKind, Instant>,
+    aims: FaultTriggers,
+    absence: Option<NodeAbsence>,
+    phase: WorldPhase,
     faults_from: Instant,
     healed_at: Instant,
     /// The partitions that clients produce to.
@@ -213,15 +213,15 @@ pub struct World<B: Builder> {
     /// The partitions whose replicas are checked after each step.
     watched: Vec<PartitionId>,
     /// The clients' cached copy of the partition assignments, which may be stale.
-    view: Truth,
+    view: CommittedAssignments,
     /// When the clients next refresh their cached partition assignments.
     view_until: Instant,
-    acts: Vec<Act>,
+    acts: Vec<ClientAction>,
     tells: Vec<(usize, ShardId, ToShard<B::Wire>)>,
     later: Vec<(Instant, PlaneEvent<B>)>,
 }
 
-impl<B: Builder> World<B> {
+impl<B: SimNodeBuilder> SimWorld<B> {
     pub fn new(config: Config, builder: B, print: bool) -> Self {
         let seed = config.seed;
         let dice = |purpose| Rng::new(seed, purpose, 0);
@@ -232,11 +232,11 @@ impl<B: Builder> World<B> {
             builder,
             plane: B::Plane::new(&config),
             now: Instant::ZERO,
-            net: Net::new(config.nodes),
-            nodes: (0..config.nodes).map(|node| Node::new(node, &config)).collect(),
-            queue: Queue::new(dice("ties")),
-            trace: Trace::new(print),
-            dice: Dice {
+            net: SimNet::new(config.nodes),
+            nodes: (0..config.nodes).map(|node| SimNode::new(node, &config)).collect(),
+            queue: EventQueue::new(dice("ties")),
+            trace: RunTrace::new(print),
+            dice: WorldRngs {
                 wake: dice("wake"),
                 mail: dice("mail"),
                 net: dice("net"),
@@ -252,14 +252,14 @@ impl<B: Builder> World<B> {
             judge,
             counts: Counts { seeds: 1, ..Counts::default() },
             going_on: BTreeMap::new(),
-            aims: Aims::new(&config),
+            aims: FaultTriggers::new(&config),
             absence: None,
-            phase: Phase::Faults,
+            phase: WorldPhase::Faults,
             faults_from: Instant::ZERO + config.peace,
             healed_at: Instant::ZERO,
             partitions: Vec::new(),
             watched: Vec::new(),
-            view: Truth::new(),
+            view: CommittedAssignments::new(),
             view_until: Instant::ZERO,
             acts: Vec::new(),
             tells: Vec::new(),
@@ -275,36 +275,36 @@ impl<B: Builder> World<B> {
             let id = self.clients.len();
             let mut rng = Rng::new(self.config.seed, "client", u64::from(i));
             let role = if i < self.config.producers {
-                Role::Producer(Producer::new(id, &self.config, &mut rng))
+                ClientRole::Producer(SimProducer::new(id, &self.config, &mut rng))
             } else {
-                Role::Consumer(Consumer::new(&mut rng))
+                ClientRole::Consumer(SimConsumer::new(&mut rng))
             };
-            self.add_client(Client::new(id, role, rng));
+            self.add_client(SimClient::new(id, role, rng));
         }
         // The nodes start without faults.
         let peace = self.config.peace;
         let first = self.dice.fault.between(peace, peace * 112 / 100);
-        self.after(first, Event::Fault);
-        self.after(first + self.config.duration, Event::Heal);
+        self.after(first, WorldEvent::Fault);
+        self.after(first + self.config.duration, WorldEvent::Heal);
         for (at, fault) in self.config.script.clone() {
-            self.after(at, Event::Inflict(fault));
+            self.after(at, WorldEvent::Inflict(fault));
         }
         if self.config.aims() {
-            self.after(first + Duration::from_millis(500), Event::Provoke);
+            self.after(first + Duration::from_millis(500), WorldEvent::Provoke);
         }
         if self.config.relieve_every.is_some() {
-            self.after(first, Event::RelieveAny);
+            self.after(first, WorldEvent::RelieveAny);
         }
     }
 
-    fn add_client(&mut self, client: Client) {
+    fn add_client(&mut self, client: SimClient) {
         let id = client.id;
         self.clients.push(client);
-        self.after(Duration::ZERO, Event::Turn(id, 0));
+        self.after(Duration::ZERO, WorldEvent::Turn(id, 0));
     }
 
     /// Runs until the final audit has passed or an invariant is broken.
-    pub fn run(mut self) -> Outcome {
+    pub fn run(mut self) -> RunOutcome {
         let verdict = self.run_until(None);
         (0..self.config.nodes).for_each(|node| self.count_repairs(node));
         let violation = verdict.and_then(|()| self.check_repairs()).and_then(|()| self.audit_remains()).err();
@@ -316,34 +316,35 @@ impl<B: Builder> World<B> {
         self.count_spread();
         for client in &self.clients {
             match &client.role {
-                Role::Producer(p) => {
+                ClientRole::Producer(p) => {
                     self.counts.acked_batches += p.acked;
                     self.counts.refused_appends += p.refused;
                 }
-                Role::Consumer(c) => self.counts.records_read += c.records,
-                Role::Auditor(a) => self.counts.records_audited += a.records,
+                ClientRole::Consumer(c) => self.counts.records_read += c.records,
+                ClientRole::Auditor(a) => self.counts.records_audited += a.records,
             }
         }
         let time = self.now.since(Instant::ZERO);
-        Outcome { hash: self.trace.hash(), counts: self.counts, marks: self.aims.reached, time, violation }
+        RunOutcome { hash: self.trace.hash(), counts: self.counts, marks: self.aims.reached, time, violation }
     }
 
     /// Runs up to the time `until`, and returns how many batches have been acknowledged so far.
     pub fn acked_until(&mut self, until: Duration) -> Result<u64, Violation> {
         self.run_until(Some(Instant::ZERO + until))?;
-        let acked =
-            |client: &Client| if let Role::Producer(producer) = &client.role { producer.acked } else { 0 };
+        let acked = |client: &SimClient| {
+            if let ClientRole::Producer(producer) = &client.role { producer.acked } else { 0 }
+        };
         Ok(self.clients.iter().map(acked).sum())
     }
 
-    fn run_until(&mut self, until: Option<Instant>) -> Verdict {
+    fn run_until(&mut self, until: Option<Instant>) -> CheckResult {
         if self.now == Instant::ZERO {
             self.with_plane(|plane, cx| plane.begin(cx))?;
             for node in 0..self.config.nodes {
                 self.restart(node)?;
             }
         }
-        while self.phase != Phase::Done && until.is_none_or(|until| self.now <= until) {
+        while self.phase != WorldPhase::Done && until.is_none_or(|until| self.now <= until) {
             let result = self.step();
             for line in self.judge.story().into_iter().flat_map(|story| story.drain(..)) {
                 self.trace.story(self.now, &line);
@@ -353,7 +354,7 @@ impl<B: Builder> World<B> {
         Ok(())
     }
 
-    fn step(&mut self) -> Verdict {
+    fn step(&mut self) -> CheckResult {
         let (at, event) = self.queue.pop().expect("clients always have an appointment");
         self.now = at;
         match self.dispatch(event) {
@@ -371,7 +372,7 @@ impl<B: Builder> World<B> {
         if self.trace.events() > EVENTS_MAX {
             return Err(broken(liveness::NAME, "the nodes go round in circles"));
         }
-        if self.phase != Phase::Faults
+        if self.phase != WorldPhase::Faults
             && self.now
                 > self.healed_at
                     + liveness::bound(
@@ -383,52 +384,52 @@ impl<B: Builder> World<B> {
         Ok(())
     }
 
-    fn dispatch(&mut self, event: Event<B>) -> Verdict {
+    fn dispatch(&mut self, event: WorldEvent<B>) -> CheckResult {
         match event {
-            Event::Shard(node, shard, life, event) => {
+            WorldEvent::Shard(node, shard, life, event) => {
                 if self.net.is_life(node, life) {
                     return self.on_shard_event(node, shard, event);
                 }
             }
-            Event::Plane(event) => return self.with_plane(|plane, cx| plane.on_event(event, cx)),
-            Event::Dial(dial) => self.on_dial(dial),
-            Event::DialFailed(dial) => self.on_dial_failed(dial),
-            Event::Opened(link, side) => self.on_link_opened(link, side),
-            Event::LinkTake(link, side) => self.on_link_take(link, side),
-            Event::LinkMove(link, side) => self.on_link_move(link, side),
-            Event::LinkOver(link, side) => self.link_over(link, side),
-            Event::LinkSilent(link, side, since) => self.on_link_silent(link, side, since),
-            Event::Up(conn, up) => self.on_up(conn, up),
-            Event::Take(conn) => self.on_take(conn),
-            Event::Arrive(conn) => return self.on_arrive(conn),
-            Event::Turn(client, appointment) => return self.turn(client, appointment),
-            Event::Fault => return self.on_fault(),
-            Event::Inflict(fault) => return self.inflict(fault),
-            Event::Aimed(fault) => self.inflict_aimed(fault),
-            Event::Provoke => return self.provoke(),
-            Event::Absence => return self.step_absence(),
-            Event::Undo(fault) => self.undo(fault),
-            Event::Restart(node) => return self.restart(node),
-            Event::Stop(node, life) => {
+            WorldEvent::Plane(event) => return self.with_plane(|plane, cx| plane.on_event(event, cx)),
+            WorldEvent::Dial(dial) => self.on_dial(dial),
+            WorldEvent::DialFailed(dial) => self.on_dial_failed(dial),
+            WorldEvent::Opened(link, side) => self.on_link_opened(link, side),
+            WorldEvent::LinkTake(link, side) => self.on_link_take(link, side),
+            WorldEvent::LinkMove(link, side) => self.on_link_move(link, side),
+            WorldEvent::LinkOver(link, side) => self.link_over(link, side),
+            WorldEvent::LinkSilent(link, side, since) => self.on_link_silent(link, side, since),
+            WorldEvent::Up(conn, up) => self.on_up(conn, up),
+            WorldEvent::Take(conn) => self.on_take(conn),
+            WorldEvent::Arrive(conn) => return self.on_arrive(conn),
+            WorldEvent::Turn(client, appointment) => return self.turn(client, appointment),
+            WorldEvent::Fault => return self.on_fault(),
+            WorldEvent::Inflict(fault) => return self.inflict(fault),
+            WorldEvent::Aimed(fault) => self.inflict_aimed(fault),
+            WorldEvent::Provoke => return self.provoke(),
+            WorldEvent::Absence => return self.step_absence(),
+            WorldEvent::Undo(fault) => self.undo(fault),
+            WorldEvent::Restart(node) => return self.restart(node),
+            WorldEvent::Stop(node, life) => {
                 if self.net.is_life(node, life) && self.net.runs(node, self.now) {
                     return self.stop(node);
                 }
             }
-            Event::StopOverdue(node, life) => {
+            WorldEvent::StopOverdue(node, life) => {
                 if self.net.is_life(node, life) && self.net.runs(node, self.now) {
                     return Err(broken(liveness::NAME, "a node did not stop by the deadline"));
                 }
             }
-            Event::Relieve(node) => return self.relieve(node),
-            Event::RelieveAny => return self.relieve_any(),
-            Event::HandOver => return self.hand_over(),
-            Event::TakeDown(node) => self.take_down(node),
-            Event::Heal => return self.heal(),
+            WorldEvent::Relieve(node) => return self.relieve(node),
+            WorldEvent::RelieveAny => return self.relieve_any(),
+            WorldEvent::HandOver => return self.hand_over(),
+            WorldEvent::TakeDown(node) => self.take_down(node),
+            WorldEvent::Heal => return self.heal(),
         }
         Ok(())
     }
 
-    fn after(&mut self, delay: Duration, event: Event<B>) {
+    fn after(&mut self, delay: Duration, event: WorldEvent<B>) {
         self.queue.push(self.now + delay, event);
     }
 
@@ -436,10 +437,10 @@ impl<B: Builder> World<B> {
     /// messages and events that the closure produced.
     fn with_plane(
         &mut self,
-        call: impl FnOnce(&mut B::Plane, &mut Cx<'_, B::Wire, B::Plane>) -> Verdict,
-    ) -> Verdict {
+        call: impl FnOnce(&mut B::Plane, &mut PlaneCx<'_, B::Wire, B::Plane>) -> CheckResult,
+    ) -> CheckResult {
         let (mut marks, mut interventions) = (Vec::new(), Vec::new());
-        let mut cx = Cx {
+        let mut cx = PlaneCx {
             now: self.now,
             config: &self.config,
             net: &self.net,
@@ -456,14 +457,14 @@ impl<B: Builder> World<B> {
             self.on_mark(node, None, mark);
         }
         for (at, event) in self.later.drain(..) {
-            self.queue.push(at.max(self.now), Event::Plane(event));
+            self.queue.push(at.max(self.now), WorldEvent::Plane(event));
         }
         let mut tells = std::mem::take(&mut self.tells);
         for (node, shard, told) in tells.drain(..) {
             let life = self.net.node(node).life;
             let at = self.now + self.dice.plane.tailed(&self.config.mail);
             let at = self.host(node, shard).told.arrival(at);
-            self.queue.push(at, Event::Shard(node, shard, life, ForShard::Told(told)));
+            self.queue.push(at, WorldEvent::Shard(node, shard, life, SimShardEvent::Told(told)));
         }
         self.tells = tells;
         interventions.into_iter().try_for_each(|intervention| self.intervene(intervention))?;
@@ -498,7 +499,7 @@ impl<B: Builder> World<B> {
     }
 
     fn is_view_late(&self) -> bool {
-        self.config.features.late_clients && self.phase == Phase::Faults
+        self.config.features.late_clients && self.phase == WorldPhase::Faults
     }
 
     fn shards(&self, node: usize) -> impl Iterator<Item = ShardId> + use<B> {
@@ -511,15 +512,15 @@ impl<B: Builder> World<B> {
         self.shards(node).filter(move |&shard| up && self.plane.is_ready(node, shard))
     }
 
-    fn scene(&mut self) -> (&mut Vec<Client>, &B::Wire, Scene<'_>) {
+    fn scene(&mut self) -> (&mut Vec<SimClient>, &B::Wire, ClientContext<'_>) {
         let serving = (0..self.config.nodes).filter(|&n| self.ready(n).next().is_some()).collect();
-        let scene = Scene {
+        let scene = ClientContext {
             now: self.now,
             config: &self.config,
             partitions: &self.partitions,
             truth: if self.is_view_late() { Some(&self.view) } else { self.plane.truth() },
             serving,
-            healing: self.phase != Phase::Faults,
+            healing: self.phase != WorldPhase::Faults,
             judge: &mut self.judge,
         };
         (&mut self.clients, &self.wire, scene)
@@ -530,7 +531,7 @@ impl<B: Builder> World<B> {
         self.clients[client].appointment
     }
 
-    fn turn(&mut self, client: usize, appointment: u64) -> Verdict {
+    fn turn(&mut self, client: usize, appointment: u64) -> CheckResult {
         if self.clients[client].appointment != appointment {
             return Ok(());
         }
@@ -545,7 +546,7 @@ impl<B: Builder> World<B> {
         }
         self.acts = acts;
         let appointment = self.appoint(client);
-        self.after(rest, Event::Turn(client, appointment));
+        self.after(rest, WorldEvent::Turn(client, appointment));
         self.end_of_phase();
         Ok(())
     }
@@ -553,26 +554,26 @@ impl<B: Builder> World<B> {
     fn end_of_phase(&mut self) {
         match self.phase {
             // Clients cannot finish on a log that has lost their records.
-            Phase::Healing if self.config.allows_loss => {
+            WorldPhase::Healing if self.config.allows_loss => {
                 if self.plane.is_whole() && self.is_at_rest() {
-                    self.phase = Phase::Done;
+                    self.phase = WorldPhase::Done;
                 }
             }
-            Phase::Healing
-                if self.clients.iter().all(Client::is_done)
+            WorldPhase::Healing
+                if self.clients.iter().all(SimClient::is_done)
                     && self.absence.is_none()
                     && self.unrest().is_none() =>
             {
                 self.trace.note(self.now, "the audit begins");
-                self.phase = Phase::Audit;
+                self.phase = WorldPhase::Audit;
                 let id = self.clients.len();
                 let rng = Rng::new(self.config.seed, "auditor", 0);
-                self.add_client(Client::new(id, Role::Auditor(Auditor::default()), rng));
+                self.add_client(SimClient::new(id, ClientRole::Auditor(Auditor::default()), rng));
             }
-            Phase::Audit if self.clients.iter().all(Client::is_done) && self.is_at_rest() => {
-                self.phase = Phase::Done;
+            WorldPhase::Audit if self.clients.iter().all(SimClient::is_done) && self.is_at_rest() => {
+                self.phase = WorldPhase::Done;
             }
-            Phase::Faults | Phase::Healing | Phase::Audit | Phase::Done => {}
+            WorldPhase::Faults | WorldPhase::Healing | WorldPhase::Audit | WorldPhase::Done => {}
         }
     }
 
@@ -595,7 +596,7 @@ impl<B: Builder> World<B> {
             return unrest;
         }
         match self.clients.iter().find(|c| !c.is_done()).map(|c| (c.id, &c.role)) {
-            Some((_, Role::Auditor(a))) => format!("the auditor is at {}", a.place()),
+            Some((_, ClientRole::Auditor(a))) => format!("the auditor is at {}", a.place()),
             Some((id, role)) => format!("client {id} is not done: {role:?}"),
             None => "nothing is open".to_owned(),
         }

@@ -10,47 +10,50 @@ use highwater_shards::mail::{FromControl, ShardMail, ToControl};
 use highwater_shards::shard::{FatalReason, Input, Machine, Output};
 use highwater_shards::time::Instant;
 
-use super::faults::Kind;
+use super::faults::SimFaultKind;
 use super::interventions::THREADS;
-use super::{Builder, Dial, Event, ForShard, FrontOf, Phase, Place, Plan, World};
-use crate::checkers::{Verdict, broken, liveness};
+use super::{
+    ConnEndpoint, FrontOf, ShardParams, SimDial, SimNodeBuilder, SimShardEvent, SimWorld, WorldEvent,
+    WorldPhase,
+};
+use crate::checkers::{CheckResult, broken, liveness};
 use crate::clocks;
 use crate::config::{Config, SLOW_AFTERMATH};
-use crate::disk::{Crash, SimDisk};
+use crate::disk::{CrashKind, SimDisk};
 use crate::judge::Judge;
 use crate::net::{index_of, node_id};
 use crate::plane::{FromShard, Plane};
-use crate::queue::Lane;
+use crate::queue::FifoLane;
 use crate::rng::Rng;
-use crate::turn::{self, Item};
-use crate::wire::Wire;
+use crate::turn::{self, TurnInput};
+use crate::wire::WireProtocol;
 
 /// A simulated core, with the shard that runs on it and the shard's disk.
-pub(super) struct Host<B: Builder> {
+pub(super) struct SimCore<B: SimNodeBuilder> {
     pub machine: Option<B::Machine>,
     pub disk: SimDisk,
-    inbox: VecDeque<Item<FrontOf<B>>>,
+    inbox: VecDeque<TurnInput<FrontOf<B>>>,
     waking: bool,
     /// When the shard's next timeout is due.
     timeout: Option<Instant>,
     /// Generation number of the current timeout. Timeout events with an older number are ignored.
     timeout_number: u64,
     pub stalled_until: Instant,
-    pub told: Lane,
-    said: Lane,
+    pub told: FifoLane,
+    said: FifoLane,
     /// Messages on their way from the shard to the control core.
     /// They stay in order even if the node is paused meanwhile.
     saying: VecDeque<FromShard<B::Wire>>,
-    mail: Vec<Lane>,
+    mail: Vec<FifoLane>,
 }
 
-pub(super) struct Node<B: Builder> {
-    pub hosts: Vec<Host<B>>,
+pub(super) struct SimNode<B: SimNodeBuilder> {
+    pub hosts: Vec<SimCore<B>>,
     /// The shard whose disk has the partitions' folders, if the shards share them.
     holder: Option<usize>,
     /// The node's scheduled crash, as (event count, kind of crash).
     /// The node crashes when the run reaches that count. Every input or output of any shard is one event.
-    pub doom: Option<(u64, Crash)>,
+    pub doom: Option<(u64, CrashKind)>,
     /// Whether the node starts again right after its next end.
     pub returns_at_once: bool,
     /// Whether a fatal error of this node is acceptable, because a disk error was injected.
@@ -63,9 +66,9 @@ pub(super) struct Node<B: Builder> {
     pub full_until: Instant,
 }
 
-impl<B: Builder> Node<B> {
+impl<B: SimNodeBuilder> SimNode<B> {
     pub fn new(node: usize, config: &Config) -> Self {
-        let host = |shard: u16| Host {
+        let host = |shard: u16| SimCore {
             machine: None,
             disk: SimDisk::new(
                 config.disk.clone(),
@@ -76,10 +79,10 @@ impl<B: Builder> Node<B> {
             timeout: None,
             timeout_number: 0,
             stalled_until: Instant::ZERO,
-            told: Lane::default(),
-            said: Lane::default(),
+            told: FifoLane::default(),
+            said: FifoLane::default(),
             saying: VecDeque::new(),
-            mail: vec![Lane::default(); usize::from(config.shards[node])],
+            mail: vec![FifoLane::default(); usize::from(config.shards[node])],
         };
         Self {
             hosts: (0..config.shards[node]).map(host).collect(),
@@ -94,7 +97,7 @@ impl<B: Builder> Node<B> {
     }
 
     /// Returns a shard's host, with a disk that shows the folders of all shards if they share them.
-    pub fn with_folders(&mut self, shard: usize) -> &mut Host<B> {
+    pub fn with_folders(&mut self, shard: usize) -> &mut SimCore<B> {
         if let Some(holder) = &mut self.holder
             && let Ok([from, to]) = self.hosts.get_disjoint_mut([*holder, shard])
         {
@@ -123,7 +126,7 @@ impl<B: Builder> Node<B> {
     /// Destroys the node's shards and their queued inputs, and applies the effects of `crash` to their disks.
     ///
     /// If `rot` is set, also flips one bit in each shard's journal.
-    fn end(&mut self, crash: Crash, rot: bool) {
+    fn end(&mut self, crash: CrashKind, rot: bool) {
         self.doom = None;
         self.fatal_expected = false;
         for shard in 0..self.hosts.len() {
@@ -145,13 +148,13 @@ impl<B: Builder> Node<B> {
     }
 }
 
-impl<B: Builder> World<B> {
-    pub(super) fn host(&mut self, node: usize, shard: ShardId) -> &mut Host<B> {
+impl<B: SimNodeBuilder> SimWorld<B> {
+    pub(super) fn host(&mut self, node: usize, shard: ShardId) -> &mut SimCore<B> {
         self.nodes[node].with_folders(shard.0.into())
     }
 
     /// Returns the kind of the node's scheduled crash if the crash must happen now, and `None` otherwise.
-    pub(super) fn doom_of(&self, node: usize) -> Option<Crash> {
+    pub(super) fn doom_of(&self, node: usize) -> Option<CrashKind> {
         self.nodes[node].doom.filter(|(at, _)| *at <= self.trace.events()).map(|(_, crash)| crash)
     }
 
@@ -159,12 +162,12 @@ impl<B: Builder> World<B> {
         &mut self,
         node: usize,
         shard: ShardId,
-        event: ForShard<B::Wire>,
-    ) -> Verdict {
+        event: SimShardEvent<B::Wire>,
+    ) -> CheckResult {
         let item = match event {
-            ForShard::Wake => return self.wake(node, shard),
-            ForShard::Said => return self.on_said(node, shard),
-            ForShard::Timeout(number) => {
+            SimShardEvent::Wake => return self.wake(node, shard),
+            SimShardEvent::Said => return self.on_said(node, shard),
+            SimShardEvent::Timeout(number) => {
                 let host = self.host(node, shard);
                 if host.timeout_number == number {
                     host.timeout = None;
@@ -172,20 +175,20 @@ impl<B: Builder> World<B> {
                 }
                 return Ok(());
             }
-            ForShard::Disk(op) => Item::Disk(op),
-            ForShard::Mail(mail) => Item::Input(Input::Mail(mail)),
-            ForShard::Told(told) => {
+            SimShardEvent::Disk(op) => TurnInput::Disk(op),
+            SimShardEvent::Mail(mail) => TurnInput::Input(Input::Mail(mail)),
+            SimShardEvent::Told(told) => {
                 if let FromControl::Delta { assign, .. } = &told {
                     self.judge.on_assigned(node, self.net.node(node).life, assign)?;
                 }
-                Item::Input(Input::Control(told))
+                TurnInput::Input(Input::Control(told))
             }
         };
         self.deliver(node, shard, item);
         Ok(())
     }
 
-    pub(super) fn deliver(&mut self, node: usize, shard: ShardId, item: Item<FrontOf<B>>) {
+    pub(super) fn deliver(&mut self, node: usize, shard: ShardId, item: TurnInput<FrontOf<B>>) {
         self.host(node, shard).inbox.push_back(item);
         self.schedule_wake(node, shard);
     }
@@ -197,12 +200,12 @@ impl<B: Builder> World<B> {
         let host = self.host(node, shard);
         if !std::mem::replace(&mut host.waking, true) {
             let at = (now + delay).max(host.stalled_until).max(paused_until);
-            self.queue.push(at, Event::Shard(node, shard, life, ForShard::Wake));
+            self.queue.push(at, WorldEvent::Shard(node, shard, life, SimShardEvent::Wake));
         }
     }
 
     /// Runs one turn of a shard's loop: hands the shard a batch of inputs, then carries out all its outputs.
-    fn wake(&mut self, node: usize, shard: ShardId) -> Verdict {
+    fn wake(&mut self, node: usize, shard: ShardId) -> CheckResult {
         let clock = self.net.clock(node, self.now);
         self.trace.at_node(node_id(node).0);
         let host = self.nodes[node].with_folders(shard.0.into());
@@ -227,7 +230,7 @@ impl<B: Builder> World<B> {
     }
 
     /// Checks the shard's replicas against the invariants.
-    fn look(&mut self, node: usize, shard: ShardId) -> Verdict {
+    fn look(&mut self, node: usize, shard: ShardId) -> CheckResult {
         let life = self.net.node(node).life;
         let machine = self.nodes[node].hosts[usize::from(shard.0)].machine.as_ref();
         let Some(machine) = machine.and_then(B::to_look_into) else { return Ok(()) };
@@ -239,7 +242,7 @@ impl<B: Builder> World<B> {
         Ok(())
     }
 
-    fn drain(&mut self, node: usize, shard: ShardId) -> Verdict {
+    fn drain(&mut self, node: usize, shard: ShardId) -> CheckResult {
         // The node may crash between two outputs. The later ones then never leave the core.
         while self.net.node(node).up && self.doom_of(node).is_none() {
             let machine = self.host(node, shard).machine.as_mut();
@@ -261,9 +264,9 @@ impl<B: Builder> World<B> {
         if wanted != host.timeout {
             host.timeout = wanted;
             host.timeout_number += 1;
-            let timeout = ForShard::Timeout(host.timeout_number);
+            let timeout = SimShardEvent::Timeout(host.timeout_number);
             if let Some(at) = wanted {
-                self.queue.push(now + at.since(clock), Event::Shard(node, shard, life, timeout));
+                self.queue.push(now + at.since(clock), WorldEvent::Shard(node, shard, life, timeout));
             }
         }
         if more {
@@ -271,7 +274,7 @@ impl<B: Builder> World<B> {
         }
     }
 
-    fn on_output(&mut self, node: usize, shard: ShardId, output: Output<FrontOf<B>>) -> Verdict {
+    fn on_output(&mut self, node: usize, shard: ShardId, output: Output<FrontOf<B>>) -> CheckResult {
         let life = self.net.node(node).life;
         match output {
             Output::Control(message) => {
@@ -279,7 +282,7 @@ impl<B: Builder> World<B> {
                 let host = self.host(node, shard);
                 host.saying.push_back(message);
                 let at = host.said.arrival(at);
-                self.queue.push(at, Event::Shard(node, shard, life, ForShard::Said));
+                self.queue.push(at, WorldEvent::Shard(node, shard, life, SimShardEvent::Said));
             }
             Output::Mail { to: THREADS, mail: ShardMail::Answer { token, answer, .. } } => {
                 self.plane.on_answer(node, shard, token, answer)
@@ -287,42 +290,42 @@ impl<B: Builder> World<B> {
             Output::Mail { to, mail } => {
                 let at = self.now + self.dice.mail.tailed(&self.config.mail);
                 let at = self.host(node, shard).mail[usize::from(to.0)].arrival(at);
-                self.queue.push(at, Event::Shard(node, to, life, ForShard::Mail(mail)));
+                self.queue.push(at, WorldEvent::Shard(node, to, life, SimShardEvent::Mail(mail)));
             }
             Output::Send { conn, parts } => match self.place(conn) {
-                Place::Client(c) => {
+                ConnEndpoint::Client(c) => {
                     if c.open {
                         c.outbox.send(parts);
                         self.pump(conn);
                     }
                 }
-                &mut Place::Peer(link, side) => self.link_send(link, side, parts),
+                &mut ConnEndpoint::Peer(link, side) => self.link_send(link, side, parts),
             },
             Output::LimitFrames { .. } => unreachable!("simulated clients do not log in"),
             Output::Receive { conn, on } => match self.place(conn) {
-                Place::Client(_) => self.receive(conn, on),
-                &mut Place::Peer(link, side) => self.link_receive(link, side, on),
+                ConnEndpoint::Client(_) => self.receive(conn, on),
+                &mut ConnEndpoint::Peer(link, side) => self.link_receive(link, side, on),
             },
             Output::Close { conn, flush, reason } => match self.place(conn) {
-                Place::Client(c) => {
+                ConnEndpoint::Client(c) => {
                     if c.open
                         && let Some(reason) = c.outbox.close(flush, reason)
                     {
                         self.closed_by_shard(conn, reason);
                     }
                 }
-                &mut Place::Peer(link, side) => self.link_close(link, side, flush, reason),
+                &mut ConnEndpoint::Peer(link, side) => self.link_close(link, side, flush, reason),
             },
             Output::Disk(op) => {
                 let submitted = self.host(node, shard).disk.submit(op);
                 let (op, latency) = submitted.map_err(|e| broken("disk contract", e))?;
                 let latency = latency + self.nodes[node].disk_resumes.since(self.now);
-                self.after(latency, Event::Shard(node, shard, life, ForShard::Disk(op)));
+                self.after(latency, WorldEvent::Shard(node, shard, life, SimShardEvent::Disk(op)));
             }
             Output::Fatal(FatalReason::JournalDamaged { .. }) if self.config.rot => {
                 // The node refuses to serve a log that it knows to be incomplete, so the run ends here.
                 self.trace.note(self.now, "the node refuses to start");
-                self.phase = Phase::Done;
+                self.phase = WorldPhase::Done;
                 self.net.node_mut(node).up = false;
             }
             Output::Fatal(reason) => {
@@ -333,25 +336,28 @@ impl<B: Builder> World<B> {
                 }
                 self.trace.note(self.now, &format!("node {} ends itself", node_id(node)));
                 // What a failed disk had not synced may be lost with the process.
-                let crash = if self.dice.crash.flip() { Crash::Power } else { Crash::Kill };
+                let crash = if self.dice.crash.flip() { CrashKind::Power } else { CrashKind::Kill };
                 self.crash(node, crash);
             }
         }
         Ok(())
     }
 
-    fn on_said(&mut self, node: usize, shard: ShardId) -> Verdict {
+    fn on_said(&mut self, node: usize, shard: ShardId) -> CheckResult {
         let life = self.net.node(node).life;
         let pause = self.net.pause_left(node, self.now);
         if !pause.is_zero() {
-            self.after(pause, Event::Shard(node, shard, life, ForShard::Said));
+            self.after(pause, WorldEvent::Shard(node, shard, life, SimShardEvent::Said));
             return Ok(());
         }
         let said = self.host(node, shard).saying.pop_front().expect("each was announced by an event");
         match said {
             ToControl::Dial { node: to, shard: to_shard } => {
                 let delay = self.dice.net.tailed(&self.config.net);
-                self.after(delay, Event::Dial(Dial { node, shard, life, to: index_of(to), to_shard }));
+                self.after(
+                    delay,
+                    WorldEvent::Dial(SimDial { node, shard, life, to: index_of(to), to_shard }),
+                );
             }
             ToControl::Applied { revision } => self.judge.on_applied(node, shard, revision)?,
             _ => {}
@@ -359,7 +365,7 @@ impl<B: Builder> World<B> {
         self.with_plane(|plane, cx| plane.on_said(node, shard, said, cx))
     }
 
-    pub(super) fn restart(&mut self, node: usize) -> Verdict {
+    pub(super) fn restart(&mut self, node: usize) -> CheckResult {
         if self.net.node(node).up
             || self.net.node(node).is_kept_down
             || self.absence.as_ref().is_some_and(|absence| absence.node == node)
@@ -367,7 +373,7 @@ impl<B: Builder> World<B> {
             return Ok(());
         }
         if let Some(left) = self.config.balancing.as_ref().and_then(|run| run.absence_left(node, self.now)) {
-            self.after(left, Event::Restart(node));
+            self.after(left, WorldEvent::Restart(node));
             return Ok(());
         }
         let standing = self.net.node_mut(node);
@@ -394,7 +400,7 @@ impl<B: Builder> World<B> {
         let mut hosts = self.plane.hosts(node, *self.net.node(node)).into_iter();
         for shard in self.shards(node) {
             let (seed, front, homes) = (self.dice.machine.draw(), self.wire.front(), Arc::clone(&homes));
-            let plan = Plan {
+            let plan = ShardParams {
                 config: &self.config,
                 node,
                 shard,
@@ -413,10 +419,10 @@ impl<B: Builder> World<B> {
             self.schedule_wake(node, shard);
         }
         self.with_plane(|plane, cx| plane.start(node, cx))?;
-        if self.config.features.clean_stop && self.phase == Phase::Faults && self.dice.crash.chance(80) {
+        if self.config.features.clean_stop && self.phase == WorldPhase::Faults && self.dice.crash.chance(80) {
             // At that time, the node is usually still recovering.
             let soon = self.dice.crash.between(Duration::ZERO, Duration::from_millis(4));
-            self.after(soon, Event::Stop(node, life));
+            self.after(soon, WorldEvent::Stop(node, life));
         }
         Ok(())
     }
@@ -436,12 +442,12 @@ impl<B: Builder> World<B> {
     }
 
     /// Stops the node cleanly.
-    pub(super) fn stop(&mut self, node: usize) -> Verdict {
+    pub(super) fn stop(&mut self, node: usize) -> CheckResult {
         if !self.plane.is_stopping(node) {
             let life = self.net.node(node).life;
             self.with_plane(|plane, cx| plane.stop(node, cx))?;
             if self.plane.is_stopping(node) {
-                self.after(liveness::STOP_MAX, Event::StopOverdue(node, life));
+                self.after(liveness::STOP_MAX, WorldEvent::StopOverdue(node, life));
             }
         }
         Ok(())
@@ -452,19 +458,19 @@ impl<B: Builder> World<B> {
         self.trace.note(self.now, &format!("node {} has stopped", node_id(node)));
         self.counts.stops += 1;
         self.judge.on_clean_stop();
-        let crash = if self.dice.crash.flip() { Crash::Power } else { Crash::Kill };
-        self.node_down(node, crash, Kind::Stop);
+        let crash = if self.dice.crash.flip() { CrashKind::Power } else { CrashKind::Kill };
+        self.node_down(node, crash, SimFaultKind::Stop);
     }
 
     /// Ends the node without a clean stop.
-    pub(super) fn crash(&mut self, node: usize, crash: Crash) {
+    pub(super) fn crash(&mut self, node: usize, crash: CrashKind) {
         let (what, kind, count) = match crash {
-            Crash::Power => ("loses power", Kind::Power, &mut self.counts.power_losses),
-            Crash::Kill => ("is killed", Kind::Kill, &mut self.counts.kills),
+            CrashKind::Power => ("loses power", SimFaultKind::Power, &mut self.counts.power_losses),
+            CrashKind::Kill => ("is killed", SimFaultKind::Kill, &mut self.counts.kills),
         };
         *count += 1;
         self.trace.note(self.now, &format!("node {} {what}", node_id(node)));
-        let Node { slow_until, full_until, .. } = self.nodes[node];
+        let SimNode { slow_until, full_until, .. } = self.nodes[node];
         // Nothing is promised if the disk was full in this incarnation, because no journal file could be made.
         let was_full = full_until > self.net.node(node).born;
         let within = self.config.flush_max(slow_until + SLOW_AFTERMATH > self.now);
@@ -472,7 +478,7 @@ impl<B: Builder> World<B> {
         self.node_down(node, crash, kind);
     }
 
-    fn node_down(&mut self, node: usize, crash: Crash, kind: Kind) {
+    fn node_down(&mut self, node: usize, crash: CrashKind, kind: SimFaultKind) {
         self.net.node_mut(node).up = false;
         self.end_control_plane(node);
         self.aims.on_down(node);
@@ -480,7 +486,7 @@ impl<B: Builder> World<B> {
         self.nodes[node].end(crash, self.config.rot);
         self.damage_while_down(node);
         for i in 0..self.places.len() {
-            if let Place::Client(c) = &mut self.places[i]
+            if let ConnEndpoint::Client(c) = &mut self.places[i]
                 && c.node == node
                 && !c.closed
             {
@@ -493,6 +499,6 @@ impl<B: Builder> World<B> {
         let down = if at_once { &self.config.down[0] } else { self.dice.crash.pick(&self.config.down) };
         let pause = self.dice.crash.between(down.start, down.end);
         self.goes_on(kind, pause);
-        self.after(pause, Event::Restart(node));
+        self.after(pause, WorldEvent::Restart(node));
     }
 }

@@ -1,19 +1,23 @@
 //! Shows [`crate::checkers::survivors`] what is left of each partition when a run ends.
 
 use highwater_shards::ids::{NodeId, PartitionId};
-use highwater_shards::shard::{ReplicaLook, Shard};
+use highwater_shards::shard::{ReplicaOffsets, Shard};
 
-use super::{Builder, FrontOf, World};
-use crate::checkers::survivors::{self, Remains};
-use crate::checkers::{Verdict, Violation, leaders, liveness};
-use crate::config::Damage;
+use super::{FrontOf, SimNodeBuilder, SimWorld};
+use crate::checkers::survivors::{self, FinalPartitionState};
+use crate::checkers::{CheckResult, Violation, leaders, liveness};
+use crate::config::DamageScope;
 use crate::judge::Judge;
 use crate::net::index_of;
 use crate::plane::Plane;
 
-impl<B: Builder> World<B> {
+impl<B: SimNodeBuilder> SimWorld<B> {
     /// Returns the shard that has a node's replica, and the replica's state.
-    pub(super) fn replica(&self, node: usize, id: PartitionId) -> Option<(&Shard<FrontOf<B>>, ReplicaLook)> {
+    pub(super) fn replica(
+        &self,
+        node: usize,
+        id: PartitionId,
+    ) -> Option<(&Shard<FrontOf<B>>, ReplicaOffsets)> {
         let machines = self.nodes[node].hosts.iter().filter_map(|host| host.machine.as_ref());
         machines.filter_map(B::to_look_into).find_map(|shard| Some((shard, shard.look(id)?)))
     }
@@ -36,7 +40,7 @@ impl<B: Builder> World<B> {
         })
     }
 
-    pub(super) fn audit_remains(&self) -> Verdict {
+    pub(super) fn audit_remains(&self) -> CheckResult {
         for &id in self.watched.iter().filter(|_| self.config.aims()) {
             let leader =
                 self.plane.truth().and_then(|truth| truth[&id].leader).expect("the run waited for one");
@@ -46,13 +50,13 @@ impl<B: Builder> World<B> {
                 let hosts = self.nodes[index_of(node)].hosts.iter();
                 hosts.flat_map(|host| host.disk.set_aside(id)).collect::<Vec<_>>()
             };
-            let remains = Remains {
+            let remains = FinalPartitionState {
                 deleted: if log.retention_bytes.is_some() {
                     look.log_start.0
                 } else {
                     self.judge.deleted(id)
                 },
-                has_gaps: log.compact || self.config.damage == Some(Damage::OneCopy),
+                has_gaps: log.compact || self.config.damage == Some(DamageScope::OneCopy),
                 offsets: look.log_start.0..look.log_end.0,
                 on_leader: &|at| shard.epoch_of(id, at),
                 set_aside: &set_aside,

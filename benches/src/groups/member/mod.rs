@@ -8,10 +8,10 @@ use highwater::kafka::api::ApiKey;
 use highwater::kafka::messages::coordinator::FindCoordinatorRequest;
 use highwater::kafka::messages::groups::*;
 
-use super::Setup;
+use super::GroupRunSetup;
 use crate::kafka::error_name;
-use crate::load::{Ticket, WireError};
-use crate::report::groups::Outage;
+use crate::load::{LoadWireError, RequestTicket};
+use crate::report::groups::CoordinatorOutage;
 
 /// The session timeout of Kafka's consumers.
 const SESSION_TIMEOUT_MS: i32 = 45_000;
@@ -22,7 +22,7 @@ const PAUSE_NS: u64 = 100_000_000;
 
 /// The result of a group member's request, according to the broker's response.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum GroupRequestOutcome {
     Done,
     /// A successful FindCoordinator answer, with the address of the group's coordinator.
     Coordinator {
@@ -35,7 +35,7 @@ pub enum Outcome {
 
 /// How far the member is in joining its group.
 #[derive(Debug)]
-enum Phase {
+enum BenchMemberPhase {
     /// The member has not joined the group. The next step is JoinGroup.
     Outside,
     /// JoinGroup has succeeded, and the next step is SyncGroup. For the group leader, the list holds the assignments of
@@ -46,11 +46,11 @@ enum Phase {
 }
 
 #[derive(Debug)]
-pub struct Member {
+pub struct BenchMember {
     group: String,
     id: String,
     generation: i32,
-    phase: Phase,
+    phase: BenchMemberPhase,
     /// Index of the connection to the coordinator, or `None` while the coordinator has to be looked up.
     pub link: Option<usize>,
     /// Whether a request other than OffsetCommit is in flight. There is at most one.
@@ -65,7 +65,7 @@ pub struct Member {
     /// Due time of the heartbeat in flight, or of the next heartbeat if none is in flight.
     pub heartbeat_due_ns: u64,
     /// The commit that is in flight or has to be sent again.
-    pub commit: Option<Ticket>,
+    pub commit: Option<RequestTicket>,
     /// When the last commit was answered.
     pub free_since_ns: u64,
     /// The reusable OffsetCommit request for the member's partition. Its offset is incremented before each send.
@@ -75,16 +75,16 @@ pub struct Member {
     /// How often the member was told to join again.
     pub rejoins: u64,
     /// The first outage of the member's coordinator, if there was one.
-    pub outage: Option<Outage>,
+    pub outage: Option<CoordinatorOutage>,
 }
 
-impl Member {
-    pub fn new(group: String, heartbeat_offset_ns: u64) -> Member {
-        Member {
+impl BenchMember {
+    pub fn new(group: String, heartbeat_offset_ns: u64) -> BenchMember {
+        BenchMember {
             group,
             id: String::new(),
             generation: -1,
-            phase: Phase::Outside,
+            phase: BenchMemberPhase::Outside,
             link: None,
             is_asking: false,
             is_committing: false,
@@ -101,7 +101,7 @@ impl Member {
     }
 
     pub fn is_stable(&self) -> bool {
-        matches!(self.phase, Phase::Stable)
+        matches!(self.phase, BenchMemberPhase::Stable)
     }
 
     /// Returns which request the member has to send now to find, join and stay in its group.
@@ -110,11 +110,11 @@ impl Member {
             return None;
         }
         match self.phase {
-            Phase::Left => None,
+            BenchMemberPhase::Left => None,
             _ if self.link.is_none() => Some(ApiKey::FindCoordinator),
-            Phase::Outside => Some(ApiKey::JoinGroup),
-            Phase::Joined(_) => Some(ApiKey::SyncGroup),
-            Phase::Stable => (now_ns >= self.heartbeat_due_ns).then_some(ApiKey::Heartbeat),
+            BenchMemberPhase::Outside => Some(ApiKey::JoinGroup),
+            BenchMemberPhase::Joined(_) => Some(ApiKey::SyncGroup),
+            BenchMemberPhase::Stable => (now_ns >= self.heartbeat_due_ns).then_some(ApiKey::Heartbeat),
         }
     }
 
@@ -128,7 +128,7 @@ impl Member {
     pub fn next_timer(&mut self, now_ns: u64) -> Option<u64> {
         let wake_ns = match self.phase {
             _ if now_ns < self.resume_ns => self.resume_ns,
-            Phase::Stable if !self.is_asking => self.heartbeat_due_ns,
+            BenchMemberPhase::Stable if !self.is_asking => self.heartbeat_due_ns,
             _ => return None,
         };
         if self.timer_ns.is_some_and(|timer_ns| timer_ns <= wake_ns) {
@@ -148,7 +148,7 @@ impl Member {
     }
 
     /// Encodes the member's next request of type `api`, and marks the request as in flight.
-    pub fn encode(&mut self, api: ApiKey, correlation: i32, setup: &Setup) -> Bytes {
+    pub fn encode(&mut self, api: ApiKey, correlation: i32, setup: &GroupRunSetup) -> Bytes {
         if api == ApiKey::OffsetCommit {
             self.is_committing = true;
             self.commit_request.topics[0].partitions[0].committed_offset += 1;
@@ -178,7 +178,7 @@ impl Member {
             }
             ApiKey::SyncGroup => {
                 let assignments = match &self.phase {
-                    Phase::Joined(assignments) => assignments.clone(),
+                    BenchMemberPhase::Joined(assignments) => assignments.clone(),
                     _ => Vec::new(),
                 };
                 let request = SyncGroupRequest {
@@ -198,7 +198,7 @@ impl Member {
                 setup.versions.frame(correlation, &request)
             }
             ApiKey::LeaveGroup => {
-                self.phase = Phase::Left;
+                self.phase = BenchMemberPhase::Left;
                 let members =
                     vec![MemberIdentity { member_id: member_id.clone(), ..MemberIdentity::default() }];
                 setup.versions.frame(correlation, &LeaveGroupRequest { group_id, member_id, members })
@@ -213,8 +213,8 @@ impl Member {
         api: ApiKey,
         frame: &Bytes,
         now_ns: u64,
-        setup: &Setup,
-    ) -> Result<Outcome, WireError> {
+        setup: &GroupRunSetup,
+    ) -> Result<GroupRequestOutcome, LoadWireError> {
         let versions = &setup.versions;
         if api == ApiKey::OffsetCommit {
             self.is_committing = false;
@@ -225,7 +225,7 @@ impl Member {
             ApiKey::OffsetCommit => {
                 let answer = versions.read::<OffsetCommitRequest>(frame)?;
                 let partition = answer.topics.first().and_then(|topic| topic.partitions.first());
-                partition.ok_or(WireError::Malformed("a commit's answer has no partition"))?.error_code
+                partition.ok_or(LoadWireError::Malformed("a commit's answer has no partition"))?.error_code
             }
             ApiKey::Heartbeat => {
                 let code = versions.read::<HeartbeatRequest>(frame)?.error_code;
@@ -242,7 +242,7 @@ impl Member {
                     None => (answer.error_code, answer.host, answer.port),
                 };
                 if code == 0 {
-                    return Ok(Outcome::Coordinator { host, port });
+                    return Ok(GroupRequestOutcome::Coordinator { host, port });
                 }
                 code
             }
@@ -252,14 +252,14 @@ impl Member {
                     0 => {
                         let is_leader = answer.leader == answer.member_id;
                         let assignments = if is_leader { assign(answer.members, setup) } else { Vec::new() };
-                        self.phase = Phase::Joined(assignments);
+                        self.phase = BenchMemberPhase::Joined(assignments);
                         self.generation = answer.generation_id;
                         self.id = answer.member_id;
                     }
                     // Member id required: a new member is told its id, and joins with it.
                     79 => {
                         self.id = answer.member_id;
-                        return Ok(Outcome::Done);
+                        return Ok(GroupRequestOutcome::Done);
                     }
                     _ => {}
                 }
@@ -269,15 +269,15 @@ impl Member {
                 let answer = versions.read::<SyncGroupRequest>(frame)?;
                 if answer.error_code == 0 {
                     self.take_assignment(&answer.assignment, setup)?;
-                    self.phase = Phase::Stable;
+                    self.phase = BenchMemberPhase::Stable;
                     self.heartbeat_due_ns = self.next_heartbeat_ns(now_ns, setup.heartbeat_ns);
                 }
                 answer.error_code
             }
             _ => 0,
         };
-        if code == 0 || matches!(self.phase, Phase::Left) {
-            return Ok(Outcome::Done);
+        if code == 0 || matches!(self.phase, BenchMemberPhase::Left) {
+            return Ok(GroupRequestOutcome::Done);
         }
         self.handle_error(api, code, now_ns)
     }
@@ -287,10 +287,10 @@ impl Member {
         now_ns + interval_ns - in_interval
     }
 
-    fn take_assignment(&mut self, assignment: &[u8], setup: &Setup) -> Result<(), WireError> {
+    fn take_assignment(&mut self, assignment: &[u8], setup: &GroupRunSetup) -> Result<(), LoadWireError> {
         let partition = Assignment::decode(assignment)
             .and_then(|assignment| assignment.partitions.first()?.1.first().copied())
-            .ok_or(WireError::Malformed("a member was assigned no partition"))?;
+            .ok_or(LoadWireError::Malformed("a member was assigned no partition"))?;
         let partition = OffsetCommitRequestPartition {
             partition_index: partition,
             committed_offset: 0,
@@ -306,7 +306,12 @@ impl Member {
         Ok(())
     }
 
-    fn handle_error(&mut self, api: ApiKey, code: i16, now_ns: u64) -> Result<Outcome, WireError> {
+    fn handle_error(
+        &mut self,
+        api: ApiKey,
+        code: i16,
+        now_ns: u64,
+    ) -> Result<GroupRequestOutcome, LoadWireError> {
         match code {
             // Unknown topic or partition, timeout, network error, coordinator loading.
             3 | 7 | 13 | 14 => self.pause(now_ns),
@@ -320,7 +325,7 @@ impl Member {
                 self.rejoin();
             }
             _ => {
-                return Err(WireError::Stopped(format!(
+                return Err(LoadWireError::Stopped(format!(
                     "{} of a member of `{}` was answered with {}",
                     api.name(),
                     self.group,
@@ -328,7 +333,7 @@ impl Member {
                 )));
             }
         }
-        Ok(Outcome::Error(code))
+        Ok(GroupRequestOutcome::Error(code))
     }
 
     /// Handles a request whose answer cannot come any more, because its connection is lost.
@@ -353,8 +358,8 @@ impl Member {
     }
 
     fn rejoin(&mut self) {
-        if matches!(self.phase, Phase::Joined(_) | Phase::Stable) {
-            self.phase = Phase::Outside;
+        if matches!(self.phase, BenchMemberPhase::Joined(_) | BenchMemberPhase::Stable) {
+            self.phase = BenchMemberPhase::Outside;
             self.rejoins += 1;
             if let Some(outage) = &mut self.outage {
                 outage.has_rejoined = true;
@@ -376,7 +381,7 @@ fn subscription(topic: &str) -> Bytes {
 }
 
 /// Assigns one partition to each member. If there are fewer partitions than members, some get the same one.
-fn assign(members: Vec<JoinGroupResponseMember>, setup: &Setup) -> Vec<SyncGroupRequestAssignment> {
+fn assign(members: Vec<JoinGroupResponseMember>, setup: &GroupRunSetup) -> Vec<SyncGroupRequestAssignment> {
     let partitions = (0..setup.partitions).cycle();
     let assign = |(member, partition): (JoinGroupResponseMember, i32)| {
         let assigned = vec![(setup.topic.clone(), vec![partition])];

@@ -4,14 +4,16 @@ use highwater::kafka::api::{Call, Head, response_frame};
 use highwater::kafka::messages::coordinator::{Coordinator, FindCoordinatorResponse};
 use highwater::kafka::wire::Reader;
 
-use super::super::{APIS, Versions};
+use super::super::{APIS, GroupApiVersions};
 use super::*;
 use crate::load::SECOND;
 
-fn setup(version_of: impl Fn(&ApiKey) -> i16) -> Setup {
-    Setup {
+fn setup(version_of: impl Fn(&ApiKey) -> i16) -> GroupRunSetup {
+    GroupRunSetup {
         brokers: Vec::new(),
-        versions: Versions(APIS.iter().map(|api| (*api, version_of(api))).collect::<BTreeMap<_, _>>()),
+        versions: GroupApiVersions(
+            APIS.iter().map(|api| (*api, version_of(api))).collect::<BTreeMap<_, _>>(),
+        ),
         topic: "orders".into(),
         partitions: 8,
         heartbeat_ns: 3 * SECOND,
@@ -23,7 +25,7 @@ fn setup(version_of: impl Fn(&ApiKey) -> i16) -> Setup {
 }
 
 /// Makes the member encode its next request, and returns the decoded request.
-fn sent<C: Call>(member: &mut Member, now_ns: u64, setup: &Setup) -> C {
+fn sent<C: Call>(member: &mut BenchMember, now_ns: u64, setup: &GroupRunSetup) -> C {
     if C::API != ApiKey::OffsetCommit {
         assert_eq!(member.next_request(now_ns), Some(C::API));
     }
@@ -38,11 +40,11 @@ fn sent<C: Call>(member: &mut Member, now_ns: u64, setup: &Setup) -> C {
 }
 
 fn answered<C: Call>(
-    member: &mut Member,
+    member: &mut BenchMember,
     now_ns: u64,
-    setup: &Setup,
+    setup: &GroupRunSetup,
     answer: C::Response,
-) -> Result<Outcome, WireError> {
+) -> Result<GroupRequestOutcome, LoadWireError> {
     let version = C::API.version(setup.versions.0[&C::API]);
     let frame = response_frame(C::API, version, 7, &answer).slice(4..);
     member.handle_answer(C::API, &frame, now_ns, setup)
@@ -55,8 +57,8 @@ fn commit_answer(error_code: i16) -> OffsetCommitResponse {
 }
 
 /// Returns a member that has joined a group of two as the leader, and is ready to commit.
-fn joined(setup: &Setup) -> Member {
-    let mut member = Member::new("g".into(), SECOND);
+fn joined(setup: &GroupRunSetup) -> BenchMember {
+    let mut member = BenchMember::new("g".into(), SECOND);
     let asked: FindCoordinatorRequest = sent(&mut member, 0, setup);
     let is_list = setup.versions.0[&ApiKey::FindCoordinator] >= 4;
     assert_eq!(if is_list { &asked.coordinator_keys[0] } else { &asked.key }, "g");
@@ -67,14 +69,17 @@ fn joined(setup: &Setup) -> Member {
         false => FindCoordinatorResponse { host: "b".into(), port: 9, ..Default::default() },
     };
     let outcome = answered::<FindCoordinatorRequest>(&mut member, 0, setup, found).unwrap();
-    assert_eq!(outcome, Outcome::Coordinator { host: "b".into(), port: 9 });
+    assert_eq!(outcome, GroupRequestOutcome::Coordinator { host: "b".into(), port: 9 });
     member.link = Some(3);
 
     let join: JoinGroupRequest = sent(&mut member, 0, setup);
     assert_eq!(join.member_id, "");
     assert_eq!(Subscription::decode(&join.protocols[0].metadata).unwrap().topics, ["orders"]);
     let told_id = JoinGroupResponse { error_code: 79, member_id: "m1".into(), ..Default::default() };
-    assert_eq!(answered::<JoinGroupRequest>(&mut member, 0, setup, told_id).unwrap(), Outcome::Done);
+    assert_eq!(
+        answered::<JoinGroupRequest>(&mut member, 0, setup, told_id).unwrap(),
+        GroupRequestOutcome::Done
+    );
     let join: JoinGroupRequest = sent(&mut member, 0, setup);
     assert_eq!(join.member_id, "m1");
     let other = |id: &str| JoinGroupResponseMember { member_id: id.into(), ..Default::default() };
@@ -108,7 +113,7 @@ fn a_member_joins_and_commits_its_own_partition_in_the_oldest_and_newest_version
             assert_eq!((partition.partition_index, partition.committed_offset), (1, offset));
             assert!(!member.can_commit(0), "one commit at a time");
             let outcome = answered::<OffsetCommitRequest>(&mut member, 0, &setup, commit_answer(0)).unwrap();
-            assert_eq!(outcome, Outcome::Done);
+            assert_eq!(outcome, GroupRequestOutcome::Done);
         }
     }
 }
@@ -138,7 +143,7 @@ fn a_member_joins_again_when_it_is_told_to() {
         let mut member = joined(&setup);
         sent::<OffsetCommitRequest>(&mut member, 0, &setup);
         let outcome = answered::<OffsetCommitRequest>(&mut member, 0, &setup, commit_answer(code)).unwrap();
-        assert_eq!((outcome, member.rejoins), (Outcome::Error(code), 1));
+        assert_eq!((outcome, member.rejoins), (GroupRequestOutcome::Error(code), 1));
         assert!(!member.can_commit(0));
         assert_eq!(sent::<JoinGroupRequest>(&mut member, 0, &setup).member_id, id);
     }

@@ -13,12 +13,12 @@ use rustix::buffer::spare_capacity;
 use rustix::event::{Timespec, epoll};
 
 use super::io::ReadState;
-use super::lane::Lane;
-use super::recorder::{Recorder, Window};
-use super::schedule::Pace;
-use super::{RunClock, SECOND, Wire, WireError};
-use crate::socket::Socket;
-pub use source::Source;
+use super::lane::LoadConnection;
+use super::recorder::{IntervalRecorder, MeasuredWindow};
+use super::schedule::LoadPacing;
+use super::{LoadWire, LoadWireError, RunClock, SECOND};
+use crate::socket::BrokerSocket;
+pub use source::LoadSource;
 
 /// How often the worker looks for lost connections and overdue answers.
 const HOUSEKEEPING_NS: u64 = 50_000_000;
@@ -29,7 +29,7 @@ const EVENTS_MAX: usize = 256;
 
 /// Stops the consumers of an end-to-end run once they have received as many records as were acknowledged.
 #[derive(Debug)]
-pub struct FinishLine {
+pub struct ConsumeTarget {
     /// The number of acknowledged records; `u64::MAX` until the producers have ended.
     expected: AtomicU64,
     received: AtomicU64,
@@ -37,9 +37,9 @@ pub struct FinishLine {
     deadline_ns: AtomicU64,
 }
 
-impl Default for FinishLine {
-    fn default() -> FinishLine {
-        FinishLine {
+impl Default for ConsumeTarget {
+    fn default() -> ConsumeTarget {
+        ConsumeTarget {
             expected: AtomicU64::new(u64::MAX),
             received: AtomicU64::new(0),
             deadline_ns: AtomicU64::new(u64::MAX),
@@ -47,7 +47,7 @@ impl Default for FinishLine {
     }
 }
 
-impl FinishLine {
+impl ConsumeTarget {
     pub fn set(&self, expected: u64, deadline_ns: u64) {
         self.expected.store(expected, Ordering::Release);
         self.deadline_ns.store(deadline_ns, Ordering::Release);
@@ -65,14 +65,14 @@ impl FinishLine {
 
 /// The settings of one worker.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct WorkerPlan {
     pub clock: RunClock,
-    pub window: Window,
+    pub window: MeasuredWindow,
     /// How long to wait for answers after the end of the measured window.
     pub drain_ns: u64,
     /// How long one request may take, retries included.
     pub timeout_ns: u64,
-    pub pace: Pace,
+    pub pace: LoadPacing,
     /// Number of requests to send in the measured window, or `None` if the run ends by time.
     pub quota: Option<u64>,
     /// Number of records after which a consumer stops.
@@ -80,7 +80,7 @@ pub struct Plan {
     /// Number of records in a request. Needed only with acks=0, where no answer reports it.
     pub records_per_request: u64,
     pub bytes_per_request: u64,
-    pub finish_line: Option<Arc<FinishLine>>,
+    pub finish_line: Option<Arc<ConsumeTarget>>,
     /// Set when a worker had to stop early. The other workers stop too, because the result would be incomplete.
     pub abort: Arc<AtomicBool>,
     /// How long before a scheduled send the worker stops sleeping and busy-polls, in nanoseconds. Applies only to
@@ -88,28 +88,28 @@ pub struct Plan {
     pub spin_ns: u64,
 }
 
-pub struct Worker<W> {
-    plan: Plan,
-    lanes: Vec<Lane<W>>,
-    source: Source,
-    recorder: Recorder,
+pub struct LoadWorker<W> {
+    plan: WorkerPlan,
+    lanes: Vec<LoadConnection<W>>,
+    source: LoadSource,
+    recorder: IntervalRecorder,
     next_housekeeping_ns: u64,
 }
 
-impl<W: Wire> Worker<W> {
-    pub fn new(plan: Plan, lanes: Vec<Lane<W>>, recorder: Recorder) -> Worker<W> {
+impl<W: LoadWire> LoadWorker<W> {
+    pub fn new(plan: WorkerPlan, lanes: Vec<LoadConnection<W>>, recorder: IntervalRecorder) -> LoadWorker<W> {
         assert!(!lanes.is_empty());
-        let source = Source::new(&plan, lanes.len());
-        Worker { plan, lanes, source, recorder, next_housekeeping_ns: 0 }
+        let source = LoadSource::new(&plan, lanes.len());
+        LoadWorker { plan, lanes, source, recorder, next_housekeeping_ns: 0 }
     }
 
     /// Generates load until the run is over, then sends the result to the thread that collects the statistics.
-    /// `in_flight` must equal the limit of in-flight requests that each [`Lane`] was created with.
+    /// `in_flight` must equal the limit of in-flight requests that each [`LoadConnection`] was created with.
     ///
     /// Returns the open sockets. With acks=0, the caller must keep them open until the server has read all requests.
-    pub fn run(mut self, in_flight: usize) -> Vec<Socket> {
+    pub fn run(mut self, in_flight: usize) -> Vec<BrokerSocket> {
         let is_blocking = self.lanes.len() == 1
-            && matches!(self.plan.pace, Pace::Closed)
+            && matches!(self.plan.pace, LoadPacing::Closed)
             && in_flight <= BLOCKING_IN_FLIGHT_MAX;
         let result = if is_blocking { self.run_blocking() } else { self.run_epoll() };
         let now = self.plan.clock.now();
@@ -126,7 +126,7 @@ impl<W: Wire> Worker<W> {
             }
         }
         self.recorder.finish(now, result.map_err(|error| error.to_string()));
-        self.lanes.into_iter().filter_map(Lane::into_stream).collect()
+        self.lanes.into_iter().filter_map(LoadConnection::into_stream).collect()
     }
 
     fn is_finished(&mut self, now_ns: u64) -> bool {
@@ -146,7 +146,7 @@ impl<W: Wire> Worker<W> {
         }
         // A worker that wakes after the window has yet to release its last requests.
         let has_sent_all = self.source.owed() == 0 && self.source.next_release_ns().is_none();
-        let is_idle = has_sent_all && self.lanes.iter().all(Lane::is_idle);
+        let is_idle = has_sent_all && self.lanes.iter().all(LoadConnection::is_idle);
         is_idle || now_ns >= self.plan.window.end_ns.saturating_add(self.plan.drain_ns)
     }
 
@@ -170,8 +170,8 @@ impl<W: Wire> Worker<W> {
         is_hot
     }
 
-    fn run_blocking(&mut self) -> Result<(), WireError> {
-        self.lanes[0].set_blocking(true).map_err(|error| WireError::Stopped(error.to_string()))?;
+    fn run_blocking(&mut self) -> Result<(), LoadWireError> {
+        self.lanes[0].set_blocking(true).map_err(|error| LoadWireError::Stopped(error.to_string()))?;
         loop {
             let now = self.plan.clock.now();
             self.recorder.roll(now);
@@ -193,7 +193,7 @@ impl<W: Wire> Worker<W> {
     }
 
     /// Handles the result of a read. Returns true if the socket may hold more bytes.
-    fn on_read(&mut self, lane: usize, state: std::io::Result<ReadState>) -> Result<bool, WireError> {
+    fn on_read(&mut self, lane: usize, state: std::io::Result<ReadState>) -> Result<bool, LoadWireError> {
         let now = self.plan.clock.now();
         self.recorder.roll(now);
         match state {
@@ -204,7 +204,7 @@ impl<W: Wire> Worker<W> {
                 Ok(read == ReadState::More)
             }
             Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
-                Err(WireError::TooLarge(super::io::INBOX_BYTES_MAX))
+                Err(LoadWireError::TooLarge(super::io::INBOX_BYTES_MAX))
             }
             Ok(ReadState::Closed) | Err(_) => {
                 self.lanes[lane].lose_connection(now, &mut self.recorder);
@@ -214,7 +214,7 @@ impl<W: Wire> Worker<W> {
     }
 
     /// Gives up overdue requests and reopens lost connections. Returns true if at least one was reopened.
-    fn keep_house(&mut self, now_ns: u64) -> Result<bool, WireError> {
+    fn keep_house(&mut self, now_ns: u64) -> Result<bool, LoadWireError> {
         if now_ns < self.next_housekeeping_ns {
             return Ok(false);
         }
@@ -227,13 +227,13 @@ impl<W: Wire> Worker<W> {
         Ok(is_any_back)
     }
 
-    fn run_epoll(&mut self) -> Result<(), WireError> {
-        let stopped = |error: rustix::io::Errno| WireError::Stopped(format!("epoll failed: {error}"));
+    fn run_epoll(&mut self) -> Result<(), LoadWireError> {
+        let stopped = |error: rustix::io::Errno| LoadWireError::Stopped(format!("epoll failed: {error}"));
         // With the kernel's default timer slack, open-loop requests would be sent up to 50 us late.
         let _ = rustix::thread::set_current_timer_slack(std::num::NonZeroU64::new(1));
         let poller = epoll::create(epoll::CreateFlags::CLOEXEC).map_err(stopped)?;
         for lane in &mut self.lanes {
-            lane.set_blocking(false).map_err(|error| WireError::Stopped(error.to_string()))?;
+            lane.set_blocking(false).map_err(|error| LoadWireError::Stopped(error.to_string()))?;
         }
         let mut events: Vec<epoll::Event> = Vec::with_capacity(EVENTS_MAX);
         let mut is_hot = false;

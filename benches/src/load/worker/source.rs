@@ -1,17 +1,17 @@
 //! Decides which connection of a worker may send a new request, and when that request was due.
 
-use super::Plan;
-use crate::load::lane::Supply;
-use crate::load::recorder::Window;
-use crate::load::schedule::{Pace, Schedule};
+use super::WorkerPlan;
+use crate::load::lane::RequestSupply;
+use crate::load::recorder::MeasuredWindow;
+use crate::load::schedule::{LoadPacing, OpenLoopSchedule};
 
 /// Supplies new requests. In an open loop, it supplies the requests that are due by the schedule. In a closed loop, it
 /// supplies a request whenever a connection has room for one.
-pub struct Source {
-    pace: Pace,
-    window: Window,
+pub struct LoadSource {
+    pace: LoadPacing,
+    window: MeasuredWindow,
     /// No new request is sent at or after this time. It is the end of the measured
-    /// window, or `u64::MAX` for consumers that wait for the [`FinishLine`](super::FinishLine).
+    /// window, or `u64::MAX` for consumers that wait for the [`ConsumeTarget`](super::ConsumeTarget).
     stop_ns: u64,
     quota_left: Option<u64>,
     lanes: u64,
@@ -23,10 +23,10 @@ pub struct Source {
     is_stopped: bool,
 }
 
-impl Source {
+impl LoadSource {
     /// Creates the source of a worker with `lanes` connections.
-    pub fn new(plan: &Plan, lanes: usize) -> Source {
-        Source {
+    pub fn new(plan: &WorkerPlan, lanes: usize) -> LoadSource {
+        LoadSource {
             pace: plan.pace,
             window: plan.window,
             stop_ns: if plan.finish_line.is_some() { u64::MAX } else { plan.window.end_ns },
@@ -42,7 +42,7 @@ impl Source {
     /// or if this is a closed-loop run.
     pub fn next_release_ns(&self) -> Option<u64> {
         match self.pace {
-            Pace::Open(schedule) if !self.is_over() => {
+            LoadPacing::Open(schedule) if !self.is_over() => {
                 Some(schedule.due_ns(self.released)).filter(|due| *due < self.stop_ns)
             }
             _ => None,
@@ -73,8 +73,8 @@ impl Source {
     /// yet.
     pub fn owed(&self) -> u64 {
         match self.pace {
-            Pace::Closed => 0,
-            Pace::Open(_) => self.released - self.taken.iter().sum::<u64>(),
+            LoadPacing::Closed => 0,
+            LoadPacing::Open(_) => self.released - self.taken.iter().sum::<u64>(),
         }
     }
 
@@ -91,17 +91,17 @@ impl Source {
         self.is_stopped = true;
     }
 
-    fn owed_to(&self, lane: usize) -> Option<(Schedule, u64)> {
-        let Pace::Open(schedule) = self.pace else { return None };
+    fn owed_to(&self, lane: usize) -> Option<(OpenLoopSchedule, u64)> {
+        let LoadPacing::Open(schedule) = self.pace else { return None };
         let n = self.taken[lane] * self.lanes + lane as u64;
         (n < self.released).then_some((schedule, n))
     }
 }
 
-impl Supply for Source {
+impl RequestSupply for LoadSource {
     fn next_due(&mut self, lane: usize, now_ns: u64) -> Option<u64> {
         match self.pace {
-            Pace::Closed => {
+            LoadPacing::Closed => {
                 if self.is_over() || now_ns >= self.stop_ns {
                     return None;
                 }
@@ -112,7 +112,7 @@ impl Supply for Source {
                 }
                 Some(now_ns)
             }
-            Pace::Open(_) => self.take_owed(lane),
+            LoadPacing::Open(_) => self.take_owed(lane),
         }
     }
 }

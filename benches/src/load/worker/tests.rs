@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::floor::echo::EchoWire;
-use crate::load::recorder::{Interval, Note, Phase, Role};
-use crate::load::schedule::Schedule;
+use crate::load::recorder::{IntervalStats, LatencyKind, RunPhase, WorkerReport};
+use crate::load::schedule::OpenLoopSchedule;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -43,17 +43,17 @@ fn server(stall_after: u64, hang_up_after: u64) -> std::net::SocketAddr {
 }
 
 struct Case {
-    pace: Pace,
+    pace: LoadPacing,
     connections: usize,
     in_flight: usize,
     duration_ms: u64,
     quota: Option<u64>,
 }
 
-fn run(address: std::net::SocketAddr, case: &Case) -> Interval {
+fn run(address: std::net::SocketAddr, case: &Case) -> IntervalStats {
     let end_ns = if case.quota.is_some() { u64::MAX } else { case.duration_ms * 1_000_000 };
-    let window = Window { start_ns: 0, end_ns };
-    let plan = Plan {
+    let window = MeasuredWindow { start_ns: 0, end_ns };
+    let plan = WorkerPlan {
         clock: RunClock::start(),
         window,
         drain_ns: 20 * SECOND,
@@ -70,22 +70,23 @@ fn run(address: std::net::SocketAddr, case: &Case) -> Interval {
     let lane = |index| {
         let wire = EchoWire { address, message: vec![1; MESSAGE_BYTES].into() };
         let stream = TcpStream::connect(address).unwrap();
-        Lane::new(index, wire, stream, case.in_flight, 4096)
+        LoadConnection::new(index, wire, stream, case.in_flight, 4096)
     };
     let lanes = (0..case.connections).map(lane).collect();
     let (notes, seen) = channel();
-    Worker::new(plan, lanes, Recorder::new(0, Role::Answers, window, notes)).run(case.in_flight);
-    let mut total = Interval::empty(Role::Answers, Phase::Measured, 0, 0);
+    LoadWorker::new(plan, lanes, IntervalRecorder::new(0, LatencyKind::Answers, window, notes))
+        .run(case.in_flight);
+    let mut total = IntervalStats::empty(LatencyKind::Answers, RunPhase::Measured, 0, 0);
     for note in seen.iter() {
         match note {
-            Note::Interval { interval, .. } => total.add(&interval),
-            Note::Finished { result, .. } => result.unwrap(),
+            WorkerReport::Interval { interval, .. } => total.add(&interval),
+            WorkerReport::Finished { result, .. } => result.unwrap(),
         }
     }
     total
 }
 
-fn slower_than(interval: &Interval, limit: Duration) -> u64 {
+fn slower_than(interval: &IntervalStats, limit: Duration) -> u64 {
     let all = interval.latencies.len();
     all - interval.latencies.count_between(0, limit.as_nanos() as u64)
 }
@@ -96,7 +97,7 @@ fn a_stalled_server_shows_in_every_request_that_was_due_meanwhile() {
     // at least 50 ms, whether or not they could be sent. A slow machine does not fail this test, because it
     // only makes requests later.
     let address = server(200, u64::MAX);
-    let pace = Pace::Open(Schedule::new(1000.0, 1, 1, 0));
+    let pace = LoadPacing::Open(OpenLoopSchedule::new(1000.0, 1, 1, 0));
     let case = Case { pace, connections: 1, in_flight: 1, duration_ms: 1000, quota: None };
     let total = run(address, &case);
     assert_eq!(total.latencies.len(), 1000, "every request of the schedule has a latency");
@@ -110,7 +111,7 @@ fn a_stalled_server_shows_in_every_request_that_was_due_meanwhile() {
 fn a_closed_loop_sees_the_stall_once_per_request_in_flight() {
     let total = run(
         server(50, u64::MAX),
-        &Case { pace: Pace::Closed, connections: 1, in_flight: 1, duration_ms: 0, quota: Some(200) },
+        &Case { pace: LoadPacing::Closed, connections: 1, in_flight: 1, duration_ms: 0, quota: Some(200) },
     );
     assert_eq!((total.requests, total.latencies.len()), (200, 200));
     assert!(slower_than(&total, STALL * 9 / 10) >= 1);
@@ -120,7 +121,8 @@ fn a_closed_loop_sees_the_stall_once_per_request_in_flight() {
 fn requests_on_a_lost_connection_are_sent_again_and_none_is_lost() {
     // However the connections share the 500 requests, one of them answers at least 100, so the server hangs up once.
     for (connections, in_flight) in [(1, 1), (1, 8), (3, 4)] {
-        let case = Case { pace: Pace::Closed, connections, in_flight, duration_ms: 0, quota: Some(500) };
+        let case =
+            Case { pace: LoadPacing::Closed, connections, in_flight, duration_ms: 0, quota: Some(500) };
         let total = run(server(u64::MAX, 100), &case);
         assert_eq!(total.requests, 500, "{connections} connections");
         assert_eq!(total.troubles.connections_lost, 1);
@@ -133,14 +135,14 @@ fn what_is_never_answered_is_counted_with_its_age() {
     // The kernel accepts connections to this listener, but nothing answers on them.
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
-    let window = Window { start_ns: 0, end_ns: 100_000_000 };
+    let window = MeasuredWindow { start_ns: 0, end_ns: 100_000_000 };
     let (notes, seen) = channel();
-    let plan = Plan {
+    let plan = WorkerPlan {
         clock: RunClock::start(),
         window,
         drain_ns: 100_000_000,
         timeout_ns: 30 * SECOND,
-        pace: Pace::Open(Schedule::new(1000.0, 1, 1, 0)),
+        pace: LoadPacing::Open(OpenLoopSchedule::new(1000.0, 1, 1, 0)),
         quota: None,
         records_max: None,
         records_per_request: 1,
@@ -150,11 +152,11 @@ fn what_is_never_answered_is_counted_with_its_age() {
         spin_ns: 0,
     };
     let wire = EchoWire { address, message: vec![1; MESSAGE_BYTES].into() };
-    let lane = Lane::new(0, wire, TcpStream::connect(address).unwrap(), 4, 4096);
-    Worker::new(plan, vec![lane], Recorder::new(0, Role::Answers, window, notes)).run(4);
-    let mut total = Interval::empty(Role::Answers, Phase::Measured, 0, 0);
+    let lane = LoadConnection::new(0, wire, TcpStream::connect(address).unwrap(), 4, 4096);
+    LoadWorker::new(plan, vec![lane], IntervalRecorder::new(0, LatencyKind::Answers, window, notes)).run(4);
+    let mut total = IntervalStats::empty(LatencyKind::Answers, RunPhase::Measured, 0, 0);
     for note in seen.iter() {
-        if let Note::Interval { interval, .. } = note {
+        if let WorkerReport::Interval { interval, .. } = note {
             total.add(&interval);
         }
     }

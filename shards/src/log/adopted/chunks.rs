@@ -9,22 +9,22 @@ use std::ops::Range;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::layout::Extent;
+use super::layout::ChunkExtent;
 use super::scan::ChunkScan;
 use crate::log::disk::SegmentName;
-use crate::log::reader::Content;
+use crate::log::reader::WindowContent;
 use crate::log::segment::format::{FRAME_HEADER_BYTES, Seed, put_frame_header};
 
 /// Recent disk reads of adopted files, oldest first.
 #[derive(Debug)]
-pub(super) struct Chunks {
+pub(super) struct ChunkCache {
     /// Each run of whole chunks, with the generation that identifies its file and its position there.
     runs: VecDeque<(u32, u64, Bytes)>,
     bytes: usize,
     bytes_max: usize,
 }
 
-impl Chunks {
+impl ChunkCache {
     pub fn new(bytes_max: usize) -> Self {
         Self { runs: VecDeque::new(), bytes: 0, bytes_max }
     }
@@ -61,8 +61,8 @@ impl Chunks {
 }
 
 /// The batches that were found in an extent.
-pub(super) struct Picked {
-    pub content: Content,
+pub(super) struct ExtentBatches {
+    pub content: WindowContent,
     /// Whether the batches were copied, because they are the smaller part of their chunks.
     pub is_copy: bool,
 }
@@ -70,7 +70,12 @@ pub(super) struct Picked {
 /// Checks an extent, whose chunks are `runs`, and returns the batches whose frames begin in `wanted`.
 ///
 /// Returns `None` if the extent is damaged, or if no frame begins at `wanted.start`.
-pub(super) fn pick(name: SegmentName, extent: &Extent, runs: &[Bytes], wanted: Range<u64>) -> Option<Picked> {
+pub(super) fn pick(
+    name: SegmentName,
+    extent: &ChunkExtent,
+    runs: &[Bytes],
+    wanted: Range<u64>,
+) -> Option<ExtentBatches> {
     let mut scan = ChunkScan::new(name);
     (scan.position, scan.next) = (extent.in_file.start, extent.offsets.start);
     let (mut position, mut is_at_frame, mut batches) = (extent.in_view.start, false, Vec::new());
@@ -93,12 +98,15 @@ pub(super) fn pick(name: SegmentName, extent: &Extent, runs: &[Bytes], wanted: R
             let at = batch.as_ptr().addr() - run.as_ptr().addr();
             at..at + batch.len()
         });
-        return Some(Picked { content: Content::of_batches(run.clone(), places), is_copy: false });
+        return Some(ExtentBatches {
+            content: WindowContent::of_batches(run.clone(), places),
+            is_copy: false,
+        });
     }
     let (mut frames, seed) = (BytesMut::with_capacity(len), Seed::of_segment(&name));
     for batch in &batches {
         put_frame_header(&mut frames, seed, batch);
         frames.put_slice(batch);
     }
-    Some(Picked { content: Content::of_frames(frames.freeze()), is_copy: true })
+    Some(ExtentBatches { content: WindowContent::of_frames(frames.freeze()), is_copy: true })
 }

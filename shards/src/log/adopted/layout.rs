@@ -37,7 +37,7 @@ pub(super) const READ_BYTES_MAX: u64 = 1 << 30;
 
 /// Consecutive journal chunks that are fetched with one disk read.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Extent {
+pub(super) struct ChunkExtent {
     pub offsets: Range<Offset>,
     pub max_timestamp_ms: i64,
     pub in_view: Range<u64>,
@@ -49,7 +49,7 @@ pub(super) struct Extent {
 pub struct Layout {
     pub(super) header: SegmentHeader,
     /// The extents. Together they cover every batch of the segment, without gaps.
-    pub(super) extents: Vec<Extent>,
+    pub(super) extents: Vec<ChunkExtent>,
 }
 
 impl Layout {
@@ -88,7 +88,7 @@ impl Layout {
                 last.in_view.end = end;
                 last.in_file.end = chunk.end;
             }
-            _ => self.extents.push(Extent {
+            _ => self.extents.push(ChunkExtent {
                 offsets: base..next,
                 max_timestamp_ms: timestamp_ms,
                 in_view: position..end,
@@ -149,7 +149,7 @@ impl Layout {
         let mut layout = Self::new(SegmentHeader { name: named, begun_ms });
         for mut fields in extents.iter().map(|extent| &extent[..]) {
             let (base, position) = layout.end();
-            let extent = Extent {
+            let extent = ChunkExtent {
                 offsets: Offset(fields.get_u64())..Offset(fields.get_u64()),
                 max_timestamp_ms: fields.get_i64(),
                 in_view: position..fields.get_u64(),
@@ -191,7 +191,7 @@ mod tests {
             assert_eq!(Layout::parse(&name, &bytes), None);
             let (covered, crc) = bytes.split_last_chunk_mut().unwrap();
             *crc = crc_fast::crc32_iscsi(covered).to_be_bytes();
-            for Extent { in_view, in_file, .. } in
+            for ChunkExtent { in_view, in_file, .. } in
                 Layout::parse(&name, &bytes).into_iter().flat_map(|l| l.extents)
             {
                 assert!(!in_view.is_empty() && in_file.end - in_file.start <= READ_BYTES_MAX);

@@ -9,7 +9,7 @@ use super::layout::READ_BYTES_MAX;
 use crate::batch::BatchHeader;
 use crate::ids::{Offset, PartitionId};
 use crate::log::disk::{SECTOR, SegmentName};
-use crate::log::journal::chunk::{Body, ChunkHeader, salvage_entries_of};
+use crate::log::journal::chunk::{ChunkEntryBody, ChunkHeader, salvage_entries_of};
 
 /// A cursor over one partition's batches in a write-ahead log file. The cursor moves chunk by chunk. A *chunk* is the
 /// data of one disk write.
@@ -61,13 +61,13 @@ impl ChunkScan {
             }
             let chunk = window.split_to(header.len());
             if !salvage_entries_of(only, &header, &chunk, &mut entries)
-                || entries.iter().any(|entry| entry.body == Body::Damaged)
+                || entries.iter().any(|entry| entry.body == ChunkEntryBody::Damaged)
             {
                 return Stopped::NoChunk;
             }
             let place = self.position..self.position + chunk.len() as u64;
             for entry in entries.iter().filter(|entry| entry.partition == self.name.partition) {
-                if let Body::Batch { header, at } = entry.body
+                if let ChunkEntryBody::Batch { header, at } = entry.body
                     && header.base() == Some(self.next)
                 {
                     self.next = self.next.plus(header.offsets());

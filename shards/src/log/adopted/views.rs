@@ -17,13 +17,13 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::chunks::{self, Chunks, Picked};
-use super::layout::{Extent, Layout};
+use super::chunks::{self, ChunkCache, ExtentBatches};
+use super::layout::{ChunkExtent, Layout};
 use super::scan::{ChunkScan, Stopped};
 use crate::batch;
 use crate::ids::Map;
-use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, OpNo, Purpose, SegmentName};
-use crate::log::reader::Content;
+use crate::log::disk::{DiskError, DiskEvent, DiskOp, DiskPurpose, FileName, OpNo, SegmentName};
+use crate::log::reader::WindowContent;
 use crate::log::segment::format::{Seed, SegmentHeader, put_frame_header};
 use crate::log::segment::scan::FIRST_FRAME;
 
@@ -39,17 +39,17 @@ const LAYOUT_BYTES_MAX: u32 = 16 * 1024 * 1024;
 /// Serves one shard's reads of adopted segments (hard-linked journal files). It converts the journal's data to the
 /// ordinary segment format.
 #[derive(Debug)]
-pub(in crate::log) struct Views {
+pub(in crate::log) struct SegmentViews {
     extent_bytes: u32,
     cached_bytes_max: usize,
-    reads: Map<OpNo, (ViewRead, Awaited)>,
+    reads: Map<OpNo, (ViewRead, ViewDiskRead)>,
     /// A cache of the tables that locate each segment's batches on disk, oldest first.
     layouts: VecDeque<Arc<Layout>>,
     /// A cache of recent disk reads, oldest first. Each entry is `(segment, byte position, data)`, as readers see the
     /// segment. A sequential reader usually continues within the entry where its previous read ended.
     cached: VecDeque<(SegmentName, u64, Bytes)>,
     cached_bytes: usize,
-    chunks: Chunks,
+    chunks: ChunkCache,
 }
 
 #[derive(Debug)]
@@ -67,7 +67,7 @@ struct ViewRead {
 
 /// The disk read that a [`ViewRead`] waits for.
 #[derive(Debug)]
-enum Awaited {
+enum ViewDiskRead {
     Layout {
         len: u32,
     },
@@ -78,16 +78,16 @@ enum Awaited {
         layout: Layout,
         len: u32,
     },
-    Extent(Arc<Layout>, Extent),
+    Extent(Arc<Layout>, ChunkExtent),
     /// The rest of an extent for a window, behind the chunks that were cached.
-    Chunks(Arc<Layout>, Extent, Vec<Bytes>),
+    Chunks(Arc<Layout>, ChunkExtent, Vec<Bytes>),
 }
 
 /// The next step of a read: issue a disk operation, or deliver the result.
-pub(in crate::log) enum Progress {
+pub(in crate::log) enum ViewStep {
     Disk(DiskOp),
     Done(DiskEvent),
-    Checked(OpNo, Content),
+    Checked(OpNo, WindowContent),
 }
 
 fn len_of(runs: &[Bytes]) -> u64 {
@@ -105,13 +105,13 @@ impl ViewRead {
         }
     }
 
-    fn finish(self) -> Progress {
+    fn finish(self) -> ViewStep {
         // A small slice would keep a whole extent in memory, beyond the reader's budget.
-        Progress::Done(DiskEvent::Read { op: self.op, result: Ok(self.parts.concat().into()) })
+        ViewStep::Done(DiskEvent::Read { op: self.op, result: Ok(self.parts.concat().into()) })
     }
 }
 
-impl Views {
+impl SegmentViews {
     pub fn new(extent_bytes: u32, cached_bytes_max: usize) -> Self {
         Self {
             extent_bytes,
@@ -120,7 +120,7 @@ impl Views {
             layouts: VecDeque::new(),
             cached: VecDeque::new(),
             cached_bytes: 0,
-            chunks: Chunks::new(cached_bytes_max / 4 * 3),
+            chunks: ChunkCache::new(cached_bytes_max / 4 * 3),
         }
     }
 
@@ -128,7 +128,7 @@ impl Views {
     ///
     /// The exception is a read of an adopted segment (a journal file that is reused as a segment), or of its index.
     /// Such a read returns data that is converted to the normal segment or index format.
-    pub fn begin(&mut self, op: DiskOp) -> Progress {
+    pub fn begin(&mut self, op: DiskOp) -> ViewStep {
         let DiskOp::Read {
             op: number,
             file: file @ (FileName::Segment(name) | FileName::Index(name)),
@@ -136,17 +136,17 @@ impl Views {
             len,
         } = op
         else {
-            return Progress::Disk(op);
+            return ViewStep::Disk(op);
         };
         if !name.is_adopted() {
-            return Progress::Disk(op);
+            return ViewStep::Disk(op);
         }
         let (is_index, end) = (matches!(file, FileName::Index(_)), position + u64::from(len));
-        let is_window = !is_index && matches!(number.purpose(), Purpose::Consumer | Purpose::Replica);
+        let is_window = !is_index && matches!(number.purpose(), DiskPurpose::Consumer | DiskPurpose::Replica);
         let read = ViewRead { op: number, name, is_index, is_window, position, end, parts: Vec::new() };
         match self.layouts.iter().rfind(|layout| layout.header.name == name) {
             Some(layout) => self.go_on(read, Arc::clone(layout)),
-            None => self.ask(read, Awaited::Layout { len: LAYOUT_READ_BYTES }),
+            None => self.ask(read, ViewDiskRead::Layout { len: LAYOUT_READ_BYTES }),
         }
     }
 
@@ -159,33 +159,35 @@ impl Views {
 
     /// Handles a disk completion, and resumes the request that was waiting for it. If no request was waiting, returns
     /// `event` unchanged.
-    pub fn handle(&mut self, event: DiskEvent, wall_ms: i64) -> Progress {
-        let DiskEvent::Read { op, result } = event else { return Progress::Done(event) };
+    pub fn handle(&mut self, event: DiskEvent, wall_ms: i64) -> ViewStep {
+        let DiskEvent::Read { op, result } = event else { return ViewStep::Done(event) };
         match (self.reads.remove(&op), result) {
-            (Some((read, Awaited::Layout { len })), result) => self.on_layout(read, len, result, wall_ms),
-            (Some((read, Awaited::Scan { scan, layout, len })), Ok(window)) => {
+            (Some((read, ViewDiskRead::Layout { len })), result) => {
+                self.on_layout(read, len, result, wall_ms)
+            }
+            (Some((read, ViewDiskRead::Scan { scan, layout, len })), Ok(window)) => {
                 self.on_scan(read, scan, layout, len, window)
             }
-            (Some((read, Awaited::Extent(layout, extent))), Ok(chunks)) => {
+            (Some((read, ViewDiskRead::Extent(layout, extent))), Ok(chunks)) => {
                 self.on_extent(read, layout, &extent, chunks)
             }
-            (Some((read, Awaited::Chunks(layout, extent, runs))), Ok(rest)) => {
+            (Some((read, ViewDiskRead::Chunks(layout, extent, runs))), Ok(rest)) => {
                 self.on_chunks(read, layout, &extent, runs, rest)
             }
-            (_, result) => Progress::Done(DiskEvent::Read { op, result }),
+            (_, result) => ViewStep::Done(DiskEvent::Read { op, result }),
         }
     }
 
-    fn ask(&mut self, read: ViewRead, awaited: Awaited) -> Progress {
+    fn ask(&mut self, read: ViewRead, awaited: ViewDiskRead) -> ViewStep {
         let ViewRead { op, name, .. } = read;
         let (file, position, len) = match &awaited {
-            Awaited::Layout { len } => (FileName::Index(name), 0, *len),
-            Awaited::Scan { scan, len, .. } => (FileName::Segment(name), scan.position, *len),
-            Awaited::Extent(_, Extent { in_file, .. }) => {
+            ViewDiskRead::Layout { len } => (FileName::Index(name), 0, *len),
+            ViewDiskRead::Scan { scan, len, .. } => (FileName::Segment(name), scan.position, *len),
+            ViewDiskRead::Extent(_, ChunkExtent { in_file, .. }) => {
                 let len = u32::try_from(in_file.end - in_file.start).expect("an extent fits one read");
                 (FileName::Segment(name), in_file.start, len)
             }
-            Awaited::Chunks(_, Extent { in_file, .. }, runs) => {
+            ViewDiskRead::Chunks(_, ChunkExtent { in_file, .. }, runs) => {
                 let start = in_file.start + len_of(runs);
                 (
                     FileName::Segment(name),
@@ -195,7 +197,7 @@ impl Views {
             }
         };
         self.reads.insert(op, (read, awaited));
-        Progress::Disk(DiskOp::Read { op, file, position, len })
+        ViewStep::Disk(DiskOp::Read { op, file, position, len })
     }
 
     fn on_layout(
@@ -204,16 +206,16 @@ impl Views {
         len: u32,
         result: Result<Bytes, DiskError>,
         wall_ms: i64,
-    ) -> Progress {
+    ) -> ViewStep {
         let (name, bytes) = (read.name, result.unwrap_or_default());
         if let Some(layout) = Layout::parse(&name, &bytes) {
             return self.keep_layout(read, layout);
         }
         if bytes.len() == len as usize && len < LAYOUT_BYTES_MAX {
-            return self.ask(read, Awaited::Layout { len: len * 4 });
+            return self.ask(read, ViewDiskRead::Layout { len: len * 4 });
         }
         let layout = Layout::new(SegmentHeader { name, begun_ms: wall_ms });
-        self.ask(read, Awaited::Scan { scan: ChunkScan::new(name), layout, len: self.extent_bytes })
+        self.ask(read, ViewDiskRead::Scan { scan: ChunkScan::new(name), layout, len: self.extent_bytes })
     }
 
     fn on_scan(
@@ -223,7 +225,7 @@ impl Views {
         mut layout: Layout,
         len: u32,
         window: Bytes,
-    ) -> Progress {
+    ) -> ViewStep {
         let is_last = window.len() < len as usize;
         let stopped = scan.scan(window, |chunk, header, batch| {
             let next = layout.end().0.plus(header.offsets());
@@ -233,7 +235,7 @@ impl Views {
             && !is_last
         {
             let len = self.extent_bytes.max(u32::try_from(need).expect("a chunk fits one read"));
-            return self.ask(read, Awaited::Scan { scan, layout, len });
+            return self.ask(read, ViewDiskRead::Scan { scan, layout, len });
         }
         tracing::warn!(
             partition = %read.name.partition, index = %read.name,
@@ -242,7 +244,7 @@ impl Views {
         self.keep_layout(read, layout)
     }
 
-    fn keep_layout(&mut self, read: ViewRead, layout: Layout) -> Progress {
+    fn keep_layout(&mut self, read: ViewRead, layout: Layout) -> ViewStep {
         let layout = Arc::new(layout);
         if self.layouts.len() == LAYOUTS_MAX {
             self.layouts.pop_front();
@@ -255,9 +257,9 @@ impl Views {
         &mut self,
         mut read: ViewRead,
         layout: Arc<Layout>,
-        extent: &Extent,
+        extent: &ChunkExtent,
         chunks: Bytes,
-    ) -> Progress {
+    ) -> ViewStep {
         let len = (extent.in_view.end - extent.in_view.start) as usize;
         let (mut frames, seed) = (BytesMut::with_capacity(len), Seed::of_segment(&read.name));
         let mut scan = ChunkScan::new(read.name);
@@ -287,13 +289,13 @@ impl Views {
         &mut self,
         mut read: ViewRead,
         layout: Arc<Layout>,
-        extent: &Extent,
+        extent: &ChunkExtent,
         mut runs: Vec<Bytes>,
         rest: Bytes,
-    ) -> Progress {
+    ) -> ViewStep {
         let (rest_at, is_all_read) = (extent.in_file.start + len_of(&runs), runs.is_empty());
         runs.extend(Some(rest.clone()).filter(|rest| !rest.is_empty()));
-        let Some(Picked { content, is_copy }) =
+        let Some(ExtentBatches { content, is_copy }) =
             chunks::pick(read.name, extent, &runs, read.position..read.end)
         else {
             read.is_window = false;
@@ -307,11 +309,11 @@ impl Views {
         if is_copy && !rest.is_empty() {
             self.chunks.keep(read.name, rest_at, rest);
         }
-        Progress::Checked(read.op, content)
+        ViewStep::Checked(read.op, content)
     }
 
     /// Continues the request with cached data. Returns the finished result, or the next disk read if data is missing.
-    fn go_on(&mut self, mut read: ViewRead, layout: Arc<Layout>) -> Progress {
+    fn go_on(&mut self, mut read: ViewRead, layout: Arc<Layout>) -> ViewStep {
         if read.is_index {
             read.take(0, &layout.index());
             return read.finish();
@@ -330,7 +332,7 @@ impl Views {
             if read.is_window {
                 let runs = self.chunks.find(read.name, extent.in_file.clone());
                 if extent.in_file.start + len_of(&runs) < extent.in_file.end {
-                    return self.ask(read, Awaited::Chunks(layout, extent, runs));
+                    return self.ask(read, ViewDiskRead::Chunks(layout, extent, runs));
                 }
                 return self.on_chunks(read, layout, &extent, runs, Bytes::new());
             }
@@ -339,7 +341,7 @@ impl Views {
             };
             match self.cached.iter().rfind(holds) {
                 Some((_, start, frames)) => read.take(*start, frames),
-                None => return self.ask(read, Awaited::Extent(layout, extent)),
+                None => return self.ask(read, ViewDiskRead::Extent(layout, extent)),
             }
         }
         read.finish()

@@ -7,13 +7,13 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::super::disk::{DiskEvent, DiskOp, FileName, OpNo, SegmentName};
-use super::super::history::History;
+use super::super::history::StoredEpochs;
 use super::super::segment::SegmentMeta;
 use super::super::segment::format::{BadHeader, SEGMENT_HEADER_BYTES, Seed, SegmentHeader};
 use super::super::segment::scan::{Check, FIRST_FRAME, Frame, Scanned, Scanner};
 use super::keys::KeyMap;
-use super::output::{Output, Todo};
-use super::stay::{Fate, Rule, Scratch, records};
+use super::output::{QueuedDiskOp, SegmentWriter};
+use super::stay::{BatchRetention, FilterBuffers, RecordFilter, records};
 use super::{Damage, Done, Failure, GENERATION_MAX, Job, Outcome};
 use crate::batch::{max_timestamp_ms, parse_header};
 use crate::ids::{Map, Offset, PartitionId, ProducerId};
@@ -42,19 +42,19 @@ pub struct Cleaning {
     /// The base offset of each idempotent producer's newest batch. Compaction keeps at least the headers of these
     /// batches, so that the producer state can be rebuilt from the log.
     producers: Map<ProducerId, Offset>,
-    rule: Rule,
-    history: History,
-    phase: Phase,
-    source: Source,
+    rule: RecordFilter,
+    history: StoredEpochs,
+    phase: CompactionPhase,
+    source: PassCursor,
     /// Index ranges into `segments`. The segments of each range are merged into one new segment.
     groups: VecDeque<Range<usize>>,
-    output: Option<Output>,
+    output: Option<SegmentWriter>,
     /// The new segments that this job has created. They are removed if it fails.
     made: Vec<SegmentName>,
-    todo: VecDeque<Todo>,
-    under_way: Option<UnderWay>,
+    todo: VecDeque<QueuedDiskOp>,
+    under_way: Option<CompactionOp>,
     is_cancelled: bool,
-    scratch: Scratch,
+    scratch: FilterBuffers,
     /// Whether this job has had to copy a batch without compacting it. That batch may hold an old value of any key, so
     /// new tombstones after the batch must not expire.
     is_behind_whole: bool,
@@ -73,7 +73,7 @@ pub struct Cleaning {
 }
 
 #[derive(Debug)]
-enum Phase {
+enum CompactionPhase {
     /// The first pass, which builds the key-to-offset map. `has_batch` is set once at least one batch is fully mapped.
     Map { has_batch: bool },
     /// The second pass, which writes the new segments.
@@ -86,7 +86,7 @@ enum Phase {
 
 /// The read position of the current pass over the segments.
 #[derive(Debug)]
-struct Source {
+struct PassCursor {
     segment: usize,
     /// File position of the next frame (a batch with its on-disk header), or 0 if the segment's header has not been
     /// read yet.
@@ -101,7 +101,7 @@ struct Source {
     end: Offset,
 }
 
-impl Source {
+impl PassCursor {
     fn at(segment: usize) -> Self {
         Self { segment, position: 0, window: Bytes::new(), window_at: 0, need: 0, end: Offset::ZERO }
     }
@@ -112,7 +112,7 @@ impl Source {
 }
 
 #[derive(Debug)]
-struct UnderWay {
+struct CompactionOp {
     op: OpNo,
     file: Option<FileName>,
     /// Number of bytes that the operation must return, if it is a read.
@@ -120,7 +120,7 @@ struct UnderWay {
 }
 
 /// The next step of a pass over the segments.
-enum Next {
+enum PassStep {
     Batch(Frame, Bytes),
     Read { len: usize },
     SegmentEnd,
@@ -145,7 +145,7 @@ impl Cleaning {
                 producers.insert(producer.id, newest.base);
             }
         }
-        let rule = Rule {
+        let rule = RecordFilter {
             keys: KeyMap::new(limits.map_bytes_max, job.seed),
             dirty: dirty_from..segments.last().map_or(dirty_from, |s| s.end),
             now_ms: job.now_ms,
@@ -174,16 +174,16 @@ impl Cleaning {
             window_bytes: limits.window_bytes.max(SEGMENT_HEADER_BYTES),
             producers,
             rule,
-            history: History::default(),
-            phase: Phase::Map { has_batch: false },
-            source: Source::at(first.unwrap_or(0)),
+            history: StoredEpochs::default(),
+            phase: CompactionPhase::Map { has_batch: false },
+            source: PassCursor::at(first.unwrap_or(0)),
             groups: VecDeque::new(),
             output: None,
             made: Vec::new(),
             todo: VecDeque::new(),
             under_way: None,
             is_cancelled: false,
-            scratch: Scratch::default(),
+            scratch: FilterBuffers::default(),
             is_behind_whole: false,
             horizon: None,
             held: None,
@@ -224,7 +224,7 @@ impl Cleaning {
 
     /// Makes the job fail at a batch of another history, which must not supersede any record.
     #[must_use]
-    pub(in crate::log) fn within(self, history: History) -> Self {
+    pub(in crate::log) fn within(self, history: StoredEpochs) -> Self {
         Self { history, ..self }
     }
 
@@ -243,15 +243,15 @@ impl Cleaning {
             return None;
         }
         while self.outcome.is_none() {
-            let is_removing = matches!(self.phase, Phase::Remove(_));
+            let is_removing = matches!(self.phase, CompactionPhase::Remove(_));
             if self.credit <= 0 && !is_removing {
                 return None;
             }
             if let Some(todo) = self.todo.pop_front() {
                 self.pay(todo.bytes());
-                let expected = if let Todo::Read { len, .. } = todo { len } else { 0 };
+                let expected = if let QueuedDiskOp::Read { len, .. } = todo { len } else { 0 };
                 let op = next();
-                self.under_way = Some(UnderWay { op, file: todo.file(), expected });
+                self.under_way = Some(CompactionOp { op, file: todo.file(), expected });
                 return Some(todo.into_op(op));
             }
             if self.turn == 0 && !is_removing {
@@ -278,7 +278,7 @@ impl Cleaning {
             other => panic!("{other:?} answers none of a compaction's operations"),
         };
         // If a file cannot be removed, the next start deletes it, because no checkpoint names it.
-        if matches!(self.phase, Phase::Remove(_)) {
+        if matches!(self.phase, CompactionPhase::Remove(_)) {
             return true;
         }
         match (result, under_way.file) {
@@ -311,14 +311,14 @@ impl Cleaning {
     pub fn wants_credit(&self) -> bool {
         self.outcome.is_none()
             && self.under_way.is_none()
-            && !matches!(self.phase, Phase::Remove(_))
+            && !matches!(self.phase, CompactionPhase::Remove(_))
             && (self.credit <= 0 || self.turn == 0)
     }
 
     /// Cancels the job. The job removes the files that it has created, and then ends with [`Failure::Cancelled`]. Does
     /// nothing if the job has ended or failed already.
     pub fn cancel(&mut self) {
-        if self.outcome.is_some() || matches!(self.phase, Phase::Remove(_)) {
+        if self.outcome.is_some() || matches!(self.phase, CompactionPhase::Remove(_)) {
             return;
         }
         if self.under_way.is_some() {
@@ -346,11 +346,11 @@ impl Cleaning {
         self.credit = self.credit.saturating_sub_unsigned(bytes);
     }
 
-    fn on_window(&mut self, under_way: &UnderWay, bytes: Bytes) {
+    fn on_window(&mut self, under_way: &CompactionOp, bytes: Bytes) {
         self.source.window_at = self.source.position;
         let is_short = bytes.len() < under_way.expected as usize;
         self.source.window = bytes;
-        if is_short && !self.is_cancelled && !matches!(self.phase, Phase::Remove(_)) {
+        if is_short && !self.is_cancelled && !matches!(self.phase, CompactionPhase::Remove(_)) {
             self.damaged(Damage::Short);
         }
     }
@@ -358,27 +358,27 @@ impl Cleaning {
     /// Processes the next batch, or advances to the next disk read or segment.
     fn work(&mut self) {
         match &self.phase {
-            Phase::Finish => {
+            CompactionPhase::Finish => {
                 self.outcome = Some(Outcome::Done(self.done.clone()));
                 return;
             }
-            Phase::Remove(failure) => {
+            CompactionPhase::Remove(failure) => {
                 self.outcome = Some(Outcome::Failed(failure.clone()));
                 return;
             }
-            Phase::Map { .. } | Phase::Copy => {}
+            CompactionPhase::Map { .. } | CompactionPhase::Copy => {}
         }
         match self.next() {
-            Next::Read { len } => {
+            PassStep::Read { len } => {
                 let segment = self.source_segment();
                 let left = segment.bytes - self.source.position;
                 let len = u32::try_from(left.min(len as u64)).expect("a batch has less than 2 GiB");
                 let file = FileName::Segment(self.name(segment));
-                self.todo.push_back(Todo::Read { file, position: self.source.position, len });
+                self.todo.push_back(QueuedDiskOp::Read { file, position: self.source.position, len });
             }
-            Next::Damaged(what) => self.damaged(what),
-            Next::Batch(frame, batch) => {
-                if let Phase::Map { has_batch } = self.phase {
+            PassStep::Damaged(what) => self.damaged(what),
+            PassStep::Batch(frame, batch) => {
+                if let CompactionPhase::Map { has_batch } = self.phase {
                     self.map(&frame, &batch, has_batch);
                 } else {
                     self.copy(&frame, &batch);
@@ -387,25 +387,25 @@ impl Cleaning {
                 self.pay(unpacked as u64);
                 self.turn = self.turn.saturating_sub(batch.len() + unpacked);
             }
-            Next::SegmentEnd => self.on_segment_end(),
+            PassStep::SegmentEnd => self.on_segment_end(),
         }
     }
 
     /// Returns the next step of the current pass over the segments. A returned batch shares the read buffer's memory.
-    fn next(&mut self) -> Next {
+    fn next(&mut self) -> PassStep {
         let segment = self.source_segment();
         let name = self.name(segment);
         let source = &mut self.source;
         let len = source.need.max(self.window_bytes);
         if source.position == 0 {
             if segment.bytes < SEGMENT_HEADER_BYTES as u64 {
-                return Next::Damaged(BadHeader::Short.into());
+                return PassStep::Damaged(BadHeader::Short.into());
             }
             if source.window.is_empty() {
-                return Next::Read { len };
+                return PassStep::Read { len };
             }
             if let Err(bad) = SegmentHeader::parse_of(&name, &source.window) {
-                return Next::Damaged(bad.into());
+                return PassStep::Damaged(bad.into());
             }
             source.position = FIRST_FRAME;
         }
@@ -413,23 +413,23 @@ impl Cleaning {
         let window = source.window.slice(skip..);
         let seed = Seed::of_segment(&name);
         match Scanner::new(seed, Check::All, &window, source.position, segment.bytes).scan() {
-            Scanned::End => Next::SegmentEnd,
+            Scanned::End => PassStep::SegmentEnd,
             Scanned::Incomplete { need } => {
                 source.need = source.need.max(need);
-                Next::Read { len: source.need.max(self.window_bytes) }
+                PassStep::Read { len: source.need.max(self.window_bytes) }
             }
-            Scanned::Bad(bad) => Next::Damaged(bad.into()),
+            Scanned::Bad(bad) => PassStep::Damaged(bad.into()),
             Scanned::Frame(frame) => {
                 if frame.base < source.end.max(segment.base) || frame.end() > segment.end {
-                    return Next::Damaged(Damage::Order);
+                    return PassStep::Damaged(Damage::Order);
                 }
                 if self.history.excludes(&window[frame.batch.clone()]) {
-                    return Next::Damaged(Damage::Foreign);
+                    return PassStep::Damaged(Damage::Foreign);
                 }
                 source.position = frame.end_position();
                 source.end = frame.end();
                 let batch = window.slice(frame.batch.clone());
-                Next::Batch(frame, batch)
+                PassStep::Batch(frame, batch)
             }
         }
     }
@@ -437,7 +437,7 @@ impl Cleaning {
     fn on_segment_end(&mut self) {
         self.source.next_segment();
         let is_last = self.source.segment == self.segments.len();
-        if matches!(self.phase, Phase::Map { .. }) {
+        if matches!(self.phase, CompactionPhase::Map { .. }) {
             if is_last {
                 self.begin_copy(self.rule.dirty.end);
             }
@@ -453,9 +453,9 @@ impl Cleaning {
         }
         if is_last {
             if !self.done.by.is_empty() {
-                self.todo.push_back(Todo::SyncFolder(self.partition));
+                self.todo.push_back(QueuedDiskOp::SyncFolder(self.partition));
             }
-            self.phase = Phase::Finish;
+            self.phase = CompactionPhase::Finish;
         }
     }
 
@@ -493,7 +493,7 @@ impl Cleaning {
         if is_full {
             self.begin_copy(frame.end());
         } else {
-            self.phase = Phase::Map { has_batch: true };
+            self.phase = CompactionPhase::Map { has_batch: true };
         }
     }
 
@@ -501,8 +501,8 @@ impl Cleaning {
     fn begin_copy(&mut self, end: Offset) {
         self.rule.dirty.end = end;
         self.segments.retain(|s| s.base < end);
-        self.phase = Phase::Copy;
-        self.source = Source { need: self.source.need, ..Source::at(0) };
+        self.phase = CompactionPhase::Copy;
+        self.source = PassCursor { need: self.source.need, ..PassCursor::at(0) };
         self.done.cleaned = end;
         self.done.replaced = self.segments.iter().map(|s| self.name(*s)).collect();
         self.done.bytes_in = self.segments.iter().map(|s| s.bytes).sum();
@@ -532,14 +532,14 @@ impl Cleaning {
         let fate = self.rule.fate(frame, batch, header_stays, self.is_behind_whole, &mut self.scratch);
         self.done.records_in += u64::from(frame.header.records);
         let (records, is_new) = match fate {
-            Fate::Gone => return,
-            Fate::AsItIs => (frame.header.records, false),
-            Fate::Whole => {
+            BatchRetention::Gone => return,
+            BatchRetention::AsItIs => (frame.header.records, false),
+            BatchRetention::Whole => {
                 self.is_behind_whole = true;
                 self.done.kept_whole += 1;
                 (frame.header.records, false)
             }
-            Fate::Anew { records } => (records, true),
+            BatchRetention::Anew { records } => (records, true),
         };
         self.done.records_out += u64::from(records);
         self.rule.on_kept(&frame.header, records);
@@ -549,7 +549,7 @@ impl Cleaning {
             let name =
                 SegmentName { partition: self.partition, base: segments[0].base, generation: newest + 1 };
             self.made.push(name);
-            Output::new(name, segments[0].begun_ms, &mut self.todo)
+            SegmentWriter::new(name, segments[0].begun_ms, &mut self.todo)
         });
         let (header, batch) = if is_new {
             let batch = self.scratch.batch.as_slice();
@@ -584,9 +584,9 @@ impl Cleaning {
         self.output = None;
         self.source.window = Bytes::new();
         for &name in &self.made {
-            self.todo.push_back(Todo::Remove(FileName::Segment(name)));
-            self.todo.push_back(Todo::Remove(FileName::Index(name)));
+            self.todo.push_back(QueuedDiskOp::Remove(FileName::Segment(name)));
+            self.todo.push_back(QueuedDiskOp::Remove(FileName::Index(name)));
         }
-        self.phase = Phase::Remove(failure);
+        self.phase = CompactionPhase::Remove(failure);
     }
 }

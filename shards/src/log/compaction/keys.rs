@@ -6,7 +6,7 @@ use crate::ids::Offset;
 
 /// A slot of the map: `[hash, hash, offset + 1]`. The first two elements are the halves of the key's 128-bit hash.
 /// `offset` is the offset of the key's newest record. In a free slot, the third element is 0.
-type Slot = [u64; 3];
+type KeyMapSlot = [u64; 3];
 
 /// Size to which one part of a map grows, in bytes, unless the map has [`PARTS_MAX`] parts.
 const PART_BYTES: usize = 1024 * 1024;
@@ -22,15 +22,15 @@ const FIRST_SLOTS: usize = 16;
 #[derive(Debug)]
 pub(super) struct KeyMap {
     hasher: SipHasher13,
-    parts: Vec<Part>,
+    parts: Vec<KeyMapPart>,
     /// Maximum number of slots of each part.
     slots_max: usize,
 }
 
 /// A hash table with open addressing and linear probing. It has no slots until its first key.
 #[derive(Clone, Debug, Default)]
-struct Part {
-    slots: Vec<Slot>,
+struct KeyMapPart {
+    slots: Vec<KeyMapSlot>,
     used: usize,
 }
 
@@ -39,7 +39,7 @@ fn scale(hash: u64, len: usize) -> usize {
     ((u128::from(hash) * len as u128) >> 64) as usize
 }
 
-impl Part {
+impl KeyMapPart {
     /// Returns the index of the slot that holds `hash`, or else of the free slot where it would go. Returns `None` if
     /// there are no slots.
     fn find(&self, hash: [u64; 2]) -> Option<usize> {
@@ -55,7 +55,7 @@ impl Part {
         self.used < (self.slots.len() / 4 * 3).max(usize::from(!self.slots.is_empty()))
     }
 
-    fn put(&mut self, slot: Slot) {
+    fn put(&mut self, slot: KeyMapSlot) {
         let at = self.find([slot[0], slot[1]]).expect("the caller made room");
         self.slots[at] = slot;
     }
@@ -73,8 +73,8 @@ impl KeyMap {
         let parts = bytes_max.div_ceil(PART_BYTES).clamp(1, PARTS_MAX);
         Self {
             hasher: SipHasher13::new_with_keys(seed, seed.rotate_left(32) ^ 0x6b65_7973),
-            parts: vec![Part::default(); parts],
-            slots_max: (bytes_max / parts / size_of::<Slot>()).max(2),
+            parts: vec![KeyMapPart::default(); parts],
+            slots_max: (bytes_max / parts / size_of::<KeyMapSlot>()).max(2),
         }
     }
 
@@ -130,7 +130,7 @@ mod tests {
     }
 
     fn bytes(map: &KeyMap) -> usize {
-        map.parts.iter().map(|part| part.slots.capacity() * size_of::<Slot>()).sum()
+        map.parts.iter().map(|part| part.slots.capacity() * size_of::<KeyMapSlot>()).sum()
     }
 
     #[test]

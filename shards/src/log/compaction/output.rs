@@ -14,7 +14,7 @@ use crate::ids::{Offset, PartitionId};
 
 /// A queued disk operation. It gets its operation number when it is issued.
 #[derive(Clone, Debug)]
-pub(in crate::log) enum Todo {
+pub(in crate::log) enum QueuedDiskOp {
     Read { file: FileName, position: u64, len: u32 },
     Put { file: FileName, position: u64, bytes: Bytes },
     Sync(FileName),
@@ -23,7 +23,7 @@ pub(in crate::log) enum Todo {
     Remove(FileName),
 }
 
-impl Todo {
+impl QueuedDiskOp {
     pub fn file(&self) -> Option<FileName> {
         match self {
             Self::Read { file, .. } | Self::Put { file, .. } => Some(*file),
@@ -55,7 +55,7 @@ impl Todo {
 
 /// A segment that is being written.
 #[derive(Debug)]
-pub(in crate::log) struct Output {
+pub(in crate::log) struct SegmentWriter {
     name: SegmentName,
     begun_ms: i64,
     seed: Seed,
@@ -70,11 +70,11 @@ pub(in crate::log) struct Output {
     index: BytesMut,
 }
 
-impl Output {
+impl SegmentWriter {
     /// Begins a new segment. If a crash has left files with the same name, they are emptied first.
-    pub fn new(name: SegmentName, begun_ms: i64, todo: &mut VecDeque<Todo>) -> Self {
-        todo.push_back(Todo::Empty(FileName::Segment(name)));
-        todo.push_back(Todo::Empty(FileName::Index(name)));
+    pub fn new(name: SegmentName, begun_ms: i64, todo: &mut VecDeque<QueuedDiskOp>) -> Self {
+        todo.push_back(QueuedDiskOp::Empty(FileName::Segment(name)));
+        todo.push_back(QueuedDiskOp::Empty(FileName::Index(name)));
         Self {
             name,
             begun_ms,
@@ -108,27 +108,27 @@ impl Output {
     }
 
     /// Queues a write of the frames that are not written yet.
-    pub fn flush(&mut self, todo: &mut VecDeque<Todo>) {
+    pub fn flush(&mut self, todo: &mut VecDeque<QueuedDiskOp>) {
         if self.buffer.is_empty() {
             return;
         }
         let position = self.written;
         self.written = self.position();
         let bytes = self.buffer.split().freeze();
-        todo.push_back(Todo::Put { file: FileName::Segment(self.name), position, bytes });
+        todo.push_back(QueuedDiskOp::Put { file: FileName::Segment(self.name), position, bytes });
     }
 
     /// Completes the segment. The header is written last, after the rest of the segment is durable.
-    pub fn close(mut self, todo: &mut VecDeque<Todo>) -> SegmentMeta {
+    pub fn close(mut self, todo: &mut VecDeque<QueuedDiskOp>) -> SegmentMeta {
         self.flush(todo);
         let (log, index) = (FileName::Segment(self.name), FileName::Index(self.name));
         let header = SegmentHeader { name: self.name, begun_ms: self.begun_ms }.to_bytes();
         todo.extend([
-            Todo::Put { file: index, position: 0, bytes: self.index.freeze() },
-            Todo::Sync(index),
-            Todo::Sync(log),
-            Todo::Put { file: log, position: 0, bytes: Bytes::copy_from_slice(&header) },
-            Todo::Sync(log),
+            QueuedDiskOp::Put { file: index, position: 0, bytes: self.index.freeze() },
+            QueuedDiskOp::Sync(index),
+            QueuedDiskOp::Sync(log),
+            QueuedDiskOp::Put { file: log, position: 0, bytes: Bytes::copy_from_slice(&header) },
+            QueuedDiskOp::Sync(log),
         ]);
         SegmentMeta {
             base: self.name.base,

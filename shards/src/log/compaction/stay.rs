@@ -6,7 +6,7 @@ use super::super::segment::scan::Frame;
 use super::keys::KeyMap;
 use crate::batch::codec::{self, CodecError};
 use crate::batch::{
-    BatchError, BatchHeader, Compression, HEADER_BYTES, Rebuilt, Records, TimestampType, plain_records,
+    BatchError, BatchHeader, Compression, HEADER_BYTES, RebuiltBatch, Records, TimestampType, plain_records,
     put_emptied, put_rebuilt,
 };
 use crate::ids::{Offset, ProducerId};
@@ -14,7 +14,7 @@ use crate::transaction::ledger::Ledger;
 
 /// The state and settings that decide which records compaction keeps.
 #[derive(Debug)]
-pub(super) struct Rule {
+pub(super) struct RecordFilter {
     pub keys: KeyMap,
     /// The offset range that is being compacted for the first time. Only keys in this range can supersede older
     /// records.
@@ -34,10 +34,10 @@ pub(super) struct Rule {
 
 /// What happens to a batch in compaction's second pass, which writes the new segments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Fate {
+pub(super) enum BatchRetention {
     /// The batch is copied unchanged, because this job does not need to change anything in it.
     AsItIs,
-    /// The batch is replaced with its rewritten form in [`Scratch::batch`]. `records` is the new record count.
+    /// The batch is replaced with its rewritten form in [`FilterBuffers::batch`]. `records` is the new record count.
     Anew { records: u32 },
     /// The batch is removed.
     Gone,
@@ -48,7 +48,7 @@ pub(super) enum Fate {
 
 /// Buffers that are reused for each batch.
 #[derive(Debug, Default)]
-pub(super) struct Scratch {
+pub(super) struct FilterBuffers {
     unpacked: Vec<u8>,
     stays: Vec<bool>,
     body: Vec<u8>,
@@ -60,7 +60,7 @@ pub(super) struct Scratch {
 /// huge batch would stay allocated until the job ends.
 const SCRATCH_BYTES_KEPT: usize = 2 * 1024 * 1024;
 
-impl Scratch {
+impl FilterBuffers {
     /// Returns the size of the last batch's decompressed records, in bytes.
     pub fn unpacked_bytes(&self) -> usize {
         self.unpacked.len()
@@ -82,15 +82,15 @@ impl Scratch {
 
 /// The error for a batch whose records cannot be read or rewritten.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Unreadable;
+pub(super) struct UnreadableBatch;
 
-impl From<CodecError> for Unreadable {
+impl From<CodecError> for UnreadableBatch {
     fn from(_: CodecError) -> Self {
         Self
     }
 }
 
-impl From<BatchError> for Unreadable {
+impl From<BatchError> for UnreadableBatch {
     fn from(_: BatchError) -> Self {
         Self
     }
@@ -102,21 +102,21 @@ pub(super) fn records<'a>(
     batch: &'a [u8],
     bytes_max: usize,
     unpacked: &'a mut Vec<u8>,
-) -> Result<Records<'a>, Unreadable> {
+) -> Result<Records<'a>, UnreadableBatch> {
     Ok(Records::new(header, plain_records(header, batch, bytes_max, unpacked)?))
 }
 
 /// Handles a batch that loses all its records. If `header_stays` is set, writes a header-only version of the batch to
-/// `out`. Otherwise returns `Fate::Gone`.
-fn emptied(header: &BatchHeader, batch: &[u8], header_stays: bool, out: &mut Vec<u8>) -> Fate {
+/// `out`. Otherwise returns `BatchRetention::Gone`.
+fn emptied(header: &BatchHeader, batch: &[u8], header_stays: bool, out: &mut Vec<u8>) -> BatchRetention {
     if !header_stays {
-        return Fate::Gone;
+        return BatchRetention::Gone;
     }
     put_emptied(out, header, batch);
-    Fate::Anew { records: 0 }
+    BatchRetention::Anew { records: 0 }
 }
 
-impl Rule {
+impl RecordFilter {
     /// Decides whether to keep, rewrite or remove the batch in `frame`.
     ///
     /// - `header_stays`: keep the header even if all records are removed.
@@ -128,23 +128,23 @@ impl Rule {
         batch: &[u8],
         header_stays: bool,
         is_behind_whole: bool,
-        scratch: &mut Scratch,
-    ) -> Fate {
+        scratch: &mut FilterBuffers,
+    ) -> BatchRetention {
         scratch.clear();
         let header = &frame.header;
         if frame.base >= self.dirty.end {
-            return Fate::AsItIs;
+            return BatchRetention::AsItIs;
         }
         if header.attributes.is_control() {
             return self.fate_of_marker(header, batch, header_stays || frame.end() > self.removable, scratch);
         }
         if header.records == 0 && batch.len() == HEADER_BYTES {
-            return if header_stays { Fate::AsItIs } else { Fate::Gone };
+            return if header_stays { BatchRetention::AsItIs } else { BatchRetention::Gone };
         }
         if self.ledger.aborted_of(header).is_some() {
             return emptied(header, batch, header_stays, &mut scratch.batch);
         }
-        self.try_fate(frame, batch, header_stays, is_behind_whole, scratch).unwrap_or(Fate::Whole)
+        self.try_fate(frame, batch, header_stays, is_behind_whole, scratch).unwrap_or(BatchRetention::Whole)
     }
 
     /// Tracks which transactions still need their commit or abort marker. Call this for each batch that compaction
@@ -163,26 +163,30 @@ impl Rule {
         header: &BatchHeader,
         batch: &[u8],
         header_stays: bool,
-        scratch: &mut Scratch,
-    ) -> Fate {
+        scratch: &mut FilterBuffers,
+    ) -> BatchRetention {
         let is_needed = header.transactional().is_none_or(|producer| self.unmarked.contains(&producer.id));
         if is_needed || !self.removes_markers {
-            return Fate::AsItIs;
+            return BatchRetention::AsItIs;
         }
         if let Some(horizon_ms) = header.delete_horizon_ms() {
-            return if horizon_ms <= self.now_ms && !header_stays { Fate::Gone } else { Fate::AsItIs };
+            return if horizon_ms <= self.now_ms && !header_stays {
+                BatchRetention::Gone
+            } else {
+                BatchRetention::AsItIs
+            };
         }
         let Some(Ok(record)) = Records::new(header, &batch[HEADER_BYTES..]).next() else {
-            return Fate::AsItIs;
+            return BatchRetention::AsItIs;
         };
         let base_timestamp_ms = self.now_ms.saturating_add(self.tombstone_ms);
         let (attributes, max_timestamp_ms) =
             (header.attributes.with_delete_horizon(), header.max_timestamp_ms);
         record.put_with_timestamp_delta(&mut scratch.body, max_timestamp_ms.wrapping_sub(base_timestamp_ms));
         let new =
-            Rebuilt { attributes, base_timestamp_ms, max_timestamp_ms, records: 1, body: &scratch.body };
+            RebuiltBatch { attributes, base_timestamp_ms, max_timestamp_ms, records: 1, body: &scratch.body };
         put_rebuilt(&mut scratch.batch, batch, new);
-        Fate::Anew { records: 1 }
+        BatchRetention::Anew { records: 1 }
     }
 
     fn try_fate(
@@ -191,9 +195,9 @@ impl Rule {
         batch: &[u8],
         header_stays: bool,
         is_behind_whole: bool,
-        scratch: &mut Scratch,
-    ) -> Result<Fate, Unreadable> {
-        let Scratch { unpacked, stays, body, packed, batch: out } = scratch;
+        scratch: &mut FilterBuffers,
+    ) -> Result<BatchRetention, UnreadableBatch> {
+        let FilterBuffers { unpacked, stays, body, packed, batch: out } = scratch;
         let header = &frame.header;
         let records = records(header, batch, self.decompressed_bytes_max, unpacked)?;
         let horizon_ms = header.delete_horizon_ms();
@@ -232,7 +236,7 @@ impl Rule {
         let new_horizon_ms = (horizon_ms.is_none() && tombstones > 0 && all_settled)
             .then(|| self.now_ms.saturating_add(self.tombstone_ms));
         if left == header.records && new_horizon_ms.is_none() {
-            return Ok(Fate::AsItIs);
+            return Ok(BatchRetention::AsItIs);
         }
         if left == 0 {
             return Ok(emptied(header, batch, header_stays, out));
@@ -253,7 +257,7 @@ impl Rule {
             max_timestamp_ms = header.max_timestamp_ms;
         }
         let attributes = header.attributes;
-        let codec = attributes.compression().ok_or(Unreadable)?;
+        let codec = attributes.compression().ok_or(UnreadableBatch)?;
         let body = if codec == Compression::None {
             body
         } else {
@@ -261,11 +265,11 @@ impl Rule {
             packed
         };
         if HEADER_BYTES + body.len() > batch.len().max(self.batch_bytes_max) {
-            return Err(Unreadable);
+            return Err(UnreadableBatch);
         }
         let attributes = if new_horizon_ms.is_some() { attributes.with_delete_horizon() } else { attributes };
-        let new = Rebuilt { attributes, base_timestamp_ms, max_timestamp_ms, records: left, body };
+        let new = RebuiltBatch { attributes, base_timestamp_ms, max_timestamp_ms, records: left, body };
         put_rebuilt(out, batch, new);
-        Ok(Fate::Anew { records: left })
+        Ok(BatchRetention::Anew { records: left })
     }
 }

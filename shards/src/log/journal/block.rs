@@ -3,7 +3,7 @@
 //!
 //! Memory is allocated in *blocks* of about 1 MiB, and handed out as reference-counted slices.
 //!
-//! A *chunk* is the data of one journal write. Each call of [`Blocks::begin`] starts a new chunk. A chunk is contiguous
+//! A *chunk* is the data of one journal write. Each call of [`BlockPool::begin`] starts a new chunk. A chunk is contiguous
 //! in memory, and its address is a multiple of [`SECTOR`].
 
 use std::collections::VecDeque;
@@ -31,7 +31,7 @@ const ASKED_MAX: usize = 4;
 
 /// The block that is being filled, and a pool of full blocks that are kept for reuse.
 #[derive(Debug, Default)]
-pub(super) struct Blocks {
+pub(super) struct BlockPool {
     current: BytesMut,
     /// Size that was requested for the block `current`, in bytes.
     current_bytes: usize,
@@ -40,7 +40,7 @@ pub(super) struct Blocks {
     used: VecDeque<BytesMut>,
 }
 
-impl Blocks {
+impl BlockPool {
     /// Reserves space for a chunk and returns the reserved length, which is between `len_min` and `len_max` bytes. Both
     /// arguments and the result are multiples of [`SECTOR`].
     pub fn begin(&mut self, len_min: usize, len_max: usize) -> usize {
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn every_chunk_begins_at_a_sector_and_has_its_room() {
-        let mut blocks = Blocks::default();
+        let mut blocks = BlockPool::default();
         let mut held = Vec::new();
         for i in 0..500_usize {
             let len = SECTOR * (1 + i % 50);
@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn block_without_readers_is_filled_again() {
-        let mut blocks = Blocks::default();
+        let mut blocks = BlockPool::default();
         let mut addresses = std::collections::BTreeSet::new();
         for _ in 0..1000 {
             blocks.begin(BLOCK_BYTES / 2, BLOCK_BYTES / 2);
@@ -136,7 +136,7 @@ mod tests {
 
     #[test]
     fn batch_larger_than_a_block_gets_one_of_its_own() {
-        let mut blocks = Blocks::default();
+        let mut blocks = BlockPool::default();
         assert_eq!(blocks.begin(5 << 20, 5 << 20), 5 << 20);
         blocks.current().put_bytes(1, 5 << 20);
         drop(blocks.current().split());

@@ -311,13 +311,13 @@ fn close_entry(entry: &mut [u8], covered: usize) -> u32 {
 
 /// An entry that was read from a chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::log) struct Entry {
+pub(in crate::log) struct ChunkEntry {
     pub partition: PartitionId,
-    pub body: Body,
+    pub body: ChunkEntryBody,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::log) enum Body {
+pub(in crate::log) enum ChunkEntryBody {
     Batch {
         header: BatchHeader,
         /// Position in the chunk at which the batch begins, in bytes.
@@ -331,12 +331,21 @@ pub(in crate::log) enum Body {
 
 /// Parses the entries of `chunk` into `entries`. `chunk` must hold all bytes of the chunk, starting with its header.
 /// Returns `false` if an entry is missing, incomplete or damaged.
-pub(in crate::log) fn read_entries(header: &ChunkHeader, chunk: &[u8], entries: &mut Vec<Entry>) -> bool {
-    salvage_entries(header, chunk, entries) && entries.iter().all(|entry| entry.body != Body::Damaged)
+pub(in crate::log) fn read_entries(
+    header: &ChunkHeader,
+    chunk: &[u8],
+    entries: &mut Vec<ChunkEntry>,
+) -> bool {
+    salvage_entries(header, chunk, entries)
+        && entries.iter().all(|entry| entry.body != ChunkEntryBody::Damaged)
 }
 
 /// Like [`read_entries`], but accepts a chunk in which only the records of batches are damaged.
-pub(in crate::log) fn salvage_entries(header: &ChunkHeader, chunk: &[u8], entries: &mut Vec<Entry>) -> bool {
+pub(in crate::log) fn salvage_entries(
+    header: &ChunkHeader,
+    chunk: &[u8],
+    entries: &mut Vec<ChunkEntry>,
+) -> bool {
     salvage_entries_of(None, header, chunk, entries)
 }
 
@@ -345,7 +354,7 @@ pub(in crate::log) fn salvage_entries_of(
     only: Option<PartitionId>,
     header: &ChunkHeader,
     chunk: &[u8],
-    entries: &mut Vec<Entry>,
+    entries: &mut Vec<ChunkEntry>,
 ) -> bool {
     entries.clear();
     let payload_len = header.payload_len as usize;
@@ -366,7 +375,12 @@ pub(in crate::log) fn salvage_entries_of(
 
 /// Parses the entry at the start of `bytes`. Returns `(entry, length in bytes)`, or `None` if the entry is damaged.
 /// `at` is the entry's position in its chunk. `crc` holds the previous entry's CRC, and is updated to this entry's CRC.
-fn read_entry(bytes: &[u8], at: usize, crc: &mut u32, only: Option<PartitionId>) -> Option<(Entry, usize)> {
+fn read_entry(
+    bytes: &[u8],
+    at: usize,
+    crc: &mut u32,
+    only: Option<PartitionId>,
+) -> Option<(ChunkEntry, usize)> {
     let h: &[u8; ENTRY_HEADER_BYTES] = bytes.first_chunk()?;
     let word = |at: usize| u32::from_be_bytes(h[at..at + 4].try_into().expect("four bytes"));
     let (stored, kind, len) = (word(0), h[4], word(8) as usize);
@@ -388,16 +402,16 @@ fn read_entry(bytes: &[u8], at: usize, crc: &mut u32, only: Option<PartitionId>)
     let body = match kind {
         KIND_BATCH => match batch::parse_header(body) {
             Ok(header) if header.len as usize == len && header.base().is_some() && is_whole() => {
-                Body::Batch { header, at: at + ENTRY_HEADER_BYTES }
+                ChunkEntryBody::Batch { header, at: at + ENTRY_HEADER_BYTES }
             }
-            _ => Body::Damaged,
+            _ => ChunkEntryBody::Damaged,
         },
         KIND_TRUNCATED if body.first().is_some_and(|high| high & 0x80 != 0) => {
-            Body::Mark(mark_of(u64::from_be_bytes(body.try_into().ok()?))?)
+            ChunkEntryBody::Mark(mark_of(u64::from_be_bytes(body.try_into().ok()?))?)
         }
         _ => {
             let offset = Offset(u64::from_be_bytes(body.try_into().ok()?));
-            Body::Note(match kind {
+            ChunkEntryBody::Note(match kind {
                 KIND_TRUNCATED => Note::Truncated { end: offset },
                 KIND_STARTED => Note::Started { start: offset },
                 KIND_DROPPED if offset.0 == 0 => Note::Dropped,
@@ -405,7 +419,7 @@ fn read_entry(bytes: &[u8], at: usize, crc: &mut u32, only: Option<PartitionId>)
             })
         }
     };
-    Some((Entry { partition, body }, ENTRY_HEADER_BYTES + len))
+    Some((ChunkEntry { partition, body }, ENTRY_HEADER_BYTES + len))
 }
 
 #[cfg(test)]
@@ -417,7 +431,7 @@ mod tests {
     const NOTES: [Note; 3] =
         [Note::Truncated { end: Offset(77) }, Note::Started { start: Offset(u64::MAX) }, Note::Dropped];
 
-    fn read(header: &ChunkHeader, bytes: &[u8]) -> Option<Vec<Entry>> {
+    fn read(header: &ChunkHeader, bytes: &[u8]) -> Option<Vec<ChunkEntry>> {
         let mut entries = Vec::new();
         read_entries(header, bytes, &mut entries).then_some(entries)
     }
@@ -511,11 +525,11 @@ mod tests {
         for (i, e) in entries.iter().enumerate() {
             assert_eq!(e.partition.index.0 as usize, i);
             match e.body {
-                Body::Batch { header, at } => {
+                ChunkEntryBody::Batch { header, at } => {
                     assert_eq!(header.base(), Some(Offset(i as u64)));
                     assert_eq!(batch::parse_header(&bytes[at..]), Ok(header));
                 }
-                Body::Note(note) => assert_eq!(note, NOTES[i - 3]),
+                ChunkEntryBody::Note(note) => assert_eq!(note, NOTES[i - 3]),
                 other => panic!("{other:?}"),
             }
         }

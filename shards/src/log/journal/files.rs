@@ -35,7 +35,7 @@ pub(super) const UNUSABLE: u64 = 0;
 
 /// A journal file that holds at least one chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Begun {
+pub(super) struct StartedFile {
     pub file: FileNo,
     /// Sequence number of the file's first chunk.
     pub sequence: u64,
@@ -49,14 +49,14 @@ pub(super) struct FoundFiles {
     /// journal may have the wrong size, or the marker size `UNUSABLE`.
     pub ready: BTreeMap<FileNo, u64>,
     /// The non-obsolete journal files that hold valid data, ordered by file number.
-    pub begun: Vec<Begun>,
+    pub begun: Vec<StartedFile>,
     /// Files before `oldest`, which recovery does not need, with their sizes in bytes.
     pub spares: BTreeMap<FileNo, u64>,
     pub oldest: FileNo,
 }
 
 #[derive(Debug)]
-pub(super) struct Files {
+pub(super) struct JournalFiles {
     bytes: u64,
     spares_max: usize,
     /// Whether partitions are currently *adopting* full journal files, that is, keeping them as segments. Adopted files
@@ -69,7 +69,7 @@ pub(super) struct Files {
     /// data and the empty files that are ready for writing.
     ready: BTreeMap<FileNo, u64>,
     /// The files that hold chunks, ordered by number, with their sizes in bytes.
-    begun: VecDeque<(Begun, u64)>,
+    begun: VecDeque<(StartedFile, u64)>,
     /// Total size in bytes of the journal files that recovery needs, except the file that is being written.
     full_bytes: u64,
     /// The oldest file that recovery still needs. Earlier files wait to be recycled or removed.
@@ -79,7 +79,7 @@ pub(super) struct Files {
     spares: BTreeMap<FileNo, u64>,
     /// The files whose header is not yet known to be durable, ordered by number. Once a header is durable, the files
     /// before its `oldest` field can be recycled or removed.
-    announced: VecDeque<Begun>,
+    announced: VecDeque<StartedFile>,
     /// Only files with a lower number may be recycled or removed. Recovery never needs such files, even without a
     /// checkpoint.
     ///
@@ -90,7 +90,7 @@ pub(super) struct Files {
     misfits: BTreeSet<FileNo>,
     /// The sizes of the files that must be made larger than the others, because they begin with a large batch.
     enlarged: BTreeMap<FileNo, u64>,
-    making: Option<Making>,
+    making: Option<FileCreation>,
     removing: Option<(OpNo, FileNo)>,
     /// When to retry a failed file creation; `None` if the last attempt succeeded. No new file becomes available until
     /// a retry succeeds.
@@ -98,20 +98,20 @@ pub(super) struct Files {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Making {
+struct FileCreation {
     op: OpNo,
     file: FileNo,
-    way: Way,
+    way: CreationMethod,
     bytes: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Way {
+enum CreationMethod {
     Recycle(FileNo),
     Prepare,
 }
 
-impl Files {
+impl JournalFiles {
     /// Builds the state from the files that recovery found. `end` is the position of the next chunk to write. `flushed`
     /// is the sequence number of the last recovered chunk; all recovered chunks are durable.
     pub fn new(config: &JournalConfig, found: FoundFiles, end: LogPosition, flushed: u64) -> Self {
@@ -195,7 +195,7 @@ impl Files {
     pub fn wants_back(&self, file: FileNo) -> bool {
         let is_taken = self.spares.contains_key(&file)
             || self.removing.is_some_and(|(_, removing)| removing == file)
-            || matches!(self.making, Some(Making { way: Way::Recycle(from), .. }) if from == file);
+            || matches!(self.making, Some(FileCreation { way: CreationMethod::Recycle(from), .. }) if from == file);
         file < self.free_below && !is_taken && self.usable_spares() < self.spares_max
     }
 
@@ -209,10 +209,10 @@ impl Files {
 
     /// Records that chunk `sequence` is the first chunk of `file`.
     pub fn begin(&mut self, file: FileNo, sequence: u64) {
-        self.push_begun(Begun { file, sequence, oldest: self.oldest });
+        self.push_begun(StartedFile { file, sequence, oldest: self.oldest });
     }
 
-    fn push_begun(&mut self, begun: Begun) {
+    fn push_begun(&mut self, begun: StartedFile) {
         if let Some((last, bytes)) = self.begun.back() {
             assert!(last.file < begun.file, "files are begun in order");
             self.full_bytes += bytes;
@@ -273,14 +273,16 @@ impl Files {
             && let Some(way) = self.way_to_make(file)
         {
             let (op, size) = (ops.next(), self.size_of(file));
-            self.making = Some(Making { op, file, way, bytes: size });
+            self.making = Some(FileCreation { op, file, way, bytes: size });
             return Some(match way {
-                Way::Recycle(from) => {
+                CreationMethod::Recycle(from) => {
                     self.spares.remove(&from);
                     DiskOp::Recycle { op, from, to: file }
                 }
-                Way::Prepare if self.is_adopting || self.was_late => DiskOp::Allocate { op, file, size },
-                Way::Prepare => DiskOp::Prepare { op, file, size },
+                CreationMethod::Prepare if self.is_adopting || self.was_late => {
+                    DiskOp::Allocate { op, file, size }
+                }
+                CreationMethod::Prepare => DiskOp::Prepare { op, file, size },
             });
         }
         if self.removing.is_none()
@@ -297,13 +299,13 @@ impl Files {
     /// Decides whether to create `file` by recycling or by allocating. Returns `None` to postpone the allocation if:
     /// - An old file will soon be recyclable. Recycling is faster than zero-filling a new file.
     /// - File removals have fallen behind. Allocations must not outpace removals.
-    fn way_to_make(&self, file: FileNo) -> Option<Way> {
+    fn way_to_make(&self, file: FileNo) -> Option<CreationMethod> {
         let is_misfit = self.misfits.contains(&file);
         match self.free_spare(|bytes, full| bytes == full && !is_misfit) {
-            Some(from) => Some(Way::Recycle(from)),
+            Some(from) => Some(CreationMethod::Recycle(from)),
             // New files must not outrun the removal of adopted or enlarged ones.
             None if self.removing.is_some() && self.surplus().is_some() => None,
-            None => (is_misfit || !self.frees_soon(file)).then_some(Way::Prepare),
+            None => (is_misfit || !self.frees_soon(file)).then_some(CreationMethod::Prepare),
         }
     }
 
@@ -348,11 +350,11 @@ impl Files {
         op: OpNo,
         result: Result<(), DiskError>,
     ) -> Result<(), FatalReason> {
-        let Making { op: making, file, way, bytes } =
+        let FileCreation { op: making, file, way, bytes } =
             self.making.take().expect("each file is made once and answered once");
         assert_eq!(making, op, "one file at a time is made");
         match (result, way) {
-            (Err(DiskError::NotReusable), Way::Recycle(from)) => {
+            (Err(DiskError::NotReusable), CreationMethod::Recycle(from)) => {
                 self.spares.insert(from, UNUSABLE);
             }
             (Ok(()), _) if bytes < self.size_of(file) => {}
@@ -363,13 +365,13 @@ impl Files {
                 self.again_at = None;
             }
             // What is written from now on would go to files that no recovery finds.
-            (Err(DiskError::Missing), Way::Prepare) => {
+            (Err(DiskError::Missing), CreationMethod::Prepare) => {
                 return Err(FatalReason::JournalFolderMissing { file });
             }
             (Err(error), _) => {
                 tracing::error!(%file, %error, "cannot create journal file; retrying every second");
                 // After a failed rename, the file may have its old name or the new one.
-                if matches!(way, Way::Recycle(_)) {
+                if matches!(way, CreationMethod::Recycle(_)) {
                     self.misfits.insert(file);
                 }
                 self.again_at = Some(now + MAKE_RETRY);

@@ -36,9 +36,9 @@ impl FilledFile {
 /// Remembers where each write lies in the recent journal files, oldest file first. A file is forgotten when `take_full`
 /// returns it, or when the journal no longer needs it.
 #[derive(Debug, Default)]
-pub(super) struct Filling(VecDeque<FilledFile>);
+pub(super) struct ChunkRanges(VecDeque<FilledFile>);
 
-impl Filling {
+impl ChunkRanges {
     /// Records that the journal write numbered `sequence` starts at `at`, and ends at byte `end` of the same file.
     pub fn on_sealed(&mut self, sequence: u64, at: LogPosition, end: u64) {
         if at.position == SECTOR as u64 {

@@ -36,8 +36,8 @@ pub use io::{
 };
 use io::{CUT_SHORT, OpCounter};
 pub use position::{LogPosition, Marker, Resume};
-use recovery::{Recovery, Step};
-use writer::Writer;
+use recovery::{JournalRecovery, JournalRecoveryStep};
+use writer::JournalWriter;
 
 use super::disk::{DiskEvent, DiskOp, FileNo};
 use super::{FatalReason, Lsn, Mark, Note};
@@ -49,18 +49,18 @@ use crate::time::Instant;
 #[derive(Debug)]
 pub struct Journal {
     config: JournalConfig,
-    phase: Phase,
+    phase: JournalPhase,
     /// The writer; `None` until recovery has ended. The writer is kept after a stop or a failure, because its disk
     /// operations may still be in flight and callers still query its state.
-    writer: Option<Box<Writer>>,
+    writer: Option<Box<JournalWriter>>,
     is_replay_paused: bool,
     events: VecDeque<JournalEvent>,
     ops: OpCounter,
 }
 
 #[derive(Debug)]
-enum Phase {
-    Recovering(Box<Recovery>),
+enum JournalPhase {
+    Recovering(Box<JournalRecovery>),
     Running,
     Stopped,
     Failed,
@@ -76,7 +76,7 @@ impl Journal {
         config.check();
         Self {
             config,
-            phase: Phase::Recovering(Box::new(Recovery::new(&config, start))),
+            phase: JournalPhase::Recovering(Box::new(JournalRecovery::new(&config, start))),
             writer: None,
             is_replay_paused: false,
             events: VecDeque::new(),
@@ -84,9 +84,9 @@ impl Journal {
         }
     }
 
-    fn running(&mut self) -> Option<&mut Writer> {
+    fn running(&mut self) -> Option<&mut JournalWriter> {
         match self.phase {
-            Phase::Running => self.writer.as_deref_mut(),
+            JournalPhase::Running => self.writer.as_deref_mut(),
             _ => None,
         }
     }
@@ -94,20 +94,20 @@ impl Journal {
     /// Handles the result of a disk operation.
     pub fn handle(&mut self, now: Instant, event: DiskEvent) {
         match &mut self.phase {
-            Phase::Recovering(recovery) => match recovery.handle(event, &mut self.events) {
-                Ok(Step::GoOn) => {}
-                Ok(Step::Recovered(recovered)) => {
+            JournalPhase::Recovering(recovery) => match recovery.handle(event, &mut self.events) {
+                Ok(JournalRecoveryStep::GoOn) => {}
+                Ok(JournalRecoveryStep::Recovered(recovered)) => {
                     self.events.push_back(JournalEvent::Recovered(recovered.report));
-                    self.writer = Some(Box::new(Writer::new(self.config, *recovered)));
-                    self.phase = Phase::Running;
+                    self.writer = Some(Box::new(JournalWriter::new(self.config, *recovered)));
+                    self.phase = JournalPhase::Running;
                 }
-                Ok(Step::Outdated) => {
+                Ok(JournalRecoveryStep::Outdated) => {
                     self.events.push_back(JournalEvent::CheckpointOutdated);
-                    self.phase = Phase::Stopped;
+                    self.phase = JournalPhase::Stopped;
                 }
                 Err(reason) => self.fail(reason),
             },
-            Phase::Running => {
+            JournalPhase::Running => {
                 let writer = self.writer.as_deref_mut().expect("a running journal has a writer");
                 if let Err(reason) = writer.handle(now, event, &mut self.events) {
                     self.fail(reason);
@@ -115,20 +115,20 @@ impl Journal {
                 self.settle();
             }
             // The results of operations that were still in progress no longer matter.
-            Phase::Stopped | Phase::Failed => {}
+            JournalPhase::Stopped | JournalPhase::Failed => {}
         }
     }
 
     fn fail(&mut self, reason: FatalReason) {
         tracing::error!(%reason, "journal failed");
-        self.phase = Phase::Failed;
+        self.phase = JournalPhase::Failed;
         self.events.push_back(JournalEvent::Fatal(reason));
     }
 
     /// Reports `JournalEvent::Stopped` once the writer has finished after a call to [`Self::stop`].
     fn settle(&mut self) {
         if self.running().is_some_and(|writer| writer.is_stopped()) {
-            self.phase = Phase::Stopped;
+            self.phase = JournalPhase::Stopped;
             self.events.push_back(JournalEvent::Stopped);
         }
     }
@@ -144,7 +144,7 @@ impl Journal {
     /// Calls to `poll_op` may change this deadline.
     pub fn poll_timeout(&self) -> Option<Instant> {
         match (&self.phase, &self.writer) {
-            (Phase::Running, Some(writer)) => writer.poll_timeout(),
+            (JournalPhase::Running, Some(writer)) => writer.poll_timeout(),
             _ => None,
         }
     }
@@ -155,8 +155,8 @@ impl Journal {
     /// lose them.
     pub fn replayed_durably(&self) -> u64 {
         match &self.phase {
-            Phase::Recovering(recovery) => recovery.confirmed(),
-            Phase::Running | Phase::Stopped | Phase::Failed => 0,
+            JournalPhase::Recovering(recovery) => recovery.confirmed(),
+            JournalPhase::Running | JournalPhase::Stopped | JournalPhase::Failed => 0,
         }
     }
 
@@ -172,14 +172,14 @@ impl Journal {
     /// are drained, which bounds the event queue.
     pub fn poll_op(&mut self, now: Instant) -> Option<DiskOp> {
         match &mut self.phase {
-            Phase::Recovering(recovery) if self.events.is_empty() && !self.is_replay_paused => {
+            JournalPhase::Recovering(recovery) if self.events.is_empty() && !self.is_replay_paused => {
                 recovery.poll_op(&mut self.ops)
             }
-            Phase::Running => {
+            JournalPhase::Running => {
                 let writer = self.writer.as_deref_mut().expect("a running journal has a writer");
                 writer.poll_op(now, &mut self.ops)
             }
-            Phase::Recovering(_) | Phase::Stopped | Phase::Failed => None,
+            JournalPhase::Recovering(_) | JournalPhase::Stopped | JournalPhase::Failed => None,
         }
     }
 
@@ -284,7 +284,7 @@ impl Journal {
     /// greater positions.
     pub fn last_lsn(&self) -> Lsn {
         match (&self.phase, &self.writer) {
-            (Phase::Recovering(recovery), _) => recovery.last_lsn(),
+            (JournalPhase::Recovering(recovery), _) => recovery.last_lsn(),
             (_, Some(writer)) => writer.last_lsn(),
             _ => Lsn::ZERO,
         }
@@ -320,7 +320,7 @@ impl Journal {
     /// [`JournalEvent::BacklogCleared`]. Other appends already wait for the disk.
     pub fn over_backlog(&self) -> bool {
         match (&self.phase, &self.writer) {
-            (Phase::Running, Some(writer)) => writer.over_backlog(),
+            (JournalPhase::Running, Some(writer)) => writer.over_backlog(),
             _ => false,
         }
     }
@@ -331,7 +331,7 @@ impl Journal {
     }
 
     pub(super) fn flush_soon(&mut self) {
-        self.running().into_iter().for_each(Writer::flush_soon);
+        self.running().into_iter().for_each(JournalWriter::flush_soon);
     }
 
     pub(super) fn lacks_space(&self) -> bool {
@@ -389,15 +389,15 @@ impl Journal {
     /// reports that this is done.
     pub fn stop(&mut self) {
         match &self.phase {
-            Phase::Recovering(_) => {
-                self.phase = Phase::Stopped;
+            JournalPhase::Recovering(_) => {
+                self.phase = JournalPhase::Stopped;
                 self.events.push_back(JournalEvent::Stopped);
             }
-            Phase::Running => {
+            JournalPhase::Running => {
                 self.writer.as_deref_mut().expect("a running journal has a writer").stop();
                 self.settle();
             }
-            Phase::Stopped | Phase::Failed => {}
+            JournalPhase::Stopped | JournalPhase::Failed => {}
         }
     }
 }

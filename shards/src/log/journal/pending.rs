@@ -9,7 +9,7 @@ use crate::time::Instant;
 
 /// The chunk to which entries are being added.
 #[derive(Debug)]
-pub(super) struct Open {
+pub(super) struct OpenChunk {
     pub sequence: u64,
     /// Position of the chunk's header.
     pub at: LogPosition,
@@ -29,7 +29,7 @@ pub(super) struct Open {
 }
 
 #[derive(Debug)]
-pub(super) struct Chunk {
+pub(super) struct SealedChunk {
     pub sequence: u64,
     pub file: FileNo,
     /// Byte position in `file` at which the disk write begins. For a file's first chunk the position is 0, because the
@@ -39,11 +39,11 @@ pub(super) struct Chunk {
     pub bytes: usize,
     pub len: usize,
     pub since: Instant,
-    pub state: State,
+    pub state: ChunkState,
 }
 
 #[derive(Debug)]
-pub(super) enum State {
+pub(super) enum ChunkState {
     Sealed { parts: Vec<Bytes>, sync: bool },
     Writing { sync: bool },
     Written,

@@ -43,15 +43,15 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes};
 
 use super::Resume;
-use super::block::Blocks;
+use super::block::BlockPool;
 use super::chunk::{
     CHUNK_HEADER_BYTES, ChunkHeader, ENTRY_HEADER_BYTES, FileHeader, NOTE_BYTES, close_batch,
     put_batch_header, put_note, sectors,
 };
-use super::files::Files;
-use super::filled::{FilledFile, Filling};
-use super::pending::{Chunk, Open, State};
-use super::recovery::Recovered;
+use super::files::JournalFiles;
+use super::filled::{ChunkRanges, FilledFile};
+use super::pending::{ChunkState, OpenChunk, SealedChunk};
+use super::recovery::RecoveredJournal;
 use super::{
     AppendRefused, JournalConfig, JournalEvent, LogPosition, Marker, Noted, OVERLOAD_FACTOR, OpCounter,
     Placed, Urgency,
@@ -81,12 +81,12 @@ const KEPT_FOR_NOTES: u64 = 256 * 1024;
 const ROOM_RETRY: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
-pub(super) struct Writer {
+pub(super) struct JournalWriter {
     config: JournalConfig,
     journal: u64,
     incarnation: u64,
-    pub files: Files,
-    filling: Filling,
+    pub files: JournalFiles,
+    filling: ChunkRanges,
     /// Where recovery must start if no current journal file holds durable data, as `(position, sequence number)`.
     /// Initially this is the writer's start position. A clean stop sets the field to the journal's end.
     begins: (LogPosition, u64),
@@ -100,11 +100,11 @@ pub(super) struct Writer {
     next: LogPosition,
     /// The sequence number that the next new chunk (journal write) will get.
     sequence: u64,
-    blocks: Blocks,
-    open: Option<Open>,
+    blocks: BlockPool,
+    open: Option<OpenChunk>,
     /// The chunks (journal writes) that accept no more entries but are not yet reported as durable. Their sequence
     /// numbers are consecutive.
-    chunks: VecDeque<Chunk>,
+    chunks: VecDeque<SealedChunk>,
     /// Number of chunks at the front of `chunks` whose writes have been issued.
     issued: usize,
     /// When to retry a write that failed because the disk was full; `None` while there is space.
@@ -122,7 +122,7 @@ pub(super) struct Writer {
     unflushed_bytes: usize,
     over_backlog: bool,
     refused_as_full: bool,
-    stop: Stop,
+    stop: JournalShutdown,
     /// Whether the newest entries still need a later journal write, whose header records that they were flushed.
     /// Without that record, recovery would mistake corruption of these entries for a torn write.
     unconfirmed: bool,
@@ -136,7 +136,7 @@ pub(super) struct Writer {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Stop {
+enum JournalShutdown {
     No,
     /// The appended entries are being flushed.
     Draining,
@@ -145,20 +145,20 @@ enum Stop {
     Done,
 }
 
-impl Writer {
-    pub fn new(config: JournalConfig, recovered: Recovered) -> Self {
+impl JournalWriter {
+    pub fn new(config: JournalConfig, recovered: RecoveredJournal) -> Self {
         let flushed = recovered.next_sequence - 1;
         Self {
             config,
             journal: recovered.journal,
             incarnation: recovered.incarnation,
-            files: Files::new(&config, recovered.files, recovered.end, flushed),
-            filling: Filling::default(),
+            files: JournalFiles::new(&config, recovered.files, recovered.end, flushed),
+            filling: ChunkRanges::default(),
             begins: (recovered.end, recovered.next_sequence),
             follows_damage: recovered.report.cut.is_some_and(|cut| cut.damaged),
             next: recovered.end,
             sequence: recovered.next_sequence,
-            blocks: Blocks::default(),
+            blocks: BlockPool::default(),
             open: None,
             chunks: VecDeque::new(),
             issued: 0,
@@ -171,7 +171,7 @@ impl Writer {
             unflushed_bytes: 0,
             over_backlog: false,
             refused_as_full: false,
-            stop: Stop::No,
+            stop: JournalShutdown::No,
             unconfirmed: recovered.unconfirmed,
             barrier_due: recovered.needs_barrier,
             barrier: flushed,
@@ -222,7 +222,7 @@ impl Writer {
     ///
     /// Returns the entry's CRC seed: the previous entry's CRC, or a fresh seed for the first entry of a write.
     fn open_for(&mut self, now: Instant, need: usize, kept: u64) -> Result<u32, AppendRefused> {
-        if self.stop != Stop::No {
+        if self.stop != JournalShutdown::No {
             return Err(AppendRefused::NotReady);
         }
         if self.is_overloaded(need) {
@@ -281,7 +281,8 @@ impl Writer {
     /// See [`super::Journal::leave_file`].
     pub fn leave_file(&mut self, now: Instant) -> Option<Marker> {
         let is_ready = self.files.is_ready(FileNo(self.next.file.0 + 1)) && !self.cannot_grow();
-        if self.stop != Stop::No || self.room_at.is_some() || self.next.position == 0 || !is_ready {
+        if self.stop != JournalShutdown::No || self.room_at.is_some() || self.next.position == 0 || !is_ready
+        {
             return None;
         }
         self.end_chunk(now);
@@ -352,7 +353,7 @@ impl Writer {
         block.put_bytes(0, CHUNK_HEADER_BYTES);
         let header = block.split();
         parts.push(Bytes::new());
-        self.open = Some(Open {
+        self.open = Some(OpenChunk {
             sequence: self.sequence,
             at,
             len: CHUNK_HEADER_BYTES,
@@ -397,14 +398,14 @@ impl Writer {
         let lead = if header_part > 0 { SECTOR } else { 0 };
         self.next = LogPosition { file: open.at.file, position: open.at.position + sectors(open.len) as u64 };
         self.filling.on_sealed(open.sequence, open.at, self.next.position);
-        self.chunks.push_back(Chunk {
+        self.chunks.push_back(SealedChunk {
             sequence: open.sequence,
             file: open.at.file,
             position: open.at.position - lead as u64,
             bytes: payload,
             len: lead + sectors(open.len) + open.zeros,
             since: open.since,
-            state: State::Sealed { parts: open.parts, sync: false },
+            state: ChunkState::Sealed { parts: open.parts, sync: false },
         });
         let confirms_all = self.flushed + 1 == open.sequence;
         self.unconfirmed = open.entries > 0 || (self.unconfirmed && !confirms_all);
@@ -449,7 +450,7 @@ impl Writer {
         }
         self.group = Some(group);
         let mut unwritten = self.chunks.iter_mut().skip(self.issued).take_while(|c| c.sequence <= group);
-        if let (Some(Chunk { state: State::Sealed { sync, .. }, .. }), None) =
+        if let (Some(SealedChunk { state: ChunkState::Sealed { sync, .. }, .. }), None) =
             (unwritten.next(), unwritten.next())
         {
             *sync = true;
@@ -475,7 +476,7 @@ impl Writer {
             return None;
         }
         // Chunks after one that found no space may have been given to the disk already.
-        let is_given = |chunk: &Chunk| !matches!(chunk.state, State::Sealed { .. });
+        let is_given = |chunk: &SealedChunk| !matches!(chunk.state, ChunkState::Sealed { .. });
         while self.chunks.get(self.issued).is_some_and(is_given) {
             self.issued += 1;
         }
@@ -487,11 +488,11 @@ impl Writer {
         if is_held || !self.files.is_ready(chunk.file) {
             return None;
         }
-        let State::Sealed { parts, sync } = &mut chunk.state else {
+        let ChunkState::Sealed { parts, sync } = &mut chunk.state else {
             unreachable!("those that were given to the disk were passed over");
         };
         let (parts, sync) = (std::mem::take(parts), *sync);
-        chunk.state = State::Writing { sync };
+        chunk.state = ChunkState::Writing { sync };
         let op = ops.next();
         self.writing.push((op, chunk.sequence));
         self.issued += 1;
@@ -506,19 +507,21 @@ impl Writer {
             return None;
         }
         let of_group = || self.chunks.iter().take_while(|c| c.sequence <= group);
-        let file = of_group().find(|c| matches!(c.state, State::Written))?.file;
+        let file = of_group().find(|c| matches!(c.state, ChunkState::Written))?.file;
         let is_full = self.room_at.is_some();
         let is_incomplete = of_group().filter(|c| c.file == file).any(|c| match c.state {
-            State::Writing { sync } => !sync,
+            ChunkState::Writing { sync } => !sync,
             // While the disk is full, written chunks are synced without waiting for the sealed ones.
-            State::Sealed { sync, .. } => !sync && !is_full,
+            ChunkState::Sealed { sync, .. } => !sync && !is_full,
             _ => false,
         });
         if is_incomplete {
             return None;
         }
-        for chunk in self.chunks.iter_mut().filter(|c| c.file == file && matches!(c.state, State::Written)) {
-            chunk.state = State::Syncing;
+        for chunk in
+            self.chunks.iter_mut().filter(|c| c.file == file && matches!(c.state, ChunkState::Written))
+        {
+            chunk.state = ChunkState::Syncing;
         }
         let op = ops.next();
         self.syncing = Some((op, file));
@@ -531,7 +534,7 @@ impl Writer {
         let waiting = self.chunks.get(self.issued).map(|c| c.file);
         let first = waiting.unwrap_or(self.next.file).0;
         let last = match self.stop {
-            Stop::No => self.next.file.0 + self.files.ahead(),
+            JournalShutdown::No => self.next.file.0 + self.files.ahead(),
             // While stopping, only files that appended chunks need are created.
             _ => waiting?.0,
         };
@@ -573,7 +576,7 @@ impl Writer {
     fn on_unwritten(&mut self, now: Instant, op: OpNo, parts: Vec<Bytes>) {
         let at = self.take_writing(op);
         let chunk = &mut self.chunks[at];
-        let State::Writing { sync } = chunk.state else {
+        let ChunkState::Writing { sync } = chunk.state else {
             unreachable!("a chunk is written once at a time");
         };
         if self.room_at.is_none() {
@@ -582,7 +585,7 @@ impl Writer {
                 "disk full: no space left to write to the journal file; retrying every second"
             );
         }
-        chunk.state = State::Sealed { parts, sync };
+        chunk.state = ChunkState::Sealed { parts, sync };
         self.issued = self.issued.min(at);
         self.room_at = Some(now + ROOM_RETRY);
     }
@@ -599,10 +602,10 @@ impl Writer {
         result.map_err(|error| FatalReason::FlushFailed { file: chunk.file, error })?;
         self.stats.chunks_written += 1;
         self.stats.bytes_written += chunk.len as u64;
-        let State::Writing { sync } = chunk.state else {
+        let ChunkState::Writing { sync } = chunk.state else {
             unreachable!("a chunk is written once at a time");
         };
-        chunk.state = if sync { State::Durable } else { State::Written };
+        chunk.state = if sync { ChunkState::Durable } else { ChunkState::Written };
         // Only a write that began after the failed one proves that there is space again.
         if self.room_at.take_if(|at| *at <= now).is_some() {
             self.tell_room(events);
@@ -624,8 +627,8 @@ impl Writer {
         assert_eq!(syncing, op, "one sync at a time");
         result.map_err(|error| FatalReason::FlushFailed { file, error })?;
         self.stats.syncs += 1;
-        for chunk in self.chunks.iter_mut().filter(|c| matches!(c.state, State::Syncing)) {
-            chunk.state = State::Durable;
+        for chunk in self.chunks.iter_mut().filter(|c| matches!(c.state, ChunkState::Syncing)) {
+            chunk.state = ChunkState::Durable;
         }
         self.advance(events);
         Ok(())
@@ -634,7 +637,7 @@ impl Writer {
     /// Reports the longest durable prefix of `chunks` as flushed.
     fn advance(&mut self, events: &mut VecDeque<JournalEvent>) {
         let before = self.flushed;
-        while self.chunks.front().is_some_and(|c| matches!(c.state, State::Durable)) {
+        while self.chunks.front().is_some_and(|c| matches!(c.state, ChunkState::Durable)) {
             let chunk = self.chunks.pop_front().expect("one is there");
             assert_eq!(chunk.sequence, self.flushed + 1, "chunks become durable without a gap");
             self.flushed = chunk.sequence;
@@ -706,8 +709,8 @@ impl Writer {
     }
 
     pub fn stop(&mut self) {
-        if self.stop == Stop::No {
-            self.stop = Stop::Draining;
+        if self.stop == JournalShutdown::No {
+            self.stop = JournalShutdown::Draining;
             self.wanted = self.sequence - 1;
             self.go_on_stopping();
         }
@@ -718,7 +721,7 @@ impl Writer {
             return;
         }
         match self.stop {
-            Stop::Draining => {
+            JournalShutdown::Draining => {
                 // If there is no file for this chunk, the stop does not wait for one. Without the
                 // chunk, recovery merely cannot distinguish the end of the log from a torn chunk.
                 let place = self.place(CHUNK_HEADER_BYTES);
@@ -731,13 +734,13 @@ impl Writer {
                     self.open_chunk(Instant::ZERO, zeros);
                     self.open.as_mut().expect("it was opened").zeros = zeros;
                     self.wanted = self.sequence - 1;
-                    self.stop = Stop::Closing;
+                    self.stop = JournalShutdown::Closing;
                 } else {
-                    self.stop = Stop::Done;
+                    self.stop = JournalShutdown::Done;
                 }
             }
-            Stop::Closing => self.stop = Stop::Done,
-            Stop::No | Stop::Done => {}
+            JournalShutdown::Closing => self.stop = JournalShutdown::Done,
+            JournalShutdown::No | JournalShutdown::Done => {}
         }
     }
 
@@ -803,7 +806,7 @@ impl Writer {
     }
 
     pub fn is_stopped(&self) -> bool {
-        self.stop == Stop::Done
+        self.stop == JournalShutdown::Done
     }
 
     pub fn over_backlog(&self) -> bool {

@@ -8,8 +8,8 @@
 
 use super::super::disk::SegmentName;
 use super::super::segment::index::{INTERVAL_BYTES, IndexEntry};
-use super::known::Known;
-use super::windows::Place;
+use super::known::ReaderShared;
+use super::windows::WindowKey;
 
 /// How far a reader is prefetched for, in windows of the full size.
 const WINDOWS_MAX: u64 = 4;
@@ -20,24 +20,28 @@ const WINDOW_BYTES_MIN: u64 = 2 * INTERVAL_BYTES;
 
 /// What a sequential reader will need next.
 #[derive(Debug, Default)]
-pub(super) struct Plan {
-    pub windows: Vec<(Place, u32)>,
+pub(super) struct PrefetchPlan {
+    pub windows: Vec<(WindowKey, u32)>,
     /// A segment whose index would let the plan reach further, and the segment's size.
     pub index: Option<(SegmentName, u64)>,
 }
 
 /// Returns the size of a log's windows, given its fair share of the cache and the full size.
-pub(super) fn window_bytes(known: &Known, read_bytes: u32) -> u64 {
+pub(super) fn window_bytes(known: &ReaderShared, read_bytes: u32) -> u64 {
     (known.windows.fair_bytes() as u64 / 2).max(WINDOW_BYTES_MIN).min(read_bytes.into())
 }
 
 /// Plans the reads of `segments`. Each comes as the place of the first frame that is wanted, and its size.
-pub(super) fn plan(known: &mut Known, segments: impl Iterator<Item = (Place, u64)>, read_bytes: u32) -> Plan {
+pub(super) fn plan(
+    known: &mut ReaderShared,
+    segments: impl Iterator<Item = (WindowKey, u64)>,
+    read_bytes: u32,
+) -> PrefetchPlan {
     let window = window_bytes(known, read_bytes);
     let mut left = (known.windows.fair_bytes() as u64).clamp(window, WINDOWS_MAX * u64::from(read_bytes));
     // An index says nothing about windows that are shorter than the distance of its entries.
     let has_use_for_index = window >= INTERVAL_BYTES;
-    let (mut plan, mut steps) = (Plan::default(), 0);
+    let (mut plan, mut steps) = (PrefetchPlan::default(), 0);
     for ((name, mut position), size) in segments {
         let entries = known.indexes.get(name).map(|index| index.entries());
         if entries.is_none() && has_use_for_index && size > position + window {

@@ -18,24 +18,24 @@ pub(super) const BATCHES_MAX: usize = 1024;
 
 /// A part of a segment in memory.
 #[derive(Clone, Debug)]
-pub(in crate::log) struct Content {
+pub(in crate::log) struct WindowContent {
     bytes: Bytes,
     /// Number of bytes of the segment that the content stands for.
     len: usize,
     /// Length of the leading run of whole frames whose batches have passed their CRC; `checked <= len`.
     checked: usize,
     /// `None` if `bytes` are those of the segment. Otherwise they are a journal's, with the batches at these places.
-    batches: Option<Arc<[Placed]>>,
+    batches: Option<Arc<[BatchSpan]>>,
 }
 
 #[derive(Debug)]
-struct Placed {
+struct BatchSpan {
     /// Where the batch's frame would begin, counted from the start of the content.
     frame_at: usize,
     in_bytes: Range<usize>,
 }
 
-impl Content {
+impl WindowContent {
     /// Checks the frames at the front of a part of a segment.
     pub(super) fn check(seed: Seed, bytes: Bytes) -> Self {
         let mut scanner = Scanner::new(seed, Check::All, &bytes, 0, bytes.len() as u64);
@@ -57,7 +57,7 @@ impl Content {
         let place = |in_bytes: Range<usize>| {
             let frame_at = len;
             len += FRAME_HEADER_BYTES + in_bytes.len();
-            Placed { frame_at, in_bytes }
+            BatchSpan { frame_at, in_bytes }
         };
         let batches = Some(batches.map(place).collect());
         Self { bytes, len, checked: len, batches }
@@ -77,60 +77,60 @@ impl Content {
     }
 
     /// Begins a scan at `within.start` of a segment that ends at `within.end`. The content begins at `begins_at`.
-    pub(super) fn frames(&self, seed: Seed, begins_at: u64, within: Range<u64>) -> Frames<'_> {
+    pub(super) fn frames(&self, seed: Seed, begins_at: u64, within: Range<u64>) -> WindowFrames<'_> {
         let skipped = usize::try_from(within.start - begins_at).expect("the window holds the position");
         let (window, way) = match &self.batches {
             Some(batches) => {
                 let rest = &batches[batches.partition_point(|batch| batch.frame_at < skipped)..];
-                (self.bytes.clone(), Way::Placed { rest, within })
+                (self.bytes.clone(), FrameSource::Placed { rest, within })
             }
             None => {
                 let scanner =
                     Scanner::new(seed, Check::Headers, &self.bytes[skipped..], within.start, within.end);
-                (self.bytes.slice(skipped..), Way::Segment(scanner))
+                (self.bytes.slice(skipped..), FrameSource::Segment(scanner))
             }
         };
-        Frames { window, begins_at, checked_end: begins_at + self.checked as u64, way }
+        WindowFrames { window, begins_at, checked_end: begins_at + self.checked as u64, way }
     }
 }
 
-/// Steps through the frames of a [`Content`], as a [`Scanner`] does with [`Check::Headers`].
-pub(super) struct Frames<'a> {
+/// Steps through the frames of a [`WindowContent`], as a [`Scanner`] does with [`Check::Headers`].
+pub(super) struct WindowFrames<'a> {
     /// The buffer to which [`Frame::batch`] refers.
     pub window: Bytes,
     begins_at: u64,
     checked_end: u64,
-    way: Way<'a>,
+    way: FrameSource<'a>,
 }
 
-enum Way<'a> {
+enum FrameSource<'a> {
     Segment(Scanner<'a>),
-    Placed { rest: &'a [Placed], within: Range<u64> },
+    Placed { rest: &'a [BatchSpan], within: Range<u64> },
 }
 
-impl Frames<'_> {
+impl WindowFrames<'_> {
     pub fn position(&self) -> u64 {
         match &self.way {
-            Way::Segment(scanner) => scanner.position(),
-            Way::Placed { within, .. } => within.start,
+            FrameSource::Segment(scanner) => scanner.position(),
+            FrameSource::Placed { within, .. } => within.start,
         }
     }
 
     pub fn skip_byte(&mut self) {
         match &mut self.way {
-            Way::Segment(scanner) => scanner.skip_byte(),
-            Way::Placed { within, .. } => within.start += 1,
+            FrameSource::Segment(scanner) => scanner.skip_byte(),
+            FrameSource::Placed { within, .. } => within.start += 1,
         }
     }
 
     pub fn scan(&mut self) -> Scanned {
         let (rest, within) = match &mut self.way {
-            Way::Segment(scanner) => return scanner.scan(),
-            Way::Placed { within, .. } if within.is_empty() => return Scanned::End,
-            Way::Placed { within, .. } if within.start >= self.checked_end => {
+            FrameSource::Segment(scanner) => return scanner.scan(),
+            FrameSource::Placed { within, .. } if within.is_empty() => return Scanned::End,
+            FrameSource::Placed { within, .. } if within.start >= self.checked_end => {
                 return Scanned::Incomplete { need: FRAME_PREFIX_BYTES };
             }
-            Way::Placed { rest, within } => (rest, within),
+            FrameSource::Placed { rest, within } => (rest, within),
         };
         let Some(placed) = rest.first().filter(|next| self.begins_at + next.frame_at as u64 == within.start)
         else {

@@ -13,31 +13,31 @@ const ALL_MAX: usize = 8192;
 
 /// Where the next batch lies in its segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Spot {
+pub(super) struct NextBatch {
     pub position: u64,
     /// Length of the batch, or 0 if it is not known.
     pub batch_bytes: u32,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Cursor {
+struct SegmentCursor {
     name: SegmentName,
-    spot: Spot,
+    spot: NextBatch,
     used: u64,
 }
 
 /// Remembers the file positions at which recent reads ended, so that a sequential read needs no index lookup.
 #[derive(Debug, Default)]
-pub(super) struct Cursors {
-    all: BTreeMap<(PartitionId, Offset), Cursor>,
+pub(super) struct SegmentCursors {
+    all: BTreeMap<(PartitionId, Offset), SegmentCursor>,
     by_use: BTreeMap<u64, (PartitionId, Offset)>,
     uses: u64,
 }
 
-impl Cursors {
+impl SegmentCursors {
     /// Remembers that a read ended at the offset `next`, and that the next batch is at
     /// `spot` in the segment `name`.
-    pub fn put(&mut self, next: Offset, name: SegmentName, spot: Spot) {
+    pub fn put(&mut self, next: Offset, name: SegmentName, spot: NextBatch) {
         let key = (name.partition, next);
         self.remove(key);
         let log = self.all.range((name.partition, Offset(0))..=(name.partition, Offset(u64::MAX)));
@@ -52,13 +52,13 @@ impl Cursors {
             self.remove(key);
         }
         self.uses += 1;
-        self.all.insert(key, Cursor { name, spot, used: self.uses });
+        self.all.insert(key, SegmentCursor { name, spot, used: self.uses });
         self.by_use.insert(self.uses, key);
     }
 
     /// If an earlier read of the segment `name` ended at the offset `next`, returns the file position of the next
     /// batch.
-    pub fn find(&mut self, next: Offset, name: SegmentName) -> Option<Spot> {
+    pub fn find(&mut self, next: Offset, name: SegmentName) -> Option<NextBatch> {
         let cursor = self.all.get_mut(&(name.partition, next))?;
         if cursor.name != name {
             return None;
@@ -84,7 +84,7 @@ impl Cursors {
         self.forget_where(partition, |_| true);
     }
 
-    fn forget_where(&mut self, partition: PartitionId, is: impl Fn(&Cursor) -> bool) {
+    fn forget_where(&mut self, partition: PartitionId, is: impl Fn(&SegmentCursor) -> bool) {
         let log = self.all.range((partition, Offset(0))..=(partition, Offset(u64::MAX)));
         let keys: Vec<_> = log.filter(|(_, c)| is(c)).map(|(key, _)| *key).collect();
         for key in keys {
@@ -115,13 +115,13 @@ mod tests {
         SegmentName { partition, base: Offset(0), generation: 0 }
     }
 
-    fn at(position: u64) -> Spot {
-        Spot { position, batch_bytes: 0 }
+    fn at(position: u64) -> NextBatch {
+        NextBatch { position, batch_bytes: 0 }
     }
 
     #[test]
     fn the_cursor_used_longest_ago_makes_room_within_its_log() {
-        let mut cursors = Cursors::default();
+        let mut cursors = SegmentCursors::default();
         for i in 0..PER_LOG_MAX as u64 {
             cursors.put(Offset(i), name(1), at(100 + i));
         }
@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     fn cursors_of_many_logs_are_bounded() {
-        let mut cursors = Cursors::default();
+        let mut cursors = SegmentCursors::default();
         for i in 0..ALL_MAX as u32 + 100 {
             cursors.put(Offset(1), name(i), at(64));
         }

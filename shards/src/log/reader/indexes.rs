@@ -10,14 +10,14 @@ use std::ops::Range;
 use super::super::disk::SegmentName;
 use super::super::segment::index::{Index, IndexBuilder, IndexEntry};
 use super::super::segment::scan::{FIRST_FRAME, Frame};
-use super::JobId;
+use super::ReadJobId;
 
 /// Memory that an index takes up in addition to its entries, in bytes.
 const OVERHEAD_BYTES: usize = 256;
 
 #[derive(Debug)]
-pub(super) struct Indexes {
-    all: BTreeMap<SegmentName, State>,
+pub(super) struct IndexCache {
+    all: BTreeMap<SegmentName, IndexCacheEntry>,
     by_use: BTreeMap<u64, SegmentName>,
     uses: u64,
     bytes: usize,
@@ -25,23 +25,23 @@ pub(super) struct Indexes {
 }
 
 #[derive(Debug)]
-enum State {
-    Loading { serial: u64, waiters: Vec<JobId> },
-    Ready(Box<Known>),
+enum IndexCacheEntry {
+    Loading { serial: u64, waiters: Vec<ReadJobId> },
+    Ready(Box<CachedIndex>),
 }
 
 #[derive(Debug)]
-struct Known {
+struct CachedIndex {
     index: Index,
     builder: IndexBuilder,
     /// Byte position in the segment up to which all frames have been indexed.
     covered: u64,
     used: u64,
-    /// This index's share of the memory total in `Indexes::bytes`.
+    /// This index's share of the memory total in `IndexCache::bytes`.
     charged: usize,
 }
 
-impl Known {
+impl CachedIndex {
     fn new(index: Index) -> Self {
         let covered = index.entries().last().map_or(FIRST_FRAME, |e| e.position);
         let builder = IndexBuilder::resume(&index, i64::MIN);
@@ -49,14 +49,14 @@ impl Known {
     }
 }
 
-impl Indexes {
+impl IndexCache {
     pub fn new(bytes_max: usize) -> Self {
         Self { all: BTreeMap::new(), by_use: BTreeMap::new(), uses: 0, bytes: 0, bytes_max }
     }
 
     /// Returns the index of a segment if it is in memory.
     pub fn get(&mut self, name: SegmentName) -> Option<&Index> {
-        let State::Ready(known) = self.all.get_mut(&name)? else { return None };
+        let IndexCacheEntry::Ready(known) = self.all.get_mut(&name)? else { return None };
         self.by_use.remove(&known.used);
         self.uses += 1;
         known.used = self.uses;
@@ -66,15 +66,15 @@ impl Indexes {
 
     /// Registers `job` as waiting for an index that is not in memory. Returns `true` if no other job waits for the
     /// index, in which case the caller must load it.
-    pub fn wait(&mut self, name: SegmentName, serial: u64, job: JobId) -> bool {
+    pub fn wait(&mut self, name: SegmentName, serial: u64, job: ReadJobId) -> bool {
         match self.all.get_mut(&name) {
-            Some(State::Loading { waiters, .. }) => {
+            Some(IndexCacheEntry::Loading { waiters, .. }) => {
                 waiters.push(job);
                 false
             }
-            Some(State::Ready(_)) => unreachable!("a job waits for what is not there"),
+            Some(IndexCacheEntry::Ready(_)) => unreachable!("a job waits for what is not there"),
             None => {
-                self.all.insert(name, State::Loading { serial, waiters: vec![job] });
+                self.all.insert(name, IndexCacheEntry::Loading { serial, waiters: vec![job] });
                 true
             }
         }
@@ -83,21 +83,21 @@ impl Indexes {
     /// Registers the load of an index that no job waits for. Returns `false` if the index is there or on its way.
     pub fn expect(&mut self, name: SegmentName, serial: u64) -> bool {
         let is_new = !self.all.contains_key(&name);
-        self.all.entry(name).or_insert(State::Loading { serial, waiters: Vec::new() });
+        self.all.entry(name).or_insert(IndexCacheEntry::Loading { serial, waiters: Vec::new() });
         is_new
     }
 
     /// Whether this segment's index is being loaded by the disk read with serial number `wanted`. Returns `false` for
     /// an abandoned read.
     pub fn is_loading(&self, name: SegmentName, wanted: u64) -> bool {
-        matches!(self.all.get(&name), Some(State::Loading { serial, .. }) if *serial == wanted)
+        matches!(self.all.get(&name), Some(IndexCacheEntry::Loading { serial, .. }) if *serial == wanted)
     }
 
     /// Adds an index that was loaded. Returns the jobs that waited for it.
-    pub fn insert(&mut self, name: SegmentName, index: Index) -> Vec<JobId> {
-        let known = Known::new(index);
-        let before = self.all.insert(name, State::Ready(Box::new(known)));
-        let Some(State::Loading { waiters, .. }) = before else {
+    pub fn insert(&mut self, name: SegmentName, index: Index) -> Vec<ReadJobId> {
+        let known = CachedIndex::new(index);
+        let before = self.all.insert(name, IndexCacheEntry::Ready(Box::new(known)));
+        let Some(IndexCacheEntry::Loading { waiters, .. }) = before else {
             panic!("an index is loaded only when it is not there")
         };
         self.uses += 1;
@@ -139,7 +139,7 @@ impl Indexes {
     ///
     /// `max_timestamp_ms` is an upper bound for the batch's timestamps.
     pub fn note_frame(&mut self, name: SegmentName, frame: &Frame, max_timestamp_ms: i64) -> bool {
-        let Some(State::Ready(known)) = self.all.get_mut(&name) else { return false };
+        let Some(IndexCacheEntry::Ready(known)) = self.all.get_mut(&name) else { return false };
         if known.covered != frame.position {
             return false;
         }
@@ -156,14 +156,14 @@ impl Indexes {
         self.change(name, |known| {
             known.index.truncate(position);
             // The frames between the last entry and `position` are scanned once more, for their timestamps.
-            let kept = Known::new(std::mem::take(&mut known.index));
-            *known = Known { used: known.used, charged: known.charged, ..kept };
+            let kept = CachedIndex::new(std::mem::take(&mut known.index));
+            *known = CachedIndex { used: known.used, charged: known.charged, ..kept };
         });
     }
 
     /// Drops an index. If it is still being loaded, the result will be ignored.
     pub fn forget(&mut self, name: SegmentName) {
-        if let Some(State::Ready(known)) = self.all.remove(&name) {
+        if let Some(IndexCacheEntry::Ready(known)) = self.all.remove(&name) {
             self.by_use.remove(&known.used);
             self.bytes -= known.charged;
         }
@@ -175,8 +175,8 @@ impl Indexes {
     }
 
     /// Modifies a cached index. If the budget is then exceeded, evicts other indexes, least recently used first.
-    fn change(&mut self, name: SegmentName, change: impl FnOnce(&mut Known)) {
-        let Some(State::Ready(known)) = self.all.get_mut(&name) else { return };
+    fn change(&mut self, name: SegmentName, change: impl FnOnce(&mut CachedIndex)) {
+        let Some(IndexCacheEntry::Ready(known)) = self.all.get_mut(&name) else { return };
         change(known);
         let charge = known.index.memory_bytes() + OVERHEAD_BYTES;
         self.bytes = self.bytes - known.charged + charge;

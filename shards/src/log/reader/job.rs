@@ -16,16 +16,16 @@
 
 use bytes::Bytes;
 
-use super::super::disk::{Purpose, SegmentName};
+use super::super::disk::{DiskPurpose, SegmentName};
 use super::super::segment::SegmentMeta;
 use super::super::segment::format::{FRAME_PREFIX_BYTES, Seed};
 use super::super::segment::index::{INTERVAL_BYTES, IndexEntry};
 use super::super::segment::scan::{BadFrame, FIRST_FRAME, Frame, Scanned};
-use super::ahead::{self, Plan};
-use super::content::{BATCHES_MAX, Content};
-use super::cursors::Spot;
-use super::known::Known;
-use super::windows::{Found, Place};
+use super::ahead::{self, PrefetchPlan};
+use super::content::{BATCHES_MAX, WindowContent};
+use super::cursors::NextBatch;
+use super::known::ReaderShared;
+use super::windows::{WindowKey, WindowLookup};
 use super::{ReadFault, ReadOutput};
 use crate::batch;
 use crate::ids::{Offset, PartitionId};
@@ -37,17 +37,17 @@ pub(super) const SEGMENTS_MAX: usize = 4;
 const UNINDEXED_BYTES_MAX: u64 = 2 * INTERVAL_BYTES;
 
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Goal {
-    Read { bytes_max: usize, first_whole: bool, is_urgent: bool, purpose: Purpose },
+pub(super) enum ReadGoal {
+    Read { bytes_max: usize, first_whole: bool, is_urgent: bool, purpose: DiskPurpose },
     Timestamp(i64),
 }
 
 #[derive(Debug)]
-pub(super) struct Job {
+pub(super) struct ReadJob {
     pub ticket: u64,
     pub slot: Slot,
     pub partition: PartitionId,
-    pub goal: Goal,
+    pub goal: ReadGoal,
     pub from: Offset,
     pub below: Offset,
     /// The segments that may hold batches for this job, limited to the first [`SEGMENTS_MAX`].
@@ -80,7 +80,7 @@ pub(super) struct Job {
     /// read size, instead of a size estimated from the request.
     is_long: bool,
     /// The read buffer that was scanned last.
-    held: Option<Held>,
+    held: Option<HeldWindow>,
     /// Length of the batch at `position`, if it is known not to fit; otherwise 0.
     unfit_bytes: u32,
     batches: Vec<Bytes>,
@@ -89,37 +89,37 @@ pub(super) struct Job {
 }
 
 #[derive(Clone, Debug)]
-struct Held {
-    place: Place,
-    content: Content,
+struct HeldWindow {
+    place: WindowKey,
+    content: WindowContent,
     /// Whether the disk read hit the end of the file and returned fewer bytes than requested.
     is_short: bool,
 }
 
-/// The result of [`Job::walk`]: the job is done, or it needs data that is not in memory.
+/// The result of [`ReadJob::walk`]: the job is done, or it needs data that is not in memory.
 #[derive(Debug)]
-pub(super) enum Walk {
+pub(super) enum ReadJobStep {
     Done(Result<ReadOutput, ReadFault>),
     /// The job needs a new disk read. The fields are the start of the read and its length in bytes.
-    Window(Place, u32),
+    Window(WindowKey, u32),
     /// The data that is needed next is already being fetched, so the caller must wait for that disk read. The field is
     /// the segment and file position at which that disk read begins.
-    Coming(Place),
+    Coming(WindowKey),
     /// The job needs the index of this segment.
     Index(SegmentName),
 }
 
 /// What a job does next, after it has scanned one read buffer.
-enum Next {
+enum WindowScanEnd {
     Elsewhere,
     End,
     Damaged(u64, BadFrame),
 }
 
-impl Job {
+impl ReadJob {
     pub fn new(
         (ticket, slot, partition): (u64, Slot, PartitionId),
-        goal: Goal,
+        goal: ReadGoal,
         from: Offset,
         below: Offset,
         segments: &[SegmentMeta],
@@ -127,7 +127,7 @@ impl Job {
         let first = segments.partition_point(|s| s.end <= from);
         let wanted = segments[first..].iter().take_while(|s| s.base < below);
         let mut wanted = wanted.filter(|s| {
-            let is_older = matches!(goal, Goal::Timestamp(ms) if s.max_timestamp_ms < ms);
+            let is_older = matches!(goal, ReadGoal::Timestamp(ms) if s.max_timestamp_ms < ms);
             s.end > from && !is_older
         });
         Self {
@@ -173,19 +173,19 @@ impl Job {
 
     /// Whether the job's disk reads are issued without delay, instead of yielding to writes.
     pub fn is_urgent(&self) -> bool {
-        matches!(self.goal, Goal::Read { is_urgent: true, .. })
+        matches!(self.goal, ReadGoal::Read { is_urgent: true, .. })
     }
 
-    pub fn purpose(&self) -> Purpose {
+    pub fn purpose(&self) -> DiskPurpose {
         match self.goal {
-            Goal::Read { purpose, .. } => purpose,
-            Goal::Timestamp(_) => Purpose::Consumer,
+            ReadGoal::Read { purpose, .. } => purpose,
+            ReadGoal::Timestamp(_) => DiskPurpose::Consumer,
         }
     }
 
     /// Gives the job the result of the disk read that it waited for.
-    pub fn take(&mut self, place: Place, content: Content, is_short: bool) {
-        self.held = Some(Held { place, content, is_short });
+    pub fn take(&mut self, place: WindowKey, content: WindowContent, is_short: bool) {
+        self.held = Some(HeldWindow { place, content, is_short });
     }
 
     /// Releases the job's read buffer while the job is queued.
@@ -195,7 +195,7 @@ impl Job {
 
     /// Advances this read or search through the segments, using only data that is already in memory. Returns the final
     /// result, or says which data must come from disk first. `known` holds the caches that all jobs share.
-    pub fn walk(&mut self, known: &mut Known) -> Walk {
+    pub fn walk(&mut self, known: &mut ReaderShared) -> ReadJobStep {
         loop {
             let Some(segment) = self.segments.get(self.at).copied() else {
                 if self.has_all && self.batches.is_empty() {
@@ -208,7 +208,7 @@ impl Job {
                 Some(position) => position,
                 None => match self.locate(known, &segment) {
                     Some(position) => position,
-                    None => return Walk::Index(name),
+                    None => return ReadJobStep::Index(name),
                 },
             };
             self.position = Some(position);
@@ -229,7 +229,9 @@ impl Job {
             let need = self.need.min(usize::try_from(left).unwrap_or(usize::MAX));
             let held = match self.window(known, (name, position), need) {
                 Ok(held) => held,
-                Err(Found::Coming(place)) if self.batches.is_empty() => return Walk::Coming(place),
+                Err(WindowLookup::Coming(place)) if self.batches.is_empty() => {
+                    return ReadJobStep::Coming(place);
+                }
                 Err(_) if self.batches.is_empty() => {
                     let held = self.held.as_ref().filter(|h| h.place.0 == name && h.place.1 <= position);
                     if held.is_some_and(|h| h.is_short) {
@@ -237,17 +239,17 @@ impl Job {
                     }
                     let len = u64::from(self.window_len(known)).max(need as u64).min(left);
                     let len = u32::try_from(len).expect("a batch has at most 2^31 bytes");
-                    return Walk::Window((name, position), len);
+                    return ReadJobStep::Window((name, position), len);
                 }
                 // The batches found so far are returned now. The next read waits for the rest.
                 Err(_) => return self.done(known),
             };
             match self.scan(known, &segment, position, &held) {
-                Next::Elsewhere => {
+                WindowScanEnd::Elsewhere => {
                     known.windows.spend(held.place);
                     self.is_long = true;
                 }
-                Next::End => {
+                WindowScanEnd::End => {
                     // The next read finds a batch that this window cuts off in the next window.
                     let (start, end) = (held.place.1, held.place.1 + held.content.len() as u64);
                     if self.position.is_some_and(|at| at > start && at + u64::from(self.unfit_bytes) >= end) {
@@ -255,15 +257,15 @@ impl Job {
                     }
                     return self.done(known);
                 }
-                Next::Damaged(position, bad) => return self.damaged(known, &segment, position, bad),
+                WindowScanEnd::Damaged(position, bad) => return self.damaged(known, &segment, position, bad),
             }
         }
     }
 
     /// Returns what to prefetch for the next reads, if this job is a sequential read.
-    pub fn ahead(&self, known: &mut Known) -> Plan {
+    pub fn ahead(&self, known: &mut ReaderShared) -> PrefetchPlan {
         if !self.is_sequential || self.bytes == 0 || self.next >= self.below {
-            return Plan::default();
+            return PrefetchPlan::default();
         }
         let mut position = self.position;
         let rest = self.segments.iter().skip(self.at);
@@ -274,13 +276,13 @@ impl Job {
 
     /// Returns the position at which to begin reading in a segment, or `None` if the segment's
     /// index must be loaded first.
-    fn locate(&mut self, known: &mut Known, segment: &SegmentMeta) -> Option<u64> {
+    fn locate(&mut self, known: &mut ReaderShared, segment: &SegmentMeta) -> Option<u64> {
         let name = self.name(segment);
         self.end_before = None;
         self.hint = None;
         self.need = FRAME_PREFIX_BYTES;
-        if matches!(self.goal, Goal::Read { .. }) && self.from > segment.base {
-            if let Some(Spot { position, batch_bytes }) = known.cursors.find(self.from, name) {
+        if matches!(self.goal, ReadGoal::Read { .. }) && self.from > segment.base {
+            if let Some(NextBatch { position, batch_bytes }) = known.cursors.find(self.from, name) {
                 // A fetch of many partitions asks most of them with the little room that is left.
                 self.unfit_bytes = if self.fits(batch_bytes) { 0 } else { batch_bytes };
                 known.stats.cursor_hits += 1;
@@ -288,7 +290,7 @@ impl Job {
                 self.end_before = Some(self.from);
                 return Some(position);
             }
-        } else if matches!(self.goal, Goal::Read { .. }) {
+        } else if matches!(self.goal, ReadGoal::Read { .. }) {
             if self.at == 0 && known.cursors.is_known(self.partition, self.from) {
                 known.stats.cursor_hits += 1;
                 self.is_sequential = true;
@@ -302,7 +304,7 @@ impl Job {
             Some(index) => {
                 let entries = index.entries();
                 let mut count = entries.partition_point(|e| e.offset <= self.from);
-                if let Goal::Timestamp(timestamp_ms) = self.goal {
+                if let ReadGoal::Timestamp(timestamp_ms) = self.goal {
                     let older = entries.partition_point(|e| e.timestamp_before_ms < timestamp_ms);
                     // The file need not hold anything after the end of the search.
                     count = count.max(older).min(entries.partition_point(|e| e.offset < self.below));
@@ -346,7 +348,12 @@ impl Job {
 
     /// Returns an in-memory buffer that covers the requested bytes. The request starts at `place` and has length
     /// `need`.
-    fn window(&mut self, known: &mut Known, place: Place, need: usize) -> Result<Held, Found> {
+    fn window(
+        &mut self,
+        known: &mut ReaderShared,
+        place: WindowKey,
+        need: usize,
+    ) -> Result<HeldWindow, WindowLookup> {
         if let Some(held) = &self.held
             && held.place.0 == place.0
             && held.place.1 <= place.1
@@ -355,9 +362,9 @@ impl Job {
             return Ok(held.clone());
         }
         match known.windows.find(place, need) {
-            Found::Here(begins_at, content) => {
+            WindowLookup::Here(begins_at, content) => {
                 known.stats.window_hits += 1;
-                let held = Held { place: (place.0, begins_at), content, is_short: false };
+                let held = HeldWindow { place: (place.0, begins_at), content, is_short: false };
                 self.held = Some(held.clone());
                 Ok(held)
             }
@@ -366,19 +373,19 @@ impl Job {
     }
 
     /// Returns how many bytes this job fetches per disk read when it scans sequentially.
-    fn read_bytes(&self, known: &Known) -> u32 {
+    fn read_bytes(&self, known: &ReaderShared) -> u32 {
         if self.is_urgent() { known.urgent_read_bytes } else { known.read_bytes }
     }
 
     /// Returns the size of the next disk read, in bytes.
-    fn window_len(&self, known: &Known) -> u32 {
+    fn window_len(&self, known: &ReaderShared) -> u32 {
         if self.is_long && !self.is_sequential {
             return self.read_bytes(known);
         }
         // The position from the index may lie this far before the first match.
         let wanted = match self.goal {
-            Goal::Read { bytes_max, .. } => (bytes_max as u64).saturating_add(INTERVAL_BYTES),
-            Goal::Timestamp(_) => 2 * INTERVAL_BYTES,
+            ReadGoal::Read { bytes_max, .. } => (bytes_max as u64).saturating_add(INTERVAL_BYTES),
+            ReadGoal::Timestamp(_) => 2 * INTERVAL_BYTES,
         };
         let least = if self.is_sequential { ahead::window_bytes(known, self.read_bytes(known)) } else { 0 };
         u32::try_from(wanted.max(least)).unwrap_or(u32::MAX).min(self.read_bytes(known))
@@ -386,7 +393,8 @@ impl Job {
 
     /// Whether the job looks for a frame behind the bad bytes at `position`. The index leads past longer damage.
     fn skips(&mut self, position: u64, bad: BadFrame) -> bool {
-        if !matches!(self.goal, Goal::Read { .. }) || self.end_before.is_some_and(|end| end >= self.from) {
+        if !matches!(self.goal, ReadGoal::Read { .. }) || self.end_before.is_some_and(|end| end >= self.from)
+        {
             return false;
         }
         // The damage explains why an index entry led to no frame.
@@ -394,7 +402,13 @@ impl Job {
         position - self.skipping.get_or_insert((position, bad)).0 < UNINDEXED_BYTES_MAX
     }
 
-    fn scan(&mut self, known: &mut Known, segment: &SegmentMeta, position: u64, held: &Held) -> Next {
+    fn scan(
+        &mut self,
+        known: &mut ReaderShared,
+        segment: &SegmentMeta,
+        position: u64,
+        held: &HeldWindow,
+    ) -> WindowScanEnd {
         let name = self.name(segment);
         let mut scanner = held.content.frames(Seed::of_segment(&name), held.place.1, position..segment.bytes);
         loop {
@@ -402,28 +416,28 @@ impl Job {
             self.position = Some(position);
             self.need = FRAME_PREFIX_BYTES;
             if self.is_through() || self.batches.len() == BATCHES_MAX {
-                return Next::End;
+                return WindowScanEnd::End;
             }
             let frame = match scanner.scan() {
                 Scanned::Frame(frame) => frame,
                 Scanned::End if self.skipping.is_some() => {
-                    return Next::Damaged(position, BadFrame::CutShort);
+                    return WindowScanEnd::Damaged(position, BadFrame::CutShort);
                 }
-                Scanned::End => return Next::Elsewhere,
+                Scanned::End => return WindowScanEnd::Elsewhere,
                 Scanned::Incomplete { need } => {
                     self.need = need;
-                    return Next::Elsewhere;
+                    return WindowScanEnd::Elsewhere;
                 }
                 Scanned::Bad(_) if self.hint.is_some() => return self.begin_anew(known, name),
                 Scanned::Bad(bad) if self.skips(position, bad) => {
                     scanner.skip_byte();
                     continue;
                 }
-                Scanned::Bad(bad) => return Next::Damaged(position, bad),
+                Scanned::Bad(bad) => return WindowScanEnd::Damaged(position, bad),
             };
             if let Some((position, bad)) = self.skipping.take() {
                 if frame.base > self.from {
-                    return Next::Damaged(position, bad);
+                    return WindowScanEnd::Damaged(position, bad);
                 }
                 self.end_before = None;
             }
@@ -436,13 +450,13 @@ impl Job {
             if let Some(expected) = self.end_before
                 && (frame.base < expected || (frame.base > expected && segment.compactions() == 0))
             {
-                return Next::Damaged(position, BadFrame::Offset { expected, found: frame.base });
+                return WindowScanEnd::Damaged(position, BadFrame::Offset { expected, found: frame.base });
             }
             let Some(max_timestamp_ms) = self.max_timestamp_ms(segment, &frame, &scanner.window) else {
                 return self.need_whole(&frame);
             };
-            let is_before =
-                frame.end() <= self.from || matches!(self.goal, Goal::Timestamp(ms) if max_timestamp_ms < ms);
+            let is_before = frame.end() <= self.from
+                || matches!(self.goal, ReadGoal::Timestamp(ms) if max_timestamp_ms < ms);
             self.settle_doubt(known, name, &frame, is_before);
             known.indexes.note_frame(name, &frame, max_timestamp_ms);
             if is_before && frame.end() <= self.below {
@@ -455,28 +469,28 @@ impl Job {
                     // Compaction left a gap up to `below`, and memory may hold what follows.
                     self.next = self.next.max(self.below);
                 }
-                return Next::End;
+                return WindowScanEnd::End;
             }
             if !frame.is_within(&scanner.window) {
                 return self.need_whole(&frame);
             }
             if let Err(bad) = scanner.check_records(&frame) {
-                return Next::Damaged(position, bad);
+                return WindowScanEnd::Damaged(position, bad);
             }
             self.end_before = Some(frame.end());
             self.next = frame.end();
             self.position = Some(frame.end_position());
             self.bytes += frame.batch.len();
             self.batches.push(scanner.window.slice(frame.batch));
-            if matches!(self.goal, Goal::Timestamp(_)) {
-                return Next::End;
+            if matches!(self.goal, ReadGoal::Timestamp(_)) {
+                return WindowScanEnd::End;
             }
         }
     }
 
-    fn need_whole(&mut self, frame: &Frame) -> Next {
+    fn need_whole(&mut self, frame: &Frame) -> WindowScanEnd {
         self.need = usize::try_from(frame.end_position() - frame.position).expect("a frame fits memory");
-        Next::Elsewhere
+        WindowScanEnd::Elsewhere
     }
 
     /// Returns an upper bound for the batch's timestamps, normally the max timestamp in the batch header.
@@ -489,7 +503,7 @@ impl Job {
             return Some(header.max_timestamp_ms);
         }
         match self.goal {
-            Goal::Timestamp(ms)
+            ReadGoal::Timestamp(ms)
                 if segment.max_timestamp_ms >= ms && frame.end() > self.from && frame.end() <= self.below =>
             {
                 Some(batch::max_timestamp_ms(header, window.get(frame.batch.clone())?))
@@ -500,16 +514,16 @@ impl Job {
 
     fn fits(&self, batch_bytes: u32) -> bool {
         match self.goal {
-            Goal::Read { bytes_max, first_whole, .. } => {
+            ReadGoal::Read { bytes_max, first_whole, .. } => {
                 self.bytes.saturating_add(batch_bytes as usize) <= bytes_max
                     || (first_whole && self.batches.is_empty())
             }
-            Goal::Timestamp(_) => true,
+            ReadGoal::Timestamp(_) => true,
         }
     }
 
     /// Restarts the scan of the current segment after an index entry pointed to an invalid frame or the wrong offset.
-    fn begin_anew(&mut self, known: &mut Known, name: SegmentName) -> Next {
+    fn begin_anew(&mut self, known: &mut ReaderShared, name: SegmentName) -> WindowScanEnd {
         self.restarts += 1;
         self.doubted = self.hint.take();
         if self.restarts > 1 {
@@ -522,14 +536,14 @@ impl Job {
             self.doubted = None;
         }
         self.position = None;
-        Next::Elsewhere
+        WindowScanEnd::Elsewhere
     }
 
     /// Checks a suspect index entry, `self.doubted`, against one batch of a rescan that started before the entry.
     ///
     /// The entry is right if the rescan finds the entry's offset at the entry's position. A wrong entry is dropped,
     /// with all later entries. `is_before` is `true` if the batch precedes the requested data.
-    fn settle_doubt(&mut self, known: &mut Known, name: SegmentName, frame: &Frame, is_before: bool) {
+    fn settle_doubt(&mut self, known: &mut ReaderShared, name: SegmentName, frame: &Frame, is_before: bool) {
         let Some(doubted) = self.doubted else { return };
         let is_right = frame.position == doubted.position && frame.base == doubted.offset;
         // If the entry is right, no match lies before its position. So a frame
@@ -549,21 +563,29 @@ impl Job {
         }
     }
 
-    fn done(&mut self, known: &mut Known) -> Walk {
+    fn done(&mut self, known: &mut ReaderShared) -> ReadJobStep {
         let is_at_next =
             !self.batches.is_empty() || (self.unfit_bytes > 0 && self.end_before == Some(self.next));
-        if let (Some(segment), Goal::Read { .. }, true) = (self.segments.get(self.at), self.goal, is_at_next)
+        if let (Some(segment), ReadGoal::Read { .. }, true) =
+            (self.segments.get(self.at), self.goal, is_at_next)
         {
-            let spot = Spot { position: self.position.unwrap_or(FIRST_FRAME), batch_bytes: self.unfit_bytes };
+            let spot =
+                NextBatch { position: self.position.unwrap_or(FIRST_FRAME), batch_bytes: self.unfit_bytes };
             known.cursors.put(self.next, self.name(segment), spot);
         }
         known.stats.bytes += self.bytes as u64;
-        Walk::Done(Ok(ReadOutput { batches: std::mem::take(&mut self.batches), next: self.next }))
+        ReadJobStep::Done(Ok(ReadOutput { batches: std::mem::take(&mut self.batches), next: self.next }))
     }
 
     /// Ends the job at a damaged frame. If the job has already found batches, it returns them without an error, and the
     /// caller's next read reports the damage.
-    fn damaged(&mut self, known: &mut Known, segment: &SegmentMeta, position: u64, reason: BadFrame) -> Walk {
+    fn damaged(
+        &mut self,
+        known: &mut ReaderShared,
+        segment: &SegmentMeta,
+        position: u64,
+        reason: BadFrame,
+    ) -> ReadJobStep {
         let (position, reason) = self.skipping.take().unwrap_or((position, reason));
         self.position = Some(position);
         if !self.batches.is_empty() {
@@ -575,6 +597,6 @@ impl Job {
         known.suspects.insert(file);
         let offset = self.end_before.unwrap_or(segment.base);
         tracing::error!(%partition, %offset, file = %format_args!("{file}.log"), position, %reason, "damaged batch in a segment");
-        Walk::Done(Err(ReadFault::Damaged { partition, offset, file, position }))
+        ReadJobStep::Done(Err(ReadFault::Damaged { partition, offset, file, position }))
     }
 }

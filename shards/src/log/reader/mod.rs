@@ -33,16 +33,16 @@ use bytes::Bytes;
 
 #[doc(hidden)]
 pub use self::ReadOutput as Stretch;
-pub(super) use self::content::Content;
-use self::cursors::Cursors;
-use self::indexes::Indexes;
-use self::job::{Goal, Job, Walk};
-use self::known::Known;
-use self::pace::Pace;
-use self::turns::Turns;
-use self::windows::{Place, Windows};
+pub(super) use self::content::WindowContent;
+use self::cursors::SegmentCursors;
+use self::indexes::IndexCache;
+use self::job::{ReadGoal, ReadJob, ReadJobStep};
+use self::known::ReaderShared;
+use self::pace::BulkReadThrottle;
+use self::turns::ReadJobQueue;
+use self::windows::{WindowCache, WindowKey};
 use super::Slot;
-use super::disk::{DiskError, DiskEvent, DiskOp, FileName, OpNo, Purpose, SegmentName};
+use super::disk::{DiskError, DiskEvent, DiskOp, DiskPurpose, FileName, OpNo, SegmentName};
 use super::segment::SegmentMeta;
 use super::segment::format::Seed;
 use super::segment::index::{INDEX_ENTRY_BYTES, INDEX_HEADER_BYTES, INTERVAL_BYTES, Index, IndexEntry};
@@ -56,9 +56,9 @@ const TURN_BYTES: u32 = 512 * 1024;
 /// when the indexes of all logs that are read do not fit into memory.
 const INDEX_PRICE: u64 = 16;
 
-/// Identifies a [`Job`], which is a read or search in progress. Ids are never reused.
+/// Identifies a [`ReadJob`], which is a read or search in progress. Ids are never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-struct JobId(u64);
+struct ReadJobId(u64);
 
 /// Limits of a shard's reader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -249,23 +249,23 @@ pub struct ReaderStats {
 #[derive(Debug)]
 pub struct Reader {
     config: ReaderConfig,
-    known: Known,
-    jobs: BTreeMap<JobId, Job>,
+    known: ReaderShared,
+    jobs: BTreeMap<ReadJobId, ReadJob>,
     last_job: u64,
     /// The jobs that have not started yet. They are started round-robin across logs.
-    turns: Turns,
+    turns: ReadJobQueue,
     /// Number of jobs that are being served; at most `reads_in_flight_max`.
     active: usize,
     /// Queue of high-priority disk reads: small reads, and all reads and prefetches for requests marked urgent.
     /// A read that becomes obsolete while it waits is skipped.
-    asked: VecDeque<Fetch>,
+    asked: VecDeque<DiskFetch>,
     /// Queued bulk reads, which have a lower priority than writes.
-    asked_bulk: VecDeque<Fetch>,
-    pace: Pace,
+    asked_bulk: VecDeque<DiskFetch>,
+    pace: BulkReadThrottle,
     /// Queue of low-priority prefetches, for requests not marked urgent. Their cache memory is already reserved.
-    asked_ahead: VecDeque<Fetch>,
+    asked_ahead: VecDeque<DiskFetch>,
     /// The disk reads in flight, at most `reads_in_flight_max`.
-    in_flight: Map<OpNo, Fetch>,
+    in_flight: Map<OpNo, DiskFetch>,
     ahead_in_flight: usize,
     /// The time of the current turn, and the bytes of the disk reads that were issued in it.
     turn: (Instant, u32),
@@ -277,27 +277,27 @@ pub struct Reader {
 
 /// A disk read. The same position may be read again later, so `serial` tells such reads apart.
 #[derive(Clone, Copy, Debug)]
-struct Fetch {
-    what: What,
+struct DiskFetch {
+    what: DiskFetchTarget,
     serial: u64,
     is_ahead: bool,
     /// Whether this disk read has a lower priority than writes. This applies to large, non-urgent reads.
     is_bulk: bool,
-    purpose: Purpose,
+    purpose: DiskPurpose,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum What {
-    Window(Place),
+enum DiskFetchTarget {
+    Window(WindowKey),
     /// A segment's index file. The `u64` is the size of the segment, in bytes.
     Index(SegmentName, u64),
 }
 
 /// The result of a disk read.
-enum Arrived<'a> {
+enum DiskFetchData<'a> {
     Bytes(&'a Bytes),
     /// Batches of an adopted segment, which may be fewer than were asked for.
-    Checked(Content),
+    Checked(WindowContent),
 }
 
 /// Returns a key range that covers all segment names of the partition.
@@ -318,22 +318,22 @@ impl Reader {
         );
         Self {
             config,
-            known: Known {
+            known: ReaderShared {
                 read_bytes: config.read_bytes,
                 urgent_read_bytes: config.read_bytes,
-                windows: Windows::new(config.ahead_bytes_max, config.read_bytes as usize),
-                indexes: Indexes::new(config.index_bytes_max),
-                cursors: Cursors::default(),
+                windows: WindowCache::new(config.ahead_bytes_max, config.read_bytes as usize),
+                indexes: IndexCache::new(config.index_bytes_max),
+                cursors: SegmentCursors::default(),
                 suspects: BTreeSet::new(),
                 stats: ReaderStats::default(),
             },
             jobs: BTreeMap::new(),
             last_job: 0,
-            turns: Turns::default(),
+            turns: ReadJobQueue::default(),
             active: 0,
             asked: VecDeque::new(),
             asked_bulk: VecDeque::new(),
-            pace: Pace::new(config.bulk_pause_max),
+            pace: BulkReadThrottle::new(config.bulk_pause_max),
             asked_ahead: VecDeque::new(),
             in_flight: Map::default(),
             ahead_in_flight: 0,
@@ -346,25 +346,25 @@ impl Reader {
 
     /// Begins a read. [`Self::poll_done`] returns its result, which may already be available after this call.
     pub fn read(&mut self, read: SegmentRead<'_>) {
-        self.read_for(Purpose::Consumer, read);
+        self.read_for(DiskPurpose::Consumer, read);
     }
 
-    pub(super) fn read_for(&mut self, purpose: Purpose, read: SegmentRead<'_>) {
-        let goal = Goal::Read {
+    pub(super) fn read_for(&mut self, purpose: DiskPurpose, read: SegmentRead<'_>) {
+        let goal = ReadGoal::Read {
             bytes_max: read.bytes_max,
             first_whole: read.first_whole,
             is_urgent: read.is_urgent,
             purpose,
         };
         let who = (read.ticket, read.slot, read.partition);
-        self.begin(Job::new(who, goal, read.from, read.below, read.segments));
+        self.begin(ReadJob::new(who, goal, read.from, read.below, read.segments));
     }
 
     /// Begins a search. [`Self::poll_done`] returns its result, which may already be available after this call.
     pub fn find_timestamp(&mut self, read: TimestampRead<'_>) {
-        let goal = Goal::Timestamp(read.timestamp_ms);
+        let goal = ReadGoal::Timestamp(read.timestamp_ms);
         let who = (read.ticket, read.slot, read.partition);
-        self.begin(Job::new(who, goal, read.from, read.below, read.segments));
+        self.begin(ReadJob::new(who, goal, read.from, read.below, read.segments));
     }
 
     /// Extends a segment's cached index, if any, after batches were moved from the journal into the segment.
@@ -429,30 +429,33 @@ impl Reader {
             return false;
         };
         match fetch.what {
-            What::Window(place) => {
+            DiskFetchTarget::Window(place) => {
                 self.on_window(
                     place,
                     fetch.serial,
-                    result.as_ref().map(Arrived::Bytes).map_err(|error| *error),
+                    result.as_ref().map(DiskFetchData::Bytes).map_err(|error| *error),
                 );
             }
-            What::Index(name, segment_bytes) => self.on_index(name, fetch.serial, segment_bytes, result),
+            DiskFetchTarget::Index(name, segment_bytes) => {
+                self.on_index(name, fetch.serial, segment_bytes, result)
+            }
         }
         self.give_turns();
         true
     }
 
     /// Completes a disk read of an adopted segment with the batches that begin at its position.
-    pub(super) fn handle_checked(&mut self, now: Instant, op: OpNo, content: Content) {
-        let Some(Fetch { what: What::Window(place), serial, .. }) = self.end_fetch(now, op, content.len())
+    pub(super) fn handle_checked(&mut self, now: Instant, op: OpNo, content: WindowContent) {
+        let Some(DiskFetch { what: DiskFetchTarget::Window(place), serial, .. }) =
+            self.end_fetch(now, op, content.len())
         else {
             unreachable!("only the reader's windows come as checked batches")
         };
-        self.on_window(place, serial, Ok(Arrived::Checked(content)));
+        self.on_window(place, serial, Ok(DiskFetchData::Checked(content)));
         self.give_turns();
     }
 
-    fn end_fetch(&mut self, now: Instant, op: OpNo, bytes: usize) -> Option<Fetch> {
+    fn end_fetch(&mut self, now: Instant, op: OpNo, bytes: usize) -> Option<DiskFetch> {
         let fetch = self.in_flight.remove(&op)?;
         self.size_reads(now);
         self.ahead_in_flight -= usize::from(fetch.is_ahead);
@@ -476,7 +479,7 @@ impl Reader {
         let extent = if segment.is_some_and(|name| name.is_adopted()) { self.config.read_bytes } else { 0 };
         self.turn.1 = self.turn.1.saturating_add(len.max(extent));
         let is_suspect = segment.is_some_and(|name| self.known.suspects.contains(&name));
-        let op = number().with_purpose(if is_suspect { Purpose::Check } else { fetch.purpose });
+        let op = number().with_purpose(if is_suspect { DiskPurpose::Check } else { fetch.purpose });
         let before = self.in_flight.insert(op, fetch);
         assert!(before.is_none(), "each operation has its own number");
         self.ahead_in_flight += usize::from(fetch.is_ahead);
@@ -513,11 +516,11 @@ impl Reader {
         self.known.read_bytes = if self.pace.is_paced(now) { beside_writes } else { alone };
     }
 
-    fn begin(&mut self, mut job: Job) {
+    fn begin(&mut self, mut job: ReadJob) {
         self.known.stats.reads += 1;
         self.known.stats.urgent_reads += u64::from(job.is_urgent());
         let walk = job.walk(&mut self.known);
-        if let Walk::Done(result) = walk {
+        if let ReadJobStep::Done(result) = walk {
             self.finish(&job, result);
             return;
         }
@@ -526,7 +529,7 @@ impl Reader {
             return;
         }
         self.last_job += 1;
-        let id = JobId(self.last_job);
+        let id = ReadJobId(self.last_job);
         job.rest();
         self.turns.push(job.slot, id);
         self.jobs.insert(id, job);
@@ -544,47 +547,52 @@ impl Reader {
     }
 
     /// Runs an active read or search until it finishes or must wait for the disk.
-    fn advance(&mut self, id: JobId) {
+    fn advance(&mut self, id: ReadJobId) {
         let job = self.jobs.get_mut(&id).expect("the caller looked it up");
         let who = (job.purpose(), job.is_urgent());
         match job.walk(&mut self.known) {
-            Walk::Done(result) => {
+            ReadJobStep::Done(result) => {
                 let job = self.jobs.remove(&id).expect("it was there just now");
                 self.active -= 1;
                 self.finish(&job, result);
             }
-            Walk::Coming(place) => {
+            ReadJobStep::Coming(place) => {
                 // The window may still be queued to be fetched ahead, behind others. This
                 // requests it without that delay.
                 if let Some((serial, len)) = self.known.windows.wait(place, id) {
-                    self.ask(What::Window(place), serial, u64::from(len), who);
+                    self.ask(DiskFetchTarget::Window(place), serial, u64::from(len), who);
                 }
             }
-            Walk::Window(place, len) => {
+            ReadJobStep::Window(place, len) => {
                 self.last_serial += 1;
                 let serial = self.last_serial;
                 self.known.windows.expect(place, serial, len, id);
-                self.ask(What::Window(place), serial, u64::from(len), who);
+                self.ask(DiskFetchTarget::Window(place), serial, u64::from(len), who);
             }
-            Walk::Index(name) => {
+            ReadJobStep::Index(name) => {
                 let segment_bytes = job.segment_bytes(name);
                 self.last_serial += 1;
                 let serial = self.last_serial;
                 if self.known.indexes.wait(name, serial, id) {
-                    self.ask(What::Index(name, segment_bytes), serial, index_bytes_max(segment_bytes), who);
+                    self.ask(
+                        DiskFetchTarget::Index(name, segment_bytes),
+                        serial,
+                        index_bytes_max(segment_bytes),
+                        who,
+                    );
                 }
             }
         }
     }
 
-    fn finish(&mut self, job: &Job, result: Result<ReadOutput, ReadFault>) {
+    fn finish(&mut self, job: &ReadJob, result: Result<ReadOutput, ReadFault>) {
         if result.is_ok() {
             self.prefetch(job);
         }
         self.done.push_back(Done { ticket: job.ticket, result });
     }
 
-    fn prefetch(&mut self, job: &Job) {
+    fn prefetch(&mut self, job: &ReadJob) {
         let plan = job.ahead(&mut self.known);
         let (purpose, is_urgent) = (job.purpose(), job.is_urgent());
         for (place, len) in plan.windows {
@@ -596,7 +604,13 @@ impl Reader {
             self.known.stats.ahead_reads += 1;
             let is_bulk = len >= self.config.bulk_bytes_min && !is_urgent;
             let queue = if is_urgent { &mut self.asked } else { &mut self.asked_ahead };
-            queue.push_back(Fetch { what: What::Window(place), serial, is_ahead: true, is_bulk, purpose });
+            queue.push_back(DiskFetch {
+                what: DiskFetchTarget::Window(place),
+                serial,
+                is_ahead: true,
+                is_bulk,
+                purpose,
+            });
         }
         let disk_bytes = self.known.stats.disk_bytes;
         if let Some((name, segment_bytes)) = plan.index.filter(|_| self.indexes_paid_at <= disk_bytes) {
@@ -604,21 +618,26 @@ impl Reader {
             if self.known.indexes.expect(name, self.last_serial) {
                 let len = index_bytes_max(segment_bytes);
                 self.indexes_paid_at = disk_bytes + INDEX_PRICE * len;
-                self.ask(What::Index(name, segment_bytes), self.last_serial, len, (purpose, is_urgent));
+                self.ask(
+                    DiskFetchTarget::Index(name, segment_bytes),
+                    self.last_serial,
+                    len,
+                    (purpose, is_urgent),
+                );
             }
         }
     }
 
     /// Fails every job that matches the predicate with [`ReadFault::Gone`]. Call this when segment files have been
     /// removed, truncated or replaced.
-    fn end_where(&mut self, is: impl Fn(&Job) -> bool) {
-        let gone: Vec<JobId> = self.jobs.iter().filter(|(_, job)| is(job)).map(|(id, _)| *id).collect();
+    fn end_where(&mut self, is: impl Fn(&ReadJob) -> bool) {
+        let gone: Vec<ReadJobId> = self.jobs.iter().filter(|(_, job)| is(job)).map(|(id, _)| *id).collect();
         for id in gone {
             self.fail(id, ReadFault::Gone);
         }
     }
 
-    fn fail(&mut self, id: JobId, fault: ReadFault) {
+    fn fail(&mut self, id: ReadJobId, fault: ReadFault) {
         let Some(job) = self.jobs.remove(&id) else { return };
         if job.is_active {
             self.active -= 1;
@@ -628,17 +647,17 @@ impl Reader {
         self.done.push_back(Done { ticket: job.ticket, result: Err(fault) });
     }
 
-    fn on_window(&mut self, place: Place, serial: u64, result: Result<Arrived<'_>, DiskError>) {
+    fn on_window(&mut self, place: WindowKey, serial: u64, result: Result<DiskFetchData<'_>, DiskError>) {
         let Some(coming) = self.known.windows.coming(place, serial) else { return };
         let len = coming.len as usize;
         match result {
             Ok(arrived) => {
                 let (kept, is_short) = match arrived {
-                    Arrived::Bytes(bytes) => {
+                    DiskFetchData::Bytes(bytes) => {
                         let kept = bytes.slice(..bytes.len().min(len));
-                        (Content::check(Seed::of_segment(&place.0), kept), bytes.len() < len)
+                        (WindowContent::check(Seed::of_segment(&place.0), kept), bytes.len() < len)
                     }
-                    Arrived::Checked(content) => (content, false),
+                    DiskFetchData::Checked(content) => (content, false),
                 };
                 let waiters = self.known.windows.arrive(place, (!is_short).then_some(&kept));
                 for id in waiters {
@@ -703,13 +722,19 @@ impl Reader {
     }
 
     /// Queues a disk read that a request is waiting for. Large, non-urgent reads get a lower priority.
-    fn ask(&mut self, what: What, serial: u64, len: u64, (purpose, is_urgent): (Purpose, bool)) {
+    fn ask(
+        &mut self,
+        what: DiskFetchTarget,
+        serial: u64,
+        len: u64,
+        (purpose, is_urgent): (DiskPurpose, bool),
+    ) {
         let is_bulk = len >= u64::from(self.config.bulk_bytes_min) && !is_urgent;
         let queue = if is_bulk { &mut self.asked_bulk } else { &mut self.asked };
-        queue.push_back(Fetch { what, serial, is_ahead: false, is_bulk, purpose });
+        queue.push_back(DiskFetch { what, serial, is_ahead: false, is_bulk, purpose });
     }
 
-    fn next_fetch(&mut self, now: Instant) -> Option<(Fetch, FileName, u64, u32)> {
+    fn next_fetch(&mut self, now: Instant) -> Option<(DiskFetch, FileName, u64, u32)> {
         if self.in_flight.len() >= self.config.reads_in_flight_max {
             return None;
         }
@@ -727,14 +752,14 @@ impl Reader {
                 .zip(allowed)
                 .find_map(|(queue, is_allowed)| if is_allowed { queue.pop_front() } else { None })?;
             match fetch.what {
-                What::Window(place) => {
+                DiskFetchTarget::Window(place) => {
                     if let Some(coming) = self.known.windows.coming(place, fetch.serial)
                         && !std::mem::replace(&mut coming.is_issued, true)
                     {
                         return Some((fetch, FileName::Segment(place.0), place.1, coming.len));
                     }
                 }
-                What::Index(name, segment_bytes) => {
+                DiskFetchTarget::Index(name, segment_bytes) => {
                     if self.known.indexes.is_loading(name, fetch.serial) {
                         let len = u32::try_from(index_bytes_max(segment_bytes)).unwrap_or(u32::MAX);
                         return Some((fetch, FileName::Index(name), 0, len));

@@ -42,7 +42,7 @@ const CREDIT_MIN: usize = 1024 * 1024;
 const CREDIT_MAX: usize = 64 * 1024 * 1024;
 
 #[derive(Debug)]
-pub(super) struct Pace {
+pub(super) struct BulkReadThrottle {
     credit_bytes: usize,
     /// Longest pause that is enforced between two large, non-urgent disk reads.
     pause_max: Duration,
@@ -62,7 +62,7 @@ pub(super) struct Pace {
     ready_at: Instant,
 }
 
-impl Pace {
+impl BulkReadThrottle {
     pub fn new(pause_max: Duration) -> Self {
         Self {
             credit_bytes: 0,
@@ -149,14 +149,14 @@ mod tests {
         Instant::from_nanos(us * 1000)
     }
 
-    fn writing() -> Pace {
-        let mut pace = Pace::new(PAUSE_MAX);
+    fn writing() -> BulkReadThrottle {
+        let mut pace = BulkReadThrottle::new(PAUSE_MAX);
         pace.on_write(us(0));
         pace
     }
 
     /// Checks that a read may begin at the instant that `due` returns, and not before.
-    fn check_due(pace: &Pace, now: Instant) {
+    fn check_due(pace: &BulkReadThrottle, now: Instant) {
         assert!(!pace.may_read(now));
         if let Some(due) = pace.due(now) {
             assert!(pace.may_read(due), "{pace:?}");
@@ -166,7 +166,7 @@ mod tests {
 
     #[test]
     fn without_writes_reads_are_not_counted() {
-        let mut pace = Pace::new(PAUSE_MAX);
+        let mut pace = BulkReadThrottle::new(PAUSE_MAX);
         for _ in 0..64 {
             assert!(pace.may_read(us(7)));
             pace.on_read(us(7));
@@ -252,7 +252,7 @@ mod tests {
     #[test]
     fn a_reader_may_outrun_the_producers_however_slow_the_disk_is() {
         const MIB: usize = 1 << 20;
-        let (mut pace, mut now) = (Pace::new(Duration::from_millis(50)), Instant::ZERO);
+        let (mut pace, mut now) = (BulkReadThrottle::new(Duration::from_millis(50)), Instant::ZERO);
         pace.on_write(now);
         pace.note_behind(true);
         pace.earn(2 * MIB);

@@ -3,19 +3,19 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::super::Slot;
-use super::JobId;
+use super::ReadJobId;
 
 #[derive(Debug, Default)]
-pub(super) struct Turns {
+pub(super) struct ReadJobQueue {
     /// A FIFO queue of waiting jobs for each log. A log is removed from the map when its queue becomes empty.
-    waiting: BTreeMap<Slot, VecDeque<JobId>>,
+    waiting: BTreeMap<Slot, VecDeque<ReadJobId>>,
     /// The round-robin order of the logs that have waiting reads. No log appears twice.
     order: VecDeque<Slot>,
     len: usize,
 }
 
-impl Turns {
-    pub fn push(&mut self, slot: Slot, job: JobId) {
+impl ReadJobQueue {
+    pub fn push(&mut self, slot: Slot, job: ReadJobId) {
         let queue = self.waiting.entry(slot).or_default();
         if queue.is_empty() {
             self.order.push_back(slot);
@@ -24,7 +24,7 @@ impl Turns {
         self.len += 1;
     }
 
-    pub fn pop(&mut self) -> Option<JobId> {
+    pub fn pop(&mut self) -> Option<ReadJobId> {
         let slot = self.order.pop_front()?;
         let queue = self.waiting.get_mut(&slot).expect("a log in the order waits");
         let job = queue.pop_front().expect("a log that waits has a job");
@@ -38,7 +38,7 @@ impl Turns {
     }
 
     /// Removes a job that is still waiting.
-    pub fn remove(&mut self, slot: Slot, job: JobId) {
+    pub fn remove(&mut self, slot: Slot, job: ReadJobId) {
         let Some(queue) = self.waiting.get_mut(&slot) else { return };
         let before = queue.len();
         queue.retain(|&j| j != job);
@@ -60,15 +60,15 @@ mod tests {
 
     #[test]
     fn a_log_with_many_reads_does_not_hold_up_another() {
-        let mut turns = Turns::default();
+        let mut turns = ReadJobQueue::default();
         for i in 0..5 {
-            turns.push(Slot(1), JobId(i));
+            turns.push(Slot(1), ReadJobId(i));
         }
-        turns.push(Slot(2), JobId(10));
-        turns.push(Slot(3), JobId(20));
-        turns.push(Slot(2), JobId(11));
-        turns.remove(Slot(3), JobId(20));
-        turns.remove(Slot(1), JobId(1));
+        turns.push(Slot(2), ReadJobId(10));
+        turns.push(Slot(3), ReadJobId(20));
+        turns.push(Slot(2), ReadJobId(11));
+        turns.remove(Slot(3), ReadJobId(20));
+        turns.remove(Slot(1), ReadJobId(1));
         assert_eq!(turns.len(), 6);
         let order: Vec<u64> = std::iter::from_fn(|| turns.pop()).map(|job| job.0).collect();
         assert_eq!(order, [0, 10, 2, 11, 3, 4]);

@@ -12,8 +12,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use super::super::disk::SegmentName;
-use super::JobId;
-use super::content::Content;
+use super::ReadJobId;
+use super::content::WindowContent;
 use crate::ids::PartitionId;
 use crate::time::Instant;
 
@@ -28,15 +28,15 @@ const SPENT_SHARE: usize = 8;
 const PERIOD: Duration = Duration::from_millis(500);
 
 /// The key of a cache entry: the segment, and the byte position in its file at which the entry's data begins.
-pub(super) type Place = (SegmentName, u64);
+pub(super) type WindowKey = (SegmentName, u64);
 
 #[derive(Debug)]
-enum Window {
-    Coming(Coming),
-    Here(Here),
+enum WindowEntry {
+    Coming(LoadingWindow),
+    Here(CachedWindow),
 }
 
-impl Window {
+impl WindowEntry {
     fn len(&self) -> u64 {
         match self {
             Self::Here(here) => here.content.len() as u64,
@@ -46,19 +46,19 @@ impl Window {
 }
 
 #[derive(Debug)]
-pub(super) struct Coming {
+pub(super) struct LoadingWindow {
     pub serial: u64,
     pub len: u32,
     /// Whether this is a prefetch. A prefetch counts against the memory budget even before its read completes.
     pub is_ahead: bool,
     pub is_issued: bool,
-    pub waiters: Vec<JobId>,
+    pub waiters: Vec<ReadJobId>,
 }
 
 #[derive(Debug)]
-struct Here {
-    content: Content,
-    age: Age,
+struct CachedWindow {
+    content: WindowContent,
+    age: WindowEvictionRank,
     /// Whether these cached bytes were prefetched and no reader has used them yet.
     is_unread: bool,
 }
@@ -67,23 +67,23 @@ struct Here {
 /// accesses.
 ///
 /// The lowest value is evicted first. Fully consumed entries therefore go first, and then the least recently used.
-type Age = (bool, u64);
+type WindowEvictionRank = (bool, u64);
 
-/// The result of [`Windows::find`].
+/// The result of [`WindowCache::find`].
 #[derive(Debug)]
-pub(super) enum Found {
+pub(super) enum WindowLookup {
     /// A cached buffer holds the requested bytes. The fields are the buffer's file position and its contents.
-    Here(u64, Content),
+    Here(u64, WindowContent),
     /// The caller should wait for a pending disk read, which begins at this segment and file position. That read may
     /// turn out too short for the request.
-    Coming(Place),
+    Coming(WindowKey),
     Nothing,
 }
 
 #[derive(Debug)]
-pub(super) struct Windows {
-    all: BTreeMap<Place, Window>,
-    by_age: BTreeMap<Age, Place>,
+pub(super) struct WindowCache {
+    all: BTreeMap<WindowKey, WindowEntry>,
+    by_age: BTreeMap<WindowEvictionRank, WindowKey>,
     /// Number of cache bytes that each partition uses, including its pending prefetches.
     per_log: BTreeMap<PartitionId, usize>,
     uses: u64,
@@ -101,7 +101,7 @@ fn charge(len: usize) -> usize {
     len.max(CHARGE_MIN)
 }
 
-impl Windows {
+impl WindowCache {
     pub fn new(bytes_max: usize, window_bytes: usize) -> Self {
         // Even with a small budget a log gets two windows if possible: the one that is being used, and the next.
         let log_bytes_max = (bytes_max / LOG_SHARE).max(2 * charge(window_bytes)).min(bytes_max);
@@ -121,34 +121,36 @@ impl Windows {
 
     /// Looks up a byte range of a segment in the cache and among the pending disk reads. The range starts at `position`
     /// and has length `need`.
-    pub fn find(&mut self, (name, position): Place, need: usize) -> Found {
+    pub fn find(&mut self, (name, position): WindowKey, need: usize) -> WindowLookup {
         let Some((&place, window)) = self.all.range_mut((name, 0)..=(name, position)).next_back() else {
-            return Found::Nothing;
+            return WindowLookup::Nothing;
         };
         let need_end = position + need as u64;
         match window {
-            Window::Here(here) if place.1 + here.content.len() as u64 >= need_end => {
+            WindowEntry::Here(here) if place.1 + here.content.len() as u64 >= need_end => {
                 self.ahead_hits += u64::from(std::mem::take(&mut here.is_unread));
                 let content = here.content.clone();
                 self.touch(place, true);
-                Found::Here(place.1, content)
+                WindowLookup::Here(place.1, content)
             }
             // A window that begins at the requested position is waited for even if it is too short, since the next
             // one will have the same key.
-            Window::Coming(coming) if place.1 == position || place.1 + u64::from(coming.len) >= need_end => {
-                Found::Coming(place)
+            WindowEntry::Coming(coming)
+                if place.1 == position || place.1 + u64::from(coming.len) >= need_end =>
+            {
+                WindowLookup::Coming(place)
             }
-            _ => Found::Nothing,
+            _ => WindowLookup::Nothing,
         }
     }
 
     /// Looks for a cached window or a pending read with the frame at `position`. Returns the last position in it at which
     /// a frame is known to begin, and its end. Returns `None` if a prefetch should begin at `position`.
-    pub fn reach(&self, (name, position): Place) -> Option<(u64, u64)> {
+    pub fn reach(&self, (name, position): WindowKey) -> Option<(u64, u64)> {
         let (&(_, start), window) = self.all.range((name, 0)..=(name, position)).next_back()?;
         let (boundary, end) = match window {
-            Window::Here(here) => (start + here.content.checked() as u64, start + window.len()),
-            Window::Coming(_) => (start, start + window.len()),
+            WindowEntry::Here(here) => (start + here.content.checked() as u64, start + window.len()),
+            WindowEntry::Coming(_) => (start, start + window.len()),
         };
         // The frame at the end of the checked part is cut off, unless the check stopped early among tiny frames.
         let is_cut = position == boundary && position > start;
@@ -161,28 +163,28 @@ impl Windows {
     /// - `place`: the segment and file position at which the read begins.
     /// - `serial`: the read's unique number.
     /// - `job`: the request that waits for the read.
-    pub fn expect(&mut self, place: Place, serial: u64, len: u32, job: JobId) {
+    pub fn expect(&mut self, place: WindowKey, serial: u64, len: u32, job: ReadJobId) {
         self.remove(place);
-        let coming = Coming { serial, len, is_ahead: false, is_issued: false, waiters: vec![job] };
-        self.all.insert(place, Window::Coming(coming));
+        let coming = LoadingWindow { serial, len, is_ahead: false, is_issued: false, waiters: vec![job] };
+        self.all.insert(place, WindowEntry::Coming(coming));
     }
 
     /// Registers a prefetch before it is issued, and reserves cache memory for it. Returns `false` if there is no room.
-    pub fn expect_ahead(&mut self, place: Place, serial: u64, len: u32) -> bool {
+    pub fn expect_ahead(&mut self, place: WindowKey, serial: u64, len: u32) -> bool {
         assert!(!self.all.contains_key(&place), "a window is fetched ahead only when it is not there");
         if !self.make_room(place.0.partition, len as usize) {
             return false;
         }
         self.count(place.0.partition, len as usize);
-        let coming = Coming { serial, len, is_ahead: true, is_issued: false, waiters: Vec::new() };
-        self.all.insert(place, Window::Coming(coming));
+        let coming = LoadingWindow { serial, len, is_ahead: true, is_issued: false, waiters: Vec::new() };
+        self.all.insert(place, WindowEntry::Coming(coming));
         true
     }
 
     /// Looks up a disk read by its start position and serial number. Returns `None` if the read is no longer pending.
-    pub fn coming(&mut self, place: Place, serial: u64) -> Option<&mut Coming> {
+    pub fn coming(&mut self, place: WindowKey, serial: u64) -> Option<&mut LoadingWindow> {
         match self.all.get_mut(&place)? {
-            Window::Coming(coming) if coming.serial == serial => Some(coming),
+            WindowEntry::Coming(coming) if coming.serial == serial => Some(coming),
             _ => None,
         }
     }
@@ -191,8 +193,8 @@ impl Windows {
     ///
     /// Returns the read's serial number and byte length if the read is still queued. The caller can then promote a
     /// queued prefetch to a higher priority.
-    pub fn wait(&mut self, place: Place, job: JobId) -> Option<(u64, u32)> {
-        let Some(Window::Coming(coming)) = self.all.get_mut(&place) else {
+    pub fn wait(&mut self, place: WindowKey, job: ReadJobId) -> Option<(u64, u32)> {
+        let Some(WindowEntry::Coming(coming)) = self.all.get_mut(&place) else {
             unreachable!("a job waits for what is on its way")
         };
         self.ahead_hits += u64::from(coming.is_ahead && coming.waiters.is_empty());
@@ -202,8 +204,8 @@ impl Windows {
 
     /// Completes a disk read, caches the data if there is room, and returns the requests that waited for the read. Pass
     /// `None` for a failed or short read.
-    pub fn arrive(&mut self, place: Place, content: Option<&Content>) -> Vec<JobId> {
-        let Some(Window::Coming(coming)) = self.all.remove(&place) else {
+    pub fn arrive(&mut self, place: WindowKey, content: Option<&WindowContent>) -> Vec<ReadJobId> {
+        let Some(WindowEntry::Coming(coming)) = self.all.remove(&place) else {
             unreachable!("only what is on its way arrives")
         };
         if coming.is_ahead {
@@ -216,14 +218,15 @@ impl Windows {
             let age = (true, self.uses);
             self.by_age.insert(age, place);
             let is_unread = coming.is_ahead && coming.waiters.is_empty();
-            self.all.insert(place, Window::Here(Here { content: content.clone(), age, is_unread }));
+            self.all
+                .insert(place, WindowEntry::Here(CachedWindow { content: content.clone(), age, is_unread }));
         }
         coming.waiters
     }
 
     /// Marks a cache entry as fully consumed, so that the entry is among the first to be evicted. `place` is the
     /// segment and file position at which the entry begins.
-    pub fn spend(&mut self, place: Place) {
+    pub fn spend(&mut self, place: WindowKey) {
         self.touch(place, false);
         while self.spent_bytes > self.bytes_max / SPENT_SHARE
             && let Some((_, &oldest)) = self.by_age.first_key_value()
@@ -264,7 +267,7 @@ impl Windows {
     pub fn forget(&mut self, name: SegmentName, bytes: u64) {
         let places = self.all.range((name, 0)..=(name, u64::MAX));
         let places = places.filter(|(place, window)| place.1 + window.len() > bytes);
-        let places: Vec<Place> = places.map(|(place, _)| *place).collect();
+        let places: Vec<WindowKey> = places.map(|(place, _)| *place).collect();
         for place in places {
             self.remove(place);
         }
@@ -273,7 +276,7 @@ impl Windows {
     /// Drops all cache entries and pending reads of one log. The argument is the key range of the log's segments.
     pub fn forget_log(&mut self, within: Range<SegmentName>) {
         let range = (within.start, 0)..(within.end, 0);
-        let places: Vec<Place> = self.all.range(range).map(|(place, _)| *place).collect();
+        let places: Vec<WindowKey> = self.all.range(range).map(|(place, _)| *place).collect();
         for place in places {
             self.remove(place);
         }
@@ -284,8 +287,8 @@ impl Windows {
         self.bytes
     }
 
-    fn touch(&mut self, place: Place, is_wanted: bool) {
-        let Some(Window::Here(here)) = self.all.get_mut(&place) else { return };
+    fn touch(&mut self, place: WindowKey, is_wanted: bool) {
+        let Some(WindowEntry::Here(here)) = self.all.get_mut(&place) else { return };
         self.by_age.remove(&here.age);
         self.uses += 1;
         let charge = charge(here.content.memory());
@@ -295,17 +298,17 @@ impl Windows {
         self.by_age.insert(here.age, place);
     }
 
-    fn remove(&mut self, place: Place) {
+    fn remove(&mut self, place: WindowKey) {
         match self.all.remove(&place) {
-            Some(Window::Here(here)) => {
+            Some(WindowEntry::Here(here)) => {
                 self.by_age.remove(&here.age);
                 self.spent_bytes -= usize::from(!here.age.0) * charge(here.content.memory());
                 self.uncount(place.0.partition, here.content.memory());
             }
-            Some(Window::Coming(coming)) if coming.is_ahead => {
+            Some(WindowEntry::Coming(coming)) if coming.is_ahead => {
                 self.uncount(place.0.partition, coming.len as usize);
             }
-            Some(Window::Coming(_)) | None => {}
+            Some(WindowEntry::Coming(_)) | None => {}
         }
     }
 
@@ -322,8 +325,8 @@ impl Windows {
             let log = self.all.range((log.start, 0)..(log.end, 0));
             let oldest = log
                 .filter_map(|(place, window)| match window {
-                    Window::Here(here) => Some((here.age, *place)),
-                    Window::Coming(_) => None,
+                    WindowEntry::Here(here) => Some((here.age, *place)),
+                    WindowEntry::Coming(_) => None,
                 })
                 .min();
             if !self.give_up(oldest) {
@@ -341,9 +344,9 @@ impl Windows {
 
     /// Tries to evict the given cache entry, and returns whether that succeeded. Fails if the argument is `None`, or if
     /// the entry is a prefetch that is still unread.
-    fn give_up(&mut self, window: Option<(Age, Place)>) -> bool {
+    fn give_up(&mut self, window: Option<(WindowEvictionRank, WindowKey)>) -> bool {
         let Some((_, place)) = window else { return false };
-        let Some(Window::Here(here)) = self.all.get(&place) else {
+        let Some(WindowEntry::Here(here)) = self.all.get(&place) else {
             unreachable!("only windows that are here have an age")
         };
         if here.is_unread {
@@ -375,13 +378,13 @@ impl Windows {
         let mut spent_bytes = 0;
         for (place, window) in &self.all {
             let len = match window {
-                Window::Here(here) => {
+                WindowEntry::Here(here) => {
                     assert_eq!(self.by_age.get(&here.age), Some(place));
                     spent_bytes += usize::from(!here.age.0) * charge(here.content.memory());
                     here.content.memory()
                 }
-                Window::Coming(coming) if coming.is_ahead => coming.len as usize,
-                Window::Coming(_) => continue,
+                WindowEntry::Coming(coming) if coming.is_ahead => coming.len as usize,
+                WindowEntry::Coming(_) => continue,
             };
             *per_log.entry(place.0.partition).or_default() += charge(len);
         }

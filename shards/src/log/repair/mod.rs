@@ -1,4 +1,4 @@
-//! Reads a segment past its damage ([`Walk`]), and writes it anew with what other replicas supply ([`Rewrite`]). This
+//! Reads a segment past its damage ([`SegmentWalk`]), and writes it anew with what other replicas supply ([`SegmentRewrite`]). This
 //! module does no I/O.
 
 mod rewrite;
@@ -6,5 +6,5 @@ mod rewrite;
 mod tests;
 mod walk;
 
-pub(super) use rewrite::{Next, Rewrite};
-pub(super) use walk::{Step, Walk};
+pub(super) use rewrite::{RewriteStep, SegmentRewrite};
+pub(super) use walk::{SegmentWalk, SegmentWalkStep};

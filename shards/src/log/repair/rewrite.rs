@@ -8,18 +8,18 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::{Step, Walk};
+use super::{SegmentWalk, SegmentWalkStep};
 use crate::batch::{self, BatchError};
 use crate::ids::{LeaderEpoch, Offset};
-use crate::log::compaction::output::{Output, Todo};
+use crate::log::compaction::output::{QueuedDiskOp, SegmentWriter};
 use crate::log::disk::{DiskError, DiskEvent, FileName, SegmentName};
-use crate::log::history::History;
+use crate::log::history::StoredEpochs;
 use crate::log::segment::SegmentMeta;
 
 const WRITE_BYTES: usize = 256 * 1024;
 
 #[derive(Debug)]
-pub(in crate::log) struct Rewrite {
+pub(in crate::log) struct SegmentRewrite {
     pub name: SegmentName,
     /// The offsets that the new segment covers.
     pub range: Range<Offset>,
@@ -28,7 +28,7 @@ pub(in crate::log) struct Rewrite {
     /// The segment whose place the new one takes, or `None` if the offsets lie between segments.
     pub replaces: Option<SegmentName>,
     /// Reads what is sound of that segment, unless all batches are to be supplied.
-    walk: Option<Walk>,
+    walk: Option<SegmentWalk>,
     /// The offset after the last batch that was written.
     pub written: Offset,
     /// The offsets that must be supplied before the work goes on.
@@ -38,25 +38,25 @@ pub(in crate::log) struct Rewrite {
     /// Without a damaged segment, the new one ends when it has this size.
     bytes_max: u64,
     begun_ms: i64,
-    output: Option<Output>,
-    todo: VecDeque<Todo>,
+    output: Option<SegmentWriter>,
+    todo: VecDeque<QueuedDiskOp>,
     /// The new segment if there is one, once only disk operations are left.
     outcome: Option<Option<SegmentMeta>>,
 }
 
 #[derive(Debug)]
-pub(in crate::log) enum Next {
-    /// Carry this out, and pass the result to [`Rewrite::on_disk`].
-    Disk(Todo),
-    /// Pass batches from the start of this range to [`Rewrite::supply`].
+pub(in crate::log) enum RewriteStep {
+    /// Carry this out, and pass the result to [`SegmentRewrite::on_disk`].
+    Disk(QueuedDiskOp),
+    /// Pass batches from the start of this range to [`SegmentRewrite::supply`].
     Wants(Range<Offset>),
     /// The new segment is durable, or `None` if the work was cancelled and its files are removed.
     Done(Option<SegmentMeta>),
 }
 
-impl Rewrite {
+impl SegmentRewrite {
     /// Begins to replace the segment that `walk` reads.
-    pub fn of_segment(walk: Walk, log_start: Offset) -> Self {
+    pub fn of_segment(walk: SegmentWalk, log_start: Offset) -> Self {
         let (name, segment) = (walk.name, walk.segment);
         Self { walk: Some(walk), gap: segment.base..segment.base, ..Self::of_copy(name, segment, log_start) }
     }
@@ -91,33 +91,35 @@ impl Rewrite {
     }
 
     /// Returns what is to happen next. Call this only while no disk operation is under way.
-    pub fn next(&mut self, history: &History) -> Next {
+    pub fn next(&mut self, history: &StoredEpochs) -> RewriteStep {
         loop {
             if let Some(todo) = self.todo.pop_front() {
-                return Next::Disk(todo);
+                return RewriteStep::Disk(todo);
             }
             if let Some(outcome) = self.outcome {
-                return Next::Done(outcome);
+                return RewriteStep::Done(outcome);
             }
             let is_full = self.output.as_ref().is_some_and(|output| output.position() >= self.bytes_max);
             self.gap.start = self.gap.start.max(self.log_start);
             if !self.gap.is_empty() && !is_full {
-                return Next::Wants(self.gap.clone());
+                return RewriteStep::Wants(self.gap.clone());
             }
-            match self.walk.as_mut().map_or(Step::End, |walk| walk.step(history)) {
-                Step::Read { position, len } => {
+            match self.walk.as_mut().map_or(SegmentWalkStep::End, |walk| walk.step(history)) {
+                SegmentWalkStep::Read { position, len } => {
                     let file = FileName::Segment(self.walk.as_ref().expect("it asked").name);
-                    return Next::Disk(Todo::Read { file, position, len });
+                    return RewriteStep::Disk(QueuedDiskOp::Read { file, position, len });
                 }
-                Step::Batch(frame, bytes) => self.add(&bytes, frame.base..frame.end()),
-                Step::Gap(gap) => self.gap = gap,
+                SegmentWalkStep::Batch(frame, bytes) => self.add(&bytes, frame.base..frame.end()),
+                SegmentWalkStep::Gap(gap) => self.gap = gap,
                 // A truncation can leave a compacted segment without its last batch.
-                Step::End if self.walk.is_some() && self.written.max(self.log_start) < self.range.end => {
+                SegmentWalkStep::End
+                    if self.walk.is_some() && self.written.max(self.log_start) < self.range.end =>
+                {
                     self.gap = self.written..self.range.end;
                 }
-                Step::End => {
+                SegmentWalkStep::End => {
                     self.outcome = Some(self.output.take().map(|output| output.close(&mut self.todo)));
-                    self.todo.push_back(Todo::SyncFolder(self.name.partition));
+                    self.todo.push_back(QueuedDiskOp::SyncFolder(self.name.partition));
                 }
             }
         }
@@ -125,7 +127,8 @@ impl Rewrite {
 
     fn add(&mut self, batch: &[u8], offsets: Range<Offset>) {
         let header = batch::parse_header(batch).expect("the batch was checked");
-        let output = self.output.get_or_insert_with(|| Output::new(self.name, self.begun_ms, &mut self.todo));
+        let output =
+            self.output.get_or_insert_with(|| SegmentWriter::new(self.name, self.begun_ms, &mut self.todo));
         output.add(batch, offsets.start, offsets.end, batch::max_timestamp_ms(&header, batch));
         if output.buffered_bytes() >= WRITE_BYTES {
             output.flush(&mut self.todo);
@@ -200,8 +203,9 @@ impl Rewrite {
         }
         self.todo.clear();
         if self.output.take().is_some() || self.outcome.is_some() {
-            self.todo.extend([FileName::Segment(self.name), FileName::Index(self.name)].map(Todo::Remove));
-            self.todo.push_back(Todo::SyncFolder(self.name.partition));
+            self.todo
+                .extend([FileName::Segment(self.name), FileName::Index(self.name)].map(QueuedDiskOp::Remove));
+            self.todo.push_back(QueuedDiskOp::SyncFolder(self.name.partition));
         }
         self.outcome = Some(None);
     }

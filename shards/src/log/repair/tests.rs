@@ -1,4 +1,4 @@
-//! Tests of [`Walk`] and [`Rewrite`] on segments in memory.
+//! Tests of [`SegmentWalk`] and [`SegmentRewrite`] on segments in memory.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -8,9 +8,9 @@ use bytes::{Bytes, BytesMut};
 use super::*;
 use crate::batch::{BatchBuilder, BatchError, filler, put_patched};
 use crate::ids::{LeaderEpoch, Offset, PartitionId};
-use crate::log::compaction::output::Todo;
+use crate::log::compaction::output::QueuedDiskOp;
 use crate::log::disk::{DiskError, DiskEvent, FileName, OpNo, SegmentName};
-use crate::log::history::History;
+use crate::log::history::StoredEpochs;
 use crate::log::segment::SegmentMeta;
 use crate::log::segment::format::{
     FRAME_HEADER_BYTES, SEGMENT_HEADER_BYTES, Seed, SegmentHeader, put_frame_header,
@@ -35,7 +35,7 @@ fn batches(bases: &[u64]) -> Vec<Bytes> {
 }
 
 /// Returns the file of a segment for the offsets 10 to 19, and a walk that expects it.
-fn segment(generation: u32, batches: &[Bytes]) -> (Vec<u8>, Walk) {
+fn segment(generation: u32, batches: &[Bytes]) -> (Vec<u8>, SegmentWalk) {
     let name = name(generation);
     let mut file = BytesMut::from(&SegmentHeader { name, begun_ms: 7 }.to_bytes()[..]);
     for batch in batches {
@@ -44,7 +44,7 @@ fn segment(generation: u32, batches: &[Bytes]) -> (Vec<u8>, Walk) {
     }
     let (base, end, bytes) = (name.base, Offset(20), file.len() as u64);
     let meta = SegmentMeta { base, end, generation, bytes, max_timestamp_ms: 2, begun_ms: 7 };
-    (file.to_vec(), Walk::new(name, meta, false))
+    (file.to_vec(), SegmentWalk::new(name, meta, false))
 }
 
 /// Returns the position of a frame among those of [`batches`].
@@ -59,34 +59,36 @@ fn part(file: &[u8], position: u64, len: u32) -> Bytes {
 
 /// Returns the base offsets of the whole batches, and the gaps.
 fn walk_with(
-    mut walk: Walk,
+    mut walk: SegmentWalk,
     read: impl Fn(u64, u32) -> Result<Bytes, DiskError>,
 ) -> (Vec<u64>, Vec<(u64, u64)>) {
     let (mut bases, mut gaps) = (Vec::new(), Vec::new());
     for _ in 0..100 {
-        match walk.step(&History::default()) {
-            Step::Read { position, len } => walk.on_read(read(position, len)).unwrap(),
-            Step::Batch(frame, _) => bases.push(frame.base.0),
-            Step::Gap(gap) => gaps.push((gap.start.0, gap.end.0)),
-            Step::End => return (bases, gaps),
+        match walk.step(&StoredEpochs::default()) {
+            SegmentWalkStep::Read { position, len } => walk.on_read(read(position, len)).unwrap(),
+            SegmentWalkStep::Batch(frame, _) => bases.push(frame.base.0),
+            SegmentWalkStep::Gap(gap) => gaps.push((gap.start.0, gap.end.0)),
+            SegmentWalkStep::End => return (bases, gaps),
         }
     }
     panic!("the walk does not end");
 }
 
-fn walked((file, walk): (Vec<u8>, Walk)) -> (Vec<u64>, Vec<(u64, u64)>) {
+fn walked((file, walk): (Vec<u8>, SegmentWalk)) -> (Vec<u64>, Vec<(u64, u64)>) {
     walk_with(walk, |position, len| Ok(part(&file, position, len)))
 }
 
 #[test]
 fn an_earlier_file_of_the_same_name_is_a_hole_only_in_a_compacted_log_with_other_replicas() {
-    let (file, Walk { name, segment, .. }) = segment(0, &batches(&FIVE));
+    let (file, SegmentWalk { name, segment, .. }) = segment(0, &batches(&FIVE));
     let is_hole = |begun_ms, is_compacted, epochs: &[_]| {
-        let (mut walk, history) =
-            (Walk::new(name, SegmentMeta { begun_ms, ..segment }, is_compacted), History(epochs.to_vec()));
-        assert!(matches!(walk.step(&history), Step::Read { .. }));
+        let (mut walk, history) = (
+            SegmentWalk::new(name, SegmentMeta { begun_ms, ..segment }, is_compacted),
+            StoredEpochs(epochs.to_vec()),
+        );
+        assert!(matches!(walk.step(&history), SegmentWalkStep::Read { .. }));
         walk.on_read(Ok(file.clone().into())).unwrap();
-        matches!(walk.step(&history), Step::Gap(gap) if gap == (Offset(10)..Offset(20)))
+        matches!(walk.step(&history), SegmentWalkStep::Gap(gap) if gap == (Offset(10)..Offset(20)))
     };
     let epochs = [(EPOCH, Offset::ZERO)];
     assert!(is_hole(8, true, &epochs));
@@ -155,7 +157,7 @@ fn the_walk_goes_on_behind_a_part_that_the_disk_cannot_read() {
 
 /// A rewrite and its files.
 struct Job {
-    rewrite: Rewrite,
+    rewrite: SegmentRewrite,
     files: BTreeMap<FileName, Vec<u8>>,
 }
 
@@ -165,31 +167,31 @@ impl Job {
         let (mut file, walk) = segment(0, &batches(&FIVE));
         damaged.iter().for_each(|&index| file[frame_at(index)] ^= 1);
         Self {
-            rewrite: Rewrite::of_segment(walk, Offset(log_start)),
+            rewrite: SegmentRewrite::of_segment(walk, Offset(log_start)),
             files: [(FileName::Segment(name(0)), file)].into(),
         }
     }
 
     /// Carries out disk operations until there is something else to do.
-    fn run(&mut self) -> Next {
+    fn run(&mut self) -> RewriteStep {
         loop {
-            let todo = match self.rewrite.next(&History::default()) {
-                Next::Disk(todo) => todo,
+            let todo = match self.rewrite.next(&StoredEpochs::default()) {
+                RewriteStep::Disk(todo) => todo,
                 other => return other,
             };
             let mut event = DiskEvent::Done { op: OpNo(0), result: Ok(()) };
             match todo {
-                Todo::Read { file, position, len } => {
+                QueuedDiskOp::Read { file, position, len } => {
                     event =
                         DiskEvent::Read { op: OpNo(0), result: Ok(part(&self.files[&file], position, len)) };
                 }
-                Todo::Put { file, position, bytes } => {
+                QueuedDiskOp::Put { file, position, bytes } => {
                     let (file, at) = (self.files.entry(file).or_default(), position as usize);
                     file.resize(file.len().max(at + bytes.len()), 0);
                     file[at..at + bytes.len()].copy_from_slice(&bytes);
                 }
-                Todo::Remove(file) => drop(self.files.remove(&file)),
-                Todo::Empty(_) | Todo::Sync(_) | Todo::SyncFolder(_) => {}
+                QueuedDiskOp::Remove(file) => drop(self.files.remove(&file)),
+                QueuedDiskOp::Empty(_) | QueuedDiskOp::Sync(_) | QueuedDiskOp::SyncFolder(_) => {}
             }
             self.rewrite.on_disk(event).unwrap();
         }
@@ -197,7 +199,7 @@ impl Job {
 
     #[track_caller]
     fn supply(&mut self, wanted: Range<u64>, batches: &[Bytes]) -> Result<(), BatchError> {
-        let Next::Wants(range) = self.run() else { panic!("nothing is wanted") };
+        let RewriteStep::Wants(range) = self.run() else { panic!("nothing is wanted") };
         assert_eq!(range.start.0..range.end.0, wanted);
         self.rewrite.supply(batches.concat().into(), Offset::ZERO..self.rewrite.range.end)
     }
@@ -205,7 +207,7 @@ impl Job {
     /// Asserts that the new segment consists of `batches`. Returns its end.
     #[track_caller]
     fn assert_wrote(&mut self, batches: &[Bytes]) -> u64 {
-        let Next::Done(Some(meta)) = self.run() else { panic!("no segment is written") };
+        let RewriteStep::Done(Some(meta)) = self.run() else { panic!("no segment is written") };
         let (file, walk) = segment(1, batches);
         assert_eq!(self.files[&FileName::Segment(name(1))], file);
         assert_eq!(SegmentMeta { end: Offset(20), ..meta }, walk.segment);
@@ -252,7 +254,7 @@ fn a_batch_that_is_damaged_or_out_of_place_is_refused_and_wanted_again() {
 
 #[test]
 fn a_segment_for_a_gap_between_files_ends_when_it_is_full() {
-    let rewrite = Rewrite::of_gap(name(1), Offset(20), frame_at(2) as u64, 7);
+    let rewrite = SegmentRewrite::of_gap(name(1), Offset(20), frame_at(2) as u64, 7);
     let mut job = Job { rewrite, files: BTreeMap::new() };
     job.supply(10..20, &batches(&[10])).unwrap();
     job.supply(12..20, &batches(&[12])).unwrap();
@@ -266,6 +268,6 @@ fn a_cancelled_rewrite_leaves_only_the_old_segment() {
     job.supply(14..16, &batches(&[14])).unwrap();
     job.assert_wrote(&batches(&FIVE));
     job.rewrite.cancel();
-    assert!(matches!(job.run(), Next::Done(None)));
+    assert!(matches!(job.run(), RewriteStep::Done(None)));
     assert_eq!(job.files, before);
 }

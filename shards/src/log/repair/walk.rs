@@ -11,7 +11,7 @@ use bytes::Bytes;
 use crate::batch::{self, MAGIC};
 use crate::ids::Offset;
 use crate::log::disk::{DiskError, SegmentName};
-use crate::log::history::History;
+use crate::log::history::StoredEpochs;
 use crate::log::segment::SegmentMeta;
 use crate::log::segment::format::{FRAME_HEADER_BYTES, Seed, SegmentHeader};
 use crate::log::segment::scan::{BadFrame, Check, FIRST_FRAME, Frame, Scanned, Scanner};
@@ -21,7 +21,7 @@ const WINDOW_BYTES: usize = 256 * 1024;
 const MAGIC_AT: usize = FRAME_HEADER_BYTES + batch::MAGIC_AT;
 
 #[derive(Debug)]
-pub(in crate::log) struct Walk {
+pub(in crate::log) struct SegmentWalk {
     pub name: SegmentName,
     pub segment: SegmentMeta,
     is_log_compacted: bool,
@@ -37,8 +37,8 @@ pub(in crate::log) struct Walk {
 }
 
 #[derive(Debug)]
-pub(in crate::log) enum Step {
-    /// Read this part of the segment, and pass the result to [`Walk::on_read`].
+pub(in crate::log) enum SegmentWalkStep {
+    /// Read this part of the segment, and pass the result to [`SegmentWalk::on_read`].
     Read {
         position: u64,
         len: u32,
@@ -49,7 +49,7 @@ pub(in crate::log) enum Step {
     End,
 }
 
-impl Walk {
+impl SegmentWalk {
     pub fn new(name: SegmentName, segment: SegmentMeta, is_log_compacted: bool) -> Self {
         let (next, window) = (segment.base, Bytes::new());
         Self {
@@ -65,7 +65,7 @@ impl Walk {
         }
     }
 
-    pub fn step(&mut self, history: &History) -> Step {
+    pub fn step(&mut self, history: &StoredEpochs) -> SegmentWalkStep {
         let seed = Seed::of_segment(&self.name);
         while self.position < self.segment.bytes {
             let scan =
@@ -95,7 +95,7 @@ impl Walk {
                     let left = usize::try_from(self.segment.bytes - self.position).unwrap_or(usize::MAX);
                     self.asked = WINDOW_BYTES.max(need).min(left);
                     let len = u32::try_from(self.asked).expect("a batch has at most 2^31 bytes");
-                    return Step::Read { position: self.position, len };
+                    return SegmentWalkStep::Read { position: self.position, len };
                 }
                 Scanned::Bad(BadFrame::Records) => match scan(Check::Headers) {
                     Scanned::Frame(frame) => frame.end_position() - self.position,
@@ -109,12 +109,12 @@ impl Walk {
             self.has_skipped = true;
             self.advance(skipped);
         }
-        self.gap_before(self.segment.end).unwrap_or(Step::End)
+        self.gap_before(self.segment.end).unwrap_or(SegmentWalkStep::End)
     }
 
     /// Whether the file is an earlier one of the same name, from before a replica copied its log anew. Its epochs may be
     /// right, but it brings back what compaction has removed: deleted keys, and records whose abort is forgotten.
-    fn is_outdated(&self, header: &SegmentHeader, history: &History) -> bool {
+    fn is_outdated(&self, header: &SegmentHeader, history: &StoredEpochs) -> bool {
         self.is_log_compacted
             && !history.0.is_empty()
             // An adopted segment's header is made up when its layout is rebuilt.
@@ -123,17 +123,17 @@ impl Walk {
     }
 
     /// Reports the offsets before `offset` that no batch held, unless compaction has removed them.
-    fn gap_before(&mut self, offset: Offset) -> Option<Step> {
+    fn gap_before(&mut self, offset: Offset) -> Option<SegmentWalkStep> {
         let is_gap =
             std::mem::take(&mut self.has_skipped) || (self.next < offset && self.name.compactions() == 0);
-        is_gap.then(|| Step::Gap(std::mem::replace(&mut self.next, offset)..offset))
+        is_gap.then(|| SegmentWalkStep::Gap(std::mem::replace(&mut self.next, offset)..offset))
     }
 
-    fn take(&mut self, frame: Frame) -> Step {
+    fn take(&mut self, frame: Frame) -> SegmentWalkStep {
         let batch = self.window.slice(frame.batch.clone());
         self.next = frame.end();
         self.advance(frame.end_position() - self.position);
-        Step::Batch(frame, batch)
+        SegmentWalkStep::Batch(frame, batch)
     }
 
     fn advance(&mut self, bytes: u64) {
@@ -142,7 +142,7 @@ impl Walk {
         self.window = self.window.slice(kept..);
     }
 
-    /// Takes the result of the last [`Step::Read`].
+    /// Takes the result of the last [`SegmentWalkStep::Read`].
     ///
     /// # Errors
     /// Returns an error that says nothing about the file, such as a lack of descriptors.

@@ -29,10 +29,10 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::index::GrowingIndex;
-use super::log::{Log, TailBatch};
-use super::work::{Move, Work};
+use super::log::{PartitionLog, TailBatch};
+use super::work::{LogTask, SegmentMove};
 use super::writes::close_index;
-use super::{Noted, Stop, Storage, UnderWay};
+use super::{Noted, Storage, StorageOp, StorageShutdown};
 use crate::log::adopted::{self, Layout};
 use crate::log::disk::{DiskError, DiskOp, FileName, SECTOR, SegmentName};
 use crate::log::journal::FilledFile;
@@ -55,7 +55,7 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 pub(super) struct Adoptions {
     /// Full journal files that logs may hard-link as segments instead of copying their batches, oldest first. Files
     /// that no log needs any more are removed from the queue lazily.
-    offers: VecDeque<Offer>,
+    offers: VecDeque<AdoptableFile>,
     /// The logs that dominated the most recently filled journal file. These logs postpone their segment writes,
     /// expecting to reuse the next journal file as a segment.
     hot: Vec<Slot>,
@@ -74,7 +74,7 @@ pub(super) struct Adoptions {
 }
 
 #[derive(Debug)]
-struct Offer {
+struct AdoptableFile {
     file: FilledFile,
     /// The logs that may hard-link this file as a segment, each with the number of bytes that its batches take up. Each
     /// log reads only its own batches from the shared file.
@@ -83,7 +83,7 @@ struct Offer {
 
 /// How a log's next batch gets from the journal into a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Route {
+pub(super) enum MoveMethod {
     /// Copy the log's batches from the journal into a segment file. The field is the sequence number of the last
     /// journal write to include.
     Copy(u64),
@@ -119,7 +119,10 @@ impl Adoptions {
 }
 
 /// Returns the log's batches that are in `file` or an earlier journal file, but not yet in a segment.
-fn unmoved_in<'a>(log: &'a Log, file: &FilledFile) -> impl DoubleEndedIterator<Item = &'a TailBatch> {
+fn unmoved_in<'a>(
+    log: &'a PartitionLog,
+    file: &FilledFile,
+) -> impl DoubleEndedIterator<Item = &'a TailBatch> {
     let end = log.tail.partition_point(|batch| batch.lsn.chunk <= *file.chunks().end());
     log.tail.range(log.tail_moved..end.max(log.tail_moved))
 }
@@ -138,7 +141,7 @@ impl Storage {
         for at in (0..self.adoptions.waiting.len()).rev() {
             let slot = self.adoptions.waiting[at];
             let has_note = self.log(slot).is_some_and(|log| log.early_start(self.flushed).is_some());
-            if has_note || self.route(slot, noted) != Route::Wait {
+            if has_note || self.route(slot, noted) != MoveMethod::Wait {
                 self.adoptions.waiting.swap_remove(at);
                 self.resume_work(slot);
             }
@@ -152,7 +155,7 @@ impl Storage {
         let shares = self.take_shares(&file);
         self.set_hot(shares.iter().map(|&(slot, _)| slot).collect());
         if !shares.is_empty() {
-            self.adoptions.offers.push_back(Offer { file, shares });
+            self.adoptions.offers.push_back(AdoptableFile { file, shares });
         }
     }
 
@@ -201,8 +204,8 @@ impl Storage {
     }
 
     /// Decides how the log's next batch gets from the journal into a segment.
-    pub(super) fn route(&self, slot: Slot, noted: &dyn Noted) -> Route {
-        let copy_all = Route::Copy(self.flushed);
+    pub(super) fn route(&self, slot: Slot, noted: &dyn Noted) -> MoveMethod {
+        let copy_all = MoveMethod::Copy(self.flushed);
         let Some(log) = self.live(slot).filter(|log| !log.config.compact && !self.adoptions.is_unsupported)
         else {
             return copy_all;
@@ -217,10 +220,10 @@ impl Storage {
         }
         let may_wait = self.adoptions.hot.contains(&slot) && self.has_room_to_wait();
         if first > self.adoptions.full {
-            return if may_wait { Route::Wait } else { copy_all };
+            return if may_wait { MoveMethod::Wait } else { copy_all };
         }
         let offers = &self.adoptions.offers;
-        let Some((at, Offer { file, shares })) =
+        let Some((at, AdoptableFile { file, shares })) =
             offers.iter().enumerate().find(|(_, o)| first <= *o.file.chunks().end())
         else {
             return copy_all;
@@ -228,25 +231,25 @@ impl Storage {
         let (begin, end) = file.chunks().into_inner();
         let Some(&(_, share)) = shares.iter().find(|share| share.0 == slot) else { return copy_all };
         if first < begin {
-            return Route::Copy(begin - 1);
+            return MoveMethod::Copy(begin - 1);
         }
         // After a truncation or a drop, the file may hold the same offsets twice.
         let cut = self.removals.tombs.get(&log.partition).map_or(log.cut, |&dropped| dropped.max(log.cut));
         if cut.chunk >= begin {
-            return Route::Copy(end);
+            return MoveMethod::Copy(end);
         }
         if unmoved_in(log, file).next_back().is_some_and(|last| last.next > noted.high_watermark(slot)) {
-            return if may_wait { Route::Wait } else { Route::Copy(end) };
+            return if may_wait { MoveMethod::Wait } else { MoveMethod::Copy(end) };
         }
         // What was copied already would take its space twice.
         let left: u64 = unmoved_in(log, file).map(|batch| batch.bytes.len() as u64).sum();
-        if left < share / 4 * 3 { Route::Copy(end) } else { Route::Adopt(at) }
+        if left < share / 4 * 3 { MoveMethod::Copy(end) } else { MoveMethod::Adopt(at) }
     }
 
     /// Whether memory and the journal have enough free space for logs to postpone their segment writes.
     fn has_room_to_wait(&self) -> bool {
         let Some(journal) = &self.journal else { return false };
-        self.stop == Stop::No
+        self.stop == StorageShutdown::No
             && !self.moves.is_pressed
             && self.memory.bytes() <= self.config.tail_bytes_max.max(self.config.unmoved_bytes_max)
             && self.unmoved_bytes <= self.config.unmoved_bytes_soft + journal.stats().unflushed_bytes
@@ -288,18 +291,19 @@ impl Storage {
         log.grown = Some(self.now);
         let (segment, closed) = (layout.segment(), close_index(log));
         let (index, under_way) = (GrowingIndex::default(), 2 + usize::from(closed.is_some()));
-        let work = Move { upto, end: segment.end, segment, is_new: true, index, under_way, failed: None };
-        self.set_work(slot, Work::Move(work));
+        let work =
+            SegmentMove { upto, end: segment.end, segment, is_new: true, index, under_way, failed: None };
+        self.set_work(slot, LogTask::Move(work));
         let parts = vec![layout.to_bytes()];
-        self.ask(UnderWay::PutIndex(slot), |op| DiskOp::Put {
+        self.ask(StorageOp::PutIndex(slot), |op| DiskOp::Put {
             op,
             file: FileName::Index(name),
             position: 0,
             parts,
         });
-        self.ask(UnderWay::Put(slot), |op| DiskOp::Link { op, file, segment: name });
+        self.ask(StorageOp::Put(slot), |op| DiskOp::Link { op, file, segment: name });
         if let Some(closed) = closed {
-            self.ask(UnderWay::PutIndex(slot), |op| closed.into_op(op));
+            self.ask(StorageOp::PutIndex(slot), |op| closed.into_op(op));
         }
     }
 

@@ -13,9 +13,9 @@ use crate::time::Instant;
 /// Holds several shards to one rate. Each reserves the time that its work takes at that rate, behind all earlier
 /// reservations, and pauses until its own has ended.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Pacer(Arc<AtomicU64>);
+pub(crate) struct SharedRateLimiter(Arc<AtomicU64>);
 
-impl Pacer {
+impl SharedRateLimiter {
     /// Returns when the reservation ends.
     pub fn reserve(&self, now: Instant, time: Duration) -> Instant {
         let nanos = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
@@ -32,8 +32,8 @@ impl Pacer {
 /// What the shards of one node share. Each gets a clone.
 #[derive(Clone, Debug)]
 pub struct Budgets {
-    pub(crate) catch_up: Pacer,
-    pub(crate) compaction: Pacer,
+    pub(crate) catch_up: SharedRateLimiter,
+    pub(crate) compaction: SharedRateLimiter,
     /// The number of shards that write much.
     pub(crate) busy: Arc<AtomicU64>,
     pub(crate) shards: u64,
@@ -56,7 +56,7 @@ mod tests {
     fn one_shard_gets_the_whole_rate_and_several_share_it() {
         let slice = Duration::from_millis(10);
         for shards in [1, 2, 16] {
-            let pacer = Pacer::default();
+            let pacer = SharedRateLimiter::default();
             let mut next = vec![(Instant::ZERO, 0); shards];
             while let Some((at, slices)) =
                 next.iter_mut().filter(|(at, _)| *at < Instant::ZERO + slice * 1600).min()

@@ -17,9 +17,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use super::log::Log;
-use super::work::Work;
-use super::{Noted, RepairEvent, Stop, Storage, StorageEvent, UnderWay};
+use super::log::PartitionLog;
+use super::work::LogTask;
+use super::{Noted, RepairEvent, Storage, StorageEvent, StorageOp, StorageShutdown};
 use crate::ids::{Offset, PartitionId};
 use crate::log::checkpoint::{Damage, Encoder, LogState, Resume};
 use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, SegmentName};
@@ -54,7 +54,7 @@ const WANTED_REST: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
 pub(super) struct Checkpoints {
-    state: State,
+    state: CheckpointPhase,
     /// Sequence number of the most recently started checkpoint. Numbering begins at 1.
     number: u64,
     /// The number of the last checkpoint that is complete.
@@ -84,10 +84,10 @@ pub(super) struct Checkpoints {
     /// on, so that a recreated partition is not recorded twice.
     replaced: BTreeSet<PartitionId>,
     /// Segments that compaction has replaced, but that the last checkpoint still references.
-    doomed: Vec<Doomed>,
+    doomed: Vec<ObsoleteSegment>,
     /// Segments that compaction has replaced and that the checkpoint in progress does not reference. They are removed
     /// when that checkpoint completes.
-    removable: Vec<Doomed>,
+    removable: Vec<ObsoleteSegment>,
     /// When compaction replaced the oldest segment that still awaits a checkpoint. Only a checkpoint allows such a
     /// segment to be removed.
     doomed_since: Option<Instant>,
@@ -97,34 +97,34 @@ pub(super) struct Checkpoints {
 
 /// A segment that compaction has replaced and that waits to be removed.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Doomed {
+pub(super) struct ObsoleteSegment {
     pub name: SegmentName,
     pub end: Offset,
 }
 
 #[derive(Debug, Default)]
-enum State {
+enum CheckpointPhase {
     #[default]
     Idle,
     Moving {
         target: Lsn,
     },
-    Syncing(Box<Syncing>),
-    Flushing(Encoded),
+    Syncing(Box<CheckpointSyncs>),
+    Flushing(EncodedCheckpoint),
     Replacing(Resume),
 }
 
 #[derive(Debug)]
-struct Syncing {
+struct CheckpointSyncs {
     replay_from: Lsn,
     encoder: Encoder,
     noted: Lsn,
     /// Index in `Storage::logs` of the next log to examine.
     next: usize,
     /// Logs whose syncs are in flight.
-    open: BTreeMap<Slot, Open>,
+    open: BTreeMap<Slot, SyncingLog>,
     /// Syncs that are not issued yet.
-    todo: VecDeque<UnderWay>,
+    todo: VecDeque<StorageOp>,
     under_way: usize,
     /// Current maximum number of syncs in flight. The maximum depends on how full the journal is, so it is recomputed
     /// in each event loop iteration.
@@ -134,19 +134,19 @@ struct Syncing {
 
 /// A snapshot of one log's state, which is added to the checkpoint once the log's files are synced.
 #[derive(Debug)]
-struct Open {
+struct SyncingLog {
     state: LogState,
     /// What the segments in `state` lack.
     damage: Damage,
     /// Number of syncs that are not done yet.
     left: usize,
-    /// The value of [`Log::changes`] when `self.state` was captured. If the counter has changed since, files may have
+    /// The value of [`PartitionLog::changes`] when `self.state` was captured. If the counter has changed since, files may have
     /// been deleted on purpose, so a sync may find its file missing without error.
     changes: u32,
 }
 
 #[derive(Debug)]
-struct Encoded {
+struct EncodedCheckpoint {
     replay_from: Lsn,
     encoder: Encoder,
     noted: Lsn,
@@ -158,7 +158,7 @@ impl Checkpoints {
     /// writes.
     pub fn target(&self) -> Option<Lsn> {
         match self.state {
-            State::Moving { target } => Some(target),
+            CheckpointPhase::Moving { target } => Some(target),
             _ => None,
         }
     }
@@ -167,7 +167,7 @@ impl Checkpoints {
     ///
     /// Such a checkpoint may record a log's segment list from before this call, with replication state from after it.
     pub fn is_syncing(&self) -> bool {
-        matches!(self.state, State::Syncing(_))
+        matches!(self.state, CheckpointPhase::Syncing(_))
     }
 
     /// Forces a checkpoint, and refuses appends until the checkpoint is complete.
@@ -185,7 +185,7 @@ impl Checkpoints {
 
     /// Whether the checkpoint in progress is syncing the files of this log.
     pub fn is_syncing_log(&self, slot: Slot) -> bool {
-        matches!(&self.state, State::Syncing(syncing) if syncing.failed || syncing.open.contains_key(&slot))
+        matches!(&self.state, CheckpointPhase::Syncing(syncing) if syncing.failed || syncing.open.contains_key(&slot))
     }
 
     pub fn is_wanted(&self) -> bool {
@@ -209,7 +209,7 @@ impl Checkpoints {
     ///
     /// `checkpointed` is the number of the last checkpoint that includes the log.
     pub fn on_dropped(&mut self, partition: PartitionId, checkpointed: u64) {
-        if checkpointed == self.number && !matches!(self.state, State::Idle) {
+        if checkpointed == self.number && !matches!(self.state, CheckpointPhase::Idle) {
             self.replaced.insert(partition);
         }
         // These files are removed with their folder. They must not be
@@ -221,7 +221,7 @@ impl Checkpoints {
     /// Schedules a segment for removal after compaction has replaced it. The files stay on disk while a checkpoint
     /// references them. `end` is the segment's end offset.
     pub fn doom(&mut self, now: Instant, name: SegmentName, end: Offset) {
-        self.doomed.push(Doomed { name, end });
+        self.doomed.push(ObsoleteSegment { name, end });
         self.doomed_since.get_or_insert(now);
     }
 
@@ -242,7 +242,7 @@ impl Checkpoints {
     ) -> impl Iterator<Item = FileName> {
         let mut taken = Vec::new();
         for names in [&mut self.doomed, &mut self.removable] {
-            let is_taken = |old: &mut Doomed| {
+            let is_taken = |old: &mut ObsoleteSegment| {
                 old.name.partition == partition && (old.name.base >= end || old.end <= start)
             };
             taken.extend(names.extract_if(.., is_taken).map(|old| old.name));
@@ -251,7 +251,7 @@ impl Checkpoints {
     }
 
     /// Returns the partition's replaced files, which this shard then does not remove.
-    pub fn take_all_doomed(&mut self, partition: PartitionId) -> Vec<Doomed> {
+    pub fn take_all_doomed(&mut self, partition: PartitionId) -> Vec<ObsoleteSegment> {
         let lists = [&mut self.doomed, &mut self.removable].into_iter();
         lists.flat_map(|all| all.extract_if(.., |old| old.name.partition == partition)).collect()
     }
@@ -274,19 +274,19 @@ impl Storage {
 
     /// Continues the checkpoint in progress, or begins one if it is due.
     pub(super) fn step_checkpoint(&mut self, noted: &dyn Noted) {
-        if matches!(self.checkpoints.state, State::Idle) {
+        if matches!(self.checkpoints.state, CheckpointPhase::Idle) {
             self.begin_checkpoint();
         }
-        if let State::Moving { target } = self.checkpoints.state {
+        if let CheckpointPhase::Moving { target } = self.checkpoints.state {
             let first = self.first_unmoved();
             if first.is_none_or(|first| first > target) && self.may_sync() {
                 self.begin_syncs(first);
             }
         }
-        if matches!(self.checkpoints.state, State::Syncing(_)) {
+        if matches!(self.checkpoints.state, CheckpointPhase::Syncing(_)) {
             self.step_syncs(noted);
         }
-        if let State::Flushing(Encoded { noted, .. }) = &self.checkpoints.state
+        if let CheckpointPhase::Flushing(EncodedCheckpoint { noted, .. }) = &self.checkpoints.state
             && noted.chunk <= self.flushed
         {
             self.replace_checkpoint();
@@ -314,8 +314,8 @@ impl Storage {
             || rest_at.is_some_and(|at| at <= self.now)
             || self.checkpoints.wanted_at(self.flushed).is_some_and(|at| at <= self.now)
             || self.checkpoints.doom_due().is_some_and(|at| at <= self.now);
-        let is_settling = self.stop == Stop::Settling && !self.checkpoints.is_clean;
-        let may = (self.stop == Stop::No && is_due) || (is_settling && !self.is_cleaning_up());
+        let is_settling = self.stop == StorageShutdown::Settling && !self.checkpoints.is_clean;
+        let may = (self.stop == StorageShutdown::No && is_due) || (is_settling && !self.is_cleaning_up());
         if !may || self.no_space_until.is_some() {
             return;
         }
@@ -332,7 +332,7 @@ impl Storage {
         self.checkpoints.number += 1;
         self.checkpoints.replaced.clear();
         self.checkpoints.rest_at = None;
-        self.checkpoints.state = State::Moving { target };
+        self.checkpoints.state = CheckpointPhase::Moving { target };
     }
 
     /// Whether the checkpoint may begin its syncs. Only the final checkpoint of a clean shutdown must wait, until all
@@ -344,8 +344,8 @@ impl Storage {
 
     /// Returns the time at which the next checkpoint is due if nothing more is appended.
     pub(super) fn checkpoint_due(&self) -> Option<Instant> {
-        let may = self.is_running() && self.stop == Stop::No && self.no_space_until.is_none();
-        if !may || !matches!(self.checkpoints.state, State::Idle) {
+        let may = self.is_running() && self.stop == StorageShutdown::No && self.no_space_until.is_none();
+        if !may || !matches!(self.checkpoints.state, CheckpointPhase::Idle) {
             return None;
         }
         [self.checkpoints.doom_due(), self.checkpoints.rest_at, self.checkpoints.wanted_at(self.flushed)]
@@ -359,7 +359,7 @@ impl Storage {
         // If every entry is applied to the segments, replay begins after the last one.
         let next = Lsn { entry: journal.last_lsn().entry.saturating_add(1), ..journal.last_lsn() };
         let encoder = Encoder::new(self.config.journal.shard, journal.journal_id(), journal.incarnation());
-        self.checkpoints.state = State::Syncing(Box::new(Syncing {
+        self.checkpoints.state = CheckpointPhase::Syncing(Box::new(CheckpointSyncs {
             replay_from: first.unwrap_or(next),
             encoder,
             noted: Lsn::ZERO,
@@ -382,13 +382,13 @@ impl Storage {
     fn syncs_max(&self) -> usize {
         let live = self.journal.as_ref().map_or(0, |journal| journal.live_bytes());
         // Producers are throttled above half of the limit, and this is well below that.
-        let is_pressed = self.stop != Stop::No || live >= self.config.journal_bytes_max / 8 * 3;
+        let is_pressed = self.stop != StorageShutdown::No || live >= self.config.journal_bytes_max / 8 * 3;
         let max = self.config.syncs_in_flight_max;
         if is_pressed { max } else { max.min(SYNCS_AT_EASE) }
     }
 
     fn step_syncs(&mut self, noted: &dyn Noted) {
-        let State::Syncing(mut syncing) = std::mem::take(&mut self.checkpoints.state) else {
+        let CheckpointPhase::Syncing(mut syncing) = std::mem::take(&mut self.checkpoints.state) else {
             unreachable!("the caller saw it");
         };
         syncing.syncs_max = self.syncs_max();
@@ -412,26 +412,28 @@ impl Storage {
             self.open_log(&mut syncing, slot, self.removed_to_store(noted, slot));
         }
         self.checkpoints.state = match syncing.open.is_empty() && syncing.under_way == 0 {
-            true if syncing.failed => State::Idle,
+            true if syncing.failed => CheckpointPhase::Idle,
             true if syncing.next >= self.logs.len() => {
-                let Syncing { replay_from, mut encoder, mut noted, .. } = *syncing;
+                let CheckpointSyncs { replay_from, mut encoder, mut noted, .. } = *syncing;
                 self.encode_tombs(&mut encoder, &mut noted);
-                State::Flushing(Encoded { replay_from, encoder, noted })
+                CheckpointPhase::Flushing(EncodedCheckpoint { replay_from, encoder, noted })
             }
-            _ => State::Syncing(syncing),
+            _ => CheckpointPhase::Syncing(syncing),
         };
     }
 
     /// Whether the checkpoint can make progress without waiting for the disk.
     pub(super) fn checkpoint_has_turn(&self) -> bool {
         match &self.checkpoints.state {
-            State::Syncing(s) => !s.failed && s.next < self.logs.len() && s.open.len() < s.syncs_max,
+            CheckpointPhase::Syncing(s) => {
+                !s.failed && s.next < self.logs.len() && s.open.len() < s.syncs_max
+            }
             _ => false,
         }
     }
 
     /// Starts checkpointing one log: stores a snapshot of its segment list in `syncing`, and queues syncs of its files.
-    fn open_log(&mut self, syncing: &mut Syncing, slot: Slot, removed: Offset) {
+    fn open_log(&mut self, syncing: &mut CheckpointSyncs, slot: Slot, removed: Offset) {
         let Some(log) = self.logs[slot.0 as usize].as_deref_mut() else { return };
         let is_replaced = self.checkpoints.replaced.contains(&log.partition);
         if log.is_hidden && log.dropped.is_none() {
@@ -462,18 +464,18 @@ impl Storage {
                 .take_while(|segment| segment.base >= from)
                 .filter(|s| !s.is_adopted())
             {
-                syncing.todo.push_back(UnderWay::SyncFile(slot, FileName::Segment(log.name(segment))));
+                syncing.todo.push_back(StorageOp::SyncFile(slot, FileName::Segment(log.name(segment))));
                 left += 1;
             }
         }
         if std::mem::take(&mut log.index_unsynced)
             && let Some(last) = log.segments.last()
         {
-            syncing.todo.push_back(UnderWay::SyncFile(slot, FileName::Index(log.name(last))));
+            syncing.todo.push_back(StorageOp::SyncFile(slot, FileName::Index(log.name(last))));
             left += 1;
         }
         if std::mem::take(&mut log.folder_unsynced) {
-            syncing.todo.push_back(UnderWay::SyncFolder(slot));
+            syncing.todo.push_back(StorageOp::SyncFolder(slot));
             left += 1;
         }
         let changes = log.changes;
@@ -481,17 +483,17 @@ impl Storage {
         damage.removed = removed;
         damage.relinquished_end.take_if(|_| self.checkpoints.omits_removed);
         damage.has_unconfirmed_epochs = log.has_unconfirmed_epochs && !log.segments.is_empty();
-        syncing.open.insert(slot, Open { state, damage, left, changes });
+        syncing.open.insert(slot, SyncingLog { state, damage, left, changes });
     }
 
-    fn ask_syncs(&mut self, syncing: &mut Syncing) {
+    fn ask_syncs(&mut self, syncing: &mut CheckpointSyncs) {
         while syncing.under_way < syncing.syncs_max
             && let Some(what) = syncing.todo.pop_front()
         {
             syncing.under_way += 1;
             match what {
-                UnderWay::SyncFile(_, file) => self.ask(what, |op| DiskOp::Sync { op, file }),
-                UnderWay::SyncFolder(slot) => {
+                StorageOp::SyncFile(_, file) => self.ask(what, |op| DiskOp::Sync { op, file }),
+                StorageOp::SyncFolder(slot) => {
                     let open = syncing.open.get(&slot).expect("its syncs are not done");
                     let partition = open.state.partition;
                     self.ask(what, |op| DiskOp::SyncFolder { op, partition });
@@ -501,8 +503,8 @@ impl Storage {
         }
     }
 
-    fn encode(&mut self, syncing: &mut Syncing, noted: &dyn Noted, slot: Slot, open: Open) {
-        let Open { mut state, damage, .. } = open;
+    fn encode(&mut self, syncing: &mut CheckpointSyncs, noted: &dyn Noted, slot: Slot, open: SyncingLog) {
+        let SyncingLog { mut state, damage, .. } = open;
         // Damage that was found since the snapshot has asked for another checkpoint.
         // A later `removed` is not true of these segments, unless a truncation has lowered it.
         let removed = damage.removed.min(noted.removed(slot));
@@ -580,7 +582,7 @@ impl Storage {
     }
 
     fn replace_checkpoint(&mut self) {
-        let State::Flushing(encoded) = std::mem::take(&mut self.checkpoints.state) else {
+        let CheckpointPhase::Flushing(encoded) = std::mem::take(&mut self.checkpoints.state) else {
             unreachable!("the caller saw it");
         };
         let journal = self.journal.as_ref().expect("a running log has a journal");
@@ -590,28 +592,28 @@ impl Storage {
         };
         let Some(resume) = resume else { return };
         let parts = encoded.encoder.finish(resume);
-        self.checkpoints.state = State::Replacing(resume);
-        self.ask(UnderWay::Replace, |op| DiskOp::Replace { op, file: FileName::Checkpoint, parts });
+        self.checkpoints.state = CheckpointPhase::Replacing(resume);
+        self.ask(StorageOp::Replace, |op| DiskOp::Replace { op, file: FileName::Checkpoint, parts });
     }
 
-    pub(super) fn on_checkpoint_event(&mut self, what: UnderWay, event: DiskEvent) {
+    pub(super) fn on_checkpoint_event(&mut self, what: StorageOp, event: DiskEvent) {
         match (what, event) {
-            (UnderWay::SyncFile(slot, file), DiskEvent::Synced { result, .. }) => {
+            (StorageOp::SyncFile(slot, file), DiskEvent::Synced { result, .. }) => {
                 self.on_synced(slot, Some(file), result);
             }
             (
-                UnderWay::SyncFolder(slot),
+                StorageOp::SyncFolder(slot),
                 DiskEvent::Synced { result, .. } | DiskEvent::Done { result, .. },
             ) => {
                 self.on_synced(slot, None, result);
             }
-            (UnderWay::Replace, DiskEvent::Done { result, .. }) => self.on_replaced(result),
+            (StorageOp::Replace, DiskEvent::Done { result, .. }) => self.on_replaced(result),
             (what, event) => unreachable!("{event:?} answers no operation of {what:?}"),
         }
     }
 
     fn on_synced(&mut self, slot: Slot, file: Option<FileName>, result: Result<(), DiskError>) {
-        let State::Syncing(syncing) = &mut self.checkpoints.state else {
+        let CheckpointPhase::Syncing(syncing) = &mut self.checkpoints.state else {
             unreachable!("a sync belongs to a checkpoint");
         };
         syncing.under_way -= 1;
@@ -624,7 +626,7 @@ impl Storage {
         let Err(error) = result else { return };
         let Some(log) = self.log(slot) else { return };
         let partition = log.partition;
-        let is_changing = matches!(log.work.as_deref(), Some(Work::Amend(_) | Work::RemoveFolder))
+        let is_changing = matches!(log.work.as_deref(), Some(LogTask::Amend(_) | LogTask::RemoveFolder))
             || changes.is_none_or(|changes| changes != log.changes);
         let is_gone = is_changing
             || match file {
@@ -657,7 +659,7 @@ impl Storage {
     /// Abandons the checkpoint. Each log with unfinished syncs is marked as unsynced again, so that the next checkpoint
     /// repeats those syncs.
     fn give_up_syncs(&mut self) {
-        let State::Syncing(syncing) = &mut self.checkpoints.state else { return };
+        let CheckpointPhase::Syncing(syncing) = &mut self.checkpoints.state else { return };
         syncing.failed = true;
         syncing.todo.clear();
         for slot in std::mem::take(&mut syncing.open).into_keys() {
@@ -680,7 +682,7 @@ impl Storage {
     }
 
     fn on_replaced(&mut self, result: Result<(), DiskError>) {
-        let State::Replacing(resume) = std::mem::take(&mut self.checkpoints.state) else {
+        let CheckpointPhase::Replacing(resume) = std::mem::take(&mut self.checkpoints.state) else {
             unreachable!("one checkpoint at a time");
         };
         match result {
@@ -722,17 +724,17 @@ impl Storage {
                 self.events.push_back(StorageEvent::Repair(slot, RepairEvent::Changed));
             }
         }
-        for Doomed { name, .. } in std::mem::take(&mut self.checkpoints.removable) {
+        for ObsoleteSegment { name, .. } in std::mem::take(&mut self.checkpoints.removable) {
             self.reader.forget(name);
             for file in [FileName::Segment(name), FileName::Index(name)] {
-                self.ask(UnderWay::RemoveOld(name), |op| DiskOp::Remove { op, file });
+                self.ask(StorageOp::RemoveOld(name), |op| DiskOp::Remove { op, file });
             }
         }
     }
 }
 
 /// Returns a snapshot of a log's segment state, in the form that a checkpoint records.
-pub(super) fn state_of(log: &Log) -> LogState {
+pub(super) fn state_of(log: &PartitionLog) -> LogState {
     LogState {
         partition: log.partition,
         moved: log.moved.lsn,

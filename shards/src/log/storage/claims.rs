@@ -1,4 +1,4 @@
-//! Checks the database's [`Homes`] against the files of all shards, before any shard recovers. This module is pure.
+//! Checks the database's [`ShardPlacements`] against the files of all shards, before any shard recovers. This module is pure.
 //!
 //! The shards share the partitions' folders, and recovery removes from a folder what its own checkpoint and journal do
 //! not name. So exactly one shard may take each log, and it must not trust a checkpoint from before a handoff. Any of the
@@ -12,13 +12,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::recovery::is_tomb;
-use crate::handoff::{Arrival, Disputed, Homes};
+use crate::handoff::{DisputedLog, HandoffNote, ShardPlacements};
 use crate::ids::{LeaderEpoch, Offset, PartitionId, ShardId};
 use crate::log::checkpoint::{Checkpoint, LogState};
 use crate::log::disk::{ASIDE, DiskError, DiskEvent, DiskOp, FileName, FileNo};
 use crate::log::journal::{Journal, JournalConfig, JournalEvent, JournalStart, OnDamage};
 use crate::log::{Lsn, Note};
-use crate::marks::{self, Branch};
+use crate::marks::{self, RareBranch};
 use crate::time::Instant;
 
 /// How much of its journals a node with single replicas reads in any case. Only a journal tells of a handoff if the
@@ -42,7 +42,7 @@ pub trait NodeFiles {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-enum Kind {
+enum LogClaimKind {
     Held,
     Dropped,
     #[default]
@@ -51,8 +51,8 @@ enum Kind {
 
 /// What one shard's files say of one partition.
 #[derive(Clone, Copy, Debug, Default)]
-struct Claim {
-    kind: Kind,
+struct LogClaim {
+    kind: LogClaimKind,
     /// The last journal entry that this reflects.
     lsn: Lsn,
     epoch: Option<LeaderEpoch>,
@@ -62,12 +62,12 @@ struct Claim {
     has_gap: bool,
 }
 
-impl Claim {
+impl LogClaim {
     fn of(state: &LogState) -> Self {
         let kind = match is_tomb(state) {
-            _ if state.is_departure() => Kind::Departed,
-            true => Kind::Dropped,
-            false => Kind::Held,
+            _ if state.is_departure() => LogClaimKind::Departed,
+            true => LogClaimKind::Dropped,
+            false => LogClaimKind::Held,
         };
         let epoch = state.epochs.iter().rfind(|(_, start)| *start < state.end).map(|&(epoch, _)| epoch);
         Self { kind, lsn: state.moved, epoch, start: state.start, end: state.end, has_gap: false }
@@ -87,18 +87,18 @@ impl Claim {
             JournalEvent::ReplayedNote { note: Note::Started { start }, .. } => {
                 (self.start, self.end) = (start, self.end.max(start));
             }
-            _ => return *self = Self { kind: Kind::Dropped, lsn: self.lsn, ..Self::default() },
+            _ => return *self = Self { kind: LogClaimKind::Dropped, lsn: self.lsn, ..Self::default() },
         }
-        self.kind = Kind::Held;
+        self.kind = LogClaimKind::Held;
     }
 }
 
-struct Claims<'a, F> {
+struct LogClaims<'a, F> {
     files: &'a mut F,
-    homes: Homes,
+    homes: ShardPlacements,
     /// Where each shard's replay begins.
     starts: Vec<JournalStart>,
-    all: BTreeMap<(PartitionId, ShardId), Claim>,
+    all: BTreeMap<(PartitionId, ShardId), LogClaim>,
     /// The logs that have left their home since the database last heard of them.
     left: BTreeSet<PartitionId>,
 }
@@ -106,15 +106,16 @@ struct Claims<'a, F> {
 /// Returns the homes with which the node's `shards` must recover. `replicas` gives the number of a partition's replicas,
 /// or 0 if the node has none of them.
 pub fn check_homes(
-    homes: Homes,
+    homes: ShardPlacements,
     shards: u16,
     files: &mut impl NodeFiles,
     replicas: impl Fn(PartitionId) -> usize,
-) -> Homes {
+) -> ShardPlacements {
     if shards == 1 && homes.arrivals.is_empty() && homes.placed.values().all(|shard| shard.0 == 0) {
         return homes;
     }
-    let mut claims = Claims { files, homes, starts: Vec::new(), all: BTreeMap::new(), left: BTreeSet::new() };
+    let mut claims =
+        LogClaims { files, homes, starts: Vec::new(), all: BTreeMap::new(), left: BTreeSet::new() };
     (0..shards).for_each(|shard| claims.read_checkpoint(ShardId(shard)));
     let has_single = claims.homes.placed.keys().any(|&partition| replicas(partition) == 1);
     let mut doubted = claims.doubted(if has_single { PROBE_BYTES / u64::from(shards) } else { 0 });
@@ -127,11 +128,11 @@ pub fn check_homes(
         }
     }
     doubted.into_iter().for_each(|partition| claims.decide(partition, replicas(partition)));
-    let Homes { placed, arrivals, disputed } = claims.homes;
-    Homes { disputed, ..Homes::new(placed, arrivals) }
+    let ShardPlacements { placed, arrivals, disputed } = claims.homes;
+    ShardPlacements { disputed, ..ShardPlacements::new(placed, arrivals) }
 }
 
-impl<F: NodeFiles> Claims<'_, F> {
+impl<F: NodeFiles> LogClaims<'_, F> {
     fn read_checkpoint(&mut self, shard: ShardId) {
         let parsed = self.files.checkpoint(shard).and_then(|bytes| Checkpoint::parse(&bytes).ok());
         let Some(Checkpoint { journal, incarnation, resume, logs, .. }) =
@@ -148,17 +149,17 @@ impl<F: NodeFiles> Claims<'_, F> {
             if state.is_departure() && is_later && self.homes.of(partition) == Some(shard) {
                 self.left.insert(partition);
             }
-            self.all.insert((partition, shard), Claim::of(state));
+            self.all.insert((partition, shard), LogClaim::of(state));
         }
     }
 
-    fn on(&self, partition: PartitionId) -> impl Iterator<Item = (ShardId, Claim)> {
+    fn on(&self, partition: PartitionId) -> impl Iterator<Item = (ShardId, LogClaim)> {
         let range = (partition, ShardId(0))..=(partition, ShardId(u16::MAX));
         self.all.range(range).map(|(&(_, shard), &claim)| (shard, claim))
     }
 
     /// Returns the note of the partition's last handoff, unless that is known to be outdated.
-    fn arrival(&self, partition: PartitionId) -> Option<&Arrival> {
+    fn arrival(&self, partition: PartitionId) -> Option<&HandoffNote> {
         self.homes.arrivals.get(&partition).filter(|_| !self.left.contains(&partition))
     }
 
@@ -169,7 +170,8 @@ impl<F: NodeFiles> Claims<'_, F> {
     }
 
     fn has_rival(&self, partition: PartitionId) -> bool {
-        self.on(partition).any(|(shard, claim)| claim.kind == Kind::Held && !self.expects(partition, shard))
+        self.on(partition)
+            .any(|(shard, claim)| claim.kind == LogClaimKind::Held && !self.expects(partition, shard))
     }
 
     /// Returns the partitions about which the files do not agree, judging by `probe_bytes` of each journal.
@@ -193,7 +195,7 @@ impl<F: NodeFiles> Claims<'_, F> {
         }
         for (shard, mut unclaimed) in (0..).map(ShardId).zip(unclaimed) {
             // A log that is younger than the checkpoint shows up in the journal, and most do so early.
-            let mut replay = Replay::new(shard, self.starts[usize::from(shard.0)]);
+            let mut replay = ReadOnlyReplay::new(shard, self.starts[usize::from(shard.0)]);
             while let Some((partition, lsn, _)) =
                 replay.next(self.files, if unclaimed.is_empty() { probe_bytes } else { u64::MAX })
             {
@@ -210,7 +212,7 @@ impl<F: NodeFiles> Claims<'_, F> {
 
     /// Adds the shard's journal to the claims on the `doubted` logs.
     fn read_journal(&mut self, shard: ShardId, doubted: &BTreeSet<PartitionId>) {
-        let mut replay = Replay::new(shard, self.starts[usize::from(shard.0)]);
+        let mut replay = ReadOnlyReplay::new(shard, self.starts[usize::from(shard.0)]);
         while let Some((partition, lsn, entry)) = replay.next(self.files, u64::MAX) {
             if doubted.contains(&partition) {
                 self.all.entry((partition, shard)).or_default().on_entry(lsn, &entry);
@@ -226,10 +228,10 @@ impl<F: NodeFiles> Claims<'_, F> {
         };
         let sealed = arrival.state.as_ref().and_then(|bytes| Checkpoint::parse(bytes).ok()?.logs.pop());
         let of_owner = self.all.get(&(partition, arrival.shard)).copied();
-        let is_behind = |known: Claim| known.end < former.end && known.epoch <= former.epoch;
-        former.kind == Kind::Held
-            && of_owner.is_none_or(|claim| claim.kind != Kind::Dropped)
-            && sealed.iter().map(Claim::of).chain(of_owner).all(is_behind)
+        let is_behind = |known: LogClaim| known.end < former.end && known.epoch <= former.epoch;
+        former.kind == LogClaimKind::Held
+            && of_owner.is_none_or(|claim| claim.kind != LogClaimKind::Dropped)
+            && sealed.iter().map(LogClaim::of).chain(of_owner).all(is_behind)
     }
 
     fn decide(&mut self, partition: PartitionId, replicas: usize) {
@@ -239,21 +241,21 @@ impl<F: NodeFiles> Claims<'_, F> {
         let home = self.homes.of(partition).filter(|home| usize::from(home.0) < self.starts.len());
         let (has_note, has_left) =
             (self.homes.arrivals.contains_key(&partition), self.left.contains(&partition));
-        let held = || self.on(partition).filter(|(_, claim)| claim.kind == Kind::Held);
+        let held = || self.on(partition).filter(|(_, claim)| claim.kind == LogClaimKind::Held);
         let has_any = |kind| self.on(partition).any(|(_, claim)| claim.kind == kind);
         let start = held().map(|(_, claim)| claim.start).max().unwrap_or_default();
         let best = held().max_by_key(|&(shard, claim)| (claim.epoch, claim.end, Some(shard) == home));
         let (shard, end) = match best {
             Some((shard, claim)) if self.has_rival(partition) => {
                 // The placement alone is outdated, as it is after the number of shards has changed.
-                if held().count() == 1 && !has_note && !claim.has_gap && !has_any(Kind::Departed) {
+                if held().count() == 1 && !has_note && !claim.has_gap && !has_any(LogClaimKind::Departed) {
                     self.homes.placed.insert(partition, shard);
                     return;
                 }
                 (shard, claim.end)
             }
             Some((shard, claim)) if has_left && claim.has_gap => (shard, claim.end),
-            None if !has_any(Kind::Dropped) && (home.is_some() || replicas > 0) => {
+            None if !has_any(LogClaimKind::Dropped) && (home.is_some() || replicas > 0) => {
                 let has_own_rebuild =
                     home.is_some_and(|home| self.starts[usize::from(home.0)] == JournalStart::Begin);
                 let has_state = self.arrival(partition).is_some_and(|arrival| arrival.state.is_some());
@@ -264,24 +266,24 @@ impl<F: NodeFiles> Claims<'_, F> {
             }
             _ => return,
         };
-        marks::reach(Branch::LogDisputed);
+        marks::reach(RareBranch::LogDisputed);
         tracing::error!(
             %partition, %shard,
             "the node's files disagree on which shard has this log, so some are older copies; rebuilding it from its segments"
         );
         self.homes.placed.insert(partition, shard);
-        self.homes.disputed.insert(partition, Disputed { start, end, is_replicated: replicas > 1 });
+        self.homes.disputed.insert(partition, DisputedLog { start, end, is_replicated: replicas > 1 });
     }
 }
 
 /// Reads a journal as its shard's recovery will, and changes nothing.
-struct Replay {
+struct ReadOnlyReplay {
     config: JournalConfig,
     journal: Journal,
     bytes: u64,
 }
 
-impl Replay {
+impl ReadOnlyReplay {
     fn new(shard: ShardId, start: JournalStart) -> Self {
         let config = JournalConfig { on_damage: OnDamage::Repair, ..JournalConfig::new(shard, 0) };
         Self { config, journal: Journal::new(config, start), bytes: 0 }

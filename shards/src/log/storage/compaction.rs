@@ -19,13 +19,13 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::budgets::Pacer;
+use super::budgets::SharedRateLimiter;
 use super::checkpoints::state_of;
-use super::{Noted, RepairEvent, Stop, Storage, StorageEvent, UnderWay};
+use super::{Noted, RepairEvent, Storage, StorageEvent, StorageOp, StorageShutdown};
 use crate::ids::Offset;
 use crate::log::compaction::{Cleaning, Done, Due, Failure, Job, Outcome, Sealed, due};
 use crate::log::disk::{DiskError, DiskEvent, FileName, OpNo, SegmentName};
-use crate::log::history::History;
+use crate::log::history::StoredEpochs;
 use crate::log::segment::SegmentMeta;
 use crate::log::{Note, Slot};
 use crate::time::Instant;
@@ -48,39 +48,39 @@ const LOOKS_PER_TURN: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct Compactions {
-    job: Option<Running>,
+    job: Option<RunningCompaction>,
     /// Logs to examine for compaction, each with the time at which to do so, in ms since the epoch.
     later: BTreeSet<(i64, Slot)>,
     /// Logs that are due for compaction. Those with the largest share of uncompacted bytes come first.
     ready: BTreeSet<(Reverse<u32>, Slot)>,
     /// Each log's place in the compaction schedule: its next check time, or its priority if the log is already due.
-    places: BTreeMap<Slot, Place>,
+    places: BTreeMap<Slot, CompactionQueueKey>,
     /// Maps a log to the segment in which compaction found corruption. A log is not compacted while it contains that
     /// segment.
     damaged: BTreeMap<Slot, SegmentName>,
     /// Logs that must wait before changing their files. Each log waits for its compaction to end, or for the removal of
     /// files that a compaction replaced.
     held: Vec<Slot>,
-    bandwidth: Bandwidth,
+    bandwidth: CompactionThrottle,
     /// Whether the running compaction has already had its time slice in this event loop iteration. A compaction gets at
     /// most one slice per iteration, so that other work is not held up.
     is_turn_over: bool,
 }
 
 #[derive(Debug)]
-struct Running {
+struct RunningCompaction {
     slot: Slot,
     cleaning: Box<Cleaning>,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Place {
+enum CompactionQueueKey {
     Later(i64),
     Ready(Reverse<u32>),
 }
 
 /// What to do with a log after it was examined for compaction.
-enum Look {
+enum CompactionCheck {
     Due(Due),
     Later(i64),
     /// The log needs no further compaction check until it changes.
@@ -89,17 +89,17 @@ enum Look {
 
 /// A token bucket, which limits how many bytes compactions process per second.
 #[derive(Debug)]
-struct Bandwidth {
+struct CompactionThrottle {
     per_second: u64,
     tokens: u64,
     refilled: Instant,
     /// Holds all shards of the node to the rate, and the end of this shard's pause.
-    shared: Option<(Pacer, Instant)>,
+    shared: Option<(SharedRateLimiter, Instant)>,
 }
 
 const SECOND: u128 = Duration::from_secs(1).as_nanos();
 
-impl Bandwidth {
+impl CompactionThrottle {
     fn refill(&mut self, now: Instant) {
         let nanos = now.since(self.refilled).as_nanos();
         let gained = u64::try_from(nanos * u128::from(self.per_second) / SECOND).unwrap_or(u64::MAX);
@@ -156,7 +156,7 @@ impl Compactions {
             places: BTreeMap::new(),
             damaged: BTreeMap::new(),
             held: Vec::new(),
-            bandwidth: Bandwidth {
+            bandwidth: CompactionThrottle {
                 per_second: bytes_per_second,
                 tokens: 0,
                 refilled: Instant::ZERO,
@@ -166,7 +166,7 @@ impl Compactions {
         }
     }
 
-    pub fn share(&mut self, pacer: Pacer) {
+    pub fn share(&mut self, pacer: SharedRateLimiter) {
         self.bandwidth.shared = Some((pacer, Instant::ZERO));
     }
 
@@ -192,8 +192,8 @@ impl Compactions {
 
     fn forget(&mut self, slot: Slot) {
         match self.places.remove(&slot) {
-            Some(Place::Later(at)) => self.later.remove(&(at, slot)),
-            Some(Place::Ready(dirty)) => self.ready.remove(&(dirty, slot)),
+            Some(CompactionQueueKey::Later(at)) => self.later.remove(&(at, slot)),
+            Some(CompactionQueueKey::Ready(dirty)) => self.ready.remove(&(dirty, slot)),
             None => false,
         };
     }
@@ -201,19 +201,19 @@ impl Compactions {
     fn put_later(&mut self, slot: Slot, at_ms: i64) {
         self.forget(slot);
         self.later.insert((at_ms, slot));
-        self.places.insert(slot, Place::Later(at_ms));
+        self.places.insert(slot, CompactionQueueKey::Later(at_ms));
     }
 
-    fn put(&mut self, slot: Slot, look: &Look) {
+    fn put(&mut self, slot: Slot, look: &CompactionCheck) {
         match look {
-            Look::Due(due) => {
+            CompactionCheck::Due(due) => {
                 self.forget(slot);
                 let dirty = Reverse(due.dirty_permille);
                 self.ready.insert((dirty, slot));
-                self.places.insert(slot, Place::Ready(dirty));
+                self.places.insert(slot, CompactionQueueKey::Ready(dirty));
             }
-            Look::Later(at_ms) => self.put_later(slot, *at_ms),
-            Look::Nothing => self.forget(slot),
+            CompactionCheck::Later(at_ms) => self.put_later(slot, *at_ms),
+            CompactionCheck::Nothing => self.forget(slot),
         }
     }
 }
@@ -247,7 +247,7 @@ impl Storage {
 
     /// Whether compactions may run: `false` during recovery or shutdown, and while the disk is full.
     fn may_compact(&self) -> bool {
-        self.is_running() && self.stop == Stop::No && self.no_space_until.is_none()
+        self.is_running() && self.stop == StorageShutdown::No && self.no_space_until.is_none()
     }
 
     /// Returns the next compaction deadline. If a job is running, this is when the rate limit lets it continue.
@@ -304,26 +304,26 @@ impl Storage {
         }
     }
 
-    fn look_at(&self, slot: Slot, noted: &dyn Noted, now_ms: i64) -> Look {
-        let Some(log) = self.live(slot) else { return Look::Nothing };
+    fn look_at(&self, slot: Slot, noted: &dyn Noted, now_ms: i64) -> CompactionCheck {
+        let Some(log) = self.live(slot) else { return CompactionCheck::Nothing };
         // The listing of an untidy folder would remove the job's
         // files as leftovers. A pending note may change the segments.
         if !log.config.compact || !log.notes.is_empty() || !self.is_tidy(log) {
-            return Look::Nothing;
+            return CompactionCheck::Nothing;
         }
         let has_holes = self.damage(slot).is_some_and(|damage| !damage.holes.is_empty());
         if has_holes || noted.derived_end(slot).is_some() || self.is_rewriting(slot) {
-            return Look::Nothing;
+            return CompactionCheck::Nothing;
         }
         if self.handoffs.is_leaving(slot) || (log.has_unconfirmed_epochs && !noted.epochs(slot).is_empty()) {
-            return Look::Nothing;
+            return CompactionCheck::Nothing;
         }
         let damaged = self.compactions.damaged.get(&slot);
         if damaged.is_some_and(|&damaged| log.segments.iter().any(|segment| log.name(segment) == damaged)) {
-            return Look::Nothing;
+            return CompactionCheck::Nothing;
         }
         if self.now < log.rests_until {
-            return Look::Later(self.wall_ms_at(log.rests_until).max(now_ms + 1));
+            return CompactionCheck::Later(self.wall_ms_at(log.rests_until).max(now_ms + 1));
         }
         let count = log.segments.len() - usize::from(log.is_growing);
         let aged;
@@ -339,13 +339,13 @@ impl Storage {
             || log.held.is_some_and(|end| end <= noted.removable_below(slot));
         if let Some(due) = due(sealed, &log.config, now_ms).or_else(|| sealed.clean().filter(|_| has_expired))
         {
-            return Look::Due(due);
+            return CompactionCheck::Due(due);
         }
         let times = [sealed.overdue_ms(&log.config), log.horizon_ms];
         let next_ms = next_look(segments, log.cleaned, stable, log.config.compaction_lag_ms, now_ms);
         match times.into_iter().flatten().filter(|&at_ms| at_ms > now_ms).chain(next_ms).min() {
-            Some(at_ms) => Look::Later(at_ms),
-            None => Look::Nothing,
+            Some(at_ms) => CompactionCheck::Later(at_ms),
+            None => CompactionCheck::Nothing,
         }
     }
 
@@ -353,7 +353,7 @@ impl Storage {
         let now_ms = self.wall_ms();
         while let Some(&(_, slot)) = self.compactions.ready.first() {
             let look = self.look_at(slot, noted, now_ms);
-            let Look::Due(due) = look else {
+            let CompactionCheck::Due(due) = look else {
                 self.compactions.put(slot, &look);
                 continue;
             };
@@ -388,10 +388,10 @@ impl Storage {
             let cleaning =
                 if due.upto > due.dirty_from { Cleaning::new(job) } else { Cleaning::of_clean(job) };
             let cleaning = cleaning
-                .within(History(noted.epochs(slot)))
+                .within(StoredEpochs(noted.epochs(slot)))
                 .with_transactions(ledger, noted.is_fully_replicated(slot))
                 .removing_below(noted.removable_below(slot));
-            self.compactions.job = Some(Running { slot, cleaning: Box::new(cleaning) });
+            self.compactions.job = Some(RunningCompaction { slot, cleaning: Box::new(cleaning) });
             return;
         }
     }
@@ -418,13 +418,13 @@ impl Storage {
         let last = &mut self.last_op;
         let op = job.cleaning.poll_op(&mut || {
             *last += 1;
-            OpNo(*last).with_purpose(crate::log::disk::Purpose::Check)
+            OpNo(*last).with_purpose(crate::log::disk::DiskPurpose::Check)
         });
         self.ops.extend(op);
         if job.cleaning.outcome().is_none() {
             return;
         }
-        let Running { slot, cleaning } = self.compactions.job.take().expect("it was just seen");
+        let RunningCompaction { slot, cleaning } = self.compactions.job.take().expect("it was just seen");
         match cleaning.outcome().expect("it was just seen") {
             Outcome::Done(done) => self.on_compacted(slot, done, &cleaning),
             Outcome::Nothing => {}
@@ -608,8 +608,8 @@ impl Storage {
     }
 }
 
-fn is_removal(what: &UnderWay, of: Option<crate::ids::PartitionId>) -> bool {
-    matches!(what, UnderWay::RemoveOld(name) if of.is_none_or(|partition| name.partition == partition))
+fn is_removal(what: &StorageOp, of: Option<crate::ids::PartitionId>) -> bool {
+    matches!(what, StorageOp::RemoveOld(name) if of.is_none_or(|partition| name.partition == partition))
 }
 
 /// Returns when to re-examine a log that is not yet due for compaction, in ms since the epoch. Returns `None` if the

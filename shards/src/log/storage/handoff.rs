@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::checkpoints::{Doomed, state_of};
-use super::log::{Log, Moved, Tidy};
-use super::{Noted, Stop, Storage, UnderWay};
-use crate::handoff::{Homes, Position};
+use super::checkpoints::{ObsoleteSegment, state_of};
+use super::log::{MoveWatermark, PartitionLog, StrayFiles};
+use super::{Noted, Storage, StorageOp, StorageShutdown};
+use crate::handoff::{Position, ShardPlacements};
 use crate::ids::{Offset, PartitionId, ShardId};
 use crate::log::checkpoint::{Damage, Encoder, LogState, Resume};
 use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, FileNo};
@@ -22,21 +22,21 @@ use crate::log::{FatalReason, Lsn, Slot};
 const ROUNDS_MAX: u8 = 3;
 
 #[derive(Debug, Default)]
-pub(super) struct Handoffs {
+pub(super) struct LogHandoffs {
     /// Where the partitions were at the start. Only recovery needs this.
-    pub homes: Arc<Homes>,
+    pub homes: Arc<ShardPlacements>,
     /// The id of the journal according to the checkpoint, while recovery has one.
     pub journal: Option<u64>,
     /// The tombstones that stand for a log which has gone to another shard, and whose folder must stay.
     pub departed: BTreeSet<PartitionId>,
-    leaving: Option<Leaving>,
+    leaving: Option<LeavingLog>,
     /// The handoffs that the checkpoint with this number will be the first to reflect.
     unstored: Vec<(u64, PartitionId, Option<Position>)>,
     stored: VecDeque<(PartitionId, Option<Position>)>,
 }
 
 #[derive(Debug)]
-struct Leaving {
+struct LeavingLog {
     slot: Slot,
     is_frozen: bool,
     /// The last entry that this round writes to the segments.
@@ -47,17 +47,17 @@ struct Leaving {
     is_ready: bool,
     has_failed: bool,
     /// The files that compaction has replaced. Whoever owns the log next removes them.
-    doomed: Vec<Doomed>,
+    doomed: Vec<ObsoleteSegment>,
 }
 
 /// A log between two shards.
 #[derive(Debug)]
-pub(crate) struct Detached {
-    log: Box<Log>,
-    doomed: Vec<Doomed>,
+pub(crate) struct DetachedLog {
+    log: Box<PartitionLog>,
+    doomed: Vec<ObsoleteSegment>,
 }
 
-impl Handoffs {
+impl LogHandoffs {
     pub fn is_leaving(&self, slot: Slot) -> bool {
         self.leaving.as_ref().is_some_and(|leaving| leaving.slot == slot)
     }
@@ -74,7 +74,7 @@ impl Handoffs {
 }
 
 /// Returns the files whose changes may not be durable. `None` stands for the folder.
-fn unsynced(log: &Log) -> Vec<Option<FileName>> {
+fn unsynced(log: &PartitionLog) -> Vec<Option<FileName>> {
     let is_new = |base: Offset| log.unsynced_from.is_some_and(|from| base >= from);
     let segments = log.segments.iter().rev().take_while(|segment| is_new(segment.base));
     let segments = segments.filter(|segment| !segment.is_adopted()).map(|s| FileName::Segment(log.name(s)));
@@ -87,7 +87,7 @@ impl Storage {
     /// Returns why this storage can take no part in a handoff of `partition` now.
     fn hindrance(&self, partition: PartitionId) -> Option<&'static str> {
         let is_hidden = |&slot: &Slot| self.log(slot).is_some_and(|log| log.partition == partition);
-        if !self.is_running() || self.stop != Stop::No {
+        if !self.is_running() || self.stop != StorageShutdown::No {
             Some("the node is stopping")
         } else if self.no_space_until.is_some() || self.lacks_space() || self.journal_comes_first() {
             Some("the disk is full")
@@ -128,7 +128,7 @@ impl Storage {
     /// Begins to bring the log's files up to date.
     pub(crate) fn begin_leaving(&mut self, slot: Slot) {
         let target = self.log(slot).map_or(Lsn::ZERO, |log| log.last);
-        self.handoffs.leaving = Some(Leaving {
+        self.handoffs.leaving = Some(LeavingLog {
             slot,
             is_frozen: false,
             target,
@@ -155,12 +155,12 @@ impl Storage {
 
     /// Lets the leaving log go on here.
     pub(crate) fn stay(&mut self) {
-        if let Some(Leaving { slot, doomed, .. }) = self.handoffs.leaving.take() {
+        if let Some(LeavingLog { slot, doomed, .. }) = self.handoffs.leaving.take() {
             self.take_up(slot, doomed);
         }
     }
 
-    fn take_up(&mut self, slot: Slot, doomed: Vec<Doomed>) {
+    fn take_up(&mut self, slot: Slot, doomed: Vec<ObsoleteSegment>) {
         doomed.into_iter().for_each(|old| self.checkpoints.doom(self.now, old.name, old.end));
         self.note_expiry(slot);
         self.note_roll(slot);
@@ -178,7 +178,7 @@ impl Storage {
         leaving.syncs.0 += files.len();
         self.handoffs.leaving = Some(leaving);
         for (file, partition) in files.into_iter().zip(partition.into_iter().cycle()) {
-            self.ask(UnderWay::SyncLeaving(slot, file), |op| match file {
+            self.ask(StorageOp::SyncLeaving(slot, file), |op| match file {
                 Some(file) => DiskOp::Sync { op, file },
                 None => DiskOp::SyncFolder { op, partition },
             });
@@ -186,7 +186,7 @@ impl Storage {
     }
 
     /// Takes the next step, which may be to sync `files`. Returns whether none is left.
-    fn advance(&mut self, leaving: &mut Leaving, files: &mut Vec<Option<FileName>>) -> bool {
+    fn advance(&mut self, leaving: &mut LeavingLog, files: &mut Vec<Option<FileName>>) -> bool {
         let slot = leaving.slot;
         let Some(log) = self.live(slot) else { return false };
         let is_little = !log.is_worth_a_move(self.config.move_bytes);
@@ -261,7 +261,7 @@ impl Storage {
 
     /// Whether syncs of a cancelled handoff are under way. The next one would take their results for its own.
     pub(crate) fn has_stale_syncs(&self) -> bool {
-        self.under_way.values().any(|what| matches!(what, UnderWay::SyncLeaving(..)))
+        self.under_way.values().any(|what| matches!(what, StorageOp::SyncLeaving(..)))
     }
 
     /// Returns the state of the frozen log as a checkpoint of the shard `to`, in which it is the only log.
@@ -279,8 +279,8 @@ impl Storage {
     }
 
     /// Gives the frozen log up, and leaves its files as they are.
-    pub(crate) fn detach(&mut self) -> Detached {
-        let Leaving { slot, doomed, .. } = self.handoffs.leaving.take().expect("only a frozen log leaves");
+    pub(crate) fn detach(&mut self) -> DetachedLog {
+        let LeavingLog { slot, doomed, .. } = self.handoffs.leaving.take().expect("only a frozen log leaves");
         self.forget_expiry(slot);
         self.forget_roll(slot);
         self.compactions.on_dropped(slot);
@@ -298,20 +298,20 @@ impl Storage {
         self.depart(partition, last);
         self.store_handoff(partition, None);
         self.drain_reader();
-        Detached { log, doomed }
+        DetachedLog { log, doomed }
     }
 
     /// Takes over a log. `since` is what [`Self::expect`] has returned.
-    pub(crate) fn attach(&mut self, detached: Detached, since: Position) -> Slot {
-        let Detached { log, doomed } = detached;
-        let (partition, fresh) = (log.partition, Log::new(log.partition, since.lsn));
+    pub(crate) fn attach(&mut self, detached: DetachedLog, since: Position) -> Slot {
+        let DetachedLog { log, doomed } = detached;
+        let (partition, fresh) = (log.partition, PartitionLog::new(log.partition, since.lsn));
         self.counts.segments += log.segments.len() as u64;
         self.counts.segment_bytes += log.segment_bytes;
-        let slot = self.add(Log {
+        let slot = self.add(PartitionLog {
             config: log.config,
             start: log.start,
             end: log.end,
-            moved: Moved { lsn: since.lsn, ..log.moved },
+            moved: MoveWatermark { lsn: since.lsn, ..log.moved },
             segments: log.segments,
             segment_bytes: log.segment_bytes,
             is_growing: log.is_growing,
@@ -322,7 +322,7 @@ impl Storage {
             horizon_ms: log.horizon_ms,
             held: log.held,
             rests_until: log.rests_until,
-            tidy: Tidy::Tidied,
+            tidy: StrayFiles::Tidied,
             ..fresh
         });
         self.handoffs.departed.remove(&partition);

@@ -1,6 +1,6 @@
 //! Tells recovery which of the partitions in this shard's files are still its own.
 //!
-//! A checkpoint and a journal may be older than a handoff. [`Homes`] has the last word (`claims.rs`):
+//! A checkpoint and a journal may be older than a handoff. [`ShardPlacements`] has the last word (`claims.rs`):
 //!
 //! - What this shard has stored of a partition that is now elsewhere is skipped.
 //! - So is what it has stored of an earlier stay. The log then starts from the state with which it arrived.
@@ -9,17 +9,17 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::log::Tidy;
+use super::log::StrayFiles;
 use super::{Storage, StorageEvent};
-use crate::handoff::{Disputed, Homes, Position};
+use crate::handoff::{DisputedLog, Position, ShardPlacements};
 use crate::ids::{Offset, PartitionId};
 use crate::log::checkpoint::{Checkpoint, LogState};
 use crate::log::{Lsn, Note, Slot};
-use crate::marks::{self, Branch};
+use crate::marks::{self, RareBranch};
 
 impl Storage {
     /// Call this before the first disk operation.
-    pub(crate) fn set_homes(&mut self, homes: Arc<Homes>) {
+    pub(crate) fn set_homes(&mut self, homes: Arc<ShardPlacements>) {
         self.handoffs.homes = homes;
     }
 
@@ -77,7 +77,7 @@ impl Storage {
             if is_known || self.has_won(partition) || self.arrived_at(partition).is_none() {
                 continue;
             }
-            marks::reach(Branch::ArrivalRestored);
+            marks::reach(RareBranch::ArrivalRestored);
             let sealed = arrival.state.as_ref().and_then(|bytes| Checkpoint::parse_with_damage(bytes).ok());
             let (state, mut lacks) =
                 sealed.map(|(mut one, lacks)| (one.logs.pop(), lacks)).unwrap_or_default();
@@ -86,7 +86,7 @@ impl Storage {
                 None => missing.push_back(partition),
             }
             if let Some(log) = self.slot(partition).and_then(|slot| self.log_mut(slot)) {
-                (log.tidy, is_any) = (Tidy::Unknown, true);
+                (log.tidy, is_any) = (StrayFiles::Unknown, true);
             }
         }
         (is_any, missing)
@@ -114,7 +114,7 @@ impl Storage {
     /// Gives the disputed logs their start, makes them suspect, and has the outcome stored.
     pub(super) fn end_disputes(&mut self) {
         let homes = std::mem::take(&mut self.handoffs.homes);
-        for (&partition, &Disputed { start, end, is_replicated }) in &homes.disputed {
+        for (&partition, &DisputedLog { start, end, is_replicated }) in &homes.disputed {
             self.checkpoints.want();
             if homes.of(partition) != Some(self.config.journal.shard) {
                 continue;

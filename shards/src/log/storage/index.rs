@@ -28,13 +28,13 @@ pub(super) struct GrowingIndex {
 
 /// Bytes to write to a file at `position`.
 #[derive(Debug)]
-pub(super) struct Put {
+pub(super) struct FilePut {
     pub file: FileName,
     pub position: u64,
     pub parts: Vec<Bytes>,
 }
 
-impl Put {
+impl FilePut {
     pub fn into_op(self, op: OpNo) -> DiskOp {
         DiskOp::Put { op, file: self.file, position: self.position, parts: self.parts }
     }
@@ -42,7 +42,7 @@ impl Put {
 
 /// Drains the pending index entries and returns a write that appends them to the index file. Returns `None` if no
 /// entries are pending.
-pub(super) fn put_index(index: &mut GrowingIndex, name: SegmentName) -> Option<Put> {
+pub(super) fn put_index(index: &mut GrowingIndex, name: SegmentName) -> Option<FilePut> {
     if index.pending.is_empty() {
         return None;
     }
@@ -56,7 +56,7 @@ pub(super) fn put_index(index: &mut GrowingIndex, name: SegmentName) -> Option<P
         entry.put(&mut out, seed);
     }
     index.bytes = position + out.len() as u64;
-    Some(Put { file: FileName::Index(name), position, parts: vec![out.freeze()] })
+    Some(FilePut { file: FileName::Index(name), position, parts: vec![out.freeze()] })
 }
 
 impl GrowingIndex {

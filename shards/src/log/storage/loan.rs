@@ -15,7 +15,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 const BUSY_BYTES: u64 = 256 * 1024;
 
 #[derive(Debug)]
-pub(super) struct Loan {
+pub(super) struct BorrowedBudget {
     budgets: Budgets,
     /// The limits of a shard when all are busy.
     share: StorageConfig,
@@ -25,7 +25,7 @@ pub(super) struct Loan {
     pub due: Option<Instant>,
 }
 
-impl Loan {
+impl BorrowedBudget {
     #[inline]
     pub fn on_appended(&mut self, now: Instant, bytes: u64) {
         self.appended += bytes;
@@ -49,8 +49,13 @@ impl Storage {
     pub(crate) fn share(&mut self, budgets: &Budgets) {
         self.compactions.share(budgets.compaction.clone());
         let (budgets, share) = (budgets.clone(), self.config.clone());
-        self.loan =
-            Some(Box::new(Loan { budgets, share, is_busy: false, appended: 0, due: Some(Instant::ZERO) }));
+        self.loan = Some(Box::new(BorrowedBudget {
+            budgets,
+            share,
+            is_busy: false,
+            appended: 0,
+            due: Some(Instant::ZERO),
+        }));
     }
 
     pub(super) fn loan_due(&self) -> Option<Instant> {

@@ -1,15 +1,15 @@
 //! The state of one log: its segments, its recent batches in memory, and the journal entries that are not applied to
 //! the segments yet.
 //!
-//! The shard's `Storage` owns each `Log`. A `Log` performs no disk operations: it only tracks pending work and records
-//! the results. An idle log uses memory only for the `Log` struct and its list of segments.
+//! The shard's `Storage` owns each `PartitionLog`. A `PartitionLog` performs no disk operations: it only tracks pending work and records
+//! the results. An idle log uses memory only for the `PartitionLog` struct and its list of segments.
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 
 use super::index::IndexState;
-use super::work::{Amendment, Work};
+use super::work::{FileChange, LogTask};
 use crate::batch;
 use crate::ids::{Offset, PartitionId};
 use crate::log::disk::SegmentName;
@@ -22,7 +22,7 @@ use crate::time::Instant;
 const SEGMENT_MS_MIN: i64 = 1_000;
 
 #[derive(Debug)]
-pub(super) struct Log {
+pub(super) struct PartitionLog {
     pub partition: PartitionId,
     pub config: LogConfig,
     /// The current log start offset. It reflects all journal entries, even those not yet applied to the segments.
@@ -52,7 +52,7 @@ pub(super) struct Log {
     pub unmoved_bytes: u64,
     /// How far the journal has been applied to the log's segments. Entries reach the journal first, so the segments may
     /// lag behind the log's current state.
-    pub moved: Moved,
+    pub moved: MoveWatermark,
     /// The log's segments, ordered by base offset.
     pub segments: Vec<SegmentMeta>,
     pub segment_bytes: u64,
@@ -84,17 +84,17 @@ pub(super) struct Log {
     pub index_unsynced: bool,
     /// Whether files were created in or removed from the log's folder since the folder was last synced.
     pub folder_unsynced: bool,
-    pub tidy: Tidy,
+    pub tidy: StrayFiles,
     /// See [`Damage::has_unconfirmed_epochs`](crate::log::checkpoint::Damage::has_unconfirmed_epochs).
     pub has_unconfirmed_epochs: bool,
     /// A pending file operation that removes what a failed write left behind. It runs before any other work on the log.
-    pub leftover: Option<Box<Amendment>>,
+    pub leftover: Option<Box<FileChange>>,
     /// The file update in progress. Updates run one at a time, so that the log's files change in the right order.
-    pub work: Option<Box<Work>>,
+    pub work: Option<Box<LogTask>>,
     /// The log's sort key in the scheduling sets `Storage::waiting` and `Storage::busy`, or `None` if it is in neither.
     /// The key is the position of the oldest journal entry that the segments still lack.
     pub key: Option<Lsn>,
-    /// Whether the log is queued to have its journal entries applied to its segments. The queue is in `Moves`.
+    /// Whether the log is queued to have its journal entries applied to its segments. The queue is in `MoveScheduler`.
     pub is_ripe: bool,
     /// When retention next checks the log, in ms since the epoch. Normally this is when the first segment expires.
     /// `Storage::expiries` holds the same value.
@@ -142,10 +142,10 @@ pub(super) struct PendingNote {
 /// The state of a log's segments, which lag behind the journal. The segments include all journal entries up to position
 /// `lsn`.
 ///
-/// The segments may also already reflect a later advance of the log start offset; see [`Log::early_start`]. Replaying
+/// The segments may also already reflect a later advance of the log start offset; see [`PartitionLog::early_start`]. Replaying
 /// that advance in recovery is harmless.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Moved {
+pub(super) struct MoveWatermark {
     pub lsn: Lsn,
     /// The log start offset as last applied to the segment files. It may lag behind the log's current start offset.
     /// Never greater than `end`.
@@ -155,7 +155,7 @@ pub(super) struct Moved {
 
 /// Whether a log's folder may have stray files. A stray file is one that belongs to none of the log's segments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Tidy {
+pub(super) enum StrayFiles {
     /// The folder is as the previous run left it. It needs a check for stray files unless that run shut down cleanly.
     AsLeft,
     /// The folder may have stray files. It must be listed before anything is written to it.
@@ -169,7 +169,7 @@ pub(super) enum Tidy {
     Tidied,
 }
 
-impl Log {
+impl PartitionLog {
     /// Creates an empty log. `last` is a position in the journal, and the log treats everything up to `last` as already
     /// applied. The caller must add only entries with later positions.
     pub fn new(partition: PartitionId, last: Lsn) -> Self {
@@ -187,7 +187,7 @@ impl Log {
             tail_moved: 0,
             notes: VecDeque::new(),
             unmoved_bytes: 0,
-            moved: Moved { lsn: last, start: Offset::ZERO, end: Offset::ZERO },
+            moved: MoveWatermark { lsn: last, start: Offset::ZERO, end: Offset::ZERO },
             segments: Vec::new(),
             segment_bytes: 0,
             is_growing: false,
@@ -202,7 +202,7 @@ impl Log {
             unsynced_from: None,
             index_unsynced: false,
             folder_unsynced: false,
-            tidy: Tidy::Unknown,
+            tidy: StrayFiles::Unknown,
             has_unconfirmed_epochs: false,
             leftover: None,
             work: None,

@@ -9,12 +9,12 @@ use std::collections::VecDeque;
 use crate::log::journal::chunk::{CHUNK_HEADER_BYTES, ENTRY_HEADER_BYTES, sectors};
 use crate::log::{Lsn, Slot};
 
-/// Memory overhead per batch, in bytes. It covers the batch's entries in `Log::tail` and in [`Memory`].
+/// Memory overhead per batch, in bytes. It covers the batch's entries in `PartitionLog::tail` and in [`TailMemory`].
 const BOOKKEEPING_BYTES: u64 = 128;
 
 #[derive(Debug, Default)]
-pub(super) struct Memory {
-    held: VecDeque<Held>,
+pub(super) struct TailMemory {
+    held: VecDeque<TailMemoryEntry>,
     /// Where the newest batch ends in the journal. Positions count the bytes appended since the shard started.
     end: u64,
     /// Sequence number of the journal chunk that holds the newest batch.
@@ -24,14 +24,14 @@ pub(super) struct Memory {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Held {
+pub(super) struct TailMemoryEntry {
     pub slot: Slot,
     pub lsn: Lsn,
     /// The batch's start on a running count of journal bytes. The count begins at shard startup and spans all files.
     at: u64,
 }
 
-impl Memory {
+impl TailMemory {
     pub fn push(&mut self, slot: Slot, lsn: Lsn, len: usize) {
         if lsn.chunk != self.chunk {
             let len = usize::try_from(self.end - self.chunk_at).unwrap_or(usize::MAX / 2);
@@ -39,7 +39,7 @@ impl Memory {
             self.chunk = lsn.chunk;
             self.end = self.chunk_at + CHUNK_HEADER_BYTES as u64;
         }
-        self.held.push_back(Held { slot, lsn, at: self.end });
+        self.held.push_back(TailMemoryEntry { slot, lsn, at: self.end });
         self.end += (ENTRY_HEADER_BYTES + len) as u64;
     }
 
@@ -48,7 +48,7 @@ impl Memory {
         self.end - oldest.at + BOOKKEEPING_BYTES * self.held.len() as u64
     }
 
-    pub fn oldest(&self) -> Option<Held> {
+    pub fn oldest(&self) -> Option<TailMemoryEntry> {
         self.held.front().copied()
     }
 

@@ -90,7 +90,7 @@ pub use api::{
 
 use super::FatalReason;
 use super::checkpoint::Damage;
-use super::disk::{DiskEvent, DiskOp, FileName, OpNo, Purpose, SegmentName};
+use super::disk::{DiskEvent, DiskOp, DiskPurpose, FileName, OpNo, SegmentName};
 use super::journal::{AppendRefused, Journal, Marker, OPS_FROM, Urgency};
 use super::reader::Reader;
 use super::{Lsn, Note, Slot};
@@ -100,38 +100,38 @@ use crate::mail::LogConfig;
 use crate::stats::{JournalStats, StorageStats};
 use crate::time::Instant;
 
-use super::adopted::{Progress, Views};
+use super::adopted::{SegmentViews, ViewStep};
 use adoption::Adoptions;
 use checkpoints::Checkpoints;
 use compaction::Compactions;
-pub(crate) use handoff::Detached;
-use handoff::Handoffs;
-use loan::Loan;
-use log::{Log, TailBatch};
-use memory::Memory;
-use moves::Moves;
-use reads::Reads;
-use recovery::Recovery;
-use removal::Removals;
-use retention::Retention;
+pub(crate) use handoff::DetachedLog;
+use handoff::LogHandoffs;
+use loan::BorrowedBudget;
+use log::{PartitionLog, TailBatch};
+use memory::TailMemory;
+use moves::MoveScheduler;
+use reads::PendingLogReads;
+use recovery::StorageRecovery;
+use removal::LogRemovals;
+use retention::RetentionSchedule;
 use returns::ReturnStep;
-use rewrites::Rewriting;
+use rewrites::RunningRewrite;
 use scrub::Scrubber;
-use work::Work;
+use work::LogTask;
 
 /// The log storage of one shard, which holds the batches of all its partitions; see the module's documentation.
 #[derive(Debug)]
 pub struct Storage {
     config: StorageConfig,
-    phase: Phase,
+    phase: StoragePhase,
     now: Instant,
     /// All logs, indexed by slot. A dropped log stays here until its folder is removed.
-    logs: Vec<Option<Box<Log>>>,
+    logs: Vec<Option<Box<PartitionLog>>>,
     /// Maps each partition to its index in `logs`. Dropped logs are left out.
     by_id: Map<PartitionId, Slot>,
     /// The journal, or `None` until all logs are restored from the checkpoint or rebuilt from their segments.
     journal: Option<Box<Journal>>,
-    memory: Memory,
+    memory: TailMemory,
     /// Size of all batches that are not yet written to a segment, in bytes.
     unmoved_bytes: u64,
     /// Every journal chunk up to this sequence number is durable.
@@ -139,19 +139,19 @@ pub struct Storage {
     /// Whether the previous run shut down cleanly. If so, the folders hold exactly the files that the
     /// checkpoint references.
     is_clean_start: bool,
-    under_way: Map<OpNo, UnderWay>,
+    under_way: Map<OpNo, StorageOp>,
     last_op: u64,
     ops: VecDeque<DiskOp>,
     events: VecDeque<StorageEvent>,
-    moves: Moves,
-    retention: Retention,
-    removals: Removals,
+    moves: MoveScheduler,
+    retention: RetentionSchedule,
+    removals: LogRemovals,
     checkpoints: Checkpoints,
     compactions: Compactions,
     adoptions: Adoptions,
-    handoffs: Handoffs,
+    handoffs: LogHandoffs,
     /// What the shard borrows from the others, if there are any.
-    loan: Option<Box<Loan>>,
+    loan: Option<Box<BorrowedBudget>>,
     /// Whether damage is noted and repaired. Otherwise it fails the read or the recovery that meets it.
     repairs: bool,
     /// What the logs lack. Whole logs have no entry.
@@ -162,30 +162,30 @@ pub struct Storage {
     /// has no journal has therefore lost it.
     unreported: Option<Box<StorageReport>>,
     scrubber: Scrubber,
-    rewriting: Option<Box<Rewriting>>,
-    views: Views,
+    rewriting: Option<Box<RunningRewrite>>,
+    views: SegmentViews,
     /// Follow-up disk reads that are ready to be issued. One read of a segment can take several disk reads if the
     /// segment is a hard-linked journal file.
     view_reads: VecDeque<DiskOp>,
     reader: Reader,
-    reads: Reads,
+    reads: PendingLogReads,
     /// Retry time after a disk-full error. Until then, no segment write, compaction or checkpoint begins.
     no_space_until: Option<Instant>,
-    stop: Stop,
+    stop: StorageShutdown,
     counts: StorageStats,
 }
 
 #[derive(Debug)]
-enum Phase {
+enum StoragePhase {
     /// The logs are being restored from the checkpoint and the journal.
-    Recovering(Box<Recovery>),
+    Recovering(Box<StorageRecovery>),
     Running,
     Stopped,
     Failed,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Stop {
+enum StorageShutdown {
     No,
     /// Shutdown has begun. Log deletions that did not fit into the journal earlier are being appended.
     Dropping,
@@ -197,7 +197,7 @@ enum Stop {
 
 /// The purpose of a disk operation in flight.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum UnderWay {
+enum StorageOp {
     /// Stores batches in a segment, either with a write or by hard-linking a full journal file as the segment.
     Put(Slot),
     /// Writes entries to a segment's index file. Losing these entries makes reads slower, but not wrong.
@@ -245,12 +245,12 @@ impl Storage {
             "a bound of 0 lets nothing pass"
         );
         Self {
-            phase: Phase::Recovering(Box::default()),
+            phase: StoragePhase::Recovering(Box::default()),
             now: Instant::ZERO,
             logs: Vec::new(),
             by_id: Map::default(),
             journal: None,
-            memory: Memory::default(),
+            memory: TailMemory::default(),
             unmoved_bytes: 0,
             flushed: 0,
             is_clean_start: false,
@@ -258,13 +258,13 @@ impl Storage {
             last_op: 0,
             ops: VecDeque::new(),
             events: VecDeque::new(),
-            moves: Moves::default(),
-            retention: Retention::default(),
-            removals: Removals::default(),
+            moves: MoveScheduler::default(),
+            retention: RetentionSchedule::default(),
+            removals: LogRemovals::default(),
             checkpoints: Checkpoints::default(),
             compactions: Compactions::new(config.compaction_bytes_per_second),
             adoptions: Adoptions::default(),
-            handoffs: Handoffs::default(),
+            handoffs: LogHandoffs::default(),
             loan: None,
             repairs: false,
             damaged: BTreeMap::new(),
@@ -272,12 +272,12 @@ impl Storage {
             unreported: None,
             scrubber: Scrubber::default(),
             rewriting: None,
-            views: Views::new(config.reader.read_bytes, config.reader.ahead_bytes_max / 4),
+            views: SegmentViews::new(config.reader.read_bytes, config.reader.ahead_bytes_max / 4),
             view_reads: VecDeque::new(),
             reader: Reader::new(config.reader),
-            reads: Reads::default(),
+            reads: PendingLogReads::default(),
             no_space_until: None,
-            stop: Stop::No,
+            stop: StorageShutdown::No,
             counts: StorageStats::default(),
             config,
         }
@@ -294,12 +294,12 @@ impl Storage {
             Some(slot) => slot,
             None => {
                 let last = self.journal.as_ref().map_or(Lsn::ZERO, |journal| journal.last_lsn());
-                self.add(Log::new(partition, last))
+                self.add(PartitionLog::new(partition, last))
             }
         }
     }
 
-    fn add(&mut self, log: Log) -> Slot {
+    fn add(&mut self, log: PartitionLog) -> Slot {
         let slot = Slot(u32::try_from(self.logs.len()).expect("fewer than 2^32 logs in one run"));
         self.by_id.insert(log.partition, slot);
         self.logs.push(Some(Box::new(log)));
@@ -317,16 +317,16 @@ impl Storage {
     }
 
     /// Returns the log in `slot`, unless it is dropped.
-    fn live(&self, slot: Slot) -> Option<&Log> {
+    fn live(&self, slot: Slot) -> Option<&PartitionLog> {
         let log = self.logs.get(slot.0 as usize)?.as_deref();
         log.filter(|log| log.dropped.is_none() && !log.is_hidden)
     }
 
-    fn log(&self, slot: Slot) -> Option<&Log> {
+    fn log(&self, slot: Slot) -> Option<&PartitionLog> {
         self.logs.get(slot.0 as usize)?.as_deref()
     }
 
-    fn log_mut(&mut self, slot: Slot) -> Option<&mut Log> {
+    fn log_mut(&mut self, slot: Slot) -> Option<&mut PartitionLog> {
         self.logs.get_mut(slot.0 as usize)?.as_deref_mut()
     }
 
@@ -489,7 +489,7 @@ impl Storage {
     /// Fails only if the shard is stopping, failed or not recovered, or if the log is unknown or already dropped.
     /// The log is unchanged in these cases.
     pub fn drop_log(&mut self, now: Instant, slot: Slot) -> Result<(), AppendRefused> {
-        if !self.is_running() || self.stop != Stop::No || self.live(slot).is_none() {
+        if !self.is_running() || self.stop != StorageShutdown::No || self.live(slot).is_none() {
             return Err(AppendRefused::NotReady);
         }
         match self.note(now, slot, Note::Dropped) {
@@ -524,7 +524,7 @@ impl Storage {
         let partition = log.partition;
         let gone = log.note(lsn, note);
         log.is_ripe = true;
-        if note == Note::Dropped && matches!(log.work.as_deref(), Some(Work::Wait)) {
+        if note == Note::Dropped && matches!(log.work.as_deref(), Some(LogTask::Wait)) {
             log.work = None;
         }
         let was_checkpointed = log.checkpointed;
@@ -646,16 +646,16 @@ impl Storage {
     }
 
     pub(crate) fn is_running(&self) -> bool {
-        matches!(self.phase, Phase::Running)
+        matches!(self.phase, StoragePhase::Running)
     }
 
     /// Whether the shard's storage has stopped or failed. Disk events that arrive later are ignored.
     fn is_over(&self) -> bool {
-        matches!(self.phase, Phase::Stopped | Phase::Failed)
+        matches!(self.phase, StoragePhase::Stopped | StoragePhase::Failed)
     }
 
     fn is_recovering(&self) -> bool {
-        matches!(self.phase, Phase::Recovering(_))
+        matches!(self.phase, StoragePhase::Recovering(_))
     }
 
     /// Tells the storage that the monotonic time `now` equals the wall-clock time `wall_ms`, in ms since the epoch. The
@@ -688,16 +688,16 @@ impl Storage {
         OpNo(self.last_op)
     }
 
-    fn ask(&mut self, what: UnderWay, op: impl FnOnce(OpNo) -> DiskOp) {
+    fn ask(&mut self, what: StorageOp, op: impl FnOnce(OpNo) -> DiskOp) {
         let purpose = match what {
-            UnderWay::Scrub | UnderWay::Rewrite => Purpose::Check,
+            StorageOp::Scrub | StorageOp::Rewrite => DiskPurpose::Check,
             // Requests wait for these.
-            UnderWay::Put(slot) | UnderWay::PutIndex(slot) | UnderWay::SyncLeaving(slot, _)
+            StorageOp::Put(slot) | StorageOp::PutIndex(slot) | StorageOp::SyncLeaving(slot, _)
                 if self.handoffs.is_frozen(slot) =>
             {
-                Purpose::Consumer
+                DiskPurpose::Consumer
             }
-            _ => Purpose::Background,
+            _ => DiskPurpose::Background,
         };
         let number = self.next_op().with_purpose(purpose);
         self.under_way.insert(number, what);
@@ -705,11 +705,11 @@ impl Storage {
     }
 
     fn fail(&mut self, reason: FatalReason) {
-        if matches!(self.phase, Phase::Failed) {
+        if matches!(self.phase, StoragePhase::Failed) {
             return;
         }
         tracing::error!(%reason, "log storage failed");
-        self.phase = Phase::Failed;
+        self.phase = StoragePhase::Failed;
         self.ops.clear();
         self.events.push_back(StorageEvent::Fatal(reason));
     }
@@ -721,9 +721,9 @@ impl Storage {
             return;
         }
         let event = match self.views.handle(event, self.wall_ms()) {
-            Progress::Disk(op) => return self.view_reads.push_back(op),
-            Progress::Checked(op, content) => return self.on_checked(op, content),
-            Progress::Done(event) => event,
+            ViewStep::Disk(op) => return self.view_reads.push_back(op),
+            ViewStep::Checked(op, content) => return self.on_checked(op, content),
+            ViewStep::Done(event) => event,
         };
         if !matches!(event, DiskEvent::Read { .. }) {
             self.reader.on_written(now);

@@ -11,12 +11,12 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use super::adoption::Route;
+use super::adoption::MoveMethod;
 use super::index::{GrowingIndex, IndexState};
-use super::log::{Log, PendingNote, Tidy};
-use super::work::{Amend, Amendment, Growth, Seek, Then, Work};
-use super::writes::{Limits, prepare_move};
-use super::{Noted, Phase, Stop, Storage, UnderWay};
+use super::log::{PartitionLog, PendingNote, StrayFiles};
+use super::work::{ActiveSegmentEffect, FileChange, FileChangeEffect, FileChanges, LogTask, TruncationScan};
+use super::writes::{MoveLimits, prepare_move};
+use super::{Noted, Storage, StorageOp, StoragePhase, StorageShutdown};
 use crate::ids::Offset;
 use crate::log::disk::{DiskOp, FileName};
 use crate::log::segment::SegmentMeta;
@@ -34,7 +34,7 @@ const WORKS_AT_EASE: usize = 4;
 
 /// Which logs wait for work on their files, and which have some in progress.
 #[derive(Default, Debug)]
-pub(super) struct Moves {
+pub(super) struct MoveScheduler {
     /// Whether the last append found no room, because too many bytes were waiting to be written to segments. While the
     /// flag is set, segment writes run at full speed.
     pub is_pressed: bool,
@@ -89,9 +89,9 @@ impl Storage {
     /// Whether segment files may be changed now. This is `false` after a stop or failure, and during part of recovery.
     pub(super) fn can_move(&self) -> bool {
         match &self.phase {
-            Phase::Recovering(recovery) => recovery.may_move(),
-            Phase::Running => true,
-            Phase::Stopped | Phase::Failed => false,
+            StoragePhase::Recovering(recovery) => recovery.may_move(),
+            StoragePhase::Running => true,
+            StoragePhase::Stopped | StoragePhase::Failed => false,
         }
     }
 
@@ -100,7 +100,7 @@ impl Storage {
         if self.no_space_until.is_some() || !self.can_move() {
             return;
         }
-        while self.moves.works < self.works_max() && !matches!(self.phase, Phase::Failed) {
+        while self.moves.works < self.works_max() && !matches!(self.phase, StoragePhase::Failed) {
             let Some(slot) = self.next_to_work_on() else { return self.report_leftovers() };
             self.begin(slot, noted);
         }
@@ -130,7 +130,7 @@ impl Storage {
         // Batches that wait to be adopted keep all later ones in memory, so moving those would free nothing.
         self.moves.is_pressed
             || (is_memory_short && !self.adoptions.is_waiting())
-            || self.stop == Stop::Settling
+            || self.stop == StorageShutdown::Settling
     }
 
     fn next_to_work_on(&mut self) -> Option<Slot> {
@@ -161,11 +161,11 @@ impl Storage {
         None
     }
 
-    pub(super) fn is_tidy(&self, log: &Log) -> bool {
+    pub(super) fn is_tidy(&self, log: &PartitionLog) -> bool {
         match log.tidy {
-            Tidy::Tidied => true,
-            Tidy::AsLeft => self.is_clean_start,
-            Tidy::Unknown | Tidy::Rebuilt => false,
+            StrayFiles::Tidied => true,
+            StrayFiles::AsLeft => self.is_clean_start,
+            StrayFiles::Unknown | StrayFiles::Rebuilt => false,
         }
     }
 
@@ -193,26 +193,26 @@ impl Storage {
             if removing.logs.front() != Some(&Some(slot)) {
                 // The folder of an earlier log of the partition must be
                 // removed first. That log may still have work under way.
-                self.log_mut(slot).expect("it was just found").work = Some(Box::new(Work::Wait));
+                self.log_mut(slot).expect("it was just found").work = Some(Box::new(LogTask::Wait));
             } else if dropped.chunk <= flushed && !self.waits_for_compaction(slot) {
-                self.set_work(slot, Work::RemoveFolder);
-                self.ask(UnderWay::RemoveFolder(slot), |op| DiskOp::RemoveFolder { op, partition });
+                self.set_work(slot, LogTask::RemoveFolder);
+                self.ask(StorageOp::RemoveFolder(slot), |op| DiskOp::RemoveFolder { op, partition });
             }
             return false;
         }
         if self.removals.removing.contains_key(&partition) {
             self.removals.removing.get_mut(&partition).expect("it was just found").waits = Some(slot);
-            self.log_mut(slot).expect("it was just found").work = Some(Box::new(Work::Wait));
+            self.log_mut(slot).expect("it was just found").work = Some(Box::new(LogTask::Wait));
             return false;
         }
         if !self.is_tidy(log) {
-            self.set_work(slot, Work::List);
-            self.ask(UnderWay::List(slot), |op| DiskOp::ListFolder { op, partition });
+            self.set_work(slot, LogTask::List);
+            self.ask(StorageOp::List(slot), |op| DiskOp::ListFolder { op, partition });
             return false;
         }
         if let Some(leftover) = &log.leftover {
             let todo = VecDeque::from([**leftover]);
-            return self.amend(slot, &[], todo, Then::Cleared);
+            return self.amend(slot, &[], todo, FileChangeEffect::Cleared);
         }
         let batch = log.tail.get(log.tail_moved).map(|batch| batch.lsn);
         if let Some(&noticed) = log.notes.front()
@@ -232,12 +232,12 @@ impl Storage {
             return self.begin_note(slot, noticed);
         }
         let upto = match self.route(slot, noted) {
-            Route::Copy(upto) => upto,
-            Route::Wait => {
+            MoveMethod::Copy(upto) => upto,
+            MoveMethod::Wait => {
                 self.wait_to_adopt(slot);
                 return false;
             }
-            Route::Adopt(offer) => {
+            MoveMethod::Adopt(offer) => {
                 self.begin_adoption(slot, offer);
                 return false;
             }
@@ -246,7 +246,7 @@ impl Storage {
             return self.begin_load_index(slot);
         }
         let arrived_ms = self.wall_ms_at(log.tail[log.tail_moved].arrived);
-        self.begin_move(slot, Limits { flushed: upto, arrived_ms });
+        self.begin_move(slot, MoveLimits { flushed: upto, arrived_ms });
         false
     }
 
@@ -256,26 +256,26 @@ impl Storage {
     /// old files and would refuse appends forever.
     pub(super) fn journal_comes_first(&self) -> bool {
         self.is_running()
-            && self.stop == Stop::No
+            && self.stop == StorageShutdown::No
             && self.journal.as_ref().is_some_and(|journal| journal.cannot_grow())
     }
 
-    pub(super) fn set_work(&mut self, slot: Slot, work: Work) {
+    pub(super) fn set_work(&mut self, slot: Slot, work: LogTask) {
         let log = self.log_mut(slot).expect("the caller found it");
         assert!(log.work.is_none(), "one piece of work of a log at a time");
         log.work = Some(Box::new(work));
         self.moves.works += 1;
     }
 
-    fn begin_move(&mut self, slot: Slot, limits: Limits) {
+    fn begin_move(&mut self, slot: Slot, limits: MoveLimits) {
         let log = self.log(slot).expect("the caller found it");
         let Some((work, puts)) = prepare_move(log, limits) else { return };
         let now = self.now;
         self.log_mut(slot).expect("it was just found").grown = Some(now);
-        self.set_work(slot, Work::Move(work));
-        self.ask(UnderWay::Put(slot), |op| puts.data.into_op(op));
+        self.set_work(slot, LogTask::Move(work));
+        self.ask(StorageOp::Put(slot), |op| puts.data.into_op(op));
         for put in puts.indexes {
-            self.ask(UnderWay::PutIndex(slot), |op| put.into_op(op));
+            self.ask(StorageOp::PutIndex(slot), |op| put.into_op(op));
         }
     }
 
@@ -286,15 +286,15 @@ impl Storage {
         let log = self.log_mut(slot).expect("the caller found it");
         let segment = *log.segments.last().expect("a segment grows");
         let has_entries = segment.bytes > SEGMENT_HEADER_BYTES as u64 + INTERVAL_BYTES;
-        if is_clean && log.tidy == Tidy::AsLeft && !has_entries {
+        if is_clean && log.tidy == StrayFiles::AsLeft && !has_entries {
             let index = GrowingIndex::resume(&Default::default(), &segment);
             log.index = IndexState::Known(index);
             return true;
         }
         let file = FileName::Index(log.name(&segment));
-        self.set_work(slot, Work::LoadIndex);
+        self.set_work(slot, LogTask::LoadIndex);
         let len = index_bytes_max(&segment);
-        self.ask(UnderWay::Read(slot), |op| DiskOp::Read { op, file, position: 0, len });
+        self.ask(StorageOp::Read(slot), |op| DiskOp::Read { op, file, position: 0, len });
         false
     }
 
@@ -323,16 +323,17 @@ impl Storage {
                 {
                     let file = FileName::Index(log.name(last));
                     let len = index_bytes_max(last);
-                    let seek = Seek::new(lsn, new, segments.len() - 1);
-                    self.set_work(slot, Work::Seek(Box::new(seek)));
-                    self.ask(UnderWay::Read(slot), |op| DiskOp::Read { op, file, position: 0, len });
+                    let seek = TruncationScan::new(lsn, new, segments.len() - 1);
+                    self.set_work(slot, LogTask::Seek(Box::new(seek)));
+                    self.ask(StorageOp::Read(slot), |op| DiskOp::Read { op, file, position: 0, len });
                     return false;
                 }
                 (start.min(new), end.min(new))
             }
             Note::Dropped => unreachable!("a dropped log is not worked on but to be removed"),
         };
-        let then = Then::Noted { lsn, segments, start, end, grows: Growth::AsBefore };
+        let then =
+            FileChangeEffect::Noted { lsn, segments, start, end, grows: ActiveSegmentEffect::AsBefore };
         self.amend(slot, &removed, VecDeque::new(), then)
     }
 
@@ -347,17 +348,21 @@ impl Storage {
         &mut self,
         slot: Slot,
         removed: &[SegmentMeta],
-        mut todo: VecDeque<Amendment>,
-        then: Then,
+        mut todo: VecDeque<FileChange>,
+        then: FileChangeEffect,
     ) -> bool {
         let log = self.logs[slot.0 as usize].as_deref().expect("the caller found it");
         for name in removed.iter().map(|segment| log.name(segment)) {
             self.reader.forget(name);
             let file = FileName::Segment(name);
-            todo.push_back(if name.is_adopted() { Amendment::Return(name) } else { Amendment::Remove(file) });
-            todo.push_back(Amendment::Remove(FileName::Index(name)));
+            todo.push_back(if name.is_adopted() {
+                FileChange::Return(name)
+            } else {
+                FileChange::Remove(file)
+            });
+            todo.push_back(FileChange::Remove(FileName::Index(name)));
         }
-        if let &Then::Noted { end, .. } = &then {
+        if let &FileChangeEffect::Noted { end, .. } = &then {
             // Replaced files before the new log start can be removed only if this very note sets it. The
             // last checkpoint may still name files that end before an earlier log start, and recovery would
             // not replay the note that set it. The note must also remove a segment. Otherwise it has not
@@ -366,14 +371,14 @@ impl Storage {
                 Some(PendingNote { note: Note::Started { start }, .. }) if !removed.is_empty() => *start,
                 _ => Offset::ZERO,
             };
-            todo.extend(self.checkpoints.take_doomed(log.partition, (start, end)).map(Amendment::Remove));
+            todo.extend(self.checkpoints.take_doomed(log.partition, (start, end)).map(FileChange::Remove));
         }
         if todo.is_empty() {
             self.amended(slot, then);
             return true;
         }
         self.counts.segments_deleted += removed.len() as u64;
-        self.set_work(slot, Work::Amend(Amend::new(todo, then)));
+        self.set_work(slot, LogTask::Amend(FileChanges::new(todo, then)));
         self.go_on_amending(slot);
         false
     }
@@ -381,34 +386,34 @@ impl Storage {
     pub(super) fn go_on_amending(&mut self, slot: Slot) {
         loop {
             let log = self.log_mut(slot).expect("a log with work is kept");
-            let Some(Work::Amend(amend)) = log.work.as_deref_mut() else {
+            let Some(LogTask::Amend(amend)) = log.work.as_deref_mut() else {
                 unreachable!("the caller found this work");
             };
             let Some(next) = amend.next() else { return };
             match next {
-                Amendment::Remove(file) => {
-                    self.ask(UnderWay::Amend(slot, file), |op| DiskOp::Remove { op, file });
+                FileChange::Remove(file) => {
+                    self.ask(StorageOp::Amend(slot, file), |op| DiskOp::Remove { op, file });
                 }
-                Amendment::Return(segment) => self.queue_return(slot, segment),
-                Amendment::Sync(name) => {
+                FileChange::Return(segment) => self.queue_return(slot, segment),
+                FileChange::Sync(name) => {
                     let file = FileName::Segment(name);
-                    self.ask(UnderWay::Amend(slot, file), |op| DiskOp::Sync { op, file });
+                    self.ask(StorageOp::Amend(slot, file), |op| DiskOp::Sync { op, file });
                 }
-                Amendment::SyncFolder(name) => {
+                FileChange::SyncFolder(name) => {
                     let (file, partition) = (FileName::Segment(name), name.partition);
-                    self.ask(UnderWay::Amend(slot, file), |op| DiskOp::SyncFolder { op, partition });
+                    self.ask(StorageOp::Amend(slot, file), |op| DiskOp::SyncFolder { op, partition });
                 }
-                Amendment::MarkEnd(mark) => {
+                FileChange::MarkEnd(mark) => {
                     let file = FileName::Index(mark);
-                    self.ask(UnderWay::Amend(slot, file), |op| DiskOp::Put {
+                    self.ask(StorageOp::Amend(slot, file), |op| DiskOp::Put {
                         op,
                         file,
                         position: 0,
                         parts: Vec::new(),
                     });
                 }
-                Amendment::Cut(file, len) => {
-                    self.ask(UnderWay::Amend(slot, file), |op| DiskOp::Cut { op, file, len });
+                FileChange::Cut(file, len) => {
+                    self.ask(StorageOp::Amend(slot, file), |op| DiskOp::Cut { op, file, len });
                 }
             }
         }

@@ -3,13 +3,13 @@
 //! Segments serve only the offsets before the batches in memory, and never offsets past the log end. A truncation
 //! lowers this bound at once, so reads never return truncated batches that are still in a file.
 
-use super::log::Log;
-use super::work::{Amend, Then, Work};
+use super::log::PartitionLog;
+use super::work::{FileChangeEffect, FileChanges, LogTask};
 use super::{Found, FoundBatch, ReadFault, ReadRequest, Storage, StorageEvent};
 use crate::ids::{Map, Offset};
 use crate::log::Slot;
-use crate::log::disk::{DiskError, OpNo, Purpose};
-use crate::log::reader::{Content, Done, ReadOutput, SegmentRead, TimestampRead};
+use crate::log::disk::{DiskError, DiskPurpose, OpNo};
+use crate::log::reader::{Done, ReadOutput, SegmentRead, TimestampRead, WindowContent};
 use crate::log::segment::SegmentMeta;
 use crate::time::Instant;
 
@@ -18,27 +18,27 @@ const TRIES_MAX: u8 = 32;
 
 /// Reads and timestamp searches that are waiting for the disk, keyed by the caller's ticket.
 #[derive(Debug, Default)]
-pub(super) struct Reads {
-    pending: Map<u64, Pending>,
+pub(super) struct PendingLogReads {
+    pending: Map<u64, PendingLogRead>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Pending {
+struct PendingLogRead {
     slot: Slot,
-    what: What,
+    what: LogReadKind,
     tries: u8,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum What {
+enum LogReadKind {
     /// A read of batches, with the end offset of the part that comes from segments rather than from memory.
-    Read(ReadRequest, Purpose, Offset),
-    Find(Find),
+    Read(ReadRequest, DiskPurpose, Offset),
+    Find(LogTimestampSearch),
 }
 
 /// A search for the first batch with a record at `timestamp_ms` or later.
 #[derive(Clone, Copy, Debug)]
-struct Find {
+struct LogTimestampSearch {
     timestamp_ms: i64,
     /// The offset at which the search continues. The batches before this offset have been searched without finding the
     /// timestamp.
@@ -53,9 +53,9 @@ struct Find {
 ///
 /// If a truncation or a new log start is being applied to the files, the result already reflects that change. Reads
 /// thus never see batches that are being removed.
-fn readable(log: &Log) -> &[SegmentMeta] {
+fn readable(log: &PartitionLog) -> &[SegmentMeta] {
     match log.work.as_deref() {
-        Some(Work::Amend(Amend { then: Then::Noted { segments, .. }, .. })) => segments,
+        Some(LogTask::Amend(FileChanges { then: FileChangeEffect::Noted { segments, .. }, .. })) => segments,
         _ => &log.segments,
     }
 }
@@ -67,7 +67,7 @@ impl Storage {
     /// this `ticket`. All pending reads and searches must have different tickets.
     pub fn read(&mut self, now: Instant, slot: Slot, wanted: ReadRequest, ticket: u64) -> Found {
         self.now = now;
-        self.begin_read(slot, wanted, Purpose::Consumer, ticket, 0)
+        self.begin_read(slot, wanted, DiskPurpose::Consumer, ticket, 0)
     }
 
     /// Like [`Self::read`], for a follower or a repair.
@@ -79,14 +79,14 @@ impl Storage {
         ticket: u64,
     ) -> Found {
         self.now = now;
-        self.begin_read(slot, wanted, Purpose::Replica, ticket, 0)
+        self.begin_read(slot, wanted, DiskPurpose::Replica, ticket, 0)
     }
 
     fn begin_read(
         &mut self,
         slot: Slot,
         wanted: ReadRequest,
-        purpose: Purpose,
+        purpose: DiskPurpose,
         ticket: u64,
         tries: u8,
     ) -> Found {
@@ -121,8 +121,8 @@ impl Storage {
             segments: readable(log),
         };
         self.reader.read_for(purpose, read);
-        let what = What::Read(wanted, purpose, below.min(tail_base));
-        self.reads.pending.insert(ticket, Pending { slot, what, tries });
+        let what = LogReadKind::Read(wanted, purpose, below.min(tail_base));
+        self.reads.pending.insert(ticket, PendingLogRead { slot, what, tries });
         Found::Later
     }
 
@@ -142,15 +142,15 @@ impl Storage {
         self.now = now;
         self.begin_find(
             slot,
-            Find { timestamp_ms, from: Offset::ZERO, below, searched: Offset::ZERO },
+            LogTimestampSearch { timestamp_ms, from: Offset::ZERO, below, searched: Offset::ZERO },
             ticket,
             0,
         )
     }
 
-    fn begin_find(&mut self, slot: Slot, find: Find, ticket: u64, tries: u8) -> FoundBatch {
+    fn begin_find(&mut self, slot: Slot, find: LogTimestampSearch, ticket: u64, tries: u8) -> FoundBatch {
         let Some(log) = self.live(slot) else { return FoundBatch::Nothing };
-        let Find { timestamp_ms, .. } = find;
+        let LogTimestampSearch { timestamp_ms, .. } = find;
         let below = find.below.min(log.end);
         let from = find.from.max(log.start);
         let in_segments = below.min(log.tail_base());
@@ -170,8 +170,8 @@ impl Storage {
             below: in_segments,
             segments: readable(log),
         });
-        let what = What::Find(Find { searched: in_segments, ..find });
-        self.reads.pending.insert(ticket, Pending { slot, what, tries });
+        let what = LogReadKind::Find(LogTimestampSearch { searched: in_segments, ..find });
+        self.reads.pending.insert(ticket, PendingLogRead { slot, what, tries });
         FoundBatch::Later
     }
 
@@ -205,7 +205,7 @@ impl Storage {
     }
 
     /// Hands the reader a window of an adopted segment.
-    pub(super) fn on_checked(&mut self, op: OpNo, content: Content) {
+    pub(super) fn on_checked(&mut self, op: OpNo, content: WindowContent) {
         self.reader.handle_checked(self.now, op, content);
         self.go_on();
     }
@@ -214,10 +214,10 @@ impl Storage {
         while let Some(Done { ticket, result }) = self.reader.poll_done() {
             let pending = self.reads.pending.remove(&ticket).expect("each read ends once");
             match pending.what {
-                What::Read(wanted, purpose, searched) => {
+                LogReadKind::Read(wanted, purpose, searched) => {
                     self.on_read_done(ticket, pending, (wanted, purpose, searched), result);
                 }
-                What::Find(find) => self.on_find_done(ticket, pending, find, result),
+                LogReadKind::Find(find) => self.on_find_done(ticket, pending, find, result),
             }
         }
     }
@@ -225,11 +225,11 @@ impl Storage {
     fn on_read_done(
         &mut self,
         ticket: u64,
-        pending: Pending,
-        (wanted, purpose, searched): (ReadRequest, Purpose, Offset),
+        pending: PendingLogRead,
+        (wanted, purpose, searched): (ReadRequest, DiskPurpose, Offset),
         result: Result<ReadOutput, ReadFault>,
     ) {
-        let Pending { slot, tries, .. } = pending;
+        let PendingLogRead { slot, tries, .. } = pending;
         let result = match result {
             // The read ended in a gap that compaction has left. It continues after the gap, where the
             // batches in memory may begin. With `first_whole`, a gap is the only reason for an empty result.
@@ -280,18 +280,20 @@ impl Storage {
     fn on_find_done(
         &mut self,
         ticket: u64,
-        pending: Pending,
-        find: Find,
+        pending: PendingLogRead,
+        find: LogTimestampSearch,
         result: Result<ReadOutput, ReadFault>,
     ) {
-        let Pending { slot, tries, .. } = pending;
+        let PendingLogRead { slot, tries, .. } = pending;
         let again = match result {
             Ok(ReadOutput { batches, .. }) if !batches.is_empty() => Err(Ok(batches.into_iter().next())),
             // One job scans only a few segments, so it may end before `searched`.
-            Ok(ReadOutput { next, .. }) if next > find.from => Ok((Find { from: next, ..find }, tries)),
+            Ok(ReadOutput { next, .. }) if next > find.from => {
+                Ok((LogTimestampSearch { from: next, ..find }, tries))
+            }
             // No batch up to `searched` matches. The search continues there,
             // because the next batches may have left memory meanwhile.
-            Ok(_) => Ok((Find { from: find.searched, ..find }, tries)),
+            Ok(_) => Ok((LogTimestampSearch { from: find.searched, ..find }, tries)),
             Err(ReadFault::Gone) if tries < TRIES_MAX && self.live(slot).is_some() => Ok((find, tries + 1)),
             Err(fault) => Err(Err(self.on_fault(slot, find.from, fault))),
         };

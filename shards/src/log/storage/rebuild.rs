@@ -16,7 +16,7 @@ use bytes::Bytes;
 
 use super::moves::SEEK_BYTES;
 use super::work::end_mark;
-use super::{Storage, UnderWay};
+use super::{Storage, StorageOp};
 use crate::batch::{BatchHeader, max_timestamp_ms};
 use crate::ids::{LeaderEpoch, Offset, PartitionId, ProducerId};
 use crate::log::checkpoint::{LogState, ProducedBatch, ProducerState};
@@ -31,7 +31,7 @@ use crate::transaction::ledger::Entry;
 
 /// A gap in a log. The records before the gap stop at offset `end`, exclusive, and the log resumes at offset `next`.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Hole {
+pub(super) struct LogHole {
     pub end: Offset,
     pub next: Offset,
 }
@@ -43,16 +43,16 @@ const PRODUCERS_MAX: usize = 10_000;
 const BATCHES_MAX: usize = 5;
 
 #[derive(Debug, Default)]
-pub(super) struct Rebuild {
+pub(super) struct StorageRebuild {
     is_listed: bool,
     is_waiting: bool,
     folders: VecDeque<PartitionId>,
-    log: Option<Rebuilding>,
+    log: Option<LogRebuild>,
     /// Where the checkpoint has the replay begin, if only some logs are rebuilt.
     start: Option<JournalStart>,
 }
 
-impl Rebuild {
+impl StorageRebuild {
     pub fn of(folders: VecDeque<PartitionId>, start: JournalStart) -> Self {
         Self { is_listed: true, folders, start: Some(start), ..Self::default() }
     }
@@ -60,7 +60,7 @@ impl Rebuild {
 
 /// A log that is being rebuilt from the files in its folder.
 #[derive(Debug)]
-struct Rebuilding {
+struct LogRebuild {
     state: LogState,
     producers: BTreeMap<ProducerId, ProducerState>,
     /// Segments that are still to be read, with their sizes. They are ordered by base offset. For equal offsets, the
@@ -69,16 +69,16 @@ struct Rebuilding {
     /// Names of the marker files that record the new end offset of a truncated segment. Markers exist only for segments
     /// that reuse a journal file, because such a file may be shared and is never shortened.
     end_marks: Vec<SegmentName>,
-    segment: Option<Segment>,
-    holes: Vec<Hole>,
-    doubts: Doubts,
+    segment: Option<RebuildScan>,
+    holes: Vec<LogHole>,
+    doubts: SuspectGaps,
     /// The batches behind a hole count for producers and transactions only once the log is repaired.
     is_behind_hole: bool,
 }
 
 /// Which missing offsets are holes.
 #[derive(Clone, Copy, Debug, Default)]
-struct Doubts {
+struct SuspectGaps {
     /// Those before the first segment.
     start: bool,
     /// Those beside a compacted segment.
@@ -87,7 +87,7 @@ struct Doubts {
 
 /// Scan state of the segment that is being read.
 #[derive(Debug)]
-struct Segment {
+struct RebuildScan {
     name: SegmentName,
     file_bytes: u64,
     meta: SegmentMeta,
@@ -99,8 +99,8 @@ struct Segment {
     need: usize,
 }
 
-impl Rebuilding {
-    fn new(partition: PartitionId, files: Vec<(FileName, u64)>, doubts: Doubts) -> Self {
+impl LogRebuild {
+    fn new(partition: PartitionId, files: Vec<(FileName, u64)>, doubts: SuspectGaps) -> Self {
         let end_marks = files.iter().filter_map(|&(file, bytes)| end_mark(file, bytes)).collect();
         let mut segments: Vec<(SegmentName, u64)> = files
             .into_iter()
@@ -146,7 +146,7 @@ impl Rebuilding {
                 .filter(|mark| mark.generation == name.generation && mark.base > name.base);
             let limit = marks.map(|mark| mark.base).chain(limit).min();
             let order = Order::new(&name);
-            self.segment = Some(Segment { name, file_bytes, meta, order, limit, need: 0 });
+            self.segment = Some(RebuildScan { name, file_bytes, meta, order, limit, need: 0 });
             return Some((FileName::Segment(name), 0));
         }
         None
@@ -253,7 +253,7 @@ impl Rebuilding {
             if let Some(last) = self.state.segments.last() {
                 let is_compacted = segment.name.compactions() > 0 || last.compactions() > 0;
                 if (self.doubts.gaps || !is_compacted) && last.end < segment.meta.base {
-                    self.holes.push(Hole { end: last.end, next: segment.meta.base });
+                    self.holes.push(LogHole { end: last.end, next: segment.meta.base });
                 }
             }
             self.state.segments.push(segment.meta);
@@ -261,7 +261,7 @@ impl Rebuilding {
         Ok(None)
     }
 
-    fn finish(mut self) -> Option<(LogState, Vec<Hole>)> {
+    fn finish(mut self) -> Option<(LogState, Vec<LogHole>)> {
         let first = self.state.segments.first()?;
         self.state.start = if self.doubts.start { Offset::ZERO } else { first.base };
         self.state.high_watermark = first.base;
@@ -301,8 +301,8 @@ impl Storage {
         }
         match rebuild.folders.pop_front() {
             Some(partition) => {
-                rebuild.log = Some(Rebuilding::new(partition, Vec::new(), Doubts::default()));
-                self.ask(UnderWay::Recovery, |op| DiskOp::ListFolder { op, partition });
+                rebuild.log = Some(LogRebuild::new(partition, Vec::new(), SuspectGaps::default()));
+                self.ask(StorageOp::Recovery, |op| DiskOp::ListFolder { op, partition });
             }
             None => {
                 let start = rebuild.start.unwrap_or(JournalStart::Begin);
@@ -317,12 +317,12 @@ impl Storage {
         let segment = segment.expect("a segment is being read");
         let left = usize::try_from(segment.file_bytes.saturating_sub(position)).unwrap_or(usize::MAX);
         let len = u32::try_from((4 * SEEK_BYTES).max(segment.need).min(left)).unwrap_or(u32::MAX);
-        self.ask(UnderWay::Recovery, |op| DiskOp::Read { op, file, position, len });
+        self.ask(StorageOp::Recovery, |op| DiskOp::Read { op, file, position, len });
     }
 
     pub(super) fn on_rebuild_event(&mut self, event: DiskEvent) {
         let owned = self.config.owned.clone();
-        let doubts = Doubts { start: self.repairs, gaps: self.salvages() };
+        let doubts = SuspectGaps { start: self.repairs, gaps: self.salvages() };
         let event = match event {
             DiskEvent::Read { op, result: Err(error) } if doubts.gaps && error.is_rot() => {
                 DiskEvent::Read { op, result: Ok(Bytes::new()) }
@@ -346,7 +346,7 @@ impl Storage {
             }
             DiskEvent::FolderListed { result: Ok(files), .. } => {
                 let log = rebuild.log.as_mut().expect("its folder was listed");
-                *log = Rebuilding::new(log.state.partition, files, doubts);
+                *log = LogRebuild::new(log.state.partition, files, doubts);
             }
             DiskEvent::Read { result: Ok(window), .. } => {
                 let log = rebuild.log.as_mut().expect("its segment was read");
@@ -375,10 +375,10 @@ mod tests {
 
     #[test]
     fn of_too_many_producers_the_newest_are_restored() {
-        let mut log = Rebuilding::new(
+        let mut log = LogRebuild::new(
             PartitionId { topic: TopicId(1), index: PartitionIndex(0) },
             Vec::new(),
-            Doubts::default(),
+            SuspectGaps::default(),
         );
         let last = PRODUCERS_MAX as u64;
         for id in 0..=last {

@@ -16,10 +16,10 @@ use std::vec;
 use bytes::Bytes;
 
 use super::index::IndexState;
-use super::log::{Log, TailBatch, Tidy};
-use super::rebuild::{Hole, Rebuild};
-use super::salvage::Replayed;
-use super::{Phase, RepairEvent, Start, Storage, StorageEvent, StorageReport, UnderWay};
+use super::log::{PartitionLog, StrayFiles, TailBatch};
+use super::rebuild::{LogHole, StorageRebuild};
+use super::salvage::LogReplayState;
+use super::{RepairEvent, Start, Storage, StorageEvent, StorageOp, StoragePhase, StorageReport};
 use crate::batch::BatchHeader;
 use crate::ids::{LeaderEpoch, Offset, PartitionId};
 use crate::log::checkpoint::{BadCheckpoint, Checkpoint, Damage, LogState, Resume};
@@ -27,18 +27,18 @@ use crate::log::disk::{DiskEvent, DiskOp, FileName};
 use crate::log::journal::{Journal, JournalStart, OnDamage, RecoveryReport};
 use crate::log::segment::SegmentMeta;
 use crate::log::{FatalReason, Lsn, Note, Slot};
-use crate::marks::{self, Branch};
+use crate::marks::{self, RareBranch};
 use crate::transaction::ledger::Entry;
 
 /// Maximum number of logs that are restored in one event loop iteration.
 const LOGS_PER_TURN: usize = 256;
 
 #[derive(Debug, Default)]
-pub(super) struct Recovery {
-    stage: Stage,
+pub(super) struct StorageRecovery {
+    stage: StorageRecoveryStage,
     start: Start,
     /// What is known of each log, by slot.
-    logs: Vec<Replayed>,
+    logs: Vec<LogReplayState>,
     /// What the checkpoint says that logs lack, until they are restored.
     damaged: BTreeMap<PartitionId, Damage>,
     /// Logs that have had at least one batch replayed. Used only without a checkpoint, where the first replayed batch
@@ -48,22 +48,22 @@ pub(super) struct Recovery {
     /// the replay ends without finding the entry, recovery appends a new one.
     told: BTreeSet<PartitionId>,
     /// Gaps in the logs, in ascending order for each log.
-    holes: BTreeMap<Slot, Vec<Hole>>,
+    holes: BTreeMap<Slot, Vec<LogHole>>,
     entries: u64,
 }
 
 #[derive(Debug, Default)]
-enum Stage {
+enum StorageRecoveryStage {
     #[default]
     Begin,
     Loading,
     Restoring(vec::IntoIter<LogState>, JournalStart),
-    Rebuilding(Box<Rebuild>),
+    Rebuilding(Box<StorageRebuild>),
     Journal,
 }
 
-impl Recovery {
-    pub fn hole(&mut self, slot: Slot, hole: Hole) {
+impl StorageRecovery {
+    pub fn hole(&mut self, slot: Slot, hole: LogHole) {
         self.holes.entry(slot).or_default().push(hole);
     }
 
@@ -82,7 +82,7 @@ impl Recovery {
     }
 
     pub fn may_move(&self) -> bool {
-        matches!(self.stage, Stage::Journal)
+        matches!(self.stage, StorageRecoveryStage::Journal)
     }
 
     /// Whether logs are being rebuilt from their segments. Such logs may still turn out to be damaged.
@@ -92,27 +92,27 @@ impl Recovery {
 }
 
 impl Storage {
-    fn recovery(&mut self) -> Option<&mut Recovery> {
+    fn recovery(&mut self) -> Option<&mut StorageRecovery> {
         match &mut self.phase {
-            Phase::Recovering(recovery) => Some(recovery),
+            StoragePhase::Recovering(recovery) => Some(recovery),
             _ => None,
         }
     }
 
-    pub(super) fn replayed(&mut self, slot: Slot) -> &mut Replayed {
+    pub(super) fn replayed(&mut self, slot: Slot) -> &mut LogReplayState {
         let logs = &mut self.recovery().expect("entries are replayed in recovery").logs;
-        logs.resize(logs.len().max(slot.0 as usize + 1), Replayed::default());
+        logs.resize(logs.len().max(slot.0 as usize + 1), LogReplayState::default());
         &mut logs[slot.0 as usize]
     }
 
     pub(super) fn step_recovery(&mut self) {
         let Some(recovery) = self.recovery() else { return };
         match &mut recovery.stage {
-            Stage::Begin => {
-                recovery.stage = Stage::Loading;
-                self.ask(UnderWay::Recovery, |op| DiskOp::Load { op, file: FileName::Checkpoint });
+            StorageRecoveryStage::Begin => {
+                recovery.stage = StorageRecoveryStage::Loading;
+                self.ask(StorageOp::Recovery, |op| DiskOp::Load { op, file: FileName::Checkpoint });
             }
-            Stage::Restoring(logs, start) => {
+            StorageRecoveryStage::Restoring(logs, start) => {
                 let start = *start;
                 let some: Vec<LogState> = logs.by_ref().take(LOGS_PER_TURN).collect();
                 let is_done = some.len() < LOGS_PER_TURN;
@@ -127,8 +127,8 @@ impl Storage {
                     self.step_recovery();
                 }
             }
-            Stage::Rebuilding(_) => self.step_rebuild(),
-            Stage::Loading | Stage::Journal => {}
+            StorageRecoveryStage::Rebuilding(_) => self.step_rebuild(),
+            StorageRecoveryStage::Loading | StorageRecoveryStage::Journal => {}
         }
     }
 
@@ -141,24 +141,28 @@ impl Storage {
         if missing.is_empty() {
             return self.begin_journal(start);
         }
-        marks::reach(Branch::ArrivalRebuilt);
-        recovery.stage = Stage::Rebuilding(Box::new(Rebuild::of(missing, start)));
+        marks::reach(RareBranch::ArrivalRebuilt);
+        recovery.stage = StorageRecoveryStage::Rebuilding(Box::new(StorageRebuild::of(missing, start)));
         self.step_rebuild();
     }
 
     pub(super) fn on_recovery_event(&mut self, event: DiskEvent) {
         let Some(recovery) = self.recovery() else { return };
         match (&mut recovery.stage, event) {
-            (Stage::Loading, DiskEvent::Loaded { result: Ok(None), .. }) => self.begin_rebuild(Start::New),
-            (Stage::Loading, DiskEvent::Loaded { result: Ok(Some(bytes)), .. }) => self.on_loaded(&bytes),
-            (Stage::Loading, DiskEvent::Loaded { result: Err(error), .. }) => {
+            (StorageRecoveryStage::Loading, DiskEvent::Loaded { result: Ok(None), .. }) => {
+                self.begin_rebuild(Start::New)
+            }
+            (StorageRecoveryStage::Loading, DiskEvent::Loaded { result: Ok(Some(bytes)), .. }) => {
+                self.on_loaded(&bytes)
+            }
+            (StorageRecoveryStage::Loading, DiskEvent::Loaded { result: Err(error), .. }) => {
                 if self.salvages() && error.is_rot() {
                     tracing::error!(%error, "the checkpoint cannot be read; rebuilding the logs from their segments");
                     return self.begin_rebuild(Start::Rebuilt);
                 }
                 self.fail(FatalReason::CheckpointUnread { error });
             }
-            (Stage::Rebuilding(_), event) => self.on_rebuild_event(event),
+            (StorageRecoveryStage::Rebuilding(_), event) => self.on_rebuild_event(event),
             (stage, event) => unreachable!("{event:?} answers nothing of {stage:?}"),
         }
     }
@@ -178,7 +182,7 @@ impl Storage {
                 return self.fail(FatalReason::CheckpointFormat { version });
             }
             Err(bad) => {
-                marks::reach(Branch::CheckpointDamaged);
+                marks::reach(RareBranch::CheckpointDamaged);
                 tracing::error!(%shard, %bad, "the checkpoint is damaged; rebuilding the logs from their segments");
                 return self.begin_rebuild(Start::Rebuilt);
             }
@@ -192,13 +196,13 @@ impl Storage {
             Resume::From { .. } => Start::Checkpoint,
         };
         let start = JournalStart::At { resume, journal, incarnation };
-        recovery.stage = Stage::Restoring(logs.into_iter(), start);
+        recovery.stage = StorageRecoveryStage::Restoring(logs.into_iter(), start);
     }
 
     /// Begins recovery again, because the checkpoint is an older copy. No file was changed yet.
     pub(super) fn recover_without_checkpoint(&mut self) {
         let shard = self.config.journal.shard;
-        marks::reach(Branch::CheckpointOlder);
+        marks::reach(RareBranch::CheckpointOlder);
         tracing::error!(%shard, "the checkpoint is older than the journal; rebuilding the logs from their segments");
         for slot in self.slots().collect::<Vec<_>>() {
             self.forget_expiry(slot);
@@ -212,22 +216,22 @@ impl Storage {
         self.damaged.clear();
         (self.counts.segments, self.counts.segment_bytes) = (0, 0);
         self.journal = None;
-        self.phase = Phase::Recovering(Box::default());
+        self.phase = StoragePhase::Recovering(Box::default());
         self.begin_rebuild(Start::Rebuilt);
     }
 
     fn begin_rebuild(&mut self, start: Start) {
         self.restore_arrivals();
-        let rebuild = Rebuild::default();
+        let rebuild = StorageRebuild::default();
         let recovery = self.recovery().expect("rebuilding is recovering");
         recovery.start = start;
-        recovery.stage = Stage::Rebuilding(Box::new(rebuild));
-        self.ask(UnderWay::Recovery, |op| DiskOp::ListFolders { op });
+        recovery.stage = StorageRecoveryStage::Rebuilding(Box::new(rebuild));
+        self.ask(StorageOp::Recovery, |op| DiskOp::ListFolders { op });
     }
 
-    pub(super) fn rebuild(&mut self) -> Option<&mut Rebuild> {
+    pub(super) fn rebuild(&mut self) -> Option<&mut StorageRebuild> {
         match &mut self.recovery()?.stage {
-            Stage::Rebuilding(rebuild) => Some(rebuild),
+            StorageRecoveryStage::Rebuilding(rebuild) => Some(rebuild),
             _ => None,
         }
     }
@@ -240,12 +244,12 @@ impl Storage {
     }
 
     pub(super) fn begin_journal(&mut self, start: JournalStart) {
-        self.recovery().expect("the journal is begun in recovery").stage = Stage::Journal;
+        self.recovery().expect("the journal is begun in recovery").stage = StorageRecoveryStage::Journal;
         self.journal = Some(Box::new(Journal::new(self.config.journal, start)));
     }
 
     /// Creates a log from `state`, which comes from the checkpoint or from a scan of the segment files.
-    pub(super) fn restore(&mut self, state: LogState, holes: Vec<Hole>) {
+    pub(super) fn restore(&mut self, state: LogState, holes: Vec<LogHole>) {
         let damage = self.recovery().and_then(|recovery| recovery.damaged.remove(&state.partition));
         self.restore_lacking(state, damage, holes);
     }
@@ -254,7 +258,7 @@ impl Storage {
         &mut self,
         mut state: LogState,
         mut damage: Option<Damage>,
-        holes: Vec<Hole>,
+        holes: Vec<LogHole>,
     ) {
         if self.rebuild().is_some() {
             let since = self.arrived_at(state.partition).unwrap_or(Lsn::ZERO);
@@ -267,7 +271,7 @@ impl Storage {
             self.recovery().expect("logs are restored in recovery").told.insert(state.partition);
             return;
         }
-        let mut log = Log::new(state.partition, state.moved);
+        let mut log = PartitionLog::new(state.partition, state.moved);
         log.start = state.start;
         log.end = state.end;
         log.moved.start = state.start;
@@ -283,7 +287,7 @@ impl Storage {
         log.index = IndexState::Unknown;
         log.has_unconfirmed_epochs = (is_rebuilt && self.repairs)
             || damage.as_mut().is_some_and(|damage| std::mem::take(&mut damage.has_unconfirmed_epochs));
-        log.tidy = if is_rebuilt { Tidy::Rebuilt } else { Tidy::AsLeft };
+        log.tidy = if is_rebuilt { StrayFiles::Rebuilt } else { StrayFiles::AsLeft };
         if is_rebuilt {
             // It is not known which parts of a rebuilt log are durable.
             log.unsynced_from = log.segments.first().map(|segment| segment.base);
@@ -293,7 +297,7 @@ impl Storage {
         self.counts.segment_bytes += log.segment_bytes;
         let slot = self.add(log);
         self.note_expiry(slot);
-        *self.replayed(slot) = Replayed::of(&state);
+        *self.replayed(slot) = LogReplayState::of(&state);
         if self.has_won(state.partition) {
             self.replayed(slot).in_segments = Some(holes.first().map_or(state.end, |hole| hole.end));
         }
@@ -336,7 +340,7 @@ impl Storage {
         }
         let gone =
             self.removals.tombs.get(&partition).copied().max(self.arrived_at(partition)).unwrap_or(Lsn::ZERO);
-        (lsn > gone).then(|| self.add(Log::new(partition, gone)))
+        (lsn > gone).then(|| self.add(PartitionLog::new(partition, gone)))
     }
 
     pub(super) fn replay_batch(
@@ -371,11 +375,11 @@ impl Storage {
         let is_gap = is_first && log.segments.last().is_some_and(|last| last.compactions() > 0);
         let recovery = self.recovery().expect("entries are replayed in recovery");
         if base < end {
-            recovery.hole(slot, Hole { end: base, next: end });
+            recovery.hole(slot, LogHole { end: base, next: end });
             return;
         }
         if base > end && !is_unknown && !is_gap {
-            recovery.hole(slot, Hole { end, next: base });
+            recovery.hole(slot, LogHole { end, next: base });
         }
         self.log_mut(slot).expect("it was just found").end = base;
         let recovery = self.recovery().expect("entries are replayed in recovery");
@@ -416,7 +420,7 @@ impl Storage {
             partition = %log.partition, end = %log.end, %base,
             "truncating the rebuilt log to where the journal continues"
         );
-        marks::reach(Branch::RebuiltLogMeetsJournal);
+        marks::reach(RareBranch::RebuiltLogMeetsJournal);
         self.rewind(slot, base, lsn, false);
         self.recovery()
             .expect("entries are replayed in recovery")
@@ -463,10 +467,11 @@ impl Storage {
     }
 
     pub(super) fn on_journal_recovered(&mut self, report: RecoveryReport) {
-        let Phase::Recovering(recovery) = std::mem::replace(&mut self.phase, Phase::Running) else {
+        let StoragePhase::Recovering(recovery) = std::mem::replace(&mut self.phase, StoragePhase::Running)
+        else {
             unreachable!("the journal is recovered once");
         };
-        let Recovery { start, holes, entries, told, logs, .. } = *recovery;
+        let StorageRecovery { start, holes, entries, told, logs, .. } = *recovery;
         let Some(mut damaged) = self.judge(&holes) else { return };
         let damaged_logs = damaged.len() as u64;
         let mut is_cut = report.cut.is_some_and(|cut| cut.damaged);
@@ -495,7 +500,7 @@ impl Storage {
                     continue;
                 }
                 self.removals.removing.entry(partition).or_default().logs.push_back(None);
-                let what = UnderWay::RemoveGhost(partition);
+                let what = StorageOp::RemoveGhost(partition);
                 self.ask(what, |op| DiskOp::RemoveFolder { op, partition });
             }
         }
@@ -539,9 +544,9 @@ impl Storage {
     /// The entry precedes all other appends, and the folder is removed once the entry is durable. Without the entry,
     /// losing the checkpoint would revive the deleted log and mix it with a recreated partition.
     fn drop_again(&mut self, partition: PartitionId) {
-        marks::reach(Branch::DropRepeated);
+        marks::reach(RareBranch::DropRepeated);
         let gone = self.removals.tombs.get(&partition).copied().unwrap_or(Lsn::ZERO);
-        let slot = self.add(Log::new(partition, gone));
+        let slot = self.add(PartitionLog::new(partition, gone));
         self.by_id.remove(&partition);
         self.log_mut(slot).expect("it was just added").is_hidden = true;
         self.removals.undropped.push_back(slot);
@@ -551,7 +556,7 @@ impl Storage {
     /// damaged journal, because new entries will reuse the positions past that end.
     fn forget_lost_places(&mut self) {
         let last = self.journal.as_ref().expect("it was just recovered").last_lsn();
-        marks::reach(Branch::JournalEndLost);
+        marks::reach(RareBranch::JournalEndLost);
         for log in self.logs.iter_mut().flatten() {
             log.moved.lsn = log.moved.lsn.min(last);
             log.last = log.last.min(last);
@@ -573,7 +578,7 @@ impl Storage {
     /// Decides what to do about the offset gaps that remain after the replay, according to the configuration:
     /// - If losing records is allowed, returns each damaged log with the offset to truncate it to.
     /// - Otherwise, a gap stops the shard with a fatal error, and the result is `None`.
-    fn judge(&mut self, holes: &BTreeMap<Slot, Vec<Hole>>) -> Option<Vec<(Slot, Offset)>> {
+    fn judge(&mut self, holes: &BTreeMap<Slot, Vec<LogHole>>) -> Option<Vec<(Slot, Offset)>> {
         let mut damaged = Vec::new();
         for (&slot, holes) in holes {
             let Some(log) = self.live(slot) else { continue };

@@ -2,15 +2,15 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::{Storage, UnderWay};
+use super::{Storage, StorageOp};
 use crate::ids::PartitionId;
 use crate::log::disk::{DiskError, DiskOp};
 use crate::log::{Lsn, Slot};
 
 #[derive(Default, Debug)]
-pub(super) struct Removals {
+pub(super) struct LogRemovals {
     /// Partitions whose folder is being removed.
-    pub removing: BTreeMap<PartitionId, Removing>,
+    pub removing: BTreeMap<PartitionId, FolderRemoval>,
     /// Tombstones: for each dropped partition, the position of its last journal entry. A tombstone is kept as long as
     /// the journal may hold entries of the dropped log.
     pub tombs: BTreeMap<PartitionId, Lsn>,
@@ -24,7 +24,7 @@ pub(super) struct Removals {
 /// There can be several, because a partition can be recreated and deleted again before the first removal finishes. The
 /// logs share one folder path, so they are processed in order.
 #[derive(Default, Debug)]
-pub(super) struct Removing {
+pub(super) struct FolderRemoval {
     /// The deleted logs in removal order, oldest first. A partition that was recreated and deleted again has several.
     /// `None` stands for a folder left over from an earlier run.
     pub logs: VecDeque<Option<Slot>>,
@@ -42,7 +42,7 @@ impl Storage {
                 "cannot remove the folder of a deleted partition; leaving it on the disk"
             );
         }
-        self.ask(UnderWay::SyncGone(slot), |op| DiskOp::SyncFolder { op, partition });
+        self.ask(StorageOp::SyncGone(slot), |op| DiskOp::SyncFolder { op, partition });
     }
 
     /// Completes the deletion of a log by freeing its in-memory state.

@@ -7,8 +7,8 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use super::log::Log;
-use super::{Noted, Stop, Storage, StorageEvent};
+use super::log::PartitionLog;
+use super::{Noted, Storage, StorageEvent, StorageShutdown};
 use crate::ids::{Offset, PartitionId};
 use crate::log::disk::SegmentName;
 use crate::log::journal::Urgency;
@@ -27,12 +27,12 @@ const AHEAD_MS_MAX: i64 = 60 * 60 * 1000;
 
 /// The current monotonic and wall-clock times. Both are needed, because the wall clock may be set while the node runs.
 #[derive(Clone, Copy)]
-struct Clocks {
+struct RetentionClocks {
     now: Instant,
     wall_ms: i64,
 }
 
-impl Clocks {
+impl RetentionClocks {
     fn wall_ms_at(self, past: Instant) -> i64 {
         let ms = i64::try_from((self.now - past).as_millis()).unwrap_or(i64::MAX);
         self.wall_ms.saturating_sub(ms)
@@ -49,7 +49,7 @@ impl Clocks {
 /// Normally this is the segment's largest record timestamp. If that timestamp is missing or implausible, the result is:
 /// - for the last segment, the time of the log's latest segment write;
 /// - for any other segment, the time at which the next segment was begun.
-fn newest_ms(log: &Log, at: usize, clocks: Clocks) -> i64 {
+fn newest_ms(log: &PartitionLog, at: usize, clocks: RetentionClocks) -> i64 {
     let timestamp_ms = log.segments[at].max_timestamp_ms;
     match log.segments.get(at + 1) {
         _ if clocks.believes(timestamp_ms) => timestamp_ms,
@@ -60,7 +60,7 @@ fn newest_ms(log: &Log, at: usize, clocks: Clocks) -> i64 {
 
 /// Computes the log start offset that the retention time and size limits call for. The last argument is the high
 /// watermark; segments that extend past it are kept.
-fn new_start(log: &Log, clocks: Clocks, below: Offset) -> Offset {
+fn new_start(log: &PartitionLog, clocks: RetentionClocks, below: Offset) -> Offset {
     let config = &log.config;
     let is_old = |at| {
         config.retention_ms.is_some_and(|ms| newest_ms(log, at, clocks).saturating_add(ms) <= clocks.wall_ms)
@@ -85,7 +85,7 @@ fn new_start(log: &Log, clocks: Clocks, below: Offset) -> Offset {
 
 /// When each log must be looked at next, and the files that retention gives back to the journal.
 #[derive(Default, Debug)]
-pub(super) struct Retention {
+pub(super) struct RetentionSchedule {
     /// Deleted segments whose files are queued for reuse by the journal, or else for removal. Only segments that began
     /// as journal files qualify. The queue is processed one file at a time.
     pub returns: VecDeque<(Slot, SegmentName)>,
@@ -141,13 +141,13 @@ impl Storage {
         self.retention.expiries.insert((at, slot));
     }
 
-    fn clocks(&self) -> Clocks {
-        Clocks { now: self.now, wall_ms: self.wall_ms() }
+    fn clocks(&self) -> RetentionClocks {
+        RetentionClocks { now: self.now, wall_ms: self.wall_ms() }
     }
 
     /// Returns the metadata of the log's first `count` segments, for computing their age. If `max_timestamp_ms` is
     /// missing or far in the future, the segment's estimated last write time replaces it.
-    pub(super) fn aged(&self, log: &Log, count: usize) -> Vec<SegmentMeta> {
+    pub(super) fn aged(&self, log: &PartitionLog, count: usize) -> Vec<SegmentMeta> {
         let clocks = self.clocks();
         let aged = |at| SegmentMeta { max_timestamp_ms: newest_ms(log, at, clocks), ..log.segments[at] };
         (0..count).map(aged).collect()
@@ -160,7 +160,7 @@ impl Storage {
     }
 
     pub(super) fn retention_due(&self) -> Option<Instant> {
-        if !self.is_running() || self.stop != Stop::No {
+        if !self.is_running() || self.stop != StorageShutdown::No {
             return None;
         }
         let &(at, _) = self.retention.expiries.first()?;
@@ -169,7 +169,7 @@ impl Storage {
 
     /// Advances the log start of all logs that exceed their limits on age or size.
     pub(super) fn retain(&mut self, noted: &dyn Noted) {
-        if self.stop != Stop::No {
+        if self.stop != StorageShutdown::No {
             return;
         }
         let clocks = self.clocks();
@@ -188,7 +188,7 @@ impl Storage {
 
     /// Deletes the segments that exceed the log's retention time or size. Returns `false` if a segment is due for
     /// deletion but cannot be deleted yet.
-    fn retire(&mut self, slot: Slot, clocks: Clocks, noted: &dyn Noted) -> bool {
+    fn retire(&mut self, slot: Slot, clocks: RetentionClocks, noted: &dyn Noted) -> bool {
         let Some(log) = self.live(slot) else { return true };
         // Pending notes may change the segments. When they are applied, the log is examined again.
         // So it is when a frozen log thaws.

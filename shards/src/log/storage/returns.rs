@@ -9,7 +9,7 @@
 //!
 //! Deletions run one at a time. If several segments share a file, the last deletion can therefore recycle the file.
 
-use super::{Storage, UnderWay};
+use super::{Storage, StorageOp};
 use crate::log::Slot;
 use crate::log::disk::{DiskEvent, DiskOp, FileName, FileNo, SECTOR, SegmentName};
 
@@ -32,7 +32,7 @@ impl Storage {
     fn ask_return(&mut self, step: ReturnStep) {
         let Some(&(_, segment)) = self.retention.returns.front() else { return };
         let (file, size) = (FileName::Segment(segment), self.config.journal.file_bytes);
-        self.ask(UnderWay::Return(step), |op| match step {
+        self.ask(StorageOp::Return(step), |op| match step {
             ReturnStep::ReadHeader => DiskOp::Read { op, file, position: 0, len: SECTOR as u32 },
             ReturnStep::Rename(to) => DiskOp::Return { op, segment, to, size },
             ReturnStep::Remove => DiskOp::Remove { op, file },

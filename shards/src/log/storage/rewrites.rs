@@ -9,30 +9,30 @@ use bytes::Bytes;
 
 use super::index::IndexState;
 use super::scrub::time_for;
-use super::work::Work;
-use super::{Noted, RepairEvent, Stop, Storage, StorageEvent, UnderWay};
+use super::work::LogTask;
+use super::{Noted, RepairEvent, Storage, StorageEvent, StorageOp, StorageShutdown};
 use crate::batch::BatchError;
 use crate::ids::{LeaderEpoch, Offset, PartitionId, PartitionIndex};
 use crate::log::compaction::GENERATION_MAX;
 use crate::log::disk::{ASIDE, DiskEvent, FolderName, SegmentName};
-use crate::log::history::History;
+use crate::log::history::StoredEpochs;
 use crate::log::journal::Urgency;
-use crate::log::repair::{Next, Rewrite, Walk};
+use crate::log::repair::{RewriteStep, SegmentRewrite, SegmentWalk};
 use crate::log::segment::SegmentMeta;
 use crate::log::{Note, Slot};
-use crate::marks::{self, Branch};
+use crate::marks::{self, RareBranch};
 use crate::time::Instant;
 
 #[derive(Debug)]
-pub(super) struct Rewriting {
+pub(super) struct RunningRewrite {
     pub slot: Slot,
-    pub job: Rewrite,
-    waits: Waits,
+    pub job: SegmentRewrite,
+    waits: RewriteWait,
     rests_until: Instant,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Waits {
+enum RewriteWait {
     No,
     ForDisk,
     ForBatches,
@@ -42,14 +42,18 @@ enum Waits {
 
 /// Returns the offsets that a new segment for `range` may cover without displacing a readable record. `hole` is the first
 /// one that ends behind `range`.
-fn room_around(range: &Range<Offset>, log: &super::Log, hole: Option<Range<Offset>>) -> Range<Offset> {
+fn room_around(
+    range: &Range<Offset>,
+    log: &super::PartitionLog,
+    hole: Option<Range<Offset>>,
+) -> Range<Offset> {
     let earlier = &log.segments[..log.segments.partition_point(|segment| segment.base < range.start)];
     let start =
         earlier.last().map(|segment| segment.end).filter(|&end| end > log.start).unwrap_or(Offset::ZERO);
     let Some(hole) = hole.filter(|hole| hole.start <= range.end && log.notes.is_empty()) else {
         return start..range.end;
     };
-    let may_grow = log.is_growing || matches!(log.work.as_deref(), Some(Work::Move(_)));
+    let may_grow = log.is_growing || matches!(log.work.as_deref(), Some(LogTask::Move(_)));
     let behind = log.segments.get(log.segments.partition_point(|segment| segment.end <= hole.end));
     let kept = behind.or(log.segments.last().filter(|_| may_grow));
     start..kept.map_or(log.moved.end, |segment| segment.base).min(hole.end).max(range.end)
@@ -69,7 +73,7 @@ impl Storage {
     pub(crate) fn may_rewrite(&self) -> bool {
         self.rewriting.is_none()
             && self.is_running()
-            && self.stop == Stop::No
+            && self.stop == StorageShutdown::No
             && self.no_space_until.is_none()
     }
 
@@ -93,18 +97,19 @@ impl Storage {
         let index = log.segments.partition_point(|segment| segment.end <= at);
         let next = log.segments.get(index).copied();
         let job = match next.filter(|segment| segment.base <= at) {
-            Some(old) if keeps => {
-                Rewrite::of_segment(Walk::new(log.name(&old), old, log.config.compact), log.start)
-            }
-            Some(old) => Rewrite::of_copy(log.name(&old), old, log.start),
+            Some(old) if keeps => SegmentRewrite::of_segment(
+                SegmentWalk::new(log.name(&old), old, log.config.compact),
+                log.start,
+            ),
+            Some(old) => SegmentRewrite::of_copy(log.name(&old), old, log.start),
             None => {
                 let end = next.map_or(log.moved.end, |next| next.base).min(range.end);
                 let name = SegmentName { partition: log.partition, base: at, generation: 1 };
-                Rewrite::of_gap(name, end, log.config.segment_bytes.into(), self.wall_ms())
+                SegmentRewrite::of_gap(name, end, log.config.segment_bytes.into(), self.wall_ms())
             }
         };
         let is_growing =
-            index + 1 >= log.segments.len() && matches!(log.work.as_deref(), Some(Work::Move(_)));
+            index + 1 >= log.segments.len() && matches!(log.work.as_deref(), Some(LogTask::Move(_)));
         let is_busy = is_growing || !log.notes.is_empty() || !self.is_tidy(log);
         if job.range.is_empty() {
             // The batches behind the hole must be in a segment first.
@@ -125,7 +130,7 @@ impl Storage {
     /// The journal gets a truncation of the whole log, which counts as applied to the segments. So it takes effect
     /// only in a recovery from before the next checkpoint.
     pub(crate) fn void_entries(&mut self, now: Instant, slot: Slot) -> bool {
-        let is_settled = |log: &&super::Log| log.first_unmoved().is_none() && log.work.is_none();
+        let is_settled = |log: &&super::PartitionLog| log.first_unmoved().is_none() && log.work.is_none();
         let Some(log) = self.live(slot).filter(is_settled) else { return false };
         let (partition, note) = (log.partition, Note::Truncated { end: log.start });
         let journal = self.journal.as_mut().expect("a log that is recopied runs");
@@ -146,12 +151,13 @@ impl Storage {
         let PartitionId { topic, index } = self.partition(slot).filter(|_| self.may_rewrite())?;
         let partition = PartitionId { topic, index: PartitionIndex(index.0 | ASIDE) };
         let name = SegmentName { partition, base: range.start, generation: 1 + epoch.0 % GENERATION_MAX };
-        self.begin_rewrite(slot, Rewrite::of_gap(name, range.end, u64::MAX, self.wall_ms()));
+        self.begin_rewrite(slot, SegmentRewrite::of_gap(name, range.end, u64::MAX, self.wall_ms()));
         Some(FolderName(partition))
     }
 
-    fn begin_rewrite(&mut self, slot: Slot, job: Rewrite) {
-        self.rewriting = Some(Box::new(Rewriting { slot, job, waits: Waits::No, rests_until: self.now }));
+    fn begin_rewrite(&mut self, slot: Slot, job: SegmentRewrite) {
+        self.rewriting =
+            Some(Box::new(RunningRewrite { slot, job, waits: RewriteWait::No, rests_until: self.now }));
     }
 
     /// Answers [`RepairEvent::Wanted`] with batches from the start of the range.
@@ -159,10 +165,10 @@ impl Storage {
     /// # Errors
     /// Fails if a batch is damaged or out of place. What is still missing is wanted again.
     pub(crate) fn supply(&mut self, batches: Bytes) -> Result<(), BatchError> {
-        let Some(rewriting) = self.rewriting.as_mut().filter(|r| r.waits == Waits::ForBatches) else {
+        let Some(rewriting) = self.rewriting.as_mut().filter(|r| r.waits == RewriteWait::ForBatches) else {
             return Ok(());
         };
-        rewriting.waits = Waits::No;
+        rewriting.waits = RewriteWait::No;
         let (slot, range) = (rewriting.slot, rewriting.job.range.clone());
         let partition = rewriting.job.name.partition;
         let room = match self.live(slot).filter(|log| log.partition == partition) {
@@ -186,8 +192,8 @@ impl Storage {
     pub(crate) fn cancel_rewrite(&mut self) {
         if let Some(rewriting) = &mut self.rewriting {
             rewriting.job.cancel();
-            if rewriting.waits != Waits::ForDisk {
-                (rewriting.waits, rewriting.rests_until) = (Waits::No, self.now);
+            if rewriting.waits != RewriteWait::ForDisk {
+                (rewriting.waits, rewriting.rests_until) = (RewriteWait::No, self.now);
             }
         }
     }
@@ -208,30 +214,32 @@ impl Storage {
 
     /// Returns the log of the rewrite under way, and how much of it is done in percent.
     pub(crate) fn rewrite_progress(&self) -> Option<(Slot, u8)> {
-        let Rewriting { slot, job: Rewrite { range, written, .. }, .. } = self.rewriting.as_deref()?;
+        let RunningRewrite { slot, job: SegmentRewrite { range, written, .. }, .. } =
+            self.rewriting.as_deref()?;
         let share =
             u128::from(written.0 - range.start.0) * 100 / u128::from(range.end.0 - range.start.0).max(1);
         Some((*slot, u8::try_from(share).unwrap_or(100)))
     }
 
     pub(super) fn rewrite_due(&self) -> Option<Instant> {
-        self.rewriting.as_ref().filter(|r| r.waits == Waits::No).map(|r| r.rests_until)
+        self.rewriting.as_ref().filter(|r| r.waits == RewriteWait::No).map(|r| r.rests_until)
     }
 
     pub(super) fn step_rewrite(&mut self, noted: &dyn Noted) {
         let (now, rate) = (self.now, self.repair_rate());
-        let may_go_on =
-            |r: &&mut Box<Rewriting>| matches!(r.waits, Waits::No | Waits::ForLog) && r.rests_until <= now;
+        let may_go_on = |r: &&mut Box<RunningRewrite>| {
+            matches!(r.waits, RewriteWait::No | RewriteWait::ForLog) && r.rests_until <= now
+        };
         let Some(rewriting) = self.rewriting.as_mut().filter(may_go_on) else { return };
         let slot = rewriting.slot;
-        match rewriting.job.next(&History(noted.epochs(slot))) {
-            Next::Disk(todo) => {
+        match rewriting.job.next(&StoredEpochs(noted.epochs(slot))) {
+            RewriteStep::Disk(todo) => {
                 (rewriting.waits, rewriting.rests_until) =
-                    (Waits::ForDisk, now + time_for(todo.bytes() / 2, rate));
-                self.ask(UnderWay::Rewrite, |op| todo.into_op(op));
+                    (RewriteWait::ForDisk, now + time_for(todo.bytes() / 2, rate));
+                self.ask(StorageOp::Rewrite, |op| todo.into_op(op));
             }
-            Next::Wants(range) => {
-                rewriting.waits = Waits::ForBatches;
+            RewriteStep::Wants(range) => {
+                rewriting.waits = RewriteWait::ForBatches;
                 let is_copy = rewriting.job.is_copy();
                 let log = self.live(slot).filter(|_| !is_copy);
                 let kept =
@@ -241,10 +249,10 @@ impl Storage {
                     None => self.events.push_back(StorageEvent::Repair(slot, RepairEvent::Wanted(range))),
                 }
             }
-            Next::Done(new) => {
-                rewriting.waits = Waits::ForLog;
+            RewriteStep::Done(new) => {
+                rewriting.waits = RewriteWait::ForLog;
                 let work = self.log(slot).and_then(|log| log.work.as_deref());
-                if new.is_none() || !matches!(work, Some(Work::Amend(_) | Work::Seek(_))) {
+                if new.is_none() || !matches!(work, Some(LogTask::Amend(_) | LogTask::Seek(_))) {
                     self.end_rewrite(new);
                 }
             }
@@ -253,7 +261,7 @@ impl Storage {
 
     pub(super) fn on_rewrite_event(&mut self, event: DiskEvent) {
         let rewriting = self.rewriting.as_mut().expect("an operation belongs to a rewrite");
-        rewriting.waits = Waits::No;
+        rewriting.waits = RewriteWait::No;
         if let Err(error) = rewriting.job.on_disk(event) {
             let SegmentName { partition, .. } = rewriting.job.name;
             tracing::error!(%partition, %error, "a segment could not be rewritten; trying again later");
@@ -262,7 +270,7 @@ impl Storage {
     }
 
     fn end_rewrite(&mut self, new: Option<SegmentMeta>) {
-        let Rewriting { slot, job, .. } = *self.rewriting.take().expect("the caller saw it");
+        let RunningRewrite { slot, job, .. } = *self.rewriting.take().expect("the caller saw it");
         // The owner hears of the end before it hears that the log is whole, and forgets its repair.
         let ended = RepairEvent::Ended { range: job.range, is_done: new.is_some() };
         self.events.push_back(StorageEvent::Repair(slot, ended));
@@ -276,7 +284,7 @@ impl Storage {
     fn replace_segment(&mut self, slot: Slot, old: Option<SegmentName>, new: SegmentMeta) {
         let log = self.logs[slot.0 as usize].as_deref_mut().expect("it is live");
         let at = log.segments.partition_point(|segment| segment.base < new.base);
-        marks::reach(Branch::SegmentReplaced);
+        marks::reach(RareBranch::SegmentReplaced);
         let before = log.segment_bytes;
         if let Some(name) = old {
             assert_eq!(name, log.name(&log.segments[at]), "segments do not change under a rewrite");

@@ -5,8 +5,8 @@
 //! the active segment is closed. The log then has no timer until its next append.
 
 use super::index::IndexState;
-use super::log::Log;
-use super::{Stop, Storage};
+use super::log::PartitionLog;
+use super::{Storage, StorageShutdown};
 use crate::log::Slot;
 use crate::time::Instant;
 
@@ -15,7 +15,7 @@ const AGAIN_MS: i64 = 10_000;
 
 impl Storage {
     /// Returns when the log is due to roll, in ms since the epoch, or `None` if nothing waits for a roll.
-    fn roll_ms(&self, log: &Log) -> Option<i64> {
+    fn roll_ms(&self, log: &PartitionLog) -> Option<i64> {
         let config = &log.config;
         let deletes = config.delete && (config.retention_ms.is_some() || config.retention_bytes.is_some());
         let unmoved = log.tail.get(log.tail_moved);
@@ -50,7 +50,11 @@ impl Storage {
     }
 
     fn first_roll(&self) -> Option<(i64, Slot)> {
-        self.retention.rolls.first().copied().filter(|_| self.is_running() && self.stop == Stop::No)
+        self.retention
+            .rolls
+            .first()
+            .copied()
+            .filter(|_| self.is_running() && self.stop == StorageShutdown::No)
     }
 
     pub(super) fn roll_due(&self) -> Option<Instant> {

@@ -1,7 +1,7 @@
 //! Drives `Storage`: handles journal events, returns disk operations, and takes care of timeouts and shutdown.
 
-use super::{Noted, Phase, Stop, Storage, StorageEvent, UnderWay};
-use crate::log::adopted::Progress;
+use super::{Noted, Storage, StorageEvent, StorageOp, StoragePhase, StorageShutdown};
+use crate::log::adopted::ViewStep;
 use crate::log::disk::{DiskEvent, DiskOp};
 use crate::log::journal::{AppendRefused, JournalEvent};
 use crate::time::Instant;
@@ -28,14 +28,14 @@ impl Storage {
     /// translated into reads of the underlying journal file.
     fn poll_real_op(&mut self, now: Instant, noted: &dyn Noted) -> Option<DiskOp> {
         while let Some(op) = self.poll_any_op(now, noted) {
-            if matches!(&op, DiskOp::Read { op, .. } if matches!(self.under_way.get(op), Some(UnderWay::Return(_))))
+            if matches!(&op, DiskOp::Read { op, .. } if matches!(self.under_way.get(op), Some(StorageOp::Return(_))))
             {
                 return Some(op);
             }
             match self.views.begin(op) {
-                Progress::Disk(op) => return Some(op),
-                Progress::Done(event) => self.handle(now, event),
-                Progress::Checked(op, content) => self.on_checked(op, content),
+                ViewStep::Disk(op) => return Some(op),
+                ViewStep::Done(event) => self.handle(now, event),
+                ViewStep::Checked(op, content) => self.on_checked(op, content),
             }
         }
         self.view_reads.pop_front().filter(|_| !self.is_over())
@@ -78,7 +78,7 @@ impl Storage {
             return None;
         }
         // The events of restored logs must be drained before any of these logs is read.
-        if matches!(self.phase, Phase::Recovering(_)) && !self.events.is_empty() {
+        if matches!(self.phase, StoragePhase::Recovering(_)) && !self.events.is_empty() {
             return self.ops.pop_front();
         }
         self.poll_journal_op(now).or_else(|| self.ops.pop_front()).or_else(|| self.poll_reader_op())
@@ -136,11 +136,11 @@ impl Storage {
         }
         // On a full disk, the journal has no room for the notes of
         // pending drops. The clean checkpoint records them instead.
-        if self.stop == Stop::Dropping
+        if self.stop == StorageShutdown::Dropping
             && self.is_running()
             && self.write_drops() != Err(AppendRefused::Overloaded)
         {
-            self.stop = Stop::Flushing;
+            self.stop = StorageShutdown::Flushing;
             let journal = self.journal.as_mut().expect("the log runs");
             // The last checkpoint then need not name the departed logs, and older releases can read it.
             if !self.handoffs.departed.is_empty() {
@@ -212,22 +212,22 @@ impl Storage {
 
     /// Dispatches the result of a disk operation that `Storage` itself issued. The journal, the reader and the
     /// compaction job handle the results of their own operations.
-    pub(super) fn on_done(&mut self, what: UnderWay, event: DiskEvent) {
+    pub(super) fn on_done(&mut self, what: StorageOp, event: DiskEvent) {
         match what {
-            UnderWay::Return(step) => self.on_return_event(step, event),
-            UnderWay::Recovery => self.on_recovery_event(event),
-            UnderWay::SyncLeaving(slot, file) => self.on_leaving_synced(slot, file, event),
-            UnderWay::Scrub => self.on_scrub_event(event),
-            UnderWay::Rewrite => self.on_rewrite_event(event),
-            UnderWay::SyncFile(..) | UnderWay::SyncFolder(..) | UnderWay::Replace => {
+            StorageOp::Return(step) => self.on_return_event(step, event),
+            StorageOp::Recovery => self.on_recovery_event(event),
+            StorageOp::SyncLeaving(slot, file) => self.on_leaving_synced(slot, file, event),
+            StorageOp::Scrub => self.on_scrub_event(event),
+            StorageOp::Rewrite => self.on_rewrite_event(event),
+            StorageOp::SyncFile(..) | StorageOp::SyncFolder(..) | StorageOp::Replace => {
                 self.on_checkpoint_event(what, event);
             }
-            UnderWay::RemoveGhost(partition) => {
+            StorageOp::RemoveGhost(partition) => {
                 self.log_failure(&event, "cannot remove a folder that belongs to no log");
-                self.ask(UnderWay::SyncGhost(partition), |op| DiskOp::SyncFolder { op, partition });
+                self.ask(StorageOp::SyncGhost(partition), |op| DiskOp::SyncFolder { op, partition });
             }
-            UnderWay::SyncGhost(partition) => self.folder_removed(partition),
-            UnderWay::RemoveOld(name) => {
+            StorageOp::SyncGhost(partition) => self.folder_removed(partition),
+            StorageOp::RemoveOld(name) => {
                 self.log_failure(&event, "cannot remove a file that belongs to no log");
                 self.on_old_removed(name);
             }
@@ -247,31 +247,31 @@ impl Storage {
     pub fn stop(&mut self, now: Instant) {
         self.now = now;
         match &self.phase {
-            Phase::Recovering(_) => {
-                self.phase = Phase::Stopped;
+            StoragePhase::Recovering(_) => {
+                self.phase = StoragePhase::Stopped;
                 self.ops.clear();
                 self.events.push_back(StorageEvent::Stopped);
             }
-            Phase::Running if self.stop == Stop::No => {
-                self.stop = Stop::Dropping;
+            StoragePhase::Running if self.stop == StorageShutdown::No => {
+                self.stop = StorageShutdown::Dropping;
                 self.stay();
                 self.cancel_compaction();
                 self.cancel_rewrite();
                 self.go_on();
             }
-            Phase::Running | Phase::Stopped | Phase::Failed => {}
+            StoragePhase::Running | StoragePhase::Stopped | StoragePhase::Failed => {}
         }
     }
 
     fn on_journal_stopped(&mut self) {
-        if self.stop == Stop::Flushing {
-            self.stop = Stop::Settling;
+        if self.stop == StorageShutdown::Flushing {
+            self.stop = StorageShutdown::Settling;
         }
     }
 
     /// Completes shutdown once the final checkpoint is written, or if it cannot be written.
     fn settle_stop(&mut self) {
-        if self.stop != Stop::Settling
+        if self.stop != StorageShutdown::Settling
             || !self.is_running()
             || self.compactions.is_busy()
             || self.rewriting.is_some()
@@ -282,7 +282,7 @@ impl Storage {
         // journal holds everything, and the next start replays it.
         let gives_up = self.no_space_until.is_some();
         if gives_up || self.checkpoints.is_clean() {
-            self.phase = Phase::Stopped;
+            self.phase = StoragePhase::Stopped;
             self.events.push_back(StorageEvent::Stopped);
         }
     }

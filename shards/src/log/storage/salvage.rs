@@ -12,11 +12,11 @@ use crate::log::checkpoint::LogState;
 use crate::log::journal::{OnDamage, RecoveryReport};
 use crate::log::storage::Owned;
 use crate::log::{Lsn, Mark, Note, Slot};
-use crate::marks::{self, Branch};
+use crate::marks::{self, RareBranch};
 
 /// What recovery knows of one log at the entry that it replays.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Replayed {
+pub(super) struct LogReplayState {
     /// The last journal entry that the checkpoint's replication state reflects.
     pub noted: Lsn,
     committed: Offset,
@@ -30,7 +30,7 @@ pub(super) struct Replayed {
     pub in_segments: Option<Offset>,
 }
 
-impl Replayed {
+impl LogReplayState {
     pub fn of(state: &LogState) -> Self {
         let epoch = state.epochs.iter().rfind(|(_, start)| *start < state.end).map(|&(epoch, _)| epoch);
         let epoch = epoch.filter(|_| state.noted == state.moved);
@@ -68,7 +68,7 @@ impl Storage {
 
     /// Notes that entries up to `upto` are lost, of one partition or of any.
     pub(super) fn on_lost(&mut self, partition: Option<PartitionId>, upto: Lsn) {
-        marks::reach(Branch::JournalEntriesLost);
+        marks::reach(RareBranch::JournalEntriesLost);
         self.has_lost_logs |= partition.is_none();
         let slots: Vec<Slot> = match partition {
             Some(partition) => self.replayed_log(partition, upto).into_iter().collect(),
@@ -90,7 +90,7 @@ impl Storage {
         let is_doubtful = before.is_behind_damage && before.is_replicated && before.epoch != epoch;
         if base < log.end || is_doubtful {
             self.rewind(slot, before.committed.max(log.start).min(base), lsn, lsn <= before.noted);
-            marks::reach(Branch::SalvageRewinds);
+            marks::reach(RareBranch::SalvageRewinds);
         }
         let end = self.log(slot).expect("the caller found it").end;
         if end < base {
@@ -110,7 +110,7 @@ impl Storage {
     /// Lets a log that was found without a checkpoint begin at offset 0, with a hole before `first`. Other replicas know
     /// whether those records were deleted.
     pub(super) fn doubt_start(&mut self, slot: Slot, first: Offset) {
-        marks::reach(Branch::LogStartUnknown);
+        marks::reach(RareBranch::LogStartUnknown);
         self.note_missing(slot, Offset::ZERO..first, false);
         self.change_damage(slot, |damage| damage.is_start_unknown = true);
     }
@@ -137,7 +137,7 @@ impl Storage {
     /// the journal ends earlier than the other files say.
     pub(super) fn end_salvage(
         &mut self,
-        logs: &[Replayed],
+        logs: &[LogReplayState],
         start: Start,
         report: &RecoveryReport,
         cuts: &mut Vec<(Slot, Offset)>,

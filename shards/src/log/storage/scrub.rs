@@ -13,17 +13,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::log::Log;
-use super::{Noted, ReadFault, Stop, Storage, UnderWay};
+use super::log::PartitionLog;
+use super::{Noted, ReadFault, Storage, StorageOp, StorageShutdown};
 use crate::ids::Offset;
 use crate::log::Slot;
 use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, SegmentName};
-use crate::log::history::History;
+use crate::log::history::StoredEpochs;
 use crate::log::reader::index_bytes_max;
-use crate::log::repair::{Step, Walk};
+use crate::log::repair::{SegmentWalk, SegmentWalkStep};
 use crate::log::segment::SegmentMeta;
 use crate::log::segment::index::Index;
-use crate::marks::{self, Branch};
+use crate::marks::{self, RareBranch};
 use crate::time::Instant;
 
 const SLICES_MAX: u64 = 1024;
@@ -37,19 +37,19 @@ const REST: Duration = Duration::from_millis(100);
 pub(super) struct Scrubber {
     /// The length of a round, or `None` for no rounds.
     pub every: Option<Duration>,
-    urgent: BTreeSet<(Slot, Check)>,
+    urgent: BTreeSet<(Slot, ScrubTarget)>,
     /// What is left of the last slice, and the bytes per second at which it is read.
-    routine: (VecDeque<(Slot, Check)>, u64),
+    routine: (VecDeque<(Slot, ScrubTarget)>, u64),
     /// The next slice, counted from the Unix epoch.
     slice: Option<u64>,
-    job: Option<Job>,
+    job: Option<ScrubJob>,
     is_waiting: bool,
     rests_until: Instant,
     pub bytes: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Check {
+enum ScrubTarget {
     /// Whether all segments are in the folder. A file that is open can still be read after it was removed.
     Folder,
     /// The segment with this base offset.
@@ -57,25 +57,25 @@ enum Check {
 }
 
 #[derive(Debug)]
-struct Job {
+struct ScrubJob {
     slot: Slot,
     is_urgent: bool,
-    /// The value of `Log::changes` at the start. If it changes, the files may differ on purpose.
+    /// The value of `PartitionLog::changes` at the start. If it changes, the files may differ on purpose.
     changes: u32,
-    what: What,
+    what: ScrubStage,
 }
 
 #[derive(Debug)]
-enum What {
+enum ScrubStage {
     Folder(Vec<SegmentMeta>),
-    Segment(Box<Walk>),
+    Segment(Box<SegmentWalk>),
     Index(SegmentName),
 }
 
 impl Scrubber {
     /// Whether a check of the log that must not be lost waits or runs.
     pub fn is_urgent_for(&self, slot: Slot) -> bool {
-        self.urgent.range((slot, Check::Folder)..).next().is_some_and(|(of, _)| *of == slot)
+        self.urgent.range((slot, ScrubTarget::Folder)..).next().is_some_and(|(of, _)| *of == slot)
             || self.job.as_ref().is_some_and(|job| job.slot == slot && job.is_urgent)
     }
 
@@ -92,7 +92,9 @@ impl Storage {
         for slot in self.slots().collect::<Vec<_>>() {
             self.check_folder(slot);
             let segments = &self.logs[slot.0 as usize].as_ref().expect("it is live").segments;
-            self.scrubber.urgent.extend(segments.iter().map(|segment| (slot, Check::Segment(segment.base))));
+            self.scrubber
+                .urgent
+                .extend(segments.iter().map(|segment| (slot, ScrubTarget::Segment(segment.base))));
         }
         self.renew_journal();
     }
@@ -117,26 +119,27 @@ impl Storage {
 
     pub(super) fn check_folder(&mut self, slot: Slot) {
         if self.repairs && self.live(slot).is_some_and(|log| !log.segments.is_empty()) {
-            self.scrubber.urgent.insert((slot, Check::Folder));
+            self.scrubber.urgent.insert((slot, ScrubTarget::Folder));
         }
     }
 
     /// Has a segment checked that could not be read or synced.
     pub(super) fn check_segment(&mut self, slot: Slot, base: Offset) {
-        let is_running = |job: &Job| match &job.what {
-            What::Segment(walk) => job.is_urgent && job.slot == slot && walk.name.base == base,
-            What::Folder(_) | What::Index(_) => false,
+        let is_running = |job: &ScrubJob| match &job.what {
+            ScrubStage::Segment(walk) => job.is_urgent && job.slot == slot && walk.name.base == base,
+            ScrubStage::Folder(_) | ScrubStage::Index(_) => false,
         };
         if self.repairs && !self.scrubber.job.as_ref().is_some_and(is_running) {
-            self.scrubber.urgent.insert((slot, Check::Segment(base)));
+            self.scrubber.urgent.insert((slot, ScrubTarget::Segment(base)));
         }
     }
 
     /// Has the segment checked in which a read has met a batch of another history at `offset`. Returns the read's fault.
     pub(crate) fn on_foreign_batch(&mut self, slot: Slot, offset: Offset) -> ReadFault {
-        let holder = |log: &Log| Some(log.name(log.segments.iter().find(|segment| segment.end > offset)?));
+        let holder =
+            |log: &PartitionLog| Some(log.name(log.segments.iter().find(|segment| segment.end > offset)?));
         let Some(file) = self.live(slot).and_then(holder) else { return ReadFault::Gone };
-        marks::reach(Branch::ForeignBatchRead);
+        marks::reach(RareBranch::ForeignBatchRead);
         self.reader.forget(file);
         self.check_segment(slot, file.base);
         ReadFault::Foreign { file, offset }
@@ -144,7 +147,7 @@ impl Storage {
 
     /// Notes that a segment's file is missing or too short.
     pub(super) fn on_file_lacking(&mut self, slot: Slot, segment: &SegmentMeta) {
-        marks::reach(Branch::SegmentFileLacking);
+        marks::reach(RareBranch::SegmentFileLacking);
         self.on_damaged(slot, segment, segment.base..segment.base);
         self.check_segment(slot, segment.base);
     }
@@ -167,7 +170,7 @@ impl Storage {
 
     pub(super) fn scrub_due(&self) -> Option<Instant> {
         let Scrubber { urgent, routine, slice, job, is_waiting, rests_until, .. } = &self.scrubber;
-        if *is_waiting || !self.is_running() || self.stop != Stop::No {
+        if *is_waiting || !self.is_running() || self.stop != StorageShutdown::No {
             return None;
         }
         if job.is_some() || !urgent.is_empty() || !routine.0.is_empty() {
@@ -196,9 +199,11 @@ impl Storage {
             let id = seed ^ (log.partition.topic.0 as u64) ^ (u64::from(log.partition.index.0) << 40);
             let is_due =
                 |base: u64| ((id ^ base).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) % count == slice % count;
-            checks.extend((is_due(u64::MAX) && !log.segments.is_empty()).then_some((slot, Check::Folder)));
+            checks.extend(
+                (is_due(u64::MAX) && !log.segments.is_empty()).then_some((slot, ScrubTarget::Folder)),
+            );
             for segment in log.segments.iter().filter(|segment| is_due(segment.base.0)) {
-                checks.push_back((slot, Check::Segment(segment.base)));
+                checks.push_back((slot, ScrubTarget::Segment(segment.base)));
                 bytes += segment.bytes;
             }
         }
@@ -208,14 +213,14 @@ impl Storage {
 
     pub(super) fn step_scrub(&mut self, noted: &dyn Noted) {
         let scrubber = &mut self.scrubber;
-        if scrubber.is_waiting || !self.repairs || self.stop != Stop::No {
+        if scrubber.is_waiting || !self.repairs || self.stop != StorageShutdown::No {
             return;
         }
         if !scrubber.urgent.is_empty()
             && let Some(job) = scrubber.job.take_if(|job| !job.is_urgent)
         {
-            if let What::Segment(walk) = job.what {
-                scrubber.routine.0.push_front((job.slot, Check::Segment(walk.name.base)));
+            if let ScrubStage::Segment(walk) = job.what {
+                scrubber.routine.0.push_front((job.slot, ScrubTarget::Segment(walk.name.base)));
             }
             scrubber.rests_until = self.now;
         }
@@ -236,29 +241,31 @@ impl Storage {
         self.go_on_checking(noted);
     }
 
-    fn begin_check(&mut self, slot: Slot, check: Check, is_urgent: bool) {
+    fn begin_check(&mut self, slot: Slot, check: ScrubTarget, is_urgent: bool) {
         let Some(log) = self.live(slot).filter(|_| !self.handoffs.is_frozen(slot)) else { return };
         let changes = log.changes;
         let what = match check {
-            Check::Folder => What::Folder(log.segments.clone()),
-            Check::Segment(base) => {
+            ScrubTarget::Folder => ScrubStage::Folder(log.segments.clone()),
+            ScrubTarget::Segment(base) => {
                 let Ok(at) = log.segments.binary_search_by_key(&base, |segment| segment.base) else { return };
                 let (name, segment) = (log.name(&log.segments[at]), log.segments[at]);
-                let walk = Walk::new(name, segment, log.config.compact);
+                let walk = SegmentWalk::new(name, segment, log.config.compact);
                 self.views.forget(name);
-                What::Segment(Box::new(walk))
+                ScrubStage::Segment(Box::new(walk))
             }
         };
-        self.scrubber.job = Some(Job { slot, is_urgent, changes, what });
+        self.scrubber.job = Some(ScrubJob { slot, is_urgent, changes, what });
     }
 
     /// Whether the files of the log are as they were when `job` began, or else grown. If not, the check begins again.
-    fn still_holds(&mut self, job: &Job) -> bool {
+    fn still_holds(&mut self, job: &ScrubJob) -> bool {
         let Some(log) = self.live(job.slot) else { return false };
         let (check, is_there) = match &job.what {
-            What::Folder(_) => (Check::Folder, true),
-            What::Segment(walk) => (Check::Segment(walk.name.base), self.has_segment(job.slot, walk.name)),
-            What::Index(name) => (Check::Segment(name.base), self.has_segment(job.slot, *name)),
+            ScrubStage::Folder(_) => (ScrubTarget::Folder, true),
+            ScrubStage::Segment(walk) => {
+                (ScrubTarget::Segment(walk.name.base), self.has_segment(job.slot, walk.name))
+            }
+            ScrubStage::Index(name) => (ScrubTarget::Segment(name.base), self.has_segment(job.slot, *name)),
         };
         if is_there && log.changes == job.changes && log.notes.is_empty() {
             return true;
@@ -286,15 +293,15 @@ impl Storage {
             (self.scrubber.job, self.scrubber.rests_until) = (Some(job), self.now + REST);
             return;
         }
-        let history = History(noted.epochs(job.slot));
+        let history = StoredEpochs(noted.epochs(job.slot));
         loop {
-            let What::Segment(walk) = &mut job.what else {
-                break self.ask(UnderWay::Scrub, |op| DiskOp::ListFolder { op, partition });
+            let ScrubStage::Segment(walk) = &mut job.what else {
+                break self.ask(StorageOp::Scrub, |op| DiskOp::ListFolder { op, partition });
             };
             let (segment, file) = (walk.segment, FileName::Segment(walk.name));
             match walk.step(&history) {
-                Step::Batch(..) => {}
-                Step::End => {
+                SegmentWalkStep::Batch(..) => {}
+                SegmentWalkStep::End => {
                     let name = walk.name;
                     // The index of the active segment is still being written.
                     if self.live(job.slot).is_some_and(|log| log.is_growing && log.moved.end <= segment.end)
@@ -302,22 +309,22 @@ impl Storage {
                     {
                         return;
                     }
-                    job.what = What::Index(name);
+                    job.what = ScrubStage::Index(name);
                     let len = u32::try_from(index_bytes_max(segment.bytes)).unwrap_or(u32::MAX);
-                    break self.ask(UnderWay::Scrub, |op| DiskOp::Read {
+                    break self.ask(StorageOp::Scrub, |op| DiskOp::Read {
                         op,
                         file: FileName::Index(name),
                         position: 0,
                         len,
                     });
                 }
-                Step::Gap(_) if !self.still_holds(&job) => return,
-                Step::Gap(gap) => self.on_damaged(job.slot, &segment, gap),
-                Step::Read { position, len } => {
+                SegmentWalkStep::Gap(_) if !self.still_holds(&job) => return,
+                SegmentWalkStep::Gap(gap) => self.on_damaged(job.slot, &segment, gap),
+                SegmentWalkStep::Read { position, len } => {
                     let rate = if job.is_urgent { self.repair_rate() } else { self.scrubber.routine.1 };
                     self.scrubber.rests_until = self.now + time_for(len.into(), rate.min(self.repair_rate()));
                     self.scrubber.bytes += u64::from(len);
-                    break self.ask(UnderWay::Scrub, |op| DiskOp::Read { op, file, position, len });
+                    break self.ask(StorageOp::Scrub, |op| DiskOp::Read { op, file, position, len });
                 }
             }
         }
@@ -328,14 +335,14 @@ impl Storage {
         self.scrubber.is_waiting = false;
         let mut job = self.scrubber.job.take().expect("an operation belongs to a check");
         let result = match (event, &mut job.what) {
-            (DiskEvent::Read { result, .. }, What::Segment(walk)) => {
+            (DiskEvent::Read { result, .. }, ScrubStage::Segment(walk)) => {
                 walk.on_read(result).map(|()| self.scrubber.job = Some(job))
             }
-            (DiskEvent::Read { result, .. }, &mut What::Index(name)) => {
+            (DiskEvent::Read { result, .. }, &mut ScrubStage::Index(name)) => {
                 return self.on_index_checked(job, name, result);
             }
-            (DiskEvent::Done { result, .. }, What::Index(_)) => result,
-            (DiskEvent::FolderListed { result, .. }, What::Folder(_)) => {
+            (DiskEvent::Done { result, .. }, ScrubStage::Index(_)) => result,
+            (DiskEvent::FolderListed { result, .. }, ScrubStage::Folder(_)) => {
                 result.map(|files| self.on_folder_checked(&job, files))
             }
             (event, _) => unreachable!("{event:?} answers nothing of a check"),
@@ -346,7 +353,7 @@ impl Storage {
     }
 
     /// Removes an index that is damaged. That is no loss, and a power cut may cause it: reads rebuild one in memory.
-    fn on_index_checked(&mut self, job: Job, name: SegmentName, read: Result<Bytes, DiskError>) {
+    fn on_index_checked(&mut self, job: ScrubJob, name: SegmentName, read: Result<Bytes, DiskError>) {
         let is_damaged = match read {
             Ok(bytes) => Index::load(&name, &bytes, u64::MAX).bad.is_some(),
             Err(error) => error.is_rot(),
@@ -354,13 +361,15 @@ impl Storage {
         let is_idle = self.live(job.slot).is_some_and(|log| log.work.is_none());
         if is_damaged && is_idle && self.has_segment(job.slot, name) && self.still_holds(&job) {
             tracing::warn!(partition = %name.partition, index = %name, "removing a damaged index; no record is affected");
-            self.ask(UnderWay::Scrub, |op| DiskOp::Remove { op, file: FileName::Index(name) });
+            self.ask(StorageOp::Scrub, |op| DiskOp::Remove { op, file: FileName::Index(name) });
             (self.scrubber.job, self.scrubber.is_waiting) = (Some(job), true);
         }
     }
 
-    fn on_folder_checked(&mut self, job: &Job, mut files: Vec<(FileName, u64)>) {
-        let (What::Folder(segments), Some(partition)) = (&job.what, self.partition(job.slot)) else { return };
+    fn on_folder_checked(&mut self, job: &ScrubJob, mut files: Vec<(FileName, u64)>) {
+        let (ScrubStage::Folder(segments), Some(partition)) = (&job.what, self.partition(job.slot)) else {
+            return;
+        };
         files.sort_unstable();
         for segment in segments {
             let name = SegmentName { partition, base: segment.base, generation: segment.generation };

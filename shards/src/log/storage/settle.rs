@@ -5,10 +5,13 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use super::index::{GrowingIndex, IndexState};
-use super::log::{PendingNote, Tidy};
+use super::log::{PendingNote, StrayFiles};
 use super::moves::SEEK_BYTES;
-use super::work::{Amend, Amendment, Growth, Move, Seek, Then, Work, end_mark};
-use super::{NO_SPACE_RETRY, Phase, Storage, UnderWay};
+use super::work::{
+    ActiveSegmentEffect, FileChange, FileChangeEffect, FileChanges, LogTask, SegmentMove, TruncationScan,
+    end_mark,
+};
+use super::{NO_SPACE_RETRY, Storage, StorageOp, StoragePhase};
 use crate::ids::Offset;
 use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, SegmentName};
 use crate::log::segment::SegmentMeta;
@@ -16,42 +19,42 @@ use crate::log::segment::format::{SEGMENT_HEADER_BYTES, Seed};
 use crate::log::segment::index::Index;
 use crate::log::segment::scan::{Check, Scanned, Scanner};
 use crate::log::{FatalReason, Note, Slot};
-use crate::marks::{self, Branch};
+use crate::marks::{self, RareBranch};
 
 impl Storage {
-    pub(super) fn on_work_event(&mut self, what: UnderWay, event: DiskEvent) {
+    pub(super) fn on_work_event(&mut self, what: StorageOp, event: DiskEvent) {
         match (what, event) {
-            (UnderWay::Put(slot), DiskEvent::Written { result, .. } | DiskEvent::Done { result, .. }) => {
+            (StorageOp::Put(slot), DiskEvent::Written { result, .. } | DiskEvent::Done { result, .. }) => {
                 self.on_put(slot, result)
             }
-            (UnderWay::PutIndex(slot), DiskEvent::Written { result, .. }) => self.on_put_index(slot, result),
-            (UnderWay::List(slot), DiskEvent::FolderListed { result, .. }) => self.on_listed(slot, result),
-            (UnderWay::Read(slot), DiskEvent::Read { result, .. }) => self.on_read(slot, result),
+            (StorageOp::PutIndex(slot), DiskEvent::Written { result, .. }) => self.on_put_index(slot, result),
+            (StorageOp::List(slot), DiskEvent::FolderListed { result, .. }) => self.on_listed(slot, result),
+            (StorageOp::Read(slot), DiskEvent::Read { result, .. }) => self.on_read(slot, result),
             (
-                UnderWay::Amend(slot, file),
+                StorageOp::Amend(slot, file),
                 DiskEvent::Done { result, .. } | DiskEvent::Written { result, .. },
             ) => {
                 self.on_amended(slot, file, result);
             }
-            (UnderWay::Amend(slot, file), DiskEvent::Synced { result, .. }) => match result {
+            (StorageOp::Amend(slot, file), DiskEvent::Synced { result, .. }) => match result {
                 Ok(()) => self.on_amended(slot, file, result),
                 Err(error) => self.fail(FatalReason::SegmentFailed { file, error }),
             },
-            (UnderWay::RemoveFolder(slot), DiskEvent::Done { result, .. }) => {
+            (StorageOp::RemoveFolder(slot), DiskEvent::Done { result, .. }) => {
                 self.on_folder_removed(slot, result);
             }
-            (UnderWay::SyncGone(slot), DiskEvent::Synced { .. }) => self.on_gone(slot),
+            (StorageOp::SyncGone(slot), DiskEvent::Synced { .. }) => self.on_gone(slot),
             (what, event) => unreachable!("{event:?} answers no operation of {what:?}"),
         }
     }
 
-    fn work_mut(&mut self, slot: Slot) -> &mut Work {
+    fn work_mut(&mut self, slot: Slot) -> &mut LogTask {
         let log = self.log_mut(slot).expect("a log with work is kept");
         log.work.as_deref_mut().expect("an operation belongs to a piece of work")
     }
 
-    /// Takes the current `Work` out of the log and returns it. The log then has no work in progress.
-    pub(super) fn take_work(&mut self, slot: Slot) -> Work {
+    /// Takes the current `LogTask` out of the log and returns it. The log then has no work in progress.
+    pub(super) fn take_work(&mut self, slot: Slot) -> LogTask {
         self.moves.works -= 1;
         let log = self.log_mut(slot).expect("a log with work is kept");
         *log.work.take().expect("a piece of work ends once")
@@ -90,14 +93,14 @@ impl Storage {
     }
 
     fn on_put(&mut self, slot: Slot, result: Result<(), DiskError>) {
-        let Work::Move(work) = self.work_mut(slot) else { unreachable!("a put belongs to a move") };
+        let LogTask::Move(work) = self.work_mut(slot) else { unreachable!("a put belongs to a move") };
         work.failed = result.err();
         work.under_way -= 1;
         self.end_move(slot);
     }
 
     fn on_put_index(&mut self, slot: Slot, result: Result<(), DiskError>) {
-        let Work::Move(work) = self.work_mut(slot) else { unreachable!("a put belongs to a move") };
+        let LogTask::Move(work) = self.work_mut(slot) else { unreachable!("a put belongs to a move") };
         work.under_way -= 1;
         if let Err(error) = result {
             tracing::warn!(%error, "index entries were not written; the index will have a gap");
@@ -106,13 +109,13 @@ impl Storage {
     }
 
     fn end_move(&mut self, slot: Slot) {
-        let Work::Move(Move { under_way: 0, .. }) = self.work_mut(slot) else { return };
-        let Work::Move(work) = self.take_work(slot) else { unreachable!("it was just seen") };
+        let LogTask::Move(SegmentMove { under_way: 0, .. }) = self.work_mut(slot) else { return };
+        let LogTask::Move(work) = self.take_work(slot) else { unreachable!("it was just seen") };
         let log = self.log_mut(slot).expect("a log with work is kept");
         let name = log.name(&work.segment);
         match work.failed {
             Some(error) if name.is_adopted() => {
-                log.leftover = Some(Box::new(Amendment::Remove(FileName::Index(name))));
+                log.leftover = Some(Box::new(FileChange::Remove(FileName::Index(name))));
                 self.on_link_failed(name, error);
                 self.reconsider(slot);
                 return;
@@ -120,7 +123,7 @@ impl Storage {
             Some(DiskError::NoSpace) => {
                 let file = FileName::Segment(name);
                 let kept = log.segments.last().filter(|_| !work.is_new).map(|last| last.bytes);
-                let leftover = kept.map_or(Amendment::Remove(file), |bytes| Amendment::Cut(file, bytes));
+                let leftover = kept.map_or(FileChange::Remove(file), |bytes| FileChange::Cut(file, bytes));
                 log.leftover = Some(Box::new(leftover));
                 log.folder_unsynced |= work.is_new;
                 self.on_no_space(&file);
@@ -189,11 +192,11 @@ impl Storage {
             let Some(at) = known(&name) else {
                 // The log may still turn out to be damaged. This file could then
                 // be all that is left of the missing part, so it must stay.
-                if matches!(&self.phase, Phase::Recovering(recovery) if recovery.is_rebuilding()) {
+                if matches!(&self.phase, StoragePhase::Recovering(recovery) if recovery.is_rebuilding()) {
                     return self.park(slot);
                 }
                 tracing::debug!(%file, bytes, "removing a file that an earlier incarnation left behind");
-                todo.push_back(Amendment::Remove(file));
+                todo.push_back(FileChange::Remove(file));
                 continue;
             };
             let kept = log.segments[at].bytes;
@@ -206,16 +209,16 @@ impl Storage {
                     %file, bytes, kept,
                     "truncating what an earlier incarnation wrote after its checkpoint"
                 );
-                todo.push_back(Amendment::Cut(file, kept));
+                todo.push_back(FileChange::Cut(file, kept));
             }
         }
         let compacted = log.segments.iter().filter(|s| s.compactions() > 0).map(|s| log.name(s));
-        if log.tidy == Tidy::Rebuilt
+        if log.tidy == StrayFiles::Rebuilt
             && !todo.is_empty()
             && let Some(any) = compacted.clone().next()
         {
-            let syncs = compacted.map(Amendment::Sync).chain([Amendment::SyncFolder(any)]).collect();
-            self.amend(slot, &[], syncs, Then::Secured);
+            let syncs = compacted.map(FileChange::Sync).chain([FileChange::SyncFolder(any)]).collect();
+            self.amend(slot, &[], syncs, FileChangeEffect::Secured);
             return;
         }
         let lacking = log.segments.iter().zip(is_there).filter(|(_, is_there)| !is_there);
@@ -242,16 +245,16 @@ impl Storage {
         // Nor must it find those that a killed incarnation has removed. They are no longer
         // listed, but a power loss would bring them back unless the folder is synced.
         self.log_mut(slot).expect("it was just found").folder_unsynced = true;
-        if self.amend(slot, &[], todo, Then::Tidied) {
+        if self.amend(slot, &[], todo, FileChangeEffect::Tidied) {
             self.reconsider(slot);
         }
     }
 
     fn on_read(&mut self, slot: Slot, result: Result<Bytes, DiskError>) {
         match self.work_mut(slot) {
-            Work::LoadIndex => self.on_index_loaded(slot, result),
-            Work::Seek(seek) if !seek.is_index_loaded => self.on_seek_index(slot, result),
-            Work::Seek(_) => self.on_seek_window(slot, result),
+            LogTask::LoadIndex => self.on_index_loaded(slot, result),
+            LogTask::Seek(seek) if !seek.is_index_loaded => self.on_seek_index(slot, result),
+            LogTask::Seek(_) => self.on_seek_window(slot, result),
             other => unreachable!("nothing is read for {other:?}"),
         }
     }
@@ -269,21 +272,21 @@ impl Storage {
         // truncated. It is removed, because it would mislead later searches.
         let mut todo = VecDeque::new();
         if bytes.len() as u64 > loaded.good_bytes {
-            todo.push_back(Amendment::Cut(FileName::Index(name), loaded.good_bytes));
+            todo.push_back(FileChange::Cut(FileName::Index(name), loaded.good_bytes));
             self.reader.forget(name);
         }
-        if self.amend(slot, &[], todo, Then::IndexLoaded(growing)) {
+        if self.amend(slot, &[], todo, FileChangeEffect::IndexLoaded(growing)) {
             self.reconsider(slot);
         }
     }
 
     fn on_seek_index(&mut self, slot: Slot, result: Result<Bytes, DiskError>) {
         let log = self.log(slot).expect("a log with work is kept");
-        let Some(Work::Seek(seek)) = log.work.as_deref() else { unreachable!("the caller saw it") };
+        let Some(LogTask::Seek(seek)) = log.work.as_deref() else { unreachable!("the caller saw it") };
         let segment = log.segments[seek.at];
         let index = Index::load(&log.name(&segment), &result.unwrap_or_default(), segment.bytes).index;
         let position = index.position_for(seek.end);
-        let Work::Seek(seek) = self.work_mut(slot) else { unreachable!("it was just seen") };
+        let LogTask::Seek(seek) = self.work_mut(slot) else { unreachable!("it was just seen") };
         seek.is_index_loaded = true;
         seek.hint = index.entries().iter().find(|entry| entry.position == position).map(|e| e.offset);
         seek.position = position;
@@ -293,18 +296,18 @@ impl Storage {
 
     fn seek_on(&mut self, slot: Slot) {
         let log = self.log(slot).expect("a log with work is kept");
-        let Some(Work::Seek(seek)) = log.work.as_deref() else { unreachable!("the caller saw it") };
+        let Some(LogTask::Seek(seek)) = log.work.as_deref() else { unreachable!("the caller saw it") };
         let segment = log.segments[seek.at];
         let file = FileName::Segment(log.name(&segment));
         let position = seek.position;
         let left = usize::try_from(segment.bytes.saturating_sub(position)).unwrap_or(usize::MAX);
         let len = u32::try_from(SEEK_BYTES.max(seek.need).min(left)).unwrap_or(u32::MAX);
-        self.ask(UnderWay::Read(slot), |op| DiskOp::Read { op, file, position, len });
+        self.ask(StorageOp::Read(slot), |op| DiskOp::Read { op, file, position, len });
     }
 
     fn on_seek_window(&mut self, slot: Slot, result: Result<Bytes, DiskError>) {
         let log = self.log(slot).expect("a log with work is kept");
-        let Some(Work::Seek(seek)) = log.work.as_deref() else { unreachable!("the caller saw it") };
+        let Some(LogTask::Seek(seek)) = log.work.as_deref() else { unreachable!("the caller saw it") };
         let segment = log.segments[seek.at];
         let name = log.name(&segment);
         let file = FileName::Segment(name);
@@ -337,7 +340,7 @@ impl Storage {
             _ if is_misled => self.seek_without_hint(slot),
             Scanned::Frame(frame) => self.cut_segment(slot, frame.position, segment, frame.base.min(end)),
             Scanned::Incomplete { need } if !is_cut_short => {
-                let Work::Seek(seek) = self.work_mut(slot) else { unreachable!("it was just seen") };
+                let LogTask::Seek(seek) = self.work_mut(slot) else { unreachable!("it was just seen") };
                 seek.reached = reached;
                 seek.position = position;
                 seek.need = need;
@@ -368,16 +371,16 @@ impl Storage {
     /// Applies a truncation to a segment in which damage hides the place to cut at. The file keeps its length, and is
     /// written anew without the batches behind the new end. Until then, a hole keeps reads from running on into them.
     fn cut_damaged(&mut self, slot: Slot) {
-        let Work::Seek(seek) = self.take_work(slot) else { unreachable!("the caller saw it") };
-        let Seek { lsn, end, at, .. } = *seek;
+        let LogTask::Seek(seek) = self.take_work(slot) else { unreachable!("the caller saw it") };
+        let TruncationScan { lsn, end, at, .. } = *seek;
         let log = self.log(slot).expect("a log with work is kept");
         let (mut segments, start) = (log.segments.clone(), log.moved.start.min(end));
         let removed: Vec<SegmentMeta> = segments.drain(at + 1..).collect();
         segments[at].end = end;
         self.reader.forget(log.name(&segments[at]));
-        marks::reach(Branch::TruncationInDamage);
+        marks::reach(RareBranch::TruncationInDamage);
         self.on_damaged(slot, &segments[at], Offset(end.0 - 1)..end);
-        let then = Then::Noted { lsn, segments, start, end, grows: Growth::Closed };
+        let then = FileChangeEffect::Noted { lsn, segments, start, end, grows: ActiveSegmentEffect::Closed };
         if self.amend(slot, &removed, VecDeque::new(), then) {
             self.reconsider(slot);
         }
@@ -404,7 +407,7 @@ impl Storage {
 
     /// Suspends the work on the log's files until [`Self::resume_work`] is called.
     pub(super) fn wait(&mut self, slot: Slot) {
-        self.log_mut(slot).expect("the caller found it").work = Some(Box::new(Work::Wait));
+        self.log_mut(slot).expect("the caller found it").work = Some(Box::new(LogTask::Wait));
         self.rekey(slot);
     }
 
@@ -419,7 +422,7 @@ impl Storage {
     /// its next update. Does nothing if the log is not suspended.
     pub(super) fn resume_work(&mut self, slot: Slot) {
         let Some(log) = self.log_mut(slot) else { return };
-        if matches!(log.work.as_deref(), Some(Work::Wait)) {
+        if matches!(log.work.as_deref(), Some(LogTask::Wait)) {
             log.work = None;
             if !log.is_ripe {
                 log.is_ripe = true;
@@ -431,7 +434,7 @@ impl Storage {
 
     /// Rescans the segment from its start to find the truncation position, because the index entry was wrong.
     fn seek_without_hint(&mut self, slot: Slot) {
-        let Work::Seek(seek) = self.work_mut(slot) else { unreachable!("the caller saw it") };
+        let LogTask::Seek(seek) = self.work_mut(slot) else { unreachable!("the caller saw it") };
         seek.hint = None;
         seek.reached = None;
         seek.need = 0;
@@ -445,8 +448,8 @@ impl Storage {
     ///
     /// Call this once the scan of the segment has found the truncation point.
     fn cut_segment(&mut self, slot: Slot, position: u64, segment: SegmentMeta, segment_end: Offset) {
-        let Work::Seek(seek) = self.take_work(slot) else { unreachable!("the caller saw it") };
-        let Seek { lsn, end, at, mut index, .. } = *seek;
+        let LogTask::Seek(seek) = self.take_work(slot) else { unreachable!("the caller saw it") };
+        let TruncationScan { lsn, end, at, mut index, .. } = *seek;
         let log = self.log(slot).expect("a log with work is kept");
         let name = log.name(&segment);
         let mut segments = log.segments.clone();
@@ -459,15 +462,16 @@ impl Storage {
         let index_bytes = growing.bytes;
         let start = log.moved.start.min(end);
         let todo = if name.is_adopted() {
-            VecDeque::from([Amendment::MarkEnd(SegmentName { base: segment_end, ..name })])
+            VecDeque::from([FileChange::MarkEnd(SegmentName { base: segment_end, ..name })])
         } else {
             VecDeque::from([
-                Amendment::Cut(FileName::Segment(name), position),
-                Amendment::Cut(FileName::Index(name), index_bytes),
+                FileChange::Cut(FileName::Segment(name), position),
+                FileChange::Cut(FileName::Index(name), index_bytes),
             ])
         };
         self.reader.cut(name, position);
-        let then = Then::Noted { lsn, segments, start, end, grows: Growth::Cut(growing) };
+        let then =
+            FileChangeEffect::Noted { lsn, segments, start, end, grows: ActiveSegmentEffect::Cut(growing) };
         self.amend(slot, &removed, todo, then);
     }
 
@@ -476,8 +480,8 @@ impl Storage {
     /// For example, the log was truncated to 100 and then to 50 before a restart. Replaying the truncation to 100 only
     /// updates the segment's metadata and closes it to appends. Replaying the truncation to 50 then fixes the file.
     fn cut_loosely(&mut self, slot: Slot, position: u64) {
-        let Work::Seek(seek) = self.take_work(slot) else { unreachable!("the caller saw it") };
-        let Seek { lsn, end, at, .. } = *seek;
+        let LogTask::Seek(seek) = self.take_work(slot) else { unreachable!("the caller saw it") };
+        let TruncationScan { lsn, end, at, .. } = *seek;
         let log = self.logs[slot.0 as usize].as_deref().expect("a log with work is kept");
         let mut segments = log.segments.clone();
         let is_taken_whole = log.notes.iter().any(|noticed| match noticed.note {
@@ -493,14 +497,14 @@ impl Storage {
             self.reader.forget(name);
         }
         let start = log.moved.start.min(end);
-        let then = Then::Noted { lsn, segments, start, end, grows: Growth::Closed };
+        let then = FileChangeEffect::Noted { lsn, segments, start, end, grows: ActiveSegmentEffect::Closed };
         if self.amend(slot, &removed, VecDeque::new(), then) {
             self.reconsider(slot);
         }
     }
 
     pub(super) fn on_amended(&mut self, slot: Slot, file: FileName, result: Result<(), DiskError>) {
-        let Work::Amend(amend) = self.work_mut(slot) else { unreachable!("it belongs to a file change") };
+        let LogTask::Amend(amend) = self.work_mut(slot) else { unreachable!("it belongs to a file change") };
         amend.under_way -= 1;
         if let Err(error) = result {
             amend.failed = Some((file, error));
@@ -509,7 +513,7 @@ impl Storage {
             self.go_on_amending(slot);
             return;
         }
-        let Work::Amend(Amend { failed, then, .. }) = self.take_work(slot) else {
+        let LogTask::Amend(FileChanges { failed, then, .. }) = self.take_work(slot) else {
             unreachable!("it was just seen");
         };
         match failed {
@@ -524,28 +528,28 @@ impl Storage {
     }
 
     /// Updates the log's in-memory state after a set of file operations has completed. `then` describes the update.
-    pub(super) fn amended(&mut self, slot: Slot, then: Then) {
+    pub(super) fn amended(&mut self, slot: Slot, then: FileChangeEffect) {
         let is_clean = self.is_clean_start;
-        if let Then::Noted { segments, .. } = &then {
+        if let FileChangeEffect::Noted { segments, .. } = &then {
             self.tell_reader(slot, segments);
         }
         let log = self.log_mut(slot).expect("the caller found it");
         match then {
-            Then::Tidied => {
-                log.tidy = Tidy::Tidied;
+            FileChangeEffect::Tidied => {
+                log.tidy = StrayFiles::Tidied;
                 self.compact_soon(slot);
             }
-            Then::Secured => {
-                log.tidy = Tidy::Unknown;
+            FileChangeEffect::Secured => {
+                log.tidy = StrayFiles::Unknown;
                 self.moves.untidy.push_back(slot);
             }
-            Then::Cleared => log.leftover = None,
-            Then::IndexLoaded(index) => {
+            FileChangeEffect::Cleared => log.leftover = None,
+            FileChangeEffect::IndexLoaded(index) => {
                 log.index = IndexState::Known(index);
                 // After a crash, the previous content of the file may come back, unless the file is synced.
                 log.index_unsynced |= !is_clean;
             }
-            Then::Noted { lsn, segments, start, end, grows } => {
+            FileChangeEffect::Noted { lsn, segments, start, end, grows } => {
                 let noticed = log.notes.pop_front().expect("the note waits until it takes effect");
                 assert_eq!(noticed.lsn, lsn, "notes take effect in order");
                 log.changes = log.changes.wrapping_add(1);
@@ -563,9 +567,9 @@ impl Storage {
                 log.moved.end = end;
                 log.dirty_from(end);
                 match grows {
-                    Growth::AsBefore => {}
-                    Growth::Closed => log.is_growing = false,
-                    Growth::Cut(index) => {
+                    ActiveSegmentEffect::AsBefore => {}
+                    ActiveSegmentEffect::Closed => log.is_growing = false,
+                    ActiveSegmentEffect::Cut(index) => {
                         let cut = *log.segments.last().expect("the segment that was cut is there");
                         log.is_growing = cut.generation == 0;
                         log.folder_unsynced |= cut.is_adopted();

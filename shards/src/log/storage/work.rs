@@ -19,18 +19,18 @@ const AMENDS_MAX: usize = 16;
 
 /// A piece of work on the files of one log, and its progress.
 #[derive(Debug)]
-pub(super) enum Work {
+pub(super) enum LogTask {
     /// Batches are being moved from the journal into a segment. Usually the batches are copied. For a high-volume log,
     /// a full journal file may be hard-linked as a new segment instead.
-    Move(Move),
+    Move(SegmentMove),
     /// The files in the log's folder are being listed.
     List,
     /// The index of the active segment is being read.
     LoadIndex,
     /// A segment is being scanned to find the file position at which to truncate it.
-    Seek(Box<Seek>),
+    Seek(Box<TruncationScan>),
     /// The log's files are being removed, truncated or synced, for example to apply a truncation or a new log start.
-    Amend(Amend),
+    Amend(FileChanges),
     RemoveFolder,
     /// The log has no disk operation in flight, and is blocked until one of these events:
     ///
@@ -44,7 +44,7 @@ pub(super) enum Work {
 
 /// Batches that are being written to a segment.
 #[derive(Debug)]
-pub(super) struct Move {
+pub(super) struct SegmentMove {
     /// Journal position of the last batch that is being moved into the segment.
     pub upto: Lsn,
     pub end: Offset,
@@ -59,7 +59,7 @@ pub(super) struct Move {
 /// A scan for the file position at which to truncate a segment. It looks for the first frame that extends past the
 /// offset `end`.
 #[derive(Debug)]
-pub(super) struct Seek {
+pub(super) struct TruncationScan {
     /// Position of the journal entry that records the truncation.
     pub lsn: Lsn,
     pub end: Offset,
@@ -78,15 +78,15 @@ pub(super) struct Seek {
 }
 
 #[derive(Debug)]
-pub(super) struct Amend {
-    pub todo: VecDeque<Amendment>,
+pub(super) struct FileChanges {
+    pub todo: VecDeque<FileChange>,
     pub under_way: usize,
     pub failed: Option<(FileName, DiskError)>,
-    pub then: Then,
+    pub then: FileChangeEffect,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Amendment {
+pub(super) enum FileChange {
     Remove(FileName),
     Cut(FileName, u64),
     /// Removes a segment that began as a hard link to a journal file. The journal may reuse the file once no other
@@ -117,7 +117,7 @@ pub(super) fn end_mark(file: FileName, bytes: u64) -> Option<SegmentName> {
 
 /// The update to a log's in-memory state that is applied once a set of file changes is complete.
 #[derive(Debug)]
-pub(super) enum Then {
+pub(super) enum FileChangeEffect {
     Tidied,
     /// The compacted segments are now synced, so the files that they replace may be removed. Only a log that was
     /// recovered without a checkpoint needs this step.
@@ -131,13 +131,13 @@ pub(super) enum Then {
         segments: Vec<SegmentMeta>,
         start: Offset,
         end: Offset,
-        grows: Growth,
+        grows: ActiveSegmentEffect,
     },
 }
 
 /// How a truncation or a new log start affects appends to the log's last segment.
 #[derive(Debug)]
-pub(super) enum Growth {
+pub(super) enum ActiveSegmentEffect {
     /// No segment was shortened. The active segment, if it still exists, keeps accepting appends.
     AsBefore,
     /// The last segment was truncated. The field is its new offset index.
@@ -151,12 +151,12 @@ pub(super) enum Growth {
     Closed,
 }
 
-impl Amend {
-    pub fn new(todo: VecDeque<Amendment>, then: Then) -> Self {
+impl FileChanges {
+    pub fn new(todo: VecDeque<FileChange>, then: FileChangeEffect) -> Self {
         Self { todo, under_way: 0, failed: None, then }
     }
 
-    pub fn next(&mut self) -> Option<Amendment> {
+    pub fn next(&mut self) -> Option<FileChange> {
         if self.under_way >= AMENDS_MAX || self.failed.is_some() {
             return None;
         }
@@ -170,7 +170,7 @@ impl Amend {
     }
 }
 
-impl Seek {
+impl TruncationScan {
     /// Begins a scan for the file position of offset `end`. `at` is the segment's index in the log's list of segments.
     pub fn new(lsn: Lsn, end: Offset, at: usize) -> Self {
         Self {

@@ -3,9 +3,9 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::index::{GrowingIndex, IndexState, Put, put_index};
-use super::log::Log;
-use super::work::Move;
+use super::index::{FilePut, GrowingIndex, IndexState, put_index};
+use super::log::PartitionLog;
+use super::work::SegmentMove;
 use crate::log::disk::{FileName, PUT_PARTS_MAX};
 use crate::log::segment::SegmentMeta;
 use crate::log::segment::format::{
@@ -24,15 +24,15 @@ const INDEX_PUT_ENTRIES: usize = 16;
 
 /// The writes that append batches to a segment.
 #[derive(Debug)]
-pub(super) struct Puts {
-    pub data: Put,
+pub(super) struct SegmentPuts {
+    pub data: FilePut,
     /// Index writes for the target segment and, after a segment roll, for the segment that was just closed.
-    pub indexes: Vec<Put>,
+    pub indexes: Vec<FilePut>,
 }
 
 /// The inputs that decide which batches may be written to a segment, and whether the segment is old enough to roll.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Limits {
+pub(super) struct MoveLimits {
     /// The sequence number of the last journal chunk whose batches may be written to the segment. That chunk is
     /// durable, but later chunks may be durable too.
     pub flushed: u64,
@@ -43,13 +43,13 @@ pub(super) struct Limits {
 /// Gathers frames into the parts (iovecs) of one vectored write. Small batches are copied into a shared buffer. Each
 /// large batch becomes a separate part, without a copy.
 #[derive(Default)]
-struct Gather {
+struct FrameGatherer {
     parts: Vec<Bytes>,
     buffer: BytesMut,
     copied: usize,
 }
 
-impl Gather {
+impl FrameGatherer {
     fn frame(&mut self, seed: Seed, batch: &Bytes) {
         self.buffer.put_slice(&frame_header(seed, batch));
         if batch.len() < PART_BYTES_MIN {
@@ -76,7 +76,7 @@ impl Gather {
 }
 
 /// Returns the write that appends the active segment's pending index entries. Call it before the segment is rolled.
-pub(super) fn close_index(log: &Log) -> Option<Put> {
+pub(super) fn close_index(log: &PartitionLog) -> Option<FilePut> {
     let IndexState::Known(index) = &log.index else { return None };
     let last = log.segments.last().filter(|_| log.is_growing)?;
     put_index(&mut index.clone(), log.name(last))
@@ -84,7 +84,7 @@ pub(super) fn close_index(log: &Log) -> Option<Put> {
 
 /// Selects the next batches of a log to write to a segment, and prepares the writes. Returns `None` if no batch may be
 /// written yet. The caller must first load the index of the active segment, if the log has such a segment.
-pub(super) fn prepare_move(log: &Log, limits: Limits) -> Option<(Move, Puts)> {
+pub(super) fn prepare_move(log: &PartitionLog, limits: MoveLimits) -> Option<(SegmentMove, SegmentPuts)> {
     let note = log.notes.front().map(|note| note.lsn);
     let mut batches = log
         .tail
@@ -114,7 +114,7 @@ pub(super) fn prepare_move(log: &Log, limits: Limits) -> Option<(Move, Puts)> {
     });
     let name = log.name(&segment);
     let seed = Seed::of_segment(&name);
-    let mut gather = Gather::default();
+    let mut gather = FrameGatherer::default();
     let position = if is_new {
         gather.buffer.put_slice(&SegmentHeader { name, begun_ms: segment.begun_ms }.to_bytes());
         0
@@ -149,9 +149,9 @@ pub(super) fn prepare_move(log: &Log, limits: Limits) -> Option<(Move, Puts)> {
     if is_new {
         indexes.extend(close_index(log));
     }
-    let data = Put { file: FileName::Segment(name), position, parts: gather.finish() };
+    let data = FilePut { file: FileName::Segment(name), position, parts: gather.finish() };
     let under_way = 1 + indexes.len();
     let end = segment.end;
-    let work = Move { upto, end, segment, is_new, index, under_way, failed: None };
-    Some((work, Puts { data, indexes }))
+    let work = SegmentMove { upto, end, segment, is_new, index, under_way, failed: None };
+    Some((work, SegmentPuts { data, indexes }))
 }

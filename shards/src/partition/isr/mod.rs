@@ -111,7 +111,7 @@ pub struct EntryThreshold {
 #[derive(Clone, Debug)]
 pub struct InSync {
     this: NodeId,
-    replicas: Vec<Replica>,
+    replicas: Vec<ReplicaProgress>,
     /// The partition epoch on which the pending ISR proposal is based; `None` if no proposal is pending.
     isr_proposal: Option<PartitionEpoch>,
     /// The earliest time for the next ISR proposal.
@@ -123,7 +123,7 @@ pub struct InSync {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Replica {
+struct ReplicaProgress {
     node: NodeId,
     /// Whether the committed ISR contains this replica.
     in_sync: bool,
@@ -142,7 +142,7 @@ struct Replica {
     heard: Option<(Instant, Offset)>,
 }
 
-impl Replica {
+impl ReplicaProgress {
     fn counts(&self) -> bool {
         self.in_sync || self.proposed
     }
@@ -173,7 +173,7 @@ impl InSync {
     pub fn new(this: NodeId, now: Instant, replicas: &[NodeId], isr: &[NodeId]) -> Self {
         let replica = |&node: &NodeId| {
             let in_sync = isr.contains(&node);
-            Replica {
+            ReplicaProgress {
                 node,
                 in_sync,
                 proposed: in_sync,
@@ -215,7 +215,7 @@ impl InSync {
                 continue;
             };
             let proposed = if self.isr_proposal.is_some() { known.proposed } else { replica.in_sync };
-            *replica = Replica { in_sync: replica.in_sync, proposed, ..*known };
+            *replica = ReplicaProgress { in_sync: replica.in_sync, proposed, ..*known };
         }
         self.replicas = next.replicas;
         ended
@@ -246,7 +246,7 @@ impl InSync {
         self.replicas.iter().any(|r| r.node == node && r.registration > Some(registration))
     }
 
-    fn get_mut(&mut self, node: NodeId) -> Option<&mut Replica> {
+    fn get_mut(&mut self, node: NodeId) -> Option<&mut ReplicaProgress> {
         self.replicas.iter_mut().find(|r| r.node == node)
     }
 
@@ -402,11 +402,11 @@ impl InSync {
             return None;
         }
         let this = self.this;
-        let stays = |r: &Replica| {
+        let stays = |r: &ReplicaProgress| {
             let keeps_up = lag_max.is_none_or(|lag_max| r.is_caught_up(now, bar.log_end, lag_max));
             r.node == this || (keeps_up && !self.stalled.contains(&r.node))
         };
-        let enters = |r: &Replica| {
+        let enters = |r: &ReplicaProgress| {
             let reached = r.ends.of(bar.durability);
             reached >= bar.high_watermark
                 && reached >= bar.epoch_start
@@ -414,7 +414,7 @@ impl InSync {
                 && r.registration.is_some()
                 && standing(r.node).is_some_and(|node| node.eligible && Some(node.epoch) == r.registration)
         };
-        let proposed = |r: &Replica| if r.in_sync { stays(r) } else { enters(r) };
+        let proposed = |r: &ReplicaProgress| if r.in_sync { stays(r) } else { enters(r) };
         let confirms = quorum.is_some_and(|(quorum, isr_min)| self.owes_confirmation(quorum, isr_min));
         if !confirms && self.replicas.iter().all(|r| proposed(r) == r.in_sync) {
             return None;

@@ -1,6 +1,6 @@
 //! How far a leader commits when a quorum of the ISR is enough (rules R45 to R47). This module is pure.
 
-use super::{InSync, Replica};
+use super::{InSync, ReplicaProgress};
 use crate::ids::{NodeId, Offset};
 use crate::mail::Durability;
 use crate::quorum::Quorum;
@@ -9,7 +9,7 @@ impl InSync {
     /// Returns the end that `wanted` of the `members` have reached, the leader among them. `None` wants all.
     fn end_among(
         &self,
-        members: impl Fn(&Replica) -> bool,
+        members: impl Fn(&ReplicaProgress) -> bool,
         wanted: Option<usize>,
         durability: Durability,
     ) -> Offset {
@@ -23,7 +23,7 @@ impl InSync {
     /// Returns the end that has its copies if `members` become the only holders.
     pub(super) fn end_of_proposed(
         &self,
-        members: impl Fn(&Replica) -> bool,
+        members: impl Fn(&ReplicaProgress) -> bool,
         quorum: &Quorum,
         durability: Durability,
     ) -> Offset {

@@ -25,7 +25,7 @@ pub use relay::Relay;
 
 use self::eventfd::Eventfd;
 use super::lifecycle::StartError;
-use super::uring::{Guest, Start};
+use super::uring::{ExecutorShard, ShardThreadArgs};
 use crate::ids::ShardId;
 use crate::shard::Machine;
 
@@ -38,18 +38,18 @@ const PREEMPT_NEVER: Duration = Duration::from_secs(3600);
 /// How long the executor of an embedding program can oversleep a shard, at most twice over.
 const OVERSLEEP: Duration = Duration::from_millis(500);
 
-type Task = Pin<Box<dyn Future<Output = ()>>>;
+type ShardFuture = Pin<Box<dyn Future<Output = ()>>>;
 
 /// A shard that has not started yet. The embedding program sends it to a glommio executor's thread and runs it there.
 #[must_use = "the node starts only when all of its shards run"]
 pub struct HostedShard {
     shard: ShardId,
     core: Option<usize>,
-    task: Box<dyn FnOnce() -> Task + Send>,
+    task: Box<dyn FnOnce() -> ShardFuture + Send>,
 }
 
 impl HostedShard {
-    pub(super) fn new<M: Machine + 'static>(mut start: Start<M>) -> Self {
+    pub(super) fn new<M: Machine + 'static>(mut start: ShardThreadArgs<M>) -> Self {
         let (shard, core) = (start.shard, start.core.take());
         Self { shard, core, task: Box::new(move || Box::pin(serve(start))) }
     }
@@ -95,7 +95,7 @@ async fn keep_a_timer_pending() {
 }
 
 /// Runs a shard on a new executor on the calling thread.
-pub(super) fn run<M: Machine>(start: Start<M>) {
+pub(super) fn run<M: Machine>(start: ShardThreadArgs<M>) {
     match runtime::LocalExecutorBuilder::default()
         .io_memory(IO_MEMORY_BYTES)
         .preempt_timer(PREEMPT_NEVER)
@@ -106,10 +106,10 @@ pub(super) fn run<M: Machine>(start: Start<M>) {
     }
 }
 
-async fn serve<M: Machine>(start: Start<M>) {
+async fn serve<M: Machine>(start: ShardThreadArgs<M>) {
     match Eventfd::of(&start.mail.doorbell) {
         Ok(doorbell) => {
-            Guest::run(start, async || doorbell.read().await).await;
+            ExecutorShard::run(start, async || doorbell.read().await).await;
             doorbell.close().await;
         }
         Err(error) => start.fail(StartError::Resources { error }),

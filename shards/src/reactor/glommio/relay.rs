@@ -24,9 +24,9 @@ pub struct Relay {
     local: Rc<Cell<Option<Waker>>>,
 }
 
-struct Signal(Doorbell);
+struct EventfdWaker(Doorbell);
 
-impl Wake for Signal {
+impl Wake for EventfdWaker {
     fn wake(self: Arc<Self>) {
         self.0.wake();
     }
@@ -43,7 +43,7 @@ impl Relay {
     pub fn new() -> io::Result<Self> {
         let doorbell = Doorbell::new()?;
         let eventfd = Eventfd::of(&doorbell)?;
-        let relay = Self { foreign: Arc::new(Signal(doorbell)).into(), local: Rc::default() };
+        let relay = Self { foreign: Arc::new(EventfdWaker(doorbell)).into(), local: Rc::default() };
         let local = Rc::downgrade(&relay.local);
         let forward = async move {
             loop {

@@ -13,7 +13,7 @@ use std::io::IoSlice;
 #[cfg(feature = "tls")]
 use std::sync::Arc;
 
-use crate::front::Certified;
+use crate::front::VerifiedCertificate;
 #[cfg(feature = "tls")]
 pub use session::provider;
 
@@ -52,7 +52,7 @@ impl ListenerTls {
 }
 
 impl Tls {
-    pub(super) fn begin(&self) -> Result<Box<dyn Session>, String> {
+    pub(super) fn begin(&self) -> Result<Box<dyn TlsSession>, String> {
         match *self {
             #[cfg(feature = "tls")]
             Self::Client(ref config) => session::client(config),
@@ -63,7 +63,7 @@ impl Tls {
 }
 
 /// One end of a TLS connection, without I/O. Each error is a string that is ready to be logged.
-pub(super) trait Session: Send + Sync {
+pub(super) trait TlsSession: Send + Sync {
     fn is_handshaking(&self) -> bool;
 
     /// Processes received bytes and passes their plaintext to `each`. Returns whether the other end has closed.
@@ -76,7 +76,7 @@ pub(super) trait Session: Send + Sync {
 
     /// Returns the client's certificate and its expiry time in ms since 1970, or `None` if the client presented no
     /// certificate.
-    fn certificate(&self) -> Result<Option<(Certified, i64)>, String>;
+    fn certificate(&self) -> Result<Option<(VerifiedCertificate, i64)>, String>;
 
     /// Verifies the client's certificate again, with the new settings in `listener`.
     fn verify(&self, listener: &ListenerTls) -> Result<(), String>;

@@ -16,8 +16,8 @@ use x509_cert::certificate::Certificate;
 use x509_cert::der::Decode as _;
 
 use super::subject::as_in_java;
-use super::{ListenerTls, Session};
-use crate::front::{Certified, ClientCertificate};
+use super::{ListenerTls, TlsSession};
+use crate::front::{ClientCertificate, VerifiedCertificate};
 
 /// Returns the crypto provider for all TLS in a node: the `ring` crate, with the fastest ciphers first.
 pub fn provider() -> Arc<CryptoProvider> {
@@ -37,22 +37,22 @@ pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(provider)
 }
 
-pub(super) fn client(config: &Arc<ClientConfig>) -> Result<Box<dyn Session>, String> {
+pub(super) fn client(config: &Arc<ClientConfig>) -> Result<Box<dyn TlsSession>, String> {
     boxed(ClientConnection::new(Arc::clone(config), Ipv4Addr::UNSPECIFIED.into()).map(Connection::from))
 }
 
-pub(super) fn server(config: &Arc<ServerConfig>) -> Result<Box<dyn Session>, String> {
+pub(super) fn server(config: &Arc<ServerConfig>) -> Result<Box<dyn TlsSession>, String> {
     boxed(ServerConnection::new(Arc::clone(config)).map(Connection::from))
 }
 
-fn boxed(connection: Result<Connection, Error>) -> Result<Box<dyn Session>, String> {
+fn boxed(connection: Result<Connection, Error>) -> Result<Box<dyn TlsSession>, String> {
     let mut connection = connection.map_err(explain)?;
     // The driver bounds what it encrypts at a time.
     connection.set_buffer_limit(None);
     Ok(Box::new(connection))
 }
 
-impl Session for Connection {
+impl TlsSession for Connection {
     fn is_handshaking(&self) -> bool {
         rustls::CommonState::is_handshaking(self)
     }
@@ -86,13 +86,13 @@ impl Session for Connection {
         is_taken
     }
 
-    fn certificate(&self) -> Result<Option<(Certified, i64)>, String> {
+    fn certificate(&self) -> Result<Option<(VerifiedCertificate, i64)>, String> {
         let Some([leaf, ..]) = self.peer_certificates() else { return Ok(None) };
         let leaf = Certificate::from_der(leaf).map_err(|e| format!("its certificate cannot be read: {e}"))?;
         let leaf = leaf.tbs_certificate();
         let expiry_ms = leaf.validity().not_after.to_unix_duration().as_millis();
         let certificate = ClientCertificate { subject: leaf.subject().to_string() };
-        let certified = Certified { certificate, java_subject: as_in_java(leaf.subject()) };
+        let certified = VerifiedCertificate { certificate, java_subject: as_in_java(leaf.subject()) };
         Ok(Some((certified, i64::try_from(expiry_ms).unwrap_or(i64::MAX))))
     }
 

@@ -13,29 +13,31 @@ use std::time::Duration;
 use tracing::warn;
 
 use super::conn::address_of;
-use super::ring::{Completion, Kind, Operation, Ring, SocketCall, Tag, error_of};
+use super::ring::{Completion, CompletionKind, CompletionTag, Ring, RingOp, SocketCall, error_of};
 use crate::time::{Instant, LogLimit};
 
 /// How long a listener pauses after a non-transient accept error.
 const PAUSE: Duration = Duration::from_millis(100);
 
-struct Listener {
+struct ListenSocket {
     socket: OwnedFd,
     armed: bool,
     paused_until: Option<Instant>,
 }
 
-pub(super) struct Listeners {
-    listeners: Vec<Listener>,
+pub(super) struct ListenSockets {
+    listeners: Vec<ListenSocket>,
     stopped: bool,
     failure: LogLimit,
     pub pauses: u64,
 }
 
-impl Listeners {
+impl ListenSockets {
     pub fn new(sockets: Vec<OwnedFd>) -> Self {
-        let listeners =
-            sockets.into_iter().map(|socket| Listener { socket, armed: false, paused_until: None }).collect();
+        let listeners = sockets
+            .into_iter()
+            .map(|socket| ListenSocket { socket, armed: false, paused_until: None })
+            .collect();
         Self { listeners, stopped: false, failure: LogLimit::default(), pauses: 0 }
     }
 
@@ -51,9 +53,9 @@ impl Listeners {
             listener.armed = true;
             listener.paused_until = None;
             let call = if ring.kernel.accept_multi { SocketCall::AcceptMulti } else { SocketCall::Accept };
-            let accept = Operation::Socket(listener.socket.as_raw_fd(), call);
+            let accept = RingOp::Socket(listener.socket.as_raw_fd(), call);
             // SAFETY: the operation asks for no address and so points to no memory.
-            unsafe { ring.push(accept, Tag::slot(Kind::Accept, slot)) };
+            unsafe { ring.push(accept, CompletionTag::slot(CompletionKind::Accept, slot)) };
         }
     }
 
@@ -103,7 +105,7 @@ impl Listeners {
             // New connections are refused from here on instead of waiting in a queue that nobody empties.
             let _ = rustix::net::shutdown(&listener.socket, rustix::net::Shutdown::Both);
             if listener.armed {
-                ring.cancel(Tag::slot(Kind::Accept, slot));
+                ring.cancel(CompletionTag::slot(CompletionKind::Accept, slot));
             }
         }
     }

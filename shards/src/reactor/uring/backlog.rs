@@ -5,19 +5,19 @@
 
 use std::collections::VecDeque;
 
-use super::conn::{BULK, Event};
+use super::conn::{BULK, SocketEvent};
 use crate::ids::{ConnId, Map};
 use crate::shard::{ClientInput, PeerInput};
 
 #[derive(Default)]
-pub(super) struct Backlog {
-    pub small: VecDeque<Event>,
-    bulk: VecDeque<(ConnId, Event)>,
+pub(super) struct EventBacklog {
+    pub small: VecDeque<SocketEvent>,
+    bulk: VecDeque<(ConnId, SocketEvent)>,
     /// For each connection with events in `bulk`, their number.
     waiting: Map<ConnId, usize>,
 }
 
-impl Backlog {
+impl EventBacklog {
     pub fn is_empty(&self) -> bool {
         self.small.is_empty() && self.bulk.is_empty()
     }
@@ -26,14 +26,13 @@ impl Backlog {
         self.waiting.contains_key(&conn) || self.small.iter().any(|event| event.is_of_client(conn))
     }
 
-    pub fn push(&mut self, event: Event) {
+    pub fn push(&mut self, event: SocketEvent) {
         let (conn, len) = match &event {
-            Event::Client(ClientInput::Frame { conn, frame })
-            | Event::Peer(PeerInput::Frame { conn, frame }) => (*conn, frame.len()),
-            Event::Client(ClientInput::Closed { conn, .. }) | Event::Peer(PeerInput::Closed { conn, .. }) => {
-                (*conn, 0)
-            }
-            Event::Duplex(conn, _) => (*conn, 0),
+            SocketEvent::Client(ClientInput::Frame { conn, frame })
+            | SocketEvent::Peer(PeerInput::Frame { conn, frame }) => (*conn, frame.len()),
+            SocketEvent::Client(ClientInput::Closed { conn, .. })
+            | SocketEvent::Peer(PeerInput::Closed { conn, .. }) => (*conn, 0),
+            SocketEvent::Duplex(conn, _) => (*conn, 0),
             _ => return self.small.push_back(event),
         };
         if len < BULK && !self.waiting.contains_key(&conn) {
@@ -45,7 +44,7 @@ impl Backlog {
 
     /// Returns the next event of those behind large frames, and its connection if that has no further one. All small
     /// events come first, since an earlier one of the same connection may be among them.
-    pub fn pop_bulk(&mut self) -> Option<(Event, Option<ConnId>)> {
+    pub fn pop_bulk(&mut self) -> Option<(SocketEvent, Option<ConnId>)> {
         if !self.small.is_empty() {
             return None;
         }
@@ -66,19 +65,20 @@ impl Backlog {
 
 #[cfg(test)]
 mod tests {
-    use super::super::conn::Whose;
+    use super::super::conn::RemoteKind;
     use super::*;
     use crate::front::CloseReason;
 
     #[test]
     fn a_small_frame_overtakes_the_large_ones_of_other_connections_only() {
-        let mut backlog = Backlog::default();
+        let mut backlog = EventBacklog::default();
         for (conn, len) in [(1, BULK), (1, 1), (2, BULK + 1), (3, 3)] {
-            backlog.push(Whose::Client.frame(ConnId(conn), vec![0; len].into()));
+            backlog.push(RemoteKind::Client.frame(ConnId(conn), vec![0; len].into()));
         }
-        backlog.push(Whose::Client.closed(ConnId(2), CloseReason::Peer));
-        let len =
-            |event| if let Event::Client(ClientInput::Frame { frame, .. }) = event { frame.len() } else { 0 };
+        backlog.push(RemoteKind::Client.closed(ConnId(2), CloseReason::Peer));
+        let len = |event| {
+            if let SocketEvent::Client(ClientInput::Frame { frame, .. }) = event { frame.len() } else { 0 }
+        };
         assert!(backlog.pop_bulk().is_none());
         assert_eq!(backlog.small.drain(..).map(len).collect::<Vec<_>>(), [3]);
         let rest = std::iter::from_fn(|| backlog.pop_bulk()).map(|(event, free)| (len(event), free));

@@ -17,14 +17,14 @@ use std::os::fd::{AsFd as _, AsRawFd, OwnedFd};
 
 use bytes::Bytes;
 
-use super::intake::Intake;
-use super::ring::{Kind, Operation, Ring, SLOT_BITS, SocketCall, Tag, share_of_turn};
+use super::intake::ReceiveBudget;
+use super::ring::{CompletionKind, CompletionTag, Ring, RingOp, SLOT_BITS, SocketCall, share_of_turn};
 use super::send::SendQueue;
-use super::tls::Layer;
+use super::tls::TlsLayer;
 use crate::frame::{Body, FrameAssembler, FrameError};
-use crate::front::{Certified, CloseReason, Duplex, DuplexEvent};
+use crate::front::{CloseReason, Duplex, DuplexEvent, VerifiedCertificate};
 use crate::ids::ConnId;
-use crate::reactor::places::Place;
+use crate::reactor::places::DescriptorPermit;
 use crate::shard::{ClientInput, Input, Machine, PeerInput};
 use crate::time::Instant;
 
@@ -34,14 +34,14 @@ pub(super) const BULK: usize = 64 * 1024;
 const RECORDS_BYTES_MAX: usize = 256 * 1024;
 
 /// A connection event for the shard's state machine.
-pub(super) enum Event {
+pub(super) enum SocketEvent {
     Client(ClientInput),
     Peer(PeerInput),
-    Certificate(ConnId, Certified),
+    Certificate(ConnId, VerifiedCertificate),
     Duplex(ConnId, DuplexEvent),
 }
 
-impl Event {
+impl SocketEvent {
     pub fn is_of_client(&self, id: ConnId) -> bool {
         matches!(self, Self::Client(ClientInput::Frame { conn, .. } | ClientInput::Sent { conn, .. }) if *conn == id)
     }
@@ -57,14 +57,14 @@ impl Event {
 }
 
 /// Why nothing more can be received from a connection.
-pub(super) enum Broken {
+pub(super) enum RecvFailure {
     /// The other end has closed the connection.
     Ended,
     Frame(FrameError),
     Tls(String),
 }
 
-impl From<String> for Broken {
+impl From<String> for RecvFailure {
     fn from(why: String) -> Self {
         Self::Tls(why)
     }
@@ -72,36 +72,36 @@ impl From<String> for Broken {
 
 /// Whether a connection's remote end is a client or a peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Whose {
+pub(super) enum RemoteKind {
     Client,
     /// The remote end is a shard of another node.
     Peer,
 }
 
-impl Whose {
-    pub fn frame(self, conn: ConnId, frame: Bytes) -> Event {
+impl RemoteKind {
+    pub fn frame(self, conn: ConnId, frame: Bytes) -> SocketEvent {
         match self {
-            Self::Client => Event::Client(ClientInput::Frame { conn, frame }),
-            Self::Peer => Event::Peer(PeerInput::Frame { conn, frame }),
+            Self::Client => SocketEvent::Client(ClientInput::Frame { conn, frame }),
+            Self::Peer => SocketEvent::Peer(PeerInput::Frame { conn, frame }),
         }
     }
 
-    pub fn sent(self, conn: ConnId, bytes: usize) -> Event {
+    pub fn sent(self, conn: ConnId, bytes: usize) -> SocketEvent {
         match self {
-            Self::Client => Event::Client(ClientInput::Sent { conn, bytes }),
-            Self::Peer => Event::Peer(PeerInput::Sent { conn, bytes }),
+            Self::Client => SocketEvent::Client(ClientInput::Sent { conn, bytes }),
+            Self::Peer => SocketEvent::Peer(PeerInput::Sent { conn, bytes }),
         }
     }
 
-    pub fn closed(self, conn: ConnId, reason: CloseReason) -> Event {
+    pub fn closed(self, conn: ConnId, reason: CloseReason) -> SocketEvent {
         match self {
-            Self::Client => Event::Client(ClientInput::Closed { conn, reason }),
-            Self::Peer => Event::Peer(PeerInput::Closed { conn, reason }),
+            Self::Client => SocketEvent::Client(ClientInput::Closed { conn, reason }),
+            Self::Peer => SocketEvent::Peer(PeerInput::Closed { conn, reason }),
         }
     }
 }
 
-pub(super) enum Recv {
+pub(super) enum RecvInFlight {
     /// No receive is in flight.
     None,
     Multi,
@@ -111,8 +111,8 @@ pub(super) enum Recv {
     Records(Vec<u8>),
 }
 
-/// The buffers and settings with which `Conn::start_receive` starts a receive.
-pub(super) struct RecvWith<'a> {
+/// The buffers and settings with which `SocketConn::start_receive` starts a receive.
+pub(super) struct RecvOptions<'a> {
     /// Whether multishot receives are available.
     pub multi: bool,
     pub spare: &'a mut Vec<Box<[u8]>>,
@@ -120,12 +120,12 @@ pub(super) struct RecvWith<'a> {
     pub buffer_bytes: usize,
 }
 
-pub(super) struct Conn {
+pub(super) struct SocketConn {
     pub id: ConnId,
-    pub whose: Whose,
+    pub whose: RemoteKind,
     pub socket: OwnedFd,
     pub frames: FrameAssembler,
-    pub recv: Recv,
+    pub recv: RecvInFlight,
     /// Whether the receive in flight was cancelled.
     pub cancelled: bool,
     /// Whether this connection may receive. The state machine sets this with [`crate::shard::Output::Receive`].
@@ -134,41 +134,41 @@ pub(super) struct Conn {
     pub is_held: bool,
     /// Whether large frames are expected. This is true if the last complete frame was large, or the incoming one is.
     pub bulky: bool,
-    /// The bytes reserved for the incoming frame from the shard's memory budget ([`Intake`]).
+    /// The bytes reserved for the incoming frame from the shard's memory budget ([`ReceiveBudget`]).
     pub reserved: usize,
     pub send: SendQueue,
     pub duplex: Option<Duplex>,
     /// Whether the client of a duplex connection has sent its last byte.
     pub has_input_ended: bool,
-    pub tls: Option<Box<Layer>>,
+    pub tls: Option<Box<TlsLayer>>,
     /// The `Opened` event, held back until the TLS handshake completes.
-    pub opening: Option<Box<Event>>,
-    pub closing: Option<Closing>,
-    /// Whether the connection is queued for `Links::flush`.
+    pub opening: Option<Box<SocketEvent>>,
+    pub closing: Option<PendingClose>,
+    /// Whether the connection is queued for `ConnTable::flush`.
     pub dirty: bool,
     /// The last time at which bytes were received or sent.
     pub moved_at: Instant,
     /// The permit that counts this connection toward the process's limit on client connections. `None` for a peer.
-    pub _place: Option<Place>,
+    pub _place: Option<DescriptorPermit>,
 }
 
 #[derive(Clone, Copy)]
-pub(super) struct Closing {
+pub(super) struct PendingClose {
     pub reason: CloseReason,
     /// Whether to close only after all queued bytes were sent.
     pub flush: bool,
 }
 
-impl Conn {
-    fn tag(&self, kind: Kind) -> Tag {
+impl SocketConn {
+    fn tag(&self, kind: CompletionKind) -> CompletionTag {
         let slot = (self.id.0 & ((1 << SLOT_BITS) - 1)) as u32;
-        Tag { kind, slot, generation: (self.id.0 >> SLOT_BITS) as u32 }
+        CompletionTag { kind, slot, generation: (self.id.0 >> SLOT_BITS) as u32 }
     }
 
     /// Cancels the receive in flight. Data that arrives before the cancellation takes effect is handled as usual.
     pub fn stop_receiving(&mut self, ring: &mut Ring) {
-        if !matches!(self.recv, Recv::None) && !std::mem::replace(&mut self.cancelled, true) {
-            ring.cancel(self.tag(Kind::Recv));
+        if !matches!(self.recv, RecvInFlight::None) && !std::mem::replace(&mut self.cancelled, true) {
+            ring.cancel(self.tag(CompletionKind::Recv));
         }
     }
 
@@ -176,7 +176,7 @@ impl Conn {
     /// receive can write only into the shared buffers. After the cancellation, a single-shot receive can use a large
     /// dedicated buffer.
     pub fn make_way_for_bulk(&mut self, ring: &mut Ring) {
-        if matches!(self.recv, Recv::Multi) && self.frames.missing() >= BULK {
+        if matches!(self.recv, RecvInFlight::Multi) && self.frames.missing() >= BULK {
             self.stop_receiving(ring);
         }
     }
@@ -198,12 +198,12 @@ impl Conn {
     /// Returns the event that reports the end of this connection to the state machine. This is normally `Closed`. If
     /// the TLS handshake never completed, it is `DialFailed` for a connection that this shard dialed, and `None`
     /// otherwise.
-    pub fn last_event(&self, reason: CloseReason) -> Option<Event> {
+    pub fn last_event(&self, reason: CloseReason) -> Option<SocketEvent> {
         match self.opening.as_deref() {
             None => Some(self.whose.closed(self.id, reason)),
-            Some(&Event::Peer(PeerInput::Opened { node, remote_shard: shard, dialed: true, .. })) => {
-                Some(Event::Peer(PeerInput::DialFailed { node, shard }))
-            }
+            Some(&SocketEvent::Peer(PeerInput::Opened {
+                node, remote_shard: shard, dialed: true, ..
+            })) => Some(SocketEvent::Peer(PeerInput::DialFailed { node, shard })),
             Some(_) => None,
         }
     }
@@ -216,9 +216,9 @@ impl Conn {
     pub fn take_in(
         &mut self,
         bytes: &[u8],
-        intake: &mut Intake,
-        events: &mut Vec<Event>,
-    ) -> Result<(), Broken> {
+        intake: &mut ReceiveBudget,
+        events: &mut Vec<SocketEvent>,
+    ) -> Result<(), RecvFailure> {
         if self.closing.is_some() || self.has_input_ended {
             return Ok(());
         }
@@ -232,34 +232,34 @@ impl Conn {
             tls.session.decrypt(bytes, &mut |plain| fed = self.take_in_plain(plain, intake, events))
         };
         self.tls = Some(tls);
-        if has_ended? { fed.and(Err(Broken::Ended)) } else { fed }
+        if has_ended? { fed.and(Err(RecvFailure::Ended)) } else { fed }
     }
 
     pub fn take_in_plain(
         &mut self,
         bytes: &[u8],
-        intake: &mut Intake,
-        events: &mut Vec<Event>,
-    ) -> Result<(), Broken> {
+        intake: &mut ReceiveBudget,
+        events: &mut Vec<SocketEvent>,
+    ) -> Result<(), RecvFailure> {
         let (conn, whose) = (self.id, self.whose);
         let fed = self.frames.feed(bytes, |frame| {
             self.bulky = frame.len() >= BULK;
-            if self.bulky && whose == Whose::Client {
+            if self.bulky && whose == RemoteKind::Client {
                 intake.release(&mut self.reserved);
                 intake.deliver(&frame);
             }
             events.push(whose.frame(conn, frame));
         });
-        fed.map_err(Broken::Frame)
+        fed.map_err(RecvFailure::Frame)
     }
 
     pub fn take_in_records(
         &mut self,
         mut records: Vec<u8>,
         came: usize,
-        intake: &mut Intake,
-        events: &mut Vec<Event>,
-    ) -> Result<(), Broken> {
+        intake: &mut ReceiveBudget,
+        events: &mut Vec<SocketEvent>,
+    ) -> Result<(), RecvFailure> {
         assert!(came <= records.capacity(), "the kernel fills the room that it was given");
         // SAFETY: the kernel has written the first `came` bytes, within the capacity.
         unsafe { records.set_len(came) };
@@ -270,8 +270,8 @@ impl Conn {
         &mut self,
         mut body: Body,
         came: usize,
-        intake: &mut Intake,
-        events: &mut Vec<Event>,
+        intake: &mut ReceiveBudget,
+        events: &mut Vec<SocketEvent>,
     ) {
         assert!(
             came <= body.bytes.capacity() - body.bytes.len(),
@@ -283,7 +283,7 @@ impl Conn {
             self.bulky = frame.len() >= BULK;
             intake.release(&mut self.reserved);
             if self.closing.is_none() {
-                if self.whose == Whose::Client {
+                if self.whose == RemoteKind::Client {
                     intake.deliver(&frame);
                 }
                 events.push(self.whose.frame(self.id, frame));
@@ -293,17 +293,17 @@ impl Conn {
 
     /// Reserves memory for the rest of a large frame. Returns whether the frame can be received now. Peer connections
     /// need no reservation, because flow-control credit bounds their memory.
-    pub fn has_room(&mut self, intake: &mut Intake) -> bool {
+    pub fn has_room(&mut self, intake: &mut ReceiveBudget) -> bool {
         let missing = self.frames.missing();
-        let slot = self.tag(Kind::Recv).slot;
-        missing < BULK || self.whose == Whose::Peer || intake.reserve(slot, &mut self.reserved, missing)
+        let slot = self.tag(CompletionKind::Recv).slot;
+        missing < BULK || self.whose == RemoteKind::Peer || intake.reserve(slot, &mut self.reserved, missing)
     }
 
     /// Starts a receive on the socket. No other receive may be in flight.
     ///
     /// Small frames normally use a multishot receive into shared buffers. Large frames use single-shot receives into
     /// dedicated buffers.
-    pub fn start_receive(&mut self, ring: &mut Ring, with: RecvWith<'_>) {
+    pub fn start_receive(&mut self, ring: &mut Ring, with: RecvOptions<'_>) {
         let missing = self.frames.missing();
         self.bulky |= missing >= BULK;
         let is_bulk = self.bulky && missing > 0;
@@ -312,7 +312,7 @@ impl Conn {
             let mut records = Vec::with_capacity(RECORDS_BYTES_MAX.min(missing + 2 * with.buffer_bytes));
             let len = u32::try_from(records.capacity()).expect("a receive buffer is far below 4 GiB");
             let call = SocketCall::Recv { into: records.as_mut_ptr(), len };
-            self.recv = Recv::Records(records);
+            self.recv = RecvInFlight::Records(records);
             call
         } else if is_bulk {
             let mut body = self.frames.take_body().expect("bytes are missing of a body");
@@ -322,22 +322,22 @@ impl Conn {
             ring.recv_bytes += len;
             let len = u32::try_from(len).expect("a frame is below 4 GiB");
             let call = SocketCall::Recv { into: room.as_mut_ptr().cast(), len };
-            self.recv = Recv::Bulk(body);
+            self.recv = RecvInFlight::Bulk(body);
             call
         } else if with.multi && !self.bulky && self.opening.is_none() {
-            self.recv = Recv::Multi;
+            self.recv = RecvInFlight::Multi;
             SocketCall::RecvMulti
         } else {
             let new_buffer = || vec![0; with.buffer_bytes].into_boxed_slice();
             let mut buffer = with.spare.pop().unwrap_or_else(new_buffer);
             let len = u32::try_from(buffer.len()).expect("a receive buffer is far below 4 GiB");
             let call = SocketCall::Recv { into: buffer.as_mut_ptr(), len };
-            self.recv = Recv::Single(buffer);
+            self.recv = RecvInFlight::Single(buffer);
             call
         };
         // SAFETY: the memory is on the heap, owned by `self.recv` and untouched until the operation completed; the
         // connection is kept until then.
-        unsafe { ring.push(Operation::Socket(self.socket.as_raw_fd(), call), self.tag(Kind::Recv)) };
+        unsafe { ring.push(RingOp::Socket(self.socket.as_raw_fd(), call), self.tag(CompletionKind::Recv)) };
     }
 
     pub fn queue(&mut self, parts: Vec<Bytes>) {
@@ -353,7 +353,7 @@ impl Conn {
     /// - Without TLS: the bytes that this call sent directly.
     /// - With TLS: the plaintext bytes whose ciphertext is now fully sent, and that were not reported before.
     pub fn start_send(&mut self, ring: &mut Ring, may_at_once: bool) -> usize {
-        let tag = self.tag(Kind::Send);
+        let tag = self.tag(CompletionKind::Send);
         let socket = self.socket.as_fd();
         let taken = self.send.start(ring, socket, tag, may_at_once);
         let Some(tls) = &mut self.tls else { return taken };
@@ -372,7 +372,7 @@ impl Conn {
     }
 
     /// Reports to the state machine that `bytes` more bytes of the send queue were written to the socket.
-    pub fn sent(&mut self, now: Instant, bytes: usize, events: &mut Vec<Event>) {
+    pub fn sent(&mut self, now: Instant, bytes: usize, events: &mut Vec<SocketEvent>) {
         self.moved_at = now;
         events.push(self.whose.sent(self.id, bytes));
     }

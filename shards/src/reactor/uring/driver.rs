@@ -24,24 +24,24 @@ use std::time::Duration;
 use bytes::Bytes;
 use tracing::{error, info};
 
-use super::accept::Listeners;
-use super::backlog::Backlog;
-use super::conn::Event;
-use super::files::{Descriptors, Files, Journal, Partitions, Seat};
-use super::guarded::Guarded;
-use super::links::{Entrance, LinkConfig, Links, Socket};
-use super::post::{Came, Post};
-use super::ring::{Completion, Kind, Operation, Ring, Tag, Wait};
+use super::accept::ListenSockets;
+use super::backlog::EventBacklog;
+use super::conn::SocketEvent;
+use super::files::{DescriptorBudget, DeviceHandle, JournalDir, PartitionsDir, ShardFiles};
+use super::guarded::GuardedMachine;
+use super::links::{ConnTable, DetachedSocket, LinkConfig, ListenerOptions};
+use super::post::{IncomingMail, MailRouter};
+use super::ring::{Completion, CompletionKind, CompletionTag, Ring, RingOp, RingWait};
 use super::spin::Spinner;
-use super::turns::{Turns, is_spent};
+use super::turns::{TurnMeter, is_spent};
 use crate::front::{CloseReason, Front as _};
-use crate::handoff::{Mail, Report, Traveller};
+use crate::handoff::{HandoffReport, Mail, MovingClient};
 use crate::ids::{ConnId, ShardId};
 use crate::mail::{FromControl, ShardMail, ToControl};
 use crate::reactor::clock;
 use crate::reactor::handover::ToDriver;
 use crate::reactor::lifecycle::ShardExit;
-use crate::reactor::places::Places;
+use crate::reactor::places::DescriptorPermits;
 use crate::shard::{ClientInput, FatalReason, Input, Machine, Output, PeerInput, WALL_CLOCK_EVERY};
 use crate::time::Instant;
 
@@ -73,35 +73,35 @@ struct LoopCounters {
 }
 
 /// The components from which a driver is built, except the state machine.
-pub(super) struct Parts<M: Machine> {
+pub(super) struct ShardDriverParts<M: Machine> {
     pub shard: ShardId,
     pub ring: Ring,
     pub link: LinkConfig,
-    pub places: Arc<Places>,
+    pub places: Arc<DescriptorPermits>,
     pub listeners: Vec<OwnedFd>,
-    pub journal: Journal,
-    pub partitions: Partitions,
-    pub descriptors: Descriptors,
-    pub seat: Seat,
-    pub post: Post<M::Front>,
+    pub journal: JournalDir,
+    pub partitions: PartitionsDir,
+    pub descriptors: DescriptorBudget,
+    pub seat: DeviceHandle,
+    pub post: MailRouter<M::Front>,
     pub spinner: Spinner,
 }
 
-pub(super) struct Driver<M: Machine> {
+pub(super) struct ShardDriver<M: Machine> {
     shard: ShardId,
-    machine: Guarded<M>,
-    links: Links,
-    listeners: Listeners,
-    files: Files,
-    post: Post<M::Front>,
+    machine: GuardedMachine<M>,
+    links: ConnTable,
+    listeners: ListenSockets,
+    files: ShardFiles,
+    post: MailRouter<M::Front>,
     spinner: Spinner,
     /// The completions that are reaped and not yet handled.
     completions: VecDeque<Completion>,
-    backlog: Backlog,
+    backlog: EventBacklog,
     /// The bytes that the kernel has received in this turn, and whether the last turn left its large frames waiting.
     received: usize,
     has_put_off: bool,
-    turns: Turns,
+    turns: TurnMeter,
     /// The memory into which the kernel writes the eventfd's count.
     eventfd_count: Box<u64>,
     eventfd_armed: bool,
@@ -114,16 +114,21 @@ pub(super) struct Driver<M: Machine> {
     exit: Option<ShardExit>,
     counters: LoopCounters,
     /// The ring must be the last field, so that it is dropped last. A driver is dropped only when no
-    /// operation is in flight, see [`Driver::finish`].
+    /// operation is in flight, see [`ShardDriver::finish`].
     pub ring: Ring,
 }
 
-impl<M: Machine> Driver<M> {
-    pub fn new(parts: Parts<M>, machine: M) -> Self {
-        let machine = Guarded::new(machine);
+impl<M: Machine> ShardDriver<M> {
+    pub fn new(parts: ShardDriverParts<M>, machine: M) -> Self {
+        let machine = GuardedMachine::new(machine);
         let mut ring = parts.ring;
-        let mut links =
-            Links::new(parts.link, parts.places, M::Front::PROTOCOL, machine.requests_bytes_max(), &mut ring);
+        let mut links = ConnTable::new(
+            parts.link,
+            parts.places,
+            M::Front::PROTOCOL,
+            machine.requests_bytes_max(),
+            &mut ring,
+        );
         if machine.has_inside() {
             links.open_inside();
         }
@@ -131,15 +136,21 @@ impl<M: Machine> Driver<M> {
             shard: parts.shard,
             links,
             machine,
-            listeners: Listeners::new(parts.listeners),
-            files: Files::new(parts.journal, parts.partitions, parts.descriptors, parts.shard, parts.seat),
+            listeners: ListenSockets::new(parts.listeners),
+            files: ShardFiles::new(
+                parts.journal,
+                parts.partitions,
+                parts.descriptors,
+                parts.shard,
+                parts.seat,
+            ),
             post: parts.post,
             spinner: parts.spinner,
             completions: VecDeque::new(),
-            backlog: Backlog::default(),
+            backlog: EventBacklog::default(),
             received: 0,
             has_put_off: false,
-            turns: Turns::new(parts.shard),
+            turns: TurnMeter::new(parts.shard),
             eventfd_count: Box::new(0),
             eventfd_armed: false,
             wall_clock_due: Instant::ZERO,
@@ -162,7 +173,7 @@ impl<M: Machine> Driver<M> {
             now = clock::now();
             let wait = self.wait(now);
             self.ring.enter(wait);
-            now = if wait == Wait::No { clock::now() } else { self.wake_up(now) };
+            now = if wait == RingWait::No { clock::now() } else { self.wake_up(now) };
         }
     }
 
@@ -237,7 +248,7 @@ impl<M: Machine> Driver<M> {
             match self.links.is_quiet(conn) {
                 Some(true) if !self.backlog.has(conn) => {
                     if let Some((to, traveller)) = self.machine.release(conn) {
-                        let moved: Arc<(Socket, Traveller)> =
+                        let moved: Arc<(DetachedSocket, MovingClient)> =
                             Arc::new((self.links.take(&mut self.ring, conn), traveller));
                         self.post.send_to_shard(to, ShardMail::Handoff(Mail::Connection(moved)));
                     }
@@ -258,26 +269,30 @@ impl<M: Machine> Driver<M> {
             let Some(c) = self.completions.pop_front() else { return };
             self.turns.work.completions += 1;
             match c.tag.kind {
-                Kind::Recv => {
+                CompletionKind::Recv => {
                     self.received += usize::try_from(c.result).unwrap_or(0);
                     self.links.on_recv(&mut self.ring, now, &c);
                 }
-                Kind::Send => self.links.on_send(&mut self.ring, now, &c),
-                Kind::Disk => self.files.on_completion(&mut self.ring, &c),
-                Kind::Accept => {
+                CompletionKind::Send => self.links.on_send(&mut self.ring, now, &c),
+                CompletionKind::Disk => self.files.on_completion(&mut self.ring, &c),
+                CompletionKind::Accept => {
                     if let Some((socket, peer)) = self.listeners.on_completion(now, &c) {
                         let listener = u8::try_from(c.tag.slot).expect("a shard has few listeners");
                         let (is_raw, has_tls) =
                             (self.machine.is_raw(listener), self.machine.has_tls(listener));
-                        let at =
-                            Entrance { listener, is_raw, has_tls, duplex: self.machine.duplex(listener) };
+                        let at = ListenerOptions {
+                            listener,
+                            is_raw,
+                            has_tls,
+                            duplex: self.machine.duplex(listener),
+                        };
                         self.links.on_accepted(now, at, socket, peer);
                     }
                 }
-                Kind::Wake => self.post.on_wake_completion(&c),
-                Kind::Eventfd => self.eventfd_armed = false,
+                CompletionKind::Wake => self.post.on_wake_completion(&c),
+                CompletionKind::Eventfd => self.eventfd_armed = false,
                 // A wake-up carries no data. Its only purpose is to end the wait.
-                Kind::Woken | Kind::Ignored => {}
+                CompletionKind::Woken | CompletionKind::Ignored => {}
             }
             if handled % STRIDE == 0 && is_spent(now) {
                 return;
@@ -295,8 +310,9 @@ impl<M: Machine> Driver<M> {
         self.post.drain(|came| {
             self.turns.work.mail += 1;
             let input = match came {
-                Came::FromShard(ShardMail::Handoff(Mail::Connection(moved))) => {
-                    let moved = moved.downcast::<(Socket, Traveller)>().ok().and_then(Arc::into_inner);
+                IncomingMail::FromShard(ShardMail::Handoff(Mail::Connection(moved))) => {
+                    let moved =
+                        moved.downcast::<(DetachedSocket, MovingClient)>().ok().and_then(Arc::into_inner);
                     let (socket, traveller) = moved.expect("drivers send each other sockets");
                     let (clients, is_full) = self.links.clients();
                     let conn = self.links.resume(now, socket);
@@ -307,39 +323,41 @@ impl<M: Machine> Driver<M> {
                         is_full || (self.busy.1 && clients > 0),
                     );
                 }
-                Came::FromShard(mail) => Input::Mail(mail),
-                Came::FromControl(ToDriver::Control(message)) => {
+                IncomingMail::FromShard(mail) => Input::Mail(mail),
+                IncomingMail::FromControl(ToDriver::Control(message)) => {
                     stop |= matches!(message, FromControl::Stop { .. });
                     if let FromControl::Delta { assign, unassign, .. } = &message {
                         self.turns.work.assignments += assign.len() + unassign.len();
                     }
                     Input::Control(message)
                 }
-                Came::FromControl(ToDriver::DialFailed { node, shard }) => {
+                IncomingMail::FromControl(ToDriver::DialFailed { node, shard }) => {
                     Input::Peer(PeerInput::DialFailed { node, shard })
                 }
-                Came::FromControl(ToDriver::Adopt(adopted)) => return self.links.adopt(now, adopted, None),
-                Came::FromControl(ToDriver::AdoptTls(adopted, tls)) => {
+                IncomingMail::FromControl(ToDriver::Adopt(adopted)) => {
+                    return self.links.adopt(now, adopted, None);
+                }
+                IncomingMail::FromControl(ToDriver::AdoptTls(adopted, tls)) => {
                     return self.links.adopt(now, adopted, Some(&tls));
                 }
-                Came::FromControl(ToDriver::AdoptClient { socket, tls }) => {
+                IncomingMail::FromControl(ToDriver::AdoptClient { socket, tls }) => {
                     return self.links.adopt_client(now, socket, tls.as_ref());
                 }
-                Came::FromControl(ToDriver::SetTls { listener, tls }) => {
+                IncomingMail::FromControl(ToDriver::SetTls { listener, tls }) => {
                     return self.links.set_tls(listener, tls);
                 }
-                Came::Cancel => {
+                IncomingMail::Cancel => {
                     self.exit.get_or_insert(ShardExit::Fatal(FatalReason::Cancelled));
                     return;
                 }
-                Came::Observe(reply) => {
+                IncomingMail::Observe(reply) => {
                     let mut observation = self.machine.observe(now);
                     observation.busy = clock::thread_time().saturating_sub(self.spinner.spun);
                     observation.turns = self.turns.counts();
                     observation.stall = self.turns.stalls.longest(now);
                     return reply(observation);
                 }
-                Came::Knock => {
+                IncomingMail::Knock => {
                     Input::Client(ClientInput::Frame { conn: ConnId::INSIDE, frame: Bytes::new() })
                 }
             };
@@ -380,16 +398,18 @@ impl<M: Machine> Driver<M> {
         self.backlog.waiting().for_each(|conn| self.links.hold(&mut self.ring, conn, true));
     }
 
-    fn deliver(&mut self, now: Instant, event: Event) {
+    fn deliver(&mut self, now: Instant, event: SocketEvent) {
         let work = &mut self.turns.work;
         match &event {
-            Event::Client(ClientInput::Frame { frame, .. }) => {
+            SocketEvent::Client(ClientInput::Frame { frame, .. }) => {
                 (work.requests, work.bytes_in) = (work.requests + 1, work.bytes_in + frame.len());
             }
-            Event::Peer(PeerInput::Frame { frame, .. }) => {
+            SocketEvent::Peer(PeerInput::Frame { frame, .. }) => {
                 (work.peer_frames, work.bytes_in) = (work.peer_frames + 1, work.bytes_in + frame.len());
             }
-            Event::Client(ClientInput::Opened { .. } | ClientInput::Closed { .. }) => work.connections += 1,
+            SocketEvent::Client(ClientInput::Opened { .. } | ClientInput::Closed { .. }) => {
+                work.connections += 1
+            }
             _ => {}
         }
         event.deliver(now, &mut self.machine);
@@ -424,7 +444,7 @@ impl<M: Machine> Driver<M> {
                     self.turns.stalls.report(&mut stats.stalls);
                     stats.stalls.journal_writes = Some(self.files.write_times.clone());
                 }
-                if let ToControl::Handoff(Report::Load(load)) = &mut message {
+                if let ToControl::Handoff(HandoffReport::Load(load)) = &mut message {
                     load.busy = self.busy_time();
                 }
                 if matches!(message, ToControl::Stopped) {
@@ -439,10 +459,10 @@ impl<M: Machine> Driver<M> {
         }
     }
 
-    /// Ends the turn, and returns how long the core may sleep. This call may spin for a while first. Unless the result is [`Wait::No`],
+    /// Ends the turn, and returns how long the core may sleep. This call may spin for a while first. Unless the result is [`RingWait::No`],
     /// the core is marked as asleep, which tells other cores to wake it when they send it a message. [`Self::wake_up`]
     /// clears the mark.
-    pub fn wait(&mut self, now: Instant) -> Wait {
+    pub fn wait(&mut self, now: Instant) -> RingWait {
         self.turns.end(now, self.spinner.spun);
         let deadline =
             [self.machine.poll_timeout(), self.links.next(), self.listeners.next(), self.files.due()]
@@ -452,10 +472,10 @@ impl<M: Machine> Driver<M> {
         let is_left_over = !self.completions.is_empty() || !self.backlog.is_empty();
         let events = is_left_over || !self.links.events.is_empty() || !self.files.events.is_empty();
         if events || deadline.is_some_and(|at| at <= now) || self.spin(now) || !self.may_sleep() {
-            return Wait::No;
+            return RingWait::No;
         }
         let time = [deadline.map(|at| at - now), self.post.retry()].into_iter().flatten().min();
-        time.map_or(Wait::Forever, Wait::AtMost)
+        time.map_or(RingWait::Forever, RingWait::AtMost)
     }
 
     /// Marks the core as awake after a sleep that began at `since`. Returns the time at which the next event loop
@@ -482,7 +502,7 @@ impl<M: Machine> Driver<M> {
             return false;
         }
         if self.ring.has_submissions() {
-            self.ring.enter(Wait::No);
+            self.ring.enter(RingWait::No);
         }
         let (ring, post) = (&mut self.ring, &self.post);
         self.spinner.spin(budget, clock::now, || ring.has_completions() || !post.is_empty())
@@ -500,7 +520,7 @@ impl<M: Machine> Driver<M> {
         let count = &raw mut *self.eventfd_count;
         // SAFETY: the count is in a box that lives as long as this loop, which is not dropped before the operation
         // completed.
-        unsafe { self.ring.push(Operation::AwaitEventfd { fd, count }, Tag::EVENTFD) };
+        unsafe { self.ring.push(RingOp::AwaitEventfd { fd, count }, CompletionTag::EVENTFD) };
     }
 
     /// Cancels all operations in flight and waits for them to end, because the kernel may use their memory until then.
@@ -510,7 +530,7 @@ impl<M: Machine> Driver<M> {
         self.listeners.stop(&mut self.ring);
         self.links.close_all(&mut self.ring, CloseReason::Stopping);
         self.files.stop();
-        self.ring.cancel(Tag::EVENTFD);
+        self.ring.cancel(CompletionTag::EVENTFD);
         loop {
             self.links.flush(&mut self.ring, clock::now());
             self.post.flush(&mut self.ring);
@@ -521,7 +541,7 @@ impl<M: Machine> Driver<M> {
             let now = clock::now();
             if done && self.post.retry().is_none() {
                 // The last wake-ups have to be submitted.
-                self.ring.enter(Wait::No);
+                self.ring.enter(RingWait::No);
                 self.ring.unregister_buffers();
                 info!(shard = %self.shard, "stopped");
                 return true;
@@ -536,7 +556,7 @@ impl<M: Machine> Driver<M> {
                 return done;
             }
             if self.completions.is_empty() {
-                self.ring.enter(Wait::AtMost(self.post.retry().unwrap_or(TEARDOWN_POLL)));
+                self.ring.enter(RingWait::AtMost(self.post.retry().unwrap_or(TEARDOWN_POLL)));
             }
             self.reap(now);
         }

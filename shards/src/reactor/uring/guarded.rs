@@ -7,21 +7,21 @@
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use crate::front::{Certified, ClientCertificate, Duplex, DuplexEvent};
-use crate::handoff::Traveller;
+use crate::front::{ClientCertificate, Duplex, DuplexEvent, VerifiedCertificate};
+use crate::handoff::MovingClient;
 use crate::ids::{ConnId, ShardId};
 use crate::observation::Observation;
 use crate::shard::{Input, Machine, Output};
 use crate::time::Instant;
 
 /// A state machine that is never called again after it has panicked.
-pub(super) struct Guarded<M> {
+pub(super) struct GuardedMachine<M> {
     /// The state machine, until it is discarded.
     machine: Option<M>,
     has_panicked: Cell<bool>,
 }
 
-impl<M> Guarded<M> {
+impl<M> GuardedMachine<M> {
     pub fn new(machine: M) -> Self {
         Self { machine: Some(machine), has_panicked: Cell::new(false) }
     }
@@ -58,7 +58,7 @@ fn guard<T>(has_panicked: &Cell<bool>, call: impl FnOnce() -> T) -> Option<T> {
 }
 
 #[deny(clippy::missing_trait_methods, reason = "a default method would hide the state machine's own")]
-impl<M: Machine> Machine for Guarded<M> {
+impl<M: Machine> Machine for GuardedMachine<M> {
     type Front = M::Front;
 
     fn set_wall_clock(&mut self, now: Instant, wall_ms: i64) {
@@ -86,7 +86,7 @@ impl<M: Machine> Machine for Guarded<M> {
         self.tell(|machine| machine.on_certificate(conn, certificate));
     }
 
-    fn on_certified(&mut self, conn: ConnId, certified: Certified) {
+    fn on_certified(&mut self, conn: ConnId, certified: VerifiedCertificate) {
         self.tell(|machine| machine.on_certified(conn, certified));
     }
 
@@ -122,11 +122,11 @@ impl<M: Machine> Machine for Guarded<M> {
         self.tell(M::poll_mover)?
     }
 
-    fn release(&mut self, conn: ConnId) -> Option<(ShardId, Traveller)> {
+    fn release(&mut self, conn: ConnId) -> Option<(ShardId, MovingClient)> {
         self.tell(|machine| machine.release(conn))?
     }
 
-    fn receive(&mut self, now: Instant, conn: ConnId, traveller: Traveller, is_crowded: bool) {
+    fn receive(&mut self, now: Instant, conn: ConnId, traveller: MovingClient, is_crowded: bool) {
         self.tell(|machine| machine.receive(now, conn, traveller, is_crowded));
     }
 

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use io_uring::types::Timespec;
 
-use super::ring::{Operation, Ring, Sleep, Tag, Wait};
-use super::thread::{Running, Start};
+use super::ring::{CompletionTag, Ring, RingOp, RingWait, SleepMode};
+use super::thread::{RunningShard, ShardThreadArgs};
 use crate::reactor::clock;
 use crate::reactor::lifecycle::{ShardExit, StartError};
 use crate::reactor::mailbox::Doorbell;
@@ -25,21 +25,21 @@ use crate::time::Instant;
 /// current event loop iteration first.
 const SLICE: Duration = Duration::from_micros(200);
 
-pub(crate) struct Guest<M: Machine> {
+pub(crate) struct ExecutorShard<M: Machine> {
     /// The running shard, or `None` once it has ended.
-    running: Option<Running<M>>,
+    running: Option<RunningShard<M>>,
     doorbell: Arc<Doorbell>,
-    alarms: Alarms,
+    alarms: RingTimeouts,
 }
 
-impl<M: Machine> Guest<M> {
+impl<M: Machine> ExecutorShard<M> {
     /// Runs a shard as an async task until the shard ends.
     ///
     /// The shard yields to other tasks by awaiting `rung()`. That callback must wait until the shard's wake-up eventfd
     /// is readable, and then read the eventfd.
-    pub async fn run(start: Start<M>, rung: impl AsyncFn()) {
+    pub async fn run(start: ShardThreadArgs<M>, rung: impl AsyncFn()) {
         let doorbell = Arc::clone(&start.mail.doorbell);
-        let set_up = start.set_up(Sleep::InExecutor).and_then(|resources| {
+        let set_up = start.set_up(SleepMode::InExecutor).and_then(|resources| {
             let registered = resources.0.register_eventfd(doorbell.as_raw_fd());
             registered.map(|()| resources).map_err(|error| StartError::Ring { error })
         });
@@ -52,7 +52,7 @@ impl<M: Machine> Guest<M> {
             }
         };
         let mut guest =
-            Self { running: Some(start.begin(resources, rings)), doorbell, alarms: Alarms::default() };
+            Self { running: Some(start.begin(resources, rings)), doorbell, alarms: RingTimeouts::default() };
         let exit = guest.serve(rung).await;
         guest.finish(exit);
     }
@@ -67,12 +67,12 @@ impl<M: Machine> Guest<M> {
             }
             now = clock::now();
             let wait = driver.wait(now);
-            driver.ring.enter(Wait::No);
-            if let Wait::AtMost(time) = wait {
+            driver.ring.enter(RingWait::No);
+            if let RingWait::AtMost(time) = wait {
                 self.alarms.set(&mut driver.ring, now, time);
             }
             let is_idle =
-                wait != Wait::No && !driver.ring.has_submissions() && !driver.ring.has_completions();
+                wait != RingWait::No && !driver.ring.has_submissions() && !driver.ring.has_completions();
             if is_idle || now >= slice_end {
                 if !is_idle {
                     // An executor may poll the I/O of other tasks only when all of its tasks wait for I/O.
@@ -84,7 +84,7 @@ impl<M: Machine> Guest<M> {
                 driver.resume(resumed);
                 slice_end = resumed + SLICE;
             }
-            now = if wait == Wait::No { clock::now() } else { driver.wake_up(now) };
+            now = if wait == RingWait::No { clock::now() } else { driver.wake_up(now) };
         }
     }
 
@@ -95,7 +95,7 @@ impl<M: Machine> Guest<M> {
     }
 }
 
-impl<M: Machine> Drop for Guest<M> {
+impl<M: Machine> Drop for ExecutorShard<M> {
     fn drop(&mut self) {
         // After a panic the driver's state is unknown. It is leaked, and the panic is reported.
         if !std::thread::panicking() {
@@ -107,7 +107,7 @@ impl<M: Machine> Drop for Guest<M> {
 /// The io_uring timeouts in flight. They are never cancelled, because an obsolete timeout costs only one spurious
 /// wake-up of the event loop.
 #[derive(Default)]
-struct Alarms {
+struct RingTimeouts {
     /// The expiry times, in descending order.
     due: Vec<Instant>,
     /// The duration argument for an io_uring timeout. The kernel copies it on submission, so all timeouts share this
@@ -115,7 +115,7 @@ struct Alarms {
     time: Box<Timespec>,
 }
 
-impl Alarms {
+impl RingTimeouts {
     /// Ensures that an io_uring completion wakes the shard no later than `now + time`.
     fn set(&mut self, ring: &mut Ring, now: Instant, time: Duration) {
         self.due.retain(|at| *at > now);
@@ -129,7 +129,7 @@ impl Alarms {
         self.due.push(now + time);
         *self.time = time.into();
         // SAFETY: the duration is in a box that outlives the driver, and stays unchanged until it is submitted.
-        unsafe { ring.push(Operation::Timeout(&raw const *self.time), Tag::IGNORED) };
-        ring.enter(Wait::No);
+        unsafe { ring.push(RingOp::Timeout(&raw const *self.time), CompletionTag::IGNORED) };
+        ring.enter(RingWait::No);
     }
 }

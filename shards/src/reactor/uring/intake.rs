@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-pub(super) struct Intake {
+pub(super) struct ReceiveBudget {
     bytes_max: usize,
     /// The number of bytes that are reserved for requests that are still being received.
     reserved: usize,
@@ -22,7 +22,7 @@ pub(super) struct Intake {
     waiting: VecDeque<u32>,
 }
 
-impl Intake {
+impl ReceiveBudget {
     pub fn new(bytes_max: usize) -> Self {
         Self { bytes_max, reserved: 0, delivered: Vec::new(), waiting: VecDeque::new() }
     }
@@ -81,7 +81,7 @@ mod tests {
 
     #[test]
     fn requests_wait_while_others_take_up_the_memory() {
-        let mut intake = Intake::new(100);
+        let mut intake = ReceiveBudget::new(100);
         let (mut a, mut b, mut c) = (0, 0, 0);
         assert!(intake.reserve(1, &mut a, 60));
         assert!(intake.reserve(3, &mut c, 40));
@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn a_request_larger_than_the_bound_has_its_turn() {
-        let mut intake = Intake::new(100);
+        let mut intake = ReceiveBudget::new(100);
         let (mut a, mut b) = (0, 0);
         assert!(intake.reserve(1, &mut a, 10));
         assert!(intake.reserve(2, &mut b, 500));

@@ -38,11 +38,11 @@ mod tls;
 mod turns;
 
 pub use links::LinkConfig;
-pub use ring::{Backend, KernelUse, check_host};
+pub use ring::{IoBackend, KernelUse, check_host};
 pub use spin::Spin;
 
-pub(super) use files::{Device, Seat};
+pub(super) use files::{DeviceHandle, SharedDevice};
 #[cfg(feature = "glommio")]
-pub(super) use guest::Guest;
+pub(super) use guest::ExecutorShard;
 pub(super) use post::Mailboxes;
-pub(super) use thread::{Start, run};
+pub(super) use thread::{ShardThreadArgs, run};

@@ -15,13 +15,13 @@ use std::os::fd::RawFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::ring::{Completion, Kind, Operation, Ring, Tag};
+use super::ring::{Completion, CompletionKind, CompletionTag, Ring, RingOp};
 use crate::front::Front;
 use crate::ids::ShardId;
 use crate::mail::{ShardMail, ToControl};
 use crate::reactor::handover::ToDriver;
 use crate::reactor::mailbox::{Doorbell, Full, Receiver, Sender};
-use crate::reactor::outside::{FromOutside, Gate, OUTSIDE, OnObserved, Visitors};
+use crate::reactor::outside::{FromOutside, Gate, GateReceiver, OUTSIDE, OnObserved};
 use crate::refusals::Feature;
 
 /// Maximum number of messages in the overflow queue for one receiving core.
@@ -31,14 +31,14 @@ const OVERFLOW_MAX: usize = 1 << 20;
 /// because a receiver does not signal that its mailbox has room.
 const RETRY: Duration = Duration::from_micros(200);
 
-struct Outbox<T> {
+struct MailOutbox<T> {
     ring: Sender<T>,
     overflow: VecDeque<T>,
     /// Whether a message was pushed since the last flush.
     pushed: bool,
 }
 
-impl<T> Outbox<T> {
+impl<T> MailOutbox<T> {
     fn new(ring: Sender<T>) -> Self {
         Self { ring, overflow: VecDeque::new(), pushed: false }
     }
@@ -88,7 +88,7 @@ pub(crate) struct Mailboxes<F: Front> {
 }
 
 /// A message from another core.
-pub(super) enum Came<F: Front> {
+pub(super) enum IncomingMail<F: Front> {
     FromShard(ShardMail),
     FromControl(ToDriver<F>),
     Observe(OnObserved),
@@ -97,37 +97,37 @@ pub(super) enum Came<F: Front> {
 }
 
 #[derive(Clone, Copy, Default, Debug)]
-pub(super) struct PostCounters {
+pub(super) struct MailCounters {
     pub wakes: u64,
     /// Number of messages put in an overflow queue because the receiver's mailbox was full or earlier messages were
     /// still waiting.
     pub overflowed: u64,
 }
 
-pub(super) struct Post<F: Front> {
-    to_shards: Vec<Option<Outbox<ShardMail>>>,
+pub(super) struct MailRouter<F: Front> {
+    to_shards: Vec<Option<MailOutbox<ShardMail>>>,
     from_shards: Vec<Receiver<ShardMail>>,
-    to_control: Outbox<ToControl<F::Request>>,
+    to_control: MailOutbox<ToControl<F::Request>>,
     from_control: Receiver<ToDriver<F>>,
-    visitors: Visitors,
+    visitors: GateReceiver,
     doorbell: Arc<Doorbell>,
     /// The io_uring descriptor of each shard, indexed by shard.
     rings: Vec<RawFd>,
-    pub counters: PostCounters,
+    pub counters: MailCounters,
 }
 
-impl<F: Front> Post<F> {
+impl<F: Front> MailRouter<F> {
     pub fn new(mail: Mailboxes<F>, rings: Vec<RawFd>) -> Self {
         assert_eq!(mail.to_shards.len(), rings.len(), "every shard has a ring");
         Self {
-            to_shards: mail.to_shards.into_iter().map(|ring| ring.map(Outbox::new)).collect(),
+            to_shards: mail.to_shards.into_iter().map(|ring| ring.map(MailOutbox::new)).collect(),
             from_shards: mail.from_shards,
-            to_control: Outbox::new(mail.to_control),
+            to_control: MailOutbox::new(mail.to_control),
             from_control: mail.from_control,
-            visitors: Visitors::new(mail.gate),
+            visitors: GateReceiver::new(mail.gate),
             doorbell: mail.doorbell,
             rings,
-            counters: PostCounters::default(),
+            counters: MailCounters::default(),
         }
     }
 
@@ -151,21 +151,21 @@ impl<F: Front> Post<F> {
 
     /// Calls `each` with every received message. Takes no more messages from a sender than its mailbox can hold, so
     /// that one busy sender cannot keep this core from its other work.
-    pub fn drain(&mut self, mut each: impl FnMut(Came<F>)) {
+    pub fn drain(&mut self, mut each: impl FnMut(IncomingMail<F>)) {
         for ring in &self.from_shards {
             for mail in std::iter::from_fn(|| ring.pop()).take(ring.slots()) {
-                each(Came::FromShard(mail));
+                each(IncomingMail::FromShard(mail));
             }
         }
         let ring = &self.from_control;
         for message in std::iter::from_fn(|| ring.pop()).take(ring.slots()) {
-            each(Came::FromControl(message));
+            each(IncomingMail::FromControl(message));
         }
         self.visitors.turn().for_each(|came| match came {
-            FromOutside::Mail(mail) => each(Came::FromShard(mail)),
-            FromOutside::Observe(reply) => each(Came::Observe(reply)),
-            FromOutside::Knock => each(Came::Knock),
-            FromOutside::Cancel => each(Came::Cancel),
+            FromOutside::Mail(mail) => each(IncomingMail::FromShard(mail)),
+            FromOutside::Observe(reply) => each(IncomingMail::Observe(reply)),
+            FromOutside::Knock => each(IncomingMail::Knock),
+            FromOutside::Cancel => each(IncomingMail::Cancel),
         });
     }
 
@@ -187,7 +187,9 @@ impl<F: Front> Post<F> {
             if ring.kernel.msg_ring {
                 let target = if Feature::RingWakes.is_refused() { -1 } else { self.rings[to as usize] };
                 // SAFETY: the operation points to no memory.
-                unsafe { ring.push(Operation::Wake { ring: target }, Tag::slot(Kind::Wake, to)) };
+                unsafe {
+                    ring.push(RingOp::Wake { ring: target }, CompletionTag::slot(CompletionKind::Wake, to))
+                };
             } else {
                 outbox.ring.doorbell().wake();
             }

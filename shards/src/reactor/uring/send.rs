@@ -26,7 +26,7 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 use bytes::{Buf, Bytes};
 
-use super::ring::{Operation, Ring, SocketCall, Tag, share_of_turn};
+use super::ring::{CompletionTag, Ring, RingOp, SocketCall, share_of_turn};
 
 /// Maximum number of parts in one send. This is the kernel's limit, IOV_MAX.
 const PARTS_MAX: usize = 1024;
@@ -49,10 +49,10 @@ pub(super) struct SendQueue {
     flying: VecDeque<Bytes>,
     in_flight: bool,
     /// The `msghdr` and iovecs of the send in flight, allocated on first use.
-    header: Option<Box<Header>>,
+    header: Option<Box<SendMsgHeader>>,
 }
 
-struct Header {
+struct SendMsgHeader {
     message: libc::msghdr,
     parts: Vec<libc::iovec>,
 }
@@ -82,7 +82,13 @@ impl SendQueue {
     /// Sends the queued parts unless an operation is in flight. If `may_at_once` is set, a small send is first tried by
     /// a direct system call. All remaining bytes go through io_uring. Returns the number of bytes sent by direct system
     /// calls.
-    pub fn start(&mut self, ring: &mut Ring, socket: BorrowedFd<'_>, tag: Tag, may_at_once: bool) -> usize {
+    pub fn start(
+        &mut self,
+        ring: &mut Ring,
+        socket: BorrowedFd<'_>,
+        tag: CompletionTag,
+        may_at_once: bool,
+    ) -> usize {
         let mut taken = 0;
         while !self.in_flight {
             if self.flying.is_empty() {
@@ -119,7 +125,7 @@ impl SendQueue {
         usize::try_from(sent).unwrap_or(0)
     }
 
-    fn submit(&mut self, ring: &mut Ring, socket: BorrowedFd<'_>, tag: Tag) {
+    fn submit(&mut self, ring: &mut Ring, socket: BorrowedFd<'_>, tag: CompletionTag) {
         let call = if let [part] = self.flying.make_contiguous() {
             SocketCall::Send { from: part.as_ptr(), len: u32::try_from(part.len()).unwrap_or(u32::MAX) }
         } else {
@@ -129,7 +135,7 @@ impl SendQueue {
         ring.send_bytes += self.flying.iter().map(Bytes::len).sum::<usize>();
         // SAFETY: the parts stay in `flying` and the header in its box until `on_completion`; the connection that
         // holds this queue is kept until then.
-        unsafe { ring.push(Operation::Socket(socket.as_raw_fd(), call), tag) };
+        unsafe { ring.push(RingOp::Socket(socket.as_raw_fd(), call), tag) };
     }
 
     /// Moves about `room` bytes from the queue to `self.flying`, which holds the data for the next send. Adjacent small
@@ -188,11 +194,11 @@ impl SendQueue {
     }
 }
 
-fn describe(parts: &VecDeque<Bytes>, header: &mut Option<Box<Header>>) -> *const libc::msghdr {
+fn describe(parts: &VecDeque<Bytes>, header: &mut Option<Box<SendMsgHeader>>) -> *const libc::msghdr {
     let header = header.get_or_insert_with(|| {
         // SAFETY: all zeros is a message header without address, parts and control data.
         let message = unsafe { std::mem::zeroed() };
-        Box::new(Header { message, parts: Vec::new() })
+        Box::new(SendMsgHeader { message, parts: Vec::new() })
     });
     header.parts.clear();
     header.parts.extend(
@@ -210,7 +216,7 @@ mod tests {
     use std::os::fd::{AsFd, OwnedFd};
     use std::os::unix::net::UnixStream;
 
-    use super::super::ring::{KernelUse, Kind, Sleep, Wait};
+    use super::super::ring::{CompletionKind, KernelUse, RingWait, SleepMode};
     use super::*;
 
     fn part(len: usize, byte: u8) -> Bytes {
@@ -257,7 +263,7 @@ mod tests {
         assert!(q.is_done());
     }
 
-    const TAG: Tag = Tag { kind: Kind::Send, slot: 7, generation: 3 };
+    const TAG: CompletionTag = CompletionTag { kind: CompletionKind::Send, slot: 7, generation: 3 };
 
     struct Wire {
         ring: Ring,
@@ -284,7 +290,7 @@ mod tests {
         fn of(near: OwnedFd, far: OwnedFd) -> Self {
             let ring = Ring::uring(
                 KernelUse::Newest,
-                Sleep::InRing,
+                SleepMode::InRing,
                 None,
                 crate::reactor::mailbox::Doorbell::new().unwrap().into(),
             )
@@ -310,7 +316,7 @@ mod tests {
         fn complete(&mut self) -> i32 {
             let mut completions = VecDeque::new();
             while completions.is_empty() {
-                self.ring.enter(Wait::Forever);
+                self.ring.enter(RingWait::Forever);
                 self.ring.reap(&mut completions);
             }
             assert_eq!((completions.len(), completions[0].tag), (1, TAG));
@@ -346,7 +352,7 @@ mod tests {
         let sockets = [(); 6].map(|()| wire.near.try_clone().unwrap());
         for ((slot, queue), socket) in (0..).zip(&mut queues).zip(&sockets) {
             queue.push(vec![part(10, 1), part(8 * share_of_turn(0), 2)]);
-            queue.start(&mut wire.ring, socket.as_fd(), Tag { slot, ..TAG }, true);
+            queue.start(&mut wire.ring, socket.as_fd(), CompletionTag { slot, ..TAG }, true);
         }
         let kib = |parts: &VecDeque<Bytes>| parts.iter().map(Bytes::len).sum::<usize>() / 1024;
         assert_eq!(queues.each_ref().map(|queue| kib(&queue.flying)), [512, 256, 128, 64, 64, 64]);

@@ -24,13 +24,13 @@ const REMEMBERED: Duration = Duration::from_secs(60);
 
 /// The kernel's counters of one thread.
 #[derive(Clone, Copy, Default, Debug)]
-struct Usage {
+struct ThreadUsage {
     minor_faults: u64,
     major_faults: u64,
     sleeps: u64,
 }
 
-impl Usage {
+impl ThreadUsage {
     fn read() -> Self {
         // SAFETY: all zeros is a valid `rusage`, which the call fills in, or leaves as it is if a sandbox refuses.
         let usage = unsafe {
@@ -67,23 +67,23 @@ impl Usage {
     }
 }
 
-pub(super) struct Stalls {
+pub(super) struct TurnStalls {
     /// When this turn began, and the time that the thread had spun by then.
     began: (Instant, Duration),
     /// The last reading of the counters. Parks since then are added to its sleeps.
-    read: (Instant, Usage),
+    read: (Instant, ThreadUsage),
     /// The turns' wall time, in nanoseconds.
     times: Histogram<u64>,
     counts: [u64; StallCause::ALL.len()],
     longest: Option<(Instant, Stall)>,
 }
 
-impl Stalls {
+impl TurnStalls {
     pub fn new(now: Instant) -> Self {
         let times = crate::stats::durations();
         Self {
             began: (now, Duration::ZERO),
-            read: (now, Usage::read()),
+            read: (now, ThreadUsage::read()),
             times,
             counts: Default::default(),
             longest: None,
@@ -99,7 +99,7 @@ impl Stalls {
     fn begin(&mut self, now: Instant, spun: Duration) {
         self.began = (now, spun);
         if now - self.read.0 >= READ_EVERY {
-            self.read = (now, Usage::read());
+            self.read = (now, ThreadUsage::read());
         }
     }
 
@@ -140,7 +140,7 @@ mod tests {
     #[test]
     fn the_counters_tell_the_causes_apart() {
         let cause = |computed_ms: u32, minor_faults, major_faults, sleeps| {
-            Usage { minor_faults, major_faults, sleeps }.cause(10 * MS, computed_ms * MS)
+            ThreadUsage { minor_faults, major_faults, sleeps }.cause(10 * MS, computed_ms * MS)
         };
         assert_eq!(cause(9, 10, 0, 1), StallCause::Work);
         assert_eq!(cause(9, 4000, 0, 0), StallCause::PageFaults);
@@ -153,7 +153,7 @@ mod tests {
     #[expect(clippy::disallowed_methods, reason = "the thread has to sleep in the kernel")]
     fn a_sleep_within_a_turn_is_a_stall_and_a_park_or_a_spin_is_not() {
         let at = |ms: u32| Instant::ZERO + ms * MS;
-        let mut stalls = Stalls::new(at(0));
+        let mut stalls = TurnStalls::new(at(0));
         stalls.resume(at(100), Duration::ZERO);
         assert_eq!(stalls.end(at(101), Duration::ZERO, MS), None);
         assert_eq!(stalls.end(at(110), 8 * MS, MS), None);

@@ -12,33 +12,33 @@ use std::sync::{Arc, mpsc};
 use rustix::thread::CpuSet;
 use tracing::info;
 
-use super::driver::{Driver, Parts};
-use super::files::{Descriptors, Journal, Partitions, Seat};
+use super::driver::{ShardDriver, ShardDriverParts};
+use super::files::{DescriptorBudget, DeviceHandle, JournalDir, PartitionsDir};
 use super::links::LinkConfig;
-use super::post::{Mailboxes, Post};
-use super::ring::{Backend, KernelUse, Ring, Sleep};
+use super::post::{MailRouter, Mailboxes};
+use super::ring::{IoBackend, KernelUse, Ring, SleepMode};
 use super::spin::{Spin, Spinner};
 use crate::ids::ShardId;
 use crate::reactor::lifecycle::{ExitReporter, ShardExit, StartError, pin};
-use crate::reactor::places::{FILES_MIN, Places};
+use crate::reactor::places::{DescriptorPermits, FILES_MIN};
 use crate::shard::Machine;
 
 /// The arguments of a shard's thread.
-pub(crate) struct Start<M: Machine> {
+pub(crate) struct ShardThreadArgs<M: Machine> {
     pub shard: ShardId,
     pub core: Option<usize>,
     pub journal_dir: PathBuf,
     pub partitions_dir: PathBuf,
     pub open_files_max: usize,
-    pub seat: Seat,
-    pub places: Arc<Places>,
+    pub seat: DeviceHandle,
+    pub places: Arc<DescriptorPermits>,
     pub listeners: Vec<OwnedFd>,
     pub link: LinkConfig,
     pub spin: Spin,
     /// Whether there are more cores than shards.
     pub spare_core: bool,
     pub kernel_use: KernelUse,
-    pub backend: Backend,
+    pub backend: IoBackend,
     /// Where a pinned shard's threads for files may run.
     pub file_cores: Option<CpuSet>,
     pub mail: Mailboxes<M::Front>,
@@ -52,34 +52,34 @@ pub(crate) struct Start<M: Machine> {
 }
 
 /// The result of a shard's setup: its io_uring, its journal directory and its `partitions` directory.
-pub(super) type Resources = (Ring, Journal, Partitions);
+pub(super) type ShardResources = (Ring, JournalDir, PartitionsDir);
 
-pub(crate) fn run<M: Machine>(start: Start<M>) {
-    let Some(resources) = start.report(start.set_up(Sleep::InRing)) else { return };
+pub(crate) fn run<M: Machine>(start: ShardThreadArgs<M>) {
+    let Some(resources) = start.report(start.set_up(SleepMode::InRing)) else { return };
     let Ok(rings) = start.go.recv() else { return };
     let mut running = start.begin(resources, rings);
     let exit = running.driver.run();
     running.finish(exit);
 }
 
-impl<M: Machine> Start<M> {
-    pub(super) fn set_up(&self, sleep: Sleep) -> Result<Resources, StartError> {
+impl<M: Machine> ShardThreadArgs<M> {
+    pub(super) fn set_up(&self, sleep: SleepMode) -> Result<ShardResources, StartError> {
         if let Some(core) = self.core {
             pin(self.shard, core)?;
         }
         let ring = match self.backend {
-            Backend::Uring => {
+            IoBackend::Uring => {
                 Ring::uring(self.kernel_use, sleep, self.file_cores, Arc::clone(&self.mail.doorbell))?
             }
-            Backend::Epoll => Ring::epoll(self.kernel_use, self.file_cores)?,
+            IoBackend::Epoll => Ring::epoll(self.kernel_use, self.file_cores)?,
         };
-        let journal = Journal::open(&self.journal_dir)?;
-        Ok((ring, journal, Partitions::open(&self.partitions_dir, self.open_files_max)?))
+        let journal = JournalDir::open(&self.journal_dir)?;
+        Ok((ring, journal, PartitionsDir::open(&self.partitions_dir, self.open_files_max)?))
     }
 
     /// Reports the result of the shard's setup to the starting thread. Returns the resources, or `None` if the setup
     /// failed or the starting thread no longer listens.
-    pub(super) fn report(&self, set_up: Result<Resources, StartError>) -> Option<Resources> {
+    pub(super) fn report(&self, set_up: Result<ShardResources, StartError>) -> Option<ShardResources> {
         let resources = set_up.map_err(|error| self.fail(error)).ok()?;
         self.ready.send(Ok(resources.0.fd())).ok().map(|()| resources)
     }
@@ -91,34 +91,38 @@ impl<M: Machine> Start<M> {
     }
 
     /// Creates the state machine and its driver. `rings` are the io_uring descriptors of all shards.
-    pub(super) fn begin(self, (ring, journal, partitions): Resources, rings: Vec<RawFd>) -> Running<M> {
-        let parts = Parts {
+    pub(super) fn begin(
+        self,
+        (ring, journal, partitions): ShardResources,
+        rings: Vec<RawFd>,
+    ) -> RunningShard<M> {
+        let parts = ShardDriverParts {
             shard: self.shard,
             ring,
             link: self.link,
-            descriptors: Descriptors::new(self.open_files_max.max(FILES_MIN), Arc::clone(&self.places)),
+            descriptors: DescriptorBudget::new(self.open_files_max.max(FILES_MIN), Arc::clone(&self.places)),
             places: self.places,
             listeners: self.listeners,
             journal,
             partitions,
             seat: self.seat,
-            post: Post::new(self.mail, rings),
+            post: MailRouter::new(self.mail, rings),
             spinner: Spinner::new(self.spin, self.spare_core),
         };
-        let driver = ManuallyDrop::new(Driver::new(parts, (self.make)()));
+        let driver = ManuallyDrop::new(ShardDriver::new(parts, (self.make)()));
         info!(shard = %self.shard, core = self.core, "serving");
-        Running { driver, exit: self.exit }
+        RunningShard { driver, exit: self.exit }
     }
 }
 
-pub(super) struct Running<M: Machine> {
+pub(super) struct RunningShard<M: Machine> {
     /// The shard's driver. It is leaked if it panics itself, because it must not be dropped while operations may be
     /// in flight.
-    pub driver: ManuallyDrop<Driver<M>>,
+    pub driver: ManuallyDrop<ShardDriver<M>>,
     exit: ExitReporter,
 }
 
-impl<M: Machine> Running<M> {
+impl<M: Machine> RunningShard<M> {
     pub fn finish(mut self, exit: ShardExit) {
         if self.driver.finish(exit, |exit| self.exit.report(exit)) {
             drop(ManuallyDrop::into_inner(self.driver));

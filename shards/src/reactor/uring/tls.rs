@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::{Buf as _, Bytes};
 
-use crate::reactor::tls::{ListenerTls, Session};
+use crate::reactor::tls::{ListenerTls, TlsSession};
 
 /// Maximum number of plaintext bytes encrypted for one send. Encrypting this much takes about 60 us.
 const SEND_BYTES_MAX: usize = 256 * 1024;
@@ -20,8 +20,8 @@ const RECORD_OVERHEAD: usize = 32;
 /// Upper bound on a TLS handshake's stack usage, in bytes.
 const STACK_BYTES: usize = if cfg!(debug_assertions) { 256 * 1024 } else { 48 * 1024 };
 
-pub(super) struct Layer {
-    pub session: Box<dyn Session>,
+pub(super) struct TlsLayer {
+    pub session: Box<dyn TlsSession>,
     /// Handshake bytes that were received but not processed yet. Receiving pauses until this buffer is empty.
     pub held: Vec<u8>,
     /// Whether any handshake bytes from the other end have been processed.
@@ -38,8 +38,8 @@ pub(super) struct Layer {
     pub is_spent: bool,
 }
 
-impl Layer {
-    pub fn new(session: Box<dyn Session>, listener: Option<Arc<ListenerTls>>) -> Box<Self> {
+impl TlsLayer {
+    pub fn new(session: Box<dyn TlsSession>, listener: Option<Arc<ListenerTls>>) -> Box<Self> {
         let (held, plain) = Default::default();
         Box::new(Self {
             session,

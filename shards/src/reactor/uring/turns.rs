@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use hdrhistogram::Histogram;
 
-use super::stalls::Stalls;
+use super::stalls::TurnStalls;
 use crate::ids::ShardId;
 use crate::observation::{Stall, TURN_BOUNDS};
 use crate::reactor::clock;
@@ -23,7 +23,7 @@ const READ_EVERY: Duration = Duration::from_micros(100);
 
 /// What one turn has done.
 #[derive(Clone, Copy, Default, Debug)]
-pub(super) struct Work {
+pub(super) struct TurnWork {
     pub completions: usize,
     pub disk_results: usize,
     pub mail: usize,
@@ -39,7 +39,7 @@ pub(super) struct Work {
     pub bytes_out: usize,
 }
 
-impl fmt::Display for Work {
+impl fmt::Display for TurnWork {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let all = [
             (self.assignments, "changed partitions"),
@@ -66,25 +66,25 @@ pub(super) fn is_spent(began: Instant) -> bool {
     clock::now() - began >= BUDGET
 }
 
-pub(super) struct Turns {
+pub(super) struct TurnMeter {
     shard: ShardId,
-    pub work: Work,
+    pub work: TurnWork,
     /// The turns' processor time, in nanoseconds.
     pub times: Histogram<u64>,
     /// When the last turn ended, and the time that the thread had spun by then.
     ended: (Instant, Duration),
     /// When the processor time was last read, and that time without spinning.
     read: (Instant, Duration),
-    pub stalls: Stalls,
+    pub stalls: TurnStalls,
     logged: LogLimit,
 }
 
-impl Turns {
+impl TurnMeter {
     pub fn new(shard: ShardId) -> Self {
         let times = crate::stats::durations();
         let (now, logged) = (clock::now(), LogLimit::default());
         let (ended, read) = ((now, Duration::ZERO), (now, clock::thread_time()));
-        Self { shard, work: Work::default(), times, ended, read, stalls: Stalls::new(now), logged }
+        Self { shard, work: TurnWork::default(), times, ended, read, stalls: TurnStalls::new(now), logged }
     }
 
     /// Leaves out the time since the last turn, in which other tasks had the thread. `spun` is the sum of all spins.
@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn a_turn_counts_the_time_that_it_computed_and_not_the_time_that_it_slept_or_spun() {
-        let mut turns = Turns::new(ShardId(0));
+        let mut turns = TurnMeter::new(ShardId(0));
         let compute = || {
             let until = clock::thread_time() + 2 * LONG;
             while clock::thread_time() < until {}
@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     fn a_long_turn_is_described_by_what_it_did() {
-        let work = Work { assignments: 500, mail: 1, ..Work::default() };
+        let work = TurnWork { assignments: 500, mail: 1, ..TurnWork::default() };
         assert_eq!(work.to_string(), "changed partitions: 500, messages from other cores: 1, completions: 0");
     }
 }

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::shares::Flow;
-use super::tracer::Candidate;
-use super::{Replicas, Timer, refused};
-use crate::batch::{self, BatchHeader, Excess, Intake, Limits};
+use super::shares::WriterFlow;
+use super::tracer::TraceCandidate;
+use super::{Replicas, ReplicasTimer, refused};
+use crate::batch::{self, BatchHeader, DecompressionExcess, Intake, Limits};
 use crate::ids::{LeaderEpoch, Offset, PartitionId};
 use crate::log::Slot;
 use crate::log::journal::{Marker, Urgency};
@@ -20,7 +20,7 @@ use crate::time::Instant;
 
 /// The reply address, `acks` setting and deadline of an append.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Terms {
+pub(super) struct AppendOptions {
     pub to: ReplyTo,
     pub acks: Acks,
     pub deadline: Instant,
@@ -28,7 +28,7 @@ pub(super) struct Terms {
 
 /// An append response that is delayed until the disk has caught up.
 #[derive(Debug)]
-pub(super) struct Held {
+pub(super) struct HeldAppendAnswer {
     to: ReplyTo,
     answer: Answer,
     /// The journal position that must be flushed for the appended records to be durable.
@@ -42,16 +42,16 @@ impl Replicas {
     pub(super) fn append(
         &mut self,
         slot: Slot,
-        terms: Terms,
+        terms: AppendOptions,
         records: &Bytes,
         timestamp_ahead_ms_max: &dyn Fn(PartitionId) -> i64,
     ) {
         match self.write(slot, terms.acks, records, timestamp_ahead_ms_max) {
             Ok((base_offset, end)) => {
-                self.on_appended(Flow::of(terms.to, self.partitions[slot].id), slot, records.len());
+                self.on_appended(WriterFlow::of(terms.to, self.partitions[slot].id), slot, records.len());
                 if self.tracer.is_due(self.now) {
                     let (partition, bytes) = (self.partitions[slot].id, records.len());
-                    self.tracer.begin(self.now, Candidate { to: terms.to, slot, partition, end, bytes });
+                    self.tracer.begin(self.now, TraceCandidate { to: terms.to, slot, partition, end, bytes });
                 }
                 self.acknowledge(slot, terms, base_offset, end);
                 self.settle(slot);
@@ -82,7 +82,7 @@ impl Replicas {
         }
         let intake = partition.config().intake;
         if self.excess.is_too_large(self.excess_before.1)
-            && Excess::may_grow_by(records, limits.keys_required || intake != Intake::default())
+            && DecompressionExcess::may_grow_by(records, limits.keys_required || intake != Intake::default())
         {
             self.stats.appends_overloaded += 1;
             return Err(PartitionError::Overloaded);
@@ -154,16 +154,16 @@ impl Replicas {
     /// Sets the timer that expires idle producers of the partition, unless it is set already.
     pub fn arm_producers(&mut self, slot: Slot) {
         if let Some(at) = self.partitions[slot].arm_producers(self.now) {
-            self.timers.set(Timer::Producers(slot), at);
+            self.timers.set(ReplicasTimer::Producers(slot), at);
         }
     }
 
     /// Answers an append whose records are in the log. With `Acks::All`,
     /// the answer waits until the high watermark has reached `end`.
-    pub(super) fn acknowledge(&mut self, slot: Slot, terms: Terms, base_offset: Offset, end: Offset) {
-        let Terms { to, acks, deadline } = terms;
+    pub(super) fn acknowledge(&mut self, slot: Slot, terms: AppendOptions, base_offset: Offset, end: Offset) {
+        let AppendOptions { to, acks, deadline } = terms;
         let log_append_ms = self.partitions[slot].config().intake.log_append_time.then(|| self.wall_ms());
-        let flow = Flow::of(to, self.partitions[slot].id);
+        let flow = WriterFlow::of(to, self.partitions[slot].id);
         let mut throttle = self.storage.throttle();
         if !throttle.is_zero() && self.is_modest(flow) {
             throttle = Duration::ZERO;
@@ -174,7 +174,7 @@ impl Replicas {
         let waiter = Waiter { end, deadline, since: self.now, reply_to: to, appended };
         if acks == Acks::All && partition.high_watermark() < end {
             if let Some(at) = partition.waiters.wait(waiter) {
-                self.timers.set(Timer::Waiters(slot), at);
+                self.timers.set(ReplicasTimer::Waiters(slot), at);
             }
             return;
         }
@@ -192,12 +192,12 @@ impl Replicas {
             histogram.saturating_record(nanos);
         }
         let answer = Answer::Appended(Ok(appended));
-        let flow = Flow::of(to, self.partitions[slot].id);
+        let flow = WriterFlow::of(to, self.partitions[slot].id);
         if !is_flushed && self.must_slow(flow) {
             let marker = self.storage.last_marker();
-            self.timers.set_at_latest(Timer::Held, deadline);
+            self.timers.set_at_latest(ReplicasTimer::Held, deadline);
             let reason = self.storage.backlog_reason();
-            self.held.push_back(Held { to, answer, marker, since: self.now, reason, deadline });
+            self.held.push_back(HeldAppendAnswer { to, answer, marker, since: self.now, reason, deadline });
             self.held_flows.insert(flow, marker);
         } else {
             self.answer(to, answer);
@@ -205,7 +205,7 @@ impl Replicas {
     }
 
     /// Whether the answers to `flow` wait for the disk. A flow that has turned modest still gets them in order.
-    fn must_slow(&self, flow: Flow) -> bool {
+    fn must_slow(&self, flow: WriterFlow) -> bool {
         self.storage.over_backlog()
             && (!self.is_modest(flow) || self.held_flows.contains_key(&flow) || self.storage.lacks_space())
     }
@@ -213,10 +213,10 @@ impl Replicas {
     /// Whether a follower delays its acknowledgement to slow the partition's producers down. Otherwise they would fill
     /// its log, and the stream would stall for all its partitions.
     pub fn must_slow_leader(&self, slot: Slot) -> bool {
-        self.storage.over_backlog() && !self.is_modest(Flow::Replicated(self.partitions[slot].id))
+        self.storage.over_backlog() && !self.is_modest(WriterFlow::Replicated(self.partitions[slot].id))
     }
 
-    fn answer_held(&mut self, held: Held) {
+    fn answer_held(&mut self, held: HeldAppendAnswer) {
         let times = self.stats.stalls.held_answers.entry(held.reason).or_insert_with(crate::stats::durations);
         times.saturating_record((self.now - held.since).as_nanos() as u64);
         self.answer(held.to, held.answer);
@@ -224,7 +224,7 @@ impl Replicas {
 
     /// Sends the delayed append responses once the disk has caught up.
     pub fn release_held(&mut self) {
-        self.timers.cancel(Timer::Held);
+        self.timers.cancel(ReplicasTimer::Held);
         self.held_flows.clear();
         while let Some(held) = self.held.pop_front() {
             self.answer_held(held);
@@ -246,14 +246,17 @@ impl Replicas {
 
     pub(super) fn expire_held(&mut self) {
         let now = self.now;
-        let (expired, held): (VecDeque<Held>, _) =
+        let (expired, held): (VecDeque<HeldAppendAnswer>, _) =
             std::mem::take(&mut self.held).into_iter().partition(|h| h.deadline <= now);
         self.held = held;
         if let Some(due) = self.held.iter().map(|h| h.deadline).min() {
-            self.timers.set(Timer::Held, due);
+            self.timers.set(ReplicasTimer::Held, due);
         }
         for held in expired {
-            self.answer_held(Held { answer: Answer::Appended(Err(PartitionError::TimedOut)), ..held });
+            self.answer_held(HeldAppendAnswer {
+                answer: Answer::Appended(Err(PartitionError::TimedOut)),
+                ..held
+            });
         }
     }
 
@@ -290,7 +293,7 @@ impl Replicas {
         let Some(partition) = self.partitions.get_mut(slot) else { return };
         let mut expired = Vec::new();
         if let Some(next) = partition.waiters.expire(self.now, |waiter| expired.push(waiter.reply_to)) {
-            self.timers.set(Timer::Waiters(slot), next);
+            self.timers.set(ReplicasTimer::Waiters(slot), next);
         }
         for to in expired {
             self.answer(to, Answer::Appended(Err(PartitionError::TimedOut)));
@@ -301,7 +304,7 @@ impl Replicas {
         let Some(partition) = self.partitions.get_mut(slot) else { return };
         partition.expire_fences(self.storage.wall_ms());
         if let Some(next) = partition.expire_producers(self.now) {
-            self.timers.set(Timer::Producers(slot), next);
+            self.timers.set(ReplicasTimer::Producers(slot), next);
         }
     }
 

@@ -8,12 +8,12 @@ use crate::log::storage::ReadFault;
 use crate::log::{Mark, Slot};
 use crate::mail::PartitionError;
 use crate::partition::Partition;
-use crate::partition::trust::{Transition, Trust};
-use crate::stream::Standing;
+use crate::partition::trust::{ReplicaTrust, TrustTransition};
+use crate::stream::ReplicaLogInfo;
 
 impl Replicas {
     /// Describes the replica's log for a comparison.
-    pub fn standing(&self, slot: Slot) -> Standing {
+    pub fn standing(&self, slot: Slot) -> ReplicaLogInfo {
         let standing = self.partitions[slot].standing();
         let damage = self.storage.damage(slot);
         let has_holes = damage.is_some_and(|damage| damage.hole_from(Offset::ZERO).is_some());
@@ -21,7 +21,7 @@ impl Replicas {
         let is_whole = !standing.is_blind && damage.is_none_or(|damage| damage.holes.is_empty());
         let cleaned = if is_whole { self.storage.cleaned_stored(slot) } else { Offset::ZERO };
         let is_suspect = standing.is_suspect || damage.is_some_and(|damage| damage.is_tail_suspect);
-        Standing {
+        ReplicaLogInfo {
             cleaned,
             is_suspect,
             relinquished_end: damage.and_then(|damage| damage.relinquished_end),
@@ -55,7 +55,7 @@ impl Replicas {
     }
 
     /// Changes the replica's trust, and has the next checkpoint say whether it is suspect.
-    pub fn change_trust(&mut self, slot: Slot, transition: Transition) {
+    pub fn change_trust(&mut self, slot: Slot, transition: TrustTransition) {
         let trust = &mut self.partitions[slot].trust;
         let before = std::mem::replace(trust, trust.after(transition));
         let after = *trust;
@@ -67,14 +67,14 @@ impl Replicas {
 
     pub fn begin_relinquishing(&mut self, slot: Slot) {
         let checkpoint = self.storage.checkpoint_soon();
-        self.change_trust(slot, Transition::Relinquishes(checkpoint));
+        self.change_trust(slot, TrustTransition::Relinquishes(checkpoint));
     }
 
     /// Lowers the replica's trust if its storage has found that it may lack records behind its end.
     pub fn heed_suspicion(&mut self, slot: Slot) {
         if self.storage.damage(slot).is_some_and(|damage| damage.is_tail_suspect) {
             match self.partitions[slot].trust {
-                Trust::Unproven => self.change_trust(slot, Transition::Damaged),
+                ReplicaTrust::Unproven => self.change_trust(slot, TrustTransition::Damaged),
                 trust if trust.is_proven() => self.begin_relinquishing(slot),
                 _ => {}
             }

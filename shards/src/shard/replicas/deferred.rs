@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::{Replicas, Timer};
+use super::{Replicas, ReplicasTimer};
 use crate::ids::{Offset, PartitionId};
 use crate::log::Slot;
 use crate::mail::{Answer, Locate, Op, PartitionError, ReplyTo};
@@ -17,7 +17,7 @@ use crate::time::Instant;
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
-pub(super) struct Deferred {
+pub(super) struct DeferredOp {
     to: ReplyTo,
     pub id: PartitionId,
     op: Op,
@@ -54,8 +54,8 @@ impl Replicas {
         }
         let deadline =
             if let Op::DeleteRecords { deadline, .. } = op { deadline } else { self.now + WAIT_MAX };
-        self.timers.set_at_latest(Timer::Deferred, deadline);
-        self.deferred.push(Deferred { to, id, op, end, deadline });
+        self.timers.set_at_latest(ReplicasTimer::Deferred, deadline);
+        self.deferred.push(DeferredOp { to, id, op, end, deadline });
         None
     }
 
@@ -64,12 +64,12 @@ impl Replicas {
         if self.deferred.is_empty() {
             return;
         }
-        self.timers.cancel(Timer::Deferred);
+        self.timers.cancel(ReplicasTimer::Deferred);
         for deferred in std::mem::take(&mut self.deferred) {
             let slot = self.slot(deferred.id);
             let waits = slot.is_some_and(|slot| awaits_flush(&self.partitions[slot], deferred.end));
             if waits && self.now < deferred.deadline {
-                self.timers.set_at_latest(Timer::Deferred, deferred.deadline);
+                self.timers.set_at_latest(ReplicasTimer::Deferred, deferred.deadline);
                 self.deferred.push(deferred);
             } else if waits && matches!(deferred.op, Op::DeleteRecords { .. }) {
                 self.answer(deferred.to, Answer::Deleted(Err(PartitionError::TimedOut)));

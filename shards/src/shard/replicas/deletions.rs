@@ -3,16 +3,16 @@
 
 use std::collections::VecDeque;
 
-use super::{Replicas, Timer, refused};
+use super::{Replicas, ReplicasTimer, refused};
 use crate::ids::Offset;
 use crate::log::Slot;
 use crate::log::journal::Marker;
-use crate::mail::tier::Job;
+use crate::mail::tier::TierJob;
 use crate::mail::{Answer, PartitionError, ReplyTo};
 use crate::time::Instant;
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Deletion {
+pub(super) struct PendingDeleteRecords {
     /// The journal position that must be flushed for the deletion to be durable, or `None` if it is durable already.
     marker: Option<Marker>,
     to: ReplyTo,
@@ -36,7 +36,7 @@ impl Replicas {
         // The metadata holds the start of a tiered partition, and each replica follows that.
         if partition.tiered.is_some() {
             let before = before.unwrap_or(start).max(partition.first_offset());
-            self.pass_to_tier(to, slot, Job::Delete { before });
+            self.pass_to_tier(to, slot, TierJob::Delete { before });
             return Ok(());
         }
         // A repeated request waits as long as the first one.
@@ -46,7 +46,7 @@ impl Replicas {
             partition.start_at(start);
             self.mark(slot);
         }
-        self.deletions.push_back(Deletion { marker, to, slot, start, deadline });
+        self.deletions.push_back(PendingDeleteRecords { marker, to, slot, start, deadline });
         self.finish_deletions();
         Ok(())
     }
@@ -67,7 +67,7 @@ impl Replicas {
             return;
         }
         let partitions = &self.partitions;
-        let result = |d: &Deletion| {
+        let result = |d: &PendingDeleteRecords| {
             let Some(partition) = partitions.get(d.slot).filter(|partition| partition.is_leader()) else {
                 return Some(Err(PartitionError::NotLeader));
             };
@@ -91,8 +91,9 @@ impl Replicas {
     /// catches up.
     pub(super) fn expire_deletions(&mut self) {
         let now = self.now;
-        let (expired, waiting): (VecDeque<_>, _) =
-            std::mem::take(&mut self.deletions).into_iter().partition(|d: &Deletion| d.deadline <= now);
+        let (expired, waiting): (VecDeque<_>, _) = std::mem::take(&mut self.deletions)
+            .into_iter()
+            .partition(|d: &PendingDeleteRecords| d.deadline <= now);
         self.deletions = waiting;
         for late in expired {
             self.answer(late.to, Answer::Deleted(Err(PartitionError::TimedOut)));
@@ -102,8 +103,8 @@ impl Replicas {
 
     fn arm_deletions(&mut self) {
         match self.deletions.iter().map(|d| d.deadline).min() {
-            Some(due) => self.timers.set(Timer::Deletions, due),
-            None => self.timers.cancel(Timer::Deletions),
+            Some(due) => self.timers.set(ReplicasTimer::Deletions, due),
+            None => self.timers.cancel(ReplicasTimer::Deletions),
         }
     }
 }

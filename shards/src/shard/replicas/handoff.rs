@@ -1,9 +1,9 @@
 //! Takes a replica out of the shard's table while it runs, and puts one in.
 
-use super::{Replicas, Timer};
+use super::{Replicas, ReplicasTimer};
 use crate::handoff::Position;
 use crate::log::Slot;
-use crate::log::storage::Detached;
+use crate::log::storage::DetachedLog;
 use crate::partition::Partition;
 use crate::partition::waiters::Waiter;
 
@@ -18,11 +18,11 @@ impl Replicas {
     }
 
     /// Returns the frozen replica, its log and the appends that wait. Readers that wait are told to read again.
-    pub fn detach(&mut self, slot: Slot) -> (Box<Partition>, Detached, Vec<Waiter>) {
+    pub fn detach(&mut self, slot: Slot) -> (Box<Partition>, DetachedLog, Vec<Waiter>) {
         self.wake_watchers(slot);
         self.tracer.abandon(slot);
-        self.timers.cancel(Timer::Waiters(slot));
-        self.timers.cancel(Timer::Producers(slot));
+        self.timers.cancel(ReplicasTimer::Waiters(slot));
+        self.timers.cancel(ReplicasTimer::Producers(slot));
         let mut partition = self.partitions.take(slot).expect("a frozen replica is kept");
         let waiters = std::mem::take(&mut partition.waiters).take_produces().collect();
         (partition, self.storage.detach(), waiters)
@@ -31,13 +31,13 @@ impl Replicas {
     pub fn attach(
         &mut self,
         mut partition: Box<Partition>,
-        (log, since): (Detached, Position),
+        (log, since): (DetachedLog, Position),
         waiters: Vec<Waiter>,
     ) -> Slot {
         let slot = self.storage.attach(log, since);
         partition.counted_bytes = 0;
         for at in waiters.into_iter().filter_map(|waiter| partition.waiters.wait(waiter)) {
-            self.timers.set(Timer::Waiters(slot), at);
+            self.timers.set(ReplicasTimer::Waiters(slot), at);
         }
         self.partitions.put(slot, partition);
         self.learn_history(slot);

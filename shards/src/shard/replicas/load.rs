@@ -14,7 +14,7 @@ const REPORT_EVERY: Duration = Duration::from_secs(1);
 const STEP_NANOS: u64 = 4000;
 
 #[derive(Debug, Default)]
-pub struct Usage {
+pub struct PartitionCpuUsage {
     pub is_measured: bool,
     /// When the next report is due, unless there is nothing to report.
     pub due: Option<Instant>,
@@ -23,7 +23,7 @@ pub struct Usage {
     total: Duration,
 }
 
-impl Usage {
+impl PartitionCpuUsage {
     #[inline]
     pub fn charge(&mut self, now: Instant, partition: Option<PartitionId>, bytes: usize) {
         if self.is_measured {

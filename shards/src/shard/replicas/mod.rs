@@ -26,30 +26,30 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-use self::appends::Held;
+use self::appends::HeldAppendAnswer;
 pub use self::appends::urgency;
-use self::deletions::Deletion;
-pub use self::names::Topics;
+use self::deletions::PendingDeleteRecords;
+pub use self::names::TopicLookup;
 pub use self::producers::ProducerBudget;
-pub use self::reads::{Reads, RepairRead, StreamRead};
+pub use self::reads::{PendingDiskReads, RepairRead, StreamRead};
 pub use self::shares::Fairness;
-use self::shares::{Flow, Shares};
-pub use self::table::Partitions;
+use self::shares::{FlowRates, WriterFlow};
+pub use self::table::ReplicaTable;
 use super::ShardConfig;
-use crate::batch::{BatchHeader, Excess};
+use crate::batch::{BatchHeader, DecompressionExcess};
 use crate::ids::{ConnId, Map, Offset, PartitionId, ShardId};
 use crate::log::checkpoint::LogState;
 use crate::log::disk::{DISK_WINDOW_BYTES, DiskEvent, DiskOp, FileName, OpNo};
 use crate::log::journal::{AppendRefused, Marker};
 use crate::log::storage::{ReadFault, Storage};
 use crate::log::{Note, Slot};
-use crate::mail::tier::{Job, Order};
+use crate::mail::tier::{TierCommand, TierJob};
 use crate::mail::{Acks, Answer, Durability, Locate, Located, Op, PartitionError, ReplyTo, ShardMail, Token};
 use crate::stats::ShardStats;
 use crate::time::{Instant, TimerTable};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Timer {
+pub enum ReplicasTimer {
     /// The earliest deadline of this partition's pending produce requests has passed.
     Waiters(Slot),
     /// This partition's longest-idle producer may have expired.
@@ -78,39 +78,39 @@ pub struct Replicas {
     pub batch_bytes_max: u32,
     /// Time of the last input.
     pub now: Instant,
-    pub partitions: Partitions,
+    pub partitions: ReplicaTable,
     pub producer_budget: ProducerBudget,
     pub storage: Storage,
-    pub reads: Reads,
+    pub reads: PendingDiskReads,
     /// The latest topic metadata, or `None` until the first metadata arrives.
-    pub topics: Option<Box<dyn Topics>>,
+    pub topics: Option<Box<dyn TopicLookup>>,
     /// Whether the shard is shutting down. If so, it accepts no new requests and follows no leader.
     pub is_stopping: bool,
     /// Leadership lease expiry; `None` means no limit.
     lease: Option<Instant>,
     /// Append responses that are held back while the disk is behind, to slow producers down. Under
     /// `Durability::Replicated`, this limits how many unflushed records a crash can lose.
-    held: VecDeque<Held>,
+    held: VecDeque<HeldAppendAnswer>,
     /// For each flow in `held`, the journal position that its newest response waits for.
-    held_flows: BTreeMap<Flow, Marker>,
+    held_flows: BTreeMap<WriterFlow, Marker>,
     queue: queue::AppendQueue,
-    pub shares: Shares,
-    pace: pace::Pace,
-    pub usage: load::Usage,
-    excess: Excess,
+    pub shares: FlowRates,
+    pace: pace::BulkPacer,
+    pub usage: load::PartitionCpuUsage,
+    excess: DecompressionExcess,
     /// The start time of this event loop iteration, and how many excess bytes had been decompressed by then. Excess
     /// bytes are those beyond a compression ratio of 256:1.
     ///
     /// This guards against decompression bombs. After 32 MiB of excess in one iteration, appends that need
     /// decompression are refused until the next iteration.
-    excess_before: (Instant, Excess),
-    pub unverified: transactions::Unverified,
-    deletions: VecDeque<Deletion>,
-    deferred: Vec<deferred::Deferred>,
-    tier: tier::Tier,
+    excess_before: (Instant, DecompressionExcess),
+    pub unverified: transactions::UnverifiedAppends,
+    deletions: VecDeque<PendingDeleteRecords>,
+    deferred: Vec<deferred::DeferredOp>,
+    tier: tier::TieredReplicas,
     /// The journal flushes in progress, each with the time at which it began.
     flushes: Map<OpNo, Instant>,
-    pub timers: TimerTable<Timer>,
+    pub timers: TimerTable<ReplicasTimer>,
     /// Leader replicas whose log, log start or high watermark has changed. Their followers are informed when the driver
     /// polls for outputs.
     pub changed: Vec<Slot>,
@@ -133,25 +133,25 @@ impl Replicas {
             shard: config.shard,
             batch_bytes_max: config.batch_bytes_max(),
             now: Instant::ZERO,
-            partitions: Partitions::new(config.node),
+            partitions: ReplicaTable::new(config.node),
             producer_budget: ProducerBudget::new(usize::MAX),
             storage: Storage::new(config.storage.clone()),
-            reads: Reads::default(),
+            reads: PendingDiskReads::default(),
             topics: None,
             is_stopping: false,
             lease: None,
             held: VecDeque::new(),
             queue: queue::AppendQueue::new(config.storage.journal.backlog_bytes_max.saturating_mul(2)),
             held_flows: BTreeMap::new(),
-            shares: Shares::default(),
-            pace: pace::Pace::new(DISK_WINDOW_BYTES),
-            usage: load::Usage::default(),
-            excess: Excess::default(),
-            excess_before: (Instant::ZERO, Excess::default()),
-            unverified: transactions::Unverified::default(),
+            shares: FlowRates::default(),
+            pace: pace::BulkPacer::new(DISK_WINDOW_BYTES),
+            usage: load::PartitionCpuUsage::default(),
+            excess: DecompressionExcess::default(),
+            excess_before: (Instant::ZERO, DecompressionExcess::default()),
+            unverified: transactions::UnverifiedAppends::default(),
             deletions: VecDeque::new(),
             deferred: Vec::new(),
-            tier: tier::Tier::default(),
+            tier: tier::TieredReplicas::default(),
             flushes: Map::default(),
             timers: TimerTable::default(),
             changed: Vec::new(),
@@ -222,7 +222,7 @@ impl Replicas {
         };
         match op {
             Op::Append { acks, deadline, records } => {
-                let terms = appends::Terms { to, acks, deadline };
+                let terms = appends::AppendOptions { to, acks, deadline };
                 self.append(slot, terms, &records, timestamp_ahead_ms_max);
             }
             Op::Read {
@@ -257,7 +257,7 @@ impl Replicas {
                 let is_older = partition.first_offset() < partition.log_start()
                     && partition.end_of_epoch(epoch).is_none();
                 match result {
-                    Ok(Some(local)) if is_older => self.pass_to_tier(to, slot, Job::EpochEnd { local }),
+                    Ok(Some(local)) if is_older => self.pass_to_tier(to, slot, TierJob::EpochEnd { local }),
                     _ => self.answer(to, Answer::EpochEnd(result)),
                 }
             }
@@ -267,12 +267,12 @@ impl Replicas {
                 }
             }
             Op::WriteTransactional { current_epoch, deadline, writes } => {
-                let terms = appends::Terms { to, acks: Acks::All, deadline };
+                let terms = appends::AppendOptions { to, acks: Acks::All, deadline };
                 self.write_transactional(slot, terms, current_epoch, &writes);
             }
             Op::Call(_) => self.answer(to, Answer::Called(Err(PartitionError::NotOwned))),
             Op::Tier(order) => {
-                let Order::Border { current_epoch, is_local } = *order else {
+                let TierCommand::Border { current_epoch, is_local } = *order else {
                     unreachable!("the shard takes these")
                 };
                 self.answer(to, Answer::Located(self.border(slot, current_epoch, is_local)));
@@ -334,8 +334,8 @@ impl Replicas {
 
     /// Removes a partition that is no longer assigned to this node, and deletes its records.
     pub fn remove(&mut self, slot: Slot) {
-        self.timers.cancel(Timer::Waiters(slot));
-        self.timers.cancel(Timer::Producers(slot));
+        self.timers.cancel(ReplicasTimer::Waiters(slot));
+        self.timers.cancel(ReplicasTimer::Producers(slot));
         self.partitions.remove(slot);
         self.finish_deletions();
         // This is refused only if the shard's log has failed. In that
@@ -410,7 +410,7 @@ impl Replicas {
     /// lead, so this node must refuse requests that only a leader may serve.
     pub fn on_lease(&mut self, until: Instant) {
         self.lease = Some(until);
-        self.timers.set(Timer::Lease, until);
+        self.timers.set(ReplicasTimer::Lease, until);
     }
 
     pub fn is_lease_over(&self) -> bool {
@@ -432,16 +432,16 @@ impl Replicas {
     pub fn on_timeout(&mut self) {
         while let Some(timer) = self.timers.pop_due(self.now) {
             match timer {
-                Timer::Waiters(slot) => self.expire_waiters(slot),
-                Timer::Producers(slot) => self.expire_producers(slot),
-                Timer::Queue => self.expire_queued(),
+                ReplicasTimer::Waiters(slot) => self.expire_waiters(slot),
+                ReplicasTimer::Producers(slot) => self.expire_producers(slot),
+                ReplicasTimer::Queue => self.expire_queued(),
                 // The shard looks at the queue after each input.
-                Timer::Room => {}
-                Timer::Held => self.expire_held(),
-                Timer::Deletions => self.expire_deletions(),
-                Timer::Deferred => self.resume_deferred(),
-                Timer::Lease => self.on_lease_over(),
-                Timer::Verification(number) => self.on_verification_overdue(number),
+                ReplicasTimer::Room => {}
+                ReplicasTimer::Held => self.expire_held(),
+                ReplicasTimer::Deletions => self.expire_deletions(),
+                ReplicasTimer::Deferred => self.resume_deferred(),
+                ReplicasTimer::Lease => self.on_lease_over(),
+                ReplicasTimer::Verification(number) => self.on_verification_overdue(number),
             }
         }
         if self.storage.poll_timeout().is_some_and(|at| at <= self.now) {

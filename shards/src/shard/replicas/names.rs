@@ -4,26 +4,26 @@ use std::fmt;
 
 use super::Replicas;
 use crate::ids::{PartitionId, ShardId, TopicId};
-use crate::tier::Tiered;
+use crate::tier::TieredRange;
 
 /// Looks up a topic's name, and the shard that owns a partition.
-pub trait Topics {
+pub trait TopicLookup {
     fn name(&self, topic: TopicId) -> Option<&str>;
 
     /// Returns the shard of this node that owns the replica of `partition`.
     fn owner(&self, partition: PartitionId) -> Option<ShardId>;
 
-    fn tiered(&self, partition: PartitionId) -> Option<Tiered>;
+    fn tiered(&self, partition: PartitionId) -> Option<TieredRange>;
 }
 
 /// Displays a partition with the name of its topic, as in `orders/4`. If
 /// this shard does not know the name, the topic's id is shown instead.
-pub struct Named<'a> {
+pub struct PartitionDisplay<'a> {
     topic: Option<&'a str>,
     partition: PartitionId,
 }
 
-impl fmt::Display for Named<'_> {
+impl fmt::Display for PartitionDisplay<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.topic {
             Some(topic) => write!(f, "{topic}/{}", self.partition.index),
@@ -33,8 +33,8 @@ impl fmt::Display for Named<'_> {
 }
 
 impl Replicas {
-    pub fn named(&self, partition: PartitionId) -> Named<'_> {
+    pub fn named(&self, partition: PartitionId) -> PartitionDisplay<'_> {
         let topic = self.topics.as_ref().and_then(|topics| topics.name(partition.topic));
-        Named { topic, partition }
+        PartitionDisplay { topic, partition }
     }
 }

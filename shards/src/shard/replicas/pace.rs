@@ -13,7 +13,7 @@ use crate::time::Instant;
 const HURRY: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
-pub(super) struct Pace {
+pub(super) struct BulkPacer {
     pub hurried_until: Instant,
     pub window_bytes: usize,
     /// The unflushed bulk by journal write, and its sum.
@@ -25,7 +25,7 @@ pub(super) struct Pace {
     flushed: Marker,
 }
 
-impl Pace {
+impl BulkPacer {
     pub fn new(window_bytes: usize) -> Self {
         let (small, gate, flushed) = (Marker(0), Marker(0), Marker(0));
         let (hurried_until, bulk) = (Instant::ZERO, VecDeque::new());

@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::Replicas;
 use crate::log::Slot;
 use crate::partition::Partition;
-use crate::partition::footprint::{FENCE_BYTES, Footprint};
+use crate::partition::footprint::{FENCE_BYTES, ProducerMemory};
 use crate::partition::producers::UNDO_BYTES;
 use crate::time::LogLimit;
 
@@ -49,7 +49,7 @@ impl Replicas {
         }
     }
 
-    fn footprint(&self) -> Footprint {
+    fn footprint(&self) -> ProducerMemory {
         self.partitions.iter().map(Partition::footprint).sum()
     }
 

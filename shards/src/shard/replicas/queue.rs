@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::appends::Terms;
-use super::shares::Flow;
-use super::{Replicas, Timer};
+use super::appends::AppendOptions;
+use super::shares::WriterFlow;
+use super::{Replicas, ReplicasTimer};
 use crate::ids::{LeaderEpoch, PartitionId};
 use crate::log::Slot;
 use crate::mail::{Acks, Answer, Durability, Op, PartitionError, ReplyTo};
@@ -22,9 +22,9 @@ const HURRIES_FACTOR: u64 = 16;
 
 #[derive(Debug)]
 pub(super) struct AppendQueue {
-    flows: BTreeMap<Flow, VecDeque<Queued>>,
+    flows: BTreeMap<WriterFlow, VecDeque<QueuedAppend>>,
     /// The flows in serving order, by the byte count at which their first appends finish.
-    order: BTreeSet<(u64, Flow)>,
+    order: BTreeSet<(u64, WriterFlow)>,
     /// That count for the append that was served last.
     served: u64,
     bytes: usize,
@@ -34,18 +34,18 @@ pub(super) struct AppendQueue {
 }
 
 #[derive(Debug)]
-struct Queued {
+struct QueuedAppend {
     id: PartitionId,
     /// The leader epoch in which the append arrived. The append is refused if the epoch changes while it is queued,
     /// because the log may then no longer hold what the sender expects.
     epoch: LeaderEpoch,
-    terms: Terms,
+    terms: AppendOptions,
     records: Bytes,
     arrived: Instant,
     is_modest: bool,
 }
 
-impl Queued {
+impl QueuedAppend {
     fn bytes(&self) -> usize {
         size_of::<Self>() + self.records.len()
     }
@@ -61,7 +61,7 @@ impl AppendQueue {
         self.flows.values().flatten().any(|queued| queued.id == id)
     }
 
-    fn push(&mut self, flow: Flow, queued: Queued) {
+    fn push(&mut self, flow: WriterFlow, queued: QueuedAppend) {
         self.bytes += queued.bytes();
         let appends = self.flows.entry(flow).or_default();
         if appends.is_empty() {
@@ -70,11 +70,11 @@ impl AppendQueue {
         appends.push_back(queued);
     }
 
-    fn front(&self) -> Option<&Queued> {
+    fn front(&self) -> Option<&QueuedAppend> {
         self.flows[&self.order.first()?.1].front()
     }
 
-    fn pop(&mut self) -> Option<Queued> {
+    fn pop(&mut self) -> Option<QueuedAppend> {
         let (finish, flow) = self.order.pop_first()?;
         let appends = self.flows.get_mut(&flow)?;
         let queued = appends.pop_front()?;
@@ -96,7 +96,7 @@ impl Replicas {
         let Op::Append { acks, deadline, records } = &op else { return Some(op) };
         let Some(slot) = self.slot(id) else { return Some(op) };
         let Some(epoch) = self.partitions[slot].leading_epoch() else { return Some(op) };
-        let (flow, len) = (Flow::of(to, id), records.len());
+        let (flow, len) = (WriterFlow::of(to, id), records.len());
         let is_modest = self.charge(flow, slot, len, *acks);
         let is_next =
             if is_modest { !self.queue.flows.contains_key(&flow) } else { self.queue.order.is_empty() };
@@ -108,15 +108,17 @@ impl Replicas {
             self.refuse_as_overloaded(to);
             return None;
         }
-        let terms = Terms { to, acks: *acks, deadline: *deadline };
-        self.queue
-            .push(flow, Queued { id, epoch, terms, records: records.clone(), arrived: self.now, is_modest });
-        self.timers.set_at_latest(Timer::Queue, *deadline);
+        let terms = AppendOptions { to, acks: *acks, deadline: *deadline };
+        self.queue.push(
+            flow,
+            QueuedAppend { id, epoch, terms, records: records.clone(), arrived: self.now, is_modest },
+        );
+        self.timers.set_at_latest(ReplicasTimer::Queue, *deadline);
         None
     }
 
     /// Counts an append for its flow, and returns whether that is modest.
-    fn charge(&mut self, flow: Flow, slot: Slot, len: usize, acks: Acks) -> bool {
+    fn charge(&mut self, flow: WriterFlow, slot: Slot, len: usize, acks: Acks) -> bool {
         let (recent, fairness) = (self.shares.charge(self.now, flow, len), self.shares.fairness);
         let is_durable = acks == Acks::All && self.partitions[slot].durability() == Durability::Fsync;
         if is_durable && len <= fairness.small_bytes && recent <= HURRIES_FACTOR * fairness.modest_bytes {
@@ -127,14 +129,14 @@ impl Replicas {
 
     /// Counts a batch that a follower has appended. Small durable ones make the shard urgent as a client's do.
     pub fn on_replicated(&mut self, slot: Slot, len: usize) {
-        let flow = Flow::Replicated(self.partitions[slot].id);
+        let flow = WriterFlow::Replicated(self.partitions[slot].id);
         self.charge(flow, slot, len, Acks::All);
         self.usage.charge(self.now, Some(self.partitions[slot].id), len);
         self.on_appended(flow, slot, len);
     }
 
     /// Notes which journal write holds an append, for the pace of bulk.
-    pub(super) fn on_appended(&mut self, flow: Flow, slot: Slot, len: usize) {
+    pub(super) fn on_appended(&mut self, flow: WriterFlow, slot: Slot, len: usize) {
         if self.now >= self.pace.hurried_until {
             return;
         }
@@ -144,12 +146,12 @@ impl Replicas {
                 self.pace.on_small(marker);
             }
         // Another leader's bulk is paced there. Counted here, it could shut out this shard's own for good.
-        } else if !matches!(flow, Flow::Replicated(_)) {
+        } else if !matches!(flow, WriterFlow::Replicated(_)) {
             self.pace.on_bulk(self.now, marker, len);
         }
     }
 
-    pub(super) fn is_modest(&self, flow: Flow) -> bool {
+    pub(super) fn is_modest(&self, flow: WriterFlow) -> bool {
         self.shares.is_modest(self.now, self.shares.recent(self.now, flow))
     }
 
@@ -166,13 +168,13 @@ impl Replicas {
         let is_flushing = !self.storage.is_flushed(self.storage.last_marker());
         if is_flushing && self.pace.holds(self.now, len, len <= fairness.small_bytes) {
             self.storage.flush_soon();
-            self.timers.set_at_latest(Timer::Room, self.pace.hurried_until);
+            self.timers.set_at_latest(ReplicasTimer::Room, self.pace.hurried_until);
             return false;
         }
         let (began, bytes) = self.queue.turn;
         let bytes = if began == self.now { bytes } else { 0 };
         if bytes > 0 && bytes + len > fairness.turn_bytes {
-            self.timers.set_at_latest(Timer::Room, self.now + Duration::from_nanos(1));
+            self.timers.set_at_latest(ReplicasTimer::Room, self.now + Duration::from_nanos(1));
             return false;
         }
         self.queue.turn = (self.now, bytes + len);
@@ -187,8 +189,9 @@ impl Replicas {
             if !self.is_stopping && !self.take_room(len, is_modest) {
                 return None;
             }
-            let Queued { id, epoch, terms: Terms { to, acks, deadline }, records, arrived, .. } =
-                self.queue.pop()?;
+            let QueuedAppend {
+                id, epoch, terms: AppendOptions { to, acks, deadline }, records, arrived, ..
+            } = self.queue.pop()?;
             if self.leading_epoch(id) == Some(epoch) {
                 self.tracer.on_dequeued(to, arrived);
                 return Some((to, id, Op::Append { acks, deadline, records }));
@@ -209,7 +212,7 @@ impl Replicas {
                     self.queue.bytes -= queued.bytes();
                     expired.push(queued.terms.to);
                 } else {
-                    self.timers.set_at_latest(Timer::Queue, queued.terms.deadline);
+                    self.timers.set_at_latest(ReplicasTimer::Queue, queued.terms.deadline);
                 }
                 queued.terms.deadline > self.now
             });

@@ -6,16 +6,16 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::Replicas;
-use super::search::Search;
+use super::search::TimestampSearch;
 use crate::batch;
 use crate::ids::{ConnId, LeaderEpoch, Map, NodeId, Offset};
 use crate::log::reader::ReadFault;
 use crate::log::storage::{Found, FoundBatch, ReadRequest};
 use crate::log::{Lsn, Slot};
-use crate::mail::tier::Job;
+use crate::mail::tier::TierJob;
 use crate::mail::{Answer, Located, PartitionError, ReadEnds, ReadError, ReadOut, ReplyTo};
 use crate::partition::Partition;
-use crate::stream::{Handle, Want};
+use crate::stream::{Handle, RangeRequest};
 
 /// A pending disk read that fetches records from a segment for a follower.
 #[derive(Clone, Copy, Debug)]
@@ -30,7 +30,7 @@ pub struct StreamRead {
 #[derive(Clone, Copy, Debug)]
 pub enum RepairRead {
     /// Another replica wants these batches.
-    Supply(ConnId, Handle, Want),
+    Supply(ConnId, Handle, RangeRequest),
     /// The batches from this offset on are to be set aside.
     Aside(Offset),
     /// Producers and transactions are derived from this offset on, unless the log's last cut is another by then.
@@ -58,26 +58,26 @@ pub(super) struct ReadOp {
 /// Pending disk reads, keyed by ticket: a request id that the log returns with the result. A client request has at most
 /// one pending read per partition. A follower's subscription has at most one.
 #[derive(Debug, Default)]
-pub struct Reads {
-    pending: Map<u64, Pending>,
+pub struct PendingDiskReads {
+    pending: Map<u64, PendingDiskRead>,
     last_ticket: u64,
 }
 
 #[derive(Clone, Debug)]
-struct Pending {
+struct PendingDiskRead {
     slot: Slot,
-    then: Then,
+    then: ReadContinuation,
 }
 
 #[derive(Clone, Debug)]
-enum Then {
+enum ReadContinuation {
     Read(ReplyTo, ReadOp),
-    Search(ReplyTo, Search),
+    Search(ReplyTo, TimestampSearch),
     Stream(StreamRead),
     Repair(RepairRead),
 }
 
-impl Reads {
+impl PendingDiskReads {
     /// Returns the id under which the next disk read will be registered. A read served from memory is never registered,
     /// so it does not use up the id.
     pub fn next_ticket(&self) -> u64 {
@@ -87,16 +87,18 @@ impl Reads {
     /// Registers a pending disk read of the log in `slot`, on behalf of a replication stream to a follower. The read
     /// must have been started with the request id from [`Self::next_ticket`].
     pub fn wait_for_stream(&mut self, slot: Slot, read: StreamRead) {
-        self.wait(Pending { slot, then: Then::Stream(read) });
+        self.wait(PendingDiskRead { slot, then: ReadContinuation::Stream(read) });
     }
 
     /// Whether a client waits for a disk read of this log.
     pub fn has_clients_of(&self, slot: Slot) -> bool {
-        let is_for_client = |then: &Then| matches!(then, Then::Read(..) | Then::Search(..));
+        let is_for_client = |then: &ReadContinuation| {
+            matches!(then, ReadContinuation::Read(..) | ReadContinuation::Search(..))
+        };
         self.pending.values().any(|pending| pending.slot == slot && is_for_client(&pending.then))
     }
 
-    fn wait(&mut self, pending: Pending) {
+    fn wait(&mut self, pending: PendingDiskRead) {
         self.last_ticket += 1;
         self.pending.insert(self.last_ticket, pending);
     }
@@ -166,7 +168,7 @@ impl Replicas {
             Found::Memory(parts) => self.finish_read(to, slot, op, parts),
             Found::Later => {
                 self.stats.reads_from_disk += 1;
-                self.reads.wait(Pending { slot, then: Then::Read(to, op) });
+                self.reads.wait(PendingDiskRead { slot, then: ReadContinuation::Read(to, op) });
             }
         }
     }
@@ -183,7 +185,8 @@ impl Replicas {
             }
             Ok(_) => {
                 let ReadOp { from, bytes_max, first_whole, is_committed, .. } = op;
-                let job = Job::Read { from, bytes_max, first_whole, is_committed, ends: ends_of(partition) };
+                let job =
+                    TierJob::Read { from, bytes_max, first_whole, is_committed, ends: ends_of(partition) };
                 return self.pass_to_tier(to, slot, job);
             }
         };
@@ -202,7 +205,7 @@ impl Replicas {
         match self.storage.read_for_replica(self.now, slot, wanted, self.reads.next_ticket()) {
             Found::Nothing => self.repair_reads.push_back((slot, why, Ok(Vec::new()))),
             Found::Memory(parts) => self.repair_reads.push_back((slot, why, Ok(parts))),
-            Found::Later => self.reads.wait(Pending { slot, then: Then::Repair(why) }),
+            Found::Later => self.reads.wait(PendingDiskRead { slot, then: ReadContinuation::Repair(why) }),
         }
     }
 
@@ -246,26 +249,28 @@ impl Replicas {
         result: Result<Vec<Bytes>, ReadFault>,
     ) -> Option<(StreamRead, Result<Vec<Bytes>, ReadFault>)> {
         let pending = self.reads.pending.remove(&ticket).expect("the log answers each ticket once");
-        let Pending { slot, then } = pending;
+        let PendingDiskRead { slot, then } = pending;
         match (result.and_then(|batches| self.of_own_history(slot, batches)), then) {
-            (result, Then::Stream(read)) => return Some((read, result)),
-            (result, Then::Repair(why)) => self.repair_reads.push_back((slot, why, result)),
+            (result, ReadContinuation::Stream(read)) => return Some((read, result)),
+            (result, ReadContinuation::Repair(why)) => self.repair_reads.push_back((slot, why, result)),
             // A deletion overtook the read, and the storage may have skipped the deleted records like a gap.
-            (Ok(_), Then::Read(to, op))
+            (Ok(_), ReadContinuation::Read(to, op))
                 if self.partitions.get(slot).is_some_and(|p| op.from < p.log_start()) =>
             {
                 self.read(to, slot, op);
             }
-            (Ok(records), Then::Read(to, op)) => self.finish_read(to, slot, op, records),
-            (Ok(records), Then::Search(to, mut search)) => {
+            (Ok(records), ReadContinuation::Read(to, op)) => self.finish_read(to, slot, op, records),
+            (Ok(records), ReadContinuation::Search(to, mut search)) => {
                 search.take(records.into_iter().next());
                 self.search(to, slot, search);
             }
             // The records were deleted during the read, so the request is repeated on the present log.
-            (Err(ReadFault::Gone), Then::Read(to, op)) if self.partitions.get(slot).is_some() => {
+            (Err(ReadFault::Gone), ReadContinuation::Read(to, op)) if self.partitions.get(slot).is_some() => {
                 self.read(to, slot, op);
             }
-            (Err(ReadFault::Gone), Then::Search(to, search)) if self.partitions.get(slot).is_some() => {
+            (Err(ReadFault::Gone), ReadContinuation::Search(to, search))
+                if self.partitions.get(slot).is_some() =>
+            {
                 self.search(to, slot, search);
             }
             (Err(failed), then) => {
@@ -277,9 +282,13 @@ impl Replicas {
                 }
                 let error = self.read_error(slot, &failed);
                 match then {
-                    Then::Read(to, _) => self.answer(to, Answer::Read(Err(ReadError { error, ends: None }))),
-                    Then::Search(to, _) => self.answer(to, Answer::Located(Err(error))),
-                    Then::Stream(_) | Then::Repair(_) => unreachable!("handled above"),
+                    ReadContinuation::Read(to, _) => {
+                        self.answer(to, Answer::Read(Err(ReadError { error, ends: None })))
+                    }
+                    ReadContinuation::Search(to, _) => self.answer(to, Answer::Located(Err(error))),
+                    ReadContinuation::Stream(_) | ReadContinuation::Repair(_) => {
+                        unreachable!("handled above")
+                    }
                 }
             }
         }
@@ -306,7 +315,7 @@ impl Replicas {
     /// Finds the first record before `below` whose timestamp is `timestamp_ms` or later.
     pub(super) fn locate_at_or_after(&mut self, to: ReplyTo, slot: Slot, timestamp_ms: i64, below: Offset) {
         let high_watermark = self.partitions[slot].high_watermark();
-        self.search(to, slot, Search::first_at_or_after(timestamp_ms, high_watermark).before(below));
+        self.search(to, slot, TimestampSearch::first_at_or_after(timestamp_ms, high_watermark).before(below));
     }
 
     /// Finds the record with the largest timestamp among those before the offset `below`. The first one wins a tie.
@@ -318,12 +327,12 @@ impl Replicas {
             Err(error) => return self.answer(to, Answer::Located(Err(error))),
         };
         let upto_ms = self.storage.largest_timestamp(slot, below).unwrap_or(i64::MIN);
-        self.search(to, slot, Search::largest(upto_ms, high_watermark).before(below));
+        self.search(to, slot, TimestampSearch::largest(upto_ms, high_watermark).before(below));
     }
 
     /// Runs a timestamp search and sends its answer. If a lookup needs a disk read, the search is suspended until that
     /// read completes.
-    fn search(&mut self, to: ReplyTo, slot: Slot, mut search: Search) {
+    fn search(&mut self, to: ReplyTo, slot: Slot, mut search: TimestampSearch) {
         while let Some(timestamp_ms) = search.question() {
             let ticket = self.reads.next_ticket();
             match self.storage.find_timestamp(self.now, slot, timestamp_ms, search.below, ticket) {
@@ -331,7 +340,7 @@ impl Replicas {
                 FoundBatch::Memory(bytes) => search.take(Some(bytes)),
                 FoundBatch::Later => {
                     self.stats.reads_from_disk += 1;
-                    self.reads.wait(Pending { slot, then: Then::Search(to, search) });
+                    self.reads.wait(PendingDiskRead { slot, then: ReadContinuation::Search(to, search) });
                     return;
                 }
             }
@@ -352,7 +361,7 @@ impl Replicas {
         let found_ms = result.ok().flatten().and_then(|found| found.timestamp_ms);
         match older.and_then(|tiered| search.rival_ms(tiered.newest_ms, found_ms)) {
             Some(at_ms) => {
-                self.pass_to_tier(to, slot, Job::Search { at_ms, below: search.below, local: result })
+                self.pass_to_tier(to, slot, TierJob::Search { at_ms, below: search.below, local: result })
             }
             None => self.answer(to, Answer::Located(result)),
         }

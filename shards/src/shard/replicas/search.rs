@@ -8,7 +8,7 @@
 
 use bytes::Bytes;
 
-use crate::batch::{self, Found};
+use crate::batch::{self, TimestampMatch};
 use crate::ids::Offset;
 
 /// The value that means "no timestamp". No record has a smaller timestamp.
@@ -18,19 +18,19 @@ const QUESTIONS_MAX: u32 = 66;
 
 /// A search by timestamp. It covers only records that were already committed when the search began.
 #[derive(Clone, Debug)]
-pub(super) struct Search {
+pub(super) struct TimestampSearch {
     /// Only batches that end at or before this offset are searched.
     pub below: Offset,
     /// The high watermark when the search began. The search never goes beyond this offset.
     pub high_watermark: Offset,
-    goal: Goal,
+    goal: TimestampGoal,
     /// The last non-empty batch that a lookup returned. The search takes its result from this batch.
     best: Option<Bytes>,
     questions: u32,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Goal {
+enum TimestampGoal {
     AtOrAfter(i64),
     /// Finds the largest timestamp by bisection, asking "is there a record at or after time T?". `known_ms` is the
     /// largest timestamp found so far, and `upto_ms` is the upper bound.
@@ -42,16 +42,22 @@ enum Goal {
     },
 }
 
-impl Search {
+impl TimestampSearch {
     pub fn first_at_or_after(timestamp_ms: i64, below: Offset) -> Self {
-        Self { below, high_watermark: below, goal: Goal::AtOrAfter(timestamp_ms), best: None, questions: 0 }
+        Self {
+            below,
+            high_watermark: below,
+            goal: TimestampGoal::AtOrAfter(timestamp_ms),
+            best: None,
+            questions: 0,
+        }
     }
 
     /// Begins a search for the largest timestamp, and for the first record that has it.
     /// - `upto_ms`: a time that no timestamp in the log exceeds.
     /// - `below`: the offset at which the search stops.
     pub fn largest(upto_ms: i64, below: Offset) -> Self {
-        let goal = Goal::Largest { known_ms: TIMESTAMP_MS_MIN - 1, upto_ms };
+        let goal = TimestampGoal::Largest { known_ms: TIMESTAMP_MS_MIN - 1, upto_ms };
         Self { below, high_watermark: below, goal, best: None, questions: 0 }
     }
 
@@ -64,13 +70,13 @@ impl Search {
     /// the lookup's result to [`Self::take`].
     pub fn question(&self) -> Option<i64> {
         match self.goal {
-            Goal::AtOrAfter(timestamp_ms) => (self.questions == 0).then_some(timestamp_ms),
-            Goal::Largest { known_ms, upto_ms } if known_ms >= upto_ms => None,
+            TimestampGoal::AtOrAfter(timestamp_ms) => (self.questions == 0).then_some(timestamp_ms),
+            TimestampGoal::Largest { known_ms, upto_ms } if known_ms >= upto_ms => None,
             // The largest timestamp that the log remembers is right in most cases.
-            Goal::Largest { upto_ms, .. } if self.questions == 0 => Some(upto_ms),
+            TimestampGoal::Largest { upto_ms, .. } if self.questions == 0 => Some(upto_ms),
             // First find out whether there is any record, because a binary search may have to begin in the far future.
-            Goal::Largest { known_ms, .. } if self.best.is_none() => Some(known_ms + 1),
-            Goal::Largest { known_ms, upto_ms } => {
+            TimestampGoal::Largest { known_ms, .. } if self.best.is_none() => Some(known_ms + 1),
+            TimestampGoal::Largest { known_ms, upto_ms } => {
                 Some(known_ms.saturating_add_unsigned(upto_ms.abs_diff(known_ms).div_ceil(2)))
             }
         }
@@ -83,7 +89,7 @@ impl Search {
         self.questions += 1;
         assert!(self.questions <= QUESTIONS_MAX, "a search narrows with each answer: {self:?}");
         let header = batch.as_ref().and_then(|batch| batch::parse_header(batch).ok());
-        if let Goal::Largest { known_ms, upto_ms } = &mut self.goal {
+        if let TimestampGoal::Largest { known_ms, upto_ms } = &mut self.goal {
             match header.as_ref().zip(batch.as_ref()) {
                 Some((header, batch)) => *known_ms = batch::max_timestamp_ms(header, batch).max(asked_ms),
                 None => *upto_ms = asked_ms - 1,
@@ -99,21 +105,21 @@ impl Search {
     /// reach only `newest_ms`.
     pub fn rival_ms(&self, newest_ms: i64, found_ms: Option<i64>) -> Option<i64> {
         match self.goal {
-            Goal::AtOrAfter(at_ms) => (newest_ms >= at_ms).then_some(at_ms),
-            Goal::Largest { .. } => (Some(newest_ms) >= found_ms).then_some(newest_ms),
+            TimestampGoal::AtOrAfter(at_ms) => (newest_ms >= at_ms).then_some(at_ms),
+            TimestampGoal::Largest { .. } => (Some(newest_ms) >= found_ms).then_some(newest_ms),
         }
     }
 
     /// Returns the record that the search found. The result is `None` if no batch was found, or if that batch has no
     /// matching record at or after `log_start`.
-    pub fn found(&self, log_start: Offset) -> Option<Found> {
+    pub fn found(&self, log_start: Offset) -> Option<TimestampMatch> {
         let batch = self.best.as_ref()?;
         let header = batch::parse_header(batch).ok()?;
         match self.goal {
-            Goal::AtOrAfter(timestamp_ms) => {
+            TimestampGoal::AtOrAfter(timestamp_ms) => {
                 batch::first_at_or_after(&header, batch, log_start, timestamp_ms)
             }
-            Goal::Largest { .. } => batch::largest_timestamp(&header, batch, log_start),
+            TimestampGoal::Largest { .. } => batch::largest_timestamp(&header, batch, log_start),
         }
     }
 }
@@ -126,7 +132,7 @@ mod tests {
     /// Searches `log`, a list of batch timestamps, for its maximum. `believed_ms` is the initial guess, which may be
     /// too high. Returns `(largest timestamp, number of lookups)`.
     fn largest(log: &[i64], believed_ms: i64) -> (Option<i64>, u32) {
-        let mut search = Search::largest(believed_ms, Offset(0));
+        let mut search = TimestampSearch::largest(believed_ms, Offset(0));
         while let Some(at_ms) = search.question() {
             let first = log.iter().find(|&&ms| ms >= at_ms);
             search.take(first.map(|&ms| BatchBuilder::new().record(ms, None, None).build()));
@@ -162,10 +168,10 @@ mod tests {
 
     #[test]
     fn first_record_takes_one_question() {
-        let mut search = Search::first_at_or_after(7, Offset(0));
+        let mut search = TimestampSearch::first_at_or_after(7, Offset(0));
         assert_eq!(search.question(), Some(7));
         search.take(Some(BatchBuilder::new().record(5, None, None).record(8, None, None).build()));
         assert_eq!(search.question(), None);
-        assert_eq!(search.found(Offset(0)), Some(Found { offset: Offset(1), timestamp_ms: 8 }));
+        assert_eq!(search.found(Offset(0)), Some(TimestampMatch { offset: Offset(1), timestamp_ms: 8 }));
     }
 }

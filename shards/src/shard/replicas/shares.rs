@@ -42,7 +42,7 @@ impl Default for Fairness {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Flow {
+pub enum WriterFlow {
     /// A connection is one flow however many partitions it writes to, since its answers leave in order anyway.
     Connection(ShardId, ConnId),
     /// The embedding program may send all its traffic through one handle, and gets each answer by itself.
@@ -51,7 +51,7 @@ pub enum Flow {
     Replicated(PartitionId),
 }
 
-impl Flow {
+impl WriterFlow {
     pub fn of(to: ReplyTo, partition: PartitionId) -> Self {
         if to.shard == ShardId::OUTSIDE || to.conn == ConnId::INSIDE || GuestId::at(to.conn).is_some() {
             Self::InProcess(to.shard, to.conn, partition)
@@ -63,12 +63,12 @@ impl Flow {
 
 /// A count of bytes that fades with time.
 #[derive(Clone, Copy, Debug, Default)]
-struct Recent {
+struct DecayingBytes {
     bytes: u64,
     period: u64,
 }
 
-impl Recent {
+impl DecayingBytes {
     fn new(now: Instant, bytes: u64) -> Self {
         Self { bytes, period: now.as_nanos() >> HALF_LIFE_BITS }
     }
@@ -79,30 +79,30 @@ impl Recent {
 }
 
 #[derive(Debug, Default)]
-pub struct Shares {
+pub struct FlowRates {
     pub fairness: Fairness,
-    flows: Map<Flow, Recent>,
-    heaviest: Recent,
+    flows: Map<WriterFlow, DecayingBytes>,
+    heaviest: DecayingBytes,
     /// The number of flows that the last sweep left.
     swept: usize,
 }
 
-impl Shares {
+impl FlowRates {
     /// Counts `len` bytes for `flow`, and returns its recent bytes.
-    pub fn charge(&mut self, now: Instant, flow: Flow, len: usize) -> u64 {
+    pub fn charge(&mut self, now: Instant, flow: WriterFlow, len: usize) -> u64 {
         if self.flows.len() >= SWEEP_MIN.max(2 * self.swept) {
             self.flows.retain(|_, recent| recent.at(now) > 0);
             self.swept = self.flows.len();
         }
         let recent = self.flows.entry(flow).or_default();
-        *recent = Recent::new(now, recent.at(now) + len as u64);
+        *recent = DecayingBytes::new(now, recent.at(now) + len as u64);
         if recent.bytes > self.heaviest.at(now) {
             self.heaviest = *recent;
         }
         recent.bytes
     }
 
-    pub fn recent(&self, now: Instant, flow: Flow) -> u64 {
+    pub fn recent(&self, now: Instant, flow: WriterFlow) -> u64 {
         self.flows.get(&flow).map_or(0, |recent| recent.at(now))
     }
 
@@ -118,13 +118,13 @@ mod tests {
 
     use super::*;
 
-    fn flow(number: u64) -> Flow {
-        Flow::Connection(ShardId(0), ConnId(number))
+    fn flow(number: u64) -> WriterFlow {
+        WriterFlow::Connection(ShardId(0), ConnId(number))
     }
 
     #[test]
     fn a_flow_is_modest_alone_if_it_is_slow_and_beside_bulk_if_it_is_far_slower() {
-        let (mut shares, now) = (Shares::default(), Instant::ZERO);
+        let (mut shares, now) = (FlowRates::default(), Instant::ZERO);
         let (slow, busy) = (shares.charge(now, flow(1), 1000), shares.charge(now, flow(2), 4 << 20));
         assert_eq!([slow, busy].map(|recent| shares.is_modest(now, recent)), [true, false]);
         let bulk = shares.charge(now, flow(3), 100 << 20);
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn flows_that_have_ended_are_forgotten() {
-        let mut shares = Shares::default();
+        let mut shares = FlowRates::default();
         for number in 0..100_000 {
             shares.charge(Instant::ZERO + Duration::from_millis(10 * number), flow(number), 1000);
         }

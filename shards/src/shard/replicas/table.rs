@@ -14,7 +14,7 @@ use crate::partition::{Partition, producers};
 use crate::stats::{PARTITIONS_MAX, PartitionStats};
 
 /// The table of a shard's local partition replicas, indexed by `Slot`. Indexing panics if the slot is empty.
-pub struct Partitions {
+pub struct ReplicaTable {
     node: NodeId,
     /// Idle time after which new replicas forget a producer.
     pub producer_expiry: Duration,
@@ -24,7 +24,7 @@ pub struct Partitions {
     flushing: VecDeque<(Marker, Slot, Offset)>,
 }
 
-impl Partitions {
+impl ReplicaTable {
     pub fn new(node: NodeId) -> Self {
         Self { node, producer_expiry: producers::EXPIRY, slots: Vec::new(), flushing: VecDeque::new() }
     }
@@ -126,7 +126,7 @@ impl Partitions {
     }
 }
 
-impl Index<Slot> for Partitions {
+impl Index<Slot> for ReplicaTable {
     type Output = Partition;
 
     fn index(&self, slot: Slot) -> &Partition {
@@ -134,13 +134,13 @@ impl Index<Slot> for Partitions {
     }
 }
 
-impl IndexMut<Slot> for Partitions {
+impl IndexMut<Slot> for ReplicaTable {
     fn index_mut(&mut self, slot: Slot) -> &mut Partition {
         self.get_mut(slot).expect("the slot of a replica")
     }
 }
 
-impl Noted for Partitions {
+impl Noted for ReplicaTable {
     fn noted(&self, slot: Slot, state: &mut LogState) {
         if let Some(partition) = self.get(slot) {
             partition.note(state);

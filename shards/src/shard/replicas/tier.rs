@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use super::Replicas;
 use crate::ids::{LeaderEpoch, Offset};
 use crate::log::Slot;
-use crate::mail::tier::{Backlog, Job, Notice};
+use crate::mail::tier::{Backlog, TierJob, TierNotice};
 use crate::mail::{Answer, Located, PartitionError, ReplyTo};
 
 #[derive(Debug, Default)]
-pub(super) struct Tier {
+pub(super) struct TieredReplicas {
     /// The thread that reaches the bucket, once it has reported.
     worker: Option<ReplyTo>,
     /// The tiered replicas, and those that were at the last survey.
@@ -40,13 +40,13 @@ impl Replicas {
             true
         });
         self.tier.worker = Some(worker);
-        self.answer(worker, Answer::Tier(Box::new(Notice::Backlog(all))));
+        self.answer(worker, Answer::Tier(Box::new(TierNotice::Backlog(all))));
     }
 
-    pub(super) fn pass_to_tier(&mut self, to: ReplyTo, slot: Slot, job: Job) {
+    pub(super) fn pass_to_tier(&mut self, to: ReplyTo, slot: Slot, job: TierJob) {
         match self.tier.worker {
             Some(worker) => {
-                let notice = Notice::Job(to, self.partitions[slot].id, job);
+                let notice = TierNotice::Job(to, self.partitions[slot].id, job);
                 self.answer(worker, Answer::Tier(Box::new(notice)));
             }
             None => self.answer(to, job.late()),

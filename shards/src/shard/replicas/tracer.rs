@@ -28,7 +28,7 @@ pub struct Tracer {
     /// The requester and arrival time of the last append that left the queue for journal space. With these, a trace can
     /// include the time spent in that queue.
     dequeued: Option<(ReplyTo, Instant)>,
-    running: Option<Running>,
+    running: Option<RunningTrace>,
     /// Finished traces, each with the time at which it finished.
     ///
     /// Sampling and expiry limit the queue's length to `2 * WINDOW / INTERVAL + 1`.
@@ -36,7 +36,7 @@ pub struct Tracer {
 }
 
 #[derive(Debug)]
-struct Running {
+struct RunningTrace {
     slot: Slot,
     end: Offset,
     arrived: Instant,
@@ -45,7 +45,7 @@ struct Running {
 
 /// An append that was written to the log and may be traced.
 #[derive(Clone, Copy, Debug)]
-pub struct Candidate {
+pub struct TraceCandidate {
     pub to: ReplyTo,
     pub slot: Slot,
     pub partition: PartitionId,
@@ -73,23 +73,23 @@ impl Tracer {
     }
 
     #[cold]
-    pub fn begin(&mut self, now: Instant, append: Candidate) {
-        let Candidate { to, slot, partition, end, bytes } = append;
+    pub fn begin(&mut self, now: Instant, append: TraceCandidate) {
+        let TraceCandidate { to, slot, partition, end, bytes } = append;
         let arrived = self.dequeued.take().filter(|(queued, _)| *queued == to).map_or(now, |(_, at)| at);
         let trace =
             Trace { partition, bytes: bytes as u64, appended_us: micros(now - arrived), ..Trace::default() };
         self.from = now + INTERVAL;
-        self.running = Some(Running { slot, end, arrived, trace });
+        self.running = Some(RunningTrace { slot, end, arrived, trace });
     }
 
     /// Returns the running trace, if the traced append is in the log `slot` and lies entirely before offset `end`.
-    fn reached(&mut self, slot: Slot, end: Offset) -> Option<&mut Running> {
+    fn reached(&mut self, slot: Slot, end: Offset) -> Option<&mut RunningTrace> {
         self.running.as_mut().filter(|running| running.slot == slot && running.end <= end)
     }
 
     /// Records that the leader has sent all records before offset `end` to the in-sync follower `node`.
     pub fn on_sent(&mut self, now: Instant, slot: Slot, node: NodeId, end: Offset) {
-        if let Some(Running { arrived, trace, .. }) = self.reached(slot, end)
+        if let Some(RunningTrace { arrived, trace, .. }) = self.reached(slot, end)
             && trace.followers.iter().all(|follower| follower.node != node)
         {
             trace.followers.push(FollowerTrace { node, sent_us: micros(now - *arrived), acked_us: None });
@@ -99,7 +99,7 @@ impl Tracer {
     /// Records that follower `node` has acknowledged all records before offset `end`. For a topic that requires fsync,
     /// `end` is the follower's flushed end.
     pub fn on_acked(&mut self, now: Instant, slot: Slot, node: NodeId, end: Offset) {
-        if let Some(Running { arrived, trace, .. }) = self.reached(slot, end)
+        if let Some(RunningTrace { arrived, trace, .. }) = self.reached(slot, end)
             && let Some(follower) = trace.followers.iter_mut().find(|follower| follower.node == node)
         {
             follower.acked_us.get_or_insert(micros(now - *arrived));

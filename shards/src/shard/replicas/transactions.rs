@@ -8,8 +8,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use super::appends::Terms;
-use super::{Replicas, Timer};
+use super::appends::AppendOptions;
+use super::{Replicas, ReplicasTimer};
 use crate::batch::{self, BatchHeader};
 use crate::ids::{LeaderEpoch, Offset, PartitionId};
 use crate::log::Slot;
@@ -30,8 +30,8 @@ const OVERHEAD_BYTES: usize = 512;
 
 /// The appends that wait for the coordinator to verify their transaction.
 #[derive(Debug, Default)]
-pub struct Unverified {
-    by_number: BTreeMap<u64, Parked>,
+pub struct UnverifiedAppends {
+    by_number: BTreeMap<u64, ParkedAppends>,
     numbers: BTreeMap<(PartitionId, Producer), u64>,
     last_number: u64,
     bytes: usize,
@@ -41,7 +41,7 @@ pub struct Unverified {
 
 /// One producer's appends to one partition, held until the coordinator has verified their transaction.
 #[derive(Debug)]
-struct Parked {
+struct ParkedAppends {
     request: Verification,
     epoch: Option<LeaderEpoch>,
     deadline: Instant,
@@ -49,7 +49,7 @@ struct Parked {
     appends: VecDeque<(ReplyTo, Op)>,
 }
 
-impl Unverified {
+impl UnverifiedAppends {
     pub fn has(&self, partition: PartitionId) -> bool {
         self.numbers.keys().any(|(of, _)| *of == partition)
     }
@@ -87,9 +87,9 @@ impl Replicas {
         let parked = all.by_number.entry(number).or_insert_with(|| {
             let request = Verification { number, claim: claim.clone(), producer, partition };
             all.requests.push(request.clone());
-            self.timers.set(Timer::Verification(number), self.now + RETRY);
+            self.timers.set(ReplicasTimer::Verification(number), self.now + RETRY);
             let deadline = (self.now + WAIT_MAX).min(*deadline);
-            Parked { request, epoch: replica.leads(), deadline, bytes: 0, appends: VecDeque::new() }
+            ParkedAppends { request, epoch: replica.leads(), deadline, bytes: 0, appends: VecDeque::new() }
         });
         let bytes = OVERHEAD_BYTES + claim.id.len() + records.len();
         parked.bytes += bytes;
@@ -102,7 +102,7 @@ impl Replicas {
         let parked = self.unverified.by_number.remove(&number).expect("the caller found it");
         self.unverified.numbers.remove(&(parked.request.partition, parked.request.producer));
         self.unverified.bytes -= parked.bytes;
-        self.timers.cancel(Timer::Verification(number));
+        self.timers.cancel(ReplicasTimer::Verification(number));
         parked.appends
     }
 
@@ -139,7 +139,7 @@ impl Replicas {
             PartitionError::TimedOut
         } else {
             self.unverified.requests.push(parked.request.clone());
-            return self.timers.set(Timer::Verification(number), self.now + RETRY);
+            return self.timers.set(ReplicasTimer::Verification(number), self.now + RETRY);
         };
         self.unpark(number).into_iter().for_each(|(to, _)| self.refuse_append(to, error));
     }
@@ -154,7 +154,7 @@ impl Replicas {
     pub(super) fn write_transactional(
         &mut self,
         slot: Slot,
-        terms: Terms,
+        terms: AppendOptions,
         epoch: LeaderEpoch,
         writes: &[Write],
     ) {

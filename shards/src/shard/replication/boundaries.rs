@@ -6,19 +6,19 @@
 
 use std::time::Duration;
 
-use super::bursts::Kind;
-use super::{Replication, Timer};
+use super::bursts::LogLineKind;
+use super::{ReplicationTimer, ShardReplication};
 use crate::ids::ConnId;
 use crate::log::Slot;
 use crate::log::storage::RepairEvent;
-use crate::marks::{self, Branch};
+use crate::marks::{self, RareBranch};
 use crate::shard::replicas::Replicas;
-use crate::stream::{Epochs, Handle, Repair};
+use crate::stream::{EpochsResponse, Handle, RepairMessage};
 
 /// The time after which a candidate asks again, since the stream may have ended.
 const ASK_AGAIN: Duration = Duration::from_millis(500);
 
-impl Replication {
+impl ShardReplication {
     fn tells_epochs(&self, conn: ConnId) -> bool {
         self.peer_can(conn, |peer| peer.vetoes)
     }
@@ -39,19 +39,21 @@ impl Replication {
             replicas.storage.confirm_epochs(slot);
             return false;
         };
-        self.say(conn).into_iter().for_each(|encoder| encoder.repair(handle, Repair::WantEpochs));
+        self.say(conn).into_iter().for_each(|encoder| encoder.repair(handle, RepairMessage::WantEpochs));
         if of_candidate.is_some() {
-            self.timers.set(Timer::Candidate(slot), self.now + ASK_AGAIN);
+            self.timers.set(ReplicationTimer::Candidate(slot), self.now + ASK_AGAIN);
         }
         true
     }
 
     pub(super) fn tell_epochs(&mut self, replicas: &Replicas, slot: Slot, (conn, handle): (ConnId, Handle)) {
         let epochs = match replicas.storage.has_unconfirmed_epochs(slot) {
-            true => Epochs::default(),
+            true => EpochsResponse::default(),
             false => replicas.partitions[slot].epochs_to_tell(),
         };
-        self.say(conn).into_iter().for_each(|encoder| encoder.repair(handle, Repair::Epochs(epochs.clone())));
+        self.say(conn)
+            .into_iter()
+            .for_each(|encoder| encoder.repair(handle, RepairMessage::Epochs(epochs.clone())));
     }
 
     /// Handles the epochs of a replica that has answered a candidate.
@@ -59,7 +61,7 @@ impl Replication {
         &mut self,
         replicas: &mut Replicas,
         from: (ConnId, Handle),
-        epochs: &Epochs,
+        epochs: &EpochsResponse,
     ) {
         let mut candidates = self.candidacies.all.iter();
         let asker = candidates.find(|(_, of)| of.answers.iter().any(|to| (to.conn, to.asked.handle) == from));
@@ -69,17 +71,17 @@ impl Replication {
         }
     }
 
-    pub(super) fn on_epochs(&mut self, replicas: &mut Replicas, slot: Slot, epochs: &Epochs) {
+    pub(super) fn on_epochs(&mut self, replicas: &mut Replicas, slot: Slot, epochs: &EpochsResponse) {
         if !replicas.storage.has_unconfirmed_epochs(slot) {
             return;
         }
         let partition = &mut replicas.partitions[slot];
         assert!(!partition.is_leader(), "a leader's epochs are confirmed");
-        marks::reach(Branch::EpochsCompared);
+        marks::reach(RareBranch::EpochsCompared);
         if let Some(offset) = partition.adopt_epochs(epochs) {
-            marks::reach(Branch::EpochsAdopted);
+            marks::reach(RareBranch::EpochsAdopted);
             let (id, start) = (partition.id, partition.log_start());
-            self.log_event(Kind::Reread, format_args!(
+            self.log_event(LogLineKind::Reread, format_args!(
                 "{}: the leader epochs in the segments differ from another replica's, from offset {offset} on; checking \
                  the log against those", replicas.named(id)
             ));

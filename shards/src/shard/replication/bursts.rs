@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt::Arguments;
 use std::time::Duration;
 
-use super::{Replication, Timer};
+use super::{ReplicationTimer, ShardReplication};
 use crate::ids::ShardId;
 use crate::time::Instant;
 
@@ -17,7 +17,7 @@ const LINES_MAX: u64 = 5;
 
 /// A kind of event that is logged for a partition.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum Kind {
+pub(super) enum LogLineKind {
     IsrProposed,
     IsrRefused,
     FollowerDiverged,
@@ -30,7 +30,7 @@ pub(super) enum Kind {
     Resigned,
 }
 
-impl Kind {
+impl LogLineKind {
     fn plural(self) -> &'static str {
         match self {
             Self::IsrProposed => "proposed ISR changes",
@@ -49,14 +49,14 @@ impl Kind {
 
 /// The events of the current period.
 #[derive(Debug, Default)]
-pub(super) struct Bursts {
+pub(super) struct LogLineLimiter {
     end: Instant,
-    counts: BTreeMap<Kind, u64>,
+    counts: BTreeMap<LogLineKind, u64>,
 }
 
-impl Bursts {
+impl LogLineLimiter {
     /// Counts an event, and returns whether it gets a line of its own.
-    fn count(&mut self, now: Instant, kind: Kind) -> bool {
+    fn count(&mut self, now: Instant, kind: LogLineKind) -> bool {
         // A period with surplus events ends only when they are reported.
         if self.end <= now && self.counts.values().all(|count| *count <= LINES_MAX) {
             *self = Self { end: now + PERIOD, counts: BTreeMap::new() };
@@ -67,20 +67,20 @@ impl Bursts {
     }
 
     /// Ends the period. Returns the number of events of each kind that got no line.
-    fn take_surplus(&mut self) -> impl Iterator<Item = (Kind, u64)> + use<> {
+    fn take_surplus(&mut self) -> impl Iterator<Item = (LogLineKind, u64)> + use<> {
         let counts = std::mem::take(self).counts.into_iter();
         counts.filter(|(_, count)| *count > LINES_MAX).map(|(kind, count)| (kind, count - LINES_MAX))
     }
 }
 
-impl Replication {
+impl ShardReplication {
     /// Logs an event of one partition.
-    pub(super) fn log_event(&mut self, kind: Kind, line: Arguments<'_>) {
+    pub(super) fn log_event(&mut self, kind: LogLineKind, line: Arguments<'_>) {
         if self.bursts.count(self.now, kind) {
             tracing::info!("{line}");
         } else {
             tracing::debug!("{line}");
-            self.timers.set(Timer::Summary, self.bursts.end);
+            self.timers.set(ReplicationTimer::Summary, self.bursts.end);
         }
     }
 
@@ -97,14 +97,14 @@ mod tests {
 
     #[test]
     fn each_event_gets_a_line_or_is_counted_and_rare_events_all_get_lines() {
-        let (mut bursts, mut now) = (Bursts::default(), Instant::ZERO);
-        assert_eq!((0..1000).filter(|_| bursts.count(now, Kind::IsrProposed)).count(), 5);
-        assert!(bursts.count(now, Kind::Truncated), "one kind does not hide another");
+        let (mut bursts, mut now) = (LogLineLimiter::default(), Instant::ZERO);
+        assert_eq!((0..1000).filter(|_| bursts.count(now, LogLineKind::IsrProposed)).count(), 5);
+        assert!(bursts.count(now, LogLineKind::Truncated), "one kind does not hide another");
         now = now + PERIOD;
-        assert!(!bursts.count(now, Kind::IsrProposed), "the summary is still due");
-        assert_eq!(Vec::from_iter(bursts.take_surplus()), [(Kind::IsrProposed, 996)]);
+        assert!(!bursts.count(now, LogLineKind::IsrProposed), "the summary is still due");
+        assert_eq!(Vec::from_iter(bursts.take_surplus()), [(LogLineKind::IsrProposed, 996)]);
         for _ in 0..20 {
-            assert!(bursts.count(now, Kind::IsrProposed));
+            assert!(bursts.count(now, LogLineKind::IsrProposed));
             now = now + PERIOD / 4;
         }
         assert_eq!(bursts.take_surplus().count(), 0);

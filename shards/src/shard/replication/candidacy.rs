@@ -8,19 +8,19 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::bursts::Kind;
-use super::veto::{Appeal, VETO_WAIT};
-use super::{Replication, Timer};
+use super::bursts::LogLineKind;
+use super::veto::{PendingVeto, VETO_WAIT};
+use super::{ReplicationTimer, ShardReplication};
 use crate::ids::{ConnId, Map, NodeId, Offset, PartitionId, RegistrationEpoch};
 use crate::log::Slot;
 use crate::mail::Assignment;
-use crate::marks::{self, Branch};
-use crate::partition::election::{self, Patience, Verdict, Voter};
-use crate::partition::trust::{Transition, Trust};
+use crate::marks::{self, RareBranch};
+use crate::partition::election::{self, CandidateWait, ElectionReplica, ElectionVerdict};
+use crate::partition::trust::{ReplicaTrust, TrustTransition};
 use crate::quorum::Quorum;
-use crate::repair::{Elected, Handover, Reason, Veto};
+use crate::repair::{ElectionParams, Handover, HandoverReason, Veto};
 use crate::shard::replicas::Replicas;
-use crate::stream::{Handle, Refusal, Standing, Subscribe};
+use crate::stream::{Handle, Refusal, ReplicaLogInfo, Subscribe};
 use crate::time::Instant;
 
 /// The time after which a request to pass the lead on is repeated.
@@ -32,18 +32,18 @@ pub(super) const RESIGN_AFTER: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(super) struct Candidacies {
     /// The election parameters for the assignments that are about to arrive.
-    pub elected: Map<PartitionId, Elected>,
+    pub elected: Map<PartitionId, ElectionParams>,
     pub quorums: Map<PartitionId, Quorum>,
     pub vetoes: Map<PartitionId, Veto>,
     /// The assignments that name this node as leader, of candidates and of leaders that compare.
     pub leads: Map<Slot, Assignment>,
-    pub all: BTreeMap<Slot, Candidate>,
+    pub all: BTreeMap<Slot, LeaderCandidate>,
 }
 
 #[derive(Debug)]
-pub(super) struct Candidate {
+pub(super) struct LeaderCandidate {
     elr: Vec<NodeId>,
-    pub answers: Vec<Answer>,
+    pub answers: Vec<HeldSubscription>,
     overdue_at: Instant,
     accepts_loss: bool,
     /// Whether its log is the best, so that it leads once it is repaired.
@@ -51,13 +51,13 @@ pub(super) struct Candidate {
     /// The request to pass the lead on. It may be granted as long as the partition epoch lasts, so until then the
     /// candidate does not lead.
     handover: Option<Handover>,
-    pub tail: Tail,
-    appeal: Option<Appeal>,
+    pub tail: TailCopy,
+    appeal: Option<PendingVeto>,
 }
 
 /// A candidate's progress in copying the end of a better log.
 #[derive(Debug, Default)]
-pub(super) struct Tail {
+pub(super) struct TailCopy {
     /// The time from which the lead is passed on, if the better replica can take it.
     pub gives_up_at: Option<Instant>,
     /// The subscription that was asked for records and has not answered.
@@ -68,23 +68,28 @@ pub(super) struct Tail {
 
 /// A subscription that waits for the candidate's decision.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Answer {
+pub(super) struct HeldSubscription {
     pub node: NodeId,
     registration: RegistrationEpoch,
     pub conn: ConnId,
     pub asked: Subscribe,
-    pub standing: Option<Standing>,
+    pub standing: Option<ReplicaLogInfo>,
 }
 
-impl Answer {
+impl HeldSubscription {
     /// Returns the replica's position. An older release names only its last record.
-    fn position(&self) -> Standing {
+    fn position(&self) -> ReplicaLogInfo {
         let Subscribe { offset: log_end, last_epoch, .. } = self.asked;
-        self.standing.unwrap_or(Standing { joined: last_epoch, last_epoch, log_end, ..Standing::default() })
+        self.standing.unwrap_or(ReplicaLogInfo {
+            joined: last_epoch,
+            last_epoch,
+            log_end,
+            ..ReplicaLogInfo::default()
+        })
     }
 }
 
-impl Candidate {
+impl LeaderCandidate {
     fn new(elr: Vec<NodeId>, overdue_at: Instant) -> Self {
         Self {
             elr,
@@ -93,7 +98,7 @@ impl Candidate {
             accepts_loss: false,
             is_best: false,
             handover: None,
-            tail: Tail::default(),
+            tail: TailCopy::default(),
             appeal: None,
         }
     }
@@ -115,7 +120,7 @@ impl Candidacies {
     }
 }
 
-impl Replication {
+impl ShardReplication {
     /// Returns whether `assignment` makes the replica a candidate, or leaves it one.
     pub(super) fn stands(&mut self, replicas: &mut Replicas, slot: Slot, assignment: &Assignment) -> bool {
         let partition = &replicas.partitions[slot];
@@ -130,8 +135,8 @@ impl Replication {
                 .as_ref()
                 .is_some_and(|quorum| quorum.answers_needed(assignment.isr.len()) > 1);
         let appeal = match partition.veto {
-            Some(Veto::Raised(by)) if !leads && partition.trust != Trust::LossAccepted => {
-                Some(Appeal { by, added_from: partition.epoch_start() })
+            Some(Veto::Raised(by)) if !leads && partition.trust != ReplicaTrust::LossAccepted => {
+                Some(PendingVeto { by, added_from: partition.epoch_start() })
             }
             _ => None,
         };
@@ -139,7 +144,7 @@ impl Replication {
         if assignment.isr.contains(&node)
             && (!is_elected || assignment.isr.len() > 1 || assignment.leader_epoch.0 == 0)
         {
-            replicas.change_trust(slot, Transition::InSync);
+            replicas.change_trust(slot, TrustTransition::InSync);
         }
         let before = self.candidacies.leads.get(&slot).map(|before| before.leader_epoch);
         if !is_elected || before != Some(assignment.leader_epoch) {
@@ -172,19 +177,21 @@ impl Replication {
         stands
     }
 
-    fn stand(&mut self, slot: Slot, partition: PartitionId, appeal: Option<Appeal>) {
-        marks::reach(Branch::CandidateStands);
+    fn stand(&mut self, slot: Slot, partition: PartitionId, appeal: Option<PendingVeto>) {
+        marks::reach(RareBranch::CandidateStands);
         let elected = self.candidacies.elected.remove(&partition);
         let (elr, wait) = elected.map_or((Vec::new(), Duration::ZERO), |elected| (elected.elr, elected.wait));
         let wait = if appeal.is_some() { VETO_WAIT } else { wait };
-        self.candidacies.all.insert(slot, Candidate { appeal, ..Candidate::new(elr, self.now + wait) });
+        self.candidacies
+            .all
+            .insert(slot, LeaderCandidate { appeal, ..LeaderCandidate::new(elr, self.now + wait) });
     }
 
     /// Forgets that the replica was elected.
     pub(super) fn withdraw(&mut self, replicas: &mut Replicas, slot: Slot) {
         self.candidacies.leads.remove(&slot);
         replicas.partitions.get_mut(slot).into_iter().for_each(|p| p.prognosis.is_unrepairable = false);
-        self.timers.cancel(Timer::Candidate(slot));
+        self.timers.cancel(ReplicationTimer::Candidate(slot));
         for answer in self.candidacies.all.remove(&slot).into_iter().flat_map(|candidate| candidate.answers) {
             self.refuse(answer.conn, answer.asked.handle, Refusal::NotLeader);
         }
@@ -197,13 +204,14 @@ impl Replication {
         slot: Slot,
         conn: ConnId,
         asked: &Subscribe,
-        standing: Option<Standing>,
+        standing: Option<ReplicaLogInfo>,
     ) -> bool {
         let (Some(assignment), Some(stream)) = (self.candidacies.leads.get(&slot), self.streams.get(&conn))
         else {
             return false;
         };
-        let answer = Answer { node: stream.node, registration: stream.epoch, conn, asked: *asked, standing };
+        let answer =
+            HeldSubscription { node: stream.node, registration: stream.epoch, conn, asked: *asked, standing };
         if asked.leader_epoch != assignment.leader_epoch
             || !self.candidacies.others(slot).any(|node| node == answer.node)
         {
@@ -219,10 +227,10 @@ impl Replication {
             if !is_better || has_added || !self.may_succeed(answer.node) {
                 return false;
             }
-            marks::reach(Branch::LeaderStepsBack);
+            marks::reach(RareBranch::LeaderStepsBack);
             let offline = Assignment { leader: None, ..assignment.clone() };
             self.take_role(replicas, slot, &offline);
-            self.candidacies.all.insert(slot, Candidate::new(Vec::new(), self.now));
+            self.candidacies.all.insert(slot, LeaderCandidate::new(Vec::new(), self.now));
         }
         let answers = &mut self.candidacies.all.get_mut(&slot).expect("it stands").answers;
         let earlier = answers.extract_if(.., |earlier| earlier.node == answer.node).next();
@@ -263,35 +271,45 @@ impl Replication {
         {
             return false;
         }
-        marks::reach(Branch::CandidateGivesWay);
+        marks::reach(RareBranch::CandidateGivesWay);
         replicas.partitions[slot].prognosis.is_beyond_repair = true;
         self.decide(replicas, slot);
         self.candidacies.all.get(&slot).is_some_and(|candidate| candidate.handover.is_some())
     }
 
-    fn voters(&self, replicas: &Replicas, slot: Slot) -> Vec<Voter> {
+    fn voters(&self, replicas: &Replicas, slot: Slot) -> Vec<ElectionReplica> {
         let (assignment, candidate) = (&self.candidacies.leads[&slot], &self.candidacies.all[&slot]);
         let node = replicas.partitions[slot].node();
         let elr = replicas.partitions[slot].quorum.as_ref().map_or(&candidate.elr, |quorum| &quorum.elr);
         let standing = Some(replicas.standing(slot));
-        let own = Voter { node, is_eligible: true, is_running: true, may_lead: true, standing };
-        let others = self.candidacies.others(slot).map(|node| Voter {
+        let own = ElectionReplica { node, is_eligible: true, is_running: true, may_lead: true, standing };
+        let others = self.candidacies.others(slot).map(|node| ElectionReplica {
             node,
             is_eligible: assignment.isr.contains(&node) || elr.contains(&node),
             is_running: self.is_running(node),
             may_lead: self.may_succeed(node),
-            standing: candidate.answers.iter().find(|answer| answer.node == node).map(Answer::position),
+            standing: candidate
+                .answers
+                .iter()
+                .find(|answer| answer.node == node)
+                .map(HeldSubscription::position),
         });
         std::iter::once(own).chain(others).collect()
     }
 
-    fn verdict(&self, replicas: &Replicas, slot: Slot, voters: &[Voter], patience: Patience) -> Verdict {
+    fn verdict(
+        &self,
+        replicas: &Replicas,
+        slot: Slot,
+        voters: &[ElectionReplica],
+        patience: CandidateWait,
+    ) -> ElectionVerdict {
         let Some(quorum) = &replicas.partitions[slot].quorum else {
             return election::decide(voters, patience);
         };
         let needed = quorum.answers_needed(self.candidacies.leads[&slot].isr.len());
         match election::decide_by_quorum(voters, needed, patience) {
-            Verdict::Wait if quorum.allows_loss && patience == Patience::Overdue => {
+            ElectionVerdict::Wait if quorum.allows_loss && patience == CandidateWait::Overdue => {
                 election::decide(voters, patience)
             }
             verdict => verdict,
@@ -311,26 +329,26 @@ impl Replication {
             return self.hand_over(slot, handover);
         }
         let patience = match candidate.accepts_loss {
-            true => Patience::Ended,
-            false if self.now >= candidate.overdue_at => Patience::Overdue,
-            false => Patience::Waiting,
+            true => CandidateWait::Ended,
+            false if self.now >= candidate.overdue_at => CandidateWait::Overdue,
+            false => CandidateWait::Waiting,
         };
-        if patience == Patience::Waiting {
-            self.timers.set(Timer::Candidate(slot), candidate.overdue_at);
+        if patience == CandidateWait::Waiting {
+            self.timers.set(ReplicationTimer::Candidate(slot), candidate.overdue_at);
         }
         let appeal = candidate.appeal;
         let voters = self.voters(replicas, slot);
         if let Some(appeal) = appeal {
-            if patience == Patience::Waiting && !self.has_heard_appeal(slot, appeal) {
+            if patience == CandidateWait::Waiting && !self.has_heard_appeal(slot, appeal) {
                 return;
             }
             let upholder = self.upholder(replicas, slot, appeal);
             let answers = &self.candidacies.all[&slot].answers;
             if let Some(&answer) = answers.iter().find(|answer| Some(answer.node) == upholder) {
-                marks::reach(Branch::VetoUpheld);
-                return self.pass_lead(replicas, slot, answer, Reason::VetoUpheld);
+                marks::reach(RareBranch::VetoUpheld);
+                return self.pass_lead(replicas, slot, answer, HandoverReason::VetoUpheld);
             }
-            marks::reach(Branch::VetoOverruled);
+            marks::reach(RareBranch::VetoOverruled);
             // What the other history has deleted or compacted says nothing about this one.
             if appeal.added_from.is_some() {
                 return self.win(replicas, slot, &voters[..1]);
@@ -339,35 +357,35 @@ impl Replication {
         let verdict = self.verdict(replicas, slot, &voters, patience);
         tracing::debug!("{}: {verdict:?} of {voters:?}", replicas.named(replicas.partitions[slot].id));
         let candidate = self.candidacies.all.get_mut(&slot).expect("it was just found");
-        candidate.is_best = verdict == Verdict::Best(voters[0].node);
+        candidate.is_best = verdict == ElectionVerdict::Best(voters[0].node);
         match verdict {
-            Verdict::Wait => {}
-            Verdict::Stuck => self.on_unrepairable(replicas, slot),
-            Verdict::Best(_) if candidate.is_best => self.win(replicas, slot, &voters),
-            Verdict::Best(node) => {
+            ElectionVerdict::Wait => {}
+            ElectionVerdict::Stuck => self.on_unrepairable(replicas, slot),
+            ElectionVerdict::Best(_) if candidate.is_best => self.win(replicas, slot, &voters),
+            ElectionVerdict::Best(node) => {
                 let answer =
                     *candidate.answers.iter().find(|answer| answer.node == node).expect("it has answered");
-                let copies = replicas.partitions[slot].quorum.is_some() && patience != Patience::Ended;
+                let copies = replicas.partitions[slot].quorum.is_some() && patience != CandidateWait::Ended;
                 if copies && self.copy_tail(replicas, slot, answer) {
                     return;
                 }
                 // Otherwise a successor that is suspect too would wait for the operator again.
-                if patience == Patience::Ended {
-                    replicas.change_trust(slot, Transition::Excused);
+                if patience == CandidateWait::Ended {
+                    replicas.change_trust(slot, TrustTransition::Excused);
                 }
-                marks::reach(Branch::CandidatePassesLead);
-                self.pass_lead(replicas, slot, answer, Reason::Successor);
+                marks::reach(RareBranch::CandidatePassesLead);
+                self.pass_lead(replicas, slot, answer, HandoverReason::Successor);
             }
         }
     }
 
-    fn pass_lead(&mut self, replicas: &Replicas, slot: Slot, to: Answer, reason: Reason) {
+    fn pass_lead(&mut self, replicas: &Replicas, slot: Slot, to: HeldSubscription, reason: HandoverReason) {
         let Assignment { partition, leader_epoch, partition_epoch, .. } = self.candidacies.leads[&slot];
         let request = Handover::new(partition, (leader_epoch, partition_epoch), (to.node, to.registration));
         let handover = Handover { reason, ..request };
         self.candidacies.all.get_mut(&slot).expect("it stands").handover = Some(handover);
         let (name, end) = (replicas.named(partition), replicas.partitions[slot].log_end());
-        self.log_event(Kind::Compared, format_args!(
+        self.log_event(LogLineKind::Compared, format_args!(
             "{name}: passing the lead to node {}, whose log ends at {} and is better than this one, which ends at {end}",
             to.node, to.asked.offset
         ));
@@ -376,10 +394,10 @@ impl Replication {
 
     fn hand_over(&mut self, slot: Slot, handover: Handover) {
         self.handovers.push(handover);
-        self.timers.set(Timer::Candidate(slot), self.now + ASK_AGAIN);
+        self.timers.set(ReplicationTimer::Candidate(slot), self.now + ASK_AGAIN);
     }
 
-    fn win(&mut self, replicas: &mut Replicas, slot: Slot, voters: &[Voter]) {
+    fn win(&mut self, replicas: &mut Replicas, slot: Slot, voters: &[ElectionReplica]) {
         if self.awaits_epochs(replicas, slot) {
             return;
         }
@@ -404,22 +422,22 @@ impl Replication {
         if partition.derived_end().is_some() {
             return self.wake_repair(replicas, slot);
         }
-        let is_confirmed =
-            self.verdict(replicas, slot, voters, Patience::Waiting) == Verdict::Best(voters[0].node);
+        let is_confirmed = self.verdict(replicas, slot, voters, CandidateWait::Waiting)
+            == ElectionVerdict::Best(voters[0].node);
         let candidate = self.candidacies.all.remove(&slot).expect("it stands");
-        self.timers.cancel(Timer::Candidate(slot));
+        self.timers.cancel(ReplicationTimer::Candidate(slot));
         let assignment = self.candidacies.leads[&slot].clone();
         if voters.len() > 1 && !is_confirmed {
-            marks::reach(Branch::CandidateLeadsUnconfirmed);
+            marks::reach(RareBranch::CandidateLeadsUnconfirmed);
             let name = replicas.named(assignment.partition);
-            self.log_event(Kind::Uncompared, format_args!(
+            self.log_event(LogLineKind::Uncompared, format_args!(
                 "{name}: leading although too few replicas have confirmed this log; what it may lack is lost"
             ));
         }
         replicas.partitions[slot].prognosis.is_unrepairable = false;
         replicas.change_trust(
             slot,
-            if candidate.accepts_loss { Transition::WonByOperator } else { Transition::Won },
+            if candidate.accepts_loss { TrustTransition::WonByOperator } else { TrustTransition::Won },
         );
         self.take_role(replicas, slot, &assignment);
         for answer in candidate.answers {
@@ -434,7 +452,7 @@ impl Replication {
     pub(super) fn cut_uncommitted(&mut self, replicas: &mut Replicas, slot: Slot, hole: Offset) -> bool {
         let partition = &replicas.partitions[slot];
         let (node, end) = (partition.node(), partition.log_end());
-        let others: Vec<Standing> = self.standings(slot).map(|(_, log)| log).collect();
+        let others: Vec<ReplicaLogInfo> = self.standings(slot).map(|(_, log)| log).collect();
         let (Some(assignment), Some(own)) = (self.candidacies.leads.get(&slot), self.nodes.get(&node)) else {
             return false;
         };
@@ -445,7 +463,7 @@ impl Replication {
         {
             return false;
         }
-        marks::reach(Branch::UncommittedHoleTruncated);
+        marks::reach(RareBranch::UncommittedHoleTruncated);
         let name = replicas.named(assignment.partition);
         tracing::warn!(
             "{name}: truncating from {end} to {hole}, where this log is damaged; none of that was committed"
@@ -454,7 +472,8 @@ impl Replication {
         let epochs = (assignment.leader_epoch, assignment.partition_epoch);
         let handover = Handover::new(assignment.partition, epochs, (node, own.epoch));
         self.take_role(replicas, slot, &Assignment { leader: None, ..assignment.clone() });
-        let candidate = Candidate { handover: Some(handover), ..Candidate::new(Vec::new(), self.now) };
+        let candidate =
+            LeaderCandidate { handover: Some(handover), ..LeaderCandidate::new(Vec::new(), self.now) };
         self.candidacies.all.insert(slot, candidate);
         self.hand_over(slot, handover);
         self.cut(replicas, slot, hole)
@@ -470,10 +489,10 @@ impl Replication {
             assignment.isr.contains(&of.node) && log.is_whole() && self.may_succeed(of.node)
         });
         if let Some(to) = successor.and_then(|(of, _)| Some((of.node, self.streams.get(&of.conn)?.epoch))) {
-            marks::reach(Branch::LeaderResigns);
+            marks::reach(RareBranch::LeaderResigns);
             let epochs = (assignment.leader_epoch, assignment.partition_epoch);
             self.handovers.push(Handover::new(assignment.partition, epochs, to));
         }
-        self.timers.set(Timer::Resign(slot), self.now + RESIGN_AFTER);
+        self.timers.set(ReplicationTimer::Resign(slot), self.now + RESIGN_AFTER);
     }
 }

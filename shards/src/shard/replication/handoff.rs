@@ -2,8 +2,8 @@
 //!
 //! The replica keeps its leader epoch, its ISR and what it knows of its followers. To them, a handoff is a redirection.
 
-use super::Replication;
-use super::following::LinkId;
+use super::ShardReplication;
+use super::following::LeaderLinkId;
 use crate::ids::ShardId;
 use crate::log::Slot;
 use crate::mail::Assignment;
@@ -12,12 +12,12 @@ use crate::stream::Refusal;
 
 /// What replication knows of a replica.
 #[derive(Debug, Default)]
-pub(in crate::shard) struct Role {
+pub(in crate::shard) struct ReplicationRole {
     leads: Option<Assignment>,
-    follows: Option<LinkId>,
+    follows: Option<LeaderLinkId>,
 }
 
-impl Replication {
+impl ShardReplication {
     /// Returns why the replica cannot leave the shard now.
     pub fn obstacle(&self, replicas: &Replicas, slot: Slot) -> Option<&'static str> {
         let partition = &replicas.partitions[slot];
@@ -33,15 +33,15 @@ impl Replication {
     }
 
     /// Keeps other nodes from changing the replica's log. A leader still serves the followers that it has.
-    pub fn freeze(&mut self, slot: Slot) -> Role {
+    pub fn freeze(&mut self, slot: Slot) -> ReplicationRole {
         self.frozen = Some(slot);
         let follows = self.link_of(slot);
         self.unfollow(slot);
-        Role { leads: self.candidacies.leads.get(&slot).cloned(), follows }
+        ReplicationRole { leads: self.candidacies.leads.get(&slot).cloned(), follows }
     }
 
     /// Lets a replica that was frozen here go on.
-    pub fn thaw(&mut self, slot: Slot, role: &Role) {
+    pub fn thaw(&mut self, slot: Slot, role: &ReplicationRole) {
         self.frozen = None;
         role.follows.into_iter().for_each(|link| self.follow_over(slot, link));
     }
@@ -54,7 +54,7 @@ impl Replication {
         self.dismiss(slot, Refusal::Moved { shard: to });
     }
 
-    pub fn attach(&mut self, replicas: &mut Replicas, slot: Slot, role: Role) {
+    pub fn attach(&mut self, replicas: &mut Replicas, slot: Slot, role: ReplicationRole) {
         self.candidacies.leads.extend(role.leads.map(|assignment| (slot, assignment)));
         role.follows.into_iter().for_each(|link| self.follow_over(slot, link));
         let partition = &mut replicas.partitions[slot];

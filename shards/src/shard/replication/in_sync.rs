@@ -3,8 +3,8 @@
 use std::fmt::Display;
 use std::time::Duration;
 
-use super::bursts::Kind;
-use super::{Replication, Timer};
+use super::bursts::LogLineKind;
+use super::{ReplicationTimer, ShardReplication};
 use crate::ids::{NodeId, PartitionEpoch, PartitionId};
 use crate::log::Slot;
 use crate::mail::IsrRefusal;
@@ -44,7 +44,7 @@ fn list(nodes: &[impl Display]) -> String {
     nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
-impl Replication {
+impl ShardReplication {
     /// Proposes an ISR that includes the followers that have caught up, if there are any.
     pub fn reconsider(&mut self, replicas: &mut Replicas, slot: Slot) {
         self.propose_isr(replicas, slot, false);
@@ -70,7 +70,10 @@ impl Replication {
                 let followers = in_sync.followers(self.now, end);
                 if let Some(why) = describe(&isr, followers, &stalled, self.config.lag_max) {
                     let name = replicas.named(change.partition);
-                    self.log_event(Kind::IsrProposed, format_args!("{name}: proposing ISR change: {why}"));
+                    self.log_event(
+                        LogLineKind::IsrProposed,
+                        format_args!("{name}: proposing ISR change: {why}"),
+                    );
                 }
             }
             self.isr_proposals.push(change);
@@ -104,13 +107,16 @@ impl Replication {
             IsrRefusal::Ineligible => "a proposed member is fenced, stopping or has a new registration",
             IsrRefusal::NotAttempted => "it was never proposed to the cluster",
         };
-        self.log_event(Kind::IsrRefused, format_args!("{}: ISR change refused: {why}", replicas.named(id)));
+        self.log_event(
+            LogLineKind::IsrRefused,
+            format_args!("{}: ISR change refused: {why}", replicas.named(id)),
+        );
         let Some(slot) = replicas.storage.slot(id) else { return };
         if let Some(partition) = replicas.partitions.get_mut(slot) {
             partition.on_isr_refused(self.now, partition_epoch);
             // Commits may wait for the confirmation.
             if partition.owes_confirmation() {
-                self.timers.set_at_latest(Timer::Lag, self.now + REFUSED_WAIT);
+                self.timers.set_at_latest(ReplicationTimer::Lag, self.now + REFUSED_WAIT);
             }
             replicas.settle(slot);
         }
@@ -118,7 +124,7 @@ impl Replication {
 
     /// Starts the periodic check for lagging followers, unless it is running already.
     pub fn arm_lag(&mut self) {
-        self.timers.set_at_latest(Timer::Lag, self.next_lag());
+        self.timers.set_at_latest(ReplicationTimer::Lag, self.next_lag());
     }
 
     fn next_lag(&self) -> Instant {
@@ -138,7 +144,7 @@ impl Replication {
             }
         }
         if any {
-            self.timers.set(Timer::Lag, self.next_lag());
+            self.timers.set(ReplicationTimer::Lag, self.next_lag());
         }
     }
 }

@@ -17,10 +17,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::bursts::Kind;
+use super::bursts::LogLineKind;
 use super::fill::without_gaps;
 use super::urgency::CatchUpUrgency;
-use super::{CATCH_UP_SHARE, Replication, Side, Timer};
+use super::{CATCH_UP_SHARE, ReplicationTimer, ShardReplication, StreamSide};
 use crate::ids::{ConnId, LeaderEpoch, Map, Offset};
 use crate::log::Slot;
 use crate::log::storage::{Found, ReadFault, ReadRequest};
@@ -29,11 +29,11 @@ use crate::observation::{self, micros};
 pub(super) use crate::partition::Member as Subscriber;
 use crate::partition::Partition;
 use crate::partition::isr::Ends;
-use crate::partition::leader::Followed;
+use crate::partition::leader::SubscribeOutcome;
 use crate::shard::replicas::{Replicas, StreamRead};
 use crate::stream::{
-    Ack, FromFollower, FromLeader, Handle, Messages, Refusal, Repair, Standing, StreamError, Subscribe,
-    WithRepair,
+    Ack, FromFollower, FromLeader, Handle, Messages, Refusal, RepairMessage, ReplicaLogInfo, StreamError,
+    Subscribe, WithRepair,
 };
 use crate::time::Instant;
 
@@ -43,9 +43,9 @@ const CATCH_UP_TURN: Duration = Duration::from_millis(50);
 
 /// The leader's side of one stream: the remote shard's subscriptions and the flow-control state.
 #[derive(Debug, Default)]
-pub(super) struct Outflow {
+pub(super) struct OutboundStream {
     /// The subscriptions by handle. There is at most one for each partition of this shard.
-    subs: Map<Handle, Sub>,
+    subs: Map<Handle, FollowerSubscription>,
     /// The remaining flow-control credit, in record bytes. It goes negative if the last batch overdraws it.
     credit: i64,
     /// The size of the first credit grant that the follower sent. `credit` never exceeds it.
@@ -67,11 +67,11 @@ pub(super) struct Outflow {
     /// Record bytes sent since the stream was opened.
     bytes_sent: u64,
     /// What the follower has said of the log for which it is about to subscribe.
-    announced: Option<(Handle, Standing)>,
+    announced: Option<(Handle, ReplicaLogInfo)>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Sub {
+struct FollowerSubscription {
     slot: Slot,
     epoch: LeaderEpoch,
     /// The offset of the next record to send.
@@ -85,12 +85,12 @@ struct Sub {
     under_way: (usize, Offset),
     urgency: CatchUpUrgency,
     /// What the follower last said of its log, or `None` if its release says nothing.
-    standing: Option<Standing>,
+    standing: Option<ReplicaLogInfo>,
     /// Whether it waits for the repair of a hole at `next`.
     is_held: bool,
 }
 
-impl Outflow {
+impl OutboundStream {
     /// Ends all subscriptions, and returns the `Slot` that identifies each subscribed partition in this shard.
     pub fn leave(&mut self) -> Vec<Slot> {
         self.ready.clear();
@@ -102,7 +102,7 @@ impl Outflow {
         slots
     }
 
-    fn remove(&mut self, handle: Handle) -> Option<Sub> {
+    fn remove(&mut self, handle: Handle) -> Option<FollowerSubscription> {
         let sub = self.subs.remove(&handle)?;
         self.catching_up -= sub.under_way.0;
         self.timed = self.timed.filter(|(timed, ..)| *timed != handle);
@@ -154,7 +154,7 @@ impl Outflow {
     }
 }
 
-impl Replication {
+impl ShardReplication {
     pub(super) fn on_follower_frame(
         &mut self,
         replicas: &mut Replicas,
@@ -204,37 +204,43 @@ impl Replication {
         replicas: &mut Replicas,
         conn: ConnId,
         handle: Handle,
-        message: Repair,
+        message: RepairMessage,
     ) -> Result<(), StreamError> {
         let Some(out) = self.out(conn) else { return Ok(()) };
         match (message, out.subs.get_mut(&handle)) {
-            (Repair::Standing(standing), Some(sub)) => {
+            (RepairMessage::Standing(standing), Some(sub)) => {
                 sub.standing = Some(standing);
                 let slot = sub.slot;
                 self.agree_on_removal(replicas, slot);
                 self.reconsider(replicas, slot);
                 self.wake_repair(replicas, slot);
             }
-            (Repair::Standing(standing), None) => out.announced = Some((handle, standing)),
-            (Repair::Want(want), Some(&mut Sub { slot, .. })) => {
+            (RepairMessage::Standing(standing), None) => out.announced = Some((handle, standing)),
+            (RepairMessage::Want(want), Some(&mut FollowerSubscription { slot, .. })) => {
                 self.supply(replicas, slot, (conn, handle), want, true)
             }
-            (Repair::WantEpochs, Some(&mut Sub { slot, .. })) => {
+            (RepairMessage::WantEpochs, Some(&mut FollowerSubscription { slot, .. })) => {
                 self.tell_epochs(replicas, slot, (conn, handle))
             }
-            (Repair::Epochs(epochs), _) => self.on_voter_epochs(replicas, (conn, handle), &epochs),
-            (Repair::Want(_) | Repair::WantEpochs, None) => {}
-            (Repair::Supply(supply), _) => match self.copier_of((conn, handle)) {
+            (RepairMessage::Epochs(epochs), _) => self.on_voter_epochs(replicas, (conn, handle), &epochs),
+            (RepairMessage::Want(_) | RepairMessage::WantEpochs, None) => {}
+            (RepairMessage::Supply(supply), _) => match self.copier_of((conn, handle)) {
                 Some((slot, from)) => self.on_tail(replicas, slot, from, &supply),
                 None => self.on_supply(replicas, (conn, handle), supply),
             },
-            (Repair::Diverges(known), _) => {
+            (RepairMessage::Diverges(known), _) => {
                 if let Some((slot, _)) = self.copier_of((conn, handle)) {
                     self.on_tail_diverges(replicas, slot, known);
                 }
             }
-            (Repair::Stalled, _) => self.on_stalled(conn),
-            (Repair::Terms(_) | Repair::Tail { .. } | Repair::Succeed | Repair::StartAnew, _) => {
+            (RepairMessage::Stalled, _) => self.on_stalled(conn),
+            (
+                RepairMessage::Terms(_)
+                | RepairMessage::Tail { .. }
+                | RepairMessage::Succeed
+                | RepairMessage::StartAnew,
+                _,
+            ) => {
                 return Err(StreamError::Impossible("a leader's message from a follower"));
             }
         }
@@ -242,11 +248,11 @@ impl Replication {
     }
 
     /// Returns the subscribers of a partition that have described their logs.
-    pub(super) fn standings(&self, slot: Slot) -> impl Iterator<Item = (Subscriber, Standing)> {
+    pub(super) fn standings(&self, slot: Slot) -> impl Iterator<Item = (Subscriber, ReplicaLogInfo)> {
         self.subscribers.get(&slot).into_iter().flatten().filter_map(|subscriber| {
-            let Side::Out(out) = &self.streams.get(&subscriber.conn)?.side else { return None };
+            let StreamSide::Out(out) = &self.streams.get(&subscriber.conn)?.side else { return None };
             let sub = out.subs.get(&subscriber.handle)?;
-            Some((*subscriber, Standing { log_end: sub.next, ..sub.standing? }))
+            Some((*subscriber, ReplicaLogInfo { log_end: sub.next, ..sub.standing? }))
         })
     }
 
@@ -266,11 +272,11 @@ impl Replication {
         replicas: &mut Replicas,
         conn: ConnId,
         asked: &Subscribe,
-        standing: Option<Standing>,
+        standing: Option<ReplicaLogInfo>,
     ) -> Result<(), StreamError> {
         let Some(stream) = self.streams.get(&conn) else { return Ok(()) };
         let (node, registration) = (stream.node, stream.epoch);
-        let Side::Out(out) = &stream.side else { return Ok(()) };
+        let StreamSide::Out(out) = &stream.side else { return Ok(()) };
         if out.subs.contains_key(&asked.handle) {
             return Err(StreamError::Impossible("a subscription handle that is already in use"));
         }
@@ -298,7 +304,7 @@ impl Replication {
         }
         let partition = &mut replicas.partitions[slot];
         match partition.follow(node, registration, asked) {
-            Followed::Accepted { epoch } => {
+            SubscribeOutcome::Accepted { epoch } => {
                 let ends = partition.read_ends();
                 // Such a follower takes no records until it has recopied its log, and then subscribes again (rule R57).
                 let recopies =
@@ -311,7 +317,7 @@ impl Replication {
                 }
                 self.subscribers.entry(slot).or_default().push(Subscriber { node, conn, handle });
                 let next = asked.offset;
-                let sub = Sub {
+                let sub = FollowerSubscription {
                     slot,
                     epoch,
                     next,
@@ -335,16 +341,16 @@ impl Replication {
                 }
                 replicas.mark(slot);
             }
-            Followed::Diverging { epoch, end } => {
+            SubscribeOutcome::Diverging { epoch, end } => {
                 let name = replicas.named(asked.partition);
-                self.log_event(Kind::FollowerDiverged, format_args!(
+                self.log_event(LogLineKind::FollowerDiverged, format_args!(
                     "{name}: the log of node {node} diverges at or before offset {end}, where leader epoch {epoch} ends"
                 ));
                 if let Some(encoder) = self.say(conn) {
                     encoder.from_leader(FromLeader::Diverging { handle, epoch, end });
                 }
             }
-            Followed::Refused(reason) => self.refuse(conn, handle, reason),
+            SubscribeOutcome::Refused(reason) => self.refuse(conn, handle, reason),
         }
         Ok(())
     }
@@ -405,7 +411,7 @@ impl Replication {
     fn on_ack(&mut self, replicas: &mut Replicas, conn: ConnId, ack: Ack) -> Result<(), StreamError> {
         let Some(stream) = self.streams.get(&conn) else { return Ok(()) };
         let (node, registration) = (stream.node, stream.epoch);
-        let Side::Out(out) = &stream.side else { return Ok(()) };
+        let StreamSide::Out(out) = &stream.side else { return Ok(()) };
         // An acknowledgement for a subscription that has ended is ignored,
         // because it is for another leader epoch or another position in the log.
         let Some(&sub) = out.subs.get(&ack.handle) else { return Ok(()) };
@@ -452,7 +458,8 @@ impl Replication {
             let (end, ends) = (partition.log_end(), partition.read_ends());
             let subscribers = self.subscribers.get(&slot).into_iter().flatten();
             for &Subscriber { node, conn, handle } in subscribers {
-                let Some(Side::Out(out)) = self.streams.get_mut(&conn).map(|stream| &mut stream.side) else {
+                let Some(StreamSide::Out(out)) = self.streams.get_mut(&conn).map(|stream| &mut stream.side)
+                else {
                     continue;
                 };
                 let Some(sub) = out.subs.get_mut(&handle) else { continue };
@@ -463,7 +470,7 @@ impl Replication {
                     }
                     self.active.insert(conn);
                 } else if sub.told != ends {
-                    self.timers.set_at_latest(Timer::News, self.now + self.config.watermark_delay);
+                    self.timers.set_at_latest(ReplicationTimer::News, self.now + self.config.watermark_delay);
                     self.news.insert(conn);
                 }
             }
@@ -478,8 +485,9 @@ impl Replication {
         for conn in std::mem::take(&mut self.news) {
             let Self { streams, active, .. } = self;
             let Some(stream) = streams.get_mut(&conn) else { continue };
-            let Side::Out(out) = &mut stream.side else { continue };
-            let mut subs: Vec<(Handle, &mut Sub)> = out.subs.iter_mut().map(|(h, s)| (*h, s)).collect();
+            let StreamSide::Out(out) = &mut stream.side else { continue };
+            let mut subs: Vec<(Handle, &mut FollowerSubscription)> =
+                out.subs.iter_mut().map(|(h, s)| (*h, s)).collect();
             subs.sort_unstable_by_key(|(handle, _)| *handle);
             for (handle, sub) in subs {
                 let Some(partition) = replicas.partitions.get(sub.slot) else { continue };
@@ -513,14 +521,14 @@ impl Replication {
             if stream.closing || stream.unsent_bytes + stream.encoder.len() > config.unsent_bytes_max {
                 return;
             }
-            let Side::Out(out) = &mut stream.side else { return };
+            let StreamSide::Out(out) = &mut stream.side else { return };
             let has_reads = out.reads < config.reads_in_flight_max;
             let Some((handle, catches_up)) =
                 out.next(self.now, may_catch_up && has_reads, config.catch_up_in_flight_max)
             else {
                 if has_reads && let Some(turn) = out.catch_up_turn(config.catch_up_in_flight_max) {
                     // All streams share one timer. When it fires, each stream that still has to wait sets it again.
-                    self.timers.set_at_latest(Timer::CatchUp, turn.max(self.catch_up_from));
+                    self.timers.set_at_latest(ReplicationTimer::CatchUp, turn.max(self.catch_up_from));
                 }
                 return;
             };
@@ -542,7 +550,7 @@ impl Replication {
                 if let Some(&until) = until.filter(|&&until| self.now < until) {
                     sub.is_busy = true;
                     self.throttled.push((conn, handle));
-                    self.timers.set_at_latest(Timer::Throttle, until);
+                    self.timers.set_at_latest(ReplicationTimer::Throttle, until);
                     continue;
                 }
                 if config.catch_up_bytes_per_second.is_none() && throttle.is_none() {
@@ -597,7 +605,7 @@ impl Replication {
     ) {
         let Self { streams, counters: stats, catch_up_from, .. } = self;
         let Some(stream) = streams.get_mut(&conn) else { return };
-        let Side::Out(out) = &mut stream.side else { return };
+        let StreamSide::Out(out) = &mut stream.side else { return };
         let Some(sub) = out.subs.get_mut(&handle) else { return };
         let Some(partition) = replicas.partitions.get(sub.slot) else { return };
         let Some((parts, next)) = without_gaps(partition, sub.next, batches) else {
@@ -694,7 +702,7 @@ impl Replication {
     pub fn observe(&self, now: Instant, replicas: &Replicas) -> Vec<observation::Stream> {
         let mut streams = Vec::new();
         for stream in self.streams.values() {
-            let Side::Out(out) = &stream.side else { continue };
+            let StreamSide::Out(out) = &stream.side else { continue };
             let mut seen = observation::Stream {
                 node: stream.node,
                 shard: stream.shard,
@@ -703,7 +711,7 @@ impl Replication {
                 window_bytes: u64::try_from(out.window).unwrap_or(0),
                 ..observation::Stream::default()
             };
-            let lag_of = |sub: &Sub| {
+            let lag_of = |sub: &FollowerSubscription| {
                 let partition = replicas.partitions.get(sub.slot)?;
                 partition.in_sync()?.followers(now, partition.log_end()).find(|lag| lag.node == stream.node)
             };

@@ -30,7 +30,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use super::io::Out;
+use super::io::ReplicationOutput;
 use super::replicas::Replicas;
 use super::{PeerInput, ReplicationConfig};
 use crate::front::CloseReason;
@@ -38,7 +38,7 @@ use crate::front::Throttles;
 use crate::ids::{ConnId, Map, NodeId, RegistrationEpoch, ShardId};
 use crate::log::Slot;
 use crate::log::journal::Marker;
-use crate::log::storage::budgets::Pacer;
+use crate::log::storage::budgets::SharedRateLimiter;
 use crate::mail::{IsrChange, PeerNode};
 use crate::partition::isr::NodeStatus;
 use crate::repair::{Handover, Peer};
@@ -46,13 +46,13 @@ use crate::stats::{FollowerStats, Latencies, ReplicationStats};
 use crate::stream::{Encoder, FRAME_BYTES_WANTED, Hello, StreamError, VERSION};
 use crate::time::{Instant, TimerTable};
 
-use bursts::Bursts;
+use bursts::LogLineLimiter;
 use candidacy::Candidacies;
-use following::{Following, Inbox};
-pub(super) use handoff::Role;
-use leading::{Outflow, Subscriber};
+use following::{FollowerSide, InboundStream};
+pub(super) use handoff::ReplicationRole;
+use leading::{OutboundStream, Subscriber};
 use repair::Repairs;
-use stalls::Stalls;
+use stalls::DiskStalls;
 
 /// Followers outside the ISR are sent records only while less than `1 / CATCH_UP_SHARE` of the connection's
 /// flow-control window is in use. Records sent to in-sync followers also count as use.
@@ -63,7 +63,7 @@ use stalls::Stalls;
 const CATCH_UP_SHARE: u32 = 8;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-enum Timer {
+enum ReplicationTimer {
     /// Reconnects to the given remote shard. If already connected, retries the requests to replicate partitions from
     /// it.
     Link(NodeId, ShardId),
@@ -99,7 +99,7 @@ enum Timer {
 
 /// This shard's replication streams, and the known status of the peer nodes.
 #[derive(Debug)]
-pub(super) struct Replication {
+pub(super) struct ShardReplication {
     config: ReplicationConfig,
     /// The current time, as given to the shard with its latest input.
     pub now: Instant,
@@ -110,16 +110,16 @@ pub(super) struct Replication {
     /// Requests to pass a lead on that have not been sent to the control core yet.
     handovers: Vec<Handover>,
     repairs: Repairs,
-    stalls: Stalls,
+    stalls: DiskStalls,
     /// Replicas that go on once the journal is flushed to a position, because it holds a note or a mark of theirs.
     after_flush: BTreeSet<(Marker, Slot)>,
-    streams: Map<ConnId, Stream>,
-    following: Following,
+    streams: Map<ConnId, ReplicationStream>,
+    following: FollowerSide,
     /// The subscriptions to each partition that this shard leads.
     subscribers: Map<Slot, Vec<Subscriber>>,
     /// Streams that may have something to send.
     active: BTreeSet<ConnId>,
-    /// The connections whose followers are owed a new high watermark or log start offset. `Timer::Watermarks` sends any
+    /// The connections whose followers are owed a new high watermark or log start offset. `ReplicationTimer::Watermarks` sends any
     /// update that is still owed when it fires.
     news: BTreeSet<ConnId>,
     /// ISR proposals that have not been sent to the control core yet.
@@ -127,7 +127,7 @@ pub(super) struct Replication {
     /// Followers outside the ISR are sent no records before this time.
     catch_up_from: Instant,
     /// Holds all shards of the node to the rate for those followers.
-    pub catch_up_pacer: Pacer,
+    pub catch_up_pacer: SharedRateLimiter,
     /// The replica that is about to leave the shard, and takes no new subscriptions.
     frozen: Option<Slot>,
     throttles: Throttles,
@@ -138,18 +138,18 @@ pub(super) struct Replication {
     throttled: Vec<(ConnId, crate::stream::Handle)>,
     random: u64,
     counters: ReplicationStats,
-    bursts: Bursts,
+    bursts: LogLineLimiter,
     /// The acknowledgement latencies of in-sync followers, by node.
     acks: BTreeMap<NodeId, Latencies>,
-    /// The assignments of elected replicas that wait for [`Timer::Continue`].
+    /// The assignments of elected replicas that wait for [`ReplicationTimer::Continue`].
     uncontinued: BTreeMap<Slot, crate::mail::Assignment>,
-    timers: TimerTable<Timer>,
-    pub outputs: VecDeque<Out>,
+    timers: TimerTable<ReplicationTimer>,
+    pub outputs: VecDeque<ReplicationOutput>,
 }
 
 /// One connection to a shard of another node.
 #[derive(Debug)]
-struct Stream {
+struct ReplicationStream {
     node: NodeId,
     shard: ShardId,
     epoch: RegistrationEpoch,
@@ -159,18 +159,18 @@ struct Stream {
     receiving: bool,
     unsent_bytes: usize,
     encoder: Encoder,
-    side: Side,
+    side: StreamSide,
 }
 
 #[derive(Debug)]
-enum Side {
+enum StreamSide {
     /// The local shard leads, and the remote shard follows.
-    Out(Outflow),
+    Out(OutboundStream),
     /// The local shard follows, and the remote shard leads.
-    In(Inbox),
+    In(InboundStream),
 }
 
-impl Replication {
+impl ShardReplication {
     pub fn new(config: ReplicationConfig) -> Self {
         Self {
             config,
@@ -180,23 +180,23 @@ impl Replication {
             candidacies: Candidacies::default(),
             handovers: Vec::new(),
             repairs: Repairs::default(),
-            stalls: Stalls::default(),
+            stalls: DiskStalls::default(),
             after_flush: BTreeSet::new(),
             streams: Map::default(),
-            following: Following::default(),
+            following: FollowerSide::default(),
             subscribers: Map::default(),
             active: BTreeSet::new(),
             news: BTreeSet::new(),
             isr_proposals: Vec::new(),
             catch_up_from: Instant::ZERO,
-            catch_up_pacer: Pacer::default(),
+            catch_up_pacer: SharedRateLimiter::default(),
             frozen: None,
             throttles: Throttles::new(),
             throttled_until: BTreeMap::new(),
             throttled: Vec::new(),
             random: config.seed,
             counters: ReplicationStats::default(),
-            bursts: Bursts::default(),
+            bursts: LogLineLimiter::default(),
             acks: BTreeMap::new(),
             uncontinued: BTreeMap::new(),
             timers: TimerTable::default(),
@@ -218,9 +218,9 @@ impl Replication {
         self.streams.is_empty()
     }
 
-    fn out(&mut self, conn: ConnId) -> Option<&mut Outflow> {
+    fn out(&mut self, conn: ConnId) -> Option<&mut OutboundStream> {
         match self.streams.get_mut(&conn).map(|stream| &mut stream.side) {
-            Some(Side::Out(out)) => Some(out),
+            Some(StreamSide::Out(out)) => Some(out),
             _ => None,
         }
     }
@@ -266,21 +266,21 @@ impl Replication {
     pub fn on_timeout(&mut self, replicas: &mut Replicas) {
         while let Some(timer) = self.timers.pop_due(self.now) {
             match timer {
-                Timer::Link(node, shard) => self.on_link_due((node, shard)),
-                Timer::Stalled => self.retry_stalled(replicas),
-                Timer::News => self.tell_news(replicas),
-                Timer::CatchUp => self.go_on_catching_up(),
-                Timer::Throttle => self.release_throttled(),
-                Timer::Lag => self.check_lag(replicas),
-                Timer::Summary => self.log_summary(replicas.shard),
-                Timer::Candidate(slot) => self.decide(replicas, slot),
-                Timer::Resign(slot) => self.resign_if_damaged(replicas, slot),
-                Timer::Repair(slot) => self.step_repair(replicas, slot),
-                Timer::Continue(slot) => self.continue_again(replicas, slot),
-                Timer::Want => self.on_want_overdue(replicas),
-                Timer::Join(slot) => self.join_again(replicas, slot),
-                Timer::Disk => self.check_disk(replicas),
-                Timer::StalledPeers => self.check_stalled_peers(replicas),
+                ReplicationTimer::Link(node, shard) => self.on_link_due((node, shard)),
+                ReplicationTimer::Stalled => self.retry_stalled(replicas),
+                ReplicationTimer::News => self.tell_news(replicas),
+                ReplicationTimer::CatchUp => self.go_on_catching_up(),
+                ReplicationTimer::Throttle => self.release_throttled(),
+                ReplicationTimer::Lag => self.check_lag(replicas),
+                ReplicationTimer::Summary => self.log_summary(replicas.shard),
+                ReplicationTimer::Candidate(slot) => self.decide(replicas, slot),
+                ReplicationTimer::Resign(slot) => self.resign_if_damaged(replicas, slot),
+                ReplicationTimer::Repair(slot) => self.step_repair(replicas, slot),
+                ReplicationTimer::Continue(slot) => self.continue_again(replicas, slot),
+                ReplicationTimer::Want => self.on_want_overdue(replicas),
+                ReplicationTimer::Join(slot) => self.join_again(replicas, slot),
+                ReplicationTimer::Disk => self.check_disk(replicas),
+                ReplicationTimer::StalledPeers => self.check_stalled_peers(replicas),
             }
         }
     }
@@ -299,7 +299,7 @@ impl Replication {
                 if let Some(stream) = self.streams.get_mut(&conn) {
                     assert!(bytes <= stream.unsent_bytes, "no more can have been sent than was given");
                     stream.unsent_bytes -= bytes;
-                    if let Side::In(inbox) = &mut stream.side {
+                    if let StreamSide::In(inbox) = &mut stream.side {
                         self.following.acks.append(&mut inbox.late_acks);
                     }
                     self.active.insert(conn);
@@ -323,8 +323,12 @@ impl Replication {
         epoch: RegistrationEpoch,
         dialed: bool,
     ) {
-        let side = if dialed { Side::In(Inbox::default()) } else { Side::Out(Outflow::default()) };
-        let stream = Stream {
+        let side = if dialed {
+            StreamSide::In(InboundStream::default())
+        } else {
+            StreamSide::Out(OutboundStream::default())
+        };
+        let stream = ReplicationStream {
             node,
             shard,
             epoch,
@@ -336,8 +340,8 @@ impl Replication {
             side,
         };
         let is_stale = self.nodes.get(&node).is_some_and(|known| known.epoch > epoch);
-        let same = |other: &Stream| {
-            (other.node, other.shard, matches!(other.side, Side::In(_))) == (node, shard, dialed)
+        let same = |other: &ReplicationStream| {
+            (other.node, other.shard, matches!(other.side, StreamSide::In(_))) == (node, shard, dialed)
                 && !other.closing
         };
         let older: Vec<ConnId> = self.conns().into_iter().filter(|conn| same(&self.streams[conn])).collect();
@@ -367,8 +371,8 @@ impl Replication {
     fn on_peer_frame(&mut self, replicas: &mut Replicas, conn: ConnId, frame: Bytes) {
         let Some(stream) = self.streams.get_mut(&conn).filter(|stream| !stream.closing) else { return };
         let result = match &mut stream.side {
-            Side::Out(_) => self.on_follower_frame(replicas, conn, &frame),
-            Side::In(inbox) => {
+            StreamSide::Out(_) => self.on_follower_frame(replicas, conn, &frame),
+            StreamSide::In(inbox) => {
                 inbox.frames.push_back((frame, 0));
                 self.on_leader_frames(replicas, conn)
             }
@@ -412,7 +416,7 @@ impl Replication {
     fn close_stream(&mut self, conn: ConnId, reason: CloseReason) {
         let Some(stream) = self.streams.get_mut(&conn).filter(|stream| !stream.closing) else { return };
         stream.closing = true;
-        self.outputs.push_back(Out::Close { conn, reason });
+        self.outputs.push_back(ReplicationOutput::Close { conn, reason });
         self.leave_stream(conn);
     }
 
@@ -423,14 +427,14 @@ impl Replication {
         let Some(stream) = self.streams.get_mut(&conn) else { return };
         let link = (stream.node, stream.shard);
         match &mut stream.side {
-            Side::Out(out) => {
+            StreamSide::Out(out) => {
                 let slots = out.leave();
                 for slot in slots {
                     self.remove_subscribers(slot, |subscriber| subscriber.conn == conn);
                 }
             }
-            Side::In(inbox) => {
-                *inbox = Inbox::default();
+            StreamSide::In(inbox) => {
+                *inbox = InboundStream::default();
                 self.on_link_lost(link, conn);
             }
         }
@@ -439,7 +443,7 @@ impl Replication {
     fn on_stream_closed(&mut self, conn: ConnId) {
         let Some(stream) = self.streams.get(&conn) else { return };
         if !stream.closing {
-            if matches!(stream.side, Side::In(_)) {
+            if matches!(stream.side, StreamSide::In(_)) {
                 self.counters.streams_broken += 1;
             }
             self.leave_stream(conn);
@@ -450,7 +454,7 @@ impl Replication {
     /// Closes every stream to a leader, so that no more records are received.
     pub fn stop_following(&mut self) {
         for conn in self.conns() {
-            if matches!(self.streams[&conn].side, Side::In(_)) {
+            if matches!(self.streams[&conn].side, StreamSide::In(_)) {
                 self.close_stream(conn, CloseReason::Stopping);
             }
         }
@@ -493,10 +497,10 @@ impl Replication {
         }
         if !self.isr_proposals.is_empty() {
             let changes = std::mem::take(&mut self.isr_proposals);
-            self.outputs.push_back(Out::AlterIsr(changes));
+            self.outputs.push_back(ReplicationOutput::AlterIsr(changes));
         }
         if !self.handovers.is_empty() {
-            self.outputs.push_back(Out::HandOver(std::mem::take(&mut self.handovers)));
+            self.outputs.push_back(ReplicationOutput::HandOver(std::mem::take(&mut self.handovers)));
         }
         self.look_at_changes(replicas);
         for slot in std::mem::take(&mut replicas.progressed) {
@@ -515,7 +519,7 @@ impl Replication {
         let Some(stream) = self.streams.get_mut(&conn).filter(|stream| !stream.closing) else { return };
         if let Some(parts) = stream.encoder.take() {
             stream.unsent_bytes += parts.iter().map(Bytes::len).sum::<usize>();
-            self.outputs.push_back(Out::Send { conn, parts });
+            self.outputs.push_back(ReplicationOutput::Send { conn, parts });
         }
     }
 
@@ -543,7 +547,7 @@ impl Replication {
             stats.lag_records_max = stats.lag_records_max.max(records);
             stats.lag_max = stats.lag_max.max(time);
         }
-        let outs = self.streams.values().filter(|s| matches!(s.side, Side::Out(_))).count();
+        let outs = self.streams.values().filter(|s| matches!(s.side, StreamSide::Out(_))).count();
         stats.streams_out = outs as u64;
         stats.streams_in = (self.streams.len() - outs) as u64;
         stats
@@ -567,4 +571,4 @@ impl Replication {
 }
 
 /// Received frames that are not handled yet, each with the position of its next message.
-type Frames = VecDeque<(Bytes, usize)>;
+type UnhandledFrames = VecDeque<(Bytes, usize)>;

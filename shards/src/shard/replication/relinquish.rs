@@ -3,13 +3,13 @@
 //! Its trust falls first, and a checkpoint says so. Records that the other history lacks are then set aside. Both take
 //! time, so the callers ask again until the answer is `true`.
 
-use super::Replication;
+use super::ShardReplication;
 use crate::ids::{LeaderEpoch, Offset};
 use crate::log::Slot;
-use crate::partition::trust::{Transition, Trust};
+use crate::partition::trust::{ReplicaTrust, TrustTransition};
 use crate::shard::replicas::Replicas;
 
-impl Replication {
+impl ShardReplication {
     /// Returns whether the replica's disk says that it may lack committed records, so that it may give some up.
     pub(super) fn relinquish(&mut self, replicas: &mut Replicas, slot: Slot) -> bool {
         // Nobody would ask such a shard how complete its log is.
@@ -20,16 +20,16 @@ impl Replication {
         match replicas.partitions[slot].trust {
             trust if is_news && trust.must_catch_up() => {
                 let checkpoint = replicas.storage.checkpoint_soon();
-                replicas.change_trust(slot, Transition::RelinquishesMore(checkpoint));
+                replicas.change_trust(slot, TrustTransition::RelinquishesMore(checkpoint));
             }
-            Trust::Refilling => {}
-            Trust::Relinquishing(checkpoint) if replicas.storage.has_checkpoint(checkpoint) => {
-                replicas.change_trust(slot, Transition::Stored);
+            ReplicaTrust::Refilling => {}
+            ReplicaTrust::Relinquishing(checkpoint) if replicas.storage.has_checkpoint(checkpoint) => {
+                replicas.change_trust(slot, TrustTransition::Stored);
             }
-            Trust::Relinquishing(_) => {}
+            ReplicaTrust::Relinquishing(_) => {}
             _ => replicas.begin_relinquishing(slot),
         }
-        replicas.partitions[slot].trust == Trust::Refilling
+        replicas.partitions[slot].trust == ReplicaTrust::Refilling
     }
 
     /// Returns whether the records from `kept` on may go, which the history of leader epoch `epoch` does not have.
@@ -54,7 +54,7 @@ impl Replication {
         let partition = &replicas.partitions[slot];
         let gives_up = end.max(partition.log_start()) < partition.high_watermark() && !self.peers.is_empty();
         assert!(
-            !gives_up || partition.trust == Trust::Refilling,
+            !gives_up || partition.trust == ReplicaTrust::Refilling,
             "committed records go only after `relinquish`"
         );
         if replicas.storage.truncate(self.now, slot, end).is_err() {

@@ -1,18 +1,18 @@
 //! Applies partition assignments, and updates pending requests and subscriptions when a replica's role changes.
 
-use super::bursts::Kind;
+use super::bursts::LogLineKind;
 use super::terms::JOIN_AGAIN;
-use super::{Replication, Timer};
+use super::{ReplicationTimer, ShardReplication};
 use crate::front::Throttles;
 use crate::ids::{LeaderEpoch, PartitionId};
 use crate::log::Slot;
 use crate::mail::Assignment;
-use crate::partition::Assigned;
-use crate::partition::trust::Transition;
+use crate::partition::AssignmentEffect;
+use crate::partition::trust::TrustTransition;
 use crate::shard::replicas::Replicas;
 use crate::stream::Refusal;
 
-impl Replication {
+impl ShardReplication {
     /// Replaces the replication throttles. A change cancels the pauses that the old throttles imposed on followers.
     pub fn set_throttles(&mut self, throttles: Throttles) {
         if throttles != self.throttles {
@@ -74,7 +74,7 @@ impl Replication {
             return false;
         }
         self.log_event(
-            Kind::Emptied,
+            LogLineKind::Emptied,
             format_args!(
                 "{}: restarting the log at {end}, where the records in the bucket end; it ended at {}",
                 replicas.named(id),
@@ -99,16 +99,16 @@ impl Replication {
         {
             self.take_role(replicas, slot, &Assignment { leader: None, ..assignment.clone() });
             self.uncontinued.insert(slot, assignment.clone());
-            return self.timers.set(Timer::Continue(slot), self.now + JOIN_AGAIN);
+            return self.timers.set(ReplicationTimer::Continue(slot), self.now + JOIN_AGAIN);
         }
         match replicas.partitions[slot].assign(replicas.now, assignment) {
-            Assigned::Stale => return,
-            Assigned::Leading => {
+            AssignmentEffect::Stale => return,
+            AssignmentEffect::Leading => {
                 self.dismiss_strangers(replicas, slot);
                 self.begin_to_lead(replicas, slot);
             }
-            Assigned::LeadingAnew => {
-                replicas.change_trust(slot, Transition::Won);
+            AssignmentEffect::LeadingAnew => {
+                replicas.change_trust(slot, TrustTransition::Won);
                 self.unfollow(slot);
                 replicas.storage.confirm_epochs(slot);
                 replicas.refuse_waiters(slot);
@@ -117,13 +117,13 @@ impl Replication {
                 self.begin_to_lead(replicas, slot);
             }
             // The durability setting may have changed, and with it the end of the log that counts as acknowledged.
-            Assigned::Following => replicas.progressed.push(slot),
-            Assigned::FollowingAnew => {
-                replicas.change_trust(slot, Transition::Follows);
+            AssignmentEffect::Following => replicas.progressed.push(slot),
+            AssignmentEffect::FollowingAnew => {
+                replicas.change_trust(slot, TrustTransition::Follows);
                 self.end_role(replicas, slot);
                 self.follow(replicas, slot);
             }
-            Assigned::NotLeading => {
+            AssignmentEffect::NotLeading => {
                 self.unfollow(slot);
                 self.end_role(replicas, slot);
             }

@@ -7,13 +7,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::bursts::Kind;
-use super::{Replication, Timer};
+use super::bursts::LogLineKind;
+use super::{ReplicationTimer, ShardReplication};
 use crate::ids::{ConnId, NodeId};
 use crate::log::Slot;
 use crate::repair::Handover;
 use crate::shard::replicas::Replicas;
-use crate::stream::{Handle, Repair};
+use crate::stream::{Handle, RepairMessage};
 use crate::time::Instant;
 
 /// A journal flush is overdue after this time.
@@ -26,8 +26,8 @@ const REPORT_HOLDS: Duration = Duration::from_millis(500);
 const RESIGNATION_HOLDS: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
-pub(super) struct Stalls {
-    /// Whether [`Timer::Disk`] is set.
+pub(super) struct DiskStalls {
+    /// Whether [`ReplicationTimer::Disk`] is set.
     is_watching: bool,
     /// When the flush that was overdue at the last check had begun.
     overdue: Option<Instant>,
@@ -37,7 +37,7 @@ pub(super) struct Stalls {
     peers: BTreeMap<NodeId, Instant>,
 }
 
-impl Replication {
+impl ShardReplication {
     pub(super) fn is_stalled(&self, node: NodeId) -> bool {
         self.stalls.peers.get(&node).is_some_and(|&until| self.now < until)
     }
@@ -60,7 +60,7 @@ impl Replication {
             && self.peers.values().any(|peer| peer.reports_stalls)
         {
             self.stalls.is_watching = true;
-            self.timers.set(Timer::Disk, since + FLUSH_OVERDUE);
+            self.timers.set(ReplicationTimer::Disk, since + FLUSH_OVERDUE);
         }
     }
 
@@ -70,7 +70,7 @@ impl Replication {
         let stalled = std::mem::replace(&mut self.stalls.overdue, overdue).filter(|_| overdue.is_some());
         self.stalls.is_watching = overdue.is_some();
         if overdue.is_some() {
-            self.timers.set(Timer::Disk, self.now + CHECK_EVERY);
+            self.timers.set(ReplicationTimer::Disk, self.now + CHECK_EVERY);
         }
         let shard = replicas.shard;
         match (self.stalls.since, stalled) {
@@ -94,7 +94,7 @@ impl Replication {
                 && self.is_of_level_7(conn)
                 && let Some(encoder) = self.say(conn)
             {
-                encoder.repair(Handle(0), Repair::Stalled);
+                encoder.repair(Handle(0), RepairMessage::Stalled);
             }
         }
         for slot in replicas.partitions.taken() {
@@ -123,13 +123,13 @@ impl Replication {
         let Some(successor) = successor else { return };
         let is_news = replicas.partitions[slot].set_resigning(true);
         if let Some(encoder) = self.say(successor.conn) {
-            encoder.repair(successor.handle, Repair::Succeed);
+            encoder.repair(successor.handle, RepairMessage::Succeed);
         }
         if is_news {
             replicas.refuse_waiters(slot);
             let (name, node) = (replicas.named(replicas.partitions[slot].id), successor.node);
             self.log_event(
-                Kind::Resigned,
+                LogLineKind::Resigned,
                 format_args!(
                     "{name}: passing the lead to node {node}, because this node's disk stands still"
                 ),
@@ -146,8 +146,8 @@ impl Replication {
         let Some(stream) = self.streams.get(&conn) else { return };
         let until = self.stalls.peers.entry(stream.node).or_insert(self.now);
         *until = (self.now + time).max(*until);
-        if !self.timers.is_set(Timer::StalledPeers) {
-            self.timers.set(Timer::StalledPeers, self.now);
+        if !self.timers.is_set(ReplicationTimer::StalledPeers) {
+            self.timers.set(ReplicationTimer::StalledPeers, self.now);
         }
     }
 
@@ -155,7 +155,7 @@ impl Replication {
     pub(super) fn check_stalled_peers(&mut self, replicas: &mut Replicas) {
         self.stalls.peers.retain(|_, until| self.now < *until);
         if !self.stalls.peers.is_empty() {
-            self.timers.set(Timer::StalledPeers, self.now + CHECK_EVERY);
+            self.timers.set(ReplicationTimer::StalledPeers, self.now + CHECK_EVERY);
         }
         for slot in replicas.partitions.taken() {
             self.reconsider(replicas, slot);

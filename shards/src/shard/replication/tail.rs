@@ -5,22 +5,22 @@
 
 use std::time::Duration;
 
-use super::candidacy::Answer;
-use super::{Replication, Timer};
+use super::candidacy::HeldSubscription;
+use super::{ReplicationTimer, ShardReplication};
 use crate::ids::{ConnId, LeaderEpoch, Offset};
 use crate::log::Slot;
 use crate::mail::EpochEnd;
-use crate::marks::{self, Branch};
+use crate::marks::{self, RareBranch};
 use crate::partition::follower::Truncation;
 use crate::shard::replicas::Replicas;
-use crate::stream::{Handle, Refusal, Repair, Supply, Want};
+use crate::stream::{Handle, RangeRequest, RangeResponse, Refusal, RepairMessage};
 
 /// How long a candidate copies before it passes the lead on instead, and how long it waits for one answer.
 const COPY_TIME_MAX: Duration = Duration::from_millis(500);
 
-impl Replication {
+impl ShardReplication {
     /// Asks for the records that follow this log in that of `best`. Returns `false` if `best` should get the lead instead.
-    pub(super) fn copy_tail(&mut self, replicas: &Replicas, slot: Slot, best: Answer) -> bool {
+    pub(super) fn copy_tail(&mut self, replicas: &Replicas, slot: Slot, best: HeldSubscription) -> bool {
         let (own, source) = (replicas.standing(slot), (best.conn, best.asked.handle));
         let can_lead = self.may_succeed(best.node) && self.is_running(best.node);
         let candidate = self.candidacies.all.get_mut(&slot).expect("it stands");
@@ -29,23 +29,23 @@ impl Replication {
         if can_lead && (gives_up_at <= self.now || own.is_blind || own.has_holes) {
             return false;
         }
-        let is_answer = |answer: &Answer| tail.asked == Some((answer.conn, answer.asked.handle));
+        let is_answer = |answer: &HeldSubscription| tail.asked == Some((answer.conn, answer.asked.handle));
         let is_void = tail.asked.is_some() && !candidate.answers.iter().any(is_answer);
         let waits = self.now < tail.waits_until && !is_void;
         if !waits && tail.asked.take() == Some(source) {
             // A node that stands still must not keep the others from deciding without it. If it runs, it answers again.
             candidate.answers.retain(|answer| answer.node != best.node);
             self.refuse(source.0, source.1, Refusal::NotLeader);
-            self.timers.set(Timer::Candidate(slot), self.now);
+            self.timers.set(ReplicationTimer::Candidate(slot), self.now);
             return true;
         }
         if !waits {
             (tail.asked, tail.waits_until) = (Some(source), self.now + COPY_TIME_MAX);
         }
         let due = if can_lead { tail.waits_until.min(gives_up_at) } else { tail.waits_until };
-        self.timers.set(Timer::Candidate(slot), due);
+        self.timers.set(ReplicationTimer::Candidate(slot), due);
         if !waits && let Some(encoder) = self.say(source.0) {
-            encoder.repair(source.1, Repair::Tail { from: own.log_end, last_epoch: own.last_epoch });
+            encoder.repair(source.1, RepairMessage::Tail { from: own.log_end, last_epoch: own.last_epoch });
         }
         true
     }
@@ -63,16 +63,23 @@ impl Replication {
         // A log that ends before removed tombstones has to be recopied, which only a follower does (rule R40).
         let first = log_start.max(partition.removal.removed);
         let message = match last_epoch.map(|epoch| (epoch, partition.end_of_epoch(epoch))) {
-            Some((epoch, Some(known))) if known.epoch < epoch || known.end < from => Repair::Diverges(known),
+            Some((epoch, Some(known))) if known.epoch < epoch || known.end < from => {
+                RepairMessage::Diverges(known)
+            }
             None | Some((_, Some(_))) if (first..end).contains(&from) => {
-                let want = Want { from, to: end, cleaned: Offset::ZERO, anchor: None };
+                let want = RangeRequest { from, to: end, cleaned: Offset::ZERO, anchor: None };
                 return self.supply(replicas, slot, to, want, true);
             }
             // This log has no such epoch. If it is whole, it has none of the candidate's records.
             Some((epoch, None)) if log_start == Offset::ZERO => {
-                Repair::Diverges(EpochEnd { epoch, end: log_start })
+                RepairMessage::Diverges(EpochEnd { epoch, end: log_start })
             }
-            _ => Repair::Supply(Supply { from, log_start, resumes: end, batches: bytes::Bytes::new() }),
+            _ => RepairMessage::Supply(RangeResponse {
+                from,
+                log_start,
+                resumes: end,
+                batches: bytes::Bytes::new(),
+            }),
         };
         if let Some(encoder) = self.say(to.0) {
             encoder.repair(to.1, message);
@@ -80,14 +87,20 @@ impl Replication {
     }
 
     /// Returns the candidate that waits for records from the subscription `source`, and that subscription.
-    pub(super) fn copier_of(&self, source: (ConnId, Handle)) -> Option<(Slot, Answer)> {
+    pub(super) fn copier_of(&self, source: (ConnId, Handle)) -> Option<(Slot, HeldSubscription)> {
         let (&slot, candidate) = self.candidacies.all.iter().find(|(_, c)| c.tail.asked == Some(source))?;
         let answer = candidate.answers.iter().find(|answer| (answer.conn, answer.asked.handle) == source)?;
         Some((slot, *answer))
     }
 
     /// Appends the batches that `from` has sent.
-    pub(super) fn on_tail(&mut self, replicas: &mut Replicas, slot: Slot, from: Answer, supply: &Supply) {
+    pub(super) fn on_tail(
+        &mut self,
+        replicas: &mut Replicas,
+        slot: Slot,
+        from: HeldSubscription,
+        supply: &RangeResponse,
+    ) {
         let before = replicas.partitions[slot].log_end();
         let mut rest = &supply.batches[..];
         while supply.from == before
@@ -99,7 +112,7 @@ impl Replication {
         }
         let has_grown = replicas.partitions[slot].log_end() > before;
         if has_grown {
-            marks::reach(Branch::CandidateCopiesTail);
+            marks::reach(RareBranch::CandidateCopiesTail);
         }
         self.on_copied(replicas, slot, has_grown);
     }
@@ -113,7 +126,7 @@ impl Replication {
             Truncation::Anew { .. } => false,
         };
         if is_cut {
-            marks::reach(Branch::CandidateTruncates);
+            marks::reach(RareBranch::CandidateTruncates);
             self.counters.truncations += 1;
         }
         self.on_copied(replicas, slot, is_cut);

@@ -3,19 +3,19 @@
 use std::time::Duration;
 
 use super::leading::Subscriber;
-use super::{Replication, Timer};
+use super::{ReplicationTimer, ShardReplication};
 use crate::ids::{NodeId, Offset};
 use crate::log::Slot;
 use crate::log::journal::Marker;
 use crate::mail::Durability;
-use crate::marks::{self, Branch};
+use crate::marks::{self, RareBranch};
 use crate::shard::replicas::Replicas;
-use crate::stream::{Repair, Terms};
+use crate::stream::{LeaderOffsets, RepairMessage};
 
 /// The delay before a replica tries again to note its joined epoch on a full disk.
 pub(super) const JOIN_AGAIN: Duration = Duration::from_millis(200);
 
-impl Replication {
+impl ShardReplication {
     /// Whether there are several `replicas`, and all take part in comparisons and repairs.
     pub(super) fn all_repair(&self, replicas: &[NodeId]) -> bool {
         replicas.len() > 1
@@ -35,7 +35,7 @@ impl Replication {
             self.after_flush.insert((marker, slot));
         } else if partition.quorum.is_some() {
             partition.join_as_leader(u64::MAX);
-            self.timers.set(Timer::Join(slot), self.now + JOIN_AGAIN);
+            self.timers.set(ReplicationTimer::Join(slot), self.now + JOIN_AGAIN);
         }
     }
 
@@ -73,7 +73,7 @@ impl Replication {
         let removable = self.standings(slot).map(|(_, standing)| standing.cleaned).fold(own, Offset::min);
         let removal = &mut replicas.partitions[slot].removal;
         if removable > removal.removable {
-            marks::reach(Branch::RemovalAdvances);
+            marks::reach(RareBranch::RemovalAdvances);
             (removal.removable, removal.removed) = (removable, removal.removed.max(removable));
             replicas.storage.on_removable(slot);
             self.tell_all_terms(replicas, slot);
@@ -90,7 +90,8 @@ impl Replication {
         let partition = &replicas.partitions[slot];
         if let (Some(epoch_start), Some(encoder)) = (partition.epoch_start(), self.say(to.conn)) {
             let (removable, removed) = (partition.removal.removable, partition.removal.removed);
-            encoder.repair(to.handle, Repair::Terms(Terms { epoch_start, removable, removed }));
+            encoder
+                .repair(to.handle, RepairMessage::Terms(LeaderOffsets { epoch_start, removable, removed }));
         }
     }
 }

@@ -6,29 +6,29 @@
 
 use std::time::Duration;
 
-use super::Replication;
+use super::ShardReplication;
 use crate::ids::{NodeId, Offset};
 use crate::log::Slot;
-use crate::marks::{self, Branch};
+use crate::marks::{self, RareBranch};
 use crate::partition::Partition;
-use crate::repair::{Handover, Reason, Veto};
+use crate::repair::{Handover, HandoverReason, Veto};
 use crate::shard::replicas::Replicas;
-use crate::stream::Standing;
+use crate::stream::ReplicaLogInfo;
 
 /// How long a leader waits for the other replicas after a veto. The partition takes no records meanwhile.
 pub(super) const VETO_WAIT: Duration = Duration::from_secs(2);
 
 /// A veto that a candidate has yet to decide.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Appeal {
+pub(super) struct PendingVeto {
     pub by: NodeId,
     /// Where the records begin that the candidate added in the epoch before, if it led in that.
     pub added_from: Option<Offset>,
 }
 
-impl Appeal {
+impl PendingVeto {
     /// Whether `other` has committed records that `own` lacks, and `own` has none in their place that may be committed.
-    fn favours(&self, own: &Partition, other: &Standing) -> bool {
+    fn favours(&self, own: &Partition, other: &ReplicaLogInfo) -> bool {
         let shared = other.last_epoch.and_then(|epoch| own.end_of_epoch(epoch));
         let parts_at = shared.map_or(own.log_start(), |shared| shared.end.min(other.log_end));
         // An earlier leader's high watermark may have been ahead of this one's.
@@ -41,7 +41,7 @@ impl Appeal {
     }
 }
 
-impl Replication {
+impl ShardReplication {
     /// Returns whether a follower refuses to truncate from `kept` on. It then asks for a comparison.
     pub(super) fn vetoes(&mut self, replicas: &Replicas, slot: Slot, kept: Offset) -> bool {
         let partition = &replicas.partitions[slot];
@@ -56,10 +56,10 @@ impl Replication {
         }
         // A fenced node is not given the lead, so it waits with its one veto.
         if own.eligible {
-            marks::reach(Branch::VetoRaised);
+            marks::reach(RareBranch::VetoRaised);
             let epochs = (follower.epoch, partition.partition_epoch());
             let request = Handover::new(partition.id, epochs, (partition.node(), own.epoch));
-            self.handovers.push(Handover { reason: Reason::Veto, ..request });
+            self.handovers.push(Handover { reason: HandoverReason::Veto, ..request });
         }
         true
     }
@@ -70,7 +70,7 @@ impl Replication {
     }
 
     /// Whether every replica that can answer a veto has done so.
-    pub(super) fn has_heard_appeal(&self, slot: Slot, appeal: Appeal) -> bool {
+    pub(super) fn has_heard_appeal(&self, slot: Slot, appeal: PendingVeto) -> bool {
         let answers = &self.candidacies.all[&slot].answers;
         self.candidacies.others(slot).all(|node| {
             let is_awaited = node == appeal.by || self.is_running(node);
@@ -79,7 +79,7 @@ impl Replication {
     }
 
     /// Returns the replica that is to lead in the place of a candidate, because of a veto.
-    pub(super) fn upholder(&self, replicas: &Replicas, slot: Slot, appeal: Appeal) -> Option<NodeId> {
+    pub(super) fn upholder(&self, replicas: &Replicas, slot: Slot, appeal: PendingVeto) -> Option<NodeId> {
         let logs =
             self.candidacies.all[&slot].answers.iter().filter_map(|answer| Some((answer, answer.standing?)));
         let better = logs.filter(|(answer, log)| {

@@ -8,9 +8,9 @@ use crate::repair::RepairState;
 
 /// Returns a cluster that is down, with A and B in the ELR. A has lost the last four of ten records, and cannot tell.
 pub(super) fn with_a_short_log() -> World {
-    let mut world = World::new(Kept::Journal, 10);
+    let mut world = World::new(RecordLocation::Journal, 10);
     world.crash(&[C, B, A]);
-    world.harm_journal(A, &numbered(6), Harm::Zeroed);
+    world.harm_journal(A, &numbered(6), InjectedDamage::Zeroed);
     world
 }
 
@@ -20,10 +20,10 @@ fn leads(world: &World, node: NodeId) -> bool {
 
 #[test]
 fn a_damaged_journal_on_the_node_that_is_elected_after_a_kill_of_all_costs_no_record() {
-    for harm in HARMS.into_iter().chain([Harm::Chunk]) {
+    for harm in HARMS.into_iter().chain([InjectedDamage::Chunk]) {
         for (at, has_checkpoint) in [(3, false), (20, true), (37, false), (39, true)] {
             println!("{harm:?} at {at}");
-            let mut world = World::new(Kept::Journal, 18);
+            let mut world = World::new(RecordLocation::Journal, 18);
             world.verify(if has_checkpoint { &ALL } else { &[] });
             world.write_numbered(18..40);
             world.crash(&[C, B, A]);
@@ -49,7 +49,7 @@ fn an_older_copy_of_any_files_on_the_elected_node_costs_no_record() {
     for (kind, is_old) in kinds.into_iter().enumerate() {
         for end in [18, 80] {
             println!("kind {kind}, {end} records");
-            let mut world = World::new(Kept::Segments, 15);
+            let mut world = World::new(RecordLocation::Segments, 15);
             world.verify(&ALL);
             let old = world.files(A).clone();
             // With many records, the journal recycles the file that the old checkpoint names.
@@ -72,7 +72,7 @@ fn a_hole_near_the_unreplicated_end_of_the_longest_log_needs_no_operator() {
     for (at, is_new_epoch) in [(9, false), (9, true), (10, false), (11, true)] {
         for up in [&[A, B, C][..], &[B, C, A], &[A, B]] {
             println!("{at}, in a new epoch: {is_new_epoch}, {up:?} start");
-            let mut world = World::new(Kept::Journal, 10);
+            let mut world = World::new(RecordLocation::Journal, 10);
             world.cut_off(A);
             if is_new_epoch {
                 world.lead(A);
@@ -82,7 +82,7 @@ fn a_hole_near_the_unreplicated_end_of_the_longest_log_needs_no_operator() {
             }
             world.crash(&[C, B, A]);
             world.cut_off.clear();
-            world.harm_journal(A, &numbered(at), Harm::Record);
+            world.harm_journal(A, &numbered(at), InjectedDamage::Record);
             world.start_up(up);
             world.pass(if up.len() == 3 { 2 * SECOND } else { 2 * WAIT });
             let read = world.consume().unwrap();
@@ -96,14 +96,14 @@ fn a_hole_near_the_unreplicated_end_of_the_longest_log_needs_no_operator() {
 
 #[test]
 fn the_longest_log_is_repaired_from_the_end_of_shorter_ones_that_are_damaged_too() {
-    let mut world = World::new(Kept::Journal, 10);
+    let mut world = World::new(RecordLocation::Journal, 10);
     world.cut_off(A);
     world.produce(Acks::Leader, keyed("unreplicated")).unwrap();
     world.written.push("unreplicated".into());
     world.crash(&[C, B, A]);
     world.cut_off.clear();
     for (node, number) in [(A, 9), (B, 2), (C, 4)] {
-        world.harm_journal(node, &numbered(number), Harm::Record);
+        world.harm_journal(node, &numbered(number), InjectedDamage::Record);
     }
     world.start_up(&ALL);
     world.assert_whole();
@@ -115,7 +115,7 @@ fn a_record_that_a_later_leader_committed_outranks_an_older_disk_with_a_record_o
     for (witness, other) in [(A, B), (B, A)] {
         // After a crash the joined epoch comes from the journal, and after a stop from the checkpoint.
         for go_down in [World::crash, World::stop] {
-            let mut world = World::new(Kept::Journal, 1);
+            let mut world = World::new(RecordLocation::Journal, 1);
             [A, C].into_iter().for_each(|node| world.cut_off(node));
             world.produce(Acks::Leader, keyed("committed")).unwrap();
             world.lead(C);
@@ -140,7 +140,7 @@ fn a_record_that_a_later_leader_committed_outranks_an_older_disk_with_a_record_o
 #[test]
 fn records_of_an_earlier_epoch_are_committed_once_every_disk_has_joined_the_new_one() {
     for slow in [B, C] {
-        let mut world = World::new(Kept::Journal, 1);
+        let mut world = World::new(RecordLocation::Journal, 1);
         world.held = [(C, A)].into();
         world.produce(Acks::Leader, keyed("a")).unwrap();
         world.slow_disks.insert(slow);
@@ -157,14 +157,14 @@ fn records_of_an_earlier_epoch_are_committed_once_every_disk_has_joined_the_new_
 
 #[test]
 fn a_member_of_the_isr_that_did_not_restart_leads_at_once() {
-    let mut world = World::new(Kept::Journal, 3);
+    let mut world = World::new(RecordLocation::Journal, 3);
     world.crash(&[C, A]);
     assert!(leads(&world, B));
 }
 
 #[test]
 fn an_elected_replica_serves_nothing_until_a_second_eligible_one_has_answered() {
-    let mut world = World::new(Kept::Journal, 3);
+    let mut world = World::new(RecordLocation::Journal, 3);
     world.crash(&[C, B, A]);
     world.start_up(&[A, C]);
     world.pass(WAIT - 5 * SECOND);
@@ -185,10 +185,10 @@ fn an_elected_replica_serves_nothing_until_a_second_eligible_one_has_answered() 
 #[test]
 fn the_wait_ends_by_itself_only_for_a_replica_that_knows_of_no_damage() {
     for is_damaged in [false, true] {
-        let mut world = World::new(Kept::Journal, 10);
+        let mut world = World::new(RecordLocation::Journal, 10);
         world.crash(&[C, B, A]);
         if is_damaged {
-            world.harm_journal(A, &numbered(8), Harm::Cut);
+            world.harm_journal(A, &numbered(8), InjectedDamage::Cut);
         }
         world.start_up(&[A]);
         world.pass(WAIT - SECOND);
@@ -227,7 +227,7 @@ fn a_leader_that_has_added_nothing_steps_back_for_a_replica_with_more_committed_
 
 #[test]
 fn an_elected_replica_repeats_a_deletion_that_its_disk_has_lost() {
-    let mut world = World::new(Kept::Journal, 10);
+    let mut world = World::new(RecordLocation::Journal, 10);
     let old = world.files(A).clone();
     world.delete_before(4);
     world.crash(&[C, B, A]);
@@ -254,9 +254,10 @@ fn a_replica_that_is_taken_away_while_it_compares_leaves_nothing_behind() {
 /// The cluster checks each frame for a node of that release.
 #[test]
 fn a_release_that_knows_no_repair_gets_none_of_its_messages() {
-    let mut world = World::of(Kept::Segments, 30, &ALL, |cluster| cluster.repairing = [A, B].into());
+    let mut world =
+        World::of(RecordLocation::Segments, 30, &ALL, |cluster| cluster.repairing = [A, B].into());
     for (node, number) in [(A, 5), (B, 15)] {
-        world.harm_segment(node, &numbered(number), Harm::Record);
+        world.harm_segment(node, &numbered(number), InjectedDamage::Record);
     }
     world.lead(C);
     world.verify(&[A, B]);

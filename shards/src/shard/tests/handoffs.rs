@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::handoff::{Arrival, Handoff, Mail, Order};
+use crate::handoff::{Handoff, HandoffCommand, HandoffNote, Mail};
 use crate::log::disk::{DiskError, FileNo};
 use crate::log::storage::claims::{NodeFiles, check_homes};
-use crate::marks::{self, Branch};
+use crate::marks::{self, RareBranch};
 use crate::repair::Directive;
 
 type Files = BTreeMap<FileName, Vec<u8>>;
 
-fn start(shard: u16, files: Files, homes: Homes) -> Rig {
+fn start(shard: u16, files: Files, homes: ShardPlacements) -> Rig {
     let mut config = Rig::config(NODE, ShardId(shard), 0, ReplicationConfig::default());
     config.storage.journal.on_damage = OnDamage::Repair;
     let shard = Shard::new(config, Echo { is_ready: true }).with_repair(None).with_homes(Arc::new(homes));
@@ -39,12 +39,12 @@ fn pass_folders(from: &mut Files, to: &mut Files) {
     to.extend(from.extract_if(.., |file, _| matches!(file, FileName::Segment(_) | FileName::Index(_))));
 }
 
-fn homes_with(note: Arrival) -> Homes {
-    Homes::new([(partition(0), note.shard)].into(), [(partition(0), note)].into())
+fn homes_with(note: HandoffNote) -> ShardPlacements {
+    ShardPlacements::new([(partition(0), note.shard)].into(), [(partition(0), note)].into())
 }
 
 /// Takes the control core's part in a handoff of partition 0. Returns its note, and the mail with the replica.
-fn send_off(from: &mut Rig, to: &mut Rig) -> (Arrival, Input<Echo>) {
+fn send_off(from: &mut Rig, to: &mut Rig) -> (HandoffNote, Input<Echo>) {
     let handoff = Handoff::new(1, partition(0), (from.shard.config.shard, to.shard.config.shard));
     let order = |rig: &mut Rig, order| {
         rig.outputs.clear();
@@ -52,19 +52,25 @@ fn send_off(from: &mut Rig, to: &mut Rig) -> (Arrival, Input<Echo>) {
         rest(rig);
         rig.outputs.remove(0)
     };
-    let Output::Control(ToControl::Handoff(Report::Expecting(_, since))) = order(to, Order::Expect) else {
+    let Output::Control(ToControl::Handoff(HandoffReport::Expecting(_, since))) =
+        order(to, HandoffCommand::Expect)
+    else {
         panic!("the new shard refuses")
     };
-    let Output::Control(ToControl::Handoff(Report::Sealed(_, state))) = order(from, Order::Prepare(since))
+    let Output::Control(ToControl::Handoff(HandoffReport::Sealed(_, state))) =
+        order(from, HandoffCommand::Prepare(since))
     else {
         panic!("the old shard refuses")
     };
-    let Output::Mail { mail, .. } = order(from, Order::Leave) else { panic!("the replica stays") };
+    let Output::Mail { mail, .. } = order(from, HandoffCommand::Leave) else { panic!("the replica stays") };
     pass_folders(&mut from.files, &mut to.files);
-    (Arrival { shard: handoff.to, since, from: Some(handoff.from), state: Some(state) }, Input::Mail(mail))
+    (
+        HandoffNote { shard: handoff.to, since, from: Some(handoff.from), state: Some(state) },
+        Input::Mail(mail),
+    )
 }
 
-fn hand_off(from: &mut Rig, to: &mut Rig) -> Arrival {
+fn hand_off(from: &mut Rig, to: &mut Rig) -> HandoffNote {
     let (note, mail) = send_off(from, to);
     to.handle(mail);
     rest(to);
@@ -75,7 +81,7 @@ fn hand_off(from: &mut Rig, to: &mut Rig) -> Arrival {
 /// And only a single replica shows the loss, which others would repair.
 #[test]
 fn a_checkpoint_of_an_earlier_stay_is_not_taken_for_the_log_that_has_come_back() {
-    let [mut home, mut other] = [0, 1].map(|shard| start(shard, Files::new(), Homes::default()));
+    let [mut home, mut other] = [0, 1].map(|shard| start(shard, Files::new(), ShardPlacements::default()));
     home.assign(0, Some(NODE), 0, PartitionConfig::default());
     write(&mut home, 0);
     home.handle(Input::Control(FromControl::Repair(Directive::Verify)));
@@ -87,8 +93,11 @@ fn a_checkpoint_of_an_earlier_stay_is_not_taken_for_the_log_that_has_come_back()
     write(&mut home, 2);
     home.files.insert(FileName::Checkpoint, older);
     let (id, shard) = (partition(0), ShardId(0));
-    let mut home =
-        start(0, home.files, Homes::new([(id, shard)].into(), [(id, Arrival::new(shard, since))].into()));
+    let mut home = start(
+        0,
+        home.files,
+        ShardPlacements::new([(id, shard)].into(), [(id, HandoffNote::new(shard, since))].into()),
+    );
     home.assign(0, Some(NODE), 1, PartitionConfig::default());
     write(&mut home, 3);
     assert_eq!(home.shard.snapshot().repair.replicas, []);
@@ -118,15 +127,15 @@ fn a_request_does_not_overtake_one_that_is_on_its_way_to_the_old_owner() {
 
 #[test]
 fn a_replica_that_arrives_at_a_stopping_shard_is_whole_at_the_next_start() {
-    let [mut home, mut other] = [0, 1].map(|shard| start(shard, Files::new(), Homes::default()));
+    let [mut home, mut other] = [0, 1].map(|shard| start(shard, Files::new(), ShardPlacements::default()));
     home.assign(0, Some(NODE), 0, PartitionConfig::default());
     write(&mut home, 0);
     let (note, mail) = send_off(&mut home, &mut other);
     other.handle(Input::Control(FromControl::Stop { deadline: Duration::from_secs(30) }));
     other.handle(mail);
-    assert!(marks::take().any(|branch| branch == Branch::HandoffMeetsStop));
+    assert!(marks::take().any(|branch| branch == RareBranch::HandoffMeetsStop));
     rest(&mut other);
-    assert!(other.shard.stop == Stop::Done);
+    assert!(other.shard.stop == ShardStopStage::Done);
     let mut other = start(1, other.files, homes_with(note));
     other.assign(0, Some(NODE), 1, PartitionConfig::default());
     write(&mut other, 1);
@@ -169,7 +178,8 @@ impl NodeFiles for [Files; 2] {
 #[test]
 fn an_older_note_of_a_handoff_does_not_cut_a_single_replica_that_has_gone_back() {
     for has_state in [true, false] {
-        let [mut home, mut other] = [0, 1].map(|shard| start(shard, Files::new(), Homes::default()));
+        let [mut home, mut other] =
+            [0, 1].map(|shard| start(shard, Files::new(), ShardPlacements::default()));
         home.assign(0, Some(NODE), 0, PartitionConfig::default());
         write(&mut home, 0);
         let mut note = hand_off(&mut home, &mut other);
@@ -195,7 +205,7 @@ fn an_older_note_of_a_handoff_does_not_cut_a_single_replica_that_has_gone_back()
 
 #[test]
 fn a_crash_during_a_handoff_starts_no_dispute() {
-    let [mut home, mut other] = [0, 1].map(|shard| start(shard, Files::new(), Homes::default()));
+    let [mut home, mut other] = [0, 1].map(|shard| start(shard, Files::new(), ShardPlacements::default()));
     home.assign(0, Some(NODE), 0, PartitionConfig::default());
     write(&mut home, 0);
     let mut files = [home.files.clone(), other.files.clone()];

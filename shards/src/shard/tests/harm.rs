@@ -5,7 +5,7 @@ use super::*;
 use crate::log::disk::SECTOR;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Harm {
+pub(super) enum InjectedDamage {
     /// Flips a bit of the record.
     Record,
     /// Flips a bit of the segment's frame header, or of the journal's entry header.
@@ -20,24 +20,30 @@ pub(super) enum Harm {
     Removed,
 }
 
-pub(super) const HARMS: [Harm; 6] =
-    [Harm::Record, Harm::Frame, Harm::FileHeader, Harm::Cut, Harm::Zeroed, Harm::Removed];
+pub(super) const HARMS: [InjectedDamage; 6] = [
+    InjectedDamage::Record,
+    InjectedDamage::Frame,
+    InjectedDamage::FileHeader,
+    InjectedDamage::Cut,
+    InjectedDamage::Zeroed,
+    InjectedDamage::Removed,
+];
 
 pub(super) fn find(bytes: &[u8], text: &str) -> Option<usize> {
     bytes.windows(text.len()).position(|window| window == text.as_bytes())
 }
 
 impl World {
-    pub fn harm_segment(&mut self, node: NodeId, text: &str, harm: Harm) {
+    pub fn harm_segment(&mut self, node: NodeId, text: &str, harm: InjectedDamage) {
         self.harm(node, |file| matches!(file, FileName::Segment(_)), text, harm);
     }
 
-    pub fn harm_journal(&mut self, node: NodeId, text: &str, harm: Harm) {
+    pub fn harm_journal(&mut self, node: NodeId, text: &str, harm: InjectedDamage) {
         self.harm(node, |file| matches!(file, FileName::Journal(_)), text, harm);
     }
 
     /// Of several generations of a segment, this damages the newest.
-    fn harm(&mut self, node: NodeId, is_kind: fn(&FileName) -> bool, text: &str, harm: Harm) {
+    fn harm(&mut self, node: NodeId, is_kind: fn(&FileName) -> bool, text: &str, harm: InjectedDamage) {
         let files = self.files(node);
         let holders = files.iter_mut().filter(|(file, _)| is_kind(file));
         let holders = holders.filter_map(|(file, bytes)| Some((*file, find(bytes, text)?, bytes)));
@@ -46,13 +52,13 @@ impl World {
         let (file, at, bytes) =
             holders.max_by_key(|(file, ..)| generation(file)).expect("a file has the record");
         match harm {
-            Harm::Record => bytes[at] ^= 1,
-            Harm::Frame => bytes[at - find(&keyed(text), text).unwrap() - 1] ^= 1,
-            Harm::Chunk => bytes[at / SECTOR * SECTOR + 8] ^= 1,
-            Harm::FileHeader => bytes[20] ^= 1,
-            Harm::Cut => bytes.truncate(at),
-            Harm::Zeroed => bytes[at..].fill(0),
-            Harm::Removed => drop(files.remove(&file)),
+            InjectedDamage::Record => bytes[at] ^= 1,
+            InjectedDamage::Frame => bytes[at - find(&keyed(text), text).unwrap() - 1] ^= 1,
+            InjectedDamage::Chunk => bytes[at / SECTOR * SECTOR + 8] ^= 1,
+            InjectedDamage::FileHeader => bytes[20] ^= 1,
+            InjectedDamage::Cut => bytes.truncate(at),
+            InjectedDamage::Zeroed => bytes[at..].fill(0),
+            InjectedDamage::Removed => drop(files.remove(&file)),
         }
     }
 }

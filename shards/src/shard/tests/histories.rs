@@ -25,7 +25,7 @@ fn truncate_on_a(world: &mut World, text: &str, replace: impl FnOnce(&mut World)
 
 /// Returns a cluster whose records only the segments hold, and older copies of three of A's segments.
 fn with_older_copies() -> (World, Files) {
-    let mut world = World::new(Kept::Segments, 15);
+    let mut world = World::new(RecordLocation::Segments, 15);
     let copies = truncate_on_a(&mut world, "<old>", |world| world.write_numbered(15..45));
     for _ in 0..3 {
         world.write("<new>");
@@ -95,7 +95,7 @@ fn a_rebuilt_log_is_repaired_although_such_segments_end_within_committed_batches
     // The copies end at 20, 30 and 35. A batch reaches into the next one, or over all of it.
     for (records, kept) in [4, 17].into_iter().flat_map(|records| (1..8).map(move |kept| (records, kept))) {
         println!("batches of {records}, copies {kept:03b}");
-        let mut world = World::new(Kept::Segments, 15);
+        let mut world = World::new(RecordLocation::Segments, 15);
         let copies = truncate_on_a(&mut world, "<old>", |world| {
             for first in (15..100).step_by(records) {
                 let texts: Vec<_> = (first..).take(records).map(numbered).collect();
@@ -123,7 +123,7 @@ fn a_rebuilt_log_is_repaired_although_such_segments_end_within_committed_batches
 
 #[test]
 fn a_truncated_record_supersedes_none_in_a_compaction() {
-    let mut world = World::new(Kept::Compacted, 0);
+    let mut world = World::new(RecordLocation::Compacted, 0);
     world.uncompacted = ALL.into();
     world.publish();
     world.write("k=1");
@@ -138,7 +138,7 @@ fn a_truncated_record_supersedes_none_in_a_compaction() {
 
 #[test]
 fn epochs_whose_starts_compaction_has_hidden_cause_no_repair() {
-    let mut world = World::new(Kept::Compacted, 0);
+    let mut world = World::new(RecordLocation::Compacted, 0);
     for (leader, text) in [(B, "b=1"), (C, "c=1"), (A, "a=1")] {
         world.lead(leader);
         (0..6).for_each(|_| world.write("z=0"));

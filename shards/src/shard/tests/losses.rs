@@ -13,11 +13,14 @@ fn damaged(from: u64, to: Option<u64>) -> Result<Vec<String>, PartitionError> {
 #[test]
 fn records_that_no_replica_has_are_an_error_with_their_range_until_they_are_given_up() {
     for replicas in [&[A][..], &ALL] {
-        for (harm, lost) in
-            [(Harm::Record, 14..15), (Harm::Frame, 14..15), (Harm::Cut, 14..20), (Harm::Removed, 10..20)]
-        {
+        for (harm, lost) in [
+            (InjectedDamage::Record, 14..15),
+            (InjectedDamage::Frame, 14..15),
+            (InjectedDamage::Cut, 14..20),
+            (InjectedDamage::Removed, 10..20),
+        ] {
             println!("{harm:?} on {replicas:?}");
-            let mut world = World::of(Kept::Segments, 35, replicas, |_| {});
+            let mut world = World::of(RecordLocation::Segments, 35, replicas, |_| {});
             world.verify(replicas);
             replicas.iter().for_each(|&node| world.harm_segment(node, &numbered(14), harm));
             assert_eq!(world.consume(), Err(PartitionError::StorageFailed));
@@ -36,8 +39,10 @@ fn records_that_no_replica_has_are_an_error_with_their_range_until_they_are_give
 
 #[test]
 fn damage_to_the_journal_of_the_only_replica_is_an_error_until_the_loss_is_accepted() {
-    for (harm, to) in [(Harm::Record, Some(6)), (Harm::Chunk, Some(6)), (Harm::Cut, None)] {
-        let mut world = World::of(Kept::Journal, 10, &[A], |_| {});
+    for (harm, to) in
+        [(InjectedDamage::Record, Some(6)), (InjectedDamage::Chunk, Some(6)), (InjectedDamage::Cut, None)]
+    {
+        let mut world = World::of(RecordLocation::Journal, 10, &[A], |_| {});
         world.harm_journal(A, &numbered(5), harm);
         for _ in 0..2 {
             world.crash(&[A]);
@@ -54,8 +59,8 @@ fn damage_to_the_journal_of_the_only_replica_is_an_error_until_the_loss_is_accep
 
 #[test]
 fn a_shard_rests_while_only_an_operator_can_help() {
-    let mut world = World::of(Kept::Segments, 35, &[A], |_| {});
-    world.harm_segment(A, &numbered(14), Harm::Removed);
+    let mut world = World::of(RecordLocation::Segments, 35, &[A], |_| {});
+    world.harm_segment(A, &numbered(14), InjectedDamage::Removed);
     world.verify(&[A]);
     world.pass(WAIT);
     let (timeouts, before) = (world.timeouts, world.repair_stats(A));
@@ -66,9 +71,9 @@ fn a_shard_rests_while_only_an_operator_can_help() {
 
 #[test]
 fn records_are_not_called_lost_while_a_replica_that_may_have_them_is_away() {
-    let mut world = World::new(Kept::Segments, 35);
+    let mut world = World::new(RecordLocation::Segments, 35);
     world.crash(&[C]);
-    [A, B].into_iter().for_each(|node| world.harm_segment(node, &numbered(14), Harm::Record));
+    [A, B].into_iter().for_each(|node| world.harm_segment(node, &numbered(14), InjectedDamage::Record));
     world.verify(&[A, B]);
     world.direct(B, Directive::AcceptLoss(partition(0)));
     world.pass(WAIT);
@@ -80,10 +85,10 @@ fn records_are_not_called_lost_while_a_replica_that_may_have_them_is_away() {
 
 #[test]
 fn if_all_replicas_may_have_lost_their_end_an_operator_lets_the_longest_log_lead() {
-    let mut world = World::new(Kept::Journal, 10);
+    let mut world = World::new(RecordLocation::Journal, 10);
     world.crash(&[C, B, A]);
     for (node, number) in [(A, 4), (B, 8), (C, 6)] {
-        world.harm_journal(node, &numbered(number), Harm::Cut);
+        world.harm_journal(node, &numbered(number), InjectedDamage::Cut);
     }
     world.start_up(&ALL);
     world.pass(2 * WAIT);

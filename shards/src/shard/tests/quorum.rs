@@ -9,7 +9,7 @@ use crate::repair::{Directive, Peer};
 const MOMENT: Duration = Duration::from_millis(50);
 
 fn by_quorum(records: u64) -> World {
-    let mut world = World::new(Kept::Journal, 0);
+    let mut world = World::new(RecordLocation::Journal, 0);
     world.by_quorum = true;
     world.publish();
     world.write_numbered(0..records);
@@ -118,7 +118,7 @@ fn after_a_crash_one_more_answer_outvotes_a_disk_that_lost_records_unnoticed() {
     let mut world = with_b_behind();
     world.crash(&[C, B, A]);
     world.held.clear();
-    world.harm_journal(A, &numbered(3), Harm::Zeroed);
+    world.harm_journal(A, &numbered(3), InjectedDamage::Zeroed);
     world.start_up(&[A, B]);
     world.pass(WAIT / 2);
     assert!(!leads(&world, A) && !leads(&world, B));

@@ -10,7 +10,7 @@ use crate::transaction::Outcome::Abort;
 
 /// Returns a cluster with 35 records that only the segments hold.
 fn checkpointed() -> World {
-    let mut world = World::new(Kept::Segments, 35);
+    let mut world = World::new(RecordLocation::Segments, 35);
     world.verify(&ALL);
     world
 }
@@ -31,10 +31,10 @@ fn a_damaged_segment_is_repaired_on_a_leader_and_on_a_follower_running_or_restar
             let stats = world.repair_stats(node);
             assert_eq!(stats.repairs, 1);
             match harm {
-                Harm::Record | Harm::Frame => {
+                InjectedDamage::Record | InjectedDamage::Frame => {
                     assert_eq!(stats.fetched_bytes, keyed(&numbered(0)).len() as u64)
                 }
-                Harm::FileHeader => assert_eq!(stats.fetched_bytes, 0),
+                InjectedDamage::FileHeader => assert_eq!(stats.fetched_bytes, 0),
                 _ => {}
             }
             world.assert_whole();
@@ -44,7 +44,13 @@ fn a_damaged_segment_is_repaired_on_a_leader_and_on_a_follower_running_or_restar
 
 #[test]
 fn a_consumer_that_meets_damage_gets_an_error_to_retry_and_then_the_records() {
-    for harm in [Harm::Record, Harm::Frame, Harm::Cut, Harm::Zeroed, Harm::Removed] {
+    for harm in [
+        InjectedDamage::Record,
+        InjectedDamage::Frame,
+        InjectedDamage::Cut,
+        InjectedDamage::Zeroed,
+        InjectedDamage::Removed,
+    ] {
         let mut world = checkpointed();
         world.harm_segment(A, &numbered(14), harm);
         assert_eq!(world.consume(), Err(PartitionError::StorageFailed), "{harm:?}");
@@ -55,17 +61,17 @@ fn a_consumer_that_meets_damage_gets_an_error_to_retry_and_then_the_records() {
 
 #[test]
 fn a_follower_that_catches_up_gets_no_fillers_for_a_hole_of_its_leader() {
-    let mut world = World::new(Kept::Segments, 0);
+    let mut world = World::new(RecordLocation::Segments, 0);
     world.crash(&[C]);
     world.write_numbered(0..35);
-    world.harm_segment(A, &numbered(14), Harm::Removed);
+    world.harm_segment(A, &numbered(14), InjectedDamage::Removed);
     world.start_up(&[C]);
     world.assert_whole();
 }
 
 #[test]
 fn three_replicas_whose_segments_are_damaged_at_different_offsets_all_end_whole() {
-    for harm in [Harm::Record, Harm::Frame] {
+    for harm in [InjectedDamage::Record, InjectedDamage::Frame] {
         // In the last case, each record of a segment has one good copy.
         let two_of_three = [&[11, 12, 14, 15][..], &[12, 13, 15, 16], &[11, 13, 14, 16]];
         for places in [[&[3][..], &[14], &[25]], [&[16], &[14], &[12]], two_of_three] {
@@ -86,9 +92,15 @@ fn three_replicas_whose_segments_are_damaged_at_different_offsets_all_end_whole(
 
 #[test]
 fn three_replicas_whose_journals_are_damaged_at_different_offsets_all_end_whole() {
-    for harm in [Harm::Record, Harm::Frame, Harm::Chunk, Harm::Zeroed, Harm::Removed] {
+    for harm in [
+        InjectedDamage::Record,
+        InjectedDamage::Frame,
+        InjectedDamage::Chunk,
+        InjectedDamage::Zeroed,
+        InjectedDamage::Removed,
+    ] {
         println!("{harm:?}");
-        let mut world = World::new(Kept::Journal, 50);
+        let mut world = World::new(RecordLocation::Journal, 50);
         world.crash(&[C, B, A]);
         for (node, number) in [(A, 20), (B, 35), (C, 5)] {
             world.harm_journal(node, &numbered(number), harm);
@@ -100,13 +112,13 @@ fn three_replicas_whose_journals_are_damaged_at_different_offsets_all_end_whole(
 
 #[test]
 fn transactions_behind_a_hole_are_known_again_after_its_repair() {
-    let mut world = World::new(Kept::Journal, 0);
+    let mut world = World::new(RecordLocation::Journal, 0);
     world.rig(A).send(P, 0, "aborted");
     world.write_numbered(0..3);
     world.rig(A).end(P, Abort);
     world.write_numbered(3..6);
     world.crash(&[C, B, A]);
-    world.harm_journal(A, "aborted", Harm::Record);
+    world.harm_journal(A, "aborted", InjectedDamage::Record);
     world.start_up(&ALL);
     world.pass(SECOND);
     assert_eq!(world.repair_stats(A).repairs, 1);
@@ -118,7 +130,7 @@ fn a_node_without_its_checkpoint_takes_what_it_lacks_at_the_start_for_a_hole_and
     for (deleted, lost) in [(0, None), (0, Some(0)), (23, None), (13, Some(15)), (0, Some(14))] {
         for down in [&[A][..], &[C, B, A]] {
             println!("{deleted} deleted, {lost:?} lost, {down:?} down");
-            let mut world = World::new(Kept::Segments, 40);
+            let mut world = World::new(RecordLocation::Segments, 40);
             world.delete_before(deleted);
             world.verify(&ALL);
             // The journal no longer holds the first records, nor their deletion.
@@ -128,7 +140,8 @@ fn a_node_without_its_checkpoint_takes_what_it_lacks_at_the_start_for_a_hole_and
             }
             world.crash(down);
             world.files(A).remove(&FileName::Checkpoint);
-            lost.into_iter().for_each(|number| world.harm_segment(A, &numbered(number), Harm::Removed));
+            lost.into_iter()
+                .for_each(|number| world.harm_segment(A, &numbered(number), InjectedDamage::Removed));
             world.start_up(&ALL[..down.len()]);
             world.pass(3 * SECOND);
             assert_eq!(world.repair_stats(A).repairs > 0, lost.is_some());
@@ -139,7 +152,7 @@ fn a_node_without_its_checkpoint_takes_what_it_lacks_at_the_start_for_a_hole_and
 }
 
 /// Returns a cluster in which A is down, with the records from 15 on that nobody else has.
-fn with_a_diverged_log(kept: Kept) -> World {
+fn with_a_diverged_log(kept: RecordLocation) -> World {
     let mut world = World::new(kept, 15);
     world.cut_off(A);
     for number in 15..19 {
@@ -156,7 +169,7 @@ fn a_log_is_truncated_into_a_damaged_segment() {
     for harm in HARMS {
         for number in [12, 14, 15, 17] {
             println!("{harm:?} at {number}");
-            let mut world = with_a_diverged_log(Kept::Segments);
+            let mut world = with_a_diverged_log(RecordLocation::Segments);
             world.write("other");
             world.harm_segment(A, &numbered(number), harm);
             world.start_up(&[A]);
@@ -169,14 +182,14 @@ fn a_log_is_truncated_into_a_damaged_segment() {
 
 #[test]
 fn a_log_that_is_truncated_into_a_hole_is_repaired_although_no_record_follows() {
-    let mut world = World::new(Kept::Journal, 5);
+    let mut world = World::new(RecordLocation::Journal, 5);
     world.cut_off(A);
     for number in 5..9 {
         world.produce(Acks::Leader, keyed(&numbered(number))).unwrap();
     }
     world.crash(&[A]);
     world.cut_off.clear();
-    (3..7).for_each(|number| world.harm_journal(A, &numbered(number), Harm::Record));
+    (3..7).for_each(|number| world.harm_journal(A, &numbered(number), InjectedDamage::Record));
     world.start_up(&[A]);
     world.assert_whole();
 }
@@ -184,9 +197,9 @@ fn a_log_that_is_truncated_into_a_hole_is_repaired_although_no_record_follows() 
 #[test]
 fn a_leader_whose_hole_is_not_repaired_at_once_passes_the_lead_to_a_whole_replica() {
     let mut world = checkpointed();
-    world.harm_segment(B, &numbered(3), Harm::Record);
+    world.harm_segment(B, &numbered(3), InjectedDamage::Record);
     world.held = [(A, B), (A, C)].into();
-    world.harm_segment(A, &numbered(14), Harm::Record);
+    world.harm_segment(A, &numbered(14), InjectedDamage::Record);
     world.verify(&[A, B]);
     world.pass(SECOND);
     assert_eq!((world.leader(), world.state.isr.len()), (C, 3));
@@ -197,12 +210,12 @@ fn a_leader_whose_hole_is_not_repaired_at_once_passes_the_lead_to_a_whole_replic
 
 #[test]
 fn a_leader_drops_damaged_records_that_no_follower_ever_had_and_begins_a_new_epoch() {
-    let mut world = World::new(Kept::Segments, 5);
+    let mut world = World::new(RecordLocation::Segments, 5);
     world.crash(&[B, C]);
     for number in 5..9 {
         world.produce(Acks::Leader, keyed(&numbered(number))).unwrap();
     }
-    world.harm_segment(A, &numbered(6), Harm::Record);
+    world.harm_segment(A, &numbered(6), InjectedDamage::Record);
     world.start_up(&[B, C]);
     world.pass(3 * SECOND);
     world.written.push(numbered(5));
@@ -214,7 +227,7 @@ fn a_leader_drops_damaged_records_that_no_follower_ever_had_and_begins_a_new_epo
 #[test]
 fn a_hole_whose_records_are_deleted_needs_no_repair() {
     let mut world = checkpointed();
-    ALL.into_iter().for_each(|node| world.harm_segment(node, &numbered(14), Harm::Record));
+    ALL.into_iter().for_each(|node| world.harm_segment(node, &numbered(14), InjectedDamage::Record));
     world.verify(&ALL);
     world.delete_before(25);
     world.written.drain(..25);
@@ -225,7 +238,7 @@ fn a_hole_whose_records_are_deleted_needs_no_repair() {
 fn a_damaged_replica_that_is_taken_away_is_forgotten_also_by_the_next_recovery() {
     let mut world = checkpointed();
     world.cut_off(C);
-    world.harm_segment(C, &numbered(14), Harm::Record);
+    world.harm_segment(C, &numbered(14), InjectedDamage::Record);
     world.verify(&[C]);
     assert_eq!(world.repair_stats(C).damaged_replicas, 1);
     world.reassign(&[A, B]);
@@ -241,7 +254,7 @@ fn a_compacted_log_is_repaired_from_a_less_and_from_a_more_compacted_replica() {
     for uncompacted in [&[A, C][..], &[B]] {
         for place in ["a=kept", "b=new", "c=last"] {
             println!("{uncompacted:?} do not compact, {place} is lost");
-            let mut world = World::new(Kept::Compacted, 0);
+            let mut world = World::new(RecordLocation::Compacted, 0);
             world.uncompacted.extend(uncompacted);
             world.publish();
             world.write("a=kept");
@@ -254,7 +267,7 @@ fn a_compacted_log_is_repaired_from_a_less_and_from_a_more_compacted_replica() {
             world.rig(A).send(P, 1, "e=aborted");
             world.rig(A).end(P, Abort);
             world.churn();
-            world.harm_segment(B, place, Harm::Removed);
+            world.harm_segment(B, place, InjectedDamage::Removed);
             world.verify(&[B]);
             assert!(world.repair_stats(B).repairs > 0);
             world.assert_table(&["a=kept", "b=new", "c=last"]);
@@ -269,14 +282,17 @@ fn a_compacted_log_is_repaired_from_a_less_and_from_a_more_compacted_replica() {
 #[test]
 fn the_scrubber_reads_each_segment_once_in_a_round_and_finds_a_flipped_bit() {
     const ROUND: Duration = Duration::from_secs(60);
-    let mut world = World::of(Kept::Segments, 75, &ALL, |cluster| cluster.scrub_every = Some(ROUND));
+    let mut world =
+        World::of(RecordLocation::Segments, 75, &ALL, |cluster| cluster.scrub_every = Some(ROUND));
     let segments = world.files(B).iter().filter(|(file, _)| matches!(file, FileName::Segment(_)));
     let bytes = segments.map(|(_, bytes)| bytes.len() as u64).sum::<u64>();
     world.pass(SECOND / 2);
     let before = world.repair_stats(B).scrubbed_bytes;
     world.pass(ROUND);
     assert_eq!(world.repair_stats(B).scrubbed_bytes - before, bytes);
-    [3, 44, 74].into_iter().for_each(|number| world.harm_segment(B, &numbered(number), Harm::Record));
+    [3, 44, 74]
+        .into_iter()
+        .for_each(|number| world.harm_segment(B, &numbered(number), InjectedDamage::Record));
     world.pass(ROUND);
     assert_eq!(world.repair_stats(B).repairs, 3);
     world.assert_whole();
@@ -284,8 +300,8 @@ fn the_scrubber_reads_each_segment_once_in_a_round_and_finds_a_flipped_bit() {
 
 #[test]
 fn after_a_check_no_journal_file_from_before_it_is_needed() {
-    let mut world = World::new(Kept::Segments, 5);
-    world.harm_journal(A, &numbered(4), Harm::Zeroed);
+    let mut world = World::new(RecordLocation::Segments, 5);
+    world.harm_journal(A, &numbered(4), InjectedDamage::Zeroed);
     world.verify(&[A]);
     world.crash(&[A]);
     world.start_fenced(A);
@@ -297,7 +313,7 @@ fn a_repair_that_waits_for_an_answer_holds_up_neither_a_stop_nor_a_removal() {
     for stops in [true, false] {
         let mut world = checkpointed();
         world.held = [(A, C)].into();
-        world.harm_segment(C, &numbered(14), Harm::Record);
+        world.harm_segment(C, &numbered(14), InjectedDamage::Record);
         world.verify(&[C]);
         assert!(matches!(world.repair_stats(C).replicas[0].state, RepairState::Rewriting { percent: 40 }));
         if stops {
@@ -316,8 +332,10 @@ fn a_repair_that_waits_for_an_answer_holds_up_neither_a_stop_nor_a_removal() {
 
 #[test]
 fn a_batch_within_which_the_log_begins_is_repaired() {
-    for (harm, has_checkpoint) in [(Harm::Record, true), (Harm::Removed, true), (Harm::Removed, false)] {
-        let mut world = World::new(Kept::Segments, 3);
+    for (harm, has_checkpoint) in
+        [(InjectedDamage::Record, true), (InjectedDamage::Removed, true), (InjectedDamage::Removed, false)]
+    {
+        let mut world = World::new(RecordLocation::Segments, 3);
         let batch = BatchBuilder::new().record(1000, None, Some(b"gone")).record(1000, None, Some(b"first"));
         assert_eq!(world.produce(Acks::All, batch.build()), Ok(3));
         world.written = vec!["gone".into(), "first".into()];
@@ -338,7 +356,7 @@ fn a_batch_within_which_the_log_begins_is_repaired() {
 #[test]
 fn a_compacted_log_that_loses_only_its_checkpoint_is_whole() {
     for replicas in [&[A][..], &ALL] {
-        let mut world = World::of(Kept::Compacted, 0, replicas, |_| {});
+        let mut world = World::of(RecordLocation::Compacted, 0, replicas, |_| {});
         for text in ["d=deleted", "a=kept", "d=", "b=kept"] {
             world.write(text);
             world.churn();

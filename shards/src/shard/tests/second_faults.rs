@@ -6,7 +6,7 @@ use super::skipping::with_a_stale_log;
 use super::transactions::P;
 use super::world::*;
 use super::*;
-use crate::marks::{self, Branch};
+use crate::marks::{self, RareBranch};
 use crate::repair::Directive;
 use crate::transaction::Outcome::Abort;
 
@@ -14,7 +14,7 @@ const TABLE: [&str; 8] = ["a=1st", "b=2nd", "c=3rd", "d=4th", "e=5th", "f=6th", 
 
 /// Returns a compacted partition whose keys lie in several segments, and whose replicas have stored how far they are.
 fn compacted() -> World {
-    let mut world = World::new(Kept::Compacted, 0);
+    let mut world = World::new(RecordLocation::Compacted, 0);
     TABLE.into_iter().for_each(|text| world.write(text));
     world.churn();
     world.churn();
@@ -23,7 +23,7 @@ fn compacted() -> World {
 }
 
 /// Calls `then` with the cluster of `begin` at and after each step that reaches a mark. `through` must be among those.
-fn at_each_step(begin: impl Fn() -> World, through: Branch, then: impl Fn(&mut World)) {
+fn at_each_step(begin: impl Fn() -> World, through: RareBranch, then: impl Fn(&mut World)) {
     let (mut world, mut changes, mut steps) = (begin(), Vec::new(), 0);
     marks::take().for_each(drop);
     let mut reached = Vec::new();
@@ -51,14 +51,14 @@ fn at_each_step(begin: impl Fn() -> World, through: Branch, then: impl Fn(&mut W
 
 fn with_two_holes() -> World {
     let mut world = compacted();
-    [TABLE[1], TABLE[7]].into_iter().for_each(|text| world.harm_segment(B, text, Harm::Record));
+    [TABLE[1], TABLE[7]].into_iter().for_each(|text| world.harm_segment(B, text, InjectedDamage::Record));
     world.direct(B, Directive::Verify);
     world
 }
 
 #[test]
 fn two_holes_on_a_follower_and_the_death_of_its_leader_cost_no_key() {
-    at_each_step(with_two_holes, Branch::RepairDone, |world| {
+    at_each_step(with_two_holes, RareBranch::RepairDone, |world| {
         world.crash(&[A]);
         // A leader that has added a record does not step back by itself.
         let _ = world.produce(Acks::Leader, keyed("z=0"));
@@ -73,7 +73,7 @@ fn a_second_hole_is_no_reason_to_copy_the_log_anew_even_after_a_restart() {
     for restarts in [false, true] {
         let mut world = with_two_holes();
         marks::take().for_each(drop);
-        assert!(world.pass_until(SECOND, |_| marks::take().any(|branch| branch == Branch::RepairDone)));
+        assert!(world.pass_until(SECOND, |_| marks::take().any(|branch| branch == RareBranch::RepairDone)));
         let mut fetched_bytes = 0;
         if restarts {
             world.cut_off(B);
@@ -91,7 +91,7 @@ fn a_second_hole_is_no_reason_to_copy_the_log_anew_even_after_a_restart() {
 
 /// Returns a cluster in which B has a hole where a tombstone was that only the others have applied.
 fn with_a_lost_tombstone() -> World {
-    let mut world = World::new(Kept::Compacted, 0);
+    let mut world = World::new(RecordLocation::Compacted, 0);
     world.uncompacted.insert(B);
     world.publish();
     TABLE.into_iter().chain(["k=deleted"]).chain(["z=0"; 5]).for_each(|text| world.write(text));
@@ -107,7 +107,7 @@ fn with_a_lost_tombstone() -> World {
     world.reassign(&ALL);
     world.start_up(&[B]);
     world.pass(3 * SECOND);
-    world.harm_segment(B, "m=beside", Harm::Record);
+    world.harm_segment(B, "m=beside", InjectedDamage::Record);
     world.direct(B, Directive::Verify);
     world
 }
@@ -116,7 +116,7 @@ fn with_a_lost_tombstone() -> World {
 fn a_log_that_is_recopied_survives_a_crash_of_any_node_at_any_step() {
     let table: Vec<&str> = TABLE.into_iter().chain(["m=beside"]).collect();
     for down in [&[A][..], &[B], &[C, A, B]] {
-        at_each_step(with_a_lost_tombstone, Branch::RecopyBegins, |world| {
+        at_each_step(with_a_lost_tombstone, RareBranch::RecopyBegins, |world| {
             world.crash(down);
             if down.len() < ALL.len() {
                 world.pass(2 * SECOND);
@@ -132,7 +132,7 @@ fn a_log_that_is_recopied_survives_a_crash_of_any_node_at_any_step() {
 #[test]
 fn a_log_that_is_recopied_supplies_what_all_others_lack() {
     let mut world = with_a_lost_tombstone();
-    [A, C].into_iter().for_each(|node| world.harm_segment(node, TABLE[2], Harm::Record));
+    [A, C].into_iter().for_each(|node| world.harm_segment(node, TABLE[2], InjectedDamage::Record));
     world.pass(5 * SECOND);
     world.verify(&ALL);
     world.assert_table(&TABLE.into_iter().chain(["m=beside"]).collect::<Vec<_>>());
@@ -151,7 +151,7 @@ fn with_a_stale_log_that_returns() -> World {
 #[test]
 fn a_log_that_ends_before_removed_tombstones_brings_no_key_back_after_a_crash_at_any_step() {
     for has_checkpoint in [true, false] {
-        at_each_step(with_a_stale_log_that_returns, Branch::StaleLogResumes, |world| {
+        at_each_step(with_a_stale_log_that_returns, RareBranch::StaleLogResumes, |world| {
             world.crash(&[C]);
             world.files(C).retain(|file, _| has_checkpoint || *file != FileName::Checkpoint);
             world.start_up(&[C]);
@@ -170,13 +170,13 @@ fn a_recopied_log_does_not_keep_its_leader_from_dropping_damage_that_was_never_c
         for text in ["u=uncommitted"].into_iter().chain(["z=0"; 3]) {
             world.produce(Acks::Leader, keyed(text)).unwrap();
         }
-        world.harm_segment(A, "u=uncommitted", Harm::Record);
+        world.harm_segment(A, "u=uncommitted", InjectedDamage::Record);
         world.cut_off.insert(C);
         world.start_up(&[C]);
         world.cut_off.clear();
         world
     };
-    at_each_step(begin, Branch::StaleLogResumes, |world| {
+    at_each_step(begin, RareBranch::StaleLogResumes, |world| {
         // In a new epoch, only a follower that has got past the hole enters the ISR.
         world.crash(&[C]);
         world.lead(A);
@@ -193,7 +193,7 @@ fn a_recopied_log_does_not_keep_its_leader_from_dropping_damage_that_was_never_c
 #[test]
 fn such_a_log_keeps_its_records_until_it_is_recopied() {
     let mut world = with_a_stale_log(&[A, B]);
-    [A, B].into_iter().for_each(|node| world.harm_segment(node, "a=kept", Harm::Record));
+    [A, B].into_iter().for_each(|node| world.harm_segment(node, "a=kept", InjectedDamage::Record));
     world.reassign(&ALL);
     world.start_up(&[C]);
     world.pass(5 * SECOND);
@@ -241,7 +241,7 @@ fn a_replica_that_copied_a_compacted_log_knows_so_after_a_restart() {
 
 #[test]
 fn a_follower_that_lacks_the_abort_marker_brings_no_aborted_record_into_a_copied_log() {
-    let mut world = World::new(Kept::Compacted, 0);
+    let mut world = World::new(RecordLocation::Compacted, 0);
     world.crash(&[B]);
     world.write(TABLE[0]);
     world.rig(A).send(P, 0, "k=aborted");
@@ -258,8 +258,8 @@ fn a_follower_that_lacks_the_abort_marker_brings_no_aborted_record_into_a_copied
     world.start_up(&[B]);
     world.pass(3 * SECOND);
     world.crash(&[A]);
-    world.harm_segment(B, TABLE[0], Harm::Zeroed);
-    world.harm_segment(B, "m=missed", Harm::Record);
+    world.harm_segment(B, TABLE[0], InjectedDamage::Zeroed);
+    world.harm_segment(B, "m=missed", InjectedDamage::Record);
     world.verify(&[B]);
     // C waits at the second hole, before the marker.
     world.start_up(&[C]);
@@ -272,7 +272,7 @@ fn a_follower_that_lacks_the_abort_marker_brings_no_aborted_record_into_a_copied
 fn a_replica_that_crashes_as_the_only_one_right_after_its_recopying_loses_nothing() {
     let mut world = with_a_stale_log_that_returns();
     marks::take().for_each(drop);
-    assert!(world.pass_until(10 * SECOND, |_| marks::take().any(|branch| branch == Branch::Refilled)));
+    assert!(world.pass_until(10 * SECOND, |_| marks::take().any(|branch| branch == RareBranch::Refilled)));
     world.pass(Duration::ZERO);
     assert!(world.state.isr.contains(&C));
     world.lead(C);
@@ -288,14 +288,14 @@ fn a_replica_that_crashes_as_the_only_one_right_after_its_recopying_loses_nothin
 
 #[test]
 fn a_log_that_becomes_whole_while_it_subscribes_enters_the_isr() {
-    let mut world = World::new(Kept::Journal, 30);
+    let mut world = World::new(RecordLocation::Journal, 30);
     world.crash(&[B]);
-    world.harm_journal(B, &numbered(15), Harm::Record);
+    world.harm_journal(B, &numbered(15), InjectedDamage::Record);
     world.held.insert((A, B));
     world.start_up(&[B]);
     world.held.clear();
     marks::take().for_each(drop);
-    assert!(world.pass_until(SECOND, |_| marks::take().any(|branch| branch == Branch::RepairDone)));
+    assert!(world.pass_until(SECOND, |_| marks::take().any(|branch| branch == RareBranch::RepairDone)));
     assert!(world.replica(B, 0).derived_end().is_some());
 
     world.held.insert((A, B));

@@ -10,7 +10,7 @@ use crate::transaction::Outcome::{Abort, Commit};
 
 #[test]
 fn a_follower_that_a_deletion_overtakes_keeps_no_transaction_open() {
-    let mut world = World::new(Kept::Segments, 0);
+    let mut world = World::new(RecordLocation::Segments, 0);
     world.crash(&[C]);
     world.rig(A).send(P, 0, "a");
     world.write_numbered(0..15);
@@ -32,7 +32,7 @@ fn a_producer_goes_on_at_a_replica_that_was_away_while_its_last_records_came_and
         BatchBuilder::new().producer(producer).record(1000, None, Some(b"a")).build()
     };
     for restarts in [false, true] {
-        let mut world = World::new(Kept::Journal, 0);
+        let mut world = World::new(RecordLocation::Journal, 0);
         assert_eq!(world.produce(Acks::All, sent(0)), Ok(0));
         world.crash(&[C]);
         assert_eq!(world.produce(Acks::All, sent(1)), Ok(1));
@@ -52,7 +52,7 @@ fn a_producer_goes_on_at_a_replica_that_was_away_while_its_last_records_came_and
 /// Returns a cluster in which C is down and no replica any more. It has an aborted record and a deleted key, and A has
 /// removed their marker and tombstone.
 pub(super) fn with_a_stale_log(replicas: &[NodeId]) -> World {
-    let mut world = World::new(Kept::Compacted, 0);
+    let mut world = World::new(RecordLocation::Compacted, 0);
     world.write("a=kept");
     world.write("d=deleted");
     world.rig(A).send(P, 0, "k=aborted");
@@ -102,7 +102,7 @@ fn a_stale_log_is_also_recopied_from_a_restarted_leader_that_only_copied_the_com
 
 #[test]
 fn a_tombstone_stays_until_a_replica_that_is_away_has_it_too() {
-    let mut world = World::new(Kept::Compacted, 0);
+    let mut world = World::new(RecordLocation::Compacted, 0);
     world.write("a=kept");
     world.write("d=deleted");
     world.crash(&[C]);
@@ -122,7 +122,7 @@ fn a_tombstone_stays_until_a_replica_that_is_away_has_it_too() {
 #[test]
 fn a_tombstone_that_is_damaged_here_and_removed_elsewhere_brings_no_key_back() {
     for down in [&[A][..], &[C, B, A]] {
-        let mut world = World::new(Kept::Compacted, 0);
+        let mut world = World::new(RecordLocation::Compacted, 0);
         world.write("d=deleted");
         let batch = crate::batch::BatchBuilder::new().record(1000, Some(b"d"), None);
         world.produce(Acks::All, batch.record(1000, Some(b"m"), Some(b"m=beside")).build()).unwrap();
@@ -132,7 +132,7 @@ fn a_tombstone_that_is_damaged_here_and_removed_elsewhere_brings_no_key_back() {
         world.crash(down);
         // The journal then brings back the record that compaction had removed.
         world.files(A).remove(&crate::log::disk::FileName::Checkpoint);
-        world.harm_journal(A, "m=beside", super::harm::Harm::Record);
+        world.harm_journal(A, "m=beside", super::harm::InjectedDamage::Record);
         world.start_up(&ALL[..down.len()]);
         world.pass(3 * SECOND);
         world.assert_table(&["m=beside"]);
@@ -142,7 +142,7 @@ fn a_tombstone_that_is_damaged_here_and_removed_elsewhere_brings_no_key_back() {
 #[test]
 fn nor_does_one_that_is_found_damaged_before_a_restarted_replica_has_compacted_again() {
     for leader in [A, B] {
-        let mut world = World::new(Kept::Compacted, 0);
+        let mut world = World::new(RecordLocation::Compacted, 0);
         world.write("d=deleted");
         (0..5).for_each(|_| world.write("z=0"));
         let batch = crate::batch::BatchBuilder::new().record(1000, Some(b"d"), None);
@@ -156,7 +156,7 @@ fn nor_does_one_that_is_found_damaged_before_a_restarted_replica_has_compacted_a
         world.start_up(&[A]);
         world.pass(3 * SECOND);
         world.lead(leader);
-        world.harm_segment(A, "m=beside", super::harm::Harm::Record);
+        world.harm_segment(A, "m=beside", super::harm::InjectedDamage::Record);
         world.verify(&[A]);
         world.pass(3 * SECOND);
         world.assert_table(&["m=beside"]);
@@ -166,7 +166,7 @@ fn nor_does_one_that_is_found_damaged_before_a_restarted_replica_has_compacted_a
 #[test]
 fn nor_does_a_repair_from_a_replica_whose_compaction_a_crash_has_undone() {
     for records in 6..16 {
-        let mut world = World::new(Kept::Compacted, 0);
+        let mut world = World::new(RecordLocation::Compacted, 0);
         ["a=kept", "d=deleted"].into_iter().for_each(|text| world.write(text));
         (0..5).for_each(|_| world.write("z=0"));
         world.write("d=");
@@ -180,7 +180,7 @@ fn nor_does_a_repair_from_a_replica_whose_compaction_a_crash_has_undone() {
         world.start_up(&[A]);
         world.pass(3 * SECOND);
         world.lead(A);
-        world.harm_segment(B, "a=kept", super::harm::Harm::Removed);
+        world.harm_segment(B, "a=kept", super::harm::InjectedDamage::Removed);
         world.verify(&[B]);
         world.assert_table(&["a=kept"]);
     }
@@ -188,7 +188,7 @@ fn nor_does_a_repair_from_a_replica_whose_compaction_a_crash_has_undone() {
 
 #[test]
 fn followers_that_must_recopy_first_give_the_leader_what_it_lacks() {
-    let mut world = World::new(Kept::Compacted, 0);
+    let mut world = World::new(RecordLocation::Compacted, 0);
     world.uncompacted.extend([B, C]);
     world.stop(&[B, C]);
     world.start_up(&[B, C]);
@@ -200,7 +200,7 @@ fn followers_that_must_recopy_first_give_the_leader_what_it_lacks() {
     // After a restart, A has to assume that it has removed tombstones as far as it has compacted.
     world.stop(&ALL);
     for (node, text) in ALL.into_iter().zip(&table[1..]) {
-        world.harm_segment(node, text, super::harm::Harm::Record);
+        world.harm_segment(node, text, super::harm::InjectedDamage::Record);
     }
     world.start_up(&ALL);
     world.pass(SECOND);
@@ -213,7 +213,7 @@ fn followers_that_must_recopy_first_give_the_leader_what_it_lacks() {
 #[test]
 fn a_deletion_is_answered_once_it_is_on_every_disk_and_a_repeated_one_no_sooner() {
     for slow in ALL {
-        let mut world = World::new(Kept::Journal, 5);
+        let mut world = World::new(RecordLocation::Journal, 5);
         world.slow_disks.insert(slow);
         let tokens = [world.deletion(3), world.deletion(3)].map(|op| {
             let token = world.rig(A).op(0, op);

@@ -23,7 +23,7 @@ fn resume(world: &mut World) {
 
 #[test]
 fn a_follower_whose_disk_stands_still_leaves_the_isr_within_a_second_and_returns() {
-    let mut world = World::new(Kept::Journal, 1);
+    let mut world = World::new(RecordLocation::Journal, 1);
     let token = stall(&mut world, &[C]);
     world.pass(SECOND / 2);
     assert_eq!(world.base(A, token), None);
@@ -35,7 +35,7 @@ fn a_follower_whose_disk_stands_still_leaves_the_isr_within_a_second_and_returns
 #[test]
 fn a_leader_whose_disk_stands_still_is_replaced_within_a_second() {
     for by_quorum in [false, true] {
-        let mut world = World::new(Kept::Journal, 1);
+        let mut world = World::new(RecordLocation::Journal, 1);
         world.by_quorum = by_quorum;
         world.publish();
         let token = stall(&mut world, &[A]);
@@ -54,7 +54,7 @@ fn a_leader_whose_disk_stands_still_is_replaced_within_a_second() {
 #[test]
 fn nothing_moves_if_the_others_are_no_better() {
     for stalled in [&ALL[..], &[B, C]] {
-        let mut world = World::new(Kept::Journal, 1);
+        let mut world = World::new(RecordLocation::Journal, 1);
         let token = stall(&mut world, stalled);
         world.deaf.clear();
         world.pass(5 * SECOND);
@@ -67,7 +67,7 @@ fn nothing_moves_if_the_others_are_no_better() {
 
 #[test]
 fn a_process_that_was_paused_during_a_flush_does_not_blame_its_disk() {
-    let mut world = World::new(Kept::Journal, 1);
+    let mut world = World::new(RecordLocation::Journal, 1);
     let token = stall(&mut world, &[A]);
     world.run();
     let later = world.now() + 3 * SECOND;

@@ -3,13 +3,13 @@
 use std::cell::Cell;
 
 use super::cluster::*;
-use super::harm::Harm;
+use super::harm::InjectedDamage;
 use super::world::*;
 use super::*;
-use crate::mail::tier::{Job, Notice};
+use crate::mail::tier::{TierJob, TierNotice};
 
 thread_local! {
-    static HISTORY: Cell<Option<Tiered>> = const { Cell::new(None) };
+    static HISTORY: Cell<Option<TieredRange>> = const { Cell::new(None) };
 }
 
 pub(super) const HISTORIES: Histories<()> = Histories {
@@ -20,8 +20,8 @@ pub(super) const HISTORIES: Histories<()> = Histories {
 impl World {
     /// Returns replicas with 40 records, which retention would delete at once.
     fn tiered(replicas: &[NodeId]) -> Self {
-        HISTORY.set(Some(Tiered { is_copied: true, ..Tiered::default() }));
-        let mut world = Self::of(Kept::Segments, 40, replicas, |_| {});
+        HISTORY.set(Some(TieredRange { is_copied: true, ..TieredRange::default() }));
+        let mut world = Self::of(RecordLocation::Segments, 40, replicas, |_| {});
         world.state.config.log.retention_bytes = Some(0);
         world.publish();
         world.pass(SECOND);
@@ -31,7 +31,7 @@ impl World {
     fn upload(&mut self, offsets: std::ops::Range<u64>) {
         let (start, end, last_epoch) =
             (Offset(offsets.start), Offset(offsets.end), Some(self.state.leader_epoch));
-        HISTORY.set(HISTORY.get().map(|old| Tiered { start, end, last_epoch, newest_ms: 1000, ..old }));
+        HISTORY.set(HISTORY.get().map(|old| TieredRange { start, end, last_epoch, newest_ms: 1000, ..old }));
         for (node, _) in self.rigs.keys().copied().collect::<Vec<_>>() {
             self.rig(node).revision += 1;
             self.rig(node).delta(vec![], vec![]);
@@ -40,15 +40,15 @@ impl World {
     }
 
     /// Returns the job that `op` becomes at the leader, whose result then reaches the client.
-    fn job(&mut self, op: Op) -> Job {
+    fn job(&mut self, op: Op) -> TierJob {
         let leader = self.leader();
         let rig = self.rig(leader);
-        let worker = rig.op(0, Op::Tier(Box::new(Order::Survey)));
+        let worker = rig.op(0, Op::Tier(Box::new(TierCommand::Survey)));
         rig.answer(worker).unwrap();
         let client = rig.op(0, op);
         let Some(Answer::Tier(notice)) = rig.answer(worker) else { panic!("{:?}", rig.answer(client)) };
-        let Notice::Job(to, _, job) = *notice else { panic!("{notice:?}") };
-        rig.op(7, Op::Tier(Box::new(Order::Finish(to, Answer::Readable))));
+        let TierNotice::Job(to, _, job) = *notice else { panic!("{notice:?}") };
+        rig.op(7, Op::Tier(Box::new(TierCommand::Finish(to, Answer::Readable))));
         assert!(matches!(rig.answer(client), Some(Answer::Readable)));
         job
     }
@@ -60,7 +60,7 @@ fn retention_keeps_what_is_not_uploaded_and_a_deletion_reaches_every_disk() {
     assert_eq!(ALL.map(|node| world.ends(node, 0).0), [0; 3]);
     world.upload(0..25);
     assert!(ALL.iter().all(|&node| (15..=25).contains(&world.ends(node, 0).0)));
-    assert!(matches!(world.job(world.deletion(33)), Job::Delete { before: Offset(33) }));
+    assert!(matches!(world.job(world.deletion(33)), TierJob::Delete { before: Offset(33) }));
     world.upload(33..33);
     assert_eq!(ALL.map(|node| world.ends(node, 0).0), [33; 3]);
 }
@@ -75,17 +75,17 @@ fn what_lies_before_the_local_log_goes_to_the_bucket() {
     assert!(
         matches!(world.ask(B, locate(Locate::Earliest)), Answer::Located(Ok(Some(at))) if at.offset == Offset(3))
     );
-    assert!(matches!(world.job(read(3, 0)), Job::Read { ends, .. } if ends.log_start == Offset(3)));
+    assert!(matches!(world.job(read(3, 0)), TierJob::Read { ends, .. } if ends.log_start == Offset(3)));
     assert_eq!(world.consume_from(2), Err(PartitionError::OffsetOutOfRange));
     assert_eq!(world.consume_from(25).unwrap().len(), 15);
-    assert!(matches!(world.job(locate(Locate::Timestamp(1000))), Job::Search { local: Ok(Some(_)), .. }));
-    assert!(matches!(world.job(locate(Locate::LargestTimestamp)), Job::Search { at_ms: 1000, .. }));
+    assert!(matches!(world.job(locate(Locate::Timestamp(1000))), TierJob::Search { local: Ok(Some(_)), .. }));
+    assert!(matches!(world.job(locate(Locate::LargestTimestamp)), TierJob::Search { at_ms: 1000, .. }));
     assert!(matches!(world.ask(B, locate(Locate::Timestamp(1001))), Answer::Located(Ok(None))));
     world.write_numbered(40..70);
     world.upload(3..70);
     assert!(matches!(
         world.job(Op::EpochEnd { current_epoch: None, epoch: LeaderEpoch(0) }),
-        Job::EpochEnd { .. }
+        TierJob::EpochEnd { .. }
     ));
 }
 
@@ -115,7 +115,7 @@ fn an_unclean_leader_begins_where_the_history_ends() {
         world.upload(0..50);
         world.crash(&[B, C]);
         world.start_fenced(A);
-        HISTORY.set(HISTORY.get().map(|old| Tiered { is_unclean: true, ..old }));
+        HISTORY.set(HISTORY.get().map(|old| TieredRange { is_unclean: true, ..old }));
         world.lead(A);
         world.pass(2 * WAIT);
         assert_eq!(world.produce(Acks::Leader, keyed("next")), Ok(50));
@@ -128,10 +128,10 @@ fn damage_that_the_bucket_has_is_no_loss() {
     world.state.config.log.retention_bytes = None;
     world.publish();
     world.upload(0..25);
-    world.harm_segment(A, &numbered(12), Harm::Record);
+    world.harm_segment(A, &numbered(12), InjectedDamage::Record);
     world.verify(&[A]);
     world.pass(5 * SECOND);
     assert_eq!(world.repair_stats(A).replicas, []);
-    assert!(matches!(world.job(read(12, 0)), Job::Read { .. }));
+    assert!(matches!(world.job(read(12, 0)), TierJob::Read { .. }));
     assert_eq!(world.consume_from(25).unwrap().len(), 15);
 }

@@ -5,7 +5,7 @@ use super::comparing::with_a_short_log;
 use super::harm::*;
 use super::world::*;
 use super::*;
-use crate::partition::trust::Trust;
+use crate::partition::trust::ReplicaTrust;
 use crate::repair::Veto;
 
 /// Returns a cluster that A leads without the last four of ten records. It has added one in their place.
@@ -95,8 +95,8 @@ fn a_follower_that_has_truncated_committed_records_is_suspect_also_after_a_crash
     let mut world = with_a_leader_that_has_gone_on(|world| world.state.config.isr_min = 1);
     world.start_up(&[B]);
     assert!(world.pass_until(10 * SECOND, |cluster| cluster.stats(B).truncations > 0));
-    assert_eq!(world.replica(B, 0).trust, Trust::Refilling);
+    assert_eq!(world.replica(B, 0).trust, ReplicaTrust::Refilling);
     world.crash(&[A, B]);
     world.start_fenced(B);
-    assert_eq!(world.replica(B, 0).trust, Trust::Suspect);
+    assert_eq!(world.replica(B, 0).trust, ReplicaTrust::Suspect);
 }

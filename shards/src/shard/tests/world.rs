@@ -10,7 +10,7 @@ use super::*;
 use crate::batch::{HEADER_BYTES, Records, parse_header};
 use crate::mail::LogConfig;
 use crate::quorum::Quorum;
-use crate::repair::{Directive, Elected, Peer, Reason, RepairStats, Veto};
+use crate::repair::{Directive, ElectionParams, HandoverReason, Peer, RepairStats, Veto};
 use crate::transaction::ledger::CommittedFilter;
 
 pub(super) type Files = BTreeMap<FileName, Vec<u8>>;
@@ -22,7 +22,7 @@ pub(super) const WAIT: Duration = Duration::from_secs(30);
 
 /// Where the records of a test lie.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Kept {
+pub(super) enum RecordLocation {
     /// In the journal and in memory only.
     Journal,
     /// In segments of ten records too, and not in memory.
@@ -77,17 +77,22 @@ pub(super) fn keyed(text: &str) -> Bytes {
 
 impl World {
     /// Returns three replicas that A leads, with this many numbered records.
-    pub fn new(kept: Kept, records: u64) -> Self {
+    pub fn new(kept: RecordLocation, records: u64) -> Self {
         Self::of(kept, records, &ALL, |_| {})
     }
 
     /// `prepare` may change how the nodes start.
-    pub fn of(kept: Kept, records: u64, replicas: &[NodeId], prepare: impl FnOnce(&mut Cluster)) -> Self {
+    pub fn of(
+        kept: RecordLocation,
+        records: u64,
+        replicas: &[NodeId],
+        prepare: impl FnOnce(&mut Cluster),
+    ) -> Self {
         let usual = LogConfig::default();
         let log = match kept {
-            Kept::Journal => usual,
-            Kept::Segments => LogConfig { segment_bytes: 900, ..usual },
-            Kept::Compacted => LogConfig {
+            RecordLocation::Journal => usual,
+            RecordLocation::Segments => LogConfig { segment_bytes: 900, ..usual },
+            RecordLocation::Compacted => LogConfig {
                 segment_bytes: 400,
                 compact: true,
                 delete: false,
@@ -96,8 +101,10 @@ impl World {
                 ..usual
             },
         };
-        let mut cluster =
-            Cluster::with(ReplicationConfig::default(), if kept == Kept::Journal { u64::MAX } else { 0 });
+        let mut cluster = Cluster::with(
+            ReplicationConfig::default(),
+            if kept == RecordLocation::Journal { u64::MAX } else { 0 },
+        );
         cluster.repairing = ALL.into();
         prepare(&mut cluster);
         let state = Assignment {
@@ -180,7 +187,7 @@ impl World {
             if self.by_quorum || (state.isr == [node] && state.replicas.len() > 1) {
                 self.direct(
                     node,
-                    Directive::Elected(vec![Elected::new(partition(0), self.elr.clone(), WAIT)]),
+                    Directive::Elected(vec![ElectionParams::new(partition(0), self.elr.clone(), WAIT)]),
                 );
             }
             if let Some((_, veto)) = self.veto.filter(|(epoch, _)| *epoch == state.leader_epoch) {
@@ -247,7 +254,7 @@ impl World {
             self.rig(node).handle(Input::Control(FromControl::Stop { deadline: WAIT }));
         }
         self.pass(SECOND);
-        assert!(nodes.iter().all(|&node| self.rig(node).shard.stop == Stop::Done));
+        assert!(nodes.iter().all(|&node| self.rig(node).shard.stop == ShardStopStage::Done));
         self.crash(nodes);
     }
 
@@ -295,12 +302,12 @@ impl World {
                 assert_eq!(self.lives[&handover.to.0], handover.to.1);
                 let (to, next) = (handover.to.0, LeaderEpoch(self.state.leader_epoch.0 + 1));
                 match handover.reason {
-                    Reason::Successor => self.lead(to),
-                    Reason::Veto => {
+                    HandoverReason::Successor => self.lead(to),
+                    HandoverReason::Veto => {
                         self.veto = Some((next, Veto::Raised(to)));
                         self.lead(self.leader());
                     }
-                    Reason::VetoUpheld => {
+                    HandoverReason::VetoUpheld => {
                         (self.veto, self.state.isr, self.elr) =
                             (Some((next, Veto::Upheld)), vec![to], Vec::new());
                         self.lead(to);

@@ -125,7 +125,7 @@ fn a_disk_that_fills_is_relieved_while_others_have_room() {
         grow(&mut rig);
         assert!(rig.sums(0)[&NodeId(1)] < 44.0 * GIB);
     }
-    assert!(rig.moves.iter().any(|(_, reason)| *reason == Reason::DiskFull(NodeId(1))));
+    assert!(rig.moves.iter().any(|(_, reason)| *reason == MoveReason::DiskFull(NodeId(1))));
     (0..70).for_each(|_| grow(&mut rig));
     assert!(notes(&rig).contains("the disk of node 1 is filling up"), "{}", notes(&rig));
 }
@@ -214,7 +214,7 @@ fn a_move_that_was_decided_before_a_pause_a_pin_or_an_election_is_refused() {
     ] {
         let mut rig = even(3, 0);
         rig.start(3);
-        let change = rig.balancer.change(FIRST, to([0, 1, 3]), Reason::Racks, &rig.image);
+        let change = rig.balancer.change(FIRST, to([0, 1, 3]), MoveReason::Racks, &rig.image);
         rig.apply(first.clone());
         rig.apply(Command::Balance(change));
         assert_eq!(rig.held(3) == 1, is_made, "{first:?}");
@@ -229,7 +229,7 @@ fn an_evacuation_names_all_that_is_in_its_way_and_shrinks_only_what_it_may() {
     rig.create(3, 1, 1.0);
     rig.kill(2);
     let goal = Goal::Evacuate { node: NodeId(2), may_shrink: &|topic| topic == "t2" };
-    let plan = plan(&rig.image, &Loads::default(), true, goal);
+    let plan = plan(&rig.image, &ClusterLoads::default(), true, goal);
     let [few, offline] = &plan.obstacles(&rig.image)[..] else { panic!("{plan:?}") };
     assert!(few.contains("of t1 cannot move, because there are too few"), "{few}");
     assert!(offline.contains("of t3 cannot move, because they have no leader"), "{offline}");
@@ -238,7 +238,7 @@ fn an_evacuation_names_all_that_is_in_its_way_and_shrinks_only_what_it_may() {
 
 #[test]
 fn the_stored_bytes_stay_the_same() {
-    let mut new = Move::new(vec![NodeId(4)], Reason::Dead(NodeId(3)));
+    let mut new = BalanceMove::new(vec![NodeId(4)], MoveReason::Dead(NodeId(3)));
     (new.automatic, new.bytes_per_second) = (Some((5, PartitionEpoch(6))), Some(7));
     let pin = BalanceChange::Pin { topic: FIRST.topic, indexes: 2..3, is_pinned: true };
     let changes = [

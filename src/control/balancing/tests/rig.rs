@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use highwater_metadata::balance::{BalanceChange, Reason};
+use highwater_metadata::balance::{BalanceChange, MoveReason};
 use highwater_metadata::command::{AlterIsr, Command, CreateTopic, Entry, IsrOfTopic, NewIsr, RegisterNode};
 use highwater_metadata::image::{FeatureLevel, Image, Incarnation, PartitionState};
 use highwater_metadata::placement::{NewPartitions, Placement};
@@ -13,7 +13,7 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::{RngCore as _, SeedableRng as _};
 
 use crate::balancing::{BalancerConfig, LoadReport, NodeBalancer};
-use crate::plan::Site;
+use crate::plan::PlacementInput;
 
 pub const GIB: f64 = (1 << 30) as f64;
 const STEP: Duration = Duration::from_secs(5);
@@ -29,7 +29,7 @@ pub struct Rig {
     pub disk_bytes: BTreeMap<NodeId, f64>,
     pub damaged: Vec<PartitionId>,
     pub copies_finish: bool,
-    pub moves: Vec<(PartitionId, Reason)>,
+    pub moves: Vec<(PartitionId, MoveReason)>,
     pub copied_bytes: f64,
 }
 
@@ -86,7 +86,7 @@ impl Rig {
 
     /// Creates a topic whose partitions differ by up to the factor `spread` in size, and independently in traffic.
     pub fn create(&mut self, count: usize, factor: usize, spread: f64) -> TopicId {
-        let (id, site) = (TopicId(self.image.topic_count() as u128 + 1), Site::new(&self.image));
+        let (id, site) = (TopicId(self.image.topic_count() as u128 + 1), PlacementInput::new(&self.image));
         let new = NewPartitions { topic: id, first: PartitionIndex(0), count, factor };
         let replicas = Placement::default().place(&site.nodes, &site.load, &new).unwrap();
         let topic = CreateTopic { id, name: format!("t{}", id.0), replicas, ..CreateTopic::default() };

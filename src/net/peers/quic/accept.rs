@@ -12,17 +12,17 @@ use quinn::{Connection, Incoming, RecvStream, SendStream, ServerConfig, Transpor
 use rustls::pki_types::CertificateDer;
 use rustls::server::ServerSessionMemoryCache;
 
-use super::{ALPN, Quic, channel, token};
-use crate::auth::{Acceptor, HELLO_LEN, HandshakeError, Judged, PROOF_LEN, Purpose};
-use crate::peers::channel::Channel;
-use crate::peers::credentials::Credentials;
-use crate::peers::{BAD_TLS, Inner, handshake};
-use crate::tls::Trust;
+use super::{ALPN, QuicEndpoint, channel, token};
+use crate::auth::{Acceptor, HELLO_LEN, HandshakeError, HandshakeOutcome, PROOF_LEN, Purpose};
+use crate::peers::channel::RpcChannel;
+use crate::peers::credentials::NodeCredentials;
+use crate::peers::{BAD_TLS, PeersInner, handshake};
+use crate::tls::TlsTrust;
 
 /// Maximum number of TLS sessions that are kept for dialers to resume. The oldest is dropped at the limit.
 const SESSIONS_MAX: usize = 1024;
 
-pub(super) fn settings(trust: Trust, transport: &Arc<TransportConfig>) -> ServerConfig {
+pub(super) fn settings(trust: TlsTrust, transport: &Arc<TransportConfig>) -> ServerConfig {
     let mut tls = trust.server(ALPN);
     // A stored session is resumed at most once, so replayed 0-RTT data is rejected.
     tls.session_storage = ServerSessionMemoryCache::new(SESSIONS_MAX);
@@ -35,7 +35,7 @@ pub(super) fn settings(trust: Trust, transport: &Arc<TransportConfig>) -> Server
 }
 
 /// Accepts connections until the endpoint is closed.
-pub(super) async fn serve(inner: Rc<Inner>) {
+pub(super) async fn serve(inner: Rc<PeersInner>) {
     let quic = inner.quic.get().expect("it is set before this task runs");
     while let Some(incoming) = quic.endpoint.accept().await {
         let from = incoming.remote_address().ip().to_canonical();
@@ -58,8 +58,8 @@ pub(super) async fn serve(inner: Rc<Inner>) {
     }
 }
 
-impl Quic {
-    fn settings_for(&self, credentials: &Credentials, incoming: &Incoming) -> Option<Arc<ServerConfig>> {
+impl QuicEndpoint {
+    fn settings_for(&self, credentials: &NodeCredentials, incoming: &Incoming) -> Option<Arc<ServerConfig>> {
         let token = token::open(&credentials.secrets, &incoming.orig_dst_cid())?;
         let trust = credentials.trust(token.credential, token.secret, None)?;
         let mut servers = self.servers.borrow_mut();
@@ -67,7 +67,7 @@ impl Quic {
     }
 }
 
-async fn serve_streams(inner: Rc<Inner>, connection: Connection, from: IpAddr) {
+async fn serve_streams(inner: Rc<PeersInner>, connection: Connection, from: IpAddr) {
     while let Ok(stream) = connection.accept_bi().await {
         let (inner, connection) = (Rc::clone(&inner), connection.clone());
         tokio::task::spawn_local(async move {
@@ -83,7 +83,7 @@ async fn serve_streams(inner: Rc<Inner>, connection: Connection, from: IpAddr) {
 }
 
 async fn greet(
-    inner: &Rc<Inner>,
+    inner: &Rc<PeersInner>,
     connection: &Connection,
     (mut send, mut receive): (SendStream, RecvStream),
     from: IpAddr,
@@ -109,7 +109,7 @@ async fn greet(
         inner.admit(
             from,
             judged.peer,
-            std::future::ready(Ok(Channel { early_kinds, ..channel(send, receive) })),
+            std::future::ready(Ok(RpcChannel { early_kinds, ..channel(send, receive) })),
         );
     }
     Ok(())
@@ -118,11 +118,11 @@ async fn greet(
 /// Checks that the peer's TLS key matches the identity in its hello. The TLS handshake cannot check this, because the
 /// hello arrives later.
 pub(super) fn check_key(
-    credentials: &Credentials,
+    credentials: &NodeCredentials,
     connection: &Connection,
-    judged: &Judged,
+    judged: &HandshakeOutcome,
 ) -> io::Result<()> {
-    let Judged { terms, peer, .. } = judged;
+    let HandshakeOutcome { terms, peer, .. } = judged;
     let trust = terms.tls.and_then(|credential| credentials.trust(credential, terms.secret, Some(peer.node)));
     let chain =
         connection.peer_identity().and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());

@@ -19,12 +19,14 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::accept::check_key;
-use super::{ALPN, Quic, channel, token};
+use super::{ALPN, QuicEndpoint, channel, token};
 use crate::auth::session::Keys;
-use crate::auth::{Credential, Dialer, HELLO_LEN, Judged, PeerIdentity, Purpose, Secret, VERDICT_LEN};
-use crate::peers::dial::Connected;
-use crate::peers::link::Link;
-use crate::peers::{Inner, handshake};
+use crate::auth::{
+    Dialer, HELLO_LEN, HandshakeOutcome, PeerIdentity, Purpose, Secret, TlsCredential, VERDICT_LEN,
+};
+use crate::peers::dial::ReadyConnection;
+use crate::peers::link::RpcLink;
+use crate::peers::{PeersInner, handshake};
 use crate::tls::SERVER_NAME;
 use crate::{CallError, Class};
 
@@ -40,10 +42,10 @@ const BLOCKED_AFTER: Duration = Duration::from_millis(900);
 const BLOCKED_PAUSE: Duration = Duration::from_secs(60);
 
 /// The address and TLS state for reaching one peer process over QUIC.
-pub(super) struct Route {
+pub(super) struct QuicRoute {
     pub peer: PeerIdentity,
     address: SocketAddr,
-    credential: Credential,
+    credential: TlsCredential,
     /// The TLS settings, with the sessions that this node can resume.
     settings: ClientConfig,
     /// The latest connection to the peer. The lock is held while a stream is being opened, so that all streams share
@@ -54,14 +56,14 @@ pub(super) struct Route {
 }
 
 /// An attempt to open a stream. Dropping it records the outcome, so a cancelled attempt counts as a failure.
-struct Attempt<'a> {
-    quic: &'a Quic,
-    route: &'a Rc<Route>,
+struct QuicAttempt<'a> {
+    quic: &'a QuicEndpoint,
+    route: &'a Rc<QuicRoute>,
     began: Instant,
     has_succeeded: bool,
 }
 
-impl Drop for Attempt<'_> {
+impl Drop for QuicAttempt<'_> {
     fn drop(&mut self) {
         if self.has_succeeded {
             self.route.has_worked.set(true);
@@ -74,11 +76,11 @@ impl Drop for Attempt<'_> {
     }
 }
 
-impl Inner {
+impl PeersInner {
     /// Remembers how to reach a peer over QUIC, if the peer offered QUIC in its handshake over TCP. `at` is the peer's
     /// TCP endpoint.
-    pub(in crate::peers) fn learn_route(&self, at: &Endpoint, ip: IpAddr, judged: &Judged) {
-        let Judged { peer, terms, .. } = *judged;
+    pub(in crate::peers) fn learn_route(&self, at: &Endpoint, ip: IpAddr, judged: &HandshakeOutcome) {
+        let HandshakeOutcome { peer, terms, .. } = *judged;
         let (Some(quic), Some(port), Some(credential)) = (self.quic.get(), terms.quic_port, terms.tls) else {
             return;
         };
@@ -95,7 +97,7 @@ impl Inner {
             let tls = QuicClientConfig::try_from(tls).expect("the provider has AES-128-GCM");
             let mut settings = ClientConfig::new(Arc::new(tls));
             settings.transport_config(Arc::clone(&quic.transport));
-            Rc::new(Route {
+            Rc::new(QuicRoute {
                 peer,
                 address: SocketAddr::new(ip, port),
                 credential,
@@ -116,14 +118,14 @@ impl Inner {
         at: &Endpoint,
         to: Option<NodeId>,
         early: Option<&[u8]>,
-    ) -> Option<io::Result<Connected>> {
+    ) -> Option<io::Result<ReadyConnection>> {
         let quic = self.quic.get()?;
         let route = Rc::clone(quic.routes.borrow().get(&(at.host.clone(), at.port))?);
         let began = Instant::now();
         if route.blocked_until.get().is_some_and(|until| began < until) {
             return None;
         }
-        let mut attempt = Attempt { quic, route: &route, began, has_succeeded: false };
+        let mut attempt = QuicAttempt { quic, route: &route, began, has_succeeded: false };
         // The limit leaves the caller time for TCP.
         let opened =
             tokio::time::timeout(self.config.connect_timeout / 3, self.open(quic, &route, to, early));
@@ -135,11 +137,11 @@ impl Inner {
 
     async fn open(
         &self,
-        quic: &Quic,
-        route: &Route,
+        quic: &QuicEndpoint,
+        route: &QuicRoute,
         to: Option<NodeId>,
         early: Option<&[u8]>,
-    ) -> io::Result<Connected> {
+    ) -> io::Result<ReadyConnection> {
         let credentials = self.credentials();
         let secret = &credentials.secrets[0];
         let mut latest = route.connection.lock().await;
@@ -169,7 +171,7 @@ impl Inner {
         dialed.push((judged.peer, connection.clone()));
         // The TLS handshake is complete now, so streams that share the connection carry no 0-RTT data.
         *latest = Some(connection);
-        Ok(Connected { channel: channel(send, receive), peer: judged.peer, address: route.address })
+        Ok(ReadyConnection { channel: channel(send, receive), peer: judged.peer, address: route.address })
     }
 
     /// Sends a call as 0-RTT data, if `kind` is listed in `early_kinds`. If this returns `None`, the caller must send
@@ -183,7 +185,7 @@ impl Inner {
         deadline: Duration,
     ) -> Option<Result<(PeerIdentity, Bytes), CallError>> {
         self.quic.get().filter(|quic| quic.early_kinds.contains(&kind))?;
-        let (link, peer) = (Link::new(&self.config, Rc::default()), Cell::new(None));
+        let (link, peer) = (RpcLink::new(&self.config, Rc::default()), Cell::new(None));
         let carry = async {
             let mut frames = Vec::new();
             link.pipe.outbox.borrow_mut().fill(&mut Keys::untagged().send, &mut frames);
@@ -201,10 +203,10 @@ impl Inner {
     }
 }
 
-impl Quic {
+impl QuicEndpoint {
     /// Opens a connection. If `is_early` is set and a session can be resumed, this returns before the TLS handshake
     /// completes (0-RTT).
-    async fn connect(&self, route: &Route, secret: &Secret, is_early: bool) -> io::Result<Connection> {
+    async fn connect(&self, route: &QuicRoute, secret: &Secret, is_early: bool) -> io::Result<Connection> {
         let id = token::seal(secret, route.credential, &handshake::nonce()?);
         let mut settings = route.settings.clone();
         settings.initial_dst_cid_provider(Arc::new(move || id));

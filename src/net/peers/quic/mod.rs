@@ -67,14 +67,14 @@ use quinn::congestion::BbrConfig;
 use quinn::{Connection, EndpointConfig, RecvStream, SendStream, TokioRuntime, TransportConfig, VarInt};
 use tokio::task::AbortHandle;
 
-use self::dial::Route;
+use self::dial::QuicRoute;
 pub use self::socket::SharedSocket;
-use self::token::Token;
-use super::channel::Channel;
+use self::token::DialToken;
+use super::channel::RpcChannel;
 use super::{Config, Peers};
 use crate::Class;
-use crate::auth::{Credential, PeerIdentity};
-use crate::stats::Transport;
+use crate::auth::{PeerIdentity, TlsCredential};
+use crate::stats::FrameTransport;
 
 const ALPN: &[u8] = b"highwater-calls";
 /// The application error code with which a node closes its connections.
@@ -91,17 +91,17 @@ pub struct QuicOptions {
     pub early_kinds: &'static [u16],
 }
 
-pub(super) struct Quic {
+pub(super) struct QuicEndpoint {
     endpoint: quinn::Endpoint,
     transport: Arc<TransportConfig>,
     early_kinds: &'static [u16],
     /// The peers that offer QUIC, by the host and port of their TCP listener.
-    routes: RefCell<BTreeMap<(String, u16), Rc<Route>>>,
+    routes: RefCell<BTreeMap<(String, u16), Rc<QuicRoute>>>,
     /// The connections that this node has opened. Adding a connection also removes the closed connections.
     dialed: RefCell<Vec<(PeerIdentity, Connection)>>,
     /// Cached QUIC server configurations, one for each way in which a dialer can authenticate. Each has its own cache
     /// of resumable TLS sessions.
-    servers: RefCell<BTreeMap<Token, Arc<quinn::ServerConfig>>>,
+    servers: RefCell<BTreeMap<DialToken, Arc<quinn::ServerConfig>>>,
     tasks: [AbortHandle; 2],
 }
 
@@ -120,7 +120,8 @@ impl Peers {
         let mut config = EndpointConfig::default();
         // This bit tells QUIC from gossip.
         config.grease_quic_bit(false);
-        let trust = inner.credentials().trust(Credential::Derived, 0, None).expect("every secret has a key");
+        let trust =
+            inner.credentials().trust(TlsCredential::Derived, 0, None).expect("every secret has a key");
         // The endpoint listens only if it has settings. Each connection gets those that its token names.
         let server = Some(accept::settings(trust, &transport));
         let endpoint = quinn::Endpoint::new_with_abstract_socket(
@@ -133,7 +134,7 @@ impl Peers {
             tokio::task::spawn_local(socket.run()).abort_handle(),
             tokio::task::spawn_local(accept::serve(Rc::clone(inner))).abort_handle(),
         ];
-        let quic = Quic {
+        let quic = QuicEndpoint {
             endpoint,
             transport,
             early_kinds: options.early_kinds,
@@ -161,7 +162,7 @@ impl Peers {
     }
 }
 
-impl Quic {
+impl QuicEndpoint {
     /// Drops all TLS settings and resumable sessions, because the credentials have changed. Open streams continue.
     pub(super) fn forget_sessions(&self) {
         self.routes.take();
@@ -190,6 +191,6 @@ fn transport(config: &Config, uses_bbr: bool) -> TransportConfig {
     transport
 }
 
-fn channel(send: SendStream, receive: RecvStream) -> Channel {
-    Channel::encrypted(Box::new(tokio::io::join(receive, send)), Transport::Quic)
+fn channel(send: SendStream, receive: RecvStream) -> RpcChannel {
+    RpcChannel::encrypted(Box::new(tokio::io::join(receive, send)), FrameTransport::Quic)
 }

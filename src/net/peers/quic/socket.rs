@@ -37,26 +37,26 @@ const TURN_READS_MAX: usize = 16;
 pub struct SharedSocket {
     socket: UdpSocket,
     state: UdpSocketState,
-    received: Mutex<Received>,
+    received: Mutex<ReceiveQueues>,
     has_offload_failed: AtomicBool,
     /// Passes datagrams to the kernel. Tests replace it to imitate a network device.
     pub(super) send: fn(&Self, &Transmit<'_>) -> io::Result<()>,
 }
 
 #[derive(Debug, Default)]
-struct Received {
+struct ReceiveQueues {
     buffer: Vec<u8>,
-    quic: Queue,
-    gossip: Queue,
+    quic: DatagramQueue,
+    gossip: DatagramQueue,
 }
 
 #[derive(Debug, Default)]
-struct Queue {
+struct DatagramQueue {
     datagrams: VecDeque<(RecvMeta, Vec<u8>)>,
     reader: Option<Waker>,
 }
 
-impl Queue {
+impl DatagramQueue {
     fn push(&mut self, meta: RecvMeta, datagram: &[u8]) {
         if self.datagrams.len() < QUEUED_MAX && datagram.len() <= DATAGRAM_BYTES_MAX {
             self.datagrams.push_back((meta, datagram.to_vec()));
@@ -91,7 +91,10 @@ impl SharedSocket {
         Ok(Self {
             socket: UdpSocket::from_std(socket)?,
             state,
-            received: Mutex::new(Received { buffer: vec![0; MERGED_BYTES_MAX], ..Received::default() }),
+            received: Mutex::new(ReceiveQueues {
+                buffer: vec![0; MERGED_BYTES_MAX],
+                ..ReceiveQueues::default()
+            }),
             has_offload_failed: AtomicBool::new(false),
             send: Self::send_to_kernel,
         })
@@ -127,7 +130,7 @@ impl SharedSocket {
     }
 
     fn read(&self) -> io::Result<()> {
-        let Received { buffer, quic, gossip } = &mut *self.received();
+        let ReceiveQueues { buffer, quic, gossip } = &mut *self.received();
         let mut meta = [RecvMeta::default()];
         self.state.recv((&self.socket).into(), &mut [IoSliceMut::new(buffer)], &mut meta)?;
         let [meta] = meta;
@@ -138,7 +141,7 @@ impl SharedSocket {
         Ok(())
     }
 
-    fn received(&self) -> MutexGuard<'_, Received> {
+    fn received(&self) -> MutexGuard<'_, ReceiveQueues> {
         self.received.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -197,12 +200,12 @@ impl AsyncUdpSocket for SharedSocket {
     }
 }
 
-type Waiting = Pin<Box<dyn Future<Output = io::Result<()>> + Send + Sync>>;
+type WritableFuture = Pin<Box<dyn Future<Output = io::Result<()>> + Send + Sync>>;
 
 /// Lets one connection wait for room in the socket's send buffer.
 struct Writable {
     shared: Arc<SharedSocket>,
-    waiting: Option<Waiting>,
+    waiting: Option<WritableFuture>,
 }
 
 impl UdpPoller for Writable {

@@ -34,7 +34,7 @@ async fn start(id: u32) -> Echo {
     node
 }
 
-fn quic(of: &Echo) -> &Quic {
+fn quic(of: &Echo) -> &QuicEndpoint {
     of.peers.inner.quic.get().unwrap()
 }
 
@@ -129,18 +129,19 @@ fn a_dialer_without_the_secret_gets_no_packet() {
     run(async {
         let (a, b) = (start(1).await, Echo::start(2, Some(On)).await);
         let address = serve(&b, socket(), &[]).local_addr().unwrap();
-        let tls = a.peers.inner.credentials().trust(Credential::Derived, 0, None).unwrap().client(ALPN);
+        let tls = a.peers.inner.credentials().trust(TlsCredential::Derived, 0, None).unwrap().client(ALPN);
         let tls = quinn::crypto::rustls::QuicClientConfig::try_from(tls).unwrap();
         let mut settings = quinn::ClientConfig::new(Arc::new(tls));
-        settings
-            .initial_dst_cid_provider(Arc::new(|| token::seal(&secret(NEXT), Credential::Derived, &[1; 32])));
+        settings.initial_dst_cid_provider(Arc::new(|| {
+            token::seal(&secret(NEXT), TlsCredential::Derived, &[1; 32])
+        }));
         tokio::select! {
             answer = quic(&a).endpoint.connect_with(settings, address, "x").unwrap() => panic!("{answer:?}"),
             () = until(|| refusals(&b.peers, "not a peer") > 0) => {}
         }
         let stats = quic(&b).endpoint.stats();
         assert_eq!((stats.accepted_handshakes, stats.refused_handshakes), (0, 0));
-        let id = token::seal(&secret(SECRET), Credential::Derived, &[1; 32]);
+        let id = token::seal(&secret(SECRET), TlsCredential::Derived, &[1; 32]);
         assert!((0..id.len()).all(|len| token::open(&[secret(SECRET)], &id[..len]).is_none()));
     });
 }

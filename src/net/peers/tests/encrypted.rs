@@ -8,8 +8,8 @@ use rustls::sign::CertifiedKey;
 
 use super::*;
 use crate::auth::Encryption::{self, Off, On, Required};
-use crate::peers::channel::Channel;
-use crate::tls::{Certificate, Trust, derive_key};
+use crate::peers::channel::RpcChannel;
+use crate::tls::{Certificate, TlsTrust, derive_key};
 
 pub const NEXT: &[u8] = b"the next secret of this cluster";
 
@@ -138,16 +138,17 @@ fn a_session_with_another_key_or_of_another_handshake_is_refused() {
         let (a, b) = (Echo::start(1, Some(On)).await, Echo::start(2, Some(On)).await);
         let dial = async || a.peers.inner.dial(&b.at, None, Purpose::Calls).await.unwrap();
         let (first, second) = (dial().await, dial().await);
-        assert!(Channel::over_tcp(first.stream, second.tls, first.judged.keys).await.is_err());
+        assert!(RpcChannel::over_tcp(first.stream, second.tls, first.judged.keys).await.is_err());
         // This dialer accepts the acceptor's key, but shows another one.
-        let client = |bytes| Trust::Derived(derive_key(&secret(bytes))).client(&second.judged.terms.binding);
+        let client =
+            |bytes| TlsTrust::Derived(derive_key(&secret(bytes))).client(&second.judged.terms.binding);
         let mut config = client(SECRET);
         config.client_auth_cert_resolver = client(NEXT).client_auth_cert_resolver;
         let channel =
-            Channel::over_tcp(second.stream, Some(Tls::Client(Arc::new(config))), second.judged.keys)
+            RpcChannel::over_tcp(second.stream, Some(Tls::Client(Arc::new(config))), second.judged.keys)
                 .await
                 .unwrap();
-        let link = Link::new(&Config::default(), Rc::default());
+        let link = RpcLink::new(&Config::default(), Rc::default());
         tokio::select! {
             biased;
             answer = link.call(Class::Urgent, 1, Bytes::new(), LONG) => panic!("{answer:?}"),

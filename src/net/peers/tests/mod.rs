@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 
 use super::*;
 use crate::auth::tests::node;
-use crate::auth::{HandshakeError, Judged, Purpose, Refusal};
+use crate::auth::{HandshakeError, HandshakeOutcome, Purpose, Refusal};
 
 pub(super) const SECRET: &[u8] = b"the secret of this cluster";
 pub(super) const CLUSTER: Option<&str> = Some("MDEyMzQ1Njc4OWFiY2RlZg");

@@ -2,23 +2,23 @@ use std::future::poll_fn;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 
-use super::super::handshake::{Own, accept, dial};
+use super::super::handshake::{DialerParams, accept, dial};
 use super::*;
 use crate::auth::session::tests::pair;
 use crate::auth::{Acceptor, HELLO_LEN, OPEN_LEN, PROOF_LEN, VERDICT_LEN};
-use crate::frame::{FRAME_MAX, Header, Opened, Type, open, seal};
+use crate::frame::{FRAME_MAX, FrameType, RpcFrameHeader, VerifiedFrame, open, seal};
 
-type Outcome = Result<Box<Judged>, HandshakeError>;
+type Outcome = Result<Box<HandshakeOutcome>, HandshakeError>;
 
 /// Runs a handshake over a pipe that ends early. The pipe passes at most `dialers` bytes from the dialer, and at most
 /// `acceptors` bytes from the acceptor.
 async fn handshake_cut(dialers: usize, acceptors: usize) -> (Outcome, Outcome) {
     let secret = Secret::new(SECRET).unwrap();
-    let own = Own {
+    let own = DialerParams {
         secret: &secret,
         me: node(1, CLUSTER),
         offer: Default::default(),
-        knows: &|_| Known::default(),
+        knows: &|_| KnownPeer::default(),
     };
     let (mut dialer, dialers_end) = duplex(1024);
     let (mut acceptor, acceptors_end) = duplex(1024);
@@ -44,8 +44,9 @@ async fn handshake_cut(dialers: usize, acceptors: usize) -> (Outcome, Outcome) {
     };
     let accepted = async {
         let hear = |hello: &_| Acceptor::new(&node(2, CLUSTER), hello, &[8; 32]);
-        let judge =
-            |acceptor: &Acceptor, proof: &_| acceptor.verdict(&secret, proof, &|_| Known::default(), None);
+        let judge = |acceptor: &Acceptor, proof: &_| {
+            acceptor.verdict(&secret, proof, &|_| KnownPeer::default(), None)
+        };
         let outcome = accept(&mut acceptor, hear, judge).await;
         drop(acceptor);
         outcome
@@ -72,17 +73,19 @@ fn a_handshake_that_is_cut_at_any_byte_welcomes_nobody_and_hangs_nobody() {
 }
 
 /// The other end of a link, which the test drives frame by frame.
-struct Hand {
+struct ManualPeer {
     stream: DuplexStream,
     keys: crate::auth::session::Keys,
     bytes: Vec<u8>,
 }
 
-impl Hand {
+impl ManualPeer {
     /// Returns the header of the next frame, and the frame's length.
-    async fn frame(&mut self) -> Option<(Header, usize)> {
+    async fn frame(&mut self) -> Option<(RpcFrameHeader, usize)> {
         loop {
-            if let Some(Opened { header, used, .. }) = open(&self.bytes, &mut self.keys.receive).unwrap() {
+            if let Some(VerifiedFrame { header, used, .. }) =
+                open(&self.bytes, &mut self.keys.receive).unwrap()
+            {
                 self.bytes.drain(..used);
                 return Some((header, used));
             }
@@ -95,31 +98,40 @@ impl Hand {
         }
     }
 
-    async fn send(&mut self, what: Type, call: u64, body: &[u8]) {
-        let header = Header { chunk_len: body.len(), body_len: body.len(), call, ..Header::bare(what) };
+    async fn send(&mut self, what: FrameType, call: u64, body: &[u8]) {
+        let header = RpcFrameHeader {
+            chunk_len: body.len(),
+            body_len: body.len(),
+            call,
+            ..RpcFrameHeader::bare(what)
+        };
         let mut bytes = Vec::new();
         seal(&header, body, &mut self.keys.send, &mut bytes);
         self.stream.write_all(&bytes).await.unwrap();
     }
 }
 
-/// Runs a `Link` (the state of a connection to one peer) over an in-memory byte stream. Returns:
-/// - the `Link`
+/// Runs a `RpcLink` (the state of a connection to one peer) over an in-memory byte stream. Returns:
+/// - the `RpcLink`
 /// - a task that yields the reason why the connection closed
 /// - the other end of the byte stream, on which the test plays the peer
-fn linked(config: &Config) -> (Rc<Link>, tokio::task::JoinHandle<String>, Hand) {
-    let link = Rc::new(Link::new(config, Rc::default()));
+fn linked(config: &Config) -> (Rc<RpcLink>, tokio::task::JoinHandle<String>, ManualPeer) {
+    let link = Rc::new(RpcLink::new(config, Rc::default()));
     let (mine, stream) = duplex(FRAME_MAX);
     let (a, keys) = pair();
-    let liveness = Liveness { ping_after: Some(config.ping_after), silence_max: config.silence_max };
+    let liveness = Keepalive { ping_after: Some(config.ping_after), silence_max: config.silence_max };
     let runs = Rc::clone(&link);
     let ended = tokio::task::spawn_local(async move {
-        runs.run(channel::Channel::plain(mine, a), liveness).await.to_string()
+        runs.run(channel::RpcChannel::plain(mine, a), liveness).await.to_string()
     });
-    (link, ended, Hand { stream, keys, bytes: Vec::new() })
+    (link, ended, ManualPeer { stream, keys, bytes: Vec::new() })
 }
 
-fn calling(link: &Rc<Link>, class: Class, len: usize) -> tokio::task::JoinHandle<Result<Bytes, CallError>> {
+fn calling(
+    link: &Rc<RpcLink>,
+    class: Class,
+    len: usize,
+) -> tokio::task::JoinHandle<Result<Bytes, CallError>> {
     let link = Rc::clone(link);
     tokio::task::spawn_local(async move { link.call(class, 1, Bytes::from(vec![0; len]), LONG).await })
 }
@@ -160,10 +172,10 @@ fn a_peer_that_falls_silent_is_pinged_and_given_up_and_its_calls_end() {
     run_paused(async {
         let (link, ended, mut hand) = linked(&Config::default());
         let waiting = calling(&link, Class::Append, 1);
-        assert_eq!(hand.frame().await.unwrap().0.what, Type::Call);
-        assert_eq!(hand.frame().await.unwrap().0.what, Type::Ping);
-        hand.send(Type::Pong, 0, b"").await;
-        assert_eq!(hand.frame().await.unwrap().0.what, Type::Ping);
+        assert_eq!(hand.frame().await.unwrap().0.what, FrameType::Call);
+        assert_eq!(hand.frame().await.unwrap().0.what, FrameType::Ping);
+        hand.send(FrameType::Pong, 0, b"").await;
+        assert_eq!(hand.frame().await.unwrap().0.what, FrameType::Ping);
         assert!(hand.frame().await.is_none(), "one ping, then the end");
         assert_eq!(ended.await.unwrap(), "the peer was silent for 6s");
         assert!(matches!(waiting.await.unwrap(), Err(CallError::Unreachable(why)) if why.contains("silent")));
@@ -177,11 +189,11 @@ fn a_connection_without_calls_is_closed_after_a_while_and_not_before() {
         let began = Instant::now();
         let waiting = calling(&link, Class::Append, 1);
         let (header, _) = hand.frame().await.unwrap();
-        hand.send(Type::Answer, header.call, b"yes").await;
+        hand.send(FrameType::Answer, header.call, b"yes").await;
         assert_eq!(waiting.await.unwrap().as_deref(), Ok(&b"yes"[..]));
         while let Some((header, _)) = hand.frame().await {
-            assert_eq!(header.what, Type::Ping);
-            hand.send(Type::Pong, 0, b"").await;
+            assert_eq!(header.what, FrameType::Ping);
+            hand.send(FrameType::Pong, 0, b"").await;
         }
         assert_eq!(ended.await.unwrap(), "the connection was idle");
         assert!(began.elapsed() >= Config::default().idle_max);
@@ -192,12 +204,12 @@ fn a_connection_without_calls_is_closed_after_a_while_and_not_before() {
 fn answers_to_calls_that_nobody_made_are_thrown_away_and_calls_of_the_callee_end_the_connection() {
     run_paused(async {
         let (link, ended, mut hand) = linked(&Config::default());
-        hand.send(Type::Answer, 77, b"unasked").await;
+        hand.send(FrameType::Answer, 77, b"unasked").await;
         let waiting = calling(&link, Class::Append, 1);
         let (header, _) = hand.frame().await.unwrap();
-        hand.send(Type::Refusal, header.call, b"no").await;
+        hand.send(FrameType::Refusal, header.call, b"no").await;
         assert_eq!(waiting.await.unwrap(), Err(CallError::Refused("no".to_owned())));
-        hand.send(Type::Call, 1, b"turned around").await;
+        hand.send(FrameType::Call, 1, b"turned around").await;
         assert_eq!(ended.await.unwrap(), "a frame has an unknown or unexpected type");
     });
 }
@@ -205,7 +217,7 @@ fn answers_to_calls_that_nobody_made_are_thrown_away_and_calls_of_the_callee_end
 #[test]
 fn a_call_that_is_given_up_before_it_was_sent_is_never_sent() {
     run_paused(async {
-        let link = Rc::new(Link::new(&Config::default(), Rc::default()));
+        let link = Rc::new(RpcLink::new(&Config::default(), Rc::default()));
         let mut given_up = Box::pin(link.call(Class::Append, 1, Bytes::new(), LONG));
         poll_fn(|cx| {
             assert!(given_up.as_mut().poll(cx).is_pending());

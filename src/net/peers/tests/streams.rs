@@ -5,7 +5,7 @@ use socket2::SockRef;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
-use crate::auth::{Dialer, HELLO_LEN, Known, NONCE_LEN, VERDICT_LEN};
+use crate::auth::{Dialer, HELLO_LEN, KnownPeer, NONCE_LEN, VERDICT_LEN};
 use crate::peers::{ACCEPTED_MAX, Registration, Stream};
 use highwater_metadata::image::Incarnation;
 
@@ -131,7 +131,7 @@ async fn all_but_the_last(to: &Node, me: PeerIdentity) -> (TcpStream, Vec<u8>) {
     socket.write_all(&proof).await.unwrap();
     let mut verdict = [0; VERDICT_LEN];
     socket.read_exact(&mut verdict).await.unwrap();
-    let knows = |_| Known { disk: None, registered: Some(LIFE) };
+    let knows = |_| KnownPeer { disk: None, registered: Some(LIFE) };
     let (judged, open) = dialer.finish(&secret, &verdict, &knows).unwrap();
     assert!(judged.refusal.is_none());
     (socket, open.to_vec())

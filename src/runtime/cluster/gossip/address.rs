@@ -10,14 +10,14 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
 use crate::config::{HostPort, can_be_told};
-use crate::runtime::swim::Names;
+use crate::runtime::swim::NameResolver;
 
 /// The pause between two looks at the address. It doubles after each look, up to [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 pub(super) struct OwnAddress {
-    names: Names,
+    names: NameResolver,
     /// The address to which the socket is bound.
     bound: Option<IpAddr>,
     /// The address that `next` returned last.
@@ -30,7 +30,7 @@ pub(super) struct OwnAddress {
 
 impl OwnAddress {
     pub fn new(advertised: HostPort, bound: Option<IpAddr>, seed: u64) -> Self {
-        let mut names = Names::new(vec![advertised], seed);
+        let mut names = NameResolver::new(vec![advertised], seed);
         names.ask();
         Self { names, bound, told: None, look_at: None, pause: PAUSE_MIN, has_warned: false }
     }

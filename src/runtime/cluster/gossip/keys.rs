@@ -35,15 +35,15 @@ const END: &str = "\nend\n";
 /// Maximum size of the file in bytes. A valid file holds at most four keys and is always smaller.
 const FILE_BYTES_MAX: u64 = 4096;
 
-type Secret = Zeroizing<[u8; 32]>;
+type KeyMaterial = Zeroizing<[u8; 32]>;
 
 #[derive(Clone, PartialEq)]
-pub(super) struct Key {
+pub(super) struct NumberedSecret {
     pub number: u8,
-    pub secret: Secret,
+    pub secret: KeyMaterial,
 }
 
-impl Key {
+impl NumberedSecret {
     pub(super) fn of(secret: &auth::Secret) -> Self {
         let (number, secret) = secret.gossip_key();
         Self { number, secret }
@@ -58,13 +58,13 @@ impl Key {
 /// second secret that is configured during a rotation.
 #[derive(PartialEq)]
 pub(in crate::runtime) struct DerivedKeys {
-    first: Key,
-    pub(super) next: Option<Key>,
+    first: NumberedSecret,
+    pub(super) next: Option<NumberedSecret>,
 }
 
 impl DerivedKeys {
     pub fn new(secret: &auth::Secret, next: Option<&auth::Secret>) -> Result<Self, String> {
-        let (first, next) = (Key::of(secret), next.map(Key::of));
+        let (first, next) = (NumberedSecret::of(secret), next.map(NumberedSecret::of));
         if next.as_ref().is_some_and(|next| next.number == first.number) {
             return Err(KeysError::SameNumber(first.number).to_string());
         }
@@ -79,13 +79,13 @@ pub(super) struct KeyFile {
     /// this fingerprint, so that a restart can detect a changed secret.
     origin: [u8; 32],
     /// The key derived from the cluster secret, if it is the only key and no key file exists yet. Otherwise `None`.
-    only: Option<Box<Key>>,
+    only: Option<Box<NumberedSecret>>,
 }
 
 /// The parsed contents of the key file.
-struct Contents {
+struct KeyFileContents {
     origin: [u8; 32],
-    keys: Vec<Key>,
+    keys: Vec<NumberedSecret>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -161,7 +161,7 @@ impl KeyFile {
 
     /// Loads the gossip keyring from the key file at `path`. The parameter `first` is the key derived from the cluster
     /// secret. It becomes the only key if the file is missing, or belongs to another secret and lacks `first`.
-    fn open(path: PathBuf, cluster: &str, first: Key) -> Result<(Self, Keyring), KeysError> {
+    fn open(path: PathBuf, cluster: &str, first: NumberedSecret) -> Result<(Self, Keyring), KeysError> {
         let origin = first.digest();
         let mut file = Self { path, origin, only: None };
         let Some(contents) = file.read()? else {
@@ -206,9 +206,9 @@ impl KeyFile {
 
     /// Saves the keyring to the key file. After adding a key, pass that key as `new`, because a keyring exposes only
     /// key ids and not key bytes.
-    pub(super) fn keep(&mut self, ring: &Keyring, new: Option<Key>) -> Result<(), KeysError> {
+    pub(super) fn keep(&mut self, ring: &Keyring, new: Option<NumberedSecret>) -> Result<(), KeysError> {
         let mut known = match &self.only {
-            Some(only) => vec![Key::clone(only)],
+            Some(only) => vec![NumberedSecret::clone(only)],
             None => self.read()?.map(|contents| contents.keys).unwrap_or_default(),
         };
         known.extend(new);
@@ -232,7 +232,7 @@ impl KeyFile {
         KeysError::Damaged { path: self.path.clone(), line }
     }
 
-    fn read(&self) -> Result<Option<Contents>, KeysError> {
+    fn read(&self) -> Result<Option<KeyFileContents>, KeysError> {
         let file = match File::open(&self.path) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -244,7 +244,7 @@ impl KeyFile {
         parse(&bytes).map(Some).map_err(|line| self.damaged(line))
     }
 
-    fn write(&self, keys: &[Key]) -> Result<(), KeysError> {
+    fn write(&self, keys: &[NumberedSecret]) -> Result<(), KeysError> {
         let text = render(&self.origin, keys);
         let beside = self.path.with_extension("new");
         replace(&self.path, &beside, text.as_bytes()).map_err(|error| self.failed(error))
@@ -265,7 +265,7 @@ fn replace(path: &Path, beside: &Path, bytes: &[u8]) -> io::Result<()> {
     File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
 }
 
-fn render(origin: &[u8; 32], keys: &[Key]) -> Zeroizing<String> {
+fn render(origin: &[u8; 32], keys: &[NumberedSecret]) -> Zeroizing<String> {
     let mut out = Zeroizing::new(String::with_capacity(FILE_BYTES_MAX as usize));
     out.push_str(FORMAT);
     out.push_str("\nsecret ");
@@ -289,28 +289,28 @@ fn put_hex(out: &mut String, bytes: &[u8; 32]) {
 }
 
 /// Parses the key file. On failure, returns the number of the first invalid line, counted from 1.
-fn parse(bytes: &[u8]) -> Result<Contents, usize> {
+fn parse(bytes: &[u8]) -> Result<KeyFileContents, usize> {
     let text = std::str::from_utf8(bytes).map_err(|_| 1_usize)?;
     let text = text.strip_suffix(END).ok_or(text.lines().count().max(1))?;
     let mut lines = text.split('\n').zip(1_usize..);
     lines.next().filter(|(line, _)| *line == FORMAT).ok_or(1_usize)?;
     let origin = lines.next().and_then(|(line, _)| hex(line.strip_prefix("secret ")?)).ok_or(2_usize)?;
-    let mut keys: Vec<Key> = Vec::new();
+    let mut keys: Vec<NumberedSecret> = Vec::new();
     for (line, at) in lines {
         let key = || {
             let (number, secret) = line.strip_prefix("key ")?.split_once(' ')?;
             let number = number.parse().ok()?;
-            Some(Key { number, secret: hex(secret)? })
+            Some(NumberedSecret { number, secret: hex(secret)? })
         };
         keys.push(key().ok_or(at)?);
     }
     if keys.is_empty() {
         return Err(3);
     }
-    Ok(Contents { origin: *origin, keys })
+    Ok(KeyFileContents { origin: *origin, keys })
 }
 
-fn hex(text: &str) -> Option<Secret> {
+fn hex(text: &str) -> Option<KeyMaterial> {
     let text: &[u8; 64] = text.as_bytes().try_into().ok()?;
     let mut bytes = Zeroizing::new([0; 32]);
     for (byte, pair) in bytes.iter_mut().zip(text.chunks_exact(2)) {
@@ -351,8 +351,8 @@ mod tests {
         }
     }
 
-    fn key(byte: u8) -> Key {
-        Key { number: byte, secret: Zeroizing::new([byte; 32]) }
+    fn key(byte: u8) -> NumberedSecret {
+        NumberedSecret { number: byte, secret: Zeroizing::new([byte; 32]) }
     }
 
     fn numbers(ring: &Keyring) -> Vec<u8> {

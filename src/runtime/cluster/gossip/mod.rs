@@ -17,14 +17,14 @@ use tokio::time::Instant;
 
 use self::address::OwnAddress;
 pub(super) use self::keys::DerivedKeys;
-use self::keys::{Key, KeyFile};
+use self::keys::{KeyFile, NumberedSecret};
 use crate::config::{self, HostPort};
 use crate::control::forming::ClusterId;
 use crate::control::liveness::{Hint, Sign};
 use crate::metadata::image::{Endpoint, Image, Incarnation};
 use crate::net::auth::Secret;
 use crate::runtime::NodeError;
-use crate::runtime::swim::{Port, Swim};
+use crate::runtime::swim::{GossipPort, Swim};
 use crate::swim::{self, Encryption, Event, KeyError, Keyring, Status, SwimConfig, SwimStats};
 
 /// Number of gossip rounds per ping interval.
@@ -36,7 +36,7 @@ const METADATA_FORMAT: u8 = 1;
 
 /// The settings of gossip that are known before the node is in a cluster.
 pub(in crate::runtime) struct GossipSetup {
-    pub socket: Port,
+    pub socket: GossipPort,
     /// The address at which other nodes reach the socket.
     pub advertised: HostPort,
     pub config: config::Swim,
@@ -47,8 +47,8 @@ pub(in crate::runtime) struct GossipSetup {
 }
 
 /// This node's gossip service, which runs from when the node joins a cluster until the node stops.
-pub(super) struct Gossip {
-    state: State,
+pub(super) struct GossipDriver {
+    state: GossipPhase,
     address: OwnAddress,
     keys: KeyFile,
     derived: DerivedKeys,
@@ -63,16 +63,16 @@ pub(super) struct Gossip {
     warned_of_keys: Option<Instant>,
 }
 
-enum State {
+enum GossipPhase {
     /// This node is resolving its advertised host name. Gossip has not started yet.
     Finding {
-        start: Box<Start>,
+        start: Box<GossipStartParams>,
     },
     Running(Box<Swim>),
     Over,
 }
 
-impl State {
+impl GossipPhase {
     fn keyring(&mut self) -> Option<&mut Keyring> {
         match self {
             Self::Finding { start } => Some(&mut start.keys),
@@ -82,15 +82,15 @@ impl State {
     }
 }
 
-struct Start {
-    socket: Port,
+struct GossipStartParams {
+    socket: GossipPort,
     node: NodeId,
     incarnation: Incarnation,
     config: config::Swim,
     keys: Keyring,
 }
 
-impl Start {
+impl GossipStartParams {
     fn swim_config(&self, addr: SocketAddr) -> SwimConfig {
         SwimConfig {
             metadata: metadata(),
@@ -165,7 +165,7 @@ pub struct MemberInfo {
     pub version: String,
 }
 
-impl Gossip {
+impl GossipDriver {
     pub fn start(
         setup: GossipSetup,
         node: NodeId,
@@ -181,10 +181,15 @@ impl Gossip {
         let port = config.port.map(|port| u16::try_from(port).expect("the key takes ports only"));
         let bound = socket.udp.local_addr().ok().map(|bound| bound.ip());
         let address = OwnAddress::new(advertised, bound, u64::from(node.0));
-        let start =
-            Box::new(Start { socket, node, incarnation, config, keys: keys.with_encryption(encryption) });
+        let start = Box::new(GossipStartParams {
+            socket,
+            node,
+            incarnation,
+            config,
+            keys: keys.with_encryption(encryption),
+        });
         let mut gossip = Self {
-            state: State::Finding { start },
+            state: GossipPhase::Finding { start },
             address,
             keys: file,
             derived,
@@ -208,38 +213,38 @@ impl Gossip {
     pub async fn next(&mut self) -> Hint {
         loop {
             match &mut self.state {
-                State::Finding { .. } => {
+                GossipPhase::Finding { .. } => {
                     let addr = self.address.next().await;
                     self.on_found(addr);
                 }
-                State::Running(swim) => tokio::select! {
+                GossipPhase::Running(swim) => tokio::select! {
                     event = swim.next() => match event {
                         Some(event) => {
                             if let Some(hint) = hint(&event) {
                                 return hint;
                             }
                         }
-                        None => self.state = State::Over,
+                        None => self.state = GossipPhase::Over,
                     },
                     addr = self.address.next() => {
                         tracing::info!("gossip: other nodes now reach this node at {addr}");
                         swim.set_addr(addr);
                     }
                 },
-                State::Over => std::future::pending().await,
+                GossipPhase::Over => std::future::pending().await,
             }
         }
     }
 
     fn on_found(&mut self, addr: SocketAddr) {
-        let State::Finding { start } = std::mem::replace(&mut self.state, State::Over) else {
+        let GossipPhase::Finding { start } = std::mem::replace(&mut self.state, GossipPhase::Over) else {
             unreachable!("it was just seen")
         };
         let config = start.swim_config(addr);
         match Swim::start_on(start.socket, config, start.keys, self.seeds.clone()) {
             Ok(swim) => {
                 tracing::info!("gossip: other nodes reach this node at {addr}");
-                self.state = State::Running(Box::new(swim));
+                self.state = GossipPhase::Running(Box::new(swim));
             }
             Err(error) => tracing::error!("gossip cannot start on this node: {error}"),
         }
@@ -248,7 +253,7 @@ impl Gossip {
     /// Adds all nodes in the cluster metadata to the gossip seeds. Gossip can then find the cluster even if no
     /// configured seed is a member.
     pub fn know(&mut self, image: &Image) {
-        let State::Running(swim) = &mut self.state else { return };
+        let GossipPhase::Running(swim) = &mut self.state else { return };
         let known = || image.nodes.values().map(|node| &node.cluster);
         if known().eq(&self.nodes) {
             return;
@@ -266,7 +271,7 @@ impl Gossip {
 
     /// Warns if other nodes use a key that this node lacks. Gossip with those nodes would otherwise fail silently.
     pub fn check_keys(&mut self) {
-        let State::Running(swim) = &mut self.state else { return };
+        let GossipPhase::Running(swim) = &mut self.state else { return };
         let Some((from, key)) = swim.take_foreign_key() else { return };
         if self.warned_of_keys.is_some_and(|at| at.elapsed() < WARN_OF_KEYS_EVERY) {
             return;
@@ -278,7 +283,7 @@ impl Gossip {
 
     /// Announces to the other members that this node is stopping.
     pub fn leave(&mut self) {
-        if let State::Running(swim) = &mut self.state {
+        if let GossipPhase::Running(swim) = &mut self.state {
             swim.leave();
         }
     }
@@ -306,7 +311,7 @@ impl Gossip {
         let mut new = None;
         let (done, words) = match change {
             KeyChange::Install(KeySecret(secret)) => {
-                let key = new.insert(Key::of(&secret));
+                let key = new.insert(NumberedSecret::of(&secret));
                 let (number, done) = (key.number, keys.install(key.number, &*key.secret));
                 if done == Err(KeyError::Twice(number)) {
                     return Err(format!(
@@ -333,17 +338,17 @@ impl Gossip {
 
     pub fn view(&self) -> GossipView {
         match &self.state {
-            State::Finding { start } => {
+            GossipPhase::Finding { start } => {
                 GossipView { keys: start.keys.received().collect(), ..GossipView::default() }
             }
-            State::Running(swim) => GossipView {
+            GossipPhase::Running(swim) => GossipView {
                 members: swim.members().map(info).collect(),
                 stats: *swim.stats(),
                 local_health: swim.local_health(),
                 send_failures: swim.send_failures(),
                 keys: swim.keys().collect(),
             },
-            State::Over => GossipView::default(),
+            GossipPhase::Over => GossipView::default(),
         }
     }
 }
@@ -405,7 +410,7 @@ mod tests {
         Secret::new(&[byte; 32]).unwrap()
     }
 
-    fn gossip(name: &str, bound: &str, advertised: &str) -> Gossip {
+    fn gossip(name: &str, bound: &str, advertised: &str) -> GossipDriver {
         let socket = crate::runtime::swim::bind(bound.parse().unwrap()).unwrap();
         let advertised = HostPort { host: advertised.into(), port: socket.local_addr().unwrap().port() };
         let config = config::Config::default().cluster.swim;
@@ -422,7 +427,7 @@ mod tests {
         };
         let cluster = "AAAAAAAAAAAAAAAAAAAAAQ".parse();
         let cluster = cluster.unwrap_or_else(|_| panic!("an id of a cluster"));
-        Gossip::start(setup, NodeId(3), Incarnation(9), cluster, &[]).unwrap()
+        GossipDriver::start(setup, NodeId(3), Incarnation(9), cluster, &[]).unwrap()
     }
 
     #[tokio::test]
@@ -466,7 +471,7 @@ mod tests {
         let mut named = gossip("localhost", "0.0.0.0:0", "localhost");
         let _ = tokio::time::timeout(Duration::from_millis(200), named.next()).await;
         assert_eq!(named.view().members.len(), 0, "it goes on looking");
-        assert!(matches!(named.state, State::Finding { .. }));
+        assert!(matches!(named.state, GossipPhase::Finding { .. }));
     }
 
     #[tokio::test]
@@ -479,9 +484,9 @@ mod tests {
         let soon = Duration::from_millis(5);
         let _ = tokio::time::timeout(soon, old.next()).await;
         let _ = tokio::time::timeout(soon, new.next()).await;
-        let at = |gossip: &Gossip| gossip.view().members[0].addr;
+        let at = |gossip: &GossipDriver| gossip.view().members[0].addr;
         let (old_at, new_at) = (at(&old), at(&new));
-        let State::Running(swim) = &mut new.state else { panic!("it runs") };
+        let GossipPhase::Running(swim) = &mut new.state else { panic!("it runs") };
         swim.set_seeds(vec![HostPort { host: old_at.ip().to_string(), port: old_at.port() }]);
         while old.view().stats.rejected[swim::Reject::Key as usize] == 0 {
             let _ = tokio::time::timeout(soon, new.next()).await;

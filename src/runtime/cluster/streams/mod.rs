@@ -2,13 +2,13 @@
 //! shard's request and accepts inbound streams. It hands each stream to the local shard's driver.
 //!
 //! This code runs on the control core. The handshake checks each peer against the node registrations in the cluster
-//! metadata. [`Cluster::learn`] supplies those registrations. A shard gets exactly one response to each of its
+//! metadata. [`ClusterDriver::learn`] supplies those registrations. A shard gets exactly one response to each of its
 //! requests, and decides itself when to try again.
 
 use highwater_shards::ids::{NodeId, ShardId};
 use highwater_shards::reactor::handover::{Adopted, ToDriver};
 
-use super::{Cluster, Effect, State, TaskResult};
+use super::{ClusterDriver, ClusterEffect, ClusterPhase, TaskResult};
 use crate::metadata::image::{Image, NodeInfo};
 use crate::net::peers::{Registration, Stream};
 use crate::runtime::fronts::Fronts;
@@ -16,12 +16,12 @@ use crate::runtime::fronts::Fronts;
 /// Maximum number of pending connection requests per shard. Further requests fail immediately.
 pub(super) const DIALS_MAX: usize = 1024;
 
-impl Cluster {
+impl ClusterDriver {
     /// Copies the node registrations from the cluster metadata to the network layer. The network layer checks
     /// connecting nodes against these registrations during handshakes. Also tells Raft which nodes are active.
     pub fn learn(&mut self, image: &Image) {
         let Some(peers) = &self.peers else { return };
-        if let State::Running(running) = &self.state
+        if let ClusterPhase::Running(running) = &self.state
             && image.nodes.get(&self.member.node).is_some_and(|me| me.incarnation == running.incarnation)
         {
             running.raft.set_active(image.nodes.keys().copied().filter(|id| image.is_active(*id)).collect());
@@ -41,7 +41,7 @@ impl Cluster {
     ///
     /// Returns `None` if the task has started. Otherwise returns a failure message, which the caller must deliver to
     /// the local shard.
-    pub fn dial(&self, from: ShardId, node: NodeId, shard: ShardId, image: &Image) -> Option<Effect> {
+    pub fn dial(&self, from: ShardId, node: NodeId, shard: ShardId, image: &Image) -> Option<ClusterEffect> {
         let failed = || Some(to_driver(from, ToDriver::DialFailed { node, shard }));
         let (Some(peers), Some(info)) = (&self.peers, image.nodes.get(&node)) else { return failed() };
         let slot = self.dials.get(usize::from(from.0)).and_then(|dials| dials.take(DIALS_MAX));
@@ -60,14 +60,19 @@ impl Cluster {
     }
 }
 
-pub(super) fn on_dialed(from: ShardId, node: NodeId, shard: ShardId, stream: Option<Stream>) -> Effect {
+pub(super) fn on_dialed(
+    from: ShardId,
+    node: NodeId,
+    shard: ShardId,
+    stream: Option<Stream>,
+) -> ClusterEffect {
     match stream {
         Some(stream) => on_stream(stream),
         None => to_driver(from, ToDriver::DialFailed { node, shard }),
     }
 }
 
-pub(super) fn on_stream(stream: Stream) -> Effect {
+pub(super) fn on_stream(stream: Stream) -> ClusterEffect {
     let Stream { socket, node, epoch, local_shard, remote_shard, dialed, tls } = stream;
     let adopted = Adopted { socket, node, remote_shard, epoch, dialed };
     let message = match tls {
@@ -77,8 +82,8 @@ pub(super) fn on_stream(stream: Stream) -> Effect {
     to_driver(local_shard, message)
 }
 
-fn to_driver(shard: ShardId, message: ToDriver<Fronts>) -> Effect {
-    Effect::ToDriver { shard, message }
+fn to_driver(shard: ShardId, message: ToDriver<Fronts>) -> ClusterEffect {
+    ClusterEffect::ToDriver { shard, message }
 }
 
 #[cfg(test)]

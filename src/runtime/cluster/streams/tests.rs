@@ -1,4 +1,4 @@
-//! Tests of the streams between two nodes of one cluster. Each node has a [`Cluster`] and real shards, which run a
+//! Tests of the streams between two nodes of one cluster. Each node has a [`ClusterDriver`] and real shards, which run a
 //! small test state machine.
 
 use std::collections::VecDeque;
@@ -15,7 +15,9 @@ use highwater_shards::reactor::uring::{KernelUse, LinkConfig, Spin};
 use highwater_shards::shard::{Input, Machine, Output, PeerInput};
 use highwater_shards::time::Instant;
 
-use super::super::{BalancerSetup, ClusterEvent, Next, PeersSetup, Pin, Setup};
+use super::super::{
+    BalancerSetup, ClusterEvent, ClusterSetup, ControlAffinity, PeersSetup, RaftOrClusterEvent,
+};
 use super::*;
 use crate::config::{Config, Secret};
 use crate::control::forming::Member;
@@ -77,7 +79,7 @@ impl Machine for Talker {
 }
 
 struct Node {
-    cluster: Cluster,
+    cluster: ClusterDriver,
     shards: Option<Shards<Fronts>>,
     /// One channel per shard, which carries the reports of that shard's [`Talker`].
     hears: Vec<sync::Receiver<String>>,
@@ -93,7 +95,7 @@ impl Node {
         let peers = PeersSetup::listen(&config).unwrap();
         let at = Endpoint { host: "127.0.0.1".into(), port: peers.listener.local_addr().unwrap().port() };
         let disk = DiskId(u128::from(id));
-        let setup = Setup {
+        let setup = ClusterSetup {
             member: Member { node: NodeId(id), disk, at },
             incarnation: Incarnation(1),
             may_vote: true,
@@ -115,8 +117,8 @@ impl Node {
             shards: SHARDS,
             seed: u64::from(id),
         };
-        let pin = Pin { to: None, anywhere: rustix::thread::sched_getaffinity(None).unwrap() };
-        let cluster = Cluster::new(setup, pin).unwrap();
+        let pin = ControlAffinity { to: None, anywhere: rustix::thread::sched_getaffinity(None).unwrap() };
+        let cluster = ClusterDriver::new(setup, pin).unwrap();
         cluster.peers.as_ref().unwrap().set_cluster("MDEyMzQ1Njc4OWFiY2RlZg".parse().unwrap());
         let mut hears = Vec::new();
         let setups = (0..SHARDS).map(|shard| {
@@ -140,9 +142,9 @@ impl Node {
     }
 
     /// Hands the effects to the shards, as the loop of the control core does.
-    fn hand_over(&self, effects: impl IntoIterator<Item = Effect>) {
+    fn hand_over(&self, effects: impl IntoIterator<Item = ClusterEffect>) {
         for effect in effects {
-            if let Effect::ToDriver { shard, message } = effect {
+            if let ClusterEffect::ToDriver { shard, message } = effect {
                 let links = &self.shards.as_ref().unwrap().links;
                 links[usize::from(shard.0)].hand_over(message).unwrap();
             }
@@ -152,7 +154,7 @@ impl Node {
     /// Waits for the next event about streams and handles it. Other events are ignored.
     async fn step(&mut self, image: &Image) {
         loop {
-            if let Next::Cluster(event) = self.cluster.next(|| Instant::ZERO).await
+            if let RaftOrClusterEvent::Cluster(event) = self.cluster.next(|| Instant::ZERO).await
                 && let ClusterEvent::Stream(_) | ClusterEvent::TaskResult(TaskResult::Dialed { .. }) = event
             {
                 let effects = self.cluster.handle(Instant::ZERO, event, image).unwrap();
@@ -251,7 +253,7 @@ fn a_shard_hears_once_of_each_connection_that_cannot_be_had() {
             assert!(a.cluster.dial(ShardId(1), NodeId(4), ShardId(0), &image).is_none());
         }
         let effect = a.cluster.dial(ShardId(1), NodeId(4), ShardId(0), &image);
-        assert!(matches!(effect, Some(Effect::ToDriver { message: ToDriver::DialFailed { .. }, .. })));
+        assert!(matches!(effect, Some(ClusterEffect::ToDriver { message: ToDriver::DialFailed { .. }, .. })));
         assert!(
             a.cluster.dial(ShardId(0), NodeId(4), ShardId(0), &image).is_none(),
             "others are not held up"

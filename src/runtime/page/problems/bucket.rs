@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use highwater_shards::ids::NodeId;
 
-use super::{Critical, Problem, READ_LOG, Warning};
+use super::{ClusterProblem, Critical, READ_LOG, Warning};
 use crate::runtime::bucket::Status;
 
 /// A disk that fills sooner than this is critical.
@@ -20,7 +20,7 @@ fn about(seconds: u64) -> String {
 }
 
 /// Nodes share their bucket, so only the one whose disk fills first is described.
-pub fn of_bucket(nodes: &BTreeMap<NodeId, Status>) -> Option<Problem> {
+pub fn of_bucket(nodes: &BTreeMap<NodeId, Status>) -> Option<ClusterProblem> {
     let troubled = || nodes.iter().filter(|(_, status)| status.problem.is_some() || status.is_behind);
     let (node, worst) = troubled().min_by_key(|(_, status)| status.full_in_seconds.unwrap_or(u64::MAX))?;
     let (title, mut detail) =
@@ -44,5 +44,5 @@ pub fn of_bucket(nodes: &BTreeMap<NodeId, Status>) -> Option<Problem> {
     } else {
         Warning
     };
-    Some(Problem::new(severity, title, detail).remedy("Read that node's log", READ_LOG))
+    Some(ClusterProblem::new(severity, title, detail).remedy("Read that node's log", READ_LOG))
 }

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use highwater_shards::ids::NodeId;
 
-use super::{Notice, Problem};
+use super::{ClusterProblem, Notice};
 use crate::runtime::io_backend::{EPOLL_COST, IoStatus};
 
 /// The nodes of a cluster mostly share their reason, so one notice stands for all.
-pub fn of_fallback(nodes: &BTreeMap<NodeId, IoStatus>) -> Option<Problem> {
+pub fn of_fallback(nodes: &BTreeMap<NodeId, IoStatus>) -> Option<ClusterProblem> {
     let mut fallen = nodes.iter().filter_map(|(node, io)| Some((node, io.fallback.as_ref()?)));
     let (first, why) = fallen.next()?;
     let title = match fallen.count() {
@@ -19,6 +19,7 @@ pub fn of_fallback(nodes: &BTreeMap<NodeId, IoStatus>) -> Option<Problem> {
         "Node {first} has fallen back to epoll: {why}. {EPOLL_COST}. Setting cores.io to epoll removes this notice."
     );
     Some(
-        Problem::new(Notice, title, detail).remedy("On its host, see what denies it", "highwater tune check"),
+        ClusterProblem::new(Notice, title, detail)
+            .remedy("On its host, see what denies it", "highwater tune check"),
     )
 }

@@ -11,11 +11,11 @@ use highwater_shards::ids::NodeId;
 use serde::Serialize;
 
 use super::query::{CoreFigures, NodeFigures};
-use super::topics::Health;
+use super::topics::TopicHealth;
 use crate::config::{AdminAccess, Config};
 use crate::control::outages::{Domain, Outage};
 use crate::metadata::image::{Image, PartitionState, Topic};
-use crate::runtime::damage::Survey;
+use crate::runtime::damage::DamageSurvey;
 use crate::text::command;
 
 /// An in-sync follower is reported as slow once its lag reaches this many microseconds.
@@ -31,7 +31,7 @@ const START: &str = "sudo systemctl start highwater";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum State {
+pub enum NodeCondition {
     #[default]
     Up,
     Drained,
@@ -44,11 +44,11 @@ pub enum State {
 }
 
 #[derive(Debug, Default, Serialize)]
-pub struct Node {
+pub struct NodeRow {
     pub id: NodeId,
     pub address: String,
     pub rack: Option<String>,
-    pub state: State,
+    pub state: NodeCondition,
     pub voter: bool,
     pub leaders: usize,
     pub replicas: usize,
@@ -59,12 +59,12 @@ pub struct Node {
 /// `admin` is `" --admin 10.0.0.1:9094"` and `bootstrap` is `" -b 10.0.0.1:9092"`. A field is empty if its address is
 /// the default.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Addresses {
+pub struct AddressFlags {
     admin: String,
     bootstrap: String,
 }
 
-impl Addresses {
+impl AddressFlags {
     pub fn of(config: &Config) -> Self {
         // Certificates name hosts, so the addresses have to come with the login, from the operator's context.
         if config.admin_access() == AdminAccess::Login {
@@ -90,54 +90,55 @@ impl Addresses {
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum Severity {
+enum ProblemSeverity {
     Critical,
     Warning,
     Notice,
 }
 
-use Severity::{Critical, Notice, Warning};
+use ProblemSeverity::{Critical, Notice, Warning};
 
 #[derive(Debug, Serialize)]
-pub struct Problem {
-    severity: Severity,
+pub struct ClusterProblem {
+    severity: ProblemSeverity,
     title: String,
     detail: String,
-    remedies: Vec<Remedy>,
+    remedies: Vec<ProblemRemedy>,
 }
 
 #[derive(Debug, Serialize)]
-struct Remedy {
+struct ProblemRemedy {
     when: &'static str,
     command: String,
 }
 
-impl Problem {
-    fn new(severity: Severity, title: impl Into<String>, detail: impl Into<String>) -> Self {
+impl ClusterProblem {
+    fn new(severity: ProblemSeverity, title: impl Into<String>, detail: impl Into<String>) -> Self {
         Self { severity, title: title.into(), detail: detail.into(), remedies: Vec::new() }
     }
 
     fn remedy(mut self, when: &'static str, command: impl Into<String>) -> Self {
-        self.remedies.push(Remedy { when, command: command.into() });
+        self.remedies.push(ProblemRemedy { when, command: command.into() });
         self
     }
 }
 
-pub struct Facts<'a> {
+pub struct DiagnosisInput<'a> {
     pub image: &'a Image,
-    pub nodes: &'a [Node],
+    pub nodes: &'a [NodeRow],
     pub has_controller: bool,
     /// The reason why this node is not ready, if there is one.
     pub waits_for: Option<&'a str>,
-    pub survey: &'a Survey,
-    pub addresses: &'a Addresses,
+    pub survey: &'a DamageSurvey,
+    pub addresses: &'a AddressFlags,
 }
 
-impl Facts<'_> {
+impl DiagnosisInput<'_> {
     /// Returns the counts of unhealthy partitions, and the cluster's problems. The most severe problems come first.
     /// Within one severity, causes come before their effects.
-    pub fn diagnose(&self, of_bucket: Option<Problem>) -> (Health, Vec<Problem>) {
-        let mut problems: Vec<Problem> = self.nodes.iter().filter_map(|node| self.of_state(node)).collect();
+    pub fn diagnose(&self, of_bucket: Option<ClusterProblem>) -> (TopicHealth, Vec<ClusterProblem>) {
+        let mut problems: Vec<ClusterProblem> =
+            self.nodes.iter().filter_map(|node| self.of_state(node)).collect();
         problems.extend(self.of_controller());
         problems.extend(of_bucket);
         problems.extend(self.of_disks());
@@ -165,13 +166,15 @@ impl Facts<'_> {
         format!("highwater {words}{}", self.addresses.bootstrap)
     }
 
-    fn of_controller(&self) -> Option<Problem> {
+    fn of_controller(&self) -> Option<ClusterProblem> {
         let problem = match self.waits_for {
-            Some(what) => {
-                Problem::new(Critical, "This node is not ready", format!("It serves no clients yet: {what}."))
-            }
+            Some(what) => ClusterProblem::new(
+                Critical,
+                "This node is not ready",
+                format!("It serves no clients yet: {what}."),
+            ),
             None if self.has_controller => return None,
-            None => Problem::new(
+            None => ClusterProblem::new(
                 Critical,
                 "There is no controller",
                 "No partition can change its leader until a majority of the voters run and reach each other.",
@@ -181,21 +184,22 @@ impl Facts<'_> {
         Some(problem.remedy("See which nodes are missing, then start them", self.by_admin(command)))
     }
 
-    fn of_state(&self, node: &Node) -> Option<Problem> {
-        let Node { id, address, .. } = node;
-        let problem =
-            |severity, what: &str, detail: &str| Problem::new(severity, format!("Node {id} {what}"), detail);
+    fn of_state(&self, node: &NodeRow) -> Option<ClusterProblem> {
+        let NodeRow { id, address, .. } = node;
+        let problem = |severity, what: &str, detail: &str| {
+            ClusterProblem::new(severity, format!("Node {id} {what}"), detail)
+        };
         let gone = |what, detail: String| {
             problem(Critical, what, &detail).remedy("On its host, start it if it has stopped", START)
         };
         Some(match node.state {
-            State::Up => return None,
-            State::Unreachable => {
+            NodeCondition::Up => return None,
+            NodeCondition::Unreachable => {
                 let led = counted(node.leaders, "partition");
                 gone("does not answer", format!("It runs at {address} and leads {led}. Others take over once the controller has fenced it."))
                     .remedy("On its host, read its log", READ_LOG)
             }
-            State::Down => {
+            NodeCondition::Down => {
                 let held = counted(node.replicas, "replica");
                 gone(
                     "is down",
@@ -207,33 +211,35 @@ impl Facts<'_> {
                 )
                 .remedy("If it is gone for good", self.by_admin(&format!("cluster remove {id}")))
             }
-            State::Starting => problem(
+            NodeCondition::Starting => problem(
                 Warning,
                 "is not serving yet",
                 "It is fenced until it has recovered its logs and reached the controller.",
             )
             .remedy("If this lasts, read the log on its host", READ_LOG),
-            State::Stopping => problem(Notice, "is stopping", "It is handing its partitions to other nodes."),
-            State::Drained => {
+            NodeCondition::Stopping => {
+                problem(Notice, "is stopping", "It is handing its partitions to other nodes.")
+            }
+            NodeCondition::Drained => {
                 problem(Notice, "is drained", "Other nodes lead in its place, and it gets no new replicas.")
                     .remedy("When the maintenance is over", self.by_admin(&format!("cluster undrain {id}")))
             }
         })
     }
 
-    fn of_removed(&self) -> Option<Problem> {
+    fn of_removed(&self) -> Option<ClusterProblem> {
         let is_removed = |id| !self.image.serves(id) && self.nodes.iter().all(|node| node.id != id);
         let (id, load) = self.image.loads().find(|(id, _)| is_removed(*id))?;
         let left = counted(load.replicas as usize, "replica");
         let detail =
             format!("Other nodes have yet to take {left}. If too few nodes are left for that, add one.");
         let problem =
-            Problem::new(Warning, format!("Node {id} was removed, but is not replaced yet"), detail);
+            ClusterProblem::new(Warning, format!("Node {id} was removed, but is not replaced yet"), detail);
         Some(problem.remedy("On a new host, with a new node id and the same seeds", START))
     }
 
     /// Returns a problem if any disk is low on space. Disks tend to fill together, so only the fullest is described.
-    fn of_disks(&self) -> Option<Problem> {
+    fn of_disks(&self) -> Option<ClusterProblem> {
         let free = |figures: &NodeFigures| figures.disk_free_bytes as f64 / figures.disk_bytes as f64;
         let all = self.nodes.iter().filter_map(|node| Some((node.id, node.figures.as_ref()?)));
         let low: Vec<_> =
@@ -246,18 +252,21 @@ impl Facts<'_> {
             detail += &format!(" Space is also low on {}.", counted(low.len() - 1, "other node"));
         }
         let shorten = self.by_kafka("topic alter TOPIC --set retention.ms=86400000");
-        let problem =
-            Problem::new(if free(fullest) < DISK_CRITICAL { Critical } else { Warning }, title, detail)
-                .remedy("Find the largest topics", self.by_admin("cluster disk"))
-                .remedy("Delete a topic's records that are older than a day", shorten);
+        let problem = ClusterProblem::new(
+            if free(fullest) < DISK_CRITICAL { Critical } else { Warning },
+            title,
+            detail,
+        )
+        .remedy("Find the largest topics", self.by_admin("cluster disk"))
+        .remedy("Delete a topic's records that are older than a day", shorten);
         Some(problem)
     }
 
-    fn of_cores(&self, id: NodeId, figures: &NodeFigures) -> Vec<Problem> {
+    fn of_cores(&self, id: NodeId, figures: &NodeFigures) -> Vec<ClusterProblem> {
         let first =
             |is: fn(&CoreFigures) -> bool| figures.cores.iter().find(|core| is(core)).map(|core| core.shard);
         let silent = first(|core| core.is_silent).map(|shard| {
-            Problem::new(
+            ClusterProblem::new(
                 Critical,
                 format!("Core {shard} of node {id} does not answer"),
                 "Its thread is stuck or gets no processor time.",
@@ -265,7 +274,7 @@ impl Facts<'_> {
             .remedy("Let other nodes lead", self.by_admin(&format!("cluster drain {id}")))
         });
         let saturated = first(|core| core.busy >= SATURATED).map(|shard| {
-            Problem::new(
+            ClusterProblem::new(
                 Warning,
                 format!("Core {shard} of node {id} is saturated"),
                 "Requests queue up there. The view Cores shows its busiest partitions.",
@@ -275,7 +284,7 @@ impl Facts<'_> {
         [silent, saturated].into_iter().flatten().collect()
     }
 
-    fn of_follower(&self, id: NodeId) -> Option<Problem> {
+    fn of_follower(&self, id: NodeId) -> Option<ClusterProblem> {
         let streams = self.nodes.iter().flat_map(|node| &node.figures).flat_map(|figures| &figures.streams);
         let lag_us = streams.filter(|stream| stream.to.node == id).map(|stream| stream.to.lag_us).max()?;
         (lag_us >= SLOW_US).then(|| {
@@ -283,7 +292,7 @@ impl Facts<'_> {
             let detail = format!(
                 "It is {seconds:.1} s behind and still in the ISR, so producers with acks=all wait for it."
             );
-            Problem::new(Warning, format!("Node {id} is a slow follower"), detail)
+            ClusterProblem::new(Warning, format!("Node {id} is a slow follower"), detail)
                 .remedy("On its host, check the disk and the kernel", "highwater tune check")
                 .remedy(
                     "Move its replicas to other nodes",
@@ -292,22 +301,27 @@ impl Facts<'_> {
         })
     }
 
-    fn of_partitions(&self, problems: &mut Vec<Problem>) -> Health {
-        let topics: Vec<(&Topic, Health)> = self
+    fn of_partitions(&self, problems: &mut Vec<ClusterProblem>) -> TopicHealth {
+        let topics: Vec<(&Topic, TopicHealth)> = self
             .image
             .topics()
-            .map(|topic| (&**topic, Health::of(self.image, topic, &topic.partitions)))
+            .map(|topic| (&**topic, TopicHealth::of(self.image, topic, &topic.partitions)))
             .collect();
-        let total = |of: fn(&Health) -> usize| topics.iter().map(|(_, health)| of(health)).sum::<usize>();
+        let total =
+            |of: fn(&TopicHealth) -> usize| topics.iter().map(|(_, health)| of(health)).sum::<usize>();
         // Returns the problem and its first topic, if any partition has it.
-        let find = |of: fn(&Health) -> usize, severity, what: &str, effect: &str| {
+        let find = |of: fn(&TopicHealth) -> usize, severity, what: &str, effect: &str| {
             let affected: Vec<&Topic> =
                 topics.iter().filter(|(_, health)| of(health) > 0).map(|(topic, _)| *topic).collect();
             let (first, count) = (*affected.first()?, total(of));
             let title =
                 format!("{} {} {what}", counted(count, "partition"), if count == 1 { "is" } else { "are" });
             Some((
-                Problem::new(severity, title, format!("{effect} Affected topics: {}.", names(&affected))),
+                ClusterProblem::new(
+                    severity,
+                    title,
+                    format!("{effect} Affected topics: {}.", names(&affected)),
+                ),
                 first,
             ))
         };
@@ -339,7 +353,7 @@ impl Facts<'_> {
                 problem.remedy("See which node is behind, and how far", self.by_admin("cluster lag"))
             },
         ));
-        Health {
+        TopicHealth {
             offline: total(|health| health.offline),
             under_min_isr: total(|health| health.under_min_isr),
             under_replicated: total(|health| health.under_replicated),
@@ -348,19 +362,19 @@ impl Facts<'_> {
     }
 
     /// Returns a notice if the cluster has several racks and depends on one of them.
-    pub fn of_racks(&self, outages: &[Outage]) -> Option<Problem> {
+    pub fn of_racks(&self, outages: &[Outage]) -> Option<ClusterProblem> {
         let worst = outages.iter().find(|it| it.stops_all && matches!(it.without, Domain::Rack(_)))?;
         let title = format!("Without {}, the voters have no majority", worst.without);
         let detail = "Its loss would stop every partition. Voters spread by themselves once nodes that may vote run in three racks.";
         Some(
-            Problem::new(Notice, title, detail)
+            ClusterProblem::new(Notice, title, detail)
                 .remedy("See what each node and rack would stop", self.by_admin("cluster status")),
         )
     }
 
-    fn of_pause(&self) -> Option<Problem> {
+    fn of_pause(&self) -> Option<ClusterProblem> {
         self.image.balance.is_paused.then(|| {
-            Problem::new(
+            ClusterProblem::new(
                 Notice,
                 "Balancing is paused",
                 "No replica leaves a dead node or a full disk by itself.",
@@ -369,7 +383,7 @@ impl Facts<'_> {
         })
     }
 
-    fn of_balance(&self) -> Option<Problem> {
+    fn of_balance(&self) -> Option<ClusterProblem> {
         let candidates = || self.nodes.iter().filter(|node| self.image.can_lead(node.id));
         let (most, least) =
             (candidates().max_by_key(|node| node.leaders)?, candidates().min_by_key(|node| node.leaders)?);
@@ -378,7 +392,7 @@ impl Facts<'_> {
                 "Node {} leads {} partitions, and node {} leads {}.",
                 most.id, most.leaders, least.id, least.leaders
             );
-            Problem::new(Notice, "Leadership is uneven", detail)
+            ClusterProblem::new(Notice, "Leadership is uneven", detail)
                 .remedy("Show a plan; --execute carries it out", self.by_admin("cluster rebalance"))
         })
     }
@@ -409,7 +423,7 @@ mod tests {
     use super::super::query::StreamFigures;
     use super::*;
     use crate::metadata::image::NodeInfo;
-    use crate::runtime::damage::Silence;
+    use crate::runtime::damage::NoReportReason;
     use crate::runtime::damage::tests::{damaged, survey, whole};
 
     /// Returns an image with one partition per `(ISR, replicas being added)` pair. Every partition is on nodes 1 to 3.
@@ -437,22 +451,28 @@ mod tests {
         image
     }
 
-    fn node(id: u32, state: State) -> Node {
-        Node { id: NodeId(id), state, figures: Some(NodeFigures::default()), ..Node::default() }
+    fn node(id: u32, state: NodeCondition) -> NodeRow {
+        NodeRow { id: NodeId(id), state, figures: Some(NodeFigures::default()), ..NodeRow::default() }
     }
 
-    fn titles(image: &Image, nodes: &[Node], has_controller: bool) -> Vec<String> {
-        let problems = problems(image, nodes, has_controller, &Survey::default());
+    fn titles(image: &Image, nodes: &[NodeRow], has_controller: bool) -> Vec<String> {
+        let problems = problems(image, nodes, has_controller, &DamageSurvey::default());
         problems.into_iter().map(|problem| problem.title).collect()
     }
 
     /// Returns the problems. Also checks that the CLI accepts every suggested command.
-    fn problems(image: &Image, nodes: &[Node], has_controller: bool, survey: &Survey) -> Vec<Problem> {
-        let addresses = &Addresses { admin: " --admin h:1".into(), bootstrap: " -b h:2".into() };
+    fn problems(
+        image: &Image,
+        nodes: &[NodeRow],
+        has_controller: bool,
+        survey: &DamageSurvey,
+    ) -> Vec<ClusterProblem> {
+        let addresses = &AddressFlags { admin: " --admin h:1".into(), bootstrap: " -b h:2".into() };
         let (_, problems) =
-            Facts { image, nodes, has_controller, waits_for: None, survey, addresses }.diagnose(None);
+            DiagnosisInput { image, nodes, has_controller, waits_for: None, survey, addresses }
+                .diagnose(None);
         #[cfg(feature = "cli")]
-        for Remedy { command, .. } in problems.iter().flat_map(|problem| &problem.remedies) {
+        for ProblemRemedy { command, .. } in problems.iter().flat_map(|problem| &problem.remedies) {
             if command.starts_with("highwater ") {
                 <crate::cli::Cli as clap::Parser>::try_parse_from(command.split(' ')).expect(command);
             }
@@ -476,7 +496,7 @@ mod tests {
             ["highwater log verify --admin h:1", "highwater partition accept-loss --admin h:1 -- --all:0"]
         );
         assert_eq!(
-            steps(Err(Silence::Down)),
+            steps(Err(NoReportReason::Down)),
             [START, "highwater partition accept-loss --force --admin h:1 -- --all:0"]
         );
     }
@@ -486,7 +506,8 @@ mod tests {
         let mut survey = survey([whole(), whole(), whole()]);
         let counts = survey.nodes.get_mut(&NodeId(2)).unwrap();
         (counts.repairs, counts.set_aside_offsets) = (1, 5);
-        let problems = problems(&image(&[]), &[node(1, State::Up), node(2, State::Up)], true, &survey);
+        let problems =
+            problems(&image(&[]), &[node(1, NodeCondition::Up), node(2, NodeCondition::Up)], true, &survey);
         let problems: Vec<_> = problems.iter().map(|problem| (problem.severity, &*problem.title)).collect();
         assert_eq!(
             problems,
@@ -496,7 +517,7 @@ mod tests {
 
     #[test]
     fn a_move_is_no_problem_and_uneven_leadership_waits_for_its_end() {
-        let nodes = [Node { leaders: 9, ..node(1, State::Up) }, node(2, State::Up)];
+        let nodes = [NodeRow { leaders: 9, ..node(1, NodeCondition::Up) }, node(2, NodeCondition::Up)];
         assert!(titles(&image(&[(&[1, 2], &[3])]), &nodes, true).is_empty());
         assert_eq!(titles(&image(&[(&[1, 2, 3], &[])]), &nodes, true), ["Leadership is uneven"]);
     }
@@ -504,7 +525,11 @@ mod tests {
     #[test]
     fn causes_come_before_their_effects() {
         let image = image(&[(&[], &[]), (&[1], &[]), (&[1, 2], &[]), (&[1, 2], &[])]);
-        let nodes = [node(1, State::Drained), node(2, State::Unreachable), node(3, State::Down)];
+        let nodes = [
+            node(1, NodeCondition::Drained),
+            node(2, NodeCondition::Unreachable),
+            node(3, NodeCondition::Down),
+        ];
         let expected = [
             "Node 2 does not answer",
             "Node 3 is down",
@@ -529,7 +554,8 @@ mod tests {
             streams: vec![stream],
             ..NodeFigures::default()
         };
-        let nodes = [Node { figures: Some(figures), ..node(1, State::Up) }, node(2, State::Up)];
+        let nodes =
+            [NodeRow { figures: Some(figures), ..node(1, NodeCondition::Up) }, node(2, NodeCondition::Up)];
         let expected = [
             "Node 1 has damaged records",
             "Core 0 of node 1 does not answer",

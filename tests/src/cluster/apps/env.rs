@@ -18,11 +18,11 @@ use highwater_shards::mail::{Answer, Op, PartitionError, Token};
 use highwater_shards::time::Instant;
 use tokio::sync::oneshot;
 
-use super::executor::Executor;
-use crate::checkers::{Verdict, Violation, broken};
+use super::executor::SimExecutor;
+use crate::checkers::{CheckResult, Violation, broken};
 use crate::clocks;
 use crate::config::Config;
-use crate::net::{Net, index_of};
+use crate::net::{SimNet, index_of};
 use crate::rng::Rng;
 use crate::world::{Counts, Intervention};
 
@@ -35,7 +35,7 @@ const PATIENCE: Duration = Duration::from_millis(1500);
 const PROGRESS_MAX: Duration = Duration::from_secs(40);
 
 /// What the control planes carry out once no task is ready.
-pub enum Effect {
+pub enum TaskEffect {
     World(Intervention),
     Request(usize, LocalId, Request),
     /// Commits an entry of the metadata log, as an operator.
@@ -43,10 +43,10 @@ pub enum Effect {
     Tell(String),
 }
 
-pub struct Env {
+pub struct TaskEnv {
     pub config: Config,
-    pub executor: Executor,
-    pub net: RefCell<Net>,
+    pub executor: SimExecutor,
+    pub net: RefCell<SimNet>,
     /// The committed metadata, and what each node has applied of it.
     pub newest: RefCell<Arc<Image>>,
     pub images: RefCell<Vec<Arc<Image>>>,
@@ -56,7 +56,7 @@ pub struct Env {
     pub is_traced: Cell<bool>,
     /// Whether a shard's turn has made a task ready.
     pub has_work: Cell<bool>,
-    pub effects: RefCell<Vec<Effect>>,
+    pub effects: RefCell<Vec<TaskEffect>>,
     pub answers: RefCell<BTreeMap<(usize, Token), oneshot::Sender<Answer>>>,
     pub replies: RefCell<BTreeMap<(usize, u64), oneshot::Sender<Reply>>>,
     pub violation: RefCell<Option<Violation>>,
@@ -64,14 +64,14 @@ pub struct Env {
     rng: RefCell<Rng>,
 }
 
-impl Env {
+impl TaskEnv {
     pub fn new(config: &Config) -> Rc<Self> {
         let (newest, load_until, is_traced, has_work, effects, answers, replies, violation, counts) =
             Default::default();
         Rc::new(Self {
             config: config.clone(),
-            executor: Executor::new(),
-            net: Net::new(config.nodes).into(),
+            executor: SimExecutor::new(),
+            net: SimNet::new(config.nodes).into(),
             newest,
             images: RefCell::new((0..config.nodes).map(|_| Arc::default()).collect()),
             has_faults: true.into(),
@@ -177,7 +177,7 @@ impl Env {
         }
     }
 
-    pub fn judge(&self, verdict: Verdict) {
+    pub fn judge(&self, verdict: CheckResult) {
         if let Err(violation) = verdict {
             self.has_work.set(true);
             self.violation.borrow_mut().get_or_insert(violation);
@@ -189,11 +189,11 @@ impl Env {
     }
 
     pub fn tell(&self, line: impl FnOnce() -> String) {
-        self.effects.borrow_mut().extend(self.is_traced.get().then(line).map(Effect::Tell));
+        self.effects.borrow_mut().extend(self.is_traced.get().then(line).map(TaskEffect::Tell));
     }
 
     pub fn intervene(&self, intervention: Intervention) {
-        self.effects.borrow_mut().push(Effect::World(intervention));
+        self.effects.borrow_mut().push(TaskEffect::World(intervention));
     }
 
     pub fn image(&self) -> Arc<Image> {
@@ -223,7 +223,7 @@ impl Env {
 
     pub async fn commit(&self, commands: Vec<Command>) {
         self.tell(|| format!("an operator commits {commands:?}"));
-        self.effects.borrow_mut().push(Effect::Commit(commands));
+        self.effects.borrow_mut().push(TaskEffect::Commit(commands));
         self.sleep(MS).await;
     }
 
@@ -232,7 +232,7 @@ impl Env {
         self.is_up(node).then_some(())?;
         let (id, (sender, reply)) = (OF_APPS | self.executor.number(), oneshot::channel());
         self.replies.borrow_mut().insert((node, id), sender);
-        self.effects.borrow_mut().push(Effect::Request(node, LocalId(id), request));
+        self.effects.borrow_mut().push(TaskEffect::Request(node, LocalId(id), request));
         self.within(PATIENCE, reply).await?.ok()
     }
 

@@ -17,31 +17,31 @@ impl Wake for TaskWaker {
     }
 }
 
-struct Task {
+struct SimTask {
     /// The node with which it pauses and dies.
     node: Option<usize>,
     waker: Waker,
     future: LocalBoxFuture<'static, ()>,
 }
 
-pub struct Executor {
+pub struct SimExecutor {
     pub now: Cell<Instant>,
-    tasks: RefCell<BTreeMap<u64, Task>>,
+    tasks: RefCell<BTreeMap<u64, SimTask>>,
     timers: RefCell<BTreeMap<(Instant, u64), Waker>>,
     ready: (mpsc::Sender<u64>, mpsc::Receiver<u64>),
     last: Cell<u64>,
 }
 
 /// Cancels the timer of a sleep that is dropped.
-struct Timer<'a>(&'a Executor, (Instant, u64));
+struct SleepGuard<'a>(&'a SimExecutor, (Instant, u64));
 
-impl Drop for Timer<'_> {
+impl Drop for SleepGuard<'_> {
     fn drop(&mut self) {
         self.0.timers.borrow_mut().remove(&self.1);
     }
 }
 
-impl Executor {
+impl SimExecutor {
     pub fn new() -> Self {
         let (now, tasks, timers, last) = Default::default();
         Self { now, tasks, timers, ready: mpsc::channel(), last }
@@ -57,7 +57,7 @@ impl Executor {
         let id = self.number();
         let waker = Waker::from(Arc::new(TaskWaker(id, self.ready.0.clone())));
         waker.wake_by_ref();
-        self.tasks.borrow_mut().insert(id, Task { node, waker, future });
+        self.tasks.borrow_mut().insert(id, SimTask { node, waker, future });
     }
 
     /// Ends the tasks of a node, or with `None` all. No task may call this.
@@ -66,7 +66,7 @@ impl Executor {
     }
 
     pub async fn sleep_until(&self, until: Instant) {
-        let timer = Timer(self, (until, self.number()));
+        let timer = SleepGuard(self, (until, self.number()));
         std::future::poll_fn(|cx| {
             if self.now.get() >= until {
                 return Poll::Ready(());

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use highwater::metadata::image::Image;
 use highwater::metadata::request::{Reply, Request};
-use highwater_host::snapshots::{Link, SnapshotJob, SnapshotLog, SnapshotWork};
-use highwater_host::{Driver, HostMail, Queues, Services, ShardHost};
-use highwater_services::replica::Done;
+use highwater_host::snapshots::{SnapshotJob, SnapshotLink, SnapshotLog, SnapshotWork};
+use highwater_host::{HostDriver, HostMail, QueuesGuest, ServicesGuest, ShardHost};
+use highwater_services::replica::SnapshotJobResult;
 use highwater_services::snapshot;
-use highwater_shards::host::{Host, HostInput, HostOutput, ShardState};
+use highwater_shards::host::{Host, HostContext, HostInput, HostOutput};
 use highwater_shards::ids::{NodeId, PartitionId, ShardId};
 use highwater_shards::mail::{Answer, Op, Token};
 use highwater_shards::shard::BoxedHost;
@@ -22,15 +22,15 @@ use highwater_shards::time::Instant;
 use super::{Workloads, services};
 use crate::clocks;
 use crate::front::SimFront;
-use crate::net::{Standing, index_of, node_id};
-use crate::wire::Metadata;
+use crate::net::{ProcessState, index_of, node_id};
+use crate::wire::ScriptedMetadata;
 use crate::world::Intervention;
 
 /// What the hosts of a node share during one of its incarnations.
 struct HostNode {
     apps: Rc<Workloads>,
     node: usize,
-    standing: Standing,
+    standing: ProcessState,
     /// The node's wall clock at the start of the run.
     date_ms: i64,
     clock: Cell<Instant>,
@@ -38,7 +38,7 @@ struct HostNode {
 }
 
 /// Returns the host of each shard of a node that starts.
-pub fn hosts(apps: &Rc<Workloads>, node: usize, standing: Standing) -> Vec<BoxedHost<SimFront>> {
+pub fn hosts(apps: &Rc<Workloads>, node: usize, standing: ProcessState) -> Vec<BoxedHost<SimFront>> {
     let (config, shards) = (&apps.env.config, apps.env.config.shards[node]);
     let date_ms = clocks::date_ms(config.seed) + apps.env.skew_ms(node);
     let mail = RefCell::new((0..shards).map(|_| VecDeque::new()).collect());
@@ -48,9 +48,12 @@ pub fn hosts(apps: &Rc<Workloads>, node: usize, standing: Standing) -> Vec<Boxed
     let host = |shard| {
         let driver = Box::new(SimDriver(Rc::clone(&shared), shard));
         let mut host = ShardHost::new(node_id(node), shard, driver, apps.queues.bytes_max);
-        host.add(Box::new(Services::new(BTreeMap::from([(services::SERVICE.into(), Arc::clone(&program))]))));
-        host.add(Box::new(Queues::new(apps.queues.limits[node])));
-        Box::new(Watched(host, Rc::clone(&shared))) as BoxedHost<SimFront>
+        host.add(Box::new(ServicesGuest::new(BTreeMap::from([(
+            services::SERVICE.into(),
+            Arc::clone(&program),
+        )]))));
+        host.add(Box::new(QueuesGuest::new(apps.queues.limits[node])));
+        Box::new(WatchedHost(host, Rc::clone(&shared))) as BoxedHost<SimFront>
     };
     (0..shards).map(ShardId).map(host).collect()
 }
@@ -80,18 +83,18 @@ impl HostNode {
             SnapshotWork::Save { save, .. } => {
                 let (is_stored, mut bytes) = (save.is_stored, Vec::new());
                 let (state, mut saved) = save.write(&mut bytes);
-                report(Done::Returned(state));
+                report(SnapshotJobResult::Returned(state));
                 if is_stored && let Ok(written) = saved {
                     saved =
                         self.block_on(snapshots, |log| snapshot::store(written, &mut &bytes[..], log)).await;
                     saved.iter().for_each(|saved| self.apps.services.on_stored(partition, saved.mark));
                 }
-                report(Done::Saved(saved.map_err(|error| error.to_string())));
+                report(SnapshotJobResult::Saved(saved.map_err(|error| error.to_string())));
             }
             SnapshotWork::Load(load) => {
                 let loaded = self.block_on(snapshots, |log| load.read(log)).await;
                 env.counts().snapshots_loaded += u64::from(loaded.is_ok());
-                report(Done::Loaded(loaded.map_err(|error| error.to_string())));
+                report(SnapshotJobResult::Loaded(loaded.map_err(|error| error.to_string())));
             }
             SnapshotWork::Free(_) => {}
         }
@@ -107,11 +110,11 @@ impl HostNode {
             let leader = env.image_of(self.node).partition(partition).and_then(|state| state.leader);
             let answer = match (link.blocked.take(), leader) {
                 (None, _) => return outcome,
-                (Some(Blocked::Op(op)), Some(leader)) => {
+                (Some(BlockedOn::Op(op)), Some(leader)) => {
                     Some(env.send(Some(self.node), (index_of(leader), partition), op).await)
                 }
-                (Some(Blocked::Op(_)), None) => None,
-                (Some(Blocked::Sleep(time)), _) => {
+                (Some(BlockedOn::Op(_)), None) => None,
+                (Some(BlockedOn::Sleep(time)), _) => {
                     env.sleep(time).await;
                     None
                 }
@@ -121,7 +124,7 @@ impl HostNode {
     }
 }
 
-enum Blocked {
+enum BlockedOn {
     Op(Op),
     Sleep(Duration),
 }
@@ -130,11 +133,11 @@ struct ReplayedLink {
     /// The start, and then the end of each blocking call so far.
     outcomes: Vec<(Instant, Option<Answer>)>,
     at: usize,
-    blocked: Option<Blocked>,
+    blocked: Option<BlockedOn>,
 }
 
 impl ReplayedLink {
-    fn replay(&mut self, call: Blocked) -> Option<Option<Answer>> {
+    fn replay(&mut self, call: BlockedOn) -> Option<Option<Answer>> {
         let Some((_, answer)) = self.outcomes.get(self.at + 1) else {
             self.blocked.get_or_insert(call);
             return None;
@@ -150,23 +153,23 @@ impl fmt::Display for ReplayedLink {
     }
 }
 
-impl Link for ReplayedLink {
+impl SnapshotLink for ReplayedLink {
     fn now(&self) -> Instant {
         self.outcomes[self.at].0
     }
 
     fn sleep(&mut self, time: Duration) -> bool {
-        self.replay(Blocked::Sleep(time)).is_some()
+        self.replay(BlockedOn::Sleep(time)).is_some()
     }
 
     fn run(&mut self, op: Op) -> Result<Answer, String> {
-        self.replay(Blocked::Op(op)).flatten().ok_or_else(|| "it has no leader".into())
+        self.replay(BlockedOn::Op(op)).flatten().ok_or_else(|| "it has no leader".into())
     }
 }
 
 struct SimDriver(Rc<HostNode>, ShardId);
 
-impl Driver for SimDriver {
+impl HostDriver for SimDriver {
     fn is_ready(&self) -> bool {
         true
     }
@@ -176,7 +179,7 @@ impl Driver for SimDriver {
     }
 
     fn wall_ms(&self) -> i64 {
-        let Standing { born, uptime, .. } = self.0.standing;
+        let ProcessState { born, uptime, .. } = self.0.standing;
         self.0.date_ms
             + self.0.apps.services.jump_ms(self.0.node)
             + clocks::wall_ms(born + self.now().since(Instant::ZERO + uptime))
@@ -209,19 +212,19 @@ impl Driver for SimDriver {
     }
 }
 
-struct Watched(ShardHost, Rc<HostNode>);
+struct WatchedHost(ShardHost, Rc<HostNode>);
 
-impl Host<Arc<Metadata>, Request, Reply> for Watched {
+impl Host<Arc<ScriptedMetadata>, Request, Reply> for WatchedHost {
     fn handle(
         &mut self,
-        shard: &ShardState<'_, Arc<Metadata>>,
+        shard: &HostContext<'_, Arc<ScriptedMetadata>>,
         input: HostInput<Reply>,
         outputs: &mut VecDeque<HostOutput<Request>>,
     ) {
         let (Self(host, own), view) = (self, &shard.view.image);
-        let (&ShardState { now, is_serving, may_lead, .. }, earlier) = (shard, outputs.len());
+        let (&HostContext { now, is_serving, may_lead, .. }, earlier) = (shard, outputs.len());
         own.clock.set(now);
-        host.handle(&ShardState { now, view, is_serving, may_lead }, input, outputs);
+        host.handle(&HostContext { now, view, is_serving, may_lead }, input, outputs);
         for output in outputs.range(earlier..) {
             if let HostOutput::Submit(.., partition, op) = output {
                 own.on_op(view, *partition, op);

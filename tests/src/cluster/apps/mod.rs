@@ -22,28 +22,28 @@ use highwater::metadata::image::Image;
 use highwater::metadata::request::Reply;
 use highwater::metadata::slots::TRANSACTIONS_TOPIC;
 use highwater_shards::ids::ShardId;
-use highwater_shards::mail::tier::Notice;
+use highwater_shards::mail::tier::TierNotice;
 use highwater_shards::mail::{Answer, Token};
 use highwater_shards::shard::BoxedHost;
 use highwater_shards::time::Instant;
 
-pub use self::env::{Effect, OF_APPS};
-use self::env::{Env, MS};
+use self::env::{MS, TaskEnv};
+pub use self::env::{OF_APPS, TaskEffect};
 use self::queues::QueueLoad;
 use self::services::ServiceLoad;
 use self::tier::TierLoad;
 pub use self::tier::restore_alone;
-use super::controls::Event;
-use super::plane::Cx;
+use super::controls::SimClusterEvent;
+use super::plane::ClusterCx;
 use crate::checkers::Violation;
 use crate::config::Config;
 use crate::front::SimFront;
 use crate::judge::Judge as _;
-use crate::net::Standing;
+use crate::net::ProcessState;
 use crate::world::{Counts, Intervention};
 
 pub struct Workloads {
-    env: Rc<Env>,
+    env: Rc<TaskEnv>,
     services: ServiceLoad,
     queues: Rc<QueueLoad>,
     tier: Rc<TierLoad>,
@@ -101,7 +101,7 @@ impl Workloads {
 /// The control planes' handle to the tasks.
 pub struct Apps {
     all: Rc<Workloads>,
-    /// When the next [`Event::Apps`] comes.
+    /// When the next [`SimClusterEvent::Apps`] comes.
     wakes_at: Option<Instant>,
 }
 
@@ -120,7 +120,7 @@ impl Drop for Apps {
 
 impl Apps {
     pub fn new(config: &Config) -> Self {
-        let env = Env::new(config);
+        let env = TaskEnv::new(config);
         let (services, queues, tier) = (ServiceLoad::new(&env), QueueLoad::new(&env), TierLoad::new(&env));
         Self {
             all: Rc::new(Workloads { env, services, queues, tier, is_over: Cell::new(false) }),
@@ -134,7 +134,7 @@ impl Apps {
     }
 
     /// Starts a node's threads, and returns the hosts of its shards.
-    pub fn start(&self, node: usize, standing: Standing) -> Vec<BoxedHost<SimFront>> {
+    pub fn start(&self, node: usize, standing: ProcessState) -> Vec<BoxedHost<SimFront>> {
         if self.all.env.config.apps.bucket {
             self.all.tier.start(node);
         }
@@ -164,7 +164,7 @@ impl Apps {
         let env = &self.all.env;
         env.has_work.set(true);
         if let Answer::Tier(notice) = &answer
-            && let Notice::Job(to, partition, job) = Notice::clone(notice)
+            && let TierNotice::Job(to, partition, job) = TierNotice::clone(notice)
         {
             self.all.tier.on_job((node, shard), to, partition, job);
         } else if let Some(asker) = env.answers.borrow_mut().remove(&(node, token)) {
@@ -193,7 +193,7 @@ impl Apps {
     }
 
     /// Runs the tasks that are ready, and returns what they ask for.
-    pub fn run(&mut self, cx: &mut Cx<'_>) -> Result<Vec<Effect>, Violation> {
+    pub fn run(&mut self, cx: &mut ClusterCx<'_>) -> Result<Vec<TaskEffect>, Violation> {
         let env = &self.all.env;
         env.net.borrow_mut().copy_from(cx.net);
         env.is_traced.set(cx.judge.story().is_some());
@@ -201,7 +201,7 @@ impl Apps {
         env.has_work.set(false);
         if let Some(due) = due.filter(|due| self.wakes_at.is_none_or(|at| at <= cx.now || *due < at)) {
             self.wakes_at = Some(due);
-            cx.later.push((due, Event::Apps));
+            cx.later.push((due, SimClusterEvent::Apps));
         }
         env.violation.take().map_or_else(|| Ok(env.effects.take()), Err)
     }

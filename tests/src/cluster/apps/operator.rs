@@ -6,25 +6,25 @@ use std::rc::Rc;
 use highwater::metadata::command::{Command, Edit, SetTopicConfig};
 use highwater::metadata::request::{NodeChange, Reply, Request};
 use highwater::metadata::services::snapshots_of;
-use highwater_queues::wire::{Call, Verb, Want};
+use highwater_queues::wire::{QueueCall, QueueRequest, TakeLimits};
 use highwater_shards::batch::BatchWriter;
 use highwater_shards::ids::{NodeId, PartitionId};
 use highwater_shards::mail::Op;
 
-use super::env::{Env, MS};
+use super::env::{MS, TaskEnv};
 use super::queues::{GROUP, JOBS, LETTERS, change};
 use super::services::{OUTPUT, SERVICE};
-use super::topics::Writer;
+use super::topics::TopicWriter;
 use crate::cluster::controls::{prefer_another, reassign, set};
-use crate::config::Damage;
+use crate::config::DamageScope;
 use crate::net::{index_of, node_id};
-use crate::world::{Fault, Intervention};
+use crate::world::{Intervention, SimFault};
 
 /// A queue in the bucket, which is deleted and made again. Its records may go, but it must leave nothing behind.
 pub const SCRATCH: &str = "scratch";
 
-pub async fn meddle(env: &Rc<Env>) {
-    let mut writer = Writer::new(env);
+pub async fn meddle(env: &Rc<TaskEnv>) {
+    let mut writer = TopicWriter::new(env);
     while env.has_faults.get() {
         let jobs = env.partitions(JOBS).pop().map(|partition| partition.topic);
         let ledger =
@@ -56,7 +56,7 @@ pub async fn meddle(env: &Rc<Env>) {
     }
 }
 
-async fn use_scratch(env: &Rc<Env>, writer: &mut Writer) {
+async fn use_scratch(env: &Rc<TaskEnv>, writer: &mut TopicWriter) {
     let Some(partition) = env.partitions(SCRATCH).pop() else {
         env.create(SCRATCH, 1, &[("remote.storage.enable", &env.config.apps.bucket.to_string())]).await;
         let open = |partition: PartitionId| change(GROUP, Edit::Open(Some(partition.topic)));
@@ -65,15 +65,15 @@ async fn use_scratch(env: &Rc<Env>, writer: &mut Writer) {
     let mut batch = BatchWriter::default();
     batch.push(env.wall_ms(), None, Some(&[0xff; 600]), &[]);
     writer.write(partition, batch, &Cell::default()).await;
-    let take = Verb::Take(Want { records: 1, bytes: 1, has_company: false });
-    env.ask_leader(partition, Op::Call(Call::new(GROUP, 1, take).encode())).await;
+    let take = QueueRequest::Take(TakeLimits { records: 1, bytes: 1, has_company: false });
+    env.ask_leader(partition, Op::Call(QueueCall::new(GROUP, 1, take).encode())).await;
     if env.chance(400) {
         env.commit(vec![Command::DeleteTopics(vec![partition.topic])]).await;
     }
 }
 
 /// Gives the lead to another replica than that on `node`, if the one that is drawn is in sync.
-pub async fn elect_other_than(env: &Env, partition: PartitionId, node: usize) {
+pub async fn elect_other_than(env: &TaskEnv, partition: PartitionId, node: usize) {
     let Some(state) = env.image().partition(partition).filter(|state| !state.is_reassigned()).cloned() else {
         return;
     };
@@ -82,7 +82,7 @@ pub async fn elect_other_than(env: &Env, partition: PartitionId, node: usize) {
 }
 
 /// Replaces leaders that do not hear of it, and so go on beside their successors.
-pub async fn depose(env: &Rc<Env>, topics: &[&str]) {
+pub async fn depose(env: &Rc<TaskEnv>, topics: &[&str]) {
     loop {
         env.sleep(env.pace(6)).await;
         let all = Vec::from_iter(topics.iter().flat_map(|name| env.partitions(name)));
@@ -96,19 +96,19 @@ pub async fn depose(env: &Rc<Env>, topics: &[&str]) {
     }
 }
 
-pub async fn depose_one(env: &Env, partition: PartitionId, leader: usize) {
+pub async fn depose_one(env: &TaskEnv, partition: PartitionId, leader: usize) {
     let (controller, lasts) =
         (env.net.borrow().controller(), env.config.session + MS * env.below(500) as u32);
-    env.intervene(Intervention::Fault(Fault::Cut(controller, leader), lasts));
+    env.intervene(Intervention::Fault(SimFault::Cut(controller, leader), lasts));
     elect_other_than(env, partition, leader).await;
 }
 
 /// Replaces the disk of the node that may lose it, or else removes a node and lets it join again as a new one.
-pub async fn change_membership(env: &Rc<Env>) {
+pub async fn change_membership(env: &Rc<TaskEnv>) {
     env.sleep(env.pace(3)).await;
     let config = &env.config;
     let (node, change) = match config.damage {
-        Some(Damage::OneNode(victim)) => (victim, NodeChange::ReplaceDisk),
+        Some(DamageScope::OneNode(victim)) => (victim, NodeChange::ReplaceDisk),
         _ if config.nodes > 3 && config.topics.iter().all(|topic| topic.replicas < config.nodes) => {
             (env.any_node(), NodeChange::Remove)
         }
@@ -147,7 +147,7 @@ pub async fn change_membership(env: &Rc<Env>) {
     .await;
 }
 
-async fn change_node(env: &Env, node: NodeId, change: NodeChange) -> Result<(), String> {
+async fn change_node(env: &TaskEnv, node: NodeId, change: NodeChange) -> Result<(), String> {
     let controller = env.image().controller.map(index_of).ok_or("there is no controller")?;
     match env.request(controller, Request::ChangeNode { node, change, timeout: 60_000 * MS }).await {
         Some(Reply::ChangeNode(Ok(()))) => Ok(()),
@@ -156,7 +156,7 @@ async fn change_node(env: &Env, node: NodeId, change: NodeChange) -> Result<(), 
 }
 
 /// Moves the node's replicas to others, and fails while it has any.
-async fn evacuate(env: &Env, node: NodeId) -> Result<(), String> {
+async fn evacuate(env: &TaskEnv, node: NodeId) -> Result<(), String> {
     let (image, mut outcome, mut moves) = (env.image(), Ok(()), Vec::new());
     for partition in image.topics().flat_map(|topic| env.partitions(&topic.name)) {
         let Some(state) = image.partition(partition).filter(|state| state.replicas.contains(&node)) else {

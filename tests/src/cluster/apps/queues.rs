@@ -13,28 +13,30 @@ use highwater::metadata::group_config::{DEAD_LETTERS, DELIVER_AT_HEADER, ShareSe
 use highwater::metadata::image::Image;
 use highwater::metadata::queues::is_ledger;
 use highwater::metadata::topic_config::TAKES_DEAD_LETTERS;
-use highwater_queues::Limits;
-use highwater_queues::wire::{Acquired, Call, Kind, Reply, Verb, Verdict, Want};
+use highwater_queues::QueueLimits;
+use highwater_queues::wire::{
+    AckRange, AcknowledgeType, AcquiredRange, QueueCall, QueueReply, QueueRequest, TakeLimits,
+};
 use highwater_shards::batch::BatchWriter;
 use highwater_shards::ids::{Offset, PartitionId};
 use highwater_shards::mail::{Answer, Op};
 use highwater_shards::time::Instant;
 
-use super::env::{Env, MS};
+use super::env::{MS, TaskEnv};
 use super::operator::{depose_one, elect_other_than};
-use super::topics::{Writer, delete_before};
+use super::topics::{TopicWriter, delete_before};
 use crate::checkers::batches::{number, offsets, records, split};
-use crate::checkers::queues::{Delivery, Job, NAME, QueueChecker, Tenure};
+use crate::checkers::queues::{LedgerClaim, NAME, ObservedDelivery, ProducedJob, QueueChecker};
 use crate::cluster::controls::{prefer_another, set};
 use crate::net::node_id;
-use crate::world::{Fault, Intervention};
+use crate::world::{Intervention, SimFault};
 
 pub const JOBS: &str = "jobs";
 pub const GROUP: &str = "workers";
 pub const LETTERS: &str = "dlq.jobs";
 /// With this budget, queues take turns for each read.
 const TINY_BYTES: usize = 1 << 10;
-/// What the read and the pages that use up a budget add at most, with [`Limits::SMALL`].
+/// What the read and the pages that use up a budget add at most, with [`QueueLimits::SMALL`].
 const OVERSHOOT_BYTES: usize = 3 << 10;
 /// What the metadata counts for each queue, apart from the budget.
 const QUEUE_BYTES: usize = 4 << 10;
@@ -45,15 +47,15 @@ const OVERDUE_TAKES_MAX: usize = 40;
 const OUTRUN_LEASE_MIN: Duration = Duration::from_secs(1);
 
 pub struct QueueLoad {
-    env: Rc<Env>,
+    env: Rc<TaskEnv>,
     /// Those of each node.
-    pub limits: Vec<&'static Limits>,
+    pub limits: Vec<&'static QueueLimits>,
     /// The budget of each shard's host.
     pub bytes_max: usize,
     is_compacted: bool,
     /// Whether the usual workers rest.
     is_paused: Cell<bool>,
-    jobs: RefCell<Vec<Job>>,
+    jobs: RefCell<Vec<ProducedJob>>,
     checkers: RefCell<BTreeMap<PartitionId, QueueChecker>>,
     /// How many claims to ledgers each node has sent.
     claims: RefCell<Vec<u64>>,
@@ -63,7 +65,7 @@ pub struct QueueLoad {
 
 /// A worker's session with one node.
 #[derive(Clone, Copy)]
-struct Session {
+struct SimWorkerSession {
     worker: u64,
     node: usize,
     partition: PartitionId,
@@ -74,29 +76,29 @@ pub fn change(group: &str, edit: Edit) -> Command {
 }
 
 /// Returns each offset with its delivery count.
-fn each(acquired: &[Acquired]) -> impl Iterator<Item = (u64, u16)> {
+fn each(acquired: &[AcquiredRange]) -> impl Iterator<Item = (u64, u16)> {
     acquired.iter().flat_map(|run| (run.first..=run.last).map(|offset| (offset, run.count)))
 }
 
-fn reply_of(answer: &Answer) -> (Reply, Bytes) {
+fn reply_of(answer: &Answer) -> (QueueReply, Bytes) {
     if let Answer::Called(Ok(bytes)) = answer {
-        Reply::decode(bytes)
+        QueueReply::decode(bytes)
     } else {
-        (Reply::Doubtful, Bytes::new())
+        (QueueReply::Doubtful, Bytes::new())
     }
 }
 
 impl QueueLoad {
-    pub fn new(env: &Rc<Env>) -> Rc<Self> {
+    pub fn new(env: &Rc<TaskEnv>) -> Rc<Self> {
         let (limits, bytes_max) = env.pick(&[
-            (&Limits::USUAL, 1 << 20),
-            (&Limits::SMALL, 1 << 20),
-            (&Limits::SMALL, 12 << 10),
-            (&Limits::SMALL, TINY_BYTES),
+            (&QueueLimits::USUAL, 1 << 20),
+            (&QueueLimits::SMALL, 1 << 20),
+            (&QueueLimits::SMALL, 12 << 10),
+            (&QueueLimits::SMALL, TINY_BYTES),
         ]);
         // Leaders that defer ranges alternate with those that turn them into runs.
         let without_pages = if bytes_max == 1 << 20 { env.pick(&[0, 700]) } else { 0 };
-        let of_node = |_| if env.chance(without_pages) { &Limits::SMALL_WITHOUT_PAGES } else { limits };
+        let of_node = |_| if env.chance(without_pages) { &QueueLimits::SMALL_WITHOUT_PAGES } else { limits };
         let limits = (0..env.config.nodes).map(of_node).collect();
         // An absence leaves a compacted partition with a single replica.
         let is_compacted = !env.config.absences && env.chance(150);
@@ -159,7 +161,7 @@ impl QueueLoad {
         RefMut::map(self.checkers.borrow_mut(), |all| all.entry(partition).or_default())
     }
 
-    fn tenure(&self, node: usize) -> Tenure {
+    fn tenure(&self, node: usize) -> LedgerClaim {
         (node, self.claims.borrow()[node])
     }
 
@@ -172,7 +174,7 @@ impl QueueLoad {
             self.claims.borrow_mut()[node] += 1;
         } else if env.config.apps.deposals && self.settings().is_ordered && env.strikes(25) {
             // This write is lost, and the leader serves its workers for a while yet.
-            let fault = Fault::Isolate { node, unheard: true, deaf: true };
+            let fault = SimFault::Isolate { node, unheard: true, deaf: true };
             env.intervene(Intervention::Fault(fault, 2 * env.config.session));
         }
     }
@@ -217,14 +219,14 @@ impl QueueLoad {
     }
 
     async fn produce(&self) {
-        let (env, mut writer) = (&self.env, Writer::new(&self.env));
+        let (env, mut writer) = (&self.env, TopicWriter::new(&self.env));
         while env.is_loading() {
             self.produce_batch(&mut writer, env.pick(&env.partitions(JOBS))).await;
             env.sleep(env.pace(35)).await;
         }
     }
 
-    async fn produce_batch(&self, writer: &mut Writer, partition: PartitionId) {
+    async fn produce_batch(&self, writer: &mut TopicWriter, partition: PartitionId) {
         let env = &self.env;
         let (delayed, keyless) = (env.pick(&[0, 0, 200, 900]), env.pick(&[100, 100, 900]));
         let job = |_| {
@@ -240,7 +242,7 @@ impl QueueLoad {
     /// Sends jobs with these keys and times as one batch, and returns its offset.
     async fn send(
         &self,
-        writer: &mut Writer,
+        writer: &mut TopicWriter,
         partition: PartitionId,
         jobs: impl IntoIterator<Item = (Option<u8>, i64)>,
     ) -> Option<u64> {
@@ -255,7 +257,7 @@ impl QueueLoad {
                 Some(&id.to_be_bytes()),
                 &headers,
             );
-            self.jobs.borrow_mut().push(Job { id, key, due_ms, visibility: Rc::clone(&visibility) });
+            self.jobs.borrow_mut().push(ProducedJob { id, key, due_ms, visibility: Rc::clone(&visibility) });
             self.checker(partition).keys.extend(key.filter(|_| self.is_compacted).map(|key| (key, id)));
         }
         let ids = first..self.jobs.borrow().len();
@@ -280,7 +282,7 @@ impl QueueLoad {
     /// Hides a few jobs among more for tomorrow than a queue has slots, and sends new ones faster than a worker takes
     /// them. The few must come when they are due. Then it deletes the rest, which must be reported.
     async fn crowd(self: &Rc<Self>, partition: PartitionId) {
-        let (env, mut writer) = (&self.env, Writer::new(&self.env));
+        let (env, mut writer) = (&self.env, TopicWriter::new(&self.env));
         let (due_ms, worker) = (env.wall_ms() + 1500, env.executor.number());
         let end = async || env.eventually(async || env.high_watermark(partition).await).await.0;
         let from = end().await;
@@ -293,7 +295,7 @@ impl QueueLoad {
         let overdue = || self.checker(partition).overdue(&self.settings(), hidden.clone(), due_ms);
         while let Some(offset) = overdue() {
             self.send(&mut writer, partition, [(None, 0); 8]).await;
-            let session = Session { worker, node: env.leader(partition).unwrap_or(0), partition };
+            let session = SimWorkerSession { worker, node: env.leader(partition).unwrap_or(0), partition };
             let (is_due, delivered) = (env.wall_ms() >= due_ms, env.counts().jobs_delivered);
             self.take_and_settle(session).await;
             takes += usize::from(is_due && env.counts().jobs_delivered > delivered);
@@ -314,17 +316,17 @@ impl QueueLoad {
         .await;
     }
 
-    async fn call(self: &Rc<Self>, session: Session, verb: Verb) -> Reply {
-        let Session { worker, node, partition } = session;
+    async fn call(self: &Rc<Self>, session: SimWorkerSession, verb: QueueRequest) -> QueueReply {
+        let SimWorkerSession { worker, node, partition } = session;
         let log_start = self.log_starts.borrow().get(&(node, partition)).copied().unwrap_or(0);
         let (own, asked) = (Rc::clone(self), (self.env.now(), self.tenure(node), log_start));
-        let op = Op::Call(Call::new(GROUP, worker, verb.clone()).encode());
+        let op = Op::Call(QueueCall::new(GROUP, worker, verb.clone()).encode());
         let witness = move |answer: &Answer| {
             let (reply, batches) = reply_of(answer);
             own.env.tell(|| {
                 format!("worker {worker} at node {}, {partition}: {verb:?} gets {reply:?}", node_id(node))
             });
-            if let Reply::Taken { acquired, .. } = reply {
+            if let QueueReply::Taken { acquired, .. } = reply {
                 own.on_taken(session, asked, &acquired, &batches);
             }
         };
@@ -333,9 +335,9 @@ impl QueueLoad {
 
     fn on_taken(
         &self,
-        Session { worker, node, partition }: Session,
-        (asked, tenure, log_start): (Instant, Tenure, u64),
-        acquired: &[Acquired],
+        SimWorkerSession { worker, node, partition }: SimWorkerSession,
+        (asked, tenure, log_start): (Instant, LedgerClaim, u64),
+        acquired: &[AcquiredRange],
         batches: &[u8],
     ) {
         let (env, settings, mut found) = (&self.env, self.settings(), Vec::new());
@@ -352,7 +354,7 @@ impl QueueLoad {
         for ((offset, count), (_, id)) in each(acquired).zip(found) {
             let job = &self.jobs.borrow()[id.expect("only jobs are delivered")];
             let delivery =
-                Delivery { offset, count, worker, asked, now: env.now(), wall_ms, tenure, log_start };
+                ObservedDelivery { offset, count, worker, asked, now: env.now(), wall_ms, tenure, log_start };
             env.judge(self.checker(partition).on_delivery(&settings, job, delivery));
             env.counts().jobs_delivered += 1;
         }
@@ -371,7 +373,7 @@ impl QueueLoad {
             let view = if env.strikes(400) { env.image_of(env.any_node()) } else { env.image() };
             let node =
                 view.partition(partition).and_then(|state| state.leader).map_or(0, crate::net::index_of);
-            let session = Session { worker: env.executor.number(), node, partition };
+            let session = SimWorkerSession { worker: env.executor.number(), node, partition };
             while !self.is_paused.get() && self.take_and_settle(session).await && !env.chance(100) {}
             env.rest(5..60).await;
         }
@@ -379,7 +381,7 @@ impl QueueLoad {
 
     /// Deposes leaders that have jobs in stock and a fresh lease, and comes back to them after work at their successors.
     async fn straddle(self: &Rc<Self>) {
-        let (env, mut writer) = (&self.env, Writer::new(&self.env));
+        let (env, mut writer) = (&self.env, TopicWriter::new(&self.env));
         while env.config.apps.deposals && env.has_faults.get() {
             env.sleep(env.pace(6)).await;
             let partition = env.pick(&env.partitions(JOBS));
@@ -388,7 +390,7 @@ impl QueueLoad {
             let Some((old, ledger)) = env.leader(partition).zip(ledger) else { continue };
             let work_at = async |node: usize, time: Duration| {
                 let (mut session, until) =
-                    (Session { worker: env.executor.number(), node, partition }, env.now() + time);
+                    (SimWorkerSession { worker: env.executor.number(), node, partition }, env.now() + time);
                 while env.now() < until {
                     if !self.take_and_settle(session).await {
                         session.worker = env.executor.number();
@@ -416,7 +418,7 @@ impl QueueLoad {
     /// Lets a successor finish jobs that the deposed leader's log lacks, and then makes that one take the ledger back.
     async fn outrun(
         self: &Rc<Self>,
-        writer: &mut Writer,
+        writer: &mut TopicWriter,
         partition: PartitionId,
         ledger: PartitionId,
     ) -> Option<()> {
@@ -435,9 +437,9 @@ impl QueueLoad {
             ))
         };
         let [at_old, at_new] =
-            [old, new].map(|node| Session { worker: env.executor.number(), node, partition });
+            [old, new].map(|node| SimWorkerSession { worker: env.executor.number(), node, partition });
         let write = async |session| {
-            while self.call(session, Verb::Settle(Vec::new())).await != Reply::Done {
+            while self.call(session, QueueRequest::Settle(Vec::new())).await != QueueReply::Done {
                 env.rest(5..15).await;
             }
         };
@@ -451,44 +453,56 @@ impl QueueLoad {
         .await;
         env.rest(30..60).await;
         write(at_old).await;
-        env.intervene(Intervention::Fault(Fault::Cut(controller, old), env.config.session));
+        env.intervene(Intervention::Fault(SimFault::Cut(controller, old), env.config.session));
         env.commit(elect(partition, new)?).await;
         env.rest(50..100).await;
         join(self.produce_batch(writer, partition), write(at_new)).await;
         env.within(150 * MS, self.accept_all(at_new)).await;
         write(at_old).await;
-        self.call(at_old, Verb::Describe).await;
+        self.call(at_old, QueueRequest::Describe).await;
         write(at_old).await;
         Some(())
     }
 
     /// Accepts jobs as fast as they come, until it is dropped.
-    async fn accept_all(self: &Rc<Self>, session: Session) {
-        let (want, mut settling) = (Want { records: 100, bytes: 1 << 20, has_company: false }, Vec::new());
+    async fn accept_all(self: &Rc<Self>, session: SimWorkerSession) {
+        let (want, mut settling) =
+            (TakeLimits { records: 100, bytes: 1 << 20, has_company: false }, Vec::new());
         loop {
             self.env.rest(1..3).await;
-            let Reply::Taken { acquired, .. } = self.call(session, Verb::Take(want)).await else { continue };
+            let QueueReply::Taken { acquired, .. } = self.call(session, QueueRequest::Take(want)).await
+            else {
+                continue;
+            };
             for (offset, _) in each(&acquired) {
-                self.checker(session.partition).on_verdict(session.worker, offset, Kind::Accept);
-                Verdict { first: offset, last: offset, kind: Kind::Accept }.push(&mut settling);
+                self.checker(session.partition).on_verdict(session.worker, offset, AcknowledgeType::Accept);
+                AckRange { first: offset, last: offset, kind: AcknowledgeType::Accept }.push(&mut settling);
             }
             if !settling.is_empty()
-                && self.call(session, Verb::Settle(std::mem::take(&mut settling))).await == Reply::Done
+                && self.call(session, QueueRequest::Settle(std::mem::take(&mut settling))).await
+                    == QueueReply::Done
             {
                 for (offset, count) in each(&acquired) {
-                    self.checker(session.partition).on_confirmed(self.env.now(), offset, count, Kind::Accept);
+                    self.checker(session.partition).on_confirmed(
+                        self.env.now(),
+                        offset,
+                        count,
+                        AcknowledgeType::Accept,
+                    );
                 }
             }
         }
     }
 
     /// Returns whether the session goes on.
-    async fn take_and_settle(self: &Rc<Self>, session: Session) -> bool {
+    async fn take_and_settle(self: &Rc<Self>, session: SimWorkerSession) -> bool {
         let env = &self.env;
-        let want = Want { records: 1 + env.below(6) as u32, bytes: 500, has_company: false };
-        let Reply::Taken { acquired, .. } = self.call(session, Verb::Take(want)).await else { return false };
+        let want = TakeLimits { records: 1 + env.below(6) as u32, bytes: 500, has_company: false };
+        let QueueReply::Taken { acquired, .. } = self.call(session, QueueRequest::Take(want)).await else {
+            return false;
+        };
         if acquired.is_empty() {
-            return self.call(session, Verb::Watch(300)).await == Reply::Done;
+            return self.call(session, QueueRequest::Watch(300)).await == QueueReply::Done;
         }
         env.rest(
             0..if env.strikes(20) {
@@ -507,18 +521,20 @@ impl QueueLoad {
         for (offset, _) in each(&acquired) {
             let is_poison = offset % 23 == 0;
             let kind = if leaves || is_poison || env.strikes(150) {
-                Kind::Release
+                AcknowledgeType::Release
             } else if env.strikes(80) {
-                Kind::Reject
+                AcknowledgeType::Reject
             } else {
-                Kind::Accept
+                AcknowledgeType::Accept
             };
             self.checker(session.partition).on_verdict(session.worker, offset, kind);
-            Verdict { first: offset, last: offset, kind }.push(&mut verdicts);
+            AckRange { first: offset, last: offset, kind }.push(&mut verdicts);
             kinds.push(kind);
         }
-        let reply = self.call(session, if leaves { Verb::Leave } else { Verb::Settle(verdicts) }).await;
-        if leaves || reply != Reply::Done {
+        let reply = self
+            .call(session, if leaves { QueueRequest::Leave } else { QueueRequest::Settle(verdicts) })
+            .await;
+        if leaves || reply != QueueReply::Done {
             return false;
         }
         for ((offset, count), kind) in each(&acquired).zip(kinds) {
@@ -531,11 +547,13 @@ impl QueueLoad {
         let env = &self.env;
         let end = env.high_watermark(partition).await?.0;
         // Any node passes this on to the leader.
-        let expired =
-            match self.call(Session { worker: 0, node: env.any_node(), partition }, Verb::Describe).await {
-                Reply::Status(status) if status.start >= end => status.expired,
-                other => return Err(format!("{partition} ends at {end}, and its queue says {other:?}")),
-            };
+        let expired = match self
+            .call(SimWorkerSession { worker: 0, node: env.any_node(), partition }, QueueRequest::Describe)
+            .await
+        {
+            QueueReply::Status(status) if status.start >= end => status.expired,
+            other => return Err(format!("{partition} ends at {end}, and its queue says {other:?}")),
+        };
         let mut letters = Vec::new();
         for letter in env.read_topic(LETTERS).await?.iter().flat_map(|batch| records(batch)) {
             let field = |name: &str| -> Option<u64> {

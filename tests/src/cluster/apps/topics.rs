@@ -14,7 +14,7 @@ use highwater_shards::mail::{Acks, Answer, Locate, Op};
 use highwater_shards::time::Instant;
 use highwater_shards::transaction::{Claim, Outcome, Producer};
 
-use super::env::Env;
+use super::env::TaskEnv;
 use crate::checkers::batches::{Visibility, header, offsets};
 use crate::net::index_of;
 
@@ -38,7 +38,7 @@ pub fn delete_before(offset: Offset) -> Op {
     Op::DeleteRecords { before: Some(offset), deadline: Instant::ZERO }
 }
 
-impl Env {
+impl TaskEnv {
     fn place(&self, replicas: usize) -> Vec<NodeId> {
         self.image()
             .nodes
@@ -118,16 +118,16 @@ impl Env {
 }
 
 /// A producer that sends each batch once, some of them in a transaction of their own.
-pub struct Writer {
-    env: Rc<Env>,
+pub struct TopicWriter {
+    env: Rc<TaskEnv>,
     name: String,
     /// `None` after any failure, so that a new epoch fences the requests that are still on their way.
     identity: Option<Producer>,
     sequences: BTreeMap<PartitionId, u32>,
 }
 
-impl Writer {
-    pub fn new(env: &Rc<Env>) -> Self {
+impl TopicWriter {
+    pub fn new(env: &Rc<TaskEnv>) -> Self {
         let name = format!("writer-{}", env.executor.number());
         Self { env: Rc::clone(env), name, identity: None, sequences: BTreeMap::new() }
     }

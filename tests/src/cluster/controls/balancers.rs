@@ -13,12 +13,12 @@ use highwater_shards::ids::{NodeId, TopicId};
 use highwater_shards::time::Instant;
 
 use super::leader::is_reached;
-use super::{Event, Planes};
-use crate::checkers::Verdict;
+use super::{ControlPlanes, SimClusterEvent};
+use crate::checkers::CheckResult;
 use crate::checkers::balance::{BalanceChecker, check_even, check_replaced, ensure, partitions};
 use crate::cluster::apps::Apps;
-use crate::cluster::balancing::Balancing;
-use crate::cluster::plane::Cx;
+use crate::cluster::balancing::BalancingScenario;
+use crate::cluster::plane::ClusterCx;
 use crate::cluster::{index_of, node_id};
 
 pub(super) const OF_BALANCER: LocalId = LocalId(u64::MAX);
@@ -52,11 +52,11 @@ impl Balancers {
     }
 }
 
-impl Planes {
-    pub(super) fn start_balancer(&mut self, node: usize, cx: &mut Cx<'_>) -> Verdict {
+impl ControlPlanes {
+    pub(super) fn start_balancer(&mut self, node: usize, cx: &mut ClusterCx<'_>) -> CheckResult {
         let Some(run) = &cx.config.balancing else { return Ok(()) };
         if self.balancers.nodes.is_empty() {
-            cx.later.push((cx.now, Event::Balance));
+            cx.later.push((cx.now, SimClusterEvent::Balance));
         }
         let new = (NodeBalancer::new(node_id(node), run.balancer, true), false);
         let has_returned = self.balancers.nodes.insert(node, new).is_some();
@@ -67,9 +67,9 @@ impl Planes {
         if has_returned && run.is_calm { check_replaced(node, self.oracle.newest()) } else { Ok(()) }
     }
 
-    pub(super) fn step_balancers(&mut self, cx: &mut Cx<'_>) -> Verdict {
+    pub(super) fn step_balancers(&mut self, cx: &mut ClusterCx<'_>) -> CheckResult {
         let run = cx.config.balancing.as_ref().expect("only such runs have balancers");
-        cx.later.push((cx.now + STEP, Event::Balance));
+        cx.later.push((cx.now + STEP, SimClusterEvent::Balance));
         self.operate_balancer(run, cx);
         for node in 0..cx.config.nodes {
             let control = self.members[node].host.control.as_ref().filter(|_| cx.net.runs(node, cx.now));
@@ -93,7 +93,7 @@ impl Planes {
     }
 
     /// Pins one partition. Now and then it pauses the balancer, and unpins what other operators have placed.
-    fn operate_balancer(&mut self, run: &Balancing, cx: &mut Cx<'_>) {
+    fn operate_balancer(&mut self, run: &BalancingScenario, cx: &mut ClusterCx<'_>) {
         let balance = &self.oracle.newest().balance;
         let change = match balance.is_paused {
             _ if self.truth.is_empty() => return,
@@ -111,7 +111,7 @@ impl Planes {
         self.append(Entry { commands: vec![Command::Balance(change)] }, None, cx);
     }
 
-    fn check_rest(&mut self, run: &Balancing) -> Verdict {
+    fn check_rest(&mut self, run: &BalancingScenario) -> CheckResult {
         let is_left_alone = self.is_healing && self.apps.as_ref().is_none_or(Apps::is_over);
         let is_whole = is_left_alone && self.replicas_unrest().is_none();
         let Balancers { checker, moves_seen, quiet_for, .. } = &mut self.balancers;
@@ -127,7 +127,7 @@ impl Planes {
 }
 
 /// Returns the reports of the nodes that the controller reaches.
-fn reports(image: &Image, run: &Balancing, cx: &Cx<'_>) -> BTreeMap<NodeId, LoadReport> {
+fn reports(image: &Image, run: &BalancingScenario, cx: &ClusterCx<'_>) -> BTreeMap<NodeId, LoadReport> {
     let reached = image.nodes.keys().filter(|node| image.serves(**node) && is_reached(index_of(**node), cx));
     let mut reports: BTreeMap<_, _> = reached.map(|node| (*node, LoadReport::default())).collect();
     for (id, state) in partitions(image) {

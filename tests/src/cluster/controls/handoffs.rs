@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use highwater::control::{Input, LocalId};
 use highwater_shards::ids::{PartitionId, ShardId};
 
-use super::{Event, Planes};
-use crate::checkers::Verdict;
+use super::{ControlPlanes, SimClusterEvent};
+use crate::checkers::CheckResult;
 use crate::cluster::node_id;
-use crate::cluster::plane::Cx;
-use crate::config::Damage;
+use crate::cluster::plane::ClusterCx;
+use crate::config::DamageScope;
 use crate::rng::Rng;
 
 #[derive(Debug, Default)]
-pub(super) struct Handoffs {
+pub(super) struct HandoffWorkload {
     /// The unanswered request of each node.
     asked: BTreeMap<usize, PartitionId>,
     /// The last move's node and replica, and the shard that it has left.
@@ -21,7 +21,7 @@ pub(super) struct Handoffs {
     pub done: u64,
 }
 
-impl Handoffs {
+impl HandoffWorkload {
     pub fn on_down(&mut self, node: usize) {
         self.asked.remove(&node);
     }
@@ -32,12 +32,12 @@ impl Handoffs {
     }
 }
 
-impl Planes {
-    pub(super) fn hand_off(&mut self, cx: &mut Cx<'_>) -> Verdict {
+impl ControlPlanes {
+    pub(super) fn hand_off(&mut self, cx: &mut ClusterCx<'_>) -> CheckResult {
         let Some(every) = cx.config.handoff_every.as_ref().filter(|_| !self.is_healing) else {
             return Ok(());
         };
-        cx.later.push((cx.now + cx.rng.between(every.start, every.end), Event::Handoff));
+        cx.later.push((cx.now + cx.rng.between(every.start, every.end), SimClusterEvent::Handoff));
         // Going back finds the entries of the earlier stay in the journal.
         let back = self.handoffs.last.filter(|_| cx.rng.chance(400));
         let node = back.map_or_else(|| cx.rng.index(self.members.len()), |(node, ..)| node);
@@ -50,7 +50,7 @@ impl Planes {
         let (partition, to) = back.map_or((any, next), |(_, partition, to)| (partition, to));
         self.handoffs.last = control.image().local_shard(partition).map(|from| (node, partition, from));
         self.handoffs.asked.insert(node, partition);
-        if cx.config.damage == Some(Damage::OneNode(node))
+        if cx.config.damage == Some(DamageScope::OneNode(node))
             && Rng::new(cx.config.seed, "older homes", self.handoffs.done).chance(100)
         {
             self.members[node].host.keep_older_homes();
@@ -61,7 +61,7 @@ impl Planes {
         self.input(node, Input::Move { id: LocalId(0), partition, to }, cx)
     }
 
-    pub(super) fn on_moved(&mut self, node: usize, result: &Result<(), String>, cx: &mut Cx<'_>) {
+    pub(super) fn on_moved(&mut self, node: usize, result: &Result<(), String>, cx: &mut ClusterCx<'_>) {
         let partition = self.handoffs.asked.remove(&node).expect("each request is answered once");
         cx.judge.tell(|| format!("node {} has moved {partition}: {result:?}", node_id(node)));
     }

@@ -3,34 +3,34 @@
 use std::time::Duration;
 
 use highwater::control::Input;
-use highwater::control::lease::Standing;
+use highwater::control::lease::ControllerRaftState;
 use highwater::control::liveness::{Heard, Hint, Sign};
 use highwater::metadata::image::Incarnation;
 
-use super::{Event, IDLE_STEP, Planes, to_host};
-use crate::checkers::Verdict;
+use super::{ControlPlanes, IDLE_STEP, SimClusterEvent, to_host};
+use crate::checkers::CheckResult;
 use crate::cluster::node_id;
-use crate::cluster::plane::Cx;
+use crate::cluster::plane::ClusterCx;
 use crate::controls::host;
 
-impl Planes {
-    pub(super) fn leader_is_well(&self, leader: usize, cx: &Cx<'_>) -> bool {
+impl ControlPlanes {
+    pub(super) fn leader_is_well(&self, leader: usize, cx: &ClusterCx<'_>) -> bool {
         let reached = (0..self.members.len()).filter(|&n| is_reached(n, cx)).count();
         is_reached(leader, cx) && reached * 2 > self.members.len()
     }
 
-    fn tell_leader(&self, cx: &mut Cx<'_>) {
+    fn tell_leader(&self, cx: &mut ClusterCx<'_>) {
         for (node, member) in (0..).zip(&self.members) {
             let at = cx.now + cx.rng.tailed(&cx.config.net);
             cx.later.push((at, to_host(node, member.host.life, self.leader())));
         }
     }
 
-    pub(super) fn leader(&self) -> host::Event {
-        host::Event::Leader { term: self.oracle.term, leader: self.oracle.leader.map(node_id) }
+    pub(super) fn leader(&self) -> host::HarnessEvent {
+        host::HarnessEvent::Leader { term: self.oracle.term, leader: self.oracle.leader.map(node_id) }
     }
 
-    fn elect(&mut self, cx: &mut Cx<'_>) {
+    fn elect(&mut self, cx: &mut ClusterCx<'_>) {
         let able: Vec<usize> = (0..self.members.len()).filter(|&n| is_reached(n, cx)).collect();
         if able.len() * 2 <= self.members.len() {
             return;
@@ -44,14 +44,15 @@ impl Planes {
         self.tell_leader(cx);
     }
 
-    pub(super) fn on_tick(&mut self, cx: &mut Cx<'_>) -> Verdict {
+    pub(super) fn on_tick(&mut self, cx: &mut ClusterCx<'_>) -> CheckResult {
         self.is_idle = self.is_healing
             && self.oracle.leader.is_some()
             && (0..self.members.len()).all(|node| is_reached(node, cx) && !self.members[node].host.stopping)
             && self.replicas_unrest().is_none()
             && self.apps.as_ref().is_none_or(|apps| apps.is_over())
             && self.groups.unrest().is_some();
-        cx.later.push((cx.now + if self.is_idle { IDLE_STEP } else { self.patience / 3 }, Event::Tick));
+        cx.later
+            .push((cx.now + if self.is_idle { IDLE_STEP } else { self.patience / 3 }, SimClusterEvent::Tick));
         let Some(leader) = self.oracle.leader else {
             if cx.now >= self.elect_at {
                 self.elect(cx);
@@ -82,7 +83,7 @@ impl Planes {
 
     /// Tells all nodes about membership changes, as gossip would. A node is reported as dead after a long silence.
     /// The node is reported as joined when the silence ends.
-    fn tell_hints(&mut self, cx: &mut Cx<'_>) {
+    fn tell_hints(&mut self, cx: &mut ClusterCx<'_>) {
         for node in 0..self.members.len() {
             let silent = cx.now.since(self.members[node].heard);
             let is_dead = silent > self.patience * 3;
@@ -95,15 +96,16 @@ impl Planes {
             let hint = Hint { node: node_id(node), incarnation, sign };
             for (to, member) in (0..).zip(&self.members) {
                 let at = cx.now + cx.rng.tailed(&cx.config.net);
-                cx.later.push((at, to_host(to, member.host.life, host::Event::Input(Input::Hint(hint)))));
+                cx.later
+                    .push((at, to_host(to, member.host.life, host::HarnessEvent::Input(Input::Hint(hint)))));
             }
         }
     }
 
     /// Returns what the controller needs to decide on a node's request for a partition leadership lease. This includes
     /// how long ago the controller last heard from a Raft majority, and from that node.
-    pub(super) fn standing(&self, leader: usize, node: usize, cx: &Cx<'_>) -> Standing {
-        Standing {
+    pub(super) fn standing(&self, leader: usize, node: usize, cx: &ClusterCx<'_>) -> ControllerRaftState {
+        ControllerRaftState {
             node: node_id(leader),
             term: self.oracle.term,
             quorum_age: cx.now.since(self.quorum_at),
@@ -112,7 +114,7 @@ impl Planes {
     }
 
     /// Gives the metadata log another leader, or none for a while.
-    pub(super) fn disturb(&mut self, cx: &mut Cx<'_>) -> Verdict {
+    pub(super) fn disturb(&mut self, cx: &mut ClusterCx<'_>) -> CheckResult {
         if cx.rng.flip() {
             self.oracle.leader = None;
             self.elect_at = cx.now + cx.rng.between(Duration::ZERO, self.patience * 2);
@@ -126,7 +128,7 @@ impl Planes {
 
 /// Whether the node is running and has a working link to the controller in both directions. The simulated network
 /// models the controller as a separate endpoint.
-pub(super) fn is_reached(node: usize, cx: &Cx<'_>) -> bool {
+pub(super) fn is_reached(node: usize, cx: &ClusterCx<'_>) -> bool {
     let controller = cx.net.controller();
     cx.net.runs(node, cx.now) && cx.net.is_open(node, controller) && cx.net.is_open(controller, node)
 }

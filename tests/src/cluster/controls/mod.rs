@@ -1,6 +1,6 @@
 //! Runs a real control plane ([`Control`]) on each node of a simulated cluster.
 //!
-//! An [`Oracle`] replaces the metadata Raft log. The oracle is a single list of committed entries, with one leader at a
+//! A [`MetadataLogOracle`] replaces the metadata Raft log. The oracle is a single list of committed entries, with one leader at a
 //! time. The simulation delays the delivery of entries and drops some proposals. It elects a new leader when the
 //! current leader cannot reach a majority. It also delivers leases, and gossip about nodes that died or joined.
 
@@ -12,13 +12,13 @@ mod operator;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use highwater::control::lease::{Asking, Times};
+use highwater::control::lease::{LeaseRequest, Times};
 use highwater::control::{Control, Input, LeaseId, Output};
 use highwater::metadata::command::Entry;
 use highwater::metadata::image::{FeatureLevel, Incarnation};
 use highwater::metadata::placement::Placement;
 use highwater::metadata::request::{Reply, Request};
-use highwater_shards::handoff::{Homes, Report};
+use highwater_shards::handoff::{HandoffReport, ShardPlacements};
 use highwater_shards::host::GuestId;
 use highwater_shards::ids::{NodeId, PartitionId, RegistrationEpoch, ShardId};
 use highwater_shards::mail::{Answer, Assignment, FromControl, Op, ToControl, Token};
@@ -27,37 +27,37 @@ use highwater_shards::shard::BoxedHost;
 use highwater_shards::time::Instant;
 
 use self::balancers::{Balancers, OF_BALANCER};
-use self::handoffs::Handoffs;
+use self::handoffs::HandoffWorkload;
 use self::leader::is_reached;
 pub use self::operator::{prefer_another, reassign, set};
-use super::apps::{Apps, Effect, OF_APPS};
+use super::apps::{Apps, OF_APPS, TaskEffect};
 use super::config::Config;
-use super::groups::{self, Groups};
+use super::groups::{self, GroupWorkload};
 use super::judge::ClusterCheckers;
-use super::plane::{Cx, FromShard, assignment, translated};
-use super::transactions::{OF_CLIENT, OF_TRANSACTIONS, Workload};
+use super::plane::{ClusterCx, FromShard, assignment, translated};
+use super::transactions::{OF_CLIENT, OF_TRANSACTIONS, TxnWorkload};
 use super::{index_of, node_id};
-use crate::checkers::{Verdict, broken};
+use crate::checkers::{CheckResult, broken};
 use crate::clocks;
-use crate::config::Damage;
-use crate::controls::Counts;
-use crate::controls::host::{self, Host, Settings};
-use crate::controls::oracle::{Oracle, Origin};
+use crate::config::DamageScope;
+use crate::controls::ControlRunCounts;
+use crate::controls::host::{self, ControlHarness, HarnessSettings};
+use crate::controls::oracle::{EntryOrigin, MetadataLogOracle};
 use crate::front::{SimFront, SimWire};
-use crate::net::Standing;
-use crate::plane::{Plane, Truth};
-use crate::world::{self, Upset};
+use crate::net::ProcessState;
+use crate::plane::{CommittedAssignments, Plane};
+use crate::world::{self, ControlFault};
 
 /// Interval between heartbeats, and between lease renewals, in an idle cluster.
 /// The long interval saves simulation steps while a run waits up to 45 s for a dead group member's session to expire.
 const IDLE_STEP: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
-pub struct Planes {
-    oracle: Oracle,
-    counts: Counts,
-    members: Vec<Member>,
-    truth: Truth,
+pub struct ControlPlanes {
+    oracle: MetadataLogOracle,
+    counts: ControlRunCounts,
+    members: Vec<PlaneNode>,
+    truth: CommittedAssignments,
     has_changed: bool,
     is_healing: bool,
     /// Whether the cluster has recovered from all faults, and only the consumer groups have yet to settle.
@@ -73,16 +73,16 @@ pub struct Planes {
     last_lease: u64,
     stops_before_registration: u64,
     handovers: u64,
-    handoffs: Handoffs,
+    handoffs: HandoffWorkload,
     balancers: Balancers,
-    groups: Groups,
-    transactions: Workload,
+    groups: GroupWorkload,
+    transactions: TxnWorkload,
     apps: Option<Apps>,
 }
 
 #[derive(Debug)]
-struct Member {
-    host: Host,
+struct PlaneNode {
+    host: ControlHarness,
     stopped: bool,
     /// The time of the controller's last contact with this node.
     heard: Instant,
@@ -94,7 +94,7 @@ struct Member {
 }
 
 #[derive(Debug)]
-pub enum Event {
+pub enum SimClusterEvent {
     /// The leader of the metadata log sends a heartbeat.
     Tick,
     /// Creates the topics once all nodes are registered.
@@ -105,20 +105,20 @@ pub enum Event {
     Balance,
     /// A proposal reaches the leader of the metadata log.
     Arrive {
-        origin: Origin,
+        origin: EntryOrigin,
         entry: Entry,
     },
     /// A node's request for a lease reaches the leader of the metadata log.
     Asked {
         node: usize,
         life: u32,
-        asking: Asking,
+        asking: LeaseRequest,
         asked: Instant,
     },
     /// An event for one node: the node's index, its incarnation (start count), and the event.
     /// The event is dropped if that incarnation has ended.
-    Node(usize, u32, ForNode),
-    Group(groups::Event),
+    Node(usize, u32, PlaneNodeEvent),
+    Group(groups::GroupWorkloadEvent),
     /// A transactional client's timer fires, and the client acts. The value is the timer's id.
     Transaction(u64),
     /// A timer of the applications' tasks is due.
@@ -126,8 +126,8 @@ pub enum Event {
 }
 
 #[derive(Debug)]
-pub enum ForNode {
-    Host(host::Event),
+pub enum PlaneNodeEvent {
+    Host(host::HarnessEvent),
     /// The node applies the next entry of the metadata log.
     Deliver,
     Timer(u64),
@@ -137,15 +137,15 @@ pub enum ForNode {
     Op(u64, PartitionId, Op),
 }
 
-impl Member {
+impl PlaneNode {
     fn new(node: usize) -> Self {
-        let host = Host::new(node_id(node));
+        let host = ControlHarness::new(node_id(node));
         Self { host, stopped: false, heard: Instant::ZERO, mourned: false, timer: None, timers: 0 }
     }
 }
 
-impl Planes {
-    fn input(&mut self, node: usize, input: Input, cx: &mut Cx<'_>) -> Verdict {
+impl ControlPlanes {
+    fn input(&mut self, node: usize, input: Input, cx: &mut ClusterCx<'_>) -> CheckResult {
         let clock = cx.net.clock(node, cx.now);
         let member = &mut self.members[node];
         let outputs = member.host.handle(clock, input)?;
@@ -154,8 +154,10 @@ impl Planes {
         if timer != member.timer {
             (member.timer, member.timers) = (timer, member.timers + 1);
             if let Some(at) = timer {
-                cx.later
-                    .push((cx.now + at.since(clock), Event::Node(node, life, ForNode::Timer(member.timers))));
+                cx.later.push((
+                    cx.now + at.since(clock),
+                    SimClusterEvent::Node(node, life, PlaneNodeEvent::Timer(member.timers)),
+                ));
             }
         }
         for output in outputs {
@@ -164,12 +166,12 @@ impl Planes {
         Ok(())
     }
 
-    fn on_output(&mut self, node: usize, output: Output, cx: &mut Cx<'_>) -> Verdict {
+    fn on_output(&mut self, node: usize, output: Output, cx: &mut ClusterCx<'_>) -> CheckResult {
         let life = self.members[node].host.life;
         let soon = cx.now + cx.rng.tailed(&cx.config.net);
         match output {
             Output::Propose { proposal, entry } => {
-                cx.later.push((soon, Event::Arrive { origin: (node, life, proposal), entry }));
+                cx.later.push((soon, SimClusterEvent::Arrive { origin: (node, life, proposal), entry }));
             }
             Output::ToShard { shard, message } => match message {
                 FromControl::Reply { conn, token, reply: Reply::NewProducerId(Err(_)) }
@@ -177,7 +179,7 @@ impl Planes {
                 {
                     // The control plane refused the request of a client session, which is repeated.
                     let message = ToControl::Request { conn, token, request: Request::NewProducerId };
-                    let again = host::Event::Input(Input::FromShard { shard, message });
+                    let again = host::HarnessEvent::Input(Input::FromShard { shard, message });
                     cx.later.push((cx.now + self.patience * 2, to_host(node, life, again)));
                 }
                 message => {
@@ -189,22 +191,27 @@ impl Planes {
                     cx.out.push((node, shard, translated(message, cx.config)));
                 }
             },
-            Output::Keep { id, changes } => keep(node, life, host::Event::Keep(id, changes, Vec::new()), cx),
+            Output::Keep { id, changes } => {
+                keep(node, life, host::HarnessEvent::Keep(id, changes, Vec::new()), cx)
+            }
             Output::KeepWithArrivals { id, changes, arrivals } => {
-                keep(node, life, host::Event::Keep(id, changes, arrivals), cx);
+                keep(node, life, host::HarnessEvent::Keep(id, changes, arrivals), cx);
             }
             Output::LocalReply { id: OF_BALANCER, reply } => self.balancers.on_reply(node, &reply),
             Output::Moved { result, .. } => self.on_moved(node, &result, cx),
             Output::AskForLease { asking, asked, .. } => {
                 if cx.net.is_open(node, cx.net.controller()) {
-                    cx.later.push((soon, Event::Asked { node, life, asking, asked }));
+                    cx.later.push((soon, SimClusterEvent::Asked { node, life, asking, asked }));
                 }
             }
             Output::AnswerLease { id, granted } => {
                 let (node, life, asked) =
                     self.leases_asked.remove(&id).expect("each request is answered once");
                 if granted && cx.net.is_life(node, life) && cx.net.is_open(cx.net.controller(), node) {
-                    cx.later.push((soon, to_host(node, life, host::Event::Input(Input::Leased { asked }))));
+                    cx.later.push((
+                        soon,
+                        to_host(node, life, host::HarnessEvent::Input(Input::Leased { asked })),
+                    ));
                 }
             }
             Output::CallTxn { id, node: to, request } => {
@@ -220,7 +227,8 @@ impl Planes {
                 if let Reply::Group(reply) = reply {
                     cx.judge.tell(|| format!("node {} answers {id:?}: {reply:?}", node_id(node)));
                     self.groups.witness.on_reply(cx.now, id, &reply)?;
-                    cx.later.push((soon, Event::Group(groups::Event::Hear { id, reply })));
+                    cx.later
+                        .push((soon, SimClusterEvent::Group(groups::GroupWorkloadEvent::Hear { id, reply })));
                 }
             }
             Output::Ready => {}
@@ -237,7 +245,7 @@ impl Planes {
         Ok(())
     }
 
-    fn append(&mut self, entry: Entry, origin: Option<Origin>, cx: &mut Cx<'_>) {
+    fn append(&mut self, entry: Entry, origin: Option<EntryOrigin>, cx: &mut ClusterCx<'_>) {
         self.oracle.append(entry, origin, &mut self.counts);
         let image = self.oracle.newest();
         self.groups.witness.on_image(cx.now, image);
@@ -248,7 +256,7 @@ impl Planes {
         for (node, member) in self.members.iter_mut().enumerate() {
             if std::mem::take(&mut member.host.awaits_entry) {
                 let at = cx.now + cx.rng.between(Duration::ZERO, Duration::from_millis(4));
-                cx.later.push((at, Event::Node(node, member.host.life, ForNode::Deliver)));
+                cx.later.push((at, SimClusterEvent::Node(node, member.host.life, PlaneNodeEvent::Deliver)));
             }
         }
         for topic in image.topics_changed_since(self.oracle.image(self.oracle.len() - 1)) {
@@ -263,16 +271,22 @@ impl Planes {
         }
     }
 
-    fn on_node_event(&mut self, node: usize, life: u32, event: ForNode, cx: &mut Cx<'_>) -> Verdict {
+    fn on_node_event(
+        &mut self,
+        node: usize,
+        life: u32,
+        event: PlaneNodeEvent,
+        cx: &mut ClusterCx<'_>,
+    ) -> CheckResult {
         let input = match event {
-            ForNode::Host(event @ host::Event::Leader { .. })
+            PlaneNodeEvent::Host(event @ host::HarnessEvent::Leader { .. })
                 if !cx.net.is_open(cx.net.controller(), node) =>
             {
                 cx.later.push((cx.now + self.patience, to_host(node, life, event)));
                 None
             }
-            ForNode::Host(event) => self.members[node].host.on_event(event),
-            ForNode::Op(number, partition, op) => {
+            PlaneNodeEvent::Host(event) => self.members[node].host.on_event(event),
+            PlaneNodeEvent::Op(number, partition, op) => {
                 let shard = self.members[node]
                     .host
                     .control
@@ -283,9 +297,9 @@ impl Planes {
                 cx.out.extend(shard.map(|shard| (node, shard, FromControl::Op { number, partition, op })));
                 None
             }
-            ForNode::Deliver => return self.on_deliver(node, cx),
-            ForNode::Timer(number) if number != self.members[node].timers => None,
-            ForNode::Timer(number) => {
+            PlaneNodeEvent::Deliver => return self.on_deliver(node, cx),
+            PlaneNodeEvent::Timer(number) if number != self.members[node].timers => None,
+            PlaneNodeEvent::Timer(number) => {
                 let clock = cx.net.clock(node, cx.now);
                 let member = &mut self.members[node];
                 member.timer = member.host.control.as_ref().expect("it is up").poll_timeout();
@@ -295,19 +309,25 @@ impl Planes {
                         if let Some(at) = member.timer {
                             cx.later.push((
                                 cx.now + at.since(clock),
-                                Event::Node(node, life, ForNode::Timer(number)),
+                                SimClusterEvent::Node(node, life, PlaneNodeEvent::Timer(number)),
                             ));
                         }
                         None
                     }
                 }
             }
-            ForNode::AskForLease if self.is_idle => {
-                cx.later.push((cx.now + IDLE_STEP, Event::Node(node, life, ForNode::AskForLease)));
+            PlaneNodeEvent::AskForLease if self.is_idle => {
+                cx.later.push((
+                    cx.now + IDLE_STEP,
+                    SimClusterEvent::Node(node, life, PlaneNodeEvent::AskForLease),
+                ));
                 Some(Input::Lease { until: cx.net.clock(node, cx.now) + IDLE_STEP + cx.config.session })
             }
-            ForNode::AskForLease => {
-                cx.later.push((cx.now + self.patience, Event::Node(node, life, ForNode::AskForLease)));
+            PlaneNodeEvent::AskForLease => {
+                cx.later.push((
+                    cx.now + self.patience,
+                    SimClusterEvent::Node(node, life, PlaneNodeEvent::AskForLease),
+                ));
                 Some(Input::RenewLease { standing: None })
             }
         };
@@ -318,7 +338,7 @@ impl Planes {
     }
 
     /// Delivers the next entry of the metadata log to the node.
-    fn on_deliver(&mut self, node: usize, cx: &mut Cx<'_>) -> Verdict {
+    fn on_deliver(&mut self, node: usize, cx: &mut ClusterCx<'_>) -> CheckResult {
         if self.members[node].host.applied == self.oracle.len() {
             self.members[node].host.awaits_entry = true;
             return Ok(());
@@ -326,7 +346,7 @@ impl Planes {
         let life = self.members[node].host.life;
         let pause = cx.rng.between(Duration::from_micros(200), Duration::from_millis(6));
         let wait = pause + cx.net.pause_left(node, cx.now);
-        cx.later.push((cx.now + wait, Event::Node(node, life, ForNode::Deliver)));
+        cx.later.push((cx.now + wait, SimClusterEvent::Node(node, life, PlaneNodeEvent::Deliver)));
         if !cx.net.is_open(cx.net.controller(), node) || !cx.net.runs(node, cx.now) {
             return Ok(());
         }
@@ -337,16 +357,16 @@ impl Planes {
     }
 }
 
-fn keep(node: usize, life: u32, write: host::Event, cx: &mut Cx<'_>) {
+fn keep(node: usize, life: u32, write: host::HarnessEvent, cx: &mut ClusterCx<'_>) {
     let at = cx.now + cx.rng.between(Duration::from_micros(100), Duration::from_millis(3));
     cx.later.push((at, to_host(node, life, write)));
 }
 
-pub(super) fn to_host(node: usize, life: u32, event: host::Event) -> Event {
-    Event::Node(node, life, ForNode::Host(event))
+pub(super) fn to_host(node: usize, life: u32, event: host::HarnessEvent) -> SimClusterEvent {
+    SimClusterEvent::Node(node, life, PlaneNodeEvent::Host(event))
 }
 
-impl Planes {
+impl ControlPlanes {
     /// Describes why the cluster is not fully replicated, for example a fenced node or an incomplete ISR. Returns
     /// `None` if all nodes serve and all replicas are in sync.
     fn replicas_unrest(&self) -> Option<String> {
@@ -372,16 +392,16 @@ impl Planes {
     }
 }
 
-impl Plane<SimWire> for Planes {
-    type Event = Event;
+impl Plane<SimWire> for ControlPlanes {
+    type Event = SimClusterEvent;
     type Judge = ClusterCheckers;
 
     fn new(config: &Config) -> Self {
         Self {
-            oracle: Oracle::new(),
-            counts: Counts::default(),
-            members: (0..config.nodes).map(Member::new).collect(),
-            truth: Truth::new(),
+            oracle: MetadataLogOracle::new(),
+            counts: ControlRunCounts::default(),
+            members: (0..config.nodes).map(PlaneNode::new).collect(),
+            truth: CommittedAssignments::new(),
             has_changed: false,
             is_healing: false,
             is_idle: false,
@@ -393,30 +413,30 @@ impl Plane<SimWire> for Planes {
             last_lease: 0,
             stops_before_registration: 0,
             handovers: 0,
-            handoffs: Handoffs::default(),
+            handoffs: HandoffWorkload::default(),
             balancers: Balancers::default(),
-            groups: Groups::default(),
-            transactions: Workload::new(),
+            groups: GroupWorkload::default(),
+            transactions: TxnWorkload::new(),
             apps: config.has_apps().then(|| Apps::new(config)),
         }
     }
 
-    fn begin(&mut self, cx: &mut Cx<'_>) -> Verdict {
-        cx.later.push((cx.now + self.patience, Event::Tick));
-        cx.later.push((cx.now + self.patience * 4, Event::Create));
+    fn begin(&mut self, cx: &mut ClusterCx<'_>) -> CheckResult {
+        cx.later.push((cx.now + self.patience, SimClusterEvent::Tick));
+        cx.later.push((cx.now + self.patience * 4, SimClusterEvent::Create));
         if cx.config.handoff_every.is_some() {
-            cx.later.push((cx.now + cx.config.peace / 2, Event::Handoff));
+            cx.later.push((cx.now + cx.config.peace / 2, SimClusterEvent::Handoff));
         }
         self.groups.begin(cx.config, cx);
         cx.judge.allows_loss = cx.config.allows_loss;
-        if let Some(Damage::OneNode(victim)) = cx.config.damage {
+        if let Some(DamageScope::OneNode(victim)) = cx.config.damage {
             cx.judge.victim = Some(node_id(victim));
         }
         Ok(())
     }
 
-    fn start(&mut self, node: usize, cx: &mut Cx<'_>) -> Verdict {
-        let settings = Settings {
+    fn start(&mut self, node: usize, cx: &mut ClusterCx<'_>) -> CheckResult {
+        let settings = HarnessSettings {
             seed: cx.rng.draw(),
             shards: cx.config.shards[node],
             lease: Times::of(self.patience),
@@ -430,7 +450,7 @@ impl Plane<SimWire> for Planes {
                 || cx.config.forgets
                 || cx.config.balancing.is_some()
                 || cx.config.aims()
-                || matches!(cx.config.damage, Some(Damage::OneNode(_)))
+                || matches!(cx.config.damage, Some(DamageScope::OneNode(_)))
             {
                 FeatureLevel::HIGHEST
             } else if cx.config.groups || cx.config.transactions || cx.config.repairs() {
@@ -454,8 +474,8 @@ impl Plane<SimWire> for Planes {
         assert_eq!(life, cx.net.node(node).life, "both count the starts");
         let soon = cx.now + cx.rng.tailed(&cx.config.net);
         cx.later.push((soon, to_host(node, life, self.leader())));
-        cx.later.push((soon, Event::Node(node, life, ForNode::Deliver)));
-        cx.later.push((soon, Event::Node(node, life, ForNode::AskForLease)));
+        cx.later.push((soon, SimClusterEvent::Node(node, life, PlaneNodeEvent::Deliver)));
+        cx.later.push((soon, SimClusterEvent::Node(node, life, PlaneNodeEvent::AskForLease)));
         self.start_balancer(node, cx)
     }
 
@@ -470,7 +490,7 @@ impl Plane<SimWire> for Planes {
         self.members[node].host.replace_disk(&self.oracle);
     }
 
-    fn hosts(&mut self, node: usize, standing: Standing) -> Vec<BoxedHost<SimFront>> {
+    fn hosts(&mut self, node: usize, standing: ProcessState) -> Vec<BoxedHost<SimFront>> {
         self.apps.as_ref().map(|apps| apps.start(node, standing)).unwrap_or_default()
     }
 
@@ -482,26 +502,32 @@ impl Plane<SimWire> for Planes {
         self.apps.as_ref().is_some_and(Apps::has_work)
     }
 
-    fn work(&mut self, cx: &mut Cx<'_>) -> Verdict {
+    fn work(&mut self, cx: &mut ClusterCx<'_>) -> CheckResult {
         for effect in self.apps.as_mut().expect("only they have work").run(cx)? {
             match effect {
-                Effect::World(intervention) => cx.interventions.push(intervention),
-                Effect::Request(node, id, request) => {
+                TaskEffect::World(intervention) => cx.interventions.push(intervention),
+                TaskEffect::Request(node, id, request) => {
                     let request = to_host(
                         node,
                         cx.net.node(node).life,
-                        host::Event::Input(Input::Local { id, request }),
+                        host::HarnessEvent::Input(Input::Local { id, request }),
                     );
                     cx.later.push((cx.now + cx.rng.tailed(&cx.config.mail), request));
                 }
-                Effect::Commit(commands) => self.append(Entry { commands }, None, cx),
-                Effect::Tell(line) => cx.judge.tell(|| line),
+                TaskEffect::Commit(commands) => self.append(Entry { commands }, None, cx),
+                TaskEffect::Tell(line) => cx.judge.tell(|| line),
             }
         }
         Ok(())
     }
 
-    fn on_said(&mut self, node: usize, shard: ShardId, said: FromShard, cx: &mut Cx<'_>) -> Verdict {
+    fn on_said(
+        &mut self,
+        node: usize,
+        shard: ShardId,
+        said: FromShard,
+        cx: &mut ClusterCx<'_>,
+    ) -> CheckResult {
         if let ToControl::AlterIsr { changes } = &said {
             cx.judge.tell(|| format!("node {} wishes {changes:?}", node_id(node)));
         }
@@ -515,7 +541,7 @@ impl Plane<SimWire> for Planes {
                 ToControl::HandOver(handovers)
             }
             ToControl::Handoff(report) => {
-                self.handoffs.done += u64::from(matches!(report, Report::Arrived(_)));
+                self.handoffs.done += u64::from(matches!(report, HandoffReport::Arrived(_)));
                 ToControl::Handoff(report)
             }
             ToControl::Dial { .. } | ToControl::Stats { .. } => return Ok(()),
@@ -524,9 +550,10 @@ impl Plane<SimWire> for Planes {
         self.input(node, Input::FromShard { shard, message }, cx)
     }
 
-    fn on_event(&mut self, event: Event, cx: &mut Cx<'_>) -> Verdict {
+    fn on_event(&mut self, event: SimClusterEvent, cx: &mut ClusterCx<'_>) -> CheckResult {
         let is_for = match &event {
-            Event::Node(node, life, _) | Event::Group(groups::Event::Ask { node, life, .. }) => {
+            SimClusterEvent::Node(node, life, _)
+            | SimClusterEvent::Group(groups::GroupWorkloadEvent::Ask { node, life, .. }) => {
                 Some((*node, *life))
             }
             _ => None,
@@ -544,40 +571,40 @@ impl Plane<SimWire> for Planes {
         let controller = cx.net.controller();
         let soon = cx.now + cx.rng.tailed(&cx.config.net);
         match event {
-            Event::Apps => self.work(cx),
-            Event::Tick => self.on_tick(cx),
-            Event::Balance => self.step_balancers(cx),
-            Event::Handoff => self.hand_off(cx),
-            Event::Transaction(number) => {
+            SimClusterEvent::Apps => self.work(cx),
+            SimClusterEvent::Tick => self.on_tick(cx),
+            SimClusterEvent::Balance => self.step_balancers(cx),
+            SimClusterEvent::Handoff => self.hand_off(cx),
+            SimClusterEvent::Transaction(number) => {
                 if self.is_healing {
                     self.transactions.heal();
                 }
                 self.transactions.turn(number, self.oracle.newest(), cx)
             }
-            Event::Create => {
+            SimClusterEvent::Create => {
                 self.on_create(cx);
                 Ok(())
             }
-            Event::Node(node, life, event) => self.on_node_event(node, life, event, cx),
-            Event::Arrive { origin, entry } => {
+            SimClusterEvent::Node(node, life, event) => self.on_node_event(node, life, event, cx),
+            SimClusterEvent::Arrive { origin, entry } => {
                 let (node, life, proposal) = origin;
                 let Some(leader) = self.oracle.leader.filter(|&l| self.leader_is_well(l, cx)) else {
                     // The node's driver tries again until the log has a leader.
-                    cx.later.push((cx.now + self.patience, Event::Arrive { origin, entry }));
+                    cx.later.push((cx.now + self.patience, SimClusterEvent::Arrive { origin, entry }));
                     return Ok(());
                 };
                 if node != leader && (!cx.net.is_open(node, controller) || cx.rng.chance(20)) {
-                    cx.later.push((soon, to_host(node, life, host::Event::Lost(proposal))));
+                    cx.later.push((soon, to_host(node, life, host::HarnessEvent::Lost(proposal))));
                     return Ok(());
                 }
                 if let Some(run) = &cx.config.balancing {
                     self.balancers.checker.on_entry(cx.now, &entry, self.oracle.newest(), run)?;
                 }
-                let fenced = groups::Fenced::of(&entry, self.oracle.newest());
+                let fenced = groups::FencingCheck::of(&entry, self.oracle.newest());
                 self.append(entry, Some(origin), cx);
                 fenced.check(self.oracle.newest())
             }
-            Event::Asked { node, life, asking, asked } => {
+            SimClusterEvent::Asked { node, life, asking, asked } => {
                 let leader = self.oracle.leader.filter(|&l| l != node && is_reached(l, cx));
                 let Some(leader) = leader.filter(|&l| self.members[l].host.control.is_some()) else {
                     return Ok(());
@@ -588,32 +615,34 @@ impl Plane<SimWire> for Planes {
                 let standing = self.standing(leader, node, cx);
                 self.input(leader, Input::LeaseAsked { id, asking, standing }, cx)
             }
-            Event::Group(groups::Event::Turn(member)) => {
+            SimClusterEvent::Group(groups::GroupWorkloadEvent::Turn(member)) => {
                 self.groups.turn(member, self.oracle.newest(), cx);
                 Ok(())
             }
-            Event::Group(groups::Event::Watch(group)) => {
+            SimClusterEvent::Group(groups::GroupWorkloadEvent::Watch(group)) => {
                 self.groups.watch(group, self.oracle.newest(), cx);
                 Ok(())
             }
-            Event::Group(groups::Event::Ask { node, id, mut request, .. }) => {
+            SimClusterEvent::Group(groups::GroupWorkloadEvent::Ask { node, id, mut request, .. }) => {
                 let image = self.members[node].host.control.as_ref().expect("it is up").image();
                 self.groups.witness.on_request(cx.now, node, image, id, &mut request);
                 cx.judge.tell(|| format!("node {} is asked {id:?}: {request:?}", node_id(node)));
                 self.groups.arrive(id);
                 self.input(node, Input::Local { id, request: Request::Group(request) }, cx)
             }
-            Event::Group(groups::Event::Hear { id, reply }) => self.groups.hear(id, reply, cx),
+            SimClusterEvent::Group(groups::GroupWorkloadEvent::Hear { id, reply }) => {
+                self.groups.hear(id, reply, cx)
+            }
         }
     }
 
-    fn inflict(&mut self, upset: Upset, cx: &mut Cx<'_>) -> Verdict {
+    fn inflict(&mut self, upset: ControlFault, cx: &mut ClusterCx<'_>) -> CheckResult {
         match upset {
-            Upset::Operate => {
+            ControlFault::Operate => {
                 self.operate(cx);
                 Ok(())
             }
-            Upset::Commit => {
+            ControlFault::Commit => {
                 self.change_commit(cx);
                 Ok(())
             }
@@ -622,7 +651,7 @@ impl Plane<SimWire> for Planes {
     }
 
     /// Stops the node cleanly: its leaderships move to other nodes, then its shards stop.
-    fn stop(&mut self, node: usize, cx: &mut Cx<'_>) -> Verdict {
+    fn stop(&mut self, node: usize, cx: &mut ClusterCx<'_>) -> CheckResult {
         self.members[node].host.stopping = true;
         self.input(node, Input::Stop { deadline: Duration::from_secs(1) }, cx)
     }
@@ -643,7 +672,7 @@ impl Plane<SimWire> for Planes {
         self.truth.keys().copied().filter(|id| config.is_for_clients(*id))
     }
 
-    fn truth(&self) -> Option<&Truth> {
+    fn truth(&self) -> Option<&CommittedAssignments> {
         Some(&self.truth)
     }
 
@@ -651,7 +680,7 @@ impl Plane<SimWire> for Planes {
         std::mem::take(&mut self.has_changed)
     }
 
-    fn heal(&mut self, _: &mut Cx<'_>) {
+    fn heal(&mut self, _: &mut ClusterCx<'_>) {
         self.is_healing = true;
         self.apps.iter().for_each(Apps::heal);
     }
@@ -669,7 +698,7 @@ impl Plane<SimWire> for Planes {
         unrest.or_else(|| self.groups.unrest()).or_else(|| self.transactions.unrest())
     }
 
-    fn homes(&self, node: usize) -> Option<Homes> {
+    fn homes(&self, node: usize) -> Option<ShardPlacements> {
         Some(self.members[node].host.homes())
     }
 
@@ -679,11 +708,11 @@ impl Plane<SimWire> for Planes {
         (info.incarnation == Incarnation(u64::from(member.host.life))).then_some(info.epoch)
     }
 
-    fn hand_over(&mut self, next: &[(PartitionId, NodeId)], cx: &mut Cx<'_>) {
+    fn hand_over(&mut self, next: &[(PartitionId, NodeId)], cx: &mut ClusterCx<'_>) {
         self.elect_leaders(next, cx);
     }
 
-    fn reassign(&mut self, id: PartitionId, replicas: Vec<NodeId>, cx: &mut Cx<'_>) {
+    fn reassign(&mut self, id: PartitionId, replicas: Vec<NodeId>, cx: &mut ClusterCx<'_>) {
         self.append(Entry { commands: vec![operator::reassign(id, Some(replicas))] }, None, cx);
     }
 

@@ -9,9 +9,9 @@ use highwater::metadata::slots::{OFFSETS_TOPIC, TRANSACTIONS_TOPIC};
 use highwater_shards::ids::{NodeId, PartitionId, TopicId};
 use highwater_shards::mail::Durability;
 
-use super::{Event, Planes};
+use super::{ControlPlanes, SimClusterEvent};
 use crate::cluster::node_id;
-use crate::cluster::plane::Cx;
+use crate::cluster::plane::ClusterCx;
 
 const COMMIT: &str = "highwater.commit";
 
@@ -19,13 +19,13 @@ pub fn set(key: &str, value: &str) -> ConfigChange {
     ConfigChange { key: key.to_owned(), op: ConfigOp::Set(value.to_owned()) }
 }
 
-impl Planes {
+impl ControlPlanes {
     /// Creates the topics, once all nodes are registered.
-    pub(super) fn on_create(&mut self, cx: &mut Cx<'_>) {
+    pub(super) fn on_create(&mut self, cx: &mut ClusterCx<'_>) {
         let founders = cx.config.balancing.as_ref().map_or(cx.config.nodes, |run| run.founders);
         let nodes: Vec<NodeId> = (0..founders).map(node_id).collect();
         if !nodes.iter().all(|&n| self.oracle.newest().is_active(n)) {
-            cx.later.push((cx.now + self.patience, Event::Create));
+            cx.later.push((cx.now + self.patience, SimClusterEvent::Create));
             return;
         }
         let has_offsets = cx.config.groups || cx.config.transactions;
@@ -83,7 +83,7 @@ impl Planes {
 
     /// Does what an operator might do to a random partition: moves
     /// its replicas, cancels such a move, or elects another leader.
-    pub(super) fn operate(&mut self, cx: &mut Cx<'_>) {
+    pub(super) fn operate(&mut self, cx: &mut ClusterCx<'_>) {
         let mut places = self.truth.iter();
         if places.len() == 0 {
             return;
@@ -113,7 +113,7 @@ impl Planes {
     }
 
     /// Changes the rule of commit of the cluster or of a topic, or the minimum ISR size of a topic.
-    pub(super) fn change_commit(&mut self, cx: &mut Cx<'_>) {
+    pub(super) fn change_commit(&mut self, cx: &mut ClusterCx<'_>) {
         if self.truth.is_empty() {
             return;
         }
@@ -137,7 +137,7 @@ impl Planes {
     }
 
     /// Elects the leader that `next` names for each partition. A node becomes leader only if it is in sync.
-    pub(super) fn elect_leaders(&mut self, next: &[(PartitionId, NodeId)], cx: &mut Cx<'_>) {
+    pub(super) fn elect_leaders(&mut self, next: &[(PartitionId, NodeId)], cx: &mut ClusterCx<'_>) {
         let commands = next.iter().flat_map(|&(id, node)| {
             let now = &self.truth[&id];
             let at = now.replicas.iter().position(|&n| n == node).unwrap_or_default();

@@ -10,13 +10,13 @@ use highwater::metadata::groups::StoredGroup;
 use highwater::metadata::image::Image;
 
 use super::NAME;
-use crate::checkers::{Verdict, broken};
+use crate::checkers::{CheckResult, broken};
 
 /// A check that a metadata log entry from a deposed coordinator has no effect. Holds the name and prior state of each
 /// group that the entry targets.
-pub struct Fenced(Vec<(String, Option<Arc<StoredGroup>>)>);
+pub struct FencingCheck(Vec<(String, Option<Arc<StoredGroup>>)>);
 
-impl Fenced {
+impl FencingCheck {
     pub fn of(entry: &Entry, before: &Image) -> Self {
         let changes = entry.commands.iter().flat_map(|command| match command {
             Command::ChangeGroups { changes, .. } => &changes[..],
@@ -28,7 +28,7 @@ impl Fenced {
         Self(late.map(|change| (change.group.clone(), stored(before, &change.group))).collect())
     }
 
-    pub fn check(self, after: &Image) -> Verdict {
+    pub fn check(self, after: &Image) -> CheckResult {
         match self.0.into_iter().find(|(group, before)| stored(after, group) != *before) {
             Some((group, _)) => Err(broken(NAME, format!("a deposed coordinator has changed group {group}"))),
             None => Ok(()),

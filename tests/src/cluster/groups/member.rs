@@ -21,7 +21,7 @@ pub const REBALANCE: Duration = Duration::from_secs(7);
 
 /// The protocol that a member speaks with the coordinator.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Protocol {
+pub enum SimMemberProtocol {
     /// The members compute the assignments.
     #[default]
     Classic,
@@ -29,7 +29,7 @@ pub enum Protocol {
     Consumer,
 }
 
-impl Protocol {
+impl SimMemberProtocol {
     /// Returns the session timeout of a member that uses this protocol.
     ///
     /// - Classic protocol: the shortest timeout that a coordinator accepts.
@@ -40,9 +40,9 @@ impl Protocol {
 }
 
 #[derive(Debug, Default)]
-pub struct Member {
+pub struct SimMember {
     pub group: usize,
-    pub protocol: Protocol,
+    pub protocol: SimMemberProtocol,
     /// Whether the member keeps its partitions during a classic rebalance (KIP-429).
     pub is_cooperative: bool,
     /// The partitions that the member owned when it last sent a Join.
@@ -54,8 +54,8 @@ pub struct Member {
     pub id: String,
     /// The generation, or the epoch, that the member has reached.
     pub generation: i32,
-    pub phase: Phase,
-    pub open: Option<Open>,
+    pub phase: SimMemberPhase,
+    pub open: Option<OpenGroupRequest>,
     /// The partitions that the member owns, with the next offset of each.
     pub owned: BTreeMap<i32, i64>,
     /// The partitions that the coordinator wants back. The member still works on them.
@@ -70,7 +70,7 @@ pub struct Member {
 
 /// A member's stage in the group protocol. The stage determines the member's next request to the coordinator.
 #[derive(Clone, Debug, Default)]
-pub enum Phase {
+pub enum SimMemberPhase {
     #[default]
     Join,
     /// The leader sends the assignment of each member.
@@ -81,7 +81,7 @@ pub enum Phase {
 
 /// A request that waits for its answer.
 #[derive(Clone, Debug)]
-pub struct Open {
+pub struct OpenGroupRequest {
     pub id: LocalId,
     pub node: usize,
     pub node_life: u32,
@@ -94,7 +94,7 @@ pub struct Open {
     pub commits: BTreeMap<i32, i64>,
 }
 
-impl Member {
+impl SimMember {
     fn caller(&self) -> Caller {
         let (member, instance) = (self.id.clone(), self.instance.clone());
         Caller { group: name_of(self.group), generation: self.generation, member, instance }
@@ -105,7 +105,7 @@ impl Member {
         self.owned.clear();
         self.giving_up.clear();
         self.taking.clear();
-        self.phase = Phase::Join;
+        self.phase = SimMemberPhase::Join;
     }
 
     /// Returns this member after a restart of its process, with only its settings kept. `at` is the member's index.
@@ -120,14 +120,14 @@ impl Member {
 
     /// Generates the member's id, as a KIP-848 client does. Does nothing for a member of the classic protocol.
     pub fn name_itself(&mut self, at: usize) {
-        if self.protocol == Protocol::Consumer {
+        if self.protocol == SimMemberProtocol::Consumer {
             self.id = format!("{}-{at}-{}", self.instance.as_deref().unwrap_or("member"), self.life);
         }
     }
 
     pub fn request(&self) -> GroupRequest {
         match (&self.phase, self.protocol) {
-            (Phase::Join, Protocol::Classic) => GroupRequest::Join(Box::new(Join {
+            (SimMemberPhase::Join, SimMemberProtocol::Classic) => GroupRequest::Join(Box::new(Join {
                 group: name_of(self.group),
                 member: self.id.clone(),
                 instance: self.instance.clone(),
@@ -139,15 +139,15 @@ impl Member {
                 may_skip_assignment: true,
                 ..Join::default()
             })),
-            (Phase::Join, Protocol::Consumer) => self.heartbeat(0),
-            (Phase::Sync(assignments), _) => GroupRequest::Sync(Box::new(Sync {
+            (SimMemberPhase::Join, SimMemberProtocol::Consumer) => self.heartbeat(0),
+            (SimMemberPhase::Sync(assignments), _) => GroupRequest::Sync(Box::new(Sync {
                 caller: self.caller(),
                 assignments: assignments.clone(),
                 ..Sync::default()
             })),
-            (Phase::Fetch, _) => fetch(self.group, self.owned.keys().copied().collect()),
-            (Phase::Work, Protocol::Classic) => GroupRequest::Heartbeat(self.caller()),
-            (Phase::Work, Protocol::Consumer) => self.heartbeat(self.generation),
+            (SimMemberPhase::Fetch, _) => fetch(self.group, self.owned.keys().copied().collect()),
+            (SimMemberPhase::Work, SimMemberProtocol::Classic) => GroupRequest::Heartbeat(self.caller()),
+            (SimMemberPhase::Work, SimMemberProtocol::Consumer) => self.heartbeat(self.generation),
         }
     }
 
@@ -155,12 +155,12 @@ impl Member {
     /// With `comes_back`, a static member of the consumer protocol marks its leave as temporary.
     pub fn farewell(&self, comes_back: bool) -> GroupRequest {
         match self.protocol {
-            Protocol::Classic => {
+            SimMemberProtocol::Classic => {
                 let leaving = Leaving { member: self.id.clone(), instance: self.instance.clone() };
                 GroupRequest::Leave { group: name_of(self.group), members: vec![leaving] }
             }
-            Protocol::Consumer if comes_back && self.instance.is_some() => self.heartbeat(AWAY),
-            Protocol::Consumer => self.heartbeat(LEAVE),
+            SimMemberProtocol::Consumer if comes_back && self.instance.is_some() => self.heartbeat(AWAY),
+            SimMemberProtocol::Consumer => self.heartbeat(LEAVE),
         }
     }
 

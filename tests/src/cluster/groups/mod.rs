@@ -14,7 +14,7 @@
 //! A member's ownership expires on a timeout. The timeout starts when the member sends a request, not when the response
 //! arrives.
 //!
-//! [`Witness`] also checks each response at the moment the coordinator sends it.
+//! [`CoordinatorChecker`] also checks each response at the moment the coordinator sends it.
 
 mod fenced;
 mod member;
@@ -28,21 +28,24 @@ use highwater::metadata::groups::request::{GroupError, GroupReply, GroupRequest,
 use highwater::metadata::image::Image;
 use highwater_shards::time::Instant;
 
-pub use self::fenced::Fenced;
-use self::member::{Member, Open, Phase, Protocol, REBALANCE, assigned, assignments, fetch, name_of};
-pub use self::witness::Witness;
+pub use self::fenced::FencingCheck;
+use self::member::{
+    OpenGroupRequest, REBALANCE, SimMember, SimMemberPhase, SimMemberProtocol, assigned, assignments, fetch,
+    name_of,
+};
+pub use self::witness::CoordinatorChecker;
 use super::config::Config;
 use super::index_of;
-use super::plane::Cx;
-use crate::checkers::{Verdict, Violation, broken};
+use super::plane::ClusterCx;
+use crate::checkers::{CheckResult, Violation, broken};
 
 const NAME: &str = "groups";
 /// How long a member waits for an answer. The answer to a Join may take as long as two rebalances.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Default)]
-pub struct Groups {
-    members: Vec<Member>,
+pub struct GroupWorkload {
+    members: Vec<SimMember>,
     /// Number of partitions that the members of a group share.
     partitions: i32,
     /// The groups that may mix classic members with members of the consumer protocol.
@@ -67,14 +70,14 @@ pub struct Groups {
     leaving: u32,
     /// Chance per step, in thousandths, that a member finishes taking over or releasing partitions.
     yielding: u32,
-    pub witness: Witness,
+    pub witness: CoordinatorChecker,
     last: u64,
     pub commits: u64,
     pub rebalances: u64,
 }
 
 #[derive(Clone, Debug)]
-pub enum Event {
+pub enum GroupWorkloadEvent {
     Turn(usize),
     /// An observer outside the group fetches the group's committed offsets. The value is the group's index.
     Watch(usize),
@@ -94,9 +97,9 @@ pub enum Event {
 
 /// Updates a member's state after an error response from the coordinator, for example to make the member rejoin.
 /// Fails if the error is unexpected.
-fn refused(member: &mut Member, error: GroupError) -> Verdict {
+fn refused(member: &mut SimMember, error: GroupError) -> CheckResult {
     match error {
-        GroupError::Rebalancing if member.is_cooperative => member.phase = Phase::Join,
+        GroupError::Rebalancing if member.is_cooperative => member.phase = SimMemberPhase::Join,
         GroupError::Rebalancing => member.release(),
         GroupError::UnknownMember
         | GroupError::IllegalGeneration
@@ -104,7 +107,7 @@ fn refused(member: &mut Member, error: GroupError) -> Verdict {
         | GroupError::FencedEpoch
         | GroupError::UnknownGroup => {
             member.release();
-            if member.protocol == Protocol::Classic {
+            if member.protocol == SimMemberProtocol::Classic {
                 member.id.clear();
             }
         }
@@ -119,9 +122,9 @@ fn refused(member: &mut Member, error: GroupError) -> Verdict {
     Ok(())
 }
 
-impl Groups {
+impl GroupWorkload {
     /// Schedules the first turn of each member.
-    pub fn begin(&mut self, config: &Config, cx: &mut Cx<'_>) {
+    pub fn begin(&mut self, config: &Config, cx: &mut ClusterCx<'_>) {
         if !config.groups {
             return;
         }
@@ -132,7 +135,10 @@ impl Groups {
         self.dawdles = cx.rng.chance(300);
         self.yielding = *cx.rng.pick(&[500, 100]);
         for group in 0..1 + cx.rng.index(2) {
-            cx.later.push((cx.now + config.peace, super::controls::Event::Group(Event::Watch(group))));
+            cx.later.push((
+                cx.now + config.peace,
+                super::controls::SimClusterEvent::Group(GroupWorkloadEvent::Watch(group)),
+            ));
             let cooperates = cx.rng.flip();
             let kind = cx.rng.index(3);
             if kind == 2 {
@@ -148,15 +154,17 @@ impl Groups {
                     2 => cx.rng.flip(),
                     _ => kind == 0,
                 };
-                let protocol = if is_classic { Protocol::Classic } else { Protocol::Consumer };
+                let protocol =
+                    if is_classic { SimMemberProtocol::Classic } else { SimMemberProtocol::Consumer };
                 let instance = cx.rng.chance(300).then(|| format!("static-{group}-{at}"));
                 cx.later.push((
                     cx.now + config.peace,
-                    super::controls::Event::Group(Event::Turn(self.members.len())),
+                    super::controls::SimClusterEvent::Group(GroupWorkloadEvent::Turn(self.members.len())),
                 ));
                 // A static member that restarts would not join a second time for what it had to give up.
                 let is_cooperative = cooperates && is_classic && instance.is_none();
-                let mut member = Member { group, protocol, is_cooperative, instance, ..Member::default() };
+                let mut member =
+                    SimMember { group, protocol, is_cooperative, instance, ..SimMember::default() };
                 member.name_itself(at);
                 self.members.push(member);
             }
@@ -165,23 +173,28 @@ impl Groups {
 
     /// Polls the group's committed offsets: sends one OffsetFetch and schedules the next. The responses serve only to
     /// check the coordinator.
-    pub fn watch(&mut self, group: usize, image: &Image, cx: &mut Cx<'_>) {
+    pub fn watch(&mut self, group: usize, image: &Image, cx: &mut ClusterCx<'_>) {
         let pause_max = Duration::from_millis(if cx.now < self.unsteady_until { 300 } else { 5000 });
         let next = cx.now + cx.rng.between(Duration::ZERO, pause_max);
-        cx.later.push((next, super::controls::Event::Group(Event::Watch(group))));
+        cx.later.push((next, super::controls::SimClusterEvent::Group(GroupWorkloadEvent::Watch(group))));
         if let Some(node) =
             image.slot_of_group(&name_of(group)).and_then(|slot| slot.coordinator).map(index_of)
         {
             self.last += 1;
             let request = fetch(group, (0..self.partitions).collect());
-            let ask = Event::Ask { node, life: cx.net.node(node).life, id: LocalId(self.last), request };
-            cx.later.push((cx.now, super::controls::Event::Group(ask)));
+            let ask = GroupWorkloadEvent::Ask {
+                node,
+                life: cx.net.node(node).life,
+                id: LocalId(self.last),
+                request,
+            };
+            cx.later.push((cx.now, super::controls::SimClusterEvent::Group(ask)));
         }
     }
 
     /// Lets a member act. `image` tells it who coordinates its group.
-    pub fn turn(&mut self, at: usize, image: &Image, cx: &mut Cx<'_>) {
-        let gives_up = |m: &Member| m.group == self.members[at].group && !m.giving_up.is_empty();
+    pub fn turn(&mut self, at: usize, image: &Image, cx: &mut ClusterCx<'_>) {
+        let gives_up = |m: &SimMember| m.group == self.members[at].group && !m.giving_up.is_empty();
         let holds_back = self.upgraders.contains(&at) && !self.members.iter().any(gives_up);
         let member = &mut self.members[at];
         let is_unsteady = cx.now < self.unsteady_until;
@@ -202,31 +215,31 @@ impl Groups {
         if mischief < 2 {
             // Its process ends, and another one takes its place.
             *member = member.reborn(at);
-            let back = cx.now + cx.rng.between(Duration::ZERO, Protocol::Classic.session());
-            cx.later.push((back, super::controls::Event::Group(Event::Turn(at))));
+            let back = cx.now + cx.rng.between(Duration::ZERO, SimMemberProtocol::Classic.session());
+            cx.later.push((back, super::controls::SimClusterEvent::Group(GroupWorkloadEvent::Turn(at))));
             return;
         }
         let has_unused_id = member.generation == 0
-            && member.protocol == Protocol::Classic
+            && member.protocol == SimMemberProtocol::Classic
             && !member.id.is_empty()
             && member.open.is_none();
         if has_unused_id && !is_unsteady && std::mem::take(&mut self.dawdles) {
-            member.stands_still_until = cx.now + Protocol::Classic.session() * 3 / 2;
+            member.stands_still_until = cx.now + SimMemberProtocol::Classic.session() * 3 / 2;
         }
         if mischief < 4 {
             // What it is about to send leaves only when it goes on.
             member.stands_still_until =
-                cx.now + cx.rng.between(Duration::ZERO, Protocol::Classic.session() * 3);
+                cx.now + cx.rng.between(Duration::ZERO, SimMemberProtocol::Classic.session() * 3);
         }
         let next = (cx.now + pause).max(member.stands_still_until);
-        cx.later.push((next, super::controls::Event::Group(Event::Turn(at))));
+        cx.later.push((next, super::controls::SimClusterEvent::Group(GroupWorkloadEvent::Turn(at))));
         if let Some(open) = &member.open {
             if cx.net.is_life(open.node, open.node_life) && cx.now.since(open.sent) < PATIENCE {
                 return;
             }
             member.open = None;
         }
-        if is_unsteady && holds_back && matches!(member.phase, Phase::Join) {
+        if is_unsteady && holds_back && matches!(member.phase, SimMemberPhase::Join) {
             return;
         }
         let coordinator = image.slot_of_group(&name_of(member.group)).and_then(|slot| slot.coordinator);
@@ -236,22 +249,25 @@ impl Groups {
         };
         if member.is_cooperative {
             let has_given_up = member.claimed.iter().any(|partition| !member.owned.contains_key(partition));
-            if matches!((&member.phase, has_given_up), (Phase::Join, _) | (Phase::Work, true)) {
-                member.phase = Phase::Join;
+            if matches!(
+                (&member.phase, has_given_up),
+                (SimMemberPhase::Join, _) | (SimMemberPhase::Work, true)
+            ) {
+                member.phase = SimMemberPhase::Join;
                 member.claimed = member.owned.keys().copied().collect();
             }
         }
         let mut commits = BTreeMap::new();
         let request = match &member.phase {
             // Once the faults are over, nothing is appended: replicas with tiny windows could never catch up.
-            Phase::Work if !member.owned.is_empty() && is_unsteady && cx.rng.flip() => {
+            SimMemberPhase::Work if !member.owned.is_empty() && is_unsteady && cx.rng.flip() => {
                 for (&partition, next) in &mut member.owned {
                     *next += i64::try_from(cx.rng.below(3)).expect("small");
                     commits.insert(partition, *next);
                 }
                 member.commit(&commits)
             }
-            Phase::Work if is_unsteady && cx.rng.chance(self.leaving) => {
+            SimMemberPhase::Work if is_unsteady && cx.rng.chance(self.leaving) => {
                 member.release();
                 member.farewell(cx.rng.flip())
             }
@@ -259,7 +275,7 @@ impl Groups {
         };
         self.last += 1;
         let group = member.group;
-        let open = Open {
+        let open = OpenGroupRequest {
             id: LocalId(self.last),
             node,
             node_life: cx.net.node(node).life,
@@ -272,29 +288,29 @@ impl Groups {
             // From now on, the coordinator may count how long the member takes to report or give up a partition.
             member.owns_until = member.owns_until.min(cx.now + REBALANCE);
         }
-        let ask = Event::Ask { node, life: open.node_life, id: open.id, request };
+        let ask = GroupWorkloadEvent::Ask { node, life: open.node_life, id: open.id, request };
         let arrives = cx.now.max(member.stands_still_until) + cx.rng.tailed(&cx.config.net);
-        cx.later.push((arrives, super::controls::Event::Group(ask)));
+        cx.later.push((arrives, super::controls::SimClusterEvent::Group(ask)));
         member.open = Some(open);
     }
 
     /// Call this when a member's request reaches a node. Saves the group's committed offsets, so that the response can
     /// be checked against them.
     pub fn arrive(&mut self, id: LocalId) {
-        let waits = |member: &&mut Member| member.open.as_ref().is_some_and(|open| open.id == id);
+        let waits = |member: &&mut SimMember| member.open.as_ref().is_some_and(|open| open.id == id);
         let Some(member) = self.members.iter_mut().find(waits) else { return };
         let of_group = self.acked.iter().filter(|((of, _), _)| *of == member.group);
         let acked = of_group.map(|(&(_, partition), &offset)| (partition, offset)).collect();
         member.open.as_mut().expect("it was just seen").acked = acked;
     }
 
-    pub fn hear(&mut self, id: LocalId, reply: GroupReply, cx: &mut Cx<'_>) -> Verdict {
-        let waits = |member: &Member| member.open.as_ref().is_some_and(|open| open.id == id);
+    pub fn hear(&mut self, id: LocalId, reply: GroupReply, cx: &mut ClusterCx<'_>) -> CheckResult {
+        let waits = |member: &SimMember| member.open.as_ref().is_some_and(|open| open.id == id);
         let Some(at) = self.members.iter().position(waits) else { return Ok(()) };
         let member = &mut self.members[at];
         if member.stands_still_until > cx.now {
-            let later = Event::Hear { id, reply };
-            cx.later.push((member.stands_still_until, super::controls::Event::Group(later)));
+            let later = GroupWorkloadEvent::Hear { id, reply };
+            cx.later.push((member.stands_still_until, super::controls::SimClusterEvent::Group(later)));
             return Ok(());
         }
         let open = member.open.take().expect("it was just seen");
@@ -314,8 +330,11 @@ impl Groups {
                     return Err(broken(NAME, what));
                 }
                 let leads = joined.leader == joined.member && !joined.skip_assignment;
-                member.phase =
-                    Phase::Sync(if leads { assignments(&joined, self.partitions) } else { Vec::new() });
+                member.phase = SimMemberPhase::Sync(if leads {
+                    assignments(&joined, self.partitions)
+                } else {
+                    Vec::new()
+                });
                 (member.id, member.generation) = (joined.member, joined.generation);
                 Ok(())
             }
@@ -355,8 +374,8 @@ impl Groups {
                     }
                     member.owned.entry(partition).and_modify(|next| *next = offset);
                 }
-                if matches!(member.phase, Phase::Fetch) {
-                    member.phase = Phase::Work;
+                if matches!(member.phase, SimMemberPhase::Fetch) {
+                    member.phase = SimMemberPhase::Work;
                 }
                 Ok(())
             }
@@ -375,8 +394,8 @@ impl Groups {
 
     /// Applies the assignment from a classic member's SyncGroup response.
     /// Fails if another member still owns one of the partitions.
-    fn grant(&mut self, at: usize, open: &Open, partitions: &[i32], now: Instant) -> Verdict {
-        let until = open.sent + Protocol::Classic.session();
+    fn grant(&mut self, at: usize, open: &OpenGroupRequest, partitions: &[i32], now: Instant) -> CheckResult {
+        let until = open.sent + SimMemberProtocol::Classic.session();
         if now >= until {
             // The answer took so long that the session may be over.
             self.members[at].release();
@@ -386,21 +405,27 @@ impl Groups {
         let member = &mut self.members[at];
         member.giving_up = member.owned.keys().filter(|p| !partitions.contains(p)).copied().collect();
         member.owned.extend(partitions.iter().map(|&partition| (partition, 0)));
-        (member.owns_until, member.phase) = (until, Phase::Fetch);
+        (member.owns_until, member.phase) = (until, SimMemberPhase::Fetch);
         self.note_generation(at);
         Ok(())
     }
 
     /// Handles a heartbeat response of the consumer protocol: updates the member's epoch and partitions.
     /// Fails if the epoch decreases, or if another member still owns a newly assigned partition.
-    fn follow(&mut self, at: usize, open: &Open, state: &MemberState, now: Instant) -> Verdict {
+    fn follow(
+        &mut self,
+        at: usize,
+        open: &OpenGroupRequest,
+        state: &MemberState,
+        now: Instant,
+    ) -> CheckResult {
         let member = &mut self.members[at];
-        let until = open.sent + Protocol::Consumer.session();
+        let until = open.sent + SimMemberProtocol::Consumer.session();
         if now >= until {
             member.release();
             return Ok(());
         }
-        if matches!(member.phase, Phase::Work) && state.epoch < member.generation {
+        if matches!(member.phase, SimMemberPhase::Work) && state.epoch < member.generation {
             let what = format!("{} is in epoch {} and then in {}", member.id, member.generation, state.epoch);
             return Err(broken(NAME, what));
         }
@@ -416,34 +441,35 @@ impl Groups {
             self.check_free(at, &new, now)?;
             let member = &mut self.members[at];
             member.taking.extend(&new);
-            if matches!(member.phase, Phase::Join) {
+            if matches!(member.phase, SimMemberPhase::Join) {
                 member.owns_until = open.sent + REBALANCE;
             } else if member.giving_up.is_empty() && member.taking.is_empty() {
                 member.owns_until = until;
             }
             member.owned.extend(new.iter().map(|&partition| (partition, 0)));
             if !new.is_empty() {
-                member.phase = Phase::Fetch;
+                member.phase = SimMemberPhase::Fetch;
                 self.note_generation(at);
                 return Ok(());
             }
         }
-        self.members[at].phase = Phase::Work;
+        self.members[at].phase = SimMemberPhase::Work;
         Ok(())
     }
 
     fn note_generation(&mut self, at: usize) {
-        let Member { group, generation, .. } = self.members[at];
+        let SimMember { group, generation, .. } = self.members[at];
         let newest = self.generations.entry(group).or_default();
         self.rebalances += u64::from(generation > *newest);
         *newest = generation.max(*newest);
     }
 
     /// Checks that nobody else owns the partitions that a member gets.
-    fn check_free(&self, at: usize, partitions: &[i32], now: Instant) -> Verdict {
+    fn check_free(&self, at: usize, partitions: &[i32], now: Instant) -> CheckResult {
         let group = self.members[at].group;
         for partition in partitions {
-            let owns = |m: &Member| m.group == group && m.owned.contains_key(partition) && m.owns_until > now;
+            let owns =
+                |m: &SimMember| m.group == group && m.owned.contains_key(partition) && m.owns_until > now;
             let mut others = self.members.iter().enumerate().filter(|(other, _)| *other != at);
             if let Some((_, other)) = others.find(|(_, member)| owns(member)) {
                 let what = format!(
@@ -461,7 +487,7 @@ impl Groups {
     pub fn unrest(&self) -> Option<String> {
         let mut owned: BTreeMap<usize, usize> = BTreeMap::new();
         for member in &self.members {
-            if !matches!(member.phase, Phase::Work) {
+            if !matches!(member.phase, SimMemberPhase::Work) {
                 return Some(format!(
                     "{} of group {} is not at work: {:?}",
                     member.id, member.group, member.phase

@@ -19,12 +19,12 @@ use highwater_shards::ids::LeaderEpoch;
 use highwater_shards::time::Instant;
 
 use super::NAME;
-use super::member::Protocol;
-use crate::checkers::{Verdict, broken};
+use super::member::SimMemberProtocol;
+use crate::checkers::{CheckResult, broken};
 
 #[derive(Debug, Default)]
-pub struct Witness {
-    groups: BTreeMap<String, Group>,
+pub struct CoordinatorChecker {
+    groups: BTreeMap<String, ObservedGroup>,
     asked: BTreeMap<LocalId, SeenRequest>,
     /// Number of the last commit. Commits are numbered as they arrive, which is also their order in the log.
     commit_last: u64,
@@ -34,7 +34,7 @@ pub struct Witness {
 }
 
 #[derive(Debug, Default)]
-struct Group {
+struct ObservedGroup {
     /// The newest leader epoch of the group's coordinator.
     epoch: LeaderEpoch,
     /// The time of the latest coordinator change, and the group's stored state at that time. Used to check that the
@@ -63,7 +63,7 @@ struct SeenRequest {
     commits: BTreeMap<i32, u64>,
 }
 
-impl Witness {
+impl CoordinatorChecker {
     /// Records coordinator changes and stored member ids.
     /// Called with the new `image` after each append to the metadata log.
     pub fn on_image(&mut self, now: Instant, image: &Image) {
@@ -142,7 +142,7 @@ impl Witness {
         self.asked.insert(id, asked);
     }
 
-    pub fn on_reply(&mut self, now: Instant, id: LocalId, reply: &GroupReply) -> Verdict {
+    pub fn on_reply(&mut self, now: Instant, id: LocalId, reply: &GroupReply) -> CheckResult {
         let Some(asked) = self.asked.remove(&id) else { return Ok(()) };
         let group = self.groups.get_mut(&asked.group).expect("its request has added it");
         let wrong = |what: String| {
@@ -154,7 +154,7 @@ impl Witness {
         }
         match reply {
             GroupReply::Join(Err(refusal)) if refusal.error == GroupError::MemberIdRequired => {
-                group.promised.insert(refusal.member.clone(), now + Protocol::Classic.session());
+                group.promised.insert(refusal.member.clone(), now + SimMemberProtocol::Classic.session());
             }
             // A group of the consumer protocol names no leader, and accepts any id.
             GroupReply::Join(Ok(joined)) if asked.has_expired_id && !joined.leader.is_empty() => {
@@ -192,7 +192,7 @@ impl Witness {
     }
 }
 
-impl Group {
+impl ObservedGroup {
     fn show(&mut self, partition: i32, number: u64, epoch: LeaderEpoch) {
         let shown = self.shown.entry(partition).or_default();
         if number > shown.0 {
@@ -222,7 +222,7 @@ impl Group {
         };
         disturbs
             && asked.epoch == self.epoch
-            && now < *since + Protocol::Classic.session()
+            && now < *since + SimMemberProtocol::Classic.session()
             && ids(stored).contains(&&asked.member)
     }
 }

@@ -7,9 +7,9 @@ use highwater_shards::ids::{Offset, PartitionId};
 use highwater_shards::mail::{PartitionError, ReadError, ReadOut};
 use highwater_shards::transaction::ledger::CommittedFilter;
 
-use crate::checkers::tables::Tables;
-use crate::checkers::transactions::{Part, Transactions};
-use crate::checkers::{Verdict, Violation, acked, broken};
+use crate::checkers::tables::TableChecker;
+use crate::checkers::transactions::{TransactionChecker, TxnBatchId};
+use crate::checkers::{CheckResult, Violation, acked, broken};
 use crate::cluster::node_id;
 use crate::config::Config;
 
@@ -17,15 +17,15 @@ use crate::config::Config;
 const AUDITS_MAX: u32 = 4;
 
 #[derive(Debug)]
-pub struct Consumer {
+pub struct SimTxnConsumer {
     pub node: usize,
     pub partition: PartitionId,
     pub next: Offset,
-    keys: BTreeSet<Part>,
+    keys: BTreeSet<TxnBatchId>,
     audits: u32,
 }
 
-impl Consumer {
+impl SimTxnConsumer {
     pub fn new(node: usize, partition: PartitionId) -> Self {
         Self { node, partition, next: Offset::ZERO, keys: BTreeSet::new(), audits: 0 }
     }
@@ -35,7 +35,7 @@ impl Consumer {
         self.keys.clear();
     }
 
-    pub fn on_read(&mut self, checker: &mut Transactions, read: &ReadOut) -> Verdict {
+    pub fn on_read(&mut self, checker: &mut TransactionChecker, read: &ReadOut) -> CheckResult {
         let number = |bytes: &[u8]| usize::from_be_bytes(*bytes.first_chunk().expect("a number"));
         let mut filter = CommittedFilter::new(&read.aborted);
         for batch in &read.records {
@@ -57,7 +57,7 @@ impl Consumer {
         Ok(())
     }
 
-    pub fn on_error(&mut self, error: ReadError, config: &Config) -> Verdict {
+    pub fn on_error(&mut self, error: ReadError, config: &Config) -> CheckResult {
         if let PartitionError::Damaged { .. } = error.error {
             return Err(broken(acked::NAME, format!("{}: {}", self.partition, error.error)));
         }
@@ -68,7 +68,7 @@ impl Consumer {
     }
 
     /// Checks the keys of a compacted replica that was read to its end. Returns false if it is to be read again.
-    pub fn audit(&mut self, tables: &Tables, checker: &Transactions) -> Result<bool, Violation> {
+    pub fn audit(&mut self, tables: &TableChecker, checker: &TransactionChecker) -> Result<bool, Violation> {
         self.audits += 1;
         match tables.audit(self.partition, node_id(self.node), &self.keys, checker) {
             Err(_) if self.audits < AUDITS_MAX => {

@@ -19,14 +19,14 @@ use highwater_shards::ids::{Offset, PartitionId, PartitionIndex, TopicId};
 use highwater_shards::mail::{Answer, Op};
 use highwater_shards::time::Instant;
 
-use self::consumer::Consumer;
-use self::producer::{Producer, Step};
-use super::controls::{Event, ForNode, to_host};
-use super::plane::Cx;
+use self::consumer::SimTxnConsumer;
+use self::producer::{SimTxnProducer, TxnProducerStep};
+use super::controls::{PlaneNodeEvent, SimClusterEvent, to_host};
+use super::plane::ClusterCx;
 use super::{index_of, node_id};
-use crate::checkers::tables::Tables;
-use crate::checkers::transactions::{NAME, Transactions};
-use crate::checkers::{Verdict, broken};
+use crate::checkers::tables::TableChecker;
+use crate::checkers::transactions::{NAME, TransactionChecker};
+use crate::checkers::{CheckResult, broken};
 use crate::controls::host;
 
 /// Flag bit in a shard operation's id. Set if a simulated client sent the operation, clear if the control plane did.
@@ -37,15 +37,15 @@ pub const OF_TRANSACTIONS: u64 = 1 << 40;
 const PATIENCE: Duration = Duration::from_millis(400);
 
 #[derive(Debug)]
-enum Message {
+enum TxnClientMessage {
     Control(Request),
     Shard(PartitionId, Op),
 }
 
 #[derive(Debug)]
-enum Role {
-    Producer(Producer),
-    Consumer(Consumer),
+enum TxnClientRole {
+    Producer(SimTxnProducer),
+    Consumer(SimTxnConsumer),
     /// Deletes the records of an ordinary topic that were acknowledged.
     Deleter {
         partition: PartitionId,
@@ -54,17 +54,17 @@ enum Role {
 }
 
 #[derive(Debug)]
-struct Client {
-    role: Role,
+struct SimTxnClient {
+    role: TxnClientRole,
     /// The id of the client's pending timer. A request uses the same id as its timeout timer.
     number: u64,
     is_waiting: bool,
-    /// Whether the client has finished the workload's current `Stage`.
+    /// Whether the client has finished the workload's current `TxnWorkloadStage`.
     is_done: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-enum Stage {
+enum TxnWorkloadStage {
     Faults,
     LastCommits,
     LastOffsets,
@@ -74,11 +74,11 @@ enum Stage {
 }
 
 #[derive(Debug, Default)]
-pub struct Workload {
-    stage: Stage,
+pub struct TxnWorkload {
+    stage: TxnWorkloadStage,
     /// All producers, followed by all consumers.
     /// After the faults end, only one producer per transactional id continues, to commit a last transaction.
-    clients: Vec<Client>,
+    clients: Vec<SimTxnClient>,
     /// Number of transactional ids. The first `groups` clients are the producers that continue after the faults.
     groups: usize,
     /// The partitions that transactions write records to, each with the end offset of its last acknowledged batch.
@@ -86,46 +86,52 @@ pub struct Workload {
     /// Pending RPCs between nodes. Maps the simulator's request id to the caller's (node index, incarnation, call id).
     calls: BTreeMap<u64, (usize, u32, TxnCallId)>,
     last: u64,
-    pub checker: Transactions,
-    tables: Tables,
+    pub checker: TransactionChecker,
+    tables: TableChecker,
 }
 
-fn input(node: usize, life: u32, input: Input) -> Event {
-    to_host(node, life, host::Event::Input(input))
+fn input(node: usize, life: u32, input: Input) -> SimClusterEvent {
+    to_host(node, life, host::HarnessEvent::Input(input))
 }
 
-impl Workload {
+impl TxnWorkload {
     pub fn new() -> Self {
         Self { last: OF_TRANSACTIONS, ..Self::default() }
     }
 
     /// Starts the clients, once the topics exist.
-    pub fn begin(&mut self, cx: &mut Cx<'_>) {
+    pub fn begin(&mut self, cx: &mut ClusterCx<'_>) {
         let at = cx.config.client_topics();
         let partition = |index| PartitionId { topic: TopicId(at as u128 + 1), index: PartitionIndex(index) };
         self.acked =
             (0..cx.config.topics[at].partitions).map(|index| (partition(index), Offset::ZERO)).collect();
-        (self.stage, self.groups) = (Stage::Faults, 2 + cx.rng.index(2));
+        (self.stage, self.groups) = (TxnWorkloadStage::Faults, 2 + cx.rng.index(2));
         let producers = 0..self.groups + cx.rng.index(2);
-        let mut roles: Vec<Role> =
-            producers.map(|n| Role::Producer(Producer::new(n % self.groups, cx.rng.flip()))).collect();
+        let mut roles: Vec<TxnClientRole> = producers
+            .map(|n| TxnClientRole::Producer(SimTxnProducer::new(n % self.groups, cx.rng.flip())))
+            .collect();
         for &partition in self.acked.keys() {
-            roles.extend((0..cx.config.nodes).map(|node| Role::Consumer(Consumer::new(node, partition))));
+            roles.extend(
+                (0..cx.config.nodes)
+                    .map(|node| TxnClientRole::Consumer(SimTxnConsumer::new(node, partition))),
+            );
         }
         if cx.config.forgets {
             let first = |index| PartitionId { topic: TopicId(1), index: PartitionIndex(index) };
             let partitions = (0..cx.config.topics[0].partitions).map(first);
-            roles.extend(partitions.map(|partition| Role::Deleter { partition, before: Offset::ZERO }));
+            roles.extend(
+                partitions.map(|partition| TxnClientRole::Deleter { partition, before: Offset::ZERO }),
+            );
         }
         for role in roles {
-            self.clients.push(Client { role, number: 0, is_waiting: false, is_done: false });
+            self.clients.push(SimTxnClient { role, number: 0, is_waiting: false, is_done: false });
             self.rest(self.clients.len() - 1, Duration::ZERO, cx);
         }
     }
 
     pub fn heal(&mut self) {
-        if self.stage == Stage::Faults {
-            self.stage = Stage::LastCommits;
+        if self.stage == TxnWorkloadStage::Faults {
+            self.stage = TxnWorkloadStage::LastCommits;
             self.clients[self.groups..].iter_mut().for_each(|client| client.is_done = true);
         }
     }
@@ -138,10 +144,10 @@ impl Workload {
 
     /// Schedules the client's next action after `time`.
     /// The client will ignore its earlier timers, and any responses to its earlier requests.
-    fn rest(&mut self, at: usize, time: Duration, cx: &mut Cx<'_>) {
+    fn rest(&mut self, at: usize, time: Duration, cx: &mut ClusterCx<'_>) {
         self.last += 1;
         (self.clients[at].number, self.clients[at].is_waiting) = (self.last, false);
-        cx.later.push((cx.now + time, Event::Transaction(self.last)));
+        cx.later.push((cx.now + time, SimClusterEvent::Transaction(self.last)));
     }
 
     fn find(&self, number: u64) -> Option<usize> {
@@ -149,11 +155,11 @@ impl Workload {
     }
 
     fn patience(&self) -> Duration {
-        if self.stage == Stage::Faults { PATIENCE } else { PATIENCE * 5 }
+        if self.stage == TxnWorkloadStage::Faults { PATIENCE } else { PATIENCE * 5 }
     }
 
-    fn arrival(&self, cx: &mut Cx<'_>) -> Instant {
-        let is_late = self.stage == Stage::Faults && cx.rng.chance(20);
+    fn arrival(&self, cx: &mut ClusterCx<'_>) -> Instant {
+        let is_late = self.stage == TxnWorkloadStage::Faults && cx.rng.chance(20);
         cx.now
             + if is_late {
                 cx.rng.between(Duration::ZERO, PATIENCE * 2)
@@ -162,14 +168,16 @@ impl Workload {
             }
     }
 
-    fn send(&self, node: usize, message: Message, cx: &mut Cx<'_>) {
+    fn send(&self, node: usize, message: TxnClientMessage, cx: &mut ClusterCx<'_>) {
         let (at, life) = (self.arrival(cx), cx.net.node(node).life);
         cx.judge
             .tell(|| format!("request {} reaches node {} at {at:?}: {message:?}", self.last, node_id(node)));
         let event = match message {
-            Message::Control(request) => input(node, life, Input::Local { id: LocalId(self.last), request }),
-            Message::Shard(partition, op) => {
-                Event::Node(node, life, ForNode::Op(self.last | OF_CLIENT, partition, op))
+            TxnClientMessage::Control(request) => {
+                input(node, life, Input::Local { id: LocalId(self.last), request })
+            }
+            TxnClientMessage::Shard(partition, op) => {
+                SimClusterEvent::Node(node, life, PlaneNodeEvent::Op(self.last | OF_CLIENT, partition, op))
             }
         };
         cx.later.push((at, event));
@@ -178,25 +186,32 @@ impl Workload {
     /// Sends an RPC from the control plane of node `from` to the control plane of node `to`.
     ///
     /// A timeout error is always scheduled too. Node `from` uses whichever arrives first, the response or the error.
-    pub fn call(&mut self, from: usize, id: TxnCallId, to: usize, request: TxnRequest, cx: &mut Cx<'_>) {
+    pub fn call(
+        &mut self,
+        from: usize,
+        id: TxnCallId,
+        to: usize,
+        request: TxnRequest,
+        cx: &mut ClusterCx<'_>,
+    ) {
         let life = cx.net.node(from).life;
         let failed = Input::TxnCalled { id, result: Err(TxnError::NotAvailable) };
         cx.later.push((cx.now + self.patience() / 2, input(from, life, failed)));
         if cx.net.is_open(from, to) {
             self.last += 1;
             self.calls.insert(self.last, (from, life, id));
-            self.send(to, Message::Control(Request::Transaction(request)), cx);
+            self.send(to, TxnClientMessage::Control(Request::Transaction(request)), cx);
         }
     }
 
-    pub fn turn(&mut self, number: u64, image: &Image, cx: &mut Cx<'_>) -> Verdict {
+    pub fn turn(&mut self, number: u64, image: &Image, cx: &mut ClusterCx<'_>) -> CheckResult {
         let Some(at) = self.find(number) else { return Ok(()) };
-        let restarts = self.stage == Stage::Faults && cx.rng.chance(10);
+        let restarts = self.stage == TxnWorkloadStage::Faults && cx.rng.chance(10);
         let client = &mut self.clients[at];
         let request = match &mut client.role {
-            Role::Producer(producer) => {
+            TxnClientRole::Producer(producer) => {
                 if restarts {
-                    *producer = Producer::new(producer.group, cx.rng.flip());
+                    *producer = SimTxnProducer::new(producer.group, cx.rng.flip());
                 } else if client.is_waiting {
                     producer.on_silence(cx.rng);
                 } else if producer.steps.is_empty() {
@@ -211,7 +226,7 @@ impl Workload {
                 producer
                     .request(image, &mut self.checker, cx.rng, |node| cx.net.clock(index_of(node), cx.now))
             }
-            Role::Deleter { partition, before } => {
+            TxnClientRole::Deleter { partition, before } => {
                 // A request that got no answer is repeated.
                 if !client.is_waiting {
                     *before = Offset(cx.judge.committed.acked_end(*partition, before.0));
@@ -221,20 +236,23 @@ impl Workload {
                     let deadline = cx.net.clock(index_of(leader), cx.now) + PATIENCE * 2;
                     (
                         leader,
-                        Message::Shard(*partition, Op::DeleteRecords { before: Some(*before), deadline }),
+                        TxnClientMessage::Shard(
+                            *partition,
+                            Op::DeleteRecords { before: Some(*before), deadline },
+                        ),
                     )
                 })
             }
-            Role::Consumer(consumer) => {
+            TxnClientRole::Consumer(consumer) => {
                 let replicas = image.partition(consumer.partition).map_or(&[][..], |state| &state.replicas);
-                if !replicas.contains(&node_id(consumer.node)) && self.stage == Stage::Audit {
+                if !replicas.contains(&node_id(consumer.node)) && self.stage == TxnWorkloadStage::Audit {
                     // Beside applications, a partition may move meanwhile to a node whose consumer is done.
                     let Some(other) = replicas.first().filter(|_| cx.config.has_apps()) else {
                         return self.finish(at, cx);
                     };
-                    *consumer = Consumer::new(index_of(*other), consumer.partition);
+                    *consumer = SimTxnConsumer::new(index_of(*other), consumer.partition);
                 }
-                let Consumer { node, partition, next, .. } = *consumer;
+                let SimTxnConsumer { node, partition, next, .. } = *consumer;
                 let read = Op::Read {
                     from_follower: true,
                     nearer: Vec::new(),
@@ -244,7 +262,7 @@ impl Workload {
                     first_batch_whole: true,
                     watch_below_bytes: 0,
                 };
-                Some((node_id(node), Message::Shard(partition, Op::Committed(Box::new(read)))))
+                Some((node_id(node), TxnClientMessage::Shard(partition, Op::Committed(Box::new(read)))))
             }
         };
         self.rest(at, if request.is_some() { self.patience() } else { PATIENCE / 8 }, cx);
@@ -256,7 +274,13 @@ impl Workload {
     }
 
     /// Routes a reply from `node`'s control plane to the requester, which is a producer or another node.
-    pub fn on_reply(&mut self, node: usize, id: LocalId, reply: Reply, cx: &mut Cx<'_>) -> Verdict {
+    pub fn on_reply(
+        &mut self,
+        node: usize,
+        id: LocalId,
+        reply: Reply,
+        cx: &mut ClusterCx<'_>,
+    ) -> CheckResult {
         cx.judge.tell(|| format!("request {} is answered: {reply:?}", id.0));
         if let Some((caller, life, id)) = self.calls.remove(&id.0) {
             if let (Reply::Transaction(result), true) = (reply, cx.net.is_open(node, caller)) {
@@ -266,15 +290,15 @@ impl Workload {
             return Ok(());
         }
         let Some(at) = self.find(id.0) else { return Ok(()) };
-        let Role::Producer(producer) = &mut self.clients[at].role else {
+        let TxnClientRole::Producer(producer) = &mut self.clients[at].role else {
             unreachable!("consumers ask shards")
         };
         let has_committed = producer
             .on_reply(reply, &mut self.checker)
             .map_err(|why| broken(NAME, format!("{producer:?}: {why}")))?;
         match self.stage {
-            Stage::LastCommits if has_committed => self.finish(at, cx),
-            Stage::LastOffsets if producer.steps.is_empty() => self.finish(at, cx),
+            TxnWorkloadStage::LastCommits if has_committed => self.finish(at, cx),
+            TxnWorkloadStage::LastOffsets if producer.steps.is_empty() => self.finish(at, cx),
             _ => {
                 self.rest(at, self.arrival(cx) - cx.now + Duration::from_millis(2), cx);
                 Ok(())
@@ -283,12 +307,14 @@ impl Workload {
     }
 
     /// Handles a shard's answer to a client.
-    pub fn on_answer(&mut self, number: u64, answer: Answer, cx: &mut Cx<'_>) -> Verdict {
+    pub fn on_answer(&mut self, number: u64, answer: Answer, cx: &mut ClusterCx<'_>) -> CheckResult {
         let Some(at) = self.find(number ^ OF_CLIENT) else { return Ok(()) };
         let mut rest_max = PATIENCE;
         match (&mut self.clients[at].role, answer) {
-            (Role::Producer(producer), Answer::Appended(result)) => {
-                let Step::Append(partition, _) = producer.steps[0] else { unreachable!("it has appended") };
+            (TxnClientRole::Producer(producer), Answer::Appended(result)) => {
+                let TxnProducerStep::Append(partition, _) = producer.steps[0] else {
+                    unreachable!("it has appended")
+                };
                 producer
                     .on_appended(result.err(), cx.config.log(partition).retention_bytes.is_some())
                     .map_err(|why| broken(NAME, format!("{producer:?}: {why}")))?;
@@ -299,10 +325,10 @@ impl Workload {
                 }
                 rest_max /= 20;
             }
-            (Role::Consumer(consumer), Answer::Read(Ok(read))) => {
+            (TxnClientRole::Consumer(consumer), Answer::Read(Ok(read))) => {
                 consumer.on_read(&mut self.checker, &read)?;
                 let end = read.high_watermark.max(self.acked[&consumer.partition]);
-                if self.stage == Stage::Audit
+                if self.stage == TxnWorkloadStage::Audit
                     && consumer.next >= end
                     && (!cx.config.log(consumer.partition).compact
                         || consumer.audit(&self.tables, &self.checker)?)
@@ -313,8 +339,10 @@ impl Workload {
                     rest_max /= 20;
                 }
             }
-            (Role::Consumer(consumer), Answer::Read(Err(error))) => consumer.on_error(error, cx.config)?,
-            (Role::Deleter { partition, before }, Answer::Deleted(Ok(_))) => {
+            (TxnClientRole::Consumer(consumer), Answer::Read(Err(error))) => {
+                consumer.on_error(error, cx.config)?
+            }
+            (TxnClientRole::Deleter { partition, before }, Answer::Deleted(Ok(_))) => {
                 cx.judge.on_deleted(*partition, *before);
                 rest_max *= 4;
             }
@@ -325,21 +353,23 @@ impl Workload {
     }
 
     /// Marks a client as done with the current stage of the workload. Once all clients are done, starts the next stage.
-    fn finish(&mut self, at: usize, cx: &mut Cx<'_>) -> Verdict {
+    fn finish(&mut self, at: usize, cx: &mut ClusterCx<'_>) -> CheckResult {
         self.clients[at].is_done = true;
         if self.clients.iter().any(|client| !client.is_done) {
             return Ok(());
         }
         self.stage = match self.stage {
-            Stage::LastCommits => Stage::LastOffsets,
-            Stage::LastOffsets => Stage::Audit,
-            _ => Stage::Over,
+            TxnWorkloadStage::LastCommits => TxnWorkloadStage::LastOffsets,
+            TxnWorkloadStage::LastOffsets => TxnWorkloadStage::Audit,
+            _ => TxnWorkloadStage::Over,
         };
         for at in 0..self.clients.len() {
             match (self.stage, &mut self.clients[at].role) {
-                (Stage::LastOffsets, Role::Producer(producer)) => producer.steps = [Step::Fetch].into(),
-                (Stage::Audit, Role::Consumer(consumer)) => consumer.rewind(),
-                (Stage::Over, Role::Producer(producer)) if !cx.config.forgets => {
+                (TxnWorkloadStage::LastOffsets, TxnClientRole::Producer(producer)) => {
+                    producer.steps = [TxnProducerStep::Fetch].into()
+                }
+                (TxnWorkloadStage::Audit, TxnClientRole::Consumer(consumer)) => consumer.rewind(),
+                (TxnWorkloadStage::Over, TxnClientRole::Producer(producer)) if !cx.config.forgets => {
                     self.checker.audit(producer.group, producer.input)?;
                     continue;
                 }

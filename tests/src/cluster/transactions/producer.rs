@@ -19,16 +19,16 @@ use highwater_shards::mail::{Acks, Op, PartitionError};
 use highwater_shards::time::Instant;
 use highwater_shards::transaction::{self, Claim, Outcome};
 
-use super::Message;
-use crate::checkers::tables::Tables;
-use crate::checkers::transactions::{Part, Transactions};
+use super::TxnClientMessage;
+use crate::checkers::tables::TableChecker;
+use crate::checkers::transactions::{TransactionChecker, TxnBatchId};
 use crate::rng::Rng;
 
 /// The input topic. Each committed transaction advances a consumer group's offset in partition 0 of this topic.
 const INPUT: &str = "t1";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Step {
+pub enum TxnProducerStep {
     Init,
     Fetch,
     Add(PartitionId),
@@ -39,26 +39,31 @@ pub enum Step {
 }
 
 #[derive(Debug, Default)]
-pub struct Producer {
+pub struct SimTxnProducer {
     /// The index from which the consumer group id and the transactional id are derived.
     /// Producers with the same index fence each other.
     pub group: usize,
     /// Whether the producer uses transaction protocol version 2 (KIP-890), which bumps its epoch after each
     /// transaction.
     pub bumps_epoch: bool,
-    pub steps: VecDeque<Step>,
+    pub steps: VecDeque<TxnProducerStep>,
     /// The last committed input offset that this producer knows of. Each committed transaction adds 1.
     pub input: i64,
     identity: Option<transaction::Producer>,
     sequences: BTreeMap<PartitionId, u32>,
     txn: usize,
     /// The key that each batch of the transaction deletes, if any.
-    deletes: Vec<Option<Part>>,
+    deletes: Vec<Option<TxnBatchId>>,
 }
 
-impl Producer {
+impl SimTxnProducer {
     pub fn new(group: usize, bumps_epoch: bool) -> Self {
-        Self { group, bumps_epoch, steps: [Step::Init, Step::Fetch].into(), ..Self::default() }
+        Self {
+            group,
+            bumps_epoch,
+            steps: [TxnProducerStep::Init, TxnProducerStep::Fetch].into(),
+            ..Self::default()
+        }
     }
 
     fn name(&self) -> String {
@@ -69,8 +74,8 @@ impl Producer {
         &mut self,
         partitions: &[PartitionId],
         image: &Image,
-        checker: &mut Transactions,
-        mut tables: Option<&mut Tables>,
+        checker: &mut TransactionChecker,
+        mut tables: Option<&mut TableChecker>,
         rng: &mut Rng,
     ) {
         self.deletes.clear();
@@ -81,35 +86,42 @@ impl Producer {
             self.deletes.push(
                 tables.as_mut().and_then(|tables| tables.write(partition, (self.txn, part), checker, rng)),
             );
-            self.steps.extend([Step::Add(partition), Step::Append(partition, part)]);
+            self.steps.extend([TxnProducerStep::Add(partition), TxnProducerStep::Append(partition, part)]);
         }
         let slot = image.slot_of_group(&self.name()).expect("the topics exist");
         let outcome = if rng.chance(300) { Outcome::Abort } else { Outcome::Commit };
-        self.steps.extend([Step::Add(slot.partition), Step::Offsets, Step::End(outcome)]);
-        self.steps.retain(|step| !(self.bumps_epoch && matches!(step, Step::Add(_))));
+        self.steps.extend([
+            TxnProducerStep::Add(slot.partition),
+            TxnProducerStep::Offsets,
+            TxnProducerStep::End(outcome),
+        ]);
+        self.steps.retain(|step| !(self.bumps_epoch && matches!(step, TxnProducerStep::Add(_))));
     }
 
     /// Returns the request for the next step, and the node that should get it. `clock` returns a node's time.
     pub fn request(
         &self,
         image: &Image,
-        checker: &mut Transactions,
+        checker: &mut TransactionChecker,
         rng: &mut Rng,
         clock: impl Fn(NodeId) -> Instant,
-    ) -> Option<(NodeId, Message)> {
+    ) -> Option<(NodeId, TxnClientMessage)> {
         let (name, bumps_epoch) = (self.name(), self.bumps_epoch);
         let claim = Claim { id: name.as_str().into(), adds: bumps_epoch };
-        let to_group = |request| Some((image.slot_of_group(&name)?.coordinator?, Message::Control(request)));
+        let to_group =
+            |request| Some((image.slot_of_group(&name)?.coordinator?, TxnClientMessage::Control(request)));
         let step = match *self.steps.front()? {
-            Step::Init => TxnStep::Init { timeout_ms: *rng.pick(&[500, 3000]), running: self.identity },
-            Step::Add(partition) => TxnStep::Add(self.identity?, vec![partition]),
-            Step::End(outcome) => {
+            TxnProducerStep::Init => {
+                TxnStep::Init { timeout_ms: *rng.pick(&[500, 3000]), running: self.identity }
+            }
+            TxnProducerStep::Add(partition) => TxnStep::Add(self.identity?, vec![partition]),
+            TxnProducerStep::End(outcome) => {
                 if outcome == Outcome::Commit {
                     checker.on_commit_sent(self.txn);
                 }
                 TxnStep::End { producer: self.identity?, outcome, bumps_epoch }
             }
-            Step::Fetch => {
+            TxnProducerStep::Fetch => {
                 let fetch = FetchOffsets {
                     group: self.name(),
                     topics: Some(vec![(INPUT.into(), vec![0])]),
@@ -117,7 +129,7 @@ impl Producer {
                 };
                 return to_group(Request::Group(GroupRequest::FetchStableOffsets(fetch)));
             }
-            Step::Offsets => {
+            TxnProducerStep::Offsets => {
                 let caller = Caller { group: self.name(), generation: -1, ..Caller::default() };
                 let topics = vec![(
                     INPUT.into(),
@@ -130,10 +142,10 @@ impl Producer {
                     commit,
                 })));
             }
-            Step::Append(partition, part) => {
+            TxnProducerStep::Append(partition, part) => {
                 let transaction::Producer { id, epoch } = self.identity?;
                 let base_sequence = Sequence(self.sequences.get(&partition).copied().unwrap_or(0));
-                let key = |(txn, part): Part| [txn.to_be_bytes(), part.to_be_bytes()].concat();
+                let key = |(txn, part): TxnBatchId| [txn.to_be_bytes(), part.to_be_bytes()].concat();
                 let mut batch = BatchBuilder::new()
                     .attributes(Attributes::OF_TRANSACTION)
                     .producer(BatchProducer { id, epoch, base_sequence })
@@ -145,33 +157,38 @@ impl Producer {
                 let leader = image.partition(partition)?.leader?;
                 let append =
                     Op::Append { acks: Acks::All, deadline: clock(leader) + Duration::from_secs(2), records };
-                return Some((leader, Message::Shard(partition, Op::InTransaction(claim, Box::new(append)))));
+                return Some((
+                    leader,
+                    TxnClientMessage::Shard(partition, Op::InTransaction(claim, Box::new(append))),
+                ));
             }
         };
         let request = Request::Transaction(TxnRequest::Step(claim.id, step));
-        Some((image.slot_of_transaction(&name)?.coordinator?, Message::Control(request)))
+        Some((image.slot_of_transaction(&name)?.coordinator?, TxnClientMessage::Control(request)))
     }
 
     /// Chooses the producer's next step after a request has timed out. The request may still reach the broker later.
     pub fn on_silence(&mut self, rng: &mut Rng) {
         match self.steps[0] {
-            Step::Append(..) if rng.chance(300) => self.give_up(),
+            TxnProducerStep::Append(..) if rng.chance(300) => self.give_up(),
             // Without a new epoch, the old protocol would count the late request as part of the next transaction.
-            Step::Add(_) | Step::Offsets | Step::End(_) if !self.bumps_epoch => {
-                self.steps = [Step::Init, Step::Fetch].into()
+            TxnProducerStep::Add(_) | TxnProducerStep::Offsets | TxnProducerStep::End(_)
+                if !self.bumps_epoch =>
+            {
+                self.steps = [TxnProducerStep::Init, TxnProducerStep::Fetch].into()
             }
             _ => {}
         }
     }
 
     fn give_up(&mut self) {
-        self.steps = [Step::End(Outcome::Abort)].into();
-        self.steps.extend((!self.bumps_epoch).then_some(Step::Init));
+        self.steps = [TxnProducerStep::End(Outcome::Abort)].into();
+        self.steps.extend((!self.bumps_epoch).then_some(TxnProducerStep::Init));
     }
 
     /// `expires` says that the partition's retention is shorter than a transaction.
     pub fn on_appended(&mut self, error: Option<PartitionError>, expires: bool) -> Result<(), String> {
-        let Step::Append(partition, part) = self.steps[0] else { unreachable!("it has appended") };
+        let TxnProducerStep::Append(partition, part) = self.steps[0] else { unreachable!("it has appended") };
         match error {
             None => {
                 *self.sequences.entry(partition).or_default() += 1 + u32::from(self.deletes[part].is_some());
@@ -196,7 +213,7 @@ impl Producer {
 
     /// Handles a reply, and returns whether it acknowledges the commit of a transaction. Fails if the reply is an error
     /// that a correct producer must never get.
-    pub fn on_reply(&mut self, reply: Reply, checker: &mut Transactions) -> Result<bool, String> {
+    pub fn on_reply(&mut self, reply: Reply, checker: &mut TransactionChecker) -> Result<bool, String> {
         match reply {
             Reply::Transaction(Ok(TxnReply::Producer(identity))) => {
                 if self.identity.replace(identity) != Some(identity) {
@@ -209,8 +226,8 @@ impl Producer {
             Reply::Transaction(Ok(_)) | Reply::Group(GroupReply::CommitOffsets(Ok(()))) => {}
             Reply::Transaction(Err(TxnError::Fenced)) => {
                 // It recovers from a timeout, and restarts if another producer has taken over.
-                self.identity.take_if(|_| self.steps[0] == Step::Init);
-                self.steps = [Step::Init, Step::Fetch].into();
+                self.identity.take_if(|_| self.steps[0] == TxnProducerStep::Init);
+                self.steps = [TxnProducerStep::Init, TxnProducerStep::Fetch].into();
                 return Ok(false);
             }
             Reply::Transaction(Err(error @ (TxnError::InvalidState | TxnError::WrongProducerId))) => {
@@ -218,7 +235,7 @@ impl Producer {
             }
             _ => return Ok(false),
         }
-        let has_committed = self.steps.pop_front() == Some(Step::End(Outcome::Commit));
+        let has_committed = self.steps.pop_front() == Some(TxnProducerStep::End(Outcome::Commit));
         if has_committed {
             checker.on_commit_acked(self.txn);
             self.input += 1;

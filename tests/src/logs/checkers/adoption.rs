@@ -5,15 +5,15 @@
 use highwater_shards::log::adopted::Layout;
 use highwater_shards::log::disk::{DiskOp, FileName};
 
-use crate::checkers::{Verdict, broken};
-use crate::logs::world::Partition;
+use crate::checkers::{CheckResult, broken};
+use crate::logs::world::LogWorldPartition;
 
 pub const NAME: &str = "adoption";
 
 /// Checks that a journal file becomes a segment only if its records are committed and its log is not compacted.
 ///
 /// The check runs when `op` writes the new segment's index file, which gives the segment's end offset.
-pub fn check(op: &DiskOp, partitions: &[Partition]) -> Verdict {
+pub fn check(op: &DiskOp, partitions: &[LogWorldPartition]) -> CheckResult {
     let DiskOp::Put { file: FileName::Index(name), parts, .. } = op else { return Ok(()) };
     let Some(layout) = parts.first().and_then(|bytes| Layout::parse(name, bytes)) else { return Ok(()) };
     let end = layout.segment().end.0;

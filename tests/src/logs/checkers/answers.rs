@@ -9,7 +9,7 @@ use std::time::Duration;
 use highwater_shards::log::journal::Urgency;
 use highwater_shards::time::Instant;
 
-use crate::checkers::{Verdict, broken};
+use crate::checkers::{CheckResult, broken};
 
 pub const NAME: &str = "answers";
 /// Maximum time from an append to its acknowledgement.
@@ -18,7 +18,7 @@ pub const ANSWER_MAX: Duration = Duration::from_secs(10);
 
 /// The answers that a shard owes to its producers.
 #[derive(Debug, Default)]
-pub struct Answers {
+pub struct AnswerChecker {
     /// Appends that wait for a flush, as pairs of (journal position that the flush must reach, time of the append).
     unflushed: VecDeque<(u64, Instant)>,
     /// The append time of each batch whose acknowledgement is delayed because the log has too many unflushed bytes.
@@ -27,7 +27,7 @@ pub struct Answers {
     faulty_until: Instant,
 }
 
-impl Answers {
+impl AnswerChecker {
     /// Starts tracking an append that needs an acknowledgement.
     ///
     /// - `marker`: the journal position that a flush must reach to cover the append
@@ -69,7 +69,7 @@ impl Answers {
         self.faulty_until = now;
     }
 
-    pub fn check(&self, now: Instant) -> Verdict {
+    pub fn check(&self, now: Instant) -> CheckResult {
         let unflushed = self.unflushed.front().map(|&(_, since)| since);
         let Some(since) = self.held.iter().copied().chain(unflushed).min() else { return Ok(()) };
         if now.since(since.max(self.faulty_until)) <= ANSWER_MAX {

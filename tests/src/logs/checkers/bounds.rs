@@ -6,8 +6,8 @@
 use highwater_shards::log::storage::StorageConfig;
 use highwater_shards::stats::StorageStats;
 
-use crate::checkers::{Verdict, broken};
-use crate::logs::world::Phase;
+use crate::checkers::{CheckResult, broken};
+use crate::logs::world::LogWorldPhase;
 
 pub const NAME: &str = "bounds";
 
@@ -22,10 +22,10 @@ fn file_bytes(config: &StorageConfig) -> u64 {
     config.journal.file_bytes.max((config.journal.batch_bytes_max as u64 + 8400).next_multiple_of(8192))
 }
 
-pub fn check(config: &StorageConfig, stats: &StorageStats, phase: Phase) -> Verdict {
+pub fn check(config: &StorageConfig, stats: &StorageStats, phase: LogWorldPhase) -> CheckResult {
     // Recovery adds what one read of the journal returns. If logs are
     // rebuilt, nothing can be moved to segments before recovery ends.
-    let replayed = if phase == Phase::Recovering { 2 * file_bytes(config) } else { 0 };
+    let replayed = if phase == LogWorldPhase::Recovering { 2 * file_bytes(config) } else { 0 };
     if stats.unmoved_bytes > config.unmoved_bytes_max + turn(config) + replayed {
         let most = config.unmoved_bytes_max;
         return Err(broken(NAME, format!("{} bytes are not moved; {most} may be", stats.unmoved_bytes)));
@@ -35,7 +35,7 @@ pub fn check(config: &StorageConfig, stats: &StorageStats, phase: Phase) -> Verd
 
 /// Checks that the journal's size on disk, `bytes`, is within its limit.
 /// The limit can change at each restart, so `most` is the largest limit configured so far.
-pub fn check_journal(config: &StorageConfig, most: u64, bytes: u64) -> Verdict {
+pub fn check_journal(config: &StorageConfig, most: u64, bytes: u64) -> CheckResult {
     // Three of the files beyond the spares may be ready ahead.
     let spare = file_bytes(config) * (config.journal.spare_files_max as u64 + 6);
     if bytes > most + spare {
@@ -49,7 +49,7 @@ pub fn check_journal(config: &StorageConfig, most: u64, bytes: u64) -> Verdict {
 
 /// Checks that an idle shard stays within its limits for journal size and for data not yet moved to segments.
 /// `live_bytes` is the number of journal bytes that recovery would read.
-pub fn check_idle(config: &StorageConfig, stats: &StorageStats, logs: u64, live_bytes: u64) -> Verdict {
+pub fn check_idle(config: &StorageConfig, stats: &StorageStats, logs: u64, live_bytes: u64) -> CheckResult {
     // Only whole files are released, and one is still being filled.
     let most = config.checkpoint_bytes + file_bytes(config) * 5;
     if live_bytes > most {

@@ -5,20 +5,20 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::logs::batches::{self, HORIZON, Record};
-use crate::logs::history::Batch;
-use crate::logs::world::Partition;
+use crate::logs::batches::{self, HORIZON, KeyedRecord};
+use crate::logs::history::ModelBatch;
+use crate::logs::world::LogWorldPartition;
 
 /// The shortest compaction lag and the shortest tombstone retention that a log has ever had.
 #[derive(Clone, Copy, Debug)]
-pub struct Rules {
+pub struct CompactionBounds {
     /// Whether compaction was enabled at any time.
     pub compacted: bool,
     pub lag_ms_min: i64,
     pub tombstone_ms_min: i64,
 }
 
-impl Default for Rules {
+impl Default for CompactionBounds {
     fn default() -> Self {
         Self { compacted: false, lag_ms_min: i64::MAX, tombstone_ms_min: i64::MAX }
     }
@@ -28,7 +28,7 @@ impl Default for Rules {
 ///
 /// No batch may extend past offset `below`. If `whole` is set, the read must cover the entire range `from..below`.
 pub fn check(
-    p: &Partition,
+    p: &LogWorldPartition,
     from: u64,
     below: u64,
     read: &[Bytes],
@@ -66,7 +66,7 @@ pub fn check(
         return Ok(());
     }
     let mut left = there.iter().peekable();
-    let mut missing: Vec<Record> = Vec::new();
+    let mut missing: Vec<KeyedRecord> = Vec::new();
     for b in state.batches.iter().skip(first).take_while(|b| b.end <= end) {
         if let Some(bytes) = read.iter().find(|r| **r == b.bytes) {
             let n = batches::parse(bytes)?.records;
@@ -100,19 +100,19 @@ pub fn check(
 
 /// Returns the latest timestamp among the batch's records that must survive compaction.
 /// Returns `None` if compaction may remove every record.
-pub fn least_max_ms(p: &Partition, batch: &Batch, wall_ms: i64) -> Option<i64> {
+pub fn least_max_ms(p: &LogWorldPartition, batch: &ModelBatch, wall_ms: i64) -> Option<i64> {
     if !p.rules.compacted {
         return Some(batch.max_ms);
     }
     let records = batches::parse(&batch.bytes).and_then(|header| batches::records(&batch.bytes, &header));
     let records = records.expect("the world makes good batches");
-    let stays = |r: &&Record| may_be_gone(p, std::slice::from_ref(r), wall_ms).is_err();
+    let stays = |r: &&KeyedRecord| may_be_gone(p, std::slice::from_ref(r), wall_ms).is_err();
     records.iter().filter(stays).map(|r| r.timestamp_ms).max()
 }
 
 /// Checks that compaction was allowed to remove each of these records. Either compaction could see a newer record with
 /// the same key, or the record is an expired tombstone.
-fn may_be_gone(p: &Partition, missing: &[Record], wall_ms: i64) -> Result<(), String> {
+fn may_be_gone(p: &LogWorldPartition, missing: &[KeyedRecord], wall_ms: i64) -> Result<(), String> {
     let mut newest: BTreeMap<Bytes, u64> = BTreeMap::new();
     let mut when = BTreeMap::new();
     let stable = p.stable();

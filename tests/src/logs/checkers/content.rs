@@ -6,10 +6,10 @@ use std::rc::Rc;
 use bytes::Bytes;
 
 use super::compaction;
-use crate::checkers::{Verdict, broken};
+use crate::checkers::{CheckResult, broken};
 use crate::logs::batches;
-use crate::logs::history::{Batch, State};
-use crate::logs::world::Partition;
+use crate::logs::history::{ModelBatch, ModelState};
+use crate::logs::world::LogWorldPartition;
 
 pub const NAME: &str = "log content";
 
@@ -20,12 +20,12 @@ pub struct IssuedRead {
     pub below: u64,
     pub bytes_max: usize,
     pub first_whole: bool,
-    /// Value of [`Partition::changes`] when the read was requested.
+    /// Value of [`LogWorldPartition::changes`] when the read was requested.
     pub changes: u64,
 }
 
 /// Checks the result of a read.
-pub fn check(p: &Partition, asked: &IssuedRead, read: &[Bytes], wall_ms: i64) -> Verdict {
+pub fn check(p: &LogWorldPartition, asked: &IssuedRead, read: &[Bytes], wall_ms: i64) -> CheckResult {
     let fail = |what: String| Err(broken(NAME, format!("{}: {asked:?}: {what}", p.id)));
     let total: usize = read.iter().map(Bytes::len).sum();
     if total > asked.bytes_max && !(read.len() == 1 && asked.first_whole) {
@@ -58,7 +58,7 @@ pub fn check(p: &Partition, asked: &IssuedRead, read: &[Bytes], wall_ms: i64) ->
 }
 
 /// Checks that `read` is a prefix of `state.batches[first..]`. Returns the end offset of the last batch in `read`.
-pub fn same(state: &State, first: usize, read: &[Bytes]) -> Result<u64, String> {
+pub fn same(state: &ModelState, first: usize, read: &[Bytes]) -> Result<u64, String> {
     let mut end = 0;
     for (i, bytes) in read.iter().enumerate() {
         let Some(b) = state.batches.get(first + i) else {
@@ -74,7 +74,7 @@ pub fn same(state: &State, first: usize, read: &[Bytes]) -> Result<u64, String> 
 
 /// Checks a read during which the log changed. The batches must be consecutive.
 /// Each batch must have been in the log at some time since the read was requested.
-fn check_loosely(p: &Partition, asked: &IssuedRead, read: &[Bytes]) -> Verdict {
+fn check_loosely(p: &LogWorldPartition, asked: &IssuedRead, read: &[Bytes]) -> CheckResult {
     let fail = |what: String| Err(broken(NAME, format!("{}: {asked:?}, changed since: {what}", p.id)));
     let mut next = None;
     for bytes in read {
@@ -92,7 +92,7 @@ fn check_loosely(p: &Partition, asked: &IssuedRead, read: &[Bytes]) -> Verdict {
         if p.rules.compacted {
             continue;
         }
-        let is_it = |b: &Rc<Batch>| b.base == header.base && b.bytes == *bytes;
+        let is_it = |b: &Rc<ModelBatch>| b.base == header.base && b.bytes == *bytes;
         let live = p.history.now.batches.iter().any(is_it);
         let lately = p.removed.iter().any(|(changes, b)| *changes > asked.changes && is_it(b));
         if !live && !lately {
@@ -112,7 +112,12 @@ pub fn describe(bytes: &[u8]) -> String {
 
 /// Checks the result of a search by timestamp. `found` must be the first batch that has a record at or after
 /// `timestamp_ms`. Only batches whose records all lie below offset `asked.below` count.
-pub fn check_found(p: &Partition, timestamp_ms: i64, asked: &IssuedRead, found: Option<&Bytes>) -> Verdict {
+pub fn check_found(
+    p: &LogWorldPartition,
+    timestamp_ms: i64,
+    asked: &IssuedRead,
+    found: Option<&Bytes>,
+) -> CheckResult {
     let fail = |what: String| Err(broken(NAME, format!("{}: from {timestamp_ms} ms on: {what}", p.id)));
     if let Some(bytes) = found {
         match batches::parse(bytes) {

@@ -11,14 +11,14 @@ use highwater_shards::ids::Offset;
 use highwater_shards::log::storage::{Start, Storage};
 
 use crate::checkers::{Violation, broken};
-use crate::logs::world::Partition;
+use crate::logs::world::LogWorldPartition;
 
 pub const NAME: &str = "recovery";
 
 /// Returns the positions at which the journal may have ended after the crash.
 /// A position qualifies only if the entries up to that position yield every log's recovered start and end offsets.
 pub fn cuts(
-    partitions: &[Partition],
+    partitions: &[LogWorldPartition],
     storage: &Storage,
     start: Start,
     is_known: bool,
@@ -29,7 +29,7 @@ pub fn cuts(
         Some(before) => before.iter().copied().collect(),
         None => partitions.iter().flat_map(|p| p.history.markers()).chain([flushed]).collect(),
     };
-    let fits = |p: &Partition, cut: u64| fit(p, storage, start, is_known, cut);
+    let fits = |p: &LogWorldPartition, cut: u64| fit(p, storage, start, is_known, cut);
     let cuts: Vec<u64> =
         all.iter().copied().filter(|&cut| partitions.iter().all(|p| fits(p, cut).is_ok())).collect();
     if !cuts.is_empty() {
@@ -52,7 +52,13 @@ pub fn cuts(
     Err(broken(NAME, format!("the logs are not cut at one place: {}", each.join(", "))))
 }
 
-fn fit(p: &Partition, storage: &Storage, start: Start, is_known: bool, cut: u64) -> Result<(), String> {
+fn fit(
+    p: &LogWorldPartition,
+    storage: &Storage,
+    start: Start,
+    is_known: bool,
+    cut: u64,
+) -> Result<(), String> {
     let slot = storage.slot(p.id);
     let o = p.history.outline(cut, slot.is_none());
     let retained = p.history.open_starts(o.drops);

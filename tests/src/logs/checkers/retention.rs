@@ -5,9 +5,9 @@
 
 use highwater_shards::mail::LogConfig;
 
-use crate::checkers::{Verdict, broken};
+use crate::checkers::{CheckResult, broken};
 use crate::logs::checkers::compaction;
-use crate::logs::world::Partition;
+use crate::logs::world::LogWorldPartition;
 
 pub const NAME: &str = "retention";
 
@@ -16,7 +16,7 @@ const SEGMENT: u64 = 64;
 /// Maximum storage overhead per batch in a segment, in bytes.
 const FRAME: u64 = 8;
 
-pub fn check(p: &Partition, start: u64, wall_ms: i64) -> Verdict {
+pub fn check(p: &LogWorldPartition, start: u64, wall_ms: i64) -> CheckResult {
     let fail = |what: String| Err(broken(NAME, format!("{}: the log starts at {start}: {what}", p.id)));
     let state = &p.history.now;
     let Some(config) = p.configured.filter(|c| c.delete) else {

@@ -10,16 +10,16 @@ use highwater_shards::ids::Offset;
 use highwater_shards::log::disk::FileName;
 use highwater_shards::log::storage::{Start, Storage};
 
-use super::{LIVENESS, Lost, PATIENCE, Partition, Phase, World};
-use crate::checkers::{Verdict, broken};
-use crate::disk::Crash;
+use super::{CheckpointLoss, LIVENESS, LogWorld, LogWorldPartition, LogWorldPhase, PATIENCE};
+use crate::checkers::{CheckResult, broken};
+use crate::disk::CrashKind;
 use crate::logs::batches;
 use crate::logs::checkers::{bounds, compaction, content, recovery};
-use crate::logs::history::State;
-use crate::logs::shard::{Heard, check_rebuilt};
+use crate::logs::history::ModelState;
+use crate::logs::shard::{ReplayedLogState, check_rebuilt};
 
-impl World {
-    pub(super) fn live(&mut self) -> Verdict {
+impl LogWorld {
+    pub(super) fn live(&mut self) -> CheckResult {
         for life in 0..self.config.lives {
             // Short incarnations end during recovery, long ones with a stop or after their last action.
             let steps = match self.dice.crash.below(6) {
@@ -53,7 +53,7 @@ impl World {
     /// - all pending work finishes in bounded time after the last fault
     /// - a clean stop completes
     /// - the next start recovers everything
-    fn finish(&mut self) -> Verdict {
+    fn finish(&mut self) -> CheckResult {
         self.crash_at = None;
         self.start(self.config.lives)?;
         self.recover()?;
@@ -83,7 +83,7 @@ impl World {
     }
 
     /// Restarts the simulated process and waits for recovery, if a fatal disk fault has killed the process.
-    fn revive(&mut self) -> Verdict {
+    fn revive(&mut self) -> CheckResult {
         if self.is_alive() {
             return Ok(());
         }
@@ -93,7 +93,7 @@ impl World {
 
     /// Lets the log sit idle, then checks that its background work is done.
     /// That work is flushing, moving batches to segments, and releasing journal files.
-    fn idle(&mut self) -> Verdict {
+    fn idle(&mut self) -> CheckResult {
         for p in &mut self.partitions {
             p.high_watermark = p.high_watermark.max(p.history.flushed_end());
         }
@@ -117,23 +117,23 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn draw_crash(&mut self) -> Crash {
-        if self.dice.crash.chance(self.config.power) { Crash::Power } else { Crash::Kill }
+    pub(super) fn draw_crash(&mut self) -> CrashKind {
+        if self.dice.crash.chance(self.config.power) { CrashKind::Power } else { CrashKind::Kill }
     }
 
-    fn start(&mut self, life: u32) -> Verdict {
+    fn start(&mut self, life: u32) -> CheckResult {
         self.counts.lives += 1;
         self.storage_config = self.config.storage(life);
         // A power loss may bring back files that were removed.
         let bound = self.storage_config.journal_bytes_max.max(self.disk.usage().0);
         self.journal_bytes_max = self.journal_bytes_max.max(bound);
         if self.dice.crash.chance(self.config.lost_checkpoints) {
-            let how = if self.dice.crash.flip() { Lost::Missing } else { Lost::Damaged };
+            let how = if self.dice.crash.flip() { CheckpointLoss::Missing } else { CheckpointLoss::Damaged };
             self.lost_checkpoint.get_or_insert(how);
         }
         self.mark(&format!("life {life} begins, checkpoint lost: {:?}", self.lost_checkpoint));
         for p in &mut self.partitions {
-            p.heard = Heard::default();
+            p.heard = ReplayedLogState::default();
         }
         self.slots_used.clear();
         self.report = None;
@@ -141,14 +141,14 @@ impl World {
         self.is_checkpoint_read = false;
         self.is_over_debt = false;
         self.compactions = 0;
-        self.phase = Phase::Recovering;
+        self.phase = LogWorldPhase::Recovering;
         self.storage = Some(Storage::new(self.storage_config.clone()));
         self.tell_wall_clock();
         self.drain()
     }
 
     /// Waits for the end of recovery, and compares the recovered logs with the model.
-    fn recover(&mut self) -> Verdict {
+    fn recover(&mut self) -> CheckResult {
         let began = self.now;
         while self.is_alive() && self.report.is_none() {
             if self.now.since(began) > PATIENCE || !self.pump_once(began + PATIENCE)? {
@@ -167,7 +167,7 @@ impl World {
             Start::Checkpoint => self.counts.checkpoint_starts += 1,
             Start::Rebuilt => self.counts.rebuilds += 1,
         }
-        self.phase = Phase::Comparing;
+        self.phase = LogWorldPhase::Comparing;
         if report.start == Start::Rebuilt {
             self.partitions.iter_mut().for_each(|p| p.may_start_behind = true);
         }
@@ -206,7 +206,7 @@ impl World {
 
     /// Reads every recovered log and compares it with the model. The comparison also determines where recovery
     /// truncated the journal.
-    fn compare(&mut self, start: Start) -> Verdict {
+    fn compare(&mut self, start: Start) -> CheckResult {
         let mut cuts = self.cuts.clone().expect("found before");
         let mut why = String::new();
         for i in 0..self.partitions.len() {
@@ -242,7 +242,7 @@ impl World {
         self.settle(cut, start)
     }
 
-    fn settle(&mut self, cut: u64, start: Start) -> Verdict {
+    fn settle(&mut self, cut: u64, start: Start) -> CheckResult {
         self.cuts = None;
         self.flushed = self.flushed.max(cut);
         self.last_marker = self.flushed;
@@ -265,14 +265,14 @@ impl World {
             let begins_anew = |slot| storage.end(slot) == Some(Offset(0));
             if p.slot.is_some_and(begins_anew) {
                 // The log was empty, and without a checkpoint nothing told where it ended.
-                state = State { drops: state.drops, ..State::default() };
+                state = ModelState { drops: state.drops, ..ModelState::default() };
             } else if let Some(slot) = p.slot {
                 let found = storage.start(slot).expect("a log has a start").0;
                 p.is_start_behind = found < state.start;
                 p.may_start_behind = p.is_start_behind;
                 state.begin_at(found);
             } else {
-                state = State { drops: state.drops, ..State::default() };
+                state = ModelState { drops: state.drops, ..ModelState::default() };
             }
             p.changes += 1;
             let end = state.end;
@@ -282,7 +282,7 @@ impl World {
             p.configured = None;
         }
         self.is_known = true;
-        self.phase = Phase::Running;
+        self.phase = LogWorldPhase::Running;
         if start == Start::Rebuilt {
             self.was_rebuilt = true;
             self.partitions.iter().try_for_each(check_rebuilt)?;
@@ -295,7 +295,7 @@ impl World {
 
     /// Checks the logs after a bit of a file has flipped. Every batch that
     /// they still return must be intact, and must once have been appended.
-    fn compare_rotten(&mut self) -> Verdict {
+    fn compare_rotten(&mut self) -> CheckResult {
         for i in 0..self.partitions.len() {
             let Some(slot) = self.storage.as_ref().and_then(|s| s.slot(self.partitions[i].id)) else {
                 continue;
@@ -319,7 +319,7 @@ impl World {
     }
 
     /// Simulates bit rot: crashes the process, flips one bit in a file on the disk, then restarts and runs recovery.
-    fn rot(&mut self) -> Verdict {
+    fn rot(&mut self) -> CheckResult {
         let crash = self.draw_crash();
         self.die(crash);
         let what = match self.dice.fault.below(4) {
@@ -337,15 +337,15 @@ impl World {
         self.recover()
     }
 
-    fn stop(&mut self) -> Verdict {
+    fn stop(&mut self) -> CheckResult {
         self.mark("stop");
-        self.phase = Phase::Stopping;
+        self.phase = LogWorldPhase::Stopping;
         self.counts.stops += 1;
         let now = self.now;
         self.storage.as_mut().expect("alive").stop(now);
         self.drain()?;
         let began = self.now;
-        while self.is_alive() && self.phase == Phase::Stopping {
+        while self.is_alive() && self.phase == LogWorldPhase::Stopping {
             if self.now.since(began) > PATIENCE || !self.pump_once(began + PATIENCE)? {
                 return Err(broken(LIVENESS, "a stop does not end"));
             }
@@ -364,8 +364,8 @@ impl World {
 }
 
 fn compare_one(
-    p: &mut Partition,
-    state: State,
+    p: &mut LogWorldPartition,
+    state: ModelState,
     from: u64,
     end: u64,
     read: &[Bytes],
@@ -397,7 +397,7 @@ fn compare_one(
     }
 }
 
-fn check_rotten(p: &Partition, bytes: &Bytes) -> Verdict {
+fn check_rotten(p: &LogWorldPartition, bytes: &Bytes) -> CheckResult {
     let header = batches::parse(bytes)
         .map_err(|what| broken(content::NAME, format!("{}: served after a bit flipped: {what}", p.id)))?;
     let mut same = p.ever.iter().filter(|b| b.base == header.base && b.end == header.end);

@@ -17,20 +17,20 @@ use highwater_shards::mail::LogConfig;
 use highwater_shards::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::Outcome;
-use super::checkers::answers::Answers;
-use super::checkers::compaction::Rules;
+use super::LogRunOutcome;
+use super::checkers::answers::AnswerChecker;
+use super::checkers::compaction::CompactionBounds;
 use super::checkers::{adoption, bounds, content, recovery, retention};
 use super::config::Config;
 use super::counts::Counts;
 use super::disks;
-use super::history::{Batch, History};
-use super::reads::Reading;
-use super::saboteur::{Fate, Sabotage, fate};
-use super::shard::{Digests, Heard, View};
-use crate::checkers::{Verdict, Violation, broken};
+use super::history::{LogModel, ModelBatch};
+use super::reads::OpenLogRead;
+use super::saboteur::{DiskOpTreatment, LogSabotage, fate};
+use super::shard::{Digests, ReplayedLogState, ShardStub};
+use crate::checkers::{CheckResult, Violation, broken};
 use crate::clocks;
-use crate::disk::{Crash, DiskFaults, SimDisk};
+use crate::disk::{CrashKind, DiskFaults, SimDisk};
 use crate::rng::Rng;
 
 pub const LIVENESS: &str = "liveness";
@@ -41,11 +41,11 @@ const TURN_MAX: u32 = 100_000;
 
 /// The simulation's state for one partition, including the model of what the partition's log must contain.
 #[derive(Debug)]
-pub struct Partition {
+pub struct LogWorldPartition {
     pub id: PartitionId,
     pub slot: Option<Slot>,
-    pub history: History,
-    pub heard: Heard,
+    pub history: LogModel,
+    pub heard: ReplayedLogState,
     /// Leader epoch of the next batches.
     pub epoch: u32,
     /// The partition's high watermark. Never exceeds the durable end offset of the log.
@@ -57,13 +57,13 @@ pub struct Partition {
     pub settings: LogConfig,
     /// The settings passed to the log since the last restart, if any.
     pub configured: Option<LogConfig>,
-    pub rules: Rules,
+    pub rules: CompactionBounds,
     /// Counts the operations that remove records: truncation, advancing the log start offset, and deleting the log. A
     /// read that overlaps such an operation may still return the removed records.
     pub changes: u64,
     /// Batches removed from the log, kept because a read that began before the removal may still return them.
     /// Each batch is paired with the value of `changes` just after its removal.
-    pub removed: Vec<(u64, Rc<Batch>)>,
+    pub removed: Vec<(u64, Rc<ModelBatch>)>,
     /// Whether the recovered log has a lower start offset than the model. Recovery without a checkpoint can cause this,
     /// by bringing deleted records back.
     pub is_start_behind: bool,
@@ -76,10 +76,10 @@ pub struct Partition {
     /// Offset at which the next sequential read continues.
     pub cursor: u64,
     /// All batches that were ever appended. Filled only in runs that inject bit rot, and empty otherwise.
-    pub ever: Vec<Rc<Batch>>,
+    pub ever: Vec<Rc<ModelBatch>>,
 }
 
-impl Partition {
+impl LogWorldPartition {
     /// Returns the partition's high watermark.
     ///
     /// If a crash has undone the deletion of the partition's log, returns the value from before the deletion.
@@ -96,7 +96,7 @@ impl Partition {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Phase {
+pub enum LogWorldPhase {
     Down,
     Recovering,
     /// The log has recovered, but it was not yet compared with the model.
@@ -107,7 +107,7 @@ pub enum Phase {
 
 /// The sizes of the batches that are appended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Sizes {
+pub enum BatchSizes {
     Mixed,
     /// The smallest possible batches.
     Tiny,
@@ -115,7 +115,7 @@ pub enum Sizes {
     Large,
 }
 
-enum Due {
+enum LogWorldEvent {
     Disk(OpNo),
     Event(DiskEvent),
     /// A disk operation that is submitted late, as a deliberate bug to test the checkers.
@@ -123,13 +123,13 @@ enum Due {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Lost {
+enum CheckpointLoss {
     Missing,
     Damaged,
 }
 
 /// Random number streams, one for each purpose.
-pub struct Dice {
+pub struct LogRngs {
     pub act: Rng,
     pub batch: Rng,
     pub read: Rng,
@@ -138,19 +138,19 @@ pub struct Dice {
     tie: Rng,
 }
 
-pub struct World {
+pub struct LogWorld {
     pub config: Config,
     pub storage_config: StorageConfig,
     pub storage: Option<Storage>,
-    pub phase: Phase,
+    pub phase: LogWorldPhase,
     /// The monotonic clock.
     pub now: Instant,
     /// What the wall clock shows minus what the monotonic clock shows, in ms.
     wall_ms_at_zero: i64,
     pub disk: SimDisk,
-    due: BTreeMap<(Instant, u64, u64), Due>,
+    due: BTreeMap<(Instant, u64, u64), LogWorldEvent>,
     dues: u64,
-    pub partitions: Vec<Partition>,
+    pub partitions: Vec<LogWorldPartition>,
     digests: RefCell<Digests>,
     /// Sequence number of the last journal chunk that the log has reported as flushed.
     pub flushed: u64,
@@ -167,8 +167,8 @@ pub struct World {
     was_rebuilt: bool,
     report: Option<StorageReport>,
     was_stopped: bool,
-    lost_checkpoint: Option<Lost>,
-    crash_at: Option<(u64, Crash)>,
+    lost_checkpoint: Option<CheckpointLoss>,
+    crash_at: Option<(u64, CrashKind)>,
     /// In-flight reads of segment files and index files.
     disk_reads: BTreeSet<OpNo>,
     /// In-flight operations that load or replace the checkpoint file.
@@ -191,13 +191,13 @@ pub struct World {
     /// Whether bit rot was injected into a file. Lost batches are then tolerated, but every batch that a read returns
     /// must still be intact.
     rotten: bool,
-    pub sizes: Sizes,
+    pub sizes: BatchSizes,
     /// The acknowledgements that producers still wait for. Reset when the simulated process ends.
-    pub answers: Answers,
-    pub readings: BTreeMap<u64, Reading>,
+    pub answers: AnswerChecker,
+    pub readings: BTreeMap<u64, OpenLogRead>,
     pub tickets: u64,
-    pub dice: Dice,
-    sabotage: Option<Sabotage>,
+    pub dice: LogRngs,
+    sabotage: Option<LogSabotage>,
     sabotaged: u64,
     told: BTreeSet<OpNo>,
     pub slots_used: BTreeSet<Slot>,
@@ -206,24 +206,24 @@ pub struct World {
     print: bool,
 }
 
-impl World {
-    pub fn new(config: Config, sabotage: Option<Sabotage>, print: bool) -> Self {
+impl LogWorld {
+    pub fn new(config: Config, sabotage: Option<LogSabotage>, print: bool) -> Self {
         let rng = |purpose| Rng::new(config.seed, purpose, 0);
         let mut settings = rng("log settings");
         let partitions = (0..config.partitions).map(|i| {
             let index = PartitionIndex(u32::try_from(i).expect("few partitions"));
             let settings = config.log(&mut settings);
-            Partition {
+            LogWorldPartition {
                 id: PartitionId { topic: TopicId(u128::from(config.seed) << 64 | u128::from(i / 4)), index },
                 slot: None,
-                history: History::default(),
-                heard: Heard::default(),
+                history: LogModel::default(),
+                heard: ReplayedLogState::default(),
                 epoch: 0,
                 high_watermark: 0,
                 dropped: BTreeMap::new(),
                 settings,
                 configured: None,
-                rules: Rules::default(),
+                rules: CompactionBounds::default(),
                 changes: 0,
                 removed: Vec::new(),
                 is_start_behind: false,
@@ -237,7 +237,7 @@ impl World {
             partitions: partitions.collect(),
             storage_config: config.storage(0),
             storage: None,
-            phase: Phase::Down,
+            phase: LogWorldPhase::Down,
             now: Instant::ZERO + config.uptime,
             wall_ms_at_zero: config.wall_ms - clocks::wall_ms(Instant::ZERO + config.uptime),
             disk: SimDisk::new(config.disk.clone(), rng("disk")),
@@ -266,11 +266,11 @@ impl World {
             full_until: None,
             slow_until: None,
             rotten: false,
-            sizes: Sizes::Mixed,
-            answers: Answers::default(),
+            sizes: BatchSizes::Mixed,
+            answers: AnswerChecker::default(),
             readings: BTreeMap::new(),
             tickets: 0,
-            dice: Dice {
+            dice: LogRngs {
                 act: rng("act"),
                 batch: rng("batch"),
                 read: rng("read"),
@@ -289,13 +289,13 @@ impl World {
         }
     }
 
-    pub fn run(mut self) -> Outcome {
+    pub fn run(mut self) -> LogRunOutcome {
         let violation = self.live().err();
         if let Some(v) = &violation {
             self.tell(|| format!("VIOLATION {v}"));
         }
         let time = self.now.since(Instant::ZERO + self.config.uptime);
-        Outcome { hash: self.hash, counts: self.counts, time, violation }
+        LogRunOutcome { hash: self.hash, counts: self.counts, time, violation }
     }
 
     pub fn is_alive(&self) -> bool {
@@ -328,14 +328,14 @@ impl World {
     }
 
     /// Ends the process that runs the log, with this kind of crash.
-    pub fn die(&mut self, crash: Crash) {
+    pub fn die(&mut self, crash: CrashKind) {
         self.mark(&format!("{crash:?}"));
         match crash {
-            Crash::Kill => self.counts.kills += 1,
-            Crash::Power => self.counts.power_losses += 1,
+            CrashKind::Kill => self.counts.kills += 1,
+            CrashKind::Power => self.counts.power_losses += 1,
         }
         self.storage = None;
-        self.phase = Phase::Down;
+        self.phase = LogWorldPhase::Down;
         self.disk.crash(crash);
         self.disk.faults = DiskFaults::default();
         self.due.clear();
@@ -343,7 +343,7 @@ impl World {
         self.disk_reads.clear();
         self.loads.clear();
         self.readings.clear();
-        self.answers = Answers::default();
+        self.answers = AnswerChecker::default();
         (self.full_until, self.slow_until) = (None, None);
         (self.may_be_fatal, self.may_fail_reads, self.was_full) = (false, false, false);
         for p in &mut self.partitions {
@@ -354,7 +354,7 @@ impl World {
     }
 
     /// Advances the time to `until`, and handles everything that is due by then.
-    pub fn pump(&mut self, until: Instant) -> Verdict {
+    pub fn pump(&mut self, until: Instant) -> CheckResult {
         while self.is_alive() && self.pump_once(until)? {}
         if self.is_alive() {
             self.now = self.now.max(until);
@@ -394,7 +394,7 @@ impl World {
     }
 
     /// Checks that appends were acknowledged in time. Skipped while a fault makes the disk full or slow.
-    fn check_answers(&self) -> Verdict {
+    fn check_answers(&self) -> CheckResult {
         let is_at_fault = self.full_until.or(self.slow_until).is_some();
         if is_at_fault { Ok(()) } else { self.answers.check(self.now) }
     }
@@ -415,21 +415,21 @@ impl World {
         }
     }
 
-    fn on_due(&mut self, due: Due) -> Verdict {
+    fn on_due(&mut self, due: LogWorldEvent) -> CheckResult {
         self.step();
         if !self.is_alive() {
             return Ok(());
         }
         let event = match due {
-            Due::Disk(op) => {
+            LogWorldEvent::Disk(op) => {
                 let event = self.disk.complete(op);
                 if self.told.remove(&op) {
                     return Ok(());
                 }
                 self.spoil(event)
             }
-            Due::Event(event) => event,
-            Due::Late(op) => return self.submit_to_disk(op),
+            LogWorldEvent::Event(event) => event,
+            LogWorldEvent::Late(op) => return self.submit_to_disk(op),
         };
         self.tell(|| format!("<- {}", disks::event_in_words(&event)));
         self.mix(event.op().0);
@@ -444,14 +444,14 @@ impl World {
             DiskEvent::Loaded { op, result: Ok(Some(bytes)) } if self.loads.remove(&op) => {
                 let result = match self.lost_checkpoint {
                     None => Some(bytes),
-                    Some(Lost::Missing) => None,
-                    Some(Lost::Damaged) => Some(self.flip(&bytes)),
+                    Some(CheckpointLoss::Missing) => None,
+                    Some(CheckpointLoss::Damaged) => Some(self.flip(&bytes)),
                 };
                 self.is_checkpoint_read = self.lost_checkpoint.is_none() && !self.rotten;
                 DiskEvent::Loaded { op, result: Ok(result) }
             }
             DiskEvent::Read { op, result: Ok(bytes) } if self.disk_reads.remove(&op) => {
-                let is_wrong = self.phase == Phase::Running
+                let is_wrong = self.phase == LogWorldPhase::Running
                     && !bytes.is_empty()
                     && self.dice.fault.chance(self.config.wrong_reads);
                 if !is_wrong {
@@ -491,15 +491,15 @@ impl World {
     }
 
     /// Handles all events and disk operations that the log puts out.
-    pub fn drain(&mut self) -> Verdict {
+    pub fn drain(&mut self) -> CheckResult {
         for _ in 0..TURN_MAX {
             let Some(storage) = &mut self.storage else { return Ok(()) };
             if let Some(event) = storage.poll_event() {
                 self.on_event(event)?;
                 continue;
             }
-            let is_recovered = matches!(self.phase, Phase::Running | Phase::Stopping);
-            let view = View { partitions: &self.partitions, is_recovered, digests: &self.digests };
+            let is_recovered = matches!(self.phase, LogWorldPhase::Running | LogWorldPhase::Stopping);
+            let view = ShardStub { partitions: &self.partitions, is_recovered, digests: &self.digests };
             let op = storage.poll_op(self.now, &view);
             // These events must be handled before the operation is submitted. The log may crash at that
             // moment, and what retention has announced with the operation may then be on the disk.
@@ -517,7 +517,7 @@ impl World {
         Err(broken(LIVENESS, "a turn does not end"))
     }
 
-    fn submit(&mut self, op: DiskOp) -> Verdict {
+    fn submit(&mut self, op: DiskOp) -> CheckResult {
         self.tell(|| format!("-> {}", disks::op_in_words(&op)));
         self.mix(disks::op_in_numbers(&op));
         disks::count(&op, &mut self.counts);
@@ -534,35 +534,35 @@ impl World {
         }
         self.sabotaged += 1;
         match fate(self.sabotage, op, self.sabotaged) {
-            Fate::Done(op) => self.submit_to_disk(op)?,
-            Fate::Lost(event) => self.push(Duration::from_micros(1), Due::Event(event)),
-            Fate::Early(event, op) => {
+            DiskOpTreatment::Done(op) => self.submit_to_disk(op)?,
+            DiskOpTreatment::Lost(event) => self.push(Duration::from_micros(1), LogWorldEvent::Event(event)),
+            DiskOpTreatment::Early(event, op) => {
                 self.told.insert(event.op());
-                self.push(Duration::from_micros(1), Due::Event(event));
-                self.push(Duration::from_millis(40), Due::Late(op));
+                self.push(Duration::from_micros(1), LogWorldEvent::Event(event));
+                self.push(Duration::from_millis(40), LogWorldEvent::Late(op));
             }
         }
         self.step();
         Ok(())
     }
 
-    fn submit_to_disk(&mut self, op: DiskOp) -> Verdict {
+    fn submit_to_disk(&mut self, op: DiskOp) -> CheckResult {
         match self.disk.submit(op) {
             Ok((no, after)) => {
-                self.push(after, Due::Disk(no));
+                self.push(after, LogWorldEvent::Disk(no));
                 Ok(())
             }
             Err(what) => Err(broken("disk contract", what)),
         }
     }
 
-    fn push(&mut self, after: Duration, due: Due) {
+    fn push(&mut self, after: Duration, due: LogWorldEvent) {
         self.dues += 1;
         let tie = self.dice.tie.draw();
         self.due.insert((self.now + after, tie, self.dues), due);
     }
 
-    fn on_event(&mut self, event: StorageEvent) -> Verdict {
+    fn on_event(&mut self, event: StorageEvent) -> CheckResult {
         self.tell(|| format!("   {}", in_words(&event)));
         match event {
             StorageEvent::Repair(..) => unreachable!("this log repairs nothing"),
@@ -604,9 +604,9 @@ impl World {
             StorageEvent::Started { slot, start } => self.on_started(slot, start.0),
             StorageEvent::Read { ticket, result } => self.on_read(ticket, result),
             StorageEvent::FoundBatch { ticket, result } => self.on_found(ticket, result),
-            StorageEvent::Stopped if self.phase == Phase::Stopping => {
-                self.phase = Phase::Down;
-                self.answers = Answers::default();
+            StorageEvent::Stopped if self.phase == LogWorldPhase::Stopping => {
+                self.phase = LogWorldPhase::Down;
+                self.answers = AnswerChecker::default();
                 Ok(())
             }
             StorageEvent::Stopped => Err(broken(LIVENESS, "it stopped without being asked to")),
@@ -648,12 +648,12 @@ impl World {
         partition.map(|partition| self.index(partition)).transpose()
     }
 
-    fn on_flushed(&mut self, upto: u64) -> Verdict {
+    fn on_flushed(&mut self, upto: u64) -> CheckResult {
         if upto < self.flushed {
             return Err(broken(recovery::NAME, format!("flushed up to {upto} after {}", self.flushed)));
         }
         // What recovery flushes is compared after the end of the recovery.
-        if matches!(self.phase, Phase::Running | Phase::Stopping) {
+        if matches!(self.phase, LogWorldPhase::Running | LogWorldPhase::Stopping) {
             self.flushed = upto;
             for p in &mut self.partitions {
                 p.history.flushed(upto);
@@ -667,7 +667,7 @@ impl World {
         Ok(())
     }
 
-    fn on_started(&mut self, slot: Slot, start: u64) -> Verdict {
+    fn on_started(&mut self, slot: Slot, start: u64) -> CheckResult {
         let wall_ms = self.wall_ms();
         let i = self.of_slot(slot)?;
         let p = &mut self.partitions[i];
@@ -690,20 +690,20 @@ impl World {
     }
 
     /// Checks the invariants that always hold: memory use, journal size, and each log's start and end offsets.
-    fn check(&mut self) -> Verdict {
+    fn check(&mut self) -> CheckResult {
         let Some(storage) = &self.storage else { return Ok(()) };
         let stats = storage.stats();
         self.counts.compactions += stats.compactions - self.compactions;
         self.compactions = stats.compactions;
-        let is_rebuilding = self.phase == Phase::Recovering && !self.is_checkpoint_read;
+        let is_rebuilding = self.phase == LogWorldPhase::Recovering && !self.is_checkpoint_read;
         if !is_rebuilding && !self.is_over_debt {
             bounds::check(&self.storage_config, &stats, self.phase)?;
         }
         // What recovery has read is moved to segments only after the end of the recovery.
-        self.is_over_debt = (self.is_over_debt || self.phase == Phase::Recovering)
+        self.is_over_debt = (self.is_over_debt || self.phase == LogWorldPhase::Recovering)
             && stats.unmoved_bytes > self.storage_config.unmoved_bytes_max;
         bounds::check_journal(&self.storage_config, self.journal_bytes_max, self.disk.journal_only_bytes())?;
-        if self.phase != Phase::Running {
+        if self.phase != LogWorldPhase::Running {
             return Ok(());
         }
         for p in &self.partitions {

@@ -6,24 +6,24 @@ use std::collections::BTreeMap;
 use highwater::raft::types::{LogEntry, LogId, Payload};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::checkers::{Verdict, broken};
+use crate::checkers::{CheckResult, broken};
 
 #[derive(Debug, Default)]
-pub struct Entries(BTreeMap<(u64, u64), Known>);
+pub struct LogMatchingChecker(BTreeMap<(u64, u64), ObservedEntry>);
 
 #[derive(Debug)]
-struct Known {
+struct ObservedEntry {
     content: u64,
     /// The term of the preceding log entry, or `None` if not yet known.
     before: Option<u64>,
 }
 
-impl Entries {
-    pub fn on_entry(&mut self, before: Option<LogId>, entry: &LogEntry) -> Verdict {
+impl LogMatchingChecker {
+    pub fn on_entry(&mut self, before: Option<LogId>, entry: &LogEntry) -> CheckResult {
         let id = entry.log_id;
         let (term, index) = (id.leader_id.term, id.index);
         let (content, before) = (content(entry), before.map(|before| before.leader_id.term));
-        let known = self.0.entry((term, index)).or_insert(Known { content, before });
+        let known = self.0.entry((term, index)).or_insert(ObservedEntry { content, before });
         if known.content != content {
             let what = format!("entry {index} of term {term} is not the same everywhere");
             return Err(broken("log matching", what));

@@ -2,13 +2,13 @@
 
 use highwater::raft::types::LogEntry;
 
-use crate::checkers::{Verdict, broken};
+use crate::checkers::{CheckResult, broken};
 
 #[derive(Debug, Default)]
-pub struct Founding(Option<(u64, String)>);
+pub struct BootstrapChecker(Option<(u64, String)>);
 
-impl Founding {
-    pub fn on_entry(&mut self, entry: &LogEntry) -> Verdict {
+impl BootstrapChecker {
+    pub fn on_entry(&mut self, entry: &LogEntry) -> CheckResult {
         if entry.log_id.index > 0 {
             return Ok(());
         }

@@ -9,35 +9,35 @@ use highwater::metadata::command::{Command, Entry};
 use highwater::metadata::image::Image;
 use highwater_shards::ids::{NodeId, Revision};
 
-use crate::checkers::{Verdict, broken};
+use crate::checkers::{CheckResult, broken};
 
 /// The number of a proposal. The proposed entry contains it.
-pub type Number = u32;
+pub type ProposalNumber = u32;
 
 #[derive(Debug, Default)]
-pub struct History {
+pub struct RaftHistoryChecker {
     /// The entry at each revision, recorded from whichever node applied that revision first.
     entries: BTreeMap<Revision, Entry>,
     images: BTreeMap<Revision, Image>,
-    numbers: BTreeMap<Number, Revision>,
-    failed: BTreeSet<Number>,
+    numbers: BTreeMap<ProposalNumber, Revision>,
+    failed: BTreeSet<ProposalNumber>,
 }
 
 /// Returns the entry that a node proposes as proposal `number`.
-pub fn entry_of(node: NodeId, number: Number) -> Entry {
+pub fn entry_of(node: NodeId, number: ProposalNumber) -> Entry {
     Entry { commands: vec![Command::ReserveProducerIds { node, count: number }] }
 }
 
-fn number_of(entry: &Entry) -> Option<Number> {
+fn number_of(entry: &Entry) -> Option<ProposalNumber> {
     match &entry.commands[..] {
         [Command::ReserveProducerIds { count, .. }] => Some(*count),
         _ => None,
     }
 }
 
-impl History {
+impl RaftHistoryChecker {
     /// Checks an entry that a node has applied, and the node's metadata image after it.
-    pub fn applied(&mut self, node: NodeId, revision: Revision, entry: &Entry, image: &Image) -> Verdict {
+    pub fn applied(&mut self, node: NodeId, revision: Revision, entry: &Entry, image: &Image) -> CheckResult {
         match self.entries.get(&revision) {
             Some(first) if first == entry => {}
             Some(first) => {
@@ -54,7 +54,7 @@ impl History {
         self.image(node, image)
     }
 
-    fn on_number(&mut self, number: Number, revision: Revision) -> Verdict {
+    fn on_number(&mut self, number: ProposalNumber, revision: Revision) -> CheckResult {
         if let Some(first) = self.numbers.insert(number, revision) {
             let what = format!("proposal {number} is applied at {first} and at {revision}");
             return Err(broken("proposals", what));
@@ -68,7 +68,7 @@ impl History {
     }
 
     /// Checks that a node's metadata image is the same as on other nodes at that revision.
-    pub fn image(&mut self, node: NodeId, image: &Image) -> Verdict {
+    pub fn image(&mut self, node: NodeId, image: &Image) -> CheckResult {
         let first = self.images.entry(image.revision).or_insert_with(|| image.clone());
         match first == image {
             true => Ok(()),
@@ -81,7 +81,7 @@ impl History {
 
     /// Checks that some node has applied proposal `number`. Called when the proposer is told that
     /// the proposal succeeded.
-    pub fn done(&self, number: Number) -> Verdict {
+    pub fn done(&self, number: ProposalNumber) -> CheckResult {
         match self.numbers.contains_key(&number) {
             true => Ok(()),
             false => Err(broken("proposals", format!("proposal {number} is told as applied and is not"))),
@@ -89,7 +89,7 @@ impl History {
     }
 
     /// Records that proposal `number` was reported as failed, and checks that no node has applied the proposal.
-    pub fn failed(&mut self, number: Number) -> Verdict {
+    pub fn failed(&mut self, number: ProposalNumber) -> CheckResult {
         self.failed.insert(number);
         match self.numbers.contains_key(&number) {
             true => Err(broken("proposals", format!("proposal {number} has failed and is applied"))),

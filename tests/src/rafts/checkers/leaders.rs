@@ -5,25 +5,25 @@ use std::collections::BTreeMap;
 use highwater::raft::types::Vote;
 use highwater_shards::ids::NodeId;
 
-use crate::checkers::{Verdict, broken};
+use crate::checkers::{CheckResult, broken};
 
 #[derive(Debug, Default)]
-pub struct Leaders(BTreeMap<u64, u64>);
+pub struct ElectionSafetyChecker(BTreeMap<u64, u64>);
 
-impl Leaders {
+impl ElectionSafetyChecker {
     /// Records that a node acted as leader by sending entries or a snapshot. Fails if that term has another leader.
     ///
     /// `vote` is the message's header field that names the term and its leader.
-    pub fn acts(&mut self, vote: &Vote) -> Verdict {
+    pub fn acts(&mut self, vote: &Vote) -> CheckResult {
         self.leads(vote.leader_id.term, vote.leader_id.voted_for)
     }
 
     /// Checks a node's report that `leader` leads in a term: no other node may lead in that term.
-    pub fn told(&mut self, term: u64, leader: NodeId) -> Verdict {
+    pub fn told(&mut self, term: u64, leader: NodeId) -> CheckResult {
         self.leads(term, u64::from(leader.0))
     }
 
-    fn leads(&mut self, term: u64, node: u64) -> Verdict {
+    fn leads(&mut self, term: u64, node: u64) -> CheckResult {
         let first = *self.0.entry(term).or_insert(node);
         match first == node {
             true => Ok(()),

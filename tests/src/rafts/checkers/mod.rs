@@ -12,22 +12,22 @@ pub mod votes;
 use highwater::raft::wire::{self, AppendEntriesRequest, VoteRequest};
 use highwater::raft::{APPEND, SNAPSHOT_CHUNK, VOTE};
 
-use super::net::{Call, Reply};
-use crate::checkers::Verdict;
+use super::net::{CallInTransit, ReplyInTransit};
+use crate::checkers::CheckResult;
 
 /// All checkers of the Raft group.
 #[derive(Debug, Default)]
-pub struct Checkers {
-    pub leaders: leaders::Leaders,
-    pub votes: votes::Votes,
-    pub entries: entries::Entries,
-    pub founding: founding::Founding,
-    pub history: history::History,
+pub struct RaftCheckers {
+    pub leaders: leaders::ElectionSafetyChecker,
+    pub votes: votes::VoteChecker,
+    pub entries: entries::LogMatchingChecker,
+    pub founding: founding::BootstrapChecker,
+    pub history: history::RaftHistoryChecker,
 }
 
-impl Checkers {
+impl RaftCheckers {
     /// Checks a call that arrives at a node.
-    pub fn on_call(&mut self, call: &Call) -> Verdict {
+    pub fn on_call(&mut self, call: &CallInTransit) -> CheckResult {
         match call.kind {
             APPEND => {
                 let Ok(rpc) = wire::decode::<AppendEntriesRequest<_>>(call.kind, &call.body) else {
@@ -49,7 +49,7 @@ impl Checkers {
         &mut self,
         mut before: Option<highwater::raft::types::LogId>,
         entries: &[highwater::raft::types::LogEntry],
-    ) -> Verdict {
+    ) -> CheckResult {
         for entry in entries {
             self.founding.on_entry(entry)?;
             self.entries.on_entry(before, entry)?;
@@ -59,7 +59,7 @@ impl Checkers {
     }
 
     /// Checks an answer that arrives at its caller.
-    pub fn on_reply(&mut self, reply: &Reply) -> Verdict {
+    pub fn on_reply(&mut self, reply: &ReplyInTransit) -> CheckResult {
         let (VOTE, Ok(bytes)) = (reply.call.kind, &reply.answer) else { return Ok(()) };
         let asked = wire::decode::<VoteRequest<_>>(VOTE, &reply.call.body);
         let answer = wire::decode_answer::<VoteRequest<_>>(VOTE, bytes);

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use highwater::raft::types::Vote;
 use highwater_shards::ids::NodeId;
 
-use crate::checkers::{Verdict, broken};
+use crate::checkers::{CheckResult, broken};
 
 #[derive(Debug, Default)]
-pub struct Votes(BTreeMap<(NodeId, u64), u64>);
+pub struct VoteChecker(BTreeMap<(NodeId, u64), u64>);
 
-impl Votes {
-    pub fn granted(&mut self, voter: NodeId, vote: &Vote) -> Verdict {
+impl VoteChecker {
+    pub fn granted(&mut self, voter: NodeId, vote: &Vote) -> CheckResult {
         let (term, candidate) = (vote.leader_id.term, vote.leader_id.voted_for);
         let first = *self.0.entry((voter, term)).or_insert(candidate);
         match first == candidate {

@@ -9,7 +9,7 @@
 
 use bytes::{BufMut, BytesMut};
 
-use super::{RECORD_HEADER_BYTES, RECORD_PREFIX_BYTES, Reader, put_varint};
+use super::{RECORD_HEADER_BYTES, RECORD_PREFIX_BYTES, VarintReader, put_varint};
 use crate::ids::{Offset, PartitionId, PartitionIndex, TopicId};
 use crate::log::checkpoint::Damage;
 
@@ -44,7 +44,7 @@ pub(super) fn put(out: &mut BytesMut, partition: PartitionId, damage: &Damage) {
 /// Returns `None` for a record of another kind.
 pub(super) fn parse(record: &[u8]) -> Result<Option<(PartitionId, Damage)>, &'static str> {
     let Some(topic) = record[RECORD_PREFIX_BYTES..].first_chunk() else { return Ok(None) };
-    let mut r = Reader { left: &record[RECORD_HEADER_BYTES..] };
+    let mut r = VarintReader { left: &record[RECORD_HEADER_BYTES..] };
     let Some(Ok(index)) = r.varint()?.checked_sub(KIND).map(u32::try_from) else { return Ok(None) };
     let flags: u8 = r.small()?;
     let derived_end = if flags & 4 == 0 { None } else { Some(r.offset(Offset::ZERO)?) };

@@ -10,11 +10,11 @@
 
 use bytes::BytesMut;
 
-use super::{Reader, put_signed, put_varint};
+use super::{VarintReader, put_signed, put_varint};
 use crate::ids::{LeaderEpoch, Offset, ProducerEpoch, ProducerId};
-use crate::transaction::ledger::{Begun, Fence, Ledger};
+use crate::transaction::ledger::{Ledger, ProducerFence, TxnStart};
 
-type Ended = ((ProducerId, Offset), Begun);
+type EndedTransactionEntry = ((ProducerId, Offset), TxnStart);
 
 pub(super) fn put(out: &mut BytesMut, ledger: &Ledger) {
     put_all(out, &[ledger.forgotten.0, ledger.open().len() as u64]);
@@ -30,9 +30,9 @@ pub(super) fn put(out: &mut BytesMut, ledger: &Ledger) {
     }
 }
 
-fn put_ended(out: &mut BytesMut, all: impl ExactSizeIterator<Item = Ended>) {
+fn put_ended(out: &mut BytesMut, all: impl ExactSizeIterator<Item = EndedTransactionEntry>) {
     put_varint(out, all.len() as u64);
-    for ((id, marker), Begun { epoch, first }) in all {
+    for ((id, marker), TxnStart { epoch, first }) in all {
         put_all(out, &[id.0, epoch.0.into(), first.0, marker.0 - first.0]);
     }
 }
@@ -46,7 +46,7 @@ fn ordered<K: Ord, V>(list: Vec<(K, V)>) -> Result<Vec<(K, V)>, &'static str> {
     if list.is_sorted_by(|a, b| a.0 < b.0) { Ok(list) } else { Err("transactions are out of order") }
 }
 
-impl Reader<'_> {
+impl VarintReader<'_> {
     pub(super) fn ledger(&mut self) -> Result<Ledger, &'static str> {
         let mut ledger = Ledger::default();
         ledger.forget_before(self.offset(Offset::ZERO)?);
@@ -59,19 +59,19 @@ impl Reader<'_> {
         Ok(ledger)
     }
 
-    fn begun(&mut self) -> Result<(ProducerId, Begun), &'static str> {
+    fn begun(&mut self) -> Result<(ProducerId, TxnStart), &'static str> {
         let (id, epoch) = (ProducerId(self.varint()?), ProducerEpoch(self.small()?));
-        Ok((id, Begun { epoch, first: self.offset(Offset::ZERO)? }))
+        Ok((id, TxnStart { epoch, first: self.offset(Offset::ZERO)? }))
     }
 
-    fn ended(&mut self) -> Result<Ended, &'static str> {
+    fn ended(&mut self) -> Result<EndedTransactionEntry, &'static str> {
         let (id, begun) = self.begun()?;
         Ok(((id, self.offset(begun.first)?), begun))
     }
 
-    fn fence(&mut self) -> Result<(ProducerId, Fence), &'static str> {
+    fn fence(&mut self) -> Result<(ProducerId, ProducerFence), &'static str> {
         let (id, epoch) = (ProducerId(self.varint()?), ProducerEpoch(self.small()?));
         let coordinator_epoch = LeaderEpoch(self.small::<i32>()?.cast_unsigned());
-        Ok((id, Fence { epoch, coordinator_epoch, timestamp_ms: self.signed()? }))
+        Ok((id, ProducerFence { epoch, coordinator_epoch, timestamp_ms: self.signed()? }))
     }
 }

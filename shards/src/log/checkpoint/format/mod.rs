@@ -432,7 +432,7 @@ fn parse_log(record: &[u8], version: u32) -> Result<LogState, &'static str> {
     let Some(topic) = record[RECORD_PREFIX_BYTES..].first_chunk() else {
         return Err("the record is shorter than a topic id");
     };
-    let mut r = Reader { left: &record[RECORD_HEADER_BYTES..] };
+    let mut r = VarintReader { left: &record[RECORD_HEADER_BYTES..] };
     let topic = TopicId::from_bytes(*topic);
     let partition = PartitionId { topic, index: PartitionIndex(r.small()?) };
     let moved = Lsn { chunk: r.varint()?, entry: r.small()? };
@@ -446,7 +446,7 @@ fn parse_log(record: &[u8], version: u32) -> Result<LogState, &'static str> {
     let cleaned = r.offset(Offset::ZERO)?;
     let segments = r.segments()?;
     let epochs = r.epochs()?;
-    let producers = r.list(3, Reader::producer)?;
+    let producers = r.list(3, VarintReader::producer)?;
     let superseded = r.superseded()?;
     let has_ledger = version >= VERSION_TRANSACTIONS && !r.left.is_empty();
     let ledger = if has_ledger { Some(Box::new(r.ledger()?)) } else { None };
@@ -470,11 +470,11 @@ fn parse_log(record: &[u8], version: u32) -> Result<LogState, &'static str> {
 }
 
 /// Reads varints from the front of a slice.
-struct Reader<'a> {
+struct VarintReader<'a> {
     left: &'a [u8],
 }
 
-impl Reader<'_> {
+impl VarintReader<'_> {
     fn varint(&mut self) -> Result<u64, &'static str> {
         let mut value = 0_u64;
         for shift in (0..64).step_by(7) {

@@ -15,7 +15,7 @@ fn batch(codec: Compression, at_ms: i64, records: &[Pair<'_>]) -> Bytes {
 }
 
 fn compact(log: &mut Log, now_ms: i64) -> Done {
-    let (outcome, _) = run(log.job(now_ms), &mut log.disk, Mishap::None);
+    let (outcome, _) = run(log.job(now_ms), &mut log.disk, InjectedJobFault::None);
     let done = done(outcome);
     log.take(&done);
     done
@@ -68,13 +68,13 @@ fn record_behind_the_job_is_not_counted() {
     log.add_segment(&[batch(Compression::None, 20, &[("a", Some("2"))])]);
     log.add_segment(&[batch(Compression::None, 30, &[("a", Some("3"))])]);
     let job = Job { upto: Offset(2), ..log.job(100) };
-    let (outcome, _) = run(job, &mut log.disk, Mishap::None);
+    let (outcome, _) = run(job, &mut log.disk, InjectedJobFault::None);
     let done = done(outcome);
     assert_eq!((done.cleaned, done.replaced.len()), (Offset(2), 2));
     log.take(&done);
     assert_eq!(records(&log), [rec(1, 20, "a", Some("2")), rec(2, 30, "a", Some("3"))]);
     let job = Job { upto: Offset(0), ..log.job(100) };
-    assert_eq!(run(job, &mut log.disk, Mishap::None), (Some(Outcome::Nothing), 0));
+    assert_eq!(run(job, &mut log.disk, InjectedJobFault::None), (Some(Outcome::Nothing), 0));
 }
 
 #[test]
@@ -126,7 +126,7 @@ fn unreadable_batch_stays_and_so_do_deletions_behind_it() {
     log.add_segment(&[batch(Compression::None, 1, &[("z", None), ("a", Some("1"))]), garbage, unknown]);
     log.add_segment(&[batch(Compression::None, 9, &[("a", None), ("b", Some("1"))])]);
     let job = log.job(100);
-    let (outcome, _) = run(job, &mut log.disk, Mishap::None);
+    let (outcome, _) = run(job, &mut log.disk, InjectedJobFault::None);
     let done = done(outcome);
     assert_eq!(done.kept_whole, 2);
     let files = &log.disk.files[&FileName::Segment(name_of(&done.by[0]))];
@@ -152,7 +152,7 @@ fn batch_that_unpacks_beyond_the_bound_stays_whole() {
     log.add_segment(&[batch(Compression::Zstd, 1, &[("a", Some("3"))])]);
     let mut job = log.job(100);
     job.limits.decompressed_bytes_max = 50_000;
-    let (outcome, _) = run(job, &mut log.disk, Mishap::None);
+    let (outcome, _) = run(job, &mut log.disk, InjectedJobFault::None);
     let done = done(outcome);
     assert_eq!((done.kept_whole, done.records_in, done.records_out), (1, 3, 3));
 }
@@ -167,10 +167,10 @@ fn batch_that_would_grow_beyond_the_bound_stays_whole() {
     let len = log.batches()[0].raw.len();
     let mut job = log.job(1 << 40);
     job.limits.batch_bytes_max = len + 10;
-    let (outcome, _) = run(job.clone(), &mut log.disk, Mishap::None);
+    let (outcome, _) = run(job.clone(), &mut log.disk, InjectedJobFault::None);
     assert_eq!(done(outcome).kept_whole, 1);
     job.limits.batch_bytes_max = len + 1000;
-    let (outcome, _) = run(job, &mut log.disk, Mishap::None);
+    let (outcome, _) = run(job, &mut log.disk, InjectedJobFault::None);
     assert_eq!(done(outcome).kept_whole, 0);
 }
 
@@ -243,5 +243,5 @@ fn last_generation_is_not_compacted_again() {
     log.add_segment(&[batch(Compression::None, 10, &[("a", Some("1")), ("a", Some("2"))])]);
     let mut job = log.job(100);
     job.segments[0].generation = GENERATION_MAX;
-    assert_eq!(run(job, &mut log.disk, Mishap::None), (Some(Outcome::Nothing), 0));
+    assert_eq!(run(job, &mut log.disk, InjectedJobFault::None), (Some(Outcome::Nothing), 0));
 }

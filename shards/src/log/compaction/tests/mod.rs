@@ -286,7 +286,7 @@ fn read_segment(disk: &Disk, segment: &SegmentMeta) -> Vec<Bat> {
 
 /// A fault to inject at one of a job's operations, which are numbered from 0.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Mishap {
+enum InjectedJobFault {
     None,
     Error(u64, DiskError),
     /// The job is cancelled while the disk operation with the given number is in flight.
@@ -296,7 +296,7 @@ enum Mishap {
 }
 
 /// Runs a job. Returns its outcome (`None` after a crash) and the number of disk operations.
-fn run(job: Job, disk: &mut Disk, mishap: Mishap) -> (Option<Outcome>, u64) {
+fn run(job: Job, disk: &mut Disk, mishap: InjectedJobFault) -> (Option<Outcome>, u64) {
     let window_bytes = job.limits.window_bytes as u64;
     let mut cleaning = Cleaning::new(job);
     let mut ops = 0_u64;
@@ -312,14 +312,14 @@ fn run(job: Job, disk: &mut Disk, mishap: Mishap) -> (Option<Outcome>, u64) {
             continue;
         };
         assert!(cleaning.poll_op(&mut || panic!("one operation at a time")).is_none());
-        if mishap == Mishap::Crash(ops) {
+        if mishap == InjectedJobFault::Crash(ops) {
             return (None, ops);
         }
         let event = match mishap {
-            Mishap::Error(at, error) if at == ops => failed(&op, error),
+            InjectedJobFault::Error(at, error) if at == ops => failed(&op, error),
             _ => disk.apply(op),
         };
-        if mishap == Mishap::Cancel(ops) {
+        if mishap == InjectedJobFault::Cancel(ops) {
             cleaning.cancel();
         }
         ops += 1;
@@ -466,7 +466,7 @@ fn jobs_leave_what_the_model_leaves() {
                 job.upto = Offset(rng.below(log.end() + 1));
             }
             let files = log.disk.files.clone();
-            let (outcome, _) = run(job.clone(), &mut log.disk, Mishap::None);
+            let (outcome, _) = run(job.clone(), &mut log.disk, InjectedJobFault::None);
             for (file, bytes) in files {
                 assert_eq!(log.disk.files.get(&file), Some(&bytes), "the log's files are only read");
             }
@@ -535,7 +535,7 @@ fn small_map_takes_several_jobs_and_loses_nothing() {
         while log.cleaned < log.end() {
             let mut job = log.job(clock_ms);
             job.limits.map_bytes_max = 24 * slots;
-            let (outcome, _) = run(job, &mut log.disk, Mishap::None);
+            let (outcome, _) = run(job, &mut log.disk, InjectedJobFault::None);
             let done = done(outcome);
             assert!(done.cleaned.0 > log.cleaned, "each job gets on");
             let behind: Vec<_> = log.batches().into_iter().filter(|b| b.base >= done.cleaned.0).collect();
@@ -574,12 +574,12 @@ fn failure_at_any_operation_leaves_the_log_as_it_was() {
     for seed in 1..=10 {
         let log = some_log(seed * 77);
         let job = log.job(2_000_000);
-        let (outcome, ops) = run(job.clone(), &mut log.disk.clone(), Mishap::None);
+        let (outcome, ops) = run(job.clone(), &mut log.disk.clone(), InjectedJobFault::None);
         done(outcome);
         for at in 0..ops {
             for error in [DiskError::NoSpace, DiskError::Io(5), DiskError::Missing] {
                 let mut disk = log.disk.clone();
-                let (outcome, _) = run(job.clone(), &mut disk, Mishap::Error(at, error));
+                let (outcome, _) = run(job.clone(), &mut disk, InjectedJobFault::Error(at, error));
                 let is_told = matches!(
                     outcome,
                     Some(Outcome::Failed(Failure::Disk { error: e, .. })) if e == error
@@ -588,7 +588,7 @@ fn failure_at_any_operation_leaves_the_log_as_it_was() {
                 assert_eq!(disk.files, log.disk.files);
             }
             let mut disk = log.disk.clone();
-            let (outcome, _) = run(job.clone(), &mut disk, Mishap::Cancel(at));
+            let (outcome, _) = run(job.clone(), &mut disk, InjectedJobFault::Cancel(at));
             assert_eq!(outcome, Some(Outcome::Failed(Failure::Cancelled)));
             assert_eq!(disk.files, log.disk.files);
         }
@@ -602,11 +602,11 @@ fn segment_with_a_header_is_whole_and_durable_at_every_crash() {
         let log = some_log(seed * 77);
         let job = log.job(2_000_000);
         let mut whole = log.disk.clone();
-        let (outcome, ops) = run(job.clone(), &mut whole, Mishap::None);
+        let (outcome, ops) = run(job.clone(), &mut whole, InjectedJobFault::None);
         let complete = done(outcome);
         for at in 0..ops {
             let mut disk = log.disk.clone();
-            assert_eq!(run(job.clone(), &mut disk, Mishap::Crash(at)), (None, at));
+            assert_eq!(run(job.clone(), &mut disk, InjectedJobFault::Crash(at)), (None, at));
             for segment in &complete.by {
                 let name = name_of(segment);
                 let Some(file) = disk.files.get(&FileName::Segment(name)) else { continue };
@@ -630,7 +630,7 @@ fn segment_with_a_header_is_whole_and_durable_at_every_crash() {
                     bytes.resize(bytes.len() + 5000, 0xff);
                 }
             }
-            let (outcome, _) = run(job.clone(), &mut disk, Mishap::None);
+            let (outcome, _) = run(job.clone(), &mut disk, InjectedJobFault::None);
             assert_eq!(done(outcome), complete);
             assert_eq!(disk.files, whole.files);
         }
@@ -647,7 +647,7 @@ fn every_flipped_bit_and_every_cut_is_reported_and_nothing_is_written() {
             let mut disk = log.disk.clone();
             disk.files.get_mut(&file).unwrap()[at] ^= 1 << (at % 8);
             let damaged = disk.files.clone();
-            let (outcome, _) = run(log.job(2_000_000), &mut disk, Mishap::None);
+            let (outcome, _) = run(log.job(2_000_000), &mut disk, InjectedJobFault::None);
             let Some(Outcome::Failed(Failure::Damaged { file: told, position, .. })) = outcome else {
                 panic!("byte {at} of {file}: {outcome:?}")
             };
@@ -656,7 +656,7 @@ fn every_flipped_bit_and_every_cut_is_reported_and_nothing_is_written() {
             if at % 16 == 0 {
                 let mut disk = log.disk.clone();
                 disk.files.get_mut(&file).unwrap().truncate(at);
-                let (outcome, _) = run(log.job(2_000_000), &mut disk, Mishap::None);
+                let (outcome, _) = run(log.job(2_000_000), &mut disk, InjectedJobFault::None);
                 assert!(
                     matches!(outcome, Some(Outcome::Failed(Failure::Damaged { what: Damage::Short, .. }))),
                     "cut at {at}: {outcome:?}"

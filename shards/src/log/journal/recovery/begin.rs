@@ -2,32 +2,34 @@
 
 use bytes::Bytes;
 
-use super::{End, Last, PEEK_BYTES, Place, READ_BYTES, Recovery, State};
+use super::{
+    JournalRecovery, JournalRecoveryState, LastValidChunk, PEEK_BYTES, READ_BYTES, ScanPosition, ValidEnd,
+};
 use crate::log::FatalReason;
 use crate::log::disk::{FileNo, SECTOR};
 use crate::log::journal::chunk::{BadFileHeader, ChunkHeader, FileHeader};
-use crate::log::journal::files::Begun;
+use crate::log::journal::files::StartedFile;
 use crate::log::journal::{CutReason, JournalStart, LogPosition, OnDamage, Resume};
 
-impl Recovery {
+impl JournalRecovery {
     /// Decides where in the journal the replay begins. Runs after the journal files have been listed.
     pub(super) fn begin(&mut self) -> Result<(), FatalReason> {
         match self.start {
-            JournalStart::Begin => self.state = State::Headers(self.files.len()),
+            JournalStart::Begin => self.state = JournalRecoveryState::Headers(self.files.len()),
             JournalStart::At { resume, journal, incarnation } => {
                 self.journal = Some(journal);
                 self.incarnation_seen = incarnation;
                 match resume {
                     Resume::From { file, sequence } => {
-                        self.last = Last { incarnation: 0, sequence: sequence.saturating_sub(1) };
+                        self.last = LastValidChunk { incarnation: 0, sequence: sequence.saturating_sub(1) };
                         self.read_bytes = READ_BYTES;
                         if !self.begin_with(file) {
                             return self.begin_is_lost();
                         }
-                        self.state = State::File(0);
+                        self.state = JournalRecoveryState::File(0);
                     }
                     Resume::Clean { end, sequence } => {
-                        self.last = Last { incarnation, sequence: sequence.saturating_sub(1) };
+                        self.last = LastValidChunk { incarnation, sequence: sequence.saturating_sub(1) };
                         self.confirmed = self.last.sequence;
                         let is_there = self.begin_with(end.file);
                         let is_new = end.position == 0 && self.files.is_empty();
@@ -36,12 +38,12 @@ impl Recovery {
                         }
                         // If the log ended before a file's first chunk, reading begins with that file's header.
                         self.state = if is_new {
-                            let place = Place { index: 0, position: 0 };
-                            State::Syncing(End { place, reason: None })
+                            let place = ScanPosition { index: 0, position: 0 };
+                            JournalRecoveryState::Syncing(ValidEnd { place, reason: None })
                         } else if end.position <= SECTOR as u64 {
-                            State::File(0)
+                            JournalRecoveryState::File(0)
                         } else {
-                            State::Front(end)
+                            JournalRecoveryState::Front(end)
                         };
                     }
                 }
@@ -65,15 +67,15 @@ impl Recovery {
     /// existing files. Otherwise recovery fails.
     fn begin_is_lost(&mut self) -> Result<(), FatalReason> {
         self.damaged = true;
-        let end = End {
-            place: Place { index: self.files.len(), position: 0 },
+        let end = ValidEnd {
+            place: ScanPosition { index: self.files.len(), position: 0 },
             reason: Some(CutReason::FileHeader),
         };
         if self.config.on_damage == OnDamage::Refuse {
             return self.judge(end);
         }
         self.read_bytes = READ_BYTES;
-        self.state = State::Behind(Place { index: 0, position: 0 }, end);
+        self.state = JournalRecoveryState::Behind(ScanPosition { index: 0, position: 0 }, end);
         Ok(())
     }
 
@@ -85,7 +87,7 @@ impl Recovery {
             return self.begin_without_checkpoint();
         };
         if self.size(index) >= SECTOR as u64 {
-            let Some(sector) = self.bytes(Place { index, position: 0 }, SECTOR) else {
+            let Some(sector) = self.bytes(ScanPosition { index, position: 0 }, SECTOR) else {
                 return Ok(());
             };
             let file = self.files[index].0;
@@ -100,7 +102,7 @@ impl Recovery {
                 Ok(_) | Err(BadFileHeader::Damaged) => {}
             }
         }
-        self.state = State::Headers(index);
+        self.state = JournalRecoveryState::Headers(index);
         Ok(())
     }
 
@@ -113,10 +115,13 @@ impl Recovery {
         self.window.bytes = Bytes::new();
         self.read_bytes = READ_BYTES;
         if self.files.is_empty() {
-            self.state = State::Syncing(End { place: Place { index: 0, position: 0 }, reason: None });
+            self.state = JournalRecoveryState::Syncing(ValidEnd {
+                place: ScanPosition { index: 0, position: 0 },
+                reason: None,
+            });
             return Ok(());
         }
-        self.state = State::File(0);
+        self.state = JournalRecoveryState::File(0);
         if !is_there {
             self.damage(FatalReason::JournalDamaged { file: first, position: 0, sequence: 0 })?;
         }
@@ -128,23 +133,23 @@ impl Recovery {
     ///
     /// A later checkpoint that points to this file must include that sequence number.
     pub(super) fn read_front(&mut self, end: LogPosition) -> Result<(), FatalReason> {
-        let start = Place { index: 0, position: 0 };
+        let start = ScanPosition { index: 0, position: 0 };
         if self.size(0) < PEEK_BYTES {
             return self.begin_is_lost();
         }
         let Some(bytes) = self.bytes(start, PEEK_BYTES as usize) else {
             return Ok(());
         };
-        let first = Place { position: SECTOR as u64, ..start };
+        let first = ScanPosition { position: SECTOR as u64, ..start };
         let file = FileHeader::parse(&bytes).ok().filter(|h| self.is_own(h, 0));
         let chunk = ChunkHeader::parse(&bytes[SECTOR..]).filter(|h| self.belongs_here(h, first));
         let begun = match (file, chunk) {
-            (Some(h), _) => Begun { file: h.file, sequence: h.first, oldest: h.oldest },
-            (None, Some(h)) => Begun { file: h.file, sequence: h.sequence, oldest: FileNo(0) },
+            (Some(h), _) => StartedFile { file: h.file, sequence: h.first, oldest: h.oldest },
+            (None, Some(h)) => StartedFile { file: h.file, sequence: h.sequence, oldest: FileNo(0) },
             (None, None) => return self.begin_is_lost(),
         };
         self.begun.push(begun);
-        self.state = State::Chunk(Place { index: 0, position: end.position });
+        self.state = JournalRecoveryState::Chunk(ScanPosition { index: 0, position: end.position });
         Ok(())
     }
 }

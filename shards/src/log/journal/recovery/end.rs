@@ -2,19 +2,19 @@
 
 use std::collections::VecDeque;
 
-use super::{End, Place, READ_BYTES, Recovery, State, is_zero};
+use super::{JournalRecovery, JournalRecoveryState, READ_BYTES, ScanPosition, ValidEnd, is_zero};
 use crate::log::FatalReason;
 use crate::log::disk::SECTOR;
 use crate::log::journal::chunk::ChunkHeader;
 use crate::log::journal::{Cut, CutReason, JournalEvent, JournalStart, OnDamage, Resume};
 
-impl Recovery {
+impl JournalRecovery {
     /// Handles the end of the valid data in the current file, at `place`.
     ///
     /// The journal may continue in the next file, so recovery normally tries that file first. If the next file is
     /// missing or does not continue the journal, the replay ends at `place`.
-    pub(super) fn ends_at(&mut self, place: Place, reason: Option<CutReason>) {
-        let here = End { place, reason };
+    pub(super) fn ends_at(&mut self, place: ScanPosition, reason: Option<CutReason>) {
+        let here = ValidEnd { place, reason };
         if self.report.chunks == 0
             && let JournalStart::At { resume, .. } = self.start
         {
@@ -25,7 +25,7 @@ impl Recovery {
                 Resume::From { .. } => self.damaged = true,
                 // No later incarnation has written anything.
                 Resume::Clean { .. } if reason.is_none() && is_sure && !self.is_cut_short(place) => {
-                    self.state = State::Syncing(self.tail.take().unwrap_or(here));
+                    self.state = JournalRecoveryState::Syncing(self.tail.take().unwrap_or(here));
                     return;
                 }
                 Resume::Clean { .. } => {}
@@ -37,20 +37,20 @@ impl Recovery {
         let end = match self.tail.take() {
             None if follows => {
                 self.tail = Some(here);
-                self.state = State::File(next);
+                self.state = JournalRecoveryState::File(next);
                 return;
             }
             None => here,
-            Some(tail) => End { place: tail.place, reason: tail.reason.or(reason) },
+            Some(tail) => ValidEnd { place: tail.place, reason: tail.reason.or(reason) },
         };
         self.read_bytes = READ_BYTES;
-        self.state = State::Behind(end.place, end);
+        self.state = JournalRecoveryState::Behind(end.place, end);
     }
 
     pub(super) fn look_behind(
         &mut self,
-        at: Place,
-        end: End,
+        at: ScanPosition,
+        end: ValidEnd,
         events: &mut VecDeque<JournalEvent>,
     ) -> Result<(), FatalReason> {
         let is_over = at.index >= self.files.len();
@@ -62,7 +62,7 @@ impl Recovery {
         }
         let left = self.size(at.index).saturating_sub(at.position);
         if left < SECTOR as u64 {
-            self.state = State::Behind(Place { index: at.index + 1, position: 0 }, end);
+            self.state = JournalRecoveryState::Behind(ScanPosition { index: at.index + 1, position: 0 }, end);
             return Ok(());
         }
         let Some(sector) = self.bytes(at, SECTOR) else {
@@ -74,19 +74,20 @@ impl Recovery {
                 self.incarnation_seen = self.incarnation_seen.max(header.incarnation);
                 self.damaged |=
                     header.incarnation >= self.last.incarnation && header.flushed > self.last.sequence;
-                self.after = Place { position: at.position + header.len() as u64, ..at };
+                self.after = ScanPosition { position: at.position + header.len() as u64, ..at };
             }
             if self.after.index == at.index && at.position < self.after.position {
                 self.bytes_after += SECTOR as u64;
             }
         }
-        self.state = State::Behind(Place { position: at.position + SECTOR as u64, ..at }, end);
+        self.state =
+            JournalRecoveryState::Behind(ScanPosition { position: at.position + SECTOR as u64, ..at }, end);
         Ok(())
     }
 
     /// Reports the result of the scan after the journal's valid end. Fails if flushed data was lost, unless the
     /// configuration accepts data loss.
-    pub(super) fn judge(&mut self, end: End) -> Result<(), FatalReason> {
+    pub(super) fn judge(&mut self, end: ValidEnd) -> Result<(), FatalReason> {
         let at = self.position(end.place);
         // Any bytes after the end are reported, except zeros and leftovers. They are mostly a torn write or the middle
         // of a leftover, but a damaged chunk whose header is lost looks the same.
@@ -109,7 +110,7 @@ impl Recovery {
             self.damage(FatalReason::JournalDamaged { file, position, sequence })?;
         }
         self.report.cut = self.salvage.cut.or(self.report.cut);
-        self.state = State::Syncing(end);
+        self.state = JournalRecoveryState::Syncing(end);
         Ok(())
     }
 

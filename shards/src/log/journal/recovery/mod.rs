@@ -101,9 +101,10 @@ use bytes::Bytes;
 
 use self::salvage::Salvage;
 use super::chunk::{
-    BadFileHeader, Body, CHUNK_BYTES_MAX, ChunkHeader, Entry, FileHeader, read_entries, salvage_entries,
+    BadFileHeader, CHUNK_BYTES_MAX, ChunkEntry, ChunkEntryBody, ChunkHeader, FileHeader, read_entries,
+    salvage_entries,
 };
-use super::files::{Begun, FoundFiles, UNUSABLE};
+use super::files::{FoundFiles, StartedFile, UNUSABLE};
 use super::{
     CUT_SHORT, CutReason, JournalConfig, JournalEvent, JournalStart, LogPosition, OpCounter, RecoveryReport,
 };
@@ -118,7 +119,7 @@ const PEEK_BYTES: u64 = 2 * SECTOR as u64;
 
 /// State from which a recovered journal continues.
 #[derive(Debug)]
-pub(super) struct Recovered {
+pub(super) struct RecoveredJournal {
     pub journal: u64,
     /// The journal's new incarnation number, for the run that follows this recovery.
     pub incarnation: u64,
@@ -138,16 +139,16 @@ pub(super) struct Recovered {
 }
 
 #[derive(Debug)]
-pub(super) enum Step {
+pub(super) enum JournalRecoveryStep {
     /// Recovery needs the result of another disk operation.
     GoOn,
-    Recovered(Box<Recovered>),
+    Recovered(Box<RecoveredJournal>),
     /// See [`JournalEvent::CheckpointOutdated`].
     Outdated,
 }
 
 #[derive(Debug)]
-pub(super) struct Recovery {
+pub(super) struct JournalRecovery {
     config: JournalConfig,
     start: JournalStart,
     /// The journal files to replay or scan, as `(file number, size in bytes)`. Sorted by file number.
@@ -160,22 +161,22 @@ pub(super) struct Recovery {
     /// file headers. In an empty or damaged journal, this file can be missing.
     first: FileNo,
     /// The journal files in which recovery has found valid data.
-    begun: Vec<Begun>,
+    begun: Vec<StartedFile>,
     /// Header of the file that recovery most recently started to replay.
     entered: Option<FileHeader>,
-    state: State,
+    state: JournalRecoveryState,
     /// The next disk operation to issue. Recovery cannot advance until it completes.
-    wanted: Option<Wanted>,
+    wanted: Option<RecoveryOp>,
     /// Identifies the disk operation in progress.
     asked: Option<OpNo>,
-    window: Window,
+    window: RecoveryWindow,
     /// Buffer for the current chunk's entries, reused to avoid allocation.
-    entries: Vec<Entry>,
+    entries: Vec<ChunkEntry>,
     journal: Option<u64>,
-    last: Last,
+    last: LastValidChunk,
     /// End of the valid data in the previous file, kept while recovery checks whether the journal continues in the
     /// current file. `None` at other times.
-    tail: Option<End>,
+    tail: Option<ValidEnd>,
     /// The highest incarnation seen so far, even in discarded data. The incarnation is a counter that grows with each
     /// restart.
     incarnation_seen: u64,
@@ -190,7 +191,7 @@ pub(super) struct Recovery {
     bytes_after: u64,
     /// End position of the discarded write that the scan found most recently. Non-zero sectors up to here count as
     /// discarded bytes.
-    after: Place,
+    after: ScanPosition,
     /// Minimum length of a disk read, in bytes.
     read_bytes: u64,
     damaged: bool,
@@ -198,7 +199,7 @@ pub(super) struct Recovery {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum State {
+enum JournalRecoveryState {
     Listing,
     /// There is no checkpoint, so recovery is reading the file headers to find where to begin. The field is the number
     /// of headers still to read. The files are read from last to first.
@@ -209,19 +210,19 @@ enum State {
     /// Recovery reads the start of the file with this index in `files`.
     File(usize),
     /// Recovery is reading the journal write that starts at the given file position.
-    Chunk(Place),
+    Chunk(ScanPosition),
     /// The replay is over, and recovery is scanning all bytes after the valid data. The fields are the scan position
     /// and the end of the valid data.
     ///
     /// The scan looks for write headers. A header may show that missing data had been flushed. Headers also hold
     /// restart counters (incarnations), which the new counter must exceed.
-    Behind(Place, End),
-    Syncing(End),
+    Behind(ScanPosition, ValidEnd),
+    Syncing(ValidEnd),
 }
 
-/// A byte position in a journal file. `index` is the file's index in `Recovery::files`.
+/// A byte position in a journal file. `index` is the file's index in `JournalRecovery::files`.
 #[derive(Clone, Copy, Debug)]
-struct Place {
+struct ScanPosition {
     index: usize,
     position: u64,
 }
@@ -231,36 +232,36 @@ struct Place {
 /// `reason` says why recovery rejected the bytes at `place`. `reason` is `None` for a normal end, such as zeros or data
 /// from an earlier use of a reused file.
 #[derive(Clone, Copy, Debug)]
-struct End {
-    place: Place,
+struct ValidEnd {
+    place: ScanPosition,
     reason: Option<CutReason>,
 }
 
 /// Identifies the last valid journal write. `incarnation` is a counter that grows with each restart.
 #[derive(Clone, Copy, Default, Debug)]
-struct Last {
+struct LastValidChunk {
     incarnation: u64,
     sequence: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Wanted {
+enum RecoveryOp {
     List,
-    Read(Place, u32),
+    Read(ScanPosition, u32),
     Sync(FileNo),
 }
 
 /// The file range and the data of the most recent disk read.
 #[derive(Debug)]
-struct Window {
-    at: Place,
+struct RecoveryWindow {
+    at: ScanPosition,
     /// Requested length, in bytes.
     len: u32,
     /// The data that was read. It is empty until the read has completed.
     bytes: Bytes,
 }
 
-impl Recovery {
+impl JournalRecovery {
     pub fn last_lsn(&self) -> Lsn {
         Lsn { chunk: self.last.sequence, entry: u32::MAX }
     }
@@ -271,7 +272,7 @@ impl Recovery {
     }
 
     pub fn new(config: &JournalConfig, start: JournalStart) -> Self {
-        let nowhere = Place { index: 0, position: 0 };
+        let nowhere = ScanPosition { index: 0, position: 0 };
         Self {
             config: *config,
             start,
@@ -281,13 +282,13 @@ impl Recovery {
             first: FileNo(0),
             begun: Vec::new(),
             entered: None,
-            state: State::Listing,
-            wanted: Some(Wanted::List),
+            state: JournalRecoveryState::Listing,
+            wanted: Some(RecoveryOp::List),
             asked: None,
-            window: Window { at: nowhere, len: 0, bytes: Bytes::new() },
+            window: RecoveryWindow { at: nowhere, len: 0, bytes: Bytes::new() },
             entries: Vec::new(),
             journal: None,
-            last: Last::default(),
+            last: LastValidChunk::default(),
             tail: None,
             incarnation_seen: 0,
             confirmed: 0,
@@ -307,9 +308,9 @@ impl Recovery {
         let op = ops.next();
         self.asked = Some(op);
         Some(match wanted {
-            Wanted::List => DiskOp::List { op },
-            Wanted::Read(at, len) => {
-                self.window = Window { at, len, bytes: Bytes::new() };
+            RecoveryOp::List => DiskOp::List { op },
+            RecoveryOp::Read(at, len) => {
+                self.window = RecoveryWindow { at, len, bytes: Bytes::new() };
                 DiskOp::Read {
                     op,
                     file: FileName::Journal(self.files[at.index].0),
@@ -317,7 +318,7 @@ impl Recovery {
                     len,
                 }
             }
-            Wanted::Sync(file) => DiskOp::Sync { op, file: FileName::Journal(file) },
+            RecoveryOp::Sync(file) => DiskOp::Sync { op, file: FileName::Journal(file) },
         })
     }
 
@@ -325,7 +326,7 @@ impl Recovery {
         &mut self,
         event: DiskEvent,
         events: &mut VecDeque<JournalEvent>,
-    ) -> Result<Step, FatalReason> {
+    ) -> Result<JournalRecoveryStep, FatalReason> {
         let failed = |error: DiskError| FatalReason::RecoveryFailed { error };
         match event {
             DiskEvent::ListedWithLinks { op, files, linked } => {
@@ -351,32 +352,35 @@ impl Recovery {
                 result.map_err(|error| FatalReason::FlushFailed { file, error })?;
             }
             // This is not the result of the operation for which recovery waits.
-            _ => return Ok(Step::GoOn),
+            _ => return Ok(JournalRecoveryStep::GoOn),
         }
         self.asked = None;
         while self.wanted.is_none() {
             if self.salvage.is_outdated {
-                return Ok(Step::Outdated);
+                return Ok(JournalRecoveryStep::Outdated);
             }
             if let Some(recovered) = self.advance(events)? {
-                return Ok(Step::Recovered(Box::new(recovered)));
+                return Ok(JournalRecoveryStep::Recovered(Box::new(recovered)));
             }
         }
-        Ok(Step::GoOn)
+        Ok(JournalRecoveryStep::GoOn)
     }
 
     /// Takes the next step of recovery. Changes `state`, or sets `wanted` if another disk operation is needed. Returns
     /// the result once recovery has ended.
-    fn advance(&mut self, events: &mut VecDeque<JournalEvent>) -> Result<Option<Recovered>, FatalReason> {
+    fn advance(
+        &mut self,
+        events: &mut VecDeque<JournalEvent>,
+    ) -> Result<Option<RecoveredJournal>, FatalReason> {
         match self.state {
-            State::Listing => unreachable!("left with the first event"),
-            State::Headers(above) => self.read_headers(above)?,
-            State::Front(end) => self.read_front(end)?,
-            State::File(index) => self.enter_file(index)?,
-            State::Chunk(at) => self.read_chunk(at, events),
-            State::Behind(at, end) => self.look_behind(at, end, events)?,
-            State::Syncing(end) => match self.unsynced.front() {
-                Some(&(file, _)) => self.wanted = Some(Wanted::Sync(file)),
+            JournalRecoveryState::Listing => unreachable!("left with the first event"),
+            JournalRecoveryState::Headers(above) => self.read_headers(above)?,
+            JournalRecoveryState::Front(end) => self.read_front(end)?,
+            JournalRecoveryState::File(index) => self.enter_file(index)?,
+            JournalRecoveryState::Chunk(at) => self.read_chunk(at, events),
+            JournalRecoveryState::Behind(at, end) => self.look_behind(at, end, events)?,
+            JournalRecoveryState::Syncing(end) => match self.unsynced.front() {
+                Some(&(file, _)) => self.wanted = Some(RecoveryOp::Sync(file)),
                 None => return Ok(Some(self.finish(end))),
             },
         }
@@ -390,8 +394,8 @@ impl Recovery {
 
     /// Returns `len` bytes starting at `at`. The range must lie within the file. If the bytes are not in memory,
     /// requests a disk read and returns `None`.
-    fn bytes(&mut self, at: Place, len: usize) -> Option<Bytes> {
-        let Window { at: from, bytes, .. } = &self.window;
+    fn bytes(&mut self, at: ScanPosition, len: usize) -> Option<Bytes> {
+        let RecoveryWindow { at: from, bytes, .. } = &self.window;
         if from.index == at.index && at.position >= from.position {
             let start = usize::try_from(at.position - from.position).unwrap_or(usize::MAX);
             if start.saturating_add(len) <= bytes.len() {
@@ -401,7 +405,7 @@ impl Recovery {
         let left = self.size(at.index) - at.position;
         let read = self.read_bytes.max(len as u64).min(left);
         let read = u32::try_from(read).expect("longer chunks are refused by their header");
-        self.wanted = Some(Wanted::Read(at, read));
+        self.wanted = Some(RecoveryOp::Read(at, read));
         None
     }
 
@@ -413,7 +417,7 @@ impl Recovery {
     }
 
     fn enter_file(&mut self, index: usize) -> Result<(), FatalReason> {
-        let start = Place { index, position: 0 };
+        let start = ScanPosition { index, position: 0 };
         if self.size(index) < SECTOR as u64 {
             self.ends_at(start, None);
             return Ok(());
@@ -433,10 +437,10 @@ impl Recovery {
                 self.incarnation_seen = self.incarnation_seen.max(header.incarnation);
                 if self.start == JournalStart::Begin && self.report.chunks == 0 && index == 0 {
                     let sequence = header.first.saturating_sub(1);
-                    self.last = Last { incarnation: header.incarnation, sequence };
+                    self.last = LastValidChunk { incarnation: header.incarnation, sequence };
                 }
                 self.entered = Some(header);
-                self.state = State::Chunk(Place { index, position: SECTOR as u64 });
+                self.state = JournalRecoveryState::Chunk(ScanPosition { index, position: SECTOR as u64 });
             }
             Ok(header) if self.journal == Some(header.journal) && header.file < file => {
                 self.ends_at(start, None);
@@ -446,7 +450,7 @@ impl Recovery {
         Ok(())
     }
 
-    fn read_chunk(&mut self, at: Place, events: &mut VecDeque<JournalEvent>) {
+    fn read_chunk(&mut self, at: ScanPosition, events: &mut VecDeque<JournalEvent>) {
         let left = self.size(at.index).saturating_sub(at.position);
         if left < SECTOR as u64 {
             self.ends_at(at, None);
@@ -505,7 +509,7 @@ impl Recovery {
 
     /// Whether the journal id, file number and position stored in `header` match the place `at` where the header was
     /// read.
-    fn belongs_here(&self, header: &ChunkHeader, at: Place) -> bool {
+    fn belongs_here(&self, header: &ChunkHeader, at: ScanPosition) -> bool {
         header.file == self.files[at.index].0
             && header.position == at.position
             && self.journal.is_none_or(|journal| journal == header.journal)
@@ -513,19 +517,19 @@ impl Recovery {
 
     fn replay(
         &mut self,
-        at: Place,
+        at: ScanPosition,
         header: &ChunkHeader,
         chunk: &Bytes,
-        entries: &[Entry],
+        entries: &[ChunkEntry],
         events: &mut VecDeque<JournalEvent>,
     ) {
         if self.begun.last().is_none_or(|begun| begun.file < header.file) {
             let file = self.entered.expect("a file is entered by its header");
-            self.begun.push(Begun { file: header.file, sequence: file.first, oldest: file.oldest });
+            self.begun.push(StartedFile { file: header.file, sequence: file.first, oldest: file.oldest });
         }
         self.read_bytes = READ_BYTES;
         self.tail = None;
-        self.last = Last { incarnation: header.incarnation, sequence: header.sequence };
+        self.last = LastValidChunk { incarnation: header.incarnation, sequence: header.sequence };
         self.incarnation_seen = self.incarnation_seen.max(header.incarnation);
         self.confirmed = self.confirmed.max(header.flushed);
         if !entries.is_empty() {
@@ -539,36 +543,37 @@ impl Recovery {
             self.unsynced.pop_front();
         }
         self.report.chunks += 1;
-        for (&Entry { partition, body }, number) in entries.iter().zip(0..) {
+        for (&ChunkEntry { partition, body }, number) in entries.iter().zip(0..) {
             let lsn = Lsn { chunk: header.sequence, entry: number };
             events.push_back(match body {
-                Body::Batch { header: batch, at: batch_at } => {
+                ChunkEntryBody::Batch { header: batch, at: batch_at } => {
                     let bytes = chunk.slice(batch_at..batch_at + batch.len as usize);
                     self.report.batches += 1;
                     self.report.bytes += bytes.len() as u64;
                     let base = batch.base().expect("a negative offset does not pass as an entry");
                     JournalEvent::Replayed { partition, header: batch, base, lsn, bytes }
                 }
-                Body::Note(note) => {
+                ChunkEntryBody::Note(note) => {
                     self.report.notes += 1;
                     JournalEvent::ReplayedNote { partition, note, lsn }
                 }
-                Body::Mark(mark) => JournalEvent::ReplayedMark { partition, mark, lsn },
-                Body::Damaged => JournalEvent::Lost { partition: Some(partition), upto: lsn },
+                ChunkEntryBody::Mark(mark) => JournalEvent::ReplayedMark { partition, mark, lsn },
+                ChunkEntryBody::Damaged => JournalEvent::Lost { partition: Some(partition), upto: lsn },
             });
         }
-        self.state = State::Chunk(Place { position: at.position + header.len() as u64, ..at });
+        self.state =
+            JournalRecoveryState::Chunk(ScanPosition { position: at.position + header.len() as u64, ..at });
     }
 
     /// Converts a position with a file list index into a position with a file number. An index past the last file
     /// stands for a new file.
-    fn position(&self, place: Place) -> LogPosition {
+    fn position(&self, place: ScanPosition) -> LogPosition {
         let new = || self.files.last().map_or(self.first, |&(last, _)| FileNo(last.0 + 1));
         let file = self.files.get(place.index).map_or_else(new, |&(file, _)| file);
         LogPosition { file, position: place.position }
     }
 
-    fn finish(&mut self, end: End) -> Recovered {
+    fn finish(&mut self, end: ValidEnd) -> RecoveredJournal {
         let mut at = self.position(end.place);
         // No chunk follows the file's header, and the header may not be durable. It is written
         // again with the first chunk.
@@ -589,7 +594,7 @@ impl Recovery {
         let size = |&(file, bytes): &(FileNo, u64)| (file, bytes / SECTOR as u64 * SECTOR as u64);
         let all = self.spares.iter().chain(&self.files).map(size);
         let (spares, ready) = all.partition(|&(file, _)| file < oldest);
-        Recovered {
+        RecoveredJournal {
             journal: self.journal.unwrap_or(self.config.new_journal),
             incarnation: self.incarnation_seen + 1,
             next_sequence: self.last.sequence + 1,

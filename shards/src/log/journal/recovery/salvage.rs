@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use super::{End, Last, Place, Recovery, State};
+use super::{JournalRecovery, JournalRecoveryState, LastValidChunk, ScanPosition, ValidEnd};
 use crate::log::Lsn;
 use crate::log::disk::{DiskError, SECTOR};
 use crate::log::journal::chunk::{ChunkHeader, FileHeader};
@@ -17,7 +17,7 @@ use crate::log::journal::{Cut, CutReason, JournalEvent, JournalStart, OnDamage};
 #[derive(Debug, Default)]
 pub(super) struct Salvage {
     /// The first chunk that the scan has found, and at which the replay can resume.
-    next: Option<(Place, ChunkHeader)>,
+    next: Option<(ScanPosition, ChunkHeader)>,
     /// The sequence number of the chunk at which the replay resumed last. No chunk is tried twice.
     tried: u64,
     /// The chunks up to this sequence number had been flushed, so a bad batch in them is no torn write.
@@ -27,7 +27,7 @@ pub(super) struct Salvage {
     pub is_outdated: bool,
 }
 
-impl Recovery {
+impl JournalRecovery {
     fn salvages(&self) -> bool {
         self.config.on_damage == OnDamage::Repair
     }
@@ -44,7 +44,7 @@ impl Recovery {
     }
 
     /// Whether the valid data ends at `place` because the file has lost its end.
-    pub(super) fn is_cut_short(&self, place: Place) -> bool {
+    pub(super) fn is_cut_short(&self, place: ScanPosition) -> bool {
         let size = self.size(place.index);
         let overruns = self
             .salvage
@@ -57,7 +57,7 @@ impl Recovery {
     }
 
     /// Looks at a sector behind the end of the valid data.
-    pub(super) fn note_for_salvage(&mut self, at: Place, sector: &[u8]) {
+    pub(super) fn note_for_salvage(&mut self, at: ScanPosition, sector: &[u8]) {
         if !self.salvages() {
             return;
         }
@@ -84,7 +84,12 @@ impl Recovery {
 
     /// Resumes the replay behind the damage at `end`, if the scan has found enough for that. `is_over` says that the scan
     /// has seen everything. Returns whether the replay goes on.
-    pub(super) fn salvage(&mut self, end: End, is_over: bool, events: &mut VecDeque<JournalEvent>) -> bool {
+    pub(super) fn salvage(
+        &mut self,
+        end: ValidEnd,
+        is_over: bool,
+        events: &mut VecDeque<JournalEvent>,
+    ) -> bool {
         if !self.salvages() {
             return false;
         }
@@ -111,7 +116,7 @@ impl Recovery {
             events.push_back(lost(header.sequence - 1));
         }
         self.journal = Some(header.journal);
-        self.last = Last { incarnation: header.incarnation, sequence: header.sequence - 1 };
+        self.last = LastValidChunk { incarnation: header.incarnation, sequence: header.sequence - 1 };
         if self.entered.is_none_or(|entered| entered.file != header.file) {
             // The file's own header may be damaged. Any chunk before this one is lost, so it counts as the first.
             let ChunkHeader { journal, file, incarnation, sequence: first, .. } = header;
@@ -122,7 +127,7 @@ impl Recovery {
         self.damaged = false;
         self.salvage.tried = header.sequence;
         self.bytes_after = 0;
-        self.state = State::Chunk(place);
+        self.state = JournalRecoveryState::Chunk(place);
         true
     }
 }

@@ -54,7 +54,8 @@ fn many_logs_share_the_cache_without_reading_twice() {
         let mut left = 2 * MIB;
         for log in &logs {
             let from = &mut from[log.slot.0 as usize];
-            let output = rig.read(log, Ask { first_whole: false, below: 400, ..ask(*from, left) }).unwrap();
+            let output =
+                rig.read(log, TestRead { first_whole: false, below: 400, ..ask(*from, left) }).unwrap();
             left -= output.batches.iter().map(Bytes::len).sum::<usize>();
             *from = output.next.0;
         }
@@ -68,10 +69,10 @@ fn many_logs_share_the_cache_without_reading_twice() {
 fn a_read_without_room_for_the_next_batch_needs_no_disk() {
     let (mut rig, log) = rig_and_log(ReaderConfig { ahead_bytes_max: 0, ..small() });
     let next = rig.read(&log, ask(0, 2000)).unwrap().next;
-    let (reads, tight) = (rig.ops, Ask { first_whole: false, ..ask(next.0, 500) });
+    let (reads, tight) = (rig.ops, TestRead { first_whole: false, ..ask(next.0, 500) });
     assert_eq!(rig.read(&log, tight), Ok(ReadOutput { batches: Vec::new(), next }));
     assert_eq!(rig.ops, reads);
-    assert_eq!(rig.read(&log, Ask { bytes_max: 700, ..tight }).unwrap().batches.len(), 1);
+    assert_eq!(rig.read(&log, TestRead { bytes_max: 700, ..tight }).unwrap().batches.len(), 1);
 }
 
 #[test]
@@ -97,12 +98,12 @@ fn after_damage_a_segment_is_read_past_all_caches() {
     };
     flip(&mut rig);
     let first = rig.begin(&log, ask(0, 2000));
-    assert_eq!(purpose(&rig), Purpose::Consumer);
+    assert_eq!(purpose(&rig), DiskPurpose::Consumer);
     rig.run();
     assert!(matches!(rig.done[&first], Err(ReadFault::Damaged { .. })));
     flip(&mut rig);
     let second = rig.begin(&log, ask(0, 2000));
-    assert_eq!(purpose(&rig), Purpose::Check);
+    assert_eq!(purpose(&rig), DiskPurpose::Check);
     rig.run();
     assert_eq!(rig.done[&second].as_ref().unwrap().batches.len(), 3);
 }

@@ -244,7 +244,7 @@ fn nothing_is_missed_behind_what_a_search_may_look_at() {
                     assert!(found.as_ref().is_ok_and(|s| s.batches.is_empty()), "cut at {cut}: {found:?}");
                     let mut at = 0;
                     while at < base.0 {
-                        let asked = Ask {
+                        let asked = TestRead {
                             from: at,
                             below: base.0,
                             bytes_max: 3000,

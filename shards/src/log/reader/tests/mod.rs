@@ -8,8 +8,8 @@ use rig::*;
 
 const ALL: u64 = u64::MAX;
 
-fn ask(from: u64, bytes_max: usize) -> Ask {
-    Ask { from, below: ALL, bytes_max, first_whole: true, is_urgent: false }
+fn ask(from: u64, bytes_max: usize) -> TestRead {
+    TestRead { from, below: ALL, bytes_max, first_whole: true, is_urgent: false }
 }
 
 /// Returns a log of 1000 batches of about 600 bytes each. It is long enough for several index entries.
@@ -225,7 +225,7 @@ fn what_is_small_does_not_wait_for_windows() {
 #[test]
 fn what_is_urgent_does_not_give_way_to_writes() {
     let (mut rig, logs) = rig_beside_writes(3);
-    let urgent = |from| Ask { is_urgent: true, ..ask(from, 8192) };
+    let urgent = |from| TestRead { is_urgent: true, ..ask(from, 8192) };
     rig.begin(&logs[0], ask(0, 8192));
     let waits = rig.begin(&logs[1], ask(0, 8192));
     assert_eq!(rig.in_flight.len(), 1);
@@ -356,7 +356,7 @@ fn a_batch_larger_than_a_window_is_read_as_a_whole() {
         assert!(!stretch.batches.is_empty());
         from = stretch.next.0;
     }
-    let not_whole = Ask { first_whole: false, ..ask(2, 1000) };
+    let not_whole = TestRead { first_whole: false, ..ask(2, 1000) };
     assert_eq!(rig.read(&log, not_whole), Ok(ReadOutput { batches: Vec::new(), next: Offset(2) }));
 }
 
@@ -394,7 +394,7 @@ fn segments_without_records_are_passed_over() {
         nothing(ALL),
         "what is behind the segments is elsewhere"
     );
-    assert_eq!(rig.read(&log, Ask { below: 20, ..ask(5, 1000) }), nothing(20));
+    assert_eq!(rig.read(&log, TestRead { below: 20, ..ask(5, 1000) }), nothing(20));
 }
 
 #[test]
@@ -407,8 +407,8 @@ fn a_gap_up_to_where_memory_begins_is_passed() {
     let mut rig = Rig::new(small(), files);
     // The segment is read only below offset 7, and its next batch lies after that.
     let nothing = |next| Ok(ReadOutput { batches: Vec::new(), next: Offset(next) });
-    assert_eq!(rig.read(&log, Ask { below: 7, ..ask(2, 1000) }), nothing(7));
-    assert_eq!(rig.read(&log, Ask { below: 10, ..ask(2, 1000) }), nothing(10));
+    assert_eq!(rig.read(&log, TestRead { below: 7, ..ask(2, 1000) }), nothing(7));
+    assert_eq!(rig.read(&log, TestRead { below: 10, ..ask(2, 1000) }), nothing(10));
     // Here a batch lies across `below`, so it is not known whether anything is missing before it.
-    assert_eq!(rig.read(&log, Ask { below: 11, ..ask(2, 1000) }), nothing(2));
+    assert_eq!(rig.read(&log, TestRead { below: 11, ..ask(2, 1000) }), nothing(2));
 }

@@ -65,7 +65,7 @@ fn check_search(log: &Log, (timestamp_ms, from, below): (i64, u64, u64), stretch
 
 #[derive(Clone, Copy)]
 enum Lookup {
-    Read(Ask),
+    Read(TestRead),
     Search(i64, u64, u64),
 }
 
@@ -98,7 +98,7 @@ fn random_life(seed: u64) -> ReaderStats {
                 let below = if random.one_in(3) { random.below(span + 3) as u64 } else { ALL };
                 let bytes_max = [0, 100, 3000, 50_000, usize::MAX][random.below(5)];
                 let (first_whole, is_urgent) = (!random.one_in(4), random.one_in(4));
-                let asked = Ask { from, below, bytes_max, first_whole, is_urgent };
+                let asked = TestRead { from, below, bytes_max, first_whole, is_urgent };
                 open.insert(rig.begin(log, asked), (Lookup::Read(asked), which));
             }
             4 => {

@@ -168,7 +168,7 @@ pub fn small() -> ReaderConfig {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub struct Ask {
+pub struct TestRead {
     pub from: u64,
     pub below: u64,
     pub bytes_max: usize,
@@ -193,7 +193,7 @@ impl Rig {
         }
     }
 
-    pub fn begin(&mut self, log: &Log, ask: Ask) -> u64 {
+    pub fn begin(&mut self, log: &Log, ask: TestRead) -> u64 {
         self.tickets += 1;
         self.reader.read(SegmentRead {
             ticket: self.tickets,
@@ -280,7 +280,7 @@ impl Rig {
         assert_eq!(self.reader.active, 0);
     }
 
-    pub fn read(&mut self, log: &Log, ask: Ask) -> Result<ReadOutput, ReadFault> {
+    pub fn read(&mut self, log: &Log, ask: TestRead) -> Result<ReadOutput, ReadFault> {
         let ticket = self.begin(log, ask);
         self.run();
         self.done.remove(&ticket).expect("every read ends")
@@ -300,7 +300,7 @@ impl Rig {
 }
 
 /// Checks that `stretch` is a correct result for the read request `ask` on `log`.
-pub fn check_answer(log: &Log, ask: Ask, stretch: &ReadOutput) {
+pub fn check_answer(log: &Log, ask: TestRead, stretch: &ReadOutput) {
     let first = log.batches.partition_point(|b| b.end.0 <= ask.from);
     let expected = &log.batches[first..];
     let mut bytes = 0;

@@ -18,9 +18,9 @@ use crate::mail::LogConfig;
 use crate::time::Instant;
 
 /// A stub for the shard's replication state. It holds only each log's high watermark.
-pub struct Known(pub BTreeMap<Slot, Offset>);
+pub struct StubWatermarks(pub BTreeMap<Slot, Offset>);
 
-impl Noted for Known {
+impl Noted for StubWatermarks {
     fn noted(&self, slot: Slot, state: &mut LogState) {
         state.high_watermark = self.high_watermark(slot);
     }
@@ -77,7 +77,7 @@ pub struct Rig {
     pub disk: Disk,
     pub now: Instant,
     pub random: Random,
-    pub known: Known,
+    pub known: StubWatermarks,
     /// Every change made to the logs. The `u64` is the sequence number of the journal chunk that holds the change.
     pub history: Vec<(u64, PartitionId, Effect)>,
     pub flushed: u64,
@@ -130,7 +130,7 @@ impl Rig {
             disk: Disk::default(),
             now: Instant::ZERO,
             random: Random(seed),
-            known: Known(BTreeMap::new()),
+            known: StubWatermarks(BTreeMap::new()),
             history: Vec::new(),
             flushed: 0,
             report: None,

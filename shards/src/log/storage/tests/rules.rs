@@ -475,9 +475,9 @@ fn records_are_found_by_time_in_segments_and_in_memory() {
 #[test]
 fn idle_log_takes_less_than_a_kibibyte() {
     assert!(
-        size_of::<crate::log::storage::log::Log>() < 700,
+        size_of::<crate::log::storage::log::PartitionLog>() < 700,
         "{}",
-        size_of::<crate::log::storage::log::Log>()
+        size_of::<crate::log::storage::log::PartitionLog>()
     );
 }
 

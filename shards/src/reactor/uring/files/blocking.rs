@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{Advice, Mode, OFlags};
 
-use super::super::ring::Blocking;
+use super::super::ring::BlockingWork;
 use super::removal::unless_missing;
 use crate::ids::PartitionId;
 use crate::log::disk::{FileName, FolderName, SegmentName};
@@ -19,7 +19,7 @@ pub(super) struct ListFolders {
     pub found: Vec<PartitionId>,
 }
 
-impl Blocking for ListFolders {
+impl BlockingWork for ListFolders {
     fn run(&mut self) -> io::Result<()> {
         self.found.clear();
         for entry in fs::read_dir(&self.path)? {
@@ -38,7 +38,7 @@ pub(super) struct ListFolder {
     pub found: Vec<(FileName, u64)>,
 }
 
-impl Blocking for ListFolder {
+impl BlockingWork for ListFolder {
     fn run(&mut self) -> io::Result<()> {
         self.found.clear();
         for entry in unless_missing(fs::read_dir(&self.path).map(Some))?.into_iter().flatten() {
@@ -73,7 +73,7 @@ fn parse(partition: PartitionId, name: &str) -> Option<FileName> {
 
 /// Gives a file a name in the journal's folder, so that it can be overwritten. Fails with `EMLINK` if the file has
 /// another hard link, or not the expected size.
-pub(super) struct Reuse {
+pub(super) struct ReuseFile {
     pub from: PathBuf,
     pub to: PathBuf,
     pub size: Option<u64>,
@@ -82,7 +82,7 @@ pub(super) struct Reuse {
     pub opened: Option<OwnedFd>,
 }
 
-impl Blocking for Reuse {
+impl BlockingWork for ReuseFile {
     fn run(&mut self) -> io::Result<()> {
         let found = fs::metadata(&self.from)?;
         if found.nlink() != 1 || self.size.is_some_and(|size| size != found.len()) {

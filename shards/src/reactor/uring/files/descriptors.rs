@@ -1,6 +1,6 @@
 //! Keeps a shard's open files and folders within the process's budget of descriptors, and waits out a lack of them.
 //!
-//! A shard has a share of its own, and borrows beyond it while clients leave room ([`Places::lend`]). An operation that
+//! A shard has a share of its own, and borrows beyond it while clients leave room ([`DescriptorPermits::lend`]). An operation that
 //! would open something beyond that waits until a file is closed. The journal's files count too, but never wait for the
 //! budget, because acknowledgements wait for them.
 //!
@@ -12,37 +12,37 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::super::ring::{Pool, Ring};
-use super::{Files, Op};
+use super::super::ring::{FileThreadPool, Ring};
+use super::{FileOp, ShardFiles};
 use crate::log::disk::{DiskError, DiskOp};
-use crate::reactor::places::{Place, Places};
+use crate::reactor::places::{DescriptorPermit, DescriptorPermits};
 use crate::time::{Instant, LogLimit};
 
 /// The time after which a refused step is repeated.
 const RETRY: Duration = Duration::from_millis(10);
 
-pub(in crate::reactor::uring) struct Descriptors {
+pub(in crate::reactor::uring) struct DescriptorBudget {
     share: usize,
-    places: Arc<Places>,
-    borrowed: Vec<Place>,
+    places: Arc<DescriptorPermits>,
+    borrowed: Vec<DescriptorPermit>,
     /// The number of operations that may hold a descriptor which is in no cache.
     holders: usize,
     /// The operations that wait for room in the budget, by slot.
     waiting: VecDeque<u32>,
-    refused: Vec<Refused>,
+    refused: Vec<DescriptorRetry>,
     pub(super) retry_at: Option<Instant>,
     logged: LogLimit,
 }
 
 /// What the kernel had no descriptor for.
-pub(super) enum Refused {
+pub(super) enum DescriptorRetry {
     /// The current step of the operation in this slot.
     Step(u32),
     Start(DiskOp),
 }
 
-impl Descriptors {
-    pub fn new(share: usize, places: Arc<Places>) -> Self {
+impl DescriptorBudget {
+    pub fn new(share: usize, places: Arc<DescriptorPermits>) -> Self {
         Self {
             share,
             places,
@@ -61,7 +61,7 @@ impl Descriptors {
 
     /// Gives up all that waits, and returns its slots.
     pub(super) fn drain(&mut self) -> impl Iterator<Item = u32> {
-        let slot = |refused| if let Refused::Step(slot) = refused { Some(slot) } else { None };
+        let slot = |refused| if let DescriptorRetry::Step(slot) = refused { Some(slot) } else { None };
         self.waiting.drain(..).chain(self.refused.drain(..).filter_map(slot))
     }
 }
@@ -70,15 +70,15 @@ pub(super) fn is_lack(error: DiskError) -> bool {
     matches!(error, DiskError::Io(libc::EMFILE | libc::ENFILE))
 }
 
-impl Files {
+impl ShardFiles {
     /// Begins the new operation in `slot` as soon as the budget has room for what it opens.
     pub(super) fn admit(&mut self, ring: &mut Ring, slot: u32) {
         let op = self.ops[slot as usize].as_ref().expect("the operation was put there");
-        let closes = matches!(op, Op::Close(_));
+        let closes = matches!(op, FileOp::Close(_));
         if !op.opens() && !closes {
             return self.schedule(ring, slot);
         }
-        let never_waits = closes || op.pool() == Pool::Journal;
+        let never_waits = closes || op.pool() == FileThreadPool::Journal;
         if never_waits || (self.descriptors.waiting.is_empty() && self.make_room()) {
             return self.begin_holding(ring, slot);
         }
@@ -93,13 +93,13 @@ impl Files {
     }
 
     /// Takes the operation out of its slot for good.
-    pub(super) fn vacate(&mut self, slot: u32) -> Option<Op> {
+    pub(super) fn vacate(&mut self, slot: u32) -> Option<FileOp> {
         self.descriptors.holders -= usize::from(self.tickets[slot as usize].holds_descriptor);
         self.free.push(slot);
         self.ops[slot as usize].take()
     }
 
-    pub(super) fn on_refused(&mut self, refused: Refused, error: DiskError) {
+    pub(super) fn on_refused(&mut self, refused: DescriptorRetry, error: DiskError) {
         self.counters.descriptor_refusals += 1;
         self.descriptors.refused.push(refused);
         self.descriptors.retry_at.get_or_insert(self.now + RETRY);
@@ -143,8 +143,8 @@ impl Files {
         self.flush_to_close(ring, refused.len() - closed);
         for refused in refused {
             match refused {
-                Refused::Step(slot) => self.schedule(ring, slot),
-                Refused::Start(disk_op) => self.start(ring, disk_op),
+                DescriptorRetry::Step(slot) => self.schedule(ring, slot),
+                DescriptorRetry::Start(disk_op) => self.start(ring, disk_op),
             }
         }
     }
@@ -185,7 +185,7 @@ impl Files {
             && let Some(flush) = self.partitions.next_leaving(wanted)
         {
             self.counters.file_syncs += 1;
-            self.submit(ring, Op::Leave(flush));
+            self.submit(ring, FileOp::Leave(flush));
         }
     }
 }

@@ -15,30 +15,30 @@ use rustix::fs::OFlags;
 
 use super::super::ring::{FileCall, PathAt, is_transient};
 use super::TEMPORARY;
-use super::blocking::{ListFolder, ListFolders, Reuse};
-use super::gather::Gather;
-use super::journal::Journal;
-use super::partitions::Partitions;
-use super::removal::Removal;
+use super::blocking::{ListFolder, ListFolders, ReuseFile};
+use super::gather::VectoredWrite;
+use super::journal::JournalDir;
+use super::partitions::PartitionsDir;
+use super::removal::FileRemoval;
 use super::{c_string, checked};
 use crate::ids::PartitionId;
 use crate::log::disk::{DiskError, DiskEvent, FileName, FileNo, FolderName, OpNo, SegmentName};
 use crate::refusals::Feature;
 
 /// A directory operation, such as a rename, removal or folder sync, and its progress.
-pub(super) enum Task {
+pub(super) enum DirTask {
     SyncFolder { partition: PartitionId, stage: FolderStage, dir: Option<OwnedFd>, removals: u64 },
-    Replace { content: Gather, stage: ReplaceStage, fd: Option<OwnedFd>, temporary: CString },
-    Recycle { from: FileNo, to: FileNo, reuse: Reuse, renamed: bool },
+    Replace { content: VectoredWrite, stage: ReplaceStage, fd: Option<OwnedFd>, temporary: CString },
+    Recycle { from: FileNo, to: FileNo, reuse: ReuseFile, renamed: bool },
     Link { new_name: CString },
-    Return { file: FileName, reuse: Reuse },
-    Remove { what: Removed, removal: Removal, is_reported: bool },
+    Return { file: FileName, reuse: ReuseFile },
+    Remove { what: RemovalTarget, removal: FileRemoval, is_reported: bool },
     ListFolder(ListFolder),
     ListFolders(ListFolders),
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Removed {
+pub(super) enum RemovalTarget {
     File(FileName),
     Folder(PartitionId),
 }
@@ -64,13 +64,13 @@ pub(super) enum ReplaceStage {
 
 pub(super) struct DirJob {
     pub op: OpNo,
-    pub task: Task,
+    pub task: DirTask,
     /// The name of the file or folder, relative to its directory. Empty if the task has its own paths.
     name: CString,
 }
 
 /// What a job has to do after a step.
-pub(super) enum Next {
+pub(super) enum DirJobStep {
     Step,
     /// The job waits for a flush of `partitions/`, the directory that holds all partition folders.
     FlushAbove,
@@ -78,104 +78,112 @@ pub(super) enum Next {
 }
 
 impl DirJob {
-    pub fn sync_folder(op: OpNo, partition: PartitionId, partitions: &Partitions) -> Self {
+    pub fn sync_folder(op: OpNo, partition: PartitionId, partitions: &PartitionsDir) -> Self {
         let removals = partitions.removals;
-        let task = Task::SyncFolder { partition, stage: FolderStage::Open, dir: None, removals };
+        let task = DirTask::SyncFolder { partition, stage: FolderStage::Open, dir: None, removals };
         Self { op, task, name: c_string(FolderName(partition).to_string()) }
     }
 
-    pub fn replace(op: OpNo, file: FileName, parts: Vec<Bytes>, journal: &Journal) -> Self {
+    pub fn replace(op: OpNo, file: FileName, parts: Vec<Bytes>, journal: &JournalDir) -> Self {
         assert!(file == FileName::Checkpoint, "only the checkpoint is replaced");
         let temporary = c_string(format!("{file}.{TEMPORARY}"));
-        let content = Gather::new(0, parts, &journal.uncached);
-        let task = Task::Replace { content, stage: ReplaceStage::Open, fd: None, temporary };
+        let content = VectoredWrite::new(0, parts, &journal.uncached);
+        let task = DirTask::Replace { content, stage: ReplaceStage::Open, fd: None, temporary };
         Self { op, task, name: c_string(file.to_string()) }
     }
 
-    fn blocking(op: OpNo, task: Task) -> Self {
+    fn blocking(op: OpNo, task: DirTask) -> Self {
         Self { op, task, name: CString::default() }
     }
 
-    pub fn recycle(op: OpNo, from: FileNo, to: FileNo, journal: &Journal) -> Self {
+    pub fn recycle(op: OpNo, from: FileNo, to: FileNo, journal: &JournalDir) -> Self {
         let path = |file: FileNo| journal.path.join(file.to_string());
-        let reuse =
-            Reuse { from: path(from), to: path(to), size: None, flags: Some(journal.flags()), opened: None };
-        Self::blocking(op, Task::Recycle { from, to, reuse, renamed: false })
+        let reuse = ReuseFile {
+            from: path(from),
+            to: path(to),
+            size: None,
+            flags: Some(journal.flags()),
+            opened: None,
+        };
+        Self::blocking(op, DirTask::Recycle { from, to, reuse, renamed: false })
     }
 
     pub fn link(op: OpNo, file: FileNo, segment: SegmentName) -> Self {
         let new_name = c_string(FileName::Segment(segment).to_string());
-        Self { op, task: Task::Link { new_name }, name: c_string(file.to_string()) }
+        Self { op, task: DirTask::Link { new_name }, name: c_string(file.to_string()) }
     }
 
-    pub fn give_back(op: OpNo, file: FileName, to: PathBuf, size: u64, partitions: &Partitions) -> Self {
+    pub fn give_back(op: OpNo, file: FileName, to: PathBuf, size: u64, partitions: &PartitionsDir) -> Self {
         let from = partitions.path.join(file.to_string());
         Self::blocking(
             op,
-            Task::Return { file, reuse: Reuse { from, to, size: Some(size), flags: None, opened: None } },
+            DirTask::Return {
+                file,
+                reuse: ReuseFile { from, to, size: Some(size), flags: None, opened: None },
+            },
         )
     }
 
-    pub fn remove(op: OpNo, what: Removed, journal: &Journal, partitions: &Partitions) -> Self {
+    pub fn remove(op: OpNo, what: RemovalTarget, journal: &JournalDir, partitions: &PartitionsDir) -> Self {
         let removal = match what {
-            Removed::File(file @ (FileName::Journal(_) | FileName::Checkpoint)) => {
-                Removal::of_file(journal.path.join(file.to_string()))
+            RemovalTarget::File(file @ (FileName::Journal(_) | FileName::Checkpoint)) => {
+                FileRemoval::of_file(journal.path.join(file.to_string()))
             }
-            Removed::File(file) => Removal::of_file(partitions.path.join(file.to_string())),
-            Removed::Folder(partition) => Removal::of_folder(partitions.folder(partition)),
+            RemovalTarget::File(file) => FileRemoval::of_file(partitions.path.join(file.to_string())),
+            RemovalTarget::Folder(partition) => FileRemoval::of_folder(partitions.folder(partition)),
         };
-        Self::blocking(op, Task::Remove { what, removal, is_reported: false })
+        Self::blocking(op, DirTask::Remove { what, removal, is_reported: false })
     }
 
-    pub fn list_folder(op: OpNo, partition: PartitionId, partitions: &Partitions) -> Self {
+    pub fn list_folder(op: OpNo, partition: PartitionId, partitions: &PartitionsDir) -> Self {
         let path = partitions.folder(partition);
-        Self::blocking(op, Task::ListFolder(ListFolder { path, partition, found: Vec::new() }))
+        Self::blocking(op, DirTask::ListFolder(ListFolder { path, partition, found: Vec::new() }))
     }
 
-    pub fn list_folders(op: OpNo, partitions: &Partitions) -> Self {
+    pub fn list_folders(op: OpNo, partitions: &PartitionsDir) -> Self {
         Self::blocking(
             op,
-            Task::ListFolders(ListFolders { path: partitions.path.clone(), found: Vec::new() }),
+            DirTask::ListFolders(ListFolders { path: partitions.path.clone(), found: Vec::new() }),
         )
     }
 
     pub fn lists(&self) -> bool {
-        matches!(self.task, Task::ListFolder(_) | Task::ListFolders(_))
+        matches!(self.task, DirTask::ListFolder(_) | DirTask::ListFolders(_))
     }
 
     /// Whether the current step frees blocks of a large file.
     pub fn shrinks(&self) -> bool {
-        matches!(&self.task, Task::Remove { removal, .. } if removal.shrinks())
+        matches!(&self.task, DirTask::Remove { removal, .. } if removal.shrinks())
     }
 
     /// Whether this job is background work, which may be queued. Other jobs must start without delay, because the
     /// journal waits for them.
     pub fn is_slow(&self) -> bool {
-        matches!(self.task, Task::SyncFolder { .. } | Task::Remove { .. })
+        matches!(self.task, DirTask::SyncFolder { .. } | DirTask::Remove { .. })
     }
 
     /// Whether the current step is a flush.
     #[cfg(feature = "fault-injection")]
     pub fn flushes(&self) -> bool {
         match &self.task {
-            Task::SyncFolder { stage, .. } => *stage == FolderStage::Flush,
-            Task::Replace { stage, .. } => matches!(stage, ReplaceStage::Flush | ReplaceStage::FlushDir),
-            Task::Recycle { renamed, .. } => *renamed,
+            DirTask::SyncFolder { stage, .. } => *stage == FolderStage::Flush,
+            DirTask::Replace { stage, .. } => matches!(stage, ReplaceStage::Flush | ReplaceStage::FlushDir),
+            DirTask::Recycle { renamed, .. } => *renamed,
             _ => false,
         }
     }
 
     /// Returns the call of the current step. It uses only memory that this job owns.
-    pub fn call(&mut self, journal: &Journal, partitions: &Partitions, bytes_max: usize) -> FileCall {
+    pub fn call(&mut self, journal: &JournalDir, partitions: &PartitionsDir, bytes_max: usize) -> FileCall {
         let in_journal = |name: &CStr| PathAt::new(journal.dir.as_raw_fd(), name);
         let in_partitions = |name: &CStr| PathAt::new(partitions.dir.as_raw_fd(), name);
         let name = self.name.as_c_str();
         match &mut self.task {
-            Task::SyncFolder { stage: FolderStage::Open, .. } => {
+            DirTask::SyncFolder { stage: FolderStage::Open, .. } => {
                 FileCall::Open(in_partitions(name), OFlags::RDONLY | OFlags::DIRECTORY)
             }
-            Task::SyncFolder { dir, .. } => FileCall::Fsync(raw(dir)),
-            Task::Replace { content, stage, fd, temporary } => match stage {
+            DirTask::SyncFolder { dir, .. } => FileCall::Fsync(raw(dir)),
+            DirTask::Replace { content, stage, fd, temporary } => match stage {
                 ReplaceStage::Open => {
                     FileCall::Open(in_journal(temporary), OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC)
                 }
@@ -187,58 +195,58 @@ impl DirJob {
                 ReplaceStage::FlushDir => FileCall::Fsync(journal.dir.as_raw_fd()),
                 ReplaceStage::Unlink(_) => FileCall::Unlink(in_journal(temporary)),
             },
-            Task::Recycle { renamed: true, .. } => FileCall::Fsync(journal.dir.as_raw_fd()),
-            Task::Recycle { reuse, .. } | Task::Return { reuse, .. } => FileCall::Run(reuse),
-            Task::Link { new_name } => {
+            DirTask::Recycle { renamed: true, .. } => FileCall::Fsync(journal.dir.as_raw_fd()),
+            DirTask::Recycle { reuse, .. } | DirTask::Return { reuse, .. } => FileCall::Run(reuse),
+            DirTask::Link { new_name } => {
                 let flags = Feature::HardLinks.spoiler().cast_signed();
                 FileCall::Link { from: in_journal(name), to: in_partitions(new_name), flags }
             }
-            Task::Remove { removal, .. } => {
+            DirTask::Remove { removal, .. } => {
                 removal.window_bytes = bytes_max as u64;
                 FileCall::Run(removal)
             }
-            Task::ListFolder(list) => FileCall::Run(list),
-            Task::ListFolders(list) => FileCall::Run(list),
+            DirTask::ListFolder(list) => FileCall::Run(list),
+            DirTask::ListFolders(list) => FileCall::Run(list),
         }
     }
 
     /// Handles the result of the current step, and returns what the job has to do after it.
-    pub fn on_result(&mut self, result: i32, partitions: &mut Partitions) -> Next {
+    pub fn on_result(&mut self, result: i32, partitions: &mut PartitionsDir) -> DirJobStep {
         if result < 0 && is_transient(-result) && !self.is_flushing() {
-            return Next::Step;
+            return DirJobStep::Step;
         }
         let outcome = checked(result);
         match &mut self.task {
-            Task::SyncFolder { partition, stage, dir, removals } => match (*stage, outcome) {
+            DirTask::SyncFolder { partition, stage, dir, removals } => match (*stage, outcome) {
                 (FolderStage::Open, Ok(_)) => {
                     // SAFETY: the kernel opened the descriptor for us just now, and nobody else knows its number.
                     *dir = Some(unsafe { OwnedFd::from_raw_fd(result) });
                     *stage = FolderStage::Flush;
-                    Next::Step
+                    DirJobStep::Step
                 }
                 // The folder is gone, and its removal has to be made durable.
                 (FolderStage::Open, Err(DiskError::Missing)) => {
                     *removals = u64::MAX;
                     *stage = FolderStage::Above;
-                    Next::FlushAbove
+                    DirJobStep::FlushAbove
                 }
                 (FolderStage::Flush, Ok(_)) if !partitions.lasting.contains(partition) => {
                     *stage = FolderStage::Above;
-                    Next::FlushAbove
+                    DirJobStep::FlushAbove
                 }
                 (FolderStage::Above, Ok(_)) => {
                     if *removals == partitions.removals {
                         partitions.lasting.insert(*partition);
                     }
-                    Next::Done(Ok(()))
+                    DirJobStep::Done(Ok(()))
                 }
-                (_, outcome) => Next::Done(outcome.map(drop)),
+                (_, outcome) => DirJobStep::Done(outcome.map(drop)),
             },
-            Task::Replace { content, stage, fd, .. } => {
+            DirTask::Replace { content, stage, fd, .. } => {
                 match (*stage, outcome) {
-                    (ReplaceStage::Unlink(error), _) => return Next::Done(Err(error)),
-                    (ReplaceStage::FlushDir, outcome) => return Next::Done(outcome.map(drop)),
-                    (ReplaceStage::Open, Err(error)) => return Next::Done(Err(error)),
+                    (ReplaceStage::Unlink(error), _) => return DirJobStep::Done(Err(error)),
+                    (ReplaceStage::FlushDir, outcome) => return DirJobStep::Done(outcome.map(drop)),
+                    (ReplaceStage::Open, Err(error)) => return DirJobStep::Done(Err(error)),
                     // The write judges its own errors, because it goes on without a flag that was refused.
                     (ReplaceStage::Write, _) => match content.on_result(result) {
                         None => {}
@@ -255,33 +263,35 @@ impl DirJob {
                     (ReplaceStage::Flush, Ok(_)) => *stage = ReplaceStage::Rename,
                     (ReplaceStage::Rename, Ok(_)) => *stage = ReplaceStage::FlushDir,
                 }
-                Next::Step
+                DirJobStep::Step
             }
-            Task::Recycle { .. } | Task::Return { .. } if result == -libc::EMLINK => {
-                Next::Done(Err(DiskError::NotReusable))
+            DirTask::Recycle { .. } | DirTask::Return { .. } if result == -libc::EMLINK => {
+                DirJobStep::Done(Err(DiskError::NotReusable))
             }
-            Task::Return { .. } if result == -libc::ENOENT => Next::Done(Err(DiskError::NotReusable)),
-            Task::Recycle { renamed, .. } => {
+            DirTask::Return { .. } if result == -libc::ENOENT => {
+                DirJobStep::Done(Err(DiskError::NotReusable))
+            }
+            DirTask::Recycle { renamed, .. } => {
                 if outcome.is_ok() && !std::mem::replace(renamed, true) {
-                    return Next::Step;
+                    return DirJobStep::Step;
                 }
-                Next::Done(outcome.map(drop))
+                DirJobStep::Done(outcome.map(drop))
             }
-            Task::Remove { removal, .. }
+            DirTask::Remove { removal, .. }
                 if outcome.is_ok() && (removal.shrinks() || !removal.are_names_gone()) =>
             {
-                Next::Step
+                DirJobStep::Step
             }
-            _ => Next::Done(outcome.map(drop)),
+            _ => DirJobStep::Done(outcome.map(drop)),
         }
     }
 
     /// Whether the current step is a flush. A failed flush is never retried.
     fn is_flushing(&self) -> bool {
         match &self.task {
-            Task::SyncFolder { stage, .. } => *stage != FolderStage::Open,
-            Task::Replace { stage, .. } => matches!(stage, ReplaceStage::Flush | ReplaceStage::FlushDir),
-            Task::Recycle { renamed, .. } => *renamed,
+            DirTask::SyncFolder { stage, .. } => *stage != FolderStage::Open,
+            DirTask::Replace { stage, .. } => matches!(stage, ReplaceStage::Flush | ReplaceStage::FlushDir),
+            DirTask::Recycle { renamed, .. } => *renamed,
             _ => false,
         }
     }
@@ -289,10 +299,12 @@ impl DirJob {
     pub fn event(self, result: Result<(), DiskError>) -> DiskEvent {
         let op = self.op;
         match self.task {
-            Task::ListFolder(list) => DiskEvent::FolderListed { op, result: result.map(|()| list.found) },
-            Task::ListFolders(list) => DiskEvent::FoldersListed { op, result: result.map(|()| list.found) },
-            Task::SyncFolder { .. } => DiskEvent::Synced { op, result },
-            Task::Recycle { .. } => DiskEvent::Prepared { op, result },
+            DirTask::ListFolder(list) => DiskEvent::FolderListed { op, result: result.map(|()| list.found) },
+            DirTask::ListFolders(list) => {
+                DiskEvent::FoldersListed { op, result: result.map(|()| list.found) }
+            }
+            DirTask::SyncFolder { .. } => DiskEvent::Synced { op, result },
+            DirTask::Recycle { .. } => DiskEvent::Prepared { op, result },
             _ => DiskEvent::Done { op, result },
         }
     }

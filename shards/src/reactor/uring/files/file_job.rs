@@ -14,21 +14,21 @@ use bytes::Bytes;
 use rustix::fs::OFlags;
 
 use super::super::ring::{FileCall, PathAt, is_transient};
-use super::gather::Gather;
-use super::partitions::{Flush, Partitions};
-use super::read::Read;
+use super::gather::VectoredWrite;
+use super::partitions::{FileFlush, PartitionsDir};
+use super::read::FileRead;
 use super::{Fd, c_string, checked, direct_io, disk_error};
 use crate::log::disk::{DiskError, DiskEvent, FileName, FolderName, OpNo};
 
-pub(super) enum Act {
-    Put(Gather),
-    Read(Read),
+pub(super) enum FileAction {
+    Put(VectoredWrite),
+    Read(FileRead),
     Sync,
     Cut { len: u64 },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Stage {
+enum FileJobStage {
     Open,
     MakeFolder,
     Act,
@@ -37,8 +37,8 @@ enum Stage {
 pub(super) struct FileJob {
     pub op: OpNo,
     pub file: FileName,
-    pub act: Act,
-    stage: Stage,
+    pub act: FileAction,
+    stage: FileJobStage,
     fd: Option<Fd>,
     /// The path that is to be opened or created. The kernel reads it while the operation is in flight.
     path: CString,
@@ -52,17 +52,18 @@ pub(super) struct FileJob {
     /// to a new file at the same path.
     is_name_gone: bool,
     /// The flush to perform. Only a sync job has one, and only after its file has been opened.
-    flush: Option<Flush>,
+    flush: Option<FileFlush>,
 }
 
 impl FileJob {
-    pub fn new(op: OpNo, file: FileName, act: Act, partitions: &mut Partitions) -> Self {
-        let is_direct = matches!((&act, file), (Act::Read(read), FileName::Segment(_)) if read.is_direct());
+    pub fn new(op: OpNo, file: FileName, act: FileAction, partitions: &mut PartitionsDir) -> Self {
+        let is_direct =
+            matches!((&act, file), (FileAction::Read(read), FileName::Segment(_)) if read.is_direct());
         let is_private =
-            matches!((&act, file), (Act::Read(read), FileName::Segment(_)) if read.is_uncached());
+            matches!((&act, file), (FileAction::Read(read), FileName::Segment(_)) if read.is_uncached());
         let fd = if is_private { None } else { partitions.find(file) };
         let path = if fd.is_some() { CString::default() } else { c_string(file.to_string()) };
-        let stage = if fd.is_some() { Stage::Act } else { Stage::Open };
+        let stage = if fd.is_some() { FileJobStage::Act } else { FileJobStage::Open };
         let is_adopted = matches!(file, FileName::Segment(name) if name.is_adopted());
         let access = match (is_direct, is_adopted) {
             (true, _) => OFlags::RDONLY | direct_io(),
@@ -86,27 +87,27 @@ impl FileJob {
         job
     }
 
-    fn begin_flush(&mut self, partitions: &Partitions) {
+    fn begin_flush(&mut self, partitions: &PartitionsDir) {
         // If the name was removed, another file may have it by now.
-        if self.stage == Stage::Act && matches!(self.act, Act::Sync) && !self.is_name_gone {
+        if self.stage == FileJobStage::Act && matches!(self.act, FileAction::Sync) && !self.is_name_gone {
             self.flush = partitions.flush(self.file);
         }
     }
 
     /// Notifies the job that the files matching `is_gone` are being deleted or were deleted.
     pub fn on_removed(&mut self, is_gone: impl Fn(FileName) -> bool) {
-        self.is_name_gone |= self.stage != Stage::Act && is_gone(self.file);
+        self.is_name_gone |= self.stage != FileJobStage::Act && is_gone(self.file);
     }
 
     /// Whether this job is background work, which may have to wait in a queue. Every job except a read is background
     /// work.
     pub fn is_slow(&self) -> bool {
-        !matches!(self.act, Act::Read(_))
+        !matches!(self.act, FileAction::Read(_))
     }
 
     /// Returns how many bytes are left if the current step is a write.
     pub fn unwritten(&self) -> Option<usize> {
-        if let (Stage::Act, Act::Put(gather)) = (self.stage, &self.act) {
+        if let (FileJobStage::Act, FileAction::Put(gather)) = (self.stage, &self.act) {
             Some(gather.unwritten())
         } else {
             None
@@ -115,7 +116,11 @@ impl FileJob {
 
     /// Returns how many bytes are left if the current step is a read.
     pub fn unread(&self) -> Option<usize> {
-        if let (Stage::Act, Act::Read(read)) = (self.stage, &self.act) { Some(read.unread()) } else { None }
+        if let (FileJobStage::Act, FileAction::Read(read)) = (self.stage, &self.act) {
+            Some(read.unread())
+        } else {
+            None
+        }
     }
 
     pub fn raw_fd(&self) -> RawFd {
@@ -124,37 +129,41 @@ impl FileJob {
 
     /// Whether the current step is a flush.
     pub fn flushes(&self) -> bool {
-        self.stage == Stage::Act && matches!(self.act, Act::Sync)
+        self.stage == FileJobStage::Act && matches!(self.act, FileAction::Sync)
     }
 
     /// Returns the outcome if the file is open and the job has no bytes to write.
     pub fn at_once(&self) -> Option<Result<(), DiskError>> {
-        matches!((self.stage, &self.act), (Stage::Act, Act::Put(gather)) if gather.is_done())
+        matches!((self.stage, &self.act), (FileJobStage::Act, FileAction::Put(gather)) if gather.is_done())
             .then_some(Ok(()))
     }
 
     /// Returns the call of the current step. It uses only memory that this job owns.
-    pub fn call(&mut self, partitions: &Partitions, bytes_max: usize) -> FileCall {
+    pub fn call(&mut self, partitions: &PartitionsDir, bytes_max: usize) -> FileCall {
         let path = PathAt::new(partitions.dir.as_raw_fd(), &self.path);
         let fd = self.raw_fd();
         match (self.stage, &mut self.act) {
-            (Stage::Open, act) => {
-                let create = if matches!(act, Act::Put(_)) { OFlags::CREATE } else { OFlags::empty() };
+            (FileJobStage::Open, act) => {
+                let create = if matches!(act, FileAction::Put(_)) { OFlags::CREATE } else { OFlags::empty() };
                 FileCall::Open(path, self.access | create)
             }
-            (Stage::MakeFolder, _) => FileCall::Mkdir(path),
-            (Stage::Act, Act::Put(gather)) => gather.call(fd, bytes_max),
-            (Stage::Act, Act::Read(read)) => read.call(fd),
-            (Stage::Act, Act::Sync) => FileCall::Fsync(fd),
-            (Stage::Act, Act::Cut { len }) => FileCall::Shorten { fd, len: *len },
+            (FileJobStage::MakeFolder, _) => FileCall::Mkdir(path),
+            (FileJobStage::Act, FileAction::Put(gather)) => gather.call(fd, bytes_max),
+            (FileJobStage::Act, FileAction::Read(read)) => read.call(fd),
+            (FileJobStage::Act, FileAction::Sync) => FileCall::Fsync(fd),
+            (FileJobStage::Act, FileAction::Cut { len }) => FileCall::Shorten { fd, len: *len },
         }
     }
 
     /// Handles the result of the current step. Returns the outcome of the job, or `None` if another step follows.
-    pub fn on_result(&mut self, result: i32, partitions: &mut Partitions) -> Option<Result<(), DiskError>> {
+    pub fn on_result(
+        &mut self,
+        result: i32,
+        partitions: &mut PartitionsDir,
+    ) -> Option<Result<(), DiskError>> {
         match self.stage {
-            Stage::Open => self.on_opened(result, partitions),
-            Stage::MakeFolder => {
+            FileJobStage::Open => self.on_opened(result, partitions),
+            FileJobStage::MakeFolder => {
                 if result == 0 || result == -libc::EEXIST {
                     if result == 0
                         && let FileName::Segment(name) | FileName::Index(name) = self.file
@@ -162,28 +171,28 @@ impl FileJob {
                         partitions.lasting.remove(&name.partition);
                     }
                     self.path = c_string(self.file.to_string());
-                    self.stage = Stage::Open;
+                    self.stage = FileJobStage::Open;
                     return None;
                 }
                 (!is_transient(-result)).then(|| Err(disk_error(-result)))
             }
-            Stage::Act => match &mut self.act {
-                Act::Put(gather) => gather.on_result(result),
-                Act::Read(read) => read.on_result(result),
+            FileJobStage::Act => match &mut self.act {
+                FileAction::Put(gather) => gather.on_result(result),
+                FileAction::Read(read) => read.on_result(result),
                 // A failed flush is never tried again, whatever the error.
-                Act::Sync => {
+                FileAction::Sync => {
                     let result = checked(result).map(drop);
                     match &self.flush {
                         Some(flush) => partitions.flushed(flush, result),
                         None => Some(result),
                     }
                 }
-                Act::Cut { .. } => (!is_transient(-result)).then(|| checked(result).map(drop)),
+                FileAction::Cut { .. } => (!is_transient(-result)).then(|| checked(result).map(drop)),
             },
         }
     }
 
-    fn on_opened(&mut self, result: i32, partitions: &mut Partitions) -> Option<Result<(), DiskError>> {
+    fn on_opened(&mut self, result: i32, partitions: &mut PartitionsDir) -> Option<Result<(), DiskError>> {
         match checked(result) {
             Ok(_) => {
                 // SAFETY: the kernel opened the descriptor for us just now, and nobody else knows its number.
@@ -200,18 +209,20 @@ impl FileJob {
                     partitions.opened(self.file, opened)
                 };
                 self.fd = Some(fd);
-                self.stage = Stage::Act;
+                self.stage = FileJobStage::Act;
                 self.begin_flush(partitions);
                 self.at_once()
             }
             Err(DiskError::Missing) => match (&self.act, self.file) {
-                (Act::Put(_), FileName::Segment(name) | FileName::Index(name)) if !self.folder_made => {
+                (FileAction::Put(_), FileName::Segment(name) | FileName::Index(name))
+                    if !self.folder_made =>
+                {
                     self.folder_made = true;
                     self.path = c_string(FolderName(name.partition).to_string());
-                    self.stage = Stage::MakeFolder;
+                    self.stage = FileJobStage::MakeFolder;
                     None
                 }
-                (Act::Cut { .. }, _) => Some(Ok(())),
+                (FileAction::Cut { .. }, _) => Some(Ok(())),
                 _ => Some(Err(DiskError::Missing)),
             },
             Err(DiskError::Io(libc::EINVAL)) if self.access.contains(OFlags::DIRECT) => {
@@ -227,10 +238,10 @@ impl FileJob {
     pub fn finish(self, result: Result<(), DiskError>) -> (DiskEvent, Option<Fd>) {
         let op = self.op;
         let event = match self.act {
-            Act::Put(_) => DiskEvent::Written { op, result },
-            Act::Sync => DiskEvent::Synced { op, result },
-            Act::Cut { .. } => DiskEvent::Done { op, result },
-            Act::Read(read) => {
+            FileAction::Put(_) => DiskEvent::Written { op, result },
+            FileAction::Sync => DiskEvent::Synced { op, result },
+            FileAction::Cut { .. } => DiskEvent::Done { op, result },
+            FileAction::Read(read) => {
                 let result: Result<Bytes, _> = result.map(|()| read.into_bytes());
                 DiskEvent::Read { op, result }
             }
@@ -244,22 +255,26 @@ mod tests {
     use super::super::no_file;
     use super::*;
     use crate::ids::{Offset, PartitionId, PartitionIndex, TopicId};
-    use crate::log::disk::{Purpose, SegmentName};
+    use crate::log::disk::{DiskPurpose, SegmentName};
 
     #[test]
     fn reads_that_pass_the_page_cache_do_not_use_the_cached_descriptor() {
-        let mut partitions = Partitions::open(&std::env::temp_dir(), 8).unwrap();
+        let mut partitions = PartitionsDir::open(&std::env::temp_dir(), 8).unwrap();
         let partition = PartitionId { topic: TopicId(1), index: PartitionIndex(0) };
         let file = FileName::Segment(SegmentName { partition, base: Offset(0), generation: 0 });
         partitions.opened(file, no_file());
         let mut is_private = |purpose, len| {
             let op = OpNo(1).with_purpose(purpose);
-            let read = Read::new(op, 0, len, &partitions.uncached);
-            let job = FileJob::new(op, file, Act::Read(read), &mut partitions);
-            assert_eq!(job.fd.is_none() && purpose != Purpose::Replica, job.access.contains(OFlags::DIRECT));
+            let read = FileRead::new(op, 0, len, &partitions.uncached);
+            let job = FileJob::new(op, file, FileAction::Read(read), &mut partitions);
+            assert_eq!(
+                job.fd.is_none() && purpose != DiskPurpose::Replica,
+                job.access.contains(OFlags::DIRECT)
+            );
             job.fd.is_none()
         };
-        let purposes = [Purpose::Check, Purpose::Background, Purpose::Replica, Purpose::Consumer];
+        let purposes =
+            [DiskPurpose::Check, DiskPurpose::Background, DiskPurpose::Replica, DiskPurpose::Consumer];
         assert_eq!(purposes.map(|purpose| is_private(purpose, 100)), [true, false, false, false]);
         assert_eq!(purposes.map(|purpose| is_private(purpose, 1 << 20)), [true, true, true, false]);
     }

@@ -6,11 +6,11 @@ use std::os::fd::RawFd;
 use bytes::Bytes;
 
 use super::super::ring::{FileCall, is_transient};
-use super::uncached::Uncached;
+use super::uncached::DontCacheSupport;
 use super::{TRANSFER_MAX, checked};
 use crate::log::disk::{DiskError, PUT_PARTS_MAX};
 
-pub(super) struct Gather {
+pub(super) struct VectoredWrite {
     position: u64,
     /// The parts to write, none of which is empty.
     parts: Vec<Bytes>,
@@ -23,13 +23,13 @@ pub(super) struct Gather {
     done: u64,
     /// The length of all parts together.
     bytes: usize,
-    uncached: Uncached,
+    uncached: DontCacheSupport,
     /// The `RWF_*` flags of the most recently submitted write.
     flags: i32,
 }
 
-impl Gather {
-    pub fn new(position: u64, mut parts: Vec<Bytes>, uncached: &Uncached) -> Self {
+impl VectoredWrite {
+    pub fn new(position: u64, mut parts: Vec<Bytes>, uncached: &DontCacheSupport) -> Self {
         parts.retain(|part| !part.is_empty());
         assert!(parts.iter().all(|part| part.len() <= TRANSFER_MAX), "a part is at most TRANSFER_MAX");
         let bytes = parts.iter().map(Bytes::len).sum();
@@ -112,7 +112,7 @@ mod tests {
     fn a_short_write_goes_on_within_a_part_and_behind_the_vector_limit() {
         let mut parts: Vec<Bytes> = vec![Bytes::from_static(b"12345678"), Bytes::new()];
         parts.extend(std::iter::repeat_n(Bytes::from_static(b"xy"), PUT_PARTS_MAX));
-        let mut g = Gather::new(100, parts, &Uncached::default());
+        let mut g = VectoredWrite::new(100, parts, &DontCacheSupport::default());
         let _ = g.call(0, TRANSFER_MAX);
         assert_eq!(g.vectors.len(), PUT_PARTS_MAX);
         assert_eq!(g.on_result(5), None);
@@ -130,8 +130,8 @@ mod tests {
 
     #[test]
     fn a_refusal_to_pass_the_page_cache_is_met_once() {
-        let uncached = Uncached::default();
-        let large = || Gather::new(0, vec![Bytes::from(vec![1; LARGE_BYTES_MIN])], &uncached);
+        let uncached = DontCacheSupport::default();
+        let large = || VectoredWrite::new(0, vec![Bytes::from(vec![1; LARGE_BYTES_MIN])], &uncached);
         let (mut first, mut beside, mut later) = (large(), large(), large());
         let _ = (first.call(0, TRANSFER_MAX), beside.call(0, TRANSFER_MAX));
         assert!(first.flags != 0 && beside.flags != 0);

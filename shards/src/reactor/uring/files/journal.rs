@@ -21,21 +21,21 @@ use rustix::fs::{Mode, OFlags};
 use tracing::warn;
 
 use super::super::ring::{FILE_MODE, FileCall, is_transient};
-use super::uncached::Uncached;
+use super::uncached::DontCacheSupport;
 use super::{Fd, TEMPORARY, TRANSFER_MAX, checked, direct_io};
 use crate::log::disk::{DiskError, DiskEvent, FileName, FileNo, OpNo, SECTOR};
 use crate::reactor::lifecycle::StartError;
 
 /// The journal's directory and the features of its file system, which are probed at startup.
-pub(in crate::reactor::uring) struct Journal {
+pub(in crate::reactor::uring) struct JournalDir {
     pub path: PathBuf,
     pub dir: OwnedFd,
     /// Whether the file system supports direct I/O.
     pub direct: bool,
-    pub uncached: Uncached,
+    pub uncached: DontCacheSupport,
 }
 
-impl Journal {
+impl JournalDir {
     /// Creates the directory if it is missing, and tests whether it is writable and supports direct I/O.
     ///
     /// # Errors
@@ -63,7 +63,7 @@ impl Journal {
         rustix::fs::unlinkat(&dir, &*probe, rustix::fs::AtFlags::empty()).map_err(|e| failed(e.into()))?;
         // An embedding program may change its working directory.
         let path = std::path::absolute(path).map_err(failed)?;
-        Ok(Self { path, dir, direct, uncached: Uncached::default() })
+        Ok(Self { path, dir, direct, uncached: DontCacheSupport::default() })
     }
 
     /// Returns the flags with which a file of the journal is opened.
@@ -102,7 +102,7 @@ impl Journal {
     }
 }
 
-pub(super) struct Write {
+pub(super) struct JournalWrite {
     pub op: OpNo,
     pub fd: Fd,
     position: u64,
@@ -115,7 +115,7 @@ pub(super) struct Write {
     pub flushing: bool,
 }
 
-impl Write {
+impl JournalWrite {
     /// Creates a write of `parts`. `len` is the length that [`check_parts`] returned for them.
     pub fn new(op: OpNo, fd: Fd, position: u64, parts: Vec<Bytes>, len: usize, sync: bool) -> Self {
         Self { op, fd, position, parts, len, done: 0, sync, flushing: false }
@@ -201,7 +201,7 @@ mod tests {
 
     #[test]
     fn a_short_write_goes_on_at_a_sector() {
-        let mut w = Write {
+        let mut w = JournalWrite {
             op: OpNo(1),
             fd: no_file(),
             position: 0,
@@ -221,7 +221,7 @@ mod tests {
 
     #[test]
     fn a_durable_write_is_done_when_it_was_flushed() {
-        let mut w = Write {
+        let mut w = JournalWrite {
             op: OpNo(1),
             fd: no_file(),
             position: 0,
@@ -244,11 +244,11 @@ mod tests {
     #[test]
     fn a_write_without_room_comes_back_unless_it_was_the_flush_that_had_none() {
         let sector = || Bytes::from_owner(AlignedBuf::zeroed(SECTOR));
-        let mut w = Write::new(OpNo(1), no_file(), 0, vec![sector()], SECTOR, true);
+        let mut w = JournalWrite::new(OpNo(1), no_file(), 0, vec![sector()], SECTOR, true);
         let outcome = w.on_result(-libc::ENOSPC).unwrap();
         let (event, _) = w.finish(outcome);
         assert!(matches!(event, DiskEvent::Unwritten { op: OpNo(1), parts } if parts == [sector()]));
-        let mut w = Write::new(OpNo(1), no_file(), 0, vec![sector()], SECTOR, true);
+        let mut w = JournalWrite::new(OpNo(1), no_file(), 0, vec![sector()], SECTOR, true);
         assert_eq!(w.on_result(4096), None);
         let outcome = w.on_result(-libc::ENOSPC).unwrap();
         let (event, _) = w.finish(outcome);

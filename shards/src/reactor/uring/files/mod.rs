@@ -41,25 +41,25 @@ use bytes::Bytes;
 use hdrhistogram::Histogram;
 use rustix::fs::{Mode, OFlags};
 
-use super::ring::{Completion, FileCall, Kind, Operation, Pool, Ring, Tag};
+use super::ring::{Completion, CompletionKind, CompletionTag, FileCall, FileThreadPool, Ring, RingOp};
 use crate::ids::{Map, PartitionId, ShardId};
 use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, FileNo, OpNo, PUT_PARTS_MAX};
 use crate::reactor::mailbox::Doorbell;
 use crate::refusals::Feature;
 use crate::time::Instant;
-pub(super) use descriptors::Descriptors;
-use descriptors::{Refused, is_lack};
-use dir_job::{DirJob, Next, Removed, Task};
-use file_job::{Act, FileJob};
-use gather::Gather;
-pub(super) use journal::Journal;
-use journal::{Write, check_parts};
-use paced::{SMALL_BYTES, Ticket};
-pub(super) use partitions::Partitions;
-use prepare::{Prepare, Zeros};
-use read::Read;
-pub(crate) use schedule::Device;
-use schedule::Scheduler;
+pub(super) use descriptors::DescriptorBudget;
+use descriptors::{DescriptorRetry, is_lack};
+use dir_job::{DirJob, DirJobStep, DirTask, RemovalTarget};
+use file_job::{FileAction, FileJob};
+use gather::VectoredWrite;
+pub(super) use journal::JournalDir;
+use journal::{JournalWrite, check_parts};
+use paced::{SMALL_BYTES, SchedulerTicket};
+pub(super) use partitions::PartitionsDir;
+use prepare::{PrepareJob, ZeroBuffer};
+use read::FileRead;
+use schedule::DiskScheduler;
+pub(crate) use schedule::SharedDevice;
 
 /// Maximum size of one write or read, in bytes. A larger request is a bug in the caller.
 const TRANSFER_MAX: usize = 1 << 30;
@@ -80,17 +80,17 @@ const TEMPORARY: &str = "preparing";
 /// An open file, shared by all operations that use it.
 type Fd = Rc<OwnedFd>;
 
-enum Op {
-    Write(Write),
+enum FileOp {
+    Write(JournalWrite),
     SyncJournal {
         op: OpNo,
         fd: Fd,
     },
     Read {
         fd: Fd,
-        read: Read,
+        read: FileRead,
     },
-    Prepare(Box<Prepare>),
+    Prepare(Box<PrepareJob>),
     File(Box<FileJob>),
     Dir(Box<DirJob>),
     /// An fsync of `partitions`, the parent directory of all partition folders. It makes the creation or removal of
@@ -99,7 +99,7 @@ enum Op {
     /// Starts kernel writeback of a file range. Nothing waits for the result.
     WriteBack(partitions::WriteBack),
     /// Flushes a dirty segment or index before its eviction from the cache of open files. The close is a separate step.
-    Leave(partitions::Flush),
+    Leave(partitions::FileFlush),
     /// Closes the last descriptor of a file. If the file was removed, this frees its blocks, which takes a long time.
     Close(i32),
 }
@@ -132,26 +132,26 @@ pub(super) struct FileCounters {
 }
 
 /// A shard's place on the device that it shares with others.
-pub(crate) struct Seat {
-    pub device: Arc<Device>,
+pub(crate) struct DeviceHandle {
+    pub device: Arc<SharedDevice>,
     /// The wake-up handles of all shards, by shard.
     pub doorbells: Arc<[Arc<Doorbell>]>,
 }
 
-pub(super) struct Files {
-    journal: Journal,
-    partitions: Partitions,
-    descriptors: Descriptors,
-    zeros: Zeros,
+pub(super) struct ShardFiles {
+    journal: JournalDir,
+    partitions: PartitionsDir,
+    descriptors: DescriptorBudget,
+    zeros: ZeroBuffer,
     /// The journal's files that are open.
     open: Map<FileNo, Fd>,
     /// The newest journal file that also serves as a segment, through a hard link. Only full files are linked, so a
     /// write to this file or an older one is a bug.
     linked: Option<FileNo>,
-    ops: Vec<Option<Op>>,
+    ops: Vec<Option<FileOp>>,
     /// The ticket of each entry of `ops`.
-    tickets: Vec<Ticket>,
-    scheduler: Scheduler,
+    tickets: Vec<SchedulerTicket>,
+    scheduler: DiskScheduler,
     doorbells: Arc<[Arc<Doorbell>]>,
     /// The start of this turn of the loop.
     pub now: Instant,
@@ -177,24 +177,24 @@ pub(super) struct Files {
     syncs_until_failure: Option<u64>,
 }
 
-impl Files {
+impl ShardFiles {
     pub fn new(
-        journal: Journal,
-        partitions: Partitions,
-        descriptors: Descriptors,
+        journal: JournalDir,
+        partitions: PartitionsDir,
+        descriptors: DescriptorBudget,
         shard: ShardId,
-        seat: Seat,
+        seat: DeviceHandle,
     ) -> Self {
         Self {
             journal,
             partitions,
             descriptors,
-            zeros: Zeros::default(),
+            zeros: ZeroBuffer::default(),
             open: Map::default(),
             linked: None,
             ops: Vec::new(),
             tickets: Vec::new(),
-            scheduler: Scheduler::new(seat.device, shard.0.into()),
+            scheduler: DiskScheduler::new(seat.device, shard.0.into()),
             doorbells: seat.doorbells,
             now: Instant::ZERO,
             free: Vec::new(),
@@ -258,20 +258,20 @@ impl Files {
     pub fn start(&mut self, ring: &mut Ring, disk_op: DiskOp) {
         match disk_op {
             DiskOp::List { op } => {
-                let preparing = self.ops.iter().flatten().any(|op| matches!(op, Op::Prepare(_)));
+                let preparing = self.ops.iter().flatten().any(|op| matches!(op, FileOp::Prepare(_)));
                 assert!(!preparing, "files are listed before any is prepared");
                 match self.journal.list(op).map_err(|e| io_error(&e)) {
                     Ok(listed) => self.events.push(listed),
-                    Err(e) if is_lack(e) => self.on_refused(Refused::Start(disk_op), e),
+                    Err(e) if is_lack(e) => self.on_refused(DescriptorRetry::Start(disk_op), e),
                     Err(e) => self.events.push(DiskEvent::Listed { op, result: Err(e) }),
                 }
             }
             DiskOp::Prepare { op, file, size } => {
-                let prepare = Prepare::new(op, file, size, Some(self.zeros.get()));
-                self.submit(ring, Op::Prepare(Box::new(prepare)));
+                let prepare = PrepareJob::new(op, file, size, Some(self.zeros.get()));
+                self.submit(ring, FileOp::Prepare(Box::new(prepare)));
             }
             DiskOp::Allocate { op, file, size } => {
-                self.submit(ring, Op::Prepare(Box::new(Prepare::new(op, file, size, None))));
+                self.submit(ring, FileOp::Prepare(Box::new(PrepareJob::new(op, file, size, None))));
             }
             DiskOp::Link { op, file, segment } => {
                 self.linked = self.linked.max(Some(file));
@@ -297,18 +297,20 @@ impl Files {
                 }
                 match self.journal_file(file) {
                     _ if len == 0 => self.events.push(DiskEvent::Written { op, result: Ok(()) }),
-                    Ok(fd) => self.submit(ring, Op::Write(Write::new(op, fd, position, parts, len, sync))),
-                    Err(e) if is_lack(e) => {
-                        self.on_refused(Refused::Start(DiskOp::Write { op, file, position, parts, sync }), e)
-                    }
+                    Ok(fd) => self
+                        .submit(ring, FileOp::Write(JournalWrite::new(op, fd, position, parts, len, sync))),
+                    Err(e) if is_lack(e) => self.on_refused(
+                        DescriptorRetry::Start(DiskOp::Write { op, file, position, parts, sync }),
+                        e,
+                    ),
                     Err(e) => self.events.push(DiskEvent::Written { op, result: Err(e) }),
                 }
             }
             DiskOp::Sync { op, file: FileName::Journal(file) } => {
                 self.counters.syncs += 1;
                 match self.journal_file(file) {
-                    Ok(fd) => self.submit(ring, Op::SyncJournal { op, fd }),
-                    Err(e) if is_lack(e) => self.on_refused(Refused::Start(disk_op), e),
+                    Ok(fd) => self.submit(ring, FileOp::SyncJournal { op, fd }),
+                    Err(e) if is_lack(e) => self.on_refused(DescriptorRetry::Start(disk_op), e),
                     Err(e) => self.events.push(DiskEvent::Synced { op, result: Err(e) }),
                 }
             }
@@ -317,10 +319,10 @@ impl Files {
                 match self.journal_file(file) {
                     _ if len == 0 => self.events.push(DiskEvent::Read { op, result: Ok(Bytes::new()) }),
                     Ok(fd) => {
-                        let read = Read::new(op, position, len as usize, &self.journal.uncached);
-                        self.submit(ring, Op::Read { fd, read });
+                        let read = FileRead::new(op, position, len as usize, &self.journal.uncached);
+                        self.submit(ring, FileOp::Read { fd, read });
                     }
-                    Err(e) if is_lack(e) => self.on_refused(Refused::Start(disk_op), e),
+                    Err(e) if is_lack(e) => self.on_refused(DescriptorRetry::Start(disk_op), e),
                     Err(e) => self.events.push(DiskEvent::Read { op, result: Err(e) }),
                 }
             }
@@ -328,13 +330,13 @@ impl Files {
                 assert!(parts.len() <= PUT_PARTS_MAX, "a put has at most PUT_PARTS_MAX parts");
                 self.counters.puts += 1;
                 self.counters.put_bytes += parts.iter().map(|part| part.len() as u64).sum::<u64>();
-                let gather = Gather::new(position, parts, &self.partitions.uncached);
-                self.on_file(ring, op, file, Act::Put(gather));
+                let gather = VectoredWrite::new(position, parts, &self.partitions.uncached);
+                self.on_file(ring, op, file, FileAction::Put(gather));
             }
             DiskOp::Sync { op, file } => {
                 self.counters.file_syncs += 1;
                 self.partitions.synced(file);
-                self.on_file(ring, op, file, Act::Sync);
+                self.on_file(ring, op, file, FileAction::Sync);
             }
             DiskOp::Read { op, file, position, len } => {
                 self.counters.reads += 1;
@@ -342,10 +344,10 @@ impl Files {
                     self.events.push(DiskEvent::Read { op, result: Ok(Bytes::new()) });
                     return;
                 }
-                let read = Read::new(op, position, len as usize, &self.partitions.uncached);
-                self.on_file(ring, op, file, Act::Read(read));
+                let read = FileRead::new(op, position, len as usize, &self.partitions.uncached);
+                self.on_file(ring, op, file, FileAction::Read(read));
             }
-            DiskOp::Cut { op, file, len } => self.on_file(ring, op, file, Act::Cut { len }),
+            DiskOp::Cut { op, file, len } => self.on_file(ring, op, file, FileAction::Cut { len }),
             DiskOp::SyncFolder { op, partition } => {
                 self.counters.folder_syncs += 1;
                 let job = DirJob::sync_folder(op, partition, &self.partitions);
@@ -358,12 +360,12 @@ impl Files {
             DiskOp::Load { op, file } => {
                 assert!(file == FileName::Checkpoint, "only the checkpoint is loaded");
                 match self.journal.load(file).map_err(|e| io_error(&e)) {
-                    Err(e) if is_lack(e) => self.on_refused(Refused::Start(disk_op), e),
+                    Err(e) if is_lack(e) => self.on_refused(DescriptorRetry::Start(disk_op), e),
                     result => self.events.push(DiskEvent::Loaded { op, result }),
                 }
             }
-            DiskOp::Remove { op, file } => self.remove(ring, op, Removed::File(file)),
-            DiskOp::RemoveFolder { op, partition } => self.remove(ring, op, Removed::Folder(partition)),
+            DiskOp::Remove { op, file } => self.remove(ring, op, RemovalTarget::File(file)),
+            DiskOp::RemoveFolder { op, partition } => self.remove(ring, op, RemovalTarget::Folder(partition)),
             DiskOp::ListFolder { op, partition } => {
                 self.on_dir(ring, DirJob::list_folder(op, partition, &self.partitions))
             }
@@ -372,17 +374,17 @@ impl Files {
     }
 
     fn on_dir(&mut self, ring: &mut Ring, job: DirJob) {
-        self.submit(ring, Op::Dir(Box::new(job)));
+        self.submit(ring, FileOp::Dir(Box::new(job)));
     }
 
-    fn remove(&mut self, ring: &mut Ring, op: OpNo, what: Removed) {
+    fn remove(&mut self, ring: &mut Ring, op: OpNo, what: RemovalTarget) {
         self.forget_removed(ring, what);
         self.on_dir(ring, DirJob::remove(op, what, &self.journal, &self.partitions));
     }
 
     /// Reports a removal that has only blocks left to free, because its log does nothing else until then.
     fn report_early(&mut self, ring: &mut Ring, job: &mut DirJob) {
-        if let Task::Remove { what, removal, is_reported } = &mut job.task
+        if let DirTask::Remove { what, removal, is_reported } = &mut job.task
             && !*is_reported
             && removal.are_names_gone()
             && self.orphans < ORPHANS_MAX
@@ -408,31 +410,31 @@ impl Files {
         {
             self.ops[slot as usize] = Some(op);
             self.release(slot);
-            self.on_refused(Refused::Step(slot), error);
+            self.on_refused(DescriptorRetry::Step(slot), error);
             return self.begin_slow(ring);
         }
         let flushed = self.tickets[slot as usize].flushing.take();
-        if flushed.is_none() && matches!(op, Op::Write(Write { flushing: false, .. })) {
+        if flushed.is_none() && matches!(op, FileOp::Write(JournalWrite { flushing: false, .. })) {
             self.write_times
                 .saturating_record((self.now - self.tickets[slot as usize].pushed).as_nanos() as u64);
         }
         let outcome = match &mut op {
             op if flushed.is_some() => self.on_slice_flushed(op, result, flushed.flatten()),
-            Op::Write(write) => write.on_result(result),
-            Op::SyncJournal { .. } => Some(checked(result).map(drop)),
-            Op::Read { read, .. } => read.on_result(result),
-            Op::Prepare(prepare) => {
+            FileOp::Write(write) => write.on_result(result),
+            FileOp::SyncJournal { .. } => Some(checked(result).map(drop)),
+            FileOp::Read { read, .. } => read.on_result(result),
+            FileOp::Prepare(prepare) => {
                 prepare.is_needed_soon = self.zeros.are_in_the_way();
                 prepare.on_result(result)
             }
-            Op::File(job) => job.on_result(result, &mut self.partitions),
-            Op::Dir(job) => match job.on_result(result, &mut self.partitions) {
-                Next::Step => {
+            FileOp::File(job) => job.on_result(result, &mut self.partitions),
+            FileOp::Dir(job) => match job.on_result(result, &mut self.partitions) {
+                DirJobStep::Step => {
                     self.report_early(ring, job);
                     None
                 }
-                Next::Done(result) => Some(result),
-                Next::FlushAbove => {
+                DirJobStep::Done(result) => Some(result),
+                DirJobStep::FlushAbove => {
                     self.ops[slot as usize] = Some(op);
                     self.release(slot);
                     self.above_next.push(slot);
@@ -440,13 +442,13 @@ impl Files {
                     return self.begin_slow(ring);
                 }
             },
-            Op::Leave(_) => Some(checked(result).map(drop)),
-            Op::FlushAbove | Op::WriteBack(_) | Op::Close(_) => Some(Ok(())),
+            FileOp::Leave(_) => Some(checked(result).map(drop)),
+            FileOp::FlushAbove | FileOp::WriteBack(_) | FileOp::Close(_) => Some(Ok(())),
         };
         // An unfinished new file has a temporary name, so the next start
         // removes it. All other unfinished work is left as after a crash.
         let is_abandoned = self.stopping && op.has_steps();
-        let is_continued = matches!(op, Op::Write(_) | Op::Read { .. }) && flushed.is_none();
+        let is_continued = matches!(op, FileOp::Write(_) | FileOp::Read { .. }) && flushed.is_none();
         self.ops[slot as usize] = Some(op);
         if !self.flush_slice(ring, slot, result, outcome) {
             if outcome.is_some() || is_abandoned {
@@ -463,23 +465,23 @@ impl Files {
     }
 
     /// Ends an operation and reports its outcome. `result` is the raw result of its last step.
-    fn end(&mut self, ring: &mut Ring, op: Op, result: i32, outcome: Result<(), DiskError>) {
+    fn end(&mut self, ring: &mut Ring, op: FileOp, result: i32, outcome: Result<(), DiskError>) {
         match op {
-            Op::Write(write) => {
+            FileOp::Write(write) => {
                 let (event, fd) = write.finish(outcome);
                 self.events.push(event);
                 self.let_go(ring, fd);
             }
-            Op::SyncJournal { op, fd } => {
+            FileOp::SyncJournal { op, fd } => {
                 self.events.push(DiskEvent::Synced { op, result: outcome });
                 self.let_go(ring, fd);
             }
-            Op::Read { fd, read } => {
+            FileOp::Read { fd, read } => {
                 let op = read.op;
                 self.events.push(DiskEvent::Read { op, result: outcome.map(|()| read.into_bytes()) });
                 self.let_go(ring, fd);
             }
-            Op::Prepare(prepare) => {
+            FileOp::Prepare(prepare) => {
                 let op = prepare.op;
                 if outcome.is_ok() {
                     let (file, fd) = prepare.into_file();
@@ -490,27 +492,27 @@ impl Files {
                 }
                 self.events.push(DiskEvent::Prepared { op, result: outcome });
             }
-            Op::File(job) => self.end_file_job(ring, *job, outcome),
-            Op::Dir(job) => self.end_dir_job(ring, *job, outcome),
-            Op::FlushAbove => self.on_flushed_above(ring, result),
-            Op::WriteBack(back) => self.let_go(ring, back.fd),
-            Op::Leave(flush) => {
+            FileOp::File(job) => self.end_file_job(ring, *job, outcome),
+            FileOp::Dir(job) => self.end_dir_job(ring, *job, outcome),
+            FileOp::FlushAbove => self.on_flushed_above(ring, result),
+            FileOp::WriteBack(back) => self.let_go(ring, back.fd),
+            FileOp::Leave(flush) => {
                 self.partitions.left(flush, outcome);
                 self.flush_to_close(ring, 0);
             }
-            Op::Close(_) => {}
+            FileOp::Close(_) => {}
         }
     }
 
     fn end_file_job(&mut self, ring: &mut Ring, job: FileJob, outcome: Result<(), DiskError>) {
-        if matches!(job.act, Act::Put(_) | Act::Cut { .. }) {
+        if matches!(job.act, FileAction::Put(_) | FileAction::Cut { .. }) {
             self.partitions.changed(job.file);
         }
-        if let Act::Put(gather) = &job.act
+        if let FileAction::Put(gather) = &job.act
             && let Some(back) = self.partitions.written(job.file, gather.position(), gather.done())
         {
             self.counters.write_backs += 1;
-            self.submit(ring, Op::WriteBack(back));
+            self.submit(ring, FileOp::WriteBack(back));
         }
         let (event, fd) = job.finish(outcome);
         self.events.push(event);
@@ -521,18 +523,21 @@ impl Files {
     }
 
     fn end_dir_job(&mut self, ring: &mut Ring, mut job: DirJob, outcome: Result<(), DiskError>) {
-        if let Task::SyncFolder { dir: fd, .. } | Task::Replace { fd, .. } = &mut job.task {
+        if let DirTask::SyncFolder { dir: fd, .. } | DirTask::Replace { fd, .. } = &mut job.task {
             self.partitions.closing.extend(fd.take().map(Rc::new));
         }
         match &mut job.task {
             // An operator deletes what was set aside, and an open file would keep its space.
-            Task::SyncFolder { partition, .. } if partition.index.0 & crate::log::disk::ASIDE != 0 => {
+            DirTask::SyncFolder { partition, .. } if partition.index.0 & crate::log::disk::ASIDE != 0 => {
                 self.close_folder(*partition);
             }
-            Task::SyncFolder { .. } | Task::Link { .. } | Task::ListFolder(_) | Task::ListFolders(_) => {}
-            Task::Return { file, .. } => self.forget(ring, *file),
-            Task::Replace { .. } => self.counters.replaced += 1,
-            Task::Recycle { from, to, reuse, renamed } => {
+            DirTask::SyncFolder { .. }
+            | DirTask::Link { .. }
+            | DirTask::ListFolder(_)
+            | DirTask::ListFolders(_) => {}
+            DirTask::Return { file, .. } => self.forget(ring, *file),
+            DirTask::Replace { .. } => self.counters.replaced += 1,
+            DirTask::Recycle { from, to, reuse, renamed } => {
                 self.forget(ring, FileName::Journal(*from));
                 if outcome.is_ok()
                     && let Some(fd) = reuse.opened.take()
@@ -541,11 +546,11 @@ impl Files {
                 }
                 self.counters.recycled += u64::from(*renamed);
             }
-            Task::Remove { is_reported: true, .. } => {
+            DirTask::Remove { is_reported: true, .. } => {
                 self.orphans -= 1;
                 return;
             }
-            Task::Remove { what, .. } => {
+            DirTask::Remove { what, .. } => {
                 self.counters.removed += 1;
                 self.forget_removed(ring, *what);
             }
@@ -554,13 +559,13 @@ impl Files {
     }
 
     /// Starts an operation on a segment or an index.
-    fn on_file(&mut self, ring: &mut Ring, op: OpNo, file: FileName, act: Act) {
+    fn on_file(&mut self, ring: &mut Ring, op: OpNo, file: FileName, act: FileAction) {
         let is_theirs = matches!(file, FileName::Segment(_) | FileName::Index(_));
         assert!(is_theirs, "{file} is neither a segment nor an index");
         let job = FileJob::new(op, file, act, &mut self.partitions);
         match job.at_once() {
             Some(outcome) => self.end_file_job(ring, job, outcome),
-            None => self.submit(ring, Op::File(Box::new(job))),
+            None => self.submit(ring, FileOp::File(Box::new(job))),
         }
     }
 
@@ -572,14 +577,16 @@ impl Files {
         }
         std::mem::swap(&mut self.above_now, &mut self.above_next);
         self.counters.folder_syncs += 1;
-        self.submit(ring, Op::FlushAbove);
+        self.submit(ring, FileOp::FlushAbove);
     }
 
     fn on_flushed_above(&mut self, ring: &mut Ring, result: i32) {
         for slot in std::mem::take(&mut self.above_now) {
             let op = self.vacate(slot);
-            let Some(Op::Dir(mut job)) = op else { unreachable!("only a folder waits for the one above") };
-            let Next::Done(outcome) = job.on_result(result, &mut self.partitions) else {
+            let Some(FileOp::Dir(mut job)) = op else {
+                unreachable!("only a folder waits for the one above")
+            };
+            let DirJobStep::Done(outcome) = job.on_result(result, &mut self.partitions) else {
                 unreachable!("this was its last step")
             };
             self.end_dir_job(ring, *job, outcome);
@@ -604,10 +611,10 @@ impl Files {
         }
     }
 
-    fn forget_removed(&mut self, ring: &mut Ring, what: Removed) {
+    fn forget_removed(&mut self, ring: &mut Ring, what: RemovalTarget) {
         match what {
-            Removed::File(file) => self.forget(ring, file),
-            Removed::Folder(partition) => {
+            RemovalTarget::File(file) => self.forget(ring, file),
+            RemovalTarget::Folder(partition) => {
                 self.note_removed(|file| partitions::folder_of(file) == Some(partition));
                 self.partitions.forget_folder(partition);
             }
@@ -616,7 +623,7 @@ impl Files {
 
     fn note_removed(&mut self, is_gone: impl Fn(FileName) -> bool) {
         for op in self.ops.iter_mut().flatten() {
-            if let Op::File(job) = op {
+            if let FileOp::File(job) = op {
                 job.on_removed(&is_gone);
             }
         }
@@ -626,18 +633,19 @@ impl Files {
     /// thread, because freeing the blocks of a deleted file takes a long time.
     fn let_go(&mut self, ring: &mut Ring, fd: Fd) {
         if let Ok(fd) = Rc::try_unwrap(fd) {
-            self.submit(ring, Op::Close(fd.into_raw_fd()));
+            self.submit(ring, FileOp::Close(fd.into_raw_fd()));
         }
     }
 
-    fn submit(&mut self, ring: &mut Ring, op: Op) {
+    fn submit(&mut self, ring: &mut Ring, op: FileOp) {
         let slot = self.free.pop().unwrap_or_else(|| {
             self.ops.push(None);
-            self.tickets.push(Ticket::new(None));
+            self.tickets.push(SchedulerTicket::new(None));
             u32::try_from(self.ops.len() - 1).expect("the log bounds its outstanding operations")
         });
         self.ops[slot as usize] = Some(op);
-        self.tickets[slot as usize] = Ticket::new(self.scheduler.is_clear(self.now).then_some(self.now));
+        self.tickets[slot as usize] =
+            SchedulerTicket::new(self.scheduler.is_clear(self.now).then_some(self.now));
         self.admit(ring, slot);
     }
 
@@ -656,24 +664,24 @@ impl Files {
         ticket.pushed = self.now;
         let pool = op.pool();
         let operation = if ticket.flushing.is_some() {
-            Operation::FileOnWorker(FileCall::Fdatasync(op.written_fd()), pool)
+            RingOp::FileOnWorker(FileCall::Fdatasync(op.written_fd()), pool)
         } else {
             // A file system may sleep within the submission, for a lock or for its own blocks. Only small writes to a
             // quiet journal are attempted there, since they would feel the way to a worker and back.
-            let is_quiet_journal = matches!(op, Op::Write(_))
+            let is_quiet_journal = matches!(op, FileOp::Write(_))
                 && self.journal.direct
                 && self.bulk_until <= self.now
                 && !Feature::InlineWrites.is_refused();
             match op.call(&self.journal, &self.partitions, ticket.bytes_max()) {
                 write @ FileCall::Write { len, .. } if is_quiet_journal && len as usize <= SMALL_BYTES => {
-                    Operation::File(write, pool)
+                    RingOp::File(write, pool)
                 }
-                call => Operation::FileOnWorker(call, pool),
+                call => RingOp::FileOnWorker(call, pool),
             }
         };
         // SAFETY: the operation in its slot owns the memory and is taken out only by its completion; the shared zeros
         // are reference-counted.
-        unsafe { ring.push(operation, Tag::slot(Kind::Disk, slot)) };
+        unsafe { ring.push(operation, CompletionTag::slot(CompletionKind::Disk, slot)) };
     }
 
     fn begin_slow(&mut self, ring: &mut Ring) {
@@ -696,14 +704,14 @@ impl Files {
     }
 
     #[cfg(feature = "fault-injection")]
-    fn after_faults(&mut self, op: &Op, result: i32) -> i32 {
+    fn after_faults(&mut self, op: &FileOp, result: i32) -> i32 {
         let syncs = match op {
-            Op::SyncJournal { .. }
-            | Op::Write(Write { flushing: true, .. })
-            | Op::FlushAbove
-            | Op::Leave(_) => true,
-            Op::File(job) => job.flushes(),
-            Op::Dir(job) => job.flushes(),
+            FileOp::SyncJournal { .. }
+            | FileOp::Write(JournalWrite { flushing: true, .. })
+            | FileOp::FlushAbove
+            | FileOp::Leave(_) => true,
+            FileOp::File(job) => job.flushes(),
+            FileOp::Dir(job) => job.flushes(),
             _ => false,
         };
         match &mut self.syncs_until_failure {
@@ -717,12 +725,12 @@ impl Files {
     }
 
     #[cfg(not(feature = "fault-injection"))]
-    fn after_faults(&mut self, _: &Op, result: i32) -> i32 {
+    fn after_faults(&mut self, _: &FileOp, result: i32) -> i32 {
         result
     }
 }
 
-impl Op {
+impl FileOp {
     /// Whether this is a background operation. At most [`SLOW_MAX`] such operations are in flight at a time.
     fn is_slow(&self) -> bool {
         match self {
@@ -733,13 +741,13 @@ impl Op {
         }
     }
 
-    fn pool(&self) -> Pool {
+    fn pool(&self) -> FileThreadPool {
         match self {
-            _ if self.is_slow() => Pool::Background,
-            Self::FlushAbove | Self::Close(_) => Pool::Background,
-            Self::Read { .. } | Self::File(_) => Pool::Reads,
-            Self::Dir(job) if job.lists() => Pool::Reads,
-            _ => Pool::Journal,
+            _ if self.is_slow() => FileThreadPool::Background,
+            Self::FlushAbove | Self::Close(_) => FileThreadPool::Background,
+            Self::Read { .. } | Self::File(_) => FileThreadPool::Reads,
+            Self::Dir(job) if job.lists() => FileThreadPool::Reads,
+            _ => FileThreadPool::Journal,
         }
     }
 
@@ -752,9 +760,9 @@ impl Op {
                 job.lists()
                     || matches!(
                         job.task,
-                        Task::SyncFolder { dir: None, .. }
-                            | Task::Replace { fd: None, .. }
-                            | Task::Remove { .. }
+                        DirTask::SyncFolder { dir: None, .. }
+                            | DirTask::Replace { fd: None, .. }
+                            | DirTask::Remove { .. }
                     )
             }
             _ => false,
@@ -766,7 +774,7 @@ impl Op {
     }
 
     /// Returns the call of the next step, which writes at most `bytes_max`.
-    fn call(&mut self, journal: &Journal, partitions: &Partitions, bytes_max: usize) -> FileCall {
+    fn call(&mut self, journal: &JournalDir, partitions: &PartitionsDir, bytes_max: usize) -> FileCall {
         match self {
             Self::Write(write) => write.call(bytes_max),
             Self::SyncJournal { fd, .. } => FileCall::Fdatasync(fd.as_raw_fd()),

@@ -6,9 +6,9 @@
 use std::os::fd::RawFd;
 
 use super::super::ring::Ring;
-use super::schedule::{Class, Demand, Grant, Lane};
-use super::{Files, Op, TRANSFER_MAX};
-use crate::log::disk::{DiskError, Purpose};
+use super::schedule::{IoClass, IoDemand, IoDirection, IoGrant};
+use super::{FileOp, ShardFiles, TRANSFER_MAX};
+use crate::log::disk::{DiskError, DiskPurpose};
 use crate::time::Instant;
 
 /// A read or write of at most this many bytes never waits. A flush or a removal counts as this many.
@@ -16,12 +16,12 @@ pub(super) const SMALL_BYTES: usize = 64 * 1024;
 
 /// How an operation stands with the scheduler.
 #[derive(Debug)]
-pub(super) struct Ticket {
+pub(super) struct SchedulerTicket {
     /// When the operation began, if the device was clear then.
     timed: Option<Instant>,
     /// When the step in flight was submitted.
     pub pushed: Instant,
-    grant: Option<Grant>,
+    grant: Option<IoGrant>,
     /// Whether the step in flight is a slice.
     is_slice: bool,
     /// While a slice is flushed: the operation's outcome, if that was its last step.
@@ -30,7 +30,7 @@ pub(super) struct Ticket {
     pub holds_descriptor: bool,
 }
 
-impl Ticket {
+impl SchedulerTicket {
     pub fn new(timed: Option<Instant>) -> Self {
         Self {
             timed,
@@ -48,7 +48,7 @@ impl Ticket {
     }
 }
 
-impl Files {
+impl ShardFiles {
     /// Starts the steps that the scheduler lets go. Call this at the end of each turn, and at [`Self::due`].
     pub fn dispatch(&mut self, ring: &mut Ring) {
         self.resume_waiting(ring);
@@ -77,18 +77,18 @@ impl Files {
         let op = self.ops[slot as usize].as_ref().expect("the operation was put there");
         if self.stopping || !self.scheduler.is_any_hurried(self.now) {
             // Zeros are never urgent, and the first small append should not have to flush them.
-            ticket.is_slice = matches!(op, Op::Prepare(prepare) if prepare.writes());
+            ticket.is_slice = matches!(op, FileOp::Prepare(prepare) if prepare.writes());
             return self.push(ring, slot);
         }
         let Some(mut demand) = op.demand() else { return self.push(ring, slot) };
-        if matches!(op, Op::Write(_)) {
+        if matches!(op, FileOp::Write(_)) {
             // A flush of buffered writes could take the error that the journal's own flush must report.
             demand.is_divisible = self.journal.direct;
             // This shard's small appends wait for the write, and the shard lets only a window of bulk into its journal.
             if self.scheduler.is_hurried(self.now) {
                 ticket.is_slice = demand.is_divisible && self.scheduler.is_another_hurried(self.now);
                 let bytes_max = if ticket.is_slice { self.scheduler.window_bytes() } else { usize::MAX };
-                ticket.grant = Some(self.scheduler.take(Lane::Writes, demand.bytes.min(bytes_max)));
+                ticket.grant = Some(self.scheduler.take(IoDirection::Writes, demand.bytes.min(bytes_max)));
                 return self.push(ring, slot);
             }
         }
@@ -108,15 +108,15 @@ impl Files {
         let ticket = &mut self.tickets[slot as usize];
         let is_written = std::mem::take(&mut ticket.is_slice) && result > 0 && !self.stopping;
         match self.ops[slot as usize].as_ref().expect("the caller has put it back") {
-            Op::Write(write) if write.flushing && outcome.is_none() => self.counters.syncs += 1,
+            FileOp::Write(write) if write.flushing && outcome.is_none() => self.counters.syncs += 1,
             op if is_written => {
                 ticket.flushing = Some(outcome);
-                if let Op::File(job) = op {
+                if let FileOp::File(job) = op {
                     self.partitions.slice_flushes.push(job.file);
                 }
             }
             op => {
-                if let (Op::Write(write), Some(began)) = (op, ticket.timed)
+                if let (FileOp::Write(write), Some(began)) = (op, ticket.timed)
                     && write.flushing
                     && write.len <= SMALL_BYTES
                     && self.scheduler.is_clear(self.now)
@@ -140,52 +140,52 @@ impl Files {
     /// Handles the flush of a slice. Returns the operation's outcome, or `None` if it has further steps.
     pub(super) fn on_slice_flushed(
         &mut self,
-        op: &mut Op,
+        op: &mut FileOp,
         result: i32,
         outcome: Option<Result<(), DiskError>>,
     ) -> Option<Result<(), DiskError>> {
         // Earlier bytes of the file may be lost too, so this must not pass for a full disk, which is tried again.
         let failure = (result < 0).then_some(DiskError::Io(-result));
         match op {
-            Op::File(job) => self.partitions.on_slice_flushed(job.file, failure),
-            Op::Prepare(prepare) if result < 0 => return prepare.on_result(result),
+            FileOp::File(job) => self.partitions.on_slice_flushed(job.file, failure),
+            FileOp::Prepare(prepare) if result < 0 => return prepare.on_result(result),
             _ => {}
         }
         failure.map(Err).or(outcome)
     }
 }
 
-impl Op {
+impl FileOp {
     /// Returns what the next step asks of the disk, or `None` if it does not wait.
-    fn demand(&self) -> Option<Demand> {
+    fn demand(&self) -> Option<IoDemand> {
         let class = match self {
-            Self::Write(_) => Class::Bulk,
-            Self::Prepare(_) => Class::Background,
+            Self::Write(_) => IoClass::Bulk,
+            Self::Prepare(_) => IoClass::Background,
             Self::File(job) => match job.op.purpose() {
-                Purpose::Consumer => Class::Awaited,
-                Purpose::Replica => Class::CatchUp,
-                Purpose::Background => Class::Upkeep,
-                Purpose::Check => Class::Background,
+                DiskPurpose::Consumer => IoClass::Awaited,
+                DiskPurpose::Replica => IoClass::CatchUp,
+                DiskPurpose::Background => IoClass::Upkeep,
+                DiskPurpose::Check => IoClass::Background,
             },
-            Self::Dir(job) if job.shrinks() => Class::Freeing,
-            _ => Class::Upkeep,
+            Self::Dir(job) if job.shrinks() => IoClass::Freeing,
+            _ => IoClass::Upkeep,
         };
-        let whole = |lane, bytes| Some(Demand { lane, class, bytes, is_divisible: false });
+        let whole = |lane, bytes| Some(IoDemand { lane, class, bytes, is_divisible: false });
         let bytes = match self {
             Self::Write(write) if write.len > SMALL_BYTES => write.unwritten(),
             Self::Prepare(prepare) => prepare.unwritten(),
             Self::File(job) => match (job.unread(), job.unwritten()) {
                 (_, Some(bytes)) if bytes > SMALL_BYTES => bytes,
-                (Some(bytes), _) if bytes > SMALL_BYTES => return whole(Lane::Reads, bytes),
-                _ if job.flushes() => return whole(Lane::Writes, SMALL_BYTES),
+                (Some(bytes), _) if bytes > SMALL_BYTES => return whole(IoDirection::Reads, bytes),
+                _ if job.flushes() => return whole(IoDirection::Writes, SMALL_BYTES),
                 _ => return None,
             },
             Self::Dir(job) if job.shrinks() => usize::MAX,
-            Self::WriteBack(back) => return whole(Lane::Writes, back.len as usize),
-            _ if self.is_slow() => return whole(Lane::Writes, SMALL_BYTES),
+            Self::WriteBack(back) => return whole(IoDirection::Writes, back.len as usize),
+            _ if self.is_slow() => return whole(IoDirection::Writes, SMALL_BYTES),
             _ => return None,
         };
-        (bytes > 0).then_some(Demand { lane: Lane::Writes, class, bytes, is_divisible: true })
+        (bytes > 0).then_some(IoDemand { lane: IoDirection::Writes, class, bytes, is_divisible: true })
     }
 
     /// Returns the file that a slice was written to.

@@ -20,7 +20,7 @@ use std::{fs, io};
 use rustix::fs::{Mode, OFlags};
 
 use super::Fd;
-use super::uncached::Uncached;
+use super::uncached::DontCacheSupport;
 use crate::ids::{Map, PartitionId};
 use crate::log::disk::{DiskError, FileName, FolderName};
 use crate::reactor::lifecycle::StartError;
@@ -31,11 +31,11 @@ use crate::reactor::lifecycle::StartError;
 /// - A sync after writing 64 MiB took 1-5 ms with early writeback and 360-400 ms without.
 const WRITE_BACK_BYTES: u64 = 1024 * 1024;
 
-pub(in crate::reactor::uring) struct Partitions {
+pub(in crate::reactor::uring) struct PartitionsDir {
     pub path: PathBuf,
     pub dir: OwnedFd,
-    pub uncached: Uncached,
-    open: Map<FileName, Open>,
+    pub uncached: DontCacheSupport,
+    open: Map<FileName, OpenFile>,
     /// Open files that may be closed without a flush, ordered by their last use.
     clean: BTreeMap<u64, FileName>,
     /// Open files that must be flushed before they may be closed, ordered by their last use.
@@ -56,7 +56,7 @@ pub(in crate::reactor::uring) struct Partitions {
     pub closing: Vec<Fd>,
 }
 
-struct Open {
+struct OpenFile {
     fd: Fd,
     last_use: u64,
     /// The number of changes to the file since it was opened.
@@ -74,7 +74,7 @@ struct Open {
 }
 
 /// A flush of an open file. `changes` is the file's modification count when the flush began.
-pub(super) struct Flush {
+pub(super) struct FileFlush {
     pub file: FileName,
     pub fd: Fd,
     changes: u64,
@@ -87,7 +87,7 @@ pub(super) struct WriteBack {
     pub len: u32,
 }
 
-impl Partitions {
+impl PartitionsDir {
     /// Opens the directory, creating it if it is missing. Whenever more than `open_max` files are open, the cache
     /// closes unused ones.
     ///
@@ -102,7 +102,7 @@ impl Partitions {
         Ok(Self {
             path: std::path::absolute(path).map_err(failed)?,
             dir,
-            uncached: Uncached::default(),
+            uncached: DontCacheSupport::default(),
             open: Map::default(),
             clean: BTreeMap::new(),
             dirty: BTreeMap::new(),
@@ -128,7 +128,7 @@ impl Partitions {
     }
 
     /// Applies `change` to the cache entry of `file`, and updates the `clean` and `dirty` eviction lists to match.
-    fn update<R>(&mut self, file: FileName, change: impl FnOnce(&mut Open) -> R) -> Option<R> {
+    fn update<R>(&mut self, file: FileName, change: impl FnOnce(&mut OpenFile) -> R) -> Option<R> {
         let open = self.open.get_mut(&file)?;
         self.clean.remove(&open.last_use);
         self.dirty.remove(&open.last_use);
@@ -149,7 +149,7 @@ impl Partitions {
             return open;
         }
         self.close_unused(self.open_max.saturating_sub(1));
-        let open = Open {
+        let open = OpenFile {
             fd: Rc::clone(&fd),
             last_use: 0,
             changes: 0,
@@ -201,7 +201,7 @@ impl Partitions {
 
     /// If too many files are open, or fewer than `wanted` are leaving, picks a dirty file to evict and returns the flush
     /// to run before that file is closed.
-    pub(super) fn next_leaving(&mut self, wanted: usize) -> Option<Flush> {
+    pub(super) fn next_leaving(&mut self, wanted: usize) -> Option<FileFlush> {
         if self.open.len() - self.leaving <= self.open_max && self.leaving >= wanted {
             return None;
         }
@@ -213,9 +213,9 @@ impl Partitions {
 
     /// Prepares a flush for the caller to run. The flush covers all changes made to the file so far. Returns `None` if
     /// the file is not open.
-    pub(super) fn flush(&self, file: FileName) -> Option<Flush> {
+    pub(super) fn flush(&self, file: FileName) -> Option<FileFlush> {
         let open = self.open.get(&file)?;
-        Some(Flush { file, fd: Rc::clone(&open.fd), changes: open.changes })
+        Some(FileFlush { file, fd: Rc::clone(&open.fd), changes: open.changes })
     }
 
     /// Handles the completion of a flush that the log requested, and returns the result to report.
@@ -227,7 +227,7 @@ impl Partitions {
     ///   flush again.
     pub(super) fn flushed(
         &mut self,
-        flush: &Flush,
+        flush: &FileFlush,
         result: Result<(), DiskError>,
     ) -> Option<Result<(), DiskError>> {
         if !self.is_of(flush) {
@@ -248,7 +248,7 @@ impl Partitions {
 
     /// Records the result of a flush that was started so that the file can be closed. Then closes unused files if too
     /// many are open.
-    pub(super) fn left(&mut self, flush: Flush, result: Result<(), DiskError>) {
+    pub(super) fn left(&mut self, flush: FileFlush, result: Result<(), DiskError>) {
         if self.is_of(&flush) {
             self.leaving -= 1;
             self.update(flush.file, |open| {
@@ -276,7 +276,7 @@ impl Partitions {
     }
 
     /// Whether the flushed file is still open under the same descriptor.
-    fn is_of(&self, flush: &Flush) -> bool {
+    fn is_of(&self, flush: &FileFlush) -> bool {
         self.open.get(&flush.file).is_some_and(|open| Rc::ptr_eq(&open.fd, &flush.fd))
     }
 
@@ -348,8 +348,8 @@ mod tests {
     }
 
     /// Returns a cache with three dirty open files and a limit of two.
-    fn full() -> Partitions {
-        let mut partitions = Partitions::open(&std::env::temp_dir(), 2).unwrap();
+    fn full() -> PartitionsDir {
+        let mut partitions = PartitionsDir::open(&std::env::temp_dir(), 2).unwrap();
         for base in 0..3 {
             partitions.opened(file(base), no_file());
             partitions.changed(file(base));

@@ -15,7 +15,7 @@ use rustix::fs::OFlags;
 
 use super::super::buffers::AlignedBuf;
 use super::super::ring::{FileCall, PathAt, is_transient};
-use super::journal::Journal;
+use super::journal::JournalDir;
 use super::{TEMPORARY, checked};
 use crate::log::disk::{DiskError, FileNo, OpNo, SECTOR};
 use crate::refusals::Feature;
@@ -29,13 +29,13 @@ const BULK_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// A shared buffer of zeros for filling new journal files. It is allocated only while a file is being prepared.
 #[derive(Default)]
-pub(super) struct Zeros {
+pub(super) struct ZeroBuffer {
     buffer: Weak<AlignedBuf>,
     /// The bulk that the journal has written since the last file was begun.
     bulk_bytes: usize,
 }
 
-impl Zeros {
+impl ZeroBuffer {
     pub fn get(&mut self) -> Rc<AlignedBuf> {
         self.bulk_bytes = 0;
         self.buffer.upgrade().unwrap_or_else(|| {
@@ -55,7 +55,7 @@ impl Zeros {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Step {
+enum PrepareStep {
     Open,
     Allocate,
     Zero {
@@ -68,7 +68,7 @@ enum Step {
     Unlink(DiskError),
 }
 
-pub(super) struct Prepare {
+pub(super) struct PrepareJob {
     pub op: OpNo,
     file: FileNo,
     size: u64,
@@ -77,13 +77,13 @@ pub(super) struct Prepare {
     name: CString,
     /// The buffer of zeros, or `None` if the file's blocks are to be allocated but not zero-filled.
     zeros: Option<Rc<AlignedBuf>>,
-    step: Step,
+    step: PrepareStep,
     is_allocated: bool,
     /// Whether the remaining zeros may be left out.
     pub is_needed_soon: bool,
 }
 
-impl Prepare {
+impl PrepareJob {
     pub fn new(op: OpNo, file: FileNo, size: u64, zeros: Option<Rc<AlignedBuf>>) -> Self {
         assert!(size > 0 && size.is_multiple_of(SECTOR as u64), "a journal file is whole sectors");
         let c_string = |s: String| CString::new(s).expect("file names hold no zero byte");
@@ -95,7 +95,7 @@ impl Prepare {
             temporary: c_string(format!("{file}.{TEMPORARY}")),
             name: c_string(file.to_string()),
             zeros,
-            step: Step::Open,
+            step: PrepareStep::Open,
             is_allocated: false,
             is_needed_soon: false,
         }
@@ -103,12 +103,16 @@ impl Prepare {
 
     /// Whether the current step is a write.
     pub fn writes(&self) -> bool {
-        matches!(self.step, Step::Zero { .. })
+        matches!(self.step, PrepareStep::Zero { .. })
     }
 
     /// Returns how many zeros the current step may write.
     pub fn unwritten(&self) -> usize {
-        if let Step::Zero { done } = self.step { (self.size - done).min(PIECE as u64) as usize } else { 0 }
+        if let PrepareStep::Zero { done } = self.step {
+            (self.size - done).min(PIECE as u64) as usize
+        } else {
+            0
+        }
     }
 
     pub fn raw_fd(&self) -> RawFd {
@@ -116,24 +120,24 @@ impl Prepare {
     }
 
     /// Returns the call of the current step. The operation points only to memory that `self` keeps alive.
-    pub fn call(&mut self, journal: &Journal, bytes_max: usize) -> FileCall {
+    pub fn call(&mut self, journal: &JournalDir, bytes_max: usize) -> FileCall {
         let (dir, fd) = (journal.dir.as_raw_fd(), self.raw_fd());
         let temporary = PathAt::new(dir, &self.temporary);
         match self.step {
-            Step::Open => FileCall::Open(temporary, journal.flags() | OFlags::CREATE | OFlags::TRUNC),
-            Step::Allocate => {
+            PrepareStep::Open => FileCall::Open(temporary, journal.flags() | OFlags::CREATE | OFlags::TRUNC),
+            PrepareStep::Allocate => {
                 FileCall::Fallocate { fd, len: self.size, mode: Feature::Fallocate.spoiler().cast_signed() }
             }
-            Step::Zero { done } => {
+            PrepareStep::Zero { done } => {
                 let len = u32::try_from(self.unwritten().min(bytes_max)).expect("a piece is 1 MiB");
                 // A file system that cannot allocate gets zeros in any case.
                 let zeros = self.zeros.get_or_insert_with(|| Rc::new(AlignedBuf::zeroed(PIECE)));
                 FileCall::Write { fd, from: zeros.as_ptr(), len, position: done }
             }
-            Step::Flush => FileCall::Fsync(fd),
-            Step::Rename => FileCall::Rename { from: temporary, to: PathAt::new(dir, &self.name) },
-            Step::FlushDir => FileCall::Fsync(dir),
-            Step::Unlink(_) => FileCall::Unlink(temporary),
+            PrepareStep::Flush => FileCall::Fsync(fd),
+            PrepareStep::Rename => FileCall::Rename { from: temporary, to: PathAt::new(dir, &self.name) },
+            PrepareStep::FlushDir => FileCall::Fsync(dir),
+            PrepareStep::Unlink(_) => FileCall::Unlink(temporary),
         }
     }
 
@@ -145,32 +149,32 @@ impl Prepare {
         }
         match (self.step, checked(result)) {
             // Whether the file could be removed does not matter: the first failure is reported.
-            (Step::Unlink(error), _) => return Some(Err(error)),
-            (Step::Open, Ok(_)) => {
+            (PrepareStep::Unlink(error), _) => return Some(Err(error)),
+            (PrepareStep::Open, Ok(_)) => {
                 // SAFETY: the kernel opened the descriptor for us just now, and nobody else knows its number.
                 self.fd = Some(unsafe { OwnedFd::from_raw_fd(result) });
-                self.step = Step::Allocate;
+                self.step = PrepareStep::Allocate;
             }
-            (Step::Open, Err(error)) => return Some(Err(error)),
-            (Step::Allocate, Ok(_)) if self.zeros.is_none() => self.step = Step::Flush,
-            (Step::Allocate, Ok(_) | Err(DiskError::Io(libc::EOPNOTSUPP))) => {
+            (PrepareStep::Open, Err(error)) => return Some(Err(error)),
+            (PrepareStep::Allocate, Ok(_)) if self.zeros.is_none() => self.step = PrepareStep::Flush,
+            (PrepareStep::Allocate, Ok(_) | Err(DiskError::Io(libc::EOPNOTSUPP))) => {
                 self.is_allocated = result >= 0;
-                self.step = Step::Zero { done: 0 }
+                self.step = PrepareStep::Zero { done: 0 }
             }
-            (Step::Zero { .. }, Ok(0)) => self.step = Step::Unlink(DiskError::Io(libc::EIO)),
-            (Step::Zero { done }, Ok(n)) => {
+            (PrepareStep::Zero { .. }, Ok(0)) => self.step = PrepareStep::Unlink(DiskError::Io(libc::EIO)),
+            (PrepareStep::Zero { done }, Ok(n)) => {
                 let done = done + n as u64;
                 // Direct I/O can continue only at the start of a sector.
                 let whole = done - done % SECTOR as u64;
                 let is_done = done >= self.size || (self.is_allocated && self.is_needed_soon);
-                self.step = if is_done { Step::Flush } else { Step::Zero { done: whole } };
+                self.step = if is_done { PrepareStep::Flush } else { PrepareStep::Zero { done: whole } };
             }
-            (Step::Flush, Ok(_)) => self.step = Step::Rename,
-            (Step::Rename, Ok(_)) => self.step = Step::FlushDir,
-            (Step::FlushDir, Ok(_)) => return Some(Ok(())),
+            (PrepareStep::Flush, Ok(_)) => self.step = PrepareStep::Rename,
+            (PrepareStep::Rename, Ok(_)) => self.step = PrepareStep::FlushDir,
+            (PrepareStep::FlushDir, Ok(_)) => return Some(Ok(())),
             // The file has its final name, but the name may not be durable, so this is reported as a failure.
-            (Step::FlushDir, Err(error)) => return Some(Err(error)),
-            (_, Err(error)) => self.step = Step::Unlink(error),
+            (PrepareStep::FlushDir, Err(error)) => return Some(Err(error)),
+            (_, Err(error)) => self.step = PrepareStep::Unlink(error),
         }
         None
     }

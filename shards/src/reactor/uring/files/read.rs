@@ -1,7 +1,7 @@
 //! Reads a byte range from a file. Each read fetches whole sectors into a private buffer, and returns only the
 //! requested bytes.
 //!
-//! The [`Purpose`] of a read decides how it uses the page cache:
+//! The [`DiskPurpose`] of a read decides how it uses the page cache:
 //!
 //! | purpose | takes from the cache | adds to it |
 //! |---|---|---|
@@ -15,14 +15,14 @@ use std::os::fd::RawFd;
 use bytes::Bytes;
 
 use super::super::ring::{FileCall, is_transient};
-use super::spare::Buffer;
-use super::uncached::{LARGE_BYTES_MIN, Uncached};
+use super::spare::ReadBuffer;
+use super::uncached::{DontCacheSupport, LARGE_BYTES_MIN};
 use super::{TRANSFER_MAX, checked};
-use crate::log::disk::{DiskError, OpNo, Purpose, SECTOR};
+use crate::log::disk::{DiskError, DiskPurpose, OpNo, SECTOR};
 
-pub(super) struct Read {
+pub(super) struct FileRead {
     pub op: OpNo,
-    buffer: Buffer,
+    buffer: ReadBuffer,
     /// The number of bytes to read. It is a multiple of the sector size. The buffer may be longer.
     room: usize,
     /// The file position of the buffer's first byte: the requested position, rounded down to a sector boundary.
@@ -31,33 +31,33 @@ pub(super) struct Read {
     /// The position in the buffer at which the `len` requested bytes begin.
     skip: usize,
     len: usize,
-    uncached: Uncached,
+    uncached: DontCacheSupport,
     /// The `RWF_*` flags of the most recently submitted read.
     flags: i32,
 }
 
-impl Read {
-    pub fn new(op: OpNo, position: u64, len: usize, uncached: &Uncached) -> Self {
+impl FileRead {
+    pub fn new(op: OpNo, position: u64, len: usize, uncached: &DontCacheSupport) -> Self {
         assert!(len <= TRANSFER_MAX, "a read is at most TRANSFER_MAX");
         let skip = (position % SECTOR as u64) as usize;
         let room = (skip + len).next_multiple_of(SECTOR);
         let position = position - skip as u64;
         let uncached = uncached.clone();
-        Self { op, buffer: Buffer::new(room), room, position, done: 0, skip, len, uncached, flags: 0 }
+        Self { op, buffer: ReadBuffer::new(room), room, position, done: 0, skip, len, uncached, flags: 0 }
     }
 
     /// Whether the read must bypass the page cache, if its file is a segment.
     pub fn is_direct(&self) -> bool {
         match self.op.purpose() {
-            Purpose::Check => true,
-            Purpose::Background => self.room >= LARGE_BYTES_MIN,
-            Purpose::Replica | Purpose::Consumer => false,
+            DiskPurpose::Check => true,
+            DiskPurpose::Background => self.room >= LARGE_BYTES_MIN,
+            DiskPurpose::Replica | DiskPurpose::Consumer => false,
         }
     }
 
     /// Whether the read leaves nothing in the page cache, so that the kernel must not read ahead for it.
     pub fn is_uncached(&self) -> bool {
-        self.is_direct() || (self.op.purpose() == Purpose::Replica && self.room >= LARGE_BYTES_MIN)
+        self.is_direct() || (self.op.purpose() == DiskPurpose::Replica && self.room >= LARGE_BYTES_MIN)
     }
 
     pub fn unread(&self) -> usize {
@@ -67,7 +67,8 @@ impl Read {
     pub fn call(&mut self, fd: RawFd) -> FileCall {
         let start = self.buffer.as_ptr().wrapping_add(self.done);
         let len = u32::try_from(self.room - self.done).expect("a read is at most TRANSFER_MAX");
-        self.flags = if self.op.purpose() == Purpose::Consumer { 0 } else { self.uncached.flags(self.room) };
+        self.flags =
+            if self.op.purpose() == DiskPurpose::Consumer { 0 } else { self.uncached.flags(self.room) };
         FileCall::Read { fd, into: start, len, position: self.position + self.done as u64, flags: self.flags }
     }
 
@@ -102,12 +103,12 @@ mod tests {
 
     #[test]
     fn a_read_ends_at_the_end_of_the_file() {
-        let mut r = Read::new(OpNo(1), 5000, 10_000, &Uncached::default());
+        let mut r = FileRead::new(OpNo(1), 5000, 10_000, &DontCacheSupport::default());
         assert_eq!((r.position, r.skip, r.room), (4096, 904, 3 * SECTOR));
         assert_eq!(r.on_result(4096), None);
         assert_eq!(r.on_result(100), Some(Ok(())));
         assert_eq!(r.into_bytes().len(), 4196 - 904);
-        let mut r = Read::new(OpNo(1), 5000, 10, &Uncached::default());
+        let mut r = FileRead::new(OpNo(1), 5000, 10, &DontCacheSupport::default());
         assert_eq!(r.on_result(0), Some(Ok(())));
         assert!(r.into_bytes().is_empty());
     }

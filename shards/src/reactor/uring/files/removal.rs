@@ -16,7 +16,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::super::ring::Blocking;
+use super::super::ring::BlockingWork;
 
 /// A step frees this many windows of the disk scheduler, since a disk discards faster than it writes.
 const STEP_WINDOWS: u64 = 4;
@@ -31,7 +31,7 @@ const PAUSES_MS: [u64; 4] = [0, 1, 4, 16];
 const F_SETSIG: i32 = 10;
 
 #[derive(Default)]
-pub(super) struct Removal {
+pub(super) struct FileRemoval {
     unlisted: Option<PathBuf>,
     files: Vec<PathBuf>,
     folder: Option<PathBuf>,
@@ -42,7 +42,7 @@ pub(super) struct Removal {
     pub window_bytes: u64,
 }
 
-impl Removal {
+impl FileRemoval {
     pub fn of_file(path: PathBuf) -> Self {
         Self { files: vec![path], ..Self::default() }
     }
@@ -61,7 +61,7 @@ impl Removal {
     }
 }
 
-impl Blocking for Removal {
+impl BlockingWork for FileRemoval {
     fn run(&mut self) -> io::Result<()> {
         if let Some((file, len)) = self.orphan.take() {
             let step = (STEP_WINDOWS * self.window_bytes)
@@ -133,7 +133,7 @@ mod tests {
     const LEN: u64 = 8 * STEP_BYTES_MIN;
 
     /// Returns the lengths that large files had between the steps.
-    fn finish(mut removal: Removal) -> Vec<u64> {
+    fn finish(mut removal: FileRemoval) -> Vec<u64> {
         let mut lens = Vec::new();
         removal.window_bytes = LEN / 4 / STEP_WINDOWS;
         while removal.shrinks() || !removal.are_names_gone() {
@@ -156,13 +156,13 @@ mod tests {
         std::os::unix::fs::symlink(&other, &pointer).unwrap();
         let reader = File::open(&read).unwrap();
         for path in [linked, read, pointer] {
-            assert!(finish(Removal::of_file(path.clone())).is_empty() && !path.exists());
+            assert!(finish(FileRemoval::of_file(path.clone())).is_empty() && !path.exists());
         }
         assert_eq!([other.metadata().unwrap().len(), reader.metadata().unwrap().len()], [LEN; 2]);
 
         let has_leases = has_no_reader(&reader);
         let expected = if has_leases { vec![LEN, LEN / 4 * 3, LEN / 2, LEN / 4] } else { Vec::new() };
-        assert_eq!(finish(Removal::of_folder(folder.clone())), expected);
-        assert!(!folder.exists() && finish(Removal::of_folder(folder)).is_empty());
+        assert_eq!(finish(FileRemoval::of_folder(folder.clone())), expected);
+        assert!(!folder.exists() && finish(FileRemoval::of_folder(folder)).is_empty());
     }
 }

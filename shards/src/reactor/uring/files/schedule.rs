@@ -33,7 +33,7 @@ const HURRY_STEP: Duration = Duration::from_millis(100);
 
 /// Who waits for an operation, from the most urgent to the least. Small reads and writes come before them all.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Class {
+pub(super) enum IoClass {
     /// A read for a consumer.
     Awaited,
     /// A large write to the journal.
@@ -53,34 +53,34 @@ const PATIENCE: [u32; 6] = [0, 0, 2, 3, 3, 16];
 
 /// Reads have a window of their own, since most come from the page cache and no flush has to cover them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Lane {
+pub(super) enum IoDirection {
     Reads,
     Writes,
 }
 
 /// What the shards on one device share. Times are in nanoseconds.
 #[derive(Debug)]
-pub(crate) struct Device {
+pub(crate) struct SharedDevice {
     hurried_until: AtomicU64,
     window_bytes: AtomicUsize,
     target: AtomicU64,
     in_flight: [AtomicUsize; 2],
-    shards: Box<[Member]>,
+    shards: Box<[DeviceShard]>,
 }
 
 #[derive(Debug)]
 #[repr(align(64))]
-struct Member {
+struct DeviceShard {
     hurried_until: AtomicU64,
     /// The earliest deadline in each direction, or `u64::MAX`, and when the shard last looked at its queues.
     deadlines: [AtomicU64; 2],
     looked: AtomicU64,
 }
 
-impl Device {
+impl SharedDevice {
     /// `shards` is the number of all shards of the node, also those on other devices.
     pub fn new(shards: usize) -> Self {
-        let member = |_| Member {
+        let member = |_| DeviceShard {
             hurried_until: 0.into(),
             deadlines: [u64::MAX.into(), u64::MAX.into()],
             looked: 0.into(),
@@ -101,36 +101,36 @@ fn nanos(time: Duration) -> u64 {
 
 /// What the next step of an operation asks of the disk.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Demand {
-    pub lane: Lane,
-    pub class: Class,
+pub(super) struct IoDemand {
+    pub lane: IoDirection,
+    pub class: IoClass,
     pub bytes: usize,
     /// Whether the step can be cut down to a window.
     pub is_divisible: bool,
 }
 
-/// A part of the window. It must be given back with [`Scheduler::release`].
+/// A part of the window. It must be given back with [`DiskScheduler::release`].
 #[derive(Debug)]
-pub(super) struct Grant {
+pub(super) struct IoGrant {
     pub bytes: usize,
-    lane: Lane,
+    lane: IoDirection,
     /// When the step began, if its duration shows whether the window has the right size.
     timed: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
-struct Queue {
-    steps: VecDeque<(u32, Demand)>,
+struct IoClassQueue {
+    steps: VecDeque<(u32, IoDemand)>,
     /// The deadline of the first step.
     deadline: Instant,
 }
 
 /// One shard's queues.
 #[derive(Debug)]
-pub(super) struct Scheduler {
-    device: Arc<Device>,
+pub(super) struct DiskScheduler {
+    device: Arc<SharedDevice>,
     shard: usize,
-    queues: [[Queue; PATIENCE.len()]; 2],
+    queues: [[IoClassQueue; PATIENCE.len()]; 2],
     queued: usize,
     hurried_until: Instant,
     is_window_fixed: bool,
@@ -140,8 +140,8 @@ pub(super) struct Scheduler {
     pub to_wake: Vec<usize>,
 }
 
-impl Scheduler {
-    pub fn new(device: Arc<Device>, shard: usize) -> Self {
+impl DiskScheduler {
+    pub fn new(device: Arc<SharedDevice>, shard: usize) -> Self {
         Self {
             device,
             shard,
@@ -183,13 +183,13 @@ impl Scheduler {
         self.others().any(|(_, other)| now.as_nanos() < other.hurried_until.load(Relaxed))
     }
 
-    fn others(&self) -> impl Iterator<Item = (usize, &Member)> {
+    fn others(&self) -> impl Iterator<Item = (usize, &DeviceShard)> {
         self.device.shards.iter().enumerate().filter(|(shard, _)| *shard != self.shard)
     }
 
     /// Whether the device is scheduled and has no large write in flight.
     pub fn is_clear(&self, now: Instant) -> bool {
-        self.is_any_hurried(now) && self.device.in_flight[Lane::Writes as usize].load(Relaxed) == 0
+        self.is_any_hurried(now) && self.device.in_flight[IoDirection::Writes as usize].load(Relaxed) == 0
     }
 
     /// Learns how near the disk is from a small durable write that began while the device was clear. One that waited
@@ -207,7 +207,7 @@ impl Scheduler {
     }
 
     /// Queues the next step of the operation in `slot`.
-    pub fn push(&mut self, now: Instant, slot: u32, demand: Demand) {
+    pub fn push(&mut self, now: Instant, slot: u32, demand: IoDemand) {
         let class = demand.class as usize;
         let deadline = self.deadline(now, class);
         let queue = &mut self.queues[demand.lane as usize][class];
@@ -219,21 +219,21 @@ impl Scheduler {
     }
 
     /// Counts a step that cannot wait, so that others do.
-    pub fn take(&mut self, lane: Lane, bytes: usize) -> Grant {
+    pub fn take(&mut self, lane: IoDirection, bytes: usize) -> IoGrant {
         self.device.in_flight[lane as usize].fetch_add(bytes, Relaxed);
-        Grant { bytes, lane, timed: None }
+        IoGrant { bytes, lane, timed: None }
     }
 
     /// Returns an operation that may go on now. It has no grant if no shard on the device is urgent any more.
-    pub fn pop(&mut self, now: Instant) -> Option<(u32, Option<Grant>)> {
+    pub fn pop(&mut self, now: Instant) -> Option<(u32, Option<IoGrant>)> {
         if self.queued == 0 {
             return None;
         }
         self.device.shards[self.shard].looked.store(now.as_nanos(), Relaxed);
-        self.pop_from(now, Lane::Reads).or_else(|| self.pop_from(now, Lane::Writes))
+        self.pop_from(now, IoDirection::Reads).or_else(|| self.pop_from(now, IoDirection::Writes))
     }
 
-    fn pop_from(&mut self, now: Instant, lane: Lane) -> Option<(u32, Option<Grant>)> {
+    fn pop_from(&mut self, now: Instant, lane: IoDirection) -> Option<(u32, Option<IoGrant>)> {
         let (deadline, class) = self.announce(lane)?;
         let (slot, demand) = self.queues[lane as usize][class].steps[0];
         let mut grant = None;
@@ -245,9 +245,9 @@ impl Scheduler {
             let bytes = if demand.is_divisible { demand.bytes.min(window) } else { demand.bytes };
             let add = |taken| (taken == 0 || taken + bytes <= window).then_some(taken + bytes);
             let before = self.device.in_flight[lane as usize].fetch_update(Relaxed, Relaxed, add).ok()?;
-            let is_write = demand.is_divisible && demand.class != Class::Freeing;
+            let is_write = demand.is_divisible && demand.class != IoClass::Freeing;
             let is_telling = is_write && before + bytes >= window / 2 && !self.is_window_fixed;
-            grant = Some(Grant { bytes, lane, timed: is_telling.then_some(now) });
+            grant = Some(IoGrant { bytes, lane, timed: is_telling.then_some(now) });
         }
         let next = self.deadline(now, class);
         let queue = &mut self.queues[lane as usize][class];
@@ -262,7 +262,7 @@ impl Scheduler {
     }
 
     /// Publishes the earliest deadline in `lane`, and returns it with its class.
-    fn announce(&self, lane: Lane) -> Option<(Instant, usize)> {
+    fn announce(&self, lane: IoDirection) -> Option<(Instant, usize)> {
         let waiting = self.queues[lane as usize].iter().zip(0..).filter(|(queue, _)| !queue.steps.is_empty());
         let first = waiting.map(|(queue, class)| (queue.deadline, class)).min();
         let deadline = first.map_or(u64::MAX, |(deadline, _)| deadline.as_nanos());
@@ -271,19 +271,19 @@ impl Scheduler {
     }
 
     /// Returns the earliest deadline of the other shards, and whose it is.
-    fn next_of_others(&self, now: Instant, lane: Lane) -> Option<(u64, usize)> {
+    fn next_of_others(&self, now: Instant, lane: IoDirection) -> Option<(u64, usize)> {
         let present =
             self.others().filter(|(_, other)| now.as_nanos() < other.looked.load(Relaxed) + nanos(ABSENT));
         let deadlines = present.map(|(shard, other)| (other.deadlines[lane as usize].load(Relaxed), shard));
         deadlines.filter(|(deadline, _)| *deadline != u64::MAX).min()
     }
 
-    fn wake_next(&mut self, now: Instant, lane: Lane) {
+    fn wake_next(&mut self, now: Instant, lane: IoDirection) {
         let next = self.next_of_others(now, lane);
         self.to_wake.extend(next.map(|(_, shard)| shard));
     }
 
-    pub fn release(&mut self, now: Instant, grant: &Grant) {
+    pub fn release(&mut self, now: Instant, grant: &IoGrant) {
         self.device.in_flight[grant.lane as usize].fetch_sub(grant.bytes, Relaxed);
         if let Some(began) = grant.timed {
             let (window, is_slow) =
@@ -305,8 +305,8 @@ impl Scheduler {
         let queues = self.queues.iter_mut().flatten();
         let slots = queues.flat_map(|queue| queue.steps.drain(..)).map(|(slot, _)| slot).collect();
         self.queued = 0;
-        self.announce(Lane::Reads);
-        self.announce(Lane::Writes);
+        self.announce(IoDirection::Reads);
+        self.announce(IoDirection::Writes);
         slots
     }
 }
@@ -318,17 +318,17 @@ mod tests {
     const MIB: usize = 1 << 20;
     const START: Instant = Instant::from_nanos(1_000_000_000);
 
-    fn shards(count: usize) -> Vec<Scheduler> {
-        let device = Arc::new(Device::new(count));
-        (0..count).map(|shard| Scheduler::new(Arc::clone(&device), shard)).collect()
+    fn shards(count: usize) -> Vec<DiskScheduler> {
+        let device = Arc::new(SharedDevice::new(count));
+        (0..count).map(|shard| DiskScheduler::new(Arc::clone(&device), shard)).collect()
     }
 
-    fn write(class: Class) -> Demand {
-        Demand { lane: Lane::Writes, class, bytes: 64 * MIB, is_divisible: true }
+    fn write(class: IoClass) -> IoDemand {
+        IoDemand { lane: IoDirection::Writes, class, bytes: 64 * MIB, is_divisible: true }
     }
 
     /// Runs one endless write on each shard, on a disk that takes `took` for a step. Returns the steps of each shard.
-    fn run(shards: &mut [Scheduler], classes: &[Class], took: impl Fn(usize) -> Duration) -> Vec<u32> {
+    fn run(shards: &mut [DiskScheduler], classes: &[IoClass], took: impl Fn(usize) -> Duration) -> Vec<u32> {
         let (mut now, mut steps) = (START, vec![0; shards.len()]);
         shards[0].hurry(now + Duration::from_secs(3600));
         for (shard, class) in shards.iter_mut().zip(classes) {
@@ -336,7 +336,7 @@ mod tests {
         }
         for _ in 0..1000 {
             let granted = shards.iter_mut().zip(0..).filter_map(|(shard, at)| Some((at, shard.pop(now)?.1?)));
-            let granted: Vec<(usize, Grant)> = granted.collect();
+            let granted: Vec<(usize, IoGrant)> = granted.collect();
             assert!(granted.len() <= 1, "one window is in flight");
             let Some((at, grant)) = granted.first() else { continue };
             now = now + took(grant.bytes);
@@ -351,7 +351,7 @@ mod tests {
     fn without_small_durable_appends_nothing_waits() {
         let mut shard = shards(1).remove(0);
         shard.hurry(START + Duration::from_secs(1));
-        (0..3).for_each(|slot| shard.push(START, slot, write(Class::Background)));
+        (0..3).for_each(|slot| shard.push(START, slot, write(IoClass::Background)));
         assert_eq!(shard.pop(START).unwrap().1.unwrap().bytes, DISK_WINDOW_BYTES);
         assert!(shard.pop(START).is_none() && shard.due(START).is_some());
         let later = START + Duration::from_secs(1);
@@ -361,7 +361,7 @@ mod tests {
 
     #[test]
     fn classes_share_the_disk_across_shards_and_none_starves() {
-        let classes = [Class::Background, Class::Upkeep, Class::Bulk, Class::Bulk];
+        let classes = [IoClass::Background, IoClass::Upkeep, IoClass::Bulk, IoClass::Bulk];
         let steps = run(&mut shards(4), &classes, |_| Duration::from_millis(1));
         assert!(steps[0] > 30 && steps[1] > 2 * steps[0] && steps[2] > steps[1], "{steps:?}");
         assert!(steps[2].abs_diff(steps[3]) < steps[2] / 4, "{steps:?}");
@@ -375,7 +375,7 @@ mod tests {
         {
             let mut shards = shards(1);
             (0..200).for_each(|_| shards[0].on_small_write(Duration::from_micros(latency_us)));
-            run(&mut shards, &[Class::Upkeep], |bytes| {
+            run(&mut shards, &[IoClass::Upkeep], |bytes| {
                 Duration::from_micros(latency_us + bytes as u64 / bytes_per_us)
             });
             let window = shards[0].window_bytes();
@@ -383,7 +383,7 @@ mod tests {
         }
         let mut shards = shards(1);
         shards[0].fix_window(MIB);
-        run(&mut shards, &[Class::Upkeep], |_| Duration::from_millis(50));
+        run(&mut shards, &[IoClass::Upkeep], |_| Duration::from_millis(50));
         assert_eq!(shards[0].window_bytes(), MIB);
     }
 
@@ -392,14 +392,14 @@ mod tests {
         let [mut first, mut second] = shards(2).try_into().unwrap();
         first.hurry(START + Duration::from_secs(1));
         assert!(second.is_another_hurried(START) && !first.is_another_hurried(START));
-        let grant = first.take(Lane::Writes, MIB);
-        second.push(START, 7, write(Class::Bulk));
+        let grant = first.take(IoDirection::Writes, MIB);
+        second.push(START, 7, write(IoClass::Bulk));
         assert!(second.pop(START).is_none());
-        second.push(START, 8, Demand { lane: Lane::Reads, ..write(Class::Awaited) });
+        second.push(START, 8, IoDemand { lane: IoDirection::Reads, ..write(IoClass::Awaited) });
         assert_eq!(second.pop(START).unwrap().0, 8, "reads do not wait for writes");
         first.release(START, &grant);
         assert_eq!(first.to_wake, [1]);
-        first.push(START, 9, write(Class::Upkeep));
+        first.push(START, 9, write(IoClass::Upkeep));
         assert!(first.pop(START).is_none());
         assert_eq!(first.pop(START + ABSENT).unwrap().0, 9);
     }

@@ -15,7 +15,7 @@ const SPARE_MAX: usize = 32;
 /// Longer buffers hold a single huge batch, and are not worth their memory.
 const REUSED_BYTES_MAX: usize = 4 * 1024 * 1024 + STEP_BYTES;
 
-struct Spare {
+struct ReadBufferPool {
     /// The buffers in the order in which they came back. The newest is most likely in the processor's cache.
     kept: VecDeque<AlignedBuf>,
     back: SyncSender<AlignedBuf>,
@@ -23,25 +23,25 @@ struct Spare {
 }
 
 thread_local! {
-    static SPARE: RefCell<Spare> = {
+    static SPARE: RefCell<ReadBufferPool> = {
         let (back, returned) = sync_channel(SPARE_MAX);
-        RefCell::new(Spare { kept: VecDeque::new(), back, returned })
+        RefCell::new(ReadBufferPool { kept: VecDeque::new(), back, returned })
     };
 }
 
-pub(super) struct Buffer {
+pub(super) struct ReadBuffer {
     memory: Option<AlignedBuf>,
     back: Option<SyncSender<AlignedBuf>>,
 }
 
-impl Buffer {
+impl ReadBuffer {
     /// Returns a buffer of `len` bytes or about a quarter more at most.
     pub fn new(len: usize) -> Self {
         if !(STEP_BYTES..=REUSED_BYTES_MAX).contains(&len) {
             return Self { memory: Some(AlignedBuf::zeroed(len)), back: None };
         }
         let lens = len..=(len + len / 4).next_multiple_of(STEP_BYTES);
-        SPARE.with_borrow_mut(|Spare { kept, back, returned }| {
+        SPARE.with_borrow_mut(|ReadBufferPool { kept, back, returned }| {
             kept.extend(returned.try_iter());
             let found =
                 kept.iter().rposition(|memory| lens.contains(&memory.len())).and_then(|at| kept.remove(at));
@@ -60,13 +60,13 @@ impl Buffer {
     }
 }
 
-impl AsRef<[u8]> for Buffer {
+impl AsRef<[u8]> for ReadBuffer {
     fn as_ref(&self) -> &[u8] {
         self.memory().as_slice()
     }
 }
 
-impl Drop for Buffer {
+impl Drop for ReadBuffer {
     fn drop(&mut self) {
         if let (Some(back), Some(memory)) = (&self.back, self.memory.take()) {
             // The memory is freed instead if its thread has enough, or has ended.
@@ -81,12 +81,12 @@ mod tests {
 
     #[test]
     fn a_buffer_that_another_thread_drops_returns_to_its_own() {
-        let buffer = Buffer::new(10 * STEP_BYTES);
+        let buffer = ReadBuffer::new(10 * STEP_BYTES);
         let address = buffer.as_ptr();
         std::thread::scope(|scope| scope.spawn(move || drop(buffer)).join().unwrap());
-        let (smaller, larger) = (Buffer::new(2 * STEP_BYTES), Buffer::new(10 * STEP_BYTES + 1));
+        let (smaller, larger) = (ReadBuffer::new(2 * STEP_BYTES), ReadBuffer::new(10 * STEP_BYTES + 1));
         assert_eq!(SPARE.with_borrow(|spare| spare.kept.len()), 1);
         assert!(smaller.as_ptr() != address && larger.as_ptr() != address);
-        assert_eq!(Buffer::new(9 * STEP_BYTES).as_ptr(), address);
+        assert_eq!(ReadBuffer::new(9 * STEP_BYTES).as_ptr(), address);
     }
 }

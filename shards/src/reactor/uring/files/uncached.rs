@@ -19,11 +19,11 @@ const RWF_DONTCACHE: i32 = 0x80;
 
 /// Remembers whether the file system of a directory has refused the flag RWF_DONTCACHE. Clones share this state.
 #[derive(Clone, Default, Debug)]
-pub(in crate::reactor::uring) struct Uncached {
+pub(in crate::reactor::uring) struct DontCacheSupport {
     is_refused: Rc<Cell<bool>>,
 }
 
-impl Uncached {
+impl DontCacheSupport {
     /// Returns RWF_DONTCACHE for a large read or write, to keep its data out of the page cache. Returns 0 for a small
     /// operation, or if the file system has refused the flag.
     pub(super) fn flags(&self, bytes: usize) -> i32 {

@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use tracing::warn;
 
-use super::Links;
+use super::ConnTable;
 use crate::frame::foreign_protocol;
 use crate::front::CloseReason;
 use crate::ids::ConnId;
 use crate::reactor::clock;
 use crate::reactor::tls::ListenerTls;
-use crate::reactor::uring::conn::{Broken, Closing, Event, Whose};
+use crate::reactor::uring::conn::{PendingClose, RecvFailure, RemoteKind, SocketEvent};
 use crate::reactor::uring::ring::Ring;
-use crate::reactor::uring::tls::{Layer, wipe_stack};
+use crate::reactor::uring::tls::{TlsLayer, wipe_stack};
 use crate::time::{Instant, LogLimit, TimerTable};
 
 /// Time limit for a whole handshake.
@@ -30,7 +30,7 @@ const HANDSHAKE_RECORD: u8 = 22;
 const CAUSES_MAX: usize = 32;
 
 #[derive(Default)]
-pub(super) struct Handshakes {
+pub(super) struct TlsHandshakes {
     /// The current settings of each listener with TLS.
     pub listeners: BTreeMap<u8, Arc<ListenerTls>>,
     /// Connections that wait for CPU time, either to continue their TLS handshake or to have their certificate verified
@@ -42,25 +42,31 @@ pub(super) struct Handshakes {
     logged: BTreeMap<String, LogLimit>,
 }
 
-impl Handshakes {
+impl TlsHandshakes {
     pub fn next(&self) -> Option<Instant> {
         if self.queue.is_empty() { self.deadlines.next() } else { Some(Instant::ZERO) }
     }
 }
 
-impl Links {
+impl ConnTable {
     /// Replaces a listener's settings. The certificates of its connected clients are verified again, and connections
     /// that fail the check are closed.
     pub fn set_tls(&mut self, listener: u8, tls: Arc<ListenerTls>) {
         self.handshakes.listeners.insert(listener, tls);
         let conns = self.slots.iter().filter_map(|slot| slot.conn.as_deref());
-        let clients = conns.filter(|conn| conn.whose == Whose::Client && conn.id.listener() == listener);
+        let clients = conns.filter(|conn| conn.whose == RemoteKind::Client && conn.id.listener() == listener);
         self.handshakes.queue.extend(clients.map(|conn| conn.id));
     }
 
     /// Tells the shard's state machine that a connection has opened. With TLS, this is deferred until the handshake
     /// succeeds.
-    pub(super) fn announce(&mut self, now: Instant, id: ConnId, opened: Event, tls: Option<Box<Layer>>) {
+    pub(super) fn announce(
+        &mut self,
+        now: Instant,
+        id: ConnId,
+        opened: SocketEvent,
+        tls: Option<Box<TlsLayer>>,
+    ) {
         let Some((slot, conn)) = self.find(id).filter(|_| tls.is_some()) else {
             return self.events.push(opened);
         };
@@ -91,11 +97,11 @@ impl Links {
                 None => format!("it did not finish the handshake within {HANDSHAKE_MAX:?}"),
             };
             self.log_failure(now, slot, &why);
-            self.begin_close(ring, slot, Closing { reason: CloseReason::Idle, flush: false });
+            self.begin_close(ring, slot, PendingClose { reason: CloseReason::Idle, flush: false });
         }
     }
 
-    fn step(&mut self, now: Instant, slot: u32) -> Result<(), Broken> {
+    fn step(&mut self, now: Instant, slot: u32) -> Result<(), RecvFailure> {
         let conn = self.slots[slot as usize].conn.as_mut().expect("the caller has found it");
         let Some(tls) = conn.tls.as_mut().filter(|_| conn.closing.is_none()) else { return Ok(()) };
         let held = std::mem::take(&mut tls.held);
@@ -105,7 +111,7 @@ impl Links {
         {
             let speaks = held.first_chunk().and_then(|bytes| foreign_protocol(u32::from_be_bytes(*bytes)));
             let speaks = speaks.unwrap_or(self.protocol);
-            return Err(Broken::Tls(format!(
+            return Err(RecvFailure::Tls(format!(
                 "it speaks plain {speaks}, and this port needs TLS: switch TLS on in the client (security.protocol)"
             )));
         }
@@ -129,12 +135,12 @@ impl Links {
                 if let Some((certificate, expiry_ms)) = certificate {
                     tls.expiry_ms = Some(expiry_ms);
                     self.handshakes.deadlines.set(slot, now);
-                    self.events.push(Event::Certificate(conn.id, certificate));
+                    self.events.push(SocketEvent::Certificate(conn.id, certificate));
                 }
                 conn.take_in_plain(&early, &mut self.intake, &mut self.events)?;
             }
         }
-        if has_ended { Err(Broken::Ended) } else { Ok(()) }
+        if has_ended { Err(RecvFailure::Ended) } else { Ok(()) }
     }
 
     /// Counts a TLS failure and logs it. Each cause is logged at most once a minute.
@@ -146,7 +152,7 @@ impl Links {
         let cause =
             why.split('(').next().filter(|cause| logged.len() < CAUSES_MAX || logged.contains_key(*cause));
         if logged.entry(cause.unwrap_or_default().into()).or_default().is_due(now) {
-            let who = if conn.whose == Whose::Client { "a client" } else { "a node" };
+            let who = if conn.whose == RemoteKind::Client { "a client" } else { "a node" };
             let at = conn.address().map(|address| format!(" at {address}")).unwrap_or_default();
             warn!("TLS: the connection of {who}{at} is closed: {why}");
         }

@@ -14,7 +14,7 @@
 mod handshakes;
 mod moving;
 
-pub(super) use moving::Socket;
+pub(super) use moving::DetachedSocket;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -26,21 +26,23 @@ use bytes::Bytes;
 use tracing::{debug, warn};
 
 use super::buffers::RecvBuffers;
-use super::conn::{Broken, Closing, Conn, Event, Recv, RecvWith, Whose, address_of};
-use super::intake::Intake;
-use super::ring::{Completion, Ring, SLOT_BITS, Tag, is_transient};
+use super::conn::{
+    PendingClose, RecvFailure, RecvInFlight, RecvOptions, RemoteKind, SocketConn, SocketEvent, address_of,
+};
+use super::intake::ReceiveBudget;
+use super::ring::{Completion, CompletionTag, Ring, SLOT_BITS, is_transient};
 use super::send::SendQueue;
-use super::tls::{Layer, wipe_stack};
+use super::tls::{TlsLayer, wipe_stack};
 use crate::frame::{FrameAssembler, FrameError, foreign_protocol};
 use crate::front::{CloseReason, Duplex, DuplexEvent};
 use crate::ids::ConnId;
 use crate::reactor::handover::Adopted;
-use crate::reactor::places::{Place, Places};
+use crate::reactor::places::{DescriptorPermit, DescriptorPermits};
 use crate::reactor::tls::Tls;
 use crate::shard::{ClientInput, PeerInput};
 use crate::stream;
 use crate::time::{Instant, LogLimit, TimerTable};
-use handshakes::Handshakes;
+use handshakes::TlsHandshakes;
 
 /// Limits of one shard's connections.
 #[derive(Clone, Copy, Debug)]
@@ -92,7 +94,7 @@ const NO_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED)
 
 /// The listener on which a client arrived.
 #[derive(Clone, Copy)]
-pub(super) struct Entrance {
+pub(super) struct ListenerOptions {
     pub listener: u8,
     /// Whether the client's bytes are passed on without being split into frames.
     pub is_raw: bool,
@@ -100,9 +102,9 @@ pub(super) struct Entrance {
     pub duplex: Option<Duplex>,
 }
 
-struct Slot {
+struct ConnSlot {
     generation: u32,
-    conn: Option<Box<Conn>>,
+    conn: Option<Box<SocketConn>>,
 }
 
 #[derive(Clone, Copy, Default, Debug)]
@@ -130,42 +132,42 @@ pub(super) struct LinkCounters {
 }
 
 impl LinkCounters {
-    fn sent(&mut self, conn: &Conn, bytes: usize) {
+    fn sent(&mut self, conn: &SocketConn, bytes: usize) {
         self.sends += 1;
-        if conn.whose == Whose::Peer {
+        if conn.whose == RemoteKind::Peer {
             self.peer_bytes_sent += bytes as u64;
         }
     }
 }
 
-pub(super) struct Links {
+pub(super) struct ConnTable {
     config: LinkConfig,
-    places: Arc<Places>,
+    places: Arc<DescriptorPermits>,
     /// The name of the protocol that clients should speak, for log messages.
     protocol: &'static str,
     /// Rate limits for the log messages about clients that use the wrong protocol. The key is the protocol that the
     /// client appears to speak.
     strangers: BTreeMap<&'static str, LogLimit>,
     full: LogLimit,
-    slots: Vec<Slot>,
+    slots: Vec<ConnSlot>,
     free: Vec<u32>,
     buffers: Option<RecvBuffers>,
     spare: Vec<Box<[u8]>>,
-    intake: Intake,
+    intake: ReceiveBudget,
     /// Idle deadlines of client connections, by connection table index.
     idle: TimerTable<u32>,
-    handshakes: Handshakes,
+    handshakes: TlsHandshakes,
     /// Table indexes of the connections that [`Self::flush`] has to handle.
     dirty: Vec<u32>,
     /// Events for the shard to handle, in order.
-    pub events: Vec<Event>,
+    pub events: Vec<SocketEvent>,
     pub counters: LinkCounters,
 }
 
-impl Links {
+impl ConnTable {
     pub fn new(
         config: LinkConfig,
-        places: Arc<Places>,
+        places: Arc<DescriptorPermits>,
         protocol: &'static str,
         requests_bytes_max: usize,
         ring: &mut Ring,
@@ -188,9 +190,9 @@ impl Links {
             free: Vec::new(),
             buffers,
             spare: Vec::new(),
-            intake: Intake::new(requests_bytes_max),
+            intake: ReceiveBudget::new(requests_bytes_max),
             idle: TimerTable::default(),
-            handshakes: Handshakes::default(),
+            handshakes: TlsHandshakes::default(),
             dirty: Vec::new(),
             events: Vec::new(),
             counters: LinkCounters::default(),
@@ -214,9 +216,9 @@ impl Links {
     }
 
     /// Takes over the connection of a client.
-    pub fn on_accepted(&mut self, now: Instant, at: Entrance, socket: OwnedFd, peer: SocketAddr) {
+    pub fn on_accepted(&mut self, now: Instant, at: ListenerOptions, socket: OwnedFd, peer: SocketAddr) {
         let begin = || match self.handshakes.listeners.get(&at.listener) {
-            Some(settings) => Ok(Layer::new(settings.tls.begin()?, Some(Arc::clone(settings)))),
+            Some(settings) => Ok(TlsLayer::new(settings.tls.begin()?, Some(Arc::clone(settings)))),
             None => Err("its listener has no certificate yet".to_owned()),
         };
         match at.has_tls.then(begin).transpose() {
@@ -228,7 +230,8 @@ impl Links {
     /// Takes over a connection on which another node sends client requests to this shard.
     pub fn adopt_client(&mut self, now: Instant, socket: OwnedFd, tls: Option<&Tls>) {
         let peer = address_of(&socket).unwrap_or(NO_ADDRESS);
-        let at = Entrance { listener: ConnId::NODES, is_raw: false, has_tls: tls.is_some(), duplex: None };
+        let at =
+            ListenerOptions { listener: ConnId::NODES, is_raw: false, has_tls: tls.is_some(), duplex: None };
         match prepare(&socket, tls) {
             Ok(tls) => self.add_client(now, at, socket, peer, tls),
             Err(why) => self.refuse(now, peer, &why),
@@ -245,12 +248,12 @@ impl Links {
     fn add_client(
         &mut self,
         now: Instant,
-        at: Entrance,
+        at: ListenerOptions,
         socket: OwnedFd,
         peer: SocketAddr,
-        tls: Option<Box<Layer>>,
+        tls: Option<Box<TlsLayer>>,
     ) {
-        let Entrance { listener, is_raw, duplex, .. } = at;
+        let ListenerOptions { listener, is_raw, duplex, .. } = at;
         let clients = self.open() - self.peers();
         let max = self.config.connections_max as usize;
         if clients >= max || self.open() >= 1 << SLOT_BITS {
@@ -270,11 +273,11 @@ impl Links {
             true => FrameAssembler::raw(),
             false => FrameAssembler::new(self.config.frame_bytes_max),
         };
-        let (slot, conn) = self.put(now, socket, Whose::Client, listener, frames, Some(place));
+        let (slot, conn) = self.put(now, socket, RemoteKind::Client, listener, frames, Some(place));
         self.slots[slot as usize].conn.as_mut().expect("it was just put there").duplex = duplex;
         let own_idle = duplex.and_then(|duplex| duplex.idle).unwrap_or(Duration::MAX);
         self.idle.set(slot, now + own_idle.min(self.config.connection_idle));
-        self.announce(now, conn, Event::Client(ClientInput::Opened { conn, peer }), tls);
+        self.announce(now, conn, SocketEvent::Client(ClientInput::Opened { conn, peer }), tls);
     }
 
     /// Starts serving an established connection to a shard of another node. On failure, the socket is closed. If this
@@ -290,16 +293,16 @@ impl Links {
                 self.counters.peers_refused += 1;
                 warn!(%node, shard = %remote_shard, "refusing a connection to a shard of another node: {why}");
                 let failed = PeerInput::DialFailed { node, shard: remote_shard };
-                return self.events.extend(dialed.then_some(Event::Peer(failed)));
+                return self.events.extend(dialed.then_some(SocketEvent::Peer(failed)));
             }
         };
         self.counters.peers_opened += 1;
         let (_, conn) =
-            self.put(now, socket, Whose::Peer, 0, FrameAssembler::new(stream::FRAME_BYTES_MAX), None);
+            self.put(now, socket, RemoteKind::Peer, 0, FrameAssembler::new(stream::FRAME_BYTES_MAX), None);
         self.announce(
             now,
             conn,
-            Event::Peer(PeerInput::Opened { conn, node, remote_shard, epoch, dialed }),
+            SocketEvent::Peer(PeerInput::Opened { conn, node, remote_shard, epoch, dialed }),
             tls,
         );
     }
@@ -308,13 +311,13 @@ impl Links {
         &mut self,
         now: Instant,
         socket: OwnedFd,
-        whose: Whose,
+        whose: RemoteKind,
         listener: u8,
         frames: FrameAssembler,
-        place: Option<Place>,
+        place: Option<DescriptorPermit>,
     ) -> (u32, ConnId) {
         let slot = self.free.pop().unwrap_or_else(|| {
-            self.slots.push(Slot { generation: 0, conn: None });
+            self.slots.push(ConnSlot { generation: 0, conn: None });
             u32::try_from(self.slots.len() - 1).expect("connections are bounded below 2^24")
         });
         let free = &mut self.slots[slot as usize];
@@ -322,12 +325,12 @@ impl Links {
         free.generation = free.generation.wrapping_add(1);
         let listener = u64::from(listener) << ConnId::LISTENER_SHIFT;
         let id = ConnId(listener | u64::from(free.generation) << SLOT_BITS | u64::from(slot));
-        free.conn = Some(Box::new(Conn {
+        free.conn = Some(Box::new(SocketConn {
             id,
             whose,
             socket,
             frames,
-            recv: Recv::None,
+            recv: RecvInFlight::None,
             cancelled: false,
             receive_on: true,
             is_held: false,
@@ -382,18 +385,18 @@ impl Links {
         conn.frames.set_limit(limit);
         // A longer frame may have begun before the session was opened.
         if conn.frames.missing().max(conn.reserved) > limit as usize {
-            self.begin_close(ring, slot, Closing { reason: CloseReason::FrameTooLarge, flush: false });
+            self.begin_close(ring, slot, PendingClose { reason: CloseReason::FrameTooLarge, flush: false });
         }
     }
 
     /// Opens the in-process session for the program that embeds this node. The session has no socket.
     pub fn open_inside(&mut self) {
-        self.events.push(Event::Client(ClientInput::Opened { conn: ConnId::INSIDE, peer: NO_ADDRESS }));
+        self.events.push(SocketEvent::Client(ClientInput::Opened { conn: ConnId::INSIDE, peer: NO_ADDRESS }));
     }
 
     pub fn close(&mut self, ring: &mut Ring, id: ConnId, flush: bool, reason: CloseReason) {
         if id == ConnId::INSIDE {
-            self.events.push(Event::Client(ClientInput::Closed { conn: id, reason }));
+            self.events.push(SocketEvent::Client(ClientInput::Closed { conn: id, reason }));
             // It was closed because the node took long to be ready, or it ends with the shard.
             if reason != CloseReason::Stopping {
                 self.open_inside();
@@ -401,7 +404,7 @@ impl Links {
             return;
         }
         if let Some((slot, _)) = self.find(id) {
-            self.begin_close(ring, slot, Closing { reason, flush });
+            self.begin_close(ring, slot, PendingClose { reason, flush });
         }
     }
 
@@ -410,7 +413,7 @@ impl Links {
     pub fn close_all(&mut self, ring: &mut Ring, reason: CloseReason) {
         for slot in 0..u32::try_from(self.slots.len()).expect("connections are bounded below 2^24") {
             if self.slots[slot as usize].conn.is_some() {
-                self.begin_close(ring, slot, Closing { reason, flush: false });
+                self.begin_close(ring, slot, PendingClose { reason, flush: false });
             }
         }
     }
@@ -433,7 +436,7 @@ impl Links {
                 let look_again = now + if conn.reserved > 0 { STALL_MAX } else { usual };
                 self.idle.set(slot, deadline.min(look_again));
             } else {
-                self.begin_close(ring, slot, Closing { reason: CloseReason::Idle, flush: false });
+                self.begin_close(ring, slot, PendingClose { reason: CloseReason::Idle, flush: false });
             }
         }
     }
@@ -445,7 +448,7 @@ impl Links {
         let mut fed = Ok(());
         if came > 0 {
             conn.moved_at = now;
-            if conn.whose == Whose::Peer {
+            if conn.whose == RemoteKind::Peer {
                 self.counters.peer_bytes_received += came as u64;
             }
         }
@@ -456,17 +459,17 @@ impl Links {
         }
         if !c.more() {
             conn.cancelled = false;
-            match std::mem::replace(&mut conn.recv, Recv::None) {
-                Recv::None => unreachable!("a receive completes once"),
-                Recv::Multi => {}
-                Recv::Single(buffer) => {
+            match std::mem::replace(&mut conn.recv, RecvInFlight::None) {
+                RecvInFlight::None => unreachable!("a receive completes once"),
+                RecvInFlight::Multi => {}
+                RecvInFlight::Single(buffer) => {
                     fed = conn.take_in(&buffer[..came], &mut self.intake, &mut self.events);
                     if self.spare.len() < SPARE_MAX {
                         self.spare.push(buffer);
                     }
                 }
-                Recv::Bulk(body) => conn.take_in_bulk(body, came, &mut self.intake, &mut self.events),
-                Recv::Records(records) => {
+                RecvInFlight::Bulk(body) => conn.take_in_bulk(body, came, &mut self.intake, &mut self.events),
+                RecvInFlight::Records(records) => {
                     fed = conn.take_in_records(records, came, &mut self.intake, &mut self.events);
                 }
             }
@@ -478,12 +481,12 @@ impl Links {
             libc::ENOBUFS => self.counters.no_buffers += 1,
             errno if errno > 0 && is_transient(errno) => {}
             // The stream has ended, or the connection is broken.
-            _ => fed = fed.and(Err(Broken::Ended)),
+            _ => fed = fed.and(Err(RecvFailure::Ended)),
         }
         match fed {
             Err(broken) => self.on_broken(ring, now, slot, broken),
             // Replication does not wait behind a crowd of reconnecting clients.
-            Ok(()) if conn.waits_for_handshake() && conn.whose == Whose::Peer => {
+            Ok(()) if conn.waits_for_handshake() && conn.whose == RemoteKind::Peer => {
                 self.handshakes.queue.push_front(conn.id)
             }
             Ok(()) if conn.waits_for_handshake() => self.handshakes.queue.push_back(conn.id),
@@ -492,33 +495,33 @@ impl Links {
         self.mark(slot);
     }
 
-    fn on_broken(&mut self, ring: &mut Ring, now: Instant, slot: u32, broken: Broken) {
+    fn on_broken(&mut self, ring: &mut Ring, now: Instant, slot: u32, broken: RecvFailure) {
         let conn = self.slots[slot as usize].conn.as_mut().expect("only a connection breaks");
         let closing = match broken {
-            Broken::Ended if conn.outlives_hang_up() => {
+            RecvFailure::Ended if conn.outlives_hang_up() => {
                 conn.has_input_ended = true;
                 conn.stop_receiving(ring);
                 self.intake.release(&mut conn.reserved);
-                return self.events.push(Event::Duplex(conn.id, DuplexEvent::InputEnded));
+                return self.events.push(SocketEvent::Duplex(conn.id, DuplexEvent::InputEnded));
             }
-            Broken::Ended => Closing { reason: CloseReason::Peer, flush: false },
-            Broken::Frame(error) => {
+            RecvFailure::Ended => PendingClose { reason: CloseReason::Peer, flush: false },
+            RecvFailure::Frame(error) => {
                 if matches!(error, FrameError::TooLarge { announced, .. } if foreign_protocol(announced).is_none())
                 {
                     // Without a reset, a client that is still sending can wait minutes for the closed socket's window.
                     let _ = rustix::net::sockopt::set_socket_linger(&conn.socket, Some(Duration::ZERO));
                 }
-                if let (Some(peer), Whose::Client) = (conn.address(), conn.whose) {
+                if let (Some(peer), RemoteKind::Client) = (conn.address(), conn.whose) {
                     self.on_stranger(now, peer, error);
                 }
-                Closing { reason: CloseReason::FrameTooLarge, flush: false }
+                PendingClose { reason: CloseReason::FrameTooLarge, flush: false }
             }
-            Broken::Tls(why) => {
+            RecvFailure::Tls(why) => {
                 // A failed handshake sends its alert. A plain client gets no byte: Java reads an alert as a huge
                 // length.
                 let flush = conn.opening.is_some() && conn.tls.as_ref().is_some_and(|tls| tls.has_begun);
                 self.log_failure(now, slot, &why);
-                Closing { reason: CloseReason::Malformed, flush }
+                PendingClose { reason: CloseReason::Malformed, flush }
             }
         };
         self.begin_close(ring, slot, closing);
@@ -555,9 +558,9 @@ impl Links {
         } else if !is_transient(-c.result) && conn.outlives_hang_up() {
             // The kernel may still hold frames of the client.
             conn.send.clear();
-            self.events.push(Event::Duplex(conn.id, DuplexEvent::OutputBroken));
+            self.events.push(SocketEvent::Duplex(conn.id, DuplexEvent::OutputBroken));
         } else if !is_transient(-c.result) {
-            self.begin_close(ring, slot, Closing { reason: CloseReason::Peer, flush: false });
+            self.begin_close(ring, slot, PendingClose { reason: CloseReason::Peer, flush: false });
         }
         self.mark(slot);
     }
@@ -584,10 +587,10 @@ impl Links {
                 self.counters.sent(conn, taken);
             }
             self.counters.ring_sends += u64::from(!was_in_flight && conn.send.is_in_flight());
-            if let Some(Closing { reason, .. }) = conn.closing {
-                if conn.send.is_done() && matches!(conn.recv, Recv::None) {
+            if let Some(PendingClose { reason, .. }) = conn.closing {
+                if conn.send.is_done() && matches!(conn.recv, RecvInFlight::None) {
                     self.events.extend(conn.last_event(reason));
-                    self.counters.peers_closed += u64::from(conn.whose == Whose::Peer);
+                    self.counters.peers_closed += u64::from(conn.whose == RemoteKind::Peer);
                     self.intake.release(&mut conn.reserved);
                     if conn.tls.take().is_some() {
                         self.handshakes.deadlines.cancel(slot);
@@ -600,7 +603,7 @@ impl Links {
             } else if conn.receive_on
                 && !conn.is_held
                 && !conn.has_input_ended
-                && matches!(conn.recv, Recv::None)
+                && matches!(conn.recv, RecvInFlight::None)
                 && !conn.waits_for_handshake()
             {
                 let had = conn.reserved;
@@ -610,20 +613,21 @@ impl Links {
                 if had == 0 && conn.reserved > 0 {
                     self.idle.set(slot, now + STALL_MAX);
                 }
-                let with = RecvWith {
+                let with = RecvOptions {
                     multi: self.buffers.is_some(),
                     spare: &mut self.spare,
                     buffer_bytes: self.config.recv_buffer_bytes as usize,
                 };
                 conn.start_receive(ring, with);
-                self.counters.bulk += u64::from(matches!(conn.recv, Recv::Bulk(_) | Recv::Records(_)));
+                self.counters.bulk +=
+                    u64::from(matches!(conn.recv, RecvInFlight::Bulk(_) | RecvInFlight::Records(_)));
             }
         }
         assert!(self.dirty.is_empty(), "flushing one connection touches no other");
         self.dirty = dirty;
     }
 
-    fn find(&mut self, id: ConnId) -> Option<(u32, &mut Conn)> {
+    fn find(&mut self, id: ConnId) -> Option<(u32, &mut SocketConn)> {
         let slot = (id.0 & ((1 << SLOT_BITS) - 1)) as u32;
         let conn = self.slots.get_mut(slot as usize)?.conn.as_deref_mut()?;
         (conn.id == id).then_some((slot, conn))
@@ -641,7 +645,7 @@ impl Links {
     ///
     /// If the connection is already closing, the original close reason stays. A later call can turn a graceful close,
     /// which first sends the queued bytes, into an immediate close. The reverse is not possible.
-    fn begin_close(&mut self, ring: &mut Ring, slot: u32, closing: Closing) {
+    fn begin_close(&mut self, ring: &mut Ring, slot: u32, closing: PendingClose) {
         let conn = self.slots[slot as usize].conn.as_mut().expect("only a connection is closed");
         match &mut conn.closing {
             None => conn.closing = Some(closing),
@@ -660,13 +664,13 @@ impl Links {
 
 /// Clears `O_NONBLOCK` on a socket, so that io_uring operations wait for data instead of failing. Returns a new TLS
 /// session if `tls` is set.
-fn prepare(socket: &OwnedFd, tls: Option<&Tls>) -> Result<Option<Box<Layer>>, String> {
+fn prepare(socket: &OwnedFd, tls: Option<&Tls>) -> Result<Option<Box<TlsLayer>>, String> {
     // On a non-blocking socket, the ring's operations would fail instead of waiting for bytes.
     rustix::io::ioctl_fionbio(socket, false).map_err(|_| "its socket cannot be set to blocking mode")?;
-    tls.map(|tls| Ok(Layer::new(tls.begin()?, None))).transpose()
+    tls.map(|tls| Ok(TlsLayer::new(tls.begin()?, None))).transpose()
 }
 
-fn conn_of(slots: &mut [Slot], tag: Tag) -> &mut Conn {
+fn conn_of(slots: &mut [ConnSlot], tag: CompletionTag) -> &mut SocketConn {
     let slot = &mut slots[tag.slot as usize];
     assert!(slot.generation == tag.generation, "a slot is free only when its operations completed");
     slot.conn.as_mut().expect("a connection is kept until its operations completed")

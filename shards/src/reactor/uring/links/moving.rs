@@ -2,45 +2,45 @@
 
 use std::os::fd::{AsFd as _, OwnedFd};
 
-use super::super::conn::{Conn, Recv, Whose};
+use super::super::conn::{RecvInFlight, RemoteKind, SocketConn};
 use super::super::ring::Ring;
-use super::super::tls::Layer;
-use super::Links;
+use super::super::tls::TlsLayer;
+use super::ConnTable;
 use crate::frame::FrameAssembler;
 use crate::ids::ConnId;
-use crate::reactor::places::Place;
+use crate::reactor::places::DescriptorPermit;
 use crate::time::Instant;
 
 /// A client's socket between two shards. Dropping it closes the connection.
-pub(in super::super) struct Socket {
+pub(in super::super) struct DetachedSocket {
     socket: OwnedFd,
     listener: u8,
     /// May hold the beginning of the next request.
     frames: FrameAssembler,
-    tls: Option<Box<Layer>>,
-    place: Option<Place>,
+    tls: Option<Box<TlsLayer>>,
+    place: Option<DescriptorPermit>,
 }
 
-impl Links {
+impl ConnTable {
     /// Whether the kernel is done with the connection, and no event of it waits here. `None` if it is closing.
     pub fn is_quiet(&mut self, id: ConnId) -> Option<bool> {
         let has_events = self.events.iter().any(|event| event.is_of_client(id));
         let (_, conn) = self.find(id).filter(|(_, conn)| conn.closing.is_none())?;
         let is_sent = conn.send.is_done() && conn.tls.as_ref().is_none_or(|tls| tls.plain.is_empty());
-        Some(is_sent && matches!(conn.recv, Recv::None) && !conn.dirty && !has_events)
+        Some(is_sent && matches!(conn.recv, RecvInFlight::None) && !conn.dirty && !has_events)
     }
 
     /// Forgets a quiet connection without closing it.
-    pub fn take(&mut self, ring: &mut Ring, id: ConnId) -> Socket {
+    pub fn take(&mut self, ring: &mut Ring, id: ConnId) -> DetachedSocket {
         let (slot, _) = self.find(id).expect("the caller found it");
         let conn = self.slots[slot as usize].conn.take().expect("it was just found");
-        let Conn { socket, frames, tls, _place: place, mut reserved, .. } = *conn;
+        let SocketConn { socket, frames, tls, _place: place, mut reserved, .. } = *conn;
         ring.forget(socket.as_fd());
         self.intake.release(&mut reserved);
         self.handshakes.deadlines.cancel(slot);
         self.idle.cancel(slot);
         self.free.push(slot);
-        Socket { socket, listener: id.listener(), frames, tls, place }
+        DetachedSocket { socket, listener: id.listener(), frames, tls, place }
     }
 
     /// Returns the number of clients, and whether that is all the shard may have.
@@ -49,9 +49,9 @@ impl Links {
         (clients, clients >= self.config.connections_max as usize)
     }
 
-    pub fn resume(&mut self, now: Instant, moved: Socket) -> ConnId {
-        let Socket { socket, listener, frames, tls, place } = moved;
-        let (slot, id) = self.put(now, socket, Whose::Client, listener, frames, place);
+    pub fn resume(&mut self, now: Instant, moved: DetachedSocket) -> ConnId {
+        let DetachedSocket { socket, listener, frames, tls, place } = moved;
+        let (slot, id) = self.put(now, socket, RemoteKind::Client, listener, frames, place);
         self.idle.set(slot, now + self.config.connection_idle);
         if let Some(tls) = tls {
             // Its certificate may expire, and the listener's CAs may have changed on the way.

@@ -21,8 +21,10 @@ use rustix::thread::CpuSet;
 use rustix::time::{Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec};
 
 use super::file_threads::FileThreads;
-use super::operation::{Operation, SocketCall};
-use super::{Completion, Kernel, Kind, RingCounters, Tag, Wait, error_of, syscalls};
+use super::operation::{RingOp, SocketCall};
+use super::{
+    Completion, CompletionKind, CompletionTag, KernelFeatures, RingCounters, RingWait, error_of, syscalls,
+};
 use crate::reactor::clock;
 use crate::time::Instant;
 
@@ -32,16 +34,16 @@ const EVENTS_MAX: usize = 256;
 const SHOTS_MAX: usize = 8;
 /// The timer is not set anew for a deadline that is only this much earlier.
 const TIMER_SLACK: Duration = Duration::from_micros(20);
-/// The events of the timer carry this tag. Those of [`FileThreads::doorbell`] carry [`Tag::WOKEN`].
-const TIMER: Tag = Tag::IGNORED;
+/// The events of the timer carry this tag. Those of [`FileThreads::doorbell`] carry [`CompletionTag::WOKEN`].
+const TIMER: CompletionTag = CompletionTag::IGNORED;
 
 /// A registered socket. Its events carry the tag of its accepts or receives.
 #[derive(Default)]
-struct Watched {
+struct WatchedSocket {
     /// The socket and its tag's generation. Closing a socket ends its registration, and the next one has a new generation.
     id: Option<(RawFd, u32)>,
-    input: Pending,
-    output: Pending,
+    input: PendingSocketCall,
+    output: PendingSocketCall,
     /// Whether a receive would find nothing until the next event.
     is_drained: bool,
     /// Whether an event has announced the stream's end, an error or urgent data. A receive stops short of those, and no
@@ -51,7 +53,7 @@ struct Watched {
 
 /// One direction of a socket.
 #[derive(Default)]
-struct Pending {
+struct PendingSocketCall {
     call: Option<SocketCall>,
     /// Whether the call's tag is in [`Epoll::runnable`].
     is_runnable: bool,
@@ -81,30 +83,31 @@ pub(super) struct Epoll {
     timer: OwnedFd,
     timer_due: Option<Instant>,
     eventfd: EventfdState,
-    sockets: Sockets,
+    sockets: WatchedSockets,
     buffers: Option<ProvidedBuffers>,
     /// The socket calls that are worth an attempt.
-    runnable: VecDeque<Tag>,
+    runnable: VecDeque<CompletionTag>,
     completions: VecDeque<Completion>,
     files: FileThreads,
 }
 
 /// The registered sockets, by their tags' slots.
 #[derive(Default)]
-struct Sockets {
-    listeners: Vec<Watched>,
-    connections: Vec<Watched>,
+struct WatchedSockets {
+    listeners: Vec<WatchedSocket>,
+    connections: Vec<WatchedSocket>,
 }
 
 impl Epoll {
-    pub const OFFERED: Kernel = Kernel { accept_multi: true, recv_multi: true, msg_ring: false };
+    pub const OFFERED: KernelFeatures =
+        KernelFeatures { accept_multi: true, recv_multi: true, msg_ring: false };
 
     pub fn new(file_cores: Option<CpuSet>) -> io::Result<Self> {
         let epoll = epoll::create(CreateFlags::CLOEXEC)?;
         let timer = rustix::time::timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC)?;
         let files = FileThreads::new(file_cores, None)?;
         register(&epoll, timer.as_fd(), TIMER)?;
-        register(&epoll, files.doorbell().as_fd(), Tag::WOKEN)?;
+        register(&epoll, files.doorbell().as_fd(), CompletionTag::WOKEN)?;
         Ok(Self {
             epoll,
             events: [libc::epoll_event { events: 0, u64: 0 }; EVENTS_MAX],
@@ -112,7 +115,7 @@ impl Epoll {
             timer,
             timer_due: None,
             eventfd: EventfdState::default(),
-            sockets: Sockets::default(),
+            sockets: WatchedSockets::default(),
             buffers: None,
             runnable: VecDeque::new(),
             completions: VecDeque::new(),
@@ -128,15 +131,15 @@ impl Epoll {
 
     /// # Safety
     /// As for [`super::Ring::push`].
-    pub unsafe fn push(&mut self, operation: Operation, tag: Tag) {
+    pub unsafe fn push(&mut self, operation: RingOp, tag: CompletionTag) {
         // SAFETY: the caller answers for the descriptors and the memory.
         let pushed = unsafe {
             match operation {
-                Operation::File(call, pool) | Operation::FileOnWorker(call, pool) => {
+                RingOp::File(call, pool) | RingOp::FileOnWorker(call, pool) => {
                     return self.files.push(call, pool, tag);
                 }
-                Operation::Socket(fd, call) => self.push_socket_call(BorrowedFd::borrow_raw(fd), call, tag),
-                Operation::AwaitEventfd { fd, .. } => self.await_eventfd(BorrowedFd::borrow_raw(fd)),
+                RingOp::Socket(fd, call) => self.push_socket_call(BorrowedFd::borrow_raw(fd), call, tag),
+                RingOp::AwaitEventfd { fd, .. } => self.await_eventfd(BorrowedFd::borrow_raw(fd)),
                 other => unreachable!("{other:?} needs io_uring"),
             }
         };
@@ -145,20 +148,25 @@ impl Epoll {
         }
     }
 
-    fn push_socket_call(&mut self, socket: BorrowedFd<'_>, call: SocketCall, tag: Tag) -> Result<(), Errno> {
+    fn push_socket_call(
+        &mut self,
+        socket: BorrowedFd<'_>,
+        call: SocketCall,
+        tag: CompletionTag,
+    ) -> Result<(), Errno> {
         let (watched, id) = (self.sockets.at(tag), Some((socket.as_raw_fd(), tag.generation)));
         if watched.id != id {
             assert!(watched.input.call.is_none(), "a slot is reused only after its last receive");
             assert!(watched.output.call.is_none(), "a slot is reused only after its last send");
-            if tag.kind == Kind::Accept {
+            if tag.kind == CompletionKind::Accept {
                 rustix::io::ioctl_fionbio(socket, true)?;
                 register(&self.epoll, socket, tag)?;
             } else {
-                register(&self.epoll, socket, Tag { kind: Kind::Recv, ..tag })?;
+                register(&self.epoll, socket, CompletionTag { kind: CompletionKind::Recv, ..tag })?;
             }
-            *watched = Watched { id, ..Watched::default() };
+            *watched = WatchedSocket { id, ..WatchedSocket::default() };
         }
-        let is_worth_trying = tag.kind == Kind::Send || !watched.is_drained;
+        let is_worth_trying = tag.kind == CompletionKind::Send || !watched.is_drained;
         let pending = watched.pending(tag);
         assert!(pending.call.is_none(), "a socket has one operation in each direction");
         pending.call = Some(call);
@@ -170,7 +178,7 @@ impl Epoll {
 
     fn await_eventfd(&mut self, eventfd: BorrowedFd<'_>) -> Result<(), Errno> {
         if !self.eventfd.is_registered {
-            register(&self.epoll, eventfd, Tag::EVENTFD)?;
+            register(&self.epoll, eventfd, CompletionTag::EVENTFD)?;
             self.eventfd.is_registered = true;
         }
         self.eventfd.is_awaited = true;
@@ -178,9 +186,9 @@ impl Epoll {
         Ok(())
     }
 
-    pub fn cancel(&mut self, tag: Tag) {
+    pub fn cancel(&mut self, tag: CompletionTag) {
         let was_pending = match tag.kind {
-            Kind::Eventfd => std::mem::take(&mut self.eventfd.is_awaited),
+            CompletionKind::Eventfd => std::mem::take(&mut self.eventfd.is_awaited),
             _ => {
                 self.sockets.find(tag).is_some_and(|(_, watched)| watched.pending(tag).call.take().is_some())
             }
@@ -211,11 +219,11 @@ impl Epoll {
         !self.completions.is_empty() || !self.runnable.is_empty() || self.files.has_completions()
     }
 
-    pub fn enter(&mut self, wait: Wait, counters: &mut RingCounters) {
+    pub fn enter(&mut self, wait: RingWait, counters: &mut RingCounters) {
         self.files.submit();
         if !std::mem::take(&mut self.is_polled) {
-            let may_sleep = wait != Wait::No && self.files.doorbell().may_sleep(|| !self.has_work());
-            if may_sleep && let Wait::AtMost(time) = wait {
+            let may_sleep = wait != RingWait::No && self.files.doorbell().may_sleep(|| !self.has_work());
+            if may_sleep && let RingWait::AtMost(time) = wait {
                 self.set_timer(time);
             }
             self.poll(if may_sleep { -1 } else { 0 });
@@ -260,10 +268,10 @@ impl Epoll {
         };
         for index in 0..count {
             let event = self.events[index];
-            match Tag::from_bits(event.u64) {
+            match CompletionTag::from_bits(event.u64) {
                 TIMER => self.timer_due = None,
-                Tag::WOKEN => {}
-                Tag::EVENTFD => {
+                CompletionTag::WOKEN => {}
+                CompletionTag::EVENTFD => {
                     self.eventfd.is_signalled = true;
                     self.completions.extend(self.eventfd.poll_completion());
                 }
@@ -272,7 +280,7 @@ impl Epoll {
         }
     }
 
-    fn on_ready(&mut self, tag: Tag, flags: EventFlags) {
+    fn on_ready(&mut self, tag: CompletionTag, flags: EventFlags) {
         // A closed socket still has events while a forked child holds it.
         let Some((_, watched)) = self.sockets.find(tag) else { return };
         let broken = EventFlags::ERR | EventFlags::HUP;
@@ -283,11 +291,13 @@ impl Epoll {
             watched.input.make_runnable(tag, &mut self.runnable);
         }
         if flags.intersects(EventFlags::OUT | broken) {
-            watched.output.make_runnable(Tag { kind: Kind::Send, ..tag }, &mut self.runnable);
+            watched
+                .output
+                .make_runnable(CompletionTag { kind: CompletionKind::Send, ..tag }, &mut self.runnable);
         }
     }
 
-    fn attempt(&mut self, tag: Tag) {
+    fn attempt(&mut self, tag: CompletionTag) {
         let Some((fd, watched)) = self.sockets.find(tag) else { return };
         watched.pending(tag).is_runnable = false;
         let Some(call) = watched.pending(tag).call else { return };
@@ -295,7 +305,7 @@ impl Epoll {
             // SAFETY: whoever pushed the call keeps the socket and the memory until its last completion.
             let (completion, is_short) = unsafe { perform(fd, call, tag, self.buffers.as_mut()) };
             if completion.result == -libc::EAGAIN {
-                watched.is_drained |= tag.kind != Kind::Send;
+                watched.is_drained |= tag.kind != CompletionKind::Send;
                 return;
             }
             watched.is_drained |= is_short && !watched.has_boundary;
@@ -319,7 +329,7 @@ impl Epoll {
 unsafe fn perform(
     fd: RawFd,
     call: SocketCall,
-    tag: Tag,
+    tag: CompletionTag,
     buffers: Option<&mut ProvidedBuffers>,
 ) -> (Completion, bool) {
     let is_short = |result: i32, len: u32| result > 0 && result.cast_unsigned() < len;
@@ -342,41 +352,42 @@ unsafe fn perform(
     (Completion { tag, result, more: true, buffer: Some(id) }, is_short(result, len))
 }
 
-fn register(epoll: &OwnedFd, fd: BorrowedFd<'_>, tag: Tag) -> Result<(), Errno> {
+fn register(epoll: &OwnedFd, fd: BorrowedFd<'_>, tag: CompletionTag) -> Result<(), Errno> {
     let mut flags = EventFlags::ET | EventFlags::IN;
-    if tag.kind == Kind::Recv {
+    if tag.kind == CompletionKind::Recv {
         flags |= EventFlags::OUT | EventFlags::RDHUP | EventFlags::PRI;
     }
     epoll::add(epoll, fd, EventData::new_u64(tag.to_bits()), flags)
 }
 
-impl Sockets {
+impl WatchedSockets {
     /// Returns the entry of the tag's slot, whichever socket it was for.
-    fn at(&mut self, tag: Tag) -> &mut Watched {
-        let table = if tag.kind == Kind::Accept { &mut self.listeners } else { &mut self.connections };
+    fn at(&mut self, tag: CompletionTag) -> &mut WatchedSocket {
+        let table =
+            if tag.kind == CompletionKind::Accept { &mut self.listeners } else { &mut self.connections };
         let slot = tag.slot as usize;
         if table.len() <= slot {
-            table.resize_with(slot + 1, Watched::default);
+            table.resize_with(slot + 1, WatchedSocket::default);
         }
         &mut table[slot]
     }
 
     /// Returns the tag's socket, unless another has taken its slot.
-    fn find(&mut self, tag: Tag) -> Option<(RawFd, &mut Watched)> {
+    fn find(&mut self, tag: CompletionTag) -> Option<(RawFd, &mut WatchedSocket)> {
         let watched = self.at(tag);
         let (fd, generation) = watched.id?;
         (generation == tag.generation).then_some((fd, watched))
     }
 }
 
-impl Watched {
-    fn pending(&mut self, tag: Tag) -> &mut Pending {
-        if tag.kind == Kind::Send { &mut self.output } else { &mut self.input }
+impl WatchedSocket {
+    fn pending(&mut self, tag: CompletionTag) -> &mut PendingSocketCall {
+        if tag.kind == CompletionKind::Send { &mut self.output } else { &mut self.input }
     }
 }
 
-impl Pending {
-    fn make_runnable(&mut self, tag: Tag, runnable: &mut VecDeque<Tag>) {
+impl PendingSocketCall {
+    fn make_runnable(&mut self, tag: CompletionTag, runnable: &mut VecDeque<CompletionTag>) {
         if self.call.is_some() && !std::mem::replace(&mut self.is_runnable, true) {
             runnable.push_back(tag);
         }
@@ -389,7 +400,7 @@ impl EventfdState {
             return None;
         }
         (self.is_awaited, self.is_signalled) = (false, false);
-        Some(Completion::last(Tag::EVENTFD, 8))
+        Some(Completion::last(CompletionTag::EVENTFD, 8))
     }
 }
 

@@ -1,7 +1,7 @@
 //! The threads that make one shard's file calls: all of them with epoll, and with io_uring those that it lacks or that
 //! copy much.
 //!
-//! Each [`Pool`] begins with one thread, and gains another whenever it has more calls than threads, up to
+//! Each [`FileThreadPool`] begins with one thread, and gains another whenever it has more calls than threads, up to
 //! [`THREADS_MAX`]. Calls and results travel in lock-free queues, and only a sleeper is woken (`bell.rs`).
 
 #![expect(unsafe_code, reason = "driver: calls carry raw addresses to other threads")]
@@ -15,28 +15,31 @@ use std::thread::{self, JoinHandle};
 use crossbeam_queue::ArrayQueue;
 use rustix::thread::CpuSet;
 
-use super::operation::{FileCall, Pool};
-use super::{Completion, Tag, syscalls};
-use crate::reactor::bell::Bell;
+use super::operation::{FileCall, FileThreadPool};
+use super::{Completion, CompletionTag, syscalls};
+use crate::reactor::bell::SleepFlag;
 use crate::reactor::mailbox::Doorbell;
 
-const POOLS: [(Pool, &str); 3] =
-    [(Pool::Journal, "file-journal"), (Pool::Reads, "file-reads"), (Pool::Background, "file-background")];
+const POOLS: [(FileThreadPool, &str); 3] = [
+    (FileThreadPool::Journal, "file-journal"),
+    (FileThreadPool::Reads, "file-reads"),
+    (FileThreadPool::Background, "file-background"),
+];
 /// The most threads of one pool.
 pub(super) const THREADS_MAX: usize = 8;
 /// The most calls that the threads of one pool are given at a time.
 const IN_FLIGHT_MAX: usize = 64;
 const STACK_BYTES: usize = 256 * 1024;
 
-struct Job(FileCall, Tag);
+struct FileThreadJob(FileCall, CompletionTag);
 
 // SAFETY: whoever pushes a call leaves its memory alone until its completion, so only one thread uses it at a time.
-unsafe impl Send for Job {}
+unsafe impl Send for FileThreadJob {}
 
 /// What a shard shares with its threads. Arrays are indexed by pool.
-struct Queues {
-    jobs: [ArrayQueue<Job>; POOLS.len()],
-    done: ArrayQueue<(Pool, Completion)>,
+struct FileThreadQueues {
+    jobs: [ArrayQueue<FileThreadJob>; POOLS.len()],
+    done: ArrayQueue<(FileThreadPool, Completion)>,
     /// Wakes the shard.
     doorbell: Arc<Doorbell>,
     /// Whether the shard may go to sleep without a last look at `done`, so that each completion has to wake it.
@@ -46,16 +49,16 @@ struct Queues {
 
 #[derive(Default)]
 struct PoolState {
-    threads: Vec<(Arc<Bell>, JoinHandle<()>)>,
+    threads: Vec<(Arc<SleepFlag>, JoinHandle<()>)>,
     /// Whether the host has refused a further thread.
     is_capped: bool,
     in_flight: usize,
     /// The calls beyond [`IN_FLIGHT_MAX`]. The log bounds their number.
-    backlog: VecDeque<Job>,
+    backlog: VecDeque<FileThreadJob>,
 }
 
 pub(super) struct FileThreads {
-    queues: Arc<Queues>,
+    queues: Arc<FileThreadQueues>,
     pools: [PoolState; POOLS.len()],
     cores: Option<CpuSet>,
 }
@@ -63,7 +66,7 @@ pub(super) struct FileThreads {
 impl FileThreads {
     /// Completions signal the `shard`'s doorbell, or else ring one of their own.
     pub fn new(cores: Option<CpuSet>, shard: Option<Arc<Doorbell>>) -> io::Result<Self> {
-        let queues = Queues {
+        let queues = FileThreadQueues {
             jobs: POOLS.map(|_| ArrayQueue::new(IN_FLIGHT_MAX)),
             done: ArrayQueue::new(POOLS.len() * IN_FLIGHT_MAX),
             always_wakes: shard.is_some(),
@@ -84,8 +87,8 @@ impl FileThreads {
 
     /// # Safety
     /// As for [`super::Ring::push`].
-    pub unsafe fn push(&mut self, call: FileCall, pool: Pool, tag: Tag) {
-        self.pools[pool as usize].backlog.push_back(Job(call, tag));
+    pub unsafe fn push(&mut self, call: FileCall, pool: FileThreadPool, tag: CompletionTag) {
+        self.pools[pool as usize].backlog.push_back(FileThreadJob(call, tag));
     }
 
     pub fn has_submissions(&self) -> bool {
@@ -133,8 +136,8 @@ impl FileThreads {
         }
     }
 
-    fn grow(&mut self, pool: Pool) -> io::Result<()> {
-        let bell = Arc::new(Bell::new());
+    fn grow(&mut self, pool: FileThreadPool) -> io::Result<()> {
+        let bell = Arc::new(SleepFlag::new());
         let (queues, own_bell, cores) = (Arc::clone(&self.queues), Arc::clone(&bell), self.cores);
         let builder = thread::Builder::new().name(POOLS[pool as usize].1.into()).stack_size(STACK_BYTES);
         let thread = builder.spawn(move || {
@@ -160,10 +163,10 @@ impl Drop for FileThreads {
     }
 }
 
-fn work(queues: &Queues, pool: Pool, bell: &Bell) {
+fn work(queues: &FileThreadQueues, pool: FileThreadPool, bell: &SleepFlag) {
     let jobs = &queues.jobs[pool as usize];
     while !queues.is_closed.load(Ordering::Acquire) {
-        if let Some(Job(call, tag)) = jobs.pop() {
+        if let Some(FileThreadJob(call, tag)) = jobs.pop() {
             // SAFETY: whoever pushed the call keeps its descriptors and memory until the completion below is reaped.
             let result = unsafe { syscalls::on_file(call) };
             queues

@@ -1,7 +1,7 @@
-//! One core's ring: takes [`Operation`]s and yields their completions. Its back end is an io_uring (`uring.rs`), or epoll
+//! One core's ring: takes [`RingOp`]s and yields their completions. Its back end is an io_uring (`uring.rs`), or epoll
 //! with threads for files (`epoll.rs`). The rest of the driver is the same for both.
 //!
-//! A ring belongs to one shard core, and knows nothing of connections or files. Each operation carries a [`Tag`] that
+//! A ring belongs to one shard core, and knows nothing of connections or files. Each operation carries a [`CompletionTag`] that
 //! identifies its owner. The owner keeps the operation's memory alive until its last completion has been reaped.
 
 #![expect(unsafe_code, reason = "driver: operations carry raw addresses")]
@@ -27,13 +27,13 @@ use crate::reactor::lifecycle::StartError;
 use crate::reactor::mailbox::Doorbell;
 use epoll::Epoll;
 use file_threads::FileThreads;
-pub(super) use operation::{Blocking, FILE_MODE, FileCall, Operation, PathAt, Pool, SocketCall};
+pub(super) use operation::{BlockingWork, FILE_MODE, FileCall, FileThreadPool, PathAt, RingOp, SocketCall};
 use uring::Uring;
 
 /// The kernel interface through which shards do their I/O.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-pub enum Backend {
+pub enum IoBackend {
     /// One io_uring for each shard.
     Uring,
     /// epoll for sockets and timers, and threads for files. It works where io_uring is denied.
@@ -52,7 +52,7 @@ pub enum KernelUse {
 
 /// Where the ring's thread blocks when idle: in `io_uring_enter` on this ring, or in an async runtime (glommio).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Sleep {
+pub(super) enum SleepMode {
     InRing,
     /// The thread blocks on glommio's own ring instead of this ring. That rules out `IORING_SETUP_DEFER_TASKRUN`, which
     /// posts completions only when the thread enters this ring.
@@ -62,7 +62,7 @@ pub(super) enum Sleep {
 
 /// What a back end offers beyond the io_uring of Linux 5.15.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) struct Kernel {
+pub(super) struct KernelFeatures {
     /// Whether one accept operation can yield many connections (Linux 5.19).
     pub accept_multi: bool,
     /// Whether the kernel supports multishot receives (Linux 6.0) with provided buffer rings (Linux 5.19).
@@ -73,8 +73,8 @@ pub(super) struct Kernel {
 
 /// Identifies the owner of an operation. The kernel returns it with each of the operation's completions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Tag {
-    pub kind: Kind,
+pub(super) struct CompletionTag {
+    pub kind: CompletionKind,
     /// The table index of a connection, a listener or a file operation. For a wake-up, it is the target shard's id. The
     /// value fits in 24 bits.
     pub slot: u32,
@@ -85,14 +85,14 @@ pub(super) struct Tag {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
-pub(super) enum Kind {
+pub(super) enum CompletionKind {
     /// An operation whose result is not needed: a cancellation or a timeout.
     Ignored = 1,
     /// Another core woke this core through io_uring.
     Woken = 2,
     /// A read of this core's eventfd. Other threads write to the eventfd to wake this core.
     Eventfd = 3,
-    /// An attempt by this core to wake another shard. `Tag::slot` holds the id of the target shard.
+    /// An attempt by this core to wake another shard. `CompletionTag::slot` holds the id of the target shard.
     Wake = 4,
     Accept = 5,
     Recv = 6,
@@ -102,12 +102,12 @@ pub(super) enum Kind {
 
 pub(super) const SLOT_BITS: u32 = 24;
 
-impl Tag {
-    pub const IGNORED: Self = Self { kind: Kind::Ignored, slot: 0, generation: 0 };
-    pub const WOKEN: Self = Self { kind: Kind::Woken, slot: 0, generation: 0 };
-    pub const EVENTFD: Self = Self { kind: Kind::Eventfd, slot: 0, generation: 0 };
+impl CompletionTag {
+    pub const IGNORED: Self = Self { kind: CompletionKind::Ignored, slot: 0, generation: 0 };
+    pub const WOKEN: Self = Self { kind: CompletionKind::Woken, slot: 0, generation: 0 };
+    pub const EVENTFD: Self = Self { kind: CompletionKind::Eventfd, slot: 0, generation: 0 };
 
-    pub fn slot(kind: Kind, slot: u32) -> Self {
+    pub fn slot(kind: CompletionKind, slot: u32) -> Self {
         Self { kind, slot, generation: 0 }
     }
 
@@ -118,14 +118,14 @@ impl Tag {
 
     fn from_bits(bits: u64) -> Self {
         let kind = match bits >> 56 {
-            1 => Kind::Ignored,
-            2 => Kind::Woken,
-            3 => Kind::Eventfd,
-            4 => Kind::Wake,
-            5 => Kind::Accept,
-            6 => Kind::Recv,
-            7 => Kind::Send,
-            8 => Kind::Disk,
+            1 => CompletionKind::Ignored,
+            2 => CompletionKind::Woken,
+            3 => CompletionKind::Eventfd,
+            4 => CompletionKind::Wake,
+            5 => CompletionKind::Accept,
+            6 => CompletionKind::Recv,
+            7 => CompletionKind::Send,
+            8 => CompletionKind::Disk,
             other => unreachable!("a completion of the kind {other} was never asked for"),
         };
         Self { kind, slot: (bits >> 32) as u32 & ((1 << SLOT_BITS) - 1), generation: bits as u32 }
@@ -134,7 +134,7 @@ impl Tag {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Completion {
-    pub tag: Tag,
+    pub tag: CompletionTag,
     /// The value that the corresponding system call would return. An error is a negative errno.
     pub result: i32,
     more: bool,
@@ -142,7 +142,7 @@ pub(super) struct Completion {
 }
 
 impl Completion {
-    fn last(tag: Tag, result: i32) -> Self {
+    fn last(tag: CompletionTag, result: i32) -> Self {
         Self { tag, result, more: false, buffer: None }
     }
 
@@ -159,7 +159,7 @@ impl Completion {
 
 /// How long [`Ring::enter`] may block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Wait {
+pub(super) enum RingWait {
     No,
     AtMost(Duration),
     Forever,
@@ -174,8 +174,8 @@ pub(super) struct RingCounters {
 }
 
 pub(super) struct Ring {
-    inner: Inner,
-    pub kernel: Kernel,
+    inner: RingBackend,
+    pub kernel: KernelFeatures,
     pub counters: RingCounters,
     /// Bytes of the sends that the next [`Self::enter`] will copy.
     pub send_bytes: usize,
@@ -184,7 +184,7 @@ pub(super) struct Ring {
 }
 
 #[expect(clippy::large_enum_variant, reason = "a shard has one, and io_uring is spared the indirection")]
-enum Inner {
+enum RingBackend {
     Uring(Uring),
     Epoll(Box<Epoll>),
 }
@@ -194,7 +194,7 @@ enum Inner {
 /// # Errors
 /// Fails if the kernel is too old, or if io_uring is denied by the kernel or a seccomp filter.
 pub fn check_host() -> Result<(), StartError> {
-    uring::set_up(KernelUse::Oldest, Sleep::InRing).map(drop)
+    uring::set_up(KernelUse::Oldest, SleepMode::InRing).map(drop)
 }
 
 impl Ring {
@@ -206,7 +206,7 @@ impl Ring {
     /// Fails if the kernel is too old, denies io_uring, or lacks memory.
     pub fn uring(
         kernel_use: KernelUse,
-        sleep: Sleep,
+        sleep: SleepMode,
         file_cores: Option<CpuSet>,
         doorbell: Arc<Doorbell>,
     ) -> Result<Self, StartError> {
@@ -214,7 +214,7 @@ impl Ring {
         let threads =
             FileThreads::new(file_cores, Some(doorbell)).map_err(|error| StartError::Resources { error })?;
         let uring = Uring::new(uring, kernel_use, threads, file_cores);
-        Ok(Self::new(Inner::Uring(uring), offered, kernel_use))
+        Ok(Self::new(RingBackend::Uring(uring), offered, kernel_use))
     }
 
     /// Sets up a ring on epoll. Its threads for files run on `file_cores`, or else where the calling thread may.
@@ -224,28 +224,28 @@ impl Ring {
     /// Fails if the process has no descriptors or threads left.
     pub fn epoll(kernel_use: KernelUse, file_cores: Option<CpuSet>) -> Result<Self, StartError> {
         let epoll = Epoll::new(file_cores).map_err(|error| StartError::Resources { error })?;
-        Ok(Self::new(Inner::Epoll(Box::new(epoll)), Epoll::OFFERED, kernel_use))
+        Ok(Self::new(RingBackend::Epoll(Box::new(epoll)), Epoll::OFFERED, kernel_use))
     }
 
-    fn new(inner: Inner, offered: Kernel, kernel_use: KernelUse) -> Self {
+    fn new(inner: RingBackend, offered: KernelFeatures, kernel_use: KernelUse) -> Self {
         let kernel = match kernel_use {
             KernelUse::Newest => offered,
-            KernelUse::Oldest => Kernel::default(),
+            KernelUse::Oldest => KernelFeatures::default(),
         };
         Self { inner, kernel, counters: RingCounters::default(), send_bytes: 0, recv_bytes: 0 }
     }
 
-    /// Returns the descriptor that other shards name in [`Operation::Wake`].
+    /// Returns the descriptor that other shards name in [`RingOp::Wake`].
     pub fn fd(&self) -> RawFd {
         match &self.inner {
-            Inner::Uring(uring) => uring.fd(),
-            Inner::Epoll(_) => -1,
+            RingBackend::Uring(uring) => uring.fd(),
+            RingBackend::Epoll(_) => -1,
         }
     }
 
     /// Whether the sends of many connections share one system call.
     pub fn batches_sends(&self) -> bool {
-        matches!(self.inner, Inner::Uring(_))
+        matches!(self.inner, RingBackend::Uring(_))
     }
 
     /// Queues an operation for the next [`Self::enter`].
@@ -255,29 +255,29 @@ impl Ring {
     /// The operation's descriptors, and all memory that it points to, must stay valid until its last completion has
     /// been reaped. Until then, nobody else may touch the memory that the operation writes to.
     #[inline]
-    pub unsafe fn push(&mut self, operation: Operation, tag: Tag) {
+    pub unsafe fn push(&mut self, operation: RingOp, tag: CompletionTag) {
         self.counters.submitted += 1;
         // SAFETY: the caller answers for the operation's memory.
         unsafe {
             match &mut self.inner {
-                Inner::Uring(uring) => uring.push(operation, tag),
-                Inner::Epoll(epoll) => epoll.push(operation, tag),
+                RingBackend::Uring(uring) => uring.push(operation, tag),
+                RingBackend::Epoll(epoll) => epoll.push(operation, tag),
             }
         }
     }
 
     /// Requests the cancellation of the accept, receive or eventfd read that carries `tag`. Its completion still arrives.
-    pub fn cancel(&mut self, tag: Tag) {
+    pub fn cancel(&mut self, tag: CompletionTag) {
         self.counters.submitted += 1;
         match &mut self.inner {
-            Inner::Uring(uring) => uring.cancel(tag),
-            Inner::Epoll(epoll) => epoll.cancel(tag),
+            RingBackend::Uring(uring) => uring.cancel(tag),
+            RingBackend::Epoll(epoll) => epoll.cancel(tag),
         }
     }
 
     /// Stops watching a socket that stays open for another shard. It has no operation in flight.
     pub fn forget(&mut self, socket: BorrowedFd<'_>) {
-        if let Inner::Epoll(epoll) = &mut self.inner {
+        if let RingBackend::Epoll(epoll) = &mut self.inner {
             epoll.forget(socket);
         }
     }
@@ -295,8 +295,8 @@ impl Ring {
         // SAFETY: the caller answers for the memory.
         unsafe {
             match &mut self.inner {
-                Inner::Uring(uring) => uring.register_buffers(entries, count)?,
-                Inner::Epoll(epoll) => epoll.register_buffers(entries, count),
+                RingBackend::Uring(uring) => uring.register_buffers(entries, count)?,
+                RingBackend::Epoll(epoll) => epoll.register_buffers(entries, count),
             }
         }
         Ok(())
@@ -304,7 +304,7 @@ impl Ring {
 
     /// Call this once no receive is in flight, and start no other.
     pub fn unregister_buffers(&self) {
-        if let Inner::Uring(uring) = &self.inner {
+        if let RingBackend::Uring(uring) = &self.inner {
             uring.unregister_buffers();
         }
     }
@@ -312,31 +312,33 @@ impl Ring {
     /// Has the kernel signal `eventfd` for each completion.
     #[cfg(feature = "glommio")]
     pub fn register_eventfd(&self, eventfd: RawFd) -> io::Result<()> {
-        let Inner::Uring(uring) = &self.inner else { unreachable!("executors run shards only on io_uring") };
+        let RingBackend::Uring(uring) = &self.inner else {
+            unreachable!("executors run shards only on io_uring")
+        };
         uring.register_eventfd(eventfd)
     }
 
     /// Whether any queued operation has not been submitted yet.
     pub fn has_submissions(&mut self) -> bool {
         match &mut self.inner {
-            Inner::Uring(uring) => uring.has_submissions(),
-            Inner::Epoll(epoll) => epoll.has_submissions(),
+            RingBackend::Uring(uring) => uring.has_submissions(),
+            RingBackend::Epoll(epoll) => epoll.has_submissions(),
         }
     }
 
     /// Whether any completion is ready, or will be after the next [`Self::enter`]. A spinning core polls this.
     pub fn has_completions(&mut self) -> bool {
         match &mut self.inner {
-            Inner::Uring(uring) => uring.has_completions(),
-            Inner::Epoll(epoll) => epoll.has_completions(),
+            RingBackend::Uring(uring) => uring.has_completions(),
+            RingBackend::Epoll(epoll) => epoll.has_completions(),
         }
     }
 
     /// Submits the queued operations, and waits for a completion for as long as `wait` allows. It may return sooner.
-    pub fn enter(&mut self, wait: Wait) {
+    pub fn enter(&mut self, wait: RingWait) {
         match &mut self.inner {
-            Inner::Uring(uring) => uring.enter(wait, &mut self.counters),
-            Inner::Epoll(epoll) => epoll.enter(wait, &mut self.counters),
+            RingBackend::Uring(uring) => uring.enter(wait, &mut self.counters),
+            RingBackend::Epoll(epoll) => epoll.enter(wait, &mut self.counters),
         }
         (self.send_bytes, self.recv_bytes) = (0, 0);
     }
@@ -344,8 +346,8 @@ impl Ring {
     /// Submits the queued operations if the kernel will attempt a file call among them on this thread. It may sleep in
     /// the attempt, and within a waiting [`Self::enter`] that would pass for a park.
     pub fn submit_file_calls(&mut self) {
-        if matches!(&self.inner, Inner::Uring(uring) if uring.has_inline_file_call) {
-            self.enter(Wait::No);
+        if matches!(&self.inner, RingBackend::Uring(uring) if uring.has_inline_file_call) {
+            self.enter(RingWait::No);
         }
     }
 
@@ -353,8 +355,8 @@ impl Ring {
     pub fn reap(&mut self, into: &mut VecDeque<Completion>) {
         let before = into.len();
         match &mut self.inner {
-            Inner::Uring(uring) => uring.reap(into),
-            Inner::Epoll(epoll) => epoll.reap(into),
+            RingBackend::Uring(uring) => uring.reap(into),
+            RingBackend::Epoll(epoll) => epoll.reap(into),
         }
         self.counters.completions += (into.len() - before) as u64;
     }

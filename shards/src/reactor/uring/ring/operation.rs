@@ -11,17 +11,17 @@ pub const FILE_MODE: u32 = 0o644;
 pub const FOLDER_MODE: u32 = 0o755;
 
 #[derive(Clone, Copy, Debug)]
-pub enum Operation {
+pub enum RingOp {
     Socket(RawFd, SocketCall),
-    File(FileCall, Pool),
+    File(FileCall, FileThreadPool),
     /// Like [`Self::File`], but io_uring makes no attempt on the shard's own thread.
-    FileOnWorker(FileCall, Pool),
+    FileOnWorker(FileCall, FileThreadPool),
     /// Completes once the eventfd has been written to. It may store the eventfd's count.
     AwaitEventfd {
         fd: RawFd,
         count: *mut u64,
     },
-    /// Wakes the shard that owns another ring. Needs `Kernel::msg_ring`.
+    /// Wakes the shard that owns another ring. Needs `KernelFeatures::msg_ring`.
     Wake {
         ring: RawFd,
     },
@@ -34,13 +34,13 @@ pub enum Operation {
 #[derive(Clone, Copy, Debug)]
 pub enum SocketCall {
     Accept,
-    /// Completes once for each connection. Needs `Kernel::accept_multi`.
+    /// Completes once for each connection. Needs `KernelFeatures::accept_multi`.
     AcceptMulti,
     Recv {
         into: *mut u8,
         len: u32,
     },
-    /// Completes once for each shared buffer that it fills. Needs `Kernel::recv_multi`.
+    /// Completes once for each shared buffer that it fills. Needs `KernelFeatures::recv_multi`.
     RecvMulti,
     Send {
         from: *const u8,
@@ -104,11 +104,11 @@ pub enum FileCall {
         to: PathAt,
     },
     Unlink(PathAt),
-    Run(*mut dyn Blocking),
+    Run(*mut dyn BlockingWork),
 }
 
 /// Work on files that takes several system calls.
-pub trait Blocking: Send {
+pub trait BlockingWork: Send {
     fn run(&mut self) -> std::io::Result<()>;
 }
 
@@ -127,7 +127,7 @@ impl PathAt {
 
 /// Which threads make a [`FileCall`] that io_uring does not. A call never waits behind those of another pool.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Pool {
+pub enum FileThreadPool {
     /// The journal's writes and flushes, and the steps that give it files.
     Journal,
     Reads,

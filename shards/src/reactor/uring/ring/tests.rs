@@ -13,7 +13,7 @@ use rustix::fs::{CWD, Mode, OFlags};
 use super::*;
 use crate::reactor::clock;
 
-const RECV: Tag = Tag { kind: Kind::Recv, slot: 3, generation: 1 };
+const RECV: CompletionTag = CompletionTag { kind: CompletionKind::Recv, slot: 3, generation: 1 };
 
 fn epoll() -> Ring {
     Ring::epoll(KernelUse::Newest, None).unwrap()
@@ -22,7 +22,7 @@ fn epoll() -> Ring {
 fn rings() -> impl Iterator<Item = Ring> {
     let uring = Ring::uring(
         KernelUse::Newest,
-        Sleep::InRing,
+        SleepMode::InRing,
         None,
         crate::reactor::mailbox::Doorbell::new().unwrap().into(),
     );
@@ -39,21 +39,21 @@ fn connected() -> (TcpStream, TcpStream) {
 fn completions(ring: &mut Ring, count: usize) -> VecDeque<Completion> {
     let (mut came, deadline) = (VecDeque::new(), clock::now() + Duration::from_secs(120));
     while came.len() < count {
-        ring.enter(Wait::AtMost(deadline - clock::now()));
+        ring.enter(RingWait::AtMost(deadline - clock::now()));
         assert!(clock::now() < deadline, "only {came:?} came");
         ring.reap(&mut came);
-        came.retain(|c| c.tag != Tag::IGNORED);
+        came.retain(|c| c.tag != CompletionTag::IGNORED);
     }
     came
 }
 
-fn start_recv(ring: &mut Ring, socket: &TcpStream, tag: Tag) {
+fn start_recv(ring: &mut Ring, socket: &TcpStream, tag: CompletionTag) {
     let call = SocketCall::Recv { into: vec![0; 100].leak().as_mut_ptr(), len: 100 };
     // SAFETY: the buffer is never freed, and each test waits for the completion.
-    unsafe { ring.push(Operation::Socket(socket.as_raw_fd(), call), tag) };
+    unsafe { ring.push(RingOp::Socket(socket.as_raw_fd(), call), tag) };
 }
 
-fn recv(ring: &mut Ring, socket: &TcpStream, tag: Tag) -> i32 {
+fn recv(ring: &mut Ring, socket: &TcpStream, tag: CompletionTag) -> i32 {
     start_recv(ring, socket, tag);
     completions(ring, 1)[0].result
 }
@@ -73,11 +73,11 @@ fn bytes_that_come_after_a_cancellation_wait_for_the_next_receive() {
     for mut ring in rings() {
         let (near, mut far) = connected();
         start_recv(&mut ring, &near, RECV);
-        ring.enter(Wait::No);
+        ring.enter(RingWait::No);
         ring.cancel(RECV);
         assert_eq!(completions(&mut ring, 1)[0].result, -libc::ECANCELED);
         far.write_all(&[1; 150]).unwrap();
-        ring.enter(Wait::No);
+        ring.enter(RingWait::No);
         assert_eq!([recv(&mut ring, &near, RECV), recv(&mut ring, &near, RECV)], [100, 50]);
     }
 }
@@ -88,7 +88,7 @@ fn a_socket_comes_back_from_another_shard() {
         let (near, mut far) = connected();
         for generation in 1..3 {
             far.write_all(b"abc").unwrap();
-            assert_eq!(recv(&mut ring, &near, Tag { generation, ..RECV }), 3);
+            assert_eq!(recv(&mut ring, &near, CompletionTag { generation, ..RECV }), 3);
             ring.forget(near.as_fd());
         }
     }
@@ -103,12 +103,14 @@ fn the_journal_and_sockets_go_on_while_all_other_file_calls_block() {
     let open = FileCall::Open(PathAt::new(libc::AT_FDCWD, &path), OFlags::RDONLY);
     let mut ring = std::mem::ManuallyDrop::new(epoll());
     let blocked = 10 * file_threads::THREADS_MAX;
-    let calls = [(open, Pool::Reads), (open, Pool::Background)].repeat(blocked);
-    for (call, pool) in calls.into_iter().chain([(FileCall::Fsync(-1), Pool::Journal)]) {
+    let calls = [(open, FileThreadPool::Reads), (open, FileThreadPool::Background)].repeat(blocked);
+    for (call, pool) in calls.into_iter().chain([(FileCall::Fsync(-1), FileThreadPool::Journal)]) {
         // SAFETY: the path outlives the completions.
-        unsafe { ring.push(Operation::File(call, pool), Tag::slot(Kind::Disk, pool as u32)) };
+        unsafe {
+            ring.push(RingOp::File(call, pool), CompletionTag::slot(CompletionKind::Disk, pool as u32))
+        };
     }
-    assert_eq!(completions(&mut ring, 1)[0].tag.slot, Pool::Journal as u32);
+    assert_eq!(completions(&mut ring, 1)[0].tag.slot, FileThreadPool::Journal as u32);
     let (near, mut far) = connected();
     far.write_all(b"abc").unwrap();
     assert_eq!(recv(&mut ring, &near, RECV), 3);

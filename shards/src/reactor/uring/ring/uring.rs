@@ -12,8 +12,10 @@ use rustix::fs::OFlags;
 use rustix::thread::CpuSet;
 
 use super::file_threads::FileThreads;
-use super::operation::{FILE_MODE, FOLDER_MODE, FileCall, Operation, SocketCall};
-use super::{Completion, Kernel, KernelUse, Kind, RingCounters, Sleep, Tag, Wait};
+use super::operation::{FILE_MODE, FOLDER_MODE, FileCall, RingOp, SocketCall};
+use super::{
+    Completion, CompletionKind, CompletionTag, KernelFeatures, KernelUse, RingCounters, RingWait, SleepMode,
+};
 use crate::reactor::lifecycle::StartError;
 use crate::refusals::Feature;
 
@@ -68,7 +70,10 @@ pub(super) struct Uring {
 }
 
 /// Creates an io_uring that this driver can work with.
-pub(super) fn set_up(kernel_use: KernelUse, sleep: Sleep) -> Result<(IoUring, Kernel), StartError> {
+pub(super) fn set_up(
+    kernel_use: KernelUse,
+    sleep: SleepMode,
+) -> Result<(IoUring, KernelFeatures), StartError> {
     let uring = build(kernel_use, sleep)?;
     let offered = probe(&uring)?;
     // A seccomp filter may allow the setup and still deny this call.
@@ -129,25 +134,25 @@ impl Uring {
     /// # Safety
     /// As for [`super::Ring::push`].
     #[inline]
-    pub unsafe fn push(&mut self, operation: Operation, tag: Tag) {
-        if let Operation::File(call, pool) | Operation::FileOnWorker(call, pool) = operation
+    pub unsafe fn push(&mut self, operation: RingOp, tag: CompletionTag) {
+        if let RingOp::File(call, pool) | RingOp::FileOnWorker(call, pool) = operation
             && needs_thread(call)
         {
             // SAFETY: the caller answers for the call's memory.
             return unsafe { self.threads.push(call, pool, tag) };
         }
-        self.file_calls_in_flight += usize::from(tag.kind == Kind::Disk);
-        self.has_inline_file_call |= matches!(operation, Operation::File(..));
+        self.file_calls_in_flight += usize::from(tag.kind == CompletionKind::Disk);
+        self.has_inline_file_call |= matches!(operation, RingOp::File(..));
         // SAFETY: the caller answers for the operation's memory.
         unsafe { self.push_entry(entry(operation), tag) };
     }
 
-    pub fn cancel(&mut self, tag: Tag) {
+    pub fn cancel(&mut self, tag: CompletionTag) {
         // SAFETY: the operation points to no memory.
-        unsafe { self.push_entry(opcode::AsyncCancel::new(tag.to_bits()).build(), Tag::IGNORED) };
+        unsafe { self.push_entry(opcode::AsyncCancel::new(tag.to_bits()).build(), CompletionTag::IGNORED) };
     }
 
-    unsafe fn push_entry(&mut self, entry: squeue::Entry, tag: Tag) {
+    unsafe fn push_entry(&mut self, entry: squeue::Entry, tag: CompletionTag) {
         let entry = entry.user_data(tag.to_bits());
         // SAFETY: the caller answers for the entry's memory.
         if !self.backlog.is_empty() || unsafe { self.uring.submission().push(&entry) }.is_err() {
@@ -177,7 +182,7 @@ impl Uring {
         !self.uring.completion().is_empty() || self.kernel_has_work()
     }
 
-    pub fn enter(&mut self, wait: Wait, counters: &mut RingCounters) {
+    pub fn enter(&mut self, wait: RingWait, counters: &mut RingCounters) {
         self.has_inline_file_call = false;
         self.threads.submit();
         self.fill();
@@ -188,19 +193,19 @@ impl Uring {
             }
             queue.len()
         };
-        if wait == Wait::No && queued == 0 && !self.kernel_has_work() {
+        if wait == RingWait::No && queued == 0 && !self.kernel_has_work() {
             return;
         }
         let submitter = self.uring.submitter();
-        let wait = if self.backlog.is_empty() { wait } else { Wait::No };
+        let wait = if self.backlog.is_empty() { wait } else { RingWait::No };
         let flags = if self.file_calls_in_flight == 0 { self.idle_flags } else { EnterFlags::GETEVENTS };
         let entered = match wait {
-            Wait::No => submitter.submit(),
+            RingWait::No => submitter.submit(),
             // SAFETY: the call has no argument in memory.
-            Wait::Forever => unsafe {
+            RingWait::Forever => unsafe {
                 submitter.enter::<libc::sigset_t>(queued as u32, 1, flags.bits(), None)
             },
-            Wait::AtMost(time) => {
+            RingWait::AtMost(time) => {
                 let time = Timespec::from(time);
                 let (args, flags) = (SubmitArgs::new().timespec(&time), flags | EnterFlags::EXT_ARG);
                 // SAFETY: `SubmitArgs` is what `EXT_ARG` announces, and lives until the call returns.
@@ -227,8 +232,8 @@ impl Uring {
 
     pub fn reap(&mut self, into: &mut VecDeque<Completion>) {
         into.extend(self.uring.completion().map(|c| {
-            let tag = Tag::from_bits(c.user_data());
-            self.file_calls_in_flight -= usize::from(tag.kind == Kind::Disk);
+            let tag = CompletionTag::from_bits(c.user_data());
+            self.file_calls_in_flight -= usize::from(tag.kind == CompletionKind::Disk);
             Completion {
                 tag,
                 result: c.result(),
@@ -262,15 +267,17 @@ fn to_libc(cores: &CpuSet) -> libc::cpu_set_t {
 }
 
 #[inline]
-fn entry(operation: Operation) -> squeue::Entry {
+fn entry(operation: RingOp) -> squeue::Entry {
     match operation {
-        Operation::Socket(fd, call) => socket_entry(Fd(fd), call),
-        Operation::File(call, _) => file_entry(call),
-        Operation::FileOnWorker(call, _) => file_entry(call).flags(squeue::Flags::ASYNC),
-        Operation::AwaitEventfd { fd, count } => opcode::Read::new(Fd(fd), count.cast(), 8).build(),
-        Operation::Wake { ring } => opcode::MsgRingData::new(Fd(ring), 0, Tag::WOKEN.to_bits(), None).build(),
+        RingOp::Socket(fd, call) => socket_entry(Fd(fd), call),
+        RingOp::File(call, _) => file_entry(call),
+        RingOp::FileOnWorker(call, _) => file_entry(call).flags(squeue::Flags::ASYNC),
+        RingOp::AwaitEventfd { fd, count } => opcode::Read::new(Fd(fd), count.cast(), 8).build(),
+        RingOp::Wake { ring } => {
+            opcode::MsgRingData::new(Fd(ring), 0, CompletionTag::WOKEN.to_bits(), None).build()
+        }
         #[cfg(feature = "glommio")]
-        Operation::Timeout(time) => opcode::Timeout::new(time).build(),
+        RingOp::Timeout(time) => opcode::Timeout::new(time).build(),
     }
 }
 
@@ -330,27 +337,27 @@ fn too_old() -> StartError {
 }
 
 /// Creates an io_uring with the best setup flags that the kernel accepts.
-fn build(kernel_use: KernelUse, sleep: Sleep) -> Result<IoUring, StartError> {
+fn build(kernel_use: KernelUse, sleep: SleepMode) -> Result<IoUring, StartError> {
     if Feature::IoUring.is_refused() {
         return Err(start_error(io::Error::from_raw_os_error(libc::EPERM)));
     }
     let mut error = None;
-    let ways = [Setup::Deferred, Setup::Cooperative, Setup::Plain];
-    let is_allowed = |way: &Setup| match way {
-        Setup::Deferred => kernel_use == KernelUse::Newest && sleep == Sleep::InRing,
-        Setup::Cooperative => kernel_use == KernelUse::Newest,
-        Setup::Plain => true,
+    let ways = [TaskRunMode::Deferred, TaskRunMode::Cooperative, TaskRunMode::Plain];
+    let is_allowed = |way: &TaskRunMode| match way {
+        TaskRunMode::Deferred => kernel_use == KernelUse::Newest && sleep == SleepMode::InRing,
+        TaskRunMode::Cooperative => kernel_use == KernelUse::Newest,
+        TaskRunMode::Plain => true,
     };
     for way in ways.into_iter().filter(is_allowed) {
         let mut builder = IoUring::builder();
         builder.setup_cqsize(COMPLETIONS).setup_clamp();
-        if way != Setup::Plain {
+        if way != TaskRunMode::Plain {
             builder.setup_coop_taskrun().setup_taskrun_flag().setup_submit_all();
         }
-        if way == Setup::Deferred {
+        if way == TaskRunMode::Deferred {
             builder.setup_single_issuer().setup_defer_taskrun();
         }
-        if way != Setup::Plain && Feature::NewRing.is_refused() {
+        if way != TaskRunMode::Plain && Feature::NewRing.is_refused() {
             // Without a polling thread this flag gets EINVAL, like a flag that the kernel does not know.
             builder.setup_sqpoll_cpu(0);
         }
@@ -378,7 +385,7 @@ fn start_error(error: io::Error) -> StartError {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Setup {
+enum TaskRunMode {
     /// Completions are produced only when this thread enters the kernel to fetch them (Linux 6.1).
     Deferred,
     /// Completions wait for this thread's next system call instead of interrupting the thread (Linux 5.19).
@@ -388,17 +395,17 @@ enum Setup {
 
 /// Asks the kernel what it can do. Its version number does not tell, because vendors backport io_uring: RHEL 9 calls
 /// itself 5.14. Fails if something is missing that this driver needs.
-fn probe(uring: &IoUring) -> Result<Kernel, StartError> {
+fn probe(uring: &IoUring) -> Result<KernelFeatures, StartError> {
     let mut probe = Probe::new();
     uring.submitter().register_probe(&mut probe).map_err(start_error)?;
     if !(uring.params().is_feature_nodrop() && uring.params().is_feature_ext_arg()) {
         return Err(too_old());
     }
     let last = if Feature::NewRing.is_refused() { opcode::LinkAt::CODE } else { u8::MAX };
-    Kernel::with(|code| code <= last && probe.is_supported(code)).ok_or_else(too_old)
+    KernelFeatures::with(|code| code <= last && probe.is_supported(code)).ok_or_else(too_old)
 }
 
-impl Kernel {
+impl KernelFeatures {
     /// Returns the features of a kernel that `has` these operations, or `None` if it lacks one of [`NEEDED`].
     fn with(has: impl Fn(u8) -> bool) -> Option<Self> {
         // Multishot operations have no opcode of their own, so an opcode that came with the same kernel version
@@ -418,19 +425,24 @@ mod tests {
 
     #[test]
     fn the_operations_of_linux_5_15_are_enough_and_those_of_5_14_are_not() {
-        assert_eq!(Kernel::with(|code| code <= opcode::UnlinkAt::CODE), None);
-        assert_eq!(Kernel::with(|code| code <= opcode::LinkAt::CODE), Some(Kernel::default()));
+        assert_eq!(KernelFeatures::with(|code| code <= opcode::UnlinkAt::CODE), None);
         assert_eq!(
-            Kernel::with(|_| true),
-            Some(Kernel { accept_multi: true, recv_multi: true, msg_ring: true })
+            KernelFeatures::with(|code| code <= opcode::LinkAt::CODE),
+            Some(KernelFeatures::default())
+        );
+        assert_eq!(
+            KernelFeatures::with(|_| true),
+            Some(KernelFeatures { accept_multi: true, recv_multi: true, msg_ring: true })
         );
     }
 
     #[test]
     fn a_tag_survives_its_bits() {
-        for kind in [Kind::Ignored, Kind::Accept, Kind::Recv, Kind::Disk] {
-            let tag = Tag { kind, slot: (1 << SLOT_BITS) - 1, generation: u32::MAX };
-            assert_eq!(Tag::from_bits(tag.to_bits()), tag);
+        for kind in
+            [CompletionKind::Ignored, CompletionKind::Accept, CompletionKind::Recv, CompletionKind::Disk]
+        {
+            let tag = CompletionTag { kind, slot: (1 << SLOT_BITS) - 1, generation: u32::MAX };
+            assert_eq!(CompletionTag::from_bits(tag.to_bits()), tag);
         }
     }
 }

@@ -8,7 +8,7 @@ use super::echo::{Options, Running, TempDir, run};
 use super::files::{disk, journal_at, list, prepare, read, sectors};
 use crate::ids::{Offset, PartitionId, PartitionIndex, TopicId};
 use crate::log::disk::{
-    ADOPTED, DiskError, DiskEvent, DiskOp, FileName, FileNo, FolderName, OpNo, PUT_PARTS_MAX, Purpose,
+    ADOPTED, DiskError, DiskEvent, DiskOp, DiskPurpose, FileName, FileNo, FolderName, OpNo, PUT_PARTS_MAX,
     SegmentName,
 };
 use crate::reactor::boot::ShardExit;
@@ -223,7 +223,7 @@ fn a_file_removed_while_it_is_read_serves_the_reads_and_its_name_begins_anew() {
     for round in 0..20_u8 {
         let content = vec![Bytes::from(vec![round + 1; 4 * MIB as usize])];
         all_work(&mut running, vec![put(file, 0, content)]);
-        let op = |i| OpNo(i).with_purpose(Purpose::Consumer);
+        let op = |i| OpNo(i).with_purpose(DiskPurpose::Consumer);
         let reading = (0..8).map(|i| DiskOp::Read { op: op(i), file, position: i * 4096, len: MIB as u32 });
         let mut ops: Vec<DiskOp> = reading.collect();
         ops.push(DiskOp::Remove { op: OpNo(100), file });

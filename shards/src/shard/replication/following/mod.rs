@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{Frames, Replication, Timer};
+use super::{ReplicationTimer, ShardReplication, UnhandledFrames};
 use crate::front::CloseReason;
 use crate::ids::{ConnId, LeaderEpoch, Map, NodeId, Offset, ShardId};
 use crate::log::Slot;
@@ -32,35 +32,35 @@ use crate::log::journal::Marker;
 use crate::mail::ReadEnds;
 use crate::partition::Partition;
 use crate::partition::follower::Follower;
-use crate::shard::io::Out;
+use crate::shard::io::ReplicationOutput;
 use crate::shard::replicas::Replicas;
 use crate::stream::{FromFollower, Handle, Hello, Subscribe};
 use crate::time::Instant;
 
 /// The remote node and shard of a replication connection.
-pub(super) type LinkId = (NodeId, ShardId);
+pub(super) type LeaderLinkId = (NodeId, ShardId);
 
 /// How many times in a row a follower may resubscribe without backoff, for example after truncating its log. The count
 /// resets when records arrive.
 const TRUNCATIONS_MAX: u32 = 64;
 
 #[derive(Debug, Default)]
-pub(super) struct Following {
-    links: BTreeMap<LinkId, Link>,
-    followed: Map<Slot, Followed>,
+pub(super) struct FollowerSide {
+    links: BTreeMap<LeaderLinkId, LeaderLink>,
+    followed: Map<Slot, LeaderSubscription>,
     by_handle: Map<Handle, Slot>,
     last_handle: u32,
     /// Partitions for which this shard must send an acknowledgement to the leader.
     pub acks: Vec<Slot>,
     /// Links that may have to be opened or closed, or that have subscriptions to send.
-    busy: BTreeSet<LinkId>,
+    busy: BTreeSet<LeaderLinkId>,
     /// For logs that copy a compacted one, the checkpoint that says which tombstones they lack.
     pub storing: Map<Slot, u64>,
 }
 
 #[derive(Debug, Default)]
-struct Link {
-    state: LinkState,
+struct LeaderLink {
+    state: LeaderLinkState,
     /// The number of failed dials and lost connections. It is reset when a subscription is accepted.
     tries: u32,
     /// Partitions that need a subscription as soon as the link is open.
@@ -72,7 +72,7 @@ struct Link {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-enum LinkState {
+enum LeaderLinkState {
     #[default]
     Idle,
     /// The link is to be dialed again when its timer fires.
@@ -81,14 +81,14 @@ enum LinkState {
     Open(ConnId),
 }
 
-impl Link {
+impl LeaderLink {
     fn is_needed(&self) -> bool {
         !(self.wanting.is_empty() && self.later.is_empty() && self.asked.is_empty())
     }
 
     fn conn(&self) -> Option<ConnId> {
         match self.state {
-            LinkState::Open(conn) => Some(conn),
+            LeaderLinkState::Open(conn) => Some(conn),
             _ => None,
         }
     }
@@ -96,8 +96,8 @@ impl Link {
 
 /// A partition that this shard follows, and its subscription.
 #[derive(Clone, Copy, Debug)]
-struct Followed {
-    link: LinkId,
+struct LeaderSubscription {
+    link: LeaderLinkId,
     /// The handle of the latest subscription, or `None` once that subscription has ended.
     handle: Option<Handle>,
     is_accepted: bool,
@@ -116,10 +116,10 @@ struct Followed {
 
 /// Unprocessed data received from a leader on one stream.
 #[derive(Debug, Default)]
-pub(super) struct Inbox {
-    pub frames: Frames,
+pub(super) struct InboundStream {
+    pub frames: UnhandledFrames,
     /// The records that the log could not accept yet. They must be appended before `frames` are handled.
-    stalled: Option<Records>,
+    stalled: Option<ReplicatedRecords>,
     /// Bytes of records that were received and not yet returned to the leader as flow-control credit.
     consumed: u32,
     /// Partitions whose acknowledgements are deferred because the stream has too many unsent bytes.
@@ -127,20 +127,20 @@ pub(super) struct Inbox {
 }
 
 #[derive(Debug)]
-struct Records {
+struct ReplicatedRecords {
     handle: Handle,
     epoch: LeaderEpoch,
     ends: ReadEnds,
     batches: Bytes,
 }
 
-impl Following {
+impl FollowerSide {
     pub fn is_quiet(&self) -> bool {
         self.acks.is_empty() && self.busy.is_empty()
     }
 }
 
-impl Replication {
+impl ShardReplication {
     /// Begins to follow a partition in the leader epoch of its assignment.
     pub fn follow(&mut self, replicas: &mut Replicas, slot: Slot) {
         let remembered = self.following.followed.get(&slot).map(|followed| followed.link);
@@ -156,12 +156,12 @@ impl Replication {
         self.follow_over(slot, link);
     }
 
-    pub(super) fn link_of(&self, slot: Slot) -> Option<LinkId> {
+    pub(super) fn link_of(&self, slot: Slot) -> Option<LeaderLinkId> {
         Some(self.following.followed.get(&slot)?.link)
     }
 
-    pub(super) fn follow_over(&mut self, slot: Slot, link: LinkId) {
-        let followed = Followed {
+    pub(super) fn follow_over(&mut self, slot: Slot, link: LeaderLinkId) {
+        let followed = LeaderSubscription {
             link,
             handle: None,
             is_accepted: false,
@@ -245,40 +245,40 @@ impl Replication {
                 // A connection that is being made is not given up. When it opens, it is
                 // used if the link is needed again, and closed otherwise.
                 match link.state {
-                    LinkState::Dialing => continue,
-                    LinkState::Open(conn) => {
+                    LeaderLinkState::Dialing => continue,
+                    LeaderLinkState::Open(conn) => {
                         self.following.links.remove(&id);
                         self.close_stream(conn, CloseReason::Superseded);
                     }
-                    LinkState::Idle | LinkState::Waiting => {
+                    LeaderLinkState::Idle | LeaderLinkState::Waiting => {
                         self.following.links.remove(&id);
-                        self.timers.cancel(Timer::Link(id.0, id.1));
+                        self.timers.cancel(ReplicationTimer::Link(id.0, id.1));
                     }
                 }
                 continue;
             }
             match link.state {
-                LinkState::Idle => {
-                    link.state = LinkState::Dialing;
+                LeaderLinkState::Idle => {
+                    link.state = LeaderLinkState::Dialing;
                     self.counters.dials += 1;
                     let (node, shard) = id;
-                    self.outputs.push_back(Out::Dial { node, shard });
+                    self.outputs.push_back(ReplicationOutput::Dial { node, shard });
                 }
-                LinkState::Open(conn) => {
+                LeaderLinkState::Open(conn) => {
                     let wanting = std::mem::take(&mut link.wanting);
                     if let Some(&(due, _)) = link.later.first() {
-                        self.timers.set(Timer::Link(id.0, id.1), due);
+                        self.timers.set(ReplicationTimer::Link(id.0, id.1), due);
                     }
                     for slot in wanting {
                         self.subscribe(replicas, id, conn, slot);
                     }
                 }
-                LinkState::Waiting | LinkState::Dialing => {}
+                LeaderLinkState::Waiting | LeaderLinkState::Dialing => {}
             }
         }
     }
 
-    fn subscribe(&mut self, replicas: &mut Replicas, id: LinkId, conn: ConnId, slot: Slot) {
+    fn subscribe(&mut self, replicas: &mut Replicas, id: LeaderLinkId, conn: ConnId, slot: Slot) {
         let Some(partition) = replicas.partitions.get(slot) else { return };
         let Some(follower) = partition.follower() else { return };
         let (offset, last_epoch) = partition.position();
@@ -300,8 +300,8 @@ impl Replication {
         self.flush_when_full(conn);
     }
 
-    pub(super) fn on_link_open(&mut self, id: LinkId, conn: ConnId, hello: Hello) {
-        let is_needed = self.following.links.get(&id).is_some_and(Link::is_needed);
+    pub(super) fn on_link_open(&mut self, id: LeaderLinkId, conn: ConnId, hello: Hello) {
+        let is_needed = self.following.links.get(&id).is_some_and(LeaderLink::is_needed);
         if !is_needed {
             self.following.links.remove(&id);
             return self.close_stream(conn, CloseReason::Superseded);
@@ -312,15 +312,15 @@ impl Replication {
             encoder.from_follower(FromFollower::Credit { bytes });
         }
         if let Some(link) = self.following.links.get_mut(&id) {
-            link.state = LinkState::Open(conn);
+            link.state = LeaderLinkState::Open(conn);
         }
-        self.timers.cancel(Timer::Link(id.0, id.1));
+        self.timers.cancel(ReplicationTimer::Link(id.0, id.1));
         self.following.busy.insert(id);
     }
 
     /// Handles a lost connection to a leader's shard. Schedules a reconnect, after which every partition replicated
     /// from that shard is requested again.
-    pub(super) fn on_link_lost(&mut self, id: LinkId, conn: ConnId) {
+    pub(super) fn on_link_lost(&mut self, id: LeaderLinkId, conn: ConnId) {
         let following = &mut self.following;
         let Some(link) = following.links.get_mut(&id).filter(|link| link.conn() == Some(conn)) else {
             return;
@@ -338,11 +338,11 @@ impl Replication {
                 }
             }
         }
-        link.state = LinkState::Dialing;
+        link.state = LeaderLinkState::Dialing;
         self.dial_later(id);
     }
 
-    pub(super) fn on_dial_failed(&mut self, id: LinkId) {
+    pub(super) fn on_dial_failed(&mut self, id: LeaderLinkId) {
         self.counters.dials_failed += 1;
         self.dial_later(id);
         if id.1 != ShardId(0)
@@ -359,25 +359,25 @@ impl Replication {
         }
     }
 
-    fn dial_later(&mut self, id: LinkId) {
+    fn dial_later(&mut self, id: LeaderLinkId) {
         let Some(link) = self.following.links.get_mut(&id) else { return };
-        if link.state != LinkState::Dialing {
+        if link.state != LeaderLinkState::Dialing {
             return;
         }
-        link.state = LinkState::Waiting;
+        link.state = LeaderLinkState::Waiting;
         let tries = link.tries;
         link.tries = tries.saturating_add(1);
         let wait = self.backoff(tries);
-        self.timers.set(Timer::Link(id.0, id.1), self.now + wait);
+        self.timers.set(ReplicationTimer::Link(id.0, id.1), self.now + wait);
     }
 
     /// Handles a link's retry timer: redials the link, or retries the subscriptions that are due.
-    pub fn on_link_due(&mut self, id: LinkId) {
+    pub fn on_link_due(&mut self, id: LeaderLinkId) {
         let now = self.now;
         let following = &mut self.following;
         let Some(link) = following.links.get_mut(&id) else { return };
-        if link.state == LinkState::Waiting {
-            link.state = LinkState::Idle;
+        if link.state == LeaderLinkState::Waiting {
+            link.state = LeaderLinkState::Idle;
         }
         while let Some(&(due, slot)) = link.later.first()
             && due <= now

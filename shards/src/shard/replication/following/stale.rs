@@ -1,14 +1,14 @@
 //! What a follower does about the tombstones that its leader may have removed (rules R40, R57 and R58).
 
-use super::super::Replication;
-use super::super::bursts::Kind;
+use super::super::ShardReplication;
+use super::super::bursts::LogLineKind;
 use crate::ids::{ConnId, Offset};
 use crate::log::Slot;
-use crate::marks::{self, Branch};
+use crate::marks::{self, RareBranch};
 use crate::shard::replicas::Replicas;
 use crate::stream::Handle;
 
-impl Replication {
+impl ShardReplication {
     /// Takes the offset below which the leader's log may lack tombstones and markers. Returns whether the subscription
     /// goes on. Otherwise it has ended, and is made again.
     pub(super) fn on_leader_removed(
@@ -35,9 +35,9 @@ impl Replication {
             self.empty_stale(replicas, slot, removed)
         } else if self.set_ends_stale(slot, ends_stale) {
             if ends_stale {
-                marks::reach(Branch::LogEndsStale);
+                marks::reach(RareBranch::LogEndsStale);
                 let name = replicas.named(replicas.partitions[slot].id);
-                self.log_event(Kind::Emptied, format_args!(
+                self.log_event(LogLineKind::Emptied, format_args!(
                     "{name}: copying the log anew, which ends at {end}: the leader may have removed tombstones up to {removed}"
                 ));
             }
@@ -55,7 +55,7 @@ impl Replication {
 
     /// Has the follower take no records until a checkpoint says which tombstones they lack.
     fn store_removal(&mut self, replicas: &mut Replicas, slot: Slot) {
-        marks::reach(Branch::CopyLacksTombstones);
+        marks::reach(RareBranch::CopyLacksTombstones);
         self.following.storing.insert(slot, replicas.storage.checkpoint_soon());
     }
 
@@ -73,7 +73,7 @@ impl Replication {
         if !self.relinquish(replicas, slot) || !replicas.storage.void_entries(self.now, slot) {
             return false;
         }
-        marks::reach(Branch::StaleLogResumes);
+        marks::reach(RareBranch::StaleLogResumes);
         let removal = &mut replicas.partitions[slot].removal;
         removal.on_applied(removal.removed);
         self.store_removal(replicas, slot);
@@ -92,7 +92,7 @@ impl Replication {
             return false;
         }
         let name = replicas.named(id);
-        self.log_event(Kind::Emptied, format_args!(
+        self.log_event(LogLineKind::Emptied, format_args!(
             "{name}: emptying the log, which ends at {end}: the leader may have removed tombstones up to {removed}"
         ));
         true

@@ -1,23 +1,23 @@
 //! What a follower tells its leader about its log, and what it does with the leader's offsets.
 
 use super::super::terms::JOIN_AGAIN;
-use super::super::{Replication, Timer};
-use super::Link;
+use super::super::{ReplicationTimer, ShardReplication};
+use super::LeaderLink;
 use crate::ids::{ConnId, Offset};
 use crate::log::Slot;
 use crate::log::journal::Marker;
 use crate::mail::Durability;
-use crate::marks::{self, Branch};
-use crate::partition::trust::Transition;
+use crate::marks::{self, RareBranch};
+use crate::partition::trust::TrustTransition;
 use crate::shard::replicas::Replicas;
-use crate::stream::{Ack, Handle, Repair, StreamError, Terms};
+use crate::stream::{Ack, Handle, LeaderOffsets, RepairMessage, StreamError};
 
-impl Replication {
+impl ShardReplication {
     /// Returns the accepted subscription of a follower whose leader takes part in repairs.
     pub(in super::super) fn subscription(&self, slot: Slot) -> Option<(ConnId, Handle)> {
         let followed =
             self.following.followed.get(&slot).filter(|f| f.is_accepted && f.epoch_start.is_some())?;
-        self.following.links.get(&followed.link).and_then(Link::conn).zip(followed.handle)
+        self.following.links.get(&followed.link).and_then(LeaderLink::conn).zip(followed.handle)
     }
 
     /// Tells a follower's leader of a change, once the subscription is accepted. Before that it would not be heard.
@@ -47,7 +47,7 @@ impl Replication {
         if self.peer_can(conn, |peer| peer.repairs)
             && let Some(encoder) = self.say(conn)
         {
-            encoder.repair(handle, Repair::Standing(standing));
+            encoder.repair(handle, RepairMessage::Standing(standing));
         }
     }
 
@@ -56,29 +56,29 @@ impl Replication {
         replicas: &mut Replicas,
         conn: ConnId,
         handle: Handle,
-        message: Repair,
+        message: RepairMessage,
     ) -> Result<(), StreamError> {
         match (message, self.asked(conn, handle)) {
-            (Repair::Standing(_), _) => {
+            (RepairMessage::Standing(_), _) => {
                 return Err(StreamError::Impossible("a follower's log info from a leader"));
             }
-            (Repair::Diverges(_), _) => {
+            (RepairMessage::Diverges(_), _) => {
                 return Err(StreamError::Impossible("an answer to a candidate from a leader"));
             }
-            (Repair::Stalled, _) => self.on_stalled(conn),
-            (Repair::Succeed, Some(slot)) => self.succeed(replicas, slot, conn),
-            (Repair::Tail { from, last_epoch }, Some(slot)) => {
+            (RepairMessage::Stalled, _) => self.on_stalled(conn),
+            (RepairMessage::Succeed, Some(slot)) => self.succeed(replicas, slot, conn),
+            (RepairMessage::Tail { from, last_epoch }, Some(slot)) => {
                 self.supply_tail(replicas, slot, (conn, handle), (from, last_epoch));
             }
-            (Repair::Supply(supply), _) => self.on_supply(replicas, (conn, handle), supply),
-            (Repair::Want(want), Some(slot)) => {
+            (RepairMessage::Supply(supply), _) => self.on_supply(replicas, (conn, handle), supply),
+            (RepairMessage::Want(want), Some(slot)) => {
                 let agrees = self.subscription(slot).is_some();
                 self.supply(replicas, slot, (conn, handle), want, agrees);
             }
-            (Repair::Terms(terms), Some(slot)) => self.on_terms(replicas, slot, (conn, handle), terms),
-            (Repair::WantEpochs, Some(slot)) => self.tell_epochs(replicas, slot, (conn, handle)),
-            (Repair::Epochs(epochs), Some(slot)) => self.on_epochs(replicas, slot, &epochs),
-            (Repair::StartAnew, _) | (_, None) => {}
+            (RepairMessage::Terms(terms), Some(slot)) => self.on_terms(replicas, slot, (conn, handle), terms),
+            (RepairMessage::WantEpochs, Some(slot)) => self.tell_epochs(replicas, slot, (conn, handle)),
+            (RepairMessage::Epochs(epochs), Some(slot)) => self.on_epochs(replicas, slot, &epochs),
+            (RepairMessage::StartAnew, _) | (_, None) => {}
         }
         Ok(())
     }
@@ -88,7 +88,7 @@ impl Replication {
         replicas: &mut Replicas,
         slot: Slot,
         (conn, handle): (ConnId, Handle),
-        terms: Terms,
+        terms: LeaderOffsets,
     ) {
         if !self.on_leader_removed(replicas, slot, (conn, handle), terms.removed) {
             return;
@@ -136,7 +136,7 @@ impl Replication {
             && partition.durability() == Durability::Fsync
         {
             if followed.join.is_none() {
-                marks::reach(Branch::EpochJoined);
+                marks::reach(RareBranch::EpochJoined);
                 partition.join(epoch);
                 // A full disk must not hold up a partition whose whole ISR has every committed record.
                 followed.join = replicas
@@ -149,7 +149,7 @@ impl Replication {
                 join => {
                     self.after_flush.extend(join.map(|marker| (marker, slot)));
                     if join.is_none() {
-                        self.timers.set(Timer::Join(slot), self.now + JOIN_AGAIN);
+                        self.timers.set(ReplicationTimer::Join(slot), self.now + JOIN_AGAIN);
                     }
                     flushed_end = Offset(followed.epoch_start?.0.saturating_sub(1));
                 }
@@ -161,7 +161,7 @@ impl Replication {
             && followed.is_accepted
             && reached >= followed.committed.max(followed.epoch_start.unwrap_or_default())
         {
-            replicas.change_trust(slot, Transition::CaughtUp);
+            replicas.change_trust(slot, TrustTransition::CaughtUp);
         }
         Some(Ack { handle, log_start, log_end: ends.log, flushed_end })
     }

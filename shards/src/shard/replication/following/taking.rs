@@ -3,17 +3,17 @@
 
 use std::time::Duration;
 
-use super::super::bursts::Kind;
-use super::super::{CATCH_UP_SHARE, Replication, Side, Timer};
-use super::{Followed, Inbox, Link, Records};
+use super::super::bursts::LogLineKind;
+use super::super::{CATCH_UP_SHARE, ReplicationTimer, ShardReplication, StreamSide};
+use super::{InboundStream, LeaderLink, LeaderSubscription, ReplicatedRecords};
 use crate::batch::{self, BatchError, BatchHeader};
 use crate::ids::{ConnId, LeaderEpoch, Offset};
 use crate::log::Slot;
 use crate::mail::{Durability, ReadEnds};
-use crate::marks::{self, Branch};
+use crate::marks::{self, RareBranch};
 use crate::partition::Partition;
-use crate::partition::follower::{Follower, Misfit, Truncation};
-use crate::shard::io::Out;
+use crate::partition::follower::{BatchMismatch, Follower, Truncation};
+use crate::shard::io::ReplicationOutput;
 use crate::shard::replicas::{Replicas, urgency};
 use crate::stream::{FromFollower, FromLeader, Handle, Messages, Refusal, StreamError, WithRepair};
 
@@ -25,18 +25,18 @@ const STALL_WAIT: Duration = Duration::from_millis(10);
 const UNAVAILABLE_TRIES: u32 = 8;
 
 /// The error for a replicated append that must be retried later, because the local log has no room.
-struct Stalled;
+struct NoRoomInLog;
 
 /// The reason why a batch from a leader is refused.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-pub(in super::super) enum Unfit {
+pub(in super::super) enum BatchRejection {
     #[error(transparent)]
     Batch(#[from] BatchError),
     #[error(transparent)]
-    Misfit(#[from] Misfit),
+    Misfit(#[from] BatchMismatch),
 }
 
-impl Replication {
+impl ShardReplication {
     /// Handles the frames from a leader until none is left or the log can accept no more records.
     pub fn on_leader_frames(&mut self, replicas: &mut Replicas, conn: ConnId) -> Result<(), StreamError> {
         while let Some(inbox) = self.inbox(conn) {
@@ -63,16 +63,16 @@ impl Replication {
         self.give_credit(replicas, conn);
         let Some(stream) = self.streams.get_mut(&conn) else { return Ok(()) };
         if !stream.closing && !std::mem::replace(&mut stream.receiving, true) {
-            self.outputs.push_back(Out::Receive { conn, on: true });
+            self.outputs.push_back(ReplicationOutput::Receive { conn, on: true });
         }
         Ok(())
     }
 
-    fn inbox(&mut self, conn: ConnId) -> Option<&mut Inbox> {
+    fn inbox(&mut self, conn: ConnId) -> Option<&mut InboundStream> {
         let stream = self.streams.get_mut(&conn).filter(|stream| !stream.closing)?;
         match &mut stream.side {
-            Side::In(inbox) => Some(inbox),
-            Side::Out(_) => None,
+            StreamSide::In(inbox) => Some(inbox),
+            StreamSide::Out(_) => None,
         }
     }
 
@@ -80,15 +80,15 @@ impl Replication {
     fn stall(&mut self, conn: ConnId) {
         let Some(stream) = self.streams.get_mut(&conn) else { return };
         if std::mem::replace(&mut stream.receiving, false) {
-            self.outputs.push_back(Out::Receive { conn, on: false });
+            self.outputs.push_back(ReplicationOutput::Receive { conn, on: false });
         }
-        self.timers.set(Timer::Stalled, self.now + STALL_WAIT);
+        self.timers.set(ReplicationTimer::Stalled, self.now + STALL_WAIT);
     }
 
     /// Retries the replicated appends for which the log had no room. Called after a journal flush, which may free room
     /// before the retry timer fires.
     pub fn on_log_progress(&mut self, replicas: &mut Replicas) {
-        if self.timers.is_set(Timer::Stalled) {
+        if self.timers.is_set(ReplicationTimer::Stalled) {
             self.retry_stalled(replicas);
         }
     }
@@ -120,7 +120,7 @@ impl Replication {
         let mut kept = 0;
         if !replicas.storage.has_slack() {
             kept = window.div_ceil(CATCH_UP_SHARE);
-            self.timers.set(Timer::Stalled, self.now + STALL_WAIT);
+            self.timers.set(ReplicationTimer::Stalled, self.now + STALL_WAIT);
         }
         let Some(inbox) = self.inbox(conn) else { return };
         let bytes = inbox.consumed.saturating_sub(kept);
@@ -138,7 +138,7 @@ impl Replication {
         replicas: &mut Replicas,
         conn: ConnId,
         message: WithRepair<FromLeader>,
-    ) -> Result<Result<(), Stalled>, StreamError> {
+    ) -> Result<Result<(), NoRoomInLog>, StreamError> {
         if !self.is_greeted(conn) && !matches!(message, WithRepair::Plain(FromLeader::Hello(_))) {
             return Err(StreamError::NotAStream);
         }
@@ -185,7 +185,7 @@ impl Replication {
                 return Ok(self.take_records(
                     replicas,
                     conn,
-                    Records { handle, epoch: leader_epoch, ends, batches },
+                    ReplicatedRecords { handle, epoch: leader_epoch, ends, batches },
                 ));
             }
         }
@@ -250,7 +250,7 @@ impl Replication {
                 let next = (followed.link.0, shard);
                 following.followed.insert(
                     slot,
-                    Followed { link: next, handle: None, tries: followed.tries + 1, ..followed },
+                    LeaderSubscription { link: next, handle: None, tries: followed.tries + 1, ..followed },
                 );
                 let link = following.links.entry(next).or_default();
                 // If two shards redirect the follower to each other, it subscribes with a growing delay.
@@ -297,14 +297,14 @@ impl Replication {
         }
         match truncation {
             Truncation::Cut { end: cut } => self.log_event(
-                Kind::Truncated,
+                LogLineKind::Truncated,
                 format_args!(
                     "{name}: truncating from {end} to {cut}, where the leader's log diverges; the high watermark is \
                      {high_watermark}"
                 ),
             ),
             Truncation::Anew { start } => self.log_event(
-                Kind::Emptied,
+                LogLineKind::Emptied,
                 format_args!(
                     "{name}: emptying the log and restarting it at {start}, where the leader's log begins; it ended at \
                      {end}, with the high watermark at {high_watermark}"
@@ -313,10 +313,10 @@ impl Replication {
         }
         let done = match truncation {
             Truncation::Cut { end: cut } if cut < end => {
-                marks::reach(Branch::FollowerTruncates);
+                marks::reach(RareBranch::FollowerTruncates);
                 self.counters.truncations += 1;
                 if cut < high_watermark {
-                    marks::reach(Branch::CommittedTruncated);
+                    marks::reach(RareBranch::CommittedTruncated);
                     self.counters.truncations_below_high_watermark += 1;
                     tracing::error!(
                         %high_watermark, is_in_sync,
@@ -329,7 +329,7 @@ impl Replication {
             // answer if the follower subscribed again without delay.
             Truncation::Cut { .. } => false,
             Truncation::Anew { start } => {
-                marks::reach(Branch::LogRestarts);
+                marks::reach(RareBranch::LogRestarts);
                 self.begin_anew(replicas, slot, start)
             }
         };
@@ -383,14 +383,14 @@ impl Replication {
     }
 
     /// Appends the batches that a leader has sent. If the log cannot accept all of
-    /// them, the rest is kept in the stream's [`Inbox`] and the result is an error.
+    /// them, the rest is kept in the stream's [`InboundStream`] and the result is an error.
     fn take_records(
         &mut self,
         replicas: &mut Replicas,
         conn: ConnId,
-        records: Records,
-    ) -> Result<(), Stalled> {
-        let Records { handle, epoch, ends, batches } = records;
+        records: ReplicatedRecords,
+    ) -> Result<(), NoRoomInLog> {
+        let ReplicatedRecords { handle, epoch, ends, batches } = records;
         let Some(slot) = self.subscribed(replicas, conn, handle, epoch) else { return Ok(()) };
         let mut at = 0;
         while at < batches.len() {
@@ -398,9 +398,10 @@ impl Replication {
                 Ok(Some(len)) => at += len,
                 Ok(None) => {
                     if let Some(inbox) = self.inbox(conn) {
-                        inbox.stalled = Some(Records { handle, epoch, ends, batches: batches.slice(at..) });
+                        inbox.stalled =
+                            Some(ReplicatedRecords { handle, epoch, ends, batches: batches.slice(at..) });
                     }
-                    return Err(Stalled);
+                    return Err(NoRoomInLog);
                 }
                 Err(error) => {
                     self.counters.misfits += 1;
@@ -444,8 +445,8 @@ impl Replication {
         replicas: &mut Replicas,
         slot: Slot,
         bytes: &[u8],
-        fits: impl FnOnce(&Partition, &BatchHeader) -> Result<(Offset, LeaderEpoch), Misfit>,
-    ) -> Result<Option<usize>, Unfit> {
+        fits: impl FnOnce(&Partition, &BatchHeader) -> Result<(Offset, LeaderEpoch), BatchMismatch>,
+    ) -> Result<Option<usize>, BatchRejection> {
         let header = batch::parse_header(bytes)?;
         let len = header.len as usize;
         let batch = bytes.get(..len).ok_or(BatchError::Corrupt)?;
@@ -506,7 +507,7 @@ impl Replication {
         for slot in acks.drain(..) {
             let following = &mut self.following;
             let Some(followed) = following.followed.get_mut(&slot) else { continue };
-            let conn = following.links.get(&followed.link).and_then(Link::conn);
+            let conn = following.links.get(&followed.link).and_then(LeaderLink::conn);
             let (Some(conn), Some(handle), true) = (conn, followed.handle, followed.is_accepted) else {
                 followed.owes_ack = false;
                 continue;
@@ -514,7 +515,7 @@ impl Replication {
             let unsent_bytes_max = self.config.unsent_bytes_max;
             if let Some(stream) = self.streams.get_mut(&conn)
                 && stream.unsent_bytes > unsent_bytes_max
-                && let Side::In(inbox) = &mut stream.side
+                && let StreamSide::In(inbox) = &mut stream.side
             {
                 inbox.late_acks.push(slot);
                 continue;

@@ -4,17 +4,17 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::super::Replication;
-use super::Job;
+use super::super::ShardReplication;
+use super::RepairJob;
 use super::supplying::{SUPPLY_BYTES, wanted};
 use crate::ids::{LeaderEpoch, Offset};
 use crate::log::Slot;
 use crate::log::storage::ReadFault;
-use crate::marks::{self, Branch};
+use crate::marks::{self, RareBranch};
 use crate::shard::replicas::{RepairRead, Replicas};
-use crate::stream::Want;
+use crate::stream::RangeRequest;
 
-impl Replication {
+impl ShardReplication {
     /// Returns whether the records from `from` on are set aside. If not, it begins that. The history of `epoch` lacks them.
     pub(in super::super) fn has_set_aside(
         &mut self,
@@ -35,8 +35,8 @@ impl Replication {
         if self.repairs.job.is_none()
             && let Some(folder) = replicas.storage.begin_aside(slot, committed.clone(), epoch)
         {
-            marks::reach(Branch::SetAside);
-            self.repairs.job = Some(Job::new(slot, self.now, true));
+            marks::reach(RareBranch::SetAside);
+            self.repairs.job = Some(RepairJob::new(slot, self.now, true));
             tracing::error!(
                 "{}: the leader lacks committed records; the offsets {} to {} are written to partitions/{folder} before \
                  they are truncated; `highwater log set-aside export` writes them into a topic",
@@ -67,7 +67,7 @@ impl Replication {
         let to = asking.range.end;
         match result {
             Ok(batches) if !batches.is_empty() => {
-                let want = Want { from, to, cleaned: Offset::ZERO, anchor: None };
+                let want = RangeRequest { from, to, cleaned: Offset::ZERO, anchor: None };
                 if replicas.storage.supply(wanted(&replicas.partitions[slot], want, batches)).is_err() {
                     replicas.storage.cancel_rewrite();
                 }

@@ -4,20 +4,20 @@ use std::ops::Range;
 use std::time::Duration;
 
 use super::super::fill::fill;
-use super::super::{Replication, Timer};
+use super::super::{ReplicationTimer, ShardReplication};
 use crate::batch;
 use crate::ids::{ConnId, Offset};
 use crate::log::Slot;
-use crate::marks::{self, Branch};
+use crate::marks::{self, RareBranch};
 use crate::shard::replicas::Replicas;
-use crate::stream::{Handle, Repair, Standing, Supply, Want};
+use crate::stream::{Handle, RangeRequest, RangeResponse, RepairMessage, ReplicaLogInfo};
 
 /// How long a replica may take to answer.
 const ANSWER_WAIT: Duration = Duration::from_secs(5);
 
 /// A range that the other replicas are asked for, one after the other.
 #[derive(Debug)]
-pub(super) struct Asking {
+pub(super) struct RepairFetch {
     pub range: Range<Offset>,
     /// The subscriptions of the replicas that have not answered. The last one was asked.
     sources: Vec<(ConnId, Handle)>,
@@ -29,7 +29,7 @@ pub(super) struct Asking {
     resumes: Offset,
 }
 
-impl Replication {
+impl ShardReplication {
     pub(super) fn on_wanted(&mut self, replicas: &mut Replicas, slot: Slot, range: Range<Offset>) {
         let Some(partition) = replicas.partitions.get(slot) else { return };
         let candidate = self.candidacies.all.get(&slot).filter(|candidate| candidate.is_best);
@@ -38,7 +38,7 @@ impl Replication {
         others.extend(
             answers.filter_map(|answer| Some(((answer.conn, answer.asked.handle), answer.standing?))),
         );
-        let is_stale = |log: &Standing| log.is_stale || log.log_end < partition.removal.removed;
+        let is_stale = |log: &ReplicaLogInfo| log.is_stale || log.log_end < partition.removal.removed;
         others.sort_by_key(|(_, log)| (!is_stale(log), !log.has_holes, log.is_proven));
         let stale = others.iter().filter(|(_, log)| is_stale(log)).count();
         let sources: Vec<_> =
@@ -46,7 +46,8 @@ impl Replication {
         let is_elected = candidate.is_some() || partition.is_leader();
         let hears_all = is_elected && sources.len() == self.candidacies.others(slot).count();
         let Some(job) = &mut self.repairs.job else { return };
-        job.asking = Some(Asking { resumes: range.end, range: range.clone(), sources, stale, hears_all });
+        job.asking =
+            Some(RepairFetch { resumes: range.end, range: range.clone(), sources, stale, hears_all });
         if job.is_aside {
             self.read_aside(replicas, slot, range);
         } else {
@@ -72,11 +73,11 @@ impl Replication {
             if partition.config().log.compact { partition.decided_end().min(to) } else { Offset::ZERO };
         let forgotten = partition.ledger().map_or(Offset::ZERO, |ledger| ledger.forgotten.max(unseen));
         let anchor = partition.epoch_of(to).filter(|_| to < partition.log_end());
-        let want = Want { from, to, cleaned: replicas.storage.cleaned(slot).max(forgotten), anchor };
+        let want = RangeRequest { from, to, cleaned: replicas.storage.cleaned(slot).max(forgotten), anchor };
         match self.say(conn) {
             Some(encoder) => {
-                encoder.repair(handle, Repair::Want(want));
-                self.timers.set(Timer::Want, self.now + ANSWER_WAIT);
+                encoder.repair(handle, RepairMessage::Want(want));
+                self.timers.set(ReplicationTimer::Want, self.now + ANSWER_WAIT);
             }
             None => self.on_want_overdue(replicas),
         }
@@ -98,17 +99,17 @@ impl Replication {
         &mut self,
         replicas: &mut Replicas,
         source: (ConnId, Handle),
-        supply: Supply,
+        supply: RangeResponse,
     ) {
         let Some(job) = self.repairs.job.as_mut().filter(|job| replicas.partitions.get(job.slot).is_some())
         else {
             return;
         };
-        let is_asked = |asking: &&mut Asking| {
+        let is_asked = |asking: &&mut RepairFetch| {
             asking.sources.last() == Some(&source) && asking.range.start == supply.from
         };
         let Some(asking) = job.asking.as_mut().filter(is_asked) else { return };
-        self.timers.cancel(Timer::Want);
+        self.timers.cancel(ReplicationTimer::Want);
         if supply.log_start > supply.from {
             let start = supply.log_start.min(asking.range.end);
             return self.take_as_deleted(replicas, start);
@@ -127,7 +128,7 @@ impl Replication {
             rest = rest.get(header.len as usize..).unwrap_or_default();
         }
         job.asking = None;
-        marks::reach(Branch::RepairSupplied);
+        marks::reach(RareBranch::RepairSupplied);
         self.repairs.counts.fetched_bytes += supply.batches.len() as u64;
         if let Err(error) = replicas.storage.supply(supply.batches) {
             let name = replicas.named(replicas.partitions[job.slot].id);
@@ -151,7 +152,7 @@ impl Replication {
 
     fn on_nobody_has(&mut self, replicas: &mut Replicas) {
         let job = self.repairs.job.as_mut().expect("the caller found it");
-        let (slot, Asking { range, hears_all, resumes, .. }) =
+        let (slot, RepairFetch { range, hears_all, resumes, .. }) =
             (job.slot, job.asking.take().expect("it asked"));
         // Reads get these offsets from the bucket once the log starts after them.
         let uploaded = replicas.partitions[slot].tiered.as_ref().map(|tiered| tiered.end.min(range.end));

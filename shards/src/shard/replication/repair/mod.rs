@@ -15,16 +15,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use self::fetching::Asking;
-use super::bursts::Kind;
+use self::fetching::RepairFetch;
+use super::bursts::LogLineKind;
 use super::candidacy::RESIGN_AFTER;
-use super::{Replication, Timer};
+use super::{ReplicationTimer, ShardReplication};
 use crate::batch;
 use crate::ids::Offset;
 use crate::log::Slot;
 use crate::log::storage::{ReadFault, RepairEvent};
-use crate::marks::{self, Branch};
-use crate::partition::repair::{Facts, PASS_WAIT_MIN, Prognosis, Repair, Rewritten, Source, Step};
+use crate::marks::{self, RareBranch};
+use crate::partition::repair::{
+    LogCondition, PASS_WAIT_MIN, RepairSource, RepairStep, Repairability, ReplicaRepair, RewriteOutcome,
+};
 use crate::repair::{Directive, RepairStats};
 use crate::shard::replicas::{RepairRead, Replicas};
 use crate::time::Instant;
@@ -38,9 +40,9 @@ const DERIVE_PAUSE: Duration = Duration::from_millis(1);
 #[derive(Debug, Default)]
 pub(super) struct Repairs {
     /// The replicas that have holes, or that must be read again.
-    all: BTreeMap<Slot, Repair>,
+    all: BTreeMap<Slot, ReplicaRepair>,
     /// The segment that the storage is writing.
-    job: Option<Job>,
+    job: Option<RepairJob>,
     /// The replicas that wait for that to end.
     queue: BTreeSet<Slot>,
     /// For each replica, the committed offsets that were set aside last.
@@ -49,7 +51,7 @@ pub(super) struct Repairs {
 }
 
 #[derive(Debug)]
-struct Job {
+struct RepairJob {
     slot: Slot,
     began: Instant,
     /// Whether committed records are set aside, instead of a hole repaired.
@@ -58,18 +60,18 @@ struct Job {
     is_for_damage: bool,
     /// Whether nobody supplied what the segment lacks.
     is_given_up: bool,
-    asking: Option<Asking>,
+    asking: Option<RepairFetch>,
 }
 
-impl Job {
+impl RepairJob {
     fn new(slot: Slot, began: Instant, is_aside: bool) -> Self {
         Self { slot, began, is_aside, is_for_damage: false, is_given_up: false, asking: None }
     }
 }
 
-fn facts(replicas: &Replicas, slot: Slot, source: Source) -> Facts<'_> {
+fn facts(replicas: &Replicas, slot: Slot, source: RepairSource) -> LogCondition<'_> {
     let partition = &replicas.partitions[slot];
-    Facts {
+    LogCondition {
         offsets: partition.log_start()..partition.log_end(),
         holes: replicas.holes(slot),
         derived_end: partition.derived_end(),
@@ -79,7 +81,7 @@ fn facts(replicas: &Replicas, slot: Slot, source: Source) -> Facts<'_> {
     }
 }
 
-impl Replication {
+impl ShardReplication {
     pub fn on_directive(&mut self, replicas: &mut Replicas, directive: Directive) {
         match directive {
             Directive::Peers(peers) => {
@@ -148,8 +150,11 @@ impl Replication {
         } else if was_damaged {
             self.forget_repair(slot);
             let partition = &mut replicas.partitions[slot];
-            (partition.prognosis, partition.removal.recopied) = (Prognosis::default(), Offset::ZERO);
-            self.log_event(Kind::Repaired, format_args!("{}: the log is whole again", replicas.named(id)));
+            (partition.prognosis, partition.removal.recopied) = (Repairability::default(), Offset::ZERO);
+            self.log_event(
+                LogLineKind::Repaired,
+                format_args!("{}: the log is whole again", replicas.named(id)),
+            );
         }
         self.owe_standing(replicas, slot);
         self.agree_on_removal(replicas, slot);
@@ -164,9 +169,9 @@ impl Replication {
     /// Lets a damaged replica try again soon. Call this when something has changed that may help it.
     pub(super) fn wake_repair(&mut self, replicas: &Replicas, slot: Slot) {
         let Some(repair) = self.repairs.all.get(&slot) else { return };
-        self.timers.set_at_latest(Timer::Repair(slot), repair.rests_until().max(self.now));
+        self.timers.set_at_latest(ReplicationTimer::Repair(slot), repair.rests_until().max(self.now));
         if replicas.partitions[slot].is_leader() {
-            self.timers.set_at_latest(Timer::Resign(slot), self.now + RESIGN_AFTER);
+            self.timers.set_at_latest(ReplicationTimer::Resign(slot), self.now + RESIGN_AFTER);
         }
     }
 
@@ -183,7 +188,7 @@ impl Replication {
         let is_news = self.ends_stale(slot) != ends_stale;
         if is_news {
             self.repairs.all.entry(slot).or_default().ends_stale = ends_stale;
-            self.timers.set_at_latest(Timer::Repair(slot), self.now);
+            self.timers.set_at_latest(ReplicationTimer::Repair(slot), self.now);
         }
         is_news
     }
@@ -192,8 +197,8 @@ impl Replication {
         self.repairs.all.remove(&slot);
         self.repairs.queue.remove(&slot);
         self.repairs.set_aside.remove(&slot);
-        self.timers.cancel(Timer::Repair(slot));
-        self.timers.cancel(Timer::Resign(slot));
+        self.timers.cancel(ReplicationTimer::Repair(slot));
+        self.timers.cancel(ReplicationTimer::Resign(slot));
     }
 
     pub(super) fn step_repair(&mut self, replicas: &mut Replicas, slot: Slot) {
@@ -202,10 +207,10 @@ impl Replication {
         let Some(partition) = replicas.partitions.get(slot).filter(|_| may_run) else { return };
         let is_best = self.candidacies.all.get(&slot).is_some_and(|candidate| candidate.is_best);
         let source = match self.subscription(slot) {
-            _ if replicas.storage.has_unconfirmed_epochs(slot) => Source::None,
-            Some(_) => Source::Leader,
-            None if partition.is_leader() || is_best => Source::Followers,
-            None => Source::None,
+            _ if replicas.storage.has_unconfirmed_epochs(slot) => RepairSource::None,
+            Some(_) => RepairSource::Leader,
+            None if partition.is_leader() || is_best => RepairSource::Followers,
+            None => RepairSource::None,
         };
         self.log_damage(replicas, slot);
         let Some(repair) = self.repairs.all.get_mut(&slot) else { return };
@@ -216,25 +221,31 @@ impl Replication {
             replicas.read_for_repair(slot, from..end, DERIVE_BYTES, why);
         }
         let is_done = match step {
-            Step::Wait => true,
-            Step::Whole => return self.on_replica_changed(replicas, slot),
-            Step::EndPass => return self.end_pass(replicas, slot),
-            Step::Resume => self.resume_recopied(replicas, slot),
-            Step::Fill(_) | Step::Recopy(_) if self.repairs.job.is_some() => {
+            RepairStep::Wait => true,
+            RepairStep::Whole => return self.on_replica_changed(replicas, slot),
+            RepairStep::EndPass => return self.end_pass(replicas, slot),
+            RepairStep::Resume => self.resume_recopied(replicas, slot),
+            RepairStep::Fill(_) | RepairStep::Recopy(_) if self.repairs.job.is_some() => {
                 self.repairs.queue.insert(slot);
                 true
             }
-            Step::Fill(_) | Step::Recopy(_) => self.begin_job(replicas, slot, step, source),
+            RepairStep::Fill(_) | RepairStep::Recopy(_) => self.begin_job(replicas, slot, step, source),
         };
         if !is_done {
-            self.timers.set(Timer::Repair(slot), self.now + BUSY_WAIT);
+            self.timers.set(ReplicationTimer::Repair(slot), self.now + BUSY_WAIT);
         }
     }
 
     /// Has the storage begin the segment of `step`. Returns `false` if the log's files are busy.
-    fn begin_job(&mut self, replicas: &mut Replicas, slot: Slot, step: Step, source: Source) -> bool {
+    fn begin_job(
+        &mut self,
+        replicas: &mut Replicas,
+        slot: Slot,
+        step: RepairStep,
+        source: RepairSource,
+    ) -> bool {
         let has_begun = match step {
-            Step::Recopy(at) => {
+            RepairStep::Recopy(at) => {
                 // A transaction whose marker is lost with the tombstones would stay open. This also halts compaction,
                 // which would keep the files busy.
                 let partition = &mut replicas.partitions[slot];
@@ -243,14 +254,16 @@ impl Replication {
                 }
                 replicas.storage.begin_recopy(slot, at)
             }
-            Step::Fill(from) => replicas.storage.begin_repair(slot, from),
+            RepairStep::Fill(from) => replicas.storage.begin_repair(slot, from),
             other => unreachable!("{other:?} writes no segment"),
         };
         if !has_begun {
             return false;
         }
-        self.repairs.job =
-            Some(Job { is_for_damage: !self.ends_stale(slot), ..Job::new(slot, self.now, false) });
+        self.repairs.job = Some(RepairJob {
+            is_for_damage: !self.ends_stale(slot),
+            ..RepairJob::new(slot, self.now, false)
+        });
         let repair = self.repairs.all.get_mut(&slot).expect("the caller found it");
         repair.on_begun(step, &facts(replicas, slot, source));
         // The new segment lowers `cleaned`, since its supplier may have compacted less (rule R58).
@@ -271,7 +284,7 @@ impl Replication {
         }
         // Without other replicas, only an operator can change anything.
         if !is_hopeless || self.candidacies.others(slot).next().is_some() {
-            self.timers.set(Timer::Repair(slot), due);
+            self.timers.set(ReplicationTimer::Repair(slot), due);
         }
     }
 
@@ -288,15 +301,15 @@ impl Replication {
 
     fn on_rewritten(&mut self, replicas: &mut Replicas, slot: Slot, range: Range<Offset>, is_done: bool) {
         let job = self.repairs.job.take().expect("the storage writes only what it is told to");
-        self.timers.cancel(Timer::Want);
+        self.timers.cancel(ReplicationTimer::Want);
         if job.is_aside {
             self.on_set_aside(replicas, slot, range, is_done);
         } else {
             self.repairs.counts.repairs += u64::from(is_done && job.is_for_damage);
             let outcome = match is_done {
-                true => Rewritten::Done,
-                false if job.is_given_up => Rewritten::InVain,
-                false => Rewritten::Cancelled,
+                true => RewriteOutcome::Done,
+                false if job.is_given_up => RewriteOutcome::InVain,
+                false => RewriteOutcome::Cancelled,
             };
             self.on_segment_repaired(replicas, &job, outcome, range.end);
         }
@@ -308,11 +321,17 @@ impl Replication {
         }
     }
 
-    fn on_segment_repaired(&mut self, replicas: &mut Replicas, job: &Job, outcome: Rewritten, end: Offset) {
+    fn on_segment_repaired(
+        &mut self,
+        replicas: &mut Replicas,
+        job: &RepairJob,
+        outcome: RewriteOutcome,
+        end: Offset,
+    ) {
         let Some(partition) = replicas.partitions.get_mut(job.slot) else { return };
         let Some(repair) = self.repairs.all.get_mut(&job.slot) else { return };
         let (recopied, next) = repair.on_rewritten(self.now, outcome, end, self.now - job.began);
-        self.timers.set(Timer::Repair(job.slot), next);
+        self.timers.set(ReplicationTimer::Repair(job.slot), next);
         if recopied > partition.removal.recopied {
             partition.removal.recopied = recopied;
             // The checkpoint also frees the room of the old segment.
@@ -347,7 +366,7 @@ impl Replication {
         let Some(repair) = self.repairs.all.get_mut(&slot) else { return };
         repair.on_derived();
         let pause = if batches.is_empty() { PASS_WAIT_MIN } else { DERIVE_PAUSE };
-        self.timers.set(Timer::Repair(slot), self.now + pause);
+        self.timers.set(ReplicationTimer::Repair(slot), self.now + pause);
         for batch in &batches {
             let header = batch::parse_header(batch).expect("a read checks its batches");
             let base = header.base().expect("a stored batch has an offset");
@@ -358,7 +377,7 @@ impl Replication {
             }
         }
         if replicas.partitions[slot].derived_end().is_none() {
-            marks::reach(Branch::LogReread);
+            marks::reach(RareBranch::LogReread);
             replicas.storage.on_replica_changed(slot);
             self.on_replica_changed(replicas, slot);
         }

@@ -1,16 +1,16 @@
 //! Tells operators what is damaged, and how far its repair is.
 
-use super::super::Replication;
+use super::super::ShardReplication;
 use crate::ids::{NodeId, Offset};
 use crate::log::Slot;
-use crate::marks::{self, Branch};
+use crate::marks::{self, RareBranch};
 use crate::repair::{DAMAGED_LISTED_MAX, DamagedReplica, RepairState, RepairStats};
 use crate::shard::replicas::Replicas;
 
 /// The most holes of one replica that are reported.
 const HOLES_LISTED_MAX: usize = 16;
 
-impl Replication {
+impl ShardReplication {
     /// Logs a replica's holes if there are more than the last time.
     pub(super) fn log_damage(&mut self, replicas: &Replicas, slot: Slot) {
         let (Some(repair), Some(damage)) = (self.repairs.all.get_mut(&slot), replicas.storage.damage(slot))
@@ -21,7 +21,7 @@ impl Replication {
         let holes = &damage.holes[usize::from(damage.is_start_unknown)..];
         let missing = holes.iter().map(|hole| (hole.end.0 - hole.start.0).max(1)).sum();
         if replicas.topics.is_some() && std::mem::replace(&mut repair.logged, missing) < missing {
-            marks::reach(Branch::HoleFound);
+            marks::reach(RareBranch::HoleFound);
             let ranges = holes.iter().take(HOLES_LISTED_MAX).map(|hole| match hole.is_empty() {
                 true => format!("the segment with offset {}", hole.start),
                 false => format!("offsets {} to {}", hole.start, hole.end.0 - 1),

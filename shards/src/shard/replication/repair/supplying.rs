@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::super::Replication;
+use super::super::ShardReplication;
 use super::super::fill::without_gaps;
 use crate::batch;
 use crate::ids::{ConnId, Offset};
@@ -10,19 +10,19 @@ use crate::log::Slot;
 use crate::log::storage::ReadFault;
 use crate::partition::Partition;
 use crate::shard::replicas::{RepairRead, Replicas};
-use crate::stream::{Handle, Repair, Supply, Want};
+use crate::stream::{Handle, RangeRequest, RangeResponse, RepairMessage};
 
 /// The most that is sent in one answer, unless a single batch is larger.
 pub(super) const SUPPLY_BYTES: usize = 1024 * 1024;
 
-impl Replication {
+impl ShardReplication {
     /// `agrees` says that the two logs are known to agree, because one replica follows the other.
     pub(in super::super) fn supply(
         &mut self,
         replicas: &mut Replicas,
         slot: Slot,
         to: (ConnId, Handle),
-        want: Want,
+        want: RangeRequest,
         agrees: bool,
     ) {
         let partition = &replicas.partitions[slot];
@@ -40,13 +40,13 @@ impl Replication {
         replicas: &Replicas,
         slot: Slot,
         (conn, handle): (ConnId, Handle),
-        want: Want,
+        want: RangeRequest,
         result: Result<Vec<Bytes>, ReadFault>,
     ) {
         let partition = &replicas.partitions[slot];
         // A log that was copied or rebuilt from compacted batches has never known of their aborted transactions.
         let compactable = if partition.config().log.compact { partition.decided_end() } else { Offset::ZERO };
-        let want = Want { cleaned: want.cleaned.max(compactable), ..want };
+        let want = RangeRequest { cleaned: want.cleaned.max(compactable), ..want };
         let (batches, resumes) = match result {
             Ok(batches) if want.from >= partition.log_start() => (wanted(partition, want, batches), want.to),
             Err(ReadFault::Hole { to, .. }) => (Bytes::new(), to),
@@ -54,9 +54,9 @@ impl Replication {
             Err(_) => (Bytes::new(), want.from),
             Ok(_) => (Bytes::new(), want.to),
         };
-        let supply = Supply { from: want.from, log_start: partition.log_start(), resumes, batches };
+        let supply = RangeResponse { from: want.from, log_start: partition.log_start(), resumes, batches };
         if let Some(encoder) = self.say(conn) {
-            encoder.repair(handle, Repair::Supply(supply));
+            encoder.repair(handle, RepairMessage::Supply(supply));
         }
     }
 }
@@ -64,7 +64,7 @@ impl Replication {
 /// Joins those of `batches` that `want` asks for, with fillers for the gaps. Where the other replica has forgotten which
 /// transactions were aborted, their records are left out, as its own compaction had done. The batches there end before
 /// the first one whose outcome this replica does not know either.
-pub(super) fn wanted(partition: &Partition, want: Want, batches: Vec<Bytes>) -> Bytes {
+pub(super) fn wanted(partition: &Partition, want: RangeRequest, batches: Vec<Bytes>) -> Bytes {
     let (parts, _) = without_gaps(partition, want.from, batches).unwrap_or_default();
     let kept = parts.into_iter().map_while(|part| {
         let header = batch::parse_header(&part).ok()?;

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use highwater_services::service::Program;
-use highwater_services::wire::{Request, Response, Stage};
+use highwater_services::service::ServiceProgram;
+use highwater_services::wire::{ServiceRequest, ServiceResponse, ServiceStage};
 use highwater_shards::batch::{Attributes, BatchWriter};
 
-use super::relay::Relay;
+use super::relay::RelayService;
 use super::{NAME, SERVICE, ServiceLoad};
 use crate::cluster::apps::topics::append;
 use crate::cluster::controls::prefer_another;
@@ -18,11 +18,13 @@ const JUMP_MS: i64 = 200_000;
 
 impl ServiceLoad {
     /// Returns the program of a node that starts.
-    pub fn program(&self, node: usize) -> Program {
+    pub fn program(&self, node: usize) -> ServiceProgram {
         let mut upgraded = self.upgraded.borrow_mut();
-        let Some(upgraded) = upgraded.as_mut() else { return Program::new(SERVICE, Relay::<1>::default) };
+        let Some(upgraded) = upgraded.as_mut() else {
+            return ServiceProgram::new(SERVICE, RelayService::<1>::default);
+        };
         upgraded.insert(node);
-        Program::new(SERVICE, Relay::<2>::default)
+        ServiceProgram::new(SERVICE, RelayService::<2>::default)
     }
 
     /// Returns how far a node's clock has jumped ahead just now.
@@ -41,7 +43,9 @@ impl ServiceLoad {
     async fn version(&self) -> u32 {
         let mut lowest = u32::MAX;
         for partition in self.env.partitions(SERVICE) {
-            let Response::Status(status) = self.ask_leader(partition, Request::Describe).await.0 else {
+            let ServiceResponse::Status(status) =
+                self.ask_leader(partition, ServiceRequest::Describe).await.0
+            else {
                 return 0;
             };
             let outdated = self.outdated_node().filter(|_| status.version > 1);
@@ -101,11 +105,11 @@ impl ServiceLoad {
         let at = usize::from(state.leader == Some(state.replicas[0]));
         let node = index_of(state.replicas[at]);
         self.held_node.set(Some(node));
-        self.ask_leader(partition, Request::Snapshot).await;
+        self.ask_leader(partition, ServiceRequest::Snapshot).await;
         env.rest(200..300).await;
         env.commit(prefer_another(partition, &state.replicas, at)).await;
-        env.eventually(async || match self.ask_leader(partition, Request::Describe).await.0 {
-            Response::Status(status) if status.stage == Stage::Running => Ok(()),
+        env.eventually(async || match self.ask_leader(partition, ServiceRequest::Describe).await.0 {
+            ServiceResponse::Status(status) if status.stage == ServiceStage::Running => Ok(()),
             other => Err(format!("the leader of {partition} is not ready, and keeps its lead: {other:?}")),
         })
         .await;

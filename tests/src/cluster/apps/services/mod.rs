@@ -16,17 +16,19 @@ use futures_util::future::{join, join_all, join3};
 use futures_util::stream::FuturesUnordered;
 use highwater::metadata::services::snapshots_of;
 use highwater::service::{Address, Message as _, Reply as _};
-use highwater_services::caller::{Caller, Mode};
+use highwater_services::caller::{CallMode, PartitionCaller};
 use highwater_services::pushes::AddressChange;
-use highwater_services::wire::{Items, Request, Response, ServiceDetails, Stage, TypeSizes};
+use highwater_services::wire::{
+    ItemIter, ServiceDetails, ServiceRequest, ServiceResponse, ServiceStage, TypeSizes,
+};
 use highwater_shards::ids::PartitionId;
 use highwater_shards::mail::{Answer, Op};
 use highwater_shards::time::Instant;
 use rkyv::util::AlignedVec;
 
 pub use self::relay::OUTPUT;
-use self::relay::{BATCH_BYTES_MAX, Command, REFUSED_EVERY, Relay, STEPS};
-use super::env::{Env, MS};
+use self::relay::{BATCH_BYTES_MAX, REFUSED_EVERY, RelayCommand, RelayService, STEPS};
+use super::env::{MS, TaskEnv};
 use crate::checkers::batches::{number, records};
 use crate::net::index_of;
 
@@ -34,7 +36,7 @@ pub const SERVICE: &str = "relay";
 const NAME: &str = "services";
 
 pub struct ServiceLoad {
-    env: Rc<Env>,
+    env: Rc<TaskEnv>,
     calls: Cell<u64>,
     addresses: Cell<u64>,
     /// The nodes with the new program, once the upgrade has begun.
@@ -47,7 +49,7 @@ pub struct ServiceLoad {
 }
 
 /// A client calls one partition, and queries it on another connection.
-struct Client {
+struct SimServiceClient {
     id: u64,
     partition: PartitionId,
     made: Cell<u64>,
@@ -61,8 +63,8 @@ struct Client {
     changed_at: Cell<u64>,
 }
 
-impl Client {
-    fn new(env: &Env, partition: PartitionId, calls_max: u64) -> Self {
+impl SimServiceClient {
+    fn new(env: &TaskEnv, partition: PartitionId, calls_max: u64) -> Self {
         let (made, answered, is_done, address, change, changed_at) = Default::default();
         let (id, born) = (env.executor.number(), env.now());
         Self { id, partition, made, answered, calls_max, is_done, born, address, change, changed_at }
@@ -70,7 +72,7 @@ impl Client {
 }
 
 impl ServiceLoad {
-    pub fn new(env: &Rc<Env>) -> Self {
+    pub fn new(env: &Rc<TaskEnv>) -> Self {
         let (calls, addresses, upgraded, held_node, jumped_node, stored) = Default::default();
         Self { env: Rc::clone(env), calls, addresses, upgraded, held_node, jumped_node, stored }
     }
@@ -100,34 +102,35 @@ impl ServiceLoad {
     /// Makes calls while there is load, and returns when all that follows from them has happened.
     pub async fn run(&self) {
         let client = async |partition| {
-            let client = Client::new(&self.env, partition, u64::MAX);
-            let [calls, queries] = [Mode::Calls, Mode::Queries].map(|mode| self.converse(&client, mode));
+            let client = SimServiceClient::new(&self.env, partition, u64::MAX);
+            let [calls, queries] =
+                [CallMode::Calls, CallMode::Queries].map(|mode| self.converse(&client, mode));
             join3(calls, queries, self.subscribe(partition)).await;
         };
         join(join_all(self.env.partitions(SERVICE).into_iter().map(client)), self.disturb()).await;
         self.env.eventually(async || self.check_output().await).await;
     }
 
-    async fn ask(&self, to: (usize, PartitionId), request: Bytes) -> (Response, Bytes) {
+    async fn ask(&self, to: (usize, PartitionId), request: Bytes) -> (ServiceResponse, Bytes) {
         match self.env.send(None, to, Op::Call(request)).await {
-            Answer::Called(Ok(response)) => Response::decode(&response),
-            other => (Response::Again(format!("{other:?}")), Bytes::new()),
+            Answer::Called(Ok(response)) => ServiceResponse::decode(&response),
+            other => (ServiceResponse::Again(format!("{other:?}")), Bytes::new()),
         }
     }
 
-    async fn ask_leader(&self, partition: PartitionId, request: Request) -> (Response, Bytes) {
+    async fn ask_leader(&self, partition: PartitionId, request: ServiceRequest) -> (ServiceResponse, Bytes) {
         self.ask((self.env.leader(partition).unwrap_or(0), partition), request.encode(&[])).await
     }
 
     /// Returns a command or query, and the lowest answer that it may get.
-    fn next_item(&self, client: &Client, mode: Mode) -> (AlignedVec, u64) {
+    fn next_item(&self, client: &SimServiceClient, mode: CallMode) -> (AlignedVec, u64) {
         let mut item = AlignedVec::new();
-        if mode != Mode::Calls {
+        if mode != CallMode::Calls {
             client.id.encode(&mut item);
             return (item, client.answered.get());
         }
         let id = self.calls.replace(self.calls.get() + 1);
-        Command::Call {
+        RelayCommand::Call {
             client: client.id,
             id,
             delay_ms: self.env.below(500) as i64,
@@ -138,15 +141,15 @@ impl ServiceLoad {
         (item, client.made.get())
     }
 
-    async fn converse(&self, client: &Client, mode: Mode) {
+    async fn converse(&self, client: &SimServiceClient, mode: CallMode) {
         let (env, partition) = (&self.env, client.partition);
-        let mut caller = Caller::new(mode, env.below(u64::MAX), Duration::from_secs(3600));
+        let mut caller = PartitionCaller::new(mode, env.below(u64::MAX), Duration::from_secs(3600));
         let (mut expected, mut in_flight) = (VecDeque::new(), FuturesUnordered::new());
         let (mut node, mut next, mut since, mut obstacle) = (0, env.now(), env.now(), String::new());
         let change = client.change.take();
         // The others stand for clients of older releases.
         if change.is_some() || env.chance(700) {
-            caller = caller.typed(TypeSizes::of::<Relay<1>>());
+            caller = caller.typed(TypeSizes::of::<RelayService<1>>());
         }
         if let Some(change) = change {
             caller.push_with((&change.encode(), true), |()| true, || (env.now(), ()));
@@ -169,7 +172,7 @@ impl ServiceLoad {
                 env.sleep(wait).await;
             } else if let Some((token, response)) = env.within(wait, in_flight.next()).await.flatten() {
                 // A client stays with a deposed leader for as long as that answers.
-                if let Response::Again(why) = &response.0 {
+                if let ServiceResponse::Again(why) = &response.0 {
                     (node, obstacle) = (env.leader(partition).unwrap_or(node), why.clone());
                 }
                 caller.on_response(env.now(), token, response);
@@ -177,7 +180,7 @@ impl ServiceLoad {
             caller.on_timeout(env.now());
             while let Some(((), answers)) = caller.poll_ended() {
                 env.check(answers.is_ok(), NAME, || format!("{partition}: {answers:?}"));
-                for answer in Items(&answers.unwrap_or_default()) {
+                for answer in ItemIter(&answers.unwrap_or_default()) {
                     let answer = answer.ok().and_then(|bytes| u64::decode(bytes, &mut AlignedVec::new()));
                     match change.and(answer) {
                         Some(offset) => client.changed_at.set(offset),
@@ -189,8 +192,14 @@ impl ServiceLoad {
         }
     }
 
-    fn check_answer(&self, client: &Client, mode: Mode, answer: Option<u64>, least: Option<u64>) {
-        let most = if mode == Mode::Calls { least } else { Some(client.made.get()) };
+    fn check_answer(
+        &self,
+        client: &SimServiceClient,
+        mode: CallMode,
+        answer: Option<u64>,
+        least: Option<u64>,
+    ) {
+        let most = if mode == CallMode::Calls { least } else { Some(client.made.get()) };
         self.env.check((least..=most).contains(&answer), NAME, || {
             format!("{mode:?} to {} count {answer:?} calls, where {least:?} were due", client.partition)
         });
@@ -220,9 +229,11 @@ impl ServiceLoad {
         for partition in self.env.partitions(SERVICE) {
             let end = self.env.high_watermark(partition).await?;
             for node in image.partition(partition).iter().flat_map(|state| &state.replicas) {
-                match self.ask((index_of(*node), partition), Request::Describe.encode(&[])).await.0 {
-                    Response::Status(of)
-                        if of.stage == Stage::Running && of.applied >= end.0 && of.problem.is_none() => {}
+                match self.ask((index_of(*node), partition), ServiceRequest::Describe.encode(&[])).await.0 {
+                    ServiceResponse::Status(of)
+                        if of.stage == ServiceStage::Running
+                            && of.applied >= end.0
+                            && of.problem.is_none() => {}
                     other => {
                         return Err(format!("{partition} ends at {end}, and node {node} says {other:?}"));
                     }
@@ -235,7 +246,7 @@ impl ServiceLoad {
     async fn check_refused(&self) -> Result<(), String> {
         let (mut refused, due) = (0, self.calls.get().div_ceil(REFUSED_EVERY));
         for partition in self.env.partitions(SERVICE) {
-            let (_, details) = self.ask_leader(partition, Request::Describe).await;
+            let (_, details) = self.ask_leader(partition, ServiceRequest::Describe).await;
             refused += ServiceDetails::decode(&details).refused_records;
         }
         self.env.counts().service_refusals = refused;
@@ -249,11 +260,14 @@ impl ServiceLoad {
         self.finish_upgrade().await;
         self.env.eventually(async || self.check_refused().await).await;
         for partition in self.env.partitions(SERVICE) {
-            let discard =
-                async || match self.ask_leader(partition, Request::Release { is_retry: false }).await.0 {
-                    Response::Marked(_) => Ok(()),
-                    other => Err(format!("{partition} does not discard its refused records: {other:?}")),
-                };
+            let discard = async || match self
+                .ask_leader(partition, ServiceRequest::Release { is_retry: false })
+                .await
+                .0
+            {
+                ServiceResponse::Marked(_) => Ok(()),
+                other => Err(format!("{partition} does not discard its refused records: {other:?}")),
+            };
             self.env.eventually(discard).await;
         }
         self.elect_unready().await;

@@ -22,7 +22,7 @@ pub fn pushes_of(call: u64) -> [u64; 3] {
 }
 
 #[derive(rkyv::Archive, rkyv::Serialize)]
-pub enum Command {
+pub enum RelayCommand {
     /// Answers with the number of the client's calls so far.
     Call {
         client: u64,
@@ -38,7 +38,7 @@ pub enum Command {
 }
 
 #[derive(Default, serde::Serialize, serde::Deserialize)]
-pub struct Relay<const VERSION: u32> {
+pub struct RelayService<const VERSION: u32> {
     calls: BTreeMap<u64, u64>,
     timers: BTreeMap<u64, i64>,
     sent: u64,
@@ -46,19 +46,19 @@ pub struct Relay<const VERSION: u32> {
     time_ms: i64,
 }
 
-impl<const VERSION: u32> Relay<VERSION> {
+impl<const VERSION: u32> RelayService<VERSION> {
     fn note(&mut self, step: &mut Step<'_, Self>, kind: &str, id: u64) {
         assert!(std::mem::replace(&mut self.time_ms, step.time_ms()) <= step.time_ms(), "time has gone back");
         step.emit(OUTPUT, kind, id.to_be_bytes());
     }
 }
 
-impl<const VERSION: u32> Pushing for Relay<VERSION> {
+impl<const VERSION: u32> Pushing for RelayService<VERSION> {
     type Push = u64;
 }
 
-impl<const VERSION: u32> Service for Relay<VERSION> {
-    type Command = Command;
+impl<const VERSION: u32> Service for RelayService<VERSION> {
+    type Command = RelayCommand;
     /// Asks for the number of a client's calls.
     type Query = u64;
     type Answer = u64;
@@ -67,9 +67,9 @@ impl<const VERSION: u32> Service for Relay<VERSION> {
     const VERSION: u32 = VERSION;
     const ADDRESS_TIMEOUT: Duration = Duration::from_secs(3);
 
-    fn apply(&mut self, step: &mut Step<'_, Self>, command: &Archived<Command>) -> u64 {
+    fn apply(&mut self, step: &mut Step<'_, Self>, command: &Archived<RelayCommand>) -> u64 {
         match *command {
-            ArchivedCommand::Call { client, id, delay_ms, ref address } => {
+            ArchivedRelayCommand::Call { client, id, delay_ms, ref address } => {
                 self.note(step, STEPS[0], id.into());
                 let at_ms = step.time_ms() + delay_ms;
                 self.timers.insert(id.into(), at_ms);
@@ -83,7 +83,7 @@ impl<const VERSION: u32> Service for Relay<VERSION> {
                 }
                 calls
             }
-            ArchivedCommand::Message { id, source, number } => {
+            ArchivedRelayCommand::Message { id, source, number } => {
                 self.note(step, STEPS[2], id.into());
                 let last = self.last_from.insert(source.into(), number.into());
                 assert!(last < Some(number.into()), "a message has come twice, or out of order");
@@ -97,7 +97,7 @@ impl<const VERSION: u32> Service for Relay<VERSION> {
         let at_ms = self.timers.remove(&id).expect("a timer fires once");
         assert!(at_ms <= step.time_ms(), "a timer has fired early");
         self.sent += 1;
-        let message = Command::Message { id, source: step.partition(), number: self.sent };
+        let message = RelayCommand::Message { id, source: step.partition(), number: self.sent };
         step.send(partition(id as u32 % step.partitions()), &message);
     }
 

@@ -11,12 +11,12 @@ use highwater_tier::Fault;
 use highwater_tier::format::{TOPICS, manifest_number, object_name, parse_name};
 
 use crate::checkers::histories::{HistoryChecker, NAME};
-use crate::cluster::apps::env::Env;
+use crate::cluster::apps::env::TaskEnv;
 
 pub const DELAY_MS: i64 = 3000;
 
 #[derive(Clone, Default)]
-pub struct Bucket {
+pub struct SimBucket {
     /// With the time of each.
     pub objects: BTreeMap<String, (Bytes, i64)>,
     /// All that it has ever held.
@@ -32,8 +32,8 @@ pub struct Bucket {
     pub frozen: Option<&'static str>,
 }
 
-impl Bucket {
-    pub fn put(&mut self, env: &Env, name: &str, bytes: &Bytes) -> Result<(), Fault> {
+impl SimBucket {
+    pub fn put(&mut self, env: &TaskEnv, name: &str, bytes: &Bytes) -> Result<(), Fault> {
         if self.refuses.is_some_and(|part| name.contains(part)) {
             return Err(Fault::Other("it is full".into()));
         }
@@ -48,14 +48,14 @@ impl Bucket {
         Ok(())
     }
 
-    fn on_change(&self, env: &Env, verb: &str, name: &str) {
+    fn on_change(&self, env: &TaskEnv, verb: &str, name: &str) {
         env.tell(|| format!("a node {verb} {name}"));
         env.check(self.frozen.is_none(), NAME, || {
             format!("{} {verb} {name}", self.frozen.unwrap_or_default())
         });
     }
 
-    pub fn delete(&mut self, env: &Env, names: &[String]) {
+    pub fn delete(&mut self, env: &TaskEnv, names: &[String]) {
         for name in names {
             self.on_change(env, "deletes", name);
             self.objects.remove(name);
@@ -63,7 +63,7 @@ impl Bucket {
     }
 
     /// Checks a deletion by the simulated cluster.
-    pub fn check_unneeded(&self, env: &Env, names: &[String]) {
+    pub fn check_unneeded(&self, env: &TaskEnv, names: &[String]) {
         if !names.iter().any(|name| name.starts_with(TOPICS)) {
             return;
         }

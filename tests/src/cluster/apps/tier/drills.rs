@@ -10,25 +10,25 @@ use highwater::metadata::command::{Command, CreateTopic, RegisterNode};
 use highwater::metadata::image::{FeatureLevel, Image, Incarnation};
 use highwater::metadata::tiers::Span;
 use highwater_shards::ids::{Offset, PartitionId, TopicId};
-use highwater_shards::mail::tier::{Backlog, Job};
+use highwater_shards::mail::tier::{Backlog, TierJob};
 use highwater_shards::mail::{Answer, ReadOut};
 use highwater_tier::format::{object_name, offsets_number, parse_name};
 use highwater_tier::{Consent, Fault, Restore, Tier, World as _};
 
-use super::bucket::Bucket;
-use super::world::{INTERVAL, Store, TierWorld};
+use super::bucket::SimBucket;
+use super::world::{INTERVAL, SimTierStore, TierWorld};
 use super::{CHECKED, KEPT};
 use crate::checkers::batches::offsets;
 use crate::checkers::broken;
 use crate::checkers::histories::NAME;
-use crate::cluster::apps::env::Env;
+use crate::cluster::apps::env::TaskEnv;
 use crate::config::Config;
 use crate::net::{index_of, node_id};
 
-type Standby = Rc<Tier<TierWorld>>;
+type StandbyTier = Rc<Tier<TierWorld>>;
 
 /// Restores the bucket into a new cluster of one node.
-pub async fn take_over(store: &Rc<Store>) -> Result<(Standby, Restore), Fault> {
+pub async fn take_over(store: &Rc<SimTierStore>) -> Result<(StandbyTier, Restore), Fault> {
     let (mut image, node, feature_level) = (Image::default(), node_id(0), FeatureLevel::HIGHEST);
     image.cluster_id = "successor".into();
     let tier = store.tier(0, Some(Arc::new(image)));
@@ -60,7 +60,7 @@ pub async fn take_over(store: &Rc<Store>) -> Result<(Standby, Restore), Fault> {
 }
 
 /// Restores a copy of the bucket, which may lack one object. All committed records of the others must come back.
-pub async fn restore(original: &Store) {
+pub async fn restore(original: &SimTierStore) {
     let (env, store, image) = (&original.env, original.copy(), original.env.image());
     let histories = store.bucket.borrow().histories.clone();
     let (mut owed, mut objects) = (Vec::new(), Vec::new());
@@ -111,17 +111,19 @@ pub async fn restore(original: &Store) {
     env.counts().restores += 1;
 }
 
-fn read_one(from: Offset) -> Job {
+fn read_one(from: Offset) -> TierJob {
     let ends = ReadOut { high_watermark: Offset(u64::MAX), ..ReadOut::default() };
-    Job::Read { from, bytes_max: 1, first_whole: true, is_committed: false, ends }
+    TierJob::Read { from, bytes_max: 1, first_whole: true, is_committed: false, ends }
 }
 
 /// Restores these objects without a cluster around them, for the fuzzer. Returns the first batches that can be read then.
 pub fn restore_alone(objects: impl IntoIterator<Item = (String, Bytes)>) -> Vec<Bytes> {
-    let env = Env::new(&Config::of_seed(0, false));
+    let env = TaskEnv::new(&Config::of_seed(0, false));
     let objects = objects.into_iter().map(|(name, bytes)| (name, (bytes, 0))).collect();
-    let (store, (served, batches)) =
-        (Store::new(&env, Bucket { objects, ..Bucket::default() }, 1000), std::sync::mpsc::channel());
+    let (store, (served, batches)) = (
+        SimTierStore::new(&env, SimBucket { objects, ..SimBucket::default() }, 1000),
+        std::sync::mpsc::channel(),
+    );
     env.spawn(None, async move {
         let Ok((tier, _)) = take_over(&store).await else { return };
         let (partition, mut from) =
@@ -134,7 +136,7 @@ pub fn restore_alone(objects: impl IntoIterator<Item = (String, Bytes)>) -> Vec<
             from = offsets(&batch).end;
             served.send(batch).expect("the receiver outlives the task");
         }
-        tier.answer(partition, Job::Search { at_ms: 1, below: from, local: Ok(None) }).await;
+        tier.answer(partition, TierJob::Search { at_ms: 1, below: from, local: Ok(None) }).await;
     });
     let mut next = Some(env.now());
     while let Some(now) = next {
@@ -144,7 +146,12 @@ pub fn restore_alone(objects: impl IntoIterator<Item = (String, Bytes)>) -> Vec<
     batches.try_iter().collect()
 }
 
-async fn replay(tier: &Standby, topic: &str, original: PartitionId, spans: &[Span]) -> Result<(), String> {
+async fn replay(
+    tier: &StandbyTier,
+    topic: &str,
+    original: PartitionId,
+    spans: &[Span],
+) -> Result<(), String> {
     let restored =
         tier.world.image().topic(topic).ok_or(format!("{topic} is missing"))?.partition_id(original.index);
     for span in spans {
@@ -169,7 +176,7 @@ async fn replay(tier: &Standby, topic: &str, original: PartitionId, spans: &[Spa
 }
 
 /// Starts a node from the metadata `backup`, which was taken together with the copy `then` of the bucket.
-pub async fn go_back(original: &Store, (backup, then): (Arc<Image>, Rc<Store>)) {
+pub async fn go_back(original: &SimTierStore, (backup, then): (Arc<Image>, Rc<SimTierStore>)) {
     let (env, now, image) = (&original.env, original.copy(), original.env.image());
     let partition = env.partitions(KEPT)[0];
     let (Some(state), Some(was), Some(controller)) =

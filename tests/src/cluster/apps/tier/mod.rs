@@ -12,22 +12,22 @@ use futures_util::future::{join_all, join5};
 use highwater::metadata::image::Image;
 use highwater_shards::batch::{Attributes, BatchWriter};
 use highwater_shards::ids::{Offset, PartitionId, ShardId};
-use highwater_shards::mail::tier::{Job, Order};
+use highwater_shards::mail::tier::{TierCommand, TierJob};
 use highwater_shards::mail::{Answer, Locate, Op, PartitionError, ReplyTo, Token};
 use highwater_shards::transaction::ledger::CommittedFilter;
 use highwater_tier::format::{TOPICS, object_name, parse_name};
 use highwater_tier::{REQUEST_TIME_MAX, Tier};
 
-use self::bucket::{Bucket, DELAY_MS};
+use self::bucket::{DELAY_MS, SimBucket};
 pub use self::drills::restore_alone;
-use self::world::{CACHE_BYTES, INTERVAL, Store, TierWorld};
-use super::env::{Env, MS};
-use super::topics::{Writer, append, delete_before, read};
+use self::world::{CACHE_BYTES, INTERVAL, SimTierStore, TierWorld};
+use super::env::{MS, TaskEnv};
+use super::topics::{TopicWriter, append, delete_before, read};
 use super::when;
 use crate::checkers::batches::{Visibility, header, number, offsets, records};
 use crate::checkers::histories::{HistoryChecker, NAME};
 use crate::net::node_id;
-use crate::world::{Fault, Intervention};
+use crate::world::{Intervention, SimFault};
 
 /// Keeps all its records.
 pub const KEPT: &str = "kept";
@@ -38,8 +38,8 @@ const CHECKED: [&str; 2] = [KEPT, TRIMMED];
 const UNCLEAN: &str = "unclean";
 
 pub struct TierLoad {
-    env: Rc<Env>,
-    store: Rc<Store>,
+    env: Rc<TaskEnv>,
+    store: Rc<SimTierStore>,
     tiers: RefCell<BTreeMap<usize, Rc<Tier<TierWorld>>>>,
     /// By the number with which each batch's value begins.
     sent: RefCell<Vec<Rc<Cell<Visibility>>>>,
@@ -47,9 +47,9 @@ pub struct TierLoad {
 }
 
 impl TierLoad {
-    pub fn new(env: &Rc<Env>) -> Rc<Self> {
+    pub fn new(env: &Rc<TaskEnv>) -> Rc<Self> {
         let (store, (tiers, sent, acked)) =
-            (Store::new(env, Bucket::default(), env.pick(&[100, 500, 3000])), Default::default());
+            (SimTierStore::new(env, SimBucket::default(), env.pick(&[100, 500, 3000])), Default::default());
         Rc::new(Self { env: Rc::clone(env), store, tiers, sent, acked })
     }
 
@@ -80,7 +80,7 @@ impl TierLoad {
         self.tiers.borrow_mut().insert(node, tier);
     }
 
-    pub fn on_job(&self, (node, shard): (usize, ShardId), to: ReplyTo, partition: PartitionId, job: Job) {
+    pub fn on_job(&self, (node, shard): (usize, ShardId), to: ReplyTo, partition: PartitionId, job: TierJob) {
         let (env, tier) = (Rc::clone(&self.env), Rc::clone(&self.tiers.borrow()[&node]));
         self.env.spawn(Some(node), async move {
             let answer = Rc::clone(&tier).answer(partition, job).await;
@@ -94,13 +94,13 @@ impl TierLoad {
                 shard,
                 Token(0),
                 partition,
-                Op::Tier(Box::new(Order::Finish(to, answer))),
+                Op::Tier(Box::new(TierCommand::Finish(to, answer))),
             ));
         });
     }
 
     pub fn on_committed(&self, before: &Image, after: &Image) {
-        let (Bucket { histories, objects, decided, .. }, wall_ms) =
+        let (SimBucket { histories, objects, decided, .. }, wall_ms) =
             (&mut *self.store.bucket.borrow_mut(), self.env.wall_ms());
         for partition in after.histories_changed_since(before) {
             let object =
@@ -174,7 +174,7 @@ impl TierLoad {
     }
 
     async fn produce(&self, partition: PartitionId) {
-        let (env, mut writer) = (&self.env, Writer::new(&self.env));
+        let (env, mut writer) = (&self.env, TopicWriter::new(&self.env));
         let is_kept = env.partitions(KEPT).contains(&partition);
         while env.is_loading() {
             let (id, batch) = self.batch(1 + env.below(2));
@@ -293,7 +293,10 @@ impl TierLoad {
             let lasts = 2 * env.config.session + 1000 * MS;
             let until = env.now() + lasts;
             if let Some(node) = env.leader(partition) {
-                env.intervene(Intervention::Fault(Fault::Isolate { node, unheard: true, deaf: true }, lasts));
+                env.intervene(Intervention::Fault(
+                    SimFault::Isolate { node, unheard: true, deaf: true },
+                    lasts,
+                ));
                 write(40).await;
             }
             while env.now() < until {

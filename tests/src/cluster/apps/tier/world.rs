@@ -15,15 +15,15 @@ use highwater::metadata::request::{Reply, Request};
 use highwater::metadata::tiers::Change;
 use highwater::metadata::topic_config::TopicDefaults;
 use highwater_shards::ids::{NodeId, Offset, PartitionId, Revision, ShardId};
-use highwater_shards::mail::tier::{Backlog, Notice, Order};
+use highwater_shards::mail::tier::{Backlog, TierCommand, TierNotice};
 use highwater_shards::mail::{Answer, Op, PartitionError, ReadOut};
 use highwater_shards::time::Instant;
 use highwater_tier::format::{TOPICS, parse_name};
 use highwater_tier::{Fault, Listed, Offsets, Safeguards, Settings, Tier, World};
 
 use super::KEPT;
-use super::bucket::{Bucket, DELAY_MS};
-use crate::cluster::apps::env::{Env, MS};
+use super::bucket::{DELAY_MS, SimBucket};
+use crate::cluster::apps::env::{MS, TaskEnv};
 use crate::cluster::apps::topics::read;
 use crate::net::{index_of, node_id};
 
@@ -31,9 +31,9 @@ pub const CACHE_BYTES: u64 = 200 << 10;
 pub const INTERVAL: Duration = Duration::from_millis(200);
 
 /// What the nodes of one cluster share.
-pub struct Store {
-    pub env: Rc<Env>,
-    pub bucket: RefCell<Bucket>,
+pub struct SimTierStore {
+    pub env: Rc<TaskEnv>,
+    pub bucket: RefCell<SimBucket>,
     pub object_bytes: u64,
     /// How far the tasks' monotonic clock is ahead. It leaps over waits of minutes.
     pub leap: Cell<Duration>,
@@ -42,7 +42,7 @@ pub struct Store {
 }
 
 pub struct TierWorld {
-    pub store: Rc<Store>,
+    pub store: Rc<SimTierStore>,
     node: usize,
     /// The metadata of another cluster, which has no shards and no faults. It exists for a drill.
     standby: Option<RefCell<Arc<Image>>>,
@@ -52,8 +52,8 @@ pub struct TierWorld {
     pub downloads: RefCell<Vec<(u64, u64)>>,
 }
 
-impl Store {
-    pub fn new(env: &Rc<Env>, bucket: Bucket, object_bytes: u64) -> Rc<Self> {
+impl SimTierStore {
+    pub fn new(env: &Rc<TaskEnv>, bucket: SimBucket, object_bytes: u64) -> Rc<Self> {
         Rc::new(Self {
             env: Rc::clone(env),
             bucket: bucket.into(),
@@ -64,7 +64,7 @@ impl Store {
     }
 
     pub fn copy(&self) -> Rc<Self> {
-        Self::new(&self.env, Bucket { refuses: None, ..self.bucket.borrow().clone() }, self.object_bytes)
+        Self::new(&self.env, SimBucket { refuses: None, ..self.bucket.borrow().clone() }, self.object_bytes)
     }
 
     pub fn tier(self: &Rc<Self>, node: usize, standby: Option<Arc<Image>>) -> Rc<Tier<TierWorld>> {
@@ -93,7 +93,7 @@ impl Store {
 }
 
 impl TierWorld {
-    fn env(&self) -> &Rc<Env> {
+    fn env(&self) -> &Rc<TaskEnv> {
         &self.store.env
     }
 
@@ -109,7 +109,7 @@ impl TierWorld {
     }
 
     /// Runs `effect` never, once or twice, and perhaps after the answer.
-    async fn request<T>(&self, effect: impl Fn(&Env, &mut Bucket) -> T + 'static) -> Result<T, Fault> {
+    async fn request<T>(&self, effect: impl Fn(&TaskEnv, &mut SimBucket) -> T + 'static) -> Result<T, Fault> {
         let (env, store) = (self.env(), Rc::clone(&self.store));
         if self.standby.is_some() {
             env.sleep(Duration::from_nanos(1)).await;
@@ -244,13 +244,13 @@ impl World for TierWorld {
                 self.node,
                 ShardId(shard),
                 PartitionId::default(),
-                Op::Tier(Box::new(Order::Survey)),
+                Op::Tier(Box::new(TierCommand::Survey)),
             )
         };
         let mut all = Vec::new();
         for answer in join_all((0..self.env().config.shards[self.node]).map(survey)).await {
             if let Some(Answer::Tier(notice)) = answer
-                && let Notice::Backlog(backlog) = *notice
+                && let TierNotice::Backlog(backlog) = *notice
             {
                 all.extend(backlog);
             }
