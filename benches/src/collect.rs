@@ -199,12 +199,12 @@ pub fn collect(
     notes: &Receiver<WorkerReport>,
     roles: &[LatencyKind],
     plan: &WorkerPlan,
-    finish_line: Option<&ConsumeTarget>,
+    consume_target: Option<&ConsumeTarget>,
     probe: &mut CpuProbe,
     mut files: ReportFiles,
 ) -> Result<RunResults> {
     let window = plan.window;
-    let mut desk = IntervalMerger {
+    let mut merger = IntervalMerger {
         open: BTreeMap::new(),
         reported_until: vec![0; roles.len()],
         start_ns: window.start_ns,
@@ -242,11 +242,11 @@ pub fn collect(
                         }
                     }
                 }
-                desk.put(worker, *interval);
+                merger.put(worker, *interval);
             }
             Ok(WorkerReport::Finished { worker, at_ns, result }) => {
                 everyone_left -= 1;
-                desk.reported_until[worker] = u64::MAX;
+                merger.reported_until[worker] = u64::MAX;
                 if let Err(reason) = result {
                     failure.get_or_insert(reason);
                     plan.abort.store(true, Ordering::Relaxed);
@@ -258,7 +258,7 @@ pub fn collect(
                         if probe.end.is_none() {
                             probe.end = probe.sample(plan.clock.now());
                         }
-                        if let Some(line) = finish_line {
+                        if let Some(line) = consume_target {
                             line.set(acked, plan.clock.now() + plan.drain_ns);
                         }
                     }
@@ -267,7 +267,7 @@ pub fn collect(
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => break,
         }
-        while let Some(second) = desk.take_complete() {
+        while let Some(second) = merger.take_complete() {
             if second.phase == RunPhase::Measured {
                 points.extend(point_of(&second));
             }
@@ -286,7 +286,7 @@ pub fn collect(
         arrivals: arrivals.map(|total| total.interval),
         points,
         acked,
-        received: finish_line.map(ConsumeTarget::received),
+        received: consume_target.map(ConsumeTarget::received),
         troubles,
         cpu: probe.used(),
         failure,
@@ -325,21 +325,22 @@ mod tests {
 
     #[test]
     fn a_second_is_complete_when_every_worker_reported_it() {
-        let mut desk = IntervalMerger { open: BTreeMap::new(), reported_until: vec![0; 2], start_ns: SECOND };
+        let mut merger =
+            IntervalMerger { open: BTreeMap::new(), reported_until: vec![0; 2], start_ns: SECOND };
         let interval = |begin: u64, end: u64| {
             let mut interval =
                 IntervalStats::empty(LatencyKind::Answers, RunPhase::Measured, begin * SECOND, end * SECOND);
             interval.records = 10;
             interval
         };
-        desk.put(0, interval(1, 2));
-        assert!(desk.take_complete().is_none());
-        desk.put(1, interval(1, 2));
-        let second = desk.take_complete().unwrap();
+        merger.put(0, interval(1, 2));
+        assert!(merger.take_complete().is_none());
+        merger.put(1, interval(1, 2));
+        let second = merger.take_complete().unwrap();
         assert_eq!((second.at, second.answers.unwrap().records), (0.0, 20));
-        desk.put(0, interval(2, 3));
-        desk.reported_until[1] = u64::MAX;
-        assert!(desk.take_complete().is_some(), "a finished worker holds nothing up");
+        merger.put(0, interval(2, 3));
+        merger.reported_until[1] = u64::MAX;
+        assert!(merger.take_complete().is_some(), "a finished worker holds nothing up");
     }
 
     #[test]

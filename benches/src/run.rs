@@ -152,14 +152,14 @@ impl WorkerThreads<'_> {
     fn start<W: LoadWire + Send + 'static>(
         &mut self,
         plan: WorkerPlan,
-        lanes: Vec<LoadConnection<W>>,
+        conns: Vec<LoadConnection<W>>,
         role: LatencyKind,
         in_flight: usize,
     ) {
         let worker = self.roles.len();
         self.roles.push(role);
         let recorder = IntervalRecorder::new(worker, role, plan.window, self.notes.clone());
-        let body = move || LoadWorker::new(plan, lanes, recorder).run(in_flight);
+        let body = move || LoadWorker::new(plan, conns, recorder).run(in_flight);
         let name = format!("bench-{worker}");
         self.threads
             .push(std::thread::Builder::new().name(name).spawn(body).expect("a thread can be started"));
@@ -168,15 +168,15 @@ impl WorkerThreads<'_> {
     /// Starts `threads` workers, and splits the connections, the rate and the number of requests among them.
     fn start_all<W: LoadWire + Send + 'static>(
         &mut self,
-        lanes: Vec<LoadConnection<W>>,
+        conns: Vec<LoadConnection<W>>,
         threads: usize,
         requests_per_second: Option<f64>,
         in_flight: usize,
     ) {
-        let total = lanes.len();
+        let total = conns.len();
         let mut groups: Vec<Vec<LoadConnection<W>>> = (0..threads).map(|_| Vec::new()).collect();
-        for (i, lane) in lanes.into_iter().enumerate() {
-            groups[i % threads].push(lane);
+        for (i, conn) in conns.into_iter().enumerate() {
+            groups[i % threads].push(conn);
         }
         let mut quota_left = self.plan.quota;
         for (i, group) in groups.into_iter().enumerate() {
@@ -237,14 +237,14 @@ pub fn produce(args: &BenchProduceArgs, mode: RunMode) -> Result<RunSummary> {
         stamp_run_id: is_e2e.then_some(run_id),
     };
     let payload = ProducePayload::new(&spec);
-    let mut lanes = Vec::new();
+    let mut conns = Vec::new();
     for (index, (share, stream)) in shares.iter().zip(connect(&shares)?).enumerate() {
         let mut own = spec.clone();
         if args.idempotent {
             (own.batch.producer_id, own.batch.producer_epoch) = client.init_producer_id()?;
         }
         let wire = ProduceWire::new(directory.clone(), own, payload.clone(), &share.partitions);
-        lanes.push(LoadConnection::new(index / args.run.threads, wire, stream, args.in_flight, INBOX_BYTES));
+        conns.push(LoadConnection::new(index / args.run.threads, wire, stream, args.in_flight, INBOX_BYTES));
     }
     let ends_before = directory.offsets(&leaders, LogEdge::End)?;
     let consumer = match is_e2e {
@@ -256,7 +256,7 @@ pub fn produce(args: &BenchProduceArgs, mode: RunMode) -> Result<RunSummary> {
     let files = ReportFiles::open(&args.output, &config)?;
 
     let window = window(&args.run);
-    let finish_line = is_e2e.then(|| Arc::new(ConsumeTarget::default()));
+    let consume_target = is_e2e.then(|| Arc::new(ConsumeTarget::default()));
     let requests = args.run.records.map(|records| (records / args.batch as f64).ceil() as u64);
     let plan = WorkerPlan {
         clock: RunClock::start(),
@@ -268,26 +268,27 @@ pub fn produce(args: &BenchProduceArgs, mode: RunMode) -> Result<RunSummary> {
         records_max: None,
         records_per_request: args.batch as u64,
         bytes_per_request: (args.batch * args.record_size) as u64,
-        finish_line: None,
+        consume_target: None,
         abort: Arc::default(),
         spin_ns: if args.spin { SPIN_NS } else { 0 },
     };
     let (notes, seen) = channel();
-    let mut crew = WorkerThreads { plan: &plan, notes: &notes, roles: Vec::new(), threads: Vec::new() };
-    if let Some(lanes) = consumer {
+    let mut worker_threads =
+        WorkerThreads { plan: &plan, notes: &notes, roles: Vec::new(), threads: Vec::new() };
+    if let Some(conns) = consumer {
         let plan = WorkerPlan {
             pace: LoadPacing::Closed,
             quota: None,
-            finish_line: finish_line.clone(),
+            consume_target: consume_target.clone(),
             ..plan.clone()
         };
-        crew.start(plan, lanes, LatencyKind::Arrivals, 1);
+        worker_threads.start(plan, conns, LatencyKind::Arrivals, 1);
     }
     let rate = args.rate.map(|records| records / args.batch as f64);
-    crew.start_all(lanes, args.run.threads, rate, args.in_flight);
-    let (roles, threads) = (crew.roles, crew.threads);
+    worker_threads.start_all(conns, args.run.threads, rate, args.in_flight);
+    let (roles, threads) = (worker_threads.roles, worker_threads.threads);
     drop(notes);
-    let mut outcome = collect(&seen, &roles, &plan, finish_line.as_deref(), &mut probe, files)?;
+    let mut outcome = collect(&seen, &roles, &plan, consume_target.as_deref(), &mut probe, files)?;
     let _open: Vec<_> =
         threads.into_iter().map(|thread| thread.join().expect("a worker thread panicked")).collect();
     let growth = watch_growth(&directory, &leaders, &ends_before, &outcome);
@@ -323,7 +324,7 @@ fn consumer_lanes(
         .map(|(leader, partitions)| ConnectionPartitions { leader, partitions })
         .collect();
     let streams = connect(&shares)?;
-    let lane = |(index, (share, stream)): (usize, (&ConnectionPartitions, BrokerSocket))| {
+    let conn = |(index, (share, stream)): (usize, (&ConnectionPartitions, BrokerSocket))| {
         let position = |partition: &i32| ConsumeRange {
             partition: *partition,
             next_offset: ends[partition],
@@ -333,7 +334,7 @@ fn consumer_lanes(
         let wire = FetchWire::new(directory.clone(), spec.clone(), positions);
         LoadConnection::new(index, wire, stream, 1, args.fetch_size + INBOX_BYTES)
     };
-    Ok(shares.iter().zip(streams).enumerate().map(lane).collect())
+    Ok(shares.iter().zip(streams).enumerate().map(conn).collect())
 }
 
 fn wire_bytes(bytes: usize) -> i32 {
@@ -387,7 +388,7 @@ pub fn consume(args: &BenchConsumeArgs) -> Result<RunSummary> {
         partition_max_bytes: wire_bytes(args.fetch_size),
         stamp_run_id: None,
     };
-    let mut lanes = Vec::new();
+    let mut conns = Vec::new();
     for (index, (share, stream)) in shares.iter().zip(connect(&shares)?).enumerate() {
         let position = |partition: &i32| ConsumeRange {
             partition: *partition,
@@ -396,7 +397,7 @@ pub fn consume(args: &BenchConsumeArgs) -> Result<RunSummary> {
         };
         let positions = share.partitions.iter().map(position).collect();
         let wire = FetchWire::new(directory.clone(), spec.clone(), positions);
-        lanes.push(LoadConnection::new(
+        conns.push(LoadConnection::new(
             index / args.run.threads,
             wire,
             stream,
@@ -424,14 +425,15 @@ pub fn consume(args: &BenchConsumeArgs) -> Result<RunSummary> {
         records_max: args.run.records.map(|records| records.ceil() as u64),
         records_per_request: 0,
         bytes_per_request: 0,
-        finish_line: None,
+        consume_target: None,
         abort: Arc::default(),
         spin_ns: 0,
     };
     let (notes, seen) = channel();
-    let mut crew = WorkerThreads { plan: &plan, notes: &notes, roles: Vec::new(), threads: Vec::new() };
-    crew.start_all(lanes, args.run.threads, None, 1);
-    let (roles, threads) = (crew.roles, crew.threads);
+    let mut worker_threads =
+        WorkerThreads { plan: &plan, notes: &notes, roles: Vec::new(), threads: Vec::new() };
+    worker_threads.start_all(conns, args.run.threads, None, 1);
+    let (roles, threads) = (worker_threads.roles, worker_threads.threads);
     drop(notes);
     let mut outcome = collect(&seen, &roles, &plan, None, &mut probe, files)?;
     for thread in threads {

@@ -54,7 +54,7 @@ pub enum Start {
 #[derive(Clone, Debug)]
 #[must_use = "`open` makes the consumer"]
 pub struct ConsumerBuilder {
-    site: Arc<HandleEnv>,
+    env: Arc<HandleEnv>,
     topic: String,
     start: Start,
     ahead_bytes: usize,
@@ -64,9 +64,9 @@ pub struct ConsumerBuilder {
 }
 
 impl ConsumerBuilder {
-    pub(super) fn new(site: &Arc<HandleEnv>, topic: &str) -> Self {
+    pub(super) fn new(env: &Arc<HandleEnv>, topic: &str) -> Self {
         Self {
-            site: Arc::clone(site),
+            env: Arc::clone(env),
             topic: topic.to_owned(),
             start: Start::Latest,
             ahead_bytes: 32 << 20,
@@ -123,7 +123,7 @@ impl ConsumerBuilder {
                 ..self.open_in(FetchPosition::Starting(start), FetchPosition::Starting(Start::Earliest))?
             });
         };
-        let mut consumer = Consumer { more, ..self.open_resting()? };
+        let mut consumer = Consumer { more, ..self.open_unassigned()? };
         partitions
             .into_iter()
             .try_for_each(|partition| consumer.change(partition, FetchPosition::Starting(start)))?;
@@ -132,53 +132,54 @@ impl ConsumerBuilder {
     }
 
     /// Opens a consumer whose partitions are all paused; [`Consumer::seek`] starts reading a partition.
-    pub(super) fn open_resting(self) -> Result<Consumer> {
-        self.open_in(FetchPosition::Resting, FetchPosition::Resting)
+    pub(super) fn open_unassigned(self) -> Result<Consumer> {
+        self.open_in(FetchPosition::Unassigned, FetchPosition::Unassigned)
     }
 
     /// Opens a consumer at the ends of all partitions, and returns those. This waits for as long as one has no leader.
     pub(super) async fn open_at_ends(self) -> Result<(Consumer, Vec<u64>)> {
-        let mut consumer = self.open_in(FetchPosition::Resting, FetchPosition::Starting(Start::Earliest))?;
-        for partition in (0..).take(consumer.lanes.len()) {
+        let mut consumer =
+            self.open_in(FetchPosition::Unassigned, FetchPosition::Starting(Start::Earliest))?;
+        for partition in (0..).take(consumer.fetch_states.len()) {
             consumer.restart(partition, FetchPosition::Starting(Start::Latest));
         }
         poll_fn(|cx| consumer.poll_latest(cx)).await;
-        let end = |lane: &ConsumerFetchState| match lane.state {
+        let end = |fetch_state: &ConsumerFetchState| match fetch_state.state {
             FetchPosition::At(end) => Ok(end.0),
             _ => Err(consumer.deleted.clone().unwrap_or_else(Error::stopped)),
         };
-        let ends = consumer.lanes.iter().map(end).collect::<Result<_>>()?;
+        let ends = consumer.fetch_states.iter().map(end).collect::<Result<_>>()?;
         Ok((consumer, ends))
     }
 
     fn open_in(self, state: FetchPosition, state_of_new: FetchPosition) -> Result<Consumer> {
-        self.rights.check(&self.site, Operation::Read, Resource::Topic(&self.topic))?;
-        self.site.know(&self.topic)?;
-        let news = news(&self.site);
-        let image = self.site.image();
+        self.rights.check(&self.env, Operation::Read, Resource::Topic(&self.topic))?;
+        self.env.know(&self.topic)?;
+        let image_changed = image_changed(&self.env);
+        let image = self.env.image();
         let topic = image.topic(&self.topic).ok_or_else(|| Error::no_topic(&self.topic))?;
         let count = topic.partitions.len();
         let signal = Arc::new(ReaderWaker(AtomicWaker::new()));
         let owner: Weak<dyn InboxOwner> = Arc::downgrade(&(Arc::clone(&signal) as Arc<dyn InboxOwner>));
         let inbox = ResponseInbox::new(owner);
         let share = (self.ahead_bytes / count.max(1)).clamp(16 << 10, 8 << 20);
-        let lane = ConsumerFetchState::new(state);
+        let fetch_state = ConsumerFetchState::new(state);
         let mut consumer = Consumer {
-            news,
+            image_changed,
             topic: Arc::clone(&topic.name),
             more: VecDeque::new(),
             paused: BTreeSet::new(),
             is_first: true,
-            roads: LeaderRoutes::new(topic, &self.site, Arc::clone(&inbox) as _),
+            routes: LeaderRoutes::new(topic, &self.env, Arc::clone(&inbox) as _),
             inbox,
             signal,
-            lanes: vec![lane; count],
+            fetch_states: vec![fetch_state; count],
             todo: Vec::new(),
             deleted: None,
             ready: VecDeque::new(),
             bytes_max: u32::try_from(share).unwrap_or(u32::MAX),
             state_of_new,
-            site: self.site,
+            env: self.env,
         };
         // `Start::Latest` means now, and not when the program first waits for records.
         (0..count).for_each(|index| consumer.ask(index));
@@ -190,8 +191,8 @@ impl ConsumerBuilder {
 /// A future that resolves when the metadata has changed.
 type ImageChangedFuture = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
 
-fn news(site: &HandleEnv) -> ImageChangedFuture {
-    let mut images = site.images.clone();
+fn image_changed(env: &HandleEnv) -> ImageChangedFuture {
+    let mut images = env.images.clone();
     images.mark_unchanged();
     Box::pin(async move {
         if images.changed().await.is_err() {
@@ -223,7 +224,7 @@ enum FetchPosition {
     /// The next offset to read.
     At(Offset),
     /// The partition is paused.
-    Resting,
+    Unassigned,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -235,19 +236,19 @@ struct ConsumerFetchState {
     /// The number of requests in a row that have met damage.
     failures: u32,
     /// The damage that the program was told of last, so that it hears of it once.
-    told: Option<PartitionError>,
+    reported_damage: Option<PartitionError>,
 }
 
 impl ConsumerFetchState {
     fn new(state: FetchPosition) -> Self {
-        Self { state, changes: 0, failures: 0, told: None }
+        Self { state, changes: 0, failures: 0, reported_damage: None }
     }
 
     /// Notes a request that has met damage. Returns whether the program is to be told.
     fn on_damage(&mut self, error: PartitionError) -> bool {
         self.failures = self.failures.saturating_add(1);
         let is_lasting = error != PartitionError::StorageFailed || self.failures > FAILURES_MAX;
-        is_lasting && self.told.replace(error) != Some(error)
+        is_lasting && self.reported_damage.replace(error) != Some(error)
     }
 
     fn wants_latest(&self) -> bool {
@@ -260,18 +261,18 @@ impl ConsumerFetchState {
 ///
 /// If records are deleted before they are read, the consumer skips to the oldest retained record.
 pub struct Consumer {
-    site: Arc<HandleEnv>,
+    env: Arc<HandleEnv>,
     pub(super) topic: Arc<str>,
     /// The consumers of further topics, the one whose turn it is first.
     more: VecDeque<Consumer>,
     /// Whether this topic is looked at before those.
     is_first: bool,
     paused: BTreeSet<u32>,
-    news: ImageChangedFuture,
-    pub(super) roads: LeaderRoutes,
+    image_changed: ImageChangedFuture,
+    pub(super) routes: LeaderRoutes,
     inbox: Arc<ResponseInbox>,
     signal: Arc<ReaderWaker>,
-    lanes: Vec<ConsumerFetchState>,
+    fetch_states: Vec<ConsumerFetchState>,
     /// Partitions to fetch from next.
     todo: Vec<usize>,
     /// What the program gets next, each with its partition.
@@ -320,21 +321,21 @@ impl Consumer {
 
     /// Ties [`Start::Latest`] to the present, so that no record is missed that is published after this returns.
     fn fix_latest(&mut self) {
-        if !self.lanes.iter().any(ConsumerFetchState::wants_latest) {
+        if !self.fetch_states.iter().any(ConsumerFetchState::wants_latest) {
             return;
         }
         let since_ms = wall_ms();
-        if !self.site.gates.iter().any(Gate::shares_this_thread) {
+        if !self.env.gates.iter().any(Gate::shares_this_thread) {
             block_on_for(&mut poll_fn(|cx| self.poll_latest(cx)), LATEST_MAX);
         }
-        for partition in (0..).take(self.lanes.len()) {
+        for partition in (0..).take(self.fetch_states.len()) {
             let index = partition as usize;
-            if !self.lanes[index].wants_latest() {
+            if !self.fetch_states[index].wants_latest() {
                 continue;
             }
             // A shard of this node gets the request ahead of the program's next records. Another node may not.
-            if self.roads.is_led_here(partition) {
-                self.lanes[index].state = FetchPosition::Overdue { since_ms };
+            if self.routes.is_led_here(partition) {
+                self.fetch_states[index].state = FetchPosition::Overdue { since_ms };
             } else {
                 self.restart(partition, FetchPosition::Starting(Start::TimestampMs(since_ms)));
             }
@@ -348,10 +349,11 @@ impl Consumer {
         while let Some((token, answer)) = self.inbox.next() {
             self.on_answer(token, answer);
         }
-        let again: Vec<usize> = self.todo.extract_if(.., |index| self.lanes[*index].wants_latest()).collect();
+        let again: Vec<usize> =
+            self.todo.extract_if(.., |index| self.fetch_states[*index].wants_latest()).collect();
         again.into_iter().for_each(|index| self.ask(index));
         let is_over = self.inbox.has_ended() || self.deleted.is_some();
-        if is_over || !self.lanes.iter().any(ConsumerFetchState::wants_latest) {
+        if is_over || !self.fetch_states.iter().any(ConsumerFetchState::wants_latest) {
             Poll::Ready(())
         } else {
             Poll::Pending
@@ -360,37 +362,39 @@ impl Consumer {
 
     /// Returns the position of each partition of a consumer that has not read yet.
     pub(super) fn positions(&self) -> Vec<Start> {
-        let position = |lane: &ConsumerFetchState| match lane.state {
+        let position = |fetch_state: &ConsumerFetchState| match fetch_state.state {
             FetchPosition::Starting(start) => start,
             FetchPosition::Overdue { since_ms: ms } | FetchPosition::Searching { timestamp_ms: ms, .. } => {
                 Start::TimestampMs(ms)
             }
             FetchPosition::At(offset) => Start::Offset(offset.0),
-            FetchPosition::Resting => Start::Latest,
+            FetchPosition::Unassigned => Start::Latest,
         };
-        self.lanes.iter().map(position).collect()
+        self.fetch_states.iter().map(position).collect()
     }
 
     /// Starts reading a partition assigned by the coordinator. This works even if the partition is not in this node's
     /// metadata yet.
     pub(super) fn take(&mut self, partition: u32, from: Start) -> Result<()> {
-        let count = self.lanes.len().max(partition as usize + 1);
-        self.lanes.resize(count, ConsumerFetchState::new(self.state_of_new));
+        let count = self.fetch_states.len().max(partition as usize + 1);
+        self.fetch_states.resize(count, ConsumerFetchState::new(self.state_of_new));
         self.change(partition, FetchPosition::Starting(from))
     }
 
     pub(super) fn reads(&self, partition: u32) -> bool {
-        self.lanes.get(partition as usize).is_some_and(|lane| !matches!(lane.state, FetchPosition::Resting))
+        self.fetch_states
+            .get(partition as usize)
+            .is_some_and(|fetch_state| !matches!(fetch_state.state, FetchPosition::Unassigned))
     }
 
     /// Stops reading a partition.
     pub(super) fn rest(&mut self, partition: u32) -> Result<()> {
-        self.change(partition, FetchPosition::Resting)
+        self.change(partition, FetchPosition::Unassigned)
     }
 
     fn change(&mut self, partition: u32, state: FetchPosition) -> Result<()> {
         self.grow();
-        if partition as usize >= self.lanes.len() {
+        if partition as usize >= self.fetch_states.len() {
             return Err(Error::new(ErrorKind::Unknown, format!("there is no partition {partition}")));
         }
         self.restart(partition, state);
@@ -400,8 +404,8 @@ impl Consumer {
     /// Puts a partition into `state`, and forgets what was requested or read of it before.
     fn restart(&mut self, partition: u32, state: FetchPosition) {
         let index = partition as usize;
-        self.lanes[index] = ConsumerFetchState {
-            changes: self.lanes[index].changes.wrapping_add(1),
+        self.fetch_states[index] = ConsumerFetchState {
+            changes: self.fetch_states[index].changes.wrapping_add(1),
             ..ConsumerFetchState::new(state)
         };
         self.ready.retain(|(other, _)| *other != partition);
@@ -412,8 +416,8 @@ impl Consumer {
     /// Picks up partitions that were added to the topic. A standalone consumer reads them from the beginning. In a
     /// consumer group, they stay paused until they are assigned to this member.
     fn grow(&mut self) {
-        for index in self.lanes.len()..self.site.partitions(&self.topic) {
-            self.lanes.push(ConsumerFetchState::new(self.state_of_new));
+        for index in self.fetch_states.len()..self.env.partitions(&self.topic) {
+            self.fetch_states.push(ConsumerFetchState::new(self.state_of_new));
             self.todo.push(index);
         }
     }
@@ -436,8 +440,8 @@ impl Consumer {
 
     fn poll_own(&mut self, cx: &mut Context<'_>) -> Poll<Result<Records>> {
         self.signal.0.register(cx.waker());
-        while self.news.as_mut().poll(cx).is_ready() {
-            self.news = news(&self.site);
+        while self.image_changed.as_mut().poll(cx).is_ready() {
+            self.image_changed = image_changed(&self.env);
             self.grow();
         }
         loop {
@@ -470,7 +474,7 @@ impl Consumer {
     /// Requests a partition's next records. If the offset at which to start reading is not known yet, requests that
     /// offset instead.
     fn ask(&mut self, index: usize) {
-        let ConsumerFetchState { state, changes, .. } = &mut self.lanes[index];
+        let ConsumerFetchState { state, changes, .. } = &mut self.fetch_states[index];
         let partition = u32::try_from(index).expect("partitions are few");
         let token = Token(u64::from(*changes) << 32 | u64::from(partition));
         let locate = |at| Op::Locate { current_epoch: None, at };
@@ -495,9 +499,9 @@ impl Consumer {
                 first_batch_whole: true,
                 watch_below_bytes: 1,
             },
-            FetchPosition::Resting => return,
+            FetchPosition::Unassigned => return,
         };
-        match self.roads.submit(partition, token, Op::Committed(Box::new(op))) {
+        match self.routes.submit(partition, token, Op::Committed(Box::new(op))) {
             Ok(true) => {}
             Ok(false) => self.later(token, RETRY),
             Err(error) => self.deleted = Some(error),
@@ -508,7 +512,7 @@ impl Consumer {
     /// makes the consumer ask again.
     fn later(&self, token: Token, backoff: Duration) {
         let inbox = Arc::clone(&self.inbox);
-        self.site.alarm().after(backoff, move || {
+        self.env.timer().after(backoff, move || {
             highwater_shards::reactor::outside::Answers::on_answer(&*inbox, token, Answer::Readable);
         });
     }
@@ -516,35 +520,35 @@ impl Consumer {
     fn on_answer(&mut self, token: Token, answer: Answer) {
         let (changes, partition) = ((token.0 >> 32) as u32, token.0 as u32);
         let index = partition as usize;
-        let lane = &mut self.lanes[index];
-        if lane.changes != changes {
+        let fetch_state = &mut self.fetch_states[index];
+        if fetch_state.changes != changes {
             return;
         }
         if matches!(answer, Answer::Read(Ok(_)) | Answer::Located(Ok(_))) {
-            (lane.failures, lane.told) = (0, None);
+            (fetch_state.failures, fetch_state.reported_damage) = (0, None);
         }
-        match (answer, lane.state) {
+        match (answer, fetch_state.state) {
             (Answer::Readable, _) => self.todo.push(index),
             (Answer::Located(Ok(Some(end))), FetchPosition::Starting(Start::TimestampMs(timestamp_ms))) => {
-                lane.state = FetchPosition::Searching { timestamp_ms, end: end.offset };
+                fetch_state.state = FetchPosition::Searching { timestamp_ms, end: end.offset };
                 self.todo.push(index);
             }
             (
                 Answer::Located(Ok(Some(found))),
                 FetchPosition::Starting(_) | FetchPosition::Overdue { .. } | FetchPosition::Searching { .. },
             ) => {
-                lane.state = FetchPosition::At(found.offset);
+                fetch_state.state = FetchPosition::At(found.offset);
                 self.todo.push(index);
             }
             // There is no record that new: the next one will be.
             (Answer::Located(Ok(None)), FetchPosition::Searching { end, .. }) => {
-                lane.state = FetchPosition::At(end);
+                fetch_state.state = FetchPosition::At(end);
                 self.todo.push(index);
             }
             (Answer::Read(Ok(read)), FetchPosition::At(offset)) if !read.records.is_empty() => {
                 let records = Records::new(&self.topic, partition, offset, read);
                 if let Ok(records) = &records {
-                    lane.state = FetchPosition::At(records.next);
+                    fetch_state.state = FetchPosition::At(records.next);
                     if records.is_void() {
                         return self.todo.push(index);
                     }
@@ -557,7 +561,7 @@ impl Consumer {
                 FetchPosition::At(at),
             ) => {
                 let (start, end) = (ends.log_start, ends.high_watermark);
-                lane.state = FetchPosition::At(at.clamp(start, end));
+                fetch_state.state = FetchPosition::At(at.clamp(start, end));
                 if at > end {
                     let words = format!(
                         "{}/{partition} has the offsets {start}..{end}; {at} is past its end, so reading goes on at {end}",
@@ -570,7 +574,7 @@ impl Consumer {
             (Answer::Read(Err(ReadError { error, .. })) | Answer::Located(Err(error)), _)
                 if is_damage(error) =>
             {
-                if lane.on_damage(error) {
+                if fetch_state.on_damage(error) {
                     let why = match error {
                         PartitionError::Damaged { .. } => error.to_string(),
                         _ => "records cannot be read from the disk or the bucket; `highwater top` shows why"
@@ -647,11 +651,12 @@ mod tests {
 
     #[test]
     fn a_loss_is_told_at_once_and_a_repair_only_if_it_lasts() {
-        let mut lane = ConsumerFetchState::new(FetchPosition::At(Offset(5)));
-        let told = (0..2 * FAILURES_MAX).filter(|_| lane.on_damage(PartitionError::StorageFailed));
-        assert_eq!(told.collect::<Vec<_>>(), [FAILURES_MAX]);
+        let mut fetch_state = ConsumerFetchState::new(FetchPosition::At(Offset(5)));
+        let reported_damage =
+            (0..2 * FAILURES_MAX).filter(|_| fetch_state.on_damage(PartitionError::StorageFailed));
+        assert_eq!(reported_damage.collect::<Vec<_>>(), [FAILURES_MAX]);
         let lost = PartitionError::Damaged { from: Offset(5), to: None };
-        assert_eq!([lane.on_damage(lost), lane.on_damage(lost)], [true, false]);
-        assert!(ConsumerFetchState::new(FetchPosition::Resting).on_damage(lost));
+        assert_eq!([fetch_state.on_damage(lost), fetch_state.on_damage(lost)], [true, false]);
+        assert!(ConsumerFetchState::new(FetchPosition::Unassigned).on_damage(lost));
     }
 }

@@ -49,37 +49,39 @@ pub(super) struct ForwardedOp {
 
 /// A link to one remote node. Calls to a service go out at once, and a task gathers the other operations.
 pub(super) struct ForwardingLink {
-    road: OpForwarder,
+    forwarder: OpForwarder,
     jobs: mpsc::UnboundedSender<ForwardedOp>,
 }
 
 impl ForwardingLink {
-    pub fn new(node: NodeId, site: &Arc<HandleEnv>, topic: &Arc<str>, inbox: &Arc<dyn Answers>) -> Self {
+    pub fn new(node: NodeId, env: &Arc<HandleEnv>, topic: &Arc<str>, inbox: &Arc<dyn Answers>) -> Self {
         let (jobs, queue) = mpsc::unbounded_channel();
-        let road = OpForwarder {
-            site: Arc::clone(site),
+        let forwarder = OpForwarder {
+            env: Arc::clone(env),
             topic: Arc::clone(topic),
             inbox: Arc::clone(inbox),
-            line: site.line(node),
+            connection: env.connection(node),
         };
-        site.spawn(road.clone().run(queue));
-        Self { road, jobs }
+        env.spawn(forwarder.clone().run(queue));
+        Self { forwarder, jobs }
     }
 
     /// Returns whether an answer will come.
     pub fn send(&self, job: ForwardedOp) -> bool {
         let Op::Call(request) = job.op else { return self.jobs.send(job).is_ok() };
         let partitions = vec![PartitionProduceData { index: index(job.index), records: Some(request) }];
-        let (inbox, topic) = (Arc::clone(&self.road.inbox), Arc::clone(&self.road.topic));
-        self.road.line.send(
+        let (inbox, topic) = (Arc::clone(&self.forwarder.inbox), Arc::clone(&self.forwarder.topic));
+        self.forwarder.connection.send(
             WITH_TAGS..=BY_NAME,
             TIMEOUT,
-            self.road.produce(-1, partitions),
+            self.forwarder.produce(-1, partitions),
             move |response| {
-                let told = response
+                let returned = response
                     .ok()
                     .and_then(|mut response| response.responses.pop()?.partition_responses.pop());
-                let response = told.ok_or(PartitionError::TimedOut).and_then(|told| called(&topic, told));
+                let response = returned
+                    .ok_or(PartitionError::TimedOut)
+                    .and_then(|returned| call_response(&topic, returned));
                 inbox.on_answer(job.token, Answer::Called(response));
             },
         );
@@ -87,9 +89,9 @@ impl ForwardingLink {
     }
 }
 
-fn called(topic: &str, told: PartitionProduceResponse) -> Result<Bytes, PartitionError> {
-    let why = match ErrorCode::ALL.iter().find(|code| code.wire() == told.error_code) {
-        Some(ErrorCode::None) => return Ok(told.service_response),
+fn call_response(topic: &str, returned: PartitionProduceResponse) -> Result<Bytes, PartitionError> {
+    let why = match ErrorCode::ALL.iter().find(|code| code.wire() == returned.error_code) {
+        Some(ErrorCode::None) => return Ok(returned.service_response),
         Some(ErrorCode::TopicAuthorizationFailed) => crate::handle::Error::denied(topic).to_string(),
         Some(ErrorCode::CorruptMessage | ErrorCode::InvalidRecord | ErrorCode::InvalidTopic) => {
             NO_SERVICE.into()
@@ -101,10 +103,10 @@ fn called(topic: &str, told: PartitionProduceResponse) -> Result<Bytes, Partitio
 
 #[derive(Clone)]
 struct OpForwarder {
-    site: Arc<HandleEnv>,
+    env: Arc<HandleEnv>,
     topic: Arc<str>,
     inbox: Arc<dyn Answers>,
-    line: PipelinedConnection,
+    connection: PipelinedConnection,
 }
 
 impl OpForwarder {
@@ -147,7 +149,7 @@ impl OpForwarder {
 
     fn answer(&self, token: Token, answer: Answer) {
         if matches!(answer, Answer::Appended(Err(_)) | Answer::Read(Err(_)) | Answer::Located(Err(_))) {
-            self.site.doubt_metadata();
+            self.env.mark_metadata_stale();
         }
         self.inbox.on_answer(token, answer);
     }
@@ -157,7 +159,7 @@ impl OpForwarder {
         versions: RangeInclusive<i16>,
         request: C,
     ) -> Result<C::Response, PartitionError> {
-        self.line.call(versions, TIMEOUT + ANSWER_GRACE, request).await.map_err(|why| {
+        self.connection.call(versions, TIMEOUT + ANSWER_GRACE, request).await.map_err(|why| {
             tracing::debug!("{}", why.failure.message);
             // The node may have done what was sent.
             if why.was_sent { PartitionError::TimedOut } else { PartitionError::NotLeader }
@@ -187,13 +189,13 @@ impl OpForwarder {
         let topics = vec![DeleteRecordsTopic { name: self.topic.to_string(), partitions }];
         let response =
             self.call(0..=2, DeleteRecordsRequest { topics, timeout_ms: TIMEOUT.as_millis() as i32 }).await?;
-        let told = response
+        let returned = response
             .topics
             .iter()
             .flat_map(|topic| &topic.partitions)
             .next()
             .ok_or(PartitionError::TimedOut)?;
-        check(told.error_code).map(|()| Offset::from_wire(told.low_watermark).unwrap_or_default())
+        check(returned.error_code).map(|()| Offset::from_wire(returned.low_watermark).unwrap_or_default())
     }
 
     async fn append(&self, jobs: Vec<ForwardedOp>) {
@@ -209,11 +211,11 @@ impl OpForwarder {
         for job in jobs {
             let appended = response.as_ref().map_err(|error| *error).and_then(|response| {
                 let partitions = response.responses.iter().flat_map(|topic| &topic.partition_responses);
-                let told = partitions.into_iter().find(|told| told.index == index(job.index));
-                let told = told.ok_or(PartitionError::TimedOut)?;
-                check(told.error_code).map(|()| Appended {
-                    base_offset: Offset::from_wire(told.base_offset).unwrap_or_default(),
-                    log_start: Offset::from_wire(told.log_start_offset).unwrap_or_default(),
+                let returned = partitions.into_iter().find(|returned| returned.index == index(job.index));
+                let returned = returned.ok_or(PartitionError::TimedOut)?;
+                check(returned.error_code).map(|()| Appended {
+                    base_offset: Offset::from_wire(returned.base_offset).unwrap_or_default(),
+                    log_start: Offset::from_wire(returned.log_start_offset).unwrap_or_default(),
                     throttle: Duration::ZERO,
                     log_append_ms: None,
                 })
@@ -238,8 +240,8 @@ impl OpForwarder {
             FetchTopic { topic: Arc::clone(&self.topic), partitions: vec![beyond], ..Default::default() };
         let request = FetchRequest { topics: vec![topic], ..FetchRequest::default() };
         let response = self.call(4..=BY_NAME, request).await.unwrap_or_default();
-        let mut told = response.responses.iter().flat_map(|topic| &topic.partitions);
-        told.find_map(|told| told.damaged.error()).unwrap_or(error)
+        let mut returned = response.responses.iter().flat_map(|topic| &topic.partitions);
+        returned.find_map(|returned| returned.damaged.error()).unwrap_or(error)
     }
 
     async fn read(&self, jobs: Vec<ForwardedOp>) {
@@ -265,8 +267,9 @@ impl OpForwarder {
         for job in jobs {
             let read = response.as_ref().map_err(|error| (*error).into()).and_then(|response| {
                 let partitions = response.responses.iter().flat_map(|topic| &topic.partitions);
-                let told = partitions.into_iter().find(|told| told.partition_index == index(job.index));
-                read_out(told.ok_or(PartitionError::TimedOut)?)
+                let returned =
+                    partitions.into_iter().find(|returned| returned.partition_index == index(job.index));
+                read_out(returned.ok_or(PartitionError::TimedOut)?)
             });
             let is_empty = matches!(&read, Ok(read) if read.records.is_empty());
             self.answer(job.token, Answer::Read(read));
@@ -294,15 +297,15 @@ impl OpForwarder {
             ..Default::default()
         };
         let response = self.call(2..=7, request).await?;
-        let told = response.topics.iter().flat_map(|topic| &topic.partitions).next();
-        let told = told.ok_or(PartitionError::TimedOut)?;
-        if let Err(error) = check_read(told.error_code) {
+        let returned = response.topics.iter().flat_map(|topic| &topic.partitions).next();
+        let returned = returned.ok_or(PartitionError::TimedOut)?;
+        if let Err(error) = check_read(returned.error_code) {
             return Err(self.explain(partition, error).await);
         }
-        Ok(Offset::from_wire(told.offset).map(|offset| Located {
+        Ok(Offset::from_wire(returned.offset).map(|offset| Located {
             offset,
-            timestamp_ms: (told.timestamp >= 0).then_some(told.timestamp),
-            leader_epoch: LeaderEpoch::from_wire(told.leader_epoch),
+            timestamp_ms: (returned.timestamp >= 0).then_some(returned.timestamp),
+            leader_epoch: LeaderEpoch::from_wire(returned.leader_epoch),
         }))
     }
 }
@@ -312,15 +315,15 @@ fn index(partition: PartitionIndex) -> i32 {
 }
 
 /// Converts a Fetch response to the list of batches that a local read returns. Drops a truncated last batch.
-fn read_out(told: &PartitionData) -> Result<ReadOut, ReadError> {
-    let high_watermark = Offset::from_wire(told.high_watermark).unwrap_or_default();
-    let log_start = Offset::from_wire(told.log_start_offset).unwrap_or_default();
-    check_read(told.error_code).map_err(|error| {
+fn read_out(returned: &PartitionData) -> Result<ReadOut, ReadError> {
+    let high_watermark = Offset::from_wire(returned.high_watermark).unwrap_or_default();
+    let log_start = Offset::from_wire(returned.log_start_offset).unwrap_or_default();
+    check_read(returned.error_code).map_err(|error| {
         let ends =
             (error == PartitionError::OffsetOutOfRange).then_some(ReadEnds { high_watermark, log_start });
-        ReadError { error: told.damaged.error().unwrap_or(error), ends }
+        ReadError { error: returned.damaged.error().unwrap_or(error), ends }
     })?;
-    Ok(ReadOut { high_watermark, log_start, watching: true, ..super::record::fetched(told) })
+    Ok(ReadOut { high_watermark, log_start, watching: true, ..super::record::fetched(returned) })
 }
 
 /// Converts the Kafka error code of a read to a partition error. Kafka has one code for both `StorageFull` and

@@ -40,7 +40,7 @@ pub enum Event {
 pub struct Events {
     seen: Arc<Image>,
     queue: VecDeque<Event>,
-    news: ImageWatcher,
+    watcher: ImageWatcher,
 }
 
 impl fmt::Debug for Events {
@@ -50,10 +50,10 @@ impl fmt::Debug for Events {
 }
 
 impl Events {
-    pub(super) fn new(site: &HandleEnv) -> Self {
-        let mut images = site.images.clone();
+    pub(super) fn new(env: &HandleEnv) -> Self {
+        let mut images = env.images.clone();
         let seen = Arc::clone(&images.borrow_and_update());
-        Self { news: ImageWatcher::new(images), seen, queue: VecDeque::new() }
+        Self { watcher: ImageWatcher::new(images), seen, queue: VecDeque::new() }
     }
 
     /// Returns the next change, as soon as there is one.
@@ -67,7 +67,7 @@ impl Events {
             if let Some(event) = self.queue.pop_front() {
                 return Poll::Ready(Ok(event));
             }
-            let new = std::task::ready!(self.news.poll(cx))?;
+            let new = std::task::ready!(self.watcher.poll(cx))?;
             differences(&self.seen, &new, |event| self.queue.push_back(event));
             self.seen = new;
         }
@@ -197,24 +197,24 @@ mod tests {
 
     #[test]
     fn each_change_is_told_once() {
-        let told = |old: &Image, new: &Image| {
+        let events_between = |old: &Image, new: &Image| {
             let mut all = Vec::new();
             differences(old, new, |event| all.push(event));
             all
         };
         let (before, after) = (image(1, 4, &[1, 2, 3], &[1, 2, 3]), image(2, 5, &[2, 3], &[2, 3]));
-        assert_eq!(told(&before, &before.clone()), []);
+        assert_eq!(events_between(&before, &before.clone()), []);
         let topic: Arc<str> = "orders".into();
         let want = [
             Event::NodeLeft { node: NodeId(1) },
             Event::LeaderChanged { topic: topic.clone(), partition: 1, leader: Some(NodeId(2)), epoch: 5 },
             Event::IsrChanged { topic: topic.clone(), partition: 1, isr: vec![NodeId(2), NodeId(3)] },
         ];
-        assert_eq!(told(&before, &after), want);
-        assert_eq!(told(&after, &before)[0], Event::NodeCame { node: NodeId(1) });
+        assert_eq!(events_between(&before, &after), want);
+        assert_eq!(events_between(&after, &before)[0], Event::NodeCame { node: NodeId(1) });
         let mut empty = before.clone();
         empty.remove_topic(TopicId(7));
-        assert_eq!(told(&before, &empty), [Event::TopicDeleted { topic: topic.clone() }]);
-        assert_eq!(told(&empty, &before), [Event::TopicCreated { topic }]);
+        assert_eq!(events_between(&before, &empty), [Event::TopicDeleted { topic: topic.clone() }]);
+        assert_eq!(events_between(&empty, &before), [Event::TopicCreated { topic }]);
     }
 }

@@ -93,14 +93,14 @@ mod tests {
     #[test]
     fn only_a_caller_that_waited_with_several_calls_is_held_and_not_for_long() {
         let held_for = |took, is_awaited: bool, was_alone| {
-            let (mut gathering, now) = (CoalescingWindow::default(), Instant::ZERO + took);
-            gathering.on_answered(
+            let (mut coalescing, now) = (CoalescingWindow::default(), Instant::ZERO + took);
+            coalescing.on_answered(
                 now,
                 &WaiterInterest { is_awaited: is_awaited.into(), ..WaiterInterest::default() },
                 was_alone,
             );
-            assert_eq!(gathering.holds_until(now + HOLD_MAX), None);
-            gathering.holds_until(now).map(|until| until - now)
+            assert_eq!(coalescing.holds_until(now + HOLD_MAX), None);
+            coalescing.holds_until(now).map(|until| until - now)
         };
         assert_eq!(held_for(HOLD_MAX / 2, true, false), Some(HOLD_MAX / 2));
         assert_eq!(held_for(HOLD_MAX * 9, true, false), Some(HOLD_MAX));

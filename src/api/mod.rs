@@ -174,7 +174,7 @@ pub struct Engine {
     addresses: Addresses,
     commands: mpsc::Sender<Command>,
     ready: watch::Receiver<bool>,
-    site: Arc<HandleEnv>,
+    env: Arc<HandleEnv>,
     advice: Vec<String>,
     resident: Option<AnyResidentQueues>,
     /// Whether the topics of each of the program's services are there.
@@ -214,20 +214,20 @@ impl Engine {
         let (extensions, resident, hosts) = on_cores.prepare(&loaded.config, plan.shards.len())?;
         let node = boot_extended(&loaded.config, &plan, &extensions, on_cores.executors.clone())?;
         let client = Client { commands: node.commands.clone() };
-        let site = HandleEnv {
+        let env = HandleEnv {
             node: loaded.config.cluster.node_id,
             images: node.images.clone(),
             gates: node.gates.clone(),
             client,
             defaults: loaded.config.topic_defaults(),
-            alarm: OnceLock::new(),
+            timer: OnceLock::new(),
             io: OnceLock::new(),
-            far: None,
+            remote: None,
         };
-        let site = Arc::new(site);
-        let services = on_cores.start(&hosts, &site, &node, &loaded.config);
+        let env = Arc::new(env);
+        let services = on_cores.start(&hosts, &env, &node, &loaded.config);
         Ok(Self {
-            site,
+            env,
             services,
             addresses: node.addresses.clone(),
             commands: node.commands.clone(),
@@ -263,27 +263,27 @@ impl Engine {
 
     /// Creates a topic, and waits until each of its partitions has a leader.
     pub fn create_topic(&self, topic: Topic) -> Pending<()> {
-        topic_changes::create(&self.site, topic)
+        topic_changes::create(&self.env, topic)
     }
 
     /// Deletes a topic with its records.
     pub fn delete_topic(&self, name: &str) -> Pending<()> {
-        topic_changes::delete(&self.site, name)
+        topic_changes::delete(&self.env, name)
     }
 
     /// Deletes the records of a partition before the offset `before`.
     pub fn trim(&self, topic: &str, partition: u32, before: u64) -> Pending<()> {
-        topic_changes::trim(&self.site, topic, partition, before)
+        topic_changes::trim(&self.env, topic, partition, before)
     }
 
     /// Returns the node that leads a partition, as far as this node knows.
     pub fn leader(&self, topic: &str, partition: u32) -> Option<NodeId> {
-        self.site.image().topic(topic)?.partition(PartitionIndex(partition))?.leader
+        self.env.image().topic(topic)?.partition(PartitionIndex(partition))?.leader
     }
 
     /// Opens a writer of transactions. An earlier one with this transactional id is ended, and its transaction aborted.
     pub fn transaction(&self, id: &str) -> Pending<Transaction> {
-        Transaction::open(&self.site, id, HandleRights::ALL)
+        Transaction::open(&self.env, id, HandleRights::ALL)
     }
 
     /// Returns a handle for calling a service, whichever nodes run it. If this program has added the service, this
@@ -298,50 +298,50 @@ impl Engine {
             };
             block_on_for(&mut Box::pin(async { created.wait_for(is_final).await.is_ok() }), CHANGE_MAX);
             created.borrow().clone()?;
-            self.site.image().topic(name).ok_or_else(|| service::deleted(name))?;
+            self.env.image().topic(name).ok_or_else(|| service::deleted(name))?;
         }
-        ServiceHandle::open(&self.site, name)
+        ServiceHandle::open(&self.env, name)
     }
 
     /// Creates a topic like [`Engine::create_topic`], unless it exists. An existing topic keeps its settings.
     pub fn ensure_topic(&self, topic: Topic) -> Pending<()> {
-        topic_changes::ensure(&self.site, topic)
+        topic_changes::ensure(&self.env, topic)
     }
 
     /// Returns a builder for a [`Producer`] that writes to `topic`.
     pub fn producer(&self, topic: &str) -> ProducerBuilder {
-        ProducerBuilder::new(&self.site, topic)
+        ProducerBuilder::new(&self.env, topic)
     }
 
     /// Returns a builder for a [`Consumer`] that reads `topic`.
     pub fn consumer(&self, topic: &str) -> ConsumerBuilder {
-        ConsumerBuilder::new(&self.site, topic)
+        ConsumerBuilder::new(&self.env, topic)
     }
 
     /// Returns a builder for joining a [`Group`], whose members share the partitions of `topic`.
     pub fn group(&self, group: &str, topic: &str) -> GroupBuilder {
-        GroupBuilder::new(&self.site, group, topic)
+        GroupBuilder::new(&self.env, group, topic)
     }
 
     /// Returns the builder of a worker of the share group `group`, which takes the records of `topic` as jobs.
     pub fn queue(&self, group: &str, topic: &str) -> QueueBuilder {
-        QueueBuilder::new(&self.site, group, topic)
+        QueueBuilder::new(&self.env, group, topic)
     }
 
     /// Returns a handle for sending requests to your application's per-core `Resident` objects. Returns `None` unless
     /// the node was started with [`Config::resident`].
     pub fn resident<R: Resident>(&self) -> Option<Calls<R>> {
-        Calls::new(&self.site, self.resident.as_deref()?)
+        Calls::new(&self.env, self.resident.as_deref()?)
     }
 
     /// Returns a small key-value store for your application's own data. All nodes of the cluster share the store.
     pub fn store(&self) -> Store {
-        Store(Arc::clone(&self.site))
+        Store(Arc::clone(&self.env))
     }
 
     /// Returns a stream that reports changes to the cluster's leaders, in-sync replicas, topics and nodes from now on.
     pub fn events(&self) -> Events {
-        Events::new(&self.site)
+        Events::new(&self.env)
     }
 
     /// Returns one recommendation for each process setting that slows or limits this node, such as a low limit on open
@@ -355,7 +355,7 @@ impl Engine {
     pub fn move_to_core(&self, topic: &str, partition: u32, core: u16) -> Pending<()> {
         let (client, name, index) =
             (self.client(), format!("{topic}/{partition}"), PartitionIndex(partition));
-        let Some(partition) = self.site.image().topic(topic).map(|topic| topic.partition_id(index)) else {
+        let Some(partition) = self.env.image().topic(topic).map(|topic| topic.partition_id(index)) else {
             return Pending::ready(Err(Error::no_topic(topic)));
         };
         Pending::begun(async move {

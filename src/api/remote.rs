@@ -68,33 +68,33 @@ impl RemoteBuilder {
     /// When none does, or the login is refused.
     pub fn connect(self) -> Result<Remote> {
         let (images, seen) = watch::channel(Arc::default());
-        let (asks, asked) = mpsc::unbounded_channel();
+        let (lookups, asked) = mpsc::unbounded_channel();
         let stale = Arc::new(Notify::new());
         let (commands, requests) = mpsc::channel(1);
-        let far = RemoteEnv { access: self.access.clone(), stale: Arc::clone(&stale), asks };
-        let site = Arc::new(HandleEnv::far(seen, far, super::Client { commands }));
-        let io = site
+        let remote = RemoteEnv { access: self.access.clone(), stale: Arc::clone(&stale), lookups };
+        let env = Arc::new(HandleEnv::remote(seen, remote, super::Client { commands }));
+        let io = env
             .io()
             .ok_or_else(|| Error::new(ErrorKind::Environment, "the client cannot start its thread"))?;
-        let weak = Arc::downgrade(&site);
-        let line_to = move |address: &str| {
+        let weak = Arc::downgrade(&env);
+        let connect_to = move |address: &str| {
             PipelinedConnection::new(
                 weak.upgrade().as_deref().and_then(HandleEnv::io),
                 dial(address, &self.access),
             )
         };
-        let lookout = MetadataRefresher {
+        let refresher = MetadataRefresher {
             addresses: self.addresses,
-            line_to: Box::new(line_to),
-            line: None,
+            connect_to: Box::new(connect_to),
+            connection: None,
             images,
             topics: BTreeSet::new(),
             missing: BTreeMap::new(),
         };
-        io.spawn(remote_changes::serve_queues(Arc::downgrade(&site), requests));
-        io.spawn(lookout.run(asked, stale));
-        site.far.iter().try_for_each(|far| block_on(far.look_up(None)))?;
-        Ok(Remote { site })
+        io.spawn(remote_changes::serve_queues(Arc::downgrade(&env), requests));
+        io.spawn(refresher.run(asked, stale));
+        env.remote.iter().try_for_each(|remote| block_on(remote.look_up(None)))?;
+        Ok(Remote { env })
     }
 }
 
@@ -108,7 +108,7 @@ fn dial(address: &str, access: &ConnectionSecurity) -> ConnectFn {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Remote {
-    site: Arc<HandleEnv>,
+    env: Arc<HandleEnv>,
 }
 
 impl Remote {
@@ -133,23 +133,23 @@ impl Remote {
     pub fn service<S: Service>(&self, name: &str) -> Result<ServiceHandle<S>> {
         let reword =
             |error: Error| if error.kind() == ErrorKind::Unknown { Error::no_service(name) } else { error };
-        self.site.know(name).map_err(reword)?;
-        ServiceHandle::open(&self.site, name)
+        self.env.know(name).map_err(reword)?;
+        ServiceHandle::open(&self.env, name)
     }
 
     /// Like [`Engine::producer`](super::Engine::producer), but `open` blocks until a node has described the topic.
     pub fn producer(&self, topic: &str) -> ProducerBuilder {
-        ProducerBuilder::new(&self.site, topic)
+        ProducerBuilder::new(&self.env, topic)
     }
 
     /// Like [`Engine::consumer`](super::Engine::consumer), but `open` blocks until a node has described the topic.
     pub fn consumer(&self, topic: &str) -> ConsumerBuilder {
-        ConsumerBuilder::new(&self.site, topic)
+        ConsumerBuilder::new(&self.env, topic)
     }
 
     /// Like [`Engine::group`](super::Engine::group), but `join` blocks until a node has described the topic.
     pub fn group(&self, group: &str, topic: &str) -> GroupBuilder {
-        GroupBuilder::new(&self.site, group, topic)
+        GroupBuilder::new(&self.env, group, topic)
     }
 
     /// Like [`Engine::queue`](super::Engine::queue). Blocks until a node has described the topic.
@@ -157,33 +157,33 @@ impl Remote {
     /// # Errors
     /// When there is no such topic, or the user may not see it.
     pub fn queue(&self, group: &str, topic: &str) -> Result<QueueBuilder> {
-        self.site.know(topic).map(|()| QueueBuilder::new(&self.site, group, topic))
+        self.env.know(topic).map(|()| QueueBuilder::new(&self.env, group, topic))
     }
 
     /// Like [`Engine::transaction`](super::Engine::transaction). The first record for a topic blocks until a node has
     /// described it.
     pub fn transaction(&self, id: &str) -> Pending<Transaction> {
-        Transaction::open(&self.site, id, HandleRights::ALL)
+        Transaction::open(&self.env, id, HandleRights::ALL)
     }
 
     /// Like [`Engine::create_topic`](super::Engine::create_topic).
     pub fn create_topic(&self, topic: super::Topic) -> Pending<()> {
-        topic_changes::create(&self.site, topic)
+        topic_changes::create(&self.env, topic)
     }
 
     /// Like [`Engine::ensure_topic`](super::Engine::ensure_topic).
     pub fn ensure_topic(&self, topic: super::Topic) -> Pending<()> {
-        topic_changes::ensure(&self.site, topic)
+        topic_changes::ensure(&self.env, topic)
     }
 
     /// Like [`Engine::delete_topic`](super::Engine::delete_topic).
     pub fn delete_topic(&self, name: &str) -> Pending<()> {
-        topic_changes::delete(&self.site, name)
+        topic_changes::delete(&self.env, name)
     }
 
     /// Like [`Engine::trim`](super::Engine::trim).
     pub fn trim(&self, topic: &str, partition: u32, before: u64) -> Pending<()> {
-        topic_changes::trim(&self.site, topic, partition, before)
+        topic_changes::trim(&self.env, topic, partition, before)
     }
 }
 
@@ -191,8 +191,8 @@ impl Remote {
 struct MetadataRefresher {
     /// The nodes to ask, in turn. `connection` leads to the first.
     addresses: Vec<String>,
-    line_to: Box<dyn Fn(&str) -> PipelinedConnection + Send + Sync>,
-    line: Option<PipelinedConnection>,
+    connect_to: Box<dyn Fn(&str) -> PipelinedConnection + Send + Sync>,
+    connection: Option<PipelinedConnection>,
     images: watch::Sender<Arc<Image>>,
     topics: BTreeSet<String>,
     /// Since when, and in how many responses in a row, a topic of the image has been unknown.
@@ -200,10 +200,10 @@ struct MetadataRefresher {
 }
 
 impl MetadataRefresher {
-    async fn run(mut self, mut asks: mpsc::UnboundedReceiver<MetadataLookup>, stale: Arc<Notify>) {
+    async fn run(mut self, mut lookups: mpsc::UnboundedReceiver<MetadataLookup>, stale: Arc<Notify>) {
         loop {
             tokio::select! {
-                Some((topic, done)) = asks.recv() => drop(done.send(self.look_up(topic).await)),
+                Some((topic, done)) = lookups.recv() => drop(done.send(self.look_up(topic).await)),
                 is_due = tokio::time::timeout(REFRESH_EVERY, stale.notified()) => {
                     // A node that is cut off from the others keeps naming the old leaders.
                     let has_changed = self.refresh(ASK_MAX).await.is_ok_and(|(has_changed, _)| has_changed);
@@ -218,7 +218,7 @@ impl MetadataRefresher {
 
     fn turn(&mut self) {
         self.addresses.rotate_left(1);
-        self.line = None;
+        self.connection = None;
     }
 
     async fn look_up(&mut self, topic: Option<String>) -> Result<()> {
@@ -226,8 +226,12 @@ impl MetadataRefresher {
         let mut outcome = Ok(());
         for _ in 0..self.addresses.len() {
             outcome = self.refresh(CONNECT_MAX).await.and_then(|(_, response)| {
-                let told = response.topics.iter().find(|told| told.name.as_deref() == topic.as_deref());
-                match (told.map_or(0, |told| told.error_code), topic.as_deref().unwrap_or_default()) {
+                let returned =
+                    response.topics.iter().find(|returned| returned.name.as_deref() == topic.as_deref());
+                match (
+                    returned.map_or(0, |returned| returned.error_code),
+                    topic.as_deref().unwrap_or_default(),
+                ) {
                     (0, _) => Ok(()),
                     (code, name) if code == ErrorCode::TopicAuthorizationFailed.wire() => {
                         Err(Error::denied(name))
@@ -249,8 +253,8 @@ impl MetadataRefresher {
         let earlier = std::mem::take(&mut self.missing);
         let is_unknown =
             |code| code == ErrorCode::UnknownTopicOrPartition.wire() && response.controller_id >= 0;
-        for told in response.topics.iter().filter(|told| is_unknown(told.error_code)) {
-            let Some(topic) = told.name.as_ref().and_then(|name| image.topic(name)).cloned() else {
+        for returned in response.topics.iter().filter(|returned| is_unknown(returned.error_code)) {
+            let Some(topic) = returned.name.as_ref().and_then(|name| image.topic(name)).cloned() else {
                 continue;
             };
             let (since, count) =
@@ -268,8 +272,9 @@ impl MetadataRefresher {
         let asked = |name: &String| MetadataRequestTopic { name: Some(name.clone()), ..Default::default() };
         let topics = Some(self.topics.iter().map(asked).collect());
         let request = MetadataRequest { topics, allow_auto_topic_creation: false, ..Default::default() };
-        let line = self.line.get_or_insert_with(|| (self.line_to)(&self.addresses[0]));
-        let response = line.call(WITH_IDS..=i16::MAX, timeout, request).await.map_err(|why| why.failure)?;
+        let connection = self.connection.get_or_insert_with(|| (self.connect_to)(&self.addresses[0]));
+        let response =
+            connection.call(WITH_IDS..=i16::MAX, timeout, request).await.map_err(|why| why.failure)?;
         let mut image = Image::clone(&self.images.borrow());
         let has_changed = adopt(&mut image, &response);
         self.forget_deleted(&mut image, &response);
@@ -293,29 +298,31 @@ fn adopt(image: &mut Image, response: &MetadataResponse) -> bool {
     }
     let mut has_changed = false;
     // A node that has just started knows no topic, so one that is missing stays for now.
-    for told in response.topics.iter().filter(|told| told.error_code == 0 && !told.partitions.is_empty()) {
-        let Some(name) = told.name.clone() else { continue };
+    for returned in
+        response.topics.iter().filter(|returned| returned.error_code == 0 && !returned.partitions.is_empty())
+    {
+        let Some(name) = returned.name.clone() else { continue };
         let old = image.topic(&name).map(|old| old.id).and_then(|id| image.remove_topic(id));
-        let known = old.filter(|old| old.id == told.topic_id);
+        let known = old.filter(|old| old.id == returned.topic_id);
         let mut partitions = known.map(|old| old.partitions.clone()).unwrap_or_default();
-        (partitions.len()..told.partitions.len())
+        (partitions.len()..returned.partitions.len())
             .for_each(|_| partitions.push_back(PartitionState::default()));
-        for told in &told.partitions {
-            let leader_epoch = LeaderEpoch::from_wire(told.leader_epoch).unwrap_or_default();
-            let state = partitions.get_mut(told.partition_index.cast_unsigned() as usize);
+        for returned in &returned.partitions {
+            let leader_epoch = LeaderEpoch::from_wire(returned.leader_epoch).unwrap_or_default();
+            let state = partitions.get_mut(returned.partition_index.cast_unsigned() as usize);
             let Some(state) = state.filter(|state| state.leader_epoch <= leader_epoch) else { continue };
-            has_changed |= state.leader != node(&told.leader_id);
-            let [replicas, isr] =
-                [&told.replica_nodes, &told.isr_nodes].map(|ids| ids.iter().filter_map(node).collect());
+            has_changed |= state.leader != node(&returned.leader_id);
+            let [replicas, isr] = [&returned.replica_nodes, &returned.isr_nodes]
+                .map(|ids| ids.iter().filter_map(node).collect());
             *state = PartitionState {
-                leader: node(&told.leader_id),
+                leader: node(&returned.leader_id),
                 leader_epoch,
                 replicas,
                 isr,
                 ..Default::default()
             };
         }
-        image.put_topic(Topic { id: told.topic_id, name, partitions, config: Arc::default() });
+        image.put_topic(Topic { id: returned.topic_id, name, partitions, config: Arc::default() });
     }
     image.revision.0 += 1;
     has_changed

@@ -52,7 +52,7 @@ fn check(name: &str, code: i16, message: Option<String>) -> Result<()> {
     ))
 }
 
-pub async fn create_topic(site: &Arc<HandleEnv>, topic: NewTopic) -> Result<()> {
+pub async fn create_topic(env: &Arc<HandleEnv>, topic: NewTopic) -> Result<()> {
     let topics = vec![CreatableTopic {
         name: topic.name,
         num_partitions: topic.partitions.map_or(-1, |count| count.try_into().unwrap_or(i32::MAX)),
@@ -61,27 +61,33 @@ pub async fn create_topic(site: &Arc<HandleEnv>, topic: NewTopic) -> Result<()> 
         configs: topic.config.into_iter().map(|(name, value)| CreatableTopicConfig { name, value }).collect(),
     }];
     let request = CreateTopicsRequest { topics, timeout_ms: TIMEOUT_MS, validate_only: false };
-    let response = site.call_any(4..=7, ANSWER_MAX, request).await?;
-    response.topics.into_iter().try_for_each(|told| check(&told.name, told.error_code, told.error_message))
+    let response = env.call_any(4..=7, ANSWER_MAX, request).await?;
+    response
+        .topics
+        .into_iter()
+        .try_for_each(|returned| check(&returned.name, returned.error_code, returned.error_message))
 }
 
-pub async fn delete_topic(site: &Arc<HandleEnv>, name: String) -> Result<()> {
+pub async fn delete_topic(env: &Arc<HandleEnv>, name: String) -> Result<()> {
     let request =
         DeleteTopicsRequest { topics: Vec::new(), topic_names: vec![name.clone()], timeout_ms: TIMEOUT_MS };
-    let response = site.call_any(5..=5, ANSWER_MAX, request).await?;
-    response.responses.into_iter().try_for_each(|told| check(&name, told.error_code, told.error_message))
+    let response = env.call_any(5..=5, ANSWER_MAX, request).await?;
+    response
+        .responses
+        .into_iter()
+        .try_for_each(|returned| check(&name, returned.error_code, returned.error_message))
 }
 
 /// Answers what a queue asks of a node's control core when it opens.
-pub async fn serve_queues(site: Weak<HandleEnv>, mut commands: mpsc::Receiver<Command>) {
+pub async fn serve_queues(env: Weak<HandleEnv>, mut commands: mpsc::Receiver<Command>) {
     while let Some(command) = commands.recv().await {
         let Command::Request { request: Request::Queues(changes), reply } = command else { continue };
-        let Some(site) = site.upgrade() else { return };
+        let Some(env) = env.upgrade() else { return };
         let mut outcomes = Vec::new();
         for QueueChange { group, edit } in changes {
             let outcome = match edit {
-                Edit::Configure(settings) => configure(&site, &group, settings).await,
-                Edit::Open(Some(topic)) => open_queue(&site, &group, topic).await,
+                Edit::Configure(settings) => configure(&env, &group, settings).await,
+                Edit::Open(Some(topic)) => open_queue(&env, &group, topic).await,
                 _ => unreachable!("a queue makes no other change"),
             };
             let why = |error: &Error| if error.is_retriable() { Why::TimedOut } else { Why::InvalidRequest };
@@ -92,7 +98,7 @@ pub async fn serve_queues(site: Weak<HandleEnv>, mut commands: mpsc::Receiver<Co
     }
 }
 
-async fn configure(site: &Arc<HandleEnv>, group: &str, settings: Vec<ConfigChange>) -> Result<()> {
+async fn configure(env: &Arc<HandleEnv>, group: &str, settings: Vec<ConfigChange>) -> Result<()> {
     let set = |ConfigChange { key, op }| {
         let ConfigOp::Set(value) = op else { unreachable!("a queue only sets values") };
         AlterableConfig { name: key, config_operation: 0, value: Some(value) }
@@ -101,37 +107,40 @@ async fn configure(site: &Arc<HandleEnv>, group: &str, settings: Vec<ConfigChang
     let resources =
         vec![AlterConfigsResource { resource_type: RESOURCE_GROUP, resource_name: group.into(), configs }];
     let request = IncrementalAlterConfigsRequest { resources, validate_only: false };
-    let response = site.call_any(0..=1, ANSWER_MAX, request).await?;
-    response.responses.into_iter().try_for_each(|told| check(group, told.error_code, told.error_message))
+    let response = env.call_any(0..=1, ANSWER_MAX, request).await?;
+    response
+        .responses
+        .into_iter()
+        .try_for_each(|returned| check(group, returned.error_code, returned.error_message))
 }
 
 /// A share group consumes a topic once a member has been assigned a part of it. So one joins, and leaves again.
-async fn open_queue(site: &Arc<HandleEnv>, group: &str, topic: TopicId) -> Result<()> {
+async fn open_queue(env: &Arc<HandleEnv>, group: &str, topic: TopicId) -> Result<()> {
     let id = entropy().map_err(|error| Error::new(ErrorKind::Environment, error.to_string()))?;
     let join = ShareGroupHeartbeatRequest {
         group_id: group.to_owned(),
         member_id: format!("{:x}", u128::from_ne_bytes(id)),
-        subscribed_topic_names: site.image().topic_by_id(topic).map(|topic| vec![topic.name.to_string()]),
+        subscribed_topic_names: env.image().topic_by_id(topic).map(|topic| vec![topic.name.to_string()]),
         ..Default::default()
     };
     let until = clock::now() + CHANGE_MAX;
     loop {
-        match join_and_leave(site, &join).await {
-            Err(error) if error.is_retriable() && clock::now() < until => site.sleep(RETRY).await,
+        match join_and_leave(env, &join).await {
+            Err(error) if error.is_retriable() && clock::now() < until => env.sleep(RETRY).await,
             outcome => return outcome,
         }
     }
 }
 
-async fn join_and_leave(site: &Arc<HandleEnv>, join: &ShareGroupHeartbeatRequest) -> Result<()> {
+async fn join_and_leave(env: &Arc<HandleEnv>, join: &ShareGroupHeartbeatRequest) -> Result<()> {
     let group = &join.group_id;
     let not_yet =
         || Error::new(ErrorKind::NotAvailable, format!("no coordinator assigns the topic to `{group}`"));
-    let line = site.line(site.coordinator(Resource::Group(group)).await?.ok_or_else(not_yet)?);
-    let joined = line.call(1..=1, ANSWER_MAX, join.clone()).await.map_err(|why| why.failure)?;
+    let connection = env.connection(env.coordinator(Resource::Group(group)).await?.ok_or_else(not_yet)?);
+    let joined = connection.call(1..=1, ANSWER_MAX, join.clone()).await.map_err(|why| why.failure)?;
     check(group, joined.error_code, joined.error_message)?;
     // Otherwise the member's session expires.
-    let _ = line
+    let _ = connection
         .call(1..=1, ANSWER_MAX, ShareGroupHeartbeatRequest { member_epoch: LEAVES, ..join.clone() })
         .await;
     joined.assignment.filter(|of| !of.topic_partitions.is_empty()).map(drop).ok_or_else(not_yet)

@@ -26,24 +26,23 @@ impl HandleRights {
         Self(Some(Arc::new(users[1..].iter().fold(subject, |subject, alias| subject.also_named(alias)))))
     }
 
-    pub fn allow(&self, site: &HandleEnv, operation: Operation, resource: Resource<'_>) -> bool {
-        self.0.as_ref().is_none_or(|subject| site.images.borrow().allows(subject, operation, resource))
+    pub fn allow(&self, env: &HandleEnv, operation: Operation, resource: Resource<'_>) -> bool {
+        self.0.as_ref().is_none_or(|subject| env.images.borrow().allows(subject, operation, resource))
     }
 
-    pub fn check(&self, site: &HandleEnv, operation: Operation, resource: Resource<'_>) -> Result<()> {
-        self.allow(site, operation, resource).then_some(()).ok_or_else(|| Error::denied(resource.parts().1))
+    pub fn check(&self, env: &HandleEnv, operation: Operation, resource: Resource<'_>) -> Result<()> {
+        self.allow(env, operation, resource).then_some(()).ok_or_else(|| Error::denied(resource.parts().1))
     }
 
     /// Checks a change of a group's settings, as the Kafka front does.
     pub fn check_settings(
         &self,
-        site: &HandleEnv,
+        env: &HandleEnv,
         group: &str,
         changes: &mut Vec<ConfigChange>,
     ) -> Result<()> {
-        self.check(site, Operation::AlterConfigs, Resource::Group(group))?;
-        let authorize = |operation, topic: &str| self.check(site, operation, Resource::Topic(topic));
-        authorize_letters(&site.image(), self.0.as_deref(), group, changes, authorize)?
-            .map_err(Error::refused)
+        self.check(env, Operation::AlterConfigs, Resource::Group(group))?;
+        let authorize = |operation, topic: &str| self.check(env, operation, Resource::Topic(topic));
+        authorize_letters(&env.image(), self.0.as_deref(), group, changes, authorize)?.map_err(Error::refused)
     }
 }

@@ -20,35 +20,35 @@ pub(super) struct LeaderRoutes {
     topic: Arc<str>,
     /// The topic's id. A recreated topic of the same name has another id, and its offsets are unrelated.
     pub id: TopicId,
-    site: Arc<HandleEnv>,
+    env: Arc<HandleEnv>,
     inbox: Arc<dyn Answers>,
     /// One channel to each local shard.
-    here: Vec<Visitor>,
-    elsewhere: Mutex<BTreeMap<NodeId, ForwardingLink>>,
+    local_shards: Vec<Visitor>,
+    remote_links: Mutex<BTreeMap<NodeId, ForwardingLink>>,
 }
 
 impl LeaderRoutes {
-    pub fn new(topic: &Topic, site: &Arc<HandleEnv>, inbox: Arc<dyn Answers>) -> Self {
+    pub fn new(topic: &Topic, env: &Arc<HandleEnv>, inbox: Arc<dyn Answers>) -> Self {
         Self {
             topic: Arc::clone(&topic.name),
             id: topic.id,
-            site: Arc::clone(site),
-            here: site.gates.iter().map(|gate| gate.enter(Arc::clone(&inbox))).collect(),
+            env: Arc::clone(env),
+            local_shards: env.gates.iter().map(|gate| gate.enter(Arc::clone(&inbox))).collect(),
             inbox,
-            elsewhere: Mutex::default(),
+            remote_links: Mutex::default(),
         }
     }
 
     /// Fails if the topic that `self` was created for has been deleted.
     pub fn check_topic(&self) -> Result<()> {
-        self.site.image().topic_by_id(self.id).map(drop).ok_or_else(|| Error::deleted(&self.topic))
+        self.env.image().topic_by_id(self.id).map(drop).ok_or_else(|| Error::deleted(&self.topic))
     }
 
     /// Whether this node leads partition number `index`.
     pub fn is_led_here(&self, index: u32) -> bool {
-        let image = self.site.image();
+        let image = self.env.image();
         let state = image.topic_by_id(self.id).and_then(|topic| topic.partition(PartitionIndex(index)));
-        state.is_some_and(|state| state.leader == Some(self.site.node))
+        state.is_some_and(|state| state.leader == Some(self.env.node))
     }
 
     /// Sends an operation to the leader of partition number `index`. Returns `Ok(false)` if no leader is reachable now.
@@ -56,12 +56,12 @@ impl LeaderRoutes {
     /// # Errors
     /// Fails if the topic that `self` was created for has been deleted.
     pub fn submit(&self, index: u32, token: Token, op: Op) -> Result<bool> {
-        let image = self.site.image();
+        let image = self.env.image();
         let topic = image.topic(&self.topic).filter(|topic| topic.id == self.id);
         let topic = topic.ok_or_else(|| Error::deleted(&self.topic))?;
         let leader = topic.partition(PartitionIndex(index)).and_then(|state| state.leader);
         if leader.is_none() {
-            self.site.doubt_metadata();
+            self.env.mark_metadata_stale();
         }
         Ok(leader.is_some_and(|leader| self.submit_to(topic, &image, leader, index, token, op)))
     }
@@ -77,14 +77,16 @@ impl LeaderRoutes {
         op: Op,
     ) -> bool {
         let index = PartitionIndex(index);
-        if self.site.node == node {
+        if self.env.node == node {
             let partition = topic.partition_id(index);
             let shard = image.local_shard(partition);
-            return shard.map(|shard| self.here[usize::from(shard.0)].submit(token, partition, op)).is_some();
+            return shard
+                .map(|shard| self.local_shards[usize::from(shard.0)].submit(token, partition, op))
+                .is_some();
         }
-        let mut elsewhere = self.elsewhere.lock().unwrap_or_else(PoisonError::into_inner);
-        let link = || ForwardingLink::new(node, &self.site, &self.topic, &self.inbox);
-        elsewhere.entry(node).or_insert_with(link).send(ForwardedOp { index, token, op })
+        let mut remote_links = self.remote_links.lock().unwrap_or_else(PoisonError::into_inner);
+        let link = || ForwardingLink::new(node, &self.env, &self.topic, &self.inbox);
+        remote_links.entry(node).or_insert_with(link).send(ForwardedOp { index, token, op })
     }
 }
 
@@ -102,13 +104,13 @@ impl Answers for SingleAnswer {
 }
 
 /// Runs one operation at a partition's leader.
-pub(super) async fn run_once(site: &Arc<HandleEnv>, topic: &Topic, index: u32, op: Op) -> Answer {
+pub(super) async fn run_once(env: &Arc<HandleEnv>, topic: &Topic, index: u32, op: Op) -> Answer {
     let (sender, mut answers) = tokio::sync::mpsc::unbounded_channel();
-    let (roads, refusal) = (
-        LeaderRoutes::new(topic, site, Arc::new(SingleAnswer(sender))),
+    let (routes, refusal) = (
+        LeaderRoutes::new(topic, env, Arc::new(SingleAnswer(sender))),
         Answer::refusal(&op, PartitionError::NotLeader),
     );
-    match roads.submit(index, Token(0), op) {
+    match routes.submit(index, Token(0), op) {
         Ok(true) => answers.recv().await.flatten().unwrap_or(refusal),
         _ => refusal,
     }

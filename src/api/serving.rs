@@ -389,7 +389,7 @@ impl OnCores {
     pub(super) fn start(
         &self,
         hosts: &HostsShared,
-        site: &Arc<HandleEnv>,
+        env: &Arc<HandleEnv>,
         node: &Node,
         config: &Config,
     ) -> BTreeMap<String, watch::Receiver<crate::Result<()>>> {
@@ -397,16 +397,16 @@ impl OnCores {
         if !self.services.is_empty()
             || self.protocols.iter().any(|of| matches!(of, ProtocolListener::Tasks(_)))
         {
-            let _ = (site.alarm(), site.io());
+            let _ = (env.timer(), env.io());
         } else if config.cluster.mode == Mode::Cluster {
-            site.io();
+            env.io();
         }
-        hosts.start(site, node.addresses.protocols.iter().map(SocketAddr::port).collect());
+        hosts.start(env, node.addresses.protocols.iter().map(SocketAddr::port).collect());
         for topic in &self.topics {
             let topic = service::replicated(topic.clone(), &config.cluster);
             let (mut ready, create) =
-                (node.ready.clone(), super::topic_changes::create_declared(Arc::clone(site), topic));
-            site.spawn(async move {
+                (node.ready.clone(), super::topic_changes::create_declared(Arc::clone(env), topic));
+            env.spawn(async move {
                 if ready.wait_for(|ready| *ready).await.is_ok() {
                     create.await;
                 }
@@ -418,12 +418,12 @@ impl OnCores {
             let (mut ready, create) = (
                 node.ready.clone(),
                 service::create(
-                    Arc::clone(site),
+                    Arc::clone(env),
                     service::replicated(topic.clone(), &config.cluster),
                     outcome,
                 ),
             );
-            site.spawn(async move {
+            env.spawn(async move {
                 if ready.wait_for(|ready| *ready).await.is_ok() {
                     create.await;
                 }

@@ -36,9 +36,9 @@ pub(super) struct HandleEnv {
     pub gates: Vec<Gate>,
     pub client: Client,
     pub defaults: TopicDefaults,
-    pub alarm: OnceLock<TimerThread>,
+    pub timer: OnceLock<TimerThread>,
     pub io: OnceLock<Option<ClientIoThread>>,
-    pub far: Option<RemoteEnv>,
+    pub remote: Option<RemoteEnv>,
 }
 
 /// What handles have in a process without a node.
@@ -47,7 +47,7 @@ pub(super) struct RemoteEnv {
     /// Asks for new metadata.
     pub stale: Arc<Notify>,
     /// Asks for the metadata of one more topic, or without one whether any node answers.
-    pub asks: mpsc::UnboundedSender<MetadataLookup>,
+    pub lookups: mpsc::UnboundedSender<MetadataLookup>,
 }
 
 pub(super) type MetadataLookup = (Option<String>, tokio::sync::oneshot::Sender<Result<()>>);
@@ -56,7 +56,7 @@ impl RemoteEnv {
     pub fn look_up(&self, topic: Option<&str>) -> Pending<()> {
         let (done, outcome) = Pending::channel(Error::stopped);
         // Without the task, `done` is dropped.
-        let _ = self.asks.send((topic.map(str::to_owned), done));
+        let _ = self.lookups.send((topic.map(str::to_owned), done));
         outcome
     }
 }
@@ -74,17 +74,17 @@ impl fmt::Debug for HandleEnv {
 }
 
 impl HandleEnv {
-    pub fn far(images: watch::Receiver<Arc<Image>>, far: RemoteEnv, client: Client) -> Self {
-        let (gates, defaults, alarm, io) = Default::default();
+    pub fn remote(images: watch::Receiver<Arc<Image>>, remote: RemoteEnv, client: Client) -> Self {
+        let (gates, defaults, timer, io) = Default::default();
         // No broker's id is that large.
-        Self { node: NodeId(u32::MAX), images, gates, client, defaults, alarm, io, far: Some(far) }
+        Self { node: NodeId(u32::MAX), images, gates, client, defaults, timer, io, remote: Some(remote) }
     }
 
     /// Returns the thread for connections and background tasks.
     pub fn io(&self) -> Option<&ClientIoThread> {
         let failed = |error: &_| tracing::error!(%error, "the engine cannot start a thread, so it reaches no other node");
         // In a node, a shard may be the sender or wait for it.
-        self.io.get_or_init(|| ClientIoThread::start(self.far.is_some()).inspect_err(failed).ok()).as_ref()
+        self.io.get_or_init(|| ClientIoThread::start(self.remote.is_some()).inspect_err(failed).ok()).as_ref()
     }
 
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
@@ -95,19 +95,19 @@ impl HandleEnv {
 
     /// Blocks until the metadata has the topic, if there is one. A node has all topics anyway.
     pub fn know(&self, topic: &str) -> Result<()> {
-        self.far.as_ref().map_or(Ok(()), |far| block_on(far.look_up(Some(topic))))
+        self.remote.as_ref().map_or(Ok(()), |remote| block_on(remote.look_up(Some(topic))))
     }
 
     /// Like [`Self::know`], without blocking.
     pub async fn learn(&self, topic: &str) -> Result<()> {
-        let Some(far) = &self.far else { return Ok(()) };
-        far.look_up(Some(topic)).await
+        let Some(remote) = &self.remote else { return Ok(()) };
+        remote.look_up(Some(topic)).await
     }
 
     /// Waits in any runtime.
     pub fn sleep(&self, time: Duration) -> impl Future<Output = ()> + use<> {
         let (done, elapsed) = tokio::sync::oneshot::channel::<()>();
-        self.alarm().after(time, move || drop(done));
+        self.timer().after(time, move || drop(done));
         elapsed.map(drop)
     }
 
@@ -126,8 +126,10 @@ impl HandleEnv {
         };
         let denials = [ErrorCode::GroupAuthorizationFailed, ErrorCode::TransactionalIdAuthorizationFailed];
         match self.call_any(1..=3, FIND_MAX, find).await {
-            Ok(told) if told.error_code == 0 => Ok(Some(NodeId(told.node_id.cast_unsigned()))),
-            Ok(told) if denials.map(ErrorCode::wire).contains(&told.error_code) => Err(Error::denied(key)),
+            Ok(returned) if returned.error_code == 0 => Ok(Some(NodeId(returned.node_id.cast_unsigned()))),
+            Ok(returned) if denials.map(ErrorCode::wire).contains(&returned.error_code) => {
+                Err(Error::denied(key))
+            }
             _ => Ok(None),
         }
     }
@@ -139,11 +141,14 @@ impl HandleEnv {
         timeout: Duration,
         request: C,
     ) -> Result<C::Response> {
-        let nodes =
-            if self.far.is_some() { self.image().nodes.keys().copied().collect() } else { vec![self.node] };
+        let nodes = if self.remote.is_some() {
+            self.image().nodes.keys().copied().collect()
+        } else {
+            vec![self.node]
+        };
         let mut error = Error::new(ErrorKind::NotAvailable, "no node is known");
         for node in nodes {
-            match self.line(node).call(versions.clone(), timeout, request.clone()).await {
+            match self.connection(node).call(versions.clone(), timeout, request.clone()).await {
                 Ok(response) => return Ok(response),
                 Err(why) => error = Error::from(why.failure).unknown(),
             }
@@ -152,8 +157,8 @@ impl HandleEnv {
     }
 
     /// Notes that a leader may have changed. A node hears of that by itself.
-    pub fn doubt_metadata(&self) {
-        self.far.iter().for_each(|far| far.stale.notify_one());
+    pub fn mark_metadata_stale(&self) {
+        self.remote.iter().for_each(|remote| remote.stale.notify_one());
     }
 
     /// Returns the metadata that the node has now.
@@ -161,8 +166,8 @@ impl HandleEnv {
         Arc::clone(&self.images.borrow())
     }
 
-    pub fn alarm(&self) -> &TimerThread {
-        self.alarm.get_or_init(TimerThread::start)
+    pub fn timer(&self) -> &TimerThread {
+        self.timer.get_or_init(TimerThread::start)
     }
 
     pub fn batch_bytes_max(&self, topic: &Topic, image: &Image) -> usize {
@@ -175,14 +180,14 @@ impl HandleEnv {
     }
 
     /// Returns a new connection to any node, including the local one.
-    pub fn line(self: &Arc<Self>, node: NodeId) -> PipelinedConnection {
-        let site = Arc::clone(self);
-        PipelinedConnection::new(self.io(), Arc::new(move || site.connect(node)))
+    pub fn connection(self: &Arc<Self>, node: NodeId) -> PipelinedConnection {
+        let env = Arc::clone(self);
+        PipelinedConnection::new(self.io(), Arc::new(move || env.connect(node)))
     }
 
     pub fn connect(&self, node: NodeId) -> std::result::Result<NodeClient, Failure> {
-        if let (Some(far), Some(info)) = (&self.far, self.image().nodes.get(&node)) {
-            return NodeClient::connect_one_with(&show(&info.client), CONNECT_MAX, &far.access);
+        if let (Some(remote), Some(info)) = (&self.remote, self.image().nodes.get(&node)) {
+            return NodeClient::connect_one_with(&show(&info.client), CONNECT_MAX, &remote.access);
         }
         let route = block_on(ask(&self.client.commands, |reply| Command::Connect { node, reply }));
         route
@@ -208,17 +213,17 @@ impl HandleEnv {
 
     /// Returns an id for a new idempotent producer.
     pub async fn new_identity(self: &Arc<Self>) -> Result<ProducerIdAndEpoch> {
-        if self.far.is_some() {
+        if self.remote.is_some() {
             for node in Vec::from_iter(self.image().nodes.keys().copied()) {
                 let request = InitProducerIdRequest { transactional_id: None, ..Default::default() };
-                match self.line(node).call(0..=4, CONNECT_MAX, request).await {
-                    Ok(told) if told.error_code == 0 => {
+                match self.connection(node).call(0..=4, CONNECT_MAX, request).await {
+                    Ok(returned) if returned.error_code == 0 => {
                         return Ok((
-                            ProducerId(told.producer_id.cast_unsigned()),
-                            ProducerEpoch(told.producer_epoch.cast_unsigned()),
+                            ProducerId(returned.producer_id.cast_unsigned()),
+                            ProducerEpoch(returned.producer_epoch.cast_unsigned()),
                         ));
                     }
-                    Ok(told) if told.error_code == ErrorCode::ClusterAuthorizationFailed.wire() => {
+                    Ok(returned) if returned.error_code == ErrorCode::ClusterAuthorizationFailed.wire() => {
                         return Err(Error::denied("any topic"));
                     }
                     _ => {}
@@ -244,7 +249,7 @@ impl HandleEnv {
             // A user may be allowed to create a topic, and not to see it.
             return Ok(());
         }
-        self.doubt_metadata();
+        self.mark_metadata_stale();
         match images.wait_for(is_ready).await {
             Ok(_) => Ok(()),
             Err(_) => Err(Error::stopped()),

@@ -51,7 +51,7 @@ impl Store {
         images.mark_changed();
         Changes {
             prefix: owned(prefix),
-            news: ImageWatcher::new(images),
+            watcher: ImageWatcher::new(images),
             seen: BTreeMap::new(),
             queue: VecDeque::new(),
         }
@@ -87,10 +87,10 @@ impl Store {
         op: StoreOp,
         answer: impl FnOnce(&KeyValues, bool) -> T + Send + 'static,
     ) -> Pending<T> {
-        let site = Arc::clone(&self.0);
+        let env = Arc::clone(&self.0);
         Pending::begun(async move {
-            let has_matched = commit(&site, op).await?;
-            Ok(answer(&site.image().store, has_matched))
+            let has_matched = commit(&env, op).await?;
+            Ok(answer(&env.image().store, has_matched))
         })
     }
 }
@@ -100,7 +100,7 @@ impl Store {
 #[non_exhaustive]
 pub struct Changes {
     prefix: Bytes,
-    news: ImageWatcher,
+    watcher: ImageWatcher,
     seen: BTreeMap<Bytes, Bytes>,
     queue: VecDeque<(Bytes, Option<Bytes>)>,
 }
@@ -118,7 +118,7 @@ impl Stream for Changes {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         while self.queue.is_empty() {
-            let Ok(image) = std::task::ready!(self.news.poll(cx)) else { return Poll::Ready(None) };
+            let Ok(image) = std::task::ready!(self.watcher.poll(cx)) else { return Poll::Ready(None) };
             let Self { prefix, seen, queue, .. } = &mut *self;
             let mut old = std::mem::replace(seen, image.store.list(prefix).into_iter().collect());
             let changed = seen.iter().filter(|(key, value)| old.remove(*key).as_ref() != Some(value));
@@ -158,8 +158,8 @@ impl<T> Future for Upcoming<'_, T> {
 }
 
 /// Commits `op`, and waits until this node has applied it. Returns `false` if a compare-and-set did not match.
-async fn commit(site: &HandleEnv, op: StoreOp) -> Result<bool> {
-    let Some(Reply::Store(result)) = site.client.ask(Request::Store(op)).await else {
+async fn commit(env: &HandleEnv, op: StoreOp) -> Result<bool> {
+    let Some(Reply::Store(result)) = env.client.ask(Request::Store(op)).await else {
         return Err(Error::stopped().unknown());
     };
     match result {

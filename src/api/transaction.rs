@@ -51,11 +51,11 @@ type TransactionCommit = (TransactionContent, oneshot::Sender<Result<()>>);
 /// Writes transactions under one transactional id, one after the other. Opening it ends an earlier holder of the id.
 #[non_exhaustive]
 pub struct Transaction {
-    site: Arc<HandleEnv>,
+    env: Arc<HandleEnv>,
     rights: HandleRights,
     content: TransactionContent,
     turn: u32,
-    orders: mpsc::UnboundedSender<TransactionCommit>,
+    commits: mpsc::UnboundedSender<TransactionCommit>,
 }
 
 impl fmt::Debug for Transaction {
@@ -65,29 +65,29 @@ impl fmt::Debug for Transaction {
 }
 
 impl Transaction {
-    pub(super) fn open(site: &Arc<HandleEnv>, id: &str, rights: HandleRights) -> Pending<Self> {
-        if let Err(error) = rights.check(site, Operation::Write, Resource::TransactionalId(id)) {
+    pub(super) fn open(env: &Arc<HandleEnv>, id: &str, rights: HandleRights) -> Pending<Self> {
+        if let Err(error) = rights.check(env, Operation::Write, Resource::TransactionalId(id)) {
             return Pending::ready(Err(error));
         }
         let (done, opened) = Pending::channel(Error::stopped);
-        let (lines, coordinators, sequences) = Default::default();
+        let (connections, coordinators, sequences) = Default::default();
         let mut writer = TransactionWriter {
-            site: Arc::clone(site),
+            env: Arc::clone(env),
             id: id.to_owned(),
             producer: (-1, -1),
             is_clean: false,
-            lines,
+            connections,
             coordinators,
             sequences,
         };
-        site.spawn(async move {
-            let (orders, mut queue) = mpsc::unbounded_channel::<TransactionCommit>();
+        env.spawn(async move {
+            let (commits, mut queue) = mpsc::unbounded_channel::<TransactionCommit>();
             let handle = Self {
-                site: Arc::clone(&writer.site),
+                env: Arc::clone(&writer.env),
                 rights,
                 content: TransactionContent::default(),
                 turn: 0,
-                orders,
+                commits,
             };
             // Nobody may be waiting, here and below.
             let _ = done.send(writer.begin_anew(Instant::now() + COMMIT_MAX).await.map(|()| handle));
@@ -104,14 +104,14 @@ impl Transaction {
     /// When there is no such topic or partition, the record is too large for it, or the transaction has 32 MiB. The
     /// transaction stays as it was.
     pub fn publish(&mut self, topic: &str, record: Record<'_>) -> Result<()> {
-        self.rights.check(&self.site, Operation::Write, Resource::Topic(topic))?;
-        if self.site.partitions(topic) == 0 {
-            self.site.know(topic)?;
+        self.rights.check(&self.env, Operation::Write, Resource::Topic(topic))?;
+        if self.env.partitions(topic) == 0 {
+            self.env.know(topic)?;
         }
-        let image = self.site.image();
+        let image = self.env.image();
         let found = image.topic(topic).ok_or_else(|| Error::no_topic(topic))?;
         let (count, len, batch_bytes_max) =
-            (found.partitions.len() as u32, record.bytes(), self.site.batch_bytes_max(found, &image));
+            (found.partitions.len() as u32, record.bytes(), self.env.batch_bytes_max(found, &image));
         let index =
             record.partition.or(record.key.map(|key| of_key(key, count))).unwrap_or(self.turn % count);
         if index >= count {
@@ -150,7 +150,7 @@ impl Transaction {
         let (done, outcome) = Pending::channel(Error::stopped);
         self.turn = self.turn.wrapping_add(1);
         // Without the task, `done` is dropped.
-        let _ = self.orders.send((std::mem::take(&mut self.content), done));
+        let _ = self.commits.send((std::mem::take(&mut self.content), done));
         outcome
     }
 
@@ -161,13 +161,13 @@ impl Transaction {
 }
 
 struct TransactionWriter {
-    site: Arc<HandleEnv>,
+    env: Arc<HandleEnv>,
     id: String,
     /// The producer's id and epoch.
     producer: (i64, i16),
     /// Whether no transaction is open, and `sequences` is right.
     is_clean: bool,
-    lines: BTreeMap<NodeId, PipelinedConnection>,
+    connections: BTreeMap<NodeId, PipelinedConnection>,
     /// What a process without a node has been told, until a request fails.
     coordinators: Mutex<BTreeMap<(ResourceType, String), Option<NodeId>>>,
     sequences: BTreeMap<(Arc<str>, u32), u32>,
@@ -198,10 +198,10 @@ impl TransactionWriter {
     }
 
     fn connect(&mut self) {
-        let image = self.site.image();
-        self.lines.retain(|node, _| image.nodes.contains_key(node));
-        for node in image.nodes.keys().chain([&self.site.node]) {
-            self.lines.entry(*node).or_insert_with(|| self.site.line(*node));
+        let image = self.env.image();
+        self.connections.retain(|node, _| image.nodes.contains_key(node));
+        for node in image.nodes.keys().chain([&self.env.node]) {
+            self.connections.entry(*node).or_insert_with(|| self.env.connection(*node));
         }
     }
 
@@ -295,7 +295,7 @@ impl TransactionWriter {
                         .responses
                         .iter()
                         .flat_map(|topic| &topic.partition_responses)
-                        .map(|told| told.error_code),
+                        .map(|returned| returned.error_code),
                 )
             })
             .await?;
@@ -338,7 +338,13 @@ impl TransactionWriter {
             topics: offsets.into_iter().map(topic).collect(),
         };
         let code = |response: &TxnOffsetCommitResponse| {
-            cause(response.topics.iter().flat_map(|topic| &topic.partitions).map(|told| told.error_code))
+            cause(
+                response
+                    .topics
+                    .iter()
+                    .flat_map(|topic| &topic.partitions)
+                    .map(|returned| returned.error_code),
+            )
         };
         self.ask(RequestDestination::Group(&group_id), 3, request, until, code).await.map(drop)
     }
@@ -349,7 +355,7 @@ impl TransactionWriter {
             RequestDestination::Group(group) => Resource::Group(group),
             RequestDestination::Leader(topic, index) => {
                 return Ok(self
-                    .site
+                    .env
                     .image()
                     .topic(topic)
                     .and_then(|topic| topic.partition(PartitionIndex(index))?.leader));
@@ -358,8 +364,8 @@ impl TransactionWriter {
         let (kind, name) = of.parts();
         let mut known = self.coordinators.lock().await;
         let node = known.entry((kind, name.to_owned())).or_default();
-        if node.is_none() || self.site.far.is_none() {
-            *node = self.site.coordinator(of).await?;
+        if node.is_none() || self.env.remote.is_none() {
+            *node = self.env.coordinator(of).await?;
         }
         Ok(*node)
     }
@@ -375,8 +381,11 @@ impl TransactionWriter {
     ) -> Result<C::Response> {
         let failed = |kind, why: &str| Error::new(kind, format!("transactional id {:?}: {why}", self.id));
         loop {
-            let why = match self.node_of(to).await?.and_then(|node| self.lines.get(&node)) {
-                Some(line) => match line.call(version..=version, 2 * REQUEST_MAX, request.clone()).await {
+            let why = match self.node_of(to).await?.and_then(|node| self.connections.get(&node)) {
+                Some(connection) => match connection
+                    .call(version..=version, 2 * REQUEST_MAX, request.clone())
+                    .await
+                {
                     Ok(response) => {
                         match ErrorCode::ALL.iter().find(|code| code.wire() == code_of(&response)) {
                             Some(ErrorCode::None) => return Ok(response),
@@ -404,8 +413,8 @@ impl TransactionWriter {
                 None => "there is no leader or coordinator".into(),
             };
             self.coordinators.lock().await.clear();
-            self.site.doubt_metadata();
-            if self.site.has_stopped() {
+            self.env.mark_metadata_stale();
+            if self.env.has_stopped() {
                 return Err(Error::stopped());
             }
             if Instant::now() > until {

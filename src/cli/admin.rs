@@ -30,7 +30,7 @@ pub(super) struct AdminResponse {
 }
 
 /// Interval between retries of a cluster change, and between polls of its progress.
-pub(super) const LOOK_AGAIN: Duration = Duration::from_millis(300);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Sends the commands' HTTP requests to a node. Tests substitute a fake node with scripted responses.
 pub(super) trait AdminApi {
@@ -52,7 +52,7 @@ impl AdminArgs {
 
     /// Sends a POST request to `path`, with the same retries as [`change`]. Each call gets the full `--timeout`.
     pub(super) fn post<T: DeserializeOwned>(&self, path: &str, body: &Value) -> Result<T, Failure> {
-        insist(&mut AdminHttpClient::new(self)?, path, body)?.read()
+        post_with_retries(&mut AdminHttpClient::new(self)?, path, body)?.read()
     }
 
     /// Returns a function like [`Self::post`] whose calls all go to the same node.
@@ -65,7 +65,7 @@ impl AdminArgs {
             .on_any(|client, at, access| client.get_from(at, access, "/healthz").map(|_| at.to_owned()))?;
         client.ports.retain(|(at, _)| *at == chosen);
         Ok(move |path: &str, body: &Value| {
-            insist(
+            post_with_retries(
                 &mut AdminHttpClient { until: Instant::now() + client.timeout, ..client.clone() },
                 path,
                 body,
@@ -102,14 +102,14 @@ impl AdminResponse {
 /// Posts `body` to `path`, and returns the node's success message. Retries for as long as the node answers `try_again`,
 /// up to the command's timeout.
 pub(super) fn change(node: &mut dyn AdminApi, path: &str, body: &Value) -> Result<String, Failure> {
-    Ok(insist(node, path, body)?.read::<Value>()?["done"].as_str().unwrap_or("done").to_owned())
+    Ok(post_with_retries(node, path, body)?.read::<Value>()?["done"].as_str().unwrap_or("done").to_owned())
 }
 
-fn insist(node: &mut dyn AdminApi, path: &str, body: &Value) -> Result<AdminResponse, Failure> {
+fn post_with_retries(node: &mut dyn AdminApi, path: &str, body: &Value) -> Result<AdminResponse, Failure> {
     let mut is_announced = false;
     loop {
         let answer = node.post(path, body)?;
-        if answer.body["try_again"] != true || !node.pause(LOOK_AGAIN) {
+        if answer.body["try_again"] != true || !node.pause(POLL_INTERVAL) {
             return Ok(answer);
         }
         if !std::mem::replace(&mut is_announced, true) {
@@ -164,10 +164,10 @@ impl AdminHttpClient {
     }
 
     fn get_from(&self, at: &str, access: &ConnectionSecurity, path: &str) -> Result<AdminResponse, Failure> {
-        self.talk(&mut *access.open(at, self.timeout)?, at, &request("GET", path, at, access, ""))
+        self.round_trip(&mut *access.open(at, self.timeout)?, at, &request("GET", path, at, access, ""))
     }
 
-    fn talk(
+    fn round_trip(
         &self,
         stream: &mut dyn BlockingStream,
         at: &str,
@@ -243,7 +243,7 @@ impl AdminApi for AdminHttpClient {
             }
             Ok((access.open(at, client.timeout)?, at.to_owned(), access.clone()))
         })?;
-        self.talk(&mut *stream, &at, &request("POST", path, &at, &access, &body.to_string()))
+        self.round_trip(&mut *stream, &at, &request("POST", path, &at, &access, &body.to_string()))
     }
 
     fn pause(&mut self, time: Duration) -> bool {

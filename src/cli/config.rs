@@ -97,7 +97,7 @@ impl ConfigCommand {
 impl NodesArgs {
     /// Sends a request to the selected nodes, and prints the changed configuration keys that each node reports. Each
     /// key is labeled either "needs a restart" or with the text in `live`.
-    fn run(&self, order: &SupervisorCommand, live: &str, out: &mut dyn Write) -> Result<(), Failure> {
+    fn run(&self, command: &SupervisorCommand, live: &str, out: &mut dyn Write) -> Result<(), Failure> {
         let answers = match self.node.map(NodeId) {
             Some(node) => {
                 // A node that is in no cluster yet knows no ids, and still takes commands.
@@ -105,9 +105,9 @@ impl NodesArgs {
                 if !nodes.is_empty() && !nodes.contains_key(&node) {
                     return Err(not_a_member(node));
                 }
-                [(node, Ok(order.give(&self.admin, node)?))].into()
+                [(node, Ok(command.send_to(&self.admin, node)?))].into()
             }
-            None => order.give_all::<Vec<ConfigDifference>>(&self.admin)?,
+            None => command.send_to_all::<Vec<ConfigDifference>>(&self.admin)?,
         };
         let mut outcome = CommandResults::new(self.admin.json);
         for (node, answer) in answers {

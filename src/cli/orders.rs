@@ -55,7 +55,7 @@ pub(super) struct FollowerLagTotals {
 }
 
 impl SupervisorCommand {
-    pub fn give<T: DeserializeOwned + Send + 'static>(
+    pub fn send_to<T: DeserializeOwned + Send + 'static>(
         &self,
         admin: &AdminArgs,
         node: NodeId,
@@ -74,7 +74,7 @@ impl SupervisorCommand {
     }
 
     /// Sends this request to every node, one at a time. A node that is down gets an error as its result.
-    pub fn give_all<T: DeserializeOwned + Send + 'static>(
+    pub fn send_to_all<T: DeserializeOwned + Send + 'static>(
         &self,
         admin: &AdminArgs,
     ) -> Result<BTreeMap<NodeId, Result<T, Failure>>, Failure> {
@@ -85,8 +85,9 @@ impl SupervisorCommand {
         if nodes.is_empty() {
             return Err(refused("the node is in no cluster yet; see `highwater cluster status`"));
         }
-        let give =
-            |id, is_up| if is_up { self.give(admin, id) } else { Err(refused(format!("node {id} is down"))) };
-        Ok(nodes.into_iter().map(|(id, node)| (id, give(id, node.is_up))).collect())
+        let send_to = |id, is_up| {
+            if is_up { self.send_to(admin, id) } else { Err(refused(format!("node {id} is down"))) }
+        };
+        Ok(nodes.into_iter().map(|(id, node)| (id, send_to(id, node.is_up))).collect())
     }
 }

@@ -14,10 +14,10 @@ use super::progress::{ProgressLine, step};
 use crate::error::{ExitStatus, Failure};
 
 /// How long to wait for a node's response before also trying the next address.
-const PATIENCE: Duration = Duration::from_secs(1);
+const HEDGE_DELAY: Duration = Duration::from_secs(1);
 /// How long to wait before also trying the next address, if the first node has already answered this process.
 /// Switching is a last resort, because another node may not have seen this process's changes yet.
-const PATIENCE_IN_USE: Duration = Duration::from_secs(5);
+const HEDGE_DELAY_IN_USE: Duration = Duration::from_secs(5);
 
 /// The addresses from which this process has received a response, most recent first.
 static IN_USE: Mutex<Vec<String>> = Mutex::new(Vec::new());
@@ -38,16 +38,16 @@ pub(super) fn first_to_answer<T: Send + 'static>(
     let (mut untried, mut progress) = (addresses.iter().enumerate(), ProgressLine::new());
     let (mut silent, mut failures) = (Vec::new(), Vec::new());
     while failures.len() < addresses.len() {
-        let mut patience = PATIENCE;
+        let mut hedge_delay = HEDGE_DELAY;
         if let Some((index, at)) = untried.next() {
             if index == 0 && known.contains(at) {
-                patience = PATIENCE_IN_USE;
+                hedge_delay = HEDGE_DELAY_IN_USE;
             }
             silent.push(at.clone());
             let (at, attempt, sender) = (at.clone(), attempt.clone(), sender.clone());
             std::thread::spawn(move || drop(sender.send((attempt(&at), at))));
         }
-        match results.recv_timeout(patience) {
+        match results.recv_timeout(hedge_delay) {
             Ok((Ok(answer), at)) => {
                 drop(progress);
                 if let Some(first) = silent.first().filter(|first| **first != at) {
@@ -79,7 +79,7 @@ pub(super) fn watch<T: Send + 'static>(
     let ((sender, result), mut progress) = (channel(), ProgressLine::new());
     std::thread::spawn(move || drop(sender.send(request())));
     loop {
-        match result.recv_timeout(PATIENCE) {
+        match result.recv_timeout(HEDGE_DELAY) {
             Err(RecvTimeoutError::Timeout) => progress.show(waiting),
             ended => return ended.expect("a request does not panic"),
         }

@@ -95,13 +95,13 @@ impl ServiceCommand {
             Self::Snapshot(chosen) => snapshot(chosen, out),
             Self::Skip(args) => skip(args, out),
             Self::Upgrade(chosen) => upgrade(chosen, out),
-            Self::Retry(chosen) => order(
+            Self::Retry(chosen) => submit(
                 chosen,
                 ServiceRequest::Release { is_retry: true },
                 "emits its refused records again",
                 out,
             ),
-            Self::Discard(chosen) => order(
+            Self::Discard(chosen) => submit(
                 chosen,
                 ServiceRequest::Release { is_retry: false },
                 "has dropped its refused records",
@@ -140,13 +140,13 @@ impl<'a> ServiceAdminClient<'a> {
                 resources: names.iter().map(resource).collect(),
                 ..Default::default()
             };
-            for told in connection.call(1, &request)?.results {
-                let is_log = match told.error_code {
-                    0 => told.configs.iter().any(|of| of.value.as_deref() == Some(Purpose::Log.word())),
+            for reported in connection.call(1, &request)?.results {
+                let is_log = match reported.error_code {
+                    0 => reported.configs.iter().any(|of| of.value.as_deref() == Some(Purpose::Log.word())),
                     // A node of an older release wants the right to describe all settings.
-                    _ => topics.contains_key(&*snapshots_of(&told.resource_name)),
+                    _ => topics.contains_key(&*snapshots_of(&reported.resource_name)),
                 };
-                logs.extend(topics.get(&*told.resource_name).filter(|_| is_log).copied().cloned());
+                logs.extend(topics.get(&*reported.resource_name).filter(|_| is_log).copied().cloned());
             }
         }
         Ok(logs)
@@ -190,13 +190,13 @@ impl<'a> ServiceAdminClient<'a> {
             .ok_or_else(silent)?
             .call_up_to(9, 12, &request)
             .inspect_err(|_| *connection = None)?;
-        let told = response
+        let reported = response
             .responses
             .iter()
             .flat_map(|topic| &topic.partition_responses)
             .next()
             .ok_or_else(silent)?;
-        check_code(told.error_code, None).map(|()| ServiceResponse::decode(&told.service_response))
+        check_code(reported.error_code, None).map(|()| ServiceResponse::decode(&reported.service_response))
     }
 
     fn status(
@@ -215,7 +215,7 @@ impl<'a> ServiceAdminClient<'a> {
     }
 
     /// Returns the offset behind the request's entry, once that is committed.
-    fn order(
+    fn submit(
         &mut self,
         topic: &MetadataResponseTopic,
         of: &MetadataResponsePartition,
@@ -346,7 +346,7 @@ fn details_line(details: &ServiceDetails) -> String {
     parts.join("; ")
 }
 
-fn order(
+fn submit(
     ServiceSelection { target, node }: &ServiceSelection,
     request: ServiceRequest,
     done: &str,
@@ -357,7 +357,7 @@ fn order(
     for of in
         topic.partitions.iter().filter(|of| target.partition.is_none_or(|index| index == of.partition_index))
     {
-        cluster.order(&topic, of, request)?;
+        cluster.submit(&topic, of, request)?;
         indexes.push(of.partition_index);
     }
     let text = format!("{} {done}\n", printable(&target.to_string()));
@@ -376,7 +376,7 @@ fn upgrade(chosen: &ServiceSelection, out: &mut dyn Write) -> Result<(), Failure
             "node {node} has version {oldest}, and others {newest}; upgrade or stop it first"
         )));
     }
-    order(chosen, ServiceRequest::Upgrade, &format!("has version {newest}"), out)
+    submit(chosen, ServiceRequest::Upgrade, &format!("has version {newest}"), out)
 }
 
 fn snapshot(
@@ -390,7 +390,7 @@ fn snapshot(
     {
         let (index, mut progress) = (of.partition_index, ProgressLine::new());
         let name = printable(&format!("{}:{index}", target.topic));
-        let mark = cluster.order(&topic, of, ServiceRequest::Snapshot)?;
+        let mark = cluster.submit(&topic, of, ServiceRequest::Snapshot)?;
         let saved = loop {
             match cluster.status(of.leader_id, &topic, index).and_then(|(status, _)| status.snapshot) {
                 Some(saved) if saved.mark >= mark => break saved,
@@ -446,7 +446,7 @@ fn skip(
     answer
         .responses
         .iter()
-        .try_for_each(|told| check_code(told.error_code, told.error_message.as_deref()))?;
+        .try_for_each(|reported| check_code(reported.error_code, reported.error_message.as_deref()))?;
     let text = format!("{name} skips offset {offset}; its replicas build their state anew and go on\n");
     show(out, node.json, &text, &json!({ "partition": index, "skipped": offset }))
 }

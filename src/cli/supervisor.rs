@@ -78,13 +78,13 @@ impl<'a> Supervisor<'a> {
                     }
                 }
                 Some(given) = orders.recv() => {
-                    let order = serde_json::from_slice(&given.body);
-                    let answer = match &order {
-                        Ok(order) => self.carry_out(order).await,
+                    let command = serde_json::from_slice(&given.body);
+                    let answer = match &command {
+                        Ok(command) => self.carry_out(command).await,
                         Err(error) => Err(format!("its release does not know this command: {error}")),
                     };
                     let _ = given.reply.send(Ok(json!(answer).to_string().into()));
-                    if matches!((order, answer), (Ok(SupervisorCommand::Restart), Ok(_))) {
+                    if matches!((command, answer), (Ok(SupervisorCommand::Restart), Ok(_))) {
                         tokio::time::sleep(ANSWER_TIME).await;
                         return Stop::Restart;
                     }
@@ -99,8 +99,8 @@ impl<'a> Supervisor<'a> {
         Failure::new(ExitStatus::Environment, format!("cannot restart {}: {error}", program().display()))
     }
 
-    async fn carry_out(&mut self, order: &SupervisorCommand) -> Result<Value, String> {
-        Ok(match order {
+    async fn carry_out(&mut self, command: &SupervisorCommand) -> Result<Value, String> {
+        Ok(match command {
             SupervisorCommand::Diff => {
                 let new = self.load()?;
                 let mut differences = reload::differences(&self.running, &new);

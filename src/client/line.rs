@@ -92,7 +92,8 @@ impl<C: Call + Send, F: FnOnce(Result<C::Response, RequestFailure>) + Send> Eras
     }
 
     fn answer(self: Box<Self>, (version, correlation): (i16, i32), frame: &Bytes) -> bool {
-        let response = decode_response::<C>(version, frame).ok().filter(|(told, _)| *told == correlation);
+        let response =
+            decode_response::<C>(version, frame).ok().filter(|(received, _)| *received == correlation);
         let is_sound = response.is_some();
         (self.3)(
             response
@@ -126,11 +127,11 @@ impl PipelinedConnection {
             is_direct: io.is_some_and(|io| io.is_direct),
             ..PipelineShared::default()
         });
-        let line = Self { jobs, shared: Arc::downgrade(&shared) };
+        let pipelined = Self { jobs, shared: Arc::downgrade(&shared) };
         if let Some(io) = io {
             io.spawn(shared.run(dial, queue));
         }
-        line
+        pipelined
     }
 
     /// Sends `request` in the newest of `versions` that the node has. `done` runs once, and must not block.
@@ -246,7 +247,7 @@ impl PipelineShared {
     /// Returns when the last sender is dropped, or when the login has to be renewed, which a new connection does.
     async fn serve(&self, socket: &TcpStream, jobs: &mut ErasedRequestReceiver) -> io::Result<()> {
         // One timer serves all requests, and is set again only when it has fired.
-        let mut alarm = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
+        let mut timer = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         loop {
             let takes = self.with(|connection| connection.takes);
             while takes && let Ok(job) = jobs.try_recv() {
@@ -271,7 +272,7 @@ impl PipelineShared {
                         sent.job.answer((sent.version, sent.correlation), &frame).then_some(()).ok_or_else(malformed)?;
                     }
                 }
-                () = &mut alarm => alarm.as_mut().reset(self.with(PipelineSocket::on_alarm)?),
+                () = &mut timer => timer.as_mut().reset(self.with(PipelineSocket::on_timer)?),
                 () = self.unflushed.notified() => {}
                 job = jobs.recv(), if takes => match job {
                     Some(job) => self.take(job),
@@ -327,7 +328,7 @@ impl PipelineSocket {
     }
 
     /// Returns when to look at the time again.
-    fn on_alarm(&mut self) -> io::Result<Instant> {
+    fn on_timer(&mut self) -> io::Result<Instant> {
         let (now, deadline) = (Instant::now(), self.sent.front().map(|sent| sent.deadline));
         if deadline.is_some_and(|deadline| deadline <= now) {
             return Err(ErrorKind::TimedOut.into());
@@ -416,13 +417,13 @@ mod tests {
     async fn requests_keep_their_order_whoever_writes_them_and_a_lost_connection_is_replaced() {
         for is_direct in [false, true] {
             let io = ClientIoThread::start(is_direct).unwrap();
-            let line = PipelinedConnection::new(Some(&io), Arc::new(|| Ok(dial())));
+            let pipelined = PipelinedConnection::new(Some(&io), Arc::new(|| Ok(dial())));
             let send = |place: i32| {
                 // Some are too large for the socket's buffer.
                 let records = Some(vec![0; if place % 100 == 0 { 4 << 20 } else { 1 }].into());
                 let partition_data = vec![PartitionProduceData { index: 0, records }];
                 let topic_data = vec![TopicProduceData { partition_data, ..Default::default() }];
-                line.call(
+                pipelined.call(
                     3..=3,
                     Duration::from_secs(600),
                     ProduceRequest { topic_data, ..Default::default() },

@@ -383,8 +383,8 @@ mod tests {
             Ok(pinned(0, &[1, 2])),
             "named, it pins"
         );
-        let told = Cores { pin: Some(true), ..auto() };
-        assert_eq!(CorePlan::resolve(&told, &beside), Ok(pinned(0, &[1, 2, 3])), "told to, it pins");
+        let explicit = Cores { pin: Some(true), ..auto() };
+        assert_eq!(CorePlan::resolve(&explicit, &beside), Ok(pinned(0, &[1, 2, 3])), "told to, it pins");
     }
 
     #[test]

@@ -111,12 +111,12 @@ impl Config {
                 ),
             ));
         }
-        let told = cluster.swim_advertised();
+        let gossip_advertised = cluster.swim_advertised();
         // A wildcard without an advertised address was reported above.
-        let is_told = peers.ip().is_unspecified() && cluster.cluster_addr_advertised.is_none();
-        if !is_told
+        let is_reported = peers.ip().is_unspecified() && cluster.cluster_addr_advertised.is_none();
+        if !is_reported
             && cluster.swim.addr_advertised.is_none()
-            && told.host.parse::<IpAddr>().is_ok_and(|ip| !can_be_told(ip))
+            && gossip_advertised.host.parse::<IpAddr>().is_ok_and(|ip| !can_be_told(ip))
         {
             out.push((
                 &["cluster.cluster_addr_advertised", "cluster.cluster_addr"],
@@ -266,14 +266,16 @@ mod tests {
             let of_seed = cluster.swim_of(&cluster.seeds[0]).to_string();
             (cluster.swim_addr().to_string(), cluster.swim_advertised().to_string(), of_seed)
         };
-        let of = |bound: &str, told: &str, seed: &str| (bound.to_owned(), told.to_owned(), seed.to_owned());
+        let of = |bound: &str, gossip_advertised: &str, seed: &str| {
+            (bound.to_owned(), gossip_advertised.to_owned(), seed.to_owned())
+        };
         assert_eq!(swim(""), of("127.0.0.1:9093", "127.0.0.1:9093", "localhost:9093"));
         let behind = "  cluster_addr: 0.0.0.0:9093\n  cluster_addr_advertised: n1.example:7000\n";
         assert_eq!(swim(behind), of("0.0.0.0:9093", "n1.example:7000", "localhost:9093"));
         let apart = format!("{behind}  swim: {{port: 7001}}\n");
         assert_eq!(swim(&apart), of("0.0.0.0:7001", "n1.example:7001", "localhost:7001"));
-        let told = "  swim: {addr_advertised: 10.0.0.9:7002}\n";
-        assert_eq!(swim(told), of("127.0.0.1:9093", "10.0.0.9:7002", "localhost:9093"));
+        let gossip_advertised = "  swim: {addr_advertised: 10.0.0.9:7002}\n";
+        assert_eq!(swim(gossip_advertised), of("127.0.0.1:9093", "10.0.0.9:7002", "localhost:9093"));
     }
 
     #[test]

@@ -192,14 +192,14 @@ pub fn check(config: &Config) -> Result<Loaded, Problems> {
         }
     }
     let mut config = config.clone();
-    let told = config.advertise_host(super::host::host_name().as_deref());
+    let notices = config.advertise_host(super::host::host_name().as_deref());
     for (_, message) in config.contradictions() {
         reader.problem(Origin::Program, message);
     }
     if !reader.problems.is_empty() {
         return Err(Problems(reader.problems));
     }
-    let mut warnings: Vec<String> = told.into_iter().map(|(.., sentence)| sentence).collect();
+    let mut warnings: Vec<String> = notices.into_iter().map(|(.., sentence)| sentence).collect();
     warnings.extend(config.log.ignored_when_embedded());
     Ok(Loaded { config, warnings, origins })
 }

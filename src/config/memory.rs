@@ -309,9 +309,9 @@ mod tests {
             plan(needed, 4).too_little().is_none() && plan(needed - 2, 4).too_little().is_some(),
             "{why}"
         );
-        let told = Config { memory_bytes: Some(1 << 30), ..Config::default() };
+        let explicit = Config { memory_bytes: Some(1 << 30), ..Config::default() };
         assert_eq!(
-            Memory::plan(&told, Some(64 * MIB), 4).too_little(),
+            Memory::plan(&explicit, Some(64 * MIB), 4).too_little(),
             None,
             "the configuration knows better"
         );

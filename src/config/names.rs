@@ -49,13 +49,13 @@ impl Config {
     /// 2. the configuration key of the listen address
     /// 3. a message to log
     pub(super) fn advertise_host(&mut self, name: Option<&str>) -> Vec<(&'static str, &'static str, String)> {
-        let mut told = Vec::new();
+        let mut notices = Vec::new();
         let at = |port| HostPort::parse(&format!("{}:{port}", name?)).filter(|at| at.host != "localhost");
         let cluster = &mut self.cluster;
         let is_open = cluster.client_addr.ip().is_unspecified() && cluster.client_addr_advertised.is_none();
         if is_open && let Some(at) = at(cluster.client_addr.port()) {
             let (key, of) = ("cluster.client_addr_advertised", "cluster.client_addr");
-            told.push((key, of, sentence("clients", &at, key)));
+            notices.push((key, of, sentence("clients", &at, key)));
             cluster.client_addr_advertised = Some(at);
         }
         let is_open = cluster.mode == Mode::Cluster
@@ -63,7 +63,7 @@ impl Config {
             && cluster.cluster_addr_advertised.is_none();
         if is_open && let Some(at) = at(cluster.cluster_addr.port()) {
             let (key, of) = ("cluster.cluster_addr_advertised", "cluster.cluster_addr");
-            told.push((key, of, sentence("other nodes", &at, key)));
+            notices.push((key, of, sentence("other nodes", &at, key)));
             cluster.cluster_addr_advertised = Some(at);
         }
         for listener in self.kafka.listeners.iter_mut().filter(|listener| listener.addr.ip().is_unspecified())
@@ -72,11 +72,11 @@ impl Config {
                 && let Some(at) = at(listener.addr.port())
             {
                 let who = format!("clients of listener {}", listener.name);
-                told.push(("kafka.listeners", "kafka.listeners", sentence(&who, &at, "advertised")));
+                notices.push(("kafka.listeners", "kafka.listeners", sentence(&who, &at, "advertised")));
                 listener.advertised = Some(at);
             }
         }
-        told
+        notices
     }
 }
 

@@ -350,8 +350,8 @@ fn a_node_that_listens_on_every_address_advertises_the_name_of_its_host() {
         loaded.origin("cluster.client_addr_advertised").unwrap().to_string(),
         "highwater.yaml, line 3"
     );
-    let told = format!("{text}  client_addr_advertised: b.example:1\n");
-    assert!(on("broker-7", &told).unwrap().warnings.is_empty());
+    let explicit = format!("{text}  client_addr_advertised: b.example:1\n");
+    assert!(on("broker-7", &explicit).unwrap().warnings.is_empty());
 
     let why = on("localhost", "cluster: {client_addr: ':9092'}\n").unwrap_err().to_string();
     assert!(why.contains("line 1: `cluster.client_addr: 0.0.0.0:9092` listens on every address"), "{why}");

@@ -28,7 +28,7 @@ pub struct ShardBalancer {
     /// Whether the last look found moves too.
     was_uneven: bool,
     /// For each partition that has moved: when its cooldown ends, and how often it has moved.
-    rests: BTreeMap<PartitionId, (Instant, u32)>,
+    cooldowns: BTreeMap<PartitionId, (Instant, u32)>,
 }
 
 /// What a shard has reported since the last look.
@@ -64,7 +64,11 @@ impl ShardUsage {
 
 impl ShardBalancer {
     pub fn new(shards: u16) -> Self {
-        Self { shards: vec![ShardUsage::default(); shards.into()], was_uneven: false, rests: BTreeMap::new() }
+        Self {
+            shards: vec![ShardUsage::default(); shards.into()],
+            was_uneven: false,
+            cooldowns: BTreeMap::new(),
+        }
     }
 
     pub fn on_load(&mut self, now: Instant, shard: ShardId, load: Load) {
@@ -79,7 +83,7 @@ impl ShardBalancer {
 
     /// Notes a move, whoever wanted it. What was measured before it no longer holds.
     pub fn on_moved(&mut self, now: Instant, partition: PartitionId) {
-        let (until, moves) = self.rests.entry(partition).or_default();
+        let (until, moves) = self.cooldowns.entry(partition).or_default();
         (*until, *moves) = (now + REST * (1 << DOUBLINGS_MAX.min(*moves)), *moves + 1);
         self.shards.iter_mut().for_each(|measured| drop(measured.take()));
         self.was_uneven = false;
@@ -91,9 +95,9 @@ impl ShardBalancer {
         now: Instant,
         may: impl Fn(PartitionId, ShardId, ShardId) -> bool,
     ) -> Vec<(PartitionId, ShardId)> {
-        self.rests.retain(|_, (until, _)| now < *until + REST * (1 << DOUBLINGS_MAX));
+        self.cooldowns.retain(|_, (until, _)| now < *until + REST * (1 << DOUBLINGS_MAX));
         let loads = self.shards.iter_mut().map(ShardUsage::take).collect();
-        let is_rested = |id| self.rests.get(&id).is_none_or(|(until, _)| *until <= now);
+        let is_rested = |id| self.cooldowns.get(&id).is_none_or(|(until, _)| *until <= now);
         let moves = plan(loads, |id, from, to| is_rested(id) && may(id, from, to));
         if std::mem::replace(&mut self.was_uneven, !moves.is_empty()) { moves } else { Vec::new() }
     }

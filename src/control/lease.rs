@@ -156,7 +156,7 @@ mod tests {
         image.nodes.insert(node, Arc::new(info.clone()));
         let here = ControllerRaftState { node: NodeId(1), term: 4, quorum_age: TIMES, heard_age: TIMES };
         let asking = LeaseRequest { node, epoch };
-        let grants = |image: &Image, standing, asking| may_grant(image, times, standing, asking, false);
+        let grants = |image: &Image, raft_state, asking| may_grant(image, times, raft_state, asking, false);
         assert!(grants(&image, here, asking));
         assert!(!may_grant(&image, times, here, asking, true), "it is being fenced");
         assert!(

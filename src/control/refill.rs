@@ -38,7 +38,7 @@ pub struct ReplicaRefill {
     /// Nodes that are still registered in the metadata but are no longer Raft members.
     gone: Vec<NodeId>,
     /// The nodes that were eligible for new replicas when [`Self::look`] last ran.
-    takers: Vec<NodeId>,
+    eligible_nodes: Vec<NodeId>,
     /// The next topic to check for replicas to reassign; `None` once all topics have been checked.
     next: Option<TopicId>,
 }
@@ -54,16 +54,17 @@ impl ReplicaRefill {
         let returns = |info: &&Arc<NodeInfo>| info.disk == DiskId::ANY;
         let gone = nodes().filter(|info| info.fenced && !members.contains(&info.id) && !returns(info));
         let mut gone: Vec<NodeId> = gone.map(|info| info.id).collect();
-        let takers: Vec<NodeId> = nodes().filter(|info| info.takes_replicas()).map(|info| info.id).collect();
-        let wanted = REPLICAS.min(takers.len());
+        let eligible_nodes: Vec<NodeId> =
+            nodes().filter(|info| info.takes_replicas()).map(|info| info.id).collect();
+        let wanted = REPLICAS.min(eligible_nodes.len());
         if image.internal_topics().any(|t| t.partitions.iter().any(|s| s.replicas.len() < wanted)) {
             gone.extend(NOBODY);
         }
         if gone.is_empty() {
             return self.stop();
         }
-        if (&gone, &takers) != (&self.gone, &self.takers) {
-            (self.gone, self.takers) = (gone, takers);
+        if (&gone, &eligible_nodes) != (&self.gone, &self.eligible_nodes) {
+            (self.gone, self.eligible_nodes) = (gone, eligible_nodes);
             self.restart();
         }
     }
@@ -99,10 +100,10 @@ impl ReplicaRefill {
             return Some(Command::RemoveNode { node, force: false });
         }
         let first = self.next.take()?;
-        let site = PlacementInput::new(image);
+        let placement_input = PlacementInput::new(image);
         let (mut topics, mut bytes, mut count) = (Vec::new(), 8, 0);
         for topic in image.topics_from(first) {
-            for new in self.of_topic(topic, &site, placement) {
+            for new in self.of_topic(topic, &placement_input, placement) {
                 let new = ReassignTopic { topic: topic.id, partitions: vec![new] };
                 if count >= ENTRY_PARTITIONS_MAX || bytes + new.weight() > bytes_max {
                     // Partitions that were reassigned are skipped, so a
@@ -117,9 +118,14 @@ impl ReplicaRefill {
         (!topics.is_empty()).then_some(Command::Reassign(topics))
     }
 
-    fn of_topic(&self, topic: &Topic, site: &PlacementInput, placement: &Placement) -> Vec<NewReplicas> {
+    fn of_topic(
+        &self,
+        topic: &Topic,
+        placement_input: &PlacementInput,
+        placement: &Placement,
+    ) -> Vec<NewReplicas> {
         let wanted = if is_internal(&topic.name) && !is_ledger(&topic.name) {
-            REPLICAS.min(self.takers.len())
+            REPLICAS.min(self.eligible_nodes.len())
         } else {
             0
         };
@@ -138,7 +144,9 @@ impl ReplicaRefill {
             .map(|(index, state)| (topic.partition_id(index), staying(state)).into())
             .collect();
         // Without a node that could take the replicas, they all stay.
-        let refilled = placement.refill(&site.nodes, &site.load, &placed, &self.gone).unwrap_or_default();
+        let refilled = placement
+            .refill(&placement_input.nodes, &placement_input.load, &placed, &self.gone)
+            .unwrap_or_default();
         let has_new =
             |before: &Placed, after: &[NodeId]| after.iter().any(|id| !before.replicas.contains(id));
         let all = indexes().zip(placed.iter().zip(refilled));

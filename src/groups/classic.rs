@@ -43,7 +43,7 @@ pub struct LiveClassicGroup {
     /// The current member id of each static member, by instance id.
     statics: BTreeMap<String, String>,
     /// Pending member ids (issued to new members, but not yet used to join), each with its expiry.
-    promised: BTreeMap<String, Instant>,
+    pending_members: BTreeMap<String, Instant>,
     /// The deadline for all members to send SyncGroup; `None` once they all have.
     sync_until: Option<Instant>,
     /// The time at which the group became empty, in ms since the Unix epoch.
@@ -179,7 +179,7 @@ impl LiveClassicGroup {
         let mut group = Self::restored(cx.now, from);
         // Without a leader, the stored group tells the next coordinator that the rebalance is still due.
         group.stores.push_back((ClassicGroup { leader: String::new(), ..from.clone() }, AfterStore::Nothing));
-        group.go_on(cx);
+        group.advance_rebalance(cx);
         group
     }
 
@@ -247,7 +247,7 @@ impl LiveClassicGroup {
                 + member.client_id.len()
                 + protocols.sum::<usize>()
         };
-        self.members.iter().map(of).chain(self.promised.keys().map(|id| MEMBER_BYTES + id.len())).sum()
+        self.members.iter().map(of).chain(self.pending_members.keys().map(|id| MEMBER_BYTES + id.len())).sum()
     }
 
     /// Returns the encoded topic subscriptions of a stable group's members.
@@ -300,14 +300,14 @@ impl LiveClassicGroup {
             if let Some(old) = known {
                 self.replace(cx, ask, join, &old, id);
             } else if join.needs_id && join.instance.is_none() {
-                self.promised.insert(id.clone(), cx.now + ms(join.session_timeout_ms));
+                self.pending_members.insert(id.clone(), cx.now + ms(join.session_timeout_ms));
                 refuse_join(cx, ask, GroupError::MemberIdRequired, id);
             } else {
                 self.add(cx, ask, join, id);
             }
             return Ok(());
         }
-        if join.instance.is_none() && self.promised.remove(&join.member).is_some() {
+        if join.instance.is_none() && self.pending_members.remove(&join.member).is_some() {
             self.weigh(join)?;
             self.add(cx, ask, join, join.member.clone());
             return Ok(());
@@ -328,7 +328,7 @@ impl LiveClassicGroup {
             ClassicPhase::Empty => return Err(GroupError::UnknownMember),
             ClassicPhase::Joining { .. } | ClassicPhase::Syncing { .. } | ClassicPhase::Stable => {
                 self.update(cx, ask, join, &join.member);
-                self.go_on(cx);
+                self.advance_rebalance(cx);
             }
         }
         Ok(())
@@ -341,7 +341,7 @@ impl LiveClassicGroup {
             protocols.iter().map(|(_, subscription)| subscription.len()).max().unwrap_or(0) + MEMBER_BYTES
         };
         let members = self.members.values().map(|m| subscriptions(&m.protocols) + m.assignment.len());
-        let weight = members.sum::<usize>() + self.promised.len() * MEMBER_BYTES;
+        let weight = members.sum::<usize>() + self.pending_members.len() * MEMBER_BYTES;
         let fits = weight + subscriptions(&join.protocols) <= GROUP_BYTES_MAX;
         if fits { Ok(()) } else { Err(GroupError::GroupFull) }
     }
@@ -370,7 +370,7 @@ impl LiveClassicGroup {
         if let ClassicPhase::Joining { has_newcomer, .. } = &mut self.phase {
             *has_newcomer = true;
         }
-        self.go_on(cx);
+        self.advance_rebalance(cx);
     }
 
     /// Updates a member from its JoinGroup request, and holds the request until the rebalance ends.
@@ -404,7 +404,7 @@ impl LiveClassicGroup {
         self.members.insert(id.clone(), member);
         self.update(cx, ask, join, &id);
         if self.phase != ClassicPhase::Stable || self.select_protocol() != self.protocol {
-            return self.go_on(cx);
+            return self.advance_rebalance(cx);
         }
         self.members.get_mut(&id).expect("it was just inserted").joining = None;
         let mut joined = self.joined(&id);
@@ -438,7 +438,7 @@ impl LiveClassicGroup {
     }
 
     /// Starts a rebalance, or completes the current join phase if all members have joined.
-    fn go_on(&mut self, cx: &mut Cx<'_>) {
+    fn advance_rebalance(&mut self, cx: &mut Cx<'_>) {
         match self.phase {
             ClassicPhase::Joining { .. } => {}
             ClassicPhase::Empty => {
@@ -453,7 +453,8 @@ impl LiveClassicGroup {
                 self.phase = ClassicPhase::Joining { until, first: None, has_newcomer: false };
             }
         }
-        let all_joined = self.members.values().all(|m| m.joining.is_some()) && self.promised.is_empty();
+        let all_joined =
+            self.members.values().all(|m| m.joining.is_some()) && self.pending_members.is_empty();
         if all_joined && matches!(self.phase, ClassicPhase::Joining { first: None, .. }) {
             self.complete_join(cx);
         }
@@ -625,10 +626,10 @@ impl LiveClassicGroup {
     }
 
     pub fn leave(&mut self, cx: &mut Cx<'_>, leaving: &Leaving) -> Result<(), GroupError> {
-        if self.promised.remove(&leaving.member).is_some() {
+        if self.pending_members.remove(&leaving.member).is_some() {
             // Kafka rebalances even though this member had no partitions.
             if !self.is_empty() {
-                self.go_on(cx);
+                self.advance_rebalance(cx);
             }
             return Ok(());
         }
@@ -659,7 +660,7 @@ impl LiveClassicGroup {
             self.leader = next.map(|(id, _)| id.clone()).unwrap_or_default();
         }
         match self.phase {
-            ClassicPhase::Syncing { .. } | ClassicPhase::Stable => self.go_on(cx),
+            ClassicPhase::Syncing { .. } | ClassicPhase::Stable => self.advance_rebalance(cx),
             _ => self.go_on_joining(cx),
         }
     }
@@ -667,7 +668,7 @@ impl LiveClassicGroup {
     /// Completes the current join phase if all members have joined.
     fn go_on_joining(&mut self, cx: &mut Cx<'_>) {
         if let ClassicPhase::Joining { .. } = self.phase {
-            self.go_on(cx);
+            self.advance_rebalance(cx);
         }
     }
 
@@ -713,15 +714,15 @@ impl LiveClassicGroup {
             _ => None,
         };
         let members = self.members.values().filter(|member| !member.waits()).map(|member| member.expires);
-        members.chain(self.promised.values().copied()).chain(phase).chain(self.sync_until).min()
+        members.chain(self.pending_members.values().copied()).chain(phase).chain(self.sync_until).min()
     }
 
     /// Handles expired deadlines. Returns the members removed for missing their session or SyncGroup deadline.
     pub fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Vec<String> {
         let now = cx.now;
-        let promised = self.promised.len();
-        self.promised.retain(|_, expires| *expires > now);
-        if self.promised.len() < promised {
+        let pending_members = self.pending_members.len();
+        self.pending_members.retain(|_, expires| *expires > now);
+        if self.pending_members.len() < pending_members {
             self.go_on_joining(cx);
         }
         let late = |m: &LiveClassicMember| m.expires <= now && !m.waits();
@@ -766,7 +767,7 @@ impl LiveClassicGroup {
                 }
                 if let Err(error) = result {
                     self.refuse_syncs(cx, error);
-                    return self.go_on(cx);
+                    return self.advance_rebalance(cx);
                 }
                 self.phase = ClassicPhase::Stable;
                 for ClassicMember { id, assignment, .. } in stored.members {

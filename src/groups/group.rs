@@ -194,7 +194,7 @@ impl LiveGroup {
         if let Self::Consumer(group) = self
             && group.is_classic()
         {
-            let stored = convert::to_classic(cx.image, &group.to_kept());
+            let stored = convert::to_classic(cx.image, &group.to_persistent());
             *self = Self::Classic(classic::LiveClassicGroup::converted(cx, &stored));
         }
     }

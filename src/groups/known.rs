@@ -27,7 +27,7 @@ pub struct GroupEntry {
     /// Replies to send after the write that is in flight commits.
     after_storing: Vec<(AskId, GroupReply)>,
     /// Whether the group is being removed: first its offsets, then its state in the metadata log.
-    pub is_going: bool,
+    pub is_being_removed: bool,
     /// Whether the first step of deleting the group is done: its offsets are gone. The second step removes the group
     /// from the metadata log.
     pub is_emptied: bool,
@@ -42,13 +42,17 @@ impl GroupEntry {
 
     /// Returns the next change to this consumer group that must be written to the metadata log, if any.
     pub fn update(&self) -> Option<GroupUpdate> {
-        if self.is_going { self.is_emptied.then_some(GroupUpdate::Remove) } else { self.group.to_store() }
+        if self.is_being_removed {
+            self.is_emptied.then_some(GroupUpdate::Remove)
+        } else {
+            self.group.to_store()
+        }
     }
 
     /// Marks the group's pending state change as proposed to the metadata log.
     pub fn on_storing(&mut self) {
         self.is_storing = true;
-        if !self.is_going {
+        if !self.is_being_removed {
             self.group.on_storing();
             self.after_storing.append(&mut self.after_store);
         }
@@ -101,18 +105,20 @@ impl GroupEntry {
     pub fn old_offsets(&self, image: &Image, oldest_ms: i64) -> Vec<(String, i32)> {
         let (is_empty, since_ms) = (self.group.is_empty(), self.group.since_ms());
         let subscribed = self.group.subscribed(image);
-        let is_old = |topic: &String, kept: &StoredOffset| match (is_empty, since_ms) {
-            (true, 1..) => since_ms < oldest_ms && kept.at_ms < oldest_ms,
+        let is_old = |topic: &String, stored_offset: &StoredOffset| match (is_empty, since_ms) {
+            (true, 1..) => since_ms < oldest_ms && stored_offset.at_ms < oldest_ms,
             // The group never had members.
-            (true, _) => kept.at_ms < oldest_ms,
+            (true, _) => stored_offset.at_ms < oldest_ms,
             // A subscription that cannot be read may be to any topic.
             (false, _) => {
-                subscribed.as_ref().is_some_and(|all| !all.contains(topic)) && kept.at_ms < oldest_ms
+                subscribed.as_ref().is_some_and(|all| !all.contains(topic)) && stored_offset.at_ms < oldest_ms
             }
         };
         let all = self.offsets.topics().flat_map(|(topic, all)| all.iter().map(move |(p, k)| (topic, *p, k)));
-        all.filter(|(topic, _, kept)| is_old(topic, kept) || !kept.is_current(image, topic))
-            .map(|(topic, p, _)| (topic.clone(), p))
-            .collect()
+        all.filter(|(topic, _, stored_offset)| {
+            is_old(topic, stored_offset) || !stored_offset.is_current(image, topic)
+        })
+        .map(|(topic, p, _)| (topic.clone(), p))
+        .collect()
     }
 }

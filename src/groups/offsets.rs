@@ -85,8 +85,9 @@ impl OffsetTable {
     /// Returns the committed offsets of the given partitions, or all committed offsets if `topics` is `None`.
     pub fn fetch(&self, image: &Image, topics: Option<&[(String, Vec<i32>)]>) -> FetchedOffsets {
         let committed = |topic: &str, partition| {
-            let kept = self.get(topic, partition).filter(|kept| kept.is_current(image, topic))?;
-            Some(kept.committed.clone())
+            let stored_offset =
+                self.get(topic, partition).filter(|stored_offset| stored_offset.is_current(image, topic))?;
+            Some(stored_offset.committed.clone())
         };
         let Some(topics) = topics else {
             let of = |(topic, all): (&String, &OffsetsByPartition)| {
@@ -103,8 +104,8 @@ impl OffsetTable {
     }
 
     /// Sets the offset of a partition, or removes it.
-    pub fn put(&mut self, topic: &str, partition: i32, kept: Option<StoredOffset>) {
-        let bytes_of = |kept: &StoredOffset| OFFSET_BYTES + kept.committed.metadata.len();
+    pub fn put(&mut self, topic: &str, partition: i32, stored_offset: Option<StoredOffset>) {
+        let bytes_of = |stored_offset: &StoredOffset| OFFSET_BYTES + stored_offset.committed.metadata.len();
         let at = self.find(topic).unwrap_or_else(|at| {
             self.topics.reserve_exact(1);
             self.topics.insert(at, (topic.to_owned(), OffsetsByPartition::new()));
@@ -112,9 +113,9 @@ impl OffsetTable {
             at
         });
         let partitions = &mut self.topics[at].1;
-        self.bytes += kept.as_ref().map_or(0, bytes_of);
-        let old = match kept {
-            Some(kept) => partitions.insert(partition, Box::new(kept)),
+        self.bytes += stored_offset.as_ref().map_or(0, bytes_of);
+        let old = match stored_offset {
+            Some(stored_offset) => partitions.insert(partition, Box::new(stored_offset)),
             None => partitions.remove(&partition),
         };
         self.bytes -= old.as_deref().map_or(0, bytes_of);
@@ -150,7 +151,7 @@ impl CoordinatorRecord for OffsetChange {
     fn bytes_max(&self) -> usize {
         self.group.len()
             + self.topic.len()
-            + self.new.as_ref().map_or(0, |kept| kept.committed.metadata.len())
+            + self.new.as_ref().map_or(0, |stored_offset| stored_offset.committed.metadata.len())
             + 96
     }
 
@@ -238,7 +239,7 @@ mod tests {
         });
         assert_eq!((next, seen), (Some(14), all.to_vec()));
         assert_eq!(offsets.get("orders", 0), None);
-        assert_eq!(offsets.get("orders", 1).map(|kept| kept.committed.offset), Some(2));
+        assert_eq!(offsets.get("orders", 1).map(|stored_offset| stored_offset.committed.offset), Some(2));
         assert_eq!(replay::<OffsetChange>(b"damage", |_| ()), None);
     }
 }

@@ -21,7 +21,7 @@ pub(crate) const NEXT_TURN: Duration = Duration::from_nanos(1);
 /// What the guests of one shard share.
 pub(crate) struct GuestResources {
     pub driver: Box<dyn HostDriver>,
-    pub router: RemoteOpTracker,
+    pub remote_ops: RemoteOpTracker,
     pub bytes: usize,
     pub bytes_max: usize,
 }
@@ -94,12 +94,16 @@ impl GuestContext<'_> {
     }
 
     fn send(&mut self, reply_to: ReplyTo, to: (NodeId, PartitionId), is_leader: bool, op: Op) {
-        let GuestResources { router, driver, .. } = self.resources;
+        let GuestResources { remote_ops, driver, .. } = self.resources;
         let refusal = Answer::refusal(&op, PartitionError::NotLeader);
-        let token =
-            router.begin(RemoteOp { reply_to, partition: to.1, leader: is_leader.then_some(to.0), refusal });
+        let token = remote_ops.begin(RemoteOp {
+            reply_to,
+            partition: to.1,
+            leader: is_leader.then_some(to.0),
+            refusal,
+        });
         if !driver.send(self.view, to, token, op)
-            && let Some(unsent) = router.finish(token)
+            && let Some(unsent) = remote_ops.finish(token)
         {
             self.answer(reply_to, unsent.refusal);
         }

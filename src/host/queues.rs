@@ -33,7 +33,7 @@ const LEVEL_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct QueuesGuest {
     limits: &'static QueueLimits,
-    desks: Map<PartitionId, Box<HostedQueueSet>>,
+    queue_sets: Map<PartitionId, Box<HostedQueueSet>>,
     /// The groups of each partition by the latest metadata, until its queue set has them.
     groups: BTreeMap<PartitionId, BTreeMap<String, QueueSpec>>,
     memory: ShardQueueMemory,
@@ -73,7 +73,7 @@ impl ShardQueueMemory {
 struct HostedQueueSet {
     partition: PartitionId,
     ledger: PartitionId,
-    desk: QueueSet<ReplyTo>,
+    queue_set: QueueSet<ReplyTo>,
 }
 
 fn paging(image: &Image, limits: &QueueLimits) -> Paging {
@@ -116,29 +116,36 @@ fn letters_to<'i>(
 
 impl QueuesGuest {
     pub fn new(limits: &'static QueueLimits) -> Self {
-        Self { limits, desks: Map::default(), groups: BTreeMap::new(), memory: ShardQueueMemory::default() }
+        Self {
+            limits,
+            queue_sets: Map::default(),
+            groups: BTreeMap::new(),
+            memory: ShardQueueMemory::default(),
+        }
     }
 
     fn on_assigned(&mut self, cx: &mut GuestContext<'_>, partition: PartitionId) {
         let (view, groups) = (cx.view, self.groups.remove(&partition).expect("it is wanted"));
-        let hosted = self.desks.entry(partition).or_insert_with(|| {
+        let hosted = self.queue_sets.entry(partition).or_insert_with(|| {
             let topic = view.topic_by_id(partition.topic).expect("it is wanted");
             let ledger = view.ledger_of(partition.topic).expect("it is wanted").partition_id(partition.index);
-            let desk = QueueSet::new(cx.node, Arc::clone(&topic.name), partition.index.0)
+            let queue_set = QueueSet::new(cx.node, Arc::clone(&topic.name), partition.index.0)
                 .with_topic_id(partition.topic)
                 .with_limits(self.limits);
-            Box::new(HostedQueueSet { partition, ledger, desk })
+            Box::new(HostedQueueSet { partition, ledger, queue_set })
         });
-        hosted.step(cx, &mut self.memory, |desk, context| desk.set_groups(context, view.revision, groups));
+        hosted.step(cx, &mut self.memory, |queue_set, context| {
+            queue_set.set_groups(context, view.revision, groups)
+        });
     }
 
     /// Takes a queue set away, after it has answered all who wait.
     fn remove(&mut self, cx: &mut GuestContext<'_>, partition: PartitionId) -> Option<Box<HostedQueueSet>> {
-        let mut hosted = self.desks.remove(&partition)?;
+        let mut hosted = self.queue_sets.remove(&partition)?;
         self.memory.starved.retain(|other| *other != cx.sender);
-        self.memory.refund(cx, hosted.desk.usage());
+        self.memory.refund(cx, hosted.queue_set.usage());
         self.memory.wake_next_reader(cx);
-        hosted.desk.let_go(cx.now);
+        hosted.queue_set.let_go(cx.now);
         hosted.carry_out(cx);
         Some(hosted)
     }
@@ -163,7 +170,7 @@ impl Guest for QueuesGuest {
                     }
                     let beside =
                         |to: &Topic| to.partition_id(PartitionIndex(index % to.partitions.len() as u32));
-                    let terms = QueueSpec {
+                    let spec = QueueSpec {
                         origin: subscription.origin(index),
                         leader_epoch: state.leader_epoch.0,
                         settings: settings.clone(),
@@ -171,7 +178,7 @@ impl Guest for QueuesGuest {
                         paging,
                         is_compacted,
                     };
-                    self.groups.entry(partition).or_default().insert(name.to_string(), terms);
+                    self.groups.entry(partition).or_default().insert(name.to_string(), spec);
                 }
             }
         }
@@ -188,11 +195,11 @@ impl Guest for QueuesGuest {
             // The metadata brings the outcome.
             GuestEvent::Completed(LEVEL_REQUEST, _) => {}
             GuestEvent::Completed(token, completion) => {
-                let hosted = self.desks.get_mut(&partition).expect("it is assigned");
-                hosted.step(cx, &mut self.memory, |desk, context| match completion {
-                    GuestCompletion::Answer(answer) => desk.on_answer(context, token.0 as u32, answer),
+                let hosted = self.queue_sets.get_mut(&partition).expect("it is assigned");
+                hosted.step(cx, &mut self.memory, |queue_set, context| match completion {
+                    GuestCompletion::Answer(answer) => queue_set.on_answer(context, token.0 as u32, answer),
                     GuestCompletion::Reply(reply) => {
-                        desk.on_producer(context, token.0 as u32, producer_id(reply))
+                        queue_set.on_producer(context, token.0 as u32, producer_id(reply))
                     }
                     GuestCompletion::Timeout => {}
                 });
@@ -209,8 +216,9 @@ impl Guest for QueuesGuest {
         let Some(call) = QueueCall::decode(&request) else {
             return cx.answer(from, Answer::Called(Err(PartitionError::NotOwned)));
         };
-        if let Some(hosted) = self.desks.get_mut(&partition) {
-            return hosted.step(cx, &mut self.memory, |desk, context| desk.on_call(context, from, call));
+        if let Some(hosted) = self.queue_sets.get_mut(&partition) {
+            return hosted
+                .step(cx, &mut self.memory, |queue_set, context| queue_set.on_call(context, from, call));
         }
         let is_for_any_node =
             !call.is_relayed && matches!(call.verb, QueueRequest::Describe | QueueRequest::Revive(_));
@@ -223,7 +231,7 @@ impl Guest for QueuesGuest {
 
     /// The queue set goes along, so that workers keep their locks. Callers cannot, so it first ends their writes.
     fn depart(&mut self, cx: &mut GuestContext<'_>, partition: PartitionId) -> GuestDeparture {
-        if self.desks.get(&partition).is_some_and(|hosted| !hosted.desk.is_quiet()) {
+        if self.queue_sets.get(&partition).is_some_and(|hosted| !hosted.queue_set.is_quiet()) {
             return GuestDeparture::NotYet;
         }
         self.remove(cx, partition).map_or(GuestDeparture::Empty, |hosted| GuestDeparture::With(hosted))
@@ -231,8 +239,8 @@ impl Guest for QueuesGuest {
 
     fn arrive(&mut self, cx: &mut GuestContext<'_>, partition: PartitionId, state: Box<dyn Any + Send>) {
         let hosted: Box<HostedQueueSet> = state.downcast().expect("the same kind of guest has packed it");
-        self.memory.charge(cx, hosted.desk.usage());
-        self.desks.insert(partition, hosted);
+        self.memory.charge(cx, hosted.queue_set.usage());
+        self.queue_sets.insert(partition, hosted);
     }
 }
 
@@ -250,18 +258,18 @@ impl HostedQueueSet {
         if is_next {
             memory.starved.pop_front();
         }
-        memory.refund(cx, self.desk.usage());
+        memory.refund(cx, self.queue_set.usage());
         let has_turn = is_next || memory.starved.is_empty();
         let budget = QueueBudget { bytes_max: cx.resources.bytes_max, others: memory.usage, has_turn };
-        self.desk.set_budget(budget);
+        self.queue_set.set_budget(budget);
         let context =
             highwater_queues::QueueSetContext { now, wall_ms, may_lead: cx.may_lead, is_tight: false };
-        input(&mut self.desk, context);
-        if let Some(due) = self.desk.drive(context) {
+        input(&mut self.queue_set, context);
+        if let Some(due) = self.queue_set.drive(context) {
             cx.set_timer_at_latest(TIMER, due);
         }
-        memory.charge(cx, self.desk.usage());
-        if self.desk.is_starved() && !memory.starved.contains(&cx.sender) {
+        memory.charge(cx, self.queue_set.usage());
+        if self.queue_set.is_starved() && !memory.starved.contains(&cx.sender) {
             memory.starved.push_back(cx.sender);
         }
         memory.wake_next_reader(cx);
@@ -269,7 +277,7 @@ impl HostedQueueSet {
     }
 
     fn carry_out(&mut self, cx: &mut GuestContext<'_>) {
-        while let Some(output) = self.desk.poll_output() {
+        while let Some(output) = self.queue_set.poll_output() {
             match output {
                 Output::Respond(to, reply) => cx.respond(to, reply),
                 Output::Run(ticket, QueueOpTarget::Records, op) => {

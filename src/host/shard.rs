@@ -69,7 +69,7 @@ impl ShardHost {
             guests: Vec::new(),
             senders: Map::default(),
             last_id: OWN,
-            resources: GuestResources { driver, router: RemoteOpTracker::default(), bytes: 0, bytes_max },
+            resources: GuestResources { driver, remote_ops: RemoteOpTracker::default(), bytes: 0, bytes_max },
             seen: None,
             transfer: GuestTransfer::None,
             held_calls: Vec::new(),
@@ -146,7 +146,7 @@ impl ShardHost {
     fn unassign(&mut self, at: usize, partition: PartitionId) -> Option<AssignmentGeneration> {
         let (id, generation) = self.guests[at].assigned.remove(&partition)?;
         self.senders.remove(&id);
-        self.resources.router.forget(id);
+        self.resources.remote_ops.forget(id);
         Some(generation)
     }
 
@@ -168,7 +168,7 @@ impl ShardHost {
         let view = port.state.view;
         self.seen = Some(Arc::clone(view));
         self.resources.driver.on_metadata(view);
-        let orphans = self.resources.router.take_orphans(view);
+        let orphans = self.resources.remote_ops.take_orphans(view);
         port.outputs.extend(orphans.into_iter().map(|op| HostOutput::Answer(op.reply_to, op.refusal)));
         for at in 0..self.guests.len() {
             let (guest, cx) = self.enter(port, at, None);
@@ -213,7 +213,7 @@ impl ShardHost {
         match mail {
             HostMail::Answer(token, answer) => {
                 port.outputs.extend(
-                    self.resources.router.finish(token).map(|op| HostOutput::Answer(op.reply_to, answer)),
+                    self.resources.remote_ops.finish(token).map(|op| HostOutput::Answer(op.reply_to, answer)),
                 );
             }
             HostMail::JobProgress(partition) => {

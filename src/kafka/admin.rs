@@ -51,7 +51,7 @@ pub(super) fn create_topics(
     let request: CreateTopicsRequest = header.body(r)?;
     let brokers = Brokers { image: cx.view, this: kafka.config.node };
     let counts = counted(request.topics.iter().map(|t| t.name.as_str()));
-    let (mut asking, mut topics) = (PartialResponse::new(), Vec::new());
+    let (mut partial, mut topics) = (PartialResponse::new(), Vec::new());
     for topic in &request.topics {
         let result = CreatableTopicResult {
             name: topic.name.clone(),
@@ -68,10 +68,10 @@ pub(super) fn create_topics(
             new_topic(brokers, topic)
                 .or_else(|refusal| check_name_and_settings(cx.view, topic).and(Err(refusal)))
         };
-        asking.put(kafka, header, result, new, &mut topics);
+        partial.put(kafka, header, result, new, &mut topics);
     }
     if topics.is_empty() {
-        return Ok(RequestStep::Answer(header.answer(&topics_created(header, asking.known()))));
+        return Ok(RequestStep::Answer(header.answer(&topics_created(header, partial.known()))));
     }
     let ask = Request::CreateTopics {
         topics,
@@ -79,7 +79,7 @@ pub(super) fn create_topics(
         timeout: timeout(request.timeout_ms),
     };
     cx.ask(header.whole(), ask);
-    Ok(RequestStep::Wait(PendingTopicChange::Create(asking)))
+    Ok(RequestStep::Wait(PendingTopicChange::Create(partial)))
 }
 
 fn topics_created(header: &RequestContext, topics: Vec<CreatableTopicResult>) -> CreateTopicsResponse {
@@ -182,7 +182,7 @@ pub(super) fn delete_topics(
     let request: DeleteTopicsRequest = header.body(r)?;
     let by_name = request.topic_names.into_iter();
     let by_name = by_name.map(|name| DeleteTopicState { name: Some(name), ..DeleteTopicState::default() });
-    let (mut asking, mut topics) = (PartialResponse::new(), Vec::new());
+    let (mut partial, mut topics) = (PartialResponse::new(), Vec::new());
     for DeleteTopicState { name, topic_id } in request.topics.into_iter().chain(by_name) {
         let result = DeletableTopicResult { name: name.clone(), topic_id, ..DeletableTopicResult::default() };
         let topic = match (name, topic_id) {
@@ -192,13 +192,13 @@ pub(super) fn delete_topics(
         };
         let topic =
             topic.and_then(|topic| authorize_deletion(kafka, cx.view, header, &topic).map(|()| topic));
-        asking.put(kafka, header, result, topic, &mut topics);
+        partial.put(kafka, header, result, topic, &mut topics);
     }
     if topics.is_empty() {
-        return Ok(RequestStep::Answer(header.answer(&topics_deleted(header, asking.known()))));
+        return Ok(RequestStep::Answer(header.answer(&topics_deleted(header, partial.known()))));
     }
     cx.ask(header.whole(), Request::DeleteTopics { topics, timeout: timeout(request.timeout_ms) });
-    Ok(RequestStep::Wait(PendingTopicChange::Delete(asking)))
+    Ok(RequestStep::Wait(PendingTopicChange::Delete(partial)))
 }
 
 fn authorize_deletion(
@@ -232,7 +232,7 @@ pub(super) fn create_partitions(
     let request: CreatePartitionsRequest = header.body(r)?;
     let brokers = Brokers { image: cx.view, this: kafka.config.node };
     let counts = counted(request.topics.iter().map(|t| t.name.as_str()));
-    let (mut asking, mut topics) = (PartialResponse::new(), Vec::new());
+    let (mut partial, mut topics) = (PartialResponse::new(), Vec::new());
     for topic in &request.topics {
         let result = CreatePartitionsTopicResult {
             name: topic.name.clone(),
@@ -247,10 +247,10 @@ pub(super) fn create_partitions(
         } else {
             Ok(more_partitions(brokers, topic))
         };
-        asking.put(kafka, header, result, more, &mut topics);
+        partial.put(kafka, header, result, more, &mut topics);
     }
     if topics.is_empty() {
-        return Ok(RequestStep::Answer(header.answer(&partitions_created(header, asking.known()))));
+        return Ok(RequestStep::Answer(header.answer(&partitions_created(header, partial.known()))));
     }
     let ask = Request::CreatePartitions {
         topics,
@@ -258,7 +258,7 @@ pub(super) fn create_partitions(
         timeout: timeout(request.timeout_ms),
     };
     cx.ask(header.whole(), ask);
-    Ok(RequestStep::Wait(PendingTopicChange::Partitions(asking)))
+    Ok(RequestStep::Wait(PendingTopicChange::Partitions(partial)))
 }
 
 fn partitions_created(
@@ -283,18 +283,18 @@ pub(super) fn on_reply(
     reply: Reply,
 ) -> ResponseParts {
     match (waiting, reply) {
-        (PendingTopicChange::Create(asking), Reply::CreateTopics(results)) => {
+        (PendingTopicChange::Create(partial), Reply::CreateTopics(results)) => {
             let done = |kafka: &Kafka, out: &mut _, topic| created(kafka, image, header, out, topic);
-            header.answer(&topics_created(header, asking.fill(kafka, header, results, done)))
+            header.answer(&topics_created(header, partial.fill(kafka, header, results, done)))
         }
-        (PendingTopicChange::Delete(asking), Reply::DeleteTopics(results)) => {
+        (PendingTopicChange::Delete(partial), Reply::DeleteTopics(results)) => {
             let done = |_: &Kafka, out: &mut DeletableTopicResult, deleted: DeletedTopic| {
                 (out.name, out.topic_id) = (Some(deleted.name), deleted.id);
             };
-            header.answer(&topics_deleted(header, asking.fill(kafka, header, results, done)))
+            header.answer(&topics_deleted(header, partial.fill(kafka, header, results, done)))
         }
-        (PendingTopicChange::Partitions(asking), Reply::CreatePartitions(results)) => {
-            header.answer(&partitions_created(header, asking.fill(kafka, header, results, |_, _, ()| {})))
+        (PendingTopicChange::Partitions(partial), Reply::CreatePartitions(results)) => {
+            header.answer(&partitions_created(header, partial.fill(kafka, header, results, |_, _, ()| {})))
         }
         _ => unreachable!("the reply is that of the request's name"),
     }

@@ -385,7 +385,7 @@ pub(super) fn alter(
 ) -> Result<RequestStep<PartialResponse<AlterConfigsResourceResponse>>, DecodeError> {
     let replaces = header.api == ApiKey::AlterConfigs;
     let request = if replaces { incremental(header.body(r)?) } else { header.body(r)? };
-    let (mut asking, mut resources) = (PartialResponse::new(), Vec::new());
+    let (mut partial, mut resources) = (PartialResponse::new(), Vec::new());
     let counts = counted(request.resources.iter().map(|r| (r.resource_type, &r.resource_name)));
     for resource in &request.resources {
         let result = AlterConfigsResourceResponse {
@@ -417,13 +417,13 @@ pub(super) fn alter(
             }
             Ok(alter)
         });
-        asking.put(kafka, header, result, change, &mut resources);
+        partial.put(kafka, header, result, change, &mut resources);
     }
     if resources.is_empty() {
-        return Ok(RequestStep::Answer(header.answer(&altered(asking.known()))));
+        return Ok(RequestStep::Answer(header.answer(&altered(partial.known()))));
     }
     cx.ask(header.whole(), Request::AlterConfigs { resources, validate_only: request.validate_only });
-    Ok(RequestStep::Wait(asking))
+    Ok(RequestStep::Wait(partial))
 }
 
 fn altered(responses: Vec<AlterConfigsResourceResponse>) -> IncrementalAlterConfigsResponse {
@@ -477,9 +477,9 @@ fn alteration(kafka: &Kafka, image: &Image, asked: &AlterConfigsResource) -> Res
 pub(super) fn on_reply(
     kafka: &mut Kafka,
     header: &RequestContext,
-    asking: PartialResponse<AlterConfigsResourceResponse>,
+    partial: PartialResponse<AlterConfigsResourceResponse>,
     reply: Reply,
 ) -> ResponseParts {
     let Reply::AlterConfigs(results) = reply else { unreachable!("the reply is that of the request's name") };
-    header.answer(&altered(asking.fill(kafka, header, results, |_, _, ()| {})))
+    header.answer(&altered(partial.fill(kafka, header, results, |_, _, ()| {})))
 }

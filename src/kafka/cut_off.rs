@@ -42,7 +42,7 @@ impl ControllerContact {
     ///
     /// This happens if the controller is unreachable and the client keeps sending Metadata or FindCoordinator requests.
     /// `first_lookup` is per-connection state, in which this method notes when those requests began.
-    pub fn sends_away(
+    pub fn should_disconnect(
         &mut self,
         now: Instant,
         peer: SocketAddr,

@@ -41,7 +41,7 @@ pub(crate) struct CachedPartition {
     pub(crate) current_epoch: Option<LeaderEpoch>,
     pub(crate) bytes_max: usize,
     /// The high watermark, last stable offset and log start offset that were last sent to the client.
-    pub(crate) told: Option<[i64; 3]>,
+    pub(crate) sent_offsets: Option<[i64; 3]>,
     /// The token of the partition's latest watch (a subscription to new records). The watch may already have ended.
     pub(crate) watch: Option<Token>,
 }

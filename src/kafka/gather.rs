@@ -47,21 +47,21 @@ pub(super) trait Gather: Call {
 
     /// Translates one partition of the request (`asked`) into the operation to send to the partition's shard. Returns
     /// `None` if the partition can be answered without its shard.
-    fn question(&self, at: GatherContext<'_>, asked: &Self::Question) -> Result<Option<Op>, ErrorCode>;
+    fn shard_op(&self, at: GatherContext<'_>, asked: &Self::Question) -> Result<Option<Op>, ErrorCode>;
 
     /// Returns the response for one partition, with only its index filled in.
-    fn told(index: i32) -> Self::Item;
+    fn item(index: i32) -> Self::Item;
 
-    fn error_code(told: &mut Self::Item) -> &mut i16;
+    fn error_code(item: &mut Self::Item) -> &mut i16;
 
     /// Copies the result of a shard's operation into the Kafka response. `answer` is the result, and `item` is the part
     /// of the response that describes the partition.
-    fn fill(told: &mut Self::Item, header: &RequestContext, answer: Answer) -> Result<(), ErrorCode>;
+    fn fill(item: &mut Self::Item, header: &RequestContext, answer: Answer) -> Result<(), ErrorCode>;
 
     fn response(topics: impl Iterator<Item = (String, Vec<Self::Item>)>) -> Self::Response;
 }
 
-/// The context that [`Gather::question`] gets for each partition of a request: the topic, the request header and the
+/// The context that [`Gather::shard_op`] gets for each partition of a request: the topic, the request header and the
 /// node's state.
 #[derive(Clone, Copy)]
 pub(super) struct GatherContext<'a> {
@@ -78,7 +78,7 @@ pub(super) struct PendingGather<G: Gather> {
     /// responses into topics.
     topics: Vec<(String, usize)>,
     /// The responses for all partitions, in the order of the request.
-    told: Vec<G::Item>,
+    item: Vec<G::Item>,
     /// Number of partitions whose shards have not replied yet.
     waiting: usize,
 }
@@ -92,17 +92,17 @@ impl<G: Gather> PendingGather<G> {
     ) -> Result<RequestStep<Self>, DecodeError> {
         let mut request: G = header.body(r)?;
         request.check_size(r)?;
-        let mut gathering = Self { topics: Vec::new(), told: Vec::new(), waiting: 0 };
+        let mut gathering = Self { topics: Vec::new(), item: Vec::new(), waiting: 0 };
         let topics: Vec<_> = request.take_topics().collect();
         for (name, partitions) in topics {
             gathering.topics.push((name, partitions.len()));
-            gathering.told.reserve(partitions.len());
+            gathering.item.reserve(partitions.len());
             for asked in partitions {
-                let mut told = G::told(G::index(&asked));
+                let mut item = G::item(G::index(&asked));
                 if let Err(code) = gathering.ask(kafka, cx, header, &request, &asked) {
-                    *G::error_code(&mut told) = kafka.error_code(header, code);
+                    *G::error_code(&mut item) = kafka.error_code(header, code);
                 }
-                gathering.told.push(told);
+                gathering.item.push(item);
             }
         }
         Ok(if gathering.waiting == 0 {
@@ -134,8 +134,8 @@ impl<G: Gather> PendingGather<G> {
         if !(leads || G::FROM_FOLLOWERS) {
             return Err(ErrorCode::NotLeaderOrFollower);
         }
-        if let Some(op) = request.question(GatherContext { kafka, image, header, topic }, asked)? {
-            cx.submit(shard, partition, header.token(self.told.len()), op);
+        if let Some(op) = request.shard_op(GatherContext { kafka, image, header, topic }, asked)? {
+            cx.submit(shard, partition, header.token(self.item.len()), op);
             self.waiting += 1;
         }
         Ok(())
@@ -150,17 +150,17 @@ impl<G: Gather> PendingGather<G> {
         part: usize,
         answer: Answer,
     ) -> Option<Vec<Bytes>> {
-        let told = &mut self.told[part];
-        if let Err(code) = G::fill(told, header, answer) {
-            *G::error_code(told) = kafka.error_code(header, code);
+        let item = &mut self.item[part];
+        if let Err(code) = G::fill(item, header, answer) {
+            *G::error_code(item) = kafka.error_code(header, code);
         }
         self.waiting -= 1;
         (self.waiting == 0).then(|| header.answer(&self.finish()))
     }
 
     fn finish(&mut self) -> G::Response {
-        let mut told = std::mem::take(&mut self.told).into_iter();
+        let mut item = std::mem::take(&mut self.item).into_iter();
         let topics = std::mem::take(&mut self.topics).into_iter();
-        G::response(topics.map(|(name, count)| (name, told.by_ref().take(count).collect())))
+        G::response(topics.map(|(name, count)| (name, item.by_ref().take(count).collect())))
     }
 }

@@ -59,7 +59,7 @@ fn version_range(api: ApiKey) -> ApiVersion {
 #[derive(Debug)]
 pub(super) struct PendingAutoCreate {
     request: MetadataRequest,
-    made: Vec<String>,
+    creating: Vec<String>,
     /// The missing topics that the client is not allowed to create.
     refused: BTreeMap<String, Refusal>,
 }
@@ -72,9 +72,9 @@ pub(super) fn start(
 ) -> Result<RequestStep<PendingAutoCreate>, DecodeError> {
     let request: MetadataRequest = header.body(r)?;
     let may_create = kafka.config.auto_create_topics && request.allow_auto_topic_creation;
-    let mut made = if may_create { missing(&request, cx.view) } else { Vec::new() };
+    let mut creating = if may_create { missing(&request, cx.view) } else { Vec::new() };
     let mut refused = BTreeMap::new();
-    made.retain(|name| {
+    creating.retain(|name| {
         if !kafka.allows(cx.view, header, Operation::Describe, Resource::Topic(name)) {
             return false;
         }
@@ -82,10 +82,10 @@ pub(super) fn start(
         refused.extend(denied.map(|denied| (name.clone(), denied.into())));
         denied.is_none()
     });
-    if made.is_empty() {
+    if creating.is_empty() {
         return Ok(RequestStep::Answer(answer(kafka, cx.view, header, &request, &refused)));
     }
-    let topics = made
+    let topics = creating
         .iter()
         .map(|name| match name.as_str() {
             name if is_internal(name) => new_internal_topic(name, cx.view),
@@ -98,7 +98,7 @@ pub(super) fn start(
         })
         .collect();
     cx.ask(header.whole(), create(topics));
-    Ok(RequestStep::Wait(PendingAutoCreate { request, made, refused }))
+    Ok(RequestStep::Wait(PendingAutoCreate { request, creating, refused }))
 }
 
 /// Returns the requested topic names that are valid but do not exist.
@@ -117,9 +117,9 @@ pub(super) fn on_reply(
     reply: Reply,
 ) -> ResponseParts {
     let Reply::CreateTopics(results) = reply else { unreachable!("the reply is that of the request's name") };
-    assert_eq!(results.len(), waiting.made.len(), "one result for each topic");
+    assert_eq!(results.len(), waiting.creating.len(), "one result for each topic");
     let refused =
-        waiting.made.into_iter().zip(results).filter_map(|(name, result)| Some((name, result.err()?)));
+        waiting.creating.into_iter().zip(results).filter_map(|(name, result)| Some((name, result.err()?)));
     answer(kafka, image, header, &waiting.request, &refused.chain(waiting.refused).collect())
 }
 

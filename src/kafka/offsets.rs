@@ -62,7 +62,7 @@ impl Gather for ListOffsetsRequest {
         }
     }
 
-    fn question(&self, at: GatherContext<'_>, asked: &Self::Question) -> Result<Option<Op>, ErrorCode> {
+    fn shard_op(&self, at: GatherContext<'_>, asked: &Self::Question) -> Result<Option<Op>, ErrorCode> {
         let current_epoch = LeaderEpoch::from_wire(asked.current_leader_epoch);
         let at = match asked.timestamp {
             place::EARLIEST_LOCAL | place::LATEST_TIERED if is_tiered(&at.topic.config) => {
@@ -81,23 +81,23 @@ impl Gather for ListOffsetsRequest {
         Ok(Some(if self.isolation_level == 1 { Op::Committed(Box::new(op)) } else { op }))
     }
 
-    fn told(index: i32) -> Self::Item {
+    fn item(index: i32) -> Self::Item {
         Self::Item { partition_index: index, ..Self::Item::default() }
     }
 
-    fn error_code(told: &mut Self::Item) -> &mut i16 {
-        &mut told.error_code
+    fn error_code(item: &mut Self::Item) -> &mut i16 {
+        &mut item.error_code
     }
 
-    fn fill(told: &mut Self::Item, header: &RequestContext, answer: Answer) -> Result<(), ErrorCode> {
+    fn fill(item: &mut Self::Item, header: &RequestContext, answer: Answer) -> Result<(), ErrorCode> {
         let Answer::Located(result) = answer else {
             unreachable!("a question for a place is answered with it")
         };
         match result {
             Ok(Some(found)) => {
-                told.offset = found.offset.wire();
-                told.timestamp = found.timestamp_ms.unwrap_or(-1);
-                told.leader_epoch = found.leader_epoch.map_or(-1, LeaderEpoch::wire);
+                item.offset = found.offset.wire();
+                item.timestamp = found.timestamp_ms.unwrap_or(-1);
+                item.leader_epoch = found.leader_epoch.map_or(-1, LeaderEpoch::wire);
                 Ok(())
             }
             Ok(None) => Ok(()),
@@ -127,7 +127,7 @@ impl Gather for OffsetForLeaderEpochRequest {
         asked.partition
     }
 
-    fn question(&self, at: GatherContext<'_>, asked: &Self::Question) -> Result<Option<Op>, ErrorCode> {
+    fn shard_op(&self, at: GatherContext<'_>, asked: &Self::Question) -> Result<Option<Op>, ErrorCode> {
         let current_epoch = LeaderEpoch::from_wire(asked.current_leader_epoch);
         // A negative epoch is unknown. It has no end offset, which is not an error.
         match LeaderEpoch::from_wire(asked.leader_epoch) {
@@ -136,21 +136,21 @@ impl Gather for OffsetForLeaderEpochRequest {
         }
     }
 
-    fn told(index: i32) -> Self::Item {
+    fn item(index: i32) -> Self::Item {
         Self::Item { partition: index, ..Self::Item::default() }
     }
 
-    fn error_code(told: &mut Self::Item) -> &mut i16 {
-        &mut told.error_code
+    fn error_code(item: &mut Self::Item) -> &mut i16 {
+        &mut item.error_code
     }
 
-    fn fill(told: &mut Self::Item, _: &RequestContext, answer: Answer) -> Result<(), ErrorCode> {
+    fn fill(item: &mut Self::Item, _: &RequestContext, answer: Answer) -> Result<(), ErrorCode> {
         let Answer::EpochEnd(result) = answer else {
             unreachable!("a question for an epoch is answered with it")
         };
         if let Some(end) = result? {
-            told.leader_epoch = end.epoch.wire();
-            told.end_offset = end.end.wire();
+            item.leader_epoch = end.epoch.wire();
+            item.end_offset = end.end.wire();
         }
         Ok(())
     }
@@ -180,7 +180,7 @@ impl Gather for DeleteRecordsRequest {
         asked.partition_index
     }
 
-    fn question(&self, at: GatherContext<'_>, asked: &Self::Question) -> Result<Option<Op>, ErrorCode> {
+    fn shard_op(&self, at: GatherContext<'_>, asked: &Self::Question) -> Result<Option<Op>, ErrorCode> {
         // Records cannot be deleted if a topic is only compacted,
         // because it promises to keep the last record of every key.
         if !partition_config(at.topic, at.image, &at.kafka.config.topic_defaults).log.delete {
@@ -199,19 +199,19 @@ impl Gather for DeleteRecordsRequest {
         Ok(Some(Op::DeleteRecords { before, deadline: at.header.arrived + timeout }))
     }
 
-    fn told(index: i32) -> Self::Item {
+    fn item(index: i32) -> Self::Item {
         Self::Item { partition_index: index, ..Self::Item::default() }
     }
 
-    fn error_code(told: &mut Self::Item) -> &mut i16 {
-        &mut told.error_code
+    fn error_code(item: &mut Self::Item) -> &mut i16 {
+        &mut item.error_code
     }
 
-    fn fill(told: &mut Self::Item, _: &RequestContext, answer: Answer) -> Result<(), ErrorCode> {
+    fn fill(item: &mut Self::Item, _: &RequestContext, answer: Answer) -> Result<(), ErrorCode> {
         let Answer::Deleted(result) = answer else {
             unreachable!("a deletion is answered with the log's start")
         };
-        told.low_watermark = result?.wire();
+        item.low_watermark = result?.wire();
         Ok(())
     }
 

@@ -72,7 +72,7 @@ enum ProduceOutcome {
     },
     Refused {
         code: ErrorCode,
-        words: Option<PartitionError>,
+        cause: Option<PartitionError>,
     },
 }
 
@@ -95,18 +95,18 @@ impl PendingProduce {
         let v = header.v;
         let by_id = v.number >= 13;
         let image = &**cx.view;
-        let mut terms = ProduceParams::read(&header, r)?;
-        if let Some(claim) = &terms.claim
+        let mut params = ProduceParams::read(&header, r)?;
+        if let Some(claim) = &params.claim
             && let Err(denied) =
                 kafka.authorize(image, &header, Operation::Write, Resource::TransactionalId(&claim.id))
         {
-            terms.refusal = Some(denied.into());
+            params.refusal = Some(denied.into());
         }
 
         let topic_count = r.array_len(v, topic_size_min(v, by_id))?;
         let mut request = Self {
             header,
-            silent: terms.acks == Acks::None && terms.refusal != Some(ErrorCode::UnsupportedVersion),
+            silent: params.acks == Acks::None && params.refusal != Some(ErrorCode::UnsupportedVersion),
             topics: Vec::with_capacity(topic_count),
             partitions: Vec::new(),
             waiting: 0,
@@ -114,7 +114,7 @@ impl PendingProduce {
         };
         for _ in 0..topic_count {
             let (key, topic) = read_topic(r, v, by_id, image)?;
-            let service = services::log_of(topic).filter(|_| terms.refusal.is_none());
+            let service = services::log_of(topic).filter(|_| params.refusal.is_none());
             let (found, is_node) = (topic, header.conn.listener() == ConnId::NODES);
             // A call to a queue needs other rights, so `write` is checked, and its denial logged, only for records.
             let topic = LazyCell::new(|| {
@@ -140,7 +140,7 @@ impl PendingProduce {
                     true => kafka.authorize_found(image, &header, Operation::Read, &key, found),
                     false => *topic,
                 };
-                let target = match (terms.refusal, topic, records) {
+                let target = match (params.refusal, topic, records) {
                     (None, Ok(topic), Some(call)) if is_for_queue => {
                         shares::admit(kafka, image, &header, (topic, index), call)
                     }
@@ -152,11 +152,11 @@ impl PendingProduce {
                     (None, Ok(_), Some(records)) if v.number < ZSTD_FROM && is_zstd(&records) => {
                         Err(ErrorCode::UnsupportedCompressionType)
                     }
-                    (None, Ok(_), Some(records)) if terms.claim.is_none() && is_transactional(&records) => {
+                    (None, Ok(_), Some(records)) if params.claim.is_none() && is_transactional(&records) => {
                         Err(ErrorCode::TransactionalIdAuthorizationFailed)
                     }
                     (None, Ok(topic), Some(records)) => {
-                        route(image, kafka.config.node, topic, index).map(|to| (to, terms.append(records)))
+                        route(image, kafka.config.node, topic, index).map(|to| (to, params.append(records)))
                     }
                 };
                 let outcome = match target {
@@ -165,7 +165,7 @@ impl PendingProduce {
                         request.waiting += 1;
                         ProduceOutcome::Waiting
                     }
-                    Err(code) => ProduceOutcome::Refused { code, words: None },
+                    Err(code) => ProduceOutcome::Refused { code, cause: None },
                 };
                 request.partitions.push(PartitionProduce { index, outcome });
             }
@@ -192,7 +192,7 @@ impl PendingProduce {
                 }
             }
             Answer::Appended(Err(error)) | Answer::Called(Err(error)) => {
-                ProduceOutcome::Refused { code: for_version(&self.header, error.into()), words: Some(error) }
+                ProduceOutcome::Refused { code: for_version(&self.header, error.into()), cause: Some(error) }
             }
             _ => unreachable!("an append or a call is answered with its outcome"),
         };
@@ -243,11 +243,11 @@ impl PendingProduce {
             key.encode(&mut w, v);
             w.long_len(Some(*count), v);
             for partition in partitions.by_ref().take(*count) {
-                let (code, base_offset, log_start, log_append_ms, words) = match partition.outcome {
+                let (code, base_offset, log_start, log_append_ms, cause) = match partition.outcome {
                     ProduceOutcome::Appended { base_offset, log_start, log_append_ms } => {
                         (ErrorCode::None, base_offset, log_start, log_append_ms, None)
                     }
-                    ProduceOutcome::Refused { code, words } => (code, -1, -1, -1, words),
+                    ProduceOutcome::Refused { code, cause } => (code, -1, -1, -1, cause),
                     ProduceOutcome::Called(_) => (ErrorCode::None, -1, -1, -1, None),
                     ProduceOutcome::Waiting => unreachable!("the request is done"),
                 };
@@ -263,7 +263,7 @@ impl PendingProduce {
                 if v.number >= 8 {
                     // The list of bad records is empty, because a batch is accepted or refused as a whole.
                     w.long_len(Some(0), v);
-                    w.str(words.map(|error| error.to_string()).as_deref(), v);
+                    w.str(cause.map(|error| error.to_string()).as_deref(), v);
                 }
                 match &partition.outcome {
                     ProduceOutcome::Called(response) => {

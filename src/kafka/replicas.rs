@@ -29,7 +29,7 @@ use highwater_metadata::topic_name::NAME_LEN_MAX;
 #[derive(Debug)]
 pub(super) enum PendingReplicaChange {
     Reassign {
-        asking: PartialResponse<ReplicaChangeResult>,
+        partial: PartialResponse<ReplicaChangeResult>,
         allow_replication_factor_change: bool,
     },
     Elect(PartialResponse<ReplicaChangeResult>),
@@ -99,9 +99,9 @@ pub(super) fn reassign(
     check_names(r, request.topics.iter().map(|topic| &topic.name))?;
     let allow_replication_factor_change = request.allow_replication_factor_change;
     let brokers = Brokers { image: cx.view, this: kafka.config.node };
-    let (mut asking, mut partitions) = (PartialResponse::new(), Vec::new());
+    let (mut partial, mut partitions) = (PartialResponse::new(), Vec::new());
     for topic in &request.topics {
-        asking.put_known(ReplicaChangeResult::heading(&topic.name));
+        partial.put_known(ReplicaChangeResult::heading(&topic.name));
         for asked in &topic.partitions {
             let of = ReplicaChangeResult {
                 topic: topic.name.clone(),
@@ -109,16 +109,16 @@ pub(super) fn reassign(
                 ..ReplicaChangeResult::default()
             };
             let change = reassignment(brokers, &topic.name, asked, allow_replication_factor_change);
-            asking.put(kafka, header, of, change, &mut partitions);
+            partial.put(kafka, header, of, change, &mut partitions);
         }
     }
     if partitions.is_empty() {
         return Ok(RequestStep::Answer(
-            header.answer(&reassigned(asking.known(), allow_replication_factor_change)),
+            header.answer(&reassigned(partial.known(), allow_replication_factor_change)),
         ));
     }
     cx.ask(header.whole(), Request::Reassign { partitions, timeout: timeout(request.timeout_ms) });
-    Ok(RequestStep::Wait(PendingReplicaChange::Reassign { asking, allow_replication_factor_change }))
+    Ok(RequestStep::Wait(PendingReplicaChange::Reassign { partial, allow_replication_factor_change }))
 }
 
 fn reassignment(
@@ -188,21 +188,21 @@ pub(super) fn elect(
             cx.view.topics().map(|topic| topic.name.to_string()).collect(),
         )));
     };
-    let (mut asking, mut partitions) = (PartialResponse::new(), Vec::new());
+    let (mut partial, mut partitions) = (PartialResponse::new(), Vec::new());
     for topic in &topics {
-        asking.put_known(ReplicaChangeResult::heading(&topic.topic));
+        partial.put_known(ReplicaChangeResult::heading(&topic.topic));
         for &index in &topic.partitions {
             let of =
                 ReplicaChangeResult { topic: topic.topic.clone(), index, ..ReplicaChangeResult::default() };
             let partition = permitted.clone().and_then(|()| partition_ref(&topic.topic, index));
-            asking.put(kafka, header, of, partition, &mut partitions);
+            partial.put(kafka, header, of, partition, &mut partitions);
         }
     }
     if partitions.is_empty() {
-        return Ok(RequestStep::Answer(header.answer(&elected(asking.known()))));
+        return Ok(RequestStep::Answer(header.answer(&elected(partial.known()))));
     }
     cx.ask(header.whole(), Request::ElectLeaders { kind, partitions: Some(partitions), timeout });
-    Ok(RequestStep::Wait(PendingReplicaChange::Elect(asking)))
+    Ok(RequestStep::Wait(PendingReplicaChange::Elect(partial)))
 }
 
 fn elected(all: Vec<ReplicaChangeResult>) -> ElectLeadersResponse {
@@ -224,32 +224,32 @@ pub(super) fn on_reply(
 ) -> ResponseParts {
     match (waiting, reply) {
         (
-            PendingReplicaChange::Reassign { asking, allow_replication_factor_change },
+            PendingReplicaChange::Reassign { partial, allow_replication_factor_change },
             Reply::Reassign(results),
         ) => {
-            let all = asking.fill(kafka, header, results, |_, _, ()| {});
+            let all = partial.fill(kafka, header, results, |_, _, ()| {});
             header.answer(&reassigned(all, allow_replication_factor_change))
         }
         (_, Reply::ElectLeaders(Err(refusal))) => {
             not_elected(header, kafka.error_code(header, refusal.why.into()))
         }
-        (PendingReplicaChange::Elect(asking), Reply::ElectLeaders(Ok(results))) => {
+        (PendingReplicaChange::Elect(partial), Reply::ElectLeaders(Ok(results))) => {
             let results = results.into_iter().map(|(_, result)| result).collect();
-            header.answer(&elected(asking.fill(kafka, header, results, |_, _, ()| {})))
+            header.answer(&elected(partial.fill(kafka, header, results, |_, _, ()| {})))
         }
         (PendingReplicaChange::ElectAll(mut topics), Reply::ElectLeaders(Ok(results))) => {
-            let (mut asking, mut asked, mut known) = (PartialResponse::new(), Vec::new(), Vec::new());
+            let (mut partial, mut asked, mut known) = (PartialResponse::new(), Vec::new(), Vec::new());
             let changed: BTreeSet<_> = results.iter().map(|(partition, _)| &partition.topic).collect();
             topics.retain(|topic| !changed.contains(topic));
-            topics.iter().for_each(|topic| asking.put_known(ReplicaChangeResult::heading(topic)));
+            topics.iter().for_each(|topic| partial.put_known(ReplicaChangeResult::heading(topic)));
             for (partition, result) in results {
                 let index = i32::try_from(partition.index.0).unwrap_or(i32::MAX);
                 let of =
                     ReplicaChangeResult { topic: partition.topic, index, ..ReplicaChangeResult::default() };
-                asking.put(kafka, header, of, Ok(()), &mut asked);
+                partial.put(kafka, header, of, Ok(()), &mut asked);
                 known.push(result);
             }
-            header.answer(&elected(asking.fill(kafka, header, known, |_, _, ()| {})))
+            header.answer(&elected(partial.fill(kafka, header, known, |_, _, ()| {})))
         }
         _ => unreachable!("the reply is that of the request's name"),
     }

@@ -233,7 +233,7 @@ impl Front for Kafka {
             return;
         }
         if session.waiting.is_empty() && session.can_take_up(&frame) {
-            self.take_up(cx, session, &frame);
+            self.start_request(cx, session, &frame);
             self.advance(cx, session);
         } else if session.waiting.len() < self.config.waiting_frames_max {
             session.waiting_bytes += frame.len();
@@ -383,7 +383,7 @@ impl Front for Kafka {
             let may_start =
                 session.is_silent && session.login.is_ready() && !(session.closed || session.ends);
             if may_start && api_of(&frame) == Some(ApiKey::Produce) {
-                self.take_up(cx, session, &frame);
+                self.start_request(cx, session, &frame);
             }
         }
     }
@@ -475,7 +475,7 @@ impl Kafka {
             if let Some((header, ExclusiveRequest::ShareFetch(fetch))) = &mut session.other
                 && !session.waiting.is_empty()
             {
-                let answer = fetch.hurry(self, cx, header, &mut session.shares);
+                let answer = fetch.stop_waiting(self, cx, header, &mut session.shares);
                 self.answer_other(cx, session, answer);
             }
             let ends = session.ends || session.login.has_failed();
@@ -488,14 +488,14 @@ impl Kafka {
             }
             let frame = session.waiting.pop_front().expect("there is a front");
             session.waiting_bytes -= frame.len();
-            self.take_up(cx, session, &frame);
+            self.start_request(cx, session, &frame);
             session.release_heartbeat(cx);
         }
     }
 
     /// Decodes a client's request and begins to handle it. A malformed request closes the connection, and any actions
     /// queued for that request are discarded.
-    fn take_up(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session, frame: &Bytes) {
+    fn start_request(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session, frame: &Bytes) {
         if !session.login.admits(self, cx, frame) {
             return;
         }
@@ -574,7 +574,7 @@ impl Kafka {
             session.count();
             return Ok(());
         }
-        if self.cut_off.sends_away(cx.now, session.peer, api, &mut session.first_lookup) {
+        if self.cut_off.should_disconnect(cx.now, session.peer, api, &mut session.first_lookup) {
             session.close(cx, CloseReason::Superseded);
             return Ok(());
         }

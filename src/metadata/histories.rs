@@ -15,16 +15,16 @@ impl Image {
     /// Returns the history of a partition, if it has one, and where its objects lie.
     #[doc(hidden)]
     pub fn history(&self, partition: PartitionId) -> Option<(Folder, &Arc<History>)> {
-        let shelf = self.tiers.shelves.get(&partition.topic)?;
-        Some((shelf.folder, shelf.histories.get(&partition.index)?))
+        let tiered_topic = self.tiers.shelves.get(&partition.topic)?;
+        Some((tiered_topic.folder, tiered_topic.histories.get(&partition.index)?))
     }
 
     /// Returns what a shard needs of a partition's history, or `None` if its topic is not tiered.
     #[doc(hidden)]
     pub fn tiered(&self, partition: PartitionId) -> Option<TieredRange> {
-        let shelf = self.tiers.shelves.get(&partition.topic)?;
+        let tiered_topic = self.tiers.shelves.get(&partition.topic)?;
         let (topic, none) = (self.topic_by_id(partition.topic)?, History::default());
-        let history = shelf.histories.get(&partition.index).map_or(&none, |history| history);
+        let history = tiered_topic.histories.get(&partition.index).map_or(&none, |history| history);
         let live = &history.spans[history.spans.partition_point(|span| span.end <= history.start)..];
         let first = live.first().filter(|span| span.base == history.start || span.epochs.0 == span.epochs.1);
         Some(TieredRange {

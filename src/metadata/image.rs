@@ -172,7 +172,7 @@ pub struct Image {
     names: OrdMap<Arc<str>, TopicId>,
     /// An index that detects colliding topic names, such as `a.b` and `a_b`, which would get the same metric names. The
     /// key is the topic name with each '.' replaced by '_'. Names that contain neither character are left out.
-    blurred: OrdMap<Arc<str>, TopicId>,
+    normalized: OrdMap<Arc<str>, TopicId>,
     partitions: usize,
     replicas: usize,
     leaderless: usize,
@@ -526,8 +526,8 @@ impl Image {
 
     /// Looks up a topic by name, treating '.' and '_' as the same character.
     pub fn topic_like(&self, name: &str) -> Option<&Arc<Topic>> {
-        match blur(name) {
-            Some(blurred) => self.topics.get(self.blurred.get(blurred.as_str())?),
+        match normalize_name(name) {
+            Some(normalized) => self.topics.get(self.normalized.get(normalized.as_str())?),
             None => self.topic(name),
         }
     }
@@ -546,8 +546,8 @@ impl Image {
         self.leaderless += topic.leaderless_count();
         self.add_loads(&topic.loads());
         self.names.insert(topic.name.clone(), topic.id);
-        if let Some(blurred) = blur(&topic.name) {
-            self.blurred.insert(blurred.into(), topic.id);
+        if let Some(normalized) = normalize_name(&topic.name) {
+            self.normalized.insert(normalized.into(), topic.id);
         }
         self.topics.insert(topic.id, Arc::new(topic));
     }
@@ -557,8 +557,8 @@ impl Image {
     pub fn remove_topic(&mut self, id: TopicId) -> Option<Arc<Topic>> {
         let topic = self.topics.remove(&id)?;
         self.names.remove(&topic.name);
-        if let Some(blurred) = blur(&topic.name) {
-            self.blurred.remove(blurred.as_str());
+        if let Some(normalized) = normalize_name(&topic.name) {
+            self.normalized.remove(normalized.as_str());
         }
         self.partitions -= topic.partitions.len();
         self.replicas -= topic.replica_count();
@@ -650,7 +650,7 @@ fn count_loads(loads: &mut BTreeMap<NodeId, NodeLoad>, partition: &PartitionStat
 
 /// Returns the key for detecting topic names that collide in metric names, such as `a.b` and `a_b`. The key is `name`
 /// with each '.' replaced by '_'. A name without any '.' or '_' cannot collide, and yields `None`.
-fn blur(name: &str) -> Option<String> {
+fn normalize_name(name: &str) -> Option<String> {
     name.contains(['.', '_']).then(|| name.replace('.', "_"))
 }
 

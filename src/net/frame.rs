@@ -174,7 +174,7 @@ pub struct Assembler {
 
 struct PartialMessage {
     first: RpcFrameHeader,
-    come: usize,
+    received: usize,
     /// The chunks that have arrived, or `None` if the body is discarded.
     body: Option<BytesMut>,
 }
@@ -210,19 +210,19 @@ impl Assembler {
                 body.extend_from_slice(chunk);
                 body
             });
-            *slot = Some(PartialMessage { first: *header, come: chunk.len(), body });
+            *slot = Some(PartialMessage { first: *header, received: chunk.len(), body });
             return Ok(None);
         };
         let expected =
-            RpcFrameHeader { chunk_len: header.chunk_len, at: unfinished.come, ..unfinished.first };
+            RpcFrameHeader { chunk_len: header.chunk_len, at: unfinished.received, ..unfinished.first };
         if *header != expected || chunk.is_empty() {
             return Err(RpcFrameError::Chunk);
         }
-        unfinished.come += chunk.len();
+        unfinished.received += chunk.len();
         if let Some(body) = &mut unfinished.body {
             body.extend_from_slice(chunk);
         }
-        if unfinished.come < header.body_len {
+        if unfinished.received < header.body_len {
             return Ok(None);
         }
         let body = slot.take().and_then(|unfinished| unfinished.body).map(BytesMut::freeze);

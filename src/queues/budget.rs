@@ -80,8 +80,8 @@ impl QueueBudget {
     }
 
     /// Returns the grant of a queue that holds `own`, in a queue set that holds `queue_set`.
-    pub(crate) fn grant(self, limits: &QueueLimits, desk: QueueUsage, own: QueueUsage) -> MemoryGrant {
-        let (all, sixteenth) = (self.others + desk, self.bytes_max / 16);
+    pub(crate) fn grant(self, limits: &QueueLimits, queue_set: QueueUsage, own: QueueUsage) -> MemoryGrant {
+        let (all, sixteenth) = (self.others + queue_set, self.bytes_max / 16);
         let (others, reserve) = (all - own, sixteenth / all.queues.max(1));
         let slot_bytes = (4 * sixteenth).saturating_sub(others.slot_bytes).max(reserve);
         // A queue leaves a quarter, so that those who came first give way over time.
@@ -89,7 +89,7 @@ impl QueueBudget {
         let is_tight = all.is_tight(self.bytes_max);
         MemoryGrant {
             slots: (slot_bytes / SLOT_BYTES).clamp(SLOTS_MIN, limits.slots_max),
-            record_bytes: record_bytes.min(limits.shelf_bytes),
+            record_bytes: record_bytes.min(limits.cache_bytes),
             is_tight,
             may_read: self.has_turn && !is_tight,
             may_park: others.page_bytes <= 2 * sixteenth,

@@ -45,7 +45,7 @@ pub struct QueueSet<C> {
     at: (Arc<str>, PartitionId),
     budget: QueueBudget,
     limits: &'static QueueLimits,
-    journal: LedgerWriter,
+    ledger: LedgerWriter,
     revision: Revision,
     wanted: BTreeMap<String, QueueSpec>,
     /// The stored states that no queue has taken up, or `None` until the ledger is read.
@@ -54,7 +54,7 @@ pub struct QueueSet<C> {
     numbers: BTreeMap<String, u32>,
     last_number: u32,
     /// The queues that have had an input, and when the others need to be driven.
-    stirred: BTreeSet<u32>,
+    needs_drive: BTreeSet<u32>,
     timers: TimerTable<u32>,
     /// What goes with the next write, and with the one under way.
     dropped: Vec<String>,
@@ -84,14 +84,14 @@ impl<C> QueueSet<C> {
             at: (topic, PartitionId { index: PartitionIndex(index), ..PartitionId::default() }),
             budget: QueueBudget::alone(usize::MAX),
             limits: &QueueLimits::USUAL,
-            journal: LedgerWriter::new(node),
+            ledger: LedgerWriter::new(node),
             revision: Revision::default(),
             wanted: BTreeMap::new(),
             stored: None,
             queues: BTreeMap::new(),
             numbers: BTreeMap::new(),
             last_number: 0,
-            stirred: BTreeSet::new(),
+            needs_drive: BTreeSet::new(),
             timers: TimerTable::default(),
             dropped: Vec::new(),
             unwritten: BTreeSet::new(),
@@ -180,10 +180,10 @@ impl<C> QueueSet<C> {
         for (name, number) in self.numbers.clone() {
             let queue = self.queues.get_mut(&number).expect("a number names a queue");
             match self.wanted.get(&name) {
-                Some(terms) if *terms == queue.terms => {}
-                Some(terms) if terms.origin == queue.terms.origin => {
-                    queue.terms = terms.clone();
-                    self.stirred.insert(number);
+                Some(spec) if *spec == queue.spec => {}
+                Some(spec) if spec.origin == queue.spec.origin => {
+                    queue.spec = spec.clone();
+                    self.needs_drive.insert(number);
                 }
                 _ => {
                     self.close(cx.now, number);
@@ -193,19 +193,19 @@ impl<C> QueueSet<C> {
         }
         // A state from a later revision waits until this node has heard of that.
         let is_ahead = |state: &QueueState| state.origin > self.revision.0;
-        for (name, terms) in &self.wanted {
+        for (name, spec) in &self.wanted {
             if !self.numbers.contains_key(name) && !stored.get(name).is_some_and(is_ahead) {
-                let state = stored.remove(name).filter(|state| state.origin == terms.origin.revision.0);
+                let state = stored.remove(name).filter(|state| state.origin == spec.origin.revision.0);
                 self.last_number = self.last_number % (u32::MAX >> QueueOpPurpose::BITS) + 1;
                 let queue = GroupQueue::new(
                     self.conditions(cx, 0),
                     (name.clone(), self.last_number),
-                    terms.clone(),
+                    spec.clone(),
                     state,
                 );
                 self.numbers.insert(name.clone(), self.last_number);
                 self.queues.insert(self.last_number, queue);
-                self.stirred.insert(self.last_number);
+                self.needs_drive.insert(self.last_number);
             }
         }
         self.dropped
@@ -227,16 +227,16 @@ impl<C> QueueSet<C> {
     /// core after that.
     pub fn let_go(&mut self, now: Instant) {
         self.queues.values_mut().for_each(|queue| queue.let_go(now, &mut self.outputs));
-        self.stirred.extend(self.queues.keys());
-        self.dismiss(|_| true);
-        self.journal.forget();
+        self.needs_drive.extend(self.queues.keys());
+        self.fail_waiters(|_| true);
+        self.ledger.forget();
         self.takers_locating = None;
         self.outputs.extend(
             self.takers.drain(..).map(|(caller, _)| Output::Respond(caller, QueueReply::Again.encode())),
         );
     }
 
-    fn dismiss(&mut self, goes: impl Fn(&LedgerWaiter<C>) -> bool) {
+    fn fail_waiters(&mut self, goes: impl Fn(&LedgerWaiter<C>) -> bool) {
         let writing = self.waiters_writing;
         for (at, waiter) in std::mem::take(&mut self.waiters).into_iter().enumerate() {
             if !goes(&waiter) {
@@ -267,11 +267,11 @@ impl<C> QueueSet<C> {
                 if matches!(verb, QueueRequest::Settle(_)) { QueueReply::NotHeld } else { QueueReply::Again };
             return self.outputs.push_back(Output::Respond(caller, reply.encode()));
         };
-        let lease = self.journal.lease_left(cx.now);
+        let lease = self.ledger.lease_left(cx.now);
         let from = if let QueueRequest::TakeFrom(_, from) = verb { from } else { 0 };
         // A worker that gets records has the queue driven then.
         let is_served = matches!(verb, QueueRequest::Take(want) | QueueRequest::TakeFrom(want, _) if want.records > 0 && queue.can_deliver());
-        self.stirred.extend((!is_served).then_some(number));
+        self.needs_drive.extend((!is_served).then_some(number));
         let then = match verb {
             QueueRequest::Take(want) | QueueRequest::TakeFrom(want, _) => {
                 let take = TakeRequest { queue: number, worker, want, from };
@@ -285,7 +285,7 @@ impl<C> QueueSet<C> {
                     return self.takers.push_back((caller, take));
                 }
                 // The worker's other partitions must not wait for this one.
-                if self.journal.problem.is_some() {
+                if self.ledger.problem.is_some() {
                     Err(QueueReply::Again)
                 } else {
                     Ok(AfterLedgerWrite::Take(take))
@@ -295,8 +295,8 @@ impl<C> QueueSet<C> {
                 return queue.watch(cx, worker, wait_ms, caller, &mut self.outputs);
             }
             QueueRequest::Describe => return queue.describe(caller),
-            QueueRequest::Settle(verdicts) => {
-                queue.settle(cx, worker, &verdicts).map(|()| AfterLedgerWrite::Reply(QueueReply::Done))
+            QueueRequest::Settle(acks) => {
+                queue.settle(cx, worker, &acks).map(|()| AfterLedgerWrite::Reply(QueueReply::Done))
             }
             QueueRequest::Revive(offsets) => {
                 queue.revive(cx, &offsets).map(|count| AfterLedgerWrite::Reply(QueueReply::Revived(count)))
@@ -304,7 +304,9 @@ impl<C> QueueSet<C> {
             QueueRequest::Leave => {
                 queue.leave(cx, worker, &mut self.outputs);
                 let is_own = |take: &TakeRequest| (take.queue, take.worker) == (number, worker);
-                self.dismiss(|waiter| matches!(&waiter.then, AfterLedgerWrite::Take(take) if is_own(take)));
+                self.fail_waiters(
+                    |waiter| matches!(&waiter.then, AfterLedgerWrite::Take(take) if is_own(take)),
+                );
                 self.takers.iter_mut().filter(|(_, take)| is_own(take)).for_each(|(_, take)| take.queue = 0);
                 Err(QueueReply::Done)
             }
@@ -318,14 +320,14 @@ impl<C> QueueSet<C> {
     /// Handles the answer to an [`Output::Run`].
     pub fn on_answer(&mut self, cx: QueueSetContext, ticket: u32, answer: Answer) {
         let Some((task, number)) = QueueOpPurpose::of(ticket) else { return };
-        if task == QueueOpPurpose::Journal {
-            let event = self.journal.on_answer(cx.now, answer);
+        if task == QueueOpPurpose::Ledger {
+            let event = self.ledger.on_answer(cx.now, answer);
             event.into_iter().for_each(|event| self.on_event(cx, event));
         } else if task == QueueOpPurpose::LogStart {
             self.on_log_start(cx, &answer);
         } else if let (cx, Some(queue)) = (self.conditions(cx, number), self.queues.get_mut(&number)) {
-            queue.on_answer(cx, task, answer, self.journal.problem.as_ref(), &mut self.outputs);
-            self.stirred.insert(number);
+            queue.on_answer(cx, task, answer, self.ledger.problem.as_ref(), &mut self.outputs);
+            self.needs_drive.insert(number);
         }
     }
 
@@ -336,7 +338,7 @@ impl<C> QueueSet<C> {
             let reply = match (self.queues.get_mut(&take.queue), answer) {
                 (Some(queue), Answer::Located(Ok(Some(start)))) => {
                     queue.on_log_start(start.offset.0);
-                    self.stirred.insert(take.queue);
+                    self.needs_drive.insert(take.queue);
                     queue.take(cx, take.worker, take.want, take.from)
                 }
                 _ => QueueReply::Again.encode(),
@@ -350,7 +352,7 @@ impl<C> QueueSet<C> {
         let cx = self.conditions(cx, ticket >> QueueOpPurpose::BITS);
         if let Some(queue) = self.queues.get_mut(&(ticket >> QueueOpPurpose::BITS)) {
             queue.on_producer(cx, id);
-            self.stirred.insert(ticket >> QueueOpPurpose::BITS);
+            self.needs_drive.insert(ticket >> QueueOpPurpose::BITS);
         }
     }
 
@@ -366,7 +368,7 @@ impl<C> QueueSet<C> {
                 for number in std::mem::take(&mut self.writing) {
                     let cx = self.conditions(cx, number);
                     self.queues.get_mut(&number).into_iter().for_each(|queue| queue.on_stored(cx, first));
-                    self.stirred.insert(number);
+                    self.needs_drive.insert(number);
                 }
                 for LedgerWaiter { caller, then, .. } in
                     self.waiters.drain(..std::mem::take(&mut self.waiters_writing))
@@ -394,7 +396,7 @@ impl<C> QueueSet<C> {
                 Vec::from_iter(self.queues.keys().copied())
                     .into_iter()
                     .for_each(|number| self.close(cx.now, number));
-                self.dismiss(|_| true);
+                self.fail_waiters(|_| true);
                 (self.stored, self.dropped, self.unwritten, self.writing) = Default::default();
                 (self.renews, self.trim_before) = (false, None);
             }
@@ -403,11 +405,11 @@ impl<C> QueueSet<C> {
 
     /// Begins what is due, and returns when more will be.
     pub fn drive(&mut self, cx: QueueSetContext) -> Option<Instant> {
-        self.journal.poll_loaded(cx.now).into_iter().for_each(|event| self.on_event(cx, event));
+        self.ledger.poll_loaded(cx.now).into_iter().for_each(|event| self.on_event(cx, event));
         if self.waiters.front().is_some_and(|waiter| waiter.until <= cx.now) {
-            self.dismiss(|waiter| waiter.until <= cx.now);
+            self.fail_waiters(|waiter| waiter.until <= cx.now);
         }
-        self.stirred.extend(std::iter::from_fn(|| self.timers.pop_due(cx.now)));
+        self.needs_drive.extend(std::iter::from_fn(|| self.timers.pop_due(cx.now)));
         if self.takers_locating.is_none() && !self.takers.is_empty() {
             self.takers_locating = Some(self.takers.len());
             let op = Op::Locate { current_epoch: None, at: Locate::Earliest };
@@ -419,8 +421,8 @@ impl<C> QueueSet<C> {
         }
         let may_read = self.starved.front().is_some_and(|first| self.conditions(cx, *first).grant.may_read);
         let served = may_read.then(|| self.starved.pop_front()).flatten();
-        self.stirred.extend(served);
-        while let Some(number) = self.stirred.pop_first() {
+        self.needs_drive.extend(served);
+        while let Some(number) = self.needs_drive.pop_first() {
             let has_turn = served.map_or(self.starved.is_empty(), |served| served == number);
             let mut cx = self.conditions(cx, number);
             cx.grant.may_read &= has_turn;
@@ -436,22 +438,22 @@ impl<C> QueueSet<C> {
             }
         }
         let cx = self.conditions(cx, 0);
-        let has_news = !(self.unwritten.is_empty() && self.dropped.is_empty() && self.waiters.is_empty());
-        if self.journal.is_idle() && (has_news || self.renews) {
+        let has_changes = !(self.unwritten.is_empty() && self.dropped.is_empty() && self.waiters.is_empty());
+        if self.ledger.is_idle() && (has_changes || self.renews) {
             self.write(cx);
         }
         self.outputs.extend(
-            self.journal
+            self.ledger
                 .poll_op(cx)
-                .map(|op| Output::Run(QueueOpPurpose::Journal.ticket(0), QueueOpTarget::Ledger, op)),
+                .map(|op| Output::Run(QueueOpPurpose::Ledger.ticket(0), QueueOpTarget::Ledger, op)),
         );
         let deadline = self.waiters.front().map(|waiter| waiter.until);
-        [self.timers.next(), self.journal.due(), deadline].into_iter().flatten().min()
+        [self.timers.next(), self.ledger.due(), deadline].into_iter().flatten().min()
     }
 
     /// Decides whether the next write is a snapshot, after which the ledger is trimmed.
     fn plan_snapshot(&mut self, cx: QueueContext) -> bool {
-        let is_long = self.journal.wants_snapshot(cx);
+        let is_long = self.ledger.wants_snapshot(cx);
         if !(is_long || self.run_bytes_max > 0) || !self.stored.as_ref().is_some_and(BTreeMap::is_empty) {
             return false;
         }
@@ -465,7 +467,7 @@ impl<C> QueueSet<C> {
         self.trim_before = Some(runs().map(|run| run.oldest.offset).min().unwrap_or(u64::MAX));
         self.run_bytes_max = run_bytes;
         let kept_bytes = run_bytes.saturating_mul(3).saturating_add(8 * self.limits.ledger_bytes as u64);
-        let stale_bytes = self.journal.total_bytes().saturating_sub(kept_bytes);
+        let stale_bytes = self.ledger.total_bytes().saturating_sub(kept_bytes);
         self.queues.values_mut().for_each(|queue| queue.schedule.stale_bytes = stale_bytes);
         self.unwritten.extend(self.queues.keys());
         true
@@ -483,6 +485,6 @@ impl<C> QueueSet<C> {
             self.writing.push(number);
         }
         (self.waiters_writing, self.renews) = (self.waiters.len(), false);
-        self.journal.write(cx, &LedgerWrite { is_snapshot, groups }, pages);
+        self.ledger.write(cx, &LedgerWrite { is_snapshot, groups }, pages);
     }
 }

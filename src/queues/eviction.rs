@@ -11,13 +11,13 @@ use crate::window::DeliveryWindow;
 /// Drops the batches in front whose records are all read and have no slots.
 pub(crate) fn prune(window: &mut DeliveryWindow) {
     loop {
-        let Some(first) = window.shelf.batches().next() else { return };
+        let Some(first) = window.cache.batches().next() else { return };
         if first.offsets().end > window.state.next
             || window.state.slots().range(first.offsets()).next().is_some()
         {
             return;
         }
-        window.shelf.remove(&Arc::clone(first));
+        window.cache.remove(&Arc::clone(first));
     }
 }
 
@@ -56,10 +56,10 @@ impl EvictionBudget {
             batch.offsets().end <= window.state.next
                 && sets.iter().all(|set| set.range(batch.offsets()).next().is_none())
         };
-        let mut leaving = Vec::from_iter(window.shelf.batches().filter(is_idle).cloned());
-        while window.shelf.bytes() > bytes_max && window.shelf.batches().next().is_some() {
-            let mut excess = if leaving.is_empty() { window.shelf.bytes() - bytes_max } else { 0 };
-            for batch in window.shelf.batches().rev() {
+        let mut leaving = Vec::from_iter(window.cache.batches().filter(is_idle).cloned());
+        while window.cache.bytes() > bytes_max && window.cache.batches().next().is_some() {
+            let mut excess = if leaving.is_empty() { window.cache.bytes() - bytes_max } else { 0 };
+            for batch in window.cache.batches().rev() {
                 if excess == 0 {
                     break;
                 }
@@ -68,14 +68,14 @@ impl EvictionBudget {
             }
             leaving.sort_unstable_by_key(|batch| batch.offsets().start);
             // Records that are delivered soon are better kept as the batches in front.
-            let are_last = leaving.len() == window.shelf.batches().count();
+            let are_last = leaving.len() == window.cache.batches().count();
             leaving.drain(..).for_each(|batch| self.evict(window, &batch, are_last));
         }
-        window.shelf.shrink_copies(bytes_max, &self.kept);
+        window.cache.shrink_copies(bytes_max, &self.kept);
     }
 
     pub fn evict(&mut self, window: &mut DeliveryWindow, batch: &UnpackedBatch, copies_all: bool) {
-        window.shelf.remove(batch);
+        window.cache.remove(batch);
         for (&offset, slot) in window.state.slots().range(batch.offsets()) {
             let Some(at) = batch.position(offset) else { continue };
             let (size, is_held) = (batch.encoded(at).len(), window.is_held(offset));
@@ -91,7 +91,7 @@ impl EvictionBudget {
             let cost = size + COPY_OVERHEAD_BYTES;
             if (cost <= *left && !window.is_parking(offset)) || self.kept.contains(&Some(offset)) {
                 *left = left.saturating_sub(cost);
-                window.shelf.copy_from(batch, at);
+                window.cache.copy_from(batch, at);
             }
         }
     }

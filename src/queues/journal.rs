@@ -29,7 +29,7 @@ enum LedgerEntry<'a> {
     /// The stray marker of a transaction reads as one too, for the writer as for all readers.
     Claim,
     /// A part of a [`LedgerWrite`], which counts only with all of its parts.
-    Piece { reign: u64, number: u64, node: NodeId, is_first: bool, is_last: bool, bytes: &'a [u8] },
+    Piece { writer_epoch: u64, number: u64, node: NodeId, is_first: bool, is_last: bool, bytes: &'a [u8] },
     /// A page of a run. Only a read of its own offset looks at it.
     Page(&'a [u8]),
 }
@@ -95,14 +95,14 @@ struct LedgerReplay {
 
 impl LedgerReplay {
     fn apply(&mut self, offset: u64, entry: LedgerEntry<'_>) -> Option<()> {
-        let LedgerEntry::Piece { reign, number, node, is_first, is_last, bytes } = entry else {
+        let LedgerEntry::Piece { writer_epoch, number, node, is_first, is_last, bytes } = entry else {
             (self.last, self.pieces) = ((offset, 0), None);
             return Some(());
         };
-        if (reign, number) <= self.last {
+        if (writer_epoch, number) <= self.last {
             return Some(());
         }
-        (self.last, self.writer) = ((reign, number), Some(node));
+        (self.last, self.writer) = ((writer_epoch, number), Some(node));
         if is_first {
             self.pieces = Some(Vec::new());
         }
@@ -148,8 +148,8 @@ pub(crate) struct LedgerWriter {
     node: NodeId,
     step: LedgerStep,
     is_busy: bool,
-    rests_until: Instant,
-    reign: u64,
+    backoff_until: Instant,
+    writer_epoch: u64,
     number: u64,
     /// The offset behind the last entry that this writer knows of.
     expected: u64,
@@ -176,8 +176,8 @@ impl LedgerWriter {
             node,
             step: LedgerStep::Claim,
             is_busy: false,
-            rests_until: Instant::ZERO,
-            reign: 0,
+            backoff_until: Instant::ZERO,
+            writer_epoch: 0,
             number: 0,
             expected: 0,
             pieces: VecDeque::new(),
@@ -223,9 +223,9 @@ impl LedgerWriter {
         let count = bytes.len().div_ceil(cx.limits.piece_bytes);
         for (at, bytes) in bytes.chunks(cx.limits.piece_bytes).enumerate() {
             self.number += 1;
-            let (reign, number, node) = (self.reign, self.number, self.node);
+            let (writer_epoch, number, node) = (self.writer_epoch, self.number, self.node);
             let entry = LedgerEntry::Piece {
-                reign,
+                writer_epoch,
                 number,
                 node,
                 is_first: at == 0,
@@ -252,7 +252,7 @@ impl LedgerWriter {
 
     /// Returns when [`Self::poll_op`] or [`Self::poll_loaded`] has something that it lacks now.
     pub fn due(&self) -> Option<Instant> {
-        (!self.is_busy && !self.is_idle()).then_some(self.rests_until)
+        (!self.is_busy && !self.is_idle()).then_some(self.backoff_until)
     }
 
     pub fn poll_op(&mut self, cx: QueueContext) -> Option<Op> {
@@ -261,11 +261,11 @@ impl LedgerWriter {
         let op = match &self.step {
             // A node that is cut off must not depose its successor.
             LedgerStep::Claim if !cx.may_lead => {
-                self.rests_until = cx.now + BACKOFF;
+                self.backoff_until = cx.now + BACKOFF;
                 return None;
             }
             LedgerStep::Claim => append(batch_of(cx, &LedgerEntry::Claim)),
-            LedgerStep::Seek(back) => reader::read(self.reign - back, cx.limits.read_bytes, false),
+            LedgerStep::Seek(back) => reader::read(self.writer_epoch - back, cx.limits.read_bytes, false),
             LedgerStep::Load(_) | LedgerStep::Check(_) => {
                 reader::read(self.expected, cx.limits.read_bytes, false)
             }
@@ -281,7 +281,7 @@ impl LedgerWriter {
 
     pub fn poll_loaded(&mut self, now: Instant) -> Option<LedgerEvent> {
         let LedgerStep::Wait(replay) = &mut self.step else { return None };
-        let states = (self.rests_until <= now).then(|| std::mem::take(&mut replay.states))?;
+        let states = (self.backoff_until <= now).then(|| std::mem::take(&mut replay.states))?;
         self.step = LedgerStep::Idle;
         Some(LedgerEvent::Loaded(states))
     }
@@ -289,14 +289,14 @@ impl LedgerWriter {
     pub fn on_answer(&mut self, now: Instant, answer: Answer) -> Option<LedgerEvent> {
         let result = match (answer, &self.step) {
             (Answer::Appended(Ok(at)), LedgerStep::Claim) => {
-                (self.reign, self.number, self.expected) = (at.base_offset.0, 0, at.log_start.0);
+                (self.writer_epoch, self.number, self.expected) = (at.base_offset.0, 0, at.log_start.0);
                 self.sent = now;
                 Ok(self.seek(now, 1))
             }
             (Answer::Read(Ok(read)), &LedgerStep::Seek(back)) => self.on_sought(now, back, &read),
             // Only an unclean election takes a log back.
             (Answer::Appended(Ok(at)), LedgerStep::Append) if at.base_offset.0 < self.expected => {
-                Ok(self.abdicate(now))
+                Ok(self.step_down(now))
             }
             (Answer::Appended(Ok(at)), LedgerStep::Append) => {
                 self.step = LedgerStep::Check(at.base_offset.0);
@@ -304,7 +304,7 @@ impl LedgerWriter {
             }
             (Answer::Read(Ok(read)), LedgerStep::Load(_) | LedgerStep::Check(_)) => self.on_read(now, &read),
             (Answer::Read(Err(read)), _) if read.error == PartitionError::OffsetOutOfRange => {
-                Ok(self.abdicate(now))
+                Ok(self.step_down(now))
             }
             (Answer::Read(Err(read)), _) => Err(read.error.to_string()),
             (Answer::Appended(Err(error)), _) => Err(error.to_string()),
@@ -313,13 +313,13 @@ impl LedgerWriter {
         };
         (self.is_busy, self.problem) = (false, None);
         result.unwrap_or_else(|why| {
-            (self.rests_until, self.problem) = (now + BACKOFF, Some(format!("its ledger fails: {why}")));
+            (self.backoff_until, self.problem) = (now + BACKOFF, Some(format!("its ledger fails: {why}")));
             None
         })
     }
 
     fn seek(&mut self, now: Instant, back: u64) -> Option<LedgerEvent> {
-        let is_within = back <= self.reign.saturating_sub(self.expected);
+        let is_within = back <= self.writer_epoch.saturating_sub(self.expected);
         self.step = if is_within { LedgerStep::Seek(back) } else { LedgerStep::Load(Box::default()) };
         self.on_progress(now)
     }
@@ -330,8 +330,9 @@ impl LedgerWriter {
             return Err("it has no records to read yet".into());
         }
         let trailer_of = |batch: &Bytes| {
-            let header =
-                batch::parse_header(batch).ok().filter(|header| header.base() < Some(Offset(self.reign)))?;
+            let header = batch::parse_header(batch)
+                .ok()
+                .filter(|header| header.base() < Some(Offset(self.writer_epoch)))?;
             let (entry, rest) = postcard::take_from_bytes(value_of(&header, batch)?).ok()?;
             matches!(entry, LedgerEntry::Piece { .. })
                 .then(|| postcard::from_bytes::<PieceTrailer>(rest).unwrap_or_default())
@@ -339,7 +340,7 @@ impl LedgerWriter {
         let Some(trailer) = read.records.iter().rev().find_map(trailer_of) else {
             return Ok(self.seek(now, 2 * back));
         };
-        if trailer.snapshot_at < self.reign {
+        if trailer.snapshot_at < self.writer_epoch {
             (self.trailer, self.expected) = (trailer, self.expected.max(trailer.snapshot_at));
         }
         self.step = LedgerStep::Load(Box::default());
@@ -347,7 +348,7 @@ impl LedgerWriter {
     }
 
     fn on_read(&mut self, now: Instant, read: &ReadOut) -> Result<Option<LedgerEvent>, String> {
-        let end = if let LedgerStep::Check(own) = self.step { own } else { self.reign };
+        let end = if let LedgerStep::Check(own) = self.step { own } else { self.writer_epoch };
         let before = self.expected;
         for bytes in &read.records {
             let header = batch::parse_header(bytes).map_err(|error| error.to_string())?;
@@ -362,7 +363,7 @@ impl LedgerWriter {
                     (LedgerStep::Load(replay), entry) => {
                         replay.apply(offset, entry).ok_or_else(unreadable)?
                     }
-                    (_, LedgerEntry::Claim) => return Ok(self.abdicate(now)),
+                    (_, LedgerEntry::Claim) => return Ok(self.step_down(now)),
                     _ => {}
                 }
             }
@@ -372,7 +373,7 @@ impl LedgerWriter {
             // A new leader may not know yet how much is committed. If it knows better, it has lost this writer's entry.
             let is_lost = !read.records.is_empty() || read.high_watermark.0 > end;
             return if is_lost {
-                Ok(self.abdicate(now))
+                Ok(self.step_down(now))
             } else {
                 Err("it has no records to read yet".into())
             };
@@ -383,10 +384,11 @@ impl LedgerWriter {
     /// Goes on if the log is known up to the writer's own entry.
     fn on_progress(&mut self, now: Instant) -> Option<LedgerEvent> {
         match &mut self.step {
-            LedgerStep::Load(replay) if self.expected >= self.reign => {
+            LedgerStep::Load(replay) if self.expected >= self.writer_epoch => {
                 let is_other = replay.writer.is_some_and(|writer| writer != self.node);
-                self.rests_until = if is_other { self.sent + LEASE } else { now };
-                (self.step, self.expected) = (LedgerStep::Wait(std::mem::take(replay)), self.reign + 1);
+                self.backoff_until = if is_other { self.sent + LEASE } else { now };
+                (self.step, self.expected) =
+                    (LedgerStep::Wait(std::mem::take(replay)), self.writer_epoch + 1);
                 None
             }
             &mut LedgerStep::Check(own) if self.expected >= own => {
@@ -406,9 +408,9 @@ impl LedgerWriter {
         }
     }
 
-    fn abdicate(&mut self, now: Instant) -> Option<LedgerEvent> {
+    fn step_down(&mut self, now: Instant) -> Option<LedgerEvent> {
         // The other writer may be the rightful one, and this node may hear of that meanwhile.
-        *self = Self { rests_until: now + 4 * BACKOFF, ..Self::new(self.node) };
+        *self = Self { backoff_until: now + 4 * BACKOFF, ..Self::new(self.node) };
         Some(LedgerEvent::Superseded)
     }
 }

@@ -54,7 +54,7 @@ pub(crate) struct DeadLetterWriter {
     is_bare: bool,
     /// The most letters in a batch, since the topic has refused a larger one.
     count_max: Option<usize>,
-    pub rests_until: Instant,
+    pub backoff_until: Instant,
     pub problem: Option<String>,
 }
 
@@ -101,13 +101,13 @@ impl DeadLetterWriter {
         &mut self,
         cx: QueueContext,
         (window, reader): (&mut DeliveryWindow, &mut QueueReader),
-        terms: &QueueSpec,
+        spec: &QueueSpec,
         sender: DeadLetterOrigin<'_>,
     ) -> Option<DeadLetterNeed> {
-        if window.dying.is_empty() || self.step != DeadLetterStep::Idle || cx.now < self.rests_until {
+        if window.dying.is_empty() || self.step != DeadLetterStep::Idle || cx.now < self.backoff_until {
             return None;
         }
-        let to = match &terms.letters_to {
+        let to = match &spec.letters_to {
             Some(Ok(to)) => *to,
             Some(Err(why)) => {
                 self.problem = Some(format!("its dead letters wait: {why}"));
@@ -139,10 +139,10 @@ impl DeadLetterWriter {
         };
         for (count, offset) in offsets.clone().into_iter().enumerate() {
             let is_lost = reader.gone.contains(&offset) || !window.dying.contains(&offset);
-            if !terms.settings.copies_record || self.is_bare || is_lost || self.copies.contains_key(&offset) {
+            if !spec.settings.copies_record || self.is_bare || is_lost || self.copies.contains_key(&offset) {
                 continue;
             }
-            let found = window.shelf.find(offset);
+            let found = window.cache.find(offset);
             let size = found.as_ref().map_or(0, |(batch, at)| batch.encoded(*at).len());
             bytes += size;
             if !is_chosen
@@ -183,7 +183,7 @@ impl DeadLetterWriter {
         offset: u64,
     ) {
         let slot = window.state.slots().get(&offset).copied().unwrap_or_default();
-        let message = match slot.death {
+        let message = match slot.dead_letter_cause {
             Some(DeadLetterCause::Rejected) => "Offset rejected by client.",
             _ => "Offset delivery count exceeded the threshold.",
         };
@@ -219,10 +219,10 @@ impl DeadLetterWriter {
         &mut self,
         cx: QueueContext,
         window: &mut DeliveryWindow,
-        terms: &QueueSpec,
+        spec: &QueueSpec,
         id: Result<u64, String>,
     ) {
-        match (id, &terms.letters_to) {
+        match (id, &spec.letters_to) {
             (Ok(id), Some(Ok(to))) => {
                 (window.state.outbox.producer, window.state.outbox.sequence) = (Some((id, *to)), 0);
                 self.store(window);
@@ -263,7 +263,7 @@ impl DeadLetterWriter {
 
     fn fail(&mut self, cx: QueueContext, why: Option<String>) {
         self.drop_copies();
-        (self.step, self.rests_until) = (DeadLetterStep::Idle, cx.now + 4 * BACKOFF);
+        (self.step, self.backoff_until) = (DeadLetterStep::Idle, cx.now + 4 * BACKOFF);
         self.problem = why.map(|why| format!("its dead letters wait: {why}"));
     }
 }

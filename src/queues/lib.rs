@@ -139,7 +139,7 @@ pub enum Output<C> {
 /// What an operation is for. A queue has at most one of each under way, so this and its number make a ticket.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum QueueOpPurpose {
-    Journal,
+    Ledger,
     Trim,
     Locate,
     Tail,
@@ -153,7 +153,7 @@ enum QueueOpPurpose {
 
 impl QueueOpPurpose {
     const ALL: [Self; 10] = [
-        Self::Journal,
+        Self::Ledger,
         Self::Trim,
         Self::Locate,
         Self::Tail,

@@ -6,7 +6,7 @@ pub struct QueueLimits {
     /// The most records with slots, and the most deferred ranges. Reading pauses at either.
     pub(crate) slots_max: usize,
     pub(crate) read_bytes: usize,
-    pub(crate) shelf_bytes: usize,
+    pub(crate) cache_bytes: usize,
     /// A record that is due within this time stays in memory, or returns there.
     pub(crate) near_ms: i64,
     pub(crate) page_bytes: usize,
@@ -31,7 +31,7 @@ impl QueueLimits {
     pub const USUAL: Self = Self {
         slots_max: 1 << 16,
         read_bytes: 256 << 10,
-        shelf_bytes: 8 << 20,
+        cache_bytes: 8 << 20,
         near_ms: 250,
         page_bytes: 16 << 10,
         step_bytes: 256 << 10,
@@ -47,7 +47,7 @@ impl QueueLimits {
     pub const SMALL: Self = Self {
         slots_max: 64,
         read_bytes: 512,
-        shelf_bytes: 4 << 10,
+        cache_bytes: 4 << 10,
         near_ms: 40,
         page_bytes: 192,
         step_bytes: 384,

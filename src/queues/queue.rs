@@ -30,7 +30,7 @@ const SWEEP_MIN: Duration = Duration::from_millis(20);
 const CLOCK_MAX: Duration = Duration::from_secs(1);
 const WATCH_MAX: Duration = Duration::from_secs(60);
 /// Workers have so long to take records that were read, before those may have to make room for other queues.
-const SHELF_MIN: Duration = Duration::from_millis(250);
+const CACHED_MIN: Duration = Duration::from_millis(250);
 /// The least time between two warnings, or two requests to enable paging.
 const NOTICE_MIN: Duration = Duration::from_secs(5);
 /// For so long, the status names expired records as a problem.
@@ -52,7 +52,7 @@ enum QueueStage {
 pub(crate) struct GroupQueue<C> {
     pub name: String,
     number: u32,
-    pub terms: QueueSpec,
+    pub spec: QueueSpec,
     stage: QueueStage,
     window: DeliveryWindow,
     reader: QueueReader,
@@ -74,7 +74,7 @@ pub(crate) struct GroupQueue<C> {
     pub is_starved: bool,
     /// When it may warn again, and ask again to enable paging.
     warns_from: Instant,
-    asks_from: Instant,
+    paging_request_at: Instant,
     /// What has expired lately, and until when that is shown.
     recent_expiry: (ExpiredRecords, Instant),
     /// What the queue set has counted for it.
@@ -85,10 +85,10 @@ impl<C> GroupQueue<C> {
     pub fn new(
         cx: QueueContext,
         (name, number): (String, u32),
-        terms: QueueSpec,
+        spec: QueueSpec,
         stored: Option<QueueState>,
     ) -> Self {
-        let stage = match (&stored, terms.origin.offset, terms.settings.reset) {
+        let stage = match (&stored, spec.origin.offset, spec.settings.reset) {
             (Some(_), ..) => QueueStage::Open,
             (None, Some(_), _) => QueueStage::Unwritten,
             (None, None, Reset::Earliest) => QueueStage::Unplaced(Locate::Earliest),
@@ -98,11 +98,11 @@ impl<C> GroupQueue<C> {
             }
         };
         let state = stored
-            .unwrap_or_else(|| QueueState::new(terms.origin.revision.0, terms.origin.offset.unwrap_or(0)));
+            .unwrap_or_else(|| QueueState::new(spec.origin.revision.0, spec.origin.offset.unwrap_or(0)));
         Self {
             name,
             number,
-            terms,
+            spec,
             stage,
             window: DeliveryWindow::new(cx, state),
             reader: QueueReader::default(),
@@ -118,7 +118,7 @@ impl<C> GroupQueue<C> {
             has_yielded: false,
             is_starved: false,
             warns_from: Instant::ZERO,
-            asks_from: Instant::ZERO,
+            paging_request_at: Instant::ZERO,
             recent_expiry: Default::default(),
             counted: QueueUsage::default(),
         }
@@ -128,7 +128,7 @@ impl<C> GroupQueue<C> {
         QueueUsage {
             queues: 1,
             slot_bytes: self.window.bytes(),
-            record_bytes: self.window.shelf.bytes()
+            record_bytes: self.window.cache.bytes()
                 + self.reader.bytes(limits)
                 + self.schedule.read_bytes(limits),
             page_bytes: self.schedule.page_bytes(limits) + self.letters.bytes(),
@@ -182,7 +182,7 @@ impl<C> GroupQueue<C> {
     }
 
     pub fn can_deliver(&self) -> bool {
-        self.window.ready.first().is_some_and(|offset| self.window.shelf.has(*offset))
+        self.window.ready.first().is_some_and(|offset| self.window.cache.has(*offset))
     }
 
     pub fn on_log_start(&mut self, start: u64) {
@@ -196,7 +196,7 @@ impl<C> GroupQueue<C> {
     /// The worker cannot use records below `from` in this response.
     pub fn take(&mut self, cx: QueueContext, worker: u64, want: TakeLimits, from: u64) -> Bytes {
         self.has_yielded &= want.records == 0;
-        let Self { window, reader, terms: QueueSpec { settings, .. }, .. } = self;
+        let Self { window, reader, spec: QueueSpec { settings, .. }, .. } = self;
         let supply = window.ready.len() + reader.log.end.saturating_sub(window.state.next) as usize;
         let count = self.workers.allow(cx.now, window, settings, worker, supply).min(want.records as usize);
         let (mut acquired, mut records, mut is_alone) = (Vec::<AcquiredRange>::new(), Vec::new(), false);
@@ -205,10 +205,10 @@ impl<C> GroupQueue<C> {
         while taken < count && !is_alone {
             let Some(&offset) = window.ready.first() else { break };
             let known = batch.as_ref().and_then(|batch| Some((batch, batch.position(offset)?)));
-            let other = known.is_none().then(|| window.shelf.find(offset)).flatten();
+            let other = known.is_none().then(|| window.cache.find(offset)).flatten();
             let Some((found, at)) = known.or(other.as_ref().map(|(batch, at)| (batch, *at))) else {
                 // An unreadable copy must not keep the record from being read again.
-                window.shelf.remove_copy(offset);
+                window.cache.remove_copy(offset);
                 if window.pass_unread() {
                     continue;
                 }
@@ -256,10 +256,10 @@ impl<C> GroupQueue<C> {
         self.sweep_by(until);
     }
 
-    pub fn settle(&mut self, cx: QueueContext, worker: u64, verdicts: &[AckRange]) -> Result<(), QueueReply> {
-        self.window.settle(cx, &self.terms, worker, verdicts)?;
+    pub fn settle(&mut self, cx: QueueContext, worker: u64, acks: &[AckRange]) -> Result<(), QueueReply> {
+        self.window.settle(cx, &self.spec, worker, acks)?;
         self.workers.on_settled(cx.now, worker);
-        self.sweep_by(cx.now + self.terms.settings.lock.min(CLOCK_MAX));
+        self.sweep_by(cx.now + self.spec.settings.lock.min(CLOCK_MAX));
         Ok(())
     }
 
@@ -268,7 +268,7 @@ impl<C> GroupQueue<C> {
             self.workers.leave(worker).map(|caller| Output::Respond(caller, QueueReply::Again.encode())),
         );
         if self.window.held_by(worker) > 0 {
-            self.window.expire(cx, &self.terms, Some(worker));
+            self.window.expire(cx, &self.spec, Some(worker));
         }
     }
 
@@ -278,7 +278,8 @@ impl<C> GroupQueue<C> {
 
     pub fn revive(&mut self, cx: QueueContext, offsets: &[u64]) -> Result<u32, QueueReply> {
         let state = &self.window.state;
-        let is_dying = |offset| state.slots().get(offset).is_some_and(|slot| slot.death.is_some());
+        let is_dying =
+            |offset| state.slots().get(offset).is_some_and(|slot| slot.dead_letter_cause.is_some());
         if state.slots().len() >= cx.grant.slots
             || state.slots().len() + offsets.len() > cx.limits.slots_max
             || offsets.iter().any(is_dying)
@@ -291,7 +292,7 @@ impl<C> GroupQueue<C> {
     }
 
     pub fn on_producer(&mut self, cx: QueueContext, id: Result<u64, String>) {
-        self.letters.on_producer(cx, &mut self.window, &self.terms, id);
+        self.letters.on_producer(cx, &mut self.window, &self.spec, id);
     }
 
     pub fn on_answer(
@@ -312,7 +313,7 @@ impl<C> GroupQueue<C> {
                 self.schedule.on_read(cx, window, task, answer)
             }
             (QueueOpPurpose::Tail, answer, _) => reader.on_tail(cx, window, answer),
-            (QueueOpPurpose::Lookup, answer, _) => reader.on_lookup(cx, window, &self.terms, answer),
+            (QueueOpPurpose::Lookup, answer, _) => reader.on_lookup(cx, window, &self.spec, answer),
             (QueueOpPurpose::Letters, Answer::Appended(sent), _) => {
                 self.letters.on_sent(cx, (window, reader), sent.err())
             }
@@ -324,7 +325,7 @@ impl<C> GroupQueue<C> {
                 self.stage = QueueStage::Unplaced(Locate::Latest)
             }
             (QueueOpPurpose::Locate, _, QueueStage::Locating(at)) => {
-                (self.stage, reader.rests_until) = (QueueStage::Unplaced(at), cx.now + BACKOFF);
+                (self.stage, reader.backoff_until) = (QueueStage::Unplaced(at), cx.now + BACKOFF);
             }
             (QueueOpPurpose::Probe, Answer::Read(read), _) => {
                 let Some(before) = self.probe.take() else { return };
@@ -345,14 +346,15 @@ impl<C> GroupQueue<C> {
 
     fn oldest_ms(&self) -> Option<i64> {
         let start = self.window.state.start();
-        let shelved = self.window.shelf.find(start);
-        let exact = shelved.map(|(batch, at)| batch.header.timestamp_ms(batch.record(at).timestamp_delta_ms));
+        let cached = self.window.cache.find(start);
+        let exact = cached.map(|(batch, at)| batch.header.timestamp_ms(batch.record(at).timestamp_delta_ms));
         exact.or(self.oldest.filter(|(offset, _)| *offset == start).map(|(_, ms)| ms))
     }
 
     fn status(&self, cx: QueueContext, of_journal: Option<&String>) -> QueueStatus {
         let (window, state) = (&self.window, &self.window.state);
-        let tried = state.slots().iter().filter(|(_, slot)| slot.attempts > 0 && slot.death.is_none());
+        let tried =
+            state.slots().iter().filter(|(_, slot)| slot.attempts > 0 && slot.dead_letter_cause.is_none());
         let deferred: u64 = state.deferred().values().map(|range| range.count).sum();
         let unslotted = deferred + state.parked(false) + state.parked(true);
         let lag = state.slots().len() as u64 + unslotted + self.reader.log.end.saturating_sub(state.next);
@@ -408,21 +410,21 @@ impl<C> GroupQueue<C> {
         out: &mut QueueOutputs<C>,
     ) -> Option<Instant> {
         let stored = &mut self.window.state.leader_epoch;
-        *stored = self.terms.leader_epoch.max(*stored);
-        self.window.is_outranked = *stored > self.terms.leader_epoch;
+        *stored = self.spec.leader_epoch.max(*stored);
+        self.window.has_newer_leader = *stored > self.spec.leader_epoch;
         let rests = |until: Instant| (until > cx.now).then_some(until);
         if let QueueStage::Unplaced(locate) = self.stage
-            && cx.now >= self.reader.rests_until
+            && cx.now >= self.reader.backoff_until
         {
             self.stage = QueueStage::Locating(locate);
-            let op = reader::isolated(Op::Locate { current_epoch: None, at: locate }, &self.terms.settings);
+            let op = reader::isolated(Op::Locate { current_epoch: None, at: locate }, &self.spec.settings);
             out.push_back(self.run(QueueOpPurpose::Locate, op));
         }
         if !self.is_open() {
-            return rests(self.reader.rests_until);
+            return rests(self.reader.backoff_until);
         }
         if self.sweep_at.is_some_and(|at| at <= cx.now) {
-            let locks = self.window.expire(cx, &self.terms, None);
+            let locks = self.window.expire(cx, &self.spec, None);
             let end = |caller| out.push_back(Output::Respond(caller, QueueReply::Done.encode()));
             let workers = self.workers.sweep(cx.now, &self.window, false, end);
             self.sweep_at = locks.into_iter().chain(workers).min().map(|at| at.max(cx.now + SWEEP_MIN));
@@ -432,7 +434,7 @@ impl<C> GroupQueue<C> {
         self.recover_lost_run(out);
         self.window.wake(cx);
         let missing = self.write_letters(cx, at, out);
-        let unpacked = if is_wanted { self.reader.admit(cx, &mut self.window, &self.terms) } else { 0 };
+        let unpacked = if is_wanted { self.reader.admit(cx, &mut self.window, &self.spec) } else { 0 };
         self.has_read |= unpacked > 0;
         let parking_at = self.park(cx, out);
         let fit_at = self.fit(cx);
@@ -440,9 +442,9 @@ impl<C> GroupQueue<C> {
         let recall_ms = self.read_pages(cx, is_wanted, out);
         self.read_records(cx, (missing, is_wanted), out);
         // What was just admitted may be due first.
-        let resting_ms = self.window.wake(cx);
+        let next_due_ms = self.window.wake(cx);
         let due_ms =
-            [resting_ms, recall_ms, self.window.next_deferred().map(|(ms, _)| ms)].into_iter().flatten();
+            [next_due_ms, recall_ms, self.window.next_deferred().map(|(ms, _)| ms)].into_iter().flatten();
         let wait = |due_ms: i64| CLOCK_MAX.min(Duration::from_millis(due_ms.abs_diff(cx.wall_ms)));
         let due = due_ms
             .filter(|due_ms| is_wanted && *due_ms > cx.wall_ms)
@@ -450,18 +452,18 @@ impl<C> GroupQueue<C> {
             .map(|due_ms| cx.now + wait(due_ms));
         let mut woken = None;
         while self.can_deliver() && woken.is_none() {
-            match self.workers.wake(cx.now, &self.window, &self.terms.settings) {
+            match self.workers.wake(cx.now, &self.window, &self.spec.settings) {
                 Ok(caller) => out.push_back(Output::Respond(caller, QueueReply::Done.encode())),
                 Err(again) => woken = Some(again),
             }
         }
-        let resting =
-            [self.reader.rests_until, self.letters.rests_until, self.schedule.rests_until].map(rests);
-        let has_more = is_wanted && self.reader.can_admit(cx, &self.window, &self.terms);
+        let backoffs =
+            [self.reader.backoff_until, self.letters.backoff_until, self.schedule.backoff_until].map(rests);
+        let has_more = is_wanted && self.reader.can_admit(cx, &self.window, &self.spec);
         let retry_at = std::mem::take(&mut self.schedule.lacks_memory).then(|| cx.now + BACKOFF);
         // Nothing tells a queue that its grant has grown.
         let is_full = is_wanted && self.window.state.slots().len() >= cx.grant.slots;
-        let retry_at = retry_at.or(is_full.then(|| cx.now + SHELF_MIN));
+        let retry_at = retry_at.or(is_full.then(|| cx.now + CACHED_MIN));
         let warn_at = self.warn_of_expiry(cx, out);
         [
             self.sweep_at,
@@ -474,7 +476,7 @@ impl<C> GroupQueue<C> {
             warn_at,
         ]
         .into_iter()
-        .chain(resting)
+        .chain(backoffs)
         .flatten()
         .min()
     }
@@ -515,9 +517,9 @@ impl<C> GroupQueue<C> {
         (topic, partition): (&str, PartitionId),
         out: &mut QueueOutputs<C>,
     ) -> Option<u64> {
-        let Self { window, reader, terms, .. } = self;
+        let Self { window, reader, spec, .. } = self;
         let ticket = QueueOpPurpose::Letters.ticket(self.number);
-        match self.letters.poll(cx, (window, reader), terms, (&self.name, topic, partition))? {
+        match self.letters.poll(cx, (window, reader), spec, (&self.name, topic, partition))? {
             DeadLetterNeed::Producer => out.push_back(Output::NewProducer(ticket)),
             DeadLetterNeed::Send(to, op) => {
                 out.push_back(Output::Run(ticket, QueueOpTarget::Letters(to), op))
@@ -530,27 +532,27 @@ impl<C> GroupQueue<C> {
     /// Returns when to ask again for paging.
     fn park(&mut self, cx: QueueContext, out: &mut QueueOutputs<C>) -> Option<Instant> {
         DelaySchedule::wants_to_park(cx, &self.window, self.letters.problem.is_some()).then_some(())?;
-        match self.terms.paging {
-            Paging::Enabled => self.schedule.park(cx, &mut self.window, &self.terms),
-            Paging::Supported if cx.now >= self.asks_from => {
-                self.asks_from = cx.now + NOTICE_MIN;
+        match self.spec.paging {
+            Paging::Enabled => self.schedule.park(cx, &mut self.window, &self.spec),
+            Paging::Supported if cx.now >= self.paging_request_at => {
+                self.paging_request_at = cx.now + NOTICE_MIN;
                 out.push_back(Output::EnablePaging);
             }
             Paging::Supported | Paging::Unsupported => {}
         }
-        (self.terms.paging == Paging::Supported).then_some(self.asks_from)
+        (self.spec.paging == Paging::Supported).then_some(self.paging_request_at)
     }
 
     /// Keeps the cache within the grant, which shrinks when other queues grow. Returns when to look again.
     fn fit(&mut self, cx: QueueContext) -> Option<Instant> {
         let has_read = std::mem::take(&mut self.has_read);
-        if self.window.shelf.bytes() + self.reader.ahead_bytes() == 0 {
+        if self.window.cache.bytes() + self.reader.ahead_bytes() == 0 {
             return None;
         }
         if has_read || cx.now >= self.fit_at {
-            self.reader.fit(cx, &mut self.window, &self.terms.settings, None);
-            self.fit_at = cx.now + SHELF_MIN;
-            let is_in_the_way = cx.grant.is_tight && self.window.shelf.bytes() > cx.grant.record_bytes;
+            self.reader.fit(cx, &mut self.window, &self.spec.settings, None);
+            self.fit_at = cx.now + CACHED_MIN;
+            let is_in_the_way = cx.grant.is_tight && self.window.cache.bytes() > cx.grant.record_bytes;
             self.has_yielded = !has_read && (is_in_the_way || self.workers.is_empty());
             if self.has_yielded {
                 self.reader.clear(&mut self.window);
@@ -572,7 +574,7 @@ impl<C> GroupQueue<C> {
             merge.map(|op| Output::Run(QueueOpPurpose::Merge.ticket(self.number), QueueOpTarget::Ledger, op)),
         );
         let (due_ms, run) = self.schedule.next_recall(cx, &self.window, is_wanted)?;
-        if due_ms <= cx.wall_ms && cx.now >= self.schedule.rests_until && self.may_read(cx) {
+        if due_ms <= cx.wall_ms && cx.now >= self.schedule.backoff_until && self.may_read(cx) {
             let op = self.schedule.begin_recall(&self.window, run);
             out.push_back(Output::Run(QueueOpPurpose::Recall.ticket(self.number), QueueOpTarget::Ledger, op));
         }
@@ -586,15 +588,14 @@ impl<C> GroupQueue<C> {
         out: &mut QueueOutputs<C>,
     ) {
         while is_wanted && self.window.pass_unread() {}
-        let unshelved = is_wanted.then(|| self.window.next_unread(cx.grant.record_bytes / 8)).flatten();
-        let lookup =
-            self.reader.next_lookup(cx, &self.window, &self.terms, (missing.or(unshelved), is_wanted));
+        let uncached = is_wanted.then(|| self.window.next_unread(cx.grant.record_bytes / 8)).flatten();
+        let lookup = self.reader.next_lookup(cx, &self.window, &self.spec, (missing.or(uncached), is_wanted));
         if let Some(lookup) = lookup.filter(|_| self.may_read(cx)) {
-            let op = self.reader.begin_lookup(cx, &self.window, &self.terms.settings, lookup);
+            let op = self.reader.begin_lookup(cx, &self.window, &self.spec.settings, lookup);
             out.push_back(self.run(QueueOpPurpose::Lookup, op));
         }
-        if is_wanted && self.reader.wants_tail(cx, &self.window, &self.terms) && self.may_read(cx) {
-            let op = self.reader.begin_tail(cx, &self.window, &self.terms.settings);
+        if is_wanted && self.reader.wants_tail(cx, &self.window, &self.spec) && self.may_read(cx) {
+            let op = self.reader.begin_tail(cx, &self.window, &self.spec.settings);
             out.push_back(self.run(QueueOpPurpose::Tail, op));
         }
         if !self.describers.is_empty() && self.probe.is_none() {
@@ -602,7 +603,7 @@ impl<C> GroupQueue<C> {
             if let Op::Read { first_batch_whole, .. } = &mut op {
                 *first_batch_whole = self.oldest_ms().is_none();
             }
-            out.push_back(self.run(QueueOpPurpose::Probe, reader::isolated(op, &self.terms.settings)));
+            out.push_back(self.run(QueueOpPurpose::Probe, reader::isolated(op, &self.spec.settings)));
         }
     }
 }

@@ -82,7 +82,7 @@ pub(crate) struct QueueReader {
     pub gone: std::collections::BTreeSet<u64>,
     /// The readable offsets, as of the last read.
     pub log: std::ops::Range<u64>,
-    pub rests_until: Instant,
+    pub backoff_until: Instant,
     pub problem: Option<String>,
 }
 
@@ -95,18 +95,18 @@ struct AdmissionLimits {
 }
 
 impl AdmissionLimits {
-    fn new(cx: QueueContext, window: &DeliveryWindow, terms: &QueueSpec) -> Self {
-        let parks = terms.paging != Paging::Unsupported && (terms.settings.is_timed || window.parkable() > 0);
+    fn new(cx: QueueContext, window: &DeliveryWindow, spec: &QueueSpec) -> Self {
+        let parks = spec.paging != Paging::Unsupported && (spec.settings.is_timed || window.parkable() > 0);
         Self {
             slots: cx.grant.slots,
-            ready: terms.settings.locks_max.min(cx.grant.slots / 4) + window.recalled(),
+            ready: spec.settings.locks_max.min(cx.grant.slots / 4) + window.recalled(),
             parkable: if parks { window.portion(cx) } else { usize::MAX },
         }
     }
 
     /// New records leave room for those of a deferred range that is due.
-    fn of_tail(cx: QueueContext, window: &DeliveryWindow, terms: &QueueSpec) -> Self {
-        let (all, is_due) = (Self::new(cx, window, terms), |(due_ms, _)| due_ms <= cx.wall_ms);
+    fn of_tail(cx: QueueContext, window: &DeliveryWindow, spec: &QueueSpec) -> Self {
+        let (all, is_due) = (Self::new(cx, window, spec), |(due_ms, _)| due_ms <= cx.wall_ms);
         if window.next_deferred().is_some_and(is_due) { Self { ready: all.ready / 2, ..all } } else { all }
     }
 
@@ -136,7 +136,7 @@ impl QueueReader {
 
     /// Drops all records, for want of workers or of memory.
     pub fn clear(&mut self, window: &mut DeliveryWindow) {
-        window.shelf = DeliveryCache::default();
+        window.cache = DeliveryCache::default();
         self.drop_unadmitted();
     }
 
@@ -154,13 +154,13 @@ impl QueueReader {
         }
     }
 
-    fn wants_more(&self, cx: QueueContext, window: &DeliveryWindow, terms: &QueueSpec) -> bool {
+    fn wants_more(&self, cx: QueueContext, window: &DeliveryWindow, spec: &QueueSpec) -> bool {
         // The size of the cache would not do: it also has the batches of records that wait, until those are in the way.
-        let stock = window.ready.len().saturating_sub(window.recalled());
-        let is_full = self.has_overflowed || stock * self.record_bytes >= cx.grant.record_bytes / 3;
-        let is_stocked = is_full && self.current.is_none() && stock > 0;
-        let may_defer = terms.paging != Paging::Unsupported || window.state.deferred().len() < cx.grant.slots;
-        !is_stocked && may_defer && AdmissionLimits::of_tail(cx, window, terms).has_room(window)
+        let prefetched = window.ready.len().saturating_sub(window.recalled());
+        let is_full = self.has_overflowed || prefetched * self.record_bytes >= cx.grant.record_bytes / 3;
+        let has_enough_prefetched = is_full && self.current.is_none() && prefetched > 0;
+        let may_defer = spec.paging != Paging::Unsupported || window.state.deferred().len() < cx.grant.slots;
+        !has_enough_prefetched && may_defer && AdmissionLimits::of_tail(cx, window, spec).has_room(window)
     }
 
     /// Drops records until the rest is within the grant, or is what the queue needs next, such as `wanted`.
@@ -172,7 +172,7 @@ impl QueueReader {
         wanted: Option<u64>,
     ) {
         eviction::prune(window);
-        if window.shelf.bytes() + self.ahead_bytes() <= cx.grant.record_bytes {
+        if window.cache.bytes() + self.ahead_bytes() <= cx.grant.record_bytes {
             return;
         }
         if self.ahead_bytes() > cx.grant.record_bytes / 4 {
@@ -180,19 +180,19 @@ impl QueueReader {
         }
         EvictionBudget::new(cx, window, settings, wanted)
             .fit(window, cx.grant.record_bytes - self.ahead_bytes());
-        if self.current.as_ref().is_some_and(|batch| !window.shelf.has_batch(batch)) {
+        if self.current.as_ref().is_some_and(|batch| !window.cache.has_batch(batch)) {
             self.drop_unadmitted();
             self.has_overflowed = true;
         }
-        self.has_overflowed |= window.ready.last().is_some_and(|last| !window.shelf.has(*last));
+        self.has_overflowed |= window.ready.last().is_some_and(|last| !window.cache.has(*last));
     }
 
     /// Gives slots to records that were read. Returns how many bytes it has unpacked.
-    pub fn admit(&mut self, cx: QueueContext, window: &mut DeliveryWindow, terms: &QueueSpec) -> usize {
+    pub fn admit(&mut self, cx: QueueContext, window: &mut DeliveryWindow, spec: &QueueSpec) -> usize {
         let mut unpacked = 0;
         self.has_overflowed &= window.ready.len() > window.recalled();
-        while cx.now >= self.rests_until
-            && self.wants_more(cx, window, terms)
+        while cx.now >= self.backoff_until
+            && self.wants_more(cx, window, spec)
             && unpacked < cx.limits.turn_bytes()
         {
             if self.current.is_none() {
@@ -205,14 +205,14 @@ impl QueueReader {
                         unpacked += batch.bytes();
                         self.record_bytes =
                             self.record_bytes.midpoint(batch.bytes() / header.records as usize);
-                        window.shelf.insert(self.current.insert(batch));
+                        window.cache.insert(self.current.insert(batch));
                     }
                     Err(why) => self.fail(cx, why),
                 }
             }
             let Some(batch) = self.current.take() else { break };
-            let (first, mut range) = (window.state.next, fresh(cx, window, terms));
-            let end = scan(cx, window, terms, (&batch, first..u64::MAX), None, &mut range).0;
+            let (first, mut range) = (window.state.next, fresh(cx, window, spec));
+            let end = scan(cx, window, spec, (&batch, first..u64::MAX), None, &mut range).0;
             window.state.next = first.max(end);
             defer(cx, window, first, DeferredRange { end: first.max(end), ..range });
             self.current = Some(batch).filter(|batch| end < batch.offsets().end);
@@ -221,17 +221,17 @@ impl QueueReader {
         unpacked
     }
 
-    pub fn can_admit(&self, cx: QueueContext, window: &DeliveryWindow, terms: &QueueSpec) -> bool {
+    pub fn can_admit(&self, cx: QueueContext, window: &DeliveryWindow, spec: &QueueSpec) -> bool {
         let has_records = self.current.is_some() || !self.ahead.is_empty();
-        has_records && cx.now >= self.rests_until && self.wants_more(cx, window, terms)
+        has_records && cx.now >= self.backoff_until && self.wants_more(cx, window, spec)
     }
 
-    pub fn wants_tail(&self, cx: QueueContext, window: &DeliveryWindow, terms: &QueueSpec) -> bool {
+    pub fn wants_tail(&self, cx: QueueContext, window: &DeliveryWindow, spec: &QueueSpec) -> bool {
         let is_drained = self.current.is_none() && self.ahead.is_empty();
         self.tail == TailReadState::Idle
-            && cx.now >= self.rests_until
+            && cx.now >= self.backoff_until
             && is_drained
-            && self.wants_more(cx, window, terms)
+            && self.wants_more(cx, window, spec)
     }
 
     pub fn begin_tail(&mut self, cx: QueueContext, window: &DeliveryWindow, settings: &ShareSettings) -> Op {
@@ -245,15 +245,15 @@ impl QueueReader {
         &self,
         cx: QueueContext,
         window: &DeliveryWindow,
-        terms: &QueueSpec,
+        spec: &QueueSpec,
         (missing, has_workers): (Option<u64>, bool),
     ) -> Option<QueueLookup> {
-        if self.lookup.is_some() || cx.now < self.rests_until {
+        if self.lookup.is_some() || cx.now < self.backoff_until {
             return None;
         }
         let deferred = window.next_deferred().filter(|(due_ms, _)| {
-            let is_due = *due_ms <= cx.wall_ms || terms.paging == Paging::Enabled;
-            is_due && has_workers && AdmissionLimits::new(cx, window, terms).has_room(window)
+            let is_due = *due_ms <= cx.wall_ms || spec.paging == Paging::Enabled;
+            is_due && has_workers && AdmissionLimits::new(cx, window, spec).has_room(window)
         });
         missing.map(QueueLookup::Records).or(deferred.map(|(_, first)| QueueLookup::Deferred(first)))
     }
@@ -290,7 +290,7 @@ impl QueueReader {
         if read.watching {
             self.tail = TailReadState::Watching;
         } else if read.records.is_empty() {
-            self.rests_until = cx.now + BACKOFF;
+            self.backoff_until = cx.now + BACKOFF;
         }
         self.ahead_bytes =
             read.records.iter().map(|batch| batch.len() + size_of::<(BatchHeader, Bytes)>()).sum();
@@ -305,7 +305,7 @@ impl QueueReader {
         &mut self,
         cx: QueueContext,
         window: &mut DeliveryWindow,
-        terms: &QueueSpec,
+        spec: &QueueSpec,
         answer: Answer,
     ) {
         let (Some(lookup), Answer::Read(read)) = (self.lookup.take(), answer) else { return };
@@ -313,7 +313,7 @@ impl QueueReader {
         let Some(read) = self.note(cx, window, from, read) else { return };
         if read.records.is_empty() {
             // A new leader may not know yet how much is committed, or the group has just chosen `read_committed`.
-            self.rests_until = cx.now + BACKOFF;
+            self.backoff_until = cx.now + BACKOFF;
         }
         let range = window
             .state
@@ -342,16 +342,16 @@ impl QueueReader {
             Ok(found) => found,
             Err(why) => return self.fail(cx, why),
         };
-        batches.iter().for_each(|batch| window.shelf.insert(batch));
-        window.drop_gone(from..end, |shelf, offset| !shelf.has(offset));
+        batches.iter().for_each(|batch| window.cache.insert(batch));
+        window.drop_gone(from..end, |cache, offset| !cache.has(offset));
         window.on_read_again(from..end);
-        self.gone.extend(window.dying.range(from..end).filter(|offset| !window.shelf.has(**offset)));
+        self.gone.extend(window.dying.range(from..end).filter(|offset| !window.cache.has(**offset)));
         if let Some(old) = range {
-            let (mut new, mut end, mut seen) = (fresh(cx, window, terms), end.min(old.end), 0);
+            let (mut new, mut end, mut seen) = (fresh(cx, window, spec), end.min(old.end), 0);
             new.horizon_ms = new.horizon_ms.max(old.horizon_ms);
             for batch in &batches {
                 let (reached, count) =
-                    scan(cx, window, terms, (batch, from..end), Some(old.horizon_ms), &mut new);
+                    scan(cx, window, spec, (batch, from..end), Some(old.horizon_ms), &mut new);
                 seen += count;
                 if reached < batch.offsets().end.min(end) {
                     end = reached;
@@ -364,7 +364,7 @@ impl QueueReader {
                 (end < old.end).then(|| window.defer(end, Some(rest)));
             }
             // The start of the log has cut the range.
-            if end == old.end && !terms.is_compacted && window.state.log_start > 0 {
+            if end == old.end && !spec.is_compacted && window.state.log_start > 0 {
                 window.count_expired(ExpiredRecords::among(
                     old.count.saturating_sub(seen),
                     0..window.state.log_start,
@@ -372,7 +372,7 @@ impl QueueReader {
             }
         }
         // A batch that was read for a few of its records must not push out those at the tail.
-        let mut eviction = EvictionBudget::new(cx, window, &terms.settings, Some(from));
+        let mut eviction = EvictionBudget::new(cx, window, &spec.settings, Some(from));
         for batch in batches {
             let is_sparse =
                 window.state.slots().range(batch.offsets()).nth(batch.header.records as usize / 8).is_none();
@@ -380,7 +380,7 @@ impl QueueReader {
                 eviction.evict(window, &batch, true);
             }
         }
-        self.fit(cx, window, &terms.settings, Some(from));
+        self.fit(cx, window, &spec.settings, Some(from));
     }
 
     /// Follows the ends of the log, which every read reports. This one began at `from`.
@@ -400,13 +400,13 @@ impl QueueReader {
                 let was_behind = from < ends.log_start.0;
                 self.log = ends.log_start.0..ends.high_watermark.0;
                 let is_beyond = !was_behind && window.state.next.max(self.read_end) > self.log.end;
-                if is_beyond && window.is_outranked {
+                if is_beyond && window.has_newer_leader {
                     let words = "it is ahead of this leader's log; after a restore, use `highwater group reset-offsets`";
                     self.problem = Some(words.into());
                 } else if is_beyond {
                     self.rewind(window, window.state.next.min(self.log.end));
                 }
-                self.rests_until = cx.now + BACKOFF;
+                self.backoff_until = cx.now + BACKOFF;
             }
             Err(read) => self.fail(cx, read.error.to_string()),
         }
@@ -424,19 +424,19 @@ impl QueueReader {
 
     fn fail(&mut self, cx: QueueContext, why: String) {
         self.drop_unadmitted();
-        (self.rests_until, self.problem) = (cx.now + 4 * BACKOFF, Some(format!("it cannot read: {why}")));
+        (self.backoff_until, self.problem) = (cx.now + 4 * BACKOFF, Some(format!("it cannot read: {why}")));
     }
 }
 
 /// Returns an empty range. Its horizon moves in steps, so that neighbouring ranges can be joined.
-fn fresh(cx: QueueContext, window: &DeliveryWindow, terms: &QueueSpec) -> DeferredRange {
+fn fresh(cx: QueueContext, window: &DeliveryWindow, spec: &QueueSpec) -> DeferredRange {
     let empty = DeferredRange { end: 0, horizon_ms: i64::MAX, earliest_ms: i64::MAX, count: 0 };
-    if terms.paging != Paging::Unsupported {
+    if spec.paging != Paging::Unsupported {
         return empty;
     }
     // Records that wait for their times must not fill the slots, so ranges are read more often while many do.
     let step =
-        if window.resting() >= cx.grant.slots / 8 { cx.limits.ahead_ms / 15 } else { cx.limits.ahead_ms };
+        if window.not_due() >= cx.grant.slots / 8 { cx.limits.ahead_ms / 15 } else { cx.limits.ahead_ms };
     DeferredRange { horizon_ms: (cx.wall_ms / step + 2) * step, ..empty }
 }
 
@@ -445,13 +445,13 @@ fn fresh(cx: QueueContext, window: &DeliveryWindow, terms: &QueueSpec) -> Deferr
 fn scan(
     cx: QueueContext,
     window: &mut DeliveryWindow,
-    terms: &QueueSpec,
+    spec: &QueueSpec,
     (batch, offsets): (&UnpackedBatch, std::ops::Range<u64>),
     after_ms: Option<i64>,
     range: &mut DeferredRange,
 ) -> (u64, u64) {
     let limits = if after_ms.is_some() { AdmissionLimits::new } else { AdmissionLimits::of_tail };
-    let (limits, settings) = (limits(cx, window, terms), &terms.settings);
+    let (limits, settings) = (limits(cx, window, spec), &spec.settings);
     // A record that holds back its key needs a place in the key's order. No range may cover such a record.
     if after_ms.is_none() && (settings.is_ordered || !settings.is_timed) {
         range.horizon_ms = i64::MAX;

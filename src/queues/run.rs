@@ -150,7 +150,8 @@ impl RunWriter {
     ) {
         let run = &mut self.run;
         if run.count == 0 {
-            (run.due_ms, run.is_dying, run.offsets) = (slot.due_ms, slot.death.is_some(), offset..offset);
+            (run.due_ms, run.is_dying, run.offsets) =
+                (slot.due_ms, slot.dead_letter_cause.is_some(), offset..offset);
         }
         run.offsets = run.offsets.start.min(offset)..run.offsets.end.max(offset + 1);
         (run.count, run.bytes) = (run.count + 1, run.bytes + encoded.len() as u64);

@@ -43,7 +43,7 @@ pub(crate) struct DelaySchedule {
     settled: Option<(u64, u64, u64)>,
     /// The run whose page is lost.
     pub lost: Option<u64>,
-    pub rests_until: Instant,
+    pub backoff_until: Instant,
     /// Whether it waits for other queues to write their pages.
     pub lacks_memory: bool,
     pub problem: Option<String>,
@@ -87,7 +87,7 @@ impl DelaySchedule {
     }
 
     /// Begins a new run.
-    pub fn park(&mut self, cx: QueueContext, window: &mut DeliveryWindow, terms: &QueueSpec) {
+    pub fn park(&mut self, cx: QueueContext, window: &mut DeliveryWindow, spec: &QueueSpec) {
         let is_behind = window.state.runs().len() >= 8 * cx.limits.fan_in && !self.merges.is_empty();
         self.lacks_memory |= !cx.grant.may_park;
         if self.parking.is_some() || is_behind || !cx.grant.may_park {
@@ -99,11 +99,12 @@ impl DelaySchedule {
                 break;
             }
             let slot = window.begin_parking(offset);
-            let slot = RecordSlot { due_ms: if slot.death.is_some() { 0 } else { slot.due_ms }, ..slot };
+            let slot =
+                RecordSlot { due_ms: if slot.dead_letter_cause.is_some() { 0 } else { slot.due_ms }, ..slot };
             copy.clear();
             encoded.clear();
-            if !terms.is_compacted {
-                window.shelf.put_copy(&mut copy, offset, cx.limits.copy_bytes());
+            if !spec.is_compacted {
+                window.cache.put_copy(&mut copy, offset, cx.limits.copy_bytes());
             }
             let record = ParkedRecord { offset, slot, copy: &copy };
             encoded = postcard::to_extend(&record, encoded).expect("a vector takes everything");
@@ -168,7 +169,7 @@ impl DelaySchedule {
 
     /// Goes on merging, and returns the read that this needs.
     pub fn poll_merge(&mut self, cx: QueueContext, window: &mut DeliveryWindow) -> Option<Op> {
-        while self.merge_read.is_none() && cx.now >= self.rests_until {
+        while self.merge_read.is_none() && cx.now >= self.backoff_until {
             if self.step.is_none() {
                 self.step = self.next_step(cx, window);
             }
@@ -289,10 +290,10 @@ impl DelaySchedule {
 
     fn on_lost(&mut self, cx: QueueContext, task: QueueOpPurpose, run: u64) {
         self.step.take_if(|_| task == QueueOpPurpose::Merge);
-        (self.lost, self.rests_until) = (Some(run), cx.now + BACKOFF);
+        (self.lost, self.backoff_until) = (Some(run), cx.now + BACKOFF);
     }
 
     fn fail(&mut self, cx: QueueContext, why: &str) {
-        (self.rests_until, self.problem) = (cx.now + BACKOFF, Some(format!("its ledger fails: {why}")));
+        (self.backoff_until, self.problem) = (cx.now + BACKOFF, Some(format!("its ledger fails: {why}")));
     }
 }

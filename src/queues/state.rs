@@ -28,7 +28,7 @@ pub(crate) struct RecordSlot {
     /// The hash of its key, if it keeps an order.
     pub key: Option<u64>,
     /// Set while its dead letter is to be written.
-    pub death: Option<DeadLetterCause>,
+    pub dead_letter_cause: Option<DeadLetterCause>,
 }
 
 /// A range of offsets whose records with a time after `horizon_ms` have no slots yet. It is read again when the first

@@ -32,14 +32,14 @@ enum WindowEffect {
 #[derive(Debug, Default)]
 pub(crate) struct DeliveryWindow {
     pub state: QueueState,
-    pub shelf: DeliveryCache,
+    pub cache: DeliveryCache,
     pub ready: BTreeSet<u64>,
     pub dying: BTreeSet<u64>,
     held: BTreeMap<u64, AcquisitionLock>,
     /// How many of them each worker has.
     holdings: BTreeMap<u64, usize>,
     /// `(due, offset)` of slots, and `(earliest, first offset)` of deferred ranges.
-    resting: BTreeSet<(i64, u64)>,
+    not_due: BTreeSet<(i64, u64)>,
     deferred: BTreeSet<(i64, u64)>,
     /// Like `not_due`, for the slots that may go to a run: they hold no key, and are not due soon.
     parkable: BTreeSet<(i64, u64)>,
@@ -52,14 +52,14 @@ pub(crate) struct DeliveryWindow {
     /// The delayed and ready records that have come from runs.
     recalled: BTreeSet<u64>,
     /// `(key, offset)` of all ordered records. Those that are not the first of their key are blocked.
-    lines: BTreeSet<(u64, u64)>,
+    key_order: BTreeSet<(u64, u64)>,
     blocked: BTreeSet<u64>,
     unwritten: Vec<WindowEffect>,
     writing: Vec<WindowEffect>,
     /// Whether something waits for the next write. Slots of records that were only read do not.
     pub wants_write: bool,
     /// Whether a later leader has stored the state. This node's log may then be the shorter one.
-    pub is_outranked: bool,
+    pub has_newer_leader: bool,
     pub counts: DeliveryCounts,
     /// What the operator has not been told yet.
     pub unreported: ExpiredRecords,
@@ -67,10 +67,11 @@ pub(crate) struct DeliveryWindow {
 
 impl DeliveryWindow {
     pub fn new(cx: QueueContext, state: QueueState) -> Self {
-        let lines = state.slots().iter().filter_map(|(offset, slot)| Some((slot.key?, *offset))).collect();
+        let key_order =
+            state.slots().iter().filter_map(|(offset, slot)| Some((slot.key?, *offset))).collect();
         let deferred = state.deferred().iter().map(|(first, range)| (range.earliest_ms, *first)).collect();
         let offsets = Vec::from_iter(state.slots().keys().copied());
-        let mut window = Self { state, lines, deferred, ..Self::default() };
+        let mut window = Self { state, key_order, deferred, ..Self::default() };
         offsets.into_iter().for_each(|offset| window.place(cx, offset));
         window
     }
@@ -92,8 +93,8 @@ impl DeliveryWindow {
     }
 
     /// Returns how many slots wait for a time.
-    pub fn resting(&self) -> usize {
-        self.resting.len() + self.parkable.len()
+    pub fn not_due(&self) -> usize {
+        self.not_due.len() + self.parkable.len()
     }
 
     pub fn parkable(&self) -> usize {
@@ -111,8 +112,12 @@ impl DeliveryWindow {
     /// Returns how many records wait for a time, and how many for their dead letters.
     pub fn delayed_and_dying(&self) -> (u64, u64) {
         let deferred: u64 = self.state.deferred().values().map(|range| range.count).sum();
-        let dying = self.parking.iter().filter(|offset| self.state.slots()[offset].death.is_some()).count();
-        let delayed = (self.resting() + self.parking.len() - dying) as u64 + deferred;
+        let dying = self
+            .parking
+            .iter()
+            .filter(|offset| self.state.slots()[offset].dead_letter_cause.is_some())
+            .count();
+        let delayed = (self.not_due() + self.parking.len() - dying) as u64 + deferred;
         (delayed + self.state.parked(false), (self.dying.len() + dying) as u64 + self.state.parked(true))
     }
 
@@ -151,7 +156,7 @@ impl DeliveryWindow {
         }
         for offset in offsets {
             self.state.put(offset, None);
-            self.shelf.remove_copy(offset);
+            self.cache.remove_copy(offset);
         }
         self.state.put_run(run.oldest.offset, Some(run));
     }
@@ -162,16 +167,16 @@ impl DeliveryWindow {
             return;
         }
         if !copy.is_empty() && offset >= self.state.log_start {
-            self.shelf.insert_copy(offset, copy.into());
+            self.cache.insert_copy(offset, copy.into());
         }
-        self.recalled.extend(slot.death.is_none().then_some(offset));
+        self.recalled.extend(slot.dead_letter_cause.is_none().then_some(offset));
         self.admit(cx, offset, slot);
     }
 
     /// Adds a record that was just read.
     pub fn admit(&mut self, cx: QueueContext, offset: u64, slot: RecordSlot) {
         self.state.put(offset, Some(slot));
-        self.lines.extend(slot.key.map(|key| (key, offset)));
+        self.key_order.extend(slot.key.map(|key| (key, offset)));
         self.sort(cx, offset, slot);
     }
 
@@ -198,22 +203,22 @@ impl DeliveryWindow {
 
     fn sort(&mut self, cx: QueueContext, offset: u64, slot: RecordSlot) {
         match slot {
-            RecordSlot { death: Some(_), .. } => self.dying.insert(offset),
+            RecordSlot { dead_letter_cause: Some(_), .. } => self.dying.insert(offset),
             RecordSlot { key: Some(key), .. } if self.first_of(key) != Some(offset) => {
                 self.blocked.insert(offset)
             }
             RecordSlot { due_ms, key: None, .. } if due_ms > cx.wall_ms + cx.limits.near_ms => {
-                let size = self.shelf.size(offset).filter(|size| *size <= cx.limits.copy_bytes());
+                let size = self.cache.size(offset).filter(|size| *size <= cx.limits.copy_bytes());
                 self.parkable_bytes = (7 * self.parkable_bytes + size.unwrap_or(0)).div_ceil(8);
                 self.parkable.insert((due_ms, offset))
             }
-            RecordSlot { due_ms, .. } if due_ms > cx.wall_ms => self.resting.insert((due_ms, offset)),
+            RecordSlot { due_ms, .. } if due_ms > cx.wall_ms => self.not_due.insert((due_ms, offset)),
             _ => self.ready.insert(offset),
         };
     }
 
     fn first_of(&self, key: u64) -> Option<u64> {
-        self.lines.range((key, 0)..=(key, u64::MAX)).next().map(|(_, offset)| *offset)
+        self.key_order.range((key, 0)..=(key, u64::MAX)).next().map(|(_, offset)| *offset)
     }
 
     pub fn on_write(&mut self) {
@@ -226,7 +231,7 @@ impl DeliveryWindow {
             match then {
                 WindowEffect::Place(offset) => self.place(cx, offset),
                 WindowEffect::Unblock(key, offset) => {
-                    self.lines.remove(&(key, offset));
+                    self.key_order.remove(&(key, offset));
                     if let Some(next) = self.first_of(key).filter(|next| self.blocked.remove(next)) {
                         self.place(cx, next);
                     }
@@ -244,12 +249,12 @@ impl DeliveryWindow {
             }
             set.first().map(|(due, _)| *due)
         };
-        [&mut self.resting, &mut self.parkable].into_iter().filter_map(wake).min()
+        [&mut self.not_due, &mut self.parkable].into_iter().filter_map(wake).min()
     }
 
     /// Sets the first ready record aside if it has waited for a time, and is not in the cache. Returns whether it has.
     pub fn pass_unread(&mut self) -> bool {
-        let first = self.ready.first().copied().filter(|first| !self.shelf.has(*first));
+        let first = self.ready.first().copied().filter(|first| !self.cache.has(*first));
         let Some(first) = first.filter(|first| self.state.slots()[first].due_ms > 0) else { return false };
         self.ready.pop_first();
         self.unread.insert(first);
@@ -258,12 +263,12 @@ impl DeliveryWindow {
 
     /// Returns the record to read again, unless workers have more than `bytes_max` to take before it.
     pub fn next_unread(&self, bytes_max: usize) -> Option<u64> {
-        let unshelved = self.ready.first().filter(|first| !self.shelf.has(**first));
-        let first = *unshelved.into_iter().chain(self.unread.first()).min()?;
+        let uncached = self.ready.first().filter(|first| !self.cache.has(**first));
+        let first = *uncached.into_iter().chain(self.unread.first()).min()?;
         let mut sizes = self
             .ready
             .range(..first)
-            .map(|offset| self.shelf.size(*offset).unwrap_or(0).max(bytes_max / 64 + 1));
+            .map(|offset| self.cache.size(*offset).unwrap_or(0).max(bytes_max / 64 + 1));
         sizes.try_fold(bytes_max, usize::checked_sub).map(|_| first)
     }
 
@@ -308,7 +313,7 @@ impl DeliveryWindow {
 
     /// Removes a record that is not held, ready or delayed.
     pub fn finish(&mut self, offset: u64) {
-        self.shelf.remove_copy(offset);
+        self.cache.remove_copy(offset);
         self.remove_slot(offset);
     }
 
@@ -321,14 +326,15 @@ impl DeliveryWindow {
     /// Finishes records that the log no longer has. Workers and dead letters go on with theirs.
     pub fn drop_gone(&mut self, offsets: Range<u64>, is_gone: impl Fn(&DeliveryCache, u64) -> bool) {
         let slots = self.state.slots().range(offsets).map(|(offset, slot)| (*offset, *slot));
-        let is_free =
-            |offset: &u64, slot: &RecordSlot| slot.death.is_none() && !self.held.contains_key(offset);
+        let is_free = |offset: &u64, slot: &RecordSlot| {
+            slot.dead_letter_cause.is_none() && !self.held.contains_key(offset)
+        };
         for (offset, slot) in Vec::from_iter(
-            slots.filter(|(offset, slot)| is_gone(&self.shelf, *offset) && is_free(offset, slot)),
+            slots.filter(|(offset, slot)| is_gone(&self.cache, *offset) && is_free(offset, slot)),
         ) {
             self.ready.remove(&offset);
             self.blocked.remove(&offset);
-            self.resting.remove(&(slot.due_ms, offset));
+            self.not_due.remove(&(slot.due_ms, offset));
             self.parkable.remove(&(slot.due_ms, offset));
             self.parking.remove(&offset);
             self.unread.remove(&offset);
@@ -384,7 +390,7 @@ impl DeliveryWindow {
         for offset in Vec::from_iter(self.state.slots().range(end..).map(|(offset, _)| *offset)) {
             self.unlock(offset);
             self.dying.remove(&offset);
-            let slot = RecordSlot { death: None, ..self.state.slots()[&offset] };
+            let slot = RecordSlot { dead_letter_cause: None, ..self.state.slots()[&offset] };
             self.state.put(offset, Some(slot));
         }
         self.drop_gone(end..u64::MAX, |_, _| true);
@@ -403,23 +409,23 @@ impl DeliveryWindow {
     fn fail(
         &mut self,
         cx: QueueContext,
-        terms: &QueueSpec,
+        spec: &QueueSpec,
         offset: u64,
-        death: Option<DeadLetterCause>,
+        dead_letter_cause: Option<DeadLetterCause>,
         backs_off: bool,
     ) {
         self.unlock(offset);
-        let (mut slot, settings) = (self.state.slots()[&offset], &terms.settings);
+        let (mut slot, settings) = (self.state.slots()[&offset], &spec.settings);
         slot.attempts = slot.attempts.saturating_add(1);
-        slot.death =
-            death.or((slot.attempts >= settings.deliveries_max).then_some(DeadLetterCause::Exhausted));
-        self.counts.exhausted += u64::from(slot.death == Some(DeadLetterCause::Exhausted));
-        if slot.death.is_none() {
+        slot.dead_letter_cause = dead_letter_cause
+            .or((slot.attempts >= settings.deliveries_max).then_some(DeadLetterCause::Exhausted));
+        self.counts.exhausted += u64::from(slot.dead_letter_cause == Some(DeadLetterCause::Exhausted));
+        if slot.dead_letter_cause.is_none() {
             let wait_ms = if backs_off { backoff_ms(settings, slot.attempts) } else { 0 };
             slot.due_ms = if wait_ms > 0 { cx.wall_ms.saturating_add_unsigned(wait_ms) } else { 0 };
             return self.change(offset, slot);
         }
-        if terms.letters_to.is_none() {
+        if spec.letters_to.is_none() {
             return self.finish(offset);
         }
         self.remove_slot(offset);
@@ -429,14 +435,14 @@ impl DeliveryWindow {
     pub fn settle(
         &mut self,
         cx: QueueContext,
-        terms: &QueueSpec,
+        spec: &QueueSpec,
         worker: u64,
-        verdicts: &[AckRange],
+        acks: &[AckRange],
     ) -> Result<(), QueueReply> {
         // As in Kafka, what lies before the start counts as settled.
         let (mut from, mut all) = (self.state.start(), Vec::new());
-        for &AckRange { first, last, kind } in verdicts {
-            if kind == AcknowledgeType::Renew && !terms.settings.may_renew {
+        for &AckRange { first, last, kind } in acks {
+            if kind == AcknowledgeType::Renew && !spec.settings.may_renew {
                 return Err(QueueReply::NoRenewal);
             }
             let (first, before) = (first.max(from), all.len());
@@ -463,16 +469,16 @@ impl DeliveryWindow {
                 }
                 AcknowledgeType::Release => {
                     self.counts.released += 1;
-                    self.fail(cx, terms, offset, None, true);
+                    self.fail(cx, spec, offset, None, true);
                 }
                 AcknowledgeType::Reject => {
                     self.counts.rejected += 1;
-                    self.fail(cx, terms, offset, Some(DeadLetterCause::Rejected), false);
+                    self.fail(cx, spec, offset, Some(DeadLetterCause::Rejected), false);
                 }
                 AcknowledgeType::Renew => {
                     _ = self
                         .held
-                        .insert(offset, AcquisitionLock { worker, until: cx.now + terms.settings.lock })
+                        .insert(offset, AcquisitionLock { worker, until: cx.now + spec.settings.lock })
                 }
             }
         }
@@ -480,13 +486,13 @@ impl DeliveryWindow {
     }
 
     /// Ends the locks that have expired, and those of a worker that has gone. Returns when the next one expires.
-    pub fn expire(&mut self, cx: QueueContext, terms: &QueueSpec, gone: Option<u64>) -> Option<Instant> {
+    pub fn expire(&mut self, cx: QueueContext, spec: &QueueSpec, gone: Option<u64>) -> Option<Instant> {
         let is_over = |lock: &AcquisitionLock| lock.until <= cx.now || Some(lock.worker) == gone;
         let over =
             self.held.iter().filter(|(_, lock)| is_over(lock)).map(|(offset, lock)| (*offset, lock.worker));
         for (offset, worker) in Vec::from_iter(over) {
             self.counts.expired += 1;
-            self.fail(cx, terms, offset, None, Some(worker) != gone);
+            self.fail(cx, spec, offset, None, Some(worker) != gone);
         }
         self.held.values().map(|lock| lock.until).min()
     }

@@ -39,7 +39,7 @@ pub(super) async fn blocking<T: Send + 'static>(
 }
 
 /// Runs a blocking disk operation on a worker, and retries it while the disk is full.
-pub(super) async fn patiently<T: Send + 'static>(
+pub(super) async fn retry_while_disk_full<T: Send + 'static>(
     workers: &Rc<dyn Workers>,
     f: impl Fn() -> io::Result<T> + Clone + Send + 'static,
 ) -> io::Result<T> {

@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repeated_proposal_and_one_of_an_earlier_life_have_no_effect() {
+    fn a_repeated_proposal_and_one_of_an_earlier_incarnation_have_no_effect() {
         let mut machine = AppliedState::default();
         let tags = [(1, 1), (1, 1), (1, 2), (1, 1), (2, 1), (1, 3), (2, 2)];
         let effects: Vec<bool> = (0..)

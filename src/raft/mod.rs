@@ -401,13 +401,13 @@ struct RaftInner {
     disk: DiskId,
     heartbeat: Duration,
     /// Timeout of each step of a leadership transfer; equal to the maximum election timeout.
-    patience: Duration,
+    contact_timeout: Duration,
     request_transfer: transfer::LeaderTransferFn,
     group: RaftGroup,
     log: LogReader,
     shared: Rc<RaftShared>,
     counters: RaftCounters,
-    asks: mpsc::Sender<QueuedProposal>,
+    proposal_queue: mpsc::Sender<QueuedProposal>,
     server: Rc<RaftServer>,
     tasks: Vec<AbortHandle>,
 }
@@ -489,16 +489,16 @@ impl Raft {
         let group = group.map_err(|error| RaftError::Fatal(error.to_string()))?;
         let heard = Rc::new(Cell::new(LeaderContact::now(None)));
         let silence = SILENCE_FACTOR * config.election_max;
-        let asker = VoterPoller {
+        let poller = VoterPoller {
             me: config.node,
             gate: Rc::clone(&gate),
             group: group.clone(),
             log: reader.clone(),
             net: net.clone(),
             pause: config.heartbeat / 2,
-            patience: silence,
+            contact_timeout: silence,
         };
-        let asking = asker.begin(election_wait).await.map(tokio::task::spawn_local);
+        let asking = poller.begin(election_wait).await.map(tokio::task::spawn_local);
         let flushing = election_wait
             .map(|_| tokio::task::spawn_local(reader.clone().flush_commits(config.heartbeat / 2)));
         let server = RaftServer {
@@ -515,7 +515,7 @@ impl Raft {
             receiving: Mutex::new(SnapshotTransfers::default()),
             working: Cell::new(None),
         };
-        let (asks, asked) = mpsc::channel(PROPOSALS_MAX);
+        let (proposal_queue, proposal_receiver) = mpsc::channel(PROPOSALS_MAX);
         let request_transfer = transfer::request_over(net.clone(), config.election_max);
         let proposer = Proposer {
             node: config.node,
@@ -526,7 +526,7 @@ impl Raft {
         };
         let snapshots = (group.clone(), Rc::clone(&shared));
         let tasks = [
-            tokio::task::spawn_local(proposer.run(asked)),
+            tokio::task::spawn_local(proposer.run(proposal_receiver)),
             tokio::task::spawn_local(candidacy::guard(group.clone(), id, disk)),
             tokio::task::spawn_local(watch(group.clone(), owner, heard, silence)),
             tokio::task::spawn_local(async move {
@@ -543,13 +543,13 @@ impl Raft {
             node: config.node,
             disk,
             heartbeat: config.heartbeat,
-            patience: config.election_max,
+            contact_timeout: config.election_max,
             request_transfer,
             group,
             log: reader,
             shared,
             counters,
-            asks,
+            proposal_queue,
             server: Rc::new(server),
             tasks,
         };
@@ -608,7 +608,7 @@ impl Raft {
     /// Returns the leader that has sent to this node within an election timeout.
     pub(crate) fn followed(&self) -> Option<crate::net::auth::PeerIdentity> {
         let (leader, at) = self.0.server.followed.get()?;
-        (at.elapsed() < self.0.patience).then_some(leader)
+        (at.elapsed() < self.0.contact_timeout).then_some(leader)
     }
 
     /// Tells which nodes are neither fenced nor stopping, so that a member that starts need not wait for the others.
@@ -642,8 +642,8 @@ impl Raft {
         if self.is_full() && !forever {
             return self.fail(proposal, "no space left for the metadata".into());
         }
-        let ask = QueuedProposal { proposal, body, forever, since: clock() };
-        if self.0.asks.try_send(ask).is_err() {
+        let queued = QueuedProposal { proposal, body, forever, since: clock() };
+        if self.0.proposal_queue.try_send(queued).is_err() {
             self.fail(
                 proposal,
                 format!("{PROPOSALS_MAX} metadata changes are waiting already, try again later"),
@@ -719,7 +719,7 @@ impl Network for NoNetwork {
 /// from the leader for that long. The leader does the same once it has not heard from a majority for that long.
 async fn watch(group: RaftGroup, owner: StateOwner, heard: Rc<Cell<LeaderContact>>, silence: Duration) {
     let mut metrics = group.server_metrics();
-    let mut told = None;
+    let mut last_reported = None;
     loop {
         let (term, named, me, alone, needs_others) = {
             let now = metrics.borrow_and_update();
@@ -739,8 +739,8 @@ async fn watch(group: RaftGroup, owner: StateOwner, heard: Rc<Cell<LeaderContact
         };
         let is_silent = (follows || needs_others) && unheard >= silence;
         let leader = named.filter(|_| !is_silent).and_then(node_id);
-        if told != Some((term, leader)) {
-            told = Some((term, leader));
+        if last_reported != Some((term, leader)) {
+            last_reported = Some((term, leader));
             match leader {
                 Some(leader) => tracing::info!(term, %leader, "the metadata log has a leader"),
                 None if needs_others => tracing::warn!(

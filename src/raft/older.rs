@@ -23,7 +23,7 @@ use super::types::{DiskId, LogId, Tag, Vote};
 
 /// Minimum interval between two "your log has lost entries" notices to the same member. A notified member stops, unless
 /// its software is too old to understand the notice.
-const TELL_EVERY: Duration = Duration::from_secs(60);
+const NOTICE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Identifies a member by node id and disk id. A node with a replacement disk starts with an empty log, so the old
 /// disk's acknowledgements must not count for it.
@@ -38,15 +38,15 @@ pub(super) struct MemberAcks(RefCell<BTreeMap<MemberDisk, LastAck>>);
 struct LastAck {
     vote: Vote,
     last: LogId,
-    told: Option<Instant>,
+    notified_at: Option<Instant>,
 }
 
 impl MemberAcks {
     pub fn note(&self, by: MemberDisk, vote: Vote, last: LogId) {
         let mut members = self.0.borrow_mut();
-        let stored = members.entry(by).or_insert(LastAck { vote, last, told: None });
+        let stored = members.entry(by).or_insert(LastAck { vote, last, notified_at: None });
         if stored.vote != vote {
-            *stored = LastAck { vote, last, told: None };
+            *stored = LastAck { vote, last, notified_at: None };
         }
         stored.last = stored.last.max(last);
     }
@@ -63,13 +63,13 @@ impl MemberAcks {
         Some(stored.last)
     }
 
-    /// Rate-limits "your log has lost entries" notices. Returns true at most once per [`TELL_EVERY`] for each member.
-    pub fn is_to_be_told(&self, member: MemberDisk) -> bool {
+    /// Rate-limits "your log has lost entries" notices. Returns true at most once per [`NOTICE_INTERVAL`] for each member.
+    pub fn is_notice_due(&self, member: MemberDisk) -> bool {
         let mut members = self.0.borrow_mut();
         let Some(stored) = members.get_mut(&member) else { return false };
-        let is_due = stored.told.is_none_or(|told| told.elapsed() >= TELL_EVERY);
+        let is_due = stored.notified_at.is_none_or(|notified_at| notified_at.elapsed() >= NOTICE_INTERVAL);
         if is_due {
-            stored.told = Some(Instant::now());
+            stored.notified_at = Some(Instant::now());
         }
         is_due
     }
@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn proposals_of_lives_that_the_data_directory_lacks_are_known() {
+    fn proposals_of_incarnations_that_the_data_directory_lacks_are_known() {
         let incarnation = ProposalTagger::new(NodeId(1), 7, 5 << 32);
         let own = incarnation.next();
         let tag = |node, incarnation, sequence| Some(Tag { node: NodeId(node), incarnation, sequence });

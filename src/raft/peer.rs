@@ -111,7 +111,7 @@ impl<N: Network> RaftNetworkFactory<TypeConfig> for RaftClientFactory<N> {
     }
 }
 
-fn strange(what: &str) -> RPCError<TypeConfig> {
+fn protocol_error(what: &str) -> RPCError<TypeConfig> {
     RPCError::Network(NetworkError::from_string(what))
 }
 
@@ -123,7 +123,7 @@ impl<N: Network> RaftClient<N> {
         body: &B,
         deadline: Duration,
     ) -> RpcResult<B::Answer> {
-        let Some(to) = self.to else { return Err(strange("a member has an invalid node id")) };
+        let Some(to) = self.to else { return Err(protocol_error("a member has an invalid node id")) };
         let answer = self.stop.or(self.net.call(to, class, kind, wire::encode(kind, body), deadline)).await;
         let answer = answer.ok_or_else(|| RPCError::Unreachable(Unreachable::from_string(STOPPING)))?;
         let bytes = answer.map_err(|error| match &error {
@@ -164,18 +164,20 @@ impl<N: Network> RaftClient<N> {
             self.acknowledged.note(member, vote, last);
         }
         match answer {
-            AppendEntriesResponse::Conflict if rpc.prev_log_id.is_none() => Err(strange(
+            AppendEntriesResponse::Conflict if rpc.prev_log_id.is_none() => Err(protocol_error(
                 "the follower reports a conflict for an append that begins at the start of the log",
             )),
             AppendEntriesResponse::Conflict if stored.is_some() => {
-                stored.into_iter().for_each(|acknowledged| self.tell(OlderCopy { vote, acknowledged }));
+                stored
+                    .into_iter()
+                    .for_each(|acknowledged| self.send_older_copy_notice(OlderCopy { vote, acknowledged }));
                 // openraft waits between its attempts to reach an unreachable node,
                 // up to one second. So the error says that the member is unreachable.
                 let why = "the member lacks entries that it had acknowledged";
                 Err(RPCError::Unreachable(Unreachable::from_string(why)))
             }
             AppendEntriesResponse::PartialSuccess(_) => {
-                Err(strange("the follower accepted only a part of an append"))
+                Err(protocol_error("the follower accepted only a part of an append"))
             }
             answer => Ok(answer),
         }
@@ -183,8 +185,8 @@ impl<N: Network> RaftClient<N> {
 
     /// Tells the follower that its log has lost entries that it once acknowledged, and logs a warning. The follower may
     /// be running from a restored backup without knowing it.
-    fn tell(&self, told: OlderCopy) {
-        let Some(to) = self.to.filter(|to| self.acknowledged.is_to_be_told((*to, self.disk))) else { return };
+    fn send_older_copy_notice(&self, notice: OlderCopy) {
+        let Some(to) = self.to.filter(|to| self.acknowledged.is_notice_due((*to, self.disk))) else { return };
         tracing::warn!(
             "node {to} lacks entries of the metadata log that it had acknowledged, so its data directory is \
              an older copy: it gets no new entries. Run `highwater cluster replace {to}`, then start it again"
@@ -192,7 +194,7 @@ impl<N: Network> RaftClient<N> {
         let peer = self.clone();
         tokio::task::spawn_local(async move {
             // An older release does not know this call, so an error is ignored: the warning above must suffice.
-            let _ = peer.ask(Class::Urgent, wire::OLDER_COPY, &told, APPEND_DEADLINE).await;
+            let _ = peer.ask(Class::Urgent, wire::OLDER_COPY, &notice, APPEND_DEADLINE).await;
         });
     }
 
@@ -213,7 +215,7 @@ impl<N: Network> RaftClient<N> {
                     if tries < CHUNK_TRIES {
                         continue;
                     }
-                    strange("the receiver requests the same snapshot chunks again and again")
+                    protocol_error("the receiver requests the same snapshot chunks again and again")
                 }
                 Ok(ChunkAnswer::Done(vote) | ChunkAnswer::HigherVote(vote)) => return Ok(vote),
                 Ok(ChunkAnswer::Failed(why)) => return Err(NetworkError::from_string(why).into()),
@@ -222,10 +224,10 @@ impl<N: Network> RaftClient<N> {
                     tokio::time::sleep(CHUNK_PAUSE).await;
                     continue;
                 }
-                Ok(ChunkAnswer::Working) => strange("the receiver does not finish a snapshot chunk"),
-                Ok(ChunkAnswer::Busy) => strange("the receiver is busy with another snapshot"),
+                Ok(ChunkAnswer::Working) => protocol_error("the receiver does not finish a snapshot chunk"),
+                Ok(ChunkAnswer::Busy) => protocol_error("the receiver is busy with another snapshot"),
                 Ok(ChunkAnswer::Next(_)) => {
-                    strange("the receiver requests an invalid offset of the snapshot")
+                    protocol_error("the receiver requests an invalid offset of the snapshot")
                 }
                 Err(error) => error,
             };
@@ -273,7 +275,7 @@ impl<N: Network> RaftNetworkV2<TypeConfig> for RaftClient<N> {
             let answer = match answers.next().await? {
                 // This append overtook the one before it, so the conflict
                 // says nothing about the follower's current log.
-                Ok(Err(StreamAppendError::Conflict(at))) if taken >= Some(at) => Err(strange(
+                Ok(Err(StreamAppendError::Conflict(at))) if taken >= Some(at) => Err(protocol_error(
                     "the follower lost entries that it had accepted, or appends arrived out of order",
                 )),
                 answer => answer,

@@ -3,7 +3,7 @@
 //! A single task sends the proposals, one at a time. Each proposal has a unique id (its tag), so that retries can be
 //! deduplicated. A proposal succeeds when this node applies it.
 //!
-//! A proposal fails if no leader accepts it within the [`PATIENCE`] timeout. In two cases, the retries never stop:
+//! A proposal fails if no leader accepts it within the [`PROPOSAL_TIMEOUT`] timeout. In two cases, the retries never stop:
 //!
 //! - An attempt may have reached a leader's log, so the proposal could still commit.
 //! - The proposal registers this node, which cannot serve until it is registered.
@@ -28,7 +28,7 @@ use crate::control::ProposalId;
 use crate::net::{CallError, Class, Network};
 
 /// How long a proposal is retried while no leader accepts it.
-const PATIENCE: Duration = Duration::from_secs(10);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay between two attempts to send a proposal.
 const RETRY: Duration = Duration::from_millis(100);
 /// The first delay after a refusal, which doubles up to [`RETRY`]. A new leader refuses until its first round trip.
@@ -37,7 +37,7 @@ const REFUSED_RETRY: Duration = Duration::from_millis(5);
 const FORWARD_DEADLINE: Duration = Duration::from_secs(5);
 /// Delay before resending a proposal that the leader has confirmed, but that this node has not applied yet. A proposal
 /// is complete only when this node has applied it. Resending is safe, because duplicates are ignored.
-const APPLY_PATIENCE: Duration = Duration::from_secs(2);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A proposal queued behind the proposal in flight.
 pub(super) struct QueuedProposal {
@@ -67,18 +67,18 @@ enum ProposeOutcome {
 }
 
 impl<N: Network> Proposer<N> {
-    pub async fn run(self, mut asks: mpsc::Receiver<QueuedProposal>) {
-        while let Some(ask) = asks.recv().await {
+    pub async fn run(self, mut proposal_queue: mpsc::Receiver<QueuedProposal>) {
+        while let Some(queued) = proposal_queue.recv().await {
             let tag = self.shared.incarnation.next();
-            *self.shared.own.borrow_mut() =
-                Some(LocalProposal { tag, proposal: ask.proposal, since: ask.since });
-            self.settle(tag, ask).await;
+            *self.shared.in_flight.borrow_mut() =
+                Some(LocalProposal { tag, proposal: queued.proposal, since: queued.since });
+            self.settle(tag, queued).await;
         }
     }
 
-    async fn settle(&self, tag: Tag, ask: QueuedProposal) {
-        let payload = Payload::Entry { tag: Some(tag), body: ask.body };
-        let until = Instant::now() + PATIENCE;
+    async fn settle(&self, tag: Tag, queued: QueuedProposal) {
+        let payload = Payload::Entry { tag: Some(tag), body: queued.body };
+        let until = Instant::now() + PROPOSAL_TIMEOUT;
         let (mut in_doubt, mut after_refusal) = (false, REFUSED_RETRY);
         for attempt in 0.. {
             if attempt > 0 {
@@ -86,20 +86,20 @@ impl<N: Network> Proposer<N> {
             }
             let attempt = tokio::select! {
                 biased;
-                () = self.shared.own_applied.notified() => return,
+                () = self.shared.in_flight_applied.notified() => return,
                 attempt = self.attempt(&payload) => attempt,
             };
             let pause = match attempt {
                 ProposeOutcome::Applied => {
                     in_doubt = true;
-                    APPLY_PATIENCE
+                    APPLY_TIMEOUT
                 }
                 ProposeOutcome::Unknown => {
                     in_doubt = true;
                     RETRY
                 }
                 ProposeOutcome::NotTaken(reason) => {
-                    if !in_doubt && !ask.forever && Instant::now() >= until {
+                    if !in_doubt && !queued.forever && Instant::now() >= until {
                         return self.fail(reason).await;
                     }
                     let next = RETRY.min(after_refusal * 2);
@@ -108,16 +108,17 @@ impl<N: Network> Proposer<N> {
             };
             tokio::select! {
                 biased;
-                () = self.shared.own_applied.notified() => return,
+                () = self.shared.in_flight_applied.notified() => return,
                 () = tokio::time::sleep(pause) => {}
             }
         }
     }
 
     async fn fail(&self, reason: String) {
-        let own = self.shared.own.borrow_mut().take().expect("nobody else takes one that was not applied");
+        let in_flight =
+            self.shared.in_flight.borrow_mut().take().expect("nobody else takes one that was not applied");
         self.counters.count(|stats| stats.proposals_failed += 1);
-        let failed = OwnerEvent::ProposalFailed { proposal: own.proposal, reason };
+        let failed = OwnerEvent::ProposalFailed { proposal: in_flight.proposal, reason };
         // If the control loop has ended, nobody waits for this event.
         let _ = self.shared.owner.tell(failed).await;
     }

@@ -18,7 +18,7 @@ use rand_xoshiro::rand_core::{RngCore as _, SeedableRng as _};
 use super::watch::FairWatch;
 
 thread_local! {
-    static LOTS: RefCell<Option<Xoshiro256PlusPlus>> = const { RefCell::new(None) };
+    static RNG: RefCell<Option<Xoshiro256PlusPlus>> = const { RefCell::new(None) };
 }
 
 /// Tokio's runtime with a seeded random generator.
@@ -31,14 +31,12 @@ pub struct SeededRng(());
 
 /// Seeds the random generator of this thread.
 pub(super) fn seed(seed: u64) {
-    LOTS.set(Some(Xoshiro256PlusPlus::seed_from_u64(seed)));
+    RNG.set(Some(Xoshiro256PlusPlus::seed_from_u64(seed)));
 }
 
 impl SeededRng {
     fn draw<T>(draw: impl FnOnce(&mut Xoshiro256PlusPlus) -> T) -> Result<T, Infallible> {
-        LOTS.with_borrow_mut(|lots| {
-            Ok(draw(lots.get_or_insert_with(|| Xoshiro256PlusPlus::seed_from_u64(0))))
-        })
+        RNG.with_borrow_mut(|rng| Ok(draw(rng.get_or_insert_with(|| Xoshiro256PlusPlus::seed_from_u64(0)))))
     }
 }
 
@@ -46,15 +44,15 @@ impl TryRng for SeededRng {
     type Error = Infallible;
 
     fn try_next_u32(&mut self) -> Result<u32, Infallible> {
-        Self::draw(|lots| lots.next_u32())
+        Self::draw(|rng| rng.next_u32())
     }
 
     fn try_next_u64(&mut self) -> Result<u64, Infallible> {
-        Self::draw(|lots| lots.next_u64())
+        Self::draw(|rng| rng.next_u64())
     }
 
     fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
-        Self::draw(|lots| lots.fill_bytes(bytes))
+        Self::draw(|rng| rng.fill_bytes(bytes))
     }
 }
 

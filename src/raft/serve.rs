@@ -165,9 +165,9 @@ impl RaftServer {
                 Ok(wire::encode_answer::<Chunk>(call.kind, &answer))
             }
             wire::OLDER_COPY => {
-                let told: OlderCopy = decode(call)?;
-                of(call.from, &told.vote, true)?;
-                self.on_older_copy(told).await;
+                let notice: OlderCopy = decode(call)?;
+                of(call.from, &notice.vote, true)?;
+                self.on_older_copy(notice).await;
                 Ok(wire::encode_answer::<OlderCopy>(call.kind, &()))
             }
             wire::POSITION => {
@@ -233,12 +233,12 @@ impl RaftServer {
 
     /// Handles a leader's report that this node once acknowledged an entry, but no longer has it. Stops this node if
     /// the entry is indeed missing. Ignores reports from a deposed leader, because they may be wrong.
-    async fn on_older_copy(&self, told: OlderCopy) {
+    async fn on_older_copy(&self, notice: OlderCopy) {
         let last = self.group.metrics().borrow_watched().last_log_index;
-        if self.log.vote().is_some_and(|mine| mine > told.vote) || last >= Some(told.acknowledged.index) {
+        if self.log.vote().is_some_and(|mine| mine > notice.vote) || last >= Some(notice.acknowledged.index) {
             return;
         }
-        let (has, had) = (last.map_or(0, |last| last + 1), told.acknowledged.index + 1);
+        let (has, had) = (last.map_or(0, |last| last + 1), notice.acknowledged.index + 1);
         let evidence = format!("it has {has} entries of the metadata log, but had acknowledged {had}");
         self.shared.refuse(self.shared.incarnation.older(&evidence)).await;
     }

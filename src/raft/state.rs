@@ -16,7 +16,7 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, S
 use tokio::sync::{Mutex, Notify};
 
 use super::RaftError;
-use super::host::{Folder, Workers, patiently};
+use super::host::{Folder, Workers, retry_while_disk_full};
 use super::machine::{AppliedState, ApplyEffect};
 use super::metrics::{RaftCounters, record};
 use super::older::ProposalTagger;
@@ -45,9 +45,9 @@ pub(super) struct RaftShared {
     pub machine: RefCell<AppliedState>,
     pub incarnation: ProposalTagger,
     /// This node's proposal in flight.
-    pub own: RefCell<Option<LocalProposal>>,
-    /// Signals that the proposal in `own` was applied.
-    pub own_applied: Notify,
+    pub in_flight: RefCell<Option<LocalProposal>>,
+    /// Signals that the proposal in `in_flight` was applied.
+    pub in_flight_applied: Notify,
     /// Signals that a snapshot is due because [`SNAPSHOT_BYTES`] of entries have been applied.
     pub snapshot_due: Notify,
     /// A lock that is held during a leadership transfer, to block new log entries.
@@ -96,8 +96,8 @@ impl RaftShared {
             counters,
             machine: RefCell::new(machine),
             incarnation,
-            own: RefCell::new(None),
-            own_applied: Notify::new(),
+            in_flight: RefCell::new(None),
+            in_flight_applied: Notify::new(),
             snapshot_due: Notify::new(),
             transfer: Mutex::new(()),
             stop: Rc::default(),
@@ -107,10 +107,10 @@ impl RaftShared {
 
     /// If this node's proposal in flight has the tag `tag`, removes the proposal and returns its id.
     fn take_own(&self, tag: Option<Tag>) -> Option<ProposalId> {
-        let own = self.own.borrow_mut().take_if(|own| Some(own.tag) == tag)?;
-        self.counters.count(|stats| record(&mut stats.proposal_nanos, own.since.elapsed()));
-        self.own_applied.notify_one();
-        Some(own.proposal)
+        let in_flight = self.in_flight.borrow_mut().take_if(|in_flight| Some(in_flight.tag) == tag)?;
+        self.counters.count(|stats| record(&mut stats.proposal_nanos, in_flight.since.elapsed()));
+        self.in_flight_applied.notify_one();
+        Some(in_flight.proposal)
     }
 
     /// Makes the locally built snapshot `built` current, unless the current snapshot is newer.
@@ -120,7 +120,7 @@ impl RaftShared {
             return Ok(());
         }
         let folder = Arc::clone(&self.folder);
-        patiently(&self.workers, move || snapshot::put_in_place(&*folder, false)).await?;
+        retry_while_disk_full(&self.workers, move || snapshot::put_in_place(&*folder, false)).await?;
         *current = Some(built.clone());
         Ok(())
     }
@@ -196,7 +196,9 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
         let (folder, received) = (Arc::clone(&self.shared.folder), file.clone());
         let mut file = match &file.content {
             Some(_) => file,
-            None => patiently(&self.shared.workers, move || received.receive_in(&*folder)).await?,
+            None => {
+                retry_while_disk_full(&self.shared.workers, move || received.receive_in(&*folder)).await?
+            }
         };
         let content = file.content.take().expect("what was received was read");
         let SnapshotContent { machine, state } = Arc::unwrap_or_clone(content);
@@ -210,19 +212,24 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
         {
             let mut current = self.shared.current.lock().await;
             let folder = Arc::clone(&self.shared.folder);
-            patiently(&self.shared.workers, move || snapshot::put_in_place(&*folder, true)).await?;
+            retry_while_disk_full(&self.shared.workers, move || snapshot::put_in_place(&*folder, true))
+                .await?;
             *current = Some(Snapshot { meta: meta.clone(), snapshot: file });
         }
         self.bytes = 0;
-        let own = self.shared.own.borrow_mut().take_if(|own| machine.has_applied(own.tag));
+        let in_flight =
+            self.shared.in_flight.borrow_mut().take_if(|in_flight| machine.has_applied(in_flight.tag));
         *self.shared.machine.borrow_mut() = machine;
         self.shared.counters.count(|stats| stats.snapshots_installed += 1);
         self.shared.owner.tell(OwnerEvent::Installed { revision, state }).await?;
-        if let Some(own) = own {
+        if let Some(in_flight) = in_flight {
             // Leaders refuse proposals of a node that lags this far, so this case hardly ever occurs.
             let reason = REPLACED_BY_SNAPSHOT.to_owned();
-            self.shared.owner.tell(OwnerEvent::ProposalFailed { proposal: own.proposal, reason }).await?;
-            self.shared.own_applied.notify_one();
+            self.shared
+                .owner
+                .tell(OwnerEvent::ProposalFailed { proposal: in_flight.proposal, reason })
+                .await?;
+            self.shared.in_flight_applied.notify_one();
         }
         Ok(())
     }
@@ -247,7 +254,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotFileBuilder {
         state.check(self.machine.revision).map_err(io::Error::other)?;
         let (folder, machine) = (Arc::clone(&self.shared.folder), self.machine.clone());
         let build = move || snapshot::build(&*folder, &machine, &state);
-        let file = patiently(&self.shared.workers, build).await?;
+        let file = retry_while_disk_full(&self.shared.workers, build).await?;
         let built = Snapshot { meta: self.machine.meta(), snapshot: file };
         self.shared.put_built_in_place(&built).await?;
         self.shared.counters.count(|stats| stats.snapshots_built += 1);

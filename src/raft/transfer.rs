@@ -20,7 +20,7 @@ use super::{AdminError, Raft};
 use crate::net::{CallError, Class, Network};
 
 /// Polling interval while waiting for a new leader.
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 type LeaderTransferBody = TransferLeaderRequest<TypeConfig>;
 
@@ -55,11 +55,11 @@ impl Raft {
         if to == self.0.node {
             return Ok(());
         }
-        let (patience, not_ready) = (self.0.patience, |_| AdminError::NotReady(to));
+        let (contact_timeout, not_ready) = (self.0.contact_timeout, |_| AdminError::NotReady(to));
         // Proposals go on during this first probe, so a dead or lagging voter does not delay them.
-        timeout(patience, self.wait_until_ready(to, status.last_log)).await.map_err(not_ready)??;
+        timeout(contact_timeout, self.wait_until_ready(to, status.last_log)).await.map_err(not_ready)??;
         let hold = self.0.shared.transfer.lock().await;
-        timeout(patience, self.wait_until_ready(to, None)).await.map_err(not_ready)??;
+        timeout(contact_timeout, self.wait_until_ready(to, None)).await.map_err(not_ready)??;
         let asked = Instant::now();
         let transferred = async {
             let first_try = async {
@@ -67,7 +67,7 @@ impl Raft {
                 self.wait_until_leads(to, asked).await;
                 Ok(())
             };
-            if let Ok(outcome) = timeout(patience, first_try).await {
+            if let Ok(outcome) = timeout(contact_timeout, first_try).await {
                 return outcome;
             }
             drop(hold);
@@ -119,7 +119,7 @@ impl Raft {
             if spoke || status.leader == Some(to) {
                 return;
             }
-            sleep(LOOK_AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }

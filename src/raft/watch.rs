@@ -143,7 +143,7 @@ impl<T> WatchReceiver<FairWatch, T> for FairReceiver<T> {
     async fn changed(&mut self) -> Result<(), RecvError> {
         loop {
             // Created before the version is read, so that no change between the two is missed.
-            let told = self.shared.changed.notified();
+            let notification = self.shared.changed.notified();
             // Read before the version, so that the last change is reported before the end.
             let ended = self.shared.senders.load(Ordering::Acquire) == 0;
             let version = self.shared.version();
@@ -154,7 +154,7 @@ impl<T> WatchReceiver<FairWatch, T> for FairReceiver<T> {
             if ended {
                 return Err(RecvError(()));
             }
-            told.await;
+            notification.await;
         }
     }
 

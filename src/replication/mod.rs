@@ -160,8 +160,8 @@ impl<L: Log, N: Network> Manager<L, N> {
         if self.partition(id).is_ok() {
             return Err(Error::new(ErrorKind::Exists, format!("partition {id} is open already")));
         }
-        let standing = ManagedReplicaState::new(now(), self.0.node, assignment, log.end(), log.start());
-        let partition = Rc::new(ManagedReplica::new(log, standing));
+        let state = ManagedReplicaState::new(now(), self.0.node, assignment, log.end(), log.start());
+        let partition = Rc::new(ManagedReplica::new(log, state));
         self.follow(id, &partition);
         self.0.partitions.borrow_mut().insert(id, partition);
         Ok(())

@@ -17,28 +17,28 @@ pub(super) fn now() -> Instant {
 pub(super) struct ManagedReplica<L> {
     /// The epoch changes only under this lock.
     pub log: Mutex<L>,
-    standing: RefCell<ManagedReplicaState>,
+    state: RefCell<ManagedReplicaState>,
     changed: Notify,
     pub is_closed: Cell<bool>,
 }
 
 impl<L> ManagedReplica<L> {
-    pub fn new(log: L, standing: ManagedReplicaState) -> Self {
+    pub fn new(log: L, state: ManagedReplicaState) -> Self {
         Self {
             log: Mutex::new(log),
-            standing: RefCell::new(standing),
+            state: RefCell::new(state),
             changed: Notify::new(),
             is_closed: Cell::new(false),
         }
     }
 
     pub fn look<T>(&self, look: impl FnOnce(&ManagedReplicaState) -> T) -> T {
-        look(&self.standing.borrow())
+        look(&self.state.borrow())
     }
 
     pub fn change<T>(&self, change: impl FnOnce(&mut ManagedReplicaState) -> T) -> T {
         self.changed.notify_waiters();
-        change(&mut self.standing.borrow_mut())
+        change(&mut self.state.borrow_mut())
     }
 
     pub fn is_in(&self, epoch: u32) -> bool {

@@ -87,9 +87,9 @@ impl ManagedReplicaState {
             epoch_start: end,
             proposed: None,
         });
-        let mut standing = Self { progress: Progress { assignment, high_watermark, end }, leading };
-        standing.on_end(now, end);
-        standing
+        let mut state = Self { progress: Progress { assignment, high_watermark, end }, leading };
+        state.on_end(now, end);
+        state
     }
 
     /// Takes a newer assignment. Returns whether it begins an epoch.

@@ -39,7 +39,7 @@ impl AsyncDoorbell {
     }
 
     /// Waits for a wake-up signal, and clears it.
-    pub async fn rung(&self) {
+    pub async fn notified(&self) {
         if let Ok(mut guard) = self.watched.readable().await {
             guard.clear_ready();
         }

@@ -213,7 +213,7 @@ pub(crate) fn boot_extended(
     };
     let setups = shard_setups(config, plan, &data_dir, (&image, &arrivals), extensions)?;
     let shards = start_with(&executors, io.backend(), setups)?.cancelled_on_drop();
-    for (listener, tls) in certificates.news() {
+    for (listener, tls) in certificates.take_updates() {
         for link in &shards.links {
             let sent = link.hand_over(ToDriver::SetTls { listener, tls: Arc::clone(&tls) });
             assert!(sent.is_ok(), "an empty mailbox has room for all listeners");

@@ -152,11 +152,11 @@ struct ControlLoop {
     /// Queued messages for the group coordinator, in order. All other messages from shards take priority.
     for_groups: VecDeque<Input>,
     waiting: VecDeque<(LocalId, oneshot::Sender<Reply>)>,
-    movers: BTreeMap<LocalId, oneshot::Sender<Result<(), String>>>,
+    move_replies: BTreeMap<LocalId, oneshot::Sender<Result<(), String>>>,
     handoffs: VecDeque<(i64, Handoff)>,
     local_next: u64,
     asked: Vec<PendingSnapshot>,
-    asked_next: u64,
+    snapshot_id_next: u64,
     operations: JoinSet<(OperationRequester, Reply)>,
     /// The arguments for `end`, set once the node has stopped:
     /// - The shards that missed the shutdown deadline.
@@ -182,11 +182,11 @@ impl ControlLoop {
             backlog,
             for_groups: VecDeque::new(),
             waiting: VecDeque::new(),
-            movers: BTreeMap::new(),
+            move_replies: BTreeMap::new(),
             handoffs: VecDeque::new(),
             local_next: 0,
             asked: Vec::new(),
-            asked_next: 0,
+            snapshot_id_next: 0,
             operations: JoinSet::new(),
             stopped: None,
             watch,
@@ -228,7 +228,7 @@ impl ControlLoop {
             }
         };
         tokio::select! {
-            () = self.bell.rung() => self.core.shards.doorbell.up(),
+            () = self.bell.notified() => self.core.shards.doorbell.up(),
             event = self.core.store_events.recv() => {
                 self.core.shards.doorbell.up();
                 if let Some(event) = event {
@@ -269,16 +269,19 @@ impl ControlLoop {
     fn hand_out_certificates(&mut self) {
         #[cfg(feature = "tls")]
         self.cluster.use_certificate(&self.core.certificates);
-        for (listener, tls) in self.core.certificates.news() {
+        for (listener, tls) in self.core.certificates.take_updates() {
             for at in 0..self.backlog.len() {
                 let shard = self.core.shards.links[at].shard;
-                self.tell(shard, ToDriver::SetTls { listener, tls: Arc::clone(&tls) });
+                self.send_to_shard(shard, ToDriver::SetTls { listener, tls: Arc::clone(&tls) });
             }
         }
     }
 
     fn send_verdict(&mut self, (shard, conn, token): LoginRequester, verdict: Verdict) {
-        self.tell(shard, ToDriver::Control(FromControl::Reply { conn, token, reply: Reply::Login(verdict) }));
+        self.send_to_shard(
+            shard,
+            ToDriver::Control(FromControl::Reply { conn, token, reply: Reply::Login(verdict) }),
+        );
     }
 
     fn wake_at(&self) -> Option<Instant> {
@@ -368,7 +371,9 @@ impl ControlLoop {
                     self.core.store.keep_with_arrivals(id, changes, arrivals);
                 }
                 // The requester may be gone.
-                Output::Moved { id, result } => _ = self.movers.remove(&id).map(|asker| asker.send(result)),
+                Output::Moved { id, result } => {
+                    _ = self.move_replies.remove(&id).map(|asker| asker.send(result))
+                }
                 Output::ToShard { shard, message } => {
                     if let FromControl::Delta { view, .. } | FromControl::Placed(_, view) = &message
                         && shard == ShardId(0)
@@ -379,7 +384,7 @@ impl ControlLoop {
                             self.handoffs.push_back((clock::wall_ms(), handoff));
                         }
                     }
-                    self.tell(shard, ToDriver::Control(message));
+                    self.send_to_shard(shard, ToDriver::Control(message));
                 }
                 Output::AskForLease { leader, asking, asked } => {
                     self.cluster.ask_for_lease(leader, &asking, asked);
@@ -404,7 +409,7 @@ impl ControlLoop {
         Ok(())
     }
 
-    fn tell(&mut self, shard: ShardId, message: ToDriver<Fronts>) {
+    fn send_to_shard(&mut self, shard: ShardId, message: ToDriver<Fronts>) {
         let at = usize::from(shard.0);
         if !self.backlog[at].is_empty() {
             self.backlog[at].push_back(message);
@@ -422,10 +427,10 @@ impl ControlLoop {
             ToDriver::Adopt(adopted) | ToDriver::AdoptTls(adopted, _) if is_far_behind => {
                 if adopted.dialed {
                     let (node, remote) = (adopted.node, adopted.remote_shard);
-                    self.tell(shard, ToDriver::DialFailed { node, shard: remote });
+                    self.send_to_shard(shard, ToDriver::DialFailed { node, shard: remote });
                 }
             }
-            message => self.tell(shard, message),
+            message => self.send_to_shard(shard, message),
         }
     }
 
@@ -461,7 +466,7 @@ impl ControlLoop {
                 let is_elected = matches!(input, Input::Leadership { .. });
                 self.handle(input)?;
                 if is_elected {
-                    let effects = self.cluster.look_and_renew(self.core.control.image());
+                    let effects = self.cluster.check_members_and_renew(self.core.control.image());
                     self.carry_out(effects)?;
                 }
                 Ok(())
@@ -532,7 +537,7 @@ impl ControlLoop {
     fn report(&mut self, operator: OperationRequester, reply: Reply) {
         match operator {
             OperationRequester::Session(shard, conn, token) => {
-                self.tell(shard, ToDriver::Control(FromControl::Reply { conn, token, reply }))
+                self.send_to_shard(shard, ToDriver::Control(FromControl::Reply { conn, token, reply }))
             }
             // The requester may be gone.
             OperationRequester::Local(sender) => drop(sender.send(reply)),
@@ -578,7 +583,7 @@ impl ControlLoop {
                 let shards = self.core.shards.links.len();
                 let limit = config.replication_of_shard(1, 0).catch_up_bytes_per_second;
                 for shard in (0..).map(ShardId).take(shards) {
-                    self.tell(shard, ToDriver::Control(FromControl::CatchUpLimit(limit)));
+                    self.send_to_shard(shard, ToDriver::Control(FromControl::CatchUpLimit(limit)));
                 }
                 let _ = reply.send(());
             }
@@ -587,7 +592,7 @@ impl ControlLoop {
                 let is_ready = self.core.control.is_ready();
                 for directive in directives.into_iter().filter(|_| is_ready) {
                     for shard in (0..).map(ShardId).take(self.backlog.len()) {
-                        self.tell(shard, ToDriver::Control(FromControl::Repair(directive.clone())));
+                        self.send_to_shard(shard, ToDriver::Control(FromControl::Repair(directive.clone())));
                     }
                 }
                 let _ = reply.send(is_ready);
@@ -596,7 +601,7 @@ impl ControlLoop {
             Command::Handoffs { reply } => _ = reply.send(self.handoffs.iter().copied().collect()),
             Command::Move { partition, to, reply } => {
                 self.local_next += 1;
-                self.movers.insert(LocalId(self.local_next), reply);
+                self.move_replies.insert(LocalId(self.local_next), reply);
                 self.handle(Input::Move { id: LocalId(self.local_next), partition, to })?;
             }
             Command::ReloadSecrets { security, reply } => {
@@ -613,11 +618,11 @@ impl ControlLoop {
     }
 
     fn ask_stats(&mut self, reply: oneshot::Sender<Snapshot>) {
-        self.asked_next += 1;
-        let id = self.asked_next;
+        self.snapshot_id_next += 1;
+        let id = self.snapshot_id_next;
         let shards: Vec<_> = self.core.shards.links.iter().map(|link| (link.shard, None)).collect();
         for &(shard, _) in &shards {
-            self.tell(shard, ToDriver::Control(FromControl::Stats { id }));
+            self.send_to_shard(shard, ToDriver::Control(FromControl::Stats { id }));
         }
         self.asked.push(PendingSnapshot { id, deadline: clock::now() + STATS_DEADLINE, shards, reply });
     }

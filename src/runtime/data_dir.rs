@@ -26,7 +26,7 @@ pub const LOCK: &str = "LOCK";
 /// How long a starting node waits for another process to release the directory. Scripts and supervisors
 /// start a node right after they stopped or killed the previous process, which may take seconds to end.
 const WAIT_MAX: Duration = Duration::from_secs(10);
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Why a node could not open and lock its data directory.
 #[derive(Debug, thiserror::Error)]
@@ -98,7 +98,7 @@ impl DataDir {
                     wait_max.as_secs()
                 );
             }
-            std::thread::sleep(LOOK_AGAIN);
+            std::thread::sleep(POLL_INTERVAL);
         }
         // The process id is only used in messages, and a full disk may have no room for it.
         let _ = lock
@@ -133,7 +133,7 @@ impl DataDir {
                 Some(format!("storage.data_dir: {} is not a folder", file.display()))
             }
             _ => {
-                std::fs::read_to_string(path.join(OLDER_COPY)).ok().filter(|why| !is_mended_by_replacing(why))
+                std::fs::read_to_string(path.join(OLDER_COPY)).ok().filter(|why| !is_fixed_by_replacing(why))
             }
         }
     }
@@ -207,7 +207,7 @@ pub fn space(folder: &Path) -> Option<(u64, u64)> {
 }
 
 /// Whether a [refusal](DataDir::refusal) leaves the partition logs usable. Those of an unfinished restore are not.
-pub fn is_mended_by_replacing(refusal: &str) -> bool {
+pub fn is_fixed_by_replacing(refusal: &str) -> bool {
     refusal.contains("`highwater cluster replace ")
 }
 
@@ -228,7 +228,7 @@ mod tests {
         let held = DataDir::hold(&path).unwrap();
         let next = std::thread::scope(|scope| {
             let next = scope.spawn(|| DataDir::hold_within(&path, Duration::from_secs(600)));
-            std::thread::sleep(5 * LOOK_AGAIN);
+            std::thread::sleep(5 * POLL_INTERVAL);
             assert!(!next.is_finished(), "it waits");
             drop(held);
             next.join().unwrap()

@@ -47,11 +47,11 @@ pub(super) fn bound(config: &Config, addresses: &[Vec<SocketAddr>]) -> Vec<Bound
         let shared = addresses[0][index];
         let shards = addresses.iter().filter(|_| config.kafka.routing == Routing::Core);
         let by_shard: Vec<_> = shards.map(|shard| shard[listeners.len() + index]).collect();
-        let told = listener.advertised();
+        let configured = listener.advertised();
         let advertised = Advertised {
             name: listener.name.clone(),
-            host: told.host,
-            port: if told.port == 0 { shared.port() } else { told.port },
+            host: configured.host,
+            port: if configured.port == 0 { shared.port() } else { configured.port },
             shard_ports: by_shard.iter().map(SocketAddr::port).collect(),
         };
         BoundListener { shared, by_shard, advertised }

@@ -13,7 +13,7 @@ use highwater_shards::ids::{NodeId, ProducerId};
 use highwater_shards::reactor::clock::wall_ms;
 
 use super::NodeError;
-use super::data_dir::{DataDir, OLDER_COPY, RESTORED, is_mended_by_replacing};
+use super::data_dir::{DataDir, OLDER_COPY, RESTORED, is_fixed_by_replacing};
 use super::diverged::set_logs_aside;
 use super::owner::{self, DataDirOwner};
 use super::shards::entropy;
@@ -98,7 +98,7 @@ fn try_open(
     let (file, log) = (path.join(FILE_NAME), path.join(raft::FOLDER).join(raft::LOG_FILE));
     let missing = |file: &Path| StoreError::Damaged { file: file.to_owned(), reason: "it is missing".into() };
     let refusal = data_dir.refusal();
-    if let Some(why) = refusal.clone().filter(|why| !is_mended_by_replacing(why)) {
+    if let Some(why) = refusal.clone().filter(|why| !is_fixed_by_replacing(why)) {
         return Err(NodeError::OlderCopy(why));
     }
     // Opening a database that is missing creates a new one, and overwrites the files that belonged to it.
@@ -154,7 +154,7 @@ fn is_damage(error: &NodeError) -> bool {
             !["another version of Highwater", "the body cannot be read"].iter().any(|it| reason.contains(it))
         }
         NodeError::Store(StoreError::OtherLog { .. }) => true,
-        NodeError::OlderCopy(why) => is_mended_by_replacing(why),
+        NodeError::OlderCopy(why) => is_fixed_by_replacing(why),
         _ => false,
     }
 }

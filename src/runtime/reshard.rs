@@ -54,7 +54,7 @@ const MADE: &str = "resharded";
 /// Name of the file, inside the [`MADE`] directory, that stores the new number of shards.
 const COUNT: &str = "shards";
 /// Polling interval while waiting for the shards to exit.
-const LOOK_AGAIN: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// How long a shard may take to stop. The limit is high, because the shard first writes all journaled
 /// records to segments.
 const STOP_DEADLINE: Duration = Duration::from_secs(3600);
@@ -115,7 +115,7 @@ pub(super) fn reshard(
     let (logs, damaged) = flush_journals(config, data_dir, (image, &notes.arrivals), before)?;
     let count = logs.len();
     notes.forget()?;
-    write(&root.join(MAKING), deal(logs, image, shards), &damaged).map_err(failed)?;
+    write(&root.join(MAKING), distribute(logs, image, shards), &damaged).map_err(failed)?;
     fs::rename(root.join(MAKING), root.join(MADE)).and_then(|()| sync(root)).map_err(failed)?;
     put_in_place(root, data_dir).map_err(failed)?;
     image.clear_local_shards();
@@ -157,7 +157,7 @@ fn stop_in_order(mut shards: Shards<Fronts>) -> Result<(), NodeError> {
                 check_exit(shard, exit)?;
                 running -= 1;
             }
-            None => std::thread::sleep(LOOK_AGAIN),
+            None => std::thread::sleep(POLL_INTERVAL),
         }
     }
     shards.join();
@@ -186,22 +186,22 @@ fn collect(data_dir: &DataDir, shards: u16) -> Result<(Vec<LogState>, DamageByPa
 }
 
 /// Distributes the sorted logs over the shards by the rule that places new partitions.
-fn deal(logs: Vec<LogState>, image: &Image, shards: u16) -> Vec<Vec<LogState>> {
-    let mut hands = vec![Vec::new(); usize::from(shards)];
+fn distribute(logs: Vec<LogState>, image: &Image, shards: u16) -> Vec<Vec<LogState>> {
+    let mut logs_by_shard = vec![Vec::new(); usize::from(shards)];
     let partitions: Vec<_> = logs.iter().map(|log| log.partition).collect();
     for (log, shard) in logs.into_iter().zip(ShardLoad::deal(&partitions, image, shards)) {
         // The new journals have no entries yet, so these positions start at zero.
-        hands[usize::from(shard.0)].push(LogState { moved: Lsn::ZERO, noted: Lsn::ZERO, ..log });
+        logs_by_shard[usize::from(shard.0)].push(LogState { moved: Lsn::ZERO, noted: Lsn::ZERO, ..log });
     }
-    hands
+    logs_by_shard
 }
 
 /// Durably creates a journal folder for each new shard. Each folder contains only a checkpoint.
-fn write(root: &Path, hands: Vec<Vec<LogState>>, damaged: &DamageByPartition) -> io::Result<()> {
+fn write(root: &Path, logs_by_shard: Vec<Vec<LogState>>, damaged: &DamageByPartition) -> io::Result<()> {
     fs::create_dir(root)?;
-    fs::write(root.join(COUNT), hands.len().to_string())?;
+    fs::write(root.join(COUNT), logs_by_shard.len().to_string())?;
     File::open(root.join(COUNT))?.sync_all()?;
-    for (shard, logs) in (0..).map(ShardId).zip(hands) {
+    for (shard, logs) in (0..).map(ShardId).zip(logs_by_shard) {
         let begin = Resume::Clean { end: LogPosition { file: FileNo(0), position: 0 }, sequence: 1 };
         let journal = u64::from_ne_bytes(entropy().map_err(io::Error::other)?);
         let mut encoder = Encoder::new(shard, journal, 0);
@@ -297,11 +297,11 @@ mod tests {
     #[test]
     fn partitions_of_a_topic_spread_over_all_shards() {
         let logs = (0..2).flat_map(|topic| (0..6).map(move |index| log(topic, index))).collect();
-        let hands = deal(logs, &Image::default(), 3);
+        let logs_by_shard = distribute(logs, &Image::default(), 3);
         for topic in 0..2 {
             let of_topic =
                 |hand: &Vec<LogState>| hand.iter().filter(|l| l.partition.topic == TopicId(topic)).count();
-            assert_eq!(hands.iter().map(of_topic).collect::<Vec<_>>(), [2, 2, 2]);
+            assert_eq!(logs_by_shard.iter().map(of_topic).collect::<Vec<_>>(), [2, 2, 2]);
         }
     }
 
@@ -318,7 +318,7 @@ mod tests {
             let made = root.join(MADE);
             write(
                 &made,
-                deal((0..5).map(|index| log(1, index)).collect(), &Image::default(), 2),
+                distribute((0..5).map(|index| log(1, index)).collect(), &Image::default(), 2),
                 &DamageByPartition::new(),
             )
             .unwrap();

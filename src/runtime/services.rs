@@ -43,15 +43,15 @@ pub(crate) struct ServiceReplicaRow {
 impl ServiceSummary {
     pub fn new(name: &str, partitions: Vec<ReplicaStatuses>, now_ms: i64) -> Self {
         let (count, mut replicas, mut problems) = (partitions.len(), Vec::new(), Vec::new());
-        for (partition, (leader, heard)) in (0..).zip(partitions) {
-            let furthest = heard.values().flatten().map(|(status, _)| status.applied).max().unwrap_or(0);
-            if leader.and_then(|leader| heard.get(&leader)?.as_ref()).is_none() {
+        for (partition, (leader, reports)) in (0..).zip(partitions) {
+            let furthest = reports.values().flatten().map(|(status, _)| status.applied).max().unwrap_or(0);
+            if leader.and_then(|leader| reports.get(&leader)?.as_ref()).is_none() {
                 problems.push(format!(
                     "service {name}:{partition} has no leader that answers, or that runs the service"
                 ));
             }
-            for (node, told) in heard {
-                let (status, details) = told.unzip();
+            for (node, report) in reports {
+                let (status, details) = report.unzip();
                 let of = status.as_ref();
                 problems.extend(
                     of.and_then(|of| of.problem.clone()).filter(|problem| !problems.contains(problem)),

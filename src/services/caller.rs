@@ -125,7 +125,7 @@ pub struct PartitionCaller<T> {
     /// How many of them were sent in this round. Responses to earlier rounds are ignored.
     sent: usize,
     round: u32,
-    rests_until: Option<Instant>,
+    backoff_until: Option<Instant>,
     backoff: Duration,
     heard: Instant,
     obstacle: String,
@@ -150,7 +150,7 @@ impl<T> PartitionCaller<T> {
             number: 0,
             sent: 0,
             round: 0,
-            rests_until: None,
+            backoff_until: None,
             backoff: BACKOFF_MIN,
             heard: Instant::ZERO,
             obstacle: String::new(),
@@ -239,7 +239,7 @@ impl<T> PartitionCaller<T> {
         let token = |number: u32| u64::from(self.round) << 16 | u64::from(number);
         // A further part would void all that is sent behind its group.
         let is_in_parts = !self.groups.front()?.parts.is_empty();
-        if self.rests_until.is_some() || (is_in_parts && self.sent > 0) {
+        if self.backoff_until.is_some() || (is_in_parts && self.sent > 0) {
             return None;
         }
         let sizes = self.sizes.filter(|_| !self.is_node_older);
@@ -309,7 +309,7 @@ impl<T> PartitionCaller<T> {
                     self.obstacle = words;
                 }
                 self.begin_round();
-                self.rests_until = Some(now + self.backoff);
+                self.backoff_until = Some(now + self.backoff);
                 self.backoff = (2 * self.backoff).min(BACKOFF_MAX);
             }
         }
@@ -332,7 +332,7 @@ impl<T> PartitionCaller<T> {
     /// Sends all again without a pause, for example because the partition has a new leader.
     pub fn begin_round(&mut self) {
         self.is_node_older = false;
-        (self.round, self.sent, self.is_opening, self.rests_until) =
+        (self.round, self.sent, self.is_opening, self.backoff_until) =
             ((self.round + 1) % ROUNDS, 0, false, None);
         self.groups.iter_mut().for_each(|group| group.answers = None);
     }
@@ -345,7 +345,7 @@ impl<T> PartitionCaller<T> {
     /// Returns when [`Self::on_timeout`] is due.
     pub fn poll_timeout(&self) -> Option<Instant> {
         let deadline = self.groups.front()?.since + self.timeout;
-        Some(deadline.min(self.rests_until.unwrap_or(self.heard + SILENCE_MAX)))
+        Some(deadline.min(self.backoff_until.unwrap_or(self.heard + SILENCE_MAX)))
     }
 
     /// Repeats and gives up what is due.
@@ -358,7 +358,7 @@ impl<T> PartitionCaller<T> {
                 &format!("no answer within {:?}: {obstacle}", self.timeout),
             );
         }
-        if self.rests_until.take_if(|until| *until <= now).is_some() || self.heard + SILENCE_MAX <= now {
+        if self.backoff_until.take_if(|until| *until <= now).is_some() || self.heard + SILENCE_MAX <= now {
             self.heard = now;
             self.begin_round();
         }

@@ -130,7 +130,7 @@ impl TypeSizes {
 /// What a service may know and do while it applies a command or handles a timer.
 #[non_exhaustive]
 pub struct Step<'a, S> {
-    books: &'a mut StepEffects,
+    effects: &'a mut StepEffects,
     turn: &'a mut StepContext,
     service: PhantomData<S>,
 }
@@ -138,7 +138,7 @@ pub struct Step<'a, S> {
 impl<S: Service> Step<'_, S> {
     /// Returns the time at which the leader has logged this step, in ms since 1970. It never goes back.
     pub fn time_ms(&self) -> i64 {
-        self.books.time_ms
+        self.effects.time_ms
     }
 
     /// Returns the step's offset in the log. No other step of the partition has it, so it can serve as an id.
@@ -158,19 +158,19 @@ impl<S: Service> Step<'_, S> {
 
     /// Returns the version whose behaviour this step must have; see [`Service::VERSION`].
     pub fn version(&self) -> u32 {
-        self.books.version
+        self.effects.version
     }
 
     /// Sets or moves the timer `id`. [`Service::timer`] is called once, at `at_ms` or later, whoever leads then.
     pub fn schedule(&mut self, id: u64, at_ms: i64) {
         self.turn.note(&[&id.to_le_bytes(), &at_ms.to_le_bytes()]);
-        self.books.timers.set(id, at_ms);
+        self.effects.timers.set(id, at_ms);
     }
 
     /// Cancels a timer, and returns whether it was set.
     pub fn cancel(&mut self, id: u64) -> bool {
         self.turn.note(&[&id.to_le_bytes()]);
-        self.books.timers.cancel(id)
+        self.effects.timers.cancel(id)
     }
 
     /// Sends a command to the partition of `key`, which applies it once, after this partition's earlier ones. Its answer
@@ -196,7 +196,7 @@ impl<S: Service> Step<'_, S> {
         }
         digest.write(&to.to_le_bytes());
         digest.write(encoded);
-        self.books.partitions.entry(to).or_default().push(*entry, &[encoded]);
+        self.effects.partitions.entry(to).or_default().push(*entry, &[encoded]);
         true
     }
 
@@ -209,23 +209,24 @@ impl<S: Service> Step<'_, S> {
     /// Like [`Self::emit`], for a record with headers or a tombstone.
     pub fn emit_record(&mut self, topic: &str, record: Emit<'_>) {
         let Emit { key, value, .. } = record;
-        let time = self.books.time_ms.to_le_bytes();
+        let time = self.effects.time_ms.to_le_bytes();
         let long_head = record.long_head(time);
         let head = long_head.as_deref().unwrap_or(&time);
         if long_head.is_some() {
             self.turn.note(&[head]);
             // An older release must not load a snapshot with this record.
-            self.books.extend();
+            self.effects.extend();
         }
         let value = value.unwrap_or_default();
         self.turn.note(&[topic.as_bytes(), key, value]);
-        self.books.emit(self.turn.entry, topic, EmittedRecord([head, key, value]));
+        self.effects.emit(self.turn.entry, topic, EmittedRecord([head, key, value]));
     }
 
     /// Whether this partition can push to the address. If so, [`Service::closed`] is still to come for it. Ask before you
     /// keep an address, because it may have died before its command came.
     pub fn is_open(&self, address: Address) -> bool {
-        address.partition() == self.turn.index && self.books.channels().is_some_and(|of| of.is_open(address))
+        address.partition() == self.turn.index
+            && self.effects.channels().is_some_and(|of| of.is_open(address))
     }
 
     /// Sends a message to an address. It arrives once and after the earlier ones, whoever leads by then, unless the
@@ -243,7 +244,7 @@ impl<S: Service> Step<'_, S> {
             return false;
         }
         digest.write(&to.to_bytes());
-        if self.books.extend().channels.push(*entry, to, encoded) {
+        if self.effects.extend().channels.push(*entry, to, encoded) {
             digest.write(encoded);
         }
         true
@@ -273,20 +274,20 @@ impl StepContext {
 
 /// A service without its types. `apply` and `query` return whether they could read their bytes.
 pub(crate) trait ErasedService: Any + Send {
-    fn apply(&mut self, books: &mut StepEffects, turn: &mut StepContext, command: &[u8]) -> bool;
+    fn apply(&mut self, effects: &mut StepEffects, turn: &mut StepContext, command: &[u8]) -> bool;
     fn query(&self, turn: &mut StepContext, query: &[u8]) -> bool;
     fn look_up(&self, turn: &mut StepContext, request: &[u8]) -> bool;
-    fn closed(&mut self, books: &mut StepEffects, turn: &mut StepContext, address: Address);
+    fn closed(&mut self, effects: &mut StepEffects, turn: &mut StepContext, address: Address);
     fn describe(&self) -> (Vec<(&'static str, f64)>, String);
-    fn timer(&mut self, books: &mut StepEffects, turn: &mut StepContext, id: u64);
+    fn timer(&mut self, effects: &mut StepEffects, turn: &mut StepContext, id: u64);
     fn save(&self, version: u32, out: &mut dyn Write) -> io::Result<()>;
 }
 
 impl<S: Service> ErasedService for S {
-    fn apply(&mut self, books: &mut StepEffects, turn: &mut StepContext, command: &[u8]) -> bool {
+    fn apply(&mut self, effects: &mut StepEffects, turn: &mut StepContext, command: &[u8]) -> bool {
         let mut aligned = std::mem::take(&mut turn.aligned);
         let Some(command) = S::Command::view(command, &mut aligned) else { return false };
-        Service::apply(self, &mut Step { books, turn, service: PhantomData }, command)
+        Service::apply(self, &mut Step { effects, turn, service: PhantomData }, command)
             .encode(&mut turn.encoded);
         turn.aligned = aligned;
         true
@@ -301,16 +302,16 @@ impl<S: Service> ErasedService for S {
         S::LOOKUP.is_some_and(|LookupFn(look_up)| look_up(self, turn, request))
     }
 
-    fn closed(&mut self, books: &mut StepEffects, turn: &mut StepContext, address: Address) {
-        Service::closed(self, &mut Step { books, turn, service: PhantomData }, address);
+    fn closed(&mut self, effects: &mut StepEffects, turn: &mut StepContext, address: Address) {
+        Service::closed(self, &mut Step { effects, turn, service: PhantomData }, address);
     }
 
     fn describe(&self) -> (Vec<(&'static str, f64)>, String) {
         (self.gauges(), self.status_line())
     }
 
-    fn timer(&mut self, books: &mut StepEffects, turn: &mut StepContext, id: u64) {
-        Service::timer(self, &mut Step { books, turn, service: PhantomData }, id);
+    fn timer(&mut self, effects: &mut StepEffects, turn: &mut StepContext, id: u64) {
+        Service::timer(self, &mut Step { effects, turn, service: PhantomData }, id);
     }
 
     fn save(&self, version: u32, out: &mut dyn Write) -> io::Result<()> {

@@ -49,18 +49,18 @@ pub struct SnapshotSave {
     /// Whether the snapshot is to be stored. Otherwise only its digest is wanted.
     pub is_stored: bool,
     /// Set when the replica needs its state back at once.
-    pub(crate) is_called_off: Arc<AtomicBool>,
+    pub(crate) is_cancelled: Arc<AtomicBool>,
 }
 
 struct DigestWriter<'a> {
     out: &'a mut dyn Write,
     digest: Digest,
-    is_called_off: &'a AtomicBool,
+    is_cancelled: &'a AtomicBool,
 }
 
 impl Write for DigestWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.is_called_off.load(Ordering::Relaxed) {
+        if self.is_cancelled.load(Ordering::Relaxed) {
             return Err(io::Error::other("this replica has become the leader"));
         }
         let written = self.out.write(&bytes[..bytes.len().min(PIECE_BYTES)])?;
@@ -76,13 +76,13 @@ impl Write for DigestWriter<'_> {
 impl SnapshotSave {
     /// Writes the snapshot to `out`, and gives the state back.
     pub fn write(self, out: &mut dyn Write) -> (Box<ServiceState>, io::Result<SnapshotReport>) {
-        let Self { state, is_called_off, .. } = self;
+        let Self { state, is_cancelled, .. } = self;
         let mut out =
-            DigestWriter { out, digest: Digest::new(CrcAlgorithm::Crc64Nvme), is_called_off: &is_called_off };
+            DigestWriter { out, digest: Digest::new(CrcAlgorithm::Crc64Nvme), is_cancelled: &is_cancelled };
         let mut buffered = io::BufWriter::with_capacity(PIECE_BYTES, &mut out);
         let written = state.save(&mut buffered).and_then(|()| buffered.flush());
         drop(buffered);
-        let (mark, time_ms) = (state.own.next, state.own.books.time_ms);
+        let (mark, time_ms) = (state.own.next, state.own.effects.time_ms);
         let saved = SnapshotReport {
             mark,
             time_ms,
@@ -98,7 +98,7 @@ impl SnapshotSave {
 pub fn store(
     mut saved: SnapshotReport,
     written: &mut dyn Read,
-    shelf: &mut dyn SnapshotPartition,
+    partition: &mut dyn SnapshotPartition,
 ) -> io::Result<SnapshotReport> {
     let (count, mut buffer) = (saved.bytes.div_ceil(PIECE_BYTES as u64), vec![0; PIECE_BYTES]);
     let mut digest = Digest::new(CrcAlgorithm::Crc64Nvme);
@@ -113,7 +113,7 @@ pub fn store(
         }
         let mut batch = BatchWriter::with_capacity(bytes.len() + 64);
         batch.push(-1, Some(&put(Vec::new(), &piece)), Some(bytes), &[]);
-        saved.first.get_or_insert(shelf.append(batch.finish(Attributes::default(), None))?);
+        saved.first.get_or_insert(partition.append(batch.finish(Attributes::default(), None))?);
     }
     Ok(saved)
 }
@@ -127,8 +127,8 @@ pub struct SnapshotLoad {
 
 impl SnapshotLoad {
     /// Returns the state of the first whole snapshot from which the log leads on.
-    pub fn read(&self, shelf: &mut dyn SnapshotPartition) -> io::Result<Box<ServiceState>> {
-        let mut pieces = SnapshotPieces { shelf, next: Offset::ZERO, batches: Vec::new() };
+    pub fn read(&self, partition: &mut dyn SnapshotPartition) -> io::Result<Box<ServiceState>> {
+        let mut pieces = SnapshotPieces { partition, next: Offset::ZERO, batches: Vec::new() };
         let mut failure = None;
         while let Some((piece, left)) =
             pieces.find(|piece| piece.index == 0 && piece.mark >= self.mark_min)?
@@ -147,7 +147,7 @@ impl SnapshotLoad {
 }
 
 struct SnapshotPieces<'a> {
-    shelf: &'a mut dyn SnapshotPartition,
+    partition: &'a mut dyn SnapshotPartition,
     next: Offset,
     /// The batches from `next` on that are read, the last one first.
     batches: Vec<Bytes>,
@@ -160,7 +160,7 @@ impl SnapshotPieces<'_> {
     ) -> io::Result<Option<(SnapshotPieceKey, Bytes)>> {
         loop {
             if self.batches.is_empty() {
-                self.batches = self.shelf.read(self.next)?.records;
+                self.batches = self.partition.read(self.next)?.records;
                 self.batches.reverse();
             }
             let Some(batch) = self.batches.pop() else { return Ok(None) };

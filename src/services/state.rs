@@ -42,7 +42,7 @@ pub(crate) struct ServiceMeta {
     pub next: u64,
     /// Covers every answer, timer, message and record that the service has made.
     pub digest: u64,
-    pub books: StepEffects,
+    pub effects: StepEffects,
     pub sessions: CallerSessions,
     /// The number of the next shipment from each other partition.
     inboxes: BTreeMap<u32, u64>,
@@ -91,17 +91,17 @@ impl ServiceState {
         (head, header, batch): (&ServiceEntryHeader, &BatchHeader, &[u8]),
         skipped: &[u64],
     ) -> Result<EntryOutcome, ServiceHalt> {
-        let ServiceMeta { books, next, digest, bytes_since_mark, .. } = &mut self.own;
+        let ServiceMeta { effects, next, digest, bytes_since_mark, .. } = &mut self.own;
         *next = turn.entry + header.offsets();
         *bytes_since_mark += batch.len() as u64;
-        books.time_ms = books.time_ms.max(header.base_timestamp_ms);
+        effects.time_ms = effects.time_ms.max(header.base_timestamp_ms);
         match head.entry {
-            _ if books.version == 0 => books.version = head.version,
-            ServiceEntry::Version(version) => books.version = books.version.max(version),
+            _ if effects.version == 0 => effects.version = head.version,
+            ServiceEntry::Version(version) => effects.version = effects.version.max(version),
             _ => {}
         }
-        if books.version > program.version {
-            return Err(ServiceHalt { poison: None, why: too_new(books.version, program) });
+        if effects.version > program.version {
+            return Err(ServiceHalt { poison: None, why: too_new(effects.version, program) });
         }
         if let (
             ServiceEntry::Calls(_) | ServiceEntry::TypedCalls(_) | ServiceEntry::Messages(..),
@@ -112,7 +112,7 @@ impl ServiceState {
                 return Err(ServiceHalt { poison: None, why: resized(size, program) });
             }
             if matches!(head.entry, ServiceEntry::TypedCalls(_)) {
-                books.extend().command_size = Some((books.version, size));
+                effects.extend().command_size = Some((effects.version, size));
             }
         }
         turn.offset = turn.entry;
@@ -120,7 +120,7 @@ impl ServiceState {
         let outcome = guarded(|| self.run(turn, &head.entry, records(header, batch), skipped));
         let outcome = outcome.flatten().map_err(|why| ServiceHalt { poison: Some(turn.offset), why })?;
         self.own.digest = turn.digest.finish();
-        self.own.sessions.evict(self.own.books.time_ms);
+        self.own.sessions.evict(self.own.effects.time_ms);
         Ok(outcome)
     }
 
@@ -136,7 +136,7 @@ impl ServiceState {
             ServiceEntry::Barrier | ServiceEntry::Version(_) => {}
             ServiceEntry::Open(nonce) => {
                 let id = CallerSessionId { offset: turn.entry, nonce: *nonce };
-                own.sessions.open(id, own.books.time_ms);
+                own.sessions.open(id, own.effects.time_ms);
                 return Ok(EntryOutcome::Respond(ServiceResponse::Opened(id).encode()));
             }
             ServiceEntry::Calls(calls) | ServiceEntry::TypedCalls(calls) => {
@@ -145,7 +145,7 @@ impl ServiceState {
                 }
                 let response =
                     self.run_commands(turn, records, skipped, matches!(entry, ServiceEntry::TypedCalls(_)))?;
-                self.own.sessions.on_applied(calls, turn.entry, self.own.books.time_ms, response.clone());
+                self.own.sessions.on_applied(calls, turn.entry, self.own.effects.time_ms, response.clone());
                 return Ok(EntryOutcome::Respond(response));
             }
             ServiceEntry::Messages(source, number) => {
@@ -160,24 +160,24 @@ impl ServiceState {
                 for record in records {
                     turn.offset = turn.entry + u64::from(record.offset_delta);
                     let id = record.value.and_then(|id| id.try_into().ok()).map(u64::from_le_bytes);
-                    let fired = id.filter(|id| own.books.timers.fire(*id, own.books.time_ms));
+                    let fired = id.filter(|id| own.effects.timers.fire(*id, own.effects.time_ms));
                     if let Some(id) = fired.filter(|_| !skipped.contains(&turn.offset)) {
-                        self.machine.timer(&mut own.books, turn, id);
+                        self.machine.timer(&mut own.effects, turn, id);
                     }
                 }
             }
             ServiceEntry::Shipped { to, number, partitions } => {
-                if let Some(outbox) = own.books.outbox(to) {
+                if let Some(outbox) = own.effects.outbox(to) {
                     outbox.on_shipped(turn.entry, *number, turn.index, *partitions);
                 }
             }
             ServiceEntry::Route { to, number, old, producer, partitions } => {
-                if let Some(outbox) = own.books.outbox(to) {
+                if let Some(outbox) = own.effects.outbox(to) {
                     outbox.on_route(*number, *old, *producer, *partitions);
                 }
             }
             ServiceEntry::Channels { confirmed, silent } => {
-                let channels = &mut own.books.extend().channels;
+                let channels = &mut own.effects.extend().channels;
                 confirmed.iter().for_each(|(id, next)| channels.confirm(*id, *next));
                 silent.iter().for_each(|id| channels.cut_off(turn.index, *id));
             }
@@ -186,14 +186,14 @@ impl ServiceState {
                     turn.offset = turn.entry + u64::from(record.offset_delta);
                     let address =
                         record.value.and_then(|bytes| bytes.try_into().ok()).map(Address::from_bytes);
-                    let dead = address.filter(|address| own.books.extend().channels.dead.remove(address));
+                    let dead = address.filter(|address| own.effects.extend().channels.dead.remove(address));
                     if let Some(address) = dead.filter(|_| !skipped.contains(&turn.offset)) {
-                        self.machine.closed(&mut own.books, turn, address);
+                        self.machine.closed(&mut own.effects, turn, address);
                     }
                 }
             }
-            ServiceEntry::Refused(shipment) => own.books.on_refused(turn.entry, turn.index, shipment),
-            ServiceEntry::Release { is_retry } => own.books.release_refused(turn.entry, *is_retry),
+            ServiceEntry::Refused(shipment) => own.effects.on_refused(turn.entry, turn.index, shipment),
+            ServiceEntry::Release { is_retry } => own.effects.release_refused(turn.entry, *is_retry),
             ServiceEntry::Mark(_) => (own.bytes_since_mark, own.marks) = (0, own.marks + 1),
             ServiceEntry::Saved(saved) => return Ok(own.on_saved(*saved)),
         }
@@ -222,7 +222,7 @@ impl ServiceState {
                     Ok(&turn.encoded[..])
                 }
                 Some(_) if skipped.contains(&turn.offset) => Err(NoAnswerReason::Skipped),
-                Some(command) if self.machine.apply(&mut self.own.books, turn, command) => {
+                Some(command) if self.machine.apply(&mut self.own.effects, turn, command) => {
                     Ok(&turn.encoded[..])
                 }
                 Some(_) => return Err("this program cannot read the command".into()),
@@ -234,13 +234,13 @@ impl ServiceState {
     }
 
     fn change_address(&mut self, turn: &mut StepContext, change: &[u8], skipped: &[u64]) {
-        let books = &mut self.own.books;
+        let effects = &mut self.own.effects;
         match AddressChange::decode(change, turn.index) {
-            Some(AddressChange::Open(address)) => books.extend().channels.open(address),
+            Some(AddressChange::Open(address)) => effects.extend().channels.open(address),
             Some(AddressChange::Close(address)) => {
-                let was_open = books.extend().channels.close(address);
+                let was_open = effects.extend().channels.close(address);
                 if was_open && !skipped.contains(&turn.offset) {
-                    self.machine.closed(books, turn, address);
+                    self.machine.closed(effects, turn, address);
                 }
             }
             None => {}
@@ -248,12 +248,12 @@ impl ServiceState {
     }
 
     pub(crate) fn details(&self, wall_ms: i64) -> ServiceDetails {
-        let books = &self.own.books;
+        let effects = &self.own.effects;
         let (gauges, line) = guarded(|| self.machine.describe()).unwrap_or_else(|why| (Vec::new(), why));
         ServiceDetails {
-            addresses: books.channels().map_or(0, |of| of.addresses as u64),
-            refused_records: books.extension.as_ref().map_or(0, |of| of.refused.count),
-            time_ahead_ms: books.time_ms.saturating_sub(wall_ms).max(0) as u64,
+            addresses: effects.channels().map_or(0, |of| of.addresses as u64),
+            refused_records: effects.extension.as_ref().map_or(0, |of| of.refused.count),
+            time_ahead_ms: effects.time_ms.saturating_sub(wall_ms).max(0) as u64,
             gauges: gauges.into_iter().take(GAUGES_MAX).map(|(name, value)| (name.into(), value)).collect(),
             status_line: line.chars().take(STATUS_CHARS_MAX).collect(),
         }
@@ -280,14 +280,14 @@ impl ServiceState {
     /// Writes the snapshot: its format, rkyv's, the length and bytes of the engine's part, and the service's part.
     pub(crate) fn save(&self, out: &mut dyn Write) -> io::Result<()> {
         let own = put(Vec::new(), &self.own);
-        let (version, own) = match &self.own.books.extension {
+        let (version, own) = match &self.own.effects.extension {
             Some(extension) => (EXTENDED_FORMAT, put(own, extension)),
             None => (SNAPSHOT_FORMAT, own),
         };
         out.write_all(&[version, format()])?;
         out.write_all(&(own.len() as u64).to_le_bytes())?;
         out.write_all(&own)?;
-        guarded(|| self.machine.save(self.own.books.version, out)).map_err(io::Error::other)?
+        guarded(|| self.machine.save(self.own.effects.version, out)).map_err(io::Error::other)?
     }
 
     pub(crate) fn load(program: &ServiceProgram, saved: &mut dyn Read) -> io::Result<Self> {
@@ -301,21 +301,21 @@ impl ServiceState {
         (&mut *saved).take(u64::from_le_bytes(len)).read_to_end(&mut own)?;
         let (mut own, rest) = postcard::take_from_bytes::<ServiceMeta>(&own).map_err(io::Error::other)?;
         if formats[0] == EXTENDED_FORMAT {
-            own.books.extension = Some(postcard::from_bytes(rest).map_err(io::Error::other)?);
+            own.effects.extension = Some(postcard::from_bytes(rest).map_err(io::Error::other)?);
         }
-        if !(own.sessions.is_consistent() && own.books.is_consistent()) {
+        if !(own.sessions.is_consistent() && own.effects.is_consistent()) {
             return Err(io::Error::other("it is damaged"));
         }
-        if own.books.version > program.version {
-            return Err(io::Error::other(too_new(own.books.version, program)));
+        if own.effects.version > program.version {
+            return Err(io::Error::other(too_new(own.effects.version, program)));
         }
-        if let Some((version, size)) = own.books.extension.as_ref().and_then(|of| of.command_size)
+        if let Some((version, size)) = own.effects.extension.as_ref().and_then(|of| of.command_size)
             && size != program.sizes.command
-            && (version == program.version || own.books.unshipped_bytes().0 > 0)
+            && (version == program.version || own.effects.unshipped_bytes().0 > 0)
         {
             return Err(io::Error::other(resized(size, program)));
         }
-        let machine = guarded(|| (program.load)(own.books.version, saved)).map_err(io::Error::other)??;
+        let machine = guarded(|| (program.load)(own.effects.version, saved)).map_err(io::Error::other)??;
         Ok(Self { machine, own })
     }
 }

@@ -79,7 +79,7 @@ impl World {
 }
 
 #[test]
-fn what_was_kept_is_there_in_the_next_life() {
+fn what_was_kept_is_there_after_a_restart() {
     let disk = CrashDisk::default();
     let mut first = start_with(&disk, &config()).unwrap();
     assert_eq!((first.identity.incarnation, first.identity.disk), (Incarnation(1), DISK));
@@ -95,7 +95,7 @@ fn what_was_kept_is_there_in_the_next_life() {
 }
 
 #[test]
-fn a_life_that_ends_before_it_is_registered_leaves_the_clean_stop_of_the_one_before() {
+fn an_incarnation_that_ends_before_it_is_registered_leaves_the_clean_stop_of_the_one_before() {
     let disk = CrashDisk::default();
     let mut first = start(&disk);
     assert_eq!(first.identity.clean_stop, None);
@@ -113,11 +113,11 @@ fn crashes_at_any_moment_lose_nothing_that_was_kept() {
     let mut random = Xoshiro256PlusPlus::seed_from_u64(3);
     let mut disk = CrashDisk::default();
     let mut kept = 0;
-    for life in 1..40 {
+    for boot_count in 1..40 {
         let mut world = start(&disk);
-        assert_eq!(world.identity.incarnation, Incarnation(life), "no incarnation comes twice");
+        assert_eq!(world.identity.incarnation, Incarnation(boot_count), "no incarnation comes twice");
         let found = u32::try_from(world.placements.len()).unwrap();
-        assert!((kept..=kept + 3).contains(&found), "incarnation {life}: {found} of {kept}");
+        assert!((kept..=kept + 3).contains(&found), "incarnation {boot_count}: {found} of {kept}");
         kept = found;
         for _ in 0..random.next_u32() % 4 {
             world.keep(vec![(partition(kept), Some(ShardId(0)))]);

@@ -27,7 +27,7 @@ pub(super) struct GossipMember {
     pub session: GossipSession,
     /// When this node last sent the member a notice that it was declared dead. A member that is in fact alive can then
     /// refute its death.
-    pub told: Option<Instant>,
+    pub death_notified_at: Option<Instant>,
     pub relays: RelayAllowance,
 }
 

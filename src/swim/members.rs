@@ -178,7 +178,7 @@ impl MemberTable {
             since: now,
             suspicion: None,
             session: GossipSession { doubted: self.is_retired(record.boot), ..GossipSession::default() },
-            told: None,
+            death_notified_at: None,
             relays: RelayAllowance::default(),
         };
         let slot = self.free.pop().unwrap_or_else(|| {
@@ -310,7 +310,7 @@ impl MemberTable {
         places.map(|(_, slot, id)| (slot, id)).find(|(slot, id)| dead(*slot, *id)).map(|(slot, _)| slot)
     }
 
-    pub(super) fn lives_at(&self, addr: SocketAddr) -> bool {
+    pub(super) fn has_live_member_at(&self, addr: SocketAddr) -> bool {
         self.iter().any(|(_, member)| member.addr == addr && member.status.is_live())
     }
 }

@@ -168,7 +168,7 @@ impl<W: World> Tier<W> {
         let (tier, own) = (Rc::clone(self), key.clone());
         let download = async move {
             let run = tier.download(&own.0, &extents).await?;
-            tier.watch.borrow_mut().status.downloaded_bytes += bytes_of(&extents);
+            tier.monitor.borrow_mut().status.downloaded_bytes += bytes_of(&extents);
             if run.len() == count {
                 let cache = &mut *tier.cache.borrow_mut();
                 cache.entries.entry(own).and_modify(|entry| entry.is_loading = false);

@@ -57,14 +57,19 @@ impl PrefixClaim {
 }
 
 fn has_history(image: &Image) -> bool {
-    image.tiers.shelves.values().flat_map(|shelf| shelf.histories.values()).any(|of| !of.spans.is_empty())
+    image
+        .tiers
+        .shelves
+        .values()
+        .flat_map(|tiered_topic| tiered_topic.histories.values())
+        .any(|of| !of.spans.is_empty())
 }
 
 /// Whether the cluster has owned the prefix before another one took it over.
 pub(crate) fn is_superseded(image: &Image, claims: &[PrefixClaim]) -> bool {
     // A restored topic has another id than its folder.
-    let mut own = image.tiers.shelves.iter().filter(|(topic, shelf)| shelf.folder.0 == **topic);
-    own.any(|(_, shelf)| shelf.histories.values().any(|of| !of.spans.is_empty()))
+    let mut own = image.tiers.shelves.iter().filter(|(topic, tiered_topic)| tiered_topic.folder.0 == **topic);
+    own.any(|(_, tiered_topic)| tiered_topic.histories.values().any(|of| !of.spans.is_empty()))
         || claims.iter().any(|claim| *claim.cluster == *image.cluster_id && claim.heartbeat.is_some())
 }
 

@@ -61,16 +61,16 @@ fn retained_from(history: &History, log: &LogConfig, wall_ms: i64) -> Offset {
 
 impl<W: World> Tier<W> {
     pub(crate) async fn keep(self: &Rc<Self>) {
-        let (mut keeper, mut due, mut has_failed) = (BucketMaintenance::default(), Instant::ZERO, false);
+        let (mut maintenance, mut due, mut has_failed) = (BucketMaintenance::default(), Instant::ZERO, false);
         loop {
             self.world.sleep(TICK).await;
             // Only a manifest has the settings of a new topic.
-            let has_news =
-                !has_failed && !folders(&self.world.image()).eq(keeper.saved.folders.iter().copied());
+            let has_changes =
+                !has_failed && !folders(&self.world.image()).eq(maintenance.saved.folders.iter().copied());
             if !self.is_controller() || !self.is_owner.get() {
                 self.note(TierActivity::Keep, Ok(()));
-            } else if has_news || self.world.now() >= due {
-                let result = self.keep_once(&mut keeper).await;
+            } else if has_changes || self.world.now() >= due {
+                let result = self.keep_once(&mut maintenance).await;
                 has_failed = result.is_err();
                 due = self.world.now() + if has_failed { self.retry_time() } else { self.settings.interval };
                 self.note(
@@ -81,14 +81,14 @@ impl<W: World> Tier<W> {
         }
     }
 
-    async fn keep_once(self: &Rc<Self>, keeper: &mut BucketMaintenance) -> Result<(), Fault> {
+    async fn keep_once(self: &Rc<Self>, maintenance: &mut BucketMaintenance) -> Result<(), Fault> {
         let Some(claims) = self.own_claim().await.ok().filter(|own| !own.is_empty()) else { return Ok(()) };
         let signed = self.beat(&claims).await;
         let retained = self.retain().await;
         let mut manifests = self.manifests(&claims[0].cluster).await?;
-        let saved = self.save(&mut keeper.saved, &mut manifests).await;
+        let saved = self.save(&mut maintenance.saved, &mut manifests).await;
         // A full bucket takes no manifest, and still gives up what the last ones do not need.
-        self.purge(keeper, &manifests).await.and(signed).and(retained).and(saved)
+        self.purge(maintenance, &manifests).await.and(signed).and(retained).and(saved)
     }
 
     async fn retain(self: &Rc<Self>) -> Result<(), Fault> {
@@ -98,10 +98,10 @@ impl<W: World> Tier<W> {
         }
         for _ in 0..PASSES_MAX {
             let (image, mut pages) = (self.world.image(), Vec::new());
-            for (&topic, shelf) in &image.tiers.shelves {
+            for (&topic, tiered_topic) in &image.tiers.shelves {
                 let Some(known) = image.topic_by_id(topic) else { continue };
                 let (log, mut starts) = (whole_log(known, &image, &self.settings.defaults), Vec::new());
-                for (&index, history) in &shelf.histories {
+                for (&index, history) in &tiered_topic.histories {
                     let start = retained_from(history, &log, self.world.wall_ms());
                     starts.extend((start > history.start).then_some((index, start)));
                     let page = history
@@ -109,14 +109,14 @@ impl<W: World> Tier<W> {
                         .iter()
                         .find(|span| span.level > 0 || span.end > start)
                         .filter(|span| span.level > 0);
-                    pages.extend(
-                        page.map(|&span| (topic, PartitionSpan { folder: shelf.folder, index, span }, start)),
-                    );
+                    pages.extend(page.map(|&span| {
+                        (topic, PartitionSpan { folder: tiered_topic.folder, index, span }, start)
+                    }));
                 }
                 for starts in starts.chunks(ITEMS_MAX).map(<[_]>::to_vec) {
                     let controller = Some(self.settings.node);
                     self.world
-                        .propose(Change::Trim { topic, folder: shelf.folder, controller, starts })
+                        .propose(Change::Trim { topic, folder: tiered_topic.folder, controller, starts })
                         .await?;
                 }
             }
@@ -142,11 +142,11 @@ impl<W: World> Tier<W> {
     }
 
     /// Deletes the manifests that are no longer kept, and the garbage that none of the others needs.
-    async fn purge(&self, keeper: &mut BucketMaintenance, manifests: &[Listed]) -> Result<(), Fault> {
+    async fn purge(&self, maintenance: &mut BucketMaintenance, manifests: &[Listed]) -> Result<(), Fault> {
         let Some(oldest) = self.oldest_kept(manifests) else { return Ok(()) };
         self.delete_listed(&manifests[..oldest]).await?;
         let (image, now) = (self.world.image(), self.world.now());
-        keeper.deleted.retain(|garbage, _| image.tiers.garbage.contains_key(garbage));
+        maintenance.deleted.retain(|garbage, _| image.tiers.garbage.contains_key(garbage));
         if image.tiers.garbage.is_empty() {
             return Ok(());
         }
@@ -158,7 +158,7 @@ impl<W: World> Tier<W> {
         let (mut names, mut first, mut last, mut objects) =
             (Vec::new(), Vec::new(), Vec::new(), BTreeSet::new());
         for (garbage, _) in image.tiers.garbage.iter().filter(|(of, since)| decided.get(*of) == Some(since)) {
-            let is_last = match keeper.deleted.get(garbage) {
+            let is_last = match maintenance.deleted.get(garbage) {
                 Some(at) if now < *at + 2 * REQUEST_TIME_MAX => continue,
                 at => at.is_some(),
             };
@@ -193,7 +193,7 @@ impl<W: World> Tier<W> {
             return Ok(());
         }
         self.world.delete(names).await?;
-        keeper.deleted.extend(first.into_iter().map(|garbage| (garbage, self.world.now())));
+        maintenance.deleted.extend(first.into_iter().map(|garbage| (garbage, self.world.now())));
         for garbage in last.chunks(ITEMS_MAX) {
             self.world.propose(Change::Purged(garbage.to_vec())).await?;
         }

@@ -175,7 +175,7 @@ pub struct Tier<W: World> {
     cache: RefCell<cache::DownloadCache>,
     readers: RefCell<reader::RecentlyReadPartitions>,
     lookups: RefCell<spans::SpanLookups>,
-    watch: RefCell<watch::TierMonitor>,
+    monitor: RefCell<watch::TierMonitor>,
     /// Whether the bucket was this cluster's at the last look.
     is_owner: Cell<bool>,
     /// Whether the metadata is known to be as new as the bucket, or else what shows that it is not.
@@ -191,7 +191,7 @@ impl<W: World> Tier<W> {
     }
 
     pub fn with_safeguards(world: W, settings: Settings, safeguards: Safeguards) -> Rc<Self> {
-        let (cache, readers, lookups, watch, is_owner, is_current, newer, has_skipped) = Default::default();
+        let (cache, readers, lookups, monitor, is_owner, is_current, newer, has_skipped) = Default::default();
         Rc::new(Self {
             world,
             settings,
@@ -199,7 +199,7 @@ impl<W: World> Tier<W> {
             cache,
             readers,
             lookups,
-            watch,
+            monitor,
             is_owner,
             is_current,
             newer,

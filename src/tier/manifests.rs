@@ -29,7 +29,7 @@ pub(crate) struct SavedManifest {
 }
 
 pub(crate) fn folders(image: &Image) -> impl Iterator<Item = Folder> {
-    image.tiers.shelves.values().map(|shelf| shelf.folder)
+    image.tiers.shelves.values().map(|tiered_topic| tiered_topic.folder)
 }
 
 impl<W: World> Tier<W> {

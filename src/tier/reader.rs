@@ -98,8 +98,13 @@ impl<W: World> Tier<W> {
                 Ok(Answer::EpochEnd(Ok(Some(self.epoch_end(partition, local).await?))))
             }
             TierJob::Delete { before } => {
-                let Some(folder) =
-                    self.world.image().tiers.shelves.get(&partition.topic).map(|shelf| shelf.folder)
+                let Some(folder) = self
+                    .world
+                    .image()
+                    .tiers
+                    .shelves
+                    .get(&partition.topic)
+                    .map(|tiered_topic| tiered_topic.folder)
                 else {
                     return Ok(job.failed());
                 };
@@ -170,8 +175,8 @@ impl<W: World> Tier<W> {
     }
 
     fn known_hole(&self, place: PartitionSpan, at: Offset) -> Option<(Offset, Offset)> {
-        let watch = self.watch.borrow();
-        let hole = watch
+        let monitor = self.monitor.borrow();
+        let hole = monitor
             .suspects
             .get(&place.key())?
             .1

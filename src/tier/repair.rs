@@ -36,7 +36,7 @@ impl<W: World> Tier<W> {
     ) -> Result<(OffsetRanges, String), Fault> {
         let (mut holes, original) =
             (Vec::from_iter(Some(place.span.base.max(start)..place.span.end)), place.original());
-        let loss = match self.strike_sound(&original, &mut holes).await {
+        let loss = match self.subtract_readable(&original, &mut holes).await {
             Err(fault) if fault.is_loss() => fault,
             result => result.map(|()| Fault::Damaged(original.name.to_string()))?,
         };
@@ -50,23 +50,23 @@ impl<W: World> Tier<W> {
     ) -> Result<OffsetRanges, Fault> {
         if !ranges.is_empty() {
             for patch in self.patches(place).await? {
-                unless_lost(self.strike_sound(&patch, &mut ranges).await)?;
+                unless_lost(self.subtract_readable(&patch, &mut ranges).await)?;
             }
         }
         Ok(ranges)
     }
 
     /// Removes from `holes` what can be read from a source.
-    async fn strike_sound(
+    async fn subtract_readable(
         &self,
         SpanSource { name, span }: &SpanSource,
         holes: &mut OffsetRanges,
     ) -> Result<(), Fault> {
-        let mut strike = |sound| *holes = without(std::mem::take(holes), &sound);
+        let mut subtract = |sound| *holes = without(std::mem::take(holes), &sound);
         let head = self.download(name, &[span.extent]).await?;
         let Some(head) = head.get(&span.extent.at) else { return Ok(()) };
         if span.level > 0 {
-            strike(span.base..span.end);
+            subtract(span.base..span.end);
             return Ok(());
         }
         let index: SpanIndex = format::open(INDEX, name, head)?;
@@ -75,7 +75,7 @@ impl<W: World> Tier<W> {
             let run = run_of(&extents[done..], RUN_BYTES_MAX.min(self.settings.cache_bytes / 8));
             let sound = self.download(name, run).await?;
             for at in (done..done + run.len()).filter(|at| sound.contains_key(&extents[*at].at)) {
-                strike(index.offsets(span, at));
+                subtract(index.offsets(span, at));
             }
             done += run.len();
         }

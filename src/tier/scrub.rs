@@ -104,8 +104,9 @@ impl Findings {
 
 /// Returns the partition of a span and the start of its history, unless the span is deleted.
 fn holder(image: &Image, place: PartitionSpan) -> Option<(PartitionId, Offset)> {
-    let (&topic, shelf) = image.tiers.shelves.iter().find(|(_, shelf)| shelf.folder == place.folder)?;
-    let start = shelf.histories.get(&place.index)?.start;
+    let (&topic, tiered_topic) =
+        image.tiers.shelves.iter().find(|(_, tiered_topic)| tiered_topic.folder == place.folder)?;
+    let start = tiered_topic.histories.get(&place.index)?.start;
     (start < place.span.end).then_some((PartitionId { topic, index: place.index }, start))
 }
 
@@ -134,9 +135,9 @@ impl<W: World> Tier<W> {
         }
         let (until, from) = (self.world.now() + STEP_TIME, scope.from.clone().unwrap_or_default());
         for topic in topics {
-            let shelf = &image.tiers.shelves[&topic.id];
-            for (&index, history) in &shelf.histories {
-                let mut walk = SpanWalk::new(shelf.folder, index, history);
+            let tiered_topic = &image.tiers.shelves[&topic.id];
+            for (&index, history) in &tiered_topic.histories {
+                let mut walk = SpanWalk::new(tiered_topic.folder, index, history);
                 let wanted = |span: &Span| {
                     (&*topic.name, index.0, span.end.0) > (&*from.0, from.1, from.2)
                         && span.end > history.start
@@ -157,23 +158,27 @@ impl<W: World> Tier<W> {
 
     /// Checks and repairs one span, and remembers the holes that are left.
     async fn check(self: &Rc<Self>, place: PartitionSpan, accept_loss: bool) -> Result<Findings, Fault> {
-        let findings = self.mend(place, accept_loss).await?;
+        let findings = self.repair_span(place, accept_loss).await?;
         findings.repaired.iter().for_each(|hole| tracing::warn!("bucket: uploaded again {hole}"));
         findings.given_up.iter().for_each(|hole| tracing::warn!("bucket: gave up {hole}"));
-        let mut watch = self.watch.borrow_mut();
-        watch.status.scrubbed_bytes += findings.bytes;
-        watch.status.repairs += findings.repaired.len() as u64;
-        watch.suspects.remove(&place.key());
-        if !findings.holes.is_empty() && watch.suspects.len() < SUSPECTS_MAX {
-            watch.suspects.insert(place.key(), (place, findings.holes.clone()));
+        let mut monitor = self.monitor.borrow_mut();
+        monitor.status.scrubbed_bytes += findings.bytes;
+        monitor.status.repairs += findings.repaired.len() as u64;
+        monitor.suspects.remove(&place.key());
+        if !findings.holes.is_empty() && monitor.suspects.len() < SUSPECTS_MAX {
+            monitor.suspects.insert(place.key(), (place, findings.holes.clone()));
         }
-        let first = watch.holes().next().map(|hole| format!("{hole}: {}", hole.remedy()));
-        drop(watch);
+        let first = monitor.holes().next().map(|hole| format!("{hole}: {}", hole.remedy()));
+        drop(monitor);
         self.note(TierActivity::Holes, first.map_or(Ok(()), Err));
         Ok(findings)
     }
 
-    async fn mend(self: &Rc<Self>, place: PartitionSpan, accept_loss: bool) -> Result<Findings, Fault> {
+    async fn repair_span(
+        self: &Rc<Self>,
+        place: PartitionSpan,
+        accept_loss: bool,
+    ) -> Result<Findings, Fault> {
         let (mut findings, is_page) = (Findings::default(), place.span.level > 0);
         let Some((_, start)) = holder(&self.world.image(), place) else { return Ok(findings) };
         let (mut holes, cause) = self.holes(place, start).await?;
@@ -236,7 +241,7 @@ impl<W: World> Tier<W> {
 
     /// Has a span checked soon.
     pub(crate) fn suspect(&self, place: PartitionSpan) {
-        let suspects = &mut self.watch.borrow_mut().suspects;
+        let suspects = &mut self.monitor.borrow_mut().suspects;
         if suspects.len() >= SUSPECTS_MAX && !suspects.contains_key(&place.key()) {
             suspects.pop_first();
         }
@@ -265,11 +270,9 @@ impl<W: World> Tier<W> {
     /// Returns `false` if it is not this node's turn.
     async fn scrub_once(self: &Rc<Self>, is_deep: bool) -> Result<bool, Fault> {
         let shelves = self.world.image().tiers.shelves.clone();
-        let mut all = Vec::from_iter(
-            shelves
-                .values()
-                .flat_map(|shelf| shelf.histories.iter().map(|(index, of)| (shelf.folder, *index, of))),
-        );
+        let mut all = Vec::from_iter(shelves.values().flat_map(|tiered_topic| {
+            tiered_topic.histories.iter().map(|(index, of)| (tiered_topic.folder, *index, of))
+        }));
         // A round may take longer than a controller lasts, so each begins somewhere else.
         let first = self.world.random() as usize % all.len().max(1);
         all.rotate_left(first);
@@ -312,7 +315,7 @@ impl<W: World> Tier<W> {
             if is_due {
                 due = self.world.now() + self.settings.interval * HOLE_INTERVALS;
             }
-            let suspects = self.watch.borrow().suspects.clone();
+            let suspects = self.monitor.borrow().suspects.clone();
             for (place, _) in suspects.into_values().filter(|(_, holes)| is_due || holes.is_empty()) {
                 // After a fault the span stays a suspect.
                 _ = self.check(place, false).await;

@@ -44,7 +44,7 @@ struct UploadJob {
 struct UploadJobs {
     busy: BTreeSet<PartitionId>,
     /// Until when the partitions are left out that could not be read, so that they hold up no others.
-    resting: BTreeMap<PartitionId, Instant>,
+    backoff_until: BTreeMap<PartitionId, Instant>,
     objects: usize,
     small_from: Instant,
     /// No job begins before this time after a fault, and then only one.
@@ -53,9 +53,9 @@ struct UploadJobs {
 
 impl<W: World> Tier<W> {
     pub(crate) async fn upload(self: &Rc<Self>) {
-        let (nonces, mut lanes, mut running) =
+        let (nonces, mut jobs, mut running) =
             (RefCell::new(BTreeSet::new()), UploadJobs::default(), FuturesUnordered::new());
-        let (mut surveyed, mut tidied) = (false, Instant::ZERO);
+        let (mut surveyed, mut abandoned_at) = (false, Instant::ZERO);
         loop {
             let is_used = !self.world.image().tiers.shelves.is_empty();
             // The first survey tells the shards where to send their jobs.
@@ -65,26 +65,26 @@ impl<W: World> Tier<W> {
                 Vec::new()
             };
             self.watch_backlog(&backlog);
-            lanes.resting.retain(|_, until| self.world.now() < *until);
-            while let Some(mut lane) = self.next_lane(&backlog, &mut lanes) {
-                lanes.busy.extend(lane.partitions.iter().map(|of| of.partition));
-                lanes.objects += lane.objects;
+            jobs.backoff_until.retain(|_, until| self.world.now() < *until);
+            while let Some(mut job) = self.next_job(&backlog, &mut jobs) {
+                jobs.busy.extend(job.partitions.iter().map(|of| of.partition));
+                jobs.objects += job.objects;
                 let nonces = &nonces;
-                running.push(async move { (self.run_lane(&mut lane, nonces).await, lane) });
+                running.push(async move { (self.run_job(&mut job, nonces).await, job) });
             }
-            if self.is_current.get() && self.world.now() >= tidied + self.retry_time() {
-                tidied = self.world.now();
-                self.tidy(&backlog, &nonces.borrow());
+            if self.is_current.get() && self.world.now() >= abandoned_at + self.retry_time() {
+                abandoned_at = self.world.now();
+                self.abandon_stale(&backlog, &nonces.borrow());
             }
             if running.is_empty() {
                 self.world.sleep(SURVEY_EVERY).await;
-            } else if let Some(Some((result, lane))) = self.within(SURVEY_EVERY, running.next()).await {
-                lane.partitions.iter().for_each(|of| _ = lanes.busy.remove(&of.partition));
-                lanes.resting.extend(
-                    lane.unread.iter().map(|partition| (*partition, self.world.now() + self.retry_time())),
+            } else if let Some(Some((result, job))) = self.within(SURVEY_EVERY, running.next()).await {
+                job.partitions.iter().for_each(|of| _ = jobs.busy.remove(&of.partition));
+                jobs.backoff_until.extend(
+                    job.unread.iter().map(|partition| (*partition, self.world.now() + self.retry_time())),
                 );
-                lanes.objects -= lane.objects;
-                lanes.paused_until = result.is_err().then(|| self.world.now() + self.retry_time());
+                jobs.objects -= job.objects;
+                jobs.paused_until = result.is_err().then(|| self.world.now() + self.retry_time());
                 self.note(TierActivity::Upload, result.map_err(|fault| format!("uploads fail: {fault}")));
             }
         }
@@ -92,7 +92,7 @@ impl<W: World> Tier<W> {
 
     /// Gives up the uploads that this node has forgotten, and histories that the local log no longer continues because
     /// nothing is copied.
-    fn tidy(self: &Rc<Self>, backlog: &[Backlog], nonces: &BTreeSet<u64>) {
+    fn abandon_stale(self: &Rc<Self>, backlog: &[Backlog], nonces: &BTreeSet<u64>) {
         let image = self.world.image();
         let strays = image
             .tiers
@@ -121,19 +121,20 @@ impl<W: World> Tier<W> {
     }
 
     /// Chooses what to upload next: a full object, or else the topic that has waited longest.
-    fn next_lane(&self, backlog: &[Backlog], lanes: &mut UploadJobs) -> Option<UploadJob> {
+    fn next_job(&self, backlog: &[Backlog], jobs: &mut UploadJobs) -> Option<UploadJob> {
         let (now, image, full) = (self.world.now(), self.world.image(), self.settings.object_bytes);
-        let room = if lanes.paused_until.is_some() { 1 } else { self.settings.uploads_max }
-            .checked_sub(lanes.objects)?;
-        if room == 0 || !self.is_owner.get() || lanes.paused_until.is_some_and(|until| now < until) {
+        let room = if jobs.paused_until.is_some() { 1 } else { self.settings.uploads_max }
+            .checked_sub(jobs.objects)?;
+        if room == 0 || !self.is_owner.get() || jobs.paused_until.is_some_and(|until| now < until) {
             return None;
         }
         let mut topics: BTreeMap<TopicId, Vec<(Instant, Backlog)>> = BTreeMap::new();
-        let watch = self.watch.borrow();
-        let is_free = |partition| !lanes.busy.contains(partition) && !lanes.resting.contains_key(partition);
+        let monitor = self.monitor.borrow();
+        let is_free =
+            |partition| !jobs.busy.contains(partition) && !jobs.backoff_until.contains_key(partition);
         for of in backlog.iter().filter(|of| of.leads.is_some() && is_free(&of.partition)) {
             // One that is not waiting has nothing to upload, or is not copied.
-            if let Some(since) = watch.waiting_since(of.partition) {
+            if let Some(since) = monitor.waiting_since(of.partition) {
                 topics.entry(of.partition.topic).or_default().push((since, *of));
             }
         }
@@ -142,12 +143,12 @@ impl<W: World> Tier<W> {
             waiting.truncate(if waiting[0].1.bytes >= full { 1 } else { ITEMS_MAX / 2 });
             let (since, is_full) =
                 (waiting[0].0, waiting.iter().map(|(_, of)| of.bytes).sum::<u64>() >= full);
-            let is_due = is_full || (now >= since + self.settings.interval && now >= lanes.small_from);
+            let is_due = is_full || (now >= since + self.settings.interval && now >= jobs.small_from);
             is_due.then_some((since, is_full, topic, waiting))
         });
         let (_, is_full, topic, waiting) = due.min_by_key(|(since, ..)| *since)?;
         if !is_full {
-            lanes.small_from = now + SMALL_EVERY;
+            jobs.small_from = now + SMALL_EVERY;
         }
         // A restore could not tell where a history begins if its second object could arrive without the first.
         let first = waiting[0].1;
@@ -163,18 +164,18 @@ impl<W: World> Tier<W> {
         })
     }
 
-    async fn run_lane(&self, lane: &mut UploadJob, nonces: &RefCell<BTreeSet<u64>>) -> Result<(), Fault> {
+    async fn run_job(&self, job: &mut UploadJob, nonces: &RefCell<BTreeSet<u64>>) -> Result<(), Fault> {
         if !self.has_skipped.get() {
             self.skip_numbers(0, ProducerId(0)).await?;
             self.has_skipped.set(true);
         }
         let (image, mut objects) = (self.world.image(), Vec::new());
-        let mut cursors = Vec::from_iter(lane.partitions.iter().map(|of| UploadCursor::new(of, &image)));
-        let label = image.topic_by_id(lane.topic).map(|topic| ObjectLabel {
+        let mut cursors = Vec::from_iter(job.partitions.iter().map(|of| UploadCursor::new(of, &image)));
+        let label = image.topic_by_id(job.topic).map(|topic| ObjectLabel {
             topic: topic.name.to_string(),
             partitions: topic.partitions.len() as u32,
             replicas: topic.partitions.front().map_or(1, |state| state.replicas.len() as u16),
-            starts: lane
+            starts: job
                 .partitions
                 .iter()
                 .zip(&cursors)
@@ -182,11 +183,11 @@ impl<W: World> Tier<W> {
                 .collect(),
             producer_id_next: image.producer_id_next,
         });
-        for number in 0..lane.objects {
+        for number in 0..job.objects {
             let capacity =
-                lane.partitions.iter().map(|of| of.bytes + 1024).sum::<u64>().min(self.settings.object_bytes);
+                job.partitions.iter().map(|of| of.bytes + 1024).sum::<u64>().min(self.settings.object_bytes);
             let mut writer = self.writer(capacity as usize + 2 * READ_BYTES as usize);
-            for (of, cursor) in lane.partitions.iter().zip(&mut cursors) {
+            for (of, cursor) in job.partitions.iter().zip(&mut cursors) {
                 let pages = image
                     .history(of.partition)
                     .and_then(|(_, history)| history.foldable())
@@ -195,7 +196,7 @@ impl<W: World> Tier<W> {
                     .into_iter()
                     .for_each(|spans| writer.fold((of.partition.index, of.leads.unwrap_or_default()), spans));
                 if !self.gather(of, cursor, &mut writer).await {
-                    lane.unread.push(of.partition);
+                    job.unread.push(of.partition);
                 }
             }
             objects.extend(
@@ -209,7 +210,7 @@ impl<W: World> Tier<W> {
         }
         nonces.borrow_mut().extend(objects.iter().map(|(nonce, _)| *nonce));
         let puts =
-            join_all(objects.iter().map(|(nonce, (bytes, _))| self.put_object(lane, *nonce, bytes.clone())))
+            join_all(objects.iter().map(|(nonce, (bytes, _))| self.put_object(job, *nonce, bytes.clone())))
                 .await;
         let mut result = Ok(());
         for ((nonce, (_, parts)), put) in objects.into_iter().zip(puts) {
@@ -256,22 +257,22 @@ impl<W: World> Tier<W> {
     }
 
     /// Uploads an object under a new number, and returns that. It is never tried again under the same.
-    async fn put_object(&self, lane: &UploadJob, nonce: u64, bytes: Bytes) -> Result<u64, Fault> {
-        let intent = Intent { node: self.settings.node, nonce, topic: lane.topic, folder: lane.folder };
+    async fn put_object(&self, job: &UploadJob, nonce: u64, bytes: Bytes) -> Result<u64, Fault> {
+        let intent = Intent { node: self.settings.node, nonce, topic: job.topic, folder: job.folder };
         self.world.propose(Change::Begin(intent)).await?;
         let begun =
             self.world.image().tiers.intents.iter().find(|(_, of)| **of == intent).map(|(object, _)| *object);
         let object = begun.ok_or_else(|| Fault::Other("the controller has aborted an upload".into()))?;
         let len = bytes.len() as u64;
-        let created = self.create(&object_name(lane.folder, object), bytes).await;
+        let created = self.create(&object_name(job.folder, object), bytes).await;
         if let Err(Fault::Exists(_)) = created {
             self.has_skipped.set(false);
-            while self.disown(lane.folder, object).await.is_err() {
+            while self.disown(job.folder, object).await.is_err() {
                 self.world.sleep(self.retry_time()).await;
             }
         }
         created?;
-        self.watch.borrow_mut().status.uploaded_bytes += len;
+        self.monitor.borrow_mut().status.uploaded_bytes += len;
         Ok(object)
     }
 

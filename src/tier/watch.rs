@@ -78,29 +78,29 @@ impl TierMonitor {
 
 impl<W: World> Tier<W> {
     pub fn status(&self) -> Status {
-        let watch = self.watch.borrow();
-        let problem = watch.problems.values().next().map(|(_, words)| words.clone());
+        let monitor = self.monitor.borrow();
+        let problem = monitor.problems.values().next().map(|(_, words)| words.clone());
         Status {
             problem,
-            holes: watch.holes().count() as u64,
+            holes: monitor.holes().count() as u64,
             cache_bytes: self.cache.borrow().bytes,
-            ..watch.status.clone()
+            ..monitor.status.clone()
         }
     }
 
     pub(crate) fn note(&self, work: TierActivity, result: Result<(), String>) {
-        let (watch, now) = (&mut *self.watch.borrow_mut(), self.world.now());
+        let (monitor, now) = (&mut *self.monitor.borrow_mut(), self.world.now());
         match result {
             Err(words) => {
-                if watch.limits.entry(work).or_default().is_due(now) {
+                if monitor.limits.entry(work).or_default().is_due(now) {
                     tracing::error!("bucket: {words}");
                 }
-                watch.problems.insert(work, (now, words));
+                monitor.problems.insert(work, (now, words));
             }
             Ok(())
-                if watch.problems.remove(&work).is_some()
+                if monitor.problems.remove(&work).is_some()
                     && work != TierActivity::Read
-                    && watch.problems.is_empty() =>
+                    && monitor.problems.is_empty() =>
             {
                 tracing::info!("bucket: it works again");
             }
@@ -109,30 +109,30 @@ impl<W: World> Tier<W> {
     }
 
     pub(crate) fn watch_backlog(&self, backlog: &[Backlog]) {
-        let (watch, now, image) = (&mut *self.watch.borrow_mut(), self.world.now(), self.world.image());
-        let (before, mut bytes, mut leads) = (std::mem::take(&mut watch.waiting), 0, false);
+        let (monitor, now, image) = (&mut *self.monitor.borrow_mut(), self.world.now(), self.world.image());
+        let (before, mut bytes, mut leads) = (std::mem::take(&mut monitor.waiting), 0, false);
         for of in backlog.iter().filter(|of| of.from < of.below) {
             if image.topic_by_id(of.partition.topic).is_some_and(|topic| is_copied(topic)) {
                 let still = before.get(&of.partition).filter(|(_, below)| of.from < *below);
-                watch.waiting.insert(of.partition, still.copied().unwrap_or((now, of.below)));
+                monitor.waiting.insert(of.partition, still.copied().unwrap_or((now, of.below)));
                 (bytes, leads) = (bytes + of.bytes, leads || of.leads.is_some());
             }
         }
-        watch.problems.retain(|work, (at, _)| match work {
+        monitor.problems.retain(|work, (at, _)| match work {
             TierActivity::Upload => leads,
             TierActivity::Read => now < *at + READ_FAULT_TIME,
             _ => true,
         });
-        let lag = watch.waiting.values().map(|(since, _)| now.since(*since)).max().unwrap_or_default();
-        let samples = watch.samples.get_or_insert([(now, bytes); 2]);
+        let lag = monitor.waiting.values().map(|(since, _)| now.since(*since)).max().unwrap_or_default();
+        let samples = monitor.samples.get_or_insert([(now, bytes); 2]);
         if now >= samples[1].0 + GROWTH_TIME {
             *samples = [samples[1], (now, bytes)];
         }
         let (time, growth) = (now.since(samples[0].0), bytes.saturating_sub(samples[0].1));
-        let status = &mut watch.status;
+        let status = &mut monitor.status;
         (status.backlog_bytes, status.lag_seconds) = (bytes, lag.as_secs());
         status.is_behind = lag > 3 * self.settings.interval + GROWTH_TIME;
-        let is_stuck = status.is_behind || watch.problems.keys().any(|work| *work <= TierActivity::Upload);
+        let is_stuck = status.is_behind || monitor.problems.keys().any(|work| *work <= TierActivity::Upload);
         let free = (is_stuck && growth > 0).then(|| self.world.disk_free_bytes()).flatten();
         status.full_in_seconds = free.map(|free| (free as f64 / growth as f64 * time.as_secs_f64()) as u64);
     }

@@ -79,20 +79,20 @@ fn settle(journal: &mut Journal, files: &mut Files) {
 /// - `appends` is the number of batches to append each time.
 /// - `released` says whether old files are freed for reuse during the writing.
 /// - `marked` says whether a mark precedes each batch.
-fn make(id: u64, lives: u64, appends: u64, released: bool, marked: bool) -> Vec<u8> {
+fn make(id: u64, incarnations: u64, appends: u64, released: bool, marked: bool) -> Vec<u8> {
     let mut files = Files::new();
     let mut base = 0;
-    for life in 0..lives {
+    for incarnation in 0..incarnations {
         let mut journal = Journal::new(config(id, OnDamage::Refuse), JournalStart::Begin);
         settle(&mut journal, &mut files);
         for i in 0..appends {
             let partition = PartitionId { topic: TopicId(77), index: PartitionIndex((i % 3) as u32) };
-            let value: Vec<u8> = (0..(i * 531) % 2_500).map(|at| (at + i + life) as u8).collect();
+            let value: Vec<u8> = (0..(i * 531) % 2_500).map(|at| (at + i + incarnation) as u8).collect();
             let batch = BatchBuilder::new().record(5, None, Some(&value)).build();
-            let epoch = LeaderEpoch(life as u32);
+            let epoch = LeaderEpoch(incarnation as u32);
             if marked {
                 // This is how a high watermark and a joined epoch are stored.
-                let end = Offset(if i % 2 == 0 { 2 << 62 | base } else { 3 << 62 | life });
+                let end = Offset(if i % 2 == 0 { 2 << 62 | base } else { 3 << 62 | incarnation });
                 journal
                     .note(Instant::ZERO, partition, Note::Truncated { end }, Urgency::Lazy)
                     .expect("there is room");

@@ -21,7 +21,7 @@ use crate::target::{FuzzTarget, hold};
 pub struct QueueTarget;
 
 struct QueueHarness {
-    desk: QueueSet<usize>,
+    queue_set: QueueSet<usize>,
     cx: QueueSetContext,
     records: FuzzLog,
     ledger: FuzzLog,
@@ -45,7 +45,7 @@ impl QueueHarness {
         let config = [(DEAD_LETTERS, "dlq.t"), ("highwater.share.deliver.at.enable", "true")];
         let settings =
             ShareSettings::of(&GroupConfig::from_iter(config.map(|(key, value)| (key.into(), value.into()))));
-        let terms = QueueSpec {
+        let spec = QueueSpec {
             origin: Origin { revision: Revision(1), offset: Some(0) },
             leader_epoch: 1,
             settings,
@@ -55,42 +55,42 @@ impl QueueHarness {
         };
         let cx = QueueSetContext { now: Instant::ZERO, wall_ms: 0, may_lead: true, is_tight: false };
         let mut queue = Self {
-            desk: QueueSet::new(NodeId(1), "t".into(), 0).with_limits(&QueueLimits::SMALL),
+            queue_set: QueueSet::new(NodeId(1), "t".into(), 0).with_limits(&QueueLimits::SMALL),
             cx,
             records,
             ledger,
             replies: Vec::new(),
         };
-        queue.desk.set_budget(QueueBudget::alone(4 << 10));
-        queue.desk.set_groups(cx, Revision(1), [("g".to_owned(), terms)].into());
+        queue.queue_set.set_budget(QueueBudget::alone(4 << 10));
+        queue.queue_set.set_groups(cx, Revision(1), [("g".to_owned(), spec)].into());
         let mut made = 0;
         for call in calls.into_iter().filter_map(QueueCall::decode) {
             (0..6).for_each(|_| queue.step());
-            queue.desk.on_call(queue.cx, made, call);
+            queue.queue_set.on_call(queue.cx, made, call);
             made += 1;
         }
         queue.step();
-        queue.desk.let_go(queue.cx.now);
+        queue.queue_set.let_go(queue.cx.now);
         queue.step();
         (queue, made)
     }
 
     fn step(&mut self) {
         (self.cx.now, self.cx.wall_ms) = (self.cx.now + Duration::from_millis(30), self.cx.wall_ms + 30);
-        self.desk.drive(self.cx);
-        while let Some(output) = self.desk.poll_output() {
+        self.queue_set.drive(self.cx);
+        while let Some(output) = self.queue_set.poll_output() {
             match output {
                 Output::Respond(caller, reply) => self.replies.push((caller, reply)),
                 Output::EnablePaging | Output::Warn(..) => {}
-                Output::NewProducer(ticket) => self.desk.on_producer(self.cx, ticket, Ok(1)),
+                Output::NewProducer(ticket) => self.queue_set.on_producer(self.cx, ticket, Ok(1)),
                 Output::Run(ticket, QueueOpTarget::Records, op) => {
-                    self.desk.on_answer(self.cx, ticket, self.records.run(op))
+                    self.queue_set.on_answer(self.cx, ticket, self.records.run(op))
                 }
                 Output::Run(ticket, QueueOpTarget::Ledger, op) => {
-                    self.desk.on_answer(self.cx, ticket, self.ledger.run(op))
+                    self.queue_set.on_answer(self.cx, ticket, self.ledger.run(op))
                 }
                 Output::Run(ticket, QueueOpTarget::Letters(_), op) => {
-                    self.desk.on_answer(self.cx, ticket, FuzzLog::default().run(op))
+                    self.queue_set.on_answer(self.cx, ticket, FuzzLog::default().run(op))
                 }
             }
         }

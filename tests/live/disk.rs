@@ -236,8 +236,8 @@ fn delete_on_a_full_disk(home: Home, settings: &[(&str, &str)]) {
     moved();
     node.kill();
     // The first start may free some space, which is then filled again. So the second start has nothing left to free.
-    for life in ["first", "second"] {
-        disk.fill(life);
+    for incarnation in ["first", "second"] {
+        disk.fill(incarnation);
         let node = home.start();
         check_held(&node, 5);
         moved();

@@ -43,7 +43,7 @@ fn run(config: Config) -> RunOutcome {
 fn crash_at_every_step(seed: u64, features: Features, crash: CrashKind) {
     let crashed = |at: &u64| {
         let outcome = run(Config { crash_at: Some((*at, crash)), ..small(seed, features) });
-        outcome.counts.lives == 2
+        outcome.counts.incarnations == 2
     };
     let steps = (1..STEPS_MAX).take_while(crashed).count();
     assert!(steps > 100, "a run of {steps} steps is too short to mean anything");
@@ -88,7 +88,7 @@ fn what_recovery_found_survives_the_power_loss_that_follows() {
                 )
             })
             .collect();
-        assert!(run(config).counts.lives >= 3, "seed {seed}");
+        assert!(run(config).counts.incarnations >= 3, "seed {seed}");
     }
 }
 
@@ -104,7 +104,7 @@ fn a_clean_stop_flushes_what_was_only_in_memory() {
             (Duration::from_millis(10), SimFault::Stop(0)),
             (Duration::from_millis(35), SimFault::Stop(0)),
         ];
-        assert!(run(config).counts.lives >= 2, "seed {seed}");
+        assert!(run(config).counts.incarnations >= 2, "seed {seed}");
     }
 }
 

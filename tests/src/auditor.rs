@@ -47,22 +47,22 @@ impl Auditor {
         format!("{:?} of {:?}", self.stage, self.todo.last())
     }
 
-    pub fn next_move(&mut self, scene: &mut ClientContext<'_>, rng: &mut Rng, open: usize) -> ClientStep {
+    pub fn next_move(&mut self, context: &mut ClientContext<'_>, rng: &mut Rng, open: usize) -> ClientStep {
         if !self.begun {
             self.begun = true;
-            self.todo = scene.partitions.to_vec();
+            self.todo = context.partitions.to_vec();
         }
         let Some(&partition) = self.todo.last() else { return ClientStep::Rest(Duration::from_secs(1)) };
         if open > 0 {
             return ClientStep::Rest(Duration::from_millis(2));
         }
-        let leader = scene.leader(partition, rng);
+        let leader = context.leader(partition, rng);
         match &self.stage {
             AuditStage::Append => {
                 self.lanes += 1;
                 let mut wanted = NewBatchParams::last(partition, self.lanes);
-                scene.judge.on_wanted(&mut wanted);
-                let (uid, records) = scene.judge.shadow().make(&wanted);
+                context.judge.on_wanted(&mut wanted);
+                let (uid, records) = context.judge.sent_batches().make(&wanted);
                 let timeout = Duration::from_secs(2);
                 let call = WireCall::Append { partition, acks: Acks::All, timeout, records };
                 ClientStep::Call(leader, call, vec![uid])
@@ -86,22 +86,27 @@ impl Auditor {
 
     /// Handles a response during the final read-back of all logs. Failed requests are retried until the audit times
     /// out.
-    pub fn hear(&mut self, open: &OpenCall, said: WireAnswer, scene: &mut ClientContext<'_>) -> CheckResult {
+    pub fn hear(
+        &mut self,
+        open: &OpenCall,
+        said: WireAnswer,
+        context: &mut ClientContext<'_>,
+    ) -> CheckResult {
         let partition = *self.todo.last().expect("a call is open");
         match (&mut self.stage, said) {
             (AuditStage::Append, WireAnswer::Appended(Ok(base))) => {
-                scene.judge.on_acked(open, open.uids[0], base.0, scene.now)?;
+                context.judge.on_acked(open, open.uids[0], base.0, context.now)?;
                 self.stage = AuditStage::Locate { end: base.0 + 1 };
             }
             (AuditStage::Locate { end }, WireAnswer::Located(Ok(Some(latest)))) => {
-                scene.judge.on_latest(open, partition, latest.0, scene.now)?;
+                context.judge.on_latest(open, partition, latest.0, context.now)?;
                 if latest.0 < *end {
                     let what = format!("{partition}: the end is {latest}, though {end} was acknowledged");
                     return Err(broken(liveness::NAME, what));
                 }
                 self.stage = AuditStage::Read {
-                    replicas: scene.replicas(partition),
-                    at: scene.judge.deleted(partition),
+                    replicas: context.replicas(partition),
+                    at: context.judge.deleted(partition),
                     end: latest.0,
                 };
             }
@@ -109,14 +114,15 @@ impl Auditor {
                 let WireCall::Read(read) = &open.call else {
                     return Err(broken("wire", "a read nobody sent"));
                 };
-                let (batches, next) = scene.judge.on_read(open, read, &said, scene.now, scene.config)?;
+                let (batches, next) =
+                    context.judge.on_read(open, read, &said, context.now, context.config)?;
                 self.log.extend(batches.iter().map(|b| (b.base_offset, b.uid)));
                 *at = next;
                 if next >= *end {
-                    scene.judge.audit(partition, open.node, &self.log, next)?;
+                    context.judge.audit(partition, open.node, &self.log, next)?;
                     self.records += next;
                     self.log.clear();
-                    *at = scene.judge.deleted(partition);
+                    *at = context.judge.deleted(partition);
                     replicas.pop();
                     if replicas.is_empty() {
                         self.todo.pop();

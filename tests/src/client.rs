@@ -36,14 +36,14 @@ pub struct SimClient {
     links: BTreeMap<usize, ClientLink>,
     next_correlation: u32,
     /// The id of the client's latest scheduled wake-up. Wake-ups with older ids are ignored.
-    pub appointment: u64,
+    pub wake_id: u64,
 }
 
 /// The client's end of a connection.
 #[derive(Debug)]
 struct ClientLink {
     conn: ConnId,
-    life: BootNumber,
+    incarnation: BootNumber,
     /// The calls that wait for an answer, oldest first.
     open: VecDeque<OpenCall>,
     received: BytesMut,
@@ -64,7 +64,7 @@ pub struct OpenCall {
     /// Index of the node to which the call was sent.
     pub node: usize,
     /// The incarnation (process run) of that node.
-    pub life: BootNumber,
+    pub incarnation: BootNumber,
     /// Whether the client has done nothing that could delay the answer. This requires that:
     /// - no other call was waiting when this call was sent, and
     /// - the client has not paused reading since then.
@@ -98,7 +98,7 @@ pub struct ClientContext<'a> {
     pub partitions: &'a [PartitionId],
     /// The leader and replicas of each partition, for routing calls. May be outdated. `None` in a single-node
     /// simulation.
-    pub truth: Option<&'a CommittedAssignments>,
+    pub committed_assignments: Option<&'a CommittedAssignments>,
     /// Indexes of the nodes that accept connections.
     pub serving: Vec<usize>,
     /// Whether the faults are over.
@@ -119,27 +119,32 @@ impl ClientContext<'_> {
     /// for a partition. This is usually the partition's leader.
     pub fn leader(&self, partition: PartitionId, rng: &mut Rng) -> usize {
         let lost = !self.healing && self.config.features.lost_clients && rng.chance(50);
-        let known = self.truth.and_then(|truth| truth.get(&partition)).filter(|_| !lost);
+        let known = self
+            .committed_assignments
+            .and_then(|committed_assignments| committed_assignments.get(&partition))
+            .filter(|_| !lost);
         known.and_then(|a| a.leader).map_or_else(|| rng.index(self.config.nodes), index_of)
     }
 
     /// Returns the indexes of the nodes that have replicas of the partition.
     pub fn replicas(&self, partition: PartitionId) -> Vec<usize> {
-        let known = self.truth.and_then(|truth| truth.get(&partition));
+        let known = self
+            .committed_assignments
+            .and_then(|committed_assignments| committed_assignments.get(&partition));
         known.map_or_else(|| vec![0], |a| a.replicas.iter().copied().map(index_of).collect())
     }
 
     /// Adds a line to the printed trace, if the run is printed.
     fn tell(&mut self, line: impl FnOnce() -> String) {
-        if let Some(story) = self.judge.story() {
-            story.push(line());
+        if let Some(commentary) = self.judge.commentary() {
+            commentary.push(line());
         }
     }
 }
 
 impl SimClient {
     pub fn new(id: usize, role: ClientRole, rng: Rng) -> Self {
-        Self { id, role, rng, links: BTreeMap::new(), next_correlation: 0, appointment: 0 }
+        Self { id, role, rng, links: BTreeMap::new(), next_correlation: 0, wake_id: 0 }
     }
 
     /// Whether the client has nothing left to do and waits for no answer.
@@ -152,10 +157,10 @@ impl SimClient {
         }
     }
 
-    fn is_retired(&self, scene: &ClientContext<'_>) -> bool {
+    fn is_retired(&self, context: &ClientContext<'_>) -> bool {
         match &self.role {
             ClientRole::Producer(p) => p.is_done(),
-            ClientRole::Consumer(_) => scene.healing,
+            ClientRole::Consumer(_) => context.healing,
             ClientRole::Auditor(_) => false,
         }
     }
@@ -169,10 +174,10 @@ impl SimClient {
     pub fn turn<W: WireProtocol>(
         &mut self,
         wire: &W,
-        scene: &mut ClientContext<'_>,
+        context: &mut ClientContext<'_>,
         acts: &mut Vec<ClientAction>,
     ) -> Result<Duration, Violation> {
-        for node in scene.serving.iter().copied() {
+        for node in context.serving.iter().copied() {
             if !self.links.contains_key(&node) && (self.links.is_empty() || self.rng.chance(300)) {
                 acts.push(ClientAction::Connect(node, self.rng.index(16)));
             }
@@ -182,12 +187,12 @@ impl SimClient {
         }
         for link in self.links.values().filter(|link| link.reading) {
             if let Some(oldest) = link.open.front() {
-                let since = oldest.sent_at.max(link.reading_since) + scene.config.fault_lasts.end;
-                answered::on_waiting(&oldest.call, since, scene.now)?;
+                let since = oldest.sent_at.max(link.reading_since) + context.config.fault_lasts.end;
+                answered::on_waiting(&oldest.call, since, context.now)?;
             }
         }
-        let features = &scene.config.features;
-        if !scene.healing
+        let features = &context.config.features;
+        if !context.healing
             && features.disconnects
             && self.rng.chance(4)
             && let Some((&node, _)) = self.links.iter().next()
@@ -197,12 +202,12 @@ impl SimClient {
         }
         for (&node, link) in &mut self.links {
             let changes = match link.reading {
-                true => !scene.healing && features.paused_clients && self.rng.chance(8),
-                false => scene.healing || self.rng.chance(60),
+                true => !context.healing && features.paused_clients && self.rng.chance(8),
+                false => context.healing || self.rng.chance(60),
             };
             if changes {
                 link.reading = !link.reading;
-                link.reading_since = scene.now;
+                link.reading_since = context.now;
                 link.open.iter_mut().for_each(|open| open.undisturbed = false);
                 acts.push(ClientAction::Reading(node, link.reading));
             }
@@ -210,32 +215,32 @@ impl SimClient {
         for _ in 0..CALLS_MAX {
             let open = self.links.values().map(|l| l.open.len()).sum();
             let next = match &mut self.role {
-                ClientRole::Producer(p) => p.next_move(scene, &mut self.rng, open),
-                ClientRole::Consumer(c) => c.next_move(scene, &mut self.rng, open),
-                ClientRole::Auditor(a) => a.next_move(scene, &mut self.rng, open),
+                ClientRole::Producer(p) => p.next_move(context, &mut self.rng, open),
+                ClientRole::Consumer(c) => c.next_move(context, &mut self.rng, open),
+                ClientRole::Auditor(a) => a.next_move(context, &mut self.rng, open),
             };
             let (node, call, uids) = match next {
                 ClientStep::Call(node, call, uids) => (node, call, uids),
-                ClientStep::Rest(_) if open == 0 && self.is_retired(scene) => return Ok(IDLE),
+                ClientStep::Rest(_) if open == 0 && self.is_retired(context) => return Ok(IDLE),
                 ClientStep::Rest(time) => return Ok(time),
             };
             let Some(link) = self.links.get_mut(&node) else {
                 // There is no connection to the node now.
                 if let ClientRole::Producer(p) = &mut self.role {
-                    p.lost(&call, &uids, scene.now);
+                    p.lost(&call, &uids, context.now);
                 }
                 return Ok(self.rng.between(Duration::from_micros(500), Duration::from_millis(3)));
             };
             let correlation = self.next_correlation;
             self.next_correlation += 1;
             let (id, name) = (self.id, node_id(node));
-            scene.tell(|| format!("client {id} sends call {correlation} to node {name}, batches {uids:?}"));
+            context.tell(|| format!("client {id} sends call {correlation} to node {name}, batches {uids:?}"));
             acts.push(ClientAction::Frame(node, wire.encode(&call, correlation)));
-            uids.iter().for_each(|&uid| scene.judge.on_sent(uid));
+            uids.iter().for_each(|&uid| context.judge.on_sent(uid));
             if call.is_answered() {
-                let known = call.partition().map(|id| scene.judge.known(id, node)).unwrap_or_default();
-                let (life, undisturbed) = (link.life, link.open.is_empty() && link.reading);
-                let sent_at = scene.now;
+                let known = call.partition().map(|id| context.judge.known(id, node)).unwrap_or_default();
+                let (incarnation, undisturbed) = (link.incarnation, link.open.is_empty() && link.reading);
+                let sent_at = context.now;
                 link.open.push_back(OpenCall {
                     correlation,
                     call,
@@ -243,7 +248,7 @@ impl SimClient {
                     sent_at,
                     known,
                     node,
-                    life,
+                    incarnation,
                     undisturbed,
                 });
             }
@@ -251,9 +256,12 @@ impl SimClient {
         Ok(Duration::from_micros(50))
     }
 
-    pub fn connected(&mut self, node: usize, life: BootNumber, conn: ConnId, now: Instant) {
+    pub fn connected(&mut self, node: usize, incarnation: BootNumber, conn: ConnId, now: Instant) {
         let (open, received) = (VecDeque::new(), BytesMut::new());
-        self.links.insert(node, ClientLink { conn, life, open, received, reading: true, reading_since: now });
+        self.links.insert(
+            node,
+            ClientLink { conn, incarnation, open, received, reading: true, reading_since: now },
+        );
         if let ClientRole::Producer(p) = &mut self.role {
             p.connected();
         }
@@ -274,7 +282,7 @@ impl SimClient {
         wire: &W,
         node: usize,
         bytes: &[u8],
-        scene: &mut ClientContext<'_>,
+        context: &mut ClientContext<'_>,
     ) -> Result<bool, Violation> {
         let Some(link) = self.links.get_mut(&node) else { return Ok(false) };
         link.received.extend_from_slice(bytes);
@@ -288,14 +296,14 @@ impl SimClient {
             let heard = wire.decode(&open.call, frame).map_err(|e| broken("wire", e))?;
             answered::on_answer(heard.correlation, Some(open.correlation))?;
             if let Some(revision) = heard.revision {
-                scene.judge.revisions().on_shown(link.conn, revision)?;
+                context.judge.revisions().on_shown(link.conn, revision)?;
             }
             let id = self.id;
-            scene.tell(|| format!("client {id}: {} -> {}", open.describe(), describe(&heard.said)));
+            context.tell(|| format!("client {id}: {} -> {}", open.describe(), describe(&heard.said)));
             match &mut self.role {
-                ClientRole::Producer(p) => p.hear(&open, heard.said, scene)?,
-                ClientRole::Consumer(c) => c.hear(&open, heard.said, scene)?,
-                ClientRole::Auditor(a) => a.hear(&open, heard.said, scene)?,
+                ClientRole::Producer(p) => p.hear(&open, heard.said, context)?,
+                ClientRole::Consumer(c) => c.hear(&open, heard.said, context)?,
+                ClientRole::Auditor(a) => a.hear(&open, heard.said, context)?,
             }
         }
         Ok(any)

@@ -10,8 +10,8 @@ use crate::rng::Rng;
 const DAY: Duration = Duration::from_secs(86_400);
 
 /// Returns a random initial value for a node's monotonic clock. `incarnation` counts the node's starts.
-pub fn uptime(seed: u64, node: usize, life: u32) -> Duration {
-    let mut r = Rng::new(seed, "uptime", (node as u64) << 32 | u64::from(life));
+pub fn uptime(seed: u64, node: usize, incarnation: u32) -> Duration {
+    let mut r = Rng::new(seed, "uptime", (node as u64) << 32 | u64::from(incarnation));
     let most = DAY * *r.pick(&[1, 30, 1000]);
     r.between(Duration::ZERO, most)
 }

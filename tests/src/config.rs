@@ -42,7 +42,7 @@ pub struct Config {
     /// Share of producers that are not idempotent, in thousandths. They send each batch only once.
     pub plain_producers: u32,
     /// Minimum time without faults at the beginning.
-    pub peace: Duration,
+    pub fault_free_start: Duration,
     /// How long the faults last, in virtual time.
     pub duration: Duration,
     /// Time between two faults.
@@ -175,7 +175,7 @@ impl Config {
             producer_rests: us(1500),
             consumer_rests: ms(3),
             plain_producers: if features.idempotent { 500 } else { 1000 },
-            peace: ms(2),
+            fault_free_start: ms(2),
             duration: ms(r.range(100..1200)),
             fault_every: ms(2)..ms(r.range(20..100)),
             fault_lasts: us(100)..ms(30),
@@ -232,7 +232,7 @@ impl Config {
     }
 
     /// Whether faults aim at marks. Such a run also checks the replicas of the topics that transactions use.
-    pub fn aims(&self) -> bool {
+    pub fn triggers(&self) -> bool {
         self.aimed_marks > 0
     }
 

@@ -25,7 +25,7 @@ pub struct SimConn {
     pub shard: ShardId,
     pub client: usize,
     /// The incarnation of the node to which the client connected.
-    pub life: BootNumber,
+    pub incarnation: BootNumber,
     pub up: FifoLane,
     /// Whether the connection is open as far as the shard knows.
     pub open: bool,
@@ -44,12 +44,12 @@ pub struct SimConn {
 }
 
 impl SimConn {
-    pub fn new(node: usize, shard: ShardId, client: usize, life: BootNumber) -> Self {
+    pub fn new(node: usize, shard: ShardId, client: usize, incarnation: BootNumber) -> Self {
         Self {
             node,
             shard,
             client,
-            life,
+            incarnation,
             up: FifoLane::default(),
             open: false,
             abandoned: false,

@@ -28,25 +28,25 @@ impl SimConsumer {
         Self { pipeline: 1 + rng.index(PIPELINE_MAX as usize), at: None, records: 0 }
     }
 
-    pub fn next_move(&mut self, scene: &mut ClientContext<'_>, rng: &mut Rng, open: usize) -> ClientStep {
-        let pause = rng.between(Duration::from_micros(50), scene.config.consumer_rests);
-        if open >= self.pipeline || scene.partitions.is_empty() || scene.healing || rng.chance(250) {
+    pub fn next_move(&mut self, context: &mut ClientContext<'_>, rng: &mut Rng, open: usize) -> ClientStep {
+        let pause = rng.between(Duration::from_micros(50), context.config.consumer_rests);
+        if open >= self.pipeline || context.partitions.is_empty() || context.healing || rng.chance(250) {
             return ClientStep::Rest(pause);
         }
-        let (partition, offset) = match self.at.filter(|at| scene.partitions.contains(&at.0)) {
+        let (partition, offset) = match self.at.filter(|at| context.partitions.contains(&at.0)) {
             Some(at) if !rng.chance(100) => at,
             Some((partition, offset)) if rng.flip() => (partition, rng.below(offset + 1)),
-            _ => (*rng.pick(scene.partitions), 0),
+            _ => (*rng.pick(context.partitions), 0),
         };
-        let offset = offset.max(scene.judge.deleted(partition));
-        let leader = scene.leader(partition, rng);
+        let offset = offset.max(context.judge.deleted(partition));
+        let leader = context.leader(partition, rng);
         if rng.chance(200) {
             let at = *rng.pick(&[Locate::Earliest, Locate::Latest, Locate::Latest, Locate::LargestTimestamp]);
             return ClientStep::Call(leader, WireCall::Locate { partition, at }, Vec::new());
         }
         self.at = Some((partition, offset));
-        let from_follower = scene.config.features.follower_reads && rng.chance(300);
-        let node = if from_follower { *rng.pick(&scene.replicas(partition)) } else { leader };
+        let from_follower = context.config.features.follower_reads && rng.chance(300);
+        let node = if from_follower { *rng.pick(&context.replicas(partition)) } else { leader };
         let read = ReadCall {
             partition,
             offset: Offset(offset),
@@ -58,10 +58,15 @@ impl SimConsumer {
         ClientStep::Call(node, WireCall::Read(read), Vec::new())
     }
 
-    pub fn hear(&mut self, open: &OpenCall, said: WireAnswer, scene: &mut ClientContext<'_>) -> CheckResult {
+    pub fn hear(
+        &mut self,
+        open: &OpenCall,
+        said: WireAnswer,
+        context: &mut ClientContext<'_>,
+    ) -> CheckResult {
         match (&open.call, said) {
             (WireCall::Read(read), WireAnswer::Read(Ok(said))) => {
-                let (_, next) = scene.judge.on_read(open, read, &said, scene.now, scene.config)?;
+                let (_, next) = context.judge.on_read(open, read, &said, context.now, context.config)?;
                 self.records += next - read.offset.0;
                 if self.at == Some((read.partition, read.offset.0)) {
                     self.at = Some((read.partition, next));
@@ -70,8 +75,8 @@ impl SimConsumer {
             }
             (WireCall::Read(read), WireAnswer::Read(Err(PartitionError::OffsetOutOfRange))) => {
                 let (partition, offset) = (read.partition, read.offset);
-                let least = scene.judge.least(partition, &open.known);
-                if !read.from_follower && (scene.judge.deleted(partition)..=least).contains(&offset.0) {
+                let least = context.judge.least(partition, &open.known);
+                if !read.from_follower && (context.judge.deleted(partition)..=least).contains(&offset.0) {
                     let what =
                         format!("{partition}: {offset} is out of range, though {least} had been passed");
                     return Err(broken(visible::NAME, what));
@@ -85,14 +90,16 @@ impl SimConsumer {
             (WireCall::Read(_), WireAnswer::Read(Err(_)))
             | (WireCall::Locate { .. }, WireAnswer::Located(Err(_))) => Ok(()),
             (&WireCall::Locate { partition, at }, WireAnswer::Located(Ok(found))) => match (at, found) {
-                (Locate::Earliest, Some(start)) if start.0 <= scene.judge.deleted(partition) => Ok(()),
-                (Locate::Latest, Some(offset)) => scene.judge.on_latest(open, partition, offset.0, scene.now),
+                (Locate::Earliest, Some(start)) if start.0 <= context.judge.deleted(partition) => Ok(()),
+                (Locate::Latest, Some(offset)) => {
+                    context.judge.on_latest(open, partition, offset.0, context.now)
+                }
                 (Locate::LargestTimestamp, Some(offset)) => {
-                    scene.judge.on_largest(open, partition, offset, scene.now)
+                    context.judge.on_largest(open, partition, offset, context.now)
                 }
                 // There is no largest timestamp if there are no records.
                 (Locate::LargestTimestamp, None)
-                    if scene.judge.least(partition, &open.known) <= scene.judge.deleted(partition) =>
+                    if context.judge.least(partition, &open.known) <= context.judge.deleted(partition) =>
                 {
                     Ok(())
                 }

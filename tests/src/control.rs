@@ -109,7 +109,7 @@ impl<W: WireProtocol> Plane<W> for ScriptedControl {
         self.shards.fill(ScriptedShard::default());
     }
 
-    fn on_said(
+    fn on_shard_message(
         &mut self,
         _: usize,
         shard: ShardId,
@@ -162,9 +162,9 @@ impl<W: WireProtocol> Plane<W> for ScriptedControl {
         Ok(())
     }
 
-    fn inflict(&mut self, upset: ControlFault, cx: &mut ScriptedCx<'_, W>) -> CheckResult {
+    fn inflict(&mut self, control_fault: ControlFault, cx: &mut ScriptedCx<'_, W>) -> CheckResult {
         let partitions: Vec<_> = self.metadata.partitions.keys().copied().collect();
-        let change = match upset {
+        let change = match control_fault {
             ControlFault::Topics => {
                 self.create_or_delete(&partitions, cx);
                 return Ok(());

@@ -41,10 +41,10 @@ pub trait Judge: Debug {
     where
         Self: Sized;
 
-    fn shadow(&mut self) -> &mut SentBatches;
+    fn sent_batches(&mut self) -> &mut SentBatches;
 
     /// Returns the trace lines that describe client requests and responses. `None` if the run prints no trace.
-    fn story(&mut self) -> Option<&mut Vec<String>>;
+    fn commentary(&mut self) -> Option<&mut Vec<String>>;
 
     /// Returns the checker for metadata revisions. The revision reported on a client connection must never decrease.
     fn revisions(&mut self) -> &mut RevisionChecker;
@@ -79,7 +79,7 @@ pub trait Judge: Debug {
         if self.is_in_log(uid) {
             return Err(broken("content", format!("{uid:?} is in the log and was refused: {error}")));
         }
-        self.shadow().of_mut(uid).refused = true;
+        self.sent_batches().of_mut(uid).refused = true;
         Ok(())
     }
 
@@ -130,7 +130,7 @@ pub trait Judge: Debug {
         Ok(())
     }
 
-    fn on_start(&mut self, node: usize, life: u32);
+    fn on_start(&mut self, node: usize, incarnation: u32);
 
     fn on_mark(&mut self, _node: usize, _: highwater_shards::marks::RareBranch) {}
 
@@ -147,7 +147,7 @@ pub trait Judge: Debug {
     fn on_applied(&mut self, node: usize, shard: ShardId, revision: Revision) -> CheckResult;
 
     /// Checks the assignments that a control plane sends to a shard.
-    fn on_assigned(&mut self, _node: usize, _life: u32, _: &[Assignment]) -> CheckResult {
+    fn on_assigned(&mut self, _node: usize, _incarnation: u32, _: &[Assignment]) -> CheckResult {
         Ok(())
     }
 
@@ -155,7 +155,7 @@ pub trait Judge: Debug {
     fn on_look(
         &mut self,
         _node: usize,
-        _life: u32,
+        _incarnation: u32,
         _: PartitionId,
         _: &ReplicaOffsets,
         _epoch_of: &dyn Fn(Offset) -> Option<LeaderEpoch>,
@@ -163,7 +163,7 @@ pub trait Judge: Debug {
         Ok(())
     }
 
-    fn on_truth(&mut self, _: &CommittedAssignments) -> CheckResult {
+    fn on_committed_assignment(&mut self, _: &CommittedAssignments) -> CheckResult {
         Ok(())
     }
 

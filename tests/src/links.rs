@@ -27,7 +27,7 @@ pub struct SimLink {
 pub struct SimLinkEnd {
     pub node: usize,
     pub shard: ShardId,
-    pub life: u32,
+    pub incarnation: u32,
     pub conn: ConnId,
     /// Whether the connection is open as far as the shard knows.
     pub open: bool,
@@ -51,11 +51,11 @@ pub struct SimLinkEnd {
 }
 
 impl SimLinkEnd {
-    pub fn new(node: usize, shard: ShardId, life: u32, conn: ConnId) -> Self {
+    pub fn new(node: usize, shard: ShardId, incarnation: u32, conn: ConnId) -> Self {
         Self {
             node,
             shard,
-            life,
+            incarnation,
             conn,
             open: false,
             closed: false,

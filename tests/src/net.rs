@@ -21,7 +21,7 @@ pub struct ProcessState {
     /// Whether an operator keeps it from starting.
     pub is_kept_down: bool,
     /// Number of the node's incarnation, counted from 1.
-    pub life: u32,
+    pub incarnation: u32,
     /// Start of this incarnation.
     pub born: Instant,
     /// The value of the node's monotonic clock when this incarnation started.
@@ -45,7 +45,7 @@ impl SimNet {
         let down = ProcessState {
             up: false,
             is_kept_down: false,
-            life: 0,
+            incarnation: 0,
             born: Instant::ZERO,
             uptime: Duration::ZERO,
             paused_until: Instant::ZERO,
@@ -90,11 +90,11 @@ impl SimNet {
         self.cuts[from][to] += 1;
     }
 
-    pub fn mend(&mut self, from: usize, to: usize) {
+    pub fn reconnect(&mut self, from: usize, to: usize) {
         self.cuts[from][to] = self.cuts[from][to].saturating_sub(1);
     }
 
-    pub fn mend_all(&mut self) {
+    pub fn reconnect_all(&mut self) {
         self.cuts.iter_mut().for_each(|to| to.fill(0));
         self.end_lags();
     }
@@ -120,8 +120,8 @@ impl SimNet {
         self.nodes[node].up && self.nodes[node].paused_until <= now
     }
 
-    pub fn is_life(&self, node: usize, life: u32) -> bool {
-        self.nodes[node].up && self.nodes[node].life == life
+    pub fn is_incarnation(&self, node: usize, incarnation: u32) -> bool {
+        self.nodes[node].up && self.nodes[node].incarnation == incarnation
     }
 
     /// Returns what the node's monotonic clock reads at `now`.

@@ -88,7 +88,7 @@ pub trait Plane<W: WireProtocol>: Sized + 'static {
         Ok(())
     }
 
-    fn on_said(
+    fn on_shard_message(
         &mut self,
         node: usize,
         from: ShardId,
@@ -99,7 +99,7 @@ pub trait Plane<W: WireProtocol>: Sized + 'static {
     fn on_event(&mut self, event: Self::Event, cx: &mut PlaneCx<'_, W, Self>) -> CheckResult;
 
     /// Injects a control-plane disruption, such as a controller failover or a replica move.
-    fn inflict(&mut self, upset: ControlFault, cx: &mut PlaneCx<'_, W, Self>) -> CheckResult;
+    fn inflict(&mut self, control_fault: ControlFault, cx: &mut PlaneCx<'_, W, Self>) -> CheckResult;
 
     /// Ends the faults that [`Self::inflict`] began.
     fn heal(&mut self, _: &mut PlaneCx<'_, W, Self>) {}
@@ -121,11 +121,11 @@ pub trait Plane<W: WireProtocol>: Sized + 'static {
     /// Returns each partition's committed assignment, which names its leader and replicas.
     ///
     /// Returns `None` in a single-node simulation, where clients send every request to that node.
-    fn truth(&self) -> Option<&CommittedAssignments> {
+    fn committed_assignments(&self) -> Option<&CommittedAssignments> {
         None
     }
 
-    /// Whether [`Self::partitions`] or [`Self::truth`] may have changed since the last call.
+    /// Whether [`Self::partitions`] or [`Self::committed_assignments`] may have changed since the last call.
     fn take_changed(&mut self) -> bool {
         true
     }
@@ -136,7 +136,7 @@ pub trait Plane<W: WireProtocol>: Sized + 'static {
     }
 
     /// Describes why the nodes have not fully recovered yet, for an error message. Returns `None` if they have.
-    fn unrest(&self) -> Option<String> {
+    fn why_unrecovered(&self) -> Option<String> {
         None
     }
 

@@ -102,17 +102,17 @@ impl SimProducer {
         }
     }
 
-    pub fn next_move(&mut self, scene: &mut ClientContext<'_>, rng: &mut Rng, open: usize) -> ClientStep {
-        let pause = rng.between(Duration::from_micros(50), scene.config.producer_rests);
-        if scene.healing {
+    pub fn next_move(&mut self, context: &mut ClientContext<'_>, rng: &mut Rng, open: usize) -> ClientStep {
+        let pause = rng.between(Duration::from_micros(50), context.config.producer_rests);
+        if context.healing {
             self.budget = 0;
         }
-        if open >= self.pipeline || scene.partitions.is_empty() {
+        if open >= self.pipeline || context.partitions.is_empty() {
             return ClientStep::Rest(pause);
         }
         // Batches for a deleted partition will never be acknowledged.
-        self.tracks.retain(|partition, _| scene.partitions.contains(partition));
-        if let Some(call) = self.again(scene, rng) {
+        self.tracks.retain(|partition, _| context.partitions.contains(partition));
+        if let Some(call) = self.again(context, rng) {
             return call;
         }
         if self.budget == 0 || rng.chance(300) {
@@ -121,14 +121,14 @@ impl SimProducer {
         if self.burst == 0 {
             self.burst = 1 + u32::try_from(rng.below(BURST_MAX)).expect("small");
             // The pauses spread the batches over the time until the faults end.
-            let mean = scene.config.duration * self.burst / scene.config.batches;
+            let mean = context.config.duration * self.burst / context.config.batches;
             return ClientStep::Rest(rng.between(Duration::ZERO, mean * 2));
         }
-        let partition = *rng.pick(scene.partitions);
+        let partition = *rng.pick(context.partitions);
         let made = if self.idempotent {
-            self.fresh(partition, scene, rng)
+            self.fresh(partition, context, rng)
         } else {
-            Some(self.plain(partition, scene, rng))
+            Some(self.plain(partition, context, rng))
         };
         let Some(call) = made else { return ClientStep::Rest(pause) };
         if !matches!(call, ClientStep::Call(_, WireCall::NewProducer, _)) {
@@ -139,20 +139,25 @@ impl SimProducer {
     }
 
     /// Returns a request that resends a failed batch, or `None` if no retry is due.
-    fn again(&mut self, scene: &mut ClientContext<'_>, rng: &mut Rng) -> Option<ClientStep> {
+    fn again(&mut self, context: &mut ClientContext<'_>, rng: &mut Rng) -> Option<ClientStep> {
         let acks = self.acks();
         for (&partition, track) in &mut self.tracks {
-            let Some((uid, records)) = track.again(scene.now) else { continue };
+            let Some((uid, records)) = track.again(context.now) else { continue };
             let call = WireCall::Append { partition, acks, timeout: Duration::from_millis(500), records };
-            return Some(ClientStep::Call(scene.leader(partition, rng), call, vec![uid]));
+            return Some(ClientStep::Call(context.leader(partition, rng), call, vec![uid]));
         }
         None
     }
 
-    fn plain(&mut self, partition: PartitionId, scene: &mut ClientContext<'_>, rng: &mut Rng) -> ClientStep {
+    fn plain(
+        &mut self,
+        partition: PartitionId,
+        context: &mut ClientContext<'_>,
+        rng: &mut Rng,
+    ) -> ClientStep {
         // Batches that go to different nodes may overtake each other. Over one connection they stay in order.
-        let lane = if scene.config.nodes > 1 { self.new_lane() } else { self.lane() };
-        let features = scene.config.features;
+        let lane = if context.config.nodes > 1 { self.new_lane() } else { self.lane() };
+        let features = context.config.features;
         let acks = match rng.below(4) {
             0 if features.acks_none => Acks::None,
             1 if features.acks_leader => Acks::Leader,
@@ -162,8 +167,8 @@ impl SimProducer {
         let mut uids = Vec::new();
         let mut records = BytesMut::new();
         for _ in 0..count {
-            let wanted = wanted(partition, lane, scene, rng);
-            let (uid, batch) = scene.judge.shadow().make(&wanted);
+            let wanted = wanted(partition, lane, context, rng);
+            let (uid, batch) = context.judge.sent_batches().make(&wanted);
             uids.push(uid);
             records.extend_from_slice(&batch);
         }
@@ -171,23 +176,23 @@ impl SimProducer {
         if features.damaged_batches && rng.chance(30) {
             // One damaged batch must make the node refuse the whole append.
             records = records::damage(records, rng.draw());
-            uids.iter().for_each(|&uid| scene.judge.shadow().of_mut(uid).refused = true);
+            uids.iter().for_each(|&uid| context.judge.sent_batches().of_mut(uid).refused = true);
         }
         let call = WireCall::Append { partition, acks, timeout: timeout(rng), records };
-        ClientStep::Call(scene.leader(partition, rng), call, uids)
+        ClientStep::Call(context.leader(partition, rng), call, uids)
     }
 
     fn fresh(
         &mut self,
         partition: PartitionId,
-        scene: &mut ClientContext<'_>,
+        context: &mut ClientContext<'_>,
         rng: &mut Rng,
     ) -> Option<ClientStep> {
         let Some(id) = self.id else {
-            let ask = !std::mem::replace(&mut self.asked, true) && !scene.serving.is_empty();
-            self.asked = ask || self.asked && !scene.serving.is_empty();
+            let ask = !std::mem::replace(&mut self.asked, true) && !context.serving.is_empty();
+            self.asked = ask || self.asked && !context.serving.is_empty();
             return ask
-                .then(|| ClientStep::Call(*rng.pick(&scene.serving), WireCall::NewProducer, Vec::new()));
+                .then(|| ClientStep::Call(*rng.pick(&context.serving), WireCall::NewProducer, Vec::new()));
         };
         if !self.tracks.contains_key(&partition) {
             let lane = self.new_lane();
@@ -195,13 +200,18 @@ impl SimProducer {
         }
         let acks = self.acks();
         let track = self.tracks.get_mut(&partition).expect("it is there now");
-        let wanted = wanted(partition, track.lane(), scene, rng);
-        let (uid, records) = track.make(id, wanted, scene.judge.shadow())?;
+        let wanted = wanted(partition, track.lane(), context, rng);
+        let (uid, records) = track.make(id, wanted, context.judge.sent_batches())?;
         let call = WireCall::Append { partition, acks, timeout: timeout(rng), records };
-        Some(ClientStep::Call(scene.leader(partition, rng), call, vec![uid]))
+        Some(ClientStep::Call(context.leader(partition, rng), call, vec![uid]))
     }
 
-    pub fn hear(&mut self, open: &OpenCall, said: WireAnswer, scene: &mut ClientContext<'_>) -> CheckResult {
+    pub fn hear(
+        &mut self,
+        open: &OpenCall,
+        said: WireAnswer,
+        context: &mut ClientContext<'_>,
+    ) -> CheckResult {
         match (said, &open.call) {
             (WireAnswer::Producer(id, epoch), _) => {
                 self.id = Some((id.0, epoch.0));
@@ -214,9 +224,9 @@ impl SimProducer {
                     Err(_) => self.refused += 1,
                 }
                 if self.idempotent {
-                    self.hear_idempotent(open, partition, result, scene)
+                    self.hear_idempotent(open, partition, result, context)
                 } else {
-                    hear_plain(open, result, scene)
+                    hear_plain(open, result, context)
                 }
             }
             (said, call) => Err(broken("wire", format!("{call:?} was answered with {said:?}"))),
@@ -228,21 +238,21 @@ impl SimProducer {
         open: &OpenCall,
         partition: PartitionId,
         result: Result<Offset, PartitionError>,
-        scene: &mut ClientContext<'_>,
+        context: &mut ClientContext<'_>,
     ) -> CheckResult {
         let uid = open.uids[0];
         let Some(track) = self.tracks.get_mut(&partition) else { return Ok(()) };
         let Some(at) = track.place(uid) else { return Ok(()) };
         match result {
             Ok(base) => {
-                track.acked(at, !scene.config.forgets);
-                scene.judge.on_acked(open, uid, base.0, scene.now)
+                track.acked(at, !context.config.forgets);
+                context.judge.on_acked(open, uid, base.0, context.now)
             }
             // This error counts only if the node still leads. A deposed
             // leader that does not know it yet may lack the earlier batches.
-            Err(PartitionError::OutOfOrderSequence) if at == 0 && scene.judge.has_led(open, partition) => {
+            Err(PartitionError::OutOfOrderSequence) if at == 0 && context.judge.has_led(open, partition) => {
                 // Every earlier batch was acknowledged, so the log has lost one.
-                if open.is_for_all() && !scene.judge.may_lose_acked(partition) {
+                if open.is_for_all() && !context.judge.may_lose_acked(partition) {
                     let what =
                         format!("{partition}: {uid:?} does not follow what was acknowledged before it");
                     return Err(broken("I1 idempotence", what));
@@ -255,7 +265,7 @@ impl SimProducer {
                 Err(broken("I1 idempotence", format!("{partition}: {uid:?} was refused: {e}")))
             }
             Err(_) => {
-                track.failed(at, scene.now + BACKOFF);
+                track.failed(at, context.now + BACKOFF);
                 Ok(())
             }
         }
@@ -265,23 +275,23 @@ impl SimProducer {
 fn hear_plain(
     open: &OpenCall,
     result: Result<Offset, PartitionError>,
-    scene: &mut ClientContext<'_>,
+    context: &mut ClientContext<'_>,
 ) -> CheckResult {
     match result {
         Ok(Offset(mut base)) => {
             for &uid in &open.uids {
-                let sent = scene.judge.shadow().of(uid);
+                let sent = context.judge.sent_batches().of(uid);
                 let records = u64::from(sent.records);
                 if sent.refused {
                     return Err(broken(content::NAME, format!("{uid:?} is damaged and was accepted")));
                 }
-                scene.judge.on_acked(open, uid, base, scene.now)?;
+                context.judge.on_acked(open, uid, base, context.now)?;
                 base += records;
             }
         }
         Err(e) if is_definite(e, open.uids.len()) => {
             for &uid in &open.uids {
-                scene.judge.on_refused(uid, e)?;
+                context.judge.on_refused(uid, e)?;
             }
         }
         Err(_) => {}
@@ -293,10 +303,10 @@ fn hear_plain(
 fn wanted(
     partition: PartitionId,
     lane: OrderingLane,
-    scene: &ClientContext<'_>,
+    context: &ClientContext<'_>,
     rng: &mut Rng,
 ) -> NewBatchParams {
-    let config = scene.config;
+    let config = context.config;
     let value_max = if rng.chance(10) { 40_000 } else { config.value_max };
     let records = u32::try_from(rng.range(1..u64::from(config.batch_records_max) + 1)).expect("small");
     // A record has about twenty bytes besides its value.
@@ -304,7 +314,7 @@ fn wanted(
     let value_len = u32::try_from(rng.range(8..u64::from(value_max.min(fits)) + 1)).expect("small");
     let mut wanted =
         NewBatchParams { partition, lane, boot: 1, records, value_len, stamp: None, frozen: None };
-    scene.judge.on_wanted(&mut wanted);
+    context.judge.on_wanted(&mut wanted);
     wanted
 }
 

@@ -122,7 +122,7 @@ impl RunTrace {
     }
 
     /// Prints a line of commentary, without changing the hash that fingerprints the run.
-    pub fn story(&self, now: Instant, line: &str) {
+    pub fn commentary(&self, now: Instant, line: &str) {
         println!("{:>13.6} ms     {line}", millis(now));
     }
 

@@ -83,7 +83,7 @@ impl SequenceTracker {
         &mut self,
         (producer, epoch): (u64, u16),
         mut wanted: NewBatchParams,
-        shadow: &mut SentBatches,
+        sent_batches: &mut SentBatches,
     ) -> Option<(Uid, Bytes)> {
         let open_max = if self.known { OPEN_MAX } else { 1 };
         // The node remembers only the last few batches. The oldest open one
@@ -94,7 +94,7 @@ impl SequenceTracker {
         }
         wanted.stamp = Some(ProducerStamp { producer, epoch, sequence: self.sequence });
         self.sequence += wanted.records;
-        let (uid, records) = shadow.make(&wanted);
+        let (uid, records) = sent_batches.make(&wanted);
         let index = self.made;
         self.made += 1;
         self.unacked.push_back(UnackedBatch { index, uid, records: records.clone(), in_flight: true });

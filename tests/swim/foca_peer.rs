@@ -23,14 +23,14 @@ struct FocaId {
     node: u16,
     /// The incarnation of the member. Of two identities with the same address, the one with
     /// the higher incarnation wins.
-    life: u32,
+    incarnation: u32,
 }
 
 impl Identity for FocaId {
     type Addr = u16;
 
     fn renew(&self) -> Option<Self> {
-        Some(Self { life: self.life + 1, ..*self })
+        Some(Self { incarnation: self.incarnation + 1, ..*self })
     }
 
     fn addr(&self) -> u16 {
@@ -38,7 +38,7 @@ impl Identity for FocaId {
     }
 
     fn win_addr_conflict(&self, other: &Self) -> bool {
-        self.life > other.life
+        self.incarnation > other.incarnation
     }
 }
 
@@ -105,20 +105,23 @@ pub struct FocaPeer {
 }
 
 impl SwimPeer for FocaPeer {
-    fn new(setup: &SwimSetup, node: usize, life: u32, now: Instant) -> Self {
+    fn new(setup: &SwimSetup, node: usize, incarnation: u32, now: Instant) -> Self {
         let members = u32::try_from(setup.members).ok().and_then(NonZeroU32::new).expect("a few members");
         let mut config = Config::new_lan(members);
         config.suspect_to_down_after = suspicion_time(setup);
-        let id = FocaId { node: u16::try_from(node).expect("few members"), life: life << 16 };
-        let entropy = FocaRng(Rng::new(setup.seed, "foca member", node as u64 + (u64::from(life) << 32)));
+        let id = FocaId { node: u16::try_from(node).expect("few members"), incarnation: incarnation << 16 };
+        let entropy =
+            FocaRng(Rng::new(setup.seed, "foca member", node as u64 + (u64::from(incarnation) << 32)));
         let foca = Foca::new(id, config, entropy, PostcardCodec);
         Self { foca, heard: FocaOutputs { now, ..FocaOutputs::default() }, seeds: Vec::new() }
     }
 
     fn join(&mut self, now: Instant, seeds: Vec<SocketAddr>) {
         self.heard.now = now;
-        let of =
-            |seed: &SocketAddr| FocaId { node: u16::try_from(node_of(*seed)).expect("few members"), life: 0 };
+        let of = |seed: &SocketAddr| FocaId {
+            node: u16::try_from(node_of(*seed)).expect("few members"),
+            incarnation: 0,
+        };
         self.seeds = seeds.iter().map(of).collect();
         for seed in &self.seeds {
             let _ = self.foca.announce(*seed, &mut self.heard);

@@ -24,7 +24,7 @@ pub enum SwimPeerOutput {
 }
 
 pub trait SwimPeer: Sized {
-    fn new(setup: &SwimSetup, node: usize, life: u32, now: Instant) -> Self;
+    fn new(setup: &SwimSetup, node: usize, incarnation: u32, now: Instant) -> Self;
 
     fn join(&mut self, now: Instant, seeds: Vec<SocketAddr>);
 
@@ -69,15 +69,15 @@ fn of_name(name: &str) -> usize {
 }
 
 impl SwimPeer for HighwaterPeer {
-    fn new(setup: &SwimSetup, node: usize, life: u32, now: Instant) -> Self {
+    fn new(setup: &SwimSetup, node: usize, incarnation: u32, now: Instant) -> Self {
         let mut config = SwimConfig::new(&name(node), addr(node));
         if setup.paper_times {
             config = config.with_paper_times();
         }
         config.suspicion_multiplier = setup.alpha;
         config.extensions = setup.extensions;
-        config.boot_count = life;
-        let mut draw = Rng::new(setup.seed, "swim member", node as u64 + (u64::from(life) << 32));
+        config.boot_count = incarnation;
+        let mut draw = Rng::new(setup.seed, "swim member", node as u64 + (u64::from(incarnation) << 32));
         let mut entropy = [0; 32];
         entropy.chunks_exact_mut(8).for_each(|part| part.copy_from_slice(&draw.draw().to_le_bytes()));
         let keys = Keyring::new(CLUSTER, 1, &SECRET).expect("a good secret");

@@ -52,7 +52,7 @@ pub struct SwimWorld<P> {
 struct SwimNode<P> {
     member: P,
     up: bool,
-    life: u32,
+    incarnation: u32,
     /// Time of the next wake-up that is scheduled.
     wake: Option<Instant>,
     /// Time until which the member's socket is blocked.
@@ -85,9 +85,9 @@ pub enum ReportedState {
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum SwimWorldEvent {
     Arrive { to: usize, from: usize, bytes: Vec<u8> },
-    Wake { node: usize, life: u32 },
-    Unblock { node: usize, life: u32 },
-    Drain { node: usize, life: u32 },
+    Wake { node: usize, incarnation: u32 },
+    Unblock { node: usize, incarnation: u32 },
+    Drain { node: usize, incarnation: u32 },
 }
 
 pub fn addr(node: usize) -> SocketAddr {
@@ -137,11 +137,11 @@ impl<P: SwimPeer> SwimWorld<P> {
         panic!("seed {}: the members do not find each other", world.setup.seed);
     }
 
-    fn node(&self, node: usize, life: u32) -> SwimNode<P> {
+    fn node(&self, node: usize, incarnation: u32) -> SwimNode<P> {
         SwimNode {
-            member: P::new(&self.setup, node, life, self.now),
+            member: P::new(&self.setup, node, incarnation, self.now),
             up: true,
-            life,
+            incarnation,
             wake: None,
             blocked: None,
             inbox: VecDeque::new(),
@@ -163,13 +163,13 @@ impl<P: SwimPeer> SwimWorld<P> {
     /// Stops a member for good, without a message to the others.
     pub fn crash(&mut self, node: usize) {
         self.nodes[node].up = false;
-        self.nodes[node].life += 1;
+        self.nodes[node].incarnation += 1;
     }
 
     /// Restarts a member with an empty membership list, and makes it rejoin the cluster.
     pub fn restart(&mut self, node: usize) {
-        let life = self.nodes[node].life + 1;
-        self.nodes[node] = self.node(node, life);
+        let incarnation = self.nodes[node].incarnation + 1;
+        self.nodes[node] = self.node(node, incarnation);
         self.join(node);
     }
 
@@ -190,8 +190,8 @@ impl<P: SwimPeer> SwimWorld<P> {
     pub fn block(&mut self, node: usize, time: Duration) {
         let until = self.now + time;
         self.nodes[node].blocked = Some(until);
-        let life = self.nodes[node].life;
-        self.at(until, SwimWorldEvent::Unblock { node, life });
+        let incarnation = self.nodes[node].incarnation;
+        self.at(until, SwimWorldEvent::Unblock { node, incarnation });
     }
 
     pub fn run(&mut self, time: Duration) {
@@ -226,9 +226,9 @@ impl<P: SwimPeer> SwimWorld<P> {
                 self.trace = xxh3_64_with_seed(&bytes, self.trace ^ self.now.as_nanos() ^ to as u64);
                 self.feed(to, |member, now| member.datagram(now, addr(from), &bytes));
             }
-            SwimWorldEvent::Wake { node, life } => {
+            SwimWorldEvent::Wake { node, incarnation } => {
                 let this = &mut self.nodes[node];
-                if !this.up || this.life != life || this.wake != Some(self.now) {
+                if !this.up || this.incarnation != incarnation || this.wake != Some(self.now) {
                     return;
                 }
                 this.wake = None;
@@ -243,23 +243,23 @@ impl<P: SwimPeer> SwimWorld<P> {
                 }
                 self.feed(node, P::timeout);
             }
-            SwimWorldEvent::Unblock { node, life } => {
-                if self.nodes[node].life != life {
+            SwimWorldEvent::Unblock { node, incarnation } => {
+                if self.nodes[node].incarnation != incarnation {
                     return;
                 }
                 self.nodes[node].blocked = None;
                 for (to, bytes) in std::mem::take(&mut self.nodes[node].unsent) {
                     self.transmit(node, to, bytes);
                 }
-                self.at(self.now, SwimWorldEvent::Drain { node, life });
+                self.at(self.now, SwimWorldEvent::Drain { node, incarnation });
             }
-            SwimWorldEvent::Drain { node, life } => {
+            SwimWorldEvent::Drain { node, incarnation } => {
                 let this = &mut self.nodes[node];
-                if !this.up || this.life != life || this.blocked.is_some() {
+                if !this.up || this.incarnation != incarnation || this.blocked.is_some() {
                     return;
                 }
                 if let Some((from, bytes)) = this.inbox.pop_front() {
-                    self.at(self.now + DRAIN, SwimWorldEvent::Drain { node, life });
+                    self.at(self.now + DRAIN, SwimWorldEvent::Drain { node, incarnation });
                     self.feed(node, |member, now| member.datagram(now, from, &bytes));
                 } else {
                     self.feed(node, P::timeout);
@@ -287,12 +287,12 @@ impl<P: SwimPeer> SwimWorld<P> {
                 SwimPeerOutput::Gone => gone = true,
             }
         }
-        let (blocked, life) = (this.blocked.is_some(), this.life);
+        let (blocked, incarnation) = (this.blocked.is_some(), this.incarnation);
         let due = this.member.poll_timeout().map(|due| due.max(now));
         if due != this.wake {
             this.wake = due;
             if let Some(due) = due {
-                self.at(due, SwimWorldEvent::Wake { node, life });
+                self.at(due, SwimWorldEvent::Wake { node, incarnation });
             }
         }
         if blocked {
@@ -304,7 +304,7 @@ impl<P: SwimPeer> SwimWorld<P> {
         }
         if gone {
             self.nodes[node].up = false;
-            self.nodes[node].life += 1;
+            self.nodes[node].incarnation += 1;
         }
     }
 

@@ -96,10 +96,10 @@ pub fn measure(
     }
     let peer = PeerProcess::start(&["echo".into()])?;
     let message: Arc<[u8]> = vec![0x5A; shape.bytes].into();
-    let mut lanes = Vec::new();
+    let mut conns = Vec::new();
     for index in 0..shape.connections {
         let wire = EchoWire { address: peer.address, message: Arc::clone(&message) };
-        lanes.push(LoadConnection::new(
+        conns.push(LoadConnection::new(
             index,
             wire,
             peer.connect()?,
@@ -119,13 +119,13 @@ pub fn measure(
         records_max: None,
         records_per_request: 1,
         bytes_per_request: shape.bytes as u64,
-        finish_line: None,
+        consume_target: None,
         abort: Arc::default(),
         spin_ns: 0,
     };
     let clock = plan.clock;
     let (notes, seen) = channel();
-    let worker = LoadWorker::new(plan, lanes, IntervalRecorder::new(0, LatencyKind::Answers, window, notes));
+    let worker = LoadWorker::new(plan, conns, IntervalRecorder::new(0, LatencyKind::Answers, window, notes));
     let thread = std::thread::spawn(move || worker.run(shape.in_flight));
     std::thread::sleep(Duration::from_nanos(start_ns.saturating_sub(clock.now())));
     let before = CpuReading::of(peer.pid())?;

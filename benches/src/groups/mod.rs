@@ -186,7 +186,7 @@ pub fn measure(args: &GroupsArgs) -> Result<RunSummary> {
         records_max: None,
         records_per_request: 1,
         bytes_per_request: 0,
-        finish_line: None,
+        consume_target: None,
         abort: Arc::clone(&start.abort),
         spin_ns: 0,
     };
@@ -196,9 +196,9 @@ pub fn measure(args: &GroupsArgs) -> Result<RunSummary> {
     let mut report = GroupsReport { rejoins: 0, failover: None };
     let mut outages = Vec::new();
     for thread in threads {
-        let fates = thread.join().expect("a worker thread panicked")?;
-        report.rejoins += fates.rejoins;
-        outages.extend(fates.outages);
+        let disruptions = thread.join().expect("a worker thread panicked")?;
+        report.rejoins += disruptions.rejoins;
+        outages.extend(disruptions.outages);
     }
     report.failover = args.failover.then(|| CoordinatorFailover::of(&outages));
     let mut summary = RunSummary::new(config, &mut outcome, None);
@@ -244,8 +244,8 @@ fn start_workers(
     }
     let mut threads = Vec::new();
     for (index, members) in shares.into_iter().enumerate() {
-        let lanes = members.len().min(connections.div_ceil(args.threads));
-        let worker = GroupWorker::new(index, Arc::clone(setup), Arc::clone(start), members, lanes)?;
+        let conns = members.len().min(connections.div_ceil(args.threads));
+        let worker = GroupWorker::new(index, Arc::clone(setup), Arc::clone(start), members, conns)?;
         let notes = notes.clone();
         let thread = std::thread::Builder::new().name(format!("bench-{index}"));
         threads.push(thread.spawn(move || worker.run(notes)).context("a thread could not be started")?);

@@ -65,7 +65,7 @@ pub struct GroupWorker {
     /// For each broker to which a connect has failed, the time of the next attempt.
     retry_ns: BTreeMap<SocketAddr, u64>,
     /// Maximum number of coordinator connections that this worker opens to one broker.
-    lanes: usize,
+    conns: usize,
     /// Which of the bootstrap brokers is asked for coordinators.
     broker: usize,
     poller: OwnedFd,
@@ -81,7 +81,7 @@ impl GroupWorker {
         setup: Arc<GroupRunSetup>,
         start: Arc<StartBarrier>,
         members: Vec<BenchMember>,
-        lanes: usize,
+        conns: usize,
     ) -> io::Result<GroupWorker> {
         let poller = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         Ok(GroupWorker {
@@ -93,7 +93,7 @@ impl GroupWorker {
             links: Vec::new(),
             routes: BTreeMap::new(),
             retry_ns: BTreeMap::new(),
-            lanes,
+            conns,
             broker: 0,
             poller,
             timers: BinaryHeap::new(),
@@ -121,12 +121,12 @@ impl GroupWorker {
         self.begin_load(notes);
         let result = self.carry_load();
         self.end_load(result);
-        let fates = MemberDisruptions {
+        let disruptions = MemberDisruptions {
             rejoins: self.members.iter().map(|member| member.rejoins).sum::<u64>() - before,
             outages: self.members.iter().filter_map(|member| member.outage).collect(),
         };
         self.leave();
-        Ok(fates)
+        Ok(disruptions)
     }
 
     fn begin_load(&mut self, notes: Sender<WorkerReport>) {
@@ -316,18 +316,18 @@ impl GroupWorker {
                 "the coordinator's address {host}:{port} does not resolve"
             )));
         };
-        match self.open(address, member % self.lanes)? {
+        match self.open(address, member % self.conns)? {
             Some(link) => self.members[member].link = Some(link),
             None => self.members[member].pause(now),
         }
         Ok(())
     }
 
-    /// Opens the connection for `address` and `lane` if necessary, and returns its index in `links`. Returns `None` if
+    /// Opens the connection for `address` and `conn` if necessary, and returns its index in `links`. Returns `None` if
     /// the attempt to connect fails at once.
-    fn open(&mut self, address: SocketAddr, lane: usize) -> Result<Option<usize>, LoadWireError> {
+    fn open(&mut self, address: SocketAddr, conn: usize) -> Result<Option<usize>, LoadWireError> {
         let links = &mut self.links;
-        let link = *self.routes.entry((address, lane)).or_insert_with(|| {
+        let link = *self.routes.entry((address, conn)).or_insert_with(|| {
             links.push(MemberLink::new(address));
             links.len() - 1
         });

@@ -21,9 +21,9 @@ pub const READ_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Decides when a connection may send its next new request.
 pub trait RequestSupply {
-    /// Claims the next request for the connection with index `lane`. Returns the request's scheduled send time, which
+    /// Claims the next request for the connection with index `conn`. Returns the request's scheduled send time, which
     /// is at most `now_ns`. Returns `None` if no request is ready to send.
-    fn next_due(&mut self, lane: usize, now_ns: u64) -> Option<u64>;
+    fn next_due(&mut self, conn: usize, now_ns: u64) -> Option<u64>;
 }
 
 pub struct LoadConnection<W> {

@@ -14,13 +14,13 @@ impl OpenLoopSchedule {
     /// Creates the send schedule of one worker thread. The worker gets the fraction `share / conns` of the total rate.
     /// - `rate`: requests per second of all workers together.
     /// - `share`: number of this worker's connections.
-    /// - `lanes`: number of connections of all workers together.
+    /// - `conns`: number of connections of all workers together.
     /// - `phase`: this worker's index, which staggers the workers' first requests.
-    pub fn new(rate: f64, share: usize, lanes: usize, phase: usize) -> OpenLoopSchedule {
-        assert!(rate > 0.0 && share > 0 && share <= lanes);
+    pub fn new(rate: f64, share: usize, conns: usize, phase: usize) -> OpenLoopSchedule {
+        assert!(rate > 0.0 && share > 0 && share <= conns);
         // The lowest rate is a thousandth of a request per second, which is one request in about 17 minutes.
         let milli_rate = ((rate * 1e3) as u128).max(1);
-        let numerator = 1_000_000_000_000 * lanes as u128;
+        let numerator = 1_000_000_000_000 * conns as u128;
         let denominator = milli_rate * share as u128;
         let first_ns = (1_000_000_000_000 / milli_rate * phase as u128) as u64;
         OpenLoopSchedule { first_ns, numerator, denominator }

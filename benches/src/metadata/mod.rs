@@ -81,12 +81,12 @@ fn run<W: LoadWire + Send + 'static>(
     mut wires: Vec<W>,
     name: String,
 ) -> Result<FloorRow> {
-    let mut lanes = Vec::new();
+    let mut conns = Vec::new();
     for (index, mut wire) in wires.drain(..).enumerate() {
         let address = wire.locate()?;
         let stream = BrokerSocket::connect(address, Duration::from_nanos(TIMEOUT_NS))
             .with_context(|| format!("nobody answers at {address}"))?;
-        lanes.push(LoadConnection::new(index, wire, stream, args.in_flight, INBOX_BYTES));
+        conns.push(LoadConnection::new(index, wire, stream, args.in_flight, INBOX_BYTES));
     }
     let start_ns = args.warmup.as_nanos() as u64;
     let window = MeasuredWindow { start_ns, end_ns: start_ns + args.duration.as_nanos() as u64 };
@@ -100,12 +100,12 @@ fn run<W: LoadWire + Send + 'static>(
         records_max: None,
         records_per_request: 1,
         bytes_per_request: 0,
-        finish_line: None,
+        consume_target: None,
         abort: Arc::default(),
         spin_ns: 0,
     };
     let (notes, seen) = channel();
-    let worker = LoadWorker::new(plan, lanes, IntervalRecorder::new(0, LatencyKind::Answers, window, notes));
+    let worker = LoadWorker::new(plan, conns, IntervalRecorder::new(0, LatencyKind::Answers, window, notes));
     let in_flight = args.in_flight;
     let thread = std::thread::spawn(move || worker.run(in_flight));
     let mut total = IntervalStats::empty(LatencyKind::Answers, RunPhase::Measured, 0, 0);

@@ -102,10 +102,10 @@ fn measure_one(
     let mut others = CpuSet::new();
     host.allowed.iter().filter(|core| !pinned.contains(core)).for_each(|core| others.set(core.0.into()));
     sched_setaffinity(None, &others)?;
-    let (lanes, threads) = (shards * PER_SHARD, others.count().min(shards * PER_SHARD));
+    let (conns, threads) = (shards * PER_SHARD, others.count().min(shards * PER_SHARD));
     let durability = if args.fsync { "fsync" } else { "replicated" };
     let line = format!(
-        "bench produce -b {} -p {lanes} -c {lanes} --threads {threads} --in-flight 16 --batch {} -s {} -d {}ms \
+        "bench produce -b {} -p {conns} -c {conns} --threads {threads} --in-flight 16 --batch {} -s {} -d {}ms \
              --warmup 0s --no-files --topic-config highwater.durability={durability} \
              --topic-config retention.bytes={} --topic-config segment.bytes={}",
         node.address,

@@ -526,7 +526,7 @@ pub enum DiskError {
 
 impl DiskError {
     /// Whether a read failed because the bytes are damaged: `EIO`, `EBADMSG` or `EUCLEAN`.
-    pub(super) fn is_rot(self) -> bool {
+    pub(super) fn is_corruption(self) -> bool {
         matches!(self, Self::Io(5 | 74 | 117))
     }
 }

@@ -18,7 +18,7 @@ pub(crate) struct ElectionReplica {
     pub is_running: bool,
     pub may_lead: bool,
     /// What it has said in this leader epoch. It takes no records of earlier leaders any more.
-    pub standing: Option<ReplicaLogInfo>,
+    pub log_info: Option<ReplicaLogInfo>,
 }
 
 /// How long the elected replica has waited for answers.
@@ -57,9 +57,9 @@ pub(crate) fn is_uncommitted(own: &ReplicaLogInfo, hole: Offset, others: &[Repli
 }
 
 /// Chooses the replica with the best log. `voters` begins with the elected replica.
-pub(crate) fn decide(voters: &[ElectionReplica], patience: CandidateWait) -> ElectionVerdict {
-    let accepts_loss = patience == CandidateWait::Ended;
-    if !accepts_loss && !has_enough_answers(voters, patience) {
+pub(crate) fn decide(voters: &[ElectionReplica], candidate_wait: CandidateWait) -> ElectionVerdict {
+    let accepts_loss = candidate_wait == CandidateWait::Ended;
+    if !accepts_loss && !has_enough_answers(voters, candidate_wait) {
         return wait_if_possible(voters);
     }
 
@@ -71,7 +71,7 @@ pub(crate) fn decide(voters: &[ElectionReplica], patience: CandidateWait) -> Ele
     // Reversed, so that the first of equal logs wins.
     let best = contenders.rev().max_by_key(|(_, log)| {
         let has_committed = !lacks_any_committed(voters, log);
-        (has_committed, log.joined, log.log_end, !log.is_blind)
+        (has_committed, log.joined, log.log_end, !log.lacks_producer_state)
     });
     let Some((best, log)) = best else {
         return ElectionVerdict::Stuck;
@@ -89,7 +89,7 @@ pub(crate) fn decide(voters: &[ElectionReplica], patience: CandidateWait) -> Ele
     ElectionVerdict::Best(best.node)
 }
 
-fn has_enough_answers(voters: &[ElectionReplica], patience: CandidateWait) -> bool {
+fn has_enough_answers(voters: &[ElectionReplica], candidate_wait: CandidateWait) -> bool {
     if count_eligible_logs(voters, |log| log.is_proven) > 0 || all_answered_and_one_is_undamaged(voters) {
         return true;
     }
@@ -98,7 +98,7 @@ fn has_enough_answers(voters: &[ElectionReplica], patience: CandidateWait) -> bo
     }
 
     let has_two = has_spare_answer(voters, 1);
-    has_two || patience == CandidateWait::Overdue
+    has_two || candidate_wait == CandidateWait::Overdue
 }
 
 /// Like [`decide`], for a partition that commits by quorum: only among `needed` eligible replicas is one sure to have a
@@ -106,15 +106,15 @@ fn has_enough_answers(voters: &[ElectionReplica], patience: CandidateWait) -> bo
 pub(crate) fn decide_by_quorum(
     voters: &[ElectionReplica],
     needed: usize,
-    patience: CandidateWait,
+    candidate_wait: CandidateWait,
 ) -> ElectionVerdict {
-    if patience == CandidateWait::Ended {
-        return decide(voters, patience);
+    if candidate_wait == CandidateWait::Ended {
+        return decide(voters, candidate_wait);
     }
 
     let has_proven_quorum = count_eligible_logs(voters, |log| log.is_proven) >= needed;
     let has_undamaged_quorum = count_eligible_logs(voters, |log| !log.is_suspect) >= needed;
-    let may_stop_waiting = has_spare_answer(voters, needed) || patience == CandidateWait::Overdue;
+    let may_stop_waiting = has_spare_answer(voters, needed) || candidate_wait == CandidateWait::Overdue;
     let is_enough = has_proven_quorum
         || (has_undamaged_quorum && may_stop_waiting)
         || all_answered_and_one_is_undamaged(voters);
@@ -126,7 +126,8 @@ pub(crate) fn decide_by_quorum(
     let has_whole = usable_logs >= needed && eligible_answers(voters).any(|(_, log)| is_whole(voters, &log));
 
     // Other replicas can only add records that are not committed, unless a disk has lost some.
-    let needs_others = !has_proven_quorum || eligible_answers(voters).any(|(_, log)| log.is_blind);
+    let needs_others =
+        !has_proven_quorum || eligible_answers(voters).any(|(_, log)| log.lacks_producer_state);
     let is_contender = |voter: &ElectionReplica, log: &ReplicaLogInfo| {
         (voter.is_eligible || needs_others) && !(log.is_beyond_repair && has_whole)
     };
@@ -136,7 +137,7 @@ pub(crate) fn decide_by_quorum(
         let has_committed = !lacks_any_committed(voters, log);
         let position = (log.joined, log.log_end);
         let can_lead_now = voter.may_lead && voter.is_running;
-        (has_committed, position, !log.is_blind, can_lead_now)
+        (has_committed, position, !log.lacks_producer_state, can_lead_now)
     });
     let Some((best, best_log)) = best else {
         return ElectionVerdict::Stuck;
@@ -158,7 +159,7 @@ pub(crate) fn decide_by_quorum(
 fn answers(
     voters: &[ElectionReplica],
 ) -> impl DoubleEndedIterator<Item = (&ElectionReplica, ReplicaLogInfo)> {
-    voters.iter().filter_map(|voter| Some((voter, voter.standing?)))
+    voters.iter().filter_map(|voter| Some((voter, voter.log_info?)))
 }
 
 fn eligible_answers(voters: &[ElectionReplica]) -> impl Iterator<Item = (&ElectionReplica, ReplicaLogInfo)> {
@@ -170,7 +171,7 @@ fn count_eligible_logs(voters: &[ElectionReplica], predicate: fn(&ReplicaLogInfo
 }
 
 fn all_answered(voters: &[ElectionReplica]) -> bool {
-    voters.iter().all(|voter| voter.standing.is_some())
+    voters.iter().all(|voter| voter.log_info.is_some())
 }
 
 fn all_answered_and_one_is_undamaged(voters: &[ElectionReplica]) -> bool {
@@ -185,7 +186,7 @@ fn has_spare_answer(voters: &[ElectionReplica], needed: usize) -> bool {
     }
 
     // Without an ELR, any replica may have been in the ISR until the nodes went down one after the other.
-    let all_running_answered = voters.iter().all(|voter| voter.standing.is_some() || !voter.is_running);
+    let all_running_answered = voters.iter().all(|voter| voter.log_info.is_some() || !voter.is_running);
     all_running_answered && answers(voters).count() > needed
 }
 
@@ -200,13 +201,13 @@ fn lacks_any_committed(voters: &[ElectionReplica], log: &ReplicaLogInfo) -> bool
 }
 
 fn is_whole(voters: &[ElectionReplica], log: &ReplicaLogInfo) -> bool {
-    let is_damaged = log.is_suspect || log.is_blind || log.is_beyond_repair;
+    let is_damaged = log.is_suspect || log.lacks_producer_state || log.is_beyond_repair;
     !is_damaged && !lacks_any_committed(voters, log)
 }
 
 /// A log that ends in the same epoch as `other`, and no earlier, has all its records.
 fn has_all_records_of(log: &ReplicaLogInfo, other: &ReplicaLogInfo) -> bool {
-    if log.last_epoch != other.last_epoch || log.is_blind != other.is_blind {
+    if log.last_epoch != other.last_epoch || log.lacks_producer_state != other.lacks_producer_state {
         return false;
     }
     log.log_end == other.log_end || (log.log_end > other.log_end && log.last_epoch.is_some())
@@ -233,18 +234,18 @@ mod tests {
 
     /// Nodes 1 and 2 are eligible, and node 1 is elected.
     fn voters(logs: [Option<ReplicaLogInfo>; 3]) -> Vec<ElectionReplica> {
-        let voter = |(node, standing): (u32, Option<ReplicaLogInfo>)| ElectionReplica {
+        let voter = |(node, log_info): (u32, Option<ReplicaLogInfo>)| ElectionReplica {
             node: NodeId(node),
             is_eligible: node < 3,
-            is_running: standing.is_some(),
+            is_running: log_info.is_some(),
             may_lead: true,
-            standing,
+            log_info,
         };
         (1..).zip(logs).map(voter).collect()
     }
 
-    fn verdict(logs: [Option<ReplicaLogInfo>; 3], patience: CandidateWait) -> ElectionVerdict {
-        decide(&voters(logs), patience)
+    fn verdict(logs: [Option<ReplicaLogInfo>; 3], candidate_wait: CandidateWait) -> ElectionVerdict {
+        decide(&voters(logs), candidate_wait)
     }
 
     fn best(node: u32) -> ElectionVerdict {
@@ -327,7 +328,7 @@ mod tests {
         let mut all = voters([Some(log(1, 5)), Some(log(1, 7)), None]);
         all[1].may_lead = false;
         assert_eq!(decide(&all, CandidateWait::Waiting), best(1));
-        all[0].standing = suspect(log(1, 5));
+        all[0].log_info = suspect(log(1, 5));
         assert_eq!(decide(&all, CandidateWait::Waiting), ElectionVerdict::Stuck);
     }
 }

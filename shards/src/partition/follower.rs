@@ -195,8 +195,8 @@ impl Partition {
             return AppliedEnds::default();
         }
         let before = self.high_watermark;
-        let told = ends.high_watermark.clamp(self.log_start, self.ends.log);
-        self.high_watermark = before.max(told);
+        let from_leader = ends.high_watermark.clamp(self.log_start, self.ends.log);
+        self.high_watermark = before.max(from_leader);
         let start = ends.log_start.min(self.high_watermark);
         AppliedEnds { moved: self.high_watermark > before, start: (start > self.log_start).then_some(start) }
     }

@@ -8,7 +8,7 @@ use crate::ids::{LeaderEpoch, Offset};
 use crate::stream::EpochsResponse;
 
 /// The most epochs that a replica tells another. These are the newest.
-const TOLD_MAX: usize = 4096;
+const EPOCHS_SENT_MAX: usize = 4096;
 
 impl Partition {
     /// Returns the epochs that stored batches must have. Without other replicas a log is not truncated, and a mismatch
@@ -35,7 +35,7 @@ impl Partition {
         let end = self.derived_end().unwrap_or(self.ends.log);
         let mut starts = self.epochs.to_list();
         starts.retain(|&(_, start)| start < end);
-        starts.drain(..starts.len().saturating_sub(TOLD_MAX));
+        starts.drain(..starts.len().saturating_sub(EPOCHS_SENT_MAX));
         EpochsResponse { joined: self.joined_epoch(), high_watermark: self.high_watermark, end, starts }
     }
 

@@ -157,18 +157,25 @@ impl Partition {
         &mut self,
         now: Instant,
         lag_max: Option<Duration>,
-        standing: impl Fn(NodeId) -> Option<NodeStatus>,
+        node_status: impl Fn(NodeId) -> Option<NodeStatus>,
     ) -> Option<IsrChange> {
-        let bar = self.bar();
+        let threshold = self.threshold();
         let PartitionRole::Leader(leader) = &mut self.role else { return None };
         let quorum = self.quorum.as_ref().map(|quorum| (quorum, self.config.isr_min));
         // The leader's own copy counts only once it has joined its epoch.
         if quorum.is_some() && matches!(leader.join, EpochJoin::Flushing(_)) {
             return None;
         }
-        let bar = EntryThreshold { epoch_start: leader.epoch_start, ..bar };
+        let threshold = EntryThreshold { epoch_start: leader.epoch_start, ..threshold };
         leader.in_sync.log_start = self.log_start;
-        let isr = leader.in_sync.propose_under(quorum, now, self.partition_epoch, lag_max, bar, standing)?;
+        let isr = leader.in_sync.propose_under(
+            quorum,
+            now,
+            self.partition_epoch,
+            lag_max,
+            threshold,
+            node_status,
+        )?;
         Some(IsrChange {
             partition: self.id,
             leader_epoch: leader.epoch,
@@ -192,8 +199,8 @@ impl Partition {
 
     /// Whether the controller waits for this leader to confirm that the ISR has the copies of a quorum (rule R47).
     pub(crate) fn owes_confirmation(&self) -> bool {
-        let terms = self.quorum.as_ref().zip(self.in_sync());
-        terms.is_some_and(|(quorum, in_sync)| in_sync.owes_confirmation(quorum, self.config.isr_min))
+        let quorum_and_isr = self.quorum.as_ref().zip(self.in_sync());
+        quorum_and_isr.is_some_and(|(quorum, in_sync)| in_sync.owes_confirmation(quorum, self.config.isr_min))
     }
 
     /// Whether this replica leads, and every later leader will hear of a log start of at least `start` (rule R44).
@@ -204,7 +211,7 @@ impl Partition {
         })
     }
 
-    fn bar(&self) -> EntryThreshold {
+    fn threshold(&self) -> EntryThreshold {
         EntryThreshold {
             high_watermark: self.high_watermark,
             epoch_start: Offset::ZERO,
@@ -229,9 +236,9 @@ impl Partition {
         &mut self,
         now: Instant,
         lag_max: Option<Duration>,
-        standing: impl Fn(NodeId) -> Option<NodeStatus>,
+        node_status: impl Fn(NodeId) -> Option<NodeStatus>,
     ) -> Option<IsrChange> {
-        self.propose_isr(now, lag_max, standing)
+        self.propose_isr(now, lag_max, node_status)
     }
 
     #[doc(hidden)]

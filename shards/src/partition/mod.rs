@@ -86,7 +86,7 @@ pub struct Partition {
     pub(crate) compares: bool,
     /// Changed only by `Replicas::change_trust`, which tells the storage.
     pub(crate) trust: trust::ReplicaTrust,
-    pub(crate) prognosis: repair::Repairability,
+    pub(crate) repairability: repair::Repairability,
     /// What the metadata says of a veto in the leader epoch of the latest assignment.
     pub(crate) veto: Option<Veto>,
     /// The quorum settings of the latest assignment, if the partition commits by quorum.
@@ -192,7 +192,7 @@ impl Partition {
             joined: None,
             compares: false,
             trust: trust::ReplicaTrust::default(),
-            prognosis: repair::Repairability::default(),
+            repairability: repair::Repairability::default(),
             veto: None,
             quorum: None,
             derived_end: None,

@@ -89,7 +89,7 @@ struct Replica {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Lead {
     isr: Set,
-    terms: QuorumSettings,
+    settings: QuorumSettings,
     proposed: Option<Set>,
     /// Whether the metadata has not changed since the leader saw it.
     is_current: bool,
@@ -127,13 +127,13 @@ impl<const N: usize> State<N> {
             committed: None,
             left,
         };
-        let terms = new.terms(flaw);
-        new.assured = terms.wanted();
-        new.replicas[0].lead = Some(Lead { isr, terms, proposed: None, is_current: true });
+        let settings = new.settings(flaw);
+        new.assured = settings.wanted();
+        new.replicas[0].lead = Some(Lead { isr, settings, proposed: None, is_current: true });
         new
     }
 
-    fn terms(&self, flaw: Option<Flaw>) -> QuorumSettings {
+    fn settings(&self, flaw: Option<Flaw>) -> QuorumSettings {
         let takes_majority = self.switch != Switch::Ahead && flaw != Some(Flaw::MinimumIsEnough);
         QuorumSettings { minimum: self.minimum, holders: len(self.isr | self.elr), takes_majority }
     }
@@ -179,8 +179,8 @@ impl<const N: usize> State<N> {
     fn commit(&mut self, flaw: Option<Flaw>) -> bool {
         for leader in self.replicas {
             let Some(lead) = leader.lead.filter(|lead| lead.isr.count_ones() >= 2) else { continue };
-            let isr = (lead.isr, lead.terms.wanted());
-            let sets = match (flaw, lead.proposed.map(|set| (set, lead.terms.wanted_of_proposed(set)))) {
+            let isr = (lead.isr, lead.settings.wanted());
+            let sets = match (flaw, lead.proposed.map(|set| (set, lead.settings.wanted_of_proposed(set)))) {
                 (Some(Flaw::CommittedIsrDoesNotCount), Some(proposed)) => [proposed; 2],
                 (Some(Flaw::ProposedIsrDoesNotCount), _) | (_, None) => [isr; 2],
                 (_, Some(proposed)) => [isr, proposed],
@@ -226,27 +226,27 @@ impl<const N: usize> State<N> {
                 }));
             }
         }
-        let terms = self.terms(flaw);
+        let settings = self.settings(flaw);
         if changes > 0 {
             let minimum = 5 - self.minimum;
-            let wanted = QuorumSettings { minimum, ..terms }.wanted();
+            let wanted = QuorumSettings { minimum, ..settings }.wanted();
             let assured = if flaw == Some(Flaw::AssuresAtOnce) { wanted } else { self.assured.min(wanted) };
             next.push(self.changed(|s| (s.minimum, s.assured, s.left.1) = (minimum, assured, changes - 1)));
         }
         // With three replicas the switch changes nothing.
         if self.switch == Switch::Ahead && N > 3 {
             let mut switched = Self { switch: Switch::Unconfirmed, ..self };
-            let wanted = switched.terms(flaw).wanted();
+            let wanted = switched.settings(flaw).wanted();
             if flaw == Some(Flaw::SwitchForgetsAssured) {
                 switched.assured = wanted;
             }
-            let keeps = flaw == Some(Flaw::SwitchKeepsProposals) && wanted == terms.wanted();
+            let keeps = flaw == Some(Flaw::SwitchKeepsProposals) && wanted == settings.wanted();
             next.push(if keeps { switched } else { switched.changed(|_| {}) });
         }
         let lead = self.replicas[usize::from(self.leader)].lead.filter(|lead| lead.is_current);
         if let Some(isr) = lead.and_then(|lead| lead.proposed) {
             let switch = if self.switch == Switch::Ahead { Switch::Ahead } else { Switch::Confirmed };
-            let assured = terms.wanted_of_proposed(isr);
+            let assured = settings.wanted_of_proposed(isr);
             next.push(self.changed(|s| (s.isr, s.elr, s.assured, s.switch) = (isr, 0, assured, switch)));
         }
     }
@@ -256,7 +256,7 @@ impl<const N: usize> State<N> {
         // A leader that has not confirmed a smaller ISR commits nothing with it.
         let is_too_few = self.elr != 0 && self.isr.count_ones() < u32::from(self.assured);
         let isr = if is_too_few { 1 << node } else { self.isr };
-        let view = Lead { isr, terms: self.terms(flaw), proposed: None, is_current: true };
+        let view = Lead { isr, settings: self.settings(flaw), proposed: None, is_current: true };
         if own.epoch < self.epoch {
             next.push(self.with(node, Replica { epoch: self.epoch, lead: None, ..own }));
         } else if own.lead.is_some_and(|lead| !lead.is_current) {
@@ -283,7 +283,7 @@ impl<const N: usize> State<N> {
             return;
         }
         for set in (0..=Self::ALL).filter(|set| set & (1 << node) != 0 && set.count_ones() >= 2) {
-            let wanted = lead.terms.wanted_of_proposed(set);
+            let wanted = lead.settings.wanted_of_proposed(set);
             if flaw == Some(Flaw::ConfirmsWithoutCopies) || self.has_copies(own, (set, wanted), is_committed)
             {
                 let lead = Some(Lead { proposed: Some(set), ..lead });
@@ -300,7 +300,7 @@ impl<const N: usize> State<N> {
         let voter = |other: usize| {
             let Replica { joined, record, .. } = self.replicas[other];
             let last_epoch = record.map(|epoch| LeaderEpoch(epoch.into()));
-            let standing = ReplicaLogInfo {
+            let log_info = ReplicaLogInfo {
                 joined: if flaw == Some(Flaw::NoJoinedEpoch) {
                     last_epoch
                 } else {
@@ -316,7 +316,7 @@ impl<const N: usize> State<N> {
                 is_eligible: (self.isr | self.elr) & (1 << other) != 0,
                 is_running: true,
                 may_lead: true,
-                standing: (answers & (1 << other) != 0).then_some(standing),
+                log_info: (answers & (1 << other) != 0).then_some(log_info),
             }
         };
         let needed = self.answers_needed() - usize::from(flaw == Some(Flaw::OneAnswerFewer));

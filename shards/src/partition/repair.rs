@@ -91,7 +91,7 @@ pub(crate) struct ReplicaRepair {
     /// No pass begins before this time, so that passes in vain take a small share of the disk.
     rests_until: Instant,
     /// Whether every other replica has said in this pass that it lacks a range too.
-    is_hopeless: bool,
+    has_no_source: bool,
     accepts_loss: bool,
     is_deriving: bool,
     /// Whether the log ends before tombstones that its leader may have removed.
@@ -179,8 +179,8 @@ impl ReplicaRepair {
     }
 
     /// Notes that every other replica lacks a range too.
-    pub fn on_hopeless(&mut self) {
-        self.is_hopeless = true;
+    pub fn on_no_source(&mut self) {
+        self.has_no_source = true;
     }
 
     /// Takes the end of the segment that ends at `end` and kept the disk busy for `took`. Returns the offset before which
@@ -220,7 +220,7 @@ impl ReplicaRepair {
         let wait = PASS_WAIT_MIN.saturating_mul(1 << self.passes.min(20)).min(PASS_WAIT_MAX);
         (self.from, self.passes, self.accepts_loss) = (Offset::ZERO, self.passes + 1, false);
         self.rests_until = self.rests_until.max(now + PASS_WAIT_MIN);
-        (std::mem::take(&mut self.is_hopeless), self.rests_until.max(now + wait))
+        (std::mem::take(&mut self.has_no_source), self.rests_until.max(now + wait))
     }
 }
 

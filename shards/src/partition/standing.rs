@@ -63,7 +63,7 @@ impl Partition {
     }
 
     /// Describes the log, as far as the replica knows it without its storage.
-    pub(crate) fn standing(&self) -> ReplicaLogInfo {
+    pub(crate) fn log_info(&self) -> ReplicaLogInfo {
         ReplicaLogInfo {
             joined: self.joined_epoch(),
             last_epoch: self.position().1,
@@ -72,8 +72,8 @@ impl Partition {
             high_watermark: self.high_watermark,
             is_proven: self.trust.is_proven(),
             is_suspect: self.trust.is_suspect(),
-            is_beyond_repair: self.prognosis.is_beyond_repair,
-            is_blind: self.derived_end.is_some(),
+            is_beyond_repair: self.repairability.is_beyond_repair,
+            lacks_producer_state: self.derived_end.is_some(),
             ..ReplicaLogInfo::default()
         }
     }

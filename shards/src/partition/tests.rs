@@ -11,7 +11,7 @@ use crate::stream::{Handle, Refusal, Subscribe};
 
 const US: NodeId = NodeId(1);
 const THEM: NodeId = NodeId(2);
-const LIFE: RegistrationEpoch = RegistrationEpoch(3);
+const NODE_EPOCH: RegistrationEpoch = RegistrationEpoch(3);
 const ID: PartitionId = PartitionId { topic: TopicId(1), index: PartitionIndex(0) };
 
 /// Returns a replica with records from `start` to `end`. `epochs` holds its leader epochs with their first offsets.
@@ -70,7 +70,7 @@ fn ask(leader: &mut Partition, leader_epoch: u32, offset: u64, last_epoch: Optio
         offset: Offset(offset),
         last_epoch: last_epoch.map(LeaderEpoch),
     };
-    leader.follow(THEM, LIFE, &asked)
+    leader.follow(THEM, NODE_EPOCH, &asked)
 }
 
 fn diverging(epoch: u32, end: u64) -> SubscribeOutcome {
@@ -160,8 +160,8 @@ fn r20_a_log_is_cut_where_the_common_epoch_ends_first() {
         ((4, 28), 20),
         ((0, 5), 0),
     ] {
-        let mend = own.truncation_for_divergence(LeaderEpoch(epoch), Offset(end));
-        assert_eq!(mend, Truncation::Cut { end: Offset(cut) }, "epoch {epoch} to {end}");
+        let truncation = own.truncation_for_divergence(LeaderEpoch(epoch), Offset(end));
+        assert_eq!(truncation, Truncation::Cut { end: Offset(cut) }, "epoch {epoch} to {end}");
     }
     let own = follower(20, &[(5, 20)], 40, 6);
     assert_eq!(
@@ -283,14 +283,14 @@ fn r17_the_high_watermark_of_a_follower_is_the_leaders_within_its_log() {
 
 #[test]
 fn r24_a_log_that_does_not_meet_the_leaders_begins_anew() {
-    let mend = |own: &Partition, start, end| own.truncation_for_range(Offset(start), Offset(end));
+    let truncation = |own: &Partition, start, end| own.truncation_for_range(Offset(start), Offset(end));
     let own = follower(0, EPOCHS, 30, 6);
-    assert_eq!(mend(&own, 50, 60), Truncation::Anew { start: Offset(50) });
-    assert_eq!(mend(&own, 0, 0), Truncation::Anew { start: Offset(0) });
+    assert_eq!(truncation(&own, 50, 60), Truncation::Anew { start: Offset(50) });
+    assert_eq!(truncation(&own, 0, 0), Truncation::Anew { start: Offset(0) });
     let own = follower(20, EPOCHS, 30, 6);
-    assert_eq!(mend(&own, 10, 25), Truncation::Anew { start: Offset(20) });
+    assert_eq!(truncation(&own, 10, 25), Truncation::Anew { start: Offset(20) });
     let empty = follower(30, &[], 30, 6);
-    assert_eq!(mend(&empty, 0, 10), Truncation::Cut { end: Offset(10) });
+    assert_eq!(truncation(&empty, 0, 10), Truncation::Cut { end: Offset(10) });
 }
 
 #[test]

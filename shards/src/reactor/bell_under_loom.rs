@@ -18,7 +18,7 @@ use loom::thread;
 use sync::Ordering;
 
 struct Core {
-    bell: SleepFlag,
+    sleep_flag: SleepFlag,
     // One slot per message. A slot is written only once, just as a real ring never repeats a position number.
     // The tests cannot reuse a slot, because loom does not order a plain store after an earlier atomic swap.
     slots: [AtomicUsize; 2],
@@ -28,7 +28,7 @@ struct Core {
 impl Core {
     fn new() -> Arc<Self> {
         Arc::new(Self {
-            bell: SleepFlag::new(),
+            sleep_flag: SleepFlag::new(),
             slots: [AtomicUsize::new(0), AtomicUsize::new(0)],
             wakes: AtomicUsize::new(0),
         })
@@ -36,7 +36,7 @@ impl Core {
 
     fn send(&self, slot: usize) {
         self.slots[slot].store(1, Ordering::Release);
-        if self.bell.knock() {
+        if self.sleep_flag.knock() {
             self.wakes.fetch_add(1, Ordering::Release);
         }
     }
@@ -54,7 +54,7 @@ fn a_push_is_seen_before_sleeping_or_wakes_the_sleeper() {
         let sender = Arc::clone(&core);
         let other = thread::spawn(move || sender.send(0));
         let seen = core.came();
-        let parked = core.bell.may_sleep(|| core.came() == seen);
+        let parked = core.sleep_flag.may_sleep(|| core.came() == seen);
         other.join().unwrap();
         if parked && seen == 0 {
             assert_eq!(core.wakes.load(Ordering::Acquire), 1, "the receiver sleeps on a message");
@@ -74,7 +74,7 @@ fn of_two_senders_one_at_most_pays_for_the_wake_up() {
             thread::spawn(move || sender.send(slot))
         });
         let seen = core.came();
-        let parked = core.bell.may_sleep(|| core.came() == seen);
+        let parked = core.sleep_flag.may_sleep(|| core.came() == seen);
         a.join().unwrap();
         b.join().unwrap();
         let wakes = core.wakes.load(Ordering::Acquire);

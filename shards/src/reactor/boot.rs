@@ -168,13 +168,13 @@ pub struct Shards<F: Front> {
 struct ShardExits {
     channel: mpsc::Receiver<(ShardId, ShardExit)>,
     /// Handles to the shards that are ended at once, without flushing, when this value is dropped.
-    tied: Vec<Gate>,
+    cancel_on_drop: Vec<Gate>,
 }
 
 impl Drop for ShardExits {
     fn drop(&mut self) {
-        self.tied.iter().for_each(Gate::cancel);
-        while !self.tied.is_empty() && self.channel.recv_timeout(CANCEL_MAX).is_ok() {}
+        self.cancel_on_drop.iter().for_each(Gate::cancel);
+        while !self.cancel_on_drop.is_empty() && self.channel.recv_timeout(CANCEL_MAX).is_ok() {}
     }
 }
 
@@ -236,7 +236,7 @@ impl<F: Front> Shards<F> {
     /// frees their ports and files. Use this if the process keeps running after its node has failed.
     #[must_use]
     pub fn cancelled_on_drop(mut self) -> Self {
-        self.exits.tied.clone_from(&self.gates);
+        self.exits.cancel_on_drop.clone_from(&self.gates);
         self
     }
 
@@ -299,7 +299,7 @@ pub fn start_with<M: Machine + 'static>(
     let spare_core = std::thread::available_parallelism().is_ok_and(|cores| cores.get() > count);
     let limit = raise_open_files();
     let shares = DescriptorShares::of(limit, count, setups.iter().map(|setup| setup.open_files_max).sum());
-    let places = Arc::new(DescriptorPermits::new(shares, limit));
+    let permits = Arc::new(DescriptorPermits::new(shares, limit));
     let (sockets, addresses) = bind_all(&setups, shares.backlog)?;
     let resources = |error| StartError::Resources { error };
     let control = Arc::new(Doorbell::new().map_err(resources)?);
@@ -325,13 +325,13 @@ pub fn start_with<M: Machine + 'static>(
             .entry(device_of(&setup.journal_dir))
             .or_insert_with(|| Arc::new(SharedDevice::new(count)));
         let start = ShardThreadArgs {
-            seat: DeviceHandle { device: Arc::clone(device), doorbells: Arc::clone(&doorbells) },
+            device_handle: DeviceHandle { device: Arc::clone(device), doorbells: Arc::clone(&doorbells) },
             shard: setup.shard,
             core: setup.core,
             journal_dir: setup.journal_dir,
             partitions_dir: setup.partitions_dir,
             open_files_max: setup.open_files_max.min(shares.files_of_shard),
-            places: Arc::clone(&places),
+            permits: Arc::clone(&permits),
             listeners,
             link: setup.link,
             spin: setup.spin,
@@ -361,7 +361,7 @@ pub fn start_with<M: Machine + 'static>(
         gates,
         addresses,
         doorbell: control,
-        exits: ShardExits { channel: exits, tied: Vec::new() },
+        exits: ShardExits { channel: exits, cancel_on_drop: Vec::new() },
         threads,
     })
 }

@@ -23,7 +23,7 @@ pub struct Full<T>(pub T);
 /// senders can write to wake the core.
 #[derive(Debug)]
 pub struct Doorbell {
-    bell: SleepFlag,
+    sleep_flag: SleepFlag,
     eventfd: OwnedFd,
 }
 
@@ -35,12 +35,12 @@ impl Doorbell {
     /// Fails if the process has no file descriptors left.
     pub fn new() -> io::Result<Self> {
         let eventfd = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
-        Ok(Self { bell: SleepFlag::new(), eventfd })
+        Ok(Self { sleep_flag: SleepFlag::new(), eventfd })
     }
 
     /// Wakes the receiver if it sleeps. A sender calls this after its pushes.
     pub fn ring(&self) {
-        if self.bell.knock() {
+        if self.sleep_flag.knock() {
             self.wake();
         }
     }
@@ -49,7 +49,7 @@ impl Doorbell {
     /// `true`, the sender must wake the receiver with [`Self::wake`] or an io_uring operation.
     #[must_use = "a sleeping receiver has to be woken"]
     pub fn knock(&self) -> bool {
-        self.bell.knock()
+        self.sleep_flag.knock()
     }
 
     /// Signals the receiver's eventfd, without first checking whether the receiver is asleep.
@@ -75,12 +75,12 @@ impl Doorbell {
     /// receiver may sleep. See [`SleepFlag::may_sleep`].
     #[must_use = "parking without leave loses wake-ups"]
     pub fn may_sleep(&self, empty: impl FnOnce() -> bool) -> bool {
-        self.bell.may_sleep(empty)
+        self.sleep_flag.may_sleep(empty)
     }
 
     /// Announces that the receiver is awake. See [`SleepFlag::up`].
     pub fn up(&self) {
-        self.bell.up();
+        self.sleep_flag.up();
     }
 }
 

@@ -73,7 +73,7 @@ struct GateShared {
     /// The thread on which the shard runs, once it has begun.
     thread: OnceLock<ThreadId>,
     /// The callbacks of all in-process clients, used to notify them when the shard ends.
-    inside: Mutex<Vec<Weak<dyn Answers>>>,
+    callbacks: Mutex<Vec<Weak<dyn Answers>>>,
 }
 
 /// A handle through which other threads of the process reach one shard. Clones refer to the same shard.
@@ -94,17 +94,17 @@ impl Gate {
             last: AtomicU64::new(0),
             has_ended: AtomicBool::new(false),
             thread: OnceLock::new(),
-            inside: Mutex::default(),
+            callbacks: Mutex::default(),
         }))
     }
 
     /// Registers an in-process client. The results of its operations are delivered to `answers`.
     pub fn enter(&self, answers: Arc<dyn Answers>) -> Visitor {
         let conn = ConnId(self.0.last.fetch_add(1, Ordering::Relaxed));
-        let mut inside = self.0.inside.lock().unwrap_or_else(PoisonError::into_inner);
-        inside.retain(|known| known.strong_count() > 0);
-        inside.push(Arc::downgrade(&answers));
-        drop(inside);
+        let mut callbacks = self.0.callbacks.lock().unwrap_or_else(PoisonError::into_inner);
+        callbacks.retain(|known| known.strong_count() > 0);
+        callbacks.push(Arc::downgrade(&answers));
+        drop(callbacks);
         let visitor = Visitor { gate: self.clone(), conn, answers: Arc::clone(&answers) };
         visitor.send(GateMessage::Enter(conn, answers));
         visitor
@@ -140,9 +140,9 @@ impl Gate {
     /// Notifies all in-process clients that the shard has ended.
     pub(super) fn end(&self) {
         self.0.has_ended.store(true, Ordering::SeqCst);
-        let inside = std::mem::take(&mut *self.0.inside.lock().unwrap_or_else(PoisonError::into_inner));
+        let callbacks = std::mem::take(&mut *self.0.callbacks.lock().unwrap_or_else(PoisonError::into_inner));
         while self.0.messages.pop().is_some() {}
-        inside.iter().filter_map(Weak::upgrade).for_each(|answers| answers.on_end());
+        callbacks.iter().filter_map(Weak::upgrade).for_each(|answers| answers.on_end());
     }
 }
 
@@ -167,11 +167,11 @@ impl Visitor {
     }
 
     fn send(&self, message: GateMessage) {
-        let door = &self.gate.0;
-        door.messages.push(message);
-        door.doorbell.ring();
+        let shared = &self.gate.0;
+        shared.messages.push(message);
+        shared.doorbell.ring();
         // The shard may have ended before it saw the message.
-        if door.has_ended.load(Ordering::SeqCst) {
+        if shared.has_ended.load(Ordering::SeqCst) {
             self.answers.on_end();
         }
     }
@@ -187,7 +187,7 @@ impl Drop for Visitor {
 /// The receiving end of a [`Gate`]. The shard uses it to take messages from other threads and to answer them.
 pub(super) struct GateReceiver {
     gate: Gate,
-    inside: Map<ConnId, Arc<dyn Answers>>,
+    callbacks: Map<ConnId, Arc<dyn Answers>>,
 }
 
 impl Drop for GateReceiver {
@@ -200,7 +200,7 @@ impl GateReceiver {
     pub fn new(gate: Gate) -> Self {
         SHARDS_HERE.set(SHARDS_HERE.get() + 1);
         gate.0.thread.get_or_init(|| std::thread::current().id());
-        Self { gate, inside: Map::default() }
+        Self { gate, callbacks: Map::default() }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -213,10 +213,10 @@ impl GateReceiver {
         loop {
             match self.gate.0.messages.pop()? {
                 GateMessage::Enter(conn, answers) => {
-                    self.inside.insert(conn, answers);
+                    self.callbacks.insert(conn, answers);
                 }
                 GateMessage::Leave(conn) => {
-                    self.inside.remove(&conn);
+                    self.callbacks.remove(&conn);
                 }
                 GateMessage::Observe(reply) => return Some(FromOutside::Observe(reply)),
                 GateMessage::Knock => return Some(FromOutside::Knock),
@@ -235,7 +235,7 @@ impl GateReceiver {
         let ShardMail::Answer { conn, token, answer } = mail else {
             unreachable!("visitors are asked nothing")
         };
-        if let Some(answers) = self.inside.get(&conn) {
+        if let Some(answers) = self.callbacks.get(&conn) {
             answers.on_answer(token, answer);
         }
     }

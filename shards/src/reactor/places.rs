@@ -50,7 +50,7 @@ pub(super) struct DescriptorPermits {
     taken: AtomicUsize,
     /// Whether the warning about the connection limit has been logged. The flag is cleared when the connection count
     /// falls to half the limit.
-    is_told: AtomicBool,
+    has_warned: AtomicBool,
 }
 
 /// A permit for one client connection, or for one lent descriptor. Dropping it makes room for another.
@@ -59,7 +59,7 @@ pub(super) struct DescriptorPermit(Arc<DescriptorPermits>);
 
 impl DescriptorPermits {
     pub fn new(shares: DescriptorShares, limit: usize) -> Self {
-        Self { max: shares.clients, limit, taken: AtomicUsize::new(0), is_told: AtomicBool::new(false) }
+        Self { max: shares.clients, limit, taken: AtomicUsize::new(0), has_warned: AtomicBool::new(false) }
     }
 
     /// Returns a permit for a file beyond its shard's share, as long as half of the permits stay free for clients.
@@ -75,7 +75,7 @@ impl DescriptorPermits {
             return Some(DescriptorPermit(Arc::clone(self)));
         }
         self.taken.fetch_sub(1, Relaxed);
-        if !self.is_told.swap(true, Relaxed) {
+        if !self.has_warned.swap(true, Relaxed) {
             tracing::warn!(
                 "{} clients are connected, and the limit on open files ({}) leaves no room for more beside storage, other \
                  nodes and health checks: refusing new clients. Raise the limit (`ulimit -n`, in systemd `LimitNOFILE=`), \
@@ -91,7 +91,7 @@ impl DescriptorPermits {
 impl Drop for DescriptorPermit {
     fn drop(&mut self) {
         if self.0.taken.fetch_sub(1, Relaxed) <= self.0.max / 2 {
-            self.0.is_told.store(false, Relaxed);
+            self.0.has_warned.store(false, Relaxed);
         }
     }
 }
@@ -116,25 +116,25 @@ mod tests {
 
     #[test]
     fn files_borrow_only_what_leaves_half_of_the_places_to_clients() {
-        let places = Arc::new(DescriptorPermits::new(
+        let permits = Arc::new(DescriptorPermits::new(
             DescriptorShares { files_of_shard: 0, clients: 10, backlog: 1 },
             20,
         ));
-        let _client = places.take();
-        let lent = Vec::from_iter(std::iter::from_fn(|| places.lend()));
-        let clients = Vec::from_iter(std::iter::from_fn(|| places.take()));
+        let _client = permits.take();
+        let lent = Vec::from_iter(std::iter::from_fn(|| permits.lend()));
+        let clients = Vec::from_iter(std::iter::from_fn(|| permits.take()));
         assert_eq!((lent.len(), clients.len()), (4, 5));
     }
 
     #[test]
     fn a_place_is_taken_once_and_free_again_when_it_is_dropped() {
-        let places = Arc::new(DescriptorPermits::new(
+        let permits = Arc::new(DescriptorPermits::new(
             DescriptorShares { files_of_shard: 0, clients: 2, backlog: 1 },
             10,
         ));
-        let (first, second) = (places.take(), places.take());
-        assert!(first.is_some() && second.is_some() && places.take().is_none());
+        let (first, second) = (permits.take(), permits.take());
+        assert!(first.is_some() && second.is_some() && permits.take().is_none());
         drop(first);
-        assert!(places.take().is_some());
+        assert!(permits.take().is_some());
     }
 }

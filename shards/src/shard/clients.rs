@@ -35,7 +35,7 @@ pub(super) struct ClientConnections<F: Front> {
     /// Whether clients follow their partitions to other shards.
     pub may_move: bool,
     /// The clients that are ready to go, until the driver hears of them.
-    pub movers: Vec<ConnId>,
+    pub clients_to_move: Vec<ConnId>,
 }
 
 pub(super) struct ClientConnection<F: Front> {
@@ -52,12 +52,13 @@ pub(super) struct ClientConnection<F: Front> {
     /// Whether the end of the client's input follows `waiting`.
     is_end_waiting: bool,
     pub closing: bool,
-    pub pull: ShardAffinity,
+    pub affinity: ShardAffinity,
 }
 
 impl<F: Front> ClientConnection<F> {
     pub fn new(peer: SocketAddr, closing: bool) -> Self {
-        let (session, certificate, waiting, pull) = (None, None, VecDeque::new(), ShardAffinity::default());
+        let (session, certificate, waiting, affinity) =
+            (None, None, VecDeque::new(), ShardAffinity::default());
         Self {
             peer,
             session,
@@ -67,7 +68,7 @@ impl<F: Front> ClientConnection<F> {
             receiving: true,
             is_end_waiting: false,
             closing,
-            pull,
+            affinity,
         }
     }
 }
@@ -82,7 +83,7 @@ impl<F: Front> Default for ClientConnections<F> {
             early: VecDeque::new(),
             acts: Vec::new(),
             may_move: false,
-            movers: Vec::new(),
+            clients_to_move: Vec::new(),
         }
     }
 }
@@ -243,7 +244,7 @@ impl<F: Front> Shard<F> {
                 client.receiving = may;
                 self.outputs.push_back(Output::Receive { conn, on: may });
             }
-            if client.pull.is_leaving() {
+            if client.affinity.is_leaving() {
                 self.offer(conn);
             }
             return;
@@ -255,7 +256,7 @@ impl<F: Front> Shard<F> {
         let Some(session) = &client.session else { return false };
         self.stop == ShardStopStage::No
             && !client.closing
-            && !client.pull.is_leaving()
+            && !client.affinity.is_leaving()
             && client.unsent_bytes <= self.config.unsent_bytes_max
             // A client that has received all its answers gets the next one, even
             // if other clients, which do not read theirs, use up the memory.
@@ -318,7 +319,7 @@ impl<F: Front> Shard<F> {
 
     /// Checks whether the shard now has enough metadata to serve clients. If so, opens a session for each client that
     /// connected earlier, and handles that client's queued frames.
-    pub(super) fn look_whether_ready(&mut self) {
+    pub(super) fn check_ready(&mut self) {
         if self.clients.is_ready || !self.view.as_ref().is_some_and(|view| self.front.is_ready(view)) {
             return;
         }

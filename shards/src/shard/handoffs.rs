@@ -205,8 +205,8 @@ impl<F: Front> Shard<F> {
         let (partition, log, mut waiters) = self.replicas.detach(slot);
         waiters.iter_mut().for_each(|waiter| waiter.reply_to = self.pass_on(waiter.reply_to, true));
         self.handoffs.routes.insert(handoff.partition, handoff.to);
-        let parcel = Arc::new(ReplicaInTransit { partition, log: (log, since), waiters, role });
-        self.mail(handoff.to, ShardMail::Handoff(Mail::Replica(handoff, parcel)));
+        let in_transit = Arc::new(ReplicaInTransit { partition, log: (log, since), waiters, role });
+        self.mail(handoff.to, ShardMail::Handoff(Mail::Replica(handoff, in_transit)));
         held.1.into_iter().for_each(|(to, op)| self.run(to, handoff.partition, op));
         let nanos = u64::try_from((self.replicas.now - held.0).as_nanos()).unwrap_or(u64::MAX);
         self.replicas.stats.handoff_pauses.iter_mut().for_each(|pauses| pauses.saturating_record(nanos));
@@ -294,9 +294,9 @@ impl<F: Front> Shard<F> {
     pub(super) fn on_handoff_mail(&mut self, mail: Mail) {
         let shard = self.config.shard;
         match mail {
-            Mail::Replica(handoff, parcel) => {
-                let parcel = parcel.downcast().ok().and_then(Arc::into_inner);
-                self.arrive(handoff, parcel.expect("a shard has packed it, and mail is not copied"));
+            Mail::Replica(handoff, in_transit) => {
+                let in_transit = in_transit.downcast().ok().and_then(Arc::into_inner);
+                self.arrive(handoff, in_transit.expect("a shard has packed it, and mail is not copied"));
             }
             Mail::Barrier(handoff, origin) if shard == handoff.from => {
                 self.mail(handoff.to, ShardMail::Handoff(Mail::Barrier(handoff, origin)));
@@ -316,8 +316,8 @@ impl<F: Front> Shard<F> {
         }
     }
 
-    fn arrive(&mut self, handoff: Handoff, parcel: ReplicaInTransit) {
-        let ReplicaInTransit { partition, log, waiters, role } = parcel;
+    fn arrive(&mut self, handoff: Handoff, in_transit: ReplicaInTransit) {
+        let ReplicaInTransit { partition, log, waiters, role } = in_transit;
         waiters.iter().for_each(|waiter| self.take_back(waiter.reply_to, true));
         if self.stop != ShardStopStage::No {
             marks::reach(RareBranch::HandoffMeetsStop);

@@ -160,8 +160,8 @@ pub trait Machine {
 
     /// Takes a client that another shard has released. If this core `is_crowded`, the client goes back.
     #[doc(hidden)]
-    fn receive(&mut self, now: Instant, conn: ConnId, traveller: MovingClient, is_crowded: bool) {
-        let _ = (now, conn, traveller, is_crowded);
+    fn receive(&mut self, now: Instant, conn: ConnId, moving_client: MovingClient, is_crowded: bool) {
+        let _ = (now, conn, moving_client, is_crowded);
     }
 
     /// Returns a detailed report on the shard's state, for operators. The driver fills in [`Observation::busy`].
@@ -318,7 +318,7 @@ impl<F: Front> Shard<F> {
     #[doc(hidden)]
     #[must_use]
     pub fn with_fairness(mut self, fairness: Fairness) -> Self {
-        self.replicas.shares.fairness = fairness;
+        self.replicas.flow_rates.fairness = fairness;
         fairness.disk_window_bytes.into_iter().for_each(|bytes| self.replicas.set_disk_window(bytes));
         self
     }
@@ -392,7 +392,7 @@ impl<F: Front> Shard<F> {
                     self.replication.unassign(&mut self.replicas, partition);
                 }
                 self.outputs.push_back(Output::Control(ToControl::Applied { revision }));
-                self.look_whether_ready();
+                self.check_ready();
                 self.wake_inside();
             }
             FromControl::Reply { conn, token, reply } => self.on_reply(conn, token, reply),
@@ -710,26 +710,26 @@ impl<F: Front> Machine for Shard<F> {
     }
 
     fn hurried_until(&self) -> Instant {
-        self.replicas.hurried_until()
+        self.replicas.urgent_until()
     }
 
     fn agree_on_disk_window(&mut self, learnt: usize) -> Option<usize> {
-        let configured = self.replicas.shares.fairness.disk_window_bytes;
+        let configured = self.replicas.flow_rates.fairness.disk_window_bytes;
         self.replicas.set_disk_window(configured.unwrap_or(learnt));
         configured
     }
 
     fn poll_mover(&mut self) -> Option<ConnId> {
-        self.clients.movers.pop()
+        self.clients.clients_to_move.pop()
     }
 
     fn release(&mut self, conn: ConnId) -> Option<(ShardId, MovingClient)> {
         self.pack(conn)
     }
 
-    fn receive(&mut self, now: Instant, conn: ConnId, traveller: MovingClient, is_crowded: bool) {
+    fn receive(&mut self, now: Instant, conn: ConnId, moving_client: MovingClient, is_crowded: bool) {
         (self.replicas.now, self.replication.now) = (now, now);
-        self.unpack(conn, traveller, is_crowded);
+        self.unpack(conn, moving_client, is_crowded);
     }
 
     fn observe(&mut self, now: Instant) -> Observation {

@@ -14,15 +14,15 @@ impl<F: Front> Shard<F> {
     /// Counts an operation of a client for the shard that runs it.
     #[inline]
     pub(super) fn weigh(&mut self, conn: ConnId, shard: ShardId) {
-        let Some(client) = self.clients.by_id.get_mut(&conn).filter(|client| !client.pull.is_leaving())
+        let Some(client) = self.clients.by_id.get_mut(&conn).filter(|client| !client.affinity.is_leaving())
         else {
             return;
         };
-        if client.pull.count(shard)
+        if client.affinity.count(shard)
             && shard != self.config.shard
             && client.session.as_ref().is_some_and(|session| self.front.may_move(conn, session))
         {
-            client.pull.stage = ClientMoveStage::Draining(false);
+            client.affinity.stage = ClientMoveStage::Draining(false);
         }
     }
 
@@ -31,35 +31,40 @@ impl<F: Front> Shard<F> {
         let Some(client) = self.clients.by_id.get_mut(&conn) else { return };
         let is_idle = client.session.as_ref().is_some_and(|session| self.front.in_flight(session) == 0);
         if let (ClientMoveStage::Draining(is_return), 0, true) =
-            (client.pull.stage, client.unsent_bytes, is_idle)
+            (client.affinity.stage, client.unsent_bytes, is_idle)
         {
-            client.pull.stage = ClientMoveStage::Offered(is_return);
-            self.clients.movers.push(conn);
+            client.affinity.stage = ClientMoveStage::Offered(is_return);
+            self.clients.clients_to_move.push(conn);
         }
     }
 
     pub(super) fn pack(&mut self, conn: ConnId) -> Option<(ShardId, MovingClient)> {
         let (client, view) = (self.clients.by_id.get_mut(&conn)?, self.view.as_ref()?);
-        let ClientMoveStage::Offered(is_return) = std::mem::take(&mut client.pull.stage) else { return None };
+        let ClientMoveStage::Offered(is_return) = std::mem::take(&mut client.affinity.stage) else {
+            return None;
+        };
         let is_fit =
             |session: &F::Session| self.front.may_move(conn, session) && self.front.in_flight(session) == 0;
         let is_open = self.stop == ShardStopStage::No && !client.closing && client.unsent_bytes == 0;
         let Some(session) = client.session.take_if(|session| is_open && is_fit(session)) else {
-            client.pull.lead = 0;
+            client.affinity.lead = 0;
             self.go_on(conn);
             return None;
         };
-        let ClientConnection { peer, waiting: frames, pull, .. } = self.clients.by_id.remove(&conn)?;
+        let ClientConnection { peer, waiting: frames, affinity, .. } = self.clients.by_id.remove(&conn)?;
         let (shard, mut acts) = (self.config.shard, Vec::new());
         let mut cx = Cx { now: self.replicas.now, shard, conn, view, acts: &mut acts };
         let session = self.front.pack(&mut cx, session);
         self.run_acts(conn, acts);
         let from = (!is_return).then_some(shard);
-        Some((pull.favourite, MovingClient { peer, session, frames, moves: pull.moves + 1, from }))
+        Some((
+            affinity.preferred_shard,
+            MovingClient { peer, session, frames, moves: affinity.moves + 1, from },
+        ))
     }
 
-    pub(super) fn unpack(&mut self, conn: ConnId, traveller: MovingClient, is_crowded: bool) {
-        let MovingClient { peer, session, frames, moves, from } = traveller;
+    pub(super) fn unpack(&mut self, conn: ConnId, moving_client: MovingClient, is_crowded: bool) {
+        let MovingClient { peer, session, frames, moves, from } = moving_client;
         let Some(view) = self.view.as_ref().filter(|_| self.stop == ShardStopStage::No) else {
             self.clients.by_id.insert(conn, ClientConnection::new(peer, true));
             return self.outputs.push_back(Output::Close {
@@ -71,10 +76,11 @@ impl<F: Front> Shard<F> {
         let (mut client, mut acts) = (ClientConnection::new(peer, false), Vec::new());
         let mut cx = Cx { now: self.replicas.now, shard: self.config.shard, conn, view, acts: &mut acts };
         (client.session, client.waiting) = (Some(self.front.unpack(&mut cx, session)), frames);
-        client.pull.moves = moves;
+        client.affinity.moves = moves;
         match from {
             Some(from) if is_crowded => {
-                (client.pull.favourite, client.pull.stage) = (from, ClientMoveStage::Draining(true))
+                (client.affinity.preferred_shard, client.affinity.stage) =
+                    (from, ClientMoveStage::Draining(true))
             }
             Some(_) => self.replicas.stats.connections_moved += 1,
             None => {}

@@ -11,7 +11,7 @@ const LOSS: u32 = 3;
 /// Where a client's operations go.
 #[derive(Debug, Default)]
 pub(super) struct ShardAffinity {
-    pub favourite: ShardId,
+    pub preferred_shard: ShardId,
     pub lead: u32,
     pub moves: u32,
     pub stage: ClientMoveStage,
@@ -36,9 +36,9 @@ impl ShardAffinity {
     pub fn count(&mut self, shard: ShardId) -> bool {
         let needed = LEAD_MIN << self.moves.min(DOUBLINGS_MAX);
         match self.lead.checked_sub(LOSS) {
-            _ if shard == self.favourite => self.lead = needed.min(self.lead + 1),
+            _ if shard == self.preferred_shard => self.lead = needed.min(self.lead + 1),
             Some(lead) => self.lead = lead,
-            None => (self.favourite, self.lead) = (shard, 1),
+            None => (self.preferred_shard, self.lead) = (shard, 1),
         }
         self.lead == needed
     }
@@ -49,8 +49,8 @@ mod tests {
     use super::*;
 
     fn wins(pattern: &[u16]) -> bool {
-        let mut pull = ShardAffinity::default();
-        pattern.iter().cycle().take(10_000).any(|&shard| pull.count(ShardId(shard)))
+        let mut affinity = ShardAffinity::default();
+        pattern.iter().cycle().take(10_000).any(|&shard| affinity.count(ShardId(shard)))
     }
 
     #[test]

@@ -46,7 +46,7 @@ pub(crate) struct ReplicaLogInfo {
     /// Set if all that it may have lost lay below this offset. Releases before feature level 10 cannot read it.
     pub relinquished_end: Option<Offset>,
     /// Whether its producers and transactions are incomplete.
-    pub is_blind: bool,
+    pub lacks_producer_state: bool,
     pub has_holes: bool,
     /// Whether it was elected, and could not get the records without which it cannot lead.
     pub is_beyond_repair: bool,
@@ -57,7 +57,7 @@ pub(crate) struct ReplicaLogInfo {
 impl ReplicaLogInfo {
     /// Whether the replica knows of nothing that it lacks.
     pub fn is_whole(&self) -> bool {
-        !(self.has_holes || self.is_blind || self.is_suspect || self.is_stale)
+        !(self.has_holes || self.lacks_producer_state || self.is_suspect || self.is_stale)
     }
 }
 
@@ -93,7 +93,7 @@ pub(crate) struct RangeResponse {
     pub batches: Bytes,
 }
 
-/// The answer to [`RepairMessage::WantEpochs`].
+/// The answer to [`RepairMessage::EpochsRequest`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct EpochsResponse {
     pub joined: Option<LeaderEpoch>,
@@ -122,10 +122,10 @@ impl EpochsResponse {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum RepairMessage {
-    Standing(ReplicaLogInfo),
-    Terms(LeaderOffsets),
-    Want(RangeRequest),
-    Supply(RangeResponse),
+    LogInfo(ReplicaLogInfo),
+    LeaderOffsets(LeaderOffsets),
+    RangeRequest(RangeRequest),
+    RangeResponse(RangeResponse),
     /// An elected replica asks for what follows its last record. The answer is a [`RangeResponse`], or `Diverges`.
     Tail {
         from: Offset,
@@ -140,8 +140,8 @@ pub(crate) enum RepairMessage {
     /// A leader before feature level 10 lets a follower with holes empty its log. Followers recopy instead.
     StartAnew,
     /// A replica whose leader epochs were read from its segments asks for those of the other.
-    WantEpochs,
-    Epochs(EpochsResponse),
+    EpochsRequest,
+    EpochsResponse(EpochsResponse),
 }
 
 /// A message `M` of replication, or one of repair.
@@ -155,22 +155,22 @@ impl Encoder {
     pub(crate) fn repair(&mut self, handle: Handle, message: RepairMessage) {
         let wire = |epoch: Option<LeaderEpoch>| epoch.map_or(-1, LeaderEpoch::wire);
         let kind = match message {
-            RepairMessage::Standing(_) => 32,
-            RepairMessage::Terms(_) => 33,
-            RepairMessage::Want(_) => 34,
-            RepairMessage::Supply(_) => 35,
+            RepairMessage::LogInfo(_) => 32,
+            RepairMessage::LeaderOffsets(_) => 33,
+            RepairMessage::RangeRequest(_) => 34,
+            RepairMessage::RangeResponse(_) => 35,
             RepairMessage::Tail { .. } => 36,
             RepairMessage::Diverges(_) => 37,
             RepairMessage::Stalled => 38,
             RepairMessage::Succeed => 39,
             RepairMessage::StartAnew => 40,
-            RepairMessage::WantEpochs => 48,
-            RepairMessage::Epochs(_) => 49,
+            RepairMessage::EpochsRequest => 48,
+            RepairMessage::EpochsResponse(_) => 49,
         };
         self.put(kind, |out| {
             out.put_u32(handle.0);
             match &message {
-                RepairMessage::Standing(s) => {
+                RepairMessage::LogInfo(s) => {
                     out.put_i32(wire(s.joined));
                     out.put_i32(wire(s.last_epoch));
                     [s.log_start, s.log_end, s.high_watermark, s.cleaned]
@@ -179,7 +179,7 @@ impl Encoder {
                     let flags = [
                         s.is_proven,
                         s.is_suspect,
-                        s.is_blind,
+                        s.lacks_producer_state,
                         s.has_holes,
                         s.is_beyond_repair,
                         s.is_stale,
@@ -190,14 +190,14 @@ impl Encoder {
                         out.put_u64(end.0);
                     }
                 }
-                RepairMessage::Terms(t) => {
+                RepairMessage::LeaderOffsets(t) => {
                     [t.epoch_start, t.removable, t.removed].iter().for_each(|o| out.put_u64(o.0))
                 }
-                RepairMessage::Want(w) => {
+                RepairMessage::RangeRequest(w) => {
                     [w.from, w.to, w.cleaned].iter().for_each(|o| out.put_u64(o.0));
                     out.put_i32(wire(w.anchor));
                 }
-                RepairMessage::Supply(s) => {
+                RepairMessage::RangeResponse(s) => {
                     [s.from, s.log_start, s.resumes].iter().for_each(|o| out.put_u64(o.0));
                     out.put_u32(u32::try_from(s.batches.len()).expect("a read is smaller than a frame"));
                 }
@@ -205,8 +205,8 @@ impl Encoder {
                     out.put_u64(from.0);
                     out.put_i32(wire(*last_epoch));
                 }
-                RepairMessage::WantEpochs => {}
-                RepairMessage::Epochs(e) => {
+                RepairMessage::EpochsRequest => {}
+                RepairMessage::EpochsResponse(e) => {
                     out.put_i32(wire(e.joined));
                     [e.high_watermark, e.end].iter().for_each(|o| out.put_u64(o.0));
                     out.put_u32(u32::try_from(e.starts.len()).expect("only the newest are told"));
@@ -222,7 +222,7 @@ impl Encoder {
                 RepairMessage::Stalled | RepairMessage::Succeed | RepairMessage::StartAnew => {}
             }
         });
-        if let RepairMessage::Supply(RangeResponse { batches, .. }) = message
+        if let RepairMessage::RangeResponse(RangeResponse { batches, .. }) = message
             && !batches.is_empty()
         {
             self.put_part(batches);
@@ -246,13 +246,13 @@ impl<M: Message> Message for WithRepair<M> {
                 let (log_start, log_end, high_watermark, cleaned) =
                     (f.offset()?, f.offset()?, f.offset()?, f.offset()?);
                 let flags = f.u8()?;
-                let [is_proven, is_suspect, is_blind, has_holes, is_beyond_repair, is_stale] =
+                let [is_proven, is_suspect, lacks_producer_state, has_holes, is_beyond_repair, is_stale] =
                     [1, 2, 4, 8, 16, 32].map(|bit| flags & bit != 0);
                 let relinquished_end = if flags & 64 == 0 { None } else { Some(f.offset()?) };
                 if log_start > log_end || high_watermark > log_end {
                     return Err(StreamError::Impossible("a log start or high watermark above the log end"));
                 }
-                RepairMessage::Standing(ReplicaLogInfo {
+                RepairMessage::LogInfo(ReplicaLogInfo {
                     joined,
                     last_epoch,
                     log_start,
@@ -262,18 +262,18 @@ impl<M: Message> Message for WithRepair<M> {
                     is_proven,
                     is_suspect,
                     relinquished_end,
-                    is_blind,
+                    lacks_producer_state,
                     has_holes,
                     is_beyond_repair,
                     is_stale,
                 })
             }
-            33 => RepairMessage::Terms(LeaderOffsets {
+            33 => RepairMessage::LeaderOffsets(LeaderOffsets {
                 epoch_start: f.offset()?,
                 removable: f.offset()?,
                 removed: f.offset()?,
             }),
-            34 => RepairMessage::Want(RangeRequest {
+            34 => RepairMessage::RangeRequest(RangeRequest {
                 from: f.offset()?,
                 to: f.offset()?,
                 cleaned: f.offset()?,
@@ -281,15 +281,15 @@ impl<M: Message> Message for WithRepair<M> {
             }),
             35 => {
                 let (from, log_start, resumes) = (f.offset()?, f.offset()?, f.offset()?);
-                RepairMessage::Supply(RangeResponse { from, log_start, resumes, batches: f.bytes()? })
+                RepairMessage::RangeResponse(RangeResponse { from, log_start, resumes, batches: f.bytes()? })
             }
             36 => RepairMessage::Tail { from: f.offset()?, last_epoch: epoch(f)? },
             37 => {
                 let epoch = epoch(f)?.ok_or(StreamError::Impossible("a negative leader epoch"))?;
                 RepairMessage::Diverges(EpochEnd { epoch, end: f.offset()? })
             }
-            48 => RepairMessage::WantEpochs,
-            49 => RepairMessage::Epochs(EpochsResponse::read(f)?),
+            48 => RepairMessage::EpochsRequest,
+            49 => RepairMessage::EpochsResponse(EpochsResponse::read(f)?),
             38 => RepairMessage::Stalled,
             39 => RepairMessage::Succeed,
             _ => RepairMessage::StartAnew,
@@ -306,22 +306,22 @@ mod tests {
 
     fn all() -> Vec<RepairMessage> {
         let (a, b, c) = (Offset(1), Offset(2), Offset(3));
-        let standing = ReplicaLogInfo {
+        let log_info = ReplicaLogInfo {
             joined: Some(LeaderEpoch(7)),
             log_end: c,
-            is_blind: true,
+            lacks_producer_state: true,
             ..ReplicaLogInfo::default()
         };
         vec![
-            RepairMessage::Standing(standing),
-            RepairMessage::Terms(LeaderOffsets { epoch_start: c, removable: a, removed: b }),
-            RepairMessage::Supply(RangeResponse {
+            RepairMessage::LogInfo(log_info),
+            RepairMessage::LeaderOffsets(LeaderOffsets { epoch_start: c, removable: a, removed: b }),
+            RepairMessage::RangeResponse(RangeResponse {
                 from: b,
                 log_start: a,
                 resumes: c,
                 batches: Bytes::from_static(b"batches"),
             }),
-            RepairMessage::Want(RangeRequest { from: a, to: c, cleaned: b, anchor: None }),
+            RepairMessage::RangeRequest(RangeRequest { from: a, to: c, cleaned: b, anchor: None }),
         ]
     }
 
@@ -340,8 +340,12 @@ mod tests {
     fn of_epochs(starts: [(u32, u64); 2]) -> Vec<RepairMessage> {
         let starts = starts.map(|(epoch, start)| (LeaderEpoch(epoch), Offset(start))).into();
         vec![
-            RepairMessage::Epochs(EpochsResponse { end: Offset(9), starts, ..EpochsResponse::default() }),
-            RepairMessage::WantEpochs,
+            RepairMessage::EpochsResponse(EpochsResponse {
+                end: Offset(9),
+                starts,
+                ..EpochsResponse::default()
+            }),
+            RepairMessage::EpochsRequest,
         ]
     }
 
@@ -366,7 +370,7 @@ mod tests {
     }
 
     fn of_level_10() -> Vec<RepairMessage> {
-        vec![RepairMessage::Standing(ReplicaLogInfo {
+        vec![RepairMessage::LogInfo(ReplicaLogInfo {
             relinquished_end: Some(Offset(7)),
             ..ReplicaLogInfo::default()
         })]

@@ -60,11 +60,11 @@ pub(super) enum GroupMemberEvent {
 }
 
 pub(super) struct GroupMemberTask {
-    pub site: Arc<HandleEnv>,
+    pub env: Arc<HandleEnv>,
     pub group: String,
     pub topic: String,
     pub id: String,
-    pub news: mpsc::UnboundedSender<GroupMemberEvent>,
+    pub events: mpsc::UnboundedSender<GroupMemberEvent>,
     membership: AssignmentReconciler,
     coordinator: Option<PipelinedConnection>,
     pub epoch: Arc<AtomicI32>,
@@ -80,7 +80,7 @@ pub(super) struct GroupMemberTask {
 /// Why a request to the coordinator failed.
 enum CoordinatorFailure {
     /// The coordinator has moved or is unavailable.
-    Elsewhere,
+    NotCoordinator,
     /// The request can be retried soon. Either:
     ///
     /// - The member epoch is stale. The next heartbeat fetches the current epoch.
@@ -94,7 +94,7 @@ enum CoordinatorFailure {
 impl From<RequestFailure> for CoordinatorFailure {
     fn from(why: RequestFailure) -> Self {
         tracing::debug!("{}", why.failure.message);
-        Self::Elsewhere
+        Self::NotCoordinator
     }
 }
 
@@ -103,7 +103,7 @@ fn check(code: i16, message: Option<&str>) -> Result<(), CoordinatorFailure> {
     match E::ALL.iter().find(|known| known.wire() == code) {
         Some(E::None) => Ok(()),
         Some(E::NotCoordinator | E::CoordinatorNotAvailable | E::CoordinatorLoadInProgress) => {
-            Err(CoordinatorFailure::Elsewhere)
+            Err(CoordinatorFailure::NotCoordinator)
         }
         Some(E::StaleMemberEpoch) => Err(CoordinatorFailure::Behind),
         Some(E::UnknownMemberId | E::FencedMemberEpoch) => Err(CoordinatorFailure::Gone),
@@ -119,18 +119,18 @@ fn check(code: i16, message: Option<&str>) -> Result<(), CoordinatorFailure> {
 
 impl GroupMemberTask {
     pub fn new(
-        site: &Arc<HandleEnv>,
+        env: &Arc<HandleEnv>,
         group: &str,
         topic: &str,
         id: String,
-        news: mpsc::UnboundedSender<GroupMemberEvent>,
+        events: mpsc::UnboundedSender<GroupMemberEvent>,
     ) -> Self {
         Self {
-            site: Arc::clone(site),
+            env: Arc::clone(env),
             group: group.to_owned(),
             topic: topic.to_owned(),
             id,
-            news,
+            events,
             membership: AssignmentReconciler::default(),
             coordinator: None,
             epoch: Arc::default(),
@@ -142,16 +142,16 @@ impl GroupMemberTask {
     }
 
     /// Keeps the member in its group until the program leaves the group, drops the group handle, or stops the engine.
-    pub async fn run(mut self, mut orders: mpsc::UnboundedReceiver<GroupMemberCommand>) {
+    pub async fn run(mut self, mut commands: mpsc::UnboundedReceiver<GroupMemberCommand>) {
         let left = loop {
-            if self.site.has_stopped() {
+            if self.env.has_stopped() {
                 return;
             }
-            match timeout_at(self.due, orders.recv()).await {
-                Ok(Some(order)) => {
-                    let others = std::iter::from_fn(|| orders.try_recv().ok());
+            match timeout_at(self.due, commands.recv()).await {
+                Ok(Some(command)) => {
+                    let others = std::iter::from_fn(|| commands.try_recv().ok());
                     if let Some(left) =
-                        std::iter::once(order).chain(others).find_map(|order| self.on_order(order))
+                        std::iter::once(command).chain(others).find_map(|command| self.on_command(command))
                     {
                         break Some(left);
                     }
@@ -160,26 +160,26 @@ impl GroupMemberTask {
                 Ok(None) => break None,
             }
             self.commit().await;
-            if self.membership.is_news || self.due <= Instant::now() {
-                self.speak().await;
+            if self.membership.needs_report || self.due <= Instant::now() {
+                self.heartbeat_and_reconcile().await;
             }
         };
         self.commit().await;
         self.membership.epoch = LEAVES;
-        let told = self
+        let returned = self
             .heartbeat()
             .await
             .map_err(|_| Error::new(ErrorKind::NotAvailable, "the coordinator is unreachable"));
         if let Some(left) = left {
             // Nobody may be waiting.
-            let _ = left.send(told);
+            let _ = left.send(returned);
         }
     }
 
     /// Handles a command. For `Leave`, this method only returns the command's reply channel. The caller then leaves the
     /// group and sends the reply.
-    fn on_order(&mut self, order: GroupMemberCommand) -> Option<oneshot::Sender<Result<()>>> {
-        match order {
+    fn on_command(&mut self, command: GroupMemberCommand) -> Option<oneshot::Sender<Result<()>>> {
+        match command {
             GroupMemberCommand::GaveUp => self.membership.gave_up(),
             GroupMemberCommand::Commit { partition, done, .. }
                 if !self.membership.owned().any(|owned| owned == partition) =>
@@ -200,10 +200,12 @@ impl GroupMemberTask {
         None
     }
 
-    async fn speak(&mut self) {
+    async fn heartbeat_and_reconcile(&mut self) {
         match self.heartbeat().await {
             Ok(()) => self.reconcile().await,
-            Err(CoordinatorFailure::Elsewhere | CoordinatorFailure::Behind) => self.look_again(),
+            Err(CoordinatorFailure::NotCoordinator | CoordinatorFailure::Behind) => {
+                self.rediscover_coordinator()
+            }
             Err(CoordinatorFailure::Gone) => self.lose_all(),
             Err(CoordinatorFailure::Final(error)) => {
                 self.tell(GroupMemberEvent::Failed(error));
@@ -221,14 +223,14 @@ impl GroupMemberTask {
         self.due = Instant::now();
     }
 
-    fn look_again(&mut self) {
+    fn rediscover_coordinator(&mut self) {
         self.coordinator = None;
         self.due = Instant::now() + RETRY;
     }
 
-    fn tell(&self, news: GroupMemberEvent) {
+    fn tell(&self, events: GroupMemberEvent) {
         // Without its handle the member leaves at its next turn.
-        let _ = self.news.send(news);
+        let _ = self.events.send(events);
     }
 
     /// Notifies the program of assigned or revoked partitions.
@@ -238,7 +240,7 @@ impl GroupMemberTask {
             Some(AssignmentStep::Take(partitions)) => loop {
                 match self.committed(&partitions).await {
                     Ok(offsets) => return self.tell(GroupMemberEvent::Take(offsets)),
-                    Err(_) if self.site.has_stopped() => return,
+                    Err(_) if self.env.has_stopped() => return,
                     Err(CoordinatorFailure::Gone) => return self.lose_all(),
                     // The member's epoch or the offsets are about to change. Its other work goes on meanwhile.
                     Err(CoordinatorFailure::Behind) => {
@@ -248,7 +250,7 @@ impl GroupMemberTask {
                     Err(CoordinatorFailure::Final(error)) => {
                         return self.tell(GroupMemberEvent::Failed(error));
                     }
-                    Err(CoordinatorFailure::Elsewhere) => {
+                    Err(CoordinatorFailure::NotCoordinator) => {
                         self.coordinator = None;
                         sleep(RETRY).await;
                     }
@@ -263,22 +265,22 @@ impl GroupMemberTask {
         versions: RangeInclusive<i16>,
         request: C,
     ) -> Result<C::Response, CoordinatorFailure> {
-        let line = match &mut self.coordinator {
-            Some(line) => line,
+        let connection = match &mut self.coordinator {
+            Some(connection) => connection,
             none => {
                 let node = self
-                    .site
+                    .env
                     .coordinator(Resource::Group(&self.group))
                     .await
                     .map_err(CoordinatorFailure::Final)?;
-                none.insert(self.site.line(node.ok_or(CoordinatorFailure::Elsewhere)?))
+                none.insert(self.env.connection(node.ok_or(CoordinatorFailure::NotCoordinator)?))
             }
         };
-        Ok(line.call(versions, self.timeout + ANSWER_GRACE, request).await?)
+        Ok(connection.call(versions, self.timeout + ANSWER_GRACE, request).await?)
     }
 
     async fn heartbeat(&mut self) -> Result<(), CoordinatorFailure> {
-        let image = self.site.image();
+        let image = self.env.image();
         let topic = image.topic(&self.topic).map(|topic| topic.id);
         let epoch = self.membership.epoch;
         // A heartbeat with all fields is answered with the whole assignment, so a lost answer does no harm.
@@ -299,7 +301,7 @@ impl GroupMemberTask {
         };
         let answer = self.call(0..=i16::MAX, request).await?;
         check(answer.error_code, answer.error_message.as_deref())?;
-        self.membership.is_news = false;
+        self.membership.needs_report = false;
         let pause =
             Duration::from_millis(u64::try_from(answer.heartbeat_interval_ms).unwrap_or_default().max(10));
         self.due = Instant::now() + pause;
@@ -329,16 +331,17 @@ impl GroupMemberTask {
             OffsetFetchRequest { groups: vec![group], require_stable: true, ..OffsetFetchRequest::default() };
         // The first version that asks for several groups, and the last one that names topics.
         let answer = self.call(8..=9, request).await?;
-        let group = answer.groups.first().ok_or(CoordinatorFailure::Elsewhere)?;
+        let group = answer.groups.first().ok_or(CoordinatorFailure::NotCoordinator)?;
         check(group.error_code, None)?;
-        let told: Vec<_> = group.topics.iter().flat_map(|topic| &topic.partitions).collect();
-        if told.iter().any(|told| told.error_code == ErrorCode::UnstableOffsetCommit.wire()) {
+        let returned: Vec<_> = group.topics.iter().flat_map(|topic| &topic.partitions).collect();
+        if returned.iter().any(|returned| returned.error_code == ErrorCode::UnstableOffsetCommit.wire()) {
             // A transaction of the previous owner is still open.
             return Err(CoordinatorFailure::Behind);
         }
         let offset = |partition: &u32| {
-            let told = told.iter().find(|told| u32::try_from(told.partition_index) == Ok(*partition));
-            (*partition, told.and_then(|told| u64::try_from(told.committed_offset).ok()))
+            let returned =
+                returned.iter().find(|returned| u32::try_from(returned.partition_index) == Ok(*partition));
+            (*partition, returned.and_then(|returned| u64::try_from(returned.committed_offset).ok()))
         };
         Ok(partitions.iter().map(offset).collect())
     }
@@ -358,12 +361,12 @@ impl GroupMemberTask {
                     let why = "another member has these partitions, and goes on after the last commit";
                     break Err(Error::new(ErrorKind::NotAvailable, why));
                 }
-                Err(_) if Instant::now() > until || self.site.has_stopped() => {
+                Err(_) if Instant::now() > until || self.env.has_stopped() => {
                     break Err(Error::new(ErrorKind::TimedOut, "the coordinator is unreachable").unknown());
                 }
                 // If this fails, the next try says why.
                 Err(CoordinatorFailure::Behind) => _ = self.heartbeat().await,
-                Err(CoordinatorFailure::Elsewhere) => {
+                Err(CoordinatorFailure::NotCoordinator) => {
                     self.coordinator = None;
                     sleep(RETRY).await;
                 }

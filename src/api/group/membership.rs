@@ -23,7 +23,7 @@ pub(super) struct AssignmentReconciler {
     /// The partitions pending revocation.
     leaving: Vec<u32>,
     /// Whether the owned partitions still have to be reported to the coordinator.
-    pub is_news: bool,
+    pub needs_report: bool,
 }
 
 impl AssignmentReconciler {
@@ -51,7 +51,7 @@ impl AssignmentReconciler {
             return None;
         }
         self.owned.extend(&new);
-        self.is_news = true;
+        self.needs_report = true;
         Some(AssignmentStep::Take(new))
     }
 
@@ -61,14 +61,14 @@ impl AssignmentReconciler {
     /// coordinator, because this method cancels the pending report.
     pub fn put_off(&mut self, partitions: &[u32]) {
         self.owned.retain(|partition| !partitions.contains(partition));
-        self.is_news = false;
+        self.needs_report = false;
     }
 
     /// Records that the program has released the revoked partitions.
     pub fn gave_up(&mut self) {
         for partition in self.leaving.drain(..) {
             self.owned.remove(&partition);
-            self.is_news = true;
+            self.needs_report = true;
         }
     }
 
@@ -84,26 +84,26 @@ impl AssignmentReconciler {
 mod tests {
     use super::*;
 
-    fn told(member: &mut AssignmentReconciler, epoch: i32, target: &[u32]) {
+    fn assign(member: &mut AssignmentReconciler, epoch: i32, target: &[u32]) {
         member.on_answer(epoch, Some(target.iter().copied().collect()));
     }
 
     #[test]
     fn partitions_are_given_up_before_others_are_taken() {
         let mut member = AssignmentReconciler::default();
-        told(&mut member, 1, &[0, 1, 2]);
+        assign(&mut member, 1, &[0, 1, 2]);
         assert_eq!(member.next(), Some(AssignmentStep::Take(vec![0, 1, 2])));
         member.put_off(&[0, 1, 2]);
-        assert!(!member.is_news);
+        assert!(!member.needs_report);
         assert_eq!(member.next(), Some(AssignmentStep::Take(vec![0, 1, 2])));
-        assert_eq!((member.next(), member.is_news), (None, true));
+        assert_eq!((member.next(), member.needs_report), (None, true));
 
-        told(&mut member, 2, &[2, 3]);
+        assign(&mut member, 2, &[2, 3]);
         assert_eq!(member.next(), Some(AssignmentStep::GiveUp(vec![0, 1])));
         assert_eq!(member.next(), None, "the program is not done with them");
         assert_eq!(member.owned().collect::<Vec<_>>(), [0, 1, 2], "so nobody else may have them");
         // Meanwhile the coordinator changes its mind.
-        told(&mut member, 3, &[1, 2, 4]);
+        assign(&mut member, 3, &[1, 2, 4]);
         member.gave_up();
         assert_eq!(member.owned().collect::<Vec<_>>(), [2]);
         assert_eq!(member.next(), Some(AssignmentStep::Take(vec![1, 4])));
@@ -114,7 +114,7 @@ mod tests {
     #[test]
     fn a_member_that_was_taken_for_dead_loses_all_and_joins_anew() {
         let mut member = AssignmentReconciler::default();
-        told(&mut member, 7, &[0, 1]);
+        assign(&mut member, 7, &[0, 1]);
         member.next();
         assert_eq!(member.lose_all(), [0, 1]);
         assert_eq!((member.epoch, member.owned().count(), member.next()), (0, 0, None));

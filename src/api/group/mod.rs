@@ -24,16 +24,16 @@ use crate::metadata::cluster_id::ClusterId;
 #[derive(Clone, Debug)]
 #[must_use = "`join` makes the member"]
 pub struct GroupBuilder {
-    site: Arc<HandleEnv>,
+    env: Arc<HandleEnv>,
     group: String,
     topic: String,
     start: Start,
 }
 
 impl GroupBuilder {
-    pub(super) fn new(site: &Arc<HandleEnv>, group: &str, topic: &str) -> Self {
+    pub(super) fn new(env: &Arc<HandleEnv>, group: &str, topic: &str) -> Self {
         let (group, topic) = (group.to_owned(), topic.to_owned());
-        Self { site: Arc::clone(site), group, topic, start: Start::Earliest }
+        Self { env: Arc::clone(env), group, topic, start: Start::Earliest }
     }
 
     /// Sets the start position for partitions without a committed offset. The default is [`Start::Earliest`].
@@ -50,29 +50,29 @@ impl GroupBuilder {
     /// # Errors
     /// When there is no such topic.
     pub fn join(self) -> Result<Group> {
-        let builder = ConsumerBuilder::new(&self.site, &self.topic);
+        let builder = ConsumerBuilder::new(&self.env, &self.topic);
         let first_starts = match self.start {
             Start::Latest => builder.clone().from(Start::Latest).open()?.positions(),
             _ => Vec::new(),
         };
-        let consumer = builder.open_resting()?;
-        let readers = GroupTopic { group: self.group.as_str().into(), topic: consumer.roads.id };
+        let consumer = builder.open_unassigned()?;
+        let readers = GroupTopic { group: self.group.as_str().into(), topic: consumer.routes.id };
         let failed =
             |why: String| Error::new(ErrorKind::Invalid, format!("cannot join `{}`: {why}", self.group));
         let id = entropy().map_err(|error| failed(error.to_string()))?;
-        let (tell, news) = mpsc::unbounded_channel();
-        let (orders, inbox) = mpsc::unbounded_channel();
+        let (tell, events) = mpsc::unbounded_channel();
+        let (commands, inbox) = mpsc::unbounded_channel();
         let id = ClusterId(u128::from_ne_bytes(id)).to_string();
-        let member = GroupMemberTask::new(&self.site, &self.group, &self.topic, id.clone(), tell);
+        let member = GroupMemberTask::new(&self.env, &self.group, &self.topic, id.clone(), tell);
         let (member_id, epoch) = (id, Arc::clone(&member.epoch));
-        self.site.spawn(member.run(inbox));
+        self.env.spawn(member.run(inbox));
         Ok(Group {
             consumer,
             readers,
             member_id,
             epoch,
-            orders,
-            news,
+            commands,
+            events,
             start: self.start,
             first_starts,
             gives_up: false,
@@ -104,8 +104,8 @@ pub struct Group {
     member_id: String,
     /// The member epoch that the coordinator has told last.
     epoch: Arc<AtomicI32>,
-    orders: mpsc::UnboundedSender<GroupMemberCommand>,
-    news: mpsc::UnboundedReceiver<GroupMemberEvent>,
+    commands: mpsc::UnboundedSender<GroupMemberCommand>,
+    events: mpsc::UnboundedReceiver<GroupMemberEvent>,
     start: Start,
     /// The positions that replace `start` in the first assignment, by partition.
     first_starts: Vec<Start>,
@@ -141,10 +141,10 @@ impl Group {
     /// Commits `next` as the offset at which a partition of this member is read on.
     pub fn commit_offset(&self, partition: u32, next: u64) -> Pending<()> {
         // Commits name their topic, so a new topic of that name would get the old one's offset.
-        if let Err(deleted) = self.consumer.roads.check_topic() {
+        if let Err(deleted) = self.consumer.routes.check_topic() {
             return Pending::ready(Err(deleted));
         }
-        self.order(|done| GroupMemberCommand::Commit { partition, offset: next, done })
+        self.command(|done| GroupMemberCommand::Commit { partition, offset: next, done })
     }
 
     /// Moves the read position of one of this member's partitions. The committed offset stays.
@@ -174,33 +174,36 @@ impl Group {
     /// Returns who commits `records` in a transaction.
     pub(super) fn committer_of(&self, records: &Records) -> Result<(String, String, i32)> {
         self.check_read(records)?;
-        self.consumer.roads.check_topic()?;
+        self.consumer.routes.check_topic()?;
         Ok((self.readers.group.to_string(), self.member_id.clone(), self.epoch.load(Ordering::SeqCst)))
     }
 
     fn release(&mut self) {
         if std::mem::take(&mut self.gives_up) {
             // Without its task there are no further events.
-            let _ = self.orders.send(GroupMemberCommand::GaveUp);
+            let _ = self.commands.send(GroupMemberCommand::GaveUp);
         }
     }
 
     /// Leaves the group. When the result is ready, the coordinator has freed this member's partitions for the other
     /// members.
     pub fn leave(self) -> Pending<()> {
-        self.order(GroupMemberCommand::Leave)
+        self.command(GroupMemberCommand::Leave)
     }
 
-    fn order(&self, order: impl FnOnce(oneshot::Sender<Result<()>>) -> GroupMemberCommand) -> Pending<()> {
+    fn command(
+        &self,
+        command: impl FnOnce(oneshot::Sender<Result<()>>) -> GroupMemberCommand,
+    ) -> Pending<()> {
         let (done, outcome) = Pending::channel(Error::stopped);
         // If the member's task has ended, `done` is dropped.
-        let _ = self.orders.send(order(done));
+        let _ = self.commands.send(command(done));
         outcome
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<GroupEvent>> {
-        match self.news.poll_recv(cx) {
-            Poll::Ready(Some(news)) => Poll::Ready(self.on_news(news)),
+        match self.events.poll_recv(cx) {
+            Poll::Ready(Some(events)) => Poll::Ready(self.on_member_event(events)),
             Poll::Ready(None) => Poll::Ready(Err(Error::stopped())),
             Poll::Pending => self.consumer.poll(cx).map_ok(|mut records| {
                 records.read_by = Some(self.readers.clone());
@@ -209,8 +212,8 @@ impl Group {
         }
     }
 
-    fn on_news(&mut self, news: GroupMemberEvent) -> Result<GroupEvent> {
-        match news {
+    fn on_member_event(&mut self, events: GroupMemberEvent) -> Result<GroupEvent> {
+        match events {
             GroupMemberEvent::Take(partitions) => {
                 let first_starts = std::mem::take(&mut self.first_starts);
                 for (partition, committed) in &partitions {

@@ -44,18 +44,20 @@ pub(super) fn run(hosts: &HostsShared, SnapshotJob { work, partition, topic, res
         (0..hosts.mail.len() as u16)
             .for_each(|shard| hosts.post(ShardId(shard), HostMail::JobProgress(partition)));
     };
-    let site = Arc::clone(hosts.site().expect("there are jobs only once the node has booted"));
+    let env = Arc::clone(hosts.env().expect("there are jobs only once the node has booted"));
     let mut link = SnapshotPartitionLink {
-        site,
+        env,
         topic,
         index: partition.index.0,
-        roads: None,
+        routes: None,
         channel: mpsc::channel(),
         last: 0,
     };
     let mut log = SnapshotLog::new(&mut link);
     match work {
-        SnapshotWork::Save { save: order, is_urgent } => save(order, is_urgent, &hosts.folder, log, report),
+        SnapshotWork::Save { save: request, is_urgent } => {
+            save(request, is_urgent, &hosts.folder, log, report)
+        }
         SnapshotWork::Load(load) => {
             report(SnapshotJobResult::Loaded(load.read(&mut log).map_err(|error| error.to_string())))
         }
@@ -139,10 +141,10 @@ impl Answers for SnapshotAnswers {
 
 /// One partition of a service's topic of snapshots, wherever its leader is.
 struct SnapshotPartitionLink {
-    site: Arc<HandleEnv>,
+    env: Arc<HandleEnv>,
     topic: String,
     index: u32,
-    roads: Option<LeaderRoutes>,
+    routes: Option<LeaderRoutes>,
     channel: (mpsc::Sender<TokenAnswer>, mpsc::Receiver<TokenAnswer>),
     last: u64,
 }
@@ -160,16 +162,16 @@ impl SnapshotLink for SnapshotPartitionLink {
 
     fn sleep(&mut self, time: Duration) -> bool {
         std::thread::sleep(time);
-        !self.site.has_stopped()
+        !self.env.has_stopped()
     }
 
     fn run(&mut self, op: Op) -> Result<Answer, String> {
-        let image = self.site.image();
+        let image = self.env.image();
         let topic = image.topic(&self.topic).ok_or("there is no such topic")?;
-        let post = || Arc::new(SnapshotAnswers(self.channel.0.clone()));
-        let roads = self.roads.get_or_insert_with(|| LeaderRoutes::new(topic, &self.site, post()));
+        let new_inbox = || Arc::new(SnapshotAnswers(self.channel.0.clone()));
+        let routes = self.routes.get_or_insert_with(|| LeaderRoutes::new(topic, &self.env, new_inbox()));
         self.last += 1;
-        if !roads.submit(self.index, Token(self.last), op).unwrap_or(false) {
+        if !routes.submit(self.index, Token(self.last), op).unwrap_or(false) {
             return Err("it has no leader".into());
         }
         let mut answers = std::iter::from_fn(|| self.channel.1.recv_timeout(ANSWER_MAX).ok());

@@ -35,22 +35,22 @@ impl HostsShared {
     }
 
     pub fn driver(self: &Arc<Self>, shard: ShardId) -> Box<dyn HostDriver> {
-        Box::new(NodeDriver { hosts: Arc::clone(self), shard, roads: BTreeMap::new() })
+        Box::new(NodeDriver { hosts: Arc::clone(self), shard, routes: BTreeMap::new() })
     }
 
-    pub fn start(&self, site: &Arc<HandleEnv>, ports: Vec<u16>) {
-        self.node.get_or_init(|| (Arc::clone(site), ports));
-        site.gates.iter().for_each(Gate::knock);
+    pub fn start(&self, env: &Arc<HandleEnv>, ports: Vec<u16>) {
+        self.node.get_or_init(|| (Arc::clone(env), ports));
+        env.gates.iter().for_each(Gate::knock);
     }
 
-    pub fn site(&self) -> Option<&Arc<HandleEnv>> {
-        self.node.get().map(|(site, _)| site)
+    pub fn env(&self) -> Option<&Arc<HandleEnv>> {
+        self.node.get().map(|(env, _)| env)
     }
 
     pub fn post(&self, shard: ShardId, mail: HostMail) {
         self.mail[usize::from(shard.0)].push(mail);
-        if let Some(site) = self.site() {
-            site.gates[usize::from(shard.0)].knock();
+        if let Some(env) = self.env() {
+            env.gates[usize::from(shard.0)].knock();
         }
     }
 }
@@ -68,12 +68,12 @@ impl Answers for HostAnswers {
 struct NodeDriver {
     hosts: Arc<HostsShared>,
     shard: ShardId,
-    roads: BTreeMap<TopicId, LeaderRoutes>,
+    routes: BTreeMap<TopicId, LeaderRoutes>,
 }
 
 impl HostDriver for NodeDriver {
     fn is_ready(&self) -> bool {
-        self.hosts.site().is_some()
+        self.hosts.env().is_some()
     }
 
     fn now(&self) -> Instant {
@@ -89,12 +89,12 @@ impl HostDriver for NodeDriver {
     }
 
     fn send(&mut self, view: &Image, (node, partition): (NodeId, PartitionId), token: Token, op: Op) -> bool {
-        let Some((topic, site)) = view.topic_by_id(partition.topic).zip(self.hosts.site()) else {
+        let Some((topic, env)) = view.topic_by_id(partition.topic).zip(self.hosts.env()) else {
             return false;
         };
         let open =
-            || LeaderRoutes::new(topic, site, Arc::new(HostAnswers(Arc::clone(&self.hosts), self.shard)));
-        self.roads.entry(topic.id).or_insert_with(open).submit_to(
+            || LeaderRoutes::new(topic, env, Arc::new(HostAnswers(Arc::clone(&self.hosts), self.shard)));
+        self.routes.entry(topic.id).or_insert_with(open).submit_to(
             topic,
             view,
             node,
@@ -105,7 +105,7 @@ impl HostDriver for NodeDriver {
     }
 
     fn on_metadata(&mut self, view: &Image) {
-        self.roads.retain(|id, _| view.topic_by_id(*id).is_some());
+        self.routes.retain(|id, _| view.topic_by_id(*id).is_some());
     }
 
     fn spawn(&mut self, job: SnapshotJob) {

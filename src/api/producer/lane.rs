@@ -70,21 +70,21 @@ pub(super) enum SendOutcome {
 
 #[derive(Debug)]
 pub(super) struct PartitionSendQueue {
-    terms: SendOptions,
+    options: SendOptions,
     index: u32,
     /// The size up to which records are added to a batch. A larger record gets a batch of its own.
     pub batch_bytes_max: usize,
     filling: VecDeque<UnsealedBatch>,
-    flight: Option<InFlightBatch>,
+    in_flight: Option<InFlightBatch>,
     /// Whether the current batch was sent and awaits its response.
     is_sent: bool,
     /// The linger deadline of the newest batch. `None` if that batch is ready to be sent.
     lingers_until: Option<Instant>,
-    /// Whether a timer is set to call [`Self::on_linger_alarm`].
-    has_alarm: bool,
-    gathering: CoalescingWindow,
+    /// Whether a timer is set to call [`Self::on_linger_timer`].
+    has_linger_timer: bool,
+    coalescing: CoalescingWindow,
     /// Whether a timer is set for the end of the coalescing window.
-    pub has_gathering_alarm: bool,
+    pub has_coalescing_timer: bool,
     identity: Option<ProducerIdAndEpoch>,
     sequence: u32,
     /// The first error since the last call to `take_error`.
@@ -94,24 +94,24 @@ pub(super) struct PartitionSendQueue {
 impl PartitionSendQueue {
     pub fn new(index: u32, batch_bytes_max: usize) -> Self {
         Self {
-            terms: SendOptions::default(),
+            options: SendOptions::default(),
             index,
             batch_bytes_max,
             filling: VecDeque::new(),
-            flight: None,
+            in_flight: None,
             is_sent: false,
             lingers_until: None,
-            has_alarm: false,
-            gathering: CoalescingWindow::default(),
-            has_gathering_alarm: false,
+            has_linger_timer: false,
+            coalescing: CoalescingWindow::default(),
+            has_coalescing_timer: false,
             identity: None,
             sequence: 0,
             failed: None,
         }
     }
 
-    pub fn with(self, terms: SendOptions) -> Self {
-        Self { terms, ..self }
+    pub fn with(self, options: SendOptions) -> Self {
+        Self { options, ..self }
     }
 
     /// Adds a record to the newest batch, or starts a new batch if the record does not fit. Returns the record's
@@ -123,7 +123,8 @@ impl PartitionSendQueue {
         if is_new {
             // A batch tends to be about as large as the one before it, and growing it would copy its records again.
             let before = self.filling.back().map(|last| last.writer.bytes());
-            let before = before.or(self.flight.as_ref().map(|flight| flight.bytes.len())).unwrap_or(0);
+            let before =
+                before.or(self.in_flight.as_ref().map(|in_flight| in_flight.bytes.len())).unwrap_or(0);
             let writer =
                 BatchWriter::with_capacity((len + before + before / 2).min(self.batch_bytes_max.max(len)));
             self.filling.push_back(UnsealedBatch { writer, room: 0, ticket: BatchTicket::new(self.index) });
@@ -137,12 +138,13 @@ impl PartitionSendQueue {
 
     /// Whether a new batch can be sent: one is ready, and no batch is in flight or awaiting a retry.
     pub fn can_send(&self) -> bool {
-        self.flight.is_none() && self.filling.len() > usize::from(self.lingers_until.is_some())
+        self.in_flight.is_none() && self.filling.len() > usize::from(self.lingers_until.is_some())
     }
 
     /// If the next batch should wait for further records, returns until when, and who waits for it.
     pub fn gathers(&self, now: Instant) -> Option<(Instant, &WaiterInterest)> {
-        let until = self.gathering.holds_until(now).filter(|_| self.can_send() && self.filling.len() == 1)?;
+        let until =
+            self.coalescing.holds_until(now).filter(|_| self.can_send() && self.filling.len() == 1)?;
         Some((until, &self.filling[0].ticket.interest))
     }
 
@@ -150,23 +152,23 @@ impl PartitionSendQueue {
     /// caller must start one.
     pub fn linger(&mut self, until: Instant) -> bool {
         self.lingers_until = Some(until);
-        !std::mem::replace(&mut self.has_alarm, true)
+        !std::mem::replace(&mut self.has_linger_timer, true)
     }
 
     /// Handles the expiry of the linger timer. Returns the next deadline if a newer batch still lingers.
-    pub fn on_linger_alarm(&mut self, now: Instant) -> Option<Instant> {
+    pub fn on_linger_timer(&mut self, now: Instant) -> Option<Instant> {
         self.lingers_until.take_if(|until| *until <= now);
-        self.has_alarm = self.lingers_until.is_some();
+        self.has_linger_timer = self.lingers_until.is_some();
         self.lingers_until
     }
 
     /// Cancels the linger delay of the newest batch. Returns `false` if there was no delay to cancel.
     pub fn end_linger(&mut self) -> bool {
-        self.gathering.end() | self.lingers_until.take().is_some()
+        self.coalescing.end() | self.lingers_until.take().is_some()
     }
 
     pub fn is_idle(&self) -> bool {
-        self.filling.is_empty() && self.flight.is_none()
+        self.filling.is_empty() && self.in_flight.is_none()
     }
 
     /// Returns the batch to send now, unless a batch is already in flight.
@@ -184,45 +186,45 @@ impl PartitionSendQueue {
                 epoch,
                 base_sequence: Sequence(self.sequence),
             });
-            self.gathering.on_sent(now);
+            self.coalescing.on_sent(now);
             let records = writer.records();
-            let bytes = writer.finish_with(self.terms.codec, producer);
-            self.flight = Some(InFlightBatch {
+            let bytes = writer.finish_with(self.options.codec, producer);
+            self.in_flight = Some(InFlightBatch {
                 bytes,
                 room,
                 records,
                 ticket,
-                until: now + self.terms.timeout,
+                until: now + self.options.timeout,
                 is_doubtful: false,
             });
         }
-        self.is_sent = self.flight.is_some();
-        self.flight.as_ref().map(|flight| flight.bytes.clone())
+        self.is_sent = self.in_flight.is_some();
+        self.in_flight.as_ref().map(|in_flight| in_flight.bytes.clone())
     }
 
     pub fn on_answer(&mut self, now: Instant, answer: Result<Appended, PartitionError>) -> SendOutcome {
         self.is_sent = false;
-        let Some(mut flight) = self.flight.take() else { return SendOutcome::Done(0) };
-        let room = flight.room;
+        let Some(mut in_flight) = self.in_flight.take() else { return SendOutcome::Done(0) };
+        let room = in_flight.room;
         match answer {
             Ok(appended) => {
-                self.sequence = self.sequence.wrapping_add(flight.records) & i32::MAX as u32;
-                let was_alone = flight.records == 1 && self.filling.is_empty();
-                self.gathering.on_answered(now, &flight.ticket.interest, was_alone);
-                flight.ticket.end(Ok(appended.base_offset.0));
+                self.sequence = self.sequence.wrapping_add(in_flight.records) & i32::MAX as u32;
+                let was_alone = in_flight.records == 1 && self.filling.is_empty();
+                self.coalescing.on_answered(now, &in_flight.ticket.interest, was_alone);
+                in_flight.ticket.end(Ok(appended.base_offset.0));
                 SendOutcome::Done(room)
             }
             Err(error) => {
-                let told = Error::from(error);
-                flight.is_doubtful |= told.outcome() == Outcome::Unknown;
-                if is_passing(error) && now < flight.until {
-                    self.flight = Some(flight);
+                let failure = Error::from(error);
+                in_flight.is_doubtful |= failure.outcome() == Outcome::Unknown;
+                if is_passing(error) && now < in_flight.until {
+                    self.in_flight = Some(in_flight);
                     return SendOutcome::Again;
                 }
-                let needs_id = flight.is_doubtful || error == PartitionError::OutOfOrderSequence;
-                let told = if flight.is_doubtful { told.unknown() } else { told };
-                self.failed.get_or_insert_with(|| told.clone());
-                flight.ticket.end(Err(told));
+                let needs_id = in_flight.is_doubtful || error == PartitionError::OutOfOrderSequence;
+                let failure = if in_flight.is_doubtful { failure.unknown() } else { failure };
+                self.failed.get_or_insert_with(|| failure.clone());
+                in_flight.ticket.end(Err(failure));
                 if needs_id { SendOutcome::Lost(room) } else { SendOutcome::Done(room) }
             }
         }
@@ -233,8 +235,8 @@ impl PartitionSendQueue {
         if !self.is_idle() {
             self.failed.get_or_insert_with(|| error.clone());
         }
-        if let Some(flight) = self.flight.take() {
-            flight.ticket.end(Err(error.clone().unknown()));
+        if let Some(in_flight) = self.in_flight.take() {
+            in_flight.ticket.end(Err(error.clone().unknown()));
         }
         for filling in self.filling.drain(..) {
             filling.ticket.end(Err(error.clone()));
@@ -250,7 +252,7 @@ impl PartitionSendQueue {
     pub fn last(&self) -> Option<Delivery> {
         let of = |ticket, records: u32| Delivery::new(ticket, records.saturating_sub(1));
         let filling = self.filling.back().map(|filling| of(&filling.ticket, filling.writer.records()));
-        filling.or_else(|| self.flight.as_ref().map(|flight| of(&flight.ticket, flight.records)))
+        filling.or_else(|| self.in_flight.as_ref().map(|in_flight| of(&in_flight.ticket, in_flight.records)))
     }
 }
 
@@ -279,13 +281,13 @@ mod tests {
 
     const ID: Option<ProducerIdAndEpoch> = Some((ProducerId(7), ProducerEpoch(0)));
 
-    fn push(lane: &mut PartitionSendQueue) -> Delivery {
-        lane.push(&Record::new("x"), 5).0
+    fn push(queue: &mut PartitionSendQueue) -> Delivery {
+        queue.push(&Record::new("x"), 5).0
     }
 
     /// Returns the base sequence and record count of the next batch.
-    fn sent(lane: &mut PartitionSendQueue) -> Option<(u32, u32)> {
-        let header = parse_header(&lane.next(Instant::ZERO, ID)?).unwrap();
+    fn sent(queue: &mut PartitionSendQueue) -> Option<(u32, u32)> {
+        let header = parse_header(&queue.next(Instant::ZERO, ID)?).unwrap();
         Some((header.producer.unwrap().base_sequence.0, header.records))
     }
 
@@ -300,65 +302,65 @@ mod tests {
 
     #[test]
     fn what_comes_while_a_batch_is_under_way_is_the_next_one() {
-        let mut lane = PartitionSendQueue::new(3, 1000);
-        let first = push(&mut lane);
-        assert_eq!(sent(&mut lane), Some((0, 1)));
-        let rest = [push(&mut lane), push(&mut lane)];
-        assert_eq!(sent(&mut lane), None, "one at a time");
-        assert!(matches!(lane.on_answer(Instant::ZERO, appended(40)), SendOutcome::Done(1..)));
-        assert_eq!(sent(&mut lane), Some((1, 2)));
-        lane.on_answer(Instant::ZERO, appended(41));
+        let mut queue = PartitionSendQueue::new(3, 1000);
+        let first = push(&mut queue);
+        assert_eq!(sent(&mut queue), Some((0, 1)));
+        let rest = [push(&mut queue), push(&mut queue)];
+        assert_eq!(sent(&mut queue), None, "one at a time");
+        assert!(matches!(queue.on_answer(Instant::ZERO, appended(40)), SendOutcome::Done(1..)));
+        assert_eq!(sent(&mut queue), Some((1, 2)));
+        queue.on_answer(Instant::ZERO, appended(41));
         let places = [first].into_iter().chain(rest).map(|each| each.wait().unwrap());
         assert_eq!(
             places.map(|at| (at.partition, at.offset)).collect::<Vec<_>>(),
             [(3, 40), (3, 41), (3, 42)]
         );
-        assert!(lane.is_idle() && lane.take_error().is_none());
+        assert!(queue.is_idle() && queue.take_error().is_none());
     }
 
     #[test]
     fn records_that_are_sent_again_keep_their_sequence_numbers() {
-        let mut lane = PartitionSendQueue::new(0, 1000);
-        let record = push(&mut lane);
+        let mut queue = PartitionSendQueue::new(0, 1000);
+        let record = push(&mut queue);
         for error in [PartitionError::NotLeader, PartitionError::TimedOut] {
-            assert_eq!(sent(&mut lane), Some((0, 1)));
-            assert_eq!(lane.on_answer(Instant::ZERO, Err(error)), SendOutcome::Again);
+            assert_eq!(sent(&mut queue), Some((0, 1)));
+            assert_eq!(queue.on_answer(Instant::ZERO, Err(error)), SendOutcome::Again);
         }
-        assert_eq!(sent(&mut lane), Some((0, 1)));
+        assert_eq!(sent(&mut queue), Some((0, 1)));
         // They may be in the log since the time ran out. So the numbers that follow are unknown.
         let late = Instant::ZERO + TRIES_MAX;
-        assert!(matches!(lane.on_answer(late, Err(PartitionError::NotLeader)), SendOutcome::Lost(_)));
+        assert!(matches!(queue.on_answer(late, Err(PartitionError::NotLeader)), SendOutcome::Lost(_)));
         assert_eq!(record.wait().unwrap_err().outcome(), Outcome::Unknown);
-        assert_eq!(lane.take_error().map(|error| error.kind()), Some(ErrorKind::NotAvailable));
+        assert_eq!(queue.take_error().map(|error| error.kind()), Some(ErrorKind::NotAvailable));
     }
 
     #[test]
     fn a_batch_lingers_until_its_own_time_or_until_it_is_full() {
         let at = |ms| Instant::ZERO + Duration::from_millis(ms);
-        let mut lane = PartitionSendQueue::new(0, 1000);
-        push(&mut lane);
-        assert!(lane.linger(at(5)));
-        push(&mut lane);
-        assert_eq!(sent(&mut lane), None);
-        assert!(lane.push(&Record::new(&[0; 900]), 5).1, "the first batch is full");
-        assert!(!lane.linger(at(8)), "a lane has one alarm");
-        assert_eq!(sent(&mut lane), Some((0, 2)));
-        lane.on_answer(at(4), appended(0));
-        assert_eq!((lane.on_linger_alarm(at(5)), sent(&mut lane)), (Some(at(8)), None));
-        assert_eq!((lane.on_linger_alarm(at(8)), sent(&mut lane)), (None, Some((2, 1))));
+        let mut queue = PartitionSendQueue::new(0, 1000);
+        push(&mut queue);
+        assert!(queue.linger(at(5)));
+        push(&mut queue);
+        assert_eq!(sent(&mut queue), None);
+        assert!(queue.push(&Record::new(&[0; 900]), 5).1, "the first batch is full");
+        assert!(!queue.linger(at(8)), "a lane has one alarm");
+        assert_eq!(sent(&mut queue), Some((0, 2)));
+        queue.on_answer(at(4), appended(0));
+        assert_eq!((queue.on_linger_timer(at(5)), sent(&mut queue)), (Some(at(8)), None));
+        assert_eq!((queue.on_linger_timer(at(8)), sent(&mut queue)), (None, Some((2, 1))));
     }
 
     #[test]
     fn refused_records_take_no_sequence_numbers() {
-        let mut lane = PartitionSendQueue::new(0, 1000);
-        let record = push(&mut lane);
-        sent(&mut lane);
+        let mut queue = PartitionSendQueue::new(0, 1000);
+        let record = push(&mut queue);
+        sent(&mut queue);
         assert!(matches!(
-            lane.on_answer(Instant::ZERO, Err(PartitionError::KeyMissing)),
+            queue.on_answer(Instant::ZERO, Err(PartitionError::KeyMissing)),
             SendOutcome::Done(_)
         ));
         assert_eq!(record.wait().unwrap_err().outcome(), Outcome::NotWritten);
-        push(&mut lane);
-        assert_eq!(sent(&mut lane), Some((0, 1)));
+        push(&mut queue);
+        assert_eq!(sent(&mut queue), Some((0, 1)));
     }
 }

@@ -50,25 +50,25 @@ const LINGER_MAX: Duration = Duration::from_secs(3600);
 #[derive(Clone, Debug)]
 #[must_use = "`open` makes the producer"]
 pub struct ProducerBuilder {
-    site: Arc<HandleEnv>,
+    env: Arc<HandleEnv>,
     topic: String,
     acks: Acks,
     buffer_bytes: usize,
     linger: Duration,
     is_idempotent: bool,
-    terms: SendOptions,
+    options: SendOptions,
 }
 
 impl ProducerBuilder {
-    pub(super) fn new(site: &Arc<HandleEnv>, topic: &str) -> Self {
+    pub(super) fn new(env: &Arc<HandleEnv>, topic: &str) -> Self {
         Self {
-            site: Arc::clone(site),
+            env: Arc::clone(env),
             topic: topic.to_owned(),
             acks: Acks::All,
             buffer_bytes: 32 << 20,
             linger: Duration::ZERO,
             is_idempotent: true,
-            terms: SendOptions::default(),
+            options: SendOptions::default(),
         }
     }
 
@@ -102,14 +102,14 @@ impl ProducerBuilder {
 
     /// Sets how long a batch is sent again before its records fail, at most an hour. The default is 120 s.
     pub fn timeout(mut self, time: Duration) -> Self {
-        self.terms.timeout = time.min(LINGER_MAX);
+        self.options.timeout = time.min(LINGER_MAX);
         self
     }
 
     /// Compresses batches, on the thread that sends each. Under load, that is often one of the node's cores.
     #[cfg(feature = "compression")]
     pub fn compression(mut self, codec: Compression) -> Self {
-        self.terms.codec = codec;
+        self.options.codec = codec;
         self
     }
 
@@ -118,16 +118,16 @@ impl ProducerBuilder {
     /// # Errors
     /// When there is no such topic, or the engine has stopped.
     pub fn open(self) -> Result<Producer> {
-        self.site.know(&self.topic)?;
-        let image = self.site.image();
+        self.env.know(&self.topic)?;
+        let image = self.env.image();
         let topic = image.topic(&self.topic).ok_or_else(|| Error::no_topic(&self.topic))?;
-        if self.site.has_stopped() {
+        if self.env.has_stopped() {
             return Err(Error::stopped());
         }
         super::service::check_ordinary(topic)?;
-        let mut core = RecordAccumulator {
-            terms: self.terms,
-            lanes: Vec::new(),
+        let mut accumulator = RecordAccumulator {
+            options: self.options,
+            queues: Vec::new(),
             revision: image.revision,
             bytes_max: 0,
             used: 0,
@@ -139,20 +139,20 @@ impl ProducerBuilder {
             refused: None,
             todo: Vec::new(),
         };
-        core.adopt(topic, self.site.batch_bytes_max(topic, &image));
+        accumulator.adopt(topic, self.env.batch_bytes_max(topic, &image));
         let shared = Arc::new_cyclic(|this: &Weak<ProducerShared>| {
             let inbox = ResponseInbox::new(this.clone() as Weak<dyn InboxOwner>);
             ProducerShared {
                 this: this.clone(),
                 topic: self.topic.clone(),
-                roads: LeaderRoutes::new(topic, &self.site, Arc::clone(&inbox) as _),
+                routes: LeaderRoutes::new(topic, &self.env, Arc::clone(&inbox) as _),
                 inbox,
-                core: Mutex::new(core),
+                accumulator: Mutex::new(accumulator),
                 room: SegQueue::new(),
                 acks: self.acks,
                 buffer_bytes: self.buffer_bytes,
                 linger: self.linger,
-                site: self.site,
+                env: self.env,
             }
         });
         if self.is_idempotent {
@@ -225,20 +225,21 @@ impl Producer {
     /// Waits until all records enqueued so far are acknowledged. Fails if any record failed since the last flush.
     pub fn flush(&self) -> Pending<()> {
         let shared = Arc::clone(&self.0.0);
-        let last: Vec<Delivery> = shared.with(|core| {
-            core.send_all(&shared);
-            core.lanes.iter().filter_map(PartitionSendQueue::last).collect()
+        let last: Vec<Delivery> = shared.with(|accumulator| {
+            accumulator.send_all(&shared);
+            accumulator.queues.iter().filter_map(PartitionSendQueue::last).collect()
         });
         Pending::new(async move {
             for delivery in last {
                 // Its error is the send queue's, too, which may have had another one before.
                 let _ = delivery.await;
             }
-            let error = shared.with(|core| {
-                core.lanes
+            let error = shared.with(|accumulator| {
+                accumulator
+                    .queues
                     .iter_mut()
                     .map(PartitionSendQueue::take_error)
-                    .fold(core.refused.take(), Option::or)
+                    .fold(accumulator.refused.take(), Option::or)
             });
             error.map_or(Ok(()), Err)
         })
@@ -250,7 +251,7 @@ struct ProducerHandle(Arc<ProducerShared>);
 
 impl Drop for ProducerHandle {
     fn drop(&mut self) {
-        self.0.with(|core| core.send_all(&self.0));
+        self.0.with(|accumulator| accumulator.send_all(&self.0));
         Arc::clone(&self.0).keep_until_idle();
     }
 }
@@ -258,10 +259,10 @@ impl Drop for ProducerHandle {
 struct ProducerShared {
     this: Weak<Self>,
     topic: String,
-    site: Arc<HandleEnv>,
-    roads: LeaderRoutes,
+    env: Arc<HandleEnv>,
+    routes: LeaderRoutes,
     inbox: Arc<ResponseInbox>,
-    core: Mutex<RecordAccumulator>,
+    accumulator: Mutex<RecordAccumulator>,
     /// Wakers of the callers that wait for room in the buffer.
     room: SegQueue<Waker>,
     acks: Acks,
@@ -270,8 +271,8 @@ struct ProducerShared {
 }
 
 struct RecordAccumulator {
-    terms: SendOptions,
-    lanes: Vec<PartitionSendQueue>,
+    options: SendOptions,
+    queues: Vec<PartitionSendQueue>,
     /// The revision of the metadata from which `bytes_max` and the number of send queues were taken.
     revision: Revision,
     /// The topic's `max.message.bytes`.
@@ -299,83 +300,85 @@ impl ProducerShared {
     /// Shards never wait for this lock: they queue their results for the lock's holder. Code that locks directly must
     /// therefore unlock with [`Self::release`], which checks the queue.
     fn with<T>(&self, work: impl FnOnce(&mut RecordAccumulator) -> T) -> T {
-        let mut core = self.core.lock().unwrap_or_else(PoisonError::into_inner);
-        let result = work(&mut core);
-        if self.release(core) {
+        let mut accumulator = self.accumulator.lock().unwrap_or_else(PoisonError::into_inner);
+        let result = work(&mut accumulator);
+        if self.release(accumulator) {
             self.on_answers();
         }
         result
     }
 
     fn push<'a>(&self, record: Record<'a>) -> Result<Delivery, Full<'a>> {
-        self.with(|core| {
+        self.with(|accumulator| {
             let len = record.bytes();
-            let has_room = |core: &RecordAccumulator| core.used == 0 || core.used + len <= self.buffer_bytes;
-            if !has_room(core) {
-                core.send_all(self);
+            let has_room = |accumulator: &RecordAccumulator| {
+                accumulator.used == 0 || accumulator.used + len <= self.buffer_bytes
+            };
+            if !has_room(accumulator) {
+                accumulator.send_all(self);
             }
-            if has_room(core) { Ok(self.take(core, &record, len)) } else { Err(Full(record)) }
+            if has_room(accumulator) { Ok(self.take(accumulator, &record, len)) } else { Err(Full(record)) }
         })
     }
 
-    fn take(&self, core: &mut RecordAccumulator, record: &Record<'_>, len: usize) -> Delivery {
-        if !core.allows(len)
-            || record.partition.is_some_and(|partition| partition as usize >= core.lanes.len())
+    fn take(&self, accumulator: &mut RecordAccumulator, record: &Record<'_>, len: usize) -> Delivery {
+        if !accumulator.allows(len)
+            || record.partition.is_some_and(|partition| partition as usize >= accumulator.queues.len())
         {
-            self.refresh(core);
+            self.refresh(accumulator);
         }
-        let count = core.lanes.len();
+        let count = accumulator.queues.len();
         let index = match (record.partition, record.key) {
             (Some(partition), _) => partition as usize,
             (None, Some(key)) => of_key(key, u32::try_from(count).unwrap_or(u32::MAX)) as usize,
-            (None, None) => core.turn,
+            (None, None) => accumulator.turn,
         };
-        if let Some(error) = self.refusal(core, index, len) {
-            core.refused.get_or_insert_with(|| error.clone());
+        if let Some(error) = self.refusal(accumulator, index, len) {
+            accumulator.refused.get_or_insert_with(|| error.clone());
             return refused(index, error);
         }
-        let (delivery, is_new) = core.lanes[index].push(record, clock::wall_ms());
+        let (delivery, is_new) = accumulator.queues[index].push(record, clock::wall_ms());
         if is_new {
-            if !self.linger.is_zero() && core.lanes[index].linger(clock::now() + self.linger) {
-                self.set_linger_alarm(self.linger, index);
+            if !self.linger.is_zero() && accumulator.queues[index].linger(clock::now() + self.linger) {
+                self.set_linger_timer(self.linger, index);
             }
-            self.refresh(core);
+            self.refresh(accumulator);
             if record.partition.is_none() && record.key.is_none() {
-                core.turn = (index + 1) % core.lanes.len();
+                accumulator.turn = (index + 1) % accumulator.queues.len();
             }
         }
-        core.used += len;
+        accumulator.used += len;
         // Whatever makes an older batch ready also sends it.
-        if is_new && core.lanes[index].can_send() {
-            core.todo.push(index);
-            core.work(self);
+        if is_new && accumulator.queues[index].can_send() {
+            accumulator.todo.push(index);
+            accumulator.work(self);
         }
         delivery
     }
 
     /// Picks up partitions that were added to the topic, and a change of its size limit.
-    fn refresh(&self, core: &mut RecordAccumulator) {
-        let image = self.site.image();
-        if std::mem::replace(&mut core.revision, image.revision) != image.revision
-            && let Some(topic) = image.topic_by_id(self.roads.id)
+    fn refresh(&self, accumulator: &mut RecordAccumulator) {
+        let image = self.env.image();
+        if std::mem::replace(&mut accumulator.revision, image.revision) != image.revision
+            && let Some(topic) = image.topic_by_id(self.routes.id)
         {
-            core.adopt(topic, self.site.batch_bytes_max(topic, &image));
+            accumulator.adopt(topic, self.env.batch_bytes_max(topic, &image));
         }
     }
 
-    fn refusal(&self, core: &RecordAccumulator, index: usize, len: usize) -> Option<Error> {
-        if core.ended.is_some() {
-            return core.ended.clone();
+    fn refusal(&self, accumulator: &RecordAccumulator, index: usize, len: usize) -> Option<Error> {
+        if accumulator.ended.is_some() {
+            return accumulator.ended.clone();
         }
-        if index >= core.lanes.len() {
-            let last = core.lanes.len() - 1;
+        if index >= accumulator.queues.len() {
+            let last = accumulator.queues.len() - 1;
             let words = format!("there is no partition {index}: the last one is {last}");
             return Some(Error::new(ErrorKind::Unknown, words));
         }
-        (!core.allows(len)).then(|| {
+        (!accumulator.allows(len)).then(|| {
             let words = format!(
                 "a record of {} bytes with its headers is larger than `{}` allows ({} bytes): raise its `max.message.bytes`",
-                len + HEADER_BYTES, self.topic, core.bytes_max
+                len + HEADER_BYTES, self.topic, accumulator.bytes_max
             );
             Error::new(ErrorKind::Invalid, words)
         })
@@ -383,9 +386,9 @@ impl ProducerShared {
 
     /// Unlocks `self.core`. Returns `true` if append results are queued or a shard has just stopped. The caller must
     /// then call `on_answers`.
-    fn release(&self, mut core: MutexGuard<'_, RecordAccumulator>) -> bool {
-        let (has_freed, is_over) = (std::mem::take(&mut core.has_freed), core.ended.is_some());
-        drop(core);
+    fn release(&self, mut accumulator: MutexGuard<'_, RecordAccumulator>) -> bool {
+        let (has_freed, is_over) = (std::mem::take(&mut accumulator.has_freed), accumulator.ended.is_some());
+        drop(accumulator);
         if has_freed || is_over {
             while let Some(waker) = self.room.pop() {
                 waker.wake();
@@ -398,52 +401,52 @@ impl ProducerShared {
     /// Schedules a send of the pending records of partition `index`, after the delay `time`.
     fn later(&self, time: Duration, index: usize) {
         let this = self.this.clone();
-        self.site.alarm().after(time, move || {
+        self.env.timer().after(time, move || {
             if let Some(this) = this.upgrade() {
-                this.with(|core| {
-                    core.todo.push(index);
-                    core.work(&this);
+                this.with(|accumulator| {
+                    accumulator.todo.push(index);
+                    accumulator.work(&this);
                 });
             }
         });
     }
 
     /// Whether the send queue's next batch waits for further records. It is then sent when it is polled, or by a timer.
-    fn holds(&self, lane: &mut PartitionSendQueue, index: usize, now: Instant) -> bool {
-        let Some((until, interest)) = lane.gathers(now) else { return false };
-        let resume = |is_alarm: bool| {
+    fn holds(&self, queue: &mut PartitionSendQueue, index: usize, now: Instant) -> bool {
+        let Some((until, interest)) = queue.gathers(now) else { return false };
+        let resume = |is_timer: bool| {
             let this = self.this.clone();
             move || {
                 let Some(this) = this.upgrade() else { return };
-                this.with(|core| {
-                    core.lanes[index].has_gathering_alarm &= !is_alarm;
-                    if core.lanes[index].can_send() {
-                        core.todo.push(index);
-                        core.work(&this);
+                this.with(|accumulator| {
+                    accumulator.queues[index].has_coalescing_timer &= !is_timer;
+                    if accumulator.queues[index].can_send() {
+                        accumulator.todo.push(index);
+                        accumulator.work(&this);
                     }
                 });
             }
         };
         let is_held = interest.hold(resume(false));
-        if is_held && !std::mem::replace(&mut lane.has_gathering_alarm, true) {
-            self.site.alarm().after(until - now, resume(true));
+        if is_held && !std::mem::replace(&mut queue.has_coalescing_timer, true) {
+            self.env.timer().after(until - now, resume(true));
         }
         is_held
     }
 
     /// Sets the linger timer of partition `index`. The timer fires after `time` and sends the waiting batch. If that
     /// batch was already sent and a newer one is waiting, the timer is set again for the newer batch.
-    fn set_linger_alarm(&self, time: Duration, index: usize) {
+    fn set_linger_timer(&self, time: Duration, index: usize) {
         let this = self.this.clone();
-        self.site.alarm().after(time, move || {
+        self.env.timer().after(time, move || {
             let Some(this) = this.upgrade() else { return };
-            this.with(|core| {
+            this.with(|accumulator| {
                 let now = clock::now();
-                if let Some(until) = core.lanes[index].on_linger_alarm(now) {
-                    this.set_linger_alarm(until - now, index);
-                } else if core.lanes[index].can_send() {
-                    core.todo.push(index);
-                    core.work(&this);
+                if let Some(until) = accumulator.queues[index].on_linger_timer(now) {
+                    this.set_linger_timer(until - now, index);
+                } else if accumulator.queues[index].can_send() {
+                    accumulator.todo.push(index);
+                    accumulator.work(&this);
                 }
             });
         });
@@ -453,28 +456,29 @@ impl ProducerShared {
     /// failed batch leaves the next sequence number uncertain.
     fn renew(&self, after: Duration) {
         let this = self.this.clone();
-        self.site.alarm().after(after, move || {
+        self.env.timer().after(after, move || {
             let Some(this) = this.upgrade() else { return };
-            let identity = block_on(this.site.new_identity());
-            this.with(|core| match identity {
+            let identity = block_on(this.env.new_identity());
+            this.with(|accumulator| match identity {
                 Ok(identity) => {
-                    (core.identity, core.is_renewing) = (Some(identity), false);
-                    core.todo = (0..core.lanes.len()).collect();
-                    core.work(&this);
+                    (accumulator.identity, accumulator.is_renewing) = (Some(identity), false);
+                    accumulator.todo = (0..accumulator.queues.len()).collect();
+                    accumulator.work(&this);
                 }
                 Err(error) if error.is_retriable() => this.renew(RETRY),
-                Err(error) => core.end(&error),
+                Err(error) => accumulator.end(&error),
             });
         });
     }
 
     /// Keeps the shared state alive until all records are acknowledged.
     fn keep_until_idle(self: Arc<Self>) {
-        let is_done =
-            self.with(|core| core.ended.is_some() || core.lanes.iter().all(PartitionSendQueue::is_idle));
+        let is_done = self.with(|accumulator| {
+            accumulator.ended.is_some() || accumulator.queues.iter().all(PartitionSendQueue::is_idle)
+        });
         if !is_done {
-            let site = Arc::clone(&self.site);
-            site.alarm().after(RETRY, move || self.keep_until_idle());
+            let env = Arc::clone(&self.env);
+            env.timer().after(RETRY, move || self.keep_until_idle());
         }
     }
 }
@@ -490,18 +494,18 @@ impl InboxOwner for ProducerShared {
     fn on_answers(&self) {
         fence(Ordering::SeqCst);
         loop {
-            let mut core = match self.core.try_lock() {
-                Ok(core) => core,
-                Err(TryLockError::Poisoned(core)) => core.into_inner(),
+            let mut accumulator = match self.accumulator.try_lock() {
+                Ok(accumulator) => accumulator,
+                Err(TryLockError::Poisoned(accumulator)) => accumulator.into_inner(),
                 // Whoever holds the lock looks again after it lets go.
                 Err(TryLockError::WouldBlock) => return,
             };
             let has_ended = self.inbox.has_ended();
-            core.work(self);
-            if has_ended && core.ended.is_none() {
-                core.end(&Error::stopped());
+            accumulator.work(self);
+            if has_ended && accumulator.ended.is_none() {
+                accumulator.end(&Error::stopped());
             }
-            if !self.release(core) {
+            if !self.release(accumulator) {
                 return;
             }
         }
@@ -513,9 +517,10 @@ impl RecordAccumulator {
     fn adopt(&mut self, topic: &Topic, bytes_max: usize) {
         let batch_bytes_max = BATCH_BYTES_MAX.min(bytes_max);
         self.bytes_max = bytes_max;
-        self.lanes.iter_mut().for_each(|lane| lane.batch_bytes_max = batch_bytes_max);
-        let new = (0..).take(topic.partitions.len()).skip(self.lanes.len());
-        self.lanes.extend(new.map(|index| PartitionSendQueue::new(index, batch_bytes_max).with(self.terms)));
+        self.queues.iter_mut().for_each(|queue| queue.batch_bytes_max = batch_bytes_max);
+        let new = (0..).take(topic.partitions.len()).skip(self.queues.len());
+        self.queues
+            .extend(new.map(|index| PartitionSendQueue::new(index, batch_bytes_max).with(self.options)));
     }
 
     /// Whether the topic takes a batch with one record of `len` bytes.
@@ -525,8 +530,8 @@ impl RecordAccumulator {
 
     /// Ends the linger time of all batches, then sends the batches that are ready (see [`Self::work`]).
     fn send_all(&mut self, shared: &ProducerShared) {
-        for (index, lane) in self.lanes.iter_mut().enumerate() {
-            if lane.end_linger() && lane.can_send() {
+        for (index, queue) in self.queues.iter_mut().enumerate() {
+            if queue.end_linger() && queue.can_send() {
                 self.todo.push(index);
             }
         }
@@ -545,14 +550,17 @@ impl RecordAccumulator {
                 continue;
             }
             let now = clock::now();
-            if shared.holds(&mut self.lanes[index], index, now) {
+            if shared.holds(&mut self.queues[index], index, now) {
                 continue;
             }
-            let Some(records) = self.lanes[index].next(now, self.identity) else { continue };
-            let op =
-                Op::Append { acks: shared.acks, deadline: now + APPEND_MAX.min(self.terms.timeout), records };
+            let Some(records) = self.queues[index].next(now, self.identity) else { continue };
+            let op = Op::Append {
+                acks: shared.acks,
+                deadline: now + APPEND_MAX.min(self.options.timeout),
+                records,
+            };
             let partition = u32::try_from(index).expect("partitions are few");
-            match shared.roads.submit(partition, Token(index as u64), op) {
+            match shared.routes.submit(partition, Token(index as u64), op) {
                 Ok(true) => {}
                 Ok(false) => self.on_answer(shared, index, Err(PartitionError::NotOwned)),
                 Err(error) => self.end(&error),
@@ -566,7 +574,7 @@ impl RecordAccumulator {
         index: usize,
         answer: Result<highwater_shards::mail::Appended, PartitionError>,
     ) {
-        match self.lanes[index].on_answer(clock::now(), answer) {
+        match self.queues[index].on_answer(clock::now(), answer) {
             SendOutcome::Again => shared.later(RETRY, index),
             next @ (SendOutcome::Done(room) | SendOutcome::Lost(room)) => {
                 self.used -= room;
@@ -582,7 +590,7 @@ impl RecordAccumulator {
 
     fn end(&mut self, error: &Error) {
         self.ended = Some(error.clone());
-        self.lanes.iter_mut().for_each(|lane| lane.give_up(error));
+        self.queues.iter_mut().for_each(|queue| queue.give_up(error));
         self.used = 0;
     }
 }

@@ -220,7 +220,7 @@ impl<P: Protocol> Front for ProtocolFront<P> {
 
     fn open(&mut self, cx: &mut Cx<'_, Self>, peer: SocketAddr) -> Option<RunningSession> {
         let ProtocolCoreState { context, limits, connections, .. } = &*self.core;
-        let Some(site) = context.hosts.site() else {
+        let Some(env) = context.hosts.env() else {
             cx.close(CloseReason::Stopping);
             return None;
         };
@@ -234,7 +234,7 @@ impl<P: Protocol> Front for ProtocolFront<P> {
         self.core.count("opened", 1);
         cx.limit_frames(limits.frame_bytes.try_into().ok());
         let waker = SessionWaker::new(&self.woken, cx.conn);
-        let session = Session::new(&self.core, site, cx.conn, peer, Arc::clone(&waker));
+        let session = Session::new(&self.core, env, cx.conn, peer, Arc::clone(&waker));
         let (protocol, served) = (Rc::clone(&self.protocol), session.clone());
         // The first poll comes after the client's certificate.
         session.add_task(async move { protocol.serve(served).await }, true);

@@ -28,7 +28,7 @@ impl Session {
 
     /// Whether the node has no ACLs, or they allow the user this now. The resource need not exist.
     pub fn is_allowed(&self, operation: Operation, resource: Resource<'_>) -> bool {
-        !self.is_checked || self.shared.rights.borrow().allow(&self.shared.site, operation, resource)
+        !self.is_checked || self.shared.rights.borrow().allow(&self.shared.env, operation, resource)
     }
 
     fn rights(&self) -> HandleRights {
@@ -36,11 +36,11 @@ impl Session {
     }
 
     fn authorize(&self, operation: Operation, topic: &str) -> Result<()> {
-        self.rights().check(&self.shared.site, operation, Resource::Topic(topic))
+        self.rights().check(&self.shared.env, operation, Resource::Topic(topic))
     }
 
     fn authorize_member(&self, group: &str, topic: &str) -> Result<()> {
-        self.rights().check(&self.shared.site, Operation::Read, Resource::Group(group))?;
+        self.rights().check(&self.shared.env, Operation::Read, Resource::Group(group))?;
         self.authorize(Operation::Read, topic)
     }
 
@@ -69,14 +69,14 @@ impl Session {
         if let Some(handle) = known.filter(|handle| handle.is_current()) {
             return Ok(handle.clone());
         }
-        let handle = ServiceHandle::open(&self.shared.site, name)?;
+        let handle = ServiceHandle::open(&self.shared.env, name)?;
         services.insert(name.to_owned(), Box::new(handle.clone()));
         Ok(handle)
     }
 
     /// Returns a handle for calls to the node's residents, if they have this type.
     pub fn resident<R: Resident>(&self) -> Option<Calls<R>> {
-        Calls::new(&self.shared.site, self.shared.core.context.resident.as_deref()?)
+        Calls::new(&self.shared.env, self.shared.core.context.resident.as_deref()?)
     }
 
     /// Subscribes to a topic at its end. All subscriptions of the node share one read of it. The node's first one waits
@@ -86,7 +86,7 @@ impl Session {
     /// When there is no such topic, or the user may not read it now.
     pub async fn subscribe(&self, topic: &str) -> Result<Subscription> {
         self.authorize(Operation::Read, topic)?;
-        self.shared.core.feeds.subscribe(&self.shared.site, topic).await
+        self.shared.core.feeds.subscribe(&self.shared.env, topic).await
     }
 
     /// Returns a builder for a consumer, which has reads and connections of its own. For many clients,
@@ -96,7 +96,7 @@ impl Session {
     /// When the user may not read the topic now.
     pub fn consumer(&self, topic: &str) -> Result<ConsumerBuilder> {
         self.authorize(Operation::Read, topic)?;
-        Ok(ConsumerBuilder::new(&self.shared.site, topic).ahead_bytes(AHEAD_BYTES).within(self.rights()))
+        Ok(ConsumerBuilder::new(&self.shared.env, topic).ahead_bytes(AHEAD_BYTES).within(self.rights()))
     }
 
     /// Returns a builder for a producer.
@@ -105,7 +105,7 @@ impl Session {
     /// When the user may not write the topic now.
     pub fn producer(&self, topic: &str) -> Result<ProducerBuilder> {
         self.authorize(Operation::Write, topic)?;
-        Ok(ProducerBuilder::new(&self.shared.site, topic).buffer_bytes(AHEAD_BYTES))
+        Ok(ProducerBuilder::new(&self.shared.env, topic).buffer_bytes(AHEAD_BYTES))
     }
 
     /// Like [`Engine::group`](crate::Engine::group).
@@ -113,7 +113,7 @@ impl Session {
     /// # Errors
     /// When the user may not read the group or the topic now.
     pub fn group(&self, group: &str, topic: &str) -> Result<GroupBuilder> {
-        self.authorize_member(group, topic).map(|()| GroupBuilder::new(&self.shared.site, group, topic))
+        self.authorize_member(group, topic).map(|()| GroupBuilder::new(&self.shared.env, group, topic))
     }
 
     /// Like [`Engine::queue`](crate::Engine::queue). Settings need `alter_configs` on the group, and
@@ -123,36 +123,35 @@ impl Session {
     /// When the user may not read the group or the topic now.
     pub fn queue(&self, group: &str, topic: &str) -> Result<QueueBuilder> {
         self.authorize_member(group, topic)?;
-        Ok(QueueBuilder::new(&self.shared.site, group, topic).within(self.rights()))
+        Ok(QueueBuilder::new(&self.shared.env, group, topic).within(self.rights()))
     }
 
     /// Like [`Engine::transaction`](crate::Engine::transaction). It needs `write` on the id and on each record's topic.
     pub fn transaction(&self, id: &str) -> Pending<Transaction> {
-        Transaction::open(&self.shared.site, id, self.rights())
+        Transaction::open(&self.shared.env, id, self.rights())
     }
 
     /// Like [`Engine::create_topic`](crate::Engine::create_topic). It needs `create`.
     pub fn create_topic(&self, topic: Topic) -> Pending<()> {
         self.refusal(Operation::Create, &topic.0.name)
-            .unwrap_or_else(|| topic_changes::create(&self.shared.site, topic))
+            .unwrap_or_else(|| topic_changes::create(&self.shared.env, topic))
     }
 
     /// Like [`Engine::ensure_topic`](crate::Engine::ensure_topic). It needs `create`.
     pub fn ensure_topic(&self, topic: Topic) -> Pending<()> {
         self.refusal(Operation::Create, &topic.0.name)
-            .unwrap_or_else(|| topic_changes::ensure(&self.shared.site, topic))
+            .unwrap_or_else(|| topic_changes::ensure(&self.shared.env, topic))
     }
 
     /// Like [`Engine::delete_topic`](crate::Engine::delete_topic). It needs `delete`.
     pub fn delete_topic(&self, name: &str) -> Pending<()> {
-        self.refusal(Operation::Delete, name)
-            .unwrap_or_else(|| topic_changes::delete(&self.shared.site, name))
+        self.refusal(Operation::Delete, name).unwrap_or_else(|| topic_changes::delete(&self.shared.env, name))
     }
 
     /// Like [`Engine::trim`](crate::Engine::trim). It needs `delete`.
     pub fn trim(&self, topic: &str, partition: u32, before: u64) -> Pending<()> {
         match self.authorize(Operation::Delete, topic) {
-            Ok(()) => topic_changes::trim(&self.shared.site, topic, partition, before),
+            Ok(()) => topic_changes::trim(&self.shared.env, topic, partition, before),
             Err(error) => Pending::ready(Err(error)),
         }
     }
@@ -163,13 +162,13 @@ impl Session {
     /// When the user may not describe it, or the engine has stopped.
     pub async fn await_topic(&self, name: &str) -> Result<()> {
         self.authorize(Operation::Describe, name)?;
-        let mut images = self.shared.site.images.clone();
+        let mut images = self.shared.env.images.clone();
         images.wait_for(|image| image.topic(name).is_some()).await.map(drop).map_err(|_| Error::stopped())
     }
 
     /// Like [`Engine::store`](crate::Engine::store). It holds the program's data, which no ACL covers.
     pub fn store(&self) -> Store {
-        Store(self.shared.site.clone())
+        Store(self.shared.env.clone())
     }
 
     /// Like [`Engine::events`](crate::Engine::events).
@@ -177,8 +176,8 @@ impl Session {
     /// # Errors
     /// When the user may not describe the cluster now.
     pub fn events(&self) -> Result<Events> {
-        self.rights().check(&self.shared.site, Operation::Describe, Resource::Cluster)?;
-        Ok(Events::new(&self.shared.site))
+        self.rights().check(&self.shared.env, Operation::Describe, Resource::Cluster)?;
+        Ok(Events::new(&self.shared.env))
     }
 
     /// Returns `HOST:PORT` of this protocol on the node that leads the service's partition of `key`, or `None` if this
@@ -187,17 +186,17 @@ impl Session {
     /// # Errors
     /// When there is no such service, or the leader does not answer.
     pub async fn leader_address(&self, service: &str, key: impl Key) -> Result<Option<String>> {
-        let (site, image) = (&self.shared.site, self.shared.site.image());
+        let (env, image) = (&self.shared.env, self.shared.env.image());
         let topic = image.topic(service).ok_or_else(|| Error::no_topic(service))?;
         let index = key.partition(topic.partitions.len() as u32);
         let unknown = || {
             Error::new(ErrorKind::NotAvailable, format!("no leader of {service}:{index} answers; try again"))
         };
         let leader = topic.partition(PartitionIndex(index)).and_then(|state| image.nodes.get(&state.leader?));
-        let Some(leader) = Some(leader.ok_or_else(unknown)?).filter(|leader| leader.id != site.node) else {
+        let Some(leader) = Some(leader.ok_or_else(unknown)?).filter(|leader| leader.id != env.node) else {
             return Ok(None);
         };
-        let answer = run_once(site, topic, index, Op::Call(ServiceRequest::Describe.encode(&[]))).await;
+        let answer = run_once(env, topic, index, Op::Call(ServiceRequest::Describe.encode(&[]))).await;
         let Answer::Called(Ok(response)) = answer else { return Err(unknown()) };
         let (ServiceResponse::Status(status), _) = ServiceResponse::decode(&response) else {
             return Err(unknown());

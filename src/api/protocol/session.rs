@@ -40,7 +40,7 @@ pub struct Session {
 
 pub(super) struct SessionState {
     pub core: Rc<ProtocolCoreState>,
-    pub site: Arc<HandleEnv>,
+    pub env: Arc<HandleEnv>,
     pub waker: Arc<SessionWaker>,
     peer: SocketAddr,
     user: RefCell<String>,
@@ -70,14 +70,14 @@ impl fmt::Debug for Session {
 impl Session {
     pub(super) fn new(
         core: &Rc<ProtocolCoreState>,
-        site: &Arc<HandleEnv>,
+        env: &Arc<HandleEnv>,
         conn: ConnId,
         peer: SocketAddr,
         waker: Arc<SessionWaker>,
     ) -> Self {
         let shared = SessionState {
             core: Rc::clone(core),
-            site: Arc::clone(site),
+            env: Arc::clone(env),
             waker,
             peer,
             user: RefCell::new(ANONYMOUS.into()),
@@ -244,6 +244,6 @@ impl Session {
 
     /// Waits, without holding up the core.
     pub async fn sleep(&self, time: Duration) {
-        self.shared.site.sleep(time.min(TIME_MAX)).await;
+        self.shared.env.sleep(time.min(TIME_MAX)).await;
     }
 }

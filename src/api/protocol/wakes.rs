@@ -15,26 +15,26 @@ pub(super) struct WakeQueue {
     hosts: Arc<HostsShared>,
     shard: ShardId,
     sessions: SegQueue<ConnId>,
-    has_knocked: AtomicBool,
+    has_woken_shard: AtomicBool,
 }
 
 impl WakeQueue {
     pub fn new(hosts: &Arc<HostsShared>, shard: ShardId) -> Arc<Self> {
-        let (sessions, has_knocked) = Default::default();
-        Arc::new(Self { hosts: Arc::clone(hosts), shard, sessions, has_knocked })
+        let (sessions, has_woken_shard) = Default::default();
+        Arc::new(Self { hosts: Arc::clone(hosts), shard, sessions, has_woken_shard })
     }
 
     fn push(&self, conn: ConnId) {
         self.sessions.push(conn);
-        if let Some(site) = self.hosts.site()
-            && !self.has_knocked.swap(true, SeqCst)
+        if let Some(env) = self.hosts.env()
+            && !self.has_woken_shard.swap(true, SeqCst)
         {
-            site.gates[usize::from(self.shard.0)].knock();
+            env.gates[usize::from(self.shard.0)].knock();
         }
     }
 
     pub fn drain(&self) -> impl Iterator<Item = ConnId> {
-        self.has_knocked.swap(false, SeqCst);
+        self.has_woken_shard.swap(false, SeqCst);
         std::iter::from_fn(|| self.sessions.pop())
     }
 }

@@ -18,18 +18,18 @@ use crate::api::site::HandleEnv;
 use crate::metadata::image::Topic;
 
 /// Another node responds in order, so watches have connections of their own: one for each partition, up to so many.
-const LANES_MAX: usize = 16;
+const WATCH_ROUTES_MAX: usize = 16;
 
 /// Who waits for an answer, and the partition if the call is a watch.
 type PendingQueueCall = (oneshot::Sender<Answer>, Option<u32>);
 
 pub(super) struct WorkerCalls {
-    pub site: Arc<HandleEnv>,
+    pub env: Arc<HandleEnv>,
     pub group: String,
     pub topic: Arc<str>,
     worker: u64,
-    pub roads: LeaderRoutes,
-    lanes: Vec<LeaderRoutes>,
+    pub routes: LeaderRoutes,
+    watch_routes: Vec<LeaderRoutes>,
     waiting: Mutex<BTreeMap<Token, PendingQueueCall>>,
     last: AtomicU64,
     /// Whether the worker waits for jobs at the moment.
@@ -56,13 +56,14 @@ impl Answers for WorkerAnswers {
 }
 
 impl WorkerCalls {
-    pub fn new(site: &Arc<HandleEnv>, group: String, topic: &Topic, worker: u64) -> Arc<Self> {
+    pub fn new(env: &Arc<HandleEnv>, group: String, topic: &Topic, worker: u64) -> Arc<Self> {
         Arc::new_cyclic(|calls| {
-            let roads = || LeaderRoutes::new(topic, site, Arc::new(WorkerAnswers(Weak::clone(calls))));
-            let lanes = std::iter::repeat_with(roads).take(topic.partitions.len().min(LANES_MAX)).collect();
+            let routes = || LeaderRoutes::new(topic, env, Arc::new(WorkerAnswers(Weak::clone(calls))));
+            let watch_routes =
+                std::iter::repeat_with(routes).take(topic.partitions.len().min(WATCH_ROUTES_MAX)).collect();
             let (waiting, last, is_taking) = Default::default();
-            let (site, name) = (Arc::clone(site), Arc::clone(&topic.name));
-            Self { site, group, topic: name, worker, roads: roads(), lanes, waiting, last, is_taking }
+            let (env, name) = (Arc::clone(env), Arc::clone(&topic.name));
+            Self { env, group, topic: name, worker, routes: routes(), watch_routes, waiting, last, is_taking }
         })
     }
 
@@ -70,18 +71,18 @@ impl WorkerCalls {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn lanes(&self) -> usize {
-        self.lanes.len()
+    pub fn watch_routes(&self) -> usize {
+        self.watch_routes.len()
     }
 
-    fn send(&self, roads: &LeaderRoutes, index: u32, token: Token, verb: QueueRequest) -> bool {
+    fn send(&self, routes: &LeaderRoutes, index: u32, token: Token, verb: QueueRequest) -> bool {
         let call = Op::Call(QueueCall::new(&self.group, self.worker, verb).encode());
-        roads.submit(index, token, call).is_ok_and(|is_sent| is_sent)
+        routes.submit(index, token, call).is_ok_and(|is_sent| is_sent)
     }
 
     /// Sends a call whose reply is of no interest.
     pub fn tell(&self, index: u32, verb: QueueRequest) {
-        self.send(&self.roads, index, Token(0), verb);
+        self.send(&self.routes, index, Token(0), verb);
     }
 
     /// Sends a call at once. Its reply is [`QueueReply::Doubtful`] if none comes.
@@ -89,9 +90,10 @@ impl WorkerCalls {
         let (token, (sender, answer)) =
             (Token(self.last.fetch_add(1, Ordering::Relaxed) + 1), oneshot::channel());
         let watched = matches!(verb, QueueRequest::Watch(_)).then_some(index);
-        let roads = watched.map_or(&self.roads, |index| &self.lanes[index as usize % self.lanes.len()]);
+        let routes = watched
+            .map_or(&self.routes, |index| &self.watch_routes[index as usize % self.watch_routes.len()]);
         self.waiting().insert(token, (sender, watched));
-        if !self.send(roads, index, token, verb) || self.site.has_stopped() {
+        if !self.send(routes, index, token, verb) || self.env.has_stopped() {
             self.waiting().remove(&token);
         }
         Box::pin(async {

@@ -38,15 +38,15 @@ const SHARED_WATCH_MS: u32 = 100;
 #[derive(Debug)]
 #[must_use = "call `open`"]
 pub struct QueueBuilder {
-    site: Arc<HandleEnv>,
+    env: Arc<HandleEnv>,
     group: String,
     topic: String,
     settings: Vec<ConfigChange>,
     rights: HandleRights,
 }
 
-async fn change(site: &HandleEnv, group: &str, edit: Edit) -> Result<()> {
-    match site.client.ask(Request::Queues(vec![QueueChange { group: group.to_owned(), edit }])).await {
+async fn change(env: &HandleEnv, group: &str, edit: Edit) -> Result<()> {
+    match env.client.ask(Request::Queues(vec![QueueChange { group: group.to_owned(), edit }])).await {
         Some(request::Reply::AlterConfigs(mut all)) if all.len() == 1 => {
             all.remove(0).map_err(Error::refused)
         }
@@ -55,9 +55,9 @@ async fn change(site: &HandleEnv, group: &str, edit: Edit) -> Result<()> {
 }
 
 impl QueueBuilder {
-    pub(super) fn new(site: &Arc<HandleEnv>, group: &str, topic: &str) -> Self {
+    pub(super) fn new(env: &Arc<HandleEnv>, group: &str, topic: &str) -> Self {
         Self {
-            site: Arc::clone(site),
+            env: Arc::clone(env),
             group: group.to_owned(),
             topic: topic.to_owned(),
             settings: Vec::new(),
@@ -78,35 +78,35 @@ impl QueueBuilder {
     /// Makes the group a consumer of the topic, if it is none yet. Fails if there is no such topic, if a setting is
     /// invalid, or if a consumer group has the name.
     pub fn open(self) -> Pending<Queue> {
-        let Self { site, group, topic, mut settings, rights } = self;
+        let Self { env, group, topic, mut settings, rights } = self;
         Pending::begun(async move {
-            let topic = site.image().topic(&topic).cloned().ok_or_else(|| Error::no_topic(&topic))?;
+            let topic = env.image().topic(&topic).cloned().ok_or_else(|| Error::no_topic(&topic))?;
             service::check_ordinary(&topic)?;
             if !settings.is_empty() {
-                rights.check_settings(&site, &group, &mut settings)?;
-                change(&site, &group, Edit::Configure(settings)).await?;
+                rights.check_settings(&env, &group, &mut settings)?;
+                change(&env, &group, Edit::Configure(settings)).await?;
             }
-            change(&site, &group, Edit::Open(Some(topic.id))).await?;
+            change(&env, &group, Edit::Open(Some(topic.id))).await?;
             let worker = crate::entropy::entropy()
                 .map_err(|error| Error::new(ErrorKind::Environment, error.to_string()))?;
-            let calls = WorkerCalls::new(&site, group, &topic, u64::from_ne_bytes(worker));
+            let calls = WorkerCalls::new(&env, group, &topic, u64::from_ne_bytes(worker));
             // A group that begins at the end must have found it before the caller publishes.
             let mut rests = 0..1000;
             for index in 0..topic.partitions.len() as u32 {
                 while !matches!(calls.call(index, QueueRequest::Describe).await.0, QueueReply::Status(_))
                     && rests.next().is_some()
                 {
-                    rest(&site).await;
+                    rest(&env).await;
                 }
             }
-            Ok(Queue { calls, taker: Arc::default() })
+            Ok(Queue { calls, take_state: Arc::default() })
         })
     }
 }
 
-fn rest(site: &HandleEnv) -> impl Future<Output = ()> + use<> {
+fn rest(env: &HandleEnv) -> impl Future<Output = ()> + use<> {
     let (wake, woken) = oneshot::channel();
-    site.alarm().after(REST, move || _ = wake.send(()));
+    env.timer().after(REST, move || _ = wake.send(()));
     woken.map(drop)
 }
 
@@ -145,7 +145,7 @@ pub struct Job {
 /// ```
 pub struct Queue {
     calls: Arc<WorkerCalls>,
-    taker: Arc<Mutex<TakeState>>,
+    take_state: Arc<Mutex<TakeState>>,
 }
 
 impl fmt::Debug for Queue {
@@ -168,7 +168,7 @@ struct TakeState {
 impl TakeState {
     async fn take(&mut self, calls: &WorkerCalls, count: usize) -> Result<Vec<Job>> {
         while self.jobs.is_empty() {
-            if calls.site.has_stopped() {
+            if calls.env.has_stopped() {
                 return Err(Error::stopped());
             }
             if let Some((index, reply)) = &mut self.taking {
@@ -177,8 +177,8 @@ impl TakeState {
                 self.on_reply(calls, index, reply, records)?;
                 continue;
             }
-            calls.roads.check_topic()?;
-            let partitions = calls.site.partitions(&calls.topic) as u32;
+            calls.routes.check_topic()?;
+            let partitions = calls.env.partitions(&calls.topic) as u32;
             self.due.extend(std::mem::replace(&mut self.partitions, partitions)..partitions);
             self.due.extend(std::iter::from_fn(|| self.waiting.next().now_or_never()?));
             match self.due.pop_front() {
@@ -200,7 +200,8 @@ impl TakeState {
     fn on_reply(&mut self, calls: &WorkerCalls, index: u32, reply: QueueReply, records: Bytes) -> Result<()> {
         match reply {
             QueueReply::Taken { acquired, .. } if acquired.is_empty() => {
-                let is_shared = self.partitions as usize > calls.lanes() && !calls.roads.is_led_here(index);
+                let is_shared =
+                    self.partitions as usize > calls.watch_routes() && !calls.routes.is_led_here(index);
                 let watch = calls
                     .call(index, QueueRequest::Watch(if is_shared { SHARED_WATCH_MS } else { WATCH_MS }));
                 self.waiting.push(watch.map(move |_| index).boxed());
@@ -210,16 +211,16 @@ impl TakeState {
                 self.jobs = jobs(calls, index, &acquired, records)?;
             }
             _ => {
-                self.waiting.push(rest(&calls.site).map(move |()| index).boxed());
-                let id = calls.roads.id;
+                self.waiting.push(rest(&calls.env).map(move |()| index).boxed());
+                let id = calls.routes.id;
                 if calls
-                    .site
+                    .env
                     .image()
                     .share_groups
                     .get(calls.group.as_str())
                     .is_none_or(|group| !group.contains_key(&id))
                 {
-                    calls.roads.check_topic()?;
+                    calls.routes.check_topic()?;
                     let words = format!("the share group {:?} was deleted, or its offsets", calls.group);
                     return Err(Error::new(ErrorKind::Unknown, words));
                 }
@@ -252,11 +253,11 @@ impl Queue {
     /// Waits for jobs, and returns between one and `count` of them. Each is locked for this worker until it is settled
     /// or its lock expires. No job is lost if the result is dropped before it is ready.
     pub fn take(&self, count: usize) -> Pending<Vec<Job>> {
-        let (calls, taker) = (Arc::clone(&self.calls), Arc::clone(&self.taker));
+        let (calls, take_state) = (Arc::clone(&self.calls), Arc::clone(&self.take_state));
         Pending::new(async move {
-            let mut taker = taker.lock().await;
+            let mut take_state = take_state.lock().await;
             calls.is_taking.store(true, Ordering::Relaxed);
-            let jobs = taker.take(&calls, count.max(1)).await;
+            let jobs = take_state.take(&calls, count.max(1)).await;
             calls.is_taking.store(false, Ordering::Relaxed);
             jobs
         })
@@ -291,8 +292,8 @@ impl Queue {
             AckRange { first: offset, last: offset, kind }.push(all.entry(index).or_default());
         }
         let topic = Arc::clone(&self.calls.topic);
-        let call = |(index, verdicts)| {
-            self.calls.call(index, QueueRequest::Settle(verdicts)).map(move |(reply, _)| (index, reply))
+        let call = |(index, acks)| {
+            self.calls.call(index, QueueRequest::Settle(acks)).map(move |(reply, _)| (index, reply))
         };
         let replies = join_all(Vec::from_iter(all.into_iter().map(call)));
         Pending::new(async move {
@@ -319,7 +320,7 @@ impl Queue {
 
 impl Drop for Queue {
     fn drop(&mut self) {
-        (0..self.calls.site.partitions(&self.calls.topic) as u32)
+        (0..self.calls.env.partitions(&self.calls.topic) as u32)
             .for_each(|index| self.calls.tell(index, QueueRequest::Leave));
     }
 }

@@ -59,12 +59,12 @@ pub(in crate::api) struct ResidentQueues<R: Resident> {
 /// A handle for sending requests from any thread to your application's per-core objects (see [`Resident`]).
 pub struct Calls<R: Resident> {
     queues: Arc<[mpsc::Sender<QueuedResidentCall<R>>]>,
-    site: Arc<HandleEnv>,
+    env: Arc<HandleEnv>,
 }
 
 impl<R: Resident> Clone for Calls<R> {
     fn clone(&self) -> Self {
-        Self { queues: Arc::clone(&self.queues), site: Arc::clone(&self.site) }
+        Self { queues: Arc::clone(&self.queues), env: Arc::clone(&self.env) }
     }
 }
 
@@ -75,9 +75,9 @@ impl<R: Resident> fmt::Debug for Calls<R> {
 }
 
 impl<R: Resident> Calls<R> {
-    pub(in crate::api) fn new(site: &Arc<HandleEnv>, residents: &(dyn Any + Send + Sync)) -> Option<Self> {
+    pub(in crate::api) fn new(env: &Arc<HandleEnv>, residents: &(dyn Any + Send + Sync)) -> Option<Self> {
         let queues = Arc::clone(&residents.downcast_ref::<ResidentQueues<R>>()?.queues);
-        Some(Self { queues, site: Arc::clone(site) })
+        Some(Self { queues, env: Arc::clone(env) })
     }
 
     /// Sends a request to your `Resident` object on the core that owns the partition. One thread's calls to the same
@@ -85,13 +85,13 @@ impl<R: Resident> Calls<R> {
     ///
     /// A call fails if this node does not lead the partition, or if 65,536 calls are already waiting for that core.
     pub fn call(&self, topic: &str, partition: u32, call: R::Call) -> Pending<R::Answer> {
-        if self.site.has_stopped() {
+        if self.env.has_stopped() {
             return Pending::ready(Err(Error::stopped()));
         }
         // The metadata stays borrowed until the call is queued. So a shard that learns of a move has all calls that
         // were meant for it.
-        let image = self.site.images.borrow();
-        let partition = match Partition::led_by(self.site.node, &image, topic, partition) {
+        let image = self.env.images.borrow();
+        let partition = match Partition::led_by(self.env.node, &image, topic, partition) {
             Ok((partition, _)) => partition,
             Err(error) => return Pending::ready(Err(error)),
         };
@@ -103,7 +103,7 @@ impl<R: Resident> Calls<R> {
         let sent = self.queues[shard].try_send(queued);
         drop(image);
         match sent {
-            Ok(()) => self.site.gates[shard].knock(),
+            Ok(()) => self.env.gates[shard].knock(),
             Err(TrySendError::Full(queued)) => queued.refuse_as_overload(),
             Err(TrySendError::Closed(queued)) => queued.caller.answer(Err(Error::stopped())),
         }

@@ -59,7 +59,7 @@ pub(in crate::api) fn prepare<R: Resident>(
 }
 
 pub(super) struct ResidentGuest<R: Resident> {
-    pub tenant: ResidentRunner<R>,
+    pub runner: ResidentRunner<R>,
     calls: mpsc::Receiver<QueuedResidentCall<R>>,
     /// The calls that must wait, by partition. Either the replay has not reached the high watermark yet, or this shard's
     /// metadata is older than the sender's.
@@ -81,7 +81,7 @@ impl<R: Resident> ResidentGuest<R> {
         defaults: TopicDefaults,
     ) -> Self {
         Self {
-            tenant: ResidentRunner::new(state, saves),
+            runner: ResidentRunner::new(state, saves),
             calls,
             held: BTreeMap::new(),
             held_count: 0,
@@ -94,7 +94,7 @@ impl<R: Resident> ResidentGuest<R> {
 
     fn on_metadata(&mut self, cx: &mut GuestContext<'_>) {
         if std::mem::take(&mut self.needs_sweep) {
-            self.tenant.saves.send(SaveThreadJob::Sweep(Arc::clone(cx.view)));
+            self.runner.saves.send(SaveThreadJob::Sweep(Arc::clone(cx.view)));
         }
         for partition in Vec::from_iter(self.held.keys().copied()) {
             self.release(cx, partition);
@@ -106,7 +106,7 @@ impl<R: Resident> ResidentGuest<R> {
     fn review_retention(&mut self, cx: &mut GuestContext<'_>) {
         let ids: BTreeSet<_> = self.followed.keys().map(|partition| partition.topic).collect();
         let topics = ids.into_iter().filter_map(|id| cx.view.topic_by_id(id).map(|topic| &**topic));
-        let topics = topics.filter(|topic| !self.tenant.state.tolerates_gaps(&topic.name));
+        let topics = topics.filter(|topic| !self.runner.state.tolerates_gaps(&topic.name));
         if let Some(request) = self.retention.review(cx.view, topics) {
             cx.ask(RETENTION, request);
         }
@@ -114,7 +114,7 @@ impl<R: Resident> ResidentGuest<R> {
 
     fn end(&mut self, cx: &mut GuestContext<'_>, partition: PartitionId) {
         if let Some(followed) = self.followed.remove(&partition) {
-            self.tenant.end(cx, followed);
+            self.runner.end(cx, followed);
         }
     }
 
@@ -127,7 +127,7 @@ impl<R: Resident> ResidentGuest<R> {
         match Partition::led_by(cx.node, cx.view, partition.topic(), partition.index()) {
             Ok((led, _)) if led == *partition => {
                 let is_here = cx.is_here(partition.id);
-                if is_here && self.tenant.state.follows(partition.topic()) {
+                if is_here && self.runner.state.follows(partition.topic()) {
                     let why =
                         format!("{partition} has just changed its leader epoch and its core: try again");
                     return Err(Error::new(ErrorKind::NotAvailable, why));
@@ -143,7 +143,7 @@ impl<R: Resident> ResidentGuest<R> {
     fn on_queued(&mut self, cx: &mut GuestContext<'_>, queued: QueuedResidentCall<R>) {
         match self.can_handle(cx, &queued) {
             Ok(true) => self
-                .tenant
+                .runner
                 .call(cx, |state, core| state.call(core, &queued.partition, queued.call, queued.caller)),
             Ok(false) if self.held_count == CALLS_MAX => queued.refuse_as_overload(),
             Ok(false) => {
@@ -177,29 +177,29 @@ impl<R: Resident> ResidentGuest<R> {
     fn on_answer(&mut self, cx: &mut GuestContext<'_>, token: Token, answer: Answer) {
         if let Answer::Appended(appended) = answer {
             let offset = appended.map(|at| at.base_offset.0).map_err(Error::from);
-            let partition = self.tenant.appends.remove(&AppendId(token.0));
+            let partition = self.runner.appends.remove(&AppendId(token.0));
             let followed = partition.and_then(|partition| self.followed.get_mut(&partition));
             if let (Some(followed), Ok(base)) = (followed, &offset) {
                 followed.appended = Offset(base + 1);
             }
-            self.tenant.call(cx, |state, core| state.appended(core, AppendId(token.0), offset));
-        } else if let Some((partition, from)) = self.tenant.reads.remove(&ReadId(token.0)) {
+            self.runner.call(cx, |state, core| state.appended(core, AppendId(token.0), offset));
+        } else if let Some((partition, from)) = self.runner.reads.remove(&ReadId(token.0)) {
             let Answer::Read(read) = answer else { unreachable!("a read without a watch has one response") };
             let records = records_of(&partition, from, read);
-            self.tenant.call(cx, |state, core| state.fetched(core, ReadId(token.0), records));
+            self.runner.call(cx, |state, core| state.fetched(core, ReadId(token.0), records));
         }
     }
 
     fn on_step(&mut self, cx: &mut GuestContext<'_>, partition: PartitionId, answer: Answer) {
         let Some(followed) = self.followed.get_mut(&partition) else { return };
-        self.tenant.on_step(cx, followed, answer);
+        self.runner.on_step(cx, followed, answer);
         if followed.has_caught_up() != Ok(false) {
             self.release(cx, partition);
         }
     }
 
     fn is_appending(&self, partition: PartitionId) -> bool {
-        self.tenant.appends.values().any(|&of| of == partition)
+        self.runner.appends.values().any(|&of| of == partition)
     }
 }
 
@@ -218,7 +218,7 @@ impl<R: Resident> Drop for ResidentGuest<R> {
 impl<R: Resident> Guest for ResidentGuest<R> {
     fn wanted(&mut self, cx: &GuestContext<'_>) -> BTreeMap<PartitionId, AssignmentGeneration> {
         let mut led = BTreeMap::new();
-        for topic in cx.view.topics().filter(|topic| self.tenant.state.follows(&topic.name)) {
+        for topic in cx.view.topics().filter(|topic| self.runner.state.follows(&topic.name)) {
             let own = (0..).zip(&topic.partitions).filter(|(_, state)| state.leader == Some(cx.node));
             let own =
                 own.filter_map(|(index, _)| Partition::led_by(cx.node, cx.view, &topic.name, index).ok());
@@ -234,7 +234,7 @@ impl<R: Resident> Guest for ResidentGuest<R> {
                     let topic = cx.view.topic_by_id(id.topic).expect("it is wanted");
                     let (partition, epoch) =
                         Partition::led_by(cx.node, cx.view, &topic.name, id.index.0).expect("it is wanted");
-                    self.tenant.follow(cx, partition, epoch)
+                    self.runner.follow(cx, partition, epoch)
                 });
             }
             GuestEvent::Revoked => {
@@ -261,7 +261,7 @@ impl<R: Resident> Guest for ResidentGuest<R> {
             GuestEvent::Completed(RETENTION, _) => self.review_retention(cx),
             GuestEvent::Completed(LEAVE, _) | GuestEvent::Revoked => {}
             GuestEvent::Completed(id, _) => {
-                self.tenant.call(cx, |state, core| state.timer(core, id.0 as u32))
+                self.runner.call(cx, |state, core| state.timer(core, id.0 as u32))
             }
         }
     }

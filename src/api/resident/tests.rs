@@ -193,7 +193,7 @@ impl Rig {
     }
 
     fn ledger(&mut self) -> &mut Ledger {
-        &mut self.host.guest::<ResidentGuest<Ledger>>().unwrap().tenant.state
+        &mut self.host.guest::<ResidentGuest<Ledger>>().unwrap().runner.state
     }
 
     /// Returns a short description of the last operation or timer that the input leads to.
@@ -441,16 +441,16 @@ fn a_followed_topic_loses_records_only_on_request_and_then_calls_say_so() {
         engine.create_topic(NewTopic::new(topic).partitions(1)).wait().expect("a new topic");
     }
     let retention = |image: &Image, topic| image.topic(topic).unwrap().config.get("retention.ms").cloned();
-    let mut images = engine.site.images.clone();
+    let mut images = engine.env.images.clone();
     let is_kept = images.wait_for(|image| retention(image, "transfers").as_deref() == Some("-1"));
     assert!(block_on_for(&mut Box::pin(is_kept), Duration::from_secs(30)).is_some(), "retention is off");
-    assert_eq!(retention(&engine.site.image(), "other"), None);
+    assert_eq!(retention(&engine.env.image(), "other"), None);
 
     call(&engine, Call::Book(1000)).unwrap();
     assert_eq!(call(&engine, Call::Balance), Ok(1000));
     let partitions = vec![DeleteRecordsPartition { partition_index: 0, offset: 1 }];
     let topics = vec![DeleteRecordsTopic { name: "transfers".into(), partitions }];
-    let mut client = engine.site.connect(NodeId(1)).unwrap();
+    let mut client = engine.env.connect(NodeId(1)).unwrap();
     let deleted = client.call(0, &DeleteRecordsRequest { topics, timeout_ms: 120_000 }).unwrap();
     assert_eq!(deleted.topics[0].partitions[0].low_watermark, 1);
     drop((client, engine));

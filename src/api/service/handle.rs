@@ -44,7 +44,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(25);
 const SUSPICIOUS: Duration = Duration::from_millis(250);
 const MODES: [CallMode; 3] = [CallMode::Calls, CallMode::Queries, CallMode::Stale];
 /// A token has the queue's index in its high bits, and the caller's own token below.
-const LANE_SHIFT: u32 = 44;
+const QUEUE_SHIFT: u32 = 44;
 
 thread_local!(pub(super) static BUFFER: RefCell<AlignedVec> = RefCell::default());
 
@@ -90,7 +90,7 @@ impl CallGroupTicket {
 pub struct Answering<T> {
     ticket: Arc<CallGroupTicket>,
     position: usize,
-    lanes: Arc<CallQueues>,
+    queues: Arc<CallQueues>,
     answer: PhantomData<fn() -> T>,
 }
 
@@ -121,7 +121,7 @@ impl<T: Reply> Answering<T> {
     /// [`Error::outcome`] says whether the command may take effect all the same.
     pub fn wait(self) -> Result<T> {
         self.look()
-            .unwrap_or_else(|| if self.lanes.site.far.is_some() { sleep_on(self) } else { wait_on(self) })
+            .unwrap_or_else(|| if self.queues.env.remote.is_some() { sleep_on(self) } else { wait_on(self) })
     }
 
     /// Blocks this thread until the answer is there, or returns `None` after `time`.
@@ -163,7 +163,7 @@ fn error_of(prefix: &str, CallGroupError { why, words, is_doubtful, .. }: CallGr
 /// order in which they were made, and those that are made while others are under way travel together.
 #[non_exhaustive]
 pub struct ServiceHandle<S> {
-    pub(super) lanes: Arc<CallQueues>,
+    pub(super) queues: Arc<CallQueues>,
     may_read: bool,
     pub(super) may_write: bool,
     service: PhantomData<fn(S)>,
@@ -171,26 +171,26 @@ pub struct ServiceHandle<S> {
 
 impl<S> Clone for ServiceHandle<S> {
     fn clone(&self) -> Self {
-        Self { lanes: Arc::clone(&self.lanes), ..*self }
+        Self { queues: Arc::clone(&self.queues), ..*self }
     }
 }
 
 impl<S> fmt::Debug for ServiceHandle<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "a handle of the service {}", self.lanes.name)
+        write!(f, "a handle of the service {}", self.queues.name)
     }
 }
 
 impl<S: Service> ServiceHandle<S> {
-    pub(in crate::api) fn open(site: &Arc<HandleEnv>, name: &str) -> Result<Self> {
-        let lanes = CallQueues::open(site, name, TypeSizes::of::<S>(), TIMEOUT)?;
-        Ok(Self { lanes, may_read: true, may_write: true, service: PhantomData })
+    pub(in crate::api) fn open(env: &Arc<HandleEnv>, name: &str) -> Result<Self> {
+        let queues = CallQueues::open(env, name, TypeSizes::of::<S>(), TIMEOUT)?;
+        Ok(Self { queues, may_read: true, may_write: true, service: PhantomData })
     }
 
     /// Returns a clone for a user with these rights on the service's topic.
     pub(in crate::api) fn restricted(&self, may_read: bool, may_write: bool) -> Result<Self> {
         if !may_read && !may_write {
-            return Err(Error::denied(&self.lanes.name));
+            return Err(Error::denied(&self.queues.name));
         }
         Ok(Self { may_read, may_write, ..self.clone() })
     }
@@ -200,24 +200,24 @@ impl<S: Service> ServiceHandle<S> {
     /// # Errors
     /// When the service has been deleted.
     pub fn with_timeout(&self, time: Duration) -> Result<Self> {
-        let CallQueues { site, name, .. } = &*self.lanes;
+        let CallQueues { env, name, .. } = &*self.queues;
         if !self.is_current() {
             return Err(super::deleted(name));
         }
         Ok(Self {
-            lanes: CallQueues::open(site, name, TypeSizes::of::<S>(), time.min(30 * TIMEOUT))?,
+            queues: CallQueues::open(env, name, TypeSizes::of::<S>(), time.min(30 * TIMEOUT))?,
             ..*self
         })
     }
 
     /// Whether the service has not been deleted since the handle was opened.
     pub(in crate::api) fn is_current(&self) -> bool {
-        self.lanes.roads.check_topic().is_ok()
+        self.queues.routes.check_topic().is_ok()
     }
 
     /// Returns the number of the service's partitions.
     pub fn partitions(&self) -> u32 {
-        self.lanes.partitions()
+        self.queues.partitions()
     }
 
     /// Has the partition of `key` apply a command. This neither blocks nor allocates.
@@ -245,12 +245,12 @@ impl<S: Service> ServiceHandle<S> {
     ) -> Answering<T> {
         let is_allowed = if mode == CallMode::Calls { self.may_write } else { self.may_read };
         if !is_allowed {
-            return self.lanes.answering(Err(Error::denied(&self.lanes.name)));
+            return self.queues.answering(Err(Error::denied(&self.queues.name)));
         }
         let partition = key.partition(self.partitions());
-        self.lanes.answering(BUFFER.with_borrow_mut(|buffer| {
+        self.queues.answering(BUFFER.with_borrow_mut(|buffer| {
             message.encode(buffer);
-            self.lanes.push(partition, mode, (buffer, is_marked), WAITING_BYTES_MAX)
+            self.queues.push(partition, mode, (buffer, is_marked), WAITING_BYTES_MAX)
         }))
     }
 }
@@ -275,11 +275,11 @@ impl<S: Lookup> ServiceHandle<S> {
 pub(super) struct CallQueues {
     this: Weak<Self>,
     pub name: String,
-    pub site: Arc<HandleEnv>,
-    pub roads: LeaderRoutes,
+    pub env: Arc<HandleEnv>,
+    pub routes: LeaderRoutes,
     /// One for each partition.
     pub channels: Vec<ChannelSlot>,
-    lanes: Vec<CallQueue>,
+    queues: Vec<CallQueue>,
     has_ended: AtomicBool,
 }
 
@@ -295,8 +295,8 @@ struct CallQueueState {
     node: Option<NodeId>,
     /// Whether this node's replica has turned a stale query away.
     needs_leader: bool,
-    alarm: Option<Instant>,
-    gathering: CoalescingWindow,
+    timer: Option<Instant>,
+    coalescing: CoalescingWindow,
 }
 
 /// Takes the responses, without keeping the queues alive.
@@ -304,47 +304,47 @@ struct CallAnswers(Weak<CallQueues>);
 
 impl Answers for CallAnswers {
     fn on_answer(&self, Token(token): Token, answer: Answer) {
-        let Some(lanes) = self.0.upgrade() else { return };
-        let index = (token >> LANE_SHIFT) as usize;
-        lanes.lanes[index].responses.push(Some((token & ((1 << LANE_SHIFT) - 1), answer)));
-        lanes.catch_up(index);
+        let Some(queues) = self.0.upgrade() else { return };
+        let index = (token >> QUEUE_SHIFT) as usize;
+        queues.queues[index].responses.push(Some((token & ((1 << QUEUE_SHIFT) - 1), answer)));
+        queues.catch_up(index);
     }
 
     fn on_end(&self) {
         // Each queue that waits has a timer, and sees this then.
-        self.0.upgrade().into_iter().for_each(|lanes| lanes.has_ended.store(true, Ordering::SeqCst));
+        self.0.upgrade().into_iter().for_each(|queues| queues.has_ended.store(true, Ordering::SeqCst));
     }
 }
 
 impl CallQueues {
-    fn open(site: &Arc<HandleEnv>, name: &str, sizes: TypeSizes, timeout: Duration) -> Result<Arc<Self>> {
-        let image = site.image();
+    fn open(env: &Arc<HandleEnv>, name: &str, sizes: TypeSizes, timeout: Duration) -> Result<Arc<Self>> {
+        let image = env.image();
         let topic = image.topic(name).ok_or_else(|| Error::no_service(name))?;
         let nonce = entropy().map_err(|error| Error::new(ErrorKind::Environment, error.to_string()))?;
-        let lane = |mode| {
+        let queue = |mode| {
             let caller = PartitionCaller::new(mode, u64::from_ne_bytes(nonce), timeout).typed(sizes);
             let state = Mutex::new(CallQueueState {
                 caller,
                 node: None,
                 needs_leader: false,
-                alarm: None,
-                gathering: CoalescingWindow::default(),
+                timer: None,
+                coalescing: CoalescingWindow::default(),
             });
             CallQueue { state, responses: SegQueue::new() }
         };
         Ok(Arc::new_cyclic(|this: &Weak<Self>| Self {
             this: this.clone(),
             name: name.to_owned(),
-            site: Arc::clone(site),
-            roads: LeaderRoutes::new(topic, site, Arc::new(CallAnswers(this.clone()))),
-            lanes: topic.partitions.iter().flat_map(|_| MODES.map(lane)).collect(),
+            env: Arc::clone(env),
+            routes: LeaderRoutes::new(topic, env, Arc::new(CallAnswers(this.clone()))),
+            queues: topic.partitions.iter().flat_map(|_| MODES.map(queue)).collect(),
             channels: topic.partitions.iter().map(|_| ChannelSlot::default()).collect(),
-            has_ended: AtomicBool::new(site.has_stopped()),
+            has_ended: AtomicBool::new(env.has_stopped()),
         }))
     }
 
     fn partitions(&self) -> u32 {
-        (self.lanes.len() / MODES.len()) as u32
+        (self.queues.len() / MODES.len()) as u32
     }
 
     pub fn error(&self, partition: u32, kind: ErrorKind, why: &str) -> Error {
@@ -358,7 +358,7 @@ impl CallQueues {
             ticket.end(Bytes::new(), Some(error));
             (ticket, 0)
         });
-        Answering { ticket, position, lanes: Arc::clone(self), answer: PhantomData }
+        Answering { ticket, position, queues: Arc::clone(self), answer: PhantomData }
     }
 
     /// Sends a change among the calls. Its answer is its offset.
@@ -381,7 +381,7 @@ impl CallQueues {
         let first = partition as usize * MODES.len();
         let index = first + mode as usize;
         let unknown = || self.error(partition, ErrorKind::Unknown, "there is no such partition");
-        let lane = self.lanes.get(index).ok_or_else(unknown)?;
+        let queue = self.queues.get(index).ok_or_else(unknown)?;
         if item.0.len() > BYTES_MAX {
             return Err(self.error(partition, ErrorKind::Invalid, "a command or query may have 512 KiB"));
         }
@@ -394,7 +394,7 @@ impl CallQueues {
         let begin = || {
             (clock::now(), Arc::new(CallGroupTicket { after: after.clone(), ..CallGroupTicket::default() }))
         };
-        let mut state = lane.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = queue.state.lock().unwrap_or_else(PoisonError::into_inner);
         let pushed = (state.caller.bytes() < bytes_max).then(|| {
             let (ticket, position) = state.caller.push_with(item, suits, begin);
             if item.1 && mode == CallMode::Calls {
@@ -414,7 +414,7 @@ impl CallQueues {
 
     /// Returns the queue's last calls that are under way. Their end resumes the partition's queries.
     fn follow_calls(&self, index: usize) -> Option<Arc<CallGroupTicket>> {
-        let state = self.lanes[index].state.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = self.queues[index].state.lock().unwrap_or_else(PoisonError::into_inner);
         let calls = state.caller.newest_group().cloned();
         calls.iter().for_each(|calls| calls.is_followed.store(true, Ordering::Relaxed));
         drop(state);
@@ -424,10 +424,10 @@ impl CallQueues {
 
     /// Handles the queue's responses, unless another thread has the lock and will.
     fn catch_up(&self, index: usize) {
-        let lane = &self.lanes[index];
+        let queue = &self.queues[index];
         fence(Ordering::SeqCst);
-        while !lane.responses.is_empty() {
-            match lane.state.try_lock() {
+        while !queue.responses.is_empty() {
+            match queue.state.try_lock() {
                 Ok(state) => self.work(index, state),
                 Err(TryLockError::Poisoned(state)) => self.work(index, state.into_inner()),
                 Err(TryLockError::WouldBlock) => return,
@@ -438,7 +438,7 @@ impl CallQueues {
 
     fn work(&self, index: usize, mut state: MutexGuard<'_, CallQueueState>) {
         let (now, partition) = (clock::now(), (index / MODES.len()) as u32);
-        for (token, answer) in std::iter::from_fn(|| self.lanes[index].responses.pop()).flatten() {
+        for (token, answer) in std::iter::from_fn(|| self.queues[index].responses.pop()).flatten() {
             let response = match answer {
                 Answer::Called(Ok(response)) => ServiceResponse::decode(&response),
                 Answer::Called(Err(error)) => (ServiceResponse::Again(super::words_of(error)), Bytes::new()),
@@ -446,11 +446,11 @@ impl CallQueues {
             };
             state.needs_leader = matches!(response.0, ServiceResponse::Again(_));
             if state.needs_leader {
-                self.site.doubt_metadata();
+                self.env.mark_metadata_stale();
             }
-            let CallQueueState { caller, gathering, .. } = &mut *state;
+            let CallQueueState { caller, coalescing, .. } = &mut *state;
             if let (ServiceResponse::Done, Some((ticket, is_alone))) = (&response.0, caller.oldest_group()) {
-                gathering.on_answered(now, &ticket.interest, is_alone);
+                coalescing.on_answered(now, &ticket.interest, is_alone);
             }
             caller.on_response(now, token, response);
         }
@@ -462,12 +462,12 @@ impl CallQueues {
             state.caller.fail_all(CallGroupErrorKind::Stopped, "");
         }
         let groups: Vec<_> = std::iter::from_fn(|| state.caller.poll_ended()).collect();
-        let held_until = state.caller.open_group().and(state.gathering.holds_until(now));
+        let held_until = state.caller.open_group().and(state.coalescing.holds_until(now));
         let due = state.caller.poll_timeout().map(|due| due.min(held_until.unwrap_or(now + LOOK_EVERY)));
-        if let Some(due) = due.filter(|due| state.alarm.is_none_or(|alarm| *due < alarm)) {
-            state.alarm = Some(due);
+        if let Some(due) = due.filter(|due| state.timer.is_none_or(|timer| *due < timer)) {
+            state.timer = Some(due);
             let this = self.this.clone();
-            self.site.alarm().after(due.since(now), move || {
+            self.env.timer().after(due.since(now), move || {
                 this.upgrade().into_iter().for_each(|this| this.resume(index, Some(due)))
             });
         }
@@ -479,7 +479,7 @@ impl CallQueues {
             }
             if ticket.is_followed.load(Ordering::Relaxed) {
                 let queries = index + CallMode::Queries as usize;
-                self.lanes[queries].responses.push(None);
+                self.queues[queries].responses.push(None);
                 self.catch_up(queries);
             }
         }
@@ -500,29 +500,29 @@ impl CallQueues {
     }
 
     fn send(&self, index: usize, state: &mut CallQueueState, now: Instant) -> Result<()> {
-        let (image, partition) = (self.site.image(), (index / MODES.len()) as u32);
-        let topic = image.topic_by_id(self.roads.id).ok_or_else(|| super::deleted(&self.name))?;
+        let (image, partition) = (self.env.image(), (index / MODES.len()) as u32);
+        let topic = image.topic_by_id(self.routes.id).ok_or_else(|| super::deleted(&self.name))?;
         let of = topic.partition(PartitionIndex(partition));
         let is_near = MODES[index % MODES.len()] == CallMode::Stale
             && !state.needs_leader
-            && of.is_some_and(|of| of.replicas.contains(&self.site.node));
-        let node = if is_near { Some(self.site.node) } else { of.and_then(|of| of.leader) };
+            && of.is_some_and(|of| of.replicas.contains(&self.env.node));
+        let node = if is_near { Some(self.env.node) } else { of.and_then(|of| of.leader) };
         if std::mem::replace(&mut state.node, node) != node {
             state.caller.begin_round();
         }
         state.caller.on_timeout(now);
         if state.caller.silent_since().is_some_and(|since| since + SUSPICIOUS < now) {
-            self.site.doubt_metadata();
+            self.env.mark_metadata_stale();
         }
         while !self.holds(index, state, now)
             && let Some((token, request)) = state.caller.poll_request()
         {
-            state.gathering.on_sent(now);
-            let sent = Token((index as u64) << LANE_SHIFT | token);
+            state.coalescing.on_sent(now);
+            let sent = Token((index as u64) << QUEUE_SHIFT | token);
             if !node.is_some_and(|node| {
-                self.roads.submit_to(topic, &image, node, partition, sent, Op::Call(request))
+                self.routes.submit_to(topic, &image, node, partition, sent, Op::Call(request))
             }) {
-                self.site.doubt_metadata();
+                self.env.mark_metadata_stale();
                 state.caller.on_response(
                     now,
                     token,
@@ -539,7 +539,7 @@ impl CallQueues {
         if after.is_some_and(|calls| calls.outcome.get().is_none()) {
             return true;
         }
-        state.gathering.holds_until(now).and(state.caller.open_group()).is_some_and(|ticket| {
+        state.coalescing.holds_until(now).and(state.caller.open_group()).is_some_and(|ticket| {
             let this = self.this.clone();
             ticket.interest.hold(move || this.upgrade().into_iter().for_each(|this| this.resume(index, None)))
         })
@@ -547,8 +547,8 @@ impl CallQueues {
 
     /// Goes on with a queue, for the timer that was `due` or for a caller that waits.
     fn resume(&self, index: usize, due: Option<Instant>) {
-        let mut state = self.lanes[index].state.lock().unwrap_or_else(PoisonError::into_inner);
-        state.alarm.take_if(|alarm| Some(*alarm) == due);
+        let mut state = self.queues[index].state.lock().unwrap_or_else(PoisonError::into_inner);
+        state.timer.take_if(|timer| Some(*timer) == due);
         self.work(index, state);
         self.catch_up(index);
     }

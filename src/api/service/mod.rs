@@ -109,12 +109,12 @@ pub(super) fn replicated(Topic(mut log): Topic, cluster: &Cluster) -> Topic {
 
 /// Creates the two topics of a service unless they exist, and keeps trying while the cluster lacks nodes.
 pub(super) async fn create(
-    site: Arc<HandleEnv>,
+    env: Arc<HandleEnv>,
     Topic(log): Topic,
     outcome: tokio::sync::watch::Sender<Result<()>>,
 ) {
     for attempt in 1.. {
-        let created = try_to_create(&site, &log).await;
+        let created = try_to_create(&env, &log).await;
         if let Err(error) = &created
             && (attempt == QUIET_ATTEMPTS
                 || (error.kind() == ErrorKind::Exists && *outcome.borrow() != created))
@@ -122,14 +122,14 @@ pub(super) async fn create(
             tracing::warn!("the topics of the service {} cannot be created yet: {error}", log.name);
         }
         outcome.send_modify(|old| *old = created);
-        if outcome.borrow().is_ok() || site.has_stopped() {
+        if outcome.borrow().is_ok() || env.has_stopped() {
             return;
         }
         tokio::time::sleep(RETRY * attempt.min(10)).await;
     }
 }
 
-async fn try_to_create(site: &Arc<HandleEnv>, log: &NewTopic) -> Result<()> {
+async fn try_to_create(env: &Arc<HandleEnv>, log: &NewTopic) -> Result<()> {
     let with = |mut topic: NewTopic, purpose: Purpose| {
         let half = topic.replication_factor.unwrap_or(1).div_ceil(2).to_string();
         let usual =
@@ -142,8 +142,8 @@ async fn try_to_create(site: &Arc<HandleEnv>, log: &NewTopic) -> Result<()> {
         topic
     };
     let wanted = log.partitions;
-    prepare(site, &log.name).await?;
-    let log = ensure(site, with(log.clone(), Purpose::Log), Purpose::Log).await?;
+    prepare(env, &log.name).await?;
+    let log = ensure(env, with(log.clone(), Purpose::Log), Purpose::Log).await?;
     // Snapshots replace records that are on disk, so they are flushed whatever the log's durability is.
     let config = vec![("highwater.durability".into(), Some("fsync".into()))];
     let (partitions, replicas) =
@@ -156,7 +156,7 @@ async fn try_to_create(site: &Arc<HandleEnv>, log: &NewTopic) -> Result<()> {
         config,
         ..NewTopic::default()
     };
-    let snapshots = ensure(site, with(snapshots, Purpose::Snapshots), Purpose::Snapshots).await?;
+    let snapshots = ensure(env, with(snapshots, Purpose::Snapshots), Purpose::Snapshots).await?;
     if snapshots.partitions.len() < log.partitions.len() {
         let words =
             format!("`{}` is left from a service with fewer partitions; delete both topics", snapshots.name);
@@ -175,8 +175,8 @@ async fn try_to_create(site: &Arc<HandleEnv>, log: &NewTopic) -> Result<()> {
 }
 
 /// Makes sure that a new service cannot load the state of a deleted one, and has the newest format that all nodes know.
-async fn prepare(site: &HandleEnv, name: &str) -> Result<()> {
-    let (image, snapshots) = (site.image(), snapshots_of(name));
+async fn prepare(env: &HandleEnv, name: &str) -> Result<()> {
+    let (image, snapshots) = (env.image(), snapshots_of(name));
     if image.topic(name).is_some() {
         return Ok(());
     }
@@ -187,26 +187,24 @@ async fn prepare(site: &HandleEnv, name: &str) -> Result<()> {
     }
     if image.feature_level < FeatureLevel::PUSHES {
         // The service also runs if a node is too old for this.
-        site.client
-            .ask(Request::SetFeatureLevel { level: FeatureLevel::PUSHES.0, timeout: CHANGE_MAX })
-            .await;
+        env.client.ask(Request::SetFeatureLevel { level: FeatureLevel::PUSHES.0, timeout: CHANGE_MAX }).await;
     }
     Ok(())
 }
 
 async fn ensure(
-    site: &Arc<HandleEnv>,
+    env: &Arc<HandleEnv>,
     topic: NewTopic,
     purpose: Purpose,
 ) -> Result<Arc<crate::metadata::image::Topic>> {
     let name = topic.name.clone();
     let find = |image: Arc<Image>| image.topic(&name).cloned();
-    if find(site.image()).is_none() {
-        site.create_topic(topic)
+    if find(env.image()).is_none() {
+        env.create_topic(topic)
             .await
             .or_else(|error| if error.kind() == ErrorKind::Exists { Ok(()) } else { Err(error) })?;
     }
-    let topic = find(site.image())
+    let topic = find(env.image())
         .ok_or_else(|| Error::new(ErrorKind::NotAvailable, "this node does not know them yet"))?;
     let taken = || Error::new(ErrorKind::Exists, format!("`{name}`: {NO_SERVICE}"));
     Some(topic).filter(|topic| Purpose::of(topic) == Some(purpose)).ok_or_else(taken)

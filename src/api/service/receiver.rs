@@ -52,16 +52,16 @@ impl<S: Pushing> ServiceHandle<S> {
     /// When there is no such partition, the handle is overloaded, or the user may not write the service's topic.
     pub fn receiver(&self, key: impl Key) -> Result<PushReceiver<S::Push>> {
         if !self.may_write {
-            return Err(Error::denied(&self.lanes.name));
+            return Err(Error::denied(&self.queues.name));
         }
-        PushReceiver::open(&self.lanes, key.partition(self.partitions()), S::ADDRESS_TIMEOUT)
+        PushReceiver::open(&self.queues, key.partition(self.partitions()), S::ADDRESS_TIMEOUT)
     }
 }
 
 impl<T: Reply> PushReceiver<T> {
-    fn open(lanes: &Arc<CallQueues>, partition: u32, timeout: Duration) -> Result<Self> {
-        let unknown = || lanes.error(partition, ErrorKind::Unknown, "there is no such partition");
-        let place = lanes.channels.get(partition as usize).ok_or_else(unknown)?;
+    fn open(queues: &Arc<CallQueues>, partition: u32, timeout: Duration) -> Result<Self> {
+        let unknown = || queues.error(partition, ErrorKind::Unknown, "there is no such partition");
+        let place = queues.channels.get(partition as usize).ok_or_else(unknown)?;
         let (sender, messages) = mpsc::unbounded_channel();
         let unread = Arc::new(UnreadPushes {
             bytes: 0.into(),
@@ -74,9 +74,9 @@ impl<T: Reply> PushReceiver<T> {
             let id = entropy().map_err(|error| Error::new(ErrorKind::Environment, error.to_string()))?;
             (table.channel, table.next_slot) = (u64::from_ne_bytes(id), 0);
         }
-        let channel = ReceiverChannel { lanes: Arc::clone(lanes), partition, id: table.channel };
+        let channel = ReceiverChannel { queues: Arc::clone(queues), partition, id: table.channel };
         let (slot, failed_changes) = (table.next_slot, place.failed_changes.load(Ordering::SeqCst));
-        let opening = lanes.change_address(AddressChange::Open(channel.address(slot)))?;
+        let opening = queues.change_address(AddressChange::Open(channel.address(slot)))?;
         table.next_slot += 1;
         table.senders.insert(slot, PushSender { messages: sender, unread: Arc::clone(&unread) });
         drop(table);
@@ -84,7 +84,7 @@ impl<T: Reply> PushReceiver<T> {
         if slot == 0 {
             let poller =
                 ChannelPoller { channel: channel.clone(), failed_changes, timeout, end: Error::stopped() };
-            lanes.site.spawn(poller.run(opening));
+            queues.env.spawn(poller.run(opening));
         }
         Ok(Self { channel, slot, messages, unread, push: PhantomData })
     }
@@ -136,7 +136,7 @@ impl<T> fmt::Debug for PushReceiver<T> {
 
 #[derive(Clone)]
 struct ReceiverChannel {
-    lanes: Arc<CallQueues>,
+    queues: Arc<CallQueues>,
     partition: u32,
     id: u64,
 }
@@ -147,11 +147,11 @@ impl ReceiverChannel {
     }
 
     fn error(&self, kind: ErrorKind, why: &str) -> Error {
-        self.lanes.error(self.partition, kind, why)
+        self.queues.error(self.partition, kind, why)
     }
 
     fn place(&self) -> &ChannelSlot {
-        &self.lanes.channels[self.partition as usize]
+        &self.queues.channels[self.partition as usize]
     }
 
     /// Returns `None` once another channel has taken this one's place.
@@ -164,7 +164,7 @@ impl ReceiverChannel {
             && table.senders.remove(&slot).is_some()
         {
             // The poller keeps the queues alive, and hears of a failure.
-            drop(self.lanes.change_address(AddressChange::Close(self.address(slot))));
+            drop(self.queues.change_address(AddressChange::Close(self.address(slot))));
         }
     }
 
@@ -214,19 +214,19 @@ impl ChannelPoller {
 
     /// Returns why the channel has ended.
     async fn poll_from(&self, opened_at: u64) -> Error {
-        let (channel, lanes) = (&self.channel, &self.channel.lanes);
+        let (channel, queues) = (&self.channel, &self.channel.queues);
         let (sender, mut answers) = mpsc::unbounded_channel();
         // A poll would hold up the calls on their connection.
         let open =
-            |topic: &Arc<_>| LeaderRoutes::new(topic, &lanes.site, Arc::new(PollAnswers(sender.clone())));
-        let Some(roads) = lanes.site.image().topic(&lanes.name).map(open) else {
-            return super::deleted(&lanes.name);
+            |topic: &Arc<_>| LeaderRoutes::new(topic, &queues.env, Arc::new(PollAnswers(sender.clone())));
+        let Some(routes) = queues.env.image().topic(&queues.name).map(open) else {
+            return super::deleted(&queues.name);
         };
         let (mut poll, mut heard) = (PushPoll { channel: channel.id, opened_at, next: 0 }, clock::now());
         let mut token = Token(0);
         loop {
             token.0 += 1;
-            let response = self.ask(&roads, &mut answers, token, poll).await;
+            let response = self.ask(&routes, &mut answers, token, poll).await;
             if let Err(error) = self.check() {
                 return error;
             }
@@ -234,7 +234,7 @@ impl ChannelPoller {
                 Some(ServiceResponse::Pushes(pushes)) => {
                     // A deposed leader has no pushes either.
                     if pushes.is_empty() {
-                        lanes.site.doubt_metadata();
+                        queues.env.mark_metadata_stale();
                     }
                     (poll.next, heard) = (poll.next + pushes.len() as u64, clock::now());
                     for push in pushes {
@@ -253,7 +253,7 @@ impl ChannelPoller {
                         .error(ErrorKind::TimedOut, "the receiver is cut off, because no leader answers");
                 }
                 _ => {
-                    lanes.site.doubt_metadata();
+                    queues.env.mark_metadata_stale();
                     tokio::time::sleep(RETRY).await;
                 }
             }
@@ -261,11 +261,11 @@ impl ChannelPoller {
     }
 
     fn check(&self) -> Result<()> {
-        let (channel, lanes) = (&self.channel, &self.channel.lanes);
-        if lanes.site.has_stopped() {
+        let (channel, queues) = (&self.channel, &self.channel.queues);
+        if queues.env.has_stopped() {
             return Err(Error::stopped());
         }
-        lanes.roads.check_topic().map_err(|_| super::deleted(&lanes.name))?;
+        queues.routes.check_topic().map_err(|_| super::deleted(&queues.name))?;
         if channel.place().failed_changes.load(Ordering::SeqCst) != self.failed_changes {
             let why = "the receiver is cut off, because its handle has failed to open or close an address";
             return Err(channel.error(ErrorKind::NotAvailable, why));
@@ -276,16 +276,16 @@ impl ChannelPoller {
     /// Returns `None` if the leader does not answer, or is replaced meanwhile.
     async fn ask(
         &self,
-        roads: &LeaderRoutes,
+        routes: &LeaderRoutes,
         answers: &mut mpsc::UnboundedReceiver<(Token, Answer)>,
         token: Token,
         poll: PushPoll,
     ) -> Option<ServiceResponse> {
-        let (site, partition) = (&self.channel.lanes.site, self.channel.partition);
+        let (env, partition) = (&self.channel.queues.env, self.channel.partition);
         let leader =
-            |image: &Image| image.topic_by_id(roads.id)?.partition(PartitionIndex(partition))?.leader;
-        let (asked, mut images) = (leader(&site.image()), site.images.clone());
-        roads
+            |image: &Image| image.topic_by_id(routes.id)?.partition(PartitionIndex(partition))?.leader;
+        let (asked, mut images) = (leader(&env.image()), env.images.clone());
+        routes
             .submit(partition, token, Op::Call(ServiceRequest::Poll(poll).encode(&[])))
             .ok()?
             .then_some(())?;

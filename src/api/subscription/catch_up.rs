@@ -33,9 +33,9 @@ pub(super) struct CatchUpRead {
 }
 
 pub(super) struct CatchUpReader {
-    site: Arc<HandleEnv>,
+    env: Arc<HandleEnv>,
     topic: Arc<str>,
-    roads: LeaderRoutes,
+    routes: LeaderRoutes,
     inbox: Arc<ResponseInbox>,
     signal: Arc<ReaderWaker>,
     /// The offsets that subscribers wait for, by partition. The first is being read.
@@ -43,14 +43,14 @@ pub(super) struct CatchUpReader {
 }
 
 impl CatchUpReader {
-    pub fn new(site: &Arc<HandleEnv>, topic: &Topic) -> Self {
+    pub fn new(env: &Arc<HandleEnv>, topic: &Topic) -> Self {
         let signal = Arc::new(ReaderWaker(AtomicWaker::new()));
         let inbox = ResponseInbox::new(Arc::<ReaderWaker>::downgrade(&signal));
-        let roads = LeaderRoutes::new(topic, site, Arc::clone(&inbox) as _);
+        let routes = LeaderRoutes::new(topic, env, Arc::clone(&inbox) as _);
         Self {
-            site: Arc::clone(site),
+            env: Arc::clone(env),
             topic: Arc::clone(&topic.name),
-            roads,
+            routes,
             inbox,
             signal,
             wanted: BTreeMap::new(),
@@ -60,7 +60,7 @@ impl CatchUpReader {
     pub fn check(&self, partition: u32) -> Result<()> {
         let unknown =
             || Error::new(ErrorKind::Unknown, format!("there is no partition {}/{partition}", self.topic));
-        ((partition as usize) < self.site.partitions(&self.topic)).then_some(()).ok_or_else(unknown)
+        ((partition as usize) < self.env.partitions(&self.topic)).then_some(()).ok_or_else(unknown)
     }
 
     pub fn want(&mut self, partition: u32, offset: u64, subscriber: u64) {
@@ -83,14 +83,14 @@ impl CatchUpReader {
             watch_below_bytes: 0,
         };
         // If the topic was deleted, the feed hears of it from the tail.
-        if self.roads.submit(partition, Token(partition.into()), Op::Committed(Box::new(read))) != Ok(true) {
+        if self.routes.submit(partition, Token(partition.into()), Op::Committed(Box::new(read))) != Ok(true) {
             self.retry(partition);
         }
     }
 
     fn retry(&self, partition: u32) {
         let (inbox, token) = (Arc::clone(&self.inbox), Token(IS_RETRY | u64::from(partition)));
-        self.site.alarm().after(RETRY, move || inbox.on_answer(token, Answer::Readable));
+        self.env.timer().after(RETRY, move || inbox.on_answer(token, Answer::Readable));
     }
 
     pub fn poll(&mut self, waker: &Waker) -> Option<CatchUpRead> {

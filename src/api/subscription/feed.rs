@@ -51,8 +51,8 @@ impl TopicFeeds {
         Self { tails: Arc::clone(tails), caches, by_topic: RefCell::default(), waker }
     }
 
-    pub async fn subscribe(&self, site: &Arc<HandleEnv>, topic: &str) -> Result<Subscription> {
-        let feed = self.feed(site, topic)?;
+    pub async fn subscribe(&self, env: &Arc<HandleEnv>, topic: &str) -> Result<Subscription> {
+        let feed = self.feed(env, topic)?;
         let id = feed.borrow_mut().add();
         let mut subscription = Subscription { feed, id };
         poll_fn(|cx| subscription.feed.borrow_mut().poll_begun(id, cx)).await?;
@@ -60,16 +60,16 @@ impl TopicFeeds {
         Ok(subscription)
     }
 
-    fn feed(&self, site: &Arc<HandleEnv>, name: &str) -> Result<Rc<RefCell<TopicFeed>>> {
-        let image = site.image();
+    fn feed(&self, env: &Arc<HandleEnv>, name: &str) -> Result<Rc<RefCell<TopicFeed>>> {
+        let image = env.image();
         let topic = image.topic(name).ok_or_else(|| Error::no_topic(name))?;
         if let Some(feed) = self.by_topic.borrow().get(&topic.id).and_then(Weak::upgrade) {
             return Ok(feed);
         }
         let feed = Rc::new(RefCell::new(TopicFeed {
             topic: topic.id,
-            tail: self.tails.join(site, topic),
-            catch_up: CatchUpReader::new(site, topic),
+            tail: self.tails.join(env, topic),
+            catch_up: CatchUpReader::new(env, topic),
             caches: Rc::clone(&self.caches),
             ends: Vec::new(),
             index: KeyIndex::default(),

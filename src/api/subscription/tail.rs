@@ -38,7 +38,7 @@ pub(super) struct TailShare {
 pub(in crate::api) struct TailReaders(Mutex<BTreeMap<TopicId, mpsc::WeakUnboundedSender<TailSender>>>);
 
 impl TailReaders {
-    pub(super) fn join(&self, site: &Arc<HandleEnv>, topic: &Topic) -> TailShare {
+    pub(super) fn join(&self, env: &Arc<HandleEnv>, topic: &Topic) -> TailShare {
         let (core, events) = mpsc::channel(QUEUED_MAX);
         let mut readers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(joins) = readers.get(&topic.id).and_then(mpsc::WeakUnboundedSender::upgrade)
@@ -50,8 +50,8 @@ impl TailReaders {
         joins.send(core).expect("the receiver is here");
         readers.retain(|_, reader| reader.strong_count() > 0);
         readers.insert(topic.id, joins.downgrade());
-        let consumer = ConsumerBuilder::new(site, &topic.name).ahead_bytes(AHEAD_BYTES);
-        site.spawn(async move {
+        let consumer = ConsumerBuilder::new(env, &topic.name).ahead_bytes(AHEAD_BYTES);
+        env.spawn(async move {
             let mut cores = Vec::new();
             let Err(error) = read(consumer, &mut joining, &mut cores).await else { return };
             joining.close();

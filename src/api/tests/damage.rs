@@ -58,7 +58,7 @@ fn a_loss_is_named_on_every_node_and_reading_goes_on_once_it_is_accepted() {
     for value in ["first record", "second record", "third record"] {
         producer.publish(Record::new(value)).wait().unwrap();
     }
-    let topic = Arc::clone(nodes[0].site.image().topic("t").unwrap());
+    let topic = Arc::clone(nodes[0].env.image().topic("t").unwrap());
     let (partition, leader) = (topic.partition_id(PartitionIndex(0)), topic.partitions[0].replicas[0]);
     let stops: Vec<_> = nodes.into_iter().map(Engine::shutdown).collect();
     stops.into_iter().for_each(|stop| stop.wait().unwrap());

@@ -9,7 +9,7 @@ use crate::handle::block_on;
 
 fn create(nodes: &[Engine], name: &str, partitions: u32) {
     nodes[0].create_topic(Topic::new(name).partitions(partitions).replicas(3)).wait().unwrap();
-    nodes.iter().for_each(|node| block_on(node.site.topic_is_ready(name)).unwrap());
+    nodes.iter().for_each(|node| block_on(node.env.topic_is_ready(name)).unwrap());
 }
 
 fn values(records: &Records) -> Vec<String> {

@@ -63,7 +63,7 @@ fn a_consumer_that_is_opened_on_a_shard_begins_where_the_log_ended() {
     let producer = engine.producer("t").open().unwrap();
     producer.publish(Record::new("old")).wait().unwrap();
     let (builder, gates, (sender, opened)) =
-        (engine.consumer("t"), engine.site.gates.clone(), std::sync::mpsc::channel());
+        (engine.consumer("t"), engine.env.gates.clone(), std::sync::mpsc::channel());
     let is_shard = move || gates.iter().any(|gate| gate.shares_this_thread());
     assert!(!is_shard());
     let open = move || sender.send((is_shard(), builder.open().unwrap())).unwrap();
@@ -122,11 +122,11 @@ fn a_producer_follows_the_size_limit_of_its_topic() {
 /// Checks that consumers on every node get the records that each leader accepts right after they were opened.
 pub fn latest_misses_nothing_after_open(nodes: &[Engine]) {
     nodes[0].create_topic(Topic::new("latest").partitions(12).replicas(1)).wait().unwrap();
-    nodes.iter().for_each(|node| block_on(node.site.topic_is_ready("latest")).unwrap());
+    nodes.iter().for_each(|node| block_on(node.env.topic_is_ready("latest")).unwrap());
     let producers: Vec<_> = nodes.iter().map(|node| node.producer("latest").open().unwrap()).collect();
     for node in nodes {
         let mut consumer = node.consumer("latest").from(Start::Latest).open().unwrap();
-        let image = node.site.image();
+        let image = node.env.image();
         let leaders = image.topic("latest").unwrap().partitions.iter().map(|state| state.leader);
         let publish = |(partition, leader): (u32, Option<highwater_shards::ids::NodeId>)| {
             let near = &producers[leader.map_or(0, |leader| leader.0 as usize - 1)];

@@ -119,7 +119,7 @@ fn records_go_in_and_come_out_without_a_socket() {
     let more = Request::CreatePartitions { topics: vec![more], validate_only: false, timeout: CHANGE_MAX };
     let added = engine.client().ask_blocking(more);
     assert!(matches!(&added, Some(Reply::CreatePartitions(results)) if results[0].is_ok()), "{added:?}");
-    while engine.site.partitions("orders") < 4 {
+    while engine.env.partitions("orders") < 4 {
         std::thread::yield_now();
     }
     let at = producer.publish(Record::new("there").partition(3)).wait().expect("the partition is new");
@@ -206,8 +206,8 @@ fn partitions_that_other_nodes_lead_are_written_and_read_too() {
     let mut nodes: Vec<Engine> = (0..3).map(node).collect();
     assert!(nodes.iter().all(|node| block_on(node.ready())), "all serve");
     nodes[0].create_topic(Topic::new("spread").partitions(6).replicas(3)).wait().expect("a new topic");
-    block_on(nodes[1].site.topic_is_ready("spread")).expect("the other node hears of it");
-    let image = nodes[0].site.image();
+    block_on(nodes[1].env.topic_is_ready("spread")).expect("the other node hears of it");
+    let image = nodes[0].env.image();
     let leaders = image.topic("spread").expect("it was created").partitions.iter().map(|p| p.leader);
     assert!(leaders.collect::<std::collections::BTreeSet<_>>().len() > 1, "several nodes lead");
 
@@ -427,7 +427,7 @@ fn batches_need_memory_and_records_need_none() {
     with_topic("allocations", |engine| {
         // While the alarm's thread is held, the producer gets no id and sends nothing, so the records share one batch.
         let (release, held) = std::sync::mpsc::channel::<()>();
-        engine.site.alarm().after(Duration::ZERO, move || _ = held.recv());
+        engine.env.timer().after(Duration::ZERO, move || _ = held.recv());
         let producer = engine.producer("t").open().unwrap();
         let allocated = allocation_counter::measure(|| {
             for _ in 0..5000 {

@@ -59,7 +59,7 @@ pub fn consumers_skip_aborted_records(nodes: &[Engine]) {
         );
     }
     for node in nodes {
-        block_on(node.site.topic_is_ready("txn")).unwrap();
+        block_on(node.env.topic_is_ready("txn")).unwrap();
         let records = node.consumer("txn").from(Start::Earliest).open().unwrap().next().wait().unwrap();
         assert_eq!(records.iter().map(|record| record.value().unwrap()).collect::<Vec<_>>(), [[1]]);
     }

@@ -38,7 +38,7 @@ pub(super) fn restore(args: &BucketArgs, out: &mut dyn Write) -> Result<(), Fail
     let until_ms = args.ago.map(|seconds| clock::wall_ms() - i64::from(seconds) * 1000);
     let post = args.admin.one_node()?;
     let ask = |apply: bool| {
-        let orders = [
+        let options = [
             ("apply", json!(apply)),
             ("force", json!(args.force)),
             ("accept_loss", json!(args.accept_loss)),
@@ -46,7 +46,7 @@ pub(super) fn restore(args: &BucketArgs, out: &mut dyn Write) -> Result<(), Fail
             ("until_ms", json!(until_ms)),
         ];
         // An older node refuses the options that it does not know.
-        let given = orders.into_iter().filter(|(_, value)| !value.is_null() && *value != false);
+        let given = options.into_iter().filter(|(_, value)| !value.is_null() && *value != false);
         let (mut answer, mut line) =
             (post("/bucket/restore?background", &given.collect())?, ProgressLine::new());
         while let Ok(progress) = answer.read::<RestoreProgress>() {

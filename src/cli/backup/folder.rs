@@ -192,7 +192,12 @@ fn restore_with(
     let absolute = std::path::absolute(data_dir).map_err(file_error(data_dir))?;
     let missing: Vec<&Path> = absolute.ancestors().take_while(|folder| !folder.exists()).collect();
     let home = absolute.ancestors().nth(missing.len()).unwrap_or(&absolute);
-    let target = CopyDestination { folder: data_dir, link, copies_links: true, owner: heir(home, data_dir)? };
+    let target = CopyDestination {
+        folder: data_dir,
+        link,
+        copies_links: true,
+        owner: restored_owner(home, data_dir)?,
+    };
     let _held = hold(data_dir)?;
     // No node starts from a directory with this file.
     let marker = data_dir.join(OLDER_COPY);
@@ -212,7 +217,7 @@ fn restore_with(
 
 /// Returns the user and group that get the files that root restores: those of `home`, which is the data directory or its
 /// nearest existing ancestor.
-fn heir(home: &Path, data_dir: &Path) -> Result<Option<(u32, u32)>, Failure> {
+fn restored_owner(home: &Path, data_dir: &Path) -> Result<Option<(u32, u32)>, Failure> {
     if !rustix::process::geteuid().is_root() {
         return Ok(None);
     }

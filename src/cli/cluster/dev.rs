@@ -178,27 +178,28 @@ impl DevNode {
         loop {
             let status = tokio::select! {
                 status = child.wait() => status,
-                () = told_to_stop(&mut stopping) => return stop(number, child).await,
+                () = stop_requested(&mut stopping) => return stop(number, child).await,
             };
             if !status.as_ref().is_ok_and(|status| matches!(status.code(), None | Some(0))) {
-                let words = format!("node {number} failed ({}), so the others were stopped", told(&status));
+                let words =
+                    format!("node {number} failed ({}), so the others were stopped", describe_exit(&status));
                 return Err(Failure::new(exit_status(&status), words));
             }
             say(&format!(
                 "node {number} ended ({}); the others go on, and it starts again in {} s\n",
-                told(&status),
+                describe_exit(&status),
                 START_AGAIN_AFTER.as_secs()
             ));
             tokio::select! {
                 () = tokio::time::sleep(START_AGAIN_AFTER) => {}
-                () = told_to_stop(&mut stopping) => return Ok(()),
+                () = stop_requested(&mut stopping) => return Ok(()),
             }
             child = self.start()?;
         }
     }
 }
 
-async fn told_to_stop(stopping: &mut watch::Receiver<bool>) {
+async fn stop_requested(stopping: &mut watch::Receiver<bool>) {
     // Waiting cannot fail, because the sender lives longer than the nodes.
     let _ = stopping.wait_for(|stopping| *stopping).await;
 }
@@ -213,7 +214,7 @@ async fn stop(number: u16, mut child: Child) -> Result<(), Failure> {
     match tokio::time::timeout(STOP_TIME_MAX, child.wait()).await {
         Ok(status) if status.as_ref().is_ok_and(ProcessStatus::success) => Ok(()),
         Ok(status) => {
-            let words = format!("node {number} did not stop cleanly ({})", told(&status));
+            let words = format!("node {number} did not stop cleanly ({})", describe_exit(&status));
             Err(Failure::new(exit_status(&status), words))
         }
         Err(_) => {
@@ -296,7 +297,7 @@ async fn relay(node: u16, output: impl AsyncRead + Unpin, is_error: bool) {
     }
 }
 
-fn told(status: &std::io::Result<ProcessStatus>) -> String {
+fn describe_exit(status: &std::io::Result<ProcessStatus>) -> String {
     match status {
         Ok(status) => status.to_string(),
         Err(e) => e.to_string(),
@@ -384,6 +385,9 @@ mod tests {
         let mut child =
             start(Path::new("/bin/sh"), 7, &["-c".into(), "echo out; echo err >&2; exit 5".into()]).unwrap();
         let status = child.wait().await;
-        assert_eq!((exit_status(&status), told(&status).as_str()), (ExitStatus::Storage, "exit status: 5"));
+        assert_eq!(
+            (exit_status(&status), describe_exit(&status).as_str()),
+            (ExitStatus::Storage, "exit status: 5")
+        );
     }
 }

@@ -37,7 +37,7 @@ struct ReplicationLink {
 }
 
 pub(super) fn run(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure> {
-    let sample = || SupervisorCommand::Followers.give_all::<BTreeMap<NodeId, FollowerLagTotals>>(admin);
+    let sample = || SupervisorCommand::Followers.send_to_all::<BTreeMap<NodeId, FollowerLagTotals>>(admin);
     let (before, mut progress) = (sample()?, ProgressLine::new());
     while progress.elapsed() < WINDOW {
         progress.wait("timing acknowledgements");
@@ -55,7 +55,7 @@ pub(super) fn run(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure>
             links.push(ReplicationLink { follower, leader, out_of_sync, lag_records, lag_ms, ack_us });
         }
     }
-    let (slowest, verdict) = judge(&mut links).unzip();
+    let (slowest, verdict) = worst_follower(&mut links).unzip();
     findings.extend(verdict.or_else(|| findings.is_empty().then(|| "no follower is behind".into())));
     let nodes = summary(admin)?.nodes;
     let is_up = |id| nodes.get(&id).is_some_and(|node| node.is_up);
@@ -78,7 +78,7 @@ pub(super) fn run(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure>
 
 /// Sorts the leader-follower pairs, worst first. If the worst follower is out of sync, behind or slow, returns its id
 /// and an explanation.
-fn judge(links: &mut [ReplicationLink]) -> Option<(NodeId, String)> {
+fn worst_follower(links: &mut [ReplicationLink]) -> Option<(NodeId, String)> {
     links.sort_by_key(|link| Reverse((link.out_of_sync, link.lag_ms / BEHIND_MS, link.ack_us)));
     let worst = links.first()?;
     let node = worst.follower;
@@ -122,7 +122,8 @@ mod tests {
                 ack_us: Some(1000),
                 ..ReplicationLink::default()
             };
-            judge(&mut [first, ReplicationLink { follower: NodeId(2), ..second }]).map(|(node, _)| node.0)
+            worst_follower(&mut [first, ReplicationLink { follower: NodeId(2), ..second }])
+                .map(|(node, _)| node.0)
         };
         assert_eq!(slowest(ReplicationLink { ack_us: Some(2500), ..ReplicationLink::default() }), None);
         assert_eq!(slowest(ReplicationLink { ack_us: Some(100), ..ReplicationLink::default() }), None);

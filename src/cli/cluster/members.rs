@@ -34,12 +34,12 @@ impl MembersArgs {
     fn run_with(&self, node: &mut dyn AdminApi, out: &mut dyn Write) -> Result<(), Failure> {
         let admin = self.node();
         let Some(MembersCommand::Keys(keys)) = &self.command else {
-            let (value, members) = look(node)?;
+            let (value, members) = fetch_status(node)?;
             return print(out, &if admin.json { pretty(&value) } else { members.render() });
         };
         let done = match keys {
             KeysCommand::List(_) => {
-                let (value, members) = look(node)?;
+                let (value, members) = fetch_status(node)?;
                 return print(out, &if admin.json { pretty(&value["keys"]) } else { members.render_keys() });
             }
             KeysCommand::Install(args) => install(node, &args.secret_file)?,
@@ -65,7 +65,7 @@ pub(super) fn secret_text(file: &Path) -> Result<Zeroizing<String>, Failure> {
     Ok(Zeroizing::new(text.to_owned()))
 }
 
-fn look(node: &mut dyn AdminApi) -> Result<(serde_json::Value, MembersResponse), Failure> {
+fn fetch_status(node: &mut dyn AdminApi) -> Result<(serde_json::Value, MembersResponse), Failure> {
     let answer = node.get("/members")?;
     Ok((answer.read()?, answer.read()?))
 }

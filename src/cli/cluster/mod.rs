@@ -66,7 +66,7 @@ impl ClusterCommand {
 }
 
 fn status(node: &mut dyn AdminApi, args: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure> {
-    let (mut value, status) = look(node)?;
+    let (mut value, status) = fetch_status(node)?;
     let mut text = status.render();
     // The status needs no login, and must show while the cluster is in trouble.
     if status.leader.is_some() && status.nodes.len() > 1 {
@@ -79,7 +79,7 @@ fn status(node: &mut dyn AdminApi, args: &AdminArgs, out: &mut dyn Write) -> Res
             value["balance"] = json!(balance);
         }
     }
-    if let Ok(Some(survey)) = damage::look_if_known(node) {
+    if let Ok(Some(survey)) = damage::fetch_if_supported(node) {
         if !survey.replicas.is_empty() {
             text += &format!("\n{}", damage::render(&survey.replicas));
         }
@@ -92,7 +92,7 @@ fn status(node: &mut dyn AdminApi, args: &AdminArgs, out: &mut dyn Write) -> Res
     print(out, &if args.json { pretty(&value) } else { text })
 }
 
-fn look(node: &mut dyn AdminApi) -> Result<(Value, ClusterStatus), Failure> {
+fn fetch_status(node: &mut dyn AdminApi) -> Result<(Value, ClusterStatus), Failure> {
     let answer = node.get("/cluster")?;
     Ok((answer.read()?, answer.read()?))
 }

@@ -6,8 +6,8 @@ use highwater_shards::ids::NodeId;
 use serde_json::json;
 
 use super::balance::{drain, evacuate};
-use super::{if_known, look};
-use crate::cli::admin::{AdminApi, AdminHttpClient, LOOK_AGAIN, change, report};
+use super::{fetch_status, if_known};
+use crate::cli::admin::{AdminApi, AdminHttpClient, POLL_INTERVAL, change, report};
 use crate::cli::moves::MoveLimitArgs;
 use crate::cli::output::{printable, refused};
 use crate::cli::planning::LayoutPlan;
@@ -29,7 +29,7 @@ pub(super) fn run(node: &mut dyn AdminApi, args: &RemoveArgs, out: &mut dyn Writ
     let mut obstacles = Vec::from_iter(needs_files_of(node, id.0).map(|why| format!("{why}: {advice}")));
     let (mut has_replicas, mut is_asked) = (false, false);
     if let Some(layout) = if_known::<ClusterLayout>(node, "/cluster/moving") {
-        let status = look(node)?.1;
+        let status = fetch_status(node)?.1;
         obstacles.extend(status.needs_vote_of(id.0));
         has_replicas = layout.nodes.get(&id).is_some_and(|node| node.replicas > 0);
         is_asked = status.node == Some(id.0);
@@ -78,8 +78,8 @@ fn take_out(
 ) -> Result<String, Failure> {
     let body = json!({ "node": id, "force": force });
     let mut done = change(node, "/cluster/remove", &body)?;
-    while look(node)?.1.is_member(id) {
-        if !node.pause(LOOK_AGAIN) {
+    while fetch_status(node)?.1.is_member(id) {
+        if !node.pause(POLL_INTERVAL) {
             let why = format!(
                 "node {id} is still in the cluster ({done}); its removal continues, see \
                  `highwater cluster status`"
@@ -89,7 +89,7 @@ fn take_out(
         done = match change(node, "/cluster/remove", &body) {
             Ok(done) => done,
             // The node was removed after its status was read, and before this request.
-            Err(_) if !look(node)?.1.is_member(id) => break,
+            Err(_) if !fetch_status(node)?.1.is_member(id) => break,
             Err(failure) => return Err(failure),
         };
     }
@@ -98,7 +98,7 @@ fn take_out(
 
 /// Describes records that node `id` has set aside, or a damaged replica whose repair may need its files.
 fn needs_files_of(node: &mut dyn AdminApi, id: u32) -> Option<String> {
-    let survey = damage::look_if_known(node).ok()??;
+    let survey = damage::fetch_if_supported(node).ok()??;
     if let Some(folder) = survey.set_aside.iter().flat_map(|all| &all.folders).find(|it| it.node.0 == id) {
         return Some(printable(&folder.summary()));
     }

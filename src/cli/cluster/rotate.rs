@@ -76,6 +76,6 @@ impl RotateArgs {
     /// Runs `step` on every node. Returns the fingerprint of the secret that each node then uses; the list is never
     /// empty.
     fn everywhere(&self, step: RotationStep) -> Result<Vec<SecretFingerprint>, Failure> {
-        SupervisorCommand::Rotate(step).give_all(&self.admin)?.into_values().collect()
+        SupervisorCommand::Rotate(step).send_to_all(&self.admin)?.into_values().collect()
     }
 }

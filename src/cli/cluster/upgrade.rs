@@ -8,7 +8,7 @@ use highwater_shards::ids::NodeId;
 use serde_json::json;
 
 use super::status::ClusterStatus;
-use super::wait::{ORDERS_LEVEL, wait_until_whole};
+use super::wait::{SUPERVISOR_COMMANDS_LEVEL, wait_until_whole};
 use crate::cli::orders::SupervisorCommand;
 use crate::cli::output::{count, refused, show};
 use crate::cli::progress::step;
@@ -66,12 +66,12 @@ impl UpgradeArgs {
         ids.sort_by_key(|id| status.leader == Some(*id));
         wait_until_whole(&self.admin, None, self.admin.timeout_s.into())?;
         for node in status.nodes.iter().filter(|node| self.with.is_none() && ids.contains(&node.id)) {
-            if node.feature_level < ORDERS_LEVEL {
+            if node.feature_level < SUPERVISOR_COMMANDS_LEVEL {
                 let why =
                     format!("the release of node {} cannot restart itself: use `--with COMMAND`", node.id);
                 return Err(refused(why));
             }
-            let program: String = SupervisorCommand::CheckProgram.give(&self.admin, NodeId(node.id))?;
+            let program: String = SupervisorCommand::CheckProgram.send_to(&self.admin, NodeId(node.id))?;
             step(&format!("node {} will run {program}", node.id));
         }
         Ok(ids)
@@ -91,7 +91,7 @@ impl UpgradeArgs {
             if !ended.success() {
                 return Err(refused(format!("`{line}` failed ({ended})")));
             }
-        } else if let Err(failure) = SupervisorCommand::Restart.give::<String>(&self.admin, NodeId(id))
+        } else if let Err(failure) = SupervisorCommand::Restart.send_to::<String>(&self.admin, NodeId(id))
             // The node may have stopped before its answer was sent.
             && failure.status != ExitStatus::Unreachable
         {

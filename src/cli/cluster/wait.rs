@@ -14,7 +14,7 @@ use crate::runtime::damage::{NoReportReason, RepairAdvice};
 use crate::runtime::set_aside::SetAsideInventory;
 
 /// The lowest feature level at which nodes accept operator commands (`/nodes/order`) and serve `/cluster/moving`.
-pub(super) const ORDERS_LEVEL: u16 = 5;
+pub(super) const SUPERVISOR_COMMANDS_LEVEL: u16 = 5;
 
 pub(super) fn run(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure> {
     let (status, aside) = wait(admin, None, admin.timeout_s.into())?;
@@ -97,7 +97,7 @@ fn check_services(admin: &AdminArgs) -> Result<(), Failure> {
 
 /// Fails while a replica is damaged, or is elected and does not lead yet. Returns what is set aside.
 fn check_damage(admin: &AdminArgs) -> Result<SetAsideInventory, Failure> {
-    let Some(survey) = damage::look_if_known(&mut admin::AdminHttpClient::new(admin)?)? else {
+    let Some(survey) = damage::fetch_if_supported(&mut admin::AdminHttpClient::new(admin)?)? else {
         return Ok(SetAsideInventory::default());
     };
     if let Some(first) = survey.replicas.first() {
@@ -119,7 +119,7 @@ fn check_damage(admin: &AdminArgs) -> Result<SetAsideInventory, Failure> {
 }
 
 fn under_replicated(admin: &AdminArgs, status: &ClusterStatus) -> Result<usize, Failure> {
-    let Some(old) = status.nodes.iter().find(|node| node.feature_level < ORDERS_LEVEL) else {
+    let Some(old) = status.nodes.iter().find(|node| node.feature_level < SUPERVISOR_COMMANDS_LEVEL) else {
         let layout = moves::summary(admin)?;
         // This also finds nodes that are stopping, and removed nodes whose replicas have no new place.
         return match layout.nodes.iter().find(|(_, node)| !node.is_up) {

@@ -7,7 +7,7 @@ use clap::Args;
 use highwater_shards::repair::DAMAGED_LISTED_MAX;
 use serde_json::{Value, json};
 
-use super::{ProgressTimeout, advice, look};
+use super::{ProgressTimeout, advice, fetch_damage};
 use crate::cli::AdminArgs;
 use crate::cli::admin::{AdminApi, AdminHttpClient};
 use crate::cli::output::{TextTable, count, printable, refused, show};
@@ -129,7 +129,7 @@ impl AcceptLossArgs {
     ) -> Result<DamageSurvey, Failure> {
         let (mut progress, mut stall) = (ProgressLine::new(), ProgressTimeout::new(self.admin.timeout()));
         loop {
-            let mut survey = look(node)?;
+            let mut survey = fetch_damage(node)?;
             survey.replicas.retain(is_chosen);
             let goes_on = survey.replicas.iter().any(|it| it.next == RepairAdvice::Wait);
             match survey.replicas.iter().find(|it| it.next != RepairAdvice::RestoreOrAcceptLoss) {
@@ -172,13 +172,13 @@ impl AcceptLossArgs {
         // The leader's report can be missing for a moment while the lead passes on.
         let mut was_whole = false;
         loop {
-            let order =
+            let request =
                 |it: &DamageFinding| json!({ "topic": it.topic, "partition": it.partition, "node": it.node });
             let mut survey: DamageSurvey = match due.is_empty() {
-                true => look(node)?,
-                false => {
-                    node.post("/partitions/accept-loss", &Value::from_iter(due.iter().map(order)))?.read()?
-                }
+                true => fetch_damage(node)?,
+                false => node
+                    .post("/partitions/accept-loss", &Value::from_iter(due.iter().map(request)))?
+                    .read()?,
             };
             ordered.extend(
                 due.iter().filter(|it| survey.nodes.contains_key(&it.node)).map(|it| (it.name(), it.node)),

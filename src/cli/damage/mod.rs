@@ -23,12 +23,12 @@ const SETTLED: Duration = Duration::from_secs(2);
 /// The most lines of advice that are printed.
 const ADVICE_MAX: usize = 10;
 
-fn look(node: &mut dyn AdminApi) -> Result<DamageSurvey, Failure> {
+fn fetch_damage(node: &mut dyn AdminApi) -> Result<DamageSurvey, Failure> {
     node.get(ROUTE)?.read()
 }
 
 /// Returns what the nodes know of damage, or `None` if the release of the node that is asked cannot tell.
-pub(super) fn look_if_known(node: &mut dyn AdminApi) -> Result<Option<DamageSurvey>, Failure> {
+pub(super) fn fetch_if_supported(node: &mut dyn AdminApi) -> Result<Option<DamageSurvey>, Failure> {
     let answer = node.get(ROUTE)?;
     (answer.status != 404).then(|| answer.read()).transpose()
 }

@@ -15,7 +15,7 @@ use crate::runtime::damage::tests::{damaged, survey, whole};
 /// Answers each request with the next survey, and repeats the last one.
 struct Script {
     surveys: VecDeque<DamageSurvey>,
-    orders: Vec<Value>,
+    requests: Vec<Value>,
 }
 
 impl AdminApi for Script {
@@ -28,7 +28,7 @@ impl AdminApi for Script {
     }
 
     fn post(&mut self, path: &str, body: &Value) -> Result<AdminResponse, Failure> {
-        self.orders.push(body.clone());
+        self.requests.push(body.clone());
         self.get(path)
     }
 
@@ -39,14 +39,14 @@ impl AdminApi for Script {
 
 /// Returns the command's result, its output, and the requests that it sent.
 fn run(line: &str, surveys: &[DamageSurvey]) -> (Result<(), Failure>, String, Vec<Value>) {
-    let mut node = Script { surveys: surveys.iter().cloned().collect(), orders: Vec::new() };
+    let mut node = Script { surveys: surveys.iter().cloned().collect(), requests: Vec::new() };
     let mut out = Vec::new();
     let result = match Cli::parse_from(format!("highwater {line} --timeout 1").split(' ')).into_command() {
         Command::Log(LogCommand::Verify(args)) => args.run_with(&mut node, &mut out),
         Command::Partition(PartitionCommand::AcceptLoss(args)) => args.run_with(&mut node, &mut out),
         other => panic!("{other:?}"),
     };
-    (result, String::from_utf8(out).unwrap(), node.orders)
+    (result, String::from_utf8(out).unwrap(), node.requests)
 }
 
 fn all_whole() -> DamageSurvey {
@@ -65,19 +65,19 @@ fn with_node_2(change: impl FnOnce(&mut crate::runtime::damage::RepairTotals)) -
 
 #[test]
 fn verify_waits_for_the_checks_and_names_what_they_find() {
-    let (result, text, orders) =
+    let (result, text, requests) =
         run("log verify", &[all_whole(), with_node_2(|it| it.checks_left = 3), lost()]);
-    assert_eq!(orders, [json!({"nodes": [1, 2, 3]})]);
+    assert_eq!(requests, [json!({"nodes": [1, 2, 3]})]);
     assert_eq!(result.unwrap_err().status, ExitStatus::Damaged);
     assert!(text.contains("--all:0    1     offsets 10 to 19  unrepairable\n"), "{text}");
     assert!(text.contains("`highwater partition accept-loss -- --all:0`"), "{text}");
 }
 
 #[test]
-fn verify_orders_again_when_a_node_has_restarted() {
+fn verify_asks_again_when_a_node_has_restarted() {
     let surveys = [all_whole(), with_node_2(|it| it.checks_left = 3), with_node_2(|it| it.started_ms = 2)];
-    let (result, _, orders) = run("log verify", &surveys);
-    assert_eq!((result, &orders[1..]), (Ok(()), &[json!({"nodes": [2]})][..]));
+    let (result, _, requests) = run("log verify", &surveys);
+    assert_eq!((result, &requests[1..]), (Ok(()), &[json!({"nodes": [2]})][..]));
 }
 
 #[test]
@@ -95,30 +95,30 @@ fn verify_takes_no_node_for_whole_that_it_has_not_checked() {
 
 #[test]
 fn a_loss_is_only_shown_without_yes_and_only_for_the_chosen_partition() {
-    let (result, text, orders) = run("partition accept-loss --all", &[lost()]);
-    assert!(result.is_ok() && orders.is_empty() && text.contains("offsets 10 to 19"), "{text}");
-    let (result, text, orders) = run("partition accept-loss other --yes", &[lost()]);
-    assert!(result.is_ok() && orders.is_empty() && text.starts_with("nothing to give up"), "{text}");
+    let (result, text, requests) = run("partition accept-loss --all", &[lost()]);
+    assert!(result.is_ok() && requests.is_empty() && text.contains("offsets 10 to 19"), "{text}");
+    let (result, text, requests) = run("partition accept-loss other --yes", &[lost()]);
+    assert!(result.is_ok() && requests.is_empty() && text.starts_with("nothing to give up"), "{text}");
 }
 
 #[test]
 fn a_loss_that_a_dead_node_may_prevent_needs_force() {
     let waiting = survey([damaged(Waiting), whole(), Err(NoReportReason::Down)]);
-    let (result, _, orders) = run("partition accept-loss --all --yes", std::slice::from_ref(&waiting));
-    assert!(result.unwrap_err().message.contains("start node 3") && orders.is_empty());
+    let (result, _, requests) = run("partition accept-loss --all --yes", std::slice::from_ref(&waiting));
+    assert!(result.unwrap_err().message.contains("start node 3") && requests.is_empty());
     // The request is sent, and the scripted node does not act on it.
-    let (result, _, orders) = run("partition accept-loss --all --yes --force", &[waiting]);
+    let (result, _, requests) = run("partition accept-loss --all --yes --force", &[waiting]);
     assert!(result.unwrap_err().message.starts_with("not finished"));
-    assert_eq!(orders, [json!([{"topic": "--all", "partition": 0, "node": 1}])]);
+    assert_eq!(requests, [json!([{"topic": "--all", "partition": 0, "node": 1}])]);
 }
 
 #[test]
-fn the_order_follows_the_lead() {
+fn the_request_follows_the_leadership() {
     let mut passed = survey([whole(), damaged(Unrepairable), whole()]);
     passed.replicas[0].leader = Some(NodeId(2));
     let surveys = [lost(), all_whole(), passed, with_node_2(|it| it.lost_offsets = 4)];
-    let (result, text, orders) = run("partition accept-loss --all --yes", &surveys);
-    assert_eq!(orders.iter().map(|order| order[0]["node"].clone()).collect::<Vec<_>>(), [1, 2]);
+    let (result, text, requests) = run("partition accept-loss --all --yes", &surveys);
+    assert_eq!(requests.iter().map(|request| request[0]["node"].clone()).collect::<Vec<_>>(), [1, 2]);
     assert_eq!(
         (result, &*text),
         (Ok(()), "--all:0: gave up offsets 10 to 19\nlost within these ranges: 4 offsets\n")

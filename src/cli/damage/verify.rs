@@ -7,7 +7,7 @@ use clap::Args;
 use highwater_shards::ids::NodeId;
 use serde_json::json;
 
-use super::{ProgressTimeout, look, render, silence};
+use super::{ProgressTimeout, fetch_damage, render, silence};
 use crate::cli::AdminArgs;
 use crate::cli::admin::{AdminApi, AdminHttpClient};
 use crate::cli::output::{count, refused, show, size};
@@ -89,7 +89,7 @@ impl VerifyArgs {
     /// restarted or returned since the last call.
     fn poll(&self, node: &mut dyn AdminApi, checks: &mut NodeChecks) -> Result<DamageSurvey, Failure> {
         let is_same = |a: &RepairTotals, b: &RepairTotals| a.started_ms == b.started_ms;
-        let before = self.chosen(look(node)?)?;
+        let before = self.chosen(fetch_damage(node)?)?;
         checks.retain(|id, check| before.nodes.get(id).is_none_or(|now| is_same(now, &check.before)));
         let due: Vec<NodeId> = before.nodes.keys().copied().filter(|id| !checks.contains_key(id)).collect();
         let survey = match due.is_empty() {

@@ -70,7 +70,7 @@ fn put_back(node: &NodeArgs, group: &str, letters: &[Read<'_>]) -> Result<(usize
     }
     let (own, mut back) = (wanted.values().map(Vec::len).sum(), 0);
     for (source @ (partition, id), all) in &mut wanted {
-        revive(node, group, source, Vec::new())?;
+        requeue(node, group, source, Vec::new())?;
         // A letter that is older than a topic's first record is about an earlier topic of that name.
         if id.is_none()
             && let Some(oldest_ms) = oldest_ms(node, partition)?
@@ -79,13 +79,13 @@ fn put_back(node: &NodeArgs, group: &str, letters: &[Read<'_>]) -> Result<(usize
         }
     }
     for (source, all) in wanted {
-        back += revive(node, group, &source, all.into_iter().map(|(offset, _)| offset).collect())?;
+        back += requeue(node, group, &source, all.into_iter().map(|(offset, _)| offset).collect())?;
     }
     Ok((own, back))
 }
 
 /// Returns how many of the records are back.
-fn revive(
+fn requeue(
     node: &NodeArgs,
     group: &str,
     ((topic, index), id): &DeadLetterSource,
@@ -105,13 +105,13 @@ fn revive(
             ProduceRequest { acks: -1, timeout_ms: node.timeout_ms(), topic_data, ..Default::default() };
         let answer =
             node.connect()?.call_up_to(lowest, highest, &request).map_err(AttemptError::of_broker)?;
-        let told = answer
+        let reported = answer
             .responses
             .into_iter()
             .flat_map(|topic| topic.partition_responses)
             .next()
             .unwrap_or_default();
-        match (told.error_code, QueueReply::decode(&told.service_response).0) {
+        match (reported.error_code, QueueReply::decode(&reported.service_response).0) {
             (0, QueueReply::Revived(count)) => Ok(count as usize),
             // The topic was deleted.
             (3 | 100, _) => Ok(0),
@@ -128,8 +128,8 @@ pub(super) fn run(RedriveArgs { group, node }: &RedriveArgs, out: &mut dyn Write
     let target = Target { topic: letters_topic(node, group)?, partition: None };
     let (own, mut client) = (format!("{group}.redrive"), node.connect()?);
     let mut router = LeaderRouter::new(&mut client, node, &target)?;
-    let mut keeper = coordinator(node, &own)?;
-    let done = committed(&mut keeper, &own)?;
+    let mut offsets_coordinator = coordinator(node, &own)?;
+    let done = committed(&mut offsets_coordinator, &own)?;
     let (mut letters, mut back) = (0, 0);
     for (at, ends) in
         offsets(&metadata(&mut client, Some(std::slice::from_ref(&target.topic)))?, &mut ask_offsets(node))
@@ -139,7 +139,7 @@ pub(super) fn run(RedriveArgs { group, node }: &RedriveArgs, out: &mut dyn Write
         };
         let mut from = done.get(&at).map_or(start, |done| start.max(*done));
         let mut store = |place: i64| {
-            let refusals = commit(&mut keeper, &own, &BTreeMap::from([(at.clone(), place)]))?;
+            let refusals = commit(&mut offsets_coordinator, &own, &BTreeMap::from([(at.clone(), place)]))?;
             refusals.into_values().next().map_or(Ok(()), |code| Err(refused(&own, code)))
         };
         store(from)?;

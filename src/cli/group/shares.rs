@@ -33,13 +33,13 @@ fn statuses(
         return Err(refused(name, group.error_code));
     }
     for topic in group.topics {
-        for told in topic.partitions {
-            let status = if let QueueReply::Status(status) = QueueReply::decode(&told.status).0 {
+        for reported in topic.partitions {
+            let status = if let QueueReply::Status(status) = QueueReply::decode(&reported.status).0 {
                 Some(*status)
             } else {
                 None
             };
-            all.insert((topic.topic_name.clone(), told.partition_index), status);
+            all.insert((topic.topic_name.clone(), reported.partition_index), status);
         }
     }
     Ok(all)
@@ -69,11 +69,13 @@ pub(super) fn alter(
     if answer.error_code != 0 {
         return Err(refused(name, answer.error_code));
     }
-    let all =
-        answer.responses.iter().flat_map(|topic| topic.partitions.iter().map(move |told| (topic, told)));
-    let refusals = all.filter(|(_, told)| told.error_code != 0);
+    let all = answer
+        .responses
+        .iter()
+        .flat_map(|topic| topic.partitions.iter().map(move |reported| (topic, reported)));
+    let refusals = all.filter(|(_, reported)| reported.error_code != 0);
     Ok(refusals
-        .map(|(topic, told)| ((topic.topic_name.clone(), told.partition_index), told.error_code))
+        .map(|(topic, reported)| ((topic.topic_name.clone(), reported.partition_index), reported.error_code))
         .collect())
 }
 

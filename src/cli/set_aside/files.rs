@@ -53,7 +53,7 @@ pub(super) enum BatchOrDamage {
 
 impl<'a> NodeFolder<'a> {
     pub fn open(node: &mut dyn AdminApi, folder: &'a SetAsideFolder) -> Result<Self, Failure> {
-        Ok(Self { folder, files: order(node, folder, &SetAsideRequest::List)? })
+        Ok(Self { folder, files: request(node, folder, &SetAsideRequest::List)? })
     }
 
     /// Returns the segments, ordered by their first offset.
@@ -68,7 +68,7 @@ impl<'a> NodeFolder<'a> {
     /// Deletes the files from the first to the last, so that no transaction's records outlast its marker.
     pub fn remove(&self, node: &mut dyn AdminApi) -> Result<(), Failure> {
         let remove =
-            |some: &[SetAsideFile]| order(node, self.folder, &SetAsideRequest::Remove(some.to_vec()));
+            |some: &[SetAsideFile]| request(node, self.folder, &SetAsideRequest::Remove(some.to_vec()));
         self.files.chunks(REMOVED_MAX).try_for_each(remove)
     }
 
@@ -83,7 +83,7 @@ impl<'a> NodeFolder<'a> {
     ) -> Result<(), Failure> {
         while bytes.len() < len && position + (bytes.len() as u64) < file.bytes {
             let read = SetAsideRequest::Read { file: file.clone(), position: position + bytes.len() as u64 };
-            let text: String = order(node, self.folder, &read)?;
+            let text: String = request(node, self.folder, &read)?;
             if text.is_empty() || BASE64_STANDARD.decode_vec(text, bytes).is_err() {
                 return Err(refused(format!("node {} sent no valid part of a file", self.folder.node)));
             }
@@ -92,12 +92,12 @@ impl<'a> NodeFolder<'a> {
     }
 }
 
-fn order<T: DeserializeOwned>(
+fn request<T: DeserializeOwned>(
     node: &mut dyn AdminApi,
     of: &SetAsideFolder,
-    order: &SetAsideRequest,
+    request: &SetAsideRequest,
 ) -> Result<T, Failure> {
-    node.post("/logs/set-aside", &json!({ "node": of.node, "folder": of.folder, "order": order }))?.read()
+    node.post("/logs/set-aside", &json!({ "node": of.node, "folder": of.folder, "order": request }))?.read()
 }
 
 impl SetAsideBatch {

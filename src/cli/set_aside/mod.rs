@@ -77,7 +77,7 @@ impl SetAsideCommand {
 }
 
 fn list(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure> {
-    let all = look(&mut AdminHttpClient::new(admin)?)?;
+    let all = fetch_inventory(&mut AdminHttpClient::new(admin)?)?;
     let text = match all.folders.first() {
         Some(first) => table(&all.folders) + &advice(first),
         None if all.unknown.is_empty() => "nothing is set aside".into(),
@@ -103,9 +103,9 @@ impl DiscardArgs {
 }
 
 /// Asks for the folders of all nodes, and warns of those that the answer may lack.
-fn look(node: &mut dyn AdminApi) -> Result<SetAsideInventory, Failure> {
+fn fetch_inventory(node: &mut dyn AdminApi) -> Result<SetAsideInventory, Failure> {
     let too_old = || refused("the node does not know this command: upgrade it, or ask another one");
-    let all = damage::look_if_known(node)?.and_then(|survey| survey.set_aside).ok_or_else(too_old)?;
+    let all = damage::fetch_if_supported(node)?.and_then(|survey| survey.set_aside).ok_or_else(too_old)?;
     for (id, why) in &all.unknown {
         step(&format!("warning: {}, so its folders are left out", damage::silence(*id, *why)));
     }
@@ -122,7 +122,7 @@ fn chosen(
     source: &Target,
     only: Option<u32>,
 ) -> Result<Vec<SetAsideFolder>, Failure> {
-    let mut folders = look(node)?.folders;
+    let mut folders = fetch_inventory(node)?.folders;
     folders.retain(|it| {
         (it.topic_name() == source.topic || it.topic_id == source.topic)
             && source.partition.is_none_or(|index| index.cast_unsigned() == it.partition)

@@ -57,7 +57,7 @@ pub(super) struct TopicSink<'a> {
     router: LeaderRouter<'a>,
     config: BTreeMap<String, String>,
     /// The partition that is written, and the producer with its next sequence number there.
-    lane: Option<(i32, BatchProducer)>,
+    partition_producer: Option<(i32, BatchProducer)>,
     /// The part of the origin that names the partition.
     source: String,
     /// The records that the partition has from earlier runs: for the first of each run of offsets, the last offset.
@@ -74,7 +74,7 @@ impl<'a> TopicSink<'a> {
             target,
             router: LeaderRouter::new(&mut client, node, target)?,
             config: config(&mut client, &target.topic)?,
-            lane: None,
+            partition_producer: None,
             source: String::new(),
             present: BTreeMap::new(),
             batch: BatchWriter::default(),
@@ -110,9 +110,9 @@ impl<'a> TopicSink<'a> {
         let request = ListOffsetsRequest { replica_id: -1, topics, ..Default::default() };
         self.router.retry(|router| {
             let answer = router.call(partition, 1, request.clone())?;
-            let told =
+            let reported =
                 answer.topics.into_iter().flat_map(|topic| topic.partitions).next().ok_or_else(unanswered)?;
-            router.check(partition, told.error_code, None).map(|()| told.offset)
+            router.check(partition, reported.error_code, None).map(|()| reported.offset)
         })
     }
 
@@ -154,7 +154,7 @@ impl ExportSink for TopicSink<'_> {
         let mut partitions = self.router.partitions.keys();
         let partition = *partitions.nth(folder.partition as usize % partitions.len()).expect("there is one");
         self.source = format!("{}:{}:", folder.topic_id, folder.partition);
-        self.lane = Some((partition, new_producer(&mut self.node.connect()?)?));
+        self.partition_producer = Some((partition, new_producer(&mut self.node.connect()?)?));
         self.find_present(partition, oldest_ms)
     }
 
@@ -183,7 +183,7 @@ impl ExportSink for TopicSink<'_> {
 
     fn flush(&mut self) -> Result<(), Failure> {
         let (batch, (index, next)) =
-            (std::mem::take(&mut self.batch), self.lane.as_mut().expect("it has begun"));
+            (std::mem::take(&mut self.batch), self.partition_producer.as_mut().expect("it has begun"));
         let (index, count) = (*index, batch.records());
         if count == 0 {
             return Ok(());
@@ -196,9 +196,9 @@ impl ExportSink for TopicSink<'_> {
             ProduceRequest { acks: -1, timeout_ms: self.node.timeout_ms(), topic_data, ..Default::default() };
         self.router.retry(|router| {
             let answer = router.call(index, 3, request.clone())?;
-            let told = answer.responses.iter().flat_map(|topic| &topic.partition_responses).next();
-            let told = told.ok_or_else(unanswered)?;
-            router.check(index, told.error_code, told.error_message.as_deref())
+            let reported = answer.responses.iter().flat_map(|topic| &topic.partition_responses).next();
+            let reported = reported.ok_or_else(unanswered)?;
+            router.check(index, reported.error_code, reported.error_message.as_deref())
         })
     }
 }

@@ -68,9 +68,9 @@ impl ProduceArgs {
     pub(super) fn run(&self, client: &mut KafkaConnection, out: &mut dyn Write) -> Result<(), Failure> {
         let router = LeaderRouter::new(client, &self.node, &self.target)?;
         let first = new_producer(client)?;
-        let lanes = router.partitions.keys().map(|index| (*index, first, BatchWriter::default())).collect();
+        let writers = router.partitions.keys().map(|index| (*index, first, BatchWriter::default())).collect();
         let mut producer =
-            ConsoleProducer { args: self, router, lanes, turn: first.id.0 as usize, bytes: 0, written: 0 };
+            ConsoleProducer { args: self, router, writers, turn: first.id.0 as usize, bytes: 0, written: 0 };
         let copied = producer.copy_input(self.batch_bytes_max(client).unwrap_or(SEND_BYTES).min(SEND_BYTES));
         let said = format!("wrote {} to {}", count(producer.written, "record"), self.target);
         show(out, self.node.json, &said, &json!({"topic": self.target.topic, "records": producer.written}))?;
@@ -139,7 +139,7 @@ struct ConsoleProducer<'a> {
     args: &'a ProduceArgs,
     router: LeaderRouter<'a>,
     /// One entry per partition: `(partition index, producer state with the next sequence number, unsent records)`.
-    lanes: Vec<(i32, BatchProducer, BatchWriter)>,
+    writers: Vec<(i32, BatchProducer, BatchWriter)>,
     /// Round-robin counter that selects the partition for records without a key. It advances each time the buffered
     /// records are sent.
     turn: usize,
@@ -190,11 +190,12 @@ impl ConsoleProducer<'_> {
             blob.as_ref().map(|blob| &blob.0[..])
         }
         let key = bytes(&line.key).or(self.args.key.as_deref().map(str::as_bytes));
-        let lanes = self.lanes.len();
-        let lane = key.map_or(self.turn % lanes, |key| partition_of_key(key, lanes as u32) as usize);
+        let writers = self.writers.len();
+        let writer_index =
+            key.map_or(self.turn % writers, |key| partition_of_key(key, writers as u32) as usize);
         let own = line.headers.iter().map(|(name, value)| (&name.0[..], bytes(value)));
         let common = self.args.header.iter().map(|(name, value)| (name.as_bytes(), Some(value.as_bytes())));
-        let (.., batch) = &mut self.lanes[lane];
+        let (.., batch) = &mut self.writers[writer_index];
         let before = batch.bytes();
         batch.push(
             line.timestamp_ms.unwrap_or_else(wall_ms),
@@ -208,7 +209,7 @@ impl ConsoleProducer<'_> {
     fn send(&mut self) -> Result<(), Failure> {
         (self.turn, self.bytes) = (self.turn.wrapping_add(1), 0);
         let mut unsent: BTreeMap<i32, (Bytes, u32)> = BTreeMap::new();
-        for (index, next, batch) in self.lanes.iter_mut().filter(|(.., batch)| batch.records() > 0) {
+        for (index, next, batch) in self.writers.iter_mut().filter(|(.., batch)| batch.records() > 0) {
             let records = batch.records();
             unsent.insert(*index, (std::mem::take(batch).finish(Attributes(0), Some(*next)), records));
             next.base_sequence.0 = (next.base_sequence.0 + records) & i32::MAX.cast_unsigned();

@@ -144,9 +144,10 @@ impl<'a> LeaderRouter<'a> {
         }];
         let answer =
             self.call(partition, 4, FetchRequest { max_bytes: FETCH_BYTES, topics, ..Default::default() })?;
-        let told = answer.responses.into_iter().flat_map(|topic| topic.partitions).next().unwrap_or_default();
-        self.check(partition, told.error_code, None)?;
-        Records::new(&"".into(), 0, Offset(from.cast_unsigned()), fetched(&told))
+        let reported =
+            answer.responses.into_iter().flat_map(|topic| topic.partitions).next().unwrap_or_default();
+        self.check(partition, reported.error_code, None)?;
+        Records::new(&"".into(), 0, Offset(from.cast_unsigned()), fetched(&reported))
             .map_err(|error| refused(error.to_string()))
     }
 

@@ -409,12 +409,12 @@ fn records_are_deleted_at_the_leader_of_each_partition() {
         let of = |p: &DeleteRecordsPartition| (p.partition_index, p.offset);
         let partitions: Vec<_> = request.topics[0].partitions.iter().map(of).collect();
         asked.push((leader.address.clone(), partitions.clone(), request.timeout_ms));
-        let told = |&(partition_index, low): &(i32, i64)| DeleteRecordsPartitionResult {
+        let reported = |&(partition_index, low): &(i32, i64)| DeleteRecordsPartitionResult {
             partition_index,
             low_watermark: low,
             error_code: if partition_index == 2 { 1 } else { 0 },
         };
-        let partitions = partitions.iter().map(told).collect();
+        let partitions = partitions.iter().map(reported).collect();
         Ok(DeleteRecordsResponse {
             topics: vec![DeleteRecordsTopicResult { name: "a".into(), partitions }],
             ..Default::default()

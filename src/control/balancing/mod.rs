@@ -52,7 +52,7 @@ pub struct NodeBalancer {
     meter: LoadMeter,
     survey_at: Instant,
     /// What the plan was made for.
-    premises: PlanAssumptions,
+    assumptions: PlanAssumptions,
     /// The moves of the plan that have not begun.
     queue: VecDeque<PlannedMove>,
     /// Since when every plan has had moves.
@@ -86,7 +86,7 @@ impl NodeBalancer {
             absences: Absences::default(),
             meter: LoadMeter::default(),
             survey_at: Instant::ZERO,
-            premises: PlanAssumptions::default(),
+            assumptions: PlanAssumptions::default(),
             queue: VecDeque::new(),
             uneven_since: None,
             approved_at: None,
@@ -105,7 +105,7 @@ impl NodeBalancer {
 
     /// Returns whether the driver has to collect the nodes' reports now, for [`Self::handle_reports`].
     pub fn poll_survey(&mut self, now: Instant, image: &Image) -> bool {
-        self.check_premises(now, image);
+        self.check_assumptions(now, image);
         let has_work = image.controller == Some(self.me) && image.nodes.len() > 1;
         has_work && self.mode(image) != BalanceMode::Off && self.survey_at <= now
     }
@@ -114,7 +114,7 @@ impl NodeBalancer {
     pub fn handle_reports(&mut self, now: Instant, image: &Image, reports: &BTreeMap<NodeId, LoadReport>) {
         let interval = self.config.interval;
         self.meter.handle_reports(now, image, &self.config, reports);
-        self.check_premises(now, image);
+        self.check_assumptions(now, image);
         self.survey_at = now + interval;
         let is_under_way =
             !self.queue.is_empty() && self.approved_at.is_some_and(|at| now < at + interval * PLAN_INTERVALS);
@@ -123,7 +123,7 @@ impl NodeBalancer {
         }
         let mut notes = self.reasons_to_wait(now, image);
         let evens = notes.is_empty();
-        let goal = Goal::Maintain { dead: &self.premises.dead, evens, settles: self.is_settling };
+        let goal = Goal::Maintain { dead: &self.assumptions.dead, evens, settles: self.is_settling };
         let plan = match self.absences.is_cut {
             true => BalancePlan::default(),
             false => plan(image, &self.meter.loads, self.rack_aware, goal),
@@ -138,7 +138,7 @@ impl NodeBalancer {
         self.uneven_since = self.queue.front().map(|_| self.uneven_since.unwrap_or(now));
         let is_urgent = self.queue.front().is_some_and(|first| first.reason.is_urgent());
         let is_confirmed = self.uneven_since.is_some_and(|since| since + interval * CONFIRM_INTERVALS <= now);
-        self.approved_at = (self.premises.may_act && (is_urgent || is_confirmed)).then_some(now);
+        self.approved_at = (self.assumptions.may_act && (is_urgent || is_confirmed)).then_some(now);
         let has_settled = self.queue.is_empty() && evens && image.balance.moves.is_empty();
         self.is_settling = self.approved_at.is_some() || self.is_settling && !has_settled;
     }
@@ -146,7 +146,7 @@ impl NodeBalancer {
     /// Returns the changes to propose. If there are any, [`Self::handle_results`] has to be called next, with an image
     /// that shows them from then on.
     pub fn poll_changes(&mut self, now: Instant, image: &Image) -> Vec<BalanceChange> {
-        self.check_premises(now, image);
+        self.check_assumptions(now, image);
         self.proposed.clear();
         if image.controller != Some(self.me) {
             return Vec::new();
@@ -212,7 +212,7 @@ impl NodeBalancer {
     }
 
     /// Drops a plan that was made for other circumstances.
-    fn check_premises(&mut self, now: Instant, image: &Image) {
+    fn check_assumptions(&mut self, now: Instant, image: &Image) {
         self.absences.update(now, image);
         if image.controller != Some(self.me) {
             self.meter = LoadMeter::default();
@@ -221,7 +221,7 @@ impl NodeBalancer {
             .absences
             .down(now)
             .filter(|(_, down)| self.config.dead_after.is_some_and(|after| *down >= after));
-        let premises = PlanAssumptions {
+        let assumptions = PlanAssumptions {
             term: image.controller_term,
             may_act: self.mode(image) == BalanceMode::On
                 && image.feature_level >= FeatureLevel::BALANCE
@@ -231,8 +231,8 @@ impl NodeBalancer {
             full: image.nodes.keys().copied().filter(|id| self.meter.loads.is_full(*id)).collect(),
             has_operator_moves: image.balance.moves.values().any(|it| it.automatic.is_none()),
         };
-        if premises != self.premises {
-            self.premises = premises;
+        if assumptions != self.assumptions {
+            self.assumptions = assumptions;
             self.drop_plan();
         }
     }
@@ -254,7 +254,7 @@ impl NodeBalancer {
         if let Some(node) = outdated(image) {
             return vec![format!("node {node} runs an older release: balancing begins once it is upgraded")];
         }
-        let away = self.absences.down(now).filter(|(id, _)| !self.premises.dead.contains(id));
+        let away = self.absences.down(now).filter(|(id, _)| !self.assumptions.dead.contains(id));
         let away = away.map(|(id, down)| match self.config.dead_after {
             Some(after) => format!(
                 "node {id} is down: its replicas are made anew in {} s",
@@ -265,7 +265,7 @@ impl NodeBalancer {
         let silent = self.meter.loads.missing.iter().map(|id| format!("node {id} has not reported its load"));
         let moving =
             image.topics().flat_map(|topic| &topic.partitions).filter(|state| state.is_reassigned()).count();
-        let has_others = self.premises.has_operator_moves || moving > image.balance.moves.len();
+        let has_others = self.assumptions.has_operator_moves || moving > image.balance.moves.len();
         away.chain(silent).chain(has_others.then(|| "other moves have to finish first".into())).collect()
     }
 
@@ -300,7 +300,7 @@ impl NodeBalancer {
                 let reason = format!("{}, because {why}", back.reason);
                 self.proposed.push(ShownMove::of(&back, image).map(|shown| ShownMove { reason, ..shown }));
                 changes.push(self.change(id, back.to, back.reason, image));
-            } else if self.premises.may_act && rate.abs_diff(wanted) > rate / 4 {
+            } else if self.assumptions.may_act && rate.abs_diff(wanted) > rate / 4 {
                 self.proposed.push(None);
                 changes.push(self.change(id, target(state).collect(), moving.reason, image));
             }
@@ -322,11 +322,11 @@ impl NodeBalancer {
         let is_pinned =
             image.balance.pinned.contains(&id) && !image.balance.moves[&id].reason.overrides_pin();
         state.adding.iter().filter(|node| !state.isr.contains(node)).find_map(|&node| match node {
-            _ if !self.premises.may_act => Some("balancing was stopped".into()),
+            _ if !self.assumptions.may_act => Some("balancing was stopped".into()),
             _ if is_pinned => Some("the partition was pinned".into()),
             _ if self.meter.loads.damaged.contains(&id) => Some("a replica is damaged".into()),
             _ if is_lost(node) || image.is_drained(node) => Some(format!("node {node} is down or drained")),
-            _ => self.premises.full.contains(&node).then(|| MoveReason::DiskFull(node).to_string()),
+            _ => self.assumptions.full.contains(&node).then(|| MoveReason::DiskFull(node).to_string()),
         })
     }
 

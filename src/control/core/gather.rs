@@ -23,7 +23,7 @@ pub(super) struct ProposalLinger {
     /// out.
     skips: u32,
     /// How many times in a row the wait for a fuller batch of requests has timed out. The count is capped.
-    in_vain: u32,
+    timeouts: u32,
 }
 
 impl ProposalLinger {
@@ -47,7 +47,7 @@ impl ProposalLinger {
             return true;
         }
         if self.wanted > 0 {
-            self.in_vain = 0;
+            self.timeouts = 0;
         }
         self.wanted = 0;
         false
@@ -57,7 +57,7 @@ impl ProposalLinger {
     /// log entries are proposed at once.
     pub fn on_timeout(&mut self) {
         self.wanted = 0;
-        self.skips = (1 << self.in_vain).min(GATHER_SKIPS_MAX);
-        self.in_vain = (self.in_vain + 1).min(GATHER_SKIPS_MAX.ilog2());
+        self.skips = (1 << self.timeouts).min(GATHER_SKIPS_MAX);
+        self.timeouts = (self.timeouts + 1).min(GATHER_SKIPS_MAX.ilog2());
     }
 }

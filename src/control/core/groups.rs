@@ -39,7 +39,7 @@ impl Control {
     ///
     /// Also tells the group coordinator when this node's lease expires. The lease allows the node to act as a partition
     /// leader, and thus as a coordinator.
-    pub(super) fn wind(&mut self) {
+    pub(super) fn set_coordinator_time(&mut self) {
         let (at, wall_ms) = self.wall;
         let since_ms = i64::try_from(self.now.since(at).as_millis()).unwrap_or(0);
         self.groups.set_time(self.now, wall_ms.saturating_add(since_ms));
@@ -58,10 +58,10 @@ impl Control {
         self.stop.is_none() && self.lease.is_none_or(|until| until > self.now)
     }
 
-    pub(super) fn on_group_request(&mut self, asker: RequestSource, request: GroupRequest) {
+    pub(super) fn on_group_request(&mut self, requester: RequestSource, request: GroupRequest) {
         let ask = self.next_ask();
-        self.group_askers.insert(ask, asker);
-        self.wind();
+        self.group_requesters.insert(ask, requester);
+        self.set_coordinator_time();
         let leads = self.may_coordinate();
         self.groups.handle(&mut MemberIdRng(&mut self.entropy), ask, request, leads);
     }
@@ -80,7 +80,7 @@ impl Control {
             | ControlPhase::Departing
             | ControlPhase::Over => false,
         };
-        self.wind();
+        self.set_coordinator_time();
         let none = Image::default();
         let image = if takes_part { &self.image } else { &none };
         self.groups.on_image(&mut MemberIdRng(&mut self.entropy), image);
@@ -92,7 +92,7 @@ impl Control {
 
     /// Runs the group coordinator's expired timers, and forwards its replies and shard operations.
     pub(super) fn work_groups(&mut self) {
-        self.wind();
+        self.set_coordinator_time();
         if self.groups.poll_timeout().is_some_and(|at| at <= self.now) {
             self.groups.on_timeout(&mut MemberIdRng(&mut self.entropy));
         }
@@ -100,8 +100,8 @@ impl Control {
             self.submit(number, partition, op);
         }
         for (ask, reply) in self.groups.take_replies() {
-            if let Some(asker) = self.group_askers.remove(&ask) {
-                self.send_reply(asker, Reply::Group(reply));
+            if let Some(requester) = self.group_requesters.remove(&ask) {
+                self.send_reply(requester, Reply::Group(reply));
             } else {
                 self.on_offsets_marked(ask, &reply);
             }
@@ -116,7 +116,7 @@ impl Control {
     }
 
     pub(super) fn on_groups_changed(&mut self, results: Vec<Result<(), Refusal>>) {
-        self.wind();
+        self.set_coordinator_time();
         let results = results.into_iter().map(|r| r.map_err(|_| GroupError::NotCoordinator)).collect();
         self.groups.on_stored(&mut MemberIdRng(&mut self.entropy), results);
     }

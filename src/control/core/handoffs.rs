@@ -28,7 +28,7 @@ const RETRY_SLOWLY: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(super) struct HandoffQueue {
     balancer: ShardBalancer,
-    wishes: VecDeque<HandoffRequest>,
+    requests: VecDeque<HandoffRequest>,
     current: Option<ActiveHandoff>,
     number: u64,
 }
@@ -37,7 +37,7 @@ pub(super) struct HandoffQueue {
 struct HandoffRequest {
     partition: PartitionId,
     to: ShardId,
-    asker: Option<LocalId>,
+    requester: Option<LocalId>,
     not_before: Instant,
     until: Option<Instant>,
     /// Why the partition has not moved so far.
@@ -47,7 +47,7 @@ struct HandoffRequest {
 #[derive(Debug)]
 struct ActiveHandoff {
     handoff: Handoff,
-    wish: HandoffRequest,
+    request: HandoffRequest,
     step: HandoffProgress,
 }
 
@@ -66,7 +66,7 @@ enum HandoffProgress {
 
 impl HandoffQueue {
     pub fn new(shards: u16) -> Self {
-        Self { balancer: ShardBalancer::new(shards), wishes: VecDeque::new(), current: None, number: 0 }
+        Self { balancer: ShardBalancer::new(shards), requests: VecDeque::new(), current: None, number: 0 }
     }
 
     /// Whether the shards must not hear of changes now, because it is open which of them has the partition.
@@ -91,21 +91,21 @@ impl Control {
         Self { reservations, ..self }
     }
 
-    fn order(&mut self, shard: ShardId, handoff: Handoff, order: HandoffCommand) {
-        self.outputs.push_back(Output::ToShard { shard, message: FromControl::Handoff(handoff, order) });
+    fn command(&mut self, shard: ShardId, handoff: Handoff, command: HandoffCommand) {
+        self.outputs.push_back(Output::ToShard { shard, message: FromControl::Handoff(handoff, command) });
     }
 
-    fn wish(
+    fn request(
         &mut self,
         (partition, to): (PartitionId, ShardId),
-        asker: Option<LocalId>,
+        requester: Option<LocalId>,
         until: Option<Instant>,
     ) {
         let why = "other moves or changes came first";
-        self.handoffs.wishes.push_back(HandoffRequest {
+        self.handoffs.requests.push_back(HandoffRequest {
             partition,
             to,
-            asker,
+            requester,
             not_before: self.now,
             until,
             why,
@@ -123,16 +123,16 @@ impl Control {
         } else if self.stop.is_some() {
             "the node is stopping".to_owned()
         } else {
-            return self.wish((partition, to), Some(id), Some(self.now + TRIES_MAX));
+            return self.request((partition, to), Some(id), Some(self.now + TRIES_MAX));
         };
         self.outputs.push_back(Output::Moved { id, result: Err(why) });
     }
 
     /// Moves the partitions that the reservations have displaced since the last start.
-    pub(super) fn heed_reservations(&mut self) {
+    pub(super) fn enforce_reservations(&mut self) {
         if !self.reservations.is_empty() {
             for wanted in self.load.misplaced(&self.image, &self.reservations) {
-                self.wish(wanted, None, None);
+                self.request(wanted, None, None);
             }
         }
     }
@@ -141,41 +141,45 @@ impl Control {
         let (image, reservations) = (&self.image, &self.reservations);
         let may = |id, from, to| image.local_shard(id) == Some(from) && allows(reservations, image, id, to);
         let moves = self.handoffs.balancer.look(self.now, may);
-        if self.handoffs.current.is_none() && self.handoffs.wishes.iter().all(|wish| wish.until.is_none()) {
-            moves.into_iter().for_each(|wanted| self.wish(wanted, None, Some(self.now + TRIES_MAX)));
+        if self.handoffs.current.is_none()
+            && self.handoffs.requests.iter().all(|request| request.until.is_none())
+        {
+            moves.into_iter().for_each(|wanted| self.request(wanted, None, Some(self.now + TRIES_MAX)));
         }
     }
 
-    fn grant(&mut self, wish: &HandoffRequest, result: Result<(), &str>) {
+    fn finish_handoff_request(&mut self, request: &HandoffRequest, result: Result<(), &str>) {
         if let Err(why) = result {
-            tracing::debug!("{} stays on its core: {why}", wish.partition);
+            tracing::debug!("{} stays on its core: {why}", request.partition);
         }
-        self.outputs.extend(wish.asker.map(|id| Output::Moved { id, result: result.map_err(str::to_owned) }));
+        self.outputs
+            .extend(request.requester.map(|id| Output::Moved { id, result: result.map_err(str::to_owned) }));
     }
 
     /// Begins the next handoff, if none is under way.
     pub(super) fn begin_handoff(&mut self) {
-        let mut left = self.handoffs.wishes.len();
+        let mut left = self.handoffs.requests.len();
         while left > 0 && self.handoffs.current.is_none() && self.phase == ControlPhase::Serving {
             left -= 1;
-            let wish = self.handoffs.wishes.pop_front().expect("they were counted");
-            let (partition, to) = (wish.partition, wish.to);
+            let request = self.handoffs.requests.pop_front().expect("they were counted");
+            let (partition, to) = (request.partition, request.to);
             match self.image.local_shard(partition) {
-                None => self.grant(&wish, Err("the node no longer has a replica of it")),
-                Some(from) if from == to => self.grant(&wish, Ok(())),
-                Some(_) if wish.until.is_some_and(|until| until <= self.now) => {
-                    self.grant(&wish, Err(wish.why))
+                None => self.finish_handoff_request(&request, Err("the node no longer has a replica of it")),
+                Some(from) if from == to => self.finish_handoff_request(&request, Ok(())),
+                Some(_) if request.until.is_some_and(|until| until <= self.now) => {
+                    self.finish_handoff_request(&request, Err(request.why))
                 }
-                Some(from) if wish.not_before <= self.now && self.is_at_rest(partition) => {
+                Some(from) if request.not_before <= self.now && self.is_at_rest(partition) => {
                     self.handoffs.number += 1;
                     let handoff = Handoff::new(self.handoffs.number, partition, (from, to));
-                    self.order(to, handoff, HandoffCommand::Expect);
+                    self.command(to, handoff, HandoffCommand::Expect);
                     self.handoffs.current =
-                        Some(ActiveHandoff { handoff, wish, step: HandoffProgress::Expecting });
+                        Some(ActiveHandoff { handoff, request, step: HandoffProgress::Expecting });
                 }
                 Some(_) => {
-                    self.timers.set_at_latest(ControlTimer::Wishes, wish.not_before.max(self.now + RETRY));
-                    self.handoffs.wishes.push_back(wish);
+                    self.timers
+                        .set_at_latest(ControlTimer::HandoffRetry, request.not_before.max(self.now + RETRY));
+                    self.handoffs.requests.push_back(request);
                 }
             }
         }
@@ -193,19 +197,19 @@ impl Control {
                 HandoffProgress::Expecting | HandoffProgress::Preparing(_) | HandoffProgress::Sealed(_)
             ) && is_affected(current.handoff.partition)
         };
-        let Some(ActiveHandoff { handoff, wish, .. }) = self.handoffs.current.take_if(is_open) else {
+        let Some(ActiveHandoff { handoff, request, .. }) = self.handoffs.current.take_if(is_open) else {
             return;
         };
-        self.order(handoff.from, handoff, HandoffCommand::Cancel);
-        let not_before = self.now + if wish.until.is_some() { RETRY } else { RETRY_SLOWLY };
-        self.timers.set_at_latest(ControlTimer::Wishes, not_before);
-        self.handoffs.wishes.push_back(HandoffRequest { not_before, why, ..wish });
+        self.command(handoff.from, handoff, HandoffCommand::Cancel);
+        let not_before = self.now + if request.until.is_some() { RETRY } else { RETRY_SLOWLY };
+        self.timers.set_at_latest(ControlTimer::HandoffRetry, not_before);
+        self.handoffs.requests.push_back(HandoffRequest { not_before, why, ..request });
     }
 
     pub(super) fn stop_handoffs(&mut self) {
         self.cancel_handoff("", |_| true);
-        for wish in std::mem::take(&mut self.handoffs.wishes) {
-            self.grant(&wish, Err("the node is stopping"));
+        for request in std::mem::take(&mut self.handoffs.requests) {
+            self.finish_handoff_request(&request, Err("the node is stopping"));
         }
     }
 
@@ -234,7 +238,7 @@ impl Control {
             (HandoffReport::Refused(_, why), _) => self.cancel_handoff(why, |_| true),
             (HandoffReport::Expecting(_, since), HandoffProgress::Expecting) => {
                 current.step = HandoffProgress::Preparing(since);
-                self.order(handoff.from, handoff, HandoffCommand::Prepare(since));
+                self.command(handoff.from, handoff, HandoffCommand::Prepare(since));
             }
             (HandoffReport::Sealed(_, state), HandoffProgress::Preparing(since)) => {
                 let mut arrival = HandoffNote::new(handoff.to, *since);
@@ -249,8 +253,8 @@ impl Control {
             }
             (HandoffReport::Rerouted(_), HandoffProgress::Rerouting(left @ 2..)) => *left -= 1,
             (HandoffReport::Rerouted(_), HandoffProgress::Rerouting(_)) => {
-                let ActiveHandoff { wish, .. } = self.handoffs.current.take().expect("it was just seen");
-                self.grant(&wish, Ok(()));
+                let ActiveHandoff { request, .. } = self.handoffs.current.take().expect("it was just seen");
+                self.finish_handoff_request(&request, Ok(()));
             }
             (report, step) => unreachable!("{report:?} does not follow {step:?}"),
         }
@@ -279,7 +283,7 @@ impl Control {
         let current = self.handoffs.current.as_mut().expect("a decided handoff is not cancelled");
         let handoff = current.handoff;
         current.step = HandoffProgress::Leaving(Vec::new());
-        self.order(handoff.from, handoff, HandoffCommand::Leave);
+        self.command(handoff.from, handoff, HandoffCommand::Leave);
     }
 
     fn on_arrived(&mut self, handoff: Handoff) {

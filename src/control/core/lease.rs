@@ -12,17 +12,17 @@ impl Control {
     ///
     /// - If another node is the Raft leader, this node asks that leader for the renewal.
     /// - If this node is the Raft leader, it grants the renewal itself, provided that a quorum has responded recently.
-    ///   `standing` holds the time since the last contact with a quorum.
-    pub(super) fn renew_lease(&mut self, standing: Option<ControllerRaftState>) {
+    ///   `raft_state` holds the time since the last contact with a quorum.
+    pub(super) fn renew_lease(&mut self, raft_state: Option<ControllerRaftState>) {
         let Some(epoch) = self.this().filter(|info| !info.fenced).map(|info| info.epoch) else { return };
         let asking = LeaseRequest { node: self.node(), epoch };
-        match (self.leader, standing) {
+        match (self.leader, raft_state) {
             (Some(leader), _) if leader != asking.node => {
                 self.outputs.push_back(Output::AskForLease { leader, asking, asked: self.now });
             }
-            (Some(_), Some(standing)) if self.grants(asking, standing) => {
+            (Some(_), Some(raft_state)) if self.grants(asking, raft_state) => {
                 // The leader's lease counts from when it sent the last message that a majority acknowledged.
-                let age = u64::try_from(standing.quorum_age.as_nanos()).unwrap_or(u64::MAX);
+                let age = u64::try_from(raft_state.quorum_age.as_nanos()).unwrap_or(u64::MAX);
                 self.on_leased(Instant::from_nanos(self.now.as_nanos().saturating_sub(age)));
             }
             _ => {}
@@ -33,20 +33,20 @@ impl Control {
         &mut self,
         id: LeaseId,
         asking: LeaseRequest,
-        standing: ControllerRaftState,
+        raft_state: ControllerRaftState,
     ) {
-        let granted = self.grants(asking, standing);
+        let granted = self.grants(asking, raft_state);
         self.outputs.push_back(Output::AnswerLease { id, granted });
     }
 
-    fn grants(&self, asking: LeaseRequest, standing: ControllerRaftState) -> bool {
-        self.counts_on(self.config.lease, standing, asking)
+    fn grants(&self, asking: LeaseRequest, raft_state: ControllerRaftState) -> bool {
+        self.counts_on(self.config.lease, raft_state, asking)
     }
 
     /// Whether this node, as the controller, may grant the requested lease.
-    pub fn counts_on(&self, times: Times, standing: ControllerRaftState, asking: LeaseRequest) -> bool {
+    pub fn counts_on(&self, times: Times, raft_state: ControllerRaftState, asking: LeaseRequest) -> bool {
         let is_being_fenced = self.fencing.contains(&asking.node) || self.liveness.is_decided(asking.node);
-        self.leads() && may_grant(&self.image, times, standing, asking, is_being_fenced)
+        self.leads() && may_grant(&self.image, times, raft_state, asking, is_being_fenced)
     }
 
     /// Records a granted lease. `asked` is the time at which this node requested it.

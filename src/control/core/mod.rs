@@ -135,7 +135,7 @@ pub struct Control {
     /// [`LEADER_WAIT`] or longer. If so, requests are refused without delay.
     is_leaderless: bool,
     /// State of the controller's task that moves partition leadership back to preferred replicas.
-    review: PreferredLeaderScan,
+    leader_scan: PreferredLeaderScan,
     /// State of the controller's task that reassigns the replicas of removed nodes.
     refill: ReplicaRefill,
     /// Whether the metadata may call for the feature level of majorities. The controller clears this if it does not.
@@ -152,7 +152,7 @@ pub struct Control {
     wall: (Instant, i64),
     groups: Coordinator,
     /// Where to send the reply for each request pending at the group coordinator.
-    group_askers: BTreeMap<AskId, RequestSource>,
+    group_requesters: BTreeMap<AskId, RequestSource>,
     ask_last: u64,
     transactions: TxnCoordinator,
     relay: TxnRelay,
@@ -181,7 +181,7 @@ pub struct Control {
     proposal: Option<ProposedEntry>,
     proposal_next: ProposalId,
     retry: ProposalBackoff,
-    gather: ProposalLinger,
+    linger: ProposalLinger,
     /// Replies that are held back until the shards have applied a metadata change. The key is the metadata revision
     /// that contains the change.
     replies: BTreeMap<Revision, Vec<(RequestNo, Reply)>>,
@@ -241,7 +241,7 @@ struct RequestNo(u64);
 
 #[derive(Debug)]
 struct PendingControlRequest {
-    asker: RequestSource,
+    requester: RequestSource,
     request: Request,
     /// The commands planned for the request; `None` until planning has begun.
     plan: Option<RequestPlan>,
@@ -260,7 +260,7 @@ enum ControlTimer {
     Retry,
     /// This timer limits how long queued requests wait for others to join their batch. When it fires, they are
     /// proposed.
-    Gather,
+    Linger,
     /// This timer fires when the metadata log has been without a leader for [`LEADER_WAIT`].
     Leader,
     /// This timer starts the periodic preferred leader election.
@@ -268,7 +268,7 @@ enum ControlTimer {
     /// This timer has the balancer look at the shards' load.
     Shards,
     /// This timer retries the moves between shards that have had to wait.
-    Wishes,
+    HandoffRetry,
     Keep,
     Leave,
     Stop,
@@ -288,7 +288,7 @@ impl Control {
             term: 0,
             metadata_bytes_max: usize::MAX,
             is_leaderless: false,
-            review: PreferredLeaderScan::default(),
+            leader_scan: PreferredLeaderScan::default(),
             refill: ReplicaRefill::default(),
             may_await_majorities: true,
             founders: None,
@@ -298,7 +298,7 @@ impl Control {
             now: Instant::ZERO,
             wall: (Instant::ZERO, 0),
             groups: Coordinator::new(config.register.node, config.lease.lease, config.first_rebalance_delay),
-            group_askers: BTreeMap::new(),
+            group_requesters: BTreeMap::new(),
             ask_last: 0,
             transactions: TxnCoordinator::default(),
             relay: TxnRelay::default(),
@@ -320,7 +320,7 @@ impl Control {
             proposal: None,
             proposal_next: ProposalId(0),
             retry: ProposalBackoff::default(),
-            gather: ProposalLinger::default(),
+            linger: ProposalLinger::default(),
             replies: BTreeMap::new(),
             publications: Publications::default(),
             timers: TimerTable::default(),
@@ -539,14 +539,14 @@ impl Control {
         }
     }
 
-    fn on_request(&mut self, now: Instant, asker: RequestSource, request: Request) {
+    fn on_request(&mut self, now: Instant, requester: RequestSource, request: Request) {
         self.stats.requests += 1;
         let request = match request {
-            Request::Group(request) => return self.on_group_request(asker, request),
+            Request::Group(request) => return self.on_group_request(requester, request),
             Request::Transaction(request) => {
-                return self.call(self.node(), request, TxnContinuation::Reply(asker));
+                return self.call(self.node(), request, TxnContinuation::Reply(requester));
             }
-            Request::TxnOffsets(offsets) => return self.on_txn_offsets(asker, offsets),
+            Request::TxnOffsets(offsets) => return self.on_txn_offsets(requester, offsets),
             request => request,
         };
         let refusal = if self.stop.is_some() {
@@ -561,7 +561,7 @@ impl Control {
         };
         if let Some(refusal) = refusal {
             let reply = RequestPlan::refused(&request, &refusal);
-            self.send_reply(asker, reply);
+            self.send_reply(requester, reply);
             return;
         }
         let no = self.request_next;
@@ -570,7 +570,7 @@ impl Control {
         (if is_for_id { &mut self.id_queue } else { &mut self.queue }).push_back(no);
         let timeout = RequestParams::of(&request).timeout.min(REQUEST_TIMEOUT_MAX);
         self.timers.set(ControlTimer::Request(no), now + timeout);
-        self.requests.insert(no, PendingControlRequest { asker, request, plan: None });
+        self.requests.insert(no, PendingControlRequest { requester, request, plan: None });
         self.hand_out_ids();
     }
 
@@ -670,7 +670,7 @@ impl Control {
         (self.term, self.leader) = (term, leader);
         self.liveness.stop_deciding();
         if !self.leads() {
-            self.review.stop();
+            self.leader_scan.stop();
             self.refill.stop();
         }
         self.plan_balance();
@@ -701,7 +701,7 @@ impl Control {
     }
 
     fn on_balance(&mut self) {
-        self.review.restart();
+        self.leader_scan.restart();
         self.refill.restart();
         self.plan_balance();
     }
@@ -749,12 +749,12 @@ impl Control {
     fn answer(&mut self, no: RequestNo, reply: Reply) {
         if let Some(asked) = self.requests.remove(&no) {
             self.timers.cancel(ControlTimer::Request(no));
-            self.send_reply(asked.asker, reply);
+            self.send_reply(asked.requester, reply);
         }
     }
 
-    fn send_reply(&mut self, asker: RequestSource, reply: Reply) {
-        self.outputs.push_back(match asker {
+    fn send_reply(&mut self, requester: RequestSource, reply: Reply) {
+        self.outputs.push_back(match requester {
             RequestSource::Local(id) => Output::LocalReply { id, reply },
             RequestSource::Session { shard, conn, token } => {
                 Output::ToShard { shard, message: FromControl::Reply { conn, token, reply } }
@@ -786,16 +786,16 @@ impl Control {
         {
             self.phase = ControlPhase::Serving;
             self.outputs.push_back(Output::Ready);
-            self.heed_reservations();
+            self.enforce_reservations();
             self.begin_handoff();
         }
         self.go_on_leaving();
         if matches!(self.phase, ControlPhase::Starting | ControlPhase::Assigning { .. }) {
             return;
         }
-        let told: Vec<Revision> =
-            self.replies.range(..=self.publications.told_last()).map(|(told, _)| *told).collect();
-        for revision in told {
+        let sent: Vec<Revision> =
+            self.replies.range(..=self.publications.sent_last()).map(|(sent, _)| *sent).collect();
+        for revision in sent {
             let waiting = self.replies.remove(&revision).expect("it was just seen");
             let (ready, waiting): (Vec<_>, Vec<_>) =
                 waiting.into_iter().partition(|(no, _)| self.is_known(revision, *no));
@@ -813,13 +813,13 @@ impl Control {
     /// The shard that forwarded the request is exempt. That shard receives the metadata before the reply, and handles
     /// them in order.
     fn is_known(&self, revision: Revision, no: RequestNo) -> bool {
-        let own = match self.requests.get(&no).map(|asked| asked.asker) {
+        let own = match self.requests.get(&no).map(|asked| asked.requester) {
             Some(RequestSource::Session { shard, .. }) => Some(shard),
             Some(RequestSource::Local(_)) => None,
             // Nobody waits for the answer any more.
             None => return true,
         };
-        self.publications.told_last() >= revision
+        self.publications.sent_last() >= revision
             && self
                 .shard_ids()
                 .all(|id| Some(id) == own || self.shards[usize::from(id.0)].applied >= revision)
@@ -836,14 +836,14 @@ impl Control {
                     self.give_up(no, &Refusal::new(Why::TimedOut, words));
                 }
                 ControlTimer::Retry => self.retry.is_due(),
-                ControlTimer::Gather => self.gather.on_timeout(),
+                ControlTimer::Linger => self.linger.on_timeout(),
                 ControlTimer::Leader => self.on_leaderless(),
                 ControlTimer::Balance => self.on_balance(),
                 ControlTimer::Shards => {
                     self.balance_shards();
                     self.begin_handoff();
                 }
-                ControlTimer::Wishes => self.begin_handoff(),
+                ControlTimer::HandoffRetry => self.begin_handoff(),
                 ControlTimer::Keep => self.keep_again(),
                 ControlTimer::Leave => self.stop_shards(),
                 ControlTimer::Stop => self.wait_for_shards(),

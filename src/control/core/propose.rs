@@ -63,7 +63,7 @@ enum InternalCommand {
     AlterIsr,
     HandOver,
     Groups,
-    Review,
+    PreferredLeaders,
     Refill,
     Stop,
     Depart,
@@ -78,7 +78,7 @@ enum InternalCommand {
 struct ProposedRequest {
     no: RequestNo,
     /// Whether processing of this request began with an earlier metadata log entry.
-    goes_on: bool,
+    is_continued: bool,
     /// Whether the local metadata may be too stale to answer the request. If so, the request waits until the proposed
     /// log entry commits, which brings the metadata up to date.
     needs_barrier: bool,
@@ -144,7 +144,7 @@ impl Control {
         let own = self.wanted();
         let stays = self.stop.is_none();
         let looks = stays && self.leads() && !self.retry.waits;
-        let reviews = looks && (self.review.is_due() || self.refill.is_due(&self.image));
+        let reviews = looks && (self.leader_scan.is_due() || self.refill.is_due(&self.image));
         let takes_requests = stays && !self.queue.is_empty() && !self.is_congested();
         let of_shards = !self.isr_proposals.is_empty() || !self.comparisons.handovers.is_empty();
         let isr_proposals = self.phase != ControlPhase::Departing && of_shards && !self.retry.waits;
@@ -153,12 +153,12 @@ impl Control {
             if !takes_requests {
                 return;
             }
-            if self.gather.waits(self.queue.len()) {
-                self.timers.set_at_latest(ControlTimer::Gather, self.now + GATHER_MAX);
+            if self.linger.waits(self.queue.len()) {
+                self.timers.set_at_latest(ControlTimer::Linger, self.now + GATHER_MAX);
                 return;
             }
         }
-        self.timers.cancel(ControlTimer::Gather);
+        self.timers.cancel(ControlTimer::Linger);
         let id = self.proposal_next;
         let mut draft = DraftEntry {
             image: self.image.clone(),
@@ -195,8 +195,8 @@ impl Control {
         }
         if reviews {
             let room = ENTRY_BYTES_MAX.saturating_sub(draft.bytes);
-            if let Some(command) = self.review.next(&draft.image, room) {
-                proposed.own.push((InternalCommand::Review, draft.add(command)));
+            if let Some(command) = self.leader_scan.next(&draft.image, room) {
+                proposed.own.push((InternalCommand::PreferredLeaders, draft.add(command)));
             }
             let room = ENTRY_BYTES_MAX.saturating_sub(draft.bytes);
             if let Some(command) = self.refill.next(&draft.image, &self.config.placement, room) {
@@ -352,9 +352,14 @@ impl Control {
     /// Adds the commands of queued requests to the entry being built, until it is full.
     fn take_requests(&mut self, draft: &mut DraftEntry, proposed: &mut ProposedEntry) {
         while let Some(&no) = self.queue.front() {
-            let goes_on = self.requests[&no].plan.is_some();
-            let mut part =
-                ProposedRequest { no, goes_on, needs_barrier: false, steps: Vec::new(), held: Vec::new() };
+            let is_continued = self.requests[&no].plan.is_some();
+            let mut part = ProposedRequest {
+                no,
+                is_continued,
+                needs_barrier: false,
+                steps: Vec::new(),
+                held: Vec::new(),
+            };
             let taken_whole = self.take_request(draft, &mut part);
             let asked = &self.requests[&no];
             let is_complete = asked.plan.as_ref().is_some_and(RequestPlan::is_complete);
@@ -379,7 +384,7 @@ impl Control {
         let is_alone = self.leads() && self.image.nodes.len() <= 1;
         let asked = self.requests.get_mut(&part.no).expect("what is queued was not answered");
         let may_be_stale = !is_alone && part.no >= self.barrier && !is_repeated(&asked.request);
-        let mut basis = PlanContext {
+        let mut context = PlanContext {
             image: &draft.image,
             defaults: &self.config.defaults,
             placement: &self.config.placement,
@@ -387,18 +392,18 @@ impl Control {
             node,
         };
         let plan = asked.plan.get_or_insert_with(|| {
-            let mut plan = RequestPlan::new(&asked.request, &mut basis);
-            plan.check_memory(&asked.request, &basis, self.metadata_bytes_max);
+            let mut plan = RequestPlan::new(&asked.request, &mut context);
+            plan.check_memory(&asked.request, &context, self.metadata_bytes_max);
             if !draft.is_empty() {
                 plan.rely_on_entry();
             }
             plan
         });
-        if may_be_stale && (plan.terms.validate_only || plan.has_results()) {
+        if may_be_stale && (plan.params.validate_only || plan.has_results()) {
             (asked.plan, part.needs_barrier) = (None, true);
             return false;
         }
-        if plan.terms.validate_only {
+        if plan.params.validate_only {
             let mut image = draft.image.clone();
             while let Some(step) = plan.take_step() {
                 let (_, outcome) = image.try_out(&step.command);
@@ -460,11 +465,11 @@ impl Control {
         let mut outcomes: Vec<Option<Outcome>> = outcomes.into_iter().map(Some).collect();
         let mut take = |at: usize| outcomes[at].take().expect("each command has one outcome");
         let mut again = Vec::new();
-        self.gather.on_answered(proposed.requests.len(), self.queue.len());
-        for ProposedRequest { no, goes_on, steps, held, .. } in proposed.requests {
+        self.linger.on_answered(proposed.requests.len(), self.queue.len());
+        for ProposedRequest { no, is_continued, steps, held, .. } in proposed.requests {
             let Some(asked) = self.requests.get_mut(&no) else { continue };
             let Some(plan) = &mut asked.plan else { continue };
-            let is_begun = goes_on || !steps.is_empty();
+            let is_begun = is_continued || !steps.is_empty();
             for (at, slots) in steps {
                 plan.fill(&slots, take(at));
             }
@@ -515,7 +520,7 @@ impl Control {
             // The shard learns the result from its next assignment.
             | (InternalCommand::HandOver, Outcome::Elected(_))
             // A later pass looks again at partitions that could not be changed.
-            | (InternalCommand::Review, Outcome::Elected(_) | Outcome::Reassigned(_))
+            | (InternalCommand::PreferredLeaders, Outcome::Elected(_) | Outcome::Reassigned(_))
             | (InternalCommand::Refill, Outcome::Reassigned(_) | Outcome::NodeRemoved(_)) => {}
             (InternalCommand::AlterIsr, Outcome::IsrAltered(results)) => self.on_isr_altered(results),
             (InternalCommand::Groups, Outcome::GroupsChanged(results)) => self.on_groups_changed(results),
@@ -546,13 +551,13 @@ impl Control {
             Refusal { message: reason, ..no_leader() }
         };
         let mut again = Vec::new();
-        for ProposedRequest { no, goes_on, needs_barrier, steps, held } in proposed.requests {
+        for ProposedRequest { no, is_continued, needs_barrier, steps, held } in proposed.requests {
             if !steps.is_empty() || needs_barrier {
                 self.queue.retain(|waiting| *waiting != no);
                 self.give_up(no, &refusal);
             } else if let Some(asked) = self.requests.get_mut(&no) {
                 // The expected outcomes relied on an entry that was never committed.
-                match asked.plan.as_mut().filter(|_| goes_on) {
+                match asked.plan.as_mut().filter(|_| is_continued) {
                     Some(plan) => plan.put_back(held),
                     None => asked.plan = None,
                 }
@@ -570,7 +575,7 @@ impl Control {
                 InternalCommand::Groups => self.groups.on_store_failed(),
                 InternalCommand::Fence => self.liveness.on_failed(),
                 InternalCommand::Refill => self.refill.restart(),
-                InternalCommand::Review => self.review.restart(),
+                InternalCommand::PreferredLeaders => self.leader_scan.restart(),
                 InternalCommand::Register
                 | InternalCommand::HandOver
                 | InternalCommand::Listeners

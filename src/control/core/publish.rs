@@ -68,53 +68,53 @@ enum StoreWritePurpose {
 pub(super) struct Publications {
     /// The changes that wait for a disk write of the partition-to-shard mapping, and the id of that write. The shards
     /// are told once the write is durable.
-    keeping: Option<(KeepId, StoreWritePurpose)>,
+    storing: Option<(KeepId, StoreWritePurpose)>,
     /// Whether the last write of the partition-to-shard mapping failed. Consecutive failures are logged only once.
     keep_failed: bool,
-    /// Whether the write for `keeping` has failed, and waits to be repeated.
+    /// Whether the write for `storing` has failed, and waits to be repeated.
     is_unwritten: bool,
     keep_next: u64,
     /// Partition assignment changes that are queued for the shards, oldest first. They wait behind any in-flight write
     /// of the partition-to-shard mapping.
     waiting: VecDeque<PublicationBatch>,
     /// The revisions (metadata log positions) that were sent to the shards, but that some shard has not yet applied.
-    told: VecDeque<Revision>,
+    sent: VecDeque<Revision>,
     /// The list of nodes that was last sent to the shards.
     nodes: Option<Arc<[PeerNode]>>,
     /// The last metadata revision that was sent to the shards.
-    told_last: Revision,
+    sent_last: Revision,
     /// The view that was sent with it.
     view: Option<Arc<Image>>,
 }
 
 impl Publications {
     pub(super) fn on_applied(&mut self, applied: Revision) {
-        while self.told.front().is_some_and(|first| *first <= applied) {
-            self.told.pop_front();
+        while self.sent.front().is_some_and(|first| *first <= applied) {
+            self.sent.pop_front();
         }
     }
 
     /// Returns the last revision that was sent to the shards.
-    pub(super) fn told_last(&self) -> Revision {
-        self.told_last
+    pub(super) fn sent_last(&self) -> Revision {
+        self.sent_last
     }
 
     /// Returns the number of partitions whose changes have not been sent to the shards yet.
     pub(super) fn changes_waiting(&self) -> usize {
-        self.untold().map(|batch| batch.assign.len() + batch.unassign.len()).sum()
+        self.unsent().map(|batch| batch.assign.len() + batch.unassign.len()).sum()
     }
 
-    fn untold(&self) -> impl Iterator<Item = &PublicationBatch> {
-        let keeping = self.keeping.iter().filter_map(|(_, keeping)| match keeping {
+    fn unsent(&self) -> impl Iterator<Item = &PublicationBatch> {
+        let storing = self.storing.iter().filter_map(|(_, storing)| match storing {
             StoreWritePurpose::Batch(batch) => Some(batch),
             StoreWritePurpose::Handoff(..) | StoreWritePurpose::Notes => None,
         });
-        keeping.chain(&self.waiting)
+        storing.chain(&self.waiting)
     }
 
     /// Whether the shards have yet to be told of a change of this partition.
     pub(super) fn concern(&self, partition: PartitionId) -> bool {
-        self.untold().any(|batch| batch.concerns(partition))
+        self.unsent().any(|batch| batch.concerns(partition))
     }
 
     /// Moves a partition to another shard in all changes that wait. Returns the shards' view with that move.
@@ -328,13 +328,13 @@ impl Control {
     }
 
     pub(super) fn on_kept(&mut self, id: KeepId) {
-        let (kept, keeping) = self.publications.keeping.take().expect("only what was to be kept is kept");
+        let (kept, storing) = self.publications.storing.take().expect("only what was to be kept is kept");
         assert_eq!(kept, id, "one placement is written at a time");
         if std::mem::take(&mut self.publications.keep_failed) {
             tracing::info!("the assignment of partitions to shards is stored again");
         }
         self.arrivals.end_write(true);
-        match keeping {
+        match storing {
             StoreWritePurpose::Batch(batch) => self.tell(batch),
             StoreWritePurpose::Handoff(..) => self.on_handoff_decided(),
             StoreWritePurpose::Notes => {}
@@ -343,8 +343,8 @@ impl Control {
     }
 
     pub(super) fn on_keep_failed(&mut self, id: KeepId, reason: &str) {
-        let keeping = self.publications.keeping.as_ref().map(|(id, _)| *id);
-        assert_eq!(keeping, Some(id), "one placement is written at a time");
+        let storing = self.publications.storing.as_ref().map(|(id, _)| *id);
+        assert_eq!(storing, Some(id), "one placement is written at a time");
         if !std::mem::replace(&mut self.publications.keep_failed, true) {
             tracing::warn!(
                 "the assignment of partitions to shards could not be stored, retrying until it is: {reason}"
@@ -355,8 +355,8 @@ impl Control {
         // A full disk must not keep the shards from hearing of new leaders for the sake of a note.
         if self
             .publications
-            .keeping
-            .take_if(|(_, keeping)| matches!(keeping, StoreWritePurpose::Notes))
+            .storing
+            .take_if(|(_, storing)| matches!(storing, StoreWritePurpose::Notes))
             .is_some()
         {
             self.send_publications();
@@ -364,19 +364,19 @@ impl Control {
     }
 
     pub(super) fn keep_again(&mut self) {
-        match self.publications.keeping.take() {
-            Some((_, keeping)) if self.publications.is_unwritten => self.keep(keeping),
+        match self.publications.storing.take() {
+            Some((_, storing)) if self.publications.is_unwritten => self.keep(storing),
             None if self.arrivals.has_unwritten() && !self.handoffs.holds_publications() => {
                 self.keep(StoreWritePurpose::Notes)
             }
-            keeping => self.publications.keeping = keeping,
+            storing => self.publications.storing = storing,
         }
     }
 
-    fn keep(&mut self, keeping: StoreWritePurpose) {
+    fn keep(&mut self, storing: StoreWritePurpose) {
         let id = KeepId(self.publications.keep_next);
         self.publications.keep_next += 1;
-        let changes = match &keeping {
+        let changes = match &storing {
             StoreWritePurpose::Batch(batch) => batch.keep.clone(),
             &StoreWritePurpose::Handoff(partition, shard) => vec![(partition, Some(shard))],
             StoreWritePurpose::Notes => Vec::new(),
@@ -385,14 +385,14 @@ impl Control {
             arrivals if arrivals.is_empty() => Output::Keep { id, changes },
             arrivals => Output::KeepWithArrivals { id, changes, arrivals },
         });
-        (self.publications.keeping, self.publications.is_unwritten) = (Some((id, keeping)), false);
+        (self.publications.storing, self.publications.is_unwritten) = (Some((id, storing)), false);
     }
 
     pub(super) fn send_publications(&mut self) {
-        while self.publications.keeping.is_none() && !self.handoffs.holds_publications() {
+        while self.publications.storing.is_none() && !self.handoffs.holds_publications() {
             if let Some((partition, shard)) = self.decide_handoff() {
                 self.keep(StoreWritePurpose::Handoff(partition, shard));
-            } else if self.publications.told.len() < DELTAS_MAX
+            } else if self.publications.sent.len() < DELTAS_MAX
                 && let Some(batch) = self.publications.waiting.pop_front()
             {
                 if batch.keep.is_empty() {
@@ -426,8 +426,8 @@ impl Control {
         self.tell_peers(&view);
         self.tell_nodes(&view);
         let revision = view.revision;
-        self.publications.told.push_back(revision);
-        self.publications.told_last = revision;
+        self.publications.sent.push_back(revision);
+        self.publications.sent_last = revision;
         for ((shard, assign), unassign) in self.shard_ids().zip(assigns).zip(unassigns) {
             self.tell_elected(shard, &view, &assign);
             self.tell_vetoes(shard, &view, &assign);

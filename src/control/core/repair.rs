@@ -105,7 +105,7 @@ impl Control {
             let is_alone = a.isr.len() == 1 && a.replicas.len() > 1;
             a.leader == Some(self.node()) && (is_alone || quorums.contains_key(&a.partition))
         };
-        let terms = assignments.iter().filter(may_ask).filter_map(|assignment| {
+        let elected = assignments.iter().filter(may_ask).filter_map(|assignment| {
             let state = view.partition(assignment.partition)?;
             let follows_clean_stop =
                 self.comparisons.clean_stops.get(&assignment.partition) == Some(&state.leader_epoch);
@@ -113,9 +113,9 @@ impl Control {
             let wait = self.comparisons.wait / if is_short { SHORT_WAIT_SHARE } else { 1 };
             Some(ElectionParams::new(assignment.partition, state.elr.clone(), wait))
         });
-        let terms: Vec<ElectionParams> = terms.collect();
-        if self.repairs() && !terms.is_empty() {
-            self.direct(shard, Directive::Elected(terms));
+        let elected: Vec<ElectionParams> = elected.collect();
+        if self.repairs() && !elected.is_empty() {
+            self.direct(shard, Directive::Elected(elected));
         }
         if !quorums.is_empty() {
             self.direct(shard, Directive::Quorums(quorums.into_iter().collect()));

@@ -67,7 +67,7 @@ impl Control {
         if node != self.node() {
             return self.outputs.push_back(Output::CallTxn { id: TxnCallId(ask.0), node, request });
         }
-        self.wind();
+        self.set_coordinator_time();
         let result = match request {
             TxnRequest::Step(..) if !self.may_coordinate() => Err(TxnError::NotCoordinator),
             TxnRequest::Step(id, step) => return self.transactions.handle(ask, id, step),
@@ -83,14 +83,14 @@ impl Control {
 
     pub(super) fn on_txn_result(&mut self, number: u64, result: TxnResult) {
         if let Some(then) = self.relay.then.remove(&number) {
-            self.wind();
+            self.set_coordinator_time();
             self.proceed(then, result);
         }
     }
 
     fn proceed(&mut self, then: TxnContinuation, result: TxnResult) {
         match then {
-            TxnContinuation::Reply(asker) => self.send_reply(asker, Reply::Transaction(result)),
+            TxnContinuation::Reply(requester) => self.send_reply(requester, Reply::Transaction(result)),
             TxnContinuation::Marked(markers) => self.transactions.on_marked(&markers, &result),
             TxnContinuation::Verified(node, shard, numbers) => {
                 for number in &numbers {
@@ -111,11 +111,11 @@ impl Control {
                     message: FromControl::Verified { numbers, verdict },
                 });
             }
-            TxnContinuation::Commit(asker, offsets, epoch) => {
+            TxnContinuation::Commit(requester, offsets, epoch) => {
                 let error = match result {
                     Ok(TxnReply::Verified(stamp)) => {
                         let ask = self.next_ask();
-                        self.group_askers.insert(ask, asker);
+                        self.group_requesters.insert(ask, requester);
                         return self.groups.commit_in_transaction(
                             ask,
                             offsets.commit,
@@ -130,7 +130,7 @@ impl Control {
                     }
                     Err(error) => error,
                 };
-                self.send_reply(asker, Reply::Transaction(Err(error)));
+                self.send_reply(requester, Reply::Transaction(Err(error)));
             }
         }
     }
@@ -174,19 +174,21 @@ impl Control {
         }
     }
 
-    pub(super) fn on_txn_offsets(&mut self, asker: RequestSource, offsets: Box<TxnOffsets>) {
+    pub(super) fn on_txn_offsets(&mut self, requester: RequestSource, offsets: Box<TxnOffsets>) {
         let slot = self.image.slot_of_group(&offsets.commit.caller.group);
         let Some(slot) = slot.filter(|slot| slot.coordinator == Some(self.node()) && self.may_coordinate())
         else {
-            return self
-                .send_reply(asker, Reply::Group(GroupReply::CommitOffsets(Err(GroupError::NotCoordinator))));
+            return self.send_reply(
+                requester,
+                Reply::Group(GroupReply::CommitOffsets(Err(GroupError::NotCoordinator))),
+            );
         };
         let (claim, producer) = (offsets.claim.clone(), offsets.producer);
         self.verify(
             claim,
             producer,
             vec![slot.partition],
-            TxnContinuation::Commit(asker, offsets, slot.epoch),
+            TxnContinuation::Commit(requester, offsets, slot.epoch),
         );
     }
 
@@ -241,7 +243,7 @@ impl Control {
     }
 
     pub(super) fn on_shard_answer(&mut self, number: u64, answer: Answer) {
-        self.wind();
+        self.set_coordinator_time();
         if number & OF_COORDINATOR != 0 {
             self.transactions.on_answer(number ^ OF_COORDINATOR, answer);
         } else if number & OF_MARKER == 0 {

@@ -338,7 +338,7 @@ pub struct Forming {
     outputs: VecDeque<Output>,
     /// When cluster formation began. Set by the first call to `handle`.
     since: Option<Instant>,
-    said: Option<(Instant, String)>,
+    last_report: Option<(Instant, String)>,
 }
 
 impl Forming {
@@ -363,7 +363,7 @@ impl Forming {
             call_next: 0,
             outputs: VecDeque::new(),
             since: None,
-            said: None,
+            last_report: None,
         }
     }
 
@@ -400,7 +400,7 @@ impl Forming {
             (Input::Timeout, FormingPhase::Asking(_)) => self.end_round(now),
             (Input::Timeout, FormingPhase::Joining { at, .. }) => {
                 let what = format!("{} did not answer the join request in time", show(at));
-                self.say(now, since, what);
+                self.report_waiting(now, since, what);
                 self.pause(now);
             }
             (Input::Heard { call, from }, FormingPhase::Asking(asked)) => {
@@ -496,7 +496,7 @@ impl Forming {
             RoundOutcome::Fatal(fatal @ Fatal::UnderOldIdentity { .. })
                 if now.since(since) < REPLACED_WITHIN =>
             {
-                self.say(now, since, fatal.to_string());
+                self.report_waiting(now, since, fatal.to_string());
                 self.pause(now);
             }
             RoundOutcome::Fatal(fatal) => self.finish(Output::Fatal(fatal)),
@@ -523,7 +523,7 @@ impl Forming {
                         }
                         // The other seeds make the same proposal within their next round.
                         self.pause = PAUSE_MIN;
-                        self.say(
+                        self.report_waiting(
                             now,
                             since,
                             "all seeds are ready; waiting until they propose the same founders".into(),
@@ -533,7 +533,7 @@ impl Forming {
                 }
             }
             RoundOutcome::Waiting(what) => {
-                self.say(now, since, what);
+                self.report_waiting(now, since, what);
                 self.pause(now);
             }
         }
@@ -564,7 +564,7 @@ impl Forming {
             Ok(JoinAnswer::NotNow(why)) => format!("{} cannot let this node join yet: {why}", show(&at)),
             Err(why) => format!("{} did not answer the join request: {why}", show(&at)),
         };
-        self.say(now, since, what);
+        self.report_waiting(now, since, what);
         self.pause(now);
     }
 
@@ -580,13 +580,15 @@ impl Forming {
         self.pause = (self.pause * 2).min(PAUSE_MAX);
     }
 
-    fn say(&mut self, now: Instant, since: Instant, what: String) {
-        let due = match &self.said {
+    fn report_waiting(&mut self, now: Instant, since: Instant, what: String) {
+        let due = match &self.last_report {
             None => now.since(since) >= SAY_AFTER,
-            Some((at, said)) => now.since(*at) >= if *said == what { SAY_AGAIN } else { SAY_AFTER },
+            Some((at, last_report)) => {
+                now.since(*at) >= if *last_report == what { SAY_AGAIN } else { SAY_AFTER }
+            }
         };
         if due {
-            self.said = Some((now, what.clone()));
+            self.last_report = Some((now, what.clone()));
             self.outputs.push_back(Output::Waiting(what));
         }
     }

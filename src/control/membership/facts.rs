@@ -167,7 +167,7 @@ mod tests {
 
     #[test]
     fn a_silence_is_told_once_and_its_end_too() {
-        let mut tenure = LeaderTerm::new(1, Instant::ZERO);
+        let mut leader_term = LeaderTerm::new(1, Instant::ZERO);
         let mut look = |seconds: &[u64]| {
             let node = |seconds: &u64| Node {
                 disk: DiskId(1),
@@ -178,7 +178,7 @@ mod tests {
                 behind: None,
                 silent: Duration::from_secs(*seconds),
             };
-            tenure.silences(&(1..).map(NodeId).zip(seconds.iter().map(node)).collect())
+            leader_term.silences(&(1..).map(NodeId).zip(seconds.iter().map(node)).collect())
         };
         let mut told = |seconds: &[u64]| -> Vec<_> { (0..99).flat_map(|_| look(seconds)).collect() };
         assert_eq!(told(&[0, 1, 2]), []);

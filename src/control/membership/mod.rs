@@ -153,8 +153,8 @@ impl View {
         for (id, node) in self.staying().filter(|(_, node)| node.is_alive()) {
             *racks.entry(node.rack.as_ref().ok_or(*id)).or_default() += 1;
         }
-        let seats: usize = racks.values().map(|nodes| *nodes.min(&2)).sum();
-        racks.len() == 3 && seats < 5
+        let voters_max: usize = racks.values().map(|nodes| *nodes.min(&2)).sum();
+        racks.len() == 3 && voters_max < 5
     }
 
     /// Returns the nodes that may vote and are not leaving.

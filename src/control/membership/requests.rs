@@ -139,17 +139,17 @@ pub(super) fn replacement(
 /// Like [`admit`], but knows the nodes that are being replaced.
 pub(super) fn admission(view: &View, image: &Image, cluster: ClusterId, joining: &Joining) -> Admission {
     let Member { node, disk, .. } = joining.member;
-    let seat = view.nodes.get(&node).map(|member| member.disk);
+    let member_disk = view.nodes.get(&node).map(|member| member.disk);
     let logs = image.nodes.get(&node).map(|info| info.disk);
     // A majority of the others took the old disk out of the group, so a vote of the new disk can never count together
     // with one of the old disk.
-    let is_awaited = seat == Some(VACANT) || (seat.is_none() && logs == Some(DiskId::ANY));
+    let is_awaited = member_disk == Some(VACANT) || (member_disk.is_none() && logs == Some(DiskId::ANY));
     let has_logs = logs.is_some_and(|logs| logs == DiskId::ANY || share_logs(logs, disk));
     match joining.cluster {
         Some(theirs) if is_awaited && theirs == cluster => {
             Admission::Refuse(Refused::DiskReplaced { node, known: VACANT })
         }
-        None if seat == Some(VACANT) && has_logs => Admission::Move(joining.member.clone()),
+        None if member_disk == Some(VACANT) && has_logs => Admission::Move(joining.member.clone()),
         _ => admit(cluster, &view.nodes, |_| logs.is_some() && !is_awaited, joining),
     }
 }

@@ -77,7 +77,7 @@ pub struct Roster {
     voters: Option<u32>,
     /// The minimum election timeout of the metadata log.
     patience: Duration,
-    tenure: Option<LeaderTerm>,
+    leader_term: Option<LeaderTerm>,
     /// The change of the members that is under way.
     step: Option<Ticket>,
     has_handed_over: bool,
@@ -97,7 +97,7 @@ impl Roster {
             me,
             voters,
             patience,
-            tenure: None,
+            leader_term: None,
             step: None,
             has_handed_over: false,
             wanted: BTreeMap::new(),
@@ -180,8 +180,8 @@ impl Roster {
     /// Takes note of a new term. Returns the members if this node leads.
     fn view(&mut self, facts: Facts<'_>) -> Option<View> {
         let term = Some(facts.log.term).filter(|_| facts.log.leader == Some(self.me.node));
-        if term != self.tenure.as_ref().map(|tenure| tenure.term) {
-            self.tenure = term.map(|term| LeaderTerm::new(term, facts.now));
+        if term != self.leader_term.as_ref().map(|leader_term| leader_term.term) {
+            self.leader_term = term.map(|term| LeaderTerm::new(term, facts.now));
             (self.step, self.has_handed_over) = (None, false);
             self.wanted.clear();
             self.leaving.clear();
@@ -193,7 +193,7 @@ impl Roster {
                 self.answer(ticket, Err(deposed()));
             }
         }
-        let nodes = self.tenure.as_mut()?.members(facts, self.me.node, self.patience);
+        let nodes = self.leader_term.as_mut()?.members(facts, self.me.node, self.patience);
         self.leaving.retain(|node| nodes.contains_key(node));
         let demoted = self.pending.values().filter_map(|pending| match pending {
             PendingMembershipChange::Demotion { node, .. } => Some(node),
@@ -220,7 +220,7 @@ impl Roster {
         if self.is_leader_in_name_only() {
             return;
         }
-        self.tenure.iter_mut().for_each(|tenure| tenure.log_silences(&view.nodes));
+        self.leader_term.iter_mut().for_each(|leader_term| leader_term.log_silences(&view.nodes));
         if self.step.is_none() {
             let has_moved = view.nodes.get(&self.me.node).is_some_and(|here| here.at != self.me.at);
             let action = match next(&view) {

@@ -8,7 +8,7 @@ use highwater_metadata::node_config;
 use highwater_metadata::quotas::QuotaChange;
 use highwater_metadata::topic_config::{self, REMOTE, feature_level, feature_level_of_value};
 
-pub(super) fn alter(plan: &mut RequestPlan, resources: &[AlterConfig], basis: &PlanContext<'_>) {
+pub(super) fn alter(plan: &mut RequestPlan, resources: &[AlterConfig], context: &PlanContext<'_>) {
     let mut once = DuplicateCheck::new(resources.iter().map(|r| &r.resource));
     let mut pack = CommandPacker::new(Command::SetTopicConfig);
     let mut levels = Vec::new();
@@ -16,23 +16,26 @@ pub(super) fn alter(plan: &mut RequestPlan, resources: &[AlterConfig], basis: &P
         // Any key may be deleted. If it cannot have a value, the deletion stays out of the log, where it would be
         // refused.
         let has_effect = |change: &&ConfigChange| {
-            change.op != ConfigOp::Delete || can_be_set(resource, &change.key, basis.image)
+            change.op != ConfigOp::Delete || can_be_set(resource, &change.key, context.image)
         };
         let changes: Vec<_> = changes.iter().filter(has_effect).cloned().collect();
         let is_group = matches!(resource, ConfigResource::Group(_));
         levels.push(if is_group { FeatureLevel::QUEUES } else { level_of(changes.iter().map(setting)) });
         let check_all = |changes: &[ConfigChange]| {
-            changes.iter().map(setting).try_for_each(|(name, value)| check(name, value, basis))
+            changes.iter().map(setting).try_for_each(|(name, value)| check(name, value, context))
         };
         let checked = once.check(resource, "a resource").and_then(|()| {
             match resource {
                 ConfigResource::Topic(name) => {
                     check_all(&changes)?;
-                    super::services::check_changes(basis.image.topic(name).map(|topic| &**topic), &changes)?;
-                    if let Some(topic) = basis.image.topic(name) {
-                        super::tiers::check_changes(&topic.config, &changes, basis)?;
+                    super::services::check_changes(
+                        context.image.topic(name).map(|topic| &**topic),
+                        &changes,
+                    )?;
+                    if let Some(topic) = context.image.topic(name) {
+                        super::tiers::check_changes(&topic.config, &changes, context)?;
                     }
-                    let set = SetTopicConfig { topic: known(name, basis.image)?, changes };
+                    let set = SetTopicConfig { topic: known(name, context.image)?, changes };
                     let weight = set.weight();
                     pack.add(plan, slot, set, weight, 0);
                 }
@@ -51,7 +54,7 @@ pub(super) fn alter(plan: &mut RequestPlan, resources: &[AlterConfig], basis: &P
                 }
                 ConfigResource::Group(group) => {
                     let change = QueueChange { group: group.clone(), edit: Edit::Configure(changes) };
-                    super::queues::push(plan, slot, change, basis.image)?;
+                    super::queues::push(plan, slot, change, context.image)?;
                 }
                 ConfigResource::Node(node) => {
                     node_config::change(&BTreeMap::new(), &changes)?;
@@ -65,13 +68,13 @@ pub(super) fn alter(plan: &mut RequestPlan, resources: &[AlterConfig], basis: &P
         }
     }
     pack.finish(plan);
-    plan.raise_level(levels.into_iter(), basis.image);
+    plan.raise_level(levels.into_iter(), context.image);
 }
 
-pub(super) fn alter_quotas(plan: &mut RequestPlan, changes: &[QuotaChange], basis: &PlanContext<'_>) {
+pub(super) fn alter_quotas(plan: &mut RequestPlan, changes: &[QuotaChange], context: &PlanContext<'_>) {
     let mut once = DuplicateCheck::new(changes.iter().map(|change| &change.entity));
     let mut pack = CommandPacker::new(Command::AlterQuotas);
-    let supported = check_level(FeatureLevel::KAFKA_SETTINGS, "quotas", basis.image);
+    let supported = check_level(FeatureLevel::KAFKA_SETTINGS, "quotas", context.image);
     for (slot, change) in changes.iter().enumerate() {
         match once.check(&change.entity, "an entity").and(supported.clone()) {
             Ok(()) => pack.add(plan, slot, change.clone(), change.weight(), 0),
@@ -79,7 +82,7 @@ pub(super) fn alter_quotas(plan: &mut RequestPlan, changes: &[QuotaChange], basi
         }
     }
     pack.finish(plan);
-    plan.raise_level(changes.iter().map(|_| FeatureLevel::KAFKA_SETTINGS), basis.image);
+    plan.raise_level(changes.iter().map(|_| FeatureLevel::KAFKA_SETTINGS), context.image);
 }
 
 fn can_be_set(resource: &ConfigResource, key: &str, image: &Image) -> bool {
@@ -100,11 +103,11 @@ fn setting(change: &ConfigChange) -> (&String, Option<&str>) {
 
 /// Checks that the setting's value is within this node's limits, and that every node's release supports the value.
 /// These checks run only during planning, not when the committed change is applied.
-pub(super) fn check(name: &str, value: Option<&str>, basis: &PlanContext<'_>) -> Result<(), Refusal> {
+pub(super) fn check(name: &str, value: Option<&str>, context: &PlanContext<'_>) -> Result<(), Refusal> {
     if let Some(value) = value {
-        basis.defaults.check(name, value)?;
+        context.defaults.check(name, value)?;
     }
-    check_level(feature_level_of_value(name, value), &format!("'{name}'"), basis.image)
+    check_level(feature_level_of_value(name, value), &format!("'{name}'"), context.image)
 }
 
 /// Returns the lowest cluster feature level that supports all of `settings`, given as `(name, value)` pairs.

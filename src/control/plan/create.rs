@@ -17,13 +17,15 @@ use highwater_metadata::request::{MorePartitions, NewTopic};
 use highwater_metadata::slots::new_internal_topic;
 use highwater_metadata::topic_config::shorten;
 
-pub(super) fn topics(plan: &mut RequestPlan, topics: &[NewTopic], basis: &mut PlanContext<'_>) {
+pub(super) fn topics(plan: &mut RequestPlan, topics: &[NewTopic], context: &mut PlanContext<'_>) {
     let mut once = DuplicateCheck::new(topics.iter().map(|t| &t.name));
     let mut room = PARTITIONS_PER_REQUEST_MAX;
     let mut pack = CommandPacker::new(Command::CreateTopics);
-    let mut site = PlacementInput::new(basis.image);
+    let mut placement_input = PlacementInput::new(context.image);
     for (slot, topic) in topics.iter().enumerate() {
-        let new = match once.check(&topic.name, "a topic").and_then(|()| new_topic(topic, room, basis, &site))
+        let new = match once
+            .check(&topic.name, "a topic")
+            .and_then(|()| new_topic(topic, room, context, &placement_input))
         {
             Ok(new) => new,
             Err(refusal) => {
@@ -33,25 +35,25 @@ pub(super) fn topics(plan: &mut RequestPlan, topics: &[NewTopic], basis: &mut Pl
         };
         let (weight, partitions) = (new.weight(), new.replicas.len());
         room -= partitions;
-        site.add(&new.replicas);
+        placement_input.add(&new.replicas);
         let (id, is_placed) = (new.id, !topic.assignment.is_empty());
         if weight <= STEP_BYTES_MAX && partitions <= STEP_PARTITIONS_MAX {
             pack.add(plan, slot, new, weight, partitions);
             if is_placed {
                 pack.finish(plan);
-                plan.pin_last(id, PartitionIndex(0), basis.image);
+                plan.pin_last(id, PartitionIndex(0), context.image);
             }
             continue;
         }
         pack.finish(plan);
-        match basis.image.check_new_name(&new.name, new.automatic) {
+        match context.image.check_new_name(&new.name, new.automatic) {
             Ok(None) => {
-                let (staged, replicas) = plan.stage(basis.node, new.id, slot, new.replicas);
+                let (staged, replicas) = plan.stage(context.node, new.id, slot, new.replicas);
                 let partitions = replicas.len();
                 let topic = CreateTopic { replicas, ..new };
-                plan.push(Command::CreateStaged { by: basis.node, staged, topic }, vec![slot], partitions);
+                plan.push(Command::CreateStaged { by: context.node, staged, topic }, vec![slot], partitions);
                 if is_placed {
-                    plan.pin_last(id, PartitionIndex(0), basis.image);
+                    plan.pin_last(id, PartitionIndex(0), context.image);
                 }
             }
             Ok(Some(known)) => plan.slots[slot] = Some(Ok(ItemOutcome::Created(known))),
@@ -64,11 +66,11 @@ pub(super) fn topics(plan: &mut RequestPlan, topics: &[NewTopic], basis: &mut Pl
 fn new_topic(
     topic: &NewTopic,
     room: usize,
-    basis: &mut PlanContext<'_>,
-    site: &PlacementInput,
+    context: &mut PlanContext<'_>,
+    placement_input: &PlacementInput,
 ) -> Result<CreateTopic, Refusal> {
-    let id = draw_topic_id(basis.entropy);
-    basis.image.check_new_name(&topic.name, topic.automatic)?;
+    let id = draw_topic_id(context.entropy);
+    context.image.check_new_name(&topic.name, topic.automatic)?;
     if is_ledger(&topic.name) {
         return Err(Refusal::new(
             Why::InvalidTopicName,
@@ -82,7 +84,7 @@ fn new_topic(
             let words = format!("topic setting '{name}' has no value: leave it out to get the default");
             return Err(Refusal::new(Why::InvalidConfig, words));
         };
-        configs::check(name, Some(value), basis)?;
+        configs::check(name, Some(value), context)?;
         if config.iter().any(|(earlier, _)| earlier == name) {
             let twice = InvalidSetting::Twice { name: shorten(name) };
             return Err(Refusal::new(Why::InvalidRequest, twice.to_string()));
@@ -91,7 +93,7 @@ fn new_topic(
     }
     if is_internal(&topic.name) {
         // An operator may create the topic first. Its coordinators still rely on these settings.
-        for (name, value) in new_internal_topic(&topic.name, basis.image).config {
+        for (name, value) in new_internal_topic(&topic.name, context.image).config {
             if config.iter().all(|(own, _)| *own != name) {
                 config.extend(value.map(|value| (name, value)));
             }
@@ -99,8 +101,8 @@ fn new_topic(
     }
     let set =
         |(key, value): &(String, String)| ConfigChange { key: key.clone(), op: ConfigOp::Set(value.clone()) };
-    super::tiers::check_changes(&BTreeMap::new(), &Vec::from_iter(config.iter().map(set)), basis)?;
-    let replicas = new_replicas(topic, id, room, basis, site)?;
+    super::tiers::check_changes(&BTreeMap::new(), &Vec::from_iter(config.iter().map(set)), context)?;
+    let replicas = new_replicas(topic, id, room, context, placement_input)?;
     Ok(CreateTopic { id, name: topic.name.clone(), replicas, config, automatic: topic.automatic })
 }
 
@@ -115,19 +117,20 @@ fn new_replicas(
     topic: &NewTopic,
     id: TopicId,
     room: usize,
-    basis: &PlanContext<'_>,
-    site: &PlacementInput,
+    context: &PlanContext<'_>,
+    placement_input: &PlacementInput,
 ) -> Result<Vec<Vec<NodeId>>, Refusal> {
     if !topic.assignment.is_empty() {
         return assigned_replicas(topic, room);
     }
-    let count = topic.partitions.unwrap_or(basis.defaults.partitions);
+    let count = topic.partitions.unwrap_or(context.defaults.partitions);
     if count == 0 {
         return Err(Refusal::new(Why::InvalidPartitions, "a topic needs at least one partition"));
     }
     let count = within(usize::try_from(count).unwrap_or(usize::MAX), room)?;
-    let factor = usize::from(topic.replication_factor.unwrap_or(basis.defaults.replication_factor));
-    site.place(basis.placement, &NewPartitions { topic: id, first: PartitionIndex(0), count, factor })
+    let factor = usize::from(topic.replication_factor.unwrap_or(context.defaults.replication_factor));
+    placement_input
+        .place(context.placement, &NewPartitions { topic: id, first: PartitionIndex(0), count, factor })
 }
 
 /// The input to replica placement: the nodes that can take new replicas, and each node's load.
@@ -229,14 +232,15 @@ fn assigned_replicas(topic: &NewTopic, room: usize) -> Result<Vec<Vec<NodeId>>, 
     Ok(sets.into_values().cloned().collect())
 }
 
-pub(super) fn partitions(plan: &mut RequestPlan, topics: &[MorePartitions], basis: &PlanContext<'_>) {
+pub(super) fn partitions(plan: &mut RequestPlan, topics: &[MorePartitions], context: &PlanContext<'_>) {
     let mut once = DuplicateCheck::new(topics.iter().map(|t| &t.topic));
     let mut room = PARTITIONS_PER_REQUEST_MAX;
     let mut pack = CommandPacker::new(Command::CreatePartitions);
-    let mut site = PlacementInput::new(basis.image);
+    let mut placement_input = PlacementInput::new(context.image);
     for (slot, more) in topics.iter().enumerate() {
-        let checked =
-            once.check(&more.topic, "a topic").and_then(|()| more_partitions(more, room, basis, &site));
+        let checked = once
+            .check(&more.topic, "a topic")
+            .and_then(|()| more_partitions(more, room, context, &placement_input));
         let is_placed = !more.assignment.is_empty();
         let more = match checked {
             Ok(more) => more,
@@ -247,20 +251,20 @@ pub(super) fn partitions(plan: &mut RequestPlan, topics: &[MorePartitions], basi
         };
         let (weight, partitions) = (more.weight(), more.replicas.len());
         room -= partitions;
-        site.add(&more.replicas);
+        placement_input.add(&more.replicas);
         let (id, first) = (more.topic, more.first);
         if weight <= STEP_BYTES_MAX && partitions <= STEP_PARTITIONS_MAX {
             pack.add(plan, slot, more, weight, partitions);
         } else {
             pack.finish(plan);
-            let (staged, replicas) = plan.stage(basis.node, more.topic, slot, more.replicas);
+            let (staged, replicas) = plan.stage(context.node, more.topic, slot, more.replicas);
             let partitions = replicas.len();
             let more = CreatePartitions { replicas, ..more };
-            plan.push(Command::GrowStaged { by: basis.node, staged, more }, vec![slot], partitions);
+            plan.push(Command::GrowStaged { by: context.node, staged, more }, vec![slot], partitions);
         }
         if is_placed {
             pack.finish(plan);
-            plan.pin_last(id, first, basis.image);
+            plan.pin_last(id, first, context.image);
         }
     }
     pack.finish(plan);
@@ -269,12 +273,12 @@ pub(super) fn partitions(plan: &mut RequestPlan, topics: &[MorePartitions], basi
 fn more_partitions(
     more: &MorePartitions,
     room: usize,
-    basis: &PlanContext<'_>,
-    site: &PlacementInput,
+    context: &PlanContext<'_>,
+    placement_input: &PlacementInput,
 ) -> Result<CreatePartitions, Refusal> {
-    let id = known(&more.topic, basis.image)?;
-    check_internal(id, basis.image)?;
-    let topic = basis.image.topic_by_id(id).expect("it was found by its name").clone();
+    let id = known(&more.topic, context.image)?;
+    check_internal(id, context.image)?;
+    let topic = context.image.topic_by_id(id).expect("it was found by its name").clone();
     super::services::check_growth(&topic)?;
     let had = topic.partitions.len();
     let total = usize::try_from(more.total).unwrap_or(usize::MAX);
@@ -289,7 +293,7 @@ fn more_partitions(
     let factor = topic.partitions.head().map_or(1, |p| p.replicas.len() - p.removing.len());
     let first = PartitionIndex(u32::try_from(had).expect("bounded by PARTITIONS_PER_TOPIC_MAX"));
     let replicas = if more.assignment.is_empty() {
-        site.place(basis.placement, &NewPartitions { topic: id, first, count, factor })?
+        placement_input.place(context.placement, &NewPartitions { topic: id, first, count, factor })?
     } else if more.assignment.len() == count && more.assignment.iter().all(|set| set.len() == factor) {
         more.assignment.clone()
     } else {

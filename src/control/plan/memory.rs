@@ -29,8 +29,8 @@ const QUEUE_BYTES: usize = 4096;
 
 impl RequestPlan {
     /// Refuses the request's remaining items if they do not all fit into `bytes_max`.
-    pub fn check_memory(&mut self, request: &Request, basis: &PlanContext<'_>, bytes_max: usize) {
-        let image = basis.image;
+    pub fn check_memory(&mut self, request: &Request, context: &PlanContext<'_>, bytes_max: usize) {
+        let image = context.image;
         let rules = image.security.users.len() + image.security.acls.len() + image.quotas.len();
         let partitions = |growth: usize| {
             let bytes = bytes_of(image, image.topic_count(), image.partition_count(), image.replica_count());
@@ -42,7 +42,7 @@ impl RequestPlan {
             |growth: usize| ("users, ACLs and quotas", rules * RULE_BYTES, growth, bytes_max / 4);
         let (what, used, growth, bytes_max) = match request {
             Request::CreateTopics { topics, .. } => {
-                partitions(self.sum(topics, |topic| topic_bytes(topic, basis)))
+                partitions(self.sum(topics, |topic| topic_bytes(topic, context)))
             }
             Request::CreatePartitions { topics, .. } => {
                 partitions(self.sum(topics, |more| added_bytes(more, image)))
@@ -77,7 +77,7 @@ impl RequestPlan {
             let words = format!(
                 "the memory of node {} allows {} KiB for {what}; {} KiB are used, and the request needs {} more: delete \
                  some, or allow the nodes more memory (`memory_bytes`)",
-                basis.node,
+                context.node,
                 bytes_max / 1024,
                 used / 1024,
                 growth.div_ceil(1024)
@@ -103,20 +103,20 @@ fn bytes_of(image: &Image, topics: usize, partitions: usize, replicas: usize) ->
     topics * TOPIC_BYTES + partitions * PARTITION_BYTES + replicas * REPLICA_BYTES / nodes
 }
 
-fn topic_bytes(topic: &NewTopic, basis: &PlanContext<'_>) -> usize {
-    if is_internal(&topic.name) || basis.image.topic(&topic.name).is_some() {
+fn topic_bytes(topic: &NewTopic, context: &PlanContext<'_>) -> usize {
+    if is_internal(&topic.name) || context.image.topic(&topic.name).is_some() {
         return 0;
     }
     let (partitions, factor) = match topic.assignment.first() {
         Some((_, replicas)) => (topic.assignment.len(), replicas.len()),
         None => (
-            topic.partitions.unwrap_or(basis.defaults.partitions) as usize,
-            topic.replication_factor.unwrap_or(basis.defaults.replication_factor).into(),
+            topic.partitions.unwrap_or(context.defaults.partitions) as usize,
+            topic.replication_factor.unwrap_or(context.defaults.replication_factor).into(),
         ),
     };
     let is_tiered =
         topic.config.iter().any(|(name, value)| name == REMOTE && value.as_deref() == Some("true"));
-    bytes_of(basis.image, 1, partitions, partitions * factor)
+    bytes_of(context.image, 1, partitions, partitions * factor)
         + usize::from(is_tiered) * partitions * HISTORY_BYTES
 }
 

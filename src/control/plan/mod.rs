@@ -165,7 +165,7 @@ impl ItemResults {
 /// The metadata commands that carry out one request, and the request's results so far.
 #[derive(Debug)]
 pub struct RequestPlan {
-    pub terms: RequestParams,
+    pub params: RequestParams,
     /// Whether the request explicitly asks to set the cluster's feature level. This is false if the plan raises the
     /// level only because another change needs it.
     sets_level: bool,
@@ -210,34 +210,34 @@ impl RequestPlan {
     /// Translates a request into the metadata commands that carry it out.
     ///
     /// The request must not be `Group`, `Transaction`, `TxnOffsets` or `NewProducerId`.
-    pub fn new(request: &Request, basis: &mut PlanContext<'_>) -> Self {
+    pub fn new(request: &Request, context: &mut PlanContext<'_>) -> Self {
         let mut plan = Self::of(request);
         match request {
             Request::CreateTopics { topics, .. } => {
-                create::topics(&mut plan, topics, basis);
+                create::topics(&mut plan, topics, context);
                 let level = |topic: &NewTopic| match topic.name.as_str() {
                     // With this topic the cluster begins to store groups.
                     OFFSETS_TOPIC => FeatureLevel::GROUPS,
                     TRANSACTIONS_TOPIC => FeatureLevel::TRANSACTIONS,
                     _ => configs::level_of(topic.config.iter().map(|(name, value)| (name, value.as_deref()))),
                 };
-                plan.raise_level(topics.iter().map(level), basis.image);
+                plan.raise_level(topics.iter().map(level), context.image);
             }
-            Request::DeleteTopics { topics, .. } => delete_topics(&mut plan, topics, basis),
-            Request::CreatePartitions { topics, .. } => create::partitions(&mut plan, topics, basis),
-            Request::AlterConfigs { resources, .. } => configs::alter(&mut plan, resources, basis),
-            Request::AlterQuotas { changes, .. } => configs::alter_quotas(&mut plan, changes, basis),
-            Request::ChangeNode { node, change, .. } => change_node(&mut plan, *node, *change, basis),
-            Request::Reassign { partitions, .. } => partitions::reassign(&mut plan, partitions, basis),
-            Request::ElectLeaders { kind, .. } => partitions::elect(&mut plan, *kind, basis),
+            Request::DeleteTopics { topics, .. } => delete_topics(&mut plan, topics, context),
+            Request::CreatePartitions { topics, .. } => create::partitions(&mut plan, topics, context),
+            Request::AlterConfigs { resources, .. } => configs::alter(&mut plan, resources, context),
+            Request::AlterQuotas { changes, .. } => configs::alter_quotas(&mut plan, changes, context),
+            Request::ChangeNode { node, change, .. } => change_node(&mut plan, *node, *change, context),
+            Request::Reassign { partitions, .. } => partitions::reassign(&mut plan, partitions, context),
+            Request::ElectLeaders { kind, .. } => partitions::elect(&mut plan, *kind, context),
             Request::SetFeatureLevel { level, .. } => {
                 plan.sets_level = true;
                 plan.push(Command::SetFeatureLevel(FeatureLevel(*level)), vec![0], 0);
             }
-            Request::Security(changes) => security::changes(&mut plan, changes, basis.image),
-            Request::Queues(changes) => queues::changes(&mut plan, changes, basis.image),
-            Request::Tier(change) => tiers::change(&mut plan, change, basis.image),
-            Request::Balance(changes) => partitions::balance(&mut plan, changes, basis.image),
+            Request::Security(changes) => security::changes(&mut plan, changes, context.image),
+            Request::Queues(changes) => queues::changes(&mut plan, changes, context.image),
+            Request::Tier(change) => tiers::change(&mut plan, change, context.image),
+            Request::Balance(changes) => partitions::balance(&mut plan, changes, context.image),
             Request::HandOver(handover) => plan.push(Command::HandOver(vec![*handover]), vec![0], 1),
             Request::Login(_) => {}
             Request::Operation(_) => {
@@ -247,11 +247,11 @@ impl RequestPlan {
                 match op
                     .check()
                     .map_err(Refusal::from)
-                    .and_then(|()| check_level(FeatureLevel::STORE, "the store", basis.image))
+                    .and_then(|()| check_level(FeatureLevel::STORE, "the store", context.image))
                 {
                     Ok(()) => {
                         plan.push(Command::Store(op.clone()), vec![0], 0);
-                        plan.raise_level(std::iter::once(FeatureLevel::STORE), basis.image);
+                        plan.raise_level(std::iter::once(FeatureLevel::STORE), context.image);
                     }
                     Err(refusal) => plan.refuse(0, refusal),
                 }
@@ -265,13 +265,13 @@ impl RequestPlan {
 
     /// Returns the initial plan for `request`, with no commands and no results yet.
     fn of(request: &Request) -> Self {
-        let terms = RequestParams::of(request);
+        let params = RequestParams::of(request);
         let partitions = match request {
             Request::ElectLeaders { partitions, .. } => partitions.clone(),
             _ => None,
         };
-        let slots = (0..terms.items).map(|_| None).collect();
-        Self { terms, sets_level: false, slots, tentative: Vec::new(), partitions, steps: VecDeque::new() }
+        let slots = (0..params.items).map(|_| None).collect();
+        Self { params, sets_level: false, slots, tentative: Vec::new(), partitions, steps: VecDeque::new() }
     }
 
     /// Returns the reply that refuses the whole request.
@@ -426,7 +426,7 @@ impl RequestPlan {
     /// Returns the reply to the request. Every item of the request must already have its result.
     pub fn reply(self) -> Reply {
         let items = self.slots.into_iter().map(|slot| slot.expect("the plan is complete")).collect();
-        (self.terms.reply)(ItemResults { items, partitions: self.partitions })
+        (self.params.reply)(ItemResults { items, partitions: self.partitions })
     }
 
     /// Splits a replica assignment into chunks that each fit into one metadata command.
@@ -520,8 +520,9 @@ impl<'a, K: Ord> DuplicateCheck<'a, K> {
     }
 }
 
-fn delete_topics(plan: &mut RequestPlan, topics: &[TopicRef], basis: &PlanContext<'_>) {
-    let ids: Vec<Result<TopicId, Refusal>> = topics.iter().map(|topic| resolve(topic, basis.image)).collect();
+fn delete_topics(plan: &mut RequestPlan, topics: &[TopicRef], context: &PlanContext<'_>) {
+    let ids: Vec<Result<TopicId, Refusal>> =
+        topics.iter().map(|topic| resolve(topic, context.image)).collect();
     let mut once = DuplicateCheck::new(ids.iter().filter_map(|id| id.as_ref().ok()));
     let mut pack = CommandPacker::new(Command::DeleteTopics);
     for (slot, id) in ids.iter().enumerate() {
@@ -529,7 +530,7 @@ fn delete_topics(plan: &mut RequestPlan, topics: &[TopicRef], basis: &PlanContex
             id.as_ref().map_err(Clone::clone).and_then(|id| once.check(id, "a topic").map(|()| *id));
         match checked {
             Ok(id) => {
-                let partitions = basis.image.topic_by_id(id).map_or(0, |t| t.partitions.len());
+                let partitions = context.image.topic_by_id(id).map_or(0, |t| t.partitions.len());
                 pack.add(plan, slot, id, 19, partitions);
             }
             Err(refusal) => plan.refuse(slot, refusal),
@@ -585,8 +586,8 @@ fn check_level(level: FeatureLevel, what: &str, image: &Image) -> Result<(), Ref
     Err(Refusal::new(Why::InvalidConfig, words))
 }
 
-fn change_node(plan: &mut RequestPlan, node: NodeId, change: NodeChange, basis: &PlanContext<'_>) {
-    match (basis.image.nodes.get(&node), change) {
+fn change_node(plan: &mut RequestPlan, node: NodeId, change: NodeChange, context: &PlanContext<'_>) {
+    match (context.image.nodes.get(&node), change) {
         (None, _) => {
             let words = format!("node {node} is not in the cluster");
             plan.refuse(0, Refusal::new(Why::UnknownNode, words));
@@ -599,19 +600,21 @@ fn change_node(plan: &mut RequestPlan, node: NodeId, change: NodeChange, basis: 
             plan.push(Command::RemoveNode { node, force }, vec![0], 0);
         }
         (Some(_), NodeChange::Undrain) => plan.push(Command::DrainNode { node, drained: false }, vec![0], 0),
-        (Some(_), NodeChange::Drain) => match check_level(FeatureLevel::DRAINING, "draining", basis.image) {
-            Ok(()) => {
-                plan.push(Command::DrainNode { node, drained: true }, vec![0], 0);
-                plan.raise_level(std::iter::once(FeatureLevel::DRAINING), basis.image);
+        (Some(_), NodeChange::Drain) => {
+            match check_level(FeatureLevel::DRAINING, "draining", context.image) {
+                Ok(()) => {
+                    plan.push(Command::DrainNode { node, drained: true }, vec![0], 0);
+                    plan.raise_level(std::iter::once(FeatureLevel::DRAINING), context.image);
+                }
+                Err(refusal) => plan.refuse(0, refusal),
             }
-            Err(refusal) => plan.refuse(0, refusal),
-        },
+        }
         (Some(_), NodeChange::ReplaceDisk | NodeChange::GiveUpDisk) => {
-            match check_level(FeatureLevel::LOST_DISKS, "declaring a disk lost", basis.image) {
+            match check_level(FeatureLevel::LOST_DISKS, "declaring a disk lost", context.image) {
                 Ok(()) => {
                     let returns = change == NodeChange::ReplaceDisk;
                     plan.push(Command::LoseDisk { node, returns }, vec![0], 0);
-                    plan.raise_level(std::iter::once(FeatureLevel::LOST_DISKS), basis.image);
+                    plan.raise_level(std::iter::once(FeatureLevel::LOST_DISKS), context.image);
                 }
                 Err(refusal) => plan.refuse(0, refusal),
             }

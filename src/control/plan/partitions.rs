@@ -12,12 +12,13 @@ const TOPIC_BYTES: usize = 22;
 /// Maximum encoded size of a partition index in a command, in bytes.
 const INDEX_BYTES: usize = 5;
 
-pub(super) fn reassign(plan: &mut RequestPlan, partitions: &[Reassignment], basis: &PlanContext<'_>) {
+pub(super) fn reassign(plan: &mut RequestPlan, partitions: &[Reassignment], context: &PlanContext<'_>) {
     let mut once = DuplicateCheck::new(partitions.iter().map(|wanted| &wanted.partition));
-    let pins = basis.image.feature_level >= FeatureLevel::BALANCE;
+    let pins = context.image.feature_level >= FeatureLevel::BALANCE;
     let mut pack = CommandPacker::new(if pins { Command::Place } else { Command::Reassign });
     for (slot, Reassignment { partition, replicas }) in partitions.iter().enumerate() {
-        let topic = once.check(partition, "a partition").and_then(|()| known(&partition.topic, basis.image));
+        let topic =
+            once.check(partition, "a partition").and_then(|()| known(&partition.topic, context.image));
         match topic {
             Ok(topic) => {
                 let new = NewReplicas { index: partition.index, replicas: replicas.clone() };
@@ -40,8 +41,8 @@ pub(super) fn balance(plan: &mut RequestPlan, changes: &[BalanceChange], image: 
     }
 }
 
-pub(super) fn elect(plan: &mut RequestPlan, kind: ElectionKind, basis: &PlanContext<'_>) {
-    let all = plan.partitions.take().unwrap_or_else(|| all_to_elect(kind, basis.image));
+pub(super) fn elect(plan: &mut RequestPlan, kind: ElectionKind, context: &PlanContext<'_>) {
+    let all = plan.partitions.take().unwrap_or_else(|| all_to_elect(kind, context.image));
     plan.slots = all.iter().map(|_| None).collect();
     let mut once = DuplicateCheck::new(all.iter());
     let command: fn(Vec<_>) -> Command = match kind {
@@ -54,7 +55,7 @@ pub(super) fn elect(plan: &mut RequestPlan, kind: ElectionKind, basis: &PlanCont
     };
     let mut pack = CommandPacker::new(command);
     for (slot, partition) in all.iter().enumerate() {
-        match once.check(partition, "a partition").and_then(|()| known(&partition.topic, basis.image)) {
+        match once.check(partition, "a partition").and_then(|()| known(&partition.topic, context.image)) {
             Ok(topic) => {
                 pack.add(plan, slot, (topic, vec![partition.index]), TOPIC_BYTES + INDEX_BYTES, 1);
             }

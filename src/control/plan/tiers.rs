@@ -20,12 +20,12 @@ pub(super) fn change(plan: &mut RequestPlan, change: &Change, image: &Image) {
 pub(super) fn check_changes(
     old: &BTreeMap<String, String>,
     changes: &[ConfigChange],
-    basis: &PlanContext<'_>,
+    context: &PlanContext<'_>,
 ) -> Result<(), Refusal> {
     if is_tiered(old) || changes.iter().all(|change| change.key != REMOTE) {
         return Ok(());
     }
-    let config = changed(old, changes, |name| inherited(name, basis.image, basis.defaults))?;
+    let config = changed(old, changes, |name| inherited(name, context.image, context.defaults))?;
     let topic = Topic {
         id: TopicId::default(),
         name: "".into(),
@@ -34,11 +34,11 @@ pub(super) fn check_changes(
     };
     let rule = if !is_tiered(&topic.config) {
         return Ok(());
-    } else if whole_log(&topic, basis.image, basis.defaults).compact {
+    } else if whole_log(&topic, context.image, context.defaults).compact {
         "a compacted topic cannot be tiered, because old values and deleted keys would stay in the bucket"
             .into()
-    } else if !basis.defaults.has_bucket {
-        format!("node {} has no bucket: set `storage.remote.url` on every node", basis.node)
+    } else if !context.defaults.has_bucket {
+        format!("node {} has no bucket: set `storage.remote.url` on every node", context.node)
     } else {
         return Ok(());
     };

@@ -18,8 +18,8 @@ use highwater_metadata::groups::request::{
 };
 
 /// Returns the protocol metadata from a classic member's last JoinGroup.
-fn protocols(kept: &ConsumerMember) -> Result<&ClassicProtocols, GroupError> {
-    kept.classic.as_ref().ok_or(GroupError::UnknownMember)
+fn protocols(persistent: &ConsumerMember) -> Result<&ClassicProtocols, GroupError> {
+    persistent.classic.as_ref().ok_or(GroupError::UnknownMember)
 }
 
 impl LiveConsumerGroup {
@@ -57,7 +57,7 @@ impl LiveConsumerGroup {
         let member = self.members.get_mut(&id).expect("it was found or added");
         // A JoinGroup request always lists the member's current partitions, so no later report is awaited.
         member.reports = UnreportedPartitions::default();
-        let mut new = ConsumerMember::clone(&member.kept);
+        let mut new = ConsumerMember::clone(&member.persistent);
         new.client_id.clone_from(&join.client_id);
         new.client_host.clone_from(&join.client_host);
         new.rebalance_timeout_ms = u32::try_from(join.rebalance_timeout_ms).unwrap_or(0);
@@ -70,11 +70,11 @@ impl LiveConsumerGroup {
         let topics = subscription.topics.into_iter().collect();
         self.update(cx, &id, new, Some(topics), Some(&partitions_of(cx.image, &subscription.owned)));
         let member = self.members.get_mut(&id).expect("it was just updated");
-        member.expires = cx.now + session_of(&member.kept, cx.consumer_session);
+        member.expires = cx.now + session_of(&member.persistent, cx.consumer_session);
         // It has to send a Sync now.
-        member.act_until = Some(cx.now + rebalance_timeout(&member.kept));
+        member.act_until = Some(cx.now + rebalance_timeout(&member.persistent));
         Ok(Joined {
-            generation: member.kept.epoch,
+            generation: member.persistent.epoch,
             protocol_type: CONSUMER.to_owned(),
             protocol: join.protocols[0].0.clone(),
             member: id,
@@ -84,7 +84,7 @@ impl LiveConsumerGroup {
 
     /// Whether a JoinGroup request offers an assignor that all current JoinGroup-based members support.
     fn supports(&self, join: &Join) -> bool {
-        let others = || self.members.values().filter_map(|member| member.kept.classic.as_ref());
+        let others = || self.members.values().filter_map(|member| member.persistent.classic.as_ref());
         let has = |classic: &ClassicProtocols, name: &str| classic.protocols.iter().any(|(n, _)| n == name);
         let is_common = |name: &str| others().all(|classic| has(classic, name));
         join.protocol_type == CONSUMER && join.protocols.iter().any(|(name, _)| is_common(name))
@@ -104,8 +104,8 @@ impl LiveConsumerGroup {
             }
         }
         let member = self.members.get_mut(id).ok_or(GroupError::UnknownMember)?;
-        protocols(&member.kept)?;
-        if member.kept.epoch == generation { Ok(member) } else { Err(GroupError::IllegalGeneration) }
+        protocols(&member.persistent)?;
+        if member.persistent.epoch == generation { Ok(member) } else { Err(GroupError::IllegalGeneration) }
     }
 
     pub fn sync(&mut self, cx: &mut Cx<'_>, ask: AskId, sync: &Sync) {
@@ -119,41 +119,43 @@ impl LiveConsumerGroup {
         let epoch = self.epoch;
         let Caller { generation, member, instance, .. } = &sync.caller;
         let member = self.classic_member(member, instance.as_ref(), *generation)?;
-        let protocols = &protocols(&member.kept)?.protocols;
+        let protocols = &protocols(&member.persistent)?.protocols;
         let (protocol, subscription) = protocols.first().ok_or(GroupError::UnknownMember)?;
         let differs = |said: &Option<String>, known: &str| said.as_ref().is_some_and(|said| said != known);
         if differs(&sync.protocol_type, CONSUMER) || differs(&sync.protocol, protocol) {
             return Err(GroupError::InconsistentProtocol);
         }
-        if epoch > member.kept.epoch && member.kept.revoking.is_empty() {
-            member.act_until.get_or_insert(cx.now + rebalance_timeout(&member.kept));
+        if epoch > member.persistent.epoch && member.persistent.revoking.is_empty() {
+            member.act_until.get_or_insert(cx.now + rebalance_timeout(&member.persistent));
             return Err(GroupError::Rebalancing);
         }
         let synced = Synced {
             protocol_type: CONSUMER.to_owned(),
             protocol: protocol.clone(),
-            assignment: encode(cx.image, subscription, &plain(&member.kept.assigned)),
+            assignment: encode(cx.image, subscription, &plain(&member.persistent.assigned)),
         };
         member.act_until = None;
-        member.expires = cx.now + session_of(&member.kept, cx.consumer_session);
+        member.expires = cx.now + session_of(&member.persistent, cx.consumer_session);
         Ok(synced)
     }
 
     pub fn classic_heartbeat(&mut self, now: Instant, caller: &Caller) -> Result<(), GroupError> {
         let Self { epoch, target_epoch, session, .. } = *self;
         let member = self.classic_member(&caller.member, caller.instance.as_ref(), caller.generation)?;
-        member.expires = now + session_of(&member.kept, session);
-        let kept = member.kept.clone();
-        let has = |topic, partition| kept.assigned.get(topic).is_some_and(|all| all.contains_key(partition));
-        let mut missing = kept.target.iter().flat_map(|(topic, all)| all.iter().map(move |p| (topic, p)));
-        let is_behind = kept.epoch < epoch || !kept.revoking.is_empty();
-        let can_get_more = kept.epoch == target_epoch
+        member.expires = now + session_of(&member.persistent, session);
+        let persistent = member.persistent.clone();
+        let has =
+            |topic, partition| persistent.assigned.get(topic).is_some_and(|all| all.contains_key(partition));
+        let mut missing =
+            persistent.target.iter().flat_map(|(topic, all)| all.iter().map(move |p| (topic, p)));
+        let is_behind = persistent.epoch < epoch || !persistent.revoking.is_empty();
+        let can_get_more = persistent.epoch == target_epoch
             && missing.any(|(topic, p)| !has(topic, p) && self.holders.is_free(*topic, *p));
         if !is_behind && !can_get_more {
             return Ok(());
         }
         let member = self.members.get_mut(&caller.member).expect("it was just found");
-        member.act_until.get_or_insert(now + rebalance_timeout(&kept));
+        member.act_until.get_or_insert(now + rebalance_timeout(&persistent));
         Err(GroupError::Rebalancing)
     }
 

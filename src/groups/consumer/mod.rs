@@ -71,7 +71,7 @@ pub struct LiveConsumerGroup {
 #[derive(Debug, Default)]
 struct LiveConsumerMember {
     /// The member's persistent state, which is or will be stored in the metadata log.
-    kept: Arc<ConsumerMember>,
+    persistent: Arc<ConsumerMember>,
     /// The subscribed topic names. `persistent` may hold only a reference to them.
     names: Arc<SubscribedNames>,
     expires: Instant,
@@ -88,19 +88,19 @@ struct LiveConsumerMember {
 impl LiveConsumerMember {
     /// Whether the stored member has a reference in place of its topic names.
     fn refers(&self) -> bool {
-        names::referred(&self.kept.topics).is_some()
+        names::referred(&self.persistent.topics).is_some()
     }
 
     fn subscriber<'a>(&'a self, id: &'a str) -> MemberSubscription<'a> {
-        MemberSubscription { id, kept: &self.kept, names: &self.names, rights: &self.rights }
+        MemberSubscription { id, persistent: &self.persistent, names: &self.names, rights: &self.rights }
     }
 
     fn describe(&self) -> Arc<ConsumerMember> {
-        let mut kept = self.kept.clone();
+        let mut persistent = self.persistent.clone();
         if self.refers() {
-            Arc::make_mut(&mut kept).topics.clone_from(&self.names.all);
+            Arc::make_mut(&mut persistent).topics.clone_from(&self.names.all);
         }
-        kept
+        persistent
     }
 }
 
@@ -180,16 +180,16 @@ impl LiveConsumerGroup {
             since_ms: stored.since_ms,
             ..Self::default()
         };
-        for ((id, kept), names) in stored.members.iter().zip(names::resolve(stored)) {
-            if let Some(instance) = &kept.instance {
+        for ((id, persistent), names) in stored.members.iter().zip(names::resolve(stored)) {
+            if let Some(instance) = &persistent.instance {
                 group.statics.insert(instance.clone(), id.clone());
             }
-            group.holders.add(kept);
-            let act_until = (!kept.revoking.is_empty()).then(|| from + rebalance_timeout(kept));
+            group.holders.add(persistent);
+            let act_until = (!persistent.revoking.is_empty()).then(|| from + rebalance_timeout(persistent));
             let member = LiveConsumerMember {
-                kept: kept.clone(),
+                persistent: persistent.clone(),
                 names,
-                expires: from + session_of(kept, session),
+                expires: from + session_of(persistent, session),
                 act_until,
                 rights: TopicPermissions::Unknown,
                 reports: UnreportedPartitions::default(),
@@ -197,7 +197,7 @@ impl LiveConsumerGroup {
             group.members.insert(id.clone(), member);
         }
         // The target has all partitions of all topics as they were when it was computed.
-        for (&topic, all) in stored.members.values().flat_map(|kept| &kept.target) {
+        for (&topic, all) in stored.members.values().flat_map(|persistent| &persistent.target) {
             let count = all.last().map_or(0, |last| last + 1);
             let known = group.topics.all.entry(topic).or_default();
             *known = count.max(*known);
@@ -223,8 +223,9 @@ impl LiveConsumerGroup {
     }
 
     /// Returns the group's persistent state, in the form stored in the metadata log.
-    pub fn to_kept(&self) -> ConsumerGroup {
-        let members = self.members.iter().map(|(id, member)| (id.clone(), member.kept.clone())).collect();
+    pub fn to_persistent(&self) -> ConsumerGroup {
+        let members =
+            self.members.iter().map(|(id, member)| (id.clone(), member.persistent.clone())).collect();
         let Self { epoch, target_epoch, since_ms, .. } = *self;
         ConsumerGroup { epoch, target_epoch, since_ms, members }
     }
@@ -235,7 +236,7 @@ impl LiveConsumerGroup {
 
     /// Whether the group is non-empty and only classic-protocol members remain.
     pub fn is_classic(&self) -> bool {
-        !self.is_empty() && self.members.values().all(|member| member.kept.classic.is_some())
+        !self.is_empty() && self.members.values().all(|member| member.persistent.classic.is_some())
     }
 
     pub fn state(&self) -> &'static str {
@@ -243,7 +244,7 @@ impl LiveConsumerGroup {
             "Empty"
         } else if self.epoch > self.target_epoch {
             "Assigning"
-        } else if self.members.values().all(|member| self.is_settled(&member.kept)) {
+        } else if self.members.values().all(|member| self.is_settled(&member.persistent)) {
             "Stable"
         } else {
             "Reconciling"
@@ -280,13 +281,16 @@ impl LiveConsumerGroup {
     }
 
     /// Whether the member has reached the target epoch and owns exactly its target assignment.
-    fn is_settled(&self, kept: &ConsumerMember) -> bool {
-        kept.epoch == self.target_epoch && kept.revoking.is_empty() && plain(&kept.assigned) == kept.target
+    fn is_settled(&self, persistent: &ConsumerMember) -> bool {
+        persistent.epoch == self.target_epoch
+            && persistent.revoking.is_empty()
+            && plain(&persistent.assigned) == persistent.target
     }
 
     /// Returns the assignor that most members request.
     fn assignor(&self) -> Assignor {
-        let votes = |assignor| self.members.values().filter(|m| m.kept.assignor == Some(assignor)).count();
+        let votes =
+            |assignor| self.members.values().filter(|m| m.persistent.assignor == Some(assignor)).count();
         if votes(Assignor::Range) > votes(Assignor::Uniform) { Assignor::Range } else { Assignor::Uniform }
     }
 
@@ -304,7 +308,7 @@ impl LiveConsumerGroup {
         self.admit(beat)?;
         let id = &beat.member;
         let member = self.members.get_mut(id).expect("it was admitted");
-        let before = member.kept.clone();
+        let before = member.persistent.clone();
         let rights = beat.subject.clone().map_or(TopicPermissions::All, TopicPermissions::Of);
         if rights != member.rights && !before.pattern.is_empty() {
             self.topics.invalidate();
@@ -336,15 +340,16 @@ impl LiveConsumerGroup {
         // The group's settings may have changed.
         self.session = cx.consumer_session;
         member.expires = cx.now + self.session;
-        let kept = &member.kept;
+        let persistent = &member.persistent;
         let has_subscription = beat.topics.is_some() || beat.pattern.is_some();
         let is_whole = beat.rebalance_timeout_ms.is_some() && has_subscription && beat.owned.is_some();
-        let has_changed = !each(&before.assigned).eq(each(&kept.assigned));
-        let is_told = beat.epoch == 0 || is_whole || has_changed || member.reports.is_behind(&kept.revoking);
+        let has_changed = !each(&before.assigned).eq(each(&persistent.assigned));
+        let is_told =
+            beat.epoch == 0 || is_whole || has_changed || member.reports.is_behind(&persistent.revoking);
         Ok(MemberState {
             member: id.clone(),
-            epoch: kept.epoch,
-            assigned: is_told.then(|| plain(&kept.assigned)),
+            epoch: persistent.epoch,
+            assigned: is_told.then(|| plain(&persistent.assigned)),
             heartbeat_interval: cx.image.times_of_group(&beat.group, "consumer", self.session).0,
         })
     }
@@ -359,8 +364,8 @@ impl LiveConsumerGroup {
                     return Err(GroupError::FencedInstance);
                 }
                 Some(known) => {
-                    let kept = &self.members[known].kept;
-                    if kept.epoch != AWAY && kept.classic.is_none() {
+                    let persistent = &self.members[known].persistent;
+                    if persistent.epoch != AWAY && persistent.classic.is_none() {
                         return Err(GroupError::UnreleasedInstance);
                     }
                     let known = known.clone();
@@ -377,11 +382,11 @@ impl LiveConsumerGroup {
             }
             return self.add(&beat.member, beat.instance.as_ref());
         };
-        let kept = &member.kept;
+        let persistent = &member.persistent;
         // The answer that told the member of its epoch may have been lost.
-        let has_missed_one = beat.epoch == kept.previous_epoch
-            && beat.owned.as_ref().is_some_and(|owned| is_within(owned, &kept.assigned));
-        if joins || beat.epoch == kept.epoch || beat.epoch < kept.epoch && has_missed_one {
+        let has_missed_one = beat.epoch == persistent.previous_epoch
+            && beat.owned.as_ref().is_some_and(|owned| is_within(owned, &persistent.assigned));
+        if joins || beat.epoch == persistent.epoch || beat.epoch < persistent.epoch && has_missed_one {
             Ok(())
         } else {
             Err(GroupError::FencedEpoch)
@@ -390,7 +395,7 @@ impl LiveConsumerGroup {
 
     /// Estimates the encoded length of the stored group, in bytes.
     fn weight(&self) -> usize {
-        let members = self.members.values().map(|member| member.kept.weight()).sum::<usize>();
+        let members = self.members.values().map(|member| member.persistent.weight()).sum::<usize>();
         let partitions = self.topics.all.values().map(|&count| count as usize).sum::<usize>();
         members + partitions * PARTITION_BYTES
     }
@@ -408,10 +413,10 @@ impl LiveConsumerGroup {
         if let Some(instance) = instance {
             self.statics.insert(instance.clone(), id.to_owned());
         }
-        let kept = ConsumerMember { instance: instance.cloned(), ..ConsumerMember::default() };
+        let persistent = ConsumerMember { instance: instance.cloned(), ..ConsumerMember::default() };
         self.members.insert(
             id.to_owned(),
-            LiveConsumerMember { kept: Arc::new(kept), ..LiveConsumerMember::default() },
+            LiveConsumerMember { persistent: Arc::new(persistent), ..LiveConsumerMember::default() },
         );
         self.unsaved.add(id);
         Ok(())
@@ -420,10 +425,10 @@ impl LiveConsumerGroup {
     /// Moves a restarted static member to its new member id. The member keeps its partitions.
     fn replace(&mut self, old: &str, new: &str) {
         let mut member = self.members.remove(old).expect("a static id names a member");
-        let kept = Arc::make_mut(&mut member.kept);
-        (kept.epoch, kept.previous_epoch) = (0, 0);
+        let persistent = Arc::make_mut(&mut member.persistent);
+        (persistent.epoch, persistent.previous_epoch) = (0, 0);
         member.act_until = None;
-        self.statics.insert(kept.instance.clone().expect("it is static"), new.to_owned());
+        self.statics.insert(persistent.instance.clone().expect("it is static"), new.to_owned());
         self.members.insert(new.to_owned(), member);
         self.unsaved.add(old);
         self.unsaved.add(new);
@@ -441,9 +446,9 @@ impl LiveConsumerGroup {
         owned: Option<&Partitions>,
     ) {
         let member = self.members.get_mut(id).expect("the caller found or added it");
-        let is_new_pattern = new.pattern != member.kept.pattern;
-        if new != *member.kept {
-            member.kept = Arc::new(new);
+        let is_new_pattern = new.pattern != member.persistent.pattern;
+        if new != *member.persistent {
+            member.persistent = Arc::new(new);
             self.unsaved.add(id);
         }
         let are_new_topics = topics.is_some_and(|topics| self.subscribe(id, topics));
@@ -472,13 +477,19 @@ impl LiveConsumerGroup {
     fn set_targets(&mut self, image: &Image) {
         let subscribers = self.members.iter().map(|(id, member)| member.subscriber(id));
         let topics = self.topics.of_each(image, subscribers.clone());
-        let candidates = subscribers.zip(topics).map(|(MemberSubscription { id, kept, .. }, topics)| {
-            AssignorMember { id, instance: kept.instance.as_deref(), topics, target: kept.target.clone() }
-        });
+        let candidates =
+            subscribers.zip(topics).map(|(MemberSubscription { id, persistent, .. }, topics)| {
+                AssignorMember {
+                    id,
+                    instance: persistent.instance.as_deref(),
+                    topics,
+                    target: persistent.target.clone(),
+                }
+            });
         let targets = assign(self.assignor(), candidates.collect(), &self.topics.all);
         for ((id, member), target) in self.members.iter_mut().zip(targets) {
-            if member.kept.target != target {
-                Arc::make_mut(&mut member.kept).target = target;
+            if member.persistent.target != target {
+                Arc::make_mut(&mut member.persistent).target = target;
                 self.unsaved.add(id);
             }
         }
@@ -490,21 +501,21 @@ impl LiveConsumerGroup {
     /// After that, it gets the target partitions that no other member holds.
     fn reconcile(&mut self, cx: &Cx<'_>, id: &str, owned: Option<&Partitions>) {
         let member = self.members.get_mut(id).expect("the caller found it");
-        let kept = &member.kept;
+        let persistent = &member.persistent;
         let has_given_up = |partitions: &Partitions| owned.is_some_and(|owned| !overlap(owned, partitions));
-        let mut epoch = kept.epoch;
-        if !kept.revoking.is_empty() {
-            if !has_given_up(&kept.revoking) {
+        let mut epoch = persistent.epoch;
+        if !persistent.revoking.is_empty() {
+            if !has_given_up(&persistent.revoking) {
                 return;
             }
             epoch = (epoch + 1).min(self.target_epoch);
-        } else if epoch == self.target_epoch && plain(&kept.assigned) == kept.target {
+        } else if epoch == self.target_epoch && plain(&persistent.assigned) == persistent.target {
             return;
         }
-        self.holders.remove(kept);
-        let (mut assigned, mut revoking) = (kept.assigned.clone(), Partitions::new());
+        self.holders.remove(persistent);
+        let (mut assigned, mut revoking) = (persistent.assigned.clone(), Partitions::new());
         assigned.retain(|topic, all| {
-            let target = kept.target.get(topic);
+            let target = persistent.target.get(topic);
             all.retain(|partition, _| {
                 let stays = target.is_some_and(|target| target.contains(partition));
                 if !stays {
@@ -514,15 +525,15 @@ impl LiveConsumerGroup {
             });
             !all.is_empty()
         });
-        let deadline = cx.now + rebalance_timeout(kept);
-        let subscriber = MemberSubscription { id, kept, names: &member.names, rights: &member.rights };
+        let deadline = cx.now + rebalance_timeout(persistent);
+        let subscriber = MemberSubscription { id, persistent, names: &member.names, rights: &member.rights };
         let topics = LazyCell::new(|| self.topics.of(cx.image, subscriber));
         if member.reports.must_wait(cx.now, deadline, &revoking, |topic| topics.contains(&topic)) {
-            (assigned, revoking) = (kept.assigned.clone(), Partitions::new());
+            (assigned, revoking) = (persistent.assigned.clone(), Partitions::new());
         } else if revoking.is_empty() || has_given_up(&revoking) {
             revoking.clear();
             epoch = self.target_epoch;
-            for (&topic, all) in &kept.target {
+            for (&topic, all) in &persistent.target {
                 let has =
                     |partition: &u32| assigned.get(&topic).is_some_and(|all| all.contains_key(partition));
                 let is_free = |partition: &u32| !has(partition) && self.holders.is_free(topic, *partition);
@@ -532,18 +543,18 @@ impl LiveConsumerGroup {
                 }
             }
         }
-        let is_classic = kept.classic.is_some();
-        if (epoch, &assigned, &revoking) != (kept.epoch, &kept.assigned, &kept.revoking) {
-            member.reports.on_assignment(&kept.assigned, &assigned);
-            let kept = Arc::make_mut(&mut member.kept);
-            kept.previous_epoch = kept.epoch;
-            (kept.epoch, kept.assigned, kept.revoking) = (epoch, assigned, revoking);
+        let is_classic = persistent.classic.is_some();
+        if (epoch, &assigned, &revoking) != (persistent.epoch, &persistent.assigned, &persistent.revoking) {
+            member.reports.on_assignment(&persistent.assigned, &assigned);
+            let persistent = Arc::make_mut(&mut member.persistent);
+            persistent.previous_epoch = persistent.epoch;
+            (persistent.epoch, persistent.assigned, persistent.revoking) = (epoch, assigned, revoking);
             self.unsaved.add(id);
             if !is_classic {
-                member.act_until = (!kept.revoking.is_empty()).then_some(deadline);
+                member.act_until = (!persistent.revoking.is_empty()).then_some(deadline);
             }
         }
-        self.holders.add(&member.kept);
+        self.holders.add(&member.persistent);
     }
 
     fn leave(&mut self, cx: &Cx<'_>, beat: &ConsumerHeartbeat) -> Result<MemberState, GroupError> {
@@ -555,12 +566,12 @@ impl LiveConsumerGroup {
         }
         let member = self.members.get_mut(&beat.member).ok_or(GroupError::UnknownMember)?;
         if beat.epoch == AWAY {
-            self.holders.remove(&member.kept);
-            let kept = Arc::make_mut(&mut member.kept);
-            kept.epoch = AWAY;
-            kept.revoking.clear();
+            self.holders.remove(&member.persistent);
+            let persistent = Arc::make_mut(&mut member.persistent);
+            persistent.epoch = AWAY;
+            persistent.revoking.clear();
             member.act_until = None;
-            self.holders.add(&member.kept);
+            self.holders.add(&member.persistent);
             self.unsaved.add(&beat.member);
         } else {
             self.remove(cx, &[&beat.member]);
@@ -571,8 +582,8 @@ impl LiveConsumerGroup {
     fn remove(&mut self, cx: &Cx<'_>, ids: &[impl AsRef<str>]) {
         for id in ids.iter().map(AsRef::as_ref) {
             let member = self.members.remove(id).expect("the caller found it");
-            self.holders.remove(&member.kept);
-            if let Some(instance) = &member.kept.instance {
+            self.holders.remove(&member.persistent);
+            if let Some(instance) = &member.persistent.instance {
                 self.statics.remove(instance);
             }
             self.unsaved.add(id);
@@ -595,9 +606,9 @@ impl LiveConsumerGroup {
         if caller.generation < 0 && self.is_empty() {
             return Ok(());
         }
-        let kept = &self.members.get(&caller.member).ok_or(GroupError::UnknownMember)?.kept;
-        if kept.classic.is_some() {
-            let is_current = caller.generation == kept.epoch;
+        let persistent = &self.members.get(&caller.member).ok_or(GroupError::UnknownMember)?.persistent;
+        if persistent.classic.is_some() {
+            let is_current = caller.generation == persistent.epoch;
             return if is_current { Ok(()) } else { Err(GroupError::IllegalGeneration) };
         }
         if !knows_epochs {
@@ -606,19 +617,19 @@ impl LiveConsumerGroup {
         // A member may not know yet that it is in a later epoch. What it had before is still its own (KIP-1251).
         let since = |topic: &str, partition| {
             let id = image.topic(topic)?.id;
-            kept.assigned.get(&id)?.get(&u32::try_from(partition).ok()?).copied()
+            persistent.assigned.get(&id)?.get(&u32::try_from(partition).ok()?).copied()
         };
         let mut has_it =
             |(topic, partition)| since(topic, partition).is_some_and(|at| at <= caller.generation);
-        let is_valid =
-            caller.generation == kept.epoch || caller.generation < kept.epoch && partitions.all(&mut has_it);
+        let is_valid = caller.generation == persistent.epoch
+            || caller.generation < persistent.epoch && partitions.all(&mut has_it);
         if is_valid { Ok(()) } else { Err(GroupError::StaleEpoch) }
     }
 
     /// Validates the member id and member epoch of an OffsetFetch request.
     pub fn check_fetch(&self, member: &str, epoch: i32) -> Result<(), GroupError> {
-        let kept = &self.members.get(member).ok_or(GroupError::UnknownMember)?.kept;
-        match (epoch == kept.epoch, &kept.classic) {
+        let persistent = &self.members.get(member).ok_or(GroupError::UnknownMember)?.persistent;
+        match (epoch == persistent.epoch, &persistent.classic) {
             (true, _) => Ok(()),
             (false, None) => Err(GroupError::StaleEpoch),
             (false, Some(_)) => Err(GroupError::IllegalGeneration),
@@ -628,8 +639,9 @@ impl LiveConsumerGroup {
     /// Restarts every member's session and rebalance timeouts.
     pub fn restart_deadlines(&mut self, now: Instant) {
         for member in self.members.values_mut() {
-            member.expires = member.expires.max(now + session_of(&member.kept, self.session));
-            member.act_until = member.act_until.map(|until| until.max(now + rebalance_timeout(&member.kept)));
+            member.expires = member.expires.max(now + session_of(&member.persistent, self.session));
+            member.act_until =
+                member.act_until.map(|until| until.max(now + rebalance_timeout(&member.persistent)));
         }
     }
 
@@ -661,7 +673,7 @@ impl LiveConsumerGroup {
 
     /// Returns the changes not yet stored in the metadata log.
     pub fn to_store(&self) -> ConsumerUpdate {
-        let state = |id: &String| (id.clone(), self.members.get(id).map(|member| member.kept.clone()));
+        let state = |id: &String| (id.clone(), self.members.get(id).map(|member| member.persistent.clone()));
         ConsumerUpdate {
             is_whole: self.unsaved.is_whole,
             epoch: self.epoch,
@@ -689,12 +701,15 @@ impl LiveConsumerGroup {
     }
 }
 
-fn rebalance_timeout(kept: &ConsumerMember) -> Duration {
-    Duration::from_millis(kept.rebalance_timeout_ms.into())
+fn rebalance_timeout(persistent: &ConsumerMember) -> Duration {
+    Duration::from_millis(persistent.rebalance_timeout_ms.into())
 }
 
 /// Returns a member's session timeout. A classic-protocol member chooses its own timeout. Other members use the group's
 /// timeout, `of_group`.
-fn session_of(kept: &ConsumerMember, of_group: Duration) -> Duration {
-    kept.classic.as_ref().map_or(of_group, |classic| Duration::from_millis(classic.session_timeout_ms.into()))
+fn session_of(persistent: &ConsumerMember, of_group: Duration) -> Duration {
+    persistent
+        .classic
+        .as_ref()
+        .map_or(of_group, |classic| Duration::from_millis(classic.session_timeout_ms.into()))
 }

@@ -75,7 +75,7 @@ impl LiveConsumerGroup {
         let equal = self.members.values().find(|member| member.names.digest == names.digest);
         let names = equal.map_or_else(|| Arc::new(names), |member| member.names.clone());
         let member = self.members.get_mut(id).expect("the caller found or added it");
-        Arc::make_mut(&mut member.kept).topics.clone_from(&names.all);
+        Arc::make_mut(&mut member.persistent).topics.clone_from(&names.all);
         member.names = names;
         self.unsaved.add(id);
         true
@@ -93,7 +93,7 @@ impl LiveConsumerGroup {
             let names = &member.names;
             let refers = is_crowded && names.weight > 4 * REFERENCE.len() && !listed.insert(names.digest);
             if refers != member.refers() {
-                Arc::make_mut(&mut member.kept).topics =
+                Arc::make_mut(&mut member.persistent).topics =
                     if refers { names.reference() } else { names.all.clone() };
                 self.unsaved.add(id);
             }

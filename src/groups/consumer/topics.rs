@@ -58,7 +58,7 @@ pub enum TopicPermissions {
 #[derive(Clone, Copy)]
 pub struct MemberSubscription<'a> {
     pub id: &'a str,
-    pub kept: &'a ConsumerMember,
+    pub persistent: &'a ConsumerMember,
     pub names: &'a SubscribedNames,
     pub rights: &'a TopicPermissions,
 }
@@ -90,7 +90,7 @@ impl SubscribedTopics {
         image: &Image,
         members: impl Iterator<Item = MemberSubscription<'a>> + Clone,
     ) -> bool {
-        let used: BTreeSet<&String> = members.clone().map(|member| &member.kept.pattern).collect();
+        let used: BTreeSet<&String> = members.clone().map(|member| &member.persistent.pattern).collect();
         self.patterns.retain(|pattern, _| used.contains(pattern));
         let is_due = now >= self.patterns_due;
         let mut is_current = true;
@@ -102,8 +102,8 @@ impl SubscribedTopics {
                 is_current = false;
             }
         }
-        let restrict = |MemberSubscription { id, kept, rights, .. }| {
-            self.restrict(image, kept, rights).map(|topics| (id.to_owned(), topics))
+        let restrict = |MemberSubscription { id, persistent, rights, .. }| {
+            self.restrict(image, persistent, rights).map(|topics| (id.to_owned(), topics))
         };
         let restricted: BTreeMap<_, _> = members.clone().filter_map(restrict).collect();
         let have_rights_changed = restricted != self.restricted;
@@ -152,7 +152,7 @@ impl SubscribedTopics {
     fn kind<'a>(&self, member: MemberSubscription<'a>) -> (u128, &'a str, Option<&'a str>) {
         (
             member.names.digest,
-            &member.kept.pattern,
+            &member.persistent.pattern,
             self.restricted.contains_key(member.id).then_some(member.id),
         )
     }
@@ -174,7 +174,8 @@ impl SubscribedTopics {
     /// Returns the existing topics that `member` subscribes to.
     pub fn of(&self, image: &Image, member: MemberSubscription<'_>) -> BTreeSet<TopicId> {
         let named = member.names.all.iter().filter_map(|name| image.topic(name)).map(|topic| topic.id);
-        let matching = self.restricted.get(member.id).or_else(|| self.patterns.get(&member.kept.pattern));
+        let matching =
+            self.restricted.get(member.id).or_else(|| self.patterns.get(&member.persistent.pattern));
         named.chain(matching.into_iter().flatten().copied()).collect()
     }
 }

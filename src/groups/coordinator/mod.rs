@@ -234,12 +234,13 @@ impl Coordinator {
             .iter()
             .flat_map(|(group, known)| known.offsets.topics().map(move |topic| (group, topic)));
         topics.flat_map(|(group, (topic, partitions))| {
-            let current = partitions.iter().filter(|(_, kept)| kept.is_current(&self.image, topic));
-            current.map(|(&partition, kept)| GroupOffset {
+            let current =
+                partitions.iter().filter(|(_, stored_offset)| stored_offset.is_current(&self.image, topic));
+            current.map(|(&partition, stored_offset)| GroupOffset {
                 group: group.clone(),
                 topic: topic.clone(),
                 partition,
-                offset: kept.committed.offset,
+                offset: stored_offset.committed.offset,
             })
         })
     }
@@ -434,7 +435,7 @@ impl Coordinator {
                 Err(error) => Err(error),
             }),
             GroupRequest::ConsumerHeartbeat(mut beat) => {
-                match named(self, &beat.group).and_then(|()| self.may_beat(&beat)) {
+                match named(self, &beat.group).and_then(|()| self.admit_heartbeat(&beat)) {
                     Ok(()) => {
                         let name = beat.group.clone();
                         if beat.member.is_empty() {
@@ -516,7 +517,7 @@ impl Coordinator {
         }
         if let Some(known) = self.groups.get(&join.group) {
             // Some clients give up a Join that finds no coordinator, and repeat this one.
-            return if known.is_going { Err(GroupError::Rebalancing) } else { Ok(()) };
+            return if known.is_being_removed { Err(GroupError::Rebalancing) } else { Ok(()) };
         }
         if !join.member.is_empty() {
             return Err(GroupError::UnknownMember);
@@ -526,7 +527,7 @@ impl Coordinator {
     }
 
     /// Validates a ConsumerGroupHeartbeat request, and creates the group if this is its first member.
-    fn may_beat(&mut self, beat: &ConsumerHeartbeat) -> Result<(), GroupError> {
+    fn admit_heartbeat(&mut self, beat: &ConsumerHeartbeat) -> Result<(), GroupError> {
         if beat.pattern.as_ref().is_some_and(|pattern| !is_pattern(pattern)) {
             return Err(GroupError::InvalidPattern);
         }
@@ -537,7 +538,7 @@ impl Coordinator {
             self.admit_member(&beat.group)?;
         }
         match self.groups.get(&beat.group) {
-            Some(known) if known.is_going => Err(GroupError::NotAvailable),
+            Some(known) if known.is_being_removed => Err(GroupError::NotAvailable),
             Some(_) => Ok(()),
             None if beat.epoch != 0 => Err(GroupError::UnknownGroup),
             None => {
@@ -556,7 +557,7 @@ impl Coordinator {
 
     fn may_commit(&self, commit: &CommitOffsets) -> Result<(), GroupError> {
         match self.groups.get(&commit.caller.group) {
-            Some(known) if known.is_going => Err(GroupError::NotAvailable),
+            Some(known) if known.is_being_removed => Err(GroupError::NotAvailable),
             Some(known) => known.group.check_commit(&self.image, commit),
             None if self.is_share_group(&commit.caller.group) => Err(GroupError::UnknownGroup),
             None if commit.caller.generation < 0 => Ok(()),

@@ -115,7 +115,7 @@ impl Coordinator {
     fn remove_group(&mut self, name: &str, waiter: Option<(AskId, usize)>) {
         let known = self.groups.get_mut(name).expect("the caller found it");
         known.removed_by.extend(waiter);
-        if std::mem::replace(&mut known.is_going, true) {
+        if std::mem::replace(&mut known.is_being_removed, true) {
             return;
         }
         let all = self.partitions_of(name, |_| true);
@@ -139,8 +139,8 @@ impl Coordinator {
     /// Reports the result of a group's removal to the waiting requests. On error the group is kept.
     pub(super) fn end_removal(&mut self, group: &str, result: Result<(), GroupError>) {
         let Some(known) = self.groups.get_mut(group) else { return };
-        let stands_in = known.is_going && self.image.share_groups.contains_key(group);
-        (known.is_going, known.is_emptied) = (false, false);
+        let stands_in = known.is_being_removed && self.image.share_groups.contains_key(group);
+        (known.is_being_removed, known.is_emptied) = (false, false);
         let waiters = std::mem::take(&mut known.removed_by);
         if result.is_ok() || stands_in {
             self.replies.append(&mut known.after_store);
@@ -177,7 +177,7 @@ impl Coordinator {
                 continue;
             }
             let old = known.old_offsets(&self.image, oldest_ms);
-            if is_empty && known.offsets.is_empty() && !known.is_going {
+            if is_empty && known.offsets.is_empty() && !known.is_being_removed {
                 self.remove_group(&name, None);
             } else if !old.is_empty() {
                 self.remove_offsets(&name, old, OffsetsWaiter::Nobody);

@@ -34,7 +34,7 @@ pub(super) struct LiveShareGroup {
 #[derive(Debug)]
 struct LiveShareMember {
     /// Its `target` is what it was last told.
-    kept: ConsumerMember,
+    persistent: ConsumerMember,
     /// The epoch in its last request. It repeats that if the response was lost.
     claimed: i32,
     expires: Instant,
@@ -54,9 +54,9 @@ impl LiveShareGroup {
     }
 
     fn assignment(&self, image: &Image, id: &str) -> Partitions {
-        let topics = self.members[id].kept.topics.iter().filter_map(|name| image.topic(name));
+        let topics = self.members[id].persistent.topics.iter().filter_map(|name| image.topic(name));
         let of_topic = topics.map(|topic| {
-            let all = self.members.iter().filter(|(_, other)| other.kept.topics.contains(&*topic.name));
+            let all = self.members.iter().filter(|(_, other)| other.persistent.topics.contains(&*topic.name));
             let rank = all.clone().take_while(|(other, _)| *other != id).count();
             (topic.id, arc(rank, all.count(), topic.partitions.len()).collect())
         });
@@ -90,7 +90,7 @@ impl Coordinator {
                 self.remove_share_members(|group, member, _| group == name && member == id);
                 return Ok(MemberState { member: id, epoch: LEAVE, ..MemberState::default() });
             }
-            (epoch, Some(known)) if epoch == known.kept.epoch || epoch == known.claimed => {}
+            (epoch, Some(known)) if epoch == known.persistent.epoch || epoch == known.claimed => {}
             _ => return Err(GroupError::FencedEpoch),
         }
         if known.is_none() || beat.topics.is_some() {
@@ -98,37 +98,43 @@ impl Coordinator {
         }
         let (interval, session) = self.image.times_of_group(name, "share", SESSION);
         let group = self.shares.entry(beat.group.clone()).or_default();
-        let new =
-            || LiveShareMember { kept: ConsumerMember::default(), claimed: 0, expires: self.now, bytes: 0 };
+        let new = || LiveShareMember {
+            persistent: ConsumerMember::default(),
+            claimed: 0,
+            expires: self.now,
+            bytes: 0,
+        };
         let member = group.members.entry(id.clone()).or_insert_with(new);
         (member.claimed, member.expires) = (beat.epoch, self.now + session);
-        let (kept, is_whole) = (&mut member.kept, beat.topics.is_some());
-        (kept.client_id, kept.client_host) = (beat.client_id, beat.client_host);
-        kept.rack = beat.rack.or(kept.rack.take());
+        let (persistent, is_whole) = (&mut member.persistent, beat.topics.is_some());
+        (persistent.client_id, persistent.client_host) = (beat.client_id, beat.client_host);
+        persistent.rack = beat.rack.or(persistent.rack.take());
         if let Some(topics) = beat.topics {
-            kept.topics = topics;
+            persistent.topics = topics;
         }
         let assigned = group.assignment(&self.image, &id);
-        let has_changed = beat.epoch == 0 || group.members[&id].kept.target != assigned;
+        let has_changed = beat.epoch == 0 || group.members[&id].persistent.target != assigned;
         let epoch = has_changed.then(|| group.next_epoch());
-        let LiveShareMember { kept, bytes, .. } = group.members.get_mut(&id).expect("it was just put there");
-        (kept.epoch, kept.target) = (epoch.unwrap_or(kept.epoch), assigned);
-        let texts = [name, &id, &kept.client_id, kept.rack.as_deref().unwrap_or_default()].into_iter();
+        let LiveShareMember { persistent, bytes, .. } =
+            group.members.get_mut(&id).expect("it was just put there");
+        (persistent.epoch, persistent.target) = (epoch.unwrap_or(persistent.epoch), assigned);
+        let texts =
+            [name, &id, &persistent.client_id, persistent.rack.as_deref().unwrap_or_default()].into_iter();
         let texts: usize =
-            texts.chain(kept.topics.iter().map(String::as_str)).map(|text| text.len() + 64).sum();
-        let partitions: usize = kept.target.values().map(|all| 128 + 8 * all.len()).sum();
+            texts.chain(persistent.topics.iter().map(String::as_str)).map(|text| text.len() + 64).sum();
+        let partitions: usize = persistent.target.values().map(|all| 128 + 8 * all.len()).sum();
         self.member_share.bytes -= std::mem::replace(bytes, 1024 + texts + partitions);
         self.member_share.bytes += *bytes;
         self.timers.set_at_latest(GroupTimer::Shares, self.now + SWEEP_EVERY);
         // The session opens the topics of an assignment, so it sees the assignment until all of them are open.
         let open = self.image.share_groups.get(name);
-        let is_open = open.is_some_and(|open| kept.target.keys().all(|topic| open.contains_key(topic)));
-        let is_told = is_whole || beat.epoch != kept.epoch || !is_open;
+        let is_open = open.is_some_and(|open| persistent.target.keys().all(|topic| open.contains_key(topic)));
+        let is_told = is_whole || beat.epoch != persistent.epoch || !is_open;
         Ok(MemberState {
             member: id,
-            epoch: kept.epoch,
-            assigned: is_told.then(|| kept.target.clone()),
-            heartbeat_interval: if kept.target.is_empty() { interval.min(IMPATIENT) } else { interval },
+            epoch: persistent.epoch,
+            assigned: is_told.then(|| persistent.target.clone()),
+            heartbeat_interval: if persistent.target.is_empty() { interval.min(IMPATIENT) } else { interval },
         })
     }
 
@@ -177,7 +183,7 @@ impl Coordinator {
             state: self.share_state(name),
             epoch,
             target_epoch: epoch,
-            members: members.map(|(id, member)| (id.clone(), Arc::new(member.kept.clone()))).collect(),
+            members: members.map(|(id, member)| (id.clone(), Arc::new(member.persistent.clone()))).collect(),
             ..DescribedConsumers::default()
         })
     }

@@ -39,7 +39,7 @@ impl Coordinator {
                 break;
             }
             known.on_storing();
-            self.storing.push((name, known.is_going));
+            self.storing.push((name, known.is_being_removed));
             changes.push(change);
         }
         changes
@@ -53,7 +53,7 @@ impl Coordinator {
             // A group that was restored after an election has not made this proposal.
             let Some(known) = self.groups.get_mut(&name).filter(|known| known.is_storing) else { continue };
             let concerns_group = known.on_stored(result, &mut self.replies);
-            if known.is_going && !is_removal {
+            if known.is_being_removed && !is_removal {
                 self.to_store.insert(name);
             } else if is_removal {
                 self.end_removal(&name, result);

@@ -28,8 +28,8 @@ fn g1_a_join_that_cannot_work_is_refused() {
         let ask = world.join(Join { needs_id: true, ..member("") });
         world.joined(ask).unwrap().unwrap_err().0
     };
-    let promised = (0..10_000).take_while(|_| last() == GroupError::MemberIdRequired).count();
-    assert!((1000..5000).contains(&promised), "{promised}");
+    let pending_members = (0..10_000).take_while(|_| last() == GroupError::MemberIdRequired).count();
+    assert!((1000..5000).contains(&pending_members), "{pending_members}");
     world.pass(10);
     let ask = world.join(Join { needs_id: true, ..member("") });
     assert_eq!(world.joined(ask).unwrap().unwrap_err().0, GroupError::MemberIdRequired);

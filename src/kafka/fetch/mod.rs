@@ -123,9 +123,9 @@ impl PendingFetch {
         quota_bytes_max: usize,
         login_expiry: Instant,
     ) -> Result<RequestStep<Self>, DecodeError> {
-        let (mut fetch, terms) = Self::read(kafka, cx, header, r).map_err(|e| e.within("FetchRequest"))?;
+        let (mut fetch, params) = Self::read(kafka, cx, header, r).map_err(|e| e.within("FetchRequest"))?;
         if let Err(code) =
-            kafka.fetch_sessions.enter(cx, header, terms, &mut fetch, kafka.limits.session_partitions_max)
+            kafka.fetch_sessions.enter(cx, header, params, &mut fetch, kafka.limits.session_partitions_max)
         {
             kafka.stats.error(ApiKey::Fetch, code);
             return Ok(RequestStep::Answer(vec![without_partitions(header, code, 0)]));

@@ -43,7 +43,7 @@ impl FetchSessionCache {
         &mut self,
         cx: &mut Cx<'_, Kafka>,
         header: &RequestContext,
-        terms: FetchSessionParams<'_>,
+        params: FetchSessionParams<'_>,
         fetch: &mut PendingFetch,
         partitions_max: usize,
     ) -> Result<(), ErrorCode> {
@@ -53,13 +53,13 @@ impl FetchSessionCache {
                 .iter()
                 .any(|(key, _)| matches!(key, TopicKey::Name(name) if name.len() > NAME_LEN_MAX))
         };
-        let mut id = terms.id;
-        if terms.epoch <= 0 {
-            if terms.epoch == 0 || id != 0 {
+        let mut id = params.id;
+        if params.epoch <= 0 {
+            if params.epoch == 0 || id != 0 {
                 self.close(cx);
             }
             let fits = (PARTITIONS_MIN..=partitions_max - self.partitions).contains(&fetch.partitions.len());
-            if terms.epoch < 0 || !fits || header.throttle_ms > 0 || has_long_name(fetch) {
+            if params.epoch < 0 || !fits || header.throttle_ms > 0 || has_long_name(fetch) {
                 return Ok(());
             }
             id = following(self.last_id);
@@ -72,12 +72,12 @@ impl FetchSessionCache {
             .get_mut(&cx.conn)
             .filter(|session| (session.id, session.version) == (id, header.v.number));
         let session = session.ok_or(ErrorCode::FetchSessionIdNotFound)?;
-        if session.next_epoch != terms.epoch {
+        if session.next_epoch != params.epoch {
             return Err(ErrorCode::InvalidFetchSessionEpoch);
         }
         let is_unfit = has_long_name(fetch);
         self.partitions -= session.entries.len();
-        session.update(cx, terms, fetch);
+        session.update(cx, params, fetch);
         self.partitions += session.entries.len();
         if is_unfit || self.partitions > partitions_max {
             self.close(cx);
@@ -124,15 +124,15 @@ impl FetchSessionCache {
 }
 
 impl FetchSession {
-    fn update(&mut self, cx: &mut Cx<'_, Kafka>, terms: FetchSessionParams<'_>, fetch: &mut PendingFetch) {
-        self.next_epoch = following(terms.epoch);
+    fn update(&mut self, cx: &mut Cx<'_, Kafka>, params: FetchSessionParams<'_>, fetch: &mut PendingFetch) {
+        self.next_epoch = following(params.epoch);
         // A request that does not wait must see all records, also those whose watches are just firing.
         if fetch.deadline.is_none()
             || (self.revision, self.read_committed, &*self.rack)
-                != (cx.view.revision, fetch.read_committed, terms.rack)
+                != (cx.view.revision, fetch.read_committed, params.rack)
         {
             (self.revision, self.read_committed, self.rack) =
-                (cx.view.revision, fetch.read_committed, terms.rack.to_owned());
+                (cx.view.revision, fetch.read_committed, params.rack.to_owned());
             self.unpark_all(cx);
         }
         (fetch.session, fetch.complete) = (self.id, false);
@@ -142,13 +142,19 @@ impl FetchSession {
                 CachedPartition::default()
             });
             let watch = entry.watch;
-            *entry = CachedPartition { offset, current_epoch, bytes_max, told: entry.told, watch: None };
+            *entry = CachedPartition {
+                offset,
+                current_epoch,
+                bytes_max,
+                sent_offsets: entry.sent_offsets,
+                watch: None,
+            };
             self.unpark(cx, watch);
         }
-        if terms.epoch == 0 || terms.forgotten.is_empty() {
+        if params.epoch == 0 || params.forgotten.is_empty() {
             return;
         }
-        for ForgottenTopic { topic, topic_id, partitions } in terms.forgotten {
+        for ForgottenTopic { topic, topic_id, partitions } in params.forgotten {
             let topic =
                 if topic_id == TopicId::default() { TopicKey::Name(topic) } else { TopicKey::Id(topic_id) };
             for index in partitions {
@@ -215,8 +221,8 @@ impl PendingFetch {
             let entry = session.entries.get_mut(&key).expect("only requests change the entries");
             let ends = (partition.error == ErrorCode::None && partition.preferred.is_none())
                 .then(|| [partition.high_watermark, partition.last_stable(), partition.log_start]);
-            partition.is_known = partition.held == 0 && ends.is_some() && entry.told == ends;
-            entry.told = ends;
+            partition.is_known = partition.held == 0 && ends.is_some() && entry.sent_offsets == ends;
+            entry.sent_offsets = ends;
             match (partition.held, partition.state, partition.target) {
                 (0, PartitionReadState::Watching, Some(target)) => {
                     partition.state = PartitionReadState::Idle;

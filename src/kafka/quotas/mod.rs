@@ -126,19 +126,19 @@ pub(super) fn alter(
     r: &mut Reader<'_>,
 ) -> Result<RequestStep<PendingQuotaChange>, DecodeError> {
     let AlterClientQuotasRequest { entries, validate_only } = header.body(r)?;
-    let (mut asking, mut changes) = (PartialResponse::new(), Vec::new());
+    let (mut partial, mut changes) = (PartialResponse::new(), Vec::new());
     let permitted =
         kafka.authorize(cx.view, header, Operation::AlterConfigs, Resource::Cluster).map_err(Refusal::from);
     for entry in entries {
         let change = permitted.clone().and_then(|()| change(&entry));
         let result = AlteredEntryData { entity: entry.entity, ..Default::default() };
-        asking.put(kafka, header, result, change, &mut changes);
+        partial.put(kafka, header, result, change, &mut changes);
     }
     if changes.is_empty() {
-        return Ok(RequestStep::Answer(altered(header, asking.known())));
+        return Ok(RequestStep::Answer(altered(header, partial.known())));
     }
     cx.ask(header.whole(), Request::AlterQuotas { changes, validate_only });
-    Ok(RequestStep::Wait(asking))
+    Ok(RequestStep::Wait(partial))
 }
 
 fn change(entry: &RequestedEntryData) -> Result<QuotaChange, Refusal> {
@@ -179,11 +179,11 @@ fn change(entry: &RequestedEntryData) -> Result<QuotaChange, Refusal> {
 pub(super) fn on_reply(
     kafka: &mut Kafka,
     header: &RequestContext,
-    asking: PendingQuotaChange,
+    partial: PendingQuotaChange,
     reply: Reply,
 ) -> ResponseParts {
     let Reply::AlterQuotas(results) = reply else { unreachable!("the reply is that of the request's name") };
-    altered(header, asking.fill(kafka, header, results, |_, _, ()| {}))
+    altered(header, partial.fill(kafka, header, results, |_, _, ()| {}))
 }
 
 fn altered(header: &RequestContext, entries: Vec<AlteredEntryData>) -> ResponseParts {

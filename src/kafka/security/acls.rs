@@ -63,13 +63,13 @@ pub(crate) fn create(
 ) -> Result<RequestStep<PendingSecurityChange>, DecodeError> {
     let request: CreateAclsRequest = header.body(r)?;
     let permitted = check_may_alter(kafka, cx.view, header);
-    let (mut asking, mut changes) = (PartialResponse::new(), Vec::new());
+    let (mut partial, mut changes) = (PartialResponse::new(), Vec::new());
     for creation in request.creations {
         let acl = permitted.clone().and_then(|()| acl(creation).ok_or_else(unknown_number));
         let change = acl.map(SecurityChange::CreateAcl);
-        asking.put(kafka, header, AclCreationResult::default(), change, &mut changes);
+        partial.put(kafka, header, AclCreationResult::default(), change, &mut changes);
     }
-    Ok(PendingSecurityChange::CreateAcls(asking).submit(kafka, cx, header, changes))
+    Ok(PendingSecurityChange::CreateAcls(partial).submit(kafka, cx, header, changes))
 }
 
 pub(crate) fn delete(
@@ -80,13 +80,13 @@ pub(crate) fn delete(
 ) -> Result<RequestStep<PendingSecurityChange>, DecodeError> {
     let request: DeleteAclsRequest = header.body(r)?;
     let permitted = check_may_alter(kafka, cx.view, header);
-    let (mut asking, mut changes) = (PartialResponse::new(), Vec::new());
+    let (mut partial, mut changes) = (PartialResponse::new(), Vec::new());
     for asked in request.filters {
         let filter = permitted.clone().and_then(|()| filter(asked).ok_or_else(unknown_number));
         let change = filter.map(SecurityChange::DeleteAcls);
-        asking.put(kafka, header, DeleteAclsFilterResult::default(), change, &mut changes);
+        partial.put(kafka, header, DeleteAclsFilterResult::default(), change, &mut changes);
     }
-    Ok(PendingSecurityChange::DeleteAcls(asking).submit(kafka, cx, header, changes))
+    Ok(PendingSecurityChange::DeleteAcls(partial).submit(kafka, cx, header, changes))
 }
 
 fn check_enabled(kafka: &Kafka) -> Result<(), Refusal> {

@@ -37,18 +37,18 @@ impl PendingSecurityChange {
     pub fn on_reply(self, kafka: &mut Kafka, header: &RequestContext, reply: Reply) -> ResponseParts {
         let Reply::Security(results) = reply else { unreachable!("the reply is that of the request's name") };
         match self {
-            Self::CreateAcls(asking) => {
-                let results = asking.fill(kafka, header, results, |_, _, _| {});
+            Self::CreateAcls(partial) => {
+                let results = partial.fill(kafka, header, results, |_, _, _| {});
                 header.answer(&CreateAclsResponse { results, ..Default::default() })
             }
-            Self::DeleteAcls(asking) => {
-                let filter_results = asking.fill(kafka, header, results, |_, result, acls| {
+            Self::DeleteAcls(partial) => {
+                let filter_results = partial.fill(kafka, header, results, |_, result, acls| {
                     result.matching_acls = acls.into_iter().map(deleted).collect();
                 });
                 header.answer(&DeleteAclsResponse { filter_results, ..Default::default() })
             }
-            Self::AlterUsers(asking) => {
-                let results = asking.fill(kafka, header, results, |_, _, _| {});
+            Self::AlterUsers(partial) => {
+                let results = partial.fill(kafka, header, results, |_, _, _| {});
                 header.answer(&AlterUserScramCredentialsResponse { results, ..Default::default() })
             }
         }

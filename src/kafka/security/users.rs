@@ -65,15 +65,15 @@ pub(crate) fn alter(
     for upsertion in &request.upsertions {
         users.entry(&upsertion.name).or_default().push((upsertion.mechanism, Some(upsertion)));
     }
-    let (mut asking, mut changes) = (PartialResponse::new(), Vec::new());
+    let (mut partial, mut changes) = (PartialResponse::new(), Vec::new());
     for (name, alterations) in users {
         let change = authorize(kafka, cx.view, header, name)
             .and_then(|()| alterations.into_iter().map(credential).collect())
             .map(|credentials| SecurityChange::AlterUser { name: name.clone(), credentials });
         let result = AlterUserScramCredentialsResult { user: name.clone(), ..Default::default() };
-        asking.put(kafka, header, result, change, &mut changes);
+        partial.put(kafka, header, result, change, &mut changes);
     }
-    Ok(PendingSecurityChange::AlterUsers(asking).submit(kafka, cx, header, changes))
+    Ok(PendingSecurityChange::AlterUsers(partial).submit(kafka, cx, header, changes))
 }
 
 fn authorize(kafka: &Kafka, image: &Image, header: &RequestContext, user: &str) -> Result<(), Refusal> {

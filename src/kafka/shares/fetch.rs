@@ -42,7 +42,7 @@ pub(crate) struct ShareFetch {
     deadline: Instant,
     /// Whether there is no room for its session. It says so only at its deadline, since clients ask again at once.
     is_over_limit: bool,
-    told: BTreeMap<PartitionId, FetchedPartition>,
+    response_data: BTreeMap<PartitionId, FetchedPartition>,
     settled: Vec<PartitionId>,
     settling: usize,
     taking: Option<PartitionId>,
@@ -170,7 +170,7 @@ impl ShareFetch {
         (self.session, self.closes) = (sessions.enter(kafka, cx, (group, member), epoch)?, epoch == CLOSE);
         for (topic, of) in named {
             let id = partition_id(topic, of.partition_index);
-            self.tell(id);
+            self.response_for(id);
             if is_fetch && let Err(code) = sessions.add(kafka, self.session, id) {
                 sessions.close(kafka, cx, self.session);
                 return Err(code);
@@ -184,9 +184,11 @@ impl ShareFetch {
         Ok(())
     }
 
-    fn tell(&mut self, id: PartitionId) -> &mut FetchedPartition {
+    fn response_for(&mut self, id: PartitionId) -> &mut FetchedPartition {
         let partition_index = id.index.0.cast_signed();
-        self.told.entry(id).or_insert_with(|| FetchedPartition { partition_index, ..Default::default() })
+        self.response_data
+            .entry(id)
+            .or_insert_with(|| FetchedPartition { partition_index, ..Default::default() })
     }
 
     fn settle(
@@ -213,7 +215,9 @@ impl ShareFetch {
                             QueueRequest::Settle(all),
                         );
                     }
-                    Err(code) => self.tell(id).acknowledge_error_code = kafka.error_code(header, code),
+                    Err(code) => {
+                        self.response_for(id).acknowledge_error_code = kafka.error_code(header, code)
+                    }
                 }
             }
         }
@@ -248,9 +252,9 @@ impl ShareFetch {
                     Some("the acknowledgement may not be stored, so the record may come again"),
                 ),
             };
-            let told = self.tell(self.settled[part - 1]);
+            let response_data = self.response_for(self.settled[part - 1]);
             if code != ErrorCode::None {
-                (told.acknowledge_error_code, told.acknowledge_error_message) =
+                (response_data.acknowledge_error_code, response_data.acknowledge_error_message) =
                     (kafka.error_code(header, code), words.map(str::to_owned));
             }
             self.settling -= 1;
@@ -277,15 +281,15 @@ impl ShareFetch {
                     let lock = Duration::from_millis(session.lock_ms(cx.view) as u64);
                     self.deadline = self.deadline.min(cx.now + lock / 4);
                 }
-                let told = self.tell(id);
-                told.records = if told.records.is_empty() {
+                let response_data = self.response_for(id);
+                response_data.records = if response_data.records.is_empty() {
                     records
                 } else {
-                    let mut all = BytesMut::from(std::mem::take(&mut told.records));
+                    let mut all = BytesMut::from(std::mem::take(&mut response_data.records));
                     all.extend_from_slice(&records);
                     all.freeze()
                 };
-                told.acquired_records.extend(acquired.into_iter().map(|run| AcquiredRecords {
+                response_data.acquired_records.extend(acquired.into_iter().map(|run| AcquiredRecords {
                     first_offset: run.first.cast_signed(),
                     last_offset: run.last.cast_signed(),
                     delivery_count: run.count.cast_signed(),
@@ -297,7 +301,7 @@ impl ShareFetch {
     }
 
     /// Ends the wait for records.
-    pub fn hurry(
+    pub fn stop_waiting(
         &mut self,
         kafka: &mut Kafka,
         cx: &mut Cx<'_, Kafka>,
@@ -346,12 +350,16 @@ impl ShareFetch {
                 continue;
             }
             if let Err(code) = check(kafka, cx.view, header, id) {
-                self.tell(id).error_code = kafka.error_code(header, code);
+                self.response_for(id).error_code = kafka.error_code(header, code);
                 self.turns_left.get_or_insert(count - 1);
                 continue;
             }
             session.partitions.insert(id, SharePartitionState::Due);
-            let verb = match self.told.get(&id).and_then(|told| told.acquired_records.last()) {
+            let verb = match self
+                .response_data
+                .get(&id)
+                .and_then(|response_data| response_data.acquired_records.last())
+            {
                 Some(run) => QueueRequest::TakeFrom(self.want, run.last_offset.cast_unsigned() + 1),
                 None => QueueRequest::Take(self.want),
             };
@@ -370,7 +378,11 @@ impl ShareFetch {
         }
         // A whole round ends where it began, so the next request would begin with the same partition.
         if std::mem::take(&mut self.want).has_company && self.turns_left == Some(0) {
-            session.turn = self.told.iter().find(|(_, told)| !told.records.is_empty()).map(|(id, _)| *id);
+            session.turn = self
+                .response_data
+                .iter()
+                .find(|(_, response_data)| !response_data.records.is_empty())
+                .map(|(id, _)| *id);
         }
         session.pass(cx);
         if std::mem::take(&mut self.has_timer) {
@@ -395,8 +407,9 @@ impl ShareFetch {
     ) -> ShareFetchResponse {
         let mut response = ShareFetchResponse { acquisition_lock_timeout_ms: lock_ms, ..Default::default() };
         let brokers = Brokers { image, this: kafka.config.node };
-        for (id, mut told) in std::mem::take(&mut self.told) {
-            if [told.error_code, told.acknowledge_error_code].contains(&ErrorCode::NotLeaderOrFollower.wire())
+        for (id, mut response_data) in std::mem::take(&mut self.response_data) {
+            if [response_data.error_code, response_data.acknowledge_error_code]
+                .contains(&ErrorCode::NotLeaderOrFollower.wire())
             {
                 let found = image.partition(id).and_then(|state| {
                     let node = image.nodes.get(&brokers.leader(state)?)?;
@@ -413,13 +426,15 @@ impl ShareFetch {
                 });
                 let (leader_id, leader_epoch) =
                     found.as_ref().map_or((-1, -1), |(epoch, at)| (at.node_id, *epoch));
-                told.current_leader = LeaderIdAndEpoch { leader_id, leader_epoch };
+                response_data.current_leader = LeaderIdAndEpoch { leader_id, leader_epoch };
                 let new = found.map(|(_, at)| at).filter(|at| !response.node_endpoints.contains(at));
                 response.node_endpoints.extend(new);
             }
             match response.responses.last_mut() {
-                Some(topic) if topic.topic_id == id.topic => topic.partitions.push(told),
-                _ => response.responses.push(FetchedTopic { topic_id: id.topic, partitions: vec![told] }),
+                Some(topic) if topic.topic_id == id.topic => topic.partitions.push(response_data),
+                _ => response
+                    .responses
+                    .push(FetchedTopic { topic_id: id.topic, partitions: vec![response_data] }),
             }
         }
         response
@@ -434,17 +449,18 @@ fn encode(header: &RequestContext, mut response: ShareFetchResponse) -> Response
     if header.api == ApiKey::ShareFetch {
         response.throttle_time_ms = header.throttle_ms;
         let partitions = response.responses.iter().flat_map(|topic| &topic.partitions);
-        let bytes: usize =
-            partitions.map(|told| 64 + told.records.len() + 20 * told.acquired_records.len()).sum();
+        let bytes: usize = partitions
+            .map(|response_data| 64 + response_data.records.len() + 20 * response_data.acquired_records.len())
+            .sum();
         let mut w = begin_response(header.api, header.v, header.correlation, 64 + bytes);
         response.encode(&mut w, header.v);
         return vec![w.finish_frame(0)];
     }
-    let partition = |told: FetchedPartition| AcknowledgedPartition {
-        partition_index: told.partition_index,
-        error_code: told.acknowledge_error_code,
-        error_message: told.acknowledge_error_message,
-        current_leader: told.current_leader,
+    let partition = |response_data: FetchedPartition| AcknowledgedPartition {
+        partition_index: response_data.partition_index,
+        error_code: response_data.acknowledge_error_code,
+        error_message: response_data.acknowledge_error_message,
+        current_leader: response_data.current_leader,
     };
     let topic = |FetchedTopic { topic_id, partitions }| AcknowledgedTopic {
         topic_id,

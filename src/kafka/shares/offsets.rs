@@ -109,7 +109,7 @@ impl ShareOffsetsQuery {
                 .filter(|_| denied.is_none())
                 .map(|topic| topic.id)
                 .unwrap_or_default();
-            let mut told = Vec::new();
+            let mut item = Vec::new();
             for partition_index in partitions {
                 let id =
                     PartitionId { topic: topic_id, index: PartitionIndex(partition_index.cast_unsigned()) };
@@ -125,16 +125,16 @@ impl ShareOffsetsQuery {
                         .retain(|open| open.is_some_and(|(_, at)| at[0] < self.response.groups.len()));
                 }
                 self.open.extend(
-                    state.map(|_| Some((id, [self.response.groups.len(), group.topics.len(), told.len()]))),
+                    state.map(|_| Some((id, [self.response.groups.len(), group.topics.len(), item.len()]))),
                 );
-                told.push(PartitionOffsets {
+                item.push(PartitionOffsets {
                     partition_index,
                     leader_epoch: state.map_or(0, |state| state.leader_epoch.wire()),
                     error_code: denied.map_or(0, |denied| kafka.error_code(header, denied.into())),
                     ..PartitionOffsets::default()
                 });
             }
-            group.topics.push(TopicOffsets { topic_name, topic_id, partitions: told });
+            group.topics.push(TopicOffsets { topic_name, topic_id, partitions: item });
         }
     }
 
@@ -162,15 +162,15 @@ impl ShareOffsetsQuery {
         answer: Answer,
     ) -> Option<ResponseParts> {
         let (_, [group, topic, partition]) = self.open[part]?;
-        let told = &mut self.response.groups[group].topics[topic].partitions[partition];
+        let item = &mut self.response.groups[group].topics[topic].partitions[partition];
         let reply = super::replied(&answer).0;
         if let wire::QueueReply::Status(status) = &reply {
-            (told.start_offset, told.lag) = (status.start.cast_signed(), status.lag.cast_signed());
-            told.status = if self.request.wants_status { reply.encode() } else { Default::default() };
+            (item.start_offset, item.lag) = (status.start.cast_signed(), status.lag.cast_signed());
+            item.status = if self.request.wants_status { reply.encode() } else { Default::default() };
             self.open[part] = None;
         } else if cx.now >= header.arrived + PATIENCE {
-            told.error_code = kafka.error_code(header, ErrorCode::LeaderNotAvailable);
-            told.error_message = Some("the partition or its ledger has no leader that answers".into());
+            item.error_code = kafka.error_code(header, ErrorCode::LeaderNotAvailable);
+            item.error_message = Some("the partition or its ledger has no leader that answers".into());
             self.open[part] = None;
         }
         self.asked -= 1;

@@ -8,7 +8,7 @@ use crate::messages::replicas::{
 };
 use highwater_metadata::request::{ElectionKind, PartitionRef, Reassignment, Refusal, Why};
 
-fn wish(partition_index: i32, replicas: Option<&[i32]>) -> ReassignablePartition {
+fn reassignable(partition_index: i32, replicas: Option<&[i32]>) -> ReassignablePartition {
     ReassignablePartition { partition_index, replicas: replicas.map(<[i32]>::to_vec) }
 }
 
@@ -24,8 +24,8 @@ fn reassignments_are_asked_for_partition_by_partition_and_answered_by_topic() {
         let body = AlterPartitionReassignmentsRequest {
             timeout_ms: 7000,
             topics: vec![
-                topic("events", vec![wish(0, Some(&[2, 1])), wish(-1, None)]),
-                topic("none", vec![wish(0, None)]),
+                topic("events", vec![reassignable(0, Some(&[2, 1])), reassignable(-1, None)]),
+                topic("none", vec![reassignable(0, None)]),
             ],
             ..AlterPartitionReassignmentsRequest::default()
         };
@@ -52,7 +52,7 @@ fn reassignments_are_asked_for_partition_by_partition_and_answered_by_topic() {
 #[test]
 fn a_replication_factor_changes_only_when_the_request_allows_it() {
     let mut client = Client::new();
-    let partitions = vec![wish(0, Some(&[1, 2])), wish(1, Some(&[2]))];
+    let partitions = vec![reassignable(0, Some(&[1, 2])), reassignable(1, Some(&[2]))];
     let body = AlterPartitionReassignmentsRequest {
         allow_replication_factor_change: false,
         topics: vec![ReassignableTopic { name: "events".into(), partitions }],
@@ -157,7 +157,7 @@ fn elections_are_asked_for_by_kind_and_of_all_partitions_the_answer_says_which()
 #[test]
 fn an_overlong_name_is_not_copied_for_each_partition() {
     let mut client = Client::new();
-    let topics = vec![ReassignableTopic { name: "x".repeat(250), partitions: vec![wish(0, None)] }];
+    let topics = vec![ReassignableTopic { name: "x".repeat(250), partitions: vec![reassignable(0, None)] }];
     client.request(0, 1, &AlterPartitionReassignmentsRequest { topics, ..Default::default() });
     assert_eq!(client.closed, Some(CloseReason::Malformed));
 }

@@ -36,7 +36,7 @@ impl Client {
         self.take_ops().into_iter().map(call).collect()
     }
 
-    fn desk(&mut self, token: Token, reply: wire::QueueReply) {
+    fn queue_reply(&mut self, token: Token, reply: wire::QueueReply) {
         self.answer(token, Answer::Called(Ok(reply.encode())));
     }
 }
@@ -55,13 +55,13 @@ fn partitions_share_the_limit_and_a_response_waits_for_its_acknowledgements() {
     else {
         panic!()
     };
-    client.desk(token, taken(3));
+    client.queue_reply(token, taken(3));
     let [(token, 1, QueueRequest::Take(TakeLimits { records: 7, has_company: true, .. }))] =
         client.calls()[..]
     else {
         panic!()
     };
-    client.desk(token, taken(0));
+    client.queue_reply(token, taken(0));
     let [(watch, 1, QueueRequest::Watch(_))] = client.calls()[..] else { panic!() };
     assert_eq!(
         client.response::<ShareFetchRequest>(2).1.responses[0].partitions[0].acquired_records[0].last_offset,
@@ -69,7 +69,7 @@ fn partitions_share_the_limit_and_a_response_waits_for_its_acknowledgements() {
     );
 
     // A session without a request passes a wake-up on.
-    client.desk(watch, wire::QueueReply::Done);
+    client.queue_reply(watch, wire::QueueReply::Done);
     assert!(matches!(client.calls()[..], [(_, 1, QueueRequest::Take(TakeLimits { records: 0, .. }))]));
 
     client.request(2, 2, &fetch(1, &[0], &[1, 1, 3]));
@@ -77,9 +77,9 @@ fn partitions_share_the_limit_and_a_response_waits_for_its_acknowledgements() {
     let verdicts = [(0, 1, AcknowledgeType::Accept), (2, 2, AcknowledgeType::Reject)]
         .map(|(first, last, kind)| AckRange { first, last, kind });
     assert_eq!(calls[0].2, QueueRequest::Settle(verdicts.into()));
-    client.desk(calls[1].0, taken(10));
+    client.queue_reply(calls[1].0, taken(10));
     assert!(client.frames().is_empty());
-    client.desk(calls[0].0, wire::QueueReply::NotHeld);
+    client.queue_reply(calls[0].0, wire::QueueReply::NotHeld);
     assert_eq!(
         client.response::<ShareFetchRequest>(2).1.responses[0].partitions[0].acknowledge_error_code,
         121
@@ -96,7 +96,7 @@ fn a_waiting_fetch_makes_way_for_the_next_request_and_epochs_are_checked() {
     assert_eq!(client.ask(&fetch(0, &[0], &[1])).error_code, 42);
     client.request(2, 1, &fetch(0, &[0], &[]));
     let token = client.calls()[0].0;
-    client.desk(token, taken(0));
+    client.queue_reply(token, taken(0));
     assert!(client.frames().is_empty());
     client.request(2, 2, &fetch(5, &[], &[]));
     let codes = client.frames().into_iter().map(|frame| decoded::<ShareFetchRequest>(2, &frame).1.error_code);
@@ -108,16 +108,16 @@ fn a_fetch_waits_for_its_minimum_unless_the_next_record_needs_a_response_of_its_
     let mut client = Client::new();
     client.request(2, 1, &ShareFetchRequest { min_bytes: 1000, ..fetch(0, &[0], &[]) });
     let token = client.calls()[0].0;
-    client.desk(token, taken(3));
+    client.queue_reply(token, taken(3));
     let [(token, 0, QueueRequest::TakeFrom(TakeLimits { records: 7, .. }, 3))] = client.calls()[..] else {
         panic!()
     };
-    client.desk(token, taken(0));
+    client.queue_reply(token, taken(0));
     let [(watch, 0, QueueRequest::Watch(_))] = client.calls()[..] else { panic!() };
     assert!(client.frames().is_empty());
-    client.desk(watch, wire::QueueReply::Done);
+    client.queue_reply(watch, wire::QueueReply::Done);
     let token = client.calls()[0].0;
-    client.desk(token, wire::QueueReply::Taken { acquired: Vec::new(), is_alone: true });
+    client.queue_reply(token, wire::QueueReply::Taken { acquired: Vec::new(), is_alone: true });
     assert_eq!(
         client.response::<ShareFetchRequest>(2).1.responses[0].partitions[0].acquired_records.len(),
         1
@@ -150,7 +150,7 @@ fn locks_in_a_forgotten_partition_end_with_the_session() {
     let mut client = Client::new();
     client.request(2, 1, &fetch(0, &[0], &[]));
     let token = client.calls()[0].0;
-    client.desk(token, taken(10));
+    client.queue_reply(token, taken(10));
     let mut request = fetch(1, &[], &[]);
     request.forgotten_topics_data.push(Default::default());
     request.forgotten_topics_data[0].topic_id = partition(0).topic;

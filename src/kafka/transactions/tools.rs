@@ -236,19 +236,19 @@ impl Gather for DescribeProducersRequest {
         *asked
     }
 
-    fn question(&self, _: GatherContext<'_>, _: &i32) -> Result<Option<Op>, ErrorCode> {
+    fn shard_op(&self, _: GatherContext<'_>, _: &i32) -> Result<Option<Op>, ErrorCode> {
         Ok(Some(Op::DescribeProducers))
     }
 
-    fn told(index: i32) -> Self::Item {
+    fn item(index: i32) -> Self::Item {
         Self::Item { partition_index: index, ..Self::Item::default() }
     }
 
-    fn error_code(told: &mut Self::Item) -> &mut i16 {
-        &mut told.error_code
+    fn error_code(item: &mut Self::Item) -> &mut i16 {
+        &mut item.error_code
     }
 
-    fn fill(told: &mut Self::Item, _: &RequestContext, answer: Answer) -> Result<(), ErrorCode> {
+    fn fill(item: &mut Self::Item, _: &RequestContext, answer: Answer) -> Result<(), ErrorCode> {
         let Answer::Producers(result) = answer else { unreachable!("the answer is that of the operation") };
         let state = |active: ActiveProducer| ProducerState {
             producer_id: active.producer.id.0.cast_signed(),
@@ -258,7 +258,7 @@ impl Gather for DescribeProducersRequest {
             coordinator_epoch: active.coordinator_epoch.map_or(-1, LeaderEpoch::wire),
             current_txn_start_offset: active.open_since.map_or(-1, Offset::wire),
         };
-        told.active_producers = result?.into_iter().map(state).collect();
+        item.active_producers = result?.into_iter().map(state).collect();
         Ok(())
     }
 

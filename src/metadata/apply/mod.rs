@@ -267,7 +267,7 @@ impl Image {
                 return Err(invalid(InvalidSetting::Twice { name: name.clone() }));
             }
         }
-        self.check_new_shelf(&new.name, &config)?;
+        self.check_new_tiered_topic(&new.name, &config)?;
         let (settings, leader_epoch) =
             (topic_config::settings(&config, self), self.first_epoch(new.id, &new.name));
         let first =
@@ -281,7 +281,7 @@ impl Image {
         let answer = created(&topic);
         delta.changed.extend(partition_ids(&topic, 0));
         self.put_topic(topic);
-        self.align_shelf(new.id);
+        self.align_tiered_topic(new.id);
         Ok(answer)
     }
 
@@ -348,7 +348,7 @@ impl Image {
             self.balance.pinned.remove(&id);
         }
         self.delete_queues(id, delta);
-        self.align_shelf(id);
+        self.align_tiered_topic(id);
         Ok(DeletedTopic { id, name: topic.name.to_string() })
     }
 
@@ -444,7 +444,7 @@ impl Image {
             self.put_topic_config(set.topic, config);
             self.on_settings_changed(set.topic, before, delta);
             self.align_ledger(set.topic, delta);
-            self.align_shelf(set.topic);
+            self.align_tiered_topic(set.topic);
         }
         Ok(())
     }

@@ -68,7 +68,7 @@ impl Image {
         delta.nodes.insert(id);
         // Replica sets that the earlier incarnation staged are dropped.
         delta.staged |= self.take_staged(id).is_some();
-        self.drop_life(id, is_clean, delta);
+        self.end_incarnation(id, is_clean, delta);
         Ok(())
     }
 
@@ -77,7 +77,7 @@ impl Image {
     /// If the node did not stop cleanly, it may have lost unflushed records. So it is also removed from the eligible
     /// leader replicas (ELR) of topics that acknowledge before flushing (`highwater.durability=replicated`). Other
     /// topics flush before they acknowledge, so the node stays in their ELR (rule R27 in `shards/README.md`).
-    fn drop_life(&mut self, node: NodeId, is_clean: bool, delta: &mut Delta) {
+    fn end_incarnation(&mut self, node: NodeId, is_clean: bool, delta: &mut Delta) {
         self.change_partitions(delta, |state, settings| {
             let lost = !is_clean && settings.durability == Durability::Replicated;
             let concerns = state.isr.contains(&node) || (lost && state.elr.contains(&node));
@@ -106,7 +106,7 @@ impl Image {
         epoch: RegistrationEpoch,
         delta: &mut Delta,
     ) -> Result<(), Refusal> {
-        let known = self.known_life(node, epoch)?;
+        let known = self.registered_node(node, epoch)?;
         if !known.fenced {
             let info = NodeInfo { fenced: true, ..NodeInfo::clone(known) };
             self.put_node(info, delta);
@@ -123,7 +123,7 @@ impl Image {
         epoch: RegistrationEpoch,
         delta: &mut Delta,
     ) -> Result<(), Refusal> {
-        let known = self.known_life(node, epoch)?;
+        let known = self.registered_node(node, epoch)?;
         if known.stopping {
             return Err(Refusal::new(Why::Conflict, format!("node {node} is stopping")));
         }
@@ -144,7 +144,7 @@ impl Image {
         epoch: RegistrationEpoch,
         delta: &mut Delta,
     ) -> Result<(), Refusal> {
-        let known = self.known_life(node, epoch)?;
+        let known = self.registered_node(node, epoch)?;
         if known.stopping {
             return Ok(());
         }
@@ -334,7 +334,7 @@ impl Image {
         delta: &mut Delta,
     ) -> Result<(), Refusal> {
         let info =
-            NodeInfo { listeners: listeners.to_vec(), ..NodeInfo::clone(self.known_life(node, epoch)?) };
+            NodeInfo { listeners: listeners.to_vec(), ..NodeInfo::clone(self.registered_node(node, epoch)?) };
         self.set_feature_level(self.feature_level.max(FeatureLevel::LISTENERS), delta)?;
         self.put_node(info, delta);
         Ok(())
@@ -357,7 +357,7 @@ impl Image {
     }
 
     /// Returns the node if `epoch` is its current registration epoch.
-    fn known_life(&self, node: NodeId, epoch: RegistrationEpoch) -> Result<&Arc<NodeInfo>, Refusal> {
+    fn registered_node(&self, node: NodeId, epoch: RegistrationEpoch) -> Result<&Arc<NodeInfo>, Refusal> {
         let known = self.known_node(node)?;
         if known.epoch != epoch {
             let words = format!("node {node} has registered again since, with epoch {}", known.epoch.0);

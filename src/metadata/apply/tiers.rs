@@ -24,7 +24,7 @@ impl Image {
         }
         delta.cluster = true;
         match change {
-            Change::Begin(intent) if self.has_shelf(intent.topic, intent.folder) => {
+            Change::Begin(intent) if self.is_tiered_in(intent.topic, intent.folder) => {
                 self.tiers.intents.insert(self.tiers.object_next, *intent);
                 self.tiers.object_next += 1;
             }
@@ -33,7 +33,7 @@ impl Image {
             Change::Trim { controller: Some(node), .. } if self.controller != Some(*node) => {
                 return stale("another node is the controller");
             }
-            Change::Trim { topic, folder, starts, .. } if self.has_shelf(*topic, *folder) => {
+            Change::Trim { topic, folder, starts, .. } if self.is_tiered_in(*topic, *folder) => {
                 for &(index, start) in starts {
                     self.edit(PartitionId { topic: *topic, index }, |history| {
                         history.start = history.start.max(start);
@@ -51,14 +51,14 @@ impl Image {
                 return stale("the topic exists");
             }
             Change::Await { name, folder, epoch, spans, worn } => {
-                let shelf = self.tiers.awaited.entry(name.clone()).or_default();
-                if shelf.folder != *folder {
-                    *shelf = TieredTopic { folder: *folder, ..TieredTopic::default() };
+                let tiered_topic = self.tiers.awaited.entry(name.clone()).or_default();
+                if tiered_topic.folder != *folder {
+                    *tiered_topic = TieredTopic { folder: *folder, ..TieredTopic::default() };
                 }
-                shelf.epoch = shelf.epoch.max(*epoch);
-                shelf.worn.extend(worn.iter().copied());
+                tiered_topic.epoch = tiered_topic.epoch.max(*epoch);
+                tiered_topic.worn.extend(worn.iter().copied());
                 for &(index, start, span) in spans {
-                    let history = Arc::make_mut(shelf.histories.entry(index).or_default());
+                    let history = Arc::make_mut(tiered_topic.histories.entry(index).or_default());
                     history.start = start;
                     let is_new = |span: &Span| history.spans.last().is_none_or(|last| last.end <= span.base);
                     let span = span.filter(is_new);
@@ -74,15 +74,15 @@ impl Image {
         Ok(())
     }
 
-    fn has_shelf(&self, topic: TopicId, folder: Folder) -> bool {
-        self.tiers.shelves.get(&topic).is_some_and(|shelf| shelf.folder == folder)
+    fn is_tiered_in(&self, topic: TopicId, folder: Folder) -> bool {
+        self.tiers.shelves.get(&topic).is_some_and(|tiered_topic| tiered_topic.folder == folder)
     }
 
     /// Ends an upload. Each part counts if its node still leads in the same epoch, and if it fits its history.
     fn commit(&mut self, object: u64, parts: &[Part]) {
         let Some(Intent { node, topic, folder, .. }) = self.tiers.intents.remove(&object) else { return };
         let mut taken: BTreeMap<(PartitionIndex, bool), Span> = BTreeMap::new();
-        for Part { index, epoch, span } in parts.iter().filter(|_| self.has_shelf(topic, folder)) {
+        for Part { index, epoch, span } in parts.iter().filter(|_| self.is_tiered_in(topic, folder)) {
             let id = PartitionId { topic, index: *index };
             let leads = self
                 .partition(id)
@@ -107,23 +107,23 @@ impl Image {
 
     /// Changes a history, and drops the spans that are deleted then. `edit` returns a page that it has dropped.
     fn edit(&mut self, partition: PartitionId, edit: impl FnOnce(&mut History) -> Option<Span>) {
-        let Some(shelf) = self.tiers.shelves.get_mut(&partition.topic) else { return };
-        let history = Arc::make_mut(shelf.histories.entry(partition.index).or_default());
+        let Some(tiered_topic) = self.tiers.shelves.get_mut(&partition.topic) else { return };
+        let history = Arc::make_mut(tiered_topic.histories.entry(partition.index).or_default());
         let page = edit(history);
         let deleted =
             history.spans.iter().take_while(|span| span.level == 0 && span.end <= history.start).count();
         for Span { extent, sharers, .. } in history.spans.drain(..deleted).chain(page) {
-            let dropped = shelf.worn.remove(&extent.object).unwrap_or(0) + 1;
+            let dropped = tiered_topic.worn.remove(&extent.object).unwrap_or(0) + 1;
             if dropped < sharers {
-                shelf.worn.insert(extent.object, dropped);
+                tiered_topic.worn.insert(extent.object, dropped);
             } else {
-                self.tiers.garbage.insert(Garbage::Object(shelf.folder, extent.object), self.revision);
+                self.tiers.garbage.insert(Garbage::Object(tiered_topic.folder, extent.object), self.revision);
             }
         }
     }
 
     /// Checks the settings of a new topic. One that a restore waits for must not lose its history to other settings.
-    pub(super) fn check_new_shelf(
+    pub(super) fn check_new_tiered_topic(
         &self,
         name: &str,
         config: &BTreeMap<String, String>,
@@ -143,11 +143,11 @@ impl Image {
             .shelves
             .get(&id)
             .or(self.tiers.awaited.get(name))
-            .map_or(LeaderEpoch(0), |shelf| shelf.epoch)
+            .map_or(LeaderEpoch(0), |tiered_topic| tiered_topic.epoch)
     }
 
     /// Adds or removes a topic's [`TieredTopic`] after the topic was created, configured or deleted.
-    pub(super) fn align_shelf(&mut self, id: TopicId) {
+    pub(super) fn align_tiered_topic(&mut self, id: TopicId) {
         match self
             .topic_by_id(id)
             .filter(|topic| is_tiered(&topic.config))
@@ -163,15 +163,15 @@ impl Image {
                     folder: free.next().expect("there are endless many"),
                     ..TieredTopic::default()
                 };
-                let shelf = self.tiers.awaited.remove(&*name).unwrap_or(new);
-                self.tiers.shelves.insert(id, shelf);
+                let tiered_topic = self.tiers.awaited.remove(&*name).unwrap_or(new);
+                self.tiers.shelves.insert(id, tiered_topic);
             }
             None => {
                 let gone = self
                     .tiers
                     .shelves
                     .remove(&id)
-                    .map(|shelf| (Garbage::Folder(shelf.folder), self.revision));
+                    .map(|tiered_topic| (Garbage::Folder(tiered_topic.folder), self.revision));
                 self.tiers.garbage.extend(gone);
             }
         }

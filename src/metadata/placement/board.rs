@@ -240,14 +240,14 @@ impl MustTake {
     /// - `left`: the number of replicas that still need a node.
     pub(super) fn narrows<'a>(
         &'a self,
-        board: &'a NodeTable,
+        table: &'a NodeTable,
         set: &[usize],
         left: usize,
     ) -> impl Fn(usize) -> bool + 'a {
         let large = |node: usize| match &self.of {
             MustTakeFrom::None => false,
             MustTakeFrom::Nodes(large) => large[node],
-            MustTakeFrom::Racks(large) => large[board.racks[node]],
+            MustTakeFrom::Racks(large) => large[table.racks[node]],
         };
         let taken = set.iter().filter(|node| large(**node)).count();
         let narrow = self.count.saturating_sub(taken) >= left;

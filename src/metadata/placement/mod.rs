@@ -278,7 +278,7 @@ impl Placement {
         load: &Load,
         new: &NewPartitions,
     ) -> Result<Vec<Vec<NodeId>>, PlacementError> {
-        let mut board = self.board(nodes, load)?;
+        let mut table = self.table(nodes, load)?;
         let factor = new.factor;
         if factor == 0 {
             return Err(PlacementError::NoReplicas);
@@ -286,27 +286,27 @@ impl Placement {
         if factor > nodes.len() {
             return Err(PlacementError::TooFewNodes { factor, nodes: nodes.len() });
         }
-        board.check_room(new.count, factor)?;
-        let order = self.order(&board, load.partitions());
-        let total = board.total() + (new.count * factor) as u64;
+        table.check_room(new.count, factor)?;
+        let order = self.order(&table, load.partitions());
+        let total = table.total() + (new.count * factor) as u64;
         let mut sets = Vec::with_capacity(new.count);
         let mut positions = vec![0; nodes.len()];
         let mut dealt = vec![0_u32; nodes.len()];
         for n in 0..new.count {
             let index = u64::from(new.first.0) + n as u64;
             order.positions(new.topic, index, &mut positions);
-            let must = board.must_take(new.count - n, factor);
+            let must = table.must_take(new.count - n, factor);
             let mut set = Vec::with_capacity(factor);
             for slot in 0..factor {
                 let tier = |node: usize| match self.strategy {
                     Strategy::RoundRobin => (dealt[node], 0),
-                    Strategy::LeastLoaded => (board.load(node), dealt[node]),
-                    Strategy::ConsistentHash => (board.band(node, total), 0),
+                    Strategy::LeastLoaded => (table.load(node), dealt[node]),
+                    Strategy::ConsistentHash => (table.band(node, total), 0),
                 };
-                let only = must.narrows(&board, &set, factor - slot);
-                let node = board.pick(&set, |node| (tier(node), positions[node]), only);
+                let only = must.narrows(&table, &set, factor - slot);
+                let node = table.pick(&set, |node| (tier(node), positions[node]), only);
                 let node = node.expect("there is room on as many nodes as needed: it was checked");
-                board.take(node);
+                table.take(node);
                 dealt[node] += 1;
                 set.push(node);
             }
@@ -314,11 +314,11 @@ impl Placement {
         }
         let mut leads = match self.strategy {
             Strategy::RoundRobin => vec![0; nodes.len()],
-            Strategy::ConsistentHash | Strategy::LeastLoaded => board.leaders(),
+            Strategy::ConsistentHash | Strategy::LeastLoaded => table.leaders(),
         };
         leaders::choose(&mut sets, &mut leads);
         leaders::even_out(&mut sets, &mut leads);
-        Ok(sets.iter().map(|set| board.ids(set)).collect())
+        Ok(sets.iter().map(|set| table.ids(set)).collect())
     }
 
     /// Plans the fewest replica moves for a membership change. `nodes` lists the nodes that can take replicas after the
@@ -362,7 +362,7 @@ impl Placement {
         planner::refill(self, (nodes, load), partitions, gone)
     }
 
-    fn board(&self, nodes: &[NodeView], load: &Load) -> Result<NodeTable, PlacementError> {
+    fn table(&self, nodes: &[NodeView], load: &Load) -> Result<NodeTable, PlacementError> {
         if !(1..=VIRTUAL_NODES_MAX).contains(&self.virtual_nodes) {
             return Err(PlacementError::VirtualNodes(self.virtual_nodes));
         }
@@ -371,11 +371,11 @@ impl Placement {
 
     /// Returns the order that breaks ties between equally good nodes. `turn` is the number of partitions that were
     /// placed earlier; round-robin uses it to continue where it left off.
-    fn order(&self, board: &NodeTable, turn: u64) -> TieBreak {
+    fn order(&self, table: &NodeTable, turn: u64) -> TieBreak {
         match self.strategy {
-            Strategy::ConsistentHash => TieBreak::Ring(HashRing::new(board.all_ids(), self.virtual_nodes)),
+            Strategy::ConsistentHash => TieBreak::Ring(HashRing::new(table.all_ids(), self.virtual_nodes)),
             Strategy::RoundRobin | Strategy::LeastLoaded => {
-                TieBreak::Rounds { nodes: board.racks_in_turn(), turn }
+                TieBreak::Rounds { nodes: table.racks_in_turn(), turn }
             }
         }
     }

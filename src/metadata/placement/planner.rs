@@ -25,15 +25,15 @@ pub(super) fn plan(
     let mut shortfall = 0;
     match change {
         Change::Join(ids) => {
-            let known = |id: &NodeId| work.board.index(*id).ok_or(PlacementError::UnknownNode(*id));
+            let known = |id: &NodeId| work.table.index(*id).ok_or(PlacementError::UnknownNode(*id));
             let newcomers: Vec<usize> = ids.iter().map(known).collect::<Result<_, _>>()?;
             for newcomer in &newcomers {
-                work.fill(*newcomer, &newcomers, work.board.total() / nodes.len() as u64);
+                work.fill(*newcomer, &newcomers, work.table.total() / nodes.len() as u64);
             }
         }
         Change::Leave(ids) => shortfall = work.clear(ids, None)?,
         Change::Replace { dead, with } => {
-            let with = work.board.index(*with).ok_or(PlacementError::UnknownNode(*with))?;
+            let with = work.table.index(*with).ok_or(PlacementError::UnknownNode(*with))?;
             shortfall = work.clear(&[*dead], Some(with))?;
         }
     }
@@ -49,17 +49,17 @@ pub(super) fn rebalance(
 ) -> Result<MovePlan, PlacementError> {
     let load: Load = partitions.iter().map(|p| &p.replicas[..]).collect();
     let mut work = MovePlanner::new(placement, (nodes, &load), partitions)?;
-    let mean = work.board.total() / nodes.len().max(1) as u64;
+    let mean = work.table.total() / nodes.len().max(1) as u64;
     // The second round spreads the remainder of the division.
     for share in [mean, mean + 1] {
         for node in 0..nodes.len() {
-            if u64::from(work.board.load(node)) < share {
+            if u64::from(work.table.load(node)) < share {
                 work.fill(node, &[node], share);
             }
         }
     }
     work.even_out_leaders();
-    let gainers = (0..nodes.len()).filter(|node| work.board.load(*node) > load.of(work.id(*node)).replicas);
+    let gainers = (0..nodes.len()).filter(|node| work.table.load(*node) > load.of(work.id(*node)).replicas);
     let change = Change::Join(gainers.map(|node| work.id(node)).collect());
     Ok(work.into_plan(&change, 0))
 }
@@ -68,11 +68,11 @@ pub(super) fn rebalance(
 /// implements [`Placement::refill`].
 pub(super) fn refill(
     placement: &Placement,
-    site: (&[NodeView], &Load),
+    cluster: (&[NodeView], &Load),
     partitions: &[Placed],
     gone: &[NodeId],
 ) -> Result<Vec<Vec<NodeId>>, PlacementError> {
-    let mut work = MovePlanner::new(placement, site, partitions)?;
+    let mut work = MovePlanner::new(placement, cluster, partitions)?;
     work.clear(gone, None)?;
     let refilled = partitions.iter().zip(&work.sets).map(|(placed, set)| {
         let mut after: Vec<NodeId> = set.iter().map(|node| work.id(*node)).collect();
@@ -85,7 +85,7 @@ pub(super) fn refill(
 
 struct MovePlanner<'a> {
     strategy: Strategy,
-    board: NodeTable,
+    table: NodeTable,
     order: TieBreak,
     partitions: &'a [Placed],
     /// Each partition's replicas, as node indexes. The nodes are numbered in this order:
@@ -106,7 +106,7 @@ impl<'a> MovePlanner<'a> {
         (nodes, load): (&[NodeView], &Load),
         partitions: &'a [Placed],
     ) -> Result<Self, PlacementError> {
-        let board = placement.board(nodes, load)?;
+        let table = placement.table(nodes, load)?;
         let mut outside: Vec<NodeId> = Vec::new();
         let mut numbers: BTreeMap<TopicId, usize> = BTreeMap::new();
         let (mut topics, mut topic_replicas) = (Vec::with_capacity(partitions.len()), Vec::new());
@@ -122,9 +122,9 @@ impl<'a> MovePlanner<'a> {
             topics.push(topic);
             let mut set = Vec::with_capacity(placed.replicas.len());
             for id in &placed.replicas {
-                let node = board.index(*id).unwrap_or_else(|| {
+                let node = table.index(*id).unwrap_or_else(|| {
                     let known = outside.iter().position(|other| other == id);
-                    board.len()
+                    table.len()
                         + known.unwrap_or_else(|| {
                             outside.push(*id);
                             outside.len() - 1
@@ -140,8 +140,8 @@ impl<'a> MovePlanner<'a> {
         }
         Ok(Self {
             strategy: placement.strategy,
-            order: placement.order(&board, 0),
-            board,
+            order: placement.order(&table, 0),
+            table,
             partitions,
             sets,
             outside,
@@ -154,15 +154,15 @@ impl<'a> MovePlanner<'a> {
     /// Moves all replicas off the nodes in `ids`, which are leaving or dead. The replacement node (`with`), if any, is
     /// the first choice for each replica. Returns the number of replicas that no other node can take.
     fn clear(&mut self, ids: &[NodeId], with: Option<usize>) -> Result<u64, PlacementError> {
-        if let Some(id) = ids.iter().find(|id| self.board.index(**id).is_some()) {
+        if let Some(id) = ids.iter().find(|id| self.table.index(**id).is_some()) {
             return Err(PlacementError::StillThere(*id));
         }
-        let nodes = self.board.len();
+        let nodes = self.table.len();
         let gone: Vec<usize> =
             (nodes..).zip(&self.outside).filter(|(_, id)| ids.contains(id)).map(|(node, _)| node).collect();
         let homeless: usize =
             self.sets.iter().map(|set| set.iter().filter(|n| gone.contains(n)).count()).sum();
-        let total = self.board.total() + homeless as u64;
+        let total = self.table.total() + homeless as u64;
         let mut positions = vec![0; nodes];
         let mut shortfall = 0;
         for partition in 0..self.sets.len() {
@@ -170,14 +170,14 @@ impl<'a> MovePlanner<'a> {
                 let left = self.sets[partition].remove(slot);
                 let set = &self.sets[partition];
                 let home = match with {
-                    Some(with) if self.board.has_room(with) && !set.contains(&with) => Some(with),
+                    Some(with) if self.table.has_room(with) && !set.contains(&with) => Some(with),
                     _ => self.home(partition, total, &mut positions),
                 };
                 let Some(home) = home else {
                     shortfall += 1;
                     continue;
                 };
-                self.board.take(home);
+                self.table.take(home);
                 self.count_move(partition, left, home);
                 // The node `with` takes over the old node's place in the order of preference as leader. Any other node
                 // comes last in that order, because it has no records yet.
@@ -195,28 +195,28 @@ impl<'a> MovePlanner<'a> {
         let topic = self.topics[partition];
         let of_topic = |node: usize| self.topic_load.get(&(topic, node)).copied().unwrap_or(0);
         let rank = |node: usize| {
-            let load = self.board.load(node);
+            let load = self.table.load(node);
             let tier = match self.strategy {
                 Strategy::RoundRobin => (of_topic(node), load),
                 Strategy::LeastLoaded => (load, of_topic(node)),
-                Strategy::ConsistentHash => (self.board.band(node, total), 0),
+                Strategy::ConsistentHash => (self.table.band(node, total), 0),
             };
             (tier, positions[node])
         };
-        self.board.pick(&self.sets[partition], rank, |_| true)
+        self.table.pick(&self.sets[partition], rank, |_| true)
     }
 
     /// Moves replicas to the joining node `newcomer` until it holds `share` replicas, if possible. Each replica comes
     /// from the fullest node that can spare one.
     fn fill(&mut self, newcomer: usize, newcomers: &[usize], share: u64) {
         let mut offers = self.offers(newcomer, newcomers);
-        let mut fullest: BinaryHeap<(u32, std::cmp::Reverse<usize>)> = (0..self.board.len())
+        let mut fullest: BinaryHeap<(u32, std::cmp::Reverse<usize>)> = (0..self.table.len())
             .filter(|node| !newcomers.contains(node))
-            .map(|node| (self.board.load(node), std::cmp::Reverse(node)))
+            .map(|node| (self.table.load(node), std::cmp::Reverse(node)))
             .collect();
-        while u64::from(self.board.load(newcomer)) < share && self.board.has_room(newcomer) {
+        while u64::from(self.table.load(newcomer)) < share && self.table.has_room(newcomer) {
             let Some((load, std::cmp::Reverse(donor))) = fullest.pop() else { return };
-            if load <= self.board.load(newcomer) + 1 {
+            if load <= self.table.load(newcomer) + 1 {
                 return;
             }
             // A donor without an offer is not put back into `fullest`, so that it is not asked twice.
@@ -225,10 +225,10 @@ impl<'a> MovePlanner<'a> {
             // The newcomer takes over the donor's place in the order of
             // preference as leader, and so gets about its share of the leaders.
             self.sets[partition][slot.expect("an offer is of a replica that is there")] = newcomer;
-            self.board.give(donor);
-            self.board.take(newcomer);
+            self.table.give(donor);
+            self.table.take(newcomer);
             self.count_move(partition, donor, newcomer);
-            fullest.push((self.board.load(donor), std::cmp::Reverse(donor)));
+            fullest.push((self.table.load(donor), std::cmp::Reverse(donor)));
         }
     }
 
@@ -236,8 +236,8 @@ impl<'a> MovePlanner<'a> {
     /// if its move does not reduce rack diversity. `newcomers` lists all joining nodes, which give no replicas.
     fn offers(&self, newcomer: usize, newcomers: &[usize]) -> Vec<MovableReplicas> {
         let mut offers: Vec<MovableReplicas> =
-            (0..self.board.len()).map(|_| MovableReplicas::default()).collect();
-        let mut positions = vec![0; self.board.len()];
+            (0..self.table.len()).map(|_| MovableReplicas::default()).collect();
+        let mut positions = vec![0; self.table.len()];
         for (partition, set) in self.sets.iter().enumerate() {
             if set.contains(&newcomer) {
                 continue;
@@ -246,10 +246,10 @@ impl<'a> MovePlanner<'a> {
             if self.strategy == Strategy::ConsistentHash {
                 self.order.positions(id.topic, u64::from(id.index.0), &mut positions);
             }
-            let beside = self.board.in_rack_of(newcomer, set);
-            for &donor in set.iter().filter(|node| **node < self.board.len() && !newcomers.contains(node)) {
-                let same = self.board.in_rack_of(newcomer, &[donor]);
-                let (before, after) = (self.board.in_rack_of(donor, set).saturating_sub(1), beside - same);
+            let beside = self.table.in_rack_of(newcomer, set);
+            for &donor in set.iter().filter(|node| **node < self.table.len() && !newcomers.contains(node)) {
+                let same = self.table.in_rack_of(newcomer, &[donor]);
+                let (before, after) = (self.table.in_rack_of(donor, set).saturating_sub(1), beside - same);
                 if after > before {
                     continue;
                 }
@@ -278,7 +278,7 @@ impl<'a> MovePlanner<'a> {
             }
             let topic = self.topics[partition];
             let has = self.topic_load.get(&(topic, newcomer)).map_or(0, |load| *load as usize);
-            let share = self.topic_replicas[topic].div_ceil(self.board.len());
+            let share = self.topic_replicas[topic].div_ceil(self.table.len());
             if self.strategy == Strategy::ConsistentHash || has < share {
                 return Some(partition);
             }
@@ -303,7 +303,7 @@ impl<'a> MovePlanner<'a> {
     /// Evens out the preferred leaders among the nodes that can take replicas. Skips partitions whose preferred leader
     /// is not one of these nodes.
     fn even_out_leaders(&mut self) {
-        let nodes = self.board.len();
+        let nodes = self.table.len();
         let mut leads = vec![0; nodes];
         let led: Vec<usize> = (0..self.sets.len())
             .filter(|p| self.sets[*p].first().is_some_and(|leader| *leader < nodes))
@@ -324,8 +324,8 @@ impl<'a> MovePlanner<'a> {
     }
 
     fn id(&self, node: usize) -> NodeId {
-        match node.checked_sub(self.board.len()) {
-            None => self.board.all_ids()[node],
+        match node.checked_sub(self.table.len()) {
+            None => self.table.all_ids()[node],
             Some(outside) => self.outside[outside],
         }
     }
@@ -342,7 +342,7 @@ impl<'a> MovePlanner<'a> {
             };
             count(nodes.entry(id).or_insert(empty));
         };
-        self.board.all_ids().iter().for_each(|id| entry(*id, &|_| {}));
+        self.table.all_ids().iter().for_each(|id| entry(*id, &|_| {}));
         let (mut moving, mut leading, mut replicas) = (Vec::new(), Vec::new(), 0);
         for (placed, set) in self.partitions.iter().zip(&self.sets) {
             let after: Vec<NodeId> = set.iter().map(|node| self.id(*node)).collect();

@@ -151,10 +151,10 @@ pub struct HandshakeOutcome {
     pub purpose: Purpose,
     /// Why the connection is refused, or `None` if both ends accept it.
     pub refusal: Option<Refusal>,
-    pub(crate) terms: TransportParams,
+    pub(crate) params: TransportParams,
     me: PeerIdentity,
     /// The node that the dialer meant to reach.
-    meant: Option<NodeId>,
+    intended: Option<NodeId>,
     pub(crate) dialed: bool,
 }
 
@@ -181,10 +181,11 @@ impl HandshakeOutcome {
                 cluster(&self.me)
             ),
             Refusal::WrongNode => {
-                let meant = self.meant.map_or("another node".to_owned(), |meant| format!("node {meant}"));
+                let intended =
+                    self.intended.map_or("another node".to_owned(), |intended| format!("node {intended}"));
                 let (caller, reached) = if self.dialed { (me, node) } else { (node, me) };
                 format!(
-                    "node {caller} called {meant} and reached node {reached}: check `cluster.node_id` and \
+                    "node {caller} called {intended} and reached node {reached}: check `cluster.node_id` and \
                      `cluster.cluster_addr` of both"
                 )
             }
@@ -233,18 +234,18 @@ impl HandshakeOutcome {
 fn judge(
     me: &PeerIdentity,
     peer: &PeerIdentity,
-    meant: Option<NodeId>,
+    intended: Option<NodeId>,
     acceptor: NodeId,
     purpose: Purpose,
     knows: PeerLookup<'_>,
 ) -> Option<Refusal> {
     let known = knows(peer.node);
-    if let (Some(mine), Some(its)) = (me.cluster, peer.cluster)
-        && mine != its
+    if let (Some(own_hello), Some(peer_hello)) = (me.cluster, peer.cluster)
+        && own_hello != peer_hello
     {
         return Some(Refusal::OtherCluster);
     }
-    if meant.is_some_and(|meant| meant != acceptor) {
+    if intended.is_some_and(|intended| intended != acceptor) {
         return Some(Refusal::WrongNode);
     }
     // A node may call its own address, because this is how it finds itself among the seeds.
@@ -270,8 +271,8 @@ pub struct Dialer {
     me: PeerIdentity,
     to: Option<NodeId>,
     purpose: Purpose,
-    mine: [u8; HELLO_LEN],
-    its: [u8; HELLO_LEN],
+    own_hello: [u8; HELLO_LEN],
+    peer_hello: [u8; HELLO_LEN],
     proof: [u8; PROOF_LEN],
     peer: Option<PeerIdentity>,
 }
@@ -280,28 +281,28 @@ impl Dialer {
     /// Begins the handshake. `to` is the node that the dialer wants to reach, if known. `nonce` is fresh entropy, used
     /// once.
     pub fn new(me: PeerIdentity, to: Option<NodeId>, purpose: Purpose, nonce: &[u8; NONCE_LEN]) -> Self {
-        let mine = hello::encode(&me, HandshakeRole::Dialer, to, purpose, nonce);
-        Self { me, to, purpose, mine, its: [0; HELLO_LEN], proof: [0; PROOF_LEN], peer: None }
+        let own_hello = hello::encode(&me, HandshakeRole::Dialer, to, purpose, nonce);
+        Self { me, to, purpose, own_hello, peer_hello: [0; HELLO_LEN], proof: [0; PROOF_LEN], peer: None }
     }
 
     pub(crate) fn offering(mut self, offer: TransportOffer) -> Self {
-        offer.write(&mut self.mine);
+        offer.write(&mut self.own_hello);
         self
     }
 
     /// Returns the first message of the handshake.
     pub fn hello(&self) -> &[u8; HELLO_LEN] {
-        &self.mine
+        &self.own_hello
     }
 
     /// Handles the acceptor's hello, and returns the dialer's proof that it knows the secret.
     pub fn prove(
         &mut self,
         secret: &Secret,
-        its: &[u8; HELLO_LEN],
+        peer_hello: &[u8; HELLO_LEN],
     ) -> Result<[u8; PROOF_LEN], HandshakeError> {
-        self.hear(its)?;
-        let mac = secret.over(PROOF_OF_DIALER, &self.mine, &self.its);
+        self.hear(peer_hello)?;
+        let mac = secret.over(PROOF_OF_DIALER, &self.own_hello, &self.peer_hello);
         self.proof = mac.finalize().into_bytes().into();
         Ok(self.proof)
     }
@@ -311,14 +312,14 @@ impl Dialer {
     #[cfg(feature = "quic")]
     pub(crate) fn prove_over_quic(&mut self, secret: &Secret) -> [u8; PROOF_LEN] {
         self.proof =
-            secret.mac(super::PROOF_OVER_QUIC).chain_update(self.mine).finalize().into_bytes().into();
+            secret.mac(super::PROOF_OVER_QUIC).chain_update(self.own_hello).finalize().into_bytes().into();
         self.proof
     }
 
     /// Decodes and stores the acceptor's hello.
-    pub(crate) fn hear(&mut self, its: &[u8; HELLO_LEN]) -> Result<(), HandshakeError> {
-        let hello = hello::decode(its, HandshakeRole::Acceptor).ok_or(HandshakeError::NotAPeer)?;
-        self.its = *its;
+    pub(crate) fn hear(&mut self, peer_hello: &[u8; HELLO_LEN]) -> Result<(), HandshakeError> {
+        let hello = hello::decode(peer_hello, HandshakeRole::Acceptor).ok_or(HandshakeError::NotAPeer)?;
+        self.peer_hello = *peer_hello;
         self.peer = Some(hello.identity);
         Ok(())
     }
@@ -336,58 +337,64 @@ impl Dialer {
     ) -> Result<(HandshakeOutcome, [u8; OPEN_LEN]), HandshakeError> {
         let peer = self.peer.expect("the proof comes before the verdict");
         let (code, its_proof) = verdict.split_at(CODE_LEN);
-        let mut mac = secret.over(PROOF_OF_ACCEPTOR, &self.mine, &self.its);
+        let mut mac = secret.over(PROOF_OF_ACCEPTOR, &self.own_hello, &self.peer_hello);
         mac.update(&self.proof);
         mac.update(code);
         mac.verify_slice(its_proof).map_err(|_| HandshakeError::WrongSecret)?;
-        let mut keys = session::keys(secret, &self.mine, &self.its, &self.proof, its_proof, true);
-        let terms = TransportParams::new(secret, &self.mine, &self.its);
-        let own = judge(&self.me, &peer, self.to, peer.node, self.purpose, knows).or(terms.refusal);
+        let mut keys = session::keys(secret, &self.own_hello, &self.peer_hello, &self.proof, its_proof, true);
+        let params = TransportParams::new(secret, &self.own_hello, &self.peer_hello);
+        let own = judge(&self.me, &peer, self.to, peer.node, self.purpose, knows).or(params.refusal);
         let mut open = [0; OPEN_LEN];
         open[0] = own.map_or(WELCOME, |refusal| refusal as u8);
         let tag = keys.send.sign(&open[..CODE_LEN]);
         open[CODE_LEN..].copy_from_slice(&tag);
         let refusal = own.or(Refusal::from_code(code[0]));
-        let Self { me, to: meant, purpose, .. } = self;
-        Ok((HandshakeOutcome { peer, keys, purpose, refusal, terms, me, meant, dialed: true }, open))
+        let Self { me, to: intended, purpose, .. } = self;
+        Ok((HandshakeOutcome { peer, keys, purpose, refusal, params, me, intended, dialed: true }, open))
     }
 }
 
 /// The handshake state of the node that accepted the connection.
 pub struct Acceptor {
-    mine: [u8; HELLO_LEN],
-    its: [u8; HELLO_LEN],
+    own_hello: [u8; HELLO_LEN],
+    peer_hello: [u8; HELLO_LEN],
 }
 
 impl Acceptor {
     /// Checks the dialer's first handshake message and prepares the reply. `nonce` must be random and never reused.
     pub fn new(
         me: &PeerIdentity,
-        its: &[u8; HELLO_LEN],
+        peer_hello: &[u8; HELLO_LEN],
         nonce: &[u8; NONCE_LEN],
     ) -> Result<Self, HandshakeError> {
-        hello::decode(its, HandshakeRole::Dialer).ok_or(HandshakeError::NotAPeer)?;
-        Ok(Self { mine: hello::encode(me, HandshakeRole::Acceptor, None, Purpose::Calls, nonce), its: *its })
+        hello::decode(peer_hello, HandshakeRole::Dialer).ok_or(HandshakeError::NotAPeer)?;
+        Ok(Self {
+            own_hello: hello::encode(me, HandshakeRole::Acceptor, None, Purpose::Calls, nonce),
+            peer_hello: *peer_hello,
+        })
     }
 
     pub(crate) fn offering(mut self, offer: TransportOffer) -> Self {
-        offer.write(&mut self.mine);
+        offer.write(&mut self.own_hello);
         self
     }
 
     /// Returns the purpose stated in the dialer's hello. The dialer is not authenticated yet.
     pub fn purpose(&self) -> Purpose {
-        hello::decode(&self.its, HandshakeRole::Dialer).expect("it was decoded once already").purpose
+        hello::decode(&self.peer_hello, HandshakeRole::Dialer).expect("it was decoded once already").purpose
     }
 
     /// Returns the cluster named in the dialer's hello, which its proof covers.
     pub(crate) fn cluster(&self) -> Option<ClusterId> {
-        hello::decode(&self.its, HandshakeRole::Dialer).expect("it was decoded once already").identity.cluster
+        hello::decode(&self.peer_hello, HandshakeRole::Dialer)
+            .expect("it was decoded once already")
+            .identity
+            .cluster
     }
 
     /// Returns the second message of the handshake.
     pub fn hello(&self) -> &[u8; HELLO_LEN] {
-        &self.mine
+        &self.own_hello
     }
 
     /// Verifies the dialer's proof, and decides whether to accept the connection. Returns the outcome and the message
@@ -401,7 +408,7 @@ impl Acceptor {
         knows: PeerLookup<'_>,
         obstacle: Option<Refusal>,
     ) -> Result<(HandshakeOutcome, [u8; VERDICT_LEN]), HandshakeError> {
-        let mac = secret.over(PROOF_OF_DIALER, &self.its, &self.mine);
+        let mac = secret.over(PROOF_OF_DIALER, &self.peer_hello, &self.own_hello);
         mac.verify_slice(proof).map_err(|_| HandshakeError::WrongSecret)?;
         Ok(self.decide(secret, proof, knows, obstacle))
     }
@@ -416,7 +423,7 @@ impl Acceptor {
         knows: PeerLookup<'_>,
         obstacle: Option<Refusal>,
     ) -> Result<(HandshakeOutcome, [u8; VERDICT_LEN]), HandshakeError> {
-        let mac = secret.mac(super::PROOF_OVER_QUIC).chain_update(self.its);
+        let mac = secret.mac(super::PROOF_OVER_QUIC).chain_update(self.peer_hello);
         mac.verify_slice(proof).map_err(|_| HandshakeError::WrongSecret)?;
         Ok(self.decide(secret, proof, knows, obstacle))
     }
@@ -428,18 +435,19 @@ impl Acceptor {
         knows: PeerLookup<'_>,
         obstacle: Option<Refusal>,
     ) -> (HandshakeOutcome, [u8; VERDICT_LEN]) {
-        let terms = TransportParams::new(secret, &self.its, &self.mine);
-        let me = hello::decode(&self.mine, HandshakeRole::Acceptor).expect("made by this node").identity;
+        let params = TransportParams::new(secret, &self.peer_hello, &self.own_hello);
+        let me = hello::decode(&self.own_hello, HandshakeRole::Acceptor).expect("made by this node").identity;
         let PeerHello { identity: peer, to, purpose } =
-            hello::decode(&self.its, HandshakeRole::Dialer).expect("it was decoded once already");
-        let refusal = judge(&me, &peer, to, me.node, purpose, knows).or(terms.refusal).or(obstacle);
+            hello::decode(&self.peer_hello, HandshakeRole::Dialer).expect("it was decoded once already");
+        let refusal = judge(&me, &peer, to, me.node, purpose, knows).or(params.refusal).or(obstacle);
         let mut verdict = [0; VERDICT_LEN];
         verdict[0] = refusal.map_or(WELCOME, |refusal| refusal as u8);
-        let mut mac = secret.over(PROOF_OF_ACCEPTOR, &self.its, &self.mine);
+        let mut mac = secret.over(PROOF_OF_ACCEPTOR, &self.peer_hello, &self.own_hello);
         mac.update(proof);
         mac.update(&verdict[..CODE_LEN]);
         verdict[CODE_LEN..].copy_from_slice(&mac.finalize().into_bytes());
-        let keys = session::keys(secret, &self.its, &self.mine, proof, &verdict[CODE_LEN..], false);
-        (HandshakeOutcome { peer, keys, purpose, refusal, terms, me, meant: to, dialed: false }, verdict)
+        let keys =
+            session::keys(secret, &self.peer_hello, &self.own_hello, proof, &verdict[CODE_LEN..], false);
+        (HandshakeOutcome { peer, keys, purpose, refusal, params, me, intended: to, dialed: false }, verdict)
     }
 }

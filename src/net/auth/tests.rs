@@ -94,7 +94,7 @@ impl HandshakeSetup<'_> {
 }
 
 fn welcome(outcome: &Outcome) -> bool {
-    outcome.as_ref().is_ok_and(|judged| judged.refusal.is_none())
+    outcome.as_ref().is_ok_and(|negotiated| negotiated.refusal.is_none())
 }
 
 /// Asserts that both ends refuse with `refusal`. Returns the dialer's and the acceptor's explanations, in that order.

@@ -138,7 +138,7 @@ pub(super) async fn serve(inner: Rc<PeersInner>, listener: TcpListener) {
             biased;
             id = too_late => inner.evict(Some(id), "handshake timeout", "it did not authenticate in time"),
             accepted = listener.accept() => match accepted {
-                Ok((stream, from)) => inner.let_in(stream, from.ip().to_canonical()),
+                Ok((stream, from)) => inner.start_handshake(stream, from.ip().to_canonical()),
                 Err(error) => {
                     if failure.is_due(clock::now()) {
                         tracing::warn!(%error, "cannot accept connections from peers, retrying");
@@ -154,7 +154,7 @@ pub(super) async fn serve(inner: Rc<PeersInner>, listener: TcpListener) {
 }
 
 impl PeersInner {
-    fn let_in(self: &Rc<Self>, stream: TcpStream, from: IpAddr) {
+    fn start_handshake(self: &Rc<Self>, stream: TcpStream, from: IpAddr) {
         let limits = &self.config.limits;
         let crowded = |limit| format!("{limit} connections wait for their handshake already");
         let count = self.inbound.borrow().count(from);
@@ -202,21 +202,21 @@ impl PeersInner {
 
     /// Handles the outcome of an inbound handshake, and returns whether both ends accept the connection. A refusal is
     /// counted in the metrics. An accepted connection ends this node's reconnect backoff for the peer.
-    pub(super) fn on_judged(&self, from: IpAddr, judged: &HandshakeOutcome) -> bool {
-        match (judged.refusal, judged.why()) {
+    pub(super) fn on_handshake_done(&self, from: IpAddr, negotiated: &HandshakeOutcome) -> bool {
+        match (negotiated.refusal, negotiated.why()) {
             (Some(refusal), Some(why)) if refusal.is_passing() => {
                 self.count_refusal(refusal.name(), &format!("from {from}: {why}"));
             }
             (Some(refusal), Some(why)) => self.note_inbound(from, refusal.name(), &why),
             _ => {
-                for ((node, _), kept) in &*self.links.borrow() {
-                    if *node == judged.peer.node {
-                        kept.link.heard_of();
+                for ((node, _), link_task) in &*self.links.borrow() {
+                    if *node == negotiated.peer.node {
+                        link_task.link.heard_of();
                     }
                 }
             }
         }
-        judged.refusal.is_none()
+        negotiated.refusal.is_none()
     }
 
     /// Spawns a task that serves an authenticated peer. The task waits for `channel`, and then answers the peer's RPCs.
@@ -264,9 +264,9 @@ async fn greet(inner: Rc<PeersInner>, mut stream: TcpStream, from: IpAddr, id: u
     let result = handshake::accept(&mut stream, hear, judge).await;
     match result {
         Err(error) => inner.note_inbound(from, error.name(), &error.to_string()),
-        Ok(judged) => {
-            if inner.on_judged(from, &judged) {
-                welcome(&inner, stream, from, credentials.tls(&judged), *judged);
+        Ok(negotiated) => {
+            if inner.on_handshake_done(from, &negotiated) {
+                welcome(&inner, stream, from, credentials.tls(&negotiated), *negotiated);
             }
         }
     }
@@ -279,15 +279,17 @@ fn welcome(
     stream: TcpStream,
     from: IpAddr,
     tls: Option<Tls>,
-    judged: HandshakeOutcome,
+    negotiated: HandshakeOutcome,
 ) {
-    if let Err(error) = inner.set_up(&stream, judged.purpose, false) {
+    if let Err(error) = inner.set_up(&stream, negotiated.purpose, false) {
         return tracing::debug!(%from, "a peer's connection broke right after its handshake: {error}");
     }
-    match judged.purpose {
-        Purpose::Calls => inner.admit(from, judged.peer, RpcChannel::over_tcp(stream, tls, judged.keys)),
-        Purpose::Stream { .. } => inner.give_stream(stream, from, &judged, tls),
-        Purpose::Kafka => inner.give_kafka(stream, judged.peer.node, tls),
+    match negotiated.purpose {
+        Purpose::Calls => {
+            inner.admit(from, negotiated.peer, RpcChannel::over_tcp(stream, tls, negotiated.keys))
+        }
+        Purpose::Stream { .. } => inner.give_stream(stream, from, &negotiated, tls),
+        Purpose::Kafka => inner.give_kafka(stream, negotiated.peer.node, tls),
     }
 }
 
@@ -414,5 +416,5 @@ fn put(pipe: &SendPipe, class: Class, kind: u16, call: u64, answer: Result<Bytes
     if put.is_err() {
         pipe.overrun.set(true);
     }
-    pipe.bell.notify_one();
+    pipe.wakeup.notify_one();
 }

@@ -27,7 +27,7 @@ const TURN: usize = FRAME_MAX / 2;
 /// The outbox of one end of a connection, and the signal that wakes its writer.
 pub(super) struct SendPipe {
     pub outbox: RefCell<RpcOutbox>,
-    pub bell: Notify,
+    pub wakeup: Notify,
     /// Set when the outbox has no room for a response because the peer is not reading. The connection then ends.
     pub overrun: Cell<bool>,
 }
@@ -36,7 +36,7 @@ impl SendPipe {
     pub fn new(bytes_max: [usize; 3]) -> Self {
         Self {
             outbox: RefCell::new(RpcOutbox::new(bytes_max)),
-            bell: Notify::new(),
+            wakeup: Notify::new(),
             overrun: Cell::new(false),
         }
     }
@@ -124,7 +124,7 @@ async fn send<S: AsyncWrite>(
         bytes.clear();
         let frames = pipe.outbox.borrow_mut().fill(&mut key, &mut bytes);
         if frames == 0 {
-            pipe.bell.notified().await;
+            pipe.wakeup.notified().await;
             continue;
         }
         stream.write_all(&bytes).await?;
@@ -164,7 +164,7 @@ async fn receive<S: AsyncRead>(
             }
             pinged = true;
             pipe.outbox.borrow_mut().ping();
-            pipe.bell.notify_one();
+            pipe.wakeup.notify_one();
             continue;
         };
         let len = match read {
@@ -186,7 +186,7 @@ async fn receive<S: AsyncRead>(
             add(&counters.frames_in, 1);
             if header.what == FrameType::Ping {
                 pipe.outbox.borrow_mut().pong();
-                pipe.bell.notify_one();
+                pipe.wakeup.notify_one();
             } else if header.what != FrameType::Pong
                 && let Some(message) = assembler.add(&header, chunk, |header| handler.wanted(header))?
             {

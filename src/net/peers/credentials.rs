@@ -38,9 +38,9 @@ impl NodeCredentials {
     /// and records in it which secret matched.
     pub fn verdict(&self, under: impl Fn(&Secret) -> AcceptResult) -> AcceptResult {
         for (index, secret) in self.secrets.iter().enumerate() {
-            if let Ok((mut judged, verdict)) = under(secret) {
-                judged.terms.secret = index;
-                return Ok((judged, verdict));
+            if let Ok((mut negotiated, verdict)) = under(secret) {
+                negotiated.params.secret = index;
+                return Ok((negotiated, verdict));
             }
         }
         Err(HandshakeError::WrongSecret)
@@ -60,19 +60,19 @@ impl NodeCredentials {
 
     /// Returns the settings for starting TLS on an authenticated connection, or `None` if the nodes chose plaintext.
     #[cfg(feature = "tls")]
-    pub fn tls(&self, judged: &HandshakeOutcome) -> Option<Tls> {
-        let terms = &judged.terms;
+    pub fn tls(&self, negotiated: &HandshakeOutcome) -> Option<Tls> {
+        let params = &negotiated.params;
         let trust =
-            self.trust(terms.tls?, terms.secret, Some(judged.peer.node)).expect("this node offered it");
-        Some(match judged.dialed {
-            true => Tls::Client(Arc::new(trust.client(&terms.binding))),
-            false => Tls::Server(Arc::new(trust.server(&terms.binding))),
+            self.trust(params.tls?, params.secret, Some(negotiated.peer.node)).expect("this node offered it");
+        Some(match negotiated.dialed {
+            true => Tls::Client(Arc::new(trust.client(&params.binding))),
+            false => Tls::Server(Arc::new(trust.server(&params.binding))),
         })
     }
 
     #[cfg(not(feature = "tls"))]
-    pub fn tls(&self, judged: &HandshakeOutcome) -> Option<Tls> {
-        assert!(judged.terms.tls.is_none(), "this build offers no encryption");
+    pub fn tls(&self, negotiated: &HandshakeOutcome) -> Option<Tls> {
+        assert!(negotiated.params.tls.is_none(), "this build offers no encryption");
         None
     }
 }

@@ -33,7 +33,7 @@ pub(super) enum DialError {
 /// A TCP connection that both ends have accepted. TLS has not begun yet.
 pub(super) struct DialedSocket {
     pub stream: TcpStream,
-    pub judged: Box<HandshakeOutcome>,
+    pub negotiated: Box<HandshakeOutcome>,
     pub tls: Option<Tls>,
     pub address: SocketAddr,
 }
@@ -56,10 +56,10 @@ impl PeersInner {
         if let Some(Ok(connected)) = self.connect_quic(at, to, None).await {
             return Ok(connected);
         }
-        let DialedSocket { stream, judged, tls, address } = self.dial(at, to, Purpose::Calls).await?;
+        let DialedSocket { stream, negotiated, tls, address } = self.dial(at, to, Purpose::Calls).await?;
         #[cfg(feature = "quic")]
-        self.learn_route(at, address.ip(), &judged);
-        let HandshakeOutcome { peer, keys, .. } = *judged;
+        self.learn_route(at, address.ip(), &negotiated);
+        let HandshakeOutcome { peer, keys, .. } = *negotiated;
         let channel =
             tokio::time::timeout(self.config.connect_timeout, RpcChannel::over_tcp(stream, tls, keys))
                 .await
@@ -102,12 +102,12 @@ impl PeersInner {
                 offer: credentials.offer,
                 knows: &|node| self.known(node),
             };
-            let judged = handshake::dial(&mut stream, &own, to, purpose, &handshake::nonce()?)
+            let negotiated = handshake::dial(&mut stream, &own, to, purpose, &handshake::nonce()?)
                 .await
                 .map_err(|error| DialError::Handshake { at, error })?;
-            match (judged.refusal, judged.why()) {
+            match (negotiated.refusal, negotiated.why()) {
                 (Some(refusal), Some(why)) => Err(DialError::Refused { at, refusal, why }),
-                _ => Ok(DialedSocket { stream, tls: credentials.tls(&judged), judged, address: at }),
+                _ => Ok(DialedSocket { stream, tls: credentials.tls(&negotiated), negotiated, address: at }),
             }
         };
         tokio::time::timeout(limit, dial).await.unwrap_or(Err(DialError::TimedOut))

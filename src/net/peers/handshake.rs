@@ -44,14 +44,14 @@ pub(super) async fn dial<S: AsyncRead + AsyncWrite + Unpin>(
     send(stream, &proof).await?;
     let mut verdict = [0; VERDICT_LEN];
     receive(stream, &mut verdict).await.map_err(|_| HandshakeError::NoVerdict)?;
-    let (judged, open) = dialer.finish(own.secret, &verdict, own.knows)?;
+    let (negotiated, open) = dialer.finish(own.secret, &verdict, own.knows)?;
     let sent = send(stream, &open).await;
     // If the dialer is refused, this error does not matter: the
     // connection may be closed already, and the reason is known.
-    if judged.refusal.is_none() {
+    if negotiated.refusal.is_none() {
         sent?;
     }
-    Ok(Box::new(judged))
+    Ok(Box::new(negotiated))
 }
 
 /// Runs the handshake on the accepting node, with two callbacks:
@@ -70,7 +70,7 @@ pub(super) async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
         &[u8; PROOF_LEN],
     ) -> Result<(HandshakeOutcome, [u8; VERDICT_LEN]), HandshakeError>,
 ) -> Result<Box<HandshakeOutcome>, HandshakeError> {
-    let mut judged = {
+    let mut negotiated = {
         let acceptor = {
             let mut hello = [0; HELLO_LEN];
             receive(stream, &mut hello).await?;
@@ -79,19 +79,19 @@ pub(super) async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
         send(stream, acceptor.hello()).await?;
         let mut proof = [0; PROOF_LEN];
         receive(stream, &mut proof).await?;
-        let (judged, verdict) = judge(&acceptor, &proof)?;
-        let judged = Box::new(judged);
+        let (negotiated, verdict) = judge(&acceptor, &proof)?;
+        let negotiated = Box::new(negotiated);
         send(stream, &verdict).await?;
-        judged
+        negotiated
     };
     let mut open = [0; OPEN_LEN];
     // The last message of a refused dialer is read too: closing the socket with unread bytes could discard the verdict.
     match receive(stream, &mut open).await {
-        Ok(()) => judged.opened(&open)?,
-        Err(error) if judged.refusal.is_none() => return Err(error),
+        Ok(()) => negotiated.opened(&open)?,
+        Err(error) if negotiated.refusal.is_none() => return Err(error),
         Err(_) => {}
     }
-    Ok(judged)
+    Ok(negotiated)
 }
 
 async fn send<S: AsyncWrite + Unpin>(stream: &mut S, bytes: &[u8]) -> Result<(), HandshakeError> {

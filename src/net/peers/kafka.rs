@@ -75,7 +75,8 @@ impl Peers {
         inner.count_stream(to, dialed.tls.as_ref());
         let socket =
             dialed.stream.into_std().map_err(|error| CallError::Unreachable(error.to_string()))?.into();
-        Ok((dialed.judged.peer.version >= VERSION_KAFKA).then_some(KafkaStream { socket, tls: dialed.tls }))
+        Ok((dialed.negotiated.peer.version >= VERSION_KAFKA)
+            .then_some(KafkaStream { socket, tls: dialed.tls }))
     }
 }
 

@@ -40,7 +40,7 @@ pub(super) struct RpcLink {
 struct RpcLinkState {
     /// The end time of the reconnect backoff, and the error that started the backoff. Until that time, new calls fail
     /// at once with that error.
-    away: Option<(Instant, String)>,
+    last_failure: Option<(Instant, String)>,
     failures: u32,
     pending: BTreeMap<u64, PendingRpc>,
     /// Number of pending calls in each class, indexed by [`Class`].
@@ -63,7 +63,7 @@ impl RpcLink {
             limits: config.limits.clone(),
             idle_max: config.idle_max,
             state: RefCell::new(RpcLinkState {
-                away: None,
+                last_failure: None,
                 failures: 0,
                 pending: BTreeMap::new(),
                 calls: [0; 3],
@@ -96,7 +96,7 @@ impl RpcLink {
         let (reply, answer) = oneshot::channel();
         let call = self.enter(class, kind, body, reply)?;
         let _given_up = CancelGuard { link: self, class, call };
-        self.pipe.bell.notify_one();
+        self.pipe.wakeup.notify_one();
         match tokio::time::timeout(deadline, answer).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(_)) => {
@@ -118,7 +118,7 @@ impl RpcLink {
         }
         let mut state = self.state.borrow_mut();
         let now = Instant::now();
-        if let Some((_, why)) = state.away.as_ref().filter(|(until, _)| *until > now) {
+        if let Some((_, why)) = state.last_failure.as_ref().filter(|(until, _)| *until > now) {
             return Err(CallError::Unreachable(why.clone()));
         }
         if state.calls[class as usize] >= self.limits.calls_max {
@@ -137,7 +137,7 @@ impl RpcLink {
     /// Waits until there is something to send.
     pub async fn work(&self) {
         while self.pipe.outbox.borrow().is_empty() {
-            self.pipe.bell.notified().await;
+            self.pipe.wakeup.notified().await;
         }
     }
 
@@ -163,7 +163,7 @@ impl RpcLink {
         let mut state = self.state.borrow_mut();
         let pause = backoff.pause(state.failures, random);
         state.failures = state.failures.saturating_add(1);
-        state.away = Some((Instant::now() + pause, why));
+        state.last_failure = Some((Instant::now() + pause, why));
     }
 
     /// Handles a closed connection. If it was short-lived, a backoff starts, during which new calls fail. Without the
@@ -179,7 +179,7 @@ impl RpcLink {
     /// Ends the backoff, because the peer has just connected to this node. The next call connects without delay.
     pub fn heard_of(&self) {
         let mut state = self.state.borrow_mut();
-        state.away = None;
+        state.last_failure = None;
         state.failures = 0;
     }
 

@@ -104,7 +104,7 @@ struct PeersInner {
     refusals: RefCell<RefusalLog>,
     random: RefCell<Xoshiro256PlusPlus>,
     started: Instant,
-    door: Cell<Option<AbortHandle>>,
+    accept_task: Cell<Option<AbortHandle>>,
 }
 
 /// An outbound link to a peer, and the background task that connects and reconnects it.
@@ -160,12 +160,12 @@ impl Peers {
             refusals: RefCell::default(),
             random: RefCell::new(Xoshiro256PlusPlus::seed_from_u64(config.seed)),
             started: Instant::now(),
-            door: Cell::new(None),
+            accept_task: Cell::new(None),
             config,
         });
         if let Some(listener) = listener {
-            let door = tokio::task::spawn_local(accept::serve(Rc::clone(&inner), listener));
-            inner.door.set(Some(door.abort_handle()));
+            let accept_task = tokio::task::spawn_local(accept::serve(Rc::clone(&inner), listener));
+            inner.accept_task.set(Some(accept_task.abort_handle()));
         }
         inner.change_credentials(|credentials| credentials.offer.encryption = inner.options.encryption);
         let peers = Self { inner };
@@ -272,8 +272,8 @@ impl Peers {
 
     /// Closes all connections, fails the calls in flight, and stops listening.
     pub fn close(&self) {
-        if let Some(door) = self.inner.door.take() {
-            door.abort();
+        if let Some(accept_task) = self.inner.accept_task.take() {
+            accept_task.abort();
         }
         self.inner.addresses.borrow_mut().clear();
         self.inner.close_links(|_, _| true, "this node is stopping");
@@ -321,8 +321,8 @@ impl PeersInner {
     fn link(self: &Rc<Self>, to: NodeId, class: Class) -> Option<Rc<RpcLink>> {
         let has_quic = self.credentials.borrow().offer.quic_port.is_some();
         let lane = if has_quic { class } else { self.options.lane(class) };
-        if let Some(kept) = self.links.borrow().get(&(to, lane)) {
-            return Some(Rc::clone(&kept.link));
+        if let Some(link_task) = self.links.borrow().get(&(to, lane)) {
+            return Some(Rc::clone(&link_task.link));
         }
         let at = self.addresses.borrow().get(&to)?.clone();
         let link = Rc::new(RpcLink::new(&self.config, self.counters_of(to)));
@@ -334,12 +334,12 @@ impl PeersInner {
     }
 
     fn close_links(&self, of: impl Fn(NodeId, &RpcLink) -> bool, why: &str) {
-        let closes = |((node, _), kept): (&(NodeId, Class), &LinkTask)| of(*node, &kept.link);
+        let closes = |((node, _), link_task): (&(NodeId, Class), &LinkTask)| of(*node, &link_task.link);
         let closed: Vec<_> =
             self.links.borrow().iter().filter(|entry| closes(*entry)).map(|(at, _)| *at).collect();
         for at in closed {
-            let kept = self.links.borrow_mut().remove(&at);
-            if let Some(LinkTask { link, task }) = kept {
+            let link_task = self.links.borrow_mut().remove(&at);
+            if let Some(LinkTask { link, task }) = link_task {
                 task.abort();
                 link.fail_all(why);
             }

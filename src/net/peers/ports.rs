@@ -33,7 +33,10 @@ impl PeersInner {
     /// Reports `node` if `error`, with which a connection to it failed, shows that its port is closed.
     pub(super) fn note_port(&self, node: Option<NodeId>, error: &io::Error) {
         let is_linked = |node| {
-            self.links.borrow().iter().any(|((to, _), kept)| *to == node && kept.link.disk.get().is_some())
+            self.links
+                .borrow()
+                .iter()
+                .any(|((to, _), link_task)| *to == node && link_task.link.disk.get().is_some())
         };
         if error.kind() == io::ErrorKind::ConnectionRefused
             && let Some(node) = node.filter(|&node| !is_linked(node))

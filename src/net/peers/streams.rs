@@ -67,7 +67,7 @@ pub struct Stream {
 #[derive(Default)]
 pub(super) struct StreamRegistry {
     registered: BTreeMap<NodeId, Registration>,
-    taker: Option<StreamSink>,
+    sink: Option<StreamSink>,
     /// One semaphore per peer, which limits how many streams are being opened to that peer at once.
     dials: BTreeMap<NodeId, Rc<Semaphore>>,
 }
@@ -83,7 +83,7 @@ impl Peers {
     /// streams arrive.
     pub fn take_streams(&self, shards: u16) -> mpsc::Receiver<Stream> {
         let (accepted, streams) = mpsc::channel(ACCEPTED_MAX);
-        self.inner.streams.borrow_mut().taker = Some(StreamSink { shards, accepted });
+        self.inner.streams.borrow_mut().sink = Some(StreamSink { shards, accepted });
         streams
     }
 
@@ -129,10 +129,10 @@ impl PeersInner {
         };
         let _place = places.acquire().await.expect("nobody closes it");
         let purpose = Purpose::Stream { from, to: shard };
-        let DialedSocket { stream, judged, tls, .. } =
+        let DialedSocket { stream, negotiated, tls, .. } =
             self.dial(at, Some(to), purpose).await.map_err(|error| self.undialed(at, &error))?;
         let broken = |error: std::io::Error| CallError::Unreachable(error.to_string());
-        let epoch = self.registered_as(to, judged.peer.incarnation);
+        let epoch = self.registered_as(to, negotiated.peer.incarnation);
         let epoch =
             epoch.ok_or_else(|| CallError::Unreachable("the node's registration has changed".into()))?;
         let socket = stream.into_std().map_err(broken)?.into();
@@ -153,9 +153,9 @@ impl PeersInner {
 
     /// Returns a refusal if shard `to` does not accept streams, or if the queue of accepted streams is full.
     pub(super) fn stream_obstacle(&self, to: ShardId) -> Option<Refusal> {
-        match &self.streams.borrow().taker {
-            Some(taker) if to.0 < taker.shards => {
-                (taker.accepted.capacity() == 0).then_some(Refusal::TooManyConnections)
+        match &self.streams.borrow().sink {
+            Some(sink) if to.0 < sink.shards => {
+                (sink.accepted.capacity() == 0).then_some(Refusal::TooManyConnections)
             }
             _ => Some(Refusal::NoSuchShard),
         }
@@ -166,20 +166,20 @@ impl PeersInner {
         &self,
         socket: TcpStream,
         from: IpAddr,
-        judged: &HandshakeOutcome,
+        negotiated: &HandshakeOutcome,
         tls: Option<Tls>,
     ) {
-        let Purpose::Stream { from: remote_shard, to: local_shard } = judged.purpose else {
+        let Purpose::Stream { from: remote_shard, to: local_shard } = negotiated.purpose else {
             unreachable!("only streams are given away")
         };
-        let node = judged.peer.node;
+        let node = negotiated.peer.node;
         self.count_stream(node, tls.as_ref());
         let given = || {
-            let epoch = self.registered_as(node, judged.peer.incarnation)?;
+            let epoch = self.registered_as(node, negotiated.peer.incarnation)?;
             let socket = socket.into_std().ok()?.into();
             let stream = Stream { socket, node, epoch, local_shard, remote_shard, dialed: false, tls };
             let streams = self.streams.borrow();
-            streams.taker.as_ref()?.accepted.try_send(stream).ok()
+            streams.sink.as_ref()?.accepted.try_send(stream).ok()
         };
         match given() {
             Some(()) => add(&self.counters_of(node).streams_accepted, 1),
@@ -198,6 +198,6 @@ impl PeersInner {
 
     /// Stops accepting streams from other nodes.
     pub(super) fn refuse_streams(&self) {
-        self.streams.borrow_mut().taker = None;
+        self.streams.borrow_mut().sink = None;
     }
 }

@@ -94,10 +94,10 @@ pub struct Rig {
     pub ledger: Log,
     pub letters: Log,
     /// For the next election.
-    pub terms: QueueSpec,
+    pub spec: QueueSpec,
     pub limits: &'static QueueLimits,
     pub warnings: Vec<String>,
-    pub desk: QueueSet<()>,
+    pub queue_set: QueueSet<()>,
     reply: Option<QueueReply>,
 }
 
@@ -108,7 +108,7 @@ impl Rig {
             all.map(|(key, value)| ((*key).into(), (*value).into())),
         ));
         let letters_to = settings.dead_letters.as_ref().map(|_| Ok(PartitionId::default()));
-        let terms = QueueSpec {
+        let spec = QueueSpec {
             origin: Origin { revision: Revision(1), offset: Some(0) },
             leader_epoch: 0,
             settings,
@@ -122,8 +122,8 @@ impl Rig {
             records,
             ledger,
             letters,
-            terms,
-            desk: QueueSet::new(NodeId(0), "t".into(), 0),
+            spec,
+            queue_set: QueueSet::new(NodeId(0), "t".into(), 0),
             limits: &QueueLimits::SMALL,
             warnings: Vec::new(),
             reply: None,
@@ -134,10 +134,10 @@ impl Rig {
 
     /// Replaces the queue set with that of another node, which leads in this epoch.
     pub fn elect(&mut self, leader_epoch: u32) {
-        self.desk = QueueSet::new(NodeId(leader_epoch), "t".into(), 0).with_limits(self.limits);
-        self.desk.set_budget(QueueBudget::alone(BUDGET_BYTES));
-        let groups = [("g".to_owned(), QueueSpec { leader_epoch, ..self.terms.clone() })];
-        self.desk.set_groups(self.context(), Revision(1), groups.into());
+        self.queue_set = QueueSet::new(NodeId(leader_epoch), "t".into(), 0).with_limits(self.limits);
+        self.queue_set.set_budget(QueueBudget::alone(BUDGET_BYTES));
+        let groups = [("g".to_owned(), QueueSpec { leader_epoch, ..self.spec.clone() })];
+        self.queue_set.set_groups(self.context(), Revision(1), groups.into());
     }
 
     pub fn wall_ms(&self) -> i64 {
@@ -167,21 +167,21 @@ impl Rig {
         self.now = self.now + Duration::from_millis(1);
         assert!(self.now.since(Instant::ZERO).as_secs() < 6000, "the queue makes no progress");
         let cx = self.context();
-        self.desk.drive(cx);
-        while let Some(output) = self.desk.poll_output() {
+        self.queue_set.drive(cx);
+        while let Some(output) = self.queue_set.poll_output() {
             match output {
                 Output::Respond((), reply) => self.reply = Some(QueueReply::decode(&reply).0),
                 Output::EnablePaging => panic!("no test needs that"),
                 Output::Warn(_, words) => self.warnings.push(words),
-                Output::NewProducer(ticket) => self.desk.on_producer(cx, ticket, Ok(1)),
+                Output::NewProducer(ticket) => self.queue_set.on_producer(cx, ticket, Ok(1)),
                 Output::Run(ticket, QueueOpTarget::Records, op) => {
-                    self.desk.on_answer(cx, ticket, self.records.run(op))
+                    self.queue_set.on_answer(cx, ticket, self.records.run(op))
                 }
                 Output::Run(ticket, QueueOpTarget::Ledger, op) => {
-                    self.desk.on_answer(cx, ticket, self.ledger.run(op))
+                    self.queue_set.on_answer(cx, ticket, self.ledger.run(op))
                 }
                 Output::Run(ticket, QueueOpTarget::Letters(_), op) => {
-                    self.desk.on_answer(cx, ticket, self.letters.run(op))
+                    self.queue_set.on_answer(cx, ticket, self.letters.run(op))
                 }
             }
         }
@@ -194,7 +194,7 @@ impl Rig {
     /// Makes a call, as often as it is answered with `Again`.
     pub fn ask(&mut self, worker: u64, verb: QueueRequest) -> QueueReply {
         loop {
-            self.desk.on_call(self.context(), (), QueueCall::new("g", worker, verb.clone()));
+            self.queue_set.on_call(self.context(), (), QueueCall::new("g", worker, verb.clone()));
             while self.reply.is_none() {
                 self.step();
             }

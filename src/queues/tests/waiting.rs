@@ -13,12 +13,12 @@ fn accept(rig: &mut Rig, count: usize) -> Vec<(u64, i64)> {
         all.extend(
             acquired.iter().flat_map(|run| run.first..=run.last).map(|offset| (offset, rig.wall_ms())),
         );
-        let verdicts = acquired.iter().map(|&AcquiredRange { first, last, .. }| AckRange {
+        let acks = acquired.iter().map(|&AcquiredRange { first, last, .. }| AckRange {
             first,
             last,
             kind: AcknowledgeType::Accept,
         });
-        assert_eq!(rig.ask(1, QueueRequest::Settle(verdicts.collect())), QueueReply::Done);
+        assert_eq!(rig.ask(1, QueueRequest::Settle(acks.collect())), QueueReply::Done);
     }
     all
 }
@@ -42,7 +42,7 @@ fn are_each_once(delivered: &[(u64, i64)], count: u64) -> bool {
 fn delayed_records_take_little_memory_and_come_on_time_after_an_election_that_reads_little() {
     let mut rig = rig(&[TIMED], 0);
     let times = delay(&mut rig, 6000, 200_000, 199_999);
-    assert!(rig.desk.usage().bytes() < 24 << 10, "{:?}", rig.desk.usage());
+    assert!(rig.queue_set.usage().bytes() < 24 << 10, "{:?}", rig.queue_set.usage());
     rig.run(100 * SECOND);
     let reads = rig.ledger.2 + rig.records.2;
     rig.elect(2);
@@ -77,14 +77,14 @@ fn any_number_of_records_can_back_off_or_wait_for_their_letters() {
     for kind in [AcknowledgeType::Release, AcknowledgeType::Reject] {
         let (mut rig, count) =
             (rig(&[("highwater.share.retry.backoff.ms", "60000"), LETTERS], 0), 10 * SLOTS_MAX as u64);
-        let letters_to = rig.terms.letters_to.replace(Err("there is no topic".into()));
+        let letters_to = rig.spec.letters_to.replace(Err("there is no topic".into()));
         rig.elect(2);
         (0..count / 8).for_each(|_| rig.produce([(None, None); 8]));
         for offset in 0..count {
             assert_eq!(rig.take(1, 1), [run(offset, offset, 1)]);
             settle(&mut rig, 1, offset, offset, kind);
         }
-        rig.terms.letters_to = letters_to;
+        rig.spec.letters_to = letters_to;
         rig.elect(3);
         rig.run(20 * SECOND);
         if kind == AcknowledgeType::Release {
@@ -101,13 +101,13 @@ fn any_number_of_records_can_back_off_or_wait_for_their_letters() {
 #[test]
 fn deferred_ranges_become_runs_once_all_nodes_can_read_those() {
     let mut rig = rig(&[TIMED], 0);
-    rig.terms.paging = Paging::Unsupported;
+    rig.spec.paging = Paging::Unsupported;
     rig.elect(2);
     let has_pages =
         |rig: &Rig| rig.ledger.0.iter().any(|(end, batch)| crate::journal::page_in(batch, end - 1).is_some());
     let times = delay(&mut rig, 600, 60_000, 9973);
     assert!(!has_pages(&rig));
-    rig.terms.paging = Paging::Enabled;
+    rig.spec.paging = Paging::Enabled;
     rig.elect(3);
     rig.ask(1, QueueRequest::Watch(10_000));
     assert!(has_pages(&rig));
@@ -228,13 +228,13 @@ fn ordinary_and_delayed_jobs_are_on_time_within_the_budget_of_a_small_node() {
             lateness[usize::from(is_delayed)]
                 .push((due_ms >= calm_ms).then(|| (rig.wall_ms() - due_ms) as u32));
         }
-        let verdicts = acquired.iter().map(|&AcquiredRange { first, last, .. }| AckRange {
+        let acks = acquired.iter().map(|&AcquiredRange { first, last, .. }| AckRange {
             first,
             last,
             kind: AcknowledgeType::Accept,
         });
-        rig.ask(1, QueueRequest::Settle(verdicts.collect()));
-        bytes_max = bytes_max.max(rig.desk.usage().bytes());
+        rig.ask(1, QueueRequest::Settle(acks.collect()));
+        bytes_max = bytes_max.max(rig.queue_set.usage().bytes());
     }
     println!("at most {} KiB", bytes_max >> 10);
     assert!(bytes_max <= rig::BUDGET_BYTES);

@@ -158,7 +158,7 @@ pub(super) struct VoterPoller<N> {
     /// The pause between two questions to the same member.
     pub pause: Duration,
     /// The deadline of a question. A wait that is shorter than this is not worth a warning.
-    pub patience: Duration,
+    pub contact_timeout: Duration,
 }
 
 impl<N: Network> VoterPoller<N> {
@@ -221,11 +221,11 @@ impl<N: Network> VoterPoller<N> {
             (node, began.elapsed(), self.ask(node).await)
         };
         let mut asked = start.missing();
-        let mut asks: FuturesUnordered<_> =
+        let mut requests: FuturesUnordered<_> =
             asked.iter().map(|node| ask_after(Duration::ZERO, *node)).collect();
         loop {
-            let (node, at, answer) = asks.next().await.expect("each question is followed by another");
-            asks.push(ask_after(self.pause, node));
+            let (node, at, answer) = requests.next().await.expect("each question is followed by another");
+            requests.push(ask_after(self.pause, node));
             match answer {
                 Some(position) => start.handle_answer(at, node, position),
                 None => start.handle_silence(node),
@@ -236,13 +236,13 @@ impl<N: Network> VoterPoller<N> {
                 start.handle_call(now);
                 // This member's log may be too short to know its leader as a voter.
                 if caller != self.me && asked.insert(caller) {
-                    asks.push(ask_after(Duration::ZERO, caller));
+                    requests.push(ask_after(Duration::ZERO, caller));
                 }
             }
             if let Some(verdict) = start.verdict(now) {
                 return verdict;
             }
-            if start.deadline().is_some_and(|deadline| now + wait >= deadline + self.patience) {
+            if start.deadline().is_some_and(|deadline| now + wait >= deadline + self.contact_timeout) {
                 let what = format!(
                     "waiting up to {wait:?} for {} before this node takes part in the metadata log, since a missing \
                      voter may have the latest changes: start it",
@@ -269,7 +269,8 @@ impl<N: Network> VoterPoller<N> {
     }
 
     async fn call<B: Body>(&self, to: NodeId, kind: u16, body: &B) -> Result<B::Answer, CallError> {
-        let bytes = self.net.call(to, Class::Urgent, kind, wire::encode(kind, body), self.patience).await?;
+        let bytes =
+            self.net.call(to, Class::Urgent, kind, wire::encode(kind, body), self.contact_timeout).await?;
         wire::decode_answer::<B>(kind, &bytes).map_err(|error| CallError::Refused(error.to_string()))
     }
 

@@ -52,7 +52,7 @@ const READ_BYTES_MAX: usize = 1024 * 1024;
 /// Size limit of the in-memory tail in bytes. Above it, the oldest entries are evicted once they are in the database.
 const TAIL_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Retry interval for reads while the database is being reopened, which happens after a write fails on a full disk.
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// An open log whose writer does not run yet.
 pub(super) struct UnstartedLog {
@@ -105,10 +105,10 @@ impl UnstartedLog {
     ) -> io::Result<LogStore> {
         let (queue, inbox) = mpsc::channel(QUEUE_MAX);
         let progress = Arc::new(LogWriterProgress::default());
-        let (db, told) = (Arc::clone(&self.db), Arc::clone(&progress));
+        let (db, writer_progress) = (Arc::clone(&self.db), Arc::clone(&progress));
         let writer = LogWriter {
             db,
-            progress: told,
+            progress: writer_progress,
             counters,
             queue: inbox,
             batch: Vec::new(),
@@ -259,7 +259,7 @@ impl LogReader {
             };
             match self.0.db.read(stored, bytes_max) {
                 Some(found) => return found.map_err(io::Error::other),
-                None => tokio::time::sleep(LOOK_AGAIN).await,
+                None => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
     }

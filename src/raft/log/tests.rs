@@ -117,7 +117,7 @@ fn entries_are_readable_before_they_are_durable() {
 }
 
 #[test]
-fn a_new_life_goes_on_where_the_last_one_ended() {
+fn a_new_incarnation_goes_on_where_the_last_one_ended() {
     run(async {
         let disk = Disks::default();
         let vote = Vote::new_committed(3, 2);

@@ -92,10 +92,17 @@ pub(super) fn start(config: StoreConfig, machine: Box<dyn ErasedMachine>) -> Res
     raft.openraft().map_err(|error| {
         Error::new(ErrorKind::Invalid, format!("`election_timeout` cannot work: {error}"))
     })?;
-    let ((propose, proposals), (order, orders)) = (mpsc::channel(WAITING_MAX), mpsc::channel(WAITING_MAX));
+    let ((propose, proposals), (request, requests)) =
+        (mpsc::channel(WAITING_MAX), mpsc::channel(WAITING_MAX));
     let (progress, watched) = watch::channel(StoreProgress { version: state.version, failure: None });
-    let member =
-        StoreMember { state, proposals, orders, progress: progress.clone(), flight: None, overflow: None };
+    let member = StoreMember {
+        state,
+        proposals,
+        requests,
+        progress: progress.clone(),
+        in_flight: None,
+        overflow: None,
+    };
     let run = move || {
         let _lock = lock;
         let runtime =
@@ -113,7 +120,7 @@ pub(super) fn start(config: StoreConfig, machine: Box<dyn ErasedMachine>) -> Res
             progress.send_modify(|progress| progress.failure = Some(error));
         }
     });
-    thread.map(|_| (propose, order, watched)).map_err(environment)
+    thread.map(|_| (propose, request, watched)).map_err(environment)
 }
 
 /// Locks the data directory, restores `state` from it, and increments the start counter stored there. Returns the lock
@@ -161,9 +168,9 @@ struct InFlightCallbacks {
 struct StoreMember {
     state: VersionedMachine,
     proposals: mpsc::Receiver<StoreProposal>,
-    orders: mpsc::Receiver<MemberRequest>,
+    requests: mpsc::Receiver<MemberRequest>,
     progress: watch::Sender<StoreProgress>,
-    flight: Option<InFlightCallbacks>,
+    in_flight: Option<InFlightCallbacks>,
     /// A proposal that did not fit into the previous log entry and waits for the next.
     overflow: Option<StoreProposal>,
 }
@@ -193,9 +200,9 @@ impl StoreMember {
                         true => founding::answer(call, &MembersById::new()),
                         false => call.refuse("this member has not reached the other founders yet"),
                     },
-                    order = self.orders.recv(), if early.len() < WAITING_MAX => match order {
+                    request = self.requests.recv(), if early.len() < WAITING_MAX => match request {
                         None | Some(MemberRequest::Stop) => return Ok(()),
-                        Some(order) => early.push(order),
+                        Some(request) => early.push(request),
                     },
                 }
             };
@@ -209,7 +216,7 @@ impl StoreMember {
             raft.initialize(&members).await.map_err(refused)?;
         }
         tokio::task::spawn_local(follow_members(raft.clone(), peers.clone()));
-        early.into_iter().for_each(|order| self.on_order(&raft, &peers, order));
+        early.into_iter().for_each(|request| self.on_request(&raft, &peers, request));
         let served = self.serve(&raft, &peers, &mut calls, &mut reports).await;
         tokio::task::spawn_local(async move { while reports.recv().await.is_some() {} });
         raft.shutdown().await;
@@ -225,11 +232,11 @@ impl StoreMember {
         reports: &mut mpsc::Receiver<ToStore>,
     ) -> Result<()> {
         loop {
-            if let Some(first) = self.overflow.take_if(|_| self.flight.is_none()) {
+            if let Some(first) = self.overflow.take_if(|_| self.in_flight.is_none()) {
                 self.propose(raft, first);
             }
             tokio::select! {
-                Some(first) = self.proposals.recv(), if self.flight.is_none() => self.propose(raft, first),
+                Some(first) = self.proposals.recv(), if self.in_flight.is_none() => self.propose(raft, first),
                 Some(message) = reports.recv() => match message {
                     ToStore::Report(report) => self.on_report(report)?,
                     // A group that has ended no longer waits for the state.
@@ -239,9 +246,9 @@ impl StoreMember {
                     true => drop(tokio::task::spawn_local(tell_members(raft.clone(), call))),
                     false => raft.on_call(call),
                 },
-                order = self.orders.recv() => match order {
+                request = self.requests.recv() => match request {
                     None | Some(MemberRequest::Stop) => return Ok(()),
-                    Some(order) => self.on_order(raft, peers, order),
+                    Some(request) => self.on_request(raft, peers, request),
                 },
             }
         }
@@ -249,7 +256,7 @@ impl StoreMember {
 
     /// Proposes one log entry. It holds the proposal `first`, and as many of the waiting proposals as fit.
     fn propose(&mut self, raft: &Raft, first: StoreProposal) {
-        let (mut flight, mut commands, mut bytes) = (InFlightCallbacks::default(), Vec::new(), 0);
+        let (mut in_flight, mut commands, mut bytes) = (InFlightCallbacks::default(), Vec::new(), 0);
         for proposal in std::iter::once(first)
             .chain(std::iter::from_fn(|| self.proposals.try_recv().ok()))
             .take(WAITING_MAX)
@@ -263,12 +270,12 @@ impl StoreMember {
                 }
                 Some(command) => {
                     commands.push(command);
-                    flight.commands.push(proposal.done);
+                    in_flight.commands.push(proposal.done);
                 }
-                None => flight.reads.push(proposal.done),
+                None => in_flight.reads.push(proposal.done),
             }
         }
-        self.flight = Some(flight);
+        self.in_flight = Some(in_flight);
         // One entry is in flight at a time, so its id says nothing.
         raft.propose_bytes(ProposalId(0), envelope::seal(COMMANDS, &commands).into(), false);
     }
@@ -276,13 +283,13 @@ impl StoreMember {
     fn on_report(&mut self, report: OwnerEvent) -> Result<()> {
         match report {
             OwnerEvent::Committed { revision, proposal, entry } => {
-                let flight = self.flight.take_if(|_| proposal.is_some()).unwrap_or_default();
-                self.state.apply(revision, &entry, flight.commands).map_err(damaged)?;
-                flight.reads.into_iter().for_each(|done| self.read(done));
+                let in_flight = self.in_flight.take_if(|_| proposal.is_some()).unwrap_or_default();
+                self.state.apply(revision, &entry, in_flight.commands).map_err(damaged)?;
+                in_flight.reads.into_iter().for_each(|done| self.read(done));
             }
             OwnerEvent::ProposalFailed { reason, .. } => {
                 let InFlightCallbacks { commands, reads } =
-                    self.flight.take().expect("only a proposal in flight fails");
+                    self.in_flight.take().expect("only a proposal in flight fails");
                 let was_applied = reason == REPLACED_BY_SNAPSHOT;
                 let error = Error::new(ErrorKind::NotAvailable, reason);
                 let error = if was_applied { error.unknown() } else { error };
@@ -307,9 +314,9 @@ impl StoreMember {
         done(Ok(&mut *self.state.machine));
     }
 
-    fn on_order(&mut self, raft: &Raft, peers: &Peers, order: MemberRequest) {
+    fn on_request(&mut self, raft: &Raft, peers: &Peers, request: MemberRequest) {
         let (raft, peers) = (raft.clone(), peers.clone());
-        match order {
+        match request {
             MemberRequest::Read(done) => self.read(done),
             MemberRequest::Status(done) => done(Ok(&mut raft.status())),
             MemberRequest::Add(node, at, done) => {

@@ -132,17 +132,17 @@ impl StoreConfig {
 /// ```
 pub struct Store<M> {
     proposals: mpsc::Sender<StoreProposal>,
-    orders: mpsc::Sender<MemberRequest>,
+    requests: mpsc::Sender<MemberRequest>,
     progress: watch::Receiver<StoreProgress>,
     machine: PhantomData<fn() -> M>,
 }
 
 impl<M> Clone for Store<M> {
     fn clone(&self) -> Self {
-        let Self { proposals, orders, progress, machine } = self;
+        let Self { proposals, requests, progress, machine } = self;
         Self {
             proposals: proposals.clone(),
-            orders: orders.clone(),
+            requests: requests.clone(),
             progress: progress.clone(),
             machine: *machine,
         }
@@ -162,8 +162,8 @@ impl<M: StateMachine> Store<M> {
     /// # Errors
     /// When the folder is damaged, is in use or belongs to another member, or when the settings are invalid.
     pub fn start(config: StoreConfig) -> Result<Self> {
-        let (proposals, orders, progress) = member::start(config, Box::new(M::default()))?;
-        Ok(Self { proposals, orders, progress, machine: PhantomData })
+        let (proposals, requests, progress) = member::start(config, Box::new(M::default()))?;
+        Ok(Self { proposals, requests, progress, machine: PhantomData })
     }
 
     /// Replicates a command, and returns its answer once this member has applied it. Commands proposed by the same
@@ -198,7 +198,7 @@ impl<M: StateMachine> Store<M> {
 
     /// Reads this member's state without contacting other members, so the result may lack recent commands.
     pub fn read_local<T: Send + 'static>(&self, read: impl FnOnce(&M) -> T + Send + 'static) -> Pending<T> {
-        self.send(&self.orders, |state: &mut M| read(state), MemberRequest::Read)
+        self.send(&self.requests, |state: &mut M| read(state), MemberRequest::Read)
     }
 
     /// Waits until this member's state is newer than version `seen`, and returns the new version. The version is 0 for
@@ -213,25 +213,25 @@ impl<M: StateMachine> Store<M> {
 
     /// Returns the leader, the voters and the positions in the log, as this member sees them.
     pub fn status(&self) -> Pending<Status> {
-        self.send(&self.orders, |status: &mut Status| status.clone(), MemberRequest::Status)
+        self.send(&self.requests, |status: &mut Status| status.clone(), MemberRequest::Status)
     }
 
     /// Adds a running member, and promotes it to voter once it has caught up. Only the leader can do this.
     pub fn add_member(&self, node: NodeId, at: HostPort) -> Pending<()> {
-        self.send(&self.orders, |(): &mut ()| (), |done| MemberRequest::Add(node, at, done))
+        self.send(&self.requests, |(): &mut ()| (), |done| MemberRequest::Add(node, at, done))
     }
 
     /// Removes a member for good. Only the leader can do this.
     pub fn remove_member(&self, node: NodeId) -> Pending<()> {
-        self.send(&self.orders, |(): &mut ()| (), |done| MemberRequest::Remove(node, done))
+        self.send(&self.requests, |(): &mut ()| (), |done| MemberRequest::Remove(node, done))
     }
 
     /// Stops the member and unlocks its folder. If the member had already failed, returns that error.
     pub fn shutdown(self) -> Pending<()> {
-        let Self { orders, mut progress, .. } = self;
+        let Self { requests, mut progress, .. } = self;
         Pending::begun(async move {
             // A member that has ended takes no requests.
-            let _ = orders.send(MemberRequest::Stop).await;
+            let _ = requests.send(MemberRequest::Stop).await;
             while progress.changed().await.is_ok() {}
             progress.borrow().failure.clone().map_or(Ok(()), Err)
         })

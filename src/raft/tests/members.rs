@@ -183,16 +183,19 @@ fn a_sole_voter_leads_at_once_and_starts_from_snapshot_and_log() {
         world.start(A).await;
         world.found(&[A]).await;
         world.commit(A, &register()).await;
-        for life in 1..5 {
+        for boot_count in 1..5 {
             for _ in 0..30 {
                 world.count(A).await;
             }
             world.kill(A).await;
             let begun = Instant::now();
             world.start(A).await;
-            assert!(world.seen(A).image.producer_id_next >= ProducerId(30 * life - 1), "all that was known");
+            assert!(
+                world.seen(A).image.producer_id_next >= ProducerId(30 * boot_count - 1),
+                "all that was known"
+            );
             world.leader().await;
-            world.same(30 * life).await;
+            world.same(30 * boot_count).await;
             assert!(begun.elapsed() < Duration::from_millis(100), "{:?}", begun.elapsed());
         }
         let status = world.raft(A).status();

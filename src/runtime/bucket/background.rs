@@ -24,7 +24,7 @@ pub(crate) struct RestoreProgress {
 
 pub(super) struct BackgroundRestore {
     id: String,
-    orders: RestoreOptions,
+    options: RestoreOptions,
     result: Option<Result<Value, String>>,
 }
 
@@ -33,9 +33,9 @@ pub(super) type BackgroundRestores = VecDeque<BackgroundRestore>;
 
 impl BucketHandle {
     /// Returns the id of a restore with these options, which begins unless it is running.
-    pub fn begin_restore(&self, orders: RestoreOptions) -> Result<String, String> {
+    pub fn begin_restore(&self, options: RestoreOptions) -> Result<String, String> {
         if let Some(same) =
-            self.restores.borrow().iter().find(|of| of.result.is_none() && of.orders == orders)
+            self.restores.borrow().iter().find(|of| of.result.is_none() && of.options == options)
         {
             return Ok(same.id.clone());
         }
@@ -46,12 +46,12 @@ impl BucketHandle {
             if all.len() == REMEMBERED_MAX {
                 all.pop_front();
             }
-            all.push_back(BackgroundRestore { id: id.clone(), orders, result: None });
+            all.push_back(BackgroundRestore { id: id.clone(), options, result: None });
         });
         let (restores, own) = (self.restores.clone(), id.clone());
         slot.send(Box::new(move |tier| {
             Box::pin(async move {
-                let result = restore::run(&tier, orders).await.map(|report| json!(report));
+                let result = restore::run(&tier, options).await.map(|report| json!(report));
                 restores.send_modify(|all| {
                     if let Some(ended) = all.iter_mut().find(|of| of.id == own) {
                         ended.result = Some(result);

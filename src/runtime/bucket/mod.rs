@@ -67,8 +67,8 @@ impl BucketHandle {
         self.status.borrow().clone()
     }
 
-    pub async fn restore(&self, orders: RestoreOptions) -> Result<BucketRestoreReport, String> {
-        self.run(async move |tier| restore::run(&tier, orders).await).await
+    pub async fn restore(&self, options: RestoreOptions) -> Result<BucketRestoreReport, String> {
+        self.run(async move |tier| restore::run(&tier, options).await).await
     }
 
     pub async fn verify(&self, scope: Scope) -> Result<Findings, String> {
@@ -168,7 +168,7 @@ impl OpenedBucket {
                 store,
                 shards,
                 clients: RefCell::default(),
-                asked: RefCell::default(),
+                pending: RefCell::default(),
                 count,
                 commands,
                 images,
@@ -243,7 +243,7 @@ async fn serve(
                     Op::Tier(Box::new(TierCommand::Finish(to, answer))),
                 );
             });
-        } else if let Some(asker) = tier.world.asked.borrow_mut().remove(&token) {
+        } else if let Some(asker) = tier.world.pending.borrow_mut().remove(&token) {
             _ = asker.send(answer);
         }
     }
@@ -253,7 +253,7 @@ struct NodeTierIo {
     store: BucketClient,
     clients: RefCell<BTreeMap<NodeId, NodeClient>>,
     shards: Vec<Visitor>,
-    asked: RefCell<BTreeMap<Token, oneshot::Sender<Answer>>>,
+    pending: RefCell<BTreeMap<Token, oneshot::Sender<Answer>>>,
     /// Begins at a random number.
     count: Cell<u64>,
     /// A strong sender would keep the node running after all its handles are dropped.
@@ -269,10 +269,10 @@ impl NodeTierIo {
 
     async fn submit(&self, shard: &Visitor, partition: PartitionId, op: Op) -> Option<Answer> {
         let (token, (reply, answer)) = (Token(self.random()), oneshot::channel());
-        self.asked.borrow_mut().insert(token, reply);
+        self.pending.borrow_mut().insert(token, reply);
         shard.submit(token, partition, op);
         let answer = tokio::time::timeout(SHARD_TIME, answer).await.ok().and_then(Result::ok);
-        self.asked.borrow_mut().remove(&token);
+        self.pending.borrow_mut().remove(&token);
         answer
     }
 }

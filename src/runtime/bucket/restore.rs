@@ -73,10 +73,10 @@ pub(crate) struct TieredTopicSummary {
 
 pub(super) async fn run(
     tier: &Rc<Tier<NodeTierIo>>,
-    orders: RestoreOptions,
+    options: RestoreOptions,
 ) -> Result<BucketRestoreReport, String> {
     let mut plan = tier
-        .plan_restore_until(orders.until_ms.unwrap_or(i64::MAX))
+        .plan_restore_until(options.until_ms.unwrap_or(i64::MAX))
         .await
         .map_err(|fault| fault.to_string())?;
     let image = &plan.image;
@@ -111,10 +111,10 @@ pub(super) async fn run(
     if plan.missing.len() > MISSING_MAX {
         report.missing.push(format!("{} more", plan.missing.len() - MISSING_MAX));
     }
-    if orders.apply {
+    if options.apply {
         let mut consent = Consent::default();
         (consent.force, consent.accept_loss, consent.read_only) =
-            (orders.force, orders.accept_loss, orders.read_only);
+            (options.force, options.accept_loss, options.read_only);
         plan.confirm(consent).map_err(|fault| fault.to_string())?;
         report.done = Some(apply(tier, &plan).await?);
     }

@@ -133,9 +133,10 @@ impl ListenerCertificate {
         let files = CertificateFiles::read(&settings).map_err(named)?;
         let loaded = build(&files, settings.client_auth, subject.as_ref()).map_err(named)?;
         let (name, digest) = (name.into(), files.digest());
-        let mut site = Self { name, subject, indexes, settings, loaded, digest, failure: None, warn_at_s: 0 };
-        site.warn();
-        Ok(site)
+        let mut entry =
+            Self { name, subject, indexes, settings, loaded, digest, failure: None, warn_at_s: 0 };
+        entry.warn();
+        Ok(entry)
     }
 
     fn reload(&mut self) {
@@ -189,7 +190,7 @@ fn now_s() -> i64 {
 /// The certificates of all listeners.
 pub(crate) struct Certificates {
     sender: watch::Sender<Vec<ListenerCertificate>>,
-    sites: watch::Receiver<Vec<ListenerCertificate>>,
+    entries: watch::Receiver<Vec<ListenerCertificate>>,
     interval: Duration,
     /// Maps the index of each listen address to the digest of the certificate files last sent to the shards.
     handed_out: BTreeMap<u8, [u8; 32]>,
@@ -200,12 +201,12 @@ impl Certificates {
     /// use the `security.tls` certificate.
     pub fn load(config: &Config, protocols: usize) -> Result<Self, String> {
         let (shared, all) = (&config.security.tls, listeners::of_sessions(config));
-        let mut sites = Vec::new();
+        let mut entries = Vec::new();
         for listener in config.listeners().iter().filter(|listener| listener.protocol.has_tls()) {
             let indexes =
                 (0..).zip(&all).filter(|(_, other)| other.name == listener.name).map(|(index, _)| index);
             let host = Some(ExpectedSubject::Host(listener.advertised().host));
-            sites.push(ListenerCertificate::load(
+            entries.push(ListenerCertificate::load(
                 &listener.name,
                 host,
                 indexes.collect(),
@@ -214,7 +215,7 @@ impl Certificates {
         }
         if protocols > 0 && shared.files.cert_file.is_some() {
             let indexes = (0..).skip(all.len()).take(protocols).collect();
-            sites.push(ListenerCertificate::load("program", None, indexes, shared.clone())?);
+            entries.push(ListenerCertificate::load("program", None, indexes, shared.clone())?);
         }
         let peer = config.security.peer.clone();
         if peer.cert_file.is_some() {
@@ -222,21 +223,27 @@ impl Certificates {
                 TlsFiles { cert_file: peer.cert_file, key_file: peer.key_file, client_ca_file: peer.ca_file };
             let settings = Tls { files, client_auth: ClientAuth::Required, ..shared.clone() };
             let subject = Some(ExpectedSubject::Node(config.cluster.node_id));
-            sites.push(ListenerCertificate::load("cluster", subject, Vec::new(), settings)?);
+            entries.push(ListenerCertificate::load("cluster", subject, Vec::new(), settings)?);
         }
         if config.admin_access() == AdminAccess::Login {
             let settings = Tls { client_auth: ClientAuth::None, ..shared.clone() };
-            sites.push(ListenerCertificate::load(ADMIN, None, Vec::new(), settings)?);
+            entries.push(ListenerCertificate::load(ADMIN, None, Vec::new(), settings)?);
         }
-        let (sender, sites) = watch::channel(sites);
-        Ok(Self { sender, sites, interval: shared.reload_interval, handed_out: BTreeMap::new() })
+        let (sender, entries) = watch::channel(entries);
+        Ok(Self { sender, entries, interval: shared.reload_interval, handed_out: BTreeMap::new() })
     }
 
     /// Returns a getter for the admin port's current certificate. The getter returns `None` if the port has no TLS.
     #[cfg(feature = "metrics")]
     pub fn of_admin(&self) -> impl Fn() -> Option<Arc<ListenerTls>> + use<> {
-        let sites = self.sites.clone();
-        move || sites.borrow().iter().find(|site| site.name == ADMIN).map(|site| Arc::clone(&site.loaded.tls))
+        let entries = self.entries.clone();
+        move || {
+            entries
+                .borrow()
+                .iter()
+                .find(|entry| entry.name == ADMIN)
+                .map(|entry| Arc::clone(&entry.loaded.tls))
+        }
     }
 
     /// Starts the task that reloads the files periodically. The task stops when the Tokio runtime shuts down.
@@ -245,44 +252,44 @@ impl Certificates {
         tokio::spawn(async move {
             while !sender.borrow().is_empty() {
                 tokio::time::sleep(interval).await;
-                let mut sites = sender.borrow().clone();
+                let mut entries = sender.borrow().clone();
                 let reloaded = tokio::task::spawn_blocking(move || {
-                    sites.iter_mut().for_each(ListenerCertificate::reload);
-                    sites
+                    entries.iter_mut().for_each(ListenerCertificate::reload);
+                    entries
                 });
-                let Ok(sites) = reloaded.await else { return };
-                sender.send_replace(sites);
+                let Ok(entries) = reloaded.await else { return };
+                sender.send_replace(entries);
             }
         });
     }
 
-    /// Waits until a certificate may have changed; [`Self::news`] then returns the changes.
+    /// Waits until a certificate may have changed; [`Self::take_updates`] then returns the changes.
     pub async fn changed(&mut self) {
-        self.sites.changed().await.expect("this holds a sender");
+        self.entries.changed().await.expect("this holds a sender");
     }
 
     /// Returns the TLS settings that the shards have not received yet. Each comes with the index of the listen address
     /// that it applies to.
-    pub fn news(&mut self) -> Vec<(u8, Arc<ListenerTls>)> {
-        let sites = self.sites.borrow();
-        let all = sites.iter().flat_map(|site| site.indexes.iter().map(move |&index| (index, site)));
+    pub fn take_updates(&mut self) -> Vec<(u8, Arc<ListenerTls>)> {
+        let entries = self.entries.borrow();
+        let all = entries.iter().flat_map(|entry| entry.indexes.iter().map(move |&index| (index, entry)));
         let new =
-            all.filter(|(index, site)| self.handed_out.insert(*index, site.digest) != Some(site.digest));
-        new.map(|(index, site)| (index, Arc::clone(&site.loaded.tls))).collect()
+            all.filter(|(index, entry)| self.handed_out.insert(*index, entry.digest) != Some(entry.digest));
+        new.map(|(index, entry)| (index, Arc::clone(&entry.loaded.tls))).collect()
     }
 
     /// Returns the certificate that this node presents to other nodes, if it has one.
     #[cfg(feature = "tls")]
     pub fn for_peers(&self) -> Option<Arc<crate::net::tls::Certificate>> {
-        self.sites.borrow().iter().find_map(|site| site.loaded.for_peers.clone())
+        self.entries.borrow().iter().find_map(|entry| entry.loaded.for_peers.clone())
     }
 
     pub fn stats(&self) -> Vec<CertificateStats> {
-        let of = |site: &ListenerCertificate| CertificateStats {
-            listener: site.name.clone(),
-            expiry_s: site.loaded.valid_s.end - now_s(),
-            is_stale: site.failure.is_some(),
+        let of = |entry: &ListenerCertificate| CertificateStats {
+            listener: entry.name.clone(),
+            expiry_s: entry.loaded.valid_s.end - now_s(),
+            is_stale: entry.failure.is_some(),
         };
-        self.sites.borrow().iter().map(of).collect()
+        self.entries.borrow().iter().map(of).collect()
     }
 }

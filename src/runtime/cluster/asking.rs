@@ -34,22 +34,24 @@ const ANNOUNCE_EVERY: Duration = Duration::from_secs(1);
 impl ClusterDriver {
     /// Resolves `seed`, and asks the node at each address for its identity and its cluster.
     pub(super) fn ask(&self, call: CallId, seed: Endpoint) {
-        let (Some(peers), me, tell) = (self.peers.clone(), self.member.clone(), self.tell.clone()) else {
+        let (Some(peers), me, result_sender) =
+            (self.peers.clone(), self.member.clone(), self.result_sender.clone())
+        else {
             return;
         };
         tokio::task::spawn_local(async move {
             let from = ask_all(&peers, &me, &seed).await;
             // An error means that this node has stopped.
-            let _ = tell.send(TaskResult::Heard { call, from }).await;
+            let _ = result_sender.send(TaskResult::Heard { call, from }).await;
         });
     }
 
     pub(super) fn ask_to_join(&self, call: CallId, node: NodeId, at: Endpoint) {
         let Some(peers) = self.peers.clone() else { return };
-        let (joining, tell) = (self.joining(), self.tell.clone());
+        let (joining, result_sender) = (self.joining(), self.result_sender.clone());
         tokio::task::spawn_local(async move {
             let answer = ask_to_join(&peers, &joining, Some(node), &at).await;
-            let _ = tell.send(TaskResult::JoinAnswered { call, answer }).await;
+            let _ = result_sender.send(TaskResult::JoinAnswered { call, answer }).await;
         });
     }
 
@@ -66,7 +68,7 @@ impl ClusterDriver {
     pub(super) fn announce(&self) {
         let (Some(peers), ClusterPhase::Running(running)) = (self.peers.clone(), &self.state) else { return };
         let (joining, raft, seeds) = (self.joining(), running.raft.clone(), self.seeds.clone());
-        tokio::task::spawn_local(announce(peers, joining, raft, seeds, self.tell.clone()));
+        tokio::task::spawn_local(announce(peers, joining, raft, seeds, self.result_sender.clone()));
     }
 }
 
@@ -75,13 +77,13 @@ async fn announce(
     joining: Joining,
     raft: Raft,
     seeds: Vec<Endpoint>,
-    tell: mpsc::Sender<TaskResult>,
+    result_sender: mpsc::Sender<TaskResult>,
 ) {
     let me = joining.member.node;
     for attempt in 0usize.. {
         let status = raft.status();
         // A leader need not announce itself, because it records its own address.
-        if status.leader == Some(me) || tell.is_closed() {
+        if status.leader == Some(me) || result_sender.is_closed() {
             return;
         }
         let members = status.members.iter().filter(|(node, _)| **node != me);
@@ -93,7 +95,7 @@ async fn announce(
             && let Ok(answer @ (JoinAnswer::Welcome { .. } | JoinAnswer::Refused(_))) =
                 ask_to_join(&peers, &joining, *node, at).await
         {
-            let _ = tell.send(TaskResult::Announced(answer)).await;
+            let _ = result_sender.send(TaskResult::Announced(answer)).await;
             return;
         }
         tokio::time::sleep(ANNOUNCE_EVERY).await;

@@ -20,7 +20,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{spawn_blocking, spawn_local};
 use tokio::time::timeout;
 
-use super::LOOK_EVERY;
+use super::CHECK_INTERVAL;
 use crate::control::balancing::{BalancerConfig, BalancerStatus, LoadReport, NodeBalancer};
 use crate::metadata::image::{FeatureLevel, Image};
 use crate::metadata::request::{Reply, Request};
@@ -114,7 +114,7 @@ impl BalancerDriver {
     async fn run(self: Rc<Self>) -> Option<()> {
         let mut balancer = NodeBalancer::new(self.me, self.setup.config.get(), self.setup.rack_aware);
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
             balancer.configure(self.setup.config.get());
             let askers = self.wants_loads.take();
             if balancer.poll_survey(clock::now(), &self.image()) || !askers.is_empty() {

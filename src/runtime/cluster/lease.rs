@@ -39,12 +39,12 @@ impl PendingLeaseCalls {
 
 impl ClusterDriver {
     /// Returns an `Input::RenewLease`, which tells the control core to renew this node's lease. Call this every
-    /// [`super::LOOK_EVERY`]. A standalone node needs no lease, because no other node can lead in its place.
+    /// [`super::CHECK_INTERVAL`]. A standalone node needs no lease, because no other node can lead in its place.
     pub(super) fn renew_lease(&self) -> Option<Input> {
         let (ClusterPhase::Running(running), Some(_)) = (&self.state, &self.peers) else { return None };
         let (me, status) = (self.member.node, running.raft.status());
-        let standing = standing(&status, &BTreeMap::from([(me, Duration::ZERO)]), me);
-        Some(Input::RenewLease { standing: standing.filter(|_| status.leader == Some(me)) })
+        let raft_state = raft_state(&status, &BTreeMap::from([(me, Duration::ZERO)]), me);
+        Some(Input::RenewLease { standing: raft_state.filter(|_| status.leader == Some(me)) })
     }
 
     /// Requests a lease from the metadata leader. If the request is refused or times out, the current lease is not
@@ -53,12 +53,13 @@ impl ClusterDriver {
         let (ClusterPhase::Running(running), Some(peers)) = (&self.state, &self.peers) else { return };
         let Some(slot) = running.leases.asked.take(ASKED_MAX) else { return };
         let time_max = running.leases.answer_time_max;
-        let (peers, tell, body) = (peers.clone(), self.tell.clone(), Bytes::from(encode_asking(asking)));
+        let (peers, result_sender, body) =
+            (peers.clone(), self.result_sender.clone(), Bytes::from(encode_asking(asking)));
         tokio::task::spawn_local(async move {
             let answer = peers.call(leader, Class::Urgent, CALL_LEASE, body, time_max).await;
             drop(slot);
             if answer.is_ok_and(|bytes| bytes.as_ref() == [1]) {
-                let _ = tell.send(TaskResult::Leased { asked }).await;
+                let _ = result_sender.send(TaskResult::Leased { asked }).await;
             }
         });
     }
@@ -86,19 +87,19 @@ pub(super) fn on_asking(running: &mut JoinedCluster, call: Incoming) -> Option<I
         }
     };
     let status = running.raft.status();
-    let Some(standing) = standing(&status, &status.silent, asking.node) else {
+    let Some(raft_state) = raft_state(&status, &status.silent, asking.node) else {
         call.answer(Bytes::from_static(&[0]));
         return None;
     };
     running.leases.last += 1;
     let id = LeaseId(running.leases.last);
     running.leases.calls.insert(id, call);
-    Some(Input::LeaseAsked { id, asking, standing })
+    Some(Input::LeaseAsked { id, asking, standing: raft_state })
 }
 
 /// Returns the time since this leader last heard from a quorum, and from the node that requests a lease. Returns `None`
 /// unless the leader has heard from both in this term.
-fn standing(
+fn raft_state(
     status: &Status,
     heard: &BTreeMap<NodeId, Duration>,
     asking: NodeId,

@@ -33,8 +33,8 @@ pub(super) struct MembershipDriver {
     roster: Roster,
     raft: Raft,
     /// The minimum election timeout of the metadata log.
-    patience: Duration,
-    tell: mpsc::Sender<TaskResult>,
+    election_timeout: Duration,
+    result_sender: mpsc::Sender<TaskResult>,
     /// The Raft members that were last passed to [`Peers`].
     known: BTreeMap<NodeId, raft::Member>,
     replies: BTreeMap<Ticket, OnChanged>,
@@ -46,16 +46,16 @@ impl MembershipDriver {
     pub(super) fn new(
         me: Member,
         voters: Option<u32>,
-        patience: Duration,
+        election_timeout: Duration,
         raft: Raft,
-        tell: mpsc::Sender<TaskResult>,
+        result_sender: mpsc::Sender<TaskResult>,
     ) -> Self {
-        let roster = Roster::new(me, voters, patience);
+        let roster = Roster::new(me, voters, election_timeout);
         Self {
             roster,
             raft,
-            patience,
-            tell,
+            election_timeout,
+            result_sender,
             known: BTreeMap::new(),
             replies: BTreeMap::new(),
             given_up: None,
@@ -137,11 +137,11 @@ impl MembershipDriver {
 
     /// Runs `work`, whose result is the roster's next input. It has none if this node stops.
     fn report(&self, work: impl Future<Output = Option<Input>> + 'static) {
-        let tell = self.tell.clone();
+        let result_sender = self.result_sender.clone();
         tokio::task::spawn_local(async move {
             if let Some(input) = work.await {
                 // An error means that this node has stopped.
-                let _ = tell.send(TaskResult::Members(input)).await;
+                let _ = result_sender.send(TaskResult::Members(input)).await;
             }
         });
     }
@@ -151,7 +151,8 @@ impl MembershipDriver {
     /// nothing by that: its term and its log are behind those of every node that knows of the replacement.
     pub(super) fn tell_peers(&mut self, peers: &Peers) {
         let (status, followed) = (self.raft.status(), self.raft.followed());
-        let is_heard = |node: &&NodeId| status.silent.get(node).is_some_and(|time| *time < self.patience);
+        let is_heard =
+            |node: &&NodeId| status.silent.get(node).is_some_and(|time| *time < self.election_timeout);
         let heard = status.voters.iter().filter(|node| **node != status.node).filter(is_heard).count();
         let leads = status.leader == Some(status.node) && 2 * (heard + 1) > status.voters.len();
         let mut members = status.members;
@@ -180,9 +181,9 @@ impl MembershipDriver {
     /// this node tries to become the leader.
     pub(super) fn on_gone(&self, gone: NodeId) {
         let status = self.raft.status();
-        let heirs = status.voters.iter().filter(|node| **node != gone);
+        let successors = status.voters.iter().filter(|node| **node != gone);
         if status.leader == Some(gone)
-            && let Some(turn) = heirs.into_iter().position(|node| *node == status.node)
+            && let Some(turn) = successors.into_iter().position(|node| *node == status.node)
         {
             let (raft, turn) = (self.raft.clone(), u32::try_from(turn).unwrap_or(u32::MAX));
             tokio::task::spawn_local(async move { raft.succeed(gone, turn).await });
@@ -208,7 +209,7 @@ impl MembershipDriver {
         }
         let mut others: Vec<NodeId> = status.voters.iter().copied().filter(|id| *id != status.node).collect();
         others.sort_by_key(|id| {
-            let is_silent = status.silent.get(id).is_none_or(|silent| *silent > self.patience);
+            let is_silent = status.silent.get(id).is_none_or(|silent| *silent > self.election_timeout);
             (is_silent, Reverse(status.progress.get(id).and_then(|progress| progress.matched)))
         });
         let raft = self.raft.clone();

@@ -58,9 +58,9 @@ use crate::runtime::fronts::Fronts;
 
 /// Interval between two runs of the periodic cluster tasks. These tasks check whether the Raft membership should
 /// change, and renew this node's partition leadership lease.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Capacity of the channel on which background tasks report their results. A task waits if the channel is full.
-const TOLD_MAX: usize = 256;
+const TASK_RESULTS_MAX: usize = 256;
 
 /// The RPC type code for fetching another node's statistics for the admin page.
 pub(in crate::runtime) const CALL_QUERY: u16 = 0x0340;
@@ -114,8 +114,8 @@ pub(in crate::runtime) struct ClusterDriver {
     state: ClusterPhase,
     /// The reason why this node has not formed or joined a cluster yet.
     waits_for: String,
-    tell: mpsc::Sender<TaskResult>,
-    told: mpsc::Receiver<TaskResult>,
+    result_sender: mpsc::Sender<TaskResult>,
+    task_result: mpsc::Receiver<TaskResult>,
     /// Passes operator requests, such as reload, to the program that runs this node. `None` if the program does not
     /// accept such requests.
     program: Option<mpsc::Sender<Order>>,
@@ -131,13 +131,13 @@ enum ClusterPhase {
         start: RaftStartParams,
     },
     /// The node has found its cluster, and the cluster's id is being made durable.
-    Keeping {
+    Persisting {
         cluster: ClusterId,
         founders: Founders,
         start: RaftStartParams,
     },
     Running(Box<JoinedCluster>),
-    Over,
+    Stopped,
 }
 
 /// Startup parameters of the metadata log.
@@ -169,7 +169,7 @@ pub(in crate::runtime) struct ControlAffinity {
 
 impl ControlAffinity {
     /// Unpins the control thread. Threads that it starts after this call may run on any core.
-    fn loosen(&self) {
+    fn unpin(&self) {
         if self.to.is_some() {
             // If this is not allowed, such a thread shares the core of the control thread, which is slower but works.
             let _ = rustix::thread::sched_setaffinity(None, &self.anywhere);
@@ -300,10 +300,10 @@ impl ClusterDriver {
             streams = Some(peers.take_streams(shards));
             (handle, calls) = (Some(peers), Some(incoming));
         }
-        let (tell, told) = mpsc::channel(TOLD_MAX);
+        let (result_sender, task_result) = mpsc::channel(TASK_RESULTS_MAX);
         let start = RaftStartParams { config: setup.raft, storage: setup.storage, gossip, incarnation };
         let state = match setup.formed {
-            Some((cluster, founders)) => ClusterPhase::Keeping { cluster, founders, start },
+            Some((cluster, founders)) => ClusterPhase::Persisting { cluster, founders, start },
             None => {
                 let config = FormingConfig { member: member.clone(), seeds: seeds.clone(), seed };
                 let forming = Forming::new(config).only_into(setup.rejoins);
@@ -328,8 +328,8 @@ impl ClusterDriver {
             registered: Vec::new(),
             state,
             waits_for: "it has just started".into(),
-            tell,
-            told,
+            result_sender,
+            task_result,
             program: None,
             txn_calls: Default::default(),
             pin,
@@ -340,14 +340,14 @@ impl ClusterDriver {
     /// advances as the caller handles the events from [`Self::next`].
     pub async fn begin(&mut self) -> Result<Vec<ClusterEffect>, NodeError> {
         match &self.state {
-            ClusterPhase::Keeping { .. } => self.start_log().await,
+            ClusterPhase::Persisting { .. } => self.start_log().await,
             _ => Ok(Vec::new()),
         }
     }
 
     /// Waits for the next event from peers, the metadata log, timers and tasks. Cancel-safe.
     pub async fn next(&mut self, now: impl Fn() -> Instant) -> RaftOrClusterEvent {
-        let Self { calls, streams, kafka, closed_ports, told, state, .. } = self;
+        let Self { calls, streams, kafka, closed_ports, task_result, state, .. } = self;
         let call = next_of(calls);
         let stream = async {
             tokio::select! {
@@ -355,7 +355,7 @@ impl ClusterDriver {
                 stream = next_of(kafka) => ClusterEvent::Kafka(stream),
             }
         };
-        let told = async { told.recv().await.expect("this node holds a sender itself") };
+        let task_result = async { task_result.recv().await.expect("this node holds a sender itself") };
         let event = match state {
             ClusterPhase::Running(running) => tokio::select! {
                 event = running.events.recv() => {
@@ -364,7 +364,7 @@ impl ClusterDriver {
                 }
                 call = call => ClusterEvent::Call(call),
                 stream = stream => stream,
-                told = told => ClusterEvent::TaskResult(told),
+                task_result = task_result => ClusterEvent::TaskResult(task_result),
                 hint = heard_by(&mut running.gossip) => ClusterEvent::Hint(hint),
                 node = next_of(closed_ports) => ClusterEvent::PortClosed(node),
                 _ = running.tick.tick() => ClusterEvent::Look,
@@ -380,14 +380,14 @@ impl ClusterDriver {
                 tokio::select! {
                     call = call => ClusterEvent::Call(call),
                     stream = stream => stream,
-                    told = told => ClusterEvent::TaskResult(told),
+                    task_result = task_result => ClusterEvent::TaskResult(task_result),
                     () = timer => ClusterEvent::Timer,
                 }
             }
-            ClusterPhase::Keeping { .. } | ClusterPhase::Over => tokio::select! {
+            ClusterPhase::Persisting { .. } | ClusterPhase::Stopped => tokio::select! {
                 call = call => ClusterEvent::Call(call),
                 stream = stream => stream,
-                told = told => ClusterEvent::TaskResult(told),
+                task_result = task_result => ClusterEvent::TaskResult(task_result),
             },
         };
         RaftOrClusterEvent::Cluster(event)
@@ -403,11 +403,11 @@ impl ClusterDriver {
             ClusterEvent::Call(call) => self.on_call(now, call, image),
             ClusterEvent::Stream(stream) => Ok(vec![streams::on_stream(stream)]),
             ClusterEvent::Kafka(stream) => Ok(vec![self.on_kafka(stream)]),
-            ClusterEvent::TaskResult(told) => self.on_told(now, told, image),
+            ClusterEvent::TaskResult(task_result) => self.on_task_result(now, task_result, image),
             ClusterEvent::Timer => self.form(now, forming::Input::Timeout),
             ClusterEvent::Hint(hint) => Ok(self.on_hint(hint, image)),
             ClusterEvent::PortClosed(node) => Ok(self.on_port_closed(node, image)),
-            ClusterEvent::Look => Ok(self.look_and_renew(image)),
+            ClusterEvent::Look => Ok(self.check_members_and_renew(image)),
         }
     }
 
@@ -417,19 +417,19 @@ impl ClusterDriver {
     ///
     /// Also call this as soon as the metadata leader changes. The lease must be renewed before it expires, and the new
     /// leader should notice quickly if the old leader died.
-    pub fn look_and_renew(&mut self, image: &Image) -> Vec<ClusterEffect> {
-        let mut effects = self.look(image);
+    pub fn check_members_and_renew(&mut self, image: &Image) -> Vec<ClusterEffect> {
+        let mut effects = self.check_members(image);
         effects.extend(self.renew_lease().map(ClusterEffect::Input));
         effects
     }
 
-    fn on_told(
+    fn on_task_result(
         &mut self,
         now: Instant,
-        told: TaskResult,
+        task_result: TaskResult,
         image: &Image,
     ) -> Result<Vec<ClusterEffect>, NodeError> {
-        match told {
+        match task_result {
             TaskResult::Heard { call, from } => self.form(now, forming::Input::Heard { call, from }),
             TaskResult::JoinAnswered { call, answer } => {
                 self.form(now, forming::Input::JoinAnswered { call, answer })
@@ -489,25 +489,25 @@ impl ClusterDriver {
     }
 
     fn keep(&mut self, cluster: ClusterId, founders: Founders) -> ClusterEffect {
-        let ClusterPhase::Forming { start, .. } = std::mem::replace(&mut self.state, ClusterPhase::Over)
+        let ClusterPhase::Forming { start, .. } = std::mem::replace(&mut self.state, ClusterPhase::Stopped)
         else {
             unreachable!("only who forms comes into a cluster")
         };
-        self.state = ClusterPhase::Keeping { cluster, founders: founders.clone(), start };
+        self.state = ClusterPhase::Persisting { cluster, founders: founders.clone(), start };
         ClusterEffect::Keep { cluster, founders }
     }
 
     /// Starts the metadata log. Call this once the node's cluster identity is durable.
     pub async fn start_log(&mut self) -> Result<Vec<ClusterEffect>, NodeError> {
-        let ClusterPhase::Keeping { cluster, founders, start } =
-            std::mem::replace(&mut self.state, ClusterPhase::Over)
+        let ClusterPhase::Persisting { cluster, founders, start } =
+            std::mem::replace(&mut self.state, ClusterPhase::Stopped)
         else {
             unreachable!("the log starts once, when the cluster is known")
         };
         let RaftStartParams { config, storage, gossip, incarnation } = start;
-        let patience = config.election_min;
+        let election_timeout = config.election_min;
         let is_new = storage.is_new();
-        self.pin.loosen();
+        self.pin.unpin();
         let started = match &self.peers {
             Some(peers) => {
                 peers.set_cluster(cluster);
@@ -540,19 +540,19 @@ impl ClusterDriver {
         if self.peers.is_none() && others > 0 {
             return Err(NodeError::NotAlone { cluster: cluster.to_string(), others });
         }
-        let mut tick = tokio::time::interval(LOOK_EVERY);
+        let mut tick = tokio::time::interval(CHECK_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let members = MembershipDriver::new(
             self.member.clone(),
             self.voters,
-            patience,
+            election_timeout,
             raft.clone(),
-            self.tell.clone(),
+            self.result_sender.clone(),
         );
         let gossip = gossip
             .map(|setup| GossipDriver::start(setup, self.member.node, incarnation, cluster, &self.seeds));
         let gossip = gossip.transpose()?;
-        let leases = PendingLeaseCalls::new(Times::of(patience).lease);
+        let leases = PendingLeaseCalls::new(Times::of(election_timeout).lease);
         let running =
             JoinedCluster { raft, events, incarnation, cluster, founders, members, tick, gossip, leases };
         self.state = ClusterPhase::Running(Box::new(running));
@@ -589,7 +589,7 @@ impl ClusterDriver {
                 )));
                 effects = self.form(now, forming::Input::JoinThrough(at))?;
             }
-            (ClusterPhase::Forming { .. } | ClusterPhase::Keeping { .. } | ClusterPhase::Over, ..) => {
+            (ClusterPhase::Forming { .. } | ClusterPhase::Persisting { .. } | ClusterPhase::Stopped, ..) => {
                 reply(Err(Unchanged::not_now("this node is in no cluster yet")));
             }
             (ClusterPhase::Running(running), _, Change::JoinThrough(_)) => {
@@ -617,7 +617,7 @@ impl ClusterDriver {
     }
 
     /// Updates the addresses of the Raft members. On the leader, also checks whether the membership should change.
-    fn look(&mut self, image: &Image) -> Vec<ClusterEffect> {
+    fn check_members(&mut self, image: &Image) -> Vec<ClusterEffect> {
         let ClusterPhase::Running(running) = &mut self.state else { return Vec::new() };
         if let Some(gossip) = &mut running.gossip {
             gossip.know(image);
@@ -643,7 +643,7 @@ impl ClusterDriver {
             if let ClusterPhase::Running(running) = &self.state {
                 running.members.on_gone(hint.node);
             }
-            effects.extend(self.look(image));
+            effects.extend(self.check_members(image));
         }
         effects
     }
@@ -655,7 +655,7 @@ impl ClusterDriver {
         }
         let mut effects = vec![ClusterEffect::PortClosed(node)];
         if image.serves(node) {
-            effects.extend(self.look(image));
+            effects.extend(self.check_members(image));
         }
         effects
     }
@@ -699,7 +699,7 @@ impl ClusterDriver {
                     founders: running.founders.clone(),
                 },
             }),
-            ClusterPhase::Keeping { .. } | ClusterPhase::Over => None,
+            ClusterPhase::Persisting { .. } | ClusterPhase::Stopped => None,
         }
     }
 
@@ -724,7 +724,7 @@ impl ClusterDriver {
 
     /// Stops the metadata log and the connections to peers. Events of the log are discarded from then on.
     pub async fn shutdown(mut self) {
-        if let ClusterPhase::Running(running) = std::mem::replace(&mut self.state, ClusterPhase::Over) {
+        if let ClusterPhase::Running(running) = std::mem::replace(&mut self.state, ClusterPhase::Stopped) {
             let JoinedCluster { raft, mut events, .. } = *running;
             // The state machine may still deliver entries after the group has stopped.
             tokio::task::spawn_local(async move { while events.recv().await.is_some() {} });

@@ -27,7 +27,8 @@ const CALLS_MAX: usize = 256;
 
 impl ClusterDriver {
     pub fn call_txn(&mut self, id: TxnCallId, node: NodeId, request: &TxnRequest) {
-        let (peers, tell, body) = (self.peers.clone(), self.tell.clone(), seal(REQUEST, request));
+        let (peers, result_sender, body) =
+            (self.peers.clone(), self.result_sender.clone(), seal(REQUEST, request));
         // Verifications may wait for markers, so each kind has a limit of its own.
         let slot = self
             .txn_calls
@@ -44,7 +45,7 @@ impl ClusterDriver {
             };
             let result = call.await.unwrap_or(Err(TxnError::NotAvailable));
             // This fails only when the node ends.
-            let _ = tell.send(TaskResult::TxnCalled { id, result }).await;
+            let _ = result_sender.send(TaskResult::TxnCalled { id, result }).await;
         });
     }
 }

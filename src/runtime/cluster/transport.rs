@@ -132,14 +132,14 @@ impl ClusterDriver {
         let Some(peers) = &self.peers else { return Ok(false) };
         let ClusterSecrets { current, next, gossip: keys } = ClusterSecrets::read(security)?;
         let has_changed = match &mut self.state {
-            ClusterPhase::Forming { start, .. } | ClusterPhase::Keeping { start, .. } => {
+            ClusterPhase::Forming { start, .. } | ClusterPhase::Persisting { start, .. } => {
                 let setup = start.gossip.as_mut().expect("a node with peers gossips");
                 std::mem::replace(&mut setup.keys, keys) != setup.keys
             }
             ClusterPhase::Running(running) => {
                 running.gossip.as_mut().expect("a node with peers gossips").set_derived_keys(keys)?
             }
-            ClusterPhase::Over => false,
+            ClusterPhase::Stopped => false,
         };
         if has_changed {
             peers.set_secrets(current, next);

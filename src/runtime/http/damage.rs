@@ -58,31 +58,31 @@ pub(super) async fn change(
     if request.method() != Method::POST {
         return not_allowed("POST", "only POST is answered here\n");
     }
-    let orders = if request.uri().path() == VERIFY { checks } else { losses };
+    let commands = if request.uri().path() == VERIFY { checks } else { losses };
     match cluster::body_within(request, client, BODY_BYTES_MAX).await {
-        Ok(body) => respond(survey(page, |image| orders(image, &body)).await),
+        Ok(body) => respond(survey(page, |image| commands(image, &body)).await),
         Err(refused) => refused,
     }
 }
 
 async fn survey(
     page: &AdminPage,
-    orders: impl FnOnce(&Image) -> Result<RepairCommands, Unchanged>,
+    commands: impl FnOnce(&Image) -> Result<RepairCommands, Unchanged>,
 ) -> Result<String, Unchanged> {
     let image = page.local.image();
     if image.nodes.is_empty() {
         return Err(Unchanged::not_now("the node is starting, or is in no cluster yet"));
     }
-    let orders = orders(&image)?;
-    Ok(serde_json::to_string(&page.survey(image, orders).await).expect("its keys are numbers"))
+    let commands = commands(&image)?;
+    Ok(serde_json::to_string(&page.survey(image, commands).await).expect("its keys are numbers"))
 }
 
 fn checks(image: &Image, body: &[u8]) -> Result<RepairCommands, Unchanged> {
-    let order = |node| match image.nodes.contains_key(&node) {
+    let action = |node| match image.nodes.contains_key(&node) {
         true => Ok((node, RepairCommand::Verify)),
         false => Err(Unchanged::refused(format!("node {node} is not in the cluster"))),
     };
-    read::<VerifyBody>(body)?.nodes.into_iter().map(order).collect()
+    read::<VerifyBody>(body)?.nodes.into_iter().map(action).collect()
 }
 
 fn losses(image: &Image, body: &[u8]) -> Result<RepairCommands, Unchanged> {

@@ -103,7 +103,7 @@ pub(super) async fn serve(
         let (commands, page, guard) = (commands.clone(), Arc::clone(&page), Arc::clone(&guard));
         tokio::spawn(async move {
             let steps = AtomicU32::new(0);
-            let connection = converse(socket, client, &commands, &page, &guard, &steps);
+            let connection = handle_connection(socket, client, &commands, &page, &guard, &steps);
             // An error or a timeout of this connection concerns only its client.
             tokio::select! {
                 _ = tokio::time::timeout(CONNECTION_TIME_MAX, connection) => {}
@@ -117,7 +117,7 @@ pub(super) async fn serve(
 ///
 /// `steps` lets the server find idle connections. The counter is odd while the connection is busy, and grows with each
 /// request. A large response leaves the counter odd, because the client may still be downloading.
-async fn converse(
+async fn handle_connection(
     socket: TcpStream,
     client: SocketAddr,
     commands: &mpsc::Sender<Command>,

@@ -56,5 +56,5 @@ async fn carry_out(page: &AdminPage, body: &[u8]) -> Result<String, Unchanged> {
             "the admin port of this node shows no records (`admin.messages: nowhere`): ask a node that does";
         return Err(Unchanged::refused(why));
     }
-    page.order_files(node, partition, order).await.map_err(Unchanged::refused)
+    page.request_files(node, partition, order).await.map_err(Unchanged::refused)
 }

@@ -135,7 +135,7 @@ impl LocalQueryHandler {
             Err(_) => return Err("too many queries at once".into()),
         };
         match query {
-            PageQuery::Repair(order) => return Ok(seal(SCHEMA, &self.repair(order).await)),
+            PageQuery::Repair(action) => return Ok(seal(SCHEMA, &self.repair(action).await)),
             PageQuery::Io => return Ok(seal(SCHEMA, &self.io)),
             PageQuery::Placed => return Ok(seal(SCHEMA, &self.placed().await)),
             PageQuery::Move(moves) => return Ok(seal(SCHEMA, &self.move_replicas(moves).await)),
@@ -151,8 +151,8 @@ impl LocalQueryHandler {
             PageQuery::Services => return Ok(seal(SCHEMA, &self.services().await.0)),
             PageQuery::ServiceDetails => return Ok(seal(SCHEMA, &self.services().await.1)),
             PageQuery::SetAside { .. } => return Ok(seal(SCHEMA, &self.set_aside.list().await)),
-            PageQuery::SetAsideFiles(of, order) => {
-                return Ok(seal(SCHEMA, &self.set_aside.carry_out(of, order).await));
+            PageQuery::SetAsideFiles(of, action) => {
+                return Ok(seal(SCHEMA, &self.set_aside.carry_out(of, action).await));
             }
             _ => {}
         }
@@ -205,8 +205,8 @@ impl LocalQueryHandler {
         })
     }
 
-    async fn repair(&self, order: Option<RepairCommand>) -> Result<NodeRepairReport, NoReportReason> {
-        let directives = match order {
+    async fn repair(&self, action: Option<RepairCommand>) -> Result<NodeRepairReport, NoReportReason> {
+        let directives = match action {
             None => Vec::new(),
             Some(RepairCommand::Verify) => vec![Directive::Verify],
             Some(RepairCommand::AcceptLoss(all)) => all.into_iter().map(Directive::AcceptLoss).collect(),

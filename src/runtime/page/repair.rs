@@ -19,10 +19,10 @@ impl AdminPage {
     pub async fn survey(
         &self,
         image: Arc<Image>,
-        mut orders: BTreeMap<NodeId, RepairCommand>,
+        mut commands: BTreeMap<NodeId, RepairCommand>,
     ) -> DamageSurvey {
         let running = image.nodes.values().filter(|node| !node.fenced);
-        let queries = running.map(|node| (node.id, PageQuery::Repair(orders.remove(&node.id)))).collect();
+        let queries = running.map(|node| (node.id, PageQuery::Repair(commands.remove(&node.id)))).collect();
         let (answers, set_aside) = tokio::join!(self.ask(queries), self.set_aside(&image, false));
         off_core(move || answers.survey(&image, set_aside)).await
     }

@@ -38,13 +38,13 @@ impl AdminPage {
     }
 
     /// Sends a node a request for one of its folders, and returns the answer as JSON.
-    pub async fn order_files(
+    pub async fn request_files(
         &self,
         node: NodeId,
         of: PartitionId,
-        order: SetAsideRequest,
+        action: SetAsideRequest,
     ) -> Result<String, String> {
-        let answer = match self.ask_one(node, PageQuery::SetAsideFiles(of, order)).await {
+        let answer = match self.ask_one(node, PageQuery::SetAsideFiles(of, action)).await {
             Ok(bytes) => open(SCHEMA, &bytes).map_err(|error| error.to_string()).and_then(|answer| answer),
             Err(CallError::Refused(why)) => Err(format!("it is busy, or its release is too old ({why})")),
             Err(error) => Err(error.to_string()),
@@ -65,8 +65,8 @@ impl SetAsideFolders {
         self.in_turn(list).await.map_err(|_| NoReportReason::NoAnswer)
     }
 
-    pub(super) async fn carry_out(&self, of: PartitionId, order: SetAsideRequest) -> Result<String, String> {
-        let work = move |partitions: &Path| Ok(carry_out(partitions, of, order)?.to_string());
+    pub(super) async fn carry_out(&self, of: PartitionId, action: SetAsideRequest) -> Result<String, String> {
+        let work = move |partitions: &Path| Ok(carry_out(partitions, of, action)?.to_string());
         self.in_turn(work).await.map_err(|error| error.to_string())
     }
 
@@ -106,7 +106,7 @@ fn list(partitions: &Path) -> io::Result<SetAsideListing> {
     Ok(listing)
 }
 
-fn carry_out(partitions: &Path, partition: PartitionId, order: SetAsideRequest) -> io::Result<Value> {
+fn carry_out(partitions: &Path, partition: PartitionId, action: SetAsideRequest) -> io::Result<Value> {
     let folder = partitions.join(folder_of(partition));
     let unchanged = |file: &SetAsideFile| {
         let path = folder.join(&file.name);
@@ -116,7 +116,7 @@ fn carry_out(partitions: &Path, partition: PartitionId, order: SetAsideRequest) 
         let changed = || io::Error::other(format!("{} has changed or is gone; run this again", file.name));
         is_same.then_some(path).ok_or_else(changed)
     };
-    match order {
+    match action {
         SetAsideRequest::List => Ok(json!(files(&folder, partition)?)),
         SetAsideRequest::Read { file, position } => {
             let mut bytes = vec![0; file.bytes.saturating_sub(position).min(READ_BYTES) as usize];
@@ -188,20 +188,20 @@ mod tests {
         fs::create_dir(root.join(folder_of(id(1)))).unwrap();
         assert_eq!(list(&root).unwrap().folders, [(id(0), 3)]);
 
-        let order = |order| carry_out(&root, id(0), order);
+        let action = |action| carry_out(&root, id(0), action);
         let listed = |folder: &str| files(&root.join(folder), id(0)).unwrap().remove(0);
-        let read = |file, position| order(SetAsideRequest::Read { file, position });
+        let read = |file, position| action(SetAsideRequest::Read { file, position });
         assert_eq!(read(listed(&aside), 1).unwrap(), BASE64_STANDARD.encode("bc"));
         assert_eq!(read(listed(&aside), u64::MAX).unwrap(), "");
         let outside = SetAsideFile { name: format!("../{own}/{LOG}"), ..listed(&own) };
-        assert!(read(outside.clone(), 0).is_err() && order(SetAsideRequest::Remove(vec![outside])).is_err());
+        assert!(read(outside.clone(), 0).is_err() && action(SetAsideRequest::Remove(vec![outside])).is_err());
 
         let before = listed(&aside);
         fs::write(root.join(&aside).join(LOG), "abcd").unwrap();
         assert!(
-            order(SetAsideRequest::Remove(vec![before])).unwrap_err().to_string().contains("has changed")
+            action(SetAsideRequest::Remove(vec![before])).unwrap_err().to_string().contains("has changed")
         );
-        order(SetAsideRequest::Remove(vec![listed(&aside)])).unwrap();
+        action(SetAsideRequest::Remove(vec![listed(&aside)])).unwrap();
         assert!(list(&root).unwrap().total == 0 && !root.join(aside).exists());
         assert!(root.join(own).join(LOG).exists());
         fs::remove_dir_all(root).unwrap();

@@ -7,7 +7,7 @@ use super::*;
 use crate::swim::Extensions;
 
 /// Time limit after which a test counts as hanging.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn start(at: &str, name: &str, seeds: &[&Swim], change: impl Fn(&mut SwimConfig)) -> Swim {
     let socket = bind(at.parse().unwrap()).unwrap();
@@ -40,7 +40,7 @@ async fn run(members: &mut [&mut Swim], done: impl Fn(&[(usize, Event)]) -> bool
         }
     };
     tokio::select! {
-        _ = tokio::time::timeout(PATIENCE, run) => panic!("in vain; seen: {:?}", seen.borrow()),
+        _ = tokio::time::timeout(TIMEOUT, run) => panic!("in vain; seen: {:?}", seen.borrow()),
         () = looked => {}
     }
     seen.take()
@@ -72,7 +72,7 @@ async fn members_join_through_a_seed_and_see_deaths_and_leavers() {
         run(&mut [&mut a, &mut b, &mut c], |seen| seen.iter().filter(|(_, event)| left(event)).count() >= 2)
             .await;
     assert!(!seen.iter().any(|(_, event)| matches!(event, Event::Died { .. })), "{seen:?}");
-    while let Ok(Some(_)) = tokio::time::timeout(PATIENCE, c.next()).await {}
+    while let Ok(Some(_)) = tokio::time::timeout(TIMEOUT, c.next()).await {}
     assert!(c.is_gone);
 }
 
@@ -196,7 +196,7 @@ async fn rule_1_datagrams_recorded_between_running_members_change_nothing_when_t
     let taps = at.map(|to| Tap { socket: bind("127.0.0.1:0".parse().unwrap()).unwrap(), to });
     let seeds = taps.each_ref().map(|tap| tap.socket.local_addr().unwrap());
     let seeds = seeds.map(|at| HostPort { host: at.ip().to_string(), port: at.port() });
-    let life = |n: usize, socket: UdpSocket, boot_count: u32| {
+    let boot = |n: usize, socket: UdpSocket, boot_count: u32| {
         let mut config = SwimConfig::new(NAMES[n], taps[n].socket.local_addr().unwrap());
         config.boot_count = boot_count;
         // The test is about the effect of recordings. On a slow machine, members must not suspect each other.
@@ -205,7 +205,7 @@ async fn rule_1_datagrams_recorded_between_running_members_change_nothing_when_t
         Swim::start(socket, config, keys, seeds.to_vec()).unwrap()
     };
     let mut sockets = sockets.map(Some);
-    let mut members: Vec<Swim> = (0..3).map(|n| life(n, sockets[n].take().unwrap(), 1)).collect();
+    let mut members: Vec<Swim> = (0..3).map(|n| boot(n, sockets[n].take().unwrap(), 1)).collect();
     let mut record = Vec::new();
     // Recordings are sent before any restart, after the restart of a
     // member that received many of them, and after that of the seed.
@@ -213,12 +213,12 @@ async fn rule_1_datagrams_recorded_between_running_members_change_nothing_when_t
         if let Some(n) = restarted {
             let old = members.remove(n);
             drop(old);
-            members.insert(n, life(n, bind(at[n]).unwrap(), if n == 1 { 2 } else { 3 }));
+            members.insert(n, boot(n, bind(at[n]).unwrap(), if n == 1 { 2 } else { 3 }));
         }
         let (began, before) = (Clock::now(), record.len());
         loop {
             assert!(
-                began.elapsed() < PATIENCE,
+                began.elapsed() < TIMEOUT,
                 "in vain: {:?}",
                 members.iter().map(Swim::live_count).collect::<Vec<_>>()
             );

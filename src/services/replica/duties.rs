@@ -32,9 +32,9 @@ const SLEEP_MS_MAX: u64 = 1000;
 const AHEAD_MS_MAX: i64 = 60_000;
 
 impl<C> ServiceReplica<C> {
-    pub(super) fn do_duties(&mut self, cx: ServiceContext<'_>) -> Option<Instant> {
+    pub(super) fn drive_background_work(&mut self, cx: ServiceContext<'_>) -> Option<Instant> {
         let applied = self.status.applied;
-        self.duties.retain(|_, busy| busy.until > cx.now && busy.past.is_none_or(|past| applied <= past));
+        self.attempts.retain(|_, busy| busy.until > cx.now && busy.past.is_none_or(|past| applied <= past));
         if let Some(saved) = self.unreported.filter(|_| self.is_free(&BackgroundWork::Report)) {
             let report = Op::Call(ServiceRequest::Saved(saved).encode(&[]));
             self.begin(
@@ -51,16 +51,17 @@ impl<C> ServiceReplica<C> {
         }
         // Work that has failed and is not begun again has become needless.
         if !self.obstacles.is_empty() {
-            self.obstacles.retain(|duty, _| duty.as_ref().is_none_or(|duty| self.duties.contains_key(duty)));
+            self.obstacles
+                .retain(|work, _| work.as_ref().is_none_or(|work| self.attempts.contains_key(work)));
         }
-        self.duties.values().map(|busy| busy.until).chain(others.into_iter().flatten()).min()
+        self.attempts.values().map(|busy| busy.until).chain(others.into_iter().flatten()).min()
     }
 
     /// Answers polls, logs what they show, and has the service told of dead addresses.
     fn serve_polls(&mut self, cx: ServiceContext<'_>) -> Option<Instant> {
         let mut channels = None;
         if let ServicePhase::Applying(state) = &mut self.phase {
-            let all = &mut state.own.books.extension.as_mut()?.channels;
+            let all = &mut state.own.effects.extension.as_mut()?.channels;
             while let Some(id) = all.changed.pop_first() {
                 self.polls.serve(cx.now, id, all);
             }
@@ -73,7 +74,7 @@ impl<C> ServiceReplica<C> {
         let swept = is_due.then(|| self.polls.sweep(cx.now, self.program.address_timeout, channels));
         let due = self.polls.due(channels);
         if let Some(channels) =
-            channels.filter(|of| !of.dead.is_empty() && !self.duties.contains_key(&BackgroundWork::Closed))
+            channels.filter(|of| !of.dead.is_empty() && !self.attempts.contains_key(&BackgroundWork::Closed))
         {
             let dead = Vec::from_iter(channels.dead.iter().take(ITEMS_MAX).map(|address| address.to_bytes()));
             self.end_with_values(cx, BackgroundWork::Closed, ServiceEntry::Closed, &dead);
@@ -93,7 +94,7 @@ impl<C> ServiceReplica<C> {
                 if self.is_free(&BackgroundWork::RaiseLevel) {
                     let ticket = self.new_ticket();
                     self.outputs.push_back(Output::RaiseLevel(ticket));
-                    self.duties.insert(
+                    self.attempts.insert(
                         BackgroundWork::RaiseLevel,
                         WorkAttempt::new(cx.now + ATTEMPT_MAX, Vec::new()),
                     );
@@ -103,8 +104,8 @@ impl<C> ServiceReplica<C> {
         }
     }
 
-    pub(super) fn is_free(&self, duty: &BackgroundWork) -> bool {
-        !self.duties.contains_key(duty)
+    pub(super) fn is_free(&self, work: &BackgroundWork) -> bool {
+        !self.attempts.contains_key(work)
     }
 
     /// Returns when the next timer is due.
@@ -112,13 +113,17 @@ impl<C> ServiceReplica<C> {
         let own = &self.state()?.own;
         let has_output = |outbox: &ServiceOutbox| outbox.first().is_some();
         let partitions = own
-            .books
+            .effects
             .partitions
             .iter()
             .filter(|of| has_output(of.1))
             .map(|of| OutboxTarget::Partition(*of.0));
-        let topics =
-            own.books.topics.iter().filter(|of| has_output(of.1)).map(|of| OutboxTarget::Topic(of.0.clone()));
+        let topics = own
+            .effects
+            .topics
+            .iter()
+            .filter(|of| has_output(of.1))
+            .map(|of| OutboxTarget::Topic(of.0.clone()));
         let targets: Vec<_> = partitions.chain(topics).collect();
         let threshold = self.program.snapshot_bytes.max(own.reported.map_or(0, |saved| saved.bytes));
         let wants_mark = own.bytes_since_mark >= threshold;
@@ -127,7 +132,7 @@ impl<C> ServiceReplica<C> {
         targets.into_iter().for_each(|to| self.ship(cx, to));
         if wants_mark
             && self.is_free(&BackgroundWork::Mark)
-            && let Some(node) = self.storer()
+            && let Some(node) = self.snapshot_node()
         {
             self.end_with(cx, BackgroundWork::Mark, ServiceEntry::Mark(node.0));
         }
@@ -145,13 +150,13 @@ impl<C> ServiceReplica<C> {
     }
 
     fn fire_timers(&mut self, cx: ServiceContext<'_>) -> Option<Instant> {
-        let books = &self.state().filter(|_| self.is_free(&BackgroundWork::Timers))?.own.books;
+        let effects = &self.state().filter(|_| self.is_free(&BackgroundWork::Timers))?.own.effects;
         let time_ms = self.clock.time_ms(cx);
-        let (first_ms, _) = books.timers.iter().next()?;
+        let (first_ms, _) = effects.timers.iter().next()?;
         if first_ms > time_ms {
             return Some(cx.now + Duration::from_millis(first_ms.abs_diff(time_ms).min(SLEEP_MS_MAX)));
         }
-        let due = books.timers.iter().take_while(|(at_ms, _)| *at_ms <= time_ms).take(ITEMS_MAX);
+        let due = effects.timers.iter().take_while(|(at_ms, _)| *at_ms <= time_ms).take(ITEMS_MAX);
         let ids: Vec<_> = due.map(|(_, id)| id.to_le_bytes()).collect();
         self.end_with_values(cx, BackgroundWork::Timers, ServiceEntry::Timers, &ids);
         None
@@ -159,20 +164,20 @@ impl<C> ServiceReplica<C> {
 
     /// Returns the node that is to store the next snapshot. The last replica is the least likely to be elected meanwhile,
     /// and the others take turns if it fails.
-    pub(super) fn storer(&self) -> Option<NodeId> {
+    pub(super) fn snapshot_node(&self) -> Option<NodeId> {
         let failures = self.state().map_or(0, |state| state.own.marks as usize);
         let follower = self.role.in_sync.iter().rev().cycle().nth(failures % self.role.in_sync.len().max(1));
         follower.copied().or(self.role.others.is_empty().then_some(self.node))
     }
 
     fn ship(&mut self, cx: ServiceContext<'_>, to: OutboxTarget) {
-        let (duty, source) = (BackgroundWork::Ship(to.clone()), self.turn.index);
-        let Some(state) = self.state().filter(|_| self.is_free(&duty)) else { return };
-        let books = &state.own.books;
+        let (work, source) = (BackgroundWork::Ship(to.clone()), self.turn.index);
+        let Some(state) = self.state().filter(|_| self.is_free(&work)) else { return };
+        let effects = &state.own.effects;
         let name = match &to {
             OutboxTarget::Topic(name) => name,
             OutboxTarget::Partition(index) => {
-                let outbox = &books.partitions[index];
+                let outbox = &effects.partitions[index];
                 let sizes = (self.role.level == PushLevel::Reached).then_some(self.program.sizes);
                 let request = ServiceRequest::Messages(source, outbox.number);
                 let step = (
@@ -181,24 +186,24 @@ impl<C> ServiceReplica<C> {
                 );
                 return self.begin(
                     cx,
-                    duty,
+                    work,
                     [step],
                     Some(ServiceEntry::Shipped { to, number: outbox.number, partitions: 0 }),
                 );
             }
         };
-        let outbox = &books.topics[name];
+        let outbox = &effects.topics[name];
         let (number, producer) = (outbox.number, outbox.producer());
         let mut refused =
             Box::new(RefusedShipment { topic: name.clone(), number, producer, batches: [].into() });
         let Some(partitions) = (cx.partitions_of)(name) else {
             if topic_name::check(name).is_err() || is_internal(name) {
                 refused.batches.insert(0, EmitRefusal::BadName);
-                return self.end_refused(cx, duty, refused);
+                return self.end_refused(cx, work, refused);
             }
             return self.put_off(
                 cx,
-                duty,
+                work,
                 RETRY_SLOWLY,
                 "there is no ordinary topic of this name; create it",
             );
@@ -212,16 +217,16 @@ impl<C> ServiceReplica<C> {
             |time_ms| if is_restamped || time_ms > cx.wall_ms + AHEAD_MS_MAX { cx.wall_ms } else { time_ms };
         let step = |(index, batch)| (ServiceOpTarget::Topic(name.clone(), index), append(cx, batch));
         let steps =
-            Vec::from_iter(outbox.batches(source, books.epoch(name), timestamp).into_iter().map(step));
-        self.begin(cx, duty.clone(), steps, Some(ServiceEntry::Shipped { to, number, partitions }));
-        self.duties.entry(duty).and_modify(|busy| busy.refused = Some(refused));
+            Vec::from_iter(outbox.batches(source, effects.epoch(name), timestamp).into_iter().map(step));
+        self.begin(cx, work.clone(), steps, Some(ServiceEntry::Shipped { to, number, partitions }));
+        self.attempts.entry(work).and_modify(|busy| busy.refused = Some(refused));
     }
 
-    fn end_refused(&mut self, cx: ServiceContext<'_>, duty: BackgroundWork, shipment: Box<RefusedShipment>) {
+    fn end_refused(&mut self, cx: ServiceContext<'_>, work: BackgroundWork, shipment: Box<RefusedShipment>) {
         match self.need_level(cx) {
-            Ok(()) => self.end_with(cx, duty, ServiceEntry::Refused(shipment)),
+            Ok(()) => self.end_with(cx, work, ServiceEntry::Refused(shipment)),
             Err(why) => {
-                self.put_off(cx, duty, RETRY_SLOWLY, &format!("it has to split a refused batch, and {why}"))
+                self.put_off(cx, work, RETRY_SLOWLY, &format!("it has to split a refused batch, and {why}"))
             }
         }
     }
@@ -231,92 +236,92 @@ impl<C> ServiceReplica<C> {
         let (OutboxTarget::Topic(name), ServicePhase::Applying(state)) = (&to, &mut self.phase) else {
             return;
         };
-        let old = state.own.books.outbox(&to).and_then(|outbox| outbox.producer());
+        let old = state.own.effects.outbox(&to).and_then(|outbox| outbox.producer());
         let Some(partitions) = (cx.partitions_of)(name) else { return };
-        let (ticket, duty) = (self.new_ticket(), BackgroundWork::Ship(to.clone()));
+        let (ticket, work) = (self.new_ticket(), BackgroundWork::Ship(to.clone()));
         let route = ServiceEntry::Route { to, number, old, producer: 0, partitions };
-        self.tasks.insert(ticket, ServiceOpPurpose::Step(duty.clone(), ServiceOpTarget::Own, Some(route)));
-        self.duties.insert(duty, WorkAttempt::new(cx.now + ATTEMPT_MAX, vec![ticket]));
+        self.tasks.insert(ticket, ServiceOpPurpose::Step(work.clone(), ServiceOpTarget::Own, Some(route)));
+        self.attempts.insert(work, WorkAttempt::new(cx.now + ATTEMPT_MAX, vec![ticket]));
         self.outputs.push_back(Output::NewProducer(ticket));
     }
 
     /// Handles the outcome of an [`Output::NewProducer`].
     pub fn on_producer(&mut self, cx: ServiceContext<'_>, ticket: u32, id: Result<u64, String>) {
-        let Some(ServiceOpPurpose::Step(duty, _, Some(mut entry))) = self.tasks.remove(&ticket) else {
+        let Some(ServiceOpPurpose::Step(work, _, Some(mut entry))) = self.tasks.remove(&ticket) else {
             return;
         };
         match (id, &mut entry) {
             (Ok(id), ServiceEntry::Route { producer, .. }) => {
                 *producer = id;
-                self.end_with(cx, duty, entry);
+                self.end_with(cx, work, entry);
             }
-            (id, _) => self.put_off(cx, duty, RETRY_SLOWLY, &id.err().unwrap_or_default()),
+            (id, _) => self.put_off(cx, work, RETRY_SLOWLY, &id.err().unwrap_or_default()),
         }
     }
 
     pub(super) fn begin(
         &mut self,
         cx: ServiceContext<'_>,
-        duty: BackgroundWork,
+        work: BackgroundWork,
         steps: impl IntoIterator<Item = (ServiceOpTarget, Op)>,
         then: Option<ServiceEntry>,
     ) {
         let run = |(place, op): (ServiceOpTarget, Op)| {
-            self.run(place.clone(), op, ServiceOpPurpose::Step(duty.clone(), place, then.clone()))
+            self.run(place.clone(), op, ServiceOpPurpose::Step(work.clone(), place, then.clone()))
         };
         let waiting: Vec<u32> = steps.into_iter().map(run).collect();
         match then {
-            Some(entry) if waiting.is_empty() => self.end_with(cx, duty, entry),
-            _ => _ = self.duties.insert(duty, WorkAttempt::new(cx.now + ATTEMPT_MAX, waiting)),
+            Some(entry) if waiting.is_empty() => self.end_with(cx, work, entry),
+            _ => _ = self.attempts.insert(work, WorkAttempt::new(cx.now + ATTEMPT_MAX, waiting)),
         }
     }
 
-    pub(super) fn end_with(&mut self, cx: ServiceContext<'_>, duty: BackgroundWork, entry: ServiceEntry) {
-        self.end_with_values::<0>(cx, duty, entry, &[]);
+    pub(super) fn end_with(&mut self, cx: ServiceContext<'_>, work: BackgroundWork, entry: ServiceEntry) {
+        self.end_with_values::<0>(cx, work, entry, &[]);
     }
 
     fn end_with_values<const N: usize>(
         &mut self,
         cx: ServiceContext<'_>,
-        duty: BackgroundWork,
+        work: BackgroundWork,
         entry: ServiceEntry,
         values: &[[u8; N]],
     ) {
         let records = values.iter().map(|value| (Some(&value[..]), false));
         let batch = self.head(entry).encode(self.clock.time_ms(cx), (N + 4) * values.len(), records);
         let waiting =
-            vec![self.run(ServiceOpTarget::Own, append(cx, batch), ServiceOpPurpose::Logged(duty.clone()))];
-        self.duties.insert(duty, WorkAttempt::new(cx.now + OPERATION_MAX, waiting));
+            vec![self.run(ServiceOpTarget::Own, append(cx, batch), ServiceOpPurpose::Logged(work.clone()))];
+        self.attempts.insert(work, WorkAttempt::new(cx.now + OPERATION_MAX, waiting));
     }
 
-    fn put_off(&mut self, cx: ServiceContext<'_>, duty: BackgroundWork, time: Duration, why: &str) {
-        let what = match &duty {
+    fn put_off(&mut self, cx: ServiceContext<'_>, work: BackgroundWork, time: Duration, why: &str) {
+        let what = match &work {
             BackgroundWork::Ship(OutboxTarget::Topic(name)) => format!("emit to {name:?}"),
             BackgroundWork::Ship(OutboxTarget::Partition(index)) => format!("send to its partition {index}"),
             BackgroundWork::Trim => "trim its logs".into(),
             BackgroundWork::Upgrade => format!("go on to version {}", self.program.version),
             _ => "append to its log".into(),
         };
-        if duty != BackgroundWork::Report {
-            self.obstacles.insert(Some(duty.clone()), format!("{self} cannot {what} yet: {why}"));
+        if work != BackgroundWork::Report {
+            self.obstacles.insert(Some(work.clone()), format!("{self} cannot {what} yet: {why}"));
         }
-        self.duties.insert(duty, WorkAttempt::new(cx.now + time, Vec::new()));
+        self.attempts.insert(work, WorkAttempt::new(cx.now + time, Vec::new()));
     }
 
     pub(super) fn on_logged(
         &mut self,
         cx: ServiceContext<'_>,
         ticket: u32,
-        duty: BackgroundWork,
+        work: BackgroundWork,
         answer: &Answer,
     ) {
-        let Some(busy) = self.duties.get_mut(&duty).filter(|busy| busy.waiting == [ticket]) else { return };
+        let Some(busy) = self.attempts.get_mut(&work).filter(|busy| busy.waiting == [ticket]) else { return };
         match offset_of(answer) {
             Ok(offset) => {
                 busy.past = Some(offset);
-                self.obstacles.remove(&Some(duty));
+                self.obstacles.remove(&Some(work));
             }
-            Err(why) => self.put_off(cx, duty, RETRY, &why),
+            Err(why) => self.put_off(cx, work, RETRY, &why),
         }
     }
 
@@ -324,19 +329,19 @@ impl<C> ServiceReplica<C> {
         &mut self,
         cx: ServiceContext<'_>,
         ticket: u32,
-        duty: BackgroundWork,
+        work: BackgroundWork,
         place: ServiceOpTarget,
         then: Option<ServiceEntry>,
         answer: Answer,
     ) {
-        let Some(busy) = self.duties.get_mut(&duty).filter(|busy| busy.waiting.contains(&ticket)) else {
+        let Some(busy) = self.attempts.get_mut(&work).filter(|busy| busy.waiting.contains(&ticket)) else {
             return;
         };
         busy.waiting.retain(|other| *other != ticket);
         let is_last = busy.waiting.is_empty();
         let mut outcome = check(&answer);
         match (place, &answer) {
-            (ServiceOpTarget::Node(node, _), _) if duty == BackgroundWork::HandOver => {
+            (ServiceOpTarget::Node(node, _), _) if work == BackgroundWork::HandOver => {
                 return self.on_standby(cx, node, status_in(&answer).as_deref(), is_last);
             }
             (ServiceOpTarget::Node(node, _), _) => {
@@ -362,29 +367,29 @@ impl<C> ServiceReplica<C> {
                 }
                 let is_over = is_last && outcome.is_ok();
                 if let Some(shipment) = busy.refused.take_if(|of| is_over && !of.batches.is_empty()) {
-                    return self.end_refused(cx, duty, shipment);
+                    return self.end_refused(cx, work, shipment);
                 }
             }
             _ => {}
         }
         if let Err((why, time)) = outcome {
-            return self.put_off(cx, duty, time, &why);
+            return self.put_off(cx, work, time, &why);
         }
-        match (&duty, then) {
+        match (&work, then) {
             _ if !is_last => {}
             (BackgroundWork::Trim, Some(ServiceEntry::Saved(snapshot))) => {
                 let step = (ServiceOpTarget::Snapshots, trim(cx, snapshot.first.unwrap_or_default()));
                 self.trimming_below = snapshot.mark;
-                self.begin(cx, duty, [step], None);
+                self.begin(cx, work, [step], None);
             }
-            (_, Some(entry)) => self.end_with(cx, duty, entry),
+            (_, Some(entry)) => self.end_with(cx, work, entry),
             (_, None) => {
-                match duty {
+                match work {
                     BackgroundWork::Trim => self.trimmed_below = self.trimming_below,
                     _ => self.unreported = None,
                 }
-                self.duties.remove(&duty);
-                self.obstacles.remove(&Some(duty));
+                self.attempts.remove(&work);
+                self.obstacles.remove(&Some(work));
             }
         }
     }

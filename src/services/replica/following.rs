@@ -135,8 +135,8 @@ impl<C> ServiceReplica<C> {
             }
             EntryOutcome::Nothing => {}
         }
-        if let ServiceEntry::Mark(storer) = head.entry {
-            self.on_mark(storer == self.node.0);
+        if let ServiceEntry::Mark(snapshot_node) = head.entry {
+            self.on_mark(snapshot_node == self.node.0);
         }
         Ok(())
     }
@@ -178,12 +178,12 @@ impl<C> ServiceReplica<C> {
         if (self.role.leads && !self.role.others.is_empty()) || !self.is_current || self.is_saving {
             return;
         }
-        let is_called_off = Arc::default();
+        let is_cancelled = Arc::default();
         if let ServicePhase::Applying(state) =
-            std::mem::replace(&mut self.phase, ServicePhase::Saving(Arc::clone(&is_called_off)))
+            std::mem::replace(&mut self.phase, ServicePhase::Saving(Arc::clone(&is_cancelled)))
         {
             (self.is_saving, self.reading) = (true, Err(Instant::ZERO));
-            self.outputs.push_back(Output::Save(SnapshotSave { state, is_stored, is_called_off }));
+            self.outputs.push_back(Output::Save(SnapshotSave { state, is_stored, is_cancelled }));
         }
     }
 
@@ -223,6 +223,6 @@ impl<C> ServiceReplica<C> {
         let words = self.explain(&halt);
         tracing::error!("{words}");
         self.enter(ServicePhase::Stopped(halt));
-        self.dismiss(&ServiceResponse::Stopped(words));
+        self.fail_waiters(&ServiceResponse::Stopped(words));
     }
 }

@@ -252,7 +252,7 @@ pub struct ServiceReplica<C> {
     empty_since: Option<Instant>,
     /// Since when this replica leads without a state to answer from.
     unready_since: Option<Instant>,
-    duties: BTreeMap<BackgroundWork, WorkAttempt>,
+    attempts: BTreeMap<BackgroundWork, WorkAttempt>,
     tasks: BTreeMap<u32, ServiceOpPurpose<C>>,
     last_ticket: u32,
     outputs: VecDeque<Output<C>>,
@@ -297,7 +297,7 @@ impl<C> ServiceReplica<C> {
             first_version: program.version,
             empty_since: None,
             unready_since: None,
-            duties: BTreeMap::new(),
+            attempts: BTreeMap::new(),
             tasks: BTreeMap::new(),
             last_ticket: 0,
             outputs: VecDeque::new(),
@@ -316,18 +316,18 @@ impl<C> ServiceReplica<C> {
         }
         if old.leads != self.role.leads {
             self.let_go("the partition's leader has changed");
-            if let (ServicePhase::Saving(is_called_off), true) = (&self.phase, self.role.leads) {
-                is_called_off.store(true, Ordering::Relaxed);
+            if let (ServicePhase::Saving(is_cancelled), true) = (&self.phase, self.role.leads) {
+                is_cancelled.store(true, Ordering::Relaxed);
             }
         }
     }
 
     /// Tells all callers to try again, and forgets all operations. The replica can go on at another core after that.
     pub fn let_go(&mut self, why: &str) {
-        self.dismiss(&ServiceResponse::Again(why.to_owned()));
+        self.fail_waiters(&ServiceResponse::Again(why.to_owned()));
     }
 
-    fn dismiss(&mut self, response: &ServiceResponse) {
+    fn fail_waiters(&mut self, response: &ServiceResponse) {
         let mut queries = std::mem::take(&mut self.queries);
         queries.extend(self.barriers.drain(..).flat_map(|(_, queries)| queries));
         let mut callers: Vec<C> =
@@ -344,7 +344,7 @@ impl<C> ServiceReplica<C> {
         let response = response.encode();
         let callers = callers.into_iter().chain(queries.into_iter().map(|(caller, _)| caller));
         self.outputs.extend(callers.map(|caller| Output::Respond(caller, response.clone())));
-        self.duties.clear();
+        self.attempts.clear();
         self.obstacles.clear();
         (self.has_barrier, self.reading) = (false, Err(Instant::ZERO));
     }
@@ -352,8 +352,8 @@ impl<C> ServiceReplica<C> {
     /// Gives up the state and the callers, before the replica is dropped or builds its state anew.
     pub fn start_over(&mut self) {
         match &self.phase {
-            ServicePhase::Saving(is_called_off) => {
-                is_called_off.store(true, Ordering::Relaxed);
+            ServicePhase::Saving(is_cancelled) => {
+                is_cancelled.store(true, Ordering::Relaxed);
                 self.phase = ServicePhase::Outdated;
             }
             ServicePhase::Loading | ServicePhase::Outdated => {}
@@ -375,7 +375,7 @@ impl<C> ServiceReplica<C> {
         if let ServicePhase::Applying(state) = &self.phase {
             let own = &state.own;
             (self.status.applied, self.status.version, self.digest) =
-                (own.next, own.books.version, own.digest);
+                (own.next, own.effects.version, own.digest);
             self.status.snapshot = own.snapshot;
         }
     }
@@ -386,9 +386,9 @@ impl<C> ServiceReplica<C> {
             return self.on_read(cx, answer);
         }
         match self.tasks.remove(&ticket) {
-            Some(ServiceOpPurpose::Logged(duty)) => self.on_logged(cx, ticket, duty, &answer),
-            Some(ServiceOpPurpose::Step(duty, place, then)) => {
-                self.on_step(cx, ticket, duty, place, then, answer)
+            Some(ServiceOpPurpose::Logged(work)) => self.on_logged(cx, ticket, work, &answer),
+            Some(ServiceOpPurpose::Step(work, place, then)) => {
+                self.on_step(cx, ticket, work, place, then, answer)
             }
             Some(task) => self.on_appended(ticket, task, &answer),
             None => {}
@@ -400,9 +400,9 @@ impl<C> ServiceReplica<C> {
         let read_at = self.read_on(cx);
         self.serve_queries(cx);
         if let ServicePhase::Applying(state) = &self.phase {
-            self.clock.observe(cx, state.own.books.time_ms);
+            self.clock.observe(cx, state.own.effects.time_ms);
         }
-        read_at.into_iter().chain(self.do_duties(cx)).min()
+        read_at.into_iter().chain(self.drive_background_work(cx)).min()
     }
 
     /// Returns the next thing to do.
@@ -422,10 +422,10 @@ impl<C> ServiceReplica<C> {
             ServiceReplicaStatus { problem: problem.or_else(|| self.name_refused()), ..self.status.clone() };
         status.stage = match &self.phase {
             ServicePhase::Applying(state) => {
-                let (books, (to_partitions, to_topics)) =
-                    (&state.own.books, state.own.books.unshipped_bytes());
+                let (effects, (to_partitions, to_topics)) =
+                    (&state.own.effects, state.own.effects.unshipped_bytes());
                 (status.sessions, status.timers) =
-                    (state.own.sessions.len() as u64, books.timers.len() as u64);
+                    (state.own.sessions.len() as u64, effects.timers.len() as u64);
                 status.unshipped_bytes = (to_partitions + to_topics) as u64;
                 if self.is_current { ServiceStage::Running } else { ServiceStage::Replaying }
             }
@@ -441,7 +441,7 @@ impl<C> ServiceReplica<C> {
     }
 
     fn name_refused(&self) -> Option<String> {
-        let refused = &self.state()?.own.books.extension.as_ref()?.refused;
+        let refused = &self.state()?.own.effects.extension.as_ref()?.refused;
         Some(format!(
             "{self} has set refused records aside: {}, of which it keeps {}. The last is {}. Use `highwater service retry` \
              or `discard`",

@@ -107,7 +107,7 @@ impl<C> ServiceReplica<C> {
             self.outputs.push_back(Output::HandOver(ticket, node));
         }
         if is_ready || is_last {
-            self.duties.insert(BackgroundWork::HandOver, WorkAttempt::new(cx.now + ASK_EVERY, Vec::new()));
+            self.attempts.insert(BackgroundWork::HandOver, WorkAttempt::new(cx.now + ASK_EVERY, Vec::new()));
         }
     }
 }

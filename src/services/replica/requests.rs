@@ -32,7 +32,7 @@ impl<C> ServiceReplica<C> {
             let response = put(Vec::new(), &(ServiceResponse::Status(status), details));
             return self.outputs.push_back(Output::Respond(caller, response.into()));
         }
-        if let Some(response) = self.obstacle(&request).or_else(|| self.misfit(&request, sizes?)) {
+        if let Some(response) = self.obstacle(&request).or_else(|| self.check_type_sizes(&request, sizes?)) {
             return self.respond(caller, &response);
         }
         let queries = || QueryGroup { items: frame.slice_ref(items), is_typed: sizes.is_some() };
@@ -48,7 +48,7 @@ impl<C> ServiceReplica<C> {
             ServiceRequest::Saved(saved) => {
                 _ = self.log(cx, ServiceEntry::Saved(saved), ServiceOpPurpose::Commit(caller))
             }
-            ServiceRequest::Snapshot => match self.storer() {
+            ServiceRequest::Snapshot => match self.snapshot_node() {
                 Some(node) => _ = self.log(cx, ServiceEntry::Mark(node.0), ServiceOpPurpose::Commit(caller)),
                 None => self.respond(
                     caller,
@@ -94,14 +94,14 @@ impl<C> ServiceReplica<C> {
         let ServicePhase::Applying(state) = &self.phase else {
             return self.polls.on_poll(cx.now, caller, poll, None);
         };
-        match state.own.books.channels() {
+        match state.own.effects.channels() {
             None => self.respond(caller, &ServiceResponse::Evicted),
             channels => self.polls.on_poll(cx.now, caller, poll, channels),
         }
     }
 
     /// Refuses a caller that would misread the service, or be misread by it.
-    fn misfit(&self, request: &ServiceRequest, sizes: TypeSizes) -> Option<ServiceResponse> {
+    fn check_type_sizes(&self, request: &ServiceRequest, sizes: TypeSizes) -> Option<ServiceResponse> {
         let own = Some(self.program.sizes).filter(|own| *own != sizes)?;
         let (command, answer) =
             (("Command", sizes.command, own.command), ("Answer", sizes.answer, own.answer));
@@ -120,7 +120,7 @@ impl<C> ServiceReplica<C> {
     /// Whether the partition has no version yet, or one whose commands have another size than this program's.
     fn awaits_version(&self, request: &ServiceRequest) -> bool {
         let version = self.status.version;
-        let logged = self.state().and_then(|state| state.own.books.extension.as_ref()?.command_size);
+        let logged = self.state().and_then(|state| state.own.effects.extension.as_ref()?.command_size);
         let is_resized =
             logged.is_some_and(|logged| logged.0 == version && logged.1 != self.program.sizes.command);
         match request {
@@ -133,7 +133,7 @@ impl<C> ServiceReplica<C> {
     fn obstacle(&self, request: &ServiceRequest) -> Option<ServiceResponse> {
         let is_stale = *request == ServiceRequest::Queries { is_stale: true };
         let (to_partitions, to_topics) =
-            self.state().map_or((0, 0), |state| state.own.books.unshipped_bytes());
+            self.state().map_or((0, 0), |state| state.own.effects.unshipped_bytes());
         let unshipped = match request {
             ServiceRequest::Calls(_) => to_partitions + to_topics,
             // Partitions that send to each other must not wait for each other.

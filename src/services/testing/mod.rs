@@ -52,7 +52,7 @@ struct SimulatedCallQueue {
 pub struct Simulation<S> {
     world: SimulatedCluster,
     /// For each partition the queue of its calls, and then that of its queries.
-    lanes: Vec<SimulatedCallQueue>,
+    queues: Vec<SimulatedCallQueue>,
     /// The group of each call, and its position there.
     calls: Vec<(usize, usize)>,
     groups: Vec<Option<Result<Bytes, CallGroupError>>>,
@@ -70,13 +70,13 @@ impl<S: Service> Simulation<S> {
     /// If `partitions` is 0.
     pub fn new(seed: u64, partitions: u32, make: impl Fn() -> S + Send + Sync + 'static) -> Self {
         assert!(partitions > 0, "a service needs a partition");
-        let lane = |mode| SimulatedCallQueue {
+        let queue = |mode| SimulatedCallQueue {
             caller: PartitionCaller::new(mode, seed, TIMEOUT).typed(TypeSizes::of::<S>()),
             node: 0,
         };
         Self {
             world: SimulatedCluster::new(ServiceProgram::new("simulated", make), partitions as usize, seed),
-            lanes: (0..partitions).flat_map(|_| [CallMode::Calls, CallMode::Queries].map(lane)).collect(),
+            queues: (0..partitions).flat_map(|_| [CallMode::Calls, CallMode::Queries].map(queue)).collect(),
             calls: Vec::new(),
             groups: Vec::new(),
             queries: vec![Vec::new(); partitions as usize],
@@ -117,17 +117,17 @@ impl<S: Service> Simulation<S> {
     }
 
     fn push(&mut self, key: &dyn Key, mode: usize, message: &impl Message, is_marked: bool) -> CallId {
-        let lane = 2 * key.partition(self.world.logs.len() as u32) as usize + mode;
+        let queue = 2 * key.partition(self.world.logs.len() as u32) as usize + mode;
         let mut encoded = AlignedVec::new();
         message.encode(&mut encoded);
         if mode == 1 {
-            RequestItems::put(&mut self.queries[lane / 2], &encoded, is_marked);
+            RequestItems::put(&mut self.queries[queue / 2], &encoded, is_marked);
         }
-        self.push_item(lane, (&encoded, is_marked))
+        self.push_item(queue, (&encoded, is_marked))
     }
 
-    fn push_item(&mut self, lane: usize, item: (&[u8], bool)) -> CallId {
-        let (group, position) = self.lanes[lane].caller.push_with(
+    fn push_item(&mut self, queue: usize, item: (&[u8], bool)) -> CallId {
+        let (group, position) = self.queues[queue].caller.push_with(
             item,
             |_| true,
             || {
@@ -136,7 +136,7 @@ impl<S: Service> Simulation<S> {
             },
         );
         self.calls.push((*group, position));
-        self.serve(lane);
+        self.serve(queue);
         CallId(self.calls.len() - 1)
     }
 
@@ -171,17 +171,17 @@ impl<S: Service> Simulation<S> {
         let until = self.world.now + time;
         while self.world.now < until {
             self.world.run(until.min(self.next_tick));
-            for (lane, token, response) in std::mem::take(&mut self.world.responses) {
+            for (queue, token, response) in std::mem::take(&mut self.world.responses) {
                 let response = ServiceResponse::decode(&response);
-                if lane == POLLS {
+                if queue == POLLS {
                     self.on_polled(token, response.0);
                     continue;
                 }
                 if matches!(response.0, ServiceResponse::Again(_)) {
-                    self.lanes[lane].node = self.world.leaders[lane / 2];
+                    self.queues[queue].node = self.world.leaders[queue / 2];
                 }
-                self.lanes[lane].caller.on_response(self.world.now, token, response);
-                self.serve(lane);
+                self.queues[queue].caller.on_response(self.world.now, token, response);
+                self.serve(queue);
             }
             if self.next_tick <= self.world.now {
                 self.tick();
@@ -196,25 +196,25 @@ impl<S: Service> Simulation<S> {
             self.world.disturb();
         }
         self.poll_receivers();
-        for index in 0..self.lanes.len() {
-            let (lane, leader) = (&mut self.lanes[index], self.world.leaders[index / 2]);
-            if lane.node != leader
-                && lane.caller.silent_since().is_some_and(|since| since + SILENCE_MAX < now)
+        for index in 0..self.queues.len() {
+            let (queue, leader) = (&mut self.queues[index], self.world.leaders[index / 2]);
+            if queue.node != leader
+                && queue.caller.silent_since().is_some_and(|since| since + SILENCE_MAX < now)
             {
-                lane.node = leader;
-                lane.caller.begin_round();
+                queue.node = leader;
+                queue.caller.begin_round();
             }
-            lane.caller.on_timeout(now);
+            queue.caller.on_timeout(now);
             self.serve(index);
         }
     }
 
     fn serve(&mut self, index: usize) {
-        let lane = &mut self.lanes[index];
-        while let Some((token, frame)) = lane.caller.poll_request() {
-            self.world.request(lane.node, index / 2, frame, ReturnAddress::Client(index, token));
+        let queue = &mut self.queues[index];
+        while let Some((token, frame)) = queue.caller.poll_request() {
+            self.world.request(queue.node, index / 2, frame, ReturnAddress::Client(index, token));
         }
-        while let Some((group, outcome)) = lane.caller.poll_ended() {
+        while let Some((group, outcome)) = queue.caller.poll_ended() {
             self.groups[group] = Some(outcome);
         }
     }
@@ -243,7 +243,7 @@ impl<S: Service> Simulation<S> {
             self.rest()?;
             for partition in 0..self.world.logs.len() {
                 let saved = self.world.nodes.each_ref().map(|node| {
-                    let (state, mut bytes) = (node.seats[partition].replica.state()?, Vec::new());
+                    let (state, mut bytes) = (node.replicas[partition].replica.state()?, Vec::new());
                     state.save(&mut bytes).ok()?;
                     Some((bytes, state.query(&mut StepContext::default(), &self.queries[partition], false)))
                 });
@@ -265,12 +265,13 @@ impl<S: Service> Simulation<S> {
         loop {
             self.world.look_for_problems();
             self.world.problem.take().map_or(Ok(()), Err)?;
-            let seats = self.world.nodes.iter().flat_map(|node| node.seats.iter().zip(&self.world.logs));
-            let mut states = seats.map(|(seat, log)| (seat.replica.status(), log.end));
+            let replicas =
+                self.world.nodes.iter().flat_map(|node| node.replicas.iter().zip(&self.world.logs));
+            let mut states = replicas.map(|(hosted, log)| (hosted.replica.status(), log.end));
             let restless = states.find(|(of, end)| {
                 of.stage != ServiceStage::Running || of.applied < *end || of.unshipped_bytes > 0
             });
-            if restless.is_none() && self.lanes.iter().all(|lane| lane.caller.is_idle()) {
+            if restless.is_none() && self.queues.iter().all(|queue| queue.caller.is_idle()) {
                 return Ok(());
             }
             if self.world.now > until {
@@ -290,7 +291,8 @@ impl<S: Service> Simulation<S> {
     /// # Panics
     /// Unless [`Self::settle`] has just succeeded.
     pub fn state(&self, partition: u32) -> &S {
-        let state = self.world.nodes[0].seats.get(partition as usize).and_then(|seat| seat.replica.state());
+        let state =
+            self.world.nodes[0].replicas.get(partition as usize).and_then(|hosted| hosted.replica.state());
         let machine: &dyn Any = &*state.expect("the simulation is settled, and has this partition").machine;
         machine.downcast_ref().expect("the world runs this service")
     }

@@ -287,7 +287,7 @@ fn a_panic_stops_one_partition_until_its_command_is_skipped() {
     let bad = run.call(partition(0), &Command::Fault(PANIC));
     assert_eq!(deposit(&mut run, 1, 1), Ok(1));
     let words = run.answer(bad).unwrap().unwrap_err();
-    let offset = run.world.nodes[0].seats[0].replica.status().poison.unwrap();
+    let offset = run.world.nodes[0].replicas[0].replica.status().poison.unwrap();
     assert!(
         words.contains("a bad command") && words.contains(&format!("skip simulated:0 --offset {offset}`")),
         "{words}"
@@ -320,7 +320,7 @@ fn malformed_requests_change_and_stop_nothing() {
     run.call(partition(0), &Command::Deposit { id: 0, account: 0, cents: 1 });
     run.settle().unwrap();
     run.world.is_hostile = false;
-    let (group, position) = run.lanes[0].caller.push(&[0xee; 56], || (run.world.now, 0));
+    let (group, position) = run.queues[0].caller.push(&[0xee; 56], || (run.world.now, 0));
     run.calls.push((*group, position));
     let sound = run.call(partition(0), &Command::Deposit { id: 1, account: 0, cents: 1 });
     for _ in 0..2000 {

@@ -29,7 +29,7 @@ const EPOCH_MS: i64 = 1_800_000_000_000;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct ReplicaIncarnation {
     node: usize,
-    life: u64,
+    incarnation: u64,
     partition: usize,
 }
 
@@ -69,8 +69,8 @@ pub(super) struct SimulatedReplica {
 #[derive(Default)]
 pub(super) struct SimulatedNode {
     /// Empty while the node is down.
-    pub seats: Vec<SimulatedReplica>,
-    life: u64,
+    pub replicas: Vec<SimulatedReplica>,
+    incarnation: u64,
     is_cut_off: bool,
     skew_ms: i64,
 }
@@ -85,7 +85,7 @@ pub(super) struct SimulatedCluster {
     pub nodes: [SimulatedNode; NODES],
     pub leaders: Vec<usize>,
     pub logs: Vec<SimulatedLog>,
-    shelves: Vec<SimulatedLog>,
+    snapshot_logs: Vec<SimulatedLog>,
     pub topics: BTreeMap<String, Vec<SimulatedLog>>,
     pub skipped: Vec<(usize, u64)>,
     pub responses: Vec<(usize, u64, Bytes)>,
@@ -107,7 +107,7 @@ impl SimulatedCluster {
             nodes: Default::default(),
             leaders: (0..partitions).map(|partition| partition % NODES).collect(),
             logs: logs(),
-            shelves: logs(),
+            snapshot_logs: logs(),
             topics: BTreeMap::new(),
             skipped: Vec::new(),
             responses: Vec::new(),
@@ -157,7 +157,7 @@ impl SimulatedCluster {
     }
 
     fn is_reachable(&self, node: usize) -> bool {
-        !self.nodes[node].seats.is_empty() && !self.nodes[node].is_cut_off
+        !self.nodes[node].replicas.is_empty() && !self.nodes[node].is_cut_off
     }
 
     /// Lets one thing go wrong.
@@ -176,7 +176,8 @@ impl SimulatedCluster {
             }
             5 => self.nodes[node].skew_ms = self.below(4000) as i64 - 2000,
             6 => {
-                let address = ReplicaIncarnation { node, life: self.nodes[node].life, partition };
+                let address =
+                    ReplicaIncarnation { node, incarnation: self.nodes[node].incarnation, partition };
                 self.with(address, |replica, _| replica.let_go("the partition moves to another core"));
             }
             7 if self.below(4) == 0 => (0..NODES).for_each(|node| self.crash(node)),
@@ -186,7 +187,7 @@ impl SimulatedCluster {
 
     pub fn crash(&mut self, node: usize) {
         self.look_for_problems();
-        self.nodes[node].seats.clear();
+        self.nodes[node].replicas.clear();
         self.after_loss(node);
     }
 
@@ -198,25 +199,25 @@ impl SimulatedCluster {
     pub fn heal(&mut self, node: usize) {
         let (count, own) = (self.logs.len(), &mut self.nodes[node]);
         own.is_cut_off = false;
-        if own.seats.is_empty() {
-            own.life += 1;
+        if own.replicas.is_empty() {
+            own.incarnation += 1;
             let replica =
                 |index| ServiceReplica::new(&self.program, NodeId(node as u32), index, count as u32);
-            let seat = |replica| SimulatedReplica {
+            let hosted = |replica| SimulatedReplica {
                 replica,
                 known: 0,
                 watch: None,
                 wake: None,
                 last_run: Instant::ZERO,
             };
-            own.seats = (0..count as u32).map(replica).map(seat).collect();
+            own.replicas = (0..count as u32).map(replica).map(hosted).collect();
         }
         (0..count).for_each(|partition| self.soon(SimulationEvent::Elect(partition)));
     }
 
     pub fn look_for_problems(&mut self) {
-        for seat in self.nodes.iter().flat_map(|node| &node.seats) {
-            let status = seat.replica.status();
+        for hosted in self.nodes.iter().flat_map(|node| &node.replicas) {
+            let status = hosted.replica.status();
             let is_lasting = |words: &String| {
                 status.stage == ServiceStage::Stopped
                     || words.contains("not deterministic")
@@ -242,7 +243,7 @@ impl SimulatedCluster {
     fn handle(&mut self, event: SimulationEvent) {
         match event {
             SimulationEvent::Request(node, _, _, to)
-                if self.nodes[node].seats.is_empty() || self.is_unlucky(300) =>
+                if self.nodes[node].replicas.is_empty() || self.is_unlucky(300) =>
             {
                 self.soon(SimulationEvent::Response(
                     to,
@@ -250,7 +251,8 @@ impl SimulatedCluster {
                 ));
             }
             SimulationEvent::Request(node, partition, frame, to) => {
-                let address = ReplicaIncarnation { node, life: self.nodes[node].life, partition };
+                let address =
+                    ReplicaIncarnation { node, incarnation: self.nodes[node].incarnation, partition };
                 self.with(address, |replica, cx| replica.on_request(cx, to, &frame, &[]));
             }
             SimulationEvent::Response(to, mut response) => {
@@ -259,7 +261,7 @@ impl SimulatedCluster {
                 }
                 match to {
                     ReturnAddress::Nobody => {}
-                    ReturnAddress::Client(lane, token) => self.responses.push((lane, token, response)),
+                    ReturnAddress::Client(queue, token) => self.responses.push((queue, token, response)),
                     ReturnAddress::Replica(of, ticket) => {
                         self.handle(SimulationEvent::Answer(of, ticket, Answer::Called(Ok(response))))
                     }
@@ -290,7 +292,7 @@ impl SimulatedCluster {
             SimulationEvent::Store(of, saved, bytes) => {
                 let mut copies =
                     [0; 8].map(|_| if self.is_unlucky(8) { 2 * self.below(2) } else { 1 }).into_iter();
-                let log = &mut self.shelves[of.partition];
+                let log = &mut self.snapshot_logs[of.partition];
                 let stored = snapshot::store(
                     saved,
                     &mut &bytes[..],
@@ -301,7 +303,7 @@ impl SimulatedCluster {
             SimulationEvent::Load(of, load) => {
                 self.loads += 1;
                 let loaded = load.read(&mut FlakySnapshotPartition {
-                    log: &mut self.shelves[of.partition],
+                    log: &mut self.snapshot_logs[of.partition],
                     copies: &mut || 1,
                 });
                 self.done(of, SnapshotJobResult::Loaded(loaded.map_err(|error| error.to_string())));
@@ -342,10 +344,10 @@ impl SimulatedCluster {
                 .collect(),
             ..ServiceRole::default()
         };
-        let address = ReplicaIncarnation { node, life: self.nodes[node].life, partition };
-        let (seat, end) = (&mut self.nodes[node].seats[partition], self.logs[partition].end);
-        seat.known = end;
-        let woken = seat.watch.take_if(|(_, known)| *known < end);
+        let address = ReplicaIncarnation { node, incarnation: self.nodes[node].incarnation, partition };
+        let (hosted, end) = (&mut self.nodes[node].replicas[partition], self.logs[partition].end);
+        hosted.known = end;
+        let woken = hosted.watch.take_if(|(_, known)| *known < end);
         self.with(address, |replica, cx| {
             replica.set_role(role);
             woken.into_iter().for_each(|(ticket, _)| replica.on_answer(cx, ticket, Answer::Readable));
@@ -358,7 +360,7 @@ impl SimulatedCluster {
             || (place == ServiceOpTarget::Own
                 && (self.leaders[partition] != node || !self.is_reachable(node)));
         let log = match &place {
-            ServiceOpTarget::Snapshots => &mut self.shelves[partition],
+            ServiceOpTarget::Snapshots => &mut self.snapshot_logs[partition],
             ServiceOpTarget::Topic(name, index) => {
                 &mut self.topics.get_mut(name).expect("the replica has seen it")[*index as usize]
             }
@@ -379,9 +381,9 @@ impl SimulatedCluster {
         }
     }
 
-    fn seat(&mut self, at: ReplicaIncarnation) -> Option<&mut SimulatedReplica> {
+    fn hosted(&mut self, at: ReplicaIncarnation) -> Option<&mut SimulatedReplica> {
         let node = &mut self.nodes[at.node];
-        node.seats.get_mut(at.partition).filter(|_| node.life == at.life)
+        node.replicas.get_mut(at.partition).filter(|_| node.incarnation == at.incarnation)
     }
 
     /// Gives a replica an input, if it still lives, and carries out what follows.
@@ -392,18 +394,21 @@ impl SimulatedCluster {
     ) {
         let (now, node, topics) = (self.now, &mut self.nodes[at.node], &self.topics);
         let wall_ms = EPOCH_MS + (now.as_nanos() / 1_000_000) as i64 + node.skew_ms;
-        let Some(seat) = node.seats.get_mut(at.partition).filter(|_| node.life == at.life) else { return };
+        let Some(hosted) = node.replicas.get_mut(at.partition).filter(|_| node.incarnation == at.incarnation)
+        else {
+            return;
+        };
         let cx = ServiceContext {
             now,
             wall_ms,
             partitions_of: &|name| topics.get(name).map(|logs| logs.len() as u32),
         };
-        input(&mut seat.replica, cx);
+        input(&mut hosted.replica, cx);
         let due =
-            seat.replica.drive(cx).filter(|due| seat.wake.is_none_or(|wake| wake <= now || *due < wake));
-        seat.wake = due.or(seat.wake);
+            hosted.replica.drive(cx).filter(|due| hosted.wake.is_none_or(|wake| wake <= now || *due < wake));
+        hosted.wake = due.or(hosted.wake);
         due.into_iter().for_each(|due| self.at(due, SimulationEvent::Wake(at)));
-        while let Some(output) = self.seat(at).and_then(|seat| seat.replica.poll_output()) {
+        while let Some(output) = self.hosted(at).and_then(|hosted| hosted.replica.poll_output()) {
             self.carry_out(at, output);
         }
     }
@@ -413,9 +418,10 @@ impl SimulatedCluster {
             Output::Respond(to, response) => self.soon(SimulationEvent::Response(to, response)),
             Output::Run(ticket, _, Op::Read { offset, .. }) => {
                 let count = 1 + self.below(8) as usize;
-                let seat = &mut self.nodes[at.node].seats[at.partition];
-                let read = self.logs[at.partition].read(offset.0, seat.known, count);
-                seat.watch = read.as_ref().is_ok_and(|read| read.watching).then_some((ticket, seat.known));
+                let hosted = &mut self.nodes[at.node].replicas[at.partition];
+                let read = self.logs[at.partition].read(offset.0, hosted.known, count);
+                hosted.watch =
+                    read.as_ref().is_ok_and(|read| read.watching).then_some((ticket, hosted.known));
                 self.at(self.now, SimulationEvent::Answer(at, ticket, Answer::Read(read)));
             }
             Output::Run(ticket, place, Op::Call(frame)) => {
@@ -428,9 +434,9 @@ impl SimulatedCluster {
             }
             Output::Run(ticket, place, op) => {
                 let mut time = self.arrival();
-                if let Some(seat) = self.seat(at).filter(|_| place == ServiceOpTarget::Own) {
-                    time = time.max(seat.last_run);
-                    seat.last_run = time;
+                if let Some(hosted) = self.hosted(at).filter(|_| place == ServiceOpTarget::Own) {
+                    time = time.max(hosted.last_run);
+                    hosted.last_run = time;
                 }
                 self.at(time, SimulationEvent::Run(at, ticket, place, op));
             }

@@ -208,7 +208,7 @@ impl Membership {
         let own = self.members.get(MemberIndex::SELF).addr;
         for at in 0..self.hello.seeds.len() {
             let seed = self.hello.seeds[at];
-            if seed == own || self.members.lives_at(seed) {
+            if seed == own || self.members.has_live_member_at(seed) {
                 continue;
             }
             self.hello.nonces += 1;

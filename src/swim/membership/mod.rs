@@ -112,7 +112,7 @@ impl Membership {
             since: now,
             suspicion: None,
             session: GossipSession::default(),
-            told: None,
+            death_notified_at: None,
             relays: RelayAllowance::default(),
         };
         let challenges = [entropy.derive(2), entropy.derive(3)];
@@ -307,7 +307,7 @@ impl Membership {
         let merge = matches!(message, GossipMessage::Records);
         let (id, boot) = self.name_of(peer);
         let greeted = matches!(peer, GossipPeer::Greeted(_));
-        self.on_news(now, peer, news, merge)?;
+        self.on_updates(now, peer, news, merge)?;
         // The news may have made the peer a member, or have shown
         // that the peer has restarted since it sent the datagram.
         let Some(peer) = self.settled(peer, id, boot) else { return Ok(()) };
@@ -391,7 +391,7 @@ impl Membership {
         auth::begin(&mut packet);
         message.write(&mut packet);
         if news {
-            self.add_news(peer, &mut packet);
+            self.add_updates(peer, &mut packet);
         }
         self.packet = packet;
         self.send_packet(peer);

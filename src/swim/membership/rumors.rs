@@ -74,7 +74,7 @@ struct UpdateEffects {
 impl Membership {
     /// Applies a peer's membership updates. `merge` is true if they came from anti-entropy; such updates need no
     /// further gossip.
-    pub(crate) fn on_news(
+    pub(crate) fn on_updates(
         &mut self,
         now: Instant,
         peer: GossipPeer,
@@ -216,13 +216,13 @@ impl Membership {
     /// - `merge` is true if the state came from anti-entropy rather than gossip.
     fn renew(&mut self, now: Instant, slot: MemberIndex, record: &MemberRecord<'_>, merge: bool) {
         let member = self.members.get(slot);
-        let (was, other_life) = (member.status, member.boot != record.boot);
+        let (was, is_other_boot) = (member.status, member.boot != record.boot);
         let changed = *member.metadata != *record.metadata || member.addr != record.addr;
         // Without the extension `fresh_timer`, the current suspicion
         // continues, although the member has refuted it in between.
         let goes_on = was == Status::Suspect
             && record.status == Status::Suspect
-            && !other_life
+            && !is_other_boot
             && !self.config.extensions.fresh_timer;
         if was == Status::Suspect && !goes_on {
             self.end_suspicion(slot);
@@ -238,10 +238,10 @@ impl Membership {
                 member.status = Status::Alive;
             }
         });
-        if other_life {
+        if is_other_boot {
             self.begin_session(slot);
         }
-        if !was.is_live() || other_life {
+        if !was.is_live() || is_other_boot {
             self.joined_event(slot);
         } else {
             if was == Status::Suspect && !goes_on {
@@ -430,10 +430,14 @@ impl Membership {
     /// Each member gets at most one notice per `ping_interval`. Set `again` to bypass this limit.
     pub(crate) fn tell_dead(&mut self, now: Instant, slot: MemberIndex, again: bool) {
         let member = self.members.get(slot);
-        if !again && member.told.is_some_and(|told| now.since(told) < self.config.ping_interval) {
+        if !again
+            && member
+                .death_notified_at
+                .is_some_and(|death_notified_at| now.since(death_notified_at) < self.config.ping_interval)
+        {
             return;
         }
-        self.members.get_mut(slot).told = Some(now);
+        self.members.get_mut(slot).death_notified_at = Some(now);
         auth::begin(&mut self.packet);
         GossipMessage::Gossip.write(&mut self.packet);
         member::put_dead(&mut self.packet, self.members.get(slot), self.id);
@@ -512,7 +516,7 @@ impl Membership {
 
     /// Piggybacks membership updates on the datagram. If the receiver is suspected or declared dead, that update comes
     /// first. Then come the updates that were sent least often.
-    pub(crate) fn add_news(&mut self, peer: GossipPeer, packet: &mut Vec<u8>) {
+    pub(crate) fn add_updates(&mut self, peer: GossipPeer, packet: &mut Vec<u8>) {
         let most = self.config.datagram_bytes_max - TAG_BYTES;
         if let GossipPeer::Member(slot) = peer {
             let member = self.members.get(slot);
@@ -533,7 +537,7 @@ impl Membership {
         while count < taken.len() && misfits < MISFITS_MAX && records < NEW_PER_DATAGRAM_MAX {
             let Some(mut entry) = self.queue.pop() else { break };
             let mark = packet.len();
-            records += usize::from(self.put_news(entry.slot, packet));
+            records += usize::from(self.put_update(entry.slot, packet));
             if packet.len() > most {
                 packet.truncate(mark);
                 misfits += 1;
@@ -550,7 +554,7 @@ impl Membership {
 
     /// Writes an update about a member. Returns `true` if it wrote a full record, from which a receiver can add a
     /// member that it does not know yet.
-    fn put_news(&self, slot: MemberIndex, packet: &mut Vec<u8>) -> bool {
+    fn put_update(&self, slot: MemberIndex, packet: &mut Vec<u8>) -> bool {
         let member = self.members.get(slot);
         match (member.status, &member.suspicion) {
             (Status::Alive, _) => {

@@ -29,10 +29,10 @@ fn config(node: usize) -> SwimConfig {
     SwimConfig::new(&format!("n{node}"), addr(node))
 }
 
-fn entropy(node: usize, life: u32) -> Entropy {
+fn entropy(node: usize, boot_count: u32) -> Entropy {
     let mut bytes = [0x5a; 32];
     bytes[0] = u8::try_from(node).unwrap();
-    bytes[16] = u8::try_from(life).unwrap();
+    bytes[16] = u8::try_from(boot_count).unwrap();
     Entropy(bytes)
 }
 
@@ -47,7 +47,7 @@ struct Sent {
 struct Net {
     now: Instant,
     nodes: Vec<Option<Membership>>,
-    lives: Vec<u32>,
+    boot_counts: Vec<u32>,
     queue: BinaryHeap<Reverse<(Instant, u64, Sent)>>,
     count: u64,
     /// All datagrams that were sent.
@@ -67,7 +67,7 @@ impl Net {
         Self {
             now: Instant::ZERO,
             nodes: members.map(|member| Some(member.unwrap())).collect(),
-            lives: vec![1; nodes],
+            boot_counts: vec![1; nodes],
             queue: BinaryHeap::new(),
             count: 0,
             record: Vec::new(),
@@ -157,9 +157,9 @@ impl Net {
     }
 
     fn restart(&mut self, node: usize) {
-        self.lives[node] += 1;
-        let config = SwimConfig { boot_count: self.lives[node], ..config(node) };
-        let entropy = entropy(node, self.lives[node]);
+        self.boot_counts[node] += 1;
+        let config = SwimConfig { boot_count: self.boot_counts[node], ..config(node) };
+        let entropy = entropy(node, self.boot_counts[node]);
         self.nodes[node] = Some(Membership::new(config, keys(), &entropy, self.now).unwrap());
         self.feed(node, Input::Join { seeds: vec![addr(0), addr(1)] });
     }

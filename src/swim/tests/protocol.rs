@@ -121,7 +121,7 @@ fn a_restart_outranks_the_life_before_and_a_lost_count_catches_up() {
     // The member restarts without knowing how often it has started before.
     net.stop(3);
     net.run(SECOND * 3);
-    net.lives[3] = 0;
+    net.boot_counts[3] = 0;
     net.restart(3);
     net.run(SECOND * 5);
     for by in 0..5 {
@@ -185,7 +185,7 @@ fn a_suspect_hears_of_it_first_in_whatever_it_is_sent() {
     let mut packet = Vec::new();
     // Other news is newer, but is still written after the suspicion.
     member.queue.put(MemberIndex::SELF);
-    member.add_news(super::super::membership::GossipPeer::Member(slot), &mut packet);
+    member.add_updates(super::super::membership::GossipPeer::Member(slot), &mut packet);
     assert_eq!(packet[0], 4, "a suspicion");
     assert_eq!(packet[1..9], GossipId::of("n1").0.to_le_bytes());
 }

@@ -321,13 +321,13 @@ fn rule_8_a_later_accusation_is_asked_about_and_the_last_incarnation_neither_wra
         assert_eq!(net.deaths(), 0);
     }
     // Every incarnation of a later start outranks all those of earlier starts.
-    let mut lives = [
+    let mut incarnations = [
         Incarnation { boot_count: 2, refutation: 0 },
         Incarnation { boot_count: 1, refutation: u32::MAX },
         Incarnation { boot_count: 1, refutation: 3 },
     ];
-    lives.sort_unstable();
-    assert_eq!(lives.map(|life| life.boot_count), [1, 1, 2]);
+    incarnations.sort_unstable();
+    assert_eq!(incarnations.map(|incarnation| incarnation.boot_count), [1, 1, 2]);
     assert_eq!(Incarnation::unpack(last.packed()), last);
 }
 

@@ -74,13 +74,13 @@ pub struct TopicRestore {
     pub partitions: usize,
     pub offsets: u64,
     pub bytes: u64,
-    shelf: TieredTopic,
+    tiered_topic: TieredTopic,
 }
 
 impl TopicRestore {
     /// Returns the offsets of each partition that has a history.
     pub fn ranges(&self) -> impl Iterator<Item = (u32, Range<u64>)> {
-        self.shelf.histories.iter().map(|(index, history)| (index.0, history.start.0..history.end().0))
+        self.tiered_topic.histories.iter().map(|(index, history)| (index.0, history.start.0..history.end().0))
     }
 }
 
@@ -92,7 +92,7 @@ impl Restore {
 
     /// Cuts the offsets of groups to the ends of the histories. Those beyond are the only trace of later records.
     fn cut_offsets(&mut self) {
-        let shelves = BTreeMap::from_iter(self.topics.iter().map(|topic| (&topic.name, &topic.shelf)));
+        let shelves = BTreeMap::from_iter(self.topics.iter().map(|topic| (&topic.name, &topic.tiered_topic)));
         let mut beyond = BTreeMap::new();
         for offsets in self.offsets.values_mut() {
             offsets.retain(|(topic, _), _| shelves.contains_key(topic));
@@ -145,7 +145,7 @@ impl<W: World> Tier<W> {
 
     /// Likewise, from the newest manifest that is sound and not after `until_ms`.
     pub async fn plan_restore_until(self: &Rc<Self>, until_ms: i64) -> Result<Restore, Fault> {
-        self.watch.borrow_mut().status.restore_lookups = 0;
+        self.monitor.borrow_mut().status.restore_lookups = 0;
         let (claims, own) = (self.claims().await?, self.world.image());
         let mut newest = claims.iter().take_while(|claim| claim.rank() == claims[0].rank());
         match newest.find(|claim| *claim.cluster != *own.cluster_id) {
@@ -168,14 +168,14 @@ impl<W: World> Tier<W> {
             return Err(Fault::Other(words.into()));
         }
         plan.topics.iter().try_for_each(|topic| check_twin(topic, &self.world.image()))?;
-        self.judge_life(&mut plan).await?;
+        self.check_liveness(&mut plan).await?;
         plan.cut_offsets();
         Ok(plan)
     }
 
     /// Runs one of a restore's many requests. A short outage must not undo the work of all the others.
     async fn with_retries<T>(&self, request: impl AsyncFn() -> Result<T, Fault>) -> Result<T, Fault> {
-        self.watch.borrow_mut().status.restore_lookups += 1;
+        self.monitor.borrow_mut().status.restore_lookups += 1;
         for _ in 0..RETRIES_MAX {
             match request().await {
                 Err(Fault::Other(_)) => self.world.sleep(self.retry_time()).await,
@@ -222,7 +222,7 @@ impl<W: World> Tier<W> {
         Ok(())
     }
 
-    async fn judge_life(&self, plan: &mut Restore) -> Result<(), Fault> {
+    async fn check_liveness(&self, plan: &mut Restore) -> Result<(), Fault> {
         let mut interval_ms = USUAL_INTERVAL_MS.max(self.settings.interval.as_millis() as i64);
         if let Some(newest) = self.with_retries(async || self.claims().await).await?.first() {
             // An older release has no heartbeats, and writes the time into its claim.
@@ -247,24 +247,26 @@ impl<W: World> Tier<W> {
         for garbage in Vec::from_iter(self.world.image().tiers.garbage.keys().cloned()).chunks(ITEMS_MAX) {
             self.world.propose(Change::Purged(garbage.to_vec())).await?;
         }
-        for TopicRestore { name, shelf, .. } in
+        for TopicRestore { name, tiered_topic, .. } in
             plan.topics.iter().filter(|topic| self.world.image().topic(&topic.name).is_none())
         {
             // An earlier attempt may have chosen other objects. Another folder empties the topic's histories.
             if self.world.image().tiers.awaited.contains_key(name) {
                 let (name, folder, (spans, worn)) = (name.clone(), Folder::default(), Default::default());
-                self.world.propose(Change::Await { name, folder, epoch: shelf.epoch, spans, worn }).await?;
+                self.world
+                    .propose(Change::Await { name, folder, epoch: tiered_topic.epoch, spans, worn })
+                    .await?;
             }
             let mut spans = Vec::new();
-            for (&index, history) in &shelf.histories {
+            for (&index, history) in &tiered_topic.histories {
                 spans.extend(history.spans.is_empty().then_some((index, history.start, None)));
                 spans.extend(history.spans.iter().map(|span| (index, history.start, Some(*span))));
             }
-            let worn = Vec::from_iter(shelf.worn.clone());
+            let worn = Vec::from_iter(tiered_topic.worn.clone());
             let of_spans = spans.chunks(ITEMS_MAX).map(|spans| (spans.to_vec(), Vec::new()));
             let of_worn = worn.chunks(ITEMS_MAX).map(|worn| (Vec::new(), worn.to_vec()));
             for (spans, worn) in of_spans.chain(of_worn).chain([Default::default()]) {
-                let (name, folder, epoch) = (name.clone(), shelf.folder, shelf.epoch);
+                let (name, folder, epoch) = (name.clone(), tiered_topic.folder, tiered_topic.epoch);
                 self.world.propose(Change::Await { name, folder, epoch, spans, worn }).await?;
             }
         }
@@ -315,17 +317,17 @@ impl<W: World> Tier<W> {
 }
 
 /// Checks that a topic of the same name in this cluster is from an earlier attempt, and lacks nothing.
-fn check_twin(TopicRestore { name, shelf, .. }: &TopicRestore, own: &Image) -> Result<(), Fault> {
+fn check_twin(TopicRestore { name, tiered_topic, .. }: &TopicRestore, own: &Image) -> Result<(), Fault> {
     let Some(twin) = own.topic_like(name) else { return Ok(()) };
-    let Some(restored) = own.tiers.shelves.get(&twin.id).filter(|of| of.folder == shelf.folder) else {
+    let Some(restored) = own.tiers.shelves.get(&twin.id).filter(|of| of.folder == tiered_topic.folder) else {
         return Err(Fault::Other(format!(
             "this cluster has a topic '{name}' of its own: restore into a new cluster"
         )));
     };
-    let ends = |shelf: &TieredTopic| {
-        Vec::from_iter(shelf.histories.iter().map(|(at, of)| (*at, of.start, of.end())))
+    let ends = |tiered_topic: &TieredTopic| {
+        Vec::from_iter(tiered_topic.histories.iter().map(|(at, of)| (*at, of.start, of.end())))
     };
-    if ends(restored) != ends(shelf) {
+    if ends(restored) != ends(tiered_topic) {
         return Err(Fault::Other(format!(
             "topic '{name}' has changed here or in the bucket since this cluster restored it: restore into a new cluster"
         )));

@@ -36,7 +36,8 @@ impl<W: World> Tier<W> {
     pub(super) async fn plan_topics(self: &Rc<Self>, plan: &mut Restore) -> Result<(), Fault> {
         let listed = self.with_retries(async || self.world.list_dated(TOPICS, None).await).await?;
         let (mut folders, tiers) = (inventories(listed), plan.image.tiers.clone());
-        let ids = BTreeMap::from_iter(tiers.shelves.iter().map(|(id, shelf)| (shelf.folder, *id)));
+        let ids =
+            BTreeMap::from_iter(tiers.shelves.iter().map(|(id, tiered_topic)| (tiered_topic.folder, *id)));
         ids.keys().for_each(|folder| _ = folders.entry(*folder).or_default());
         // Of two topics with one name, the later gets it.
         let mut folders = Vec::from_iter(folders);
@@ -74,19 +75,24 @@ impl<W: World> Tier<W> {
             for _ in topic.partitions.len() as u32..counts.max().unwrap_or(0).min(PARTITIONS_MAX) {
                 topic.partitions.push_back(first.clone());
             }
-            let mut shelf =
+            let mut tiered_topic =
                 id.map_or(TieredTopic { folder, ..TieredTopic::default() }, |id| tiers.shelves[id].clone());
-            roll_forward(&mut shelf, later);
-            let epochs = shelf.histories.values().filter_map(|history| Some(history.spans.last()?.epochs.1));
+            roll_forward(&mut tiered_topic, later);
+            let epochs =
+                tiered_topic.histories.values().filter_map(|history| Some(history.spans.last()?.epochs.1));
             let newest = epochs.chain(topic.partitions.iter().map(|state| state.leader_epoch)).max();
-            shelf.epoch = LeaderEpoch(newest.unwrap_or_default().0.saturating_add(EPOCHS_SKIPPED));
-            self.find_gaps(plan, &topic.name, &shelf, &inventory).await?;
+            tiered_topic.epoch = LeaderEpoch(newest.unwrap_or_default().0.saturating_add(EPOCHS_SKIPPED));
+            self.find_gaps(plan, &topic.name, &tiered_topic, &inventory).await?;
             plan.topics.push(TopicRestore {
                 name: topic.name.to_string(),
                 partitions: topic.partitions.len(),
-                offsets: shelf.histories.values().map(|history| history.end().0 - history.start.0).sum(),
-                bytes: shelf.histories.values().map(|history| history.bytes()).sum(),
-                shelf,
+                offsets: tiered_topic
+                    .histories
+                    .values()
+                    .map(|history| history.end().0 - history.start.0)
+                    .sum(),
+                bytes: tiered_topic.histories.values().map(|history| history.bytes()).sum(),
+                tiered_topic,
             });
             plan.image.put_topic(topic);
         }
@@ -136,14 +142,14 @@ impl<W: World> Tier<W> {
         self: &Rc<Self>,
         plan: &mut Restore,
         topic: &str,
-        shelf: &TieredTopic,
+        tiered_topic: &TieredTopic,
         inventory: &FolderInventory,
     ) -> Result<(), Fault> {
-        let start = |place: &PartitionSpan| shelf.histories[&place.index].start;
+        let start = |place: &PartitionSpan| tiered_topic.histories[&place.index].start;
         let (mut ahead, mut unlisted) = (Vec::new(), Vec::new());
-        for (&index, history) in &shelf.histories {
+        for (&index, history) in &tiered_topic.histories {
             ahead.extend(history.spans.iter().map(|&span| PartitionSpan {
-                folder: shelf.folder,
+                folder: tiered_topic.folder,
                 index,
                 span,
             }));
@@ -210,10 +216,13 @@ fn unknown_topic(image: &Image, folder: Folder, label: Option<&ObjectLabel>, nod
 }
 
 /// Extends each history to its last span, across all gaps.
-fn roll_forward(shelf: &mut TieredTopic, UploadsAfterManifest { spans, starts, .. }: UploadsAfterManifest) {
+fn roll_forward(
+    tiered_topic: &mut TieredTopic,
+    UploadsAfterManifest { spans, starts, .. }: UploadsAfterManifest,
+) {
     let (mut added, mut sharers) = (BTreeSet::new(), BTreeMap::<u64, u32>::new());
     for (index, candidates) in spans {
-        let history = Arc::make_mut(shelf.histories.entry(index).or_default());
+        let history = Arc::make_mut(tiered_topic.histories.entry(index).or_default());
         // Without a label, nothing tells a lost first object from one that retention has deleted.
         let first = candidates.iter().map(|span| span.base).min().filter(|_| history.start == history.end());
         let deleted = starts.get(&index).copied().or(first).unwrap_or_default();
@@ -231,7 +240,7 @@ fn roll_forward(shelf: &mut TieredTopic, UploadsAfterManifest { spans, starts, .
         added.insert(index);
     }
     for index in added {
-        for span in &mut Arc::make_mut(&mut shelf.histories[&index]).spans {
+        for span in &mut Arc::make_mut(&mut tiered_topic.histories[&index]).spans {
             span.sharers = sharers.get(&span.extent.object).copied().unwrap_or(span.sharers);
         }
     }

@@ -27,11 +27,11 @@ impl Cluster {
     /// Returns the objects that the histories of `image` refer to, and checks that they exist.
     pub fn needed(&self, image: &Image) -> BTreeSet<String> {
         let mut names = BTreeSet::new();
-        for shelf in image.tiers.shelves.values() {
+        for tiered_topic in image.tiers.shelves.values() {
             let mut spans: Vec<Span> =
-                shelf.histories.values().flat_map(|history| history.spans.clone()).collect();
+                tiered_topic.histories.values().flat_map(|history| history.spans.clone()).collect();
             while let Some(span @ Span { extent, level, .. }) = spans.pop() {
-                let name = object_name(shelf.folder, extent.object);
+                let name = object_name(tiered_topic.folder, extent.object);
                 let may_lack = self.is_guest || is_gap(&span) || self.bucket.lost.contains(&name);
                 assert!(may_lack || self.bucket.objects.contains_key(&name), "{name} is needed and missing");
                 if level > 0 {

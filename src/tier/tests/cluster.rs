@@ -157,12 +157,12 @@ impl Cluster {
             }));
         }
         self.apply(Command::SetFeatureLevel(FeatureLevel::TIERS));
-        self.govern();
+        self.run_controller();
         NODES.into_iter().for_each(|node| self.show_image(node));
     }
 
     /// Does what a controller does.
-    pub fn govern(&mut self) {
+    pub fn run_controller(&mut self) {
         let is_there =
             |cluster: &Self, node| !cluster.nodes[&node].is_down && !cluster.nodes[&node].is_cut_off;
         for node in NODES {

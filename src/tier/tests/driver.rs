@@ -106,7 +106,7 @@ impl Driver {
         for _ in 0..time.as_millis() / TICK.as_millis() {
             let mut cluster = self.sim.cluster();
             if !cluster.goes_wrong(50) {
-                cluster.govern();
+                cluster.run_controller();
             }
             for node in NODES {
                 if !(cluster.nodes[&node].is_down

@@ -65,15 +65,15 @@ impl Driver {
     }
 
     /// Returns a new cluster with a copy of this one's bucket.
-    pub fn heir(&self, id: &str) -> Self {
-        let (mut heir, own) =
+    pub fn successor(&self, id: &str) -> Self {
+        let (mut successor, own) =
             (Self::with(2, self.settings.interval, self.settings.object_bytes), self.sim.cluster());
-        heir.sim.executor.now.set(self.sim.executor.now.get());
-        heir.found(id);
-        let mut cluster = heir.sim.cluster();
+        successor.sim.executor.now.set(self.sim.executor.now.get());
+        successor.found(id);
+        let mut cluster = successor.sim.cluster();
         (cluster.bucket, cluster.truth) = (own.bucket.clone(), own.truth.clone());
         drop(cluster);
-        heir
+        successor
     }
 }
 
@@ -115,18 +115,23 @@ fn whichever_object_is_lost_a_restore_brings_back_all_other_records() {
         let names = old.sim.cluster().bucket.names("");
         let truth = old.sim.cluster().truth.clone();
         for (name, harm) in names.iter().flat_map(|name| HARMS.map(|harm| (name, harm))) {
-            let mut heir = old.heir("second");
-            harm(&mut heir.sim.cluster().bucket, name);
-            heir.sim.cluster().bucket.objects.retain(|name, _| has_manifests || name.starts_with(TOPICS));
-            let plan = heir.restore_with(ANYHOW).unwrap();
+            let mut successor = old.successor("second");
+            harm(&mut successor.sim.cluster().bucket, name);
+            successor
+                .sim
+                .cluster()
+                .bucket
+                .objects
+                .retain(|name, _| has_manifests || name.starts_with(TOPICS));
+            let plan = successor.restore_with(ANYHOW).unwrap();
             assert!(!has_manifests || (plan.offsets.len() == 1 && plan.manifest.is_some()), "{name}");
-            heir.sim.cluster().truth = truth.clone();
-            let partitions = Cluster::partitions(&heir.sim.cluster().image);
+            successor.sim.cluster().truth = truth.clone();
+            let partitions = Cluster::partitions(&successor.sim.cluster().image);
             assert_eq!(partitions.len(), 2);
             for partition in partitions {
-                let (lost, _) = heir.replay(partition);
+                let (lost, _) = successor.replay(partition);
                 assert!(
-                    lost.iter().all(|at| held(&heir.sim.cluster().bucket, name, partition, *at)),
+                    lost.iter().all(|at| held(&successor.sim.cluster().bucket, name, partition, *at)),
                     "{name} takes {lost:?} along"
                 );
             }
@@ -143,11 +148,14 @@ fn whichever_object_is_lost_it_is_uploaded_again_while_a_replica_has_its_records
             harm(&mut driver.sim.cluster().bucket, &name);
             assert_eq!(driver.verify(false).holes, [], "{name}");
         }
-        let mut heir = driver.heir("second");
-        heir.restore_with(Consent { accept_loss: false, ..ANYHOW }).unwrap();
-        let restored = Cluster::partitions(&heir.sim.cluster().image);
+        let mut successor = driver.successor("second");
+        successor.restore_with(Consent { accept_loss: false, ..ANYHOW }).unwrap();
+        let restored = Cluster::partitions(&successor.sim.cluster().image);
         for (own, restored) in partitions.into_iter().zip(restored) {
-            assert_eq!([driver.replay(own), heir.replay(restored)], [(vec![], vec![]), (vec![], vec![])]);
+            assert_eq!(
+                [driver.replay(own), successor.replay(restored)],
+                [(vec![], vec![]), (vec![], vec![])]
+            );
         }
     }
 }
@@ -203,23 +211,25 @@ fn a_gap_after_the_manifest_must_be_accepted_and_all_behind_it_stays() {
         old.sim.cluster().refuses = Some("manifest");
         old.run(8 * SECOND, 100);
         old.run(3 * SECOND, 0);
-        let (mut heir, mut names) = (old.heir("second"), old.sim.cluster().bucket.names(TOPICS));
+        let (mut successor, mut names) = (old.successor("second"), old.sim.cluster().bucket.names(TOPICS));
         let name = names.remove(lost);
-        heir.sim.cluster().bucket.remove(&name);
-        heir.sim.cluster().bucket.protected.extend(names);
+        successor.sim.cluster().bucket.remove(&name);
+        successor.sim.cluster().bucket.protected.extend(names);
         assert!(
-            heir.restore_with(Consent { accept_loss: false, ..ANYHOW })
+            successor
+                .restore_with(Consent { accept_loss: false, ..ANYHOW })
                 .err()
                 .unwrap()
                 .to_string()
                 .contains("gaps")
         );
-        assert_eq!(heir.restore_with(ANYHOW).unwrap().missing.len(), 1);
-        heir.run(30 * SECOND, 0);
-        let partition = Cluster::partitions(&heir.sim.cluster().image)[0];
-        let (lost, holes) = heir.replay(partition);
+        assert_eq!(successor.restore_with(ANYHOW).unwrap().missing.len(), 1);
+        successor.run(30 * SECOND, 0);
+        let partition = Cluster::partitions(&successor.sim.cluster().image)[0];
+        let (lost, holes) = successor.replay(partition);
         assert!(
-            holes.is_empty() && lost.iter().all(|at| held(&heir.sim.cluster().bucket, &name, partition, *at))
+            holes.is_empty()
+                && lost.iter().all(|at| held(&successor.sim.cluster().bucket, &name, partition, *at))
         );
     }
 }
@@ -230,7 +240,7 @@ fn lost_claims_and_manifests_are_made_anew() {
     for part in ["owners/0.", "owners/", "first"] {
         let names = driver.sim.cluster().bucket.names(part);
         names.iter().for_each(|name| driver.sim.cluster().bucket.remove(name));
-        let mut stranger = driver.heir("second");
+        let mut stranger = driver.successor("second");
         stranger.run(5 * SECOND, 0);
         assert_eq!(stranger.sim.cluster().bucket.names("second"), [""; 0]);
         assert!(stranger.restore_with(Consent { force: false, ..ANYHOW }).is_err());
@@ -243,7 +253,7 @@ fn lost_claims_and_manifests_are_made_anew() {
 #[test]
 fn a_node_without_groups_keeps_their_offsets_until_they_are_deleted() {
     let (mut driver, _) = filled(false);
-    let groups = |driver: &Driver| driver.heir("second").restore_with(ANYHOW).unwrap().offsets.len();
+    let groups = |driver: &Driver| driver.successor("second").restore_with(ANYHOW).unwrap().offsets.len();
     driver.cut_off(NODES[0], true);
     NODES[1..].iter().for_each(|node| driver.kill(*node));
     driver.run(40 * SECOND, 0);

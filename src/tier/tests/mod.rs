@@ -217,7 +217,7 @@ fn a_restore_reads_pages_side_by_side_and_outlasts_a_short_outage() {
     old.create("t", 1, &[]);
     old.run(200 * SECOND, 100);
     old.run(20 * SECOND, 0);
-    old.heir("second").block_on(async |tier| {
+    old.successor("second").block_on(async |tier| {
         let began = tier.world.now();
         let whole = tier.plan_restore().await.unwrap();
         // A request takes 12 ms.

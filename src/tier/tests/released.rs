@@ -57,8 +57,8 @@ impl World for ReleasedWorld {
 fn a_world_with_only_the_released_methods_restores_a_bucket() {
     let (mut old, _) = loaded(&[], 5);
     old.run(3 * SECOND, 0);
-    let mut heir = old.heir("second");
-    let (tier, plan) = heir.block_on(async |own| {
+    let mut successor = old.successor("second");
+    let (tier, plan) = successor.block_on(async |own| {
         let Settings { node, interval, object_bytes, uploads_max, cache_bytes, defaults } =
             own.settings.clone();
         let settings = Settings { node, interval, object_bytes, uploads_max, cache_bytes, defaults };
@@ -67,8 +67,8 @@ fn a_world_with_only_the_released_methods_restores_a_bucket() {
         tier.await_topics(&plan).await.unwrap();
         (tier, plan)
     });
-    let partition = heir.create("t", 1, &[]);
-    heir.run(SECOND, 0);
-    heir.block_on(async move |_| tier.take_over(&plan).await).unwrap();
-    assert_eq!(heir.replay(partition), (vec![], vec![]));
+    let partition = successor.create("t", 1, &[]);
+    successor.run(SECOND, 0);
+    successor.block_on(async move |_| tier.take_over(&plan).await).unwrap();
+    assert_eq!(successor.replay(partition), (vec![], vec![]));
 }

@@ -48,7 +48,7 @@ fn delete_topics(driver: &Driver) {
 fn a_read_only_restore_beside_a_running_cluster_writes_nothing() {
     for seed in 0..3 {
         let mut owner = busy(seed);
-        let mut guest = owner.heir("second");
+        let mut guest = owner.successor("second");
         assert!(
             guest
                 .restore_with(Consent { force: false, ..ANYHOW })
@@ -72,42 +72,42 @@ fn a_read_only_restore_beside_a_running_cluster_writes_nothing() {
 fn a_superseded_cluster_that_runs_on_harms_nothing_and_is_advised_no_restore() {
     for seed in 0..6 {
         let mut old = busy(seed);
-        let mut heir = old.heir("second");
-        heir.restore_with(ANYHOW).unwrap();
-        heir.sim.cluster().has_faults = true;
-        together(&mut heir, &mut old, 10);
+        let mut successor = old.successor("second");
+        successor.restore_with(ANYHOW).unwrap();
+        successor.sim.cluster().has_faults = true;
+        together(&mut successor, &mut old, 10);
         delete_topics(&old);
         old.heal();
-        together(&mut heir, &mut old, 25);
+        together(&mut successor, &mut old, 25);
         assert!(old.problem().contains("has taken this one's place") && !old.problem().contains("restore"));
-        heir.heal();
-        heir.run(10 * SECOND, 0);
-        heir.read_all();
+        successor.heal();
+        successor.run(10 * SECOND, 0);
+        successor.read_all();
     }
 }
 
 #[test]
 fn a_topic_that_was_deleted_after_a_first_attempt_is_safe_after_the_second() {
     let (old, _) = loaded(&[], 5);
-    let mut heir = old.heir("second");
-    heir.restore_with(READ_ONLY).unwrap();
-    delete_topics(&heir);
-    heir.restore_with(ANYHOW).unwrap();
-    assert!(heir.sim.cluster().image.tiers.garbage.is_empty());
-    heir.finish();
+    let mut successor = old.successor("second");
+    successor.restore_with(READ_ONLY).unwrap();
+    delete_topics(&successor);
+    successor.restore_with(ANYHOW).unwrap();
+    assert!(successor.sim.cluster().image.tiers.garbage.is_empty());
+    successor.finish();
 }
 
 #[test]
 fn a_topic_that_a_client_creates_during_a_restore_does_not_pass_for_the_restored_one() {
-    let mut heir = loaded(&[], 5).0.heir("second");
-    let plan = heir.block_on(async |tier| tier.plan_restore().await).unwrap();
-    heir.create("t", 1, &[]);
-    let refusal = heir.block_on(async move |tier| {
+    let mut successor = loaded(&[], 5).0.successor("second");
+    let plan = successor.block_on(async |tier| tier.plan_restore().await).unwrap();
+    successor.create("t", 1, &[]);
+    let refusal = successor.block_on(async move |tier| {
         tier.await_topics(&plan).await.unwrap();
         tier.take_over(&plan).await.unwrap_err()
     });
     assert!(refusal.to_string().contains("a topic 't' of its own"), "{refusal}");
-    assert_eq!(heir.sim.cluster().bucket.names("second"), [""; 0]);
+    assert_eq!(successor.sim.cluster().bucket.names("second"), [""; 0]);
 }
 
 #[test]
@@ -118,7 +118,7 @@ fn a_deleted_topic_can_be_restored_within_the_delay() {
     delete_topics(&old);
     old.run(7 * SECOND, 0);
     let plan =
-        old.heir("second").block_on(async move |tier| tier.plan_restore_until(before_ms).await).unwrap();
+        old.successor("second").block_on(async move |tier| tier.plan_restore_until(before_ms).await).unwrap();
     assert!(plan.missing.is_empty() && plan.topics[0].offsets == end.0);
 }
 

@@ -20,10 +20,10 @@ struct Installation {
 
 impl Installation {
     fn new(name: &str, nodes: usize) -> Self {
-        let site = Self { homes: (0..nodes).map(|_| Home::new(name)).collect() };
+        let installation = Self { homes: (0..nodes).map(|_| Home::new(name)).collect() };
         let peers: Vec<_> = (0..nodes).map(|_| format!("127.0.0.1:{}", free_port())).collect();
         let (mode, seeds) = if nodes > 1 { ("cluster", &peers[..]) } else { ("standalone", &[][..]) };
-        for ((id, Home { client, admin, .. }), peer) in (1..).zip(&site.homes).zip(&peers) {
+        for ((id, Home { client, admin, .. }), peer) in (1..).zip(&installation.homes).zip(&peers) {
             let cores =
                 if nodes > 1 { format!("cores: {{shard_count: {}}}\n", 4 - id % 2) } else { String::new() };
             // The long election timeout keeps a slow machine from fencing nodes that are alive.
@@ -35,11 +35,11 @@ impl Installation {
                  storage: {{data_dir: data{id}, journal_file_bytes: 5MiB}}\n\
                  admin: {{addr: '{admin}', access: open}}\n"
             );
-            fs::write(site.path(&format!("node{id}.yaml")), config).unwrap();
-            fs::write(site.path(&format!("secret{id}")), "the first secret of the day").unwrap();
+            fs::write(installation.path(&format!("node{id}.yaml")), config).unwrap();
+            fs::write(installation.path(&format!("secret{id}")), "the first secret of the day").unwrap();
         }
-        symlink(env!("CARGO_BIN_EXE_highwater"), site.path("highwater")).unwrap();
-        site
+        symlink(env!("CARGO_BIN_EXE_highwater"), installation.path("highwater")).unwrap();
+        installation
     }
 
     fn path(&self, name: &str) -> PathBuf {

@@ -74,7 +74,7 @@ impl AckedChecker {
 
     pub fn learn(
         &mut self,
-        shadow: &mut SentBatches,
+        sent_batches: &mut SentBatches,
         told: &ReportedPosition,
         present: BootNumber,
     ) -> CheckResult {
@@ -82,7 +82,7 @@ impl AckedChecker {
         // A crash may have taken the batch since an earlier incarnation made the
         // claim. So such a claim counts only where nothing newer contradicts it.
         let stale = told.boot < present && !told.durable;
-        let sent = shadow.of(told.uid).clone();
+        let sent = sent_batches.of(told.uid).clone();
         let records = u64::from(sent.records);
         if let Some(base) = sent.base {
             let place = log.places.get_mut(&base).expect("a base in the shadow has its place");
@@ -103,16 +103,16 @@ impl AckedChecker {
                 return Err(broken(NAME, what));
             }
             log.places.remove(&base);
-            log.cut(shadow, told, base)?;
+            log.cut(sent_batches, told, base)?;
         }
         let overlap = log.first_overlap(told.base, records);
         if stale && overlap.is_some() {
             return Ok(());
         }
-        log.cut(shadow, told, overlap.unwrap_or(told.base))?;
+        log.cut(sent_batches, told, overlap.unwrap_or(told.base))?;
         let place = AckedBatch { uid: told.uid, records, firm: false, boot: told.boot, since: told.now };
         log.places.insert(told.base, place);
-        shadow.of_mut(told.uid).base = Some(told.base);
+        sent_batches.of_mut(told.uid).base = Some(told.base);
         log.follow(told, &sent);
         Ok(())
     }
@@ -122,7 +122,7 @@ impl AckedChecker {
     /// Returns `None` if that part of the log is not fully known for `boot`, the process run that serves the read.
     pub fn end_of_read(
         &self,
-        shadow: &SentBatches,
+        sent_batches: &SentBatches,
         partition: PartitionId,
         offset: u64,
         bytes: u32,
@@ -137,7 +137,7 @@ impl AckedChecker {
             }
             next += place.records;
             // The first batch must hold `offset`. If it ends earlier, the log is not known at `offset`.
-            found += if next > offset { shadow.of(place.uid).bytes } else { return None };
+            found += if next > offset { sent_batches.of(place.uid).bytes } else { return None };
             if found >= bytes {
                 return Some(next);
             }
@@ -283,8 +283,8 @@ impl AckedLog {
     /// - batches last seen before a crash that preceded the first send of the reported batch
     ///
     /// Returns a violation if such a batch was durable, or if no crash can explain an overlap.
-    fn cut(&mut self, shadow: &mut SentBatches, told: &ReportedPosition, from: u64) -> CheckResult {
-        let sent = shadow.of(told.uid);
+    fn cut(&mut self, sent_batches: &mut SentBatches, told: &ReportedPosition, from: u64) -> CheckResult {
+        let sent = sent_batches.of(told.uid);
         let (end, first_boot) = (told.base + u64::from(sent.records), sent.first_boot);
         let mut gone = Vec::new();
         for (&base, place) in self.places.range(from..) {
@@ -299,7 +299,7 @@ impl AckedLog {
         }
         for base in gone {
             if let Some(place) = self.places.remove(&base) {
-                shadow.of_mut(place.uid).base = None;
+                sent_batches.of_mut(place.uid).base = None;
             }
         }
         Ok(())

@@ -37,15 +37,22 @@ impl AgreementChecker {
 
     /// Checks that the replica on `node` has the last committed record. The check applies only if `node` is in the ISR.
     ///
-    /// - `truth` is the partition's current assignment, including its ISR.
+    /// - `committed_assignments` is the partition's current assignment, including its ISR.
     /// - `found` is the leader epoch of the replica's record at the last committed offset.
-    pub fn check(&self, truth: &Assignment, node: NodeId, found: Option<LeaderEpoch>) -> CheckResult {
-        let Some(&(end, epoch)) = self.last.get(&truth.partition) else { return Ok(()) };
-        if found != Some(epoch) && truth.isr.contains(&node) {
+    pub fn check(
+        &self,
+        committed_assignments: &Assignment,
+        node: NodeId,
+        found: Option<LeaderEpoch>,
+    ) -> CheckResult {
+        let Some(&(end, epoch)) = self.last.get(&committed_assignments.partition) else { return Ok(()) };
+        if found != Some(epoch) && committed_assignments.isr.contains(&node) {
             let what = format!(
                 "{}: the record before {end} is committed and of epoch {epoch}; node {node}, which is in sync in epoch {}, \
                  version {}, has one of epoch {found:?} there",
-                truth.partition, truth.leader_epoch, truth.partition_epoch
+                committed_assignments.partition,
+                committed_assignments.leader_epoch,
+                committed_assignments.partition_epoch
             );
             return Err(broken(NAME, what));
         }

@@ -9,9 +9,9 @@ use crate::shadow::SentBatches;
 
 pub const NAME: &str = "content";
 
-pub fn check(shadow: &SentBatches, partition: PartitionId, batch: &ServedBatch) -> CheckResult {
+pub fn check(sent_batches: &SentBatches, partition: PartitionId, batch: &ServedBatch) -> CheckResult {
     let at = batch.base_offset;
-    let Some(sent) = shadow.get(batch.uid) else {
+    let Some(sent) = sent_batches.get(batch.uid) else {
         return Err(broken(NAME, format!("{partition} at {at}: nobody sent {:?}", batch.uid)));
     };
     let uid = batch.uid;

@@ -20,12 +20,12 @@ impl LeaderChecker {
         partition: PartitionId,
         epoch: LeaderEpoch,
         node: NodeId,
-        life: u32,
+        incarnation: u32,
     ) -> CheckResult {
-        let first = *self.by_epoch.entry((partition, epoch)).or_insert((node, life));
-        if first != (node, life) {
+        let first = *self.by_epoch.entry((partition, epoch)).or_insert((node, incarnation));
+        if first != (node, incarnation) {
             let what = format!(
-                "{partition}: node {node} in incarnation {life} leads in epoch {epoch}, in which node {} in incarnation {} led",
+                "{partition}: node {node} in incarnation {incarnation} leads in epoch {epoch}, in which node {} in incarnation {} led",
                 first.0, first.1
             );
             return Err(broken(NAME, what));

@@ -24,12 +24,18 @@ pub struct MaximalIsrChecker {
 
 impl MaximalIsrChecker {
     /// Records the log end and the flushed end of a replica.
-    pub fn on_ends(&mut self, truth: &Assignment, node: NodeId, log_end: Offset, flushed_end: Offset) {
-        let end = match truth.config.durability {
+    pub fn on_ends(
+        &mut self,
+        committed_assignments: &Assignment,
+        node: NodeId,
+        log_end: Offset,
+        flushed_end: Offset,
+    ) {
+        let end = match committed_assignments.config.durability {
             Durability::Fsync => flushed_end,
             Durability::Replicated => log_end,
         };
-        self.ends.insert((truth.partition, node), end);
+        self.ends.insert((committed_assignments.partition, node), end);
     }
 
     /// Forgets the replica of a node that no longer holds the partition.
@@ -41,21 +47,23 @@ impl MaximalIsrChecker {
     /// `committed` is the largest high watermark that any leader has had so far. `excused` has a bad disk.
     pub fn check(
         &self,
-        truth: &Assignment,
+        committed_assignments: &Assignment,
         quorum: Option<&Quorum>,
         committed: Offset,
         excused: Option<NodeId>,
     ) -> CheckResult {
         if let Some(quorum) = quorum {
-            return self.check_copies(truth, quorum, committed, excused);
+            return self.check_copies(committed_assignments, quorum, committed, excused);
         }
-        for &member in truth.isr.iter().filter(|&&member| Some(member) != excused) {
-            let end = self.ends.get(&(truth.partition, member)).copied().unwrap_or_default();
+        for &member in committed_assignments.isr.iter().filter(|&&member| Some(member) != excused) {
+            let end = self.ends.get(&(committed_assignments.partition, member)).copied().unwrap_or_default();
             if end < committed {
                 let what = format!(
                     "{}: a high watermark is {committed}, and node {member}, which is in sync in epoch {}, version {}, \
                      has records up to {end}",
-                    truth.partition, truth.leader_epoch, truth.partition_epoch
+                    committed_assignments.partition,
+                    committed_assignments.leader_epoch,
+                    committed_assignments.partition_epoch
                 );
                 return Err(broken(NAME, what));
             }
@@ -65,19 +73,19 @@ impl MaximalIsrChecker {
 
     fn check_copies(
         &self,
-        truth: &Assignment,
+        committed_assignments: &Assignment,
         quorum: &Quorum,
         committed: Offset,
         excused: Option<NodeId>,
     ) -> CheckResult {
-        let end = |node| self.ends.get(&(truth.partition, node)).copied().unwrap_or_default();
-        let holders = || truth.isr.iter().chain(&quorum.elr).copied();
+        let end = |node| self.ends.get(&(committed_assignments.partition, node)).copied().unwrap_or_default();
+        let holders = || committed_assignments.isr.iter().chain(&quorum.elr).copied();
         let copies = holders().filter(|&node| end(node) >= committed || Some(node) == excused).count();
         if copies < quorum.assured.min(holders().count()) {
             let ends: Vec<_> = holders().map(|node| (node.0, end(node).0)).collect();
             let what = format!(
                 "{}: a high watermark is {committed}, version {} assures {} copies, and the ISR and ELR end at {ends:?}",
-                truth.partition, truth.partition_epoch, quorum.assured
+                committed_assignments.partition, committed_assignments.partition_epoch, quorum.assured
             );
             return Err(broken(NAME, what));
         }

@@ -59,7 +59,7 @@ pub fn broken(checker: &'static str, what: impl Into<String>) -> Violation {
 /// Checks the answer to one read, without comparing it with other answers. Returns its batches and the offset to read
 /// next.
 pub fn check_read(
-    shadow: &SentBatches,
+    sent_batches: &SentBatches,
     read: &ReadCall,
     said: &WireReadAnswer,
 ) -> Result<(Vec<ServedBatch>, u64), Violation> {
@@ -74,7 +74,7 @@ pub fn check_read(
     }
     visible::check_shape(read, said, &batches)?;
     for batch in &batches {
-        content::check(shadow, partition, batch)?;
+        content::check(sent_batches, partition, batch)?;
     }
     let next = batches.last().map_or(offset.0, |b| b.base_offset + u64::from(b.records));
     Ok((batches, next))
@@ -83,7 +83,7 @@ pub fn check_read(
 /// The checkers of a single node, and the [`SentBatches`] with which they compare its answers.
 #[derive(Debug, Default)]
 pub struct NodeCheckers {
-    shadow: SentBatches,
+    sent_batches: SentBatches,
     acked: acked::AckedChecker,
     pub high_watermark: high_watermark::NodeWatermarkChecker,
     revisions: revisions::RevisionChecker,
@@ -91,7 +91,7 @@ pub struct NodeCheckers {
     /// The number of the single simulated node's current process run, or of the next run while the node is down.
     /// Responses from earlier runs may be outdated.
     boot: BootNumber,
-    story: Option<Vec<String>>,
+    commentary: Option<Vec<String>>,
 }
 
 impl NodeCheckers {
@@ -116,7 +116,7 @@ impl NodeCheckers {
             1 => Some(offset.0 + 1),
             // A smaller `bytes_max` may keep the answer below `bytes_min`.
             min if read.bytes_max >= crate::consumer::READ_BYTES => {
-                self.acked.end_of_read(&self.shadow, partition, offset.0, min, self.boot)
+                self.acked.end_of_read(&self.sent_batches, partition, offset.0, min, self.boot)
             }
             _ => None,
         };
@@ -139,15 +139,15 @@ impl NodeCheckers {
 
 impl Judge for NodeCheckers {
     fn new(print: bool) -> Self {
-        Self { story: print.then(Vec::new), ..Self::default() }
+        Self { commentary: print.then(Vec::new), ..Self::default() }
     }
 
-    fn shadow(&mut self) -> &mut SentBatches {
-        &mut self.shadow
+    fn sent_batches(&mut self) -> &mut SentBatches {
+        &mut self.sent_batches
     }
 
-    fn story(&mut self) -> Option<&mut Vec<String>> {
-        self.story.as_mut()
+    fn commentary(&mut self) -> Option<&mut Vec<String>> {
+        self.commentary.as_mut()
     }
 
     fn revisions(&mut self) -> &mut revisions::RevisionChecker {
@@ -160,7 +160,7 @@ impl Judge for NodeCheckers {
     }
 
     fn on_sent(&mut self, uid: Uid) {
-        self.shadow.of_mut(uid).last_boot = self.boot;
+        self.sent_batches.of_mut(uid).last_boot = self.boot;
     }
 
     fn known(&self, partition: PartitionId, _: usize) -> KnownWatermarks {
@@ -168,12 +168,12 @@ impl Judge for NodeCheckers {
     }
 
     fn on_acked(&mut self, open: &OpenCall, uid: Uid, base: u64, now: Instant) -> CheckResult {
-        let (partition, boot) = (self.shadow.of(uid).partition, open.life);
+        let (partition, boot) = (self.sent_batches.of(uid).partition, open.incarnation);
         let durable = open.is_for_all() && self.acked.is_fsync(partition);
         let told = acked::ReportedPosition { partition, base, uid, boot, now, durable };
-        self.acked.learn(&mut self.shadow, &told, self.boot)?;
+        self.acked.learn(&mut self.sent_batches, &told, self.boot)?;
         if open.is_for_all() {
-            let end = base + u64::from(self.shadow.of(uid).records);
+            let end = base + u64::from(self.sent_batches.of(uid).records);
             self.high_watermark.passed(partition, end, boot, self.boot, now);
         }
         Ok(())
@@ -184,7 +184,7 @@ impl Judge for NodeCheckers {
     }
 
     fn is_in_log(&self, uid: Uid) -> bool {
-        self.shadow.of(uid).base.is_some()
+        self.sent_batches.of(uid).base.is_some()
     }
 
     fn least(&self, partition: PartitionId, known: &KnownWatermarks) -> u64 {
@@ -199,15 +199,15 @@ impl Judge for NodeCheckers {
         now: Instant,
         config: &Config,
     ) -> Result<(Vec<ServedBatch>, u64), Violation> {
-        let (partition, boot) = (read.partition, open.life);
+        let (partition, boot) = (read.partition, open.incarnation);
         self.on_latest(open, partition, said.high_watermark.0, now)?;
-        let (batches, next) = check_read(&self.shadow, read, said)?;
+        let (batches, next) = check_read(&self.sent_batches, read, said)?;
         let durable = self.acked.is_fsync(partition);
         for batch in &batches {
-            self.visible.check(&self.shadow, partition, batch)?;
+            self.visible.check(&self.sent_batches, partition, batch)?;
             let (base, uid) = (batch.base_offset, batch.uid);
             let told = acked::ReportedPosition { partition, base, uid, boot, now, durable };
-            self.acked.learn(&mut self.shadow, &told, self.boot)?;
+            self.acked.learn(&mut self.sent_batches, &told, self.boot)?;
         }
         if open.undisturbed && read.bytes_min > 0 && boot == self.boot {
             self.check_awake(open, read, said.records.len(), now, config)?;
@@ -222,7 +222,7 @@ impl Judge for NodeCheckers {
         offset: u64,
         now: Instant,
     ) -> CheckResult {
-        self.high_watermark.on_seen(partition, offset, open.known.floor, open.life, self.boot, now)
+        self.high_watermark.on_seen(partition, offset, open.known.floor, open.incarnation, self.boot, now)
     }
 
     fn on_largest(
@@ -233,24 +233,24 @@ impl Judge for NodeCheckers {
         now: Instant,
     ) -> CheckResult {
         let least = self.least(partition, &open.known);
-        if open.life == self.boot
-            && let Some(better) = self.acked.is_not_largest(partition, offset.0, least, open.life)
+        if open.incarnation == self.boot
+            && let Some(better) = self.acked.is_not_largest(partition, offset.0, least, open.incarnation)
         {
             let what = format!("{partition}: {offset}, though {better:?} is larger or stands before it");
             return Err(broken("locate", what));
         }
-        self.high_watermark.passed(partition, offset.0 + 1, open.life, self.boot, now);
+        self.high_watermark.passed(partition, offset.0 + 1, open.incarnation, self.boot, now);
         Ok(())
     }
 
     fn audit(&mut self, partition: PartitionId, _: usize, log: &[(u64, Uid)], end: u64) -> CheckResult {
         self.acked.audit(partition, log, end, self.boot)?;
-        order::audit(&self.shadow, partition, log)
+        order::audit(&self.sent_batches, partition, log)
     }
 
-    fn on_start(&mut self, _: usize, life: u32) {
-        assert!(life == self.boot.max(1), "an incarnation begins where the last one ended");
-        self.boot = life;
+    fn on_start(&mut self, _: usize, incarnation: u32) {
+        assert!(incarnation == self.boot.max(1), "an incarnation begins where the last one ended");
+        self.boot = incarnation;
         self.revisions.boot();
     }
 

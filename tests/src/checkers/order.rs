@@ -14,10 +14,10 @@ use crate::shadow::{OrderingLane, SentBatches};
 pub const NAME: &str = "I1 order";
 
 /// Checks the order of the batches in a whole log. `log` is sorted by offset.
-pub fn audit(shadow: &SentBatches, partition: PartitionId, log: &[(u64, Uid)]) -> CheckResult {
+pub fn audit(sent_batches: &SentBatches, partition: PartitionId, log: &[(u64, Uid)]) -> CheckResult {
     let mut last: BTreeMap<OrderingLane, Uid> = BTreeMap::new();
     for &(at, uid) in log {
-        let before = last.insert(shadow.of(uid).lane, uid);
+        let before = last.insert(sent_batches.of(uid).lane, uid);
         if let Some(before) = before.filter(|&b| b >= uid) {
             return Err(broken(NAME, format!("{partition} at {at}: {uid:?} stands behind {before:?}")));
         }

@@ -37,7 +37,7 @@ pub struct ObservedDelivery {
     /// By the leader's clock.
     pub wall_ms: i64,
     /// `None` if it has changed during the call.
-    pub tenure: Option<LedgerClaim>,
+    pub ledger_claim: Option<LedgerClaim>,
     /// The log start that this leader had confirmed to a client before the call.
     pub log_start: u64,
 }
@@ -94,7 +94,7 @@ impl QueueChecker {
         job: &ProducedJob,
         delivery: ObservedDelivery,
     ) -> CheckResult {
-        let ObservedDelivery { offset, count, asked, now, wall_ms, tenure, .. } = delivery;
+        let ObservedDelivery { offset, count, asked, now, wall_ms, ledger_claim, .. } = delivery;
         self.on_placed(offset, job)?;
         let seen = &self.seen[&offset];
         let is_in_line =
@@ -106,7 +106,9 @@ impl QueueChecker {
             is_in_line(other) && other.first.is_some_and(|first| first < asked)
         };
         let is_held = |lock: ObservedDelivery| {
-            tenure.is_some() && lock.tenure == tenure && now < lock.asked.min(asked) + settings.lock
+            ledger_claim.is_some()
+                && lock.ledger_claim == ledger_claim
+                && now < lock.asked.min(asked) + settings.lock
         };
         let faults = [
             (settings.is_committed_only && job.visibility.get() == Visibility::Aborted, "is aborted"),

@@ -20,7 +20,7 @@ pub struct TruncationChecker {
 
 #[derive(Clone, Copy, Debug)]
 struct TrackedReplica {
-    life: u32,
+    incarnation: u32,
     log_end: Offset,
     flushed_end: Offset,
     /// Whether a crash may leave the log empty, because it may just have been recopied (rule R57).
@@ -31,7 +31,7 @@ struct TrackedReplica {
 #[derive(Clone, Copy, Debug)]
 pub struct ObservedReplica {
     pub node: NodeId,
-    pub life: u32,
+    pub incarnation: u32,
     pub log_end: Offset,
     pub flushed_end: Offset,
 }
@@ -54,20 +54,26 @@ impl TruncationChecker {
 
     /// Checks that a replica has not lost committed or flushed records since the previous call for that replica.
     ///
-    /// - `truth` is the partition's current assignment, including its ISR.
+    /// - `committed_assignments` is the partition's current assignment, including its ISR.
     /// - `committed` is the largest high watermark that any leader has had so far.
     /// - `seen` is the replica's current state.
-    pub fn on_seen(&mut self, truth: &Assignment, committed: Offset, seen: &ObservedReplica) -> CheckResult {
-        let ObservedReplica { node, life, log_end, flushed_end } = *seen;
-        let partition = truth.partition;
-        if !truth.replicas.contains(&node) {
+    pub fn on_seen(
+        &mut self,
+        committed_assignments: &Assignment,
+        committed: Offset,
+        seen: &ObservedReplica,
+    ) -> CheckResult {
+        let ObservedReplica { node, incarnation, log_end, flushed_end } = *seen;
+        let partition = committed_assignments.partition;
+        if !committed_assignments.replicas.contains(&node) {
             return Ok(());
         }
         let last = self.replicas.get(&(partition, node)).copied();
         let may_be_voided = last.is_some_and(|last| last.may_be_voided && last.log_end == log_end);
-        self.replicas.insert((partition, node), TrackedReplica { life, log_end, flushed_end, may_be_voided });
+        self.replicas
+            .insert((partition, node), TrackedReplica { incarnation, log_end, flushed_end, may_be_voided });
         let Some(last) = last else { return Ok(()) };
-        if last.life != life {
+        if last.incarnation != incarnation {
             // An empty log has nothing on its disk.
             let is_voided = last.may_be_voided && flushed_end == Offset::ZERO;
             if log_end < last.flushed_end && !is_voided && !self.left.contains(&(partition, node)) {
@@ -81,7 +87,7 @@ impl TruncationChecker {
         }
         if log_end < last.log_end {
             self.count += 1;
-            if truth.isr.contains(&node) && log_end < committed {
+            if committed_assignments.isr.contains(&node) && log_end < committed {
                 let what = format!(
                     "{partition}: node {node} is in sync and truncates from {} to {log_end}, though {committed} is committed",
                     last.log_end

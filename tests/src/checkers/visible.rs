@@ -52,9 +52,14 @@ impl VisibilityChecker {
         f.on.then_some(f.count)
     }
 
-    pub fn check(&self, shadow: &SentBatches, partition: PartitionId, batch: &ServedBatch) -> CheckResult {
+    pub fn check(
+        &self,
+        sent_batches: &SentBatches,
+        partition: PartitionId,
+        batch: &ServedBatch,
+    ) -> CheckResult {
         let now = self.freeze(partition);
-        if now.is_some() && shadow.of(batch.uid).frozen == now {
+        if now.is_some() && sent_batches.of(batch.uid).frozen == now {
             let (uid, at) = (batch.uid, batch.base_offset);
             let what =
                 format!("{partition}: {uid:?} at {at} is visible though the high watermark stands still");

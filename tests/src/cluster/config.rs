@@ -65,18 +65,18 @@ pub fn with(seed: u64, features: Features) -> Config {
     let small = |r: &mut Rng, range: Range<u64>| u32::try_from(r.range(range)).expect("small");
     let (us, ms) = (Duration::from_micros, Duration::from_millis);
     let is_swarm = seed >= SWARM_FROM;
-    let aims = if is_swarm { r.chance(150) } else { seed >= AIMED_FROM };
-    let quorum = if aims || is_swarm { r.chance(400) } else { seed >= QUORUM_FROM };
+    let triggers = if is_swarm { r.chance(150) } else { seed >= AIMED_FROM };
+    let quorum = if triggers || is_swarm { r.chance(400) } else { seed >= QUORUM_FROM };
     let workloads =
         [0, 0, 0, 0, 0, 0, GROUPS_FROM, TRANSACTIONS_FROM, DAMAGE_FROM, DAMAGE_FROM, FORGETTING_FROM];
-    let workload = match (aims, quorum || is_swarm) {
+    let workload = match (triggers, quorum || is_swarm) {
         (true, _) => *r.pick(&[DAMAGE_FROM, FORGETTING_FROM, FORGETTING_FROM, FORGETTING_FROM]),
         (false, true) => *r.pick(&workloads),
         (false, false) => seed,
     };
     let forgets = workload >= FORGETTING_FROM;
-    let damages = workload >= DAMAGE_FROM && (!forgets || r.chance(if aims { 650 } else { 400 }));
-    let nodes = (*r.pick(&[2, 3, 3, 3, 3, 4, 5])).max(if damages || aims || is_swarm { 3 } else { 2 });
+    let damages = workload >= DAMAGE_FROM && (!forgets || r.chance(if triggers { 650 } else { 400 }));
+    let nodes = (*r.pick(&[2, 3, 3, 3, 3, 4, 5])).max(if damages || triggers || is_swarm { 3 } else { 2 });
     let shards = (0..nodes).map(|_| *r.pick(&[1, 1, 2, 3])).collect();
     // A topic with `Durability::Replicated` may lose records if as many nodes as its minimum ISR lose
     // unflushed records at the same time. So it needs a minimum of 2, and its run has fewer crashes at a time.
@@ -124,7 +124,7 @@ pub fn with(seed: u64, features: Features) -> Config {
         producer_rests: ms(6),
         consumer_rests: ms(48),
         plain_producers: if features.plain_producers { 250 } else { 0 },
-        peace: ms(1000),
+        fault_free_start: ms(1000),
         // Sessions of groups last for seconds.
         duration: ms(r.range(1200..7200)) + if groups { ms(15_000) } else { ms(0) },
         fault_every: ms(12)..ms(r.range(120..900)),
@@ -182,7 +182,7 @@ pub fn with(seed: u64, features: Features) -> Config {
     let config = if damages { with_damage(config, r) } else { config };
     let config = if quorum && !config.repairs() && !is_swarm { with_majorities(config) } else { config };
     let config = if forgets { with_deletions(config) } else { config };
-    let config = if aims { with_aims(config, r) } else { config };
+    let config = if triggers { with_aims(config, r) } else { config };
     if is_swarm { with_apps(config, r) } else { config }
 }
 
@@ -206,7 +206,7 @@ fn with_apps(mut config: Config, r: &mut Rng) -> Config {
         balancing: super::balancing::BalancingScenario::beside_apps(&config),
         session: config.session + longer,
         lag_max: config.lag_max + longer * 5 / 4,
-        peace: config.peace + longer,
+        fault_free_start: config.fault_free_start + longer,
         duration: config.duration.max(Duration::from_secs(4)),
         ..config
     }
@@ -253,9 +253,10 @@ fn with_majorities(mut config: Config) -> Config {
     if r.chance(700) {
         let node = r.index(5);
         config.outdated = Some(node);
-        config
-            .script
-            .push((config.peace + r.between(Duration::ZERO, config.duration / 2), SimFault::Stop(node)));
+        config.script.push((
+            config.fault_free_start + r.between(Duration::ZERO, config.duration / 2),
+            SimFault::Stop(node),
+        ));
     }
     config
 }

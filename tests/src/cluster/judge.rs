@@ -32,7 +32,7 @@ use crate::world::Counts;
 
 #[derive(Debug, Default)]
 pub struct ClusterCheckers {
-    shadow: SentBatches,
+    sent_batches: SentBatches,
     /// Checks that the metadata revision in the responses on a client connection never decreases.
     revisions: RevisionChecker,
     pub(super) committed: CommittedChecker,
@@ -48,7 +48,7 @@ pub struct ClusterCheckers {
     leaders: LeaderChecker,
     truncations: TruncationChecker,
     /// The committed assignment of each partition.
-    truth: CommittedAssignments,
+    committed_assignments: CommittedAssignments,
     /// The committed settings of the partitions that commit by quorum.
     quorums: BTreeMap<PartitionId, Quorum>,
     /// A cache of replica states that have passed the replication invariant checks, by partition.
@@ -59,14 +59,14 @@ pub struct ClusterCheckers {
     shrinks: u64,
     expansions: u64,
     follower_reads: u64,
-    story: Option<Vec<String>>,
+    commentary: Option<Vec<String>>,
 }
 
 /// A replica's state when the invariant checks last passed. The checks are skipped until the state changes.
 #[derive(Debug)]
 struct CheckedReplica {
     node: NodeId,
-    life: u32,
+    incarnation: u32,
     look: ReplicaOffsets,
     /// The offset of the last committed record, and that offset's leader epoch in this replica's log.
     last: Option<(Offset, Option<LeaderEpoch>)>,
@@ -75,14 +75,14 @@ struct CheckedReplica {
 impl ClusterCheckers {
     /// Adds a line to the printed trace, if the run is printed.
     pub fn tell(&mut self, line: impl FnOnce() -> String) {
-        if let Some(story) = &mut self.story {
-            story.push(line());
+        if let Some(commentary) = &mut self.commentary {
+            commentary.push(line());
         }
     }
 
     /// Records that a deletion was answered. As in Kafka, an ISR below its minimum promises nothing by that.
     pub fn on_deleted(&mut self, partition: PartitionId, before: Offset) {
-        let Assignment { isr, replicas, config, .. } = &self.truth[&partition];
+        let Assignment { isr, replicas, config, .. } = &self.committed_assignments[&partition];
         if isr.len() >= replicas.len().min(config.isr_min as usize) {
             self.deletions.on_answered(partition, before);
         }
@@ -97,21 +97,21 @@ impl ClusterCheckers {
     }
 
     fn latest_epoch(&self, partition: PartitionId) -> LeaderEpoch {
-        self.truth.get(&partition).map(|a| a.leader_epoch).unwrap_or_default()
+        self.committed_assignments.get(&partition).map(|a| a.leader_epoch).unwrap_or_default()
     }
 }
 
 impl Judge for ClusterCheckers {
     fn new(print: bool) -> Self {
-        Self { story: print.then(Vec::new), ..Self::default() }
+        Self { commentary: print.then(Vec::new), ..Self::default() }
     }
 
-    fn shadow(&mut self) -> &mut SentBatches {
-        &mut self.shadow
+    fn sent_batches(&mut self) -> &mut SentBatches {
+        &mut self.sent_batches
     }
 
-    fn story(&mut self) -> Option<&mut Vec<String>> {
-        self.story.as_mut()
+    fn commentary(&mut self) -> Option<&mut Vec<String>> {
+        self.commentary.as_mut()
     }
 
     fn revisions(&mut self) -> &mut RevisionChecker {
@@ -130,7 +130,7 @@ impl Judge for ClusterCheckers {
         if !open.is_for_all() {
             return Ok(());
         }
-        let sent = self.shadow.of(uid);
+        let sent = self.sent_batches.of(uid);
         let (partition, records) = (sent.partition, u64::from(sent.records));
         self.committed.learn(&committed::ReportedCommit { partition, base, uid, records, shown: None })?;
         self.watermarks.heard(partition, self.latest_epoch(partition), base + records);
@@ -162,7 +162,7 @@ impl Judge for ClusterCheckers {
         _: &Config,
     ) -> Result<(Vec<ServedBatch>, u64), Violation> {
         let partition = read.partition;
-        let (batches, next) = check_read(&self.shadow, read, said)?;
+        let (batches, next) = check_read(&self.sent_batches, read, said)?;
         for batch in &batches {
             self.committed.learn(&committed::ReportedCommit {
                 partition,
@@ -172,7 +172,7 @@ impl Judge for ClusterCheckers {
                 shown: Some(batch.leader_epoch),
             })?;
         }
-        let leader = self.truth.get(&partition).and_then(|a| a.leader);
+        let leader = self.committed_assignments.get(&partition).and_then(|a| a.leader);
         self.follower_reads += u64::from(leader != Some(node_id(open.node)));
         let latest = self.latest_epoch(partition);
         self.watermarks.heard(partition, latest, said.high_watermark.0.max(next));
@@ -196,7 +196,7 @@ impl Judge for ClusterCheckers {
 
     fn audit(&mut self, partition: PartitionId, node: usize, log: &[(u64, Uid)], end: u64) -> CheckResult {
         self.committed.audit(partition, node_id(node), log, self.deleted(partition)..end)?;
-        order::audit(&self.shadow, partition, log)
+        order::audit(&self.sent_batches, partition, log)
     }
 
     fn audit_remains(&self, partition: PartitionId, remains: &FinalPartitionState<'_>) -> CheckResult {
@@ -221,10 +221,10 @@ impl Judge for ClusterCheckers {
     }
 
     /// Checks that each leader epoch has only one leader. Ignores assignments that do not name `node` as leader.
-    fn on_assigned(&mut self, node: usize, life: u32, assign: &[Assignment]) -> CheckResult {
+    fn on_assigned(&mut self, node: usize, incarnation: u32, assign: &[Assignment]) -> CheckResult {
         let node = node_id(node);
         for a in assign.iter().filter(|a| a.leader == Some(node)) {
-            self.leaders.on_leader(a.partition, a.leader_epoch, node, life)?;
+            self.leaders.on_leader(a.partition, a.leader_epoch, node, incarnation)?;
         }
         Ok(())
     }
@@ -232,7 +232,7 @@ impl Judge for ClusterCheckers {
     fn on_look(
         &mut self,
         node: usize,
-        life: u32,
+        incarnation: u32,
         partition: PartitionId,
         look: &ReplicaOffsets,
         epoch_of: &dyn Fn(Offset) -> Option<LeaderEpoch>,
@@ -240,40 +240,42 @@ impl Judge for ClusterCheckers {
         let node = node_id(node);
         let passed = self.passed.entry(partition).or_default();
         if let Some(before) = passed.iter().find(|before| before.node == node)
-            && (before.life, before.look) == (life, *look)
+            && (before.incarnation, before.look) == (incarnation, *look)
             && before.last.is_none_or(|(at, epoch)| epoch_of(at) == epoch)
         {
             return Ok(());
         }
-        let Some(truth) = self.truth.get(&partition) else { return Ok(()) };
+        let Some(committed_assignments) = self.committed_assignments.get(&partition) else { return Ok(()) };
         if let Some(epoch) = look.leads {
             self.survivors.on_leader(partition, epoch, look.log_end, epoch_of);
         }
-        if self.victim != Some(node) && truth.replicas.contains(&node) {
+        if self.victim != Some(node) && committed_assignments.replicas.contains(&node) {
             self.survivors.on_look(partition, node, look, epoch_of);
         }
         if self.allows_loss {
-            return look.leads.map_or(Ok(()), |epoch| self.leaders.on_leader(partition, epoch, node, life));
+            return look
+                .leads
+                .map_or(Ok(()), |epoch| self.leaders.on_leader(partition, epoch, node, incarnation));
         }
         let ReplicaOffsets { leads, log_start, high_watermark, log_end, flushed_end } = *look;
         let committed = self.watermarks.committed(partition);
         // The end of an empty log is its start, which may not be on disk yet.
         let stored = if flushed_end == log_start { Offset::ZERO } else { flushed_end };
-        let seen = ObservedReplica { node, life, log_end, flushed_end: stored };
-        let leads_now = leads == Some(truth.leader_epoch);
+        let seen = ObservedReplica { node, incarnation, log_end, flushed_end: stored };
+        let leads_now = leads == Some(committed_assignments.leader_epoch);
         let excused = self.victim.filter(|&victim| victim != node || !leads_now);
         let quorum = self.quorums.get(&partition);
         // A member of the ISR that no quorum has counted may lack committed records, and have others in their place.
         let must_have = if quorum.is_none() || leads_now { committed } else { Offset::ZERO };
         if self.victim != Some(node) {
-            self.truncations.on_seen(truth, must_have, &seen)?;
+            self.truncations.on_seen(committed_assignments, must_have, &seen)?;
         }
-        if truth.config.log.retention_bytes.is_none() {
+        if committed_assignments.config.log.retention_bytes.is_none() {
             self.deletions.check(partition, node, log_start, leads_now && self.victim.is_none())?;
         }
-        self.maximal_isr.on_ends(truth, node, log_end, flushed_end);
+        self.maximal_isr.on_ends(committed_assignments, node, log_end, flushed_end);
         if let Some(epoch) = leads {
-            self.leaders.on_leader(partition, epoch, node, life)?;
+            self.leaders.on_leader(partition, epoch, node, incarnation)?;
             self.watermarks.on_leader(partition, node, epoch, high_watermark)?;
             if high_watermark > log_start
                 && let Some(epoch) = epoch_of(Offset(high_watermark.0 - 1))
@@ -284,20 +286,25 @@ impl Judge for ClusterCheckers {
         // A bad disk that has just copied what it lost leads before it has flushed that again.
         let is_flushing = quorum.is_some() && log_end >= committed && flushed_end < committed;
         let may_lack = if is_flushing { self.victim } else { excused };
-        self.maximal_isr.check(truth, quorum, self.watermarks.committed(partition), may_lack)?;
+        self.maximal_isr.check(
+            committed_assignments,
+            quorum,
+            self.watermarks.committed(partition),
+            may_lack,
+        )?;
         let end = self.agreement.end(partition).filter(|end| *end > log_start);
         let last = end.map(|end| Offset(end.0 - 1)).map(|at| (at, epoch_of(at)));
         let has_advanced = leads.is_some() && high_watermark > committed;
         passed.retain(|before| before.node != node && !has_advanced);
-        passed.push(CheckedReplica { node, life, look: *look, last });
+        passed.push(CheckedReplica { node, incarnation, look: *look, last });
         let claims = |at: Offset| quorum.is_none() || leads_now || at < high_watermark;
         last.filter(|&(at, _)| excused != Some(node) && claims(at))
-            .map_or(Ok(()), |(_, epoch)| self.agreement.check(truth, node, epoch))
+            .map_or(Ok(()), |(_, epoch)| self.agreement.check(committed_assignments, node, epoch))
     }
 
-    fn on_truth(&mut self, truth: &CommittedAssignments) -> CheckResult {
-        for (id, now) in truth {
-            let known = self.truth.get(id);
+    fn on_committed_assignment(&mut self, committed_assignments: &CommittedAssignments) -> CheckResult {
+        for (id, now) in committed_assignments {
+            let known = self.committed_assignments.get(id);
             if known.is_some_and(|k| k.partition_epoch == now.partition_epoch) {
                 continue;
             }
@@ -310,9 +317,9 @@ impl Judge for ClusterCheckers {
             let before = known.map_or(now.isr.len(), |k| k.isr.len());
             self.shrinks += u64::from(now.isr.len() < before);
             self.expansions += u64::from(now.isr.len() > before);
-            self.truth.insert(*id, now.clone());
+            self.committed_assignments.insert(*id, now.clone());
             self.passed.remove(id);
-            if let Some(quorum) = self.quorums.get(id).filter(|_| self.story.is_some()).cloned() {
+            if let Some(quorum) = self.quorums.get(id).filter(|_| self.commentary.is_some()).cloned() {
                 self.tell(|| format!("{id} has {quorum:?}"));
             }
             self.tell(|| {

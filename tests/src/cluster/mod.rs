@@ -88,7 +88,7 @@ impl SimNodeBuilder for ClusterBuilder {
         make(config).with_repair(scrub_every).with_fairness(fairness)
     }
 
-    fn to_look_into(machine: &Shard<SimFront>) -> Option<&Shard<SimFront>> {
+    fn as_real_shard(machine: &Shard<SimFront>) -> Option<&Shard<SimFront>> {
         Some(machine)
     }
 }

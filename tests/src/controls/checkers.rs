@@ -48,17 +48,17 @@ impl ControlCheckers {
     }
 
     /// Checks that each leader epoch has only one leader. Called when a shard of `node` applies a partition assignment.
-    pub fn assigned(&mut self, node: NodeId, life: u32, assignment: &Assignment) -> CheckResult {
+    pub fn assigned(&mut self, node: NodeId, incarnation: u32, assignment: &Assignment) -> CheckResult {
         if assignment.leader != Some(node) {
             return Ok(());
         }
         let key = (assignment.partition, assignment.leader_epoch);
-        let first = *self.leaders.entry(key).or_insert((node, life));
-        if first == (node, life) {
+        let first = *self.leaders.entry(key).or_insert((node, incarnation));
+        if first == (node, incarnation) {
             return Ok(());
         }
         let what = format!(
-            "node {node} in incarnation {life} leads {} in epoch {}, in which node {} in incarnation {} led",
+            "node {node} in incarnation {incarnation} leads {} in epoch {}, in which node {} in incarnation {} led",
             key.0, key.1, first.0, first.1
         );
         Err(broken("I5 leaders", what))

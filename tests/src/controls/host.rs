@@ -23,7 +23,7 @@ pub struct ControlHarness {
     pub id: NodeId,
     pub rack: Option<String>,
     /// Number of the node's incarnation, which grows with each start.
-    pub life: u32,
+    pub incarnation: u32,
     disk: DiskId,
     /// The node's control plane; `None` while the node is down.
     pub control: Option<Control>,
@@ -81,7 +81,7 @@ impl ControlHarness {
         Self {
             id,
             rack: None,
-            life: 0,
+            incarnation: 0,
             disk: DiskId(u128::from(id.0) + 100),
             control: None,
             ready: false,
@@ -99,7 +99,7 @@ impl ControlHarness {
 
     /// Starts a new incarnation of the control plane from what the node's disk holds.
     pub fn start(&mut self, oracle: &MetadataLogOracle, settings: HarnessSettings) {
-        self.life += 1;
+        self.incarnation += 1;
         self.awaits_entry = false;
         (self.ready, self.stopping, self.proposal, self.term) = (false, false, None, 0);
         let mut image = oracle.image(self.applied).clone();
@@ -110,7 +110,7 @@ impl ControlHarness {
         seed[..8].copy_from_slice(&settings.seed.to_le_bytes());
         let register = RegisterNode {
             node: self.id,
-            incarnation: Incarnation(u64::from(self.life)),
+            incarnation: Incarnation(u64::from(self.incarnation)),
             disk: self.disk,
             client: Endpoint { host: format!("node-{}", self.id), port: 9092 },
             rack: self.rack.clone(),
@@ -133,7 +133,7 @@ impl ControlHarness {
     /// Has the node start next time with nothing but a snapshot of the metadata.
     pub fn replace_disk(&mut self, oracle: &MetadataLogOracle) {
         *self = Self {
-            life: self.life,
+            incarnation: self.incarnation,
             disk: DiskId(self.disk.0 + 100),
             applied: oracle.len(),
             ..Self::new(self.id)
@@ -192,7 +192,9 @@ impl ControlHarness {
     pub fn next_entry(&mut self, node: usize, oracle: &MetadataLogOracle) -> Option<Input> {
         let (entry, origin) = oracle.entry(self.applied)?.clone();
         self.applied += 1;
-        let own = origin.filter(|&(at, life, _)| (at, life) == (node, self.life)).map(|(.., own)| own);
+        let own = origin
+            .filter(|&(at, incarnation, _)| (at, incarnation) == (node, self.incarnation))
+            .map(|(.., own)| own);
         if own.is_some() {
             assert_eq!(self.proposal.take(), own, "one proposal at a time");
         }

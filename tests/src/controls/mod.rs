@@ -34,7 +34,7 @@ pub struct ControlRunOutcome {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ControlRunCounts {
     pub entries: u64,
-    pub lives: u64,
+    pub incarnations: u64,
     pub snapshots: u64,
     pub leaders: u64,
     pub proposals_lost: u64,
@@ -58,7 +58,7 @@ impl ControlRunCounts {
     pub fn named(&self) -> [(&'static str, u64); 19] {
         [
             ("entries", self.entries),
-            ("lives", self.lives),
+            ("lives", self.incarnations),
             ("snapshots", self.snapshots),
             ("leaders", self.leaders),
             ("proposals lost", self.proposals_lost),
@@ -80,12 +80,13 @@ impl ControlRunCounts {
     }
 
     pub fn add(&mut self, other: &Self) {
-        let Self { entries, lives, snapshots, leaders, proposals_lost, proposals_in_doubt, .. } = *other;
+        let Self { entries, incarnations, snapshots, leaders, proposals_lost, proposals_in_doubt, .. } =
+            *other;
         let Self { done, refused, no_controller, timed_out, producer_ids, staged, fenced, elections, .. } =
             *other;
         let Self { stops, isr_proposals, isr_refused, reassignments, leaders_changed, .. } = *other;
         self.entries += entries;
-        self.lives += lives;
+        self.incarnations += incarnations;
         self.snapshots += snapshots;
         self.leaders += leaders;
         self.proposals_lost += proposals_lost;

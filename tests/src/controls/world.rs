@@ -157,15 +157,15 @@ impl ControlWorld {
             ControlWorldEvent::Fault => (1, 0, 0),
             ControlWorldEvent::Arrive { origin, entry } => (2, origin.0, entry.commands.len() as u64),
             ControlWorldEvent::Start { node } => (3, *node, 0),
-            ControlWorldEvent::Node(node, life, event) => match event {
+            ControlWorldEvent::Node(node, incarnation, event) => match event {
                 ControlNodeEvent::Host(host::HarnessEvent::Keep(_, changes, _)) => {
                     (4, *node, changes.len() as u64)
                 }
                 ControlNodeEvent::Host(event) => (5, *node, xxh3_64(format!("{event:?}").as_bytes())),
-                ControlNodeEvent::ProposeIsr => (6, *node, u64::from(*life)),
-                ControlNodeEvent::Deliver => (7, *node, u64::from(*life)),
+                ControlNodeEvent::ProposeIsr => (6, *node, u64::from(*incarnation)),
+                ControlNodeEvent::Deliver => (7, *node, u64::from(*incarnation)),
                 ControlNodeEvent::Shard(shard) => (8, *node, u64::from(shard.0)),
-                ControlNodeEvent::Timer => (9, *node, u64::from(*life)),
+                ControlNodeEvent::Timer => (9, *node, u64::from(*incarnation)),
             },
         };
         let numbers = [kind, node as u64, detail].map(u64::to_le_bytes);
@@ -183,8 +183,8 @@ impl ControlWorld {
     }
 
     /// Whether the node runs, and is still in the given incarnation.
-    fn is_up(&self, node: usize, life: u32) -> bool {
-        self.nodes[node].host.life == life && self.nodes[node].host.control.is_some()
+    fn is_up(&self, node: usize, incarnation: u32) -> bool {
+        self.nodes[node].host.incarnation == incarnation && self.nodes[node].host.control.is_some()
     }
 
     fn on_event(&mut self, event: ControlWorldEvent) -> CheckResult {
@@ -193,7 +193,7 @@ impl ControlWorld {
             ControlWorldEvent::Fault => self.on_fault(),
             ControlWorldEvent::Start { node } => self.on_start(node),
             ControlWorldEvent::Arrive { origin, entry } => self.on_arrive(origin, entry),
-            ControlWorldEvent::Node(node, life, event) if self.is_up(node, life) => {
+            ControlWorldEvent::Node(node, incarnation, event) if self.is_up(node, incarnation) => {
                 self.on_node_event(node, event)
             }
             ControlWorldEvent::Node(..) => Ok(()),
@@ -221,20 +221,21 @@ impl ControlWorld {
     fn input(&mut self, node: usize, input: Input) -> CheckResult {
         let host = &mut self.nodes[node].host;
         let outputs = host.handle(self.now, input)?;
-        let (life, timer) = (host.life, host.control.as_ref().and_then(Control::poll_timeout));
+        let (incarnation, timer) = (host.incarnation, host.control.as_ref().and_then(Control::poll_timeout));
         for output in outputs {
             self.on_output(node, output)?;
         }
         if let Some(at) = timer
             && self.nodes[node].timer.replace(at) != timer
         {
-            self.queue.push(at.max(self.now), ControlWorldEvent::Node(node, life, ControlNodeEvent::Timer));
+            self.queue
+                .push(at.max(self.now), ControlWorldEvent::Node(node, incarnation, ControlNodeEvent::Timer));
         }
         Ok(())
     }
 
     fn on_output(&mut self, node: usize, output: Output) -> CheckResult {
-        let life = self.nodes[node].host.life;
+        let incarnation = self.nodes[node].host.incarnation;
         match output {
             Output::Propose { proposal, entry } => {
                 let bytes = entry.encode();
@@ -244,11 +245,11 @@ impl ControlWorld {
                 if Entry::decode(&bytes).as_ref() != Ok(&entry) {
                     return Err(broken("bounds", "an entry does not survive its encoding"));
                 }
-                self.after(20, ControlWorldEvent::Arrive { origin: (node, life, proposal), entry });
+                self.after(20, ControlWorldEvent::Arrive { origin: (node, incarnation, proposal), entry });
             }
             Output::ToShard { shard, message } => {
                 self.nodes[node].shards[usize::from(shard.0)].told.push_back(message);
-                self.after(5, ControlWorldEvent::Node(node, life, ControlNodeEvent::Shard(shard)));
+                self.after(5, ControlWorldEvent::Node(node, incarnation, ControlNodeEvent::Shard(shard)));
             }
             Output::Keep { id, changes } => {
                 let kept = if !self.healing && self.rng.chance(50) {
@@ -256,7 +257,7 @@ impl ControlWorld {
                 } else {
                     host::HarnessEvent::Keep(id, changes, Vec::new())
                 };
-                self.after(10, ControlWorldEvent::Node(node, life, ControlNodeEvent::Host(kept)));
+                self.after(10, ControlWorldEvent::Node(node, incarnation, ControlNodeEvent::Host(kept)));
             }
             Output::LocalReply { id, reply } => {
                 let Some((_, _, request)) = self.asked.remove(&id.0) else {
@@ -289,12 +290,12 @@ impl ControlWorld {
         if self.nodes[node].host.control.is_some() {
             return Ok(());
         }
-        self.counts.lives += 1;
+        self.counts.incarnations += 1;
         self.nodes[node].start(&self.oracle, &mut self.rng);
-        let life = self.nodes[node].host.life;
+        let incarnation = self.nodes[node].host.incarnation;
         self.tell_leader_to(node);
-        self.after(50, ControlWorldEvent::Node(node, life, ControlNodeEvent::Deliver));
-        self.after(500, ControlWorldEvent::Node(node, life, ControlNodeEvent::ProposeIsr));
+        self.after(50, ControlWorldEvent::Node(node, incarnation, ControlNodeEvent::Deliver));
+        self.after(500, ControlWorldEvent::Node(node, incarnation, ControlNodeEvent::ProposeIsr));
         for shard in 0..SHARDS {
             let partitions = self.nodes[node].shards[usize::from(shard)].held.clone();
             let message = ToControl::Recovered { partitions };
@@ -310,14 +311,14 @@ impl ControlWorld {
     /// Delivers the next entry of the metadata log to the node, or a snapshot if
     /// that entry was compacted. Sometimes the node gets nothing for a while.
     fn on_deliver(&mut self, node: usize) -> CheckResult {
-        let (id, life, applied) =
-            (self.nodes[node].host.id, self.nodes[node].host.life, self.nodes[node].host.applied);
+        let (id, incarnation, applied) =
+            (self.nodes[node].host.id, self.nodes[node].host.incarnation, self.nodes[node].host.applied);
         if self.healing && applied == self.oracle.len() {
             self.nodes[node].host.awaits_entry = true;
             return Ok(());
         }
         let pause = if !self.healing && self.rng.chance(5) { 4000 } else { 10 };
-        self.after(pause, ControlWorldEvent::Node(node, life, ControlNodeEvent::Deliver));
+        self.after(pause, ControlWorldEvent::Node(node, incarnation, ControlNodeEvent::Deliver));
         if applied < self.oracle.compacted {
             self.counts.snapshots += 1;
             self.nodes[node].host.applied = self.oracle.compacted;
@@ -326,7 +327,7 @@ impl ControlWorld {
             // The node cannot know whether the snapshot includes the entry that it proposed.
             let covered = |entry: usize| {
                 let origin = self.oracle.entry(entry).and_then(|(_, origin)| *origin);
-                self.nodes[node].host.proposal.is_some_and(|own| origin == Some((node, life, own)))
+                self.nodes[node].host.proposal.is_some_and(|own| origin == Some((node, incarnation, own)))
             };
             if let Some(proposal) = self.nodes[node].host.proposal
                 && (applied..self.oracle.compacted).any(covered)
@@ -336,7 +337,7 @@ impl ControlWorld {
                     50,
                     ControlWorldEvent::Node(
                         node,
-                        life,
+                        incarnation,
                         ControlNodeEvent::Host(host::HarnessEvent::Lost(proposal)),
                     ),
                 );
@@ -351,7 +352,7 @@ impl ControlWorld {
     }
 
     fn on_arrive(&mut self, origin: EntryOrigin, entry: Entry) -> CheckResult {
-        let (node, life, proposal) = origin;
+        let (node, incarnation, proposal) = origin;
         if self.oracle.leader.is_none() {
             // The node's driver tries again until the log has a leader.
             self.after(500, ControlWorldEvent::Arrive { origin, entry });
@@ -363,7 +364,7 @@ impl ControlWorld {
                 50,
                 ControlWorldEvent::Node(
                     node,
-                    life,
+                    incarnation,
                     ControlNodeEvent::Host(host::HarnessEvent::Lost(proposal)),
                 ),
             );
@@ -373,7 +374,7 @@ impl ControlWorld {
     }
 
     fn on_shard(&mut self, node: usize, shard: ShardId) -> CheckResult {
-        let (id, life) = (self.nodes[node].host.id, self.nodes[node].host.life);
+        let (id, incarnation) = (self.nodes[node].host.id, self.nodes[node].host.incarnation);
         let at = usize::from(shard.0);
         let Some(message) = self.nodes[node].shards[at].told.pop_front() else { return Ok(()) };
         let state = &mut self.nodes[node].shards[at];
@@ -410,7 +411,7 @@ impl ControlWorld {
                 state.followed.remove(&assignment.partition);
             }
             state.owned.insert(assignment.partition, assignment.clone());
-            self.checkers.assigned(id, life, assignment)?;
+            self.checkers.assigned(id, incarnation, assignment)?;
         }
         for partition in unassign {
             state.owned.remove(&partition);
@@ -422,8 +423,8 @@ impl ControlWorld {
     /// Proposes random ISR changes for partitions that the node leads.
     /// Once the faults have ended, always proposes an ISR of all eligible replicas.
     fn on_isr_proposal(&mut self, node: usize) -> CheckResult {
-        let (id, life) = (self.nodes[node].host.id, self.nodes[node].host.life);
-        self.after(400, ControlWorldEvent::Node(node, life, ControlNodeEvent::ProposeIsr));
+        let (id, incarnation) = (self.nodes[node].host.id, self.nodes[node].host.incarnation);
+        self.after(400, ControlWorldEvent::Node(node, incarnation, ControlNodeEvent::ProposeIsr));
         for shard in 0..SHARDS {
             let state = &self.nodes[node].shards[usize::from(shard)];
             let epoch =
@@ -490,7 +491,7 @@ impl ControlWorld {
         let request = self.request();
         let no = self.asked_next;
         self.asked_next += 1;
-        self.asked.insert(no, (node, self.nodes[node].host.life, request.clone()));
+        self.asked.insert(no, (node, self.nodes[node].host.incarnation, request.clone()));
         self.input(node, Input::Local { id: LocalId(no), request })
     }
 
@@ -622,7 +623,11 @@ impl ControlWorld {
             if std::mem::take(&mut self.nodes[node].host.awaits_entry) {
                 self.after(
                     10,
-                    ControlWorldEvent::Node(node, self.nodes[node].host.life, ControlNodeEvent::Deliver),
+                    ControlWorldEvent::Node(
+                        node,
+                        self.nodes[node].host.incarnation,
+                        ControlNodeEvent::Deliver,
+                    ),
                 );
             }
         }
@@ -664,7 +669,7 @@ impl ControlWorld {
     fn tell_leader_to(&mut self, node: usize) {
         let leader = self.oracle.leader.map(|at| self.nodes[at].host.id);
         let event = ControlNodeEvent::Host(host::HarnessEvent::Leader { term: self.oracle.term, leader });
-        self.after(300, ControlWorldEvent::Node(node, self.nodes[node].host.life, event));
+        self.after(300, ControlWorldEvent::Node(node, self.nodes[node].host.incarnation, event));
     }
 
     /// Ends all faults: every node starts, and one of them leads.

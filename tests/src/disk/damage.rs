@@ -73,10 +73,10 @@ impl SimDisk {
             [FileFault::Flip, FileFault::Zero, FileFault::Cut, FileFault::Remove, FileFault::OlderCopy];
         // A process keeps its journal files open, so it would not see them go.
         let is_open = is_running && matches!(file, FileName::Journal(_));
-        let harm = *self.rng.pick(&harms[..if is_open { 2 } else { harms.len() }]);
+        let fault = *self.rng.pick(&harms[..if is_open { 2 } else { harms.len() }]);
         let mut content = self.content(file).to_vec();
         let at = self.rng.index(content.iter().rposition(|&byte| byte != 0)? + 1);
-        match harm {
+        match fault {
             FileFault::Flip => content[at] ^= 1 << self.rng.index(8),
             FileFault::Zero => {
                 let len = *self.rng.pick(&[512, SECTOR, usize::MAX]);
@@ -91,7 +91,7 @@ impl SimDisk {
             }
         }
         self.overwrite(file, content);
-        Some(format!("{file}: {harm:?} at {at}"))
+        Some(format!("{file}: {fault:?} at {at}"))
     }
 
     /// Flips a bit in one batch of a segment, and says where. `is_eligible` gets a batch's base offset.

@@ -38,12 +38,12 @@ impl<T: Clone> UnsyncedValue<T> {
         self.older.retain(|&(number, _)| number > up_to);
     }
 
-    fn lose_power(&mut self, mood: CrashOdds, rng: &mut Rng) {
+    fn lose_power(&mut self, odds: CrashOdds, rng: &mut Rng) {
         let mut older = std::mem::take(&mut self.older);
-        if older.is_empty() || mood.keeps(rng) {
+        if older.is_empty() || odds.keeps(rng) {
             return;
         }
-        let which = if mood.tears(rng) { rng.index(older.len()) } else { 0 };
+        let which = if odds.tears(rng) { rng.index(older.len()) } else { 0 };
         self.now = older.swap_remove(which).1;
     }
 }
@@ -120,19 +120,19 @@ impl SimFolders {
         self.names.iter().filter_map(|(&file, name)| Some((file, name.now.as_ref()?)))
     }
 
-    pub(super) fn lose_power(&mut self, mood: CrashOdds, rng: &mut Rng) {
+    pub(super) fn lose_power(&mut self, odds: CrashOdds, rng: &mut Rng) {
         for folder in self.folders.values_mut() {
-            folder.lose_power(mood, rng);
+            folder.lose_power(odds, rng);
         }
         self.folders.retain(|_, folder| folder.now);
         let folders = &self.folders;
         self.names.retain(|&file, name| {
-            name.lose_power(mood, rng);
+            name.lose_power(odds, rng);
             let partition = partition_of(file).expect("the names here are those of segments and indexes");
             if let Some(inode) = &name.now
                 && folders.contains_key(&partition)
             {
-                inode.borrow_mut().lose_power(mood, rng);
+                inode.borrow_mut().lose_power(odds, rng);
                 return true;
             }
             false

@@ -479,8 +479,8 @@ impl SimDisk {
             SimDiskOp::Write { file, first, data, parts, .. }
                 if self.faults.full && self.faults.copies_on_write =>
             {
-                let mood = CrashOdds::draw(&mut self.rng);
-                self.half_write(mood, file, first, &data);
+                let odds = CrashOdds::draw(&mut self.rng);
+                self.half_write(odds, file, first, &data);
                 DiskEvent::Unwritten { op, parts }
             }
             SimDiskOp::Write { file, first, data, sync, .. } => {
@@ -640,34 +640,34 @@ impl SimDisk {
 
     /// Ends the process that uses the disk. Its operations in flight take effect fully, partly or not at all.
     pub fn crash(&mut self, crash: CrashKind) {
-        let mood = CrashOdds::draw(&mut self.rng);
+        let odds = CrashOdds::draw(&mut self.rng);
         for flying in std::mem::take(&mut self.in_flight).into_values() {
-            self.half_do(mood, flying);
+            self.half_do(odds, flying);
         }
         self.adopted.clear();
         if crash == CrashKind::Power {
             for f in self.journals.values_mut() {
-                f.borrow_mut().lose_power(mood, &mut self.rng);
+                f.borrow_mut().lose_power(odds, &mut self.rng);
             }
             for (no, (_, f)) in std::mem::take(&mut self.removed) {
                 // If the file number was used again, it belongs to the newer file.
-                if !mood.keeps(&mut self.rng) && !self.journals.contains_key(&no) {
-                    f.borrow_mut().lose_power(mood, &mut self.rng);
+                if !odds.keeps(&mut self.rng) && !self.journals.contains_key(&no) {
+                    f.borrow_mut().lose_power(odds, &mut self.rng);
                     self.journals.insert(no, f);
                 }
             }
-            self.folders.lose_power(mood, &mut self.rng);
+            self.folders.lose_power(odds, &mut self.rng);
         }
     }
 
     /// Applies all, part or none of an operation that was in flight when its process ended.
-    fn half_do(&mut self, mood: CrashOdds, flying: SimDiskOp) {
+    fn half_do(&mut self, odds: CrashOdds, flying: SimDiskOp) {
         match flying {
-            SimDiskOp::Write { file, first, data, .. } => self.half_write(mood, file, first, &data),
+            SimDiskOp::Write { file, first, data, .. } => self.half_write(odds, file, first, &data),
             SimDiskOp::Put { inode, position, parts, len } => {
-                let take = if mood.keeps(&mut self.rng) {
+                let take = if odds.keeps(&mut self.rng) {
                     len
-                } else if mood.tears(&mut self.rng) {
+                } else if odds.tears(&mut self.rng) {
                     self.rng.index(len + 1)
                 } else {
                     0
@@ -677,45 +677,45 @@ impl SimDisk {
             }
             SimDiskOp::RemoveFolder { partition } => {
                 for file in self.folders.files_of(partition) {
-                    if mood.keeps(&mut self.rng) {
+                    if odds.keeps(&mut self.rng) {
                         self.remove(file);
                     }
                 }
-                if self.folders.files_of(partition).is_empty() && mood.keeps(&mut self.rng) {
+                if self.folders.files_of(partition).is_empty() && odds.keeps(&mut self.rng) {
                     self.changes += 1;
                     self.folders.remove_folder(partition, self.changes);
                 }
             }
             SimDiskOp::Prepare { .. } | SimDiskOp::Replace { .. } if self.faults.full => {}
-            SimDiskOp::Prepare { file, size, asked } if mood.keeps(&mut self.rng) => {
+            SimDiskOp::Prepare { file, size, asked } if odds.keeps(&mut self.rng) => {
                 self.create(file, size, asked);
             }
-            SimDiskOp::Link { file, segment } if mood.keeps(&mut self.rng) => _ = self.link(file, segment),
-            SimDiskOp::Return { segment, to, size } if mood.keeps(&mut self.rng) => {
+            SimDiskOp::Link { file, segment } if odds.keeps(&mut self.rng) => _ = self.link(file, segment),
+            SimDiskOp::Return { segment, to, size } if odds.keeps(&mut self.rng) => {
                 _ = self.give_back(segment, to, size)
             }
-            SimDiskOp::Recycle { from, to, asked } if !self.is_linked(from) && mood.keeps(&mut self.rng) => {
+            SimDiskOp::Recycle { from, to, asked } if !self.is_linked(from) && odds.keeps(&mut self.rng) => {
                 self.rename(from, to, asked);
             }
-            SimDiskOp::Replace { content, asked } if mood.keeps(&mut self.rng) => {
+            SimDiskOp::Replace { content, asked } if odds.keeps(&mut self.rng) => {
                 self.replace(content, asked);
             }
-            SimDiskOp::Cut { inode: Some(inode), len } if mood.keeps(&mut self.rng) => {
+            SimDiskOp::Cut { inode: Some(inode), len } if odds.keeps(&mut self.rng) => {
                 self.changes += 1;
                 inode.borrow_mut().cut(len, self.changes);
             }
-            SimDiskOp::Remove { file } if mood.keeps(&mut self.rng) => self.remove(file),
+            SimDiskOp::Remove { file } if odds.keeps(&mut self.rng) => self.remove(file),
             _ => {}
         }
     }
 
     /// Applies a random subset of the sectors of a write to a journal file, some of them torn.
-    fn half_write(&mut self, mood: CrashOdds, file: FileNo, first: usize, data: &Bytes) {
+    fn half_write(&mut self, odds: CrashOdds, file: FileNo, first: usize, data: &Bytes) {
         for i in 0..data.len() / SECTOR {
             let new = data.slice(i * SECTOR..(i + 1) * SECTOR);
-            if mood.keeps(&mut self.rng) {
+            if odds.keeps(&mut self.rng) {
                 self.write(file, first + i, &new, false, false);
-            } else if mood.tears(&mut self.rng) {
+            } else if odds.tears(&mut self.rng) {
                 self.write(file, first + i, &new, false, true);
             }
         }

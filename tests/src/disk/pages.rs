@@ -116,26 +116,26 @@ impl PageFile {
         self.dirty.values_mut().for_each(|dirty| dirty.given_up = true);
     }
 
-    pub(super) fn lose_power(&mut self, mood: CrashOdds, rng: &mut Rng) {
+    pub(super) fn lose_power(&mut self, odds: CrashOdds, rng: &mut Rng) {
         if let Some((_, file)) = &self.link {
-            file.borrow_mut().lose_power(mood, rng);
+            file.borrow_mut().lose_power(odds, rng);
         }
         let seen = self.data.len();
         let lens = std::mem::take(&mut self.lens);
         if let Some(&(_, durable)) = lens.first()
-            && !mood.keeps(rng)
+            && !odds.keeps(rng)
         {
             let least = lens.iter().map(|l| l.1).min().expect("there is one").min(seen);
             let most = lens.iter().map(|l| l.1).max().expect("there is one").max(seen);
             let any = rng.range(least as u64..most as u64 + 1);
-            let len = if mood.tears(rng) { usize::try_from(any).expect("between two") } else { durable };
+            let len = if odds.tears(rng) { usize::try_from(any).expect("between two") } else { durable };
             self.data.resize(len, 0);
         }
         for (page, dirty) in std::mem::take(&mut self.dirty) {
-            if mood.keeps(rng) {
+            if odds.keeps(rng) {
                 continue;
             }
-            let is_torn = mood.tears(rng);
+            let is_torn = odds.tears(rng);
             let which = if is_torn { rng.index(dirty.older.len()) } else { 0 };
             let start = (page * PAGE).min(self.data.len());
             let end = (start + PAGE).min(self.data.len());

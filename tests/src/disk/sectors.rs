@@ -91,13 +91,13 @@ impl SectorFile {
         out.freeze()
     }
 
-    pub(super) fn lose_power(&mut self, mood: CrashOdds, rng: &mut Rng) {
+    pub(super) fn lose_power(&mut self, odds: CrashOdds, rng: &mut Rng) {
         for (at, versions) in std::mem::take(&mut self.unsynced) {
             // The disk may hold any version that is newer than the durable one.
             let chosen = &versions[rng.index(versions.len())].data;
-            if mood.keeps(rng) {
+            if odds.keeps(rng) {
                 self.durable[at] = chosen.clone();
-            } else if mood.tears(rng) {
+            } else if odds.tears(rng) {
                 self.durable[at] = torn(rng, &self.durable[at], chosen);
             }
         }

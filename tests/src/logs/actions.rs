@@ -21,8 +21,8 @@ impl LogWorld {
     /// Takes one random action, then lets some time pass.
     pub fn act(&mut self) -> CheckResult {
         let w = self.config.weights;
-        let mut n = u32::try_from(self.dice.act.below(u64::from(w.sum()))).expect("small");
-        let i = self.dice.act.index(self.partitions.len());
+        let mut n = u32::try_from(self.rngs.act.below(u64::from(w.sum()))).expect("small");
+        let i = self.rngs.act.index(self.partitions.len());
         let mut is = |weight: u32| {
             let chosen = n < weight;
             n = n.wrapping_sub(weight);
@@ -30,9 +30,9 @@ impl LogWorld {
         };
         if is(w.append) {
             // Several appends in one turn share a chunk of the journal.
-            for _ in 0..*self.dice.act.pick(&[1, 1, 2, 6]) {
+            for _ in 0..*self.rngs.act.pick(&[1, 1, 2, 6]) {
                 let i =
-                    if self.dice.act.chance(600) { i } else { self.dice.act.index(self.partitions.len()) };
+                    if self.rngs.act.chance(600) { i } else { self.rngs.act.index(self.partitions.len()) };
                 self.append(i)?;
             }
         } else if is(w.truncate) {
@@ -42,10 +42,10 @@ impl LogWorld {
         } else if is(w.drop_log) {
             self.drop_log(i)?;
         } else if is(w.configure) {
-            self.partitions[i].settings = self.config.log(&mut self.dice.act);
+            self.partitions[i].settings = self.config.log(&mut self.rngs.act);
             self.configure(i);
         } else if is(w.read) {
-            for _ in 0..*self.dice.act.pick(&[1, 1, 3]) {
+            for _ in 0..*self.rngs.act.pick(&[1, 1, 3]) {
                 self.read(i)?;
             }
         } else if is(w.find) {
@@ -55,7 +55,7 @@ impl LogWorld {
                 let most = p.history.flushed_end();
                 if p.high_watermark < most {
                     let lag =
-                        if self.dice.act.flip() { 0 } else { self.dice.act.below(most - p.high_watermark) };
+                        if self.rngs.act.flip() { 0 } else { self.rngs.act.below(most - p.high_watermark) };
                     p.high_watermark = most - lag;
                 }
             }
@@ -63,9 +63,9 @@ impl LogWorld {
             self.produce(i)?;
         } else if is(w.jump) {
             let jump = self.config.jump;
-            let far = self.dice.act.between(Duration::ZERO, jump);
+            let far = self.rngs.act.between(Duration::ZERO, jump);
             self.drain()?;
-            if self.dice.fault.chance(250) {
+            if self.rngs.fault.chance(250) {
                 self.set_wall_clock_forward(far);
             } else {
                 self.pump(self.now + far)?;
@@ -75,15 +75,15 @@ impl LogWorld {
         }
         self.drain()?;
         self.end_faults();
-        if self.is_alive() && self.dice.act.chance(700) {
+        if self.is_alive() && self.rngs.act.chance(700) {
             let throttle = self.storage.as_ref().expect("alive").throttle();
             self.counts.throttled += u64::from(!throttle.is_zero());
             if throttle > Duration::from_secs(1) {
                 return Err(broken(super::checkers::bounds::NAME, format!("a throttle of {throttle:?}")));
             }
-            let pause = self.dice.act.between(Duration::ZERO, self.config.pause);
+            let pause = self.rngs.act.between(Duration::ZERO, self.config.pause);
             // Some producers respect the throttle.
-            let wait = if self.dice.act.flip() { throttle } else { Duration::ZERO };
+            let wait = if self.rngs.act.flip() { throttle } else { Duration::ZERO };
             self.pump(self.now + pause + wait)?;
         }
         Ok(())
@@ -120,7 +120,7 @@ impl LogWorld {
 
     fn recipe(&mut self, i: usize) -> KeyedBatchSpec {
         let wall_ms = self.wall_ms();
-        let r = &mut self.dice.batch;
+        let r = &mut self.rngs.batch;
         let p = &mut self.partitions[i];
         let is_tiny = self.sizes == BatchSizes::Tiny;
         let count = if is_tiny { 1 } else { *r.pick(&[1, 1, 2, 5]) };
@@ -192,7 +192,7 @@ impl LogWorld {
         for _ in 0..chunks {
             loop {
                 let before = self.counts.refused;
-                let i = self.dice.act.index(self.partitions.len());
+                let i = self.rngs.act.index(self.partitions.len());
                 self.append(i)?;
                 self.drain()?;
                 let is_refused = self.counts.refused > before;
@@ -217,8 +217,8 @@ impl LogWorld {
     /// Appends large batches to one partition, as its only producer. The producer has a limited
     /// number of batches in flight, and sends the next one when an earlier one is answered.
     fn produce(&mut self, i: usize) -> CheckResult {
-        let in_flight = *self.dice.act.pick(&[1, 2, 4, 8]);
-        let mut left = self.dice.act.range(10..60);
+        let in_flight = *self.rngs.act.pick(&[1, 2, 4, 8]);
+        let mut left = self.rngs.act.range(10..60);
         self.sizes = BatchSizes::Large;
         while left > 0 && self.is_alive() {
             let mut wait = ANSWER_MAX * 2;
@@ -252,11 +252,11 @@ impl LogWorld {
             return Ok(());
         }
         let recipe = self.recipe(i);
-        let stored = batches::build(&recipe, &mut self.dice.batch);
-        let urgency = if self.dice.act.chance(700) { Urgency::Sync } else { Urgency::Lazy };
+        let stored = batches::build(&recipe, &mut self.rngs.batch);
+        let urgency = if self.rngs.act.chance(700) { Urgency::Sync } else { Urgency::Lazy };
         // A producer sends a batch without its offset and epoch; a follower gets it with both.
         let mut sent = BytesMut::from(&stored[..]);
-        if self.dice.act.flip() {
+        if self.rngs.act.flip() {
             sent[..8].fill(0);
             sent[12..16].fill(0xff);
         }
@@ -326,12 +326,12 @@ impl LogWorld {
         let p = &self.partitions[i];
         let Some(slot) = p.slot.filter(|_| !p.is_start_behind) else { return Ok(()) };
         let state = &p.history.now;
-        let is_unclean = self.config.is_bulk && !p.rules.compacted && self.dice.act.chance(300);
+        let is_unclean = self.config.is_bulk && !p.rules.compacted && self.rngs.act.chance(300);
         let least = if is_unclean { state.start } else { p.high_watermark.max(state.start) };
         if least > state.end {
             return Ok(());
         }
-        let wanted = self.dice.act.range(least..state.end + 1);
+        let wanted = self.rngs.act.range(least..state.end + 1);
         let mut end = state.boundary(wanted);
         if end < least {
             // The high watermark or the log start lies within a batch.
@@ -364,10 +364,10 @@ impl LogWorld {
         if p.slot.is_none() || p.is_start_behind || p.high_watermark <= state.start {
             return Ok(());
         }
-        let start = if self.dice.act.chance(200) {
+        let start = if self.rngs.act.chance(200) {
             p.high_watermark
         } else {
-            self.dice.act.range(state.start + 1..p.high_watermark + 1)
+            self.rngs.act.range(state.start + 1..p.high_watermark + 1)
         };
         self.advance_to(i, start).map(drop)
     }
@@ -421,7 +421,7 @@ impl LogWorld {
 
     fn fault(&mut self) {
         self.counts.faults += 1;
-        let r = &mut self.dice.fault;
+        let r = &mut self.rngs.fault;
         let most = Duration::from_millis(*r.pick(&[1, 20, 500]));
         let until = self.now + r.between(Duration::ZERO, most);
         let what = r.below(8);

@@ -48,7 +48,7 @@ impl ActionWeights {
 pub struct Config {
     pub seed: u64,
     pub partitions: u64,
-    pub lives: u32,
+    pub incarnations: u32,
     /// Number of random actions (appends, reads, faults and so on) after each start of the shard.
     pub actions: u64,
     pub disk: DiskConfig,
@@ -100,7 +100,7 @@ impl Config {
             seed,
             is_bulk,
             partitions: *r.pick(&[1, 1, 2, 3, 5, 8, 12]),
-            lives: small(&mut r, 2..6),
+            incarnations: small(&mut r, 2..6),
             actions: r.range(20..140),
             disk: DiskConfig {
                 write: us(10 * speed)..us(100 * speed),
@@ -149,8 +149,8 @@ impl Config {
     }
 
     /// Returns the limits for one incarnation of the shard. They may differ from those of the previous incarnation.
-    pub fn storage(&self, life: u32) -> StorageConfig {
-        let mut r = Rng::new(self.seed, "storage config", u64::from(life));
+    pub fn storage(&self, incarnation: u32) -> StorageConfig {
+        let mut r = Rng::new(self.seed, "storage config", u64::from(incarnation));
         const KIB: u64 = 1024;
         let batch = u64::from(self.batch_bytes_max);
         // A file has room for its header, and for a chunk with the largest batch.

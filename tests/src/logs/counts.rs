@@ -5,7 +5,7 @@ use crate::counts::counts;
 counts! {
     /// Number of events. An event is a timeout, or the beginning or the end of a disk operation.
     steps,
-    lives,
+    incarnations,
     kills,
     power_losses,
     stops,

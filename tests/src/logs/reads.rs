@@ -44,7 +44,7 @@ impl LogWorld {
         if p.is_start_behind || now.start > now.end {
             return Ok(());
         }
-        let r = &mut self.dice.read;
+        let r = &mut self.rngs.read;
         let is_sequential = r.chance(400);
         let from = match r.below(4) {
             _ if is_sequential && (now.start..=now.end).contains(&p.cursor) => p.cursor,
@@ -101,7 +101,7 @@ impl LogWorld {
         if p.is_start_behind || now.batches.is_empty() {
             return Ok(());
         }
-        let r = &mut self.dice.read;
+        let r = &mut self.rngs.read;
         let near = now.batches[r.index(now.batches.len())].max_ms;
         let timestamp_ms = near + *r.pick(&[-1, 0, 0, 1]);
         let below = if r.flip() { now.end } else { now.boundary(r.range(now.start..now.end + 1)) };
@@ -189,7 +189,7 @@ impl LogWorld {
     ///
     /// Returns `None` if the simulated process crashes during the read, or if the read fails after an injected fault.
     pub fn read_once(&mut self, slot: Slot, from: u64, end: u64) -> Result<Option<Vec<Bytes>>, Violation> {
-        let bytes_max = *self.dice.read.pick(&[1, 3000, 30_000, 1_000_000]);
+        let bytes_max = *self.rngs.read.pick(&[1, 3000, 30_000, 1_000_000]);
         let wanted = ReadRequest {
             from: Offset(from),
             below: Offset(end),

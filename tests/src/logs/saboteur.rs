@@ -55,7 +55,7 @@ pub enum DiskOpTreatment {
 }
 
 /// Decides what happens to a disk operation. `count` is the number of operations so far.
-pub fn fate(sabotage: Option<LogSabotage>, op: DiskOp, count: u64) -> DiskOpTreatment {
+pub fn treatment(sabotage: Option<LogSabotage>, op: DiskOp, count: u64) -> DiskOpTreatment {
     use LogSabotage;
     let Some(sabotage) = sabotage else { return DiskOpTreatment::Done(op) };
     match (&op, sabotage) {

@@ -43,12 +43,12 @@ pub struct SkippedSyncs {
 #[derive(Clone)]
 pub struct RaftSimDisk {
     state: Arc<Mutex<RaftDiskState>>,
-    life: u64,
+    incarnation: u64,
 }
 
 struct RaftDiskState {
     /// Number of times that the disk was powered on. A disk handle from an earlier power-on fails all operations.
-    life: u64,
+    incarnation: u64,
     powered: bool,
     files: BTreeMap<u64, SimFileData>,
     names: BTreeMap<String, u64>,
@@ -60,7 +60,7 @@ struct RaftDiskState {
     /// The power is lost at the disk operation with this number; `None` if no power loss is planned.
     ends_at: Option<u64>,
     full: bool,
-    lies: SkippedSyncs,
+    skipped_syncs: SkippedSyncs,
     rng: Rng,
     hash: u64,
     crashes: u64,
@@ -135,7 +135,7 @@ impl RaftDiskState {
     fn crash(&mut self) {
         self.powered = false;
         self.ends_at = None;
-        self.lies = SkippedSyncs::default();
+        self.skipped_syncs = SkippedSyncs::default();
         self.crashes += 1;
         let kept = self.rng.index(self.renamings.len() + 1);
         for naming in self.renamings.drain(..).take(kept) {
@@ -175,7 +175,7 @@ impl RaftDiskState {
 impl RaftSimDisk {
     pub fn new(rng: Rng) -> Self {
         let state = RaftDiskState {
-            life: 0,
+            incarnation: 0,
             powered: false,
             files: BTreeMap::new(),
             names: BTreeMap::new(),
@@ -185,13 +185,13 @@ impl RaftSimDisk {
             ops: 0,
             ends_at: None,
             full: false,
-            lies: SkippedSyncs::default(),
+            skipped_syncs: SkippedSyncs::default(),
             rng,
             hash: 0,
             crashes: 0,
             lost_writes: 0,
         };
-        Self { state: Arc::new(Mutex::new(state)), life: 0 }
+        Self { state: Arc::new(Mutex::new(state)), incarnation: 0 }
     }
 
     fn state(&self) -> MutexGuard<'_, RaftDiskState> {
@@ -203,14 +203,14 @@ impl RaftSimDisk {
         let mut state = self.state();
         assert!(!state.powered, "the last incarnation has ended");
         state.powered = true;
-        state.life += 1;
-        Self { state: Arc::clone(&self.state), life: state.life }
+        state.incarnation += 1;
+        Self { state: Arc::clone(&self.state), incarnation: state.incarnation }
     }
 
     /// Simulates a power loss, unless this incarnation has already lost its power.
     pub fn crash(&self) {
         let mut state = self.state();
-        if state.powered && state.life == self.life {
+        if state.powered && state.incarnation == self.incarnation {
             state.crash();
         }
     }
@@ -258,7 +258,7 @@ impl RaftSimDisk {
     /// Whether this incarnation still has power.
     pub fn is_powered(&self) -> bool {
         let state = self.state();
-        state.powered && state.life == self.life
+        state.powered && state.incarnation == self.incarnation
     }
 
     pub fn set_full(&self, full: bool) {
@@ -269,8 +269,8 @@ impl RaftSimDisk {
         self.state().full
     }
 
-    pub fn set_lies(&self, lies: SkippedSyncs) {
-        self.state().lies = lies;
+    pub fn set_lies(&self, skipped_syncs: SkippedSyncs) {
+        self.state().skipped_syncs = skipped_syncs;
     }
 
     /// Returns a hash over all disk operations so far.
@@ -294,7 +294,7 @@ impl RaftSimDisk {
         f: impl FnOnce(&mut RaftDiskState) -> io::Result<T>,
     ) -> io::Result<T> {
         let mut state = self.state();
-        if !state.powered || state.life != self.life {
+        if !state.powered || state.incarnation != self.incarnation {
             return Err(gone());
         }
         state.ops += 1;
@@ -331,9 +331,9 @@ impl RaftSimDisk {
             if state.full {
                 return Err(io::ErrorKind::StorageFull.into());
             }
-            let lies = state.lies.files;
+            let skipped_syncs = state.skipped_syncs.files;
             let Some(data) = state.files.get_mut(&file) else { return Err(gone()) };
-            if !lies {
+            if !skipped_syncs {
                 for change in data.unsynced.drain(..) {
                     change.apply(&mut data.synced);
                 }
@@ -344,7 +344,7 @@ impl RaftSimDisk {
 
     fn read_file(&self, file: u64, offset: u64, out: &mut [u8]) -> io::Result<()> {
         let state = self.state();
-        if !state.powered || state.life != self.life {
+        if !state.powered || state.incarnation != self.incarnation {
             return Err(gone());
         }
         let data = state.files.get(&file).ok_or_else(gone)?;
@@ -356,7 +356,7 @@ impl RaftSimDisk {
 
     fn size_of(&self, file: u64) -> io::Result<u64> {
         let state = self.state();
-        if !state.powered || state.life != self.life {
+        if !state.powered || state.incarnation != self.incarnation {
             return Err(gone());
         }
         Ok(state.files.get(&file).ok_or_else(gone)?.current.len() as u64)
@@ -385,7 +385,7 @@ impl RaftSimDisk {
 
     fn find(&self, name: &str) -> io::Result<Option<SimFile>> {
         let state = self.state();
-        if !state.powered || state.life != self.life {
+        if !state.powered || state.incarnation != self.incarnation {
             return Err(gone());
         }
         let file = state.names.get(name).copied();
@@ -402,7 +402,7 @@ impl RaftDiskState {
 
 impl fmt::Debug for RaftSimDisk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RaftSimDisk").field("life", &self.life).finish_non_exhaustive()
+        f.debug_struct("RaftSimDisk").field("incarnation", &self.incarnation).finish_non_exhaustive()
     }
 }
 
@@ -467,7 +467,7 @@ impl Folder for RaftSimDisk {
 
     fn sync(&self) -> io::Result<()> {
         self.op("sync folder", [0, 0], &[], |state| {
-            if !state.lies.folder {
+            if !state.skipped_syncs.folder {
                 state.renamings.clear();
                 state.durable_names = state.names.clone();
             }

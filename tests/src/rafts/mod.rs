@@ -55,7 +55,7 @@ macro_rules! counts {
 }
 
 counts! {
-    lives: "lives",
+    incarnations: "lives",
     crashes: "crashes",
     stalls: "stalls",
     older_copies: "returns from an older copy",

@@ -59,7 +59,7 @@ impl NetConditions {
 #[derive(Debug)]
 pub struct RaftSimNet {
     pub queue: EventQueue<RaftWorldEvent>,
-    pub mood: NetConditions,
+    pub conditions: NetConditions,
     /// Paths that are cut: what the first node sends to the second is lost.
     pub cut: BTreeSet<(NodeId, NodeId)>,
     /// The latest scheduled arrival time, keyed by sender, receiver and priority class. Keeps delivery in FIFO order.
@@ -76,7 +76,7 @@ impl RaftSimNet {
     pub fn new(seed: u64, print: bool) -> Self {
         Self {
             queue: EventQueue::new(Rng::new(seed, "raft queue", 0)),
-            mood: NetConditions::CALM,
+            conditions: NetConditions::CALM,
             cut: BTreeSet::new(),
             arrives: BTreeMap::new(),
             began: tokio::time::Instant::now(),
@@ -134,14 +134,14 @@ impl RaftSimNet {
     ///
     /// The node that made the RPC is not told of a drop, and waits until its deadline.
     fn send(&mut self, way: (NodeId, NodeId, Class), event: RaftWorldEvent) {
-        if self.cut.contains(&(way.0, way.1)) || self.rng.chance(self.mood.lost) {
+        if self.cut.contains(&(way.0, way.1)) || self.rng.chance(self.conditions.lost) {
             self.lost += 1;
             self.queue_lost(event);
             return;
         }
-        let delay = self.rng.between(Duration::ZERO, self.mood.delay_max);
+        let delay = self.rng.between(Duration::ZERO, self.conditions.delay_max);
         let mut at = Instant::from_nanos(self.now().as_nanos() + nanos(delay));
-        if self.mood.ordered {
+        if self.conditions.ordered {
             let last = self.arrives.entry(way).or_insert(Instant::ZERO);
             at = at.max(Instant::from_nanos(last.as_nanos() + 1));
             *last = at;

@@ -114,8 +114,8 @@ pub fn member(node: NodeId) -> Member {
 pub struct RaftSimNode {
     pub id: NodeId,
     pub disk: RaftSimDisk,
-    pub lives: u64,
-    pub life: Option<RunningIncarnation>,
+    pub incarnations: u64,
+    pub incarnation: Option<RunningIncarnation>,
 }
 
 /// The current incarnation of a node. Dropping it ends the node immediately.
@@ -123,7 +123,7 @@ pub struct RunningIncarnation {
     pub disk: RaftSimDisk,
     pub tasks: LocalSet,
     pub stalled: bool,
-    pub orders: mpsc::UnboundedSender<RaftNodeCommand>,
+    pub commands: mpsc::UnboundedSender<RaftNodeCommand>,
     pub calls: mpsc::UnboundedSender<CallInTransit>,
     pub seen: Rc<RefCell<Vec<RaftNodeReport>>>,
     pub raft: Rc<OnceCell<Raft>>,
@@ -141,19 +141,19 @@ impl RaftSimNode {
         Self {
             id,
             disk: RaftSimDisk::new(Rng::new(seed, "raft disk", u64::from(id.0))),
-            lives: 0,
-            life: None,
+            incarnations: 0,
+            incarnation: None,
         }
     }
 
     pub fn start(&mut self, setup: &RaftNodeSetup, hub: &Rc<RefCell<RaftSimNet>>, rng: Rng) {
-        self.lives += 1;
+        self.incarnations += 1;
         let disk = self.disk.power_on();
         disk.set_lies(SkippedSyncs {
             files: false,
             folder: setup.sabotage == Some(RaftSabotage::NoFolderSync),
         });
-        let (orders, ordered) = mpsc::unbounded_channel();
+        let (commands, ordered) = mpsc::unbounded_channel();
         let (calls, called) = mpsc::unbounded_channel();
         let (seen, raft, revision, calm) = (Rc::default(), Rc::default(), Rc::default(), Rc::default());
         let body = RaftNodeLoop {
@@ -170,11 +170,11 @@ impl RaftSimNode {
         };
         let tasks = LocalSet::new();
         tasks.spawn_local(body.live(ordered, called));
-        self.life = Some(RunningIncarnation {
+        self.incarnation = Some(RunningIncarnation {
             disk,
             tasks,
             stalled: false,
-            orders,
+            commands,
             calls,
             seen,
             raft,
@@ -209,7 +209,7 @@ impl RaftNodeLoop {
 
     async fn live(
         mut self,
-        mut orders: mpsc::UnboundedReceiver<RaftNodeCommand>,
+        mut commands: mpsc::UnboundedReceiver<RaftNodeCommand>,
         mut calls: mpsc::UnboundedReceiver<CallInTransit>,
     ) {
         let begun = self.begin().await;
@@ -226,7 +226,7 @@ impl RaftNodeLoop {
                     Some(event) => self.on_event(event).await,
                     None => return self.tell(RaftNodeReport::Ended("the events have ended".into())),
                 },
-                Some(order) = orders.recv() => self.obey(&raft, order),
+                Some(order) = commands.recv() => self.obey(&raft, order),
             }
         }
     }

@@ -32,7 +32,7 @@ pub enum RaftSabotage {
     AppliedTwice,
     /// A node keeps the same incarnation number across restarts. Its new proposals can then be mistaken for duplicates
     /// of earlier proposals. The node can also be mistaken for its own earlier process.
-    LivesAlike,
+    IncarnationReused,
     /// One of the initial members bootstraps a cluster of its own.
     FoundedTwice,
     /// The link between two nodes stays cut when all other faults end.
@@ -50,7 +50,7 @@ impl RaftSabotage {
         Self::SnapshotSkips,
         Self::EntryAltered,
         Self::AppliedTwice,
-        Self::LivesAlike,
+        Self::IncarnationReused,
         Self::FoundedTwice,
         Self::NeverHealed,
     ];
@@ -69,7 +69,7 @@ impl RaftSabotage {
             Self::VoteForged => &["leaders"],
             Self::SnapshotSkips | Self::AppliedTwice => &["images", "lives", "I11 convergence"],
             Self::EntryAltered => &["log matching"],
-            Self::LivesAlike => &["proposals", "lives", "I11 convergence"],
+            Self::IncarnationReused => &["proposals", "lives", "I11 convergence"],
             Self::FoundedTwice => &["founding"],
             Self::NeverHealed => &["I11 convergence"],
         }

@@ -61,7 +61,7 @@ pub enum RaftWorldEvent {
     Restore,
     GoOn {
         node: usize,
-        life: u64,
+        incarnation: u64,
     },
     SpaceAgain(usize),
     Calm,
@@ -171,7 +171,7 @@ impl RaftWorld {
             let at = Duration::from_millis(self.rng.below(late));
             self.after(at, RaftWorldEvent::Start(node));
         }
-        self.hub.borrow_mut().mood.ordered = self.worst.ordered;
+        self.hub.borrow_mut().conditions.ordered = self.worst.ordered;
         self.after(Duration::from_millis(500), RaftWorldEvent::Ask);
         self.after(Duration::from_millis(1500), RaftWorldEvent::Fault);
         self.after(Duration::from_secs(2), RaftWorldEvent::Administer);
@@ -251,20 +251,20 @@ impl RaftWorld {
         let first = self.order.index(self.nodes.len());
         for n in 0..self.nodes.len() {
             let at = (first + n) % self.nodes.len();
-            let Some(life) = &mut self.nodes[at].life else { continue };
-            if life.stalled {
+            let Some(incarnation) = &mut self.nodes[at].incarnation else { continue };
+            if incarnation.stalled {
                 continue;
             }
             // The task reports its end through `seen`, so its result does not matter.
-            let _ = Pin::new(&mut life.tasks).poll(cx);
-            let seen: Vec<RaftNodeReport> = life.seen.borrow_mut().drain(..).collect();
+            let _ = Pin::new(&mut incarnation.tasks).poll(cx);
+            let seen: Vec<RaftNodeReport> = incarnation.seen.borrow_mut().drain(..).collect();
             for seen in seen {
                 if let Err(violation) = self.on_seen(at, seen) {
                     self.violation = Some(violation);
                     return;
                 }
             }
-            if self.nodes[at].life.as_ref().is_some_and(|life| !life.disk.is_powered()) {
+            if self.nodes[at].incarnation.as_ref().is_some_and(|incarnation| !incarnation.disk.is_powered()) {
                 self.on_crashed(at);
             }
         }
@@ -272,7 +272,7 @@ impl RaftWorld {
 
     /// Marks a node as down after a power loss, and schedules its restart.
     fn on_crashed(&mut self, at: usize) {
-        self.nodes[at].life = None;
+        self.nodes[at].incarnation = None;
         self.counts.crashes += 1;
         self.fences.on_crashed(self.nodes[at].id, self.next_number);
         if let Some(healing) = &mut self.healing {
@@ -355,7 +355,7 @@ impl RaftWorld {
             RaftNodeReport::OlderCopy
                 if self.victim.as_ref().is_some_and(|it| it.at == at && it.was_restored) =>
             {
-                self.nodes[at].life.iter().for_each(|life| life.disk.crash());
+                self.nodes[at].incarnation.iter().for_each(|incarnation| incarnation.disk.crash());
                 Ok(())
             }
             RaftNodeReport::OlderCopy => {
@@ -363,8 +363,8 @@ impl RaftWorld {
             }
             RaftNodeReport::NoSpace => {
                 // The node is started again, as a supervisor would do.
-                if let Some(life) = &self.nodes[at].life {
-                    life.disk.crash();
+                if let Some(incarnation) = &self.nodes[at].incarnation {
+                    incarnation.disk.crash();
                 }
                 Ok(())
             }
@@ -375,15 +375,15 @@ impl RaftWorld {
     fn tell_active(&self, at: usize) {
         let active = self.fences.active(self.nodes[at].id, self.nodes.iter().map(|node| node.id));
         if let Some((raft, active)) =
-            self.nodes[at].life.as_ref().and_then(|life| life.raft.get()).zip(active)
+            self.nodes[at].incarnation.as_ref().and_then(|incarnation| incarnation.raft.get()).zip(active)
         {
             raft.set_active(active);
         }
     }
 
     fn settled(&mut self, at: usize) {
-        if let Some(life) = &mut self.nodes[at].life {
-            life.proposals = life.proposals.saturating_sub(1);
+        if let Some(incarnation) = &mut self.nodes[at].incarnation {
+            incarnation.proposals = incarnation.proposals.saturating_sub(1);
         }
     }
 
@@ -399,11 +399,11 @@ impl RaftWorld {
             RaftWorldEvent::Fault => self.fault(),
             RaftWorldEvent::Copy => self.copy(),
             RaftWorldEvent::Restore => self.restore(),
-            RaftWorldEvent::GoOn { node, life } => {
-                if self.nodes[node].lives == life
-                    && let Some(life) = &mut self.nodes[node].life
+            RaftWorldEvent::GoOn { node, incarnation } => {
+                if self.nodes[node].incarnations == incarnation
+                    && let Some(incarnation) = &mut self.nodes[node].incarnation
                 {
-                    life.stalled = false;
+                    incarnation.stalled = false;
                 }
             }
             RaftWorldEvent::SpaceAgain(node) => self.nodes[node].disk.set_full(false),
@@ -422,9 +422,9 @@ impl RaftWorld {
             return Ok(());
         }
         let at = self.at(call.to);
-        match &self.nodes[at].life {
+        match &self.nodes[at].incarnation {
             // A node that is ending accepts no calls.
-            Some(life) => drop(life.calls.send(call)),
+            Some(incarnation) => drop(incarnation.calls.send(call)),
             None => {
                 let answer = Err(CallError::Unreachable(format!("node {} is down", call.to)));
                 self.hub.borrow_mut().send_reply(ReplyInTransit { call, answer });
@@ -446,31 +446,32 @@ impl RaftWorld {
     }
 
     fn start(&mut self, at: usize) {
-        if self.nodes[at].life.is_some() {
+        if self.nodes[at].incarnation.is_some() {
             return;
         }
         if let Some(left) = self.down_until.get(&at).and_then(|until| until.checked_sub(self.now())) {
             return self.after(left + Duration::from_millis(1), RaftWorldEvent::Start(at));
         }
-        let lives = self.nodes[at].lives + 1;
+        let incarnations = self.nodes[at].incarnations + 1;
         let id = self.nodes[at].id;
         self.fences.on_started(id);
         self.running().into_iter().for_each(|other| self.tell_active(other));
         let seed = self.rng.draw();
         self.setups[at].raft.seed = seed;
-        if self.sabotage != Some(RaftSabotage::LivesAlike) {
-            self.setups[at].raft.incarnation = Incarnation(lives);
+        if self.sabotage != Some(RaftSabotage::IncarnationReused) {
+            self.setups[at].raft.incarnation = Incarnation(incarnations);
         }
-        let rng = Rng::new(self.seed, "raft life", lives << 32 | u64::from(id.0));
+        let rng = Rng::new(self.seed, "raft life", incarnations << 32 | u64::from(id.0));
         self.nodes[at].start(&self.setups[at], &self.hub, rng);
-        self.counts.lives += 1;
-        self.hub.borrow_mut().note(&format!("** node {id} begins life {lives}"), &[]);
+        self.counts.incarnations += 1;
+        self.hub.borrow_mut().note(&format!("** node {id} begins life {incarnations}"), &[]);
         if self.healing.is_none() && self.rng.chance(200) {
             let ops = self.rng.range(1..400);
             self.nodes[at].disk.crash_after(ops);
         }
         // The first thing that a node does is to register.
-        let register = RegisterNode { node: id, incarnation: Incarnation(lives), ..RegisterNode::default() };
+        let register =
+            RegisterNode { node: id, incarnation: Incarnation(incarnations), ..RegisterNode::default() };
         let entry = Entry { commands: vec![Command::RegisterNode(register)] };
         self.order(at, RaftNodeCommand::Propose { proposal: ProposalId(REGISTRATION), entry });
         if self.founders.contains_key(&id) {
@@ -494,21 +495,21 @@ impl RaftWorld {
     }
 
     fn order(&mut self, at: usize, order: RaftNodeCommand) {
-        if let Some(life) = &mut self.nodes[at].life {
+        if let Some(incarnation) = &mut self.nodes[at].incarnation {
             if matches!(order, RaftNodeCommand::Propose { .. }) {
-                life.proposals += 1;
+                incarnation.proposals += 1;
             }
             // A node that is ending accepts no requests.
-            let _ = life.orders.send(order);
+            let _ = incarnation.commands.send(order);
         }
     }
 
     fn running(&self) -> Vec<usize> {
-        (0..self.nodes.len()).filter(|at| self.nodes[*at].life.is_some()).collect()
+        (0..self.nodes.len()).filter(|at| self.nodes[*at].incarnation.is_some()).collect()
     }
 
     fn status(&self, at: usize) -> Option<Status> {
-        Some(self.nodes[at].life.as_ref()?.raft.get()?.status())
+        Some(self.nodes[at].incarnation.as_ref()?.raft.get()?.status())
     }
 
     /// Makes a proposal on a random node, and schedules the next one.
@@ -519,7 +520,7 @@ impl RaftWorld {
         let running = self.running();
         if !running.is_empty() {
             let at = *self.rng.pick(&running);
-            let waits = self.nodes[at].life.as_ref().map_or(0, |life| life.proposals);
+            let waits = self.nodes[at].incarnation.as_ref().map_or(0, |incarnation| incarnation.proposals);
             if waits < PROPOSALS_MAX {
                 self.propose(at);
             }
@@ -603,20 +604,20 @@ impl RaftWorld {
                 }
             }
             6 => {
-                let mood = NetConditions {
+                let conditions = NetConditions {
                     lost: u32::try_from(self.rng.below(u64::from(self.worst.lost) + 1)).expect("below 1000"),
                     delay_max: self.rng.between(Duration::ZERO, self.worst.delay_max),
                     ordered: self.worst.ordered,
                 };
-                self.hub.borrow_mut().mood = mood;
+                self.hub.borrow_mut().conditions = conditions;
             }
             7 | 8 => {
-                let lives = self.nodes[at].lives;
+                let incarnations = self.nodes[at].incarnations;
                 let pause = Duration::from_millis(self.rng.range(20..3000));
-                if let Some(life) = &mut self.nodes[at].life {
-                    life.stalled = true;
+                if let Some(incarnation) = &mut self.nodes[at].incarnation {
+                    incarnation.stalled = true;
                     self.counts.stalls += 1;
-                    self.after(pause, RaftWorldEvent::GoOn { node: at, life: lives });
+                    self.after(pause, RaftWorldEvent::GoOn { node: at, incarnation: incarnations });
                 }
             }
             9 => {
@@ -632,8 +633,8 @@ impl RaftWorld {
     }
 
     fn crash(&mut self, at: usize) {
-        if let Some(life) = &self.nodes[at].life {
-            life.disk.crash();
+        if let Some(incarnation) = &self.nodes[at].incarnation {
+            incarnation.disk.crash();
             self.on_crashed(at);
         }
     }
@@ -690,7 +691,7 @@ impl RaftWorld {
     fn calm(&mut self) {
         let mut hub = self.hub.borrow_mut();
         hub.cut.clear();
-        hub.mood = NetConditions { ordered: self.worst.ordered, ..NetConditions::CALM };
+        hub.conditions = NetConditions { ordered: self.worst.ordered, ..NetConditions::CALM };
     }
 
     /// Ends all faults, so that the group can recover.
@@ -715,10 +716,10 @@ impl RaftWorld {
             self.nodes[at].disk.crash_never();
             self.setups[at].ends_after_vote = 0;
             self.setups[at].ends_after_append = 0;
-            match &mut self.nodes[at].life {
-                Some(life) => {
-                    life.stalled = false;
-                    life.calm.set(true);
+            match &mut self.nodes[at].incarnation {
+                Some(incarnation) => {
+                    incarnation.stalled = false;
+                    incarnation.calm.set(true);
                 }
                 None => self.start(at),
             }
@@ -743,7 +744,8 @@ impl RaftWorld {
         let healing = self.healing.as_ref().expect("one looks while it heals");
         let since = healing.since;
         // Only nodes that are up are asked for their last proposal. Others follow at a later check.
-        let is_missing = |node: &RaftSimNode| node.life.is_some() && !healing.given.contains_key(&node.id);
+        let is_missing =
+            |node: &RaftSimNode| node.incarnation.is_some() && !healing.given.contains_key(&node.id);
         let missing: Vec<usize> = members.into_iter().filter(|at| is_missing(&self.nodes[*at])).collect();
         for at in missing {
             let number = self.propose(at);
@@ -774,9 +776,9 @@ impl RaftWorld {
         let Some(healing) = &self.healing else { return false };
         let newest = self.checkers.history.newest();
         let applied = |at: &usize| {
-            let life: Option<&RunningIncarnation> = self.nodes[*at].life.as_ref();
+            let incarnation: Option<&RunningIncarnation> = self.nodes[*at].incarnation.as_ref();
             healing.done.contains(&self.nodes[*at].id)
-                && life.is_some_and(|life| life.revision.get() == newest)
+                && incarnation.is_some_and(|incarnation| incarnation.revision.get() == newest)
         };
         !members.is_empty() && members.iter().all(applied)
     }

@@ -29,9 +29,13 @@ pub(super) struct NodeAbsence {
 
 impl<B: SimNodeBuilder> SimWorld<B> {
     pub(super) fn begin_absence(&mut self) {
-        let Some(truth) = self.plane.truth().filter(|_| self.absence.is_none()) else { return };
-        let compacted: Vec<_> = truth.values().filter(|now| now.config.log.compact).collect();
-        let rng = &mut self.dice.provoke;
+        let Some(committed_assignments) =
+            self.plane.committed_assignments().filter(|_| self.absence.is_none())
+        else {
+            return;
+        };
+        let compacted: Vec<_> = committed_assignments.values().filter(|now| now.config.log.compact).collect();
+        let rng = &mut self.rngs.provoke;
         let Some(now) = compacted.get(rng.index(compacted.len())) else { return };
         let node = index_of(*rng.pick(&now.replicas));
         // The partition cannot move without a replica that has its records.
@@ -43,7 +47,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             Some(NodeAbsence { node, partition, target: Vec::new(), moves_left, rests_until: self.now });
         self.trace.note(self.now, &format!("node {} stays away while {partition} moves", node_id(node)));
         if self.net.node(node).up {
-            self.nodes[node].doom.get_or_insert((self.trace.events(), CrashKind::Kill));
+            self.nodes[node].scheduled_crash.get_or_insert((self.trace.events(), CrashKind::Kill));
         }
         self.after(POLL, WorldEvent::Absence);
     }
@@ -51,8 +55,9 @@ impl<B: SimNodeBuilder> SimWorld<B> {
     pub(super) fn step_absence(&mut self) -> CheckResult {
         let Some(mut absence) = self.absence.take() else { return Ok(()) };
         let (away, partition) = (node_id(absence.node), absence.partition);
-        let replicas = self.plane.truth().expect("it is a cluster")[&partition].replicas.clone();
-        let rng = &mut self.dice.provoke;
+        let replicas =
+            self.plane.committed_assignments().expect("it is a cluster")[&partition].replicas.clone();
+        let rng = &mut self.rngs.provoke;
         let mut others: Vec<NodeId> = (0..self.config.nodes).map(node_id).filter(|&n| n != away).collect();
         // Nodes that have no replica come first, since they copy the log as it is now.
         others.sort_by_cached_key(|node| (replicas.contains(node), rng.draw()));
@@ -84,7 +89,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
     /// Gives the partition back. Often its replicas restart first, and so know only what their disks say.
     fn end_absence(&mut self, node: usize, partition: PartitionId, replicas: Vec<NodeId>) -> CheckResult {
         self.counts.absences += 1;
-        if self.dice.provoke.chance(700) {
+        if self.rngs.provoke.chance(700) {
             for &replica in &replicas {
                 self.inflict_aimed(TriggeredFault::Crash {
                     node: index_of(replica),
@@ -93,7 +98,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
                 });
             }
         }
-        let pause = self.dice.provoke.between(Duration::from_millis(1), Duration::from_millis(300));
+        let pause = self.rngs.provoke.between(Duration::from_millis(1), Duration::from_millis(300));
         self.after(pause, WorldEvent::Restart(node));
         self.reassign(partition, replicas)
     }

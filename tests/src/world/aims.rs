@@ -84,11 +84,11 @@ impl<B: SimNodeBuilder> SimWorld<B> {
 
     /// Handles a mark of a shard, or with `None` of the node's control plane.
     pub(super) fn on_mark(&mut self, node: usize, shard: Option<ShardId>, mark: RareBranch) {
-        self.aims.reached.insert(mark);
+        self.triggers.reached.insert(mark);
         self.judge.on_mark(node, mark);
         self.trace.mark(self.now, node_id(node), mark);
         let may_fail = self.phase == WorldPhase::Faults && self.now >= self.faults_from;
-        let Some(target) = self.aims.targets.get_mut(&mark).filter(|_| may_fail) else { return };
+        let Some(target) = self.triggers.targets.get_mut(&mark).filter(|_| may_fail) else { return };
         target.hits += 1;
         // A rare mark is sure of its fault, and a frequent one leaves the cluster time to get on.
         if target.rng.below(target.hits) > 0 {
@@ -98,12 +98,15 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         let fault = self.draw_aimed(node, shard, rng);
         match rng.below(8) {
             0..3 => self.inflict_aimed(fault),
-            3 => {
-                self.aims.waiting.push(PendingFault { node, is_for_disk: false, steps: rng.below(8), fault })
-            }
+            3 => self.triggers.waiting.push(PendingFault {
+                node,
+                is_for_disk: false,
+                steps: rng.below(8),
+                fault,
+            }),
             4..7 => {
                 let most = *rng.pick(&[4, DISK_STEPS_MAX]);
-                self.aims.waiting.push(PendingFault {
+                self.triggers.waiting.push(PendingFault {
                     node,
                     is_for_disk: true,
                     steps: rng.below(most),
@@ -112,7 +115,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             }
             _ => {
                 let most = Duration::from_millis(*rng.pick(&[2, 20, 200]));
-                self.after(rng.between(Duration::ZERO, most), WorldEvent::Aimed(fault));
+                self.after(rng.between(Duration::ZERO, most), WorldEvent::Triggered(fault));
             }
         }
     }
@@ -120,8 +123,9 @@ impl<B: SimNodeBuilder> SimWorld<B> {
     fn draw_aimed(&self, node: usize, shard: Option<ShardId>, rng: &mut Rng) -> TriggeredFault {
         let nodes = self.config.nodes;
         let other = (node + 1 + rng.index(nodes - 1)) % nodes;
-        let leader =
-            self.partition_in_trouble(node, shard, rng).and_then(|id| self.plane.truth()?[&id].leader);
+        let leader = self
+            .partition_in_trouble(node, shard, rng)
+            .and_then(|id| self.plane.committed_assignments()?[&id].leader);
         let leader = leader.map(index_of).filter(|&leader| leader != node).unwrap_or(other);
         let crash = *rng.pick(&[CrashKind::Kill, CrashKind::Power]);
         let damaged = match self.config.damage {
@@ -153,9 +157,9 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         shard: Option<ShardId>,
         rng: &mut Rng,
     ) -> Option<PartitionId> {
-        let machine = B::to_look_into(self.nodes[node].hosts[usize::from(shard?.0)].machine.as_ref()?)?;
+        let machine = B::as_real_shard(self.nodes[node].hosts[usize::from(shard?.0)].machine.as_ref()?)?;
         let damaged = machine.repair_stats().replicas;
-        let ranked = self.plane.truth()?.iter().filter_map(|(&id, now)| {
+        let ranked = self.plane.committed_assignments()?.iter().filter_map(|(&id, now)| {
             let end = machine.look(id)?.log_end;
             let lag = self.log_end(index_of(now.leader?), id)?.0.saturating_sub(end.0);
             Some((damaged.iter().any(|replica| replica.partition == id), lag, rng.draw(), id))
@@ -169,7 +173,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             let counts = waiting.node == node && (is_of_disk || !waiting.is_for_disk);
             counts && waiting.steps.checked_sub(1).map(|left| waiting.steps = left).is_none()
         };
-        for waiting in self.aims.waiting.extract_if(.., is_due).collect::<Vec<_>>() {
+        for waiting in self.triggers.waiting.extract_if(.., is_due).collect::<Vec<_>>() {
             self.inflict_aimed(waiting.fault);
         }
     }
@@ -183,7 +187,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         self.trace.note(self.now, &format!("aimed at a mark: {fault:?}"));
         match fault {
             TriggeredFault::Crash { node, crash, returns } if self.net.node(node).up => {
-                self.nodes[node].doom = Some((self.trace.events(), crash));
+                self.nodes[node].scheduled_crash = Some((self.trace.events(), crash));
                 self.nodes[node].returns_at_once = returns;
             }
             TriggeredFault::Crash { .. } => {}

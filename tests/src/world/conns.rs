@@ -28,8 +28,8 @@ impl<B: SimNodeBuilder> SimWorld<B> {
 
     pub(super) fn on_up(&mut self, id: ConnId, up: ClientSend) {
         let c = self.client_conn(id);
-        let (node, life, closed) = (c.node, c.life, c.closed);
-        if closed || !self.net.is_life(node, life) {
+        let (node, incarnation, closed) = (c.node, c.incarnation, c.closed);
+        if closed || !self.net.is_incarnation(node, incarnation) {
             return;
         }
         let c = self.client_conn(id);
@@ -55,7 +55,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             return;
         };
         if c.open {
-            for frame in c.inbox.receive(on, &mut self.dice.net) {
+            for frame in c.inbox.receive(on, &mut self.rngs.net) {
                 self.deliver_client(id, ClientInput::Frame { conn: id, frame });
             }
         }
@@ -71,11 +71,11 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         let arrive = !c.arriving && c.has_arrivals();
         c.arriving |= arrive;
         if take {
-            let delay = self.dice.net.between(Duration::ZERO, Duration::from_micros(5));
+            let delay = self.rngs.net.between(Duration::ZERO, Duration::from_micros(5));
             self.after(delay, WorldEvent::Take(id));
         }
         if arrive {
-            let delay = self.dice.net.tailed(&self.config.net);
+            let delay = self.rngs.net.tailed(&self.config.net);
             self.after(delay, WorldEvent::Arrive(id));
         }
     }
@@ -89,7 +89,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         if !c.can_take(socket_bytes) {
             return;
         }
-        let bytes = c.take(socket_bytes, &mut self.dice.net);
+        let bytes = c.take(socket_bytes, &mut self.rngs.net);
         let reason = c.outbox.flushed_for_close();
         self.deliver_client(id, ClientInput::Sent { conn: id, bytes });
         if let Some(reason) = reason {
@@ -117,16 +117,16 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             return Ok(());
         }
         let answered = {
-            let (clients, wire, mut scene) = self.scene();
-            clients[client].receive(wire, node, &bytes, &mut scene)?
+            let (clients, wire, mut context) = self.context();
+            clients[client].receive(wire, node, &bytes, &mut context)?
         };
         if ended {
             self.client_conn(id).abandoned = true;
             self.clients[client].disconnected(node);
         }
         if answered || ended {
-            let appointment = self.appoint(client);
-            self.after(Duration::ZERO, WorldEvent::Turn(client, appointment));
+            let wake_id = self.appoint(client);
+            self.after(Duration::ZERO, WorldEvent::Turn(client, wake_id));
         }
         self.pump(id);
         Ok(())
@@ -136,9 +136,9 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         match act {
             ClientAction::Connect(node, nth) => {
                 let ready: Vec<_> = self.ready(node).collect();
-                let (shard, life) = (ready[nth % ready.len()], self.net.node(node).life);
-                let id = self.new_conn(ConnEndpoint::Client(SimConn::new(node, shard, client, life)));
-                self.clients[client].connected(node, life, id, self.now);
+                let (shard, incarnation) = (ready[nth % ready.len()], self.net.node(node).incarnation);
+                let id = self.new_conn(ConnEndpoint::Client(SimConn::new(node, shard, client, incarnation)));
+                self.clients[client].connected(node, incarnation, id, self.now);
                 self.send_up(id, ClientSend::Open);
             }
             ClientAction::Frame(node, frame) => {
@@ -163,7 +163,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
     }
 
     fn send_up(&mut self, id: ConnId, up: ClientSend) {
-        let at = self.now + self.dice.net.tailed(&self.config.net);
+        let at = self.now + self.rngs.net.tailed(&self.config.net);
         let at = self.client_conn(id).up.arrival(at);
         self.queue.push(at, WorldEvent::Up(id, up));
     }

@@ -24,7 +24,7 @@ counts! {
     seeds_with_three_faults_at_once,
     /// Total number of inputs and outputs of all shards.
     events,
-    lives,
+    incarnations,
     kills,
     power_losses,
     stops,

@@ -17,11 +17,11 @@ impl<B: SimNodeBuilder> SimWorld<B> {
     /// Damages a file on one of the node's disks, if the run's budget allows that.
     pub(super) fn damage(&mut self, node: usize) {
         let (is_running, nodes) = (self.net.node(node).up, self.config.nodes as u64);
-        let shard = self.dice.fault.index(self.nodes[node].hosts.len());
+        let shard = self.rngs.fault.index(self.nodes[node].hosts.len());
         let disk = &mut self.nodes[node].with_folders(shard).disk;
         let done = match self.config.damage {
             Some(DamageScope::OneNode(victim)) if victim == node => {
-                if self.dice.fault.chance(300) {
+                if self.rngs.fault.chance(300) {
                     return disk.back_up();
                 }
                 disk.damage(is_running)
@@ -37,13 +37,17 @@ impl<B: SimNodeBuilder> SimWorld<B> {
 
     /// Damages several segments of one partition, most often of a compacted one. An operator may then have them checked.
     pub(super) fn make_holes(&mut self, node: usize) {
-        let count = 2 + self.dice.provoke.index(3);
+        let count = 2 + self.rngs.provoke.index(3);
         if self.config.damage == Some(DamageScope::OneNode(node)) {
-            let wants_compacted = self.config.forgets && self.dice.provoke.chance(800);
-            let all = self.plane.truth().into_iter().flat_map(|truth| truth.values());
+            let wants_compacted = self.config.forgets && self.rngs.provoke.chance(800);
+            let all = self
+                .plane
+                .committed_assignments()
+                .into_iter()
+                .flat_map(|committed_assignments| committed_assignments.values());
             let own = all.filter(|now| now.replicas.contains(&node_id(node)));
             let own: Vec<_> = own.filter(|now| now.config.log.compact == wants_compacted).collect();
-            let Some(now) = own.get(self.dice.provoke.index(own.len())) else { return };
+            let Some(now) = own.get(self.rngs.provoke.index(own.len())) else { return };
             for done in self.nodes[node].with_folders(0).disk.damage_segments(now.partition, count) {
                 self.counts.damages += 1;
                 self.trace.note(self.now, &format!("damage on node {}: {done}", node_id(node)));
@@ -51,7 +55,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         } else {
             (0..count).for_each(|_| self.damage(node));
         }
-        if self.dice.provoke.flip() {
+        if self.rngs.provoke.flip() {
             for shard in self.ready(node).collect::<Vec<_>>() {
                 self.deliver(
                     node,
@@ -67,14 +71,14 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         if self.phase != WorldPhase::Faults {
             return Ok(());
         }
-        let next = self.dice.provoke.between(Duration::from_millis(300), Duration::from_secs(2));
+        let next = self.rngs.provoke.between(Duration::from_millis(300), Duration::from_secs(2));
         self.after(next, WorldEvent::Provoke);
         if self.config.absences {
             self.begin_absence();
         }
         let node = match self.config.damage {
             Some(DamageScope::OneNode(victim)) => victim,
-            Some(DamageScope::OneCopy) => self.dice.provoke.index(self.config.nodes),
+            Some(DamageScope::OneCopy) => self.rngs.provoke.index(self.config.nodes),
             None => return Ok(()),
         };
         self.inflict(SimFault::Holes(node))
@@ -82,7 +86,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
 
     /// Damages the disks of a node that has just gone down, some of the time.
     pub(super) fn damage_while_down(&mut self, node: usize) {
-        while self.config.damage.is_some() && self.phase == WorldPhase::Faults && self.dice.fault.chance(600)
+        while self.config.damage.is_some() && self.phase == WorldPhase::Faults && self.rngs.fault.chance(600)
         {
             self.damage(node);
         }
@@ -98,7 +102,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
 
     pub(super) fn repair_stats(&self, node: usize) -> impl Iterator<Item = RepairStats> {
         let machines = self.nodes[node].hosts.iter().filter_map(|host| host.machine.as_ref());
-        machines.filter_map(B::to_look_into).map(|shard| shard.repair_stats())
+        machines.filter_map(B::as_real_shard).map(|shard| shard.repair_stats())
     }
 
     /// Adds up the counters of a node whose incarnation ends.

@@ -149,9 +149,9 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         if self.phase != WorldPhase::Faults {
             return Ok(());
         }
-        let next = self.dice.fault.between(self.config.fault_every.start, self.config.fault_every.end);
+        let next = self.rngs.fault.between(self.config.fault_every.start, self.config.fault_every.end);
         let mut kinds = kinds(&self.config);
-        let count = if self.config.storm { 3 + self.dice.fault.index(3) } else { 1 };
+        let count = if self.config.storm { 3 + self.rngs.fault.index(3) } else { 1 };
         // After several faults at once, the next ones come later. Otherwise the cluster would never recover.
         let rest = u32::try_from(count).expect("few");
         self.after(next * rest, WorldEvent::Fault);
@@ -159,7 +159,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             if kinds.is_empty() {
                 return Ok(());
             }
-            let kind = *self.dice.fault.pick(&kinds);
+            let kind = *self.rngs.fault.pick(&kinds);
             kinds.retain(|&k| k != kind);
             let fault = self.draw(kind);
             let loses_memory =
@@ -172,7 +172,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
     }
 
     fn draw(&mut self, kind: SimFaultKind) -> SimFault {
-        let rng = &mut self.dice.fault;
+        let rng = &mut self.rngs.fault;
         let nodes = self.config.nodes;
         let node = rng.index(nodes);
         let other = if nodes > 1 { (node + 1 + rng.index(nodes - 1)) % nodes } else { node };
@@ -209,7 +209,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
                 Some(DamageScope::OneNode(victim)) => SimFault::Damage(victim),
                 _ => SimFault::Damage(node),
             },
-            SimFaultKind::Metadata(upset) => SimFault::Metadata(upset),
+            SimFaultKind::Metadata(control_fault) => SimFault::Metadata(control_fault),
         }
     }
 
@@ -225,7 +225,8 @@ impl<B: SimNodeBuilder> SimWorld<B> {
 
     pub(super) fn is_unharmed(&self) -> bool {
         let may_fail = |n: usize| {
-            self.nodes[n].doom.is_some() || (self.nodes[n].fatal_expected && self.phase == WorldPhase::Faults)
+            self.nodes[n].scheduled_crash.is_some()
+                || (self.nodes[n].fatal_expected && self.phase == WorldPhase::Faults)
         };
         self.plane.is_whole()
             && (0..self.config.nodes).all(|n| self.ready(n).next().is_some() && !may_fail(n))
@@ -233,22 +234,22 @@ impl<B: SimNodeBuilder> SimWorld<B> {
 
     pub(super) fn inflict(&mut self, fault: SimFault) -> CheckResult {
         let lasts = self.config.fault_lasts.clone();
-        let lasts = self.dice.fault.between(lasts.start, lasts.end);
+        let lasts = self.rngs.fault.between(lasts.start, lasts.end);
         self.inflict_for(fault, lasts)
     }
 
     pub(super) fn inflict_for(&mut self, fault: SimFault, lasts: Duration) -> CheckResult {
         self.trace.note(self.now, &format!("fault: {fault:?}"));
-        let soon = self.trace.events() + self.dice.fault.below(100);
+        let soon = self.trace.events() + self.rngs.fault.below(100);
         match fault {
             SimFault::Crash(node, crash) => {
                 if self.net.node(node).up {
-                    self.nodes[node].doom.get_or_insert((soon, crash));
+                    self.nodes[node].scheduled_crash.get_or_insert((soon, crash));
                 }
             }
             SimFault::Blackout => {
                 for node in 0..self.config.nodes {
-                    if self.net.node(node).up && self.dice.fault.chance(900) {
+                    if self.net.node(node).up && self.rngs.fault.chance(900) {
                         self.crash(node, CrashKind::Power);
                     }
                 }
@@ -263,8 +264,8 @@ impl<B: SimNodeBuilder> SimWorld<B> {
                 self.counts.pauses += 1;
                 self.goes_on(SimFaultKind::Pause, lasts);
                 let until = self.now + lasts;
-                let standing = self.net.node_mut(node);
-                standing.paused_until = standing.paused_until.max(until);
+                let process = self.net.node_mut(node);
+                process.paused_until = process.paused_until.max(until);
             }
             SimFault::Stall(node, shard) => {
                 self.goes_on(SimFaultKind::Stall, lasts / 4);
@@ -287,13 +288,13 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             SimFault::SlowLinks(from, to) => {
                 self.counts.slow_links += 1;
                 self.goes_on(SimFaultKind::SlowLinks, lasts);
-                let lag = self.dice.fault.between(Duration::from_millis(2), self.config.lag_max / 2);
+                let lag = self.rngs.fault.between(Duration::from_millis(2), self.config.lag_max / 2);
                 for to in (0..self.config.nodes).filter(|&n| to.is_none_or(|to| n == to)) {
                     self.net.set_lag(from, to, lag);
                 }
                 self.after(lasts, WorldEvent::Undo(fault));
-                if self.config.features.moves && self.dice.fault.flip() {
-                    let soon = self.dice.fault.between(Duration::ZERO, lasts);
+                if self.config.features.moves && self.rngs.fault.flip() {
+                    let soon = self.rngs.fault.between(Duration::ZERO, lasts);
                     self.after(soon, WorldEvent::Relieve(from));
                 }
             }
@@ -303,9 +304,9 @@ impl<B: SimNodeBuilder> SimWorld<B> {
                 let lasts = lasts.max(self.config.lag_max * 2);
                 self.goes_on(SimFaultKind::SlowNetwork, lasts);
                 let nodes = self.config.nodes;
-                let most = self.dice.fault.between(Duration::from_millis(4), self.config.lag_max / 2);
+                let most = self.rngs.fault.between(Duration::from_millis(4), self.config.lag_max / 2);
                 for (from, to) in (0..nodes).flat_map(|from| (0..nodes).map(move |to| (from, to))) {
-                    let lag = self.dice.fault.between(Duration::ZERO, most);
+                    let lag = self.rngs.fault.between(Duration::ZERO, most);
                     self.net.set_lag(from, to, lag);
                 }
                 self.after(lasts, WorldEvent::Undo(fault));
@@ -323,7 +324,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             }
             SimFault::StallDisk(node) => {
                 if !self.plane.is_stopping(node) {
-                    let lasts = self.dice.fault.between(Duration::from_millis(700), Duration::from_secs(2));
+                    let lasts = self.rngs.fault.between(Duration::from_millis(700), Duration::from_secs(2));
                     self.counts.stalled_disks += 1;
                     self.goes_on(SimFaultKind::StallDisk, lasts);
                     self.nodes[node].disk_resumes = self.nodes[node].disk_resumes.max(self.now + lasts);
@@ -355,17 +356,17 @@ impl<B: SimNodeBuilder> SimWorld<B> {
                     }
                 }
             }
-            SimFault::Damage(node) => (0..=self.dice.fault.below(3)).for_each(|_| self.damage(node)),
+            SimFault::Damage(node) => (0..=self.rngs.fault.below(3)).for_each(|_| self.damage(node)),
             SimFault::Holes(node) => self.make_holes(node),
-            SimFault::Metadata(upset) => {
-                match upset {
+            SimFault::Metadata(control_fault) => {
+                match control_fault {
                     ControlFault::Operate => self.counts.moves += 1,
                     _ => {
                         self.counts.disturbances += 1;
-                        self.goes_on(SimFaultKind::Metadata(upset), Duration::ZERO);
+                        self.goes_on(SimFaultKind::Metadata(control_fault), Duration::ZERO);
                     }
                 }
-                self.with_plane(|plane, cx| plane.inflict(upset, cx))?;
+                self.with_plane(|plane, cx| plane.inflict(control_fault, cx))?;
             }
         }
         Ok(())
@@ -385,7 +386,12 @@ impl<B: SimNodeBuilder> SimWorld<B> {
 
     /// Moves leadership away from a node. Each partition goes to the next node in its replica list, if in sync.
     pub(super) fn relieve(&mut self, node: usize) -> CheckResult {
-        let led = self.plane.truth().into_iter().flatten().filter(|(_, a)| a.leader == Some(node_id(node)));
+        let led = self
+            .plane
+            .committed_assignments()
+            .into_iter()
+            .flatten()
+            .filter(|(_, a)| a.leader == Some(node_id(node)));
         let next = led.map(|(&id, now)| {
             let own = now.replicas.iter().position(|&n| n == node_id(node)).unwrap_or_default();
             (id, now.replicas[(own + 1) % now.replicas.len()])
@@ -403,9 +409,9 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         else {
             return Ok(());
         };
-        let next = self.dice.fault.between(every.start, every.end);
+        let next = self.rngs.fault.between(every.start, every.end);
         self.after(next, WorldEvent::RelieveAny);
-        let node = self.dice.fault.index(self.config.nodes);
+        let node = self.rngs.fault.index(self.config.nodes);
         self.relieve(node)
     }
 
@@ -417,15 +423,15 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         if self.phase != WorldPhase::Faults || !is_slow {
             return Ok(());
         }
-        let next = self.dice.fault.between(Duration::from_millis(1), self.config.lag_max / 8);
+        let next = self.rngs.fault.between(Duration::from_millis(1), self.config.lag_max / 8);
         self.after(next, WorldEvent::HandOver);
         let mut next = Vec::new();
-        for (&id, now) in self.plane.truth().into_iter().flatten() {
+        for (&id, now) in self.plane.committed_assignments().into_iter().flatten() {
             let ends = now.isr.iter().filter_map(|&n| Some((self.log_end(index_of(n), id)?, n)));
             let (least, most) = (ends.clone().min(), ends.max());
             if let (Some((least, node)), Some((most, _))) = (least, most)
                 && least < most
-                && self.dice.fault.chance(700)
+                && self.rngs.fault.chance(700)
             {
                 next.push((id, node));
             }
@@ -476,7 +482,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             }
             SimFault::Cut(..) | SimFault::CutBoth(..) | SimFault::Isolate { .. } => {
                 for (from, to) in self.ways(fault) {
-                    self.net.mend(from, to);
+                    self.net.reconnect(from, to);
                 }
                 self.links_speak();
             }
@@ -489,7 +495,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         self.trace.note(self.now, "the faults are over");
         self.phase = WorldPhase::Healing;
         self.healed_at = self.now;
-        self.net.mend_all();
+        self.net.reconnect_all();
         if self.config.nodes > 1 {
             // Followers may now have to fetch whole logs again. Tiny socket
             // buffers with a high latency would make that take too long.
@@ -497,7 +503,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             self.config.streams.end = self.config.streams.end.min(Duration::from_millis(1));
         }
         for node in 0..self.config.nodes {
-            self.nodes[node].doom = None;
+            self.nodes[node].scheduled_crash = None;
             for host in &mut self.nodes[node].hosts {
                 host.disk.faults = DiskFaults::default();
             }

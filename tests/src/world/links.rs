@@ -29,7 +29,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
     }
 
     pub(super) fn open_links(&self) -> u64 {
-        let is_open = |end: &SimLinkEnd| end.open && self.net.is_life(end.node, end.life);
+        let is_open = |end: &SimLinkEnd| end.open && self.net.is_incarnation(end.node, end.incarnation);
         self.links.iter().filter(|link| link.ends.iter().all(is_open)).count() as u64
     }
 
@@ -40,20 +40,20 @@ impl<B: SimNodeBuilder> SimWorld<B> {
     /// Simulates a shard's attempt to connect to another node. Schedules either the opening of the connection or the
     /// failure of the attempt.
     pub(super) fn on_dial(&mut self, dial: SimDial) {
-        let SimDial { node, shard, life, to, to_shard } = dial;
+        let SimDial { node, shard, incarnation, to, to_shard } = dial;
         let failed = WorldEvent::DialFailed(dial);
         let is_there = self.net.node(to).up && to_shard.0 < self.config.shards[to];
         let known = self.plane.registration(node).is_some() && self.plane.registration(to).is_some();
-        if !self.both_ways(node, to) || (!self.net.node(to).up && self.dice.net.flip()) {
+        if !self.both_ways(node, to) || (!self.net.node(to).up && self.rngs.net.flip()) {
             // Nothing answers, so the attempt only fails after a timeout.
             let (least, most) = (self.config.silence.start, self.config.silence.end);
-            let delay = self.dice.net.between(least, most);
+            let delay = self.rngs.net.between(least, most);
             self.after(delay, failed);
             return;
         }
-        let there = self.dice.net.tailed(&self.config.net);
-        let back = self.dice.net.tailed(&self.config.net);
-        if !is_there || !known || !self.net.is_life(node, life) {
+        let there = self.rngs.net.tailed(&self.config.net);
+        let back = self.rngs.net.tailed(&self.config.net);
+        if !is_there || !known || !self.net.is_incarnation(node, incarnation) {
             self.after(there + back, failed);
             return;
         }
@@ -64,7 +64,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         let ends = ends.map(|(node, shard)| {
             let conn = self.new_conn(ConnEndpoint::Peer(at, side));
             side += 1;
-            SimLinkEnd::new(node, shard, self.net.node(node).life, conn)
+            SimLinkEnd::new(node, shard, self.net.node(node).incarnation, conn)
         });
         self.links.push(SimLink { ends });
         // The dialed end learns of the connection first.
@@ -73,8 +73,8 @@ impl<B: SimNodeBuilder> SimWorld<B> {
     }
 
     pub(super) fn on_dial_failed(&mut self, dial: SimDial) {
-        let SimDial { node, shard, life, to, to_shard } = dial;
-        if self.net.is_life(node, life) {
+        let SimDial { node, shard, incarnation, to, to_shard } = dial;
+        if self.net.is_incarnation(node, incarnation) {
             self.counts.dials_failed += 1;
             let input = PeerInput::DialFailed { node: node_id(to), shard: to_shard };
             self.deliver(node, shard, TurnInput::Input(Input::Peer(input)));
@@ -85,8 +85,9 @@ impl<B: SimNodeBuilder> SimWorld<B> {
     fn on_never_opened(&mut self, link: usize) {
         let [end, to] = &mut self.links[link].ends;
         end.closed = true;
-        let (node, shard, life, to, to_shard) = (end.node, end.shard, end.life, to.node, to.shard);
-        self.on_dial_failed(SimDial { node, shard, life, to, to_shard });
+        let (node, shard, incarnation, to, to_shard) =
+            (end.node, end.shard, end.incarnation, to.node, to.shard);
+        self.on_dial_failed(SimDial { node, shard, incarnation, to, to_shard });
     }
 
     pub(super) fn on_link_opened(&mut self, link: usize, side: LinkSide) {
@@ -94,16 +95,16 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         let (dialer, dialed) = (dialer.node, dialed.node);
         let other = &self.links[link].ends[1 - side];
         let (remote_shard, other_closed) = (other.shard, other.closed);
-        let (other_life, other_node) = (other.life, other.node);
+        let (other_incarnation, other_node) = (other.incarnation, other.node);
         let end = &mut self.links[link].ends[side];
-        let (node, shard, life, conn) = (end.node, end.shard, end.life, end.conn);
-        if !self.net.is_life(node, life) || end.closed {
+        let (node, shard, incarnation, conn) = (end.node, end.shard, end.incarnation, end.conn);
+        if !self.net.is_incarnation(node, incarnation) || end.closed {
             end.closed = true;
             return;
         }
         // The two ends proved their registrations to each other when the connection was made.
         let epoch = self.plane.registration(if side == 0 { dialed } else { dialer });
-        let is_gone = other_closed || !self.net.is_life(other_node, other_life);
+        let is_gone = other_closed || !self.net.is_incarnation(other_node, other_incarnation);
         let Some(epoch) = epoch.filter(|_| !is_gone) else {
             self.links[link].ends[side].closed = true;
             self.on_never_opened(link);
@@ -128,7 +129,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         let end = &mut self.links[link].ends[side];
         let (node, shard, conn) = (end.node, end.shard, end.conn);
         if end.open {
-            for frame in end.inbox.receive(on, &mut self.dice.net) {
+            for frame in end.inbox.receive(on, &mut self.rngs.net) {
                 let input = PeerInput::Frame { conn, frame };
                 self.deliver(node, shard, TurnInput::Input(Input::Peer(input)));
             }
@@ -150,7 +151,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         let end = &mut self.links[link].ends[side];
         if !end.taking && end.can_take(socket_bytes) {
             end.taking = true;
-            let delay = self.dice.net.between(Duration::ZERO, Duration::from_micros(5));
+            let delay = self.rngs.net.between(Duration::ZERO, Duration::from_micros(5));
             self.after(delay, WorldEvent::LinkTake(link, side));
         }
         let end = &mut self.links[link].ends[side];
@@ -163,13 +164,13 @@ impl<B: SimNodeBuilder> SimWorld<B> {
     pub(super) fn on_link_take(&mut self, link: usize, side: LinkSide) {
         let socket_bytes = self.config.socket_bytes;
         let (from, to) = (self.links[link].ends[side].node, self.links[link].ends[1 - side].node);
-        let arrives = self.now + self.dice.net.tailed(&self.config.streams) + self.net.lag(from, to);
+        let arrives = self.now + self.rngs.net.tailed(&self.config.streams) + self.net.lag(from, to);
         let end = &mut self.links[link].ends[side];
         end.taking = false;
         if !end.can_take(socket_bytes) {
             return;
         }
-        let bytes = end.take(socket_bytes, arrives, &mut self.dice.net);
+        let bytes = end.take(socket_bytes, arrives, &mut self.rngs.net);
         let (node, shard, conn, reason) = (end.node, end.shard, end.conn, end.outbox.flushed_for_close());
         self.deliver(node, shard, TurnInput::Input(Input::Peer(PeerInput::Sent { conn, bytes })));
         if let Some(reason) = reason {
@@ -184,16 +185,16 @@ impl<B: SimNodeBuilder> SimWorld<B> {
     /// accepted the connection.
     pub(super) fn on_link_move(&mut self, link: usize, side: LinkSide) {
         let (from, to) = (self.links[link].ends[side].node, self.links[link].ends[1 - side].node);
-        let to_life = self.links[link].ends[1 - side].life;
+        let to_incarnation = self.links[link].ends[1 - side].incarnation;
         self.links[link].ends[side].moving = false;
         if !self.net.is_open(from, to) {
             self.falls_silent(link, side);
             return self.move_later(link, side);
         }
-        if !self.net.is_life(to, to_life) || self.links[link].ends[1 - side].closed {
+        if !self.net.is_incarnation(to, to_incarnation) || self.links[link].ends[1 - side].closed {
             // A running host resets a connection that it does not know. A host that is down does not answer.
             if self.net.node(to).up && self.net.is_open(to, from) {
-                let delay = self.dice.net.tailed(&self.config.net);
+                let delay = self.rngs.net.tailed(&self.config.net);
                 self.after(delay, WorldEvent::LinkOver(link, side));
             } else {
                 self.falls_silent(link, side);
@@ -225,7 +226,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
 
     fn move_later(&mut self, link: usize, side: LinkSide) {
         let end = &mut self.links[link].ends[side];
-        if !end.closed && !end.moving && self.net.is_life(end.node, end.life) {
+        if !end.closed && !end.moving && self.net.is_incarnation(end.node, end.incarnation) {
             end.moving = true;
             self.after(RESEND, WorldEvent::LinkMove(link, side));
         }
@@ -235,7 +236,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
     /// unless contact with the peer resumes in time.
     fn falls_silent(&mut self, link: usize, side: LinkSide) {
         let now = self.now;
-        let patience = self.dice.net.between(self.config.silence.start, self.config.silence.end);
+        let patience = self.rngs.net.between(self.config.silence.start, self.config.silence.end);
         let end = &mut self.links[link].ends[side];
         if end.silent_since.is_none() && !end.closed {
             end.silent_since = Some(now);
@@ -276,7 +277,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         if self.net.is_open(from, to) {
             // The message arrives after the next bytes in transit.
             let last = self.links[link].ends[side].next_arrival().unwrap_or(self.now);
-            let delay = self.dice.net.tailed(&self.config.net) + last.since(self.now);
+            let delay = self.rngs.net.tailed(&self.config.net) + last.since(self.now);
             self.after(delay, WorldEvent::LinkOver(link, 1 - side));
         } else {
             self.falls_silent(link, 1 - side);
@@ -292,7 +293,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
                 if end.node != node || end.closed {
                     continue;
                 }
-                end.lose_some(&mut self.dice.crash);
+                end.lose_some(&mut self.rngs.crash);
                 (end.open, end.closed) = (false, true);
                 if self.links[link].ends[1 - side].closed {
                     continue;
@@ -315,12 +316,12 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             }
             self.counts.broken_links += 1;
             for side in 0..2 {
-                self.links[link].ends[side].lose_some(&mut self.dice.net);
-                let late = self.dice.net.flip();
+                self.links[link].ends[side].lose_some(&mut self.rngs.net);
+                let late = self.rngs.net.flip();
                 let delay = if late {
-                    self.dice.net.between(Duration::ZERO, self.config.silence.end)
+                    self.rngs.net.between(Duration::ZERO, self.config.silence.end)
                 } else {
-                    self.dice.net.tailed(&self.config.net)
+                    self.rngs.net.tailed(&self.config.net)
                 };
                 self.after(delay, WorldEvent::LinkOver(link, side));
             }
@@ -347,7 +348,8 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         for link in 0..self.links.len() {
             for side in 0..2 {
                 let (end, other) = (&self.links[link].ends[side], &self.links[link].ends[1 - side]);
-                let (a, b, live) = (end.node, other.node, self.net.is_life(other.node, other.life));
+                let (a, b, live) =
+                    (end.node, other.node, self.net.is_incarnation(other.node, other.incarnation));
                 if end.closed || !self.both_ways(a, b) {
                     continue;
                 }
@@ -357,7 +359,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
                     end.confirm_arrived();
                     self.link_pump(link, side);
                 } else if self.net.node(b).up {
-                    let delay = self.dice.net.tailed(&self.config.net);
+                    let delay = self.rngs.net.tailed(&self.config.net);
                     self.after(delay, WorldEvent::LinkOver(link, side));
                 }
             }

@@ -73,7 +73,7 @@ pub trait SimNodeBuilder: Sized + 'static {
 
     /// Returns the real `Shard` behind a simulated shard, so that checkers can inspect its replicas.
     /// Returning `None` skips these checks.
-    fn to_look_into(_: &Self::Machine) -> Option<&Shard<FrontOf<Self>>> {
+    fn as_real_shard(_: &Self::Machine) -> Option<&Shard<FrontOf<Self>>> {
         None
     }
 }
@@ -102,9 +102,9 @@ enum SimShardEvent<W: WireProtocol> {
     Timeout(u64),
     Disk(OpNo),
     Mail(ShardMail),
-    Told(ToShard<W>),
+    FromControl(ToShard<W>),
     /// Delivers the shard's oldest outgoing message to the control plane.
-    Said,
+    ToControl,
 }
 
 /// A shard's attempt to connect to another node.
@@ -112,7 +112,7 @@ enum SimShardEvent<W: WireProtocol> {
 struct SimDial {
     node: usize,
     shard: ShardId,
-    life: u32,
+    incarnation: u32,
     to: usize,
     to_shard: ShardId,
 }
@@ -139,7 +139,7 @@ enum WorldEvent<B: SimNodeBuilder> {
     Turn(usize, u64),
     Fault,
     Inflict(SimFault),
-    Aimed(TriggeredFault),
+    Triggered(TriggeredFault),
     /// Damages segments, or begins an absence.
     Provoke,
     /// The operator looks whether the absence can take its next step.
@@ -195,7 +195,7 @@ pub struct SimWorld<B: SimNodeBuilder> {
     nodes: Vec<SimNode<B>>,
     queue: EventQueue<WorldEvent<B>>,
     trace: RunTrace,
-    dice: WorldRngs,
+    rngs: WorldRngs,
     places: Vec<ConnEndpoint>,
     links: Vec<SimLink>,
     clients: Vec<SimClient>,
@@ -203,7 +203,7 @@ pub struct SimWorld<B: SimNodeBuilder> {
     counts: Counts,
     /// When the latest fault of each kind ends.
     going_on: BTreeMap<SimFaultKind, Instant>,
-    aims: FaultTriggers,
+    triggers: FaultTriggers,
     absence: Option<NodeAbsence>,
     phase: WorldPhase,
     faults_from: Instant,
@@ -217,16 +217,16 @@ pub struct SimWorld<B: SimNodeBuilder> {
     /// When the clients next refresh their cached partition assignments.
     view_until: Instant,
     acts: Vec<ClientAction>,
-    tells: Vec<(usize, ShardId, ToShard<B::Wire>)>,
+    to_shards: Vec<(usize, ShardId, ToShard<B::Wire>)>,
     later: Vec<(Instant, PlaneEvent<B>)>,
 }
 
 impl<B: SimNodeBuilder> SimWorld<B> {
     pub fn new(config: Config, builder: B, print: bool) -> Self {
         let seed = config.seed;
-        let dice = |purpose| Rng::new(seed, purpose, 0);
+        let rngs = |purpose| Rng::new(seed, purpose, 0);
         let mut judge = JudgeOf::<B>::new(print);
-        judge.shadow().date_ms = crate::clocks::date_ms(seed);
+        judge.sent_batches().date_ms = crate::clocks::date_ms(seed);
         let mut world = Self {
             wire: builder.wire(&config),
             builder,
@@ -234,17 +234,17 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             now: Instant::ZERO,
             net: SimNet::new(config.nodes),
             nodes: (0..config.nodes).map(|node| SimNode::new(node, &config)).collect(),
-            queue: EventQueue::new(dice("ties")),
+            queue: EventQueue::new(rngs("ties")),
             trace: RunTrace::new(print),
-            dice: WorldRngs {
-                wake: dice("wake"),
-                mail: dice("mail"),
-                net: dice("net"),
-                plane: dice("plane"),
-                crash: dice("crash"),
-                machine: dice("machine"),
-                fault: dice("fault"),
-                provoke: dice("provoke"),
+            rngs: WorldRngs {
+                wake: rngs("wake"),
+                mail: rngs("mail"),
+                net: rngs("net"),
+                plane: rngs("plane"),
+                crash: rngs("crash"),
+                machine: rngs("machine"),
+                fault: rngs("fault"),
+                provoke: rngs("provoke"),
             },
             places: Vec::new(),
             links: Vec::new(),
@@ -252,17 +252,17 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             judge,
             counts: Counts { seeds: 1, ..Counts::default() },
             going_on: BTreeMap::new(),
-            aims: FaultTriggers::new(&config),
+            triggers: FaultTriggers::new(&config),
             absence: None,
             phase: WorldPhase::Faults,
-            faults_from: Instant::ZERO + config.peace,
+            faults_from: Instant::ZERO + config.fault_free_start,
             healed_at: Instant::ZERO,
             partitions: Vec::new(),
             watched: Vec::new(),
             view: CommittedAssignments::new(),
             view_until: Instant::ZERO,
             acts: Vec::new(),
-            tells: Vec::new(),
+            to_shards: Vec::new(),
             later: Vec::new(),
             config,
         };
@@ -282,14 +282,14 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             self.add_client(SimClient::new(id, role, rng));
         }
         // The nodes start without faults.
-        let peace = self.config.peace;
-        let first = self.dice.fault.between(peace, peace * 112 / 100);
+        let fault_free_start = self.config.fault_free_start;
+        let first = self.rngs.fault.between(fault_free_start, fault_free_start * 112 / 100);
         self.after(first, WorldEvent::Fault);
         self.after(first + self.config.duration, WorldEvent::Heal);
         for (at, fault) in self.config.script.clone() {
             self.after(at, WorldEvent::Inflict(fault));
         }
-        if self.config.aims() {
+        if self.config.triggers() {
             self.after(first + Duration::from_millis(500), WorldEvent::Provoke);
         }
         if self.config.relieve_every.is_some() {
@@ -309,7 +309,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         (0..self.config.nodes).for_each(|node| self.count_repairs(node));
         let violation = verdict.and_then(|()| self.check_repairs()).and_then(|()| self.audit_remains()).err();
         self.counts.events = self.trace.events();
-        self.counts.batches = self.judge.shadow().len() as u64;
+        self.counts.batches = self.judge.sent_batches().len() as u64;
         self.counts.seeds_with_groups = u64::from(self.config.groups);
         self.judge.count(&mut self.counts);
         self.plane.count(&mut self.counts);
@@ -325,7 +325,13 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             }
         }
         let time = self.now.since(Instant::ZERO);
-        RunOutcome { hash: self.trace.hash(), counts: self.counts, marks: self.aims.reached, time, violation }
+        RunOutcome {
+            hash: self.trace.hash(),
+            counts: self.counts,
+            marks: self.triggers.reached,
+            time,
+            violation,
+        }
     }
 
     /// Runs up to the time `until`, and returns how many batches have been acknowledged so far.
@@ -346,8 +352,8 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         }
         while self.phase != WorldPhase::Done && until.is_none_or(|until| self.now <= until) {
             let result = self.step();
-            for line in self.judge.story().into_iter().flat_map(|story| story.drain(..)) {
-                self.trace.story(self.now, &line);
+            for line in self.judge.commentary().into_iter().flat_map(|commentary| commentary.drain(..)) {
+                self.trace.commentary(self.now, &line);
             }
             result?;
         }
@@ -362,7 +368,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             verdict => verdict?,
         }
         for node in 0..self.nodes.len() {
-            if let Some(crash) = self.doom_of(node).filter(|_| self.net.node(node).up) {
+            if let Some(crash) = self.scheduled_crash_of(node).filter(|_| self.net.node(node).up) {
                 self.crash(node, crash);
             }
         }
@@ -386,8 +392,8 @@ impl<B: SimNodeBuilder> SimWorld<B> {
 
     fn dispatch(&mut self, event: WorldEvent<B>) -> CheckResult {
         match event {
-            WorldEvent::Shard(node, shard, life, event) => {
-                if self.net.is_life(node, life) {
+            WorldEvent::Shard(node, shard, incarnation, event) => {
+                if self.net.is_incarnation(node, incarnation) {
                     return self.on_shard_event(node, shard, event);
                 }
             }
@@ -402,21 +408,21 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             WorldEvent::Up(conn, up) => self.on_up(conn, up),
             WorldEvent::Take(conn) => self.on_take(conn),
             WorldEvent::Arrive(conn) => return self.on_arrive(conn),
-            WorldEvent::Turn(client, appointment) => return self.turn(client, appointment),
+            WorldEvent::Turn(client, wake_id) => return self.turn(client, wake_id),
             WorldEvent::Fault => return self.on_fault(),
             WorldEvent::Inflict(fault) => return self.inflict(fault),
-            WorldEvent::Aimed(fault) => self.inflict_aimed(fault),
+            WorldEvent::Triggered(fault) => self.inflict_aimed(fault),
             WorldEvent::Provoke => return self.provoke(),
             WorldEvent::Absence => return self.step_absence(),
             WorldEvent::Undo(fault) => self.undo(fault),
             WorldEvent::Restart(node) => return self.restart(node),
-            WorldEvent::Stop(node, life) => {
-                if self.net.is_life(node, life) && self.net.runs(node, self.now) {
+            WorldEvent::Stop(node, incarnation) => {
+                if self.net.is_incarnation(node, incarnation) && self.net.runs(node, self.now) {
                     return self.stop(node);
                 }
             }
-            WorldEvent::StopOverdue(node, life) => {
-                if self.net.is_life(node, life) && self.net.runs(node, self.now) {
+            WorldEvent::StopOverdue(node, incarnation) => {
+                if self.net.is_incarnation(node, incarnation) && self.net.runs(node, self.now) {
                     return Err(broken(liveness::NAME, "a node did not stop by the deadline"));
                 }
             }
@@ -446,8 +452,8 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             net: &self.net,
             wire: &self.wire,
             judge: &mut self.judge,
-            rng: &mut self.dice.plane,
-            out: &mut self.tells,
+            rng: &mut self.rngs.plane,
+            out: &mut self.to_shards,
             later: &mut self.later,
             marks: &mut marks,
             interventions: &mut interventions,
@@ -459,23 +465,30 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         for (at, event) in self.later.drain(..) {
             self.queue.push(at.max(self.now), WorldEvent::Plane(event));
         }
-        let mut tells = std::mem::take(&mut self.tells);
-        for (node, shard, told) in tells.drain(..) {
-            let life = self.net.node(node).life;
-            let at = self.now + self.dice.plane.tailed(&self.config.mail);
-            let at = self.host(node, shard).told.arrival(at);
-            self.queue.push(at, WorldEvent::Shard(node, shard, life, SimShardEvent::Told(told)));
+        let mut to_shards = std::mem::take(&mut self.to_shards);
+        for (node, shard, from_control) in to_shards.drain(..) {
+            let incarnation = self.net.node(node).incarnation;
+            let at = self.now + self.rngs.plane.tailed(&self.config.mail);
+            let at = self.host(node, shard).from_control.arrival(at);
+            self.queue.push(
+                at,
+                WorldEvent::Shard(node, shard, incarnation, SimShardEvent::FromControl(from_control)),
+            );
         }
-        self.tells = tells;
+        self.to_shards = to_shards;
         interventions.into_iter().try_for_each(|intervention| self.intervene(intervention))?;
         if self.plane.take_changed() {
-            if let Some(truth) = self.plane.truth() {
-                self.judge.on_truth(truth)?;
+            if let Some(committed_assignments) = self.plane.committed_assignments() {
+                self.judge.on_committed_assignment(committed_assignments)?;
             }
             self.partitions.clear();
             self.partitions.extend(self.plane.partitions(&self.config));
-            self.watched = match self.plane.truth().filter(|_| self.config.aims()) {
-                Some(truth) => truth.keys().copied().filter(|id| self.config.topic(*id).is_some()).collect(),
+            self.watched = match self.plane.committed_assignments().filter(|_| self.config.triggers()) {
+                Some(committed_assignments) => committed_assignments
+                    .keys()
+                    .copied()
+                    .filter(|id| self.config.topic(*id).is_some())
+                    .collect(),
                 None => self.partitions.clone(),
             };
         }
@@ -490,11 +503,11 @@ impl<B: SimNodeBuilder> SimWorld<B> {
     fn look_who_leads(&mut self) {
         if self.is_view_late()
             && (self.view_until <= self.now || self.view.len() < self.partitions.len())
-            && let Some(truth) = self.plane.truth()
+            && let Some(committed_assignments) = self.plane.committed_assignments()
         {
-            self.view.clone_from(truth);
+            self.view.clone_from(committed_assignments);
             let lasts = self.config.view_lasts.clone();
-            self.view_until = self.now + self.dice.net.between(lasts.start, lasts.end);
+            self.view_until = self.now + self.rngs.net.between(lasts.start, lasts.end);
         }
     }
 
@@ -512,41 +525,45 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         self.shards(node).filter(move |&shard| up && self.plane.is_ready(node, shard))
     }
 
-    fn scene(&mut self) -> (&mut Vec<SimClient>, &B::Wire, ClientContext<'_>) {
+    fn context(&mut self) -> (&mut Vec<SimClient>, &B::Wire, ClientContext<'_>) {
         let serving = (0..self.config.nodes).filter(|&n| self.ready(n).next().is_some()).collect();
-        let scene = ClientContext {
+        let context = ClientContext {
             now: self.now,
             config: &self.config,
             partitions: &self.partitions,
-            truth: if self.is_view_late() { Some(&self.view) } else { self.plane.truth() },
+            committed_assignments: if self.is_view_late() {
+                Some(&self.view)
+            } else {
+                self.plane.committed_assignments()
+            },
             serving,
             healing: self.phase != WorldPhase::Faults,
             judge: &mut self.judge,
         };
-        (&mut self.clients, &self.wire, scene)
+        (&mut self.clients, &self.wire, context)
     }
 
     fn appoint(&mut self, client: usize) -> u64 {
-        self.clients[client].appointment += 1;
-        self.clients[client].appointment
+        self.clients[client].wake_id += 1;
+        self.clients[client].wake_id
     }
 
-    fn turn(&mut self, client: usize, appointment: u64) -> CheckResult {
-        if self.clients[client].appointment != appointment {
+    fn turn(&mut self, client: usize, wake_id: u64) -> CheckResult {
+        if self.clients[client].wake_id != wake_id {
             return Ok(());
         }
         let mut acts = std::mem::take(&mut self.acts);
         self.look_who_leads();
         let rest = {
-            let (clients, wire, mut scene) = self.scene();
-            clients[client].turn(wire, &mut scene, &mut acts)?
+            let (clients, wire, mut context) = self.context();
+            clients[client].turn(wire, &mut context, &mut acts)?
         };
         for act in acts.drain(..) {
             self.act(client, act);
         }
         self.acts = acts;
-        let appointment = self.appoint(client);
-        self.after(rest, WorldEvent::Turn(client, appointment));
+        let wake_id = self.appoint(client);
+        self.after(rest, WorldEvent::Turn(client, wake_id));
         self.end_of_phase();
         Ok(())
     }
@@ -562,7 +579,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             WorldPhase::Healing
                 if self.clients.iter().all(SimClient::is_done)
                     && self.absence.is_none()
-                    && self.unrest().is_none() =>
+                    && self.why_unrecovered().is_none() =>
             {
                 self.trace.note(self.now, "the audit begins");
                 self.phase = WorldPhase::Audit;
@@ -582,18 +599,18 @@ impl<B: SimNodeBuilder> SimWorld<B> {
     }
 
     /// Describes why the nodes have not fully recovered yet. Returns `None` if they have.
-    fn unrest(&self) -> Option<String> {
+    fn why_unrecovered(&self) -> Option<String> {
         let is_serving = |&node: &usize| self.ready(node).count() == usize::from(self.config.shards[node]);
         match (0..self.config.nodes).find(|node| !is_serving(node)) {
             Some(node) => Some(format!("node {} does not serve", node_id(node))),
-            None => self.unrepaired().or_else(|| self.plane.unrest()),
+            None => self.unrepaired().or_else(|| self.plane.why_unrecovered()),
         }
     }
 
     /// Returns error message text that says why the run has not finished.
     fn what_is_open(&self) -> String {
-        if let Some(unrest) = self.uneven().or_else(|| self.unrest()) {
-            return unrest;
+        if let Some(why_unrecovered) = self.uneven().or_else(|| self.why_unrecovered()) {
+            return why_unrecovered;
         }
         match self.clients.iter().find(|c| !c.is_done()).map(|c| (c.id, &c.role)) {
             Some((_, ClientRole::Auditor(a))) => format!("the auditor is at {}", a.place()),

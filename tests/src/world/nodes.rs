@@ -39,11 +39,11 @@ pub(super) struct SimCore<B: SimNodeBuilder> {
     /// Generation number of the current timeout. Timeout events with an older number are ignored.
     timeout_number: u64,
     pub stalled_until: Instant,
-    pub told: FifoLane,
-    said: FifoLane,
+    pub from_control: FifoLane,
+    to_control: FifoLane,
     /// Messages on their way from the shard to the control core.
     /// They stay in order even if the node is paused meanwhile.
-    saying: VecDeque<FromShard<B::Wire>>,
+    to_control_queue: VecDeque<FromShard<B::Wire>>,
     mail: Vec<FifoLane>,
 }
 
@@ -53,7 +53,7 @@ pub(super) struct SimNode<B: SimNodeBuilder> {
     holder: Option<usize>,
     /// The node's scheduled crash, as (event count, kind of crash).
     /// The node crashes when the run reaches that count. Every input or output of any shard is one event.
-    pub doom: Option<(u64, CrashKind)>,
+    pub scheduled_crash: Option<(u64, CrashKind)>,
     /// Whether the node starts again right after its next end.
     pub returns_at_once: bool,
     /// Whether a fatal error of this node is acceptable, because a disk error was injected.
@@ -79,15 +79,15 @@ impl<B: SimNodeBuilder> SimNode<B> {
             timeout: None,
             timeout_number: 0,
             stalled_until: Instant::ZERO,
-            told: FifoLane::default(),
-            said: FifoLane::default(),
-            saying: VecDeque::new(),
+            from_control: FifoLane::default(),
+            to_control: FifoLane::default(),
+            to_control_queue: VecDeque::new(),
             mail: vec![FifoLane::default(); usize::from(config.shards[node])],
         };
         Self {
             hosts: (0..config.shards[node]).map(host).collect(),
             holder: None,
-            doom: config.crash_at.filter(|_| node == 0),
+            scheduled_crash: config.crash_at.filter(|_| node == 0),
             returns_at_once: false,
             fatal_expected: false,
             slow_until: Instant::ZERO,
@@ -127,13 +127,13 @@ impl<B: SimNodeBuilder> SimNode<B> {
     ///
     /// If `rot` is set, also flips one bit in each shard's journal.
     fn end(&mut self, crash: CrashKind, rot: bool) {
-        self.doom = None;
+        self.scheduled_crash = None;
         self.fatal_expected = false;
         for shard in 0..self.hosts.len() {
             let host = self.with_folders(shard);
             host.machine = None;
             host.inbox.clear();
-            host.saying.clear();
+            host.to_control_queue.clear();
             host.waking = false;
             host.timeout = None;
             host.timeout_number += 1;
@@ -154,8 +154,8 @@ impl<B: SimNodeBuilder> SimWorld<B> {
     }
 
     /// Returns the kind of the node's scheduled crash if the crash must happen now, and `None` otherwise.
-    pub(super) fn doom_of(&self, node: usize) -> Option<CrashKind> {
-        self.nodes[node].doom.filter(|(at, _)| *at <= self.trace.events()).map(|(_, crash)| crash)
+    pub(super) fn scheduled_crash_of(&self, node: usize) -> Option<CrashKind> {
+        self.nodes[node].scheduled_crash.filter(|(at, _)| *at <= self.trace.events()).map(|(_, crash)| crash)
     }
 
     pub(super) fn on_shard_event(
@@ -166,7 +166,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
     ) -> CheckResult {
         let item = match event {
             SimShardEvent::Wake => return self.wake(node, shard),
-            SimShardEvent::Said => return self.on_said(node, shard),
+            SimShardEvent::ToControl => return self.on_shard_message(node, shard),
             SimShardEvent::Timeout(number) => {
                 let host = self.host(node, shard);
                 if host.timeout_number == number {
@@ -177,11 +177,11 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             }
             SimShardEvent::Disk(op) => TurnInput::Disk(op),
             SimShardEvent::Mail(mail) => TurnInput::Input(Input::Mail(mail)),
-            SimShardEvent::Told(told) => {
-                if let FromControl::Delta { assign, .. } = &told {
-                    self.judge.on_assigned(node, self.net.node(node).life, assign)?;
+            SimShardEvent::FromControl(from_control) => {
+                if let FromControl::Delta { assign, .. } = &from_control {
+                    self.judge.on_assigned(node, self.net.node(node).incarnation, assign)?;
                 }
-                TurnInput::Input(Input::Control(told))
+                TurnInput::Input(Input::Control(from_control))
             }
         };
         self.deliver(node, shard, item);
@@ -194,13 +194,13 @@ impl<B: SimNodeBuilder> SimWorld<B> {
     }
 
     fn schedule_wake(&mut self, node: usize, shard: ShardId) {
-        let delay = self.dice.wake.tailed(&self.config.wake);
-        let (now, life) = (self.now, self.net.node(node).life);
+        let delay = self.rngs.wake.tailed(&self.config.wake);
+        let (now, incarnation) = (self.now, self.net.node(node).incarnation);
         let paused_until = self.net.node(node).paused_until;
         let host = self.host(node, shard);
         if !std::mem::replace(&mut host.waking, true) {
             let at = (now + delay).max(host.stalled_until).max(paused_until);
-            self.queue.push(at, WorldEvent::Shard(node, shard, life, SimShardEvent::Wake));
+            self.queue.push(at, WorldEvent::Shard(node, shard, incarnation, SimShardEvent::Wake));
         }
     }
 
@@ -216,13 +216,13 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         }
         let machine = host.machine.as_mut().expect("the node is up");
         let (trace, now) = (&mut self.trace, self.now);
-        turn::take(machine, &mut host.disk, &mut host.inbox, clock, &mut self.dice.wake, |input| {
+        turn::take(machine, &mut host.disk, &mut host.inbox, clock, &mut self.rngs.wake, |input| {
             trace.input(now, shard, input);
         });
         self.take_marks(node, shard);
         self.look(node, shard)?;
         self.drain(node, shard)?;
-        if self.net.node(node).up && self.doom_of(node).is_none() {
+        if self.net.node(node).up && self.scheduled_crash_of(node).is_none() {
             self.look(node, shard)?;
             self.after_drain(node, shard, clock);
         }
@@ -231,12 +231,13 @@ impl<B: SimNodeBuilder> SimWorld<B> {
 
     /// Checks the shard's replicas against the invariants.
     fn look(&mut self, node: usize, shard: ShardId) -> CheckResult {
-        let life = self.net.node(node).life;
+        let incarnation = self.net.node(node).incarnation;
         let machine = self.nodes[node].hosts[usize::from(shard.0)].machine.as_ref();
-        let Some(machine) = machine.and_then(B::to_look_into) else { return Ok(()) };
+        let Some(machine) = machine.and_then(B::as_real_shard) else { return Ok(()) };
         for &partition in &self.watched {
             if let Some(look) = machine.look(partition) {
-                self.judge.on_look(node, life, partition, &look, &|at| machine.epoch_of(partition, at))?;
+                self.judge
+                    .on_look(node, incarnation, partition, &look, &|at| machine.epoch_of(partition, at))?;
             }
         }
         Ok(())
@@ -244,7 +245,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
 
     fn drain(&mut self, node: usize, shard: ShardId) -> CheckResult {
         // The node may crash between two outputs. The later ones then never leave the core.
-        while self.net.node(node).up && self.doom_of(node).is_none() {
+        while self.net.node(node).up && self.scheduled_crash_of(node).is_none() {
             let machine = self.host(node, shard).machine.as_mut();
             let output = machine.expect("the node is up").poll_output();
             self.take_marks(node, shard);
@@ -257,7 +258,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
     }
 
     fn after_drain(&mut self, node: usize, shard: ShardId, clock: Instant) {
-        let (now, life) = (self.now, self.net.node(node).life);
+        let (now, incarnation) = (self.now, self.net.node(node).incarnation);
         let host = self.host(node, shard);
         let wanted = host.machine.as_ref().expect("the node is up").poll_timeout();
         let more = !host.inbox.is_empty();
@@ -266,7 +267,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             host.timeout_number += 1;
             let timeout = SimShardEvent::Timeout(host.timeout_number);
             if let Some(at) = wanted {
-                self.queue.push(now + at.since(clock), WorldEvent::Shard(node, shard, life, timeout));
+                self.queue.push(now + at.since(clock), WorldEvent::Shard(node, shard, incarnation, timeout));
             }
         }
         if more {
@@ -275,22 +276,22 @@ impl<B: SimNodeBuilder> SimWorld<B> {
     }
 
     fn on_output(&mut self, node: usize, shard: ShardId, output: Output<FrontOf<B>>) -> CheckResult {
-        let life = self.net.node(node).life;
+        let incarnation = self.net.node(node).incarnation;
         match output {
             Output::Control(message) => {
-                let at = self.now + self.dice.plane.tailed(&self.config.mail);
+                let at = self.now + self.rngs.plane.tailed(&self.config.mail);
                 let host = self.host(node, shard);
-                host.saying.push_back(message);
-                let at = host.said.arrival(at);
-                self.queue.push(at, WorldEvent::Shard(node, shard, life, SimShardEvent::Said));
+                host.to_control_queue.push_back(message);
+                let at = host.to_control.arrival(at);
+                self.queue.push(at, WorldEvent::Shard(node, shard, incarnation, SimShardEvent::ToControl));
             }
             Output::Mail { to: THREADS, mail: ShardMail::Answer { token, answer, .. } } => {
                 self.plane.on_answer(node, shard, token, answer)
             }
             Output::Mail { to, mail } => {
-                let at = self.now + self.dice.mail.tailed(&self.config.mail);
+                let at = self.now + self.rngs.mail.tailed(&self.config.mail);
                 let at = self.host(node, shard).mail[usize::from(to.0)].arrival(at);
-                self.queue.push(at, WorldEvent::Shard(node, to, life, SimShardEvent::Mail(mail)));
+                self.queue.push(at, WorldEvent::Shard(node, to, incarnation, SimShardEvent::Mail(mail)));
             }
             Output::Send { conn, parts } => match self.place(conn) {
                 ConnEndpoint::Client(c) => {
@@ -320,7 +321,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
                 let submitted = self.host(node, shard).disk.submit(op);
                 let (op, latency) = submitted.map_err(|e| broken("disk contract", e))?;
                 let latency = latency + self.nodes[node].disk_resumes.since(self.now);
-                self.after(latency, WorldEvent::Shard(node, shard, life, SimShardEvent::Disk(op)));
+                self.after(latency, WorldEvent::Shard(node, shard, incarnation, SimShardEvent::Disk(op)));
             }
             Output::Fatal(FatalReason::JournalDamaged { .. }) if self.config.rot => {
                 // The node refuses to serve a log that it knows to be incomplete, so the run ends here.
@@ -336,33 +337,34 @@ impl<B: SimNodeBuilder> SimWorld<B> {
                 }
                 self.trace.note(self.now, &format!("node {} ends itself", node_id(node)));
                 // What a failed disk had not synced may be lost with the process.
-                let crash = if self.dice.crash.flip() { CrashKind::Power } else { CrashKind::Kill };
+                let crash = if self.rngs.crash.flip() { CrashKind::Power } else { CrashKind::Kill };
                 self.crash(node, crash);
             }
         }
         Ok(())
     }
 
-    fn on_said(&mut self, node: usize, shard: ShardId) -> CheckResult {
-        let life = self.net.node(node).life;
+    fn on_shard_message(&mut self, node: usize, shard: ShardId) -> CheckResult {
+        let incarnation = self.net.node(node).incarnation;
         let pause = self.net.pause_left(node, self.now);
         if !pause.is_zero() {
-            self.after(pause, WorldEvent::Shard(node, shard, life, SimShardEvent::Said));
+            self.after(pause, WorldEvent::Shard(node, shard, incarnation, SimShardEvent::ToControl));
             return Ok(());
         }
-        let said = self.host(node, shard).saying.pop_front().expect("each was announced by an event");
-        match said {
+        let to_control =
+            self.host(node, shard).to_control_queue.pop_front().expect("each was announced by an event");
+        match to_control {
             ToControl::Dial { node: to, shard: to_shard } => {
-                let delay = self.dice.net.tailed(&self.config.net);
+                let delay = self.rngs.net.tailed(&self.config.net);
                 self.after(
                     delay,
-                    WorldEvent::Dial(SimDial { node, shard, life, to: index_of(to), to_shard }),
+                    WorldEvent::Dial(SimDial { node, shard, incarnation, to: index_of(to), to_shard }),
                 );
             }
             ToControl::Applied { revision } => self.judge.on_applied(node, shard, revision)?,
             _ => {}
         }
-        self.with_plane(|plane, cx| plane.on_said(node, shard, said, cx))
+        self.with_plane(|plane, cx| plane.on_shard_message(node, shard, to_control, cx))
     }
 
     pub(super) fn restart(&mut self, node: usize) -> CheckResult {
@@ -376,16 +378,16 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             self.after(left, WorldEvent::Restart(node));
             return Ok(());
         }
-        let standing = self.net.node_mut(node);
-        standing.up = true;
-        standing.life += 1;
-        standing.born = self.now;
-        standing.uptime = clocks::uptime(self.config.seed, node, standing.life);
-        standing.paused_until = self.now;
-        let life = standing.life;
-        self.counts.lives += 1;
-        self.trace.note(self.now, &format!("node {} starts, life {life}", node_id(node)));
-        self.judge.on_start(node, life);
+        let process = self.net.node_mut(node);
+        process.up = true;
+        process.incarnation += 1;
+        process.born = self.now;
+        process.uptime = clocks::uptime(self.config.seed, node, process.incarnation);
+        process.paused_until = self.now;
+        let incarnation = process.incarnation;
+        self.counts.incarnations += 1;
+        self.trace.note(self.now, &format!("node {} starts, life {incarnation}", node_id(node)));
+        self.judge.on_start(node, incarnation);
         let (homes, mut budgets) = (self.plane.homes(node), None);
         if homes.is_some() {
             self.nodes[node].holder.get_or_insert(0);
@@ -399,7 +401,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         let homes = Arc::new(homes.unwrap_or_default());
         let mut hosts = self.plane.hosts(node, *self.net.node(node)).into_iter();
         for shard in self.shards(node) {
-            let (seed, front, homes) = (self.dice.machine.draw(), self.wire.front(), Arc::clone(&homes));
+            let (seed, front, homes) = (self.rngs.machine.draw(), self.wire.front(), Arc::clone(&homes));
             let plan = ShardParams {
                 config: &self.config,
                 node,
@@ -419,10 +421,10 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             self.schedule_wake(node, shard);
         }
         self.with_plane(|plane, cx| plane.start(node, cx))?;
-        if self.config.features.clean_stop && self.phase == WorldPhase::Faults && self.dice.crash.chance(80) {
+        if self.config.features.clean_stop && self.phase == WorldPhase::Faults && self.rngs.crash.chance(80) {
             // At that time, the node is usually still recovering.
-            let soon = self.dice.crash.between(Duration::ZERO, Duration::from_millis(4));
-            self.after(soon, WorldEvent::Stop(node, life));
+            let soon = self.rngs.crash.between(Duration::ZERO, Duration::from_millis(4));
+            self.after(soon, WorldEvent::Stop(node, incarnation));
         }
         Ok(())
     }
@@ -444,10 +446,10 @@ impl<B: SimNodeBuilder> SimWorld<B> {
     /// Stops the node cleanly.
     pub(super) fn stop(&mut self, node: usize) -> CheckResult {
         if !self.plane.is_stopping(node) {
-            let life = self.net.node(node).life;
+            let incarnation = self.net.node(node).incarnation;
             self.with_plane(|plane, cx| plane.stop(node, cx))?;
             if self.plane.is_stopping(node) {
-                self.after(liveness::STOP_MAX, WorldEvent::StopOverdue(node, life));
+                self.after(liveness::STOP_MAX, WorldEvent::StopOverdue(node, incarnation));
             }
         }
         Ok(())
@@ -458,7 +460,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         self.trace.note(self.now, &format!("node {} has stopped", node_id(node)));
         self.counts.stops += 1;
         self.judge.on_clean_stop();
-        let crash = if self.dice.crash.flip() { CrashKind::Power } else { CrashKind::Kill };
+        let crash = if self.rngs.crash.flip() { CrashKind::Power } else { CrashKind::Kill };
         self.node_down(node, crash, SimFaultKind::Stop);
     }
 
@@ -481,7 +483,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
     fn node_down(&mut self, node: usize, crash: CrashKind, kind: SimFaultKind) {
         self.net.node_mut(node).up = false;
         self.end_control_plane(node);
-        self.aims.on_down(node);
+        self.triggers.on_down(node);
         self.count_repairs(node);
         self.nodes[node].end(crash, self.config.rot);
         self.damage_while_down(node);
@@ -490,14 +492,14 @@ impl<B: SimNodeBuilder> SimWorld<B> {
                 && c.node == node
                 && !c.closed
             {
-                c.cut_off(&mut self.dice.crash);
+                c.cut_off(&mut self.rngs.crash);
                 self.pump(ConnId(i as u64));
             }
         }
         self.links_of_dead(node, crash);
         let at_once = std::mem::take(&mut self.nodes[node].returns_at_once);
-        let down = if at_once { &self.config.down[0] } else { self.dice.crash.pick(&self.config.down) };
-        let pause = self.dice.crash.between(down.start, down.end);
+        let down = if at_once { &self.config.down[0] } else { self.rngs.crash.pick(&self.config.down) };
+        let pause = self.rngs.crash.between(down.start, down.end);
         self.goes_on(kind, pause);
         self.after(pause, WorldEvent::Restart(node));
     }

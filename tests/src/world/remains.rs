@@ -19,7 +19,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         id: PartitionId,
     ) -> Option<(&Shard<FrontOf<B>>, ReplicaOffsets)> {
         let machines = self.nodes[node].hosts.iter().filter_map(|host| host.machine.as_ref());
-        machines.filter_map(B::to_look_into).find_map(|shard| Some((shard, shard.look(id)?)))
+        machines.filter_map(B::as_real_shard).find_map(|shard| Some((shard, shard.look(id)?)))
     }
 
     /// Whether the run goes on after `violation`. Once acknowledged records are lost, clients hear nothing sound.
@@ -30,8 +30,8 @@ impl<B: SimNodeBuilder> SimWorld<B> {
 
     /// Describes a partition whose replicas do not all have the log of a leader, if there is one.
     pub(super) fn uneven(&self) -> Option<String> {
-        self.watched.iter().filter(|_| self.config.aims()).find_map(|&id| {
-            let now = &self.plane.truth()?[&id];
+        self.watched.iter().filter(|_| self.config.triggers()).find_map(|&id| {
+            let now = &self.plane.committed_assignments()?[&id];
             let look = |node: NodeId| self.replica(index_of(node), id).map(|(_, look)| look);
             let end = now.leader.and_then(look).filter(|look| look.leads.is_some()).map(|look| look.log_end);
             let ends: Vec<_> = now.replicas.iter().map(|&node| look(node).map(|look| look.log_end)).collect();
@@ -41,9 +41,12 @@ impl<B: SimNodeBuilder> SimWorld<B> {
     }
 
     pub(super) fn audit_remains(&self) -> CheckResult {
-        for &id in self.watched.iter().filter(|_| self.config.aims()) {
-            let leader =
-                self.plane.truth().and_then(|truth| truth[&id].leader).expect("the run waited for one");
+        for &id in self.watched.iter().filter(|_| self.config.triggers()) {
+            let leader = self
+                .plane
+                .committed_assignments()
+                .and_then(|committed_assignments| committed_assignments[&id].leader)
+                .expect("the run waited for one");
             let (shard, look) = self.replica(index_of(leader), id).expect("the run waited for it");
             let log = self.config.log(id);
             let set_aside = |node| {

@@ -80,7 +80,7 @@ pub struct WorkerPlan {
     /// Number of records in a request. Needed only with acks=0, where no answer reports it.
     pub records_per_request: u64,
     pub bytes_per_request: u64,
-    pub finish_line: Option<Arc<ConsumeTarget>>,
+    pub consume_target: Option<Arc<ConsumeTarget>>,
     /// Set when a worker had to stop early. The other workers stop too, because the result would be incomplete.
     pub abort: Arc<AtomicBool>,
     /// How long before a scheduled send the worker stops sleeping and busy-polls, in nanoseconds. Applies only to
@@ -90,17 +90,17 @@ pub struct WorkerPlan {
 
 pub struct LoadWorker<W> {
     plan: WorkerPlan,
-    lanes: Vec<LoadConnection<W>>,
+    conns: Vec<LoadConnection<W>>,
     source: LoadSource,
     recorder: IntervalRecorder,
     next_housekeeping_ns: u64,
 }
 
 impl<W: LoadWire> LoadWorker<W> {
-    pub fn new(plan: WorkerPlan, lanes: Vec<LoadConnection<W>>, recorder: IntervalRecorder) -> LoadWorker<W> {
-        assert!(!lanes.is_empty());
-        let source = LoadSource::new(&plan, lanes.len());
-        LoadWorker { plan, lanes, source, recorder, next_housekeeping_ns: 0 }
+    pub fn new(plan: WorkerPlan, conns: Vec<LoadConnection<W>>, recorder: IntervalRecorder) -> LoadWorker<W> {
+        assert!(!conns.is_empty());
+        let source = LoadSource::new(&plan, conns.len());
+        LoadWorker { plan, conns, source, recorder, next_housekeeping_ns: 0 }
     }
 
     /// Generates load until the run is over, then sends the result to the thread that collects the statistics.
@@ -108,36 +108,36 @@ impl<W: LoadWire> LoadWorker<W> {
     ///
     /// Returns the open sockets. With acks=0, the caller must keep them open until the server has read all requests.
     pub fn run(mut self, in_flight: usize) -> Vec<BrokerSocket> {
-        let is_blocking = self.lanes.len() == 1
+        let is_blocking = self.conns.len() == 1
             && matches!(self.plan.pace, LoadPacing::Closed)
             && in_flight <= BLOCKING_IN_FLIGHT_MAX;
         let result = if is_blocking { self.run_blocking() } else { self.run_epoll() };
         let now = self.plan.clock.now();
         self.recorder.roll(now);
-        if self.plan.finish_line.is_none() {
-            for lane in &mut self.lanes {
-                lane.abandon(now, &mut self.recorder);
+        if self.plan.consume_target.is_none() {
+            for conn in &mut self.conns {
+                conn.abandon(now, &mut self.recorder);
             }
             // These requests were due but were never sent, because too many others were in flight.
-            for lane in 0..self.lanes.len() {
-                while let Some(due) = self.source.take_owed(lane) {
+            for conn in 0..self.conns.len() {
+                while let Some(due) = self.source.take_owed(conn) {
                     self.recorder.on_unanswered(due, now);
                 }
             }
         }
         self.recorder.finish(now, result.map_err(|error| error.to_string()));
-        self.lanes.into_iter().filter_map(LoadConnection::into_stream).collect()
+        self.conns.into_iter().filter_map(LoadConnection::into_stream).collect()
     }
 
     fn is_finished(&mut self, now_ns: u64) -> bool {
         if self.plan.abort.load(Ordering::Relaxed) {
             return true;
         }
-        if let Some(line) = &self.plan.finish_line {
+        if let Some(line) = &self.plan.consume_target {
             return line.is_reached(now_ns);
         }
         let has_enough = self.plan.records_max.is_some_and(|max| self.recorder.records_done >= max);
-        if has_enough || self.lanes.iter().all(|lane| lane.wire.is_exhausted()) {
+        if has_enough || self.conns.iter().all(|conn| conn.wire.is_exhausted()) {
             self.source.stop();
         }
         let is_over = self.source.is_over() || now_ns >= self.plan.window.end_ns;
@@ -146,12 +146,12 @@ impl<W: LoadWire> LoadWorker<W> {
         }
         // A worker that wakes after the window has yet to release its last requests.
         let has_sent_all = self.source.owed() == 0 && self.source.next_release_ns().is_none();
-        let is_idle = has_sent_all && self.lanes.iter().all(LoadConnection::is_idle);
+        let is_idle = has_sent_all && self.conns.iter().all(LoadConnection::is_idle);
         is_idle || now_ns >= self.plan.window.end_ns.saturating_add(self.plan.drain_ns)
     }
 
     fn publish_progress(&mut self) {
-        if let Some(line) = &self.plan.finish_line {
+        if let Some(line) = &self.plan.consume_target {
             let done = std::mem::take(&mut self.recorder.records_done);
             if done > 0 {
                 line.received.fetch_add(done, Ordering::AcqRel);
@@ -159,19 +159,19 @@ impl<W: LoadWire> LoadWorker<W> {
         }
     }
 
-    fn send(&mut self, lane: usize, now_ns: u64) -> bool {
-        let is_hot = self.lanes[lane].send(now_ns, &mut self.source, &mut self.recorder);
+    fn send(&mut self, conn: usize, now_ns: u64) -> bool {
+        let is_hot = self.conns[conn].send(now_ns, &mut self.source, &mut self.recorder);
         if is_hot {
             let now = self.plan.clock.now();
             self.recorder.roll(now);
             let (records, bytes) = (self.plan.records_per_request, self.plan.bytes_per_request);
-            self.lanes[lane].complete_unanswered(now, records, bytes, &mut self.recorder);
+            self.conns[conn].complete_unanswered(now, records, bytes, &mut self.recorder);
         }
         is_hot
     }
 
     fn run_blocking(&mut self) -> Result<(), LoadWireError> {
-        self.lanes[0].set_blocking(true).map_err(|error| LoadWireError::Stopped(error.to_string()))?;
+        self.conns[0].set_blocking(true).map_err(|error| LoadWireError::Stopped(error.to_string()))?;
         loop {
             let now = self.plan.clock.now();
             self.recorder.roll(now);
@@ -182,24 +182,24 @@ impl<W: LoadWire> LoadWorker<W> {
             if self.send(0, now) {
                 continue;
             }
-            if !self.lanes[0].has_pending() {
+            if !self.conns[0].has_pending() {
                 // The connection pauses, is down, or has nothing left to request.
                 std::thread::sleep(std::time::Duration::from_millis(1));
                 continue;
             }
-            let state = self.lanes[0].read();
+            let state = self.conns[0].read();
             self.on_read(0, state)?;
         }
     }
 
     /// Handles the result of a read. Returns true if the socket may hold more bytes.
-    fn on_read(&mut self, lane: usize, state: std::io::Result<ReadState>) -> Result<bool, LoadWireError> {
+    fn on_read(&mut self, conn: usize, state: std::io::Result<ReadState>) -> Result<bool, LoadWireError> {
         let now = self.plan.clock.now();
         self.recorder.roll(now);
         match state {
             Ok(ReadState::Nothing) => Ok(false),
             Ok(read @ (ReadState::More | ReadState::Drained)) => {
-                self.lanes[lane].take_answers(now, &mut self.recorder)?;
+                self.conns[conn].take_answers(now, &mut self.recorder)?;
                 self.publish_progress();
                 Ok(read == ReadState::More)
             }
@@ -207,7 +207,7 @@ impl<W: LoadWire> LoadWorker<W> {
                 Err(LoadWireError::TooLarge(super::io::INBOX_BYTES_MAX))
             }
             Ok(ReadState::Closed) | Err(_) => {
-                self.lanes[lane].lose_connection(now, &mut self.recorder);
+                self.conns[conn].lose_connection(now, &mut self.recorder);
                 Ok(false)
             }
         }
@@ -220,9 +220,9 @@ impl<W: LoadWire> LoadWorker<W> {
         }
         self.next_housekeeping_ns = now_ns + HOUSEKEEPING_NS;
         let mut is_any_back = false;
-        for lane in &mut self.lanes {
-            lane.expire(now_ns, self.plan.timeout_ns, &mut self.recorder)?;
-            is_any_back |= lane.reconnect(now_ns, self.plan.timeout_ns)?;
+        for conn in &mut self.conns {
+            conn.expire(now_ns, self.plan.timeout_ns, &mut self.recorder)?;
+            is_any_back |= conn.reconnect(now_ns, self.plan.timeout_ns)?;
         }
         Ok(is_any_back)
     }
@@ -232,8 +232,8 @@ impl<W: LoadWire> LoadWorker<W> {
         // With the kernel's default timer slack, open-loop requests would be sent up to 50 us late.
         let _ = rustix::thread::set_current_timer_slack(std::num::NonZeroU64::new(1));
         let poller = epoll::create(epoll::CreateFlags::CLOEXEC).map_err(stopped)?;
-        for lane in &mut self.lanes {
-            lane.set_blocking(false).map_err(|error| LoadWireError::Stopped(error.to_string()))?;
+        for conn in &mut self.conns {
+            conn.set_blocking(false).map_err(|error| LoadWireError::Stopped(error.to_string()))?;
         }
         let mut events: Vec<epoll::Event> = Vec::with_capacity(EVENTS_MAX);
         let mut is_hot = false;
@@ -243,15 +243,15 @@ impl<W: LoadWire> LoadWorker<W> {
             if self.is_finished(now) {
                 return Ok(());
             }
-            while let Some(lane) = self.source.release(now) {
-                is_hot |= self.send(lane, now);
+            while let Some(conn) = self.source.release(now) {
+                is_hot |= self.send(conn, now);
             }
             if now >= self.next_housekeeping_ns || is_hot {
                 self.keep_house(now)?;
                 self.register(&poller).map_err(stopped)?;
                 is_hot = false;
-                for lane in 0..self.lanes.len() {
-                    is_hot |= self.send(lane, now);
+                for conn in 0..self.conns.len() {
+                    is_hot |= self.send(conn, now);
                 }
             }
             let wait_ns = if is_hot { 0 } else { self.sleep_until(now).saturating_sub(now) };
@@ -262,7 +262,7 @@ impl<W: LoadWire> LoadWorker<W> {
                 Err(error) => return Err(stopped(error)),
             }
             for event in &events {
-                let lane = event.data.u64() as usize;
+                let conn = event.data.u64() as usize;
                 let flags = event.flags;
                 if flags.intersects(
                     epoll::EventFlags::IN
@@ -275,30 +275,30 @@ impl<W: LoadWire> LoadWorker<W> {
                     let to_the_end =
                         !flags.difference(epoll::EventFlags::IN | epoll::EventFlags::OUT).is_empty();
                     loop {
-                        let state = self.lanes[lane].read();
+                        let state = self.conns[conn].read();
                         let is_nothing = matches!(state, Ok(ReadState::Nothing | ReadState::Closed) | Err(_));
-                        let is_more = self.on_read(lane, state)?;
+                        let is_more = self.on_read(conn, state)?;
                         if is_nothing || !(is_more || to_the_end) {
                             break;
                         }
                     }
                 }
                 let now = self.plan.clock.now();
-                is_hot |= self.send(lane, now);
+                is_hot |= self.send(conn, now);
             }
         }
     }
 
     /// Adds new sockets to the epoll set. The kernel removes closed ones by itself.
     fn register(&mut self, poller: &OwnedFd) -> Result<(), rustix::io::Errno> {
-        for (index, lane) in self.lanes.iter_mut().enumerate() {
-            if let (Some(stream), false) = (lane.stream(), lane.is_registered) {
+        for (index, conn) in self.conns.iter_mut().enumerate() {
+            if let (Some(stream), false) = (conn.stream(), conn.is_registered) {
                 let interest = epoll::EventFlags::IN
                     | epoll::EventFlags::OUT
                     | epoll::EventFlags::RDHUP
                     | epoll::EventFlags::ET;
                 epoll::add(poller, stream, epoll::EventData::new_u64(index as u64), interest)?;
-                lane.is_registered = true;
+                conn.is_registered = true;
             }
         }
         Ok(())
@@ -309,8 +309,8 @@ impl<W: LoadWire> LoadWorker<W> {
         if let Some(due) = self.source.next_release_ns() {
             until = until.min(due.saturating_sub(self.plan.spin_ns));
         }
-        for lane in &self.lanes {
-            if let Some(wake) = lane.wake_ns() {
+        for conn in &self.conns {
+            if let Some(wake) = conn.wake_ns() {
                 until = until.min(wake.max(now_ns + 1_000_000));
             }
         }

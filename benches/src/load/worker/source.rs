@@ -14,7 +14,7 @@ pub struct LoadSource {
     /// window, or `u64::MAX` for consumers that wait for the [`ConsumeTarget`](super::ConsumeTarget).
     stop_ns: u64,
     quota_left: Option<u64>,
-    lanes: u64,
+    conns: u64,
     /// Number of requests whose scheduled send time has come. Used only in open-loop runs.
     released: u64,
     /// For each connection, the number of scheduled requests that this source has handed out to it. Used only in
@@ -24,16 +24,16 @@ pub struct LoadSource {
 }
 
 impl LoadSource {
-    /// Creates the source of a worker with `lanes` connections.
-    pub fn new(plan: &WorkerPlan, lanes: usize) -> LoadSource {
+    /// Creates the source of a worker with `conns` connections.
+    pub fn new(plan: &WorkerPlan, conns: usize) -> LoadSource {
         LoadSource {
             pace: plan.pace,
             window: plan.window,
-            stop_ns: if plan.finish_line.is_some() { u64::MAX } else { plan.window.end_ns },
+            stop_ns: if plan.consume_target.is_some() { u64::MAX } else { plan.window.end_ns },
             quota_left: plan.quota,
-            lanes: lanes as u64,
+            conns: conns as u64,
             released: 0,
-            taken: vec![0; lanes],
+            taken: vec![0; conns],
             is_stopped: false,
         }
     }
@@ -60,9 +60,9 @@ impl LoadSource {
         {
             *left -= 1;
         }
-        let lane = self.released % self.lanes;
+        let conn = self.released % self.conns;
         self.released += 1;
-        Some(lane as usize)
+        Some(conn as usize)
     }
 
     pub fn is_over(&self) -> bool {
@@ -78,11 +78,11 @@ impl LoadSource {
         }
     }
 
-    /// Removes the oldest request from a connection's backlog, and returns the request's scheduled send time. `lane` is
+    /// Removes the oldest request from a connection's backlog, and returns the request's scheduled send time. `conn` is
     /// the connection's index.
-    pub fn take_owed(&mut self, lane: usize) -> Option<u64> {
-        let (schedule, n) = self.owed_to(lane)?;
-        self.taken[lane] += 1;
+    pub fn take_owed(&mut self, conn: usize) -> Option<u64> {
+        let (schedule, n) = self.owed_to(conn)?;
+        self.taken[conn] += 1;
         Some(schedule.due_ns(n))
     }
 
@@ -91,15 +91,15 @@ impl LoadSource {
         self.is_stopped = true;
     }
 
-    fn owed_to(&self, lane: usize) -> Option<(OpenLoopSchedule, u64)> {
+    fn owed_to(&self, conn: usize) -> Option<(OpenLoopSchedule, u64)> {
         let LoadPacing::Open(schedule) = self.pace else { return None };
-        let n = self.taken[lane] * self.lanes + lane as u64;
+        let n = self.taken[conn] * self.conns + conn as u64;
         (n < self.released).then_some((schedule, n))
     }
 }
 
 impl RequestSupply for LoadSource {
-    fn next_due(&mut self, lane: usize, now_ns: u64) -> Option<u64> {
+    fn next_due(&mut self, conn: usize, now_ns: u64) -> Option<u64> {
         match self.pace {
             LoadPacing::Closed => {
                 if self.is_over() || now_ns >= self.stop_ns {
@@ -112,7 +112,7 @@ impl RequestSupply for LoadSource {
                 }
                 Some(now_ns)
             }
-            LoadPacing::Open(_) => self.take_owed(lane),
+            LoadPacing::Open(_) => self.take_owed(conn),
         }
     }
 }

@@ -63,18 +63,18 @@ fn run(address: std::net::SocketAddr, case: &Case) -> IntervalStats {
         records_max: None,
         records_per_request: 1,
         bytes_per_request: MESSAGE_BYTES as u64,
-        finish_line: None,
+        consume_target: None,
         abort: Arc::default(),
         spin_ns: 0,
     };
-    let lane = |index| {
+    let conn = |index| {
         let wire = EchoWire { address, message: vec![1; MESSAGE_BYTES].into() };
         let stream = TcpStream::connect(address).unwrap();
         LoadConnection::new(index, wire, stream, case.in_flight, 4096)
     };
-    let lanes = (0..case.connections).map(lane).collect();
+    let conns = (0..case.connections).map(conn).collect();
     let (notes, seen) = channel();
-    LoadWorker::new(plan, lanes, IntervalRecorder::new(0, LatencyKind::Answers, window, notes))
+    LoadWorker::new(plan, conns, IntervalRecorder::new(0, LatencyKind::Answers, window, notes))
         .run(case.in_flight);
     let mut total = IntervalStats::empty(LatencyKind::Answers, RunPhase::Measured, 0, 0);
     for note in seen.iter() {
@@ -147,13 +147,13 @@ fn what_is_never_answered_is_counted_with_its_age() {
         records_max: None,
         records_per_request: 1,
         bytes_per_request: 1,
-        finish_line: None,
+        consume_target: None,
         abort: Arc::default(),
         spin_ns: 0,
     };
     let wire = EchoWire { address, message: vec![1; MESSAGE_BYTES].into() };
-    let lane = LoadConnection::new(0, wire, TcpStream::connect(address).unwrap(), 4, 4096);
-    LoadWorker::new(plan, vec![lane], IntervalRecorder::new(0, LatencyKind::Answers, window, notes)).run(4);
+    let conn = LoadConnection::new(0, wire, TcpStream::connect(address).unwrap(), 4, 4096);
+    LoadWorker::new(plan, vec![conn], IntervalRecorder::new(0, LatencyKind::Answers, window, notes)).run(4);
     let mut total = IntervalStats::empty(LatencyKind::Answers, RunPhase::Measured, 0, 0);
     for note in seen.iter() {
         if let WorkerReport::Interval { interval, .. } = note {

@@ -146,7 +146,7 @@ impl SegmentViews {
         let read = ViewRead { op: number, name, is_index, is_window, position, end, parts: Vec::new() };
         match self.layouts.iter().rfind(|layout| layout.header.name == name) {
             Some(layout) => self.go_on(read, Arc::clone(layout)),
-            None => self.ask(read, ViewDiskRead::Layout { len: LAYOUT_READ_BYTES }),
+            None => self.issue(read, ViewDiskRead::Layout { len: LAYOUT_READ_BYTES }),
         }
     }
 
@@ -178,7 +178,7 @@ impl SegmentViews {
         }
     }
 
-    fn ask(&mut self, read: ViewRead, awaited: ViewDiskRead) -> ViewStep {
+    fn issue(&mut self, read: ViewRead, awaited: ViewDiskRead) -> ViewStep {
         let ViewRead { op, name, .. } = read;
         let (file, position, len) = match &awaited {
             ViewDiskRead::Layout { len } => (FileName::Index(name), 0, *len),
@@ -212,10 +212,10 @@ impl SegmentViews {
             return self.keep_layout(read, layout);
         }
         if bytes.len() == len as usize && len < LAYOUT_BYTES_MAX {
-            return self.ask(read, ViewDiskRead::Layout { len: len * 4 });
+            return self.issue(read, ViewDiskRead::Layout { len: len * 4 });
         }
         let layout = Layout::new(SegmentHeader { name, begun_ms: wall_ms });
-        self.ask(read, ViewDiskRead::Scan { scan: ChunkScan::new(name), layout, len: self.extent_bytes })
+        self.issue(read, ViewDiskRead::Scan { scan: ChunkScan::new(name), layout, len: self.extent_bytes })
     }
 
     fn on_scan(
@@ -235,7 +235,7 @@ impl SegmentViews {
             && !is_last
         {
             let len = self.extent_bytes.max(u32::try_from(need).expect("a chunk fits one read"));
-            return self.ask(read, ViewDiskRead::Scan { scan, layout, len });
+            return self.issue(read, ViewDiskRead::Scan { scan, layout, len });
         }
         tracing::warn!(
             partition = %read.name.partition, index = %read.name,
@@ -332,7 +332,7 @@ impl SegmentViews {
             if read.is_window {
                 let runs = self.chunks.find(read.name, extent.in_file.clone());
                 if extent.in_file.start + len_of(&runs) < extent.in_file.end {
-                    return self.ask(read, ViewDiskRead::Chunks(layout, extent, runs));
+                    return self.issue(read, ViewDiskRead::Chunks(layout, extent, runs));
                 }
                 return self.on_chunks(read, layout, &extent, runs, Bytes::new());
             }
@@ -341,7 +341,7 @@ impl SegmentViews {
             };
             match self.cached.iter().rfind(holds) {
                 Some((_, start, frames)) => read.take(*start, frames),
-                None => return self.ask(read, ViewDiskRead::Extent(layout, extent)),
+                None => return self.issue(read, ViewDiskRead::Extent(layout, extent)),
             }
         }
         read.finish()

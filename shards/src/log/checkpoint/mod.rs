@@ -68,7 +68,7 @@ const DEPARTED: Offset = Offset(i64::MAX as u64);
 
 impl LogState {
     /// Returns the record of a deleted log, whose last journal entry is at `lsn`. It looks like an empty log.
-    pub(crate) fn tomb(partition: PartitionId, lsn: Lsn) -> Self {
+    pub(crate) fn tombstone(partition: PartitionId, lsn: Lsn) -> Self {
         Self {
             partition,
             moved: lsn,
@@ -85,9 +85,9 @@ impl LogState {
         }
     }
 
-    /// Like [`Self::tomb`], for a log that went to another shard. Its files are that shard's.
+    /// Like [`Self::tombstone`], for a log that went to another shard. Its files are that shard's.
     pub(crate) fn departure(partition: PartitionId, lsn: Lsn) -> Self {
-        Self { cleaned: DEPARTED, ..Self::tomb(partition, lsn) }
+        Self { cleaned: DEPARTED, ..Self::tombstone(partition, lsn) }
     }
 
     /// Whether this is no log, but says that the partition went to another shard.

@@ -52,7 +52,7 @@ pub struct Cleaning {
     /// The new segments that this job has created. They are removed if it fails.
     made: Vec<SegmentName>,
     todo: VecDeque<QueuedDiskOp>,
-    under_way: Option<CompactionOp>,
+    in_flight: Option<CompactionOp>,
     is_cancelled: bool,
     scratch: FilterBuffers,
     /// Whether this job has had to copy a batch without compacting it. That batch may hold an old value of any key, so
@@ -181,7 +181,7 @@ impl Cleaning {
             output: None,
             made: Vec::new(),
             todo: VecDeque::new(),
-            under_way: None,
+            in_flight: None,
             is_cancelled: false,
             scratch: FilterBuffers::default(),
             is_behind_whole: false,
@@ -239,7 +239,7 @@ impl Cleaning {
     /// Returns the next disk operation. Calls `next` to allocate the operation's number. At most one operation is in
     /// flight at a time.
     pub fn poll_op(&mut self, next: &mut dyn FnMut() -> OpNo) -> Option<DiskOp> {
-        if self.under_way.is_some() {
+        if self.in_flight.is_some() {
             return None;
         }
         while self.outcome.is_none() {
@@ -251,7 +251,7 @@ impl Cleaning {
                 self.pay(todo.bytes());
                 let expected = if let QueuedDiskOp::Read { len, .. } = todo { len } else { 0 };
                 let op = next();
-                self.under_way = Some(CompactionOp { op, file: todo.file(), expected });
+                self.in_flight = Some(CompactionOp { op, file: todo.file(), expected });
                 return Some(todo.into_op(op));
             }
             if self.turn == 0 && !is_removing {
@@ -268,10 +268,10 @@ impl Cleaning {
     /// # Panics
     /// If the event's kind does not match the operation. This indicates a bug in the driver.
     pub fn handle(&mut self, event: &DiskEvent) -> bool {
-        let Some(under_way) = self.under_way.take_if(|u| u.op == event.op()) else { return false };
+        let Some(in_flight) = self.in_flight.take_if(|u| u.op == event.op()) else { return false };
         self.turn = self.window_bytes;
         let result = match event {
-            DiskEvent::Read { result, .. } => result.clone().map(|bytes| self.on_window(&under_way, bytes)),
+            DiskEvent::Read { result, .. } => result.clone().map(|bytes| self.on_window(&in_flight, bytes)),
             DiskEvent::Written { result, .. }
             | DiskEvent::Synced { result, .. }
             | DiskEvent::Done { result, .. } => *result,
@@ -281,7 +281,7 @@ impl Cleaning {
         if matches!(self.phase, CompactionPhase::Remove(_)) {
             return true;
         }
-        match (result, under_way.file) {
+        match (result, in_flight.file) {
             _ if self.is_cancelled => self.fail(Failure::Cancelled),
             (Err(error), file) => {
                 let file = file.unwrap_or(FileName::Segment(self.name(self.source_segment())));
@@ -310,7 +310,7 @@ impl Cleaning {
     /// - The job has yielded the thread to other work. `credit(0)` is then enough to resume the job.
     pub fn wants_credit(&self) -> bool {
         self.outcome.is_none()
-            && self.under_way.is_none()
+            && self.in_flight.is_none()
             && !matches!(self.phase, CompactionPhase::Remove(_))
             && (self.credit <= 0 || self.turn == 0)
     }
@@ -321,7 +321,7 @@ impl Cleaning {
         if self.outcome.is_some() || matches!(self.phase, CompactionPhase::Remove(_)) {
             return;
         }
-        if self.under_way.is_some() {
+        if self.in_flight.is_some() {
             self.is_cancelled = true;
         } else {
             self.fail(Failure::Cancelled);
@@ -346,9 +346,9 @@ impl Cleaning {
         self.credit = self.credit.saturating_sub_unsigned(bytes);
     }
 
-    fn on_window(&mut self, under_way: &CompactionOp, bytes: Bytes) {
+    fn on_window(&mut self, in_flight: &CompactionOp, bytes: Bytes) {
         self.source.window_at = self.source.position;
-        let is_short = bytes.len() < under_way.expected as usize;
+        let is_short = bytes.len() < in_flight.expected as usize;
         self.source.window = bytes;
         if is_short && !self.is_cancelled && !matches!(self.phase, CompactionPhase::Remove(_)) {
             self.damaged(Damage::Short);
@@ -529,17 +529,18 @@ impl Cleaning {
         let is_remembered =
             frame.header.producer.is_some_and(|p| self.producers.get(&p.id) == Some(&frame.base));
         let header_stays = is_last || is_remembered;
-        let fate = self.rule.fate(frame, batch, header_stays, self.is_behind_whole, &mut self.scratch);
+        let retention =
+            self.rule.retention(frame, batch, header_stays, self.is_behind_whole, &mut self.scratch);
         self.done.records_in += u64::from(frame.header.records);
-        let (records, is_new) = match fate {
+        let (records, is_new) = match retention {
             BatchRetention::Gone => return,
-            BatchRetention::AsItIs => (frame.header.records, false),
+            BatchRetention::Unchanged => (frame.header.records, false),
             BatchRetention::Whole => {
                 self.is_behind_whole = true;
                 self.done.kept_whole += 1;
                 (frame.header.records, false)
             }
-            BatchRetention::Anew { records } => (records, true),
+            BatchRetention::Rewritten { records } => (records, true),
         };
         self.done.records_out += u64::from(records);
         self.rule.on_kept(&frame.header, records);

@@ -36,9 +36,9 @@ pub(super) struct RecordFilter {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum BatchRetention {
     /// The batch is copied unchanged, because this job does not need to change anything in it.
-    AsItIs,
+    Unchanged,
     /// The batch is replaced with its rewritten form in [`FilterBuffers::batch`]. `records` is the new record count.
-    Anew { records: u32 },
+    Rewritten { records: u32 },
     /// The batch is removed.
     Gone,
     /// The batch is copied unchanged, although it may hold obsolete records. Either its records cannot be read, or the
@@ -113,7 +113,7 @@ fn emptied(header: &BatchHeader, batch: &[u8], header_stays: bool, out: &mut Vec
         return BatchRetention::Gone;
     }
     put_emptied(out, header, batch);
-    BatchRetention::Anew { records: 0 }
+    BatchRetention::Rewritten { records: 0 }
 }
 
 impl RecordFilter {
@@ -122,7 +122,7 @@ impl RecordFilter {
     /// - `header_stays`: keep the header even if all records are removed.
     /// - `is_behind_whole`: an earlier batch could not be compacted. New tombstones must then stay, because the values
     ///   that they delete may still exist.
-    pub fn fate(
+    pub fn retention(
         &self,
         frame: &Frame,
         batch: &[u8],
@@ -133,18 +133,24 @@ impl RecordFilter {
         scratch.clear();
         let header = &frame.header;
         if frame.base >= self.dirty.end {
-            return BatchRetention::AsItIs;
+            return BatchRetention::Unchanged;
         }
         if header.attributes.is_control() {
-            return self.fate_of_marker(header, batch, header_stays || frame.end() > self.removable, scratch);
+            return self.marker_retention(
+                header,
+                batch,
+                header_stays || frame.end() > self.removable,
+                scratch,
+            );
         }
         if header.records == 0 && batch.len() == HEADER_BYTES {
-            return if header_stays { BatchRetention::AsItIs } else { BatchRetention::Gone };
+            return if header_stays { BatchRetention::Unchanged } else { BatchRetention::Gone };
         }
         if self.ledger.aborted_of(header).is_some() {
             return emptied(header, batch, header_stays, &mut scratch.batch);
         }
-        self.try_fate(frame, batch, header_stays, is_behind_whole, scratch).unwrap_or(BatchRetention::Whole)
+        self.try_retention(frame, batch, header_stays, is_behind_whole, scratch)
+            .unwrap_or(BatchRetention::Whole)
     }
 
     /// Tracks which transactions still need their commit or abort marker. Call this for each batch that compaction
@@ -158,7 +164,7 @@ impl RecordFilter {
         }
     }
 
-    fn fate_of_marker(
+    fn marker_retention(
         &self,
         header: &BatchHeader,
         batch: &[u8],
@@ -167,17 +173,17 @@ impl RecordFilter {
     ) -> BatchRetention {
         let is_needed = header.transactional().is_none_or(|producer| self.unmarked.contains(&producer.id));
         if is_needed || !self.removes_markers {
-            return BatchRetention::AsItIs;
+            return BatchRetention::Unchanged;
         }
         if let Some(horizon_ms) = header.delete_horizon_ms() {
             return if horizon_ms <= self.now_ms && !header_stays {
                 BatchRetention::Gone
             } else {
-                BatchRetention::AsItIs
+                BatchRetention::Unchanged
             };
         }
         let Some(Ok(record)) = Records::new(header, &batch[HEADER_BYTES..]).next() else {
-            return BatchRetention::AsItIs;
+            return BatchRetention::Unchanged;
         };
         let base_timestamp_ms = self.now_ms.saturating_add(self.tombstone_ms);
         let (attributes, max_timestamp_ms) =
@@ -186,10 +192,10 @@ impl RecordFilter {
         let new =
             RebuiltBatch { attributes, base_timestamp_ms, max_timestamp_ms, records: 1, body: &scratch.body };
         put_rebuilt(&mut scratch.batch, batch, new);
-        BatchRetention::Anew { records: 1 }
+        BatchRetention::Rewritten { records: 1 }
     }
 
-    fn try_fate(
+    fn try_retention(
         &self,
         frame: &Frame,
         batch: &[u8],
@@ -236,7 +242,7 @@ impl RecordFilter {
         let new_horizon_ms = (horizon_ms.is_none() && tombstones > 0 && all_settled)
             .then(|| self.now_ms.saturating_add(self.tombstone_ms));
         if left == header.records && new_horizon_ms.is_none() {
-            return Ok(BatchRetention::AsItIs);
+            return Ok(BatchRetention::Unchanged);
         }
         if left == 0 {
             return Ok(emptied(header, batch, header_stays, out));
@@ -270,6 +276,6 @@ impl RecordFilter {
         let attributes = if new_horizon_ms.is_some() { attributes.with_delete_horizon() } else { attributes };
         let new = RebuiltBatch { attributes, base_timestamp_ms, max_timestamp_ms, records: left, body };
         put_rebuilt(out, batch, new);
-        Ok(BatchRetention::Anew { records: left })
+        Ok(BatchRetention::Rewritten { records: left })
     }
 }

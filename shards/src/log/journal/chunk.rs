@@ -550,7 +550,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_of_another_life_do_not_pass_under_a_new_header() {
+    fn entries_of_another_incarnation_do_not_pass_under_a_new_header() {
         let (header, mut bytes) = chunk();
         let newer = ChunkHeader { incarnation: 4, ..header };
         newer.write(bytes.first_chunk_mut().unwrap());

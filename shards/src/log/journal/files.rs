@@ -87,10 +87,10 @@ pub(super) struct JournalFiles {
     free_below: FileNo,
     /// File numbers whose name may already be taken by an unusable file. These files must be created with
     /// [`DiskOp::Prepare`], which replaces an existing file. Recycling cannot replace a file.
-    misfits: BTreeSet<FileNo>,
+    unusable: BTreeSet<FileNo>,
     /// The sizes of the files that must be made larger than the others, because they begin with a large batch.
     enlarged: BTreeMap<FileNo, u64>,
-    making: Option<FileCreation>,
+    creation: Option<FileCreation>,
     removing: Option<(OpNo, FileNo)>,
     /// When to retry a failed file creation; `None` if the last attempt succeeded. No new file becomes available until
     /// a retry succeeds.
@@ -101,7 +101,7 @@ pub(super) struct JournalFiles {
 struct FileCreation {
     op: OpNo,
     file: FileNo,
-    way: CreationMethod,
+    method: CreationMethod,
     bytes: u64,
 }
 
@@ -118,12 +118,12 @@ impl JournalFiles {
         let FoundFiles { mut ready, begun, spares, oldest } = found;
         // Files after the end were created ahead. They may hold chunks of earlier incarnations, which recovery no
         // longer accepts. Files of another size than the configured one are created again.
-        let misfits: BTreeSet<_> = ready
+        let unusable: BTreeSet<_> = ready
             .iter()
             .filter(|&(&file, &bytes)| (file > end.file && bytes != config.file_bytes) || bytes == UNUSABLE)
             .map(|(&file, _)| file)
             .collect();
-        ready.retain(|file, _| !misfits.contains(file));
+        ready.retain(|file, _| !unusable.contains(file));
         let mut files = Self {
             bytes: config.file_bytes,
             spares_max: config.spare_files_max,
@@ -136,9 +136,9 @@ impl JournalFiles {
             spares,
             announced: VecDeque::new(),
             free_below: FileNo(0),
-            misfits,
+            unusable,
             enlarged: BTreeMap::new(),
-            making: None,
+            creation: None,
             removing: None,
             again_at: None,
         };
@@ -162,7 +162,7 @@ impl JournalFiles {
     pub fn enlarge(&mut self, file: FileNo, bytes: u64) {
         if self.size_of(file) < bytes {
             self.ready.remove(&file);
-            self.misfits.insert(file);
+            self.unusable.insert(file);
             self.enlarged.insert(file, bytes.next_multiple_of(self.bytes));
         }
     }
@@ -195,7 +195,7 @@ impl JournalFiles {
     pub fn wants_back(&self, file: FileNo) -> bool {
         let is_taken = self.spares.contains_key(&file)
             || self.removing.is_some_and(|(_, removing)| removing == file)
-            || matches!(self.making, Some(FileCreation { way: CreationMethod::Recycle(from), .. }) if from == file);
+            || matches!(self.creation, Some(FileCreation { method: CreationMethod::Recycle(from), .. }) if from == file);
         file < self.free_below && !is_taken && self.usable_spares() < self.spares_max
     }
 
@@ -268,13 +268,13 @@ impl JournalFiles {
     /// Returns the next disk operation, which either creates the file `wanted` or removes a surplus spare file.
     pub fn next_op(&mut self, now: Instant, wanted: Option<FileNo>, ops: &mut OpCounter) -> Option<DiskOp> {
         if let Some(file) = wanted
-            && self.making.is_none()
+            && self.creation.is_none()
             && self.again_at.is_none_or(|at| at <= now)
-            && let Some(way) = self.way_to_make(file)
+            && let Some(method) = self.creation_method(file)
         {
             let (op, size) = (ops.next(), self.size_of(file));
-            self.making = Some(FileCreation { op, file, way, bytes: size });
-            return Some(match way {
+            self.creation = Some(FileCreation { op, file, method, bytes: size });
+            return Some(match method {
                 CreationMethod::Recycle(from) => {
                     self.spares.remove(&from);
                     DiskOp::Recycle { op, from, to: file }
@@ -299,8 +299,8 @@ impl JournalFiles {
     /// Decides whether to create `file` by recycling or by allocating. Returns `None` to postpone the allocation if:
     /// - An old file will soon be recyclable. Recycling is faster than zero-filling a new file.
     /// - File removals have fallen behind. Allocations must not outpace removals.
-    fn way_to_make(&self, file: FileNo) -> Option<CreationMethod> {
-        let is_misfit = self.misfits.contains(&file);
+    fn creation_method(&self, file: FileNo) -> Option<CreationMethod> {
+        let is_misfit = self.unusable.contains(&file);
         match self.free_spare(|bytes, full| bytes == full && !is_misfit) {
             Some(from) => Some(CreationMethod::Recycle(from)),
             // New files must not outrun the removal of adopted or enlarged ones.
@@ -340,7 +340,7 @@ impl JournalFiles {
 
     /// Returns when to retry creating the file `wanted`, or `None` if no retry is pending.
     pub fn make_again_at(&self, wanted: FileNo) -> Option<Instant> {
-        self.again_at.filter(|_| self.making.is_none() && self.way_to_make(wanted).is_some())
+        self.again_at.filter(|_| self.creation.is_none() && self.creation_method(wanted).is_some())
     }
 
     /// Handles the result of creating or recycling a file.
@@ -350,16 +350,16 @@ impl JournalFiles {
         op: OpNo,
         result: Result<(), DiskError>,
     ) -> Result<(), FatalReason> {
-        let FileCreation { op: making, file, way, bytes } =
-            self.making.take().expect("each file is made once and answered once");
-        assert_eq!(making, op, "one file at a time is made");
-        match (result, way) {
+        let FileCreation { op: creation, file, method, bytes } =
+            self.creation.take().expect("each file is made once and answered once");
+        assert_eq!(creation, op, "one file at a time is made");
+        match (result, method) {
             (Err(DiskError::NotReusable), CreationMethod::Recycle(from)) => {
                 self.spares.insert(from, UNUSABLE);
             }
             (Ok(()), _) if bytes < self.size_of(file) => {}
             (Ok(()), _) => {
-                self.misfits.remove(&file);
+                self.unusable.remove(&file);
                 self.enlarged.remove(&file);
                 self.ready.insert(file, bytes);
                 self.again_at = None;
@@ -371,8 +371,8 @@ impl JournalFiles {
             (Err(error), _) => {
                 tracing::error!(%file, %error, "cannot create journal file; retrying every second");
                 // After a failed rename, the file may have its old name or the new one.
-                if matches!(way, CreationMethod::Recycle(_)) {
-                    self.misfits.insert(file);
+                if matches!(method, CreationMethod::Recycle(_)) {
+                    self.unusable.insert(file);
                 }
                 self.again_at = Some(now + MAKE_RETRY);
             }

@@ -95,7 +95,7 @@ impl Journal {
     pub fn handle(&mut self, now: Instant, event: DiskEvent) {
         match &mut self.phase {
             JournalPhase::Recovering(recovery) => match recovery.handle(event, &mut self.events) {
-                Ok(JournalRecoveryStep::GoOn) => {}
+                Ok(JournalRecoveryStep::Continue) => {}
                 Ok(JournalRecoveryStep::Recovered(recovered)) => {
                     self.events.push_back(JournalEvent::Recovered(recovered.report));
                     self.writer = Some(Box::new(JournalWriter::new(self.config, *recovered)));

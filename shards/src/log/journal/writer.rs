@@ -86,7 +86,7 @@ pub(super) struct JournalWriter {
     journal: u64,
     incarnation: u64,
     pub files: JournalFiles,
-    filling: ChunkRanges,
+    chunk_ranges: ChunkRanges,
     /// Where recovery must start if no current journal file holds durable data, as `(position, sequence number)`.
     /// Initially this is the writer's start position. A clean stop sets the field to the journal's end.
     begins: (LogPosition, u64),
@@ -153,7 +153,7 @@ impl JournalWriter {
             journal: recovered.journal,
             incarnation: recovered.incarnation,
             files: JournalFiles::new(&config, recovered.files, recovered.end, flushed),
-            filling: ChunkRanges::default(),
+            chunk_ranges: ChunkRanges::default(),
             begins: (recovered.end, recovered.next_sequence),
             follows_damage: recovered.report.cut.is_some_and(|cut| cut.damaged),
             next: recovered.end,
@@ -397,7 +397,7 @@ impl JournalWriter {
         }
         let lead = if header_part > 0 { SECTOR } else { 0 };
         self.next = LogPosition { file: open.at.file, position: open.at.position + sectors(open.len) as u64 };
-        self.filling.on_sealed(open.sequence, open.at, self.next.position);
+        self.chunk_ranges.on_sealed(open.sequence, open.at, self.next.position);
         self.chunks.push_back(SealedChunk {
             sequence: open.sequence,
             file: open.at.file,
@@ -608,7 +608,7 @@ impl JournalWriter {
         chunk.state = if sync { ChunkState::Durable } else { ChunkState::Written };
         // Only a write that began after the failed one proves that there is space again.
         if self.room_at.take_if(|at| *at <= now).is_some() {
-            self.tell_room(events);
+            self.report_room(events);
         }
         if sync {
             self.stats.syncs += 1;
@@ -669,12 +669,12 @@ impl JournalWriter {
         self.files.was_late = self.waits_for_file();
         self.files.on_made(now, op, result)?;
         if made && self.room_at.is_none() {
-            self.tell_room(events);
+            self.report_room(events);
         }
         Ok(())
     }
 
-    fn tell_room(&mut self, events: &mut VecDeque<JournalEvent>) {
+    fn report_room(&mut self, events: &mut VecDeque<JournalEvent>) {
         if std::mem::take(&mut self.refused_as_full) {
             events.push_back(JournalEvent::Room);
         }
@@ -774,11 +774,11 @@ impl JournalWriter {
         let first = self.chunks.front().map_or(self.next.file, |chunk| chunk.file);
         assert!(file <= first, "{file} is released, {first} is not durable");
         self.files.release(file);
-        self.filling.release(file);
+        self.chunk_ranges.release(file);
     }
 
     pub fn take_full_file(&mut self) -> Option<FilledFile> {
-        self.filling.take_full(self.flushed)
+        self.chunk_ranges.take_full(self.flushed)
     }
 
     pub fn live_bytes(&self) -> u64 {

@@ -27,23 +27,23 @@ pub(super) struct PrefetchPlan {
 }
 
 /// Returns the size of a log's windows, given its fair share of the cache and the full size.
-pub(super) fn window_bytes(known: &ReaderShared, read_bytes: u32) -> u64 {
-    (known.windows.fair_bytes() as u64 / 2).max(WINDOW_BYTES_MIN).min(read_bytes.into())
+pub(super) fn window_bytes(shared: &ReaderShared, read_bytes: u32) -> u64 {
+    (shared.windows.fair_bytes() as u64 / 2).max(WINDOW_BYTES_MIN).min(read_bytes.into())
 }
 
 /// Plans the reads of `segments`. Each comes as the place of the first frame that is wanted, and its size.
 pub(super) fn plan(
-    known: &mut ReaderShared,
+    shared: &mut ReaderShared,
     segments: impl Iterator<Item = (WindowKey, u64)>,
     read_bytes: u32,
 ) -> PrefetchPlan {
-    let window = window_bytes(known, read_bytes);
-    let mut left = (known.windows.fair_bytes() as u64).clamp(window, WINDOWS_MAX * u64::from(read_bytes));
+    let window = window_bytes(shared, read_bytes);
+    let mut left = (shared.windows.fair_bytes() as u64).clamp(window, WINDOWS_MAX * u64::from(read_bytes));
     // An index says nothing about windows that are shorter than the distance of its entries.
     let has_use_for_index = window >= INTERVAL_BYTES;
     let (mut plan, mut steps) = (PrefetchPlan::default(), 0);
     for ((name, mut position), size) in segments {
-        let entries = known.indexes.get(name).map(|index| index.entries());
+        let entries = shared.indexes.get(name).map(|index| index.entries());
         if entries.is_none() && has_use_for_index && size > position + window {
             plan.index.get_or_insert((name, size));
         }
@@ -52,7 +52,7 @@ pub(super) fn plan(
             if left == 0 || steps == STEPS_MAX {
                 return plan;
             }
-            let (boundary, end) = match known.windows.reach((name, position)) {
+            let (boundary, end) = match shared.windows.reach((name, position)) {
                 Some(reach) => reach,
                 // A short remainder may still grow, and allow one larger read.
                 None if size - position < INTERVAL_BYTES.min(window) && !name.is_adopted() => break,

@@ -79,7 +79,7 @@ impl WindowContent {
     /// Begins a scan at `within.start` of a segment that ends at `within.end`. The content begins at `begins_at`.
     pub(super) fn frames(&self, seed: Seed, begins_at: u64, within: Range<u64>) -> WindowFrames<'_> {
         let skipped = usize::try_from(within.start - begins_at).expect("the window holds the position");
-        let (window, way) = match &self.batches {
+        let (window, source) = match &self.batches {
             Some(batches) => {
                 let rest = &batches[batches.partition_point(|batch| batch.frame_at < skipped)..];
                 (self.bytes.clone(), FrameSource::Placed { rest, within })
@@ -90,7 +90,7 @@ impl WindowContent {
                 (self.bytes.slice(skipped..), FrameSource::Segment(scanner))
             }
         };
-        WindowFrames { window, begins_at, checked_end: begins_at + self.checked as u64, way }
+        WindowFrames { window, begins_at, checked_end: begins_at + self.checked as u64, source }
     }
 }
 
@@ -100,7 +100,7 @@ pub(super) struct WindowFrames<'a> {
     pub window: Bytes,
     begins_at: u64,
     checked_end: u64,
-    way: FrameSource<'a>,
+    source: FrameSource<'a>,
 }
 
 enum FrameSource<'a> {
@@ -110,21 +110,21 @@ enum FrameSource<'a> {
 
 impl WindowFrames<'_> {
     pub fn position(&self) -> u64 {
-        match &self.way {
+        match &self.source {
             FrameSource::Segment(scanner) => scanner.position(),
             FrameSource::Placed { within, .. } => within.start,
         }
     }
 
     pub fn skip_byte(&mut self) {
-        match &mut self.way {
+        match &mut self.source {
             FrameSource::Segment(scanner) => scanner.skip_byte(),
             FrameSource::Placed { within, .. } => within.start += 1,
         }
     }
 
     pub fn scan(&mut self) -> Scanned {
-        let (rest, within) = match &mut self.way {
+        let (rest, within) = match &mut self.source {
             FrameSource::Segment(scanner) => return scanner.scan(),
             FrameSource::Placed { within, .. } if within.is_empty() => return Scanned::End,
             FrameSource::Placed { within, .. } if within.start >= self.checked_end => {

@@ -22,7 +22,7 @@ pub(super) struct NextBatch {
 #[derive(Clone, Copy, Debug)]
 struct SegmentCursor {
     name: SegmentName,
-    spot: NextBatch,
+    next_batch: NextBatch,
     used: u64,
 }
 
@@ -36,8 +36,8 @@ pub(super) struct SegmentCursors {
 
 impl SegmentCursors {
     /// Remembers that a read ended at the offset `next`, and that the next batch is at
-    /// `spot` in the segment `name`.
-    pub fn put(&mut self, next: Offset, name: SegmentName, spot: NextBatch) {
+    /// `next_batch` in the segment `name`.
+    pub fn put(&mut self, next: Offset, name: SegmentName, next_batch: NextBatch) {
         let key = (name.partition, next);
         self.remove(key);
         let log = self.all.range((name.partition, Offset(0))..=(name.partition, Offset(u64::MAX)));
@@ -52,7 +52,7 @@ impl SegmentCursors {
             self.remove(key);
         }
         self.uses += 1;
-        self.all.insert(key, SegmentCursor { name, spot, used: self.uses });
+        self.all.insert(key, SegmentCursor { name, next_batch, used: self.uses });
         self.by_use.insert(self.uses, key);
     }
 
@@ -67,7 +67,7 @@ impl SegmentCursors {
         self.uses += 1;
         cursor.used = self.uses;
         self.by_use.insert(self.uses, (name.partition, next));
-        Some(cursor.spot)
+        Some(cursor.next_batch)
     }
 
     /// Whether an earlier read of the partition ended at the offset `next`.
@@ -77,7 +77,7 @@ impl SegmentCursors {
 
     /// Drops the cursors that point at or past `position` in the segment `name`.
     pub fn forget(&mut self, name: SegmentName, position: u64) {
-        self.forget_where(name.partition, |c| c.name == name && c.spot.position >= position);
+        self.forget_where(name.partition, |c| c.name == name && c.next_batch.position >= position);
     }
 
     pub fn forget_log(&mut self, partition: PartitionId) {

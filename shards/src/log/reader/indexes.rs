@@ -56,12 +56,12 @@ impl IndexCache {
 
     /// Returns the index of a segment if it is in memory.
     pub fn get(&mut self, name: SegmentName) -> Option<&Index> {
-        let IndexCacheEntry::Ready(known) = self.all.get_mut(&name)? else { return None };
-        self.by_use.remove(&known.used);
+        let IndexCacheEntry::Ready(cached) = self.all.get_mut(&name)? else { return None };
+        self.by_use.remove(&cached.used);
         self.uses += 1;
-        known.used = self.uses;
+        cached.used = self.uses;
         self.by_use.insert(self.uses, name);
-        Some(&known.index)
+        Some(&cached.index)
     }
 
     /// Registers `job` as waiting for an index that is not in memory. Returns `true` if no other job waits for the
@@ -95,15 +95,15 @@ impl IndexCache {
 
     /// Adds an index that was loaded. Returns the jobs that waited for it.
     pub fn insert(&mut self, name: SegmentName, index: Index) -> Vec<ReadJobId> {
-        let known = CachedIndex::new(index);
-        let before = self.all.insert(name, IndexCacheEntry::Ready(Box::new(known)));
+        let cached = CachedIndex::new(index);
+        let before = self.all.insert(name, IndexCacheEntry::Ready(Box::new(cached)));
         let Some(IndexCacheEntry::Loading { waiters, .. }) = before else {
             panic!("an index is loaded only when it is not there")
         };
         self.uses += 1;
         self.by_use.insert(self.uses, name);
         let uses = self.uses;
-        self.change(name, |known| known.used = uses);
+        self.change(name, |cached| cached.used = uses);
         waiters
     }
 
@@ -118,19 +118,19 @@ impl IndexCache {
         max_timestamp_ms: i64,
         entries: &[IndexEntry],
     ) {
-        self.change(name, |known| {
+        self.change(name, |cached| {
             // If there were a gap before the new entries, searches would skip the frames in the gap.
-            if known.covered < part.start || known.covered >= part.end {
+            if cached.covered < part.start || cached.covered >= part.end {
                 return;
             }
-            for entry in entries.iter().filter(|e| e.position >= known.covered) {
-                let before = known.index.entries().last().map_or(i64::MIN, |e| e.timestamp_before_ms);
+            for entry in entries.iter().filter(|e| e.position >= cached.covered) {
+                let before = cached.index.entries().last().map_or(i64::MIN, |e| e.timestamp_before_ms);
                 let timestamp_before_ms = entry.timestamp_before_ms.max(before);
-                known.index.push(IndexEntry { timestamp_before_ms, ..*entry });
+                cached.index.push(IndexEntry { timestamp_before_ms, ..*entry });
             }
-            known.covered = part.end;
-            known.builder =
-                IndexBuilder::resume(&known.index, max_timestamp_ms.max(known.builder.max_timestamp_ms()));
+            cached.covered = part.end;
+            cached.builder =
+                IndexBuilder::resume(&cached.index, max_timestamp_ms.max(cached.builder.max_timestamp_ms()));
         });
     }
 
@@ -139,33 +139,33 @@ impl IndexCache {
     ///
     /// `max_timestamp_ms` is an upper bound for the batch's timestamps.
     pub fn note_frame(&mut self, name: SegmentName, frame: &Frame, max_timestamp_ms: i64) -> bool {
-        let Some(IndexCacheEntry::Ready(known)) = self.all.get_mut(&name) else { return false };
-        if known.covered != frame.position {
+        let Some(IndexCacheEntry::Ready(cached)) = self.all.get_mut(&name) else { return false };
+        if cached.covered != frame.position {
             return false;
         }
-        known.covered = frame.end_position();
-        let entry = known.builder.add(frame.base, frame.position, max_timestamp_ms);
+        cached.covered = frame.end_position();
+        let entry = cached.builder.add(frame.base, frame.position, max_timestamp_ms);
         if let Some(entry) = entry {
-            self.change(name, |known| known.index.push(entry));
+            self.change(name, |cached| cached.index.push(entry));
         }
         true
     }
 
     /// Removes the index entries of the batches at or after byte `position` of the segment.
     pub fn truncate(&mut self, name: SegmentName, position: u64) {
-        self.change(name, |known| {
-            known.index.truncate(position);
+        self.change(name, |cached| {
+            cached.index.truncate(position);
             // The frames between the last entry and `position` are scanned once more, for their timestamps.
-            let kept = CachedIndex::new(std::mem::take(&mut known.index));
-            *known = CachedIndex { used: known.used, charged: known.charged, ..kept };
+            let kept = CachedIndex::new(std::mem::take(&mut cached.index));
+            *cached = CachedIndex { used: cached.used, charged: cached.charged, ..kept };
         });
     }
 
     /// Drops an index. If it is still being loaded, the result will be ignored.
     pub fn forget(&mut self, name: SegmentName) {
-        if let Some(IndexCacheEntry::Ready(known)) = self.all.remove(&name) {
-            self.by_use.remove(&known.used);
-            self.bytes -= known.charged;
+        if let Some(IndexCacheEntry::Ready(cached)) = self.all.remove(&name) {
+            self.by_use.remove(&cached.used);
+            self.bytes -= cached.charged;
         }
     }
 
@@ -176,11 +176,11 @@ impl IndexCache {
 
     /// Modifies a cached index. If the budget is then exceeded, evicts other indexes, least recently used first.
     fn change(&mut self, name: SegmentName, change: impl FnOnce(&mut CachedIndex)) {
-        let Some(IndexCacheEntry::Ready(known)) = self.all.get_mut(&name) else { return };
-        change(known);
-        let charge = known.index.memory_bytes() + OVERHEAD_BYTES;
-        self.bytes = self.bytes - known.charged + charge;
-        known.charged = charge;
+        let Some(IndexCacheEntry::Ready(cached)) = self.all.get_mut(&name) else { return };
+        change(cached);
+        let charge = cached.index.memory_bytes() + OVERHEAD_BYTES;
+        self.bytes = self.bytes - cached.charged + charge;
+        cached.charged = charge;
         while self.bytes > self.bytes_max {
             let oldest = self.by_use.values().find(|&&other| other != name).copied();
             let Some(oldest) = oldest else { break };

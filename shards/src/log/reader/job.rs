@@ -104,7 +104,7 @@ pub(super) enum ReadJobStep {
     Window(WindowKey, u32),
     /// The data that is needed next is already being fetched, so the caller must wait for that disk read. The field is
     /// the segment and file position at which that disk read begins.
-    Coming(WindowKey),
+    Loading(WindowKey),
     /// The job needs the index of this segment.
     Index(SegmentName),
 }
@@ -194,76 +194,78 @@ impl ReadJob {
     }
 
     /// Advances this read or search through the segments, using only data that is already in memory. Returns the final
-    /// result, or says which data must come from disk first. `known` holds the caches that all jobs share.
-    pub fn walk(&mut self, known: &mut ReaderShared) -> ReadJobStep {
+    /// result, or says which data must come from disk first. `shared` holds the caches that all jobs share.
+    pub fn walk(&mut self, shared: &mut ReaderShared) -> ReadJobStep {
         loop {
             let Some(segment) = self.segments.get(self.at).copied() else {
                 if self.has_all && self.batches.is_empty() {
                     self.next = self.next.max(self.below);
                 }
-                return self.done(known);
+                return self.done(shared);
             };
             let name = self.name(&segment);
             let position = match self.position {
                 Some(position) => position,
-                None => match self.locate(known, &segment) {
+                None => match self.locate(shared, &segment) {
                     Some(position) => position,
                     None => return ReadJobStep::Index(name),
                 },
             };
             self.position = Some(position);
             if self.is_through() || self.unfit_bytes > 0 {
-                return self.done(known);
+                return self.done(shared);
             }
             if position >= segment.bytes {
                 if segment.compactions() == 0 && self.end_before.is_some_and(|end| end != segment.end) {
-                    return self.damaged(known, &segment, position, BadFrame::CutShort);
+                    return self.damaged(shared, &segment, position, BadFrame::CutShort);
                 }
                 if !self.batches.is_empty() && self.at + 1 == self.segments.len() {
-                    return self.done(known);
+                    return self.done(shared);
                 }
                 self.next_segment(&segment);
                 continue;
             }
             let left = segment.bytes - position;
             let need = self.need.min(usize::try_from(left).unwrap_or(usize::MAX));
-            let held = match self.window(known, (name, position), need) {
+            let held = match self.window(shared, (name, position), need) {
                 Ok(held) => held,
-                Err(WindowLookup::Coming(place)) if self.batches.is_empty() => {
-                    return ReadJobStep::Coming(place);
+                Err(WindowLookup::Loading(place)) if self.batches.is_empty() => {
+                    return ReadJobStep::Loading(place);
                 }
                 Err(_) if self.batches.is_empty() => {
                     let held = self.held.as_ref().filter(|h| h.place.0 == name && h.place.1 <= position);
                     if held.is_some_and(|h| h.is_short) {
-                        return self.damaged(known, &segment, position, BadFrame::CutShort);
+                        return self.damaged(shared, &segment, position, BadFrame::CutShort);
                     }
-                    let len = u64::from(self.window_len(known)).max(need as u64).min(left);
+                    let len = u64::from(self.window_len(shared)).max(need as u64).min(left);
                     let len = u32::try_from(len).expect("a batch has at most 2^31 bytes");
                     return ReadJobStep::Window((name, position), len);
                 }
                 // The batches found so far are returned now. The next read waits for the rest.
-                Err(_) => return self.done(known),
+                Err(_) => return self.done(shared),
             };
-            match self.scan(known, &segment, position, &held) {
+            match self.scan(shared, &segment, position, &held) {
                 WindowScanEnd::Elsewhere => {
-                    known.windows.spend(held.place);
+                    shared.windows.spend(held.place);
                     self.is_long = true;
                 }
                 WindowScanEnd::End => {
                     // The next read finds a batch that this window cuts off in the next window.
                     let (start, end) = (held.place.1, held.place.1 + held.content.len() as u64);
                     if self.position.is_some_and(|at| at > start && at + u64::from(self.unfit_bytes) >= end) {
-                        known.windows.spend(held.place);
+                        shared.windows.spend(held.place);
                     }
-                    return self.done(known);
+                    return self.done(shared);
                 }
-                WindowScanEnd::Damaged(position, bad) => return self.damaged(known, &segment, position, bad),
+                WindowScanEnd::Damaged(position, bad) => {
+                    return self.damaged(shared, &segment, position, bad);
+                }
             }
         }
     }
 
     /// Returns what to prefetch for the next reads, if this job is a sequential read.
-    pub fn ahead(&self, known: &mut ReaderShared) -> PrefetchPlan {
+    pub fn ahead(&self, shared: &mut ReaderShared) -> PrefetchPlan {
         if !self.is_sequential || self.bytes == 0 || self.next >= self.below {
             return PrefetchPlan::default();
         }
@@ -271,34 +273,34 @@ impl ReadJob {
         let rest = self.segments.iter().skip(self.at);
         let rest =
             rest.map(|segment| ((self.name(segment), position.take().unwrap_or(FIRST_FRAME)), segment.bytes));
-        ahead::plan(known, rest, self.read_bytes(known))
+        ahead::plan(shared, rest, self.read_bytes(shared))
     }
 
     /// Returns the position at which to begin reading in a segment, or `None` if the segment's
     /// index must be loaded first.
-    fn locate(&mut self, known: &mut ReaderShared, segment: &SegmentMeta) -> Option<u64> {
+    fn locate(&mut self, shared: &mut ReaderShared, segment: &SegmentMeta) -> Option<u64> {
         let name = self.name(segment);
         self.end_before = None;
         self.hint = None;
         self.need = FRAME_PREFIX_BYTES;
         if matches!(self.goal, ReadGoal::Read { .. }) && self.from > segment.base {
-            if let Some(NextBatch { position, batch_bytes }) = known.cursors.find(self.from, name) {
+            if let Some(NextBatch { position, batch_bytes }) = shared.cursors.find(self.from, name) {
                 // A fetch of many partitions asks most of them with the little room that is left.
                 self.unfit_bytes = if self.fits(batch_bytes) { 0 } else { batch_bytes };
-                known.stats.cursor_hits += 1;
+                shared.stats.cursor_hits += 1;
                 self.is_sequential = true;
                 self.end_before = Some(self.from);
                 return Some(position);
             }
         } else if matches!(self.goal, ReadGoal::Read { .. }) {
-            if self.at == 0 && known.cursors.is_known(self.partition, self.from) {
-                known.stats.cursor_hits += 1;
+            if self.at == 0 && shared.cursors.is_known(self.partition, self.from) {
+                shared.stats.cursor_hits += 1;
                 self.is_sequential = true;
             }
             self.end_before = Some(segment.base);
             return Some(FIRST_FRAME);
         }
-        let found = match known.indexes.get(name) {
+        let found = match shared.indexes.get(name) {
             // An index that was wrong twice was dropped. It would be wrong again if it were loaded again.
             _ if self.restarts > 1 => None,
             Some(index) => {
@@ -350,7 +352,7 @@ impl ReadJob {
     /// `need`.
     fn window(
         &mut self,
-        known: &mut ReaderShared,
+        shared: &mut ReaderShared,
         place: WindowKey,
         need: usize,
     ) -> Result<HeldWindow, WindowLookup> {
@@ -361,9 +363,9 @@ impl ReadJob {
         {
             return Ok(held.clone());
         }
-        match known.windows.find(place, need) {
-            WindowLookup::Here(begins_at, content) => {
-                known.stats.window_hits += 1;
+        match shared.windows.find(place, need) {
+            WindowLookup::Cached(begins_at, content) => {
+                shared.stats.window_hits += 1;
                 let held = HeldWindow { place: (place.0, begins_at), content, is_short: false };
                 self.held = Some(held.clone());
                 Ok(held)
@@ -373,22 +375,22 @@ impl ReadJob {
     }
 
     /// Returns how many bytes this job fetches per disk read when it scans sequentially.
-    fn read_bytes(&self, known: &ReaderShared) -> u32 {
-        if self.is_urgent() { known.urgent_read_bytes } else { known.read_bytes }
+    fn read_bytes(&self, shared: &ReaderShared) -> u32 {
+        if self.is_urgent() { shared.urgent_read_bytes } else { shared.read_bytes }
     }
 
     /// Returns the size of the next disk read, in bytes.
-    fn window_len(&self, known: &ReaderShared) -> u32 {
+    fn window_len(&self, shared: &ReaderShared) -> u32 {
         if self.is_long && !self.is_sequential {
-            return self.read_bytes(known);
+            return self.read_bytes(shared);
         }
         // The position from the index may lie this far before the first match.
         let wanted = match self.goal {
             ReadGoal::Read { bytes_max, .. } => (bytes_max as u64).saturating_add(INTERVAL_BYTES),
             ReadGoal::Timestamp(_) => 2 * INTERVAL_BYTES,
         };
-        let least = if self.is_sequential { ahead::window_bytes(known, self.read_bytes(known)) } else { 0 };
-        u32::try_from(wanted.max(least)).unwrap_or(u32::MAX).min(self.read_bytes(known))
+        let least = if self.is_sequential { ahead::window_bytes(shared, self.read_bytes(shared)) } else { 0 };
+        u32::try_from(wanted.max(least)).unwrap_or(u32::MAX).min(self.read_bytes(shared))
     }
 
     /// Whether the job looks for a frame behind the bad bytes at `position`. The index leads past longer damage.
@@ -404,7 +406,7 @@ impl ReadJob {
 
     fn scan(
         &mut self,
-        known: &mut ReaderShared,
+        shared: &mut ReaderShared,
         segment: &SegmentMeta,
         position: u64,
         held: &HeldWindow,
@@ -428,7 +430,7 @@ impl ReadJob {
                     self.need = need;
                     return WindowScanEnd::Elsewhere;
                 }
-                Scanned::Bad(_) if self.hint.is_some() => return self.begin_anew(known, name),
+                Scanned::Bad(_) if self.hint.is_some() => return self.begin_anew(shared, name),
                 Scanned::Bad(bad) if self.skips(position, bad) => {
                     scanner.skip_byte();
                     continue;
@@ -443,7 +445,7 @@ impl ReadJob {
             }
             if let Some(hint) = self.hint {
                 if hint.offset != frame.base {
-                    return self.begin_anew(known, name);
+                    return self.begin_anew(shared, name);
                 }
                 self.hint = None;
             }
@@ -457,8 +459,8 @@ impl ReadJob {
             };
             let is_before = frame.end() <= self.from
                 || matches!(self.goal, ReadGoal::Timestamp(ms) if max_timestamp_ms < ms);
-            self.settle_doubt(known, name, &frame, is_before);
-            known.indexes.note_frame(name, &frame, max_timestamp_ms);
+            self.settle_doubt(shared, name, &frame, is_before);
+            shared.indexes.note_frame(name, &frame, max_timestamp_ms);
             if is_before && frame.end() <= self.below {
                 self.end_before = Some(frame.end());
                 continue;
@@ -523,16 +525,16 @@ impl ReadJob {
     }
 
     /// Restarts the scan of the current segment after an index entry pointed to an invalid frame or the wrong offset.
-    fn begin_anew(&mut self, known: &mut ReaderShared, name: SegmentName) -> WindowScanEnd {
+    fn begin_anew(&mut self, shared: &mut ReaderShared, name: SegmentName) -> WindowScanEnd {
         self.restarts += 1;
         self.doubted = self.hint.take();
         if self.restarts > 1 {
-            known.stats.index_rebuilds += 1;
+            shared.stats.index_rebuilds += 1;
             tracing::warn!(
                 partition = %name.partition, index = %name,
                 "the index does not match its segment; rebuilding it"
             );
-            known.indexes.truncate(name, 0);
+            shared.indexes.truncate(name, 0);
             self.doubted = None;
         }
         self.position = None;
@@ -543,7 +545,7 @@ impl ReadJob {
     ///
     /// The entry is right if the rescan finds the entry's offset at the entry's position. A wrong entry is dropped,
     /// with all later entries. `is_before` is `true` if the batch precedes the requested data.
-    fn settle_doubt(&mut self, known: &mut ReaderShared, name: SegmentName, frame: &Frame, is_before: bool) {
+    fn settle_doubt(&mut self, shared: &mut ReaderShared, name: SegmentName, frame: &Frame, is_before: bool) {
         let Some(doubted) = self.doubted else { return };
         let is_right = frame.position == doubted.position && frame.base == doubted.offset;
         // If the entry is right, no match lies before its position. So a frame
@@ -553,27 +555,27 @@ impl ReadJob {
         }
         self.doubted = None;
         if !is_right {
-            known.stats.index_rebuilds += 1;
+            shared.stats.index_rebuilds += 1;
             let position = doubted.position;
             tracing::warn!(
                 partition = %name.partition, index = %name, position,
                 "the index does not match its segment from this position on; rebuilding the rest"
             );
-            known.indexes.truncate(name, position);
+            shared.indexes.truncate(name, position);
         }
     }
 
-    fn done(&mut self, known: &mut ReaderShared) -> ReadJobStep {
+    fn done(&mut self, shared: &mut ReaderShared) -> ReadJobStep {
         let is_at_next =
             !self.batches.is_empty() || (self.unfit_bytes > 0 && self.end_before == Some(self.next));
         if let (Some(segment), ReadGoal::Read { .. }, true) =
             (self.segments.get(self.at), self.goal, is_at_next)
         {
-            let spot =
+            let next_batch =
                 NextBatch { position: self.position.unwrap_or(FIRST_FRAME), batch_bytes: self.unfit_bytes };
-            known.cursors.put(self.next, self.name(segment), spot);
+            shared.cursors.put(self.next, self.name(segment), next_batch);
         }
-        known.stats.bytes += self.bytes as u64;
+        shared.stats.bytes += self.bytes as u64;
         ReadJobStep::Done(Ok(ReadOutput { batches: std::mem::take(&mut self.batches), next: self.next }))
     }
 
@@ -581,7 +583,7 @@ impl ReadJob {
     /// caller's next read reports the damage.
     fn damaged(
         &mut self,
-        known: &mut ReaderShared,
+        shared: &mut ReaderShared,
         segment: &SegmentMeta,
         position: u64,
         reason: BadFrame,
@@ -589,12 +591,12 @@ impl ReadJob {
         let (position, reason) = self.skipping.take().unwrap_or((position, reason));
         self.position = Some(position);
         if !self.batches.is_empty() {
-            return self.done(known);
+            return self.done(shared);
         }
-        known.stats.damaged_batches += 1;
+        shared.stats.damaged_batches += 1;
         let (partition, file) = (self.partition, self.name(segment));
-        known.windows.drop_arrived(file);
-        known.suspects.insert(file);
+        shared.windows.drop_arrived(file);
+        shared.suspects.insert(file);
         let offset = self.end_before.unwrap_or(segment.base);
         tracing::error!(%partition, %offset, file = %format_args!("{file}.log"), position, %reason, "damaged batch in a segment");
         ReadJobStep::Done(Err(ReadFault::Damaged { partition, offset, file, position }))

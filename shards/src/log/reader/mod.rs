@@ -249,21 +249,21 @@ pub struct ReaderStats {
 #[derive(Debug)]
 pub struct Reader {
     config: ReaderConfig,
-    known: ReaderShared,
+    shared: ReaderShared,
     jobs: BTreeMap<ReadJobId, ReadJob>,
     last_job: u64,
     /// The jobs that have not started yet. They are started round-robin across logs.
-    turns: ReadJobQueue,
+    job_queue: ReadJobQueue,
     /// Number of jobs that are being served; at most `reads_in_flight_max`.
     active: usize,
     /// Queue of high-priority disk reads: small reads, and all reads and prefetches for requests marked urgent.
     /// A read that becomes obsolete while it waits is skipped.
-    asked: VecDeque<DiskFetch>,
+    queued: VecDeque<DiskFetch>,
     /// Queued bulk reads, which have a lower priority than writes.
-    asked_bulk: VecDeque<DiskFetch>,
+    queued_bulk: VecDeque<DiskFetch>,
     pace: BulkReadThrottle,
     /// Queue of low-priority prefetches, for requests not marked urgent. Their cache memory is already reserved.
-    asked_ahead: VecDeque<DiskFetch>,
+    queued_ahead: VecDeque<DiskFetch>,
     /// The disk reads in flight, at most `reads_in_flight_max`.
     in_flight: Map<OpNo, DiskFetch>,
     ahead_in_flight: usize,
@@ -318,7 +318,7 @@ impl Reader {
         );
         Self {
             config,
-            known: ReaderShared {
+            shared: ReaderShared {
                 read_bytes: config.read_bytes,
                 urgent_read_bytes: config.read_bytes,
                 windows: WindowCache::new(config.ahead_bytes_max, config.read_bytes as usize),
@@ -329,12 +329,12 @@ impl Reader {
             },
             jobs: BTreeMap::new(),
             last_job: 0,
-            turns: ReadJobQueue::default(),
+            job_queue: ReadJobQueue::default(),
             active: 0,
-            asked: VecDeque::new(),
-            asked_bulk: VecDeque::new(),
+            queued: VecDeque::new(),
+            queued_bulk: VecDeque::new(),
             pace: BulkReadThrottle::new(config.bulk_pause_max),
-            asked_ahead: VecDeque::new(),
+            queued_ahead: VecDeque::new(),
             in_flight: Map::default(),
             ahead_in_flight: 0,
             turn: (Instant::ZERO, 0),
@@ -379,45 +379,45 @@ impl Reader {
         max_timestamp_ms: i64,
         entries: &[IndexEntry],
     ) {
-        self.known.indexes.note_moved(name, part, max_timestamp_ms, entries);
+        self.shared.indexes.note_moved(name, part, max_timestamp_ms, entries);
     }
 
     /// Drops the cached data of a segment whose file was removed or replaced. Pending reads of that segment fail with
     /// [`ReadFault::Gone`].
     pub fn forget(&mut self, name: SegmentName) {
         self.end_where(|job| job.needs(name));
-        self.known.windows.forget(name, 0);
-        self.known.cursors.forget(name, 0);
-        self.known.suspects.remove(&name);
-        self.known.indexes.forget(name);
-        self.give_turns();
+        self.shared.windows.forget(name, 0);
+        self.shared.cursors.forget(name, 0);
+        self.shared.suspects.remove(&name);
+        self.shared.indexes.forget(name);
+        self.start_queued_jobs();
     }
 
     /// Handles the truncation of a segment's file to `bytes` bytes: drops the cached data past that length. Pending
     /// reads of that segment fail with [`ReadFault::Gone`]. Call this before the file grows again.
     pub fn cut(&mut self, name: SegmentName, bytes: u64) {
         self.end_where(|job| job.needs(name));
-        self.known.windows.forget(name, bytes);
-        self.known.cursors.forget(name, bytes);
-        if self.known.indexes.get(name).is_some() {
-            self.known.indexes.truncate(name, bytes);
+        self.shared.windows.forget(name, bytes);
+        self.shared.cursors.forget(name, bytes);
+        if self.shared.indexes.get(name).is_some() {
+            self.shared.indexes.truncate(name, bytes);
         } else {
             // An index that is being loaded may have entries for frames after the new end.
-            self.known.indexes.forget(name);
+            self.shared.indexes.forget(name);
         }
-        self.give_turns();
+        self.start_queued_jobs();
     }
 
     /// Drops the cached data for every segment in the partition's log; see [`Self::forget`].
     pub fn forget_log(&mut self, partition: PartitionId) {
         self.end_where(|job| job.partition == partition);
-        self.known.windows.forget_log(names_of(partition));
-        self.known.cursors.forget_log(partition);
-        self.known.suspects.retain(|name| name.partition != partition);
-        for name in self.known.indexes.of_log(names_of(partition)) {
-            self.known.indexes.forget(name);
+        self.shared.windows.forget_log(names_of(partition));
+        self.shared.cursors.forget_log(partition);
+        self.shared.suspects.retain(|name| name.partition != partition);
+        for name in self.shared.indexes.of_log(names_of(partition)) {
+            self.shared.indexes.forget(name);
         }
-        self.give_turns();
+        self.start_queued_jobs();
     }
 
     /// Handles a disk event. Returns `true` if the event completes one of this reader's disk reads.
@@ -440,7 +440,7 @@ impl Reader {
                 self.on_index(name, fetch.serial, segment_bytes, result)
             }
         }
-        self.give_turns();
+        self.start_queued_jobs();
         true
     }
 
@@ -452,7 +452,7 @@ impl Reader {
             unreachable!("only the reader's windows come as checked batches")
         };
         self.on_window(place, serial, Ok(DiskFetchData::Checked(content)));
-        self.give_turns();
+        self.start_queued_jobs();
     }
 
     fn end_fetch(&mut self, now: Instant, op: OpNo, bytes: usize) -> Option<DiskFetch> {
@@ -462,14 +462,14 @@ impl Reader {
         if fetch.is_bulk {
             self.pace.on_read_done(now, bytes);
         }
-        self.known.stats.disk_bytes += bytes as u64;
+        self.shared.stats.disk_bytes += bytes as u64;
         Some(fetch)
     }
 
     /// Returns the next disk operation, if there is one. `number` is called to get the operation's `OpNo`.
     pub fn poll_op(&mut self, now: Instant, number: impl FnOnce() -> OpNo) -> Option<DiskOp> {
         self.size_reads(now);
-        self.known.windows.expire(now);
+        self.shared.windows.expire(now);
         if self.turn.0 != now {
             self.turn = (now, 0);
         }
@@ -478,7 +478,7 @@ impl Reader {
         // A read of an adopted segment fetches a whole extent, however little of it is asked for.
         let extent = if segment.is_some_and(|name| name.is_adopted()) { self.config.read_bytes } else { 0 };
         self.turn.1 = self.turn.1.saturating_add(len.max(extent));
-        let is_suspect = segment.is_some_and(|name| self.known.suspects.contains(&name));
+        let is_suspect = segment.is_some_and(|name| self.shared.suspects.contains(&name));
         let op = number().with_purpose(if is_suspect { DiskPurpose::Check } else { fetch.purpose });
         let before = self.in_flight.insert(op, fetch);
         assert!(before.is_none(), "each operation has its own number");
@@ -486,7 +486,7 @@ impl Reader {
         if fetch.is_bulk {
             self.pace.on_read(now);
         }
-        self.known.stats.disk_reads += 1;
+        self.shared.stats.disk_reads += 1;
         Some(DiskOp::Read { op, file, position, len })
     }
 
@@ -497,12 +497,12 @@ impl Reader {
 
     /// Returns the reader's counters since its creation.
     pub fn stats(&self) -> ReaderStats {
-        ReaderStats { ahead_hits: self.known.windows.ahead_hits, ..self.known.stats }
+        ReaderStats { ahead_hits: self.shared.windows.ahead_hits, ..self.shared.stats }
     }
 
     /// Returns the memory that cached segment data and indexes take up, in bytes, as charged to their budgets.
     pub fn bytes_kept(&self) -> usize {
-        self.known.windows.bytes() + self.known.indexes.bytes()
+        self.shared.windows.bytes() + self.shared.indexes.bytes()
     }
 
     /// Whether no read or search is in progress or waits to be served. Prefetches may still be pending.
@@ -513,32 +513,32 @@ impl Reader {
     fn size_reads(&mut self, now: Instant) {
         let alone = self.config.read_bytes;
         let beside_writes = self.config.read_bytes_beside_writes.min(alone);
-        self.known.read_bytes = if self.pace.is_paced(now) { beside_writes } else { alone };
+        self.shared.read_bytes = if self.pace.is_paced(now) { beside_writes } else { alone };
     }
 
     fn begin(&mut self, mut job: ReadJob) {
-        self.known.stats.reads += 1;
-        self.known.stats.urgent_reads += u64::from(job.is_urgent());
-        let walk = job.walk(&mut self.known);
+        self.shared.stats.reads += 1;
+        self.shared.stats.urgent_reads += u64::from(job.is_urgent());
+        let walk = job.walk(&mut self.shared);
         if let ReadJobStep::Done(result) = walk {
             self.finish(&job, result);
             return;
         }
-        if self.turns.len() >= self.config.waiting_max && self.active >= self.config.reads_in_flight_max {
+        if self.job_queue.len() >= self.config.waiting_max && self.active >= self.config.reads_in_flight_max {
             self.done.push_back(Done { ticket: job.ticket, result: Err(ReadFault::Overloaded) });
             return;
         }
         self.last_job += 1;
         let id = ReadJobId(self.last_job);
         job.rest();
-        self.turns.push(job.slot, id);
+        self.job_queue.push(job.slot, id);
         self.jobs.insert(id, job);
-        self.give_turns();
+        self.start_queued_jobs();
     }
 
-    fn give_turns(&mut self) {
+    fn start_queued_jobs(&mut self) {
         while self.active < self.config.reads_in_flight_max
-            && let Some(id) = self.turns.pop()
+            && let Some(id) = self.job_queue.pop()
         {
             self.jobs.get_mut(&id).expect("a job that waits is there").is_active = true;
             self.active += 1;
@@ -550,31 +550,31 @@ impl Reader {
     fn advance(&mut self, id: ReadJobId) {
         let job = self.jobs.get_mut(&id).expect("the caller looked it up");
         let who = (job.purpose(), job.is_urgent());
-        match job.walk(&mut self.known) {
+        match job.walk(&mut self.shared) {
             ReadJobStep::Done(result) => {
                 let job = self.jobs.remove(&id).expect("it was there just now");
                 self.active -= 1;
                 self.finish(&job, result);
             }
-            ReadJobStep::Coming(place) => {
+            ReadJobStep::Loading(place) => {
                 // The window may still be queued to be fetched ahead, behind others. This
                 // requests it without that delay.
-                if let Some((serial, len)) = self.known.windows.wait(place, id) {
-                    self.ask(DiskFetchTarget::Window(place), serial, u64::from(len), who);
+                if let Some((serial, len)) = self.shared.windows.wait(place, id) {
+                    self.queue_fetch(DiskFetchTarget::Window(place), serial, u64::from(len), who);
                 }
             }
             ReadJobStep::Window(place, len) => {
                 self.last_serial += 1;
                 let serial = self.last_serial;
-                self.known.windows.expect(place, serial, len, id);
-                self.ask(DiskFetchTarget::Window(place), serial, u64::from(len), who);
+                self.shared.windows.expect(place, serial, len, id);
+                self.queue_fetch(DiskFetchTarget::Window(place), serial, u64::from(len), who);
             }
             ReadJobStep::Index(name) => {
                 let segment_bytes = job.segment_bytes(name);
                 self.last_serial += 1;
                 let serial = self.last_serial;
-                if self.known.indexes.wait(name, serial, id) {
-                    self.ask(
+                if self.shared.indexes.wait(name, serial, id) {
+                    self.queue_fetch(
                         DiskFetchTarget::Index(name, segment_bytes),
                         serial,
                         index_bytes_max(segment_bytes),
@@ -593,17 +593,17 @@ impl Reader {
     }
 
     fn prefetch(&mut self, job: &ReadJob) {
-        let plan = job.ahead(&mut self.known);
+        let plan = job.ahead(&mut self.shared);
         let (purpose, is_urgent) = (job.purpose(), job.is_urgent());
         for (place, len) in plan.windows {
             self.last_serial += 1;
             let serial = self.last_serial;
-            if !self.known.windows.expect_ahead(place, serial, len) {
+            if !self.shared.windows.expect_ahead(place, serial, len) {
                 return;
             }
-            self.known.stats.ahead_reads += 1;
+            self.shared.stats.ahead_reads += 1;
             let is_bulk = len >= self.config.bulk_bytes_min && !is_urgent;
-            let queue = if is_urgent { &mut self.asked } else { &mut self.asked_ahead };
+            let queue = if is_urgent { &mut self.queued } else { &mut self.queued_ahead };
             queue.push_back(DiskFetch {
                 what: DiskFetchTarget::Window(place),
                 serial,
@@ -612,13 +612,13 @@ impl Reader {
                 purpose,
             });
         }
-        let disk_bytes = self.known.stats.disk_bytes;
+        let disk_bytes = self.shared.stats.disk_bytes;
         if let Some((name, segment_bytes)) = plan.index.filter(|_| self.indexes_paid_at <= disk_bytes) {
             self.last_serial += 1;
-            if self.known.indexes.expect(name, self.last_serial) {
+            if self.shared.indexes.expect(name, self.last_serial) {
                 let len = index_bytes_max(segment_bytes);
                 self.indexes_paid_at = disk_bytes + INDEX_PRICE * len;
-                self.ask(
+                self.queue_fetch(
                     DiskFetchTarget::Index(name, segment_bytes),
                     self.last_serial,
                     len,
@@ -642,14 +642,14 @@ impl Reader {
         if job.is_active {
             self.active -= 1;
         } else {
-            self.turns.remove(job.slot, id);
+            self.job_queue.remove(job.slot, id);
         }
         self.done.push_back(Done { ticket: job.ticket, result: Err(fault) });
     }
 
     fn on_window(&mut self, place: WindowKey, serial: u64, result: Result<DiskFetchData<'_>, DiskError>) {
-        let Some(coming) = self.known.windows.coming(place, serial) else { return };
-        let len = coming.len as usize;
+        let Some(loading) = self.shared.windows.loading(place, serial) else { return };
+        let len = loading.len as usize;
         match result {
             Ok(arrived) => {
                 let (kept, is_short) = match arrived {
@@ -659,7 +659,7 @@ impl Reader {
                     }
                     DiskFetchData::Checked(content) => (content, false),
                 };
-                let waiters = self.known.windows.arrive(place, (!is_short).then_some(&kept));
+                let waiters = self.shared.windows.arrive(place, (!is_short).then_some(&kept));
                 for id in waiters {
                     if let Some(job) = self.jobs.get_mut(&id) {
                         job.take(place, kept.clone(), is_short);
@@ -669,7 +669,7 @@ impl Reader {
             }
             Err(error) => {
                 let file = place.0;
-                let waiters = self.known.windows.arrive(place, None);
+                let waiters = self.shared.windows.arrive(place, None);
                 let fault = match error {
                     DiskError::Missing => ReadFault::Gone,
                     error => {
@@ -691,10 +691,10 @@ impl Reader {
         segment_bytes: u64,
         result: &Result<Bytes, DiskError>,
     ) {
-        if !self.known.indexes.is_loading(name, serial) {
+        if !self.shared.indexes.is_loading(name, serial) {
             return;
         }
-        self.known.stats.index_loads += 1;
+        self.shared.stats.index_loads += 1;
         // Without its file, the index is built while reads scan the segment.
         let (index, bad) = match result {
             Ok(bytes) => {
@@ -704,7 +704,7 @@ impl Reader {
             Err(error) => (Index::default(), Some(error.to_string())),
         };
         if let Some(bad) = bad {
-            self.known.stats.index_rebuilds += 1;
+            self.shared.stats.index_rebuilds += 1;
             let entries = index.entries().len();
             // A young segment has no index file yet.
             if !matches!(result, Err(DiskError::Missing)) {
@@ -714,7 +714,7 @@ impl Reader {
                 );
             }
         }
-        for id in self.known.indexes.insert(name, index) {
+        for id in self.shared.indexes.insert(name, index) {
             if self.jobs.contains_key(&id) {
                 self.advance(id);
             }
@@ -722,7 +722,7 @@ impl Reader {
     }
 
     /// Queues a disk read that a request is waiting for. Large, non-urgent reads get a lower priority.
-    fn ask(
+    fn queue_fetch(
         &mut self,
         what: DiskFetchTarget,
         serial: u64,
@@ -730,7 +730,7 @@ impl Reader {
         (purpose, is_urgent): (DiskPurpose, bool),
     ) {
         let is_bulk = len >= u64::from(self.config.bulk_bytes_min) && !is_urgent;
-        let queue = if is_bulk { &mut self.asked_bulk } else { &mut self.asked };
+        let queue = if is_bulk { &mut self.queued_bulk } else { &mut self.queued };
         queue.push_back(DiskFetch { what, serial, is_ahead: false, is_bulk, purpose });
     }
 
@@ -744,7 +744,7 @@ impl Reader {
         let has_room = self.turn.1 < TURN_BYTES;
         let may_ask = has_room || self.in_flight.is_empty();
         loop {
-            let queues = [&mut self.asked, &mut self.asked_bulk, &mut self.asked_ahead];
+            let queues = [&mut self.queued, &mut self.queued_bulk, &mut self.queued_ahead];
             let may_prefetch = has_room && may_read_bulk && self.ahead_in_flight < ahead_max;
             let allowed = [may_ask, may_ask && may_read_bulk, may_prefetch];
             let fetch = queues
@@ -753,14 +753,14 @@ impl Reader {
                 .find_map(|(queue, is_allowed)| if is_allowed { queue.pop_front() } else { None })?;
             match fetch.what {
                 DiskFetchTarget::Window(place) => {
-                    if let Some(coming) = self.known.windows.coming(place, fetch.serial)
-                        && !std::mem::replace(&mut coming.is_issued, true)
+                    if let Some(loading) = self.shared.windows.loading(place, fetch.serial)
+                        && !std::mem::replace(&mut loading.is_issued, true)
                     {
-                        return Some((fetch, FileName::Segment(place.0), place.1, coming.len));
+                        return Some((fetch, FileName::Segment(place.0), place.1, loading.len));
                     }
                 }
                 DiskFetchTarget::Index(name, segment_bytes) => {
-                    if self.known.indexes.is_loading(name, fetch.serial) {
+                    if self.shared.indexes.is_loading(name, fetch.serial) {
                         let len = u32::try_from(index_bytes_max(segment_bytes)).unwrap_or(u32::MAX);
                         return Some((fetch, FileName::Index(name), 0, len));
                     }
@@ -773,8 +773,8 @@ impl Reader {
     ///
     /// Returns `None` if no read is queued, or if another disk operation must complete first.
     pub fn poll_timeout(&self, now: Instant) -> Option<Instant> {
-        let waits = !self.asked_bulk.is_empty() || !self.asked_ahead.is_empty();
-        let may_go_on = !self.asked.is_empty() || (waits && self.pace.may_read(now));
+        let waits = !self.queued_bulk.is_empty() || !self.queued_ahead.is_empty();
+        let may_go_on = !self.queued.is_empty() || (waits && self.pace.may_read(now));
         if may_go_on && self.turn.1 >= TURN_BYTES {
             return Some(self.turn.0 + Duration::from_nanos(1));
         }

@@ -60,18 +60,18 @@ mod tests {
 
     #[test]
     fn a_log_with_many_reads_does_not_hold_up_another() {
-        let mut turns = ReadJobQueue::default();
+        let mut job_queue = ReadJobQueue::default();
         for i in 0..5 {
-            turns.push(Slot(1), ReadJobId(i));
+            job_queue.push(Slot(1), ReadJobId(i));
         }
-        turns.push(Slot(2), ReadJobId(10));
-        turns.push(Slot(3), ReadJobId(20));
-        turns.push(Slot(2), ReadJobId(11));
-        turns.remove(Slot(3), ReadJobId(20));
-        turns.remove(Slot(1), ReadJobId(1));
-        assert_eq!(turns.len(), 6);
-        let order: Vec<u64> = std::iter::from_fn(|| turns.pop()).map(|job| job.0).collect();
+        job_queue.push(Slot(2), ReadJobId(10));
+        job_queue.push(Slot(3), ReadJobId(20));
+        job_queue.push(Slot(2), ReadJobId(11));
+        job_queue.remove(Slot(3), ReadJobId(20));
+        job_queue.remove(Slot(1), ReadJobId(1));
+        assert_eq!(job_queue.len(), 6);
+        let order: Vec<u64> = std::iter::from_fn(|| job_queue.pop()).map(|job| job.0).collect();
         assert_eq!(order, [0, 10, 2, 11, 3, 4]);
-        assert_eq!(turns.len(), 0);
+        assert_eq!(job_queue.len(), 0);
     }
 }

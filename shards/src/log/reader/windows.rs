@@ -32,15 +32,15 @@ pub(super) type WindowKey = (SegmentName, u64);
 
 #[derive(Debug)]
 enum WindowEntry {
-    Coming(LoadingWindow),
-    Here(CachedWindow),
+    Loading(LoadingWindow),
+    Cached(CachedWindow),
 }
 
 impl WindowEntry {
     fn len(&self) -> u64 {
         match self {
-            Self::Here(here) => here.content.len() as u64,
-            Self::Coming(coming) => u64::from(coming.len),
+            Self::Cached(cached) => cached.content.len() as u64,
+            Self::Loading(loading) => u64::from(loading.len),
         }
     }
 }
@@ -73,10 +73,10 @@ type WindowEvictionRank = (bool, u64);
 #[derive(Debug)]
 pub(super) enum WindowLookup {
     /// A cached buffer holds the requested bytes. The fields are the buffer's file position and its contents.
-    Here(u64, WindowContent),
+    Cached(u64, WindowContent),
     /// The caller should wait for a pending disk read, which begins at this segment and file position. That read may
     /// turn out too short for the request.
-    Coming(WindowKey),
+    Loading(WindowKey),
     Nothing,
 }
 
@@ -127,18 +127,18 @@ impl WindowCache {
         };
         let need_end = position + need as u64;
         match window {
-            WindowEntry::Here(here) if place.1 + here.content.len() as u64 >= need_end => {
-                self.ahead_hits += u64::from(std::mem::take(&mut here.is_unread));
-                let content = here.content.clone();
+            WindowEntry::Cached(cached) if place.1 + cached.content.len() as u64 >= need_end => {
+                self.ahead_hits += u64::from(std::mem::take(&mut cached.is_unread));
+                let content = cached.content.clone();
                 self.touch(place, true);
-                WindowLookup::Here(place.1, content)
+                WindowLookup::Cached(place.1, content)
             }
             // A window that begins at the requested position is waited for even if it is too short, since the next
             // one will have the same key.
-            WindowEntry::Coming(coming)
-                if place.1 == position || place.1 + u64::from(coming.len) >= need_end =>
+            WindowEntry::Loading(loading)
+                if place.1 == position || place.1 + u64::from(loading.len) >= need_end =>
             {
-                WindowLookup::Coming(place)
+                WindowLookup::Loading(place)
             }
             _ => WindowLookup::Nothing,
         }
@@ -149,8 +149,8 @@ impl WindowCache {
     pub fn reach(&self, (name, position): WindowKey) -> Option<(u64, u64)> {
         let (&(_, start), window) = self.all.range((name, 0)..=(name, position)).next_back()?;
         let (boundary, end) = match window {
-            WindowEntry::Here(here) => (start + here.content.checked() as u64, start + window.len()),
-            WindowEntry::Coming(_) => (start, start + window.len()),
+            WindowEntry::Cached(cached) => (start + cached.content.checked() as u64, start + window.len()),
+            WindowEntry::Loading(_) => (start, start + window.len()),
         };
         // The frame at the end of the checked part is cut off, unless the check stopped early among tiny frames.
         let is_cut = position == boundary && position > start;
@@ -165,8 +165,8 @@ impl WindowCache {
     /// - `job`: the request that waits for the read.
     pub fn expect(&mut self, place: WindowKey, serial: u64, len: u32, job: ReadJobId) {
         self.remove(place);
-        let coming = LoadingWindow { serial, len, is_ahead: false, is_issued: false, waiters: vec![job] };
-        self.all.insert(place, WindowEntry::Coming(coming));
+        let loading = LoadingWindow { serial, len, is_ahead: false, is_issued: false, waiters: vec![job] };
+        self.all.insert(place, WindowEntry::Loading(loading));
     }
 
     /// Registers a prefetch before it is issued, and reserves cache memory for it. Returns `false` if there is no room.
@@ -176,15 +176,15 @@ impl WindowCache {
             return false;
         }
         self.count(place.0.partition, len as usize);
-        let coming = LoadingWindow { serial, len, is_ahead: true, is_issued: false, waiters: Vec::new() };
-        self.all.insert(place, WindowEntry::Coming(coming));
+        let loading = LoadingWindow { serial, len, is_ahead: true, is_issued: false, waiters: Vec::new() };
+        self.all.insert(place, WindowEntry::Loading(loading));
         true
     }
 
     /// Looks up a disk read by its start position and serial number. Returns `None` if the read is no longer pending.
-    pub fn coming(&mut self, place: WindowKey, serial: u64) -> Option<&mut LoadingWindow> {
+    pub fn loading(&mut self, place: WindowKey, serial: u64) -> Option<&mut LoadingWindow> {
         match self.all.get_mut(&place)? {
-            WindowEntry::Coming(coming) if coming.serial == serial => Some(coming),
+            WindowEntry::Loading(loading) if loading.serial == serial => Some(loading),
             _ => None,
         }
     }
@@ -194,34 +194,36 @@ impl WindowCache {
     /// Returns the read's serial number and byte length if the read is still queued. The caller can then promote a
     /// queued prefetch to a higher priority.
     pub fn wait(&mut self, place: WindowKey, job: ReadJobId) -> Option<(u64, u32)> {
-        let Some(WindowEntry::Coming(coming)) = self.all.get_mut(&place) else {
+        let Some(WindowEntry::Loading(loading)) = self.all.get_mut(&place) else {
             unreachable!("a job waits for what is on its way")
         };
-        self.ahead_hits += u64::from(coming.is_ahead && coming.waiters.is_empty());
-        coming.waiters.push(job);
-        (!coming.is_issued).then_some((coming.serial, coming.len))
+        self.ahead_hits += u64::from(loading.is_ahead && loading.waiters.is_empty());
+        loading.waiters.push(job);
+        (!loading.is_issued).then_some((loading.serial, loading.len))
     }
 
     /// Completes a disk read, caches the data if there is room, and returns the requests that waited for the read. Pass
     /// `None` for a failed or short read.
     pub fn arrive(&mut self, place: WindowKey, content: Option<&WindowContent>) -> Vec<ReadJobId> {
-        let Some(WindowEntry::Coming(coming)) = self.all.remove(&place) else {
+        let Some(WindowEntry::Loading(loading)) = self.all.remove(&place) else {
             unreachable!("only what is on its way arrives")
         };
-        if coming.is_ahead {
-            self.uncount(place.0.partition, coming.len as usize);
+        if loading.is_ahead {
+            self.uncount(place.0.partition, loading.len as usize);
         }
-        let Some(content) = content else { return coming.waiters };
+        let Some(content) = content else { return loading.waiters };
         if self.make_room(place.0.partition, content.memory()) {
             self.count(place.0.partition, content.memory());
             self.uses += 1;
             let age = (true, self.uses);
             self.by_age.insert(age, place);
-            let is_unread = coming.is_ahead && coming.waiters.is_empty();
-            self.all
-                .insert(place, WindowEntry::Here(CachedWindow { content: content.clone(), age, is_unread }));
+            let is_unread = loading.is_ahead && loading.waiters.is_empty();
+            self.all.insert(
+                place,
+                WindowEntry::Cached(CachedWindow { content: content.clone(), age, is_unread }),
+            );
         }
-        coming.waiters
+        loading.waiters
     }
 
     /// Marks a cache entry as fully consumed, so that the entry is among the first to be evicted. `place` is the
@@ -288,27 +290,27 @@ impl WindowCache {
     }
 
     fn touch(&mut self, place: WindowKey, is_wanted: bool) {
-        let Some(WindowEntry::Here(here)) = self.all.get_mut(&place) else { return };
-        self.by_age.remove(&here.age);
+        let Some(WindowEntry::Cached(cached)) = self.all.get_mut(&place) else { return };
+        self.by_age.remove(&cached.age);
         self.uses += 1;
-        let charge = charge(here.content.memory());
+        let charge = charge(cached.content.memory());
         self.spent_bytes =
-            self.spent_bytes + usize::from(!is_wanted) * charge - usize::from(!here.age.0) * charge;
-        here.age = (is_wanted, self.uses);
-        self.by_age.insert(here.age, place);
+            self.spent_bytes + usize::from(!is_wanted) * charge - usize::from(!cached.age.0) * charge;
+        cached.age = (is_wanted, self.uses);
+        self.by_age.insert(cached.age, place);
     }
 
     fn remove(&mut self, place: WindowKey) {
         match self.all.remove(&place) {
-            Some(WindowEntry::Here(here)) => {
-                self.by_age.remove(&here.age);
-                self.spent_bytes -= usize::from(!here.age.0) * charge(here.content.memory());
-                self.uncount(place.0.partition, here.content.memory());
+            Some(WindowEntry::Cached(cached)) => {
+                self.by_age.remove(&cached.age);
+                self.spent_bytes -= usize::from(!cached.age.0) * charge(cached.content.memory());
+                self.uncount(place.0.partition, cached.content.memory());
             }
-            Some(WindowEntry::Coming(coming)) if coming.is_ahead => {
-                self.uncount(place.0.partition, coming.len as usize);
+            Some(WindowEntry::Loading(loading)) if loading.is_ahead => {
+                self.uncount(place.0.partition, loading.len as usize);
             }
-            Some(WindowEntry::Coming(_)) | None => {}
+            Some(WindowEntry::Loading(_)) | None => {}
         }
     }
 
@@ -325,8 +327,8 @@ impl WindowCache {
             let log = self.all.range((log.start, 0)..(log.end, 0));
             let oldest = log
                 .filter_map(|(place, window)| match window {
-                    WindowEntry::Here(here) => Some((here.age, *place)),
-                    WindowEntry::Coming(_) => None,
+                    WindowEntry::Cached(cached) => Some((cached.age, *place)),
+                    WindowEntry::Loading(_) => None,
                 })
                 .min();
             if !self.give_up(oldest) {
@@ -346,10 +348,10 @@ impl WindowCache {
     /// the entry is a prefetch that is still unread.
     fn give_up(&mut self, window: Option<(WindowEvictionRank, WindowKey)>) -> bool {
         let Some((_, place)) = window else { return false };
-        let Some(WindowEntry::Here(here)) = self.all.get(&place) else {
+        let Some(WindowEntry::Cached(cached)) = self.all.get(&place) else {
             unreachable!("only windows that are here have an age")
         };
-        if here.is_unread {
+        if cached.is_unread {
             return false;
         }
         self.remove(place);
@@ -378,13 +380,13 @@ impl WindowCache {
         let mut spent_bytes = 0;
         for (place, window) in &self.all {
             let len = match window {
-                WindowEntry::Here(here) => {
-                    assert_eq!(self.by_age.get(&here.age), Some(place));
-                    spent_bytes += usize::from(!here.age.0) * charge(here.content.memory());
-                    here.content.memory()
+                WindowEntry::Cached(cached) => {
+                    assert_eq!(self.by_age.get(&cached.age), Some(place));
+                    spent_bytes += usize::from(!cached.age.0) * charge(cached.content.memory());
+                    cached.content.memory()
                 }
-                WindowEntry::Coming(coming) if coming.is_ahead => coming.len as usize,
-                WindowEntry::Coming(_) => continue,
+                WindowEntry::Loading(loading) if loading.is_ahead => loading.len as usize,
+                WindowEntry::Loading(_) => continue,
             };
             *per_log.entry(place.0.partition).or_default() += charge(len);
         }

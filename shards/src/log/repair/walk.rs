@@ -32,7 +32,7 @@ pub(in crate::log) struct SegmentWalk {
     has_skipped: bool,
     /// The file's bytes from `position` on, as far as they were read.
     window: Bytes,
-    asked: usize,
+    requested_bytes: usize,
     is_file_over: bool,
 }
 
@@ -60,7 +60,7 @@ impl SegmentWalk {
             next,
             has_skipped: false,
             window,
-            asked: 0,
+            requested_bytes: 0,
             is_file_over: false,
         }
     }
@@ -93,8 +93,8 @@ impl SegmentWalk {
                 Scanned::Incomplete { .. } if self.is_file_over => self.segment.bytes,
                 Scanned::Incomplete { need } => {
                     let left = usize::try_from(self.segment.bytes - self.position).unwrap_or(usize::MAX);
-                    self.asked = WINDOW_BYTES.max(need).min(left);
-                    let len = u32::try_from(self.asked).expect("a batch has at most 2^31 bytes");
+                    self.requested_bytes = WINDOW_BYTES.max(need).min(left);
+                    let len = u32::try_from(self.requested_bytes).expect("a batch has at most 2^31 bytes");
                     return SegmentWalkStep::Read { position: self.position, len };
                 }
                 Scanned::Bad(BadFrame::Records) => match scan(Check::Headers) {
@@ -150,14 +150,14 @@ impl SegmentWalk {
         self.window = match result {
             Ok(bytes) => bytes,
             Err(DiskError::Missing) => Bytes::new(),
-            Err(error) if error.is_rot() => {
+            Err(error) if error.is_corruption() => {
                 (self.window, self.has_skipped) = (Bytes::new(), true);
-                self.position += self.asked as u64;
+                self.position += self.requested_bytes as u64;
                 return Ok(());
             }
             Err(error) => return Err(error),
         };
-        self.is_file_over = self.window.len() < self.asked;
+        self.is_file_over = self.window.len() < self.requested_bytes;
         Ok(())
     }
 }

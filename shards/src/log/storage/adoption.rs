@@ -234,7 +234,8 @@ impl Storage {
             return MoveMethod::Copy(begin - 1);
         }
         // After a truncation or a drop, the file may hold the same offsets twice.
-        let cut = self.removals.tombs.get(&log.partition).map_or(log.cut, |&dropped| dropped.max(log.cut));
+        let cut =
+            self.removals.tombstones.get(&log.partition).map_or(log.cut, |&dropped| dropped.max(log.cut));
         if cut.chunk >= begin {
             return MoveMethod::Copy(end);
         }
@@ -250,7 +251,7 @@ impl Storage {
     fn has_room_to_wait(&self) -> bool {
         let Some(journal) = &self.journal else { return false };
         self.stop == StorageShutdown::No
-            && !self.moves.is_pressed
+            && !self.moves.is_under_pressure
             && self.memory.bytes() <= self.config.tail_bytes_max.max(self.config.unmoved_bytes_max)
             && self.unmoved_bytes <= self.config.unmoved_bytes_soft + journal.stats().unflushed_bytes
             && journal.live_bytes() < self.config.journal_bytes_max / 2
@@ -290,20 +291,20 @@ impl Storage {
         journal.mark_adopted(file);
         log.grown = Some(self.now);
         let (segment, closed) = (layout.segment(), close_index(log));
-        let (index, under_way) = (GrowingIndex::default(), 2 + usize::from(closed.is_some()));
+        let (index, in_flight) = (GrowingIndex::default(), 2 + usize::from(closed.is_some()));
         let work =
-            SegmentMove { upto, end: segment.end, segment, is_new: true, index, under_way, failed: None };
+            SegmentMove { upto, end: segment.end, segment, is_new: true, index, in_flight, failed: None };
         self.set_work(slot, LogTask::Move(work));
         let parts = vec![layout.to_bytes()];
-        self.ask(StorageOp::PutIndex(slot), |op| DiskOp::Put {
+        self.issue(StorageOp::PutIndex(slot), |op| DiskOp::Put {
             op,
             file: FileName::Index(name),
             position: 0,
             parts,
         });
-        self.ask(StorageOp::Put(slot), |op| DiskOp::Link { op, file, segment: name });
+        self.issue(StorageOp::Put(slot), |op| DiskOp::Link { op, file, segment: name });
         if let Some(closed) = closed {
-            self.ask(StorageOp::PutIndex(slot), |op| closed.into_op(op));
+            self.issue(StorageOp::PutIndex(slot), |op| closed.into_op(op));
         }
     }
 

@@ -39,18 +39,18 @@ const FEW_SEGMENTS: u64 = 10_000;
 /// Limit on a checkpoint's concurrent syncs while the journal has enough room. The limit is low so that journal writes
 /// do not queue behind the syncs. In a test with 10,000 files, a journal flush took 5 times as long with 32 concurrent
 /// syncs, but only 1.5 times as long with 2.
-const SYNCS_AT_EASE: usize = 2;
+const SYNCS_WITHOUT_PRESSURE: usize = 2;
 /// Time after a checkpoint at which a timer starts the next checkpoint, so that the journal shrinks even if appends
 /// stop.
 ///
 /// The timer runs only if the journal exceeds its checkpoint threshold by a whole file. Something must also have been
 /// flushed since the last checkpoint began.
-const REST_MAX: Duration = Duration::from_secs(5);
+const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// Maximum delay between a compaction and the start of the next checkpoint. The files that the compaction replaced can
 /// be removed only after a checkpoint, so this delay limits how long they occupy the disk.
-const DOOMED_MAX: Duration = Duration::from_secs(60);
+const OBSOLETE_WAIT_MAX: Duration = Duration::from_secs(60);
 /// The least time between a checkpoint and one that is wanted, such as for a change of a log's damage.
-const WANTED_REST: Duration = Duration::from_millis(500);
+const WANTED_PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
 pub(super) struct Checkpoints {
@@ -67,9 +67,9 @@ pub(super) struct Checkpoints {
     flushed_then: u64,
     /// When the last checkpoint was completed.
     ended: Instant,
-    /// Deadline for starting the next checkpoint: [`REST_MAX`] after the last checkpoint. `None` if the journal is
+    /// Deadline for starting the next checkpoint: [`PAUSE_MAX`] after the last checkpoint. `None` if the journal is
     /// small or nothing new was flushed.
-    rest_at: Option<Instant>,
+    pause_ends_at: Option<Instant>,
     /// Whether the checkpoint in progress is the final checkpoint of a clean shutdown.
     is_last: bool,
     /// Whether recovery truncated a damaged journal and so requires a new checkpoint. Appends are refused until then.
@@ -84,13 +84,13 @@ pub(super) struct Checkpoints {
     /// on, so that a recreated partition is not recorded twice.
     replaced: BTreeSet<PartitionId>,
     /// Segments that compaction has replaced, but that the last checkpoint still references.
-    doomed: Vec<ObsoleteSegment>,
+    obsolete: Vec<ObsoleteSegment>,
     /// Segments that compaction has replaced and that the checkpoint in progress does not reference. They are removed
     /// when that checkpoint completes.
     removable: Vec<ObsoleteSegment>,
     /// When compaction replaced the oldest segment that still awaits a checkpoint. Only a checkpoint allows such a
     /// segment to be removed.
-    doomed_since: Option<Instant>,
+    obsolete_since: Option<Instant>,
     /// The logs whose compactions the checkpoint in progress makes durable.
     compacted: Vec<Slot>,
 }
@@ -125,7 +125,7 @@ struct CheckpointSyncs {
     open: BTreeMap<Slot, SyncingLog>,
     /// Syncs that are not issued yet.
     todo: VecDeque<StorageOp>,
-    under_way: usize,
+    in_flight: usize,
     /// Current maximum number of syncs in flight. The maximum depends on how full the journal is, so it is recomputed
     /// in each event loop iteration.
     syncs_max: usize,
@@ -193,7 +193,7 @@ impl Checkpoints {
     }
 
     fn wanted_at(&self, flushed: u64) -> Option<Instant> {
-        self.wanted.filter(|_| flushed >= self.wanted_behind).map(|_| self.ended + WANTED_REST)
+        self.wanted.filter(|_| flushed >= self.wanted_behind).map(|_| self.ended + WANTED_PAUSE)
     }
 
     pub fn is_needed(&self) -> bool {
@@ -214,15 +214,15 @@ impl Checkpoints {
         }
         // These files are removed with their folder. They must not be
         // removed later, since a new log may create files of the same names.
-        self.doomed.retain(|old| old.name.partition != partition);
+        self.obsolete.retain(|old| old.name.partition != partition);
         self.removable.retain(|old| old.name.partition != partition);
     }
 
     /// Schedules a segment for removal after compaction has replaced it. The files stay on disk while a checkpoint
     /// references them. `end` is the segment's end offset.
-    pub fn doom(&mut self, now: Instant, name: SegmentName, end: Offset) {
-        self.doomed.push(ObsoleteSegment { name, end });
-        self.doomed_since.get_or_insert(now);
+    pub fn mark_obsolete(&mut self, now: Instant, name: SegmentName, end: Offset) {
+        self.obsolete.push(ObsoleteSegment { name, end });
+        self.obsolete_since.get_or_insert(now);
     }
 
     /// Returns the files that compaction has replaced and that lie wholly outside the log's offsets, `start..end`. The
@@ -235,13 +235,13 @@ impl Checkpoints {
     ///
     /// The early removal is safe, because recovery replays the truncation or new log start that made the files
     /// obsolete.
-    pub fn take_doomed(
+    pub fn take_obsolete(
         &mut self,
         partition: PartitionId,
         (start, end): (Offset, Offset),
     ) -> impl Iterator<Item = FileName> {
         let mut taken = Vec::new();
-        for names in [&mut self.doomed, &mut self.removable] {
+        for names in [&mut self.obsolete, &mut self.removable] {
             let is_taken = |old: &mut ObsoleteSegment| {
                 old.name.partition == partition && (old.name.base >= end || old.end <= start)
             };
@@ -251,14 +251,14 @@ impl Checkpoints {
     }
 
     /// Returns the partition's replaced files, which this shard then does not remove.
-    pub fn take_all_doomed(&mut self, partition: PartitionId) -> Vec<ObsoleteSegment> {
-        let lists = [&mut self.doomed, &mut self.removable].into_iter();
+    pub fn take_all_obsolete(&mut self, partition: PartitionId) -> Vec<ObsoleteSegment> {
+        let lists = [&mut self.obsolete, &mut self.removable].into_iter();
         lists.flat_map(|all| all.extract_if(.., |old| old.name.partition == partition)).collect()
     }
 
     /// Returns the time at which a checkpoint must be forced, so that files replaced by compaction can be removed.
-    fn doom_due(&self) -> Option<Instant> {
-        self.doomed_since.filter(|_| !self.doomed.is_empty()).map(|since| since + DOOMED_MAX)
+    fn obsolete_due(&self) -> Option<Instant> {
+        self.obsolete_since.filter(|_| !self.obsolete.is_empty()).map(|since| since + OBSOLETE_WAIT_MAX)
     }
 }
 
@@ -303,17 +303,17 @@ impl Storage {
         // the limit by less than a file, there may be none to release.
         let releasable = bytes + self.config.journal.file_bytes;
         let is_above = live >= releasable && self.flushed > self.checkpoints.flushed_then;
-        let rest_at = is_above.then(|| self.checkpoints.ended + REST_MAX);
-        self.checkpoints.rest_at = rest_at;
+        let pause_ends_at = is_above.then(|| self.checkpoints.ended + PAUSE_MAX);
+        self.checkpoints.pause_ends_at = pause_ends_at;
         // Half of the limit may be left after a checkpoint, since only whole files
         // are released. Another checkpoint helps only if more has been flushed since.
         let is_near_end = live >= self.config.journal_bytes_max / 2;
         let is_due = self.checkpoints.is_needed
             || (live >= bytes && live >= self.checkpoints.live_then.saturating_add(bytes / 4))
             || (is_near_end && self.flushed > self.checkpoints.flushed_then)
-            || rest_at.is_some_and(|at| at <= self.now)
+            || pause_ends_at.is_some_and(|at| at <= self.now)
             || self.checkpoints.wanted_at(self.flushed).is_some_and(|at| at <= self.now)
-            || self.checkpoints.doom_due().is_some_and(|at| at <= self.now);
+            || self.checkpoints.obsolete_due().is_some_and(|at| at <= self.now);
         let is_settling = self.stop == StorageShutdown::Settling && !self.checkpoints.is_clean;
         let may = (self.stop == StorageShutdown::No && is_due) || (is_settling && !self.is_cleaning_up());
         if !may || self.no_space_until.is_some() {
@@ -321,7 +321,7 @@ impl Storage {
         }
         // After a clean checkpoint, the next start does not search folders for leftover files.
         // So an ordinary checkpoint is made first if there are replaced files to remove.
-        let is_last = is_settling && self.checkpoints.doomed.is_empty();
+        let is_last = is_settling && self.checkpoints.obsolete.is_empty();
         // The clean checkpoint includes every entry. The stop has flushed them all.
         let target = match is_last {
             true => Lsn { chunk: u64::MAX, entry: u32::MAX },
@@ -331,7 +331,7 @@ impl Storage {
         self.checkpoints.flushed_then = self.flushed;
         self.checkpoints.number += 1;
         self.checkpoints.replaced.clear();
-        self.checkpoints.rest_at = None;
+        self.checkpoints.pause_ends_at = None;
         self.checkpoints.state = CheckpointPhase::Moving { target };
     }
 
@@ -339,7 +339,9 @@ impl Storage {
     /// file operations have ended. The next startup relies on finding no stray files.
     fn may_sync(&self) -> bool {
         !self.checkpoints.is_last
-            || (self.moves.untidy.is_empty() && self.moves.works == 0 && self.removals.removing.is_empty())
+            || (self.moves.unchecked_folders.is_empty()
+                && self.moves.tasks_in_flight == 0
+                && self.removals.removing.is_empty())
     }
 
     /// Returns the time at which the next checkpoint is due if nothing more is appended.
@@ -348,10 +350,14 @@ impl Storage {
         if !may || !matches!(self.checkpoints.state, CheckpointPhase::Idle) {
             return None;
         }
-        [self.checkpoints.doom_due(), self.checkpoints.rest_at, self.checkpoints.wanted_at(self.flushed)]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            self.checkpoints.obsolete_due(),
+            self.checkpoints.pause_ends_at,
+            self.checkpoints.wanted_at(self.flushed),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     fn begin_syncs(&mut self, first: Option<Lsn>) {
@@ -366,12 +372,12 @@ impl Storage {
             next: 0,
             open: BTreeMap::new(),
             todo: VecDeque::new(),
-            under_way: 0,
+            in_flight: 0,
             syncs_max: 0,
             failed: false,
         }));
-        self.checkpoints.removable.append(&mut self.checkpoints.doomed);
-        self.checkpoints.doomed_since = None;
+        self.checkpoints.removable.append(&mut self.checkpoints.obsolete);
+        self.checkpoints.obsolete_since = None;
         self.checkpoints.compacted.clear();
     }
 
@@ -382,9 +388,10 @@ impl Storage {
     fn syncs_max(&self) -> usize {
         let live = self.journal.as_ref().map_or(0, |journal| journal.live_bytes());
         // Producers are throttled above half of the limit, and this is well below that.
-        let is_pressed = self.stop != StorageShutdown::No || live >= self.config.journal_bytes_max / 8 * 3;
+        let is_under_pressure =
+            self.stop != StorageShutdown::No || live >= self.config.journal_bytes_max / 8 * 3;
         let max = self.config.syncs_in_flight_max;
-        if is_pressed { max } else { max.min(SYNCS_AT_EASE) }
+        if is_under_pressure { max } else { max.min(SYNCS_WITHOUT_PRESSURE) }
     }
 
     fn step_syncs(&mut self, noted: &dyn Noted) {
@@ -394,7 +401,7 @@ impl Storage {
         syncing.syncs_max = self.syncs_max();
         let mut turns = LOGS_PER_TURN;
         loop {
-            self.ask_syncs(&mut syncing);
+            self.issue_syncs(&mut syncing);
             let done = syncing.open.iter().find(|(_, open)| open.left == 0).map(|(&slot, _)| slot);
             if let Some(slot) = done {
                 let open = syncing.open.remove(&slot).expect("it was just found");
@@ -411,11 +418,11 @@ impl Storage {
             syncing.next += 1;
             self.open_log(&mut syncing, slot, self.removed_to_store(noted, slot));
         }
-        self.checkpoints.state = match syncing.open.is_empty() && syncing.under_way == 0 {
+        self.checkpoints.state = match syncing.open.is_empty() && syncing.in_flight == 0 {
             true if syncing.failed => CheckpointPhase::Idle,
             true if syncing.next >= self.logs.len() => {
                 let CheckpointSyncs { replay_from, mut encoder, mut noted, .. } = *syncing;
-                self.encode_tombs(&mut encoder, &mut noted);
+                self.encode_tombstones(&mut encoder, &mut noted);
                 CheckpointPhase::Flushing(EncodedCheckpoint { replay_from, encoder, noted })
             }
             _ => CheckpointPhase::Syncing(syncing),
@@ -438,7 +445,7 @@ impl Storage {
         let is_replaced = self.checkpoints.replaced.contains(&log.partition);
         if log.is_hidden && log.dropped.is_none() {
             // The log is dropped, so its entries so far are obsolete, although the journal does not hold the note yet.
-            self.removals.tombs.insert(log.partition, log.last);
+            self.removals.tombstones.insert(log.partition, log.last);
         }
         // If a log was truncated to nothing, its folder must be synced before the journal
         // releases the truncation. Otherwise the removed segments could come back.
@@ -486,17 +493,17 @@ impl Storage {
         syncing.open.insert(slot, SyncingLog { state, damage, left, changes });
     }
 
-    fn ask_syncs(&mut self, syncing: &mut CheckpointSyncs) {
-        while syncing.under_way < syncing.syncs_max
+    fn issue_syncs(&mut self, syncing: &mut CheckpointSyncs) {
+        while syncing.in_flight < syncing.syncs_max
             && let Some(what) = syncing.todo.pop_front()
         {
-            syncing.under_way += 1;
+            syncing.in_flight += 1;
             match what {
-                StorageOp::SyncFile(_, file) => self.ask(what, |op| DiskOp::Sync { op, file }),
+                StorageOp::SyncFile(_, file) => self.issue(what, |op| DiskOp::Sync { op, file }),
                 StorageOp::SyncFolder(slot) => {
                     let open = syncing.open.get(&slot).expect("its syncs are not done");
                     let partition = open.state.partition;
-                    self.ask(what, |op| DiskOp::SyncFolder { op, partition });
+                    self.issue(what, |op| DiskOp::SyncFolder { op, partition });
                 }
                 other => unreachable!("{other:?} is no sync"),
             }
@@ -513,7 +520,7 @@ impl Storage {
         match self.log(slot) {
             Some(log) if log.is_hidden && log.dropped.is_none() => {
                 let (partition, last) = (log.partition, log.last);
-                self.removals.tombs.insert(partition, last);
+                self.removals.tombstones.insert(partition, last);
                 self.log_mut(slot).expect("it was just found").checkpointed = 0;
                 return;
             }
@@ -553,12 +560,12 @@ impl Storage {
     ///
     /// The marker stores the position of the partition's last journal entry. Recovery skips the partition's entries up
     /// to that position. In the checkpoint file, the marker has the same format as the state of an empty log.
-    fn encode_tombs(&mut self, encoder: &mut Encoder, noted: &mut Lsn) {
+    fn encode_tombstones(&mut self, encoder: &mut Encoder, noted: &mut Lsn) {
         let number = self.checkpoints.number;
         let unnoted = self.removals.undropped.iter().filter_map(|&slot| self.log(slot));
         let unnoted: BTreeSet<PartitionId> = unnoted.map(|log| log.partition).collect();
         let last_file = self.journal.as_ref().and_then(|journal| journal.resume_from(journal.last_lsn()));
-        for (&partition, &lsn) in &self.removals.tombs {
+        for (&partition, &lsn) in &self.removals.tombstones {
             // After a clean stop, a crash replays only from the start of the last file.
             // So only the drops and departures that the journal does not hold must be recorded.
             let is_past = matches!(last_file, Some(Resume::From { sequence, .. }) if lsn.chunk < sequence);
@@ -573,7 +580,7 @@ impl Storage {
                 let record = if self.handoffs.departed.contains(&partition) {
                     LogState::departure
                 } else {
-                    LogState::tomb
+                    LogState::tombstone
                 };
                 encoder.log(&record(partition, lsn));
                 *noted = (*noted).max(lsn);
@@ -593,7 +600,7 @@ impl Storage {
         let Some(resume) = resume else { return };
         let parts = encoded.encoder.finish(resume);
         self.checkpoints.state = CheckpointPhase::Replacing(resume);
-        self.ask(StorageOp::Replace, |op| DiskOp::Replace { op, file: FileName::Checkpoint, parts });
+        self.issue(StorageOp::Replace, |op| DiskOp::Replace { op, file: FileName::Checkpoint, parts });
     }
 
     pub(super) fn on_checkpoint_event(&mut self, what: StorageOp, event: DiskEvent) {
@@ -616,7 +623,7 @@ impl Storage {
         let CheckpointPhase::Syncing(syncing) = &mut self.checkpoints.state else {
             unreachable!("a sync belongs to a checkpoint");
         };
-        syncing.under_way -= 1;
+        syncing.in_flight -= 1;
         let mut changes = None;
         if !syncing.failed {
             let open = syncing.open.get_mut(&slot).expect("its syncs are not done");
@@ -626,8 +633,9 @@ impl Storage {
         let Err(error) = result else { return };
         let Some(log) = self.log(slot) else { return };
         let partition = log.partition;
-        let is_changing = matches!(log.work.as_deref(), Some(LogTask::Amend(_) | LogTask::RemoveFolder))
-            || changes.is_none_or(|changes| changes != log.changes);
+        let is_changing =
+            matches!(log.work.as_deref(), Some(LogTask::FileChanges(_) | LogTask::RemoveFolder))
+                || changes.is_none_or(|changes| changes != log.changes);
         let is_gone = is_changing
             || match file {
                 // A segment without index entries has no index file.
@@ -668,15 +676,15 @@ impl Storage {
             log.index_unsynced = true;
             log.folder_unsynced = true;
         }
-        self.keep_doomed();
+        self.keep_obsolete();
     }
 
     /// Defers the removal of replaced files after a failed checkpoint, since the previous checkpoint still references
     /// them.
-    fn keep_doomed(&mut self) {
+    fn keep_obsolete(&mut self) {
         let mut removable = std::mem::take(&mut self.checkpoints.removable);
-        self.checkpoints.doomed.append(&mut removable);
-        self.checkpoints.doomed_since.get_or_insert(self.now);
+        self.checkpoints.obsolete.append(&mut removable);
+        self.checkpoints.obsolete_since.get_or_insert(self.now);
         // The next checkpoint is due as soon as the disk has room.
         self.checkpoints.live_then = 0;
     }
@@ -690,7 +698,7 @@ impl Storage {
             Err(DiskError::NoSpace) => {
                 // The previous checkpoint is still valid, and the journal holds everything after it.
                 self.on_no_space(&FileName::Checkpoint);
-                self.keep_doomed();
+                self.keep_obsolete();
                 return;
             }
             Err(error) => return self.fail(FatalReason::CheckpointFailed { error }),
@@ -710,12 +718,12 @@ impl Storage {
         let removing = &self.removals.removing;
         // The next checkpoint may resume at the start of this file. No entry there says that a log has departed.
         let (departed, may_go_back) = (&self.handoffs.departed, matches!(resume, Resume::Clean { .. }));
-        self.removals.tombs.retain(|partition, lsn| {
+        self.removals.tombstones.retain(|partition, lsn| {
             lsn.chunk >= first_chunk
                 || removing.contains_key(partition)
                 || (may_go_back && departed.contains(partition))
         });
-        self.handoffs.departed.retain(|partition| self.removals.tombs.contains_key(partition));
+        self.handoffs.departed.retain(|partition| self.removals.tombstones.contains_key(partition));
         self.handoffs.on_checkpoint(self.checkpoints.number);
         for slot in std::mem::take(&mut self.checkpoints.compacted) {
             let Some(log) = self.log_mut(slot) else { continue };
@@ -727,7 +735,7 @@ impl Storage {
         for ObsoleteSegment { name, .. } in std::mem::take(&mut self.checkpoints.removable) {
             self.reader.forget(name);
             for file in [FileName::Segment(name), FileName::Index(name)] {
-                self.ask(StorageOp::RemoveOld(name), |op| DiskOp::Remove { op, file });
+                self.issue(StorageOp::RemoveOld(name), |op| DiskOp::Remove { op, file });
             }
         }
     }

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::recovery::is_tomb;
+use super::recovery::is_tombstone;
 use crate::handoff::{DisputedLog, HandoffNote, ShardPlacements};
 use crate::ids::{LeaderEpoch, Offset, PartitionId, ShardId};
 use crate::log::checkpoint::{Checkpoint, LogState};
@@ -64,7 +64,7 @@ struct LogClaim {
 
 impl LogClaim {
     fn of(state: &LogState) -> Self {
-        let kind = match is_tomb(state) {
+        let kind = match is_tombstone(state) {
             _ if state.is_departure() => LogClaimKind::Departed,
             true => LogClaimKind::Dropped,
             false => LogClaimKind::Held,

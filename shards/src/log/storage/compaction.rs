@@ -42,7 +42,7 @@ const AGAIN_MS: i64 = 10_000;
 const RETRY_MS: i64 = 60_000;
 /// After a compaction, a log pauses for one second per this many generations. A log compacted every second would
 /// otherwise reach the last generation in twelve days, and never be compacted again. With pauses it takes 15 years.
-const GENERATIONS_PER_REST_SECOND: u32 = 1_000;
+const GENERATIONS_PER_PAUSE_SECOND: u32 = 1_000;
 /// Maximum number of logs that are examined for compaction in one event loop iteration.
 const LOOKS_PER_TURN: usize = 256;
 
@@ -54,7 +54,7 @@ pub(super) struct Compactions {
     /// Logs that are due for compaction. Those with the largest share of uncompacted bytes come first.
     ready: BTreeSet<(Reverse<u32>, Slot)>,
     /// Each log's place in the compaction schedule: its next check time, or its priority if the log is already due.
-    places: BTreeMap<Slot, CompactionQueueKey>,
+    queue_keys: BTreeMap<Slot, CompactionQueueKey>,
     /// Maps a log to the segment in which compaction found corruption. A log is not compacted while it contains that
     /// segment.
     damaged: BTreeMap<Slot, SegmentName>,
@@ -124,7 +124,7 @@ impl CompactionThrottle {
 
     fn take_slice(&mut self, now: Instant) -> bool {
         self.refill(now);
-        let is_there = self.tokens >= SLICE_BYTES && self.rests_until() <= now;
+        let is_there = self.tokens >= SLICE_BYTES && self.paused_until() <= now;
         if is_there {
             self.tokens -= SLICE_BYTES;
             let time = self.time_for(SLICE_BYTES, true);
@@ -138,10 +138,11 @@ impl CompactionThrottle {
 
     /// Returns the time at which there are enough tokens for `SLICE_BYTES` of work.
     fn slice_at(&self) -> Instant {
-        (self.refilled + self.time_for(SLICE_BYTES.saturating_sub(self.tokens), true)).max(self.rests_until())
+        (self.refilled + self.time_for(SLICE_BYTES.saturating_sub(self.tokens), true))
+            .max(self.paused_until())
     }
 
-    fn rests_until(&self) -> Instant {
+    fn paused_until(&self) -> Instant {
         self.shared.as_ref().map_or(Instant::ZERO, |(_, until)| *until)
     }
 }
@@ -153,7 +154,7 @@ impl Compactions {
             job: None,
             later: BTreeSet::new(),
             ready: BTreeSet::new(),
-            places: BTreeMap::new(),
+            queue_keys: BTreeMap::new(),
             damaged: BTreeMap::new(),
             held: Vec::new(),
             bandwidth: CompactionThrottle {
@@ -191,7 +192,7 @@ impl Compactions {
     }
 
     fn forget(&mut self, slot: Slot) {
-        match self.places.remove(&slot) {
+        match self.queue_keys.remove(&slot) {
             Some(CompactionQueueKey::Later(at)) => self.later.remove(&(at, slot)),
             Some(CompactionQueueKey::Ready(dirty)) => self.ready.remove(&(dirty, slot)),
             None => false,
@@ -201,7 +202,7 @@ impl Compactions {
     fn put_later(&mut self, slot: Slot, at_ms: i64) {
         self.forget(slot);
         self.later.insert((at_ms, slot));
-        self.places.insert(slot, CompactionQueueKey::Later(at_ms));
+        self.queue_keys.insert(slot, CompactionQueueKey::Later(at_ms));
     }
 
     fn put(&mut self, slot: Slot, look: &CompactionCheck) {
@@ -210,7 +211,7 @@ impl Compactions {
                 self.forget(slot);
                 let dirty = Reverse(due.dirty_permille);
                 self.ready.insert((dirty, slot));
-                self.places.insert(slot, CompactionQueueKey::Ready(dirty));
+                self.queue_keys.insert(slot, CompactionQueueKey::Ready(dirty));
             }
             CompactionCheck::Later(at_ms) => self.put_later(slot, *at_ms),
             CompactionCheck::Nothing => self.forget(slot),
@@ -308,7 +309,7 @@ impl Storage {
         let Some(log) = self.live(slot) else { return CompactionCheck::Nothing };
         // The listing of an untidy folder would remove the job's
         // files as leftovers. A pending note may change the segments.
-        if !log.config.compact || !log.notes.is_empty() || !self.is_tidy(log) {
+        if !log.config.compact || !log.notes.is_empty() || !self.has_no_stray_files(log) {
             return CompactionCheck::Nothing;
         }
         let has_holes = self.damage(slot).is_some_and(|damage| !damage.holes.is_empty());
@@ -322,8 +323,8 @@ impl Storage {
         if damaged.is_some_and(|&damaged| log.segments.iter().any(|segment| log.name(segment) == damaged)) {
             return CompactionCheck::Nothing;
         }
-        if self.now < log.rests_until {
-            return CompactionCheck::Later(self.wall_ms_at(log.rests_until).max(now_ms + 1));
+        if self.now < log.paused_until {
+            return CompactionCheck::Later(self.wall_ms_at(log.paused_until).max(now_ms + 1));
         }
         let count = log.segments.len() - usize::from(log.is_growing);
         let aged;
@@ -456,14 +457,14 @@ impl Storage {
             self.checkpoints.want();
         }
         let generation = done.by.iter().map(SegmentMeta::compactions).max().unwrap_or(0);
-        log.rests_until = now + Duration::from_secs((generation / GENERATIONS_PER_REST_SECOND).into());
+        log.paused_until = now + Duration::from_secs((generation / GENERATIONS_PER_PAUSE_SECOND).into());
         // Consumers would otherwise receive records that compaction has removed, as long as these are in memory.
         log.evict_compacted(done.cleaned);
         let after = (log.segments.len(), log.segment_bytes);
         let partition = log.partition;
         for (&name, &end) in done.replaced.iter().zip(&ends) {
             self.reader.forget(name);
-            self.checkpoints.doom(now, name, end);
+            self.checkpoints.mark_obsolete(now, name, end);
         }
         self.counts.segments = self.counts.segments + after.0 as u64 - before.0 as u64;
         self.counts.segment_bytes = self.counts.segment_bytes + after.1 - before.1;
@@ -561,7 +562,7 @@ impl Storage {
         let Some(log) = self.log(slot) else { return false };
         let partition = log.partition;
         let is_running = self.compactions.job.as_ref().is_some_and(|job| job.slot == slot);
-        let is_removing = self.under_way.values().any(|what| is_removal(what, Some(partition)));
+        let is_removing = self.in_flight.values().any(|what| is_removal(what, Some(partition)));
         let is_cancelled = self.rewriting.as_ref().is_some_and(|r| r.slot == slot && r.job.is_cancelled());
         if !is_running && !is_removing && !is_cancelled {
             return false;
@@ -588,7 +589,7 @@ impl Storage {
             // A power loss may bring the file back until the folder is synced, which the next checkpoint does.
             log.folder_unsynced = true;
         }
-        if !self.under_way.values().any(|what| is_removal(what, Some(name.partition))) {
+        if !self.in_flight.values().any(|what| is_removal(what, Some(name.partition))) {
             self.resume_held();
         }
     }
@@ -597,14 +598,14 @@ impl Storage {
     pub(super) fn is_cleaning_up_after(&self, slot: Slot) -> bool {
         self.compactions.job.as_ref().is_some_and(|job| job.slot == slot)
             || self.is_rewriting(slot)
-            || self.under_way.values().any(|what| is_removal(what, self.partition(slot)))
+            || self.in_flight.values().any(|what| is_removal(what, self.partition(slot)))
     }
 
     /// Whether shutdown must still wait for a compaction, or for the removal of replaced files.
     pub(super) fn is_cleaning_up(&self) -> bool {
         self.compactions.is_busy()
             || self.rewriting.is_some()
-            || self.under_way.values().any(|what| is_removal(what, None))
+            || self.in_flight.values().any(|what| is_removal(what, None))
     }
 }
 

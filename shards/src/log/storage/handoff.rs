@@ -47,14 +47,14 @@ struct LeavingLog {
     is_ready: bool,
     has_failed: bool,
     /// The files that compaction has replaced. Whoever owns the log next removes them.
-    doomed: Vec<ObsoleteSegment>,
+    obsolete: Vec<ObsoleteSegment>,
 }
 
 /// A log between two shards.
 #[derive(Debug)]
 pub(crate) struct DetachedLog {
     log: Box<PartitionLog>,
-    doomed: Vec<ObsoleteSegment>,
+    obsolete: Vec<ObsoleteSegment>,
 }
 
 impl LogHandoffs {
@@ -136,7 +136,7 @@ impl Storage {
             syncs: (0, false),
             is_ready: false,
             has_failed: false,
-            doomed: Vec::new(),
+            obsolete: Vec::new(),
         });
         self.cancel_compaction_of(slot);
     }
@@ -155,13 +155,13 @@ impl Storage {
 
     /// Lets the leaving log go on here.
     pub(crate) fn stay(&mut self) {
-        if let Some(LeavingLog { slot, doomed, .. }) = self.handoffs.leaving.take() {
-            self.take_up(slot, doomed);
+        if let Some(LeavingLog { slot, obsolete, .. }) = self.handoffs.leaving.take() {
+            self.take_up(slot, obsolete);
         }
     }
 
-    fn take_up(&mut self, slot: Slot, doomed: Vec<ObsoleteSegment>) {
-        doomed.into_iter().for_each(|old| self.checkpoints.doom(self.now, old.name, old.end));
+    fn take_up(&mut self, slot: Slot, obsolete: Vec<ObsoleteSegment>) {
+        obsolete.into_iter().for_each(|old| self.checkpoints.mark_obsolete(self.now, old.name, old.end));
         self.note_expiry(slot);
         self.note_roll(slot);
         self.retention.oversized.push_back(slot);
@@ -178,7 +178,7 @@ impl Storage {
         leaving.syncs.0 += files.len();
         self.handoffs.leaving = Some(leaving);
         for (file, partition) in files.into_iter().zip(partition.into_iter().cycle()) {
-            self.ask(StorageOp::SyncLeaving(slot, file), |op| match file {
+            self.issue(StorageOp::SyncLeaving(slot, file), |op| match file {
                 Some(file) => DiskOp::Sync { op, file },
                 None => DiskOp::SyncFolder { op, partition },
             });
@@ -194,8 +194,8 @@ impl Storage {
             return true;
         }
         let unmoved = log.first_unmoved().filter(|&first| leaving.is_frozen || first <= leaving.target);
-        if unmoved.is_some() || !self.is_tidy(log) || log.leftover.is_some() {
-            self.hasten(slot);
+        if unmoved.is_some() || !self.has_no_stray_files(log) || log.leftover.is_some() {
+            self.prioritize_move(slot);
             return false;
         }
         let partition = log.partition;
@@ -210,19 +210,19 @@ impl Storage {
         }
         *files = unsynced(log);
         leaving.syncs.1 = true;
-        leaving.doomed.extend(self.checkpoints.take_all_doomed(partition));
+        leaving.obsolete.extend(self.checkpoints.take_all_obsolete(partition));
         files.is_empty() && self.scrubber.leave(slot)
     }
 
     /// Has the log's next entries written to its segments without delay.
-    fn hasten(&mut self, slot: Slot) {
+    fn prioritize_move(&mut self, slot: Slot) {
         let flushed = self.flushed;
         let log = self.log_mut(slot).expect("the caller found it");
         let is_flushed = log.last.chunk <= flushed;
         if log.work.is_none() {
-            log.is_ripe = true;
-            if self.moves.ripe.front() != Some(&(0, slot)) {
-                self.moves.ripe.push_front((0, slot));
+            log.is_move_due = true;
+            if self.moves.due_logs.front() != Some(&(0, slot)) {
+                self.moves.due_logs.push_front((0, slot));
             }
         }
         if !is_flushed {
@@ -261,7 +261,7 @@ impl Storage {
 
     /// Whether syncs of a cancelled handoff are under way. The next one would take their results for its own.
     pub(crate) fn has_stale_syncs(&self) -> bool {
-        self.under_way.values().any(|what| matches!(what, StorageOp::SyncLeaving(..)))
+        self.in_flight.values().any(|what| matches!(what, StorageOp::SyncLeaving(..)))
     }
 
     /// Returns the state of the frozen log as a checkpoint of the shard `to`, in which it is the only log.
@@ -280,7 +280,8 @@ impl Storage {
 
     /// Gives the frozen log up, and leaves its files as they are.
     pub(crate) fn detach(&mut self) -> DetachedLog {
-        let LeavingLog { slot, doomed, .. } = self.handoffs.leaving.take().expect("only a frozen log leaves");
+        let LeavingLog { slot, obsolete, .. } =
+            self.handoffs.leaving.take().expect("only a frozen log leaves");
         self.forget_expiry(slot);
         self.forget_roll(slot);
         self.compactions.on_dropped(slot);
@@ -298,12 +299,12 @@ impl Storage {
         self.depart(partition, last);
         self.store_handoff(partition, None);
         self.drain_reader();
-        DetachedLog { log, doomed }
+        DetachedLog { log, obsolete }
     }
 
     /// Takes over a log. `since` is what [`Self::expect`] has returned.
     pub(crate) fn attach(&mut self, detached: DetachedLog, since: Position) -> Slot {
-        let DetachedLog { log, doomed } = detached;
+        let DetachedLog { log, obsolete } = detached;
         let (partition, fresh) = (log.partition, PartitionLog::new(log.partition, since.lsn));
         self.counts.segments += log.segments.len() as u64;
         self.counts.segment_bytes += log.segment_bytes;
@@ -321,20 +322,20 @@ impl Storage {
             cleaned_stored: log.cleaned_stored,
             horizon_ms: log.horizon_ms,
             held: log.held,
-            rests_until: log.rests_until,
-            tidy: StrayFiles::Tidied,
+            paused_until: log.paused_until,
+            stray_files: StrayFiles::CleanedUp,
             ..fresh
         });
         self.handoffs.departed.remove(&partition);
-        self.take_up(slot, doomed);
+        self.take_up(slot, obsolete);
         self.store_handoff(partition, None);
         slot
     }
 
     /// Makes recovery skip the partition's entries up to `lsn`, and leave its folder alone.
     pub(super) fn depart(&mut self, partition: PartitionId, lsn: Lsn) {
-        let tomb = self.removals.tombs.entry(partition).or_default();
-        *tomb = lsn.max(*tomb);
+        let tombstone = self.removals.tombstones.entry(partition).or_default();
+        *tombstone = lsn.max(*tombstone);
         self.handoffs.departed.insert(partition);
     }
 

@@ -73,7 +73,8 @@ impl Storage {
         let disputed = self.handoffs.homes.disputed.keys().copied();
         let (mut is_any, mut missing) = (false, VecDeque::from_iter(disputed.filter(|&of| self.has_won(of))));
         for (&partition, arrival) in &Arc::clone(&self.handoffs.homes).arrivals {
-            let is_known = self.slot(partition).is_some() || self.removals.tombs.contains_key(&partition);
+            let is_known =
+                self.slot(partition).is_some() || self.removals.tombstones.contains_key(&partition);
             if is_known || self.has_won(partition) || self.arrived_at(partition).is_none() {
                 continue;
             }
@@ -86,7 +87,7 @@ impl Storage {
                 None => missing.push_back(partition),
             }
             if let Some(log) = self.slot(partition).and_then(|slot| self.log_mut(slot)) {
-                (log.tidy, is_any) = (StrayFiles::Unknown, true);
+                (log.stray_files, is_any) = (StrayFiles::Unknown, true);
             }
         }
         (is_any, missing)

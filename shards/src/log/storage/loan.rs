@@ -49,7 +49,7 @@ impl Storage {
     pub(crate) fn share(&mut self, budgets: &Budgets) {
         self.compactions.share(budgets.compaction.clone());
         let (budgets, share) = (budgets.clone(), self.config.clone());
-        self.loan = Some(Box::new(BorrowedBudget {
+        self.borrowed_budget = Some(Box::new(BorrowedBudget {
             budgets,
             share,
             is_busy: false,
@@ -58,33 +58,37 @@ impl Storage {
         }));
     }
 
-    pub(super) fn loan_due(&self) -> Option<Instant> {
-        self.loan.as_ref()?.due.filter(|_| self.is_running())
+    pub(super) fn borrowing_due(&self) -> Option<Instant> {
+        self.borrowed_budget.as_ref()?.due.filter(|_| self.is_running())
     }
 
-    pub(super) fn step_loan(&mut self) {
+    pub(super) fn step_borrowing(&mut self) {
         let (now, unmoved) = (self.now, self.unmoved_bytes);
-        let Some(loan) = self.loan.as_mut().filter(|loan| loan.due.is_some_and(|due| due <= now)) else {
+        let Some(borrowed_budget) = self
+            .borrowed_budget
+            .as_mut()
+            .filter(|borrowed_budget| borrowed_budget.due.is_some_and(|due| due <= now))
+        else {
             return;
         };
-        let is_busy = std::mem::take(&mut loan.appended) >= BUSY_BYTES;
-        match (std::mem::replace(&mut loan.is_busy, is_busy), is_busy) {
-            (false, true) => _ = loan.budgets.busy.fetch_add(1, Relaxed),
-            (true, false) => _ = loan.budgets.busy.fetch_sub(1, Relaxed),
+        let is_busy = std::mem::take(&mut borrowed_budget.appended) >= BUSY_BYTES;
+        match (std::mem::replace(&mut borrowed_budget.is_busy, is_busy), is_busy) {
+            (false, true) => _ = borrowed_budget.budgets.busy.fetch_add(1, Relaxed),
+            (true, false) => _ = borrowed_budget.budgets.busy.fetch_sub(1, Relaxed),
             _ => {}
         }
         let live = self.journal.as_ref().map_or(0, |journal| journal.live_bytes());
-        let limit = |of: fn(&StorageConfig) -> u64| loan.limit(of).max(of(&loan.share));
+        let limit = |of: fn(&StorageConfig) -> u64| borrowed_budget.limit(of).max(of(&borrowed_budget.share));
         let (unmoved_max, journal_max) = (limit(|c| c.unmoved_bytes_max), limit(|c| c.journal_bytes_max));
         let config = &mut self.config;
-        config.tail_bytes_max = loan.limit(|c| c.tail_bytes_max);
+        config.tail_bytes_max = borrowed_budget.limit(|c| c.tail_bytes_max);
         config.unmoved_bytes_soft = limit(|c| c.unmoved_bytes_soft);
         config.checkpoint_bytes = limit(|c| c.checkpoint_bytes);
         // The limits that refuse appends come down only behind what is in use.
         config.unmoved_bytes_max = unmoved_max.max(config.unmoved_bytes_max.min(unmoved.saturating_mul(2)));
         config.journal_bytes_max = journal_max.max(config.journal_bytes_max.min(live.saturating_mul(4)));
         let owes = config.unmoved_bytes_max > unmoved_max || config.journal_bytes_max > journal_max;
-        loan.due = (is_busy || owes).then(|| now + LOOK_EVERY);
+        borrowed_budget.due = (is_busy || owes).then(|| now + LOOK_EVERY);
         self.evict();
     }
 }

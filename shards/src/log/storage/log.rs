@@ -77,14 +77,14 @@ pub(super) struct PartitionLog {
     /// The last compaction kept expired tombstones or markers that can go once all replicas have compacted this far.
     pub held: Option<Offset>,
     /// The log is not compacted again before this time.
-    pub rests_until: Instant,
+    pub paused_until: Instant,
     /// Base offset of the first segment that may have unsynced bytes, or `None` if everything is synced.
     pub unsynced_from: Option<Offset>,
     /// Whether the index file of the active segment was truncated and has not been synced since.
     pub index_unsynced: bool,
     /// Whether files were created in or removed from the log's folder since the folder was last synced.
     pub folder_unsynced: bool,
-    pub tidy: StrayFiles,
+    pub stray_files: StrayFiles,
     /// See [`Damage::has_unconfirmed_epochs`](crate::log::checkpoint::Damage::has_unconfirmed_epochs).
     pub has_unconfirmed_epochs: bool,
     /// A pending file operation that removes what a failed write left behind. It runs before any other work on the log.
@@ -95,7 +95,7 @@ pub(super) struct PartitionLog {
     /// The key is the position of the oldest journal entry that the segments still lack.
     pub key: Option<Lsn>,
     /// Whether the log is queued to have its journal entries applied to its segments. The queue is in `MoveScheduler`.
-    pub is_ripe: bool,
+    pub is_move_due: bool,
     /// When retention next checks the log, in ms since the epoch. Normally this is when the first segment expires.
     /// `Storage::expiries` holds the same value.
     pub expiry_ms: Option<i64>,
@@ -166,7 +166,7 @@ pub(super) enum StrayFiles {
     /// durable copy of its records.
     Rebuilt,
     /// The folder has no stray files.
-    Tidied,
+    CleanedUp,
 }
 
 impl PartitionLog {
@@ -198,16 +198,16 @@ impl PartitionLog {
             cleaned_storing: Offset::ZERO,
             horizon_ms: None,
             held: None,
-            rests_until: Instant::ZERO,
+            paused_until: Instant::ZERO,
             unsynced_from: None,
             index_unsynced: false,
             folder_unsynced: false,
-            tidy: StrayFiles::Unknown,
+            stray_files: StrayFiles::Unknown,
             has_unconfirmed_epochs: false,
             leftover: None,
             work: None,
             key: None,
-            is_ripe: false,
+            is_move_due: false,
             expiry_ms: None,
             roll_ms: None,
             dropped: None,

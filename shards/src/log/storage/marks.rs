@@ -14,7 +14,7 @@ impl Storage {
         let last = journal.last_lsn();
         let is_marked = last.chunk == log.marked && last.entry != u32::MAX;
         if !is_marked
-            && self.check_debt(len as u64, 0).is_ok()
+            && self.check_room(len as u64, 0).is_ok()
             && let Some(Marker(chunk)) = self.mark(now, slot, Mark::Committed(high_watermark), Urgency::Lazy)
         {
             self.log_mut(slot).expect("it was just found").marked = chunk;

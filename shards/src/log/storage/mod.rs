@@ -139,7 +139,7 @@ pub struct Storage {
     /// Whether the previous run shut down cleanly. If so, the folders hold exactly the files that the
     /// checkpoint references.
     is_clean_start: bool,
-    under_way: Map<OpNo, StorageOp>,
+    in_flight: Map<OpNo, StorageOp>,
     last_op: u64,
     ops: VecDeque<DiskOp>,
     events: VecDeque<StorageEvent>,
@@ -151,7 +151,7 @@ pub struct Storage {
     adoptions: Adoptions,
     handoffs: LogHandoffs,
     /// What the shard borrows from the others, if there are any.
-    loan: Option<Box<BorrowedBudget>>,
+    borrowed_budget: Option<Box<BorrowedBudget>>,
     /// Whether damage is noted and repaired. Otherwise it fails the read or the recovery that meets it.
     repairs: bool,
     /// What the logs lack. Whole logs have no entry.
@@ -204,14 +204,14 @@ enum StorageOp {
     PutIndex(Slot),
     List(Slot),
     Read(Slot),
-    Amend(Slot, FileName),
+    FileChanges(Slot, FileName),
     Return(ReturnStep),
     RemoveFolder(Slot),
     /// Makes the removal of the log's folder durable.
     SyncGone(Slot),
     /// Removes a folder that belongs to no log.
-    RemoveGhost(PartitionId),
-    SyncGhost(PartitionId),
+    RemoveOrphan(PartitionId),
+    SyncOrphan(PartitionId),
     /// Removes a file that compaction has replaced.
     RemoveOld(SegmentName),
     SyncFile(Slot, FileName),
@@ -254,7 +254,7 @@ impl Storage {
             unmoved_bytes: 0,
             flushed: 0,
             is_clean_start: false,
-            under_way: Map::default(),
+            in_flight: Map::default(),
             last_op: 0,
             ops: VecDeque::new(),
             events: VecDeque::new(),
@@ -265,7 +265,7 @@ impl Storage {
             compactions: Compactions::new(config.compaction_bytes_per_second),
             adoptions: Adoptions::default(),
             handoffs: LogHandoffs::default(),
-            loan: None,
+            borrowed_budget: None,
             repairs: false,
             damaged: BTreeMap::new(),
             has_lost_logs: false,
@@ -369,7 +369,7 @@ impl Storage {
         // The notes of pending drops are written first. Otherwise the journal could hold
         // entries of a new log before it knows that the partition's earlier log is dropped.
         self.write_drops()?;
-        self.check_debt(len, 0)?;
+        self.check_room(len, 0)?;
         let journal = self.journal.as_mut().ok_or(AppendRefused::NotReady)?;
         let placed = journal.append(now, partition, base, epoch, batch, urgency)?;
         let batch = TailBatch {
@@ -383,7 +383,7 @@ impl Storage {
         };
         self.adoptions.on_appended(slot, batch.lsn, len);
         self.reader.on_appended(len as usize);
-        self.loan.iter_mut().for_each(|loan| loan.on_appended(now, len));
+        self.borrowed_budget.iter_mut().for_each(|borrowed_budget| borrowed_budget.on_appended(now, len));
         self.keep(slot, batch);
         Ok(placed.marker)
     }
@@ -394,12 +394,12 @@ impl Storage {
         let move_bytes = self.config.move_bytes;
         let log = self.log_mut(slot).expect("the caller found it");
         log.push(batch);
-        let is_ripe = log.is_worth_a_move(move_bytes) && !log.is_ripe;
-        log.is_ripe |= is_ripe;
+        let is_move_due = log.is_worth_a_move(move_bytes) && !log.is_move_due;
+        log.is_move_due |= is_move_due;
         let is_new = log.key.is_none();
         let is_first = log.segments.is_empty() && log.expiry_ms.is_none() && log.config.delete;
-        if is_ripe {
-            self.moves.ripe.push_back((lsn.chunk, slot));
+        if is_move_due {
+            self.moves.due_logs.push_back((lsn.chunk, slot));
         }
         if is_new {
             self.rekey(slot);
@@ -421,7 +421,7 @@ impl Storage {
         // The last of the room is left to followers, offset commits and retention, and as much again to modest writers.
         let reserves = if is_modest { 1 } else { 2 };
         let reserved = (reserves * self.reserve()) as usize;
-        self.check_debt(len as u64, reserves) == Err(AppendRefused::Overloaded)
+        self.check_room(len as u64, reserves) == Err(AppendRefused::Overloaded)
             || self.journal.as_ref().is_some_and(|journal| journal.is_overloaded(len + reserved))
     }
 
@@ -446,12 +446,12 @@ impl Storage {
 
     /// Refuses an append of `len` bytes if segment writes lag too far behind, or if the journal has reached its size
     /// limit. The append must leave this many `reserves` free below these limits.
-    fn check_debt(&mut self, len: u64, reserves: u64) -> Result<(), AppendRefused> {
+    fn check_room(&mut self, len: u64, reserves: u64) -> Result<(), AppendRefused> {
         let reserved = reserves * self.reserve();
         let journal = self.journal.as_ref().ok_or(AppendRefused::NotReady)?;
         let has_room =
             self.unmoved_bytes == 0 || self.unmoved_bytes + len + reserved <= self.config.unmoved_bytes_max;
-        self.moves.is_pressed = !has_room;
+        self.moves.is_under_pressure = !has_room;
         let live_max =
             self.config.journal_bytes_max - reserved.min(reserves * (self.config.journal_bytes_max / 16));
         if has_room && journal.live_bytes() < live_max && !self.checkpoints.is_needed() {
@@ -523,13 +523,13 @@ impl Storage {
         let log = self.log_mut(slot).expect("the caller found it");
         let partition = log.partition;
         let gone = log.note(lsn, note);
-        log.is_ripe = true;
+        log.is_move_due = true;
         if note == Note::Dropped && matches!(log.work.as_deref(), Some(LogTask::Wait)) {
             log.work = None;
         }
         let was_checkpointed = log.checkpointed;
         self.unmoved_bytes -= gone;
-        self.moves.ripe.push_back((lsn.chunk, slot));
+        self.moves.due_logs.push_back((lsn.chunk, slot));
         // The note may free space, and what waits before it needs little.
         if self.is_running()
             && let Some(at) = self.moves.parked.iter().position(|&parked| parked == slot)
@@ -542,7 +542,7 @@ impl Storage {
             if self.by_id.get(&partition) == Some(&slot) {
                 self.by_id.remove(&partition);
             }
-            self.removals.tombs.insert(partition, lsn);
+            self.removals.tombstones.insert(partition, lsn);
             self.handoffs.departed.remove(&partition);
             self.removals.removing.entry(partition).or_default().logs.push_back(Some(slot));
             self.reader.forget_log(partition);
@@ -599,7 +599,7 @@ impl Storage {
     pub fn has_slack(&self) -> bool {
         let Some(journal) = &self.journal else { return false };
         let unflushed_max = self.config.journal.backlog_bytes_max as u64 / 8;
-        !self.moves.is_pressed
+        !self.moves.is_under_pressure
             && self.unmoved_bytes <= self.config.unmoved_bytes_soft
             && journal.live_bytes() <= self.config.journal_bytes_max / 8 * 3
             && journal.stats().unflushed_bytes <= unflushed_max
@@ -688,7 +688,7 @@ impl Storage {
         OpNo(self.last_op)
     }
 
-    fn ask(&mut self, what: StorageOp, op: impl FnOnce(OpNo) -> DiskOp) {
+    fn issue(&mut self, what: StorageOp, op: impl FnOnce(OpNo) -> DiskOp) {
         let purpose = match what {
             StorageOp::Scrub | StorageOp::Rewrite => DiskPurpose::Check,
             // Requests wait for these.
@@ -700,7 +700,7 @@ impl Storage {
             _ => DiskPurpose::Background,
         };
         let number = self.next_op().with_purpose(purpose);
-        self.under_way.insert(number, what);
+        self.in_flight.insert(number, what);
         self.ops.push_back(op(number));
     }
 
@@ -732,7 +732,7 @@ impl Storage {
             if let Some(journal) = &mut self.journal {
                 journal.handle(now, event);
             }
-        } else if let Some(what) = self.under_way.remove(&event.op()) {
+        } else if let Some(what) = self.in_flight.remove(&event.op()) {
             self.on_done(what, event);
         } else if !self.compactions.handle(&event) {
             self.reader.handle(now, &event);

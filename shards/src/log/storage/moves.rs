@@ -30,14 +30,14 @@ pub(super) const SEEK_BYTES: usize = 256 * 1024;
 ///
 /// The limit is low so that this background work does not delay journal writes or other work on the same core. A higher
 /// limit applies during recovery and when segment writes must catch up.
-const WORKS_AT_EASE: usize = 4;
+const TASKS_WITHOUT_PRESSURE: usize = 4;
 
 /// Which logs wait for work on their files, and which have some in progress.
 #[derive(Default, Debug)]
 pub(super) struct MoveScheduler {
     /// Whether the last append found no room, because too many bytes were waiting to be written to segments. While the
     /// flag is set, segment writes run at full speed.
-    pub is_pressed: bool,
+    pub is_under_pressure: bool,
     /// Logs that have journal entries not yet applied to their segments, and no file update in progress. The logs are
     /// sorted by the position of their first unapplied entry.
     pub waiting: BTreeSet<(Lsn, Slot)>,
@@ -46,16 +46,16 @@ pub(super) struct MoveScheduler {
     pub busy: BTreeSet<(Lsn, Slot)>,
     /// Queue of logs that are due to have journal entries applied to their segments. Only durable entries may be
     /// applied, so each log is paired with the sequence number of the journal write to wait for.
-    pub ripe: VecDeque<(u64, Slot)>,
+    pub due_logs: VecDeque<(u64, Slot)>,
     /// Logs whose folders must still be searched for leftover files.
-    pub untidy: VecDeque<Slot>,
+    pub unchecked_folders: VecDeque<Slot>,
     /// Number of leftover files that were removed or truncated, and that no log line has reported yet.
     pub leftovers: usize,
     /// Logs whose segment writes and other file updates are suspended, because the journal is still being replayed or
     /// has failed to create its next file.
     pub parked: Vec<Slot>,
     /// Number of logs with work in progress on their files.
-    pub works: usize,
+    pub tasks_in_flight: usize,
 }
 
 impl Storage {
@@ -96,11 +96,11 @@ impl Storage {
     }
 
     /// Starts pending file updates, such as segment writes and truncations, for as many logs as the limits allow.
-    pub(super) fn begin_works(&mut self, noted: &dyn Noted) {
+    pub(super) fn begin_tasks(&mut self, noted: &dyn Noted) {
         if self.no_space_until.is_some() || !self.can_move() {
             return;
         }
-        while self.moves.works < self.works_max() && !matches!(self.phase, StoragePhase::Failed) {
+        while self.moves.tasks_in_flight < self.tasks_max() && !matches!(self.phase, StoragePhase::Failed) {
             let Some(slot) = self.next_to_work_on() else { return self.report_leftovers() };
             self.begin(slot, noted);
         }
@@ -108,7 +108,7 @@ impl Storage {
 
     /// Logs the number of leftover files once all folders have been searched.
     fn report_leftovers(&mut self) {
-        if self.moves.leftovers > 0 && self.moves.works == 0 && !self.is_recovering() {
+        if self.moves.leftovers > 0 && self.moves.tasks_in_flight == 0 && !self.is_recovering() {
             let files = std::mem::take(&mut self.moves.leftovers);
             tracing::info!(
                 shard = %self.config.journal.shard, files,
@@ -117,9 +117,9 @@ impl Storage {
         }
     }
 
-    fn works_max(&self) -> usize {
+    fn tasks_max(&self) -> usize {
         let max = self.config.moves_in_flight_max;
-        if self.is_behind() || self.is_recovering() { max } else { max.min(WORKS_AT_EASE) }
+        if self.is_behind() || self.is_recovering() { max } else { max.min(TASKS_WITHOUT_PRESSURE) }
     }
 
     /// Whether segment writes must speed up. They must if the segments lag far behind the journal, if memory use is too
@@ -128,19 +128,19 @@ impl Storage {
         let is_memory_short = self.unmoved_bytes > self.config.unmoved_bytes_soft
             || self.memory.bytes() > self.config.tail_bytes_max;
         // Batches that wait to be adopted keep all later ones in memory, so moving those would free nothing.
-        self.moves.is_pressed
+        self.moves.is_under_pressure
             || (is_memory_short && !self.adoptions.is_waiting())
             || self.stop == StorageShutdown::Settling
     }
 
     fn next_to_work_on(&mut self) -> Option<Slot> {
-        while let Some(&(chunk, slot)) = self.moves.ripe.front() {
+        while let Some(&(chunk, slot)) = self.moves.due_logs.front() {
             if chunk > self.flushed {
                 break;
             }
-            self.moves.ripe.pop_front();
+            self.moves.due_logs.pop_front();
             let Some(log) = self.log_mut(slot) else { continue };
-            log.is_ripe = false;
+            log.is_move_due = false;
             if log.work.is_none() {
                 return Some(slot);
             }
@@ -153,17 +153,17 @@ impl Storage {
         {
             return Some(slot);
         }
-        while let Some(slot) = self.moves.untidy.pop_front() {
-            if self.live(slot).is_some_and(|log| !self.is_tidy(log) && log.work.is_none()) {
+        while let Some(slot) = self.moves.unchecked_folders.pop_front() {
+            if self.live(slot).is_some_and(|log| !self.has_no_stray_files(log) && log.work.is_none()) {
                 return Some(slot);
             }
         }
         None
     }
 
-    pub(super) fn is_tidy(&self, log: &PartitionLog) -> bool {
-        match log.tidy {
-            StrayFiles::Tidied => true,
+    pub(super) fn has_no_stray_files(&self, log: &PartitionLog) -> bool {
+        match log.stray_files {
+            StrayFiles::CleanedUp => true,
             StrayFiles::AsLeft => self.is_clean_start,
             StrayFiles::Unknown | StrayFiles::Rebuilt => false,
         }
@@ -196,7 +196,7 @@ impl Storage {
                 self.log_mut(slot).expect("it was just found").work = Some(Box::new(LogTask::Wait));
             } else if dropped.chunk <= flushed && !self.waits_for_compaction(slot) {
                 self.set_work(slot, LogTask::RemoveFolder);
-                self.ask(StorageOp::RemoveFolder(slot), |op| DiskOp::RemoveFolder { op, partition });
+                self.issue(StorageOp::RemoveFolder(slot), |op| DiskOp::RemoveFolder { op, partition });
             }
             return false;
         }
@@ -205,14 +205,14 @@ impl Storage {
             self.log_mut(slot).expect("it was just found").work = Some(Box::new(LogTask::Wait));
             return false;
         }
-        if !self.is_tidy(log) {
+        if !self.has_no_stray_files(log) {
             self.set_work(slot, LogTask::List);
-            self.ask(StorageOp::List(slot), |op| DiskOp::ListFolder { op, partition });
+            self.issue(StorageOp::List(slot), |op| DiskOp::ListFolder { op, partition });
             return false;
         }
         if let Some(leftover) = &log.leftover {
             let todo = VecDeque::from([**leftover]);
-            return self.amend(slot, &[], todo, FileChangeEffect::Cleared);
+            return self.change_files(slot, &[], todo, FileChangeEffect::Cleared);
         }
         let batch = log.tail.get(log.tail_moved).map(|batch| batch.lsn);
         if let Some(&noticed) = log.notes.front()
@@ -264,7 +264,7 @@ impl Storage {
         let log = self.log_mut(slot).expect("the caller found it");
         assert!(log.work.is_none(), "one piece of work of a log at a time");
         log.work = Some(Box::new(work));
-        self.moves.works += 1;
+        self.moves.tasks_in_flight += 1;
     }
 
     fn begin_move(&mut self, slot: Slot, limits: MoveLimits) {
@@ -273,9 +273,9 @@ impl Storage {
         let now = self.now;
         self.log_mut(slot).expect("it was just found").grown = Some(now);
         self.set_work(slot, LogTask::Move(work));
-        self.ask(StorageOp::Put(slot), |op| puts.data.into_op(op));
+        self.issue(StorageOp::Put(slot), |op| puts.data.into_op(op));
         for put in puts.indexes {
-            self.ask(StorageOp::PutIndex(slot), |op| put.into_op(op));
+            self.issue(StorageOp::PutIndex(slot), |op| put.into_op(op));
         }
     }
 
@@ -286,7 +286,7 @@ impl Storage {
         let log = self.log_mut(slot).expect("the caller found it");
         let segment = *log.segments.last().expect("a segment grows");
         let has_entries = segment.bytes > SEGMENT_HEADER_BYTES as u64 + INTERVAL_BYTES;
-        if is_clean && log.tidy == StrayFiles::AsLeft && !has_entries {
+        if is_clean && log.stray_files == StrayFiles::AsLeft && !has_entries {
             let index = GrowingIndex::resume(&Default::default(), &segment);
             log.index = IndexState::Known(index);
             return true;
@@ -294,7 +294,7 @@ impl Storage {
         let file = FileName::Index(log.name(&segment));
         self.set_work(slot, LogTask::LoadIndex);
         let len = index_bytes_max(&segment);
-        self.ask(StorageOp::Read(slot), |op| DiskOp::Read { op, file, position: 0, len });
+        self.issue(StorageOp::Read(slot), |op| DiskOp::Read { op, file, position: 0, len });
         false
     }
 
@@ -325,7 +325,7 @@ impl Storage {
                     let len = index_bytes_max(last);
                     let seek = TruncationScan::new(lsn, new, segments.len() - 1);
                     self.set_work(slot, LogTask::Seek(Box::new(seek)));
-                    self.ask(StorageOp::Read(slot), |op| DiskOp::Read { op, file, position: 0, len });
+                    self.issue(StorageOp::Read(slot), |op| DiskOp::Read { op, file, position: 0, len });
                     return false;
                 }
                 (start.min(new), end.min(new))
@@ -334,7 +334,7 @@ impl Storage {
         };
         let then =
             FileChangeEffect::Noted { lsn, segments, start, end, grows: ActiveSegmentEffect::AsBefore };
-        self.amend(slot, &removed, VecDeque::new(), then)
+        self.change_files(slot, &removed, VecDeque::new(), then)
     }
 
     /// Starts a set of changes to the log's files.
@@ -344,7 +344,7 @@ impl Storage {
     /// - `then`: the update to the log's in-memory state, which is applied after all file operations have completed.
     ///
     /// Returns `true` if there was no file operation to perform. In that case the update has already been applied.
-    pub(super) fn amend(
+    pub(super) fn change_files(
         &mut self,
         slot: Slot,
         removed: &[SegmentMeta],
@@ -371,41 +371,41 @@ impl Storage {
                 Some(PendingNote { note: Note::Started { start }, .. }) if !removed.is_empty() => *start,
                 _ => Offset::ZERO,
             };
-            todo.extend(self.checkpoints.take_doomed(log.partition, (start, end)).map(FileChange::Remove));
+            todo.extend(self.checkpoints.take_obsolete(log.partition, (start, end)).map(FileChange::Remove));
         }
         if todo.is_empty() {
-            self.amended(slot, then);
+            self.apply_effect(slot, then);
             return true;
         }
         self.counts.segments_deleted += removed.len() as u64;
-        self.set_work(slot, LogTask::Amend(FileChanges::new(todo, then)));
-        self.go_on_amending(slot);
+        self.set_work(slot, LogTask::FileChanges(FileChanges::new(todo, then)));
+        self.issue_file_changes(slot);
         false
     }
 
-    pub(super) fn go_on_amending(&mut self, slot: Slot) {
+    pub(super) fn issue_file_changes(&mut self, slot: Slot) {
         loop {
             let log = self.log_mut(slot).expect("a log with work is kept");
-            let Some(LogTask::Amend(amend)) = log.work.as_deref_mut() else {
+            let Some(LogTask::FileChanges(change_files)) = log.work.as_deref_mut() else {
                 unreachable!("the caller found this work");
             };
-            let Some(next) = amend.next() else { return };
+            let Some(next) = change_files.next() else { return };
             match next {
                 FileChange::Remove(file) => {
-                    self.ask(StorageOp::Amend(slot, file), |op| DiskOp::Remove { op, file });
+                    self.issue(StorageOp::FileChanges(slot, file), |op| DiskOp::Remove { op, file });
                 }
                 FileChange::Return(segment) => self.queue_return(slot, segment),
                 FileChange::Sync(name) => {
                     let file = FileName::Segment(name);
-                    self.ask(StorageOp::Amend(slot, file), |op| DiskOp::Sync { op, file });
+                    self.issue(StorageOp::FileChanges(slot, file), |op| DiskOp::Sync { op, file });
                 }
                 FileChange::SyncFolder(name) => {
                     let (file, partition) = (FileName::Segment(name), name.partition);
-                    self.ask(StorageOp::Amend(slot, file), |op| DiskOp::SyncFolder { op, partition });
+                    self.issue(StorageOp::FileChanges(slot, file), |op| DiskOp::SyncFolder { op, partition });
                 }
                 FileChange::MarkEnd(mark) => {
                     let file = FileName::Index(mark);
-                    self.ask(StorageOp::Amend(slot, file), |op| DiskOp::Put {
+                    self.issue(StorageOp::FileChanges(slot, file), |op| DiskOp::Put {
                         op,
                         file,
                         position: 0,
@@ -413,7 +413,7 @@ impl Storage {
                     });
                 }
                 FileChange::Cut(file, len) => {
-                    self.ask(StorageOp::Amend(slot, file), |op| DiskOp::Cut { op, file, len });
+                    self.issue(StorageOp::FileChanges(slot, file), |op| DiskOp::Cut { op, file, len });
                 }
             }
         }

@@ -55,7 +55,9 @@ struct LogTimestampSearch {
 /// thus never see batches that are being removed.
 fn readable(log: &PartitionLog) -> &[SegmentMeta] {
     match log.work.as_deref() {
-        Some(LogTask::Amend(FileChanges { then: FileChangeEffect::Noted { segments, .. }, .. })) => segments,
+        Some(LogTask::FileChanges(FileChanges {
+            then: FileChangeEffect::Noted { segments, .. }, ..
+        })) => segments,
         _ => &log.segments,
     }
 }

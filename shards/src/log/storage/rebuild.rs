@@ -71,7 +71,7 @@ struct LogRebuild {
     end_marks: Vec<SegmentName>,
     segment: Option<RebuildScan>,
     holes: Vec<LogHole>,
-    doubts: SuspectGaps,
+    suspect_gaps: SuspectGaps,
     /// The batches behind a hole count for producers and transactions only once the log is repaired.
     is_behind_hole: bool,
 }
@@ -100,7 +100,7 @@ struct RebuildScan {
 }
 
 impl LogRebuild {
-    fn new(partition: PartitionId, files: Vec<(FileName, u64)>, doubts: SuspectGaps) -> Self {
+    fn new(partition: PartitionId, files: Vec<(FileName, u64)>, suspect_gaps: SuspectGaps) -> Self {
         let end_marks = files.iter().filter_map(|&(file, bytes)| end_mark(file, bytes)).collect();
         let mut segments: Vec<(SegmentName, u64)> = files
             .into_iter()
@@ -110,7 +110,7 @@ impl LogRebuild {
             })
             .collect();
         segments.sort_unstable_by_key(|(name, _)| (name.base, u32::MAX - name.compactions()));
-        let state = LogState::tomb(partition, Lsn::ZERO);
+        let state = LogState::tombstone(partition, Lsn::ZERO);
         Self {
             state,
             producers: BTreeMap::new(),
@@ -118,7 +118,7 @@ impl LogRebuild {
             end_marks,
             segment: None,
             holes: Vec::new(),
-            doubts,
+            suspect_gaps,
             is_behind_hole: false,
         }
     }
@@ -216,8 +216,8 @@ impl LogRebuild {
                 Scanned::Frame(frame) => match segment.order.check(&frame) {
                     Ok(()) => {
                         self.is_behind_hole |= match self.state.segments.last() {
-                            Some(last) => self.doubts.gaps && last.end < segment.name.base,
-                            None => self.doubts.start && segment.name.base > Offset::ZERO,
+                            Some(last) => self.suspect_gaps.gaps && last.end < segment.name.base,
+                            None => self.suspect_gaps.start && segment.name.base > Offset::ZERO,
                         };
                         self.take(&frame.header, frame.base, frame.epoch, &frames[frame.batch.clone()]);
                         segment.meta.bytes = frame.end_position();
@@ -252,7 +252,7 @@ impl LogRebuild {
         if segment.meta.end > segment.meta.base {
             if let Some(last) = self.state.segments.last() {
                 let is_compacted = segment.name.compactions() > 0 || last.compactions() > 0;
-                if (self.doubts.gaps || !is_compacted) && last.end < segment.meta.base {
+                if (self.suspect_gaps.gaps || !is_compacted) && last.end < segment.meta.base {
                     self.holes.push(LogHole { end: last.end, next: segment.meta.base });
                 }
             }
@@ -263,7 +263,7 @@ impl LogRebuild {
 
     fn finish(mut self) -> Option<(LogState, Vec<LogHole>)> {
         let first = self.state.segments.first()?;
-        self.state.start = if self.doubts.start { Offset::ZERO } else { first.base };
+        self.state.start = if self.suspect_gaps.start { Offset::ZERO } else { first.base };
         self.state.high_watermark = first.base;
         self.state.end = self.state.segments.last()?.end;
         self.state.producers = self.producers.into_values().collect();
@@ -302,7 +302,7 @@ impl Storage {
         match rebuild.folders.pop_front() {
             Some(partition) => {
                 rebuild.log = Some(LogRebuild::new(partition, Vec::new(), SuspectGaps::default()));
-                self.ask(StorageOp::Recovery, |op| DiskOp::ListFolder { op, partition });
+                self.issue(StorageOp::Recovery, |op| DiskOp::ListFolder { op, partition });
             }
             None => {
                 let start = rebuild.start.unwrap_or(JournalStart::Begin);
@@ -317,14 +317,14 @@ impl Storage {
         let segment = segment.expect("a segment is being read");
         let left = usize::try_from(segment.file_bytes.saturating_sub(position)).unwrap_or(usize::MAX);
         let len = u32::try_from((4 * SEEK_BYTES).max(segment.need).min(left)).unwrap_or(u32::MAX);
-        self.ask(StorageOp::Recovery, |op| DiskOp::Read { op, file, position, len });
+        self.issue(StorageOp::Recovery, |op| DiskOp::Read { op, file, position, len });
     }
 
     pub(super) fn on_rebuild_event(&mut self, event: DiskEvent) {
         let owned = self.config.owned.clone();
-        let doubts = SuspectGaps { start: self.repairs, gaps: self.salvages() };
+        let suspect_gaps = SuspectGaps { start: self.repairs, gaps: self.salvages() };
         let event = match event {
-            DiskEvent::Read { op, result: Err(error) } if doubts.gaps && error.is_rot() => {
+            DiskEvent::Read { op, result: Err(error) } if suspect_gaps.gaps && error.is_corruption() => {
                 DiskEvent::Read { op, result: Ok(Bytes::new()) }
             }
             // The logs that arrived with their state are restored already.
@@ -346,7 +346,7 @@ impl Storage {
             }
             DiskEvent::FolderListed { result: Ok(files), .. } => {
                 let log = rebuild.log.as_mut().expect("its folder was listed");
-                *log = LogRebuild::new(log.state.partition, files, doubts);
+                *log = LogRebuild::new(log.state.partition, files, suspect_gaps);
             }
             DiskEvent::Read { result: Ok(window), .. } => {
                 let log = rebuild.log.as_mut().expect("its segment was read");

@@ -43,10 +43,10 @@ pub(super) struct StorageRecovery {
     damaged: BTreeMap<PartitionId, Damage>,
     /// Logs that have had at least one batch replayed. Used only without a checkpoint, where the first replayed batch
     /// truncates any segment data that it overlaps.
-    met: BTreeSet<Slot>,
+    with_replayed_batch: BTreeSet<Slot>,
     /// Partitions that the checkpoint marks as deleted, but whose [`Note::Dropped`] entry the replay has not found. If
     /// the replay ends without finding the entry, recovery appends a new one.
-    told: BTreeSet<PartitionId>,
+    pending_drops: BTreeSet<PartitionId>,
     /// Gaps in the logs, in ascending order for each log.
     holes: BTreeMap<Slot, Vec<LogHole>>,
     entries: u64,
@@ -110,7 +110,7 @@ impl Storage {
         match &mut recovery.stage {
             StorageRecoveryStage::Begin => {
                 recovery.stage = StorageRecoveryStage::Loading;
-                self.ask(StorageOp::Recovery, |op| DiskOp::Load { op, file: FileName::Checkpoint });
+                self.issue(StorageOp::Recovery, |op| DiskOp::Load { op, file: FileName::Checkpoint });
             }
             StorageRecoveryStage::Restoring(logs, start) => {
                 let start = *start;
@@ -156,7 +156,7 @@ impl Storage {
                 self.on_loaded(&bytes)
             }
             (StorageRecoveryStage::Loading, DiskEvent::Loaded { result: Err(error), .. }) => {
-                if self.salvages() && error.is_rot() {
+                if self.salvages() && error.is_corruption() {
                     tracing::error!(%error, "the checkpoint cannot be read; rebuilding the logs from their segments");
                     return self.begin_rebuild(Start::Rebuilt);
                 }
@@ -210,7 +210,7 @@ impl Storage {
             self.events.push_back(StorageEvent::ReplayedNote { slot, note: Note::Dropped, is_noted: false });
         }
         self.by_id.clear();
-        self.removals.tombs.clear();
+        self.removals.tombstones.clear();
         self.handoffs.departed.clear();
         self.handoffs.journal = None;
         self.damaged.clear();
@@ -226,7 +226,7 @@ impl Storage {
         let recovery = self.recovery().expect("rebuilding is recovering");
         recovery.start = start;
         recovery.stage = StorageRecoveryStage::Rebuilding(Box::new(rebuild));
-        self.ask(StorageOp::Recovery, |op| DiskOp::ListFolders { op });
+        self.issue(StorageOp::Recovery, |op| DiskOp::ListFolders { op });
     }
 
     pub(super) fn rebuild(&mut self) -> Option<&mut StorageRebuild> {
@@ -266,9 +266,9 @@ impl Storage {
         } else if self.has_left(&state) {
             return;
         }
-        if is_tomb(&state) && damage.is_none() {
-            self.removals.tombs.insert(state.partition, state.moved);
-            self.recovery().expect("logs are restored in recovery").told.insert(state.partition);
+        if is_tombstone(&state) && damage.is_none() {
+            self.removals.tombstones.insert(state.partition, state.moved);
+            self.recovery().expect("logs are restored in recovery").pending_drops.insert(state.partition);
             return;
         }
         let mut log = PartitionLog::new(state.partition, state.moved);
@@ -287,7 +287,7 @@ impl Storage {
         log.index = IndexState::Unknown;
         log.has_unconfirmed_epochs = (is_rebuilt && self.repairs)
             || damage.as_mut().is_some_and(|damage| std::mem::take(&mut damage.has_unconfirmed_epochs));
-        log.tidy = if is_rebuilt { StrayFiles::Rebuilt } else { StrayFiles::AsLeft };
+        log.stray_files = if is_rebuilt { StrayFiles::Rebuilt } else { StrayFiles::AsLeft };
         if is_rebuilt {
             // It is not known which parts of a rebuilt log are durable.
             log.unsynced_from = log.segments.first().map(|segment| segment.base);
@@ -338,8 +338,13 @@ impl Storage {
             self.depart(partition, lsn);
             return None;
         }
-        let gone =
-            self.removals.tombs.get(&partition).copied().max(self.arrived_at(partition)).unwrap_or(Lsn::ZERO);
+        let gone = self
+            .removals
+            .tombstones
+            .get(&partition)
+            .copied()
+            .max(self.arrived_at(partition))
+            .unwrap_or(Lsn::ZERO);
         (lsn > gone).then(|| self.add(PartitionLog::new(partition, gone)))
     }
 
@@ -409,7 +414,9 @@ impl Storage {
     fn meet(&mut self, slot: Slot, base: Offset, lsn: Lsn) -> bool {
         let recovery = self.recovery().expect("entries are replayed in recovery");
         // Without a checkpoint and without segments, the shard counts as new until the journal shows that it is not.
-        if !matches!(recovery.start, Start::Rebuilt | Start::New) || !recovery.met.insert(slot) {
+        if !matches!(recovery.start, Start::Rebuilt | Start::New)
+            || !recovery.with_replayed_batch.insert(slot)
+        {
             return false;
         }
         let log = self.log(slot).expect("the caller found it");
@@ -432,13 +439,13 @@ impl Storage {
         self.note_durable();
         if note == Note::Dropped && !self.is_elsewhere(partition) {
             // An older note belongs to an earlier log of the same partition.
-            let is_news = self.removals.tombs.get(&partition).is_none_or(|&gone| gone <= lsn);
+            let is_news = self.removals.tombstones.get(&partition).is_none_or(|&gone| gone <= lsn);
             if is_news {
-                self.recovery().expect("entries are replayed in recovery").told.remove(&partition);
+                self.recovery().expect("entries are replayed in recovery").pending_drops.remove(&partition);
             }
             if self.slot(partition).is_none() {
                 if is_news {
-                    self.removals.tombs.insert(partition, lsn);
+                    self.removals.tombstones.insert(partition, lsn);
                     self.handoffs.departed.remove(&partition);
                 }
                 return;
@@ -471,7 +478,7 @@ impl Storage {
         else {
             unreachable!("the journal is recovered once");
         };
-        let StorageRecovery { start, holes, entries, told, logs, .. } = *recovery;
+        let StorageRecovery { start, holes, entries, pending_drops, logs, .. } = *recovery;
         let Some(mut damaged) = self.judge(&holes) else { return };
         let damaged_logs = damaged.len() as u64;
         let mut is_cut = report.cut.is_some_and(|cut| cut.damaged);
@@ -489,19 +496,24 @@ impl Storage {
         if self.is_clean_start {
             self.slots().collect::<Vec<_>>().into_iter().for_each(|slot| self.check_folder(slot));
         } else {
-            self.moves.untidy = self.slots().collect();
+            self.moves.unchecked_folders = self.slots().collect();
         }
         {
-            let ghosts: Vec<PartitionId> =
-                self.removals.tombs.keys().copied().filter(|partition| self.is_ghost(partition)).collect();
-            for partition in ghosts {
-                if told.contains(&partition) {
+            let orphans: Vec<PartitionId> = self
+                .removals
+                .tombstones
+                .keys()
+                .copied()
+                .filter(|partition| self.is_orphan_folder(partition))
+                .collect();
+            for partition in orphans {
+                if pending_drops.contains(&partition) {
                     self.drop_again(partition);
                     continue;
                 }
                 self.removals.removing.entry(partition).or_default().logs.push_back(None);
-                let what = StorageOp::RemoveGhost(partition);
-                self.ask(what, |op| DiskOp::RemoveFolder { op, partition });
+                let what = StorageOp::RemoveOrphan(partition);
+                self.issue(what, |op| DiskOp::RemoveFolder { op, partition });
             }
         }
         // If the journal refuses some of these notes now, they are written as soon as it has room.
@@ -532,7 +544,7 @@ impl Storage {
 
     /// Whether a deleted partition's folder, if any, is orphaned. A folder is not orphaned if a new log or another shard
     /// uses it, or if its removal is already pending.
-    fn is_ghost(&self, partition: &PartitionId) -> bool {
+    fn is_orphan_folder(&self, partition: &PartitionId) -> bool {
         self.slot(*partition).is_none()
             && !self.removals.removing.contains_key(partition)
             && !self.handoffs.departed.contains(partition)
@@ -545,7 +557,7 @@ impl Storage {
     /// losing the checkpoint would revive the deleted log and mix it with a recreated partition.
     fn drop_again(&mut self, partition: PartitionId) {
         marks::reach(RareBranch::DropRepeated);
-        let gone = self.removals.tombs.get(&partition).copied().unwrap_or(Lsn::ZERO);
+        let gone = self.removals.tombstones.get(&partition).copied().unwrap_or(Lsn::ZERO);
         let slot = self.add(PartitionLog::new(partition, gone));
         self.by_id.remove(&partition);
         self.log_mut(slot).expect("it was just added").is_hidden = true;
@@ -561,7 +573,7 @@ impl Storage {
             log.moved.lsn = log.moved.lsn.min(last);
             log.last = log.last.min(last);
         }
-        for lsn in self.removals.tombs.values_mut() {
+        for lsn in self.removals.tombstones.values_mut() {
             *lsn = (*lsn).min(last);
         }
         self.checkpoints.need();
@@ -608,7 +620,7 @@ impl Storage {
 ///
 /// In a marker, `state.moved` is the position of the deleted log's last journal entry. Recovery skips the partition's
 /// entries up to that position.
-pub(super) fn is_tomb(state: &LogState) -> bool {
+pub(super) fn is_tombstone(state: &LogState) -> bool {
     state.segments.is_empty()
         && state.end == Offset::ZERO
         && state.noted == state.moved

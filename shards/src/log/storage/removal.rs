@@ -13,7 +13,7 @@ pub(super) struct LogRemovals {
     pub removing: BTreeMap<PartitionId, FolderRemoval>,
     /// Tombstones: for each dropped partition, the position of its last journal entry. A tombstone is kept as long as
     /// the journal may hold entries of the dropped log.
-    pub tombs: BTreeMap<PartitionId, Lsn>,
+    pub tombstones: BTreeMap<PartitionId, Lsn>,
     /// Deleted logs whose deletion is not yet recorded in the journal. Each log waits for the journal to accept its
     /// `Note::Dropped` entry.
     pub undropped: VecDeque<Slot>,
@@ -42,7 +42,7 @@ impl Storage {
                 "cannot remove the folder of a deleted partition; leaving it on the disk"
             );
         }
-        self.ask(StorageOp::SyncGone(slot), |op| DiskOp::SyncFolder { op, partition });
+        self.issue(StorageOp::SyncGone(slot), |op| DiskOp::SyncFolder { op, partition });
     }
 
     /// Completes the deletion of a log by freeing its in-memory state.

@@ -39,7 +39,7 @@ impl RetentionClocks {
     }
 
     /// Whether the timestamp is plausible, so that the age of records can be computed from it.
-    fn believes(self, timestamp_ms: i64) -> bool {
+    fn is_plausible(self, timestamp_ms: i64) -> bool {
         (0..=self.wall_ms.saturating_add(AHEAD_MS_MAX)).contains(&timestamp_ms)
     }
 }
@@ -52,7 +52,7 @@ impl RetentionClocks {
 fn newest_ms(log: &PartitionLog, at: usize, clocks: RetentionClocks) -> i64 {
     let timestamp_ms = log.segments[at].max_timestamp_ms;
     match log.segments.get(at + 1) {
-        _ if clocks.believes(timestamp_ms) => timestamp_ms,
+        _ if clocks.is_plausible(timestamp_ms) => timestamp_ms,
         Some(next) => next.begun_ms,
         None => log.grown.map_or(clocks.wall_ms, |grown| clocks.wall_ms_at(grown)),
     }
@@ -129,7 +129,7 @@ impl Storage {
         log.grown.get_or_insert(clocks.now);
         let first = match log.tail.get(log.tail_moved) {
             _ if !log.segments.is_empty() => newest_ms(log, 0, clocks),
-            Some(batch) if clocks.believes(batch.timestamp_ms) => batch.timestamp_ms,
+            Some(batch) if clocks.is_plausible(batch.timestamp_ms) => batch.timestamp_ms,
             Some(_) => clocks.wall_ms,
             None => return,
         };
@@ -196,8 +196,8 @@ impl Storage {
             return true;
         }
         // Only segments can be deleted. So batches that expire in memory must be written to a segment first.
-        if log.segments.is_empty() && log.tail_moved < log.tail.len() && !log.is_ripe {
-            self.ripen(slot);
+        if log.segments.is_empty() && log.tail_moved < log.tail.len() && !log.is_move_due {
+            self.schedule_move(slot);
             return false;
         }
         let below = noted.high_watermark(slot);
@@ -222,12 +222,12 @@ impl Storage {
 
     /// Schedules a write of the log's in-memory batches to a segment. The write waits until those batches are durable
     /// in the journal.
-    pub(super) fn ripen(&mut self, slot: Slot) {
+    pub(super) fn schedule_move(&mut self, slot: Slot) {
         let Some(log) = self.log_mut(slot) else { return };
         if let Some(last) = log.tail.back() {
             let chunk = last.lsn.chunk;
-            log.is_ripe = true;
-            self.moves.ripe.push_back((chunk, slot));
+            log.is_move_due = true;
+            self.moves.due_logs.push_back((chunk, slot));
         }
     }
 

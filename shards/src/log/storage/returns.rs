@@ -25,14 +25,14 @@ impl Storage {
     pub(super) fn queue_return(&mut self, slot: Slot, segment: SegmentName) {
         self.retention.returns.push_back((slot, segment));
         if self.retention.returns.len() == 1 {
-            self.ask_return(ReturnStep::ReadHeader);
+            self.issue_return(ReturnStep::ReadHeader);
         }
     }
 
-    fn ask_return(&mut self, step: ReturnStep) {
+    fn issue_return(&mut self, step: ReturnStep) {
         let Some(&(_, segment)) = self.retention.returns.front() else { return };
         let (file, size) = (FileName::Segment(segment), self.config.journal.file_bytes);
-        self.ask(StorageOp::Return(step), |op| match step {
+        self.issue(StorageOp::Return(step), |op| match step {
             ReturnStep::ReadHeader => DiskOp::Read { op, file, position: 0, len: SECTOR as u32 },
             ReturnStep::Rename(to) => DiskOp::Return { op, segment, to, size },
             ReturnStep::Remove => DiskOp::Remove { op, file },
@@ -44,18 +44,18 @@ impl Storage {
         let result = match (step, event) {
             (ReturnStep::ReadHeader, DiskEvent::Read { result, .. }) => {
                 let wanted = result.ok().and_then(|sector| journal.wants_back(&sector));
-                return self.ask_return(wanted.map_or(ReturnStep::Remove, ReturnStep::Rename));
+                return self.issue_return(wanted.map_or(ReturnStep::Remove, ReturnStep::Rename));
             }
             (ReturnStep::Rename(file), DiskEvent::Done { result: Ok(()), .. }) => {
                 journal.take_back(file);
                 Ok(())
             }
-            (ReturnStep::Rename(_), _) => return self.ask_return(ReturnStep::Remove),
+            (ReturnStep::Rename(_), _) => return self.issue_return(ReturnStep::Remove),
             (ReturnStep::Remove, DiskEvent::Done { result, .. }) => result,
             (step, event) => unreachable!("{event:?} answers no operation of {step:?}"),
         };
         let (slot, segment) = self.retention.returns.pop_front().expect("the first segment is returning");
-        self.ask_return(ReturnStep::ReadHeader);
-        self.on_amended(slot, FileName::Segment(segment), result);
+        self.issue_return(ReturnStep::ReadHeader);
+        self.on_file_changed(slot, FileName::Segment(segment), result);
     }
 }

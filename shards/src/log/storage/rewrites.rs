@@ -28,7 +28,7 @@ pub(super) struct RunningRewrite {
     pub slot: Slot,
     pub job: SegmentRewrite,
     waits: RewriteWait,
-    rests_until: Instant,
+    paused_until: Instant,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -110,10 +110,10 @@ impl Storage {
         };
         let is_growing =
             index + 1 >= log.segments.len() && matches!(log.work.as_deref(), Some(LogTask::Move(_)));
-        let is_busy = is_growing || !log.notes.is_empty() || !self.is_tidy(log);
+        let is_busy = is_growing || !log.notes.is_empty() || !self.has_no_stray_files(log);
         if job.range.is_empty() {
             // The batches behind the hole must be in a segment first.
-            self.ripen(slot);
+            self.schedule_move(slot);
             return false;
         }
         self.close_if_last(slot, job.range.start);
@@ -157,7 +157,7 @@ impl Storage {
 
     fn begin_rewrite(&mut self, slot: Slot, job: SegmentRewrite) {
         self.rewriting =
-            Some(Box::new(RunningRewrite { slot, job, waits: RewriteWait::No, rests_until: self.now }));
+            Some(Box::new(RunningRewrite { slot, job, waits: RewriteWait::No, paused_until: self.now }));
     }
 
     /// Answers [`RepairEvent::Wanted`] with batches from the start of the range.
@@ -193,7 +193,7 @@ impl Storage {
         if let Some(rewriting) = &mut self.rewriting {
             rewriting.job.cancel();
             if rewriting.waits != RewriteWait::ForDisk {
-                (rewriting.waits, rewriting.rests_until) = (RewriteWait::No, self.now);
+                (rewriting.waits, rewriting.paused_until) = (RewriteWait::No, self.now);
             }
         }
     }
@@ -222,21 +222,21 @@ impl Storage {
     }
 
     pub(super) fn rewrite_due(&self) -> Option<Instant> {
-        self.rewriting.as_ref().filter(|r| r.waits == RewriteWait::No).map(|r| r.rests_until)
+        self.rewriting.as_ref().filter(|r| r.waits == RewriteWait::No).map(|r| r.paused_until)
     }
 
     pub(super) fn step_rewrite(&mut self, noted: &dyn Noted) {
         let (now, rate) = (self.now, self.repair_rate());
         let may_go_on = |r: &&mut Box<RunningRewrite>| {
-            matches!(r.waits, RewriteWait::No | RewriteWait::ForLog) && r.rests_until <= now
+            matches!(r.waits, RewriteWait::No | RewriteWait::ForLog) && r.paused_until <= now
         };
         let Some(rewriting) = self.rewriting.as_mut().filter(may_go_on) else { return };
         let slot = rewriting.slot;
         match rewriting.job.next(&StoredEpochs(noted.epochs(slot))) {
             RewriteStep::Disk(todo) => {
-                (rewriting.waits, rewriting.rests_until) =
+                (rewriting.waits, rewriting.paused_until) =
                     (RewriteWait::ForDisk, now + time_for(todo.bytes() / 2, rate));
-                self.ask(StorageOp::Rewrite, |op| todo.into_op(op));
+                self.issue(StorageOp::Rewrite, |op| todo.into_op(op));
             }
             RewriteStep::Wants(range) => {
                 rewriting.waits = RewriteWait::ForBatches;
@@ -252,7 +252,7 @@ impl Storage {
             RewriteStep::Done(new) => {
                 rewriting.waits = RewriteWait::ForLog;
                 let work = self.log(slot).and_then(|log| log.work.as_deref());
-                if new.is_none() || !matches!(work, Some(LogTask::Amend(_) | LogTask::Seek(_))) {
+                if new.is_none() || !matches!(work, Some(LogTask::FileChanges(_) | LogTask::Seek(_))) {
                     self.end_rewrite(new);
                 }
             }
@@ -289,7 +289,7 @@ impl Storage {
         if let Some(name) = old {
             assert_eq!(name, log.name(&log.segments[at]), "segments do not change under a rewrite");
             self.reader.forget(name);
-            self.checkpoints.doom(self.now, name, log.segments[at].end);
+            self.checkpoints.mark_obsolete(self.now, name, log.segments[at].end);
             log.segments[at] = new;
         } else {
             log.is_growing &= at < log.segments.len();
@@ -300,7 +300,7 @@ impl Storage {
         while let Some(overlapped) = log.segments.get(at + 1).copied().filter(|next| next.base < new.end) {
             let name = log.name(&overlapped);
             self.reader.forget(name);
-            self.checkpoints.doom(self.now, name, overlapped.end);
+            self.checkpoints.mark_obsolete(self.now, name, overlapped.end);
             log.segments.remove(at + 1);
             self.counts.segments -= 1;
         }

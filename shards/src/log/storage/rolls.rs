@@ -83,8 +83,8 @@ impl Storage {
             self.compact_soon(slot);
             return None;
         }
-        if !log.is_ripe && log.tail_moved < log.tail.len() {
-            self.ripen(slot);
+        if !log.is_move_due && log.tail_moved < log.tail.len() {
+            self.schedule_move(slot);
         }
         Some(now_ms.saturating_add(AGAIN_MS))
     }

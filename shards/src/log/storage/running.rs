@@ -28,7 +28,7 @@ impl Storage {
     /// translated into reads of the underlying journal file.
     fn poll_real_op(&mut self, now: Instant, noted: &dyn Noted) -> Option<DiskOp> {
         while let Some(op) = self.poll_any_op(now, noted) {
-            if matches!(&op, DiskOp::Read { op, .. } if matches!(self.under_way.get(op), Some(StorageOp::Return(_))))
+            if matches!(&op, DiskOp::Read { op, .. } if matches!(self.in_flight.get(op), Some(StorageOp::Return(_))))
             {
                 return Some(op);
             }
@@ -55,20 +55,20 @@ impl Storage {
         self.step_compaction(noted);
         self.step_adoptions(noted);
         self.step_leaving();
-        self.begin_works(noted);
+        self.begin_tasks(noted);
         if self.has_new_looks() {
             // A note was applied without a disk operation, and may have made a log due for compaction.
             self.step_compaction(noted);
         }
         if self.is_running() {
-            self.step_loan();
+            self.step_borrowing();
             self.step_scrub(noted);
             self.step_rewrite(noted);
             self.retain(noted);
             self.step_checkpoint(noted);
             if self.checkpoints.target().is_some() {
                 // The checkpoint may have begun without an event. No later turn would begin the work that it waits for.
-                self.begin_works(noted);
+                self.begin_tasks(noted);
                 self.retain(noted);
                 self.step_checkpoint(noted);
             }
@@ -86,7 +86,7 @@ impl Storage {
 
     fn poll_journal_op(&mut self, now: Instant) -> Option<DiskOp> {
         let is_behind = !self.is_running() && self.unmoved_bytes > self.config.unmoved_bytes_max;
-        let is_moving = self.moves.works > 0;
+        let is_moving = self.moves.tasks_in_flight > 0;
         let journal = self.journal.as_mut()?;
         journal.pause_replay(is_behind && is_moving);
         journal.poll_op(now)
@@ -114,7 +114,7 @@ impl Storage {
         let reads = self.reader.poll_timeout(self.now);
         let others =
             [reads, self.retention_due(), self.roll_due(), self.compaction_due(), self.checkpoint_due()];
-        let repairs = [self.scrub_due(), self.rewrite_due(), self.loan_due()];
+        let repairs = [self.scrub_due(), self.rewrite_due(), self.borrowing_due()];
         let all = [journal, self.no_space_until, turn, self.adoptions.due()].into_iter().chain(others);
         all.chain(repairs).flatten().min()
     }
@@ -222,11 +222,11 @@ impl Storage {
             StorageOp::SyncFile(..) | StorageOp::SyncFolder(..) | StorageOp::Replace => {
                 self.on_checkpoint_event(what, event);
             }
-            StorageOp::RemoveGhost(partition) => {
+            StorageOp::RemoveOrphan(partition) => {
                 self.log_failure(&event, "cannot remove a folder that belongs to no log");
-                self.ask(StorageOp::SyncGhost(partition), |op| DiskOp::SyncFolder { op, partition });
+                self.issue(StorageOp::SyncOrphan(partition), |op| DiskOp::SyncFolder { op, partition });
             }
-            StorageOp::SyncGhost(partition) => self.folder_removed(partition),
+            StorageOp::SyncOrphan(partition) => self.folder_removed(partition),
             StorageOp::RemoveOld(name) => {
                 self.log_failure(&event, "cannot remove a file that belongs to no log");
                 self.on_old_removed(name);

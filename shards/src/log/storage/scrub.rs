@@ -31,7 +31,7 @@ const SLICE_MS_MIN: u64 = 1000;
 /// The lowest rate of a round, in bytes per second.
 const RATE_MIN: u64 = 1024 * 1024;
 /// How long a round pauses when the disk has no slack.
-const REST: Duration = Duration::from_millis(100);
+const PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
 pub(super) struct Scrubber {
@@ -44,7 +44,7 @@ pub(super) struct Scrubber {
     slice: Option<u64>,
     job: Option<ScrubJob>,
     is_waiting: bool,
-    rests_until: Instant,
+    paused_until: Instant,
     pub bytes: u64,
 }
 
@@ -169,15 +169,15 @@ impl Storage {
     }
 
     pub(super) fn scrub_due(&self) -> Option<Instant> {
-        let Scrubber { urgent, routine, slice, job, is_waiting, rests_until, .. } = &self.scrubber;
+        let Scrubber { urgent, routine, slice, job, is_waiting, paused_until, .. } = &self.scrubber;
         if *is_waiting || !self.is_running() || self.stop != StorageShutdown::No {
             return None;
         }
         if job.is_some() || !urgent.is_empty() || !routine.0.is_empty() {
-            return Some(*rests_until);
+            return Some(*paused_until);
         }
         let at_ms = (*slice)?.saturating_mul(self.slices()?.0);
-        Some(self.when_wall_reads(i64::try_from(at_ms).unwrap_or(i64::MAX)).max(*rests_until))
+        Some(self.when_wall_reads(i64::try_from(at_ms).unwrap_or(i64::MAX)).max(*paused_until))
     }
 
     /// Queues the checks of the next slice, if it is due.
@@ -222,9 +222,9 @@ impl Storage {
             if let ScrubStage::Segment(walk) = job.what {
                 scrubber.routine.0.push_front((job.slot, ScrubTarget::Segment(walk.name.base)));
             }
-            scrubber.rests_until = self.now;
+            scrubber.paused_until = self.now;
         }
-        if scrubber.rests_until > self.now {
+        if scrubber.paused_until > self.now {
             return;
         }
         if scrubber.job.is_none() && scrubber.urgent.is_empty() && scrubber.routine.0.is_empty() {
@@ -275,7 +275,7 @@ impl Storage {
         } else {
             self.scrubber.routine.0.push_back((job.slot, check));
         }
-        self.scrubber.rests_until = self.now + REST;
+        self.scrubber.paused_until = self.now + PAUSE;
         false
     }
 
@@ -290,13 +290,13 @@ impl Storage {
         let Some(mut job) = self.scrubber.job.take() else { return };
         let Some(partition) = self.partition(job.slot) else { return };
         if !job.is_urgent && !self.has_slack() {
-            (self.scrubber.job, self.scrubber.rests_until) = (Some(job), self.now + REST);
+            (self.scrubber.job, self.scrubber.paused_until) = (Some(job), self.now + PAUSE);
             return;
         }
         let history = StoredEpochs(noted.epochs(job.slot));
         loop {
             let ScrubStage::Segment(walk) = &mut job.what else {
-                break self.ask(StorageOp::Scrub, |op| DiskOp::ListFolder { op, partition });
+                break self.issue(StorageOp::Scrub, |op| DiskOp::ListFolder { op, partition });
             };
             let (segment, file) = (walk.segment, FileName::Segment(walk.name));
             match walk.step(&history) {
@@ -311,7 +311,7 @@ impl Storage {
                     }
                     job.what = ScrubStage::Index(name);
                     let len = u32::try_from(index_bytes_max(segment.bytes)).unwrap_or(u32::MAX);
-                    break self.ask(StorageOp::Scrub, |op| DiskOp::Read {
+                    break self.issue(StorageOp::Scrub, |op| DiskOp::Read {
                         op,
                         file: FileName::Index(name),
                         position: 0,
@@ -322,9 +322,10 @@ impl Storage {
                 SegmentWalkStep::Gap(gap) => self.on_damaged(job.slot, &segment, gap),
                 SegmentWalkStep::Read { position, len } => {
                     let rate = if job.is_urgent { self.repair_rate() } else { self.scrubber.routine.1 };
-                    self.scrubber.rests_until = self.now + time_for(len.into(), rate.min(self.repair_rate()));
+                    self.scrubber.paused_until =
+                        self.now + time_for(len.into(), rate.min(self.repair_rate()));
                     self.scrubber.bytes += u64::from(len);
-                    break self.ask(StorageOp::Scrub, |op| DiskOp::Read { op, file, position, len });
+                    break self.issue(StorageOp::Scrub, |op| DiskOp::Read { op, file, position, len });
                 }
             }
         }
@@ -356,12 +357,12 @@ impl Storage {
     fn on_index_checked(&mut self, job: ScrubJob, name: SegmentName, read: Result<Bytes, DiskError>) {
         let is_damaged = match read {
             Ok(bytes) => Index::load(&name, &bytes, u64::MAX).bad.is_some(),
-            Err(error) => error.is_rot(),
+            Err(error) => error.is_corruption(),
         };
         let is_idle = self.live(job.slot).is_some_and(|log| log.work.is_none());
         if is_damaged && is_idle && self.has_segment(job.slot, name) && self.still_holds(&job) {
             tracing::warn!(partition = %name.partition, index = %name, "removing a damaged index; no record is affected");
-            self.ask(StorageOp::Scrub, |op| DiskOp::Remove { op, file: FileName::Index(name) });
+            self.issue(StorageOp::Scrub, |op| DiskOp::Remove { op, file: FileName::Index(name) });
             (self.scrubber.job, self.scrubber.is_waiting) = (Some(job), true);
         }
     }

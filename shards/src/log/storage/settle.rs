@@ -31,13 +31,13 @@ impl Storage {
             (StorageOp::List(slot), DiskEvent::FolderListed { result, .. }) => self.on_listed(slot, result),
             (StorageOp::Read(slot), DiskEvent::Read { result, .. }) => self.on_read(slot, result),
             (
-                StorageOp::Amend(slot, file),
+                StorageOp::FileChanges(slot, file),
                 DiskEvent::Done { result, .. } | DiskEvent::Written { result, .. },
             ) => {
-                self.on_amended(slot, file, result);
+                self.on_file_changed(slot, file, result);
             }
-            (StorageOp::Amend(slot, file), DiskEvent::Synced { result, .. }) => match result {
-                Ok(()) => self.on_amended(slot, file, result),
+            (StorageOp::FileChanges(slot, file), DiskEvent::Synced { result, .. }) => match result {
+                Ok(()) => self.on_file_changed(slot, file, result),
                 Err(error) => self.fail(FatalReason::SegmentFailed { file, error }),
             },
             (StorageOp::RemoveFolder(slot), DiskEvent::Done { result, .. }) => {
@@ -55,7 +55,7 @@ impl Storage {
 
     /// Takes the current `LogTask` out of the log and returns it. The log then has no work in progress.
     pub(super) fn take_work(&mut self, slot: Slot) -> LogTask {
-        self.moves.works -= 1;
+        self.moves.tasks_in_flight -= 1;
         let log = self.log_mut(slot).expect("a log with work is kept");
         *log.work.take().expect("a piece of work ends once")
     }
@@ -73,10 +73,10 @@ impl Storage {
             _ => None,
         };
         if let Some(lsn) = due
-            && !log.is_ripe
+            && !log.is_move_due
         {
-            log.is_ripe = true;
-            self.moves.ripe.push_back((lsn.chunk, slot));
+            log.is_move_due = true;
+            self.moves.due_logs.push_back((lsn.chunk, slot));
         }
     }
 
@@ -95,13 +95,13 @@ impl Storage {
     fn on_put(&mut self, slot: Slot, result: Result<(), DiskError>) {
         let LogTask::Move(work) = self.work_mut(slot) else { unreachable!("a put belongs to a move") };
         work.failed = result.err();
-        work.under_way -= 1;
+        work.in_flight -= 1;
         self.end_move(slot);
     }
 
     fn on_put_index(&mut self, slot: Slot, result: Result<(), DiskError>) {
         let LogTask::Move(work) = self.work_mut(slot) else { unreachable!("a put belongs to a move") };
-        work.under_way -= 1;
+        work.in_flight -= 1;
         if let Err(error) = result {
             tracing::warn!(%error, "index entries were not written; the index will have a gap");
         }
@@ -109,7 +109,7 @@ impl Storage {
     }
 
     fn end_move(&mut self, slot: Slot) {
-        let LogTask::Move(SegmentMove { under_way: 0, .. }) = self.work_mut(slot) else { return };
+        let LogTask::Move(SegmentMove { in_flight: 0, .. }) = self.work_mut(slot) else { return };
         let LogTask::Move(work) = self.take_work(slot) else { unreachable!("it was just seen") };
         let log = self.log_mut(slot).expect("a log with work is kept");
         let name = log.name(&work.segment);
@@ -213,12 +213,12 @@ impl Storage {
             }
         }
         let compacted = log.segments.iter().filter(|s| s.compactions() > 0).map(|s| log.name(s));
-        if log.tidy == StrayFiles::Rebuilt
+        if log.stray_files == StrayFiles::Rebuilt
             && !todo.is_empty()
             && let Some(any) = compacted.clone().next()
         {
             let syncs = compacted.map(FileChange::Sync).chain([FileChange::SyncFolder(any)]).collect();
-            self.amend(slot, &[], syncs, FileChangeEffect::Secured);
+            self.change_files(slot, &[], syncs, FileChangeEffect::Secured);
             return;
         }
         let lacking = log.segments.iter().zip(is_there).filter(|(_, is_there)| !is_there);
@@ -245,7 +245,7 @@ impl Storage {
         // Nor must it find those that a killed incarnation has removed. They are no longer
         // listed, but a power loss would bring them back unless the folder is synced.
         self.log_mut(slot).expect("it was just found").folder_unsynced = true;
-        if self.amend(slot, &[], todo, FileChangeEffect::Tidied) {
+        if self.change_files(slot, &[], todo, FileChangeEffect::CleanedUp) {
             self.reconsider(slot);
         }
     }
@@ -275,7 +275,7 @@ impl Storage {
             todo.push_back(FileChange::Cut(FileName::Index(name), loaded.good_bytes));
             self.reader.forget(name);
         }
-        if self.amend(slot, &[], todo, FileChangeEffect::IndexLoaded(growing)) {
+        if self.change_files(slot, &[], todo, FileChangeEffect::IndexLoaded(growing)) {
             self.reconsider(slot);
         }
     }
@@ -302,7 +302,7 @@ impl Storage {
         let position = seek.position;
         let left = usize::try_from(segment.bytes.saturating_sub(position)).unwrap_or(usize::MAX);
         let len = u32::try_from(SEEK_BYTES.max(seek.need).min(left)).unwrap_or(u32::MAX);
-        self.ask(StorageOp::Read(slot), |op| DiskOp::Read { op, file, position, len });
+        self.issue(StorageOp::Read(slot), |op| DiskOp::Read { op, file, position, len });
     }
 
     fn on_seek_window(&mut self, slot: Slot, result: Result<Bytes, DiskError>) {
@@ -315,7 +315,7 @@ impl Storage {
         let window = match result {
             Ok(window) => window,
             Err(DiskError::Missing) => Bytes::new(),
-            Err(error) if self.repairs && error.is_rot() => Bytes::new(),
+            Err(error) if self.repairs && error.is_corruption() => Bytes::new(),
             Err(error) => return self.fail(FatalReason::SegmentFailed { file, error }),
         };
         let asked = SEEK_BYTES.max(seek.need) as u64;
@@ -381,7 +381,7 @@ impl Storage {
         marks::reach(RareBranch::TruncationInDamage);
         self.on_damaged(slot, &segments[at], Offset(end.0 - 1)..end);
         let then = FileChangeEffect::Noted { lsn, segments, start, end, grows: ActiveSegmentEffect::Closed };
-        if self.amend(slot, &removed, VecDeque::new(), then) {
+        if self.change_files(slot, &removed, VecDeque::new(), then) {
             self.reconsider(slot);
         }
     }
@@ -424,9 +424,9 @@ impl Storage {
         let Some(log) = self.log_mut(slot) else { return };
         if matches!(log.work.as_deref(), Some(LogTask::Wait)) {
             log.work = None;
-            if !log.is_ripe {
-                log.is_ripe = true;
-                self.moves.ripe.push_front((0, slot));
+            if !log.is_move_due {
+                log.is_move_due = true;
+                self.moves.due_logs.push_front((0, slot));
             }
             self.rekey(slot);
         }
@@ -472,7 +472,7 @@ impl Storage {
         self.reader.cut(name, position);
         let then =
             FileChangeEffect::Noted { lsn, segments, start, end, grows: ActiveSegmentEffect::Cut(growing) };
-        self.amend(slot, &removed, todo, then);
+        self.change_files(slot, &removed, todo, then);
     }
 
     /// Replays a truncation to an offset that the segment file no longer reaches.
@@ -498,22 +498,24 @@ impl Storage {
         }
         let start = log.moved.start.min(end);
         let then = FileChangeEffect::Noted { lsn, segments, start, end, grows: ActiveSegmentEffect::Closed };
-        if self.amend(slot, &removed, VecDeque::new(), then) {
+        if self.change_files(slot, &removed, VecDeque::new(), then) {
             self.reconsider(slot);
         }
     }
 
-    pub(super) fn on_amended(&mut self, slot: Slot, file: FileName, result: Result<(), DiskError>) {
-        let LogTask::Amend(amend) = self.work_mut(slot) else { unreachable!("it belongs to a file change") };
-        amend.under_way -= 1;
+    pub(super) fn on_file_changed(&mut self, slot: Slot, file: FileName, result: Result<(), DiskError>) {
+        let LogTask::FileChanges(change_files) = self.work_mut(slot) else {
+            unreachable!("it belongs to a file change")
+        };
+        change_files.in_flight -= 1;
         if let Err(error) = result {
-            amend.failed = Some((file, error));
+            change_files.failed = Some((file, error));
         }
-        if !amend.is_done() {
-            self.go_on_amending(slot);
+        if !change_files.is_done() {
+            self.issue_file_changes(slot);
             return;
         }
-        let LogTask::Amend(FileChanges { failed, then, .. }) = self.take_work(slot) else {
+        let LogTask::FileChanges(FileChanges { failed, then, .. }) = self.take_work(slot) else {
             unreachable!("it was just seen");
         };
         match failed {
@@ -522,26 +524,26 @@ impl Storage {
                 self.fail(FatalReason::SegmentFailed { file, error });
                 return;
             }
-            None => self.amended(slot, then),
+            None => self.apply_effect(slot, then),
         }
         self.reconsider(slot);
     }
 
     /// Updates the log's in-memory state after a set of file operations has completed. `then` describes the update.
-    pub(super) fn amended(&mut self, slot: Slot, then: FileChangeEffect) {
+    pub(super) fn apply_effect(&mut self, slot: Slot, then: FileChangeEffect) {
         let is_clean = self.is_clean_start;
         if let FileChangeEffect::Noted { segments, .. } = &then {
-            self.tell_reader(slot, segments);
+            self.notify_reader(slot, segments);
         }
         let log = self.log_mut(slot).expect("the caller found it");
         match then {
-            FileChangeEffect::Tidied => {
-                log.tidy = StrayFiles::Tidied;
+            FileChangeEffect::CleanedUp => {
+                log.stray_files = StrayFiles::CleanedUp;
                 self.compact_soon(slot);
             }
             FileChangeEffect::Secured => {
-                log.tidy = StrayFiles::Unknown;
-                self.moves.untidy.push_back(slot);
+                log.stray_files = StrayFiles::Unknown;
+                self.moves.unchecked_folders.push_back(slot);
             }
             FileChangeEffect::Cleared => log.leftover = None,
             FileChangeEffect::IndexLoaded(index) => {
@@ -597,7 +599,7 @@ impl Storage {
     /// Invalidates the reader's cache for removed or truncated segments. `segments` is the log's new segment list.
     ///
     /// The reader may have cached data of these segments again while their files were changing.
-    fn tell_reader(&mut self, slot: Slot, segments: &[SegmentMeta]) {
+    fn notify_reader(&mut self, slot: Slot, segments: &[SegmentMeta]) {
         let log = self.logs[slot.0 as usize].as_deref().expect("the caller found it");
         for old in &log.segments {
             let at = segments.binary_search_by_key(&old.base, |new| new.base).ok();

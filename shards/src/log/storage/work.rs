@@ -15,7 +15,7 @@ use crate::log::segment::format::SEGMENT_HEADER_BYTES;
 use crate::log::segment::index::Index;
 
 /// Limit on concurrent removals and truncations for one log.
-const AMENDS_MAX: usize = 16;
+const FILE_CHANGES_MAX: usize = 16;
 
 /// A piece of work on the files of one log, and its progress.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ pub(super) enum LogTask {
     /// A segment is being scanned to find the file position at which to truncate it.
     Seek(Box<TruncationScan>),
     /// The log's files are being removed, truncated or synced, for example to apply a truncation or a new log start.
-    Amend(FileChanges),
+    FileChanges(FileChanges),
     RemoveFolder,
     /// The log has no disk operation in flight, and is blocked until one of these events:
     ///
@@ -52,7 +52,7 @@ pub(super) struct SegmentMove {
     pub segment: SegmentMeta,
     pub is_new: bool,
     pub index: GrowingIndex,
-    pub under_way: usize,
+    pub in_flight: usize,
     pub failed: Option<DiskError>,
 }
 
@@ -80,7 +80,7 @@ pub(super) struct TruncationScan {
 #[derive(Debug)]
 pub(super) struct FileChanges {
     pub todo: VecDeque<FileChange>,
-    pub under_way: usize,
+    pub in_flight: usize,
     pub failed: Option<(FileName, DiskError)>,
     pub then: FileChangeEffect,
 }
@@ -118,7 +118,7 @@ pub(super) fn end_mark(file: FileName, bytes: u64) -> Option<SegmentName> {
 /// The update to a log's in-memory state that is applied once a set of file changes is complete.
 #[derive(Debug)]
 pub(super) enum FileChangeEffect {
-    Tidied,
+    CleanedUp,
     /// The compacted segments are now synced, so the files that they replace may be removed. Only a log that was
     /// recovered without a checkpoint needs this step.
     Secured,
@@ -153,20 +153,20 @@ pub(super) enum ActiveSegmentEffect {
 
 impl FileChanges {
     pub fn new(todo: VecDeque<FileChange>, then: FileChangeEffect) -> Self {
-        Self { todo, under_way: 0, failed: None, then }
+        Self { todo, in_flight: 0, failed: None, then }
     }
 
     pub fn next(&mut self) -> Option<FileChange> {
-        if self.under_way >= AMENDS_MAX || self.failed.is_some() {
+        if self.in_flight >= FILE_CHANGES_MAX || self.failed.is_some() {
             return None;
         }
         let next = self.todo.pop_front()?;
-        self.under_way += 1;
+        self.in_flight += 1;
         Some(next)
     }
 
     pub fn is_done(&self) -> bool {
-        self.under_way == 0 && (self.todo.is_empty() || self.failed.is_some())
+        self.in_flight == 0 && (self.todo.is_empty() || self.failed.is_some())
     }
 }
 

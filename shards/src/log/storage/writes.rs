@@ -150,8 +150,8 @@ pub(super) fn prepare_move(log: &PartitionLog, limits: MoveLimits) -> Option<(Se
         indexes.extend(close_index(log));
     }
     let data = FilePut { file: FileName::Segment(name), position, parts: gather.finish() };
-    let under_way = 1 + indexes.len();
+    let in_flight = 1 + indexes.len();
     let end = segment.end;
-    let work = SegmentMove { upto, end, segment, is_new, index, under_way, failed: None };
+    let work = SegmentMove { upto, end, segment, is_new, index, in_flight, failed: None };
     Some((work, SegmentPuts { data, indexes }))
 }

@@ -57,7 +57,7 @@ impl File {
 pub struct Disk {
     pub files: Files<File>,
     /// Files that were removed since their folder was last synced. They may come back after a power loss.
-    ghosts: Files<File>,
+    unsynced_removals: Files<File>,
     /// Each operation with the number of the last change before it, which a sync covers.
     pub in_flight: Vec<(DiskOp, u64)>,
     changes: u64,
@@ -138,7 +138,7 @@ impl Disk {
 
     fn will_remove(&mut self, is_removed: impl Fn(FileName) -> bool) {
         let named = self.files.iter().filter(|(name, file)| is_removed(**name) && !file.is_new);
-        self.ghosts.extend(named.map(|(name, file)| (*name, file.clone())));
+        self.unsynced_removals.extend(named.map(|(name, file)| (*name, file.clone())));
     }
 
     /// Completes the operation at `index`.
@@ -162,14 +162,14 @@ impl Disk {
             DiskOp::SyncFolder { partition, .. } if !self.skips_folder_syncs => {
                 let own = self.files.iter_mut().filter(|(name, _)| folder_of(**name) == Some(partition));
                 own.for_each(|(_, file)| file.is_new = false);
-                self.ghosts.retain(|&name, _| folder_of(name) != Some(partition));
+                self.unsynced_removals.retain(|&name, _| folder_of(name) != Some(partition));
             }
             DiskOp::Prepare { file, .. }
             | DiskOp::Allocate { file, .. }
             | DiskOp::Recycle { to: file, .. } => {
                 self.recycled += usize::from(matches!(op, DiskOp::Recycle { .. }));
                 self.linked.retain(|&linked| linked != file);
-                self.ghosts.retain(|&name, _| folder_of(name).is_some());
+                self.unsynced_removals.retain(|&name, _| folder_of(name).is_some());
             }
             DiskOp::Return { segment, .. } => {
                 self.returned += 1;
@@ -240,7 +240,9 @@ impl Disk {
         if !with_power {
             return;
         }
-        for (name, file) in std::mem::take(&mut self.ghosts).into_iter().filter(|_| random.one_in(2)) {
+        for (name, file) in
+            std::mem::take(&mut self.unsynced_removals).into_iter().filter(|_| random.one_in(2))
+        {
             self.files.entry(name).or_insert(file);
         }
         self.files.retain(|&name, file| {

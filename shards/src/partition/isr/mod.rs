@@ -375,17 +375,17 @@ impl InSync {
 
     /// If the ISR should change, returns the new ISR and records it as the pending proposal.
     /// - An eligible follower is added once it reaches the high watermark and the start of the leader epoch (rule R7 in
-    ///   `shards/README.md`). The parameter `bar` supplies both offsets.
+    ///   `shards/README.md`). The parameter `threshold` supplies both offsets.
     /// - A lagging follower is removed, but only if `lag_max` is given.
     pub fn propose_isr(
         &mut self,
         now: Instant,
         partition_epoch: PartitionEpoch,
         lag_max: Option<Duration>,
-        bar: EntryThreshold,
-        standing: impl Fn(NodeId) -> Option<NodeStatus>,
+        threshold: EntryThreshold,
+        node_status: impl Fn(NodeId) -> Option<NodeStatus>,
     ) -> Option<Vec<(NodeId, RegistrationEpoch)>> {
-        self.propose_under(None, now, partition_epoch, lag_max, bar, standing)
+        self.propose_under(None, now, partition_epoch, lag_max, threshold, node_status)
     }
 
     /// Like [`Self::propose_isr`]. `quorum` has the partition's settings if it commits by quorum, and its minimum ISR size.
@@ -395,24 +395,24 @@ impl InSync {
         now: Instant,
         partition_epoch: PartitionEpoch,
         lag_max: Option<Duration>,
-        bar: EntryThreshold,
-        standing: impl Fn(NodeId) -> Option<NodeStatus>,
+        threshold: EntryThreshold,
+        node_status: impl Fn(NodeId) -> Option<NodeStatus>,
     ) -> Option<Vec<(NodeId, RegistrationEpoch)>> {
         if self.isr_proposal.is_some() || now < self.wait_until {
             return None;
         }
         let this = self.this;
         let stays = |r: &ReplicaProgress| {
-            let keeps_up = lag_max.is_none_or(|lag_max| r.is_caught_up(now, bar.log_end, lag_max));
+            let keeps_up = lag_max.is_none_or(|lag_max| r.is_caught_up(now, threshold.log_end, lag_max));
             r.node == this || (keeps_up && !self.stalled.contains(&r.node))
         };
         let enters = |r: &ReplicaProgress| {
-            let reached = r.ends.of(bar.durability);
-            reached >= bar.high_watermark
-                && reached >= bar.epoch_start
+            let reached = r.ends.of(threshold.durability);
+            reached >= threshold.high_watermark
+                && reached >= threshold.epoch_start
                 && r.log_start >= self.log_start
                 && r.registration.is_some()
-                && standing(r.node).is_some_and(|node| node.eligible && Some(node.epoch) == r.registration)
+                && node_status(r.node).is_some_and(|node| node.eligible && Some(node.epoch) == r.registration)
         };
         let proposed = |r: &ReplicaProgress| if r.in_sync { stays(r) } else { enters(r) };
         let confirms = quorum.is_some_and(|(quorum, isr_min)| self.owes_confirmation(quorum, isr_min));
@@ -420,15 +420,15 @@ impl InSync {
             return None;
         }
         // The others stop being holders, so these must have the wanted copies of all that is committed (rule R47).
-        let committed = bar.high_watermark.max(bar.epoch_start);
-        let end = quorum.map(|(quorum, _)| self.end_of_proposed(proposed, quorum, bar.durability));
+        let committed = threshold.high_watermark.max(threshold.epoch_start);
+        let end = quorum.map(|(quorum, _)| self.end_of_proposed(proposed, quorum, threshold.durability));
         if end.is_some_and(|end| end < committed) {
             return None;
         }
         let mut isr = Vec::with_capacity(self.replicas.len());
         for replica in self.replicas.iter().filter(|r| proposed(r)) {
             // A member that has not subscribed in this leader epoch is proposed under its current registration.
-            let epoch = replica.registration.or_else(|| standing(replica.node).map(|node| node.epoch));
+            let epoch = replica.registration.or_else(|| node_status(replica.node).map(|node| node.epoch));
             isr.push((replica.node, epoch.unwrap_or_default()));
         }
         for replica in &mut self.replicas {
@@ -445,10 +445,10 @@ impl InSync {
         now: Instant,
         partition_epoch: PartitionEpoch,
         lag_max: Option<Duration>,
-        bar: EntryThreshold,
-        standing: impl Fn(NodeId) -> Option<NodeStatus>,
+        threshold: EntryThreshold,
+        node_status: impl Fn(NodeId) -> Option<NodeStatus>,
     ) -> Option<Vec<(NodeId, RegistrationEpoch)>> {
-        self.propose_isr(now, partition_epoch, lag_max, bar, standing)
+        self.propose_isr(now, partition_epoch, lag_max, threshold, node_status)
     }
 
     /// Handles the controller's definite refusal of an ISR proposal (rule R10 in `shards/README.md`). The pending

@@ -122,7 +122,7 @@ pub(super) struct RecvOptions<'a> {
 
 pub(super) struct SocketConn {
     pub id: ConnId,
-    pub whose: RemoteKind,
+    pub remote_kind: RemoteKind,
     pub socket: OwnedFd,
     pub frames: FrameAssembler,
     pub recv: RecvInFlight,
@@ -149,7 +149,7 @@ pub(super) struct SocketConn {
     /// The last time at which bytes were received or sent.
     pub moved_at: Instant,
     /// The permit that counts this connection toward the process's limit on client connections. `None` for a peer.
-    pub _place: Option<DescriptorPermit>,
+    pub _permit: Option<DescriptorPermit>,
 }
 
 #[derive(Clone, Copy)]
@@ -200,7 +200,7 @@ impl SocketConn {
     /// otherwise.
     pub fn last_event(&self, reason: CloseReason) -> Option<SocketEvent> {
         match self.opening.as_deref() {
-            None => Some(self.whose.closed(self.id, reason)),
+            None => Some(self.remote_kind.closed(self.id, reason)),
             Some(&SocketEvent::Peer(PeerInput::Opened {
                 node, remote_shard: shard, dialed: true, ..
             })) => Some(SocketEvent::Peer(PeerInput::DialFailed { node, shard })),
@@ -216,20 +216,20 @@ impl SocketConn {
     pub fn take_in(
         &mut self,
         bytes: &[u8],
-        intake: &mut ReceiveBudget,
+        receive_budget: &mut ReceiveBudget,
         events: &mut Vec<SocketEvent>,
     ) -> Result<(), RecvFailure> {
         if self.closing.is_some() || self.has_input_ended {
             return Ok(());
         }
-        let Some(mut tls) = self.tls.take() else { return self.take_in_plain(bytes, intake, events) };
+        let Some(mut tls) = self.tls.take() else { return self.take_in_plain(bytes, receive_budget, events) };
         let mut fed = Ok(());
         let has_ended = if self.opening.is_some() {
             tls.held.extend_from_slice(bytes);
             Ok(false)
         } else {
             // After an error of framing, every further piece gives the same error.
-            tls.session.decrypt(bytes, &mut |plain| fed = self.take_in_plain(plain, intake, events))
+            tls.session.decrypt(bytes, &mut |plain| fed = self.take_in_plain(plain, receive_budget, events))
         };
         self.tls = Some(tls);
         if has_ended? { fed.and(Err(RecvFailure::Ended)) } else { fed }
@@ -238,17 +238,17 @@ impl SocketConn {
     pub fn take_in_plain(
         &mut self,
         bytes: &[u8],
-        intake: &mut ReceiveBudget,
+        receive_budget: &mut ReceiveBudget,
         events: &mut Vec<SocketEvent>,
     ) -> Result<(), RecvFailure> {
-        let (conn, whose) = (self.id, self.whose);
+        let (conn, remote_kind) = (self.id, self.remote_kind);
         let fed = self.frames.feed(bytes, |frame| {
             self.bulky = frame.len() >= BULK;
-            if self.bulky && whose == RemoteKind::Client {
-                intake.release(&mut self.reserved);
-                intake.deliver(&frame);
+            if self.bulky && remote_kind == RemoteKind::Client {
+                receive_budget.release(&mut self.reserved);
+                receive_budget.deliver(&frame);
             }
-            events.push(whose.frame(conn, frame));
+            events.push(remote_kind.frame(conn, frame));
         });
         fed.map_err(RecvFailure::Frame)
     }
@@ -256,47 +256,49 @@ impl SocketConn {
     pub fn take_in_records(
         &mut self,
         mut records: Vec<u8>,
-        came: usize,
-        intake: &mut ReceiveBudget,
+        received_bytes: usize,
+        receive_budget: &mut ReceiveBudget,
         events: &mut Vec<SocketEvent>,
     ) -> Result<(), RecvFailure> {
-        assert!(came <= records.capacity(), "the kernel fills the room that it was given");
-        // SAFETY: the kernel has written the first `came` bytes, within the capacity.
-        unsafe { records.set_len(came) };
-        self.take_in(&records, intake, events)
+        assert!(received_bytes <= records.capacity(), "the kernel fills the room that it was given");
+        // SAFETY: the kernel has written the first `received_bytes` bytes, within the capacity.
+        unsafe { records.set_len(received_bytes) };
+        self.take_in(&records, receive_budget, events)
     }
 
     pub fn take_in_bulk(
         &mut self,
         mut body: Body,
-        came: usize,
-        intake: &mut ReceiveBudget,
+        received_bytes: usize,
+        receive_budget: &mut ReceiveBudget,
         events: &mut Vec<SocketEvent>,
     ) {
         assert!(
-            came <= body.bytes.capacity() - body.bytes.len(),
+            received_bytes <= body.bytes.capacity() - body.bytes.len(),
             "the kernel fills the room that it was given"
         );
-        // SAFETY: the kernel has written `came` bytes behind the length, within the capacity.
-        unsafe { body.bytes.set_len(body.bytes.len() + came) };
+        // SAFETY: the kernel has written `received_bytes` bytes behind the length, within the capacity.
+        unsafe { body.bytes.set_len(body.bytes.len() + received_bytes) };
         if let Some(frame) = self.frames.put_body(body) {
             self.bulky = frame.len() >= BULK;
-            intake.release(&mut self.reserved);
+            receive_budget.release(&mut self.reserved);
             if self.closing.is_none() {
-                if self.whose == RemoteKind::Client {
-                    intake.deliver(&frame);
+                if self.remote_kind == RemoteKind::Client {
+                    receive_budget.deliver(&frame);
                 }
-                events.push(self.whose.frame(self.id, frame));
+                events.push(self.remote_kind.frame(self.id, frame));
             }
         }
     }
 
     /// Reserves memory for the rest of a large frame. Returns whether the frame can be received now. Peer connections
     /// need no reservation, because flow-control credit bounds their memory.
-    pub fn has_room(&mut self, intake: &mut ReceiveBudget) -> bool {
+    pub fn has_room(&mut self, receive_budget: &mut ReceiveBudget) -> bool {
         let missing = self.frames.missing();
         let slot = self.tag(CompletionKind::Recv).slot;
-        missing < BULK || self.whose == RemoteKind::Peer || intake.reserve(slot, &mut self.reserved, missing)
+        missing < BULK
+            || self.remote_kind == RemoteKind::Peer
+            || receive_budget.reserve(slot, &mut self.reserved, missing)
     }
 
     /// Starts a receive on the socket. No other receive may be in flight.
@@ -374,7 +376,7 @@ impl SocketConn {
     /// Reports to the state machine that `bytes` more bytes of the send queue were written to the socket.
     pub fn sent(&mut self, now: Instant, bytes: usize, events: &mut Vec<SocketEvent>) {
         self.moved_at = now;
-        events.push(self.whose.sent(self.id, bytes));
+        events.push(self.remote_kind.sent(self.id, bytes));
     }
 }
 

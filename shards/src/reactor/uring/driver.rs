@@ -77,13 +77,13 @@ pub(super) struct ShardDriverParts<M: Machine> {
     pub shard: ShardId,
     pub ring: Ring,
     pub link: LinkConfig,
-    pub places: Arc<DescriptorPermits>,
+    pub permits: Arc<DescriptorPermits>,
     pub listeners: Vec<OwnedFd>,
     pub journal: JournalDir,
     pub partitions: PartitionsDir,
     pub descriptors: DescriptorBudget,
-    pub seat: DeviceHandle,
-    pub post: MailRouter<M::Front>,
+    pub device_handle: DeviceHandle,
+    pub mail_router: MailRouter<M::Front>,
     pub spinner: Spinner,
 }
 
@@ -93,14 +93,14 @@ pub(super) struct ShardDriver<M: Machine> {
     links: ConnTable,
     listeners: ListenSockets,
     files: ShardFiles,
-    post: MailRouter<M::Front>,
+    mail_router: MailRouter<M::Front>,
     spinner: Spinner,
     /// The completions that are reaped and not yet handled.
     completions: VecDeque<Completion>,
     backlog: EventBacklog,
     /// The bytes that the kernel has received in this turn, and whether the last turn left its large frames waiting.
     received: usize,
-    has_put_off: bool,
+    has_deferred: bool,
     turns: TurnMeter,
     /// The memory into which the kernel writes the eventfd's count.
     eventfd_count: Box<u64>,
@@ -124,7 +124,7 @@ impl<M: Machine> ShardDriver<M> {
         let mut ring = parts.ring;
         let mut links = ConnTable::new(
             parts.link,
-            parts.places,
+            parts.permits,
             M::Front::PROTOCOL,
             machine.requests_bytes_max(),
             &mut ring,
@@ -142,14 +142,14 @@ impl<M: Machine> ShardDriver<M> {
                 parts.partitions,
                 parts.descriptors,
                 parts.shard,
-                parts.seat,
+                parts.device_handle,
             ),
-            post: parts.post,
+            mail_router: parts.mail_router,
             spinner: parts.spinner,
             completions: VecDeque::new(),
             backlog: EventBacklog::default(),
             received: 0,
-            has_put_off: false,
+            has_deferred: false,
             turns: TurnMeter::new(parts.shard),
             eventfd_count: Box::new(0),
             eventfd_armed: false,
@@ -218,7 +218,7 @@ impl<M: Machine> ShardDriver<M> {
         self.links.on_time(&mut self.ring, now);
         for round in 0..ROUNDS {
             self.feed(now, round == 0);
-            self.files.hurry(self.machine.hurried_until());
+            self.files.set_urgent_until(self.machine.hurried_until());
             while let Some(output) = self.machine.poll_output() {
                 self.carry_out(output);
             }
@@ -230,7 +230,7 @@ impl<M: Machine> ShardDriver<M> {
         }
         self.files.dispatch(&mut self.ring);
         self.listeners.arm(&mut self.ring, now);
-        self.post.flush(&mut self.ring);
+        self.mail_router.flush(&mut self.ring);
         self.ring.submit_file_calls();
         if self.machine.has_panicked() { Some(ShardExit::Panicked) } else { self.exit.take() }
     }
@@ -250,7 +250,7 @@ impl<M: Machine> ShardDriver<M> {
                     if let Some((to, traveller)) = self.machine.release(conn) {
                         let moved: Arc<(DetachedSocket, MovingClient)> =
                             Arc::new((self.links.take(&mut self.ring, conn), traveller));
-                        self.post.send_to_shard(to, ShardMail::Handoff(Mail::Connection(moved)));
+                        self.mail_router.send_to_shard(to, ShardMail::Handoff(Mail::Connection(moved)));
                     }
                 }
                 Some(_) => self.movers.push(conn),
@@ -289,7 +289,7 @@ impl<M: Machine> ShardDriver<M> {
                         self.links.on_accepted(now, at, socket, peer);
                     }
                 }
-                CompletionKind::Wake => self.post.on_wake_completion(&c),
+                CompletionKind::Wake => self.mail_router.on_wake_completion(&c),
                 CompletionKind::Eventfd => self.eventfd_armed = false,
                 // A wake-up carries no data. Its only purpose is to end the wait.
                 CompletionKind::Woken | CompletionKind::Ignored => {}
@@ -307,9 +307,9 @@ impl<M: Machine> ShardDriver<M> {
             self.machine.handle(now, Input::Disk(event));
         }
         let mut stop = false;
-        self.post.drain(|came| {
+        self.mail_router.drain(|incoming| {
             self.turns.work.mail += 1;
-            let input = match came {
+            let input = match incoming {
                 IncomingMail::FromShard(ShardMail::Handoff(Mail::Connection(moved))) => {
                     let moved =
                         moved.downcast::<(DetachedSocket, MovingClient)>().ok().and_then(Arc::into_inner);
@@ -385,10 +385,10 @@ impl<M: Machine> ShardDriver<M> {
             }
         }
         if is_first {
-            self.has_put_off = self.received >= RECEIVED_BYTES_MAX && !self.has_put_off;
+            self.has_deferred = self.received >= RECEIVED_BYTES_MAX && !self.has_deferred;
         }
         let mut must = is_first;
-        while !(self.backlog.is_empty() || self.has_put_off)
+        while !(self.backlog.is_empty() || self.has_deferred)
             && (std::mem::take(&mut must) || !is_spent(now))
             && let Some((event, freed)) = self.backlog.pop_bulk()
         {
@@ -430,7 +430,7 @@ impl<M: Machine> ShardDriver<M> {
                 if let ShardMail::Handoff(Mail::Replica(handoff, _)) = &mail {
                     self.files.close_folder(handoff.partition);
                 }
-                self.post.send_to_shard(to, mail);
+                self.mail_router.send_to_shard(to, mail);
             }
             Output::LimitFrames { conn, bytes_max } => {
                 self.links.limit_frames(&mut self.ring, conn, bytes_max)
@@ -450,7 +450,7 @@ impl<M: Machine> ShardDriver<M> {
                 if matches!(message, ToControl::Stopped) {
                     self.exit.get_or_insert(ShardExit::Stopped);
                 }
-                self.post.send_to_control(message);
+                self.mail_router.send_to_control(message);
             }
             Output::Fatal(reason) => {
                 error!(shard = %self.shard, "{reason}");
@@ -474,7 +474,7 @@ impl<M: Machine> ShardDriver<M> {
         if events || deadline.is_some_and(|at| at <= now) || self.spin(now) || !self.may_sleep() {
             return RingWait::No;
         }
-        let time = [deadline.map(|at| at - now), self.post.retry()].into_iter().flatten().min();
+        let time = [deadline.map(|at| at - now), self.mail_router.retry()].into_iter().flatten().min();
         time.map_or(RingWait::Forever, RingWait::AtMost)
     }
 
@@ -482,7 +482,7 @@ impl<M: Machine> ShardDriver<M> {
     /// iteration begins.
     pub fn wake_up(&mut self, since: Instant) -> Instant {
         self.counters.parks += 1;
-        self.post.doorbell().up();
+        self.mail_router.doorbell().up();
         let woken = clock::now();
         self.spinner.parked(woken - since);
         self.turns.stalls.resume(woken, self.spinner.spun);
@@ -504,19 +504,19 @@ impl<M: Machine> ShardDriver<M> {
         if self.ring.has_submissions() {
             self.ring.enter(RingWait::No);
         }
-        let (ring, post) = (&mut self.ring, &self.post);
-        self.spinner.spin(budget, clock::now, || ring.has_completions() || !post.is_empty())
+        let (ring, mail_router) = (&mut self.ring, &self.mail_router);
+        self.spinner.spin(budget, clock::now, || ring.has_completions() || !mail_router.is_empty())
     }
 
     fn may_sleep(&self) -> bool {
-        self.post.doorbell().may_sleep(|| self.post.is_empty())
+        self.mail_router.doorbell().may_sleep(|| self.mail_router.is_empty())
     }
 
     fn arm_eventfd(&mut self) {
         if std::mem::replace(&mut self.eventfd_armed, true) {
             return;
         }
-        let fd = self.post.doorbell().as_raw_fd();
+        let fd = self.mail_router.doorbell().as_raw_fd();
         let count = &raw mut *self.eventfd_count;
         // SAFETY: the count is in a box that lives as long as this loop, which is not dropped before the operation
         // completed.
@@ -533,13 +533,13 @@ impl<M: Machine> ShardDriver<M> {
         self.ring.cancel(CompletionTag::EVENTFD);
         loop {
             self.links.flush(&mut self.ring, clock::now());
-            self.post.flush(&mut self.ring);
+            self.mail_router.flush(&mut self.ring);
             self.links.events.clear();
             self.files.events.clear();
             let open = (self.links.open(), self.files.in_flight());
             let done = open == (0, 0) && !self.eventfd_armed && !self.listeners.in_flight();
             let now = clock::now();
-            if done && self.post.retry().is_none() {
+            if done && self.mail_router.retry().is_none() {
                 // The last wake-ups have to be submitted.
                 self.ring.enter(RingWait::No);
                 self.ring.unregister_buffers();
@@ -556,7 +556,7 @@ impl<M: Machine> ShardDriver<M> {
                 return done;
             }
             if self.completions.is_empty() {
-                self.ring.enter(RingWait::AtMost(self.post.retry().unwrap_or(TEARDOWN_POLL)));
+                self.ring.enter(RingWait::AtMost(self.mail_router.retry().unwrap_or(TEARDOWN_POLL)));
             }
             self.reap(now);
         }
@@ -574,8 +574,8 @@ impl<M: Machine> ShardDriver<M> {
             ("ring_submitted", ring.submitted),
             ("ring_completions", ring.completions),
             ("ring_completion_overflows", ring.overflows),
-            ("mail_wakes", self.post.counters.wakes),
-            ("mail_overflowed", self.post.counters.overflowed),
+            ("mail_wakes", self.mail_router.counters.wakes),
+            ("mail_overflowed", self.mail_router.counters.overflowed),
             ("accept_pauses", self.listeners.pauses),
             ("connections_refused", links.refused),
             ("tls_handshakes", links.tls_handshakes),

@@ -37,12 +37,12 @@ impl<M> GuardedMachine<M> {
         let _ = catch_unwind(AssertUnwindSafe(|| drop(machine)));
     }
 
-    fn ask<T>(&self, call: impl FnOnce(&M) -> T) -> Option<T> {
+    fn with_ref<T>(&self, call: impl FnOnce(&M) -> T) -> Option<T> {
         let machine = self.machine.as_ref()?;
         guard(&self.has_panicked, || call(machine))
     }
 
-    fn tell<T>(&mut self, call: impl FnOnce(&mut M) -> T) -> Option<T> {
+    fn with_mut<T>(&mut self, call: impl FnOnce(&mut M) -> T) -> Option<T> {
         let machine = self.machine.as_mut()?;
         guard(&self.has_panicked, || call(machine))
     }
@@ -62,75 +62,75 @@ impl<M: Machine> Machine for GuardedMachine<M> {
     type Front = M::Front;
 
     fn set_wall_clock(&mut self, now: Instant, wall_ms: i64) {
-        self.tell(|machine| machine.set_wall_clock(now, wall_ms));
+        self.with_mut(|machine| machine.set_wall_clock(now, wall_ms));
     }
 
     fn handle(&mut self, now: Instant, input: Input<M::Front>) {
-        self.tell(|machine| machine.handle(now, input));
+        self.with_mut(|machine| machine.handle(now, input));
     }
 
     fn poll_output(&mut self) -> Option<Output<M::Front>> {
-        self.tell(M::poll_output)?
+        self.with_mut(M::poll_output)?
     }
 
     /// After a panic the timeout is due, so that the driver does not sleep.
     fn poll_timeout(&self) -> Option<Instant> {
-        self.ask(M::poll_timeout).unwrap_or(Some(Instant::ZERO))
+        self.with_ref(M::poll_timeout).unwrap_or(Some(Instant::ZERO))
     }
 
     fn has_tls(&self, listener: u8) -> bool {
-        self.ask(|machine| machine.has_tls(listener)).unwrap_or(true)
+        self.with_ref(|machine| machine.has_tls(listener)).unwrap_or(true)
     }
 
     fn on_certificate(&mut self, conn: ConnId, certificate: ClientCertificate) {
-        self.tell(|machine| machine.on_certificate(conn, certificate));
+        self.with_mut(|machine| machine.on_certificate(conn, certificate));
     }
 
     fn on_certified(&mut self, conn: ConnId, certified: VerifiedCertificate) {
-        self.tell(|machine| machine.on_certified(conn, certified));
+        self.with_mut(|machine| machine.on_certified(conn, certified));
     }
 
     fn is_raw(&self, listener: u8) -> bool {
-        self.ask(|machine| machine.is_raw(listener)).unwrap_or(false)
+        self.with_ref(|machine| machine.is_raw(listener)).unwrap_or(false)
     }
 
     fn duplex(&self, listener: u8) -> Option<Duplex> {
-        self.ask(|machine| machine.duplex(listener))?
+        self.with_ref(|machine| machine.duplex(listener))?
     }
 
     fn on_duplex(&mut self, now: Instant, conn: ConnId, event: DuplexEvent) {
-        self.tell(|machine| machine.on_duplex(now, conn, event));
+        self.with_mut(|machine| machine.on_duplex(now, conn, event));
     }
 
     fn has_inside(&self) -> bool {
-        self.ask(M::has_inside).unwrap_or(false)
+        self.with_ref(M::has_inside).unwrap_or(false)
     }
 
     fn requests_bytes_max(&self) -> usize {
-        self.ask(M::requests_bytes_max).unwrap_or(0)
+        self.with_ref(M::requests_bytes_max).unwrap_or(0)
     }
 
     fn hurried_until(&self) -> Instant {
-        self.ask(M::hurried_until).unwrap_or_default()
+        self.with_ref(M::hurried_until).unwrap_or_default()
     }
 
     fn agree_on_disk_window(&mut self, learnt: usize) -> Option<usize> {
-        self.tell(|machine| machine.agree_on_disk_window(learnt))?
+        self.with_mut(|machine| machine.agree_on_disk_window(learnt))?
     }
 
     fn poll_mover(&mut self) -> Option<ConnId> {
-        self.tell(M::poll_mover)?
+        self.with_mut(M::poll_mover)?
     }
 
     fn release(&mut self, conn: ConnId) -> Option<(ShardId, MovingClient)> {
-        self.tell(|machine| machine.release(conn))?
+        self.with_mut(|machine| machine.release(conn))?
     }
 
     fn receive(&mut self, now: Instant, conn: ConnId, traveller: MovingClient, is_crowded: bool) {
-        self.tell(|machine| machine.receive(now, conn, traveller, is_crowded));
+        self.with_mut(|machine| machine.receive(now, conn, traveller, is_crowded));
     }
 
     fn observe(&mut self, now: Instant) -> Observation {
-        self.tell(|machine| machine.observe(now)).unwrap_or_default()
+        self.with_mut(|machine| machine.observe(now)).unwrap_or_default()
     }
 }

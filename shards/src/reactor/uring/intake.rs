@@ -81,35 +81,39 @@ mod tests {
 
     #[test]
     fn requests_wait_while_others_take_up_the_memory() {
-        let mut intake = ReceiveBudget::new(100);
+        let mut receive_budget = ReceiveBudget::new(100);
         let (mut a, mut b, mut c) = (0, 0, 0);
-        assert!(intake.reserve(1, &mut a, 60));
-        assert!(intake.reserve(3, &mut c, 40));
-        assert!(!intake.reserve(2, &mut b, 60) && !intake.reserve(2, &mut b, 60) && intake.is_short());
-        assert!(intake.reserve(3, &mut c, 40), "who has it goes on");
-        assert_eq!(intake.freed().count(), 0);
+        assert!(receive_budget.reserve(1, &mut a, 60));
+        assert!(receive_budget.reserve(3, &mut c, 40));
+        assert!(
+            !receive_budget.reserve(2, &mut b, 60)
+                && !receive_budget.reserve(2, &mut b, 60)
+                && receive_budget.is_short()
+        );
+        assert!(receive_budget.reserve(3, &mut c, 40), "who has it goes on");
+        assert_eq!(receive_budget.freed().count(), 0);
 
         // The request is complete, and somebody still uses it.
         let frame = Bytes::from(vec![0; 60]);
-        intake.release(&mut a);
-        intake.deliver(&frame);
-        assert_eq!(intake.freed().count(), 0);
+        receive_budget.release(&mut a);
+        receive_budget.deliver(&frame);
+        assert_eq!(receive_budget.freed().count(), 0);
         drop(frame);
-        assert_eq!(intake.freed().collect::<Vec<_>>(), [2], "once, though it asked twice");
-        assert!(intake.reserve(2, &mut b, 60) && !intake.is_short());
+        assert_eq!(receive_budget.freed().collect::<Vec<_>>(), [2], "once, though it asked twice");
+        assert!(receive_budget.reserve(2, &mut b, 60) && !receive_budget.is_short());
         assert_eq!((a, b, c), (0, 60, 40));
     }
 
     #[test]
     fn a_request_larger_than_the_bound_has_its_turn() {
-        let mut intake = ReceiveBudget::new(100);
+        let mut receive_budget = ReceiveBudget::new(100);
         let (mut a, mut b) = (0, 0);
-        assert!(intake.reserve(1, &mut a, 10));
-        assert!(intake.reserve(2, &mut b, 500));
-        intake.release(&mut a);
-        assert!(!intake.reserve(1, &mut a, 10));
-        assert!(intake.reserve(2, &mut b, 700), "who is alone may have more");
-        intake.release(&mut b);
-        assert_eq!(intake.freed().collect::<Vec<_>>(), [1]);
+        assert!(receive_budget.reserve(1, &mut a, 10));
+        assert!(receive_budget.reserve(2, &mut b, 500));
+        receive_budget.release(&mut a);
+        assert!(!receive_budget.reserve(1, &mut a, 10));
+        assert!(receive_budget.reserve(2, &mut b, 700), "who is alone may have more");
+        receive_budget.release(&mut b);
+        assert_eq!(receive_budget.freed().collect::<Vec<_>>(), [1]);
     }
 }

@@ -109,7 +109,7 @@ pub(super) struct MailRouter<F: Front> {
     from_shards: Vec<Receiver<ShardMail>>,
     to_control: MailOutbox<ToControl<F::Request>>,
     from_control: Receiver<ToDriver<F>>,
-    visitors: GateReceiver,
+    gate_receiver: GateReceiver,
     doorbell: Arc<Doorbell>,
     /// The io_uring descriptor of each shard, indexed by shard.
     rings: Vec<RawFd>,
@@ -124,7 +124,7 @@ impl<F: Front> MailRouter<F> {
             from_shards: mail.from_shards,
             to_control: MailOutbox::new(mail.to_control),
             from_control: mail.from_control,
-            visitors: GateReceiver::new(mail.gate),
+            gate_receiver: GateReceiver::new(mail.gate),
             doorbell: mail.doorbell,
             rings,
             counters: MailCounters::default(),
@@ -137,7 +137,7 @@ impl<F: Front> MailRouter<F> {
 
     pub fn send_to_shard(&mut self, to: ShardId, mail: ShardMail) {
         if to == OUTSIDE {
-            return self.visitors.answer(mail);
+            return self.gate_receiver.answer(mail);
         }
         let outbox = self.to_shards[usize::from(to.0)].as_mut().expect("a shard sends no mail to itself");
         outbox.send(mail);
@@ -161,7 +161,7 @@ impl<F: Front> MailRouter<F> {
         for message in std::iter::from_fn(|| ring.pop()).take(ring.slots()) {
             each(IncomingMail::FromControl(message));
         }
-        self.visitors.turn().for_each(|came| match came {
+        self.gate_receiver.turn().for_each(|incoming| match incoming {
             FromOutside::Mail(mail) => each(IncomingMail::FromShard(mail)),
             FromOutside::Observe(reply) => each(IncomingMail::Observe(reply)),
             FromOutside::Knock => each(IncomingMail::Knock),
@@ -171,7 +171,7 @@ impl<F: Front> MailRouter<F> {
 
     pub fn is_empty(&self) -> bool {
         self.from_control.is_empty()
-            && self.visitors.is_empty()
+            && self.gate_receiver.is_empty()
             && self.from_shards.iter().all(Receiver::is_empty)
     }
 

@@ -46,7 +46,7 @@ pub(super) struct SendQueue {
     waiting: VecDeque<Bytes>,
     /// The parts being sent, or the unsent remainder after a short send. They do not change while the operation is in
     /// flight.
-    flying: VecDeque<Bytes>,
+    sending: VecDeque<Bytes>,
     in_flight: bool,
     /// The `msghdr` and iovecs of the send in flight, allocated on first use.
     header: Option<Box<SendMsgHeader>>,
@@ -68,14 +68,14 @@ impl SendQueue {
 
     /// Whether nothing is queued or in flight.
     pub fn is_done(&self) -> bool {
-        self.waiting.is_empty() && self.flying.is_empty() && !self.in_flight
+        self.waiting.is_empty() && self.sending.is_empty() && !self.in_flight
     }
 
     /// Drops the parts that were not passed to the kernel yet.
     pub fn clear(&mut self) {
         self.waiting.clear();
         if !self.in_flight {
-            self.flying.clear();
+            self.sending.clear();
         }
     }
 
@@ -91,18 +91,18 @@ impl SendQueue {
     ) -> usize {
         let mut taken = 0;
         while !self.in_flight {
-            if self.flying.is_empty() {
+            if self.sending.is_empty() {
                 self.load(share_of_turn(ring.send_bytes));
             }
-            if self.flying.is_empty() {
+            if self.sending.is_empty() {
                 break;
             }
-            if may_at_once && self.flying.iter().map(Bytes::len).sum::<usize>() <= AT_ONCE_MAX {
+            if may_at_once && self.sending.iter().map(Bytes::len).sum::<usize>() <= AT_ONCE_MAX {
                 let bytes = self.send_now(socket);
                 self.took(bytes);
                 taken += bytes;
             }
-            if !self.flying.is_empty() {
+            if !self.sending.is_empty() {
                 self.submit(ring, socket, tag);
             }
         }
@@ -114,11 +114,11 @@ impl SendQueue {
     fn send_now(&mut self, socket: BorrowedFd<'_>) -> usize {
         let flags = libc::MSG_NOSIGNAL | libc::MSG_DONTWAIT;
         let fd = socket.as_raw_fd();
-        let sent = if let [part] = self.flying.make_contiguous() {
+        let sent = if let [part] = self.sending.make_contiguous() {
             // SAFETY: the part's memory lives until the call returns.
             unsafe { libc::send(fd, part.as_ptr().cast(), part.len(), flags) }
         } else {
-            let message = describe(&self.flying, &mut self.header);
+            let message = describe(&self.sending, &mut self.header);
             // SAFETY: the header and the parts that it describes live until the call returns.
             unsafe { libc::sendmsg(fd, message, flags) }
         };
@@ -126,14 +126,14 @@ impl SendQueue {
     }
 
     fn submit(&mut self, ring: &mut Ring, socket: BorrowedFd<'_>, tag: CompletionTag) {
-        let call = if let [part] = self.flying.make_contiguous() {
+        let call = if let [part] = self.sending.make_contiguous() {
             SocketCall::Send { from: part.as_ptr(), len: u32::try_from(part.len()).unwrap_or(u32::MAX) }
         } else {
-            SocketCall::SendMsg(describe(&self.flying, &mut self.header))
+            SocketCall::SendMsg(describe(&self.sending, &mut self.header))
         };
         self.in_flight = true;
-        ring.send_bytes += self.flying.iter().map(Bytes::len).sum::<usize>();
-        // SAFETY: the parts stay in `flying` and the header in its box until `on_completion`; the connection that
+        ring.send_bytes += self.sending.iter().map(Bytes::len).sum::<usize>();
+        // SAFETY: the parts stay in `sending` and the header in its box until `on_completion`; the connection that
         // holds this queue is kept until then.
         unsafe { ring.push(RingOp::Socket(socket.as_raw_fd(), call), tag) };
     }
@@ -141,20 +141,20 @@ impl SendQueue {
     /// Moves about `room` bytes from the queue to `self.flying`, which holds the data for the next send. Adjacent small
     /// buffers are merged into one.
     fn load(&mut self, mut room: usize) {
-        while self.flying.len() < PARTS_MAX
+        while self.sending.len() < PARTS_MAX
             && room > 0
             && let Some(mut part) = self.waiting.pop_front()
         {
             // A small remainder is not worth a send of its own.
             if part.len() >= room.saturating_add(SMALL) {
                 self.waiting.push_front(part.split_off(room));
-                self.flying.push_back(part);
+                self.sending.push_back(part);
                 return;
             }
             let next_is_small = self.waiting.front().is_some_and(|next| next.len() < SMALL);
             if part.len() >= SMALL || !next_is_small {
                 room = room.saturating_sub(part.len());
-                self.flying.push_back(part);
+                self.sending.push_back(part);
                 continue;
             }
             let mut len = part.len();
@@ -170,7 +170,7 @@ impl SendQueue {
             let mut run = Vec::with_capacity(len);
             run.extend_from_slice(&part);
             self.waiting.drain(..more).for_each(|next| run.extend_from_slice(&next));
-            self.flying.push_back(Bytes::from(run));
+            self.sending.push_back(Bytes::from(run));
         }
     }
 
@@ -183,13 +183,13 @@ impl SendQueue {
 
     fn took(&mut self, mut bytes: usize) {
         while bytes > 0 {
-            let part = self.flying.front_mut().expect("the kernel takes no more than it was given");
+            let part = self.sending.front_mut().expect("the kernel takes no more than it was given");
             if bytes < part.len() {
                 part.advance(bytes);
                 return;
             }
             bytes -= part.len();
-            self.flying.pop_front();
+            self.sending.pop_front();
         }
     }
 }
@@ -229,10 +229,10 @@ mod tests {
         let large = part(SMALL, 3);
         q.push(vec![part(10, 1), part(20, 2), Bytes::new(), large.clone(), part(5, 4), large.clone()]);
         q.load(usize::MAX);
-        let lens: Vec<usize> = q.flying.iter().map(Bytes::len).collect();
+        let lens: Vec<usize> = q.sending.iter().map(Bytes::len).collect();
         assert_eq!(lens, [30, SMALL, 5, SMALL]);
-        assert_eq!(q.flying[1].as_ptr(), large.as_ptr(), "not copied");
-        assert_eq!(&q.flying[0][8..12], [1, 1, 2, 2]);
+        assert_eq!(q.sending[1].as_ptr(), large.as_ptr(), "not copied");
+        assert_eq!(&q.sending[0][8..12], [1, 1, 2, 2]);
     }
 
     #[test]
@@ -240,12 +240,12 @@ mod tests {
         let mut q = SendQueue::default();
         q.push(vec![part(SMALL - 1, 1); 40]);
         q.load(usize::MAX);
-        assert!(q.flying.iter().all(|p| p.len() <= RUN));
-        assert_eq!(q.flying.iter().map(Bytes::len).sum::<usize>(), 40 * (SMALL - 1));
+        assert!(q.sending.iter().all(|p| p.len() <= RUN));
+        assert_eq!(q.sending.iter().map(Bytes::len).sum::<usize>(), 40 * (SMALL - 1));
         let mut q = SendQueue::default();
         q.push(vec![part(SMALL, 1); PARTS_MAX + 7]);
         q.load(usize::MAX);
-        assert_eq!((q.flying.len(), q.waiting.len()), (PARTS_MAX, 7));
+        assert_eq!((q.sending.len(), q.waiting.len()), (PARTS_MAX, 7));
     }
 
     #[test]
@@ -256,7 +256,7 @@ mod tests {
         q.in_flight = true;
         q.on_completion(SMALL + 1);
         assert!(!q.is_done());
-        let left: Vec<usize> = q.flying.iter().map(Bytes::len).collect();
+        let left: Vec<usize> = q.sending.iter().map(Bytes::len).collect();
         assert_eq!(left, [SMALL - 1, SMALL]);
         q.in_flight = true;
         q.on_completion(2 * SMALL - 1);
@@ -355,8 +355,8 @@ mod tests {
             queue.start(&mut wire.ring, socket.as_fd(), CompletionTag { slot, ..TAG }, true);
         }
         let kib = |parts: &VecDeque<Bytes>| parts.iter().map(Bytes::len).sum::<usize>() / 1024;
-        assert_eq!(queues.each_ref().map(|queue| kib(&queue.flying)), [512, 256, 128, 64, 64, 64]);
-        assert!(queues.iter().all(|queue| kib(&queue.flying) + kib(&queue.waiting) == 4096));
+        assert_eq!(queues.each_ref().map(|queue| kib(&queue.sending)), [512, 256, 128, 64, 64, 64]);
+        assert!(queues.iter().all(|queue| kib(&queue.sending) + kib(&queue.waiting) == 4096));
     }
 
     #[test]

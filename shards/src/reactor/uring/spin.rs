@@ -32,10 +32,10 @@ pub enum Spin {
 
 const BUDGET: Duration = Duration::from_micros(50);
 /// The minimum number of short sleeps that a core must see before it starts busy-polling.
-const PRICE_MIN: u16 = 4;
+const THRESHOLD_MIN: u16 = 4;
 /// The cap on the number of short sleeps required before a core starts busy-polling. Each fruitless poll doubles the
 /// requirement, up to this value.
-const PRICE_MAX: u16 = 1024;
+const THRESHOLD_MAX: u16 = 1024;
 
 /// The thread counts as preempted if two consecutive clock readings are further apart than this.
 const LOST_CORE: Duration = Duration::from_micros(200);
@@ -53,7 +53,7 @@ pub(super) struct Spinner {
     credit: u16,
     /// How many short sleeps, net of long ones, make `Spin::Auto` start busy-polling. The number rises after a poll
     /// that finds no work, and falls after a poll that finds work.
-    price: u16,
+    threshold: u16,
     paused_until: Instant,
     pub spins: u64,
     pub found: u64,
@@ -67,7 +67,7 @@ impl Spinner {
             spin,
             spare_core,
             credit: 0,
-            price: PRICE_MIN,
+            threshold: THRESHOLD_MIN,
             paused_until: Instant::ZERO,
             spins: 0,
             found: 0,
@@ -79,7 +79,7 @@ impl Spinner {
     pub fn budget(&self, now: Instant) -> Duration {
         match self.spin {
             Spin::Micros(us) => Duration::from_micros(us.into()),
-            Spin::Auto if !self.spare_core || self.credit < self.price || now < self.paused_until => {
+            Spin::Auto if !self.spare_core || self.credit < self.threshold || now < self.paused_until => {
                 Duration::ZERO
             }
             Spin::Auto => BUDGET,
@@ -99,8 +99,8 @@ impl Spinner {
         loop {
             if found() {
                 self.found += 1;
-                self.price = (self.price / 4 * 3).max(PRICE_MIN);
-                self.credit = self.price;
+                self.threshold = (self.threshold / 4 * 3).max(THRESHOLD_MIN);
+                self.credit = self.threshold;
                 return true;
             }
             std::hint::spin_loop();
@@ -113,7 +113,7 @@ impl Spinner {
             self.spun += now - last;
             if now - start >= budget {
                 self.credit = 0;
-                self.price = (self.price * 2).min(PRICE_MAX);
+                self.threshold = (self.threshold * 2).min(THRESHOLD_MAX);
                 return false;
             }
             last = now;
@@ -124,7 +124,7 @@ impl Spinner {
     /// against it.
     pub fn parked(&mut self, time: Duration) {
         self.credit =
-            if time < BUDGET { (self.credit + 1).min(self.price) } else { self.credit.saturating_sub(1) };
+            if time < BUDGET { (self.credit + 1).min(self.threshold) } else { self.credit.saturating_sub(1) };
     }
 }
 
@@ -180,13 +180,13 @@ mod tests {
             s.parked(Duration::from_micros(10));
         }
         assert!((8..=20).contains(&in_vain), "{in_vain}");
-        (0..PRICE_MAX).for_each(|_| s.parked(Duration::from_micros(10)));
+        (0..THRESHOLD_MAX).for_each(|_| s.parked(Duration::from_micros(10)));
         assert!(s.spin(BUDGET, clock(Duration::from_micros(1)), || true));
         for _ in 0..20 {
             assert_eq!(s.budget(NOW), BUDGET);
             assert!(s.spin(BUDGET, clock(Duration::from_micros(1)), || true));
         }
-        assert_eq!(s.price, PRICE_MIN);
+        assert_eq!(s.threshold, THRESHOLD_MIN);
     }
 
     #[test]

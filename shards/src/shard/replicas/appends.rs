@@ -42,25 +42,26 @@ impl Replicas {
     pub(super) fn append(
         &mut self,
         slot: Slot,
-        terms: AppendOptions,
+        options: AppendOptions,
         records: &Bytes,
         timestamp_ahead_ms_max: &dyn Fn(PartitionId) -> i64,
     ) {
-        match self.write(slot, terms.acks, records, timestamp_ahead_ms_max) {
+        match self.write(slot, options.acks, records, timestamp_ahead_ms_max) {
             Ok((base_offset, end)) => {
-                self.on_appended(WriterFlow::of(terms.to, self.partitions[slot].id), slot, records.len());
+                self.on_appended(WriterFlow::of(options.to, self.partitions[slot].id), slot, records.len());
                 if self.tracer.is_due(self.now) {
                     let (partition, bytes) = (self.partitions[slot].id, records.len());
-                    self.tracer.begin(self.now, TraceCandidate { to: terms.to, slot, partition, end, bytes });
+                    self.tracer
+                        .begin(self.now, TraceCandidate { to: options.to, slot, partition, end, bytes });
                 }
-                self.acknowledge(slot, terms, base_offset, end);
+                self.acknowledge(slot, options, base_offset, end);
                 self.settle(slot);
             }
             Err(error) => {
                 self.stats.appends_refused += 1;
                 // Batches that were appended before the error stay in the log, so the followers must get them.
                 self.mark(slot);
-                self.answer(terms.to, Answer::Appended(Err(error)));
+                self.answer(options.to, Answer::Appended(Err(error)));
             }
         }
     }
@@ -160,8 +161,14 @@ impl Replicas {
 
     /// Answers an append whose records are in the log. With `Acks::All`,
     /// the answer waits until the high watermark has reached `end`.
-    pub(super) fn acknowledge(&mut self, slot: Slot, terms: AppendOptions, base_offset: Offset, end: Offset) {
-        let AppendOptions { to, acks, deadline } = terms;
+    pub(super) fn acknowledge(
+        &mut self,
+        slot: Slot,
+        options: AppendOptions,
+        base_offset: Offset,
+        end: Offset,
+    ) {
+        let AppendOptions { to, acks, deadline } = options;
         let log_append_ms = self.partitions[slot].config().intake.log_append_time.then(|| self.wall_ms());
         let flow = WriterFlow::of(to, self.partitions[slot].id);
         let mut throttle = self.storage.throttle();

@@ -13,21 +13,21 @@ use crate::stream::ReplicaLogInfo;
 
 impl Replicas {
     /// Describes the replica's log for a comparison.
-    pub fn standing(&self, slot: Slot) -> ReplicaLogInfo {
-        let standing = self.partitions[slot].standing();
+    pub fn log_info(&self, slot: Slot) -> ReplicaLogInfo {
+        let log_info = self.partitions[slot].log_info();
         let damage = self.storage.damage(slot);
         let has_holes = damage.is_some_and(|damage| damage.hole_from(Offset::ZERO).is_some());
         // While this replica takes records from others, no tombstone that they need may go.
-        let is_whole = !standing.is_blind && damage.is_none_or(|damage| damage.holes.is_empty());
+        let is_whole = !log_info.lacks_producer_state && damage.is_none_or(|damage| damage.holes.is_empty());
         let cleaned = if is_whole { self.storage.cleaned_stored(slot) } else { Offset::ZERO };
-        let is_suspect = standing.is_suspect || damage.is_some_and(|damage| damage.is_tail_suspect);
+        let is_suspect = log_info.is_suspect || damage.is_some_and(|damage| damage.is_tail_suspect);
         ReplicaLogInfo {
             cleaned,
             is_suspect,
             relinquished_end: damage.and_then(|damage| damage.relinquished_end),
             has_holes,
             is_stale: self.has_lost_tombstones(slot, Offset::ZERO),
-            ..standing
+            ..log_info
         }
     }
 
@@ -102,14 +102,14 @@ impl Replicas {
         if partition.is_leader() {
             return None;
         }
-        if !partition.prognosis.is_unrepairable {
+        if !partition.repairability.is_unrepairable {
             return partition.derived_end().map(|_| PartitionError::NotLeader);
         }
         Some(self.loss(slot))
     }
 
     pub fn is_unrepairable(&self, slot: Slot) -> bool {
-        self.partitions.get(slot).is_some_and(|partition| partition.prognosis.is_unrepairable)
+        self.partitions.get(slot).is_some_and(|partition| partition.repairability.is_unrepairable)
     }
 
     /// Returns the error that names the first records that an unrepairable replica lacks.

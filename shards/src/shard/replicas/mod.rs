@@ -94,8 +94,8 @@ pub struct Replicas {
     /// For each flow in `held`, the journal position that its newest response waits for.
     held_flows: BTreeMap<WriterFlow, Marker>,
     queue: queue::AppendQueue,
-    pub shares: FlowRates,
-    pace: pace::BulkPacer,
+    pub flow_rates: FlowRates,
+    bulk_pacer: pace::BulkPacer,
     pub usage: load::PartitionCpuUsage,
     excess: DecompressionExcess,
     /// The start time of this event loop iteration, and how many excess bytes had been decompressed by then. Excess
@@ -143,8 +143,8 @@ impl Replicas {
             held: VecDeque::new(),
             queue: queue::AppendQueue::new(config.storage.journal.backlog_bytes_max.saturating_mul(2)),
             held_flows: BTreeMap::new(),
-            shares: FlowRates::default(),
-            pace: pace::BulkPacer::new(DISK_WINDOW_BYTES),
+            flow_rates: FlowRates::default(),
+            bulk_pacer: pace::BulkPacer::new(DISK_WINDOW_BYTES),
             usage: load::PartitionCpuUsage::default(),
             excess: DecompressionExcess::default(),
             excess_before: (Instant::ZERO, DecompressionExcess::default()),
@@ -222,8 +222,8 @@ impl Replicas {
         };
         match op {
             Op::Append { acks, deadline, records } => {
-                let terms = appends::AppendOptions { to, acks, deadline };
-                self.append(slot, terms, &records, timestamp_ahead_ms_max);
+                let options = appends::AppendOptions { to, acks, deadline };
+                self.append(slot, options, &records, timestamp_ahead_ms_max);
             }
             Op::Read {
                 from_follower,
@@ -267,8 +267,8 @@ impl Replicas {
                 }
             }
             Op::WriteTransactional { current_epoch, deadline, writes } => {
-                let terms = appends::AppendOptions { to, acks: Acks::All, deadline };
-                self.write_transactional(slot, terms, current_epoch, &writes);
+                let options = appends::AppendOptions { to, acks: Acks::All, deadline };
+                self.write_transactional(slot, options, current_epoch, &writes);
             }
             Op::Call(_) => self.answer(to, Answer::Called(Err(PartitionError::NotOwned))),
             Op::Tier(order) => {
@@ -400,7 +400,7 @@ impl Replicas {
                 self.progressed.push(slot);
             }
         }
-        self.pace.on_flushed(upto);
+        self.bulk_pacer.on_flushed(upto);
         self.release_flushed(upto);
         self.on_deletions_flushed(upto);
         self.resume_deferred();
@@ -476,12 +476,12 @@ impl Replicas {
         Some(op)
     }
 
-    pub fn hurried_until(&self) -> Instant {
-        self.pace.hurried_until
+    pub fn urgent_until(&self) -> Instant {
+        self.bulk_pacer.urgent_until
     }
 
     pub fn set_disk_window(&mut self, bytes: usize) {
-        self.pace.window_bytes = bytes;
+        self.bulk_pacer.window_bytes = bytes;
     }
 
     /// Returns the current state of the partitions and their logs, and the shard's counters.

@@ -10,11 +10,11 @@ use crate::log::journal::Marker;
 use crate::time::Instant;
 
 /// How long a shard stays urgent after a small durable append.
-const HURRY: Duration = Duration::from_secs(2);
+const URGENT_FOR: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(super) struct BulkPacer {
-    pub hurried_until: Instant,
+    pub urgent_until: Instant,
     pub window_bytes: usize,
     /// The unflushed bulk by journal write, and its sum.
     bulk: VecDeque<(Marker, usize)>,
@@ -28,12 +28,12 @@ pub(super) struct BulkPacer {
 impl BulkPacer {
     pub fn new(window_bytes: usize) -> Self {
         let (small, gate, flushed) = (Marker(0), Marker(0), Marker(0));
-        let (hurried_until, bulk) = (Instant::ZERO, VecDeque::new());
-        Self { hurried_until, window_bytes, bulk, bulk_bytes: 0, small, gate, flushed }
+        let (urgent_until, bulk) = (Instant::ZERO, VecDeque::new());
+        Self { urgent_until, window_bytes, bulk, bulk_bytes: 0, small, gate, flushed }
     }
 
-    pub fn hurry(&mut self, now: Instant) {
-        self.hurried_until = now + HURRY;
+    pub fn mark_urgent(&mut self, now: Instant) {
+        self.urgent_until = now + URGENT_FOR;
     }
 
     pub fn on_small(&mut self, marker: Marker) {
@@ -41,7 +41,7 @@ impl BulkPacer {
     }
 
     pub fn on_bulk(&mut self, now: Instant, marker: Marker, len: usize) {
-        if now >= self.hurried_until {
+        if now >= self.urgent_until {
             return;
         }
         match self.bulk.back_mut() {
@@ -65,6 +65,6 @@ impl BulkPacer {
     /// Whether `len` bytes of bulk must wait for the next flush.
     pub fn holds(&self, now: Instant, len: usize, is_small: bool) -> bool {
         let is_full = self.bulk_bytes > 0 && self.bulk_bytes + len > self.window_bytes;
-        now < self.hurried_until && (is_full || (!is_small && self.flushed < self.gate))
+        now < self.urgent_until && (is_full || (!is_small && self.flushed < self.gate))
     }
 }

@@ -39,7 +39,7 @@ struct QueuedAppend {
     /// The leader epoch in which the append arrived. The append is refused if the epoch changes while it is queued,
     /// because the log may then no longer hold what the sender expects.
     epoch: LeaderEpoch,
-    terms: AppendOptions,
+    options: AppendOptions,
     records: Bytes,
     arrived: Instant,
     is_modest: bool,
@@ -108,10 +108,10 @@ impl Replicas {
             self.refuse_as_overloaded(to);
             return None;
         }
-        let terms = AppendOptions { to, acks: *acks, deadline: *deadline };
+        let options = AppendOptions { to, acks: *acks, deadline: *deadline };
         self.queue.push(
             flow,
-            QueuedAppend { id, epoch, terms, records: records.clone(), arrived: self.now, is_modest },
+            QueuedAppend { id, epoch, options, records: records.clone(), arrived: self.now, is_modest },
         );
         self.timers.set_at_latest(ReplicasTimer::Queue, *deadline);
         None
@@ -119,12 +119,12 @@ impl Replicas {
 
     /// Counts an append for its flow, and returns whether that is modest.
     fn charge(&mut self, flow: WriterFlow, slot: Slot, len: usize, acks: Acks) -> bool {
-        let (recent, fairness) = (self.shares.charge(self.now, flow, len), self.shares.fairness);
+        let (recent, fairness) = (self.flow_rates.charge(self.now, flow, len), self.flow_rates.fairness);
         let is_durable = acks == Acks::All && self.partitions[slot].durability() == Durability::Fsync;
         if is_durable && len <= fairness.small_bytes && recent <= HURRIES_FACTOR * fairness.modest_bytes {
-            self.pace.hurry(self.now);
+            self.bulk_pacer.mark_urgent(self.now);
         }
-        self.shares.is_modest(self.now, recent)
+        self.flow_rates.is_modest(self.now, recent)
     }
 
     /// Counts a batch that a follower has appended. Small durable ones make the shard urgent as a client's do.
@@ -137,22 +137,22 @@ impl Replicas {
 
     /// Notes which journal write holds an append, for the pace of bulk.
     pub(super) fn on_appended(&mut self, flow: WriterFlow, slot: Slot, len: usize) {
-        if self.now >= self.pace.hurried_until {
+        if self.now >= self.bulk_pacer.urgent_until {
             return;
         }
         let marker = self.storage.last_marker();
         if self.is_modest(flow) {
             if self.partitions[slot].durability() == Durability::Fsync {
-                self.pace.on_small(marker);
+                self.bulk_pacer.on_small(marker);
             }
         // Another leader's bulk is paced there. Counted here, it could shut out this shard's own for good.
         } else if !matches!(flow, WriterFlow::Replicated(_)) {
-            self.pace.on_bulk(self.now, marker, len);
+            self.bulk_pacer.on_bulk(self.now, marker, len);
         }
     }
 
     pub(super) fn is_modest(&self, flow: WriterFlow) -> bool {
-        self.shares.is_modest(self.now, self.shares.recent(self.now, flow))
+        self.flow_rates.is_modest(self.now, self.flow_rates.recent(self.now, flow))
     }
 
     /// Returns whether an append of `len` bytes may run now. If not, a flush or a timer follows when it may.
@@ -163,12 +163,12 @@ impl Replicas {
         if is_modest {
             return true;
         }
-        let fairness = self.shares.fairness;
+        let fairness = self.flow_rates.fairness;
         // A repeated batch counts as bulk and writes nothing, so there may be no flush to wait for.
         let is_flushing = !self.storage.is_flushed(self.storage.last_marker());
-        if is_flushing && self.pace.holds(self.now, len, len <= fairness.small_bytes) {
+        if is_flushing && self.bulk_pacer.holds(self.now, len, len <= fairness.small_bytes) {
             self.storage.flush_soon();
-            self.timers.set_at_latest(ReplicasTimer::Room, self.pace.hurried_until);
+            self.timers.set_at_latest(ReplicasTimer::Room, self.bulk_pacer.urgent_until);
             return false;
         }
         let (began, bytes) = self.queue.turn;
@@ -190,7 +190,12 @@ impl Replicas {
                 return None;
             }
             let QueuedAppend {
-                id, epoch, terms: AppendOptions { to, acks, deadline }, records, arrived, ..
+                id,
+                epoch,
+                options: AppendOptions { to, acks, deadline },
+                records,
+                arrived,
+                ..
             } = self.queue.pop()?;
             if self.leading_epoch(id) == Some(epoch) {
                 self.tracer.on_dequeued(to, arrived);
@@ -208,13 +213,13 @@ impl Replicas {
         let mut expired = Vec::new();
         for appends in self.queue.flows.values_mut() {
             appends.retain(|queued| {
-                if queued.terms.deadline <= self.now {
+                if queued.options.deadline <= self.now {
                     self.queue.bytes -= queued.bytes();
-                    expired.push(queued.terms.to);
+                    expired.push(queued.options.to);
                 } else {
-                    self.timers.set_at_latest(ReplicasTimer::Queue, queued.terms.deadline);
+                    self.timers.set_at_latest(ReplicasTimer::Queue, queued.options.deadline);
                 }
-                queued.terms.deadline > self.now
+                queued.options.deadline > self.now
             });
         }
         self.queue.flows.retain(|_, appends| !appends.is_empty());

@@ -30,7 +30,7 @@ pub struct StreamRead {
 #[derive(Clone, Copy, Debug)]
 pub enum RepairRead {
     /// Another replica wants these batches.
-    Supply(ConnId, Handle, RangeRequest),
+    RangeResponse(ConnId, Handle, RangeRequest),
     /// The batches from this offset on are to be set aside.
     Aside(Offset),
     /// Producers and transactions are derived from this offset on, unless the log's last cut is another by then.
@@ -66,7 +66,7 @@ pub struct PendingDiskReads {
 #[derive(Clone, Debug)]
 struct PendingDiskRead {
     slot: Slot,
-    then: ReadContinuation,
+    continuation: ReadContinuation,
 }
 
 #[derive(Clone, Debug)]
@@ -87,15 +87,15 @@ impl PendingDiskReads {
     /// Registers a pending disk read of the log in `slot`, on behalf of a replication stream to a follower. The read
     /// must have been started with the request id from [`Self::next_ticket`].
     pub fn wait_for_stream(&mut self, slot: Slot, read: StreamRead) {
-        self.wait(PendingDiskRead { slot, then: ReadContinuation::Stream(read) });
+        self.wait(PendingDiskRead { slot, continuation: ReadContinuation::Stream(read) });
     }
 
     /// Whether a client waits for a disk read of this log.
     pub fn has_clients_of(&self, slot: Slot) -> bool {
-        let is_for_client = |then: &ReadContinuation| {
-            matches!(then, ReadContinuation::Read(..) | ReadContinuation::Search(..))
+        let is_for_client = |continuation: &ReadContinuation| {
+            matches!(continuation, ReadContinuation::Read(..) | ReadContinuation::Search(..))
         };
-        self.pending.values().any(|pending| pending.slot == slot && is_for_client(&pending.then))
+        self.pending.values().any(|pending| pending.slot == slot && is_for_client(&pending.continuation))
     }
 
     fn wait(&mut self, pending: PendingDiskRead) {
@@ -168,7 +168,7 @@ impl Replicas {
             Found::Memory(parts) => self.finish_read(to, slot, op, parts),
             Found::Later => {
                 self.stats.reads_from_disk += 1;
-                self.reads.wait(PendingDiskRead { slot, then: ReadContinuation::Read(to, op) });
+                self.reads.wait(PendingDiskRead { slot, continuation: ReadContinuation::Read(to, op) });
             }
         }
     }
@@ -205,7 +205,9 @@ impl Replicas {
         match self.storage.read_for_replica(self.now, slot, wanted, self.reads.next_ticket()) {
             Found::Nothing => self.repair_reads.push_back((slot, why, Ok(Vec::new()))),
             Found::Memory(parts) => self.repair_reads.push_back((slot, why, Ok(parts))),
-            Found::Later => self.reads.wait(PendingDiskRead { slot, then: ReadContinuation::Repair(why) }),
+            Found::Later => {
+                self.reads.wait(PendingDiskRead { slot, continuation: ReadContinuation::Repair(why) })
+            }
         }
     }
 
@@ -249,8 +251,8 @@ impl Replicas {
         result: Result<Vec<Bytes>, ReadFault>,
     ) -> Option<(StreamRead, Result<Vec<Bytes>, ReadFault>)> {
         let pending = self.reads.pending.remove(&ticket).expect("the log answers each ticket once");
-        let PendingDiskRead { slot, then } = pending;
-        match (result.and_then(|batches| self.of_own_history(slot, batches)), then) {
+        let PendingDiskRead { slot, continuation } = pending;
+        match (result.and_then(|batches| self.of_own_history(slot, batches)), continuation) {
             (result, ReadContinuation::Stream(read)) => return Some((read, result)),
             (result, ReadContinuation::Repair(why)) => self.repair_reads.push_back((slot, why, result)),
             // A deletion overtook the read, and the storage may have skipped the deleted records like a gap.
@@ -273,7 +275,7 @@ impl Replicas {
             {
                 self.search(to, slot, search);
             }
-            (Err(failed), then) => {
+            (Err(failed), continuation) => {
                 // A hole was logged when it was found.
                 if let Some(partition) =
                     self.partitions.get(slot).filter(|_| !matches!(failed, ReadFault::Hole { .. }))
@@ -281,7 +283,7 @@ impl Replicas {
                     tracing::error!(partition = %self.named(partition.id), %failed, "the log could not be read");
                 }
                 let error = self.read_error(slot, &failed);
-                match then {
+                match continuation {
                     ReadContinuation::Read(to, _) => {
                         self.answer(to, Answer::Read(Err(ReadError { error, ends: None })))
                     }
@@ -340,7 +342,8 @@ impl Replicas {
                 FoundBatch::Memory(bytes) => search.take(Some(bytes)),
                 FoundBatch::Later => {
                     self.stats.reads_from_disk += 1;
-                    self.reads.wait(PendingDiskRead { slot, then: ReadContinuation::Search(to, search) });
+                    self.reads
+                        .wait(PendingDiskRead { slot, continuation: ReadContinuation::Search(to, search) });
                     return;
                 }
             }

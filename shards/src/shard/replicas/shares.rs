@@ -124,21 +124,24 @@ mod tests {
 
     #[test]
     fn a_flow_is_modest_alone_if_it_is_slow_and_beside_bulk_if_it_is_far_slower() {
-        let (mut shares, now) = (FlowRates::default(), Instant::ZERO);
-        let (slow, busy) = (shares.charge(now, flow(1), 1000), shares.charge(now, flow(2), 4 << 20));
-        assert_eq!([slow, busy].map(|recent| shares.is_modest(now, recent)), [true, false]);
-        let bulk = shares.charge(now, flow(3), 100 << 20);
-        assert_eq!([busy, bulk].map(|recent| shares.is_modest(now, recent)), [true, false]);
+        let (mut flow_rates, now) = (FlowRates::default(), Instant::ZERO);
+        let (slow, busy) = (flow_rates.charge(now, flow(1), 1000), flow_rates.charge(now, flow(2), 4 << 20));
+        assert_eq!([slow, busy].map(|recent| flow_rates.is_modest(now, recent)), [true, false]);
+        let bulk = flow_rates.charge(now, flow(3), 100 << 20);
+        assert_eq!([busy, bulk].map(|recent| flow_rates.is_modest(now, recent)), [true, false]);
         let later = now + Duration::from_secs(3);
-        assert!(shares.is_modest(later, shares.recent(later, flow(3))) && !shares.is_modest(later, busy));
+        assert!(
+            flow_rates.is_modest(later, flow_rates.recent(later, flow(3)))
+                && !flow_rates.is_modest(later, busy)
+        );
     }
 
     #[test]
     fn flows_that_have_ended_are_forgotten() {
-        let mut shares = FlowRates::default();
+        let mut flow_rates = FlowRates::default();
         for number in 0..100_000 {
-            shares.charge(Instant::ZERO + Duration::from_millis(10 * number), flow(number), 1000);
+            flow_rates.charge(Instant::ZERO + Duration::from_millis(10 * number), flow(number), 1000);
         }
-        assert!(shares.flows.len() < 600, "{}", shares.flows.len());
+        assert!(flow_rates.flows.len() < 600, "{}", flow_rates.flows.len());
     }
 }

@@ -154,14 +154,14 @@ impl Replicas {
     pub(super) fn write_transactional(
         &mut self,
         slot: Slot,
-        terms: AppendOptions,
+        options: AppendOptions,
         epoch: LeaderEpoch,
         writes: &[Write],
     ) {
         let base = self.partitions[slot].log_end();
         match writes.iter().try_for_each(|write| self.write_one(slot, epoch, write)) {
-            Ok(()) => self.acknowledge(slot, terms, base, self.partitions[slot].log_end()),
-            Err(error) => self.refuse_append(terms.to, error),
+            Ok(()) => self.acknowledge(slot, options, base, self.partitions[slot].log_end()),
+            Err(error) => self.refuse_append(options.to, error),
         }
         self.settle(slot);
     }

@@ -19,7 +19,7 @@ use crate::stream::{EpochsResponse, Handle, RepairMessage};
 const ASK_AGAIN: Duration = Duration::from_millis(500);
 
 impl ShardReplication {
-    fn tells_epochs(&self, conn: ConnId) -> bool {
+    fn serves_epochs(&self, conn: ConnId) -> bool {
         self.peer_can(conn, |peer| peer.vetoes)
     }
 
@@ -30,16 +30,16 @@ impl ShardReplication {
         }
         let answers = self.candidacies.all.get(&slot).into_iter().flat_map(|candidate| &candidate.answers);
         let best = answers
-            .filter(|answer| self.tells_epochs(answer.conn))
-            .filter_map(|answer| Some((answer, answer.standing?)))
-            .max_by_key(|(_, log)| (!log.is_blind, log.joined, log.log_end));
+            .filter(|answer| self.serves_epochs(answer.conn))
+            .filter_map(|answer| Some((answer, answer.log_info?)))
+            .max_by_key(|(_, log)| (!log.lacks_producer_state, log.joined, log.log_end));
         let of_candidate = best.map(|(answer, _)| (answer.conn, answer.asked.handle));
-        let source = of_candidate.or(self.subscription(slot).filter(|&(conn, _)| self.tells_epochs(conn)));
+        let source = of_candidate.or(self.subscription(slot).filter(|&(conn, _)| self.serves_epochs(conn)));
         let Some((conn, handle)) = source else {
             replicas.storage.confirm_epochs(slot);
             return false;
         };
-        self.say(conn).into_iter().for_each(|encoder| encoder.repair(handle, RepairMessage::WantEpochs));
+        self.say(conn).into_iter().for_each(|encoder| encoder.repair(handle, RepairMessage::EpochsRequest));
         if of_candidate.is_some() {
             self.timers.set(ReplicationTimer::Candidate(slot), self.now + ASK_AGAIN);
         }
@@ -53,7 +53,7 @@ impl ShardReplication {
         };
         self.say(conn)
             .into_iter()
-            .for_each(|encoder| encoder.repair(handle, RepairMessage::Epochs(epochs.clone())));
+            .for_each(|encoder| encoder.repair(handle, RepairMessage::EpochsResponse(epochs.clone())));
     }
 
     /// Handles the epochs of a replica that has answered a candidate.

@@ -76,16 +76,16 @@ impl LogLineLimiter {
 impl ShardReplication {
     /// Logs an event of one partition.
     pub(super) fn log_event(&mut self, kind: LogLineKind, line: Arguments<'_>) {
-        if self.bursts.count(self.now, kind) {
+        if self.log_lines.count(self.now, kind) {
             tracing::info!("{line}");
         } else {
             tracing::debug!("{line}");
-            self.timers.set(ReplicationTimer::Summary, self.bursts.end);
+            self.timers.set(ReplicationTimer::Summary, self.log_lines.end);
         }
     }
 
     pub(super) fn log_summary(&mut self, shard: ShardId) {
-        for (kind, count) in self.bursts.take_surplus() {
+        for (kind, count) in self.log_lines.take_surplus() {
             tracing::info!(%shard, "{}: {count} more; `log.level: debug` names each", kind.plural());
         }
     }
@@ -97,16 +97,16 @@ mod tests {
 
     #[test]
     fn each_event_gets_a_line_or_is_counted_and_rare_events_all_get_lines() {
-        let (mut bursts, mut now) = (LogLineLimiter::default(), Instant::ZERO);
-        assert_eq!((0..1000).filter(|_| bursts.count(now, LogLineKind::IsrProposed)).count(), 5);
-        assert!(bursts.count(now, LogLineKind::Truncated), "one kind does not hide another");
+        let (mut log_lines, mut now) = (LogLineLimiter::default(), Instant::ZERO);
+        assert_eq!((0..1000).filter(|_| log_lines.count(now, LogLineKind::IsrProposed)).count(), 5);
+        assert!(log_lines.count(now, LogLineKind::Truncated), "one kind does not hide another");
         now = now + PERIOD;
-        assert!(!bursts.count(now, LogLineKind::IsrProposed), "the summary is still due");
-        assert_eq!(Vec::from_iter(bursts.take_surplus()), [(LogLineKind::IsrProposed, 996)]);
+        assert!(!log_lines.count(now, LogLineKind::IsrProposed), "the summary is still due");
+        assert_eq!(Vec::from_iter(log_lines.take_surplus()), [(LogLineKind::IsrProposed, 996)]);
         for _ in 0..20 {
-            assert!(bursts.count(now, LogLineKind::IsrProposed));
+            assert!(log_lines.count(now, LogLineKind::IsrProposed));
             now = now + PERIOD / 4;
         }
-        assert_eq!(bursts.take_surplus().count(), 0);
+        assert_eq!(log_lines.take_surplus().count(), 0);
     }
 }

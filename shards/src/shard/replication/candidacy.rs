@@ -52,7 +52,7 @@ pub(super) struct LeaderCandidate {
     /// candidate does not lead.
     handover: Option<Handover>,
     pub tail: TailCopy,
-    appeal: Option<PendingVeto>,
+    pending_veto: Option<PendingVeto>,
 }
 
 /// A candidate's progress in copying the end of a better log.
@@ -73,14 +73,14 @@ pub(super) struct HeldSubscription {
     registration: RegistrationEpoch,
     pub conn: ConnId,
     pub asked: Subscribe,
-    pub standing: Option<ReplicaLogInfo>,
+    pub log_info: Option<ReplicaLogInfo>,
 }
 
 impl HeldSubscription {
     /// Returns the replica's position. An older release names only its last record.
     fn position(&self) -> ReplicaLogInfo {
         let Subscribe { offset: log_end, last_epoch, .. } = self.asked;
-        self.standing.unwrap_or(ReplicaLogInfo {
+        self.log_info.unwrap_or(ReplicaLogInfo {
             joined: last_epoch,
             last_epoch,
             log_end,
@@ -99,7 +99,7 @@ impl LeaderCandidate {
             is_best: false,
             handover: None,
             tail: TailCopy::default(),
-            appeal: None,
+            pending_veto: None,
         }
     }
 }
@@ -134,7 +134,7 @@ impl ShardReplication {
                 .quorum
                 .as_ref()
                 .is_some_and(|quorum| quorum.answers_needed(assignment.isr.len()) > 1);
-        let appeal = match partition.veto {
+        let pending_veto = match partition.veto {
             Some(Veto::Raised(by)) if !leads && partition.trust != ReplicaTrust::LossAccepted => {
                 Some(PendingVeto { by, added_from: partition.epoch_start() })
             }
@@ -153,16 +153,17 @@ impl ShardReplication {
         if !is_elected || self.peers.is_empty() {
             return false;
         }
-        let (own, partition) = (replicas.standing(slot), &replicas.partitions[slot]);
+        let (own, partition) = (replicas.log_info(slot), &replicas.partitions[slot]);
         // A lead is passed on by a command that all nodes must know.
         let can_compare = partition.compares && self.peers.values().all(|peer| peer.repairs);
         let is_doubted = !leads && (own.is_suspect || (can_compare && !own.is_proven));
         // It has won already, and may only wait to continue the bucket's history.
         let has_won = partition.veto == Some(Veto::Upheld)
             || self.uncontinued.get(&slot).is_some_and(|won| won.leader_epoch == assignment.leader_epoch);
-        let begins = (!leads && own.is_blind) || (!has_won && (must_ask || is_doubted || appeal.is_some()));
+        let begins = (!leads && own.lacks_producer_state)
+            || (!has_won && (must_ask || is_doubted || pending_veto.is_some()));
         if begins && !self.candidacies.all.contains_key(&slot) {
-            self.stand(slot, assignment.partition, appeal);
+            self.stand(slot, assignment.partition, pending_veto);
         }
         let candidate = self.candidacies.all.get_mut(&slot);
         let stands = candidate.is_some();
@@ -177,20 +178,20 @@ impl ShardReplication {
         stands
     }
 
-    fn stand(&mut self, slot: Slot, partition: PartitionId, appeal: Option<PendingVeto>) {
+    fn stand(&mut self, slot: Slot, partition: PartitionId, pending_veto: Option<PendingVeto>) {
         marks::reach(RareBranch::CandidateStands);
         let elected = self.candidacies.elected.remove(&partition);
         let (elr, wait) = elected.map_or((Vec::new(), Duration::ZERO), |elected| (elected.elr, elected.wait));
-        let wait = if appeal.is_some() { VETO_WAIT } else { wait };
+        let wait = if pending_veto.is_some() { VETO_WAIT } else { wait };
         self.candidacies
             .all
-            .insert(slot, LeaderCandidate { appeal, ..LeaderCandidate::new(elr, self.now + wait) });
+            .insert(slot, LeaderCandidate { pending_veto, ..LeaderCandidate::new(elr, self.now + wait) });
     }
 
     /// Forgets that the replica was elected.
     pub(super) fn withdraw(&mut self, replicas: &mut Replicas, slot: Slot) {
         self.candidacies.leads.remove(&slot);
-        replicas.partitions.get_mut(slot).into_iter().for_each(|p| p.prognosis.is_unrepairable = false);
+        replicas.partitions.get_mut(slot).into_iter().for_each(|p| p.repairability.is_unrepairable = false);
         self.timers.cancel(ReplicationTimer::Candidate(slot));
         for answer in self.candidacies.all.remove(&slot).into_iter().flat_map(|candidate| candidate.answers) {
             self.refuse(answer.conn, answer.asked.handle, Refusal::NotLeader);
@@ -204,14 +205,14 @@ impl ShardReplication {
         slot: Slot,
         conn: ConnId,
         asked: &Subscribe,
-        standing: Option<ReplicaLogInfo>,
+        log_info: Option<ReplicaLogInfo>,
     ) -> bool {
         let (Some(assignment), Some(stream)) = (self.candidacies.leads.get(&slot), self.streams.get(&conn))
         else {
             return false;
         };
         let answer =
-            HeldSubscription { node: stream.node, registration: stream.epoch, conn, asked: *asked, standing };
+            HeldSubscription { node: stream.node, registration: stream.epoch, conn, asked: *asked, log_info };
         if asked.leader_epoch != assignment.leader_epoch
             || !self.candidacies.others(slot).any(|node| node == answer.node)
         {
@@ -219,8 +220,8 @@ impl ShardReplication {
         }
         if !self.candidacies.all.contains_key(&slot) {
             // Rather than have committed records truncated, a leader that has added none steps back (rule R37).
-            let is_better = standing.is_some_and(|other| {
-                other.log_start < other.log_end && election::lacks_committed(&replicas.standing(slot), &other)
+            let is_better = log_info.is_some_and(|other| {
+                other.log_start < other.log_end && election::lacks_committed(&replicas.log_info(slot), &other)
             });
             let has_added =
                 replicas.partitions[slot].epoch_start() < Some(replicas.partitions[slot].log_end());
@@ -254,7 +255,7 @@ impl ShardReplication {
     }
 
     /// Lets a candidate go on with the replicas that have answered.
-    pub(super) fn end_patience(&mut self, replicas: &mut Replicas, slot: Slot) {
+    pub(super) fn end_candidate_wait(&mut self, replicas: &mut Replicas, slot: Slot) {
         if let Some(candidate) = self.candidacies.all.get_mut(&slot) {
             candidate.accepts_loss = true;
             self.decide(replicas, slot);
@@ -262,17 +263,17 @@ impl ShardReplication {
     }
 
     /// Lets a candidate whose repair has failed give way to a whole replica. Returns whether it does.
-    pub(super) fn gives_way(&mut self, replicas: &mut Replicas, slot: Slot, is_hopeless: bool) -> bool {
+    pub(super) fn gives_way(&mut self, replicas: &mut Replicas, slot: Slot, has_no_source: bool) -> bool {
         if self
             .candidacies
             .all
             .get(&slot)
-            .is_none_or(|candidate| !is_hopeless && self.now < candidate.overdue_at)
+            .is_none_or(|candidate| !has_no_source && self.now < candidate.overdue_at)
         {
             return false;
         }
         marks::reach(RareBranch::CandidateGivesWay);
-        replicas.partitions[slot].prognosis.is_beyond_repair = true;
+        replicas.partitions[slot].repairability.is_beyond_repair = true;
         self.decide(replicas, slot);
         self.candidacies.all.get(&slot).is_some_and(|candidate| candidate.handover.is_some())
     }
@@ -281,14 +282,14 @@ impl ShardReplication {
         let (assignment, candidate) = (&self.candidacies.leads[&slot], &self.candidacies.all[&slot]);
         let node = replicas.partitions[slot].node();
         let elr = replicas.partitions[slot].quorum.as_ref().map_or(&candidate.elr, |quorum| &quorum.elr);
-        let standing = Some(replicas.standing(slot));
-        let own = ElectionReplica { node, is_eligible: true, is_running: true, may_lead: true, standing };
+        let log_info = Some(replicas.log_info(slot));
+        let own = ElectionReplica { node, is_eligible: true, is_running: true, may_lead: true, log_info };
         let others = self.candidacies.others(slot).map(|node| ElectionReplica {
             node,
             is_eligible: assignment.isr.contains(&node) || elr.contains(&node),
             is_running: self.is_running(node),
             may_lead: self.may_succeed(node),
-            standing: candidate
+            log_info: candidate
                 .answers
                 .iter()
                 .find(|answer| answer.node == node)
@@ -302,15 +303,15 @@ impl ShardReplication {
         replicas: &Replicas,
         slot: Slot,
         voters: &[ElectionReplica],
-        patience: CandidateWait,
+        candidate_wait: CandidateWait,
     ) -> ElectionVerdict {
         let Some(quorum) = &replicas.partitions[slot].quorum else {
-            return election::decide(voters, patience);
+            return election::decide(voters, candidate_wait);
         };
         let needed = quorum.answers_needed(self.candidacies.leads[&slot].isr.len());
-        match election::decide_by_quorum(voters, needed, patience) {
-            ElectionVerdict::Wait if quorum.allows_loss && patience == CandidateWait::Overdue => {
-                election::decide(voters, patience)
+        match election::decide_by_quorum(voters, needed, candidate_wait) {
+            ElectionVerdict::Wait if quorum.allows_loss && candidate_wait == CandidateWait::Overdue => {
+                election::decide(voters, candidate_wait)
             }
             verdict => verdict,
         }
@@ -328,21 +329,21 @@ impl ShardReplication {
         if let Some(handover) = candidate.handover {
             return self.hand_over(slot, handover);
         }
-        let patience = match candidate.accepts_loss {
+        let candidate_wait = match candidate.accepts_loss {
             true => CandidateWait::Ended,
             false if self.now >= candidate.overdue_at => CandidateWait::Overdue,
             false => CandidateWait::Waiting,
         };
-        if patience == CandidateWait::Waiting {
+        if candidate_wait == CandidateWait::Waiting {
             self.timers.set(ReplicationTimer::Candidate(slot), candidate.overdue_at);
         }
-        let appeal = candidate.appeal;
+        let pending_veto = candidate.pending_veto;
         let voters = self.voters(replicas, slot);
-        if let Some(appeal) = appeal {
-            if patience == CandidateWait::Waiting && !self.has_heard_appeal(slot, appeal) {
+        if let Some(pending_veto) = pending_veto {
+            if candidate_wait == CandidateWait::Waiting && !self.has_answers_for_veto(slot, pending_veto) {
                 return;
             }
-            let upholder = self.upholder(replicas, slot, appeal);
+            let upholder = self.upholder(replicas, slot, pending_veto);
             let answers = &self.candidacies.all[&slot].answers;
             if let Some(&answer) = answers.iter().find(|answer| Some(answer.node) == upholder) {
                 marks::reach(RareBranch::VetoUpheld);
@@ -350,11 +351,11 @@ impl ShardReplication {
             }
             marks::reach(RareBranch::VetoOverruled);
             // What the other history has deleted or compacted says nothing about this one.
-            if appeal.added_from.is_some() {
+            if pending_veto.added_from.is_some() {
                 return self.win(replicas, slot, &voters[..1]);
             }
         }
-        let verdict = self.verdict(replicas, slot, &voters, patience);
+        let verdict = self.verdict(replicas, slot, &voters, candidate_wait);
         tracing::debug!("{}: {verdict:?} of {voters:?}", replicas.named(replicas.partitions[slot].id));
         let candidate = self.candidacies.all.get_mut(&slot).expect("it was just found");
         candidate.is_best = verdict == ElectionVerdict::Best(voters[0].node);
@@ -365,12 +366,13 @@ impl ShardReplication {
             ElectionVerdict::Best(node) => {
                 let answer =
                     *candidate.answers.iter().find(|answer| answer.node == node).expect("it has answered");
-                let copies = replicas.partitions[slot].quorum.is_some() && patience != CandidateWait::Ended;
+                let copies =
+                    replicas.partitions[slot].quorum.is_some() && candidate_wait != CandidateWait::Ended;
                 if copies && self.copy_tail(replicas, slot, answer) {
                     return;
                 }
                 // Otherwise a successor that is suspect too would wait for the operator again.
-                if patience == CandidateWait::Ended {
+                if candidate_wait == CandidateWait::Ended {
                     replicas.change_trust(slot, TrustTransition::Excused);
                 }
                 marks::reach(RareBranch::CandidatePassesLead);
@@ -403,7 +405,7 @@ impl ShardReplication {
         }
         // This log may have lost a deletion that was acknowledged.
         let deleted =
-            voters.iter().filter_map(|voter| Some(voter.standing?.log_start)).fold(Offset::ZERO, Offset::max);
+            voters.iter().filter_map(|voter| Some(voter.log_info?.log_start)).fold(Offset::ZERO, Offset::max);
         let partition = &replicas.partitions[slot];
         let start = deleted.min(partition.log_end());
         if start > partition.log_start() && !replicas.delete_like_others(slot, start) {
@@ -411,9 +413,9 @@ impl ShardReplication {
         }
         // The checkpoint that said which tombstones the log lacks may be lost.
         let cleaned =
-            voters.iter().filter_map(|voter| Some(voter.standing?.cleaned)).fold(Offset::ZERO, Offset::max);
+            voters.iter().filter_map(|voter| Some(voter.log_info?.cleaned)).fold(Offset::ZERO, Offset::max);
         if replicas.has_lost_tombstones(slot, cleaned)
-            && !std::mem::replace(&mut replicas.partitions[slot].prognosis.is_beyond_repair, true)
+            && !std::mem::replace(&mut replicas.partitions[slot].repairability.is_beyond_repair, true)
         {
             return self.decide(replicas, slot);
         }
@@ -434,14 +436,14 @@ impl ShardReplication {
                 "{name}: leading although too few replicas have confirmed this log; what it may lack is lost"
             ));
         }
-        replicas.partitions[slot].prognosis.is_unrepairable = false;
+        replicas.partitions[slot].repairability.is_unrepairable = false;
         replicas.change_trust(
             slot,
             if candidate.accepts_loss { TrustTransition::WonByOperator } else { TrustTransition::Won },
         );
         self.take_role(replicas, slot, &assignment);
         for answer in candidate.answers {
-            if let Err(error) = self.on_subscribe(replicas, answer.conn, &answer.asked, answer.standing) {
+            if let Err(error) = self.on_subscribe(replicas, answer.conn, &answer.asked, answer.log_info) {
                 self.on_bad_peer(answer.conn, error);
             }
         }
@@ -452,14 +454,14 @@ impl ShardReplication {
     pub(super) fn cut_uncommitted(&mut self, replicas: &mut Replicas, slot: Slot, hole: Offset) -> bool {
         let partition = &replicas.partitions[slot];
         let (node, end) = (partition.node(), partition.log_end());
-        let others: Vec<ReplicaLogInfo> = self.standings(slot).map(|(_, log)| log).collect();
+        let others: Vec<ReplicaLogInfo> = self.log_infos(slot).map(|(_, log)| log).collect();
         let (Some(assignment), Some(own)) = (self.candidacies.leads.get(&slot), self.nodes.get(&node)) else {
             return false;
         };
         if assignment.config.isr_min < 2
             || others.len() + 1 < assignment.replicas.len()
             || !self.may_succeed(node)
-            || !election::is_uncommitted(&replicas.standing(slot), hole, &others)
+            || !election::is_uncommitted(&replicas.log_info(slot), hole, &others)
         {
             return false;
         }
@@ -482,10 +484,10 @@ impl ShardReplication {
     /// Passes the lead to a whole member of the ISR, if this replica still has a hole (rule R41).
     pub(super) fn resign_if_damaged(&mut self, replicas: &Replicas, slot: Slot) {
         let Some(assignment) = self.candidacies.leads.get(&slot) else { return };
-        if !replicas.partitions[slot].is_leader() || !replicas.standing(slot).has_holes {
+        if !replicas.partitions[slot].is_leader() || !replicas.log_info(slot).has_holes {
             return;
         }
-        let successor = self.standings(slot).find(|(of, log)| {
+        let successor = self.log_infos(slot).find(|(of, log)| {
             assignment.isr.contains(&of.node) && log.is_whole() && self.may_succeed(of.node)
         });
         if let Some(to) = successor.and_then(|(of, _)| Some((of.node, self.streams.get(&of.conn)?.epoch))) {

@@ -55,8 +55,9 @@ impl ShardReplication {
         let stalled = partition.set_stalled(|node| self.is_worse(node));
         // A follower that does not know its producers and transactions could not lead.
         let status = |node| {
-            let is_blind = self.standings(slot).any(|(of, standing)| of.node == node && standing.is_blind);
-            let is_fit = !is_blind && !self.is_stalled(node);
+            let lacks_producer_state =
+                self.log_infos(slot).any(|(of, log_info)| of.node == node && log_info.lacks_producer_state);
+            let is_fit = !lacks_producer_state && !self.is_stalled(node);
             self.nodes.get(&node).map(|&status| NodeStatus { eligible: status.eligible && is_fit, ..status })
         };
         let before = partition.in_sync().map_or(0, |in_sync| in_sync.len());
@@ -86,8 +87,8 @@ impl ShardReplication {
         for slot in replicas.partitions.taken() {
             let partition = &mut replicas.partitions[slot];
             if partition.in_sync().is_some_and(|in_sync| in_sync.has_followers()) {
-                for (&node, standing) in &self.nodes {
-                    partition.forget_before(node, standing.epoch);
+                for (&node, log_info) in &self.nodes {
+                    partition.forget_before(node, log_info.epoch);
                 }
                 self.reconsider(replicas, slot);
             }

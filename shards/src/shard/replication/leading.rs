@@ -77,7 +77,7 @@ struct FollowerSubscription {
     /// The offset of the next record to send.
     next: Offset,
     /// The high watermark and log start offset last sent to the follower.
-    told: ReadEnds,
+    sent_ends: ReadEnds,
     /// Whether a send for this subscription is already pending: queued, throttled, or waiting for a segment read.
     is_busy: bool,
     /// The unacknowledged bytes sent while the follower was outside the ISR, and the offset at which they end. The byte
@@ -85,7 +85,7 @@ struct FollowerSubscription {
     under_way: (usize, Offset),
     urgency: CatchUpUrgency,
     /// What the follower last said of its log, or `None` if its release says nothing.
-    standing: Option<ReplicaLogInfo>,
+    log_info: Option<ReplicaLogInfo>,
     /// Whether it waits for the repair of a hole at `next`.
     is_held: bool,
 }
@@ -177,8 +177,8 @@ impl ShardReplication {
                 FromFollower::Hello(hello) => self.greet(replicas, conn, hello)?,
                 FromFollower::Subscribe(asked) => {
                     let announced = self.out(conn).and_then(|out| out.announced.take());
-                    let standing = announced.filter(|(handle, _)| *handle == asked.handle).map(|(_, s)| s);
-                    self.on_subscribe(replicas, conn, &asked, standing)?;
+                    let log_info = announced.filter(|(handle, _)| *handle == asked.handle).map(|(_, s)| s);
+                    self.on_subscribe(replicas, conn, &asked, log_info)?;
                 }
                 FromFollower::Unsubscribe { handle } => {
                     self.candidacies.unsubscribe(conn, handle);
@@ -208,23 +208,25 @@ impl ShardReplication {
     ) -> Result<(), StreamError> {
         let Some(out) = self.out(conn) else { return Ok(()) };
         match (message, out.subs.get_mut(&handle)) {
-            (RepairMessage::Standing(standing), Some(sub)) => {
-                sub.standing = Some(standing);
+            (RepairMessage::LogInfo(log_info), Some(sub)) => {
+                sub.log_info = Some(log_info);
                 let slot = sub.slot;
                 self.agree_on_removal(replicas, slot);
                 self.reconsider(replicas, slot);
                 self.wake_repair(replicas, slot);
             }
-            (RepairMessage::Standing(standing), None) => out.announced = Some((handle, standing)),
-            (RepairMessage::Want(want), Some(&mut FollowerSubscription { slot, .. })) => {
+            (RepairMessage::LogInfo(log_info), None) => out.announced = Some((handle, log_info)),
+            (RepairMessage::RangeRequest(want), Some(&mut FollowerSubscription { slot, .. })) => {
                 self.supply(replicas, slot, (conn, handle), want, true)
             }
-            (RepairMessage::WantEpochs, Some(&mut FollowerSubscription { slot, .. })) => {
+            (RepairMessage::EpochsRequest, Some(&mut FollowerSubscription { slot, .. })) => {
                 self.tell_epochs(replicas, slot, (conn, handle))
             }
-            (RepairMessage::Epochs(epochs), _) => self.on_voter_epochs(replicas, (conn, handle), &epochs),
-            (RepairMessage::Want(_) | RepairMessage::WantEpochs, None) => {}
-            (RepairMessage::Supply(supply), _) => match self.copier_of((conn, handle)) {
+            (RepairMessage::EpochsResponse(epochs), _) => {
+                self.on_voter_epochs(replicas, (conn, handle), &epochs)
+            }
+            (RepairMessage::RangeRequest(_) | RepairMessage::EpochsRequest, None) => {}
+            (RepairMessage::RangeResponse(supply), _) => match self.copier_of((conn, handle)) {
                 Some((slot, from)) => self.on_tail(replicas, slot, from, &supply),
                 None => self.on_supply(replicas, (conn, handle), supply),
             },
@@ -235,7 +237,7 @@ impl ShardReplication {
             }
             (RepairMessage::Stalled, _) => self.on_stalled(conn),
             (
-                RepairMessage::Terms(_)
+                RepairMessage::LeaderOffsets(_)
                 | RepairMessage::Tail { .. }
                 | RepairMessage::Succeed
                 | RepairMessage::StartAnew,
@@ -248,17 +250,17 @@ impl ShardReplication {
     }
 
     /// Returns the subscribers of a partition that have described their logs.
-    pub(super) fn standings(&self, slot: Slot) -> impl Iterator<Item = (Subscriber, ReplicaLogInfo)> {
+    pub(super) fn log_infos(&self, slot: Slot) -> impl Iterator<Item = (Subscriber, ReplicaLogInfo)> {
         self.subscribers.get(&slot).into_iter().flatten().filter_map(|subscriber| {
             let StreamSide::Out(out) = &self.streams.get(&subscriber.conn)?.side else { return None };
             let sub = out.subs.get(&subscriber.handle)?;
-            Some((*subscriber, ReplicaLogInfo { log_end: sub.next, ..sub.standing? }))
+            Some((*subscriber, ReplicaLogInfo { log_end: sub.next, ..sub.log_info? }))
         })
     }
 
     /// Lets the subscriptions that wait at a hole read again.
     pub(super) fn resume_held(&mut self, replicas: &mut Replicas, slot: Slot) {
-        for (Subscriber { conn, handle, .. }, _) in self.standings(slot).collect::<Vec<_>>() {
+        for (Subscriber { conn, handle, .. }, _) in self.log_infos(slot).collect::<Vec<_>>() {
             if let Some(sub) = self.out(conn).and_then(|out| out.subs.get_mut(&handle)).filter(|s| s.is_held)
             {
                 (sub.is_held, sub.is_busy) = (false, false);
@@ -272,7 +274,7 @@ impl ShardReplication {
         replicas: &mut Replicas,
         conn: ConnId,
         asked: &Subscribe,
-        standing: Option<ReplicaLogInfo>,
+        log_info: Option<ReplicaLogInfo>,
     ) -> Result<(), StreamError> {
         let Some(stream) = self.streams.get(&conn) else { return Ok(()) };
         let (node, registration) = (stream.node, stream.epoch);
@@ -299,7 +301,7 @@ impl ShardReplication {
             self.refuse(conn, handle, Refusal::Unavailable);
             return Ok(());
         }
-        if self.takes_answer(replicas, slot, conn, asked, standing) {
+        if self.takes_answer(replicas, slot, conn, asked, log_info) {
             return Ok(());
         }
         let partition = &mut replicas.partitions[slot];
@@ -308,7 +310,7 @@ impl ShardReplication {
                 let ends = partition.read_ends();
                 // Such a follower takes no records until it has recopied its log, and then subscribes again (rule R57).
                 let recopies =
-                    standing.is_some_and(|log| log.is_stale && log.log_end < partition.removal.removed);
+                    log_info.is_some_and(|log| log.is_stale && log.log_end < partition.removal.removed);
                 let before =
                     self.subscribers.get(&slot).into_iter().flatten().find(|s| s.node == node).copied();
                 if let Some(before) = before {
@@ -321,19 +323,19 @@ impl ShardReplication {
                     slot,
                     epoch,
                     next,
-                    told: ends,
+                    sent_ends: ends,
                     is_busy: recopies,
                     under_way: (0, next),
                     urgency: CatchUpUrgency::default(),
-                    standing,
+                    log_info,
                     is_held: false,
                 };
                 if let Some(out) = self.out(conn) {
                     out.subs.insert(handle, sub);
                 }
-                if standing.is_some() {
+                if log_info.is_some() {
                     self.agree_on_removal(replicas, slot);
-                    self.tell_terms(replicas, slot, Subscriber { node, conn, handle });
+                    self.send_leader_offsets(replicas, slot, Subscriber { node, conn, handle });
                     self.wake_repair(replicas, slot);
                 }
                 if let Some(encoder) = self.say(conn) {
@@ -450,7 +452,7 @@ impl ShardReplication {
 
     /// Schedules sends to the followers of each changed partition. The high watermark and log start offset travel with
     /// the records. A follower that needs no records gets these offsets in a separate, delayed message.
-    pub(super) fn look_at_changes(&mut self, replicas: &mut Replicas) {
+    pub(super) fn schedule_changed(&mut self, replicas: &mut Replicas) {
         let mut changed = std::mem::take(&mut replicas.changed);
         for slot in changed.drain(..) {
             let Some(partition) = replicas.partitions.get(slot) else { continue };
@@ -469,9 +471,10 @@ impl ShardReplication {
                         queue.push_back(handle);
                     }
                     self.active.insert(conn);
-                } else if sub.told != ends {
-                    self.timers.set_at_latest(ReplicationTimer::News, self.now + self.config.watermark_delay);
-                    self.news.insert(conn);
+                } else if sub.sent_ends != ends {
+                    self.timers
+                        .set_at_latest(ReplicationTimer::Watermarks, self.now + self.config.watermark_delay);
+                    self.watermarks_owed.insert(conn);
                 }
             }
         }
@@ -481,8 +484,8 @@ impl ShardReplication {
 
     /// Sends the high watermark and log start offset to followers that have outdated values and need no records. A
     /// timer calls this after `watermark_delay`, because these offsets normally travel with records.
-    pub fn tell_news(&mut self, replicas: &mut Replicas) {
-        for conn in std::mem::take(&mut self.news) {
+    pub fn send_watermarks(&mut self, replicas: &mut Replicas) {
+        for conn in std::mem::take(&mut self.watermarks_owed) {
             let Self { streams, active, .. } = self;
             let Some(stream) = streams.get_mut(&conn) else { continue };
             let StreamSide::Out(out) = &mut stream.side else { continue };
@@ -492,8 +495,8 @@ impl ShardReplication {
             for (handle, sub) in subs {
                 let Some(partition) = replicas.partitions.get(sub.slot) else { continue };
                 let ends = partition.read_ends();
-                if sub.told != ends && sub.next >= partition.log_end() {
-                    sub.told = ends;
+                if sub.sent_ends != ends && sub.next >= partition.log_end() {
+                    sub.sent_ends = ends;
                     stream.encoder.from_leader(FromLeader::Watermark { handle, ends });
                 }
             }
@@ -619,7 +622,7 @@ impl ShardReplication {
         let bytes: usize = parts.iter().map(Bytes::len).sum();
         let ends = partition.read_ends();
         stream.encoder.records(handle, sub.epoch, ends, parts);
-        sub.told = ends;
+        sub.sent_ends = ends;
         sub.next = next;
         out.credit -= bytes as i64;
         out.bytes_sent += bytes as u64;
@@ -668,7 +671,7 @@ impl ShardReplication {
         let Some(sub) = out.subs.get_mut(&handle).filter(|sub| sub.next == from) else { return };
         let slot = sub.slot;
         // The follower may have what another hole lacks, and only a subscriber is asked.
-        sub.is_held = sub.standing.is_some()
+        sub.is_held = sub.log_info.is_some()
             && matches!(result, Err(ReadFault::Hole { .. }))
             && replicas.storage.damage(slot).and_then(|d| d.hole_from(from)).is_some_and(|h| h.start <= from);
         sub.is_busy = sub.is_held;

@@ -70,7 +70,7 @@ enum ReplicationTimer {
     /// Retries appending replicated records that the log could not accept.
     Stalled,
     /// Sends the high watermark updates that could not piggyback on records in time.
-    News,
+    Watermarks,
     /// Resumes sending records to followers outside the ISR.
     CatchUp,
     /// Resumes sending records to throttled followers.
@@ -88,7 +88,7 @@ enum ReplicationTimer {
     /// Takes the next step of a replica's repair.
     Repair(Slot),
     /// Gives up waiting for the batches that a repair asked for.
-    Want,
+    RangeRequest,
     /// Tries again to note that a replica has joined its leader epoch, for which the disk had no room.
     Join(Slot),
     /// Checks whether the disk stands still.
@@ -121,7 +121,7 @@ pub(super) struct ShardReplication {
     active: BTreeSet<ConnId>,
     /// The connections whose followers are owed a new high watermark or log start offset. `ReplicationTimer::Watermarks` sends any
     /// update that is still owed when it fires.
-    news: BTreeSet<ConnId>,
+    watermarks_owed: BTreeSet<ConnId>,
     /// ISR proposals that have not been sent to the control core yet.
     isr_proposals: Vec<IsrChange>,
     /// Followers outside the ISR are sent no records before this time.
@@ -138,7 +138,7 @@ pub(super) struct ShardReplication {
     throttled: Vec<(ConnId, crate::stream::Handle)>,
     random: u64,
     counters: ReplicationStats,
-    bursts: LogLineLimiter,
+    log_lines: LogLineLimiter,
     /// The acknowledgement latencies of in-sync followers, by node.
     acks: BTreeMap<NodeId, Latencies>,
     /// The assignments of elected replicas that wait for [`ReplicationTimer::Continue`].
@@ -186,7 +186,7 @@ impl ShardReplication {
             following: FollowerSide::default(),
             subscribers: Map::default(),
             active: BTreeSet::new(),
-            news: BTreeSet::new(),
+            watermarks_owed: BTreeSet::new(),
             isr_proposals: Vec::new(),
             catch_up_from: Instant::ZERO,
             catch_up_pacer: SharedRateLimiter::default(),
@@ -196,7 +196,7 @@ impl ShardReplication {
             throttled: Vec::new(),
             random: config.seed,
             counters: ReplicationStats::default(),
-            bursts: LogLineLimiter::default(),
+            log_lines: LogLineLimiter::default(),
             acks: BTreeMap::new(),
             uncontinued: BTreeMap::new(),
             timers: TimerTable::default(),
@@ -268,7 +268,7 @@ impl ShardReplication {
             match timer {
                 ReplicationTimer::Link(node, shard) => self.on_link_due((node, shard)),
                 ReplicationTimer::Stalled => self.retry_stalled(replicas),
-                ReplicationTimer::News => self.tell_news(replicas),
+                ReplicationTimer::Watermarks => self.send_watermarks(replicas),
                 ReplicationTimer::CatchUp => self.go_on_catching_up(),
                 ReplicationTimer::Throttle => self.release_throttled(),
                 ReplicationTimer::Lag => self.check_lag(replicas),
@@ -277,7 +277,7 @@ impl ShardReplication {
                 ReplicationTimer::Resign(slot) => self.resign_if_damaged(replicas, slot),
                 ReplicationTimer::Repair(slot) => self.step_repair(replicas, slot),
                 ReplicationTimer::Continue(slot) => self.continue_again(replicas, slot),
-                ReplicationTimer::Want => self.on_want_overdue(replicas),
+                ReplicationTimer::RangeRequest => self.on_want_overdue(replicas),
                 ReplicationTimer::Join(slot) => self.join_again(replicas, slot),
                 ReplicationTimer::Disk => self.check_disk(replicas),
                 ReplicationTimer::StalledPeers => self.check_stalled_peers(replicas),
@@ -423,7 +423,7 @@ impl ShardReplication {
     /// Ends the subscriptions of a stream that is no longer used.
     fn leave_stream(&mut self, conn: ConnId) {
         self.active.remove(&conn);
-        self.news.remove(&conn);
+        self.watermarks_owed.remove(&conn);
         let Some(stream) = self.streams.get_mut(&conn) else { return };
         let link = (stream.node, stream.shard);
         match &mut stream.side {
@@ -469,8 +469,8 @@ impl ShardReplication {
     /// Handles a change of the cluster's nodes. If a node has a new broker epoch, its old replication connections are
     /// closed. The progress that the node had acknowledged as a follower is discarded.
     pub fn on_nodes(&mut self, replicas: &mut Replicas, nodes: &[PeerNode]) {
-        let standing = |n: &PeerNode| (n.node, NodeStatus { epoch: n.epoch, eligible: n.eligible });
-        self.nodes = nodes.iter().map(standing).collect();
+        let log_info = |n: &PeerNode| (n.node, NodeStatus { epoch: n.epoch, eligible: n.eligible });
+        self.nodes = nodes.iter().map(log_info).collect();
         let Self { nodes, acks, .. } = self;
         acks.retain(|node, _| nodes.contains_key(node));
         for conn in self.conns() {
@@ -502,7 +502,7 @@ impl ShardReplication {
         if !self.handovers.is_empty() {
             self.outputs.push_back(ReplicationOutput::HandOver(std::mem::take(&mut self.handovers)));
         }
-        self.look_at_changes(replicas);
+        self.schedule_changed(replicas);
         for slot in std::mem::take(&mut replicas.progressed) {
             self.owe_ack(slot);
         }

@@ -16,9 +16,9 @@ impl ShardReplication {
         if self.peers.is_empty() {
             return true;
         }
-        let is_news = replicas.storage.relinquish_below(slot, replicas.partitions[slot].log_end());
+        let has_changed = replicas.storage.relinquish_below(slot, replicas.partitions[slot].log_end());
         match replicas.partitions[slot].trust {
-            trust if is_news && trust.must_catch_up() => {
+            trust if has_changed && trust.must_catch_up() => {
                 let checkpoint = replicas.storage.checkpoint_soon();
                 replicas.change_trust(slot, TrustTransition::RelinquishesMore(checkpoint));
             }

@@ -116,16 +116,16 @@ impl ShardReplication {
         }
         let Some(in_sync) = replicas.partitions[slot].in_sync() else { return };
         let successor = in_sync.flushed_further().find_map(|node| {
-            let (follower, log) = self.standings(slot).find(|(follower, _)| follower.node == node)?;
+            let (follower, log) = self.log_infos(slot).find(|(follower, _)| follower.node == node)?;
             let is_fit = self.may_succeed(node) && !self.is_stalled(node) && log.is_whole();
             Some(follower).filter(|_| is_fit && self.is_of_level_7(follower.conn))
         });
         let Some(successor) = successor else { return };
-        let is_news = replicas.partitions[slot].set_resigning(true);
+        let has_changed = replicas.partitions[slot].set_resigning(true);
         if let Some(encoder) = self.say(successor.conn) {
             encoder.repair(successor.handle, RepairMessage::Succeed);
         }
-        if is_news {
+        if has_changed {
             replicas.refuse_waiters(slot);
             let (name, node) = (replicas.named(replicas.partitions[slot].id), successor.node);
             self.log_event(

@@ -21,12 +21,12 @@ const COPY_TIME_MAX: Duration = Duration::from_millis(500);
 impl ShardReplication {
     /// Asks for the records that follow this log in that of `best`. Returns `false` if `best` should get the lead instead.
     pub(super) fn copy_tail(&mut self, replicas: &Replicas, slot: Slot, best: HeldSubscription) -> bool {
-        let (own, source) = (replicas.standing(slot), (best.conn, best.asked.handle));
+        let (own, source) = (replicas.log_info(slot), (best.conn, best.asked.handle));
         let can_lead = self.may_succeed(best.node) && self.is_running(best.node);
         let candidate = self.candidacies.all.get_mut(&slot).expect("it stands");
         let tail = &mut candidate.tail;
         let gives_up_at = *tail.gives_up_at.get_or_insert(self.now + COPY_TIME_MAX);
-        if can_lead && (gives_up_at <= self.now || own.is_blind || own.has_holes) {
+        if can_lead && (gives_up_at <= self.now || own.lacks_producer_state || own.has_holes) {
             return false;
         }
         let is_answer = |answer: &HeldSubscription| tail.asked == Some((answer.conn, answer.asked.handle));
@@ -74,7 +74,7 @@ impl ShardReplication {
             Some((epoch, None)) if log_start == Offset::ZERO => {
                 RepairMessage::Diverges(EpochEnd { epoch, end: log_start })
             }
-            _ => RepairMessage::Supply(RangeResponse {
+            _ => RepairMessage::RangeResponse(RangeResponse {
                 from,
                 log_start,
                 resumes: end,

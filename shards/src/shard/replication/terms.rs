@@ -66,32 +66,34 @@ impl ShardReplication {
     /// that one of them deletes, so replicas may take ranges of their logs from each other.
     pub(super) fn agree_on_removal(&mut self, replicas: &mut Replicas, slot: Slot) {
         let Some(in_sync) = replicas.partitions[slot].in_sync() else { return };
-        let own = replicas.standing(slot).cleaned;
-        if own == Offset::ZERO || self.standings(slot).count() + 1 < in_sync.replicas() {
+        let own = replicas.log_info(slot).cleaned;
+        if own == Offset::ZERO || self.log_infos(slot).count() + 1 < in_sync.replicas() {
             return;
         }
-        let removable = self.standings(slot).map(|(_, standing)| standing.cleaned).fold(own, Offset::min);
+        let removable = self.log_infos(slot).map(|(_, log_info)| log_info.cleaned).fold(own, Offset::min);
         let removal = &mut replicas.partitions[slot].removal;
         if removable > removal.removable {
             marks::reach(RareBranch::RemovalAdvances);
             (removal.removable, removal.removed) = (removable, removal.removed.max(removable));
             replicas.storage.on_removable(slot);
-            self.tell_all_terms(replicas, slot);
+            self.broadcast_leader_offsets(replicas, slot);
         }
     }
 
-    pub(super) fn tell_all_terms(&mut self, replicas: &Replicas, slot: Slot) {
-        for (subscriber, _) in self.standings(slot).collect::<Vec<_>>() {
-            self.tell_terms(replicas, slot, subscriber);
+    pub(super) fn broadcast_leader_offsets(&mut self, replicas: &Replicas, slot: Slot) {
+        for (subscriber, _) in self.log_infos(slot).collect::<Vec<_>>() {
+            self.send_leader_offsets(replicas, slot, subscriber);
         }
     }
 
-    pub(super) fn tell_terms(&mut self, replicas: &Replicas, slot: Slot, to: Subscriber) {
+    pub(super) fn send_leader_offsets(&mut self, replicas: &Replicas, slot: Slot, to: Subscriber) {
         let partition = &replicas.partitions[slot];
         if let (Some(epoch_start), Some(encoder)) = (partition.epoch_start(), self.say(to.conn)) {
             let (removable, removed) = (partition.removal.removable, partition.removal.removed);
-            encoder
-                .repair(to.handle, RepairMessage::Terms(LeaderOffsets { epoch_start, removable, removed }));
+            encoder.repair(
+                to.handle,
+                RepairMessage::LeaderOffsets(LeaderOffsets { epoch_start, removable, removed }),
+            );
         }
     }
 }

@@ -70,21 +70,27 @@ impl ShardReplication {
     }
 
     /// Whether every replica that can answer a veto has done so.
-    pub(super) fn has_heard_appeal(&self, slot: Slot, appeal: PendingVeto) -> bool {
+    pub(super) fn has_answers_for_veto(&self, slot: Slot, pending_veto: PendingVeto) -> bool {
         let answers = &self.candidacies.all[&slot].answers;
         self.candidacies.others(slot).all(|node| {
-            let is_awaited = node == appeal.by || self.is_running(node);
+            let is_awaited = node == pending_veto.by || self.is_running(node);
             !is_awaited || answers.iter().any(|answer| answer.node == node)
         })
     }
 
     /// Returns the replica that is to lead in the place of a candidate, because of a veto.
-    pub(super) fn upholder(&self, replicas: &Replicas, slot: Slot, appeal: PendingVeto) -> Option<NodeId> {
+    pub(super) fn upholder(
+        &self,
+        replicas: &Replicas,
+        slot: Slot,
+        pending_veto: PendingVeto,
+    ) -> Option<NodeId> {
         let logs =
-            self.candidacies.all[&slot].answers.iter().filter_map(|answer| Some((answer, answer.standing?)));
+            self.candidacies.all[&slot].answers.iter().filter_map(|answer| Some((answer, answer.log_info?)));
         let better = logs.filter(|(answer, log)| {
-            let can_lead = self.may_succeed(answer.node) && self.is_running(answer.node) && !log.is_blind;
-            can_lead && appeal.favours(&replicas.partitions[slot], log)
+            let can_lead =
+                self.may_succeed(answer.node) && self.is_running(answer.node) && !log.lacks_producer_state;
+            can_lead && pending_veto.favours(&replicas.partitions[slot], log)
         });
         better.max_by_key(|(_, log)| (log.joined, log.log_end)).map(|(answer, _)| answer.node)
     }

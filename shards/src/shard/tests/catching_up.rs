@@ -201,7 +201,7 @@ fn what_is_under_way_to_a_follower_that_was_lost_leaves_room_for_others() {
 
 #[test]
 fn who_does_not_come_closer_gets_more_until_it_does() {
-    for (limit, is_hurried) in [(None, true), (Some(60_000), false)] {
+    for (limit, is_urgent) in [(None, true), (Some(60_000), false)] {
         let config = ReplicationConfig {
             catch_up_in_flight_max: 8000,
             catch_up_bytes_per_second: limit,
@@ -229,10 +229,10 @@ fn who_does_not_come_closer_gets_more_until_it_does() {
             second(&mut cluster, 200);
         }
         let last = second(&mut cluster, 200);
-        assert_eq!(last > first * 3, is_hurried, "{first}, then {last} bytes in a second");
-        assert_eq!(cluster.stats(A).bytes_out_urgent > 0, is_hurried);
+        assert_eq!(last > first * 3, is_urgent, "{first}, then {last} bytes in a second");
+        assert_eq!(cluster.stats(A).bytes_out_urgent > 0, is_urgent);
         let urgent_reads = cluster.rig(A).shard.replicas.storage.stats().urgent_reads;
-        assert_eq!(urgent_reads > 0, is_hurried, "the disk hurries too");
+        assert_eq!(urgent_reads > 0, is_urgent, "the disk hurries too");
         // Hardly any records are appended any more, so C gets no priority.
         cluster.slow_disks.clear();
         for _ in 0..60 {

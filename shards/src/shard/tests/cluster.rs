@@ -35,7 +35,7 @@ pub(super) struct Wire {
 pub(super) struct Cluster {
     pub rigs: BTreeMap<At, Rig>,
     pub wires: BTreeMap<ConnId, Wire>,
-    pub lives: BTreeMap<NodeId, RegistrationEpoch>,
+    pub node_epochs: BTreeMap<NodeId, RegistrationEpoch>,
     pub fenced: BTreeSet<NodeId>,
     /// Nodes whose disks complete no write and no flush.
     pub slow_disks: BTreeSet<NodeId>,
@@ -77,7 +77,7 @@ impl Cluster {
         let mut cluster = Self {
             rigs: BTreeMap::new(),
             wires: BTreeMap::new(),
-            lives: [A, B, C].map(|node| (node, RegistrationEpoch(1))).into(),
+            node_epochs: [A, B, C].map(|node| (node, RegistrationEpoch(1))).into(),
             fenced: BTreeSet::new(),
             slow_disks: BTreeSet::new(),
             held: BTreeSet::new(),
@@ -154,7 +154,7 @@ impl Cluster {
             epoch,
             eligible: !self.fenced.contains(&node),
         };
-        let nodes: std::sync::Arc<[PeerNode]> = self.lives.iter().map(peer).collect();
+        let nodes: std::sync::Arc<[PeerNode]> = self.node_epochs.iter().map(peer).collect();
         for at in self.ats() {
             let rig = self.rigs.get_mut(&at).unwrap();
             rig.handle(Input::Control(FromControl::Nodes(nodes.clone())));
@@ -219,7 +219,7 @@ impl Cluster {
         let known = self.assigned[&index].clone();
         assert_eq!((known.leader, known.partition_epoch), (Some(node), isr_proposal.partition_epoch));
         for &(member, epoch) in &isr_proposal.isr {
-            assert_eq!(self.lives[&member], epoch, "an ISR proposal names its members' node epochs");
+            assert_eq!(self.node_epochs[&member], epoch, "an ISR proposal names its members' node epochs");
         }
         let isr: Vec<NodeId> = isr_proposal.isr.iter().map(|&(node, _)| node).collect();
         self.assign(index, node, known.leader_epoch.0, &isr, known.config);
@@ -317,7 +317,7 @@ impl Cluster {
         let wire = Wire { dialer: from, acceptor: to, queues: Default::default(), open: [true; 2] };
         self.wires.insert(conn, wire);
         for (at, other, dialed) in [(from, to, true), (to, from, false)] {
-            let epoch = self.lives[&other.0];
+            let epoch = self.node_epochs[&other.0];
             let (node, remote_shard) = other;
             let opened = PeerInput::Opened { conn, node, remote_shard, epoch, dialed };
             self.rigs.get_mut(&at).unwrap().handle(Input::Peer(opened));
@@ -386,7 +386,7 @@ impl Cluster {
     /// Restarts the node from `files`, as a new incarnation that has no metadata yet.
     pub fn restart(&mut self, node: NodeId, files: BTreeMap<FileName, Vec<u8>>) {
         self.start(on(node), files);
-        self.lives.entry(node).and_modify(|life| life.0 += 1);
+        self.node_epochs.entry(node).and_modify(|node_epoch| node_epoch.0 += 1);
         self.tell_nodes();
     }
 

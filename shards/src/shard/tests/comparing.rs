@@ -10,7 +10,7 @@ use crate::repair::RepairState;
 pub(super) fn with_a_short_log() -> World {
     let mut world = World::new(RecordLocation::Journal, 10);
     world.crash(&[C, B, A]);
-    world.harm_journal(A, &numbered(6), InjectedDamage::Zeroed);
+    world.damage_journal(A, &numbered(6), InjectedDamage::Zeroed);
     world
 }
 
@@ -20,14 +20,14 @@ fn leads(world: &World, node: NodeId) -> bool {
 
 #[test]
 fn a_damaged_journal_on_the_node_that_is_elected_after_a_kill_of_all_costs_no_record() {
-    for harm in HARMS.into_iter().chain([InjectedDamage::Chunk]) {
+    for damage in HARMS.into_iter().chain([InjectedDamage::Chunk]) {
         for (at, has_checkpoint) in [(3, false), (20, true), (37, false), (39, true)] {
-            println!("{harm:?} at {at}");
+            println!("{damage:?} at {at}");
             let mut world = World::new(RecordLocation::Journal, 18);
             world.verify(if has_checkpoint { &ALL } else { &[] });
             world.write_numbered(18..40);
             world.crash(&[C, B, A]);
-            world.harm_journal(A, &numbered(at), harm);
+            world.damage_journal(A, &numbered(at), damage);
             world.start_up(&ALL);
             world.pass(3 * SECOND);
             world.write("more");
@@ -82,7 +82,7 @@ fn a_hole_near_the_unreplicated_end_of_the_longest_log_needs_no_operator() {
             }
             world.crash(&[C, B, A]);
             world.cut_off.clear();
-            world.harm_journal(A, &numbered(at), InjectedDamage::Record);
+            world.damage_journal(A, &numbered(at), InjectedDamage::Record);
             world.start_up(up);
             world.pass(if up.len() == 3 { 2 * SECOND } else { 2 * WAIT });
             let read = world.consume().unwrap();
@@ -103,7 +103,7 @@ fn the_longest_log_is_repaired_from_the_end_of_shorter_ones_that_are_damaged_too
     world.crash(&[C, B, A]);
     world.cut_off.clear();
     for (node, number) in [(A, 9), (B, 2), (C, 4)] {
-        world.harm_journal(node, &numbered(number), InjectedDamage::Record);
+        world.damage_journal(node, &numbered(number), InjectedDamage::Record);
     }
     world.start_up(&ALL);
     world.assert_whole();
@@ -188,7 +188,7 @@ fn the_wait_ends_by_itself_only_for_a_replica_that_knows_of_no_damage() {
         let mut world = World::new(RecordLocation::Journal, 10);
         world.crash(&[C, B, A]);
         if is_damaged {
-            world.harm_journal(A, &numbered(8), InjectedDamage::Cut);
+            world.damage_journal(A, &numbered(8), InjectedDamage::Cut);
         }
         world.start_up(&[A]);
         world.pass(WAIT - SECOND);
@@ -257,7 +257,7 @@ fn a_release_that_knows_no_repair_gets_none_of_its_messages() {
     let mut world =
         World::of(RecordLocation::Segments, 30, &ALL, |cluster| cluster.repairing = [A, B].into());
     for (node, number) in [(A, 5), (B, 15)] {
-        world.harm_segment(node, &numbered(number), InjectedDamage::Record);
+        world.damage_segment(node, &numbered(number), InjectedDamage::Record);
     }
     world.lead(C);
     world.verify(&[A, B]);

@@ -34,16 +34,16 @@ pub(super) fn find(bytes: &[u8], text: &str) -> Option<usize> {
 }
 
 impl World {
-    pub fn harm_segment(&mut self, node: NodeId, text: &str, harm: InjectedDamage) {
-        self.harm(node, |file| matches!(file, FileName::Segment(_)), text, harm);
+    pub fn damage_segment(&mut self, node: NodeId, text: &str, damage: InjectedDamage) {
+        self.damage(node, |file| matches!(file, FileName::Segment(_)), text, damage);
     }
 
-    pub fn harm_journal(&mut self, node: NodeId, text: &str, harm: InjectedDamage) {
-        self.harm(node, |file| matches!(file, FileName::Journal(_)), text, harm);
+    pub fn damage_journal(&mut self, node: NodeId, text: &str, damage: InjectedDamage) {
+        self.damage(node, |file| matches!(file, FileName::Journal(_)), text, damage);
     }
 
     /// Of several generations of a segment, this damages the newest.
-    fn harm(&mut self, node: NodeId, is_kind: fn(&FileName) -> bool, text: &str, harm: InjectedDamage) {
+    fn damage(&mut self, node: NodeId, is_kind: fn(&FileName) -> bool, text: &str, damage: InjectedDamage) {
         let files = self.files(node);
         let holders = files.iter_mut().filter(|(file, _)| is_kind(file));
         let holders = holders.filter_map(|(file, bytes)| Some((*file, find(bytes, text)?, bytes)));
@@ -51,7 +51,7 @@ impl World {
             |file: &FileName| if let FileName::Segment(name) = file { name.generation } else { 0 };
         let (file, at, bytes) =
             holders.max_by_key(|(file, ..)| generation(file)).expect("a file has the record");
-        match harm {
+        match damage {
             InjectedDamage::Record => bytes[at] ^= 1,
             InjectedDamage::Frame => bytes[at - find(&keyed(text), text).unwrap() - 1] ^= 1,
             InjectedDamage::Chunk => bytes[at / SECTOR * SECTOR + 8] ^= 1,

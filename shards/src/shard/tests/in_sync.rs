@@ -270,7 +270,7 @@ fn acknowledgements_of_an_earlier_life_that_come_late_count_for_nothing() {
     cluster.held.insert((B, A));
     let token = cluster.append(A, 0, "b");
     // The registration of B's next incarnation is known before the end of this one.
-    cluster.lives.insert(B, RegistrationEpoch(2));
+    cluster.node_epochs.insert(B, RegistrationEpoch(2));
     cluster.tell_nodes();
     cluster.held.clear();
     cluster.run();

@@ -13,16 +13,16 @@ fn damaged(from: u64, to: Option<u64>) -> Result<Vec<String>, PartitionError> {
 #[test]
 fn records_that_no_replica_has_are_an_error_with_their_range_until_they_are_given_up() {
     for replicas in [&[A][..], &ALL] {
-        for (harm, lost) in [
+        for (damage, lost) in [
             (InjectedDamage::Record, 14..15),
             (InjectedDamage::Frame, 14..15),
             (InjectedDamage::Cut, 14..20),
             (InjectedDamage::Removed, 10..20),
         ] {
-            println!("{harm:?} on {replicas:?}");
+            println!("{damage:?} on {replicas:?}");
             let mut world = World::of(RecordLocation::Segments, 35, replicas, |_| {});
             world.verify(replicas);
-            replicas.iter().for_each(|&node| world.harm_segment(node, &numbered(14), harm));
+            replicas.iter().for_each(|&node| world.damage_segment(node, &numbered(14), damage));
             assert_eq!(world.consume(), Err(PartitionError::StorageFailed));
             world.pass(10 * SECOND);
             assert_eq!(world.consume(), damaged(lost.start, Some(lost.end)));
@@ -39,16 +39,16 @@ fn records_that_no_replica_has_are_an_error_with_their_range_until_they_are_give
 
 #[test]
 fn damage_to_the_journal_of_the_only_replica_is_an_error_until_the_loss_is_accepted() {
-    for (harm, to) in
+    for (damage, to) in
         [(InjectedDamage::Record, Some(6)), (InjectedDamage::Chunk, Some(6)), (InjectedDamage::Cut, None)]
     {
         let mut world = World::of(RecordLocation::Journal, 10, &[A], |_| {});
-        world.harm_journal(A, &numbered(5), harm);
+        world.damage_journal(A, &numbered(5), damage);
         for _ in 0..2 {
             world.crash(&[A]);
             world.start_up(&[A]);
             world.pass(2 * SECOND);
-            assert_eq!(world.consume(), damaged(5, to), "{harm:?}");
+            assert_eq!(world.consume(), damaged(5, to), "{damage:?}");
         }
         world.accept_loss();
         world.written.drain(5..to.unwrap_or(10) as usize);
@@ -60,7 +60,7 @@ fn damage_to_the_journal_of_the_only_replica_is_an_error_until_the_loss_is_accep
 #[test]
 fn a_shard_rests_while_only_an_operator_can_help() {
     let mut world = World::of(RecordLocation::Segments, 35, &[A], |_| {});
-    world.harm_segment(A, &numbered(14), InjectedDamage::Removed);
+    world.damage_segment(A, &numbered(14), InjectedDamage::Removed);
     world.verify(&[A]);
     world.pass(WAIT);
     let (timeouts, before) = (world.timeouts, world.repair_stats(A));
@@ -73,7 +73,7 @@ fn a_shard_rests_while_only_an_operator_can_help() {
 fn records_are_not_called_lost_while_a_replica_that_may_have_them_is_away() {
     let mut world = World::new(RecordLocation::Segments, 35);
     world.crash(&[C]);
-    [A, B].into_iter().for_each(|node| world.harm_segment(node, &numbered(14), InjectedDamage::Record));
+    [A, B].into_iter().for_each(|node| world.damage_segment(node, &numbered(14), InjectedDamage::Record));
     world.verify(&[A, B]);
     world.direct(B, Directive::AcceptLoss(partition(0)));
     world.pass(WAIT);
@@ -88,7 +88,7 @@ fn if_all_replicas_may_have_lost_their_end_an_operator_lets_the_longest_log_lead
     let mut world = World::new(RecordLocation::Journal, 10);
     world.crash(&[C, B, A]);
     for (node, number) in [(A, 4), (B, 8), (C, 6)] {
-        world.harm_journal(node, &numbered(number), InjectedDamage::Cut);
+        world.damage_journal(node, &numbered(number), InjectedDamage::Cut);
     }
     world.start_up(&ALL);
     world.pass(2 * WAIT);

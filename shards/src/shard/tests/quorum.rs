@@ -118,7 +118,7 @@ fn after_a_crash_one_more_answer_outvotes_a_disk_that_lost_records_unnoticed() {
     let mut world = with_b_behind();
     world.crash(&[C, B, A]);
     world.held.clear();
-    world.harm_journal(A, &numbered(3), InjectedDamage::Zeroed);
+    world.damage_journal(A, &numbered(3), InjectedDamage::Zeroed);
     world.start_up(&[A, B]);
     world.pass(WAIT / 2);
     assert!(!leads(&world, A) && !leads(&world, B));

@@ -185,7 +185,7 @@ impl Run {
                 continue;
             }
             let eligible = |&(node, epoch): &(NodeId, RegistrationEpoch)| {
-                self.cluster.lives[&node] == epoch && !self.dead.contains_key(&node)
+                self.cluster.node_epochs[&node] == epoch && !self.dead.contains_key(&node)
             };
             if isr_proposal.isr.iter().all(eligible) && self.random.below(4) > 0 {
                 self.isr = isr_proposal.isr.iter().map(|&(node, _)| node).collect();

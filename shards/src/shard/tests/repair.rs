@@ -17,11 +17,11 @@ fn checkpointed() -> World {
 
 #[test]
 fn a_damaged_segment_is_repaired_on_a_leader_and_on_a_follower_running_or_restarted() {
-    for harm in HARMS {
+    for damage in HARMS {
         for (node, number, restarts) in [(A, 14, false), (B, 33, false), (A, 33, true), (C, 0, true)] {
-            println!("{harm:?} at {number} on {node}");
+            println!("{damage:?} at {number} on {node}");
             let mut world = checkpointed();
-            world.harm_segment(node, &numbered(number), harm);
+            world.damage_segment(node, &numbered(number), damage);
             if restarts {
                 world.crash(&[C, B, A]);
                 world.start_up(&ALL);
@@ -30,7 +30,7 @@ fn a_damaged_segment_is_repaired_on_a_leader_and_on_a_follower_running_or_restar
             world.write_numbered(35..37);
             let stats = world.repair_stats(node);
             assert_eq!(stats.repairs, 1);
-            match harm {
+            match damage {
                 InjectedDamage::Record | InjectedDamage::Frame => {
                     assert_eq!(stats.fetched_bytes, keyed(&numbered(0)).len() as u64)
                 }
@@ -44,7 +44,7 @@ fn a_damaged_segment_is_repaired_on_a_leader_and_on_a_follower_running_or_restar
 
 #[test]
 fn a_consumer_that_meets_damage_gets_an_error_to_retry_and_then_the_records() {
-    for harm in [
+    for damage in [
         InjectedDamage::Record,
         InjectedDamage::Frame,
         InjectedDamage::Cut,
@@ -52,10 +52,10 @@ fn a_consumer_that_meets_damage_gets_an_error_to_retry_and_then_the_records() {
         InjectedDamage::Removed,
     ] {
         let mut world = checkpointed();
-        world.harm_segment(A, &numbered(14), harm);
-        assert_eq!(world.consume(), Err(PartitionError::StorageFailed), "{harm:?}");
+        world.damage_segment(A, &numbered(14), damage);
+        assert_eq!(world.consume(), Err(PartitionError::StorageFailed), "{damage:?}");
         world.pass(SECOND / 2);
-        assert_eq!((world.leader(), world.consume()), (A, Ok(world.written.clone())), "{harm:?}");
+        assert_eq!((world.leader(), world.consume()), (A, Ok(world.written.clone())), "{damage:?}");
     }
 }
 
@@ -64,21 +64,21 @@ fn a_follower_that_catches_up_gets_no_fillers_for_a_hole_of_its_leader() {
     let mut world = World::new(RecordLocation::Segments, 0);
     world.crash(&[C]);
     world.write_numbered(0..35);
-    world.harm_segment(A, &numbered(14), InjectedDamage::Removed);
+    world.damage_segment(A, &numbered(14), InjectedDamage::Removed);
     world.start_up(&[C]);
     world.assert_whole();
 }
 
 #[test]
 fn three_replicas_whose_segments_are_damaged_at_different_offsets_all_end_whole() {
-    for harm in [InjectedDamage::Record, InjectedDamage::Frame] {
+    for damage in [InjectedDamage::Record, InjectedDamage::Frame] {
         // In the last case, each record of a segment has one good copy.
         let two_of_three = [&[11, 12, 14, 15][..], &[12, 13, 15, 16], &[11, 13, 14, 16]];
         for places in [[&[3][..], &[14], &[25]], [&[16], &[14], &[12]], two_of_three] {
-            println!("{harm:?} at {places:?}");
+            println!("{damage:?} at {places:?}");
             let mut world = checkpointed();
             for (node, numbers) in ALL.into_iter().zip(places) {
-                numbers.iter().for_each(|&number| world.harm_segment(node, &numbered(number), harm));
+                numbers.iter().for_each(|&number| world.damage_segment(node, &numbered(number), damage));
                 world.direct(node, Directive::Verify);
             }
             for _ in 0..100 {
@@ -92,18 +92,18 @@ fn three_replicas_whose_segments_are_damaged_at_different_offsets_all_end_whole(
 
 #[test]
 fn three_replicas_whose_journals_are_damaged_at_different_offsets_all_end_whole() {
-    for harm in [
+    for damage in [
         InjectedDamage::Record,
         InjectedDamage::Frame,
         InjectedDamage::Chunk,
         InjectedDamage::Zeroed,
         InjectedDamage::Removed,
     ] {
-        println!("{harm:?}");
+        println!("{damage:?}");
         let mut world = World::new(RecordLocation::Journal, 50);
         world.crash(&[C, B, A]);
         for (node, number) in [(A, 20), (B, 35), (C, 5)] {
-            world.harm_journal(node, &numbered(number), harm);
+            world.damage_journal(node, &numbered(number), damage);
         }
         world.start_up(&ALL);
         world.assert_whole();
@@ -118,7 +118,7 @@ fn transactions_behind_a_hole_are_known_again_after_its_repair() {
     world.rig(A).end(P, Abort);
     world.write_numbered(3..6);
     world.crash(&[C, B, A]);
-    world.harm_journal(A, "aborted", InjectedDamage::Record);
+    world.damage_journal(A, "aborted", InjectedDamage::Record);
     world.start_up(&ALL);
     world.pass(SECOND);
     assert_eq!(world.repair_stats(A).repairs, 1);
@@ -141,7 +141,7 @@ fn a_node_without_its_checkpoint_takes_what_it_lacks_at_the_start_for_a_hole_and
             world.crash(down);
             world.files(A).remove(&FileName::Checkpoint);
             lost.into_iter()
-                .for_each(|number| world.harm_segment(A, &numbered(number), InjectedDamage::Removed));
+                .for_each(|number| world.damage_segment(A, &numbered(number), InjectedDamage::Removed));
             world.start_up(&ALL[..down.len()]);
             world.pass(3 * SECOND);
             assert_eq!(world.repair_stats(A).repairs > 0, lost.is_some());
@@ -166,12 +166,12 @@ fn with_a_diverged_log(kept: RecordLocation) -> World {
 
 #[test]
 fn a_log_is_truncated_into_a_damaged_segment() {
-    for harm in HARMS {
+    for damage in HARMS {
         for number in [12, 14, 15, 17] {
-            println!("{harm:?} at {number}");
+            println!("{damage:?} at {number}");
             let mut world = with_a_diverged_log(RecordLocation::Segments);
             world.write("other");
-            world.harm_segment(A, &numbered(number), harm);
+            world.damage_segment(A, &numbered(number), damage);
             world.start_up(&[A]);
             world.pass(SECOND);
             world.verify(&[A]);
@@ -189,7 +189,7 @@ fn a_log_that_is_truncated_into_a_hole_is_repaired_although_no_record_follows() 
     }
     world.crash(&[A]);
     world.cut_off.clear();
-    (3..7).for_each(|number| world.harm_journal(A, &numbered(number), InjectedDamage::Record));
+    (3..7).for_each(|number| world.damage_journal(A, &numbered(number), InjectedDamage::Record));
     world.start_up(&[A]);
     world.assert_whole();
 }
@@ -197,9 +197,9 @@ fn a_log_that_is_truncated_into_a_hole_is_repaired_although_no_record_follows() 
 #[test]
 fn a_leader_whose_hole_is_not_repaired_at_once_passes_the_lead_to_a_whole_replica() {
     let mut world = checkpointed();
-    world.harm_segment(B, &numbered(3), InjectedDamage::Record);
+    world.damage_segment(B, &numbered(3), InjectedDamage::Record);
     world.held = [(A, B), (A, C)].into();
-    world.harm_segment(A, &numbered(14), InjectedDamage::Record);
+    world.damage_segment(A, &numbered(14), InjectedDamage::Record);
     world.verify(&[A, B]);
     world.pass(SECOND);
     assert_eq!((world.leader(), world.state.isr.len()), (C, 3));
@@ -215,7 +215,7 @@ fn a_leader_drops_damaged_records_that_no_follower_ever_had_and_begins_a_new_epo
     for number in 5..9 {
         world.produce(Acks::Leader, keyed(&numbered(number))).unwrap();
     }
-    world.harm_segment(A, &numbered(6), InjectedDamage::Record);
+    world.damage_segment(A, &numbered(6), InjectedDamage::Record);
     world.start_up(&[B, C]);
     world.pass(3 * SECOND);
     world.written.push(numbered(5));
@@ -227,7 +227,7 @@ fn a_leader_drops_damaged_records_that_no_follower_ever_had_and_begins_a_new_epo
 #[test]
 fn a_hole_whose_records_are_deleted_needs_no_repair() {
     let mut world = checkpointed();
-    ALL.into_iter().for_each(|node| world.harm_segment(node, &numbered(14), InjectedDamage::Record));
+    ALL.into_iter().for_each(|node| world.damage_segment(node, &numbered(14), InjectedDamage::Record));
     world.verify(&ALL);
     world.delete_before(25);
     world.written.drain(..25);
@@ -238,7 +238,7 @@ fn a_hole_whose_records_are_deleted_needs_no_repair() {
 fn a_damaged_replica_that_is_taken_away_is_forgotten_also_by_the_next_recovery() {
     let mut world = checkpointed();
     world.cut_off(C);
-    world.harm_segment(C, &numbered(14), InjectedDamage::Record);
+    world.damage_segment(C, &numbered(14), InjectedDamage::Record);
     world.verify(&[C]);
     assert_eq!(world.repair_stats(C).damaged_replicas, 1);
     world.reassign(&[A, B]);
@@ -267,7 +267,7 @@ fn a_compacted_log_is_repaired_from_a_less_and_from_a_more_compacted_replica() {
             world.rig(A).send(P, 1, "e=aborted");
             world.rig(A).end(P, Abort);
             world.churn();
-            world.harm_segment(B, place, InjectedDamage::Removed);
+            world.damage_segment(B, place, InjectedDamage::Removed);
             world.verify(&[B]);
             assert!(world.repair_stats(B).repairs > 0);
             world.assert_table(&["a=kept", "b=new", "c=last"]);
@@ -292,7 +292,7 @@ fn the_scrubber_reads_each_segment_once_in_a_round_and_finds_a_flipped_bit() {
     assert_eq!(world.repair_stats(B).scrubbed_bytes - before, bytes);
     [3, 44, 74]
         .into_iter()
-        .for_each(|number| world.harm_segment(B, &numbered(number), InjectedDamage::Record));
+        .for_each(|number| world.damage_segment(B, &numbered(number), InjectedDamage::Record));
     world.pass(ROUND);
     assert_eq!(world.repair_stats(B).repairs, 3);
     world.assert_whole();
@@ -301,7 +301,7 @@ fn the_scrubber_reads_each_segment_once_in_a_round_and_finds_a_flipped_bit() {
 #[test]
 fn after_a_check_no_journal_file_from_before_it_is_needed() {
     let mut world = World::new(RecordLocation::Segments, 5);
-    world.harm_journal(A, &numbered(4), InjectedDamage::Zeroed);
+    world.damage_journal(A, &numbered(4), InjectedDamage::Zeroed);
     world.verify(&[A]);
     world.crash(&[A]);
     world.start_fenced(A);
@@ -313,7 +313,7 @@ fn a_repair_that_waits_for_an_answer_holds_up_neither_a_stop_nor_a_removal() {
     for stops in [true, false] {
         let mut world = checkpointed();
         world.held = [(A, C)].into();
-        world.harm_segment(C, &numbered(14), InjectedDamage::Record);
+        world.damage_segment(C, &numbered(14), InjectedDamage::Record);
         world.verify(&[C]);
         assert!(matches!(world.repair_stats(C).replicas[0].state, RepairState::Rewriting { percent: 40 }));
         if stops {
@@ -332,7 +332,7 @@ fn a_repair_that_waits_for_an_answer_holds_up_neither_a_stop_nor_a_removal() {
 
 #[test]
 fn a_batch_within_which_the_log_begins_is_repaired() {
-    for (harm, has_checkpoint) in
+    for (damage, has_checkpoint) in
         [(InjectedDamage::Record, true), (InjectedDamage::Removed, true), (InjectedDamage::Removed, false)]
     {
         let mut world = World::new(RecordLocation::Segments, 3);
@@ -345,7 +345,7 @@ fn a_batch_within_which_the_log_begins_is_repaired() {
             world.verify(&ALL);
         }
         world.crash(&[A]);
-        world.harm_segment(A, "first", harm);
+        world.damage_segment(A, "first", damage);
         world.files(A).retain(|file, _| has_checkpoint || *file != FileName::Checkpoint);
         world.start_up(&[A]);
         world.verify(&[A]);

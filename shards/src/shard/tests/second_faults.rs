@@ -51,7 +51,7 @@ fn at_each_step(begin: impl Fn() -> World, through: RareBranch, then: impl Fn(&m
 
 fn with_two_holes() -> World {
     let mut world = compacted();
-    [TABLE[1], TABLE[7]].into_iter().for_each(|text| world.harm_segment(B, text, InjectedDamage::Record));
+    [TABLE[1], TABLE[7]].into_iter().for_each(|text| world.damage_segment(B, text, InjectedDamage::Record));
     world.direct(B, Directive::Verify);
     world
 }
@@ -107,7 +107,7 @@ fn with_a_lost_tombstone() -> World {
     world.reassign(&ALL);
     world.start_up(&[B]);
     world.pass(3 * SECOND);
-    world.harm_segment(B, "m=beside", InjectedDamage::Record);
+    world.damage_segment(B, "m=beside", InjectedDamage::Record);
     world.direct(B, Directive::Verify);
     world
 }
@@ -132,7 +132,7 @@ fn a_log_that_is_recopied_survives_a_crash_of_any_node_at_any_step() {
 #[test]
 fn a_log_that_is_recopied_supplies_what_all_others_lack() {
     let mut world = with_a_lost_tombstone();
-    [A, C].into_iter().for_each(|node| world.harm_segment(node, TABLE[2], InjectedDamage::Record));
+    [A, C].into_iter().for_each(|node| world.damage_segment(node, TABLE[2], InjectedDamage::Record));
     world.pass(5 * SECOND);
     world.verify(&ALL);
     world.assert_table(&TABLE.into_iter().chain(["m=beside"]).collect::<Vec<_>>());
@@ -170,7 +170,7 @@ fn a_recopied_log_does_not_keep_its_leader_from_dropping_damage_that_was_never_c
         for text in ["u=uncommitted"].into_iter().chain(["z=0"; 3]) {
             world.produce(Acks::Leader, keyed(text)).unwrap();
         }
-        world.harm_segment(A, "u=uncommitted", InjectedDamage::Record);
+        world.damage_segment(A, "u=uncommitted", InjectedDamage::Record);
         world.cut_off.insert(C);
         world.start_up(&[C]);
         world.cut_off.clear();
@@ -193,7 +193,7 @@ fn a_recopied_log_does_not_keep_its_leader_from_dropping_damage_that_was_never_c
 #[test]
 fn such_a_log_keeps_its_records_until_it_is_recopied() {
     let mut world = with_a_stale_log(&[A, B]);
-    [A, B].into_iter().for_each(|node| world.harm_segment(node, "a=kept", InjectedDamage::Record));
+    [A, B].into_iter().for_each(|node| world.damage_segment(node, "a=kept", InjectedDamage::Record));
     world.reassign(&ALL);
     world.start_up(&[C]);
     world.pass(5 * SECOND);
@@ -258,8 +258,8 @@ fn a_follower_that_lacks_the_abort_marker_brings_no_aborted_record_into_a_copied
     world.start_up(&[B]);
     world.pass(3 * SECOND);
     world.crash(&[A]);
-    world.harm_segment(B, TABLE[0], InjectedDamage::Zeroed);
-    world.harm_segment(B, "m=missed", InjectedDamage::Record);
+    world.damage_segment(B, TABLE[0], InjectedDamage::Zeroed);
+    world.damage_segment(B, "m=missed", InjectedDamage::Record);
     world.verify(&[B]);
     // C waits at the second hole, before the marker.
     world.start_up(&[C]);
@@ -290,7 +290,7 @@ fn a_replica_that_crashes_as_the_only_one_right_after_its_recopying_loses_nothin
 fn a_log_that_becomes_whole_while_it_subscribes_enters_the_isr() {
     let mut world = World::new(RecordLocation::Journal, 30);
     world.crash(&[B]);
-    world.harm_journal(B, &numbered(15), InjectedDamage::Record);
+    world.damage_journal(B, &numbered(15), InjectedDamage::Record);
     world.held.insert((A, B));
     world.start_up(&[B]);
     world.held.clear();

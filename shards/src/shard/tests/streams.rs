@@ -119,14 +119,14 @@ fn of_two_streams_the_newer_wins() {
 #[test]
 fn a_stream_of_a_life_that_is_over_is_closed() {
     let mut cluster = led_by_a();
-    cluster.lives.insert(B, RegistrationEpoch(5));
+    cluster.node_epochs.insert(B, RegistrationEpoch(5));
     cluster.tell_nodes();
-    cluster.lives.insert(B, RegistrationEpoch(4));
+    cluster.node_epochs.insert(B, RegistrationEpoch(4));
     cluster.connect(on(B), on(A));
     cluster.run();
     let left = between(&cluster, on(B), on(A));
     assert!(left.is_empty(), "{left:?}");
-    cluster.lives.insert(B, RegistrationEpoch(5));
+    cluster.node_epochs.insert(B, RegistrationEpoch(5));
     cluster.settle();
     assert_eq!(between(&cluster, on(B), on(A)).len(), 1);
 }

@@ -128,7 +128,7 @@ fn damage_that_the_bucket_has_is_no_loss() {
     world.state.config.log.retention_bytes = None;
     world.publish();
     world.upload(0..25);
-    world.harm_segment(A, &numbered(12), InjectedDamage::Record);
+    world.damage_segment(A, &numbered(12), InjectedDamage::Record);
     world.verify(&[A]);
     world.pass(5 * SECOND);
     assert_eq!(world.repair_stats(A).replicas, []);

@@ -299,7 +299,7 @@ impl World {
             let handover = self.handovers.drain(..).find(|handover| handover.partition_epoch == epoch);
             let change = self.isr_proposals.drain(..).find(|(_, change)| change.partition_epoch == epoch);
             if let Some(handover) = handover {
-                assert_eq!(self.lives[&handover.to.0], handover.to.1);
+                assert_eq!(self.node_epochs[&handover.to.0], handover.to.1);
                 let (to, next) = (handover.to.0, LeaderEpoch(self.state.leader_epoch.0 + 1));
                 match handover.reason {
                     HandoverReason::Successor => self.lead(to),

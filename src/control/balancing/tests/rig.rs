@@ -86,9 +86,11 @@ impl Rig {
 
     /// Creates a topic whose partitions differ by up to the factor `spread` in size, and independently in traffic.
     pub fn create(&mut self, count: usize, factor: usize, spread: f64) -> TopicId {
-        let (id, site) = (TopicId(self.image.topic_count() as u128 + 1), PlacementInput::new(&self.image));
+        let (id, placement_input) =
+            (TopicId(self.image.topic_count() as u128 + 1), PlacementInput::new(&self.image));
         let new = NewPartitions { topic: id, first: PartitionIndex(0), count, factor };
-        let replicas = Placement::default().place(&site.nodes, &site.load, &new).unwrap();
+        let replicas =
+            Placement::default().place(&placement_input.nodes, &placement_input.load, &new).unwrap();
         let topic = CreateTopic { id, name: format!("t{}", id.0), replicas, ..CreateTopic::default() };
         self.apply(Command::CreateTopics(vec![topic]));
         for index in (0..).map(PartitionIndex).take(count) {

@@ -8,10 +8,10 @@ fn shards_hear_of_partitions_once_the_node_is_registered_and_all_have_recovered(
     let mut world = World::start(2, Disk::default());
     world.shard_says(0, ToControl::Recovered { partitions: Vec::new() });
     world.commit();
-    assert!(world.shards.iter().all(|s| s.told.is_empty()), "one shard has not recovered");
+    assert!(world.shards.iter().all(|s| s.sent.is_empty()), "one shard has not recovered");
     world.shard_says(1, ToControl::Recovered { partitions: Vec::new() });
     assert!(
-        world.shards.iter().all(|s| s.told.len() == 3),
+        world.shards.iter().all(|s| s.sent.len() == 3),
         "what the nodes can do, their state, and the partitions"
     );
     assert!((0..3).all(|_| world.step(0)));
@@ -103,7 +103,7 @@ fn with_another_number_of_shards_partitions_belong_where_their_records_went() {
 #[test]
 fn a_second_process_as_this_node_is_refused() {
     let mut world = World::serving(1);
-    world.disk.lives = 0;
+    world.disk.starts = 0;
     let mut world = World::start(1, world.disk);
     world.recover_empty();
     world.run();
@@ -151,8 +151,8 @@ fn a_node_that_stops_before_its_shards_have_partitions_tells_them_of_none() {
     let mut world = World::start(1, world.disk);
     world.input(Input::Stop { deadline: SECOND });
     world.commit();
-    assert_eq!(world.shards[0].told.len(), 1);
-    assert!(matches!(world.shards[0].told[0], FromControl::Stop { .. }), "until then an earlier life leads");
+    assert_eq!(world.shards[0].sent.len(), 1);
+    assert!(matches!(world.shards[0].sent[0], FromControl::Stop { .. }), "until then an earlier life leads");
 }
 
 #[test]

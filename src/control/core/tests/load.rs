@@ -6,7 +6,7 @@ use super::*;
 fn producer_ids_are_never_given_twice_across_restarts_and_failures() {
     let mut disk = Disk::default();
     let mut seen = BTreeSet::new();
-    for life in 0..4 {
+    for start_count in 0..4 {
         let mut world = World::start(1, disk);
         world.recover_empty();
         world.run();
@@ -25,7 +25,7 @@ fn producer_ids_are_never_given_twice_across_restarts_and_failures() {
             match reply {
                 Reply::NewProducerId(Ok((id, epoch))) => {
                     assert_eq!(epoch, ProducerEpoch(0));
-                    assert!(seen.insert(id), "life {life}: {id} was given before");
+                    assert!(seen.insert(id), "life {start_count}: {id} was given before");
                 }
                 Reply::NewProducerId(Err(refusal)) => assert_eq!(refusal.why, Why::StorageFailed),
                 other => panic!("{other:?}"),
@@ -43,7 +43,7 @@ fn what_a_slow_shard_has_not_applied_is_gathered_into_one_change() {
         world.ask(id, create(&[&format!("t{id}")], 1));
         while world.commit() | world.keep() {}
     }
-    assert!(world.shards[0].told.len() <= DELTAS_MAX, "{}", world.shards[0].told.len());
+    assert!(world.shards[0].sent.len() <= DELTAS_MAX, "{}", world.shards[0].sent.len());
     world.run();
     assert_eq!(world.local.len(), 100);
     world.check_shards();

@@ -33,7 +33,7 @@ const SECOND: Duration = Duration::from_secs(1);
 #[derive(Clone, Default)]
 struct Disk {
     image: Image,
-    lives: u64,
+    starts: u64,
     clean_stop: Option<RegistrationEpoch>,
 }
 
@@ -54,7 +54,7 @@ struct World {
 
 #[derive(Default)]
 struct FakeShard {
-    told: VecDeque<FromControl<Arc<Image>, Reply>>,
+    sent: VecDeque<FromControl<Arc<Image>, Reply>>,
     owned: BTreeMap<PartitionId, Assignment>,
     /// Partitions that the shard was told to drop although they were not in `owned`. This is how leftover logs are
     /// deleted.
@@ -77,11 +77,11 @@ impl World {
     }
 
     fn start_with(shards: u16, mut disk: Disk, defaults: TopicDefaults) -> Self {
-        disk.lives += 1;
+        disk.starts += 1;
         let config = ControlConfig {
             register: RegisterNode {
                 node: ME,
-                incarnation: Incarnation(disk.lives),
+                incarnation: Incarnation(disk.starts),
                 feature_level: FeatureLevel::HIGHEST,
                 clean_stop: disk.clean_stop,
                 ..RegisterNode::default()
@@ -91,7 +91,7 @@ impl World {
             placement: Placement::default(),
             lease: Times::of(SECOND),
             first_rebalance_delay: Duration::from_secs(3),
-            seed: [u8::try_from(disk.lives).unwrap(); 32],
+            seed: [u8::try_from(disk.starts).unwrap(); 32],
         };
         let mut world = Self {
             control: Control::new(config, disk.image.clone()),
@@ -143,7 +143,7 @@ impl World {
                         let kept = |a: &Assignment| self.disk.image.local_shard(a.partition);
                         assert!(assign.iter().all(|a| kept(a) == Some(shard)), "told after it is kept");
                     }
-                    self.shards[usize::from(shard.0)].told.push_back(message);
+                    self.shards[usize::from(shard.0)].sent.push_back(message);
                 }
                 Output::LocalReply { id, reply } => self.local.push((id, reply)),
                 Output::AskForLease { .. } | Output::AnswerLease { .. } | Output::CallTxn { .. } => {}
@@ -188,7 +188,7 @@ impl World {
     /// Makes a shard handle its next queued message. Returns `false` if it has none.
     fn step(&mut self, shard: usize) -> bool {
         let state = &mut self.shards[shard];
-        let Some(message) = state.told.pop_front() else { return false };
+        let Some(message) = state.sent.pop_front() else { return false };
         match message {
             FromControl::Delta { revision, view, assign, unassign } => {
                 assert!(revision > state.revision, "revisions only grow");

@@ -191,7 +191,7 @@ fn a_node_that_stops_gives_its_leaderships_away_first_and_is_fenced_as_soon_as_i
     assert_eq!(leaders(&world), [Some(OTHER); 3]);
     assert!(world.control.image().serves(ME) && !world.control.image().is_active(ME));
     assert!(
-        !world.shards[0].told.iter().any(|m| matches!(m, FromControl::Stop { .. })),
+        !world.shards[0].sent.iter().any(|m| matches!(m, FromControl::Stop { .. })),
         "the shard has to hear it"
     );
     world.run();
@@ -241,8 +241,8 @@ fn a_clean_stop_is_told_with_the_registration_that_it_was_under() {
         world.disk.image.apply(revision, &entry);
         world.control.handle(world.now, Input::Committed { revision, proposal: Some(proposal), entry });
         while let Some(output) = world.control.poll_output() {
-            if let Output::Stopped { clean: told, .. } = output {
-                clean = told;
+            if let Output::Stopped { clean: sent, .. } = output {
+                clean = sent;
             }
         }
     }
@@ -270,7 +270,7 @@ fn a_lease_goes_to_every_shard_once_that_has_partitions_and_none_to_those_that_s
     let asked = world.now;
     let until = lease.lease_of(asked);
     world.input(Input::Leased { asked });
-    assert!(world.shards.iter().all(|shard| shard.told.is_empty()));
+    assert!(world.shards.iter().all(|shard| shard.sent.is_empty()));
     world.recover_empty();
     world.run();
     assert!(world.shards.iter().all(|shard| shard.lease == Some(until)));

@@ -7,10 +7,10 @@ fn a_request_is_answered_once_every_shard_has_applied_it() {
     let mut world = World::serving(2);
     world.shard_says(0, ToControl::Request { conn: ConnId(5), token: Token(6), request: create(&["a"], 3) });
     world.commit();
-    assert!(world.shards.iter().all(|s| s.told.is_empty()), "the placement is not kept yet");
+    assert!(world.shards.iter().all(|s| s.sent.is_empty()), "the placement is not kept yet");
     world.keep();
     world.step(0);
-    assert!(world.shards[0].told.is_empty(), "shard 1 has not applied");
+    assert!(world.shards[0].sent.is_empty(), "shard 1 has not applied");
     world.step(1);
     world.step(0);
     let [(conn, token, Reply::CreateTopics(slots))] = &world.shards[0].replies[..] else {
@@ -224,7 +224,7 @@ fn a_cluster_setting_reaches_the_partitions_that_have_no_own_one() {
     world.run();
     world.ask(3, alter(ConfigResource::Cluster, "min.insync.replicas", ConfigOp::Set("3".into())));
     world.commit();
-    let Some(FromControl::Delta { assign, .. }) = world.shards[0].told.front() else { panic!("a delta") };
+    let Some(FromControl::Delta { assign, .. }) = world.shards[0].sent.front() else { panic!("a delta") };
     assert_eq!(assign.len(), 1, "only what changes is told");
     world.run();
     world.check_shards();
@@ -383,7 +383,7 @@ fn a_placement_that_could_not_be_kept_is_kept_later() {
     world.input(Input::KeepFailed { id, reason: "disk full".into() });
     world.ask(2, alter(ConfigResource::Topic("a".into()), "retention.ms", ConfigOp::Set("5".into())));
     world.commit();
-    assert!(world.shards[0].told.is_empty(), "later changes do not overtake");
+    assert!(world.shards[0].sent.is_empty(), "later changes do not overtake");
     world.pass(SECOND);
     world.run();
     assert_eq!(refusals(&world.reply(1).unwrap()), [None]);
@@ -394,8 +394,8 @@ fn a_placement_that_could_not_be_kept_is_kept_later() {
 fn setting_that_a_node_does_not_know_is_refused_until_the_node_is_upgraded() {
     const NAME: &str = "message.timestamp.after.max.ms";
     let mut world = World::serving(1);
-    let other = |life, feature_level| {
-        let incarnation = Incarnation(life);
+    let other = |start_count, feature_level| {
+        let incarnation = Incarnation(start_count);
         let node = RegisterNode { node: NodeId(2), incarnation, feature_level, ..RegisterNode::default() };
         vec![Command::RegisterNode(node)]
     };

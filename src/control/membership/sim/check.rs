@@ -104,25 +104,25 @@ impl World {
             Work::Act(_, Action::Remove(out)) => Some(self.log.voters().filter(|it| it != out).collect()),
             _ => None,
         });
-        let seated = self.seated();
+        let with_member_disk = self.with_member_disk();
         let is_lost = |voters: BTreeSet<NodeId>| {
-            voters.contains(&node) && voters.intersection(&seated).count() * 2 <= voters.len()
+            voters.contains(&node) && voters.intersection(&with_member_disk).count() * 2 <= voters.len()
         };
-        if !self.log.has_majority(&seated) || under_way.chain([staying]).any(is_lost) {
+        if !self.log.has_majority(&with_member_disk) || under_way.chain([staying]).any(is_lost) {
             self.checker.over_budget.extend(self.log.members.get(&node));
         }
     }
 
     /// Returns whether a majority of the voters have their disks. Only faults beyond the budget may end that.
     pub(super) fn check_majority(&self) -> Result<bool, Broken> {
-        let has_majority = self.log.has_majority(&self.seated());
+        let has_majority = self.log.has_majority(&self.with_member_disk());
         let is_cause = |voter| self.checker.over_budget.contains(&self.log.members[&voter]);
         ensure(has_majority || self.log.voters().any(is_cause), Broken::LostMajority)?;
         Ok(has_majority)
     }
 
-    fn seated(&self) -> BTreeSet<NodeId> {
-        self.hosts.keys().copied().filter(|node| self.is_seated(*node)).collect()
+    fn with_member_disk(&self) -> BTreeSet<NodeId> {
+        self.hosts.keys().copied().filter(|node| self.has_member_disk(*node)).collect()
     }
 
     pub(super) fn on_answer(&mut self, at: NodeId, ticket: Ticket, is_done: bool) -> Result<(), Broken> {

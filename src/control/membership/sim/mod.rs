@@ -39,7 +39,7 @@ const QUIET_TICKS_MAX: u32 = 400;
 enum Planted {
     Nothing,
     /// A new disk takes the place of the old one, without a replacement.
-    SeatsAnyDisk,
+    AdmitsAnyDisk,
     /// A change of the voters keeps the ones that it is to demote, and demotes the others.
     DemotesTheOthers,
     /// The leader takes no notice of one member's answers.
@@ -206,10 +206,10 @@ impl World {
 
     /// Whether the node runs, and takes part in the log.
     fn answers(&self, node: NodeId) -> bool {
-        self.hosts[&node].roster.is_some() && self.is_seated(node)
+        self.hosts[&node].roster.is_some() && self.has_member_disk(node)
     }
 
-    fn is_seated(&self, node: NodeId) -> bool {
+    fn has_member_disk(&self, node: NodeId) -> bool {
         let host = &self.hosts[&node];
         host.has_joined && self.log.members.get(&node) == Some(&host.disk)
     }
@@ -361,7 +361,7 @@ impl World {
                 self.lose(node, false);
             }
             Some(Ok(Admission::Refuse(Refused::DiskReplaced { .. })))
-                if self.planted == Planted::SeatsAnyDisk =>
+                if self.planted == Planted::AdmitsAnyDisk =>
             {
                 self.log.members.insert(node, disk);
             }
@@ -387,7 +387,7 @@ impl World {
 
     fn inject_faults(&mut self) -> Result<(), Broken> {
         let node = self.any_node();
-        let all_have_disks = self.log.voters().all(|voter| self.is_seated(voter));
+        let all_have_disks = self.log.voters().all(|voter| self.has_member_disk(voter));
         match self.pick(60) {
             0..=3 if self.is_slow && self.log.leader == Some(node) => {}
             0 => self.crash(node),
@@ -428,7 +428,7 @@ impl World {
                 self.tell(node, Input::Look)?;
             }
             if self.one_in(if self.is_slow && !self.is_quiet { 80 } else { 4 }) {
-                self.wish_for(node).map_or(Ok(()), |change| self.ask(change))?;
+                self.change_for(node).map_or(Ok(()), |change| self.ask(change))?;
             }
         }
         while !self.jobs.is_empty() && !self.one_in(3) {
@@ -445,17 +445,17 @@ impl World {
     }
 
     /// Returns the request that an operator repeats until the node is as it should be.
-    fn wish_for(&self, node: NodeId) -> Option<Change> {
+    fn change_for(&self, node: NodeId) -> Option<Change> {
         let is_member = self.log.members.contains_key(&node);
         match self.image.nodes.get(&node) {
-            None if self.hosts[&node].is_new && self.is_seated(node) => None,
+            None if self.hosts[&node].is_new && self.has_member_disk(node) => None,
             None => is_member.then_some(Change::Remove(node)),
             Some(_) if self.dismissed.contains(&node) => is_member.then_some(Change::RemoveByForce(node)),
             // A forced removal has given its disk up, and the answer was lost.
-            Some(info) if info.disk == DiskId::NONE && self.is_seated(node) => {
+            Some(info) if info.disk == DiskId::NONE && self.has_member_disk(node) => {
                 Some(Change::RemoveByForce(node))
             }
-            Some(_) => (!self.is_seated(node)).then_some(Change::Replace(node)),
+            Some(_) => (!self.has_member_disk(node)).then_some(Change::Replace(node)),
         }
     }
 
@@ -523,7 +523,7 @@ fn a_node_that_registered_while_it_was_taken_out_is_fenced() {
 #[test]
 fn each_check_finds_a_planted_bug() {
     for (planted, broken) in [
-        (Planted::SeatsAnyDisk, Broken::ForgottenVotes),
+        (Planted::AdmitsAnyDisk, Broken::ForgottenVotes),
         (Planted::DemotesTheOthers, Broken::DeadMajority),
         (Planted::OneSeemsSilent, Broken::RemovedUnasked),
         (Planted::EmptyDiskClaimsLogs, Broken::EmptyLeader),

@@ -99,16 +99,16 @@ async fn greet(
         return Err(io::Error::other("QUIC carries only calls"));
     }
     let obstacle = inner.obstacle(from, Purpose::Calls);
-    let (judged, verdict) = credentials
+    let (negotiated, verdict) = credentials
         .verdict(|secret| acceptor.verdict_over_quic(secret, &proof, &inner.knows_of(&acceptor), obstacle))
         .map_err(io::Error::other)?;
-    check_key(&credentials, connection, &judged)?;
+    check_key(&credentials, connection, &negotiated)?;
     send.write_all(&[&acceptor.hello()[..], &verdict].concat()).await?;
-    if inner.on_judged(from, &judged) {
+    if inner.on_handshake_done(from, &negotiated) {
         let early_kinds = inner.quic.get().filter(|_| receive.is_0rtt()).map(|quic| quic.early_kinds);
         inner.admit(
             from,
-            judged.peer,
+            negotiated.peer,
             std::future::ready(Ok(RpcChannel { early_kinds, ..channel(send, receive) })),
         );
     }
@@ -120,10 +120,11 @@ async fn greet(
 pub(super) fn check_key(
     credentials: &NodeCredentials,
     connection: &Connection,
-    judged: &HandshakeOutcome,
+    negotiated: &HandshakeOutcome,
 ) -> io::Result<()> {
-    let HandshakeOutcome { terms, peer, .. } = judged;
-    let trust = terms.tls.and_then(|credential| credentials.trust(credential, terms.secret, Some(peer.node)));
+    let HandshakeOutcome { params, peer, .. } = negotiated;
+    let trust =
+        params.tls.and_then(|credential| credentials.trust(credential, params.secret, Some(peer.node)));
     let chain =
         connection.peer_identity().and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok());
     match (trust, chain.as_ref().and_then(|chain| chain.split_first())) {

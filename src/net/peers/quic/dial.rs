@@ -79,9 +79,10 @@ impl Drop for QuicAttempt<'_> {
 impl PeersInner {
     /// Remembers how to reach a peer over QUIC, if the peer offered QUIC in its handshake over TCP. `at` is the peer's
     /// TCP endpoint.
-    pub(in crate::peers) fn learn_route(&self, at: &Endpoint, ip: IpAddr, judged: &HandshakeOutcome) {
-        let HandshakeOutcome { peer, terms, .. } = *judged;
-        let (Some(quic), Some(port), Some(credential)) = (self.quic.get(), terms.quic_port, terms.tls) else {
+    pub(in crate::peers) fn learn_route(&self, at: &Endpoint, ip: IpAddr, negotiated: &HandshakeOutcome) {
+        let HandshakeOutcome { peer, params, .. } = *negotiated;
+        let (Some(quic), Some(port), Some(credential)) = (self.quic.get(), params.quic_port, params.tls)
+        else {
             return;
         };
         let Some(trust) = self.credentials().trust(credential, 0, Some(peer.node)) else { return };
@@ -158,20 +159,20 @@ impl PeersInner {
         receive.read_exact(&mut hello).await.map_err(io::Error::other)?;
         receive.read_exact(&mut verdict).await.map_err(io::Error::other)?;
         dialer.hear(&hello).map_err(io::Error::other)?;
-        let (judged, _) =
+        let (negotiated, _) =
             dialer.finish(secret, &verdict, &|node| self.known(node)).map_err(io::Error::other)?;
-        check_key(&credentials, &connection, &judged)?;
-        if let Some(why) = judged.why() {
+        check_key(&credentials, &connection, &negotiated)?;
+        if let Some(why) = negotiated.why() {
             return Err(io::Error::other(why));
         }
         let mut dialed = quic.dialed.borrow_mut();
         dialed.retain(|(_, other)| {
             other.close_reason().is_none() && other.stable_id() != connection.stable_id()
         });
-        dialed.push((judged.peer, connection.clone()));
+        dialed.push((negotiated.peer, connection.clone()));
         // The TLS handshake is complete now, so streams that share the connection carry no 0-RTT data.
         *latest = Some(connection);
-        Ok(ReadyConnection { channel: channel(send, receive), peer: judged.peer, address: route.address })
+        Ok(ReadyConnection { channel: channel(send, receive), peer: negotiated.peer, address: route.address })
     }
 
     /// Sends a call as 0-RTT data, if `kind` is listed in `early_kinds`. If this returns `None`, the caller must send

@@ -138,14 +138,14 @@ fn a_session_with_another_key_or_of_another_handshake_is_refused() {
         let (a, b) = (Echo::start(1, Some(On)).await, Echo::start(2, Some(On)).await);
         let dial = async || a.peers.inner.dial(&b.at, None, Purpose::Calls).await.unwrap();
         let (first, second) = (dial().await, dial().await);
-        assert!(RpcChannel::over_tcp(first.stream, second.tls, first.judged.keys).await.is_err());
+        assert!(RpcChannel::over_tcp(first.stream, second.tls, first.negotiated.keys).await.is_err());
         // This dialer accepts the acceptor's key, but shows another one.
         let client =
-            |bytes| TlsTrust::Derived(derive_key(&secret(bytes))).client(&second.judged.terms.binding);
+            |bytes| TlsTrust::Derived(derive_key(&secret(bytes))).client(&second.negotiated.params.binding);
         let mut config = client(SECRET);
         config.client_auth_cert_resolver = client(NEXT).client_auth_cert_resolver;
         let channel =
-            RpcChannel::over_tcp(second.stream, Some(Tls::Client(Arc::new(config))), second.judged.keys)
+            RpcChannel::over_tcp(second.stream, Some(Tls::Client(Arc::new(config))), second.negotiated.keys)
                 .await
                 .unwrap();
         let link = RpcLink::new(&Config::default(), Rc::default());

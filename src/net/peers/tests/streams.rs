@@ -12,13 +12,15 @@ use highwater_metadata::image::Incarnation;
 const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);
 /// The incarnation of every test node that the `node` helper starts.
-const LIFE: Incarnation = Incarnation(3);
+const INCARNATION: Incarnation = Incarnation(3);
 
 /// Tells a `Peers` which `(node id, incarnation)` pairs are registered. Each gets the broker epoch `10 * incarnation`.
 fn registered(of: &Peers, nodes: &[(u32, u64)]) {
-    of.set_registered(nodes.iter().map(|&(node, life)| {
-        let registration =
-            Registration { incarnation: Incarnation(life), epoch: RegistrationEpoch(life * 10) };
+    of.set_registered(nodes.iter().map(|&(node, incarnation)| {
+        let registration = Registration {
+            incarnation: Incarnation(incarnation),
+            epoch: RegistrationEpoch(incarnation * 10),
+        };
         (NodeId(node), registration)
     }));
 }
@@ -34,7 +36,7 @@ struct Both {
 async fn both(config: Config) -> Both {
     let (a, b) = two(config).await;
     for peers in [&a.peers, &b.peers] {
-        registered(peers, &[(1, LIFE.0), (2, LIFE.0)]);
+        registered(peers, &[(1, INCARNATION.0), (2, INCARNATION.0)]);
     }
     let (of_a, of_b) = (a.peers.take_streams(4), b.peers.take_streams(4));
     Both { a, b, of_a, of_b }
@@ -131,9 +133,9 @@ async fn all_but_the_last(to: &Node, me: PeerIdentity) -> (TcpStream, Vec<u8>) {
     socket.write_all(&proof).await.unwrap();
     let mut verdict = [0; VERDICT_LEN];
     socket.read_exact(&mut verdict).await.unwrap();
-    let knows = |_| KnownPeer { disk: None, registered: Some(LIFE) };
-    let (judged, open) = dialer.finish(&secret, &verdict, &knows).unwrap();
-    assert!(judged.refusal.is_none());
+    let knows = |_| KnownPeer { disk: None, registered: Some(INCARNATION) };
+    let (negotiated, open) = dialer.finish(&secret, &verdict, &knows).unwrap();
+    assert!(negotiated.refusal.is_none());
     (socket, open.to_vec())
 }
 
@@ -177,22 +179,27 @@ fn only_nodes_that_have_each_other_in_their_present_lives_open_streams() {
     run(async {
         let mut both = both(Config::default()).await;
         let mut count = 0;
-        for known in [&[][..], &[(2, LIFE.0)], &[(1, LIFE.0 - 1), (2, LIFE.0)], &[(1, LIFE.0 + 1)]] {
+        for known in [
+            &[][..],
+            &[(2, INCARNATION.0)],
+            &[(1, INCARNATION.0 - 1), (2, INCARNATION.0)],
+            &[(1, INCARNATION.0 + 1)],
+        ] {
             registered(&both.b.peers, known);
             assert!(why(both.open().await).contains("lacks the current incarnation"), "{known:?}");
             count += 1;
             until(|| refusals(&both.b.peers, "not registered") == count).await;
         }
-        registered(&both.b.peers, &[(1, LIFE.0), (2, LIFE.0)]);
+        registered(&both.b.peers, &[(1, INCARNATION.0), (2, INCARNATION.0)]);
         // The dialer checks its own metadata as well, and tells the other end of the refusal.
-        for known in [&[][..], &[(1, LIFE.0)], &[(2, LIFE.0 - 1)]] {
+        for known in [&[][..], &[(1, INCARNATION.0)], &[(2, INCARNATION.0 - 1)]] {
             registered(&both.a.peers, known);
             assert!(why(both.open().await).contains("lacks the current incarnation"), "{known:?}");
             count += 1;
             until(|| refusals(&both.b.peers, "not registered") == count).await;
         }
         assert!(both.of_b.try_recv().is_err());
-        registered(&both.a.peers, &[(1, LIFE.0), (2, LIFE.0)]);
+        registered(&both.a.peers, &[(1, INCARNATION.0), (2, INCARNATION.0)]);
         assert!(both.open().await.is_ok());
         let stats = both.a.peers.stats();
         assert_eq!((stats.peers[0].streams_failed, stats.peers[0].streams_dialed), (7, 1));
@@ -205,7 +212,7 @@ fn other_secrets_clusters_nodes_and_disks_open_no_stream() {
         let mut both = both(Config::default()).await;
         let open = async |me: PeerIdentity, secret: &[u8], to: u32| {
             let stranger = start(me, secret, Config::default()).await;
-            registered(&stranger.peers, &[(1, LIFE.0), (2, LIFE.0), (7, LIFE.0)]);
+            registered(&stranger.peers, &[(1, INCARNATION.0), (2, INCARNATION.0), (7, INCARNATION.0)]);
             why(stranger.peers.open_stream(ShardId(0), NodeId(to), ShardId(0), &both.b.at).await)
         };
         assert!(open(node(1, CLUSTER), b"another secret, as long", 2).await.contains("compare the secrets"));
@@ -223,7 +230,7 @@ fn a_stream_to_a_shard_that_is_not_there_or_is_not_taking_is_refused() {
     run(async {
         let (a, b) = two(Config::default()).await;
         for peers in [&a.peers, &b.peers] {
-            registered(peers, &[(1, LIFE.0), (2, LIFE.0)]);
+            registered(peers, &[(1, INCARNATION.0), (2, INCARNATION.0)]);
         }
         let open = async |shard| a.peers.open_stream(ShardId(0), B, ShardId(shard), &b.at).await;
         assert!(why(open(0).await).contains("no such shard"), "nobody takes streams yet");
@@ -253,7 +260,7 @@ fn a_node_that_does_not_answer_costs_a_bounded_time_and_few_sockets() {
     run(async {
         let config = Config { stream_timeout: Duration::from_millis(200), ..Config::default() };
         let a = start(node(1, CLUSTER), SECRET, config).await;
-        registered(&a.peers, &[(2, LIFE.0)]);
+        registered(&a.peers, &[(2, INCARNATION.0)]);
         // The kernel accepts the connections, but nobody answers.
         let mute = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let at = Endpoint { host: "127.0.0.1".to_owned(), port: mute.local_addr().unwrap().port() };

@@ -21,9 +21,9 @@ pub(super) struct OwnAddress {
     /// The address to which the socket is bound.
     bound: Option<IpAddr>,
     /// The address that `next` returned last.
-    told: Option<SocketAddr>,
-    /// When to check whether `told` is local. It is `None` while the name is being resolved.
-    look_at: Option<Instant>,
+    announced: Option<SocketAddr>,
+    /// When to check whether `announced` is local. It is `None` while the name is being resolved.
+    check_at: Option<Instant>,
     pause: Duration,
     has_warned: bool,
 }
@@ -32,34 +32,34 @@ impl OwnAddress {
     pub fn new(advertised: HostPort, bound: Option<IpAddr>, seed: u64) -> Self {
         let mut names = NameResolver::new(vec![advertised], seed);
         names.ask();
-        Self { names, bound, told: None, look_at: None, pause: PAUSE_MIN, has_warned: false }
+        Self { names, bound, announced: None, check_at: None, pause: PAUSE_MIN, has_warned: false }
     }
 
     /// Waits for the first address, and after that for a different one. The future is cancel-safe.
     pub async fn next(&mut self) -> SocketAddr {
         loop {
-            if self.names.are_addresses() && self.told.is_some() {
+            if self.names.are_addresses() && self.announced.is_some() {
                 std::future::pending::<()>().await;
             }
-            if let Some(at) = self.look_at {
+            if let Some(at) = self.check_at {
                 sleep_until(at).await;
-                if self.told.is_some_and(|told| is_local(told.ip())) {
-                    self.look_later();
+                if self.announced.is_some_and(|announced| is_local(announced.ip())) {
+                    self.check_later();
                     continue;
                 }
-                self.look_at = None;
+                self.check_at = None;
                 self.names.ask();
             }
             let found = self.names.next().await;
-            self.look_later();
+            self.check_later();
             if let Some(addr) = self.on_found(&found, is_local) {
                 return addr;
             }
         }
     }
 
-    fn look_later(&mut self) {
-        self.look_at = Some(Instant::now() + self.pause);
+    fn check_later(&mut self) {
+        self.check_at = Some(Instant::now() + self.pause);
         self.pause = (2 * self.pause).min(PAUSE_MAX);
     }
 
@@ -70,14 +70,14 @@ impl OwnAddress {
         let usable = found.iter().copied().filter(|addr| {
             self.names.are_addresses() || self.bound.is_some_and(|bound| fits(addr.ip(), bound))
         });
-        let best = usable.min_by_key(|addr| (!is_local(addr.ip()), self.told != Some(*addr)));
-        if best.is_none() && self.told.is_none() && !std::mem::replace(&mut self.has_warned, true) {
+        let best = usable.min_by_key(|addr| (!is_local(addr.ip()), self.announced != Some(*addr)));
+        if best.is_none() && self.announced.is_none() && !std::mem::replace(&mut self.has_warned, true) {
             tracing::warn!(
                 "gossip has not started: on this host the advertised name resolves only to addresses \
                  that other nodes cannot reach: {found:?}; set `cluster.swim.addr_advertised`"
             );
         }
-        best.filter(|best| self.told.replace(*best) != Some(*best))
+        best.filter(|best| self.announced.replace(*best) != Some(*best))
     }
 }
 

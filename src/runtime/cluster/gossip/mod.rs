@@ -69,7 +69,7 @@ enum GossipPhase {
         start: Box<GossipStartParams>,
     },
     Running(Box<Swim>),
-    Over,
+    Stopped,
 }
 
 impl GossipPhase {
@@ -77,7 +77,7 @@ impl GossipPhase {
         match self {
             Self::Finding { start } => Some(&mut start.keys),
             Self::Running(swim) => Some(swim.keyring()),
-            Self::Over => None,
+            Self::Stopped => None,
         }
     }
 }
@@ -224,20 +224,20 @@ impl GossipDriver {
                                 return hint;
                             }
                         }
-                        None => self.state = GossipPhase::Over,
+                        None => self.state = GossipPhase::Stopped,
                     },
                     addr = self.address.next() => {
                         tracing::info!("gossip: other nodes now reach this node at {addr}");
                         swim.set_addr(addr);
                     }
                 },
-                GossipPhase::Over => std::future::pending().await,
+                GossipPhase::Stopped => std::future::pending().await,
             }
         }
     }
 
     fn on_found(&mut self, addr: SocketAddr) {
-        let GossipPhase::Finding { start } = std::mem::replace(&mut self.state, GossipPhase::Over) else {
+        let GossipPhase::Finding { start } = std::mem::replace(&mut self.state, GossipPhase::Stopped) else {
             unreachable!("it was just seen")
         };
         let config = start.swim_config(addr);
@@ -348,7 +348,7 @@ impl GossipDriver {
                 send_failures: swim.send_failures(),
                 keys: swim.keys().collect(),
             },
-            GossipPhase::Over => GossipView::default(),
+            GossipPhase::Stopped => GossipView::default(),
         }
     }
 }
@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_is_named_by_its_id_and_its_life_is_its_incarnation() {
+    async fn a_node_is_named_by_its_id_and_its_boot_count_is_its_incarnation() {
         let mut gossip = gossip("named", "127.0.0.1:0", "127.0.0.1");
         let _ = tokio::time::timeout(Duration::from_millis(5), gossip.next()).await;
         let view = gossip.view();

@@ -46,14 +46,14 @@ impl ClusterDriver {
         let (Some(peers), Some(info)) = (&self.peers, image.nodes.get(&node)) else { return failed() };
         let slot = self.dials.get(usize::from(from.0)).and_then(|dials| dials.take(DIALS_MAX));
         let Some(slot) = slot.filter(|_| node != self.member.node) else { return failed() };
-        let (peers, at, tell) = (peers.clone(), info.cluster.clone(), self.tell.clone());
+        let (peers, at, result_sender) = (peers.clone(), info.cluster.clone(), self.result_sender.clone());
         tokio::task::spawn_local(async move {
             let stream = peers.open_stream(from, node, shard, &at).await;
             if let Err(error) = &stream {
                 tracing::debug!(%from, "no stream to shard {shard} of node {node}: {error}");
             }
             // An error means that this node has stopped.
-            let _ = tell.send(TaskResult::Dialed { from, node, shard, stream: stream.ok() }).await;
+            let _ = result_sender.send(TaskResult::Dialed { from, node, shard, stream: stream.ok() }).await;
             drop(slot);
         });
         None

@@ -30,7 +30,7 @@ use crate::world::Intervention;
 struct HostNode {
     apps: Rc<Workloads>,
     node: usize,
-    standing: ProcessState,
+    process: ProcessState,
     /// The node's wall clock at the start of the run.
     date_ms: i64,
     clock: Cell<Instant>,
@@ -38,12 +38,12 @@ struct HostNode {
 }
 
 /// Returns the host of each shard of a node that starts.
-pub fn hosts(apps: &Rc<Workloads>, node: usize, standing: ProcessState) -> Vec<BoxedHost<SimFront>> {
+pub fn hosts(apps: &Rc<Workloads>, node: usize, process: ProcessState) -> Vec<BoxedHost<SimFront>> {
     let (config, shards) = (&apps.env.config, apps.env.config.shards[node]);
     let date_ms = clocks::date_ms(config.seed) + apps.env.skew_ms(node);
     let mail = RefCell::new((0..shards).map(|_| VecDeque::new()).collect());
     let shared =
-        Rc::new(HostNode { apps: Rc::clone(apps), node, standing, date_ms, clock: Cell::default(), mail });
+        Rc::new(HostNode { apps: Rc::clone(apps), node, process, date_ms, clock: Cell::default(), mail });
     let program = Arc::new(apps.services.program(node));
     let host = |shard| {
         let driver = Box::new(SimDriver(Rc::clone(&shared), shard));
@@ -179,7 +179,7 @@ impl HostDriver for SimDriver {
     }
 
     fn wall_ms(&self) -> i64 {
-        let ProcessState { born, uptime, .. } = self.0.standing;
+        let ProcessState { born, uptime, .. } = self.0.process;
         self.0.date_ms
             + self.0.apps.services.jump_ms(self.0.node)
             + clocks::wall_ms(born + self.now().since(Instant::ZERO + uptime))

@@ -134,11 +134,11 @@ impl Apps {
     }
 
     /// Starts a node's threads, and returns the hosts of its shards.
-    pub fn start(&self, node: usize, standing: ProcessState) -> Vec<BoxedHost<SimFront>> {
+    pub fn start(&self, node: usize, process: ProcessState) -> Vec<BoxedHost<SimFront>> {
         if self.all.env.config.apps.bucket {
             self.all.tier.start(node);
         }
-        host::hosts(&self.all, node, standing)
+        host::hosts(&self.all, node, process)
     }
 
     pub fn on_down(&self, node: usize) {
@@ -196,7 +196,7 @@ impl Apps {
     pub fn run(&mut self, cx: &mut ClusterCx<'_>) -> Result<Vec<TaskEffect>, Violation> {
         let env = &self.all.env;
         env.net.borrow_mut().copy_from(cx.net);
-        env.is_traced.set(cx.judge.story().is_some());
+        env.is_traced.set(cx.judge.commentary().is_some());
         let due = env.executor.run(cx.now, &|node| cx.net.node(node).paused_until);
         env.has_work.set(false);
         if let Some(due) = due.filter(|due| self.wakes_at.is_none_or(|at| at <= cx.now || *due < at)) {

@@ -161,7 +161,7 @@ impl QueueLoad {
         RefMut::map(self.checkers.borrow_mut(), |all| all.entry(partition).or_default())
     }
 
-    fn tenure(&self, node: usize) -> LedgerClaim {
+    fn ledger_claim(&self, node: usize) -> LedgerClaim {
         (node, self.claims.borrow()[node])
     }
 
@@ -319,7 +319,7 @@ impl QueueLoad {
     async fn call(self: &Rc<Self>, session: SimWorkerSession, verb: QueueRequest) -> QueueReply {
         let SimWorkerSession { worker, node, partition } = session;
         let log_start = self.log_starts.borrow().get(&(node, partition)).copied().unwrap_or(0);
-        let (own, asked) = (Rc::clone(self), (self.env.now(), self.tenure(node), log_start));
+        let (own, asked) = (Rc::clone(self), (self.env.now(), self.ledger_claim(node), log_start));
         let op = Op::Call(QueueCall::new(GROUP, worker, verb.clone()).encode());
         let witness = move |answer: &Answer| {
             let (reply, batches) = reply_of(answer);
@@ -336,7 +336,7 @@ impl QueueLoad {
     fn on_taken(
         &self,
         SimWorkerSession { worker, node, partition }: SimWorkerSession,
-        (asked, tenure, log_start): (Instant, LedgerClaim, u64),
+        (asked, ledger_claim, log_start): (Instant, LedgerClaim, u64),
         acquired: &[AcquiredRange],
         batches: &[u8],
     ) {
@@ -349,12 +349,22 @@ impl QueueLoad {
         }
         let is_exact = each(acquired).map(|of| of.0).eq(found.iter().map(|of| of.0));
         env.check(is_exact, NAME, || format!("{acquired:?} comes with the records {found:?}"));
-        let (tenure, wall_ms) =
-            (Some(tenure).filter(|then| *then == self.tenure(node)), env.wall_ms() + env.skew_ms(node));
+        let (ledger_claim, wall_ms) = (
+            Some(ledger_claim).filter(|then| *then == self.ledger_claim(node)),
+            env.wall_ms() + env.skew_ms(node),
+        );
         for ((offset, count), (_, id)) in each(acquired).zip(found) {
             let job = &self.jobs.borrow()[id.expect("only jobs are delivered")];
-            let delivery =
-                ObservedDelivery { offset, count, worker, asked, now: env.now(), wall_ms, tenure, log_start };
+            let delivery = ObservedDelivery {
+                offset,
+                count,
+                worker,
+                asked,
+                now: env.now(),
+                wall_ms,
+                ledger_claim,
+                log_start,
+            };
             env.judge(self.checker(partition).on_delivery(&settings, job, delivery));
             env.counts().jobs_delivered += 1;
         }

@@ -46,7 +46,7 @@ impl Balancers {
         *waits = false;
     }
 
-    pub fn unrest(&self) -> Option<String> {
+    pub fn why_unrecovered(&self) -> Option<String> {
         (!self.nodes.is_empty() && self.quiet_for < REST + STEADY)
             .then(|| "the balancer is not at rest".into())
     }
@@ -96,7 +96,7 @@ impl ControlPlanes {
     fn operate_balancer(&mut self, run: &BalancingScenario, cx: &mut ClusterCx<'_>) {
         let balance = &self.oracle.newest().balance;
         let change = match balance.is_paused {
-            _ if self.truth.is_empty() => return,
+            _ if self.committed_assignments.is_empty() => return,
             _ if balance.pinned.is_empty() => {
                 BalanceChange::Pin { topic: TopicId(1), indexes: 0..1, is_pinned: true }
             }
@@ -113,7 +113,7 @@ impl ControlPlanes {
 
     fn check_rest(&mut self, run: &BalancingScenario) -> CheckResult {
         let is_left_alone = self.is_healing && self.apps.as_ref().is_none_or(Apps::is_over);
-        let is_whole = is_left_alone && self.replicas_unrest().is_none();
+        let is_whole = is_left_alone && self.why_replicas_unrecovered().is_none();
         let Balancers { checker, moves_seen, quiet_for, .. } = &mut self.balancers;
         let has_moved = std::mem::replace(moves_seen, checker.moves) != checker.moves;
         // Applications add partitions, whose average traffic rises for long. They also have too few to be even.

@@ -26,7 +26,7 @@ impl HandoffWorkload {
         self.asked.remove(&node);
     }
 
-    pub fn unrest(&self) -> Option<String> {
+    pub fn why_unrecovered(&self) -> Option<String> {
         let (node, partition) = self.asked.first_key_value()?;
         Some(format!("node {} is still moving {partition} to another shard", node_id(*node)))
     }

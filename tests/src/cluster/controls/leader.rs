@@ -22,7 +22,7 @@ impl ControlPlanes {
     fn tell_leader(&self, cx: &mut ClusterCx<'_>) {
         for (node, member) in (0..).zip(&self.members) {
             let at = cx.now + cx.rng.tailed(&cx.config.net);
-            cx.later.push((at, to_host(node, member.host.life, self.leader())));
+            cx.later.push((at, to_host(node, member.host.incarnation, self.leader())));
         }
     }
 
@@ -48,9 +48,9 @@ impl ControlPlanes {
         self.is_idle = self.is_healing
             && self.oracle.leader.is_some()
             && (0..self.members.len()).all(|node| is_reached(node, cx) && !self.members[node].host.stopping)
-            && self.replicas_unrest().is_none()
+            && self.why_replicas_unrecovered().is_none()
             && self.apps.as_ref().is_none_or(|apps| apps.is_over())
-            && self.groups.unrest().is_some();
+            && self.groups.why_unrecovered().is_some();
         cx.later
             .push((cx.now + if self.is_idle { IDLE_STEP } else { self.patience / 3 }, SimClusterEvent::Tick));
         let Some(leader) = self.oracle.leader else {
@@ -77,8 +77,8 @@ impl ControlPlanes {
         let silent = (0..).zip(&self.members).map(|(n, m)| (node_id(n), cx.now.since(m.heard)));
         let heard = Heard { patience: self.patience, silent: silent.collect() };
         self.input(leader, Input::Heard(heard), cx)?;
-        let standing = Some(self.standing(leader, leader, cx));
-        self.input(leader, Input::RenewLease { standing }, cx)
+        let raft_state = Some(self.raft_state(leader, leader, cx));
+        self.input(leader, Input::RenewLease { standing: raft_state }, cx)
     }
 
     /// Tells all nodes about membership changes, as gossip would. A node is reported as dead after a long silence.
@@ -87,24 +87,26 @@ impl ControlPlanes {
         for node in 0..self.members.len() {
             let silent = cx.now.since(self.members[node].heard);
             let is_dead = silent > self.patience * 3;
-            if is_dead == self.members[node].mourned {
+            if is_dead == self.members[node].is_reported_dead {
                 continue;
             }
-            self.members[node].mourned = is_dead;
+            self.members[node].is_reported_dead = is_dead;
             let sign = if is_dead { Sign::Died } else { Sign::Joined };
-            let incarnation = Incarnation(u64::from(self.members[node].host.life));
+            let incarnation = Incarnation(u64::from(self.members[node].host.incarnation));
             let hint = Hint { node: node_id(node), incarnation, sign };
             for (to, member) in (0..).zip(&self.members) {
                 let at = cx.now + cx.rng.tailed(&cx.config.net);
-                cx.later
-                    .push((at, to_host(to, member.host.life, host::HarnessEvent::Input(Input::Hint(hint)))));
+                cx.later.push((
+                    at,
+                    to_host(to, member.host.incarnation, host::HarnessEvent::Input(Input::Hint(hint))),
+                ));
             }
         }
     }
 
     /// Returns what the controller needs to decide on a node's request for a partition leadership lease. This includes
     /// how long ago the controller last heard from a Raft majority, and from that node.
-    pub(super) fn standing(&self, leader: usize, node: usize, cx: &ClusterCx<'_>) -> ControllerRaftState {
+    pub(super) fn raft_state(&self, leader: usize, node: usize, cx: &ClusterCx<'_>) -> ControllerRaftState {
         ControllerRaftState {
             node: node_id(leader),
             term: self.oracle.term,

@@ -57,7 +57,7 @@ pub struct ControlPlanes {
     oracle: MetadataLogOracle,
     counts: ControlRunCounts,
     members: Vec<PlaneNode>,
-    truth: CommittedAssignments,
+    committed_assignments: CommittedAssignments,
     has_changed: bool,
     is_healing: bool,
     /// Whether the cluster has recovered from all faults, and only the consumer groups have yet to settle.
@@ -87,7 +87,7 @@ struct PlaneNode {
     /// The time of the controller's last contact with this node.
     heard: Instant,
     /// Whether the other nodes were told that this node is dead.
-    mourned: bool,
+    is_reported_dead: bool,
     timer: Option<Instant>,
     /// Number of times that the timer was set. Timer events that carry an older number are ignored.
     timers: u64,
@@ -109,9 +109,9 @@ pub enum SimClusterEvent {
         entry: Entry,
     },
     /// A node's request for a lease reaches the leader of the metadata log.
-    Asked {
+    LeaseRequested {
         node: usize,
-        life: u32,
+        incarnation: u32,
         asking: LeaseRequest,
         asked: Instant,
     },
@@ -140,7 +140,7 @@ pub enum PlaneNodeEvent {
 impl PlaneNode {
     fn new(node: usize) -> Self {
         let host = ControlHarness::new(node_id(node));
-        Self { host, stopped: false, heard: Instant::ZERO, mourned: false, timer: None, timers: 0 }
+        Self { host, stopped: false, heard: Instant::ZERO, is_reported_dead: false, timer: None, timers: 0 }
     }
 }
 
@@ -150,13 +150,14 @@ impl ControlPlanes {
         let member = &mut self.members[node];
         let outputs = member.host.handle(clock, input)?;
         cx.marks.extend(marks::take().map(|mark| (node, mark)));
-        let (life, timer) = (member.host.life, member.host.control.as_ref().and_then(Control::poll_timeout));
+        let (incarnation, timer) =
+            (member.host.incarnation, member.host.control.as_ref().and_then(Control::poll_timeout));
         if timer != member.timer {
             (member.timer, member.timers) = (timer, member.timers + 1);
             if let Some(at) = timer {
                 cx.later.push((
                     cx.now + at.since(clock),
-                    SimClusterEvent::Node(node, life, PlaneNodeEvent::Timer(member.timers)),
+                    SimClusterEvent::Node(node, incarnation, PlaneNodeEvent::Timer(member.timers)),
                 ));
             }
         }
@@ -167,11 +168,12 @@ impl ControlPlanes {
     }
 
     fn on_output(&mut self, node: usize, output: Output, cx: &mut ClusterCx<'_>) -> CheckResult {
-        let life = self.members[node].host.life;
+        let incarnation = self.members[node].host.incarnation;
         let soon = cx.now + cx.rng.tailed(&cx.config.net);
         match output {
             Output::Propose { proposal, entry } => {
-                cx.later.push((soon, SimClusterEvent::Arrive { origin: (node, life, proposal), entry }));
+                cx.later
+                    .push((soon, SimClusterEvent::Arrive { origin: (node, incarnation, proposal), entry }));
             }
             Output::ToShard { shard, message } => match message {
                 FromControl::Reply { conn, token, reply: Reply::NewProducerId(Err(_)) }
@@ -180,7 +182,7 @@ impl ControlPlanes {
                     // The control plane refused the request of a client session, which is repeated.
                     let message = ToControl::Request { conn, token, request: Request::NewProducerId };
                     let again = host::HarnessEvent::Input(Input::FromShard { shard, message });
-                    cx.later.push((cx.now + self.patience * 2, to_host(node, life, again)));
+                    cx.later.push((cx.now + self.patience * 2, to_host(node, incarnation, again)));
                 }
                 message => {
                     if let (Some(apps), FromControl::Delta { view, .. } | FromControl::Placed(_, view)) =
@@ -192,25 +194,29 @@ impl ControlPlanes {
                 }
             },
             Output::Keep { id, changes } => {
-                keep(node, life, host::HarnessEvent::Keep(id, changes, Vec::new()), cx)
+                keep(node, incarnation, host::HarnessEvent::Keep(id, changes, Vec::new()), cx)
             }
             Output::KeepWithArrivals { id, changes, arrivals } => {
-                keep(node, life, host::HarnessEvent::Keep(id, changes, arrivals), cx);
+                keep(node, incarnation, host::HarnessEvent::Keep(id, changes, arrivals), cx);
             }
             Output::LocalReply { id: OF_BALANCER, reply } => self.balancers.on_reply(node, &reply),
             Output::Moved { result, .. } => self.on_moved(node, &result, cx),
             Output::AskForLease { asking, asked, .. } => {
                 if cx.net.is_open(node, cx.net.controller()) {
-                    cx.later.push((soon, SimClusterEvent::Asked { node, life, asking, asked }));
+                    cx.later
+                        .push((soon, SimClusterEvent::LeaseRequested { node, incarnation, asking, asked }));
                 }
             }
             Output::AnswerLease { id, granted } => {
-                let (node, life, asked) =
+                let (node, incarnation, asked) =
                     self.leases_asked.remove(&id).expect("each request is answered once");
-                if granted && cx.net.is_life(node, life) && cx.net.is_open(cx.net.controller(), node) {
+                if granted
+                    && cx.net.is_incarnation(node, incarnation)
+                    && cx.net.is_open(cx.net.controller(), node)
+                {
                     cx.later.push((
                         soon,
-                        to_host(node, life, host::HarnessEvent::Input(Input::Leased { asked })),
+                        to_host(node, incarnation, host::HarnessEvent::Input(Input::Leased { asked })),
                     ));
                 }
             }
@@ -226,7 +232,7 @@ impl ControlPlanes {
             Output::LocalReply { id, reply } => {
                 if let Reply::Group(reply) = reply {
                     cx.judge.tell(|| format!("node {} answers {id:?}: {reply:?}", node_id(node)));
-                    self.groups.witness.on_reply(cx.now, id, &reply)?;
+                    self.groups.coordinator_checker.on_reply(cx.now, id, &reply)?;
                     cx.later
                         .push((soon, SimClusterEvent::Group(groups::GroupWorkloadEvent::Hear { id, reply })));
                 }
@@ -248,15 +254,18 @@ impl ControlPlanes {
     fn append(&mut self, entry: Entry, origin: Option<EntryOrigin>, cx: &mut ClusterCx<'_>) {
         self.oracle.append(entry, origin, &mut self.counts);
         let image = self.oracle.newest();
-        self.groups.witness.on_image(cx.now, image);
+        self.groups.coordinator_checker.on_image(cx.now, image);
         if let Some(apps) = &self.apps {
             apps.on_committed(cx.now, image);
-            self.truth.retain(|id, _| image.topic_by_id(id.topic).is_some());
+            self.committed_assignments.retain(|id, _| image.topic_by_id(id.topic).is_some());
         }
         for (node, member) in self.members.iter_mut().enumerate() {
             if std::mem::take(&mut member.host.awaits_entry) {
                 let at = cx.now + cx.rng.between(Duration::ZERO, Duration::from_millis(4));
-                cx.later.push((at, SimClusterEvent::Node(node, member.host.life, PlaneNodeEvent::Deliver)));
+                cx.later.push((
+                    at,
+                    SimClusterEvent::Node(node, member.host.incarnation, PlaneNodeEvent::Deliver),
+                ));
             }
         }
         for topic in image.topics_changed_since(self.oracle.image(self.oracle.len() - 1)) {
@@ -264,7 +273,7 @@ impl ControlPlanes {
             for (index, _) in (0..).zip(topic.partitions.iter()) {
                 let id = topic.partition_id(highwater_shards::ids::PartitionIndex(index));
                 if let Some(a) = assignment(image, id, cx.config) {
-                    self.truth.insert(id, a);
+                    self.committed_assignments.insert(id, a);
                     cx.judge.on_quorum(id, image.quorum(id));
                 }
             }
@@ -274,7 +283,7 @@ impl ControlPlanes {
     fn on_node_event(
         &mut self,
         node: usize,
-        life: u32,
+        incarnation: u32,
         event: PlaneNodeEvent,
         cx: &mut ClusterCx<'_>,
     ) -> CheckResult {
@@ -282,7 +291,7 @@ impl ControlPlanes {
             PlaneNodeEvent::Host(event @ host::HarnessEvent::Leader { .. })
                 if !cx.net.is_open(cx.net.controller(), node) =>
             {
-                cx.later.push((cx.now + self.patience, to_host(node, life, event)));
+                cx.later.push((cx.now + self.patience, to_host(node, incarnation, event)));
                 None
             }
             PlaneNodeEvent::Host(event) => self.members[node].host.on_event(event),
@@ -309,7 +318,7 @@ impl ControlPlanes {
                         if let Some(at) = member.timer {
                             cx.later.push((
                                 cx.now + at.since(clock),
-                                SimClusterEvent::Node(node, life, PlaneNodeEvent::Timer(number)),
+                                SimClusterEvent::Node(node, incarnation, PlaneNodeEvent::Timer(number)),
                             ));
                         }
                         None
@@ -319,14 +328,14 @@ impl ControlPlanes {
             PlaneNodeEvent::AskForLease if self.is_idle => {
                 cx.later.push((
                     cx.now + IDLE_STEP,
-                    SimClusterEvent::Node(node, life, PlaneNodeEvent::AskForLease),
+                    SimClusterEvent::Node(node, incarnation, PlaneNodeEvent::AskForLease),
                 ));
                 Some(Input::Lease { until: cx.net.clock(node, cx.now) + IDLE_STEP + cx.config.session })
             }
             PlaneNodeEvent::AskForLease => {
                 cx.later.push((
                     cx.now + self.patience,
-                    SimClusterEvent::Node(node, life, PlaneNodeEvent::AskForLease),
+                    SimClusterEvent::Node(node, incarnation, PlaneNodeEvent::AskForLease),
                 ));
                 Some(Input::RenewLease { standing: None })
             }
@@ -343,10 +352,10 @@ impl ControlPlanes {
             self.members[node].host.awaits_entry = true;
             return Ok(());
         }
-        let life = self.members[node].host.life;
+        let incarnation = self.members[node].host.incarnation;
         let pause = cx.rng.between(Duration::from_micros(200), Duration::from_millis(6));
         let wait = pause + cx.net.pause_left(node, cx.now);
-        cx.later.push((cx.now + wait, SimClusterEvent::Node(node, life, PlaneNodeEvent::Deliver)));
+        cx.later.push((cx.now + wait, SimClusterEvent::Node(node, incarnation, PlaneNodeEvent::Deliver)));
         if !cx.net.is_open(cx.net.controller(), node) || !cx.net.runs(node, cx.now) {
             return Ok(());
         }
@@ -357,20 +366,20 @@ impl ControlPlanes {
     }
 }
 
-fn keep(node: usize, life: u32, write: host::HarnessEvent, cx: &mut ClusterCx<'_>) {
+fn keep(node: usize, incarnation: u32, write: host::HarnessEvent, cx: &mut ClusterCx<'_>) {
     let at = cx.now + cx.rng.between(Duration::from_micros(100), Duration::from_millis(3));
-    cx.later.push((at, to_host(node, life, write)));
+    cx.later.push((at, to_host(node, incarnation, write)));
 }
 
-pub(super) fn to_host(node: usize, life: u32, event: host::HarnessEvent) -> SimClusterEvent {
-    SimClusterEvent::Node(node, life, PlaneNodeEvent::Host(event))
+pub(super) fn to_host(node: usize, incarnation: u32, event: host::HarnessEvent) -> SimClusterEvent {
+    SimClusterEvent::Node(node, incarnation, PlaneNodeEvent::Host(event))
 }
 
 impl ControlPlanes {
     /// Describes why the cluster is not fully replicated, for example a fenced node or an incomplete ISR. Returns
     /// `None` if all nodes serve and all replicas are in sync.
-    fn replicas_unrest(&self) -> Option<String> {
-        if self.truth.is_empty() {
+    fn why_replicas_unrecovered(&self) -> Option<String> {
+        if self.committed_assignments.is_empty() {
             return Some("the topics are not made".to_owned());
         }
         let newest = self.oracle.newest();
@@ -380,14 +389,18 @@ impl ControlPlanes {
         if let Some((at, _)) = (0..).zip(&self.members).find(|(_, m)| m.host.applied < self.oracle.len()) {
             return Some(format!("node {} has not applied the log", node_id(at)));
         }
-        if self.truth.keys().any(|&id| newest.partition(id).is_some_and(|p| p.is_reassigned())) {
+        if self
+            .committed_assignments
+            .keys()
+            .any(|&id| newest.partition(id).is_some_and(|p| p.is_reassigned()))
+        {
             return Some("replicas are being moved".to_owned());
         }
         let missing = |a: &&Assignment| {
             a.leader.is_none_or(|leader| !self.members[index_of(leader)].host.ready)
                 || a.isr.len() < a.replicas.len()
         };
-        let open = self.truth.values().find(missing);
+        let open = self.committed_assignments.values().find(missing);
         open.map(|a| format!("{} has the leader {:?} and the ISR {:?}", a.partition, a.leader, a.isr))
     }
 }
@@ -401,7 +414,7 @@ impl Plane<SimWire> for ControlPlanes {
             oracle: MetadataLogOracle::new(),
             counts: ControlRunCounts::default(),
             members: (0..config.nodes).map(PlaneNode::new).collect(),
-            truth: CommittedAssignments::new(),
+            committed_assignments: CommittedAssignments::new(),
             has_changed: false,
             is_healing: false,
             is_idle: false,
@@ -425,7 +438,7 @@ impl Plane<SimWire> for ControlPlanes {
         cx.later.push((cx.now + self.patience, SimClusterEvent::Tick));
         cx.later.push((cx.now + self.patience * 4, SimClusterEvent::Create));
         if cx.config.handoff_every.is_some() {
-            cx.later.push((cx.now + cx.config.peace / 2, SimClusterEvent::Handoff));
+            cx.later.push((cx.now + cx.config.fault_free_start / 2, SimClusterEvent::Handoff));
         }
         self.groups.begin(cx.config, cx);
         cx.judge.allows_loss = cx.config.allows_loss;
@@ -443,13 +456,13 @@ impl Plane<SimWire> for ControlPlanes {
             placement: Placement::default(),
             // Few coordinators last for the usual 3 s while there are faults.
             first_rebalance_delay: Duration::from_millis(*cx.rng.pick(&[0, 100, 3000])),
-            feature_level: if cx.config.outdated == Some(node) && self.members[node].host.life == 0 {
+            feature_level: if cx.config.outdated == Some(node) && self.members[node].host.incarnation == 0 {
                 FeatureLevel::TIERS
             } else if cx.config.quorum
                 || cx.config.has_apps()
                 || cx.config.forgets
                 || cx.config.balancing.is_some()
-                || cx.config.aims()
+                || cx.config.triggers()
                 || matches!(cx.config.damage, Some(DamageScope::OneNode(_)))
             {
                 FeatureLevel::HIGHEST
@@ -470,12 +483,12 @@ impl Plane<SimWire> for ControlPlanes {
             .as_mut()
             .expect("it has just started")
             .set_wall_clock(cx.net.clock(node, cx.now), wall_ms);
-        let life = member.host.life;
-        assert_eq!(life, cx.net.node(node).life, "both count the starts");
+        let incarnation = member.host.incarnation;
+        assert_eq!(incarnation, cx.net.node(node).incarnation, "both count the starts");
         let soon = cx.now + cx.rng.tailed(&cx.config.net);
-        cx.later.push((soon, to_host(node, life, self.leader())));
-        cx.later.push((soon, SimClusterEvent::Node(node, life, PlaneNodeEvent::Deliver)));
-        cx.later.push((soon, SimClusterEvent::Node(node, life, PlaneNodeEvent::AskForLease)));
+        cx.later.push((soon, to_host(node, incarnation, self.leader())));
+        cx.later.push((soon, SimClusterEvent::Node(node, incarnation, PlaneNodeEvent::Deliver)));
+        cx.later.push((soon, SimClusterEvent::Node(node, incarnation, PlaneNodeEvent::AskForLease)));
         self.start_balancer(node, cx)
     }
 
@@ -490,8 +503,8 @@ impl Plane<SimWire> for ControlPlanes {
         self.members[node].host.replace_disk(&self.oracle);
     }
 
-    fn hosts(&mut self, node: usize, standing: ProcessState) -> Vec<BoxedHost<SimFront>> {
-        self.apps.as_ref().map(|apps| apps.start(node, standing)).unwrap_or_default()
+    fn hosts(&mut self, node: usize, raft_state: ProcessState) -> Vec<BoxedHost<SimFront>> {
+        self.apps.as_ref().map(|apps| apps.start(node, raft_state)).unwrap_or_default()
     }
 
     fn on_answer(&mut self, node: usize, shard: ShardId, token: Token, answer: Answer) {
@@ -509,7 +522,7 @@ impl Plane<SimWire> for ControlPlanes {
                 TaskEffect::Request(node, id, request) => {
                     let request = to_host(
                         node,
-                        cx.net.node(node).life,
+                        cx.net.node(node).incarnation,
                         host::HarnessEvent::Input(Input::Local { id, request }),
                     );
                     cx.later.push((cx.now + cx.rng.tailed(&cx.config.mail), request));
@@ -521,7 +534,7 @@ impl Plane<SimWire> for ControlPlanes {
         Ok(())
     }
 
-    fn on_said(
+    fn on_shard_message(
         &mut self,
         node: usize,
         shard: ShardId,
@@ -552,14 +565,14 @@ impl Plane<SimWire> for ControlPlanes {
 
     fn on_event(&mut self, event: SimClusterEvent, cx: &mut ClusterCx<'_>) -> CheckResult {
         let is_for = match &event {
-            SimClusterEvent::Node(node, life, _)
-            | SimClusterEvent::Group(groups::GroupWorkloadEvent::Ask { node, life, .. }) => {
-                Some((*node, *life))
+            SimClusterEvent::Node(node, incarnation, _)
+            | SimClusterEvent::Group(groups::GroupWorkloadEvent::Ask { node, incarnation, .. }) => {
+                Some((*node, *incarnation))
             }
             _ => None,
         };
-        if let Some((node, life)) = is_for {
-            if !cx.net.is_life(node, life) {
+        if let Some((node, incarnation)) = is_for {
+            if !cx.net.is_incarnation(node, incarnation) {
                 return Ok(());
             }
             let pause = cx.net.pause_left(node, cx.now);
@@ -585,16 +598,18 @@ impl Plane<SimWire> for ControlPlanes {
                 self.on_create(cx);
                 Ok(())
             }
-            SimClusterEvent::Node(node, life, event) => self.on_node_event(node, life, event, cx),
+            SimClusterEvent::Node(node, incarnation, event) => {
+                self.on_node_event(node, incarnation, event, cx)
+            }
             SimClusterEvent::Arrive { origin, entry } => {
-                let (node, life, proposal) = origin;
+                let (node, incarnation, proposal) = origin;
                 let Some(leader) = self.oracle.leader.filter(|&l| self.leader_is_well(l, cx)) else {
                     // The node's driver tries again until the log has a leader.
                     cx.later.push((cx.now + self.patience, SimClusterEvent::Arrive { origin, entry }));
                     return Ok(());
                 };
                 if node != leader && (!cx.net.is_open(node, controller) || cx.rng.chance(20)) {
-                    cx.later.push((soon, to_host(node, life, host::HarnessEvent::Lost(proposal))));
+                    cx.later.push((soon, to_host(node, incarnation, host::HarnessEvent::Lost(proposal))));
                     return Ok(());
                 }
                 if let Some(run) = &cx.config.balancing {
@@ -604,16 +619,16 @@ impl Plane<SimWire> for ControlPlanes {
                 self.append(entry, Some(origin), cx);
                 fenced.check(self.oracle.newest())
             }
-            SimClusterEvent::Asked { node, life, asking, asked } => {
+            SimClusterEvent::LeaseRequested { node, incarnation, asking, asked } => {
                 let leader = self.oracle.leader.filter(|&l| l != node && is_reached(l, cx));
                 let Some(leader) = leader.filter(|&l| self.members[l].host.control.is_some()) else {
                     return Ok(());
                 };
                 self.last_lease += 1;
                 let id = LeaseId(self.last_lease);
-                self.leases_asked.insert(id, (node, life, asked));
-                let standing = self.standing(leader, node, cx);
-                self.input(leader, Input::LeaseAsked { id, asking, standing }, cx)
+                self.leases_asked.insert(id, (node, incarnation, asked));
+                let raft_state = self.raft_state(leader, node, cx);
+                self.input(leader, Input::LeaseAsked { id, asking, standing: raft_state }, cx)
             }
             SimClusterEvent::Group(groups::GroupWorkloadEvent::Turn(member)) => {
                 self.groups.turn(member, self.oracle.newest(), cx);
@@ -625,7 +640,7 @@ impl Plane<SimWire> for ControlPlanes {
             }
             SimClusterEvent::Group(groups::GroupWorkloadEvent::Ask { node, id, mut request, .. }) => {
                 let image = self.members[node].host.control.as_ref().expect("it is up").image();
-                self.groups.witness.on_request(cx.now, node, image, id, &mut request);
+                self.groups.coordinator_checker.on_request(cx.now, node, image, id, &mut request);
                 cx.judge.tell(|| format!("node {} is asked {id:?}: {request:?}", node_id(node)));
                 self.groups.arrive(id);
                 self.input(node, Input::Local { id, request: Request::Group(request) }, cx)
@@ -636,8 +651,8 @@ impl Plane<SimWire> for ControlPlanes {
         }
     }
 
-    fn inflict(&mut self, upset: ControlFault, cx: &mut ClusterCx<'_>) -> CheckResult {
-        match upset {
+    fn inflict(&mut self, control_fault: ControlFault, cx: &mut ClusterCx<'_>) -> CheckResult {
+        match control_fault {
             ControlFault::Operate => {
                 self.operate(cx);
                 Ok(())
@@ -669,11 +684,11 @@ impl Plane<SimWire> for ControlPlanes {
     }
 
     fn partitions(&self, config: &Config) -> impl Iterator<Item = PartitionId> {
-        self.truth.keys().copied().filter(|id| config.is_for_clients(*id))
+        self.committed_assignments.keys().copied().filter(|id| config.is_for_clients(*id))
     }
 
-    fn truth(&self) -> Option<&CommittedAssignments> {
-        Some(&self.truth)
+    fn committed_assignments(&self) -> Option<&CommittedAssignments> {
+        Some(&self.committed_assignments)
     }
 
     fn take_changed(&mut self) -> bool {
@@ -686,16 +701,20 @@ impl Plane<SimWire> for ControlPlanes {
     }
 
     fn is_whole(&self) -> bool {
-        self.replicas_unrest().is_none()
+        self.why_replicas_unrecovered().is_none()
     }
 
-    fn unrest(&self) -> Option<String> {
-        let unrest =
-            self.replicas_unrest().or_else(|| self.handoffs.unrest()).or_else(|| self.balancers.unrest());
-        let unrest = unrest.or_else(|| {
+    fn why_unrecovered(&self) -> Option<String> {
+        let why_unrecovered = self
+            .why_replicas_unrecovered()
+            .or_else(|| self.handoffs.why_unrecovered())
+            .or_else(|| self.balancers.why_unrecovered());
+        let why_unrecovered = why_unrecovered.or_else(|| {
             self.apps.as_ref().filter(|apps| !apps.is_over()).map(|_| "the applications are not done".into())
         });
-        unrest.or_else(|| self.groups.unrest()).or_else(|| self.transactions.unrest())
+        why_unrecovered
+            .or_else(|| self.groups.why_unrecovered())
+            .or_else(|| self.transactions.why_unrecovered())
     }
 
     fn homes(&self, node: usize) -> Option<ShardPlacements> {
@@ -705,7 +724,7 @@ impl Plane<SimWire> for ControlPlanes {
     fn registration(&self, node: usize) -> Option<RegistrationEpoch> {
         let member = &self.members[node];
         let info = member.host.control.as_ref()?.image().nodes.get(&node_id(node))?;
-        (info.incarnation == Incarnation(u64::from(member.host.life))).then_some(info.epoch)
+        (info.incarnation == Incarnation(u64::from(member.host.incarnation))).then_some(info.epoch)
     }
 
     fn hand_over(&mut self, next: &[(PartitionId, NodeId)], cx: &mut ClusterCx<'_>) {

@@ -42,7 +42,9 @@ impl ControlPlanes {
             self.append(Entry { commands }, None, cx);
         }
         // The other seeds stand for a cluster that can still be downgraded.
-        if cx.config.has_apps() || (cx.config.aims() && cx.rng.chance(850) && cx.config.outdated.is_none()) {
+        if cx.config.has_apps()
+            || (cx.config.triggers() && cx.rng.chance(850) && cx.config.outdated.is_none())
+        {
             self.append(Entry { commands: vec![Command::SetFeatureLevel(FeatureLevel::HIGHEST)] }, None, cx);
         }
         for (at, made) in (1..).zip(&cx.config.topics) {
@@ -84,11 +86,12 @@ impl ControlPlanes {
     /// Does what an operator might do to a random partition: moves
     /// its replicas, cancels such a move, or elects another leader.
     pub(super) fn operate(&mut self, cx: &mut ClusterCx<'_>) {
-        let mut places = self.truth.iter();
+        let mut places = self.committed_assignments.iter();
         if places.len() == 0 {
             return;
         }
-        let (&id, now) = places.nth(cx.rng.index(self.truth.len())).expect("within the length");
+        let (&id, now) =
+            places.nth(cx.rng.index(self.committed_assignments.len())).expect("within the length");
         let may_shrink = now.config.durability == Durability::Fsync
             && cx.config.damage.is_none()
             && cx.config.topic(id).is_some();
@@ -114,7 +117,7 @@ impl ControlPlanes {
 
     /// Changes the rule of commit of the cluster or of a topic, or the minimum ISR size of a topic.
     pub(super) fn change_commit(&mut self, cx: &mut ClusterCx<'_>) {
-        if self.truth.is_empty() {
+        if self.committed_assignments.is_empty() {
             return;
         }
         let at = cx.rng.index(cx.config.topics.len());
@@ -139,7 +142,7 @@ impl ControlPlanes {
     /// Elects the leader that `next` names for each partition. A node becomes leader only if it is in sync.
     pub(super) fn elect_leaders(&mut self, next: &[(PartitionId, NodeId)], cx: &mut ClusterCx<'_>) {
         let commands = next.iter().flat_map(|&(id, node)| {
-            let now = &self.truth[&id];
+            let now = &self.committed_assignments[&id];
             let at = now.replicas.iter().position(|&n| n == node).unwrap_or_default();
             prefer_another(id, &now.replicas, at)
         });

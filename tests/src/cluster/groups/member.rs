@@ -50,7 +50,7 @@ pub struct SimMember {
     /// The name that a static member keeps when it restarts.
     pub instance: Option<String>,
     /// How many times the member's process has restarted.
-    pub life: u32,
+    pub incarnation: u32,
     pub id: String,
     /// The generation, or the epoch, that the member has reached.
     pub generation: i32,
@@ -84,7 +84,7 @@ pub enum SimMemberPhase {
 pub struct OpenGroupRequest {
     pub id: LocalId,
     pub node: usize,
-    pub node_life: u32,
+    pub node_incarnation: u32,
     pub sent: Instant,
     /// The group's highest known generation when the request was sent.
     pub generation: i32,
@@ -110,10 +110,16 @@ impl SimMember {
 
     /// Returns this member after a restart of its process, with only its settings kept. `at` is the member's index.
     pub fn reborn(&self, at: usize) -> Self {
-        let Self { group, protocol, is_cooperative, life, ref instance, .. } = *self;
+        let Self { group, protocol, is_cooperative, incarnation, ref instance, .. } = *self;
         let instance = instance.clone();
-        let mut member =
-            Self { group, protocol, is_cooperative, life: life + 1, instance, ..Self::default() };
+        let mut member = Self {
+            group,
+            protocol,
+            is_cooperative,
+            incarnation: incarnation + 1,
+            instance,
+            ..Self::default()
+        };
         member.name_itself(at);
         member
     }
@@ -121,7 +127,7 @@ impl SimMember {
     /// Generates the member's id, as a KIP-848 client does. Does nothing for a member of the classic protocol.
     pub fn name_itself(&mut self, at: usize) {
         if self.protocol == SimMemberProtocol::Consumer {
-            self.id = format!("{}-{at}-{}", self.instance.as_deref().unwrap_or("member"), self.life);
+            self.id = format!("{}-{at}-{}", self.instance.as_deref().unwrap_or("member"), self.incarnation);
         }
     }
 

@@ -56,7 +56,7 @@ pub struct GroupWorkload {
     upgraders: BTreeSet<usize>,
     /// Whether a new member should still stall between getting its id and joining with it, so that the id expires. The
     /// stall happens once, after fault injection ends, because the coordinator must not change meanwhile.
-    dawdles: bool,
+    delays_join: bool,
     /// The highest committed offset that a coordinator has acknowledged, by group and partition.
     acked: BTreeMap<(usize, i32), i64>,
     /// For each group, the highest generation in which a member received partitions. Generations of unfinished
@@ -70,7 +70,7 @@ pub struct GroupWorkload {
     leaving: u32,
     /// Chance per step, in thousandths, that a member finishes taking over or releasing partitions.
     yielding: u32,
-    pub witness: CoordinatorChecker,
+    pub coordinator_checker: CoordinatorChecker,
     last: u64,
     pub commits: u64,
     pub rebalances: u64,
@@ -84,7 +84,7 @@ pub enum GroupWorkloadEvent {
     /// A request reaches a node.
     Ask {
         node: usize,
-        life: u32,
+        incarnation: u32,
         id: LocalId,
         request: GroupRequest,
     },
@@ -128,15 +128,15 @@ impl GroupWorkload {
         if !config.groups {
             return;
         }
-        self.unsteady_until = cx.now + config.peace + config.duration;
+        self.unsteady_until = cx.now + config.fault_free_start + config.duration;
         self.partitions = i32::try_from(config.topics[0].partitions).expect("few");
         self.steadiness = *cx.rng.pick(&[200, 200, 1000, 5000]);
         self.leaving = *cx.rng.pick(&[10, 60]);
-        self.dawdles = cx.rng.chance(300);
+        self.delays_join = cx.rng.chance(300);
         self.yielding = *cx.rng.pick(&[500, 100]);
         for group in 0..1 + cx.rng.index(2) {
             cx.later.push((
-                cx.now + config.peace,
+                cx.now + config.fault_free_start,
                 super::controls::SimClusterEvent::Group(GroupWorkloadEvent::Watch(group)),
             ));
             let cooperates = cx.rng.flip();
@@ -158,7 +158,7 @@ impl GroupWorkload {
                     if is_classic { SimMemberProtocol::Classic } else { SimMemberProtocol::Consumer };
                 let instance = cx.rng.chance(300).then(|| format!("static-{group}-{at}"));
                 cx.later.push((
-                    cx.now + config.peace,
+                    cx.now + config.fault_free_start,
                     super::controls::SimClusterEvent::Group(GroupWorkloadEvent::Turn(self.members.len())),
                 ));
                 // A static member that restarts would not join a second time for what it had to give up.
@@ -184,7 +184,7 @@ impl GroupWorkload {
             let request = fetch(group, (0..self.partitions).collect());
             let ask = GroupWorkloadEvent::Ask {
                 node,
-                life: cx.net.node(node).life,
+                incarnation: cx.net.node(node).incarnation,
                 id: LocalId(self.last),
                 request,
             };
@@ -223,7 +223,7 @@ impl GroupWorkload {
             && member.protocol == SimMemberProtocol::Classic
             && !member.id.is_empty()
             && member.open.is_none();
-        if has_unused_id && !is_unsteady && std::mem::take(&mut self.dawdles) {
+        if has_unused_id && !is_unsteady && std::mem::take(&mut self.delays_join) {
             member.stands_still_until = cx.now + SimMemberProtocol::Classic.session() * 3 / 2;
         }
         if mischief < 4 {
@@ -234,7 +234,7 @@ impl GroupWorkload {
         let next = (cx.now + pause).max(member.stands_still_until);
         cx.later.push((next, super::controls::SimClusterEvent::Group(GroupWorkloadEvent::Turn(at))));
         if let Some(open) = &member.open {
-            if cx.net.is_life(open.node, open.node_life) && cx.now.since(open.sent) < PATIENCE {
+            if cx.net.is_incarnation(open.node, open.node_incarnation) && cx.now.since(open.sent) < PATIENCE {
                 return;
             }
             member.open = None;
@@ -278,7 +278,7 @@ impl GroupWorkload {
         let open = OpenGroupRequest {
             id: LocalId(self.last),
             node,
-            node_life: cx.net.node(node).life,
+            node_incarnation: cx.net.node(node).incarnation,
             sent: cx.now,
             generation: self.generations.get(&group).copied().unwrap_or(0),
             acked: BTreeMap::new(),
@@ -288,7 +288,7 @@ impl GroupWorkload {
             // From now on, the coordinator may count how long the member takes to report or give up a partition.
             member.owns_until = member.owns_until.min(cx.now + REBALANCE);
         }
-        let ask = GroupWorkloadEvent::Ask { node, life: open.node_life, id: open.id, request };
+        let ask = GroupWorkloadEvent::Ask { node, incarnation: open.node_incarnation, id: open.id, request };
         let arrives = cx.now.max(member.stands_still_until) + cx.rng.tailed(&cx.config.net);
         cx.later.push((arrives, super::controls::SimClusterEvent::Group(ask)));
         member.open = Some(open);
@@ -484,7 +484,7 @@ impl GroupWorkload {
 
     /// Returns a description of a group that has not yet recovered from the faults.
     /// Returns `None` if every group is consuming all its partitions.
-    pub fn unrest(&self) -> Option<String> {
+    pub fn why_unrecovered(&self) -> Option<String> {
         let mut owned: BTreeMap<usize, usize> = BTreeMap::new();
         for member in &self.members {
             if !matches!(member.phase, SimMemberPhase::Work) {

@@ -90,8 +90,8 @@ pub struct TxnWorkload {
     tables: TableChecker,
 }
 
-fn input(node: usize, life: u32, input: Input) -> SimClusterEvent {
-    to_host(node, life, host::HarnessEvent::Input(input))
+fn input(node: usize, incarnation: u32, input: Input) -> SimClusterEvent {
+    to_host(node, incarnation, host::HarnessEvent::Input(input))
 }
 
 impl TxnWorkload {
@@ -137,7 +137,7 @@ impl TxnWorkload {
     }
 
     /// Says which client has not finished.
-    pub fn unrest(&self) -> Option<String> {
+    pub fn why_unrecovered(&self) -> Option<String> {
         let client = self.clients.iter().find(|client| !client.is_done)?;
         Some(format!("transactions are at {:?}, and wait for {:?}", self.stage, client.role))
     }
@@ -169,16 +169,18 @@ impl TxnWorkload {
     }
 
     fn send(&self, node: usize, message: TxnClientMessage, cx: &mut ClusterCx<'_>) {
-        let (at, life) = (self.arrival(cx), cx.net.node(node).life);
+        let (at, incarnation) = (self.arrival(cx), cx.net.node(node).incarnation);
         cx.judge
             .tell(|| format!("request {} reaches node {} at {at:?}: {message:?}", self.last, node_id(node)));
         let event = match message {
             TxnClientMessage::Control(request) => {
-                input(node, life, Input::Local { id: LocalId(self.last), request })
+                input(node, incarnation, Input::Local { id: LocalId(self.last), request })
             }
-            TxnClientMessage::Shard(partition, op) => {
-                SimClusterEvent::Node(node, life, PlaneNodeEvent::Op(self.last | OF_CLIENT, partition, op))
-            }
+            TxnClientMessage::Shard(partition, op) => SimClusterEvent::Node(
+                node,
+                incarnation,
+                PlaneNodeEvent::Op(self.last | OF_CLIENT, partition, op),
+            ),
         };
         cx.later.push((at, event));
     }
@@ -194,12 +196,12 @@ impl TxnWorkload {
         request: TxnRequest,
         cx: &mut ClusterCx<'_>,
     ) {
-        let life = cx.net.node(from).life;
+        let incarnation = cx.net.node(from).incarnation;
         let failed = Input::TxnCalled { id, result: Err(TxnError::NotAvailable) };
-        cx.later.push((cx.now + self.patience() / 2, input(from, life, failed)));
+        cx.later.push((cx.now + self.patience() / 2, input(from, incarnation, failed)));
         if cx.net.is_open(from, to) {
             self.last += 1;
-            self.calls.insert(self.last, (from, life, id));
+            self.calls.insert(self.last, (from, incarnation, id));
             self.send(to, TxnClientMessage::Control(Request::Transaction(request)), cx);
         }
     }
@@ -282,10 +284,10 @@ impl TxnWorkload {
         cx: &mut ClusterCx<'_>,
     ) -> CheckResult {
         cx.judge.tell(|| format!("request {} is answered: {reply:?}", id.0));
-        if let Some((caller, life, id)) = self.calls.remove(&id.0) {
+        if let Some((caller, incarnation, id)) = self.calls.remove(&id.0) {
             if let (Reply::Transaction(result), true) = (reply, cx.net.is_open(node, caller)) {
                 let at = self.arrival(cx);
-                cx.later.push((at, input(caller, life, Input::TxnCalled { id, result })));
+                cx.later.push((at, input(caller, incarnation, Input::TxnCalled { id, result })));
             }
             return Ok(());
         }

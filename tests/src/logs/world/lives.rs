@@ -20,16 +20,16 @@ use crate::logs::shard::{ReplayedLogState, check_rebuilt};
 
 impl LogWorld {
     pub(super) fn live(&mut self) -> CheckResult {
-        for life in 0..self.config.lives {
+        for incarnation in 0..self.config.incarnations {
             // Short incarnations end during recovery, long ones with a stop or after their last action.
-            let steps = match self.dice.crash.below(6) {
-                0 => 1 + self.dice.crash.below(60),
-                1 | 2 => 1 + self.dice.crash.below(600),
-                _ => 1 + self.dice.crash.below(4000),
+            let steps = match self.rngs.crash.below(6) {
+                0 => 1 + self.rngs.crash.below(60),
+                1 | 2 => 1 + self.rngs.crash.below(600),
+                _ => 1 + self.rngs.crash.below(4000),
             };
             let crash = self.draw_crash();
             self.crash_at = Some((self.counts.steps + steps, crash));
-            self.start(life)?;
+            self.start(incarnation)?;
             self.recover()?;
             for _ in 0..self.config.actions {
                 if !self.is_alive() {
@@ -37,7 +37,7 @@ impl LogWorld {
                 }
                 self.act()?;
             }
-            if self.is_alive() && self.dice.crash.chance(self.config.stops) {
+            if self.is_alive() && self.rngs.crash.chance(self.config.stops) {
                 self.heal();
                 self.stop()?;
             }
@@ -55,7 +55,7 @@ impl LogWorld {
     /// - the next start recovers everything
     fn finish(&mut self) -> CheckResult {
         self.crash_at = None;
-        self.start(self.config.lives)?;
+        self.start(self.config.incarnations)?;
         self.recover()?;
         for _ in 0..20 {
             self.revive()?;
@@ -78,7 +78,7 @@ impl LogWorld {
         self.stop()?;
         let crash = self.draw_crash();
         self.die(crash);
-        self.start(self.config.lives)?;
+        self.start(self.config.incarnations)?;
         self.recover()
     }
 
@@ -87,7 +87,7 @@ impl LogWorld {
         if self.is_alive() {
             return Ok(());
         }
-        self.start(self.config.lives)?;
+        self.start(self.config.incarnations)?;
         self.recover()
     }
 
@@ -118,20 +118,20 @@ impl LogWorld {
     }
 
     pub(super) fn draw_crash(&mut self) -> CrashKind {
-        if self.dice.crash.chance(self.config.power) { CrashKind::Power } else { CrashKind::Kill }
+        if self.rngs.crash.chance(self.config.power) { CrashKind::Power } else { CrashKind::Kill }
     }
 
-    fn start(&mut self, life: u32) -> CheckResult {
-        self.counts.lives += 1;
-        self.storage_config = self.config.storage(life);
+    fn start(&mut self, incarnation: u32) -> CheckResult {
+        self.counts.incarnations += 1;
+        self.storage_config = self.config.storage(incarnation);
         // A power loss may bring back files that were removed.
         let bound = self.storage_config.journal_bytes_max.max(self.disk.usage().0);
         self.journal_bytes_max = self.journal_bytes_max.max(bound);
-        if self.dice.crash.chance(self.config.lost_checkpoints) {
-            let how = if self.dice.crash.flip() { CheckpointLoss::Missing } else { CheckpointLoss::Damaged };
+        if self.rngs.crash.chance(self.config.lost_checkpoints) {
+            let how = if self.rngs.crash.flip() { CheckpointLoss::Missing } else { CheckpointLoss::Damaged };
             self.lost_checkpoint.get_or_insert(how);
         }
-        self.mark(&format!("life {life} begins, checkpoint lost: {:?}", self.lost_checkpoint));
+        self.mark(&format!("life {incarnation} begins, checkpoint lost: {:?}", self.lost_checkpoint));
         for p in &mut self.partitions {
             p.heard = ReplayedLogState::default();
         }
@@ -322,7 +322,7 @@ impl LogWorld {
     fn rot(&mut self) -> CheckResult {
         let crash = self.draw_crash();
         self.die(crash);
-        let what = match self.dice.fault.below(4) {
+        let what = match self.rngs.fault.below(4) {
             0 => format!("the journal: {}", self.disk.rot()),
             1 => format!("the checkpoint: {}", self.disk.rot_checkpoint()),
             2 => format!("{:?}", self.disk.rot_file(|f| matches!(f, FileName::Index(_)))),
@@ -333,7 +333,7 @@ impl LogWorld {
         self.rotten = true;
         self.may_be_fatal = true;
         self.may_fail_reads = true;
-        self.start(self.config.lives)?;
+        self.start(self.config.incarnations)?;
         self.recover()
     }
 

@@ -26,7 +26,7 @@ use super::counts::Counts;
 use super::disks;
 use super::history::{LogModel, ModelBatch};
 use super::reads::OpenLogRead;
-use super::saboteur::{DiskOpTreatment, LogSabotage, fate};
+use super::saboteur::{DiskOpTreatment, LogSabotage, treatment};
 use super::shard::{Digests, ReplayedLogState, ShardStub};
 use crate::checkers::{CheckResult, Violation, broken};
 use crate::clocks;
@@ -196,7 +196,7 @@ pub struct LogWorld {
     pub answers: AnswerChecker,
     pub readings: BTreeMap<u64, OpenLogRead>,
     pub tickets: u64,
-    pub dice: LogRngs,
+    pub rngs: LogRngs,
     sabotage: Option<LogSabotage>,
     sabotaged: u64,
     told: BTreeSet<OpNo>,
@@ -270,7 +270,7 @@ impl LogWorld {
             answers: AnswerChecker::default(),
             readings: BTreeMap::new(),
             tickets: 0,
-            dice: LogRngs {
+            rngs: LogRngs {
                 act: rng("act"),
                 batch: rng("batch"),
                 read: rng("read"),
@@ -383,7 +383,7 @@ impl LogWorld {
             return Ok(true);
         }
         // Sometimes several completions are handled before the log is asked for operations.
-        let turns = if self.dice.tie.chance(200) { 4 } else { 1 };
+        let turns = if self.rngs.tie.chance(200) { 4 } else { 1 };
         for _ in 0..turns {
             let Some(entry) = self.due.first_entry().filter(|e| e.key().0 <= next) else { break };
             let due = entry.remove();
@@ -453,7 +453,7 @@ impl LogWorld {
             DiskEvent::Read { op, result: Ok(bytes) } if self.disk_reads.remove(&op) => {
                 let is_wrong = self.phase == LogWorldPhase::Running
                     && !bytes.is_empty()
-                    && self.dice.fault.chance(self.config.wrong_reads);
+                    && self.rngs.fault.chance(self.config.wrong_reads);
                 if !is_wrong {
                     return DiskEvent::Read { op, result: Ok(bytes) };
                 }
@@ -472,8 +472,8 @@ impl LogWorld {
 
     fn flip(&mut self, bytes: &Bytes) -> Bytes {
         let mut wrong = BytesMut::from(&bytes[..]);
-        let at = self.dice.fault.index(wrong.len());
-        wrong[at] ^= 1 << self.dice.fault.index(8);
+        let at = self.rngs.fault.index(wrong.len());
+        wrong[at] ^= 1 << self.rngs.fault.index(8);
         wrong.freeze()
     }
 
@@ -533,7 +533,7 @@ impl LogWorld {
             _ => {}
         }
         self.sabotaged += 1;
-        match fate(self.sabotage, op, self.sabotaged) {
+        match treatment(self.sabotage, op, self.sabotaged) {
             DiskOpTreatment::Done(op) => self.submit_to_disk(op)?,
             DiskOpTreatment::Lost(event) => self.push(Duration::from_micros(1), LogWorldEvent::Event(event)),
             DiskOpTreatment::Early(event, op) => {
@@ -558,7 +558,7 @@ impl LogWorld {
 
     fn push(&mut self, after: Duration, due: LogWorldEvent) {
         self.dues += 1;
-        let tie = self.dice.tie.draw();
+        let tie = self.rngs.tie.draw();
         self.due.insert((self.now + after, tie, self.dues), due);
     }
 
@@ -567,7 +567,8 @@ impl LogWorld {
         match event {
             StorageEvent::Repair(..) => unreachable!("this log repairs nothing"),
             StorageEvent::Restored { slot, state } => {
-                let fresh = xxh3_64(format!("{}{}", self.counts.lives, state.partition).as_bytes()) >> 2;
+                let fresh =
+                    xxh3_64(format!("{}{}", self.counts.incarnations, state.partition).as_bytes()) >> 2;
                 let i = self.index(state.partition)?;
                 let p = &mut self.partitions[i];
                 p.slot = Some(slot);
@@ -657,7 +658,7 @@ impl LogWorld {
             self.flushed = upto;
             for p in &mut self.partitions {
                 p.history.flushed(upto);
-                if self.config.is_bulk && self.dice.act.chance(700) {
+                if self.config.is_bulk && self.rngs.act.chance(700) {
                     p.high_watermark = p.high_watermark.max(p.history.flushed_end());
                 }
             }

@@ -296,7 +296,7 @@ enum InjectedJobFault {
 }
 
 /// Runs a job. Returns its outcome (`None` after a crash) and the number of disk operations.
-fn run(job: Job, disk: &mut Disk, mishap: InjectedJobFault) -> (Option<Outcome>, u64) {
+fn run(job: Job, disk: &mut Disk, fault: InjectedJobFault) -> (Option<Outcome>, u64) {
     let window_bytes = job.limits.window_bytes as u64;
     let mut cleaning = Cleaning::new(job);
     let mut ops = 0_u64;
@@ -312,14 +312,14 @@ fn run(job: Job, disk: &mut Disk, mishap: InjectedJobFault) -> (Option<Outcome>,
             continue;
         };
         assert!(cleaning.poll_op(&mut || panic!("one operation at a time")).is_none());
-        if mishap == InjectedJobFault::Crash(ops) {
+        if fault == InjectedJobFault::Crash(ops) {
             return (None, ops);
         }
-        let event = match mishap {
+        let event = match fault {
             InjectedJobFault::Error(at, error) if at == ops => failed(&op, error),
             _ => disk.apply(op),
         };
-        if mishap == InjectedJobFault::Cancel(ops) {
+        if fault == InjectedJobFault::Cancel(ops) {
             cleaning.cancel();
         }
         ops += 1;

@@ -141,7 +141,7 @@ pub(super) struct RecoveredJournal {
 #[derive(Debug)]
 pub(super) enum JournalRecoveryStep {
     /// Recovery needs the result of another disk operation.
-    GoOn,
+    Continue,
     Recovered(Box<RecoveredJournal>),
     /// See [`JournalEvent::CheckpointOutdated`].
     Outdated,
@@ -168,7 +168,7 @@ pub(super) struct JournalRecovery {
     /// The next disk operation to issue. Recovery cannot advance until it completes.
     wanted: Option<RecoveryOp>,
     /// Identifies the disk operation in progress.
-    asked: Option<OpNo>,
+    in_flight: Option<OpNo>,
     window: RecoveryWindow,
     /// Buffer for the current chunk's entries, reused to avoid allocation.
     entries: Vec<ChunkEntry>,
@@ -284,7 +284,7 @@ impl JournalRecovery {
             entered: None,
             state: JournalRecoveryState::Listing,
             wanted: Some(RecoveryOp::List),
-            asked: None,
+            in_flight: None,
             window: RecoveryWindow { at: nowhere, len: 0, bytes: Bytes::new() },
             entries: Vec::new(),
             journal: None,
@@ -306,7 +306,7 @@ impl JournalRecovery {
     pub fn poll_op(&mut self, ops: &mut OpCounter) -> Option<DiskOp> {
         let wanted = self.wanted.take()?;
         let op = ops.next();
-        self.asked = Some(op);
+        self.in_flight = Some(op);
         Some(match wanted {
             RecoveryOp::List => DiskOp::List { op },
             RecoveryOp::Read(at, len) => {
@@ -333,13 +333,13 @@ impl JournalRecovery {
                 self.linked = linked;
                 return self.handle(DiskEvent::Listed { op, result: Ok(files) }, events);
             }
-            DiskEvent::Listed { op, result } if self.asked == Some(op) => {
+            DiskEvent::Listed { op, result } if self.in_flight == Some(op) => {
                 self.files = result.map_err(failed)?;
                 self.files.sort_unstable();
                 self.report.files = self.files.len() as u64;
                 self.begin()?;
             }
-            DiskEvent::Read { op, result } if self.asked == Some(op) => {
+            DiskEvent::Read { op, result } if self.in_flight == Some(op) => {
                 let bytes = self.zeros_if_rotten(result).map_err(failed)?;
                 // Reads stay within the listed size, so a shorter result is an error.
                 if bytes.len() != self.window.len as usize {
@@ -347,14 +347,14 @@ impl JournalRecovery {
                 }
                 self.window.bytes = bytes;
             }
-            DiskEvent::Synced { op, result } if self.asked == Some(op) => {
+            DiskEvent::Synced { op, result } if self.in_flight == Some(op) => {
                 let (file, _) = self.unsynced.pop_front().expect("the first of them was synced");
                 result.map_err(|error| FatalReason::FlushFailed { file, error })?;
             }
             // This is not the result of the operation for which recovery waits.
-            _ => return Ok(JournalRecoveryStep::GoOn),
+            _ => return Ok(JournalRecoveryStep::Continue),
         }
-        self.asked = None;
+        self.in_flight = None;
         while self.wanted.is_none() {
             if self.salvage.is_outdated {
                 return Ok(JournalRecoveryStep::Outdated);
@@ -363,7 +363,7 @@ impl JournalRecovery {
                 return Ok(JournalRecoveryStep::Recovered(Box::new(recovered)));
             }
         }
-        Ok(JournalRecoveryStep::GoOn)
+        Ok(JournalRecoveryStep::Continue)
     }
 
     /// Takes the next step of recovery. Changes `state`, or sets `wanted` if another disk operation is needed. Returns

@@ -35,7 +35,7 @@ impl JournalRecovery {
     /// Turns a read that the disk failed into one that returned zeros.
     pub(super) fn zeros_if_rotten(&mut self, read: Result<Bytes, DiskError>) -> Result<Bytes, DiskError> {
         match read {
-            Err(error) if self.salvages() && error.is_rot() => {
+            Err(error) if self.salvages() && error.is_corruption() => {
                 self.damaged = true;
                 Ok(vec![0; self.window.len as usize].into())
             }

@@ -200,7 +200,7 @@ fn chunk_that_a_checkpoint_begins_with_must_be_there() {
             2 => rig.disk.raw(1)[20] ^= 1,
             _ => rig.disk.raw(1).fill(0),
         }
-        rig.begin_life();
+        rig.begin_incarnation();
         rig.run();
         match rig.fatal {
             Some(FatalReason::JournalDamaged { file: FileNo(1), sequence, .. }) if sequence == first => {}
@@ -208,7 +208,7 @@ fn chunk_that_a_checkpoint_begins_with_must_be_there() {
         }
         // If the damage is accepted, the log continues without what was lost.
         rig.config.on_damage = OnDamage::Truncate;
-        rig.begin_life();
+        rig.begin_incarnation();
         rig.run();
         assert_eq!((rig.fatal.clone(), rig.replayed.len()), (None, 0));
         assert!(rig.report.unwrap().cut.unwrap().damaged);
@@ -248,7 +248,7 @@ fn clean_start_reads_one_place_and_writes_nothing() {
 }
 
 #[test]
-fn life_after_a_clean_mark_is_replayed_wherever_the_mark_lies_in_its_file() {
+fn incarnation_after_a_clean_mark_is_replayed_wherever_the_mark_lies_in_its_file() {
     for n in 0..16 {
         let mut rig = recycled();
         for _ in 0..n {
@@ -287,7 +287,7 @@ fn life_after_a_clean_mark_is_replayed_wherever_the_mark_lies_in_its_file() {
 }
 
 #[test]
-fn damaged_first_chunk_of_the_life_after_a_clean_mark_is_damage() {
+fn damaged_first_chunk_of_the_incarnation_after_a_clean_mark_is_damage() {
     let mut rig = recycled();
     rig.sync(100);
     rig.stop_clean();
@@ -297,7 +297,7 @@ fn damaged_first_chunk_of_the_life_after_a_clean_mark_is_damage() {
         panic!("{:?}", rig.saved)
     };
     rig.disk.raw(end.file.0)[end.position as usize + 30] ^= 1;
-    rig.begin_life();
+    rig.begin_incarnation();
     rig.run();
     let LogPosition { file, position } = end;
     assert_eq!(rig.fatal, Some(FatalReason::JournalDamaged { file, position, sequence }));
@@ -352,11 +352,11 @@ fn checkpoint_made_by_hand_begins_a_new_journal_and_stays_good() {
     }
     rig.run();
     assert_eq!(rig.chunk_at[&1], LogPosition { file: FileNo(0), position: SEC });
-    for life in 2..5 {
-        rig.lose_power(life);
+    for incarnation in 2..5 {
+        rig.lose_power(incarnation);
         rig.restart();
-        assert_eq!((rig.replayed.len(), rig.flushed), (rig.log.len(), 2 * life as usize));
-        assert_eq!((rig.journal.journal_id(), rig.journal.incarnation()), (0xabcd, life));
+        assert_eq!((rig.replayed.len(), rig.flushed), (rig.log.len(), 2 * incarnation as usize));
+        assert_eq!((rig.journal.journal_id(), rig.journal.incarnation()), (0xabcd, incarnation));
         fill(&mut rig, 2);
     }
 }
@@ -365,7 +365,7 @@ fn checkpoint_made_by_hand_begins_a_new_journal_and_stays_good() {
 fn paused_replay_asks_for_nothing_until_it_goes_on() {
     let mut rig = Rig::running();
     fill(&mut rig, 20);
-    rig.begin_life();
+    rig.begin_incarnation();
     rig.poll();
     rig.journal.pause_replay(true);
     while !rig.disk.in_flight.is_empty() {
@@ -375,12 +375,12 @@ fn paused_replay_asks_for_nothing_until_it_goes_on() {
     assert!(rig.report.is_none());
     rig.journal.pause_replay(false);
     rig.run();
-    rig.settle_life();
+    rig.settle_incarnation();
     assert_eq!(rig.flushed, 20);
 }
 
 #[test]
-fn journal_without_a_durable_chunk_resumes_where_its_life_began() {
+fn journal_without_a_durable_chunk_resumes_where_its_incarnation_began() {
     let mut rig = Rig::running();
     let end = LogPosition { file: FileNo(0), position: 0 };
     assert_eq!(rig.save(Lsn::ZERO), Resume::Clean { end, sequence: 1 });

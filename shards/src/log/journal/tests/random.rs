@@ -6,8 +6,8 @@ use super::rig::*;
 use crate::log::random::Random;
 
 /// Runs one journal through many restarts, with random appends, disk completions, clean stops and crashes.
-/// [`Rig::settle_life`] checks each recovery.
-fn random_lives(seed: u64) -> Tally {
+/// [`Rig::settle_incarnation`] checks each recovery.
+fn random_incarnations(seed: u64) -> Tally {
     let mut random = Random(seed);
     let len_fixed = random.one_in(2).then(|| 20 + random.below(6000));
     let config = JournalConfig {
@@ -24,8 +24,8 @@ fn random_lives(seed: u64) -> Tally {
         rig.run();
     }
     let mut tally = Tally::default();
-    let lives = 3 + random.below(6);
-    for _ in 0..lives {
+    let incarnations = 3 + random.below(6);
+    for _ in 0..incarnations {
         let steps = random.below(120);
         let mut stopping = false;
         for _ in 0..steps {
@@ -97,7 +97,7 @@ fn random_lives(seed: u64) -> Tally {
         }
         rig.disk.is_full = false;
         rig.is_checkpoint_lost = random.one_in(4);
-        rig.begin_life();
+        rig.begin_incarnation();
         // Some recoveries are interrupted by another crash.
         if random.one_in(3) {
             for _ in 0..random.below(6) {
@@ -108,7 +108,7 @@ fn random_lives(seed: u64) -> Tally {
             }
             rig.disk.crash(&mut random, true);
             rig.is_checkpoint_lost = random.one_in(4);
-            rig.begin_life();
+            rig.begin_incarnation();
         }
         let before = rig.log.len();
         rig.poll();
@@ -117,7 +117,7 @@ fn random_lives(seed: u64) -> Tally {
             rig.complete(0);
             rig.poll();
         }
-        rig.settle_life();
+        rig.settle_incarnation();
         tally.lost += before - rig.log.len();
         tally.cuts += usize::from(rig.report.unwrap().cut.is_some());
         tally.total += rig.log.len();
@@ -145,7 +145,7 @@ fn random_crashes_lose_nothing_flushed_and_bring_nothing_back() {
     let (first, seeds) = (number("JOURNAL_SEED").unwrap_or(0), number("JOURNAL_SEEDS").unwrap_or(500));
     let mut all = Tally::default();
     for seed in first..first + seeds {
-        let outcome = std::panic::catch_unwind(|| random_lives(seed));
+        let outcome = std::panic::catch_unwind(|| random_incarnations(seed));
         let Ok(tally) = outcome else { panic!("seed {seed}") };
         all.lost += tally.lost;
         all.cuts += tally.cuts;

@@ -13,7 +13,7 @@ fn recovery_that_cannot_list_or_read_is_fatal() {
         let mut rig = Rig::running();
         rig.sync(500);
         rig.stop();
-        rig.begin_life();
+        rig.begin_incarnation();
         rig.poll();
         for _ in 0..reads {
             rig.complete(0);
@@ -35,7 +35,7 @@ fn file_of_a_newer_format_is_refused_not_cut() {
     raw[4..8].fill(0);
     let crc = crc_fast::crc32_iscsi(&raw[..64]);
     raw[4..8].copy_from_slice(&crc.to_be_bytes());
-    rig.begin_life();
+    rig.begin_incarnation();
     rig.run();
     assert_eq!(rig.fatal, Some(FatalReason::JournalFormat { file: FileNo(0), version: 9 }));
 }
@@ -49,7 +49,7 @@ fn recovery_reads_little_at_a_time_and_waits_for_its_events_to_be_taken() {
         rig.run();
     }
     rig.stop();
-    rig.begin_life();
+    rig.begin_incarnation();
     let mut replayed = 0;
     loop {
         let Some(op) = rig.journal.poll_op(rig.now) else { break };
@@ -162,14 +162,14 @@ fn chunk_behind_a_gap_never_comes_back() {
 fn chunk_behind_a_gap_never_comes_back_after_two_crashes_in_a_row() {
     let mut rig = gap();
     // Two incarnations end before their first chunk is durable, the second while that chunk is being written.
-    for life in 0..2 {
-        rig.begin_life();
+    for incarnation in 0..2 {
+        rig.begin_incarnation();
         rig.poll();
         while rig.report.is_none() {
             rig.complete(0);
             rig.poll();
         }
-        rig.settle_life();
+        rig.settle_incarnation();
         assert_eq!(rig.replayed.len(), 3);
         // Appended batches wait for the incarnation's first chunk, although
         // each fills a chunk that would otherwise be written immediately.
@@ -178,7 +178,7 @@ fn chunk_behind_a_gap_never_comes_back_after_two_crashes_in_a_row() {
         }
         rig.poll();
         assert_eq!(rig.doing(), "write+");
-        if life == 0 {
+        if incarnation == 0 {
             rig.lose_in_flight();
         }
         rig.lose_power(2);
@@ -335,7 +335,7 @@ fn chunks_that_were_never_synced_are_synced_before_they_count() {
 fn damage_to_flushed_chunks_is_refused_and_named() {
     let (mut rig, at) = chunks(5, 1000);
     rig.disk.raw(0)[at[2].position as usize + 200] ^= 1;
-    rig.begin_life();
+    rig.begin_incarnation();
     rig.run();
     let LogPosition { file, position } = at[2];
     assert_eq!(rig.fatal, Some(FatalReason::JournalDamaged { file, position, sequence: 3 }));
@@ -370,7 +370,7 @@ fn missing_file_is_damage() {
         let (mut rig, at) = chunks(40, 3000);
         assert!(at[39].file.0 > 1);
         rig.disk.files.remove(&name(missing));
-        rig.begin_life();
+        rig.begin_incarnation();
         rig.run();
         assert!(matches!(rig.fatal, Some(FatalReason::JournalDamaged { .. })), "{:?}", rig.fatal);
     }
@@ -381,7 +381,7 @@ fn damaged_file_header_is_damage() {
     let (mut rig, _) = chunks(40, 3000);
     for file in [0, 1] {
         rig.disk.raw(file)[30] ^= 1;
-        rig.begin_life();
+        rig.begin_incarnation();
         rig.run();
         assert!(
             matches!(rig.fatal, Some(FatalReason::JournalDamaged { position, .. }) if position == 0 || file == 1)
@@ -469,7 +469,7 @@ fn every_flipped_byte_is_noticed_or_means_nothing() {
             for at in 0..used {
                 rig.disk = disk.clone();
                 rig.disk.raw(number(&file))[at] ^= 1 << (at % 8);
-                rig.begin_life();
+                rig.begin_incarnation();
                 // The loop ends with recovery, before the journal prepares its next file.
                 while rig.report.is_none() && rig.fatal.is_none() {
                     let op = rig.journal.poll_op(rig.now).unwrap();

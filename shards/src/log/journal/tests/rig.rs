@@ -369,13 +369,13 @@ impl Rig {
 
     /// Restarts the journal on the same disk. Its recovery must succeed.
     pub fn restart(&mut self) {
-        self.begin_life();
+        self.begin_incarnation();
         self.run();
         assert_eq!(self.fatal, None);
-        self.settle_life();
+        self.settle_incarnation();
     }
 
-    pub fn begin_life(&mut self) {
+    pub fn begin_incarnation(&mut self) {
         assert!(self.disk.in_flight.is_empty());
         let saved = self.saved.filter(|_| !self.is_checkpoint_lost);
         // The new incarnation releases the files before its checkpoint.
@@ -397,7 +397,7 @@ impl Rig {
     ///
     /// The replay must start at the checkpoint and include every later flushed entry. Without a checkpoint, only
     /// flushed entries that an earlier checkpoint made obsolete may be missing.
-    pub fn settle_life(&mut self) {
+    pub fn settle_incarnation(&mut self) {
         let report = self.report.unwrap();
         let first_of = |sequence| self.log.partition_point(|l| l.lsn.chunk < sequence);
         let begin = match (self.saved, self.replayed.first()) {

@@ -47,7 +47,7 @@ fn losses(rig: &Rig) -> Vec<(Option<PartitionId>, Lsn)> {
 
 fn recover(rig: &mut Rig) {
     rig.config.on_damage = OnDamage::Repair;
-    rig.begin_life();
+    rig.begin_incarnation();
     rig.run();
     assert_eq!(rig.fatal, None);
 }
@@ -122,7 +122,7 @@ fn a_flipped_batch_costs_no_other_entry_of_its_chunk_and_names_its_partition() {
 fn a_file_that_the_disk_cannot_read_is_skipped() {
     let mut rig = forty(true);
     rig.config.on_damage = OnDamage::Repair;
-    rig.begin_life();
+    rig.begin_incarnation();
     rig.poll();
     while let Some(first) = rig.disk.in_flight.first() {
         let event = match first.0 {
@@ -141,13 +141,13 @@ fn torn_writes_are_cut_and_not_taken_for_damage() {
     for seed in 0..40 {
         let mut rig = Rig::running();
         rig.config.on_damage = OnDamage::Repair;
-        for life in 0..3 {
+        for incarnation in 0..3 {
             fill(&mut rig, 2);
             for _ in 0..8 {
                 rig.lazy(3000);
                 rig.poll();
             }
-            rig.lose_power(seed * 3 + life);
+            rig.lose_power(seed * 3 + incarnation);
             rig.restart();
             let cut = rig.report.unwrap().cut;
             assert!(losses(&rig).is_empty() && cut.is_none_or(|cut| !cut.damaged), "seed {seed}: {cut:?}");

@@ -83,7 +83,7 @@ fn what_a_consumer_has_left_expires() {
     for is_kept in [true, false] {
         rig.now = rig.now + Duration::from_millis(600);
         rig.poll();
-        assert_eq!(rig.reader.known.windows.bytes() > 0, is_kept);
+        assert_eq!(rig.reader.shared.windows.bytes() > 0, is_kept);
     }
 }
 

@@ -95,7 +95,7 @@ fn an_index_that_is_wrong_is_found_out_and_made_anew() {
             }
             check_answer(&log, ask(0, 600), &rig.read(&log, ask(0, 600)).unwrap());
             assert!(rig.reader.stats().index_rebuilds > 0);
-            let made = rig.reader.known.indexes.get(name).unwrap().entries();
+            let made = rig.reader.shared.indexes.get(name).unwrap().entries();
             assert_eq!(made, &right.entries()[..made.len()], "{first_wrong} {at}");
         }
     }
@@ -149,7 +149,7 @@ fn a_load_of_an_index_from_before_a_cut_is_not_taken() {
     rig.run();
     assert_eq!(rig.done[&reading], Err(ReadFault::Gone));
     check_answer(&log, ask(900, 600), rig.done[&again].as_ref().unwrap());
-    assert_eq!(rig.reader.known.indexes.get(name), Some(&log.index_of(name)));
+    assert_eq!(rig.reader.shared.indexes.get(name), Some(&log.index_of(name)));
 }
 
 #[test]
@@ -195,7 +195,7 @@ fn reads_under_way_on_a_file_that_goes_end_with_gone() {
     rig.reader.forget_log(again.partition);
     rig.reader.forget_log(other.partition);
     assert_eq!(rig.reader.bytes_kept(), 0);
-    assert_eq!(rig.reader.known.cursors.len(), 0);
+    assert_eq!(rig.reader.shared.cursors.len(), 0);
 }
 
 #[test]

@@ -110,12 +110,12 @@ fn one_log_keeps_no_more_than_its_share_and_leaves_the_windows_of_others() {
     let far = Log::simple(&mut files, 2, 2000, 512);
     let mut rig = Rig::new(config, files);
     rig.read(&near, ask(0, 2000)).unwrap();
-    let kept = rig.reader.known.windows.bytes();
+    let kept = rig.reader.shared.windows.bytes();
     assert!(kept > 0);
     let mut from = 0;
     while from < 2000 {
         from = rig.read(&far, ask(from, 4000)).unwrap().next.0;
-        assert!(rig.reader.known.windows.bytes() <= kept + 128 * 1024);
+        assert!(rig.reader.shared.windows.bytes() <= kept + 128 * 1024);
     }
     let reads = rig.reader.stats().disk_reads;
     rig.read(&near, ask(0, 2000)).unwrap();
@@ -229,10 +229,10 @@ fn what_is_urgent_does_not_give_way_to_writes() {
     rig.begin(&logs[0], ask(0, 8192));
     let waits = rig.begin(&logs[1], ask(0, 8192));
     assert_eq!(rig.in_flight.len(), 1);
-    let hurries = rig.begin(&logs[1], urgent(0));
+    let urgent_ticket = rig.begin(&logs[1], urgent(0));
     assert_eq!(rig.in_flight.len(), 2, "the window that another waits for");
     rig.complete(1);
-    let next = rig.done.remove(&hurries).expect("it is here").unwrap().next.0;
+    let next = rig.done.remove(&urgent_ticket).expect("it is here").unwrap().next.0;
     assert!(rig.done.contains_key(&waits), "one read for both");
     let mut from = next;
     for _ in 0..5 {
@@ -289,7 +289,7 @@ fn a_missing_index_is_made_by_the_reads_that_need_it() {
     rig.files.remove(&FileName::Index(name));
     check_answer(&log, ask(900, 600), &rig.read(&log, ask(900, 600)).unwrap());
     assert_eq!(rig.reader.stats().index_rebuilds, 1);
-    let made: Vec<_> = rig.reader.known.indexes.get(name).unwrap().entries().to_vec();
+    let made: Vec<_> = rig.reader.shared.indexes.get(name).unwrap().entries().to_vec();
     let whole = log.index_of(name);
     assert!(made.len() >= 8);
     assert_eq!(made, whole.entries()[..made.len()]);
@@ -311,7 +311,7 @@ fn an_index_in_memory_grows_with_what_the_mover_tells() {
     }
     let index = log.index_of(name);
     rig.reader.note_moved(name, begun..log.segments[0].bytes, 1999, &index.entries()[entries..]);
-    assert_eq!(rig.reader.known.indexes.get(name), Some(&index));
+    assert_eq!(rig.reader.shared.indexes.get(name), Some(&index));
     let bytes = rig.reader.stats().disk_bytes;
     check_answer(&log, ask(1900, 600), &rig.read(&log, ask(1900, 600)).unwrap());
     let stats = rig.reader.stats();
@@ -321,7 +321,7 @@ fn an_index_in_memory_grows_with_what_the_mover_tells() {
     let end = log.segments[0].bytes;
     let far = IndexEntry { offset: Offset(9000), position: end + 500_000, timestamp_before_ms: 5000 };
     rig.reader.note_moved(name, end + 400_000..end + 600_000, 6000, &[far]);
-    assert_eq!(rig.reader.known.indexes.get(name), Some(&index));
+    assert_eq!(rig.reader.shared.indexes.get(name), Some(&index));
 }
 
 #[test]
@@ -333,8 +333,8 @@ fn indexes_in_memory_keep_to_their_budget() {
     for _ in 0..2 {
         for log in &logs {
             check_answer(log, ask(300, 600), &rig.read(log, ask(300, 600)).unwrap());
-            assert!(rig.reader.known.indexes.bytes() <= 4096);
-            assert!(rig.reader.known.indexes.len() < 20);
+            assert!(rig.reader.shared.indexes.bytes() <= 4096);
+            assert!(rig.reader.shared.indexes.len() < 20);
         }
     }
     assert_eq!(rig.reader.stats().index_loads, 40);

@@ -69,7 +69,7 @@ enum Lookup {
     Search(i64, u64, u64),
 }
 
-fn random_life(seed: u64) -> ReaderStats {
+fn random_run(seed: u64) -> ReaderStats {
     let mut random = Random(seed);
     let mut files = Files::new();
     let mut logs: Vec<Log> =
@@ -177,7 +177,7 @@ fn random_reads_of_random_logs_find_what_is_there() {
     let first = number("READER_SEED", 1);
     let mut total = ReaderStats::default();
     for seed in first..first + number("READER_SEEDS", 150) {
-        let stats = std::panic::catch_unwind(|| random_life(seed));
+        let stats = std::panic::catch_unwind(|| random_run(seed));
         let stats = stats.unwrap_or_else(|_| panic!("seed {seed}"));
         total.cursor_hits += stats.cursor_hits;
         total.ahead_hits += stats.ahead_hits;

@@ -244,8 +244,8 @@ impl Rig {
             assert!(self.done.insert(done.ticket, done.result).is_none(), "a read ends once");
         }
         assert!(self.in_flight.len() <= self.reader.config.reads_in_flight_max);
-        self.reader.known.windows.check();
-        self.reader.known.cursors.len();
+        self.reader.shared.windows.check();
+        self.reader.shared.cursors.len();
     }
 
     fn look(&self, op: &DiskOp) -> Result<Bytes, DiskError> {

@@ -514,7 +514,7 @@ fn what_compaction_took_at_the_end_of_a_rebuilt_log_is_no_hole() {
         rig.settle();
         // The first recovery truncates a compacted segment where the journal begins, and the second
         // one finds the result.
-        for life in 0..2 {
+        for incarnation in 0..2 {
             rig.disk.files.remove(&FileName::Checkpoint);
             rig.disk.crash(&mut Random(seed), false);
             rig.restart();
@@ -522,9 +522,9 @@ fn what_compaction_took_at_the_end_of_a_rebuilt_log_is_no_hole() {
             assert_eq!((rig.fatal.clone(), rig.report.unwrap().start), (None, Start::Rebuilt), "seed {seed}");
             let slot = rig.storage.slot(partition(0)).unwrap();
             let log = rig.storage.log(slot).unwrap();
-            let last = log.segments.last().filter(|last| life == 1 && last.generation > 0);
+            let last = log.segments.last().filter(|last| incarnation == 1 && last.generation > 0);
             gaps += u64::from(last.is_some_and(|last| last.end < log.tail_base()));
-            if life == 0 {
+            if incarnation == 0 {
                 // The incarnation ends before anything is written after the truncation.
                 let is_cutting = |rig: &Rig| {
                     let is_cut = |op: &DiskOp| matches!(op, DiskOp::Cut { file: FileName::Segment(_), .. });
@@ -710,7 +710,7 @@ fn live(rig: &mut Rig, cut: &mut BTreeSet<PartitionId>, steps: usize) {
     }
 }
 
-fn random_lives(seed: u64) -> u64 {
+fn random_incarnations(seed: u64) -> u64 {
     let mut rig = rig(seed);
     let mut cut = BTreeSet::new();
     let mut compactions = 0;
@@ -739,7 +739,7 @@ fn random_histories_with_compaction_survive_crashes() {
     let seeds = std::env::var("HIGHWATER_STORAGE_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(40);
     let mut compactions = 0;
     for seed in 0..seeds {
-        match std::panic::catch_unwind(|| random_lives(seed)) {
+        match std::panic::catch_unwind(|| random_incarnations(seed)) {
             Ok(count) => compactions += count,
             Err(panic) => {
                 eprintln!("seed {seed}");

@@ -150,7 +150,7 @@ fn drop_that_the_journal_knows_is_not_told_again_after_a_clean_stop() {
     rig.recover();
     rig.rest();
     assert_eq!(rig.report.unwrap().start, Start::Clean);
-    assert!(rig.storage.removals.tombs.is_empty());
+    assert!(rig.storage.removals.tombstones.is_empty());
 }
 
 #[test]

@@ -51,10 +51,10 @@ fn live(rig: &mut Rig, steps: usize) {
     }
 }
 
-fn run(seed: u64, lives: usize, plant: impl Fn(&mut Rig)) {
+fn run(seed: u64, incarnations: usize, plant: impl Fn(&mut Rig)) {
     let mut rig = Rig::new(seed);
     plant(&mut rig);
-    for life in 0..lives {
+    for incarnation in 0..incarnations {
         match rig.random.below(6) {
             // A crash in the middle of recovery.
             0 => {
@@ -79,7 +79,7 @@ fn run(seed: u64, lives: usize, plant: impl Fn(&mut Rig)) {
                     rig.crash(with_power);
                     let reads = rig.disk.segment_reads;
                     rig.settle();
-                    assert_eq!(rig.report.unwrap().start, Start::Clean, "life {life}");
+                    assert_eq!(rig.report.unwrap().start, Start::Clean, "life {incarnation}");
                     assert_eq!(rig.disk.segment_reads, reads, "a clean start reads no segment");
                     rig.check_recovered();
                     continue;

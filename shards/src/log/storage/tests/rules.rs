@@ -112,7 +112,7 @@ fn crash_at_each_operation_of_a_short_history_loses_nothing_that_was_flushed() {
 /// Checks recovery from a crash that happens while journal writes are still pending.
 ///
 /// Setting `trusts` injects a bug that the check must catch: the storage treats unflushed entries as flushed.
-fn life_without_flushes(trusts: bool) {
+fn run_without_flushes(trusts: bool) {
     let mut rig = Rig::started(13);
     rig.append(0, 3000, Urgency::Sync).unwrap();
     rig.rest();
@@ -137,8 +137,8 @@ fn life_without_flushes(trusts: bool) {
 
 #[test]
 fn planted_moves_and_notes_beyond_what_is_flushed_are_caught() {
-    life_without_flushes(false);
-    assert!(std::panic::catch_unwind(|| life_without_flushes(true)).is_err());
+    run_without_flushes(false);
+    assert!(std::panic::catch_unwind(|| run_without_flushes(true)).is_err());
 }
 
 #[test]
@@ -603,7 +603,7 @@ fn what_came_while_a_checkpoint_was_made_is_released_when_little_more_comes() {
 }
 
 #[test]
-fn files_that_a_killed_life_removed_do_not_come_back_after_the_next_checkpoint() {
+fn files_that_a_killed_incarnation_removed_do_not_come_back_after_the_next_checkpoint() {
     let is_replace = |op: &DiskOp| matches!(op, DiskOp::Replace { .. });
     for seed in 0..20 {
         let mut rig = Rig::started(seed);
@@ -715,7 +715,7 @@ fn few_moves_are_in_flight_at_a_time_until_they_are_behind() {
         }
         let mut most = 0;
         while rig.complete_one() {
-            most = most.max(rig.storage.moves.works);
+            most = most.max(rig.storage.moves.tasks_in_flight);
         }
         rig.check_contents();
         most

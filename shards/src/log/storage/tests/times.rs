@@ -91,17 +91,17 @@ fn records_of_batches_without_a_largest_timestamp_are_found_wherever_they_lie() 
     }
     // The first round reads the log as it was appended, the second one after a
     // replay of the journal, and the third one after a rebuild from segments.
-    for life in 0..3 {
+    for incarnation in 0..3 {
         let slot = rig.storage.slot(partition(0)).unwrap();
         for number in 0..30_u32 {
             let found = find(&mut rig, slot, 1_000 + i64::from(number)).expect("it is there");
             let header = crate::batch::parse_header(&found).unwrap();
-            assert_eq!(header.base(), Some(Offset(number.into())), "in life {life}");
+            assert_eq!(header.base(), Some(Offset(number.into())), "in life {incarnation}");
         }
         assert_eq!(find(&mut rig, slot, 1_030), None);
-        assert_eq!(rig.storage.largest_timestamp(slot, Offset(30)), Some(1_029), "in life {life}");
+        assert_eq!(rig.storage.largest_timestamp(slot, Offset(30)), Some(1_029), "in life {incarnation}");
         rig.crash(true);
-        if life == 1 {
+        if incarnation == 1 {
             rig.disk.files.remove(&FileName::Checkpoint);
         }
         rig.recover();

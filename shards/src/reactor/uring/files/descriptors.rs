@@ -23,7 +23,7 @@ const RETRY: Duration = Duration::from_millis(10);
 
 pub(in crate::reactor::uring) struct DescriptorBudget {
     share: usize,
-    places: Arc<DescriptorPermits>,
+    permits: Arc<DescriptorPermits>,
     borrowed: Vec<DescriptorPermit>,
     /// The number of operations that may hold a descriptor which is in no cache.
     holders: usize,
@@ -42,10 +42,10 @@ pub(super) enum DescriptorRetry {
 }
 
 impl DescriptorBudget {
-    pub fn new(share: usize, places: Arc<DescriptorPermits>) -> Self {
+    pub fn new(share: usize, permits: Arc<DescriptorPermits>) -> Self {
         Self {
             share,
-            places,
+            permits,
             borrowed: Vec::new(),
             holders: 0,
             waiting: VecDeque::new(),
@@ -156,8 +156,8 @@ impl ShardFiles {
     /// Borrows or closes until the budget has room for one more descriptor. Returns whether it has.
     fn make_room(&mut self) -> bool {
         while self.held() >= self.descriptors.allowed() {
-            if let Some(place) = self.descriptors.places.lend() {
-                self.descriptors.borrowed.push(place);
+            if let Some(permit) = self.descriptors.permits.lend() {
+                self.descriptors.borrowed.push(permit);
             } else if !self.close_old_journal_files(self.descriptors.share / 4)
                 && !self.partitions.close_one()
             {

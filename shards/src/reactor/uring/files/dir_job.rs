@@ -48,7 +48,7 @@ pub(super) enum FolderStage {
     Open,
     Flush,
     /// The folder's parent directory, `partitions/`, is being flushed. Several folders can share one such flush.
-    Above,
+    Parent,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -73,7 +73,7 @@ pub(super) struct DirJob {
 pub(super) enum DirJobStep {
     Step,
     /// The job waits for a flush of `partitions/`, the directory that holds all partition folders.
-    FlushAbove,
+    FlushParent,
     Done(Result<(), DiskError>),
 }
 
@@ -227,16 +227,16 @@ impl DirJob {
                 // The folder is gone, and its removal has to be made durable.
                 (FolderStage::Open, Err(DiskError::Missing)) => {
                     *removals = u64::MAX;
-                    *stage = FolderStage::Above;
-                    DirJobStep::FlushAbove
+                    *stage = FolderStage::Parent;
+                    DirJobStep::FlushParent
                 }
-                (FolderStage::Flush, Ok(_)) if !partitions.lasting.contains(partition) => {
-                    *stage = FolderStage::Above;
-                    DirJobStep::FlushAbove
+                (FolderStage::Flush, Ok(_)) if !partitions.durable_folders.contains(partition) => {
+                    *stage = FolderStage::Parent;
+                    DirJobStep::FlushParent
                 }
-                (FolderStage::Above, Ok(_)) => {
+                (FolderStage::Parent, Ok(_)) => {
                     if *removals == partitions.removals {
-                        partitions.lasting.insert(*partition);
+                        partitions.durable_folders.insert(*partition);
                     }
                     DirJobStep::Done(Ok(()))
                 }

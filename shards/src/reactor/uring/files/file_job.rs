@@ -37,7 +37,7 @@ enum FileJobStage {
 pub(super) struct FileJob {
     pub op: OpNo,
     pub file: FileName,
-    pub act: FileAction,
+    pub action: FileAction,
     stage: FileJobStage,
     fd: Option<Fd>,
     /// The path that is to be opened or created. The kernel reads it while the operation is in flight.
@@ -56,11 +56,11 @@ pub(super) struct FileJob {
 }
 
 impl FileJob {
-    pub fn new(op: OpNo, file: FileName, act: FileAction, partitions: &mut PartitionsDir) -> Self {
+    pub fn new(op: OpNo, file: FileName, action: FileAction, partitions: &mut PartitionsDir) -> Self {
         let is_direct =
-            matches!((&act, file), (FileAction::Read(read), FileName::Segment(_)) if read.is_direct());
+            matches!((&action, file), (FileAction::Read(read), FileName::Segment(_)) if read.is_direct());
         let is_private =
-            matches!((&act, file), (FileAction::Read(read), FileName::Segment(_)) if read.is_uncached());
+            matches!((&action, file), (FileAction::Read(read), FileName::Segment(_)) if read.is_uncached());
         let fd = if is_private { None } else { partitions.find(file) };
         let path = if fd.is_some() { CString::default() } else { c_string(file.to_string()) };
         let stage = if fd.is_some() { FileJobStage::Act } else { FileJobStage::Open };
@@ -73,7 +73,7 @@ impl FileJob {
         let mut job = Self {
             op,
             file,
-            act,
+            action,
             stage,
             fd,
             path,
@@ -89,7 +89,7 @@ impl FileJob {
 
     fn begin_flush(&mut self, partitions: &PartitionsDir) {
         // If the name was removed, another file may have it by now.
-        if self.stage == FileJobStage::Act && matches!(self.act, FileAction::Sync) && !self.is_name_gone {
+        if self.stage == FileJobStage::Act && matches!(self.action, FileAction::Sync) && !self.is_name_gone {
             self.flush = partitions.flush(self.file);
         }
     }
@@ -102,12 +102,12 @@ impl FileJob {
     /// Whether this job is background work, which may have to wait in a queue. Every job except a read is background
     /// work.
     pub fn is_slow(&self) -> bool {
-        !matches!(self.act, FileAction::Read(_))
+        !matches!(self.action, FileAction::Read(_))
     }
 
     /// Returns how many bytes are left if the current step is a write.
     pub fn unwritten(&self) -> Option<usize> {
-        if let (FileJobStage::Act, FileAction::Put(gather)) = (self.stage, &self.act) {
+        if let (FileJobStage::Act, FileAction::Put(gather)) = (self.stage, &self.action) {
             Some(gather.unwritten())
         } else {
             None
@@ -116,7 +116,7 @@ impl FileJob {
 
     /// Returns how many bytes are left if the current step is a read.
     pub fn unread(&self) -> Option<usize> {
-        if let (FileJobStage::Act, FileAction::Read(read)) = (self.stage, &self.act) {
+        if let (FileJobStage::Act, FileAction::Read(read)) = (self.stage, &self.action) {
             Some(read.unread())
         } else {
             None
@@ -129,12 +129,12 @@ impl FileJob {
 
     /// Whether the current step is a flush.
     pub fn flushes(&self) -> bool {
-        self.stage == FileJobStage::Act && matches!(self.act, FileAction::Sync)
+        self.stage == FileJobStage::Act && matches!(self.action, FileAction::Sync)
     }
 
     /// Returns the outcome if the file is open and the job has no bytes to write.
     pub fn at_once(&self) -> Option<Result<(), DiskError>> {
-        matches!((self.stage, &self.act), (FileJobStage::Act, FileAction::Put(gather)) if gather.is_done())
+        matches!((self.stage, &self.action), (FileJobStage::Act, FileAction::Put(gather)) if gather.is_done())
             .then_some(Ok(()))
     }
 
@@ -142,9 +142,10 @@ impl FileJob {
     pub fn call(&mut self, partitions: &PartitionsDir, bytes_max: usize) -> FileCall {
         let path = PathAt::new(partitions.dir.as_raw_fd(), &self.path);
         let fd = self.raw_fd();
-        match (self.stage, &mut self.act) {
-            (FileJobStage::Open, act) => {
-                let create = if matches!(act, FileAction::Put(_)) { OFlags::CREATE } else { OFlags::empty() };
+        match (self.stage, &mut self.action) {
+            (FileJobStage::Open, action) => {
+                let create =
+                    if matches!(action, FileAction::Put(_)) { OFlags::CREATE } else { OFlags::empty() };
                 FileCall::Open(path, self.access | create)
             }
             (FileJobStage::MakeFolder, _) => FileCall::Mkdir(path),
@@ -168,7 +169,7 @@ impl FileJob {
                     if result == 0
                         && let FileName::Segment(name) | FileName::Index(name) = self.file
                     {
-                        partitions.lasting.remove(&name.partition);
+                        partitions.durable_folders.remove(&name.partition);
                     }
                     self.path = c_string(self.file.to_string());
                     self.stage = FileJobStage::Open;
@@ -176,7 +177,7 @@ impl FileJob {
                 }
                 (!is_transient(-result)).then(|| Err(disk_error(-result)))
             }
-            FileJobStage::Act => match &mut self.act {
+            FileJobStage::Act => match &mut self.action {
                 FileAction::Put(gather) => gather.on_result(result),
                 FileAction::Read(read) => read.on_result(result),
                 // A failed flush is never tried again, whatever the error.
@@ -213,7 +214,7 @@ impl FileJob {
                 self.begin_flush(partitions);
                 self.at_once()
             }
-            Err(DiskError::Missing) => match (&self.act, self.file) {
+            Err(DiskError::Missing) => match (&self.action, self.file) {
                 (FileAction::Put(_), FileName::Segment(name) | FileName::Index(name))
                     if !self.folder_made =>
                 {
@@ -237,7 +238,7 @@ impl FileJob {
     /// Returns the job's completion event, and the file descriptor if the file was opened.
     pub fn finish(self, result: Result<(), DiskError>) -> (DiskEvent, Option<Fd>) {
         let op = self.op;
-        let event = match self.act {
+        let event = match self.action {
             FileAction::Put(_) => DiskEvent::Written { op, result },
             FileAction::Sync => DiskEvent::Synced { op, result },
             FileAction::Cut { .. } => DiskEvent::Done { op, result },

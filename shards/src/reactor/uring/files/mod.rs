@@ -95,7 +95,7 @@ enum FileOp {
     Dir(Box<DirJob>),
     /// An fsync of `partitions`, the parent directory of all partition folders. It makes the creation or removal of
     /// those folders durable. Several jobs can share one such fsync.
-    FlushAbove,
+    FlushParent,
     /// Starts kernel writeback of a file range. Nothing waits for the result.
     WriteBack(partitions::WriteBack),
     /// Flushes a dirty segment or index before its eviction from the cache of open files. The close is a separate step.
@@ -161,9 +161,9 @@ pub(super) struct ShardFiles {
     slow_in_flight: usize,
     /// The jobs that wait for the running fsync of the `partitions/` directory, as indexes into `ops`. That fsync makes
     /// the creation or removal of a partition folder durable.
-    above_now: Vec<u32>,
+    parent_flush_waiters: Vec<u32>,
     /// Jobs that wait for the next flush of the `partitions` directory.
-    above_next: Vec<u32>,
+    next_parent_flush_waiters: Vec<u32>,
     /// The number of removals that were reported and still free blocks.
     orphans: usize,
     /// Until when small writes to the journal go to a worker too.
@@ -183,7 +183,7 @@ impl ShardFiles {
         partitions: PartitionsDir,
         descriptors: DescriptorBudget,
         shard: ShardId,
-        seat: DeviceHandle,
+        device_handle: DeviceHandle,
     ) -> Self {
         Self {
             journal,
@@ -194,14 +194,14 @@ impl ShardFiles {
             linked: None,
             ops: Vec::new(),
             tickets: Vec::new(),
-            scheduler: DiskScheduler::new(seat.device, shard.0.into()),
-            doorbells: seat.doorbells,
+            scheduler: DiskScheduler::new(device_handle.device, shard.0.into()),
+            doorbells: device_handle.doorbells,
             now: Instant::ZERO,
             free: Vec::new(),
             slow: VecDeque::new(),
             slow_in_flight: 0,
-            above_now: Vec::new(),
-            above_next: Vec::new(),
+            parent_flush_waiters: Vec::new(),
+            next_parent_flush_waiters: Vec::new(),
             orphans: 0,
             bulk_until: Instant::ZERO,
             write_times: crate::stats::durations(),
@@ -235,7 +235,7 @@ impl ShardFiles {
         let waiting = self
             .slow
             .drain(..)
-            .chain(self.above_next.drain(..))
+            .chain(self.next_parent_flush_waiters.drain(..))
             .chain(self.descriptors.drain())
             .collect::<Vec<_>>();
         for slot in waiting.into_iter().chain(self.scheduler.drain()) {
@@ -245,8 +245,8 @@ impl ShardFiles {
     }
 
     /// Tells the scheduler until when this shard expects small durable appends.
-    pub fn hurry(&mut self, until: Instant) {
-        self.scheduler.hurry(until);
+    pub fn set_urgent_until(&mut self, until: Instant) {
+        self.scheduler.set_urgent_until(until);
     }
 
     /// Offers the scheduler's window to `agree`, which may return a fixed one.
@@ -434,16 +434,16 @@ impl ShardFiles {
                     None
                 }
                 DirJobStep::Done(result) => Some(result),
-                DirJobStep::FlushAbove => {
+                DirJobStep::FlushParent => {
                     self.ops[slot as usize] = Some(op);
                     self.release(slot);
-                    self.above_next.push(slot);
-                    self.flush_above(ring);
+                    self.next_parent_flush_waiters.push(slot);
+                    self.flush_parent(ring);
                     return self.begin_slow(ring);
                 }
             },
             FileOp::Leave(_) => Some(checked(result).map(drop)),
-            FileOp::FlushAbove | FileOp::WriteBack(_) | FileOp::Close(_) => Some(Ok(())),
+            FileOp::FlushParent | FileOp::WriteBack(_) | FileOp::Close(_) => Some(Ok(())),
         };
         // An unfinished new file has a temporary name, so the next start
         // removes it. All other unfinished work is left as after a crash.
@@ -494,7 +494,7 @@ impl ShardFiles {
             }
             FileOp::File(job) => self.end_file_job(ring, *job, outcome),
             FileOp::Dir(job) => self.end_dir_job(ring, *job, outcome),
-            FileOp::FlushAbove => self.on_flushed_above(ring, result),
+            FileOp::FlushParent => self.on_parent_flushed(ring, result),
             FileOp::WriteBack(back) => self.let_go(ring, back.fd),
             FileOp::Leave(flush) => {
                 self.partitions.left(flush, outcome);
@@ -505,10 +505,10 @@ impl ShardFiles {
     }
 
     fn end_file_job(&mut self, ring: &mut Ring, job: FileJob, outcome: Result<(), DiskError>) {
-        if matches!(job.act, FileAction::Put(_) | FileAction::Cut { .. }) {
+        if matches!(job.action, FileAction::Put(_) | FileAction::Cut { .. }) {
             self.partitions.changed(job.file);
         }
-        if let FileAction::Put(gather) = &job.act
+        if let FileAction::Put(gather) = &job.action
             && let Some(back) = self.partitions.written(job.file, gather.position(), gather.done())
         {
             self.counters.write_backs += 1;
@@ -559,10 +559,10 @@ impl ShardFiles {
     }
 
     /// Starts an operation on a segment or an index.
-    fn on_file(&mut self, ring: &mut Ring, op: OpNo, file: FileName, act: FileAction) {
+    fn on_file(&mut self, ring: &mut Ring, op: OpNo, file: FileName, action: FileAction) {
         let is_theirs = matches!(file, FileName::Segment(_) | FileName::Index(_));
         assert!(is_theirs, "{file} is neither a segment nor an index");
-        let job = FileJob::new(op, file, act, &mut self.partitions);
+        let job = FileJob::new(op, file, action, &mut self.partitions);
         match job.at_once() {
             Some(outcome) => self.end_file_job(ring, job, outcome),
             None => self.submit(ring, FileOp::File(Box::new(job))),
@@ -571,17 +571,17 @@ impl ShardFiles {
 
     /// Starts one fsync of the `partitions/` directory for all jobs that need it. If an fsync is already running, those
     /// jobs stay queued for the next one.
-    fn flush_above(&mut self, ring: &mut Ring) {
-        if !self.above_now.is_empty() || self.above_next.is_empty() {
+    fn flush_parent(&mut self, ring: &mut Ring) {
+        if !self.parent_flush_waiters.is_empty() || self.next_parent_flush_waiters.is_empty() {
             return;
         }
-        std::mem::swap(&mut self.above_now, &mut self.above_next);
+        std::mem::swap(&mut self.parent_flush_waiters, &mut self.next_parent_flush_waiters);
         self.counters.folder_syncs += 1;
-        self.submit(ring, FileOp::FlushAbove);
+        self.submit(ring, FileOp::FlushParent);
     }
 
-    fn on_flushed_above(&mut self, ring: &mut Ring, result: i32) {
-        for slot in std::mem::take(&mut self.above_now) {
+    fn on_parent_flushed(&mut self, ring: &mut Ring, result: i32) {
+        for slot in std::mem::take(&mut self.parent_flush_waiters) {
             let op = self.vacate(slot);
             let Some(FileOp::Dir(mut job)) = op else {
                 unreachable!("only a folder waits for the one above")
@@ -594,7 +594,7 @@ impl ShardFiles {
         if self.stopping {
             return self.stop();
         }
-        self.flush_above(ring);
+        self.flush_parent(ring);
     }
 
     /// Drops the cached descriptor of a file that is being deleted or replaced, so that no later operation uses it.
@@ -708,7 +708,7 @@ impl ShardFiles {
         let syncs = match op {
             FileOp::SyncJournal { .. }
             | FileOp::Write(JournalWrite { flushing: true, .. })
-            | FileOp::FlushAbove
+            | FileOp::FlushParent
             | FileOp::Leave(_) => true,
             FileOp::File(job) => job.flushes(),
             FileOp::Dir(job) => job.flushes(),
@@ -744,7 +744,7 @@ impl FileOp {
     fn pool(&self) -> FileThreadPool {
         match self {
             _ if self.is_slow() => FileThreadPool::Background,
-            Self::FlushAbove | Self::Close(_) => FileThreadPool::Background,
+            Self::FlushParent | Self::Close(_) => FileThreadPool::Background,
             Self::Read { .. } | Self::File(_) => FileThreadPool::Reads,
             Self::Dir(job) if job.lists() => FileThreadPool::Reads,
             _ => FileThreadPool::Journal,
@@ -782,7 +782,7 @@ impl FileOp {
             Self::Prepare(prepare) => prepare.call(journal, bytes_max),
             Self::File(job) => job.call(partitions, bytes_max),
             Self::Dir(job) => job.call(journal, partitions, bytes_max),
-            Self::FlushAbove => FileCall::Fsync(partitions.dir.as_raw_fd()),
+            Self::FlushParent => FileCall::Fsync(partitions.dir.as_raw_fd()),
             Self::WriteBack(back) => {
                 FileCall::WriteBack { fd: back.fd.as_raw_fd(), position: back.position, len: back.len }
             }

@@ -75,7 +75,7 @@ impl ShardFiles {
     pub(super) fn schedule(&mut self, ring: &mut Ring, slot: u32) {
         let ticket = &mut self.tickets[slot as usize];
         let op = self.ops[slot as usize].as_ref().expect("the operation was put there");
-        if self.stopping || !self.scheduler.is_any_hurried(self.now) {
+        if self.stopping || !self.scheduler.is_any_urgent(self.now) {
             // Zeros are never urgent, and the first small append should not have to flush them.
             ticket.is_slice = matches!(op, FileOp::Prepare(prepare) if prepare.writes());
             return self.push(ring, slot);
@@ -85,8 +85,8 @@ impl ShardFiles {
             // A flush of buffered writes could take the error that the journal's own flush must report.
             demand.is_divisible = self.journal.direct;
             // This shard's small appends wait for the write, and the shard lets only a window of bulk into its journal.
-            if self.scheduler.is_hurried(self.now) {
-                ticket.is_slice = demand.is_divisible && self.scheduler.is_another_hurried(self.now);
+            if self.scheduler.is_urgent(self.now) {
+                ticket.is_slice = demand.is_divisible && self.scheduler.is_another_urgent(self.now);
                 let bytes_max = if ticket.is_slice { self.scheduler.window_bytes() } else { usize::MAX };
                 ticket.grant = Some(self.scheduler.take(IoDirection::Writes, demand.bytes.min(bytes_max)));
                 return self.push(ring, slot);
@@ -164,13 +164,13 @@ impl FileOp {
             Self::File(job) => match job.op.purpose() {
                 DiskPurpose::Consumer => IoClass::Awaited,
                 DiskPurpose::Replica => IoClass::CatchUp,
-                DiskPurpose::Background => IoClass::Upkeep,
+                DiskPurpose::Background => IoClass::Maintenance,
                 DiskPurpose::Check => IoClass::Background,
             },
             Self::Dir(job) if job.shrinks() => IoClass::Freeing,
-            _ => IoClass::Upkeep,
+            _ => IoClass::Maintenance,
         };
-        let whole = |lane, bytes| Some(IoDemand { lane, class, bytes, is_divisible: false });
+        let whole = |direction, bytes| Some(IoDemand { direction, class, bytes, is_divisible: false });
         let bytes = match self {
             Self::Write(write) if write.len > SMALL_BYTES => write.unwritten(),
             Self::Prepare(prepare) => prepare.unwritten(),
@@ -185,7 +185,7 @@ impl FileOp {
             _ if self.is_slow() => return whole(IoDirection::Writes, SMALL_BYTES),
             _ => return None,
         };
-        (bytes > 0).then_some(IoDemand { lane: IoDirection::Writes, class, bytes, is_divisible: true })
+        (bytes > 0).then_some(IoDemand { direction: IoDirection::Writes, class, bytes, is_divisible: true })
     }
 
     /// Returns the file that a slice was written to.

@@ -48,7 +48,7 @@ pub(in crate::reactor::uring) struct PartitionsDir {
     /// it before and after its own work to detect a concurrent removal.
     pub removals: u64,
     /// The partitions whose folder is known to survive a crash, because this process has flushed its directory entry.
-    pub lasting: BTreeSet<PartitionId>,
+    pub durable_folders: BTreeSet<PartitionId>,
     pub evicted: u64,
     /// The files of which a slice is being flushed for the disk scheduler.
     pub slice_flushes: Vec<FileName>,
@@ -110,7 +110,7 @@ impl PartitionsDir {
             uses: 0,
             open_max,
             removals: 0,
-            lasting: BTreeSet::new(),
+            durable_folders: BTreeSet::new(),
             evicted: 0,
             slice_flushes: Vec::new(),
             closing: Vec::new(),
@@ -289,7 +289,7 @@ impl PartitionsDir {
     /// Drops the cached handles of a partition's files during or after the deletion of its folder.
     pub fn forget_folder(&mut self, partition: PartitionId) {
         self.removals += 1;
-        self.lasting.remove(&partition);
+        self.durable_folders.remove(&partition);
         let of_folder = |file: &FileName| folder_of(*file) == Some(partition);
         let gone: Vec<FileName> = self.open.keys().copied().filter(of_folder).collect();
         gone.into_iter().for_each(|file| self.forget(file));

@@ -29,7 +29,7 @@ const RETRY: Duration = Duration::from_millis(5);
 /// A shard that has not looked for this long is busy or paused, and is passed over.
 const ABSENT: Duration = Duration::from_millis(20);
 /// A shard tells the others how long it is urgent only in steps of this size, because they all read that figure.
-const HURRY_STEP: Duration = Duration::from_millis(100);
+const URGENCY_STEP: Duration = Duration::from_millis(100);
 
 /// Who waits for an operation, from the most urgent to the least. Small reads and writes come before them all.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -41,7 +41,7 @@ pub(super) enum IoClass {
     /// A read for a replica that is behind or damaged.
     CatchUp,
     /// Moves to segments, checkpoints and removals. Producers are slowed down if these fall far behind.
-    Upkeep,
+    Maintenance,
     /// Freeing the blocks of removed files, which has to keep up with the writes.
     Freeing,
     /// Zeros for new journal files, compaction, scrubbing and the rewriting of damaged segments.
@@ -49,7 +49,7 @@ pub(super) enum IoClass {
 }
 
 /// The deadline of each class, in target times.
-const PATIENCE: [u32; 6] = [0, 0, 2, 3, 3, 16];
+const DEADLINE_FACTORS: [u32; 6] = [0, 0, 2, 3, 3, 16];
 
 /// Reads have a window of their own, since most come from the page cache and no flush has to cover them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -61,7 +61,7 @@ pub(super) enum IoDirection {
 /// What the shards on one device share. Times are in nanoseconds.
 #[derive(Debug)]
 pub(crate) struct SharedDevice {
-    hurried_until: AtomicU64,
+    urgent_until: AtomicU64,
     window_bytes: AtomicUsize,
     target: AtomicU64,
     in_flight: [AtomicUsize; 2],
@@ -71,7 +71,7 @@ pub(crate) struct SharedDevice {
 #[derive(Debug)]
 #[repr(align(64))]
 struct DeviceShard {
-    hurried_until: AtomicU64,
+    urgent_until: AtomicU64,
     /// The earliest deadline in each direction, or `u64::MAX`, and when the shard last looked at its queues.
     deadlines: [AtomicU64; 2],
     looked: AtomicU64,
@@ -81,12 +81,12 @@ impl SharedDevice {
     /// `shards` is the number of all shards of the node, also those on other devices.
     pub fn new(shards: usize) -> Self {
         let member = |_| DeviceShard {
-            hurried_until: 0.into(),
+            urgent_until: 0.into(),
             deadlines: [u64::MAX.into(), u64::MAX.into()],
             looked: 0.into(),
         };
         Self {
-            hurried_until: 0.into(),
+            urgent_until: 0.into(),
             window_bytes: DISK_WINDOW_BYTES.into(),
             target: nanos(TARGET_MIN).into(),
             in_flight: Default::default(),
@@ -102,7 +102,7 @@ fn nanos(time: Duration) -> u64 {
 /// What the next step of an operation asks of the disk.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct IoDemand {
-    pub lane: IoDirection,
+    pub direction: IoDirection,
     pub class: IoClass,
     pub bytes: usize,
     /// Whether the step can be cut down to a window.
@@ -113,7 +113,7 @@ pub(super) struct IoDemand {
 #[derive(Debug)]
 pub(super) struct IoGrant {
     pub bytes: usize,
-    lane: IoDirection,
+    direction: IoDirection,
     /// When the step began, if its duration shows whether the window has the right size.
     timed: Option<Instant>,
 }
@@ -130,9 +130,9 @@ struct IoClassQueue {
 pub(super) struct DiskScheduler {
     device: Arc<SharedDevice>,
     shard: usize,
-    queues: [[IoClassQueue; PATIENCE.len()]; 2],
+    queues: [[IoClassQueue; DEADLINE_FACTORS.len()]; 2],
     queued: usize,
-    hurried_until: Instant,
+    urgent_until: Instant,
     is_window_fixed: bool,
     /// About the time of the fastest recent small durable write.
     fastest: Duration,
@@ -147,7 +147,7 @@ impl DiskScheduler {
             shard,
             queues: Default::default(),
             queued: 0,
-            hurried_until: Instant::ZERO,
+            urgent_until: Instant::ZERO,
             is_window_fixed: false,
             fastest: TARGET_MIN / TARGET_FACTOR,
             to_wake: Vec::new(),
@@ -163,24 +163,24 @@ impl DiskScheduler {
         self.device.window_bytes.store(bytes.next_multiple_of(SECTOR).max(SECTOR), Relaxed);
     }
 
-    pub fn hurry(&mut self, until: Instant) {
-        if until > self.hurried_until + HURRY_STEP {
-            self.hurried_until = until;
-            self.device.shards[self.shard].hurried_until.store(until.as_nanos(), Relaxed);
-            self.device.hurried_until.fetch_max(until.as_nanos(), Relaxed);
+    pub fn set_urgent_until(&mut self, until: Instant) {
+        if until > self.urgent_until + URGENCY_STEP {
+            self.urgent_until = until;
+            self.device.shards[self.shard].urgent_until.store(until.as_nanos(), Relaxed);
+            self.device.urgent_until.fetch_max(until.as_nanos(), Relaxed);
         }
     }
 
-    pub fn is_any_hurried(&self, now: Instant) -> bool {
-        now.as_nanos() < self.device.hurried_until.load(Relaxed)
+    pub fn is_any_urgent(&self, now: Instant) -> bool {
+        now.as_nanos() < self.device.urgent_until.load(Relaxed)
     }
 
-    pub fn is_hurried(&self, now: Instant) -> bool {
-        now < self.hurried_until
+    pub fn is_urgent(&self, now: Instant) -> bool {
+        now < self.urgent_until
     }
 
-    pub fn is_another_hurried(&self, now: Instant) -> bool {
-        self.others().any(|(_, other)| now.as_nanos() < other.hurried_until.load(Relaxed))
+    pub fn is_another_urgent(&self, now: Instant) -> bool {
+        self.others().any(|(_, other)| now.as_nanos() < other.urgent_until.load(Relaxed))
     }
 
     fn others(&self) -> impl Iterator<Item = (usize, &DeviceShard)> {
@@ -189,7 +189,7 @@ impl DiskScheduler {
 
     /// Whether the device is scheduled and has no large write in flight.
     pub fn is_clear(&self, now: Instant) -> bool {
-        self.is_any_hurried(now) && self.device.in_flight[IoDirection::Writes as usize].load(Relaxed) == 0
+        self.is_any_urgent(now) && self.device.in_flight[IoDirection::Writes as usize].load(Relaxed) == 0
     }
 
     /// Learns how near the disk is from a small durable write that began while the device was clear. One that waited
@@ -203,14 +203,14 @@ impl DiskScheduler {
     }
 
     fn deadline(&self, now: Instant, class: usize) -> Instant {
-        now + Duration::from_nanos(self.device.target.load(Relaxed)) * PATIENCE[class]
+        now + Duration::from_nanos(self.device.target.load(Relaxed)) * DEADLINE_FACTORS[class]
     }
 
     /// Queues the next step of the operation in `slot`.
     pub fn push(&mut self, now: Instant, slot: u32, demand: IoDemand) {
         let class = demand.class as usize;
         let deadline = self.deadline(now, class);
-        let queue = &mut self.queues[demand.lane as usize][class];
+        let queue = &mut self.queues[demand.direction as usize][class];
         if queue.steps.is_empty() {
             queue.deadline = deadline;
         }
@@ -219,9 +219,9 @@ impl DiskScheduler {
     }
 
     /// Counts a step that cannot wait, so that others do.
-    pub fn take(&mut self, lane: IoDirection, bytes: usize) -> IoGrant {
-        self.device.in_flight[lane as usize].fetch_add(bytes, Relaxed);
-        IoGrant { bytes, lane, timed: None }
+    pub fn take(&mut self, direction: IoDirection, bytes: usize) -> IoGrant {
+        self.device.in_flight[direction as usize].fetch_add(bytes, Relaxed);
+        IoGrant { bytes, direction, timed: None }
     }
 
     /// Returns an operation that may go on now. It has no grant if no shard on the device is urgent any more.
@@ -233,58 +233,64 @@ impl DiskScheduler {
         self.pop_from(now, IoDirection::Reads).or_else(|| self.pop_from(now, IoDirection::Writes))
     }
 
-    fn pop_from(&mut self, now: Instant, lane: IoDirection) -> Option<(u32, Option<IoGrant>)> {
-        let (deadline, class) = self.announce(lane)?;
-        let (slot, demand) = self.queues[lane as usize][class].steps[0];
+    fn pop_from(&mut self, now: Instant, direction: IoDirection) -> Option<(u32, Option<IoGrant>)> {
+        let (deadline, class) = self.announce(direction)?;
+        let (slot, demand) = self.queues[direction as usize][class].steps[0];
         let mut grant = None;
-        if self.is_any_hurried(now) {
-            if self.next_of_others(now, lane).is_some_and(|other| other < (deadline.as_nanos(), self.shard)) {
+        if self.is_any_urgent(now) {
+            if self
+                .next_of_others(now, direction)
+                .is_some_and(|other| other < (deadline.as_nanos(), self.shard))
+            {
                 return None;
             }
             let window = self.window_bytes();
             let bytes = if demand.is_divisible { demand.bytes.min(window) } else { demand.bytes };
             let add = |taken| (taken == 0 || taken + bytes <= window).then_some(taken + bytes);
-            let before = self.device.in_flight[lane as usize].fetch_update(Relaxed, Relaxed, add).ok()?;
+            let before =
+                self.device.in_flight[direction as usize].fetch_update(Relaxed, Relaxed, add).ok()?;
             let is_write = demand.is_divisible && demand.class != IoClass::Freeing;
             let is_telling = is_write && before + bytes >= window / 2 && !self.is_window_fixed;
-            grant = Some(IoGrant { bytes, lane, timed: is_telling.then_some(now) });
+            grant = Some(IoGrant { bytes, direction, timed: is_telling.then_some(now) });
         }
         let next = self.deadline(now, class);
-        let queue = &mut self.queues[lane as usize][class];
+        let queue = &mut self.queues[direction as usize][class];
         queue.steps.pop_front();
         queue.deadline = next;
         self.queued -= 1;
-        self.announce(lane);
-        if self.device.in_flight[lane as usize].load(Relaxed) < self.window_bytes() {
-            self.wake_next(now, lane);
+        self.announce(direction);
+        if self.device.in_flight[direction as usize].load(Relaxed) < self.window_bytes() {
+            self.wake_next(now, direction);
         }
         Some((slot, grant))
     }
 
-    /// Publishes the earliest deadline in `lane`, and returns it with its class.
-    fn announce(&self, lane: IoDirection) -> Option<(Instant, usize)> {
-        let waiting = self.queues[lane as usize].iter().zip(0..).filter(|(queue, _)| !queue.steps.is_empty());
+    /// Publishes the earliest deadline in `direction`, and returns it with its class.
+    fn announce(&self, direction: IoDirection) -> Option<(Instant, usize)> {
+        let waiting =
+            self.queues[direction as usize].iter().zip(0..).filter(|(queue, _)| !queue.steps.is_empty());
         let first = waiting.map(|(queue, class)| (queue.deadline, class)).min();
         let deadline = first.map_or(u64::MAX, |(deadline, _)| deadline.as_nanos());
-        self.device.shards[self.shard].deadlines[lane as usize].store(deadline, Relaxed);
+        self.device.shards[self.shard].deadlines[direction as usize].store(deadline, Relaxed);
         first
     }
 
     /// Returns the earliest deadline of the other shards, and whose it is.
-    fn next_of_others(&self, now: Instant, lane: IoDirection) -> Option<(u64, usize)> {
+    fn next_of_others(&self, now: Instant, direction: IoDirection) -> Option<(u64, usize)> {
         let present =
             self.others().filter(|(_, other)| now.as_nanos() < other.looked.load(Relaxed) + nanos(ABSENT));
-        let deadlines = present.map(|(shard, other)| (other.deadlines[lane as usize].load(Relaxed), shard));
+        let deadlines =
+            present.map(|(shard, other)| (other.deadlines[direction as usize].load(Relaxed), shard));
         deadlines.filter(|(deadline, _)| *deadline != u64::MAX).min()
     }
 
-    fn wake_next(&mut self, now: Instant, lane: IoDirection) {
-        let next = self.next_of_others(now, lane);
+    fn wake_next(&mut self, now: Instant, direction: IoDirection) {
+        let next = self.next_of_others(now, direction);
         self.to_wake.extend(next.map(|(_, shard)| shard));
     }
 
     pub fn release(&mut self, now: Instant, grant: &IoGrant) {
-        self.device.in_flight[grant.lane as usize].fetch_sub(grant.bytes, Relaxed);
+        self.device.in_flight[grant.direction as usize].fetch_sub(grant.bytes, Relaxed);
         if let Some(began) = grant.timed {
             let (window, is_slow) =
                 (self.window_bytes(), nanos(now - began) > self.device.target.load(Relaxed));
@@ -292,7 +298,7 @@ impl DiskScheduler {
             let next = next.clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX) / SECTOR * SECTOR;
             self.device.window_bytes.store(next, Relaxed);
         }
-        self.wake_next(now, grant.lane);
+        self.wake_next(now, grant.direction);
     }
 
     /// Returns when to call [`Self::pop`] again at the latest.
@@ -324,13 +330,13 @@ mod tests {
     }
 
     fn write(class: IoClass) -> IoDemand {
-        IoDemand { lane: IoDirection::Writes, class, bytes: 64 * MIB, is_divisible: true }
+        IoDemand { direction: IoDirection::Writes, class, bytes: 64 * MIB, is_divisible: true }
     }
 
     /// Runs one endless write on each shard, on a disk that takes `took` for a step. Returns the steps of each shard.
     fn run(shards: &mut [DiskScheduler], classes: &[IoClass], took: impl Fn(usize) -> Duration) -> Vec<u32> {
         let (mut now, mut steps) = (START, vec![0; shards.len()]);
-        shards[0].hurry(now + Duration::from_secs(3600));
+        shards[0].set_urgent_until(now + Duration::from_secs(3600));
         for (shard, class) in shards.iter_mut().zip(classes) {
             shard.push(now, 0, write(*class));
         }
@@ -350,7 +356,7 @@ mod tests {
     #[test]
     fn without_small_durable_appends_nothing_waits() {
         let mut shard = shards(1).remove(0);
-        shard.hurry(START + Duration::from_secs(1));
+        shard.set_urgent_until(START + Duration::from_secs(1));
         (0..3).for_each(|slot| shard.push(START, slot, write(IoClass::Background)));
         assert_eq!(shard.pop(START).unwrap().1.unwrap().bytes, DISK_WINDOW_BYTES);
         assert!(shard.pop(START).is_none() && shard.due(START).is_some());
@@ -361,7 +367,7 @@ mod tests {
 
     #[test]
     fn classes_share_the_disk_across_shards_and_none_starves() {
-        let classes = [IoClass::Background, IoClass::Upkeep, IoClass::Bulk, IoClass::Bulk];
+        let classes = [IoClass::Background, IoClass::Maintenance, IoClass::Bulk, IoClass::Bulk];
         let steps = run(&mut shards(4), &classes, |_| Duration::from_millis(1));
         assert!(steps[0] > 30 && steps[1] > 2 * steps[0] && steps[2] > steps[1], "{steps:?}");
         assert!(steps[2].abs_diff(steps[3]) < steps[2] / 4, "{steps:?}");
@@ -375,7 +381,7 @@ mod tests {
         {
             let mut shards = shards(1);
             (0..200).for_each(|_| shards[0].on_small_write(Duration::from_micros(latency_us)));
-            run(&mut shards, &[IoClass::Upkeep], |bytes| {
+            run(&mut shards, &[IoClass::Maintenance], |bytes| {
                 Duration::from_micros(latency_us + bytes as u64 / bytes_per_us)
             });
             let window = shards[0].window_bytes();
@@ -383,23 +389,23 @@ mod tests {
         }
         let mut shards = shards(1);
         shards[0].fix_window(MIB);
-        run(&mut shards, &[IoClass::Upkeep], |_| Duration::from_millis(50));
+        run(&mut shards, &[IoClass::Maintenance], |_| Duration::from_millis(50));
         assert_eq!(shards[0].window_bytes(), MIB);
     }
 
     #[test]
     fn the_next_shard_is_woken_and_passed_over_if_it_does_not_come() {
         let [mut first, mut second] = shards(2).try_into().unwrap();
-        first.hurry(START + Duration::from_secs(1));
-        assert!(second.is_another_hurried(START) && !first.is_another_hurried(START));
+        first.set_urgent_until(START + Duration::from_secs(1));
+        assert!(second.is_another_urgent(START) && !first.is_another_urgent(START));
         let grant = first.take(IoDirection::Writes, MIB);
         second.push(START, 7, write(IoClass::Bulk));
         assert!(second.pop(START).is_none());
-        second.push(START, 8, IoDemand { lane: IoDirection::Reads, ..write(IoClass::Awaited) });
+        second.push(START, 8, IoDemand { direction: IoDirection::Reads, ..write(IoClass::Awaited) });
         assert_eq!(second.pop(START).unwrap().0, 8, "reads do not wait for writes");
         first.release(START, &grant);
         assert_eq!(first.to_wake, [1]);
-        first.push(START, 9, write(IoClass::Upkeep));
+        first.push(START, 9, write(IoClass::Maintenance));
         assert!(first.pop(START).is_none());
         assert_eq!(first.pop(START + ABSENT).unwrap().0, 9);
     }

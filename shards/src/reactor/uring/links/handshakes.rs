@@ -54,7 +54,8 @@ impl ConnTable {
     pub fn set_tls(&mut self, listener: u8, tls: Arc<ListenerTls>) {
         self.handshakes.listeners.insert(listener, tls);
         let conns = self.slots.iter().filter_map(|slot| slot.conn.as_deref());
-        let clients = conns.filter(|conn| conn.whose == RemoteKind::Client && conn.id.listener() == listener);
+        let clients =
+            conns.filter(|conn| conn.remote_kind == RemoteKind::Client && conn.id.listener() == listener);
         self.handshakes.queue.extend(clients.map(|conn| conn.id));
     }
 
@@ -137,7 +138,7 @@ impl ConnTable {
                     self.handshakes.deadlines.set(slot, now);
                     self.events.push(SocketEvent::Certificate(conn.id, certificate));
                 }
-                conn.take_in_plain(&early, &mut self.intake, &mut self.events)?;
+                conn.take_in_plain(&early, &mut self.receive_budget, &mut self.events)?;
             }
         }
         if has_ended { Err(RecvFailure::Ended) } else { Ok(()) }
@@ -152,7 +153,7 @@ impl ConnTable {
         let cause =
             why.split('(').next().filter(|cause| logged.len() < CAUSES_MAX || logged.contains_key(*cause));
         if logged.entry(cause.unwrap_or_default().into()).or_default().is_due(now) {
-            let who = if conn.whose == RemoteKind::Client { "a client" } else { "a node" };
+            let who = if conn.remote_kind == RemoteKind::Client { "a client" } else { "a node" };
             let at = conn.address().map(|address| format!(" at {address}")).unwrap_or_default();
             warn!("TLS: the connection of {who}{at} is closed: {why}");
         }

@@ -134,7 +134,7 @@ pub(super) struct LinkCounters {
 impl LinkCounters {
     fn sent(&mut self, conn: &SocketConn, bytes: usize) {
         self.sends += 1;
-        if conn.whose == RemoteKind::Peer {
+        if conn.remote_kind == RemoteKind::Peer {
             self.peer_bytes_sent += bytes as u64;
         }
     }
@@ -142,18 +142,18 @@ impl LinkCounters {
 
 pub(super) struct ConnTable {
     config: LinkConfig,
-    places: Arc<DescriptorPermits>,
+    permits: Arc<DescriptorPermits>,
     /// The name of the protocol that clients should speak, for log messages.
     protocol: &'static str,
     /// Rate limits for the log messages about clients that use the wrong protocol. The key is the protocol that the
     /// client appears to speak.
-    strangers: BTreeMap<&'static str, LogLimit>,
+    wrong_protocol_logs: BTreeMap<&'static str, LogLimit>,
     full: LogLimit,
     slots: Vec<ConnSlot>,
     free: Vec<u32>,
     buffers: Option<RecvBuffers>,
     spare: Vec<Box<[u8]>>,
-    intake: ReceiveBudget,
+    receive_budget: ReceiveBudget,
     /// Idle deadlines of client connections, by connection table index.
     idle: TimerTable<u32>,
     handshakes: TlsHandshakes,
@@ -167,7 +167,7 @@ pub(super) struct ConnTable {
 impl ConnTable {
     pub fn new(
         config: LinkConfig,
-        places: Arc<DescriptorPermits>,
+        permits: Arc<DescriptorPermits>,
         protocol: &'static str,
         requests_bytes_max: usize,
         ring: &mut Ring,
@@ -182,15 +182,15 @@ impl ConnTable {
         }
         Self {
             config,
-            places,
+            permits,
             protocol,
-            strangers: BTreeMap::new(),
+            wrong_protocol_logs: BTreeMap::new(),
             full: LogLimit::default(),
             slots: Vec::new(),
             free: Vec::new(),
             buffers,
             spare: Vec::new(),
-            intake: ReceiveBudget::new(requests_bytes_max),
+            receive_budget: ReceiveBudget::new(requests_bytes_max),
             idle: TimerTable::default(),
             handshakes: TlsHandshakes::default(),
             dirty: Vec::new(),
@@ -265,7 +265,7 @@ impl ConnTable {
             }
             return;
         }
-        let Some(place) = self.places.take() else {
+        let Some(place) = self.permits.take() else {
             self.counters.refused += 1;
             return;
         };
@@ -311,7 +311,7 @@ impl ConnTable {
         &mut self,
         now: Instant,
         socket: OwnedFd,
-        whose: RemoteKind,
+        remote_kind: RemoteKind,
         listener: u8,
         frames: FrameAssembler,
         place: Option<DescriptorPermit>,
@@ -327,7 +327,7 @@ impl ConnTable {
         let id = ConnId(listener | u64::from(free.generation) << SLOT_BITS | u64::from(slot));
         free.conn = Some(Box::new(SocketConn {
             id,
-            whose,
+            remote_kind,
             socket,
             frames,
             recv: RecvInFlight::None,
@@ -344,7 +344,7 @@ impl ConnTable {
             closing: None,
             dirty: false,
             moved_at: now,
-            _place: place,
+            _permit: place,
         }));
         self.mark(slot);
         (slot, id)
@@ -424,7 +424,7 @@ impl ConnTable {
         self.advance_handshakes(ring, now);
         while let Some(slot) = self.idle.pop_due(now) {
             let conn = self.slots[slot as usize].conn.as_ref().expect("a free slot has no deadline");
-            let is_in_the_way = conn.reserved > 0 && self.intake.is_short();
+            let is_in_the_way = conn.reserved > 0 && self.receive_budget.is_short();
             let usual = self.config.connection_idle;
             let own = conn
                 .duplex
@@ -444,17 +444,17 @@ impl ConnTable {
     pub fn on_recv(&mut self, ring: &mut Ring, now: Instant, c: &Completion) {
         let slot = c.tag.slot;
         let conn = conn_of(&mut self.slots, c.tag);
-        let came = usize::try_from(c.result).unwrap_or(0);
+        let received_bytes = usize::try_from(c.result).unwrap_or(0);
         let mut fed = Ok(());
-        if came > 0 {
+        if received_bytes > 0 {
             conn.moved_at = now;
-            if conn.whose == RemoteKind::Peer {
-                self.counters.peer_bytes_received += came as u64;
+            if conn.remote_kind == RemoteKind::Peer {
+                self.counters.peer_bytes_received += received_bytes as u64;
             }
         }
         if let Some(id) = c.buffer() {
             let buffers = self.buffers.as_mut().expect("a buffer comes from the ring of buffers");
-            fed = conn.take_in(buffers.bytes(id, came), &mut self.intake, &mut self.events);
+            fed = conn.take_in(buffers.bytes(id, received_bytes), &mut self.receive_budget, &mut self.events);
             buffers.give_back(id);
         }
         if !c.more() {
@@ -463,14 +463,21 @@ impl ConnTable {
                 RecvInFlight::None => unreachable!("a receive completes once"),
                 RecvInFlight::Multi => {}
                 RecvInFlight::Single(buffer) => {
-                    fed = conn.take_in(&buffer[..came], &mut self.intake, &mut self.events);
+                    fed = conn.take_in(&buffer[..received_bytes], &mut self.receive_budget, &mut self.events);
                     if self.spare.len() < SPARE_MAX {
                         self.spare.push(buffer);
                     }
                 }
-                RecvInFlight::Bulk(body) => conn.take_in_bulk(body, came, &mut self.intake, &mut self.events),
+                RecvInFlight::Bulk(body) => {
+                    conn.take_in_bulk(body, received_bytes, &mut self.receive_budget, &mut self.events)
+                }
                 RecvInFlight::Records(records) => {
-                    fed = conn.take_in_records(records, came, &mut self.intake, &mut self.events);
+                    fed = conn.take_in_records(
+                        records,
+                        received_bytes,
+                        &mut self.receive_budget,
+                        &mut self.events,
+                    );
                 }
             }
         }
@@ -486,7 +493,7 @@ impl ConnTable {
         match fed {
             Err(broken) => self.on_broken(ring, now, slot, broken),
             // Replication does not wait behind a crowd of reconnecting clients.
-            Ok(()) if conn.waits_for_handshake() && conn.whose == RemoteKind::Peer => {
+            Ok(()) if conn.waits_for_handshake() && conn.remote_kind == RemoteKind::Peer => {
                 self.handshakes.queue.push_front(conn.id)
             }
             Ok(()) if conn.waits_for_handshake() => self.handshakes.queue.push_back(conn.id),
@@ -501,7 +508,7 @@ impl ConnTable {
             RecvFailure::Ended if conn.outlives_hang_up() => {
                 conn.has_input_ended = true;
                 conn.stop_receiving(ring);
-                self.intake.release(&mut conn.reserved);
+                self.receive_budget.release(&mut conn.reserved);
                 return self.events.push(SocketEvent::Duplex(conn.id, DuplexEvent::InputEnded));
             }
             RecvFailure::Ended => PendingClose { reason: CloseReason::Peer, flush: false },
@@ -511,8 +518,8 @@ impl ConnTable {
                     // Without a reset, a client that is still sending can wait minutes for the closed socket's window.
                     let _ = rustix::net::sockopt::set_socket_linger(&conn.socket, Some(Duration::ZERO));
                 }
-                if let (Some(peer), RemoteKind::Client) = (conn.address(), conn.whose) {
-                    self.on_stranger(now, peer, error);
+                if let (Some(peer), RemoteKind::Client) = (conn.address(), conn.remote_kind) {
+                    self.on_wrong_protocol(now, peer, error);
                 }
                 PendingClose { reason: CloseReason::FrameTooLarge, flush: false }
             }
@@ -529,12 +536,12 @@ impl ConnTable {
 
     /// Logs that a client is disconnected for sending an invalid frame. The message includes a guess at the protocol
     /// that the client speaks. Logs at most once a minute per guessed protocol.
-    fn on_stranger(&mut self, now: Instant, peer: SocketAddr, error: FrameError) {
+    fn on_wrong_protocol(&mut self, now: Instant, peer: SocketAddr, error: FrameError) {
         let speaks = match error {
             FrameError::TooLarge { announced, .. } => foreign_protocol(announced),
             FrameError::Negative(_) => None,
         };
-        if !self.strangers.entry(speaks.unwrap_or_default()).or_default().is_due(now) {
+        if !self.wrong_protocol_logs.entry(speaks.unwrap_or_default()).or_default().is_due(now) {
             return;
         }
         let protocol = self.protocol;
@@ -568,7 +575,7 @@ impl ConnTable {
     /// Starts sends and receives on all connections marked dirty, and removes the connections that have finished
     /// closing.
     pub fn flush(&mut self, ring: &mut Ring, now: Instant) {
-        for slot in self.intake.freed() {
+        for slot in self.receive_budget.freed() {
             self.mark(slot);
         }
         let mut dirty = std::mem::take(&mut self.dirty);
@@ -590,8 +597,8 @@ impl ConnTable {
             if let Some(PendingClose { reason, .. }) = conn.closing {
                 if conn.send.is_done() && matches!(conn.recv, RecvInFlight::None) {
                     self.events.extend(conn.last_event(reason));
-                    self.counters.peers_closed += u64::from(conn.whose == RemoteKind::Peer);
-                    self.intake.release(&mut conn.reserved);
+                    self.counters.peers_closed += u64::from(conn.remote_kind == RemoteKind::Peer);
+                    self.receive_budget.release(&mut conn.reserved);
                     if conn.tls.take().is_some() {
                         self.handshakes.deadlines.cancel(slot);
                         wipe_stack();
@@ -607,7 +614,7 @@ impl ConnTable {
                 && !conn.waits_for_handshake()
             {
                 let had = conn.reserved;
-                if !conn.has_room(&mut self.intake) {
+                if !conn.has_room(&mut self.receive_budget) {
                     continue;
                 }
                 if had == 0 && conn.reserved > 0 {

@@ -18,7 +18,7 @@ pub(in super::super) struct DetachedSocket {
     /// May hold the beginning of the next request.
     frames: FrameAssembler,
     tls: Option<Box<TlsLayer>>,
-    place: Option<DescriptorPermit>,
+    permit: Option<DescriptorPermit>,
 }
 
 impl ConnTable {
@@ -34,13 +34,13 @@ impl ConnTable {
     pub fn take(&mut self, ring: &mut Ring, id: ConnId) -> DetachedSocket {
         let (slot, _) = self.find(id).expect("the caller found it");
         let conn = self.slots[slot as usize].conn.take().expect("it was just found");
-        let SocketConn { socket, frames, tls, _place: place, mut reserved, .. } = *conn;
+        let SocketConn { socket, frames, tls, _permit: permit, mut reserved, .. } = *conn;
         ring.forget(socket.as_fd());
-        self.intake.release(&mut reserved);
+        self.receive_budget.release(&mut reserved);
         self.handshakes.deadlines.cancel(slot);
         self.idle.cancel(slot);
         self.free.push(slot);
-        DetachedSocket { socket, listener: id.listener(), frames, tls, place }
+        DetachedSocket { socket, listener: id.listener(), frames, tls, permit }
     }
 
     /// Returns the number of clients, and whether that is all the shard may have.
@@ -50,8 +50,8 @@ impl ConnTable {
     }
 
     pub fn resume(&mut self, now: Instant, moved: DetachedSocket) -> ConnId {
-        let DetachedSocket { socket, listener, frames, tls, place } = moved;
-        let (slot, id) = self.put(now, socket, RemoteKind::Client, listener, frames, place);
+        let DetachedSocket { socket, listener, frames, tls, permit } = moved;
+        let (slot, id) = self.put(now, socket, RemoteKind::Client, listener, frames, permit);
         self.idle.set(slot, now + self.config.connection_idle);
         if let Some(tls) = tls {
             // Its certificate may expire, and the listener's CAs may have changed on the way.

@@ -110,7 +110,8 @@ impl FileThreads {
                     "the queue holds all calls in flight"
                 );
             }
-            for (_, sleeper) in state.threads.iter().filter(|(bell, _)| bell.knock()).take(count) {
+            for (_, sleeper) in state.threads.iter().filter(|(sleep_flag, _)| sleep_flag.knock()).take(count)
+            {
                 sleeper.thread().unpark();
             }
             let wanted = if state.is_capped { 0 } else { state.in_flight.min(THREADS_MAX) };
@@ -137,8 +138,8 @@ impl FileThreads {
     }
 
     fn grow(&mut self, pool: FileThreadPool) -> io::Result<()> {
-        let bell = Arc::new(SleepFlag::new());
-        let (queues, own_bell, cores) = (Arc::clone(&self.queues), Arc::clone(&bell), self.cores);
+        let sleep_flag = Arc::new(SleepFlag::new());
+        let (queues, own_bell, cores) = (Arc::clone(&self.queues), Arc::clone(&sleep_flag), self.cores);
         let builder = thread::Builder::new().name(POOLS[pool as usize].1.into()).stack_size(STACK_BYTES);
         let thread = builder.spawn(move || {
             if let Some(cores) = cores {
@@ -147,7 +148,7 @@ impl FileThreads {
             }
             work(&queues, pool, &own_bell);
         })?;
-        self.pools[pool as usize].threads.push((bell, thread));
+        self.pools[pool as usize].threads.push((sleep_flag, thread));
         Ok(())
     }
 }
@@ -163,7 +164,7 @@ impl Drop for FileThreads {
     }
 }
 
-fn work(queues: &FileThreadQueues, pool: FileThreadPool, bell: &SleepFlag) {
+fn work(queues: &FileThreadQueues, pool: FileThreadPool, sleep_flag: &SleepFlag) {
     let jobs = &queues.jobs[pool as usize];
     while !queues.is_closed.load(Ordering::Acquire) {
         if let Some(FileThreadJob(call, tag)) = jobs.pop() {
@@ -174,9 +175,9 @@ fn work(queues: &FileThreadQueues, pool: FileThreadPool, bell: &SleepFlag) {
                 .push((pool, Completion::last(tag, result)))
                 .expect("the queue holds all calls in flight");
             if queues.always_wakes { queues.doorbell.wake() } else { queues.doorbell.ring() }
-        } else if bell.may_sleep(|| jobs.is_empty()) {
+        } else if sleep_flag.may_sleep(|| jobs.is_empty()) {
             thread::park();
-            bell.up();
+            sleep_flag.up();
         }
     }
 }

@@ -80,7 +80,7 @@ pub(super) struct Echo {
     outputs: VecDeque<Output<NoFront>>,
     seen: Arc<Mutex<Seen>>,
     deadline: Option<Instant>,
-    is_hurried: bool,
+    is_urgent: bool,
 }
 
 impl Echo {
@@ -239,7 +239,7 @@ impl Machine for Echo {
     }
 
     fn hurried_until(&self) -> Instant {
-        Instant::from_nanos(if self.is_hurried { u64::MAX } else { 0 })
+        Instant::from_nanos(if self.is_urgent { u64::MAX } else { 0 })
     }
 }
 
@@ -272,7 +272,7 @@ pub(super) struct Options {
     pub journal: Option<PathBuf>,
     pub open_files_max: usize,
     /// The shards that always expect small durable appends.
-    pub hurried: &'static [u16],
+    pub urgent: &'static [u16],
 }
 
 impl Default for Options {
@@ -285,7 +285,7 @@ impl Default for Options {
             unsent_max: usize::MAX,
             journal: None,
             open_files_max: 64,
-            hurried: &[],
+            urgent: &[],
         }
     }
 }
@@ -305,7 +305,7 @@ pub(super) fn run(options: &Options) -> Running {
         .map(|k| {
             let (shards, unsent_max, seen) =
                 (options.shards, options.unsent_max, Arc::clone(&seen[usize::from(k)]));
-            let is_hurried = options.hurried.contains(&k);
+            let is_urgent = options.urgent.contains(&k);
             ShardSetup {
                 shard: ShardId(k),
                 core: None,
@@ -327,7 +327,7 @@ pub(super) fn run(options: &Options) -> Running {
                     outputs: VecDeque::new(),
                     seen,
                     deadline: None,
-                    is_hurried,
+                    is_urgent,
                 }),
             }
         })

@@ -426,8 +426,8 @@ fn a_file_with_two_names_is_neither_written_nor_reused_and_its_last_name_returns
 
 #[test]
 fn what_the_scheduler_cuts_into_slices_arrives_whole() {
-    for hurried in [&[][..], &[0], &[1], &[0, 1]] {
-        let mut running = run(&Options { shards: 2, hurried, ..Options::default() });
+    for urgent in [&[][..], &[0], &[1], &[0, 1]] {
+        let mut running = run(&Options { shards: 2, urgent, ..Options::default() });
         // A shard that has answered has had its first turn.
         running.link(1).send(crate::mail::FromControl::Stats { id: 1 }).unwrap();
         running.recv(1);
@@ -448,6 +448,6 @@ fn what_the_scheduler_cuts_into_slices_arrives_whole() {
             [vec![7; 255 * 4096], vec![0; 4096], vec![8; 255 * 4096], vec![0; 257 * 4096]].concat();
         assert!(read(&mut running, 1, 0, 3 << 20) == expected);
         let steps = running.counter("disk_steps_scheduled");
-        assert!(if hurried.is_empty() { steps == 0 } else { steps > 12 }, "{hurried:?}: {steps}");
+        assert!(if urgent.is_empty() { steps == 0 } else { steps > 12 }, "{urgent:?}: {steps}");
     }
 }

@@ -64,7 +64,7 @@ struct LeaderLink {
     /// The number of failed dials and lost connections. It is reset when a subscription is accepted.
     tries: u32,
     /// Partitions that need a subscription as soon as the link is open.
-    wanting: BTreeSet<Slot>,
+    to_subscribe: BTreeSet<Slot>,
     /// `(retry time, partition)` for each subscription that is in backoff.
     later: BTreeSet<(Instant, Slot)>,
     /// Partitions with a pending or accepted subscription on this link.
@@ -83,7 +83,7 @@ enum LeaderLinkState {
 
 impl LeaderLink {
     fn is_needed(&self) -> bool {
-        !(self.wanting.is_empty() && self.later.is_empty() && self.asked.is_empty())
+        !(self.to_subscribe.is_empty() && self.later.is_empty() && self.asked.is_empty())
     }
 
     fn conn(&self) -> Option<ConnId> {
@@ -102,7 +102,7 @@ struct LeaderSubscription {
     handle: Option<Handle>,
     is_accepted: bool,
     /// Whether the log info has changed since it was last sent to the leader.
-    owes_standing: bool,
+    owes_log_info: bool,
     tries: u32,
     /// Whether an acknowledgement of the partition's progress must still be sent.
     owes_ack: bool,
@@ -165,7 +165,7 @@ impl ShardReplication {
             link,
             handle: None,
             is_accepted: false,
-            owes_standing: false,
+            owes_log_info: false,
             tries: 0,
             owes_ack: false,
             epoch_start: None,
@@ -174,7 +174,7 @@ impl ShardReplication {
         };
         let following = &mut self.following;
         following.followed.insert(slot, followed);
-        following.links.entry(link).or_default().wanting.insert(slot);
+        following.links.entry(link).or_default().to_subscribe.insert(slot);
         following.busy.insert(link);
     }
 
@@ -187,7 +187,7 @@ impl ShardReplication {
             following.by_handle.remove(handle);
         });
         let Some(link) = following.links.get_mut(&followed.link) else { return };
-        link.wanting.remove(&slot);
+        link.to_subscribe.remove(&slot);
         link.later.retain(|&(_, later)| later != slot);
         link.asked.remove(&slot);
         following.busy.insert(followed.link);
@@ -227,7 +227,7 @@ impl ShardReplication {
                 link.later.insert((self.now + wait, slot));
             }
             None => {
-                link.wanting.insert(slot);
+                link.to_subscribe.insert(slot);
             }
         }
         following.busy.insert(id);
@@ -265,11 +265,11 @@ impl ShardReplication {
                     self.outputs.push_back(ReplicationOutput::Dial { node, shard });
                 }
                 LeaderLinkState::Open(conn) => {
-                    let wanting = std::mem::take(&mut link.wanting);
+                    let to_subscribe = std::mem::take(&mut link.to_subscribe);
                     if let Some(&(due, _)) = link.later.first() {
                         self.timers.set(ReplicationTimer::Link(id.0, id.1), due);
                     }
-                    for slot in wanting {
+                    for slot in to_subscribe {
                         self.subscribe(replicas, id, conn, slot);
                     }
                 }
@@ -292,7 +292,7 @@ impl ShardReplication {
         if let Some(link) = following.links.get_mut(&id) {
             link.asked.insert(slot);
         }
-        self.tell_standing(replicas, slot, (conn, handle));
+        self.send_log_info(replicas, slot, (conn, handle));
         if let Some(encoder) = self.say(conn) {
             let ask = Subscribe { handle, partition, leader_epoch, offset, last_epoch };
             encoder.from_follower(FromFollower::Subscribe(ask));
@@ -328,7 +328,7 @@ impl ShardReplication {
         let asked = std::mem::take(&mut link.asked);
         let later = std::mem::take(&mut link.later);
         for slot in asked.into_iter().chain(later.into_iter().map(|(_, slot)| slot)) {
-            link.wanting.insert(slot);
+            link.to_subscribe.insert(slot);
             if let Some(followed) = following.followed.get_mut(&slot) {
                 followed.is_accepted = false;
                 // An acknowledgement that was still owed is lost with the stream.
@@ -349,7 +349,7 @@ impl ShardReplication {
             && let Some(link) = self.following.links.get(&id).filter(|link| link.conn().is_none())
         {
             let later = link.later.iter().map(|&(_, slot)| slot);
-            for slot in link.wanting.iter().copied().chain(later).collect::<Vec<_>>() {
+            for slot in link.to_subscribe.iter().copied().chain(later).collect::<Vec<_>>() {
                 // The tries go on, so that a redirection back to this link is followed ever more slowly.
                 let tries = self.following.followed.get(&slot).map_or(0, |followed| followed.tries);
                 self.unfollow(slot);
@@ -383,7 +383,7 @@ impl ShardReplication {
             && due <= now
         {
             link.later.pop_first();
-            link.wanting.insert(slot);
+            link.to_subscribe.insert(slot);
         }
         following.busy.insert(id);
     }

@@ -23,10 +23,10 @@ impl ShardReplication {
         // The log holds records whose tombstones and markers it would never get.
         let ends_stale = start < end && end < removed && partition.removal.applied < removed;
         if start == end {
-            let is_news = removed > partition.removal.applied.max(start);
+            let has_changed = removed > partition.removal.applied.max(start);
             (partition.removal.removed, partition.removal.applied) = (removed, removed);
             partition.removal.removable = partition.removal.removable.min(removed);
-            if is_news {
+            if has_changed {
                 self.store_removal(replicas, slot);
             }
         }

@@ -21,33 +21,33 @@ impl ShardReplication {
     }
 
     /// Tells a follower's leader of a change, once the subscription is accepted. Before that it would not be heard.
-    pub(in super::super) fn owe_standing(&mut self, replicas: &Replicas, slot: Slot) {
-        self.following.followed.entry(slot).and_modify(|followed| followed.owes_standing = true);
-        self.tell_owed_standing(replicas, slot);
+    pub(in super::super) fn owe_log_info(&mut self, replicas: &Replicas, slot: Slot) {
+        self.following.followed.entry(slot).and_modify(|followed| followed.owes_log_info = true);
+        self.send_owed_log_info(replicas, slot);
     }
 
-    pub(super) fn tell_owed_standing(&mut self, replicas: &Replicas, slot: Slot) {
+    pub(super) fn send_owed_log_info(&mut self, replicas: &Replicas, slot: Slot) {
         if let Some(subscription) = self.subscription(slot)
-            && self.following.followed[&slot].owes_standing
+            && self.following.followed[&slot].owes_log_info
         {
-            self.tell_standing(replicas, slot, subscription);
+            self.send_log_info(replicas, slot, subscription);
         }
     }
 
-    pub(super) fn tell_standing(
+    pub(super) fn send_log_info(
         &mut self,
         replicas: &Replicas,
         slot: Slot,
         (conn, handle): (ConnId, Handle),
     ) {
-        self.following.followed.entry(slot).and_modify(|followed| followed.owes_standing = false);
-        let mut standing = replicas.standing(slot);
-        standing.is_stale |= self.ends_stale(slot);
-        standing.relinquished_end.take_if(|_| !self.peer_can(conn, |peer| peer.vetoes));
+        self.following.followed.entry(slot).and_modify(|followed| followed.owes_log_info = false);
+        let mut log_info = replicas.log_info(slot);
+        log_info.is_stale |= self.ends_stale(slot);
+        log_info.relinquished_end.take_if(|_| !self.peer_can(conn, |peer| peer.vetoes));
         if self.peer_can(conn, |peer| peer.repairs)
             && let Some(encoder) = self.say(conn)
         {
-            encoder.repair(handle, RepairMessage::Standing(standing));
+            encoder.repair(handle, RepairMessage::LogInfo(log_info));
         }
     }
 
@@ -59,7 +59,7 @@ impl ShardReplication {
         message: RepairMessage,
     ) -> Result<(), StreamError> {
         match (message, self.asked(conn, handle)) {
-            (RepairMessage::Standing(_), _) => {
+            (RepairMessage::LogInfo(_), _) => {
                 return Err(StreamError::Impossible("a follower's log info from a leader"));
             }
             (RepairMessage::Diverges(_), _) => {
@@ -70,34 +70,36 @@ impl ShardReplication {
             (RepairMessage::Tail { from, last_epoch }, Some(slot)) => {
                 self.supply_tail(replicas, slot, (conn, handle), (from, last_epoch));
             }
-            (RepairMessage::Supply(supply), _) => self.on_supply(replicas, (conn, handle), supply),
-            (RepairMessage::Want(want), Some(slot)) => {
+            (RepairMessage::RangeResponse(supply), _) => self.on_supply(replicas, (conn, handle), supply),
+            (RepairMessage::RangeRequest(want), Some(slot)) => {
                 let agrees = self.subscription(slot).is_some();
                 self.supply(replicas, slot, (conn, handle), want, agrees);
             }
-            (RepairMessage::Terms(terms), Some(slot)) => self.on_terms(replicas, slot, (conn, handle), terms),
-            (RepairMessage::WantEpochs, Some(slot)) => self.tell_epochs(replicas, slot, (conn, handle)),
-            (RepairMessage::Epochs(epochs), Some(slot)) => self.on_epochs(replicas, slot, &epochs),
+            (RepairMessage::LeaderOffsets(leader_offsets), Some(slot)) => {
+                self.on_leader_offsets(replicas, slot, (conn, handle), leader_offsets)
+            }
+            (RepairMessage::EpochsRequest, Some(slot)) => self.tell_epochs(replicas, slot, (conn, handle)),
+            (RepairMessage::EpochsResponse(epochs), Some(slot)) => self.on_epochs(replicas, slot, &epochs),
             (RepairMessage::StartAnew, _) | (_, None) => {}
         }
         Ok(())
     }
 
-    fn on_terms(
+    fn on_leader_offsets(
         &mut self,
         replicas: &mut Replicas,
         slot: Slot,
         (conn, handle): (ConnId, Handle),
-        terms: LeaderOffsets,
+        leader_offsets: LeaderOffsets,
     ) {
-        if !self.on_leader_removed(replicas, slot, (conn, handle), terms.removed) {
+        if !self.on_leader_removed(replicas, slot, (conn, handle), leader_offsets.removed) {
             return;
         }
         let removal = &mut replicas.partitions[slot].removal;
-        removal.removable = removal.removable.max(terms.removable);
+        removal.removable = removal.removable.max(leader_offsets.removable);
         replicas.storage.on_removable(slot);
         if let Some(followed) = self.following.followed.get_mut(&slot) {
-            followed.epoch_start = Some(terms.epoch_start);
+            followed.epoch_start = Some(leader_offsets.epoch_start);
         }
         self.wake_repair(replicas, slot);
     }

@@ -153,7 +153,7 @@ impl ShardReplication {
             FromLeader::Accepted { handle, leader_epoch, ends } => {
                 if let Some(slot) = self.subscribed(replicas, conn, handle, leader_epoch) {
                     self.on_accepted(slot, ends.high_watermark);
-                    self.tell_owed_standing(replicas, slot);
+                    self.send_owed_log_info(replicas, slot);
                     self.awaits_epochs(replicas, slot);
                     self.learn(replicas, slot, leader_epoch, ends);
                     self.wake_repair(replicas, slot);
@@ -244,7 +244,7 @@ impl ShardReplication {
                 self.resubscribe(slot, true);
                 let following = &mut self.following;
                 if let Some(link) = following.links.get_mut(&followed.link) {
-                    link.wanting.remove(&slot);
+                    link.to_subscribe.remove(&slot);
                     link.later.retain(|&(_, later)| later != slot);
                 }
                 let next = (followed.link.0, shard);
@@ -255,7 +255,7 @@ impl ShardReplication {
                 let link = following.links.entry(next).or_default();
                 // If two shards redirect the follower to each other, it subscribes with a growing delay.
                 if followed.tries == 0 {
-                    link.wanting.insert(slot);
+                    link.to_subscribe.insert(slot);
                 } else {
                     let wait = self.backoff(followed.tries);
                     let due = self.now + wait;

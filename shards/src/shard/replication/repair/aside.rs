@@ -61,10 +61,10 @@ impl ShardReplication {
         result: Result<Vec<Bytes>, ReadFault>,
     ) {
         let job = self.repairs.job.as_mut().filter(|job| job.slot == slot && job.is_aside);
-        let Some(asking) = job.and_then(|job| job.asking.take_if(|asking| asking.range.start == from)) else {
+        let Some(fetch) = job.and_then(|job| job.fetch.take_if(|fetch| fetch.range.start == from)) else {
             return;
         };
-        let to = asking.range.end;
+        let to = fetch.range.end;
         match result {
             Ok(batches) if !batches.is_empty() => {
                 let want = RangeRequest { from, to, cleaned: Offset::ZERO, anchor: None };

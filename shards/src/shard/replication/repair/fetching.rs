@@ -34,9 +34,9 @@ impl ShardReplication {
         let Some(partition) = replicas.partitions.get(slot) else { return };
         let candidate = self.candidacies.all.get(&slot).filter(|candidate| candidate.is_best);
         let answers = candidate.into_iter().flat_map(|candidate| &candidate.answers);
-        let mut others: Vec<_> = self.standings(slot).map(|(of, log)| ((of.conn, of.handle), log)).collect();
+        let mut others: Vec<_> = self.log_infos(slot).map(|(of, log)| ((of.conn, of.handle), log)).collect();
         others.extend(
-            answers.filter_map(|answer| Some(((answer.conn, answer.asked.handle), answer.standing?))),
+            answers.filter_map(|answer| Some(((answer.conn, answer.asked.handle), answer.log_info?))),
         );
         let is_stale = |log: &ReplicaLogInfo| log.is_stale || log.log_end < partition.removal.removed;
         others.sort_by_key(|(_, log)| (!is_stale(log), !log.has_holes, log.is_proven));
@@ -46,8 +46,7 @@ impl ShardReplication {
         let is_elected = candidate.is_some() || partition.is_leader();
         let hears_all = is_elected && sources.len() == self.candidacies.others(slot).count();
         let Some(job) = &mut self.repairs.job else { return };
-        job.asking =
-            Some(RepairFetch { resumes: range.end, range: range.clone(), sources, stale, hears_all });
+        job.fetch = Some(RepairFetch { resumes: range.end, range: range.clone(), sources, stale, hears_all });
         if job.is_aside {
             self.read_aside(replicas, slot, range);
         } else {
@@ -56,18 +55,18 @@ impl ShardReplication {
     }
 
     fn ask_next(&mut self, replicas: &mut Replicas) {
-        let Some((slot, asking)) =
-            self.repairs.job.as_ref().and_then(|job| Some((job.slot, job.asking.as_ref()?)))
+        let Some((slot, fetch)) =
+            self.repairs.job.as_ref().and_then(|job| Some((job.slot, job.fetch.as_ref()?)))
         else {
             return;
         };
         let Some(partition) = replicas.partitions.get(slot) else { return };
         // A deleted key may come back with a stale log's records, so they are taken only if no other copy is left.
-        let may_ask = asking.hears_all || asking.sources.len() > asking.stale;
-        let Some(&(conn, handle)) = asking.sources.last().filter(|_| may_ask) else {
+        let may_ask = fetch.hears_all || fetch.sources.len() > fetch.stale;
+        let Some(&(conn, handle)) = fetch.sources.last().filter(|_| may_ask) else {
             return self.on_nobody_has(replicas);
         };
-        let Range { start: from, end: to } = asking.range;
+        let Range { start: from, end: to } = fetch.range;
         // A log that was copied or rebuilt from compacted batches has never known of their aborted transactions.
         let unseen =
             if partition.config().log.compact { partition.decided_end().min(to) } else { Offset::ZERO };
@@ -76,8 +75,8 @@ impl ShardReplication {
         let want = RangeRequest { from, to, cleaned: replicas.storage.cleaned(slot).max(forgotten), anchor };
         match self.say(conn) {
             Some(encoder) => {
-                encoder.repair(handle, RepairMessage::Want(want));
-                self.timers.set(ReplicationTimer::Want, self.now + ANSWER_WAIT);
+                encoder.repair(handle, RepairMessage::RangeRequest(want));
+                self.timers.set(ReplicationTimer::RangeRequest, self.now + ANSWER_WAIT);
             }
             None => self.on_want_overdue(replicas),
         }
@@ -88,9 +87,9 @@ impl ShardReplication {
         if let Some(job) = &mut self.repairs.job {
             job.began = (job.began + ANSWER_WAIT).min(self.now);
         }
-        if let Some(asking) = self.repairs.job.as_mut().and_then(|job| job.asking.as_mut()) {
-            asking.sources.pop();
-            asking.hears_all = false;
+        if let Some(fetch) = self.repairs.job.as_mut().and_then(|job| job.fetch.as_mut()) {
+            fetch.sources.pop();
+            fetch.hears_all = false;
             self.ask_next(replicas);
         }
     }
@@ -105,29 +104,29 @@ impl ShardReplication {
         else {
             return;
         };
-        let is_asked = |asking: &&mut RepairFetch| {
-            asking.sources.last() == Some(&source) && asking.range.start == supply.from
+        let is_asked = |fetch: &&mut RepairFetch| {
+            fetch.sources.last() == Some(&source) && fetch.range.start == supply.from
         };
-        let Some(asking) = job.asking.as_mut().filter(is_asked) else { return };
-        self.timers.cancel(ReplicationTimer::Want);
+        let Some(fetch) = job.fetch.as_mut().filter(is_asked) else { return };
+        self.timers.cancel(ReplicationTimer::RangeRequest);
         if supply.log_start > supply.from {
-            let start = supply.log_start.min(asking.range.end);
+            let start = supply.log_start.min(fetch.range.end);
             return self.take_as_deleted(replicas, start);
         }
         if supply.batches.is_empty() {
-            asking.sources.pop();
-            asking.resumes = asking.resumes.min(supply.resumes.max(supply.from.plus(1)));
-            asking.hears_all &= supply.resumes > supply.from;
+            fetch.sources.pop();
+            fetch.resumes = fetch.resumes.min(supply.resumes.max(supply.from.plus(1)));
+            fetch.hears_all &= supply.resumes > supply.from;
             return self.ask_next(replicas);
         }
         let mut rest = &supply.batches[..];
         while let Ok(header) = batch::parse_header(rest)
-            && header.base().is_some_and(|base| base < asking.range.end)
+            && header.base().is_some_and(|base| base < fetch.range.end)
         {
             replicas.partitions[job.slot].learn_epoch(&header);
             rest = rest.get(header.len as usize..).unwrap_or_default();
         }
-        job.asking = None;
+        job.fetch = None;
         marks::reach(RareBranch::RepairSupplied);
         self.repairs.counts.fetched_bytes += supply.batches.len() as u64;
         if let Err(error) = replicas.storage.supply(supply.batches) {
@@ -144,7 +143,7 @@ impl ShardReplication {
     /// Ends the repair of a hole whose offsets before `start` turn out to be deleted.
     fn take_as_deleted(&mut self, replicas: &mut Replicas, start: Offset) {
         let job = self.repairs.job.as_mut().expect("the caller found it");
-        job.asking = None;
+        job.fetch = None;
         job.is_given_up = start > replicas.partitions[job.slot].log_start()
             && !replicas.delete_like_others(job.slot, start);
         replicas.storage.cancel_rewrite();
@@ -153,7 +152,7 @@ impl ShardReplication {
     fn on_nobody_has(&mut self, replicas: &mut Replicas) {
         let job = self.repairs.job.as_mut().expect("the caller found it");
         let (slot, RepairFetch { range, hears_all, resumes, .. }) =
-            (job.slot, job.asking.take().expect("it asked"));
+            (job.slot, job.fetch.take().expect("it asked"));
         // Reads get these offsets from the bucket once the log starts after them.
         let uploaded = replicas.partitions[slot].tiered.as_ref().map(|tiered| tiered.end.min(range.end));
         if let Some(end) = uploaded.filter(|end| *end > range.start) {
@@ -180,7 +179,7 @@ impl ShardReplication {
             self.repairs.counts.lost_offsets += resumes.0 - range.start.0;
             return self.supply_nothing(replicas, slot, range.start..resumes);
         }
-        repair.into_iter().filter(|_| hears_all).for_each(|repair| repair.on_hopeless());
+        repair.into_iter().filter(|_| hears_all).for_each(|repair| repair.on_no_source());
         job.is_given_up = true;
         replicas.storage.cancel_rewrite();
     }

@@ -60,12 +60,12 @@ struct RepairJob {
     is_for_damage: bool,
     /// Whether nobody supplied what the segment lacks.
     is_given_up: bool,
-    asking: Option<RepairFetch>,
+    fetch: Option<RepairFetch>,
 }
 
 impl RepairJob {
     fn new(slot: Slot, began: Instant, is_aside: bool) -> Self {
-        Self { slot, began, is_aside, is_for_damage: false, is_given_up: false, asking: None }
+        Self { slot, began, is_aside, is_for_damage: false, is_given_up: false, fetch: None }
     }
 }
 
@@ -109,7 +109,7 @@ impl ShardReplication {
                     repair.accept_loss(self.now);
                     self.wake_repair(replicas, slot);
                 }
-                self.end_patience(replicas, slot);
+                self.end_candidate_wait(replicas, slot);
             }
         }
     }
@@ -141,26 +141,26 @@ impl ShardReplication {
         if !partition.compares {
             partition.removal.on_removed(cleaned);
         }
-        let (id, is_blind) = (partition.id, partition.derived_end().is_some());
+        let (id, lacks_producer_state) = (partition.id, partition.derived_end().is_some());
         let was_damaged = self.repairs.all.contains_key(&slot);
         replicas.heed_suspicion(slot);
-        if is_blind || self.ends_stale(slot) || !replicas.holes(slot).is_empty() {
+        if lacks_producer_state || self.ends_stale(slot) || !replicas.holes(slot).is_empty() {
             self.repairs.all.entry(slot).or_default();
             self.wake_repair(replicas, slot);
         } else if was_damaged {
             self.forget_repair(slot);
             let partition = &mut replicas.partitions[slot];
-            (partition.prognosis, partition.removal.recopied) = (Repairability::default(), Offset::ZERO);
+            (partition.repairability, partition.removal.recopied) = (Repairability::default(), Offset::ZERO);
             self.log_event(
                 LogLineKind::Repaired,
                 format_args!("{}: the log is whole again", replicas.named(id)),
             );
         }
-        self.owe_standing(replicas, slot);
+        self.owe_log_info(replicas, slot);
         self.agree_on_removal(replicas, slot);
         if was_damaged {
             // Followers that lack the same range try again.
-            self.tell_all_terms(replicas, slot);
+            self.broadcast_leader_offsets(replicas, slot);
             self.resume_held(replicas, slot);
             self.decide(replicas, slot);
         }
@@ -185,12 +185,12 @@ impl ShardReplication {
 
     /// Sets whether a follower's log ends before tombstones that its leader may have removed. Returns whether that changed.
     pub(super) fn set_ends_stale(&mut self, slot: Slot, ends_stale: bool) -> bool {
-        let is_news = self.ends_stale(slot) != ends_stale;
-        if is_news {
+        let has_changed = self.ends_stale(slot) != ends_stale;
+        if has_changed {
             self.repairs.all.entry(slot).or_default().ends_stale = ends_stale;
             self.timers.set_at_latest(ReplicationTimer::Repair(slot), self.now);
         }
-        is_news
+        has_changed
     }
 
     pub fn forget_repair(&mut self, slot: Slot) {
@@ -273,17 +273,17 @@ impl ShardReplication {
     }
 
     fn end_pass(&mut self, replicas: &mut Replicas, slot: Slot) {
-        let (is_hopeless, due) =
+        let (has_no_source, due) =
             self.repairs.all.get_mut(&slot).expect("the caller found it").end_pass(self.now);
-        let is_hopeless = match self.stuck_followers_end(replicas, slot) {
+        let has_no_source = match self.stuck_followers_end(replicas, slot) {
             Some(end) => !self.cut_uncommitted(replicas, slot, end),
-            None => is_hopeless,
+            None => has_no_source,
         };
-        if !self.gives_way(replicas, slot, is_hopeless) && is_hopeless {
+        if !self.gives_way(replicas, slot, has_no_source) && has_no_source {
             self.on_unrepairable(replicas, slot);
         }
         // Without other replicas, only an operator can change anything.
-        if !is_hopeless || self.candidacies.others(slot).next().is_some() {
+        if !has_no_source || self.candidacies.others(slot).next().is_some() {
             self.timers.set(ReplicationTimer::Repair(slot), due);
         }
     }
@@ -291,17 +291,17 @@ impl ShardReplication {
     /// Returns the end of the longest follower of a stale leader, if that lies in a hole. Such a leader fills no hole, so
     /// no follower would ever enter the ISR and take the lead.
     fn stuck_followers_end(&self, replicas: &Replicas, slot: Slot) -> Option<Offset> {
-        let end = self.standings(slot).map(|(_, log)| log.log_end).max()?;
+        let end = self.log_infos(slot).map(|(_, log)| log.log_end).max()?;
         let is_stuck = replicas.has_lost_tombstones(slot, Offset::ZERO)
             && self.candidacies.leads.get(&slot)?.isr.len() == 1
-            && self.standings(slot).count() == self.candidacies.others(slot).count()
+            && self.log_infos(slot).count() == self.candidacies.others(slot).count()
             && replicas.holes(slot).iter().any(|hole| hole.contains(&end));
         is_stuck.then_some(end)
     }
 
     fn on_rewritten(&mut self, replicas: &mut Replicas, slot: Slot, range: Range<Offset>, is_done: bool) {
         let job = self.repairs.job.take().expect("the storage writes only what it is told to");
-        self.timers.cancel(ReplicationTimer::Want);
+        self.timers.cancel(ReplicationTimer::RangeRequest);
         if job.is_aside {
             self.on_set_aside(replicas, slot, range, is_done);
         } else {
@@ -349,7 +349,7 @@ impl ShardReplication {
     ) {
         match why {
             _ if replicas.partitions.get(slot).is_none() => {}
-            RepairRead::Supply(conn, handle, want) => {
+            RepairRead::RangeResponse(conn, handle, want) => {
                 self.on_supply_read(replicas, slot, (conn, handle), want, result)
             }
             RepairRead::Aside(from) => self.on_aside_read(replicas, slot, from, result),

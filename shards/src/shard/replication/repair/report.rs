@@ -35,7 +35,7 @@ impl ShardReplication {
     }
 
     pub(in super::super) fn on_unrepairable(&mut self, replicas: &mut Replicas, slot: Slot) {
-        if !std::mem::replace(&mut replicas.partitions[slot].prognosis.is_unrepairable, true) {
+        if !std::mem::replace(&mut replicas.partitions[slot].repairability.is_unrepairable, true) {
             tracing::error!("{}: {}", replicas.named(replicas.partitions[slot].id), replicas.loss(slot));
         }
     }
@@ -76,7 +76,7 @@ impl ShardReplication {
             _ => RepairState::Waiting,
         };
         let is_heard = |node: &NodeId| {
-            self.standings(slot).any(|(of, _)| of.node == *node)
+            self.log_infos(slot).any(|(of, _)| of.node == *node)
                 || candidate
                     .is_some_and(|candidate| candidate.answers.iter().any(|answer| answer.node == *node))
         };

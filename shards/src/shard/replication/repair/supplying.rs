@@ -32,7 +32,12 @@ impl ShardReplication {
         let is_anchored = want.anchor.is_some() && epoch == want.anchor;
         let below = if agrees || is_anchored { partition.log_end() } else { partition.high_watermark() };
         let below = if want.from >= partition.log_start() { below } else { want.from };
-        replicas.read_for_repair(slot, want.from..below, SUPPLY_BYTES, RepairRead::Supply(to.0, to.1, want));
+        replicas.read_for_repair(
+            slot,
+            want.from..below,
+            SUPPLY_BYTES,
+            RepairRead::RangeResponse(to.0, to.1, want),
+        );
     }
 
     pub(super) fn on_supply_read(
@@ -56,7 +61,7 @@ impl ShardReplication {
         };
         let supply = RangeResponse { from: want.from, log_start: partition.log_start(), resumes, batches };
         if let Some(encoder) = self.say(conn) {
-            encoder.repair(handle, RepairMessage::Supply(supply));
+            encoder.repair(handle, RepairMessage::RangeResponse(supply));
         }
     }
 }
