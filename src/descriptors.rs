@@ -1,4 +1,4 @@
-//! Waits out a lack of file descriptors on threads that may block. Shards have their own way (`reactor/places.rs`).
+//! Waits out a lack of file descriptors on threads that may block. Shards have their own way (`reactor/permits.rs`).
 
 #![expect(clippy::disallowed_methods, reason = "driver: sleeps until a descriptor is free")]
 

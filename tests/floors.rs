@@ -147,7 +147,7 @@ const IMPURE: [&[&str]; 19] = [
 /// The only files that may contain `unsafe`.
 const UNSAFE_FILES: [&str; 22] = [
     "shards/src/reactor/glommio/eventfd.rs",
-    "shards/src/reactor/uring/guest.rs",
+    "shards/src/reactor/uring/executor_shard.rs",
     "shards/src/reactor/uring/accept.rs",
     "shards/src/reactor/uring/buffers.rs",
     "shards/src/reactor/uring/driver.rs",
@@ -157,7 +157,7 @@ const UNSAFE_FILES: [&str; 22] = [
     "shards/src/reactor/uring/files/prepare.rs",
     "shards/src/reactor/uring/files/removal.rs",
     "shards/src/reactor/uring/conn.rs",
-    "shards/src/reactor/uring/post.rs",
+    "shards/src/reactor/uring/mail_router.rs",
     "shards/src/reactor/uring/ring/epoll.rs",
     "shards/src/reactor/uring/ring/file_threads.rs",
     "shards/src/reactor/uring/ring/mod.rs",
@@ -167,7 +167,7 @@ const UNSAFE_FILES: [&str; 22] = [
     "shards/src/reactor/uring/send.rs",
     "shards/src/reactor/uring/stalls.rs",
     "src/allocator.rs",
-    "src/runtime/bell.rs",
+    "src/runtime/doorbell.rs",
 ];
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");

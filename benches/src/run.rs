@@ -15,7 +15,7 @@ use crate::kafka::batch::{BatchTemplateSpec, STAMP_BYTES};
 use crate::kafka::client::{BenchTopicSpec, LeaderDirectory, LogEdge};
 use crate::kafka::fetch::{self, ConsumeRange, FetchSpec, FetchWire};
 use crate::kafka::produce::{self, ProducePayload, ProduceSpec, ProduceWire};
-use crate::load::lane::LoadConnection;
+use crate::load::connection::LoadConnection;
 use crate::load::recorder::{IntervalRecorder, LatencyKind, MeasuredWindow, WorkerReport};
 use crate::load::schedule::{LoadPacing, OpenLoopSchedule};
 use crate::load::worker::{ConsumeTarget, LoadWorker, WorkerPlan};

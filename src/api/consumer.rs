@@ -15,11 +15,11 @@ use highwater_shards::mail::{Answer, Locate, Op, PartitionError, ReadError, Toke
 use highwater_shards::reactor::clock::wall_ms;
 use highwater_shards::reactor::outside::Gate;
 
+use super::handle_env::HandleEnv;
 use super::inbox::{InboxOwner, ResponseInbox};
 use super::record::Records;
 use super::rights::HandleRights;
-use super::roads::LeaderRoutes;
-use super::site::HandleEnv;
+use super::routes::LeaderRoutes;
 use crate::handle::{Error, ErrorKind, Result, block_on_for, until_stopped, wait_on};
 use crate::metadata::security::acl::{Operation, Resource};
 

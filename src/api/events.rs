@@ -11,7 +11,7 @@ use futures_util::Stream;
 use highwater_shards::ids::NodeId;
 use tokio::sync::watch;
 
-use super::site::HandleEnv;
+use super::handle_env::HandleEnv;
 use crate::handle::{Error, Result, block_on_for, until_stopped, wait_on};
 use crate::metadata::image::{Image, Topic};
 

@@ -23,12 +23,12 @@
 //! A [`service`] is your replicated state machine, and a [`Protocol`] your own network protocol on the node's cores.
 
 mod advice;
-mod alarm;
+mod coalescing;
 mod consumer;
-mod elsewhere;
 mod events;
-mod gathering;
+mod forwarding;
 mod group;
+mod handle_env;
 mod host;
 mod inbox;
 mod producer;
@@ -39,12 +39,12 @@ mod remote;
 mod remote_changes;
 mod resident;
 mod rights;
-mod roads;
+mod routes;
 pub mod service;
 mod serving;
-mod site;
 mod store;
 mod subscription;
+mod timer_thread;
 mod topic;
 mod topic_changes;
 mod transaction;
@@ -78,10 +78,10 @@ pub use transaction::Transaction;
 #[cfg(feature = "cli")]
 pub(crate) use {highwater_services::keys::of_key as partition_of_key, record::fetched};
 
+use handle_env::{CHANGE_MAX, HandleEnv};
 use resident::AnyResidentQueues;
 use rights::HandleRights;
 use service::{Service, ServiceHandle};
-use site::{CHANGE_MAX, HandleEnv};
 
 use crate::config::{Config, CoreClaims, Loaded, Setting, Sources, check, load};
 use crate::error::{ExitStatus, Failure};

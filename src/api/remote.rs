@@ -8,13 +8,13 @@ use std::time::Duration;
 use highwater_shards::ids::{LeaderEpoch, NodeId};
 use tokio::sync::{Notify, mpsc, watch};
 
+use super::handle_env::{HandleEnv, MetadataLookup, RemoteEnv};
 use super::rights::HandleRights;
 use super::service::{Service, ServiceHandle};
-use super::site::{HandleEnv, MetadataLookup, RemoteEnv};
 use super::{
     ConsumerBuilder, GroupBuilder, ProducerBuilder, QueueBuilder, Transaction, remote_changes, topic_changes,
 };
-use crate::client::line::{ConnectFn, PipelinedConnection};
+use crate::client::pipelined::{ConnectFn, PipelinedConnection};
 use crate::client::{BlockingClient, ClientCredentials, ConnectionSecurity};
 use crate::handle::{Error, ErrorKind, Pending, Result, block_on};
 use crate::kafka::errors::ErrorCode;

@@ -7,7 +7,7 @@ use highwater_shards::ids::TopicId;
 use highwater_shards::reactor::clock;
 use tokio::sync::mpsc;
 
-use crate::api::site::{CHANGE_MAX, HandleEnv};
+use crate::api::handle_env::{CHANGE_MAX, HandleEnv};
 use crate::client::ANSWER_GRACE;
 use crate::entropy::entropy;
 use crate::handle::{Error, ErrorKind, Result};

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::site::HandleEnv;
+use super::handle_env::HandleEnv;
 use crate::handle::{Error, Result};
 use crate::kafka::security::{Operation, Resource, SecurityConfig};
 use crate::metadata::group_config::authorize_letters;

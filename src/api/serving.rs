@@ -15,11 +15,11 @@ use highwater_shards::reactor::boot::Executors;
 use highwater_shards::reactor::glommio::HostedShard;
 use tokio::sync::watch;
 
+use super::handle_env::HandleEnv;
 use super::host::HostsShared;
 use super::protocol::{ProtocolContext, ProtocolFront};
 use super::resident::{self, AnyResidentQueues, Resident};
 use super::service::{self, Service};
-use super::site::HandleEnv;
 use super::{Settings, Topic};
 use crate::config::{Config, Loaded, Memory, Mode, memory_limit};
 use crate::error::{ExitStatus, Failure};

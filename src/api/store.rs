@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::Stream;
 
 use super::events::ImageWatcher;
-use super::site::HandleEnv;
+use super::handle_env::HandleEnv;
 use crate::handle::{Error, Pending, Result, block_on_for, wait_on};
 use crate::metadata::key_values::{KeyValues, StoreOp};
 use crate::metadata::request::{Reply, Request, Why};

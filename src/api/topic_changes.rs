@@ -7,8 +7,8 @@ use highwater_shards::ids::{Offset, PartitionIndex};
 use highwater_shards::mail::{Answer, Op};
 use highwater_shards::reactor::clock;
 
-use super::site::{CHANGE_MAX, HandleEnv};
-use super::{Topic, remote_changes, roads, service};
+use super::handle_env::{CHANGE_MAX, HandleEnv};
+use super::{Topic, remote_changes, routes, service};
 use crate::handle::{Error, ErrorKind, Pending};
 use crate::metadata::request::{Reply, Request, TopicRef};
 use crate::metadata::topic_config::partition_config;
@@ -89,7 +89,7 @@ pub(super) fn trim(env: &Arc<HandleEnv>, topic: &str, partition: u32, before: u6
             ));
         }
         let (before, deadline) = (Some(Offset(before.min(i64::MAX as u64))), clock::now() + CHANGE_MAX);
-        match roads::run_once(&env, topic, partition, Op::DeleteRecords { before, deadline }).await {
+        match routes::run_once(&env, topic, partition, Op::DeleteRecords { before, deadline }).await {
             Answer::Deleted(deleted) => deleted.map(drop).map_err(Error::from),
             _ => unreachable!("a deletion is answered with the log's start"),
         }

@@ -18,10 +18,10 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::group::Group;
+use super::handle_env::HandleEnv;
 use super::record::{Record, Records};
 use super::rights::HandleRights;
-use super::site::HandleEnv;
-use crate::client::line::PipelinedConnection;
+use crate::client::pipelined::PipelinedConnection;
 use crate::handle::{Error, ErrorKind, Pending, Result};
 use crate::kafka::api::Call;
 use crate::kafka::errors::ErrorCode;

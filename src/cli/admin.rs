@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use super::AdminArgs;
+use super::hedging::first_to_answer;
 use super::output::{printable, refused, show};
-use super::patience::first_to_answer;
 use super::progress::step;
 use crate::client::{BlockingStream, ClientCredentials, ConnectionSecurity};
 use crate::config::HostPort;

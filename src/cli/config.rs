@@ -10,9 +10,9 @@ use serde_json::json;
 
 use super::AdminArgs;
 use super::moves::{not_a_member, summary};
-use super::orders::SupervisorCommand;
 use super::output::{CommandResults, pretty, print, printable, refused};
 use super::serve::{Overrides, load_or_refuse, with_file};
+use super::supervisor_command::SupervisorCommand;
 use super::values::key_and_value;
 use crate::config::reload::{ConfigDifference, effective};
 use crate::config::{Memory, memory_limit, render_effective, render_reference};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use zeroize::Zeroizing;
 
-use super::patience::first_to_answer;
+use super::hedging::first_to_answer;
 use super::progress::warn_of_strays;
 use super::serve::read_file;
 use crate::client::{BlockingClient, BlockingStream, ClientCredentials, ConnectionSecurity};

@@ -15,8 +15,8 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::ServeArgs;
 use super::docs::VersionInfo;
-use super::orders::{FollowerLagTotals, SupervisorCommand};
 use super::rotation::{RotationStep, SecretFingerprint, fingerprint};
+use super::supervisor_command::{FollowerLagTotals, SupervisorCommand};
 use crate::api::Client;
 use crate::config::reload::{self, ConfigDifference};
 use crate::config::{Config, Mode};

@@ -1,12 +1,12 @@
 //! The Kafka client of the commands and of the handles. A [`BlockingClient`] is a blocking connection to a node, and a
-//! [`line::PipelinedConnection`] keeps many requests in flight on one.
+//! [`pipelined::PipelinedConnection`] keeps many requests in flight on one.
 //!
 //! Connecting, reading and writing all have a timeout. Responses have a size limit. Every error message tells the
 //! user what to do.
 
 mod access;
-pub mod line;
 mod login;
+pub mod pipelined;
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::OwnedFd;

@@ -6,9 +6,9 @@
 use std::cmp::Ordering;
 use std::fmt;
 
+use super::compat::{KeyMapping, OTHER_KEYS};
+use super::host_name::HOST_NAME;
 use super::keys::{ConfigKey, KEYS, SECTIONS, is_secret, profile_text};
-use super::names::HOST_NAME;
-use super::others::{KeyMapping, OTHER_KEYS};
 use super::shape::{RawSetting, shorten};
 use super::yaml::{self, YamlNode, YamlValue};
 use super::{Config, LogFormat, Profile};

@@ -16,16 +16,16 @@
 mod admin;
 mod broker;
 mod clients;
+mod compat;
+mod components;
 mod cores;
 mod forming;
 mod host;
+mod host_name;
 mod keys;
 mod layers;
 mod listeners;
 mod memory;
-mod names;
-mod others;
-mod parts;
 mod peers;
 mod redaction;
 #[cfg(all(test, feature = "cli"))]

@@ -6,7 +6,6 @@
 
 #![cfg_attr(not(internals), doc(hidden))]
 
-mod balancer;
 #[doc(hidden)]
 pub mod balancing;
 mod core;
@@ -19,10 +18,11 @@ pub mod membership;
 #[doc(hidden)]
 pub mod outages;
 mod plan;
+mod preferred_leaders;
 mod producer_ids;
 mod refill;
 mod reservations;
-mod review;
+mod shard_balancer;
 mod shard_load;
 
 pub use self::core::{Control, ControlConfig, ControlStats};

@@ -57,7 +57,7 @@ pub const RETRY_MIN: Duration = Duration::from_millis(100);
 /// Maximum backoff after a failed proposal.
 pub const RETRY_MAX: Duration = Duration::from_secs(5);
 /// Number of requests per metadata log entry at which batching delays begin. After an entry with at least this many
-/// requests, the next entry may wait briefly for more (see `core/gather.rs`).
+/// requests, the next entry may wait briefly for more (see `core/linger.rs`).
 pub const GATHER_MIN: usize = 8;
 /// Once this many requests are queued, the next entry is proposed without a batching delay.
 pub const GATHER_ENOUGH: usize = 256;

@@ -16,7 +16,7 @@ mod classic;
 mod consumer;
 pub mod coordinator;
 mod group;
-mod known;
+mod group_entry;
 mod offsets;
 mod record;
 mod slot;

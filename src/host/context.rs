@@ -13,7 +13,7 @@ use highwater_shards::mail::{Answer, Op, PartitionError, ReplyTo, Token};
 use highwater_shards::time::Instant;
 
 use crate::driver::HostDriver;
-use crate::router::{RemoteOp, RemoteOpTracker, leader_of};
+use crate::remote_ops::{RemoteOp, RemoteOpTracker, leader_of};
 
 /// A timer that is due at once waits for the next turn, so that it cannot hold the core by setting itself again.
 pub(crate) const NEXT_TURN: Duration = Duration::from_nanos(1);

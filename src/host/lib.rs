@@ -16,9 +16,9 @@
 mod context;
 mod driver;
 mod guest;
-mod handover;
+mod handoff;
 mod queues;
-mod router;
+mod remote_ops;
 mod services;
 mod shard;
 pub mod snapshots;

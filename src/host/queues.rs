@@ -23,7 +23,7 @@ use highwater_shards::mail::{Answer, Op, PartitionError, ReplyTo, Token};
 
 use crate::context::{GuestContext, NEXT_TURN, producer_id};
 use crate::guest::{AssignmentGeneration, Guest, GuestDeparture, GuestEvent};
-use crate::router::leader_of;
+use crate::remote_ops::leader_of;
 
 const CLEANUP_POLICY: &str = "cleanup.policy";
 const TIMER: Token = Token(0);

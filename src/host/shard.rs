@@ -17,8 +17,8 @@ use highwater_shards::time::Instant;
 use crate::context::{GuestContext, GuestResources, NEXT_TURN};
 use crate::driver::{HostDriver, HostMail};
 use crate::guest::{AssignmentGeneration, Guest, GuestDeparture, GuestEvent};
-use crate::handover::{self, GuestStates, GuestTransfer};
-use crate::router::RemoteOpTracker;
+use crate::handoff::{self, GuestStates, GuestTransfer};
+use crate::remote_ops::RemoteOpTracker;
 
 /// How long a call waits for state that is on its way from another shard.
 const HOLD_MAX: Duration = Duration::from_secs(6);
@@ -297,7 +297,7 @@ impl ShardHost {
             let (partition, at) = (handoff.partition, states.len());
             if at == self.guests.len() {
                 port.outputs
-                    .push_back(HostOutput::HandOver(handoff.to, handover::pack(std::mem::take(states))));
+                    .push_back(HostOutput::HandOver(handoff.to, handoff::pack(std::mem::take(states))));
                 self.transfer = GuestTransfer::None;
                 return;
             }
@@ -330,7 +330,7 @@ impl Host<Arc<Image>, Request, Reply> for ShardHost {
         match input {
             HostInput::Wake => self.on_wake(port),
             HostInput::Moved(handoff) => self.on_moved(port, handoff),
-            HostInput::Arrived(states) => self.on_arrived(port, handover::unpack(states)),
+            HostInput::Arrived(states) => self.on_arrived(port, handoff::unpack(states)),
             HostInput::Call(from, partition, request) => self.on_call(port, from, partition, request),
             HostInput::Completed(OWN, HOLD_TIMER, _) => self.refuse_held_calls(port),
             HostInput::Completed(OWN, ..) => self.pass_answers(port),

@@ -10,7 +10,6 @@ use std::time::Duration;
 use highwater_shards::front::Cx;
 use highwater_shards::ids::{NodeId, PartitionIndex, TopicId};
 
-use super::asking::{PartialResponse, counted, invalid};
 use super::configs;
 use super::errors::ErrorCode;
 use super::messages::admin::{
@@ -18,6 +17,7 @@ use super::messages::admin::{
     CreatePartitionsResponse, CreatePartitionsTopic, CreatePartitionsTopicResult, CreateTopicsRequest,
     CreateTopicsResponse, DeletableTopicResult, DeleteTopicState, DeleteTopicsRequest, DeleteTopicsResponse,
 };
+use super::partial_response::{PartialResponse, counted, invalid};
 use super::request::{Kafka, RequestContext, RequestStep, ResponseParts};
 use super::route::Brokers;
 use super::security::{Operation, Resource};

@@ -9,8 +9,8 @@ use std::collections::VecDeque;
 use highwater_shards::time::Instant;
 
 use super::api::ApiKey;
-use super::asking::PartialResponse;
 use super::messages::cluster::AlterConfigsResourceResponse;
+use super::partial_response::PartialResponse;
 use super::request::{Kafka, RequestContext, RequestStep, ResponseParts};
 use super::{admin, configs, quotas};
 use highwater_metadata::image::Image;

@@ -12,7 +12,6 @@ use highwater_shards::front::Cx;
 use highwater_shards::ids::NodeId;
 
 use super::api::ApiKey;
-use super::asking::{PartialResponse, counted, invalid};
 use super::errors::ErrorCode;
 use super::listener;
 use super::messages::cluster::{
@@ -23,6 +22,7 @@ use super::messages::cluster::{
 use super::messages::configs::{
     self as messages, AlterConfigsRequest, ListConfigResourcesRequest, ListConfigResourcesResponse,
 };
+use super::partial_response::{PartialResponse, counted, invalid};
 use super::request::{Kafka, RequestContext, RequestStep, ResponseParts};
 use super::route::Brokers;
 use super::security::{Operation, Resource};

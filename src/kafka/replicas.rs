@@ -9,7 +9,6 @@ use highwater_shards::front::Cx;
 use highwater_shards::ids::PartitionIndex;
 
 use super::admin::{replicas, timeout};
-use super::asking::{PartialResponse, ResponseElement};
 use super::errors::ErrorCode;
 use super::messages::replicas::{
     AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse, ElectLeadersRequest,
@@ -17,6 +16,7 @@ use super::messages::replicas::{
     OngoingPartitionReassignment, OngoingTopicReassignment, PartitionResult, ReassignablePartition,
     ReassignablePartitionResponse, ReassignableTopicResponse, ReplicaElectionResult,
 };
+use super::partial_response::{PartialResponse, ResponseElement};
 use super::request::{Kafka, RequestContext, RequestStep, ResponseParts};
 use super::route::Brokers;
 use super::security::{Operation, Resource};

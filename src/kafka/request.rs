@@ -10,14 +10,14 @@ use highwater_shards::mail::Token;
 use highwater_shards::time::{Instant, LogLimit};
 
 use super::api::{ApiKey, Call, response_frame};
-use super::cut_off::ControllerContact;
+use super::controller_contact::ControllerContact;
 use super::errors::{ErrorCode, refused};
 use super::fetch_state::FetchSessionCache;
 use super::heartbeats::HeartbeatRate;
 use super::identity::SecurityConfig;
 use super::identity::clients::ClientIdentities;
 use super::limits::SessionLimits;
-use super::listed::ListedBrokers;
+use super::listed_brokers::ListedBrokers;
 use super::listener::{self, Listener};
 use super::quota_usage::QuotaUsage;
 use super::stats::KafkaStats;

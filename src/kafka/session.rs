@@ -77,7 +77,7 @@ pub struct Session {
     /// Measures the client's usage against its quotas; `None` while the cluster has no quotas.
     meter: Option<Box<QuotaMeter>>,
     /// When this client began asking for metadata while the controller was unreachable. A client that keeps asking is
-    /// disconnected (see `cut_off.rs`). The value is ignored while the controller is reachable.
+    /// disconnected (see `controller_contact.rs`). The value is ignored while the controller is reachable.
     first_lookup: Instant,
     /// Whether a request could not be decoded. Later requests do not start, and the connection is closed once all
     /// earlier requests are answered.

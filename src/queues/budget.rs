@@ -112,7 +112,7 @@ pub(crate) struct MemoryGrant {
 impl MemoryGrant {
     /// Returns how many records of this size move between memory and pages at a time.
     pub fn portion(self, record_bytes: usize) -> usize {
-        let fitting = self.record_bytes / 4 / (record_bytes + crate::shelf::COPY_OVERHEAD_BYTES);
+        let fitting = self.record_bytes / 4 / (record_bytes + crate::cache::COPY_OVERHEAD_BYTES);
         fitting.min(self.slots / 4).clamp(2, 4096)
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use highwater_metadata::group_config::ShareSettings;
 
 use crate::QueueContext;
-use crate::shelf::{COPY_OVERHEAD_BYTES, UnpackedBatch};
+use crate::cache::{COPY_OVERHEAD_BYTES, UnpackedBatch};
 use crate::window::DeliveryWindow;
 
 /// Drops the batches in front whose records are all read and have no slots.

@@ -18,17 +18,17 @@
 #![cfg_attr(not(internals), doc(hidden))]
 
 mod budget;
-mod desk;
+mod cache;
+mod dead_letters;
 mod eviction;
-mod journal;
-mod letters;
+mod ledger;
 mod limits;
 mod merge;
 mod queue;
+mod queue_set;
 mod reader;
 mod run;
 mod schedule;
-mod shelf;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -47,8 +47,8 @@ use highwater_shards::time::Instant;
 
 use self::budget::MemoryGrant;
 pub use self::budget::{QueueBudget, QueueUsage};
-pub use self::desk::QueueSet;
 pub use self::limits::QueueLimits;
+pub use self::queue_set::QueueSet;
 
 // The names that released versions have for these types.
 #[doc(hidden)]

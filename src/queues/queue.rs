@@ -11,11 +11,11 @@ use highwater_shards::ids::PartitionId;
 use highwater_shards::mail::{Answer, Locate, Op};
 use highwater_shards::time::Instant;
 
-use crate::letters::{DeadLetterNeed, DeadLetterWriter};
+use crate::cache::UnpackedBatch;
+use crate::dead_letters::{DeadLetterNeed, DeadLetterWriter};
 use crate::reader::{self, QueueReader};
 use crate::run::{LedgerPosition, SortedRun};
 use crate::schedule::DelaySchedule;
-use crate::shelf::UnpackedBatch;
 use crate::state::{QueueDelta, QueueState};
 use crate::window::DeliveryWindow;
 use crate::wire::{AckRange, AcquiredRange, ExpiredRecords, QueueReply, QueueStatus, TakeLimits};

@@ -11,8 +11,8 @@ use highwater_shards::mail::{Answer, Op, PartitionError, ReadError, ReadOut};
 use highwater_shards::time::Instant;
 use highwater_shards::transaction::ledger::CommittedFilter;
 
+use crate::cache::{DeliveryCache, UnpackedBatch};
 use crate::eviction::{self, EvictionBudget};
-use crate::shelf::{DeliveryCache, UnpackedBatch};
 use crate::state::{DeferredRange, RecordSlot};
 use crate::window::DeliveryWindow;
 use crate::wire::ExpiredRecords;

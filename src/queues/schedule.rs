@@ -15,7 +15,7 @@ use crate::run::{LedgerPosition, PageLost, ParkedRecord, RunWriter, SortedRun};
 use crate::state::RecordSlot;
 use crate::window::DeliveryWindow;
 use crate::wire::ExpiredRecords;
-use crate::{BACKOFF, QueueContext, QueueLimits, QueueOpPurpose, QueueSpec, journal, reader};
+use crate::{BACKOFF, QueueContext, QueueLimits, QueueOpPurpose, QueueSpec, ledger, reader};
 
 /// Whose pages go with the write under way.
 #[derive(Clone, Copy, Debug)]
@@ -265,7 +265,7 @@ impl DelaySchedule {
         }
         let page = match &read {
             Ok(read) if read.records.is_empty() => return self.fail(cx, "it has no records to read yet"),
-            Ok(read) => journal::page_in(&read.records[0], at),
+            Ok(read) => ledger::page_in(&read.records[0], at),
             Err(ReadError { error: PartitionError::OffsetOutOfRange, ends }) => {
                 // The next write shows whether the ledger has lost its end, or has another writer.
                 window.wants_write = true;

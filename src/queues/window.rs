@@ -9,8 +9,8 @@ use highwater_metadata::group_config::ShareSettings;
 use highwater_shards::time::Instant;
 
 use crate::budget::SLOT_BYTES;
+use crate::cache::DeliveryCache;
 use crate::run::{ParkedRecord, SortedRun};
-use crate::shelf::DeliveryCache;
 use crate::state::{DeadLetterCause, DeferredRange, QueueState, RecordSlot};
 use crate::wire::{AckRange, AcknowledgeType, DeliveryCounts, ExpiredRecords, QueueReply};
 use crate::{QueueContext, QueueSpec};

@@ -5,7 +5,7 @@
 //!
 //! This module is pure.
 
-use super::machine::AppliedState;
+use super::applied_state::AppliedState;
 use super::types::LogId;
 
 /// Whether no log can hold both entries: terms never fall along a log, and an index has one entry.
@@ -29,7 +29,7 @@ pub(super) fn is_missing_in(snapshot: &AppliedState, own: &AppliedState) -> bool
 mod tests {
     use highwater_shards::ids::NodeId;
 
-    use super::super::machine::LastProposal;
+    use super::super::applied_state::LastProposal;
     use super::*;
 
     #[test]

@@ -12,6 +12,7 @@
 //! [`Store`] runs the same driver outside a Highwater node, to replicate a state machine of your own.
 
 mod admin;
+mod applied_state;
 mod candidacy;
 mod cold_start;
 mod diverged;
@@ -19,9 +20,8 @@ mod heartbeat;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod host;
 mod log;
-mod machine;
 mod metrics;
-mod older;
+mod older_copy;
 mod owner;
 mod peer;
 mod propose;
@@ -60,17 +60,17 @@ use tokio::task::AbortHandle;
 #[cfg_attr(not(internals), doc(hidden))]
 pub use self::admin::AdminError;
 pub use self::admin::{Progress, Status};
+use self::applied_state::{AppliedState, ApplyEffect};
 use self::cold_start::{ElectionWait, VoteGate, VoterPoller};
 use self::heartbeat::HeartbeatResponder;
 use self::host::{Folder, ThreadWorkers, Workers};
 #[cfg_attr(not(internals), doc(hidden))]
 pub use self::log::Contents;
 use self::log::{LogReader, UnstartedLog};
-use self::machine::{AppliedState, ApplyEffect};
 use self::metrics::RaftCounters;
 #[cfg_attr(not(internals), doc(hidden))]
 pub use self::metrics::RaftStats;
-use self::older::ProposalTagger;
+use self::older_copy::ProposalTagger;
 use self::owner::{OwnerEvent, RecoverableState, StateOwner};
 use self::peer::RaftClientFactory;
 use self::propose::{Proposer, QueuedProposal};
@@ -90,7 +90,7 @@ use crate::metadata::image::{Image, Incarnation};
 use crate::net::{CallError, Class, Incoming, Network};
 use crate::store::error::StoreErrorCause;
 use crate::store::folder::FsFolder;
-use crate::store::{StoreError, ahead};
+use crate::store::{StoreError, write_ahead};
 
 #[cfg_attr(not(internals), doc(hidden))]
 pub use self::wire::{APPEND, PRE_VOTE, PROPOSE, SNAPSHOT_CHUNK, TRANSFER_LEADER, VOTE};
@@ -361,7 +361,8 @@ fn recover(
     let journal = folder.direct(log::JOURNAL_NAME).map_err(failed)?;
     let mark = folder.backend(log::MARK_NAME).map_err(|error| StoreErrorCause::from(error).at(&file))?;
     let databases = Arc::clone(&folder);
-    let opener = Box::new(move |builder: &redb::Builder| ahead::create(builder, &*databases, log::FILE_NAME));
+    let opener =
+        Box::new(move |builder: &redb::Builder| write_ahead::create(builder, &*databases, log::FILE_NAME));
     let journal_bytes = folder.journal_bytes();
     let place = log::RaftLogFiles { file: file.clone(), opener, journal, mark, journal_bytes };
     let log = UnstartedLog::open(place, disk)?;

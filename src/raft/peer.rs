@@ -19,7 +19,7 @@ use openraft::raft::{
 use super::cold_start::VoteGate;
 use super::host::{Workers, blocking};
 use super::metrics::RaftCounters;
-use super::older::MemberAcks;
+use super::older_copy::MemberAcks;
 use super::snapshot::SnapshotFile;
 use super::state::WholeSnapshot;
 use super::stop::{STOPPING, StopFlag};

@@ -18,8 +18,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use crc_fast::{CrcAlgorithm, Digest};
 
+use super::applied_state::AppliedState;
 use super::host::{File, Folder};
-use super::machine::AppliedState;
 use super::owner::SnapshotState;
 use crate::metadata::envelope::{self, Schema};
 use crate::store::StoreError;

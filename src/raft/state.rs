@@ -16,10 +16,10 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, S
 use tokio::sync::{Mutex, Notify};
 
 use super::RaftError;
+use super::applied_state::{AppliedState, ApplyEffect};
 use super::host::{Folder, Workers, retry_while_disk_full};
-use super::machine::{AppliedState, ApplyEffect};
 use super::metrics::{RaftCounters, record};
-use super::older::ProposalTagger;
+use super::older_copy::ProposalTagger;
 use super::owner::{OwnerEvent, SnapshotState, StateOwner};
 use super::snapshot::{self, SnapshotContent, SnapshotFile};
 use super::stop::StopFlag;

@@ -71,7 +71,7 @@
 mod fetch;
 mod log;
 mod partition;
-mod standing;
+mod replica_state;
 #[cfg(test)]
 mod tests;
 
@@ -87,8 +87,8 @@ pub use self::fetch::KIND;
 use self::fetch::{BYTES_MAX, EntriesRequest, SCHEMA};
 pub use self::log::{Entry, Log};
 use self::partition::{ManagedReplica, now};
-use self::standing::ManagedReplicaState;
-pub use self::standing::{Assignment, Progress};
+use self::replica_state::ManagedReplicaState;
+pub use self::replica_state::{Assignment, Progress};
 use crate::handle::{Error, ErrorKind, Result};
 use crate::net::body::{open, seal};
 use crate::net::{Incoming, Network};

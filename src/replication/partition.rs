@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 use highwater_shards::time::Instant;
 use tokio::sync::{Mutex, Notify};
 
-use super::standing::{ManagedReplicaState, Progress};
+use super::replica_state::{ManagedReplicaState, Progress};
 
 /// Returns the runtime's time, which a test may have stopped.
 pub(super) fn now() -> Instant {

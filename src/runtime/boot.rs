@@ -25,7 +25,7 @@ use super::control_core::{self, ControlCore};
 use super::data_dir::DataDir;
 use super::io_backend::{IoStatus, executors_of};
 use super::logins::LoginSetup;
-use super::own_files::{self, MetadataFiles, MetadataRemedy};
+use super::metadata_files::{self, MetadataFiles, MetadataRemedy};
 use super::owner::DataDirOwner;
 #[cfg(feature = "metrics")]
 use super::page::{AdminPage, LocalQueryHandler};
@@ -181,10 +181,10 @@ pub(crate) fn boot_extended(
         tracing::warn!(%error, "cannot reserve disk space for a start on a full disk");
     }
     let MetadataFiles { store: found, raft: raft::Opened { storage, mut image }, logs, rejoins } =
-        own_files::open(config, &data_dir)?;
+        metadata_files::open(config, &data_dir)?;
     #[cfg(feature = "remote")]
     let bucket = super::bucket::OpenedBucket::new(&config.storage.remote, storage.is_new())?;
-    let restored_at = own_files::restored_at(data_dir.path(), &image);
+    let restored_at = metadata_files::restored_at(data_dir.path(), &image);
     let (events_sender, mut events) = mpsc::unbounded_channel();
     // The channel needs no bound: the store sends one event for
     // each work item that it gets, and their number is bounded.

@@ -21,13 +21,13 @@ use highwater_shards::time::Instant;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
-use super::bell::AsyncDoorbell;
 use super::certificates::Certificates;
 use super::cluster::balancer::BalancerQuery;
 use super::cluster::{
     ClusterDriver, ClusterEffect, ClusterSetup, ClusterView, ControlAffinity, RaftOrClusterEvent,
 };
 use super::data_dir::DataDir;
+use super::doorbell::AsyncDoorbell;
 use super::logins::{LoginChecks, LoginRequester, LoginSetup};
 use super::loop_stats::LoopMonitor;
 use super::operations::{self, OPERATIONS_MAX};

@@ -8,8 +8,8 @@ use highwater_shards::log::disk::FolderName;
 use highwater_shards::repair::{DamagedReplica, RepairState, RepairStats};
 use serde::{Deserialize, Serialize};
 
+pub use super::no_report::NoReportReason;
 use super::set_aside::SetAsideInventory;
-pub use super::silence::NoReportReason;
 use crate::metadata::image::Image;
 use crate::text::command;
 

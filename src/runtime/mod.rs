@@ -2,8 +2,6 @@
 //! protocol logic. If only the `swim` feature is enabled, this module contains just [`swim`].
 
 #[cfg(feature = "node")]
-mod bell;
-#[cfg(feature = "node")]
 pub mod boot;
 #[cfg(feature = "remote")]
 pub(crate) mod bucket;
@@ -18,12 +16,14 @@ pub(crate) mod damage;
 #[cfg(feature = "node")]
 pub(crate) mod data_dir;
 #[cfg(feature = "node")]
+mod data_dir_reader;
+#[cfg(feature = "node")]
 mod diverged;
+#[cfg(feature = "node")]
+mod doorbell;
 #[cfg(feature = "node")]
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod fronts;
-#[cfg(feature = "node")]
-mod homes;
 #[cfg(feature = "metrics")]
 mod http;
 #[cfg(feature = "node")]
@@ -36,14 +36,16 @@ mod listeners;
 mod logins;
 #[cfg(feature = "node")]
 mod loop_stats;
+#[cfg(feature = "node")]
+mod metadata_files;
 #[cfg(feature = "metrics")]
 pub(crate) mod metrics;
+#[cfg(feature = "metrics")]
+mod no_report;
 #[cfg(feature = "node")]
 mod node;
 #[cfg(feature = "node")]
 mod operations;
-#[cfg(feature = "node")]
-mod own_files;
 #[cfg(feature = "node")]
 mod owner;
 #[cfg(feature = "metrics")]
@@ -65,8 +67,6 @@ mod shards;
 #[cfg(feature = "node")]
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod signals;
-#[cfg(feature = "metrics")]
-mod silence;
 pub mod swim;
 
 #[cfg(feature = "node")]

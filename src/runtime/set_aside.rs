@@ -7,7 +7,7 @@ use highwater_shards::ids::{NodeId, PartitionId};
 use highwater_shards::log::disk::FolderName;
 use serde::{Deserialize, Serialize};
 
-use super::silence::NoReportReason;
+use super::no_report::NoReportReason;
 use crate::metadata::image::Image;
 
 /// The end of a folder's name. A partition's own folder name precedes it.

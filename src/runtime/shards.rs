@@ -16,7 +16,7 @@ use highwater_shards::tier::Histories;
 
 use super::data_dir::DataDir;
 use super::fronts::{Fronts, ShardExtensions};
-use super::{NodeError, homes, listeners};
+use super::{NodeError, data_dir_reader, listeners};
 use crate::config::{Config, CorePlan, Memory, memory_limit};
 use crate::kafka::{Kafka, KafkaConfig};
 use crate::metadata::image::Image;
@@ -57,7 +57,8 @@ pub(super) fn shard_setups(
         own.map_or(0, |state| state.replicas.len())
     };
     let shards = u16::try_from(count).expect("the plan is bounded by its keys");
-    let homes = Arc::new(check_homes(stored, shards, &mut homes::DataDirReader(data_dir), replicas));
+    let homes =
+        Arc::new(check_homes(stored, shards, &mut data_dir_reader::DataDirReader(data_dir), replicas));
     let moves_partitions = count > 1 && config.cores.balance.unwrap_or(extensions.are_movable());
     let moves_clients = count > 1 && config.cores.balance != Some(false);
     let kafka = &config.kafka;

@@ -7,8 +7,8 @@
 //!   that comes twice or too late is recognised then. So no rule depends on a leader knowing that it still leads.
 //! - Snapshots are records of a second topic, which replicates, repairs and moves them like any others.
 
-mod books;
 pub mod caller;
+mod effects;
 pub mod emit;
 pub mod keys;
 pub mod message;

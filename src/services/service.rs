@@ -11,7 +11,7 @@ use rkyv::Archived;
 use rkyv::util::AlignedVec;
 use siphasher::sip::SipHasher13;
 
-use crate::books::StepEffects;
+use crate::effects::StepEffects;
 use crate::emit::{Emit, EmittedRecord};
 use crate::keys::Key;
 use crate::message::{BYTES_MAX, Message, REPLY_BYTES_MAX, Reply};

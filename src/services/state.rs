@@ -9,7 +9,7 @@ use highwater_shards::batch::{BatchHeader, Record};
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
-use crate::books::StepEffects;
+use crate::effects::StepEffects;
 use crate::message::{Message as _, REPLY_BYTES_MAX, check_format, format};
 use crate::pushes::{Address, AddressChange};
 use crate::service::{ErasedService, ServiceProgram, StepContext, guarded};

@@ -50,7 +50,6 @@
 //!
 //! [`FeatureLevel::GROUPS`]: crate::metadata::image::FeatureLevel::GROUPS
 
-pub(crate) mod ahead;
 mod db;
 pub(crate) mod direct;
 pub(crate) mod error;
@@ -58,6 +57,7 @@ pub(crate) mod folder;
 mod identity;
 pub(crate) mod record;
 mod thread;
+pub(crate) mod write_ahead;
 
 #[cfg(test)]
 pub(crate) mod crash_disk;

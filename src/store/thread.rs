@@ -10,11 +10,11 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use super::ahead;
 use super::db::{FORMAT, StoreDb, StoreDbOpener};
 use super::error::StoreError;
 use super::folder::{Folder as _, FsFolder};
 use super::identity::{Identity, cluster_id};
+use super::write_ahead;
 use super::{FILE_NAME, Opened, StoreConfig, file_in};
 use crate::control::forming::Founders;
 use crate::control::{Arrivals, Input, KeepId, Placements};
@@ -72,7 +72,7 @@ pub fn open(config: &StoreConfig) -> Result<UnstartedStore, StoreError> {
     let folder = FsFolder::at(&config.data_dir);
     let opener = {
         let folder = folder.clone();
-        Box::new(move |builder: &redb::Builder| ahead::create(builder, &folder, FILE_NAME))
+        Box::new(move |builder: &redb::Builder| write_ahead::create(builder, &folder, FILE_NAME))
     };
     let found = open_with(config, opener)?;
     // A new file survives a crash only once its name is durable.

@@ -11,8 +11,8 @@ use highwater_metadata::envelope;
 use highwater_metadata::image::Image;
 
 use crate::format::{CLUSTERS, SIGN, TOPICS};
+use crate::monitor::TierActivity;
 use crate::objects::{GENERATIONS, inventories};
-use crate::watch::TierActivity;
 use crate::{Fault, Tier, World};
 
 const OWNERS: &str = "owners";

@@ -12,9 +12,10 @@ mod chain;
 mod claim;
 #[doc(hidden)]
 pub mod format;
-mod keeper;
+mod maintenance;
 mod manifests;
-mod numbers;
+mod monitor;
+mod object_numbers;
 mod objects;
 mod offsets;
 mod reader;
@@ -25,7 +26,6 @@ mod spans;
 #[cfg(test)]
 mod tests;
 mod uploader;
-mod watch;
 
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
@@ -43,10 +43,10 @@ use highwater_shards::mail::tier::Backlog;
 use highwater_shards::mail::{Answer, Op, ReadOut};
 use highwater_shards::time::Instant;
 
+pub use self::monitor::Status;
 pub use self::offsets::Offsets;
 pub use self::restore::{Consent, Restore, TopicRestore};
 pub use self::scrub::{Findings, Hole, Scope};
-pub use self::watch::Status;
 
 /// A request to the bucket has ended within this time, or never takes effect.
 pub const REQUEST_TIME_MAX: Duration = Duration::from_secs(300);
@@ -175,12 +175,12 @@ pub struct Tier<W: World> {
     cache: RefCell<cache::DownloadCache>,
     readers: RefCell<reader::RecentlyReadPartitions>,
     lookups: RefCell<spans::SpanLookups>,
-    monitor: RefCell<watch::TierMonitor>,
+    monitor: RefCell<monitor::TierMonitor>,
     /// Whether the bucket was this cluster's at the last look.
     is_owner: Cell<bool>,
     /// Whether the metadata is known to be as new as the bucket, or else what shows that it is not.
     is_current: Cell<bool>,
-    newer: RefCell<Option<numbers::UploadProgress>>,
+    newer: RefCell<Option<object_numbers::UploadProgress>>,
     /// Whether object numbers have leapt to the clock since the node started.
     has_skipped: Cell<bool>,
 }

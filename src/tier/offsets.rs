@@ -7,8 +7,8 @@ use highwater_metadata::envelope;
 use serde::{Deserialize, Serialize};
 
 use crate::format::{self, OFFSETS, cluster_folder, offsets_number};
+use crate::monitor::TierActivity;
 use crate::objects::{GENERATIONS, REFRESH_INTERVALS};
-use crate::watch::TierActivity;
 use crate::{Fault, Listed, Tier, World};
 
 /// After so many intervals without a group, the node asks whether it is deleted.

@@ -16,9 +16,9 @@ use highwater_shards::transaction::Aborted;
 
 use crate::cache::{IDLE_TIME, RUN_BYTES_MAX, bytes_of, run_of};
 use crate::format::{INDEX, SpanIndex, batches};
+use crate::monitor::TierActivity;
 use crate::repair::cause;
 use crate::spans::{PartitionSpan, SpanSource, SpanWalk};
-use crate::watch::TierActivity;
 use crate::{Fault, Tier, World};
 
 /// A fetch is answered as a whole, so this is how long a slow bucket can hold up a consumer's other partitions. The

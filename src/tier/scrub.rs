@@ -13,9 +13,9 @@ use highwater_metadata::tiers::Span;
 use highwater_shards::ids::{Offset, PartitionId};
 use serde::{Deserialize, Serialize};
 
+use crate::monitor::TierActivity;
 use crate::objects::{is_listed, unless_lost};
 use crate::spans::{PartitionSpan, SpanWalk};
-use crate::watch::TierActivity;
 use crate::{Fault, Tier, World};
 
 /// The intervals between two listings, between two rounds of downloads, and between two looks at a known hole.

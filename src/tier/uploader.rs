@@ -21,7 +21,7 @@ use highwater_shards::mail::{Answer, Op};
 use highwater_shards::time::Instant;
 
 use crate::format::{ObjectLabel, ObjectWriter, object_name};
-use crate::watch::TierActivity;
+use crate::monitor::TierActivity;
 use crate::{Fault, Tier, World};
 
 const SURVEY_EVERY: Duration = Duration::from_millis(250);

@@ -10,7 +10,7 @@ use crate::checkers::{CheckResult, broken, liveness};
 use crate::client::{ClientContext, ClientStep, OpenCall};
 use crate::records::Uid;
 use crate::rng::Rng;
-use crate::shadow::NewBatchParams;
+use crate::sent_batches::NewBatchParams;
 use crate::wire::{ReadCall, WireAnswer, WireCall};
 
 const READ_BYTES: u32 = 1 << 20;

@@ -20,7 +20,7 @@ use crate::plane::CommittedAssignments;
 use crate::producer::SimProducer;
 use crate::records::Uid;
 use crate::rng::Rng;
-use crate::shadow::BootNumber;
+use crate::sent_batches::BootNumber;
 use crate::wire::{WireAnswer, WireCall, WireProtocol};
 
 /// How long a simulated client sleeps between steps once it has no work left.

@@ -7,9 +7,9 @@ use bytes::{Bytes, BytesMut};
 use highwater_shards::ids::ShardId;
 
 use crate::buffers::{SimReceiveBuffer, SimSendBuffer};
-use crate::queue::FifoLane;
+use crate::event_queue::FifoLane;
 use crate::rng::Rng;
-use crate::shadow::BootNumber;
+use crate::sent_batches::BootNumber;
 
 /// What a client sends to its shard.
 #[derive(Debug)]

@@ -17,7 +17,7 @@ use crate::client::OpenCall;
 use crate::config::Config;
 use crate::plane::CommittedAssignments;
 use crate::records::{ServedBatch, Uid};
-use crate::shadow::{NewBatchParams, SentBatches};
+use crate::sent_batches::{NewBatchParams, SentBatches};
 use crate::wire::{ReadCall, WireReadAnswer};
 use crate::world::Counts;
 

@@ -20,7 +20,7 @@
 //!
 //! Checks:
 //!
-//! - [`shadow`] records what producers sent.
+//! - [`sent_batches`] records what producers sent.
 //! - [`checkers`] compares responses with that record. [`judge`] is the interface that passes it the responses.
 //! - [`toy`] is a small shard with deliberate bugs, which test the checkers.
 //!
@@ -47,6 +47,7 @@ pub mod control;
 pub mod controls;
 mod counts;
 pub mod disk;
+pub mod event_queue;
 mod features;
 pub mod front;
 pub mod judge;
@@ -57,16 +58,15 @@ pub mod net;
 pub mod node;
 pub mod plane;
 pub mod producer;
-pub mod queue;
 pub mod rafts;
 pub mod records;
 pub mod rng;
 pub mod run;
 pub mod saboteur;
-pub mod shadow;
+pub mod sent_batches;
+pub mod sequence_tracker;
 pub mod toy;
 pub mod trace;
-pub mod track;
 pub mod turn;
 pub mod wire;
 pub mod world;

@@ -12,7 +12,7 @@ use highwater_shards::ids::{ConnId, ShardId};
 use highwater_shards::time::Instant;
 
 use crate::buffers::{SimReceiveBuffer, SimSendBuffer, take_frame};
-use crate::queue::FifoLane;
+use crate::event_queue::FifoLane;
 use crate::rng::Rng;
 
 /// One of the two ends of a connection: 0 is the end that dialed, and 1 the other one.

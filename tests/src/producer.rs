@@ -16,8 +16,8 @@ use crate::client::{ClientContext, ClientStep, OpenCall};
 use crate::config::Config;
 use crate::records::{self, Uid};
 use crate::rng::Rng;
-use crate::shadow::{NewBatchParams, OrderingLane};
-use crate::track::{OPEN_MAX, SequenceTracker};
+use crate::sent_batches::{NewBatchParams, OrderingLane};
+use crate::sequence_tracker::{OPEN_MAX, SequenceTracker};
 use crate::wire::{WireAnswer, WireCall};
 
 /// Maximum number of batches between two long pauses.

@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::{FloorRow, PeerProcess, listen};
 use crate::cli::EchoShape;
 use crate::cpu::CpuReading;
-use crate::load::lane::LoadConnection;
+use crate::load::connection::LoadConnection;
 use crate::load::recorder::{
     IntervalRecorder, IntervalStats, LatencyKind, MeasuredWindow, RunPhase, WorkerReport,
 };

@@ -2,8 +2,8 @@
 //! [`LoadWire`] encodes requests and decodes answers. So a Kafka produce, a Kafka fetch and a bare echo are
 //! measured by the same client.
 
+pub mod connection;
 pub mod io;
-pub mod lane;
 pub mod recorder;
 pub mod schedule;
 pub mod worker;

@@ -17,7 +17,7 @@ use self::etcd::EtcdWire;
 use crate::cli::MetadataArgs;
 use crate::floor::FloorRow;
 use crate::kafka::client::{BenchTopicSpec, LeaderDirectory};
-use crate::load::lane::LoadConnection;
+use crate::load::connection::LoadConnection;
 use crate::load::recorder::{
     IntervalRecorder, IntervalStats, LatencyKind, MeasuredWindow, RunPhase, WorkerReport,
 };

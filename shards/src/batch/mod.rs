@@ -33,12 +33,12 @@ mod builder;
 pub mod codec;
 mod excess;
 mod filler;
-mod found;
 mod intake;
 mod rebuild;
 mod record;
 #[cfg(test)]
 mod tests;
+mod timestamp_search;
 mod writer;
 
 use bytes::{BufMut, BytesMut};
@@ -49,13 +49,13 @@ pub(crate) use excess::DecompressionExcess;
 #[cfg_attr(not(internals), doc(hidden))]
 pub use filler::{FILLER_OFFSETS_MAX, filler};
 #[cfg_attr(not(internals), doc(hidden))]
-pub use found::{TimestampMatch, first_at_or_after, largest_timestamp, max_timestamp_ms};
-#[cfg_attr(not(internals), doc(hidden))]
 pub use intake::Intake;
 pub(crate) use rebuild::put_emptied;
 #[cfg_attr(not(internals), doc(hidden))]
 pub use rebuild::{RebuiltBatch, put_rebuilt};
 pub use record::{Record, Records};
+#[cfg_attr(not(internals), doc(hidden))]
+pub use timestamp_search::{TimestampMatch, first_at_or_after, largest_timestamp, max_timestamp_ms};
 pub use writer::BatchWriter;
 
 use crate::error::PartitionError;
@@ -564,7 +564,10 @@ fn validate_one(
         *unpacked_bytes_max -= unpacked.len();
         record::check_all(&unpacked, header.records, true)?;
     }
-    Ok(BatchHeader { max_timestamp_ms: found::max_timestamp_counted(&header, batch, excess), ..header })
+    Ok(BatchHeader {
+        max_timestamp_ms: timestamp_search::max_timestamp_counted(&header, batch, excess),
+        ..header
+    })
 }
 
 /// Appends `batch` to `out`, with `base` as its base offset and `epoch` as

@@ -26,7 +26,6 @@ pub mod adopted;
 pub mod checkpoint;
 pub mod compaction;
 pub mod disk;
-mod history;
 pub mod journal;
 #[cfg(test)]
 mod random;
@@ -34,6 +33,7 @@ pub mod reader;
 mod repair;
 pub mod segment;
 pub mod storage;
+mod stored_epochs;
 #[doc(hidden)]
 pub mod test_disk;
 

@@ -4,21 +4,21 @@
 //! the records, and the shard sends the responses. `leader.rs` implements the leader role, and `follower.rs` the
 //! follower role. The numbered rules that comments cite, such as R11, are in the crate's README.
 
+mod completeness;
 pub(crate) mod election;
+mod epoch_repair;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod epochs;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod follower;
-pub(crate) mod footprint;
-mod history;
 pub mod isr;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod leader;
+pub(crate) mod producer_memory;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod producers;
-mod removal;
 pub(crate) mod repair;
-mod standing;
+mod tombstone_removal;
 mod transactions;
 pub(crate) mod trust;
 #[cfg_attr(not(internals), doc(hidden))]
@@ -93,7 +93,7 @@ pub struct Partition {
     pub(crate) quorum: Option<Quorum>,
     /// See [`Damage::derived_end`](crate::log::checkpoint::Damage::derived_end).
     derived_end: Option<Offset>,
-    pub(crate) removal: removal::TombstoneRemoval,
+    pub(crate) removal: tombstone_removal::TombstoneRemoval,
     /// What is in the bucket, if the topic is tiered.
     pub(crate) tiered: Option<Box<TieredRange>>,
     log_start: Offset,
@@ -196,7 +196,7 @@ impl Partition {
             veto: None,
             quorum: None,
             derived_end: None,
-            removal: removal::TombstoneRemoval::default(),
+            removal: tombstone_removal::TombstoneRemoval::default(),
             tiered: None,
             log_start: Offset::ZERO,
             ends: Ends::default(),

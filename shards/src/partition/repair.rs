@@ -10,7 +10,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use super::removal::TombstoneRemoval;
+use super::tombstone_removal::TombstoneRemoval;
 use crate::ids::Offset;
 use crate::marks::{self, RareBranch};
 use crate::time::Instant;

@@ -23,7 +23,7 @@ use super::lifecycle::{ExitReporter, file_cores};
 pub use super::lifecycle::{ShardExit, StartError};
 use super::mailbox::{Doorbell, Full, Receiver, Sender, mailbox};
 use super::outside::Gate;
-use super::places::{DescriptorPermits, DescriptorShares};
+use super::permits::{DescriptorPermits, DescriptorShares};
 use super::uring::{
     self, DeviceHandle, IoBackend, KernelUse, LinkConfig, Mailboxes, ShardThreadArgs, SharedDevice, Spin,
 };

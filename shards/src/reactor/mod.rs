@@ -18,7 +18,7 @@ mod lifecycle;
 pub mod mailbox;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod outside;
-mod places;
+mod permits;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod tls;
 #[cfg_attr(not(internals), doc(hidden))]

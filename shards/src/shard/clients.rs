@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::affinity::ShardAffinity;
 use super::handoffs::relayed;
-use super::pull::ShardAffinity;
 use super::{CONTROL, ClientInput, Output, Shard, ShardStopStage, ShardTimer};
 use crate::front::{Act, CloseReason, Cx, DuplexEvent, Front, VerifiedCertificate};
 use crate::host::{GuestCompletion, GuestId, HostInput};

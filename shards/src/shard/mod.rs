@@ -7,14 +7,14 @@
 //! A driver passes a batch of inputs one by one, and then drains the outputs. Disk operations are output last, so that
 //! one flush covers all appends in the batch.
 
+mod affinity;
+mod client_moves;
 mod clients;
 mod config;
 mod handoffs;
 mod hosting;
+mod inspect;
 mod io;
-mod look;
-mod movers;
-mod pull;
 mod replicas;
 mod replication;
 #[cfg(test)]
@@ -27,9 +27,9 @@ use std::time::Duration;
 pub use config::{ReplicationConfig, ShardMemory};
 #[doc(hidden)]
 pub use hosting::BoxedHost;
+pub use inspect::ReplicaOffsets;
 #[doc(hidden)]
 pub use io::{ClientInput, FatalReason, Input, Output, PeerInput};
-pub use look::ReplicaOffsets;
 #[doc(hidden)]
 pub use replicas::Fairness;
 

@@ -11,9 +11,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::membership::{AssignmentReconciler, AssignmentStep};
-use crate::api::site::HandleEnv;
+use crate::api::handle_env::HandleEnv;
 use crate::client::ANSWER_GRACE;
-use crate::client::line::{PipelinedConnection, RequestFailure};
+use crate::client::pipelined::{PipelinedConnection, RequestFailure};
 use crate::handle::{Error, ErrorKind, Result};
 use crate::kafka::api::Call;
 use crate::kafka::errors::ErrorCode;

@@ -14,8 +14,8 @@ use tokio::sync::{mpsc, oneshot};
 
 use self::member::{GroupMemberCommand, GroupMemberEvent, GroupMemberTask};
 use super::consumer::{Consumer, ConsumerBuilder, Start};
+use super::handle_env::HandleEnv;
 use super::record::{GroupTopic, Records};
-use super::site::HandleEnv;
 use crate::entropy::entropy;
 use crate::handle::{Error, ErrorKind, Pending, Result, block_on_for, until_stopped, wait_on};
 use crate::metadata::cluster_id::ClusterId;

@@ -21,8 +21,8 @@ use highwater_shards::reactor::outside::Answers;
 use highwater_shards::time::Instant;
 
 use super::HostsShared;
-use crate::api::roads::LeaderRoutes;
-use crate::api::site::HandleEnv;
+use crate::api::handle_env::HandleEnv;
+use crate::api::routes::LeaderRoutes;
 
 /// Runs `job` on a new thread, or here if there can be none.
 pub(super) fn beside(job: impl FnOnce() + Send + 'static) {

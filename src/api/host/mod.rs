@@ -15,8 +15,8 @@ use highwater_shards::reactor::clock;
 use highwater_shards::reactor::outside::{Answers, Gate};
 use highwater_shards::time::Instant;
 
-use super::roads::LeaderRoutes;
-use super::site::HandleEnv;
+use super::handle_env::HandleEnv;
+use super::routes::LeaderRoutes;
 use crate::metadata::image::Image;
 
 /// What the hosts of one node share.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crossbeam_queue::SegQueue;
 
-use crate::api::gathering::WaiterInterest;
+use crate::api::coalescing::WaiterInterest;
 use crate::handle::{Result, block_on_for, wait_on};
 
 /// Where a record was written.

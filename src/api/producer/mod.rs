@@ -8,7 +8,7 @@
 #![expect(clippy::disallowed_types, reason = "driver: publishing threads share the batches")]
 
 mod delivery;
-mod lane;
+mod send_queue;
 
 use std::fmt;
 use std::future::poll_fn;
@@ -29,13 +29,13 @@ use highwater_shards::time::Instant;
 
 pub use delivery::{Delivery, Placed};
 
+use super::handle_env::{HandleEnv, ProducerIdAndEpoch};
 use super::inbox::{InboxOwner, ResponseInbox};
 use super::record::Record;
-use super::roads::LeaderRoutes;
-use super::site::{HandleEnv, ProducerIdAndEpoch};
+use super::routes::LeaderRoutes;
 use crate::handle::{Error, ErrorKind, Pending, Result, block_on};
 use crate::metadata::image::Topic;
-use lane::{PartitionSendQueue, SendOptions, SendOutcome};
+use send_queue::{PartitionSendQueue, SendOptions, SendOutcome};
 
 /// Backoff before a retry.
 const RETRY: Duration = Duration::from_millis(20);

@@ -6,7 +6,7 @@ use highwater_shards::mail::{Answer, Op};
 
 use super::Session;
 use crate::api::rights::HandleRights;
-use crate::api::roads::run_once;
+use crate::api::routes::run_once;
 use crate::api::service::{Key, Service, ServiceHandle};
 use crate::api::{
     Calls, ConsumerBuilder, Events, GroupBuilder, ProducerBuilder, QueueBuilder, Resident, Store,

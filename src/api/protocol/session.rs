@@ -19,8 +19,8 @@ use super::inbound::InboundBuffer;
 use super::outbound::OutboundBuffer;
 use super::wakes::SessionWaker;
 use super::{ProtocolCoreState, SessionHandle, TIME_MAX};
+use crate::api::handle_env::HandleEnv;
 use crate::api::rights::HandleRights;
-use crate::api::site::HandleEnv;
 use crate::handle::{Error, ErrorKind, Result};
 use crate::metadata::security::login::{LoginCheck, Verdict};
 

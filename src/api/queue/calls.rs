@@ -13,8 +13,8 @@ use highwater_shards::mail::{Answer, Op, Token};
 use highwater_shards::reactor::outside::Answers;
 use tokio::sync::oneshot;
 
-use crate::api::roads::LeaderRoutes;
-use crate::api::site::HandleEnv;
+use crate::api::handle_env::HandleEnv;
+use crate::api::routes::LeaderRoutes;
 use crate::metadata::image::Topic;
 
 /// Another node responds in order, so watches have connections of their own: one for each partition, up to so many.

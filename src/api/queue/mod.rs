@@ -19,8 +19,8 @@ use highwater_shards::ids::Offset;
 use tokio::sync::{Mutex, oneshot};
 
 use self::calls::WorkerCalls;
+use super::handle_env::HandleEnv;
 use super::rights::HandleRights;
-use super::site::HandleEnv;
 use super::{Records, service};
 use crate::handle::{Error, ErrorKind, Pending, Result};
 use crate::kafka::messages::fetch::PartitionData;

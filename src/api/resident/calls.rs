@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::Resident;
 use super::core::Partition;
 use super::saves::SaveThread;
-use crate::api::site::HandleEnv;
+use crate::api::handle_env::HandleEnv;
 use crate::handle::{Error, ErrorKind, Pending, Result};
 
 /// Maximum number of calls in a shard's queue. The same limit applies separately to the calls that a shard defers until

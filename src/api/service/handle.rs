@@ -30,9 +30,9 @@ use highwater_shards::time::Instant;
 use rkyv::util::AlignedVec;
 
 use super::senders::ChannelSlot;
-use crate::api::gathering::{CoalescingWindow, WaiterInterest};
-use crate::api::roads::LeaderRoutes;
-use crate::api::site::HandleEnv;
+use crate::api::coalescing::{CoalescingWindow, WaiterInterest};
+use crate::api::handle_env::HandleEnv;
+use crate::api::routes::LeaderRoutes;
 use crate::entropy::entropy;
 use crate::handle::{Error, ErrorKind, Result, block_on_for, sleep_on, wait_on};
 

@@ -65,7 +65,7 @@ pub use highwater_services::pushes::Address;
 pub use highwater_services::service::{Lookup, LookupFn, Pushing, Service, Step};
 pub use rkyv::{self, Archived};
 
-use super::site::{CHANGE_MAX, HandleEnv};
+use super::handle_env::{CHANGE_MAX, HandleEnv};
 use super::topic::Topic;
 use crate::config::{Cluster, Mode};
 use crate::handle::{Error, ErrorKind, Result};

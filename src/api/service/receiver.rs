@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 
 use super::handle::{Answering, BUFFER, CallQueues, ServiceHandle};
 use super::senders::{ChannelSlot, PushSender, ReceiverTable, UnreadPushes};
-use crate::api::roads::LeaderRoutes;
+use crate::api::routes::LeaderRoutes;
 use crate::entropy::entropy;
 use crate::handle::{Error, ErrorKind, Result, sleep_on};
 use crate::metadata::image::Image;

@@ -14,9 +14,9 @@ use highwater_shards::reactor::outside::Answers as _;
 use super::cache::RecordSpan;
 use crate::api::Records;
 use crate::api::consumer::ReaderWaker;
+use crate::api::handle_env::HandleEnv;
 use crate::api::inbox::ResponseInbox;
-use crate::api::roads::LeaderRoutes;
-use crate::api::site::HandleEnv;
+use crate::api::routes::LeaderRoutes;
 use crate::handle::{Error, ErrorKind, Result};
 use crate::metadata::image::Topic;
 

@@ -16,7 +16,7 @@ use super::keys::KeyIndex;
 use super::tail::{TailEvent, TailReaders, TailShare};
 use super::{KeyFilter, SharedRecord, Subscription};
 use crate::api::Records;
-use crate::api::site::HandleEnv;
+use crate::api::handle_env::HandleEnv;
 use crate::handle::{Error, Result};
 
 /// The most that each of a core's two caches holds. The log's own cache is behind them.

@@ -9,7 +9,7 @@ use futures_util::FutureExt as _;
 use highwater_shards::ids::TopicId;
 use tokio::sync::mpsc;
 
-use crate::api::site::HandleEnv;
+use crate::api::handle_env::HandleEnv;
 use crate::api::{ConsumerBuilder, Records};
 use crate::handle::{Error, Result};
 use crate::metadata::image::Topic;

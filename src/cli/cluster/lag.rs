@@ -11,9 +11,9 @@ use serde_json::json;
 
 use crate::cli::AdminArgs;
 use crate::cli::moves::summary;
-use crate::cli::orders::{FollowerLagTotals, SupervisorCommand};
 use crate::cli::output::{TextTable, count, or_dash, show};
 use crate::cli::progress::ProgressLine;
+use crate::cli::supervisor_command::{FollowerLagTotals, SupervisorCommand};
 use crate::error::Failure;
 
 /// The period over which acknowledgement latency is measured.

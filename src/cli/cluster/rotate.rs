@@ -10,10 +10,10 @@ use clap::Args;
 use super::members::secret_text;
 use crate::cli::AdminArgs;
 use crate::cli::admin::report;
-use crate::cli::orders::SupervisorCommand;
 use crate::cli::output::{count, refused};
 use crate::cli::progress::step;
 use crate::cli::rotation::{RotationStep, SecretFingerprint, fingerprint};
+use crate::cli::supervisor_command::SupervisorCommand;
 use crate::entropy::entropy;
 use crate::error::Failure;
 

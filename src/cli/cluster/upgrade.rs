@@ -9,9 +9,9 @@ use serde_json::json;
 
 use super::status::ClusterStatus;
 use super::wait::{SUPERVISOR_COMMANDS_LEVEL, wait_until_whole};
-use crate::cli::orders::SupervisorCommand;
 use crate::cli::output::{count, refused, show};
 use crate::cli::progress::step;
+use crate::cli::supervisor_command::SupervisorCommand;
 use crate::cli::{AdminArgs, moves};
 use crate::error::{ExitStatus, Failure};
 

@@ -8,8 +8,8 @@ use std::marker::PhantomData;
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use super::host_name::NodeNumber;
 use super::listeners::{ClientAuth, ListenersShape};
-use super::names::NodeNumber;
 use super::remote::Url;
 use super::shape::*;
 use super::{

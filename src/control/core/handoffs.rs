@@ -14,9 +14,9 @@ use highwater_shards::marks::{self, RareBranch};
 use highwater_shards::time::Instant;
 
 use super::{Control, ControlPhase, ControlTimer};
-use crate::balancer::{LOOK_EVERY, ShardBalancer};
 use crate::io::{LocalId, Output};
 use crate::reservations::Reservations;
+use crate::shard_balancer::{LOOK_EVERY, ShardBalancer};
 use highwater_metadata::image::Image;
 
 /// How long a move is tried, unless a reservation demands it.

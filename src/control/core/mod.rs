@@ -13,11 +13,11 @@
 //! the change before the reply and handles messages in order.
 
 mod arrivals;
-mod gather;
 mod groups;
 mod handoffs;
 mod isr;
 mod lease;
+mod linger;
 mod propose;
 mod publish;
 mod readiness;
@@ -36,9 +36,9 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::SeedableRng;
 
 use self::arrivals::ArrivalNotes;
-use self::gather::ProposalLinger;
 use self::handoffs::HandoffQueue;
 use self::isr::IsrProposals;
+use self::linger::ProposalLinger;
 use self::propose::{ProposalBackoff, ProposedEntry};
 use self::publish::Publications;
 use self::repair::LogComparisons;
@@ -48,10 +48,10 @@ use super::lease::Times;
 use super::limits::{BALANCE_EVERY, KEEP_RETRY, LEADER_WAIT, REQUEST_TIMEOUT_MAX, REQUESTS_MAX};
 use super::liveness::Liveness;
 use super::plan::{RequestParams, RequestPlan};
+use super::preferred_leaders::PreferredLeaderScan;
 use super::producer_ids::ProducerIds;
 use super::refill::ReplicaRefill;
 use super::reservations::Reservations;
-use super::review::PreferredLeaderScan;
 use super::shard_load::ShardLoad;
 use highwater_groups::transactions::{TxnCoordinator, TxnStats};
 use highwater_groups::{AskId, Coordinator, GroupStats};

@@ -7,7 +7,7 @@ use highwater_metadata::groups::request::{CommitOffsets, GroupError};
 use highwater_shards::time::LogLimit;
 
 use super::Coordinator;
-use crate::known::GroupEntry;
+use crate::group_entry::GroupEntry;
 use crate::offsets::OffsetTable;
 
 /// The memory that the metadata takes for a group without members. Every node holds the groups of all coordinators.

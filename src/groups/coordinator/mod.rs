@@ -26,7 +26,7 @@ use self::memory::{MemoryShare, group_bytes};
 use super::classic::{SESSION_MAX, SESSION_MIN, has_valid_session, new_id};
 use super::consumer::is_pattern;
 use super::group::LiveGroup;
-use super::known::GroupEntry;
+use super::group_entry::GroupEntry;
 use super::offsets::{OffsetChange, OffsetTable, StoredOffset};
 use super::record::{CoordinatorLogItem, CoordinatorRecord as _};
 use super::slot::{SLOT_NUMBERS, SlotLog, SlotOutcome, SlotWrite, TxnRole, index_of, led_by};

@@ -14,13 +14,13 @@ use highwater_metadata::request::{Refusal, Reply, Request};
 use highwater_shards::front::Cx;
 
 pub(super) use self::meter::{QuotaClient, QuotaMeter};
-use super::asking::{PartialResponse, counted, invalid};
 use super::errors::ErrorCode;
 use super::messages::quotas::{
     AlterClientQuotasRequest, AlterClientQuotasResponse, AlteredEntryData, ComponentData,
     DescribeClientQuotasRequest, DescribeClientQuotasResponse, EntityData, EntryData, OpData,
     RequestedEntryData, ValueData,
 };
+use super::partial_response::{PartialResponse, counted, invalid};
 use super::request::{Kafka, RequestContext, RequestStep, ResponseParts};
 use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use highwater_shards::front::Cx;
 
 use super::changes::PendingSecurityChange;
-use crate::asking::{PartialResponse, invalid};
 use crate::messages::security::*;
+use crate::partial_response::{PartialResponse, invalid};
 use crate::request::{Kafka, RequestContext, RequestStep, ResponseParts};
 use crate::wire::{DecodeError, Reader, Wire as _};
 use highwater_metadata::image::Image;

@@ -3,8 +3,8 @@
 
 use highwater_shards::front::Cx;
 
-use crate::asking::PartialResponse;
 use crate::messages::security::*;
+use crate::partial_response::PartialResponse;
 use crate::request::{Kafka, RequestContext, RequestStep, ResponseParts};
 use highwater_metadata::request::{Reply, Request};
 use highwater_metadata::security::SecurityChange;

@@ -6,9 +6,9 @@ use highwater_shards::front::Cx;
 
 use super::changes::PendingSecurityChange;
 use super::{Operation, Resource, scram};
-use crate::asking::{PartialResponse, counted};
 use crate::errors::ErrorCode;
 use crate::messages::security::*;
+use crate::partial_response::{PartialResponse, counted};
 use crate::request::{Kafka, RequestContext, RequestStep, ResponseParts};
 use crate::wire::{DecodeError, Reader};
 use highwater_metadata::image::Image;

@@ -2,7 +2,7 @@
 //! node.
 
 use super::*;
-use crate::cut_off::{BURST, GRACE};
+use crate::controller_contact::{BURST, GRACE};
 use crate::messages::coordinator::FindCoordinatorRequest;
 use crate::messages::metadata::MetadataRequest;
 

@@ -42,9 +42,9 @@
 //! 3. With `rack_aware`, the replicas of a partition are spread over as many racks as possible.
 //! 4. The strategy chooses among the remaining nodes.
 
-mod board;
 mod leaders;
 mod move_plan;
+mod node_table;
 mod planner;
 mod ring;
 #[cfg(test)]
@@ -55,8 +55,8 @@ use std::collections::BTreeMap;
 use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, TopicId};
 use serde::{Deserialize, Serialize};
 
-use self::board::NodeTable;
 pub use self::move_plan::{MovePlan, NodeChange, PartitionChange};
+use self::node_table::NodeTable;
 use self::ring::{HashRing, mix};
 
 /// Default number of points that each node has on the hash ring.

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 
 use highwater_shards::ids::{Map, NodeId, TopicId};
 
-use super::board::NodeTable;
+use super::node_table::NodeTable;
 use super::ring::mix;
 use super::{
     Change, Load, MovePlan, NodeChange, NodeView, PartitionChange, Placed, Placement, PlacementError,

@@ -9,7 +9,7 @@ use hmac::Mac;
 
 use super::hello::{self, HandshakeRole, PeerHello, PeerIdentity, Purpose, TransportOffer};
 use super::session::{self, Keys, TAG_LEN};
-use super::terms::TransportParams;
+use super::transport_params::TransportParams;
 use super::{ClusterId, DiskId, HELLO_LEN, NONCE_LEN, PROOF_OF_ACCEPTOR, PROOF_OF_DIALER, Secret};
 use highwater_metadata::image::Incarnation;
 

@@ -36,9 +36,9 @@ mod handshake;
 mod hello;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod session;
-mod terms;
 #[cfg(test)]
 pub(crate) mod tests;
+mod transport_params;
 
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
@@ -56,7 +56,7 @@ pub use hello::{HELLO_LEN, NONCE_LEN, Purpose};
 pub(crate) use hello::{TransportOffer, VERSION_KAFKA};
 pub use highwater_gossip::Encryption;
 #[cfg(feature = "tls")]
-pub(crate) use terms::TlsCredential;
+pub(crate) use transport_params::TlsCredential;
 
 // The names that released versions have for these types.
 #[doc(hidden)]

@@ -104,7 +104,7 @@ fn deferred_ranges_become_runs_once_all_nodes_can_read_those() {
     rig.spec.paging = Paging::Unsupported;
     rig.elect(2);
     let has_pages =
-        |rig: &Rig| rig.ledger.0.iter().any(|(end, batch)| crate::journal::page_in(batch, end - 1).is_some());
+        |rig: &Rig| rig.ledger.0.iter().any(|(end, batch)| crate::ledger::page_in(batch, end - 1).is_some());
     let times = delay(&mut rig, 600, 60_000, 9973);
     assert!(!has_pages(&rig));
     rig.spec.paging = Paging::Enabled;

@@ -11,10 +11,10 @@ use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use tokio::task::LocalSet;
 
 use super::super::host::{Backend, ThreadWorkers, Workers as _};
-use super::super::older::ProposalTagger;
+use super::super::older_copy::ProposalTagger;
 use super::super::state::{RaftShared, StateMachineAdapter};
 use super::super::types::Payload;
-use super::super::{Event, machine::AppliedState};
+use super::super::{Event, applied_state::AppliedState};
 use super::*;
 use crate::control::Input;
 use crate::metadata::image::Image;

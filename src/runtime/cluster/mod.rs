@@ -4,9 +4,9 @@
 //! This code runs on the control core, inside the `LocalSet` of its runtime. It never waits for a peer:
 //! requests to other nodes run in tasks of their own, and their results come back as [`TaskResult`].
 
-mod asking;
 pub(super) mod balancer;
 mod calls;
+mod discovery;
 mod gossip;
 mod kafka;
 mod lease;

@@ -37,7 +37,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "driver: reads the clock")]
 
-mod names;
+mod resolver;
 mod socket;
 
 use std::collections::VecDeque;
@@ -55,7 +55,7 @@ use crate::swim::{
     SwimConfig, SwimStats,
 };
 
-pub(in crate::runtime) use self::names::NameResolver;
+pub(in crate::runtime) use self::resolver::NameResolver;
 pub(in crate::runtime) use self::socket::GossipPort;
 pub use self::socket::bind;
 

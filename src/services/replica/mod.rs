@@ -4,8 +4,8 @@
 //! logs what time and other logs bring about (`background`). After any input, call [`ServiceReplica::drive`] and take
 //! the outputs.
 
+mod background;
 mod clock;
-mod duties;
 mod following;
 mod peers;
 mod polls;

@@ -16,7 +16,7 @@ use highwater_shards::ids::{Offset, PartitionIndex, ProducerId};
 
 use crate::claim::{PrefixClaim, is_superseded, refusal};
 use crate::format::{self, SIGN};
-use crate::numbers::NUMBERS_SKIPPED;
+use crate::object_numbers::NUMBERS_SKIPPED;
 use crate::objects::unless_lost;
 use crate::spans::PartitionSpan;
 use crate::{Fault, Offsets, Tier, World};

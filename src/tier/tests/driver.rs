@@ -14,7 +14,7 @@ use highwater_shards::mail::{EpochEnd, ReadOut};
 
 use super::bucket::DELAY_MS;
 use super::cluster::{Cluster, NODES, Sim};
-use super::outside::FaultyWorld;
+use super::world::FaultyWorld;
 use crate::{Consent, Fault, REQUEST_TIME_MAX, Restore, Safeguards, Settings, Tier};
 
 pub const SECOND: Duration = Duration::from_secs(1);

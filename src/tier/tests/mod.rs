@@ -6,10 +6,10 @@ mod cluster;
 mod driver;
 mod executor;
 mod losses;
-mod outside;
 mod released;
 mod replays;
 mod rivals;
+mod world;
 
 use highwater_metadata::command::Command;
 use highwater_metadata::tiers::{Change, History, Part};

@@ -16,7 +16,7 @@ use highwater_shards::time::Instant;
 
 use super::driver::SECOND;
 use super::loaded;
-use super::outside::FaultyWorld;
+use super::world::FaultyWorld;
 use crate::{Fault, Offsets, Settings, Tier, World};
 
 struct ReleasedWorld(FaultyWorld);

@@ -18,7 +18,7 @@ use highwater_shards::time::Instant;
 
 use super::{CheckResult, Violation, broken};
 use crate::records::Uid;
-use crate::shadow::{BootNumber, SentBatch, SentBatches};
+use crate::sent_batches::{BootNumber, SentBatch, SentBatches};
 
 pub const NAME: &str = "I1 acked";
 

@@ -5,7 +5,7 @@ use highwater_shards::ids::PartitionId;
 
 use super::{CheckResult, broken};
 use crate::records::ServedBatch;
-use crate::shadow::SentBatches;
+use crate::sent_batches::SentBatches;
 
 pub const NAME: &str = "content";
 

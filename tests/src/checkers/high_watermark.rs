@@ -11,7 +11,7 @@ use highwater_shards::mail::Durability;
 use highwater_shards::time::Instant;
 
 use super::{CheckResult, broken};
-use crate::shadow::BootNumber;
+use crate::sent_batches::BootNumber;
 
 pub const NAME: &str = "I2 high watermark";
 

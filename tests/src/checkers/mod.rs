@@ -38,7 +38,7 @@ use crate::client::OpenCall;
 use crate::config::Config;
 use crate::judge::{Judge, KnownWatermarks};
 use crate::records::{self, ServedBatch, Uid};
-use crate::shadow::{BootNumber, NewBatchParams, SentBatches};
+use crate::sent_batches::{BootNumber, NewBatchParams, SentBatches};
 use crate::wire::{ReadCall, WireReadAnswer};
 
 /// A broken invariant.

@@ -9,7 +9,7 @@ use highwater_shards::ids::PartitionId;
 
 use super::{CheckResult, broken};
 use crate::records::Uid;
-use crate::shadow::{OrderingLane, SentBatches};
+use crate::sent_batches::{OrderingLane, SentBatches};
 
 pub const NAME: &str = "I1 order";
 

@@ -10,7 +10,7 @@ use highwater_shards::ids::PartitionId;
 
 use super::{CheckResult, broken};
 use crate::records::ServedBatch;
-use crate::shadow::SentBatches;
+use crate::sent_batches::SentBatches;
 use crate::wire::{ReadCall, WireReadAnswer};
 
 pub const NAME: &str = "I10 visible";

@@ -26,7 +26,7 @@ use crate::config::Config;
 use crate::judge::{Judge, KnownWatermarks};
 use crate::plane::CommittedAssignments;
 use crate::records::{ServedBatch, Uid};
-use crate::shadow::SentBatches;
+use crate::sent_batches::SentBatches;
 use crate::wire::{ReadCall, WireReadAnswer};
 use crate::world::Counts;
 

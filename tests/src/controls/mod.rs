@@ -6,12 +6,12 @@
 //!
 //! - [`oracle`] is the fake metadata log: a single list of entries, and the current leader.
 //! - [`world`] drives the simulation.
-//! - [`node`] is one simulated node, and [`host`] runs the node's control plane.
+//! - [`node`] is one simulated node, and [`harness`] runs the node's control plane.
 //! - [`partitions`] checks every partition after every metadata command.
 //! - [`checkers`] checks metadata images, partition leaders and responses against the log.
 
 pub mod checkers;
-pub mod host;
+pub mod harness;
 pub mod node;
 pub mod oracle;
 pub mod partitions;

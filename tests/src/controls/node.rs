@@ -13,7 +13,7 @@ use highwater_shards::ids::{NodeId, PartitionId, Revision};
 use highwater_shards::mail::{Assignment, FromControl, PeerNode};
 use highwater_shards::time::Instant;
 
-use super::host::{ControlHarness, HarnessSettings};
+use super::harness::{ControlHarness, HarnessSettings};
 use super::oracle::MetadataLogOracle;
 use crate::rng::Rng;
 

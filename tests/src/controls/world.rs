@@ -17,12 +17,12 @@ use highwater_shards::time::Instant;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::checkers::ControlCheckers;
-use super::host;
+use super::harness;
 use super::node::{ControlSimNode, SHARDS};
 use super::oracle::{ENTRY_BYTES_MAX, EntryOrigin, MetadataLogOracle};
 use super::{ControlRunCounts, ControlRunOutcome, partitions};
 use crate::checkers::{CheckResult, Violation, broken};
-use crate::queue::EventQueue;
+use crate::event_queue::EventQueue;
 use crate::rng::Rng;
 
 const NODES: usize = 3;
@@ -57,7 +57,7 @@ enum ControlWorldEvent {
 
 #[derive(Debug)]
 enum ControlNodeEvent {
-    Host(host::HarnessEvent),
+    Host(harness::HarnessEvent),
     /// The leaders on the node propose ISR changes, as if followers lagged or had caught up.
     ProposeIsr,
     /// The node gets the next entry of the metadata log, or a snapshot.
@@ -158,7 +158,7 @@ impl ControlWorld {
             ControlWorldEvent::Arrive { origin, entry } => (2, origin.0, entry.commands.len() as u64),
             ControlWorldEvent::Start { node } => (3, *node, 0),
             ControlWorldEvent::Node(node, incarnation, event) => match event {
-                ControlNodeEvent::Host(host::HarnessEvent::Keep(_, changes, _)) => {
+                ControlNodeEvent::Host(harness::HarnessEvent::Keep(_, changes, _)) => {
                     (4, *node, changes.len() as u64)
                 }
                 ControlNodeEvent::Host(event) => (5, *node, xxh3_64(format!("{event:?}").as_bytes())),
@@ -253,9 +253,9 @@ impl ControlWorld {
             }
             Output::Keep { id, changes } => {
                 let kept = if !self.healing && self.rng.chance(50) {
-                    host::HarnessEvent::Input(Input::KeepFailed { id, reason: "disk full".to_owned() })
+                    harness::HarnessEvent::Input(Input::KeepFailed { id, reason: "disk full".to_owned() })
                 } else {
-                    host::HarnessEvent::Keep(id, changes, Vec::new())
+                    harness::HarnessEvent::Keep(id, changes, Vec::new())
                 };
                 self.after(10, ControlWorldEvent::Node(node, incarnation, ControlNodeEvent::Host(kept)));
             }
@@ -338,7 +338,7 @@ impl ControlWorld {
                     ControlWorldEvent::Node(
                         node,
                         incarnation,
-                        ControlNodeEvent::Host(host::HarnessEvent::Lost(proposal)),
+                        ControlNodeEvent::Host(harness::HarnessEvent::Lost(proposal)),
                     ),
                 );
             }
@@ -365,7 +365,7 @@ impl ControlWorld {
                 ControlWorldEvent::Node(
                     node,
                     incarnation,
-                    ControlNodeEvent::Host(host::HarnessEvent::Lost(proposal)),
+                    ControlNodeEvent::Host(harness::HarnessEvent::Lost(proposal)),
                 ),
             );
             return Ok(());
@@ -668,7 +668,7 @@ impl ControlWorld {
 
     fn tell_leader_to(&mut self, node: usize) {
         let leader = self.oracle.leader.map(|at| self.nodes[at].host.id);
-        let event = ControlNodeEvent::Host(host::HarnessEvent::Leader { term: self.oracle.term, leader });
+        let event = ControlNodeEvent::Host(harness::HarnessEvent::Leader { term: self.oracle.term, leader });
         self.after(300, ControlWorldEvent::Node(node, self.nodes[node].host.incarnation, event));
     }
 

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use highwater_shards::ids::{Offset, PartitionId};
 use highwater_shards::log::disk::{FileName, SegmentName};
 
-use super::mood::CrashOdds;
+use super::crash_odds::CrashOdds;
 use super::pages::PageFile;
 use crate::rng::Rng;
 

@@ -19,17 +19,17 @@ use highwater_shards::log::disk::{
 use crate::rng::Rng;
 
 mod aside;
+mod crash_odds;
 mod damage;
 mod folders;
 mod links;
-mod mood;
 mod pages;
 mod sectors;
 #[cfg(test)]
 mod tests;
 
+use crash_odds::CrashOdds;
 use folders::{Inode, SimFolders, partition_of};
-use mood::CrashOdds;
 use sectors::{SectorFile, SharedSectorFile, sector};
 
 /// How long the disk's operations usually take in one run.

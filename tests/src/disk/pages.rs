@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use highwater_shards::log::disk::{FileNo, SECTOR};
 
-use super::mood::{CrashOdds, tear};
+use super::crash_odds::{CrashOdds, tear};
 use super::sectors::SharedSectorFile;
 use crate::rng::Rng;
 

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use bytes::{Bytes, BytesMut};
 use highwater_shards::log::disk::SECTOR;
 
-use super::mood::{CrashOdds, tear};
+use super::crash_odds::{CrashOdds, tear};
 use crate::rng::Rng;
 
 /// The new content of a sector from one unsynced write. A power loss may discard this content.

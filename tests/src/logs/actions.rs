@@ -12,7 +12,7 @@ use highwater_shards::log::journal::{AppendRefused, Marker, Urgency};
 
 use super::batches::{self, KeyedBatchSpec, RecordSpec};
 use super::checkers::answers::ANSWER_MAX;
-use super::history::{ModelBatch, ModelChange};
+use super::model::{ModelBatch, ModelChange};
 use super::world::{BatchSizes, LIVENESS, LogWorld};
 use crate::checkers::{CheckResult, Violation, broken};
 use crate::records::ProducerStamp;

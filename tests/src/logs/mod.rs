@@ -2,7 +2,7 @@
 //! under random work, crashes and faults. A model knows what the log of each partition must contain.
 //!
 //! - [`world`] drives the log through its incarnations; [`actions`] and [`reads`] are the work that the log is given
-//! - [`history`] is the model of one partition's log; [`checkers`] compare the log with it
+//! - [`model`] is the model of one partition's log; [`checkers`] compare the log with it
 //! - [`saboteur`] plants bugs between the log and its disk, to test the checkers
 
 pub mod actions;
@@ -11,7 +11,7 @@ pub mod checkers;
 pub mod config;
 pub mod counts;
 pub mod disks;
-pub mod history;
+pub mod model;
 pub mod reads;
 pub mod saboteur;
 pub mod shard;

@@ -11,7 +11,7 @@ use highwater_shards::log::storage::Noted;
 use highwater_shards::log::{Lsn, Note, Slot};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::history::{LogFingerprint, ModelProducers};
+use super::model::{LogFingerprint, ModelProducers};
 use super::world::LogWorldPartition;
 use crate::checkers::{CheckResult, broken};
 

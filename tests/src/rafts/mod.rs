@@ -8,14 +8,14 @@
 //! - [`disk`], [`workers`] and [`net`] are the simulated parts on which the group runs
 //! - [`world`] drives the simulation; [`checkers`] look at the
 //!   messages, at what control loops are told, and at what disks hold
-//! - [`older`] lets a voter return from an older copy of its disk
+//! - [`older_copy`] lets a voter return from an older copy of its disk
 //! - [`saboteur`] adds bugs, to test the checkers
 
 pub mod checkers;
 pub mod disk;
 pub mod net;
 pub mod node;
-pub mod older;
+pub mod older_copy;
 pub mod saboteur;
 pub mod workers;
 pub mod world;

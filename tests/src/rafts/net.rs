@@ -17,7 +17,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::disk::RaftSimDisk;
 use super::world::RaftWorldEvent;
-use crate::queue::EventQueue;
+use crate::event_queue::EventQueue;
 use crate::rng::Rng;
 
 /// The outcome of a call: the answer's bytes, or why there is none.

@@ -24,7 +24,7 @@ use super::checkers::RaftCheckers;
 use super::checkers::history::{ProposalNumber, entry_of};
 use super::net::{CallInTransit, NetConditions, RaftCallResult, RaftSimNet, ReplyInTransit};
 use super::node::{RaftNodeCommand, RaftNodeReport, RaftNodeSetup, RaftSimNode, RunningIncarnation, member};
-use super::older::{ENDLESS, FencingStub, RESTORE_TIME, RolledBackNode};
+use super::older_copy::{ENDLESS, FencingStub, RESTORE_TIME, RolledBackNode};
 use super::saboteur::{self, RaftSabotage};
 use super::{RaftRunCounts, RaftRunOutcome};
 use crate::checkers::{CheckResult, Violation, broken};

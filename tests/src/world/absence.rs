@@ -6,7 +6,7 @@ use std::time::Duration;
 use highwater_shards::ids::{NodeId, PartitionId};
 use highwater_shards::time::Instant;
 
-use super::aims::TriggeredFault;
+use super::triggers::TriggeredFault;
 use super::{SimNodeBuilder, SimWorld, WorldEvent, WorldPhase};
 use crate::checkers::CheckResult;
 use crate::disk::CrashKind;

@@ -9,16 +9,16 @@
 //! The shards' state machines ([`Machine`]) are driven as in production, except that the seed decides every choice.
 
 mod absence;
-mod aims;
 mod conns;
 mod counts;
 mod damage;
 mod faults;
-mod homes;
+mod final_state;
 mod interventions;
 mod links;
 mod nodes;
-mod remains;
+mod placements;
+mod triggers;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,24 +39,24 @@ use crate::client::{ClientAction, ClientContext, ClientRole, SimClient};
 use crate::config::Config;
 use crate::conn::{ClientSend, SimConn};
 use crate::consumer::SimConsumer;
+use crate::event_queue::EventQueue;
 use crate::judge::Judge;
 use crate::links::{LinkSide, SimLink};
 use crate::net::{SimNet, node_id};
 use crate::plane::{CommittedAssignments, Plane, PlaneCx, ToShard};
 use crate::producer::SimProducer;
-use crate::queue::EventQueue;
 use crate::rng::Rng;
 use crate::trace::RunTrace;
 use crate::turn::TurnInput;
 use crate::wire::WireProtocol;
 
 use absence::NodeAbsence;
-use aims::{FaultTriggers, TriggeredFault};
 pub use counts::{Counts, RunOutcome};
 use faults::SimFaultKind;
 pub use faults::{ControlFault, SimFault};
 pub use interventions::Intervention;
 use nodes::SimNode;
+use triggers::{FaultTriggers, TriggeredFault};
 
 /// Maximum number of shard inputs and outputs in one run. Exceeding this limit indicates an endless loop.
 const EVENTS_MAX: u64 = 4_000_000;

@@ -12,8 +12,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use rustix::buffer::spare_capacity;
 use rustix::event::{Timespec, epoll};
 
+use super::connection::LoadConnection;
 use super::io::ReadState;
-use super::lane::LoadConnection;
 use super::recorder::{IntervalRecorder, MeasuredWindow};
 use super::schedule::LoadPacing;
 use super::{LoadWire, LoadWireError, RunClock, SECOND};

@@ -1,7 +1,7 @@
 //! Decides which connection of a worker may send a new request, and when that request was due.
 
 use super::WorkerPlan;
-use crate::load::lane::RequestSupply;
+use crate::load::connection::RequestSupply;
 use crate::load::recorder::MeasuredWindow;
 use crate::load::schedule::{LoadPacing, OpenLoopSchedule};
 

@@ -7,13 +7,13 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::super::disk::{DiskEvent, DiskOp, FileName, OpNo, SegmentName};
-use super::super::history::StoredEpochs;
 use super::super::segment::SegmentMeta;
 use super::super::segment::format::{BadHeader, SEGMENT_HEADER_BYTES, Seed, SegmentHeader};
 use super::super::segment::scan::{Check, FIRST_FRAME, Frame, Scanned, Scanner};
+use super::super::stored_epochs::StoredEpochs;
+use super::filter::{BatchRetention, FilterBuffers, RecordFilter, records};
 use super::keys::KeyMap;
-use super::output::{QueuedDiskOp, SegmentWriter};
-use super::stay::{BatchRetention, FilterBuffers, RecordFilter, records};
+use super::segment_writer::{QueuedDiskOp, SegmentWriter};
 use super::{Damage, Done, Failure, GENERATION_MAX, Job, Outcome};
 use crate::batch::{max_timestamp_ms, parse_header};
 use crate::ids::{Map, Offset, PartitionId, ProducerId};

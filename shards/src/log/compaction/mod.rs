@@ -53,10 +53,10 @@
 //! Source: Apache Kafka, log cleaner; KIP-534.
 
 mod due;
+mod filter;
 mod job;
 mod keys;
-pub(super) mod output;
-mod stay;
+pub(super) mod segment_writer;
 #[cfg(test)]
 mod tests;
 

@@ -14,9 +14,9 @@
 
 mod block;
 pub(super) mod chunk;
+mod chunk_ranges;
 mod config;
 mod files;
-mod filled;
 pub mod inspect;
 mod io;
 mod pending;
@@ -28,8 +28,8 @@ mod writer;
 
 use std::collections::VecDeque;
 
+pub(super) use chunk_ranges::FilledFile;
 pub use config::{JournalConfig, OVERLOAD_FACTOR, OnDamage};
-pub(super) use filled::FilledFile;
 pub use io::{
     AppendRefused, Cut, CutReason, JournalEvent, JournalStart, Noted, OPS_FROM, Placed, RecoveryReport,
     Urgency,

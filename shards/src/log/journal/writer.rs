@@ -48,8 +48,8 @@ use super::chunk::{
     CHUNK_HEADER_BYTES, ChunkHeader, ENTRY_HEADER_BYTES, FileHeader, NOTE_BYTES, close_batch,
     put_batch_header, put_note, sectors,
 };
+use super::chunk_ranges::{ChunkRanges, FilledFile};
 use super::files::JournalFiles;
-use super::filled::{ChunkRanges, FilledFile};
 use super::pending::{ChunkState, OpenChunk, SealedChunk};
 use super::recovery::RecoveredJournal;
 use super::{

@@ -21,10 +21,10 @@ use super::super::segment::SegmentMeta;
 use super::super::segment::format::{FRAME_PREFIX_BYTES, Seed};
 use super::super::segment::index::{INTERVAL_BYTES, IndexEntry};
 use super::super::segment::scan::{BadFrame, FIRST_FRAME, Frame, Scanned};
-use super::ahead::{self, PrefetchPlan};
 use super::content::{BATCHES_MAX, WindowContent};
 use super::cursors::NextBatch;
-use super::known::ReaderShared;
+use super::prefetch::{self, PrefetchPlan};
+use super::shared::ReaderShared;
 use super::windows::{WindowKey, WindowLookup};
 use super::{ReadFault, ReadOutput};
 use crate::batch;
@@ -273,7 +273,7 @@ impl ReadJob {
         let rest = self.segments.iter().skip(self.at);
         let rest =
             rest.map(|segment| ((self.name(segment), position.take().unwrap_or(FIRST_FRAME)), segment.bytes));
-        ahead::plan(shared, rest, self.read_bytes(shared))
+        prefetch::plan(shared, rest, self.read_bytes(shared))
     }
 
     /// Returns the position at which to begin reading in a segment, or `None` if the segment's
@@ -389,7 +389,8 @@ impl ReadJob {
             ReadGoal::Read { bytes_max, .. } => (bytes_max as u64).saturating_add(INTERVAL_BYTES),
             ReadGoal::Timestamp(_) => 2 * INTERVAL_BYTES,
         };
-        let least = if self.is_sequential { ahead::window_bytes(shared, self.read_bytes(shared)) } else { 0 };
+        let least =
+            if self.is_sequential { prefetch::window_bytes(shared, self.read_bytes(shared)) } else { 0 };
         u32::try_from(wanted.max(least)).unwrap_or(u32::MAX).min(self.read_bytes(shared))
     }
 

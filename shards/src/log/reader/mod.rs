@@ -5,24 +5,24 @@
 //! *windows* of up to a MiB and checks each *frame* (a batch with its length and CRC). The returned batches share the
 //! memory of the windows.
 //!
-//! When a consumer reads sequentially, its next windows are prefetched (`ahead.rs`), about one in each turn of the
-//! shard's loop. Large disk reads that are not urgent yield to writes (`pace.rs`). Small and urgent disk reads have their own
+//! When a consumer reads sequentially, its next windows are prefetched (`prefetch.rs`), about one in each turn of the
+//! shard's loop. Large disk reads that are not urgent yield to writes (`throttle.rs`). Small and urgent disk reads have their own
 //! queue, so they are not held up. Each queue is served in FIFO order.
 //!
 //! The reader never writes. It never returns a batch that has a bad checksum, or whose part of the file was removed or
 //! truncated. Cached windows and indexes stay within their memory budgets, except that a single index may exceed the
 //! index budget.
 
-mod ahead;
 mod content;
 mod cursors;
 mod indexes;
 mod job;
-mod known;
-mod pace;
+mod job_queue;
+mod prefetch;
+mod shared;
 #[cfg(test)]
 mod tests;
-mod turns;
+mod throttle;
 mod windows;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -37,9 +37,9 @@ pub(super) use self::content::WindowContent;
 use self::cursors::SegmentCursors;
 use self::indexes::IndexCache;
 use self::job::{ReadGoal, ReadJob, ReadJobStep};
-use self::known::ReaderShared;
-use self::pace::BulkReadThrottle;
-use self::turns::ReadJobQueue;
+use self::job_queue::ReadJobQueue;
+use self::shared::ReaderShared;
+use self::throttle::BulkReadThrottle;
 use self::windows::{WindowCache, WindowKey};
 use super::Slot;
 use super::disk::{DiskError, DiskEvent, DiskOp, DiskPurpose, FileName, OpNo, SegmentName};

@@ -11,10 +11,10 @@ use bytes::Bytes;
 use super::{SegmentWalk, SegmentWalkStep};
 use crate::batch::{self, BatchError};
 use crate::ids::{LeaderEpoch, Offset};
-use crate::log::compaction::output::{QueuedDiskOp, SegmentWriter};
+use crate::log::compaction::segment_writer::{QueuedDiskOp, SegmentWriter};
 use crate::log::disk::{DiskError, DiskEvent, FileName, SegmentName};
-use crate::log::history::StoredEpochs;
 use crate::log::segment::SegmentMeta;
+use crate::log::stored_epochs::StoredEpochs;
 
 const WRITE_BYTES: usize = 256 * 1024;
 

@@ -8,13 +8,13 @@ use bytes::{Bytes, BytesMut};
 use super::*;
 use crate::batch::{BatchBuilder, BatchError, filler, put_patched};
 use crate::ids::{LeaderEpoch, Offset, PartitionId};
-use crate::log::compaction::output::QueuedDiskOp;
+use crate::log::compaction::segment_writer::QueuedDiskOp;
 use crate::log::disk::{DiskError, DiskEvent, FileName, OpNo, SegmentName};
-use crate::log::history::StoredEpochs;
 use crate::log::segment::SegmentMeta;
 use crate::log::segment::format::{
     FRAME_HEADER_BYTES, SEGMENT_HEADER_BYTES, Seed, SegmentHeader, put_frame_header,
 };
+use crate::log::stored_epochs::StoredEpochs;
 
 const EPOCH: LeaderEpoch = LeaderEpoch(3);
 const FIVE: [u64; 5] = [10, 12, 14, 16, 18];

@@ -11,10 +11,10 @@ use bytes::Bytes;
 use crate::batch::{self, MAGIC};
 use crate::ids::Offset;
 use crate::log::disk::{DiskError, SegmentName};
-use crate::log::history::StoredEpochs;
 use crate::log::segment::SegmentMeta;
 use crate::log::segment::format::{FRAME_HEADER_BYTES, Seed, SegmentHeader};
 use crate::log::segment::scan::{BadFrame, Check, FIRST_FRAME, Frame, Scanned, Scanner};
+use crate::log::stored_epochs::StoredEpochs;
 
 const WINDOW_BYTES: usize = 256 * 1024;
 /// Position of a batch's format version in its frame.

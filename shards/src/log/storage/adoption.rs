@@ -30,7 +30,7 @@ use std::time::Duration;
 
 use super::index::GrowingIndex;
 use super::log::{PartitionLog, TailBatch};
-use super::work::{LogTask, SegmentMove};
+use super::task::{LogTask, SegmentMove};
 use super::writes::close_index;
 use super::{Noted, Storage, StorageOp, StorageShutdown};
 use crate::log::adopted::{self, Layout};

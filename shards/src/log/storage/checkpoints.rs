@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::log::PartitionLog;
-use super::work::LogTask;
+use super::task::LogTask;
 use super::{Noted, RepairEvent, Storage, StorageEvent, StorageOp, StorageShutdown};
 use crate::ids::{Offset, PartitionId};
 use crate::log::checkpoint::{Damage, Encoder, LogState, Resume};

@@ -25,8 +25,8 @@ use super::{Noted, RepairEvent, Storage, StorageEvent, StorageOp, StorageShutdow
 use crate::ids::Offset;
 use crate::log::compaction::{Cleaning, Done, Due, Failure, Job, Outcome, Sealed, due};
 use crate::log::disk::{DiskError, DiskEvent, FileName, OpNo, SegmentName};
-use crate::log::history::StoredEpochs;
 use crate::log::segment::SegmentMeta;
+use crate::log::stored_epochs::StoredEpochs;
 use crate::log::{Note, Slot};
 use crate::time::Instant;
 

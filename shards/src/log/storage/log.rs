@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use super::index::IndexState;
-use super::work::{FileChange, LogTask};
+use super::task::{FileChange, LogTask};
 use crate::batch;
 use crate::ids::{Offset, PartitionId};
 use crate::log::disk::SegmentName;

@@ -11,12 +11,12 @@
 //! A batch goes through these stages:
 //!
 //! 1. The batch is appended to the journal, kept in memory (`log.rs`, `memory.rs`) and flushed.
-//! 2. The batch is *moved*: written to the last segment of its log (`moves.rs`, `work.rs`). Only then may the batch be
+//! 2. The batch is *moved*: written to the last segment of its log (`moves.rs`, `task.rs`). Only then may the batch be
 //!    evicted from memory. Afterwards, reads take the batch from the segment (`reads.rs`).
 //! 3. A *checkpoint* makes the segment durable (`checkpoints.rs`). After that the journal no longer needs the batch.
 //!
 //! A high-volume log skips the write in stage 2 and hard-links a full journal file as a segment (`adoption.rs`,
-//! `returns.rs`). The file may hold batches of other logs too, which reads of the segment skip.
+//! `recycling.rs`). The file may hold batches of other logs too, which reads of the segment skip.
 //!
 //! A storage that repairs ([`Storage::repair`]) knows what each log lacks (`damage.rs`). Recovery (`salvage.rs`) and the
 //! scrubber (`scrub.rs`) find that out, and the damaged segments are written anew (`rewrites.rs`).
@@ -46,16 +46,17 @@
 
 mod adoption;
 mod api;
+mod borrowed_budget;
 pub mod budgets;
 mod checkpoints;
 #[doc(hidden)]
 pub mod claims;
 mod compaction;
+mod completions;
 mod damage;
 mod handoff;
 mod homes;
 mod index;
-mod loan;
 mod log;
 mod marks;
 mod memory;
@@ -63,18 +64,17 @@ mod moves;
 mod reads;
 mod rebuild;
 mod recovery;
+mod recycling;
 mod removal;
 mod retention;
-mod returns;
 mod rewrites;
 mod rolls;
 mod running;
 mod salvage;
 mod scrub;
-mod settle;
+mod task;
 #[cfg(test)]
 mod tests;
-mod work;
 mod writes;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -102,22 +102,22 @@ use crate::time::Instant;
 
 use super::adopted::{SegmentViews, ViewStep};
 use adoption::Adoptions;
+use borrowed_budget::BorrowedBudget;
 use checkpoints::Checkpoints;
 use compaction::Compactions;
 pub(crate) use handoff::DetachedLog;
 use handoff::LogHandoffs;
-use loan::BorrowedBudget;
 use log::{PartitionLog, TailBatch};
 use memory::TailMemory;
 use moves::MoveScheduler;
 use reads::PendingLogReads;
 use recovery::StorageRecovery;
+use recycling::ReturnStep;
 use removal::LogRemovals;
 use retention::RetentionSchedule;
-use returns::ReturnStep;
 use rewrites::RunningRewrite;
 use scrub::Scrubber;
-use work::LogTask;
+use task::LogTask;
 
 /// The log storage of one shard, which holds the batches of all its partitions; see the module's documentation.
 #[derive(Debug)]

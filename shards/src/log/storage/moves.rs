@@ -14,7 +14,7 @@ use std::collections::{BTreeSet, VecDeque};
 use super::adoption::MoveMethod;
 use super::index::{GrowingIndex, IndexState};
 use super::log::{PartitionLog, PendingNote, StrayFiles};
-use super::work::{ActiveSegmentEffect, FileChange, FileChangeEffect, FileChanges, LogTask, TruncationScan};
+use super::task::{ActiveSegmentEffect, FileChange, FileChangeEffect, FileChanges, LogTask, TruncationScan};
 use super::writes::{MoveLimits, prepare_move};
 use super::{Noted, Storage, StorageOp, StoragePhase, StorageShutdown};
 use crate::ids::Offset;

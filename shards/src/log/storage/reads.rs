@@ -4,7 +4,7 @@
 //! lowers this bound at once, so reads never return truncated batches that are still in a file.
 
 use super::log::PartitionLog;
-use super::work::{FileChangeEffect, FileChanges, LogTask};
+use super::task::{FileChangeEffect, FileChanges, LogTask};
 use super::{Found, FoundBatch, ReadFault, ReadRequest, Storage, StorageEvent};
 use crate::ids::{Map, Offset};
 use crate::log::Slot;

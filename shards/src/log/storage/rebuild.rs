@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 
 use super::moves::SEEK_BYTES;
-use super::work::end_mark;
+use super::task::end_mark;
 use super::{Storage, StorageOp};
 use crate::batch::{BatchHeader, max_timestamp_ms};
 use crate::ids::{LeaderEpoch, Offset, PartitionId, ProducerId};

@@ -9,16 +9,16 @@ use bytes::Bytes;
 
 use super::index::IndexState;
 use super::scrub::time_for;
-use super::work::LogTask;
+use super::task::LogTask;
 use super::{Noted, RepairEvent, Storage, StorageEvent, StorageOp, StorageShutdown};
 use crate::batch::BatchError;
 use crate::ids::{LeaderEpoch, Offset, PartitionId, PartitionIndex};
 use crate::log::compaction::GENERATION_MAX;
 use crate::log::disk::{ASIDE, DiskEvent, FolderName, SegmentName};
-use crate::log::history::StoredEpochs;
 use crate::log::journal::Urgency;
 use crate::log::repair::{RewriteStep, SegmentRewrite, SegmentWalk};
 use crate::log::segment::SegmentMeta;
+use crate::log::stored_epochs::StoredEpochs;
 use crate::log::{Note, Slot};
 use crate::marks::{self, RareBranch};
 use crate::time::Instant;

@@ -18,11 +18,11 @@ use super::{Noted, ReadFault, Storage, StorageOp, StorageShutdown};
 use crate::ids::Offset;
 use crate::log::Slot;
 use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, SegmentName};
-use crate::log::history::StoredEpochs;
 use crate::log::reader::index_bytes_max;
 use crate::log::repair::{SegmentWalk, SegmentWalkStep};
 use crate::log::segment::SegmentMeta;
 use crate::log::segment::index::Index;
+use crate::log::stored_epochs::StoredEpochs;
 use crate::marks::{self, RareBranch};
 use crate::time::Instant;
 

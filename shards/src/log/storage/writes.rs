@@ -5,7 +5,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::index::{FilePut, GrowingIndex, IndexState, put_index};
 use super::log::PartitionLog;
-use super::work::SegmentMove;
+use super::task::SegmentMove;
 use crate::log::disk::{FileName, PUT_PARTS_MAX};
 use crate::log::segment::SegmentMeta;
 use crate::log::segment::format::{

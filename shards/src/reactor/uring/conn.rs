@@ -17,14 +17,14 @@ use std::os::fd::{AsFd as _, AsRawFd, OwnedFd};
 
 use bytes::Bytes;
 
-use super::intake::ReceiveBudget;
+use super::receive_budget::ReceiveBudget;
 use super::ring::{CompletionKind, CompletionTag, Ring, RingOp, SLOT_BITS, SocketCall, share_of_turn};
 use super::send::SendQueue;
 use super::tls::TlsLayer;
 use crate::frame::{Body, FrameAssembler, FrameError};
 use crate::front::{CloseReason, Duplex, DuplexEvent, VerifiedCertificate};
 use crate::ids::ConnId;
-use crate::reactor::places::DescriptorPermit;
+use crate::reactor::permits::DescriptorPermit;
 use crate::shard::{ClientInput, Input, Machine, PeerInput};
 use crate::time::Instant;
 

@@ -30,7 +30,7 @@ use super::conn::SocketEvent;
 use super::files::{DescriptorBudget, DeviceHandle, JournalDir, PartitionsDir, ShardFiles};
 use super::guarded::GuardedMachine;
 use super::links::{ConnTable, DetachedSocket, LinkConfig, ListenerOptions};
-use super::post::{IncomingMail, MailRouter};
+use super::mail_router::{IncomingMail, MailRouter};
 use super::ring::{Completion, CompletionKind, CompletionTag, Ring, RingOp, RingWait};
 use super::spin::Spinner;
 use super::turns::{TurnMeter, is_spent};
@@ -41,7 +41,7 @@ use crate::mail::{FromControl, ShardMail, ToControl};
 use crate::reactor::clock;
 use crate::reactor::handover::ToDriver;
 use crate::reactor::lifecycle::ShardExit;
-use crate::reactor::places::DescriptorPermits;
+use crate::reactor::permits::DescriptorPermits;
 use crate::shard::{ClientInput, FatalReason, Input, Machine, Output, PeerInput, WALL_CLOCK_EVERY};
 use crate::time::Instant;
 

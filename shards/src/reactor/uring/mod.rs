@@ -20,13 +20,13 @@ mod backlog;
 mod buffers;
 mod conn;
 mod driver;
+#[cfg(feature = "glommio")]
+mod executor_shard;
 mod files;
 mod guarded;
-#[cfg(feature = "glommio")]
-mod guest;
-mod intake;
 mod links;
-mod post;
+mod mail_router;
+mod receive_budget;
 mod ring;
 mod send;
 mod spin;
@@ -41,8 +41,8 @@ pub use links::LinkConfig;
 pub use ring::{IoBackend, KernelUse, check_host};
 pub use spin::Spin;
 
-pub(super) use files::{DeviceHandle, SharedDevice};
 #[cfg(feature = "glommio")]
-pub(super) use guest::ExecutorShard;
-pub(super) use post::Mailboxes;
+pub(super) use executor_shard::ExecutorShard;
+pub(super) use files::{DeviceHandle, SharedDevice};
+pub(super) use mail_router::Mailboxes;
 pub(super) use thread::{ShardThreadArgs, run};

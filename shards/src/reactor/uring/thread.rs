@@ -15,12 +15,12 @@ use tracing::info;
 use super::driver::{ShardDriver, ShardDriverParts};
 use super::files::{DescriptorBudget, DeviceHandle, JournalDir, PartitionsDir};
 use super::links::LinkConfig;
-use super::post::{MailRouter, Mailboxes};
+use super::mail_router::{MailRouter, Mailboxes};
 use super::ring::{IoBackend, KernelUse, Ring, SleepMode};
 use super::spin::{Spin, Spinner};
 use crate::ids::ShardId;
 use crate::reactor::lifecycle::{ExitReporter, ShardExit, StartError, pin};
-use crate::reactor::places::{DescriptorPermits, FILES_MIN};
+use crate::reactor::permits::{DescriptorPermits, FILES_MIN};
 use crate::shard::Machine;
 
 /// The arguments of a shard's thread.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::shares::WriterFlow;
+use super::fairness::WriterFlow;
 use super::tracer::TraceCandidate;
 use super::{Replicas, ReplicasTimer, refused};
 use crate::batch::{self, BatchHeader, DecompressionExcess, Intake, Limits};

@@ -4,19 +4,19 @@
 //! answer is queued with a token that identifies its request. [`Replicas::changed`] lists the replicas with updates for
 //! their followers, and [`Replicas::progressed`] lists the replicas with progress to report to their leaders.
 
+mod append_queue;
 mod appends;
+mod bulk_pacer;
 mod damage;
 mod deferred;
 mod deletions;
+mod fairness;
 mod handoff;
 mod load;
 mod names;
-mod pace;
 mod producers;
-mod queue;
 mod reads;
 mod search;
-mod shares;
 mod table;
 mod tier;
 mod tracer;
@@ -29,11 +29,11 @@ use bytes::Bytes;
 use self::appends::HeldAppendAnswer;
 pub use self::appends::urgency;
 use self::deletions::PendingDeleteRecords;
+pub use self::fairness::Fairness;
+use self::fairness::{FlowRates, WriterFlow};
 pub use self::names::TopicLookup;
 pub use self::producers::ProducerBudget;
 pub use self::reads::{PendingDiskReads, RepairRead, StreamRead};
-pub use self::shares::Fairness;
-use self::shares::{FlowRates, WriterFlow};
 pub use self::table::ReplicaTable;
 use super::ShardConfig;
 use crate::batch::{BatchHeader, DecompressionExcess};
@@ -93,9 +93,9 @@ pub struct Replicas {
     held: VecDeque<HeldAppendAnswer>,
     /// For each flow in `held`, the journal position that its newest response waits for.
     held_flows: BTreeMap<WriterFlow, Marker>,
-    queue: queue::AppendQueue,
+    queue: append_queue::AppendQueue,
     pub flow_rates: FlowRates,
-    bulk_pacer: pace::BulkPacer,
+    bulk_pacer: bulk_pacer::BulkPacer,
     pub usage: load::PartitionCpuUsage,
     excess: DecompressionExcess,
     /// The start time of this event loop iteration, and how many excess bytes had been decompressed by then. Excess
@@ -141,10 +141,10 @@ impl Replicas {
             is_stopping: false,
             lease: None,
             held: VecDeque::new(),
-            queue: queue::AppendQueue::new(config.storage.journal.backlog_bytes_max.saturating_mul(2)),
+            queue: append_queue::AppendQueue::new(config.storage.journal.backlog_bytes_max.saturating_mul(2)),
             held_flows: BTreeMap::new(),
             flow_rates: FlowRates::default(),
-            bulk_pacer: pace::BulkPacer::new(DISK_WINDOW_BYTES),
+            bulk_pacer: bulk_pacer::BulkPacer::new(DISK_WINDOW_BYTES),
             usage: load::PartitionCpuUsage::default(),
             excess: DecompressionExcess::default(),
             excess_before: (Instant::ZERO, DecompressionExcess::default()),

@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::Replicas;
 use crate::log::Slot;
 use crate::partition::Partition;
-use crate::partition::footprint::{FENCE_BYTES, ProducerMemory};
+use crate::partition::producer_memory::{FENCE_BYTES, ProducerMemory};
 use crate::partition::producers::UNDO_BYTES;
 use crate::time::LogLimit;
 

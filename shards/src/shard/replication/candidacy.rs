@@ -1,6 +1,6 @@
 //! An elected replica that is unproven is a *candidate*: it serves nothing until it has compared its log with the
 //! others (`partition/election.rs`), and passes the lead on if one is better. Where a quorum commits, a proven replica
-//! may lack committed records too, so it is a candidate as well, and copies them (`tail.rs`).
+//! may lack committed records too, so it is a candidate as well, and copies them (`tail_copy.rs`).
 //!
 //! The comparison needs no round trip of its own. The other replicas subscribe to their new leader as always, and
 //! describe their logs with that. The candidate keeps the subscriptions waiting until it has decided.
@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::bursts::LogLineKind;
+use super::log_lines::LogLineKind;
 use super::veto::{PendingVeto, VETO_WAIT};
 use super::{ReplicationTimer, ShardReplication};
 use crate::ids::{ConnId, Map, NodeId, Offset, PartitionId, RegistrationEpoch};

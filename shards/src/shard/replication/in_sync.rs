@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::time::Duration;
 
-use super::bursts::LogLineKind;
+use super::log_lines::LogLineKind;
 use super::{ReplicationTimer, ShardReplication};
 use crate::ids::{NodeId, PartitionEpoch, PartitionId};
 use crate::log::Slot;

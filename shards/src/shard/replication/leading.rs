@@ -17,8 +17,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::bursts::LogLineKind;
 use super::fill::without_gaps;
+use super::log_lines::LogLineKind;
 use super::urgency::CatchUpUrgency;
 use super::{CATCH_UP_SHARE, ReplicationTimer, ShardReplication, StreamSide};
 use crate::ids::{ConnId, LeaderEpoch, Map, Offset};

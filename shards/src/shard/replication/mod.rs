@@ -9,20 +9,20 @@
 //! in flight. Beyond these limits, a slow follower costs no memory, because only its position in the log is kept. A new
 //! stream replaces an older stream between the same shards in the same direction.
 
-mod boundaries;
-mod bursts;
 mod candidacy;
+mod epoch_boundaries;
 mod fill;
 mod following;
 mod handoff;
 mod in_sync;
+mod leader_offsets;
 mod leading;
+mod log_lines;
 mod relinquish;
 mod repair;
 mod roles;
 mod stalls;
-mod tail;
-mod terms;
+mod tail_copy;
 mod urgency;
 mod veto;
 
@@ -46,11 +46,11 @@ use crate::stats::{FollowerStats, Latencies, ReplicationStats};
 use crate::stream::{Encoder, FRAME_BYTES_WANTED, Hello, StreamError, VERSION};
 use crate::time::{Instant, TimerTable};
 
-use bursts::LogLineLimiter;
 use candidacy::Candidacies;
 use following::{FollowerSide, InboundStream};
 pub(super) use handoff::ReplicationRole;
 use leading::{OutboundStream, Subscriber};
+use log_lines::LogLineLimiter;
 use repair::Repairs;
 use stalls::DiskStalls;
 

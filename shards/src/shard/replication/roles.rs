@@ -1,7 +1,7 @@
 //! Applies partition assignments, and updates pending requests and subscriptions when a replica's role changes.
 
-use super::bursts::LogLineKind;
-use super::terms::JOIN_AGAIN;
+use super::leader_offsets::JOIN_AGAIN;
+use super::log_lines::LogLineKind;
 use super::{ReplicationTimer, ShardReplication};
 use crate::front::Throttles;
 use crate::ids::{LeaderEpoch, PartitionId};

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::bursts::LogLineKind;
+use super::log_lines::LogLineKind;
 use super::{ReplicationTimer, ShardReplication};
 use crate::ids::{ConnId, NodeId};
 use crate::log::Slot;

@@ -1,7 +1,7 @@
 //! Tests of elections after a crash, in which replicas compare their logs.
 
 use super::cluster::*;
-use super::harm::*;
+use super::damage::*;
 use super::world::*;
 use super::*;
 use crate::repair::RepairState;

@@ -1,7 +1,7 @@
 //! Tests of segments that are replaced by copies from before a truncation.
 
 use super::cluster::*;
-use super::harm::find;
+use super::damage::find;
 use super::world::*;
 use super::*;
 

@@ -1,7 +1,7 @@
 //! Tests of records that no replica has: the error that names them, and the command that gives them up.
 
 use super::cluster::*;
-use super::harm::*;
+use super::damage::*;
 use super::world::*;
 use super::*;
 use crate::repair::{Directive, RepairState};

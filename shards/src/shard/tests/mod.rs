@@ -4,9 +4,9 @@
 mod catching_up;
 mod cluster;
 mod comparing;
+mod damage;
 mod elections;
 mod handoffs;
-mod harm;
 mod histories;
 mod in_sync;
 mod lookups;

@@ -1,7 +1,7 @@
 //! Tests of a partition that commits by a quorum of two of its three replicas.
 
 use super::cluster::*;
-use super::harm::*;
+use super::damage::*;
 use super::world::*;
 use super::*;
 use crate::repair::{Directive, Peer};

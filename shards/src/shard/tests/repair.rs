@@ -1,7 +1,7 @@
 //! Tests of damage that other replicas can repair.
 
 use super::cluster::*;
-use super::harm::*;
+use super::damage::*;
 use super::transactions::P;
 use super::world::*;
 use super::*;

@@ -1,7 +1,7 @@
 //! Tests of a second fault during the answer to a first.
 
 use super::cluster::*;
-use super::harm::*;
+use super::damage::*;
 use super::skipping::with_a_stale_log;
 use super::transactions::P;
 use super::world::*;

@@ -132,7 +132,7 @@ fn a_tombstone_that_is_damaged_here_and_removed_elsewhere_brings_no_key_back() {
         world.crash(down);
         // The journal then brings back the record that compaction had removed.
         world.files(A).remove(&crate::log::disk::FileName::Checkpoint);
-        world.damage_journal(A, "m=beside", super::harm::InjectedDamage::Record);
+        world.damage_journal(A, "m=beside", super::damage::InjectedDamage::Record);
         world.start_up(&ALL[..down.len()]);
         world.pass(3 * SECOND);
         world.assert_table(&["m=beside"]);
@@ -156,7 +156,7 @@ fn nor_does_one_that_is_found_damaged_before_a_restarted_replica_has_compacted_a
         world.start_up(&[A]);
         world.pass(3 * SECOND);
         world.lead(leader);
-        world.damage_segment(A, "m=beside", super::harm::InjectedDamage::Record);
+        world.damage_segment(A, "m=beside", super::damage::InjectedDamage::Record);
         world.verify(&[A]);
         world.pass(3 * SECOND);
         world.assert_table(&["m=beside"]);
@@ -180,7 +180,7 @@ fn nor_does_a_repair_from_a_replica_whose_compaction_a_crash_has_undone() {
         world.start_up(&[A]);
         world.pass(3 * SECOND);
         world.lead(A);
-        world.damage_segment(B, "a=kept", super::harm::InjectedDamage::Removed);
+        world.damage_segment(B, "a=kept", super::damage::InjectedDamage::Removed);
         world.verify(&[B]);
         world.assert_table(&["a=kept"]);
     }
@@ -200,7 +200,7 @@ fn followers_that_must_recopy_first_give_the_leader_what_it_lacks() {
     // After a restart, A has to assume that it has removed tombstones as far as it has compacted.
     world.stop(&ALL);
     for (node, text) in ALL.into_iter().zip(&table[1..]) {
-        world.damage_segment(node, text, super::harm::InjectedDamage::Record);
+        world.damage_segment(node, text, super::damage::InjectedDamage::Record);
     }
     world.start_up(&ALL);
     world.pass(SECOND);

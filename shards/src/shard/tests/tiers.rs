@@ -3,7 +3,7 @@
 use std::cell::Cell;
 
 use super::cluster::*;
-use super::harm::InjectedDamage;
+use super::damage::InjectedDamage;
 use super::world::*;
 use super::*;
 use crate::mail::tier::{TierJob, TierNotice};

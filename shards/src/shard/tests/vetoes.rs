@@ -2,7 +2,7 @@
 
 use super::cluster::*;
 use super::comparing::with_a_short_log;
-use super::harm::*;
+use super::damage::*;
 use super::world::*;
 use super::*;
 use crate::partition::trust::ReplicaTrust;

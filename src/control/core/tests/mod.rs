@@ -2,11 +2,11 @@
 
 mod elections;
 mod fencing;
-mod lives;
 mod load;
 mod memory;
 mod replication;
 mod requests;
+mod restarts;
 mod staleness;
 
 use std::collections::BTreeSet;

@@ -11,7 +11,7 @@ use super::{ControlPlanes, IDLE_STEP, SimClusterEvent, to_host};
 use crate::checkers::CheckResult;
 use crate::cluster::node_id;
 use crate::cluster::plane::ClusterCx;
-use crate::controls::host;
+use crate::controls::harness;
 
 impl ControlPlanes {
     pub(super) fn leader_is_well(&self, leader: usize, cx: &ClusterCx<'_>) -> bool {
@@ -26,8 +26,8 @@ impl ControlPlanes {
         }
     }
 
-    pub(super) fn leader(&self) -> host::HarnessEvent {
-        host::HarnessEvent::Leader { term: self.oracle.term, leader: self.oracle.leader.map(node_id) }
+    pub(super) fn leader(&self) -> harness::HarnessEvent {
+        harness::HarnessEvent::Leader { term: self.oracle.term, leader: self.oracle.leader.map(node_id) }
     }
 
     fn elect(&mut self, cx: &mut ClusterCx<'_>) {
@@ -98,7 +98,7 @@ impl ControlPlanes {
                 let at = cx.now + cx.rng.tailed(&cx.config.net);
                 cx.later.push((
                     at,
-                    to_host(to, member.host.incarnation, host::HarnessEvent::Input(Input::Hint(hint))),
+                    to_host(to, member.host.incarnation, harness::HarnessEvent::Input(Input::Hint(hint))),
                 ));
             }
         }

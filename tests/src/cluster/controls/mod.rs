@@ -41,7 +41,7 @@ use crate::checkers::{CheckResult, broken};
 use crate::clocks;
 use crate::config::DamageScope;
 use crate::controls::ControlRunCounts;
-use crate::controls::host::{self, ControlHarness, HarnessSettings};
+use crate::controls::harness::{self, ControlHarness, HarnessSettings};
 use crate::controls::oracle::{EntryOrigin, MetadataLogOracle};
 use crate::front::{SimFront, SimWire};
 use crate::net::ProcessState;
@@ -127,7 +127,7 @@ pub enum SimClusterEvent {
 
 #[derive(Debug)]
 pub enum PlaneNodeEvent {
-    Host(host::HarnessEvent),
+    Host(harness::HarnessEvent),
     /// The node applies the next entry of the metadata log.
     Deliver,
     Timer(u64),
@@ -181,7 +181,7 @@ impl ControlPlanes {
                 {
                     // The control plane refused the request of a client session, which is repeated.
                     let message = ToControl::Request { conn, token, request: Request::NewProducerId };
-                    let again = host::HarnessEvent::Input(Input::FromShard { shard, message });
+                    let again = harness::HarnessEvent::Input(Input::FromShard { shard, message });
                     cx.later.push((cx.now + self.patience * 2, to_host(node, incarnation, again)));
                 }
                 message => {
@@ -194,10 +194,10 @@ impl ControlPlanes {
                 }
             },
             Output::Keep { id, changes } => {
-                keep(node, incarnation, host::HarnessEvent::Keep(id, changes, Vec::new()), cx)
+                keep(node, incarnation, harness::HarnessEvent::Keep(id, changes, Vec::new()), cx)
             }
             Output::KeepWithArrivals { id, changes, arrivals } => {
-                keep(node, incarnation, host::HarnessEvent::Keep(id, changes, arrivals), cx);
+                keep(node, incarnation, harness::HarnessEvent::Keep(id, changes, arrivals), cx);
             }
             Output::LocalReply { id: OF_BALANCER, reply } => self.balancers.on_reply(node, &reply),
             Output::Moved { result, .. } => self.on_moved(node, &result, cx),
@@ -216,7 +216,7 @@ impl ControlPlanes {
                 {
                     cx.later.push((
                         soon,
-                        to_host(node, incarnation, host::HarnessEvent::Input(Input::Leased { asked })),
+                        to_host(node, incarnation, harness::HarnessEvent::Input(Input::Leased { asked })),
                     ));
                 }
             }
@@ -288,7 +288,7 @@ impl ControlPlanes {
         cx: &mut ClusterCx<'_>,
     ) -> CheckResult {
         let input = match event {
-            PlaneNodeEvent::Host(event @ host::HarnessEvent::Leader { .. })
+            PlaneNodeEvent::Host(event @ harness::HarnessEvent::Leader { .. })
                 if !cx.net.is_open(cx.net.controller(), node) =>
             {
                 cx.later.push((cx.now + self.patience, to_host(node, incarnation, event)));
@@ -366,12 +366,12 @@ impl ControlPlanes {
     }
 }
 
-fn keep(node: usize, incarnation: u32, write: host::HarnessEvent, cx: &mut ClusterCx<'_>) {
+fn keep(node: usize, incarnation: u32, write: harness::HarnessEvent, cx: &mut ClusterCx<'_>) {
     let at = cx.now + cx.rng.between(Duration::from_micros(100), Duration::from_millis(3));
     cx.later.push((at, to_host(node, incarnation, write)));
 }
 
-pub(super) fn to_host(node: usize, incarnation: u32, event: host::HarnessEvent) -> SimClusterEvent {
+pub(super) fn to_host(node: usize, incarnation: u32, event: harness::HarnessEvent) -> SimClusterEvent {
     SimClusterEvent::Node(node, incarnation, PlaneNodeEvent::Host(event))
 }
 
@@ -523,7 +523,7 @@ impl Plane<SimWire> for ControlPlanes {
                     let request = to_host(
                         node,
                         cx.net.node(node).incarnation,
-                        host::HarnessEvent::Input(Input::Local { id, request }),
+                        harness::HarnessEvent::Input(Input::Local { id, request }),
                     );
                     cx.later.push((cx.now + cx.rng.tailed(&cx.config.mail), request));
                 }
@@ -609,7 +609,7 @@ impl Plane<SimWire> for ControlPlanes {
                     return Ok(());
                 };
                 if node != leader && (!cx.net.is_open(node, controller) || cx.rng.chance(20)) {
-                    cx.later.push((soon, to_host(node, incarnation, host::HarnessEvent::Lost(proposal))));
+                    cx.later.push((soon, to_host(node, incarnation, harness::HarnessEvent::Lost(proposal))));
                     return Ok(());
                 }
                 if let Some(run) = &cx.config.balancing {

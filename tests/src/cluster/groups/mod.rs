@@ -16,9 +16,9 @@
 //!
 //! [`CoordinatorChecker`] also checks each response at the moment the coordinator sends it.
 
+mod coordinator_checker;
 mod fenced;
 mod member;
-mod witness;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -28,12 +28,12 @@ use highwater::metadata::groups::request::{GroupError, GroupReply, GroupRequest,
 use highwater::metadata::image::Image;
 use highwater_shards::time::Instant;
 
+pub use self::coordinator_checker::CoordinatorChecker;
 pub use self::fenced::FencingCheck;
 use self::member::{
     OpenGroupRequest, REBALANCE, SimMember, SimMemberPhase, SimMemberProtocol, assigned, assignments, fetch,
     name_of,
 };
-pub use self::witness::CoordinatorChecker;
 use super::config::Config;
 use super::index_of;
 use super::plane::ClusterCx;

@@ -27,7 +27,7 @@ use super::{index_of, node_id};
 use crate::checkers::tables::TableChecker;
 use crate::checkers::transactions::{NAME, TransactionChecker};
 use crate::checkers::{CheckResult, broken};
-use crate::controls::host;
+use crate::controls::harness;
 
 /// Flag bit in a shard operation's id. Set if a simulated client sent the operation, clear if the control plane did.
 pub const OF_CLIENT: u64 = 1 << 63;
@@ -91,7 +91,7 @@ pub struct TxnWorkload {
 }
 
 fn input(node: usize, incarnation: u32, input: Input) -> SimClusterEvent {
-    to_host(node, incarnation, host::HarnessEvent::Input(input))
+    to_host(node, incarnation, harness::HarnessEvent::Input(input))
 }
 
 impl TxnWorkload {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::logs::batches::{self, HORIZON, KeyedRecord};
-use crate::logs::history::ModelBatch;
+use crate::logs::model::ModelBatch;
 use crate::logs::world::LogWorldPartition;
 
 /// The shortest compaction lag and the shortest tombstone retention that a log has ever had.

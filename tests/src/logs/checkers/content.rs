@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::compaction;
 use crate::checkers::{CheckResult, broken};
 use crate::logs::batches;
-use crate::logs::history::{ModelBatch, ModelState};
+use crate::logs::model::{ModelBatch, ModelState};
 use crate::logs::world::LogWorldPartition;
 
 pub const NAME: &str = "log content";

@@ -1,7 +1,7 @@
 //! Drives one shard's log through its incarnations: lets virtual time pass,
 //! carries out disk operations, injects crashes, and handles the log's events.
 
-mod lives;
+mod incarnations;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +24,7 @@ use super::checkers::{adoption, bounds, content, recovery, retention};
 use super::config::Config;
 use super::counts::Counts;
 use super::disks;
-use super::history::{LogModel, ModelBatch};
+use super::model::{LogModel, ModelBatch};
 use super::reads::OpenLogRead;
 use super::saboteur::{DiskOpTreatment, LogSabotage, treatment};
 use super::shard::{Digests, ReplayedLogState, ShardStub};

@@ -3,8 +3,8 @@
 //! - the events that Raft delivers to each node's application, such as committed entries
 //! - the content of each node's disk at startup
 
+pub mod bootstrap;
 pub mod entries;
-pub mod founding;
 pub mod history;
 pub mod leaders;
 pub mod votes;
@@ -21,7 +21,7 @@ pub struct RaftCheckers {
     pub leaders: leaders::ElectionSafetyChecker,
     pub votes: votes::VoteChecker,
     pub entries: entries::LogMatchingChecker,
-    pub founding: founding::BootstrapChecker,
+    pub founding: bootstrap::BootstrapChecker,
     pub history: history::RaftHistoryChecker,
 }
 

@@ -1,5 +1,5 @@
-mod ahead;
 mod faults;
+mod prefetch;
 mod random;
 mod rig;
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 use super::super::ring::{FileThreadPool, Ring};
 use super::{FileOp, ShardFiles};
 use crate::log::disk::{DiskError, DiskOp};
-use crate::reactor::places::{DescriptorPermit, DescriptorPermits};
+use crate::reactor::permits::{DescriptorPermit, DescriptorPermits};
 use crate::time::{Instant, LogLimit};
 
 /// The time after which a refused step is repeated.

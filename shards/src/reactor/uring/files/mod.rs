@@ -25,9 +25,9 @@ mod paced;
 mod partitions;
 mod prepare;
 mod read;
+mod read_buffers;
 mod removal;
 mod schedule;
-mod spare;
 mod uncached;
 
 use std::collections::VecDeque;

@@ -15,7 +15,7 @@ use std::os::fd::RawFd;
 use bytes::Bytes;
 
 use super::super::ring::{FileCall, is_transient};
-use super::spare::ReadBuffer;
+use super::read_buffers::ReadBuffer;
 use super::uncached::{DontCacheSupport, LARGE_BYTES_MIN};
 use super::{TRANSFER_MAX, checked};
 use crate::log::disk::{DiskError, DiskPurpose, OpNo, SECTOR};

@@ -29,7 +29,7 @@ use super::buffers::RecvBuffers;
 use super::conn::{
     PendingClose, RecvFailure, RecvInFlight, RecvOptions, RemoteKind, SocketConn, SocketEvent, address_of,
 };
-use super::intake::ReceiveBudget;
+use super::receive_budget::ReceiveBudget;
 use super::ring::{Completion, CompletionTag, Ring, SLOT_BITS, is_transient};
 use super::send::SendQueue;
 use super::tls::{TlsLayer, wipe_stack};
@@ -37,7 +37,7 @@ use crate::frame::{FrameAssembler, FrameError, foreign_protocol};
 use crate::front::{CloseReason, Duplex, DuplexEvent};
 use crate::ids::ConnId;
 use crate::reactor::handover::Adopted;
-use crate::reactor::places::{DescriptorPermit, DescriptorPermits};
+use crate::reactor::permits::{DescriptorPermit, DescriptorPermits};
 use crate::reactor::tls::Tls;
 use crate::shard::{ClientInput, PeerInput};
 use crate::stream;

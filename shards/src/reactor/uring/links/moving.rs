@@ -8,7 +8,7 @@ use super::super::tls::TlsLayer;
 use super::ConnTable;
 use crate::frame::FrameAssembler;
 use crate::ids::ConnId;
-use crate::reactor::places::DescriptorPermit;
+use crate::reactor::permits::DescriptorPermit;
 use crate::time::Instant;
 
 /// A client's socket between two shards. Dropping it closes the connection.

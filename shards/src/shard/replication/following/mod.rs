@@ -15,9 +15,9 @@
 //! - If its log is merely under load, the follower withholds part of the credit. The leader reserves scarce credit for
 //!   in-sync replicas, so catch-up slows down but producers are not delayed.
 
+mod log_info;
+mod receiving;
 mod stale;
-mod standing;
-mod taking;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

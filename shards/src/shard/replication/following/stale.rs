@@ -1,7 +1,7 @@
 //! What a follower does about the tombstones that its leader may have removed (rules R40, R57 and R58).
 
 use super::super::ShardReplication;
-use super::super::bursts::LogLineKind;
+use super::super::log_lines::LogLineKind;
 use crate::ids::{ConnId, Offset};
 use crate::log::Slot;
 use crate::marks::{self, RareBranch};

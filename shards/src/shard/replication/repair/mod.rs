@@ -4,9 +4,9 @@
 //! batches (`fetching.rs`): a follower from its leader, and a leader from each follower in turn. Other replicas' requests
 //! are served in `supplying.rs`.
 
-mod aside;
 mod fetching;
 mod report;
+mod set_aside;
 mod supplying;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,8 +16,8 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use self::fetching::RepairFetch;
-use super::bursts::LogLineKind;
 use super::candidacy::RESIGN_AFTER;
+use super::log_lines::LogLineKind;
 use super::{ReplicationTimer, ShardReplication};
 use crate::batch;
 use crate::ids::Offset;

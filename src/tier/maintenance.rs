@@ -17,9 +17,9 @@ use highwater_shards::time::Instant;
 use crate::chain::GAPS_FROM;
 use crate::format::{PAGE, checksum, folder_name, object_name, parse_name, patches_name};
 use crate::manifests::{SavedManifest, folders};
+use crate::monitor::TierActivity;
 use crate::objects::unless_lost;
 use crate::spans::PartitionSpan;
-use crate::watch::TierActivity;
 use crate::{Fault, Listed, REQUEST_TIME_MAX, Tier, World};
 
 const TICK: Duration = Duration::from_millis(500);

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use highwater_shards::time::Instant;
 
 use crate::records::{ProducerStamp, Uid};
-use crate::shadow::{NewBatchParams, OrderingLane, SentBatches};
+use crate::sent_batches::{NewBatchParams, OrderingLane, SentBatches};
 
 /// Maximum number of unacknowledged batches per producer and partition. A broker remembers only this many batches
 /// for duplicate detection.

@@ -15,7 +15,7 @@ use crate::checkers::{CheckResult, broken};
 use crate::disk::CrashKind;
 use crate::logs::batches;
 use crate::logs::checkers::{bounds, compaction, content, recovery};
-use crate::logs::history::ModelState;
+use crate::logs::model::ModelState;
 use crate::logs::shard::{ReplayedLogState, check_rebuilt};
 
 impl LogWorld {

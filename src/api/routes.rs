@@ -10,8 +10,8 @@ use highwater_shards::ids::{NodeId, PartitionIndex, TopicId};
 use highwater_shards::mail::{Answer, Op, PartitionError, Token};
 use highwater_shards::reactor::outside::{Answers, Visitor};
 
-use super::elsewhere::{ForwardedOp, ForwardingLink};
-use super::site::HandleEnv;
+use super::forwarding::{ForwardedOp, ForwardingLink};
+use super::handle_env::HandleEnv;
 use crate::handle::{Error, Result};
 use crate::metadata::image::{Image, Topic};
 

@@ -3,8 +3,8 @@
 //! The shard takes no more of the client's requests, and waits until all are answered. The driver then moves the socket
 //! together with the session. The client notices nothing but that pause.
 
+use super::affinity::ClientMoveStage;
 use super::clients::ClientConnection;
-use super::pull::ClientMoveStage;
 use super::{Output, Shard, ShardStopStage};
 use crate::front::{CloseReason, Cx, Front};
 use crate::handoff::MovingClient;

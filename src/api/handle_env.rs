@@ -11,9 +11,9 @@ use highwater_shards::reactor::outside::Gate;
 use tokio::sync::{Notify, mpsc, watch};
 
 use super::Client;
-use super::alarm::TimerThread;
+use super::timer_thread::TimerThread;
 use crate::client::ConnectionSecurity;
-use crate::client::line::{ClientIoThread, PipelinedConnection};
+use crate::client::pipelined::{ClientIoThread, PipelinedConnection};
 use crate::control::forming::show;
 use crate::error::Failure;
 use crate::handle::{Error, ErrorKind, Pending, Result, block_on};

@@ -16,9 +16,9 @@ use highwater_shards::mail::{
 use highwater_shards::reactor::outside::Answers;
 use tokio::sync::mpsc;
 
-use super::site::HandleEnv;
+use super::handle_env::HandleEnv;
 use crate::client::ANSWER_GRACE;
-use crate::client::line::PipelinedConnection;
+use crate::client::pipelined::PipelinedConnection;
 use crate::kafka::api::Call;
 use crate::kafka::errors::ErrorCode;
 use crate::kafka::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, PartitionData};

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::super::bursts::LogLineKind;
+use super::super::log_lines::LogLineKind;
 use super::super::{CATCH_UP_SHARE, ReplicationTimer, ShardReplication, StreamSide};
 use super::{InboundStream, LeaderLink, LeaderSubscription, ReplicatedRecords};
 use crate::batch::{self, BatchError, BatchHeader};

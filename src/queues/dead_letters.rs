@@ -10,8 +10,8 @@ use highwater_shards::ids::{PartitionId, ProducerEpoch, ProducerId, Sequence};
 use highwater_shards::mail::{Acks, Op, PartitionError};
 use highwater_shards::time::Instant;
 
+use crate::cache::UnpackedBatch;
 use crate::reader::QueueReader;
-use crate::shelf::UnpackedBatch;
 use crate::state::{DeadLetterCause, DeadLetterOutbox};
 use crate::window::DeliveryWindow;
 use crate::{BACKOFF, OPERATION_MAX, QueueContext, QueueSpec};

@@ -9,7 +9,7 @@ use highwater_shards::ids::{NodeId, Offset, PartitionId, PartitionIndex, Revisio
 use highwater_shards::mail::{Answer, Locate, Op};
 use highwater_shards::time::{Instant, TimerTable};
 
-use crate::journal::{LEASE, LedgerEvent, LedgerWrite, LedgerWriter};
+use crate::ledger::{LEASE, LedgerEvent, LedgerWrite, LedgerWriter};
 use crate::queue::GroupQueue;
 use crate::state::QueueState;
 use crate::wire::{QueueCall, QueueReply, QueueRequest, TakeLimits};

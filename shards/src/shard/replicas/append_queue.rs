@@ -2,7 +2,7 @@
 //!
 //! A producer that outruns the disk waits here instead of being refused. Each flow has a queue of its own, and the flows
 //! get equal bytes (self-clocked fair queueing, Golestani 1994). Bulk also waits for its turn of the loop, and for the
-//! flush of the bulk before it ([`super::pace`]). The queues together are bounded in bytes.
+//! flush of the bulk before it ([`super::bulk_pacer`]). The queues together are bounded in bytes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::appends::AppendOptions;
-use super::shares::WriterFlow;
+use super::fairness::WriterFlow;
 use super::{Replicas, ReplicasTimer};
 use crate::ids::{LeaderEpoch, PartitionId};
 use crate::log::Slot;

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::bursts::LogLineKind;
+use super::log_lines::LogLineKind;
 use super::{ReplicationTimer, ShardReplication};
 use crate::ids::ConnId;
 use crate::log::Slot;

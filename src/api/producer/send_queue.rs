@@ -15,9 +15,9 @@ use highwater_shards::mail::{Appended, PartitionError};
 use highwater_shards::time::Instant;
 
 use super::delivery::{BatchTicket, Delivery};
-use crate::api::gathering::{CoalescingWindow, WaiterInterest};
+use crate::api::coalescing::{CoalescingWindow, WaiterInterest};
+use crate::api::handle_env::ProducerIdAndEpoch;
 use crate::api::record::Record;
-use crate::api::site::ProducerIdAndEpoch;
 use crate::handle::{Error, Outcome};
 
 const TRIES_MAX: Duration = Duration::from_secs(120);

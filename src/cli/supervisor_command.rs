@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::AdminArgs;
+use super::hedging::watch;
 use super::moves::summary;
 use super::output::{printable, refused};
-use super::patience::watch;
 use super::rotation::RotationStep;
 use crate::error::{ExitStatus, Failure};
 

@@ -8,7 +8,7 @@
 
 use super::super::disk::SegmentName;
 use super::super::segment::index::{INTERVAL_BYTES, IndexEntry};
-use super::known::ReaderShared;
+use super::shared::ReaderShared;
 use super::windows::WindowKey;
 
 /// How far a reader is prefetched for, in windows of the full size.

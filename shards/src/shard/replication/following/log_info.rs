@@ -1,6 +1,6 @@
 //! What a follower tells its leader about its log, and what it does with the leader's offsets.
 
-use super::super::terms::JOIN_AGAIN;
+use super::super::leader_offsets::JOIN_AGAIN;
 use super::super::{ReplicationTimer, ShardReplication};
 use super::LeaderLink;
 use crate::ids::{ConnId, Offset};

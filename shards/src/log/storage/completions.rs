@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::index::{GrowingIndex, IndexState};
 use super::log::{PendingNote, StrayFiles};
 use super::moves::SEEK_BYTES;
-use super::work::{
+use super::task::{
     ActiveSegmentEffect, FileChange, FileChangeEffect, FileChanges, LogTask, SegmentMove, TruncationScan,
     end_mark,
 };

@@ -18,7 +18,7 @@ use highwater_shards::ids::NodeId;
 use tokio::time::Instant;
 
 use super::RaftError;
-use super::machine::AppliedState;
+use super::applied_state::AppliedState;
 use super::types::{DiskId, LogId, Tag, Vote};
 
 /// Minimum interval between two "your log has lost entries" notices to the same member. A notified member stops, unless
