@@ -23,7 +23,9 @@ use highwater_shards::ids::{LeaderEpoch, Offset, PartitionId, PartitionIndex, Sh
 use highwater_shards::log::Slot;
 use highwater_shards::log::checkpoint::LogState;
 use highwater_shards::log::journal::{AppendRefused, JournalConfig, Marker, Urgency};
-use highwater_shards::log::storage::{Found, Noted, ReadRequest, Storage, StorageConfig, StorageEvent};
+use highwater_shards::log::storage::{
+    ReadLookup, ReadRequest, ReplicationStateSource, Storage, StorageConfig, StorageEvent,
+};
 use highwater_shards::mail::ToControl;
 use highwater_shards::reactor::boot::{ShardExit, ShardSetup, start};
 use highwater_shards::reactor::uring::{KernelUse, LinkConfig, Spin};
@@ -35,7 +37,7 @@ use no_front::NoFront;
 /// committed.
 struct Nothing;
 
-impl Noted for Nothing {
+impl ReplicationStateSource for Nothing {
     fn noted(&self, _: Slot, _: &mut LogState) {}
 
     fn high_watermark(&self, _: Slot) -> Offset {
@@ -232,13 +234,13 @@ impl Bench {
             let below = self.storage.end(slot).expect("the log is open");
             let wanted = ReadRequest { from, below, bytes_max: 1 << 20, first_whole: true, is_urgent: false };
             match self.storage.read(self.now, slot, wanted, 1) {
-                Found::Memory(records) => {
+                ReadLookup::Memory(records) => {
                     let before = self.read_bytes;
                     self.take(&records);
                     self.from_memory += self.read_bytes - before;
                 }
-                Found::Later => self.phase = LogBenchPhase::Reading { since, log, is_waiting: true },
-                Found::Nothing => {
+                ReadLookup::Later => self.phase = LogBenchPhase::Reading { since, log, is_waiting: true },
+                ReadLookup::Nothing => {
                     assert_eq!(from, below, "everything is read");
                     self.phase = LogBenchPhase::Reading { since, log: log + 1, is_waiting: false };
                 }

@@ -12,16 +12,20 @@ use crate::quorum::Quorum;
 #[doc(hidden)]
 pub use self::ElectionParams as Elected;
 
+// The names that released versions have for these types.
+#[doc(hidden)]
+pub use self::{PeerCapabilities as Peer, ShardCommand as Directive};
+
 /// The longest list of damaged replicas that a shard reports.
 pub const DAMAGED_LISTED_MAX: usize = 256;
 
 /// A message from the control core to a shard.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
-pub enum Directive {
+pub enum ShardCommand {
     /// Lists all nodes whenever one changes. A shard that never gets this compares no logs and repairs nothing from
     /// other nodes.
-    Peers(Arc<[Peer]>),
+    Peers(Arc<[PeerCapabilities]>),
     /// Precedes the assignments in which this node leads a partition as the only member of its ISR, or by quorum.
     Elected(Vec<ElectionParams>),
     /// Precedes the assignments of partitions that commit by quorum. An assignment without it commits by the whole ISR.
@@ -37,7 +41,7 @@ pub enum Directive {
 /// What a node can do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-pub struct Peer {
+pub struct PeerCapabilities {
     /// The node.
     pub node: NodeId,
     /// Whether its release takes part in comparisons and repairs.
@@ -50,7 +54,7 @@ pub struct Peer {
     pub vetoes: bool,
 }
 
-impl Peer {
+impl PeerCapabilities {
     /// Describes a node that takes part in everything and may lead.
     pub fn new(node: NodeId) -> Self {
         Self { node, repairs: true, may_lead: true, reports_stalls: true, vetoes: true }
@@ -160,7 +164,7 @@ pub struct RepairStats {
     pub set_aside_offsets: u64,
     /// Bytes of segments that the scrubber has read.
     pub scrubbed_bytes: u64,
-    /// Segments and folders that are to be checked without delay: after [`Directive::Verify`], a start or a failed
+    /// Segments and folders that are to be checked without delay: after [`ShardCommand::Verify`], a start or a failed
     /// read. 0 once those checks have ended.
     pub checks_left: u64,
 }
@@ -199,6 +203,6 @@ pub enum RepairState {
     },
     /// It reads the repaired log, to learn of its producers and transactions.
     Rereading,
-    /// No replica has what it lacks. [`Directive::AcceptLoss`] gives that up.
+    /// No replica has what it lacks. [`ShardCommand::AcceptLoss`] gives that up.
     Unrepairable,
 }

@@ -83,7 +83,7 @@ use resident::AnyResidentQueues;
 use rights::HandleRights;
 use service::{Service, ServiceHandle};
 
-use crate::config::{Config, CoreClaims, Loaded, Setting, Sources, check, load};
+use crate::config::{Config, CoreClaims, LoadedConfig, Setting, Sources, check, load};
 use crate::error::{ExitStatus, Failure};
 use crate::handle::{block_on, block_on_for};
 use crate::metadata::request::{Reply, Request};
@@ -119,7 +119,7 @@ impl EngineBuilder {
         Ok(self)
     }
 
-    fn load(&self) -> Result<Loaded, Failure> {
+    fn load(&self) -> Result<LoadedConfig, Failure> {
         let sources = Sources { flags: self.settings.clone(), ..Sources::default() };
         load(&sources).map_err(|problems| Failure::new(ExitStatus::Refused, problems.to_string()))
     }
@@ -141,7 +141,7 @@ pub trait Settings {
     ///
     /// # Errors
     /// Fails if a value is invalid, or if values contradict each other.
-    fn checked(self) -> Result<Loaded, Failure>;
+    fn checked(self) -> Result<LoadedConfig, Failure>;
 
     /// Returns the program's extensions that run on the node's cores: custom protocols, per-core state and executors.
     fn on_cores(&self) -> OnCores {
@@ -150,13 +150,13 @@ pub trait Settings {
 }
 
 impl Settings for Config {
-    fn checked(self) -> Result<Loaded, Failure> {
+    fn checked(self) -> Result<LoadedConfig, Failure> {
         check(&self).map_err(|problems| Failure::new(ExitStatus::Refused, problems.to_string()))
     }
 }
 
-impl Settings for &Loaded {
-    fn checked(self) -> Result<Loaded, Failure> {
+impl Settings for &LoadedConfig {
+    fn checked(self) -> Result<LoadedConfig, Failure> {
         Ok(self.clone())
     }
 }
@@ -205,7 +205,7 @@ impl Engine {
         Self::launch_with(&settings.checked()?, &on_cores)
     }
 
-    pub(crate) fn launch_with(loaded: &Loaded, on_cores: &OnCores) -> Result<Self, Failure> {
+    pub(crate) fn launch_with(loaded: &LoadedConfig, on_cores: &OnCores) -> Result<Self, Failure> {
         for warning in &loaded.warnings {
             tracing::warn!("{warning}");
         }

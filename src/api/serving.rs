@@ -21,7 +21,7 @@ use super::protocol::{ProtocolContext, ProtocolFront};
 use super::resident::{self, AnyResidentQueues, Resident};
 use super::service::{self, Service};
 use super::{Settings, Topic};
-use crate::config::{Config, Loaded, Memory, Mode, memory_limit};
+use crate::config::{Config, LoadedConfig, Memory, Mode, memory_limit};
 use crate::error::{ExitStatus, Failure};
 use crate::handle::{Error, ErrorKind};
 use crate::metadata::image::Image;
@@ -435,7 +435,7 @@ impl OnCores {
 }
 
 impl Settings for Serving {
-    fn checked(self) -> Result<Loaded, Failure> {
+    fn checked(self) -> Result<LoadedConfig, Failure> {
         self.config.checked()
     }
 

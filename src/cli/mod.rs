@@ -65,9 +65,13 @@ pub use self::supervisor::{Stop, Supervisor};
 pub use self::top::TopArgs;
 pub use self::topic::args::*;
 pub use self::tune::TuneCommand;
-pub use self::values::{Before, Position, Target};
+pub use self::values::{DeleteBefore, OffsetSpec, TopicOrPartition};
 use crate::error::ExitStatus;
 pub use crate::runtime::boot::plan_cores;
+
+// The names that released versions have for these types.
+#[doc(hidden)]
+pub use self::{DeleteBefore as Before, OffsetSpec as Position, TopicOrPartition as Target};
 
 /// The command line of `highwater`. Without a subcommand, it takes the arguments of `serve`.
 #[derive(Debug, Parser)]

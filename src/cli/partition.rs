@@ -15,7 +15,7 @@ use super::moves::{self, MoveLimitArgs, PartitionMove, layout, noting_level};
 use super::output::{TextTable, count, list, or_dash, printable, refused, show};
 use super::planning::LayoutPlan;
 use super::progress::step;
-use super::values::{Target, target};
+use super::values::{TopicOrPartition, target};
 use crate::control::balancing::Goal;
 use crate::error::Failure;
 use crate::runtime::layout::PartitionLayout;
@@ -59,7 +59,7 @@ pub enum PartitionCommand {
 pub struct PartitionSelection {
     /// Topics, or single partitions of them
     #[arg(required = true, value_name = "TOPIC[:PARTITION]", value_parser = target)]
-    targets: Vec<Target>,
+    targets: Vec<TopicOrPartition>,
     #[command(flatten)]
     admin: AdminArgs,
 }
@@ -69,7 +69,7 @@ pub struct PartitionSelection {
 pub struct ListArgs {
     /// Topics, or single partitions of them [default: all]
     #[arg(value_name = "TOPIC[:PARTITION]", value_parser = target)]
-    targets: Vec<Target>,
+    targets: Vec<TopicOrPartition>,
     /// List only partitions with a replica on this node
     #[arg(long)]
     node: Option<u32>,
@@ -220,8 +220,8 @@ impl MoveArgs {
 }
 
 /// Returns the partitions of the targets, or all partitions if there are no targets.
-fn find(admin: &AdminArgs, targets: &[Target]) -> Result<Vec<PartitionLayout>, Failure> {
-    let names = |target: &Target, p: &PartitionLayout| {
+fn find(admin: &AdminArgs, targets: &[TopicOrPartition]) -> Result<Vec<PartitionLayout>, Failure> {
+    let names = |target: &TopicOrPartition, p: &PartitionLayout| {
         target.topic == p.topic && target.partition.is_none_or(|index| index.cast_unsigned() == p.partition)
     };
     let mut partitions = layout(admin)?.partitions;

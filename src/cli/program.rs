@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::{Cli, Command, DevCommand, ServeArgs, Stop, Supervisor};
 use crate::api::{Engine, OnCores, Serving, Settings};
-use crate::config::{AdminAccess, Config, Loaded, LogFormat};
+use crate::config::{AdminAccess, Config, LoadedConfig, LogFormat};
 use crate::error::{ExitStatus, Failure};
 use crate::logging;
 use crate::runtime::boot::Addresses;
@@ -78,7 +78,7 @@ fn print(text: &str) -> Result<(), Failure> {
 }
 
 /// Runs a node until a signal stops it, or until it ends because of a failure.
-fn serve(args: &ServeArgs, loaded: &Loaded, on_cores: &OnCores) -> Result<(), Failure> {
+fn serve(args: &ServeArgs, loaded: &LoadedConfig, on_cores: &OnCores) -> Result<(), Failure> {
     let logging = logging::init(&loaded.config.log)?;
     // The kernel zeroes a whole huge page when its first byte is touched, and the shard has to wait for that.
     // While memory grows, as when replicas are moved to this node, such waits took most of a shard's time.

@@ -9,7 +9,7 @@ use clap::Args;
 
 use super::values::key_and_value;
 use crate::config::{
-    ENV_CONFIG, FILE_BYTES_MAX, Loaded, LogFormat, Setting, Sources, decode, load, log_format,
+    ENV_CONFIG, FILE_BYTES_MAX, LoadedConfig, LogFormat, Setting, Sources, decode, load, log_format,
 };
 use crate::error::{ExitStatus, Failure};
 
@@ -76,7 +76,7 @@ impl ServeArgs {
 
     /// Loads the node's configuration from all layers. Also returns the log format, which is needed to print the error
     /// if the configuration is invalid.
-    pub fn load(&self) -> (LogFormat, Result<Loaded, Failure>) {
+    pub fn load(&self) -> (LogFormat, Result<LoadedConfig, Failure>) {
         let sources = self.overrides.sources();
         match with_file(sources.clone(), self.config.as_deref()) {
             Ok(sources) => (log_format(&sources), load_or_refuse(&sources)),
@@ -122,7 +122,7 @@ pub(super) fn with_file(sources: Sources, file: Option<&Path>) -> Result<Sources
     Ok(Sources { file: file.as_deref().map(read_file).transpose()?, ..sources })
 }
 
-pub(super) fn load_or_refuse(sources: &Sources) -> Result<Loaded, Failure> {
+pub(super) fn load_or_refuse(sources: &Sources) -> Result<LoadedConfig, Failure> {
     load(sources).map_err(|problems| Failure::new(ExitStatus::Refused, problems.to_string()))
 }
 

@@ -16,7 +16,7 @@ use super::connect::KafkaConnection;
 use super::output::{TextTable, check_code, count, or_dash, printable, refused, show, size};
 use super::progress::ProgressLine;
 use super::topic::{RESOURCE_TOPIC, leaders, metadata};
-use super::values::{Target, target};
+use super::values::{TopicOrPartition, target};
 use crate::error::{ExitStatus, Failure};
 use crate::kafka::messages::cluster::{
     AlterConfigsResource, AlterableConfig, DescribeConfigsRequest, DescribeConfigsResource,
@@ -71,7 +71,7 @@ pub enum ServiceCommand {
 pub struct ServiceSelection {
     /// A service, or one of its partitions
     #[arg(value_name = "SERVICE[:PARTITION]", value_parser = target)]
-    target: Target,
+    target: TopicOrPartition,
     #[command(flatten)]
     node: NodeArgs,
 }
@@ -152,7 +152,10 @@ impl<'a> ServiceAdminClient<'a> {
         Ok(logs)
     }
 
-    fn find(&self, Target { topic: name, partition }: &Target) -> Result<MetadataResponseTopic, Failure> {
+    fn find(
+        &self,
+        TopicOrPartition { topic: name, partition }: &TopicOrPartition,
+    ) -> Result<MetadataResponseTopic, Failure> {
         let found = self.services(Some(name))?.pop();
         let found = found.ok_or_else(|| {
             refused(printable(&format!("there is no service `{name}`; `highwater service list` names them")))

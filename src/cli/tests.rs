@@ -95,9 +95,9 @@ fn cluster_commands_know_the_local_node_and_refuse_odd_targets() {
 fn records_are_deleted_of_topics_or_of_single_partitions() {
     let line = "highwater topic delete-records orders audit:3 --before latest";
     let Ok(Command::Topic(TopicCommand::DeleteRecords(args))) = command(line) else { panic!("{line}") };
-    let target = |topic: &str, partition| Target { topic: topic.into(), partition };
+    let target = |topic: &str, partition| TopicOrPartition { topic: topic.into(), partition };
     assert_eq!(args.targets, [target("orders", None), target("audit", Some(3))]);
-    assert_eq!((args.before, before("250")), (Before::Latest, Ok(Before::Offset(250))));
+    assert_eq!((args.before, before("250")), (DeleteBefore::Latest, Ok(DeleteBefore::Offset(250))));
 }
 
 #[test]

@@ -2,14 +2,14 @@
 
 /// A topic, or one partition of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Target {
+pub struct TopicOrPartition {
     /// The name of the topic.
     pub topic: String,
     /// The partition's number, or `None` for all partitions of the topic.
     pub partition: Option<i32>,
 }
 
-impl std::fmt::Display for Target {
+impl std::fmt::Display for TopicOrPartition {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.topic)?;
         self.partition.map_or(Ok(()), |partition| write!(f, ":{partition}"))
@@ -18,7 +18,7 @@ impl std::fmt::Display for Target {
 
 /// The first offset that is kept when records are deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Before {
+pub enum DeleteBefore {
     /// All committed records are deleted, up to the high watermark.
     Latest,
     /// An offset, which is not negative.
@@ -27,7 +27,7 @@ pub enum Before {
 
 /// A position in a partition's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Position {
+pub enum OffsetSpec {
     /// The log start offset.
     Earliest,
     /// The high watermark.
@@ -38,15 +38,15 @@ pub enum Position {
     Time(i64),
 }
 
-pub(super) fn position(text: &str) -> Result<Position, String> {
+pub(super) fn position(text: &str) -> Result<OffsetSpec, String> {
     let number = |text: &str| text.parse().ok().filter(|number: &i64| *number >= 0);
     let position = match text.strip_prefix('@') {
-        Some(time) => number(time).map(Position::Time),
-        None if text == "earliest" => Some(Position::Earliest),
-        None if text == "latest" => Some(Position::Latest),
+        Some(time) => number(time).map(OffsetSpec::Time),
+        None if text == "earliest" => Some(OffsetSpec::Earliest),
+        None if text == "latest" => Some(OffsetSpec::Latest),
         None => number(text)
-            .map(Position::Offset)
-            .or_else(|| age(text).or_else(|| date(text)).map(Position::Time)),
+            .map(OffsetSpec::Offset)
+            .or_else(|| age(text).or_else(|| date(text)).map(OffsetSpec::Time)),
     };
     position.ok_or_else(|| {
         "expected `earliest`, `latest`, an offset, an age (15min), a time (2026-03-01T12:00:00Z), or @MS"
@@ -111,25 +111,25 @@ pub(super) fn host_port(text: &str) -> Result<String, String> {
     }
 }
 
-pub(super) fn target(text: &str) -> Result<Target, String> {
+pub(super) fn target(text: &str) -> Result<TopicOrPartition, String> {
     let (topic, partition) = match text.split_once(':') {
         Some((topic, partition)) => (topic, partition.parse::<i32>().map(Some)),
         None => (text, Ok(None)),
     };
     match partition {
         Ok(partition @ (None | Some(0..))) if !topic.is_empty() => {
-            Ok(Target { topic: topic.into(), partition })
+            Ok(TopicOrPartition { topic: topic.into(), partition })
         }
         _ => Err("expected a topic, or a topic and the number of a partition, such as orders:3".into()),
     }
 }
 
-pub(super) fn before(text: &str) -> Result<Before, String> {
+pub(super) fn before(text: &str) -> Result<DeleteBefore, String> {
     if text == "latest" {
-        return Ok(Before::Latest);
+        return Ok(DeleteBefore::Latest);
     }
     let offset = text.parse().ok().filter(|offset: &i64| *offset >= 0);
-    offset.map(Before::Offset).ok_or_else(|| "expected an offset from 0 on, or `latest`".into())
+    offset.map(DeleteBefore::Offset).ok_or_else(|| "expected an offset from 0 on, or `latest`".into())
 }
 
 #[cfg(test)]
@@ -139,9 +139,9 @@ mod tests {
     #[test]
     fn times_are_read_in_their_zones() {
         for time in ["2024-03-01T12:00:01.5Z", "2024-03-01T17:30:01.5+05:30", "2024-03-01T04:00:01.5-08:00"] {
-            assert_eq!(position(time), Ok(Position::Time(1_709_294_401_500)));
+            assert_eq!(position(time), Ok(OffsetSpec::Time(1_709_294_401_500)));
         }
-        assert_eq!(position("4000000000d"), Ok(Position::Time(0)));
+        assert_eq!(position("4000000000d"), Ok(OffsetSpec::Time(0)));
         for bad in ["2023-02-29T00:00:00Z", "2024-13-01T00:00:00Z", "2024-03-01T12:00:00", "5y", "h", "-1"] {
             assert!(position(bad).is_err(), "{bad}");
         }

@@ -68,7 +68,7 @@ pub fn show_cores<'a>(cores: impl IntoIterator<Item = &'a CoreId>) -> String {
 
 /// The host's CPU cores and CPU limits, as seen by this process.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Host {
+pub struct HostCpus {
     /// Cores that the kernel has online, whether or not this process may use them.
     pub online: BTreeSet<CoreId>,
     /// Cores on which the affinity mask (taskset, cpuset) lets this process run.
@@ -84,7 +84,7 @@ pub struct Host {
     pub topology: super::Topology,
 }
 
-impl Host {
+impl HostCpus {
     /// Returns a host with `cores` cores and nothing else running on it.
     pub fn of(cores: u16) -> Self {
         let all: BTreeSet<CoreId> = (0..cores).map(CoreId).collect();
@@ -228,7 +228,7 @@ impl CorePlan {
     /// - No CPU quota applies.
     /// - No other node on the host has pinned threads to these cores.
     /// - The process is not in a container. (A container hides which cores other nodes have pinned.)
-    pub fn resolve(cores: &Cores, host: &Host) -> Result<Self, CoreError> {
+    pub fn resolve(cores: &Cores, host: &HostCpus) -> Result<Self, CoreError> {
         let usable: Vec<CoreId> = host.allowed.intersection(&host.online).copied().collect();
         check_named(cores, host)?;
         let allowed = || show_cores(&usable);
@@ -290,7 +290,7 @@ impl CorePlan {
 
 /// Returns the default shard count: one for each core that is meant for shards, except the control core. A cgroup CPU
 /// quota can lower the count, but not below one.
-fn shards_by_default(cores: &Cores, host: &Host, usable: &[CoreId]) -> usize {
+fn shards_by_default(cores: &Cores, host: &HostCpus, usable: &[CoreId]) -> usize {
     let by_quota = match (host.quota, cores.pin) {
         (Some(quota), None | Some(false)) => usable.len().min(quota as usize),
         _ => usable.len(),
@@ -300,7 +300,7 @@ fn shards_by_default(cores: &Cores, host: &Host, usable: &[CoreId]) -> usize {
 
 /// Checks the cores that the configuration names. Fails if a core does not exist, is outside the affinity mask, or
 /// is named twice.
-fn check_named(cores: &Cores, host: &Host) -> Result<(), CoreError> {
+fn check_named(cores: &Cores, host: &HostCpus) -> Result<(), CoreError> {
     let listed = cores.shards.iter().flatten().map(|core| ("shards", *core));
     let mut seen = BTreeSet::new();
     for (key, core) in cores.control.iter().map(|core| ("control", *core)).chain(listed) {
@@ -342,22 +342,22 @@ mod tests {
         CorePlan { control: None, shards: vec![None; shards], pinned: false, because }
     }
 
-    fn refusal(cores: &Cores, host: &Host) -> String {
+    fn refusal(cores: &Cores, host: &HostCpus) -> String {
         CorePlan::resolve(cores, host).unwrap_err().to_string()
     }
 
     #[test]
     fn auto_gives_control_the_first_core_and_shards_the_rest() {
-        assert_eq!(CorePlan::resolve(&auto(), &Host::of(2)), Ok(pinned(0, &[1])));
-        assert_eq!(CorePlan::resolve(&auto(), &Host::of(4)), Ok(pinned(0, &[1, 2, 3])));
-        let masked = Host { allowed: [CoreId(2), CoreId(5)].into(), ..Host::of(8) };
+        assert_eq!(CorePlan::resolve(&auto(), &HostCpus::of(2)), Ok(pinned(0, &[1])));
+        assert_eq!(CorePlan::resolve(&auto(), &HostCpus::of(4)), Ok(pinned(0, &[1, 2, 3])));
+        let masked = HostCpus { allowed: [CoreId(2), CoreId(5)].into(), ..HostCpus::of(8) };
         assert_eq!(CorePlan::resolve(&auto(), &masked), Ok(pinned(2, &[5])));
     }
 
     #[test]
     fn a_single_core_is_shared_unpinned() {
-        assert_eq!(CorePlan::resolve(&auto(), &Host::of(1)), Ok(unpinned(1, TOO_FEW_CORES)));
-        let why = refusal(&Cores { pin: Some(true), ..auto() }, &Host::of(1));
+        assert_eq!(CorePlan::resolve(&auto(), &HostCpus::of(1)), Ok(unpinned(1, TOO_FEW_CORES)));
+        let why = refusal(&Cores { pin: Some(true), ..auto() }, &HostCpus::of(1));
         assert!(
             why.contains("needs a core for the control core") && why.contains("`cores.pin: auto`"),
             "{why}"
@@ -366,15 +366,15 @@ mod tests {
 
     #[test]
     fn auto_does_not_pin_beside_another_node_or_under_a_quota() {
-        let beside = Host { claimed: [CoreId(1)].into(), ..Host::of(4) };
+        let beside = HostCpus { claimed: [CoreId(1)].into(), ..HostCpus::of(4) };
         assert_eq!(CorePlan::resolve(&auto(), &beside), Ok(unpinned(3, CLAIMED)));
-        let quota = Host { quota: Some(2), ..Host::of(64) };
+        let quota = HostCpus { quota: Some(2), ..HostCpus::of(64) };
         assert_eq!(
             CorePlan::resolve(&auto(), &quota),
             Ok(unpinned(1, QUOTA)),
             "64 shards would share 2 cores of time"
         );
-        let container = Host { hides_nodes: true, ..Host::of(4) };
+        let container = HostCpus { hides_nodes: true, ..HostCpus::of(4) };
         let plan = CorePlan::resolve(&auto(), &container).unwrap();
         assert_eq!(plan, unpinned(3, HIDDEN));
         assert!(plan.to_string().contains("`cores.pin: true`"), "{plan}");
@@ -389,58 +389,62 @@ mod tests {
 
     #[test]
     fn named_cores_are_pinned_as_named() {
-        assert_eq!(CorePlan::resolve(&named(0, &[1, 2]), &Host::of(4)), Ok(pinned(0, &[1, 2])));
-        assert_eq!(CorePlan::resolve(&named(3, &[2, 0]), &Host::of(4)), Ok(pinned(3, &[2, 0])));
+        assert_eq!(CorePlan::resolve(&named(0, &[1, 2]), &HostCpus::of(4)), Ok(pinned(0, &[1, 2])));
+        assert_eq!(CorePlan::resolve(&named(3, &[2, 0]), &HostCpus::of(4)), Ok(pinned(3, &[2, 0])));
         let shards_only = Cores { control: None, ..named(0, &[0, 2]) };
-        assert_eq!(CorePlan::resolve(&shards_only, &Host::of(4)), Ok(pinned(1, &[0, 2])));
+        assert_eq!(CorePlan::resolve(&shards_only, &HostCpus::of(4)), Ok(pinned(1, &[0, 2])));
         let control_only = Cores { control: Some(CoreId(1)), ..auto() };
-        assert_eq!(CorePlan::resolve(&control_only, &Host::of(3)), Ok(pinned(1, &[0, 2])));
+        assert_eq!(CorePlan::resolve(&control_only, &HostCpus::of(3)), Ok(pinned(1, &[0, 2])));
     }
 
     #[test]
     fn a_shard_count_takes_the_first_free_cores() {
         let two = Cores { shard_count: Some(2), ..auto() };
-        assert_eq!(CorePlan::resolve(&two, &Host::of(8)), Ok(pinned(0, &[1, 2])));
-        assert_eq!(CorePlan::resolve(&two, &Host::of(2)), Ok(unpinned(2, TOO_FEW_CORES)), "no core is left");
+        assert_eq!(CorePlan::resolve(&two, &HostCpus::of(8)), Ok(pinned(0, &[1, 2])));
+        assert_eq!(
+            CorePlan::resolve(&two, &HostCpus::of(2)),
+            Ok(unpinned(2, TOO_FEW_CORES)),
+            "no core is left"
+        );
         let loose = Cores { pin: Some(false), ..two.clone() };
-        assert_eq!(CorePlan::resolve(&loose, &Host::of(8)), Ok(unpinned(2, "")));
-        let why = refusal(&Cores { pin: Some(true), ..two }, &Host::of(2));
+        assert_eq!(CorePlan::resolve(&loose, &HostCpus::of(8)), Ok(unpinned(2, "")));
+        let why = refusal(&Cores { pin: Some(true), ..two }, &HostCpus::of(2));
         assert!(why.contains("ask for fewer shards"), "{why}");
     }
 
     #[test]
     fn unpinned_shards_may_outnumber_the_cores() {
         let nine = Cores { shard_count: Some(9), ..auto() };
-        assert_eq!(CorePlan::resolve(&nine, &Host::of(4)), Ok(unpinned(9, TOO_FEW_CORES)));
+        assert_eq!(CorePlan::resolve(&nine, &HostCpus::of(4)), Ok(unpinned(9, TOO_FEW_CORES)));
         let most = Cores { shard_count: Some(64), pin: Some(false), ..auto() };
-        assert_eq!(CorePlan::resolve(&most, &Host::of(1)), Ok(unpinned(64, "")));
+        assert_eq!(CorePlan::resolve(&most, &HostCpus::of(1)), Ok(unpinned(64, "")));
     }
 
     #[test]
     fn more_shards_than_cores_is_refused_if_they_are_pinned_or_very_many() {
         let nine = Cores { shard_count: Some(9), pin: Some(true), ..auto() };
         assert_eq!(
-            refusal(&nine, &Host::of(4)),
+            refusal(&nine, &HostCpus::of(4)),
             "9 shards do not fit on 4 cores: this process may use cores 0-3"
         );
         let beside_control = Cores { control: Some(CoreId(0)), pin: None, ..nine };
-        assert!(refusal(&beside_control, &Host::of(4)).contains("do not fit"));
+        assert!(refusal(&beside_control, &HostCpus::of(4)).contains("do not fit"));
         let loose = Cores { shard_count: Some(65), pin: Some(false), ..auto() };
-        assert!(refusal(&loose, &Host::of(4)).contains("do not fit"));
+        assert!(refusal(&loose, &HostCpus::of(4)).contains("do not fit"));
         let every = Cores { control: None, ..named(0, &[0, 1]) };
-        assert!(refusal(&every, &Host::of(2)).contains("leaves none for the control core"));
+        assert!(refusal(&every, &HostCpus::of(2)).contains("leaves none for the control core"));
     }
 
     #[test]
     fn a_core_that_does_not_exist_is_refused() {
-        let why = refusal(&named(0, &[1, 7]), &Host::of(2));
+        let why = refusal(&named(0, &[1, 7]), &HostCpus::of(2));
         assert_eq!(why, "`cores.shards` names core 7, which does not exist: this host has cores 0-1");
-        assert!(refusal(&named(9, &[1]), &Host::of(2)).starts_with("`cores.control` names core 9"));
+        assert!(refusal(&named(9, &[1]), &HostCpus::of(2)).starts_with("`cores.control` names core 9"));
     }
 
     #[test]
     fn a_core_outside_the_affinity_mask_is_refused() {
-        let masked = Host { allowed: [CoreId(0), CoreId(1)].into(), ..Host::of(4) };
+        let masked = HostCpus { allowed: [CoreId(0), CoreId(1)].into(), ..HostCpus::of(4) };
         let why = refusal(&named(0, &[1, 2]), &masked);
         assert!(
             why.contains("core 2, which this process may not run on") && why.ends_with("cores 0-1"),
@@ -450,12 +454,13 @@ mod tests {
 
     #[test]
     fn duplicates_and_control_among_shards_are_refused() {
-        assert!(refusal(&named(0, &[1, 1]), &Host::of(4)).contains("names core 1 twice"));
+        assert!(refusal(&named(0, &[1, 1]), &HostCpus::of(4)).contains("names core 1 twice"));
         assert!(
-            refusal(&named(1, &[1, 2]), &Host::of(4)).contains("both `cores.control` and in `cores.shards`")
+            refusal(&named(1, &[1, 2]), &HostCpus::of(4))
+                .contains("both `cores.control` and in `cores.shards`")
         );
         let only = Cores { control: Some(CoreId(0)), ..auto() };
-        assert!(refusal(&only, &Host::of(1)).contains("leaves none for a shard"));
+        assert!(refusal(&only, &HostCpus::of(1)).contains("leaves none for a shard"));
     }
 
     #[test]
@@ -472,7 +477,7 @@ mod tests {
         for online in 1..=4u16 {
             for allowed in 1u16..1 << online {
                 let allowed = (0..online).filter(|core| allowed >> core & 1 == 1).map(CoreId).collect();
-                let host = Host { allowed, ..Host::of(online) };
+                let host = HostCpus { allowed, ..HostCpus::of(online) };
                 for count in [None, Some(1), Some(2), Some(4)] {
                     for pin in [None, Some(true), Some(false)] {
                         let Ok(plan) = CorePlan::resolve(&Cores { shard_count: count, pin, ..auto() }, &host)

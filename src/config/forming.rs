@@ -186,7 +186,7 @@ mod tests {
 
     const SECRET: &str = "0123456789abcdef0123";
 
-    fn try_load(text: &str) -> Result<crate::config::Loaded, String> {
+    fn try_load(text: &str) -> Result<crate::config::LoadedConfig, String> {
         let file = Some(("highwater.yaml".to_owned(), text.to_owned()));
         load(&Sources { file, ..Sources::default() }).map_err(|problems| problems.to_string())
     }

@@ -11,7 +11,7 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::{Path, PathBuf};
 
 use super::Topology;
-use super::cores::{CoreId, CorePlan, Host, parse_cores};
+use super::cores::{CoreId, CorePlan, HostCpus, parse_cores};
 
 /// Maximum size in bytes of a file in /proc or /sys. Larger files are ignored. In practice, these
 /// files are far smaller.
@@ -35,7 +35,7 @@ impl CoreClaims {
     }
 }
 
-impl Host {
+impl HostCpus {
     /// Reads the online cores, the affinity mask and the cgroup quota. Also takes an advisory lock on each free,
     /// usable core, so that other nodes on this host avoid it.
     ///
@@ -59,7 +59,7 @@ impl Host {
         (host, claims)
     }
 
-    /// Like [`Host::detect`], but does not check which CPU cores other nodes on this host have reserved, and
+    /// Like [`HostCpus::detect`], but does not check which CPU cores other nodes on this host have reserved, and
     /// reserves none itself. The `claimed` set is empty.
     pub fn read() -> Self {
         let fallback = || {
@@ -287,16 +287,16 @@ mod tests {
 
     #[test]
     fn this_host_has_a_core_that_this_process_may_use() {
-        let host = Host::read();
+        let host = HostCpus::read();
         assert!(host.allowed.intersection(&host.online).next().is_some(), "{host:?}");
     }
 
     #[test]
     fn a_claimed_core_is_seen_until_it_is_let_go() {
-        let (first, mut claims) = Host::detect();
+        let (first, mut claims) = HostCpus::detect();
         let Some(core) = claims.held.keys().next().copied() else { return };
         assert!(!first.claimed.contains(&core));
-        assert!(Host::detect().0.claimed.contains(&core));
+        assert!(HostCpus::detect().0.claimed.contains(&core));
         claims.keep(&CorePlan { control: None, shards: vec![None], pinned: false, because: "" });
         assert!(claims.held.is_empty());
     }
@@ -313,7 +313,7 @@ mod tests {
             fs::create_dir_all(system.join(file).parent().unwrap()).unwrap();
             fs::write(system.join(file), list).unwrap();
         }
-        let Topology { physical, numa, isolated } = topology_in(&system, &Host::of(3).online);
+        let Topology { physical, numa, isolated } = topology_in(&system, &HostCpus::of(3).online);
         fs::remove_dir_all(system).unwrap();
         assert_eq!(physical, [(CoreId(2), CoreId(0))].into());
         assert_eq!((numa, isolated.len()), ([(CoreId(1), 4), (CoreId(2), 4)].into(), 0));

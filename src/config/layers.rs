@@ -130,7 +130,7 @@ impl std::error::Error for Problems {}
 
 /// A configuration and the origin of each of its values.
 #[derive(Debug, Clone)]
-pub struct Loaded {
+pub struct LoadedConfig {
     /// The validated configuration, with all layers applied.
     pub config: Config,
     /// Warnings to log, one sentence each. They say which input was ignored and why, or which
@@ -140,7 +140,7 @@ pub struct Loaded {
     pub(super) origins: Vec<Origin>,
 }
 
-impl Loaded {
+impl LoadedConfig {
     /// Returns where the value of `path` came from, or `None` if there is no such key.
     pub fn origin(&self, path: &str) -> Option<&Origin> {
         key_index(path).map(|index| &self.origins[index])
@@ -148,12 +148,12 @@ impl Loaded {
 }
 
 /// Builds a configuration from its sources, or returns all problems that it finds in them.
-pub fn load(sources: &Sources) -> Result<Loaded, Problems> {
+pub fn load(sources: &Sources) -> Result<LoadedConfig, Problems> {
     load_on(super::host::host_name(), sources)
 }
 
 /// Like [`load`], with `host` as the host name.
-pub(super) fn load_on(host: Option<String>, sources: &Sources) -> Result<Loaded, Problems> {
+pub(super) fn load_on(host: Option<String>, sources: &Sources) -> Result<LoadedConfig, Problems> {
     let mut reader = LayerReader::of(host, sources);
 
     // The other layers choose the profile, but they also override its keys. So the profile's keys are applied first.
@@ -167,7 +167,7 @@ pub(super) fn load_on(host: Option<String>, sources: &Sources) -> Result<Loaded,
 }
 
 /// Validates a configuration built in code, by the same rules as a configuration file, and applies its profile.
-pub fn check(config: &Config) -> Result<Loaded, Problems> {
+pub fn check(config: &Config) -> Result<LoadedConfig, Problems> {
     let mut origins = vec![Origin::Program; KEYS.len()];
     let config = &with_profile(config.clone(), &mut origins);
     let mut reader = LayerReader::default();
@@ -201,7 +201,7 @@ pub fn check(config: &Config) -> Result<Loaded, Problems> {
     }
     let mut warnings: Vec<String> = notices.into_iter().map(|(.., sentence)| sentence).collect();
     warnings.extend(config.log.ignored_when_embedded());
-    Ok(Loaded { config, warnings, origins })
+    Ok(LoadedConfig { config, warnings, origins })
 }
 
 /// Gives the keys of the configuration's profile their values, where they still have the built-in default.
@@ -489,7 +489,7 @@ impl LayerReader {
     }
 
     /// Applies every assignment in order, so that the last layer wins, and checks the resulting configuration.
-    fn finish(mut self) -> Result<Loaded, Problems> {
+    fn finish(mut self) -> Result<LoadedConfig, Problems> {
         let mut config = Config::default();
         let mut origins = vec![Origin::Default; KEYS.len()];
         for KeyAssignment { key, mut raw, origin } in std::mem::take(&mut self.assignments) {
@@ -533,7 +533,7 @@ impl LayerReader {
         if !self.problems.is_empty() {
             return Err(Problems(self.problems));
         }
-        Ok(Loaded { config, warnings: self.warnings, origins })
+        Ok(LoadedConfig { config, warnings: self.warnings, origins })
     }
 }
 

@@ -57,7 +57,7 @@ pub use broker::ClientLimits;
 pub use clients::{ClientSecurity, OAuth};
 pub use cores::CoreId;
 #[cfg_attr(not(internals), doc(hidden))]
-pub use cores::{CoreError, CorePlan, Host};
+pub use cores::{CoreError, CorePlan, HostCpus};
 #[cfg(feature = "cli")]
 pub(crate) use cores::{parse_cores, show_cores};
 #[cfg_attr(not(internals), doc(hidden))]
@@ -68,7 +68,9 @@ pub use host::{CoreClaims, memory_limit};
 #[cfg(feature = "cli")]
 pub(crate) use layers::{CONTEXT_KEYS, ENV_CONTEXT, ENV_PASSWORD, env_name};
 #[cfg_attr(not(internals), doc(hidden))]
-pub use layers::{ENV_CONFIG, ENV_PREFIX, Loaded, Setting, Sources, check, cores_settings, load, log_format};
+pub use layers::{
+    ENV_CONFIG, ENV_PREFIX, LoadedConfig, Setting, Sources, check, cores_settings, load, log_format,
+};
 pub use layers::{Origin, Problem, Problems};
 pub use listeners::{ClientAuth, Listener, Tls, TlsFiles};
 #[cfg_attr(not(internals), doc(hidden))]
@@ -96,6 +98,10 @@ pub use yaml::FILE_BYTES_MAX;
 pub use crate::control::Reservation;
 use crate::metadata::image::Endpoint;
 use crate::metadata::placement::Placement;
+
+// The names that released versions have for these types.
+#[doc(hidden)]
+pub use self::{HostCpus as Host, LoadedConfig as Loaded};
 
 /// The complete configuration of a node, structured like its YAML file.
 ///

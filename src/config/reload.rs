@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::keys::KEYS;
 use super::shape::RawSetting;
-use super::{Config, Loaded};
+use super::{Config, LoadedConfig};
 
 /// Copies the value of one key from the second configuration into the first.
 type CopyValueFn = fn(&mut Config, &Config);
@@ -60,7 +60,7 @@ pub fn differences(old: &Config, new: &Config) -> Vec<ConfigDifference> {
 }
 
 /// Returns three strings for each configuration key: its dotted path, its value, and where the value came from.
-pub fn effective(loaded: &Loaded) -> impl Iterator<Item = (&str, String, String)> {
+pub fn effective(loaded: &LoadedConfig) -> impl Iterator<Item = (&str, String, String)> {
     KEYS.iter()
         .zip(&loaded.origins)
         .map(|(key, origin)| (key.path, key.shown(&loaded.config), origin.to_string()))

@@ -10,13 +10,13 @@ use std::fmt::Write as _;
 
 use super::Config;
 use super::keys::{KEYS, SECTIONS};
-use super::layers::{Loaded, env_name};
+use super::layers::{LoadedConfig, env_name};
 
 /// Column at which [`render_effective`] aligns its comments. A long value pushes its comment further right.
 const COMMENT_COLUMN: usize = 44;
 
 /// Renders every key with its value, and a comment that says where the value came from.
-pub fn render_effective(loaded: &Loaded) -> String {
+pub fn render_effective(loaded: &LoadedConfig) -> String {
     let mut out = String::new();
     let mut section = "";
     for (key, origin) in KEYS.iter().zip(&loaded.origins) {

@@ -46,11 +46,11 @@ impl Topology {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{CorePlan, Cores, Host};
+    use crate::config::{CorePlan, Cores, HostCpus};
 
     /// Two sockets with four cores of two threads each. Neighbouring numbers are siblings.
-    fn host() -> Host {
-        let mut host = Host::of(16);
+    fn host() -> HostCpus {
+        let mut host = HostCpus::of(16);
         for core in 0..16 {
             host.topology.physical.insert(CoreId(core), CoreId(core & !1));
             host.topology.numa.insert(CoreId(core), core / 2 % 2);
@@ -58,7 +58,7 @@ mod tests {
         host
     }
 
-    fn plan(host: &Host, shard_count: Option<u32>) -> (u16, Vec<u16>) {
+    fn plan(host: &HostCpus, shard_count: Option<u32>) -> (u16, Vec<u16>) {
         let plan = CorePlan::resolve(&Cores { shard_count, ..Cores::default() }, host).unwrap();
         (plan.control.unwrap().0, plan.shards.iter().map(|core| core.unwrap().0).collect())
     }
@@ -72,7 +72,7 @@ mod tests {
 
     #[test]
     fn isolated_cores_get_the_shards_and_threads_are_always_pinned_there() {
-        let mut host = Host { hides_nodes: true, ..host() };
+        let mut host = HostCpus { hides_nodes: true, ..host() };
         host.topology.isolated = [0, 1, 4, 5].map(CoreId).into();
         assert_eq!(plan(&host, None), (2, vec![0, 1, 4, 5]));
         host.allowed = host.topology.isolated.clone();

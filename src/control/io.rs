@@ -9,7 +9,7 @@ use highwater_shards::mail::{FromControl, ToControl};
 use highwater_shards::time::Instant;
 
 use super::lease::{ControllerRaftState, LeaseRequest};
-use super::liveness::{Heard, Hint};
+use super::liveness::{Hint, LastContactReport};
 use highwater_metadata::command::Entry;
 use highwater_metadata::image::{Image, Incarnation};
 use highwater_metadata::request::{Reply, Request};
@@ -126,7 +126,7 @@ pub enum Input {
     Hint(Hint),
     /// Time since the Raft leader's last contact with each node. Only the leader's driver sends this input:
     /// periodically, and soon after gossip reports a node dead.
-    Heard(Heard),
+    Heard(LastContactReport),
     /// A write of the partition-to-shard mapping is now durable. [`Output::Keep`] requested the write.
     Kept {
         /// The id of the completed write, as given in the [`Output::Keep`] that requested it.

@@ -42,13 +42,17 @@ use highwater_metadata::image::Image;
 #[doc(hidden)]
 pub use self::{ControllerRaftState as Standing, LeaseRequest as Asking};
 
+// The name that released versions have for this type.
+#[doc(hidden)]
+pub use self::LeaseDurations as Times;
+
 /// Lease duration, as a multiple of the minimum election timeout. A lease must last long enough for a new Raft leader
 /// to be elected and to renew it.
 const LEASE_FACTOR: u32 = 5;
 
 /// Durations of leases. They derive from the election timeout of the metadata log, which is the same on all nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Times {
+pub struct LeaseDurations {
     /// Duration of a granted lease, measured from the request.
     pub lease: Duration,
     /// Maximum age of a Raft message that still proves contact with a node.
@@ -58,7 +62,7 @@ pub struct Times {
     pub word_age_max: Duration,
 }
 
-impl Times {
+impl LeaseDurations {
     /// Derives the durations from `patience`, the minimum election timeout of the metadata log.
     pub fn of(patience: Duration) -> Self {
         Self { lease: patience.saturating_mul(LEASE_FACTOR), word_age_max: patience }
@@ -117,7 +121,7 @@ pub struct ControllerRaftState {
 /// Set `is_being_fenced` if the controller has begun to fence that node.
 pub fn may_grant(
     image: &Image,
-    times: Times,
+    times: LeaseDurations,
     controller: ControllerRaftState,
     asking: LeaseRequest,
     is_being_fenced: bool,
@@ -142,14 +146,14 @@ mod tests {
     #[test]
     fn a_lease_outlasts_an_election_and_a_question_to_whoever_was_elected() {
         for patience in [1, 300, 5000].map(Duration::from_millis) {
-            assert!(Times::of(patience).lease >= 4 * patience);
+            assert!(LeaseDurations::of(patience).lease >= 4 * patience);
         }
     }
 
     #[test]
     fn only_a_controller_that_a_majority_heard_lately_counts_on_a_node_and_only_on_its_present_life() {
         let (node, epoch) = (NodeId(2), RegistrationEpoch(7));
-        let times = Times::of(TIMES);
+        let times = LeaseDurations::of(TIMES);
         let mut image = Image::default();
         (image.controller, image.controller_term) = (Some(NodeId(1)), 4);
         let info = NodeInfo { id: node, epoch, ..NodeInfo::default() };

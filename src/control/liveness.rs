@@ -30,6 +30,10 @@ use highwater_shards::time::Instant;
 
 use highwater_metadata::image::{Image, Incarnation};
 
+// The names that released versions have for these types.
+#[doc(hidden)]
+pub use self::{FencingReason as Reason, GossipStateChange as Sign, LastContactReport as Heard};
+
 /// How long a node may be out of contact with the Raft leader before it is fenced. The timeout applies even if no other
 /// node reports the node dead. A long election timeout extends this time.
 pub const SILENCE_MAX: Duration = Duration::from_secs(6);
@@ -56,12 +60,12 @@ pub struct Hint {
     /// The run of the node that this gossip report refers to. Each restart begins a new incarnation.
     pub incarnation: Incarnation,
     /// What gossip reports about the node.
-    pub sign: Sign,
+    pub sign: GossipStateChange,
 }
 
 /// A change in a node's state, as reported by the gossip protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Sign {
+pub enum GossipStateChange {
     /// The node is new, has restarted, or was declared dead and is alive again.
     Joined,
     /// The node failed a probe and is suspected to be dead.
@@ -79,7 +83,7 @@ pub enum Sign {
 /// A report of the time since the Raft leader's last contact with each node. The failure detector receives a report
 /// periodically, and also soon after gossip declares a node dead.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Heard {
+pub struct LastContactReport {
     /// Minimum election timeout of the metadata log.
     pub patience: Duration,
     /// For each Raft member, how long the Raft leader has had no contact with that member.
@@ -88,7 +92,7 @@ pub struct Heard {
 
 /// Why a node is to be fenced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Reason {
+pub enum FencingReason {
     /// The node has been out of contact with the Raft leader for too long. The value is the time since the last
     /// contact.
     Silent(Duration),
@@ -98,7 +102,7 @@ pub enum Reason {
     Left,
 }
 
-impl std::fmt::Display for Reason {
+impl std::fmt::Display for FencingReason {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Silent(time) => write!(f, "has not been heard from for {} ms", time.as_millis()),
@@ -116,7 +120,7 @@ impl std::fmt::Display for Reason {
 pub struct Liveness {
     nodes: BTreeMap<NodeId, NodeLiveness>,
     /// Nodes to fence with the next proposal.
-    decided: Vec<(NodeId, Reason)>,
+    decided: Vec<(NodeId, FencingReason)>,
 }
 
 #[derive(Debug, Default)]
@@ -157,10 +161,10 @@ impl Liveness {
             *known = NodeLiveness { incarnation: hint.incarnation, ..NodeLiveness::default() };
         }
         known.gone = match hint.sign {
-            Sign::Joined | Sign::Alive => None,
-            Sign::Died => Some(GoneReason::Died),
-            Sign::Left => Some(GoneReason::Left),
-            Sign::Suspected | Sign::Changed => known.gone,
+            GossipStateChange::Joined | GossipStateChange::Alive => None,
+            GossipStateChange::Died => Some(GoneReason::Died),
+            GossipStateChange::Left => Some(GoneReason::Left),
+            GossipStateChange::Suspected | GossipStateChange::Changed => known.gone,
         };
     }
 
@@ -176,7 +180,7 @@ impl Liveness {
 
     /// Recomputes which nodes the controller should fence. `heard` gives the time since the controller's last contact
     /// with each node. The controller never fences itself (`me`).
-    pub fn on_heard(&mut self, now: Instant, heard: &Heard, image: &Image, me: NodeId) {
+    pub fn on_heard(&mut self, now: Instant, heard: &LastContactReport, image: &Image, me: NodeId) {
         self.decided.clear();
         self.nodes.retain(|node, known| image.nodes.contains_key(node) || known.gone.is_none());
         for &(node, silent) in heard.silent.iter().filter(|(node, _)| *node != me) {
@@ -194,12 +198,12 @@ impl Liveness {
     /// Takes the list of nodes to fence, and records `now` as their fencing time.
     ///
     /// The list is provisional until it is taken: each call of [`Self::on_heard`] recomputes it.
-    pub fn take_decided(&mut self, now: Instant) -> Vec<(NodeId, Reason)> {
+    pub fn take_decided(&mut self, now: Instant) -> Vec<(NodeId, FencingReason)> {
         for (node, reason) in &self.decided {
             let known = self.nodes.get_mut(node).expect("who is decided on is known");
             known.returns = match reason {
-                Reason::Died(_) => known.returns_at(now).saturating_add(1),
-                Reason::Silent(_) | Reason::Left => known.returns_at(now),
+                FencingReason::Died(_) => known.returns_at(now).saturating_add(1),
+                FencingReason::Silent(_) | FencingReason::Left => known.returns_at(now),
             };
             known.fenced_at = Some(now);
             known.not_before = Some(now + FENCE_AGAIN);
@@ -233,20 +237,20 @@ impl NodeLiveness {
         registered: Incarnation,
         silent: Duration,
         patience: Duration,
-    ) -> Option<Reason> {
+    ) -> Option<FencingReason> {
         let silence_max = SILENCE_MAX.max(patience.saturating_mul(SILENCE_FACTOR));
         if silent >= silence_max {
-            return Some(Reason::Silent(silent));
+            return Some(FencingReason::Silent(silent));
         }
         if self.is_refusing(now, registered) && self.returns_at(now) == 0 {
-            return Some(Reason::Died(silent));
+            return Some(FencingReason::Died(silent));
         }
         // A hint about a later incarnation than the registered one implies that the registered one has ended.
         match self.gone.filter(|_| self.incarnation >= registered)? {
-            GoneReason::Left => Some(Reason::Left),
+            GoneReason::Left => Some(FencingReason::Left),
             GoneReason::Died => {
                 let asked = patience.saturating_mul(1 << self.returns_at(now).min(16)).min(silence_max);
-                (silent >= asked).then_some(Reason::Died(silent))
+                (silent >= asked).then_some(FencingReason::Died(silent))
             }
         }
     }
@@ -291,14 +295,15 @@ mod tests {
             Self { liveness: Liveness::default(), image, now: Instant::ZERO + SILENCE_MAX }
         }
 
-        fn hint(&mut self, incarnation: u64, sign: Sign) {
+        fn hint(&mut self, incarnation: u64, sign: GossipStateChange) {
             let incarnation = Incarnation(incarnation);
             self.liveness.on_hint(Hint { node: OTHER, incarnation, sign });
         }
 
-        fn silent(&mut self, ms: u64) -> Option<Reason> {
+        fn silent(&mut self, ms: u64) -> Option<FencingReason> {
             let silent = Duration::from_millis(ms);
-            let heard = Heard { patience: PATIENCE, silent: vec![(ME, Duration::MAX), (OTHER, silent)] };
+            let heard =
+                LastContactReport { patience: PATIENCE, silent: vec![(ME, Duration::MAX), (OTHER, silent)] };
             self.liveness.on_heard(self.now, &heard, &self.image, ME);
             let decided = self.liveness.take_decided(self.now);
             assert!(decided.iter().all(|(node, _)| *node == OTHER), "{decided:?}");
@@ -314,39 +319,39 @@ mod tests {
     #[test]
     fn a_node_that_gossip_calls_dead_is_fenced_once_the_log_does_not_hear_it_either() {
         let mut world = World::new();
-        world.hint(4, Sign::Joined);
+        world.hint(4, GossipStateChange::Joined);
         assert_eq!(world.silent(5999), None, "silence alone takes longer");
-        world.hint(4, Sign::Suspected);
+        world.hint(4, GossipStateChange::Suspected);
         assert_eq!(world.silent(5999), None, "a suspicion is not yet a death");
-        world.hint(4, Sign::Died);
+        world.hint(4, GossipStateChange::Died);
         assert_eq!(world.silent(299), None, "the log hears it: the way of gossip may be blocked");
-        assert_eq!(world.silent(300), Some(Reason::Died(PATIENCE)));
+        assert_eq!(world.silent(300), Some(FencingReason::Died(PATIENCE)));
     }
 
     #[test]
     fn a_node_that_is_silent_for_long_is_fenced_without_any_gossip() {
         let mut world = World::new();
         assert_eq!(world.silent(5999), None);
-        assert_eq!(world.silent(6000), Some(Reason::Silent(SILENCE_MAX)));
+        assert_eq!(world.silent(6000), Some(FencingReason::Silent(SILENCE_MAX)));
     }
 
     #[test]
     fn who_says_that_it_goes_is_fenced_although_it_is_heard() {
         let mut world = World::new();
-        world.hint(4, Sign::Left);
-        assert_eq!(world.silent(0), Some(Reason::Left));
+        world.hint(4, GossipStateChange::Left);
+        assert_eq!(world.silent(0), Some(FencingReason::Left));
     }
 
     #[test]
     fn a_hint_about_an_earlier_life_does_not_touch_the_one_that_registered_since() {
-        for sign in [Sign::Died, Sign::Left] {
+        for sign in [GossipStateChange::Died, GossipStateChange::Left] {
             let mut world = World::new();
             world.hint(3, sign);
             assert_eq!(world.silent(5000), None);
             world.hint(5, sign);
             assert!(world.silent(5000).is_some(), "the registered life has ended, and the next one too");
             let mut world = World::new();
-            world.hint(5, Sign::Joined);
+            world.hint(5, GossipStateChange::Joined);
             world.hint(4, sign);
             assert_eq!(world.silent(5000), None, "a later life is there already");
         }
@@ -354,9 +359,9 @@ mod tests {
 
     #[test]
     fn a_suspect_that_objects_or_comes_back_is_dead_no_more() {
-        for sign in [Sign::Alive, Sign::Joined] {
+        for sign in [GossipStateChange::Alive, GossipStateChange::Joined] {
             let mut world = World::new();
-            world.hint(4, Sign::Died);
+            world.hint(4, GossipStateChange::Died);
             world.hint(4, sign);
             assert_eq!(world.silent(5999), None);
         }
@@ -365,26 +370,26 @@ mod tests {
     #[test]
     fn a_node_that_comes_back_each_time_is_fenced_later_each_time_and_in_calm_sooner_again() {
         let mut world = World::new();
-        world.hint(4, Sign::Joined);
+        world.hint(4, GossipStateChange::Joined);
         let mut asked = Vec::new();
         for _ in 0..7 {
             // Gossip reports the node dead, and it comes back by itself a little later.
-            world.hint(4, Sign::Died);
+            world.hint(4, GossipStateChange::Died);
             let ms = (0..=6000).step_by(100).find(|ms| world.silent(*ms).is_some()).unwrap();
             asked.push(ms);
-            world.hint(4, Sign::Joined);
+            world.hint(4, GossipStateChange::Joined);
             world.pass(FENCE_AGAIN);
         }
         assert_eq!(asked, [300, 600, 1200, 2400, 4800, 6000, 6000]);
         // Five returns count: the fences after them were for silence alone.
         world.pass(CALM * 4);
-        world.hint(4, Sign::Died);
+        world.hint(4, GossipStateChange::Died);
         assert!(world.silent(599).is_none() && world.silent(600).is_some(), "one return is still remembered");
         // A new incarnation starts without returns.
         let info = NodeInfo { id: OTHER, incarnation: Incarnation(5), ..NodeInfo::default() };
         world.image.nodes.insert(OTHER, Arc::new(info));
-        world.hint(5, Sign::Joined);
-        world.hint(5, Sign::Died);
+        world.hint(5, GossipStateChange::Joined);
+        world.hint(5, GossipStateChange::Died);
         assert!(world.silent(300).is_some());
     }
 
@@ -400,7 +405,7 @@ mod tests {
         world.image.nodes.insert(OTHER, Arc::new(info));
         assert_eq!(world.silent(0), None, "the node has restarted since");
         refuse(&mut world);
-        assert_eq!(world.silent(0), Some(Reason::Died(Duration::ZERO)));
+        assert_eq!(world.silent(0), Some(FencingReason::Died(Duration::ZERO)));
         world.pass(FENCE_AGAIN);
         refuse(&mut world);
         assert_eq!(world.silent(0), None, "it has unfenced itself, so the last refusal was no death");
@@ -409,7 +414,7 @@ mod tests {
     #[test]
     fn no_node_is_fenced_twice_in_a_row() {
         let mut world = World::new();
-        world.hint(4, Sign::Died);
+        world.hint(4, GossipStateChange::Died);
         assert!(world.silent(6000).is_some());
         // The node has unfenced itself.
         world.pass(FENCE_AGAIN - Duration::from_millis(1));
@@ -429,9 +434,10 @@ mod tests {
     #[test]
     fn a_decision_that_waits_for_its_turn_outlasts_another_look() {
         let mut world = World::new();
-        world.hint(4, Sign::Died);
+        world.hint(4, GossipStateChange::Died);
         let look = |world: &mut World, ms| {
-            let heard = Heard { patience: PATIENCE, silent: vec![(OTHER, Duration::from_millis(ms))] };
+            let heard =
+                LastContactReport { patience: PATIENCE, silent: vec![(OTHER, Duration::from_millis(ms))] };
             world.liveness.on_heard(world.now, &heard, &world.image, ME);
         };
         look(&mut world, 300);
@@ -451,7 +457,7 @@ mod tests {
     #[test]
     fn fenced_and_unknown_nodes_are_left_alone() {
         let mut world = World::new();
-        world.hint(4, Sign::Died);
+        world.hint(4, GossipStateChange::Died);
         let info = NodeInfo { id: OTHER, incarnation: Incarnation(4), fenced: true, ..NodeInfo::default() };
         world.image.nodes.insert(OTHER, Arc::new(info));
         assert_eq!(world.silent(60_000), None);
@@ -462,11 +468,11 @@ mod tests {
     #[test]
     fn a_cluster_with_slow_heartbeats_is_patient() {
         let mut world = World::new();
-        let heard = |ms| Heard {
+        let heard = |ms| LastContactReport {
             patience: Duration::from_secs(30),
             silent: vec![(OTHER, Duration::from_millis(ms))],
         };
-        world.hint(4, Sign::Died);
+        world.hint(4, GossipStateChange::Died);
         for (ms, want) in [(29_999, 0), (30_000, 1)] {
             world.liveness.on_heard(world.now, &heard(ms), &world.image, ME);
             assert_eq!(world.liveness.take_decided(world.now).len(), want, "{ms}");

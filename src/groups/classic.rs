@@ -11,10 +11,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use highwater_shards::time::Instant;
 
-use super::{AskId, Cx, Draw};
+use super::{AskId, Cx, MemberIdEntropy};
 use highwater_metadata::groups::request::{
-    Caller, Described, DescribedMember, GroupError, GroupReply, Join, JoinRefused, Joined, JoinedMember,
-    Leaving, Sync, Synced,
+    Caller, ClassicGroupDescription, DepartingMember, DescribedMember, GroupError, GroupReply, Join,
+    JoinRefused, Joined, JoinedMember, Sync, Synced,
 };
 use highwater_metadata::groups::{ClassicGroup, ClassicMember, GROUP_BYTES_MAX};
 
@@ -223,7 +223,7 @@ impl LiveClassicGroup {
         self.members.len()
     }
 
-    pub fn describe(&self) -> Described {
+    pub fn describe(&self) -> ClassicGroupDescription {
         let is_stable = self.phase == ClassicPhase::Stable;
         let protocol = if is_stable { self.protocol.clone() } else { String::new() };
         let member = |(id, m): (&String, &LiveClassicMember)| DescribedMember {
@@ -235,7 +235,12 @@ impl LiveClassicGroup {
             assignment: m.assignment.clone(),
         };
         let members = self.members.iter().map(member).collect();
-        Described { state: self.state(), protocol_type: self.protocol_type.clone(), protocol, members }
+        ClassicGroupDescription {
+            state: self.state(),
+            protocol_type: self.protocol_type.clone(),
+            protocol,
+            members,
+        }
     }
 
     /// Estimates the memory that the members and the pending member ids take, in bytes.
@@ -625,7 +630,7 @@ impl LiveClassicGroup {
         }
     }
 
-    pub fn leave(&mut self, cx: &mut Cx<'_>, leaving: &Leaving) -> Result<(), GroupError> {
+    pub fn leave(&mut self, cx: &mut Cx<'_>, leaving: &DepartingMember) -> Result<(), GroupError> {
         if self.pending_members.remove(&leaving.member).is_some() {
             // Kafka rebalances even though this member had no partitions.
             if !self.is_empty() {
@@ -809,7 +814,7 @@ fn refuse_join(cx: &mut Cx<'_>, ask: AskId, error: GroupError, member: String) {
 }
 
 /// Generates a random member id with a recognizable prefix: the instance id or client id.
-pub fn new_id(draw: &mut dyn Draw, name: &str) -> String {
+pub fn new_id(draw: &mut dyn MemberIdEntropy, name: &str) -> String {
     let hex = format!("{:032x}", draw.draw());
     format!("{name:.255}-{}-{}-{}-{}-{}", &hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..])
 }

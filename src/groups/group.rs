@@ -12,8 +12,8 @@ use super::consumer::convert;
 use super::subscription::Subscription;
 use super::{AskId, Cx, classic, consumer};
 use highwater_metadata::groups::request::{
-    Caller, CommitOffsets, ConsumerHeartbeat, Described, DescribedConsumers, GroupError, GroupReply, Join,
-    Leaving, Sync,
+    Caller, ClassicGroupDescription, CommitOffsets, ConsumerHeartbeat, DepartingMember, DescribedConsumers,
+    GroupError, GroupReply, Join, Sync,
 };
 use highwater_metadata::groups::{CONSUMER, GroupUpdate, StoredGroup};
 use highwater_metadata::image::Image;
@@ -101,7 +101,7 @@ impl LiveGroup {
     }
 
     /// Describes the group if it uses the classic protocol.
-    pub fn describe(&self) -> Option<Described> {
+    pub fn describe(&self) -> Option<ClassicGroupDescription> {
         match self {
             Self::Classic(group) => Some(group.describe()),
             Self::Consumer(_) => None,
@@ -158,7 +158,7 @@ impl LiveGroup {
         }
     }
 
-    pub fn leave(&mut self, cx: &mut Cx<'_>, leaving: &Leaving) -> Result<(), GroupError> {
+    pub fn leave(&mut self, cx: &mut Cx<'_>, leaving: &DepartingMember) -> Result<(), GroupError> {
         let left = match self {
             Self::Classic(group) => group.leave(cx, leaving),
             Self::Consumer(group) => group.classic_leave(cx, leaving),

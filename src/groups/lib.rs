@@ -34,6 +34,10 @@ pub use self::coordinator::{Coordinator, GroupOffset, GroupStats};
 use highwater_metadata::groups::request::GroupReply;
 use highwater_metadata::image::Image;
 
+// The name that released versions have for this type.
+#[doc(hidden)]
+pub use self::MemberIdEntropy as Draw;
+
 /// Identifies a pending client request. The caller chooses the value.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct AskId(pub u64);
@@ -52,7 +56,7 @@ pub struct Cx<'a> {
     /// The latest committed metadata.
     pub image: &'a Image,
     /// The source of random numbers for member ids.
-    pub draw: &'a mut dyn Draw,
+    pub draw: &'a mut dyn MemberIdEntropy,
     /// Replies that can be sent immediately.
     pub replies: &'a mut Vec<(AskId, GroupReply)>,
     /// Replies that are held until the group's current state is stored in the metadata log.
@@ -60,7 +64,7 @@ pub struct Cx<'a> {
 }
 
 /// A source of random numbers for member ids, passed in so that groups stay deterministic.
-pub trait Draw: std::fmt::Debug {
+pub trait MemberIdEntropy: std::fmt::Debug {
     /// Returns 128 random bits.
     fn draw(&mut self) -> u128;
 }

@@ -17,7 +17,7 @@ use highwater_metadata::image::Topic;
 use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionId, PartitionIndex};
 use highwater_shards::mail::{Acks, Answer, Locate, Op, PartitionError};
 use highwater_shards::time::Instant;
-use highwater_shards::transaction::{Ending, Producer, Stamp, Write};
+use highwater_shards::transaction::{CoordinatorStamp, EndTransactionRequest, Producer, Write};
 
 use super::offsets::OffsetChange;
 use super::record::{APPEND_BYTES_MAX, CoordinatorLogItem, CoordinatorRecord, batches, replay};
@@ -48,10 +48,10 @@ impl<W> SlotWrite<W> {
 pub enum TxnRole {
     /// The appended records belong to the producer's open transaction.
     ///
-    /// The `Stamp` is the logical time at which the transaction coordinator verified that the transaction was open.
-    Pending(Producer, Stamp),
+    /// The `CoordinatorStamp` is the logical time at which the transaction coordinator verified that the transaction was open.
+    Pending(Producer, CoordinatorStamp),
     /// The append ends the transaction. It writes only a commit or abort marker, and no other records.
-    End(Ending),
+    End(EndTransactionRequest),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -6,8 +6,12 @@ use bytes::{Buf, BufMut, Bytes};
 
 use super::offsets::{get_text, put_text};
 
+// The name that released versions have for this type.
+#[doc(hidden)]
+pub use self::PartitionsByTopicName as Named;
+
 /// A list of `(topic name, partition indexes)` pairs.
-pub type Named = Vec<(String, Vec<i32>)>;
+pub type PartitionsByTopicName = Vec<(String, Vec<i32>)>;
 
 /// A consumer's metadata in JoinGroup (Kafka's `ConsumerProtocolSubscription`).
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -17,7 +21,7 @@ pub struct Subscription {
     pub topics: Vec<String>,
     /// The partitions that the member owned when it joined. The list is empty with an eager assignor, because the
     /// member then revokes all partitions before it joins.
-    pub owned: Named,
+    pub owned: PartitionsByTopicName,
     /// The consumer's `client.rack`; `None` if it is unset or the subscription's version is below 3.
     pub rack: Option<String>,
 }
@@ -26,7 +30,7 @@ pub struct Subscription {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Assignment {
     /// The partitions assigned to the member, by topic name.
-    pub partitions: Named,
+    pub partitions: PartitionsByTopicName,
     /// Whether the client-side assignor attached user data.
     pub has_user_data: bool,
 }
@@ -85,7 +89,7 @@ impl Assignment {
 }
 
 /// Encodes a member's assignment, in the same format version as the member's `subscription`.
-pub fn encode_assignment(subscription: &Subscription, partitions: &Named) -> Bytes {
+pub fn encode_assignment(subscription: &Subscription, partitions: &PartitionsByTopicName) -> Bytes {
     let mut out = Vec::new();
     out.put_u16(subscription.version);
     out.put_i32(i32::try_from(partitions.len()).unwrap_or(i32::MAX));

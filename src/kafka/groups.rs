@@ -21,8 +21,9 @@ use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
 use super::{consumers, coordinator};
 use highwater_metadata::groups::request::{
-    Caller, CommitOffsets, Committed, Described, FetchOffsets, FetchedOffsets, GroupError, GroupReply,
-    GroupRequest, Join, JoinRefused, Joined, Leaving, ListFilter, Listed, Sync, Synced,
+    Caller, ClassicGroupDescription, CommitOffsets, Committed, DepartingMember, FetchOffsets, FetchedOffsets,
+    GroupError, GroupListEntry, GroupReply, GroupRequest, Join, JoinRefused, Joined, ListFilter, Sync,
+    Synced,
 };
 use highwater_metadata::image::Image;
 use highwater_metadata::request::{Reply, Request};
@@ -179,7 +180,7 @@ pub(super) fn start(
                 ..=2 => vec![MemberIdentity { member_id: request.member_id, ..MemberIdentity::default() }],
                 _ => request.members,
             };
-            let leaving = |m: &MemberIdentity| Leaving {
+            let leaving = |m: &MemberIdentity| DepartingMember {
                 member: m.member_id.clone(),
                 instance: m.group_instance_id.clone(),
             };
@@ -477,7 +478,7 @@ pub(super) fn on_reply(
             match result {
                 Err(error) => response.error_code = code(Err(error)),
                 Ok(groups) => {
-                    let listed = |group: Listed| ListedGroup {
+                    let listed = |group: GroupListEntry| ListedGroup {
                         group_id: group.group,
                         protocol_type: group.protocol_type,
                         group_state: group.state.to_owned(),
@@ -490,7 +491,7 @@ pub(super) fn on_reply(
         }
         (GroupReply::Describe(results), PendingGroupRequest::Describe(request)) => {
             let is_asked = request.include_authorized_operations;
-            let described = |(group_id, result): (String, Result<Described, GroupError>)| {
+            let described = |(group_id, result): (String, Result<ClassicGroupDescription, GroupError>)| {
                 let operations = kafka.operations_if(is_asked, image, header, Resource::Group(&group_id));
                 let mut code = |result| code_of(kafka, header, result);
                 // Those of the default stand for "not asked for".
@@ -545,7 +546,7 @@ fn joined_response(header: &RequestContext, joined: Joined) -> JoinGroupResponse
     }
 }
 
-fn described_group(group: DescribedGroup, found: Described) -> DescribedGroup {
+fn described_group(group: DescribedGroup, found: ClassicGroupDescription) -> DescribedGroup {
     let members = found.members.into_iter().map(|member| DescribedGroupMember {
         member_id: member.id,
         group_instance_id: member.instance,

@@ -13,7 +13,7 @@ use highwater_shards::batch::{Compression, is_transactional, parse_header};
 use highwater_shards::front::{CloseReason, Cx};
 use highwater_shards::mail::{Acks, Answer, Op, PartitionError};
 use highwater_shards::time::Instant;
-use highwater_shards::transaction::Claim;
+use highwater_shards::transaction::TransactionClaim;
 
 use super::api::{ApiKey, PRODUCE_VERSION_MIN, begin_response};
 use super::errors::ErrorCode;
@@ -82,7 +82,7 @@ struct ProduceParams {
     deadline: Instant,
     /// The error for all partitions, if the request as a whole is refused.
     refusal: Option<ErrorCode>,
-    claim: Option<Claim>,
+    claim: Option<TransactionClaim>,
 }
 
 impl PendingProduce {
@@ -304,7 +304,7 @@ impl ProduceParams {
         let v = header.v;
         let too_old = v.number < PRODUCE_VERSION_MIN;
         let id = if too_old { None } else { r.str(v)? };
-        let claim = id.map(|id| Claim { id: id.into(), adds: v.number >= ADDS_PARTITIONS_FROM });
+        let claim = id.map(|id| TransactionClaim { id: id.into(), adds: v.number >= ADDS_PARTITIONS_FROM });
         let (acks, wrong_acks) = match r.i16()? {
             0 => (Acks::None, false),
             1 => (Acks::Leader, false),

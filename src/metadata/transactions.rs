@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use highwater_shards::ids::{LeaderEpoch, PartitionId, PartitionIndex, ProducerId};
-use highwater_shards::transaction::{Claim, Ending, Outcome, Producer, Stamp};
+use highwater_shards::transaction::{
+    CoordinatorStamp, EndTransactionRequest, Outcome, Producer, TransactionClaim,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::groups::request::CommitOffsets;
@@ -19,7 +21,7 @@ pub enum TxnRequest {
     Step(Arc<str>, TxnStep),
     /// Appends a commit or abort marker to each listed partition. The receiving node must lead the partition in the
     /// given leader epoch. Answered by [`TxnReply::Marked`].
-    Mark(Ending, Vec<(PartitionId, LeaderEpoch)>),
+    Mark(EndTransactionRequest, Vec<(PartitionId, LeaderEpoch)>),
     /// A DescribeTransactions request for these transactional ids. Answered by [`TxnReply::Described`].
     Describe(Vec<String>),
     /// A ListTransactions request. Answered by [`TxnReply::Listed`].
@@ -59,7 +61,7 @@ pub enum TxnStep {
 pub struct TxnOffsets {
     /// The transactional id, and whether to add the group's `__consumer_offsets` partition to the transaction
     /// implicitly (KIP-890).
-    pub claim: Claim,
+    pub claim: TransactionClaim,
     /// The transaction's producer.
     pub producer: Producer,
     /// The offsets to commit, the consumer group and, optionally, the member that commits them.
@@ -87,9 +89,9 @@ pub type TxnResult = Result<TxnReply, TxnError>;
 pub enum TxnReply {
     /// The producer id and epoch that the producer must use from now on.
     Producer(Producer),
-    /// Confirms that the requested partitions are in the ongoing transaction. The `Stamp` is a logical timestamp. It
+    /// Confirms that the requested partitions are in the ongoing transaction. The `CoordinatorStamp` is a logical timestamp. It
     /// lets a partition leader ignore a confirmation that arrives after the transaction has ended.
-    Verified(Stamp),
+    Verified(CoordinatorStamp),
     /// For each partition, whether its marker is replicated.
     Marked(Vec<Result<(), TxnError>>),
     /// One result per requested id.

@@ -12,11 +12,15 @@ use tokio::sync::oneshot;
 pub use super::log::LogWriter;
 pub use crate::store::folder::{Backend, File, Folder};
 
+// The name that released versions have for this type.
+#[doc(hidden)]
+pub use self::BlockingJob as Work;
+
 /// Delay before retrying a disk operation that failed because the disk was full.
 const SPACE_EVERY: Duration = Duration::from_millis(500);
 
 /// A blocking disk operation.
-pub type Work = Box<dyn FnOnce() + Send>;
+pub type BlockingJob = Box<dyn FnOnce() + Send>;
 
 /// Runs blocking disk operations, so that the control core does not wait for the disk.
 pub trait Workers: 'static {
@@ -24,7 +28,7 @@ pub trait Workers: 'static {
     /// guard, because the writer runs until its queue is closed.
     fn start_log(&self, writer: LogWriter) -> io::Result<Box<dyn Any>>;
     /// Runs a blocking disk operation, possibly while others are running.
-    fn run(&self, work: Work);
+    fn run(&self, work: BlockingJob);
 }
 
 /// Runs a blocking disk operation on a worker, and returns its result.
@@ -71,7 +75,7 @@ impl Workers for ThreadWorkers {
         Ok(Box::new(LogThread(Some(thread))))
     }
 
-    fn run(&self, work: Work) {
+    fn run(&self, work: BlockingJob) {
         drop(tokio::task::spawn_blocking(work));
     }
 }

@@ -65,7 +65,7 @@ use self::cold_start::{ElectionWait, VoteGate, VoterPoller};
 use self::heartbeat::HeartbeatResponder;
 use self::host::{Folder, ThreadWorkers, Workers};
 #[cfg_attr(not(internals), doc(hidden))]
-pub use self::log::Contents;
+pub use self::log::LogBatchCounts;
 use self::log::{LogReader, UnstartedLog};
 use self::metrics::RaftCounters;
 #[cfg_attr(not(internals), doc(hidden))]
@@ -98,6 +98,10 @@ pub use self::wire::{APPEND, PRE_VOTE, PROPOSE, SNAPSHOT_CHUNK, TRANSFER_LEADER,
 // The name that released versions have for this type.
 #[doc(hidden)]
 pub use self::NoNetwork as Alone;
+
+// The names that released versions have for these types.
+#[doc(hidden)]
+pub use self::{LogBatchCounts as Contents, RecoveredRaft as Opened};
 
 type RaftGroup = openraft::Raft<TypeConfig, state::StateMachineAdapter>;
 
@@ -259,7 +263,7 @@ pub enum RaftError {
 
 /// The state recovered from a Raft folder.
 #[cfg_attr(not(internals), doc(hidden))]
-pub struct Opened {
+pub struct RecoveredRaft {
     /// The recovered log and snapshot, to pass to [`Raft::start`].
     pub storage: Storage,
     /// The metadata image as of the last entry known to be committed. It does not include the assignment of partitions
@@ -322,7 +326,7 @@ impl Storage {
 /// # Errors
 /// When the folder is damaged, in use or of another version.
 #[cfg_attr(not(internals), doc(hidden))]
-pub fn open(folder: &Path, disk: DiskId) -> Result<Opened, StoreError> {
+pub fn open(folder: &Path, disk: DiskId) -> Result<RecoveredRaft, StoreError> {
     let failed =
         |error: std::io::Error| StoreError::Io { file: folder.to_owned(), reason: error.to_string() };
     let directory = Arc::new(FsFolder::make(folder).map_err(failed)?);
@@ -344,10 +348,10 @@ pub fn open(folder: &Path, disk: DiskId) -> Result<Opened, StoreError> {
 /// # Errors
 /// Fails if the folder is damaged, is in use, or has another format version.
 #[cfg_attr(not(internals), doc(hidden))]
-pub fn open_in(folder: Arc<dyn Folder>, disk: DiskId) -> Result<Opened, StoreError> {
+pub fn open_in(folder: Arc<dyn Folder>, disk: DiskId) -> Result<RecoveredRaft, StoreError> {
     let mut image = Image::default();
     let storage = recover(folder, disk, &mut image)?;
-    Ok(Opened { storage, image })
+    Ok(RecoveredRaft { storage, image })
 }
 
 /// Opens or creates the Raft folder, and brings `replica` up to the last entry that is known to be committed.

@@ -33,9 +33,9 @@ use super::reshard::{StoredHandoffNotes, reshard};
 use super::shard_count::{self, ProcessLimits};
 use super::shards::{entropy, shard_setups};
 use super::{COMMANDS_MAX, Command, NodeError, listeners, reserve};
-use crate::config::{Config, CoreClaims, CorePlan, Host, Loaded, Memory, Mode, memory_limit};
+use crate::config::{Config, CoreClaims, CorePlan, HostCpus, LoadedConfig, Memory, Mode, memory_limit};
 use crate::control::forming::{ClusterId, Founders, Member};
-use crate::control::lease::Times;
+use crate::control::lease::LeaseDurations;
 use crate::control::{Control, ControlConfig, Reservations};
 use crate::error::{ExitStatus, Failure};
 use crate::metadata::command::RegisterNode;
@@ -50,8 +50,8 @@ const PROTOCOLS_MAX: usize = 100;
 /// Chooses the CPU cores for the node's threads, according to the `cores` configuration. The returned `CoreClaims`
 /// tells other nodes on this host that the pinned cores are in use. Dropping it releases the cores.
 #[cfg_attr(not(internals), doc(hidden))]
-pub fn plan_cores(loaded: &Loaded) -> Result<(CorePlan, CoreClaims), Failure> {
-    let (host, mut claims) = Host::detect();
+pub fn plan_cores(loaded: &LoadedConfig) -> Result<(CorePlan, CoreClaims), Failure> {
+    let (host, mut claims) = HostCpus::detect();
     let plan = shard_count::plan(&loaded.config, &host, ProcessLimits::of_process())
         .map_err(|e| Failure::new(ExitStatus::Environment, e.to_string()))?;
     let (shards, cores) = (plan.shards.len(), host.allowed.intersection(&host.online).count());
@@ -180,7 +180,7 @@ pub(crate) fn boot_extended(
     if let Err(error) = reserve::prepare(data_dir.path()) {
         tracing::warn!(%error, "cannot reserve disk space for a start on a full disk");
     }
-    let MetadataFiles { store: found, raft: raft::Opened { storage, mut image }, logs, rejoins } =
+    let MetadataFiles { store: found, raft: raft::RecoveredRaft { storage, mut image }, logs, rejoins } =
         metadata_files::open(config, &data_dir)?;
     #[cfg(feature = "remote")]
     let bucket = super::bucket::OpenedBucket::new(&config.storage.remote, storage.is_new())?;
@@ -263,7 +263,7 @@ pub(crate) fn boot_extended(
             shards: shard_count,
             defaults: config.topic_defaults(),
             placement: config.cluster.placement,
-            lease: Times::of(config.cluster.raft.election_timeout),
+            lease: LeaseDurations::of(config.cluster.raft.election_timeout),
             first_rebalance_delay: config.cluster.groups.first_rebalance_delay,
             seed: entropy()?,
         },

@@ -42,7 +42,7 @@ pub(super) fn set_logs_aside(
         return Ok(());
     }
     let logs = DiskId(u128::from_ne_bytes(entropy()?));
-    let raft::Opened { storage, mut image } = raft::open(&log, logs)?;
+    let raft::RecoveredRaft { storage, mut image } = raft::open(&log, logs)?;
     let opened = store::open(store)?.begin(storage.disk(), storage.is_new(), drop)?;
     let shards = data_dir.journals().map_err(failed)?;
     if shards > 0 && !log.join(FLUSHED).exists() {

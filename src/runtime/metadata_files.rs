@@ -18,7 +18,7 @@ use super::diverged::set_logs_aside;
 use super::owner::{self, DataDirOwner};
 use super::shards::entropy;
 use crate::config::{Config, Mode};
-use crate::control::forming::wire::Refused;
+use crate::control::forming::wire::JoinRefusal;
 use crate::control::forming::{ClusterId, Fatal};
 use crate::control::membership::{VACANT, disk_beside, share_logs};
 use crate::error::ExitStatus;
@@ -31,7 +31,7 @@ const RESTORE: &str = "move the data directory away, and restore a backup with `
 
 pub(super) struct MetadataFiles {
     pub store: store::UnstartedStore,
-    pub raft: raft::Opened,
+    pub raft: raft::RecoveredRaft,
     /// The disk id with which the node registers.
     pub logs: DiskId,
     /// The cluster of the partition logs, if the metadata is new and in no cluster yet.
@@ -215,10 +215,11 @@ impl MetadataRemedy {
             }
             NodeError::Raft(RaftError::OlderCopy { .. } | RaftError::Diverged { .. }) => marked(error),
             NodeError::Forming(
-                Fatal::UnderOldIdentity { .. } | Fatal::Refused { why: Refused::DiskReplaced { .. }, .. },
+                Fatal::UnderOldIdentity { .. } | Fatal::Refused { why: JoinRefusal::DiskReplaced { .. }, .. },
             ) if rejoins => damaged(self.refused(), status),
             NodeError::Forming(Fatal::Refused {
-                why: Refused::DiskReplaced { known: VACANT, .. }, ..
+                why: JoinRefusal::DiskReplaced { known: VACANT, .. },
+                ..
             }) if DataDirOwner::read(&self.path).is_some() => {
                 let message = format!(
                     "`highwater cluster replace {node}` has taken this node's metadata out of the cluster. Start it \

@@ -11,7 +11,7 @@ use highwater_shards::stats::ShardStats;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::config::{Config, Security};
-use crate::control::membership::change::{Change, Changed};
+use crate::control::membership::change::{Change, MembershipChangeResult};
 use crate::control::{ControlFatal, ControlStats};
 use crate::error::{ExitStatus, Failure};
 use crate::groups::GroupOffset;
@@ -50,7 +50,7 @@ pub enum Command {
         /// The requested change.
         change: Change,
         /// Receives the outcome of the change.
-        reply: oneshot::Sender<Changed>,
+        reply: oneshot::Sender<MembershipChangeResult>,
     },
     /// Opens an internal Kafka connection to a node, which may be this one.
     Connect {
@@ -82,7 +82,7 @@ pub enum Command {
     #[doc(hidden)]
     Repair {
         /// What the shards are to do.
-        directives: Vec<highwater_shards::repair::Directive>,
+        directives: Vec<highwater_shards::repair::ShardCommand>,
         /// Receives `false` if the node is not ready, and did nothing. Otherwise each later snapshot shows the effect.
         reply: oneshot::Sender<bool>,
     },

@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 
 use super::Snapshot;
 use super::data_dir::PARTITIONS;
-use crate::control::membership::change::Changed;
+use crate::control::membership::change::MembershipChangeResult;
 use crate::metadata::operation::{LogDir, Report};
 use crate::metadata::request::{Refusal, Why};
 
@@ -35,7 +35,7 @@ pub(super) async fn log_dir(snapshot: oneshot::Receiver<Snapshot>, path: PathBuf
     dir.map(Report::LogDir).map_err(|error| Refusal::new(Why::StorageFailed, error.to_string()))
 }
 
-pub(super) async fn removal(changed: oneshot::Receiver<Changed>) -> Result<Report, Refusal> {
+pub(super) async fn removal(changed: oneshot::Receiver<MembershipChangeResult>) -> Result<Report, Refusal> {
     match changed.await.map_err(|_| busy())? {
         Ok(_) => Ok(Report::Done),
         Err(no) if no.try_again => Err(Refusal::new(Why::TimedOut, no.why)),

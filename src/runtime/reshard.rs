@@ -30,7 +30,7 @@ use std::time::Duration;
 use highwater_shards::handoff::HandoffNote;
 use highwater_shards::ids::{PartitionId, ShardId};
 use highwater_shards::log::Lsn;
-use highwater_shards::log::checkpoint::{Checkpoint, Damage, Encoder, LogState, Resume};
+use highwater_shards::log::checkpoint::{Checkpoint, Damage, Encoder, LogState, ReplayStart};
 use highwater_shards::log::disk::FileNo;
 use highwater_shards::log::journal::LogPosition;
 use highwater_shards::mail::{FromControl, ToControl};
@@ -174,7 +174,7 @@ fn collect(data_dir: &DataDir, shards: u16) -> Result<(Vec<LogState>, DamageByPa
         let bytes = fs::read(&path).map_err(|e| unusable(e.to_string()))?;
         let (checkpoint, damage) =
             Checkpoint::parse_with_damage(&bytes).map_err(|e| unusable(e.to_string()))?;
-        if !matches!(checkpoint.resume, Resume::Clean { .. }) {
+        if !matches!(checkpoint.resume, ReplayStart::Clean { .. }) {
             return Err(unusable("the shard stopped without moving everything to segments".into()));
         }
         // A departure speaks of the old shards, and would contradict the log itself on a new one.
@@ -202,7 +202,7 @@ fn write(root: &Path, logs_by_shard: Vec<Vec<LogState>>, damaged: &DamageByParti
     fs::write(root.join(COUNT), logs_by_shard.len().to_string())?;
     File::open(root.join(COUNT))?.sync_all()?;
     for (shard, logs) in (0..).map(ShardId).zip(logs_by_shard) {
-        let begin = Resume::Clean { end: LogPosition { file: FileNo(0), position: 0 }, sequence: 1 };
+        let begin = ReplayStart::Clean { end: LogPosition { file: FileNo(0), position: 0 }, sequence: 1 };
         let journal = u64::from_ne_bytes(entropy().map_err(io::Error::other)?);
         let mut encoder = Encoder::new(shard, journal, 0);
         for log in &logs {

@@ -2,7 +2,7 @@
 
 use rustix::process::{Resource, getrlimit};
 
-use crate::config::{Config, CoreError, CorePlan, Cores, Host, Memory, memory_limit};
+use crate::config::{Config, CoreError, CorePlan, Cores, HostCpus, Memory, memory_limit};
 
 /// The descriptors that a shard needs for its ring, its listeners, its journal and the fewest segments.
 const SHARD_DESCRIPTORS: u64 = 32;
@@ -32,7 +32,7 @@ impl ProcessLimits {
 
 /// Plans the cores. If the default number of shards would exceed a limit, the node takes half as many as fit, which
 /// leaves the other half to partitions and clients.
-pub(super) fn plan(config: &Config, host: &Host, limits: ProcessLimits) -> Result<CorePlan, CoreError> {
+pub(super) fn plan(config: &Config, host: &HostCpus, limits: ProcessLimits) -> Result<CorePlan, CoreError> {
     let plan = CorePlan::resolve(&config.cores, host)?;
     let by_memory = Memory::plan(config, limits.memory_bytes, 1).shards_max() as u64;
     let by_files = limits.open_files.unwrap_or(u64::MAX) / SHARD_DESCRIPTORS;
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     fn shards(config: &Config, cores: u16, mib: u64, open_files: Option<u64>) -> usize {
-        plan(config, &Host::of(cores), ProcessLimits { memory_bytes: Some(mib << 20), open_files })
+        plan(config, &HostCpus::of(cores), ProcessLimits { memory_bytes: Some(mib << 20), open_files })
             .unwrap()
             .shards
             .len()

@@ -8,7 +8,7 @@ use highwater_shards::handoff::{HandoffNote, ShardPlacements};
 use highwater_shards::ids::{PartitionId, ShardId};
 use highwater_shards::log::storage::budgets::Budgets;
 use highwater_shards::log::storage::claims::check_homes;
-use highwater_shards::log::storage::{Owned, StorageConfig};
+use highwater_shards::log::storage::{OwnedPartitions, StorageConfig};
 use highwater_shards::reactor::boot::{Listen, ShardExit, ShardSetup};
 use highwater_shards::reactor::uring::{KernelUse, LinkConfig, Spin};
 use highwater_shards::shard::{BoxedHost, Fairness, Shard, ShardConfig};
@@ -110,7 +110,7 @@ pub(super) fn shard_setups(
         let shard_config = ShardConfig {
             node: config.cluster.node_id,
             shard,
-            storage: StorageConfig { owned: Owned::Listed(Arc::new(owned)), ..storage },
+            storage: StorageConfig { owned: OwnedPartitions::Listed(Arc::new(owned)), ..storage },
             unsent_bytes_max: usize::try_from(kafka.unsent_bytes_max).unwrap_or(usize::MAX),
             in_flight_max: IN_FLIGHT_MAX,
             remote_ops_max: REMOTE_OPS_MAX,

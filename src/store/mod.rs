@@ -76,6 +76,10 @@ use highwater_shards::ids::{NodeId, PartitionId, ShardId};
 #[doc(hidden)]
 pub use self::UnstartedStore as Found;
 
+// The name that released versions have for this type.
+#[doc(hidden)]
+pub use self::OpenedStore as Opened;
+
 /// Name of the store's file in the data directory.
 pub const FILE_NAME: &str = "metadata.redb";
 
@@ -125,7 +129,7 @@ fn file_in(data_dir: &Path) -> PathBuf {
 
 /// An opened store, and the state that was recovered from it.
 #[derive(Debug)]
-pub struct Opened {
+pub struct OpenedStore {
     /// The node's identity, with a new incarnation number for this run.
     pub identity: Identity,
     /// The shard on which each partition of the node is placed.

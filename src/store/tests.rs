@@ -45,7 +45,7 @@ fn start_with(disk: &CrashDisk, config: &StoreConfig) -> Result<World, StoreErro
     let found = find(disk, config)?;
     let log_is_new = found.identity.is_none();
     let opened = found.begin(DISK, log_is_new, move |event| drop(tell.send(event)))?;
-    let Opened { identity, placements, store, .. } = opened;
+    let OpenedStore { identity, placements, store, .. } = opened;
     Ok(World { identity, placements, store, events, kept: 0 })
 }
 
@@ -250,7 +250,7 @@ fn a_store_without_space_for_its_last_word_still_ends() {
     };
     let found = open_with(&config(), opener).expect("the store opens");
     disk.fail_writes(None);
-    let Opened { identity, mut store, .. } = found.begin(DISK, false, drop).expect("the store begins");
+    let OpenedStore { identity, mut store, .. } = found.begin(DISK, false, drop).expect("the store begins");
     disk.fail_writes(Some(ErrorKind::StorageFull));
     store.keep_cluster(identity);
     let (ended, end) = channel();

@@ -15,7 +15,7 @@ use super::error::StoreError;
 use super::folder::{Folder as _, FsFolder};
 use super::identity::{Identity, cluster_id};
 use super::write_ahead;
-use super::{FILE_NAME, Opened, StoreConfig, file_in};
+use super::{FILE_NAME, OpenedStore, StoreConfig, file_in};
 use crate::control::forming::Founders;
 use crate::control::{Arrivals, Input, KeepId, Placements};
 use crate::metadata::image::DiskId;
@@ -130,7 +130,7 @@ impl UnstartedStore {
         disk: DiskId,
         log_is_new: bool,
         events: impl FnMut(StoreEvent) + Send + 'static,
-    ) -> Result<Opened, StoreError> {
+    ) -> Result<OpenedStore, StoreError> {
         let file = self.config.file();
         let at = |failure: super::error::StoreErrorCause| failure.at(&file);
         let identity = match self.identity {
@@ -160,7 +160,7 @@ impl UnstartedStore {
         let thread = std::thread::Builder::new().name("hw-store".into()).spawn(move || writer.run(&inbox));
         let thread = thread.map_err(|error| io_error(&file, &error))?;
         let store = Store { work: Some(work), thread: Some(thread) };
-        Ok(Opened { identity, placements, arrivals, store })
+        Ok(OpenedStore { identity, placements, arrivals, store })
     }
 }
 

@@ -7,7 +7,7 @@ use highwater_shards::ids::{
 };
 use highwater_shards::log::Lsn;
 use highwater_shards::log::checkpoint::{
-    Checkpoint, Damage, Encoder, LogState, ProducedBatch, ProducerState, Resume, Superseded,
+    Checkpoint, Damage, Encoder, LogState, ProducedBatch, ProducerState, ReplayStart, Superseded,
 };
 use highwater_shards::log::disk::FileNo;
 use highwater_shards::log::journal::LogPosition;
@@ -88,17 +88,20 @@ impl FuzzTarget for CheckpointTarget {
         let of =
             |resume, logs| Checkpoint { shard: ShardId(3), journal: 0xfeed, incarnation: 4, resume, logs };
         let make = |resume, logs| of(resume, logs).encode().concat();
-        let damaged = of(Resume::Clean { end, sequence: 402 }, vec![log(0, 1, 0), log(3, 2, 0)]);
+        let damaged = of(ReplayStart::Clean { end, sequence: 402 }, vec![log(0, 1, 0), log(3, 2, 0)]);
         vec![
-            ("empty", make(Resume::From { file: FileNo(7), sequence: 5 }, Vec::new())),
-            ("clean", make(Resume::Clean { end, sequence: 402 }, vec![log(1, 2, 0), log(2, 1, 0)])),
+            ("empty", make(ReplayStart::From { file: FileNo(7), sequence: 5 }, Vec::new())),
+            ("clean", make(ReplayStart::Clean { end, sequence: 402 }, vec![log(1, 2, 0), log(2, 1, 0)])),
             (
                 "producers",
-                make(Resume::From { file: FileNo(7), sequence: 5 }, vec![log(1, 1, 3), log(9, 0, 1)]),
+                make(ReplayStart::From { file: FileNo(7), sequence: 5 }, vec![log(1, 1, 3), log(9, 0, 1)]),
             ),
             (
                 "logs",
-                make(Resume::From { file: FileNo(7), sequence: 5 }, (0..20).map(|i| log(i, 1, 0)).collect()),
+                make(
+                    ReplayStart::From { file: FileNo(7), sequence: 5 },
+                    (0..20).map(|i| log(i, 1, 0)).collect(),
+                ),
             ),
             ("damaged", encode(&(damaged, [0, 3].map(damage).into()))),
         ]

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use highwater_shards::batch::{BatchBuilder, HEADER_BYTES, OUTSIDE_CRC_BYTES};
 use highwater_shards::ids::{LeaderEpoch, Offset, PartitionId, PartitionIndex, ShardId, TopicId};
-use highwater_shards::log::checkpoint::Resume;
+use highwater_shards::log::checkpoint::ReplayStart;
 use highwater_shards::log::disk::{FileName, FileNo, SECTOR};
 use highwater_shards::log::inspect::JournalFile;
 use highwater_shards::log::journal::{Journal, JournalConfig, JournalEvent, JournalStart, OnDamage, Urgency};
@@ -214,7 +214,7 @@ fn starts(good: &[u8]) -> Result<Vec<JournalStart>, String> {
     for (no, file) in (first..).zip(good.chunks(FILE_BYTES)) {
         let Some(Ok(header)) = file.get(..SECTOR).map(JournalFile::parse) else { continue };
         if header.file.0 == no {
-            let resume = Resume::From { file: header.file, sequence: header.first };
+            let resume = ReplayStart::From { file: header.file, sequence: header.first };
             starts.push(JournalStart::At { resume, journal: header.journal, incarnation: 1 });
         }
     }
@@ -305,11 +305,11 @@ impl FuzzTarget for JournalTarget {
         } else {
             let file = FileNo(rng.below(6));
             let resume = if rng.flip() {
-                Resume::From { file, sequence: rng.below(40) }
+                ReplayStart::From { file, sequence: rng.below(40) }
             } else {
                 let position = rng.below(2 * FILE_BYTES as u64) / SECTOR as u64 * SECTOR as u64;
                 let end = highwater_shards::log::journal::LogPosition { file, position };
-                Resume::Clean { end, sequence: rng.below(40) }
+                ReplayStart::Clean { end, sequence: rng.below(40) }
             };
             JournalStart::At { resume, journal: 11 + rng.below(3), incarnation: rng.below(5) }
         };

@@ -14,7 +14,9 @@ use highwater_shards::log::segment::format::{
 use highwater_shards::log::segment::index::{
     INDEX_ENTRY_BYTES, INDEX_HEADER_BYTES, Index, IndexBuilder, IndexEntry, IndexSeed, parse_index_header,
 };
-use highwater_shards::log::segment::scan::{Check, FIRST_FRAME, Frame, Order, Scanned as Found, Scanner};
+use highwater_shards::log::segment::scan::{
+    FIRST_FRAME, Frame, FrameCheckLevel, FrameOrderChecker, ScanResult as Found, Scanner,
+};
 use highwater_sim::rng::Rng;
 
 use crate::target::{FuzzTarget, hold, put_crc, u32_at};
@@ -85,8 +87,8 @@ fn rebuild<'a>(name: &SegmentName, bytes: &'a [u8]) -> Vec<(Frame, &'a [u8])> {
     }
     let window = &bytes[SEGMENT_HEADER_BYTES..];
     let mut scanner =
-        Scanner::new(Seed::of_segment(name), Check::All, window, FIRST_FRAME, bytes.len() as u64);
-    let mut order = Order::new(name);
+        Scanner::new(Seed::of_segment(name), FrameCheckLevel::All, window, FIRST_FRAME, bytes.len() as u64);
+    let mut order = FrameOrderChecker::new(name);
     while let Found::Frame(frame) = scanner.scan() {
         if order.check(&frame).is_err() {
             break;
@@ -112,7 +114,7 @@ impl SegmentTarget {
         };
         let window = bytes.get(usize::try_from(from).ok()?..)?;
         let window = &window[..rng.index(window.len() + 1)];
-        let check = if rng.flip() { Check::All } else { Check::Headers };
+        let check = if rng.flip() { FrameCheckLevel::All } else { FrameCheckLevel::Headers };
         let mut scanner = Scanner::new(Seed::of_segment(name), check, window, from, bytes.len() as u64);
         match scanner.scan_to(Offset(rng.range(40..120))) {
             Found::Frame(frame) => {

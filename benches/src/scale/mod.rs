@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Parser as _;
-use highwater::config::{CoreId, CorePlan, Host};
+use highwater::config::{CoreId, CorePlan, HostCpus};
 use highwater::{Config, Cores, Engine};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use serde::Serialize;
@@ -60,7 +60,7 @@ impl ScaleStep {
 }
 
 pub fn measure(args: &ScaleArgs) -> Result<()> {
-    let host = Host::read();
+    let host = HostCpus::read();
     let most = u32::try_from(host.allowed.len() / 2)?.max(1);
     let doubling = std::iter::successors(Some(1), |&count| (count < most).then(|| most.min(count * 2)));
     let counts: BTreeSet<u32> =
@@ -88,7 +88,7 @@ pub fn measure(args: &ScaleArgs) -> Result<()> {
 
 fn measure_one(
     args: &ScaleArgs,
-    (host, stream): (&Host, f64),
+    (host, stream): (&HostCpus, f64),
     shards: u32,
     data: &Path,
 ) -> Result<ScaleStep> {

@@ -19,7 +19,7 @@ use crate::ids::{
     ConnId, LeaderEpoch, NodeId, Offset, PartitionEpoch, PartitionId, RegistrationEpoch, Revision, ShardId,
 };
 use crate::time::Instant;
-use crate::transaction::{Aborted, ActiveProducer, Claim, Stamp, Verification, Write};
+use crate::transaction::{Aborted, ActiveProducer, CoordinatorStamp, TransactionClaim, Verification, Write};
 
 /// A correlation id that a session chooses for each operation, request or timer. The answer or timeout carries it back.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -119,7 +119,7 @@ pub enum Op {
     Committed(Box<Op>),
     /// Wraps an [`Self::Append`] of a transactional batch. The shard holds the append back until the coordinator has
     /// verified the transaction (KIP-890).
-    InTransaction(Claim, Box<Op>),
+    InTransaction(TransactionClaim, Box<Op>),
     /// Appends transaction markers or transactional batches that come from the control core, not from a produce
     /// request. The answer is the same as for an [`Self::Append`] with [`Acks::All`]. Duplicate markers are skipped. If
     /// a batch is refused, the batches before it stay in the log.
@@ -479,9 +479,9 @@ pub enum FromControl<V, R> {
         /// `Ok` confirms that the partition belongs to the producer's transaction. `Err` holds the error for the
         /// producer.
         ///
-        /// The `Stamp` is a logical timestamp. The leader uses it to ignore a confirmation that predates the producer's
+        /// The `CoordinatorStamp` is a logical timestamp. The leader uses it to ignore a confirmation that predates the producer's
         /// last commit or abort.
-        verdict: Result<Stamp, PartitionError>,
+        verdict: Result<CoordinatorStamp, PartitionError>,
     },
     /// Renews the leadership lease. Once the lease expires, the shard refuses operations as if it were not the leader
     /// of any partition.
@@ -504,7 +504,7 @@ pub enum FromControl<V, R> {
     /// no limit.
     CatchUpLimit(Option<u64>),
     /// Concerns damage, repair, or the comparison of logs.
-    Repair(crate::repair::Directive),
+    Repair(crate::repair::ShardCommand),
     /// A step in moving a replica to another shard.
     #[doc(hidden)]
     Handoff(crate::handoff::Handoff, crate::handoff::HandoffCommand),

@@ -10,7 +10,7 @@ use crate::ids::{LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, Registr
 use crate::mail::{Assignment, IsrChange, PartitionError};
 use crate::stream::{Refusal, Subscribe};
 use crate::time::Instant;
-use crate::transaction::Stamp;
+use crate::transaction::CoordinatorStamp;
 
 // The name that released versions have for this type.
 #[doc(hidden)]
@@ -32,7 +32,7 @@ pub(super) struct LeaderRole {
     pub verified: BTreeMap<ProducerId, ProducerEpoch>,
     /// The coordinator's logical timestamp for each producer's last commit or abort in this leader epoch. A
     /// verification or marker without a newer timestamp is stale, and is ignored.
-    pub marked: BTreeMap<ProducerId, Stamp>,
+    pub marked: BTreeMap<ProducerId, CoordinatorStamp>,
     /// New producers whose first batch has arrived, but is not in the log yet.
     pub starting: BTreeMap<ProducerId, ProducerEpoch>,
 }

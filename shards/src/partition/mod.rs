@@ -41,7 +41,7 @@ use epochs::EpochCache;
 use follower::Follower;
 use isr::Ends;
 use leader::LeaderRole;
-use producers::{Check, Producers};
+use producers::{Producers, SequenceCheck};
 use waiters::Waiters;
 
 // The names that released versions have for these types.
@@ -451,8 +451,8 @@ impl Partition {
         for (header, _) in batches.iter() {
             self.check_transaction(header)?;
             match self.producers.check(header)? {
-                Check::New => {}
-                Check::Duplicate { base_offset } => {
+                SequenceCheck::New => {}
+                SequenceCheck::Duplicate { base_offset } => {
                     let end = base_offset.plus(u64::from(header.records));
                     return Ok(Admission::Duplicate { base_offset, end });
                 }

@@ -18,6 +18,10 @@ use crate::log::checkpoint::{ProducedBatch, ProducerState, Superseded};
 use crate::mail::PartitionError;
 use crate::time::Instant;
 
+// The name that released versions have for this type.
+#[doc(hidden)]
+pub use self::SequenceCheck as Check;
+
 /// Number of recent batches remembered per producer, so that their retries are recognised as duplicates. A client has
 /// at most this many batches in flight.
 pub const BATCHES_KEPT: usize = 5;
@@ -44,7 +48,7 @@ pub(crate) const UNDO_BYTES: usize = size_of::<ProducerUndo>();
 
 /// The result of checking a batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Check {
+pub enum SequenceCheck {
     /// The batch is new and can be appended.
     New,
     /// The log already holds the batch, at `base_offset`. The batch must not be
@@ -135,13 +139,13 @@ impl Producers {
     /// # Errors
     /// `InvalidProducerEpoch` if a newer epoch of the producer is known; `OutOfOrderSequence` if the batch neither
     /// follows the producer's last one nor repeats one of its last [`BATCHES_KEPT`].
-    pub fn check(&self, header: &BatchHeader) -> Result<Check, PartitionError> {
+    pub fn check(&self, header: &BatchHeader) -> Result<SequenceCheck, PartitionError> {
         let Some((batch, last_sequence)) = header.producer.zip(header.last_sequence()) else {
-            return Ok(Check::New);
+            return Ok(SequenceCheck::New);
         };
         // A producer that is unknown or forgotten may begin at any sequence number.
         let Some(known) = self.get(batch.id) else {
-            return Ok(Check::New);
+            return Ok(SequenceCheck::New);
         };
         if batch.epoch < known.epoch {
             return Err(PartitionError::InvalidProducerEpoch);
@@ -153,11 +157,15 @@ impl Producers {
             if let Some(same) =
                 kept.iter().rev().find(|k| k.first == batch.base_sequence && k.last == last_sequence)
             {
-                return Ok(Check::Duplicate { base_offset: same.base_offset });
+                return Ok(SequenceCheck::Duplicate { base_offset: same.base_offset });
             }
             after(known.newest().last)
         };
-        if batch.base_sequence == expected { Ok(Check::New) } else { Err(PartitionError::OutOfOrderSequence) }
+        if batch.base_sequence == expected {
+            Ok(SequenceCheck::New)
+        } else {
+            Err(PartitionError::OutOfOrderSequence)
+        }
     }
 
     /// Updates the producer state for a batch that is in the log at `base_offset`. Unlike [`Self::check`], this does
@@ -501,12 +509,12 @@ mod tests {
     }
 
     fn append(p: &mut Producers, header: &BatchHeader, base: u64) {
-        assert_eq!(p.check(header), Ok(Check::New));
+        assert_eq!(p.check(header), Ok(SequenceCheck::New));
         p.record(at(0), header, Offset(base), Offset(base));
     }
 
-    fn duplicate(base: u64) -> Result<Check, PartitionError> {
-        Ok(Check::Duplicate { base_offset: Offset(base) })
+    fn duplicate(base: u64) -> Result<SequenceCheck, PartitionError> {
+        Ok(SequenceCheck::Duplicate { base_offset: Offset(base) })
     }
 
     #[test]
@@ -521,14 +529,14 @@ mod tests {
     fn unknown_producer_may_begin_at_any_sequence() {
         let mut p = Producers::default();
         append(&mut p, &batch(1, 3, 77, 2), 10);
-        assert_eq!(p.check(&batch(1, 3, 79, 1)), Ok(Check::New));
+        assert_eq!(p.check(&batch(1, 3, 79, 1)), Ok(SequenceCheck::New));
     }
 
     #[test]
     fn check_alone_changes_nothing() {
         let p = Producers::default();
-        assert_eq!(p.check(&batch(1, 0, 0, 1)), Ok(Check::New));
-        assert_eq!(p.check(&batch(1, 0, 0, 1)), Ok(Check::New));
+        assert_eq!(p.check(&batch(1, 0, 0, 1)), Ok(SequenceCheck::New));
+        assert_eq!(p.check(&batch(1, 0, 0, 1)), Ok(SequenceCheck::New));
     }
 
     #[test]
@@ -567,7 +575,7 @@ mod tests {
         append(&mut p, &batch(1, 0, 0, 5), 0);
         assert_eq!(p.check(&batch(1, 0, 6, 1)), Err(PartitionError::OutOfOrderSequence));
         assert_eq!(p.check(&batch(1, 0, 4, 1)), Err(PartitionError::OutOfOrderSequence));
-        assert_eq!(p.check(&batch(1, 0, 5, 1)), Ok(Check::New));
+        assert_eq!(p.check(&batch(1, 0, 5, 1)), Ok(SequenceCheck::New));
     }
 
     #[test]
@@ -580,7 +588,7 @@ mod tests {
         // The sequence also wraps within one batch.
         append(&mut p, &batch(2, 0, max, 3), 3);
         assert_eq!(p.check(&batch(2, 0, max, 3)), duplicate(3));
-        assert_eq!(p.check(&batch(2, 0, 2, 1)), Ok(Check::New));
+        assert_eq!(p.check(&batch(2, 0, 2, 1)), Ok(SequenceCheck::New));
         assert_eq!(p.check(&batch(2, 0, 1, 1)), Err(PartitionError::OutOfOrderSequence));
     }
 
@@ -613,7 +621,7 @@ mod tests {
         assert_eq!(p.len(), 2);
         p.expire(at(86_400));
         assert_eq!(p.len(), 1);
-        assert_eq!(p.check(&batch(1, 0, 9, 1)), Ok(Check::New));
+        assert_eq!(p.check(&batch(1, 0, 9, 1)), Ok(SequenceCheck::New));
         assert_eq!(p.check(&batch(2, 0, 1, 1)), duplicate(2));
         assert_eq!(p.next_expiry(), Some(at(90_000)));
     }
@@ -628,7 +636,7 @@ mod tests {
         assert_eq!(p.len(), 2);
         assert_eq!(p.check(&batch(1, 0, 1, 1)), duplicate(2));
         assert_eq!(p.check(&batch(3, 0, 0, 1)), duplicate(3));
-        assert_eq!(p.check(&batch(2, 0, 9, 1)), Ok(Check::New));
+        assert_eq!(p.check(&batch(2, 0, 9, 1)), Ok(SequenceCheck::New));
     }
 
     #[test]
@@ -668,7 +676,7 @@ mod tests {
         append(&mut p, &batch(2, 0, 0, 1), 40);
         p.cut(Offset(20));
         assert_eq!(p.check(&batch(1, 0, 2, 2)), duplicate(10));
-        assert_eq!(p.check(&batch(1, 0, 4, 2)), Ok(Check::New));
+        assert_eq!(p.check(&batch(1, 0, 4, 2)), Ok(SequenceCheck::New));
         assert_eq!(p.check(&batch(1, 0, 6, 2)), Err(PartitionError::OutOfOrderSequence));
         assert_eq!(p.len(), 1, "of producer 2 nothing is left");
         p.expire(at(1) + EXPIRY);
@@ -756,7 +764,7 @@ mod tests {
         for i in 0..20 {
             let epoch = if i < 8 { 0 } else { 1 };
             let header = batch(1, epoch, (i % 8) * 2, 2);
-            if live.check(&header) == Ok(Check::New) {
+            if live.check(&header) == Ok(SequenceCheck::New) {
                 live.record(at(0), &header, Offset(u64::from(i) * 2), Offset::ZERO);
                 appended.push((header, Offset(u64::from(i) * 2)));
             }

@@ -4,7 +4,7 @@
 //! A batch may open a transaction only after the coordinator confirms that the partition belongs to the transaction.
 //! The coordinator thus knows every open transaction, and will end it with a commit or abort marker.
 //!
-//! The coordinator's messages are valid for one leader epoch only. They carry logical timestamps ([`Stamp`]), so that a
+//! The coordinator's messages are valid for one leader epoch only. They carry logical timestamps ([`CoordinatorStamp`]), so that a
 //! delayed message cannot reopen an ended transaction or end the next one.
 
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use crate::mail::PartitionError;
 use crate::time::Instant;
 use crate::transaction::ledger::{Entry, FENCES_MAX, Ledger, ProducerFence};
 use crate::transaction::marker::TxnMarker;
-use crate::transaction::{ActiveProducer, Ending, Outcome, Producer, Stamp};
+use crate::transaction::{ActiveProducer, CoordinatorStamp, EndTransactionRequest, Outcome, Producer};
 
 impl Partition {
     /// Returns the log's transaction state, or `None` if it never had a transaction.
@@ -137,10 +137,11 @@ impl Partition {
     ///
     /// The log does not store the timestamp's `serial`. That field is 0 unless the marker was appended in the current
     /// leader epoch.
-    fn last_stamp(&self, id: ProducerId) -> Stamp {
+    fn last_stamp(&self, id: ProducerId) -> CoordinatorStamp {
         let own = self.leader().ok().and_then(|leader| leader.marked.get(&id).copied());
-        let stored =
-            self.fence(id).map(|fence| Stamp { coordinator_epoch: fence.coordinator_epoch, serial: 0 });
+        let stored = self
+            .fence(id)
+            .map(|fence| CoordinatorStamp { coordinator_epoch: fence.coordinator_epoch, serial: 0 });
         own.or(stored).unwrap_or_default()
     }
 
@@ -149,7 +150,7 @@ impl Partition {
     ///
     /// Returns whether the confirmation is newer than the producer's last commit or abort marker. A stale confirmation
     /// is ignored. The caller must have requested the confirmation in the current leader epoch.
-    pub fn on_verified(&mut self, producer: Producer, stamp: Stamp) -> bool {
+    pub fn on_verified(&mut self, producer: Producer, stamp: CoordinatorStamp) -> bool {
         let is_current = stamp > self.last_stamp(producer.id);
         if is_current && let PartitionRole::Leader(leader) = &mut self.role {
             leader.verified.insert(producer.id, producer.epoch);
@@ -162,20 +163,23 @@ impl Partition {
     ///
     /// # Errors
     /// Fails if the coordinator is fenced, or if an operator aborts a transaction that is not open.
-    pub fn marker_for(&self, ending: Ending) -> Result<Option<(Producer, TxnMarker)>, PartitionError> {
+    pub fn marker_for(
+        &self,
+        ending: EndTransactionRequest,
+    ) -> Result<Option<(Producer, TxnMarker)>, PartitionError> {
         match ending {
-            Ending::Decided(producer, outcome, stamp) => {
+            EndTransactionRequest::Decided(producer, outcome, stamp) => {
                 let (last, coordinator_epoch) = (self.last_stamp(producer.id), stamp.coordinator_epoch);
                 if coordinator_epoch < last.coordinator_epoch {
                     return Err(PartitionError::FencedCoordinator);
                 }
                 Ok((stamp > last).then_some((producer, TxnMarker { outcome, coordinator_epoch })))
             }
-            Ending::Forced(producer) => {
+            EndTransactionRequest::Forced(producer) => {
                 if self.open_transaction(producer.id).ok_or(PartitionError::NotInTransaction)? != producer {
                     return Err(PartitionError::InvalidProducerEpoch);
                 }
-                let Stamp { coordinator_epoch, .. } = self.last_stamp(producer.id);
+                let CoordinatorStamp { coordinator_epoch, .. } = self.last_stamp(producer.id);
                 Ok(Some((producer, TxnMarker { outcome: Outcome::Abort, coordinator_epoch })))
             }
         }
@@ -183,12 +187,12 @@ impl Partition {
 
     /// Records that the leader has appended a commit or abort marker. The producer's next transaction needs a new
     /// verification.
-    pub fn on_marked(&mut self, ending: Ending) {
+    pub fn on_marked(&mut self, ending: EndTransactionRequest) {
         let (PartitionRole::Leader(leader), Some(ledger)) = (&mut self.role, &self.ledger) else { return };
-        let (Ending::Decided(producer, ..) | Ending::Forced(producer)) = ending;
+        let (EndTransactionRequest::Decided(producer, ..) | EndTransactionRequest::Forced(producer)) = ending;
         leader.verified.remove(&producer.id);
         leader.starting.remove(&producer.id);
-        if let Ending::Decided(.., stamp) = ending {
+        if let EndTransactionRequest::Decided(.., stamp) = ending {
             leader.marked.insert(producer.id, stamp);
         }
         if leader.marked.len() > 2 * FENCES_MAX {

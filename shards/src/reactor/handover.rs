@@ -13,6 +13,10 @@ use crate::front::Front;
 use crate::ids::{NodeId, RegistrationEpoch, ShardId};
 use crate::mail::FromControl;
 
+// The name that released versions have for this type.
+#[doc(hidden)]
+pub use self::AuthenticatedPeerConn as Adopted;
+
 /// A control message for a shard's state machine. `F` is the shard's client protocol handler.
 pub type ToShard<F> = FromControl<<F as Front>::View, <F as Front>::Reply>;
 
@@ -21,9 +25,9 @@ pub enum ToDriver<F: Front> {
     /// A message that the driver passes on to the shard's state machine.
     Control(ToShard<F>),
     /// An authenticated peer connection that the driver takes over.
-    Adopt(Adopted),
+    Adopt(AuthenticatedPeerConn),
     /// Like `Adopt`, but the driver runs a TLS handshake on the connection before using it.
-    AdoptTls(Adopted, Tls),
+    AdoptTls(AuthenticatedPeerConn, Tls),
     /// An authenticated connection from another node, which the shard serves like a client connection. It counts as
     /// accepted on the reserved listener [`crate::ids::ConnId::NODES`].
     AdoptClient {
@@ -63,7 +67,7 @@ impl<F: Front> fmt::Debug for ToDriver<F> {
 /// An authenticated connection to a shard of another node. See
 /// [`crate::shard::PeerInput::Opened`] for the meaning of the fields.
 #[derive(Debug)]
-pub struct Adopted {
+pub struct AuthenticatedPeerConn {
     /// The stream socket, after the authentication handshake. From now on, it carries only traffic between the two
     /// shards. The socket may be blocking or non-blocking; the driver sets the mode that it needs.
     pub socket: OwnedFd,

@@ -38,7 +38,7 @@ use crate::handoff::{HandoffReport, MovingClient, ShardPlacements};
 use crate::host::{GuestCompletion, GuestId, HostInput};
 use crate::ids::{ConnId, NodeId, Offset, PartitionId, Revision, ShardId, TopicId};
 use crate::log::Note;
-use crate::log::journal::{Cut, OnDamage, RecoveryReport};
+use crate::log::journal::{JournalTruncation, OnDamage, RecoveryReport};
 use crate::log::storage::budgets::Budgets;
 use crate::log::storage::{StorageConfig, StorageEvent, StorageReport};
 use crate::mail::tier::TierCommand;
@@ -745,8 +745,11 @@ fn log_recovery(config: &ShardConfig, report: &StorageReport) {
     if damaged_logs > 0 {
         tracing::error!(%shard, damaged_logs, "acknowledged records were lost, as `storage.recovery: truncate` allows");
     }
-    let is_salvaged = |cut: &Cut| cut.damaged && config.storage.journal.on_damage == OnDamage::Repair;
-    if let Some(Cut { file, position, reason, bytes_after, damaged }) = cut.filter(|cut| !is_salvaged(cut)) {
+    let is_salvaged =
+        |cut: &JournalTruncation| cut.damaged && config.storage.journal.on_damage == OnDamage::Repair;
+    if let Some(JournalTruncation { file, position, reason, bytes_after, damaged }) =
+        cut.filter(|cut| !is_salvaged(cut))
+    {
         let loss = if damaged {
             "acknowledged records were lost with it, as `storage.recovery: truncate` allows"
         } else {

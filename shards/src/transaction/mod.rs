@@ -13,6 +13,10 @@ use bytes::Bytes;
 pub use crate::ids::Producer;
 use crate::ids::{LeaderEpoch, Offset, PartitionId, ProducerId, Sequence};
 
+// The names that released versions have for these types.
+#[doc(hidden)]
+pub use self::{CoordinatorStamp as Stamp, EndTransactionRequest as Ending, TransactionClaim as Claim};
+
 /// How a transaction ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
@@ -33,7 +37,7 @@ pub enum Outcome {
 /// - A delayed marker of one transaction ends the producer's next transaction.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-pub struct Stamp {
+pub struct CoordinatorStamp {
     /// The transaction coordinator's epoch, which is the leader epoch of its `__transaction_state` partition.
     pub coordinator_epoch: LeaderEpoch,
     /// The coordinator's sequence number for this stamp. It starts at 1 in each coordinator epoch.
@@ -42,7 +46,7 @@ pub struct Stamp {
 
 /// The transaction to which a produce request claims to belong.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Claim {
+pub struct TransactionClaim {
     /// The producer's `transactional.id`.
     pub id: Arc<str>,
     /// Whether the request adds its partitions to the transaction (KIP-890). Otherwise the producer
@@ -57,7 +61,7 @@ pub struct Verification {
     /// A correlation id, which the response repeats.
     pub number: u64,
     /// The transaction to which the produce request claims to belong.
-    pub claim: Claim,
+    pub claim: TransactionClaim,
     /// The producer of the batch that is waiting for the coordinator's answer.
     pub producer: Producer,
     /// The partition that the batch is for.
@@ -68,19 +72,19 @@ pub struct Verification {
 /// transactional offset commit, and the marker that ends a transaction.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Write {
-    /// A record batch without producer sequence numbers, such as a group's offset commits. The `Stamp` tells when the
+    /// A record batch without producer sequence numbers, such as a group's offset commits. The `CoordinatorStamp` tells when the
     /// coordinator verified the transaction, so that a delayed batch cannot reopen an ended transaction.
-    Records(Stamp, Bytes),
+    Records(CoordinatorStamp, Bytes),
     /// A transaction marker, which commits or aborts the transaction.
-    End(Ending),
+    End(EndTransactionRequest),
 }
 
 /// A request to end a producer's transaction in a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-pub enum Ending {
+pub enum EndTransactionRequest {
     /// A commit or abort decided by the coordinator. Its marker also fences the producer's older epochs.
-    Decided(Producer, Outcome, Stamp),
+    Decided(Producer, Outcome, CoordinatorStamp),
     /// An abort forced by an operator (KIP-664). The given producer epoch must equal the epoch of the open transaction.
     Forced(Producer),
 }

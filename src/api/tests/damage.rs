@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use highwater_shards::ids::PartitionIndex;
-use highwater_shards::repair::Directive;
+use highwater_shards::repair::ShardCommand;
 
 use super::*;
 
@@ -78,7 +78,7 @@ fn a_loss_is_named_on_every_node_and_reading_goes_on_once_it_is_accepted() {
             &node.producer("t").open().unwrap().publish(Record::new("x")).wait().unwrap_err(),
         );
     }
-    let directives = vec![Directive::AcceptLoss(partition)];
+    let directives = vec![ShardCommand::AcceptLoss(partition)];
     let commands = nodes[leader.0 as usize - 1].client().commands;
     let order = crate::runtime::ask(&commands, |reply| crate::runtime::Command::Repair { directives, reply });
     assert_eq!(block_on(order), Some(true));

@@ -12,7 +12,7 @@ use crate::cli::AdminArgs;
 use crate::cli::admin::{AdminApi, AdminHttpClient};
 use crate::cli::output::{TextTable, count, printable, refused, show};
 use crate::cli::progress::{ProgressLine, step};
-use crate::cli::values::{Target, target};
+use crate::cli::values::{TopicOrPartition, target};
 use crate::error::{ExitStatus, Failure};
 use crate::runtime::damage::{DamageFinding, DamageSurvey, RepairAdvice};
 
@@ -31,7 +31,7 @@ This cannot be undone: if a backup has the files, restore them instead.
 pub struct AcceptLossArgs {
     /// The topic, or one partition of it
     #[arg(value_name = "TOPIC[:PARTITION]", value_parser = target, required_unless_present = "all")]
-    target: Option<Target>,
+    target: Option<TopicOrPartition>,
     /// Only this partition of the topic
     #[arg(long, value_name = "PARTITION", value_parser = clap::value_parser!(i32).range(0..))]
     partition: Option<i32>,
@@ -53,13 +53,13 @@ impl AcceptLossArgs {
         self.run_with(&mut AdminHttpClient::new(&self.admin)?, out)
     }
 
-    pub(in crate::cli) fn target(&self) -> Result<Option<Target>, Failure> {
+    pub(in crate::cli) fn target(&self) -> Result<Option<TopicOrPartition>, Failure> {
         match (self.target.clone(), self.partition) {
-            (Some(Target { partition: Some(_), .. }), Some(_)) => Err(Failure::new(
+            (Some(TopicOrPartition { partition: Some(_), .. }), Some(_)) => Err(Failure::new(
                 ExitStatus::Usage,
                 "name the partition once: as TOPIC:PARTITION, or with --partition",
             )),
-            (Some(target), partition @ Some(_)) => Ok(Some(Target { partition, ..target })),
+            (Some(target), partition @ Some(_)) => Ok(Some(TopicOrPartition { partition, ..target })),
             (target, _) => Ok(target),
         }
     }

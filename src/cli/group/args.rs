@@ -3,8 +3,12 @@
 use clap::{Args, Subcommand};
 
 use crate::cli::NodeArgs;
-pub use crate::cli::values::Position;
-use crate::cli::values::{Target, key_and_value, position, target};
+pub use crate::cli::values::OffsetSpec;
+use crate::cli::values::{TopicOrPartition, key_and_value, position, target};
+
+// The name that released versions have for this type.
+#[doc(hidden)]
+pub use self::OffsetSpec as Position;
 
 /// The examples and notes at the end of `highwater group --help`.
 pub const HELP: &str = "\
@@ -86,11 +90,11 @@ pub struct ResetArgs {
     pub group: String,
     /// The topic or partition to reset; may be repeated [default: all partitions for which the group has offsets]
     #[arg(long = "topic", value_name = "TOPIC[:PARTITION]", value_parser = target)]
-    pub targets: Vec<Target>,
+    pub targets: Vec<TopicOrPartition>,
     /// Where to resume: earliest, latest, an offset, an age (15min), a time (2026-03-01T12:00:00Z), or @MS
     /// (milliseconds since 1970)
     #[arg(long, value_name = "POSITION", value_parser = position)]
-    pub to: Position,
+    pub to: OffsetSpec,
     /// Commit the new offsets; without this flag they are only shown
     #[arg(long)]
     pub execute: bool,

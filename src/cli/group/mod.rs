@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use self::args::{GroupArgs, GroupCommand, Position, ResetArgs};
+use self::args::{GroupArgs, GroupCommand, OffsetSpec, ResetArgs};
 use crate::cli::NodeArgs;
 use crate::cli::connect::KafkaConnection;
 use crate::cli::output::{
@@ -504,7 +504,7 @@ fn positions(
 ) -> Result<BTreeMap<TopicAndIndex, i64>, Failure> {
     let ends = offsets(known, &mut ask_offsets(&args.node));
     let times = match args.to {
-        Position::Time(ms) => offsets_at(known, ms, &mut ask_offsets(&args.node)),
+        OffsetSpec::Time(ms) => offsets_at(known, ms, &mut ask_offsets(&args.node)),
         _ => BTreeMap::new(),
     };
     let mut all = BTreeMap::new();
@@ -514,10 +514,10 @@ fn positions(
             return Err(Failure::new(ExitStatus::Refused, words));
         };
         let offset = match args.to {
-            Position::Earliest => start,
-            Position::Latest => end,
-            Position::Offset(offset) => offset.clamp(start, end),
-            Position::Time(_) => match times.get(at) {
+            OffsetSpec::Earliest => start,
+            OffsetSpec::Latest => end,
+            OffsetSpec::Offset(offset) => offset.clamp(start, end),
+            OffsetSpec::Time(_) => match times.get(at) {
                 Some(&offset @ 0..) => offset,
                 // A time after the last record stands for the end.
                 Some(_) => end,

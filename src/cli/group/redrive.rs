@@ -17,7 +17,7 @@ use crate::api::Read;
 use crate::cli::NodeArgs;
 use crate::cli::output::{count, pretty, print, printable};
 use crate::cli::topic::{LeaderRouter, ask_offsets, metadata, offsets};
-use crate::cli::values::Target;
+use crate::cli::values::TopicOrPartition;
 use crate::error::{ExitStatus, Failure};
 use crate::kafka::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 use crate::metadata::group_config::DEAD_LETTERS;
@@ -53,7 +53,7 @@ fn named(letter: &Read<'_>, group: &str) -> Option<(DeadLetterSource, u64)> {
 
 /// Returns the timestamp of a partition's first record.
 fn oldest_ms(node: &NodeArgs, at: &TopicAndIndex) -> Result<Option<i64>, Failure> {
-    let (mut client, target) = (node.connect()?, Target { topic: at.0.clone(), partition: None });
+    let (mut client, target) = (node.connect()?, TopicOrPartition { topic: at.0.clone(), partition: None });
     let known = metadata(&mut client, Some(std::slice::from_ref(&target.topic)))?;
     let Some(&(Some(start), _)) = offsets(&known, &mut ask_offsets(node)).get(at) else { return Ok(None) };
     let records = LeaderRouter::new(&mut client, node, &target)?.retry(|router| router.read(at.1, start))?;
@@ -125,7 +125,7 @@ fn requeue(
 }
 
 pub(super) fn run(RedriveArgs { group, node }: &RedriveArgs, out: &mut dyn Write) -> Result<(), Failure> {
-    let target = Target { topic: letters_topic(node, group)?, partition: None };
+    let target = TopicOrPartition { topic: letters_topic(node, group)?, partition: None };
     let (own, mut client) = (format!("{group}.redrive"), node.connect()?);
     let mut router = LeaderRouter::new(&mut client, node, &target)?;
     let mut offsets_coordinator = coordinator(node, &own)?;

@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use highwater_shards::log::adopted::{ChunkScan, Layout, Stopped};
+use highwater_shards::log::adopted::{ChunkScan, ChunkScanStop, Layout};
 use highwater_shards::log::disk::SegmentName;
 use highwater_shards::log::segment::format::FRAME_HEADER_BYTES;
 use highwater_shards::log::segment::scan::FIRST_FRAME;
@@ -29,7 +29,7 @@ pub fn inspect(
             let window = source.read(scan.position, len)?;
             let is_last = (window.len() as u64) < len;
             match scan.scan(window.into(), |chunk, header, _| batches.push((chunk.start, *header))) {
-                Stopped::Needs(need) if !is_last => len = WINDOW_BYTES.max(need as u64),
+                ChunkScanStop::Needs(need) if !is_last => len = WINDOW_BYTES.max(need as u64),
                 _ => return Ok(source.bytes),
             }
         }

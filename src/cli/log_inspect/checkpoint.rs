@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use highwater_shards::log::checkpoint::{BadCheckpoint, Checkpoint, Damage, LogState, Resume};
+use highwater_shards::log::checkpoint::{BadCheckpoint, Checkpoint, Damage, LogState, ReplayStart};
 use highwater_shards::log::disk::{FolderName, SegmentName};
 use serde_json::{Value, json};
 
@@ -33,8 +33,8 @@ pub fn inspect(
         }
     };
     let (kind, file, position, sequence) = match checkpoint.resume {
-        Resume::From { file, sequence } => ("from", file, None, sequence),
-        Resume::Clean { end, sequence } => ("clean", end.file, Some(end.position), sequence),
+        ReplayStart::From { file, sequence } => ("from", file, None, sequence),
+        ReplayStart::Clean { end, sequence } => ("clean", end.file, Some(end.position), sequence),
     };
     report.file(
         "checkpoint",

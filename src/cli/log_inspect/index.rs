@@ -4,7 +4,7 @@ use std::path::Path;
 
 use highwater_shards::log::segment::format::{FRAME_PREFIX_BYTES, Seed};
 use highwater_shards::log::segment::index::{BadIndex, Index, IndexEntry, parse_index_header};
-use highwater_shards::log::segment::scan::{Check, Scanned, Scanner};
+use highwater_shards::log::segment::scan::{FrameCheckLevel, ScanResult, Scanner};
 use serde_json::json;
 
 use super::file::InspectedFile;
@@ -83,11 +83,13 @@ pub fn inspect(path: &Path, report: &mut InspectionReport<'_>) -> Result<(), Fai
 /// problem, if any.
 fn leads_to(seed: &Seed, segment: &InspectedFile, entry: &IndexEntry) -> std::io::Result<Option<String>> {
     let prefix = segment.read(entry.position, FRAME_PREFIX_BYTES as u64)?;
-    let mut scanner = Scanner::new(*seed, Check::Headers, &prefix, entry.position, segment.bytes);
+    let mut scanner = Scanner::new(*seed, FrameCheckLevel::Headers, &prefix, entry.position, segment.bytes);
     Ok(match scanner.scan() {
-        Scanned::Frame(frame) if frame.base == entry.offset => None,
-        Scanned::Frame(frame) => Some(format!("points to the batch at offset {}", frame.base)),
-        Scanned::Bad(bad) => Some(format!("points to an invalid frame: {bad}")),
-        Scanned::End | Scanned::Incomplete { .. } => Some("points beyond the end of the segment".to_owned()),
+        ScanResult::Frame(frame) if frame.base == entry.offset => None,
+        ScanResult::Frame(frame) => Some(format!("points to the batch at offset {}", frame.base)),
+        ScanResult::Bad(bad) => Some(format!("points to an invalid frame: {bad}")),
+        ScanResult::End | ScanResult::Incomplete { .. } => {
+            Some("points beyond the end of the segment".to_owned())
+        }
     })
 }

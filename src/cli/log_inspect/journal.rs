@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use highwater_shards::log::checkpoint::Resume;
+use highwater_shards::log::checkpoint::ReplayStart;
 use highwater_shards::log::disk::{DiskError, DiskEvent, DiskOp, FileName, FileNo, SECTOR};
 use highwater_shards::log::inspect::{BadJournalFile, JournalFile};
 use highwater_shards::log::journal::{
@@ -91,13 +91,13 @@ fn start(
     known: &SegmentExpectations,
 ) -> JournalStart {
     // After a clean stop, a node reads nothing of the journal. The inspection verifies all of it nevertheless.
-    if let Some(&(resume @ Resume::From { .. }, journal, incarnation)) = known.resume.get(folder) {
+    if let Some(&(resume @ ReplayStart::From { .. }, journal, incarnation)) = known.resume.get(folder) {
         return JournalStart::At { resume, journal, incarnation };
     }
     // A single file may come from the middle of the journal.
     match files.values().next().map(|file| file.header) {
         Some(Ok(JournalFile { file, first, journal, .. })) if files.len() == 1 => {
-            let resume = Resume::From { file, sequence: first };
+            let resume = ReplayStart::From { file, sequence: first };
             JournalStart::At { resume, journal, incarnation: 0 }
         }
         _ => JournalStart::Begin,

@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 
 use highwater_shards::ids::{PartitionId, ShardId};
 use highwater_shards::log::Lsn;
-use highwater_shards::log::checkpoint::{CHECKPOINT_MAGIC, Resume};
+use highwater_shards::log::checkpoint::{CHECKPOINT_MAGIC, ReplayStart};
 use highwater_shards::log::disk::{FileNo, FolderName, SegmentName};
 use highwater_shards::log::inspect::JOURNAL_MAGIC;
 use highwater_shards::log::segment::format::{SEGMENT_HEADER_BYTES, SEGMENT_MAGIC, SegmentHeader};
@@ -61,7 +61,7 @@ struct SegmentExpectations {
     promised: BTreeMap<SegmentName, Option<u64>>,
     /// Maps each folder to three values from its checkpoint: the position at which journal recovery starts, the journal
     /// id, and the incarnation that wrote the checkpoint.
-    resume: BTreeMap<PathBuf, (Resume, u64, u64)>,
+    resume: BTreeMap<PathBuf, (ReplayStart, u64, u64)>,
     /// For each partition, the last journal position that its segment files reflected at the checkpoint.
     moved: BTreeMap<PartitionId, Lsn>,
     /// Partitions that were truncated or deleted after the checkpoint was taken. Their segments may be shorter than the

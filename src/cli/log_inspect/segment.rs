@@ -3,7 +3,9 @@
 use std::path::Path;
 
 use highwater_shards::log::segment::format::{SEGMENT_HEADER_BYTES, Seed, SegmentHeader};
-use highwater_shards::log::segment::scan::{BadFrame, Check, FIRST_FRAME, Frame, Order, Scanned, Scanner};
+use highwater_shards::log::segment::scan::{
+    BadFrame, FIRST_FRAME, Frame, FrameCheckLevel, FrameOrderChecker, ScanResult, Scanner,
+};
 use serde_json::json;
 
 use super::file::InspectedFile;
@@ -173,7 +175,7 @@ impl SegmentInspection<'_> {
         on_frame: &mut dyn FnMut(&Frame) -> Result<(), Failure>,
     ) -> Result<SegmentTotals, Failure> {
         let seed = Seed::of_segment(&self.header.name);
-        let (mut order, mut counts) = (Order::new(&self.header.name), SegmentTotals::default());
+        let (mut order, mut counts) = (FrameOrderChecker::new(&self.header.name), SegmentTotals::default());
         let (mut position, mut need) = (FIRST_FRAME, 0);
         loop {
             let window = match self.source.read(position, READ_BYTES.max(need)) {
@@ -189,15 +191,16 @@ impl SegmentInspection<'_> {
                 return Ok(counts);
             }
             // Only headers are checked while scanning, so that the scan continues after a batch with damaged records.
-            let mut scanner = Scanner::new(seed, Check::Headers, &window, position, self.source.bytes);
+            let mut scanner =
+                Scanner::new(seed, FrameCheckLevel::Headers, &window, position, self.source.bytes);
             loop {
                 position = scanner.position();
                 match scanner.scan() {
-                    Scanned::Frame(frame) if !frame.is_within(&window) => {
+                    ScanResult::Frame(frame) if !frame.is_within(&window) => {
                         need = frame.end_position() - position;
                         break;
                     }
-                    Scanned::Frame(frame) => {
+                    ScanResult::Frame(frame) => {
                         match order.check(&frame).and_then(|()| frame.check_records(&window)) {
                             Ok(()) => {
                                 counts.add(&frame);
@@ -206,12 +209,12 @@ impl SegmentInspection<'_> {
                             Err(bad) => findings.add(position, bad.to_string()),
                         }
                     }
-                    Scanned::Incomplete { need: n } => {
+                    ScanResult::Incomplete { need: n } => {
                         need = n as u64;
                         break;
                     }
-                    Scanned::End => return Ok(counts),
-                    Scanned::Bad(bad) => {
+                    ScanResult::End => return Ok(counts),
+                    ScanResult::Bad(bad) => {
                         let left = self.source.bytes - position;
                         let rest = match bad {
                             BadFrame::CutShort => String::new(),

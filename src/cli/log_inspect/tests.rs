@@ -7,7 +7,7 @@ use bytes::BytesMut;
 use highwater_shards::batch::{BatchBuilder, put_patched};
 use highwater_shards::ids::{LeaderEpoch, Offset, PartitionIndex, TopicId};
 use highwater_shards::log::Note;
-use highwater_shards::log::checkpoint::{Checkpoint, Damage, Encoder, LogState, Resume};
+use highwater_shards::log::checkpoint::{Checkpoint, Damage, Encoder, LogState, ReplayStart};
 use highwater_shards::log::disk::SECTOR;
 use highwater_shards::log::journal::{Journal, JournalConfig, JournalEvent, JournalStart, Urgency};
 use highwater_shards::log::segment::SegmentMeta;
@@ -145,7 +145,7 @@ impl Data {
             shard: ShardId(0),
             journal: 77,
             incarnation: 1,
-            resume: Resume::From { file: FileNo(0), sequence: 1 },
+            resume: ReplayStart::From { file: FileNo(0), sequence: 1 },
             logs: vec![log],
         };
         fs::write(self.checkpoint(), checkpoint.encode().concat()).unwrap();

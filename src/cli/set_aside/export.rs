@@ -16,7 +16,7 @@ use super::sink::{ExportSink, RecordOrigin, TopicSink};
 use crate::cli::admin::{AdminApi, AdminHttpClient};
 use crate::cli::output::{count, printable, refused, show};
 use crate::cli::progress::ProgressLine;
-use crate::cli::values::{Target, target};
+use crate::cli::values::{TopicOrPartition, target};
 use crate::cli::{AdminArgs, NodeArgs};
 use crate::error::{ExitStatus, Failure};
 use crate::runtime::set_aside::SetAsideFolder;
@@ -33,10 +33,10 @@ transactions are left out. A partition's folders are deleted once all its record
 pub struct ExportArgs {
     /// The topic whose records were set aside, by name or id, or one partition of it
     #[arg(value_name = "TOPIC[:PARTITION]", value_parser = target)]
-    source: Target,
+    source: TopicOrPartition,
     /// The topic to write to. Without a partition, records keep the number of theirs, modulo the number of partitions
     #[arg(long, value_name = "TOPIC[:PARTITION]", value_parser = target, allow_hyphen_values = true)]
-    to: Target,
+    to: TopicOrPartition,
     /// What to do with the records of transactions whose end was not set aside [default: refuse]
     #[arg(long, value_enum, value_name = "WHAT")]
     open_transactions: Option<OpenTransactionPolicy>,
@@ -212,7 +212,7 @@ impl ExportArgs {
 }
 
 impl ExportSummary {
-    fn summary(&self, to: &Target) -> String {
+    fn summary(&self, to: &TopicOrPartition) -> String {
         let left_out = [
             (self.written_before, "that it had already"),
             (self.aborted, "of aborted transactions"),

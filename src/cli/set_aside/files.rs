@@ -7,10 +7,10 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use highwater_shards::batch::{self, BatchHeader, Record, Records};
 use highwater_shards::ids::Offset;
-use highwater_shards::log::adopted::{ChunkScan, Layout, Stopped};
+use highwater_shards::log::adopted::{ChunkScan, ChunkScanStop, Layout};
 use highwater_shards::log::disk::SegmentName;
 use highwater_shards::log::segment::format::{Seed, SegmentHeader};
-use highwater_shards::log::segment::scan::{BadFrame, Check, FIRST_FRAME, Scanned, Scanner};
+use highwater_shards::log::segment::scan::{BadFrame, FIRST_FRAME, FrameCheckLevel, ScanResult, Scanner};
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
@@ -191,24 +191,24 @@ impl<'a> SetAsideReader<'a> {
     fn scan_frame(&mut self, node: &mut dyn AdminApi) -> Result<(), Failure> {
         let scan = |name: &SegmentName| {
             let (seed, end) = (Seed::of_segment(name), self.segment.file.bytes);
-            Scanner::new(seed, Check::All, &self.window, self.position, end).scan()
+            Scanner::new(seed, FrameCheckLevel::All, &self.window, self.position, end).scan()
         };
-        let scanned = self.names.iter().map(scan).find(|found| *found != Scanned::Bad(BadFrame::Crc));
-        match scanned.unwrap_or(Scanned::Bad(BadFrame::Crc)) {
-            Scanned::Frame(frame) => {
+        let scanned = self.names.iter().map(scan).find(|found| *found != ScanResult::Bad(BadFrame::Crc));
+        match scanned.unwrap_or(ScanResult::Bad(BadFrame::Crc)) {
+            ScanResult::Frame(frame) => {
                 let batch =
                     SetAsideBatch { header: frame.header, bytes: self.window.slice(frame.batch.clone()) };
                 self.found.push_back(BatchOrDamage::Batch(batch));
                 self.is_in_damage = false;
                 self.advance(frame.end_position());
             }
-            Scanned::Incomplete { need } => self.fill(node, need)?,
+            ScanResult::Incomplete { need } => self.fill(node, need)?,
             // The CRC of a frame depends on the segment's name, so other bytes do not pass for the next one.
-            Scanned::Bad(bad) => {
+            ScanResult::Bad(bad) => {
                 self.on_damage(format!("at byte {}, {bad}", self.position));
                 self.advance(self.position + 1);
             }
-            Scanned::End => unreachable!("the position is within the file"),
+            ScanResult::End => unreachable!("the position is within the file"),
         }
         Ok(())
     }
@@ -227,7 +227,7 @@ impl<'a> SetAsideReader<'a> {
         self.adopted = Some((scan, end));
         self.advance(scan.position);
         match stopped {
-            Stopped::Needs(need) if self.position + need as u64 <= self.segment.file.bytes => {
+            ChunkScanStop::Needs(need) if self.position + need as u64 <= self.segment.file.bytes => {
                 self.fill(node, need)?
             }
             _ => self.advance(self.segment.file.bytes),

@@ -19,7 +19,7 @@ use self::files::NodeFolder;
 use super::admin::{AdminApi, AdminHttpClient};
 use super::output::{TextTable, count, printable, refused, show, size};
 use super::progress::step;
-use super::values::{Target, target};
+use super::values::{TopicOrPartition, target};
 use super::{AdminArgs, damage};
 use crate::error::Failure;
 use crate::runtime::set_aside::{LISTED_MAX, SetAsideFolder, SetAsideInventory};
@@ -55,7 +55,7 @@ pub enum SetAsideCommand {
 pub struct DiscardArgs {
     /// The topic, by name or id, or one partition of it
     #[arg(value_name = "TOPIC[:PARTITION]", value_parser = target)]
-    source: Target,
+    source: TopicOrPartition,
     /// Only the folders of this node
     #[arg(long, value_name = "NODE")]
     node: Option<u32>,
@@ -119,7 +119,7 @@ fn fetch_inventory(node: &mut dyn AdminApi) -> Result<SetAsideInventory, Failure
 /// Returns the folders of `source`, and fails if there is none.
 fn chosen(
     node: &mut dyn AdminApi,
-    source: &Target,
+    source: &TopicOrPartition,
     only: Option<u32>,
 ) -> Result<Vec<SetAsideFolder>, Failure> {
     let mut folders = fetch_inventory(node)?.folders;

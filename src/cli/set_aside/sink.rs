@@ -12,7 +12,7 @@ use crate::cli::connect::KafkaConnection;
 use crate::cli::output::{check_code, printable, refused};
 use crate::cli::progress::ProgressLine;
 use crate::cli::topic::{EARLIEST, LATEST, LeaderRouter, RESOURCE_TOPIC, new_producer};
-use crate::cli::values::Target;
+use crate::cli::values::TopicOrPartition;
 use crate::error::Failure;
 use crate::kafka::messages::cluster::{DescribeConfigsRequest, DescribeConfigsResource};
 use crate::kafka::messages::offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
@@ -53,7 +53,7 @@ pub(super) trait ExportSink {
 
 pub(super) struct TopicSink<'a> {
     node: &'a NodeArgs,
-    target: &'a Target,
+    target: &'a TopicOrPartition,
     router: LeaderRouter<'a>,
     config: BTreeMap<String, String>,
     /// The partition that is written, and the producer with its next sequence number there.
@@ -67,7 +67,7 @@ pub(super) struct TopicSink<'a> {
 }
 
 impl<'a> TopicSink<'a> {
-    pub fn new(node: &'a NodeArgs, target: &'a Target) -> Result<Self, Failure> {
+    pub fn new(node: &'a NodeArgs, target: &'a TopicOrPartition) -> Result<Self, Failure> {
         let mut client = node.connect()?;
         Ok(Self {
             node,

@@ -6,7 +6,7 @@ pub use super::alter::{AddPartitionsArgs, AlterArgs};
 pub use super::consume::ConsumeArgs;
 pub use super::produce::ProduceArgs;
 use crate::cli::NodeArgs;
-use crate::cli::values::{Before, Target, before, key_and_value, target};
+use crate::cli::values::{DeleteBefore, TopicOrPartition, before, key_and_value, target};
 
 /// The subcommands of `highwater topic`.
 #[derive(Debug, Subcommand)]
@@ -101,10 +101,10 @@ pub struct DeleteArgs {
 pub struct DeleteRecordsArgs {
     /// Topics, or single partitions of them
     #[arg(required = true, value_name = "TOPIC[:PARTITION]", value_parser = target)]
-    pub targets: Vec<Target>,
+    pub targets: Vec<TopicOrPartition>,
     /// The first offset to keep, or `latest` to delete everything that consumers can read now
     #[arg(long, value_name = "OFFSET|latest", value_parser = before)]
-    pub before: Before,
+    pub before: DeleteBefore,
     /// The bootstrap addresses, output format and timeout.
     #[command(flatten)]
     pub node: NodeArgs,

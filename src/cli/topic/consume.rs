@@ -15,7 +15,7 @@ use crate::cli::NodeArgs;
 use crate::cli::connect::KafkaConnection;
 use crate::cli::output::{refused, write};
 use crate::cli::progress::step;
-use crate::cli::values::{Position, Target, position, target};
+use crate::cli::values::{OffsetSpec, TopicOrPartition, position, target};
 use crate::error::{ExitStatus, Failure};
 use crate::kafka::errors::ErrorCode;
 use crate::kafka::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, PartitionData};
@@ -32,10 +32,10 @@ const FETCH_BYTES_MAX: i32 = 16 << 20;
 pub struct ConsumeArgs {
     /// The topic, or one partition of it
     #[arg(value_name = "TOPIC[:PARTITION]", value_parser = target)]
-    target: Target,
+    target: TopicOrPartition,
     /// Where to start: earliest, latest, an offset, an age (15min), a time (2026-03-01T12:00:00Z), or @MS (Unix ms)
     #[arg(long, value_name = "POSITION", default_value = "earliest", value_parser = position)]
-    from: Position,
+    from: OffsetSpec,
     /// Start this many offsets before the end of each partition
     #[arg(long, value_name = "N", conflicts_with = "from")]
     last: Option<u32>,
@@ -116,9 +116,9 @@ impl ConsumeArgs {
     }
 
     fn ranges(&self, router: &mut LeaderRouter<'_>) -> Result<UnreadOffsets, Failure> {
-        let time = if let Position::Time(time) = self.from { time } else { EARLIEST };
+        let time = if let OffsetSpec::Time(time) = self.from { time } else { EARLIEST };
         let (firsts, ends) = (self.offsets(router, time)?, self.offsets(router, LATEST)?);
-        if let Position::Offset(offset) = self.from
+        if let OffsetSpec::Offset(offset) = self.from
             && let Some(end) = ends.values().max().filter(|end| **end < offset)
         {
             return Err(refused(format!(
@@ -131,9 +131,9 @@ impl ConsumeArgs {
             let first = firsts.get(&index).copied().filter(|first| *first >= 0).unwrap_or(end);
             let start = match (self.last, self.from) {
                 (Some(last), _) => end.saturating_sub(last.into()),
-                (None, Position::Offset(offset)) => offset.min(end),
-                (None, Position::Latest) => end,
-                (None, Position::Earliest | Position::Time(_)) => first,
+                (None, OffsetSpec::Offset(offset)) => offset.min(end),
+                (None, OffsetSpec::Latest) => end,
+                (None, OffsetSpec::Earliest | OffsetSpec::Time(_)) => first,
             };
             (index, start.max(first)..if self.follow { i64::MAX } else { end })
         };

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::{LeaderAddress, ListOffsetsFn, leaders, metadata, name_of, offsets};
 use crate::cli::output::{CommandResults, printable, words_of};
-use crate::cli::{Before, DeleteRecordsArgs};
+use crate::cli::{DeleteBefore, DeleteRecordsArgs};
 use crate::client::BlockingClient;
 use crate::error::Failure;
 use crate::kafka::messages::metadata::MetadataResponse;
@@ -61,7 +61,7 @@ pub(super) fn delete_records<S: Read + Write>(
             .failures
             .push(format!("{}: the node returned no result for this partition", shown(topic, *partition)));
     }
-    if let (Before::Offset(offset), false) = (args.before, beyond.is_empty()) {
+    if let (DeleteBefore::Offset(offset), false) = (args.before, beyond.is_empty()) {
         let ends = offsets(&answer, ask_offsets);
         for at in beyond {
             let end = match ends.get(&at) {
@@ -115,8 +115,8 @@ fn wanted(
 
 fn request(args: &DeleteRecordsArgs, partitions: &[(String, i32)]) -> DeleteRecordsRequest {
     let offset = match args.before {
-        Before::Latest => HIGH_WATERMARK,
-        Before::Offset(offset) => offset,
+        DeleteBefore::Latest => HIGH_WATERMARK,
+        DeleteBefore::Offset(offset) => offset,
     };
     let mut topics: Vec<DeleteRecordsTopic> = Vec::new();
     for (name, partition_index) in partitions {

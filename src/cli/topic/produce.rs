@@ -20,7 +20,7 @@ use crate::cli::NodeArgs;
 use crate::cli::connect::KafkaConnection;
 use crate::cli::output::{count, refused, show, words_of};
 use crate::cli::progress::{ProgressLine, step};
-use crate::cli::values::{Target, key_and_value, target};
+use crate::cli::values::{TopicOrPartition, key_and_value, target};
 use crate::error::Failure;
 use crate::kafka::messages::cluster::{DescribeConfigsRequest, DescribeConfigsResource};
 use crate::kafka::messages::offsets::InitProducerIdRequest;
@@ -39,7 +39,7 @@ pub struct ProduceArgs {
     /// The topic, or one partition of it. If no partition is given, keys are mapped to partitions
     /// as in Kafka's Java client
     #[arg(value_name = "TOPIC[:PARTITION]", value_parser = target)]
-    target: Target,
+    target: TopicOrPartition,
     /// The key of every record that has none of its own
     #[arg(long, short)]
     key: Option<String>,

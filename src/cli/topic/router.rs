@@ -10,7 +10,7 @@ use crate::cli::connect::KafkaConnection;
 use crate::cli::hedging::{first_to_answer, watch};
 use crate::cli::output::{count, refused, why_refused, words_of};
 use crate::cli::progress::ProgressLine;
-use crate::cli::{NodeArgs, Target};
+use crate::cli::{NodeArgs, TopicOrPartition};
 use crate::error::{ExitStatus, Failure};
 use crate::kafka::api::Call;
 use crate::kafka::errors::ErrorCode;
@@ -34,7 +34,7 @@ const RETRIABLE: [ErrorCode; 7] = [
 
 pub(in crate::cli) struct LeaderRouter<'a> {
     node: &'a NodeArgs,
-    target: &'a Target,
+    target: &'a TopicOrPartition,
     brokers: Vec<LeaderAddress>,
     /// Maps each selected partition to its leader's id, or to -1 if the partition has no leader.
     pub partitions: BTreeMap<i32, i32>,
@@ -48,12 +48,16 @@ impl<'a> LeaderRouter<'a> {
     pub fn new(
         client: &mut KafkaConnection,
         node: &'a NodeArgs,
-        target: &'a Target,
+        target: &'a TopicOrPartition,
     ) -> Result<Self, Failure> {
         Self::of(&describe(client, &target.topic)?, node, target)
     }
 
-    fn of(answer: &MetadataResponse, node: &'a NodeArgs, target: &'a Target) -> Result<Self, Failure> {
+    fn of(
+        answer: &MetadataResponse,
+        node: &'a NodeArgs,
+        target: &'a TopicOrPartition,
+    ) -> Result<Self, Failure> {
         let all = answer.topics.iter().flat_map(|topic| &topic.partitions);
         let chosen = all.clone().filter(|p| target.partition.is_none_or(|index| index == p.partition_index));
         let partitions: BTreeMap<_, _> = chosen.map(|p| (p.partition_index, p.leader_id)).collect();

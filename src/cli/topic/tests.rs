@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::delete_records::delete_records;
 use super::*;
-use crate::cli::{Before, DeleteRecordsArgs, Target};
+use crate::cli::{DeleteBefore, DeleteRecordsArgs, TopicOrPartition};
 use crate::error::ExitStatus;
 use crate::kafka::api::{ApiKey, Call, Head, response_frame};
 use crate::kafka::messages::admin::{
@@ -375,8 +375,13 @@ fn a_closed_port_and_a_bad_address_say_what_to_do() {
     assert!(connect(" , ").unwrap_err().message.contains("--bootstrap is empty"));
 }
 
-fn delete_records_args(targets: &[(&str, Option<i32>)], before: Before, json: bool) -> DeleteRecordsArgs {
-    let target = |&(topic, partition): &(&str, Option<i32>)| Target { topic: topic.into(), partition };
+fn delete_records_args(
+    targets: &[(&str, Option<i32>)],
+    before: DeleteBefore,
+    json: bool,
+) -> DeleteRecordsArgs {
+    let target =
+        |&(topic, partition): &(&str, Option<i32>)| TopicOrPartition { topic: topic.into(), partition };
     DeleteRecordsArgs { targets: targets.iter().map(target).collect(), before, node: node_args(json) }
 }
 
@@ -430,7 +435,7 @@ fn records_are_deleted_at_the_leader_of_each_partition() {
         let topic = ListOffsetsTopicResponse { name: "a".into(), partitions };
         Ok(ListOffsetsResponse { topics: vec![topic], ..Default::default() })
     };
-    let args = delete_records_args(&[("a", None)], Before::Offset(70), false);
+    let args = delete_records_args(&[("a", None)], DeleteBefore::Offset(70), false);
     let (out, result) = run(|out| delete_records(&mut client, &args, &mut ask, &mut ends, out));
     assert_eq!(out, "a:0 starts at 70\na:1 starts at 70\n");
     let failure = result.unwrap_err();
@@ -457,7 +462,7 @@ fn partitions_that_do_not_exist_or_get_no_answer_fail_by_name() {
         }
     };
     let targets = [("a", Some(0)), ("a", Some(1)), ("a", Some(9)), ("b", None)];
-    let args = delete_records_args(&targets, Before::Latest, true);
+    let args = delete_records_args(&targets, DeleteBefore::Latest, true);
     let mut ends = |_: &LeaderAddress, _: &ListOffsetsRequest| panic!("nothing was out of range");
     let (out, result) = run(|out| delete_records(&mut client, &args, &mut ask, &mut ends, out));
     assert_eq!(out, "[]\n");

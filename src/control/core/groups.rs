@@ -8,7 +8,7 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::RngCore as _;
 
 use super::{Control, ControlPhase, RequestSource};
-use highwater_groups::{AskId, Draw, GroupOffset};
+use highwater_groups::{AskId, GroupOffset, MemberIdEntropy};
 use highwater_metadata::command::Command;
 use highwater_metadata::groups::request::{GroupError, GroupRequest};
 use highwater_metadata::image::Image;
@@ -17,7 +17,7 @@ use highwater_metadata::request::{Refusal, Reply};
 #[derive(Debug)]
 struct MemberIdRng<'a>(&'a mut Xoshiro256PlusPlus);
 
-impl Draw for MemberIdRng<'_> {
+impl MemberIdEntropy for MemberIdRng<'_> {
     fn draw(&mut self) -> u128 {
         u128::from(self.0.next_u64()) << 64 | u128::from(self.0.next_u64())
     }

@@ -5,7 +5,7 @@ use highwater_shards::time::Instant;
 
 use super::{Control, ControlPhase};
 use crate::io::{LeaseId, Output};
-use crate::lease::{ControllerRaftState, LeaseRequest, Times, may_grant};
+use crate::lease::{ControllerRaftState, LeaseDurations, LeaseRequest, may_grant};
 
 impl Control {
     /// Tries to renew this node's partition leadership lease.
@@ -44,7 +44,12 @@ impl Control {
     }
 
     /// Whether this node, as the controller, may grant the requested lease.
-    pub fn counts_on(&self, times: Times, raft_state: ControllerRaftState, asking: LeaseRequest) -> bool {
+    pub fn counts_on(
+        &self,
+        times: LeaseDurations,
+        raft_state: ControllerRaftState,
+        asking: LeaseRequest,
+    ) -> bool {
         let is_being_fenced = self.fencing.contains(&asking.node) || self.liveness.is_decided(asking.node);
         self.leads() && may_grant(&self.image, times, raft_state, asking, is_being_fenced)
     }

@@ -44,7 +44,7 @@ use self::publish::Publications;
 use self::repair::LogComparisons;
 use self::transactions::{TxnContinuation, TxnRelay};
 use super::io::{ControlFatal, Input, LocalId, Output, ProposalId};
-use super::lease::Times;
+use super::lease::LeaseDurations;
 use super::limits::{BALANCE_EVERY, KEEP_RETRY, LEADER_WAIT, REQUEST_TIMEOUT_MAX, REQUESTS_MAX};
 use super::liveness::Liveness;
 use super::plan::{RequestParams, RequestPlan};
@@ -75,7 +75,7 @@ pub struct ControlConfig {
     /// The rules for choosing which nodes get new replicas.
     pub placement: Placement,
     /// How long leadership leases last.
-    pub lease: Times,
+    pub lease: LeaseDurations,
     /// How long the first rebalance of a consumer group waits for further members.
     pub first_rebalance_delay: Duration,
     /// The random seed for topic ids and retry jitter. It comes from the operating system at each start.

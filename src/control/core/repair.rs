@@ -10,7 +10,7 @@ use highwater_metadata::command::{Command, HANDOVER_WEIGHT};
 use highwater_metadata::image::{FeatureLevel, Image};
 use highwater_shards::ids::{LeaderEpoch, PartitionId, PartitionIndex, ShardId};
 use highwater_shards::mail::{Assignment, FromControl};
-use highwater_shards::repair::{Directive, ElectionParams, Handover, HandoverReason, Peer};
+use highwater_shards::repair::{ElectionParams, Handover, HandoverReason, PeerCapabilities, ShardCommand};
 
 use super::Control;
 use crate::io::Output;
@@ -24,7 +24,7 @@ pub(super) struct LogComparisons {
     /// The partitions that stopped cleanly with this node, each with the leader epoch of its next election.
     clean_stops: BTreeMap<PartitionId, LeaderEpoch>,
     /// The list of nodes that was last sent to the shards.
-    peers: Arc<[Peer]>,
+    peers: Arc<[PeerCapabilities]>,
     /// The requests that are not proposed yet. Shards repeat them, so one that fails is dropped.
     pub handovers: BTreeMap<PartitionId, Handover>,
 }
@@ -53,25 +53,25 @@ impl Control {
         self.config.register.feature_level >= FeatureLevel::REPAIR
     }
 
-    fn direct(&mut self, shard: ShardId, directive: Directive) {
+    fn direct(&mut self, shard: ShardId, directive: ShardCommand) {
         self.outputs.push_back(Output::ToShard { shard, message: FromControl::Repair(directive) });
     }
 
     /// Sends the list of what the nodes can do, if it has changed.
     pub(super) fn tell_peers(&mut self, view: &Image) {
         let peers = view.nodes.values().map(|info| {
-            let mut peer = Peer::new(info.id);
+            let mut peer = PeerCapabilities::new(info.id);
             (peer.repairs, peer.may_lead) =
                 (info.feature_level >= FeatureLevel::REPAIR, info.capabilities.leader);
             peer.reports_stalls = info.feature_level >= FeatureLevel::QUORUM;
             peer.vetoes = info.feature_level >= FeatureLevel::VETO;
             peer
         });
-        let peers: Arc<[Peer]> = peers.collect();
+        let peers: Arc<[PeerCapabilities]> = peers.collect();
         if self.repairs() && peers != self.comparisons.peers {
             self.comparisons.peers = peers.clone();
             for shard in self.shard_ids() {
-                self.direct(shard, Directive::Peers(peers.clone()));
+                self.direct(shard, ShardCommand::Peers(peers.clone()));
             }
         }
     }
@@ -115,10 +115,10 @@ impl Control {
         });
         let elected: Vec<ElectionParams> = elected.collect();
         if self.repairs() && !elected.is_empty() {
-            self.direct(shard, Directive::Elected(elected));
+            self.direct(shard, ShardCommand::Elected(elected));
         }
         if !quorums.is_empty() {
-            self.direct(shard, Directive::Quorums(quorums.into_iter().collect()));
+            self.direct(shard, ShardCommand::Quorums(quorums.into_iter().collect()));
         }
     }
 
@@ -127,7 +127,7 @@ impl Control {
         let vetoes: Vec<_> =
             assignments.iter().filter_map(|a| Some((a.partition, view.veto(a.partition)?))).collect();
         if !vetoes.is_empty() {
-            self.direct(shard, Directive::Vetoes(vetoes));
+            self.direct(shard, ShardCommand::Vetoes(vetoes));
         }
     }
 

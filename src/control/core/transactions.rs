@@ -18,7 +18,7 @@ use highwater_metadata::request::Reply;
 use highwater_metadata::transactions::{TxnError, TxnOffsets, TxnReply, TxnRequest, TxnResult, TxnStep};
 use highwater_shards::ids::{LeaderEpoch, NodeId, PartitionId, ShardId};
 use highwater_shards::mail::{Answer, FromControl, Op, PartitionError};
-use highwater_shards::transaction::{Claim, Ending, Producer, Verification, Write};
+use highwater_shards::transaction::{EndTransactionRequest, Producer, TransactionClaim, Verification, Write};
 
 use super::{Control, RequestSource};
 use crate::io::{Output, TxnCallId};
@@ -135,13 +135,13 @@ impl Control {
         }
     }
 
-    fn coordinator_of(&self, claim: &Claim) -> Option<NodeId> {
+    fn coordinator_of(&self, claim: &TransactionClaim) -> Option<NodeId> {
         self.image.slot_of_transaction(&claim.id)?.coordinator
     }
 
     fn verify(
         &mut self,
-        claim: Claim,
+        claim: TransactionClaim,
         producer: Producer,
         partitions: Vec<PartitionId>,
         then: TxnContinuation,
@@ -192,7 +192,12 @@ impl Control {
         );
     }
 
-    fn append_markers(&mut self, request: u64, ending: Ending, partitions: &[(PartitionId, LeaderEpoch)]) {
+    fn append_markers(
+        &mut self,
+        request: u64,
+        ending: EndTransactionRequest,
+        partitions: &[(PartitionId, LeaderEpoch)],
+    ) {
         self.relay.marked.insert(request, (vec![Ok(()); partitions.len()], partitions.len()));
         for (at, &(partition, current_epoch)) in partitions.iter().enumerate() {
             let ask = self.next_ask();

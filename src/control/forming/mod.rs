@@ -48,12 +48,16 @@ use serde::{Deserialize, Serialize};
 
 pub use self::identity::{ClusterId, Digest, Founders, Member, NotAClusterId, show};
 use self::rounds::{RoundOutcome, SeedQuery};
-use self::wire::{JoinAnswer, Refused};
+use self::wire::{JoinAnswer, JoinRefusal};
 use highwater_metadata::image::Endpoint;
 
 // The name that released versions have for this type.
 #[doc(hidden)]
 pub use self::FormationState as Standing;
+
+// The names that released versions have for these types.
+#[doc(hidden)]
+pub use self::{IdentityQueryResult as Heard, NodeIdentityReport as Who};
 
 /// Maximum number of seeds. Every seed becomes a Raft voter, and more voters would only slow down commits.
 pub const SEEDS_MAX: usize = 9;
@@ -81,7 +85,7 @@ const SAY_AGAIN: Duration = Duration::from_secs(5);
 
 /// A node's identity, and whether it is in a cluster: the answer to [`wire::CALL_WHO`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Who {
+pub struct NodeIdentityReport {
     /// The id, disk and address of the node that answers.
     pub member: Member,
     /// The configured seeds, sorted.
@@ -137,7 +141,7 @@ pub enum Input {
         /// The id from the [`Output::Ask`] that is answered.
         call: CallId,
         /// The outcome of querying each IP address of the seed node, or why its host name did not resolve.
-        from: Result<Vec<Heard>, String>,
+        from: Result<Vec<IdentityQueryResult>, String>,
     },
     /// The result of [`Output::Join`].
     JoinAnswered {
@@ -155,9 +159,9 @@ pub enum Input {
 
 /// The result of an identity request to one address.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Heard {
+pub enum IdentityQueryResult {
     /// The node at the address answered with its identity.
-    Who(Box<Who>),
+    Who(Box<NodeIdentityReport>),
     /// The address belongs to this process itself.
     Myself,
     /// Authentication succeeded, but one of the two nodes then rejected the other.
@@ -291,7 +295,7 @@ pub enum Fatal {
         /// The cluster that this node asked to join.
         cluster: ClusterId,
         /// The reason that the cluster gave.
-        why: Refused,
+        why: JoinRefusal,
     },
 }
 
@@ -381,9 +385,9 @@ impl Forming {
     }
 
     /// Returns the answer to [`wire::CALL_WHO`] while this node is in no cluster.
-    pub fn who(&self) -> Who {
+    pub fn who(&self) -> NodeIdentityReport {
         let proposes = self.proposal.as_ref().map(Founders::digest);
-        Who {
+        NodeIdentityReport {
             member: self.member.clone(),
             seeds: self.seeds.clone(),
             standing: FormationState::Fresh { proposes },
@@ -481,7 +485,7 @@ impl Forming {
             (RoundOutcome::Formed { cluster, .. }, Some(theirs)) if cluster != theirs => {
                 RoundOutcome::Fatal(Fatal::Refused {
                     cluster,
-                    why: Refused::OtherCluster { ours: cluster, theirs },
+                    why: JoinRefusal::OtherCluster { ours: cluster, theirs },
                 })
             }
             (RoundOutcome::AllFresh { .. } | RoundOutcome::Waiting(_), Some(only)) => {

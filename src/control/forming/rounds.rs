@@ -4,7 +4,7 @@
 use highwater_shards::ids::NodeId;
 
 use super::identity::{ClusterId, Digest, Founders, Member, show};
-use super::{CallId, Fatal, FormationState, Heard, Rejection, SEEDS_MAX, Who};
+use super::{CallId, Fatal, FormationState, IdentityQueryResult, NodeIdentityReport, Rejection, SEEDS_MAX};
 use highwater_metadata::image::Endpoint;
 
 /// An address queried in this round, and its responses.
@@ -17,7 +17,7 @@ pub(super) struct SeedQuery {
     /// The id of the request that was sent to this address. It is `None` for this node's own address, which is not
     /// queried.
     pub(super) call: Option<CallId>,
-    heard: Option<Result<Vec<Heard>, String>>,
+    heard: Option<Result<Vec<IdentityQueryResult>, String>>,
 }
 
 impl SeedQuery {
@@ -26,10 +26,10 @@ impl SeedQuery {
     }
 
     pub(super) fn myself(target: Endpoint, is_seed: bool) -> Self {
-        Self { target, is_seed, call: None, heard: Some(Ok(vec![Heard::Myself])) }
+        Self { target, is_seed, call: None, heard: Some(Ok(vec![IdentityQueryResult::Myself])) }
     }
 
-    pub(super) fn heard(&mut self, from: Result<Vec<Heard>, String>) {
+    pub(super) fn heard(&mut self, from: Result<Vec<IdentityQueryResult>, String>) {
         self.heard = Some(from);
     }
 
@@ -37,16 +37,18 @@ impl SeedQuery {
         self.heard.is_some()
     }
 
-    fn answers(&self) -> impl Iterator<Item = &Heard> {
+    fn answers(&self) -> impl Iterator<Item = &IdentityQueryResult> {
         let all = self.heard.as_ref().and_then(|heard| heard.as_ref().ok());
         all.into_iter().flatten().take(super::ADDRESSES_MAX)
     }
 
     /// Returns the identity of each node that answered at this host name. A host name can resolve to several nodes.
-    pub(super) fn nodes(&self) -> impl Iterator<Item = &Who> {
+    pub(super) fn nodes(&self) -> impl Iterator<Item = &NodeIdentityReport> {
         self.answers().filter_map(|heard| match heard {
-            Heard::Who(who) => Some(&**who),
-            Heard::Myself | Heard::Rejected(_) | Heard::Failed(_) => None,
+            IdentityQueryResult::Who(who) => Some(&**who),
+            IdentityQueryResult::Myself
+            | IdentityQueryResult::Rejected(_)
+            | IdentityQueryResult::Failed(_) => None,
         })
     }
 }
@@ -89,7 +91,7 @@ pub(super) enum RoundOutcome {
 pub(super) fn judge(me: &Member, may_found: bool, seeds: &[Endpoint], asked: &[SeedQuery]) -> RoundOutcome {
     let rejected = asked.iter().find_map(|asked| {
         asked.answers().find_map(|heard| match heard {
-            Heard::Rejected(why) => Some((asked.target.clone(), why)),
+            IdentityQueryResult::Rejected(why) => Some((asked.target.clone(), why)),
             _ => None,
         })
     });
@@ -127,7 +129,7 @@ pub(super) fn judge(me: &Member, may_found: bool, seeds: &[Endpoint], asked: &[S
     found_anew(me, seeds, asked)
 }
 
-fn mistaken_identity(me: &Member, who: &Who) -> Option<Fatal> {
+fn mistaken_identity(me: &Member, who: &NodeIdentityReport) -> Option<Fatal> {
     let at = || who.member.at.clone();
     match (who.member.node == me.node, who.member.disk == me.disk) {
         (true, false) => Some(Fatal::NodeIdTaken { node: me.node, at: at() }),
@@ -146,7 +148,7 @@ fn join_or_found_with(me: &Member, asked: &[SeedQuery]) -> Option<RoundOutcome> 
         FormationState::Formed { cluster, founders } => Some((who, *cluster, founders)),
         FormationState::Fresh { .. } => None,
     });
-    let formed: Vec<(&Who, ClusterId, &Founders)> = formed.collect();
+    let formed: Vec<(&NodeIdentityReport, ClusterId, &Founders)> = formed.collect();
     let &(first, cluster, _) = formed.first()?;
     if let Some((other, second, _)) = formed.iter().find(|(_, other, _)| *other != cluster) {
         return Some(RoundOutcome::Fatal(Fatal::TwoClusters {
@@ -228,7 +230,7 @@ fn found_anew(me: &Member, seeds: &[Endpoint], asked: &[SeedQuery]) -> RoundOutc
 /// An error gives the reason why not, such as a host name that resolves to two nodes.
 fn member_of(me: &Member, seeds: &[Endpoint], asked: &SeedQuery) -> Result<(Member, Option<Digest>), String> {
     let name = show(&asked.target);
-    let mut found: Option<(&Member, Option<&Who>)> = None;
+    let mut found: Option<(&Member, Option<&NodeIdentityReport>)> = None;
     let mut failed: Option<&str> = None;
     match &asked.heard {
         None => return Err(format!("{name} did not answer in time")),
@@ -238,14 +240,14 @@ fn member_of(me: &Member, seeds: &[Endpoint], asked: &SeedQuery) -> Result<(Memb
     for heard in asked.answers() {
         let next = match heard {
             // `judge` has already ended a round with a rejection.
-            Heard::Rejected(_) => continue,
-            Heard::Failed(why) => {
+            IdentityQueryResult::Rejected(_) => continue,
+            IdentityQueryResult::Failed(why) => {
                 failed = failed.or(Some(why));
                 continue;
             }
-            Heard::Myself => (me, None),
-            Heard::Who(who) if who.member.disk == me.disk => (me, None),
-            Heard::Who(who) => (&who.member, Some(&**who)),
+            IdentityQueryResult::Myself => (me, None),
+            IdentityQueryResult::Who(who) if who.member.disk == me.disk => (me, None),
+            IdentityQueryResult::Who(who) => (&who.member, Some(&**who)),
         };
         if let Some((known, _)) = found
             && known != next.0

@@ -53,7 +53,7 @@ enum Event {
     Wipe(usize),
     Wake { node: usize, incarnation: u64 },
     AskArrives { from: usize, incarnation: u64, call: CallId, to: usize },
-    AskReturns { to: usize, incarnation: u64, call: CallId, heard: Heard },
+    AskReturns { to: usize, incarnation: u64, call: CallId, heard: IdentityQueryResult },
     JoinArrives { from: usize, incarnation: u64, call: CallId, to: usize, member: Member },
     JoinReturns { to: usize, incarnation: u64, call: CallId, answer: Result<JoinAnswer, String> },
 }
@@ -195,7 +195,7 @@ impl World {
             let now = self.now;
             let lately = node.fatal.as_ref().filter(|(at, _)| now.since(*at) < 10 * SECOND);
             let replaced =
-                matches!(lately, Some((_, Fatal::Refused { why: Refused::DiskReplaced { .. }, .. })));
+                matches!(lately, Some((_, Fatal::Refused { why: JoinRefusal::DiskReplaced { .. }, .. })));
             if node.formed.is_none() && !replaced {
                 return Err(format!(
                     "node {} is in no cluster at the end: {:?}, last said {:?}",
@@ -261,10 +261,10 @@ impl World {
                     && let Some(who) = self.who(to)
                     && let Some(delay) = self.delay()
                 {
-                    let heard = Heard::Who(Box::new(who));
+                    let heard = IdentityQueryResult::Who(Box::new(who));
                     self.at(delay, Event::AskReturns { to: from, incarnation, call, heard });
                 } else if self.nodes[from].open.contains_key(&call) && !self.nodes[to].up {
-                    let heard = Heard::Failed("connection refused".into());
+                    let heard = IdentityQueryResult::Failed("connection refused".into());
                     self.at(
                         Duration::from_millis(1),
                         Event::AskReturns { to: from, incarnation, call, heard },
@@ -324,9 +324,9 @@ impl World {
         self.nodes[node].forming = None;
     }
 
-    fn who(&self, node: usize) -> Option<Who> {
+    fn who(&self, node: usize) -> Option<NodeIdentityReport> {
         let it = &self.nodes[node];
-        let formed = it.formed.clone().map(|(cluster, founders)| Who {
+        let formed = it.formed.clone().map(|(cluster, founders)| NodeIdentityReport {
             member: it.member.clone(),
             seeds: it.seeds.clone(),
             standing: FormationState::Formed { cluster, founders },
@@ -334,25 +334,25 @@ impl World {
         formed.or_else(|| Some(it.forming.as_ref()?.who()))
     }
 
-    fn on_answer(&mut self, to: usize, call: CallId, mut heard: Heard) -> Result<(), String> {
+    fn on_answer(&mut self, to: usize, call: CallId, mut heard: IdentityQueryResult) -> Result<(), String> {
         let it = &mut self.nodes[to];
         if it.open.remove(&call).is_none() {
             return Ok(());
         }
         if self.plan.planted == Planted::AgreeAtOnce
-            && let (Heard::Who(who), Some(forming)) = (&mut heard, &it.forming)
+            && let (IdentityQueryResult::Who(who), Some(forming)) = (&mut heard, &it.forming)
             && let (FormationState::Fresh { proposes }, FormationState::Fresh { proposes: mine }) =
                 (&mut who.standing, forming.who().standing)
         {
             *proposes = mine;
         }
         if self.plan.planted == Planted::FormedLooksFresh
-            && let (Heard::Who(who), Some(forming)) = (&mut heard, &it.forming)
+            && let (IdentityQueryResult::Who(who), Some(forming)) = (&mut heard, &it.forming)
         {
             who.standing = forming.who().standing;
         }
         if self.plan.planted == Planted::FewerSeeds
-            && let (Heard::Who(who), Some(forming)) = (&mut heard, &it.forming)
+            && let (IdentityQueryResult::Who(who), Some(forming)) = (&mut heard, &it.forming)
         {
             who.seeds = forming.who().seeds;
         }
@@ -387,7 +387,7 @@ impl World {
                 if let Some(delay) = self.delay() {
                     self.at(delay, Event::AskArrives { from: node, incarnation, call, to });
                 }
-                let heard = Heard::Failed("no answer in time".into());
+                let heard = IdentityQueryResult::Failed("no answer in time".into());
                 self.at(SECOND, Event::AskReturns { to: node, incarnation, call, heard });
                 Ok(())
             }
@@ -449,7 +449,7 @@ impl World {
         let known = founder.or_else(|| self.joined.get(&(cluster, member.node)).copied());
         Some(match known {
             Some(known) if known == member.disk => JoinAnswer::Welcome { cluster, founders },
-            Some(known) => JoinAnswer::Refused(Refused::DiskReplaced { node: member.node, known }),
+            Some(known) => JoinAnswer::Refused(JoinRefusal::DiskReplaced { node: member.node, known }),
             None if has_leader => {
                 self.joined.insert((cluster, member.node), member.disk);
                 JoinAnswer::Welcome { cluster, founders }

@@ -21,13 +21,17 @@ fn founders() -> Founders {
     Founders::new(vec![member(1, 1), member(2, 2), member(3, 3)]).unwrap()
 }
 
-fn fresh(member: Member, proposes: Option<Digest>) -> Heard {
-    Heard::Who(Box::new(Who { member, seeds: seeds(), standing: FormationState::Fresh { proposes } }))
+fn fresh(member: Member, proposes: Option<Digest>) -> IdentityQueryResult {
+    IdentityQueryResult::Who(Box::new(NodeIdentityReport {
+        member,
+        seeds: seeds(),
+        standing: FormationState::Fresh { proposes },
+    }))
 }
 
-fn formed(member: Member, founders: Founders) -> Heard {
+fn formed(member: Member, founders: Founders) -> IdentityQueryResult {
     let standing = FormationState::Formed { cluster: founders.cluster_id(), founders };
-    Heard::Who(Box::new(Who { member, seeds: seeds(), standing }))
+    IdentityQueryResult::Who(Box::new(NodeIdentityReport { member, seeds: seeds(), standing }))
 }
 
 /// One node's `Forming` state machine with a fake clock, so that tests fire its timer without waiting.
@@ -62,20 +66,30 @@ impl Rig {
 
     /// Runs one round of queries from the node to its seeds, and returns the node's outputs. The closure `answer`
     /// supplies each seed's response.
-    fn round(&mut self, answer: impl Fn(&Endpoint) -> Result<Vec<Heard>, String>) -> Vec<Output> {
+    fn round(
+        &mut self,
+        answer: impl Fn(&Endpoint) -> Result<Vec<IdentityQueryResult>, String>,
+    ) -> Vec<Output> {
         for (call, seed) in self.wake() {
             self.forming.handle(self.now, Input::Heard { call, from: answer(&seed) });
         }
         self.outputs()
     }
 
-    fn rounds(&mut self, n: usize, answer: impl Fn(&Endpoint) -> Result<Vec<Heard>, String>) -> Vec<Output> {
+    fn rounds(
+        &mut self,
+        n: usize,
+        answer: impl Fn(&Endpoint) -> Result<Vec<IdentityQueryResult>, String>,
+    ) -> Vec<Output> {
         (0..n).flat_map(|_| self.round(&answer)).collect()
     }
 
     /// Lets the node query its seeds eight times, with `answer` supplying the responses. Returns the node's last report
     /// of why it is waiting.
-    fn complaint(&mut self, answer: impl Fn(&Endpoint) -> Result<Vec<Heard>, String>) -> String {
+    fn complaint(
+        &mut self,
+        answer: impl Fn(&Endpoint) -> Result<Vec<IdentityQueryResult>, String>,
+    ) -> String {
         let outputs = self.rounds(8, answer);
         match outputs.last() {
             Some(Output::Waiting(what)) => what.clone(),
@@ -86,7 +100,7 @@ impl Rig {
 
 /// Returns fake responses for seed nodes 2 and 3, which are not in a cluster yet. The argument is the hash of the
 /// member list that both propose.
-fn others(proposes: Option<Digest>) -> impl Fn(&Endpoint) -> Result<Vec<Heard>, String> {
+fn others(proposes: Option<Digest>) -> impl Fn(&Endpoint) -> Result<Vec<IdentityQueryResult>, String> {
     move |seed| match seed.host.as_str() {
         "n2" => Ok(vec![fresh(member(2, 2), proposes)]),
         "n3" => Ok(vec![fresh(member(3, 3), proposes)]),
@@ -164,7 +178,7 @@ fn a_missing_seed_is_named_and_nobody_founds() {
         _ => Err("the name cannot be resolved".into()),
     });
     assert_eq!(why, "2 of 3 seeds are ready to found the cluster; n3:9093: the name cannot be resolved");
-    let why = Rig::node1().complaint(|_| Ok(vec![Heard::Failed("connection refused".into())]));
+    let why = Rig::node1().complaint(|_| Ok(vec![IdentityQueryResult::Failed("connection refused".into())]));
     assert!(
         why.starts_with("1 of 3 seeds") && why.contains("n2:9093: connection refused; n3:9093: conn"),
         "{why}"
@@ -188,10 +202,12 @@ fn pauses_grow_to_a_second_and_it_never_gives_up() {
 }
 
 /// Like `others`, but the seed list in each fake response omits the responding node.
-fn others_without_themselves(proposes: Option<Digest>) -> impl Fn(&Endpoint) -> Result<Vec<Heard>, String> {
+fn others_without_themselves(
+    proposes: Option<Digest>,
+) -> impl Fn(&Endpoint) -> Result<Vec<IdentityQueryResult>, String> {
     move |seed| {
         let mut heard = others(proposes)(seed)?;
-        if let Some(Heard::Who(who)) = heard.first_mut() {
+        if let Some(IdentityQueryResult::Who(who)) = heard.first_mut() {
             who.seeds.retain(|at| at != seed);
         }
         Ok(heard)
@@ -215,7 +231,7 @@ fn seeds_may_leave_out_the_node_that_has_them() {
 fn a_node_that_its_seeds_leave_out_founds_only_when_all_others_name_it() {
     let one_does_not = |seed: &Endpoint| {
         let mut heard = others_without_themselves(None)(seed)?;
-        if let Some(Heard::Who(who)) = heard.first_mut().filter(|_| seed.host == "n3") {
+        if let Some(IdentityQueryResult::Who(who)) = heard.first_mut().filter(|_| seed.host == "n3") {
             who.seeds = vec![at("n2")];
         }
         Ok(heard)
@@ -297,7 +313,7 @@ fn a_wiped_founder_founds_nothing_and_asks_whether_it_may_come_back() {
         _ => Err("down".into()),
     });
     let [Output::Join { call, node: NodeId(2), cluster, .. }] = outputs[..] else { panic!("{outputs:?}") };
-    let why = Refused::DiskReplaced { node: NodeId(1), known: DiskId(1) };
+    let why = JoinRefusal::DiskReplaced { node: NodeId(1), known: DiskId(1) };
     rig.forming.handle(rig.now, Input::JoinAnswered { call, answer: Ok(JoinAnswer::Refused(why.clone())) });
     let Some(Output::Fatal(fatal)) = rig.forming.poll_output() else { panic!("it goes on") };
     assert_eq!(fatal, Fatal::Refused { cluster, why });
@@ -314,7 +330,10 @@ fn a_node_with_logs_of_a_cluster_neither_founds_nor_joins_another() {
     assert!(why.contains("has partition logs of cluster"), "{why}");
     let elsewhere = Founders::new(vec![member(2, 2)]).unwrap();
     let outputs = rig().round(|_| Ok(vec![formed(member(2, 2), elsewhere.clone())]));
-    assert!(matches!(outputs[..], [Output::Fatal(Fatal::Refused { why: Refused::OtherCluster { .. }, .. })]));
+    assert!(matches!(
+        outputs[..],
+        [Output::Fatal(Fatal::Refused { why: JoinRefusal::OtherCluster { .. }, .. })]
+    ));
 }
 
 #[test]
@@ -323,14 +342,14 @@ fn two_wiped_seeds_of_three_found_nothing() {
     let mut rig = Rig::new(member(2, 20), seeds());
     let why = rig.complaint(|seed| match seed.host.as_str() {
         "n3" => Ok(vec![fresh(member(3, 30), None)]),
-        _ => Ok(vec![Heard::Failed("no answer in time".into())]),
+        _ => Ok(vec![IdentityQueryResult::Failed("no answer in time".into())]),
     });
     assert!(why.starts_with("2 of 3 seeds are ready") && why.contains("n1:9093: no answer in time"), "{why}");
 }
 
 #[test]
 fn the_words_of_the_cluster_about_a_join_are_final_only_when_they_say_so() {
-    let why = Refused::DiskReplaced { node: NodeId(4), known: DiskId(1) };
+    let why = JoinRefusal::DiskReplaced { node: NodeId(4), known: DiskId(1) };
     let cluster = founders().cluster_id();
     let other = JoinAnswer::Welcome { cluster: ClusterId(1), founders: Founders::default() };
     for (answer, fatal) in [
@@ -362,7 +381,7 @@ fn a_join_without_an_answer_is_given_up_and_tried_again() {
 
 #[test]
 fn identities_that_cannot_be_right_end_the_node() {
-    let one = |heard: Heard| {
+    let one = |heard: IdentityQueryResult| {
         let outputs = Rig::node1().round(|seed| match seed.host.as_str() {
             "n2" => Ok(vec![heard.clone()]),
             _ => Err("down".into()),
@@ -378,9 +397,10 @@ fn identities_that_cannot_be_right_end_the_node() {
     assert!(one(formed(twin, founders())).contains("answers under the id of this node, 1"));
     assert!(one(fresh(member(2, 1), None)).contains("node 2 at n2:9093 has the same disk id"));
     assert!(
-        one(Heard::Rejected(Rejection::SameNodeId)).contains("n2:9093 answers under the id of this node, 1")
+        one(IdentityQueryResult::Rejected(Rejection::SameNodeId))
+            .contains("n2:9093 answers under the id of this node, 1")
     );
-    let replaced = || Heard::Rejected(Rejection::DiskReplaced);
+    let replaced = || IdentityQueryResult::Rejected(Rejection::DiskReplaced);
     let mut rig = Rig::node1();
     let mut outputs = Vec::new();
     while rig.forming.poll_timeout().is_some() {
@@ -425,11 +445,11 @@ fn two_other_seeds_with_one_id_keep_everybody_waiting_and_are_named() {
 #[test]
 fn nodes_with_other_seeds_are_named_with_the_difference() {
     let why = Rig::node1().complaint(|seed| {
-        let Heard::Who(mut who) = others(None)(seed).unwrap().remove(0) else { panic!() };
+        let IdentityQueryResult::Who(mut who) = others(None)(seed).unwrap().remove(0) else { panic!() };
         if seed.host == "n3" {
             who.seeds = vec![at("n1"), at("n3"), at("n9")];
         }
-        Ok(vec![Heard::Who(who)])
+        Ok(vec![IdentityQueryResult::Who(who)])
     });
     let want =
         "n3:9093 (node 3) has different `cluster.seeds`: only it names n9:9093, only this node names n2:9093";
@@ -440,7 +460,7 @@ fn nodes_with_other_seeds_are_named_with_the_difference() {
 fn a_seed_under_another_name_than_its_node_advertises_founds_nothing() {
     let under = vec![at("alias"), at("n2"), at("n3")];
     let why = Rig::new(member(1, 1), under.clone()).complaint(|seed| match seed.host.as_str() {
-        "alias" => Ok(vec![Heard::Myself]),
+        "alias" => Ok(vec![IdentityQueryResult::Myself]),
         _ => others(None)(seed),
     });
     assert!(why.contains("alias:9093 is node 1, which advertises n1:9093: set its"), "{why}");
@@ -451,13 +471,13 @@ fn a_seed_under_another_name_than_its_node_advertises_founds_nothing() {
 
 #[test]
 fn a_name_with_several_addresses_is_one_node_or_founds_nothing() {
-    let several = |heard: Vec<Heard>| {
+    let several = |heard: Vec<IdentityQueryResult>| {
         move |seed: &Endpoint| match seed.host.as_str() {
             "n2" => Ok(heard.clone()),
             _ => others(None)(seed),
         }
     };
-    let refused = Heard::Failed("connection refused".into());
+    let refused = IdentityQueryResult::Failed("connection refused".into());
     let both = vec![refused.clone(), fresh(member(2, 2), None), fresh(member(2, 2), None)];
     let mut rig = Rig::node1();
     rig.round(several(both));

@@ -8,13 +8,17 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::identity::{ClusterId, Founders, Member};
-use super::{HOST_BYTES_MAX, SEEDS_MAX, Who};
+use super::{HOST_BYTES_MAX, NodeIdentityReport, SEEDS_MAX};
 use highwater_metadata::envelope::{EnvelopeError, Schema, open, seal};
 use highwater_metadata::image::{DiskId, Endpoint};
 
-/// The call that requests a node's identity. It has no body, and is answered with a [`Who`].
+// The names that released versions have for these types.
+#[doc(hidden)]
+pub use self::{ClusterJoinRequest as Joining, JoinRefusal as Refused};
+
+/// The call that requests a node's identity. It has no body, and is answered with a [`NodeIdentityReport`].
 pub const CALL_WHO: u16 = 0x0201;
-/// The join request. Its body is the caller's [`Joining`], and the response is a [`JoinAnswer`].
+/// The join request. Its body is the caller's [`ClusterJoinRequest`], and the response is a [`JoinAnswer`].
 pub const CALL_JOIN: u16 = 0x0202;
 /// The call with which a member forwards a [`CALL_JOIN`] to the Raft leader.
 pub const CALL_JOIN_FORWARDED: u16 = 0x0203;
@@ -29,7 +33,7 @@ const ANSWER: Schema = Schema { name: "answer to a request to join", kind: 0x020
 /// A node's request to join the cluster. An existing member also sends it to report its current address. The request is
 /// safe to retry.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Joining {
+pub struct ClusterJoinRequest {
     /// The id, disk and current address of the requesting node.
     pub member: Member,
     /// Whether the node may vote.
@@ -38,7 +42,7 @@ pub struct Joining {
     pub cluster: Option<ClusterId>,
 }
 
-/// The answer to a [`Joining`]. New variants are added at the end.
+/// The answer to a [`ClusterJoinRequest`]. New variants are added at the end.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum JoinAnswer {
     /// The node is now a member. The cluster has recorded the disk id that the node sent.
@@ -51,13 +55,13 @@ pub enum JoinAnswer {
     /// The request cannot be handled for the time being: there is no leader, or another change is in progress.
     NotNow(String),
     /// The node is refused permanently; retrying will not help.
-    Refused(Refused),
+    Refused(JoinRefusal),
 }
 
 /// Why a node will not become a member. New variants are added at the end.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
-pub enum Refused {
+pub enum JoinRefusal {
     /// The cluster already has a member with this node id but a different disk id.
     #[error(
         "the disk of node {node} was replaced: the cluster knows it with another one. Put the old one back; or, if it is lost, \
@@ -114,16 +118,16 @@ pub enum WireError {
 }
 
 /// Encodes the answer to [`CALL_WHO`].
-pub fn encode_who(who: &Who) -> Vec<u8> {
+pub fn encode_who(who: &NodeIdentityReport) -> Vec<u8> {
     seal(WHO, who)
 }
 
 /// Decodes the answer to [`CALL_WHO`].
 ///
 /// # Errors
-/// When the bytes are not a valid [`Who`].
-pub fn decode_who(bytes: &[u8]) -> Result<Who, WireError> {
-    let who: Who = body(WHO, bytes)?;
+/// When the bytes are not a valid [`NodeIdentityReport`].
+pub fn decode_who(bytes: &[u8]) -> Result<NodeIdentityReport, WireError> {
+    let who: NodeIdentityReport = body(WHO, bytes)?;
     let seeds = who.seeds.len() <= SEEDS_MAX && who.seeds.iter().all(is_endpoint);
     check(seeds, "seeds")?;
     check(is_endpoint(&who.member.at), "address")?;
@@ -134,16 +138,16 @@ pub fn decode_who(bytes: &[u8]) -> Result<Who, WireError> {
 }
 
 /// Encodes the body of [`CALL_JOIN`].
-pub fn encode_joining(joining: &Joining) -> Vec<u8> {
+pub fn encode_joining(joining: &ClusterJoinRequest) -> Vec<u8> {
     seal(JOINING, joining)
 }
 
 /// Decodes the body of [`CALL_JOIN`].
 ///
 /// # Errors
-/// Fails if the bytes are not a valid [`Joining`].
-pub fn decode_joining(bytes: &[u8]) -> Result<Joining, WireError> {
-    let joining: Joining = body(JOINING, bytes)?;
+/// Fails if the bytes are not a valid [`ClusterJoinRequest`].
+pub fn decode_joining(bytes: &[u8]) -> Result<ClusterJoinRequest, WireError> {
+    let joining: ClusterJoinRequest = body(JOINING, bytes)?;
     check(is_endpoint(&joining.member.at), "address")?;
     Ok(joining)
 }
@@ -200,12 +204,12 @@ mod tests {
         Endpoint { host: host.into(), port: 9093 }
     }
 
-    fn who(standing: FormationState) -> Who {
+    fn who(standing: FormationState) -> NodeIdentityReport {
         let member = Member { node: NodeId(7), disk: DiskId(u128::MAX / 3), at: at("n7") };
-        Who { member, seeds: vec![at("n7"), at("::1")], standing }
+        NodeIdentityReport { member, seeds: vec![at("n7"), at("::1")], standing }
     }
 
-    fn bodies() -> Vec<Who> {
+    fn bodies() -> Vec<NodeIdentityReport> {
         let founders =
             Founders::new(vec![Member { node: NodeId(1), disk: DiskId(1), at: at("n1") }]).unwrap();
         vec![
@@ -220,16 +224,19 @@ mod tests {
         for body in bodies() {
             assert_eq!(decode_who(&encode_who(&body)), Ok(body));
         }
-        let joining =
-            Joining { member: bodies()[0].member.clone(), voter: true, cluster: Some(ClusterId(5)) };
+        let joining = ClusterJoinRequest {
+            member: bodies()[0].member.clone(),
+            voter: true,
+            cluster: Some(ClusterId(5)),
+        };
         assert_eq!(decode_joining(&encode_joining(&joining)), Ok(joining));
         for answer in [
             JoinAnswer::Welcome { cluster: ClusterId(1), founders: Founders::default() },
             JoinAnswer::NotNow("no leader".into()),
-            JoinAnswer::Refused(Refused::DiskReplaced { node: NodeId(1), known: DiskId(2) }),
-            JoinAnswer::Refused(Refused::Removed { node: NodeId(1) }),
-            JoinAnswer::Refused(Refused::OtherCluster { ours: ClusterId(1), theirs: ClusterId(2) }),
-            JoinAnswer::Refused(Refused::Full { max: 9 }),
+            JoinAnswer::Refused(JoinRefusal::DiskReplaced { node: NodeId(1), known: DiskId(2) }),
+            JoinAnswer::Refused(JoinRefusal::Removed { node: NodeId(1) }),
+            JoinAnswer::Refused(JoinRefusal::OtherCluster { ours: ClusterId(1), theirs: ClusterId(2) }),
+            JoinAnswer::Refused(JoinRefusal::Full { max: 9 }),
         ] {
             assert_eq!(decode_join_answer(&encode_join_answer(&answer)), Ok(answer));
         }

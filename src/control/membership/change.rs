@@ -10,7 +10,11 @@ use highwater_metadata::envelope::{EnvelopeError, Schema, open, seal};
 use highwater_metadata::image::Endpoint;
 use highwater_metadata::request::{Refusal, Why};
 
-/// The call that sends a [`Change`] to the leader, which answers with a [`Changed`].
+// The names that released versions have for these types.
+#[doc(hidden)]
+pub use self::{MembershipChangeError as Unchanged, MembershipChangeResult as Changed};
+
+/// The call that sends a [`Change`] to the leader, which answers with a [`MembershipChangeResult`].
 pub const CALL_CHANGE: u16 = 0x0302;
 
 const CHANGE: Schema = Schema { name: "change of the members", kind: 0x0302, schema: 1 };
@@ -35,19 +39,19 @@ pub enum Change {
 }
 
 /// The response to a [`Change`]: a description of the action taken, or the reason for refusal.
-pub type Changed = Result<String, Unchanged>;
+pub type MembershipChangeResult = Result<String, MembershipChangeError>;
 
 /// Why a [`Change`] was not made.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 #[error("{why}")]
-pub struct Unchanged {
+pub struct MembershipChangeError {
     /// The explanation for the operator.
     pub why: String,
     /// Whether the change may work later, once there is a leader or another change has finished.
     pub try_again: bool,
 }
 
-impl Unchanged {
+impl MembershipChangeError {
     /// Returns a permanent refusal: retrying the change will not help.
     pub fn refused(why: impl Into<String>) -> Self {
         Self { why: why.into(), try_again: false }
@@ -59,7 +63,7 @@ impl Unchanged {
     }
 }
 
-impl From<Refusal> for Unchanged {
+impl From<Refusal> for MembershipChangeError {
     fn from(refusal: Refusal) -> Self {
         Self { try_again: matches!(refusal.why, Why::NoController | Why::TimedOut), why: refusal.message }
     }
@@ -79,7 +83,7 @@ pub fn decode_change(bytes: &[u8]) -> Result<Change, EnvelopeError> {
 }
 
 /// Encodes the answer to [`CALL_CHANGE`].
-pub fn encode_changed(changed: &Changed) -> Vec<u8> {
+pub fn encode_changed(changed: &MembershipChangeResult) -> Vec<u8> {
     seal(CHANGED, changed)
 }
 
@@ -87,7 +91,7 @@ pub fn encode_changed(changed: &Changed) -> Vec<u8> {
 ///
 /// # Errors
 /// When the bytes are not an answer to a change.
-pub fn decode_changed(bytes: &[u8]) -> Result<Changed, EnvelopeError> {
+pub fn decode_changed(bytes: &[u8]) -> Result<MembershipChangeResult, EnvelopeError> {
     open(CHANGED, bytes)
 }
 
@@ -110,8 +114,11 @@ mod tests {
             assert_eq!(decode_change(&bytes), Ok(change));
             assert!(decode_changed(&bytes).is_err());
         }
-        for changed in [Ok("done".to_owned()), Err(Unchanged::refused("no")), Err(Unchanged::not_now("wait"))]
-        {
+        for changed in [
+            Ok("done".to_owned()),
+            Err(MembershipChangeError::refused("no")),
+            Err(MembershipChangeError::not_now("wait")),
+        ] {
             assert_eq!(decode_changed(&encode_changed(&changed)), Ok(changed));
         }
     }

@@ -34,7 +34,7 @@ pub fn share_logs(one: DiskId, other: DiskId) -> bool {
 
 /// Everything that a decision about the members depends on.
 #[derive(Clone, Copy, Debug)]
-pub struct Facts<'a> {
+pub struct MembershipContext<'a> {
     /// The present time.
     pub now: Instant,
     /// The Raft group.
@@ -92,8 +92,13 @@ impl LeaderTerm {
     }
 
     /// Returns the members as the leader `me` sees them. `patience` is the minimum election timeout.
-    pub fn members(&mut self, facts: Facts<'_>, me: NodeId, patience: Duration) -> BTreeMap<NodeId, Node> {
-        let Facts { now, log, image } = facts;
+    pub fn members(
+        &mut self,
+        facts: MembershipContext<'_>,
+        me: NodeId,
+        patience: Duration,
+    ) -> BTreeMap<NodeId, Node> {
+        let MembershipContext { now, log, image } = facts;
         self.seen.retain(|id, (disk, _)| log.members.get(id).is_some_and(|member| member.disk == *disk));
         let node = |(id, member): (&NodeId, &LogMember)| {
             let (_, seen) = *self.seen.entry(*id).or_insert((member.disk, now));

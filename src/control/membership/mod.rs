@@ -1,7 +1,7 @@
 //! Decides the Raft leader's next membership change for the metadata log, mainly which nodes are voters.
 //!
 //! This module runs on the Raft leader's control core and is pure. [`next`] looks at the current members and returns
-//! one change, or none when nothing is to be done; the `Roster` has it made and calls [`next`] again. The result
+//! one change, or none when nothing is to be done; the `MembershipManager` has it made and calls [`next`] again. The result
 //! depends on the arguments alone, so a new leader continues where the old one stopped. The module never proposes a set
 //! of voters without a live majority.
 //!
@@ -30,12 +30,16 @@ use highwater_shards::ids::NodeId;
 #[doc(hidden)]
 pub use self::{
     action::Action,
-    facts::{Facts, LogMember, LogState, VACANT, disk_beside, share_logs},
-    roster::{Input, Output, Roster, Ticket},
+    facts::{LogMember, LogState, MembershipContext, VACANT, disk_beside, share_logs},
+    roster::{Input, MembershipManager, Output, Ticket},
 };
-use super::forming::wire::{Joining, Refused};
+use super::forming::wire::{ClusterJoinRequest, JoinRefusal};
 use super::forming::{ClusterId, Member};
 use highwater_metadata::image::{DiskId, Endpoint};
+
+// The names that released versions have for these types.
+#[doc(hidden)]
+pub use self::{MembershipContext as Facts, MembershipManager as Roster};
 
 /// Maximum number of nodes in a cluster, voters or not.
 pub const NODES_MAX: usize = 1024;
@@ -299,7 +303,7 @@ pub enum Admission {
     /// The node is a member whose address has changed.
     Move(Member),
     /// Refuse the node permanently, for the given reason.
-    Refuse(Refused),
+    Refuse(JoinRefusal),
 }
 
 /// Decides whether to admit a joining node. `was_here(id)` returns whether the cluster still counts on an earlier node
@@ -311,22 +315,24 @@ pub fn admit(
     cluster: ClusterId,
     nodes: &BTreeMap<NodeId, Node>,
     was_here: impl Fn(NodeId) -> bool,
-    joining: &Joining,
+    joining: &ClusterJoinRequest,
 ) -> Admission {
     let member = &joining.member;
     let node = member.node;
     if let Some(theirs) = joining.cluster.filter(|theirs| *theirs != cluster) {
-        return Admission::Refuse(Refused::OtherCluster { ours: cluster, theirs });
+        return Admission::Refuse(JoinRefusal::OtherCluster { ours: cluster, theirs });
     }
     match nodes.get(&node) {
         Some(known) if known.disk != member.disk => {
-            Admission::Refuse(Refused::DiskReplaced { node, known: known.disk })
+            Admission::Refuse(JoinRefusal::DiskReplaced { node, known: known.disk })
         }
         Some(known) if known.at != member.at => Admission::Move(member.clone()),
         Some(_) => Admission::Known,
         // A node that names this cluster as its own was a member once.
-        None if was_here(node) || joining.cluster.is_some() => Admission::Refuse(Refused::Removed { node }),
-        None if nodes.len() >= NODES_MAX => Admission::Refuse(Refused::Full { max: NODES_MAX }),
+        None if was_here(node) || joining.cluster.is_some() => {
+            Admission::Refuse(JoinRefusal::Removed { node })
+        }
+        None if nodes.len() >= NODES_MAX => Admission::Refuse(JoinRefusal::Full { max: NODES_MAX }),
         None => Admission::Add(member.clone()),
     }
 }

@@ -17,10 +17,10 @@ use highwater_metadata::request::{NodeChange, Why};
 use highwater_shards::ids::NodeId;
 
 use super::action::Action;
-use super::change::{Changed, Unchanged};
-use super::facts::{Facts, VACANT, share_logs};
+use super::change::{MembershipChangeError, MembershipChangeResult};
+use super::facts::{MembershipContext, VACANT, share_logs};
 use super::{Admission, HEARD_WITHIN, Obstacle, View, admit};
-use crate::forming::wire::{Joining, Refused};
+use crate::forming::wire::{ClusterJoinRequest, JoinRefusal};
 use crate::forming::{ClusterId, Member};
 
 pub(super) enum RemovalStep {
@@ -37,17 +37,17 @@ pub(super) fn removal(
     image: &Image,
     node: NodeId,
     force: bool,
-) -> Result<RemovalStep, Unchanged> {
+) -> Result<RemovalStep, MembershipChangeError> {
     let info = image.nodes.get(&node);
     if force && image.serves(node) {
         let why = format!("node {node} is running: only a dead node can be removed by force");
-        return Err(Unchanged::refused(why));
+        return Err(MembershipChangeError::refused(why));
     }
     if let (_, Outcome::NodeRemoved(Err(refusal))) =
         image.clone().try_out(&Command::RemoveNode { node, force })
         && refusal.why != Why::UnknownNode
     {
-        return Err(Unchanged::refused(refusal.message));
+        return Err(MembershipChangeError::refused(refusal.message));
     }
     if info.is_none() || view.nodes.contains_key(&node) {
         check_removal(view, node)?;
@@ -65,7 +65,7 @@ pub(super) fn removal(
 
 /// Like [`View::check_removal`], but counts on no voter that is silent, even if it does not count as dead yet. If that
 /// voter has lost its disk, the change could never be committed, and nothing after it.
-fn check_removal(view: &View, node: NodeId) -> Result<(), Unchanged> {
+fn check_removal(view: &View, node: NodeId) -> Result<(), MembershipChangeError> {
     view.check_removal(node).map_err(refusal)?;
     let mut without = view.clone();
     without.leaving.insert(node);
@@ -73,7 +73,7 @@ fn check_removal(view: &View, node: NodeId) -> Result<(), Unchanged> {
     let heard = voters.iter().filter(|id| view.nodes[id].silent < HEARD_WITHIN).count();
     match heard * 2 > voters.len() {
         true => Ok(()),
-        false => Err(Unchanged::not_now(Obstacle::NoMajority(node).to_string())),
+        false => Err(MembershipChangeError::not_now(Obstacle::NoMajority(node).to_string())),
     }
 }
 
@@ -89,12 +89,12 @@ pub(super) enum DiskLossState {
 pub(super) enum ReplacementStep {
     Record,
     Act(Action),
-    Answer(Changed),
+    Answer(MembershipChangeResult),
 }
 
 pub(super) fn replacement(
     view: &View,
-    facts: Facts<'_>,
+    facts: MembershipContext<'_>,
     node: NodeId,
     loss: &DiskLossState,
 ) -> ReplacementStep {
@@ -113,7 +113,7 @@ pub(super) fn replacement(
     let has_registered = matches!(loss, DiskLossState::Recorded) && info.disk != DiskId::ANY;
     if is_heard || !info.fenced || has_registered {
         let why = format!("node {node} was heard just now: only a dead one is replaced");
-        return ReplacementStep::Answer(Err(Unchanged::not_now(why)));
+        return ReplacementStep::Answer(Err(MembershipChangeError::not_now(why)));
     }
     if let Some(unchanged) = member.and_then(|_| check_removal(view, node).err()) {
         return ReplacementStep::Answer(Err(unchanged));
@@ -121,7 +121,7 @@ pub(super) fn replacement(
     match (loss, member) {
         (DiskLossState::Untried, _) => ReplacementStep::Record,
         (DiskLossState::Refused(why), _) if info.disk == DiskId::NONE => {
-            ReplacementStep::Answer(Err(Unchanged::refused(why)))
+            ReplacementStep::Answer(Err(MembershipChangeError::refused(why)))
         }
         (DiskLossState::Refused(why), Some(member)) if member.disk == VACANT => {
             ReplacementStep::Answer(Ok(format!(
@@ -137,7 +137,12 @@ pub(super) fn replacement(
 }
 
 /// Like [`admit`], but knows the nodes that are being replaced.
-pub(super) fn admission(view: &View, image: &Image, cluster: ClusterId, joining: &Joining) -> Admission {
+pub(super) fn admission(
+    view: &View,
+    image: &Image,
+    cluster: ClusterId,
+    joining: &ClusterJoinRequest,
+) -> Admission {
     let Member { node, disk, .. } = joining.member;
     let member_disk = view.nodes.get(&node).map(|member| member.disk);
     let logs = image.nodes.get(&node).map(|info| info.disk);
@@ -147,13 +152,13 @@ pub(super) fn admission(view: &View, image: &Image, cluster: ClusterId, joining:
     let has_logs = logs.is_some_and(|logs| logs == DiskId::ANY || share_logs(logs, disk));
     match joining.cluster {
         Some(theirs) if is_awaited && theirs == cluster => {
-            Admission::Refuse(Refused::DiskReplaced { node, known: VACANT })
+            Admission::Refuse(JoinRefusal::DiskReplaced { node, known: VACANT })
         }
         None if member_disk == Some(VACANT) && has_logs => Admission::Move(joining.member.clone()),
         _ => admit(cluster, &view.nodes, |_| logs.is_some() && !is_awaited, joining),
     }
 }
 
-pub(super) fn refusal(obstacle: Obstacle) -> Unchanged {
-    Unchanged::refused(obstacle.to_string())
+pub(super) fn refusal(obstacle: Obstacle) -> MembershipChangeError {
+    MembershipChangeError::refused(obstacle.to_string())
 }

@@ -12,13 +12,13 @@ use highwater_shards::ids::NodeId;
 use highwater_shards::time::Instant;
 
 use super::action::Action;
-use super::change::{Change, Changed, Unchanged};
-use super::facts::{Facts, LeaderTerm};
+use super::change::{Change, MembershipChangeError, MembershipChangeResult};
+use super::facts::{LeaderTerm, MembershipContext};
 use super::requests::{self, DiskLossState, RemovalStep, ReplacementStep};
 use super::{Admission, DEAD_AFTER, HEARD_WITHIN, Step, View, next};
-use crate::forming::wire::Joining;
+use crate::forming::wire::ClusterJoinRequest;
 use crate::forming::{ClusterId, Member};
-use crate::liveness::Heard;
+use crate::liveness::LastContactReport;
 
 /// Maximum number of operators' requests that are in progress at the same time.
 const REQUESTS_MAX: usize = 16;
@@ -48,9 +48,9 @@ pub enum Output {
     /// Change the metadata, and answer with [`Input::Recorded`] once the image shows the result.
     Record(Ticket, NodeId, NodeChange),
     /// Each request gets exactly one answer.
-    Answer(Ticket, Changed),
+    Answer(Ticket, MembershipChangeResult),
     /// Pass this on to the failure detector.
-    Heard(Heard),
+    Heard(LastContactReport),
 }
 
 #[derive(Debug)]
@@ -72,7 +72,7 @@ enum PendingMembershipChange {
 
 /// After each call, drain [`Self::poll_output`].
 #[derive(Debug)]
-pub struct Roster {
+pub struct MembershipManager {
     me: Member,
     voters: Option<u32>,
     /// The minimum election timeout of the metadata log.
@@ -90,7 +90,7 @@ pub struct Roster {
     outputs: VecDeque<Output>,
 }
 
-impl Roster {
+impl MembershipManager {
     /// `voters` is the configured number of voters.
     pub fn new(me: Member, voters: Option<u32>, patience: Duration) -> Self {
         Self {
@@ -114,7 +114,7 @@ impl Roster {
     }
 
     /// Takes an input, with the facts as they are now.
-    pub fn handle(&mut self, facts: Facts<'_>, input: Input) {
+    pub fn handle(&mut self, facts: MembershipContext<'_>, input: Input) {
         let view = self.view(facts);
         match input {
             Input::Look => return view.into_iter().for_each(|view| self.on_look(facts, view)),
@@ -130,13 +130,15 @@ impl Roster {
     }
 
     /// Takes an operator's request, and returns the ticket that its answer will have.
-    pub fn handle_change(&mut self, facts: Facts<'_>, change: &Change) -> Ticket {
+    pub fn handle_change(&mut self, facts: MembershipContext<'_>, change: &Change) -> Ticket {
         let ticket = self.ticket();
         let begun = match (self.view(facts), change) {
-            (_, Change::JoinThrough(_)) => Err(Unchanged::refused("this node is in a cluster already")),
+            (_, Change::JoinThrough(_)) => {
+                Err(MembershipChangeError::refused("this node is in a cluster already"))
+            }
             (None, _) => Err(deposed()),
             _ if self.pending.len() >= REQUESTS_MAX => {
-                Err(Unchanged::not_now("too many changes of the members are in progress"))
+                Err(MembershipChangeError::not_now("too many changes of the members are in progress"))
             }
             (Some(view), Change::TransferLeader(to)) => self.transfer(ticket, &view, *to),
             (Some(view), Change::Remove(node) | Change::RemoveByForce(node)) => {
@@ -162,23 +164,23 @@ impl Roster {
     /// `_was_here` is ignored, because the id of a removed node may return.
     pub fn handle_joining(
         &mut self,
-        facts: Facts<'_>,
+        facts: MembershipContext<'_>,
         cluster: ClusterId,
         _was_here: bool,
-        joining: &Joining,
-    ) -> Result<Admission, Unchanged> {
+        joining: &ClusterJoinRequest,
+    ) -> Result<Admission, MembershipChangeError> {
         let view = self.view(facts).ok_or_else(deposed)?;
         if self.replaced().any(|node| node == joining.member.node) {
-            return Err(Unchanged::not_now("the node is being replaced"));
+            return Err(MembershipChangeError::not_now("the node is being replaced"));
         }
         if joining.cluster.is_none() && view.leaving.contains(&joining.member.node) {
-            return Err(Unchanged::not_now("an earlier node with this id is being removed"));
+            return Err(MembershipChangeError::not_now("an earlier node with this id is being removed"));
         }
         Ok(requests::admission(&view, facts.image, cluster, joining))
     }
 
     /// Takes note of a new term. Returns the members if this node leads.
-    fn view(&mut self, facts: Facts<'_>) -> Option<View> {
+    fn view(&mut self, facts: MembershipContext<'_>) -> Option<View> {
         let term = Some(facts.log.term).filter(|_| facts.log.leader == Some(self.me.node));
         if term != self.leader_term.as_ref().map(|leader_term| leader_term.term) {
             self.leader_term = term.map(|term| LeaderTerm::new(term, facts.now));
@@ -214,7 +216,7 @@ impl Roster {
         })
     }
 
-    fn on_look(&mut self, facts: Facts<'_>, view: View) {
+    fn on_look(&mut self, facts: MembershipContext<'_>, view: View) {
         self.advance_demotions(facts, &view);
         self.advance_replacements(facts, &view);
         if self.is_leader_in_name_only() {
@@ -239,7 +241,7 @@ impl Roster {
             facts.image.nodes.values().filter(|info| !info.fenced && !view.nodes.contains_key(&info.id));
         silent.extend(unfenced.map(|info| (info.id, DEAD_AFTER)));
         silent.extend(view.nodes.iter().map(|(node, seen)| (*node, seen.silent)));
-        let heard = Heard { patience: self.patience, silent: silent.into_iter().collect() };
+        let heard = LastContactReport { patience: self.patience, silent: silent.into_iter().collect() };
         self.outputs.push_back(Output::Heard(heard));
     }
 
@@ -249,8 +251,13 @@ impl Roster {
         self.has_handed_over && self.step.is_none()
     }
 
-    fn transfer(&mut self, ticket: Ticket, view: &View, to: Option<NodeId>) -> Result<(), Unchanged> {
-        let nobody = || Unchanged::refused("there is no other voter that could lead");
+    fn transfer(
+        &mut self,
+        ticket: Ticket,
+        view: &View,
+        to: Option<NodeId>,
+    ) -> Result<(), MembershipChangeError> {
+        let nobody = || MembershipChangeError::refused("there is no other voter that could lead");
         let to = to.or_else(|| view.successor()).ok_or_else(nobody)?;
         if to == view.leader {
             self.answer(ticket, Ok(format!("node {to} leads already")));
@@ -278,7 +285,7 @@ impl Roster {
         }
     }
 
-    fn advance_demotions(&mut self, facts: Facts<'_>, view: &View) {
+    fn advance_demotions(&mut self, facts: MembershipContext<'_>, view: &View) {
         for ticket in Vec::from_iter(self.pending.keys().copied()) {
             let PendingMembershipChange::Demotion { node, deadline } = self.pending[&ticket] else {
                 continue;
@@ -290,7 +297,7 @@ impl Roster {
                 }
             } else if facts.now >= deadline {
                 let why = format!("node {node} could not pass its vote on in time");
-                self.answer(ticket, Err(Unchanged::not_now(why)));
+                self.answer(ticket, Err(MembershipChangeError::not_now(why)));
             }
         }
     }
@@ -309,7 +316,7 @@ impl Roster {
         })
     }
 
-    fn advance_replacements(&mut self, facts: Facts<'_>, view: &View) {
+    fn advance_replacements(&mut self, facts: MembershipContext<'_>, view: &View) {
         for ticket in Vec::from_iter(self.pending.keys().copied()) {
             let is_busy = self.step.is_some() || self.has_handed_over || view.is_joint;
             let Some(PendingMembershipChange::Replacement { node, loss, deadline }) =
@@ -324,7 +331,7 @@ impl Roster {
                 }
                 _ if facts.now >= *deadline => {
                     let why = "the members of the metadata log could not be changed in time";
-                    self.answer(ticket, Err(Unchanged::not_now(why)));
+                    self.answer(ticket, Err(MembershipChangeError::not_now(why)));
                 }
                 Some(ReplacementStep::Record) => {
                     *loss = None;
@@ -357,8 +364,10 @@ impl Roster {
 
     fn on_acted(&mut self, ticket: Ticket, error: Option<String>) {
         if let Some(&PendingMembershipChange::Transfer(to)) = self.pending.get(&ticket) {
-            let changed =
-                error.map_or_else(|| Ok(format!("node {to} leads")), |why| Err(Unchanged::not_now(why)));
+            let changed = error.map_or_else(
+                || Ok(format!("node {to} leads")),
+                |why| Err(MembershipChangeError::not_now(why)),
+            );
             return self.answer(ticket, changed);
         }
         if self.step.take_if(|step| *step == ticket).is_some() {
@@ -372,7 +381,7 @@ impl Roster {
     /// Begins a step. One that changes the voters waits until a majority of the new ones have answered since it was first
     /// wanted; a later look repeats it. An earlier answer is not enough: that voter may have lost its disk since, and
     /// then neither this change nor any after it could be committed.
-    fn act_if_answered(&mut self, Facts { now, log, .. }: Facts<'_>, action: Action) {
+    fn act_if_answered(&mut self, MembershipContext { now, log, .. }: MembershipContext<'_>, action: Action) {
         let voters: BTreeSet<NodeId> = match &action {
             Action::SetVoters(voters) => voters.clone(),
             Action::Remove(out) if log.members[out].votes => log
@@ -403,7 +412,7 @@ impl Roster {
         self.outputs.push_back(Output::Act(ticket, action));
     }
 
-    fn answer(&mut self, ticket: Ticket, changed: Changed) {
+    fn answer(&mut self, ticket: Ticket, changed: MembershipChangeResult) {
         self.pending.remove(&ticket);
         self.outputs.push_back(Output::Answer(ticket, changed));
     }
@@ -414,6 +423,6 @@ impl Roster {
     }
 }
 
-fn deposed() -> Unchanged {
-    Unchanged::not_now("the metadata leader has just changed")
+fn deposed() -> MembershipChangeError {
+    MembershipChangeError::not_now("the metadata leader has just changed")
 }

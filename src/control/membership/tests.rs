@@ -191,12 +191,12 @@ fn removals_and_transfers_that_cannot_work_are_refused_with_words() {
 fn members_are_admitted_by_node_and_disk_together() {
     let members = view(&[1, 2], &[3]).nodes;
     let ours = ClusterId(77);
-    let joining = |id: u32, disk: u128, host: u32, cluster| Joining {
+    let joining = |id: u32, disk: u128, host: u32, cluster| ClusterJoinRequest {
         member: Member { node: NodeId(id), disk: DiskId(disk), at: at(host) },
         voter: true,
         cluster,
     };
-    let answer = |joining: &Joining| admit(ours, &members, |id| id == NodeId(8), joining);
+    let answer = |joining: &ClusterJoinRequest| admit(ours, &members, |id| id == NodeId(8), joining);
     assert_eq!(answer(&joining(3, 3, 3, None)), Admission::Known);
     assert_eq!(answer(&joining(3, 3, 3, Some(ours))), Admission::Known);
     let moved = joining(3, 3, 30, Some(ours));
@@ -204,16 +204,20 @@ fn members_are_admitted_by_node_and_disk_together() {
     let new = joining(4, 4, 4, None);
     assert_eq!(answer(&new), Admission::Add(new.member.clone()));
     let gone = joining(5, 5, 5, Some(ours));
-    assert_eq!(answer(&gone), Admission::Refuse(Refused::Removed { node: NodeId(5) }), "it was here before");
-    let replaced = Refused::DiskReplaced { node: NodeId(3), known: DiskId(3) };
+    assert_eq!(
+        answer(&gone),
+        Admission::Refuse(JoinRefusal::Removed { node: NodeId(5) }),
+        "it was here before"
+    );
+    let replaced = JoinRefusal::DiskReplaced { node: NodeId(3), known: DiskId(3) };
     assert_eq!(answer(&joining(3, 33, 3, None)), Admission::Refuse(replaced));
-    assert_eq!(answer(&joining(8, 8, 8, None)), Admission::Refuse(Refused::Removed { node: NodeId(8) }));
+    assert_eq!(answer(&joining(8, 8, 8, None)), Admission::Refuse(JoinRefusal::Removed { node: NodeId(8) }));
     let theirs = ClusterId(78);
-    let other = Refused::OtherCluster { ours, theirs };
+    let other = JoinRefusal::OtherCluster { ours, theirs };
     assert_eq!(answer(&joining(3, 3, 3, Some(theirs))), Admission::Refuse(other));
     let full = (0..1024).map(|id| (NodeId(id), node(id, false))).collect();
     let refused = admit(ours, &full, |_| false, &joining(5000, 1, 1, None));
-    assert_eq!(refused, Admission::Refuse(Refused::Full { max: NODES_MAX }));
+    assert_eq!(refused, Admission::Refuse(JoinRefusal::Full { max: NODES_MAX }));
 }
 
 /// Checks that the step is safe, then applies it to `view` as Raft would.

@@ -14,7 +14,7 @@ use crate::{AskId, Cx, classic};
 use highwater_metadata::groups::CONSUMER;
 use highwater_metadata::groups::consumer::{ClassicProtocols, ConsumerMember};
 use highwater_metadata::groups::request::{
-    Caller, GroupError, GroupReply, Join, JoinRefused, Joined, Leaving, Sync, Synced,
+    Caller, DepartingMember, GroupError, GroupReply, Join, JoinRefused, Joined, Sync, Synced,
 };
 
 /// Returns the protocol metadata from a classic member's last JoinGroup.
@@ -159,7 +159,7 @@ impl LiveConsumerGroup {
         Err(GroupError::Rebalancing)
     }
 
-    pub fn classic_leave(&mut self, cx: &Cx<'_>, leaving: &Leaving) -> Result<(), GroupError> {
+    pub fn classic_leave(&mut self, cx: &Cx<'_>, leaving: &DepartingMember) -> Result<(), GroupError> {
         let id = match &leaving.instance {
             None => leaving.member.clone(),
             Some(instance) => {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::plain;
-use crate::subscription::{Assignment, Named, Subscription, encode_assignment};
+use crate::subscription::{Assignment, PartitionsByTopicName, Subscription, encode_assignment};
 use highwater_metadata::groups::consumer::{
     Assigned, ClassicProtocols, ConsumerGroup, ConsumerMember, Partitions,
 };
@@ -15,7 +15,7 @@ use highwater_metadata::groups::{CONSUMER, ClassicGroup, ClassicMember};
 use highwater_metadata::image::Image;
 
 /// Resolves topic names to ids, and omits partitions that no longer exist.
-pub fn partitions_of(image: &Image, named: &Named) -> Partitions {
+pub fn partitions_of(image: &Image, named: &PartitionsByTopicName) -> Partitions {
     let mut partitions = Partitions::new();
     for (name, indexes) in named {
         let Some(topic) = image.topic(name) else { continue };

@@ -31,11 +31,11 @@ use super::offsets::{OffsetChange, OffsetTable, StoredOffset};
 use super::record::{CoordinatorLogItem, CoordinatorRecord as _};
 use super::slot::{SLOT_NUMBERS, SlotLog, SlotOutcome, SlotWrite, TxnRole, index_of, led_by};
 use super::uncommitted::UncommittedOffsets;
-use super::{AskId, Cx, Draw};
+use super::{AskId, Cx, MemberIdEntropy};
 use highwater_metadata::groups::StoredGroup;
 use highwater_metadata::groups::request::{
-    Caller, CommitOffsets, ConsumerHeartbeat, Described, FetchOffsets, GroupError, GroupReply, GroupRequest,
-    Join, JoinRefused, ListFilter, Listed,
+    Caller, ClassicGroupDescription, CommitOffsets, ConsumerHeartbeat, FetchOffsets, GroupError,
+    GroupListEntry, GroupReply, GroupRequest, Join, JoinRefused, ListFilter,
 };
 use highwater_metadata::image::Image;
 use highwater_metadata::slots::slot_of;
@@ -247,7 +247,7 @@ impl Coordinator {
 
     /// Applies new metadata: starts loading the offsets-topic partitions that this node now leads, and unloads those
     /// that it no longer leads.
-    pub fn on_image(&mut self, draw: &mut dyn Draw, image: &Image) {
+    pub fn on_image(&mut self, draw: &mut dyn MemberIdEntropy, image: &Image) {
         let led = led_by(self.node, image.offsets_topic());
         let is_current = |index: &PartitionIndex, slot: &SlotLog<OffsetsWaiter>| {
             led.get(index) == Some(&(slot.partition, slot.epoch))
@@ -282,7 +282,7 @@ impl Coordinator {
         }
     }
 
-    fn drop_groups(&mut self, draw: &mut dyn Draw, index: PartitionIndex) {
+    fn drop_groups(&mut self, draw: &mut dyn MemberIdEntropy, index: PartitionIndex) {
         let is_of_slot = |name: &&String| slot_of(name, self.slot_count) == index;
         let names: Vec<String> = self.groups.keys().filter(is_of_slot).cloned().collect();
         for name in names {
@@ -292,7 +292,7 @@ impl Coordinator {
     }
 
     /// Fails all pending requests of a group with `error`.
-    fn refuse_waiting(&mut self, draw: &mut dyn Draw, name: &str, error: GroupError) {
+    fn refuse_waiting(&mut self, draw: &mut dyn MemberIdEntropy, name: &str, error: GroupError) {
         let known = self.groups.get_mut(name).expect("the caller found it");
         known.refuse_waiting(error, &mut self.replies);
         self.with_group(draw, name, |group, cx| group.give_up(cx, error));
@@ -332,7 +332,7 @@ impl Coordinator {
     /// Runs `call` on a group, then updates the group's timer and queues its state for storing if needed.
     fn with_group<T>(
         &mut self,
-        draw: &mut dyn Draw,
+        draw: &mut dyn MemberIdEntropy,
         name: &str,
         call: impl FnOnce(&mut LiveGroup, &mut Cx<'_>) -> T,
     ) -> Option<T> {
@@ -394,7 +394,7 @@ impl Coordinator {
 
     /// Handles a request; the reply may come later. `leads` tells whether this node may act as a leader. It is false if
     /// the node's leadership lease has expired or the node is stopping.
-    pub fn handle(&mut self, draw: &mut dyn Draw, ask: AskId, request: GroupRequest, leads: bool) {
+    pub fn handle(&mut self, draw: &mut dyn MemberIdEntropy, ask: AskId, request: GroupRequest, leads: bool) {
         // Only commits and their administration may be about a group without a name, as in Kafka.
         let check = |this: &Self, group: &str| {
             if leads { this.check(group) } else { Err(GroupError::NotCoordinator) }
@@ -482,7 +482,8 @@ impl Coordinator {
             GroupRequest::Describe { groups } => {
                 let describe = |group: &String| {
                     let described = |()| self.groups.get(group).and_then(|known| known.group.describe());
-                    let dead = || Described { state: "Dead", ..Described::default() };
+                    let dead =
+                        || ClassicGroupDescription { state: "Dead", ..ClassicGroupDescription::default() };
                     check(self, group).map(|()| described(()).unwrap_or_else(dead))
                 };
                 GroupReply::Describe(groups.iter().map(describe).collect())
@@ -612,14 +613,14 @@ impl Coordinator {
         }
     }
 
-    fn list(&self, filter: &ListFilter) -> Result<Vec<Listed>, GroupError> {
+    fn list(&self, filter: &ListFilter) -> Result<Vec<GroupListEntry>, GroupError> {
         if self.slots.values().any(|slot| !slot.is_ready()) {
             return Err(GroupError::Loading);
         }
         let is_wanted = |wanted: &[String], name: &str| {
             wanted.is_empty() || wanted.iter().any(|wanted| wanted.eq_ignore_ascii_case(name))
         };
-        let listed = self.groups.iter().map(|(name, known)| Listed {
+        let listed = self.groups.iter().map(|(name, known)| GroupListEntry {
             group: name.clone(),
             kind: known.group.kind(),
             protocol_type: known.group.protocol_type().to_owned(),
@@ -787,7 +788,7 @@ impl Coordinator {
     }
 
     /// Fires the timers that are due: session and rebalance timeouts, and the expiry of offsets and groups.
-    pub fn on_timeout(&mut self, draw: &mut dyn Draw) {
+    pub fn on_timeout(&mut self, draw: &mut dyn MemberIdEntropy) {
         while self.has_lease()
             && let Some(timer) = self.timers.pop_due(self.now)
         {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use highwater_metadata::groups::consumer::{ConsumerMember, Partitions};
 use highwater_metadata::groups::request::{
-    ConsumerHeartbeat, DescribedConsumers, GroupError, LEAVE, Listed, MemberState,
+    ConsumerHeartbeat, DescribedConsumers, GroupError, GroupListEntry, LEAVE, MemberState,
 };
 use highwater_metadata::image::Image;
 use highwater_metadata::slots::slot_of;
@@ -188,9 +188,9 @@ impl Coordinator {
         })
     }
 
-    pub(super) fn list_shares(&self) -> impl Iterator<Item = Listed> {
+    pub(super) fn list_shares(&self) -> impl Iterator<Item = GroupListEntry> {
         let is_here = |name: &&Arc<str>| self.slots.contains_key(&slot_of(name, self.slot_count));
-        self.image.share_groups.keys().filter(is_here).map(|name| Listed {
+        self.image.share_groups.keys().filter(is_here).map(|name| GroupListEntry {
             group: name.to_string(),
             kind: "share",
             protocol_type: "share".to_owned(),

@@ -5,7 +5,7 @@ use highwater_metadata::groups::request::GroupError;
 use highwater_metadata::slots::slot_of;
 
 use super::Coordinator;
-use crate::Draw;
+use crate::MemberIdEntropy;
 use crate::group::LiveGroup;
 
 /// Maximum size of one update to a group's stored state, in bytes. The update must fit in a metadata log entry, which
@@ -20,7 +20,12 @@ impl Coordinator {
 
     /// Returns up to `bytes_max` bytes of changes for the next metadata log entry. With `may_exceed`, the first change
     /// is returned even if it alone exceeds the limit.
-    pub fn changes(&mut self, draw: &mut dyn Draw, bytes_max: usize, may_exceed: bool) -> Vec<GroupChange> {
+    pub fn changes(
+        &mut self,
+        draw: &mut dyn MemberIdEntropy,
+        bytes_max: usize,
+        may_exceed: bool,
+    ) -> Vec<GroupChange> {
         assert!(self.storing.is_empty(), "one proposal is under way at a time");
         let (mut changes, mut bytes) = (Vec::new(), 0);
         while let Some(name) = self.to_store.pop_first() {
@@ -46,7 +51,7 @@ impl Coordinator {
     }
 
     /// Handles the outcome of the proposed group changes; `results` has one result for each change.
-    pub fn on_stored(&mut self, draw: &mut dyn Draw, results: Vec<Result<(), GroupError>>) {
+    pub fn on_stored(&mut self, draw: &mut dyn MemberIdEntropy, results: Vec<Result<(), GroupError>>) {
         let storing = std::mem::take(&mut self.storing);
         assert_eq!(storing.len(), results.len(), "one result for each change");
         for ((name, is_removal), result) in storing.into_iter().zip(results) {
@@ -78,7 +83,7 @@ impl Coordinator {
     }
 
     /// Rolls a group back to its stored state, because its new state is too large for the metadata log.
-    fn roll_back(&mut self, draw: &mut dyn Draw, name: &str) {
+    fn roll_back(&mut self, draw: &mut dyn MemberIdEntropy, name: &str) {
         tracing::warn!(
             "group {name}: its members and assignments exceed {CHANGE_BYTES_MAX} bytes; split the group"
         );

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use highwater_metadata::groups::request::{Caller, CommitOffsets, FetchOffsets, GroupError, GroupReply};
 use highwater_metadata::slots::slot_of;
 use highwater_shards::ids::{LeaderEpoch, PartitionIndex};
-use highwater_shards::transaction::{Ending, Producer, Stamp};
+use highwater_shards::transaction::{CoordinatorStamp, EndTransactionRequest, Producer};
 
 use super::{Coordinator, OffsetsWaiter};
 use crate::AskId;
@@ -27,7 +27,7 @@ impl Coordinator {
         ask: AskId,
         commit: CommitOffsets,
         producer: Producer,
-        stamp: Stamp,
+        stamp: CoordinatorStamp,
         epoch: LeaderEpoch,
     ) {
         match self.may_commit_in_transaction(&commit, epoch) {
@@ -63,7 +63,13 @@ impl Coordinator {
     ///
     /// Replies with [`GroupReply::CommitOffsets`] once the marker takes effect. The reply is an error unless this node
     /// is the partition's leader at `epoch`.
-    pub fn end_transaction(&mut self, ask: AskId, index: PartitionIndex, epoch: LeaderEpoch, ending: Ending) {
+    pub fn end_transaction(
+        &mut self,
+        ask: AskId,
+        index: PartitionIndex,
+        epoch: LeaderEpoch,
+        ending: EndTransactionRequest,
+    ) {
         match self.slots.get_mut(&index).filter(|slot| slot.epoch == epoch && slot.is_ready()) {
             Some(slot) => {
                 slot.commit(SlotWrite {

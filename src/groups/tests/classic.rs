@@ -151,7 +151,7 @@ fn g8_members_leave_one_by_one_and_by_instance() {
     let one = world.join(instance("", "a"));
     world.pass(3);
     let one = world.joined(one).unwrap().unwrap();
-    let leaving = |member: &str, instance: Option<&str>| Leaving {
+    let leaving = |member: &str, instance: Option<&str>| DepartingMember {
         member: member.to_owned(),
         instance: instance.map(str::to_owned),
     };
@@ -235,7 +235,7 @@ fn a_rebalance_takes_some_time_although_its_members_allow_it_none() {
     for joined in &both {
         world.sync(joined, &[]);
     }
-    let members = vec![Leaving { member: both[0].member.clone(), instance: None }];
+    let members = vec![DepartingMember { member: both[0].member.clone(), instance: None }];
     world.ask(GroupRequest::Leave { group: "g".into(), members });
     world.pass(2);
     assert_eq!(world.state(), "PreparingRebalance");
@@ -246,7 +246,7 @@ fn the_refusal_of_a_change_from_an_earlier_epoch_does_not_concern_the_restored_g
     let mut world = World::new();
     let one = world.stable(1).remove(0);
     world.answers = false;
-    let members = vec![Leaving { member: one.member.clone(), instance: None }];
+    let members = vec![DepartingMember { member: one.member.clone(), instance: None }];
     world.ask(GroupRequest::Leave { group: "g".into(), members });
     let changes = world.groups.changes(&mut world.draw, 1 << 20, true);
     world.elect(ME, 2);
@@ -266,7 +266,10 @@ fn g8_a_member_that_leaves_before_it_used_its_id_starts_a_rebalance() {
     world.stable(1);
     let ask = world.join(Join { needs_id: true, ..member("") });
     let (_, member) = world.joined(ask).unwrap().unwrap_err();
-    world.ask(GroupRequest::Leave { group: "g".into(), members: vec![Leaving { member, instance: None }] });
+    world.ask(GroupRequest::Leave {
+        group: "g".into(),
+        members: vec![DepartingMember { member, instance: None }],
+    });
     assert_eq!(world.state(), "PreparingRebalance");
 }
 
@@ -296,7 +299,7 @@ fn g1_the_longest_session_is_a_setting() {
 #[test]
 fn g1_a_group_keeps_its_protocol_type_until_its_last_rebalance_ends() {
     let mut world = World::new();
-    let last = Leaving { member: world.stable(1).remove(0).member, instance: None };
+    let last = DepartingMember { member: world.stable(1).remove(0).member, instance: None };
     world.join(Join { needs_id: true, ..member("") });
     world.ask(GroupRequest::Leave { group: "g".into(), members: vec![last] });
     let ask = world.join(Join { protocol_type: "connect".into(), ..member("") });

@@ -364,7 +364,7 @@ fn g15_a_static_member_finds_its_partitions_when_it_comes_back() {
     assert_eq!(other.owned, orders(&[0, 1, 2, 3]));
     // A tool removes it by its instance id.
     world.beat(joining_as("a3", "a")).unwrap();
-    let members = vec![Leaving { member: String::new(), instance: Some("a".into()) }];
+    let members = vec![DepartingMember { member: String::new(), instance: Some("a".into()) }];
     let ask = world.ask(GroupRequest::Leave { group: "g".into(), members });
     assert_eq!(world.reply(ask), Some(GroupReply::Leave(Ok(vec![Ok(())]))));
     world.follow(&mut other);
@@ -562,7 +562,7 @@ fn g20_the_group_is_classic_again_when_the_last_new_member_goes() {
     world.sync(&joined, &[]);
     assert_eq!(world.state(), "Stable");
     // An empty group takes the protocol of whoever comes.
-    let leave = vec![Leaving { member: old.member, instance: None }];
+    let leave = vec![DepartingMember { member: old.member, instance: None }];
     world.ask(GroupRequest::Leave { group: "g".into(), members: leave });
     assert_eq!(world.enter("new").owned, orders(&[0, 1, 2, 3]));
 }
@@ -672,7 +672,7 @@ fn g19_the_ids_of_a_classic_member_are_checked_before_its_subscription() {
 fn g8_a_tool_removes_a_member_of_the_consumer_protocol_by_its_id() {
     let mut world = World::new();
     world.enter("a");
-    let members = ["a", "stranger"].map(|id| Leaving { member: id.into(), instance: None }).into();
+    let members = ["a", "stranger"].map(|id| DepartingMember { member: id.into(), instance: None }).into();
     let ask = world.ask(GroupRequest::Leave { group: "g".into(), members });
     assert_eq!(world.reply(ask), Some(GroupReply::Leave(Ok(vec![Ok(()), Err(GroupError::UnknownMember)]))));
     assert_eq!(world.groups.stats().members, 0);

@@ -18,7 +18,7 @@ use highwater_shards::batch::{parse_header, put_patched};
 use highwater_shards::ids::{LeaderEpoch, Offset, TopicId};
 use highwater_shards::mail::{Acks, Appended, Locate, Located, Op, PartitionError, ReadOut};
 use highwater_shards::transaction::marker::TxnMarker;
-use highwater_shards::transaction::{Ending, Write};
+use highwater_shards::transaction::{EndTransactionRequest, Write};
 
 use super::coordinator::Coordinator;
 use super::*;
@@ -43,7 +43,7 @@ const LEASE: Duration = Duration::from_secs(3);
 #[derive(Debug)]
 struct Count(u128);
 
-impl Draw for Count {
+impl MemberIdEntropy for Count {
     fn draw(&mut self) -> u128 {
         self.0 += 1;
         self.0
@@ -144,7 +144,7 @@ impl World {
             Op::WriteTransactional { deadline, writes, .. } => {
                 let batch = |write| match write {
                     Write::Records(_, batch) => batch,
-                    Write::End(Ending::Decided(producer, outcome, _)) => {
+                    Write::End(EndTransactionRequest::Decided(producer, outcome, _)) => {
                         TxnMarker { outcome, coordinator_epoch: LeaderEpoch(0) }.batch(producer, 0)
                     }
                     Write::End(other) => panic!("{other:?}"),

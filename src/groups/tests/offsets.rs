@@ -101,7 +101,7 @@ fn g27_offsets_go_a_week_after_the_group_became_empty_and_then_the_group() {
     let mut world = World::new();
     let one = world.stable(1).remove(0);
     assert_eq!(world.commit(1, &one.member, 5), Ok(()));
-    let leave = vec![Leaving { member: one.member, instance: None }];
+    let leave = vec![DepartingMember { member: one.member, instance: None }];
     world.ask(GroupRequest::Leave { group: "g".into(), members: leave });
     let mut days = |count: i64| {
         world.wall_ms += count * 24 * 60 * 60 * 1000;
@@ -135,7 +135,7 @@ fn g28_a_group_is_deleted_only_without_members_and_with_its_offsets() {
     let ask = world.ask(delete());
     let refused = vec![Err(GroupError::NotEmpty), Err(GroupError::UnknownGroup)];
     assert_eq!(world.reply(ask), Some(GroupReply::Delete(refused)));
-    let leave = vec![Leaving { member: one.member, instance: None }];
+    let leave = vec![DepartingMember { member: one.member, instance: None }];
     world.ask(GroupRequest::Leave { group: "g".into(), members: leave });
     let ask = world.ask(delete());
     assert_eq!(world.reply(ask), Some(GroupReply::Delete(vec![Ok(()), Err(GroupError::UnknownGroup)])));
@@ -191,7 +191,7 @@ fn every_request_to_delete_a_group_is_answered() {
 #[test]
 fn a_deletion_that_waits_for_the_metadata_log_ends_with_its_coordinator() {
     let mut world = World::new();
-    let leave = vec![Leaving { member: world.stable(1).remove(0).member, instance: None }];
+    let leave = vec![DepartingMember { member: world.stable(1).remove(0).member, instance: None }];
     world.ask(GroupRequest::Leave { group: "g".into(), members: leave });
     world.answers = false;
     let ask = world.ask(GroupRequest::Delete { groups: vec!["g".into()] });

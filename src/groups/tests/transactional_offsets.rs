@@ -1,7 +1,7 @@
 //! Tests of offsets that are committed within transactions (KIP-447).
 
 use highwater_shards::ids::{PartitionIndex, ProducerEpoch, ProducerId};
-use highwater_shards::transaction::{Outcome, Producer, Stamp};
+use highwater_shards::transaction::{CoordinatorStamp, Outcome, Producer};
 
 use super::*;
 
@@ -21,7 +21,13 @@ impl World {
     fn commit_as(&mut self, id: u64, caller: Caller, offset: i64) -> Result<(), GroupError> {
         let topics = vec![("orders".into(), vec![(0, Committed { offset, ..Committed::default() })])];
         let commit = CommitOffsets { caller, topics, knows_missing_groups: true };
-        self.groups.commit_in_transaction(ASK, commit, producer(id), Stamp::default(), LeaderEpoch(1));
+        self.groups.commit_in_transaction(
+            ASK,
+            commit,
+            producer(id),
+            CoordinatorStamp::default(),
+            LeaderEpoch(1),
+        );
         self.outcome()
     }
 
@@ -31,7 +37,7 @@ impl World {
             ASK,
             PartitionIndex(0),
             epoch,
-            Ending::Decided(producer(id), outcome, Stamp::default()),
+            EndTransactionRequest::Decided(producer(id), outcome, CoordinatorStamp::default()),
         );
         assert_eq!(self.outcome(), Ok(()));
     }

@@ -97,7 +97,9 @@ impl Rig {
     fn mark(&mut self) -> (Producer, Outcome) {
         let markers = self.txns.poll_markers().unwrap();
         self.confirm(&markers);
-        let Ending::Decided(producer, outcome, _) = markers.ending else { panic!("{markers:?}") };
+        let EndTransactionRequest::Decided(producer, outcome, _) = markers.ending else {
+            panic!("{markers:?}")
+        };
         (producer, outcome)
     }
 

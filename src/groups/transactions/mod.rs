@@ -24,7 +24,7 @@ use highwater_metadata::transactions::{Transaction, TxnError, TxnFilter, TxnRepl
 use highwater_shards::ids::{LeaderEpoch, NodeId, PartitionId, PartitionIndex, ProducerId};
 use highwater_shards::mail::{Answer, Op};
 use highwater_shards::time::{Instant, LogLimit, TimerTable};
-use highwater_shards::transaction::Ending;
+use highwater_shards::transaction::EndTransactionRequest;
 
 use self::memory::id_bytes;
 use self::stored::TxnRecord;
@@ -81,7 +81,7 @@ struct TxnEntry {
 /// The second phase of the two-phase commit: writing the transaction markers.
 #[derive(Debug)]
 struct PendingMarkers {
-    ending: Ending,
+    ending: EndTransactionRequest,
     /// The partitions that still need the marker. While a marker is in flight to a partition, the value is the epoch of
     /// the leader that it was sent to. Otherwise the value is `None`.
     left: BTreeMap<PartitionId, Option<LeaderEpoch>>,
@@ -94,7 +94,7 @@ pub struct Markers {
     /// The leader of the partitions, which may be this node.
     pub node: NodeId,
     /// The transaction marker to append to each partition.
-    pub ending: Ending,
+    pub ending: EndTransactionRequest,
     /// The partitions to write the commit or abort marker to, each with its leader epoch.
     pub partitions: Vec<(PartitionId, LeaderEpoch)>,
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use highwater_metadata::transactions::{Transaction, TxnError, TxnReply, TxnResult, TxnState, TxnStep};
-use highwater_shards::transaction::{Ending, Outcome, Stamp};
+use highwater_shards::transaction::{CoordinatorStamp, EndTransactionRequest, Outcome};
 
 use super::rules::TxnRules;
 use super::{Markers, PendingMarkers, TxnCoordinator, TxnNumber, TxnTimer};
@@ -48,9 +48,9 @@ impl TxnCoordinator {
         self.advance(no);
     }
 
-    fn stamp(&mut self, no: TxnNumber) -> Stamp {
+    fn stamp(&mut self, no: TxnNumber) -> CoordinatorStamp {
         self.last += 1;
-        Stamp { coordinator_epoch: self.slots[&self.entries[&no].slot].epoch, serial: self.last }
+        CoordinatorStamp { coordinator_epoch: self.slots[&self.entries[&no].slot].epoch, serial: self.last }
     }
 
     /// Calls `change` on the transaction. If the call alters `txn.state`, the producer id or the producer epoch, this
@@ -132,8 +132,10 @@ impl TxnCoordinator {
         let txn = self.entries[&no].txn.as_ref().expect("its outcome is decided");
         let topics = txn.partitions.iter().filter_map(|(name, all)| Some((self.image.topic(name)?, all)));
         let left = topics.flat_map(|(topic, all)| all.iter().map(|index| (topic.partition_id(*index), None)));
-        let marking =
-            PendingMarkers { ending: Ending::Decided(txn.producer, outcome, stamp), left: left.collect() };
+        let marking = PendingMarkers {
+            ending: EndTransactionRequest::Decided(txn.producer, outcome, stamp),
+            left: left.collect(),
+        };
         self.entry(no).marking = Some(marking);
         self.send_markers(no);
     }
@@ -187,7 +189,9 @@ impl TxnCoordinator {
 
     fn complete_if_marked(&mut self, no: TxnNumber) {
         let done = self.entry(no).marking.take_if(|marking| marking.left.is_empty());
-        let Some(PendingMarkers { ending: Ending::Decided(_, outcome, _), .. }) = done else { return };
+        let Some(PendingMarkers { ending: EndTransactionRequest::Decided(_, outcome, _), .. }) = done else {
+            return;
+        };
         match outcome {
             Outcome::Commit => self.stats.committed += 1,
             Outcome::Abort => self.stats.aborted += 1,

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use highwater_metadata::image::Image;
 use highwater_metadata::transactions::{Transaction, TxnError, TxnReply, TxnResult, TxnState, TxnStep};
 use highwater_shards::ids::{PartitionId, ProducerEpoch, ProducerId};
-use highwater_shards::transaction::{Outcome, Producer, Stamp};
+use highwater_shards::transaction::{CoordinatorStamp, Outcome, Producer};
 
 use super::RESERVED_ID_BITS;
 use super::stored::value_bytes_max;
@@ -49,7 +49,12 @@ impl TxnRules<'_> {
     ///
     /// `stamp` is the current logical time. It is returned when partitions are added or verified, so that their leaders
     /// can detect a stale reply.
-    pub fn apply(&mut self, txn: &mut Option<Transaction>, step: &TxnStep, stamp: Stamp) -> TxnResult {
+    pub fn apply(
+        &mut self,
+        txn: &mut Option<Transaction>,
+        step: &TxnStep,
+        stamp: CoordinatorStamp,
+    ) -> TxnResult {
         let verified = |()| TxnReply::Verified(stamp);
         match *step {
             TxnStep::Init { timeout_ms, running } => {

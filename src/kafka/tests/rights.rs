@@ -10,7 +10,7 @@ use crate::messages::{
 };
 use crate::security::Operation::{self, *};
 use crate::security::{Resource, SecurityConfig};
-use highwater_metadata::groups::request::{GroupReply, GroupRequest, Listed};
+use highwater_metadata::groups::request::{GroupListEntry, GroupReply, GroupRequest};
 use highwater_metadata::security::acl::{Acl, Pattern, Permission};
 use highwater_metadata::security::authorizer::Subject;
 use highwater_metadata::transactions::{TxnReply, TxnState};
@@ -455,7 +455,7 @@ fn requests_about_several_groups_or_topics_touch_only_the_allowed_ones() {
     assert_eq!(asked, GroupRequest::Delete { groups: vec!["g".into()] });
     assert!(response.results.iter().map(|r| (&*r.group_id, r.error_code)).eq([("g", 0), ("other", 30)]));
 
-    let listed = ["other", "g"].map(|name| Listed {
+    let listed = ["other", "g"].map(|name| GroupListEntry {
         group: name.into(),
         protocol_type: String::new(),
         state: "",

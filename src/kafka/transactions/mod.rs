@@ -12,7 +12,7 @@ use highwater_metadata::slots::{TRANSACTIONS_TOPIC, new_offsets_topic};
 use highwater_metadata::transactions::{TxnOffsets, TxnReply, TxnRequest, TxnStep};
 use highwater_shards::front::Cx;
 use highwater_shards::ids::{ProducerEpoch, ProducerId};
-use highwater_shards::transaction::{Claim, Outcome, Producer};
+use highwater_shards::transaction::{Outcome, Producer, TransactionClaim};
 
 use super::api::ApiKey;
 use super::coordinator::create;
@@ -221,7 +221,7 @@ fn commit_offsets(sender: TxnRequester<'_>, request: TxnOffsetCommitRequest) -> 
         instance: request.group_instance_id,
     };
     let offsets = TxnOffsets {
-        claim: Claim {
+        claim: TransactionClaim {
             id: request.transactional_id.into(),
             adds: sender.header.v.number >= BUMPS_EPOCH_FROM,
         },

@@ -11,7 +11,7 @@ use highwater_metadata::transactions::{Transaction, TxnError, TxnFilter, TxnRepl
 use highwater_shards::front::Cx;
 use highwater_shards::ids::{LeaderEpoch, Offset, ProducerId};
 use highwater_shards::mail::{Answer, Op};
-use highwater_shards::transaction::{ActiveProducer, Ending};
+use highwater_shards::transaction::{ActiveProducer, EndTransactionRequest};
 
 use super::{producer_of, wire_code};
 use crate::api::ApiKey;
@@ -116,7 +116,8 @@ fn abort(
         }
         response.markers.push(WritableTxnMarkerResult { producer_id: marker.producer_id, topics });
         if !targets.is_empty() {
-            let ending = Ending::Forced(producer_of(marker.producer_id, marker.producer_epoch));
+            let ending =
+                EndTransactionRequest::Forced(producer_of(marker.producer_id, marker.producer_epoch));
             cx.ask(header.token(part), Request::Transaction(TxnRequest::Mark(ending, targets)));
             waiting += 1;
         }

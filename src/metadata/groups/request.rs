@@ -9,6 +9,10 @@ use bytes::Bytes;
 use super::consumer::{Assignor, ConsumerMember, Partitions};
 use crate::security::authorizer::Subject;
 
+// The names that released versions have for these types.
+#[doc(hidden)]
+pub use self::{ClassicGroupDescription as Described, DepartingMember as Leaving, GroupListEntry as Listed};
+
 /// A request to the group coordinator. The reply is the [`GroupReply`] variant of the same name, unless the request's
 /// variant documents another reply.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -26,7 +30,7 @@ pub enum GroupRequest {
         /// The group's name (`group.id`).
         group: String,
         /// The members to remove.
-        members: Vec<Leaving>,
+        members: Vec<DepartingMember>,
     },
     /// OffsetCommit: stores a group's offsets.
     CommitOffsets(CommitOffsets),
@@ -185,7 +189,7 @@ pub const LEAVE: i32 = -1;
 
 /// A member that a LeaveGroup request removes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Leaving {
+pub struct DepartingMember {
     /// The member id; may be empty if `instance` identifies the member.
     pub member: String,
     /// The `group.instance.id` of a static member (KIP-345); `None` for a dynamic member.
@@ -260,9 +264,9 @@ pub enum GroupReply {
     /// One result per requested partition, or an error for the whole request.
     DeleteOffsets(Result<Vec<Result<(), GroupError>>, GroupError>),
     /// The groups that this node coordinates and that match the filters.
-    List(Result<Vec<Listed>, GroupError>),
+    List(Result<Vec<GroupListEntry>, GroupError>),
     /// One description or error per group, in request order.
-    Describe(Vec<Result<Described, GroupError>>),
+    Describe(Vec<Result<ClassicGroupDescription, GroupError>>),
     /// One description or error per group, in request order.
     DescribeConsumers(Vec<Result<DescribedConsumers, GroupError>>),
     /// One result per group, in request order.
@@ -352,7 +356,7 @@ pub struct Synced {
 
 /// One group in a ListGroups response.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Listed {
+pub struct GroupListEntry {
     /// The group's name (`group.id`).
     pub group: String,
     /// The group type: `classic` or `consumer`.
@@ -365,7 +369,7 @@ pub struct Listed {
 
 /// One classic group in a DescribeGroups response.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Described {
+pub struct ClassicGroupDescription {
     /// Kafka's name for the group's state, such as `Stable` or `Empty`.
     pub state: &'static str,
     /// The group's protocol type, such as `consumer` or `connect`.

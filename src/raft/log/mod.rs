@@ -30,7 +30,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 
 pub use self::db::RaftLogFiles;
 use self::db::{RaftLogDb, RaftLogMeta, weight};
-pub use self::thread::{Contents, LogWriter};
+pub use self::thread::{LogBatchCounts, LogWriter};
 use self::thread::{LogWriterProgress, RaftLogWrite};
 use super::metrics::RaftCounters;
 use super::types::{DiskId, LogEntry, LogId, TypeConfig, Vote};

@@ -104,7 +104,7 @@ pub struct LogWriter {
 
 /// Counts of the votes and entries in the writer's current batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Contents {
+pub struct LogBatchCounts {
     /// Number of writes in the batch that store a Raft vote.
     pub votes: usize,
     /// Number of log entries that the batch appends.
@@ -143,9 +143,9 @@ impl LogWriter {
     }
 
     /// Returns how many votes and entries the current batch contains.
-    pub fn contents(&self) -> Contents {
+    pub fn contents(&self) -> LogBatchCounts {
         let votes = self.batch.iter().filter(|write| matches!(write, RaftLogWrite::Vote { .. })).count();
-        Contents { votes, entries: self.batch.iter().map(RaftLogWrite::entries).sum() }
+        LogBatchCounts { votes, entries: self.batch.iter().map(RaftLogWrite::entries).sum() }
     }
 
     /// Flushes the current batch if a caller is waiting for it, or if it has reached `LAZY_MAX` writes. Then notifies

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{BucketHandle, RestoreOptions, restore};
-use crate::control::membership::change::Unchanged;
+use crate::control::membership::change::MembershipChangeError;
 
 /// So many restores are remembered. At most the last two have not ended.
 const REMEMBERED_MAX: usize = 8;
@@ -63,17 +63,17 @@ impl BucketHandle {
     }
 
     /// Returns the report of a restore, or its [`RestoreProgress`].
-    pub async fn poll_restore(&self, restore_id: String) -> Result<Value, Unchanged> {
+    pub async fn poll_restore(&self, restore_id: String) -> Result<Value, MembershipChangeError> {
         let mut restores = self.restores.subscribe();
         let has_ended =
             |all: &BackgroundRestores| all.iter().all(|of| of.id != restore_id || of.result.is_some());
         _ = tokio::time::timeout(POLL_TIME, restores.wait_for(has_ended)).await;
         let found = restores.borrow().iter().find(|of| of.id == restore_id).map(|of| of.result.clone());
         match found {
-            Some(Some(result)) => result.map_err(Unchanged::refused),
+            Some(Some(result)) => result.map_err(MembershipChangeError::refused),
             Some(None) => Ok(json!(RestoreProgress { restore_id, lookups: self.status().restore_lookups })),
             // Behind a load balancer, the next request may reach the right node.
-            None => Err(Unchanged::not_now(
+            None => Err(MembershipChangeError::not_now(
                 "this node does not run that restore: if it has restarted, run the command again",
             )),
         }

@@ -18,13 +18,13 @@ use super::transactions::{CALL_TXN, on_txn_call};
 use super::{CALL_QUERY, ClusterDriver, ClusterEffect, ClusterPhase, JoinedCluster, OnChanged};
 use crate::config::HostPort;
 use crate::control::forming::wire::{
-    CALL_JOIN, CALL_JOIN_FORWARDED, CALL_WHO, JoinAnswer, Joining, decode_joining, encode_join_answer,
-    encode_who,
+    CALL_JOIN, CALL_JOIN_FORWARDED, CALL_WHO, ClusterJoinRequest, JoinAnswer, decode_joining,
+    encode_join_answer, encode_who,
 };
 use crate::control::forming::{self, Member, show};
 use crate::control::lease::CALL_LEASE;
 use crate::control::membership::change::{
-    CALL_CHANGE, Change, Unchanged, decode_change, decode_changed, encode_change, encode_changed,
+    CALL_CHANGE, Change, MembershipChangeError, decode_change, decode_changed, encode_change, encode_changed,
 };
 use crate::control::membership::{Action, Admission};
 use crate::metadata::image::{Endpoint, Image};
@@ -139,7 +139,7 @@ impl ClusterDriver {
         }
     }
 
-    fn on_joining_at_leader(&mut self, call: Incoming, joining: Joining, image: &Image) {
+    fn on_joining_at_leader(&mut self, call: Incoming, joining: ClusterJoinRequest, image: &Image) {
         let ClusterPhase::Running(running) = &mut self.state else { return };
         let node = joining.member.node;
         let admission = match running.members.admit(image, running.cluster, &joining) {
@@ -199,10 +199,9 @@ pub(super) fn forward_change(peers: Peers, leader: NodeId, change: Change, reply
         let body = Bytes::from(encode_change(&change));
         let said = peers.call(leader, Class::Urgent, CALL_CHANGE, body, FORWARD_TIME_MAX).await;
         reply(match said {
-            Ok(bytes) => {
-                decode_changed(&bytes).unwrap_or_else(|error| Err(Unchanged::refused(error.to_string())))
-            }
-            Err(error) => Err(Unchanged::not_now(format!(
+            Ok(bytes) => decode_changed(&bytes)
+                .unwrap_or_else(|error| Err(MembershipChangeError::refused(error.to_string()))),
+            Err(error) => Err(MembershipChangeError::not_now(format!(
                 "the request to the metadata leader, node {leader}, failed: {error}"
             ))),
         });

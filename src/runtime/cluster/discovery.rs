@@ -13,9 +13,9 @@ use tokio::task::JoinSet;
 
 use super::{ClusterDriver, ClusterPhase, TaskResult};
 use crate::control::forming::wire::{
-    CALL_JOIN, CALL_WHO, JoinAnswer, Joining, decode_join_answer, decode_who, encode_joining,
+    CALL_JOIN, CALL_WHO, ClusterJoinRequest, JoinAnswer, decode_join_answer, decode_who, encode_joining,
 };
-use crate::control::forming::{self, ADDRESSES_MAX, CallId, Heard, Member, Rejection};
+use crate::control::forming::{self, ADDRESSES_MAX, CallId, IdentityQueryResult, Member, Rejection};
 use crate::metadata::image::Endpoint;
 use crate::net::auth::Refusal;
 use crate::net::peers::Peers;
@@ -55,12 +55,12 @@ impl ClusterDriver {
         });
     }
 
-    fn joining(&self) -> Joining {
+    fn joining(&self) -> ClusterJoinRequest {
         let cluster = match &self.state {
             ClusterPhase::Running(running) => Some(running.cluster),
             _ => None,
         };
-        Joining { member: self.member.clone(), voter: self.may_vote, cluster }
+        ClusterJoinRequest { member: self.member.clone(), voter: self.may_vote, cluster }
     }
 
     /// Announces this node to the cluster, in case the node's address has changed. The response says whether the node
@@ -74,7 +74,7 @@ impl ClusterDriver {
 
 async fn announce(
     peers: Peers,
-    joining: Joining,
+    joining: ClusterJoinRequest,
     raft: Raft,
     seeds: Vec<Endpoint>,
     result_sender: mpsc::Sender<TaskResult>,
@@ -103,7 +103,7 @@ async fn announce(
 }
 
 /// Resolves `seed`, queries the node at each address, and returns one result per address.
-async fn ask_all(peers: &Peers, me: &Member, seed: &Endpoint) -> Result<Vec<Heard>, String> {
+async fn ask_all(peers: &Peers, me: &Member, seed: &Endpoint) -> Result<Vec<IdentityQueryResult>, String> {
     let lookup = tokio::net::lookup_host((seed.host.as_str(), seed.port));
     let mut addresses: Vec<SocketAddr> = match tokio::time::timeout(RESOLVE_TIME_MAX, lookup).await {
         Ok(Ok(addresses)) => addresses.collect(),
@@ -123,9 +123,11 @@ async fn ask_all(peers: &Peers, me: &Member, seed: &Endpoint) -> Result<Vec<Hear
         heard.push(match answer {
             // The caller puts the seed in front of this text. If the
             // seed is an address, the text already begins with it.
-            Ok(Heard::Failed(why)) => Heard::Failed(without_prefix(&why, &forming::show(seed))),
+            Ok(IdentityQueryResult::Failed(why)) => {
+                IdentityQueryResult::Failed(without_prefix(&why, &forming::show(seed)))
+            }
             Ok(answer) => answer,
-            Err(e) => Heard::Failed(e.to_string()),
+            Err(e) => IdentityQueryResult::Failed(e.to_string()),
         });
     }
     Ok(heard)
@@ -135,35 +137,42 @@ fn without_prefix(text: &str, prefix: &str) -> String {
     text.strip_prefix(prefix).and_then(|rest| rest.strip_prefix(": ")).unwrap_or(text).to_owned()
 }
 
-async fn ask_one(peers: &Peers, me: &Member, address: SocketAddr) -> Heard {
+async fn ask_one(peers: &Peers, me: &Member, address: SocketAddr) -> IdentityQueryResult {
     let at = Endpoint { host: address.ip().to_string(), port: address.port() };
     let asked = peers.call_endpoint(&at, Class::Urgent, CALL_WHO, Bytes::new(), ASK_TIME_MAX).await;
     let (peer, body) = match asked {
         Ok(answered) => answered,
         Err(CallError::Rejected { refusal: Refusal::SameNodeId, .. }) => {
-            return Heard::Rejected(Rejection::SameNodeId);
+            return IdentityQueryResult::Rejected(Rejection::SameNodeId);
         }
         Err(CallError::Rejected { refusal: Refusal::OtherDisk, .. }) => {
-            return Heard::Rejected(Rejection::DiskReplaced);
+            return IdentityQueryResult::Rejected(Rejection::DiskReplaced);
         }
         // This text already begins with the address.
-        Err(CallError::Unreachable(why)) => return Heard::Failed(why),
-        Err(error) => return Heard::Failed(error.to_string()),
+        Err(CallError::Unreachable(why)) => return IdentityQueryResult::Failed(why),
+        Err(error) => return IdentityQueryResult::Failed(error.to_string()),
     };
     if (peer.node, peer.disk) == (me.node, me.disk) {
-        return Heard::Myself;
+        return IdentityQueryResult::Myself;
     }
     match decode_who(&body) {
-        Ok(who) if (who.member.node, who.member.disk) == (peer.node, peer.disk) => Heard::Who(Box::new(who)),
-        Ok(who) => Heard::Failed(format!("node {} reports itself as node {}", peer.node, who.member.node)),
-        Err(error) => Heard::Failed(format!("cannot decode the answer of node {}: {error}", peer.node)),
+        Ok(who) if (who.member.node, who.member.disk) == (peer.node, peer.disk) => {
+            IdentityQueryResult::Who(Box::new(who))
+        }
+        Ok(who) => IdentityQueryResult::Failed(format!(
+            "node {} reports itself as node {}",
+            peer.node, who.member.node
+        )),
+        Err(error) => {
+            IdentityQueryResult::Failed(format!("cannot decode the answer of node {}: {error}", peer.node))
+        }
     }
 }
 
 /// Sends a join request to the address `at`. If `node` is set, the response must come from that node.
 async fn ask_to_join(
     peers: &Peers,
-    joining: &Joining,
+    joining: &ClusterJoinRequest,
     node: Option<NodeId>,
     at: &Endpoint,
 ) -> Result<JoinAnswer, String> {

@@ -1,4 +1,4 @@
-//! Drives the [`Roster`], which decides who the members of the metadata log are. Also keeps the peers' addresses up to
+//! Drives the [`MembershipManager`], which decides who the members of the metadata log are. Also keeps the peers' addresses up to
 //! date on every node.
 //!
 //! This code runs on the control core. Each change runs in a task of its own, which reports its result exactly once.
@@ -14,11 +14,11 @@ use tokio::sync::{mpsc, oneshot};
 use super::calls::{act, endpoint};
 use super::{ClusterEffect, OnChanged, TaskResult};
 use crate::control;
-use crate::control::forming::wire::Joining;
+use crate::control::forming::wire::ClusterJoinRequest;
 use crate::control::forming::{ClusterId, Member};
-use crate::control::membership::change::{Change, Unchanged};
+use crate::control::membership::change::{Change, MembershipChangeError};
 use crate::control::membership::{
-    Admission, Facts, Input, LogMember, LogState, Output, Roster, Ticket, VACANT,
+    Admission, Input, LogMember, LogState, MembershipContext, MembershipManager, Output, Ticket, VACANT,
 };
 use crate::metadata::image::Image;
 use crate::metadata::request::{Reply, Request};
@@ -30,7 +30,7 @@ const HAND_OVER_TIME_MAX: Duration = Duration::from_secs(2);
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(10);
 
 pub(super) struct MembershipDriver {
-    roster: Roster,
+    roster: MembershipManager,
     raft: Raft,
     /// The minimum election timeout of the metadata log.
     election_timeout: Duration,
@@ -50,7 +50,7 @@ impl MembershipDriver {
         raft: Raft,
         result_sender: mpsc::Sender<TaskResult>,
     ) -> Self {
-        let roster = Roster::new(me, voters, election_timeout);
+        let roster = MembershipManager::new(me, voters, election_timeout);
         Self {
             roster,
             raft,
@@ -74,17 +74,21 @@ impl MembershipDriver {
         self.carry_out()
     }
 
-    /// See [`Roster::handle_joining`]. Any output waits for the next look.
+    /// See [`MembershipManager::handle_joining`]. Any output waits for the next look.
     pub(super) fn admit(
         &mut self,
         image: &Image,
         cluster: ClusterId,
-        joining: &Joining,
-    ) -> Result<Admission, Unchanged> {
+        joining: &ClusterJoinRequest,
+    ) -> Result<Admission, MembershipChangeError> {
         self.call(image, |roster, facts| roster.handle_joining(facts, cluster, false, joining))
     }
 
-    fn call<T>(&mut self, image: &Image, call: impl FnOnce(&mut Roster, Facts<'_>) -> T) -> T {
+    fn call<T>(
+        &mut self,
+        image: &Image,
+        call: impl FnOnce(&mut MembershipManager, MembershipContext<'_>) -> T,
+    ) -> T {
         let status = self.raft.status();
         let last = status.last_log.unwrap_or(0);
         let member = |(id, member): (&NodeId, &raft::Member)| {
@@ -106,7 +110,7 @@ impl MembershipDriver {
             is_full: self.raft.is_full(),
             predecessor: status.predecessor,
         };
-        call(&mut self.roster, Facts { now: clock::now(), log: &log, image })
+        call(&mut self.roster, MembershipContext { now: clock::now(), log: &log, image })
     }
 
     fn carry_out(&mut self) -> Vec<ClusterEffect> {

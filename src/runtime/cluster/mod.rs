@@ -40,11 +40,12 @@ use super::NodeError;
 use crate::control::balancing::BalanceMode;
 use crate::control::forming::wire::JoinAnswer;
 use crate::control::forming::{
-    self, CallId, ClusterId, FormationState, Forming, FormingConfig, Founders, Heard, Member, Output, Who,
+    self, CallId, ClusterId, FormationState, Forming, FormingConfig, Founders, IdentityQueryResult, Member,
+    NodeIdentityReport, Output,
 };
-use crate::control::lease::Times;
-use crate::control::liveness::{Hint, Sign};
-use crate::control::membership::change::{Change, Changed, Unchanged};
+use crate::control::lease::LeaseDurations;
+use crate::control::liveness::{GossipStateChange, Hint};
+use crate::control::membership::change::{Change, MembershipChangeError, MembershipChangeResult};
 use crate::control::{self, ProposalId, membership};
 use crate::metadata::command::Entry;
 use crate::metadata::image::{Endpoint, Image, Incarnation};
@@ -217,7 +218,7 @@ pub(in crate::runtime) enum TaskResult {
     },
     Heard {
         call: CallId,
-        from: Result<Vec<Heard>, String>,
+        from: Result<Vec<IdentityQueryResult>, String>,
     },
     JoinAnswered {
         call: CallId,
@@ -275,7 +276,7 @@ pub struct ClusterView {
 }
 
 /// Callback that delivers the result of a change to its requester.
-pub(in crate::runtime) type OnChanged = Box<dyn FnOnce(Changed)>;
+pub(in crate::runtime) type OnChanged = Box<dyn FnOnce(MembershipChangeResult)>;
 
 impl ClusterDriver {
     /// Starts the connections to peers. [`Self::begin`] then starts the metadata log.
@@ -552,7 +553,7 @@ impl ClusterDriver {
         let gossip = gossip
             .map(|setup| GossipDriver::start(setup, self.member.node, incarnation, cluster, &self.seeds));
         let gossip = gossip.transpose()?;
-        let leases = PendingLeaseCalls::new(Times::of(election_timeout).lease);
+        let leases = PendingLeaseCalls::new(LeaseDurations::of(election_timeout).lease);
         let running =
             JoinedCluster { raft, events, incarnation, cluster, founders, members, tick, gossip, leases };
         self.state = ClusterPhase::Running(Box::new(running));
@@ -579,9 +580,9 @@ impl ClusterDriver {
     ) -> Result<Vec<ClusterEffect>, NodeError> {
         let mut effects = Vec::new();
         match (&mut self.state, &self.peers, change) {
-            (_, None, _) => {
-                reply(Err(Unchanged::refused("this node is standalone (`cluster.mode: standalone`)")))
-            }
+            (_, None, _) => reply(Err(MembershipChangeError::refused(
+                "this node is standalone (`cluster.mode: standalone`)",
+            ))),
             (ClusterPhase::Forming { .. }, _, Change::JoinThrough(at)) => {
                 reply(Ok(format!(
                     "asking {} to let this node join; `highwater cluster status` shows when it has joined",
@@ -590,10 +591,10 @@ impl ClusterDriver {
                 effects = self.form(now, forming::Input::JoinThrough(at))?;
             }
             (ClusterPhase::Forming { .. } | ClusterPhase::Persisting { .. } | ClusterPhase::Stopped, ..) => {
-                reply(Err(Unchanged::not_now("this node is in no cluster yet")));
+                reply(Err(MembershipChangeError::not_now("this node is in no cluster yet")));
             }
             (ClusterPhase::Running(running), _, Change::JoinThrough(_)) => {
-                reply(Err(Unchanged::refused(format!(
+                reply(Err(MembershipChangeError::refused(format!(
                     "this node is in cluster {} already",
                     running.cluster
                 ))));
@@ -609,7 +610,9 @@ impl ClusterDriver {
                         effects = running.members.change(image, &change, reply);
                     }
                     Some(leader) => calls::forward_change(peers.clone(), leader, change, reply),
-                    None => reply(Err(Unchanged::not_now("there is no metadata leader at the moment"))),
+                    None => reply(Err(MembershipChangeError::not_now(
+                        "there is no metadata leader at the moment",
+                    ))),
                 }
             }
         }
@@ -632,7 +635,7 @@ impl ClusterDriver {
     /// checks whether the node still responds. If the dead node is the leader itself, the other nodes try to elect a
     /// new leader without waiting for their election timeout.
     fn on_hint(&mut self, hint: Hint, image: &Image) -> Vec<ClusterEffect> {
-        let is_gone = matches!(hint.sign, Sign::Died | Sign::Left);
+        let is_gone = matches!(hint.sign, GossipStateChange::Died | GossipStateChange::Left);
         #[cfg(feature = "quic")]
         if let Some(peers) = &self.peers {
             // Any sign of one incarnation shows that the earlier ones have ended.
@@ -688,10 +691,10 @@ impl ClusterDriver {
         }
     }
 
-    fn who(&self) -> Option<Who> {
+    fn who(&self) -> Option<NodeIdentityReport> {
         match &self.state {
             ClusterPhase::Forming { forming, .. } => Some(forming.who()),
-            ClusterPhase::Running(running) => Some(Who {
+            ClusterPhase::Running(running) => Some(NodeIdentityReport {
                 member: self.member.clone(),
                 seeds: self.seeds.clone(),
                 standing: FormationState::Formed {

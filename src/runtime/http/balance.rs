@@ -12,7 +12,7 @@ use serde_json::json;
 use tokio::sync::mpsc;
 
 use super::operations::{aside, stopping};
-use crate::control::membership::change::Unchanged;
+use crate::control::membership::change::MembershipChangeError;
 use crate::control::outages::outages;
 use crate::net::body::seal;
 use crate::runtime::{BALANCER_SCHEMA, Command, ask};
@@ -21,7 +21,10 @@ pub(super) fn is_route(path: &str) -> bool {
     matches!(path, "/cluster/balance" | "/cluster/loads" | "/cluster/outages")
 }
 
-pub(super) async fn look(path: &str, commands: &mpsc::Sender<Command>) -> Result<String, Unchanged> {
+pub(super) async fn look(
+    path: &str,
+    commands: &mpsc::Sender<Command>,
+) -> Result<String, MembershipChangeError> {
     match path {
         "/cluster/balance" => {
             Ok(json!(ask(commands, |reply| Command::BalancerStatus { reply }).await).to_string())

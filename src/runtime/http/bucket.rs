@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::operations::{read, respond};
 use super::{RouteResponse, cluster, not_allowed};
-use crate::control::membership::change::Unchanged;
+use crate::control::membership::change::MembershipChangeError;
 use crate::runtime::bucket::RestoreProgress;
 use crate::runtime::page::AdminPage;
 
@@ -35,13 +35,13 @@ pub(super) async fn change(
     }
 }
 
-async fn carry_out(page: &AdminPage, uri: &Uri, body: &[u8]) -> Result<String, Unchanged> {
+async fn carry_out(page: &AdminPage, uri: &Uri, body: &[u8]) -> Result<String, MembershipChangeError> {
     let bucket = page.local.bucket.as_ref();
-    let bucket =
-        bucket.ok_or_else(|| Unchanged::refused("this node has no bucket: set `storage.remote.url`"))?;
+    let bucket = bucket
+        .ok_or_else(|| MembershipChangeError::refused("this node has no bucket: set `storage.remote.url`"))?;
     let answer = match uri.path() {
         RESTORE if uri.query() == Some("background") => {
-            let id = bucket.begin_restore(read(body)?).map_err(Unchanged::refused)?;
+            let id = bucket.begin_restore(read(body)?).map_err(MembershipChangeError::refused)?;
             Ok(bucket.poll_restore(id).await?)
         }
         RESULT => Ok(bucket.poll_restore(read::<RestoreProgress>(body)?.restore_id).await?),
@@ -49,5 +49,5 @@ async fn carry_out(page: &AdminPage, uri: &Uri, body: &[u8]) -> Result<String, U
         VERIFY => bucket.verify(read(body)?).await.map(|findings| json!(findings)),
         _ => bucket.resume().await.map(|is_resumed| json!(is_resumed)),
     };
-    Ok(answer.map_err(Unchanged::refused)?.to_string())
+    Ok(answer.map_err(MembershipChangeError::refused)?.to_string())
 }

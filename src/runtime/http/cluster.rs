@@ -30,7 +30,7 @@ use zeroize::Zeroizing;
 use super::super::{Command, ask};
 use super::{RouteResponse, typed};
 use crate::config::HostPort;
-use crate::control::membership::change::{Change, Changed, Unchanged};
+use crate::control::membership::change::{Change, MembershipChangeError, MembershipChangeResult};
 use crate::metadata::image::Endpoint;
 
 pub(super) const BODY_BYTES_MAX: usize = 4096;
@@ -76,7 +76,7 @@ pub(super) async fn change(path: &str, body: &[u8], commands: &mpsc::Sender<Comm
     };
     match ask(commands, |reply| Command::Cluster { change, reply }).await {
         Some(changed) => answer(&changed),
-        None => answer(&Err(Unchanged::not_now("the node is stopping"))),
+        None => answer(&Err(MembershipChangeError::not_now("the node is stopping"))),
     }
 }
 
@@ -148,10 +148,10 @@ fn is_local(ip: IpAddr) -> bool {
     ip.to_canonical().is_loopback()
 }
 
-pub(super) fn answer(changed: &Changed) -> RouteResponse {
+pub(super) fn answer(changed: &MembershipChangeResult) -> RouteResponse {
     match changed {
         Ok(done) => json(StatusCode::OK, &serde_json::json!({ "done": done })),
-        Err(Unchanged { why, try_again }) => {
+        Err(MembershipChangeError { why, try_again }) => {
             let status = if *try_again { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::CONFLICT };
             json(status, &serde_json::json!({ "error": why, "try_again": try_again }))
         }
@@ -184,8 +184,10 @@ mod tests {
         let node = tokio::spawn(async move {
             let Some(Command::Cluster { change, reply }) = inbox.recv().await else { return None };
             let changed = match change {
-                Change::Remove(NodeId(9)) => Err(Unchanged::refused("node 9 is not in the cluster")),
-                Change::Remove(NodeId(8)) => Err(Unchanged::not_now("there is no leader")),
+                Change::Remove(NodeId(9)) => {
+                    Err(MembershipChangeError::refused("node 9 is not in the cluster"))
+                }
+                Change::Remove(NodeId(8)) => Err(MembershipChangeError::not_now("there is no leader")),
                 _ => Ok("so be it".to_owned()),
             };
             reply.send(changed).unwrap();

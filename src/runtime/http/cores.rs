@@ -15,7 +15,7 @@ use serde_json::json;
 
 use super::operations::{read, respond};
 use super::{RouteResponse, cluster, not_allowed};
-use crate::control::membership::change::Unchanged;
+use crate::control::membership::change::MembershipChangeError;
 use crate::runtime::page::AdminPage;
 
 pub(super) const MOVE: &str = "/partitions/move-core";
@@ -51,19 +51,20 @@ pub(super) async fn change(
     }
 }
 
-async fn carry_out(page: &AdminPage, body: &[u8]) -> Result<String, Unchanged> {
+async fn carry_out(page: &AdminPage, body: &[u8]) -> Result<String, MembershipChangeError> {
     let (CoreMovesBody { node, moves }, image) = (read(body)?, page.local.image());
     if !image.nodes.contains_key(&node) {
-        return Err(Unchanged::refused(format!("node {node} is not in the cluster")));
+        return Err(MembershipChangeError::refused(format!("node {node} is not in the cluster")));
     }
     if moves.len() > MOVES_MAX {
-        return Err(Unchanged::refused(format!("a request may have {MOVES_MAX} moves")));
+        return Err(MembershipChangeError::refused(format!("a request may have {MOVES_MAX} moves")));
     }
     let find = |CoreMoveEntry { topic: name, partition, core }| {
         let topic = image.topic(&name).filter(|topic| topic.partition(partition).is_some());
-        let topic = topic.ok_or_else(|| Unchanged::refused(format!("{name}:{partition} does not exist")))?;
+        let topic = topic
+            .ok_or_else(|| MembershipChangeError::refused(format!("{name}:{partition} does not exist")))?;
         Ok((topic.partition_id(partition), core))
     };
-    let moves = moves.into_iter().map(find).collect::<Result<_, Unchanged>>()?;
+    let moves = moves.into_iter().map(find).collect::<Result<_, MembershipChangeError>>()?;
     Ok(json!({ "errors": page.move_replicas(node, moves).await }).to_string())
 }

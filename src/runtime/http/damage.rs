@@ -18,7 +18,7 @@ use serde::Deserialize;
 
 use super::operations::{read, respond};
 use super::{RouteResponse, cluster, not_allowed};
-use crate::control::membership::change::Unchanged;
+use crate::control::membership::change::MembershipChangeError;
 use crate::metadata::image::Image;
 use crate::runtime::page::{AdminPage, RepairCommand};
 
@@ -67,29 +67,30 @@ pub(super) async fn change(
 
 async fn survey(
     page: &AdminPage,
-    commands: impl FnOnce(&Image) -> Result<RepairCommands, Unchanged>,
-) -> Result<String, Unchanged> {
+    commands: impl FnOnce(&Image) -> Result<RepairCommands, MembershipChangeError>,
+) -> Result<String, MembershipChangeError> {
     let image = page.local.image();
     if image.nodes.is_empty() {
-        return Err(Unchanged::not_now("the node is starting, or is in no cluster yet"));
+        return Err(MembershipChangeError::not_now("the node is starting, or is in no cluster yet"));
     }
     let commands = commands(&image)?;
     Ok(serde_json::to_string(&page.survey(image, commands).await).expect("its keys are numbers"))
 }
 
-fn checks(image: &Image, body: &[u8]) -> Result<RepairCommands, Unchanged> {
+fn checks(image: &Image, body: &[u8]) -> Result<RepairCommands, MembershipChangeError> {
     let action = |node| match image.nodes.contains_key(&node) {
         true => Ok((node, RepairCommand::Verify)),
-        false => Err(Unchanged::refused(format!("node {node} is not in the cluster"))),
+        false => Err(MembershipChangeError::refused(format!("node {node} is not in the cluster"))),
     };
     read::<VerifyBody>(body)?.nodes.into_iter().map(action).collect()
 }
 
-fn losses(image: &Image, body: &[u8]) -> Result<RepairCommands, Unchanged> {
+fn losses(image: &Image, body: &[u8]) -> Result<RepairCommands, MembershipChangeError> {
     let mut all: BTreeMap<NodeId, Vec<_>> = BTreeMap::new();
     for LossBody { topic: name, partition, node } in read::<Vec<_>>(body)? {
         let topic = image.topic(&name).filter(|topic| topic.partition(partition).is_some());
-        let topic = topic.ok_or_else(|| Unchanged::refused(format!("{name}:{partition} does not exist")))?;
+        let topic = topic
+            .ok_or_else(|| MembershipChangeError::refused(format!("{name}:{partition} does not exist")))?;
         all.entry(node).or_default().push(topic.partition_id(partition));
     }
     Ok(all.into_iter().map(|(node, partitions)| (node, RepairCommand::AcceptLoss(partitions))).collect())

@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
 use super::{RouteResponse, cluster, typed};
-use crate::control::membership::change::Unchanged;
+use crate::control::membership::change::MembershipChangeError;
 use crate::metadata::apply::REPLICAS_MAX;
 use crate::metadata::balance::{BalanceChange, BalanceMove, MoveReason};
 use crate::metadata::image::{FeatureLevel, Image};
@@ -112,11 +112,16 @@ impl AdminOperation {
         respond(self.carry_out(body, commands).await)
     }
 
-    fn balance_changes(self, body: &[u8], image: &Image) -> Result<Vec<BalanceChange>, Unchanged> {
+    fn balance_changes(
+        self,
+        body: &[u8],
+        image: &Image,
+    ) -> Result<Vec<BalanceChange>, MembershipChangeError> {
         let one = |PartitionBody { topic: name, partition: index, replicas, reason }| {
             let topic = image.topic(&name).filter(|topic| topic.partition(index).is_some());
-            let topic =
-                topic.ok_or_else(|| Unchanged::refused(format!("there is no partition {name}:{index}")))?;
+            let topic = topic.ok_or_else(|| {
+                MembershipChangeError::refused(format!("there is no partition {name}:{index}"))
+            })?;
             if let Self::Pin(is_pinned) = self {
                 return Ok(BalanceChange::Pin { topic: topic.id, indexes: index.0..index.0 + 1, is_pinned });
             }
@@ -137,7 +142,11 @@ impl AdminOperation {
         }
     }
 
-    async fn carry_out(self, body: &[u8], commands: &mpsc::Sender<Command>) -> Result<String, Unchanged> {
+    async fn carry_out(
+        self,
+        body: &[u8],
+        commands: &mpsc::Sender<Command>,
+    ) -> Result<String, MembershipChangeError> {
         let request = match self {
             Self::Node(change) => {
                 Request::ChangeNode { node: read::<NodeBody>(body)?.node, change, timeout: TIMEOUT }
@@ -157,7 +166,7 @@ impl AdminOperation {
                 let body = order.to_string().into();
                 let answer =
                     ask(commands, |reply| Command::Order { node, order: Order { body, reply } }).await;
-                let answer = answer.ok_or_else(stopping)?.map_err(Unchanged::refused)?;
+                let answer = answer.ok_or_else(stopping)?.map_err(MembershipChangeError::refused)?;
                 return Ok(String::from_utf8_lossy(&answer).into_owned());
             }
             Self::Backup => {
@@ -206,11 +215,11 @@ pub(super) async fn layout(only_moving: bool, commands: &mpsc::Sender<Command>) 
 /// Runs `work` on another thread, so that large metadata does not stall the control core.
 pub(super) async fn aside<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, Unchanged> {
+) -> Result<T, MembershipChangeError> {
     tokio::task::spawn_blocking(work).await.map_err(|_| stopping())
 }
 
-pub(super) fn respond(result: Result<String, Unchanged>) -> RouteResponse {
+pub(super) fn respond(result: Result<String, MembershipChangeError>) -> RouteResponse {
     match result {
         Ok(body) => typed(StatusCode::OK, "application/json", body),
         Err(unchanged) => cluster::answer(&Err(unchanged)),
@@ -222,7 +231,7 @@ fn named((at, result): (PartitionRef, Result<(), Refusal>)) -> Result<(), Refusa
     result.map_err(|refusal| Refusal::new(refusal.why, format!("{}:{}: {refusal}", at.topic, at.index)))
 }
 
-fn partitions(body: &[u8]) -> Result<Vec<Reassignment>, Unchanged> {
+fn partitions(body: &[u8]) -> Result<Vec<Reassignment>, MembershipChangeError> {
     let one = |it: PartitionBody| Reassignment {
         partition: PartitionRef { topic: it.topic, index: it.partition },
         replicas: it.replicas,
@@ -230,14 +239,14 @@ fn partitions(body: &[u8]) -> Result<Vec<Reassignment>, Unchanged> {
     Ok(read::<Vec<_>>(body)?.into_iter().map(one).collect())
 }
 
-pub(super) fn read<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Unchanged> {
+pub(super) fn read<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, MembershipChangeError> {
     serde_json::from_slice(body).map_err(invalid)
 }
 
-fn invalid(error: impl std::fmt::Display) -> Unchanged {
-    Unchanged::refused(format!("invalid request body: {error}"))
+fn invalid(error: impl std::fmt::Display) -> MembershipChangeError {
+    MembershipChangeError::refused(format!("invalid request body: {error}"))
 }
 
-pub(super) fn stopping() -> Unchanged {
-    Unchanged::not_now("the node is stopping")
+pub(super) fn stopping() -> MembershipChangeError {
+    MembershipChangeError::not_now("the node is stopping")
 }

@@ -15,7 +15,7 @@ use serde::Deserialize;
 use super::operations::{read, respond};
 use super::{RouteResponse, cluster, not_allowed};
 use crate::config::AdminMessages;
-use crate::control::membership::change::Unchanged;
+use crate::control::membership::change::MembershipChangeError;
 use crate::runtime::page::AdminPage;
 use crate::runtime::set_aside::{SetAsideRequest, partition_of};
 
@@ -44,17 +44,17 @@ pub(super) async fn change(
     }
 }
 
-async fn carry_out(page: &AdminPage, body: &[u8]) -> Result<String, Unchanged> {
+async fn carry_out(page: &AdminPage, body: &[u8]) -> Result<String, MembershipChangeError> {
     let SetAsideBody { node, folder, order } = read(body)?;
-    let partition =
-        partition_of(&folder).ok_or_else(|| Unchanged::refused("no set-aside folder has this name"))?;
+    let partition = partition_of(&folder)
+        .ok_or_else(|| MembershipChangeError::refused("no set-aside folder has this name"))?;
     if !page.local.image().nodes.contains_key(&node) {
-        return Err(Unchanged::refused(format!("node {node} is not in the cluster")));
+        return Err(MembershipChangeError::refused(format!("node {node} is not in the cluster")));
     }
     if matches!((&order, page.messages), (SetAsideRequest::Read { .. }, AdminMessages::Nowhere)) {
         let why =
             "the admin port of this node shows no records (`admin.messages: nowhere`): ask a node that does";
-        return Err(Unchanged::refused(why));
+        return Err(MembershipChangeError::refused(why));
     }
-    page.request_files(node, partition, order).await.map_err(Unchanged::refused)
+    page.request_files(node, partition, order).await.map_err(MembershipChangeError::refused)
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, TopicId};
 use highwater_shards::reactor::clock;
 use highwater_shards::reactor::outside::Gate;
-use highwater_shards::repair::Directive;
+use highwater_shards::repair::ShardCommand;
 use tokio::sync::{Mutex, Semaphore, mpsc, oneshot, watch};
 
 use super::query::{
@@ -208,8 +208,8 @@ impl LocalQueryHandler {
     async fn repair(&self, action: Option<RepairCommand>) -> Result<NodeRepairReport, NoReportReason> {
         let directives = match action {
             None => Vec::new(),
-            Some(RepairCommand::Verify) => vec![Directive::Verify],
-            Some(RepairCommand::AcceptLoss(all)) => all.into_iter().map(Directive::AcceptLoss).collect(),
+            Some(RepairCommand::Verify) => vec![ShardCommand::Verify],
+            Some(RepairCommand::AcceptLoss(all)) => all.into_iter().map(ShardCommand::AcceptLoss).collect(),
         };
         if self.command(|reply| Command::Repair { directives, reply }).await != Some(true) {
             return Err(NoReportReason::NotReady);

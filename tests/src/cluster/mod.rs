@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use highwater_shards::log::journal::OnDamage;
-use highwater_shards::log::storage::Owned;
+use highwater_shards::log::storage::OwnedPartitions;
 use highwater_shards::log::storage::budgets::Budgets;
 use highwater_shards::shard::{Fairness, Shard, ShardConfig};
 use highwater_shards::tier::Histories;
@@ -49,7 +49,8 @@ impl SimNodeBuilder for ClusterBuilder {
     fn build(&mut self, plan: ShardParams<'_, SimFront>) -> Shard<SimFront> {
         let mut config = shard_config(&plan);
         let own = plan.homes.placed.iter().filter(|(_, shard)| **shard == plan.shard);
-        config.storage.owned = Owned::Listed(Arc::new(own.map(|(&partition, _)| partition).collect()));
+        config.storage.owned =
+            OwnedPartitions::Listed(Arc::new(own.map(|(&partition, _)| partition).collect()));
         let shards = plan.config.shards[plan.node];
         let make = |config: ShardConfig| {
             let budgets = plan.budgets.get_or_insert_with(|| Budgets::new(shards, config.storage.clone()));

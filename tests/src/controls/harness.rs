@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use highwater::control::lease::Times;
+use highwater::control::lease::LeaseDurations;
 use highwater::control::{Arrivals, Control, ControlConfig, Input, KeepId, Output, Placements, ProposalId};
 use highwater::metadata::command::RegisterNode;
 use highwater::metadata::image::{DiskId, Endpoint, FeatureLevel, Incarnation};
@@ -70,7 +70,7 @@ pub enum HarnessEvent {
 pub struct HarnessSettings {
     pub seed: u64,
     pub shards: u16,
-    pub lease: Times,
+    pub lease: LeaseDurations,
     pub first_rebalance_delay: Duration,
     pub placement: Placement,
     pub feature_level: FeatureLevel,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use highwater::control::lease::Times;
+use highwater::control::lease::LeaseDurations;
 use highwater::metadata::command::RegisterNode;
 use highwater::metadata::image::Image;
 use highwater::metadata::placement::{Placement, Strategy};
@@ -65,7 +65,7 @@ impl ControlSimNode {
             seed: rng.draw(),
             shards: SHARDS,
             first_rebalance_delay: Duration::from_secs(3),
-            lease: Times::of(Duration::from_secs(1)),
+            lease: LeaseDurations::of(Duration::from_secs(1)),
             placement: Placement { strategy: *rng.pick(&STRATEGIES), ..Placement::default() },
             feature_level: RegisterNode::default().feature_level,
         };

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use highwater_shards::ids::Offset;
 use highwater_shards::log::Slot;
 use highwater_shards::log::reader::ReadFault;
-use highwater_shards::log::storage::{Found, FoundBatch, ReadRequest};
+use highwater_shards::log::storage::{FoundBatch, ReadLookup, ReadRequest};
 
 use super::batches;
 use super::checkers::content::{self, IssuedRead};
@@ -72,9 +72,9 @@ impl LogWorld {
         self.tell(|| format!("** read {ticket} of {i}: {asked:?}"));
         let now = self.now;
         match self.storage.as_mut().expect("alive").read(now, slot, wanted, ticket) {
-            Found::Memory(read) => self.on_batches(i, &asked, &read),
-            Found::Nothing => self.on_batches(i, &asked, &[]),
-            Found::Later => {
+            ReadLookup::Memory(read) => self.on_batches(i, &asked, &read),
+            ReadLookup::Nothing => self.on_batches(i, &asked, &[]),
+            ReadLookup::Later => {
                 self.counts.later_reads += 1;
                 self.readings.insert(ticket, OpenLogRead::Batches { partition: i, asked });
                 Ok(())
@@ -201,9 +201,9 @@ impl LogWorld {
         let now = self.now;
         let Some(storage) = &mut self.storage else { return Ok(None) };
         match storage.read(now, slot, wanted, ticket) {
-            Found::Memory(read) => return Ok(Some(read)),
-            Found::Nothing => return Ok(Some(Vec::new())),
-            Found::Later => {}
+            ReadLookup::Memory(read) => return Ok(Some(read)),
+            ReadLookup::Nothing => return Ok(Some(Vec::new())),
+            ReadLookup::Later => {}
         }
         self.readings.insert(ticket, OpenLogRead::Whole { answer: None });
         self.drain()?;

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use highwater_shards::batch::BatchHeader;
 use highwater_shards::ids::{LeaderEpoch, Offset, ProducerEpoch, ProducerId, Sequence};
 use highwater_shards::log::checkpoint::{LogState, ProducedBatch, ProducerState};
-use highwater_shards::log::storage::Noted;
+use highwater_shards::log::storage::ReplicationStateSource;
 use highwater_shards::log::{Lsn, Note, Slot};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -43,7 +43,7 @@ pub struct ReplayedLogState {
 pub type Digests = BTreeSet<(usize, FingerprintHash, u64)>;
 type FingerprintHash = u64;
 
-/// Gives the storage each log's high watermark, leader epochs and producer state, by implementing [`Noted`].
+/// Gives the storage each log's high watermark, leader epochs and producer state, by implementing [`ReplicationStateSource`].
 pub struct ShardStub<'a> {
     pub partitions: &'a [LogWorldPartition],
     pub is_recovered: bool,
@@ -56,7 +56,7 @@ impl ShardStub<'_> {
     }
 }
 
-impl Noted for ShardStub<'_> {
+impl ReplicationStateSource for ShardStub<'_> {
     fn noted(&self, slot: Slot, state: &mut LogState) {
         let Some((i, p)) = self.find(slot) else { return };
         let (known, epochs, producers) = if self.is_recovered {

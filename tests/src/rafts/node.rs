@@ -15,7 +15,9 @@ use highwater::metadata::command::{Command, Entry};
 use highwater::metadata::image::Image;
 use highwater::net::{CallError, Incoming};
 use highwater::raft::types::LogEntry;
-use highwater::raft::{self, APPEND, DiskId, Event, Member, Opened, Raft, RaftConfig, RaftError, VOTE};
+use highwater::raft::{
+    self, APPEND, DiskId, Event, Member, Raft, RaftConfig, RaftError, RecoveredRaft, VOTE,
+};
 use highwater::store::StoreError;
 use highwater_shards::ids::{NodeId, Revision};
 use tokio::sync::mpsc;
@@ -233,7 +235,7 @@ impl RaftNodeLoop {
 
     async fn begin(&mut self) -> Result<(Raft, mpsc::Receiver<Event>), RaftNodeReport> {
         let opened = raft::open_in(Arc::new(self.disk.clone()), member(self.id).disk);
-        let Opened { storage, image } = opened.map_err(|error| match error {
+        let RecoveredRaft { storage, image } = opened.map_err(|error| match error {
             StoreError::Full { .. } => RaftNodeReport::NoSpace,
             error => RaftNodeReport::Ended(error.to_string()),
         })?;

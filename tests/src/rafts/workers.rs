@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use highwater::raft::host::{LogWriter, Work, Workers};
+use highwater::raft::host::{BlockingJob, LogWriter, Workers};
 use tokio::time::sleep;
 
 use super::disk::{RaftSimDisk, SkippedSyncs};
@@ -53,7 +53,7 @@ impl Workers for SimDiskWorkers {
         Ok(Box::new(()))
     }
 
-    fn run(&self, work: Work) {
+    fn run(&self, work: BlockingJob) {
         let pause = self.pause();
         tokio::task::spawn_local(async move {
             sleep(pause).await;

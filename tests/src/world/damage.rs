@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use highwater_shards::mail::FromControl;
-use highwater_shards::repair::{Directive, RepairStats};
+use highwater_shards::repair::{RepairStats, ShardCommand};
 use highwater_shards::shard::Input;
 
 use super::{SimFault, SimNodeBuilder, SimWorld, WorldEvent, WorldPhase};
@@ -60,7 +60,7 @@ impl<B: SimNodeBuilder> SimWorld<B> {
                 self.deliver(
                     node,
                     shard,
-                    TurnInput::Input(Input::Control(FromControl::Repair(Directive::Verify))),
+                    TurnInput::Input(Input::Control(FromControl::Repair(ShardCommand::Verify))),
                 );
             }
         }

@@ -16,10 +16,14 @@ mod scan;
 mod views;
 
 pub use layout::Layout;
-pub use scan::{ChunkScan, Stopped};
+pub use scan::{ChunkScan, ChunkScanStop};
 pub(super) use views::{SegmentViews, ViewStep};
 
 use super::disk::{ADOPTED, FileNo};
+
+// The name that released versions have for this type.
+#[doc(hidden)]
+pub use self::ChunkScanStop as Stopped;
 
 /// Returns the generation number in the name of a segment that is a hard link to a journal file.
 ///

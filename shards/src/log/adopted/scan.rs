@@ -24,7 +24,7 @@ pub struct ChunkScan {
 
 /// Why [`ChunkScan::scan`] has stopped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Stopped {
+pub enum ChunkScanStop {
     /// The scan needs a buffer of at least this many bytes to continue.
     Needs(usize),
     /// No valid chunk begins at the scan position: either the segment has ended or the file is damaged.
@@ -40,7 +40,11 @@ impl ChunkScan {
     /// Calls `found` for each batch of this segment in `window`, and skips batches of other partitions.
     /// - `window` holds the file's bytes from [`Self::position`] onwards.
     /// - `found` receives the file range of the write that stored the batch, the batch's header, and the batch.
-    pub fn scan(&mut self, window: Bytes, found: impl FnMut(Range<u64>, &BatchHeader, Bytes)) -> Stopped {
+    pub fn scan(
+        &mut self,
+        window: Bytes,
+        found: impl FnMut(Range<u64>, &BatchHeader, Bytes),
+    ) -> ChunkScanStop {
         self.scan_checking(None, window, found)
     }
 
@@ -50,20 +54,20 @@ impl ChunkScan {
         only: Option<PartitionId>,
         mut window: Bytes,
         mut found: impl FnMut(Range<u64>, &BatchHeader, Bytes),
-    ) -> Stopped {
+    ) -> ChunkScanStop {
         let mut entries = Vec::new();
         while window.len() >= SECTOR {
             let Some(header) = ChunkHeader::parse(&window).filter(|header| self.expects(header)) else {
-                return Stopped::NoChunk;
+                return ChunkScanStop::NoChunk;
             };
             if window.len() < header.len() {
-                return Stopped::Needs(header.len());
+                return ChunkScanStop::Needs(header.len());
             }
             let chunk = window.split_to(header.len());
             if !salvage_entries_of(only, &header, &chunk, &mut entries)
                 || entries.iter().any(|entry| entry.body == ChunkEntryBody::Damaged)
             {
-                return Stopped::NoChunk;
+                return ChunkScanStop::NoChunk;
             }
             let place = self.position..self.position + chunk.len() as u64;
             for entry in entries.iter().filter(|entry| entry.partition == self.name.partition) {
@@ -76,7 +80,7 @@ impl ChunkScan {
             }
             self.position = place.end;
         }
-        Stopped::Needs(SECTOR)
+        ChunkScanStop::Needs(SECTOR)
     }
 
     fn expects(&self, header: &ChunkHeader) -> bool {

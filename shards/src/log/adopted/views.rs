@@ -19,7 +19,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::chunks::{self, ChunkCache, ExtentBatches};
 use super::layout::{ChunkExtent, Layout};
-use super::scan::{ChunkScan, Stopped};
+use super::scan::{ChunkScan, ChunkScanStop};
 use crate::batch;
 use crate::ids::Map;
 use crate::log::disk::{DiskError, DiskEvent, DiskOp, DiskPurpose, FileName, OpNo, SegmentName};
@@ -231,7 +231,7 @@ impl SegmentViews {
             let next = layout.end().0.plus(header.offsets());
             layout.push(chunk, next, batch.len(), batch::max_timestamp_ms(header, &batch), self.extent_bytes);
         });
-        if let Stopped::Needs(need) = stopped
+        if let ChunkScanStop::Needs(need) = stopped
             && !is_last
         {
             let len = self.extent_bytes.max(u32::try_from(need).expect("a chunk fits one read"));

@@ -9,13 +9,17 @@ mod tests;
 
 use std::ops::Range;
 
-pub use super::journal::Resume;
+pub use super::journal::ReplayStart;
 pub use format::{BadCheckpoint, CHECKPOINT_MAGIC, Encoder};
 
 use super::Lsn;
 use super::segment::SegmentMeta;
 use crate::ids::{LeaderEpoch, Offset, PartitionId, ProducerEpoch, ProducerId, Sequence, ShardId};
 use crate::transaction::ledger::Ledger;
+
+// The name that released versions have for this type.
+#[doc(hidden)]
+pub use self::ReplayStart as Resume;
 
 /// The content of a checkpoint file.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -27,7 +31,7 @@ pub struct Checkpoint {
     /// The journal's incarnation when the checkpoint was written. Each recovery starts a new incarnation.
     pub incarnation: u64,
     /// Where recovery starts replaying the journal.
-    pub resume: Resume,
+    pub resume: ReplayStart,
     /// The state of each log, ordered by partition.
     pub logs: Vec<LogState>,
 }

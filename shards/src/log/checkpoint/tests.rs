@@ -48,7 +48,7 @@ fn small() -> Checkpoint {
         shard: ShardId(3),
         journal: 0xfeed,
         incarnation: 4,
-        resume: Resume::From { file: FileNo(17), sequence: 500_001 },
+        resume: ReplayStart::From { file: FileNo(17), sequence: 500_001 },
         logs: vec![log(1), LogState { producers: vec![producer], superseded, ..log(2) }],
     }
 }
@@ -71,7 +71,7 @@ const GOLDEN: &str = "48574350b5b1e0da0000000200000003000000000000feed0000000000
 
 #[test]
 fn checkpoints_survive_their_bytes() {
-    let clean = Resume::Clean { end: LogPosition { file: FileNo(1), position: 8192 }, sequence: 9 };
+    let clean = ReplayStart::Clean { end: LogPosition { file: FileNo(1), position: 8192 }, sequence: 9 };
     for checkpoint in
         [small(), Checkpoint { resume: clean, ..small() }, Checkpoint { logs: Vec::new(), ..small() }]
     {
@@ -187,9 +187,9 @@ fn random_checkpoint(random: &mut Random) -> Checkpoint {
     }
     let (file, sequence) = (FileNo(any(random, 64)), any(random, 64));
     let resume = if random.below(2) == 0 {
-        Resume::From { file, sequence }
+        ReplayStart::From { file, sequence }
     } else {
-        Resume::Clean { end: LogPosition { file, position: any(random, 64) }, sequence }
+        ReplayStart::Clean { end: LogPosition { file, position: any(random, 64) }, sequence }
     };
     Checkpoint {
         shard: ShardId(any(random, 16) as u16),

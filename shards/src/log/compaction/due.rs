@@ -6,7 +6,7 @@ use crate::mail::LogConfig;
 
 /// A log's closed segments, and the offsets that bound their compaction.
 #[derive(Clone, Copy, Debug)]
-pub struct Sealed<'a> {
+pub struct ClosedSegments<'a> {
     /// The closed segments, oldest first.
     pub segments: &'a [SegmentMeta],
     /// The offset before which compaction has processed every record.
@@ -15,7 +15,7 @@ pub struct Sealed<'a> {
     pub stable: Offset,
 }
 
-impl Sealed<'_> {
+impl ClosedSegments<'_> {
     /// Returns the time at which the oldest dirty segment reaches the maximum compaction lag, in ms since the epoch.
     pub fn overdue_ms(&self, config: &LogConfig) -> Option<i64> {
         let lag_ms = config.compaction_lag_ms_max?;
@@ -23,16 +23,21 @@ impl Sealed<'_> {
     }
 
     /// Returns the segments that have no dirty records, as the input of a job that only removes expired tombstones.
-    pub(crate) fn clean(&self) -> Option<Due> {
+    pub(crate) fn clean(&self) -> Option<CompactableRange> {
         let is_clean = |s: &&SegmentMeta| s.base < self.cleaned && s.end <= self.cleaned.min(self.stable);
         let (last, segment) = self.segments.iter().take_while(is_clean).enumerate().last()?;
-        Some(Due { segments: last + 1, dirty_from: self.cleaned, upto: segment.end, dirty_permille: 0 })
+        Some(CompactableRange {
+            segments: last + 1,
+            dirty_from: self.cleaned,
+            upto: segment.end,
+            dirty_permille: 0,
+        })
     }
 }
 
 /// The part of a log that is due for compaction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Due {
+pub struct CompactableRange {
     /// Number of segments to compact, beginning with the first one of the log.
     pub segments: usize,
     /// First offset that no compaction has processed yet.
@@ -55,7 +60,7 @@ pub struct Due {
 ///
 /// A timestamp far in the future could block compaction forever, as it can in Kafka. The caller must therefore correct
 /// missing or far-future max timestamps first. The corrected time must be no earlier than the segment's last write.
-pub fn due(log: Sealed<'_>, config: &LogConfig, now_ms: i64) -> Option<Due> {
+pub fn due(log: ClosedSegments<'_>, config: &LogConfig, now_ms: i64) -> Option<CompactableRange> {
     if !config.compact {
         return None;
     }
@@ -74,7 +79,7 @@ pub fn due(log: Sealed<'_>, config: &LogConfig, now_ms: i64) -> Option<Due> {
     let dirty_permille =
         u32::try_from(dirty * 1000 / all.max(1)).expect("a part of a whole is at most a thousand of it");
     let is_overdue = log.overdue_ms(config).is_some_and(|at_ms| at_ms <= now_ms);
-    (is_overdue || dirty_permille >= config.dirty_permille).then_some(Due {
+    (is_overdue || dirty_permille >= config.dirty_permille).then_some(CompactableRange {
         segments: free.len(),
         dirty_from: log.cleaned,
         upto: last.end,
@@ -97,8 +102,8 @@ mod tests {
         }
     }
 
-    fn of(segments: &[SegmentMeta], cleaned: u64, stable: u64) -> Sealed<'_> {
-        Sealed { segments, cleaned: Offset(cleaned), stable: Offset(stable) }
+    fn of(segments: &[SegmentMeta], cleaned: u64, stable: u64) -> ClosedSegments<'_> {
+        ClosedSegments { segments, cleaned: Offset(cleaned), stable: Offset(stable) }
     }
 
     const COMPACTED: fn() -> LogConfig = || LogConfig { compact: true, ..LogConfig::default() };
@@ -108,7 +113,8 @@ mod tests {
         let segments = [segment(0, 10, 1000, 5), segment(10, 20, 998, 6), segment(20, 30, 2, 7)];
         assert_eq!(due(of(&segments, 10, 30), &LogConfig::default(), 99), None, "not a compacted log");
         let found = due(of(&segments, 10, 30), &COMPACTED(), 99);
-        let want = Due { segments: 3, dirty_from: Offset(10), upto: Offset(30), dirty_permille: 500 };
+        let want =
+            CompactableRange { segments: 3, dirty_from: Offset(10), upto: Offset(30), dirty_permille: 500 };
         assert_eq!(found, Some(want));
         assert_eq!(
             due(of(&segments, 10, 29), &COMPACTED(), 99),

@@ -9,12 +9,12 @@ use bytes::Bytes;
 use super::super::disk::{DiskEvent, DiskOp, FileName, OpNo, SegmentName};
 use super::super::segment::SegmentMeta;
 use super::super::segment::format::{BadHeader, SEGMENT_HEADER_BYTES, Seed, SegmentHeader};
-use super::super::segment::scan::{Check, FIRST_FRAME, Frame, Scanned, Scanner};
+use super::super::segment::scan::{FIRST_FRAME, Frame, FrameCheckLevel, ScanResult, Scanner};
 use super::super::stored_epochs::StoredEpochs;
 use super::filter::{BatchRetention, FilterBuffers, RecordFilter, records};
 use super::keys::KeyMap;
 use super::segment_writer::{QueuedDiskOp, SegmentWriter};
-use super::{Damage, Done, Failure, GENERATION_MAX, Job, Outcome};
+use super::{CompactionResult, Failure, GENERATION_MAX, Job, Outcome, SegmentDefect};
 use crate::batch::{max_timestamp_ms, parse_header};
 use crate::ids::{Map, Offset, PartitionId, ProducerId};
 use crate::transaction::ledger::Ledger;
@@ -68,7 +68,7 @@ pub struct Cleaning {
     credit: i64,
     /// Number of bytes that the job may still process before it yields, so that the calling thread can do other work.
     turn: usize,
-    done: Done,
+    done: CompactionResult,
     outcome: Option<Outcome>,
 }
 
@@ -124,7 +124,7 @@ enum PassStep {
     Batch(Frame, Bytes),
     Read { len: usize },
     SegmentEnd,
-    Damaged(Damage),
+    Damaged(SegmentDefect),
 }
 
 impl Cleaning {
@@ -157,7 +157,7 @@ impl Cleaning {
             removable: Offset(u64::MAX),
             unmarked: BTreeSet::new(),
         };
-        let done = Done {
+        let done = CompactionResult {
             replaced: Vec::new(),
             by: Vec::new(),
             cleaned: dirty_from,
@@ -351,7 +351,7 @@ impl Cleaning {
         let is_short = bytes.len() < in_flight.expected as usize;
         self.source.window = bytes;
         if is_short && !self.is_cancelled && !matches!(self.phase, CompactionPhase::Remove(_)) {
-            self.damaged(Damage::Short);
+            self.damaged(SegmentDefect::Short);
         }
     }
 
@@ -412,19 +412,19 @@ impl Cleaning {
         let skip = usize::try_from(source.position - source.window_at).expect("within the window");
         let window = source.window.slice(skip..);
         let seed = Seed::of_segment(&name);
-        match Scanner::new(seed, Check::All, &window, source.position, segment.bytes).scan() {
-            Scanned::End => PassStep::SegmentEnd,
-            Scanned::Incomplete { need } => {
+        match Scanner::new(seed, FrameCheckLevel::All, &window, source.position, segment.bytes).scan() {
+            ScanResult::End => PassStep::SegmentEnd,
+            ScanResult::Incomplete { need } => {
                 source.need = source.need.max(need);
                 PassStep::Read { len: source.need.max(self.window_bytes) }
             }
-            Scanned::Bad(bad) => PassStep::Damaged(bad.into()),
-            Scanned::Frame(frame) => {
+            ScanResult::Bad(bad) => PassStep::Damaged(bad.into()),
+            ScanResult::Frame(frame) => {
                 if frame.base < source.end.max(segment.base) || frame.end() > segment.end {
-                    return PassStep::Damaged(Damage::Order);
+                    return PassStep::Damaged(SegmentDefect::Order);
                 }
                 if self.history.excludes(&window[frame.batch.clone()]) {
-                    return PassStep::Damaged(Damage::Foreign);
+                    return PassStep::Damaged(SegmentDefect::Foreign);
                 }
                 source.position = frame.end_position();
                 source.end = frame.end();
@@ -570,11 +570,11 @@ impl Cleaning {
         }
     }
 
-    fn damaged(&mut self, what: Damage) {
+    fn damaged(&mut self, what: SegmentDefect) {
         let file = FileName::Segment(self.name(self.source_segment()));
         let position = match what {
-            Damage::Header(_) => 0,
-            Damage::Short => self.source.position + self.source.window.len() as u64,
+            SegmentDefect::Header(_) => 0,
+            SegmentDefect::Short => self.source.position + self.source.window.len() as u64,
             _ => self.source.position,
         };
         self.fail(Failure::Damaged { file, position, what });

@@ -22,7 +22,7 @@
 //!   its log up to them.
 //! - Transaction markers, while records of their transaction remain or a replica is out of sync. After that, a marker
 //!   expires like a tombstone.
-//! - Batches that have a valid CRC but unreadable records (see [`Done::kept_whole`]).
+//! - Batches that have a valid CRC but unreadable records (see [`CompactionResult::kept_whole`]).
 //!
 //! The *delete horizon* is the time at which a batch's tombstones expire. The job that removes all older values of
 //! their keys sets the horizon once, to now + `tombstone_ms`. Tombstones after an unreadable batch get no horizon,
@@ -60,7 +60,7 @@ pub(super) mod segment_writer;
 #[cfg(test)]
 mod tests;
 
-pub use due::{Due, Sealed, due};
+pub use due::{ClosedSegments, CompactableRange, due};
 pub use job::Cleaning;
 
 use super::checkpoint::ProducerState;
@@ -70,6 +70,12 @@ use super::segment::format::BadHeader;
 use super::segment::scan::BadFrame;
 use crate::batch::UNPACKED_BYTES_MAX;
 use crate::ids::{Offset, PartitionId};
+
+// The names that released versions have for these types.
+#[doc(hidden)]
+pub use self::{
+    ClosedSegments as Sealed, CompactableRange as Due, CompactionResult as Done, SegmentDefect as Damage,
+};
 
 /// The highest compaction generation that fits in a segment's file name. A segment that reaches this generation is not
 /// compacted again.
@@ -136,7 +142,7 @@ pub struct Job {
 pub enum Outcome {
     /// The new segments, their indexes and their directory entries are durable. The caller must now replace the old
     /// segments with the new ones.
-    Done(Done),
+    Done(CompactionResult),
     /// No eligible segment was dirty, so the job wrote nothing.
     Nothing,
     /// The job has failed. The log is as it was before, and the files of the job are removed.
@@ -145,7 +151,7 @@ pub enum Outcome {
 
 /// The result of a successful compaction: the segments to swap, and statistics.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Done {
+pub struct CompactionResult {
     /// The replaced segments, ordered by base offset. They begin with the first segment of the log.
     pub replaced: Vec<SegmentName>,
     /// The new segments, ordered by base offset. The list may be shorter than `replaced`, because small segments are
@@ -181,7 +187,7 @@ pub enum Failure {
         /// Byte position of the damage in the file.
         position: u64,
         /// The check that failed.
-        what: Damage,
+        what: SegmentDefect,
     },
     /// A disk operation of the job failed.
     #[error("{file}: {error}; the log is unchanged")]
@@ -199,7 +205,7 @@ pub enum Failure {
 /// What is wrong with a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum Damage {
+pub enum SegmentDefect {
     /// The segment's header is invalid.
     #[error(transparent)]
     Header(#[from] BadHeader),

@@ -20,7 +20,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use super::Resume;
+use super::ReplayStart;
 use super::{JournalConfig, LogPosition, OpCounter};
 use crate::log::FatalReason;
 use crate::log::disk::{DiskError, DiskOp, FileName, FileNo, OpNo};
@@ -235,11 +235,11 @@ impl JournalFiles {
     ///
     /// `flushed` is the number of the last durable write. Recovery can start only in a file whose first write is
     /// durable. Returns `None` if there is no such file.
-    pub fn resume_from(&self, sequence: u64, flushed: u64) -> Option<Resume> {
+    pub fn resume_from(&self, sequence: u64, flushed: u64) -> Option<ReplayStart> {
         let begins = |max: u64| self.begun.iter().rev().find(|(b, _)| b.sequence <= max);
         let oldest = || self.begun.front().filter(|(b, _)| b.sequence <= flushed);
         let (begun, _) = begins(sequence.min(flushed)).or_else(oldest)?;
-        Some(Resume::From { file: begun.file, sequence: begun.sequence })
+        Some(ReplayStart::From { file: begun.file, sequence: begun.sequence })
     }
 
     /// Marks the files before `file` for recycling or removal, because recovery no longer needs them.

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::position::{Marker, Resume};
+use super::position::{Marker, ReplayStart};
 use crate::batch::BatchHeader;
 use crate::ids::{Offset, PartitionId};
 use crate::log::disk::{DiskError, FileNo, OpNo};
@@ -16,7 +16,7 @@ pub enum JournalStart {
     /// Recovery begins at the position that a checkpoint recorded.
     At {
         /// The position from which the journal is replayed.
-        resume: Resume,
+        resume: ReplayStart,
         /// Id of the journal that the checkpoint belongs to.
         journal: u64,
         /// The journal's incarnation (a number that increases with each restart) when the checkpoint was written.
@@ -35,7 +35,7 @@ pub enum Urgency {
 
 /// An appended batch and its position in the journal.
 #[derive(Clone, Debug)]
-pub struct Placed {
+pub struct AppendedBatch {
     /// The batch as it is stored, with its base offset and leader epoch. It shares its buffer with the disk write.
     pub bytes: Bytes,
     /// The sequence number of the journal write that holds the batch. The batch is durable once
@@ -48,7 +48,7 @@ pub struct Placed {
 /// The position at which a [`Note`] was appended to the journal. A note records a truncation, a new log start or the
 /// deletion of a log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Noted {
+pub struct AppendedNote {
     /// The sequence number of the journal write that holds the entry. The entry is durable once
     /// [`JournalEvent::Flushed`] reports this number or a higher number.
     pub marker: Marker,
@@ -148,14 +148,14 @@ pub struct RecoveryReport {
     /// Number of truncations, log start changes and log deletions replayed.
     pub notes: u64,
     /// Where recovery truncated the journal; `None` if it found no torn write or damage.
-    pub cut: Option<Cut>,
+    pub cut: Option<JournalTruncation>,
 }
 
 /// The position at which recovery truncated the journal, because no valid chunk followed. After a crash, the rejected
 /// bytes are usually harmless: a torn write that was never acknowledged, or stale content of a recycled file. However,
 /// recovery cannot tell these cases apart from corruption of the last chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Cut {
+pub struct JournalTruncation {
     /// The file in which the valid part of the journal ends.
     pub file: FileNo,
     /// Byte position in `file` at which the valid part ends.

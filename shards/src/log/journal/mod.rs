@@ -31,11 +31,11 @@ use std::collections::VecDeque;
 pub(super) use chunk_ranges::FilledFile;
 pub use config::{JournalConfig, OVERLOAD_FACTOR, OnDamage};
 pub use io::{
-    AppendRefused, Cut, CutReason, JournalEvent, JournalStart, Noted, OPS_FROM, Placed, RecoveryReport,
-    Urgency,
+    AppendRefused, AppendedBatch, AppendedNote, CutReason, JournalEvent, JournalStart, JournalTruncation,
+    OPS_FROM, RecoveryReport, Urgency,
 };
 use io::{CUT_SHORT, OpCounter};
-pub use position::{LogPosition, Marker, Resume};
+pub use position::{LogPosition, Marker, ReplayStart};
 use recovery::{JournalRecovery, JournalRecoveryStep};
 use writer::JournalWriter;
 
@@ -44,6 +44,12 @@ use super::{FatalReason, Lsn, Mark, Note};
 use crate::ids::{LeaderEpoch, Offset, PartitionId};
 use crate::stats::JournalStats;
 use crate::time::Instant;
+
+// The names that released versions have for these types.
+#[doc(hidden)]
+pub use self::{
+    AppendedBatch as Placed, AppendedNote as Noted, JournalTruncation as Cut, ReplayStart as Resume,
+};
 
 /// The journal of one shard; see the [module's documentation](self).
 #[derive(Debug)]
@@ -204,7 +210,7 @@ impl Journal {
         epoch: LeaderEpoch,
         batch: &[u8],
         urgency: Urgency,
-    ) -> Result<Placed, AppendRefused> {
+    ) -> Result<AppendedBatch, AppendRefused> {
         assert!(batch.len() <= self.config.batch_bytes_max, "the largest batch was configured");
         match self.running() {
             Some(writer) => writer.append(now, partition, base, epoch, batch, urgency),
@@ -222,7 +228,7 @@ impl Journal {
         partition: PartitionId,
         note: Note,
         urgency: Urgency,
-    ) -> Result<Noted, AppendRefused> {
+    ) -> Result<AppendedNote, AppendRefused> {
         match self.running() {
             Some(writer) => writer.note(now, partition, note, urgency),
             None => Err(AppendRefused::NotReady),
@@ -236,7 +242,7 @@ impl Journal {
         partition: PartitionId,
         mark: Mark,
         urgency: Urgency,
-    ) -> Result<Noted, AppendRefused> {
+    ) -> Result<AppendedNote, AppendRefused> {
         if self.cannot_grow() {
             return Err(AppendRefused::Full);
         }
@@ -254,21 +260,21 @@ impl Journal {
     ///
     /// This is normally the start of the file that holds `lsn`. If nothing in that file is durable yet, an earlier
     /// position is returned, because a crash could leave the file empty.
-    pub fn resume_from(&self, lsn: Lsn) -> Option<Resume> {
+    pub fn resume_from(&self, lsn: Lsn) -> Option<ReplayStart> {
         Some(self.writer.as_ref()?.resume_from(lsn))
     }
 
     /// Returns where the stopped journal ends, or `None` if the journal has not stopped yet.
     ///
     /// The result is the file position and the sequence number of the next journal write. The final checkpoint stores
-    /// both as [`Resume::Clean`], so that the next run can continue there.
+    /// both as [`ReplayStart::Clean`], so that the next run can continue there.
     pub fn end(&self) -> Option<(LogPosition, u64)> {
         self.writer.as_ref()?.end()
     }
 
     /// Releases the files before `resume` for reuse. `resume` comes from [`Journal::resume_from`] or [`Journal::end`],
     /// and must already be recorded in a durable checkpoint.
-    pub fn release(&mut self, resume: Resume) {
+    pub fn release(&mut self, resume: ReplayStart) {
         if let Some(writer) = &mut self.writer {
             writer.release(resume);
         }

@@ -17,7 +17,7 @@ pub struct Marker(pub u64);
 
 /// Where recovery starts reading the journal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Resume {
+pub enum ReplayStart {
     /// Recovery starts at the first chunk of a journal file.
     From {
         /// The first file to replay.

@@ -42,7 +42,7 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
 
-use super::Resume;
+use super::ReplayStart;
 use super::block::BlockPool;
 use super::chunk::{
     CHUNK_HEADER_BYTES, ChunkHeader, ENTRY_HEADER_BYTES, FileHeader, NOTE_BYTES, close_batch,
@@ -53,8 +53,8 @@ use super::files::JournalFiles;
 use super::pending::{ChunkState, OpenChunk, SealedChunk};
 use super::recovery::RecoveredJournal;
 use super::{
-    AppendRefused, JournalConfig, JournalEvent, LogPosition, Marker, Noted, OVERLOAD_FACTOR, OpCounter,
-    Placed, Urgency,
+    AppendRefused, AppendedBatch, AppendedNote, JournalConfig, JournalEvent, LogPosition, Marker,
+    OVERLOAD_FACTOR, OpCounter, Urgency,
 };
 use crate::batch;
 use crate::ids::{LeaderEpoch, Offset, PartitionId};
@@ -187,7 +187,7 @@ impl JournalWriter {
         epoch: LeaderEpoch,
         batch: &[u8],
         urgency: Urgency,
-    ) -> Result<Placed, AppendRefused> {
+    ) -> Result<AppendedBatch, AppendRefused> {
         let need = ENTRY_HEADER_BYTES + batch.len();
         let kept = KEPT_FOR_NOTES.min(self.config.file_bytes / 8);
         let before = self.open_for(now, need, kept)?;
@@ -199,7 +199,7 @@ impl JournalWriter {
         let entry = block.split().freeze();
         let bytes = entry.slice(ENTRY_HEADER_BYTES..);
         let lsn = self.add(entry, crc, urgency);
-        Ok(Placed { bytes, marker: Marker(lsn.chunk), lsn })
+        Ok(AppendedBatch { bytes, marker: Marker(lsn.chunk), lsn })
     }
 
     pub fn note(
@@ -208,13 +208,13 @@ impl JournalWriter {
         partition: PartitionId,
         note: Note,
         urgency: Urgency,
-    ) -> Result<Noted, AppendRefused> {
+    ) -> Result<AppendedNote, AppendRefused> {
         let before = self.open_for(now, NOTE_BYTES, 0)?;
         let block = self.blocks.current();
         let crc = put_note(block, before, partition, note);
         let entry = block.split().freeze();
         let lsn = self.add(entry, crc, urgency);
-        Ok(Noted { marker: Marker(lsn.chunk), lsn })
+        Ok(AppendedNote { marker: Marker(lsn.chunk), lsn })
     }
 
     /// Makes room in the write buffer for an entry of `need` bytes, or refuses the append. If the journal cannot create
@@ -744,12 +744,12 @@ impl JournalWriter {
         }
     }
 
-    pub fn resume_from(&self, lsn: Lsn) -> Resume {
+    pub fn resume_from(&self, lsn: Lsn) -> ReplayStart {
         let (end, sequence) = self.begins;
         let is_past = self.follows_damage && lsn >= Lsn { chunk: sequence - 1, entry: u32::MAX };
         match self.files.resume_from(lsn.chunk, self.flushed) {
-            Some(from @ Resume::From { file, .. }) if !is_past || file >= end.file => from,
-            _ => Resume::Clean { end, sequence },
+            Some(from @ ReplayStart::From { file, .. }) if !is_past || file >= end.file => from,
+            _ => ReplayStart::Clean { end, sequence },
         }
     }
 
@@ -763,10 +763,10 @@ impl JournalWriter {
         self.open.is_none() && self.chunks.is_empty()
     }
 
-    pub fn release(&mut self, resume: Resume) {
+    pub fn release(&mut self, resume: ReplayStart) {
         let file = match resume {
-            Resume::From { file, .. } => file,
-            Resume::Clean { end, sequence } => {
+            ReplayStart::From { file, .. } => file,
+            ReplayStart::Clean { end, sequence } => {
                 self.begins = (end, sequence);
                 end.file
             }

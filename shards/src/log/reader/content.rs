@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::super::segment::format::{FRAME_HEADER_BYTES, FRAME_PREFIX_BYTES, Seed};
-use super::super::segment::scan::{BadFrame, Check, Frame, Scanned, Scanner};
+use super::super::segment::scan::{BadFrame, Frame, FrameCheckLevel, ScanResult, Scanner};
 use crate::batch;
 use crate::ids::LeaderEpoch;
 
@@ -38,9 +38,9 @@ struct BatchSpan {
 impl WindowContent {
     /// Checks the frames at the front of a part of a segment.
     pub(super) fn check(seed: Seed, bytes: Bytes) -> Self {
-        let mut scanner = Scanner::new(seed, Check::All, &bytes, 0, bytes.len() as u64);
+        let mut scanner = Scanner::new(seed, FrameCheckLevel::All, &bytes, 0, bytes.len() as u64);
         for _ in 0..BATCHES_MAX {
-            let Scanned::Frame(_) = scanner.scan() else { break };
+            let ScanResult::Frame(_) = scanner.scan() else { break };
         }
         let checked = usize::try_from(scanner.position()).expect("a position within a buffer");
         Self { len: bytes.len(), checked, bytes, batches: None }
@@ -85,8 +85,13 @@ impl WindowContent {
                 (self.bytes.clone(), FrameSource::Placed { rest, within })
             }
             None => {
-                let scanner =
-                    Scanner::new(seed, Check::Headers, &self.bytes[skipped..], within.start, within.end);
+                let scanner = Scanner::new(
+                    seed,
+                    FrameCheckLevel::Headers,
+                    &self.bytes[skipped..],
+                    within.start,
+                    within.end,
+                );
                 (self.bytes.slice(skipped..), FrameSource::Segment(scanner))
             }
         };
@@ -94,7 +99,7 @@ impl WindowContent {
     }
 }
 
-/// Steps through the frames of a [`WindowContent`], as a [`Scanner`] does with [`Check::Headers`].
+/// Steps through the frames of a [`WindowContent`], as a [`Scanner`] does with [`FrameCheckLevel::Headers`].
 pub(super) struct WindowFrames<'a> {
     /// The buffer to which [`Frame::batch`] refers.
     pub window: Bytes,
@@ -123,18 +128,18 @@ impl WindowFrames<'_> {
         }
     }
 
-    pub fn scan(&mut self) -> Scanned {
+    pub fn scan(&mut self) -> ScanResult {
         let (rest, within) = match &mut self.source {
             FrameSource::Segment(scanner) => return scanner.scan(),
-            FrameSource::Placed { within, .. } if within.is_empty() => return Scanned::End,
+            FrameSource::Placed { within, .. } if within.is_empty() => return ScanResult::End,
             FrameSource::Placed { within, .. } if within.start >= self.checked_end => {
-                return Scanned::Incomplete { need: FRAME_PREFIX_BYTES };
+                return ScanResult::Incomplete { need: FRAME_PREFIX_BYTES };
             }
             FrameSource::Placed { rest, within } => (rest, within),
         };
         let Some(placed) = rest.first().filter(|next| self.begins_at + next.frame_at as u64 == within.start)
         else {
-            return Scanned::Bad(BadFrame::Crc);
+            return ScanResult::Bad(BadFrame::Crc);
         };
         let batch = placed.in_bytes.clone();
         let frame = batch::parse_header(&self.window[batch.clone()]).ok().and_then(|header| {
@@ -142,11 +147,11 @@ impl WindowFrames<'_> {
             Some(Frame { position: within.start, header, base: header.base()?, epoch, batch })
         });
         match frame {
-            None => Scanned::Bad(BadFrame::Batch),
-            Some(frame) if frame.end_position() > within.end => Scanned::Bad(BadFrame::CutShort),
+            None => ScanResult::Bad(BadFrame::Batch),
+            Some(frame) if frame.end_position() > within.end => ScanResult::Bad(BadFrame::CutShort),
             Some(frame) => {
                 (*rest, within.start) = (&rest[1..], frame.end_position());
-                Scanned::Frame(frame)
+                ScanResult::Frame(frame)
             }
         }
     }

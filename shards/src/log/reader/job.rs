@@ -20,7 +20,7 @@ use super::super::disk::{DiskPurpose, SegmentName};
 use super::super::segment::SegmentMeta;
 use super::super::segment::format::{FRAME_PREFIX_BYTES, Seed};
 use super::super::segment::index::{INTERVAL_BYTES, IndexEntry};
-use super::super::segment::scan::{BadFrame, FIRST_FRAME, Frame, Scanned};
+use super::super::segment::scan::{BadFrame, FIRST_FRAME, Frame, ScanResult};
 use super::content::{BATCHES_MAX, WindowContent};
 use super::cursors::NextBatch;
 use super::prefetch::{self, PrefetchPlan};
@@ -422,21 +422,21 @@ impl ReadJob {
                 return WindowScanEnd::End;
             }
             let frame = match scanner.scan() {
-                Scanned::Frame(frame) => frame,
-                Scanned::End if self.skipping.is_some() => {
+                ScanResult::Frame(frame) => frame,
+                ScanResult::End if self.skipping.is_some() => {
                     return WindowScanEnd::Damaged(position, BadFrame::CutShort);
                 }
-                Scanned::End => return WindowScanEnd::Elsewhere,
-                Scanned::Incomplete { need } => {
+                ScanResult::End => return WindowScanEnd::Elsewhere,
+                ScanResult::Incomplete { need } => {
                     self.need = need;
                     return WindowScanEnd::Elsewhere;
                 }
-                Scanned::Bad(_) if self.hint.is_some() => return self.begin_anew(shared, name),
-                Scanned::Bad(bad) if self.skips(position, bad) => {
+                ScanResult::Bad(_) if self.hint.is_some() => return self.begin_anew(shared, name),
+                ScanResult::Bad(bad) if self.skips(position, bad) => {
                     scanner.skip_byte();
                     continue;
                 }
-                Scanned::Bad(bad) => return WindowScanEnd::Damaged(position, bad),
+                ScanResult::Bad(bad) => return WindowScanEnd::Damaged(position, bad),
             };
             if let Some((position, bad)) = self.skipping.take() {
                 if frame.base > self.from {

@@ -49,6 +49,10 @@ use super::segment::index::{INDEX_ENTRY_BYTES, INDEX_HEADER_BYTES, INTERVAL_BYTE
 use crate::ids::{Map, Offset, PartitionId};
 use crate::time::Instant;
 
+// The name that released versions have for this type.
+#[doc(hidden)]
+pub use self::FinishedRead as Done;
+
 /// No further disk read is issued in a turn of the shard's loop that has issued this many bytes. The kernel copies
 /// cached bytes within the turn, and the next turn checks them.
 const TURN_BYTES: u32 = 512 * 1024;
@@ -103,7 +107,7 @@ impl Default for ReaderConfig {
 /// A request to read batches from the segments of a log.
 #[derive(Clone, Copy, Debug)]
 pub struct SegmentRead<'a> {
-    /// Identifies the read in its result ([`Done`]).
+    /// Identifies the read in its result ([`FinishedRead`]).
     pub ticket: u64,
     /// Identifies the log within the shard. Waiting requests are queued per log.
     pub slot: Slot,
@@ -127,7 +131,7 @@ pub struct SegmentRead<'a> {
 /// A search for the first batch with a record whose timestamp is `timestamp_ms` or later.
 #[derive(Clone, Copy, Debug)]
 pub struct TimestampRead<'a> {
-    /// Identifies the search in its result ([`Done`]).
+    /// Identifies the search in its result ([`FinishedRead`]).
     pub ticket: u64,
     /// Identifies the log within the shard. Waiting requests are queued per log.
     pub slot: Slot,
@@ -209,7 +213,7 @@ pub enum ReadFault {
 
 /// The result of a read or search that has ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Done {
+pub struct FinishedRead {
     /// The ticket that the caller set in the request.
     pub ticket: u64,
     /// The batches that were found, or why the request failed.
@@ -272,7 +276,7 @@ pub struct Reader {
     /// The value of `stats.disk_bytes` from which on another index may be loaded ahead.
     indexes_paid_at: u64,
     last_serial: u64,
-    done: VecDeque<Done>,
+    done: VecDeque<FinishedRead>,
 }
 
 /// A disk read. The same position may be read again later, so `serial` tells such reads apart.
@@ -491,7 +495,7 @@ impl Reader {
     }
 
     /// Returns the result of a read or search that has ended. Every read or search produces exactly one result.
-    pub fn poll_done(&mut self) -> Option<Done> {
+    pub fn poll_done(&mut self) -> Option<FinishedRead> {
         self.done.pop_front()
     }
 
@@ -525,7 +529,7 @@ impl Reader {
             return;
         }
         if self.job_queue.len() >= self.config.waiting_max && self.active >= self.config.reads_in_flight_max {
-            self.done.push_back(Done { ticket: job.ticket, result: Err(ReadFault::Overloaded) });
+            self.done.push_back(FinishedRead { ticket: job.ticket, result: Err(ReadFault::Overloaded) });
             return;
         }
         self.last_job += 1;
@@ -589,7 +593,7 @@ impl Reader {
         if result.is_ok() {
             self.prefetch(job);
         }
-        self.done.push_back(Done { ticket: job.ticket, result });
+        self.done.push_back(FinishedRead { ticket: job.ticket, result });
     }
 
     fn prefetch(&mut self, job: &ReadJob) {
@@ -644,7 +648,7 @@ impl Reader {
         } else {
             self.job_queue.remove(job.slot, id);
         }
-        self.done.push_back(Done { ticket: job.ticket, result: Err(fault) });
+        self.done.push_back(FinishedRead { ticket: job.ticket, result: Err(fault) });
     }
 
     fn on_window(&mut self, place: WindowKey, serial: u64, result: Result<DiskFetchData<'_>, DiskError>) {

@@ -13,7 +13,7 @@ use crate::ids::Offset;
 use crate::log::disk::{DiskError, SegmentName};
 use crate::log::segment::SegmentMeta;
 use crate::log::segment::format::{FRAME_HEADER_BYTES, Seed, SegmentHeader};
-use crate::log::segment::scan::{BadFrame, Check, FIRST_FRAME, Frame, Scanned, Scanner};
+use crate::log::segment::scan::{BadFrame, FIRST_FRAME, Frame, FrameCheckLevel, ScanResult, Scanner};
 use crate::log::stored_epochs::StoredEpochs;
 
 const WINDOW_BYTES: usize = 256 * 1024;
@@ -72,7 +72,7 @@ impl SegmentWalk {
                 |check| Scanner::new(seed, check, &self.window, self.position, self.segment.bytes).scan();
             let scanned = match self.position {
                 0 if self.window.len() < FIRST_FRAME as usize => {
-                    Scanned::Incomplete { need: FIRST_FRAME as usize }
+                    ScanResult::Incomplete { need: FIRST_FRAME as usize }
                 }
                 0 => {
                     let header = SegmentHeader::parse_of(&self.name, &self.window);
@@ -81,24 +81,24 @@ impl SegmentWalk {
                     self.advance(if is_outdated { self.segment.bytes } else { FIRST_FRAME });
                     continue;
                 }
-                _ => scan(Check::All),
+                _ => scan(FrameCheckLevel::All),
             };
             let skipped = match scanned {
-                Scanned::Frame(frame) if history.excludes(&self.window[frame.batch.clone()]) => {
+                ScanResult::Frame(frame) if history.excludes(&self.window[frame.batch.clone()]) => {
                     frame.end_position() - self.position
                 }
-                Scanned::Frame(frame) if self.next <= frame.base && frame.end() <= self.segment.end => {
+                ScanResult::Frame(frame) if self.next <= frame.base && frame.end() <= self.segment.end => {
                     return self.gap_before(frame.base).unwrap_or_else(|| self.take(frame));
                 }
-                Scanned::Incomplete { .. } if self.is_file_over => self.segment.bytes,
-                Scanned::Incomplete { need } => {
+                ScanResult::Incomplete { .. } if self.is_file_over => self.segment.bytes,
+                ScanResult::Incomplete { need } => {
                     let left = usize::try_from(self.segment.bytes - self.position).unwrap_or(usize::MAX);
                     self.requested_bytes = WINDOW_BYTES.max(need).min(left);
                     let len = u32::try_from(self.requested_bytes).expect("a batch has at most 2^31 bytes");
                     return SegmentWalkStep::Read { position: self.position, len };
                 }
-                Scanned::Bad(BadFrame::Records) => match scan(Check::Headers) {
-                    Scanned::Frame(frame) => frame.end_position() - self.position,
+                ScanResult::Bad(BadFrame::Records) => match scan(FrameCheckLevel::Headers) {
+                    ScanResult::Frame(frame) => frame.end_position() - self.position,
                     _ => unreachable!("the records are checked after the headers"),
                 },
                 _ => {

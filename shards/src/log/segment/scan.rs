@@ -3,7 +3,7 @@
 //! This module does no I/O, copying or allocation. A [`Scanner`] works on a *window*: a part of the segment that was
 //! read into memory. Each scan either returns the next frame, asks for more bytes, or reports why the frame is invalid.
 //! The scanner checks each frame in isolation. To check that offsets and leader epochs are in order across frames,
-//! callers that read a segment from its beginning also use [`Order`].
+//! callers that read a segment from its beginning also use [`FrameOrderChecker`].
 //!
 //! A position from an index is only a hint. If no valid frame begins there, the fault may lie in the index rather than
 //! in the segment. The caller must then scan again from the segment's first frame.
@@ -15,9 +15,13 @@ use crate::batch::{self, BatchHeader, HEADER_BYTES};
 use crate::ids::{LeaderEpoch, Offset};
 use crate::log::disk::SegmentName;
 
+// The names that released versions have for these types.
+#[doc(hidden)]
+pub use self::{FrameCheckLevel as Check, FrameOrderChecker as Order, ScanResult as Scanned};
+
 /// How much of a frame is checked before it is returned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Check {
+pub enum FrameCheckLevel {
     /// Checks only the frame header and the batch header, which is enough to trust the fields of [`Frame`]. The records
     /// are not checked and may lie outside the scanner's window. Call [`Frame::check_records`] before they are served.
     Headers,
@@ -36,7 +40,7 @@ pub struct Frame {
     pub base: Offset,
     /// The leader epoch in which the batch was appended.
     pub epoch: LeaderEpoch,
-    /// The batch's byte range in the scanned buffer. [`Check::Headers`] needs only the headers in the buffer, so in
+    /// The batch's byte range in the scanned buffer. [`FrameCheckLevel::Headers`] needs only the headers in the buffer, so in
     /// that mode the range may run past the buffer's end.
     pub batch: Range<usize>,
 }
@@ -57,7 +61,7 @@ impl Frame {
         self.batch.end <= window.len()
     }
 
-    /// Checks the CRC of the batch's records, which [`Check::Headers`] skips. Pass the scanned buffer, which must hold
+    /// Checks the CRC of the batch's records, which [`FrameCheckLevel::Headers`] skips. Pass the scanned buffer, which must hold
     /// the whole batch.
     pub fn check_records(&self, window: &[u8]) -> Result<(), BadFrame> {
         let batch = window.get(self.batch.clone()).ok_or(BadFrame::CutShort)?;
@@ -67,7 +71,7 @@ impl Frame {
 
 /// What the scanner found at its position.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Scanned {
+pub enum ScanResult {
     /// The scanner has found this frame and moved past it.
     Frame(Frame),
     /// The scanner is at the end of the segment.
@@ -123,7 +127,7 @@ pub enum BadFrame {
 #[derive(Clone, Debug)]
 pub struct Scanner<'a> {
     seed: Seed,
-    check: Check,
+    check: FrameCheckLevel,
     window: &'a [u8],
     window_at: u64,
     position: u64,
@@ -133,7 +137,7 @@ pub struct Scanner<'a> {
 impl<'a> Scanner<'a> {
     /// Creates a scanner over `window`, which holds the segment's bytes from `position` onward. A frame must begin at
     /// `position`. `end` is the length of the segment; the scanner ignores any part of the window beyond it.
-    pub fn new(seed: Seed, check: Check, window: &'a [u8], position: u64, end: u64) -> Self {
+    pub fn new(seed: Seed, check: FrameCheckLevel, window: &'a [u8], position: u64, end: u64) -> Self {
         Self { seed, check, window, window_at: position, position, end }
     }
 
@@ -150,47 +154,47 @@ impl<'a> Scanner<'a> {
     }
 
     /// Reads the next frame.
-    pub fn scan(&mut self) -> Scanned {
+    pub fn scan(&mut self) -> ScanResult {
         if self.position >= self.end {
-            return Scanned::End;
+            return ScanResult::End;
         }
         let left = self.end - self.position;
         if left < FRAME_PREFIX_BYTES as u64 {
-            return Scanned::Bad(BadFrame::CutShort);
+            return ScanResult::Bad(BadFrame::CutShort);
         }
         let skipped = usize::try_from(self.position - self.window_at).unwrap_or(usize::MAX);
         let bytes = self.window.get(skipped..).unwrap_or_default();
         let Some(prefix) = bytes.first_chunk::<FRAME_PREFIX_BYTES>() else {
-            return Scanned::Incomplete { need: FRAME_PREFIX_BYTES };
+            return ScanResult::Incomplete { need: FRAME_PREFIX_BYTES };
         };
         let (base, epoch, header) = match read_prefix(self.seed, prefix) {
             Ok(read) => read,
-            Err(bad) => return Scanned::Bad(bad),
+            Err(bad) => return ScanResult::Bad(bad),
         };
         let frame_bytes = FRAME_HEADER_BYTES + header.len as usize;
         if frame_bytes as u64 > left {
-            return Scanned::Bad(BadFrame::CutShort);
+            return ScanResult::Bad(BadFrame::CutShort);
         }
         let batch = skipped + FRAME_HEADER_BYTES..skipped + frame_bytes;
         let frame = Frame { position: self.position, header, base, epoch, batch };
-        if self.check == Check::All {
+        if self.check == FrameCheckLevel::All {
             if !frame.is_within(self.window) {
-                return Scanned::Incomplete { need: frame_bytes };
+                return ScanResult::Incomplete { need: frame_bytes };
             }
             if let Err(bad) = frame.check_records(self.window) {
-                return Scanned::Bad(bad);
+                return ScanResult::Bad(bad);
             }
         }
         self.position = frame.end_position();
-        Scanned::Frame(frame)
+        ScanResult::Frame(frame)
     }
 
     /// Skips ahead to the frame that holds `offset`, and returns that frame. If compaction left a gap at `offset`,
     /// returns the first frame after the gap.
-    pub fn scan_to(&mut self, offset: Offset) -> Scanned {
+    pub fn scan_to(&mut self, offset: Offset) -> ScanResult {
         loop {
             match self.scan() {
-                Scanned::Frame(frame) if frame.end() <= offset => {}
+                ScanResult::Frame(frame) if frame.end() <= offset => {}
                 other => return other,
             }
         }
@@ -226,13 +230,13 @@ fn read_prefix(
 /// Checks the order of frames while a segment is read from its beginning. Offsets must begin at the segment's base and
 /// have no gaps, unless the segment was compacted. Leader epochs must never decrease.
 #[derive(Clone, Copy, Debug)]
-pub struct Order {
+pub struct FrameOrderChecker {
     gaps: bool,
     end: Offset,
     epoch: LeaderEpoch,
 }
 
-impl Order {
+impl FrameOrderChecker {
     /// Creates a checker that starts at the segment's base offset and allows gaps only in a compacted segment.
     pub fn new(name: &SegmentName) -> Self {
         Self { gaps: name.compactions() > 0, end: name.base, epoch: LeaderEpoch(0) }

@@ -66,7 +66,7 @@ impl File {
         file
     }
 
-    fn scanner<'a>(&'a self, check: Check, position: u64) -> Scanner<'a> {
+    fn scanner<'a>(&'a self, check: FrameCheckLevel, position: u64) -> Scanner<'a> {
         let window = &self.bytes[position as usize..];
         Scanner::new(Seed::of_segment(&self.name), check, window, position, self.bytes.len() as u64)
     }
@@ -74,19 +74,19 @@ impl File {
 
 /// Reads a whole segment file and checks every frame. Returns the valid frames and the reason why the scan ended. The
 /// `batch` range of each frame is relative to the start of the file.
-fn read_all(name: &SegmentName, bytes: &[u8], end: u64) -> (Vec<Frame>, Result<Scanned, BadHeader>) {
+fn read_all(name: &SegmentName, bytes: &[u8], end: u64) -> (Vec<Frame>, Result<ScanResult, BadHeader>) {
     let mut frames = Vec::new();
     if let Err(bad) = SegmentHeader::parse_of(name, bytes) {
         return (frames, Err(bad));
     }
     let window = &bytes[SEGMENT_HEADER_BYTES..];
-    let mut scanner = Scanner::new(Seed::of_segment(name), Check::All, window, FIRST_FRAME, end);
-    let mut order = Order::new(name);
+    let mut scanner = Scanner::new(Seed::of_segment(name), FrameCheckLevel::All, window, FIRST_FRAME, end);
+    let mut order = FrameOrderChecker::new(name);
     loop {
         match scanner.scan() {
-            Scanned::Frame(mut frame) => {
+            ScanResult::Frame(mut frame) => {
                 if let Err(bad) = order.check(&frame) {
-                    return (frames, Ok(Scanned::Bad(bad)));
+                    return (frames, Ok(ScanResult::Bad(bad)));
                 }
                 frame.batch =
                     frame.batch.start + SEGMENT_HEADER_BYTES..frame.batch.end + SEGMENT_HEADER_BYTES;
@@ -132,7 +132,7 @@ fn frames_are_read_back_in_order_to_the_end() {
     let file = File::small(name());
     let (frames, end) = read_all(&file.name, &file.bytes, file.bytes.len() as u64);
     assert_eq!(frames, file.frames);
-    assert_eq!(end, Ok(Scanned::End));
+    assert_eq!(end, Ok(ScanResult::End));
     assert_eq!(SegmentHeader::parse(&file.bytes).unwrap().begun_ms, 1_700_000_000_000);
 }
 
@@ -148,7 +148,7 @@ fn every_bit_flip_in_a_segment_is_noticed_and_what_comes_before_is_right() {
             let whole = file.frames.iter().take_while(|f| f.batch.end <= at).count();
             let whole = if at < SEGMENT_HEADER_BYTES { 0 } else { whole };
             assert_eq!(frames, file.frames[..whole], "byte {at}, bit {bit}");
-            assert!(matches!(ended, Err(_) | Ok(Scanned::Bad(_))), "byte {at}, bit {bit}: {ended:?}");
+            assert!(matches!(ended, Err(_) | Ok(ScanResult::Bad(_))), "byte {at}, bit {bit}: {ended:?}");
         }
     }
 }
@@ -162,10 +162,10 @@ fn a_header_with_a_flipped_bit_never_passes_when_only_headers_are_checked() {
             let mut bytes = file.bytes.clone();
             bytes[at] ^= 1 << bit;
             let bad = File { bytes, name: file.name, frames: Vec::new() };
-            let mut scanner = bad.scanner(Check::Headers, FIRST_FRAME);
-            assert!(matches!(scanner.scan(), Scanned::Frame(_)));
+            let mut scanner = bad.scanner(FrameCheckLevel::Headers, FIRST_FRAME);
+            assert!(matches!(scanner.scan(), ScanResult::Frame(_)));
             let found = scanner.scan();
-            assert!(matches!(found, Scanned::Bad(_)), "byte {at}, bit {bit}: {found:?}");
+            assert!(matches!(found, ScanResult::Bad(_)), "byte {at}, bit {bit}: {found:?}");
             assert_eq!(scanner.position(), frame.position);
         }
     }
@@ -178,11 +178,11 @@ fn records_with_a_flipped_bit_are_caught_when_they_are_served() {
         let mut bytes = file.bytes.clone();
         bytes[at] ^= 1;
         let bad = File { bytes, name: file.name, frames: Vec::new() };
-        let mut scanner = bad.scanner(Check::Headers, FIRST_FRAME);
-        let Scanned::Frame(frame) = scanner.scan() else { panic!("the header is whole") };
+        let mut scanner = bad.scanner(FrameCheckLevel::Headers, FIRST_FRAME);
+        let ScanResult::Frame(frame) = scanner.scan() else { panic!("the header is whole") };
         let window = &bad.bytes[SEGMENT_HEADER_BYTES..];
         assert_eq!(frame.check_records(window), Err(BadFrame::Records));
-        assert_eq!(bad.scanner(Check::All, FIRST_FRAME).scan(), Scanned::Bad(BadFrame::Records));
+        assert_eq!(bad.scanner(FrameCheckLevel::All, FIRST_FRAME).scan(), ScanResult::Bad(BadFrame::Records));
     }
 }
 
@@ -199,7 +199,7 @@ fn a_segment_cut_anywhere_lacks_exactly_what_was_cut() {
             continue;
         }
         assert_eq!(frames, file.frames[..whole]);
-        let Ok(Scanned::Incomplete { need }) = ended else { panic!("{len}: {ended:?}") };
+        let Ok(ScanResult::Incomplete { need }) = ended else { panic!("{len}: {ended:?}") };
         let next = &file.frames[whole];
         assert!(
             need > len - next.position as usize
@@ -209,7 +209,7 @@ fn a_segment_cut_anywhere_lacks_exactly_what_was_cut() {
         let (frames, ended) = read_all(&file.name, cut, len as u64);
         assert_eq!(frames, file.frames[..whole]);
         let between = next.position == len as u64;
-        let expected = if between { Scanned::End } else { Scanned::Bad(BadFrame::CutShort) };
+        let expected = if between { ScanResult::End } else { ScanResult::Bad(BadFrame::CutShort) };
         assert_eq!(ended, Ok(expected), "{len}");
     }
 }
@@ -227,7 +227,7 @@ fn frames_of_another_segment_or_generation_do_not_pass() {
         let mut bytes = SegmentHeader { name: other, begun_ms: 0 }.to_bytes().to_vec();
         bytes.extend_from_slice(&file.bytes[SEGMENT_HEADER_BYTES..]);
         let (frames, ended) = read_all(&other, &bytes, bytes.len() as u64);
-        assert_eq!((frames, ended), (Vec::new(), Ok(Scanned::Bad(BadFrame::Crc))));
+        assert_eq!((frames, ended), (Vec::new(), Ok(ScanResult::Bad(BadFrame::Crc))));
         assert_eq!(SegmentHeader::parse_of(&other, &file.bytes), Err(BadHeader::OtherFile));
     }
 }
@@ -248,7 +248,7 @@ fn gaps_pass_in_compacted_segments_only_and_epochs_never_fall() {
             file.push(Offset(base), epoch, 3, b"v", 0);
         }
         let (_, ended) = read_all(&name, &file.bytes, file.bytes.len() as u64);
-        assert_eq!(ended, Ok(expected.map_or(Scanned::End, Scanned::Bad)), "{steps:?}");
+        assert_eq!(ended, Ok(expected.map_or(ScanResult::End, ScanResult::Bad)), "{steps:?}");
     }
 }
 
@@ -258,7 +258,7 @@ fn zeros_behind_the_end_are_told_from_damage() {
     file.bytes.resize(file.bytes.len() + 4096, 0);
     let (frames, ended) = read_all(&file.name, &file.bytes, file.bytes.len() as u64);
     assert_eq!(frames, file.frames);
-    assert_eq!(ended, Ok(Scanned::Bad(BadFrame::Zeros)));
+    assert_eq!(ended, Ok(ScanResult::Bad(BadFrame::Zeros)));
 }
 
 #[test]
@@ -275,8 +275,8 @@ fn a_frame_that_holds_no_stored_batch_is_refused_under_a_right_crc() {
     for stored in [&batch[..], &short, &last] {
         let mut bytes = frame_header(seed, stored).to_vec();
         bytes.extend_from_slice(stored);
-        let mut scanner = Scanner::new(seed, Check::Headers, &bytes, 64, 1000);
-        assert_eq!(scanner.scan(), Scanned::Bad(BadFrame::Batch));
+        let mut scanner = Scanner::new(seed, FrameCheckLevel::Headers, &bytes, 64, 1000);
+        assert_eq!(scanner.scan(), ScanResult::Bad(BadFrame::Batch));
     }
 }
 
@@ -288,12 +288,12 @@ fn a_reader_passes_over_records_that_are_not_in_its_window() {
     let window = &file.bytes[SEGMENT_HEADER_BYTES..200];
     let end = file.bytes.len() as u64;
     let seed = Seed::of_segment(&file.name);
-    let mut scanner = Scanner::new(seed, Check::Headers, window, FIRST_FRAME, end);
-    assert_eq!(scanner.scan_to(Offset(71)), Scanned::Incomplete { need: FRAME_PREFIX_BYTES });
+    let mut scanner = Scanner::new(seed, FrameCheckLevel::Headers, window, FIRST_FRAME, end);
+    assert_eq!(scanner.scan_to(Offset(71)), ScanResult::Incomplete { need: FRAME_PREFIX_BYTES });
     assert_eq!(scanner.position(), file.frames[1].position);
-    let mut scanner = Scanner::new(seed, Check::All, window, FIRST_FRAME, end);
+    let mut scanner = Scanner::new(seed, FrameCheckLevel::All, window, FIRST_FRAME, end);
     let need = (file.frames[0].end_position() - FIRST_FRAME) as usize;
-    assert_eq!(scanner.scan_to(Offset(71)), Scanned::Incomplete { need });
+    assert_eq!(scanner.scan_to(Offset(71)), ScanResult::Incomplete { need });
     assert_eq!(scanner.position(), FIRST_FRAME);
 }
 
@@ -332,12 +332,12 @@ fn every_offset_and_timestamp_is_found_through_the_index() {
         for _ in 0..40 {
             let offset = Offset(70 + random.below(file.end().0 as usize - 69) as u64);
             let from = index.position_for(offset);
-            let mut scanner = file.scanner(Check::Headers, from);
+            let mut scanner = file.scanner(FrameCheckLevel::Headers, from);
             let expected = file.frames.iter().find(|f| f.end() > offset);
             let found = match scanner.scan_to(offset) {
-                Scanned::Frame(frame) => Some(frame.position),
+                ScanResult::Frame(frame) => Some(frame.position),
                 other => {
-                    assert_eq!(other, Scanned::End);
+                    assert_eq!(other, ScanResult::End);
                     None
                 }
             };
@@ -362,7 +362,7 @@ fn scanning_in_windows_of_any_size_yields_the_same_frames() {
         let random = &mut Random(seed);
         let (file, _) = random_file(random);
         let end = file.bytes.len() as u64;
-        let check = if seed % 2 == 0 { Check::All } else { Check::Headers };
+        let check = if seed % 2 == 0 { FrameCheckLevel::All } else { FrameCheckLevel::Headers };
         let (mut position, mut need) = (FIRST_FRAME, FRAME_PREFIX_BYTES);
         let mut found = Vec::new();
         'windows: loop {
@@ -372,13 +372,13 @@ fn scanning_in_windows_of_any_size_yields_the_same_frames() {
             let mut scanner = Scanner::new(Seed::of_segment(&file.name), check, window, position, end);
             loop {
                 match scanner.scan() {
-                    Scanned::Frame(frame) => found.push((frame.position, frame.base, frame.header)),
-                    Scanned::Incomplete { need: n } => {
+                    ScanResult::Frame(frame) => found.push((frame.position, frame.base, frame.header)),
+                    ScanResult::Incomplete { need: n } => {
                         (position, need) = (scanner.position(), n);
                         continue 'windows;
                     }
-                    Scanned::End => break 'windows,
-                    Scanned::Bad(bad) => panic!("seed {seed}: {bad}"),
+                    ScanResult::End => break 'windows,
+                    ScanResult::Bad(bad) => panic!("seed {seed}: {bad}"),
                 }
             }
         }

@@ -32,7 +32,7 @@ use super::index::GrowingIndex;
 use super::log::{PartitionLog, TailBatch};
 use super::task::{LogTask, SegmentMove};
 use super::writes::close_index;
-use super::{Noted, Storage, StorageOp, StorageShutdown};
+use super::{ReplicationStateSource, Storage, StorageOp, StorageShutdown};
 use crate::log::adopted::{self, Layout};
 use crate::log::disk::{DiskError, DiskOp, FileName, SECTOR, SegmentName};
 use crate::log::journal::FilledFile;
@@ -131,7 +131,7 @@ impl Storage {
     /// For each journal file that has just filled, selects the logs that may hard-link the file as a segment.
     ///
     /// Also resumes the logs that no longer need to wait for such a link.
-    pub(super) fn step_adoptions(&mut self, noted: &dyn Noted) {
+    pub(super) fn step_adoptions(&mut self, noted: &dyn ReplicationStateSource) {
         while let Some(file) = self.journal.as_mut().and_then(|journal| journal.poll_full_file()) {
             self.offer(file);
         }
@@ -204,7 +204,7 @@ impl Storage {
     }
 
     /// Decides how the log's next batch gets from the journal into a segment.
-    pub(super) fn route(&self, slot: Slot, noted: &dyn Noted) -> MoveMethod {
+    pub(super) fn route(&self, slot: Slot, noted: &dyn ReplicationStateSource) -> MoveMethod {
         let copy_all = MoveMethod::Copy(self.flushed);
         let Some(log) = self.live(slot).filter(|log| !log.config.compact && !self.adoptions.is_unsupported)
         else {

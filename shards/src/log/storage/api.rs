@@ -63,7 +63,7 @@ pub struct StorageConfig {
     /// Bytes that compactions may read, decompress and write per second; at least 1.
     pub compaction_bytes_per_second: u64,
     /// The partitions of this shard. Their logs are rebuilt from their folders if the checkpoint is missing or damaged.
-    pub owned: Owned,
+    pub owned: OwnedPartitions,
 }
 
 impl StorageConfig {
@@ -85,21 +85,21 @@ impl StorageConfig {
             reader: ReaderConfig::default(),
             cleaner,
             compaction_bytes_per_second: 64 * MIB,
-            owned: Owned::All,
+            owned: OwnedPartitions::All,
         }
     }
 }
 
 /// The partitions of the node that belong to this shard.
 #[derive(Clone, Debug)]
-pub enum Owned {
+pub enum OwnedPartitions {
     /// The shard owns every partition on the node.
     All,
     /// The shard owns only the listed partitions.
     Listed(Arc<BTreeSet<PartitionId>>),
 }
 
-impl Owned {
+impl OwnedPartitions {
     /// Whether `partition` belongs to this shard.
     pub fn owns(&self, partition: PartitionId) -> bool {
         match self {
@@ -110,7 +110,7 @@ impl Owned {
 }
 
 /// Access to the replication state that a shard keeps for each log. [`super::Storage::poll_op`] needs it.
-pub trait Noted {
+pub trait ReplicationStateSource {
     /// Fills `state` with the log's replication state as of the log's last journal entry. Sets these fields:
     /// - `high_watermark` and `epochs`;
     /// - `producers`, and their undo records in `superseded`;
@@ -177,7 +177,7 @@ pub struct ReadRequest {
 
 /// The immediate result of [`super::Storage::read`].
 #[derive(Debug)]
-pub enum Found {
+pub enum ReadLookup {
     /// The batches were in memory. Each is a whole batch, and they are in order.
     Memory(Vec<Bytes>),
     /// The batches must be read from disk. [`StorageEvent::Read`] follows, with the same ticket.
@@ -312,7 +312,7 @@ pub enum RepairEvent {
 
 /// The source from which a shard's logs were recovered at startup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Start {
+pub enum RecoverySource {
     /// There was nothing to recover, because the shard's storage is new.
     #[default]
     New,
@@ -328,7 +328,7 @@ pub enum Start {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct StorageReport {
     /// The source from which the logs were recovered.
-    pub start: Start,
+    pub start: RecoverySource,
     /// Number of partition logs after recovery.
     pub logs: u64,
     /// Number of segments in all recovered logs.

@@ -19,9 +19,9 @@ use std::time::Duration;
 
 use super::log::PartitionLog;
 use super::task::LogTask;
-use super::{Noted, RepairEvent, Storage, StorageEvent, StorageOp, StorageShutdown};
+use super::{RepairEvent, ReplicationStateSource, Storage, StorageEvent, StorageOp, StorageShutdown};
 use crate::ids::{Offset, PartitionId};
-use crate::log::checkpoint::{Damage, Encoder, LogState, Resume};
+use crate::log::checkpoint::{Damage, Encoder, LogState, ReplayStart};
 use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, SegmentName};
 use crate::log::{FatalReason, Lsn, Slot};
 use crate::time::Instant;
@@ -111,7 +111,7 @@ enum CheckpointPhase {
     },
     Syncing(Box<CheckpointSyncs>),
     Flushing(EncodedCheckpoint),
-    Replacing(Resume),
+    Replacing(ReplayStart),
 }
 
 #[derive(Debug)]
@@ -273,7 +273,7 @@ impl Storage {
     }
 
     /// Continues the checkpoint in progress, or begins one if it is due.
-    pub(super) fn step_checkpoint(&mut self, noted: &dyn Noted) {
+    pub(super) fn step_checkpoint(&mut self, noted: &dyn ReplicationStateSource) {
         if matches!(self.checkpoints.state, CheckpointPhase::Idle) {
             self.begin_checkpoint();
         }
@@ -394,7 +394,7 @@ impl Storage {
         if is_under_pressure { max } else { max.min(SYNCS_WITHOUT_PRESSURE) }
     }
 
-    fn step_syncs(&mut self, noted: &dyn Noted) {
+    fn step_syncs(&mut self, noted: &dyn ReplicationStateSource) {
         let CheckpointPhase::Syncing(mut syncing) = std::mem::take(&mut self.checkpoints.state) else {
             unreachable!("the caller saw it");
         };
@@ -510,7 +510,13 @@ impl Storage {
         }
     }
 
-    fn encode(&mut self, syncing: &mut CheckpointSyncs, noted: &dyn Noted, slot: Slot, open: SyncingLog) {
+    fn encode(
+        &mut self,
+        syncing: &mut CheckpointSyncs,
+        noted: &dyn ReplicationStateSource,
+        slot: Slot,
+        open: SyncingLog,
+    ) {
         let SyncingLog { mut state, damage, .. } = open;
         // Damage that was found since the snapshot has asked for another checkpoint.
         // A later `removed` is not true of these segments, unless a truncation has lowered it.
@@ -568,7 +574,8 @@ impl Storage {
         for (&partition, &lsn) in &self.removals.tombstones {
             // After a clean stop, a crash replays only from the start of the last file.
             // So only the drops and departures that the journal does not hold must be recorded.
-            let is_past = matches!(last_file, Some(Resume::From { sequence, .. }) if lsn.chunk < sequence);
+            let is_past =
+                matches!(last_file, Some(ReplayStart::From { sequence, .. }) if lsn.chunk < sequence);
             let has_departed = !is_past && self.handoffs.departed.contains(&partition);
             if self.checkpoints.is_last && !unnoted.contains(&partition) && !has_departed {
                 continue;
@@ -594,7 +601,7 @@ impl Storage {
         };
         let journal = self.journal.as_ref().expect("a running log has a journal");
         let resume = match self.checkpoints.is_last {
-            true => journal.end().map(|(end, sequence)| Resume::Clean { end, sequence }),
+            true => journal.end().map(|(end, sequence)| ReplayStart::Clean { end, sequence }),
             false => journal.resume_from(encoded.replay_from),
         };
         let Some(resume) = resume else { return };
@@ -713,11 +720,11 @@ impl Storage {
         self.checkpoints.live_then = journal.live_bytes();
         self.checkpoints.ended = self.now;
         let first_chunk = match resume {
-            Resume::From { sequence, .. } | Resume::Clean { sequence, .. } => sequence,
+            ReplayStart::From { sequence, .. } | ReplayStart::Clean { sequence, .. } => sequence,
         };
         let removing = &self.removals.removing;
         // The next checkpoint may resume at the start of this file. No entry there says that a log has departed.
-        let (departed, may_go_back) = (&self.handoffs.departed, matches!(resume, Resume::Clean { .. }));
+        let (departed, may_go_back) = (&self.handoffs.departed, matches!(resume, ReplayStart::Clean { .. }));
         self.removals.tombstones.retain(|partition, lsn| {
             lsn.chunk >= first_chunk
                 || removing.contains_key(partition)

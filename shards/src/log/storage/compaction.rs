@@ -21,9 +21,11 @@ use std::time::Duration;
 
 use super::budgets::SharedRateLimiter;
 use super::checkpoints::state_of;
-use super::{Noted, RepairEvent, Storage, StorageEvent, StorageOp, StorageShutdown};
+use super::{RepairEvent, ReplicationStateSource, Storage, StorageEvent, StorageOp, StorageShutdown};
 use crate::ids::Offset;
-use crate::log::compaction::{Cleaning, Done, Due, Failure, Job, Outcome, Sealed, due};
+use crate::log::compaction::{
+    Cleaning, ClosedSegments, CompactableRange, CompactionResult, Failure, Job, Outcome, due,
+};
 use crate::log::disk::{DiskError, DiskEvent, FileName, OpNo, SegmentName};
 use crate::log::segment::SegmentMeta;
 use crate::log::stored_epochs::StoredEpochs;
@@ -81,7 +83,7 @@ enum CompactionQueueKey {
 
 /// What to do with a log after it was examined for compaction.
 enum CompactionCheck {
-    Due(Due),
+    Due(CompactableRange),
     Later(i64),
     /// The log needs no further compaction check until it changes.
     Nothing,
@@ -279,7 +281,7 @@ impl Storage {
     }
 
     /// Continues the compaction in progress. If there is none, starts compacting the next log that needs it.
-    pub(super) fn step_compaction(&mut self, noted: &dyn Noted) {
+    pub(super) fn step_compaction(&mut self, noted: &dyn ReplicationStateSource) {
         if !self.is_running() {
             return;
         }
@@ -293,7 +295,7 @@ impl Storage {
         self.poll_compaction();
     }
 
-    fn look_at_logs(&mut self, noted: &dyn Noted) {
+    fn look_at_logs(&mut self, noted: &dyn ReplicationStateSource) {
         let now_ms = self.wall_ms();
         for _ in 0..LOOKS_PER_TURN {
             let Some(&(at, slot)) = self.compactions.later.first() else { return };
@@ -305,7 +307,7 @@ impl Storage {
         }
     }
 
-    fn look_at(&self, slot: Slot, noted: &dyn Noted, now_ms: i64) -> CompactionCheck {
+    fn look_at(&self, slot: Slot, noted: &dyn ReplicationStateSource, now_ms: i64) -> CompactionCheck {
         let Some(log) = self.live(slot) else { return CompactionCheck::Nothing };
         // The listing of an untidy folder would remove the job's
         // files as leftovers. A pending note may change the segments.
@@ -335,7 +337,7 @@ impl Storage {
             &log.segments[..count]
         };
         let stable = noted.last_stable(slot).min(log.end);
-        let sealed = Sealed { segments, cleaned: log.cleaned, stable };
+        let sealed = ClosedSegments { segments, cleaned: log.cleaned, stable };
         let has_expired = log.horizon_ms.is_some_and(|at_ms| at_ms <= now_ms)
             || log.held.is_some_and(|end| end <= noted.removable_below(slot));
         if let Some(due) = due(sealed, &log.config, now_ms).or_else(|| sealed.clean().filter(|_| has_expired))
@@ -350,7 +352,7 @@ impl Storage {
         }
     }
 
-    fn begin_compaction(&mut self, noted: &dyn Noted) {
+    fn begin_compaction(&mut self, noted: &dyn ReplicationStateSource) {
         let now_ms = self.wall_ms();
         while let Some(&(_, slot)) = self.compactions.ready.first() {
             let look = self.look_at(slot, noted, now_ms);
@@ -435,7 +437,7 @@ impl Storage {
     }
 
     /// Replaces the old segments of the log with the new ones.
-    fn on_compacted(&mut self, slot: Slot, done: &Done, cleaning: &Cleaning) {
+    fn on_compacted(&mut self, slot: Slot, done: &CompactionResult, cleaning: &Cleaning) {
         let now = self.now;
         let Some(log) = self.logs[slot.0 as usize].as_deref_mut() else { return };
         if log.dropped.is_some() {
@@ -471,7 +473,8 @@ impl Storage {
         self.counts.compactions += 1;
         self.counts.compaction_bytes_in += done.bytes_in;
         self.counts.compaction_bytes_out += done.bytes_out;
-        let Done { cleaned, bytes_in, bytes_out, records_in, records_out, kept_whole, .. } = *done;
+        let CompactionResult { cleaned, bytes_in, bytes_out, records_in, records_out, kept_whole, .. } =
+            *done;
         tracing::debug!(
             %partition, %cleaned, bytes_in, bytes_out, records_in, records_out, kept_whole, "compacted"
         );

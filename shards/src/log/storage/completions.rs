@@ -17,7 +17,7 @@ use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, SegmentName};
 use crate::log::segment::SegmentMeta;
 use crate::log::segment::format::{SEGMENT_HEADER_BYTES, Seed};
 use crate::log::segment::index::Index;
-use crate::log::segment::scan::{Check, Scanned, Scanner};
+use crate::log::segment::scan::{FrameCheckLevel, ScanResult, Scanner};
 use crate::log::{FatalReason, Note, Slot};
 use crate::marks::{self, RareBranch};
 
@@ -320,17 +320,24 @@ impl Storage {
         };
         let asked = SEEK_BYTES.max(seek.need) as u64;
         let is_cut_short = (window.len() as u64) < asked.min(segment.bytes - seek.position);
-        let mut scanner =
-            Scanner::new(Seed::of_segment(&name), Check::Headers, &window, seek.position, segment.bytes);
+        let mut scanner = Scanner::new(
+            Seed::of_segment(&name),
+            FrameCheckLevel::Headers,
+            &window,
+            seek.position,
+            segment.bytes,
+        );
         let (end, hint, seek_from) = (seek.end, seek.hint, seek.position);
         let (mut reached, mut is_misled) = (seek.reached, false);
         let found = loop {
             match scanner.scan() {
-                Scanned::Frame(frame) if reached.is_none() && hint.is_some_and(|hint| hint != frame.base) => {
+                ScanResult::Frame(frame)
+                    if reached.is_none() && hint.is_some_and(|hint| hint != frame.base) =>
+                {
                     is_misled = true;
-                    break Scanned::Frame(frame);
+                    break ScanResult::Frame(frame);
                 }
-                Scanned::Frame(frame) if frame.end() <= end => reached = Some(frame.end()),
+                ScanResult::Frame(frame) if frame.end() <= end => reached = Some(frame.end()),
                 other => break other,
             }
         };
@@ -338,8 +345,8 @@ impl Storage {
         let ends_between = is_there && seek_from + window.len() as u64 == position;
         match found {
             _ if is_misled => self.seek_without_hint(slot),
-            Scanned::Frame(frame) => self.cut_segment(slot, frame.position, segment, frame.base.min(end)),
-            Scanned::Incomplete { need } if !is_cut_short => {
+            ScanResult::Frame(frame) => self.cut_segment(slot, frame.position, segment, frame.base.min(end)),
+            ScanResult::Incomplete { need } if !is_cut_short => {
                 let LogTask::Seek(seek) = self.work_mut(slot) else { unreachable!("it was just seen") };
                 seek.reached = reached;
                 seek.position = position;
@@ -353,7 +360,7 @@ impl Storage {
             // Compaction has removed the batch that ended at this offset. A compacted segment
             // is durable as a whole before it is used, and only truncations shorten it. So a
             // file that ends between two batches was truncated, perhaps by this very note.
-            Scanned::End | Scanned::Incomplete { .. } if segment.compactions() > 0 && ends_between => {
+            ScanResult::End | ScanResult::Incomplete { .. } if segment.compactions() > 0 && ends_between => {
                 self.cut_segment(slot, position, segment, end);
             }
             // An earlier incarnation has truncated the file further, because of a later

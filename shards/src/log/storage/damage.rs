@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use super::{Noted, RepairEvent, Storage, StorageEvent};
+use super::{RepairEvent, ReplicationStateSource, Storage, StorageEvent};
 use crate::ids::Offset;
 use crate::log::checkpoint::Damage;
 use crate::log::{Lsn, Slot};
@@ -76,7 +76,7 @@ impl Storage {
     }
 
     /// Returns the log's [`Damage::removed`].
-    pub(super) fn removed_to_store(&self, noted: &dyn Noted, slot: Slot) -> Offset {
+    pub(super) fn removed_to_store(&self, noted: &dyn ReplicationStateSource, slot: Slot) -> Offset {
         let log = self.live(slot).filter(|_| !self.checkpoints.omits_removed);
         let is_needed = |removed: &Offset| log.is_some_and(|log| *removed > log.cleaned.max(log.start));
         Some(noted.removed(slot)).filter(is_needed).unwrap_or_default()

@@ -11,10 +11,10 @@ use bytes::Bytes;
 
 use super::checkpoints::{ObsoleteSegment, state_of};
 use super::log::{MoveWatermark, PartitionLog, StrayFiles};
-use super::{Noted, Storage, StorageOp, StorageShutdown};
+use super::{ReplicationStateSource, Storage, StorageOp, StorageShutdown};
 use crate::handoff::{Position, ShardPlacements};
 use crate::ids::{Offset, PartitionId, ShardId};
-use crate::log::checkpoint::{Damage, Encoder, LogState, Resume};
+use crate::log::checkpoint::{Damage, Encoder, LogState, ReplayStart};
 use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, FileNo};
 use crate::log::{FatalReason, Lsn, Slot};
 
@@ -265,7 +265,13 @@ impl Storage {
     }
 
     /// Returns the state of the frozen log as a checkpoint of the shard `to`, in which it is the only log.
-    pub(crate) fn seal(&self, slot: Slot, to: ShardId, since: Position, noted: &dyn Noted) -> Bytes {
+    pub(crate) fn seal(
+        &self,
+        slot: Slot,
+        to: ShardId,
+        since: Position,
+        noted: &dyn ReplicationStateSource,
+    ) -> Bytes {
         let log = self.log(slot).expect("a frozen log is kept");
         let mut state = LogState { moved: since.lsn, noted: since.lsn, ..state_of(log) };
         noted.noted(slot, &mut state);
@@ -275,7 +281,7 @@ impl Storage {
         if removed > Offset::ZERO {
             encoder.damage(state.partition, &Damage { removed, ..Damage::default() });
         }
-        encoder.finish(Resume::From { file: FileNo(0), sequence: 0 }).concat().into()
+        encoder.finish(ReplayStart::From { file: FileNo(0), sequence: 0 }).concat().into()
     }
 
     /// Gives the frozen log up, and leaves its files as they are.

@@ -1,4 +1,4 @@
-//! Writes [`Mark`]s to the journal. They change no segment, and a checkpoint reflects them through [`super::Noted`].
+//! Writes [`Mark`]s to the journal. They change no segment, and a checkpoint reflects them through [`super::ReplicationStateSource`].
 
 use super::Storage;
 use crate::ids::{LeaderEpoch, Offset};

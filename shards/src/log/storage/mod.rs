@@ -84,8 +84,8 @@ pub use super::reader::ReadFault;
 #[doc(hidden)]
 pub use api::ReadRequest as Wanted;
 pub use api::{
-    Found, FoundBatch, Noted, Owned, ReadRequest, RepairEvent, Start, StorageConfig, StorageEvent,
-    StorageReport,
+    FoundBatch, OwnedPartitions, ReadLookup, ReadRequest, RecoverySource, RepairEvent,
+    ReplicationStateSource, StorageConfig, StorageEvent, StorageReport,
 };
 
 use super::FatalReason;
@@ -118,6 +118,12 @@ use retention::RetentionSchedule;
 use rewrites::RunningRewrite;
 use scrub::Scrubber;
 use task::LogTask;
+
+// The names that released versions have for these types.
+#[doc(hidden)]
+pub use self::{
+    OwnedPartitions as Owned, ReadLookup as Found, RecoverySource as Start, ReplicationStateSource as Noted,
+};
 
 /// The log storage of one shard, which holds the batches of all its partitions; see the module's documentation.
 #[derive(Debug)]

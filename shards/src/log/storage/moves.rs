@@ -16,7 +16,7 @@ use super::index::{GrowingIndex, IndexState};
 use super::log::{PartitionLog, PendingNote, StrayFiles};
 use super::task::{ActiveSegmentEffect, FileChange, FileChangeEffect, FileChanges, LogTask, TruncationScan};
 use super::writes::{MoveLimits, prepare_move};
-use super::{Noted, Storage, StorageOp, StoragePhase, StorageShutdown};
+use super::{ReplicationStateSource, Storage, StorageOp, StoragePhase, StorageShutdown};
 use crate::ids::Offset;
 use crate::log::disk::{DiskOp, FileName};
 use crate::log::segment::SegmentMeta;
@@ -96,7 +96,7 @@ impl Storage {
     }
 
     /// Starts pending file updates, such as segment writes and truncations, for as many logs as the limits allow.
-    pub(super) fn begin_tasks(&mut self, noted: &dyn Noted) {
+    pub(super) fn begin_tasks(&mut self, noted: &dyn ReplicationStateSource) {
         if self.no_space_until.is_some() || !self.can_move() {
             return;
         }
@@ -170,7 +170,7 @@ impl Storage {
     }
 
     /// Begins the next task on a log's files. The log must have no task in progress.
-    fn begin(&mut self, slot: Slot, noted: &dyn Noted) {
+    fn begin(&mut self, slot: Slot, noted: &dyn ReplicationStateSource) {
         while self.begin_one(slot, noted) {}
         self.rekey(slot);
     }
@@ -178,7 +178,7 @@ impl Storage {
     /// Begins the next task on a log's files, if possible. Examples are a segment write and a truncation.
     ///
     /// Returns `true` if the caller should call again, because the task completed without any disk operation.
-    fn begin_one(&mut self, slot: Slot, noted: &dyn Noted) -> bool {
+    fn begin_one(&mut self, slot: Slot, noted: &dyn ReplicationStateSource) -> bool {
         let flushed = self.flushed;
         let Some(log) = self.log(slot) else { return false };
         let partition = log.partition;

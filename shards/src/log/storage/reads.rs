@@ -5,11 +5,11 @@
 
 use super::log::PartitionLog;
 use super::task::{FileChangeEffect, FileChanges, LogTask};
-use super::{Found, FoundBatch, ReadFault, ReadRequest, Storage, StorageEvent};
+use super::{FoundBatch, ReadFault, ReadLookup, ReadRequest, Storage, StorageEvent};
 use crate::ids::{Map, Offset};
 use crate::log::Slot;
 use crate::log::disk::{DiskError, DiskPurpose, OpNo};
-use crate::log::reader::{Done, ReadOutput, SegmentRead, TimestampRead, WindowContent};
+use crate::log::reader::{FinishedRead, ReadOutput, SegmentRead, TimestampRead, WindowContent};
 use crate::log::segment::SegmentMeta;
 use crate::time::Instant;
 
@@ -67,7 +67,7 @@ impl Storage {
     ///
     /// If the disk is needed, the result follows as a [`StorageEvent::Read`] with
     /// this `ticket`. All pending reads and searches must have different tickets.
-    pub fn read(&mut self, now: Instant, slot: Slot, wanted: ReadRequest, ticket: u64) -> Found {
+    pub fn read(&mut self, now: Instant, slot: Slot, wanted: ReadRequest, ticket: u64) -> ReadLookup {
         self.now = now;
         self.begin_read(slot, wanted, DiskPurpose::Consumer, ticket, 0)
     }
@@ -79,7 +79,7 @@ impl Storage {
         slot: Slot,
         wanted: ReadRequest,
         ticket: u64,
-    ) -> Found {
+    ) -> ReadLookup {
         self.now = now;
         self.begin_read(slot, wanted, DiskPurpose::Replica, ticket, 0)
     }
@@ -91,24 +91,24 @@ impl Storage {
         purpose: DiskPurpose,
         ticket: u64,
         tries: u8,
-    ) -> Found {
-        let Some(log) = self.live(slot) else { return Found::Nothing };
+    ) -> ReadLookup {
+        let Some(log) = self.live(slot) else { return ReadLookup::Nothing };
         let below = wanted.below.min(log.end);
         if wanted.from >= below {
-            return Found::Nothing;
+            return ReadLookup::Nothing;
         }
         let below = match self.damage(slot).and_then(|damage| damage.hole_from(wanted.from)) {
             Some(hole) if hole.start <= wanted.from => {
                 let result = Err(ReadFault::Hole { from: hole.start, to: hole.end });
                 self.events.push_back(StorageEvent::Read { ticket, result });
-                return Found::Later;
+                return ReadLookup::Later;
             }
             hole => hole.map_or(below, |hole| hole.start.min(below)),
         };
         let tail_base = log.tail_base();
         if wanted.from >= tail_base || log.segments.is_empty() {
             let parts = log.find_in_tail(ReadRequest { below, ..wanted });
-            return if parts.is_empty() { Found::Nothing } else { Found::Memory(parts) };
+            return if parts.is_empty() { ReadLookup::Nothing } else { ReadLookup::Memory(parts) };
         }
         let log = self.logs[slot.0 as usize].as_deref().expect("it was just found");
         let read = SegmentRead {
@@ -125,7 +125,7 @@ impl Storage {
         self.reader.read_for(purpose, read);
         let what = LogReadKind::Read(wanted, purpose, below.min(tail_base));
         self.reads.pending.insert(ticket, PendingLogRead { slot, what, tries });
-        Found::Later
+        ReadLookup::Later
     }
 
     /// Finds the first batch with a record at `timestamp_ms` or later. The offset `below` is the exclusive end of the
@@ -213,7 +213,7 @@ impl Storage {
     }
 
     pub(super) fn drain_reader(&mut self) {
-        while let Some(Done { ticket, result }) = self.reader.poll_done() {
+        while let Some(FinishedRead { ticket, result }) = self.reader.poll_done() {
             let pending = self.reads.pending.remove(&ticket).expect("each read ends once");
             match pending.what {
                 LogReadKind::Read(wanted, purpose, searched) => {
@@ -241,17 +241,17 @@ impl Storage {
             {
                 let from = if stretch.next > wanted.from { stretch.next } else { searched };
                 match self.begin_read(slot, ReadRequest { from, ..wanted }, purpose, ticket, tries) {
-                    Found::Later => return,
-                    Found::Memory(parts) => Ok(parts),
-                    Found::Nothing => Ok(Vec::new()),
+                    ReadLookup::Later => return,
+                    ReadLookup::Memory(parts) => Ok(parts),
+                    ReadLookup::Nothing => Ok(Vec::new()),
                 }
             }
             Ok(stretch) => Ok(stretch.batches),
             Err(ReadFault::Gone) if tries < TRIES_MAX && self.live(slot).is_some() => {
                 match self.begin_read(slot, wanted, purpose, ticket, tries + 1) {
-                    Found::Later => return,
-                    Found::Memory(parts) => Ok(parts),
-                    Found::Nothing => Ok(Vec::new()),
+                    ReadLookup::Later => return,
+                    ReadLookup::Memory(parts) => Ok(parts),
+                    ReadLookup::Nothing => Ok(Vec::new()),
                 }
             }
             Err(fault) => Err(self.on_fault(slot, wanted.from, fault)),

@@ -25,7 +25,7 @@ use crate::log::journal::JournalStart;
 use crate::log::segment::SegmentMeta;
 use crate::log::segment::format::{BadHeader, SEGMENT_HEADER_BYTES, Seed, SegmentHeader};
 use crate::log::segment::index::NO_TIMESTAMP;
-use crate::log::segment::scan::{Check, Order, Scanned, Scanner};
+use crate::log::segment::scan::{FrameCheckLevel, FrameOrderChecker, ScanResult, Scanner};
 use crate::log::{FatalReason, Lsn};
 use crate::transaction::ledger::Entry;
 
@@ -91,7 +91,7 @@ struct RebuildScan {
     name: SegmentName,
     file_bytes: u64,
     meta: SegmentMeta,
-    order: Order,
+    order: FrameOrderChecker,
     /// The offset at which the scan of this segment must stop, if any. This is the lower of:
     /// - the offset to which the segment was truncated, if a separate marker file records that offset;
     /// - for an uncompacted segment, the base offset of the next uncompacted segment.
@@ -145,7 +145,7 @@ impl LogRebuild {
                 .iter()
                 .filter(|mark| mark.generation == name.generation && mark.base > name.base);
             let limit = marks.map(|mark| mark.base).chain(limit).min();
-            let order = Order::new(&name);
+            let order = FrameOrderChecker::new(&name);
             self.segment = Some(RebuildScan { name, file_bytes, meta, order, limit, need: 0 });
             return Some((FileName::Segment(name), 0));
         }
@@ -206,14 +206,19 @@ impl LogRebuild {
             at = SEGMENT_HEADER_BYTES as u64;
             frames = &window[SEGMENT_HEADER_BYTES..];
         }
-        let mut scanner =
-            Scanner::new(Seed::of_segment(&segment.name), Check::All, frames, at, segment.file_bytes);
+        let mut scanner = Scanner::new(
+            Seed::of_segment(&segment.name),
+            FrameCheckLevel::All,
+            frames,
+            at,
+            segment.file_bytes,
+        );
         let bad = loop {
             match scanner.scan() {
-                Scanned::Frame(frame) if segment.limit.is_some_and(|limit| frame.base >= limit) => {
+                ScanResult::Frame(frame) if segment.limit.is_some_and(|limit| frame.base >= limit) => {
                     break None;
                 }
-                Scanned::Frame(frame) => match segment.order.check(&frame) {
+                ScanResult::Frame(frame) => match segment.order.check(&frame) {
                     Ok(()) => {
                         self.is_behind_hole |= match self.state.segments.last() {
                             Some(last) => self.suspect_gaps.gaps && last.end < segment.name.base,
@@ -228,16 +233,16 @@ impl LogRebuild {
                     Err(bad) => break Some(bad),
                 },
                 // The file has become shorter since it was listed.
-                Scanned::Incomplete { .. } if frames.len() < segment.need => break None,
-                Scanned::Incomplete { need } => {
+                ScanResult::Incomplete { .. } if frames.len() < segment.need => break None,
+                ScanResult::Incomplete { need } => {
                     let position = scanner.position();
                     segment.meta.bytes = position;
                     segment.need = need;
                     self.segment = Some(segment);
                     return Ok(Some((file, position)));
                 }
-                Scanned::End => break None,
-                Scanned::Bad(bad) => break Some(bad),
+                ScanResult::End => break None,
+                ScanResult::Bad(bad) => break Some(bad),
             }
         };
         segment.meta.bytes = segment.meta.bytes.max(SEGMENT_HEADER_BYTES as u64);

@@ -19,10 +19,10 @@ use super::index::IndexState;
 use super::log::{PartitionLog, StrayFiles, TailBatch};
 use super::rebuild::{LogHole, StorageRebuild};
 use super::salvage::LogReplayState;
-use super::{RepairEvent, Start, Storage, StorageEvent, StorageOp, StoragePhase, StorageReport};
+use super::{RecoverySource, RepairEvent, Storage, StorageEvent, StorageOp, StoragePhase, StorageReport};
 use crate::batch::BatchHeader;
 use crate::ids::{LeaderEpoch, Offset, PartitionId};
-use crate::log::checkpoint::{BadCheckpoint, Checkpoint, Damage, LogState, Resume};
+use crate::log::checkpoint::{BadCheckpoint, Checkpoint, Damage, LogState, ReplayStart};
 use crate::log::disk::{DiskEvent, DiskOp, FileName};
 use crate::log::journal::{Journal, JournalStart, OnDamage, RecoveryReport};
 use crate::log::segment::SegmentMeta;
@@ -36,7 +36,7 @@ const LOGS_PER_TURN: usize = 256;
 #[derive(Debug, Default)]
 pub(super) struct StorageRecovery {
     stage: StorageRecoveryStage,
-    start: Start,
+    start: RecoverySource,
     /// What is known of each log, by slot.
     logs: Vec<LogReplayState>,
     /// What the checkpoint says that logs lack, until they are restored.
@@ -87,7 +87,7 @@ impl StorageRecovery {
 
     /// Whether logs are being rebuilt from their segments. Such logs may still turn out to be damaged.
     pub fn is_rebuilding(&self) -> bool {
-        self.start == Start::Rebuilt
+        self.start == RecoverySource::Rebuilt
     }
 }
 
@@ -136,7 +136,7 @@ impl Storage {
         let (has_arrivals, missing) = self.restore_arrivals();
         let recovery = self.recovery().expect("logs are restored in recovery");
         if has_arrivals {
-            recovery.start = Start::Checkpoint;
+            recovery.start = RecoverySource::Checkpoint;
         }
         if missing.is_empty() {
             return self.begin_journal(start);
@@ -150,7 +150,7 @@ impl Storage {
         let Some(recovery) = self.recovery() else { return };
         match (&mut recovery.stage, event) {
             (StorageRecoveryStage::Loading, DiskEvent::Loaded { result: Ok(None), .. }) => {
-                self.begin_rebuild(Start::New)
+                self.begin_rebuild(RecoverySource::New)
             }
             (StorageRecoveryStage::Loading, DiskEvent::Loaded { result: Ok(Some(bytes)), .. }) => {
                 self.on_loaded(&bytes)
@@ -158,7 +158,7 @@ impl Storage {
             (StorageRecoveryStage::Loading, DiskEvent::Loaded { result: Err(error), .. }) => {
                 if self.salvages() && error.is_corruption() {
                     tracing::error!(%error, "the checkpoint cannot be read; rebuilding the logs from their segments");
-                    return self.begin_rebuild(Start::Rebuilt);
+                    return self.begin_rebuild(RecoverySource::Rebuilt);
                 }
                 self.fail(FatalReason::CheckpointUnread { error });
             }
@@ -176,7 +176,7 @@ impl Storage {
                     %shard, found = %checkpoint.shard,
                     "the checkpoint belongs to another shard; rebuilding the logs from their segments"
                 );
-                return self.begin_rebuild(Start::Rebuilt);
+                return self.begin_rebuild(RecoverySource::Rebuilt);
             }
             Err(BadCheckpoint::Version(version)) => {
                 return self.fail(FatalReason::CheckpointFormat { version });
@@ -184,7 +184,7 @@ impl Storage {
             Err(bad) => {
                 marks::reach(RareBranch::CheckpointDamaged);
                 tracing::error!(%shard, %bad, "the checkpoint is damaged; rebuilding the logs from their segments");
-                return self.begin_rebuild(Start::Rebuilt);
+                return self.begin_rebuild(RecoverySource::Rebuilt);
             }
         };
         let Checkpoint { journal, incarnation, resume, logs, .. } = checkpoint;
@@ -192,8 +192,8 @@ impl Storage {
         let recovery = self.recovery().expect("the checkpoint is read in recovery");
         recovery.damaged = damaged;
         recovery.start = match resume {
-            Resume::Clean { .. } => Start::Clean,
-            Resume::From { .. } => Start::Checkpoint,
+            ReplayStart::Clean { .. } => RecoverySource::Clean,
+            ReplayStart::From { .. } => RecoverySource::Checkpoint,
         };
         let start = JournalStart::At { resume, journal, incarnation };
         recovery.stage = StorageRecoveryStage::Restoring(logs.into_iter(), start);
@@ -217,10 +217,10 @@ impl Storage {
         (self.counts.segments, self.counts.segment_bytes) = (0, 0);
         self.journal = None;
         self.phase = StoragePhase::Recovering(Box::default());
-        self.begin_rebuild(Start::Rebuilt);
+        self.begin_rebuild(RecoverySource::Rebuilt);
     }
 
-    fn begin_rebuild(&mut self, start: Start) {
+    fn begin_rebuild(&mut self, start: RecoverySource) {
         self.restore_arrivals();
         let rebuild = StorageRebuild::default();
         let recovery = self.recovery().expect("rebuilding is recovering");
@@ -240,7 +240,7 @@ impl Storage {
     ///
     /// Call this on finding earlier data: a segment, or a log whose first batch in the journal starts above offset 0.
     pub(super) fn is_rebuilt(&mut self) {
-        self.recovery().expect("rebuilding is recovering").start = Start::Rebuilt;
+        self.recovery().expect("rebuilding is recovering").start = RecoverySource::Rebuilt;
     }
 
     pub(super) fn begin_journal(&mut self, start: JournalStart) {
@@ -414,7 +414,7 @@ impl Storage {
     fn meet(&mut self, slot: Slot, base: Offset, lsn: Lsn) -> bool {
         let recovery = self.recovery().expect("entries are replayed in recovery");
         // Without a checkpoint and without segments, the shard counts as new until the journal shows that it is not.
-        if !matches!(recovery.start, Start::Rebuilt | Start::New)
+        if !matches!(recovery.start, RecoverySource::Rebuilt | RecoverySource::New)
             || !recovery.with_replayed_batch.insert(slot)
         {
             return false;
@@ -486,8 +486,13 @@ impl Storage {
             is_cut |= self.end_salvage(&logs, start, &report, &mut damaged);
         }
         is_cut |= self.resume_handoffs();
-        self.is_clean_start = start == Start::Clean && report.chunks == 0 && !(is_cut && self.repairs);
-        let start = if start == Start::Clean && !self.is_clean_start { Start::Checkpoint } else { start };
+        self.is_clean_start =
+            start == RecoverySource::Clean && report.chunks == 0 && !(is_cut && self.repairs);
+        let start = if start == RecoverySource::Clean && !self.is_clean_start {
+            RecoverySource::Checkpoint
+        } else {
+            start
+        };
         self.refresh_flushed();
         self.unpark();
         if is_cut {
@@ -535,7 +540,10 @@ impl Storage {
             damaged_logs,
             journal: report,
         };
-        if self.salvages() && report.journal.files == 0 && matches!(start, Start::New | Start::Rebuilt) {
+        if self.salvages()
+            && report.journal.files == 0
+            && matches!(start, RecoverySource::New | RecoverySource::Rebuilt)
+        {
             self.unreported = Some(Box::new(report));
         } else {
             self.events.push_back(StorageEvent::Recovered(Box::new(report)));

@@ -8,7 +8,7 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use super::log::PartitionLog;
-use super::{Noted, Storage, StorageEvent, StorageShutdown};
+use super::{ReplicationStateSource, Storage, StorageEvent, StorageShutdown};
 use crate::ids::{Offset, PartitionId};
 use crate::log::disk::SegmentName;
 use crate::log::journal::Urgency;
@@ -168,7 +168,7 @@ impl Storage {
     }
 
     /// Advances the log start of all logs that exceed their limits on age or size.
-    pub(super) fn retain(&mut self, noted: &dyn Noted) {
+    pub(super) fn retain(&mut self, noted: &dyn ReplicationStateSource) {
         if self.stop != StorageShutdown::No {
             return;
         }
@@ -188,7 +188,7 @@ impl Storage {
 
     /// Deletes the segments that exceed the log's retention time or size. Returns `false` if a segment is due for
     /// deletion but cannot be deleted yet.
-    fn retire(&mut self, slot: Slot, clocks: RetentionClocks, noted: &dyn Noted) -> bool {
+    fn retire(&mut self, slot: Slot, clocks: RetentionClocks, noted: &dyn ReplicationStateSource) -> bool {
         let Some(log) = self.live(slot) else { return true };
         // Pending notes may change the segments. When they are applied, the log is examined again.
         // So it is when a frozen log thaws.

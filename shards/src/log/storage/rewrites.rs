@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::index::IndexState;
 use super::scrub::time_for;
 use super::task::LogTask;
-use super::{Noted, RepairEvent, Storage, StorageEvent, StorageOp, StorageShutdown};
+use super::{RepairEvent, ReplicationStateSource, Storage, StorageEvent, StorageOp, StorageShutdown};
 use crate::batch::BatchError;
 use crate::ids::{LeaderEpoch, Offset, PartitionId, PartitionIndex};
 use crate::log::compaction::GENERATION_MAX;
@@ -225,7 +225,7 @@ impl Storage {
         self.rewriting.as_ref().filter(|r| r.waits == RewriteWait::No).map(|r| r.paused_until)
     }
 
-    pub(super) fn step_rewrite(&mut self, noted: &dyn Noted) {
+    pub(super) fn step_rewrite(&mut self, noted: &dyn ReplicationStateSource) {
         let (now, rate) = (self.now, self.repair_rate());
         let may_go_on = |r: &&mut Box<RunningRewrite>| {
             matches!(r.waits, RewriteWait::No | RewriteWait::ForLog) && r.paused_until <= now

@@ -1,6 +1,6 @@
 //! Drives `Storage`: handles journal events, returns disk operations, and takes care of timeouts and shutdown.
 
-use super::{Noted, Storage, StorageEvent, StorageOp, StoragePhase, StorageShutdown};
+use super::{ReplicationStateSource, Storage, StorageEvent, StorageOp, StoragePhase, StorageShutdown};
 use crate::log::adopted::ViewStep;
 use crate::log::disk::{DiskEvent, DiskOp};
 use crate::log::journal::{AppendRefused, JournalEvent};
@@ -12,7 +12,7 @@ impl Storage {
     /// After passing in a group of inputs, the caller must take all pending events and then all pending operations. It
     /// must repeat this until neither is left. The journal writes the entries from all these inputs together (group
     /// commit).
-    pub fn poll_op(&mut self, now: Instant, noted: &dyn Noted) -> Option<DiskOp> {
+    pub fn poll_op(&mut self, now: Instant, noted: &dyn ReplicationStateSource) -> Option<DiskOp> {
         let op = self.poll_real_op(now, noted);
         if let Some(op) = &op
             && !matches!(op, DiskOp::Read { .. })
@@ -26,7 +26,7 @@ impl Storage {
     ///
     /// Some segments are hard links to journal files, and so have the journal's format. A read of such a segment is
     /// translated into reads of the underlying journal file.
-    fn poll_real_op(&mut self, now: Instant, noted: &dyn Noted) -> Option<DiskOp> {
+    fn poll_real_op(&mut self, now: Instant, noted: &dyn ReplicationStateSource) -> Option<DiskOp> {
         while let Some(op) = self.poll_any_op(now, noted) {
             if matches!(&op, DiskOp::Read { op, .. } if matches!(self.in_flight.get(op), Some(StorageOp::Return(_))))
             {
@@ -41,7 +41,7 @@ impl Storage {
         self.view_reads.pop_front().filter(|_| !self.is_over())
     }
 
-    fn poll_any_op(&mut self, now: Instant, noted: &dyn Noted) -> Option<DiskOp> {
+    fn poll_any_op(&mut self, now: Instant, noted: &dyn ReplicationStateSource) -> Option<DiskOp> {
         self.now = now;
         if self.is_over() {
             return None;

@@ -6,11 +6,11 @@
 
 use std::ops::Range;
 
-use super::{RepairEvent, Start, Storage, StorageEvent};
+use super::{RecoverySource, RepairEvent, Storage, StorageEvent};
 use crate::ids::{LeaderEpoch, Offset, PartitionId};
 use crate::log::checkpoint::LogState;
 use crate::log::journal::{OnDamage, RecoveryReport};
-use crate::log::storage::Owned;
+use crate::log::storage::OwnedPartitions;
 use crate::log::{Lsn, Mark, Note, Slot};
 use crate::marks::{self, RareBranch};
 
@@ -138,15 +138,17 @@ impl Storage {
     pub(super) fn end_salvage(
         &mut self,
         logs: &[LogReplayState],
-        start: Start,
+        start: RecoverySource,
         report: &RecoveryReport,
         cuts: &mut Vec<(Slot, Offset)>,
     ) -> bool {
         let last = self.journal.as_ref().expect("it was just recovered").last_lsn();
         // Only a shard with a journal is given partitions.
-        let has_had_one =
-            start == Start::Rebuilt || matches!(&self.config.owned, Owned::Listed(all) if !all.is_empty());
-        let is_gone = report.files == 0 && has_had_one && matches!(start, Start::New | Start::Rebuilt);
+        let has_had_one = start == RecoverySource::Rebuilt
+            || matches!(&self.config.owned, OwnedPartitions::Listed(all) if !all.is_empty());
+        let is_gone = report.files == 0
+            && has_had_one
+            && matches!(start, RecoverySource::New | RecoverySource::Rebuilt);
         let is_end_lost = is_gone || logs.iter().any(|log| log.noted > last);
         self.has_lost_logs |= is_end_lost;
         for slot in self.slots().collect::<Vec<_>>() {

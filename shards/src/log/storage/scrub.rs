@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::log::PartitionLog;
-use super::{Noted, ReadFault, Storage, StorageOp, StorageShutdown};
+use super::{ReadFault, ReplicationStateSource, Storage, StorageOp, StorageShutdown};
 use crate::ids::Offset;
 use crate::log::Slot;
 use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, SegmentName};
@@ -211,7 +211,7 @@ impl Storage {
         self.scrubber.routine = (checks, (bytes.saturating_mul(2000) / slice_ms).max(RATE_MIN));
     }
 
-    pub(super) fn step_scrub(&mut self, noted: &dyn Noted) {
+    pub(super) fn step_scrub(&mut self, noted: &dyn ReplicationStateSource) {
         let scrubber = &mut self.scrubber;
         if scrubber.is_waiting || !self.repairs || self.stop != StorageShutdown::No {
             return;
@@ -286,7 +286,7 @@ impl Storage {
         })
     }
 
-    fn go_on_checking(&mut self, noted: &dyn Noted) {
+    fn go_on_checking(&mut self, noted: &dyn ReplicationStateSource) {
         let Some(mut job) = self.scrubber.job.take() else { return };
         let Some(partition) = self.partition(job.slot) else { return };
         if !job.is_urgent && !self.has_slack() {

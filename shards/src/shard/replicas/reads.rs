@@ -10,7 +10,7 @@ use super::search::TimestampSearch;
 use crate::batch;
 use crate::ids::{ConnId, LeaderEpoch, Map, NodeId, Offset};
 use crate::log::reader::ReadFault;
-use crate::log::storage::{Found, FoundBatch, ReadRequest};
+use crate::log::storage::{FoundBatch, ReadLookup, ReadRequest};
 use crate::log::{Lsn, Slot};
 use crate::mail::tier::TierJob;
 use crate::mail::{Answer, Located, PartitionError, ReadEnds, ReadError, ReadOut, ReplyTo};
@@ -164,9 +164,9 @@ impl Replicas {
             is_urgent: false,
         };
         match self.storage.read(self.now, slot, wanted, self.reads.next_ticket()) {
-            Found::Nothing => self.finish_read(to, slot, op, Vec::new()),
-            Found::Memory(parts) => self.finish_read(to, slot, op, parts),
-            Found::Later => {
+            ReadLookup::Nothing => self.finish_read(to, slot, op, Vec::new()),
+            ReadLookup::Memory(parts) => self.finish_read(to, slot, op, parts),
+            ReadLookup::Later => {
                 self.stats.reads_from_disk += 1;
                 self.reads.wait(PendingDiskRead { slot, continuation: ReadContinuation::Read(to, op) });
             }
@@ -203,9 +203,9 @@ impl Replicas {
             is_urgent: false,
         };
         match self.storage.read_for_replica(self.now, slot, wanted, self.reads.next_ticket()) {
-            Found::Nothing => self.repair_reads.push_back((slot, why, Ok(Vec::new()))),
-            Found::Memory(parts) => self.repair_reads.push_back((slot, why, Ok(parts))),
-            Found::Later => {
+            ReadLookup::Nothing => self.repair_reads.push_back((slot, why, Ok(Vec::new()))),
+            ReadLookup::Memory(parts) => self.repair_reads.push_back((slot, why, Ok(parts))),
+            ReadLookup::Later => {
                 self.reads.wait(PendingDiskRead { slot, continuation: ReadContinuation::Repair(why) })
             }
         }

@@ -8,7 +8,7 @@ use crate::ids::{LeaderEpoch, NodeId, Offset, PartitionId};
 use crate::log::Slot;
 use crate::log::checkpoint::LogState;
 use crate::log::journal::Marker;
-use crate::log::storage::Noted;
+use crate::log::storage::ReplicationStateSource;
 use crate::partition::epochs::EpochCache;
 use crate::partition::{Partition, producers};
 use crate::stats::{PARTITIONS_MAX, PartitionStats};
@@ -140,7 +140,7 @@ impl IndexMut<Slot> for ReplicaTable {
     }
 }
 
-impl Noted for ReplicaTable {
+impl ReplicationStateSource for ReplicaTable {
     fn noted(&self, slot: Slot, state: &mut LogState) {
         if let Some(partition) = self.get(slot) {
             partition.note(state);

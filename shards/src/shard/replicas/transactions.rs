@@ -16,7 +16,7 @@ use crate::log::Slot;
 use crate::mail::{Answer, Op, PartitionError, ReplyTo};
 use crate::time::Instant;
 use crate::transaction::ledger::Entry;
-use crate::transaction::{Claim, Producer, Stamp, Verification, Write};
+use crate::transaction::{CoordinatorStamp, Producer, TransactionClaim, Verification, Write};
 
 /// How long to wait for the transaction coordinator's answer before asking again.
 const RETRY: Duration = Duration::from_millis(200);
@@ -66,7 +66,13 @@ impl Replicas {
         }
     }
 
-    fn park(&mut self, to: ReplyTo, partition: PartitionId, claim: Claim, op: Box<Op>) -> Option<Op> {
+    fn park(
+        &mut self,
+        to: ReplyTo,
+        partition: PartitionId,
+        claim: TransactionClaim,
+        op: Box<Op>,
+    ) -> Option<Op> {
         let Op::Append { deadline, records, .. } = &*op else { return Some(*op) };
         let producer =
             batch::parse_header(records).ok().and_then(|header| header.transactional().zip(header.producer));
@@ -111,7 +117,7 @@ impl Replicas {
     pub fn on_verified(
         &mut self,
         number: u64,
-        verdict: Result<Stamp, PartitionError>,
+        verdict: Result<CoordinatorStamp, PartitionError>,
     ) -> Option<(PartitionId, VecDeque<(ReplyTo, Op)>)> {
         let parked = self.unverified.by_number.get(&number)?;
         let Verification { partition, producer, .. } = parked.request;

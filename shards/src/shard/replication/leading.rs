@@ -23,7 +23,7 @@ use super::urgency::CatchUpUrgency;
 use super::{CATCH_UP_SHARE, ReplicationTimer, ShardReplication, StreamSide};
 use crate::ids::{ConnId, LeaderEpoch, Map, Offset};
 use crate::log::Slot;
-use crate::log::storage::{Found, ReadFault, ReadRequest};
+use crate::log::storage::{ReadFault, ReadLookup, ReadRequest};
 use crate::mail::{Durability, ReadEnds};
 use crate::observation::{self, micros};
 pub(super) use crate::partition::Member as Subscriber;
@@ -575,9 +575,9 @@ impl ShardReplication {
             };
             let slot = sub.slot;
             match replicas.storage.read_for_replica(self.now, slot, wanted, replicas.reads.next_ticket()) {
-                Found::Nothing => {}
-                Found::Memory(parts) => self.send_records(replicas, conn, handle, catches_up, parts),
-                Found::Later => {
+                ReadLookup::Nothing => {}
+                ReadLookup::Memory(parts) => self.send_records(replicas, conn, handle, catches_up, parts),
+                ReadLookup::Later => {
                     sub.is_busy = true;
                     out.reads += 1;
                     let read = StreamRead { conn, handle, from: wanted.from, catches_up };

@@ -41,7 +41,7 @@ use crate::log::journal::Marker;
 use crate::log::storage::budgets::SharedRateLimiter;
 use crate::mail::{IsrChange, PeerNode};
 use crate::partition::isr::NodeStatus;
-use crate::repair::{Handover, Peer};
+use crate::repair::{Handover, PeerCapabilities};
 use crate::stats::{FollowerStats, Latencies, ReplicationStats};
 use crate::stream::{Encoder, FRAME_BYTES_WANTED, Hello, StreamError, VERSION};
 use crate::time::{Instant, TimerTable};
@@ -105,7 +105,7 @@ pub(super) struct ShardReplication {
     pub now: Instant,
     nodes: BTreeMap<NodeId, NodeStatus>,
     /// What each node can do. Empty if this shard takes no part in comparisons and repairs.
-    peers: BTreeMap<NodeId, Peer>,
+    peers: BTreeMap<NodeId, PeerCapabilities>,
     candidacies: Candidacies,
     /// Requests to pass a lead on that have not been sent to the control core yet.
     handovers: Vec<Handover>,
@@ -234,7 +234,7 @@ impl ShardReplication {
     }
 
     /// Whether the node at the other end of a stream is one of which `can` is true.
-    fn peer_can(&self, conn: ConnId, can: impl FnOnce(&Peer) -> bool) -> bool {
+    fn peer_can(&self, conn: ConnId, can: impl FnOnce(&PeerCapabilities) -> bool) -> bool {
         // The node may have been downgraded since the registration that this shard knows.
         self.streams.get(&conn).is_some_and(|stream| {
             self.nodes.get(&stream.node).is_some_and(|known| known.epoch == stream.epoch)

@@ -479,9 +479,9 @@ impl Cluster {
             is_urgent: false,
         };
         match storage.read(rig.now, slot, wanted, u64::MAX) {
-            crate::log::storage::Found::Memory(parts) => parts.concat(),
-            crate::log::storage::Found::Nothing => vec![],
-            crate::log::storage::Found::Later => panic!("these tests look at logs in memory"),
+            crate::log::storage::ReadLookup::Memory(parts) => parts.concat(),
+            crate::log::storage::ReadLookup::Nothing => vec![],
+            crate::log::storage::ReadLookup::Later => panic!("these tests look at logs in memory"),
         }
     }
 
@@ -502,9 +502,9 @@ impl Cluster {
                 is_urgent: false,
             };
             let parts = match storage.read(rig.now, slot, wanted, u64::MAX) {
-                crate::log::storage::Found::Memory(parts) => parts,
-                crate::log::storage::Found::Nothing => panic!("{from} is missing"),
-                crate::log::storage::Found::Later => loop {
+                crate::log::storage::ReadLookup::Memory(parts) => parts,
+                crate::log::storage::ReadLookup::Nothing => panic!("{from} is missing"),
+                crate::log::storage::ReadLookup::Later => loop {
                     match storage.poll_event() {
                         Some(StorageEvent::Read { result, .. }) => break result.expect("it can be read"),
                         Some(_) => continue,

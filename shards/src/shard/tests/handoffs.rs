@@ -7,7 +7,7 @@ use crate::handoff::{Handoff, HandoffCommand, HandoffNote, Mail};
 use crate::log::disk::{DiskError, FileNo};
 use crate::log::storage::claims::{NodeFiles, check_homes};
 use crate::marks::{self, RareBranch};
-use crate::repair::Directive;
+use crate::repair::ShardCommand;
 
 type Files = BTreeMap<FileName, Vec<u8>>;
 
@@ -84,7 +84,7 @@ fn a_checkpoint_of_an_earlier_stay_is_not_taken_for_the_log_that_has_come_back()
     let [mut home, mut other] = [0, 1].map(|shard| start(shard, Files::new(), ShardPlacements::default()));
     home.assign(0, Some(NODE), 0, PartitionConfig::default());
     write(&mut home, 0);
-    home.handle(Input::Control(FromControl::Repair(Directive::Verify)));
+    home.handle(Input::Control(FromControl::Repair(ShardCommand::Verify)));
     rest(&mut home);
     let older = home.files[&FileName::Checkpoint].clone();
     hand_off(&mut home, &mut other);

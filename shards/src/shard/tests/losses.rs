@@ -4,7 +4,7 @@ use super::cluster::*;
 use super::damage::*;
 use super::world::*;
 use super::*;
-use crate::repair::{Directive, RepairState};
+use crate::repair::{RepairState, ShardCommand};
 
 fn damaged(from: u64, to: Option<u64>) -> Result<Vec<String>, PartitionError> {
     Err(PartitionError::Damaged { from: Offset(from), to: to.map(Offset) })
@@ -75,7 +75,7 @@ fn records_are_not_called_lost_while_a_replica_that_may_have_them_is_away() {
     world.crash(&[C]);
     [A, B].into_iter().for_each(|node| world.damage_segment(node, &numbered(14), InjectedDamage::Record));
     world.verify(&[A, B]);
-    world.direct(B, Directive::AcceptLoss(partition(0)));
+    world.direct(B, ShardCommand::AcceptLoss(partition(0)));
     world.pass(WAIT);
     assert_eq!(world.consume(), Err(PartitionError::StorageFailed));
     assert_eq!(world.repair_stats(A).replicas[0].waits_for, [C]);

@@ -5,7 +5,7 @@ use super::*;
 use crate::batch::{Attributes, BatchProducer};
 use crate::ids::{ProducerEpoch, ProducerId, Sequence};
 use crate::partition::producers::PRODUCERS_MAX;
-use crate::transaction::{Ending, Outcome, Producer, Stamp, Write};
+use crate::transaction::{CoordinatorStamp, EndTransactionRequest, Outcome, Producer, Write};
 
 const BUDGET: usize = 16 * 1024;
 
@@ -15,8 +15,8 @@ fn batch(id: u64, sequence: u32) -> BatchBuilder {
     BatchBuilder::new().producer(producer).record(1, None, Some(b"x"))
 }
 
-fn stamp(serial: u64) -> Stamp {
-    Stamp { coordinator_epoch: LeaderEpoch(1), serial }
+fn stamp(serial: u64) -> CoordinatorStamp {
+    CoordinatorStamp { coordinator_epoch: LeaderEpoch(1), serial }
 }
 
 impl Rig {
@@ -124,7 +124,11 @@ fn the_markers_of_transactional_producers_count_too() {
     rig.limit_producers();
     for id in 0..200 {
         let producer = Producer { id: ProducerId(id), epoch: ProducerEpoch(0) };
-        rig.write_transactional(Write::End(Ending::Decided(producer, Outcome::Commit, stamp(1))));
+        rig.write_transactional(Write::End(EndTransactionRequest::Decided(
+            producer,
+            Outcome::Commit,
+            stamp(1),
+        )));
         rig.after(Duration::from_secs(10));
         assert!(rig.producer_bytes() <= BUDGET);
     }

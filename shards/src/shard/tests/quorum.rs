@@ -4,7 +4,7 @@ use super::cluster::*;
 use super::damage::*;
 use super::world::*;
 use super::*;
-use crate::repair::{Directive, Peer};
+use crate::repair::{PeerCapabilities, ShardCommand};
 
 const MOMENT: Duration = Duration::from_millis(50);
 
@@ -104,8 +104,8 @@ fn a_successor_drops_its_own_records_for_those_of_a_node_that_may_not_lead() {
     world.lead(A);
     world.pass(SECOND);
     world.write_numbered(2..5);
-    let peers = ALL.map(|node| Peer { may_lead: node != C, ..Peer::new(node) });
-    world.direct(B, Directive::Peers(peers.into()));
+    let peers = ALL.map(|node| PeerCapabilities { may_lead: node != C, ..PeerCapabilities::new(node) });
+    world.direct(B, ShardCommand::Peers(peers.into()));
     world.crash(&[A]);
     world.cut_off.clear();
     world.pass(3 * SECOND);

@@ -5,7 +5,7 @@ use super::damage::*;
 use super::transactions::P;
 use super::world::*;
 use super::*;
-use crate::repair::{Directive, RepairState};
+use crate::repair::{RepairState, ShardCommand};
 use crate::transaction::Outcome::Abort;
 
 /// Returns a cluster with 35 records that only the segments hold.
@@ -79,7 +79,7 @@ fn three_replicas_whose_segments_are_damaged_at_different_offsets_all_end_whole(
             let mut world = checkpointed();
             for (node, numbers) in ALL.into_iter().zip(places) {
                 numbers.iter().for_each(|&number| world.damage_segment(node, &numbered(number), damage));
-                world.direct(node, Directive::Verify);
+                world.direct(node, ShardCommand::Verify);
             }
             for _ in 0..100 {
                 world.pass(Duration::from_millis(20));

@@ -7,7 +7,7 @@ use super::transactions::P;
 use super::world::*;
 use super::*;
 use crate::marks::{self, RareBranch};
-use crate::repair::Directive;
+use crate::repair::ShardCommand;
 use crate::transaction::Outcome::Abort;
 
 const TABLE: [&str; 8] = ["a=1st", "b=2nd", "c=3rd", "d=4th", "e=5th", "f=6th", "g=7th", "h=8th"];
@@ -52,7 +52,7 @@ fn at_each_step(begin: impl Fn() -> World, through: RareBranch, then: impl Fn(&m
 fn with_two_holes() -> World {
     let mut world = compacted();
     [TABLE[1], TABLE[7]].into_iter().for_each(|text| world.damage_segment(B, text, InjectedDamage::Record));
-    world.direct(B, Directive::Verify);
+    world.direct(B, ShardCommand::Verify);
     world
 }
 
@@ -108,7 +108,7 @@ fn with_a_lost_tombstone() -> World {
     world.start_up(&[B]);
     world.pass(3 * SECOND);
     world.damage_segment(B, "m=beside", InjectedDamage::Record);
-    world.direct(B, Directive::Verify);
+    world.direct(B, ShardCommand::Verify);
     world
 }
 
@@ -209,7 +209,7 @@ fn for_an_older_leader_such_a_log_is_emptied_and_then_does_not_lead_alone() {
     world.cut_off.insert(C);
     world.start_up(&[C]);
     // The next checkpoint then takes a while.
-    world.direct(C, Directive::Verify);
+    world.direct(C, ShardCommand::Verify);
     world.run();
     world.cut_off.clear();
     assert!(world.pass_until(5 * SECOND, |cluster| cluster.ends(C, 0).2 == 0));

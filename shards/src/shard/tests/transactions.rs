@@ -9,14 +9,14 @@ use crate::mail::LogConfig;
 use crate::partition::Partition;
 use crate::transaction::Outcome::{self, Abort, Commit};
 use crate::transaction::ledger::CommittedFilter;
-use crate::transaction::{Claim, Ending, Producer, Stamp, Write};
+use crate::transaction::{CoordinatorStamp, EndTransactionRequest, Producer, TransactionClaim, Write};
 
 pub(super) const P: Producer = Producer { id: ProducerId(1), epoch: ProducerEpoch(0) };
 const Q: Producer = Producer { id: ProducerId(2), ..P };
 const BUMPED: Producer = Producer { epoch: ProducerEpoch(1), ..P };
 
-fn stamp(coordinator_epoch: u32, serial: u64) -> Stamp {
-    Stamp { coordinator_epoch: LeaderEpoch(coordinator_epoch), serial }
+fn stamp(coordinator_epoch: u32, serial: u64) -> CoordinatorStamp {
+    CoordinatorStamp { coordinator_epoch: LeaderEpoch(coordinator_epoch), serial }
 }
 
 fn of(Producer { id, epoch }: Producer, sequence: u32, record: &str) -> BatchBuilder {
@@ -36,11 +36,11 @@ impl Rig {
     fn offer(&mut self, producer: Producer, sequence: u32, record: &str) -> u64 {
         let (deadline, records) = (self.now + Duration::from_secs(1), of(producer, sequence, record).build());
         let append = Box::new(Op::Append { acks: Acks::Leader, deadline, records });
-        self.op(0, Op::InTransaction(Claim { id: "t".into(), adds: false }, append))
+        self.op(0, Op::InTransaction(TransactionClaim { id: "t".into(), adds: false }, append))
     }
 
     /// Answers all pending verification requests with `verdict`, and returns how many there were.
-    fn verify(&mut self, verdict: Result<Stamp, PartitionError>) -> usize {
+    fn verify(&mut self, verdict: Result<CoordinatorStamp, PartitionError>) -> usize {
         let mut numbers = Vec::new();
         self.outputs.retain(|output| {
             let Output::Control(ToControl::Verify(all)) = output else { return true };
@@ -58,15 +58,15 @@ impl Rig {
         assert!(self.base(token).is_some());
     }
 
-    fn mark(&mut self, current_epoch: LeaderEpoch, ending: Ending) -> Option<PartitionError> {
+    fn mark(&mut self, current_epoch: LeaderEpoch, ending: EndTransactionRequest) -> Option<PartitionError> {
         let (deadline, writes) = (self.now + Duration::from_secs(30), vec![Write::End(ending)]);
         let token = self.op(0, Op::WriteTransactional { current_epoch, deadline, writes });
         self.run_disk();
         self.error(token)
     }
 
-    pub(super) fn end(&mut self, producer: Producer, outcome: Outcome) -> Ending {
-        let ending = Ending::Decided(producer, outcome, stamp(1, self.tokens + 1));
+    pub(super) fn end(&mut self, producer: Producer, outcome: Outcome) -> EndTransactionRequest {
+        let ending = EndTransactionRequest::Decided(producer, outcome, stamp(1, self.tokens + 1));
         assert_eq!(self.mark(self.replica().leads().unwrap(), ending), None);
         ending
     }
@@ -195,7 +195,7 @@ fn a_late_marker_does_not_end_the_next_transaction() {
     rig.assign(0, Some(NODE), 2, PartitionConfig::default());
     assert_eq!(rig.mark(LeaderEpoch(1), late), Some(PartitionError::FencedLeaderEpoch));
     assert_eq!(
-        rig.mark(LeaderEpoch(2), Ending::Decided(P, Commit, stamp(0, 99))),
+        rig.mark(LeaderEpoch(2), EndTransactionRequest::Decided(P, Commit, stamp(0, 99))),
         Some(PartitionError::FencedCoordinator)
     );
     assert_eq!(rig.committed(), "a");
@@ -205,7 +205,8 @@ fn a_late_marker_does_not_end_the_next_transaction() {
 fn an_operator_aborts_only_the_open_transaction() {
     let mut rig = led(PartitionConfig::default());
     rig.send(P, 0, "a");
-    let errors = [BUMPED, P, P].map(|producer| rig.mark(LeaderEpoch(1), Ending::Forced(producer)));
+    let errors =
+        [BUMPED, P, P].map(|producer| rig.mark(LeaderEpoch(1), EndTransactionRequest::Forced(producer)));
     assert_eq!(
         errors,
         [Some(PartitionError::InvalidProducerEpoch), None, Some(PartitionError::NotInTransaction)]
@@ -356,7 +357,7 @@ fn with_an_epoch_for_each_transaction_a_new_producer_begins_at_zero() {
     let mut rig = led(PartitionConfig::default());
     let (deadline, records) = (rig.now + Duration::from_secs(1), of(P, 1, "b").build());
     let append = Box::new(Op::Append { acks: Acks::Leader, deadline, records });
-    let second = rig.op(0, Op::InTransaction(Claim { id: "t".into(), adds: true }, append));
+    let second = rig.op(0, Op::InTransaction(TransactionClaim { id: "t".into(), adds: true }, append));
     rig.verify(Ok(stamp(1, 1)));
     assert_eq!(rig.error(second), Some(PartitionError::OutOfOrderSequence));
     rig.send(P, 0, "a");

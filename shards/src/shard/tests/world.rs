@@ -10,7 +10,7 @@ use super::*;
 use crate::batch::{HEADER_BYTES, Records, parse_header};
 use crate::mail::LogConfig;
 use crate::quorum::Quorum;
-use crate::repair::{Directive, ElectionParams, HandoverReason, Peer, RepairStats, Veto};
+use crate::repair::{ElectionParams, HandoverReason, PeerCapabilities, RepairStats, ShardCommand, Veto};
 use crate::transaction::ledger::CommittedFilter;
 
 pub(super) type Files = BTreeMap<FileName, Vec<u8>>;
@@ -152,7 +152,7 @@ impl World {
         self.rigs[&on(node)].shard.snapshot().repair
     }
 
-    pub fn direct(&mut self, node: NodeId, directive: Directive) {
+    pub fn direct(&mut self, node: NodeId, directive: ShardCommand) {
         if self.repairing.contains(&node) {
             self.rig(node).handle(Input::Control(FromControl::Repair(directive)));
         }
@@ -160,12 +160,12 @@ impl World {
 
     /// Has the nodes check their segments and write a checkpoint.
     pub fn verify(&mut self, nodes: &[NodeId]) {
-        nodes.iter().for_each(|&node| self.direct(node, Directive::Verify));
+        nodes.iter().for_each(|&node| self.direct(node, ShardCommand::Verify));
         self.pass(SECOND);
     }
 
     pub fn accept_loss(&mut self) {
-        self.direct(self.leader(), Directive::AcceptLoss(partition(0)));
+        self.direct(self.leader(), ShardCommand::AcceptLoss(partition(0)));
         self.pass(2 * SECOND);
     }
 
@@ -182,16 +182,16 @@ impl World {
             }
             if self.by_quorum {
                 let quorum = Quorum::new(Some(2), 2, self.elr.clone());
-                self.direct(node, Directive::Quorums(vec![(partition(0), quorum)]));
+                self.direct(node, ShardCommand::Quorums(vec![(partition(0), quorum)]));
             }
             if self.by_quorum || (state.isr == [node] && state.replicas.len() > 1) {
                 self.direct(
                     node,
-                    Directive::Elected(vec![ElectionParams::new(partition(0), self.elr.clone(), WAIT)]),
+                    ShardCommand::Elected(vec![ElectionParams::new(partition(0), self.elr.clone(), WAIT)]),
                 );
             }
             if let Some((_, veto)) = self.veto.filter(|(epoch, _)| *epoch == state.leader_epoch) {
-                self.direct(node, Directive::Vetoes(vec![(partition(0), veto)]));
+                self.direct(node, ShardCommand::Vetoes(vec![(partition(0), veto)]));
             }
             let rig = self.rig(node);
             rig.revision += 1;
@@ -263,14 +263,14 @@ impl World {
         self.restart(node, files);
         let peers = ALL.map(|node| {
             let repairs = self.repairing.contains(&node);
-            Peer {
+            PeerCapabilities {
                 repairs,
                 reports_stalls: repairs,
                 vetoes: repairs && !self.before_level_10.contains(&node),
-                ..Peer::new(node)
+                ..PeerCapabilities::new(node)
             }
         });
-        self.direct(node, Directive::Peers(peers.into()));
+        self.direct(node, ShardCommand::Peers(peers.into()));
     }
 
     /// Starts a node, which stays fenced.

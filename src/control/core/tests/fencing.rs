@@ -1,7 +1,7 @@
 //! Tests of fencing by the controller, and of what becomes of a removed node's replicas.
 
 use super::*;
-use crate::liveness::{Heard, Hint, Sign};
+use crate::liveness::{GossipStateChange, Hint, LastContactReport};
 
 pub(super) const OTHER: NodeId = NodeId(2);
 
@@ -35,13 +35,13 @@ impl World {
         assert!(self.control.image().serves(OTHER));
     }
 
-    fn hint(&mut self, sign: Sign) {
+    fn hint(&mut self, sign: GossipStateChange) {
         self.input(Input::Hint(Hint { node: OTHER, incarnation: Incarnation(3), sign }));
     }
 
     fn silent(&mut self, ms: u64) {
         let silent = vec![(ME, Duration::ZERO), (OTHER, Duration::from_millis(ms))];
-        self.input(Input::Heard(Heard { patience: Duration::from_millis(300), silent }));
+        self.input(Input::Heard(LastContactReport { patience: Duration::from_millis(300), silent }));
     }
 }
 
@@ -55,7 +55,7 @@ fn a_death_that_the_controller_also_sees_is_one_entry_that_fences_and_elects() {
         ..CreateTopic::default()
     };
     world.commit_elsewhere(vec![Command::CreateTopics(vec![topic])]);
-    world.hint(Sign::Died);
+    world.hint(GossipStateChange::Died);
     assert!(world.proposals.is_empty(), "a hint decides nothing");
     world.silent(10);
     assert!(world.proposals.is_empty(), "the log hears it");
@@ -77,7 +77,7 @@ fn a_death_that_the_controller_also_sees_is_one_entry_that_fences_and_elects() {
 #[test]
 fn only_the_controller_fences() {
     let mut world = World::of_two();
-    world.hint(Sign::Died);
+    world.hint(GossipStateChange::Died);
     world.input(Input::Leadership { term: 2, leader: Some(OTHER) });
     world.silent(60_000);
     world.run();
@@ -93,7 +93,7 @@ fn only_the_controller_fences() {
 #[test]
 fn a_fence_that_did_not_get_into_the_log_is_proposed_again() {
     let mut world = World::of_two();
-    world.hint(Sign::Left);
+    world.hint(GossipStateChange::Left);
     world.silent(0);
     let (proposal, _) = world.proposals.pop_front().expect("a proposal");
     world.input(Input::ProposalFailed { proposal, reason: "lost".into() });
@@ -114,7 +114,7 @@ fn replicas_of_a_removed_node_go_to_one_that_comes_and_count_until_then() {
     world.run();
     let hear = |world: &mut World, members: &[NodeId]| {
         let silent = members.iter().map(|node| (*node, Duration::ZERO)).collect();
-        world.input(Input::Heard(Heard { patience: Duration::from_millis(300), silent }));
+        world.input(Input::Heard(LastContactReport { patience: Duration::from_millis(300), silent }));
         world.run();
     };
     let replicas = |world: &World| -> Vec<Vec<NodeId>> {

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use highwater_shards::ids::{LeaderEpoch, PartitionIndex, TopicId};
 use highwater_shards::mail::{Assignment, IsrRefusal, PeerNode};
-use highwater_shards::repair::Directive;
+use highwater_shards::repair::ShardCommand;
 use rand_xoshiro::rand_core::RngCore;
 
 use super::*;
@@ -89,7 +89,7 @@ impl World {
             shards,
             defaults,
             placement: Placement::default(),
-            lease: Times::of(SECOND),
+            lease: LeaseDurations::of(SECOND),
             first_rebalance_delay: Duration::from_secs(3),
             seed: [u8::try_from(disk.starts).unwrap(); 32],
         };
@@ -217,7 +217,7 @@ impl World {
                 state.nodes = nodes.to_vec();
             }
             FromControl::IsrRefused { partition, refusal, .. } => state.refused.push((partition, refusal)),
-            FromControl::Repair(Directive::Elected(all)) => state.election_wait = Some(all[0].wait),
+            FromControl::Repair(ShardCommand::Elected(all)) => state.election_wait = Some(all[0].wait),
             FromControl::CatchUpLimit(_) | FromControl::Repair(_) => {}
             FromControl::Handoff(..) | FromControl::Placed(..) => unreachable!("nothing changes shards"),
             FromControl::Lease { until } => state.lease = Some(until),

@@ -266,7 +266,7 @@ fn r31_a_node_is_unfenced_only_once_its_shards_have_what_came_with_its_registrat
 #[test]
 fn a_lease_goes_to_every_shard_once_that_has_partitions_and_none_to_those_that_stop() {
     let mut world = World::start(2, Disk::default());
-    let lease = Times::of(SECOND);
+    let lease = LeaseDurations::of(SECOND);
     let asked = world.now;
     let until = lease.lease_of(asked);
     world.input(Input::Leased { asked });

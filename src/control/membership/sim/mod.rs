@@ -1,6 +1,6 @@
 //! Simulates, in virtual time, how a cluster removes, replaces and readmits nodes.
 //!
-//! The [`Roster`] of each node and the metadata are real. Raft is a model: one list of members, which changes only with
+//! The [`MembershipManager`] of each node and the metadata are real. Raft is a model: one list of members, which changes only with
 //! a majority and through a joint consensus. Leaders crash between any two steps, results are late or lost, and nodes
 //! lose their metadata or their whole disk. Operators repeat their requests, and ask for other changes meanwhile.
 //!
@@ -24,8 +24,11 @@ use rand_xoshiro::rand_core::{RngCore as _, SeedableRng as _};
 use self::check::{Broken, Checker};
 use self::log::Log;
 use super::change::Change;
-use super::{Action, Admission, Facts, Input, LogState, Output, Roster, Ticket, VACANT, disk_beside};
-use crate::forming::wire::{Joining, Refused};
+use super::{
+    Action, Admission, Input, LogState, MembershipContext, MembershipManager, Output, Ticket, VACANT,
+    disk_beside,
+};
+use crate::forming::wire::{ClusterJoinRequest, JoinRefusal};
 use crate::forming::{ClusterId, Member};
 
 const CLUSTER: ClusterId = ClusterId(1);
@@ -68,7 +71,7 @@ struct Host {
     is_new: bool,
     incarnation: u64,
     /// `None` while the node is down.
-    roster: Option<Roster>,
+    roster: Option<MembershipManager>,
     is_welcome: bool,
 }
 
@@ -182,7 +185,7 @@ impl World {
 
     fn start(&mut self, node: NodeId) {
         let host = self.host(node);
-        host.roster = Some(Roster::new(member(node, host.disk), None, Duration::from_millis(300)));
+        host.roster = Some(MembershipManager::new(member(node, host.disk), None, Duration::from_millis(300)));
         (host.incarnation, host.is_welcome) = (host.incarnation + 1, false);
     }
 
@@ -245,10 +248,14 @@ impl World {
     }
 
     /// Calls the node's roster, if the node runs.
-    fn with_roster<T>(&mut self, node: NodeId, call: impl FnOnce(&mut Roster, Facts<'_>) -> T) -> Option<T> {
+    fn with_roster<T>(
+        &mut self,
+        node: NodeId,
+        call: impl FnOnce(&mut MembershipManager, MembershipContext<'_>) -> T,
+    ) -> Option<T> {
         let log = self.state_for(node);
         let roster = self.hosts.get_mut(&node)?.roster.as_mut()?;
-        Some(call(roster, Facts { now: self.now, log: &log, image: &self.image }))
+        Some(call(roster, MembershipContext { now: self.now, log: &log, image: &self.image }))
     }
 
     fn tell(&mut self, node: NodeId, input: Input) -> Result<(), Broken> {
@@ -261,7 +268,7 @@ impl World {
     }
 
     fn drain(&mut self, by: NodeId) -> Result<(), Broken> {
-        while let Some(output) = self.host(by).roster.as_mut().and_then(Roster::poll_output) {
+        while let Some(output) = self.host(by).roster.as_mut().and_then(MembershipManager::poll_output) {
             match output {
                 Output::Act(ticket, mut action) => {
                     if let (Action::SetVoters(new), Planted::DemotesTheOthers) = (&mut action, self.planted) {
@@ -342,8 +349,11 @@ impl World {
             }
             return Ok(());
         }
-        let joining =
-            Joining { member: member(node, disk), voter: true, cluster: has_joined.then_some(CLUSTER) };
+        let joining = ClusterJoinRequest {
+            member: member(node, disk),
+            voter: true,
+            cluster: has_joined.then_some(CLUSTER),
+        };
         match self.with_roster(leader, |roster, facts| roster.handle_joining(facts, CLUSTER, true, &joining))
         {
             Some(Ok(Admission::Known)) => {
@@ -357,10 +367,10 @@ impl World {
                 self.begin(leader, Work::Act(None, Action::Add(new)));
             }
             Some(Ok(Admission::Move(new))) => self.begin(leader, Work::Act(None, Action::Move(new))),
-            Some(Ok(Admission::Refuse(Refused::DiskReplaced { known: VACANT, .. }))) if has_joined => {
+            Some(Ok(Admission::Refuse(JoinRefusal::DiskReplaced { known: VACANT, .. }))) if has_joined => {
                 self.lose(node, false);
             }
-            Some(Ok(Admission::Refuse(Refused::DiskReplaced { .. })))
+            Some(Ok(Admission::Refuse(JoinRefusal::DiskReplaced { .. })))
                 if self.planted == Planted::AdmitsAnyDisk =>
             {
                 self.log.members.insert(node, disk);

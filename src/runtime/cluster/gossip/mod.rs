@@ -20,7 +20,7 @@ pub(super) use self::keys::DerivedKeys;
 use self::keys::{KeyFile, NumberedSecret};
 use crate::config::{self, HostPort};
 use crate::control::forming::ClusterId;
-use crate::control::liveness::{Hint, Sign};
+use crate::control::liveness::{GossipStateChange, Hint};
 use crate::metadata::image::{Endpoint, Image, Incarnation};
 use crate::net::auth::Secret;
 use crate::runtime::NodeError;
@@ -364,19 +364,21 @@ fn foreign_key(from: SocketAddr, key: u8, own: &str) -> String {
 
 fn hint(event: &Event) -> Option<Hint> {
     let (name, incarnation, sign) = match event {
-        Event::Joined { name, incarnation, .. } => (name, incarnation, Sign::Joined),
-        Event::Suspected { name, incarnation } => (name, incarnation, Sign::Suspected),
-        Event::Alive { name, incarnation } => (name, incarnation, Sign::Alive),
-        Event::Left { name, incarnation } => (name, incarnation, Sign::Left),
-        Event::Died { name, incarnation, .. } => (name, incarnation, Sign::Died),
-        Event::MetadataChanged { name, incarnation, .. } => (name, incarnation, Sign::Changed),
+        Event::Joined { name, incarnation, .. } => (name, incarnation, GossipStateChange::Joined),
+        Event::Suspected { name, incarnation } => (name, incarnation, GossipStateChange::Suspected),
+        Event::Alive { name, incarnation } => (name, incarnation, GossipStateChange::Alive),
+        Event::Left { name, incarnation } => (name, incarnation, GossipStateChange::Left),
+        Event::Died { name, incarnation, .. } => (name, incarnation, GossipStateChange::Died),
+        Event::MetadataChanged { name, incarnation, .. } => (name, incarnation, GossipStateChange::Changed),
         _ => return None,
     };
     // A member whose name is not a node id does not concern the cluster.
     let node = NodeId(name.parse().ok()?);
     match sign {
-        Sign::Died => tracing::warn!("gossip: node {node} is dead, incarnation {}", incarnation.boot_count),
-        Sign::Changed => {}
+        GossipStateChange::Died => {
+            tracing::warn!("gossip: node {node} is dead, incarnation {}", incarnation.boot_count)
+        }
+        GossipStateChange::Changed => {}
         sign => tracing::info!("gossip: node {node}, incarnation {}: {sign:?}", incarnation.boot_count),
     }
     Some(Hint { node, incarnation: Incarnation(u64::from(incarnation.boot_count)), sign })

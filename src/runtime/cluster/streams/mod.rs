@@ -6,7 +6,7 @@
 //! requests, and decides itself when to try again.
 
 use highwater_shards::ids::{NodeId, ShardId};
-use highwater_shards::reactor::handover::{Adopted, ToDriver};
+use highwater_shards::reactor::handover::{AuthenticatedPeerConn, ToDriver};
 
 use super::{ClusterDriver, ClusterEffect, ClusterPhase, TaskResult};
 use crate::metadata::image::{Image, NodeInfo};
@@ -74,7 +74,7 @@ pub(super) fn on_dialed(
 
 pub(super) fn on_stream(stream: Stream) -> ClusterEffect {
     let Stream { socket, node, epoch, local_shard, remote_shard, dialed, tls } = stream;
-    let adopted = Adopted { socket, node, remote_shard, epoch, dialed };
+    let adopted = AuthenticatedPeerConn { socket, node, remote_shard, epoch, dialed };
     let message = match tls {
         Some(tls) => ToDriver::AdoptTls(adopted, tls),
         None => ToDriver::Adopt(adopted),

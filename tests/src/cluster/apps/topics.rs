@@ -12,7 +12,7 @@ use highwater_shards::batch::{Attributes, BatchProducer, BatchWriter};
 use highwater_shards::ids::{NodeId, Offset, PartitionId, PartitionIndex, Sequence, TopicId};
 use highwater_shards::mail::{Acks, Answer, Locate, Op};
 use highwater_shards::time::Instant;
-use highwater_shards::transaction::{Claim, Outcome, Producer};
+use highwater_shards::transaction::{Outcome, Producer, TransactionClaim};
 
 use super::env::TaskEnv;
 use crate::checkers::batches::{Visibility, header, offsets};
@@ -151,7 +151,7 @@ impl TopicWriter {
             Some(BatchProducer { id, epoch, base_sequence: Sequence(*sequence) }),
         );
         *sequence += header(&records).records;
-        let claim = Claim { id: self.name.as_str().into(), adds: false };
+        let claim = TransactionClaim { id: self.name.as_str().into(), adds: false };
         let offset = self.send(partition, Op::InTransaction(claim, Box::new(append(records)))).await?;
         if self.env.chance(500) {
             self.end(producer, Outcome::Abort).await;

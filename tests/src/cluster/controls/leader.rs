@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use highwater::control::Input;
 use highwater::control::lease::ControllerRaftState;
-use highwater::control::liveness::{Heard, Hint, Sign};
+use highwater::control::liveness::{GossipStateChange, Hint, LastContactReport};
 use highwater::metadata::image::Incarnation;
 
 use super::{ControlPlanes, IDLE_STEP, SimClusterEvent, to_host};
@@ -75,7 +75,7 @@ impl ControlPlanes {
         }
         self.tell_hints(cx);
         let silent = (0..).zip(&self.members).map(|(n, m)| (node_id(n), cx.now.since(m.heard)));
-        let heard = Heard { patience: self.patience, silent: silent.collect() };
+        let heard = LastContactReport { patience: self.patience, silent: silent.collect() };
         self.input(leader, Input::Heard(heard), cx)?;
         let raft_state = Some(self.raft_state(leader, leader, cx));
         self.input(leader, Input::RenewLease { standing: raft_state }, cx)
@@ -91,7 +91,7 @@ impl ControlPlanes {
                 continue;
             }
             self.members[node].is_reported_dead = is_dead;
-            let sign = if is_dead { Sign::Died } else { Sign::Joined };
+            let sign = if is_dead { GossipStateChange::Died } else { GossipStateChange::Joined };
             let incarnation = Incarnation(u64::from(self.members[node].host.incarnation));
             let hint = Hint { node: node_id(node), incarnation, sign };
             for (to, member) in (0..).zip(&self.members) {

@@ -12,7 +12,7 @@ mod operator;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use highwater::control::lease::{LeaseRequest, Times};
+use highwater::control::lease::{LeaseDurations, LeaseRequest};
 use highwater::control::{Control, Input, LeaseId, Output};
 use highwater::metadata::command::Entry;
 use highwater::metadata::image::{FeatureLevel, Incarnation};
@@ -452,7 +452,7 @@ impl Plane<SimWire> for ControlPlanes {
         let settings = HarnessSettings {
             seed: cx.rng.draw(),
             shards: cx.config.shards[node],
-            lease: Times::of(self.patience),
+            lease: LeaseDurations::of(self.patience),
             placement: Placement::default(),
             // Few coordinators last for the usual 3 s while there are faults.
             first_rebalance_delay: Duration::from_millis(*cx.rng.pick(&[0, 100, 3000])),

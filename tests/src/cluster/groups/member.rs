@@ -7,8 +7,8 @@ use bytes::{BufMut, Bytes};
 use highwater::control::LocalId;
 use highwater::metadata::groups::consumer::{AWAY, Partitions};
 use highwater::metadata::groups::request::{
-    Caller, CommitOffsets, Committed, ConsumerHeartbeat, FetchOffsets, GroupRequest, Join, Joined, LEAVE,
-    Leaving, Sync,
+    Caller, CommitOffsets, Committed, ConsumerHeartbeat, DepartingMember, FetchOffsets, GroupRequest, Join,
+    Joined, LEAVE, Sync,
 };
 use highwater_shards::ids::TopicId;
 use highwater_shards::time::Instant;
@@ -162,7 +162,7 @@ impl SimMember {
     pub fn farewell(&self, comes_back: bool) -> GroupRequest {
         match self.protocol {
             SimMemberProtocol::Classic => {
-                let leaving = Leaving { member: self.id.clone(), instance: self.instance.clone() };
+                let leaving = DepartingMember { member: self.id.clone(), instance: self.instance.clone() };
                 GroupRequest::Leave { group: name_of(self.group), members: vec![leaving] }
             }
             SimMemberProtocol::Consumer if comes_back && self.instance.is_some() => self.heartbeat(AWAY),

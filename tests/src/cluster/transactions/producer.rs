@@ -17,7 +17,7 @@ use highwater_shards::batch::{Attributes, BatchBuilder, BatchProducer};
 use highwater_shards::ids::{NodeId, PartitionId, Sequence};
 use highwater_shards::mail::{Acks, Op, PartitionError};
 use highwater_shards::time::Instant;
-use highwater_shards::transaction::{self, Claim, Outcome};
+use highwater_shards::transaction::{self, Outcome, TransactionClaim};
 
 use super::TxnClientMessage;
 use crate::checkers::tables::TableChecker;
@@ -107,7 +107,7 @@ impl SimTxnProducer {
         clock: impl Fn(NodeId) -> Instant,
     ) -> Option<(NodeId, TxnClientMessage)> {
         let (name, bumps_epoch) = (self.name(), self.bumps_epoch);
-        let claim = Claim { id: name.as_str().into(), adds: bumps_epoch };
+        let claim = TransactionClaim { id: name.as_str().into(), adds: bumps_epoch };
         let to_group =
             |request| Some((image.slot_of_group(&name)?.coordinator?, TxnClientMessage::Control(request)));
         let step = match *self.steps.front()? {

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use highwater_shards::ids::Offset;
-use highwater_shards::log::storage::{Start, Storage};
+use highwater_shards::log::storage::{RecoverySource, Storage};
 
 use crate::checkers::{Violation, broken};
 use crate::logs::world::LogWorldPartition;
@@ -20,7 +20,7 @@ pub const NAME: &str = "recovery";
 pub fn cuts(
     partitions: &[LogWorldPartition],
     storage: &Storage,
-    start: Start,
+    start: RecoverySource,
     is_known: bool,
     flushed: u64,
     before: Option<&[u64]>,
@@ -55,7 +55,7 @@ pub fn cuts(
 fn fit(
     p: &LogWorldPartition,
     storage: &Storage,
-    start: Start,
+    start: RecoverySource,
     is_known: bool,
     cut: u64,
 ) -> Result<(), String> {
@@ -65,7 +65,7 @@ fn fit(
     let starts: Vec<u64> = retained.map(|r| r.max(o.start)).chain([o.start]).collect();
     let most = starts.iter().copied().max().expect("one is there");
     // A crash may have come after the logs were rebuilt, and before they were compared with the model.
-    let is_rebuilt = start == Start::Rebuilt || p.may_start_behind;
+    let is_rebuilt = start == RecoverySource::Rebuilt || p.may_start_behind;
     let Some(slot) = slot else {
         // Without a checkpoint, only its files tell that a log exists. A log without files
         // may have lost all its records to retention. The model does not know the journal

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use highwater_shards::ids::Offset;
 use highwater_shards::log::disk::FileName;
-use highwater_shards::log::storage::{Start, Storage};
+use highwater_shards::log::storage::{RecoverySource, Storage};
 
 use super::{CheckpointLoss, LIVENESS, LogWorld, LogWorldPartition, LogWorldPhase, PATIENCE};
 use crate::checkers::{CheckResult, broken};
@@ -162,19 +162,19 @@ impl LogWorld {
             return Ok(());
         };
         match report.start {
-            Start::New => {}
-            Start::Clean => self.counts.clean_starts += 1,
-            Start::Checkpoint => self.counts.checkpoint_starts += 1,
-            Start::Rebuilt => self.counts.rebuilds += 1,
+            RecoverySource::New => {}
+            RecoverySource::Clean => self.counts.clean_starts += 1,
+            RecoverySource::Checkpoint => self.counts.checkpoint_starts += 1,
+            RecoverySource::Rebuilt => self.counts.rebuilds += 1,
         }
         self.phase = LogWorldPhase::Comparing;
-        if report.start == Start::Rebuilt {
+        if report.start == RecoverySource::Rebuilt {
             self.partitions.iter_mut().for_each(|p| p.may_start_behind = true);
         }
         self.is_known &= match report.start {
-            Start::New => !self.was_rebuilt && self.lost_checkpoint.is_none(),
-            Start::Clean | Start::Checkpoint => true,
-            Start::Rebuilt => false,
+            RecoverySource::New => !self.was_rebuilt && self.lost_checkpoint.is_none(),
+            RecoverySource::Clean | RecoverySource::Checkpoint => true,
+            RecoverySource::Rebuilt => false,
         };
         if self.rotten {
             return self.compare_rotten();
@@ -183,12 +183,12 @@ impl LogWorld {
             return Err(broken(recovery::NAME, format!("damage is reported: {report:?}")));
         }
         if self.was_stopped && self.lost_checkpoint.is_none() {
-            let is_clean = report.start == Start::Clean || report.start == Start::New;
+            let is_clean = report.start == RecoverySource::Clean || report.start == RecoverySource::New;
             if !is_clean || report.entries > 0 {
                 return Err(broken(recovery::NAME, format!("after a stop: {report:?}")));
             }
         }
-        if report.start == Start::Clean && self.segment_reads > 0 {
+        if report.start == RecoverySource::Clean && self.segment_reads > 0 {
             return Err(broken(recovery::NAME, "segments were read at a clean start"));
         }
         self.was_stopped = false;
@@ -196,7 +196,7 @@ impl LogWorld {
         let before = self.cuts.as_deref();
         // If retention has removed the segments of every log, a lost checkpoint leaves nothing to rebuild them from.
         let start = match report.start {
-            Start::New if self.lost_checkpoint.is_some() => Start::Rebuilt,
+            RecoverySource::New if self.lost_checkpoint.is_some() => RecoverySource::Rebuilt,
             start => start,
         };
         let cuts = recovery::cuts(&self.partitions, storage, start, self.is_known, self.flushed, before)?;
@@ -206,7 +206,7 @@ impl LogWorld {
 
     /// Reads every recovered log and compares it with the model. The comparison also determines where recovery
     /// truncated the journal.
-    fn compare(&mut self, start: Start) -> CheckResult {
+    fn compare(&mut self, start: RecoverySource) -> CheckResult {
         let mut cuts = self.cuts.clone().expect("found before");
         let mut why = String::new();
         for i in 0..self.partitions.len() {
@@ -242,7 +242,7 @@ impl LogWorld {
         self.settle(cut, start)
     }
 
-    fn settle(&mut self, cut: u64, start: Start) -> CheckResult {
+    fn settle(&mut self, cut: u64, start: RecoverySource) -> CheckResult {
         self.cuts = None;
         self.flushed = self.flushed.max(cut);
         self.last_marker = self.flushed;
@@ -251,7 +251,7 @@ impl LogWorld {
             p.slot = storage.slot(p.id);
             // The journal has the deletion of the log if it was replayed,
             // or if the logs were rebuilt without a checkpoint.
-            let is_checkpoint_told = start != Start::Rebuilt && !p.heard.is_dropped;
+            let is_checkpoint_told = start != RecoverySource::Rebuilt && !p.heard.is_dropped;
             if p.slot.is_none() && is_checkpoint_told && p.history.settle_dropped(cut) {
                 p.changes += 1;
                 p.high_watermark = 0;
@@ -283,7 +283,7 @@ impl LogWorld {
         }
         self.is_known = true;
         self.phase = LogWorldPhase::Running;
-        if start == Start::Rebuilt {
+        if start == RecoverySource::Rebuilt {
             self.was_rebuilt = true;
             self.partitions.iter().try_for_each(check_rebuilt)?;
         }

@@ -29,7 +29,7 @@
 //! |---:|---:|---|
 //! | 0 | 4 | chained CRC-32C of the trailer (see below) |
 //! | 4 | 4 | number of records |
-//! | 8 | 4 | kind of [`Resume`]: 1 for `From`, 2 for `Clean` |
+//! | 8 | 4 | kind of [`ReplayStart`]: 1 for `From`, 2 for `Clean` |
 //! | 12 | 8 | file number |
 //! | 20 | 8 | position in the file; 0 for kind 1 |
 //! | 28 | 8 | sequence number of the journal chunk at which recovery starts |
@@ -62,7 +62,7 @@ use std::collections::BTreeMap;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::{Checkpoint, Damage, LogState, ProducedBatch, ProducerState, Resume, Superseded};
+use super::{Checkpoint, Damage, LogState, ProducedBatch, ProducerState, ReplayStart, Superseded};
 use crate::ids::{
     LeaderEpoch, Offset, PartitionId, PartitionIndex, ProducerEpoch, ProducerId, Sequence, ShardId, TopicId,
 };
@@ -172,10 +172,10 @@ impl Encoder {
     }
 
     /// Completes the file and returns it as consecutive parts.
-    pub fn finish(mut self, resume: Resume) -> Vec<Bytes> {
+    pub fn finish(mut self, resume: ReplayStart) -> Vec<Bytes> {
         let (kind, file, position, sequence) = match resume {
-            Resume::From { file, sequence } => (FROM, file, 0, sequence),
-            Resume::Clean { end, sequence } => (CLEAN, end.file, end.position, sequence),
+            ReplayStart::From { file, sequence } => (FROM, file, 0, sequence),
+            ReplayStart::Clean { end, sequence } => (CLEAN, end.file, end.position, sequence),
         };
         let mut t = [0; TRAILER_BYTES];
         t[4..8].copy_from_slice(&self.records.to_be_bytes());
@@ -393,8 +393,8 @@ impl Checkpoint {
         }
         let (file, at, sequence) = (FileNo(u64_at(trailer, 12)), u64_at(trailer, 20), u64_at(trailer, 28));
         let resume = match (u32_at(trailer, 8), at) {
-            (FROM, 0) => Resume::From { file, sequence },
-            (CLEAN, position) => Resume::Clean { end: LogPosition { file, position }, sequence },
+            (FROM, 0) => ReplayStart::From { file, sequence },
+            (CLEAN, position) => ReplayStart::Clean { end: LogPosition { file, position }, sequence },
             _ => return Err(value("the journal position to resume from is invalid")),
         };
         let shard = u16::try_from(u32_at(header, 12))

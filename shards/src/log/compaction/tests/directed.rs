@@ -14,7 +14,7 @@ fn batch(codec: Compression, at_ms: i64, records: &[Pair<'_>]) -> Bytes {
     if codec == Compression::None { batch.build() } else { batch.packed(codec).build() }
 }
 
-fn compact(log: &mut Log, now_ms: i64) -> Done {
+fn compact(log: &mut Log, now_ms: i64) -> CompactionResult {
     let (outcome, _) = run(log.job(now_ms), &mut log.disk, InjectedJobFault::None);
     let done = done(outcome);
     log.take(&done);
@@ -132,13 +132,13 @@ fn unreadable_batch_stays_and_so_do_deletions_behind_it() {
     let files = &log.disk.files[&FileName::Segment(name_of(&done.by[0]))];
     let mut scanner = Scanner::new(
         Seed::of_segment(&name_of(&done.by[0])),
-        Check::All,
+        FrameCheckLevel::All,
         &files[SEGMENT_HEADER_BYTES..],
         FIRST_FRAME,
         done.by[0].bytes,
     );
     let mut found = Vec::new();
-    while let Scanned::Frame(frame) = scanner.scan() {
+    while let ScanResult::Frame(frame) = scanner.scan() {
         found.push((frame.base.0, frame.header.records, frame.header.delete_horizon_ms()));
     }
     assert_eq!(found, [(0, 1, Some(1100)), (2, 2, None), (4, 1, None), (5, 2, None)]);

@@ -17,7 +17,7 @@ use crate::log::checkpoint::ProducedBatch;
 use crate::log::disk::{DiskEvent, DiskOp, OpNo};
 use crate::log::segment::format::{SEGMENT_HEADER_BYTES, Seed, SegmentHeader, put_frame_header};
 use crate::log::segment::index::Index;
-use crate::log::segment::scan::{Check, FIRST_FRAME, Scanned, Scanner};
+use crate::log::segment::scan::{FIRST_FRAME, FrameCheckLevel, ScanResult, Scanner};
 
 const PARTITION: PartitionId = PartitionId { topic: TopicId(77), index: PartitionIndex(3) };
 const CODECS: [Compression; 5] =
@@ -231,7 +231,7 @@ impl Log {
     }
 
     /// Swaps in the new segments of a finished job, as the storage does.
-    fn take(&mut self, done: &Done) {
+    fn take(&mut self, done: &CompactionResult) {
         let old: Vec<_> = self.segments.iter().take(done.replaced.len()).map(name_of).collect();
         assert_eq!(old, done.replaced);
         let (begin, end) = (self.segments[0].base, self.segments[old.len() - 1].end);
@@ -253,16 +253,17 @@ fn read_segment(disk: &Disk, segment: &SegmentMeta) -> Vec<Bat> {
     assert_eq!(file.len() as u64, segment.bytes);
     assert_eq!(SegmentHeader::parse_of(&name, file).unwrap().begun_ms, segment.begun_ms);
     let window = &file[SEGMENT_HEADER_BYTES..];
-    let mut scanner = Scanner::new(Seed::of_segment(&name), Check::All, window, FIRST_FRAME, segment.bytes);
+    let mut scanner =
+        Scanner::new(Seed::of_segment(&name), FrameCheckLevel::All, window, FIRST_FRAME, segment.bytes);
     let mut positions = BTreeMap::new();
     let mut found = Vec::new();
     loop {
         match scanner.scan() {
-            Scanned::Frame(frame) => {
+            ScanResult::Frame(frame) => {
                 positions.insert(frame.position, frame.base);
                 found.push(decode(&window[frame.batch]));
             }
-            Scanned::End => break,
+            ScanResult::End => break,
             other => panic!("{other:?}"),
         }
     }
@@ -328,7 +329,7 @@ fn run(job: Job, disk: &mut Disk, fault: InjectedJobFault) -> (Option<Outcome>, 
     }
 }
 
-fn done(outcome: Option<Outcome>) -> Done {
+fn done(outcome: Option<Outcome>) -> CompactionResult {
     match outcome {
         Some(Outcome::Done(done)) => done,
         other => panic!("{other:?}"),
@@ -658,7 +659,10 @@ fn every_flipped_bit_and_every_cut_is_reported_and_nothing_is_written() {
                 disk.files.get_mut(&file).unwrap().truncate(at);
                 let (outcome, _) = run(log.job(2_000_000), &mut disk, InjectedJobFault::None);
                 assert!(
-                    matches!(outcome, Some(Outcome::Failed(Failure::Damaged { what: Damage::Short, .. }))),
+                    matches!(
+                        outcome,
+                        Some(Outcome::Failed(Failure::Damaged { what: SegmentDefect::Short, .. }))
+                    ),
                     "cut at {at}: {outcome:?}"
                 );
             }

@@ -9,7 +9,7 @@ use crate::log::FatalReason;
 use crate::log::disk::{FileNo, SECTOR};
 use crate::log::journal::chunk::{BadFileHeader, ChunkHeader, FileHeader};
 use crate::log::journal::files::StartedFile;
-use crate::log::journal::{CutReason, JournalStart, LogPosition, OnDamage, Resume};
+use crate::log::journal::{CutReason, JournalStart, LogPosition, OnDamage, ReplayStart};
 
 impl JournalRecovery {
     /// Decides where in the journal the replay begins. Runs after the journal files have been listed.
@@ -20,7 +20,7 @@ impl JournalRecovery {
                 self.journal = Some(journal);
                 self.incarnation_seen = incarnation;
                 match resume {
-                    Resume::From { file, sequence } => {
+                    ReplayStart::From { file, sequence } => {
                         self.last = LastValidChunk { incarnation: 0, sequence: sequence.saturating_sub(1) };
                         self.read_bytes = READ_BYTES;
                         if !self.begin_with(file) {
@@ -28,7 +28,7 @@ impl JournalRecovery {
                         }
                         self.state = JournalRecoveryState::File(0);
                     }
-                    Resume::Clean { end, sequence } => {
+                    ReplayStart::Clean { end, sequence } => {
                         self.last = LastValidChunk { incarnation, sequence: sequence.saturating_sub(1) };
                         self.confirmed = self.last.sequence;
                         let is_there = self.begin_with(end.file);

@@ -6,7 +6,7 @@ use super::{JournalRecovery, JournalRecoveryState, READ_BYTES, ScanPosition, Val
 use crate::log::FatalReason;
 use crate::log::disk::SECTOR;
 use crate::log::journal::chunk::ChunkHeader;
-use crate::log::journal::{Cut, CutReason, JournalEvent, JournalStart, OnDamage, Resume};
+use crate::log::journal::{CutReason, JournalEvent, JournalStart, JournalTruncation, OnDamage, ReplayStart};
 
 impl JournalRecovery {
     /// Handles the end of the valid data in the current file, at `place`.
@@ -22,13 +22,13 @@ impl JournalRecovery {
             // If the log ended at the end of a file, the start of the next file has to be checked too.
             let is_sure = self.tail.map_or(!is_full, |tail| tail.reason.is_none());
             match resume {
-                Resume::From { .. } => self.damaged = true,
+                ReplayStart::From { .. } => self.damaged = true,
                 // No later incarnation has written anything.
-                Resume::Clean { .. } if reason.is_none() && is_sure && !self.is_cut_short(place) => {
+                ReplayStart::Clean { .. } if reason.is_none() && is_sure && !self.is_cut_short(place) => {
                     self.state = JournalRecoveryState::Syncing(self.tail.take().unwrap_or(here));
                     return;
                 }
-                Resume::Clean { .. } => {}
+                ReplayStart::Clean { .. } => {}
             }
         }
         let next = place.index + 1;
@@ -92,7 +92,7 @@ impl JournalRecovery {
         // Any bytes after the end are reported, except zeros and leftovers. They are mostly a torn write or the middle
         // of a leftover, but a damaged chunk whose header is lost looks the same.
         if end.reason.is_some() || self.bytes_after > 0 || self.damaged {
-            let cut = Cut {
+            let cut = JournalTruncation {
                 file: at.file,
                 position: at.position,
                 reason: end.reason.unwrap_or(CutReason::Missing),

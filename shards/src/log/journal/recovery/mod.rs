@@ -17,9 +17,9 @@
 //! - Without a checkpoint, the log begins at the first chunk of the oldest file that is still needed. Each file header
 //!   has a field `oldest`, which names the oldest file needed when the header was written. Recovery takes the highest
 //!   value. That file must exist: no file is recycled or removed until a durable header names a later file as `oldest`.
-//! - With `Resume::From`, the log begins at the first chunk of the file that the checkpoint references. This chunk
+//! - With `ReplayStart::From`, the log begins at the first chunk of the file that the checkpoint references. This chunk
 //!   was durable when the checkpoint was made.
-//! - With `Resume::Clean`, the log begins at the end position that the checkpoint recorded.
+//! - With `ReplayStart::Clean`, the log begins at the end position that the checkpoint recorded.
 //!
 //! Files before the log's first file are *spares*. Nothing in a spare is replayed.
 //!

@@ -12,7 +12,7 @@ use super::{JournalRecovery, JournalRecoveryState, LastValidChunk, ScanPosition,
 use crate::log::Lsn;
 use crate::log::disk::{DiskError, SECTOR};
 use crate::log::journal::chunk::{ChunkHeader, FileHeader};
-use crate::log::journal::{Cut, CutReason, JournalEvent, JournalStart, OnDamage};
+use crate::log::journal::{CutReason, JournalEvent, JournalStart, JournalTruncation, OnDamage};
 
 #[derive(Debug, Default)]
 pub(super) struct Salvage {
@@ -23,7 +23,7 @@ pub(super) struct Salvage {
     /// The chunks up to this sequence number had been flushed, so a bad batch in them is no torn write.
     pub flushed: u64,
     /// The first damage.
-    pub cut: Option<Cut>,
+    pub cut: Option<JournalTruncation>,
     pub is_outdated: bool,
 }
 
@@ -105,7 +105,8 @@ impl JournalRecovery {
             "the journal is damaged; keeping what can be read, and fetching the rest from other replicas"
         );
         let reason = end.reason.unwrap_or(CutReason::Missing);
-        let cut = Cut { file: at.file, position: at.position, reason, bytes_after: 0, damaged: true };
+        let cut =
+            JournalTruncation { file: at.file, position: at.position, reason, bytes_after: 0, damaged: true };
         self.salvage.cut.get_or_insert(cut);
         let lost = |chunk: u64| JournalEvent::Lost { partition: None, upto: Lsn { chunk, entry: u32::MAX } };
         let Some((place, header)) = self.salvage.next.take() else {

@@ -174,7 +174,7 @@ fn recovery_begins_with_the_file_of_the_checkpoint() {
     fill(&mut rig, 30);
     let resume = rig.save(rig.log[20].lsn);
     let first = rig.log[14].lsn.chunk;
-    assert_eq!(resume, Resume::From { file: FileNo(2), sequence: first });
+    assert_eq!(resume, ReplayStart::From { file: FileNo(2), sequence: first });
     rig.lose_power(1);
     rig.restart();
     assert_eq!((rig.replayed.len(), rig.replayed[0].lsn.chunk), (16, first));
@@ -293,7 +293,7 @@ fn damaged_first_chunk_of_the_incarnation_after_a_clean_mark_is_damage() {
     rig.stop_clean();
     rig.restart();
     fill(&mut rig, 3);
-    let Some(Saved { resume: Resume::Clean { end, sequence }, .. }) = rig.saved else {
+    let Some(Saved { resume: ReplayStart::Clean { end, sequence }, .. }) = rig.saved else {
         panic!("{:?}", rig.saved)
     };
     rig.disk.raw(end.file.0)[end.position as usize + 30] ^= 1;
@@ -342,7 +342,8 @@ fn leftovers_of_recycled_files_are_neither_log_nor_evidence() {
 fn checkpoint_made_by_hand_begins_a_new_journal_and_stays_good() {
     let mut rig = Rig::new(config());
     let end = LogPosition { file: FileNo(0), position: 0 };
-    rig.saved = Some(Saved { resume: Resume::Clean { end, sequence: 1 }, journal: 0xabcd, incarnation: 0 });
+    rig.saved =
+        Some(Saved { resume: ReplayStart::Clean { end, sequence: 1 }, journal: 0xabcd, incarnation: 0 });
     rig.restart();
     assert_eq!((rig.journal.journal_id(), rig.journal.incarnation()), (0xabcd, 1));
     rig.sync(100);
@@ -383,12 +384,12 @@ fn paused_replay_asks_for_nothing_until_it_goes_on() {
 fn journal_without_a_durable_chunk_resumes_where_its_incarnation_began() {
     let mut rig = Rig::running();
     let end = LogPosition { file: FileNo(0), position: 0 };
-    assert_eq!(rig.save(Lsn::ZERO), Resume::Clean { end, sequence: 1 });
+    assert_eq!(rig.save(Lsn::ZERO), ReplayStart::Clean { end, sequence: 1 });
     rig.release();
     rig.sync(100);
     rig.sync(5000);
     rig.poll();
-    assert_eq!(rig.save(rig.journal.last_lsn()), Resume::Clean { end, sequence: 1 });
+    assert_eq!(rig.save(rig.journal.last_lsn()), ReplayStart::Clean { end, sequence: 1 });
     rig.disk.crash(&mut Random(3), false);
     rig.restart();
     fill(&mut rig, 2);

@@ -44,7 +44,7 @@ pub struct Logged {
 /// A checkpoint that is durable.
 #[derive(Clone, Copy, Debug)]
 pub struct Saved {
-    pub resume: Resume,
+    pub resume: ReplayStart,
     pub journal: u64,
     pub incarnation: u64,
 }
@@ -53,7 +53,7 @@ impl Saved {
     /// Returns the sequence number of the first chunk that recovery replays with this checkpoint.
     fn sequence(self) -> u64 {
         match self.resume {
-            Resume::From { sequence, .. } | Resume::Clean { sequence, .. } => sequence,
+            ReplayStart::From { sequence, .. } | ReplayStart::Clean { sequence, .. } => sequence,
         }
     }
 }
@@ -166,7 +166,7 @@ impl Rig {
     pub fn note(&mut self, note: Note, urgency: Urgency) -> Result<Marker, AppendRefused> {
         self.appended += 1;
         let partition = self.partition();
-        let Noted { marker, lsn } = self.journal.note(self.now, partition, note, urgency)?;
+        let AppendedNote { marker, lsn } = self.journal.note(self.now, partition, note, urgency)?;
         self.logged(Logged { partition, lsn, base: 0, bytes: Bytes::new(), note: Some(note) }, marker);
         Ok(marker)
     }
@@ -190,7 +190,7 @@ impl Rig {
     }
 
     /// Simulates a durable checkpoint, as if all entries before `lsn` had been copied to segments.
-    pub fn save(&mut self, lsn: Lsn) -> Resume {
+    pub fn save(&mut self, lsn: Lsn) -> ReplayStart {
         let resume = self.journal.resume_from(lsn).unwrap();
         self.save_resume(resume);
         resume
@@ -204,7 +204,7 @@ impl Rig {
         self.save(lsn.unwrap_or(self.journal.last_lsn()));
     }
 
-    fn save_resume(&mut self, resume: Resume) {
+    fn save_resume(&mut self, resume: ReplayStart) {
         let (journal, incarnation) = (self.journal.journal_id(), self.journal.incarnation());
         self.saved = Some(Saved { resume, journal, incarnation });
     }
@@ -220,7 +220,7 @@ impl Rig {
     pub fn stop_clean(&mut self) {
         self.stop();
         let (end, sequence) = self.journal.end().unwrap();
-        self.save_resume(Resume::Clean { end, sequence });
+        self.save_resume(ReplayStart::Clean { end, sequence });
         assert_eq!(self.flushed, self.log.len());
     }
 

@@ -161,7 +161,7 @@ fn torn_writes_are_cut_and_not_taken_for_damage() {
 fn a_checkpoint_whose_file_was_recycled_is_outdated_and_nothing_is_replayed() {
     let mut rig = recycled();
     let saved = rig.saved.unwrap();
-    rig.saved = Some(Saved { resume: Resume::From { file: FileNo(1), sequence: 8 }, ..saved });
+    rig.saved = Some(Saved { resume: ReplayStart::From { file: FileNo(1), sequence: 8 }, ..saved });
     recover(&mut rig);
     assert!(matches!(rig.others[..], [JournalEvent::CheckpointOutdated]), "{:?}", rig.others);
     assert!(rig.replayed.is_empty() && rig.report.is_none());

@@ -5,7 +5,7 @@ use crate::batch::BatchBuilder;
 use crate::ids::Offset;
 use crate::log::disk::{FileName, SECTOR, SegmentName};
 use crate::log::journal::Urgency;
-use crate::log::storage::{Start, StorageConfig};
+use crate::log::storage::{RecoverySource, StorageConfig};
 use crate::mail::LogConfig;
 
 fn rig(change: impl FnOnce(&mut Rig)) -> Rig {
@@ -41,7 +41,7 @@ fn rebuild(rig: &mut Rig) {
     rig.disk.files.remove(&FileName::Checkpoint);
     rig.restart();
     rig.recover();
-    assert_eq!(rig.report.unwrap().start, Start::Rebuilt);
+    assert_eq!(rig.report.unwrap().start, RecoverySource::Rebuilt);
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn a_checkpoint_that_names_an_adopted_segment_has_a_new_version() {
     assert_eq!(checkpoint_version(&rig), 3);
     rig.restart();
     rig.recover();
-    assert_eq!(rig.report.unwrap().start, Start::Clean);
+    assert_eq!(rig.report.unwrap().start, RecoverySource::Clean);
     rig.check_recovered();
 }
 

@@ -13,7 +13,7 @@ use crate::log::compaction::CleanerLimits;
 use crate::log::disk::{DiskOp, FileName, SegmentName};
 use crate::log::journal::Urgency;
 use crate::log::random::Random;
-use crate::log::storage::{Found, ReadRequest, Start, StorageConfig};
+use crate::log::storage::{ReadLookup, ReadRequest, RecoverySource, StorageConfig};
 use crate::mail::LogConfig;
 
 const KEYS: usize = 12;
@@ -293,7 +293,7 @@ fn reads_before_during_and_after_a_job_find_the_newest_of_each_key() {
         ReadRequest { from: Offset(0), below: Offset(20), bytes_max: 1, first_whole: true, is_urgent: false };
     let mut tickets = Vec::new();
     for ticket in 1000..1010 {
-        assert!(matches!(rig.storage.read(rig.now, slot, wanted, ticket), Found::Later));
+        assert!(matches!(rig.storage.read(rig.now, slot, wanted, ticket), ReadLookup::Later));
         tickets.push(ticket);
     }
     check_log(&mut rig, 0, false);
@@ -383,7 +383,7 @@ fn stop_leaves_no_replaced_file_and_no_half_made_one() {
         rig.flushed = rig.flushed.max(rig.last_chunk());
         rig.crash(true);
         rig.recover();
-        assert_eq!(rig.report.unwrap().start, Start::Clean);
+        assert_eq!(rig.report.unwrap().start, RecoverySource::Clean);
         let slot = rig.storage.slot(partition(0)).unwrap();
         assert_eq!(segments_on_disk(&rig, 0), segments_in_memory(&rig, slot));
         check_log(&mut rig, 0, false);
@@ -486,7 +486,7 @@ fn log_that_is_rebuilt_takes_the_later_generation() {
         rig.disk.crash(&mut Random(seed), false);
         rig.restart();
         rig.recover();
-        assert_eq!(rig.report.unwrap().start, Start::Rebuilt);
+        assert_eq!(rig.report.unwrap().start, RecoverySource::Rebuilt);
         check_log(&mut rig, 0, false);
         rig.settle();
         let slot = rig.storage.slot(partition(0)).unwrap();
@@ -519,7 +519,11 @@ fn what_compaction_took_at_the_end_of_a_rebuilt_log_is_no_hole() {
             rig.disk.crash(&mut Random(seed), false);
             rig.restart();
             while rig.report.is_none() && rig.complete_one() {}
-            assert_eq!((rig.fatal.clone(), rig.report.unwrap().start), (None, Start::Rebuilt), "seed {seed}");
+            assert_eq!(
+                (rig.fatal.clone(), rig.report.unwrap().start),
+                (None, RecoverySource::Rebuilt),
+                "seed {seed}"
+            );
             let slot = rig.storage.slot(partition(0)).unwrap();
             let log = rig.storage.log(slot).unwrap();
             let last = log.segments.last().filter(|last| incarnation == 1 && last.generation > 0);

@@ -4,7 +4,7 @@ use super::rig::{Rig, partition, small_config};
 use crate::ids::Offset;
 use crate::log::disk::{DiskOp, FileName};
 use crate::log::journal::{AppendRefused, Urgency};
-use crate::log::storage::{Start, StorageConfig};
+use crate::log::storage::{RecoverySource, StorageConfig};
 
 /// Deletes partition 0 while the journal is full, then stops the storage. Only the checkpoint records the deletion.
 fn stopped_with_an_untold_drop(seed: u64) -> Rig {
@@ -64,7 +64,7 @@ fn drop_that_only_the_checkpoint_tells_holds_when_that_is_lost_later() {
         let mut rig = stopped_with_an_untold_drop(seed);
         rig.restart();
         rig.recover();
-        assert_eq!(rig.report.unwrap().start, Start::Clean);
+        assert_eq!(rig.report.unwrap().start, RecoverySource::Clean);
         assert_eq!(rig.storage.slot(partition(0)), None);
         rig.rest();
         assert_eq!(rig.files_of(0), 0, "its folder is gone");
@@ -106,7 +106,7 @@ fn drop_that_only_the_checkpoint_tells_is_not_taken_for_an_earlier_one() {
     rig.crash(true);
     rig.recover();
     // The first drop is replayed, and the second one still holds.
-    assert_eq!((rig.fatal.clone(), rig.report.unwrap().start), (None, Start::Checkpoint));
+    assert_eq!((rig.fatal.clone(), rig.report.unwrap().start), (None, RecoverySource::Checkpoint));
     assert_eq!(rig.storage.slot(partition(0)), None);
 }
 
@@ -149,7 +149,7 @@ fn drop_that_the_journal_knows_is_not_told_again_after_a_clean_stop() {
     rig.restart();
     rig.recover();
     rig.rest();
-    assert_eq!(rig.report.unwrap().start, Start::Clean);
+    assert_eq!(rig.report.unwrap().start, RecoverySource::Clean);
     assert!(rig.storage.removals.tombstones.is_empty());
 }
 

@@ -3,7 +3,7 @@
 use super::rig::Rig;
 use crate::ids::Offset;
 use crate::log::journal::Urgency;
-use crate::log::storage::Start;
+use crate::log::storage::RecoverySource;
 
 /// Performs about `steps` random actions on the log, without a restart.
 fn live(rig: &mut Rig, steps: usize) {
@@ -79,7 +79,7 @@ fn run(seed: u64, incarnations: usize, plant: impl Fn(&mut Rig)) {
                     rig.crash(with_power);
                     let reads = rig.disk.segment_reads;
                     rig.settle();
-                    assert_eq!(rig.report.unwrap().start, Start::Clean, "life {incarnation}");
+                    assert_eq!(rig.report.unwrap().start, RecoverySource::Clean, "life {incarnation}");
                     assert_eq!(rig.disk.segment_reads, reads, "a clean start reads no segment");
                     rig.check_recovered();
                     continue;

@@ -11,7 +11,9 @@ use crate::ids::{LeaderEpoch, Offset, PartitionId, PartitionIndex, ShardId, Topi
 use crate::log::checkpoint::LogState;
 use crate::log::journal::{AppendRefused, JournalConfig, Urgency};
 use crate::log::random::Random;
-use crate::log::storage::{Found, Noted, ReadRequest, Storage, StorageConfig, StorageEvent, StorageReport};
+use crate::log::storage::{
+    ReadLookup, ReadRequest, ReplicationStateSource, Storage, StorageConfig, StorageEvent, StorageReport,
+};
 use crate::log::test_disk::Disk;
 use crate::log::{FatalReason, Note, Slot};
 use crate::mail::LogConfig;
@@ -20,7 +22,7 @@ use crate::time::Instant;
 /// A stub for the shard's replication state. It holds only each log's high watermark.
 pub struct StubWatermarks(pub BTreeMap<Slot, Offset>);
 
-impl Noted for StubWatermarks {
+impl ReplicationStateSource for StubWatermarks {
     fn noted(&self, slot: Slot, state: &mut LogState) {
         state.high_watermark = self.high_watermark(slot);
     }
@@ -374,9 +376,9 @@ impl Rig {
             let wanted =
                 ReadRequest { from: at, below: end, bytes_max: 10_000, first_whole: true, is_urgent: false };
             let parts = match self.storage.read(self.now, slot, wanted, ticket) {
-                Found::Memory(parts) => parts,
-                Found::Nothing => panic!("nothing at {at} of {slot:?}, which ends at {end}"),
-                Found::Later => {
+                ReadLookup::Memory(parts) => parts,
+                ReadLookup::Nothing => panic!("nothing at {at} of {slot:?}, which ends at {end}"),
+                ReadLookup::Later => {
                     while !self.reads.contains_key(&ticket) {
                         let more = self.complete_one();
                         assert!(more || self.reads.contains_key(&ticket), "a read ends: {:?}", self.fatal);

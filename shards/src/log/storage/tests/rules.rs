@@ -7,7 +7,7 @@ use crate::ids::Offset;
 use crate::log::disk::{DiskError, DiskOp, FileName};
 use crate::log::journal::{AppendRefused, OnDamage, Urgency};
 use crate::log::random::Random;
-use crate::log::storage::{FoundBatch, Start, StorageConfig};
+use crate::log::storage::{FoundBatch, RecoverySource, StorageConfig};
 use crate::log::{FatalReason, Slot};
 use crate::mail::LogConfig;
 
@@ -24,7 +24,7 @@ fn batches_are_moved_checkpointed_and_read_back() {
     rig.crash(true);
     rig.recover();
     rig.check_recovered();
-    assert_eq!(rig.report.unwrap().start, Start::Checkpoint);
+    assert_eq!(rig.report.unwrap().start, RecoverySource::Checkpoint);
 }
 
 #[test]
@@ -37,7 +37,7 @@ fn clean_stop_is_followed_by_a_start_that_reads_no_segment() {
     rig.restart();
     let reads = rig.disk.segment_reads;
     rig.recover();
-    assert_eq!(rig.report.unwrap().start, Start::Clean);
+    assert_eq!(rig.report.unwrap().start, RecoverySource::Clean);
     assert_eq!(rig.disk.segment_reads, reads);
     rig.check_contents();
 }
@@ -351,7 +351,7 @@ fn lost_checkpoint_is_made_up_for_by_segments_and_journal() {
         }
         rig.recover();
         rig.check_recovered();
-        assert_eq!(rig.report.unwrap().start, Start::Rebuilt);
+        assert_eq!(rig.report.unwrap().start, RecoverySource::Rebuilt);
         rig.append(0, 100, Urgency::Sync).unwrap();
         rig.stop();
         rig.restart();
@@ -415,7 +415,7 @@ fn log_that_was_emptied_stays_so_without_a_checkpoint() {
         rig.disk.files.remove(&FileName::Checkpoint);
         rig.restart();
         rig.recover();
-        assert_eq!(rig.report.unwrap().start, Start::Rebuilt);
+        assert_eq!(rig.report.unwrap().start, RecoverySource::Rebuilt);
         assert_eq!(rig.fatal, None);
         let end = rig.storage.slot(partition(0)).and_then(|slot| rig.storage.end(slot));
         assert_eq!(end.unwrap_or_default(), Offset::ZERO, "seed {seed}");
@@ -562,7 +562,7 @@ fn log_without_segments_goes_on_where_the_journal_does_when_the_checkpoint_is_lo
         rig.disk.files.remove(&FileName::Checkpoint);
         rig.recover();
         rig.check_recovered();
-        assert_eq!(rig.report.unwrap().start, Start::Rebuilt);
+        assert_eq!(rig.report.unwrap().start, RecoverySource::Rebuilt);
     }
 }
 

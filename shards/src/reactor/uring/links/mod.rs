@@ -36,7 +36,7 @@ use super::tls::{TlsLayer, wipe_stack};
 use crate::frame::{FrameAssembler, FrameError, foreign_protocol};
 use crate::front::{CloseReason, Duplex, DuplexEvent};
 use crate::ids::ConnId;
-use crate::reactor::handover::Adopted;
+use crate::reactor::handover::AuthenticatedPeerConn;
 use crate::reactor::permits::{DescriptorPermit, DescriptorPermits};
 use crate::reactor::tls::Tls;
 use crate::shard::{ClientInput, PeerInput};
@@ -282,8 +282,8 @@ impl ConnTable {
 
     /// Starts serving an established connection to a shard of another node. On failure, the socket is closed. If this
     /// shard had requested the connection, it also gets a `DialFailed` event.
-    pub fn adopt(&mut self, now: Instant, adopted: Adopted, tls: Option<&Tls>) {
-        let Adopted { socket, node, remote_shard, epoch, dialed } = adopted;
+    pub fn adopt(&mut self, now: Instant, adopted: AuthenticatedPeerConn, tls: Option<&Tls>) {
+        let AuthenticatedPeerConn { socket, node, remote_shard, epoch, dialed } = adopted;
         let room = self.peers() < self.config.peers_max as usize && self.open() < 1 << SLOT_BITS;
         let prepared =
             if room { prepare(&socket, tls) } else { Err("too many such connections are open".into()) };

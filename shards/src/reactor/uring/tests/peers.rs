@@ -10,12 +10,12 @@ use super::echo::{Client, Options, PeerSeen, Running, pattern, run};
 use crate::front::CloseReason;
 use crate::ids::{NodeId, RegistrationEpoch, ShardId};
 use crate::reactor::boot::ShardExit;
-use crate::reactor::handover::{Adopted, ToDriver};
+use crate::reactor::handover::{AuthenticatedPeerConn, ToDriver};
 use crate::reactor::uring::{KernelUse, LinkConfig};
 use crate::stream::FRAME_BYTES_MAX;
 
-fn adopted(socket: impl Into<OwnedFd>, dialed: bool) -> Adopted {
-    Adopted {
+fn adopted(socket: impl Into<OwnedFd>, dialed: bool) -> AuthenticatedPeerConn {
+    AuthenticatedPeerConn {
         socket: socket.into(),
         node: NodeId(7),
         remote_shard: ShardId(3),

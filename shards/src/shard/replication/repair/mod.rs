@@ -27,7 +27,7 @@ use crate::marks::{self, RareBranch};
 use crate::partition::repair::{
     LogCondition, PASS_WAIT_MIN, RepairSource, RepairStep, Repairability, ReplicaRepair, RewriteOutcome,
 };
-use crate::repair::{Directive, RepairStats};
+use crate::repair::{RepairStats, ShardCommand};
 use crate::shard::replicas::{RepairRead, Replicas};
 use crate::time::Instant;
 
@@ -82,26 +82,26 @@ fn facts(replicas: &Replicas, slot: Slot, source: RepairSource) -> LogCondition<
 }
 
 impl ShardReplication {
-    pub fn on_directive(&mut self, replicas: &mut Replicas, directive: Directive) {
+    pub fn on_directive(&mut self, replicas: &mut Replicas, directive: ShardCommand) {
         match directive {
-            Directive::Peers(peers) => {
+            ShardCommand::Peers(peers) => {
                 self.peers = peers.iter().map(|peer| (peer.node, *peer)).collect();
                 replicas.storage.store_removed(self.all_veto());
                 self.decide_all(replicas);
             }
-            Directive::Elected(all) => {
+            ShardCommand::Elected(all) => {
                 self.candidacies.elected =
                     all.into_iter().map(|elected| (elected.partition, elected)).collect();
             }
-            Directive::Quorums(all) => self.candidacies.quorums = all.into_iter().collect(),
-            Directive::Vetoes(all) => self.candidacies.vetoes = all.into_iter().collect(),
-            Directive::Verify => {
+            ShardCommand::Quorums(all) => self.candidacies.quorums = all.into_iter().collect(),
+            ShardCommand::Vetoes(all) => self.candidacies.vetoes = all.into_iter().collect(),
+            ShardCommand::Verify => {
                 replicas.storage.verify();
                 for slot in self.repairs.all.keys().copied().collect::<Vec<_>>() {
                     self.wake_repair(replicas, slot);
                 }
             }
-            Directive::AcceptLoss(partition) => {
+            ShardCommand::AcceptLoss(partition) => {
                 let Some(slot) = replicas.slot(partition) else { return };
                 let is_elected =
                     replicas.partitions[slot].is_leader() || self.candidacies.all.contains_key(&slot);
