@@ -18,18 +18,18 @@ use bytes::Bytes;
 pub const PREFIX: usize = 4;
 
 /// Initial capacity of a frame's buffer in bytes, capped at the frame's length.
-const STEP: usize = 64 * 1024;
+const INITIAL_BUFFER_BYTES: usize = 64 * 1024;
 
 /// A frame's buffer grows to at most this multiple of the bytes received. A larger factor would mean less copying
 /// during growth, but would let a stalled sender tie up more memory.
-const GROWTH: usize = 4;
+const GROWTH_FACTOR: usize = 4;
 
 /// Frames of up to this many bytes may share an allocation with adjacent frames.
-const SMALL: usize = 1024;
+const SMALL_FRAME_BYTES: usize = 1024;
 
 /// Maximum size in bytes of a buffer that several small frames share. The frames' length prefixes count towards this
 /// size. The whole buffer stays in memory as long as any of its frames is in use.
-const RUN: usize = 4096;
+const SHARED_BUFFER_BYTES: usize = 4096;
 
 /// Detects a client that connected to the wrong port. `announced` holds the four bytes that were read as a frame's
 /// length. If they look like the start of TLS or HTTP, returns that protocol's name.
@@ -84,10 +84,10 @@ impl Body {
     ///
     /// The sizes are fractions of the frame's length, so the buffers that it outgrows add up to a third of it at most.
     fn grow(&mut self) {
-        let allowed = (self.bytes.len().max(self.previous_len) * GROWTH).max(STEP);
+        let allowed = (self.bytes.len().max(self.previous_len) * GROWTH_FACTOR).max(INITIAL_BUFFER_BYTES);
         let mut room = self.len;
         while room > allowed {
-            room = room.div_ceil(GROWTH);
+            room = room.div_ceil(GROWTH_FACTOR);
         }
         if room > self.bytes.capacity() {
             self.bytes.reserve_exact(room - self.bytes.len());
@@ -122,7 +122,7 @@ enum AssemblerState {
     Raw,
 }
 
-const BETWEEN: AssemblerState = AssemblerState::Prefix { bytes: [0; PREFIX], len: 0 };
+const BETWEEN_FRAMES: AssemblerState = AssemblerState::Prefix { bytes: [0; PREFIX], len: 0 };
 
 fn frame_len(announced: i32, max: u32) -> Result<usize, FrameError> {
     let len = u32::try_from(announced).map_err(|_| FrameError::Negative(announced))?;
@@ -134,13 +134,13 @@ fn frame_len(announced: i32, max: u32) -> Result<usize, FrameError> {
 
 /// Copies the small, complete frames at the front of `input` into one shared buffer. Calls `each` with every frame's
 /// slice of that buffer, and returns the rest of `input`. Does nothing if there are fewer than two such frames.
-fn cut_run<'a>(input: &'a [u8], frame_bytes_max: u32, each: &mut impl FnMut(Bytes)) -> &'a [u8] {
-    let small = SMALL.min(frame_bytes_max as usize);
+fn split_small_frames<'a>(input: &'a [u8], frame_bytes_max: u32, each: &mut impl FnMut(Bytes)) -> &'a [u8] {
+    let small = SMALL_FRAME_BYTES.min(frame_bytes_max as usize);
     let frame_end = |start: usize| {
         let prefix = input.get(start..start + PREFIX)?;
         let len = u32::from_be_bytes(prefix.try_into().expect("a prefix is 4 bytes")) as usize;
         let end = start + PREFIX + len;
-        (len <= small && end <= input.len().min(RUN)).then_some(end)
+        (len <= small && end <= input.len().min(SHARED_BUFFER_BYTES)).then_some(end)
     };
     let Some(first_end) = frame_end(0) else { return input };
     let Some(mut end) = frame_end(first_end) else { return input };
@@ -168,7 +168,7 @@ pub struct FrameAssembler {
 impl FrameAssembler {
     /// Creates an assembler that accepts frames of up to `frame_bytes_max` bytes, not counting the length field.
     pub fn new(frame_bytes_max: u32) -> Self {
-        Self { frame_bytes_max, state: BETWEEN, last_len: 0 }
+        Self { frame_bytes_max, state: BETWEEN_FRAMES, last_len: 0 }
     }
 
     /// Changes the maximum frame length. A frame whose length field has already arrived is not affected.
@@ -192,7 +192,7 @@ impl FrameAssembler {
             match &mut self.state {
                 AssemblerState::Prefix { bytes, len } => {
                     if *len == 0 {
-                        let rest = cut_run(input, self.frame_bytes_max, &mut each);
+                        let rest = split_small_frames(input, self.frame_bytes_max, &mut each);
                         if rest.len() < input.len() {
                             input = rest;
                             continue;
@@ -209,7 +209,7 @@ impl FrameAssembler {
                     let previous_len = std::mem::replace(&mut self.last_len, body_len);
                     if input.len() >= body_len {
                         let (frame, rest) = input.split_at(body_len);
-                        self.state = BETWEEN;
+                        self.state = BETWEEN_FRAMES;
                         input = rest;
                         each(Bytes::copy_from_slice(frame));
                     } else {
@@ -223,7 +223,7 @@ impl FrameAssembler {
                         return Ok(());
                     }
                     each(Bytes::from(std::mem::take(&mut body.bytes)));
-                    self.state = BETWEEN;
+                    self.state = BETWEEN_FRAMES;
                 }
                 AssemblerState::Taken => panic!("a frame assembler is not fed while its body is out"),
                 AssemblerState::Raw => {
@@ -270,7 +270,7 @@ impl FrameAssembler {
             self.state = AssemblerState::Body(body);
             return None;
         }
-        self.state = BETWEEN;
+        self.state = BETWEEN_FRAMES;
         Some(Bytes::from(body.bytes))
     }
 }
@@ -370,10 +370,14 @@ mod tests {
         let frames: Vec<&[u8]> = vec![&[5; 100]; 100];
         let out = feed(&mut FrameAssembler::new(1000), &framed(&frames)).unwrap();
         assert_eq!(out, frames);
-        let (first, last) = (out[0].as_ptr() as usize, out[RUN / 104 - 1].as_ptr() as usize);
-        assert_eq!(last - first, 104 * (RUN / 104 - 1), "one run");
+        let (first, last) = (out[0].as_ptr() as usize, out[SHARED_BUFFER_BYTES / 104 - 1].as_ptr() as usize);
+        assert_eq!(last - first, 104 * (SHARED_BUFFER_BYTES / 104 - 1), "one run");
         // The next run may lie anywhere but right behind this one, where the allocator keeps a header.
-        assert_ne!(out[RUN / 104].as_ptr() as usize, first + 104 * (RUN / 104), "the next run");
+        assert_ne!(
+            out[SHARED_BUFFER_BYTES / 104].as_ptr() as usize,
+            first + 104 * (SHARED_BUFFER_BYTES / 104),
+            "the next run"
+        );
     }
 
     #[test]
@@ -432,7 +436,11 @@ mod tests {
             came += n;
             let body = a.take_body().unwrap();
             assert_eq!(body.bytes.len(), came);
-            assert!(body.bytes.capacity() <= (came * GROWTH).max(STEP), "{}", body.bytes.capacity());
+            assert!(
+                body.bytes.capacity() <= (came * GROWTH_FACTOR).max(INITIAL_BUFFER_BYTES),
+                "{}",
+                body.bytes.capacity()
+            );
             assert!(body.bytes.capacity() > came);
             assert_eq!(a.put_body(body), None);
         }
@@ -440,8 +448,8 @@ mod tests {
 
     #[test]
     fn a_large_frame_gets_its_whole_buffer_after_another_large_one() {
-        let (mut frames, len) = (FrameAssembler::new(u32::MAX), 16 * STEP);
-        for (announced, room) in [(len, STEP), (len, len), (16 * len, 4 * len)] {
+        let (mut frames, len) = (FrameAssembler::new(u32::MAX), 16 * INITIAL_BUFFER_BYTES);
+        for (announced, room) in [(len, INITIAL_BUFFER_BYTES), (len, len), (16 * len, 4 * len)] {
             frames.feed(&(announced as u32).to_be_bytes(), |_| unreachable!()).unwrap();
             let mut body = frames.take_body().unwrap();
             assert_eq!(body.bytes.capacity(), room);

@@ -51,13 +51,13 @@ pub struct PeerCapabilities {
     /// Whether its release says when its disk stalls, and takes the lead from a node that says so.
     pub reports_stalls: bool,
     /// Whether its release supports feature level 10.
-    pub vetoes: bool,
+    pub supports_veto: bool,
 }
 
 impl PeerCapabilities {
     /// Describes a node that takes part in everything and may lead.
     pub fn new(node: NodeId) -> Self {
-        Self { node, repairs: true, may_lead: true, reports_stalls: true, vetoes: true }
+        Self { node, repairs: true, may_lead: true, reports_stalls: true, supports_veto: true }
     }
 }
 

@@ -12,9 +12,9 @@ use std::time::Duration;
 use highwater_shards::time::Instant;
 
 /// A group is held for at most the time of the commit that this saves, and at most this long.
-const HOLD_MAX: Duration = Duration::from_micros(500);
+const LINGER_MAX: Duration = Duration::from_micros(500);
 /// A faster commit costs less than the timer.
-const COMMIT_MIN: Duration = Duration::from_micros(50);
+const COMMIT_LATENCY_MIN: Duration = Duration::from_micros(50);
 
 /// Whether somebody waits for a group.
 #[derive(Debug, Default)]
@@ -70,8 +70,8 @@ impl CoalescingWindow {
     /// `was_alone` says that the answered group had one call, and no other is under way.
     pub fn on_answered(&mut self, now: Instant, interest: &WaiterInterest, was_alone: bool) {
         let took = now.since(self.sent_at);
-        if interest.is_awaited() && !was_alone && took >= COMMIT_MIN {
-            self.until = now + took.min(HOLD_MAX);
+        if interest.is_awaited() && !was_alone && took >= COMMIT_LATENCY_MIN {
+            self.until = now + took.min(LINGER_MAX);
         }
     }
 
@@ -99,13 +99,13 @@ mod tests {
                 &WaiterInterest { is_awaited: is_awaited.into(), ..WaiterInterest::default() },
                 was_alone,
             );
-            assert_eq!(coalescing.holds_until(now + HOLD_MAX), None);
+            assert_eq!(coalescing.holds_until(now + LINGER_MAX), None);
             coalescing.holds_until(now).map(|until| until - now)
         };
-        assert_eq!(held_for(HOLD_MAX / 2, true, false), Some(HOLD_MAX / 2));
-        assert_eq!(held_for(HOLD_MAX * 9, true, false), Some(HOLD_MAX));
-        assert_eq!(held_for(COMMIT_MIN / 2, true, false), None);
-        assert_eq!([held_for(HOLD_MAX, false, false), held_for(HOLD_MAX, true, true)], [None; 2]);
+        assert_eq!(held_for(LINGER_MAX / 2, true, false), Some(LINGER_MAX / 2));
+        assert_eq!(held_for(LINGER_MAX * 9, true, false), Some(LINGER_MAX));
+        assert_eq!(held_for(COMMIT_LATENCY_MIN / 2, true, false), None);
+        assert_eq!([held_for(LINGER_MAX, false, false), held_for(LINGER_MAX, true, true)], [None; 2]);
     }
 
     #[test]

@@ -26,11 +26,11 @@ use crate::metadata::security::acl::{Operation, Resource};
 /// Backoff before retrying a failed read of a partition.
 const RETRY: Duration = Duration::from_millis(20);
 /// Backoff while a partition's records cannot be read from the disk.
-const RETRY_SLOWLY: Duration = Duration::from_millis(250);
+const DAMAGE_BACKOFF: Duration = Duration::from_millis(250);
 /// The number of such retries, 30 s of them, after which the program is told. Most repairs are over sooner.
 const FAILURES_MAX: u32 = 120;
 /// How long `open` and `seek` wait for leaders to tell where their logs end.
-const LATEST_MAX: Duration = Duration::from_secs(2);
+const END_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Where to begin to read a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -127,7 +127,7 @@ impl ConsumerBuilder {
         partitions
             .into_iter()
             .try_for_each(|partition| consumer.change(partition, FetchPosition::Starting(start)))?;
-        consumer.fix_latest();
+        consumer.resolve_latest();
         Ok(consumer)
     }
 
@@ -152,9 +152,9 @@ impl ConsumerBuilder {
         Ok((consumer, ends))
     }
 
-    fn open_in(self, state: FetchPosition, state_of_new: FetchPosition) -> Result<Consumer> {
+    fn open_in(self, state: FetchPosition, new_partition_position: FetchPosition) -> Result<Consumer> {
         self.rights.check(&self.env, Operation::Read, Resource::Topic(&self.topic))?;
-        self.env.know(&self.topic)?;
+        self.env.load_topic_blocking(&self.topic)?;
         let image_changed = image_changed(&self.env);
         let image = self.env.image();
         let topic = image.topic(&self.topic).ok_or_else(|| Error::no_topic(&self.topic))?;
@@ -174,16 +174,16 @@ impl ConsumerBuilder {
             inbox,
             signal,
             fetch_states: vec![fetch_state; count],
-            todo: Vec::new(),
+            to_fetch: Vec::new(),
             deleted: None,
             ready: VecDeque::new(),
             bytes_max: u32::try_from(share).unwrap_or(u32::MAX),
-            state_of_new,
+            new_partition_position,
             env: self.env,
         };
         // `Start::Latest` means now, and not when the program first waits for records.
         (0..count).for_each(|index| consumer.ask(index));
-        consumer.fix_latest();
+        consumer.resolve_latest();
         Ok(consumer)
     }
 }
@@ -274,14 +274,14 @@ pub struct Consumer {
     signal: Arc<ReaderWaker>,
     fetch_states: Vec<ConsumerFetchState>,
     /// Partitions to fetch from next.
-    todo: Vec<usize>,
+    to_fetch: Vec<usize>,
     /// What the program gets next, each with its partition.
     ready: VecDeque<(u32, Result<Records>)>,
     /// The error that every call returns once the topic is deleted.
     deleted: Option<Error>,
     bytes_max: u32,
     /// Where to start reading a partition that is added to the topic, or whether to leave it paused.
-    state_of_new: FetchPosition,
+    new_partition_position: FetchPosition,
 }
 
 impl fmt::Debug for Consumer {
@@ -304,7 +304,7 @@ impl Consumer {
     pub fn seek(&mut self, partition: u32, to: Start) -> Result<()> {
         self.change(partition, FetchPosition::Starting(to))?;
         if to == Start::Latest {
-            self.fix_latest();
+            self.resolve_latest();
         }
         Ok(())
     }
@@ -320,13 +320,13 @@ impl Consumer {
     }
 
     /// Ties [`Start::Latest`] to the present, so that no record is missed that is published after this returns.
-    fn fix_latest(&mut self) {
+    fn resolve_latest(&mut self) {
         if !self.fetch_states.iter().any(ConsumerFetchState::wants_latest) {
             return;
         }
         let since_ms = wall_ms();
         if !self.env.gates.iter().any(Gate::shares_this_thread) {
-            block_on_for(&mut poll_fn(|cx| self.poll_latest(cx)), LATEST_MAX);
+            block_on_for(&mut poll_fn(|cx| self.poll_latest(cx)), END_LOOKUP_TIMEOUT);
         }
         for partition in (0..).take(self.fetch_states.len()) {
             let index = partition as usize;
@@ -350,7 +350,7 @@ impl Consumer {
             self.on_answer(token, answer);
         }
         let again: Vec<usize> =
-            self.todo.extract_if(.., |index| self.fetch_states[*index].wants_latest()).collect();
+            self.to_fetch.extract_if(.., |index| self.fetch_states[*index].wants_latest()).collect();
         again.into_iter().for_each(|index| self.ask(index));
         let is_over = self.inbox.has_ended() || self.deleted.is_some();
         if is_over || !self.fetch_states.iter().any(ConsumerFetchState::wants_latest) {
@@ -377,7 +377,7 @@ impl Consumer {
     /// metadata yet.
     pub(super) fn take(&mut self, partition: u32, from: Start) -> Result<()> {
         let count = self.fetch_states.len().max(partition as usize + 1);
-        self.fetch_states.resize(count, ConsumerFetchState::new(self.state_of_new));
+        self.fetch_states.resize(count, ConsumerFetchState::new(self.new_partition_position));
         self.change(partition, FetchPosition::Starting(from))
     }
 
@@ -393,7 +393,7 @@ impl Consumer {
     }
 
     fn change(&mut self, partition: u32, state: FetchPosition) -> Result<()> {
-        self.grow();
+        self.add_new_partitions();
         if partition as usize >= self.fetch_states.len() {
             return Err(Error::new(ErrorKind::Unknown, format!("there is no partition {partition}")));
         }
@@ -409,16 +409,16 @@ impl Consumer {
             ..ConsumerFetchState::new(state)
         };
         self.ready.retain(|(other, _)| *other != partition);
-        self.todo.retain(|other| *other != index);
+        self.to_fetch.retain(|other| *other != index);
         self.ask(index);
     }
 
     /// Picks up partitions that were added to the topic. A standalone consumer reads them from the beginning. In a
     /// consumer group, they stay paused until they are assigned to this member.
-    fn grow(&mut self) {
+    fn add_new_partitions(&mut self) {
         for index in self.fetch_states.len()..self.env.partitions(&self.topic) {
-            self.fetch_states.push(ConsumerFetchState::new(self.state_of_new));
-            self.todo.push(index);
+            self.fetch_states.push(ConsumerFetchState::new(self.new_partition_position));
+            self.to_fetch.push(index);
         }
     }
 
@@ -442,13 +442,13 @@ impl Consumer {
         self.signal.0.register(cx.waker());
         while self.image_changed.as_mut().poll(cx).is_ready() {
             self.image_changed = image_changed(&self.env);
-            self.grow();
+            self.add_new_partitions();
         }
         loop {
             while let Some((token, answer)) = self.inbox.next() {
                 self.on_answer(token, answer);
             }
-            while let Some(index) = self.todo.pop() {
+            while let Some(index) = self.to_fetch.pop() {
                 self.ask(index);
             }
             let first = self.ready.iter().position(|(partition, _)| !self.paused.contains(partition));
@@ -465,7 +465,7 @@ impl Consumer {
             if let Some(error) = &self.deleted {
                 return Poll::Ready(Err(error.clone()));
             }
-            if self.todo.is_empty() && self.inbox.is_empty() {
+            if self.to_fetch.is_empty() && self.inbox.is_empty() {
                 return Poll::Pending;
             }
         }
@@ -503,14 +503,14 @@ impl Consumer {
         };
         match self.routes.submit(partition, token, Op::Committed(Box::new(op))) {
             Ok(true) => {}
-            Ok(false) => self.later(token, RETRY),
+            Ok(false) => self.schedule_retry(token, RETRY),
             Err(error) => self.deleted = Some(error),
         }
     }
 
     /// Schedules a retry of a partition's request. After a backoff, a timer fakes an `Answer::Readable` response, which
     /// makes the consumer ask again.
-    fn later(&self, token: Token, backoff: Duration) {
+    fn schedule_retry(&self, token: Token, backoff: Duration) {
         let inbox = Arc::clone(&self.inbox);
         self.env.timer().after(backoff, move || {
             highwater_shards::reactor::outside::Answers::on_answer(&*inbox, token, Answer::Readable);
@@ -528,29 +528,29 @@ impl Consumer {
             (fetch_state.failures, fetch_state.reported_damage) = (0, None);
         }
         match (answer, fetch_state.state) {
-            (Answer::Readable, _) => self.todo.push(index),
+            (Answer::Readable, _) => self.to_fetch.push(index),
             (Answer::Located(Ok(Some(end))), FetchPosition::Starting(Start::TimestampMs(timestamp_ms))) => {
                 fetch_state.state = FetchPosition::Searching { timestamp_ms, end: end.offset };
-                self.todo.push(index);
+                self.to_fetch.push(index);
             }
             (
                 Answer::Located(Ok(Some(found))),
                 FetchPosition::Starting(_) | FetchPosition::Overdue { .. } | FetchPosition::Searching { .. },
             ) => {
                 fetch_state.state = FetchPosition::At(found.offset);
-                self.todo.push(index);
+                self.to_fetch.push(index);
             }
             // There is no record that new: the next one will be.
             (Answer::Located(Ok(None)), FetchPosition::Searching { end, .. }) => {
                 fetch_state.state = FetchPosition::At(end);
-                self.todo.push(index);
+                self.to_fetch.push(index);
             }
             (Answer::Read(Ok(read)), FetchPosition::At(offset)) if !read.records.is_empty() => {
                 let records = Records::new(&self.topic, partition, offset, read);
                 if let Ok(records) = &records {
                     fetch_state.state = FetchPosition::At(records.next);
-                    if records.is_void() {
-                        return self.todo.push(index);
+                    if records.has_nothing_to_deliver() {
+                        return self.to_fetch.push(index);
                     }
                 }
                 self.ready.push_back((partition, records));
@@ -569,7 +569,7 @@ impl Consumer {
                     );
                     self.ready.push_back((partition, Err(Error::new(ErrorKind::Invalid, words))));
                 }
-                self.later(token, RETRY);
+                self.schedule_retry(token, RETRY);
             }
             (Answer::Read(Err(ReadError { error, .. })) | Answer::Located(Err(error)), _)
                 if is_damage(error) =>
@@ -583,7 +583,7 @@ impl Consumer {
                     let words = format!("{}/{partition}: {why}", self.topic);
                     self.ready.push_back((partition, Err(Error::new(ErrorKind::Damaged, words))));
                 }
-                self.later(token, RETRY_SLOWLY);
+                self.schedule_retry(token, DAMAGE_BACKOFF);
             }
             (
                 Answer::Read(Err(ReadError { error: PartitionError::Denied, .. }))
@@ -592,7 +592,7 @@ impl Consumer {
             ) => {
                 self.deleted = Some(Error::denied(&self.topic));
             }
-            _ => self.later(token, RETRY),
+            _ => self.schedule_retry(token, RETRY),
         }
     }
 }

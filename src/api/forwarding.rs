@@ -31,9 +31,9 @@ use crate::kafka::messages::produce::{
 };
 
 /// The newest version of Produce and Fetch that identifies topics by name. Later versions use topic ids.
-const BY_NAME: i16 = 12;
+const LAST_VERSION_WITH_NAMES: i16 = 12;
 /// The first version of Produce whose response can carry that of a service.
-const WITH_TAGS: i16 = 9;
+const FIRST_VERSION_WITH_TAGS: i16 = 9;
 /// Timeout for a request to another node.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum wait time of a Fetch request to another node.
@@ -72,7 +72,7 @@ impl ForwardingLink {
         let partitions = vec![PartitionProduceData { index: index(job.index), records: Some(request) }];
         let (inbox, topic) = (Arc::clone(&self.forwarder.inbox), Arc::clone(&self.forwarder.topic));
         self.forwarder.connection.send(
-            WITH_TAGS..=BY_NAME,
+            FIRST_VERSION_WITH_TAGS..=LAST_VERSION_WITH_NAMES,
             TIMEOUT,
             self.forwarder.produce(-1, partitions),
             move |response| {
@@ -207,7 +207,7 @@ impl OpForwarder {
             acks = if *wanted == Acks::All { -1 } else { 1 };
             partitions.push(PartitionProduceData { index: index(job.index), records: Some(records.clone()) });
         }
-        let response = self.call(3..=BY_NAME, self.produce(acks, partitions)).await;
+        let response = self.call(3..=LAST_VERSION_WITH_NAMES, self.produce(acks, partitions)).await;
         for job in jobs {
             let appended = response.as_ref().map_err(|error| *error).and_then(|response| {
                 let partitions = response.responses.iter().flat_map(|topic| &topic.partition_responses);
@@ -239,7 +239,7 @@ impl OpForwarder {
         let topic =
             FetchTopic { topic: Arc::clone(&self.topic), partitions: vec![beyond], ..Default::default() };
         let request = FetchRequest { topics: vec![topic], ..FetchRequest::default() };
-        let response = self.call(4..=BY_NAME, request).await.unwrap_or_default();
+        let response = self.call(4..=LAST_VERSION_WITH_NAMES, request).await.unwrap_or_default();
         let mut returned = response.responses.iter().flat_map(|topic| &topic.partitions);
         returned.find_map(|returned| returned.damaged.error()).unwrap_or(error)
     }
@@ -263,13 +263,13 @@ impl OpForwarder {
             topics: vec![topic],
             ..FetchRequest::default()
         };
-        let response = self.call(4..=BY_NAME, request).await;
+        let response = self.call(4..=LAST_VERSION_WITH_NAMES, request).await;
         for job in jobs {
             let read = response.as_ref().map_err(|error| (*error).into()).and_then(|response| {
                 let partitions = response.responses.iter().flat_map(|topic| &topic.partitions);
                 let returned =
                     partitions.into_iter().find(|returned| returned.partition_index == index(job.index));
-                read_out(returned.ok_or(PartitionError::TimedOut)?)
+                to_local_read(returned.ok_or(PartitionError::TimedOut)?)
             });
             let is_empty = matches!(&read, Ok(read) if read.records.is_empty());
             self.answer(job.token, Answer::Read(read));
@@ -315,7 +315,7 @@ fn index(partition: PartitionIndex) -> i32 {
 }
 
 /// Converts a Fetch response to the list of batches that a local read returns. Drops a truncated last batch.
-fn read_out(returned: &PartitionData) -> Result<ReadOut, ReadError> {
+fn to_local_read(returned: &PartitionData) -> Result<ReadOut, ReadError> {
     let high_watermark = Offset::from_wire(returned.high_watermark).unwrap_or_default();
     let log_start = Offset::from_wire(returned.log_start_offset).unwrap_or_default();
     check_read(returned.error_code).map_err(|error| {

@@ -62,10 +62,10 @@ impl RemoteEnv {
 }
 
 /// How long a connection to a node may take to open, and the creation of a topic.
-const CONNECT_MAX: Duration = Duration::from_secs(10);
-pub(super) const CHANGE_MAX: Duration = Duration::from_secs(30);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a node may take to name a coordinator.
-const FIND_MAX: Duration = Duration::from_secs(5);
+const FIND_COORDINATOR_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl fmt::Debug for HandleEnv {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -94,12 +94,12 @@ impl HandleEnv {
     }
 
     /// Blocks until the metadata has the topic, if there is one. A node has all topics anyway.
-    pub fn know(&self, topic: &str) -> Result<()> {
+    pub fn load_topic_blocking(&self, topic: &str) -> Result<()> {
         self.remote.as_ref().map_or(Ok(()), |remote| block_on(remote.look_up(Some(topic))))
     }
 
-    /// Like [`Self::know`], without blocking.
-    pub async fn learn(&self, topic: &str) -> Result<()> {
+    /// Like [`Self::load_topic_blocking`], without blocking.
+    pub async fn load_topic(&self, topic: &str) -> Result<()> {
         let Some(remote) = &self.remote else { return Ok(()) };
         remote.look_up(Some(topic)).await
     }
@@ -125,7 +125,7 @@ impl HandleEnv {
             ..Default::default()
         };
         let denials = [ErrorCode::GroupAuthorizationFailed, ErrorCode::TransactionalIdAuthorizationFailed];
-        match self.call_any(1..=3, FIND_MAX, find).await {
+        match self.call_any(1..=3, FIND_COORDINATOR_TIMEOUT, find).await {
             Ok(returned) if returned.error_code == 0 => Ok(Some(NodeId(returned.node_id.cast_unsigned()))),
             Ok(returned) if denials.map(ErrorCode::wire).contains(&returned.error_code) => {
                 Err(Error::denied(key))
@@ -187,17 +187,18 @@ impl HandleEnv {
 
     pub fn connect(&self, node: NodeId) -> std::result::Result<NodeClient, Failure> {
         if let (Some(remote), Some(info)) = (&self.remote, self.image().nodes.get(&node)) {
-            return NodeClient::connect_one_with(&show(&info.client), CONNECT_MAX, &remote.access);
+            return NodeClient::connect_one_with(&show(&info.client), CONNECT_TIMEOUT, &remote.access);
         }
         let route = block_on(ask(&self.client.commands, |reply| Command::Connect { node, reply }));
         route
             .unwrap_or_else(|| KafkaRoute::Failed("it is not known, or this node has stopped".into()))
-            .into_client(node, CONNECT_MAX)
+            .into_client(node, CONNECT_TIMEOUT)
     }
 
     /// Creates a topic, without waiting for its leaders.
     pub async fn create_topic(&self, topic: NewTopic) -> Result<()> {
-        let create = Request::CreateTopics { topics: vec![topic], validate_only: false, timeout: CHANGE_MAX };
+        let create =
+            Request::CreateTopics { topics: vec![topic], validate_only: false, timeout: CHANGE_TIMEOUT };
         match self.client.ask(create).await {
             Some(Reply::CreateTopics(mut created)) if created.len() == 1 => {
                 created.remove(0).map(drop).map_err(Error::refused)
@@ -216,7 +217,7 @@ impl HandleEnv {
         if self.remote.is_some() {
             for node in Vec::from_iter(self.image().nodes.keys().copied()) {
                 let request = InitProducerIdRequest { transactional_id: None, ..Default::default() };
-                match self.connection(node).call(0..=4, CONNECT_MAX, request).await {
+                match self.connection(node).call(0..=4, CONNECT_TIMEOUT, request).await {
                     Ok(returned) if returned.error_code == 0 => {
                         return Ok((
                             ProducerId(returned.producer_id.cast_unsigned()),
@@ -243,7 +244,7 @@ impl HandleEnv {
         let is_ready = |image: &Arc<Image>| {
             image.topic(name).is_some_and(|topic| topic.partitions.iter().all(|p| p.leader.is_some()))
         };
-        if let Err(error) = self.learn(name).await
+        if let Err(error) = self.load_topic(name).await
             && error.kind() == ErrorKind::Denied
         {
             // A user may be allowed to create a topic, and not to see it.

@@ -78,7 +78,7 @@ pub use transaction::Transaction;
 #[cfg(feature = "cli")]
 pub(crate) use {highwater_services::keys::of_key as partition_of_key, record::fetched};
 
-use handle_env::{CHANGE_MAX, HandleEnv};
+use handle_env::{CHANGE_TIMEOUT, HandleEnv};
 use resident::AnyResidentQueues;
 use rights::HandleRights;
 use service::{Service, ServiceHandle};
@@ -296,7 +296,7 @@ impl Engine {
             let is_final = |outcome: &Result<()>| {
                 outcome.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::Exists)
             };
-            block_on_for(&mut Box::pin(async { created.wait_for(is_final).await.is_ok() }), CHANGE_MAX);
+            block_on_for(&mut Box::pin(async { created.wait_for(is_final).await.is_ok() }), CHANGE_TIMEOUT);
             created.borrow().clone()?;
             self.env.image().topic(name).ok_or_else(|| service::deleted(name))?;
         }

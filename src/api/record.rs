@@ -191,7 +191,7 @@ impl Records {
     }
 
     /// Whether there is nothing to deliver: the read was empty, or held only transaction markers and aborted records.
-    pub(super) fn is_void(&self) -> bool {
+    pub(super) fn has_nothing_to_deliver(&self) -> bool {
         self.batches.is_empty()
     }
 

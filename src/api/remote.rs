@@ -21,13 +21,13 @@ use crate::kafka::errors::ErrorCode;
 use crate::kafka::messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponse};
 use crate::metadata::image::{Endpoint, Image, NodeInfo, PartitionState, Topic};
 
-const CONNECT_MAX: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a node may take to say who leads, before the next one is asked.
-const ASK_MAX: Duration = Duration::from_secs(1);
+const METADATA_TIMEOUT: Duration = Duration::from_secs(1);
 const REFRESH_EVERY: Duration = Duration::from_secs(5);
 const REFRESH_PAUSE: Duration = Duration::from_millis(10);
 /// The first version of Metadata with the ids of topics.
-const WITH_IDS: i16 = 10;
+const FIRST_VERSION_WITH_IDS: i16 = 10;
 
 /// A builder for a [`Remote`].
 #[derive(Clone)]
@@ -100,7 +100,7 @@ impl RemoteBuilder {
 
 fn dial(address: &str, access: &ConnectionSecurity) -> ConnectFn {
     let (address, access) = (address.to_owned(), access.clone());
-    Arc::new(move || BlockingClient::connect_one_with(&address, CONNECT_MAX, &access))
+    Arc::new(move || BlockingClient::connect_one_with(&address, CONNECT_TIMEOUT, &access))
 }
 
 /// A client of a cluster, for a process that has no node. It passes the nodes' TLS, logins and ACLs as a Kafka client
@@ -133,7 +133,7 @@ impl Remote {
     pub fn service<S: Service>(&self, name: &str) -> Result<ServiceHandle<S>> {
         let reword =
             |error: Error| if error.kind() == ErrorKind::Unknown { Error::no_service(name) } else { error };
-        self.env.know(name).map_err(reword)?;
+        self.env.load_topic_blocking(name).map_err(reword)?;
         ServiceHandle::open(&self.env, name)
     }
 
@@ -157,7 +157,7 @@ impl Remote {
     /// # Errors
     /// When there is no such topic, or the user may not see it.
     pub fn queue(&self, group: &str, topic: &str) -> Result<QueueBuilder> {
-        self.env.know(topic).map(|()| QueueBuilder::new(&self.env, group, topic))
+        self.env.load_topic_blocking(topic).map(|()| QueueBuilder::new(&self.env, group, topic))
     }
 
     /// Like [`Engine::transaction`](super::Engine::transaction). The first record for a topic blocks until a node has
@@ -206,7 +206,7 @@ impl MetadataRefresher {
                 Some((topic, done)) = lookups.recv() => drop(done.send(self.look_up(topic).await)),
                 is_due = tokio::time::timeout(REFRESH_EVERY, stale.notified()) => {
                     // A node that is cut off from the others keeps naming the old leaders.
-                    let has_changed = self.refresh(ASK_MAX).await.is_ok_and(|(has_changed, _)| has_changed);
+                    let has_changed = self.refresh(METADATA_TIMEOUT).await.is_ok_and(|(has_changed, _)| has_changed);
                     if (is_due.is_ok() && !has_changed) || !self.missing.is_empty() {
                         self.turn();
                     }
@@ -225,7 +225,7 @@ impl MetadataRefresher {
         self.topics.extend(topic.clone());
         let mut outcome = Ok(());
         for _ in 0..self.addresses.len() {
-            outcome = self.refresh(CONNECT_MAX).await.and_then(|(_, response)| {
+            outcome = self.refresh(CONNECT_TIMEOUT).await.and_then(|(_, response)| {
                 let returned =
                     response.topics.iter().find(|returned| returned.name.as_deref() == topic.as_deref());
                 match (
@@ -249,7 +249,7 @@ impl MetadataRefresher {
 
     /// One node may be behind, so a topic counts as deleted only when all that answer have not known it for a while.
     fn forget_deleted(&mut self, image: &mut Image, response: &MetadataResponse) {
-        const MISSING_MAX: Duration = Duration::from_secs(3);
+        const MISSING_TOPIC_TIMEOUT: Duration = Duration::from_secs(3);
         let earlier = std::mem::take(&mut self.missing);
         let is_unknown =
             |code| code == ErrorCode::UnknownTopicOrPartition.wire() && response.controller_id >= 0;
@@ -259,7 +259,7 @@ impl MetadataRefresher {
             };
             let (since, count) =
                 earlier.get(&topic.name).copied().unwrap_or((tokio::time::Instant::now(), 0));
-            if count >= self.addresses.len() && since.elapsed() > MISSING_MAX {
+            if count >= self.addresses.len() && since.elapsed() > MISSING_TOPIC_TIMEOUT {
                 image.remove_topic(topic.id);
             } else {
                 self.missing.insert(Arc::clone(&topic.name), (since, count + 1));
@@ -273,10 +273,12 @@ impl MetadataRefresher {
         let topics = Some(self.topics.iter().map(asked).collect());
         let request = MetadataRequest { topics, allow_auto_topic_creation: false, ..Default::default() };
         let connection = self.connection.get_or_insert_with(|| (self.connect_to)(&self.addresses[0]));
-        let response =
-            connection.call(WITH_IDS..=i16::MAX, timeout, request).await.map_err(|why| why.failure)?;
+        let response = connection
+            .call(FIRST_VERSION_WITH_IDS..=i16::MAX, timeout, request)
+            .await
+            .map_err(|why| why.failure)?;
         let mut image = Image::clone(&self.images.borrow());
-        let has_changed = adopt(&mut image, &response);
+        let has_changed = apply_metadata(&mut image, &response);
         self.forget_deleted(&mut image, &response);
         for address in image.nodes.values().map(|node| crate::control::forming::show(&node.client)) {
             if !self.addresses.contains(&address) {
@@ -289,7 +291,7 @@ impl MetadataRefresher {
 }
 
 /// Takes over what is new in a response, and returns whether there are other leaders.
-fn adopt(image: &mut Image, response: &MetadataResponse) -> bool {
+fn apply_metadata(image: &mut Image, response: &MetadataResponse) -> bool {
     let node = |id: &i32| u32::try_from(*id).ok().map(NodeId);
     for broker in &response.brokers {
         let (Some(id), Ok(port)) = (node(&broker.node_id), u16::try_from(broker.port)) else { continue };

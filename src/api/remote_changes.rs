@@ -7,7 +7,7 @@ use highwater_shards::ids::TopicId;
 use highwater_shards::reactor::clock;
 use tokio::sync::mpsc;
 
-use crate::api::handle_env::{CHANGE_MAX, HandleEnv};
+use crate::api::handle_env::{CHANGE_TIMEOUT, HandleEnv};
 use crate::client::ANSWER_GRACE;
 use crate::entropy::entropy;
 use crate::handle::{Error, ErrorKind, Result};
@@ -24,12 +24,12 @@ use crate::metadata::request::{ConfigChange, ConfigOp, NewTopic, Refusal, Reply,
 use crate::metadata::security::acl::Resource;
 use crate::runtime::Command;
 
-const TIMEOUT_MS: i32 = CHANGE_MAX.as_millis() as i32;
-const ANSWER_MAX: Duration = CHANGE_MAX.saturating_add(ANSWER_GRACE);
+const TIMEOUT_MS: i32 = CHANGE_TIMEOUT.as_millis() as i32;
+const RESPONSE_TIMEOUT: Duration = CHANGE_TIMEOUT.saturating_add(ANSWER_GRACE);
 const RETRY: Duration = Duration::from_millis(50);
 const RESOURCE_GROUP: i8 = 32;
 /// The member epoch with which a member leaves.
-const LEAVES: i32 = -1;
+const LEAVE_GROUP_EPOCH: i32 = -1;
 
 fn check(name: &str, code: i16, message: Option<String>) -> Result<()> {
     use ErrorCode as E;
@@ -61,7 +61,7 @@ pub async fn create_topic(env: &Arc<HandleEnv>, topic: NewTopic) -> Result<()> {
         configs: topic.config.into_iter().map(|(name, value)| CreatableTopicConfig { name, value }).collect(),
     }];
     let request = CreateTopicsRequest { topics, timeout_ms: TIMEOUT_MS, validate_only: false };
-    let response = env.call_any(4..=7, ANSWER_MAX, request).await?;
+    let response = env.call_any(4..=7, RESPONSE_TIMEOUT, request).await?;
     response
         .topics
         .into_iter()
@@ -71,7 +71,7 @@ pub async fn create_topic(env: &Arc<HandleEnv>, topic: NewTopic) -> Result<()> {
 pub async fn delete_topic(env: &Arc<HandleEnv>, name: String) -> Result<()> {
     let request =
         DeleteTopicsRequest { topics: Vec::new(), topic_names: vec![name.clone()], timeout_ms: TIMEOUT_MS };
-    let response = env.call_any(5..=5, ANSWER_MAX, request).await?;
+    let response = env.call_any(5..=5, RESPONSE_TIMEOUT, request).await?;
     response
         .responses
         .into_iter()
@@ -107,7 +107,7 @@ async fn configure(env: &Arc<HandleEnv>, group: &str, settings: Vec<ConfigChange
     let resources =
         vec![AlterConfigsResource { resource_type: RESOURCE_GROUP, resource_name: group.into(), configs }];
     let request = IncrementalAlterConfigsRequest { resources, validate_only: false };
-    let response = env.call_any(0..=1, ANSWER_MAX, request).await?;
+    let response = env.call_any(0..=1, RESPONSE_TIMEOUT, request).await?;
     response
         .responses
         .into_iter()
@@ -123,7 +123,7 @@ async fn open_queue(env: &Arc<HandleEnv>, group: &str, topic: TopicId) -> Result
         subscribed_topic_names: env.image().topic_by_id(topic).map(|topic| vec![topic.name.to_string()]),
         ..Default::default()
     };
-    let until = clock::now() + CHANGE_MAX;
+    let until = clock::now() + CHANGE_TIMEOUT;
     loop {
         match join_and_leave(env, &join).await {
             Err(error) if error.is_retriable() && clock::now() < until => env.sleep(RETRY).await,
@@ -137,11 +137,15 @@ async fn join_and_leave(env: &Arc<HandleEnv>, join: &ShareGroupHeartbeatRequest)
     let not_yet =
         || Error::new(ErrorKind::NotAvailable, format!("no coordinator assigns the topic to `{group}`"));
     let connection = env.connection(env.coordinator(Resource::Group(group)).await?.ok_or_else(not_yet)?);
-    let joined = connection.call(1..=1, ANSWER_MAX, join.clone()).await.map_err(|why| why.failure)?;
+    let joined = connection.call(1..=1, RESPONSE_TIMEOUT, join.clone()).await.map_err(|why| why.failure)?;
     check(group, joined.error_code, joined.error_message)?;
     // Otherwise the member's session expires.
     let _ = connection
-        .call(1..=1, ANSWER_MAX, ShareGroupHeartbeatRequest { member_epoch: LEAVES, ..join.clone() })
+        .call(
+            1..=1,
+            RESPONSE_TIMEOUT,
+            ShareGroupHeartbeatRequest { member_epoch: LEAVE_GROUP_EPOCH, ..join.clone() },
+        )
         .await;
     joined.assignment.filter(|of| !of.topic_partitions.is_empty()).map(drop).ok_or_else(not_yet)
 }

@@ -7,7 +7,7 @@ use highwater_shards::ids::{Offset, PartitionIndex};
 use highwater_shards::mail::{Answer, Op};
 use highwater_shards::reactor::clock;
 
-use super::handle_env::{CHANGE_MAX, HandleEnv};
+use super::handle_env::{CHANGE_TIMEOUT, HandleEnv};
 use super::{Topic, remote_changes, routes, service};
 use crate::handle::{Error, ErrorKind, Pending};
 use crate::metadata::request::{Reply, Request, TopicRef};
@@ -63,7 +63,7 @@ pub(super) fn delete(env: &Arc<HandleEnv>, name: &str) -> Pending<()> {
             return remote_changes::delete_topic(&env, name).await;
         }
         let topics = vec![TopicRef::Name(name)];
-        match env.client.ask(Request::DeleteTopics { topics, timeout: CHANGE_MAX }).await {
+        match env.client.ask(Request::DeleteTopics { topics, timeout: CHANGE_TIMEOUT }).await {
             Some(Reply::DeleteTopics(mut all)) if all.len() == 1 => {
                 all.remove(0).map(drop).map_err(Error::refused)
             }
@@ -75,7 +75,7 @@ pub(super) fn delete(env: &Arc<HandleEnv>, name: &str) -> Pending<()> {
 pub(super) fn trim(env: &Arc<HandleEnv>, topic: &str, partition: u32, before: u64) -> Pending<()> {
     let (env, name) = (Arc::clone(env), topic.to_owned());
     Pending::begun(async move {
-        env.learn(&name).await?;
+        env.load_topic(&name).await?;
         let image = env.image();
         let topic = image.topic(&name).filter(|topic| topic.partition(PartitionIndex(partition)).is_some());
         let topic = topic.ok_or_else(|| {
@@ -88,7 +88,7 @@ pub(super) fn trim(env: &Arc<HandleEnv>, topic: &str, partition: u32, before: u6
                 format!("`{name}` keeps the last record of each key, and cannot be trimmed"),
             ));
         }
-        let (before, deadline) = (Some(Offset(before.min(i64::MAX as u64))), clock::now() + CHANGE_MAX);
+        let (before, deadline) = (Some(Offset(before.min(i64::MAX as u64))), clock::now() + CHANGE_TIMEOUT);
         match routes::run_once(&env, topic, partition, Op::DeleteRecords { before, deadline }).await {
             Answer::Deleted(deleted) => deleted.map(drop).map_err(Error::from),
             _ => unreachable!("a deletion is answered with the log's start"),

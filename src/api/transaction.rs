@@ -32,8 +32,8 @@ use crate::metadata::security::acl::{Operation, Resource, ResourceType};
 
 const BYTES_MAX: usize = 32 << 20;
 /// How long a commit may take. The coordinator aborts it after that.
-const COMMIT_MAX: Duration = Duration::from_secs(60);
-const REQUEST_MAX: Duration = Duration::from_secs(5);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
@@ -90,7 +90,7 @@ impl Transaction {
                 commits,
             };
             // Nobody may be waiting, here and below.
-            let _ = done.send(writer.begin_anew(Instant::now() + COMMIT_MAX).await.map(|()| handle));
+            let _ = done.send(writer.reinit_producer(Instant::now() + COMMIT_TIMEOUT).await.map(|()| handle));
             while let Some((content, done)) = queue.recv().await {
                 let _ = done.send(writer.commit(content).await);
             }
@@ -106,7 +106,7 @@ impl Transaction {
     pub fn publish(&mut self, topic: &str, record: Record<'_>) -> Result<()> {
         self.rights.check(&self.env, Operation::Write, Resource::Topic(topic))?;
         if self.env.partitions(topic) == 0 {
-            self.env.know(topic)?;
+            self.env.load_topic_blocking(topic)?;
         }
         let image = self.env.image();
         let found = image.topic(topic).ok_or_else(|| Error::no_topic(topic))?;
@@ -183,10 +183,10 @@ enum RequestDestination<'a> {
 
 impl TransactionWriter {
     /// Aborts what is open, and begins the sequence numbers anew. A writer that has been replaced is refused.
-    async fn begin_anew(&mut self, until: Instant) -> Result<()> {
+    async fn reinit_producer(&mut self, until: Instant) -> Result<()> {
         self.connect();
         let (transactional_id, (producer_id, producer_epoch)) = (Some(self.id.clone()), self.producer);
-        let transaction_timeout_ms = COMMIT_MAX.as_millis() as i32;
+        let transaction_timeout_ms = COMMIT_TIMEOUT.as_millis() as i32;
         let request =
             InitProducerIdRequest { transactional_id, transaction_timeout_ms, producer_id, producer_epoch };
         let response = self
@@ -209,15 +209,15 @@ impl TransactionWriter {
         if content.batches.is_empty() && content.offsets.is_empty() {
             return Ok(());
         }
-        let until = Instant::now() + COMMIT_MAX;
+        let until = Instant::now() + COMMIT_TIMEOUT;
         self.connect();
         if !self.is_clean {
-            self.begin_anew(until).await?;
+            self.reinit_producer(until).await?;
         }
         if let Err(error) = self.write(content, until).await {
             // An open transaction holds consumers back. If it cannot be aborted now, the next commit tries again.
             self.is_clean = false;
-            let _ = self.begin_anew(Instant::now() + REQUEST_MAX).await;
+            let _ = self.reinit_producer(Instant::now() + REQUEST_TIMEOUT).await;
             return Err(error);
         }
         let (transactional_id, (producer_id, producer_epoch)) = (self.id.clone(), self.producer);
@@ -286,7 +286,7 @@ impl TransactionWriter {
                 vec![PartitionProduceData { index: index.cast_signed(), records: Some(batch) }];
             let topic_data =
                 vec![TopicProduceData { name: Arc::clone(&name), partition_data, ..Default::default() }];
-            let timeout_ms = REQUEST_MAX.as_millis() as i32;
+            let timeout_ms = REQUEST_TIMEOUT.as_millis() as i32;
             let request =
                 ProduceRequest { transactional_id: Some(self.id.clone()), acks: -1, timeout_ms, topic_data };
             self.ask(RequestDestination::Leader(&name, index), 11, request, until, |response| {
@@ -383,7 +383,7 @@ impl TransactionWriter {
         loop {
             let why = match self.node_of(to).await?.and_then(|node| self.connections.get(&node)) {
                 Some(connection) => match connection
-                    .call(version..=version, 2 * REQUEST_MAX, request.clone())
+                    .call(version..=version, 2 * REQUEST_TIMEOUT, request.clone())
                     .await
                 {
                     Ok(response) => {

@@ -8,7 +8,7 @@ use clap::Args;
 use zeroize::Zeroizing;
 
 use super::hedging::first_to_answer;
-use super::progress::warn_of_strays;
+use super::progress::warn_of_stray_characters;
 use super::serve::read_file;
 use crate::client::{BlockingClient, BlockingStream, ClientCredentials, ConnectionSecurity};
 use crate::config::ENV_PASSWORD;
@@ -120,7 +120,7 @@ impl AccessArgs {
         });
         let password = text.trim_end_matches(['\r', '\n']);
         if let Some(path) = &self.password_file {
-            warn_of_strays(path, password);
+            warn_of_stray_characters(path, password);
         }
         Ok(password.to_owned().into())
     }

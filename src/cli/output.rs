@@ -90,7 +90,7 @@ impl CommandResults {
     }
 
     pub fn failed(&mut self, name: &str, code: i16, message: Option<&str>) {
-        let why = why_refused(code, message);
+        let why = refusal_message(code, message);
         self.failures.push(format!("{name}: {why}"));
     }
 
@@ -110,17 +110,17 @@ impl CommandResults {
 }
 
 /// Returns the node's error message, or an explanation of `code` if there is no message.
-pub fn why_refused(code: i16, message: Option<&str>) -> String {
-    message.filter(|message| !message.is_empty()).map_or_else(|| words_of(code), printable)
+pub fn refusal_message(code: i16, message: Option<&str>) -> String {
+    message.filter(|message| !message.is_empty()).map_or_else(|| error_message(code), printable)
 }
 
 /// Fails with the node's message unless the error code is 0.
 pub fn check_code(code: i16, message: Option<&str>) -> Result<(), Failure> {
-    if code == 0 { Ok(()) } else { Err(refused(why_refused(code, message))) }
+    if code == 0 { Ok(()) } else { Err(refused(refusal_message(code, message))) }
 }
 
 /// Explains a Kafka error code, for responses that carry no error message.
-pub fn words_of(code: i16) -> String {
+pub fn error_message(code: i16) -> String {
     let words = match code {
         2 => "records are damaged, and no replica has them; `highwater cluster status` names their offsets",
         3 => "there is no such topic; `highwater topic list` shows all",

@@ -67,7 +67,7 @@ pub(super) fn step(text: &str) {
 }
 
 /// Warns if a secret or a password that was read from `file` is probably not the one that its author sees.
-pub(super) fn warn_of_strays(file: &std::path::Path, secret: &str) {
+pub(super) fn warn_of_stray_characters(file: &std::path::Path, secret: &str) {
     if let Some(stray) = stray_characters(secret.as_bytes()) {
         step(&format!("warning: the text in {} {stray}, which counts as part of it", file.display()));
     }

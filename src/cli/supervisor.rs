@@ -32,7 +32,7 @@ const ORDERS_MAX: usize = 16;
 /// Time limit for each trial run that checks the installed binary before a restart.
 const CHECK_TIME_MAX: Duration = Duration::from_secs(8);
 /// Delay between answering a restart request and stopping the node, so that the response can be sent.
-const ANSWER_TIME: Duration = Duration::from_millis(100);
+const RESTART_DELAY: Duration = Duration::from_millis(100);
 
 /// The reason for stopping a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,7 +85,7 @@ impl<'a> Supervisor<'a> {
                     };
                     let _ = given.reply.send(Ok(json!(answer).to_string().into()));
                     if matches!((command, answer), (Ok(SupervisorCommand::Restart), Ok(_))) {
-                        tokio::time::sleep(ANSWER_TIME).await;
+                        tokio::time::sleep(RESTART_DELAY).await;
                         return Stop::Restart;
                     }
                 }

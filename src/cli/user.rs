@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 use super::NodeArgs;
 use super::connect::KafkaConnection;
 use super::output::{CommandResults, TextTable, check_code, pretty, print, printable, refused};
-use super::progress::warn_of_strays;
+use super::progress::warn_of_stray_characters;
 use crate::config::read_password;
 use crate::error::{ExitStatus, Failure};
 use crate::kafka::messages::security::*;
@@ -99,7 +99,7 @@ fn random() -> Result<[u8; 16], Failure> {
 fn create(args: &CreateUserArgs, out: &mut dyn Write) -> Result<(), Failure> {
     let password = match &args.new_password_file {
         Some(path) => read_password(path)
-            .inspect(|text| warn_of_strays(path, text))
+            .inspect(|text| warn_of_stray_characters(path, text))
             .map_err(|why| Failure::new(ExitStatus::Usage, why))?,
         None => Zeroizing::new(format!("{:032x}", u128::from_ne_bytes(random()?))),
     };

@@ -34,13 +34,13 @@ pub type ConnectFn = Arc<dyn Fn() -> Result<ConnectedClient, Failure> + Send + S
 #[derive(Debug)]
 pub struct ClientIoThread {
     handle: tokio::runtime::Handle,
-    is_direct: bool,
+    writes_inline: bool,
     _end: oneshot::Sender<()>,
 }
 
 impl ClientIoThread {
-    /// With `is_direct`, whoever sends on an idle connection writes to its socket, which saves waking this thread.
-    pub fn start(is_direct: bool) -> io::Result<Self> {
+    /// With `writes_inline`, whoever sends on an idle connection writes to its socket, which saves waking this thread.
+    pub fn start(writes_inline: bool) -> io::Result<Self> {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         let runtime = builder
             .enable_all()
@@ -53,7 +53,7 @@ impl ClientIoThread {
             let _ = runtime.block_on(ended);
             runtime.shutdown_background();
         })?;
-        Ok(Self { handle, is_direct, _end: end })
+        Ok(Self { handle, writes_inline, _end: end })
     }
 
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
@@ -124,7 +124,7 @@ impl PipelinedConnection {
     pub fn new(io: Option<&ClientIoThread>, dial: ConnectFn) -> Self {
         let (jobs, queue) = mpsc::unbounded_channel();
         let shared = Arc::new(PipelineShared {
-            is_direct: io.is_some_and(|io| io.is_direct),
+            writes_inline: io.is_some_and(|io| io.writes_inline),
             ..PipelineShared::default()
         });
         let pipelined = Self { jobs, shared: Arc::downgrade(&shared) };
@@ -170,7 +170,7 @@ type ErasedRequestReceiver = mpsc::UnboundedReceiver<Box<dyn ErasedRequest>>;
 /// What the senders share with the connection's task, which owns it.
 #[derive(Default)]
 struct PipelineShared {
-    is_direct: bool,
+    writes_inline: bool,
     connection: Mutex<Option<PipelineSocket>>,
     /// The jobs that wait for the task. No later one may overtake them.
     queued: AtomicUsize,
@@ -181,9 +181,9 @@ struct PipelineShared {
 impl PipelineShared {
     /// Writes a request if the connection is idle. Otherwise counts it as queued, and returns it.
     fn try_send(&self, job: Box<dyn ErasedRequest>) -> Option<Box<dyn ErasedRequest>> {
-        if self.is_direct
+        if self.writes_inline
             && let Ok(Some(connection)) = self.connection.try_lock().as_deref_mut()
-            && connection.takes
+            && connection.accepts_requests
             && connection.sent.is_empty()
             && self.queued.load(Ordering::SeqCst) == 0
             && let Ok(version) = connection.version(&*job)
@@ -249,15 +249,15 @@ impl PipelineShared {
         // One timer serves all requests, and is set again only when it has fired.
         let mut timer = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         loop {
-            let takes = self.with(|connection| connection.takes);
-            while takes && let Ok(job) = jobs.try_recv() {
+            let accepts_requests = self.with(|connection| connection.accepts_requests);
+            while accepts_requests && let Ok(job) = jobs.try_recv() {
                 self.take(job);
             }
             let interest = match unless_blocked(self.with(PipelineSocket::write))? {
                 Some(()) => Interest::READABLE,
                 None => Interest::READABLE | Interest::WRITABLE,
             };
-            if !takes && self.with(|connection| connection.sent.is_empty()) {
+            if !accepts_requests && self.with(|connection| connection.sent.is_empty()) {
                 return Ok(());
             }
             tokio::select! {
@@ -274,9 +274,9 @@ impl PipelineShared {
                 }
                 () = &mut timer => timer.as_mut().reset(self.with(PipelineSocket::on_timer)?),
                 () = self.unflushed.notified() => {}
-                job = jobs.recv(), if takes => match job {
+                job = jobs.recv(), if accepts_requests => match job {
                     Some(job) => self.take(job),
-                    None => self.with(|connection| connection.takes = false),
+                    None => self.with(|connection| connection.accepts_requests = false),
                 },
             }
         }
@@ -293,7 +293,7 @@ struct InFlightRequest {
 struct PipelineSocket {
     client: ConnectedClient,
     /// Whether it takes further requests.
-    takes: bool,
+    accepts_requests: bool,
     unwritten: BytesMut,
     unread: BytesMut,
     buffer: Vec<u8>,
@@ -306,7 +306,8 @@ impl PipelineSocket {
         let socket = std::net::TcpStream::from(client.socket.take().ok_or(ErrorKind::NotConnected)?);
         socket.set_nonblocking(true)?;
         let (unwritten, unread, sent) = Default::default();
-        let connection = Self { client, takes: true, unwritten, unread, buffer: vec![0; READ_BYTES], sent };
+        let connection =
+            Self { client, accepts_requests: true, unwritten, unread, buffer: vec![0; READ_BYTES], sent };
         Ok((connection, TcpStream::from_std(socket)?))
     }
 
@@ -333,7 +334,7 @@ impl PipelineSocket {
         if deadline.is_some_and(|deadline| deadline <= now) {
             return Err(ErrorKind::TimedOut.into());
         }
-        self.takes &= self.client.renewal.as_ref().is_none_or(|(at, _)| clock::now() < *at);
+        self.accepts_requests &= self.client.renewal.as_ref().is_none_or(|(at, _)| clock::now() < *at);
         Ok(deadline.into_iter().fold(now + Duration::from_millis(250), Instant::min))
     }
 
@@ -415,8 +416,8 @@ mod tests {
 
     #[tokio::test]
     async fn requests_keep_their_order_whoever_writes_them_and_a_lost_connection_is_replaced() {
-        for is_direct in [false, true] {
-            let io = ClientIoThread::start(is_direct).unwrap();
+        for writes_inline in [false, true] {
+            let io = ClientIoThread::start(writes_inline).unwrap();
             let pipelined = PipelinedConnection::new(Some(&io), Arc::new(|| Ok(dial())));
             let send = |place: i32| {
                 // Some are too large for the socket's buffer.

@@ -102,7 +102,7 @@ impl ClientSecurity {
         }
     }
 
-    pub(super) fn contradictions(&self, listeners: &[Listener], out: &mut Contradictions) {
+    pub(super) fn conflicts(&self, listeners: &[Listener], out: &mut Contradictions) {
         const JWKS: &[&str] = &["security.oauth.jwks_url", "security.oauth.jwks_file"];
         let oauth = &self.oauth;
         let mut refuse = |keys: &'static [&'static str], why: &str| out.push((keys, why.to_owned()));

@@ -15,7 +15,7 @@ pub(super) type Contradictions = Vec<Contradiction>;
 impl Config {
     /// Checks the `cluster` and `security` sections for keys that contradict each other. Adds each contradiction
     /// to `out`, with the names of the keys and what to do.
-    pub(super) fn cluster_contradictions(&self, out: &mut Contradictions) {
+    pub(super) fn cluster_conflicts(&self, out: &mut Contradictions) {
         let (cluster, raft) = (&self.cluster, &self.cluster.raft);
         if raft.heartbeat_interval * HEARTBEATS_PER_ELECTION_MIN > raft.election_timeout {
             out.push((
@@ -141,18 +141,26 @@ impl Config {
                 ),
             ));
         }
-        out.extend(same_port(&["cluster.cluster_addr", "cluster.client_addr"], peers, cluster.client_addr));
+        out.extend(port_conflict(
+            &["cluster.cluster_addr", "cluster.client_addr"],
+            peers,
+            cluster.client_addr,
+        ));
         if let Some(admin) = self.admin.addr {
-            out.extend(same_port(&["cluster.cluster_addr", "admin.addr"], peers, admin));
+            out.extend(port_conflict(&["cluster.cluster_addr", "admin.addr"], peers, admin));
         }
-        out.extend(self.on_core_ports(&["kafka.core_port_first", "cluster.cluster_addr"], peers));
+        out.extend(self.core_port_conflict(&["kafka.core_port_first", "cluster.cluster_addr"], peers));
     }
 
     /// Reports a contradiction if the port of `addr` is in the range of per-shard Kafka ports. That range is in
     /// use only with the setting `routing: core`.
     ///
     /// `keys` holds the setting names for the message: `[start of the range, addr]`.
-    pub(super) fn on_core_ports(&self, keys: &'static [&str; 2], addr: SocketAddr) -> Option<Contradiction> {
+    pub(super) fn core_port_conflict(
+        &self,
+        keys: &'static [&str; 2],
+        addr: SocketAddr,
+    ) -> Option<Contradiction> {
         let ([of_first, of_addr], first) = (keys, self.kafka.core_port_first);
         let is_taken = (first..first + SHARDS_MAX).contains(&u32::from(addr.port()));
         let why =
@@ -163,7 +171,7 @@ impl Config {
 
 /// Returns a configuration error if the addresses `a` and `b` would bind the same port. `keys` names the
 /// configuration keys that set `a` and `b`.
-pub(super) fn same_port(keys: &'static [&str; 2], a: SocketAddr, b: SocketAddr) -> Option<Contradiction> {
+pub(super) fn port_conflict(keys: &'static [&str; 2], a: SocketAddr, b: SocketAddr) -> Option<Contradiction> {
     let why = format!("`{}` and `{}` both take port {}", keys[0], keys[1], a.port());
     (overlap_ip(a.ip(), b.ip()) && a.port() == b.port()).then_some((keys, why))
 }

@@ -127,14 +127,14 @@ fn is_in_container(proc: &Path) -> bool {
 /// Returns the directory of this process's cgroup for `controller`, followed by the directories of its ancestors.
 fn groups(controller: &str) -> Vec<PathBuf> {
     let groups = text("/proc/self/cgroup").unwrap_or_default();
-    groups_in(&groups, Path::new("/sys/fs/cgroup"), controller)
+    cgroup_dirs_in(&groups, Path::new("/sys/fs/cgroup"), controller)
 }
 
 /// Finds the directories of this process's cgroup and its ancestors, for one controller such as `memory`.
 ///
 /// `groups` is the text of /proc/self/cgroup. With cgroup v2 it has one line, `0::/PATH`. With v1 it has one line
 /// per controller, such as `4:memory:/PATH`.
-fn groups_in(groups: &str, root: &Path, controller: &str) -> Vec<PathBuf> {
+fn cgroup_dirs_in(groups: &str, root: &Path, controller: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for line in groups.lines() {
         let mut parts = line.splitn(3, ':').skip(1);
@@ -246,8 +246,9 @@ mod tests {
                 ("pod/memory.max", "400000000\n"),
             ],
         );
-        let least =
-            |groups: &str| groups_in(groups, &root, "memory").iter().flat_map(|group| limits_in(group)).min();
+        let least = |groups: &str| {
+            cgroup_dirs_in(groups, &root, "memory").iter().flat_map(|group| limits_in(group)).min()
+        };
         assert_eq!(least("5:cpu,cpuacct:/x\n4:memory:/docker/abc\n0::/\n"), Some(200 << 20));
         assert_eq!(least("0::/pod/app\n"), Some(300_000_000));
         assert_eq!(least("0::/pod\n"), Some(400_000_000));

@@ -193,7 +193,7 @@ pub fn check(config: &Config) -> Result<LoadedConfig, Problems> {
     }
     let mut config = config.clone();
     let notices = config.advertise_host(super::host::host_name().as_deref());
-    for (_, message) in config.contradictions() {
+    for (_, message) in config.conflicts() {
         reader.problem(Origin::Program, message);
     }
     if !reader.problems.is_empty() {
@@ -235,7 +235,7 @@ pub fn log_format(sources: &Sources) -> LogFormat {
 }
 
 /// Whether this environment variable configures the CLI or the process itself instead of setting a configuration key.
-fn is_for_commands(name: &str) -> bool {
+fn is_cli_variable(name: &str) -> bool {
     [ENV_CONFIG, ENV_CONTEXT, ENV_PASSWORD, highwater_shards::refusals::VARIABLE].contains(&name)
         || CONTEXT_KEYS.iter().any(|key| env_name(key) == name)
 }
@@ -244,7 +244,7 @@ fn is_for_commands(name: &str) -> bool {
 /// container in the Service's namespace. For example, a Service named `highwater` produces
 /// `HIGHWATER_SERVICE_HOST`, `HIGHWATER_PORT=tcp://10.0.0.1:9092`, `HIGHWATER_PORT_9092_TCP_ADDR` and more.
 /// Docker's links set the same kinds of variables.
-fn describes_a_service(name: &str, value: &str) -> bool {
+fn is_kubernetes_service_var(name: &str, value: &str) -> bool {
     let words: Vec<&str> = name.split('_').collect();
     let is_url = ["tcp://", "udp://", "sctp://"].iter().any(|scheme| value.starts_with(scheme));
     match words.as_slice() {
@@ -421,9 +421,9 @@ impl LayerReader {
 
     fn read_environment(&mut self, env: &[(String, String)]) {
         let rust_log = env.iter().find(|(name, value)| name == ENV_RUST_LOG && !value.trim().is_empty());
-        let own = env.iter().filter(|(name, _)| name.starts_with(ENV_PREFIX) && !is_for_commands(name));
+        let own = env.iter().filter(|(name, _)| name.starts_with(ENV_PREFIX) && !is_cli_variable(name));
         let (services, own): (Vec<_>, Vec<_>) =
-            own.partition(|(name, value)| describes_a_service(name, value));
+            own.partition(|(name, value)| is_kubernetes_service_var(name, value));
         if let Some((first, _)) = services.first() {
             self.warnings.push(format!(
                 "{} environment variables such as {first} are ignored: they describe a Kubernetes Service of this name and \
@@ -522,7 +522,7 @@ impl LayerReader {
         // A key whose value was refused still has its value from a lower layer, which is not what
         // the user wants. So contradictions are only looked for when every value was accepted.
         if self.problems.is_empty() {
-            for (keys, message) in config.contradictions() {
+            for (keys, message) in config.conflicts() {
                 // A contradiction is reported at the latest layer that sets
                 // one of its keys, because its author can still change that.
                 let blamed = keys.iter().filter_map(|path| key_index(path)).map(|key| &origins[key]).max();
@@ -620,7 +620,7 @@ mod tests {
     #[test]
     fn keys_and_their_variables_are_unique_and_stand_in_known_sections() {
         let mut names: Vec<String> = KEYS.iter().map(|key| env_name(key.path)).collect();
-        names.retain(|name| !is_for_commands(name));
+        names.retain(|name| !is_cli_variable(name));
         names.sort_unstable();
         names.dedup();
         assert_eq!(names.len(), KEYS.len());

@@ -29,7 +29,7 @@ const NODE_BYTES: u64 = 24 * MIB;
 const SHARD_BYTES: u64 = 8 * MIB;
 /// Minimum size of one shard's buffer memory, in bytes. The record cache, requests, responses and disk reads each
 /// get a part. At this size, each part holds two typical batches.
-const LOAD_BYTES_MIN: u64 = 8 * MIB;
+const BUFFER_BYTES_MIN: u64 = 8 * MIB;
 /// A shard takes one client connection for so many bytes of its buffer memory: enough for the state of TLS and for a
 /// small request that has partly arrived.
 const CONNECTION_BYTES: u64 = 16 * 1024;
@@ -83,11 +83,11 @@ impl Memory {
         // reuse, and for files and sockets, which the kernel counts too.
         let usable = allowed / 4 * 3;
         let fixed = NODE_BYTES + SHARD_BYTES * shards;
-        let least = fixed + LOAD_BYTES_MIN * shards;
+        let least = fixed + BUFFER_BYTES_MIN * shards;
         let remote = &config.storage.remote;
         let bucket = remote.url.as_ref().map_or(0, |_| remote.memory_bytes.min(allowed / 8));
         let part = usable.saturating_sub(least + bucket) / parts::ALL;
-        let load = LOAD_BYTES_MIN + part * parts::BUFFERS / shards;
+        let load = BUFFER_BYTES_MIN + part * parts::BUFFERS / shards;
         let records = (load / 8 * 3).min(config.storage.tail_bytes / shards);
         let burst = (load / 32 * 9).min(config.storage.burst_bytes.unwrap_or(0) / shards);
         // A request is held whole, and every shard may hold one of the largest size.
@@ -112,7 +112,7 @@ impl Memory {
     /// Returns the most shards with which the node would start.
     #[cfg(feature = "node")]
     pub(crate) fn shards_max(&self) -> usize {
-        size((self.allowed / 4 * 3).saturating_sub(NODE_BYTES) / (SHARD_BYTES + LOAD_BYTES_MIN))
+        size((self.allowed / 4 * 3).saturating_sub(NODE_BYTES) / (SHARD_BYTES + BUFFER_BYTES_MIN))
     }
 
     fn requests(&self) -> u64 {

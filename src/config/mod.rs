@@ -62,7 +62,7 @@ pub use cores::{CoreError, CorePlan, HostCpus};
 pub(crate) use cores::{parse_cores, show_cores};
 #[cfg_attr(not(internals), doc(hidden))]
 pub use forming::can_be_told;
-use forming::{Contradictions, same_port};
+use forming::{Contradictions, port_conflict};
 #[cfg_attr(not(internals), doc(hidden))]
 pub use host::{CoreClaims, memory_limit};
 #[cfg(feature = "cli")]
@@ -746,7 +746,7 @@ impl Config {
 
     /// Finds keys whose values are valid individually but contradict each other. Each entry names
     /// the keys and says why.
-    fn contradictions(&self) -> Contradictions {
+    fn conflicts(&self) -> Contradictions {
         let mut out = Contradictions::new();
         let (cluster, kafka, cores) = (&self.cluster, &self.kafka, &self.cores);
         if cluster.client_addr.ip().is_unspecified() && cluster.client_addr_advertised.is_none() {
@@ -806,17 +806,17 @@ impl Config {
         }
         if let Some(admin) = self.admin.addr.filter(|admin| overlap_ip(admin.ip(), cluster.client_addr.ip()))
         {
-            out.extend(same_port(&["admin.addr", "cluster.client_addr"], admin, cluster.client_addr));
-            out.extend(self.on_core_ports(&["kafka.core_port_first", "admin.addr"], admin));
+            out.extend(port_conflict(&["admin.addr", "cluster.client_addr"], admin, cluster.client_addr));
+            out.extend(self.core_port_conflict(&["kafka.core_port_first", "admin.addr"], admin));
         }
         out.extend(
-            self.on_core_ports(&["kafka.core_port_first", "cluster.client_addr"], cluster.client_addr),
+            self.core_port_conflict(&["kafka.core_port_first", "cluster.client_addr"], cluster.client_addr),
         );
-        self.cluster_contradictions(&mut out);
+        self.cluster_conflicts(&mut out);
         self.peer_contradictions(&mut out);
         self.listener_contradictions(&mut out);
         self.admin_contradictions(&mut out);
-        self.security.clients.contradictions(&self.kafka.listeners, &mut out);
+        self.security.clients.conflicts(&self.kafka.listeners, &mut out);
         out
     }
 }

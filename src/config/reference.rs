@@ -25,5 +25,5 @@ fn the_manual_lists_every_key() {
         ];
         text += &format!("| {} |\n", cells.map(|cell| cell.replace('|', "\\|")).join(" | "));
     }
-    crate::manual::generated::hold("docs/configuration.md", &text);
+    crate::manual::generated::assert_up_to_date("docs/configuration.md", &text);
 }

@@ -10,7 +10,7 @@ use super::{Config, LoadedConfig};
 type CopyValueFn = fn(&mut Config, &Config);
 
 /// The keys that a running node can change.
-const LIVE: &[(&str, CopyValueFn)] = &[
+const RELOADABLE_KEYS: &[(&str, CopyValueFn)] = &[
     ("security.cluster_secret", |to, new| {
         to.security.cluster_secret.clone_from(&new.security.cluster_secret)
     }),
@@ -67,13 +67,13 @@ pub fn effective(loaded: &LoadedConfig) -> impl Iterator<Item = (&str, String, S
 }
 
 pub(super) fn is_live(path: &str) -> bool {
-    LIVE.iter().any(|(live, _)| *live == path)
+    RELOADABLE_KEYS.iter().any(|(live, _)| *live == path)
 }
 
 /// Returns a copy of `running` in which every key that can change at runtime has its value from `new`.
 pub fn adopt(running: &Config, new: &Config) -> Config {
     let mut config = running.clone();
-    LIVE.iter().for_each(|(_, adopt)| adopt(&mut config, new));
+    RELOADABLE_KEYS.iter().for_each(|(_, adopt)| adopt(&mut config, new));
     config
 }
 
@@ -98,7 +98,7 @@ mod tests {
 
     #[test]
     fn a_changed_secret_is_a_difference_and_is_not_shown() {
-        assert!(LIVE.iter().all(|(path, _)| KEYS.iter().any(|key| key.path == *path)));
+        assert!(RELOADABLE_KEYS.iter().all(|(path, _)| KEYS.iter().any(|key| key.path == *path)));
         let [old, new] = ["the old swordfish", "the new swordfish"].map(|secret| {
             let mut config = Config::default();
             config.security.cluster_secret = Secret::new(secret.as_bytes());

@@ -41,7 +41,7 @@ pub const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 /// Timeout of requests that do not set one.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay before retrying a failed write of the partition-to-shard mapping.
-pub const KEEP_RETRY: Duration = Duration::from_secs(1);
+pub const PERSIST_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Grace period after the shutdown deadline. A shard that is still running after this period is reported as late.
 pub const STOP_GRACE: Duration = Duration::from_secs(1);
 /// Length of each timer in the wait for the shards to stop.
@@ -52,21 +52,21 @@ pub const STOP_STEP: Duration = Duration::from_millis(100);
 /// requests are refused until a leader is elected.
 pub const LEADER_WAIT: Duration = Duration::from_secs(4);
 /// Initial backoff after a failed proposal. It delays the commands that the node itself initiates, such as its
-/// registration. The backoff doubles with each failure, up to [`RETRY_MAX`].
-pub const RETRY_MIN: Duration = Duration::from_millis(100);
+/// registration. The backoff doubles with each failure, up to [`RETRY_BACKOFF_MAX`].
+pub const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(100);
 /// Maximum backoff after a failed proposal.
-pub const RETRY_MAX: Duration = Duration::from_secs(5);
+pub const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// Number of requests per metadata log entry at which batching delays begin. After an entry with at least this many
 /// requests, the next entry may wait briefly for more (see `core/linger.rs`).
-pub const GATHER_MIN: usize = 8;
+pub const LINGER_REQUESTS_MIN: usize = 8;
 /// Once this many requests are queued, the next entry is proposed without a batching delay.
-pub const GATHER_ENOUGH: usize = 256;
+pub const LINGER_REQUESTS_TARGET: usize = 256;
 /// Maximum time by which a metadata log entry is delayed to batch more requests.
-pub const GATHER_MAX: Duration = Duration::from_millis(1);
+pub const LINGER_TIME_MAX: Duration = Duration::from_millis(1);
 /// Maximum number of metadata log entries that skip the batching delay after a delay has timed out.
 ///
 /// Consecutive timeouts turn the delay off for 1, 2, 4, … entries, up to this limit.
-pub const GATHER_SKIPS_MAX: u32 = 1024;
+pub const LINGER_SKIPS_MAX: u32 = 1024;
 /// Maximum number of metadata deltas in flight to the shards. Further changes are merged into one delta.
 pub const DELTAS_MAX: usize = 16;
 /// Maximum backlog of metadata changes to send to this node's shards, counted in partitions.
@@ -75,12 +75,12 @@ pub const DELTAS_MAX: usize = 16;
 /// queued.
 pub const CHANGES_WAITING_MAX: usize = 10_000;
 /// How long a stopping node waits for other nodes to take over its leaderships.
-pub const LEAVE_MAX: Duration = Duration::from_secs(5);
+pub const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a stopping node stays up after it has handed over its leaderships, so that clients can learn the new
 /// leaders. This is enough for a client to complete its request in flight and one more request.
-pub const LINGER: Duration = Duration::from_millis(200);
+pub const SHUTDOWN_LINGER: Duration = Duration::from_millis(200);
 /// In the last phase of its shutdown, after its shards have stopped, a node proposes a command to fence itself. This is
 /// how long the node waits for that command to commit.
-pub const DEPART_MAX: Duration = Duration::from_secs(2);
+pub const FENCE_SELF_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which the controller returns leadership to preferred replicas.
-pub const BALANCE_EVERY: Duration = Duration::from_secs(60);
+pub const PREFERRED_ELECTION_INTERVAL: Duration = Duration::from_secs(60);

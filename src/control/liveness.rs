@@ -48,7 +48,7 @@ pub const FENCE_AGAIN: Duration = Duration::from_secs(5);
 /// fenced.
 pub const CALM: Duration = Duration::from_secs(60);
 /// How long a refused connection counts. That is enough to elect a Raft leader, which then acts on it.
-const REFUSAL_HOLDS: Duration = Duration::from_secs(1);
+const REFUSAL_VALID_FOR: Duration = Duration::from_secs(1);
 /// Maximum number of nodes that the failure detector tracks. The gossip protocol has the same limit.
 const NODES_MAX: usize = highwater_gossip::MEMBERS_MAX;
 
@@ -120,7 +120,7 @@ impl std::fmt::Display for FencingReason {
 pub struct Liveness {
     nodes: BTreeMap<NodeId, NodeLiveness>,
     /// Nodes to fence with the next proposal.
-    decided: Vec<(NodeId, FencingReason)>,
+    to_fence: Vec<(NodeId, FencingReason)>,
 }
 
 #[derive(Debug, Default)]
@@ -135,7 +135,7 @@ struct NodeLiveness {
     /// the next report of its death takes effect.
     ///
     /// The count decays over time. This field holds its value at `fenced_at`.
-    returns: u32,
+    flap_count: u32,
     /// The earliest time at which the node may be fenced again; `None` means any time. This cooldown keeps a node from
     /// flapping between fenced and unfenced.
     not_before: Option<Instant>,
@@ -181,7 +181,7 @@ impl Liveness {
     /// Recomputes which nodes the controller should fence. `heard` gives the time since the controller's last contact
     /// with each node. The controller never fences itself (`me`).
     pub fn on_heard(&mut self, now: Instant, heard: &LastContactReport, image: &Image, me: NodeId) {
-        self.decided.clear();
+        self.to_fence.clear();
         self.nodes.retain(|node, known| image.nodes.contains_key(node) || known.gone.is_none());
         for &(node, silent) in heard.silent.iter().filter(|(node, _)| *node != me) {
             let Some(info) = image.nodes.get(&node).filter(|info| !info.fenced) else { continue };
@@ -190,7 +190,7 @@ impl Liveness {
                 continue;
             }
             if let Some(reason) = known.reason(now, info.incarnation, silent, heard.patience) {
-                self.decided.push((node, reason));
+                self.to_fence.push((node, reason));
             }
         }
     }
@@ -199,21 +199,21 @@ impl Liveness {
     ///
     /// The list is provisional until it is taken: each call of [`Self::on_heard`] recomputes it.
     pub fn take_decided(&mut self, now: Instant) -> Vec<(NodeId, FencingReason)> {
-        for (node, reason) in &self.decided {
+        for (node, reason) in &self.to_fence {
             let known = self.nodes.get_mut(node).expect("who is decided on is known");
-            known.returns = match reason {
-                FencingReason::Died(_) => known.returns_at(now).saturating_add(1),
-                FencingReason::Silent(_) | FencingReason::Left => known.returns_at(now),
+            known.flap_count = match reason {
+                FencingReason::Died(_) => known.flap_count_at(now).saturating_add(1),
+                FencingReason::Silent(_) | FencingReason::Left => known.flap_count_at(now),
             };
             known.fenced_at = Some(now);
             known.not_before = Some(now + FENCE_AGAIN);
         }
-        std::mem::take(&mut self.decided)
+        std::mem::take(&mut self.to_fence)
     }
 
     /// Whether the node is to be fenced with the next proposal.
     pub fn is_decided(&self, node: NodeId) -> bool {
-        self.decided.iter().any(|(decided, _)| *decided == node)
+        self.to_fence.iter().any(|(to_fence, _)| *to_fence == node)
     }
 
     /// Handles a failed proposal to fence nodes, so that the controller can retry without a cooldown.
@@ -225,7 +225,7 @@ impl Liveness {
 
     /// Discards all pending decisions to fence nodes. Call this when the metadata log's leader changes.
     pub fn stop_deciding(&mut self) {
-        self.decided.clear();
+        self.to_fence.clear();
         self.on_failed();
     }
 }
@@ -242,28 +242,29 @@ impl NodeLiveness {
         if silent >= silence_max {
             return Some(FencingReason::Silent(silent));
         }
-        if self.is_refusing(now, registered) && self.returns_at(now) == 0 {
+        if self.is_refusing(now, registered) && self.flap_count_at(now) == 0 {
             return Some(FencingReason::Died(silent));
         }
         // A hint about a later incarnation than the registered one implies that the registered one has ended.
         match self.gone.filter(|_| self.incarnation >= registered)? {
             GoneReason::Left => Some(FencingReason::Left),
             GoneReason::Died => {
-                let asked = patience.saturating_mul(1 << self.returns_at(now).min(16)).min(silence_max);
+                let asked = patience.saturating_mul(1 << self.flap_count_at(now).min(16)).min(silence_max);
                 (silent >= asked).then_some(FencingReason::Died(silent))
             }
         }
     }
 
     fn is_refusing(&self, now: Instant, registered: Incarnation) -> bool {
-        self.refused.is_some_and(|(at, incarnation)| incarnation == registered && now < at + REFUSAL_HOLDS)
+        self.refused
+            .is_some_and(|(at, incarnation)| incarnation == registered && now < at + REFUSAL_VALID_FOR)
     }
 
     /// Returns how often gossip has got this node fenced, less one for each [`CALM`] period since the last fence.
-    fn returns_at(&self, now: Instant) -> u32 {
-        let Some(at) = self.fenced_at else { return self.returns };
+    fn flap_count_at(&self, now: Instant) -> u32 {
+        let Some(at) = self.fenced_at else { return self.flap_count };
         let calm = now.since(at).as_nanos() / CALM.as_nanos();
-        self.returns.saturating_sub(u32::try_from(calm).unwrap_or(u32::MAX))
+        self.flap_count.saturating_sub(u32::try_from(calm).unwrap_or(u32::MAX))
     }
 }
 
@@ -305,10 +306,10 @@ mod tests {
             let heard =
                 LastContactReport { patience: PATIENCE, silent: vec![(ME, Duration::MAX), (OTHER, silent)] };
             self.liveness.on_heard(self.now, &heard, &self.image, ME);
-            let decided = self.liveness.take_decided(self.now);
-            assert!(decided.iter().all(|(node, _)| *node == OTHER), "{decided:?}");
+            let to_fence = self.liveness.take_decided(self.now);
+            assert!(to_fence.iter().all(|(node, _)| *node == OTHER), "{to_fence:?}");
             assert!(self.liveness.take_decided(self.now).is_empty(), "told once");
-            decided.first().map(|(_, reason)| *reason)
+            to_fence.first().map(|(_, reason)| *reason)
         }
 
         fn pass(&mut self, time: Duration) {
@@ -398,7 +399,7 @@ mod tests {
         let refuse = |world: &mut World| world.liveness.on_refused(world.now, OTHER, &world.image);
         let mut world = World::new();
         assert!(refuse(&mut world) && !refuse(&mut world));
-        world.pass(REFUSAL_HOLDS);
+        world.pass(REFUSAL_VALID_FOR);
         assert_eq!(world.silent(0), None, "it is forgotten");
         refuse(&mut world);
         let info = NodeInfo { id: OTHER, incarnation: Incarnation(5), ..NodeInfo::default() };

@@ -13,7 +13,7 @@ use highwater_groups::transactions::RESERVED_ID_BITS;
 use highwater_metadata::command::PRODUCER_ID_BLOCK;
 
 /// Another block is reserved when fewer ids than this are left, so that clients seldom wait for a reservation.
-const LOW: u64 = 250;
+const RESERVE_THRESHOLD: u64 = 250;
 
 #[derive(Debug, Default)]
 pub struct ProducerIds {
@@ -41,7 +41,7 @@ impl ProducerIds {
     /// Whether another block should be reserved now. `waiting` is the number of requests that wait for an id.
     pub fn wants_block(&self, waiting: usize) -> bool {
         let in_hand: u64 = self.blocks.iter().map(|b| b.end - b.start).sum();
-        !self.reserving && in_hand < LOW + waiting as u64
+        !self.reserving && in_hand < RESERVE_THRESHOLD + waiting as u64
     }
 
     pub fn on_reserving(&mut self) {

@@ -30,14 +30,14 @@ use highwater_metadata::queues::is_ledger;
 use highwater_metadata::slots::{REPLICAS, is_internal};
 
 /// Placeholder node ids for a partition's missing replicas.
-const NOBODY: [NodeId; REPLICAS] = [NodeId(u32::MAX), NodeId(u32::MAX - 1), NodeId(u32::MAX - 2)];
+const PLACEHOLDER_NODES: [NodeId; REPLICAS] = [NodeId(u32::MAX), NodeId(u32::MAX - 1), NodeId(u32::MAX - 2)];
 
 /// The controller's progress in reassigning the replicas of removed nodes.
 #[derive(Debug, Default)]
 pub struct ReplicaRefill {
     /// Nodes that are still registered in the metadata but are no longer Raft members.
     gone: Vec<NodeId>,
-    /// The nodes that were eligible for new replicas when [`Self::look`] last ran.
+    /// The nodes that were eligible for new replicas when [`Self::update_nodes`] last ran.
     eligible_nodes: Vec<NodeId>,
     /// The next topic to check for replicas to reassign; `None` once all topics have been checked.
     next: Option<TopicId>,
@@ -48,7 +48,7 @@ impl ReplicaRefill {
     /// scan for replicas to reassign.
     ///
     /// `members` lists the current Raft members.
-    pub fn look(&mut self, members: impl Iterator<Item = NodeId>, image: &Image) {
+    pub fn update_nodes(&mut self, members: impl Iterator<Item = NodeId>, image: &Image) {
         let members: BTreeSet<NodeId> = members.collect();
         let nodes = || image.nodes.values();
         let returns = |info: &&Arc<NodeInfo>| info.disk == DiskId::ANY;
@@ -58,7 +58,7 @@ impl ReplicaRefill {
             nodes().filter(|info| info.takes_replicas()).map(|info| info.id).collect();
         let wanted = REPLICAS.min(eligible_nodes.len());
         if image.internal_topics().any(|t| t.partitions.iter().any(|s| s.replicas.len() < wanted)) {
-            gone.extend(NOBODY);
+            gone.extend(PLACEHOLDER_NODES);
         }
         if gone.is_empty() {
             return self.stop();
@@ -79,11 +79,11 @@ impl ReplicaRefill {
     }
 
     pub fn is_due(&self, image: &Image) -> bool {
-        self.next.is_some() || self.emptied(image).is_some()
+        self.next.is_some() || self.empty_removed_node(image).is_some()
     }
 
     /// Returns a removed node that no longer holds any replicas.
-    fn emptied(&self, image: &Image) -> Option<NodeId> {
+    fn empty_removed_node(&self, image: &Image) -> Option<NodeId> {
         let holds = |node: &NodeId| image.loads().any(|(holder, _)| holder == *node);
         self.gone.iter().copied().find(|node| image.nodes.contains_key(node) && !holds(node))
     }
@@ -96,7 +96,7 @@ impl ReplicaRefill {
     ///
     /// Call this method again while [`Self::is_due`] is true.
     pub fn next(&mut self, image: &Image, placement: &Placement, bytes_max: usize) -> Option<Command> {
-        if let Some(node) = self.emptied(image) {
+        if let Some(node) = self.empty_removed_node(image) {
             return Some(Command::RemoveNode { node, force: false });
         }
         let first = self.next.take()?;
@@ -132,7 +132,7 @@ impl ReplicaRefill {
         let staying = |state: &PartitionState| -> Vec<NodeId> {
             let stays = |node: &NodeId| !state.removing.contains(node);
             let mut staying: Vec<NodeId> = state.replicas.iter().copied().filter(stays).collect();
-            staying.extend(NOBODY.into_iter().take(wanted.saturating_sub(staying.len())));
+            staying.extend(PLACEHOLDER_NODES.into_iter().take(wanted.saturating_sub(staying.len())));
             staying
         };
         if !topic.partitions.iter().any(|state| staying(state).iter().any(|node| self.gone.contains(node))) {
@@ -152,7 +152,7 @@ impl ReplicaRefill {
         let all = indexes().zip(placed.iter().zip(refilled));
         all.filter(|(_, (before, after))| has_new(before, after))
             .map(|(index, (_, mut after))| {
-                after.retain(|node| !NOBODY.contains(node));
+                after.retain(|node| !PLACEHOLDER_NODES.contains(node));
                 NewReplicas { index, replicas: Some(after) }
             })
             .collect()
@@ -198,15 +198,15 @@ mod tests {
     fn replicas_of_a_removed_node_wait_for_another_one_and_the_node_leaves_when_it_has_none() {
         let (mut image, placement) = (image(), Placement::default());
         let mut refill = ReplicaRefill::default();
-        refill.look(ids(&[1, 2, 3]).into_iter(), &image);
+        refill.update_nodes(ids(&[1, 2, 3]).into_iter(), &image);
         assert!(!refill.is_due(&image), "it is only fenced");
-        refill.look(ids(&[1, 2]).into_iter(), &image);
+        refill.update_nodes(ids(&[1, 2]).into_iter(), &image);
         assert!(refill.is_due(&image));
         assert_eq!(refill.next(&image, &placement, 500), None, "nobody could take them");
         assert!(!refill.is_due(&image) && all(&image).all(|state| state.replicas.len() == 3));
         let new = NodeInfo { id: NodeId(4), ..NodeInfo::default() };
         image.nodes.insert(NodeId(4), Arc::new(new));
-        refill.look(ids(&[1, 2, 4]).into_iter(), &image);
+        refill.update_nodes(ids(&[1, 2, 4]).into_iter(), &image);
         let mut commands = 0;
         while refill.is_due(&image) {
             let Some(command) = refill.next(&image, &placement, 500) else { continue };
@@ -230,12 +230,12 @@ mod tests {
             });
             image.put_partitions(topic, settled.enumerate().collect());
         }
-        refill.look(ids(&[1, 2, 4]).into_iter(), &image);
+        refill.update_nodes(ids(&[1, 2, 4]).into_iter(), &image);
         assert!(refill.is_due(&image));
         let command = refill.next(&image, &placement, 500);
         assert_eq!(command, Some(Command::RemoveNode { node: NodeId(3), force: false }));
         image.try_out(&command.unwrap());
-        refill.look(ids(&[1, 2, 4]).into_iter(), &image);
+        refill.update_nodes(ids(&[1, 2, 4]).into_iter(), &image);
         assert!(!refill.is_due(&image) && all(&image).all(|state| state.replicas.len() == 3));
     }
 
@@ -254,7 +254,7 @@ mod tests {
             for id in ids(&[1, 2, 3, 4]).into_iter().take(nodes) {
                 image.nodes.insert(id, Arc::new(NodeInfo { id, ..NodeInfo::default() }));
             }
-            refill.look(image.nodes.keys().copied().collect::<Vec<_>>().into_iter(), &image);
+            refill.update_nodes(image.nodes.keys().copied().collect::<Vec<_>>().into_iter(), &image);
             assert_eq!(refill.is_due(&image), replicas > 1);
             while refill.is_due(&image) {
                 let Some(command) = refill.next(&image, &placement, 500) else { continue };

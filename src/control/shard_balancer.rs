@@ -10,7 +10,7 @@ use highwater_shards::handoff::Load;
 use highwater_shards::ids::{PartitionId, ShardId};
 use highwater_shards::time::Instant;
 
-pub const LOOK_EVERY: Duration = Duration::from_secs(2);
+pub const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// A shard that uses less of a core is left alone.
 const BUSY_MIN: f64 = 0.2;
 /// Two shards are balanced if they differ by less than this part of the busier one's load.
@@ -19,7 +19,7 @@ const GAP_MIN: f64 = 1.0 / 3.0;
 const GAIN_MIN: f64 = 0.1;
 /// The most moves that one look makes for one shard.
 const MOVES_MAX: usize = 16;
-const REST: Duration = Duration::from_secs(60);
+const COOLDOWN: Duration = Duration::from_secs(60);
 const DOUBLINGS_MAX: u32 = 6;
 
 #[derive(Debug)]
@@ -84,7 +84,7 @@ impl ShardBalancer {
     /// Notes a move, whoever wanted it. What was measured before it no longer holds.
     pub fn on_moved(&mut self, now: Instant, partition: PartitionId) {
         let (until, moves) = self.cooldowns.entry(partition).or_default();
-        (*until, *moves) = (now + REST * (1 << DOUBLINGS_MAX.min(*moves)), *moves + 1);
+        (*until, *moves) = (now + COOLDOWN * (1 << DOUBLINGS_MAX.min(*moves)), *moves + 1);
         self.shards.iter_mut().for_each(|measured| drop(measured.take()));
         self.was_uneven = false;
     }
@@ -95,7 +95,7 @@ impl ShardBalancer {
         now: Instant,
         may: impl Fn(PartitionId, ShardId, ShardId) -> bool,
     ) -> Vec<(PartitionId, ShardId)> {
-        self.cooldowns.retain(|_, (until, _)| now < *until + REST * (1 << DOUBLINGS_MAX));
+        self.cooldowns.retain(|_, (until, _)| now < *until + COOLDOWN * (1 << DOUBLINGS_MAX));
         let loads = self.shards.iter_mut().map(ShardUsage::take).collect();
         let is_rested = |id| self.cooldowns.get(&id).is_none_or(|(until, _)| *until <= now);
         let moves = plan(loads, |id, from, to| is_rested(id) && may(id, from, to));

@@ -21,7 +21,7 @@ use highwater_metadata::image::{Image, PartitionState, Topic};
 type PreferredLeader = Option<NodeId>;
 
 /// Spreads neighbouring numbers over all 64 bits (Fibonacci hashing).
-const SCATTER: u64 = 0x9e37_79b9_7f4a_7c15;
+const FIBONACCI_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// How many partitions each shard of this node owns.
 #[derive(Clone, Debug)]
@@ -74,8 +74,9 @@ impl ShardLoad {
         for (index, state) in (0..).map(PartitionIndex).zip(&topic.partitions) {
             let (id, leader) = (topic.partition_id(index), leader_of(state));
             // Each leader's partitions go round the shards, from a start of their own.
-            let start =
-                (topic.id.0 as u64 ^ u64::from(leader.unwrap_or_default().0)).wrapping_mul(SCATTER) >> 40;
+            let start = (topic.id.0 as u64 ^ u64::from(leader.unwrap_or_default().0))
+                .wrapping_mul(FIBONACCI_MULTIPLIER)
+                >> 40;
             let rank: &mut usize = ranks.entry(leader).or_insert(start as usize);
             *rank += 1;
             let favourite =

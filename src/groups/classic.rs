@@ -19,18 +19,18 @@ use highwater_metadata::groups::request::{
 use highwater_metadata::groups::{ClassicGroup, ClassicMember, GROUP_BYTES_MAX};
 
 /// The default lower limit on a member's session timeout.
-pub const SESSION_MIN: Duration = Duration::from_secs(6);
+pub const SESSION_TIMEOUT_MIN: Duration = Duration::from_secs(6);
 /// The default upper limit on a member's session timeout.
-pub const SESSION_MAX: Duration = Duration::from_secs(30 * 60);
+pub const SESSION_TIMEOUT_MAX: Duration = Duration::from_secs(30 * 60);
 /// Minimum rebalance timeout of a group.
 ///
 /// If only absent static members remain, the rebalance repeats after every timeout. A timeout of zero would make this a
 /// busy loop.
-const REBALANCE_MIN: Duration = Duration::from_millis(10);
+const REBALANCE_TIMEOUT_MIN: Duration = Duration::from_millis(10);
 /// Bytes budgeted per member in the metadata log, excluding its subscription and assignment.
 const MEMBER_BYTES: usize = 400;
 /// How long a new member may wait for its first rebalance to end.
-const NEW_MEMBER_MAX: Duration = Duration::from_secs(5 * 60);
+const NEW_MEMBER_JOIN_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 #[derive(Debug, Default)]
 pub struct LiveClassicGroup {
@@ -41,16 +41,16 @@ pub struct LiveClassicGroup {
     leader: String,
     members: BTreeMap<String, LiveClassicMember>,
     /// The current member id of each static member, by instance id.
-    statics: BTreeMap<String, String>,
+    static_members: BTreeMap<String, String>,
     /// Pending member ids (issued to new members, but not yet used to join), each with its expiry.
     pending_members: BTreeMap<String, Instant>,
     /// The deadline for all members to send SyncGroup; `None` once they all have.
-    sync_until: Option<Instant>,
+    sync_deadline: Option<Instant>,
     /// The time at which the group became empty, in ms since the Unix epoch.
-    since_ms: i64,
+    empty_since_ms: i64,
     /// Group states that wait to be stored in the metadata log, oldest first. Each state is paired with the action to
     /// take after storing it.
-    stores: VecDeque<(ClassicGroup, AfterStore)>,
+    pending_writes: VecDeque<(ClassicGroup, AfterStore)>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -109,7 +109,7 @@ impl LiveClassicMember {
     }
 
     /// Whether the member has a pending JoinGroup or SyncGroup request. Its session cannot expire meanwhile.
-    fn waits(&self) -> bool {
+    fn has_pending_request(&self) -> bool {
         !self.is_new && (self.joining.is_some() || self.syncing.is_some())
     }
 }
@@ -136,13 +136,13 @@ impl LiveClassicGroup {
             protocol_type: stored.protocol_type.clone(),
             protocol: stored.protocol.clone(),
             leader: stored.leader.clone(),
-            since_ms: stored.since_ms,
+            empty_since_ms: stored.since_ms,
             ..Self::default()
         };
         for member in &stored.members {
             let session_timeout = Duration::from_millis(member.session_timeout_ms.into());
             if let Some(instance) = &member.instance {
-                group.statics.insert(instance.clone(), member.id.clone());
+                group.static_members.insert(instance.clone(), member.id.clone());
             }
             let known = LiveClassicMember {
                 instance: member.instance.clone(),
@@ -168,9 +168,9 @@ impl LiveClassicGroup {
         group
     }
 
-    /// Creates a group that has been empty since the wall-clock time `since_ms`.
-    pub fn empty_since(since_ms: i64) -> Self {
-        Self { since_ms, ..Self::default() }
+    /// Creates a group that has been empty since the wall-clock time `empty_since_ms`.
+    pub fn empty_since(empty_since_ms: i64) -> Self {
+        Self { empty_since_ms, ..Self::default() }
     }
 
     /// Creates the classic group that replaces a consumer-protocol (KIP-848) group. `from` is the old group's state,
@@ -178,7 +178,9 @@ impl LiveClassicGroup {
     pub fn converted(cx: &mut Cx<'_>, from: &ClassicGroup) -> Self {
         let mut group = Self::restored(cx.now, from);
         // Without a leader, the stored group tells the next coordinator that the rebalance is still due.
-        group.stores.push_back((ClassicGroup { leader: String::new(), ..from.clone() }, AfterStore::Nothing));
+        group
+            .pending_writes
+            .push_back((ClassicGroup { leader: String::new(), ..from.clone() }, AfterStore::Nothing));
         group.advance_rebalance(cx);
         group
     }
@@ -211,8 +213,8 @@ impl LiveClassicGroup {
         &self.protocol_type
     }
 
-    pub fn since_ms(&self) -> i64 {
-        self.since_ms
+    pub fn empty_since_ms(&self) -> i64 {
+        self.empty_since_ms
     }
 
     pub fn generation(&self) -> i32 {
@@ -263,7 +265,7 @@ impl LiveClassicGroup {
     /// Checks that the caller is a member and has not been fenced by a newer instance.
     fn check_member(&self, member: &str, instance: Option<&String>) -> Result<(), GroupError> {
         if let Some(instance) = instance {
-            let known = self.statics.get(instance).ok_or(GroupError::UnknownMember)?;
+            let known = self.static_members.get(instance).ok_or(GroupError::UnknownMember)?;
             if known != member {
                 return Err(GroupError::FencedInstance);
             }
@@ -297,9 +299,10 @@ impl LiveClassicGroup {
             return Err(GroupError::InconsistentProtocol);
         }
         if join.member.is_empty() {
-            let known = join.instance.as_ref().and_then(|instance| self.statics.get(instance)).cloned();
+            let known =
+                join.instance.as_ref().and_then(|instance| self.static_members.get(instance)).cloned();
             if known.is_none() {
-                self.weigh(join)?;
+                self.check_group_size(join)?;
             }
             let id = new_id(cx.draw, join.instance.as_ref().unwrap_or(&join.client_id));
             if let Some(old) = known {
@@ -313,7 +316,7 @@ impl LiveClassicGroup {
             return Ok(());
         }
         if join.instance.is_none() && self.pending_members.remove(&join.member).is_some() {
-            self.weigh(join)?;
+            self.check_group_size(join)?;
             self.add(cx, ask, join, join.member.clone());
             return Ok(());
         }
@@ -341,7 +344,7 @@ impl LiveClassicGroup {
 
     /// Rejects a joining member if the group would become too large for the metadata log. Member ids that were issued
     /// but have not joined yet also count towards the size.
-    fn weigh(&self, join: &Join) -> Result<(), GroupError> {
+    fn check_group_size(&self, join: &Join) -> Result<(), GroupError> {
         let subscriptions = |protocols: &[(String, Bytes)]| -> usize {
             protocols.iter().map(|(_, subscription)| subscription.len()).max().unwrap_or(0) + MEMBER_BYTES
         };
@@ -359,9 +362,9 @@ impl LiveClassicGroup {
             self.leader.clone_from(&id);
         }
         if let Some(instance) = &join.instance {
-            self.statics.insert(instance.clone(), id.clone());
+            self.static_members.insert(instance.clone(), id.clone());
         }
-        let expires = cx.now + NEW_MEMBER_MAX;
+        let expires = cx.now + NEW_MEMBER_JOIN_TIMEOUT;
         self.members.insert(
             id.clone(),
             LiveClassicMember {
@@ -405,7 +408,7 @@ impl LiveClassicGroup {
         if was_leader {
             self.leader.clone_from(&id);
         }
-        self.statics.insert(join.instance.clone().expect("a static member has one"), id.clone());
+        self.static_members.insert(join.instance.clone().expect("a static member has one"), id.clone());
         self.members.insert(id.clone(), member);
         self.update(cx, ask, join, &id);
         if self.phase != ClassicPhase::Stable || self.select_protocol() != self.protocol {
@@ -420,7 +423,7 @@ impl LiveClassicGroup {
             joined.members.clear();
         }
         let stored = self.to_stored();
-        self.stores.push_back((stored, AfterStore::Answer(ask, Box::new(joined))));
+        self.pending_writes.push_back((stored, AfterStore::Answer(ask, Box::new(joined))));
     }
 
     /// Returns the JoinGroup response for `member` in the current generation.
@@ -453,7 +456,7 @@ impl LiveClassicGroup {
             }
             ClassicPhase::Syncing { .. } | ClassicPhase::Stable => {
                 self.refuse_syncs(cx, GroupError::Rebalancing);
-                self.sync_until = None;
+                self.sync_deadline = None;
                 let until = cx.now + self.rebalance_timeout();
                 self.phase = ClassicPhase::Joining { until, first: None, has_newcomer: false };
             }
@@ -466,7 +469,10 @@ impl LiveClassicGroup {
     }
 
     fn rebalance_timeout(&self) -> Duration {
-        self.members.values().map(|member| member.rebalance_timeout).fold(REBALANCE_MIN, Duration::max)
+        self.members
+            .values()
+            .map(|member| member.rebalance_timeout)
+            .fold(REBALANCE_TIMEOUT_MIN, Duration::max)
     }
 
     fn refuse_syncs(&mut self, cx: &mut Cx<'_>, error: GroupError) {
@@ -500,7 +506,7 @@ impl LiveClassicGroup {
         }
         self.protocol = self.select_protocol();
         self.phase = ClassicPhase::Syncing { is_storing: false };
-        self.sync_until = Some(cx.now + self.rebalance_timeout());
+        self.sync_deadline = Some(cx.now + self.rebalance_timeout());
         let ids: Vec<String> = self.members.keys().cloned().collect();
         for id in ids {
             let joined = self.joined(&id);
@@ -516,12 +522,12 @@ impl LiveClassicGroup {
 
     fn become_empty(&mut self, cx: &Cx<'_>) {
         self.phase = ClassicPhase::Empty;
-        self.sync_until = None;
+        self.sync_deadline = None;
         self.protocol.clear();
         self.leader.clear();
-        self.since_ms = cx.wall_ms;
+        self.empty_since_ms = cx.wall_ms;
         let stored = self.to_stored();
-        self.stores.push_back((stored, AfterStore::Nothing));
+        self.pending_writes.push_back((stored, AfterStore::Nothing));
     }
 
     /// Selects the assignment protocol by vote. The candidates are the protocols that all members support. Each member
@@ -558,7 +564,7 @@ impl LiveClassicGroup {
             protocol_type: self.protocol_type.clone(),
             protocol: self.protocol.clone(),
             leader: self.leader.clone(),
-            since_ms: self.since_ms,
+            since_ms: self.empty_since_ms,
             members: self.members.iter().map(member).collect(),
         }
     }
@@ -597,11 +603,11 @@ impl LiveClassicGroup {
                     for member in &mut stored.members {
                         member.assignment = assignments.remove(&member.id).unwrap_or_default();
                     }
-                    self.stores.push_back((stored, AfterStore::Assign));
+                    self.pending_writes.push_back((stored, AfterStore::Assign));
                 }
             }
         }
-        self.look_whether_synced();
+        self.clear_deadline_if_synced();
         Ok(())
     }
 
@@ -613,9 +619,9 @@ impl LiveClassicGroup {
         }
     }
 
-    fn look_whether_synced(&mut self) {
+    fn clear_deadline_if_synced(&mut self) {
         if self.members.values().all(|member| member.has_synced) {
-            self.sync_until = None;
+            self.sync_deadline = None;
         }
     }
 
@@ -640,7 +646,7 @@ impl LiveClassicGroup {
         }
         let member = match &leaving.instance {
             Some(instance) if leaving.member.is_empty() => {
-                self.statics.get(instance).ok_or(GroupError::UnknownMember)?.clone()
+                self.static_members.get(instance).ok_or(GroupError::UnknownMember)?.clone()
             }
             _ => leaving.member.clone(),
         };
@@ -658,7 +664,7 @@ impl LiveClassicGroup {
             cx.replies.push((ask, GroupReply::Sync(Err(GroupError::UnknownMember))));
         }
         if let Some(instance) = member.instance {
-            self.statics.remove(&instance);
+            self.static_members.remove(&instance);
         }
         if self.leader == id {
             let next = self.members.iter().find(|(_, m)| m.joining.is_some()).or(self.members.iter().next());
@@ -666,12 +672,12 @@ impl LiveClassicGroup {
         }
         match self.phase {
             ClassicPhase::Syncing { .. } | ClassicPhase::Stable => self.advance_rebalance(cx),
-            _ => self.go_on_joining(cx),
+            _ => self.try_complete_join(cx),
         }
     }
 
     /// Completes the current join phase if all members have joined.
-    fn go_on_joining(&mut self, cx: &mut Cx<'_>) {
+    fn try_complete_join(&mut self, cx: &mut Cx<'_>) {
         if let ClassicPhase::Joining { .. } = self.phase {
             self.advance_rebalance(cx);
         }
@@ -706,7 +712,7 @@ impl LiveClassicGroup {
             member.expires = member.expires.max(now + member.session_timeout);
         }
         let deadline = now + self.rebalance_timeout();
-        self.sync_until = self.sync_until.map(|until| until.max(deadline));
+        self.sync_deadline = self.sync_deadline.map(|until| until.max(deadline));
         if let ClassicPhase::Joining { until, first: None, .. } = &mut self.phase {
             *until = deadline.max(*until);
         }
@@ -718,8 +724,9 @@ impl LiveClassicGroup {
             ClassicPhase::Joining { until, .. } => Some(until),
             _ => None,
         };
-        let members = self.members.values().filter(|member| !member.waits()).map(|member| member.expires);
-        members.chain(self.pending_members.values().copied()).chain(phase).chain(self.sync_until).min()
+        let members =
+            self.members.values().filter(|member| !member.has_pending_request()).map(|member| member.expires);
+        members.chain(self.pending_members.values().copied()).chain(phase).chain(self.sync_deadline).min()
     }
 
     /// Handles expired deadlines. Returns the members removed for missing their session or SyncGroup deadline.
@@ -728,10 +735,10 @@ impl LiveClassicGroup {
         let pending_members = self.pending_members.len();
         self.pending_members.retain(|_, expires| *expires > now);
         if self.pending_members.len() < pending_members {
-            self.go_on_joining(cx);
+            self.try_complete_join(cx);
         }
-        let late = |m: &LiveClassicMember| m.expires <= now && !m.waits();
-        let has_not_synced = self.sync_until.take_if(|until| *until <= now).is_some();
+        let late = |m: &LiveClassicMember| m.expires <= now && !m.has_pending_request();
+        let has_not_synced = self.sync_deadline.take_if(|until| *until <= now).is_some();
         let is_silent = |m: &LiveClassicMember| late(m) || has_not_synced && !m.has_synced;
         let silent: Vec<String> =
             self.members.iter().filter(|(_, m)| is_silent(m)).map(|(id, _)| id.clone()).collect();
@@ -755,12 +762,12 @@ impl LiveClassicGroup {
 
     /// Returns the oldest state of this group that still waits to be stored in the metadata log.
     pub fn to_store(&self) -> Option<&ClassicGroup> {
-        self.stores.front().map(|(stored, _)| stored)
+        self.pending_writes.front().map(|(stored, _)| stored)
     }
 
     /// Handles the result of storing the state from [`Self::to_store`], and answers the requests that waited for it.
     pub fn on_stored(&mut self, cx: &mut Cx<'_>, result: Result<(), GroupError>) {
-        let (stored, then) = self.stores.pop_front().expect("a state was to be stored");
+        let (stored, then) = self.pending_writes.pop_front().expect("a state was to be stored");
         match (then, result) {
             (AfterStore::Nothing, _) => {}
             (AfterStore::Answer(ask, joined), Ok(())) => cx.replies.push((ask, GroupReply::Join(Ok(joined)))),
@@ -801,7 +808,7 @@ impl LiveClassicGroup {
             }
         }
         self.refuse_syncs(cx, error);
-        for (_, then) in std::mem::take(&mut self.stores) {
+        for (_, then) in std::mem::take(&mut self.pending_writes) {
             if let AfterStore::Answer(ask, joined) = then {
                 refuse_join(cx, ask, error, joined.member);
             }

@@ -71,10 +71,10 @@ impl LiveGroup {
     }
 
     /// Returns when the group became empty, in ms since the epoch, or 0 if it never had members.
-    pub fn since_ms(&self) -> i64 {
+    pub fn empty_since_ms(&self) -> i64 {
         match self {
-            Self::Classic(group) => group.since_ms(),
-            Self::Consumer(group) => group.since_ms(),
+            Self::Classic(group) => group.empty_since_ms(),
+            Self::Consumer(group) => group.empty_since_ms(),
         }
     }
 
@@ -135,13 +135,13 @@ impl LiveGroup {
         if let Self::Consumer(group) = self
             && group.is_empty()
         {
-            *self = Self::Classic(classic::LiveClassicGroup::empty_since(group.since_ms()));
+            *self = Self::Classic(classic::LiveClassicGroup::empty_since(group.empty_since_ms()));
         }
         match self {
             Self::Classic(group) => group.join(cx, ask, join),
             Self::Consumer(group) => group.join(cx, ask, join),
         }
-        self.look_whether_classic(cx);
+        self.downgrade_if_all_classic(cx);
     }
 
     pub fn sync(&mut self, cx: &mut Cx<'_>, ask: AskId, sync: Sync) {
@@ -163,14 +163,16 @@ impl LiveGroup {
             Self::Classic(group) => group.leave(cx, leaving),
             Self::Consumer(group) => group.classic_leave(cx, leaving),
         };
-        self.look_whether_classic(cx);
+        self.downgrade_if_all_classic(cx);
         left
     }
 
     pub fn consumer_heartbeat(&mut self, cx: &mut Cx<'_>, ask: AskId, beat: &ConsumerHeartbeat) {
         if let Self::Classic(group) = self {
             let converted = match (beat.epoch, group.is_empty()) {
-                (0, true) => Some(consumer::LiveConsumerGroup::new(cx.consumer_session, group.since_ms())),
+                (0, true) => {
+                    Some(consumer::LiveConsumerGroup::new(cx.consumer_session, group.empty_since_ms()))
+                }
                 (0, false) => convert::to_consumer(cx.image, &group.to_convert())
                     .map(|stored| consumer::LiveConsumerGroup::converted(cx, &stored)),
                 _ => None,
@@ -186,11 +188,11 @@ impl LiveGroup {
         if let Self::Consumer(group) = self {
             group.heartbeat(cx, ask, beat);
         }
-        self.look_whether_classic(cx);
+        self.downgrade_if_all_classic(cx);
     }
 
     /// Converts the group to the classic protocol if only classic members remain. Those members then rebalance.
-    fn look_whether_classic(&mut self, cx: &mut Cx<'_>) {
+    fn downgrade_if_all_classic(&mut self, cx: &mut Cx<'_>) {
         if let Self::Consumer(group) = self
             && group.is_classic()
         {
@@ -244,14 +246,14 @@ impl LiveGroup {
             Self::Classic(group) => group.on_timeout(cx),
             Self::Consumer(group) => group.on_timeout(cx),
         };
-        self.look_whether_classic(cx);
+        self.downgrade_if_all_classic(cx);
         removed
     }
 
-    pub fn has_to_store(&self) -> bool {
+    pub fn has_pending_update(&self) -> bool {
         match self {
             Self::Classic(group) => group.to_store().is_some(),
-            Self::Consumer(group) => group.has_to_store(),
+            Self::Consumer(group) => group.has_pending_update(),
         }
     }
 
@@ -259,14 +261,16 @@ impl LiveGroup {
     pub fn to_store(&self) -> Option<GroupUpdate> {
         match self {
             Self::Classic(group) => group.to_store().cloned().map(GroupUpdate::Classic),
-            Self::Consumer(group) => group.has_to_store().then(|| GroupUpdate::Consumer(group.to_store())),
+            Self::Consumer(group) => {
+                group.has_pending_update().then(|| GroupUpdate::Consumer(group.to_store()))
+            }
         }
     }
 
     /// Notes that the group's next state change is now being written to the metadata log.
-    pub fn on_storing(&mut self) {
+    pub fn on_write_proposed(&mut self) {
         if let Self::Consumer(group) = self {
-            group.on_storing();
+            group.on_write_proposed();
         }
     }
 

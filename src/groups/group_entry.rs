@@ -25,14 +25,14 @@ pub struct GroupEntry {
     /// Replies to send after the group's next write to the metadata log commits. That write has not started yet.
     pub after_store: Vec<(AskId, GroupReply)>,
     /// Replies to send after the write that is in flight commits.
-    after_storing: Vec<(AskId, GroupReply)>,
+    replies_after_current_write: Vec<(AskId, GroupReply)>,
     /// Whether the group is being removed: first its offsets, then its state in the metadata log.
     pub is_being_removed: bool,
     /// Whether the first step of deleting the group is done: its offsets are gone. The second step removes the group
     /// from the metadata log.
-    pub is_emptied: bool,
+    pub are_offsets_deleted: bool,
     /// The pending DeleteGroups requests for this group, as `(request id, position of this group in the request)`.
-    pub removed_by: Vec<(AskId, usize)>,
+    pub delete_requests: Vec<(AskId, usize)>,
 }
 
 impl GroupEntry {
@@ -41,20 +41,20 @@ impl GroupEntry {
     }
 
     /// Returns the next change to this consumer group that must be written to the metadata log, if any.
-    pub fn update(&self) -> Option<GroupUpdate> {
+    pub fn pending_update(&self) -> Option<GroupUpdate> {
         if self.is_being_removed {
-            self.is_emptied.then_some(GroupUpdate::Remove)
+            self.are_offsets_deleted.then_some(GroupUpdate::Remove)
         } else {
             self.group.to_store()
         }
     }
 
     /// Marks the group's pending state change as proposed to the metadata log.
-    pub fn on_storing(&mut self) {
+    pub fn on_write_proposed(&mut self) {
         self.is_storing = true;
         if !self.is_being_removed {
-            self.group.on_storing();
-            self.after_storing.append(&mut self.after_store);
+            self.group.on_write_proposed();
+            self.replies_after_current_write.append(&mut self.after_store);
         }
     }
 
@@ -74,7 +74,7 @@ impl GroupEntry {
         replies: &mut Vec<(AskId, GroupReply)>,
     ) -> bool {
         self.is_storing = false;
-        for (ask, reply) in self.after_storing.drain(..) {
+        for (ask, reply) in self.replies_after_current_write.drain(..) {
             let reply = match result {
                 Ok(()) => reply,
                 Err(error) => reply.refuse(error),
@@ -90,23 +90,24 @@ impl GroupEntry {
         if !std::mem::take(&mut self.was_converted) {
             self.group.on_store_failed();
         }
-        let since = std::mem::replace(&mut self.after_store, std::mem::take(&mut self.after_storing));
+        let since =
+            std::mem::replace(&mut self.after_store, std::mem::take(&mut self.replies_after_current_write));
         self.after_store.extend(since);
     }
 
     /// Fails all requests whose replies are held until the group's state is stored.
     pub fn refuse_waiting(&mut self, error: GroupError, replies: &mut Vec<(AskId, GroupReply)>) {
-        let waiting = self.after_storing.drain(..).chain(self.after_store.drain(..));
+        let waiting = self.replies_after_current_write.drain(..).chain(self.after_store.drain(..));
         replies.extend(waiting.map(|(ask, reply)| (ask, reply.refuse(error))));
     }
 
     /// Returns the partitions whose committed offsets have expired or belong to a deleted topic. Only offsets
     /// committed before the wall-clock time `oldest_ms` can expire.
-    pub fn old_offsets(&self, image: &Image, oldest_ms: i64) -> Vec<(String, i32)> {
-        let (is_empty, since_ms) = (self.group.is_empty(), self.group.since_ms());
+    pub fn expired_offsets(&self, image: &Image, oldest_ms: i64) -> Vec<(String, i32)> {
+        let (is_empty, empty_since_ms) = (self.group.is_empty(), self.group.empty_since_ms());
         let subscribed = self.group.subscribed(image);
-        let is_old = |topic: &String, stored_offset: &StoredOffset| match (is_empty, since_ms) {
-            (true, 1..) => since_ms < oldest_ms && stored_offset.at_ms < oldest_ms,
+        let is_old = |topic: &String, stored_offset: &StoredOffset| match (is_empty, empty_since_ms) {
+            (true, 1..) => empty_since_ms < oldest_ms && stored_offset.at_ms < oldest_ms,
             // The group never had members.
             (true, _) => stored_offset.at_ms < oldest_ms,
             // A subscription that cannot be read may be to any topic.

@@ -25,7 +25,7 @@ use super::record::{APPEND_BYTES_MAX, CoordinatorLogItem, CoordinatorRecord, bat
 /// Backoff before a failed operation is retried.
 const RETRY: Duration = Duration::from_millis(50);
 /// Timeout for replicating a coordinator's write to `__consumer_offsets` or `__transaction_state`.
-const APPEND_MAX: Duration = Duration::from_secs(5);
+const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 const READ_BYTES: u32 = 1024 * 1024;
 
 /// A set of changes that are appended together. `waiter` is the request or action that waits for the append.
@@ -57,9 +57,9 @@ pub enum TxnRole {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum SlotPhase {
     /// A lookup of the partition's log start offset is pending.
-    Beginning,
+    FindingLogStart,
     /// The partition's high watermark is being looked up, to learn how far to read the log.
-    Looking,
+    FindingHighWatermark,
     Reading {
         end: Offset,
     },
@@ -82,9 +82,9 @@ pub struct SlotLog<W, R = OffsetChange> {
     /// A transactional write stays here until it has been read back from the log.
     appending: Vec<SlotWrite<W, R>>,
     /// Whether the initial load of the partition has completed.
-    was_read: bool,
+    was_loaded: bool,
     /// Number of writes to this partition that have finished, including failed writes.
-    pub ended: u64,
+    pub finished_writes: u64,
 }
 
 /// The outcome of a shard operation, for the coordinator to apply to its in-memory state.
@@ -111,14 +111,14 @@ impl<W, R: CoordinatorRecord> SlotLog<W, R> {
         Self {
             partition,
             epoch,
-            phase: SlotPhase::Beginning,
+            phase: SlotPhase::FindingLogStart,
             next: Offset::ZERO,
             asked: None,
             retry_at: Instant::ZERO,
             waiting: Vec::new(),
             appending: Vec::new(),
-            was_read: false,
-            ended: 0,
+            was_loaded: false,
+            finished_writes: 0,
         }
     }
 
@@ -131,8 +131,8 @@ impl<W, R: CoordinatorRecord> SlotLog<W, R> {
         self.phase == SlotPhase::Ready && self.asked.is_none() && self.waiting.is_empty()
     }
 
-    pub fn was_read(&self) -> bool {
-        self.was_read
+    pub fn was_loaded(&self) -> bool {
+        self.was_loaded
     }
 
     pub fn commit(&mut self, commit: SlotWrite<W, R>) {
@@ -168,8 +168,8 @@ impl<W, R: CoordinatorRecord> SlotLog<W, R> {
         }
         let current_epoch = Some(self.epoch);
         let op = match self.phase {
-            SlotPhase::Beginning => Op::Locate { current_epoch, at: Locate::Earliest },
-            SlotPhase::Looking => Op::Locate { current_epoch, at: Locate::Latest },
+            SlotPhase::FindingLogStart => Op::Locate { current_epoch, at: Locate::Earliest },
+            SlotPhase::FindingHighWatermark => Op::Locate { current_epoch, at: Locate::Latest },
             SlotPhase::Reading { .. } => Op::Read {
                 from_follower: false,
                 nearer: Vec::new(),
@@ -180,7 +180,7 @@ impl<W, R: CoordinatorRecord> SlotLog<W, R> {
                 watch_below_bytes: 0,
             },
             SlotPhase::Ready if self.waiting.is_empty() => return None,
-            SlotPhase::Ready => self.append(now + APPEND_MAX, wall_ms),
+            SlotPhase::Ready => self.append(now + APPEND_TIMEOUT, wall_ms),
         };
         self.asked = Some(number);
         Some(op)
@@ -215,7 +215,7 @@ impl<W, R: CoordinatorRecord> SlotLog<W, R> {
     }
 
     fn end_appending(&mut self) -> Vec<SlotWrite<W, R>> {
-        self.ended += self.appending.len() as u64;
+        self.finished_writes += self.appending.len() as u64;
         std::mem::take(&mut self.appending)
     }
 
@@ -226,11 +226,13 @@ impl<W, R: CoordinatorRecord> SlotLog<W, R> {
         }
         self.asked = None;
         match (self.phase, answer) {
-            (SlotPhase::Beginning, Answer::Located(Ok(Some(start)))) => {
-                (self.next, self.phase) = (start.offset, SlotPhase::Looking);
+            (SlotPhase::FindingLogStart, Answer::Located(Ok(Some(start)))) => {
+                (self.next, self.phase) = (start.offset, SlotPhase::FindingHighWatermark);
                 SlotOutcome::Nothing
             }
-            (SlotPhase::Looking, Answer::Located(Ok(Some(end)))) => self.read_up_to(end.offset, Vec::new()),
+            (SlotPhase::FindingHighWatermark, Answer::Located(Ok(Some(end)))) => {
+                self.read_up_to(end.offset, Vec::new())
+            }
             (SlotPhase::Reading { end }, Answer::Read(Ok(read))) => {
                 let mut changes = Vec::new();
                 for records in &read.records {
@@ -251,7 +253,7 @@ impl<W, R: CoordinatorRecord> SlotLog<W, R> {
             }
             (SlotPhase::Ready, Answer::Appended(Ok(_))) if self.appending[0].txn.is_some() => {
                 // Read the writes back, because only the log shows which transaction markers were written.
-                self.phase = SlotPhase::Looking;
+                self.phase = SlotPhase::FindingHighWatermark;
                 SlotOutcome::Nothing
             }
             (SlotPhase::Ready, Answer::Appended(Ok(done))) => {
@@ -261,7 +263,7 @@ impl<W, R: CoordinatorRecord> SlotLog<W, R> {
                     self.next = self.next.plus(count);
                 } else {
                     // An append that had failed was committed after all.
-                    self.phase = SlotPhase::Looking;
+                    self.phase = SlotPhase::FindingHighWatermark;
                 }
                 SlotOutcome::Appended(appended)
             }
@@ -274,14 +276,14 @@ impl<W, R: CoordinatorRecord> SlotLog<W, R> {
                         | PartitionError::StorageFull
                 );
                 if !is_refused {
-                    self.phase = SlotPhase::Looking;
+                    self.phase = SlotPhase::FindingHighWatermark;
                 }
                 tracing::debug!(partition = %self.partition, %error, "appending to an internal topic failed");
                 SlotOutcome::Failed(self.end_appending())
             }
             // The log was shortened by its retention, or the shard is not ready for this leader epoch yet.
             (_, Answer::Read(Err(error))) if error.error == PartitionError::OffsetOutOfRange => {
-                self.phase = SlotPhase::Beginning;
+                self.phase = SlotPhase::FindingLogStart;
                 SlotOutcome::Nothing
             }
             _ => {
@@ -294,19 +296,19 @@ impl<W, R: CoordinatorRecord> SlotLog<W, R> {
     fn read_up_to(&mut self, end: Offset, changes: Vec<CoordinatorLogItem<R>>) -> SlotOutcome<W, R> {
         let is_ready = self.next >= end;
         self.phase = if is_ready { SlotPhase::Ready } else { SlotPhase::Reading { end } };
-        let is_first = is_ready && !std::mem::replace(&mut self.was_read, true);
+        let is_first = is_ready && !std::mem::replace(&mut self.was_loaded, true);
         let read_back = if is_ready { self.end_appending() } else { Vec::new() };
         SlotOutcome::Read { changes, is_first, read_back }
     }
 }
 
 impl<W> SlotLog<W> {
-    /// Returns the value that the write counter [`Self::ended`] will have once the group's pending offset commits have
+    /// Returns the value that the write counter [`Self::finished_writes`] will have once the group's pending offset commits have
     /// finished.
     pub fn ends_of(&self, group: &str) -> u64 {
         let pending = self.appending.iter().chain(&self.waiting);
         let last = (1..).zip(pending).filter(|(_, commit)| commit.group() == group).last();
-        self.ended + last.map_or(0, |(count, _)| count)
+        self.finished_writes + last.map_or(0, |(count, _)| count)
     }
 
     /// Returns a group's queued and in-flight changes.

@@ -28,7 +28,7 @@ use crate::snapshots::{SnapshotJob, SnapshotWork};
 
 pub const NO_SERVICE: &str = "this topic does not belong to a service; give the service another name";
 pub const NO_REPLICA: &str = "the node has no such replica, or its program lacks this service";
-const RAISE_MAX: Duration = Duration::from_secs(2);
+const RAISE_LEVEL_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct ServicesGuest {
     programs: BTreeMap<String, Arc<ServiceProgram>>,
@@ -210,8 +210,10 @@ impl HostedReplica {
                 Output::Run(ticket, place, op) => self.submit(cx, place, Token(ticket.into()), op),
                 Output::NewProducer(ticket) => cx.ask(Token(ticket.into()), Request::NewProducerId),
                 Output::RaiseLevel(ticket) => {
-                    let raise =
-                        Request::SetFeatureLevel { level: FeatureLevel::PUSHES.0, timeout: RAISE_MAX };
+                    let raise = Request::SetFeatureLevel {
+                        level: FeatureLevel::PUSHES.0,
+                        timeout: RAISE_LEVEL_TIMEOUT,
+                    };
                     cx.ask(Token(ticket.into()), raise);
                 }
                 Output::HandOver(ticket, to) => {

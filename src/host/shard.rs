@@ -21,7 +21,7 @@ use crate::handoff::{self, GuestStates, GuestTransfer};
 use crate::remote_ops::RemoteOpTracker;
 
 /// How long a call waits for state that is on its way from another shard.
-const HOLD_MAX: Duration = Duration::from_secs(6);
+const HELD_CALL_TIMEOUT: Duration = Duration::from_secs(6);
 /// The sender of the host's own timers.
 const OWN: GuestId = GuestId(0);
 const HOLD_TIMER: Token = Token(0);
@@ -235,7 +235,7 @@ impl ShardHost {
             return guest.on_call(&mut cx, partition, from, request);
         }
         // The replica has come to this shard ahead of its guests.
-        let until = port.state.now + HOLD_MAX;
+        let until = port.state.now + HELD_CALL_TIMEOUT;
         if self.held_calls.is_empty() {
             port.outputs.push_back(HostOutput::SetTimer(OWN, HOLD_TIMER, until));
         }

@@ -16,12 +16,12 @@ use highwater_shards::mail::{Acks, Answer, Op, PartitionError, ReadError, ReadOu
 use highwater_shards::time::Instant;
 
 /// How long the topic of snapshots may be unavailable before a job is given up.
-const TRIES_MAX: Duration = Duration::from_secs(60);
-pub const ANSWER_MAX: Duration = Duration::from_secs(5);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_millis(50);
 /// A job that stores a snapshot rests this many times as long as each piece took, so that it leaves most of the disk
 /// and the network to others, whatever their speed.
-const REST: u32 = 3;
+const PAUSE_FACTOR: u32 = 3;
 const READ_BYTES: u32 = 4 << 20;
 
 pub enum SnapshotWork {
@@ -51,7 +51,7 @@ pub trait SnapshotLink: std::fmt::Display {
     /// Returns whether the job may go on, which it may not once its node has stopped.
     fn sleep(&mut self, time: Duration) -> bool;
 
-    /// Makes one attempt, of at most [`ANSWER_MAX`].
+    /// Makes one attempt, of at most [`RESPONSE_TIMEOUT`].
     fn run(&mut self, op: Op) -> Result<Answer, String>;
 }
 
@@ -67,7 +67,7 @@ impl<'a> SnapshotLog<'a> {
         &mut self,
         mut attempt: impl FnMut(&mut dyn SnapshotLink) -> Result<T, String>,
     ) -> io::Result<T> {
-        let until = self.0.now() + TRIES_MAX;
+        let until = self.0.now() + RETRY_TIMEOUT;
         loop {
             let why = match attempt(self.0) {
                 Ok(outcome) => return Ok(outcome),
@@ -86,11 +86,11 @@ impl SnapshotPartition for SnapshotLog<'_> {
             let began = link.now();
             match link.run(Op::Append {
                 acks: Acks::All,
-                deadline: began + ANSWER_MAX,
+                deadline: began + RESPONSE_TIMEOUT,
                 records: batch.clone(),
             })? {
                 Answer::Appended(Ok(at)) => {
-                    link.sleep((REST * link.now().since(began)).min(RETRY));
+                    link.sleep((PAUSE_FACTOR * link.now().since(began)).min(RETRY));
                     Ok(at.base_offset.0)
                 }
                 Answer::Appended(Err(error)) => Err(error.to_string()),

@@ -49,7 +49,7 @@ pub(super) fn create_topics(
     r: &mut Reader<'_>,
 ) -> Result<RequestStep<PendingTopicChange>, DecodeError> {
     let request: CreateTopicsRequest = header.body(r)?;
-    let brokers = Brokers { image: cx.view, this: kafka.config.node };
+    let brokers = Brokers { image: cx.view, local_node: kafka.config.node };
     let counts = counted(request.topics.iter().map(|t| t.name.as_str()));
     let (mut partial, mut topics) = (PartialResponse::new(), Vec::new());
     for topic in &request.topics {
@@ -78,7 +78,7 @@ pub(super) fn create_topics(
         validate_only: request.validate_only,
         timeout: timeout(request.timeout_ms),
     };
-    cx.ask(header.whole(), ask);
+    cx.ask(header.request_token(), ask);
     Ok(RequestStep::Wait(PendingTopicChange::Create(partial)))
 }
 
@@ -197,7 +197,7 @@ pub(super) fn delete_topics(
     if topics.is_empty() {
         return Ok(RequestStep::Answer(header.answer(&topics_deleted(header, partial.known()))));
     }
-    cx.ask(header.whole(), Request::DeleteTopics { topics, timeout: timeout(request.timeout_ms) });
+    cx.ask(header.request_token(), Request::DeleteTopics { topics, timeout: timeout(request.timeout_ms) });
     Ok(RequestStep::Wait(PendingTopicChange::Delete(partial)))
 }
 
@@ -230,7 +230,7 @@ pub(super) fn create_partitions(
     r: &mut Reader<'_>,
 ) -> Result<RequestStep<PendingTopicChange>, DecodeError> {
     let request: CreatePartitionsRequest = header.body(r)?;
-    let brokers = Brokers { image: cx.view, this: kafka.config.node };
+    let brokers = Brokers { image: cx.view, local_node: kafka.config.node };
     let counts = counted(request.topics.iter().map(|t| t.name.as_str()));
     let (mut partial, mut topics) = (PartialResponse::new(), Vec::new());
     for topic in &request.topics {
@@ -257,7 +257,7 @@ pub(super) fn create_partitions(
         validate_only: request.validate_only,
         timeout: timeout(request.timeout_ms),
     };
-    cx.ask(header.whole(), ask);
+    cx.ask(header.request_token(), ask);
     Ok(RequestStep::Wait(PendingTopicChange::Partitions(partial)))
 }
 

@@ -143,11 +143,12 @@ impl ApiKey {
 }
 
 /// The keys and names of APIs that clients may request but this node does not support.
-const ABSENT: &[(i16, &str)] = &[(71, "GetTelemetrySubscriptions")];
+const UNSUPPORTED_APIS: &[(i16, &str)] = &[(71, "GetTelemetrySubscriptions")];
 
-/// Returns the name of a supported API or of an API listed in `ABSENT`. Returns "unknown" for any other key.
+/// Returns the name of a supported API or of an API listed in `UNSUPPORTED_APIS`. Returns "unknown" for any other key.
 pub fn name_of(key: i16) -> &'static str {
-    let absent = || ABSENT.iter().find(|(absent, _)| *absent == key).map_or("unknown", |(_, name)| name);
+    let absent =
+        || UNSUPPORTED_APIS.iter().find(|(absent, _)| *absent == key).map_or("unknown", |(_, name)| name);
     ApiKey::from_wire(key).map_or_else(absent, ApiKey::name)
 }
 

@@ -39,7 +39,7 @@ const RESOURCE_TOPIC: i8 = 2;
 const RESOURCE_BROKER: i8 = 4;
 const RESOURCE_GROUP: i8 = 32;
 /// The resource types for which Highwater has no settings: loggers and client metrics.
-const RESOURCES_ABSENT: [i8; 2] = [8, 16];
+const UNSUPPORTED_RESOURCES: [i8; 2] = [8, 16];
 
 /// Kafka's number for the source of a group's own setting.
 const SOURCE_GROUP: i8 = 8;
@@ -205,7 +205,7 @@ fn entries(
             Ok(group_config::SETTINGS.iter().map(|setting| of_group(kafka, image, name, setting)).collect())
         }
         // Kafka's tools list these too, and take an error for a failure of the broker.
-        other if RESOURCES_ABSENT.contains(&other) => Ok(Vec::new()),
+        other if UNSUPPORTED_RESOURCES.contains(&other) => Ok(Vec::new()),
         other => Err(no_settings(other)),
     }
 }
@@ -239,7 +239,7 @@ fn no_settings(resource_type: i8) -> Refusal {
 }
 
 fn node(kafka: &Kafka, image: &Image, broker: &str) -> Result<NodeId, Refusal> {
-    let brokers = Brokers { image, this: kafka.config.node };
+    let brokers = Brokers { image, local_node: kafka.config.node };
     // Other spellings, such as `01`, would let one request ask for the same description without limit.
     let id = broker.parse().ok().filter(|id: &i32| id.to_string() == broker).and_then(|id| brokers.node(id));
     id.ok_or_else(|| invalid(format!("'{broker}' is not the id of a broker")))
@@ -318,12 +318,13 @@ pub(super) fn list(
     let ListConfigResourcesRequest { resource_types: types } = header.body(r)?;
     let mut response = ListConfigResourcesResponse::default();
     if !types.iter().all(|kind| {
-        matches!(*kind, RESOURCE_TOPIC | RESOURCE_BROKER | RESOURCE_GROUP) || RESOURCES_ABSENT.contains(kind)
+        matches!(*kind, RESOURCE_TOPIC | RESOURCE_BROKER | RESOURCE_GROUP)
+            || UNSUPPORTED_RESOURCES.contains(kind)
     }) {
         response.error_code = kafka.error_code(header, ErrorCode::UnsupportedVersion);
         return Ok(header.answer(&response));
     }
-    let brokers = Brokers { image, this: kafka.config.node };
+    let brokers = Brokers { image, local_node: kafka.config.node };
     let mut add = |resource_type, names: &mut dyn Iterator<Item = String>| {
         // Version 0 lists only subscriptions to client metrics.
         if header.v.number > 0 && (types.is_empty() || types.contains(&resource_type)) {
@@ -353,7 +354,7 @@ fn incremental(request: AlterConfigsRequest) -> IncrementalAlterConfigsRequest {
 
 /// Adds a DELETE operation to `alter` for each setting that the request omits. This is needed because AlterConfigs
 /// replaces all settings of a resource.
-fn delete_others(image: &Image, mut alter: AlterConfig) -> AlterConfig {
+fn delete_omitted_settings(image: &Image, mut alter: AlterConfig) -> AlterConfig {
     let mut others: Vec<_> = match &alter.resource {
         ConfigResource::Topic(name) if image.topic(name).is_none() => Vec::new(),
         ConfigResource::Node(node) if !image.nodes.contains_key(node) => Vec::new(),
@@ -401,7 +402,8 @@ pub(super) fn alter(
         } else {
             Err(invalid("the resource is in the request more than once"))
         };
-        let change = change.map(|alter| if replaces { delete_others(cx.view, alter) } else { alter });
+        let change =
+            change.map(|alter| if replaces { delete_omitted_settings(cx.view, alter) } else { alter });
         let change = change.and_then(|mut alter| {
             if let ConfigResource::Group(group) = &alter.resource {
                 let authorize = |operation, topic: &str| {
@@ -422,7 +424,7 @@ pub(super) fn alter(
     if resources.is_empty() {
         return Ok(RequestStep::Answer(header.answer(&altered(partial.known()))));
     }
-    cx.ask(header.whole(), Request::AlterConfigs { resources, validate_only: request.validate_only });
+    cx.ask(header.request_token(), Request::AlterConfigs { resources, validate_only: request.validate_only });
     Ok(RequestStep::Wait(partial))
 }
 

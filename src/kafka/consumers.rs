@@ -21,7 +21,7 @@ use highwater_metadata::groups::request::{
 use highwater_metadata::image::Image;
 
 /// The first version of ConsumerGroupHeartbeat in which members generate their own ids.
-const OWN_IDS_FROM: i16 = 1;
+const CLIENT_MEMBER_IDS_FROM: i16 = 1;
 
 /// ConsumerGroupDescribe reports this member type for a member that uses the classic protocol.
 const CLASSIC_MEMBER: i8 = 0;
@@ -37,7 +37,7 @@ pub(super) fn heartbeat(
     let epoch = request.member_epoch;
     let invalid = |words| Err((ErrorCode::InvalidRequest, words));
     let is_empty = |text: &Option<String>| text.as_ref().is_some_and(String::is_empty);
-    if request.member_id.is_empty() && (header.v.number >= OWN_IDS_FROM || epoch != 0) {
+    if request.member_id.is_empty() && (header.v.number >= CLIENT_MEMBER_IDS_FROM || epoch != 0) {
         return invalid("the member id is empty");
     }
     if request.group_id.is_empty() || is_empty(&request.instance_id) || is_empty(&request.rack_id) {

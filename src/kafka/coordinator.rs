@@ -45,7 +45,7 @@ pub(super) fn find(
         KEY_TRANSACTION if cx.view.transactions_topic().is_none() => TRANSACTIONS_TOPIC,
         _ => return Ok(RequestStep::Answer(answer(kafka, cx.view, header, request))),
     };
-    cx.ask(header.whole(), create(vec![new_internal_topic(missing, cx.view)]));
+    cx.ask(header.request_token(), create(vec![new_internal_topic(missing, cx.view)]));
     Ok(RequestStep::Wait(request))
 }
 
@@ -64,7 +64,7 @@ pub(super) fn answer(
     header: &RequestContext,
     request: FindCoordinatorRequest,
 ) -> ResponseParts {
-    let brokers = Brokers { image, this: kafka.config.node };
+    let brokers = Brokers { image, local_node: kafka.config.node };
     let keys = request.coordinator_keys;
     let mut all: Vec<Coordinator> =
         keys.into_iter().map(|key| coordinator(kafka, header, brokers, key, request.key_type)).collect();
@@ -88,7 +88,7 @@ pub(super) fn answer(
 /// Clients ask every broker and join the answers. So a shard that is a broker of its own lists only its own slots.
 pub(super) fn lists(kafka: &Kafka, image: &Image, header: &RequestContext, slot: Option<Slot>) -> bool {
     let owner = slot.and_then(|slot| image.local_shard(slot.partition)).unwrap_or_default();
-    owner == header.shard || !kafka.config.is_to_shard(header.conn)
+    owner == header.shard || !kafka.config.is_shard_address(header.conn)
 }
 
 fn resource(key_type: i8, key: &str) -> Resource<'_> {
@@ -133,7 +133,7 @@ fn coordinator(
 /// internal topic.
 fn leader_of(brokers: Brokers<'_>, listener: &Listener, slot: Slot) -> Option<(i32, String, i32)> {
     let node = slot.coordinator.filter(|&node| brokers.serves(node))?;
-    let id = brokers.replica(node, slot.partition);
+    let id = brokers.broker_id_of(node, slot.partition);
     let (_, at) = Brokers::of(brokers.image.nodes.get(&node)?, listener).find(|(broker, _)| *broker == id)?;
     Some((id, at.host.clone(), at.port.into()))
 }

@@ -73,7 +73,7 @@ impl PendingGroupRequest {
         *self = match std::mem::replace(self, Self::Heartbeat) {
             Self::Held(held) => {
                 let (request, waiting) = *held;
-                cx.ask(header.whole(), Request::Group(request));
+                cx.ask(header.request_token(), Request::Group(request));
                 waiting
             }
             sent => sent,
@@ -244,10 +244,10 @@ pub(super) fn start(
         return Ok(on_reply(kafka, cx.view, header, 0, waiting, Reply::Group(request.refused(error))));
     }
     if let Some(until) = kafka.heartbeats.hold_until(cx.now, &request) {
-        cx.set_timer(header.whole(), until);
+        cx.set_timer(header.request_token(), until);
         return Ok(RequestStep::Wait(PendingGroupRequest::Held(Box::new((request, waiting)))));
     }
-    cx.ask(header.whole(), Request::Group(request));
+    cx.ask(header.request_token(), Request::Group(request));
     Ok(RequestStep::Wait(waiting))
 }
 
@@ -305,7 +305,7 @@ fn commit(
         instance: request.group_instance_id,
     };
     let commit = CommitOffsets { caller, topics, knows_missing_groups: header.v.number >= 9 };
-    cx.ask(header.whole(), Request::Group(GroupRequest::CommitOffsets(commit)));
+    cx.ask(header.request_token(), Request::Group(GroupRequest::CommitOffsets(commit)));
     Ok(RequestStep::Wait(PendingGroupRequest::Commit(response)))
 }
 

@@ -14,7 +14,7 @@ use highwater_shards::time::Instant;
 pub(super) const WINDOW: Duration = Duration::from_millis(25);
 /// Number of heartbeats per 25 ms window that a shard forwards without delay. Further heartbeats are forwarded as one
 /// batch when the window ends.
-pub(super) const UNHELD_MAX: u32 = 4;
+pub(super) const UNBATCHED_MAX: u32 = 4;
 
 /// Counts the heartbeats of all connections of one shard.
 #[derive(Debug, Default)]
@@ -37,6 +37,6 @@ impl HeartbeatRate {
             *self = Self { window_end: now + WINDOW, in_window: 0 };
         }
         self.in_window = self.in_window.saturating_add(1);
-        (self.in_window > UNHELD_MAX).then_some(self.window_end)
+        (self.in_window > UNBATCHED_MAX).then_some(self.window_end)
     }
 }

@@ -17,7 +17,7 @@ use imbl::OrdMap;
 
 /// How long Metadata responses still name a node after it has stopped. Most restarts take less time, and a longer time
 /// would keep clients retrying a dead host.
-const NAMED_AFTER: Duration = Duration::from_secs(60);
+const LISTED_AFTER_STOP_FOR: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(super) struct ListedBrokers {
@@ -43,7 +43,7 @@ impl ListedBrokers {
     }
 
     pub fn names(&self, node: &NodeInfo, now: Instant) -> bool {
-        !node.fenced || self.gone.get(&node.id).is_some_and(|&since| now < since + NAMED_AFTER)
+        !node.fenced || self.gone.get(&node.id).is_some_and(|&since| now < since + LISTED_AFTER_STOP_FOR)
     }
 }
 
@@ -58,6 +58,6 @@ mod tests {
         image.nodes.insert(node.id, Arc::new(node.clone()));
         listed.on_view(Instant::ZERO, &image);
         assert!(listed.names(&node, Instant::ZERO));
-        assert!(!listed.names(&node, Instant::ZERO + NAMED_AFTER));
+        assert!(!listed.names(&node, Instant::ZERO + LISTED_AFTER_STOP_FOR));
     }
 }

@@ -97,7 +97,7 @@ pub(super) fn start(
             },
         })
         .collect();
-    cx.ask(header.whole(), create(topics));
+    cx.ask(header.request_token(), create(topics));
     Ok(RequestStep::Wait(PendingAutoCreate { request, creating, refused }))
 }
 
@@ -130,7 +130,7 @@ fn answer(
     request: &MetadataRequest,
     refused: &BTreeMap<String, Refusal>,
 ) -> ResponseParts {
-    let brokers = Brokers { image, this: kafka.config.node };
+    let brokers = Brokers { image, local_node: kafka.config.node };
     let listener = &kafka.config.listener(header.conn).clone();
     let operations = |kafka: &Kafka, name: &str| {
         kafka.operations_if(request.include_topic_authorized_operations, image, header, Resource::Topic(name))
@@ -155,7 +155,7 @@ fn answer(
             .collect(),
         // A topic that is named several times is described once, so the
         // answer cannot be larger than the description of all topics.
-        Some(topics) => once(topics)
+        Some(topics) => distinct_topics(topics)
             .map(|asked| match find(kafka, header, asked, image, refused) {
                 Ok(topic) => describe(kafka, topic),
                 Err(code) => {
@@ -203,7 +203,7 @@ fn answer(
     header.answer(&response)
 }
 
-fn once(topics: &[MetadataRequestTopic]) -> impl Iterator<Item = &MetadataRequestTopic> {
+fn distinct_topics(topics: &[MetadataRequestTopic]) -> impl Iterator<Item = &MetadataRequestTopic> {
     let mut seen = BTreeSet::new();
     topics.iter().filter(move |t| {
         seen.insert((t.topic_id, t.name.as_deref().filter(|_| t.topic_id == TopicId::default())))
@@ -244,12 +244,12 @@ fn partition(
     let leader = brokers
         .leader(state)
         .filter(|node| brokers.image.nodes.get(node).is_some_and(|node| Brokers::listens(node, listener)));
-    let replicas = |nodes: &[_]| nodes.iter().map(|&node| brokers.replica(node, id)).collect();
+    let replicas = |nodes: &[_]| nodes.iter().map(|&node| brokers.broker_id_of(node, id)).collect();
     let offline: Vec<_> = state.replicas.iter().copied().filter(|&node| !brokers.serves(node)).collect();
     MetadataResponsePartition {
         error_code: if leader.is_some() { ErrorCode::None } else { ErrorCode::LeaderNotAvailable }.wire(),
         partition_index: i32::try_from(index).unwrap_or(i32::MAX),
-        leader_id: leader.map_or(-1, |node| brokers.replica(node, id)),
+        leader_id: leader.map_or(-1, |node| brokers.broker_id_of(node, id)),
         leader_epoch: state.leader_epoch.wire(),
         replica_nodes: replicas(&state.replicas),
         isr_nodes: replicas(&state.isr),
@@ -268,7 +268,7 @@ pub(super) fn describe_cluster(
     r: &mut Reader<'_>,
 ) -> Result<ResponseParts, DecodeError> {
     let request: DescribeClusterRequest = header.body(r)?;
-    let brokers = Brokers { image, this: kafka.config.node };
+    let brokers = Brokers { image, local_node: kafka.config.node };
     if request.endpoint_type != ENDPOINTS_OF_BROKERS {
         let code = match request.endpoint_type {
             ENDPOINTS_OF_CONTROLLERS => ErrorCode::MismatchedEndpointType,

@@ -50,7 +50,7 @@ pub(super) fn start(
     };
     Ok(match request(kafka, cx.view, header, &waiting) {
         Ok(Some(request)) => {
-            cx.ask(header.whole(), request);
+            cx.ask(header.request_token(), request);
             RequestStep::Wait(waiting)
         }
         known => RequestStep::Answer(answer(kafka, cx.view, header, waiting, known.map(|_| Report::Done))),
@@ -72,7 +72,7 @@ fn request(
         }
         PendingNodeOperation::Quorum(_) => NodeOperation::DescribeQuorum,
         PendingNodeOperation::Unregister(UnregisterBrokerRequest { broker_id }) => {
-            let node = Brokers { image, this: kafka.config.node }.node(*broker_id);
+            let node = Brokers { image, local_node: kafka.config.node }.node(*broker_id);
             let unknown =
                 || Refusal::new(Why::UnknownNode, format!("broker {broker_id} is not in the cluster"));
             NodeOperation::Remove(node.filter(|node| image.nodes.contains_key(node)).ok_or_else(unknown)?)
@@ -119,7 +119,7 @@ fn answer(
             header.answer(&log_dirs::alter(image, request, dir))
         }
         (PendingNodeOperation::Quorum(request), Some(Report::Quorum(quorum))) => {
-            header.answer(&describe_quorum(Brokers { image, this: kafka.config.node }, request, quorum))
+            header.answer(&describe_quorum(Brokers { image, local_node: kafka.config.node }, request, quorum))
         }
         (PendingNodeOperation::Quorum(_), _) => {
             header.answer(&DescribeQuorumResponse { error_code, error_message, ..Default::default() })

@@ -86,7 +86,7 @@ impl<E: ResponseElement> PartialResponse<E> {
     }
 
     /// Adds a response element that needs no result from the control core.
-    pub fn put_known(&mut self, element: E) {
+    pub fn push_resolved(&mut self, element: E) {
         self.elements.push(element);
     }
 

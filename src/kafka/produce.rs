@@ -35,7 +35,7 @@ use highwater_shards::ids::ConnId;
 pub(super) struct PendingProduce {
     header: RequestContext,
     /// Whether the client expects no response (`acks=0`). An error then closes the connection.
-    silent: bool,
+    is_acks_zero: bool,
     /// The request's topics in order, as `(topic, partition count)`. The counts split the flat list in the next field
     /// into topics.
     topics: Vec<(TopicKey, usize)>,
@@ -106,7 +106,7 @@ impl PendingProduce {
         let topic_count = r.array_len(v, topic_size_min(v, by_id))?;
         let mut request = Self {
             header,
-            silent: params.acks == Acks::None && params.refusal != Some(ErrorCode::UnsupportedVersion),
+            is_acks_zero: params.acks == Acks::None && params.refusal != Some(ErrorCode::UnsupportedVersion),
             topics: Vec::with_capacity(topic_count),
             partitions: Vec::new(),
             waiting: 0,
@@ -199,8 +199,8 @@ impl PendingProduce {
         self.waiting -= 1;
     }
 
-    pub fn is_silent(&self) -> bool {
-        self.silent
+    pub fn is_acks_zero(&self) -> bool {
+        self.is_acks_zero
     }
 
     pub fn is_done(&self) -> bool {
@@ -225,7 +225,7 @@ impl PendingProduce {
                 failed = true;
             }
         }
-        match (self.silent, failed) {
+        match (self.is_acks_zero, failed) {
             (true, true) => Err(CloseReason::UnansweredError),
             (true, false) => Ok(None),
             (false, _) => Ok(Some(self.encode())),

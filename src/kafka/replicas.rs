@@ -46,12 +46,12 @@ pub(super) struct ReplicaChangeResult {
     error_message: Option<String>,
     /// Whether this entry stands for the topic itself instead of a partition. Such an entry makes the response list the
     /// topic even if no partition has a result.
-    is_heading: bool,
+    is_topic_entry: bool,
 }
 
 impl ReplicaChangeResult {
     fn heading(topic: &str) -> Self {
-        Self { topic: topic.to_owned(), is_heading: true, ..Self::default() }
+        Self { topic: topic.to_owned(), is_topic_entry: true, ..Self::default() }
     }
 }
 
@@ -70,7 +70,7 @@ fn by_topic<P>(
         if topics.last().is_none_or(|(name, _)| *name != of.topic) {
             topics.push((of.topic.clone(), Vec::new()));
         }
-        if !of.is_heading {
+        if !of.is_topic_entry {
             topics.last_mut().expect("one was just pushed").1.push(partition(of));
         }
     }
@@ -98,10 +98,10 @@ pub(super) fn reassign(
     let request: AlterPartitionReassignmentsRequest = header.body(r)?;
     check_names(r, request.topics.iter().map(|topic| &topic.name))?;
     let allow_replication_factor_change = request.allow_replication_factor_change;
-    let brokers = Brokers { image: cx.view, this: kafka.config.node };
+    let brokers = Brokers { image: cx.view, local_node: kafka.config.node };
     let (mut partial, mut partitions) = (PartialResponse::new(), Vec::new());
     for topic in &request.topics {
-        partial.put_known(ReplicaChangeResult::heading(&topic.name));
+        partial.push_resolved(ReplicaChangeResult::heading(&topic.name));
         for asked in &topic.partitions {
             let of = ReplicaChangeResult {
                 topic: topic.name.clone(),
@@ -117,7 +117,7 @@ pub(super) fn reassign(
             header.answer(&reassigned(partial.known(), allow_replication_factor_change)),
         ));
     }
-    cx.ask(header.whole(), Request::Reassign { partitions, timeout: timeout(request.timeout_ms) });
+    cx.ask(header.request_token(), Request::Reassign { partitions, timeout: timeout(request.timeout_ms) });
     Ok(RequestStep::Wait(PendingReplicaChange::Reassign { partial, allow_replication_factor_change }))
 }
 
@@ -172,7 +172,12 @@ pub(super) fn elect(
     let kind = match request.election_type {
         0 => ElectionKind::Preferred,
         1 => ElectionKind::Unclean,
-        _ => return Ok(RequestStep::Answer(not_elected(header, ErrorCode::InvalidRequest.wire()))),
+        _ => {
+            return Ok(RequestStep::Answer(election_error_response(
+                header,
+                ErrorCode::InvalidRequest.wire(),
+            )));
+        }
     };
     let permitted =
         kafka.authorize(cx.view, header, Operation::Alter, Resource::Cluster).map_err(Refusal::from);
@@ -180,17 +185,20 @@ pub(super) fn elect(
     if let Err(refusal) = &permitted
         && (header.v.number > 0 || request.topic_partitions.is_none())
     {
-        return Ok(RequestStep::Answer(not_elected(header, kafka.error_code(header, refusal.why.into()))));
+        return Ok(RequestStep::Answer(election_error_response(
+            header,
+            kafka.error_code(header, refusal.why.into()),
+        )));
     }
     let Some(topics) = request.topic_partitions else {
-        cx.ask(header.whole(), Request::ElectLeaders { kind, partitions: None, timeout });
+        cx.ask(header.request_token(), Request::ElectLeaders { kind, partitions: None, timeout });
         return Ok(RequestStep::Wait(PendingReplicaChange::ElectAll(
             cx.view.topics().map(|topic| topic.name.to_string()).collect(),
         )));
     };
     let (mut partial, mut partitions) = (PartialResponse::new(), Vec::new());
     for topic in &topics {
-        partial.put_known(ReplicaChangeResult::heading(&topic.topic));
+        partial.push_resolved(ReplicaChangeResult::heading(&topic.topic));
         for &index in &topic.partitions {
             let of =
                 ReplicaChangeResult { topic: topic.topic.clone(), index, ..ReplicaChangeResult::default() };
@@ -201,7 +209,7 @@ pub(super) fn elect(
     if partitions.is_empty() {
         return Ok(RequestStep::Answer(header.answer(&elected(partial.known()))));
     }
-    cx.ask(header.whole(), Request::ElectLeaders { kind, partitions: Some(partitions), timeout });
+    cx.ask(header.request_token(), Request::ElectLeaders { kind, partitions: Some(partitions), timeout });
     Ok(RequestStep::Wait(PendingReplicaChange::Elect(partial)))
 }
 
@@ -231,7 +239,7 @@ pub(super) fn on_reply(
             header.answer(&reassigned(all, allow_replication_factor_change))
         }
         (_, Reply::ElectLeaders(Err(refusal))) => {
-            not_elected(header, kafka.error_code(header, refusal.why.into()))
+            election_error_response(header, kafka.error_code(header, refusal.why.into()))
         }
         (PendingReplicaChange::Elect(partial), Reply::ElectLeaders(Ok(results))) => {
             let results = results.into_iter().map(|(_, result)| result).collect();
@@ -241,7 +249,7 @@ pub(super) fn on_reply(
             let (mut partial, mut asked, mut known) = (PartialResponse::new(), Vec::new(), Vec::new());
             let changed: BTreeSet<_> = results.iter().map(|(partition, _)| &partition.topic).collect();
             topics.retain(|topic| !changed.contains(topic));
-            topics.iter().for_each(|topic| partial.put_known(ReplicaChangeResult::heading(topic)));
+            topics.iter().for_each(|topic| partial.push_resolved(ReplicaChangeResult::heading(topic)));
             for (partition, result) in results {
                 let index = i32::try_from(partition.index.0).unwrap_or(i32::MAX);
                 let of =
@@ -262,7 +270,7 @@ pub(super) fn list(
     r: &mut Reader<'_>,
 ) -> Result<ResponseParts, DecodeError> {
     let request: ListPartitionReassignmentsRequest = header.body(r)?;
-    let brokers = Brokers { image, this: kafka.config.node };
+    let brokers = Brokers { image, local_node: kafka.config.node };
     let mut topics = Vec::new();
     let mut add = |topic: &Topic, indexes: &mut dyn Iterator<Item = PartitionIndex>| {
         let partitions: Vec<_> = indexes
@@ -310,6 +318,6 @@ fn ongoing(
 }
 
 /// Returns the response to an ElectLeaders request that is refused as a whole.
-fn not_elected(header: &RequestContext, error_code: i16) -> ResponseParts {
+fn election_error_response(header: &RequestContext, error_code: i16) -> ResponseParts {
     header.answer(&ElectLeadersResponse { error_code, ..ElectLeadersResponse::default() })
 }

@@ -75,7 +75,7 @@ impl KafkaConfig {
 
     /// Whether a connection arrived at its shard's own address (`routing: core`). Each listener has such an address
     /// after the one that all shards share.
-    pub(super) fn is_to_shard(&self, conn: ConnId) -> bool {
+    pub(super) fn is_shard_address(&self, conn: ConnId) -> bool {
         let earlier = self.listeners.get(..usize::from(conn.listener())).unwrap_or_default();
         earlier.contains(self.listener(conn))
     }
@@ -110,11 +110,11 @@ pub struct Kafka {
     pub(super) stats: KafkaStats,
     pub(super) clients: ClientIdentities,
     /// Rate limiters for warnings about unsupported requests, keyed by `(API key, version)`. Only the first
-    /// `UNSERVED_MAX` pairs get their own limiter. Further pairs and malformed requests share the limiter with the key
+    /// `UNSUPPORTED_WARNINGS_MAX` pairs get their own limiter. Further pairs and malformed requests share the limiter with the key
     /// `None`.
-    pub(super) unserved: BTreeMap<Option<(i16, i16)>, LogLimit>,
+    pub(super) unsupported_warnings: BTreeMap<Option<(i16, i16)>, LogLimit>,
     pub(super) listed: ListedBrokers,
-    pub(super) cut_off: ControllerContact,
+    pub(super) controller_contact: ControllerContact,
     pub(super) fetch_sessions: FetchSessionCache,
     pub(super) heartbeats: HeartbeatRate,
     /// The share sessions of this shard, and their partitions.
@@ -141,9 +141,9 @@ impl Kafka {
             limits: SessionLimits::within(usize::MAX),
             stats: KafkaStats::default(),
             clients: ClientIdentities::default(),
-            unserved: BTreeMap::new(),
+            unsupported_warnings: BTreeMap::new(),
             listed: ListedBrokers::default(),
-            cut_off: ControllerContact::default(),
+            controller_contact: ControllerContact::default(),
             fetch_sessions: FetchSessionCache::default(),
             heartbeats: HeartbeatRate::default(),
             share_session_items: 0,
@@ -213,9 +213,9 @@ pub(super) const NUMBER_MASK: u64 = u64::MAX >> PART_BITS;
 ///
 /// A token's low bits normally hold a partition's position in the request. Real positions never reach this value,
 /// because a request has at most [`super::wire::ELEMENTS_MAX`] partitions.
-const WHOLE: u64 = PART_MASK;
+const WHOLE_REQUEST: u64 = PART_MASK;
 /// The reserved timer id for the end of a connection's throttle time. It never collides with the ids that requests use.
-pub(super) const PAUSE_OVER: Token = Token(PART_MASK - 1);
+pub(super) const THROTTLE_END: Token = Token(PART_MASK - 1);
 /// The reserved token for a connection's SASL login. The login timer and the credential checks both use this token.
 pub(super) const LOGIN: Token = Token(PART_MASK - 8);
 
@@ -236,8 +236,8 @@ impl RequestContext {
     }
 
     /// Returns the id that tags timers and replies for this entire request, as opposed to one of its partitions.
-    pub fn whole(&self) -> Token {
-        Token(self.number << PART_BITS | WHOLE)
+    pub fn request_token(&self) -> Token {
+        Token(self.number << PART_BITS | WHOLE_REQUEST)
     }
 
     /// Encodes a response to this request, as one piece.
@@ -252,6 +252,6 @@ impl RequestContext {
 }
 
 /// Splits a token into `(request number, index of the partition within the request)`.
-pub(super) fn parts_of(token: Token) -> (u64, usize) {
+pub(super) fn split_token(token: Token) -> (u64, usize) {
     (token.0 >> PART_BITS, usize::try_from(token.0 & PART_MASK).expect("20 bits"))
 }

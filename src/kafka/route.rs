@@ -117,14 +117,14 @@ pub fn check_epoch(topic: &Topic, index: i32, current: Option<LeaderEpoch>) -> R
 }
 
 /// Returns a partition's in-sync followers in `rack` (KIP-392). Returns an empty list if the leader itself is in
-/// `rack`. The parameter `this` must be the leader's node id.
-pub fn followers_in(image: &Image, this: NodeId, partition: PartitionId, rack: &str) -> Vec<NodeId> {
+/// `rack`. The parameter `local_node` must be the leader's node id.
+pub fn followers_in(image: &Image, local_node: NodeId, partition: PartitionId, rack: &str) -> Vec<NodeId> {
     let is_there = |node: &NodeId| {
         image.nodes.get(node).is_some_and(|info| info.is_active() && info.rack.as_deref() == Some(rack))
     };
     match image.partition(partition) {
         // The order is that of preference as leader, so that every request gets the same follower first.
-        Some(state) if !is_there(&this) => {
+        Some(state) if !is_there(&local_node) => {
             state.replicas.iter().filter(|node| state.isr.contains(node) && is_there(node)).copied().collect()
         }
         _ => Vec::new(),
@@ -140,7 +140,7 @@ const SHARDS_PER_NODE: i32 = 1024;
 pub struct Brokers<'i> {
     pub image: &'i Image,
     /// The local node's id.
-    pub this: NodeId,
+    pub local_node: NodeId,
 }
 
 impl Brokers<'_> {
@@ -184,8 +184,9 @@ impl Brokers<'_> {
     /// clients. Otherwise it is any node that serves clients, because every node forwards such changes to the
     /// controller. `None` if no node can serve clients.
     pub fn controller(&self) -> Option<i32> {
-        let nodes =
-            || self.image.controller.into_iter().chain([self.this]).chain(self.image.nodes.keys().copied());
+        let nodes = || {
+            self.image.controller.into_iter().chain([self.local_node]).chain(self.image.nodes.keys().copied())
+        };
         // A client asks when a stopping node closes its connection, and librdkafka then keeps the answer for minutes.
         let staying = nodes().find(|node| self.image.is_active(*node));
         staying.or_else(|| nodes().find(|node| self.serves(*node))).map(|node| self.id(node))
@@ -194,7 +195,7 @@ impl Brokers<'_> {
     /// Returns the broker id under which clients see `node`'s replica of `partition`.
     ///
     /// With `routing: core`, each shard of a node appears as its own broker, so the id depends on the partition.
-    pub fn replica(&self, node: NodeId, partition: PartitionId) -> i32 {
+    pub fn broker_id_of(&self, node: NodeId, partition: PartitionId) -> i32 {
         let shards = self.image.nodes.get(&node).map_or(0, |info| info.shard_clients.len());
         if shards == 0 {
             return wire(node);
@@ -202,7 +203,7 @@ impl Brokers<'_> {
         // This node does not know which core of another node owns the partition.
         // Any core will do, because every core forwards operations to the owner.
         let shard = match self.image.local_shard(partition) {
-            Some(shard) if node == self.this => usize::from(shard.0),
+            Some(shard) if node == self.local_node => usize::from(shard.0),
             _ => usize::try_from(partition.index.0).unwrap_or(0) % shards,
         };
         shard_broker(node, i32::try_from(shard).unwrap_or(0))
@@ -255,7 +256,7 @@ mod tests {
         let mut image = Image::default();
         image.nodes.insert(NodeId(1), node(1, 0));
         image.nodes.insert(NodeId(2), node(2, 2));
-        let brokers = Brokers { image: &image, this: NodeId(2) };
+        let brokers = Brokers { image: &image, local_node: NodeId(2) };
         let ids = |id| {
             Brokers::of(&image.nodes[&NodeId(id)], &listener::DEFAULT)
                 .map(|(id, at)| (id, at.port))
@@ -276,9 +277,9 @@ mod tests {
         image.nodes.insert(NodeId(2), node(2, 4));
         let partition = PartitionId { topic: TopicId(9), index: PartitionIndex(6) };
         image.put_local_shard(partition, ShardId(3));
-        let here = Brokers { image: &image, this: NodeId(2) };
-        let elsewhere = Brokers { image: &image, this: NodeId(1) };
-        assert_eq!(here.replica(NodeId(2), partition), 2051);
-        assert_eq!(elsewhere.replica(NodeId(2), partition), 2050);
+        let here = Brokers { image: &image, local_node: NodeId(2) };
+        let elsewhere = Brokers { image: &image, local_node: NodeId(1) };
+        assert_eq!(here.broker_id_of(NodeId(2), partition), 2051);
+        assert_eq!(elsewhere.broker_id_of(NodeId(2), partition), 2050);
     }
 }

@@ -36,7 +36,8 @@ use super::messages::transactions::DescribeProducersRequest;
 use super::produce::PendingProduce;
 use super::quotas::{self, QuotaClient, QuotaMeter};
 use super::request::{
-    Kafka, LOGIN, NUMBER_MASK, PAUSE_OVER, RequestContext, RequestStep, ResponseParts, SHARE_WATCH, parts_of,
+    Kafka, LOGIN, NUMBER_MASK, RequestContext, RequestStep, ResponseParts, SHARE_WATCH, THROTTLE_END,
+    split_token,
 };
 use super::route::Brokers;
 use super::security::login::LoginState;
@@ -51,7 +52,7 @@ use highwater_metadata::topic_config::timestamp_ahead_ms_max;
 
 /// Warnings about unsupported requests are rate-limited per `(API key, version)` pair. At most this many pairs are
 /// tracked; further pairs share one rate limit.
-const UNSERVED_MAX: usize = 64;
+const UNSUPPORTED_WARNINGS_MAX: usize = 64;
 
 /// The state of one connection.
 #[derive(Debug)]
@@ -65,7 +66,7 @@ pub struct Session {
     /// non-empty at a time.
     produces: VecDeque<PendingProduce>,
     /// Whether the last Produce request had `acks=0`.
-    is_silent: bool,
+    is_acks_zero: bool,
     changes: InFlightChanges,
     other: Option<(RequestContext, ExclusiveRequest)>,
     shares: ShareSessions,
@@ -73,7 +74,7 @@ pub struct Session {
     waiting: VecDeque<Bytes>,
     waiting_bytes: usize,
     /// The end of the client's throttle time (KIP-219). No request from this client starts before it.
-    paused_until: Option<Instant>,
+    throttled_until: Option<Instant>,
     /// Measures the client's usage against its quotas; `None` while the cluster has no quotas.
     meter: Option<Box<QuotaMeter>>,
     /// When this client began asking for metadata while the controller was unreachable. A client that keeps asking is
@@ -92,7 +93,7 @@ pub struct Session {
 enum ExclusiveRequest {
     Fetch(Box<PendingFetch>),
     Offsets(Box<PendingGather<ListOffsetsRequest>>),
-    EpochEnds(Box<PendingGather<OffsetForLeaderEpochRequest>>),
+    OffsetForLeaderEpoch(Box<PendingGather<OffsetForLeaderEpochRequest>>),
     Deletions(Box<PendingGather<DeleteRecordsRequest>>),
     Metadata(Box<metadata::PendingAutoCreate>),
     Replicas(Box<replicas::PendingReplicaChange>),
@@ -130,14 +131,14 @@ impl From<ExclusiveRequest> for StartedRequest {
 enum UnreadableRequest {
     #[error("its request cannot be read: {0}")]
     Malformed(#[from] DecodeError),
-    #[error("it asks for version {version} of {} (API {api_key}); {}", name_of(*.api_key), served(*.api_key))]
+    #[error("it asks for version {version} of {} (API {api_key}); {}", name_of(*.api_key), supported_versions_text(*.api_key))]
     Unsupported { api_key: i16, version: i16 },
     #[error("its {} request has {bytes} bytes, and the node's memory allows {max}; split the request, or allow the node more memory (`memory_bytes`)", name_of(*.api_key))]
     TooLarge { api_key: i16, bytes: usize, max: usize },
 }
 
 /// Returns a text that says which versions of an API this node supports.
-fn served(api_key: i16) -> String {
+fn supported_versions_text(api_key: i16) -> String {
     match ApiKey::from_wire(api_key) {
         Some(api) => format!("this node has versions {} to {}", api.version_min(), api.version_max()),
         None => "this node does not support it".to_owned(),
@@ -165,7 +166,7 @@ impl Front for Kafka {
     }
 
     fn throttles(&self, view: &Self::View) -> Throttles {
-        throttles::of(Brokers { image: view, this: self.config.node })
+        throttles::of(Brokers { image: view, local_node: self.config.node })
     }
 
     fn on_view(&mut self, now: Instant, view: &Self::View) {
@@ -173,7 +174,7 @@ impl Front for Kafka {
     }
 
     fn on_lease(&mut self, until: Instant) {
-        self.cut_off.on_lease(until);
+        self.controller_contact.on_lease(until);
     }
 
     /// Whether client requests can be handled now.
@@ -182,7 +183,7 @@ impl Front for Kafka {
     /// which makes some clients wait minutes before retrying. If no node is registered, there is no cluster to wait
     /// for, so requests do not wait.
     fn is_ready(&self, view: &Self::View) -> bool {
-        view.nodes.is_empty() || Brokers { image: view, this: self.config.node }.controller().is_some()
+        view.nodes.is_empty() || Brokers { image: view, local_node: self.config.node }.controller().is_some()
     }
 
     fn topic_name(view: &Self::View, topic: TopicId) -> Option<&str> {
@@ -195,13 +196,13 @@ impl Front for Kafka {
             login: LoginState::open(self, cx, peer),
             next: 0,
             produces: VecDeque::new(),
-            is_silent: false,
+            is_acks_zero: false,
             changes: InFlightChanges::default(),
             other: None,
             shares: ShareSessions::default(),
             waiting: VecDeque::new(),
             waiting_bytes: 0,
-            paused_until: None,
+            throttled_until: None,
             meter: None,
             first_lookup: Instant::ZERO,
             ends: false,
@@ -232,7 +233,7 @@ impl Front for Kafka {
         if session.closed || session.ends {
             return;
         }
-        if session.waiting.is_empty() && session.can_take_up(&frame) {
+        if session.waiting.is_empty() && session.can_start_request(&frame) {
             self.start_request(cx, session, &frame);
             self.advance(cx, session);
         } else if session.waiting.len() < self.config.waiting_frames_max {
@@ -246,15 +247,15 @@ impl Front for Kafka {
     }
 
     fn on_answer(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session, token: Token, answer: Answer) {
-        let (number, part) = parts_of(token);
+        let (number, part) = split_token(token);
         if session.closed {
             return;
         }
         if part == SHARE_WATCH {
             if let Some((header, ExclusiveRequest::ShareFetch(fetch))) = &mut session.other {
-                let goes_on = session.shares.on_watch(cx, fetch.wanting(), number, &answer);
+                let goes_on = session.shares.on_watch(cx, fetch.fetching_session(), number, &answer);
                 let answer = goes_on.then(|| fetch.proceed(self, cx, header, &mut session.shares, false));
-                self.answer_other(cx, session, answer.flatten());
+                self.answer_exclusive(cx, session, answer.flatten());
             } else {
                 session.shares.on_watch(cx, None, number, &answer);
             }
@@ -263,7 +264,7 @@ impl Front for Kafka {
         } else if matches!(answer, Answer::Readable) && self.fetch_sessions.wake(cx.conn, token) {
             if let Some((header, ExclusiveRequest::Fetch(fetch))) = &mut session.other {
                 let answer = fetch.proceed(self, cx, header);
-                self.answer_other(cx, session, answer);
+                self.answer_exclusive(cx, session, answer);
             }
         } else if let Some((header, other)) =
             session.other.as_mut().filter(|(header, _)| header.number == number)
@@ -276,7 +277,7 @@ impl Front for Kafka {
                 ExclusiveRequest::Share(waiting) => waiting.on_answer(self, cx, &header, part, answer),
                 ExclusiveRequest::Fetch(fetch) => fetch.on_answer(self, cx, &header, part, answer),
                 ExclusiveRequest::Offsets(offsets) => offsets.on_answer(self, &header, part, answer),
-                ExclusiveRequest::EpochEnds(ends) => ends.on_answer(self, &header, part, answer),
+                ExclusiveRequest::OffsetForLeaderEpoch(ends) => ends.on_answer(self, &header, part, answer),
                 ExclusiveRequest::Deletions(deletions) => deletions.on_answer(self, &header, part, answer),
                 ExclusiveRequest::Producers(producers) => producers.on_answer(self, &header, part, answer),
                 ExclusiveRequest::Metadata(_)
@@ -286,13 +287,13 @@ impl Front for Kafka {
                 | ExclusiveRequest::Transaction(_)
                 | ExclusiveRequest::Group(_) => None,
             };
-            self.answer_other(cx, session, answer);
+            self.answer_exclusive(cx, session, answer);
         }
         self.advance(cx, session);
     }
 
     fn on_reply(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session, token: Token, reply: Reply) {
-        let (number, part) = parts_of(token);
+        let (number, part) = split_token(token);
         if session.closed {
             return;
         }
@@ -300,7 +301,7 @@ impl Front for Kafka {
             session.login.on_reply(self, cx, reply);
             return self.advance(cx, session);
         }
-        if session.other_numbered(number).is_none() {
+        if session.exclusive_by_number(number).is_none() {
             if session.changes.on_reply(self, cx.view, number, reply) {
                 self.advance(cx, session);
             }
@@ -333,7 +334,7 @@ impl Front for Kafka {
             waits_for_shards @ (ExclusiveRequest::Fetch(_)
             | ExclusiveRequest::ShareFetch(_)
             | ExclusiveRequest::Offsets(_)
-            | ExclusiveRequest::EpochEnds(_)
+            | ExclusiveRequest::OffsetForLeaderEpoch(_)
             | ExclusiveRequest::Producers(_)
             | ExclusiveRequest::Deletions(_)) => RequestStep::Wait(waits_for_shards.into()),
         };
@@ -346,28 +347,28 @@ impl Front for Kafka {
             session.login.on_timeout(self, cx.now);
             return self.advance(cx, session);
         }
-        if token == PAUSE_OVER {
-            session.paused_until = None;
+        if token == THROTTLE_END {
+            session.throttled_until = None;
             if !session.closed {
                 self.advance(cx, session);
             }
             return;
         }
-        let (number, _) = parts_of(token);
+        let (number, _) = split_token(token);
         if session.closed {
             return;
         }
         match session.other.as_mut().filter(|(header, _)| header.number == number) {
             Some((header, ExclusiveRequest::ShareFetch(fetch))) => {
                 let answer = fetch.proceed(self, cx, header, &mut session.shares, true);
-                self.answer_other(cx, session, answer);
+                self.answer_exclusive(cx, session, answer);
                 self.advance(cx, session);
             }
             Some((header, ExclusiveRequest::Share(waiting))) => waiting.on_timeout(cx, header),
             Some((header, ExclusiveRequest::Fetch(fetch))) => {
                 let header = *header;
                 let answer = fetch.on_timeout(self, cx, &header);
-                self.answer_other(cx, session, answer);
+                self.answer_exclusive(cx, session, answer);
                 self.advance(cx, session);
             }
             Some((header, ExclusiveRequest::Group(waiting))) => waiting.release(cx, header),
@@ -381,7 +382,7 @@ impl Front for Kafka {
     fn on_hang_up(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session, frames: Vec<Bytes>) {
         for frame in std::mem::take(&mut session.waiting).into_iter().chain(frames) {
             let may_start =
-                session.is_silent && session.login.is_ready() && !(session.closed || session.ends);
+                session.is_acks_zero && session.login.is_ready() && !(session.closed || session.ends);
             if may_start && api_of(&frame) == Some(ApiKey::Produce) {
                 self.start_request(cx, session, &frame);
             }
@@ -390,15 +391,15 @@ impl Front for Kafka {
 
     fn on_closed(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session) {
         session.closed = true;
-        if session.paused_until.take().is_some() {
-            cx.cancel_timer(PAUSE_OVER);
+        if session.throttled_until.take().is_some() {
+            cx.cancel_timer(THROTTLE_END);
         }
         match session.other.take() {
             Some((header, ExclusiveRequest::Fetch(mut fetch))) => fetch.end(cx, &header),
             Some((header, ExclusiveRequest::Group(waiting))) if waiting.is_held() => {
-                cx.cancel_timer(header.whole())
+                cx.cancel_timer(header.request_token())
             }
-            Some((header, ExclusiveRequest::ShareFetch(_))) => cx.cancel_timer(header.whole()),
+            Some((header, ExclusiveRequest::ShareFetch(_))) => cx.cancel_timer(header.request_token()),
             _ => {}
         }
         self.fetch_sessions.close(cx);
@@ -412,7 +413,7 @@ impl Front for Kafka {
 
     /// A client at a shard's own address has chosen that shard. The watches of a share session name this shard.
     fn may_move(&self, conn: ConnId, session: &Session) -> bool {
-        let is_free = conn.listener() != ConnId::NODES && !self.config.is_to_shard(conn);
+        let is_free = conn.listener() != ConnId::NODES && !self.config.is_shard_address(conn);
         is_free && !session.closed && session.shares.is_empty() && session.login.is_settled()
     }
 
@@ -434,7 +435,7 @@ impl Front for Kafka {
     fn in_flight(&self, session: &Session) -> usize {
         if session.ends
             || (!session.login.is_ready() && !session.waiting.is_empty())
-            || session.paused_until.is_some()
+            || session.throttled_until.is_some()
             || session.waiting_bytes > self.config.waiting_bytes_max
         {
             return usize::MAX;
@@ -476,14 +477,16 @@ impl Kafka {
                 && !session.waiting.is_empty()
             {
                 let answer = fetch.stop_waiting(self, cx, header, &mut session.shares);
-                self.answer_other(cx, session, answer);
+                self.answer_exclusive(cx, session, answer);
             }
             let ends = session.ends || session.login.has_failed();
             if ends && session.produces.is_empty() && session.changes.is_empty() && !session.closed {
                 let reason = if session.ends { CloseReason::Malformed } else { CloseReason::Unauthenticated };
                 return session.close(cx, reason);
             }
-            if session.closed || !session.waiting.front().is_some_and(|frame| session.can_take_up(frame)) {
+            if session.closed
+                || !session.waiting.front().is_some_and(|frame| session.can_start_request(frame))
+            {
                 return;
             }
             let frame = session.waiting.pop_front().expect("there is a front");
@@ -500,12 +503,12 @@ impl Kafka {
             return;
         }
         let acts_before = cx.acts.len();
-        let Err(why) = self.try_take_up(cx, session, frame) else { return };
+        let Err(why) = self.try_start_request(cx, session, frame) else { return };
         cx.acts.truncate(acts_before);
         // The timer of a pause that this request began was among these actions.
-        session.paused_until = None;
+        session.throttled_until = None;
         self.stats.malformed += 1;
-        self.log_unserved(cx.now, session.peer, &why);
+        self.log_unsupported(cx.now, session.peer, &why);
         session.ends = true;
         session.waiting.clear();
         session.waiting_bytes = 0;
@@ -514,18 +517,19 @@ impl Kafka {
 
     /// Logs that a connection is being closed because of an unsupported or malformed request. Logs at most once a
     /// minute for each API key and version.
-    fn log_unserved(&mut self, now: Instant, peer: SocketAddr, why: &UnreadableRequest) {
+    fn log_unsupported(&mut self, now: Instant, peer: SocketAddr, why: &UnreadableRequest) {
         let kind = match why {
             UnreadableRequest::Unsupported { api_key, version } => Some((*api_key, *version)),
             UnreadableRequest::Malformed(_) | UnreadableRequest::TooLarge { .. } => None,
         };
-        let has_room = self.unserved.len() < UNSERVED_MAX || self.unserved.contains_key(&kind);
-        if self.unserved.entry(kind.filter(|_| has_room)).or_default().is_due(now) {
+        let has_room = self.unsupported_warnings.len() < UNSUPPORTED_WARNINGS_MAX
+            || self.unsupported_warnings.contains_key(&kind);
+        if self.unsupported_warnings.entry(kind.filter(|_| has_room)).or_default().is_due(now) {
             tracing::warn!("the connection of a client at {peer} is closed: {why}");
         }
     }
 
-    fn try_take_up(
+    fn try_start_request(
         &mut self,
         cx: &mut Cx<'_, Self>,
         session: &mut Session,
@@ -569,12 +573,12 @@ impl Kafka {
         if api == ApiKey::Produce {
             let produce =
                 PendingProduce::start(self, cx, header, r).map_err(|e| e.within("ProduceRequest"))?;
-            session.is_silent = produce.is_silent();
+            session.is_acks_zero = produce.is_acks_zero();
             session.produces.push_back(produce);
             session.count();
             return Ok(());
         }
-        if self.cut_off.should_disconnect(cx.now, session.peer, api, &mut session.first_lookup) {
+        if self.controller_contact.should_disconnect(cx.now, session.peer, api, &mut session.first_lookup) {
             session.close(cx, CloseReason::Superseded);
             return Ok(());
         }
@@ -594,7 +598,7 @@ impl Kafka {
                 PendingGather::start(self, cx, &header, r)?.boxed(ExclusiveRequest::Offsets)
             }
             ApiKey::OffsetForLeaderEpoch => {
-                PendingGather::start(self, cx, &header, r)?.boxed(ExclusiveRequest::EpochEnds)
+                PendingGather::start(self, cx, &header, r)?.boxed(ExclusiveRequest::OffsetForLeaderEpoch)
             }
             ApiKey::DeleteRecords => {
                 PendingGather::start(self, cx, &header, r)?.boxed(ExclusiveRequest::Deletions)
@@ -748,7 +752,12 @@ impl Kafka {
 
     /// Sends the response to the pending request in `session.other`, such as a waiting Fetch. Does nothing if `answer`
     /// is `None`.
-    fn answer_other(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session, answer: Option<ResponseParts>) {
+    fn answer_exclusive(
+        &mut self,
+        cx: &mut Cx<'_, Self>,
+        session: &mut Session,
+        answer: Option<ResponseParts>,
+    ) {
         let Some(parts) = answer else { return };
         let Some((header, _)) = session.other.take() else { return };
         self.settle(cx, session, &header, RequestStep::Answer(parts));
@@ -757,8 +766,8 @@ impl Kafka {
 
 impl Session {
     /// Returns `true` if the request in `frame` can start now, and `false` if the request must stay queued.
-    fn can_take_up(&self, frame: &Bytes) -> bool {
-        if self.ends || self.paused_until.is_some() || self.other.is_some() || !self.login.is_ready() {
+    fn can_start_request(&self, frame: &Bytes) -> bool {
+        if self.ends || self.throttled_until.is_some() || self.other.is_some() || !self.login.is_ready() {
             return false;
         }
         if self.produces.is_empty() && self.changes.is_empty() {
@@ -777,7 +786,7 @@ impl Session {
             && request.is_held()
             && !self.waiting.is_empty()
         {
-            cx.cancel_timer(header.whole());
+            cx.cancel_timer(header.request_token());
             request.release(cx, header);
         }
     }
@@ -786,9 +795,9 @@ impl Session {
     /// throttle time.
     fn pause(&mut self, cx: &mut Cx<'_, Kafka>, pause: Duration) {
         let until = cx.now + pause;
-        if self.paused_until.is_none_or(|at| at < until) {
-            self.paused_until = Some(until);
-            cx.set_timer(PAUSE_OVER, until);
+        if self.throttled_until.is_none_or(|at| at < until) {
+            self.throttled_until = Some(until);
+            cx.set_timer(THROTTLE_END, until);
         }
     }
 
@@ -811,7 +820,7 @@ impl Session {
         self.produces.get_mut(at)
     }
 
-    fn other_numbered(&mut self, number: u64) -> Option<&mut (RequestContext, ExclusiveRequest)> {
+    fn exclusive_by_number(&mut self, number: u64) -> Option<&mut (RequestContext, ExclusiveRequest)> {
         self.other.as_mut().filter(|(header, _)| header.number == number)
     }
 

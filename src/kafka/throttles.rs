@@ -25,7 +25,7 @@ pub(super) fn of(brokers: Brokers<'_>) -> Throttles {
 }
 
 /// Returns the limits of the balancer's moves. A shard has one limit for each follower, so its moves there add up.
-fn of_moves(Brokers { image, this }: Brokers<'_>) -> Throttles {
+fn of_moves(Brokers { image, local_node: this }: Brokers<'_>) -> Throttles {
     let (mut sums, mut own) = (BTreeMap::new(), Vec::new());
     for (&id, moving) in &image.balance.moves {
         let led = image.partition(id).filter(|state| state.leader == Some(this));
@@ -41,7 +41,7 @@ fn of_moves(Brokers { image, this }: Brokers<'_>) -> Throttles {
 }
 
 fn of_settings(brokers: Brokers<'_>) -> Throttles {
-    let Brokers { image, this } = brokers;
+    let Brokers { image, local_node: this } = brokers;
     if image.nodes.values().all(|node| node.config.is_empty()) {
         return Throttles::new();
     }

@@ -32,7 +32,7 @@ pub(super) fn describe(
     r: &mut Reader<'_>,
 ) -> Result<ResponseParts, DecodeError> {
     let request: DescribeTopicPartitionsRequest = header.body(r)?;
-    let brokers = Brokers { image, this: kafka.config.node };
+    let brokers = Brokers { image, local_node: kafka.config.node };
     let named: BTreeSet<&str> = request.topics.iter().map(|topic| topic.name.as_str()).collect();
     let mut response = DescribeTopicPartitionsResponse::default();
     let bare = |kafka: &mut Kafka, name: &str, code: ErrorCode| {

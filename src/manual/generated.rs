@@ -5,7 +5,7 @@ use std::path::Path;
 
 /// Fails unless `text` stands between the markers of `page`. With `UPDATE_MANUAL` set, writes it there.
 #[track_caller]
-pub(crate) fn hold(page: &str, text: &str) {
+pub(crate) fn assert_up_to_date(page: &str, text: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(page);
     let written = fs::read_to_string(&path).expect("the page exists");
     let (before, rest) = written.split_once("<!-- generated -->").expect("the page has the marker");

@@ -36,5 +36,5 @@ fn the_manual_lists_every_setting_of_groups() {
             setting.doc
         );
     }
-    generated::hold("docs/queues.md", &table);
+    generated::assert_up_to_date("docs/queues.md", &table);
 }

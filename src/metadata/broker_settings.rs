@@ -6,7 +6,7 @@ pub const FOLLOWER_RATE: &str = "follower.replication.throttled.rate";
 pub const LEADER_RATE: &str = "leader.replication.throttled.rate";
 
 /// Kafka's broker settings that a node takes from its config file, each with its key there.
-const IN_FILE: [(&str, &str); 28] = [
+const CONFIG_FILE_KEYS: [(&str, &str); 28] = [
     ("advertised.listeners", "kafka.listeners"),
     ("auto.create.topics.enable", "kafka.auto_create_topics"),
     ("broker.id", "cluster.node_id"),
@@ -40,5 +40,5 @@ const IN_FILE: [(&str, &str); 28] = [
 /// Returns each of Kafka's broker settings that a node takes from its config file, with its key there.
 #[doc(hidden)]
 pub fn in_file() -> impl Iterator<Item = (&'static str, &'static str)> {
-    IN_FILE.into_iter()
+    CONFIG_FILE_KEYS.into_iter()
 }

@@ -18,7 +18,7 @@ pub const DEAD_LETTERS: &str = "errors.deadletterqueue.topic.name";
 /// The setting that puts a record's content into its dead letter.
 pub const COPIES_RECORD: &str = "errors.deadletterqueue.copy.record.enable";
 /// Holds the [`Subject`] that has asked for dead letters, if ACLs applied to it. Clients neither see nor set this.
-pub const LETTERS_OWNER: &str = "highwater.dead.letters.owner";
+pub const DEAD_LETTERS_OWNER: &str = "highwater.dead.letters.owner";
 const DEAD_LETTERS_PREFIX: &str = "dlq.";
 const HOUR_MS: u64 = 60 * 60 * 1000;
 
@@ -176,10 +176,10 @@ pub fn authorize_letters<E>(
     authorize: impl Fn(Operation, &str) -> Result<(), E>,
 ) -> Result<Result<(), Refusal>, E> {
     let op_of = |key: &str| changes.iter().rfind(|change| change.key == key).map(|change| &change.op);
-    if op_of(LETTERS_OWNER).is_some() {
+    if op_of(DEAD_LETTERS_OWNER).is_some() {
         return Ok(Err(Refusal::new(
             Why::InvalidConfig,
-            format!("a group has no setting '{LETTERS_OWNER}'"),
+            format!("a group has no setting '{DEAD_LETTERS_OWNER}'"),
         )));
     }
     let target = match (op_of(DEAD_LETTERS), op_of(COPIES_RECORD)) {
@@ -197,7 +197,8 @@ pub fn authorize_letters<E>(
         authorize(Operation::Read, &topic.name)?;
     }
     if image.supported_level() >= FeatureLevel::SCHEDULES {
-        changes.push(ConfigChange { key: LETTERS_OWNER.into(), op: ConfigOp::Set(subject.to_setting()) });
+        changes
+            .push(ConfigChange { key: DEAD_LETTERS_OWNER.into(), op: ConfigOp::Set(subject.to_setting()) });
     }
     Ok(Ok(()))
 }
@@ -207,11 +208,11 @@ pub(crate) fn change(old: &GroupConfig, changes: &[ConfigChange]) -> Result<Grou
     let (mut new, invalid) = (old.clone(), |words| Refusal::new(Why::InvalidConfig, words));
     for ConfigChange { key, op } in changes {
         if key == DEAD_LETTERS {
-            new.remove(LETTERS_OWNER);
+            new.remove(DEAD_LETTERS_OWNER);
         }
         match op {
             ConfigOp::Delete => new.remove(key),
-            ConfigOp::Set(value) if key == LETTERS_OWNER && Subject::from_setting(value).is_some() => {
+            ConfigOp::Set(value) if key == DEAD_LETTERS_OWNER && Subject::from_setting(value).is_some() => {
                 new.insert(key.clone(), value.clone())
             }
             ConfigOp::Set(value) => {

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 pub use super::broker_settings::{FOLLOWER_RATE, LEADER_RATE, in_file};
 use super::command::{ConfigChange, ConfigOp};
 use super::topic_config::{
-    ConfigEntry, ConfigKind, ConfigSource, InvalidSetting, broker_name, elsewhere, shorten,
+    ConfigEntry, ConfigKind, ConfigSource, InvalidSetting, broker_name, set_elsewhere_error, shorten,
 };
 
 struct NodeSetting {
@@ -41,7 +41,9 @@ fn setting(name: &str) -> Result<&'static NodeSetting, InvalidSetting> {
     let found = SETTINGS.iter().find(|s| s.name == name);
     found.ok_or_else(|| match is_topic_default(name) || super::topic_config::names().any(|own| own == name) {
         true => InvalidSetting::NotOfNode { name: shorten(name) },
-        false => elsewhere(name).unwrap_or_else(|| InvalidSetting::NotOfBroker { name: shorten(name) }),
+        false => {
+            set_elsewhere_error(name).unwrap_or_else(|| InvalidSetting::NotOfBroker { name: shorten(name) })
+        }
     })
 }
 

@@ -20,7 +20,7 @@ pub const PAGE_SPANS: usize = 16;
 /// The most items in one [`Change`].
 pub const ITEMS_MAX: usize = 256;
 /// An upper bound for an encoded item.
-const ITEM_WEIGHT: usize = 112;
+const ITEM_BYTES_MAX: usize = 112;
 
 /// Where a topic's objects lie. It outlasts the topic's id, which a restore changes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
@@ -222,6 +222,6 @@ impl Change {
             Self::Purged(garbage) | Self::Inherit { garbage, .. } => garbage.len(),
             Self::Await { spans, worn, .. } => spans.len() + worn.len(),
         };
-        512 + items * ITEM_WEIGHT
+        512 + items * ITEM_BYTES_MAX
     }
 }

@@ -17,7 +17,7 @@ const CHUNK_MIN: usize = 4096;
 
 /// Bytes added to each body's size when a queue's limit is checked. Without this overhead, a queue could hold any
 /// number of empty bodies.
-const COST_OF_ONE: usize = 64;
+const MESSAGE_OVERHEAD_BYTES: usize = 64;
 
 /// A queued body, with the header fields for its frames.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ pub struct OutboxFull;
 
 pub struct RpcOutbox {
     queues: [VecDeque<(QueuedMessage, usize)>; 3],
-    /// Bytes queued in each priority class, including an overhead of [`COST_OF_ONE`] per message. A message is
+    /// Bytes queued in each priority class, including an overhead of [`MESSAGE_OVERHEAD_BYTES`] per message. A message is
     /// subtracted only once it is completely sent.
     bytes: [usize; 3],
     bytes_max: [usize; 3],
@@ -131,7 +131,7 @@ impl RpcOutbox {
 }
 
 fn cost(outgoing: &QueuedMessage) -> usize {
-    outgoing.body.len() + COST_OF_ONE
+    outgoing.body.len() + MESSAGE_OVERHEAD_BYTES
 }
 
 #[cfg(test)]
@@ -186,7 +186,7 @@ mod tests {
         while outbox.push(body(Class::Bulk, 4, 0)).is_ok() {
             empty += 1;
         }
-        assert_eq!(empty, 1000 / COST_OF_ONE, "empty bodies are bounded too");
+        assert_eq!(empty, 1000 / MESSAGE_OVERHEAD_BYTES, "empty bodies are bounded too");
         assert!(outbox.cancel(Class::Append, 1));
         outbox.push(body(Class::Append, 2, 0)).unwrap();
     }

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 /// Minimum time between two log lines about one address.
-const QUIET: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of addresses whose log lines are rate-limited separately. All further addresses share one limit.
 const ADDRESSES_MAX: usize = 1024;
 
@@ -18,7 +18,7 @@ pub enum RefusedAddress {
     Outbound(SocketAddr),
     /// The overflow bucket. At most [`ADDRESSES_MAX`] addresses have their own rate limit for log lines. All further
     /// addresses share the rate limit of this bucket.
-    Rest,
+    Overflow,
 }
 
 #[derive(Default)]
@@ -46,7 +46,7 @@ impl RefusalLog {
         if !self.quiet.contains_key(&who) && self.quiet.len() >= ADDRESSES_MAX {
             self.quiet.retain(|_, quiet| quiet.until > now);
             if self.quiet.len() >= ADDRESSES_MAX {
-                who = RefusedAddress::Rest;
+                who = RefusedAddress::Overflow;
             }
         }
         let quiet = self.quiet.entry(who).or_insert(LogSuppression { until: now, suppressed: 0 });
@@ -54,7 +54,7 @@ impl RefusalLog {
             quiet.suppressed += 1;
             return None;
         }
-        quiet.until = now + QUIET;
+        quiet.until = now + LOG_INTERVAL;
         Some(std::mem::take(&mut quiet.suppressed))
     }
 

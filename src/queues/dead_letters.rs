@@ -14,7 +14,7 @@ use crate::cache::UnpackedBatch;
 use crate::reader::QueueReader;
 use crate::state::{DeadLetterCause, DeadLetterOutbox};
 use crate::window::DeliveryWindow;
-use crate::{BACKOFF, OPERATION_MAX, QueueContext, QueueSpec};
+use crate::{BACKOFF, OPERATION_TIMEOUT, QueueContext, QueueSpec};
 
 const LETTERS_MAX: usize = 200;
 /// The copies in one batch, unless it has only one.
@@ -51,7 +51,7 @@ pub(crate) struct DeadLetterWriter {
     copies: BTreeMap<u64, DeadLetterContent>,
     copied_bytes: usize,
     /// Whether the topic has refused a single letter for its size. It then goes without its copy.
-    is_bare: bool,
+    omits_copy: bool,
     /// The most letters in a batch, since the topic has refused a larger one.
     count_max: Option<usize>,
     pub backoff_until: Instant,
@@ -139,7 +139,8 @@ impl DeadLetterWriter {
         };
         for (count, offset) in offsets.clone().into_iter().enumerate() {
             let is_lost = reader.gone.contains(&offset) || !window.dying.contains(&offset);
-            if !spec.settings.copies_record || self.is_bare || is_lost || self.copies.contains_key(&offset) {
+            if !spec.settings.copies_record || self.omits_copy || is_lost || self.copies.contains_key(&offset)
+            {
                 continue;
             }
             let found = window.cache.find(offset);
@@ -170,7 +171,7 @@ impl DeadLetterWriter {
         self.step = DeadLetterStep::Busy;
         Some(DeadLetterNeed::Send(
             to,
-            Op::Append { acks: Acks::All, deadline: cx.now + OPERATION_MAX, records },
+            Op::Append { acks: Acks::All, deadline: cx.now + OPERATION_TIMEOUT, records },
         ))
     }
 
@@ -239,9 +240,9 @@ impl DeadLetterWriter {
     ) {
         match error {
             None => return self.finish(window, reader),
-            Some(PartitionError::BatchTooLarge) if !self.is_bare => return self.shorten(window),
+            Some(PartitionError::BatchTooLarge) if !self.omits_copy => return self.shorten(window),
             // Not even that fits. Once the operator has raised the limit, the copy may fit too.
-            Some(PartitionError::BatchTooLarge) => self.is_bare = false,
+            Some(PartitionError::BatchTooLarge) => self.omits_copy = false,
             // The topic has lost records, or forgotten the producer.
             Some(PartitionError::OutOfOrderSequence) => window.state.outbox.producer = None,
             Some(_) => {}
@@ -254,7 +255,7 @@ impl DeadLetterWriter {
         let offsets = &mut window.state.outbox.offsets;
         self.drop_copies();
         if offsets.len() == 1 {
-            (self.step, self.is_bare) = (DeadLetterStep::Idle, true);
+            (self.step, self.omits_copy) = (DeadLetterStep::Idle, true);
             return;
         }
         offsets.truncate(*self.count_max.insert(offsets.len() / 2));

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::run::LedgerPosition;
 use crate::state::{QueueDelta, QueueDeltaExtension, QueueState};
-use crate::{BACKOFF, OPERATION_MAX, QueueContext, reader};
+use crate::{BACKOFF, OPERATION_TIMEOUT, QueueContext, reader};
 
 /// A writer may deliver records for so long after it sent an entry that turned out valid. Its successor waits as long.
 pub(crate) const LEASE: Duration = Duration::from_millis(250);
@@ -257,7 +257,7 @@ impl LedgerWriter {
 
     pub fn poll_op(&mut self, cx: QueueContext) -> Option<Op> {
         self.due().filter(|due| *due <= cx.now)?;
-        let append = |records| Op::Append { acks: Acks::All, deadline: cx.now + OPERATION_MAX, records };
+        let append = |records| Op::Append { acks: Acks::All, deadline: cx.now + OPERATION_TIMEOUT, records };
         let op = match &self.step {
             // A node that is cut off must not depose its successor.
             LedgerStep::Claim if !cx.may_lead => {
@@ -293,7 +293,7 @@ impl LedgerWriter {
                 self.sent = now;
                 Ok(self.seek(now, 1))
             }
-            (Answer::Read(Ok(read)), &LedgerStep::Seek(back)) => self.on_sought(now, back, &read),
+            (Answer::Read(Ok(read)), &LedgerStep::Seek(back)) => self.on_seek_read(now, back, &read),
             // Only an unclean election takes a log back.
             (Answer::Appended(Ok(at)), LedgerStep::Append) if at.base_offset.0 < self.expected => {
                 Ok(self.step_down(now))
@@ -325,7 +325,12 @@ impl LedgerWriter {
     }
 
     /// Any entry will do, even a deposed writer's: an older snapshot only makes the replay longer.
-    fn on_sought(&mut self, now: Instant, back: u64, read: &ReadOut) -> Result<Option<LedgerEvent>, String> {
+    fn on_seek_read(
+        &mut self,
+        now: Instant,
+        back: u64,
+        read: &ReadOut,
+    ) -> Result<Option<LedgerEvent>, String> {
         if read.records.is_empty() {
             return Err("it has no records to read yet".into());
         }

@@ -55,7 +55,7 @@ pub use self::queue_set::QueueSet;
 pub use self::{QueueOpTarget as Place, QueueSet as Desk, QueueSetContext as Context, QueueSpec as Terms};
 
 /// How long an operation on a log may wait for its replicas, and a caller for its answer.
-const OPERATION_MAX: Duration = Duration::from_secs(5);
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause after an operation has failed.
 const BACKOFF: Duration = Duration::from_millis(25);
 

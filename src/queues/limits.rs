@@ -8,7 +8,7 @@ pub struct QueueLimits {
     pub(crate) read_bytes: usize,
     pub(crate) cache_bytes: usize,
     /// A record that is due within this time stays in memory, or returns there.
-    pub(crate) near_ms: i64,
+    pub(crate) due_soon_ms: i64,
     pub(crate) page_bytes: usize,
     /// The pages that go with one write to the ledger.
     pub(crate) step_bytes: usize,
@@ -32,7 +32,7 @@ impl QueueLimits {
         slots_max: 1 << 16,
         read_bytes: 256 << 10,
         cache_bytes: 8 << 20,
-        near_ms: 250,
+        due_soon_ms: 250,
         page_bytes: 16 << 10,
         step_bytes: 256 << 10,
         fan_in: 16,
@@ -48,7 +48,7 @@ impl QueueLimits {
         slots_max: 64,
         read_bytes: 512,
         cache_bytes: 4 << 10,
-        near_ms: 40,
+        due_soon_ms: 40,
         page_bytes: 192,
         step_bytes: 384,
         fan_in: 2,

@@ -35,12 +35,15 @@ impl RunMerge {
         };
         let mut tiers = BTreeMap::<_, Vec<u64>>::new();
         for (id, run) in state.runs().iter().filter(|(id, _)| !is_used(**id)) {
-            tiers.entry((run.count.max(1).ilog(limits.fan_in as u64), run.is_dying)).or_default().push(*id);
+            tiers
+                .entry((run.count.max(1).ilog(limits.fan_in as u64), run.awaits_dead_letters))
+                .or_default()
+                .push(*id);
         }
         let is_stale = |id: &u64| {
             let run = &state.runs()[id];
             let middle = run.offsets.start.midpoint(run.offsets.end);
-            run.oldest.bytes < stale_bytes || (!run.is_dying && middle < state.log_start)
+            run.oldest.bytes < stale_bytes || (!run.awaits_dead_letters && middle < state.log_start)
         };
         let full = tiers.iter().find(|(_, ids)| ids.len() >= limits.fan_in);
         let stale = || tiers.iter().find(|(_, ids)| under_way.is_empty() && ids.iter().any(is_stale));
@@ -116,7 +119,7 @@ impl MergeStep {
             self.moved_bytes += encoded.len();
             match record.offset {
                 offset if !run.offsets.contains(&offset) => {}
-                offset if offset < state.log_start && !run.is_dying => {
+                offset if offset < state.log_start && !run.awaits_dead_letters => {
                     self.expired.add(ExpiredRecords::of(offset))
                 }
                 _ => self.writer.push(limits.page_bytes, record, encoded),

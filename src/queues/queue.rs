@@ -25,14 +25,14 @@ use crate::{
 };
 
 /// The least time between two looks at all locks and watches.
-const SWEEP_MIN: Duration = Duration::from_millis(20);
+const SWEEP_INTERVAL_MIN: Duration = Duration::from_millis(20);
 /// The wall clock can jump, so a time that is read from it is checked this often.
-const CLOCK_MAX: Duration = Duration::from_secs(1);
-const WATCH_MAX: Duration = Duration::from_secs(60);
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const WATCH_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// Workers have so long to take records that were read, before those may have to make room for other queues.
-const CACHED_MIN: Duration = Duration::from_millis(250);
+const CACHE_TIME_MIN: Duration = Duration::from_millis(250);
 /// The least time between two warnings, or two requests to enable paging.
-const NOTICE_MIN: Duration = Duration::from_secs(5);
+const NOTICE_INTERVAL_MIN: Duration = Duration::from_secs(5);
 /// For so long, the status names expired records as a problem.
 const EXPIRY_SHOWN: Duration = Duration::from_secs(600);
 
@@ -41,7 +41,7 @@ type QueueOutputs<C> = VecDeque<Output<C>>;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum QueueStage {
     /// It has no start yet, and is to look that up.
-    Unplaced(Locate),
+    NeedsStartOffset(Locate),
     Locating(Locate),
     /// Its start goes with the next write, and then with the one under way. It delivers nothing before that is stored.
     Unwritten,
@@ -60,7 +60,7 @@ pub(crate) struct GroupQueue<C> {
     workers: QueueWorkers<C>,
     letters: DeadLetterWriter,
     /// Those who wait for the status, and the offset of its read under way.
-    describers: Vec<C>,
+    status_waiters: Vec<C>,
     probe: Option<u64>,
     /// An offset that was the start, and its timestamp. It saves reading a batch for each status.
     oldest: Option<(u64, i64)>,
@@ -69,11 +69,11 @@ pub(crate) struct GroupQueue<C> {
     has_read: bool,
     fit_at: Instant,
     /// Whether the cache was emptied for other queues. It is filled again only when a worker asks.
-    has_yielded: bool,
+    has_released_cache: bool,
     /// Whether a read waits for memory.
     pub is_starved: bool,
     /// When it may warn again, and ask again to enable paging.
-    warns_from: Instant,
+    next_warning_at: Instant,
     paging_request_at: Instant,
     /// What has expired lately, and until when that is shown.
     recent_expiry: (ExpiredRecords, Instant),
@@ -91,10 +91,10 @@ impl<C> GroupQueue<C> {
         let stage = match (&stored, spec.origin.offset, spec.settings.reset) {
             (Some(_), ..) => QueueStage::Open,
             (None, Some(_), _) => QueueStage::Unwritten,
-            (None, None, Reset::Earliest) => QueueStage::Unplaced(Locate::Earliest),
-            (None, None, Reset::Latest) => QueueStage::Unplaced(Locate::Latest),
+            (None, None, Reset::Earliest) => QueueStage::NeedsStartOffset(Locate::Earliest),
+            (None, None, Reset::Latest) => QueueStage::NeedsStartOffset(Locate::Latest),
             (None, None, Reset::Before(ms)) => {
-                QueueStage::Unplaced(Locate::Timestamp(cx.wall_ms.saturating_sub(ms).max(0)))
+                QueueStage::NeedsStartOffset(Locate::Timestamp(cx.wall_ms.saturating_sub(ms).max(0)))
             }
         };
         let state = stored
@@ -108,16 +108,16 @@ impl<C> GroupQueue<C> {
             reader: QueueReader::default(),
             workers: QueueWorkers::new(),
             letters: DeadLetterWriter::default(),
-            describers: Vec::new(),
+            status_waiters: Vec::new(),
             probe: None,
             oldest: None,
             sweep_at: None,
             schedule: DelaySchedule::default(),
             has_read: false,
             fit_at: Instant::ZERO,
-            has_yielded: false,
+            has_released_cache: false,
             is_starved: false,
-            warns_from: Instant::ZERO,
+            next_warning_at: Instant::ZERO,
             paging_request_at: Instant::ZERO,
             recent_expiry: Default::default(),
             counted: QueueUsage::default(),
@@ -149,7 +149,7 @@ impl<C> GroupQueue<C> {
 
     pub fn take_change(&mut self, is_whole: bool) -> Option<QueueDelta> {
         match self.stage {
-            QueueStage::Unplaced(_) | QueueStage::Locating(_) => return None,
+            QueueStage::NeedsStartOffset(_) | QueueStage::Locating(_) => return None,
             QueueStage::Unwritten => self.stage = QueueStage::Writing,
             QueueStage::Writing | QueueStage::Open => {}
         }
@@ -171,9 +171,9 @@ impl<C> GroupQueue<C> {
     pub fn let_go(&mut self, now: Instant, out: &mut QueueOutputs<C>) {
         let mut end = |caller| out.push_back(Output::Respond(caller, QueueReply::Again.encode()));
         self.workers.sweep(now, &self.window, true, &mut end);
-        self.describers.drain(..).for_each(end);
+        self.status_waiters.drain(..).for_each(end);
         if let QueueStage::Locating(at) = self.stage {
-            self.stage = QueueStage::Unplaced(at);
+            self.stage = QueueStage::NeedsStartOffset(at);
         }
         self.probe = None;
         self.schedule.forget();
@@ -195,7 +195,7 @@ impl<C> GroupQueue<C> {
 
     /// The worker cannot use records below `from` in this response.
     pub fn take(&mut self, cx: QueueContext, worker: u64, want: TakeLimits, from: u64) -> Bytes {
-        self.has_yielded &= want.records == 0;
+        self.has_released_cache &= want.records == 0;
         let Self { window, reader, spec: QueueSpec { settings, .. }, .. } = self;
         let supply = window.ready.len() + reader.log.end.saturating_sub(window.state.next) as usize;
         let count = self.workers.allow(cx.now, window, settings, worker, supply).min(want.records as usize);
@@ -209,7 +209,7 @@ impl<C> GroupQueue<C> {
             let Some((found, at)) = known.or(other.as_ref().map(|(batch, at)| (batch, *at))) else {
                 // An unreadable copy must not keep the record from being read again.
                 window.cache.remove_copy(offset);
-                if window.pass_unread() {
+                if window.skip_uncached() {
                     continue;
                 }
                 break;
@@ -237,7 +237,7 @@ impl<C> GroupQueue<C> {
             batch.put(&mut records, &positions);
             self.workers.on_taken(cx.now, worker, taken as u32);
         }
-        self.sweep_by(until.min(cx.now + CLOCK_MAX));
+        self.sweep_by(until.min(cx.now + CLOCK_CHECK_INTERVAL));
         QueueReply::Taken { acquired, is_alone }.encode_after(records)
     }
 
@@ -249,8 +249,8 @@ impl<C> GroupQueue<C> {
         caller: C,
         out: &mut QueueOutputs<C>,
     ) {
-        let until = cx.now + WATCH_MAX.min(Duration::from_millis(wait_ms.into()));
-        self.has_yielded = false;
+        let until = cx.now + WATCH_TIMEOUT_MAX.min(Duration::from_millis(wait_ms.into()));
+        self.has_released_cache = false;
         let earlier = self.workers.watch(cx.now, worker, until, caller);
         out.extend(earlier.map(|caller| Output::Respond(caller, QueueReply::Done.encode())));
         self.sweep_by(until);
@@ -259,7 +259,7 @@ impl<C> GroupQueue<C> {
     pub fn settle(&mut self, cx: QueueContext, worker: u64, acks: &[AckRange]) -> Result<(), QueueReply> {
         self.window.settle(cx, &self.spec, worker, acks)?;
         self.workers.on_settled(cx.now, worker);
-        self.sweep_by(cx.now + self.spec.settings.lock.min(CLOCK_MAX));
+        self.sweep_by(cx.now + self.spec.settings.lock.min(CLOCK_CHECK_INTERVAL));
         Ok(())
     }
 
@@ -273,16 +273,16 @@ impl<C> GroupQueue<C> {
     }
 
     pub fn describe(&mut self, caller: C) {
-        self.describers.push(caller);
+        self.status_waiters.push(caller);
     }
 
     pub fn revive(&mut self, cx: QueueContext, offsets: &[u64]) -> Result<u32, QueueReply> {
         let state = &self.window.state;
-        let is_dying =
+        let awaits_dead_letters =
             |offset| state.slots().get(offset).is_some_and(|slot| slot.dead_letter_cause.is_some());
         if state.slots().len() >= cx.grant.slots
             || state.slots().len() + offsets.len() > cx.limits.slots_max
-            || offsets.iter().any(is_dying)
+            || offsets.iter().any(awaits_dead_letters)
         {
             return Err(QueueReply::Again);
         }
@@ -322,10 +322,10 @@ impl<C> GroupQueue<C> {
             }
             // All records are older.
             (QueueOpPurpose::Locate, Answer::Located(Ok(None)), _) => {
-                self.stage = QueueStage::Unplaced(Locate::Latest)
+                self.stage = QueueStage::NeedsStartOffset(Locate::Latest)
             }
             (QueueOpPurpose::Locate, _, QueueStage::Locating(at)) => {
-                (self.stage, reader.backoff_until) = (QueueStage::Unplaced(at), cx.now + BACKOFF);
+                (self.stage, reader.backoff_until) = (QueueStage::NeedsStartOffset(at), cx.now + BACKOFF);
             }
             (QueueOpPurpose::Probe, Answer::Read(read), _) => {
                 let Some(before) = self.probe.take() else { return };
@@ -336,7 +336,7 @@ impl<C> GroupQueue<C> {
                     self.oldest = first.map(|header| (before, header.timestamp_ms(0))).or(self.oldest);
                     let status = QueueReply::Status(Box::new(self.status(cx, problem))).encode();
                     out.extend(
-                        self.describers.drain(..).map(|caller| Output::Respond(caller, status.clone())),
+                        self.status_waiters.drain(..).map(|caller| Output::Respond(caller, status.clone())),
                     );
                 }
             }
@@ -364,7 +364,8 @@ impl<C> GroupQueue<C> {
                 cx.grant.slots
             )
         });
-        let ((delayed, dying), mut expired) = (window.delayed_and_dying(), self.shown_expiry(cx));
+        let ((delayed, dying), mut expired) =
+            (window.delayed_and_dead_letter_counts(), self.shown_expiry(cx));
         expired.add(window.unreported);
         let of_reads = self
             .schedule
@@ -413,7 +414,7 @@ impl<C> GroupQueue<C> {
         *stored = self.spec.leader_epoch.max(*stored);
         self.window.has_newer_leader = *stored > self.spec.leader_epoch;
         let rests = |until: Instant| (until > cx.now).then_some(until);
-        if let QueueStage::Unplaced(locate) = self.stage
+        if let QueueStage::NeedsStartOffset(locate) = self.stage
             && cx.now >= self.reader.backoff_until
         {
             self.stage = QueueStage::Locating(locate);
@@ -427,25 +428,26 @@ impl<C> GroupQueue<C> {
             let locks = self.window.expire(cx, &self.spec, None);
             let end = |caller| out.push_back(Output::Respond(caller, QueueReply::Done.encode()));
             let workers = self.workers.sweep(cx.now, &self.window, false, end);
-            self.sweep_at = locks.into_iter().chain(workers).min().map(|at| at.max(cx.now + SWEEP_MIN));
+            self.sweep_at =
+                locks.into_iter().chain(workers).min().map(|at| at.max(cx.now + SWEEP_INTERVAL_MIN));
         }
-        let is_wanted = !self.workers.is_empty() && (!self.has_yielded || self.workers.are_waiting());
+        let is_wanted = !self.workers.is_empty() && (!self.has_released_cache || self.workers.are_waiting());
         self.is_starved = false;
         self.recover_lost_run(out);
         self.window.wake(cx);
-        let missing = self.write_letters(cx, at, out);
+        let missing = self.write_dead_letters(cx, at, out);
         let unpacked = if is_wanted { self.reader.admit(cx, &mut self.window, &self.spec) } else { 0 };
         self.has_read |= unpacked > 0;
         let parking_at = self.park(cx, out);
         let fit_at = self.fit(cx);
-        let is_wanted = is_wanted && (!self.has_yielded || self.workers.are_waiting());
+        let is_wanted = is_wanted && (!self.has_released_cache || self.workers.are_waiting());
         let recall_ms = self.read_pages(cx, is_wanted, out);
         self.read_records(cx, (missing, is_wanted), out);
         // What was just admitted may be due first.
         let next_due_ms = self.window.wake(cx);
         let due_ms =
             [next_due_ms, recall_ms, self.window.next_deferred().map(|(ms, _)| ms)].into_iter().flatten();
-        let wait = |due_ms: i64| CLOCK_MAX.min(Duration::from_millis(due_ms.abs_diff(cx.wall_ms)));
+        let wait = |due_ms: i64| CLOCK_CHECK_INTERVAL.min(Duration::from_millis(due_ms.abs_diff(cx.wall_ms)));
         let due = due_ms
             .filter(|due_ms| is_wanted && *due_ms > cx.wall_ms)
             .min()
@@ -463,7 +465,7 @@ impl<C> GroupQueue<C> {
         let retry_at = std::mem::take(&mut self.schedule.lacks_memory).then(|| cx.now + BACKOFF);
         // Nothing tells a queue that its grant has grown.
         let is_full = is_wanted && self.window.state.slots().len() >= cx.grant.slots;
-        let retry_at = retry_at.or(is_full.then(|| cx.now + CACHED_MIN));
+        let retry_at = retry_at.or(is_full.then(|| cx.now + CACHE_TIME_MIN));
         let warn_at = self.warn_of_expiry(cx, out);
         [
             self.sweep_at,
@@ -500,18 +502,19 @@ impl<C> GroupQueue<C> {
         if self.window.unreported.count == 0 {
             return None;
         }
-        if cx.now < self.warns_from {
-            return Some(self.warns_from);
+        if cx.now < self.next_warning_at {
+            return Some(self.next_warning_at);
         }
         let (new, mut shown) = (std::mem::take(&mut self.window.unreported), self.shown_expiry(cx));
         shown.add(new);
-        (self.recent_expiry, self.warns_from) = ((shown, cx.now + EXPIRY_SHOWN), cx.now + NOTICE_MIN);
+        (self.recent_expiry, self.next_warning_at) =
+            ((shown, cx.now + EXPIRY_SHOWN), cx.now + NOTICE_INTERVAL_MIN);
         out.push_back(Output::Warn(self.name.clone(), new.to_string()));
         None
     }
 
     /// Returns the record that the letters need from the log.
-    fn write_letters(
+    fn write_dead_letters(
         &mut self,
         cx: QueueContext,
         (topic, partition): (&str, PartitionId),
@@ -535,7 +538,7 @@ impl<C> GroupQueue<C> {
         match self.spec.paging {
             Paging::Enabled => self.schedule.park(cx, &mut self.window, &self.spec),
             Paging::Supported if cx.now >= self.paging_request_at => {
-                self.paging_request_at = cx.now + NOTICE_MIN;
+                self.paging_request_at = cx.now + NOTICE_INTERVAL_MIN;
                 out.push_back(Output::EnablePaging);
             }
             Paging::Supported | Paging::Unsupported => {}
@@ -551,10 +554,10 @@ impl<C> GroupQueue<C> {
         }
         if has_read || cx.now >= self.fit_at {
             self.reader.fit(cx, &mut self.window, &self.spec.settings, None);
-            self.fit_at = cx.now + CACHED_MIN;
+            self.fit_at = cx.now + CACHE_TIME_MIN;
             let is_in_the_way = cx.grant.is_tight && self.window.cache.bytes() > cx.grant.record_bytes;
-            self.has_yielded = !has_read && (is_in_the_way || self.workers.is_empty());
-            if self.has_yielded {
+            self.has_released_cache = !has_read && (is_in_the_way || self.workers.is_empty());
+            if self.has_released_cache {
                 self.reader.clear(&mut self.window);
             }
         }
@@ -587,7 +590,7 @@ impl<C> GroupQueue<C> {
         (missing, is_wanted): (Option<u64>, bool),
         out: &mut QueueOutputs<C>,
     ) {
-        while is_wanted && self.window.pass_unread() {}
+        while is_wanted && self.window.skip_uncached() {}
         let uncached = is_wanted.then(|| self.window.next_unread(cx.grant.record_bytes / 8)).flatten();
         let lookup = self.reader.next_lookup(cx, &self.window, &self.spec, (missing.or(uncached), is_wanted));
         if let Some(lookup) = lookup.filter(|_| self.may_read(cx)) {
@@ -598,7 +601,7 @@ impl<C> GroupQueue<C> {
             let op = self.reader.begin_tail(cx, &self.window, &self.spec.settings);
             out.push_back(self.run(QueueOpPurpose::Tail, op));
         }
-        if !self.describers.is_empty() && self.probe.is_none() {
+        if !self.status_waiters.is_empty() && self.probe.is_none() {
             let mut op = reader::read(*self.probe.insert(self.window.state.start()), 1, false);
             if let Op::Read { first_batch_whole, .. } = &mut op {
                 *first_batch_whole = self.oldest_ms().is_none();

@@ -14,7 +14,7 @@ use crate::queue::GroupQueue;
 use crate::state::QueueState;
 use crate::wire::{QueueCall, QueueReply, QueueRequest, TakeLimits};
 use crate::{
-    OPERATION_MAX, Output, QueueBudget, QueueContext, QueueLimits, QueueOpPurpose, QueueOpTarget,
+    OPERATION_TIMEOUT, Output, QueueBudget, QueueContext, QueueLimits, QueueOpPurpose, QueueOpTarget,
     QueueSetContext, QueueSpec, QueueUsage,
 };
 
@@ -63,7 +63,7 @@ pub struct QueueSet<C> {
     waiters: VecDeque<LedgerWaiter<C>>,
     /// So many of them wait for the write under way.
     waiters_writing: usize,
-    renews: bool,
+    needs_lease_renewal: bool,
     /// Those who get records once the start of the log is known, and how many of them the look-up under way is for.
     takers: VecDeque<(C, TakeRequest)>,
     takers_locating: Option<usize>,
@@ -98,7 +98,7 @@ impl<C> QueueSet<C> {
             writing: Vec::new(),
             waiters: VecDeque::new(),
             waiters_writing: 0,
-            renews: false,
+            needs_lease_renewal: false,
             takers: VecDeque::new(),
             takers_locating: None,
             trim_before: None,
@@ -281,7 +281,7 @@ impl<C> QueueSet<C> {
                         .push_back(Output::Respond(caller, queue.take(cx, worker, want, from)));
                 }
                 if !lease.is_zero() {
-                    self.renews |= lease < LEASE / 2;
+                    self.needs_lease_renewal |= lease < LEASE / 2;
                     return self.takers.push_back((caller, take));
                 }
                 // The worker's other partitions must not wait for this one.
@@ -312,7 +312,9 @@ impl<C> QueueSet<C> {
             }
         };
         match then {
-            Ok(then) => self.waiters.push_back(LedgerWaiter { until: cx.now + OPERATION_MAX, caller, then }),
+            Ok(then) => {
+                self.waiters.push_back(LedgerWaiter { until: cx.now + OPERATION_TIMEOUT, caller, then })
+            }
             Err(reply) => self.outputs.push_back(Output::Respond(caller, reply.encode())),
         }
     }
@@ -384,7 +386,7 @@ impl<C> QueueSet<C> {
                 // If this fails, the next snapshot's does it too.
                 let trim = |before| Op::DeleteRecords {
                     before: Some(Offset(before)),
-                    deadline: cx.now + OPERATION_MAX,
+                    deadline: cx.now + OPERATION_TIMEOUT,
                 };
                 self.outputs.extend(
                     needed.map(|at| {
@@ -398,7 +400,7 @@ impl<C> QueueSet<C> {
                     .for_each(|number| self.close(cx.now, number));
                 self.fail_waiters(|_| true);
                 (self.stored, self.dropped, self.unwritten, self.writing) = Default::default();
-                (self.renews, self.trim_before) = (false, None);
+                (self.needs_lease_renewal, self.trim_before) = (false, None);
             }
         }
     }
@@ -439,7 +441,7 @@ impl<C> QueueSet<C> {
         }
         let cx = self.conditions(cx, 0);
         let has_changes = !(self.unwritten.is_empty() && self.dropped.is_empty() && self.waiters.is_empty());
-        if self.ledger.is_idle() && (has_changes || self.renews) {
+        if self.ledger.is_idle() && (has_changes || self.needs_lease_renewal) {
             self.write(cx);
         }
         self.outputs.extend(
@@ -484,7 +486,7 @@ impl<C> QueueSet<C> {
             }
             self.writing.push(number);
         }
-        (self.waiters_writing, self.renews) = (self.waiters.len(), false);
+        (self.waiters_writing, self.needs_lease_renewal) = (self.waiters.len(), false);
         self.ledger.write(cx, &LedgerWrite { is_snapshot, groups }, pages);
     }
 }

@@ -343,7 +343,7 @@ impl QueueReader {
             Err(why) => return self.fail(cx, why),
         };
         batches.iter().for_each(|batch| window.cache.insert(batch));
-        window.drop_gone(from..end, |cache, offset| !cache.has(offset));
+        window.finish_deleted(from..end, |cache, offset| !cache.has(offset));
         window.on_read_again(from..end);
         self.gone.extend(window.dying.range(from..end).filter(|offset| !window.cache.has(**offset)));
         if let Some(old) = range {

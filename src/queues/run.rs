@@ -47,7 +47,7 @@ pub(crate) struct SortedRun {
     /// No page lies before this.
     pub oldest: LedgerPosition,
     /// Whether the records wait for their dead letters, and not for a time.
-    pub is_dying: bool,
+    pub awaits_dead_letters: bool,
 }
 
 /// A page is gone, or is not what its run says.
@@ -150,7 +150,7 @@ impl RunWriter {
     ) {
         let run = &mut self.run;
         if run.count == 0 {
-            (run.due_ms, run.is_dying, run.offsets) =
+            (run.due_ms, run.awaits_dead_letters, run.offsets) =
                 (slot.due_ms, slot.dead_letter_cause.is_some(), offset..offset);
         }
         run.offsets = run.offsets.start.min(offset)..run.offsets.end.max(offset + 1);

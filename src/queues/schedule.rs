@@ -52,7 +52,7 @@ pub(crate) struct DelaySchedule {
 /// Returns how many records of a run may be recalled: those that are due, and those that are about to be.
 fn room(cx: QueueContext, window: &DeliveryWindow, run: &SortedRun) -> (usize, usize) {
     let portion = cx.grant.portion((run.bytes / run.count.max(1)).min(1 << 20) as usize);
-    if run.is_dying {
+    if run.awaits_dead_letters {
         return (if window.dying.is_empty() { portion / 2 } else { 0 }, 0);
     }
     // New records never take the last slots, so they cannot keep a due one out.
@@ -124,13 +124,15 @@ impl DelaySchedule {
             return None;
         }
         let is_free = |id: u64| !self.step.as_ref().is_some_and(|step| step.uses(id));
-        let is_wanted = |run: &SortedRun| if run.is_dying { window.dying.is_empty() } else { has_workers };
+        let is_wanted =
+            |run: &SortedRun| if run.awaits_dead_letters { window.dying.is_empty() } else { has_workers };
         let runs = window.state.runs().iter().filter(|(id, run)| is_wanted(run) && is_free(**id));
         let (id, run) = runs.min_by_key(|(_, run)| run.due_ms)?;
         let (due, ahead) = room(cx, window, run);
         // A read is worth it for a fair part of what is in memory.
-        let is_worth = |count: usize| count > 0 && (run.is_dying || count >= (window.recalled() / 4).min(64));
-        let lead_ms = if is_worth(ahead) { cx.limits.near_ms / 2 } else { 0 };
+        let is_worth =
+            |count: usize| count > 0 && (run.awaits_dead_letters || count >= (window.recalled() / 4).min(64));
+        let lead_ms = if is_worth(ahead) { cx.limits.due_soon_ms / 2 } else { 0 };
         is_worth(due).then_some((run.due_ms.saturating_sub(lead_ms), *id))
     }
 
@@ -151,10 +153,12 @@ impl DelaySchedule {
             let wait_ms = record.slot.due_ms.saturating_sub(cx.wall_ms);
             match record.offset {
                 offset if !run.offsets.contains(&offset) => {}
-                offset if offset < window.state.log_start && !run.is_dying => {
+                offset if offset < window.state.log_start && !run.awaits_dead_letters => {
                     window.count_expired(ExpiredRecords::of(offset))
                 }
-                _ if wait_ms > cx.limits.near_ms || count >= if wait_ms > 0 { ahead } else { due } => break,
+                _ if wait_ms > cx.limits.due_soon_ms || count >= if wait_ms > 0 { ahead } else { due } => {
+                    break;
+                }
                 _ => {
                     window.recall(cx, record);
                     count += 1;

@@ -119,14 +119,19 @@ impl QueueState {
     }
 
     /// Returns how many records in runs wait for their dead letters, or else for their times.
-    pub fn parked(&self, is_dying: bool) -> u64 {
-        self.runs.values().filter(|run| run.is_dying == is_dying).map(|run| run.count).sum()
+    pub fn parked(&self, awaits_dead_letters: bool) -> u64 {
+        self.runs
+            .values()
+            .filter(|run| run.awaits_dead_letters == awaits_dead_letters)
+            .map(|run| run.count)
+            .sum()
     }
 
     /// Returns an offset below which all is finished. Without runs and ranges, it is the first that is not.
     pub fn start(&self) -> u64 {
         let listed = self.slots.keys().take(1).chain(self.deferred.keys().take(1)).copied();
-        let first = |run: &SortedRun| run.offsets.start.max(if run.is_dying { 0 } else { self.log_start });
+        let first =
+            |run: &SortedRun| run.offsets.start.max(if run.awaits_dead_letters { 0 } else { self.log_start });
         listed.chain(self.runs.values().map(first)).min().unwrap_or(self.next)
     }
 

@@ -37,7 +37,7 @@ pub(crate) struct DeliveryWindow {
     pub dying: BTreeSet<u64>,
     held: BTreeMap<u64, AcquisitionLock>,
     /// How many of them each worker has.
-    holdings: BTreeMap<u64, usize>,
+    locks_by_worker: BTreeMap<u64, usize>,
     /// `(due, offset)` of slots, and `(earliest, first offset)` of deferred ranges.
     not_due: BTreeSet<(i64, u64)>,
     deferred: BTreeSet<(i64, u64)>,
@@ -85,7 +85,7 @@ impl DeliveryWindow {
     }
 
     pub fn held_by(&self, worker: u64) -> usize {
-        self.holdings.get(&worker).copied().unwrap_or(0)
+        self.locks_by_worker.get(&worker).copied().unwrap_or(0)
     }
 
     pub fn is_held(&self, offset: u64) -> bool {
@@ -110,7 +110,7 @@ impl DeliveryWindow {
     }
 
     /// Returns how many records wait for a time, and how many for their dead letters.
-    pub fn delayed_and_dying(&self) -> (u64, u64) {
+    pub fn delayed_and_dead_letter_counts(&self) -> (u64, u64) {
         let deferred: u64 = self.state.deferred().values().map(|range| range.count).sum();
         let dying = self
             .parking
@@ -207,7 +207,7 @@ impl DeliveryWindow {
             RecordSlot { key: Some(key), .. } if self.first_of(key) != Some(offset) => {
                 self.blocked.insert(offset)
             }
-            RecordSlot { due_ms, key: None, .. } if due_ms > cx.wall_ms + cx.limits.near_ms => {
+            RecordSlot { due_ms, key: None, .. } if due_ms > cx.wall_ms + cx.limits.due_soon_ms => {
                 let size = self.cache.size(offset).filter(|size| *size <= cx.limits.copy_bytes());
                 self.parkable_bytes = (7 * self.parkable_bytes + size.unwrap_or(0)).div_ceil(8);
                 self.parkable.insert((due_ms, offset))
@@ -253,7 +253,7 @@ impl DeliveryWindow {
     }
 
     /// Sets the first ready record aside if it has waited for a time, and is not in the cache. Returns whether it has.
-    pub fn pass_unread(&mut self) -> bool {
+    pub fn skip_uncached(&mut self) -> bool {
         let first = self.ready.first().copied().filter(|first| !self.cache.has(*first));
         let Some(first) = first.filter(|first| self.state.slots()[first].due_ms > 0) else { return false };
         self.ready.pop_first();
@@ -299,15 +299,15 @@ impl DeliveryWindow {
             self.recalled.remove(&offset);
         }
         self.held.insert(offset, AcquisitionLock { worker, until });
-        *self.holdings.entry(worker).or_default() += 1;
+        *self.locks_by_worker.entry(worker).or_default() += 1;
         self.counts.delivered += 1;
     }
 
     fn unlock(&mut self, offset: u64) {
         let Some(AcquisitionLock { worker, .. }) = self.held.remove(&offset) else { return };
-        match self.holdings.get_mut(&worker) {
+        match self.locks_by_worker.get_mut(&worker) {
             Some(count @ 2..) => *count -= 1,
-            _ => _ = self.holdings.remove(&worker),
+            _ => _ = self.locks_by_worker.remove(&worker),
         }
     }
 
@@ -324,7 +324,7 @@ impl DeliveryWindow {
     }
 
     /// Finishes records that the log no longer has. Workers and dead letters go on with theirs.
-    pub fn drop_gone(&mut self, offsets: Range<u64>, is_gone: impl Fn(&DeliveryCache, u64) -> bool) {
+    pub fn finish_deleted(&mut self, offsets: Range<u64>, is_gone: impl Fn(&DeliveryCache, u64) -> bool) {
         let slots = self.state.slots().range(offsets).map(|(offset, slot)| (*offset, *slot));
         let is_free = |offset: &u64, slot: &RecordSlot| {
             slot.dead_letter_cause.is_none() && !self.held.contains_key(offset)
@@ -359,7 +359,7 @@ impl DeliveryWindow {
         let has_moved = std::mem::replace(&mut self.state.log_start, start) != start;
         // Those that workers have held may have come back.
         if self.state.slots().first_key_value().is_some_and(|(first, _)| *first < start) {
-            self.drop_gone(0..start, |_, _| true);
+            self.finish_deleted(0..start, |_, _| true);
         }
         if !has_moved {
             return;
@@ -373,7 +373,8 @@ impl DeliveryWindow {
                 self.count_expired(ExpiredRecords::among(range.count, first..range.end));
             }
         }
-        let gone = self.state.runs().iter().filter(|(_, run)| run.offsets.end <= start && !run.is_dying);
+        let gone =
+            self.state.runs().iter().filter(|(_, run)| run.offsets.end <= start && !run.awaits_dead_letters);
         for (id, expired) in
             Vec::from_iter(gone.map(|(id, run)| (*id, ExpiredRecords::among(run.count, run.offsets.clone()))))
         {
@@ -393,7 +394,7 @@ impl DeliveryWindow {
             let slot = RecordSlot { dead_letter_cause: None, ..self.state.slots()[&offset] };
             self.state.put(offset, Some(slot));
         }
-        self.drop_gone(end..u64::MAX, |_, _| true);
+        self.finish_deleted(end..u64::MAX, |_, _| true);
         for (first, range) in self.state.deferred().clone().into_iter().filter(|(_, range)| range.end > end) {
             self.defer(first, Some(DeferredRange { end, ..range }));
         }

@@ -9,17 +9,17 @@ use highwater_shards::time::Instant;
 use crate::window::DeliveryWindow;
 
 /// A worker without locks and without a watch is forgotten after this time.
-const ABSENT: Duration = Duration::from_secs(1);
+const IDLE_WORKER_TIMEOUT: Duration = Duration::from_secs(1);
 /// If a worker that was woken takes nothing within this time, the next one is woken.
-const WAKE_MAX: Duration = Duration::from_millis(10);
+const WAKE_TIMEOUT: Duration = Duration::from_millis(10);
 /// Work that takes less than this is not divided among workers.
-const PORTION: Duration = Duration::from_millis(4);
+const SPLIT_WORK_TIME_MIN: Duration = Duration::from_millis(4);
 
 #[derive(Debug)]
 struct QueueWorker {
     seen: Instant,
     /// When it last took records, and how many.
-    took: Option<(Instant, u32)>,
+    last_take: Option<(Instant, u32)>,
 }
 
 #[derive(Debug)]
@@ -30,12 +30,12 @@ pub(crate) struct QueueWorkers<C> {
     /// One worker is woken at a time, so that a record does not stir all of them.
     woken_until: Option<Instant>,
     /// How long a worker needs for a record, on average.
-    pace: Option<Duration>,
+    time_per_record: Option<Duration>,
 }
 
 impl<C> QueueWorkers<C> {
     pub fn new() -> Self {
-        Self { known: BTreeMap::new(), watches: VecDeque::new(), woken_until: None, pace: None }
+        Self { known: BTreeMap::new(), watches: VecDeque::new(), woken_until: None, time_per_record: None }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -46,8 +46,8 @@ impl<C> QueueWorkers<C> {
         !self.watches.is_empty()
     }
 
-    fn see(&mut self, now: Instant, worker: u64) -> &mut QueueWorker {
-        let known = self.known.entry(worker).or_insert(QueueWorker { seen: now, took: None });
+    fn touch_worker(&mut self, now: Instant, worker: u64) -> &mut QueueWorker {
+        let known = self.known.entry(worker).or_insert(QueueWorker { seen: now, last_take: None });
         known.seen = now;
         known
     }
@@ -68,28 +68,32 @@ impl<C> QueueWorkers<C> {
         worker: u64,
         supply: usize,
     ) -> usize {
-        self.see(now, worker);
+        self.touch_worker(now, worker);
         self.woken_until = None;
-        let portion = self.pace.map_or(1, |pace| PORTION.as_nanos() / pace.as_nanos().max(1)) as usize;
+        let portion = self
+            .time_per_record
+            .map_or(1, |time_per_record| SPLIT_WORK_TIME_MIN.as_nanos() / time_per_record.as_nanos().max(1))
+            as usize;
         let part =
             if settings.is_fair { supply.div_ceil(self.watches.len() + 1).max(portion) } else { usize::MAX };
         part.min(self.room(window, settings, worker))
     }
 
     pub fn on_taken(&mut self, now: Instant, worker: u64, count: u32) {
-        self.see(now, worker).took = Some((now, count));
+        self.touch_worker(now, worker).last_take = Some((now, count));
     }
 
     pub fn on_settled(&mut self, now: Instant, worker: u64) {
-        if let Some((at, count)) = self.see(now, worker).took.take() {
-            let pace = now.since(at) / count;
-            self.pace = Some(self.pace.map_or(pace, |mean| (mean * 3 + pace) / 4));
+        if let Some((at, count)) = self.touch_worker(now, worker).last_take.take() {
+            let time_per_record = now.since(at) / count;
+            self.time_per_record =
+                Some(self.time_per_record.map_or(time_per_record, |mean| (mean * 3 + time_per_record) / 4));
         }
     }
 
     /// Returns the worker's earlier watch, which this one replaces.
     pub fn watch(&mut self, now: Instant, worker: u64, until: Instant, caller: C) -> Option<C> {
-        self.see(now, worker);
+        self.touch_worker(now, worker);
         let earlier = self.unwatch(worker);
         self.watches.push_back((worker, until, caller));
         earlier
@@ -126,8 +130,8 @@ impl<C> QueueWorkers<C> {
             .position(|(worker, ..)| self.room(window, settings, *worker) > 0)
             .ok_or(None)?;
         let (worker, _, caller) = self.watches.remove(at).expect("it was just found");
-        self.see(now, worker);
-        self.woken_until = Some(now + WAKE_MAX);
+        self.touch_worker(now, worker);
+        self.woken_until = Some(now + WAKE_TIMEOUT);
         Ok(caller)
     }
 
@@ -140,11 +144,13 @@ impl<C> QueueWorkers<C> {
         mut end: impl FnMut(C),
     ) -> Option<Instant> {
         for (worker, until, caller) in std::mem::take(&mut self.watches) {
-            self.see(now, worker);
+            self.touch_worker(now, worker);
             if all || until <= now { end(caller) } else { self.watches.push_back((worker, until, caller)) }
         }
-        self.known.retain(|worker, known| now.since(known.seen) < ABSENT || window.held_by(*worker) > 0);
-        let absent = (self.known.len() > self.watches.len()).then_some(now + ABSENT);
+        self.known.retain(|worker, known| {
+            now.since(known.seen) < IDLE_WORKER_TIMEOUT || window.held_by(*worker) > 0
+        });
+        let absent = (self.known.len() > self.watches.len()).then_some(now + IDLE_WORKER_TIMEOUT);
         self.watches.iter().map(|(_, until, _)| *until).chain(absent).min()
     }
 }

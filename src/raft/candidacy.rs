@@ -9,7 +9,7 @@ use super::RaftGroup;
 use super::types::{DiskId, StoredMembership};
 
 /// Whether `membership` lists the id `me` with another disk than this node's.
-pub(super) fn names_predecessor(membership: &StoredMembership, me: u64, disk: DiskId) -> bool {
+pub(super) fn lists_previous_disk(membership: &StoredMembership, me: u64, disk: DiskId) -> bool {
     membership.membership().get_node(&me).is_some_and(|member| member.disk != disk)
 }
 
@@ -17,7 +17,7 @@ pub(super) fn names_predecessor(membership: &StoredMembership, me: u64, disk: Di
 pub(super) async fn guard(group: RaftGroup, me: u64, disk: DiskId) {
     let mut metrics = group.server_metrics();
     loop {
-        group.runtime_config().elect(!names_predecessor(
+        group.runtime_config().elect(!lists_previous_disk(
             &metrics.borrow_watched().membership_config,
             me,
             disk,

@@ -17,7 +17,7 @@ use super::log::LogReader;
 use super::types::{LogId, TypeConfig, Vote};
 
 /// How long heartbeats overtake one flush. A node whose disk hangs for longer falls silent, so that it is fenced.
-const STALL_MAX: Duration = Duration::from_secs(5);
+const FLUSH_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct HeartbeatResponder {
@@ -39,7 +39,7 @@ impl HeartbeatResponder {
         let may_overtake = rpc.entries.is_empty()
             && log.is_writing()
             && self.acknowledged_to(vote).is_some_and(|acknowledged| last <= acknowledged)
-            && self.stalled_since.get().is_none_or(|since| since.elapsed() < STALL_MAX);
+            && self.stalled_since.get().is_none_or(|since| since.elapsed() < FLUSH_STALL_TIMEOUT);
         // openraft handles its messages in order, so the heartbeat has renewed the leader's lease by the time that the
         // vote is looked at.
         let answer = tokio::select! {

@@ -17,7 +17,7 @@ pub use crate::store::folder::{Backend, File, Folder};
 pub use self::BlockingJob as Work;
 
 /// Delay before retrying a disk operation that failed because the disk was full.
-const SPACE_EVERY: Duration = Duration::from_millis(500);
+const DISK_FULL_BACKOFF: Duration = Duration::from_millis(500);
 
 /// A blocking disk operation.
 pub type BlockingJob = Box<dyn FnOnce() + Send>;
@@ -60,7 +60,7 @@ pub(super) async fn retry_while_disk_full<T: Send + 'static>(
             tracing::warn!("disk full: no space left for a snapshot of the metadata; retrying");
             waits = true;
         }
-        tokio::time::sleep(SPACE_EVERY).await;
+        tokio::time::sleep(DISK_FULL_BACKOFF).await;
     }
 }
 

@@ -124,10 +124,10 @@ pub const ENTRY_BYTES_MAX: usize = 1024 * 1024;
 const SILENCE_FACTOR: u32 = 2;
 /// A node tries this many times to take over from a leader that is
 /// reported dead. The attempts are one heartbeat interval apart.
-const SUCCESSION_TRIES: u32 = 10;
+const FAILOVER_ATTEMPTS: u32 = 10;
 /// Number of distinct election delays after a leader dies. To avoid split votes, the candidates wait 0, 1/4, 2/4 or 3/4
 /// of a heartbeat interval.
-const SUCCESSION_TURNS: u32 = 4;
+const ELECTION_DELAY_SLOTS: u32 = 4;
 
 /// The words by which a stored [`RaftError::Diverged`] is recognized.
 pub(crate) const DIVERGED: &str = "the metadata has two histories";
@@ -518,7 +518,7 @@ impl Raft {
             heard: Rc::clone(&heard),
             followed: Cell::new(None),
             receiving: Mutex::new(SnapshotTransfers::default()),
-            working: Cell::new(None),
+            chunk_in_progress: Cell::new(None),
         };
         let (proposal_queue, proposal_receiver) = mpsc::channel(PROPOSALS_MAX);
         let request_transfer = transfer::request_over(net.clone(), config.election_max);
@@ -568,7 +568,7 @@ impl Raft {
         let (me, disk) = (raft_id(self.0.node), self.0.disk);
         let is_sole = move |state: &openraft::RaftState<TypeConfig>| {
             let membership = state.membership_state.effective();
-            membership.voter_ids().eq([me]) && !candidacy::names_predecessor(membership, me, disk)
+            membership.voter_ids().eq([me]) && !candidacy::lists_previous_disk(membership, me, disk)
         };
         if let Ok(true) = self.0.group.with_raft_state(is_sole).await {
             // An error means that the group has ended, which an event reports.
@@ -583,8 +583,9 @@ impl Raft {
     /// `turn` delays the campaign so that candidates do not split the vote. Each candidate should pass a different
     /// value: 0, 1, 2 and so on.
     pub async fn succeed(&self, gone: NodeId, turn: u32) {
-        tokio::time::sleep(self.0.heartbeat * turn.min(SUCCESSION_TURNS - 1) / SUCCESSION_TURNS).await;
-        for _ in 0..SUCCESSION_TRIES {
+        tokio::time::sleep(self.0.heartbeat * turn.min(ELECTION_DELAY_SLOTS - 1) / ELECTION_DELAY_SLOTS)
+            .await;
+        for _ in 0..FAILOVER_ATTEMPTS {
             if self.check_disk(self.0.node, self.0.disk).is_err() {
                 return;
             }
@@ -692,7 +693,7 @@ impl Raft {
         self.0.tasks.iter().for_each(AbortHandle::abort);
         self.0.shared.stop.set();
         // openraft stops only between two commands, and the current command may be waiting for disk space.
-        self.0.log.wait_no_more();
+        self.0.log.stop_waiting_for_space();
         // An error means that openraft's task has panicked. It has ended as well, and the panic was reported.
         let _ = self.0.group.shutdown().await;
     }

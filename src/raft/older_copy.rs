@@ -100,7 +100,7 @@ impl ProposalTagger {
 
     /// Whether this proposal proves that the data directory is outdated. That is so if another process made it under
     /// this node's id, with the same or a higher start count (incarnation).
-    fn is_missing(&self, tag: Tag) -> bool {
+    fn proves_older_copy(&self, tag: Tag) -> bool {
         let is_own = tag.sequence > self.first && tag.sequence <= self.last.get();
         tag.node == self.node
             && (tag.incarnation > self.incarnation || (tag.incarnation == self.incarnation && !is_own))
@@ -112,7 +112,7 @@ impl ProposalTagger {
     /// Fails if another process made the proposal under this node's id, with the same or a higher incarnation.
     pub fn check(&self, tag: Option<Tag>) -> Result<(), RaftError> {
         match tag {
-            Some(tag) if self.is_missing(tag) => {
+            Some(tag) if self.proves_older_copy(tag) => {
                 Err(self
                     .older("the metadata log has changes by this node that its data directory does not have"))
             }

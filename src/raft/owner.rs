@@ -107,7 +107,7 @@ pub(super) enum OwnerEvent {
 pub(super) enum ToStore {
     Report(OwnerEvent),
     /// Requests the store's serialized state. The reply reflects all entries delivered before this request.
-    WantState(oneshot::Sender<Bytes>),
+    RequestState(oneshot::Sender<Bytes>),
 }
 
 #[derive(Clone)]
@@ -132,7 +132,10 @@ impl StateOwner {
 
     /// Requests a copy of the replicated state, and returns a future for the reply. `revision` must be that of the last
     /// entry sent with `tell`.
-    pub async fn want_state(&self, revision: Revision) -> LocalBoxFuture<'static, io::Result<SnapshotState>> {
+    pub async fn request_state(
+        &self,
+        revision: Revision,
+    ) -> LocalBoxFuture<'static, io::Result<SnapshotState>> {
         // If the owner has ended, `reply` is dropped and the future fails.
         match self {
             Self::Control(events) => {
@@ -142,7 +145,7 @@ impl StateOwner {
             }
             Self::Store(store) => {
                 let (reply, bytes) = oneshot::channel();
-                let _ = store.send(ToStore::WantState(reply)).await;
+                let _ = store.send(ToStore::RequestState(reply)).await;
                 bytes.map(|bytes| bytes.map(SnapshotState::Program).map_err(ended)).boxed_local()
             }
         }

@@ -31,16 +31,16 @@ use crate::net::{CallError, Class, Network};
 /// Maximum number of appends in flight to one node.
 const APPENDS_IN_FLIGHT: usize = 4;
 /// Timeout of an append request. The follower responds once the entries are durable.
-const APPEND_DEADLINE: Duration = Duration::from_secs(1);
+const APPEND_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout after which a snapshot chunk is resent. It is short, because the receiver gets no log entries while the
 /// transfer is stalled.
-const CHUNK_DEADLINE: Duration = Duration::from_secs(5);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(5);
 /// After this many failed attempts to send a chunk, the whole snapshot
 /// transfer starts anew. The attempts are [`CHUNK_PAUSE`] apart.
 const CHUNK_TRIES: u32 = 10;
 /// Maximum number of times a snapshot chunk is resent while the receiver is still processing it. The pauses total two
 /// minutes, because installing a snapshot may take that long.
-const CHUNK_WAITS: u32 = 600;
+const CHUNK_BUSY_RETRIES: u32 = 600;
 const CHUNK_PAUSE: Duration = Duration::from_millis(200);
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
@@ -159,7 +159,7 @@ impl<N: Network> RaftClient<N> {
         let member = self.to.map(|to| (to, self.disk));
         let stored =
             member.zip(before).and_then(|(member, before)| self.acknowledged.covering(member, vote, before));
-        let answer = self.ask(self.class, wire::APPEND, &rpc, APPEND_DEADLINE).await?;
+        let answer = self.ask(self.class, wire::APPEND, &rpc, APPEND_TIMEOUT).await?;
         if let (AppendEntriesResponse::Success, Some(member), Some(last)) = (&answer, member, last) {
             self.acknowledged.note(member, vote, last);
         }
@@ -194,7 +194,7 @@ impl<N: Network> RaftClient<N> {
         let peer = self.clone();
         tokio::task::spawn_local(async move {
             // An older release does not know this call, so an error is ignored: the warning above must suffice.
-            let _ = peer.ask(Class::Urgent, wire::OLDER_COPY, &notice, APPEND_DEADLINE).await;
+            let _ = peer.ask(Class::Urgent, wire::OLDER_COPY, &notice, APPEND_TIMEOUT).await;
         });
     }
 
@@ -209,7 +209,7 @@ impl<N: Network> RaftClient<N> {
             let bytes = bytes.map_err(|error| NetworkError::new(&error))?;
             let end = offset + bytes.len() as u64;
             let chunk = Chunk { vote, transfer, len: file.len, crc: file.crc, offset, bytes };
-            let failed = match self.ask(Class::Bulk, wire::SNAPSHOT_CHUNK, &chunk, CHUNK_DEADLINE).await {
+            let failed = match self.ask(Class::Bulk, wire::SNAPSHOT_CHUNK, &chunk, CHUNK_TIMEOUT).await {
                 Ok(ChunkAnswer::Next(next)) if next <= file.len && next < end + 1 && next != offset => {
                     (offset, tries, waits) = (next, if next == end { 0 } else { tries + 1 }, 0);
                     if tries < CHUNK_TRIES {
@@ -219,7 +219,7 @@ impl<N: Network> RaftClient<N> {
                 }
                 Ok(ChunkAnswer::Done(vote) | ChunkAnswer::HigherVote(vote)) => return Ok(vote),
                 Ok(ChunkAnswer::Failed(why)) => return Err(NetworkError::from_string(why).into()),
-                Ok(ChunkAnswer::Working) if waits < CHUNK_WAITS => {
+                Ok(ChunkAnswer::Working) if waits < CHUNK_BUSY_RETRIES => {
                     (tries, waits) = (0, waits + 1);
                     tokio::time::sleep(CHUNK_PAUSE).await;
                     continue;

@@ -32,9 +32,9 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay between two attempts to send a proposal.
 const RETRY: Duration = Duration::from_millis(100);
 /// The first delay after a refusal, which doubles up to [`RETRY`]. A new leader refuses until its first round trip.
-const REFUSED_RETRY: Duration = Duration::from_millis(5);
+const REFUSED_BACKOFF: Duration = Duration::from_millis(5);
 /// How long to wait for the leader's answer, which comes once the leader has applied the proposal.
-const FORWARD_DEADLINE: Duration = Duration::from_secs(5);
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before resending a proposal that the leader has confirmed, but that this node has not applied yet. A proposal
 /// is complete only when this node has applied it. Resending is safe, because duplicates are ignored.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -79,7 +79,7 @@ impl<N: Network> Proposer<N> {
     async fn settle(&self, tag: Tag, queued: QueuedProposal) {
         let payload = Payload::Entry { tag: Some(tag), body: queued.body };
         let until = Instant::now() + PROPOSAL_TIMEOUT;
-        let (mut in_doubt, mut after_refusal) = (false, REFUSED_RETRY);
+        let (mut in_doubt, mut after_refusal) = (false, REFUSED_BACKOFF);
         for attempt in 0.. {
             if attempt > 0 {
                 self.counters.count(|stats| stats.proposals_repeated += 1);
@@ -125,7 +125,7 @@ impl<N: Network> Proposer<N> {
 
     /// Waits until this node learns of a leader other than `leader`. This lets the caller abandon a pending call to a
     /// deposed leader, which may never respond.
-    async fn another_leads(&self, leader: NodeId) {
+    async fn wait_for_other_leader(&self, leader: NodeId) {
         let mut metrics = self.group.server_metrics();
         loop {
             let leads = metrics.borrow_and_update().current_leader.and_then(node_id);
@@ -152,8 +152,8 @@ impl<N: Network> Proposer<N> {
                 let body = wire::encode(wire::PROPOSE, &Propose(payload.clone()));
                 let answer = tokio::select! {
                     biased;
-                    answer = self.net.call(leader, Class::Append, wire::PROPOSE, body, FORWARD_DEADLINE) => answer,
-                    () = self.another_leads(leader) => return ProposeOutcome::Unknown,
+                    answer = self.net.call(leader, Class::Append, wire::PROPOSE, body, FORWARD_TIMEOUT) => answer,
+                    () = self.wait_for_other_leader(leader) => return ProposeOutcome::Unknown,
                 };
                 match answer {
                     Ok(bytes) => match wire::decode_answer::<Propose>(wire::PROPOSE, &bytes) {

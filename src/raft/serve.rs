@@ -61,7 +61,7 @@ pub(super) struct RaftServer {
     pub receiving: Mutex<SnapshotTransfers>,
     /// The sender and transfer id of the latest snapshot chunk. While that chunk is being processed, this tells a retry
     /// apart from a competing transfer.
-    pub working: Cell<Option<(NodeId, u64)>>,
+    pub chunk_in_progress: Cell<Option<(NodeId, u64)>>,
 }
 
 /// Tracks incoming snapshots: the transfer in progress (at most one), and the last finished transfer.
@@ -254,9 +254,13 @@ impl RaftServer {
         }
         let transfer = Some((from, chunk.transfer));
         let Ok(mut slot) = self.receiving.try_lock() else {
-            return if self.working.get() == transfer { ChunkAnswer::Working } else { ChunkAnswer::Busy };
+            return if self.chunk_in_progress.get() == transfer {
+                ChunkAnswer::Working
+            } else {
+                ChunkAnswer::Busy
+            };
         };
-        self.working.set(transfer);
+        self.chunk_in_progress.set(transfer);
         let end = chunk.offset + chunk.bytes.len() as u64;
         if end == chunk.len && slot.is_done(from, chunk.transfer, chunk.vote) {
             return ChunkAnswer::Done(chunk.vote);

@@ -114,7 +114,7 @@ impl RaftShared {
     }
 
     /// Makes the locally built snapshot `built` current, unless the current snapshot is newer.
-    async fn put_built_in_place(&self, built: &WholeSnapshot) -> io::Result<()> {
+    async fn install_built_snapshot(&self, built: &WholeSnapshot) -> io::Result<()> {
         let mut current = self.current.lock().await;
         if current.as_ref().is_some_and(|current| current.meta.last_log_id > built.meta.last_log_id) {
             return Ok(());
@@ -188,7 +188,7 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
     async fn get_snapshot_builder(&mut self) -> SnapshotFileBuilder {
         self.bytes = 0;
         let machine = self.shared.machine.borrow().clone();
-        let state = self.shared.owner.want_state(machine.revision).await;
+        let state = self.shared.owner.request_state(machine.revision).await;
         SnapshotFileBuilder { shared: Rc::clone(&self.shared), machine, state: Some(state) }
     }
 
@@ -256,7 +256,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotFileBuilder {
         let build = move || snapshot::build(&*folder, &machine, &state);
         let file = retry_while_disk_full(&self.shared.workers, build).await?;
         let built = Snapshot { meta: self.machine.meta(), snapshot: file };
-        self.shared.put_built_in_place(&built).await?;
+        self.shared.install_built_snapshot(&built).await?;
         self.shared.counters.count(|stats| stats.snapshots_built += 1);
         Ok(built)
     }

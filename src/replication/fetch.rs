@@ -20,8 +20,8 @@ pub(super) const SCHEMA: Schema = Schema { name: "replication fetch", kind: KIND
 pub(super) const BYTES_MAX: usize = 4 << 20;
 const ENTRIES_MAX: usize = 65_536;
 /// How long the leader holds a fetch for which it has nothing.
-const WAIT: Duration = Duration::from_millis(500);
-const CALL_MAX: Duration = Duration::from_secs(5);
+const FETCH_WAIT_MAX: Duration = Duration::from_millis(500);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_millis(50);
 
 #[derive(Serialize, Deserialize)]
@@ -73,7 +73,7 @@ pub(super) async fn serve<L: Log>(
         of.end > fetch.end || of.high_watermark > fetch.high_watermark || of.assignment.epoch != fetch.epoch
     });
     // Without news the response is empty.
-    let _ = tokio::time::timeout(WAIT, has_news).await;
+    let _ = tokio::time::timeout(FETCH_WAIT_MAX, has_news).await;
     let mut log = partition.log.lock().await;
     let high_watermark = partition
         .look(|of| of.leads_in(fetch.epoch).then_some(of.progress.high_watermark))
@@ -126,8 +126,13 @@ async fn fetch_once<L: Log>(
         high_watermark,
     };
     drop(log);
-    let call =
-        network.call(leader, Class::Append, KIND, crate::net::body::seal(SCHEMA, &fetch).into(), CALL_MAX);
+    let call = network.call(
+        leader,
+        Class::Append,
+        KIND,
+        crate::net::body::seal(SCHEMA, &fetch).into(),
+        CALL_TIMEOUT,
+    );
     let fetched =
         crate::net::body::open(SCHEMA, &call.await.map_err(io::Error::other)?).map_err(io::Error::other)?;
     let mut log = partition.log.lock().await;

@@ -48,9 +48,9 @@ use crate::store::{Identity, Store, StoreEvent};
 const HANDOFFS_SHOWN: usize = 20;
 
 /// How long a clean stop waits for shards to flush and for clients to receive their responses.
-const STOP_DEADLINE: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a request for a [`Snapshot`] waits for the shards' counters.
-const STATS_DEADLINE: Duration = Duration::from_secs(2);
+const STATS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of committed offsets in a [`Snapshot`].
 const GROUP_OFFSETS_MAX: usize = 10_000;
 /// Maximum number of messages taken from one shard before the next shard is polled.
@@ -145,16 +145,16 @@ struct ControlLoop {
     bell: AsyncDoorbell,
     logins: LoginChecks,
     /// The metadata revision at which the networking code was last told about the cluster's nodes.
-    learned: Option<Revision>,
+    peers_revision: Option<Revision>,
     /// For each shard, the messages waiting for room in its ring buffer, oldest first. The queues stay short because
     /// [`Control`] limits how many messages it sends at a time.
     backlog: Vec<VecDeque<ToDriver<Fronts>>>,
     /// Queued messages for the group coordinator, in order. All other messages from shards take priority.
-    for_groups: VecDeque<Input>,
+    coordinator_queue: VecDeque<Input>,
     waiting: VecDeque<(LocalId, oneshot::Sender<Reply>)>,
     move_replies: BTreeMap<LocalId, oneshot::Sender<Result<(), String>>>,
     handoffs: VecDeque<(i64, Handoff)>,
-    local_next: u64,
+    next_local_id: u64,
     asked: Vec<PendingSnapshot>,
     snapshot_id_next: u64,
     operations: JoinSet<(OperationRequester, Reply)>,
@@ -164,7 +164,7 @@ struct ControlLoop {
     stopped: Option<(Vec<ShardId>, Option<RegistrationEpoch>)>,
     watch: LoopMonitor,
     /// When this loop last passed the wall-clock time to `Control`.
-    wall_at: Option<Instant>,
+    wall_clock_sent_at: Option<Instant>,
 }
 
 impl ControlLoop {
@@ -178,19 +178,19 @@ impl ControlLoop {
             core,
             cluster,
             bell,
-            learned: None,
+            peers_revision: None,
             backlog,
-            for_groups: VecDeque::new(),
+            coordinator_queue: VecDeque::new(),
             waiting: VecDeque::new(),
             move_replies: BTreeMap::new(),
             handoffs: VecDeque::new(),
-            local_next: 0,
+            next_local_id: 0,
             asked: Vec::new(),
             snapshot_id_next: 0,
             operations: JoinSet::new(),
             stopped: None,
             watch,
-            wall_at: None,
+            wall_clock_sent_at: None,
         })
     }
 
@@ -210,7 +210,7 @@ impl ControlLoop {
             if let Some((late, clean)) = self.stopped.take() {
                 return self.end(late, clean).await;
             }
-            let may_sleep = self.for_groups.is_empty() && self.core.shards.may_sleep();
+            let may_sleep = self.coordinator_queue.is_empty() && self.core.shards.may_sleep();
             self.wait(may_sleep).await?;
         }
     }
@@ -293,7 +293,7 @@ impl ControlLoop {
     fn take_from_shards(&mut self) -> Result<(), NodeError> {
         let shards = self.core.shards.links.len();
         // Each shard gets an equal share of the room, so that a full queue starves none of them.
-        let share = (GROUP_QUEUE_MAX - self.for_groups.len()) / shards;
+        let share = (GROUP_QUEUE_MAX - self.coordinator_queue.len()) / shards;
         for shard in 0..shards {
             for _ in 0..share.min(BATCH_MAX) {
                 let Some(message) = self.core.shards.links[shard].recv() else { break };
@@ -306,7 +306,7 @@ impl ControlLoop {
                         }
                     }
                     ToControl::Request { conn, token, request: Request::Operation(operation) } => {
-                        self.operate(OperationRequester::Session(shard, conn, token), operation)?;
+                        self.start_operation(OperationRequester::Session(shard, conn, token), operation)?;
                     }
                     ToControl::Dial { node, shard: remote } => {
                         let effect = self.cluster.dial(shard, node, remote, self.core.control.image());
@@ -318,7 +318,7 @@ impl ControlLoop {
                     }
                     | ToControl::Verify(_)
                     | ToControl::Answer { .. } => {
-                        self.for_groups.push_back(Input::FromShard { shard, message });
+                        self.coordinator_queue.push_back(Input::FromShard { shard, message });
                     }
                     message => self.handle(Input::FromShard { shard, message })?,
                 }
@@ -332,7 +332,7 @@ impl ControlLoop {
 
     fn serve_groups(&mut self) -> Result<(), NodeError> {
         for _ in 0..GROUP_BATCH_MAX {
-            let Some(input) = self.for_groups.pop_front() else { break };
+            let Some(input) = self.coordinator_queue.pop_front() else { break };
             self.handle(input)?;
         }
         Ok(())
@@ -347,17 +347,17 @@ impl ControlLoop {
             }
             _ => {}
         }
-        if self.wall_at.is_none_or(|at| now.since(at) >= WALL_CLOCK_EVERY) {
-            self.wall_at = Some(now);
+        if self.wall_clock_sent_at.is_none_or(|at| now.since(at) >= WALL_CLOCK_EVERY) {
+            self.wall_clock_sent_at = Some(now);
             self.core.control.set_wall_clock(now, clock::wall_ms());
         }
         self.core.control.handle(now, input);
         // The cluster learns the image's nodes before the shards get the image,
         // because the shards may then request connections to these nodes.
         let image = self.core.control.image();
-        if self.learned != Some(image.revision) {
-            self.learned = Some(image.revision);
-            self.cluster.learn(image);
+        if self.peers_revision != Some(image.revision) {
+            self.peers_revision = Some(image.revision);
+            self.cluster.update_registrations(image);
         }
         self.drain_outputs()
     }
@@ -387,7 +387,7 @@ impl ControlLoop {
                     self.send_to_shard(shard, ToDriver::Control(message));
                 }
                 Output::AskForLease { leader, asking, asked } => {
-                    self.cluster.ask_for_lease(leader, &asking, asked);
+                    self.cluster.request_lease(leader, &asking, asked);
                 }
                 Output::CallTxn { id, node, request } => self.cluster.call_txn(id, node, &request),
                 Output::AnswerLease { id, granted } => self.cluster.answer_lease(id, granted),
@@ -420,7 +420,7 @@ impl ControlLoop {
 
     /// Passes a new connection, or a failure to connect, to a shard. If too many messages are already queued for the
     /// shard, closes the connection instead. The shard is told of the failure if it asked for that connection.
-    fn hand_over(&mut self, shard: ShardId, message: ToDriver<Fronts>) {
+    fn send_stream_to_shard(&mut self, shard: ShardId, message: ToDriver<Fronts>) {
         let is_far_behind = self.backlog[usize::from(shard.0)].len() >= STREAMS_BACKLOG_MAX;
         match message {
             ToDriver::AdoptClient { .. } if is_far_behind => {}
@@ -453,7 +453,7 @@ impl ControlLoop {
                 let owner =
                     DataDirOwner::of(&self.core.identity, self.core.logs).expect("the node is in a cluster");
                 owner.keep(self.core.data_dir.path());
-                let effects = self.cluster.start_log().await?;
+                let effects = self.cluster.start_raft().await?;
                 self.carry_out(effects)
             }
             StoreEvent::Failed(error) => Err(NodeError::Store(error)),
@@ -466,7 +466,7 @@ impl ControlLoop {
                 let is_elected = matches!(input, Input::Leadership { .. });
                 self.handle(input)?;
                 if is_elected {
-                    let effects = self.cluster.check_members_and_renew(self.core.control.image());
+                    let effects = self.cluster.check_members_and_renew_lease(self.core.control.image());
                     self.carry_out(effects)?;
                 }
                 Ok(())
@@ -486,13 +486,13 @@ impl ControlLoop {
                 ClusterEffect::Input(input) => self.handle(input)?,
                 ClusterEffect::PortClosed(node) => self.core.control.on_refused(clock::now(), node),
                 ClusterEffect::Founded(founders) => self.core.control.on_founded(founders),
-                ClusterEffect::Keep { cluster, founders } => {
+                ClusterEffect::PersistIdentity { cluster, founders } => {
                     let identity = &mut self.core.identity;
                     (identity.cluster_id, identity.founders) = (cluster.to_string(), founders);
                     self.core.store.keep_cluster(identity.clone());
                 }
                 ClusterEffect::Request { request, reply } => self.on_request(request, reply)?,
-                ClusterEffect::ToDriver { shard, message } => self.hand_over(shard, message),
+                ClusterEffect::ToDriver { shard, message } => self.send_stream_to_shard(shard, message),
             }
         }
         Ok(())
@@ -500,15 +500,19 @@ impl ControlLoop {
 
     fn on_request(&mut self, request: Request, reply: oneshot::Sender<Reply>) -> Result<(), NodeError> {
         if let Request::Operation(operation) = request {
-            return self.operate(OperationRequester::Local(reply), operation);
+            return self.start_operation(OperationRequester::Local(reply), operation);
         }
-        self.local_next += 1;
-        let id = LocalId(self.local_next);
+        self.next_local_id += 1;
+        let id = LocalId(self.next_local_id);
         self.waiting.push_back((id, reply));
         self.handle(Input::Local { id, request })
     }
 
-    fn operate(&mut self, operator: OperationRequester, operation: NodeOperation) -> Result<(), NodeError> {
+    fn start_operation(
+        &mut self,
+        operator: OperationRequester,
+        operation: NodeOperation,
+    ) -> Result<(), NodeError> {
         match operation {
             _ if self.operations.len() >= OPERATIONS_MAX => {
                 self.report(operator, Reply::Operation(Err(operations::busy())))
@@ -600,9 +604,9 @@ impl ControlLoop {
             Command::GroupOffsets { reply } => _ = reply.send(self.core.control.group_offsets().collect()),
             Command::Handoffs { reply } => _ = reply.send(self.handoffs.iter().copied().collect()),
             Command::Move { partition, to, reply } => {
-                self.local_next += 1;
-                self.move_replies.insert(LocalId(self.local_next), reply);
-                self.handle(Input::Move { id: LocalId(self.local_next), partition, to })?;
+                self.next_local_id += 1;
+                self.move_replies.insert(LocalId(self.next_local_id), reply);
+                self.handle(Input::Move { id: LocalId(self.next_local_id), partition, to })?;
             }
             Command::ReloadSecrets { security, reply } => {
                 let _ = reply.send(self.cluster.reload_secrets(&security));
@@ -611,7 +615,7 @@ impl ControlLoop {
             Command::SendOrdersTo(program) => self.cluster.send_orders_to(program),
             Command::Stop => {
                 self.cluster.on_stop();
-                self.handle(Input::Stop { deadline: STOP_DEADLINE })?;
+                self.handle(Input::Stop { deadline: STOP_TIMEOUT })?;
             }
         }
         Ok(())
@@ -624,7 +628,7 @@ impl ControlLoop {
         for &(shard, _) in &shards {
             self.send_to_shard(shard, ToDriver::Control(FromControl::Stats { id }));
         }
-        self.asked.push(PendingSnapshot { id, deadline: clock::now() + STATS_DEADLINE, shards, reply });
+        self.asked.push(PendingSnapshot { id, deadline: clock::now() + STATS_TIMEOUT, shards, reply });
     }
 
     fn on_stats(&mut self, shard: ShardId, id: u64, stats: ShardStats) {

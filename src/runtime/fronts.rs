@@ -212,14 +212,14 @@ pub struct Fronts {
     kafka_listeners: u8,
     /// The protocol handlers from the program that embeds Highwater. The list starts with the handlers that listen on
     /// an address. The handler for in-process clients, if any, is last.
-    own: Vec<Box<dyn DynFront>>,
-    /// Index in `own` of the protocol that serves in-process clients instead of a socket, if there is one.
-    inside: Option<usize>,
+    custom: Vec<Box<dyn DynFront>>,
+    /// Index in `custom` of the protocol that serves in-process clients instead of a socket, if there is one.
+    in_process_index: Option<usize>,
 }
 
 impl fmt::Debug for Fronts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Kafka and {} protocols of the program", self.own.len())
+        write!(f, "Kafka and {} protocols of the program", self.custom.len())
     }
 }
 
@@ -227,12 +227,12 @@ impl Fronts {
     /// Creates the protocol handlers for `shard`.
     ///
     /// - `kafka_listeners` is the number of listeners that serve Kafka. These listeners have the lowest indexes.
-    /// - `own` lists the custom protocols of the program that embeds Highwater. The remaining listeners serve these
+    /// - `custom` lists the custom protocols of the program that embeds Highwater. The remaining listeners serve these
     ///   protocols, in order.
-    pub fn new(kafka: Kafka, kafka_listeners: u8, own: &[Protocol], shard: ShardId) -> Self {
-        let inside = own.iter().position(|protocol| protocol.address.is_none());
-        let own = own.iter().map(|protocol| (protocol.make)(shard)).collect();
-        Self { kafka, kafka_acts: Vec::new(), kafka_listeners, own, inside }
+    pub fn new(kafka: Kafka, kafka_listeners: u8, custom: &[Protocol], shard: ShardId) -> Self {
+        let in_process_index = custom.iter().position(|protocol| protocol.address.is_none());
+        let custom = custom.iter().map(|protocol| (protocol.make)(shard)).collect();
+        Self { kafka, kafka_acts: Vec::new(), kafka_listeners, custom, in_process_index }
     }
 }
 
@@ -263,13 +263,13 @@ impl Front for Fronts {
     const PROTOCOL: &'static str = Kafka::PROTOCOL;
 
     fn open(&mut self, cx: &mut Cx<'_, Self>, peer: SocketAddr) -> Session {
-        if let Some(inside) = self.inside.filter(|_| cx.conn == ConnId::INSIDE) {
-            return Session::Own(inside, self.own[inside].open(cx, peer));
+        if let Some(in_process_index) = self.in_process_index.filter(|_| cx.conn == ConnId::INSIDE) {
+            return Session::Own(in_process_index, self.custom[in_process_index].open(cx, peer));
         }
         let listener = cx.conn.listener();
         match listener.checked_sub(self.kafka_listeners).filter(|_| listener != ConnId::NODES) {
             None => Session::Kafka(call(cx, &mut self.kafka_acts, |cx| self.kafka.open(cx, peer))),
-            Some(own) => Session::Own(own.into(), self.own[usize::from(own)].open(cx, peer)),
+            Some(custom) => Session::Own(custom.into(), self.custom[usize::from(custom)].open(cx, peer)),
         }
     }
 
@@ -278,7 +278,7 @@ impl Front for Fronts {
             Session::Kafka(session) => {
                 call(cx, &mut self.kafka_acts, |cx| self.kafka.on_frame(cx, session, frame));
             }
-            Session::Own(own, session) => self.own[*own].on_frame(cx, &mut **session, frame),
+            Session::Own(custom, session) => self.custom[*custom].on_frame(cx, &mut **session, frame),
         }
     }
 
@@ -287,7 +287,9 @@ impl Front for Fronts {
             Session::Kafka(session) => {
                 call(cx, &mut self.kafka_acts, |cx| self.kafka.on_answer(cx, session, token, answer));
             }
-            Session::Own(own, session) => self.own[*own].on_answer(cx, &mut **session, token, answer),
+            Session::Own(custom, session) => {
+                self.custom[*custom].on_answer(cx, &mut **session, token, answer)
+            }
         }
     }
 
@@ -296,7 +298,7 @@ impl Front for Fronts {
             Session::Kafka(session) => {
                 call(cx, &mut self.kafka_acts, |cx| self.kafka.on_reply(cx, session, token, reply));
             }
-            Session::Own(own, session) => self.own[*own].on_reply(cx, &mut **session, token, reply),
+            Session::Own(custom, session) => self.custom[*custom].on_reply(cx, &mut **session, token, reply),
         }
     }
 
@@ -305,7 +307,7 @@ impl Front for Fronts {
             Session::Kafka(session) => {
                 call(cx, &mut self.kafka_acts, |cx| self.kafka.on_timeout(cx, session, token));
             }
-            Session::Own(own, session) => self.own[*own].on_timeout(cx, &mut **session, token),
+            Session::Own(custom, session) => self.custom[*custom].on_timeout(cx, &mut **session, token),
         }
     }
 
@@ -314,7 +316,7 @@ impl Front for Fronts {
             Session::Kafka(session) => {
                 call(cx, &mut self.kafka_acts, |cx| self.kafka.on_hang_up(cx, session, frames));
             }
-            Session::Own(own, session) => self.own[*own].on_hang_up(cx, &mut **session, frames),
+            Session::Own(custom, session) => self.custom[*custom].on_hang_up(cx, &mut **session, frames),
         }
     }
 
@@ -323,37 +325,37 @@ impl Front for Fronts {
             Session::Kafka(session) => {
                 call(cx, &mut self.kafka_acts, |cx| self.kafka.on_closed(cx, session));
             }
-            Session::Own(own, session) => self.own[*own].on_closed(cx, &mut **session),
+            Session::Own(custom, session) => self.custom[*custom].on_closed(cx, &mut **session),
         }
     }
 
     fn in_flight(&self, session: &Session) -> usize {
         match session {
             Session::Kafka(session) => self.kafka.in_flight(session),
-            Session::Own(own, session) => self.own[*own].in_flight(&**session),
+            Session::Own(custom, session) => self.custom[*custom].in_flight(&**session),
         }
     }
 
     fn on_moved(&mut self, partition: PartitionId, from: ShardId, to: ShardId) {
-        self.own.iter_mut().for_each(|own| own.on_moved(partition, from, to));
+        self.custom.iter_mut().for_each(|custom| custom.on_moved(partition, from, to));
     }
 
     fn duplex(&self, listener: u8) -> Option<Duplex> {
-        self.own.get(usize::from(listener.checked_sub(self.kafka_listeners)?))?.duplex()
+        self.custom.get(usize::from(listener.checked_sub(self.kafka_listeners)?))?.duplex()
     }
 
     fn on_duplex(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session, event: DuplexEvent) {
-        if let Session::Own(own, session) = session {
-            self.own[*own].on_duplex(cx, &mut **session, event);
+        if let Session::Own(custom, session) = session {
+            self.custom[*custom].on_duplex(cx, &mut **session, event);
         }
     }
 
     fn on_knock(&mut self, wake: &mut dyn FnMut(ConnId)) {
-        self.own.iter_mut().for_each(|own| own.on_knock(wake));
+        self.custom.iter_mut().for_each(|custom| custom.on_knock(wake));
     }
 
     fn protocols(&self) -> Vec<ProtocolStats> {
-        self.own.iter().flat_map(|own| own.protocols()).collect()
+        self.custom.iter().flat_map(|custom| custom.protocols()).collect()
     }
 
     fn may_move(&self, conn: ConnId, session: &Session) -> bool {
@@ -370,13 +372,15 @@ impl Front for Fronts {
     }
 
     fn is_raw(&self, listener: u8) -> bool {
-        listener.checked_sub(self.kafka_listeners).is_some_and(|own| self.own[usize::from(own)].is_raw())
+        listener
+            .checked_sub(self.kafka_listeners)
+            .is_some_and(|custom| self.custom[usize::from(custom)].is_raw())
     }
 
     fn has_tls(&self, listener: u8) -> bool {
         match listener.checked_sub(self.kafka_listeners) {
             None => self.kafka.has_tls(listener),
-            Some(own) => self.own[usize::from(own)].has_tls(),
+            Some(custom) => self.custom[usize::from(custom)].has_tls(),
         }
     }
 
@@ -399,25 +403,25 @@ impl Front for Fronts {
             Session::Kafka(session) => {
                 call(cx, &mut self.kafka_acts, |cx| self.kafka.on_certified(cx, session, certified));
             }
-            Session::Own(own, session) => self.own[*own].on_certified(cx, &mut **session, certified),
+            Session::Own(custom, session) => self.custom[*custom].on_certified(cx, &mut **session, certified),
         }
     }
 
     fn has_inside(&self) -> bool {
-        self.inside.is_some()
+        self.in_process_index.is_some()
     }
 
     fn on_view(&mut self, now: Instant, view: &Self::View) {
         self.kafka.on_view(now, view);
-        for own in &mut self.own {
-            own.on_view(now, view);
+        for custom in &mut self.custom {
+            custom.on_view(now, view);
         }
     }
 
     fn on_lease(&mut self, until: Instant) {
         self.kafka.on_lease(until);
-        for own in &mut self.own {
-            own.on_lease(until);
+        for custom in &mut self.custom {
+            custom.on_lease(until);
         }
     }
 

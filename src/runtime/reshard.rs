@@ -49,15 +49,15 @@ use crate::store::{Store, StoreEvent};
 
 type DamageByPartition = BTreeMap<PartitionId, Damage>;
 
-const MAKING: &str = "resharding";
-const MADE: &str = "resharded";
-/// Name of the file, inside the [`MADE`] directory, that stores the new number of shards.
+const STAGING_DIR: &str = "resharding";
+const STAGED_DIR: &str = "resharded";
+/// Name of the file, inside the [`STAGED_DIR`] directory, that stores the new number of shards.
 const COUNT: &str = "shards";
 /// Polling interval while waiting for the shards to exit.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// How long a shard may take to stop. The limit is high, because the shard first writes all journaled
 /// records to segments.
-const STOP_DEADLINE: Duration = Duration::from_secs(3600);
+const STOP_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The notes of handoffs, and the store that has them.
 pub(super) struct StoredHandoffNotes<'a> {
@@ -96,8 +96,8 @@ pub(super) fn reshard(
 ) -> Result<(), NodeError> {
     let root = data_dir.path();
     let failed = |error: io::Error| NodeError::Reshard(error.to_string());
-    remove(&root.join(MAKING)).map_err(failed)?;
-    if root.join(MADE).exists() {
+    remove(&root.join(STAGING_DIR)).map_err(failed)?;
+    if root.join(STAGED_DIR).exists() {
         put_in_place(root, data_dir).map_err(failed)?;
     }
     let before = data_dir.journals().map_err(failed)?;
@@ -115,8 +115,8 @@ pub(super) fn reshard(
     let (logs, damaged) = flush_journals(config, data_dir, (image, &notes.arrivals), before)?;
     let count = logs.len();
     notes.forget()?;
-    write(&root.join(MAKING), distribute(logs, image, shards), &damaged).map_err(failed)?;
-    fs::rename(root.join(MAKING), root.join(MADE)).and_then(|()| sync(root)).map_err(failed)?;
+    write(&root.join(STAGING_DIR), distribute(logs, image, shards), &damaged).map_err(failed)?;
+    fs::rename(root.join(STAGING_DIR), root.join(STAGED_DIR)).and_then(|()| sync(root)).map_err(failed)?;
     put_in_place(root, data_dir).map_err(failed)?;
     image.clear_local_shards();
     tracing::info!(logs = count, shards, "redistributed the partition logs over the shards");
@@ -146,7 +146,7 @@ fn stop_in_order(mut shards: Shards<Fronts>) -> Result<(), NodeError> {
         for link in &mut shards.links {
             while let Some(message) = link.recv() {
                 if let ToControl::Recovered { .. } = message {
-                    let stop = FromControl::Stop { deadline: STOP_DEADLINE };
+                    let stop = FromControl::Stop { deadline: STOP_TIMEOUT };
                     link.send(stop)
                         .map_err(|_| NodeError::Reshard("the message queue of a shard is full".into()))?;
                 }
@@ -224,7 +224,7 @@ fn write(root: &Path, logs_by_shard: Vec<Vec<LogState>>, damaged: &DamageByParti
 /// Replaces the old journal folders with the new ones. It is safe to call this again after an interruption at any
 /// point.
 fn put_in_place(root: &Path, data_dir: &DataDir) -> io::Result<()> {
-    let made = root.join(MADE);
+    let made = root.join(STAGED_DIR);
     let count = made.join(COUNT);
     // The file with the count is deleted last. If it is missing, all folders are in place already.
     if count.exists() {
@@ -315,7 +315,7 @@ mod tests {
                 fs::create_dir(data_dir.journal_of(shard)).unwrap();
                 fs::write(data_dir.journal_of(shard).join("0000000000000000.journal"), "old").unwrap();
             }
-            let made = root.join(MADE);
+            let made = root.join(STAGED_DIR);
             write(
                 &made,
                 distribute((0..5).map(|index| log(1, index)).collect(), &Image::default(), 2),

@@ -22,13 +22,13 @@ pub use self::{
 };
 
 /// A group that is not full waits while so many are in flight.
-const EAGER: usize = 2;
+const EAGER_IN_FLIGHT_MAX: usize = 2;
 const BACKOFF_MIN: Duration = Duration::from_millis(1);
 const BACKOFF_MAX: Duration = Duration::from_millis(50);
 /// How long a request may go without any response before it is repeated.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A client gives its session up well before the partition does. It could not tell an eviction from a lost answer.
-const IDLE_MAX: Duration = Duration::from_millis(IDLE_MS_MAX as u64 / 2);
+const SESSION_IDLE_TIMEOUT: Duration = Duration::from_millis(IDLE_MS_MAX as u64 / 2);
 /// Stands for the number of a group in the token of [`ServiceRequest::Open`].
 const OPENING: u32 = (1 << 16) - 1;
 /// With this, a token has 44 bits.
@@ -128,7 +128,7 @@ pub struct PartitionCaller<T> {
     backoff_until: Option<Instant>,
     backoff: Duration,
     heard: Instant,
-    obstacle: String,
+    last_error: String,
     bytes: usize,
     /// An earlier group's buffer.
     spare: Vec<u8>,
@@ -153,7 +153,7 @@ impl<T> PartitionCaller<T> {
             backoff_until: None,
             backoff: BACKOFF_MIN,
             heard: Instant::ZERO,
-            obstacle: String::new(),
+            last_error: String::new(),
             bytes: 0,
             spare: Vec::new(),
             ended: VecDeque::new(),
@@ -191,7 +191,9 @@ impl<T> PartitionCaller<T> {
     ) -> (&T, usize) {
         if self.groups.back().is_none_or(|last| last.sends > 0 || last.is_full() || !suits(&last.ticket)) {
             let (now, ticket) = begin();
-            if self.groups.is_empty() && now.since(std::mem::replace(&mut self.heard, now)) > IDLE_MAX {
+            if self.groups.is_empty()
+                && now.since(std::mem::replace(&mut self.heard, now)) > SESSION_IDLE_TIMEOUT
+            {
                 self.forget_session();
             }
             let items = std::mem::take(&mut self.spare);
@@ -257,7 +259,7 @@ impl<T> PartitionCaller<T> {
             (mode, _) => ServiceRequest::Queries { is_stale: mode == CallMode::Stale },
         };
         let group = self.groups.get_mut(self.sent)?;
-        if self.sent >= if group.is_full() || group.sends > 0 { WINDOW } else { EAGER } {
+        if self.sent >= if group.is_full() || group.sends > 0 { WINDOW } else { EAGER_IN_FLIGHT_MAX } {
             return None;
         }
         group.sends += 1;
@@ -287,7 +289,7 @@ impl<T> PartitionCaller<T> {
                     (self.number, self.sent) = (self.number + 1, self.sent - 1);
                 }
                 self.backoff = BACKOFF_MIN;
-                self.obstacle.clear();
+                self.last_error.clear();
             }
             // The first group was not applied, so no later one was.
             ServiceResponse::Evicted if position == 0 && self.groups.front().is_some_and(|first| first.sends == 1) => {
@@ -306,7 +308,7 @@ impl<T> PartitionCaller<T> {
             ServiceResponse::Stopped(words) => self.fail_sent(CallGroupErrorKind::Stopped, &words),
             other => {
                 if let ServiceResponse::Again(words) = other {
-                    self.obstacle = words;
+                    self.last_error = words;
                 }
                 self.begin_round();
                 self.backoff_until = Some(now + self.backoff);
@@ -345,20 +347,21 @@ impl<T> PartitionCaller<T> {
     /// Returns when [`Self::on_timeout`] is due.
     pub fn poll_timeout(&self) -> Option<Instant> {
         let deadline = self.groups.front()?.since + self.timeout;
-        Some(deadline.min(self.backoff_until.unwrap_or(self.heard + SILENCE_MAX)))
+        Some(deadline.min(self.backoff_until.unwrap_or(self.heard + RESPONSE_TIMEOUT)))
     }
 
     /// Repeats and gives up what is due.
     pub fn on_timeout(&mut self, now: Instant) {
         while self.groups.front().is_some_and(|first| first.since + self.timeout <= now) {
-            let obstacle =
-                if self.obstacle.is_empty() { "its leader does not answer" } else { &self.obstacle };
+            let last_error =
+                if self.last_error.is_empty() { "its leader does not answer" } else { &self.last_error };
             self.fail_sent(
                 CallGroupErrorKind::TimedOut,
-                &format!("no answer within {:?}: {obstacle}", self.timeout),
+                &format!("no answer within {:?}: {last_error}", self.timeout),
             );
         }
-        if self.backoff_until.take_if(|until| *until <= now).is_some() || self.heard + SILENCE_MAX <= now {
+        if self.backoff_until.take_if(|until| *until <= now).is_some() || self.heard + RESPONSE_TIMEOUT <= now
+        {
             self.heard = now;
             self.begin_round();
         }

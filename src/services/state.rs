@@ -67,7 +67,7 @@ pub(crate) enum EntryOutcome {
     Nothing,
     Respond(Bytes),
     /// Two replicas have saved different bytes at this mark.
-    Differs(u64),
+    DigestMismatch(u64),
 }
 
 /// The answers of a group that is not typed share one limit, as they do on replicas of older releases.
@@ -330,7 +330,7 @@ impl ServiceMeta {
         }
         match self.reported {
             Some(other) if other.mark == saved.mark && other.digest != saved.digest => {
-                return EntryOutcome::Differs(saved.mark);
+                return EntryOutcome::DigestMismatch(saved.mark);
             }
             Some(other) if other.mark >= saved.mark => {}
             _ => self.reported = Some(saved),

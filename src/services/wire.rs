@@ -310,7 +310,7 @@ pub enum NoAnswerReason {
     TooLarge,
 }
 
-const VOIDS: [NoAnswerReason; 4] =
+const NO_ANSWER_REASONS: [NoAnswerReason; 4] =
     [NoAnswerReason::Unreadable, NoAnswerReason::Skipped, NoAnswerReason::Panicked, NoAnswerReason::TooLarge];
 
 #[inline]
@@ -331,7 +331,7 @@ impl<'a> Iterator for ItemIter<'a> {
     fn next(&mut self) -> Option<Self::Item> {
         let (len, rest) = self.0.split_first_chunk()?;
         let len = u32::from_le_bytes(*len);
-        let (item, rest) = match VOIDS.get((u32::MAX - len) as usize) {
+        let (item, rest) = match NO_ANSWER_REASONS.get((u32::MAX - len) as usize) {
             Some(void) => (Err(*void), rest),
             None => rest.split_at_checked(len as usize).map(|(item, rest)| (Ok(item), rest))?,
         };

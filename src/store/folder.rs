@@ -88,7 +88,7 @@ impl Backend {
 
     /// Preallocates the file's blocks up to `len`, so that the node can start even on a full disk. Without
     /// preallocation the file would be sparse, and writing into a hole needs free space.
-    fn give_place(&self, len: u64) -> io::Result<()> {
+    fn preallocate(&self, len: u64) -> io::Result<()> {
         let mode = FallocateFlags::KEEP_SIZE | FallocateFlags::from_bits_retain(Feature::Fallocate.spoiler());
         match self.file.as_ref().filter(|_| len > 0).map(|file| fallocate(file, mode, 0, len)) {
             Some(Err(Errno::NOSPC | Errno::DQUOT)) => Err(io::ErrorKind::StorageFull.into()),
@@ -108,7 +108,7 @@ impl StorageBackend for Backend {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.give_place(len)?;
+        self.preallocate(len)?;
         self.inner.set_len(len)
     }
 
@@ -195,7 +195,7 @@ impl Folder for FsFolder {
         let file = options.read(true).write(true).create(true).truncate(false).open(self.0.join(name))?;
         let backend = Backend { inner: Box::new(FileBackend::new(file.try_clone()?)?), file: Some(file) };
         // A file from an earlier release may lack blocks. If the disk is full, the file stays as it is.
-        let _ = backend.give_place(backend.len()?);
+        let _ = backend.preallocate(backend.len()?);
         Ok(backend)
     }
 

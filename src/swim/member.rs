@@ -41,7 +41,7 @@ pub(super) struct GossipSession {
     /// handshake challenge. To prevent amplification, the peer does not challenge shorter datagrams.
     pub heard: bool,
     /// Whether the peer must repeat the handshake, because its replay protection state was discarded.
-    pub doubted: bool,
+    pub needs_handshake: bool,
 }
 
 /// Rate-limits one peer's requests for indirect probes. Counts the requests that this node has accepted from the peer

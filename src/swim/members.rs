@@ -95,7 +95,7 @@ impl MemberTable {
     }
 
     /// Returns a hash of all live members, which peers compare to detect that their tables differ.
-    pub(super) fn view(&self) -> u32 {
+    pub(super) fn table_hash(&self) -> u32 {
         self.hashes.iter().fold(0, |sum: u32, hash| sum.wrapping_add(*hash))
     }
 
@@ -108,7 +108,7 @@ impl MemberTable {
         *hash = hash.wrapping_add(member.digest() as u32);
     }
 
-    fn take_hash(&mut self, slot: MemberIndex) {
+    fn subtract_hash(&mut self, slot: MemberIndex) {
         let (bucket, digest) = (Self::bucket(self.get(slot).id), self.get(slot).digest() as u32);
         self.hashes[bucket] = self.hashes[bucket].wrapping_sub(digest);
     }
@@ -117,7 +117,7 @@ impl MemberTable {
     pub(super) fn change(&mut self, slot: MemberIndex, now: Instant, change: impl FnOnce(&mut GossipMember)) {
         let was = self.get(slot).status;
         if was.is_live() {
-            self.take_hash(slot);
+            self.subtract_hash(slot);
         }
         let member = self.get_mut(slot);
         change(member);
@@ -135,7 +135,7 @@ impl MemberTable {
         }
         match (was.is_live(), is.is_live()) {
             (true, false) => {
-                self.leave_order(slot);
+                self.remove_from_probe_order(slot);
                 self.gone += 1;
                 self.tombstones.push_back((now, slot, id));
             }
@@ -147,7 +147,7 @@ impl MemberTable {
         }
     }
 
-    fn leave_order(&mut self, slot: MemberIndex) {
+    fn remove_from_probe_order(&mut self, slot: MemberIndex) {
         let place = self.order.iter().position(|other| *other == slot);
         let place = place.expect("every live member but this one stands in the order");
         self.order.remove(place);
@@ -177,7 +177,10 @@ impl MemberTable {
             status: Status::Alive,
             since: now,
             suspicion: None,
-            session: GossipSession { doubted: self.is_retired(record.boot), ..GossipSession::default() },
+            session: GossipSession {
+                needs_handshake: self.is_retired(record.boot),
+                ..GossipSession::default()
+            },
             death_notified_at: None,
             relays: RelayAllowance::default(),
         };
@@ -189,7 +192,7 @@ impl MemberTable {
         self.slots[slot.index()] = Some(member);
         self.by_id.insert(id, slot);
         self.order.push(slot);
-        let (last, place) = (self.order.len() - 1, below(rng, self.order.len()));
+        let (last, place) = (self.order.len() - 1, random_below(rng, self.order.len()));
         self.order.swap(last, place);
         Some(slot)
     }
@@ -250,7 +253,7 @@ impl MemberTable {
         if self.next >= self.order.len() {
             self.next = 0;
             for last in (1..self.order.len()).rev() {
-                let place = below(rng, last + 1);
+                let place = random_below(rng, last + 1);
                 self.order.swap(last, place);
             }
         }
@@ -274,7 +277,7 @@ impl MemberTable {
         // are drawn from a list of all that qualify.
         if others.len() > 4 * count {
             for _ in 0..4 * count {
-                let slot = others[below(rng, others.len())];
+                let slot = others[random_below(rng, others.len())];
                 if picked.len() < count && !picked.contains(&slot) && !not(slot) {
                     picked.push(slot);
                 }
@@ -288,7 +291,7 @@ impl MemberTable {
             len += 1;
         }
         while picked.len() < count && len > 0 {
-            let place = below(rng, len);
+            let place = random_below(rng, len);
             picked.push(rest[place]);
             len -= 1;
             rest[place] = rest[len];
@@ -305,7 +308,7 @@ impl MemberTable {
         };
         let young = self.tombstones.partition_point(|(at, _, _)| *at < since);
         let len = self.tombstones.len() - young;
-        let start = below(rng, len);
+        let start = random_below(rng, len);
         let places = (start..len).chain(0..start).map(|place| self.tombstones[young + place]);
         places.map(|(_, slot, id)| (slot, id)).find(|(slot, id)| dead(*slot, *id)).map(|(slot, _)| slot)
     }
@@ -316,7 +319,7 @@ impl MemberTable {
 }
 
 /// Returns a uniform random number below `n`; 0 if `n` is 0.
-pub(super) fn below(rng: &mut Xoshiro256PlusPlus, n: usize) -> usize {
+pub(super) fn random_below(rng: &mut Xoshiro256PlusPlus, n: usize) -> usize {
     let wide = u128::from(rng.next_u64()) * n as u128;
     (wide >> 64) as usize
 }

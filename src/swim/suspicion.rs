@@ -15,14 +15,14 @@ use super::identity::GossipId;
 const ACCUSERS_MAX: usize = 8;
 /// Maximum number of restarts of one suspicion timer. Unlike in plain SWIM, a datagram from the suspect restarts the
 /// timer. The limit ensures that a member that can only send is still declared dead.
-const VETOES_MAX: u8 = 10;
+const TIMER_RESTARTS_MAX: u8 = 10;
 
 #[derive(Debug)]
 pub(super) struct Suspicion {
     started: Instant,
     accusers: [GossipId; ACCUSERS_MAX],
     count: usize,
-    vetoes: u8,
+    timer_restarts: u8,
     pub deadline: Instant,
 }
 
@@ -32,7 +32,7 @@ impl Suspicion {
     pub(super) fn new(now: Instant, accuser: GossipId, limits: &SuspicionBounds) -> Self {
         let mut accusers = [GossipId::NOBODY; ACCUSERS_MAX];
         accusers[0] = accuser;
-        Self { started: now, accusers, count: 1, vetoes: 0, deadline: now + limits.timeout(0) }
+        Self { started: now, accusers, count: 1, timer_restarts: 0, deadline: now + limits.timeout(0) }
     }
 
     /// Adds an accuser, which shortens the suspicion. Returns `false` if this
@@ -61,22 +61,22 @@ impl Suspicion {
     }
 
     /// Whether `accuser` raised or confirmed this suspicion.
-    pub(super) fn is_by(&self, accuser: GossipId) -> bool {
+    pub(super) fn has_accuser(&self, accuser: GossipId) -> bool {
         self.accusers[..self.count].contains(&accuser)
     }
 
     /// Whether any member other than `own` raised or confirmed this suspicion.
-    pub(super) fn is_shared(&self, own: GossipId) -> bool {
+    pub(super) fn has_other_accuser(&self, own: GossipId) -> bool {
         self.accusers[..self.count].iter().any(|accuser| *accuser != own && *accuser != GossipId::NOBODY)
     }
 
     /// Restarts the timer, because the suspect sent a datagram. Does nothing and returns `false` if the timer has
-    /// already been restarted `VETOES_MAX` times.
-    pub(super) fn veto(&mut self, now: Instant, limits: &SuspicionBounds) -> bool {
-        if self.vetoes >= VETOES_MAX {
+    /// already been restarted `TIMER_RESTARTS_MAX` times.
+    pub(super) fn restart_timer(&mut self, now: Instant, limits: &SuspicionBounds) -> bool {
+        if self.timer_restarts >= TIMER_RESTARTS_MAX {
             return false;
         }
-        self.vetoes += 1;
+        self.timer_restarts += 1;
         self.started = now;
         self.deadline = now + limits.timeout(self.count - 1);
         true
@@ -190,7 +190,7 @@ mod tests {
         assert!(suspicion.confirm(GossipId(3), &limits) && suspicion.confirm(GossipId(4), &limits));
         assert!(!suspicion.confirm(GossipId(5), &limits), "three confirmations are all that count");
         assert_eq!(suspicion.deadline, Instant::ZERO + limits.timeout(3));
-        let vetoes = (0..100).filter(|_| suspicion.veto(Instant::ZERO, &limits)).count();
-        assert_eq!(vetoes, 10);
+        let timer_restarts = (0..100).filter(|_| suspicion.restart_timer(Instant::ZERO, &limits)).count();
+        assert_eq!(timer_restarts, 10);
     }
 }

@@ -242,16 +242,16 @@ impl<'a> Iterator for DatagramReader<'a> {
         if self.0.is_empty() {
             return None;
         }
-        let news = self.news();
-        if news.is_err() {
+        let member_update = self.member_update();
+        if member_update.is_err() {
             self.0 = &[];
         }
-        Some(news)
+        Some(member_update)
     }
 }
 
 impl<'a> DatagramReader<'a> {
-    fn news(&mut self) -> Result<MemberUpdate<'a>, MalformedDatagram> {
+    fn member_update(&mut self) -> Result<MemberUpdate<'a>, MalformedDatagram> {
         Ok(match self.u8()? {
             1 => MemberUpdate::Record(self.record(Status::Alive)?),
             2 => MemberUpdate::Record(self.record(Status::Suspect)?),

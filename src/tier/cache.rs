@@ -19,7 +19,7 @@ use crate::{Fault, Tier, World};
 /// What an entry takes beside its bytes. It also bounds the number of requests in flight.
 const ENTRY_BYTES: u64 = 16 * 1024;
 /// How long a failure is remembered, so that clients who try again at once cost no requests.
-const FAULT_TIME: Duration = Duration::from_millis(250);
+const FAILURE_TTL: Duration = Duration::from_millis(250);
 /// A reader who has not come back after this time is taken to have left.
 pub(crate) const IDLE_TIME: Duration = Duration::from_secs(30);
 /// The most bytes of several chunks in one request.
@@ -145,7 +145,7 @@ impl<W: World> Tier<W> {
 
     /// Begins a download that nobody waits for yet, of extents whose first is not cached. Returns `false` if there is
     /// no room. The rest of the cache is for those who do wait.
-    pub(crate) fn load_ahead(self: &Rc<Self>, name: &Rc<str>, extents: &[Extent]) -> bool {
+    pub(crate) fn prefetch(self: &Rc<Self>, name: &Rc<str>, extents: &[Extent]) -> bool {
         let has_room = self.has_room(extents, self.settings.cache_bytes / 8 * 5);
         if has_room {
             drop(self.begin_load(name, extents));
@@ -189,7 +189,7 @@ impl<W: World> Tier<W> {
         let (tier, own) = (Rc::clone(self), download.clone());
         self.world.spawn(Box::pin(async move {
             if !own.await.is_ok_and(|run| run.len() == count) {
-                tier.world.sleep(FAULT_TIME).await;
+                tier.world.sleep(FAILURE_TTL).await;
                 let cache = &mut *tier.cache.borrow_mut();
                 cache.remove(&key);
                 cache.loading_bytes -= bytes;

@@ -10,7 +10,7 @@ use highwater_metadata::tiers::{Extent, Span};
 use highwater_shards::ids::{LeaderEpoch, Offset, PartitionIndex};
 
 /// No upload gets an object number from here on.
-pub(crate) const GAPS_FROM: u64 = 1 << 63;
+pub(crate) const FIRST_GAP_NUMBER: u64 = 1 << 63;
 
 /// Returns a span for offsets that no known object holds. It reads like one whose object is lost, and expires with
 /// its `neighbour`.
@@ -20,7 +20,7 @@ pub(crate) fn gap(
     epoch: LeaderEpoch,
     neighbour: &Span,
 ) -> Span {
-    let object = GAPS_FROM | ((u64::from(index.0) << 43) ^ offsets.start.0);
+    let object = FIRST_GAP_NUMBER | ((u64::from(index.0) << 43) ^ offsets.start.0);
     Span {
         base: offsets.start,
         end: offsets.end,
@@ -34,7 +34,7 @@ pub(crate) fn gap(
 }
 
 pub(crate) fn is_gap(span: &Span) -> bool {
-    span.extent.object >= GAPS_FROM
+    span.extent.object >= FIRST_GAP_NUMBER
 }
 
 /// Returns adjoining spans from `from` to the end of the last candidate, with a [`gap`] wherever there is none.

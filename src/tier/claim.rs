@@ -33,8 +33,10 @@ pub(crate) struct ClaimHeartbeat {
 
 impl PrefixClaim {
     pub fn name(&self) -> String {
-        let beat = self.heartbeat.map(|beat| format!("-alive-{}-{}", beat.wall_ms, beat.interval_ms));
-        format!("{OWNERS}/{}{}.{}", self.generation, beat.unwrap_or_default(), self.cluster)
+        let write_heartbeat = self.heartbeat.map(|write_heartbeat| {
+            format!("-alive-{}-{}", write_heartbeat.wall_ms, write_heartbeat.interval_ms)
+        });
+        format!("{OWNERS}/{}{}.{}", self.generation, write_heartbeat.unwrap_or_default(), self.cluster)
     }
 
     fn parse(name: &str) -> Option<Self> {
@@ -96,7 +98,7 @@ impl<W: World> Tier<W> {
     }
 
     /// Only the name counts, so a claim that exists will do.
-    pub(crate) async fn sign(&self, claim: &PrefixClaim) -> Result<(), Fault> {
+    pub(crate) async fn write_claim(&self, claim: &PrefixClaim) -> Result<(), Fault> {
         match self.world.put(&claim.name(), envelope::seal(SIGN, &self.world.wall_ms()).into()).await {
             Err(Fault::Exists(_)) => Ok(()),
             result => result,
@@ -104,16 +106,16 @@ impl<W: World> Tier<W> {
     }
 
     /// Writes a heartbeat, and the claim if it is lost. `own` is the result of [`Self::own_claim`].
-    pub(crate) async fn beat(&self, own: &[PrefixClaim]) -> Result<(), Fault> {
+    pub(crate) async fn write_heartbeat(&self, own: &[PrefixClaim]) -> Result<(), Fault> {
         let Some(newest) = own.first() else { return Ok(()) };
         let wall_ms =
             self.world.wall_ms().max(newest.heartbeat.map_or(0, |last| last.wall_ms.saturating_add(1)));
         let heartbeat =
             Some(ClaimHeartbeat { wall_ms, interval_ms: self.settings.interval.as_millis() as i64 });
-        self.sign(&PrefixClaim { heartbeat, ..newest.clone() }).await?;
+        self.write_claim(&PrefixClaim { heartbeat, ..newest.clone() }).await?;
         let claim = PrefixClaim { heartbeat: None, ..newest.clone() };
         if !own.contains(&claim) {
-            self.sign(&claim).await?;
+            self.write_claim(&claim).await?;
         }
         let beats = own.iter().filter(|of| of.heartbeat.is_some());
         self.world.delete(beats.skip(GENERATIONS - 1).map(PrefixClaim::name).collect()).await
@@ -157,8 +159,11 @@ impl<W: World> Tier<W> {
             if !self.is_controller() {
                 return Ok(claims);
             }
-            self.sign(&PrefixClaim { generation: self.judge_unclaimed(&image).await?, ..first.clone() })
-                .await?;
+            self.write_claim(&PrefixClaim {
+                generation: self.judge_unclaimed(&image).await?,
+                ..first.clone()
+            })
+            .await?;
             claims = self.claims().await?;
         }
         let mut newest = claims.iter().take_while(|claim| claim.rank() == claims[0].rank());

@@ -23,7 +23,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::Fault;
-use crate::chain::GAPS_FROM;
+use crate::chain::FIRST_GAP_NUMBER;
 
 pub const INDEX: Schema = Schema { name: "index of batches", kind: 32, schema: 1 };
 pub const PAGE: Schema = Schema { name: "page of spans", kind: 33, schema: 1 };
@@ -62,7 +62,7 @@ pub fn parse_name(name: &str) -> Option<(Folder, u64, bool)> {
     };
     let ((topic, since), object) = (folder.split_once('-')?, u64::from_str_radix(number, 16).ok()?);
     let folder = Folder(TopicId(u128::from_str_radix(topic, 16).ok()?), Revision(since.parse().ok()?));
-    (number.len() == 16 && (is_patch || object < GAPS_FROM)).then_some((folder, object, is_patch))
+    (number.len() == 16 && (is_patch || object < FIRST_GAP_NUMBER)).then_some((folder, object, is_patch))
 }
 
 pub fn cluster_folder(cluster: &str) -> String {

@@ -14,7 +14,7 @@ use highwater_shards::ids::{Offset, PartitionId};
 use highwater_shards::mail::LogConfig;
 use highwater_shards::time::Instant;
 
-use crate::chain::GAPS_FROM;
+use crate::chain::FIRST_GAP_NUMBER;
 use crate::format::{PAGE, checksum, folder_name, object_name, parse_name, patches_name};
 use crate::manifests::{SavedManifest, folders};
 use crate::monitor::TierActivity;
@@ -68,13 +68,13 @@ impl<W: World> Tier<W> {
             let has_changes =
                 !has_failed && !folders(&self.world.image()).eq(maintenance.saved.folders.iter().copied());
             if !self.is_controller() || !self.is_owner.get() {
-                self.note(TierActivity::Keep, Ok(()));
+                self.note(TierActivity::Maintenance, Ok(()));
             } else if has_changes || self.world.now() >= due {
                 let result = self.keep_once(&mut maintenance).await;
                 has_failed = result.is_err();
                 due = self.world.now() + if has_failed { self.retry_time() } else { self.settings.interval };
                 self.note(
-                    TierActivity::Keep,
+                    TierActivity::Maintenance,
                     result.map_err(|fault| format!("cannot save the manifest or apply retention: {fault}")),
                 );
             }
@@ -83,7 +83,7 @@ impl<W: World> Tier<W> {
 
     async fn keep_once(self: &Rc<Self>, maintenance: &mut BucketMaintenance) -> Result<(), Fault> {
         let Some(claims) = self.own_claim().await.ok().filter(|own| !own.is_empty()) else { return Ok(()) };
-        let signed = self.beat(&claims).await;
+        let signed = self.write_heartbeat(&claims).await;
         let retained = self.retain().await;
         let mut manifests = self.manifests(&claims[0].cluster).await?;
         let saved = self.save(&mut maintenance.saved, &mut manifests).await;
@@ -177,7 +177,7 @@ impl<W: World> Tier<W> {
         names.extend(
             objects
                 .iter()
-                .filter(|(_, object)| *object < GAPS_FROM)
+                .filter(|(_, object)| *object < FIRST_GAP_NUMBER)
                 .map(|(folder, object)| object_name(*folder, *object)),
         );
         for folder in BTreeSet::from_iter(objects.iter().map(|(folder, _)| *folder)) {

@@ -46,7 +46,7 @@ pub struct Status {
 pub(crate) enum TierActivity {
     Claim,
     Upload,
-    Keep,
+    Maintenance,
     Offsets,
     Holes,
     Read,

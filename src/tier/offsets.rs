@@ -14,7 +14,7 @@ use crate::{Fault, Listed, Tier, World};
 /// After so many intervals without a group, the node asks whether it is deleted.
 const ABSENT_INTERVALS: u32 = 10;
 /// The most groups that it asks for in one interval.
-const ASKED_MAX: usize = 256;
+const DELETION_CHECKS_MAX: usize = 256;
 
 /// The committed offsets by group, and then by topic and partition.
 pub type Offsets = BTreeMap<String, BTreeMap<(String, u32), u64>>;
@@ -105,7 +105,9 @@ impl<W: World> Tier<W> {
             Vec::from_iter(groups.iter_mut().filter(|(_, group)| group.absent > ABSENT_INTERVALS));
         absent.sort_by_key(|(_, group)| std::cmp::Reverse(group.absent));
         let (mut deleted, until) = (Vec::new(), self.world.now() + self.retry_time());
-        for (name, group) in absent.into_iter().take(ASKED_MAX).take_while(|_| self.world.now() < until) {
+        for (name, group) in
+            absent.into_iter().take(DELETION_CHECKS_MAX).take_while(|_| self.world.now() < until)
+        {
             group.absent = 1;
             if self.world.is_group_deleted(name).await {
                 deleted.push(name.clone());

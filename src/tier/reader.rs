@@ -202,7 +202,7 @@ impl<W: World> Tier<W> {
         // The rest of a chunk that does not fit must wait in the cache, so the fetch goes on without it until there is room.
         if !first_whole && bytes_of(extents) > bytes_max as u64 && !self.cache.borrow().has(name, extents[0])
         {
-            self.load_ahead(name, extents);
+            self.prefetch(name, extents);
             return Ok(Answer::Read(Ok(ends.clone())));
         }
         let below = ends.first_unstable.filter(|_| is_committed).unwrap_or(ends.high_watermark);
@@ -250,7 +250,7 @@ impl<W: World> Tier<W> {
             for at in index.find(from)..extents.len() {
                 let run = run_of(&extents[at..], run_bytes);
                 let is_cached = self.cache.borrow().has(&source.name, run[0]);
-                if !(is_cached || (bytes_of(run) <= left && self.load_ahead(&source.name, run))) {
+                if !(is_cached || (bytes_of(run) <= left && self.prefetch(&source.name, run))) {
                     return None;
                 }
                 left = left.checked_sub(run[0].len.into())?;

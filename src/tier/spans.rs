@@ -20,8 +20,8 @@ use crate::objects::unless_lost;
 use crate::{Fault, Tier, World};
 
 /// How long the patches of a span are remembered, and a page that was rebuilt.
-const PATCHES_TIME: Duration = Duration::from_secs(1);
-const REBUILT_TIME: Duration = Duration::from_secs(600);
+const PATCHES_TTL: Duration = Duration::from_secs(1);
+const REBUILT_PAGE_TTL: Duration = Duration::from_secs(600);
 /// So many footers are read at once to rebuild a page.
 const FOOTERS_MAX: usize = 16;
 
@@ -124,7 +124,7 @@ impl<W: World> Tier<W> {
         };
         let tier = Rc::clone(self);
         let find = async move { tier.patches(place).await };
-        for patch in self.look_up(|all| &mut all.patches, place, PATCHES_TIME, find).await? {
+        for patch in self.look_up(|all| &mut all.patches, place, PATCHES_TTL, find).await? {
             if (patch.span.base..patch.span.end).contains(&at)
                 && let Some(found) = unless_lost(read(&patch).await)?
             {
@@ -163,7 +163,7 @@ impl<W: World> Tier<W> {
             return Ok(spans);
         }
         let tier = Rc::clone(self);
-        self.look_up(|all| &mut all.pages, place, REBUILT_TIME, async move { tier.rebuild(place).await })
+        self.look_up(|all| &mut all.pages, place, REBUILT_PAGE_TTL, async move { tier.rebuild(place).await })
             .await
     }
 
@@ -207,7 +207,7 @@ impl<W: World> Tier<W> {
             let lookup = find.boxed_local().shared();
             let (tier, own) = (Rc::clone(self), lookup.clone());
             self.world.spawn(Box::pin(async move {
-                tier.world.sleep(if own.await.is_ok() { time } else { PATCHES_TIME }).await;
+                tier.world.sleep(if own.await.is_ok() { time } else { PATCHES_TTL }).await;
                 kind(&mut tier.lookups.borrow_mut()).remove(&place.key());
             }));
             lookup

@@ -26,7 +26,7 @@ use crate::{Fault, Tier, World};
 
 const SURVEY_EVERY: Duration = Duration::from_millis(250);
 /// Objects that are not full are this far apart at least, because each request costs money.
-const SMALL_EVERY: Duration = Duration::from_millis(500);
+const PARTIAL_UPLOAD_INTERVAL: Duration = Duration::from_millis(500);
 /// A shard reads this much in one turn.
 const READ_BYTES: u32 = 256 * 1024;
 /// A fetch takes several whole chunks, so that nothing has to be kept for the next one.
@@ -46,7 +46,7 @@ struct UploadJobs {
     /// Until when the partitions are left out that could not be read, so that they hold up no others.
     backoff_until: BTreeMap<PartitionId, Instant>,
     objects: usize,
-    small_from: Instant,
+    next_partial_upload_at: Instant,
     /// No job begins before this time after a fault, and then only one.
     paused_until: Option<Instant>,
 }
@@ -143,12 +143,13 @@ impl<W: World> Tier<W> {
             waiting.truncate(if waiting[0].1.bytes >= full { 1 } else { ITEMS_MAX / 2 });
             let (since, is_full) =
                 (waiting[0].0, waiting.iter().map(|(_, of)| of.bytes).sum::<u64>() >= full);
-            let is_due = is_full || (now >= since + self.settings.interval && now >= jobs.small_from);
+            let is_due =
+                is_full || (now >= since + self.settings.interval && now >= jobs.next_partial_upload_at);
             is_due.then_some((since, is_full, topic, waiting))
         });
         let (_, is_full, topic, waiting) = due.min_by_key(|(since, ..)| *since)?;
         if !is_full {
-            jobs.small_from = now + SMALL_EVERY;
+            jobs.next_partial_upload_at = now + PARTIAL_UPLOAD_INTERVAL;
         }
         // A restore could not tell where a history begins if its second object could arrive without the first.
         let first = waiting[0].1;

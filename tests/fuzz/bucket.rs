@@ -52,11 +52,11 @@ fn manifest(parts: &[Part]) -> Vec<u8> {
         [PartitionState { replicas: vec![NodeId(1)], ..PartitionState::default() }].into_iter().collect();
     let config = Arc::new([("remote.storage.enable".to_owned(), "true".to_owned())].into());
     image.put_topic(Topic { id: FOLDER.0, name: "t".into(), partitions, config });
-    let mut shelf = TieredTopic { folder: FOLDER, ..TieredTopic::default() };
-    shelf
+    let mut tiered = TieredTopic { folder: FOLDER, ..TieredTopic::default() };
+    tiered
         .histories
         .insert(PartitionIndex(0), Arc::new(History { spans: vec![parts[2].span], ..History::default() }));
-    image.tiers.shelves.insert(FOLDER.0, shelf);
+    image.tiers.shelves.insert(FOLDER.0, tiered);
     snapshot::encode(&image)
 }
 

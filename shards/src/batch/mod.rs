@@ -50,7 +50,7 @@ pub(crate) use excess::DecompressionExcess;
 pub use filler::{FILLER_OFFSETS_MAX, filler};
 #[cfg_attr(not(internals), doc(hidden))]
 pub use intake::Intake;
-pub(crate) use rebuild::put_emptied;
+pub(crate) use rebuild::put_header_only;
 #[cfg_attr(not(internals), doc(hidden))]
 pub use rebuild::{RebuiltBatch, put_rebuilt};
 pub use record::{Record, Records};

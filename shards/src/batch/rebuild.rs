@@ -46,7 +46,7 @@ pub(super) fn set_crc(batch: &mut [u8]) {
 }
 
 /// Appends the header of `batch` without its records. It keeps the batch's offsets and its producer's sequence.
-pub(crate) fn put_emptied(out: &mut Vec<u8>, header: &super::BatchHeader, batch: &[u8]) {
+pub(crate) fn put_header_only(out: &mut Vec<u8>, header: &super::BatchHeader, batch: &[u8]) {
     let attributes = header.attributes.without_records();
     put_rebuilt(
         out,

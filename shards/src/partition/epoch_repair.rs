@@ -31,7 +31,7 @@ impl Partition {
     }
 
     /// Returns the epochs as far as they are exact.
-    pub(crate) fn epochs_to_tell(&self) -> EpochsResponse {
+    pub(crate) fn exact_epochs(&self) -> EpochsResponse {
         let end = self.derived_end().unwrap_or(self.ends.log);
         let mut starts = self.epochs.to_list();
         starts.retain(|&(_, start)| start < end);

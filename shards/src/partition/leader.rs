@@ -187,7 +187,7 @@ impl Partition {
     /// Sets the followers whose disks stand still. Returns those that the next ISR proposal leaves out for that.
     pub(crate) fn set_stalled(&mut self, is_stalled: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
         let PartitionRole::Leader(leader) = &mut self.role else { return Vec::new() };
-        leader.in_sync.stalled = leader.in_sync.holding_up(self.config.isr_min, is_stalled);
+        leader.in_sync.stalled = leader.in_sync.stalled_behind_leader(self.config.isr_min, is_stalled);
         leader.in_sync.stalled.clone()
     }
 
@@ -204,10 +204,11 @@ impl Partition {
     }
 
     /// Whether this replica leads, and every later leader will hear of a log start of at least `start` (rule R44).
-    pub(crate) fn has_spread_start(&self, start: Offset) -> bool {
+    pub(crate) fn is_log_start_replicated(&self, start: Offset) -> bool {
         self.in_sync().is_some_and(|in_sync| {
-            let is_too_few = self.quorum.as_ref().is_some_and(|quorum| in_sync.is_too_few(quorum));
-            in_sync.all_start_at(start) && !(is_too_few && self.owes_confirmation())
+            let is_isr_too_small =
+                self.quorum.as_ref().is_some_and(|quorum| in_sync.is_isr_too_small(quorum));
+            in_sync.all_start_at(start) && !(is_isr_too_small && self.owes_confirmation())
         })
     }
 

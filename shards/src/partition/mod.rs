@@ -72,7 +72,7 @@ pub struct Partition {
     epochs: EpochCache,
     producers: Producers,
     /// Whether a timer will call [`Partition::expire_producers`].
-    producers_armed: bool,
+    is_producer_expiry_armed: bool,
     /// The bytes that the shard has counted against its memory for producers on behalf of this replica.
     pub(crate) counted_bytes: usize,
     /// Idle time after which a producer is forgotten.
@@ -100,7 +100,7 @@ pub struct Partition {
     ends: Ends,
     high_watermark: Offset,
     /// The end of the records that were acknowledged without a wait for the high watermark.
-    pub(crate) acknowledged_early: Offset,
+    pub(crate) early_acked_end: Offset,
     /// Bytes appended as leader or as follower since the shard's start.
     pub(crate) bytes_written: u64,
     /// The produce and fetch requests that wait for the high watermark to advance.
@@ -184,7 +184,7 @@ impl Partition {
             config: PartitionConfig::default(),
             epochs: EpochCache::default(),
             producers: Producers::default(),
-            producers_armed: false,
+            is_producer_expiry_armed: false,
             counted_bytes: 0,
             producer_expiry: producers::EXPIRY,
             ledger: None,
@@ -201,7 +201,7 @@ impl Partition {
             log_start: Offset::ZERO,
             ends: Ends::default(),
             high_watermark: Offset::ZERO,
-            acknowledged_early: Offset::ZERO,
+            early_acked_end: Offset::ZERO,
             bytes_written: 0,
             waiters: Waiters::default(),
             audience: SubscribedFollowers::default(),
@@ -285,7 +285,7 @@ impl Partition {
         (!tiered.is_continued_by(self.log_start..self.ends.log, |at| self.epoch_of(at))).then_some(tiered.end)
     }
 
-    pub(crate) fn would_lead_anew(&self, assignment: &Assignment) -> bool {
+    pub(crate) fn would_become_leader(&self, assignment: &Assignment) -> bool {
         assignment.leader == Some(self.node) && self.leads() != Some(assignment.leader_epoch)
     }
 
@@ -376,7 +376,7 @@ impl Partition {
         self.ends = Ends { log: self.ends.log.min(end), flushed: self.ends.flushed.min(end) };
         self.log_start = self.log_start.min(end);
         self.high_watermark = self.high_watermark.min(end);
-        self.acknowledged_early = self.acknowledged_early.min(end);
+        self.early_acked_end = self.early_acked_end.min(end);
         self.epochs.cut(end);
         self.producers.cut(end);
         if let Some(ledger) = &mut self.ledger {
@@ -465,7 +465,7 @@ impl Partition {
     ///
     /// Call this for each idempotent append, and call [`Partition::expire_producers`] at the deadline.
     pub fn arm_producers(&mut self, now: Instant) -> Option<Instant> {
-        let first = !std::mem::replace(&mut self.producers_armed, true);
+        let first = !std::mem::replace(&mut self.is_producer_expiry_armed, true);
         first.then(|| self.producers.idle_since().unwrap_or(now) + self.producer_expiry)
     }
 
@@ -474,7 +474,7 @@ impl Partition {
     pub fn expire_producers(&mut self, now: Instant) -> Option<Instant> {
         self.producers.expire_idle(now, self.producer_expiry);
         let next = self.producers.idle_since().map(|since| since + self.producer_expiry);
-        self.producers_armed = next.is_some();
+        self.is_producer_expiry_armed = next.is_some();
         next
     }
 

@@ -35,9 +35,9 @@ pub const PRODUCERS_MAX: usize = 10_000;
 /// After a longer truncation, the partition may know only a producer's next sequence number, not its recent batches.
 pub const UNDO_MAX: usize = 1_024;
 
-/// The granularity of idle times. It is coarse so that a busy producer's entry in the `by_idleness` index is not
+/// The granularity of idle times. It is coarse so that a busy producer's entry in the `by_last_activity` index is not
 /// updated on every batch.
-const IDLE_GRAIN: Duration = Duration::from_secs(1);
+const IDLE_GRANULARITY: Duration = Duration::from_secs(1);
 
 /// The memory that a producer takes in both indexes and in a checkpoint, if it has sent one batch.
 const ENTRY_BYTES: usize = 160;
@@ -67,7 +67,7 @@ pub struct Producers {
     /// The number of entries that are `StoredProducer::Several`.
     several: usize,
     /// All producers, ordered by the time of their last activity (`ProducerSequences::noted`), oldest first.
-    by_idleness: BTreeSet<(Instant, ProducerId)>,
+    by_last_activity: BTreeSet<(Instant, ProducerId)>,
     /// When the last unknown producer came.
     last_added: Instant,
     /// The undo log: the producer state before each recent batch, in offset order.
@@ -123,7 +123,7 @@ impl Producers {
         Self {
             by_id: BTreeMap::new(),
             several: 0,
-            by_idleness: BTreeSet::new(),
+            by_last_activity: BTreeSet::new(),
             last_added: Instant::ZERO,
             undo: VecDeque::new(),
             producers_max,
@@ -198,15 +198,15 @@ impl Producers {
         let before = self.get(id);
         self.undo.push_back(ProducerUndo { base_offset, id, before });
         let mut producer = match before {
-            Some(known) if now - known.noted < IDLE_GRAIN && known.noted >= self.last_added => known,
-            Some(known) => ProducerSequences { noted: self.after_all(now), ..known },
+            Some(known) if now - known.noted < IDLE_GRANULARITY && known.noted >= self.last_added => known,
+            Some(known) => ProducerSequences { noted: self.next_activity_time(now), ..known },
             None => {
                 if self.by_id.len() >= self.producers_max
                     && let Some((_, idlest)) = self.idlest(is_spared)
                 {
                     self.forget(idlest);
                 }
-                self.last_added = self.after_all(now);
+                self.last_added = self.next_activity_time(now);
                 ProducerSequences { epoch, noted: self.last_added, batches: Default::default(), kept: 0 }
             }
         };
@@ -219,8 +219,8 @@ impl Producers {
 
     /// Returns `now`, or else the first instant after the last activity of all producers. A replay or a catch-up
     /// records many batches at one instant, and their producers must still be evicted in the order of the log.
-    fn after_all(&self, now: Instant) -> Instant {
-        self.by_idleness.last().map_or(now, |&(noted, _)| now.max(noted + Duration::from_nanos(1)))
+    fn next_activity_time(&self, now: Instant) -> Instant {
+        self.by_last_activity.last().map_or(now, |&(noted, _)| now.max(noted + Duration::from_nanos(1)))
     }
 
     fn get(&self, id: ProducerId) -> Option<ProducerSequences> {
@@ -243,14 +243,14 @@ impl Producers {
         };
         self.several += usize::from(kept > 1);
         self.by_id.insert(id, entry);
-        self.by_idleness.insert((noted, id));
+        self.by_last_activity.insert((noted, id));
     }
 
     pub(crate) fn forget(&mut self, id: ProducerId) {
         if let Some(entry) = self.by_id.remove(&id) {
             self.several -= usize::from(matches!(entry, StoredProducer::Several(_)));
             assert!(
-                self.by_idleness.remove(&(entry.unpack().noted, id)),
+                self.by_last_activity.remove(&(entry.unpack().noted, id)),
                 "both maps hold the same producers"
             );
         }
@@ -258,7 +258,7 @@ impl Producers {
 
     /// Returns the producer that has been idle the longest, and since when. Skips those for which `is_spared` is true.
     pub(super) fn idlest(&self, is_spared: impl Fn(ProducerId) -> bool) -> Option<(Instant, ProducerId)> {
-        self.by_idleness.iter().copied().find(|&(_, id)| !is_spared(id))
+        self.by_last_activity.iter().copied().find(|&(_, id)| !is_spared(id))
     }
 
     /// Returns the memory that the producers take, without the undo log.
@@ -347,7 +347,7 @@ impl Producers {
                 self.undo.push_back(undo);
                 break;
             }
-            self.put_back(undo);
+            self.undo_batch(undo);
         }
         let all = self.by_id.iter().map(|(&id, entry)| (id, entry.unpack()));
         let beyond: Vec<_> = all.filter(|(_, producer)| producer.newest().base_offset >= end).collect();
@@ -357,7 +357,7 @@ impl Producers {
                 && let Some(before) = end.0.checked_sub(1)
                 && producer.kept == 0
             {
-                producer.push(BatchMetadata::none_before(next.first, Offset(before)));
+                producer.push(BatchMetadata::placeholder_before(next.first, Offset(before)));
             }
             if producer.kept == 0 { self.forget(id) } else { self.put(id, producer) }
         }
@@ -365,7 +365,7 @@ impl Producers {
 
     /// Undoes the effect of one batch on its producer's state. Does nothing if the producer has expired or been
     /// evicted.
-    fn put_back(&mut self, undo: ProducerUndo) {
+    fn undo_batch(&mut self, undo: ProducerUndo) {
         let Some(known) = self.get(undo.id) else { return };
         match undo.before {
             Some(before) => self.put(undo.id, ProducerSequences { noted: known.noted, ..before }),
@@ -379,7 +379,7 @@ impl Producers {
     }
 
     pub(super) fn expire_idle(&mut self, now: Instant, idle: Duration) {
-        while let Some(&(noted, id)) = self.by_idleness.first()
+        while let Some(&(noted, id)) = self.by_last_activity.first()
             && now - noted >= idle
         {
             self.forget(id);
@@ -393,7 +393,7 @@ impl Producers {
 
     /// Returns when the producer that has been idle the longest was last active.
     pub(super) fn idle_since(&self) -> Option<Instant> {
-        self.by_idleness.first().map(|&(noted, _)| noted)
+        self.by_last_activity.first().map(|&(noted, _)| noted)
     }
 
     /// Returns the number of producers that the partition tracks.
@@ -466,7 +466,7 @@ impl BatchMetadata {
     /// batches that were all truncated, and never matches a retried batch.
     ///
     /// A later truncation treats the placeholder like a batch at `base_offset`.
-    fn none_before(next: Sequence, base_offset: Offset) -> Self {
+    fn placeholder_before(next: Sequence, base_offset: Offset) -> Self {
         Self { first: next, last: before(next), base_offset }
     }
 
@@ -646,7 +646,7 @@ mod tests {
             append(&mut p, &batch(id, 0, sequence, 1), base);
         }
         for p in [&Producers::from_list(at(1), &p.to_list(), &[]), &p] {
-            assert!(p.by_idleness.iter().map(|(_, id)| id.0).eq([3, 2, 1]));
+            assert!(p.by_last_activity.iter().map(|(_, id)| id.0).eq([3, 2, 1]));
             assert_eq!(p.bytes(), 3 * ENTRY_BYTES + HISTORY_BYTES);
         }
         assert_eq!(size_of::<StoredProducer>(), 32);
@@ -739,7 +739,7 @@ mod tests {
             kept.cut(Offset(end));
             assert_eq!(live.to_list(), left.to_list(), "{end}");
             assert_eq!(kept.to_list(), left.to_list(), "{end}, from a checkpoint");
-            assert_eq!(live.by_idleness.len(), live.len());
+            assert_eq!(live.by_last_activity.len(), live.len());
         }
     }
 

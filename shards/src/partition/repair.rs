@@ -66,7 +66,7 @@ pub(crate) enum RepairStep {
 pub(crate) enum RewriteOutcome {
     Done,
     /// Nobody supplied what the segment lacks.
-    InVain,
+    NotSupplied,
     /// The log has changed meanwhile, or the disk failed.
     Cancelled,
 }
@@ -89,20 +89,20 @@ pub(crate) struct ReplicaRepair {
     /// The number of passes in a row that have left holes.
     passes: u32,
     /// No pass begins before this time, so that passes in vain take a small share of the disk.
-    rests_until: Instant,
+    backoff_until: Instant,
     /// Whether every other replica has said in this pass that it lacks a range too.
     has_no_source: bool,
     accepts_loss: bool,
     is_deriving: bool,
     /// Whether the log ends before tombstones that its leader may have removed.
-    pub ends_stale: bool,
+    pub misses_tombstones: bool,
     /// The number of missing offsets when that was last logged.
     pub logged: u64,
 }
 
 impl ReplicaRepair {
-    pub fn rests_until(&self) -> Instant {
-        self.rests_until
+    pub fn backoff_until(&self) -> Instant {
+        self.backoff_until
     }
 
     pub fn accepts_loss(&self) -> bool {
@@ -111,11 +111,11 @@ impl ReplicaRepair {
 
     /// Begins a pass that gives up what no replica has.
     pub fn accept_loss(&mut self, now: Instant) {
-        (self.accepts_loss, self.from, self.rests_until) = (true, Offset::ZERO, now);
+        (self.accepts_loss, self.from, self.backoff_until) = (true, Offset::ZERO, now);
     }
 
     fn is_stale(&self, log: &LogCondition<'_>) -> bool {
-        self.ends_stale
+        self.misses_tombstones
             || (!self.accepts_loss
                 && log.removal.has_lost_tombstones(log.offsets.start, log.cleaned, log.holes))
     }
@@ -134,7 +134,7 @@ impl ReplicaRepair {
     }
 
     pub fn next(&self, log: &LogCondition<'_>) -> RepairStep {
-        if log.holes.is_empty() && !self.ends_stale {
+        if log.holes.is_empty() && !self.misses_tombstones {
             return if log.derived_end.is_none() { RepairStep::Whole } else { RepairStep::Wait };
         }
         if log.source == RepairSource::None || self.phase != RepairPhase::Idle {
@@ -199,7 +199,7 @@ impl ReplicaRepair {
         };
         let (rest, again) = match outcome {
             RewriteOutcome::Done => (Duration::ZERO, Duration::ZERO),
-            RewriteOutcome::InVain => {
+            RewriteOutcome::NotSupplied => {
                 self.from = end;
                 (took * 4, Duration::ZERO)
             }
@@ -210,7 +210,7 @@ impl ReplicaRepair {
         } else {
             RareBranch::RepairFails
         });
-        self.rests_until = now + if self.accepts_loss { again } else { rest.max(again) };
+        self.backoff_until = now + if self.accepts_loss { again } else { rest.max(again) };
         (fetched_to, now + again)
     }
 
@@ -219,8 +219,8 @@ impl ReplicaRepair {
         assert_eq!(self.phase, RepairPhase::Idle, "a pass ends between segments");
         let wait = PASS_WAIT_MIN.saturating_mul(1 << self.passes.min(20)).min(PASS_WAIT_MAX);
         (self.from, self.passes, self.accepts_loss) = (Offset::ZERO, self.passes + 1, false);
-        self.rests_until = self.rests_until.max(now + PASS_WAIT_MIN);
-        (std::mem::take(&mut self.has_no_source), self.rests_until.max(now + wait))
+        self.backoff_until = self.backoff_until.max(now + PASS_WAIT_MIN);
+        (std::mem::take(&mut self.has_no_source), self.backoff_until.max(now + wait))
     }
 }
 
@@ -260,8 +260,14 @@ mod tests {
     #[test]
     fn a_pass_tries_each_hole_once() {
         let (mut repair, mut log) = (ReplicaRepair::default(), log(40));
-        assert_eq!(rewrite(&mut repair, &mut log, RewriteOutcome::InVain, 20), RepairStep::Fill(Offset(0)));
-        assert_eq!(rewrite(&mut repair, &mut log, RewriteOutcome::InVain, 40), RepairStep::Fill(Offset(20)));
+        assert_eq!(
+            rewrite(&mut repair, &mut log, RewriteOutcome::NotSupplied, 20),
+            RepairStep::Fill(Offset(0))
+        );
+        assert_eq!(
+            rewrite(&mut repair, &mut log, RewriteOutcome::NotSupplied, 40),
+            RepairStep::Fill(Offset(20))
+        );
         assert_eq!(repair.next(&log), RepairStep::EndPass);
         repair.end_pass(Instant::ZERO);
         assert_eq!(repair.next(&log), RepairStep::Fill(Offset(0)));
@@ -285,7 +291,7 @@ mod tests {
 
     #[test]
     fn a_log_that_ends_before_removed_tombstones_resumes_once_it_is_recopied() {
-        let mut repair = ReplicaRepair { ends_stale: true, ..ReplicaRepair::default() };
+        let mut repair = ReplicaRepair { misses_tombstones: true, ..ReplicaRepair::default() };
         let mut log = LogCondition {
             offsets: Offset(5)..Offset(10),
             holes: &[],

@@ -49,7 +49,7 @@ pub(crate) enum TrustTransition {
     /// It has won a comparison that an operator has ended.
     WonByOperator,
     /// An operator has accepted its loss, and it passes the lead on.
-    Excused,
+    LossAcceptedOnHandover,
     /// Another replica leads.
     Follows,
 }
@@ -100,9 +100,9 @@ impl ReplicaTrust {
             TrustTransition::Won if self.is_proven() => self,
             TrustTransition::InSync | TrustTransition::Won => Self::Proven,
             TrustTransition::WonByOperator => Self::LossAccepted,
-            TrustTransition::Excused if self.is_suspect() => Self::Unproven,
+            TrustTransition::LossAcceptedOnHandover if self.is_suspect() => Self::Unproven,
             TrustTransition::Follows if self == Self::LossAccepted => Self::Proven,
-            TrustTransition::Excused | TrustTransition::Follows => self,
+            TrustTransition::LossAcceptedOnHandover | TrustTransition::Follows => self,
         };
         if self == Self::Suspect && next.is_proven() {
             marks::reach(RareBranch::SuspectProven);
@@ -134,6 +134,6 @@ mod tests {
     fn an_accepted_loss_holds_for_as_long_as_the_replica_leads() {
         assert_eq!(after(&[Damaged, WonByOperator, InSync, Won]), ReplicaTrust::LossAccepted);
         assert_eq!(after(&[Damaged, WonByOperator, Follows]), ReplicaTrust::Proven);
-        assert_eq!(after(&[Damaged, Excused]), ReplicaTrust::Unproven);
+        assert_eq!(after(&[Damaged, LossAcceptedOnHandover]), ReplicaTrust::Unproven);
     }
 }

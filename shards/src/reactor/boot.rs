@@ -42,7 +42,7 @@ const PORT_RETRY: Duration = Duration::from_millis(30);
 const CONTROL_SLOTS: usize = 1024;
 
 /// How long to wait for a cancelled shard to exit. The shard itself waits at most 5 s for its in-flight I/O.
-const CANCEL_MAX: Duration = Duration::from_secs(6);
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// The default limit on the segment and index files that a shard keeps open.
 pub const OPEN_FILES_MAX: usize = 512;
@@ -174,7 +174,7 @@ struct ShardExits {
 impl Drop for ShardExits {
     fn drop(&mut self) {
         self.cancel_on_drop.iter().for_each(Gate::cancel);
-        while !self.cancel_on_drop.is_empty() && self.channel.recv_timeout(CANCEL_MAX).is_ok() {}
+        while !self.cancel_on_drop.is_empty() && self.channel.recv_timeout(CANCEL_TIMEOUT).is_ok() {}
     }
 }
 

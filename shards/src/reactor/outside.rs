@@ -23,7 +23,7 @@ use crate::observation::Observation;
 pub(super) const OUTSIDE: ShardId = ShardId::OUTSIDE;
 
 /// Maximum number of messages from other threads that a shard handles per event loop iteration.
-const TURN_MAX: usize = 1024;
+const MESSAGES_PER_TURN: usize = 1024;
 
 thread_local!(static SHARDS_HERE: Cell<usize> = const { Cell::new(0) });
 
@@ -241,6 +241,6 @@ impl GateReceiver {
     }
 
     pub fn turn(&mut self) -> impl Iterator<Item = FromOutside> + '_ {
-        std::iter::from_fn(|| self.next()).take(TURN_MAX)
+        std::iter::from_fn(|| self.next()).take(MESSAGES_PER_TURN)
     }
 }

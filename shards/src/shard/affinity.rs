@@ -3,10 +3,10 @@
 use crate::ids::ShardId;
 
 /// The lead that another shard needs for a client's first move. It doubles with each move, so that clients come to rest.
-const LEAD_MIN: u32 = 32;
+const MARGIN_MIN: u32 = 32;
 const DOUBLINGS_MAX: u32 = 12;
 /// An operation elsewhere takes this much from a shard's lead. So a shard gains only with over three quarters of them.
-const LOSS: u32 = 3;
+const MISS_PENALTY: u32 = 3;
 
 /// Where a client's operations go.
 #[derive(Debug, Default)]
@@ -34,8 +34,8 @@ impl ShardAffinity {
 
     /// Counts an operation, and returns whether its shard has won the client.
     pub fn count(&mut self, shard: ShardId) -> bool {
-        let needed = LEAD_MIN << self.moves.min(DOUBLINGS_MAX);
-        match self.lead.checked_sub(LOSS) {
+        let needed = MARGIN_MIN << self.moves.min(DOUBLINGS_MAX);
+        match self.lead.checked_sub(MISS_PENALTY) {
             _ if shard == self.preferred_shard => self.lead = needed.min(self.lead + 1),
             Some(lead) => self.lead = lead,
             None => (self.preferred_shard, self.lead) = (shard, 1),

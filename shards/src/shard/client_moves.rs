@@ -13,7 +13,7 @@ use crate::ids::{ConnId, ShardId};
 impl<F: Front> Shard<F> {
     /// Counts an operation of a client for the shard that runs it.
     #[inline]
-    pub(super) fn weigh(&mut self, conn: ConnId, shard: ShardId) {
+    pub(super) fn record_affinity(&mut self, conn: ConnId, shard: ShardId) {
         let Some(client) = self.clients.by_id.get_mut(&conn).filter(|client| !client.affinity.is_leaving())
         else {
             return;
@@ -48,7 +48,7 @@ impl<F: Front> Shard<F> {
         let is_open = self.stop == ShardStopStage::No && !client.closing && client.unsent_bytes == 0;
         let Some(session) = client.session.take_if(|session| is_open && is_fit(session)) else {
             client.affinity.lead = 0;
-            self.go_on(conn);
+            self.process_frames(conn);
             return None;
         };
         let ClientConnection { peer, waiting: frames, affinity, .. } = self.clients.by_id.remove(&conn)?;
@@ -87,6 +87,6 @@ impl<F: Front> Shard<F> {
         }
         self.clients.by_id.insert(conn, client);
         self.run_acts(conn, acts);
-        self.go_on(conn);
+        self.process_frames(conn);
     }
 }

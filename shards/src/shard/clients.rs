@@ -19,7 +19,7 @@ use crate::time::Instant;
 /// How long a client may wait for the node to be ready. The client is then disconnected, so that it tries another node.
 /// This must be below 10 s: after that long without a first response, Kafka clients assume that the node runs a very
 /// old version.
-const EARLY_MAX: Duration = Duration::from_secs(5);
+const READY_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct ClientConnections<F: Front> {
     pub by_id: Map<ConnId, ClientConnection<F>>,
@@ -136,8 +136,8 @@ impl<F: Front> Shard<F> {
                     client.unsent_bytes -= bytes;
                     self.clients.unsent_bytes -= bytes;
                     match self.front.duplex(conn.listener()) {
-                        Some(_) => self.tell_duplex(conn, DuplexEvent::Sent(bytes)),
-                        None => self.go_on(conn),
+                        Some(_) => self.notify_duplex(conn, DuplexEvent::Sent(bytes)),
+                        None => self.process_frames(conn),
                     }
                 }
             }
@@ -145,12 +145,12 @@ impl<F: Front> Shard<F> {
         }
     }
 
-    pub(super) fn tell_duplex(&mut self, conn: ConnId, event: DuplexEvent) {
+    pub(super) fn notify_duplex(&mut self, conn: ConnId, event: DuplexEvent) {
         match self.clients.by_id.get_mut(&conn) {
             Some(client) if event == DuplexEvent::InputEnded => client.is_end_waiting = true,
             _ => self.with_session(conn, |front, cx, session| front.on_duplex(cx, session, event)),
         }
-        self.go_on(conn);
+        self.process_frames(conn);
     }
 
     fn on_opened(&mut self, conn: ConnId, peer: SocketAddr) {
@@ -163,26 +163,26 @@ impl<F: Front> Shard<F> {
         } else if self.clients.is_ready {
             self.open_session(conn);
         } else {
-            self.clients.early.push_back((self.replicas.now + EARLY_MAX, conn));
-            self.arm_early();
+            self.clients.early.push_back((self.replicas.now + READY_TIMEOUT, conn));
+            self.arm_ready_timeout();
         }
     }
 
-    fn arm_early(&mut self) {
+    fn arm_ready_timeout(&mut self) {
         if let Some(&(until, _)) = self.clients.early.front() {
             self.timers.set(ShardTimer::Early, until);
         }
     }
 
     /// Disconnects clients that timed out waiting for the node to be ready.
-    pub(super) fn expire_early(&mut self) {
+    pub(super) fn expire_early_clients(&mut self) {
         while let Some(&(until, conn)) = self.clients.early.front()
             && until <= self.replicas.now
         {
             self.clients.early.pop_front();
             self.close(conn, CloseReason::Idle);
         }
-        self.arm_early();
+        self.arm_ready_timeout();
     }
 
     fn open_session(&mut self, conn: ConnId) {
@@ -208,7 +208,7 @@ impl<F: Front> Shard<F> {
 
     fn on_frame(&mut self, conn: ConnId, frame: Bytes) {
         if conn == ConnId::INSIDE {
-            self.tell_host(HostInput::Wake);
+            self.notify_host(HostInput::Wake);
             self.front
                 .on_knock(&mut |conn| self.replicas.answers.push_back((conn, Token(0), Answer::Readable)));
         } else {
@@ -220,12 +220,12 @@ impl<F: Front> Shard<F> {
             return;
         }
         client.waiting.push_back(frame);
-        self.go_on(conn);
+        self.process_frames(conn);
     }
 
     /// Handles the client's queued frames until none is left or the client reaches a backpressure limit. Then tells the
     /// driver to pause receiving if the client is at a limit, or to resume receiving if not.
-    pub(super) fn go_on(&mut self, conn: ConnId) {
+    pub(super) fn process_frames(&mut self, conn: ConnId) {
         loop {
             let may = self.may_take(conn);
             let Some(client) = self.clients.by_id.get_mut(&conn) else { return };
@@ -284,15 +284,15 @@ impl<F: Front> Shard<F> {
 
     pub(super) fn on_reply(&mut self, conn: ConnId, token: Token, reply: F::Reply) {
         if let Some(guest) = GuestId::at(conn) {
-            return self.tell_host(HostInput::Completed(guest, token, GuestCompletion::Reply(reply)));
+            return self.notify_host(HostInput::Completed(guest, token, GuestCompletion::Reply(reply)));
         }
         self.with_session(conn, |front, cx, session| front.on_reply(cx, session, token, reply));
-        self.go_on(conn);
+        self.process_frames(conn);
     }
 
     pub(super) fn on_session_timeout(&mut self, conn: ConnId, token: Token) {
         self.with_session(conn, |front, cx, session| front.on_timeout(cx, session, token));
-        self.go_on(conn);
+        self.process_frames(conn);
     }
 
     /// Passes the queued results of partition operations to the sessions that submitted them. A session may react by
@@ -305,7 +305,7 @@ impl<F: Front> Shard<F> {
                 continue;
             }
             if let Some(guest) = GuestId::at(conn) {
-                self.tell_host(HostInput::Completed(guest, token, GuestCompletion::Answer(answer)));
+                self.notify_host(HostInput::Completed(guest, token, GuestCompletion::Answer(answer)));
                 continue;
             }
             if let Some(conn) = relayed(conn) {
@@ -313,7 +313,7 @@ impl<F: Front> Shard<F> {
                 continue;
             }
             self.with_session(conn, |front, cx, session| front.on_answer(cx, session, token, answer));
-            self.go_on(conn);
+            self.process_frames(conn);
         }
     }
 
@@ -327,13 +327,13 @@ impl<F: Front> Shard<F> {
         self.timers.cancel(ShardTimer::Early);
         for (_, conn) in std::mem::take(&mut self.clients.early) {
             self.open_session(conn);
-            self.go_on(conn);
+            self.process_frames(conn);
         }
     }
 
     pub(super) fn pause_all_clients(&mut self) {
         for conn in self.clients.ids() {
-            self.go_on(conn);
+            self.process_frames(conn);
         }
     }
 
@@ -407,7 +407,7 @@ impl<F: Front> Shard<F> {
     ) {
         let Some((shard, op)) = self.route(shard, partition, (conn, token, op)) else { return };
         if self.clients.may_move && !matches!(op, Op::Unwatch) {
-            self.weigh(conn, shard);
+            self.record_affinity(conn, shard);
         }
         let reply_to = ReplyTo { shard: self.config.shard, conn, token };
         if shard == self.config.shard {

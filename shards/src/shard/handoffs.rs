@@ -21,9 +21,9 @@ use crate::partition::waiters::Waiter;
 use crate::time::Instant;
 
 /// How long the log may take to be written out while it serves.
-const WARM_MAX: Duration = Duration::from_secs(10);
+const WARM_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long requests are held before the shard gives the handoff up.
-const DRAIN_MAX: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The listener in the id of another thread's connection, when this shard has forwarded its request.
 const RELAYED: u8 = ConnId::NODES - 1;
 
@@ -87,7 +87,7 @@ impl<F: Front> Shard<F> {
         self.outputs.push_back(Output::Mail { to, mail });
     }
 
-    pub(super) fn on_order(&mut self, handoff: Handoff, order: HandoffCommand) {
+    pub(super) fn on_handoff_command(&mut self, handoff: Handoff, order: HandoffCommand) {
         let is_current = self.handoffs.leaving.as_ref().is_some_and(|leaving| leaving.handoff == handoff);
         let refusal = match order {
             HandoffCommand::Expect => match self.replicas.storage.expect(handoff.partition) {
@@ -115,7 +115,7 @@ impl<F: Front> Shard<F> {
         let is_busy = self.replicas.storage.has_stale_syncs();
         self.obstacle(slot).or(is_busy.then_some("its core is busy")).map_or(Ok(()), Err)?;
         self.replicas.storage.begin_leaving(slot);
-        self.timers.set(ShardTimer::Handoff, self.replicas.now + WARM_MAX);
+        self.timers.set(ShardTimer::Handoff, self.replicas.now + WARM_TIMEOUT);
         let (stage, held, role) =
             (OutgoingHandoffStage::Warming, Default::default(), ReplicationRole::default());
         self.handoffs.leaving = Some(OutgoingHandoff { handoff, slot, since, stage, held, role });
@@ -147,7 +147,7 @@ impl<F: Front> Shard<F> {
             OutgoingHandoffStage::Warming if is_ready => {
                 (leaving.stage, leaving.held.0) = (OutgoingHandoffStage::Draining, now);
                 leaving.role = self.replication.freeze(slot);
-                self.timers.set(ShardTimer::Handoff, now + DRAIN_MAX);
+                self.timers.set(ShardTimer::Handoff, now + DRAIN_TIMEOUT);
             }
             OutgoingHandoffStage::Draining if self.replicas.is_drained(slot) => {
                 marks::reach(RareBranch::HandoffFrozen);
@@ -178,7 +178,7 @@ impl<F: Front> Shard<F> {
         };
         marks::reach(RareBranch::HandoffGivenUp);
         self.timers.cancel(ShardTimer::Handoff);
-        self.replicas.storage.stay();
+        self.replicas.storage.cancel_leaving();
         self.replication.thaw(slot, &role);
         held.1.into_iter().for_each(|(to, op)| self.run(to, handoff.partition, op));
     }
@@ -203,7 +203,7 @@ impl<F: Front> Shard<F> {
         };
         self.replication.detach(slot, handoff.to);
         let (partition, log, mut waiters) = self.replicas.detach(slot);
-        waiters.iter_mut().for_each(|waiter| waiter.reply_to = self.pass_on(waiter.reply_to, true));
+        waiters.iter_mut().for_each(|waiter| waiter.reply_to = self.relay_reply_to(waiter.reply_to, true));
         self.handoffs.routes.insert(handoff.partition, handoff.to);
         let in_transit = Arc::new(ReplicaInTransit { partition, log: (log, since), waiters, role });
         self.mail(handoff.to, ShardMail::Handoff(Mail::Replica(handoff, in_transit)));
@@ -213,7 +213,7 @@ impl<F: Front> Shard<F> {
     }
 
     /// Returns the address to which another shard answers a request that has reached this one.
-    fn pass_on(&mut self, mut to: ReplyTo, is_answered: bool) -> ReplyTo {
+    fn relay_reply_to(&mut self, mut to: ReplyTo, is_answered: bool) -> ReplyTo {
         // Only this shard knows the thread by that id.
         if to.shard == ShardId::OUTSIDE {
             let conn = ConnId(to.conn.0 | u64::from(RELAYED) << ConnId::LISTENER_SHIFT);
@@ -230,7 +230,7 @@ impl<F: Front> Shard<F> {
 
     /// Returns `op` if it is for this shard to run now. Otherwise holds it or forwards it.
     #[inline]
-    pub(super) fn divert(&mut self, to: ReplyTo, partition: PartitionId, op: Op) -> Option<Op> {
+    pub(super) fn hold_or_forward(&mut self, to: ReplyTo, partition: PartitionId, op: Op) -> Option<Op> {
         if self.handoffs.leaving.is_none() && self.handoffs.routes.is_empty() {
             return Some(op);
         }
@@ -248,7 +248,7 @@ impl<F: Front> Shard<F> {
         }
         match self.handoffs.routes.get(&partition) {
             Some(&owner) if owner != self.config.shard && self.replicas.slot(partition).is_none() => {
-                let reply_to = self.pass_on(to, is_answered);
+                let reply_to = self.relay_reply_to(to, is_answered);
                 self.mail(owner, ShardMail::Op { reply_to, partition, op });
                 None
             }
@@ -287,8 +287,8 @@ impl<F: Front> Shard<F> {
         }
         self.set_view(view);
         self.front.on_moved(handoff.partition, handoff.from, handoff.to);
-        self.tell_host(HostInput::Moved(handoff));
-        self.wake_inside();
+        self.notify_host(HostInput::Moved(handoff));
+        self.wake_in_process();
     }
 
     pub(super) fn on_handoff_mail(&mut self, mail: Mail) {
@@ -311,7 +311,7 @@ impl<F: Front> Shard<F> {
                 }
                 self.handoffs.rerouted = Some(handoff.number);
             }
-            Mail::Guests(state) => self.tell_host(HostInput::Arrived(state)),
+            Mail::Guests(state) => self.notify_host(HostInput::Arrived(state)),
             Mail::Connection(_) => unreachable!("the driver takes connections"),
         }
     }

@@ -30,7 +30,7 @@ impl<F: Front> HostRunner<F> {
 }
 
 impl<F: Front> Shard<F> {
-    pub(super) fn tell_host(&mut self, input: HostInput<F::Reply>) {
+    pub(super) fn notify_host(&mut self, input: HostInput<F::Reply>) {
         let (Some(host), Some(view)) = (&mut self.hosting.host, &self.view) else {
             if let HostInput::Call(from, ..) = input {
                 self.replicas.answer(from, Answer::Called(Err(PartitionError::NotOwned)));
@@ -70,7 +70,7 @@ impl<F: Front> Shard<F> {
 
     /// Ends the host while the connections are still open, so that its callers get their answers.
     pub(super) fn stop_host(&mut self) {
-        self.tell_host(HostInput::Stop);
+        self.notify_host(HostInput::Stop);
         self.hosting.host = None;
         self.deliver();
     }

@@ -44,7 +44,7 @@ impl<F: Front> Shard<F> {
     }
 
     pub(super) fn observation(&mut self, now: Instant) -> Observation {
-        let traces = self.replicas.tracer.observe(now);
+        let traces = self.replicas.tracer.enable_and_collect(now);
         let (replicas, stats) = (&self.replicas, &self.replicas.stats);
         let replica = |slot| {
             let partition = &replicas.partitions[slot];

@@ -373,7 +373,7 @@ impl<F: Front> Shard<F> {
     }
 
     /// Wakes the host and the in-process session, as a knock of another thread does.
-    fn wake_inside(&mut self) {
+    fn wake_in_process(&mut self) {
         self.on_client(ClientInput::Frame { conn: ConnId::INSIDE, frame: bytes::Bytes::new() });
     }
 
@@ -393,7 +393,7 @@ impl<F: Front> Shard<F> {
                 }
                 self.outputs.push_back(Output::Control(ToControl::Applied { revision }));
                 self.check_ready();
-                self.wake_inside();
+                self.wake_in_process();
             }
             FromControl::Reply { conn, token, reply } => self.on_reply(conn, token, reply),
             FromControl::Stats { id } => {
@@ -422,8 +422,10 @@ impl<F: Front> Shard<F> {
                 self.replicas.on_lease(until);
             }
             FromControl::CatchUpLimit(limit) => self.replication.set_catch_up_limit(limit),
-            FromControl::Repair(directive) => self.replication.on_directive(&mut self.replicas, directive),
-            FromControl::Handoff(handoff, order) => self.on_order(handoff, order),
+            FromControl::Repair(directive) => {
+                self.replication.on_shard_command(&mut self.replicas, directive)
+            }
+            FromControl::Handoff(handoff, order) => self.on_handoff_command(handoff, order),
             FromControl::Placed(handoff, view) => self.on_placed(handoff, view),
         }
     }
@@ -456,14 +458,14 @@ impl<F: Front> Shard<F> {
 
     /// Executes an operation on a partition that is on this shard, or was.
     fn run(&mut self, to: ReplyTo, partition: PartitionId, op: Op) {
-        if let Some(op) = self.divert(to, partition, op) {
+        if let Some(op) = self.hold_or_forward(to, partition, op) {
             self.run_here(to, partition, op);
         }
     }
 
     fn run_here(&mut self, to: ReplyTo, partition: PartitionId, op: Op) {
         if let Op::Call(request) = op {
-            return self.tell_host(HostInput::Call(to, partition, request));
+            return self.notify_host(HostInput::Call(to, partition, request));
         }
         // The control core relies on the order of its appends and reads, so they never queue.
         if let Some(op) = self.replicas.verify(to, partition, op)
@@ -486,9 +488,9 @@ impl<F: Front> Shard<F> {
             match timer {
                 ShardTimer::Session(conn, token) => self.on_session_timeout(conn, token),
                 ShardTimer::Guest(guest, token) => {
-                    self.tell_host(HostInput::Completed(guest, token, GuestCompletion::Timeout))
+                    self.notify_host(HostInput::Completed(guest, token, GuestCompletion::Timeout))
                 }
-                ShardTimer::Early => self.expire_early(),
+                ShardTimer::Early => self.expire_early_clients(),
                 ShardTimer::Handoff => self.give_up_leaving("its log could not be written out in time"),
                 ShardTimer::Stop => {
                     self.stop_host();
@@ -641,7 +643,7 @@ impl<F: Front> Machine for Shard<F> {
 
     fn on_duplex(&mut self, now: Instant, conn: ConnId, event: DuplexEvent) {
         (self.replicas.now, self.replication.now) = (now, now);
-        self.tell_duplex(conn, event);
+        self.notify_duplex(conn, event);
     }
 
     fn has_inside(&self) -> bool {

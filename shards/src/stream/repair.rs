@@ -136,9 +136,9 @@ pub(crate) enum RepairMessage {
     /// The sender's disk stands still. It repeats this for as long as that lasts.
     Stalled,
     /// A leader whose disk stands still asks the follower to take the lead.
-    Succeed,
+    OfferLeadership,
     /// A leader before feature level 10 lets a follower with holes empty its log. Followers recopy instead.
-    StartAnew,
+    ResetLog,
     /// A replica whose leader epochs were read from its segments asks for those of the other.
     EpochsRequest,
     EpochsResponse(EpochsResponse),
@@ -162,8 +162,8 @@ impl Encoder {
             RepairMessage::Tail { .. } => 36,
             RepairMessage::Diverges(_) => 37,
             RepairMessage::Stalled => 38,
-            RepairMessage::Succeed => 39,
-            RepairMessage::StartAnew => 40,
+            RepairMessage::OfferLeadership => 39,
+            RepairMessage::ResetLog => 40,
             RepairMessage::EpochsRequest => 48,
             RepairMessage::EpochsResponse(_) => 49,
         };
@@ -219,7 +219,7 @@ impl Encoder {
                     out.put_i32(epoch.wire());
                     out.put_u64(end.0);
                 }
-                RepairMessage::Stalled | RepairMessage::Succeed | RepairMessage::StartAnew => {}
+                RepairMessage::Stalled | RepairMessage::OfferLeadership | RepairMessage::ResetLog => {}
             }
         });
         if let RepairMessage::RangeResponse(RangeResponse { batches, .. }) = message
@@ -291,8 +291,8 @@ impl<M: Message> Message for WithRepair<M> {
             48 => RepairMessage::EpochsRequest,
             49 => RepairMessage::EpochsResponse(EpochsResponse::read(f)?),
             38 => RepairMessage::Stalled,
-            39 => RepairMessage::Succeed,
-            _ => RepairMessage::StartAnew,
+            39 => RepairMessage::OfferLeadership,
+            _ => RepairMessage::ResetLog,
         };
         Ok(Self::Repair(handle, message))
     }
@@ -332,8 +332,8 @@ mod tests {
             tail,
             RepairMessage::Diverges(EpochEnd { epoch, end }),
             RepairMessage::Stalled,
-            RepairMessage::Succeed,
-            RepairMessage::StartAnew,
+            RepairMessage::OfferLeadership,
+            RepairMessage::ResetLog,
         ]
     }
 

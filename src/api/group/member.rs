@@ -30,17 +30,17 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// Backoff before retrying coordinator discovery.
 const RETRY: Duration = Duration::from_millis(100);
 /// Time limit for retrying a commit.
-const COMMIT_MAX: Duration = Duration::from_secs(30);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Rebalance timeout: how long the program may take to release revoked partitions. After that, the coordinator takes
 /// the partitions away.
-const REBALANCE_MAX: Duration = Duration::from_secs(300);
+const REBALANCE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The special member epoch that a member sends in a heartbeat to leave the group.
-const LEAVES: i32 = -1;
+const LEAVE_GROUP_EPOCH: i32 = -1;
 
 /// A command from the group handle to the member task.
 pub(super) enum GroupMemberCommand {
     /// The program has released the revoked partitions.
-    GaveUp,
+    Released,
     Commit {
         partition: u32,
         offset: u64,
@@ -52,8 +52,8 @@ pub(super) enum GroupMemberCommand {
 /// A notification from the member task to the group handle.
 pub(super) enum GroupMemberEvent {
     /// Newly assigned partitions, as `(partition, last committed offset)` pairs.
-    Take(Vec<(u32, Option<u64>)>),
-    GiveUp(Vec<u32>),
+    Assign(Vec<(u32, Option<u64>)>),
+    Revoke(Vec<u32>),
     /// These partitions have already been reassigned to other members.
     Lost(Vec<u32>),
     Failed(Error),
@@ -85,10 +85,10 @@ enum CoordinatorFailure {
     ///
     /// - The member epoch is stale. The next heartbeat fetches the current epoch.
     /// - An offset fetch found offsets that an open transaction may still change.
-    Behind,
+    Retriable,
     /// The member was fenced or is unknown to the coordinator.
-    Gone,
-    Final(Error),
+    Fenced,
+    Fatal(Error),
 }
 
 impl From<RequestFailure> for CoordinatorFailure {
@@ -105,14 +105,14 @@ fn check(code: i16, message: Option<&str>) -> Result<(), CoordinatorFailure> {
         Some(E::NotCoordinator | E::CoordinatorNotAvailable | E::CoordinatorLoadInProgress) => {
             Err(CoordinatorFailure::NotCoordinator)
         }
-        Some(E::StaleMemberEpoch) => Err(CoordinatorFailure::Behind),
-        Some(E::UnknownMemberId | E::FencedMemberEpoch) => Err(CoordinatorFailure::Gone),
-        Some(E::GroupAuthorizationFailed | E::TopicAuthorizationFailed) => Err(CoordinatorFailure::Final(
+        Some(E::StaleMemberEpoch) => Err(CoordinatorFailure::Retriable),
+        Some(E::UnknownMemberId | E::FencedMemberEpoch) => Err(CoordinatorFailure::Fenced),
+        Some(E::GroupAuthorizationFailed | E::TopicAuthorizationFailed) => Err(CoordinatorFailure::Fatal(
             Error::new(ErrorKind::Denied, "no ACL allows this user to read the group and its topic"),
         )),
         _ => {
             let why = message.map_or_else(|| format!("error {code} of the coordinator"), str::to_owned);
-            Err(CoordinatorFailure::Final(Error::new(ErrorKind::Invalid, why)))
+            Err(CoordinatorFailure::Fatal(Error::new(ErrorKind::Invalid, why)))
         }
     }
 }
@@ -165,7 +165,7 @@ impl GroupMemberTask {
             }
         };
         self.commit().await;
-        self.membership.epoch = LEAVES;
+        self.membership.epoch = LEAVE_GROUP_EPOCH;
         let returned = self
             .heartbeat()
             .await
@@ -180,7 +180,7 @@ impl GroupMemberTask {
     /// group and sends the reply.
     fn on_command(&mut self, command: GroupMemberCommand) -> Option<oneshot::Sender<Result<()>>> {
         match command {
-            GroupMemberCommand::GaveUp => self.membership.gave_up(),
+            GroupMemberCommand::Released => self.membership.on_released(),
             GroupMemberCommand::Commit { partition, done, .. }
                 if !self.membership.owned().any(|owned| owned == partition) =>
             {
@@ -203,11 +203,11 @@ impl GroupMemberTask {
     async fn heartbeat_and_reconcile(&mut self) {
         match self.heartbeat().await {
             Ok(()) => self.reconcile().await,
-            Err(CoordinatorFailure::NotCoordinator | CoordinatorFailure::Behind) => {
+            Err(CoordinatorFailure::NotCoordinator | CoordinatorFailure::Retriable) => {
                 self.rediscover_coordinator()
             }
-            Err(CoordinatorFailure::Gone) => self.lose_all(),
-            Err(CoordinatorFailure::Final(error)) => {
+            Err(CoordinatorFailure::Fenced) => self.lose_all(),
+            Err(CoordinatorFailure::Fatal(error)) => {
                 self.tell(GroupMemberEvent::Failed(error));
                 self.due = Instant::now() + TIMEOUT;
             }
@@ -236,18 +236,18 @@ impl GroupMemberTask {
     /// Notifies the program of assigned or revoked partitions.
     async fn reconcile(&mut self) {
         match self.membership.next() {
-            Some(AssignmentStep::GiveUp(partitions)) => self.tell(GroupMemberEvent::GiveUp(partitions)),
-            Some(AssignmentStep::Take(partitions)) => loop {
+            Some(AssignmentStep::Revoke(partitions)) => self.tell(GroupMemberEvent::Revoke(partitions)),
+            Some(AssignmentStep::Assign(partitions)) => loop {
                 match self.committed(&partitions).await {
-                    Ok(offsets) => return self.tell(GroupMemberEvent::Take(offsets)),
+                    Ok(offsets) => return self.tell(GroupMemberEvent::Assign(offsets)),
                     Err(_) if self.env.has_stopped() => return,
-                    Err(CoordinatorFailure::Gone) => return self.lose_all(),
+                    Err(CoordinatorFailure::Fenced) => return self.lose_all(),
                     // The member's epoch or the offsets are about to change. Its other work goes on meanwhile.
-                    Err(CoordinatorFailure::Behind) => {
+                    Err(CoordinatorFailure::Retriable) => {
                         self.due = Instant::now() + RETRY;
-                        return self.membership.put_off(&partitions);
+                        return self.membership.defer_assignment(&partitions);
                     }
-                    Err(CoordinatorFailure::Final(error)) => {
+                    Err(CoordinatorFailure::Fatal(error)) => {
                         return self.tell(GroupMemberEvent::Failed(error));
                     }
                     Err(CoordinatorFailure::NotCoordinator) => {
@@ -272,7 +272,7 @@ impl GroupMemberTask {
                     .env
                     .coordinator(Resource::Group(&self.group))
                     .await
-                    .map_err(CoordinatorFailure::Final)?;
+                    .map_err(CoordinatorFailure::Fatal)?;
                 none.insert(self.env.connection(node.ok_or(CoordinatorFailure::NotCoordinator)?))
             }
         };
@@ -294,7 +294,7 @@ impl GroupMemberTask {
             group_id: self.group.clone(),
             member_id: self.id.clone(),
             member_epoch: epoch,
-            rebalance_timeout_ms: i32::try_from(REBALANCE_MAX.as_millis()).unwrap_or(i32::MAX),
+            rebalance_timeout_ms: i32::try_from(REBALANCE_TIMEOUT.as_millis()).unwrap_or(i32::MAX),
             subscribed_topic_names: Some(vec![self.topic.clone()]),
             topic_partitions: owned,
             ..ConsumerGroupHeartbeatRequest::default()
@@ -311,7 +311,7 @@ impl GroupMemberTask {
             let own = assignment.topic_partitions.iter().filter(|of| Some(of.topic_id) == topic);
             own.flat_map(|of| &of.partitions).filter_map(|p| u32::try_from(*p).ok()).collect()
         });
-        if epoch != LEAVES {
+        if epoch != LEAVE_GROUP_EPOCH {
             self.membership.on_answer(answer.member_epoch, target);
         }
         Ok(())
@@ -336,7 +336,7 @@ impl GroupMemberTask {
         let returned: Vec<_> = group.topics.iter().flat_map(|topic| &topic.partitions).collect();
         if returned.iter().any(|returned| returned.error_code == ErrorCode::UnstableOffsetCommit.wire()) {
             // A transaction of the previous owner is still open.
-            return Err(CoordinatorFailure::Behind);
+            return Err(CoordinatorFailure::Retriable);
         }
         let offset = |partition: &u32| {
             let returned =
@@ -351,12 +351,12 @@ impl GroupMemberTask {
         if self.waiting.is_empty() {
             return;
         }
-        let until = Instant::now() + COMMIT_MAX;
+        let until = Instant::now() + COMMIT_TIMEOUT;
         let outcome = loop {
             match self.try_commit().await {
                 Ok(()) => break Ok(()),
-                Err(CoordinatorFailure::Final(error)) => break Err(error),
-                Err(CoordinatorFailure::Gone) => {
+                Err(CoordinatorFailure::Fatal(error)) => break Err(error),
+                Err(CoordinatorFailure::Fenced) => {
                     self.due = Instant::now();
                     let why = "another member has these partitions, and goes on after the last commit";
                     break Err(Error::new(ErrorKind::NotAvailable, why));
@@ -365,7 +365,7 @@ impl GroupMemberTask {
                     break Err(Error::new(ErrorKind::TimedOut, "the coordinator is unreachable").unknown());
                 }
                 // If this fails, the next try says why.
-                Err(CoordinatorFailure::Behind) => _ = self.heartbeat().await,
+                Err(CoordinatorFailure::Retriable) => _ = self.heartbeat().await,
                 Err(CoordinatorFailure::NotCoordinator) => {
                     self.coordinator = None;
                     sleep(RETRY).await;

@@ -9,9 +9,9 @@ use std::collections::BTreeSet;
 /// The next assignment change to report to the program.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum AssignmentStep {
-    /// The program must release these partitions; [`AssignmentReconciler::gave_up`] confirms the release.
-    GiveUp(Vec<u32>),
-    Take(Vec<u32>),
+    /// The program must release these partitions; [`AssignmentReconciler::on_released`] confirms the release.
+    Revoke(Vec<u32>),
+    Assign(Vec<u32>),
 }
 
 #[derive(Debug, Default)]
@@ -21,7 +21,7 @@ pub(super) struct AssignmentReconciler {
     owned: BTreeSet<u32>,
     target: BTreeSet<u32>,
     /// The partitions pending revocation.
-    leaving: Vec<u32>,
+    revoking: Vec<u32>,
     /// Whether the owned partitions still have to be reported to the coordinator.
     pub needs_report: bool,
 }
@@ -39,12 +39,12 @@ impl AssignmentReconciler {
 
     /// Returns the partitions that the application must release or take over next, if any. Releases come first.
     pub fn next(&mut self) -> Option<AssignmentStep> {
-        if !self.leaving.is_empty() {
+        if !self.revoking.is_empty() {
             return None;
         }
-        self.leaving = self.owned.difference(&self.target).copied().collect();
-        if !self.leaving.is_empty() {
-            return Some(AssignmentStep::GiveUp(self.leaving.clone()));
+        self.revoking = self.owned.difference(&self.target).copied().collect();
+        if !self.revoking.is_empty() {
+            return Some(AssignmentStep::Revoke(self.revoking.clone()));
         }
         let new: Vec<u32> = self.target.difference(&self.owned).copied().collect();
         if new.is_empty() {
@@ -52,21 +52,21 @@ impl AssignmentReconciler {
         }
         self.owned.extend(&new);
         self.needs_report = true;
-        Some(AssignmentStep::Take(new))
+        Some(AssignmentStep::Assign(new))
     }
 
-    /// Undoes an `AssignmentStep::Take`, so that [`Self::next`] offers the partitions again.
+    /// Undoes an `AssignmentStep::Assign`, so that [`Self::next`] offers the partitions again.
     ///
     /// Call this only right after a heartbeat. Otherwise an earlier ownership change might never be reported to the
     /// coordinator, because this method cancels the pending report.
-    pub fn put_off(&mut self, partitions: &[u32]) {
+    pub fn defer_assignment(&mut self, partitions: &[u32]) {
         self.owned.retain(|partition| !partitions.contains(partition));
         self.needs_report = false;
     }
 
     /// Records that the program has released the revoked partitions.
-    pub fn gave_up(&mut self) {
-        for partition in self.leaving.drain(..) {
+    pub fn on_released(&mut self) {
+        for partition in self.revoking.drain(..) {
             self.owned.remove(&partition);
             self.needs_report = true;
         }
@@ -92,21 +92,21 @@ mod tests {
     fn partitions_are_given_up_before_others_are_taken() {
         let mut member = AssignmentReconciler::default();
         assign(&mut member, 1, &[0, 1, 2]);
-        assert_eq!(member.next(), Some(AssignmentStep::Take(vec![0, 1, 2])));
-        member.put_off(&[0, 1, 2]);
+        assert_eq!(member.next(), Some(AssignmentStep::Assign(vec![0, 1, 2])));
+        member.defer_assignment(&[0, 1, 2]);
         assert!(!member.needs_report);
-        assert_eq!(member.next(), Some(AssignmentStep::Take(vec![0, 1, 2])));
+        assert_eq!(member.next(), Some(AssignmentStep::Assign(vec![0, 1, 2])));
         assert_eq!((member.next(), member.needs_report), (None, true));
 
         assign(&mut member, 2, &[2, 3]);
-        assert_eq!(member.next(), Some(AssignmentStep::GiveUp(vec![0, 1])));
+        assert_eq!(member.next(), Some(AssignmentStep::Revoke(vec![0, 1])));
         assert_eq!(member.next(), None, "the program is not done with them");
         assert_eq!(member.owned().collect::<Vec<_>>(), [0, 1, 2], "so nobody else may have them");
         // Meanwhile the coordinator changes its mind.
         assign(&mut member, 3, &[1, 2, 4]);
-        member.gave_up();
+        member.on_released();
         assert_eq!(member.owned().collect::<Vec<_>>(), [2]);
-        assert_eq!(member.next(), Some(AssignmentStep::Take(vec![1, 4])));
+        assert_eq!(member.next(), Some(AssignmentStep::Assign(vec![1, 4])));
         member.on_answer(4, None);
         assert_eq!((member.next(), member.epoch), (None, 4));
     }

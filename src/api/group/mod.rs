@@ -75,7 +75,7 @@ impl GroupBuilder {
             events,
             start: self.start,
             first_starts,
-            gives_up: false,
+            has_pending_revocation: false,
         })
     }
 }
@@ -110,7 +110,7 @@ pub struct Group {
     /// The positions that replace `start` in the first assignment, by partition.
     first_starts: Vec<Start>,
     /// Whether the application was just handed a `Revoked` event. Its next call to `next` releases those partitions.
-    gives_up: bool,
+    has_pending_revocation: bool,
 }
 
 impl fmt::Debug for Group {
@@ -179,9 +179,9 @@ impl Group {
     }
 
     fn release(&mut self) {
-        if std::mem::take(&mut self.gives_up) {
+        if std::mem::take(&mut self.has_pending_revocation) {
             // Without its task there are no further events.
-            let _ = self.commands.send(GroupMemberCommand::GaveUp);
+            let _ = self.commands.send(GroupMemberCommand::Released);
         }
     }
 
@@ -214,7 +214,7 @@ impl Group {
 
     fn on_member_event(&mut self, events: GroupMemberEvent) -> Result<GroupEvent> {
         match events {
-            GroupMemberEvent::Take(partitions) => {
+            GroupMemberEvent::Assign(partitions) => {
                 let first_starts = std::mem::take(&mut self.first_starts);
                 for (partition, committed) in &partitions {
                     let start = first_starts.get(*partition as usize).copied().unwrap_or(self.start);
@@ -222,13 +222,13 @@ impl Group {
                 }
                 Ok(GroupEvent::Assigned(partitions.into_iter().map(|(partition, _)| partition).collect()))
             }
-            GroupMemberEvent::GiveUp(partitions) => {
-                self.gives_up = true;
+            GroupMemberEvent::Revoke(partitions) => {
+                self.has_pending_revocation = true;
                 self.rest(&partitions)?;
                 Ok(GroupEvent::Revoked(partitions))
             }
             GroupMemberEvent::Lost(partitions) => {
-                self.gives_up = false;
+                self.has_pending_revocation = false;
                 self.rest(&partitions)?;
                 Ok(GroupEvent::Lost(partitions))
             }

@@ -11,7 +11,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use highwater_host::HostMail;
-use highwater_host::snapshots::{ANSWER_MAX, SnapshotJob, SnapshotLink, SnapshotLog, SnapshotWork};
+use highwater_host::snapshots::{RESPONSE_TIMEOUT, SnapshotJob, SnapshotLink, SnapshotLog, SnapshotWork};
 use highwater_services::replica::SnapshotJobResult;
 use highwater_services::snapshot::{self, SnapshotSave};
 use highwater_shards::ids::ShardId;
@@ -25,7 +25,7 @@ use crate::api::handle_env::HandleEnv;
 use crate::api::routes::LeaderRoutes;
 
 /// Runs `job` on a new thread, or here if there can be none.
-pub(super) fn beside(job: impl FnOnce() + Send + 'static) {
+pub(super) fn spawn_or_run(job: impl FnOnce() + Send + 'static) {
     let (sender, receiver) = mpsc::channel::<Box<dyn FnOnce() + Send>>();
     // Without the thread, the job comes back from the channel.
     let _ = std::thread::Builder::new().name("engine-snapshot".into()).spawn(move || {
@@ -174,7 +174,7 @@ impl SnapshotLink for SnapshotPartitionLink {
         if !routes.submit(self.index, Token(self.last), op).unwrap_or(false) {
             return Err("it has no leader".into());
         }
-        let mut answers = std::iter::from_fn(|| self.channel.1.recv_timeout(ANSWER_MAX).ok());
+        let mut answers = std::iter::from_fn(|| self.channel.1.recv_timeout(RESPONSE_TIMEOUT).ok());
         let answer = answers.find(|(token, _)| token.0 == self.last).ok_or("its leader does not answer")?;
         Ok(answer.1)
     }

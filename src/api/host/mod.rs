@@ -110,7 +110,7 @@ impl HostDriver for NodeDriver {
 
     fn spawn(&mut self, job: SnapshotJob) {
         let hosts = Arc::clone(&self.hosts);
-        jobs::beside(move || jobs::run(&hosts, job));
+        jobs::spawn_or_run(move || jobs::run(&hosts, job));
     }
 
     fn mail_len(&self) -> usize {

@@ -40,7 +40,7 @@ use send_queue::{PartitionSendQueue, SendOptions, SendOutcome};
 /// Backoff before a retry.
 const RETRY: Duration = Duration::from_millis(20);
 /// How long a batch may wait for replication before it is retried.
-const APPEND_MAX: Duration = Duration::from_secs(10);
+const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// The size up to which a producer fills a batch, in bytes, unless the topic's limit is lower.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// Longest time that a batch waits for more records.
@@ -118,7 +118,7 @@ impl ProducerBuilder {
     /// # Errors
     /// When there is no such topic, or the engine has stopped.
     pub fn open(self) -> Result<Producer> {
-        self.env.know(&self.topic)?;
+        self.env.load_topic_blocking(&self.topic)?;
         let image = self.env.image();
         let topic = image.topic(&self.topic).ok_or_else(|| Error::no_topic(&self.topic))?;
         if self.env.has_stopped() {
@@ -130,16 +130,16 @@ impl ProducerBuilder {
             queues: Vec::new(),
             revision: image.revision,
             bytes_max: 0,
-            used: 0,
+            used_bytes: 0,
             has_freed: false,
             turn: 0,
             identity: None,
-            is_renewing: self.is_idempotent,
+            awaits_producer_id: self.is_idempotent,
             ended: None,
             refused: None,
-            todo: Vec::new(),
+            to_send: Vec::new(),
         };
-        accumulator.adopt(topic, self.env.batch_bytes_max(topic, &image));
+        accumulator.apply_topic(topic, self.env.batch_bytes_max(topic, &image));
         let shared = Arc::new_cyclic(|this: &Weak<ProducerShared>| {
             let inbox = ResponseInbox::new(this.clone() as Weak<dyn InboxOwner>);
             ProducerShared {
@@ -156,7 +156,7 @@ impl ProducerBuilder {
             }
         });
         if self.is_idempotent {
-            shared.renew(Duration::ZERO);
+            shared.renew_producer_id(Duration::ZERO);
         }
         Ok(Producer(Arc::new(ProducerHandle(shared))))
     }
@@ -278,20 +278,20 @@ struct RecordAccumulator {
     /// The topic's `max.message.bytes`.
     bytes_max: usize,
     /// Size of all records that are not acknowledged yet, in bytes.
-    used: usize,
+    used_bytes: usize,
     /// Whether buffer space was freed and the waiters have not been woken yet.
     has_freed: bool,
     /// The partition that receives records without a key. It advances round-robin with each new batch.
     turn: usize,
     identity: Option<ProducerIdAndEpoch>,
     /// Whether a request for a new producer id is pending. No new batch can be sent meanwhile.
-    is_renewing: bool,
+    awaits_producer_id: bool,
     /// The error with which every record fails once the engine has stopped or the topic is deleted.
     ended: Option<Error>,
     /// The error of the first record rejected since the last flush.
     refused: Option<Error>,
     /// Partitions that may have something to send.
-    todo: Vec<usize>,
+    to_send: Vec<usize>,
 }
 
 impl ProducerShared {
@@ -312,7 +312,7 @@ impl ProducerShared {
         self.with(|accumulator| {
             let len = record.bytes();
             let has_room = |accumulator: &RecordAccumulator| {
-                accumulator.used == 0 || accumulator.used + len <= self.buffer_bytes
+                accumulator.used_bytes == 0 || accumulator.used_bytes + len <= self.buffer_bytes
             };
             if !has_room(accumulator) {
                 accumulator.send_all(self);
@@ -347,10 +347,10 @@ impl ProducerShared {
                 accumulator.turn = (index + 1) % accumulator.queues.len();
             }
         }
-        accumulator.used += len;
+        accumulator.used_bytes += len;
         // Whatever makes an older batch ready also sends it.
         if is_new && accumulator.queues[index].can_send() {
-            accumulator.todo.push(index);
+            accumulator.to_send.push(index);
             accumulator.work(self);
         }
         delivery
@@ -362,7 +362,7 @@ impl ProducerShared {
         if std::mem::replace(&mut accumulator.revision, image.revision) != image.revision
             && let Some(topic) = image.topic_by_id(self.routes.id)
         {
-            accumulator.adopt(topic, self.env.batch_bytes_max(topic, &image));
+            accumulator.apply_topic(topic, self.env.batch_bytes_max(topic, &image));
         }
     }
 
@@ -399,12 +399,12 @@ impl ProducerShared {
     }
 
     /// Schedules a send of the pending records of partition `index`, after the delay `time`.
-    fn later(&self, time: Duration, index: usize) {
+    fn schedule_send(&self, time: Duration, index: usize) {
         let this = self.this.clone();
         self.env.timer().after(time, move || {
             if let Some(this) = this.upgrade() {
                 this.with(|accumulator| {
-                    accumulator.todo.push(index);
+                    accumulator.to_send.push(index);
                     accumulator.work(&this);
                 });
             }
@@ -412,8 +412,8 @@ impl ProducerShared {
     }
 
     /// Whether the send queue's next batch waits for further records. It is then sent when it is polled, or by a timer.
-    fn holds(&self, queue: &mut PartitionSendQueue, index: usize, now: Instant) -> bool {
-        let Some((until, interest)) = queue.gathers(now) else { return false };
+    fn hold_for_coalescing(&self, queue: &mut PartitionSendQueue, index: usize, now: Instant) -> bool {
+        let Some((until, interest)) = queue.coalesces_until(now) else { return false };
         let resume = |is_timer: bool| {
             let this = self.this.clone();
             move || {
@@ -421,7 +421,7 @@ impl ProducerShared {
                 this.with(|accumulator| {
                     accumulator.queues[index].has_coalescing_timer &= !is_timer;
                     if accumulator.queues[index].can_send() {
-                        accumulator.todo.push(index);
+                        accumulator.to_send.push(index);
                         accumulator.work(&this);
                     }
                 });
@@ -445,7 +445,7 @@ impl ProducerShared {
                 if let Some(until) = accumulator.queues[index].on_linger_timer(now) {
                     this.set_linger_timer(until - now, index);
                 } else if accumulator.queues[index].can_send() {
-                    accumulator.todo.push(index);
+                    accumulator.to_send.push(index);
                     accumulator.work(&this);
                 }
             });
@@ -454,18 +454,18 @@ impl ProducerShared {
 
     /// Requests a new producer id after the delay `after`. The producer needs a new id at startup, and whenever a
     /// failed batch leaves the next sequence number uncertain.
-    fn renew(&self, after: Duration) {
+    fn renew_producer_id(&self, after: Duration) {
         let this = self.this.clone();
         self.env.timer().after(after, move || {
             let Some(this) = this.upgrade() else { return };
             let identity = block_on(this.env.new_identity());
             this.with(|accumulator| match identity {
                 Ok(identity) => {
-                    (accumulator.identity, accumulator.is_renewing) = (Some(identity), false);
-                    accumulator.todo = (0..accumulator.queues.len()).collect();
+                    (accumulator.identity, accumulator.awaits_producer_id) = (Some(identity), false);
+                    accumulator.to_send = (0..accumulator.queues.len()).collect();
                     accumulator.work(&this);
                 }
-                Err(error) if error.is_retriable() => this.renew(RETRY),
+                Err(error) if error.is_retriable() => this.renew_producer_id(RETRY),
                 Err(error) => accumulator.end(&error),
             });
         });
@@ -514,7 +514,7 @@ impl InboxOwner for ProducerShared {
 
 impl RecordAccumulator {
     /// Takes over the topic's partitions and its size limit.
-    fn adopt(&mut self, topic: &Topic, bytes_max: usize) {
+    fn apply_topic(&mut self, topic: &Topic, bytes_max: usize) {
         let batch_bytes_max = BATCH_BYTES_MAX.min(bytes_max);
         self.bytes_max = bytes_max;
         self.queues.iter_mut().for_each(|queue| queue.batch_bytes_max = batch_bytes_max);
@@ -532,7 +532,7 @@ impl RecordAccumulator {
     fn send_all(&mut self, shared: &ProducerShared) {
         for (index, queue) in self.queues.iter_mut().enumerate() {
             if queue.end_linger() && queue.can_send() {
-                self.todo.push(index);
+                self.to_send.push(index);
             }
         }
         self.work(shared);
@@ -545,18 +545,18 @@ impl RecordAccumulator {
             let index = usize::try_from(token).expect("it is the index of a partition");
             self.on_answer(shared, index, answer);
         }
-        while let Some(index) = self.todo.pop() {
-            if self.is_renewing || self.ended.is_some() {
+        while let Some(index) = self.to_send.pop() {
+            if self.awaits_producer_id || self.ended.is_some() {
                 continue;
             }
             let now = clock::now();
-            if shared.holds(&mut self.queues[index], index, now) {
+            if shared.hold_for_coalescing(&mut self.queues[index], index, now) {
                 continue;
             }
             let Some(records) = self.queues[index].next(now, self.identity) else { continue };
             let op = Op::Append {
                 acks: shared.acks,
-                deadline: now + APPEND_MAX.min(self.options.timeout),
+                deadline: now + APPEND_TIMEOUT.min(self.options.timeout),
                 records,
             };
             let partition = u32::try_from(index).expect("partitions are few");
@@ -575,14 +575,17 @@ impl RecordAccumulator {
         answer: Result<highwater_shards::mail::Appended, PartitionError>,
     ) {
         match self.queues[index].on_answer(clock::now(), answer) {
-            SendOutcome::Again => shared.later(RETRY, index),
-            next @ (SendOutcome::Done(room) | SendOutcome::Lost(room)) => {
-                self.used -= room;
+            SendOutcome::Retry => shared.schedule_send(RETRY, index),
+            next @ (SendOutcome::Done(room) | SendOutcome::FailedSequenceUnknown(room)) => {
+                self.used_bytes -= room;
                 self.has_freed = true;
-                self.todo.push(index);
-                if matches!(next, SendOutcome::Lost(_)) && self.identity.is_some() && !self.is_renewing {
-                    self.is_renewing = true;
-                    shared.renew(Duration::ZERO);
+                self.to_send.push(index);
+                if matches!(next, SendOutcome::FailedSequenceUnknown(_))
+                    && self.identity.is_some()
+                    && !self.awaits_producer_id
+                {
+                    self.awaits_producer_id = true;
+                    shared.renew_producer_id(Duration::ZERO);
                 }
             }
         }
@@ -590,7 +593,7 @@ impl RecordAccumulator {
 
     fn end(&mut self, error: &Error) {
         self.ended = Some(error.clone());
-        self.queues.iter_mut().for_each(|queue| queue.give_up(error));
-        self.used = 0;
+        self.queues.iter_mut().for_each(|queue| queue.fail_all(error));
+        self.used_bytes = 0;
     }
 }

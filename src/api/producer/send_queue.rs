@@ -20,7 +20,7 @@ use crate::api::handle_env::ProducerIdAndEpoch;
 use crate::api::record::Record;
 use crate::handle::{Error, Outcome};
 
-const TRIES_MAX: Duration = Duration::from_secs(120);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SendOptions {
@@ -31,7 +31,7 @@ pub(super) struct SendOptions {
 
 impl Default for SendOptions {
     fn default() -> Self {
-        Self { timeout: TRIES_MAX, codec: Compression::None }
+        Self { timeout: DELIVERY_TIMEOUT, codec: Compression::None }
     }
 }
 
@@ -39,20 +39,20 @@ impl Default for SendOptions {
 struct UnsealedBatch {
     writer: BatchWriter,
     /// Number of bytes that the records occupy in the producer's buffer.
-    room: usize,
+    buffered_bytes: usize,
     ticket: Arc<BatchTicket>,
 }
 
 #[derive(Debug)]
 struct InFlightBatch {
     bytes: Bytes,
-    room: usize,
+    buffered_bytes: usize,
     records: u32,
     ticket: Arc<BatchTicket>,
     /// The deadline for retries.
     until: Instant,
     /// Whether an earlier attempt failed with an unknown outcome, so that the records may already be in the log.
-    is_doubtful: bool,
+    is_outcome_unknown: bool,
 }
 
 /// The producer's next step after a response.
@@ -62,10 +62,10 @@ pub(super) enum SendOutcome {
     /// producer's buffer.
     Done(usize),
     /// The batch must be retried after a backoff.
-    Again,
+    Retry,
     /// The batch failed, freeing this many bytes of the producer's buffer. The next sequence number is now uncertain,
     /// so the producer needs a new producer id.
-    Lost(usize),
+    FailedSequenceUnknown(usize),
 }
 
 #[derive(Debug)]
@@ -127,11 +127,15 @@ impl PartitionSendQueue {
                 before.or(self.in_flight.as_ref().map(|in_flight| in_flight.bytes.len())).unwrap_or(0);
             let writer =
                 BatchWriter::with_capacity((len + before + before / 2).min(self.batch_bytes_max.max(len)));
-            self.filling.push_back(UnsealedBatch { writer, room: 0, ticket: BatchTicket::new(self.index) });
+            self.filling.push_back(UnsealedBatch {
+                writer,
+                buffered_bytes: 0,
+                ticket: BatchTicket::new(self.index),
+            });
         }
         let last = self.filling.back_mut().expect("there is one now");
         let delivery = Delivery::new(&last.ticket, last.writer.records());
-        last.room += len;
+        last.buffered_bytes += len;
         record.write(&mut last.writer, now_ms);
         (delivery, is_new)
     }
@@ -142,7 +146,7 @@ impl PartitionSendQueue {
     }
 
     /// If the next batch should wait for further records, returns until when, and who waits for it.
-    pub fn gathers(&self, now: Instant) -> Option<(Instant, &WaiterInterest)> {
+    pub fn coalesces_until(&self, now: Instant) -> Option<(Instant, &WaiterInterest)> {
         let until =
             self.coalescing.holds_until(now).filter(|_| self.can_send() && self.filling.len() == 1)?;
         Some((until, &self.filling[0].ticket.interest))
@@ -177,7 +181,7 @@ impl PartitionSendQueue {
             return None;
         }
         if self.can_send() {
-            let UnsealedBatch { writer, room, ticket } = self.filling.pop_front()?;
+            let UnsealedBatch { writer, buffered_bytes, ticket } = self.filling.pop_front()?;
             if self.identity != identity {
                 (self.identity, self.sequence) = (identity, 0);
             }
@@ -191,11 +195,11 @@ impl PartitionSendQueue {
             let bytes = writer.finish_with(self.options.codec, producer);
             self.in_flight = Some(InFlightBatch {
                 bytes,
-                room,
+                buffered_bytes,
                 records,
                 ticket,
                 until: now + self.options.timeout,
-                is_doubtful: false,
+                is_outcome_unknown: false,
             });
         }
         self.is_sent = self.in_flight.is_some();
@@ -205,33 +209,37 @@ impl PartitionSendQueue {
     pub fn on_answer(&mut self, now: Instant, answer: Result<Appended, PartitionError>) -> SendOutcome {
         self.is_sent = false;
         let Some(mut in_flight) = self.in_flight.take() else { return SendOutcome::Done(0) };
-        let room = in_flight.room;
+        let buffered_bytes = in_flight.buffered_bytes;
         match answer {
             Ok(appended) => {
                 self.sequence = self.sequence.wrapping_add(in_flight.records) & i32::MAX as u32;
                 let was_alone = in_flight.records == 1 && self.filling.is_empty();
                 self.coalescing.on_answered(now, &in_flight.ticket.interest, was_alone);
                 in_flight.ticket.end(Ok(appended.base_offset.0));
-                SendOutcome::Done(room)
+                SendOutcome::Done(buffered_bytes)
             }
             Err(error) => {
                 let failure = Error::from(error);
-                in_flight.is_doubtful |= failure.outcome() == Outcome::Unknown;
-                if is_passing(error) && now < in_flight.until {
+                in_flight.is_outcome_unknown |= failure.outcome() == Outcome::Unknown;
+                if is_retriable(error) && now < in_flight.until {
                     self.in_flight = Some(in_flight);
-                    return SendOutcome::Again;
+                    return SendOutcome::Retry;
                 }
-                let needs_id = in_flight.is_doubtful || error == PartitionError::OutOfOrderSequence;
-                let failure = if in_flight.is_doubtful { failure.unknown() } else { failure };
+                let needs_id = in_flight.is_outcome_unknown || error == PartitionError::OutOfOrderSequence;
+                let failure = if in_flight.is_outcome_unknown { failure.unknown() } else { failure };
                 self.failed.get_or_insert_with(|| failure.clone());
                 in_flight.ticket.end(Err(failure));
-                if needs_id { SendOutcome::Lost(room) } else { SendOutcome::Done(room) }
+                if needs_id {
+                    SendOutcome::FailedSequenceUnknown(buffered_bytes)
+                } else {
+                    SendOutcome::Done(buffered_bytes)
+                }
             }
         }
     }
 
     /// Fails all pending records with `error`.
-    pub fn give_up(&mut self, error: &Error) {
+    pub fn fail_all(&mut self, error: &Error) {
         if !self.is_idle() {
             self.failed.get_or_insert_with(|| error.clone());
         }
@@ -257,7 +265,7 @@ impl PartitionSendQueue {
 }
 
 /// Whether the error is retriable.
-fn is_passing(error: PartitionError) -> bool {
+fn is_retriable(error: PartitionError) -> bool {
     use PartitionError as E;
     matches!(
         error,
@@ -324,12 +332,15 @@ mod tests {
         let record = push(&mut queue);
         for error in [PartitionError::NotLeader, PartitionError::TimedOut] {
             assert_eq!(sent(&mut queue), Some((0, 1)));
-            assert_eq!(queue.on_answer(Instant::ZERO, Err(error)), SendOutcome::Again);
+            assert_eq!(queue.on_answer(Instant::ZERO, Err(error)), SendOutcome::Retry);
         }
         assert_eq!(sent(&mut queue), Some((0, 1)));
         // They may be in the log since the time ran out. So the numbers that follow are unknown.
-        let late = Instant::ZERO + TRIES_MAX;
-        assert!(matches!(queue.on_answer(late, Err(PartitionError::NotLeader)), SendOutcome::Lost(_)));
+        let late = Instant::ZERO + DELIVERY_TIMEOUT;
+        assert!(matches!(
+            queue.on_answer(late, Err(PartitionError::NotLeader)),
+            SendOutcome::FailedSequenceUnknown(_)
+        ));
         assert_eq!(record.wait().unwrap_err().outcome(), Outcome::Unknown);
         assert_eq!(queue.take_error().map(|error| error.kind()), Some(ErrorKind::NotAvailable));
     }

@@ -32,7 +32,7 @@ const TASKS_MAX: usize = 1024;
 /// How often in a row tasks that wake each other are polled, before other connections have their turn.
 const ROUNDS_MAX: usize = 4;
 /// How long a client may stall within a large frame while others wait for the memory.
-const STALL_MAX: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const TIMER: Token = Token(0);
 /// Stands for the core's feeds among the sessions that are woken.
 const FEEDS: ConnId = ConnId::INSIDE;
@@ -41,7 +41,7 @@ pub(in crate::api) struct RunningSession {
     session: Session,
     tasks: FuturesUnordered<SessionTask>,
     waker: Waker,
-    verdicts: BTreeMap<Token, oneshot::Sender<Verdict>>,
+    pending_logins: BTreeMap<Token, oneshot::Sender<Verdict>>,
     /// When the client was last known to be alive, and when bytes of it last arrived.
     heard_at: Instant,
     received_at: Instant,
@@ -93,7 +93,7 @@ impl RunningSession {
         if inbound.has_ended || self.session.is_closed() {
             return Some(*self.lingers_since.get_or_insert(now) + shared.core.limits.linger);
         }
-        let stall = inbound.is_amid_large_frame().then(|| self.received_at + STALL_MAX);
+        let stall = inbound.is_amid_large_frame().then(|| self.received_at + STALL_TIMEOUT);
         shared.keep_alive.get().map(|time| self.heard_at + time).into_iter().chain(stall).min()
     }
 
@@ -129,8 +129,8 @@ impl RunningSession {
             cx.set_timer(TIMER, at);
         }
         for (check, done) in shared.logins.take() {
-            let token = Token(self.verdicts.keys().next_back().map_or(0, |last| last.0 + 1));
-            self.verdicts.insert(token, done);
+            let token = Token(self.pending_logins.keys().next_back().map_or(0, |last| last.0 + 1));
+            self.pending_logins.insert(token, done);
             cx.ask(token, Request::Login(check));
         }
         shared.waker.end_poll();
@@ -242,7 +242,7 @@ impl<P: Protocol> Front for ProtocolFront<P> {
             session,
             tasks: FuturesUnordered::new(),
             waker: waker.into(),
-            verdicts: BTreeMap::new(),
+            pending_logins: BTreeMap::new(),
             heard_at: cx.now,
             received_at: cx.now,
             lingers_since: None,
@@ -321,7 +321,7 @@ impl<P: Protocol> Front for ProtocolFront<P> {
         token: Token,
         reply: Reply,
     ) {
-        let done = running.as_mut().and_then(|running| running.verdicts.remove(&token));
+        let done = running.as_mut().and_then(|running| running.pending_logins.remove(&token));
         if let (Some(done), Reply::Login(verdict)) = (done, reply) {
             // The task may have given the login up.
             let _ = done.send(verdict);

@@ -23,16 +23,16 @@ impl Session {
     /// themselves. [`Self::is_allowed`] of the original then tells what the user may do.
     #[must_use]
     pub fn privileged(&self) -> Self {
-        Self { is_checked: false, ..self.clone() }
+        Self { enforces_acls: false, ..self.clone() }
     }
 
     /// Whether the node has no ACLs, or they allow the user this now. The resource need not exist.
     pub fn is_allowed(&self, operation: Operation, resource: Resource<'_>) -> bool {
-        !self.is_checked || self.shared.rights.borrow().allow(&self.shared.env, operation, resource)
+        !self.enforces_acls || self.shared.rights.borrow().allow(&self.shared.env, operation, resource)
     }
 
     fn rights(&self) -> HandleRights {
-        if self.is_checked { self.shared.rights.borrow().clone() } else { HandleRights::ALL }
+        if self.enforces_acls { self.shared.rights.borrow().clone() } else { HandleRights::ALL }
     }
 
     fn authorize(&self, operation: Operation, topic: &str) -> Result<()> {

@@ -35,7 +35,7 @@ pub(super) type SessionTask = Pin<Box<dyn Future<Output = bool>>>;
 pub struct Session {
     pub(super) shared: Rc<SessionState>,
     /// Whether the user's ACLs apply to the handles that this returns.
-    pub(super) is_checked: bool,
+    pub(super) enforces_acls: bool,
 }
 
 pub(super) struct SessionState {
@@ -91,7 +91,7 @@ impl Session {
             is_starved: Cell::new(false),
             handle: OnceCell::new(),
         };
-        Self { shared: Rc::new(shared), is_checked: true }
+        Self { shared: Rc::new(shared), enforces_acls: true }
     }
 
     /// Returns the client's address.

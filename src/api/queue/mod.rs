@@ -29,7 +29,7 @@ use crate::metadata::request::{self, ConfigChange, ConfigOp, Request};
 
 const TAKE_BYTES: u32 = 8 << 20;
 /// A partition whose leader does not serve it is asked again after this time.
-const REST: Duration = Duration::from_millis(10);
+const RETRY_BACKOFF: Duration = Duration::from_millis(10);
 /// How long a watch lasts, and how long if it holds up others on its connection.
 const WATCH_MS: u32 = 2000;
 const SHARED_WATCH_MS: u32 = 100;
@@ -106,7 +106,7 @@ impl QueueBuilder {
 
 fn rest(env: &HandleEnv) -> impl Future<Output = ()> + use<> {
     let (wake, woken) = oneshot::channel();
-    env.timer().after(REST, move || _ = wake.send(()));
+    env.timer().after(RETRY_BACKOFF, move || _ = wake.send(()));
     woken.map(drop)
 }
 

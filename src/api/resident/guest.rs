@@ -25,13 +25,13 @@ use crate::handle::{Error, ErrorKind, Result, block_on};
 use crate::metadata::topic_config::TopicDefaults;
 
 /// Backoff between two requests to change retention.
-const RETRY_SLOWLY: Duration = Duration::from_secs(1);
+const RETENTION_BACKOFF: Duration = Duration::from_secs(1);
 /// How long a resident that keeps appending may hold on to a partition that has moved.
-const LEAVE_MAX: Duration = Duration::from_secs(1);
+const HANDOFF_TIMEOUT: Duration = Duration::from_secs(1);
 /// The request that changes retention, and the timer that checks its effect. The application's timers have 32 bits.
 const RETENTION: Token = Token(u64::MAX);
-/// The timer of [`LEAVE_MAX`].
-const LEAVE: Token = Token(u64::MAX - 1);
+/// The timer of [`HANDOFF_TIMEOUT`].
+const HANDOFF_TIMER: Token = Token(u64::MAX - 1);
 
 type AnyGuest = Box<dyn Guest>;
 
@@ -70,7 +70,7 @@ pub(super) struct ResidentGuest<R: Resident> {
     /// Whether there may be saves of partitions that the node no longer has.
     needs_sweep: bool,
     /// When the partition that has moved ends here at the latest, once it has had all its calls.
-    leaves_by: Option<Instant>,
+    handoff_deadline: Option<Instant>,
 }
 
 impl<R: Resident> ResidentGuest<R> {
@@ -88,7 +88,7 @@ impl<R: Resident> ResidentGuest<R> {
             retention: RetentionGuard::new(defaults),
             followed: BTreeMap::new(),
             needs_sweep: true,
-            leaves_by: None,
+            handoff_deadline: None,
         }
     }
 
@@ -256,10 +256,10 @@ impl<R: Resident> Guest for ResidentGuest<R> {
             }
             GuestEvent::Completed(_, GuestCompletion::Reply(reply)) => {
                 self.retention.on_reply(&reply);
-                cx.set_timer(RETENTION, cx.now + RETRY_SLOWLY);
+                cx.set_timer(RETENTION, cx.now + RETENTION_BACKOFF);
             }
             GuestEvent::Completed(RETENTION, _) => self.review_retention(cx),
-            GuestEvent::Completed(LEAVE, _) | GuestEvent::Revoked => {}
+            GuestEvent::Completed(HANDOFF_TIMER, _) | GuestEvent::Revoked => {}
             GuestEvent::Completed(id, _) => {
                 self.runner.call(cx, |state, core| state.timer(core, id.0 as u32))
             }
@@ -272,10 +272,10 @@ impl<R: Resident> Guest for ResidentGuest<R> {
         if self.held.contains_key(&partition) {
             return GuestDeparture::NotYet;
         }
-        let due = *self.leaves_by.get_or_insert(cx.now + LEAVE_MAX);
+        let due = *self.handoff_deadline.get_or_insert(cx.now + HANDOFF_TIMEOUT);
         let is_busy = |followed: &ResidentPartition| followed.lags() || self.is_appending(partition);
         if cx.now < due && self.followed.get(&partition).is_some_and(is_busy) {
-            cx.of_shard().set_timer(LEAVE, due);
+            cx.of_shard().set_timer(HANDOFF_TIMER, due);
             return GuestDeparture::NotYet;
         }
         self.end(cx, partition);
@@ -283,7 +283,7 @@ impl<R: Resident> Guest for ResidentGuest<R> {
         if self.is_appending(partition) {
             return GuestDeparture::NotYet;
         }
-        self.leaves_by = None;
+        self.handoff_deadline = None;
         GuestDeparture::Empty
     }
 }

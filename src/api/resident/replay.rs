@@ -19,15 +19,15 @@ use crate::api::record::Records;
 use crate::handle::{Error, ErrorKind, Result};
 
 /// How long an append may wait for replication.
-const APPEND_MAX: Duration = Duration::from_secs(30);
+const APPEND_TIMEOUT: Duration = Duration::from_secs(30);
 /// Size of one read in bytes.
 const READ_BYTES: u32 = 1 << 20;
 /// Backoff before an operation on a partition is retried. It doubles with each failure in a row.
 const RETRY: Duration = Duration::from_millis(5);
 /// The longest such backoff. An elected replica may refuse operations for long, while it compares or repairs its log.
-const RETRY_MAX: Duration = Duration::from_millis(250);
+const BACKOFF_MAX: Duration = Duration::from_millis(250);
 /// How long calls wait for the repair of records that the replay needs.
-const REPAIR_MAX: Duration = Duration::from_secs(30);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
 /// A replay waits for one operation or timer at a time.
 const STEP: Token = Token(0);
 
@@ -105,7 +105,7 @@ impl ResidentPartition {
         let why = match error {
             PartitionError::Damaged { .. } => error.to_string(),
             PartitionError::StorageFailed
-                if now.since(*self.unreadable_since.get_or_insert(now)) >= REPAIR_MAX =>
+                if now.since(*self.unreadable_since.get_or_insert(now)) >= REPAIR_TIMEOUT =>
             {
                 format!("the log cannot be read at offset {}; see `highwater cluster status`", self.next)
             }
@@ -213,7 +213,7 @@ impl<R: Resident> ResidentRunner<R> {
             match action {
                 ResidentAction::Append { id, partition, records } => {
                     appends.insert(id, partition);
-                    let op = Op::Append { acks: Acks::All, deadline: cx.now + APPEND_MAX, records };
+                    let op = Op::Append { acks: Acks::All, deadline: cx.now + APPEND_TIMEOUT, records };
                     cx.submit(partition, Token(id.0), op);
                 }
                 ResidentAction::Read { id } => {
@@ -335,7 +335,7 @@ impl<R: Resident> ResidentRunner<R> {
             (Answer::Readable, _) => {}
             // A new leader does not know the high watermark yet. A deposed leader is told by the next view.
             _ => {
-                followed.backoff = (followed.backoff * 2).clamp(RETRY, RETRY_MAX);
+                followed.backoff = (followed.backoff * 2).clamp(RETRY, BACKOFF_MAX);
                 return cx.set_timer(STEP, cx.now + followed.backoff);
             }
         }

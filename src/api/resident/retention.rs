@@ -17,19 +17,19 @@ const RETENTION_MS: &str = "retention.ms";
 pub(super) struct RetentionGuard {
     defaults: TopicDefaults,
     /// Whether a request is unanswered. Only one is sent at a time.
-    is_asking: bool,
+    is_request_in_flight: bool,
     /// The topics whose retention was warned of.
     warned: BTreeSet<TopicId>,
 }
 
 impl RetentionGuard {
     pub fn new(defaults: TopicDefaults) -> Self {
-        Self { defaults, is_asking: false, warned: BTreeSet::new() }
+        Self { defaults, is_request_in_flight: false, warned: BTreeSet::new() }
     }
 
     /// Returns the request that switches the default retention of `topics` off, if any of them has it.
     pub fn review<'a>(&mut self, image: &Image, topics: impl Iterator<Item = &'a Topic>) -> Option<Request> {
-        if self.is_asking {
+        if self.is_request_in_flight {
             return None;
         }
         self.warned.retain(|topic| image.topic_by_id(*topic).is_some());
@@ -57,13 +57,13 @@ impl RetentionGuard {
                 );
             }
         }
-        self.is_asking = !resources.is_empty();
-        self.is_asking.then_some(Request::AlterConfigs { resources, validate_only: false })
+        self.is_request_in_flight = !resources.is_empty();
+        self.is_request_in_flight.then_some(Request::AlterConfigs { resources, validate_only: false })
     }
 
     /// Handles the reply to a request of [`Self::review`].
     pub fn on_reply(&mut self, reply: &Reply) {
-        self.is_asking = false;
+        self.is_request_in_flight = false;
         if let Reply::AlterConfigs(results) = reply
             && let Some(Err(refusal)) = results.iter().find(|result| result.is_err())
         {

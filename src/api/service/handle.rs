@@ -40,8 +40,8 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 /// How many bytes may wait for one partition.
 const WAITING_BYTES_MAX: usize = 16 << 20;
 /// How often a queue that waits looks whether its partition has another leader.
-const LOOK_EVERY: Duration = Duration::from_millis(25);
-const SUSPICIOUS: Duration = Duration::from_millis(250);
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(25);
+const STALE_METADATA_AFTER: Duration = Duration::from_millis(250);
 const MODES: [CallMode; 3] = [CallMode::Calls, CallMode::Queries, CallMode::Stale];
 /// A token has the queue's index in its high bits, and the caller's own token below.
 const QUEUE_SHIFT: u32 = 44;
@@ -57,7 +57,7 @@ struct CallGroupTicket {
     /// For queries, the calls that have to end before they are sent.
     after: Option<Arc<Self>>,
     /// For calls, whether queries wait for them, and whether they open or close addresses.
-    is_followed: AtomicBool,
+    has_waiting_queries: AtomicBool,
     has_addresses: AtomicBool,
 }
 
@@ -416,7 +416,7 @@ impl CallQueues {
     fn follow_calls(&self, index: usize) -> Option<Arc<CallGroupTicket>> {
         let state = self.queues[index].state.lock().unwrap_or_else(PoisonError::into_inner);
         let calls = state.caller.newest_group().cloned();
-        calls.iter().for_each(|calls| calls.is_followed.store(true, Ordering::Relaxed));
+        calls.iter().for_each(|calls| calls.has_waiting_queries.store(true, Ordering::Relaxed));
         drop(state);
         self.catch_up(index);
         calls
@@ -441,7 +441,9 @@ impl CallQueues {
         for (token, answer) in std::iter::from_fn(|| self.queues[index].responses.pop()).flatten() {
             let response = match answer {
                 Answer::Called(Ok(response)) => ServiceResponse::decode(&response),
-                Answer::Called(Err(error)) => (ServiceResponse::Again(super::words_of(error)), Bytes::new()),
+                Answer::Called(Err(error)) => {
+                    (ServiceResponse::Again(super::error_message(error)), Bytes::new())
+                }
                 _ => unreachable!("a call is answered with a response"),
             };
             state.needs_leader = matches!(response.0, ServiceResponse::Again(_));
@@ -449,8 +451,10 @@ impl CallQueues {
                 self.env.mark_metadata_stale();
             }
             let CallQueueState { caller, coalescing, .. } = &mut *state;
-            if let (ServiceResponse::Done, Some((ticket, is_alone))) = (&response.0, caller.oldest_group()) {
-                coalescing.on_answered(now, &ticket.interest, is_alone);
+            if let (ServiceResponse::Done, Some((ticket, is_only_call))) =
+                (&response.0, caller.oldest_group())
+            {
+                coalescing.on_answered(now, &ticket.interest, is_only_call);
             }
             caller.on_response(now, token, response);
         }
@@ -463,7 +467,8 @@ impl CallQueues {
         }
         let groups: Vec<_> = std::iter::from_fn(|| state.caller.poll_ended()).collect();
         let held_until = state.caller.open_group().and(state.coalescing.holds_until(now));
-        let due = state.caller.poll_timeout().map(|due| due.min(held_until.unwrap_or(now + LOOK_EVERY)));
+        let due =
+            state.caller.poll_timeout().map(|due| due.min(held_until.unwrap_or(now + LEADER_CHECK_INTERVAL)));
         if let Some(due) = due.filter(|due| state.timer.is_none_or(|timer| *due < timer)) {
             state.timer = Some(due);
             let this = self.this.clone();
@@ -477,7 +482,7 @@ impl CallQueues {
                 Ok(items) => ticket.end(items, None),
                 Err(failed) => self.fail(partition, &ticket, failed, ended.as_ref()),
             }
-            if ticket.is_followed.load(Ordering::Relaxed) {
+            if ticket.has_waiting_queries.load(Ordering::Relaxed) {
                 let queries = index + CallMode::Queries as usize;
                 self.queues[queries].responses.push(None);
                 self.catch_up(queries);
@@ -511,10 +516,10 @@ impl CallQueues {
             state.caller.begin_round();
         }
         state.caller.on_timeout(now);
-        if state.caller.silent_since().is_some_and(|since| since + SUSPICIOUS < now) {
+        if state.caller.silent_since().is_some_and(|since| since + STALE_METADATA_AFTER < now) {
             self.env.mark_metadata_stale();
         }
-        while !self.holds(index, state, now)
+        while !self.hold_next_group(index, state, now)
             && let Some((token, request)) = state.caller.poll_request()
         {
             state.coalescing.on_sent(now);
@@ -534,7 +539,7 @@ impl CallQueues {
     }
 
     /// Whether the next group waits for further calls, or its queries for earlier ones.
-    fn holds(&self, index: usize, state: &CallQueueState, now: Instant) -> bool {
+    fn hold_next_group(&self, index: usize, state: &CallQueueState, now: Instant) -> bool {
         let after = state.caller.next_group().and_then(|ticket| ticket.after.as_ref());
         if after.is_some_and(|calls| calls.outcome.get().is_none()) {
             return true;

@@ -65,7 +65,7 @@ pub use highwater_services::pushes::Address;
 pub use highwater_services::service::{Lookup, LookupFn, Pushing, Service, Step};
 pub use rkyv::{self, Archived};
 
-use super::handle_env::{CHANGE_MAX, HandleEnv};
+use super::handle_env::{CHANGE_TIMEOUT, HandleEnv};
 use super::topic::Topic;
 use crate::config::{Cluster, Mode};
 use crate::handle::{Error, ErrorKind, Result};
@@ -79,7 +79,7 @@ const RETRY: Duration = Duration::from_millis(100);
 const QUIET_ATTEMPTS: u32 = 100;
 
 /// Says why a call has not reached its replica.
-fn words_of(error: PartitionError) -> String {
+fn error_message(error: PartitionError) -> String {
     match error {
         PartitionError::NotOwned => NO_REPLICA.into(),
         PartitionError::NotLeader | PartitionError::TimedOut => "the node cannot be reached".into(),
@@ -187,7 +187,9 @@ async fn prepare(env: &HandleEnv, name: &str) -> Result<()> {
     }
     if image.feature_level < FeatureLevel::PUSHES {
         // The service also runs if a node is too old for this.
-        env.client.ask(Request::SetFeatureLevel { level: FeatureLevel::PUSHES.0, timeout: CHANGE_MAX }).await;
+        env.client
+            .ask(Request::SetFeatureLevel { level: FeatureLevel::PUSHES.0, timeout: CHANGE_TIMEOUT })
+            .await;
     }
     Ok(())
 }

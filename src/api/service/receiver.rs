@@ -29,7 +29,7 @@ use crate::metadata::image::Image;
 const UNREAD_BYTES_MAX: usize = 1 << 20;
 const RETRY: Duration = Duration::from_millis(20);
 /// A leader answers a poll after about a second.
-const POLL_MAX: Duration = Duration::from_secs(2);
+const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Gets what a service pushes to one [`Address`]. Dropping it closes the address, behind its handle's earlier calls.
 #[non_exhaustive]
@@ -248,7 +248,7 @@ impl ChannelPoller {
                 }
                 Some(ServiceResponse::Refused(why)) => return channel.error(ErrorKind::Invalid, &why),
                 Some(ServiceResponse::Stopped(why)) => return Error::new(ErrorKind::ServiceStopped, why),
-                _ if clock::now().since(heard) / 2 > self.timeout.max(POLL_MAX) => {
+                _ if clock::now().since(heard) / 2 > self.timeout.max(POLL_TIMEOUT) => {
                     return channel
                         .error(ErrorKind::TimedOut, "the receiver is cut off, because no leader answers");
                 }
@@ -300,7 +300,7 @@ impl ChannelPoller {
         };
         tokio::select! {
             biased;
-            response = tokio::time::timeout(POLL_MAX, answer) => response.ok()?,
+            response = tokio::time::timeout(POLL_TIMEOUT, answer) => response.ok()?,
             _ = images.wait_for(|image| leader(image) != asked) => None,
         }
     }

@@ -7,7 +7,9 @@ use crate::metadata::request::{AlterConfig, ConfigResource, TopicRef};
 /// Returns the next records that a member gets.
 fn records_of(member: &mut Group) -> Records {
     loop {
-        if let GroupEvent::Records(records) = member.next().wait_for(CHANGE_MAX).expect("an event").unwrap() {
+        if let GroupEvent::Records(records) =
+            member.next().wait_for(CHANGE_TIMEOUT).expect("an event").unwrap()
+        {
             return records;
         }
     }
@@ -38,7 +40,7 @@ fn a_group_commits_only_records_that_it_has_read() {
         assert_eq!(unread.iter().next().unwrap().offset(), 1);
 
         let topics = vec![TopicRef::Name("t".into())];
-        engine.client().ask_blocking(Request::DeleteTopics { topics, timeout: CHANGE_MAX }).unwrap();
+        engine.client().ask_blocking(Request::DeleteTopics { topics, timeout: CHANGE_TIMEOUT }).unwrap();
         engine.create_topic(Topic::new("t").partitions(1)).wait().unwrap();
         assert_eq!(member.commit(&unread).wait(), Err(Error::deleted("t")));
     });
@@ -82,7 +84,7 @@ fn an_offset_past_the_end_is_reported_once() {
         let producer = engine.producer("t").open().unwrap();
         producer.publish(Record::new("old")).wait().unwrap();
         let mut consumer = engine.consumer("t").from(Start::Offset(2)).open().unwrap();
-        let error = consumer.next().wait_for(CHANGE_MAX).expect("an error").unwrap_err();
+        let error = consumer.next().wait_for(CHANGE_TIMEOUT).expect("an error").unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Invalid);
         assert!(error.to_string().starts_with("t/0 has the offsets 0..1; 2 is past its end"), "{error}");
         producer.publish(Record::new("new")).wait().unwrap();
@@ -137,7 +139,7 @@ pub fn latest_misses_nothing_after_open(nodes: &[Engine]) {
         let mut missing: std::collections::BTreeSet<_> = placed.collect();
         while !missing.is_empty() {
             let records =
-                consumer.next().wait_for(CHANGE_MAX).unwrap_or_else(|| panic!("missed {missing:?}"));
+                consumer.next().wait_for(CHANGE_TIMEOUT).unwrap_or_else(|| panic!("missed {missing:?}"));
             for record in &records.unwrap() {
                 missing.remove(&(record.partition(), record.offset()));
             }

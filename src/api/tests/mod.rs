@@ -116,7 +116,8 @@ fn records_go_in_and_come_out_without_a_socket() {
     assert_eq!(consumer.next().wait().unwrap().next_offset(), at.offset + 1);
 
     let more = MorePartitions { topic: "orders".into(), total: 4, assignment: Vec::new() };
-    let more = Request::CreatePartitions { topics: vec![more], validate_only: false, timeout: CHANGE_MAX };
+    let more =
+        Request::CreatePartitions { topics: vec![more], validate_only: false, timeout: CHANGE_TIMEOUT };
     let added = engine.client().ask_blocking(more);
     assert!(matches!(&added, Some(Reply::CreatePartitions(results)) if results[0].is_ok()), "{added:?}");
     while engine.env.partitions("orders") < 4 {
@@ -342,7 +343,7 @@ fn a_consumer_begins_where_the_log_ended_when_it_was_opened() {
             .map(|at| engine.consumer("t").from(at).open().unwrap());
         producer.publish(Record::new("new").timestamp_ms(now_ms)).wait().unwrap();
         for mut consumer in consumers {
-            let records = consumer.next().wait_for(CHANGE_MAX).expect("the new record").unwrap();
+            let records = consumer.next().wait_for(CHANGE_TIMEOUT).expect("the new record").unwrap();
             assert_eq!(records.iter().map(|record| record.offset()).collect::<Vec<_>>(), [1]);
         }
     });
@@ -365,8 +366,8 @@ fn handles_of_a_deleted_topic_say_so_even_if_its_name_is_used_again() {
         let (producer, mut consumer) =
             (engine.producer("t").open().unwrap(), engine.consumer("t").open().unwrap());
         let topics = vec![crate::metadata::request::TopicRef::Name("t".into())];
-        engine.client().ask_blocking(Request::DeleteTopics { topics, timeout: CHANGE_MAX }).unwrap();
-        assert_eq!(consumer.next().wait_for(CHANGE_MAX).unwrap().unwrap_err(), Error::deleted("t"));
+        engine.client().ask_blocking(Request::DeleteTopics { topics, timeout: CHANGE_TIMEOUT }).unwrap();
+        assert_eq!(consumer.next().wait_for(CHANGE_TIMEOUT).unwrap().unwrap_err(), Error::deleted("t"));
         engine.create_topic(Topic::new("t")).wait().expect("a new topic");
         assert_eq!(producer.publish(Record::new("x")).wait().unwrap_err().kind(), ErrorKind::Unknown);
     });
@@ -445,8 +446,9 @@ fn records_linger_until_the_time_is_over_a_flush_a_full_buffer_or_the_end_of_the
     with_topic("linger", |engine| {
         let open =
             |time| engine.producer("t").idempotent(false).buffer_bytes(1000).linger(time).open().unwrap();
-        let offset =
-            |mut placed: Pending<Placed>| placed.wait_for(CHANGE_MAX).expect("it is sent").unwrap().offset;
+        let offset = |mut placed: Pending<Placed>| {
+            placed.wait_for(CHANGE_TIMEOUT).expect("it is sent").unwrap().offset
+        };
         let (patient, brief) = (open(Duration::MAX), open(Duration::from_millis(5)));
         let held = patient.publish(Record::new("first"));
         assert_eq!(offset(brief.publish(Record::new("overtakes"))), 0);

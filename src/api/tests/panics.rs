@@ -89,7 +89,7 @@ fn a_panic_of_a_resident_fails_all_calls_and_the_node_can_start_again() {
     let queued = calls.call("t", 0, Box::new(|| ()));
     release.send(()).unwrap();
     let errors =
-        [kept, fatal, queued].map(|mut call| call.wait_for(CHANGE_MAX).expect("it ends").unwrap_err());
+        [kept, fatal, queued].map(|mut call| call.wait_for(CHANGE_TIMEOUT).expect("it ends").unwrap_err());
     assert_eq!(
         errors.each_ref().map(Error::outcome),
         [Outcome::Unknown, Outcome::Unknown, Outcome::NotWritten]

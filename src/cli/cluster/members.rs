@@ -11,7 +11,7 @@ use zeroize::Zeroizing;
 
 use crate::cli::admin::{AdminApi, AdminHttpClient, change, report};
 use crate::cli::output::{Align, TextTable, pretty, print, printable};
-use crate::cli::progress::warn_of_strays;
+use crate::cli::progress::warn_of_stray_characters;
 use crate::cli::{AdminArgs, KeysCommand, MembersArgs, MembersCommand};
 use crate::config::Secret;
 use crate::error::{ExitStatus, Failure};
@@ -60,7 +60,7 @@ pub(super) fn secret_text(file: &Path) -> Result<Zeroizing<String>, Failure> {
     let text = std::str::from_utf8(secret.bytes());
     let text =
         text.map_err(|_| usage(format!("the secret in {} must be text, such as base64", file.display())))?;
-    warn_of_strays(file, text);
+    warn_of_stray_characters(file, text);
     // Only this copy of the secret is wiped. The request's JSON and the buffers of the transport keep their copies.
     Ok(Zeroizing::new(text.to_owned()))
 }

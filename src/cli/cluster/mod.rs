@@ -70,11 +70,11 @@ fn status(node: &mut dyn AdminApi, args: &AdminArgs, out: &mut dyn Write) -> Res
     let mut text = status.render();
     // The status needs no login, and must show while the cluster is in trouble.
     if status.leader.is_some() && status.nodes.len() > 1 {
-        if let Some(outages) = if_known::<Vec<_>>(node, "/cluster/outages") {
+        if let Some(outages) = get_if_available::<Vec<_>>(node, "/cluster/outages") {
             text += &status::render_outages(&outages);
             value["outages"] = json!(outages);
         }
-        if let Some(balance) = if_known(node, "/cluster/balance") {
+        if let Some(balance) = get_if_available(node, "/cluster/balance") {
             text += &balancer::render(&balance);
             value["balance"] = json!(balance);
         }
@@ -98,6 +98,6 @@ fn fetch_status(node: &mut dyn AdminApi) -> Result<(Value, ClusterStatus), Failu
 }
 
 /// Reads a route that an older release lacks, or that needs a login.
-fn if_known<T: DeserializeOwned>(node: &mut dyn AdminApi, path: &str) -> Option<T> {
+fn get_if_available<T: DeserializeOwned>(node: &mut dyn AdminApi, path: &str) -> Option<T> {
     node.get(path).ok()?.read().ok()
 }

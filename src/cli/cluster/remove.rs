@@ -6,7 +6,7 @@ use highwater_shards::ids::NodeId;
 use serde_json::json;
 
 use super::balance::{drain, evacuate};
-use super::{fetch_status, if_known};
+use super::{fetch_status, get_if_available};
 use crate::cli::admin::{AdminApi, AdminHttpClient, POLL_INTERVAL, change, report};
 use crate::cli::moves::MoveLimitArgs;
 use crate::cli::output::{printable, refused};
@@ -23,12 +23,12 @@ pub(super) fn run(node: &mut dyn AdminApi, args: &RemoveArgs, out: &mut dyn Writ
     let (admin, id) = (&args.admin, NodeId(args.node));
     if args.force {
         warn_if_needed(node, id.0);
-        return report(out, admin, &take_out(node, args)?);
+        return report(out, admin, &remove_and_wait(node, args)?);
     }
     let advice = "remove it once `highwater cluster status` shows no damage and nothing set aside";
     let mut obstacles = Vec::from_iter(needs_files_of(node, id.0).map(|why| format!("{why}: {advice}")));
     let (mut has_replicas, mut is_asked) = (false, false);
-    if let Some(layout) = if_known::<ClusterLayout>(node, "/cluster/moving") {
+    if let Some(layout) = get_if_available::<ClusterLayout>(node, "/cluster/moving") {
         let status = fetch_status(node)?.1;
         obstacles.extend(status.needs_vote_of(id.0));
         has_replicas = layout.nodes.get(&id).is_some_and(|node| node.replicas > 0);
@@ -53,9 +53,9 @@ pub(super) fn run(node: &mut dyn AdminApi, args: &RemoveArgs, out: &mut dyn Writ
         drain(admin, id)?;
         evacuate(admin, id, goal, &MoveLimitArgs::USUAL)?;
         // The timeout begins anew after the moves.
-        take_out(&mut AdminHttpClient::new(admin)?, args)
+        remove_and_wait(&mut AdminHttpClient::new(admin)?, args)
     } else {
-        take_out(node, args)
+        remove_and_wait(node, args)
     };
     match done {
         Err(failure) if is_asked && failure.status == ExitStatus::Unreachable => {
@@ -72,7 +72,7 @@ pub(super) fn run(node: &mut dyn AdminApi, args: &RemoveArgs, out: &mut dyn Writ
 
 /// Removes a node from the cluster, and waits until it is gone. The request is repeated meanwhile, because a new
 /// metadata leader would not know of an unfinished removal.
-fn take_out(
+fn remove_and_wait(
     node: &mut dyn AdminApi,
     &RemoveArgs { node: id, force, .. }: &RemoveArgs,
 ) -> Result<String, Failure> {

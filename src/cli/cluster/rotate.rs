@@ -19,7 +19,7 @@ use crate::error::Failure;
 
 /// Maximum number of random secrets to try. Each secret determines a gossip key id, and nodes refuse a new secret whose
 /// id collides with the old secret's. The chance of a collision is 1 in 256.
-const DRAWS_MAX: usize = 4;
+const SECRET_ATTEMPTS_MAX: usize = 4;
 
 /// The arguments of `highwater cluster rotate-secret`.
 #[derive(Debug, Args)]
@@ -49,18 +49,18 @@ impl RotateArgs {
     fn rotate(&self) -> Result<usize, Failure> {
         let given = self.file.as_deref().map(secret_text).transpose()?;
         // After an interrupted rotation both secrets are in use. One of them has to be free before it is replaced.
-        let old = self.everywhere(RotationStep::Check)?[0];
-        self.everywhere(RotationStep::Use(old))?;
+        let old = self.run_on_all_nodes(RotationStep::Check)?[0];
+        self.run_on_all_nodes(RotationStep::Use(old))?;
         let new = match given {
             Some(secret) if fingerprint(secret.as_bytes()) == old => old,
             Some(secret) => self.offer(&secret)?,
-            None => (1..DRAWS_MAX)
+            None => (1..SECRET_ATTEMPTS_MAX)
                 .fold(self.offer_random(), |offered, _| offered.or_else(|_| self.offer_random()))?,
         };
         step("1 of 3: all nodes accept the new secret");
-        self.everywhere(RotationStep::Use(new))?;
+        self.run_on_all_nodes(RotationStep::Use(new))?;
         step("2 of 3: all nodes use the new secret");
-        let nodes = self.everywhere(RotationStep::Retire)?.len();
+        let nodes = self.run_on_all_nodes(RotationStep::Retire)?.len();
         step("3 of 3: all nodes refuse the old secret");
         Ok(nodes)
     }
@@ -70,12 +70,12 @@ impl RotateArgs {
     }
 
     fn offer(&self, secret: &str) -> Result<SecretFingerprint, Failure> {
-        self.everywhere(RotationStep::Accept(secret.into())).map(|_| fingerprint(secret.as_bytes()))
+        self.run_on_all_nodes(RotationStep::Accept(secret.into())).map(|_| fingerprint(secret.as_bytes()))
     }
 
     /// Runs `step` on every node. Returns the fingerprint of the secret that each node then uses; the list is never
     /// empty.
-    fn everywhere(&self, step: RotationStep) -> Result<Vec<SecretFingerprint>, Failure> {
+    fn run_on_all_nodes(&self, step: RotationStep) -> Result<Vec<SecretFingerprint>, Failure> {
         SupervisorCommand::Rotate(step).send_to_all(&self.admin)?.into_values().collect()
     }
 }

@@ -8,7 +8,7 @@ use highwater_shards::ids::NodeId;
 use serde_json::json;
 
 use super::status::ClusterStatus;
-use super::wait::{SUPERVISOR_COMMANDS_LEVEL, wait_until_whole};
+use super::wait::{SUPERVISOR_COMMANDS_LEVEL, wait_until_healthy};
 use crate::cli::output::{count, refused, show};
 use crate::cli::progress::step;
 use crate::cli::supervisor_command::SupervisorCommand;
@@ -64,7 +64,7 @@ impl UpgradeArgs {
         }
         ids.retain(|id| self.node.is_empty() || self.node.contains(id));
         ids.sort_by_key(|id| status.leader == Some(*id));
-        wait_until_whole(&self.admin, None, self.admin.timeout_s.into())?;
+        wait_until_healthy(&self.admin, None, self.admin.timeout_s.into())?;
         for node in status.nodes.iter().filter(|node| self.with.is_none() && ids.contains(&node.id)) {
             if node.feature_level < SUPERVISOR_COMMANDS_LEVEL {
                 let why =
@@ -78,7 +78,7 @@ impl UpgradeArgs {
     }
 
     fn restart(&self, id: u32) -> Result<(), Failure> {
-        let status = wait_until_whole(&self.admin, None, self.wait)?;
+        let status = wait_until_healthy(&self.admin, None, self.wait)?;
         let Some(node) = status.nodes.iter().find(|node| node.id == id) else { return Ok(()) };
         if let Some(line) = &self.with {
             let mut shell = Command::new("sh");
@@ -97,6 +97,6 @@ impl UpgradeArgs {
         {
             return Err(failure);
         }
-        wait_until_whole(&self.admin, Some(node), self.wait).map(drop)
+        wait_until_healthy(&self.admin, Some(node), self.wait).map(drop)
     }
 }

@@ -28,7 +28,7 @@ pub(super) fn run(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure>
 }
 
 /// Waits until a node can be restarted. Records that are set aside do not hold that up, because their files stay.
-pub(super) fn wait_until_whole(
+pub(super) fn wait_until_healthy(
     admin: &AdminArgs,
     restarted: Option<&BrokerRow>,
     seconds: u64,
@@ -43,7 +43,7 @@ fn wait(
 ) -> Result<(ClusterStatus, SetAsideInventory), Failure> {
     let mut progress = ProgressLine::new();
     loop {
-        match check_whole(admin, restarted) {
+        match check_healthy(admin, restarted) {
             Err(why) if why.status != ExitStatus::Usage && progress.elapsed().as_secs() < seconds => {
                 progress.wait(&format!("waiting: {why}"))
             }
@@ -56,7 +56,7 @@ fn wait(
 ///
 /// `restarted` may hold a node as it was before a restart. The check then also fails until that node's incarnation
 /// number has increased.
-fn check_whole(
+fn check_healthy(
     admin: &AdminArgs,
     restarted: Option<&BrokerRow>,
 ) -> Result<(ClusterStatus, SetAsideInventory), Failure> {

@@ -19,7 +19,7 @@ use crate::runtime::damage::{
 const ROUTE: &str = "/cluster/damage";
 /// How long nothing must change before repairs count as unable to go on. A replica that waits for a dead node may
 /// still get its records from a running one.
-const SETTLED: Duration = Duration::from_secs(2);
+const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most lines of advice that are printed.
 const ADVICE_MAX: usize = 10;
 
@@ -101,6 +101,6 @@ impl ProgressTimeout {
         if is_working || figures != self.figures {
             (self.figures, self.changed_at) = (figures, now);
         }
-        now - self.changed_at >= if needs_step { SETTLED.min(self.timeout) } else { self.timeout }
+        now - self.changed_at >= if needs_step { NO_PROGRESS_TIMEOUT.min(self.timeout) } else { self.timeout }
     }
 }

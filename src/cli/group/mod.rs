@@ -20,7 +20,7 @@ use self::args::{GroupArgs, GroupCommand, OffsetSpec, ResetArgs};
 use crate::cli::NodeArgs;
 use crate::cli::connect::KafkaConnection;
 use crate::cli::output::{
-    Align, CommandResults, TextTable, check_code, count, or_dash, pretty, print, printable, words_of,
+    Align, CommandResults, TextTable, check_code, count, error_message, or_dash, pretty, print, printable,
 };
 use crate::cli::progress::step;
 use crate::cli::topic::{LeaderAddress, ask_offsets, metadata, name_of, offsets, offsets_at};
@@ -59,20 +59,20 @@ impl GroupCommand {
 }
 
 fn refused(group: &str, code: i16) -> Failure {
-    Failure::new(ExitStatus::Refused, format!("{}: {}", printable(group), words_of(code)))
+    Failure::new(ExitStatus::Refused, format!("{}: {}", printable(group), error_message(code)))
 }
 
 /// The failure of one attempt to reach a coordinator.
 enum AttemptError {
     /// A later attempt may succeed: the coordinator may be failing over, or still loading its groups.
     Transient(Failure),
-    Final(Failure),
+    Fatal(Failure),
 }
 
 impl AttemptError {
     fn of_code(subject: &str, code: i16) -> Self {
         let failure = refused(subject, code);
-        if NOT_READY.contains(&code) { Self::Transient(failure) } else { Self::Final(failure) }
+        if NOT_READY.contains(&code) { Self::Transient(failure) } else { Self::Fatal(failure) }
     }
 
     /// Classifies a failed call to a node that the cluster advertises. An unreachable node counts as a transient
@@ -80,14 +80,14 @@ impl AttemptError {
     fn of_broker(failure: Failure) -> Self {
         match failure.status {
             ExitStatus::Unreachable => Self::Transient(failure),
-            _ => Self::Final(failure),
+            _ => Self::Fatal(failure),
         }
     }
 }
 
 impl From<Failure> for AttemptError {
     fn from(failure: Failure) -> Self {
-        Self::Final(failure)
+        Self::Fatal(failure)
     }
 }
 
@@ -100,7 +100,7 @@ fn retry<T>(node: &NodeArgs, attempt: impl Fn() -> Result<T, AttemptError>) -> R
         match attempt() {
             Ok(value) => return Ok(value),
             Err(AttemptError::Transient(_)) if !is_last => std::thread::sleep(PAUSE),
-            Err(AttemptError::Transient(failure) | AttemptError::Final(failure)) => return Err(failure),
+            Err(AttemptError::Transient(failure) | AttemptError::Fatal(failure)) => return Err(failure),
         }
     }
 }
@@ -430,7 +430,7 @@ fn reset(args: &ResetArgs, out: &mut dyn Write) -> Result<(), Failure> {
     }
     let lines: Vec<String> = refusals
         .iter()
-        .map(|((topic, index), &code)| format!("{}:{index}: {}", printable(topic), words_of(code)))
+        .map(|((topic, index), &code)| format!("{}:{index}: {}", printable(topic), error_message(code)))
         .collect();
     Err(Failure::new(ExitStatus::Refused, lines.join("\n")))
 }

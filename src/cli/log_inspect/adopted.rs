@@ -66,7 +66,9 @@ pub fn inspect(
     }
     let found = FIRST_FRAME + batch_bytes + (batches.len() * FRAME_HEADER_BYTES) as u64;
     // A running node may return the file to its journal during the scan.
-    if known.promised(&name).or(layout.map(|layout| layout.segment().bytes)) > Some(found) && path.exists() {
+    if known.checkpointed_bytes(&name).or(layout.map(|layout| layout.segment().bytes)) > Some(found)
+        && path.exists()
+    {
         let reason = format!("no valid chunk begins here, but the segment continues at offset {}", scan.next);
         report.finding(path, scan.position, FindingSeverity::Damaged, reason)?;
     }

@@ -70,7 +70,11 @@ pub fn inspect(
                 SegmentName { partition: log.partition, base: segment.base, generation: segment.generation };
             // After a partition moved between shards, two checkpoints
             // may name its segments, and one of them is outdated.
-            known.promised.entry(name).and_modify(|bytes| *bytes = None).or_insert(Some(segment.bytes));
+            known
+                .checkpointed_bytes
+                .entry(name)
+                .and_modify(|bytes| *bytes = None)
+                .or_insert(Some(segment.bytes));
         }
     }
     Ok(())

@@ -137,7 +137,7 @@ impl JournalInspection<'_> {
                     count.add(*lsn);
                     count.notes += 1;
                     if known.moved.get(partition).is_none_or(|moved| lsn > moved) {
-                        known.noted.insert(*partition);
+                        known.truncated_or_deleted.insert(*partition);
                     }
                 }
                 JournalEvent::ReplayedMark { lsn, .. } => {

@@ -58,7 +58,7 @@ struct SegmentExpectations {
     ///
     /// `None` if the checkpoints of two shards list the segment, as after a partition move. Either checkpoint could be
     /// the outdated one.
-    promised: BTreeMap<SegmentName, Option<u64>>,
+    checkpointed_bytes: BTreeMap<SegmentName, Option<u64>>,
     /// Maps each folder to three values from its checkpoint: the position at which journal recovery starts, the journal
     /// id, and the incarnation that wrote the checkpoint.
     resume: BTreeMap<PathBuf, (ReplayStart, u64, u64)>,
@@ -66,15 +66,19 @@ struct SegmentExpectations {
     moved: BTreeMap<PartitionId, Lsn>,
     /// Partitions that were truncated or deleted after the checkpoint was taken. Their segments may be shorter than the
     /// checkpoint says.
-    noted: BTreeSet<PartitionId>,
+    truncated_or_deleted: BTreeSet<PartitionId>,
     seen: BTreeSet<SegmentName>,
 }
 
 impl SegmentExpectations {
     /// Returns how many bytes of a segment must be present and valid according to its checkpoint. Returns `None` if
     /// there is no checkpoint to rely on for this segment.
-    fn promised(&self, name: &SegmentName) -> Option<u64> {
-        if self.noted.contains(&name.partition) { None } else { *self.promised.get(name)? }
+    fn checkpointed_bytes(&self, name: &SegmentName) -> Option<u64> {
+        if self.truncated_or_deleted.contains(&name.partition) {
+            None
+        } else {
+            *self.checkpointed_bytes.get(name)?
+        }
     }
 }
 
@@ -240,11 +244,11 @@ fn missing(
     report: &mut InspectionReport<'_>,
     known: &SegmentExpectations,
 ) -> Result<(), Failure> {
-    for name in known.promised.keys().filter(|name| !known.seen.contains(name)) {
+    for name in known.checkpointed_bytes.keys().filter(|name| !known.seen.contains(name)) {
         let path =
             root.join("partitions").join(FolderName(name.partition).to_string()).join(format!("{name}.log"));
-        let promised = known.promised(name).is_some();
-        let severity = if promised { FindingSeverity::Damaged } else { FindingSeverity::Noted };
+        let checkpointed_bytes = known.checkpointed_bytes(name).is_some();
+        let severity = if checkpointed_bytes { FindingSeverity::Damaged } else { FindingSeverity::Noted };
         report.finding(&path, 0, severity, "this segment file is missing, but a checkpoint names it")?;
     }
     Ok(())

@@ -31,22 +31,22 @@ pub fn inspect(
         Ok(bytes) => SegmentHeader::parse(&bytes),
         Err(e) => return report.unreadable(path, 0, &e),
     };
-    let promised = by_name.and_then(|name| known.promised(&name));
+    let checkpointed_bytes = by_name.and_then(|name| known.checkpointed_bytes(&name));
     let header = match header {
         Ok(header) => header,
         Err(bad) => {
             report.file("segment", path, vec![("file_bytes", json!(source.bytes))])?;
             // When the log has a checkpoint that does not name this file, nothing in the file is guaranteed.
             let is_new = by_name.is_some_and(|name| !is_aside(&name))
-                && !known.promised.is_empty()
-                && promised.is_none();
+                && !known.checkpointed_bytes.is_empty()
+                && checkpointed_bytes.is_none();
             let severity = if is_new { FindingSeverity::Torn } else { FindingSeverity::Damaged };
             return report.finding(path, 0, severity, bad);
         }
     };
-    let has_checkpoint = !known.promised.is_empty() && !is_aside(&header.name);
-    let mut pass = SegmentInspection { path, source, header, promised: None, has_checkpoint };
-    pass.promised = known.promised(&header.name);
+    let has_checkpoint = !known.checkpointed_bytes.is_empty() && !is_aside(&header.name);
+    let mut pass = SegmentInspection { path, source, header, checkpointed_bytes: None, has_checkpoint };
+    pass.checkpointed_bytes = known.checkpointed_bytes(&header.name);
     if by_name.is_some_and(|name| name != header.name) {
         report.damaged(path, "the header names another segment than the file name does")?;
     }
@@ -58,7 +58,7 @@ struct SegmentInspection<'a> {
     path: &'a Path,
     source: InspectedFile,
     header: SegmentHeader,
-    promised: Option<u64>,
+    checkpointed_bytes: Option<u64>,
     has_checkpoint: bool,
 }
 
@@ -108,7 +108,7 @@ impl SegmentTotals {
 impl SegmentInspection<'_> {
     /// Returns how severe a finding at `position` is.
     fn severity(&self, position: u64) -> FindingSeverity {
-        match self.promised {
+        match self.checkpointed_bytes {
             Some(bytes) if position >= bytes => FindingSeverity::Torn,
             None if self.has_checkpoint => FindingSeverity::Torn,
             _ => FindingSeverity::Damaged,
@@ -140,7 +140,7 @@ impl SegmentInspection<'_> {
                 ("last_epoch", json!(counts.last.as_ref().map(|f| f.epoch.0))),
                 ("max_timestamp_ms", json!(counts.max_timestamp_ms)),
                 ("file_bytes", json!(self.source.bytes)),
-                ("checkpoint_bytes", json!(self.promised)),
+                ("checkpoint_bytes", json!(self.checkpointed_bytes)),
             ],
         )?;
         if is_aside(&name) || is_in_aside_folder(self.path) {
@@ -161,7 +161,7 @@ impl SegmentInspection<'_> {
             let reason = "there are more findings from here on, which are not listed";
             report.finding(self.path, position, self.severity(position), reason)?;
         }
-        if let Some(bytes) = self.promised.filter(|bytes| *bytes > self.source.bytes) {
+        if let Some(bytes) = self.checkpointed_bytes.filter(|bytes| *bytes > self.source.bytes) {
             let reason = format!("the file ends here; a checkpoint says that it has {bytes} bytes");
             report.finding(self.path, self.source.bytes, FindingSeverity::Damaged, reason)?;
         }

@@ -6,7 +6,7 @@ use std::io::{Read, Write};
 use serde_json::json;
 
 use super::{LeaderAddress, ListOffsetsFn, leaders, metadata, name_of, offsets};
-use crate::cli::output::{CommandResults, printable, words_of};
+use crate::cli::output::{CommandResults, error_message, printable};
 use crate::cli::{DeleteBefore, DeleteRecordsArgs};
 use crate::client::BlockingClient;
 use crate::error::Failure;
@@ -166,7 +166,7 @@ fn why(code: i16) -> String {
                would allow it"
                 .into()
         }
-        _ => words_of(code),
+        _ => error_message(code),
     }
 }
 

@@ -18,7 +18,7 @@ use super::router::LeaderRouter;
 use crate::api::partition_of_key;
 use crate::cli::NodeArgs;
 use crate::cli::connect::KafkaConnection;
-use crate::cli::output::{count, refused, show, words_of};
+use crate::cli::output::{count, error_message, refused, show};
 use crate::cli::progress::{ProgressLine, step};
 use crate::cli::values::{TopicOrPartition, key_and_value, target};
 use crate::error::Failure;
@@ -126,7 +126,7 @@ impl ProduceArgs {
 pub(in crate::cli) fn new_producer(client: &mut KafkaConnection) -> Result<BatchProducer, Failure> {
     let granted = client.call(0, &InitProducerIdRequest::default())?;
     if granted.error_code != 0 {
-        return Err(refused(format!("cannot get a producer id: {}", words_of(granted.error_code))));
+        return Err(refused(format!("cannot get a producer id: {}", error_message(granted.error_code))));
     }
     Ok(BatchProducer {
         id: ProducerId(granted.producer_id.cast_unsigned()),

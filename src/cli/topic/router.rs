@@ -8,7 +8,7 @@ use super::{LeaderAddress, leaders, metadata};
 use crate::api::{Records, fetched};
 use crate::cli::connect::KafkaConnection;
 use crate::cli::hedging::{first_to_answer, watch};
-use crate::cli::output::{count, refused, why_refused, words_of};
+use crate::cli::output::{count, error_message, refusal_message, refused};
 use crate::cli::progress::ProgressLine;
 use crate::cli::{NodeArgs, TopicOrPartition};
 use crate::error::{ExitStatus, Failure};
@@ -18,7 +18,7 @@ use crate::kafka::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
 use crate::kafka::messages::metadata::MetadataResponse;
 
 /// Produce and Fetch identify topics by name up to this version. Later versions use topic ids.
-const BY_NAME: i16 = 12;
+const LAST_VERSION_WITH_NAMES: i16 = 12;
 const FETCH_BYTES: i32 = 1 << 20;
 
 /// These errors are worth a retry: they stop once a leader is elected or a replica comes back.
@@ -119,7 +119,7 @@ impl<'a> LeaderRouter<'a> {
         let (open, node, to) = (self.connections.remove(&id), self.node.clone(), leader.clone());
         let call = move || {
             let mut client = open.map_or_else(|| to.connect(&node), Ok)?;
-            Ok((client.call_up_to(version_min, BY_NAME, &request)?, client))
+            Ok((client.call_up_to(version_min, LAST_VERSION_WITH_NAMES, &request)?, client))
         };
         let check = || match self.refreshed(Some(&leader.address)) {
             Some(new) if new.partitions.get(&partition) != Some(&id) => {
@@ -163,7 +163,7 @@ impl<'a> LeaderRouter<'a> {
             _ if RETRIABLE.iter().any(|error| error.wire() == code) => ExitStatus::Unreachable,
             _ => ExitStatus::Refused,
         };
-        let why = why_refused(code, message);
+        let why = refusal_message(code, message);
         Err(Failure::new(status, format!("{}:{partition}: {why}", self.target.topic)))
     }
 
@@ -200,9 +200,9 @@ fn describe(client: &mut KafkaConnection, topic: &str) -> Result<MetadataRespons
         None => Ok(answer),
         Some(code) if code == ErrorCode::UnknownTopicOrPartition.wire() => Err(refused(format!(
             "{topic}: {}, and `{}` creates it",
-            words_of(code),
+            error_message(code),
             crate::text::command("topic create", topic, "")
         ))),
-        Some(code) => Err(refused(format!("{topic}: {}", words_of(code)))),
+        Some(code) => Err(refused(format!("{topic}: {}", error_message(code)))),
     }
 }

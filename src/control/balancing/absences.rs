@@ -14,7 +14,7 @@ pub(super) struct Absences {
     /// When each node that is down was first seen so. Drained nodes, and nodes without replicas, are left out.
     since: BTreeMap<NodeId, Instant>,
     /// Whether they are half of the nodes or more.
-    pub is_cut: bool,
+    pub is_half_down: bool,
 }
 
 impl Absences {
@@ -22,16 +22,16 @@ impl Absences {
         let down =
             image.loads().map(|(id, _)| id).filter(|id| !image.is_active(*id) && !image.is_drained(*id));
         // Nodes return from a cut one by one, so their time counts from its end.
-        let since = |id| self.since.get(&id).copied().filter(|_| !self.is_cut).unwrap_or(now);
+        let since = |id| self.since.get(&id).copied().filter(|_| !self.is_half_down).unwrap_or(now);
         self.since = down.map(|id| (id, since(id))).collect();
         let up = image.nodes.values().filter(|node| node.is_active() && node.capabilities.replica).count();
-        self.is_cut = self.since.len() >= up.max(1);
+        self.is_half_down = self.since.len() >= up.max(1);
     }
 
     /// Returns the nodes that are down, each with the time that counts towards its death.
     pub fn down(&self, now: Instant) -> impl Iterator<Item = (NodeId, Duration)> {
         self.since
             .iter()
-            .map(move |(id, since)| (*id, if self.is_cut { Duration::ZERO } else { now.since(*since) }))
+            .map(move |(id, since)| (*id, if self.is_half_down { Duration::ZERO } else { now.since(*since) }))
     }
 }

@@ -70,7 +70,7 @@ pub struct NodeBalancer {
 #[derive(PartialEq, Eq, Debug, Default)]
 struct PlanAssumptions {
     term: u64,
-    may_act: bool,
+    may_start_moves: bool,
     open: Vec<NodeId>,
     dead: BTreeSet<NodeId>,
     full: Vec<NodeId>,
@@ -122,9 +122,9 @@ impl NodeBalancer {
             return;
         }
         let mut notes = self.reasons_to_wait(now, image);
-        let evens = notes.is_empty();
-        let goal = Goal::Maintain { dead: &self.assumptions.dead, evens, settles: self.is_settling };
-        let plan = match self.absences.is_cut {
+        let evens_out = notes.is_empty();
+        let goal = Goal::Maintain { dead: &self.assumptions.dead, evens_out, settles: self.is_settling };
+        let plan = match self.absences.is_half_down {
             true => BalancePlan::default(),
             false => plan(image, &self.meter.loads, self.rack_aware, goal),
         };
@@ -138,8 +138,8 @@ impl NodeBalancer {
         self.uneven_since = self.queue.front().map(|_| self.uneven_since.unwrap_or(now));
         let is_urgent = self.queue.front().is_some_and(|first| first.reason.is_urgent());
         let is_confirmed = self.uneven_since.is_some_and(|since| since + interval * CONFIRM_INTERVALS <= now);
-        self.approved_at = (self.assumptions.may_act && (is_urgent || is_confirmed)).then_some(now);
-        let has_settled = self.queue.is_empty() && evens && image.balance.moves.is_empty();
+        self.approved_at = (self.assumptions.may_start_moves && (is_urgent || is_confirmed)).then_some(now);
+        let has_settled = self.queue.is_empty() && evens_out && image.balance.moves.is_empty();
         self.is_settling = self.approved_at.is_some() || self.is_settling && !has_settled;
     }
 
@@ -223,7 +223,7 @@ impl NodeBalancer {
             .filter(|(_, down)| self.config.dead_after.is_some_and(|after| *down >= after));
         let assumptions = PlanAssumptions {
             term: image.controller_term,
-            may_act: self.mode(image) == BalanceMode::On
+            may_start_moves: self.mode(image) == BalanceMode::On
                 && image.feature_level >= FeatureLevel::BALANCE
                 && !image.balance.is_paused,
             open: image.nodes.values().filter(|node| node.takes_replicas()).map(|node| node.id).collect(),
@@ -245,7 +245,7 @@ impl NodeBalancer {
 
     /// Returns why nothing should be evened out now.
     fn reasons_to_wait(&self, now: Instant, image: &Image) -> Vec<String> {
-        if self.absences.is_cut {
+        if self.absences.is_half_down {
             return vec![
                 "half of the nodes are down, which may be a cut network: nothing moves until more are back"
                     .into(),
@@ -279,12 +279,12 @@ impl NodeBalancer {
         let mut new = BalanceMove::new(replicas, reason);
         new.automatic =
             Some((image.controller_term, image.partition(id).expect("it was just seen").partition_epoch));
-        new.bytes_per_second = self.rate_of(id);
+        new.bytes_per_second = self.throttle_rate_of(id);
         BalanceChange::Move(id, new)
     }
 
     /// Returns the limit of a move. It lies well above the partition's traffic, or the copy would never catch up.
-    fn rate_of(&self, id: PartitionId) -> Option<u64> {
+    fn throttle_rate_of(&self, id: PartitionId) -> Option<u64> {
         let share = self.config.bytes_per_second? / u64::from(self.config.moves_max);
         Some(share + self.meter.latest_bytes_per_second(id) * 3 / 2)
     }
@@ -293,14 +293,15 @@ impl NodeBalancer {
     fn review_moves(&mut self, now: Instant, image: &Image) -> Vec<BalanceChange> {
         let mut changes = Vec::new();
         for (id, moving, state) in own_moves(image) {
-            let (rate, wanted) = (moving.bytes_per_second.unwrap_or(0), self.rate_of(id).unwrap_or(0));
+            let (rate, wanted) =
+                (moving.bytes_per_second.unwrap_or(0), self.throttle_rate_of(id).unwrap_or(0));
             if let Some(why) = self.reason_to_cancel(now, image, id, state) {
                 let (from, to) = (target(state).collect(), fallback(state));
                 let back = PlannedMove { partition: id, from, to, reason: MoveReason::Cancelled, bytes: 0 };
                 let reason = format!("{}, because {why}", back.reason);
                 self.proposed.push(ShownMove::of(&back, image).map(|shown| ShownMove { reason, ..shown }));
                 changes.push(self.change(id, back.to, back.reason, image));
-            } else if self.assumptions.may_act && rate.abs_diff(wanted) > rate / 4 {
+            } else if self.assumptions.may_start_moves && rate.abs_diff(wanted) > rate / 4 {
                 self.proposed.push(None);
                 changes.push(self.change(id, target(state).collect(), moving.reason, image));
             }
@@ -322,7 +323,7 @@ impl NodeBalancer {
         let is_pinned =
             image.balance.pinned.contains(&id) && !image.balance.moves[&id].reason.overrides_pin();
         state.adding.iter().filter(|node| !state.isr.contains(node)).find_map(|&node| match node {
-            _ if !self.assumptions.may_act => Some("balancing was stopped".into()),
+            _ if !self.assumptions.may_start_moves => Some("balancing was stopped".into()),
             _ if is_pinned => Some("the partition was pinned".into()),
             _ if self.meter.loads.damaged.contains(&id) => Some("a replica is damaged".into()),
             _ if is_lost(node) || image.is_drained(node) => Some(format!("node {node} is down or drained")),

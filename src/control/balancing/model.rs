@@ -36,7 +36,7 @@ pub(super) struct ModelNode {
     /// Whether the node gives and takes replicas.
     pub is_open: bool,
     /// Whether all its replicas have to go.
-    pub is_gone: bool,
+    pub must_evacuate: bool,
     pub may_lead: bool,
     /// The size of the disk, and the bytes in use.
     pub disk: Option<(f64, f64)>,
@@ -52,7 +52,7 @@ pub(super) struct ModelPartition {
     pub replicas: Vec<usize>,
     pub weight: PartitionWeight,
     /// Whether the partition is whole, at rest and not pinned, so that it may move without need.
-    pub is_free: bool,
+    pub is_movable: bool,
     /// The first reason for which the plan has changed it.
     pub reason: Option<MoveReason>,
 }
@@ -73,15 +73,15 @@ impl ClusterModel {
         for info in image.nodes.values() {
             let name = info.rack.as_ref().filter(|_| rack_aware).ok_or(info.id);
             let rack = *racks.entry(name).or_insert(model.racks.len());
-            let is_gone = gone.contains(&info.id);
-            let is_open = info.takes_replicas() && !is_gone;
+            let must_evacuate = gone.contains(&info.id);
+            let is_open = info.takes_replicas() && !must_evacuate;
             model.racks.resize(racks.len(), Vec::new());
             model.racks[rack].extend(is_open.then_some(model.nodes.len()));
             model.nodes.push(ModelNode {
                 id: info.id,
                 rack,
                 is_open,
-                is_gone,
+                must_evacuate,
                 may_lead: info.capabilities.leader,
                 disk: loads
                     .disks
@@ -109,12 +109,13 @@ impl ClusterModel {
 
     /// Adds partitions that move as one, under the id of the first.
     fn add(&mut self, parts: &[(PartitionId, &PartitionState)], image: &Image, loads: &ClusterLoads) {
-        let (mut weight, mut is_free) = ([0.0, 0.0, 1.0], true);
+        let (mut weight, mut is_movable) = ([0.0, 0.0, 1.0], true);
         for (id, state) in parts {
             let load = loads.partitions.get(id).copied().unwrap_or_default();
             weight[BYTES] += load.bytes as f64;
             weight[TRAFFIC] += load.bytes_per_second;
-            is_free &= is_whole(state) && !image.balance.pinned.contains(id) && !loads.damaged.contains(id);
+            is_movable &=
+                is_whole(state) && !image.balance.pinned.contains(id) && !loads.damaged.contains(id);
             for node in self.indexes(state.adding.iter().copied()) {
                 self.nodes[node].arriving_bytes += load.bytes as f64;
             }
@@ -128,7 +129,7 @@ impl ClusterModel {
             before: replicas.clone(),
             replicas,
             weight,
-            is_free,
+            is_movable,
             reason: None,
         });
     }
@@ -144,7 +145,7 @@ impl ClusterModel {
     /// Counts the partition's replicas in a rack, without the one on `except` and those that have to go.
     pub fn in_rack(&self, partition: usize, rack: usize, except: Option<usize>) -> usize {
         let counts = |node: &&usize| {
-            Some(**node) != except && self.nodes[**node].rack == rack && !self.nodes[**node].is_gone
+            Some(**node) != except && self.nodes[**node].rack == rack && !self.nodes[**node].must_evacuate
         };
         self.partitions[partition].replicas.iter().filter(counts).count()
     }
@@ -157,7 +158,7 @@ impl ClusterModel {
     }
 
     /// Whether the partition can still fail over if `to` takes the place of `from`.
-    pub fn keeps_leaders(&self, partition: usize, from: Option<usize>, to: usize) -> bool {
+    pub fn preserves_failover(&self, partition: usize, from: Option<usize>, to: usize) -> bool {
         let may_lead = |node: &&usize| Some(**node) != from && self.nodes[**node].may_lead;
         self.nodes[to].may_lead
             || from.is_some_and(|from| !self.nodes[from].may_lead)
@@ -166,13 +167,13 @@ impl ClusterModel {
 
     /// Whether a replica that could stay may move: to a node with room, and without crowding a rack.
     pub fn may_move(&self, partition: usize, from: usize, to: usize) -> bool {
-        let ModelPartition { before, replicas, is_free, .. } = &self.partitions[partition];
+        let ModelPartition { before, replicas, is_movable, .. } = &self.partitions[partition];
         let beside = |node: usize| self.in_rack(partition, self.nodes[node].rack, Some(from));
-        (*is_free || !before.contains(&from))
+        (*is_movable || !before.contains(&from))
             && !replicas.contains(&to)
             && beside(to) <= beside(from)
             && self.fits(partition, to, self.disk_limit - DISK_MARGIN)
-            && self.keeps_leaders(partition, Some(from), to)
+            && self.preserves_failover(partition, Some(from), to)
     }
 
     /// Moves, adds or drops one replica.

@@ -16,9 +16,9 @@ use super::search::{AT_REST, BalancedRole, LocalSearch, SETTLING, Thresholds};
 #[derive(Clone, Copy)]
 #[non_exhaustive]
 pub enum Goal<'a> {
-    /// Replaces the replicas of dead nodes, and relieves full disks. With `evens`, also evens out large differences,
+    /// Replaces the replicas of dead nodes, and relieves full disks. With `evens_out`, also evens out large differences,
     /// and with `settles` those that noise could soon make large.
-    Maintain { dead: &'a BTreeSet<NodeId>, evens: bool, settles: bool },
+    Maintain { dead: &'a BTreeSet<NodeId>, evens_out: bool, settles: bool },
     /// Evens out small differences too.
     Rebalance,
     /// Takes all replicas off a node. If too few nodes are left, the topics that `may_shrink` lose a replica.
@@ -125,8 +125,8 @@ pub fn plan(image: &Image, loads: &ClusterLoads, rack_aware: bool, goal: Goal<'_
 fn thresholds(goal: Goal<'_>, loads: &ClusterLoads) -> Option<Thresholds> {
     let mut thresholds = SETTLING;
     match goal {
-        Goal::Maintain { evens: true, settles: true, .. } => {}
-        Goal::Maintain { evens: true, .. } => thresholds = AT_REST,
+        Goal::Maintain { evens_out: true, settles: true, .. } => {}
+        Goal::Maintain { evens_out: true, .. } => thresholds = AT_REST,
         Goal::Rebalance => {
             thresholds.stop[COUNT] = 0.0;
             thresholds.start = thresholds.stop;
@@ -175,13 +175,13 @@ impl BalancePlanner<'_> {
         let ModelPartition { id, ref replicas, .. } = partitions[partition];
         let count = replicas.len();
         let gone: Vec<_> =
-            replicas.iter().filter(|at| nodes[**at].is_gone).map(|at| (*at, nodes[*at].id)).collect();
+            replicas.iter().filter(|at| nodes[**at].must_evacuate).map(|at| (*at, nodes[*at].id)).collect();
         match self.goal {
             Goal::Resize { partitions, replicas } if partitions.contains(&id) => {
                 (count..replicas)
                     .try_for_each(|_| self.add(partition, None, MoveReason::ReplicationFactor))?;
                 (replicas..count).try_for_each(|_| {
-                    self.remove(partition, self.least_needed(partition), MoveReason::ReplicationFactor)
+                    self.remove(partition, self.replica_to_drop(partition), MoveReason::ReplicationFactor)
                 })
             }
             Goal::Evacuate { may_shrink, .. } => gone.into_iter().try_for_each(|(from, node)| {
@@ -217,8 +217,8 @@ impl BalancePlanner<'_> {
         let Some(to) = self.destination(partition, from, |to| model.fits(partition, to, limit)) else {
             let others =
                 (0..).zip(&model.nodes).filter(|(at, _)| !model.partitions[partition].replicas.contains(at));
-            let able =
-                others.filter(|(_, node)| !node.is_gone && self.image.nodes[&node.id].capabilities.replica);
+            let able = others
+                .filter(|(_, node)| !node.must_evacuate && self.image.nodes[&node.id].capabilities.replica);
             let blockers =
                 able.map(|(_, node)| if node.is_open { Blocker::NoRoom } else { Blocker::NodesAway });
             return Err(blockers.max().unwrap_or(Blocker::TooFewNodes));
@@ -238,7 +238,7 @@ impl BalancePlanner<'_> {
     }
 
     /// Returns the replica to drop: one that is out of sync, or else a follower in the most crowded rack.
-    fn least_needed(&self, partition: usize) -> usize {
+    fn replica_to_drop(&self, partition: usize) -> usize {
         let (model, in_sync) = (&*self.search.model, self.in_sync(partition).unwrap_or_default());
         let rank = |&(place, &at): &(usize, &usize)| {
             let node = &model.nodes[at];
@@ -264,8 +264,8 @@ impl BalancePlanner<'_> {
             let is_tight = !model.fits(partition, to, model.disk_limit - DISK_MARGIN);
             let beside = model.in_rack(partition, model.nodes[to].rack, from);
             (
-                (!model.keeps_leaders(partition, from, to), beside, is_tight),
-                self.search.burden(partition, to),
+                (!model.preserves_failover(partition, from, to), beside, is_tight),
+                self.search.penalty_for_taking(partition, to),
                 to,
             )
         };
@@ -307,8 +307,11 @@ impl BalancePlanner<'_> {
     /// Moves replicas that share a rack to racks that have fewer, from the nodes with the most load first.
     fn spread(&mut self, partition: usize) {
         let mut replicas = self.search.model.partitions[partition].replicas.clone();
-        replicas
-            .sort_by(|a, b| self.search.burden(partition, *b).total_cmp(&self.search.burden(partition, *a)));
+        replicas.sort_by(|a, b| {
+            self.search
+                .penalty_for_taking(partition, *b)
+                .total_cmp(&self.search.penalty_for_taking(partition, *a))
+        });
         for from in replicas {
             let model = &*self.search.model;
             let beside = |rack: usize| model.in_rack(partition, rack, Some(from));

@@ -36,7 +36,7 @@ const PENALTY_BEYOND: PartitionWeight = [8.0, 8.0, 0.0];
 const GAIN_MIN: f64 = 1e-12;
 /// Each step chooses among this many helpful moves with each of this many other nodes.
 const CHOICES_MAX: usize = 64;
-const PARTNERS_MAX: usize = 4;
+const PEER_NODES_MAX: usize = 4;
 /// Maximum number of moves that one search tries. The next plan goes on from there.
 const TRIES_MAX: usize = 10_000_000;
 
@@ -136,17 +136,17 @@ impl<'a> LocalSearch<'a> {
     }
 
     /// Returns how much the node's penalty rises at worst if its load changes by `change`.
-    fn rise(&self, node: usize, measure: usize, change: f64) -> f64 {
+    fn penalty_increase(&self, node: usize, measure: usize, change: f64) -> f64 {
         let before = self.deviation(node, measure) + self.noise[measure].copysign(change);
         penalty(measure, before + change / self.unit(node, measure)) - penalty(measure, before)
     }
 
     /// Returns how much the node's penalty rises if it takes the partition.
-    pub fn burden(&self, partition: usize, node: usize) -> f64 {
+    pub fn penalty_for_taking(&self, partition: usize, node: usize) -> f64 {
         self.weight(partition)
             .iter()
             .enumerate()
-            .map(|(measure, weight)| self.rise(node, measure, *weight))
+            .map(|(measure, weight)| self.penalty_increase(node, measure, *weight))
             .sum()
     }
 
@@ -213,8 +213,11 @@ impl<'a> LocalSearch<'a> {
                 shifts.inspect(|_| tries += 1).filter_map(|shift| Some((self.score(shift, measure)?, shift)));
             helpful.take(CHOICES_MAX).max_by(|a, b| a.0.total_cmp(&b.0))
         };
-        let best =
-            pairs.into_iter().filter_map(best_of_pair).take(PARTNERS_MAX).max_by(|a, b| a.0.total_cmp(&b.0));
+        let best = pairs
+            .into_iter()
+            .filter_map(best_of_pair)
+            .take(PEER_NODES_MAX)
+            .max_by(|a, b| a.0.total_cmp(&b.0));
         self.tries += tries;
         best.map(|(_, shift)| shift)
     }
@@ -226,7 +229,7 @@ impl<'a> LocalSearch<'a> {
         let held = self.held[from].range(first..).chain(self.held[from].range(..first));
         held.copied().filter(move |&at| match (self.role, &self.model.partitions[at]) {
             (BalancedRole::Replica, _) => self.model.may_move(at, from, to),
-            (BalancedRole::Leader, partition) => partition.is_free && partition.replicas.contains(&to),
+            (BalancedRole::Leader, partition) => partition.is_movable && partition.replicas.contains(&to),
         })
     }
 
@@ -239,7 +242,7 @@ impl<'a> LocalSearch<'a> {
         let (there, returned) = (self.weight(partition), back.map_or([0.0; 3], |back| self.weight(back)));
         let gains: PartitionWeight = std::array::from_fn(|measure| {
             let change = there[measure] - returned[measure];
-            -self.rise(from, measure, -change) - self.rise(to, measure, change)
+            -self.penalty_increase(from, measure, -change) - self.penalty_increase(to, measure, change)
         });
         let gain: f64 = gains.iter().sum();
         if gains[measure] < GAIN_MIN || gain < GAIN_MIN {

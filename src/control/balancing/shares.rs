@@ -15,7 +15,8 @@ pub(super) fn of_replicas(model: &ClusterModel) -> Vec<PartitionWeight> {
     let mut by_factor: BTreeMap<usize, PartitionWeight> = BTreeMap::new();
     for partition in &model.partitions {
         let nodes = partition.replicas.iter().map(|node| &model.nodes[*node]);
-        let sum = by_factor.entry(nodes.filter(|node| node.is_open || node.is_gone).count()).or_default();
+        let sum =
+            by_factor.entry(nodes.filter(|node| node.is_open || node.must_evacuate).count()).or_default();
         *sum = std::array::from_fn(|measure| sum[measure] + partition.weight[measure]);
     }
     let sizes: Vec<usize> = model.racks.iter().map(Vec::len).collect();

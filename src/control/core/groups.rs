@@ -47,7 +47,7 @@ impl Control {
         self.groups.set_lease(self.lease);
     }
 
-    pub(super) fn next_ask(&mut self) -> AskId {
+    pub(super) fn next_ask_id(&mut self) -> AskId {
         self.ask_last += 1;
         AskId(self.ask_last)
     }
@@ -59,7 +59,7 @@ impl Control {
     }
 
     pub(super) fn on_group_request(&mut self, requester: RequestSource, request: GroupRequest) {
-        let ask = self.next_ask();
+        let ask = self.next_ask_id();
         self.group_requesters.insert(ask, requester);
         self.set_coordinator_time();
         let leads = self.may_coordinate();
@@ -68,17 +68,17 @@ impl Control {
 
     /// Passes the committed metadata to the group and transaction coordinators. `has_deleted` is true if topics may
     /// have been deleted.
-    pub(super) fn look_at_groups(&mut self, has_deleted: bool) {
+    pub(super) fn update_coordinator_metadata(&mut self, has_deleted: bool) {
         let takes_part = match self.phase {
             ControlPhase::Assigning { .. }
             | ControlPhase::Joining { .. }
             | ControlPhase::Serving
-            | ControlPhase::Leaving { .. } => true,
+            | ControlPhase::TransferringLeadership { .. } => true,
             ControlPhase::Starting
             | ControlPhase::Lingering
-            | ControlPhase::Stopping { .. }
-            | ControlPhase::Departing
-            | ControlPhase::Over => false,
+            | ControlPhase::StoppingShards { .. }
+            | ControlPhase::FencingSelf
+            | ControlPhase::Terminated => false,
         };
         self.set_coordinator_time();
         let none = Image::default();
@@ -91,7 +91,7 @@ impl Control {
     }
 
     /// Runs the group coordinator's expired timers, and forwards its replies and shard operations.
-    pub(super) fn work_groups(&mut self) {
+    pub(super) fn drive_group_coordinator(&mut self) {
         self.set_coordinator_time();
         if self.groups.poll_timeout().is_some_and(|at| at <= self.now) {
             self.groups.on_timeout(&mut MemberIdRng(&mut self.entropy));

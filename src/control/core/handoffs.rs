@@ -16,14 +16,14 @@ use highwater_shards::time::Instant;
 use super::{Control, ControlPhase, ControlTimer};
 use crate::io::{LocalId, Output};
 use crate::reservations::Reservations;
-use crate::shard_balancer::{LOOK_EVERY, ShardBalancer};
+use crate::shard_balancer::{CHECK_INTERVAL, ShardBalancer};
 use highwater_metadata::image::Image;
 
 /// How long a move is tried, unless a reservation demands it.
-const TRIES_MAX: Duration = Duration::from_secs(20);
+const RETRY_TIME_MAX: Duration = Duration::from_secs(20);
 /// The pause after a refusal, and after one that is tried for ever.
 const RETRY: Duration = Duration::from_millis(100);
-const RETRY_SLOWLY: Duration = Duration::from_secs(5);
+const SLOW_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct HandoffQueue {
@@ -59,7 +59,7 @@ enum HandoffProgress {
     Sealed(HandoffNote),
     Deciding,
     /// The replica is on its way, and the control core's own messages for it wait.
-    Leaving(Vec<Output>),
+    InTransit(Vec<Output>),
     /// This many shards have yet to send their requests the new way.
     Rerouting(u16),
 }
@@ -70,9 +70,9 @@ impl HandoffQueue {
     }
 
     /// Whether the shards must not hear of changes now, because it is open which of them has the partition.
-    pub fn holds_publications(&self) -> bool {
+    pub fn blocks_publications(&self) -> bool {
         self.current.as_ref().is_some_and(|current| {
-            matches!(current.step, HandoffProgress::Deciding | HandoffProgress::Leaving(_))
+            matches!(current.step, HandoffProgress::Deciding | HandoffProgress::InTransit(_))
         })
     }
 }
@@ -123,7 +123,7 @@ impl Control {
         } else if self.stop.is_some() {
             "the node is stopping".to_owned()
         } else {
-            return self.request((partition, to), Some(id), Some(self.now + TRIES_MAX));
+            return self.request((partition, to), Some(id), Some(self.now + RETRY_TIME_MAX));
         };
         self.outputs.push_back(Output::Moved { id, result: Err(why) });
     }
@@ -144,7 +144,7 @@ impl Control {
         if self.handoffs.current.is_none()
             && self.handoffs.requests.iter().all(|request| request.until.is_none())
         {
-            moves.into_iter().for_each(|wanted| self.request(wanted, None, Some(self.now + TRIES_MAX)));
+            moves.into_iter().for_each(|wanted| self.request(wanted, None, Some(self.now + RETRY_TIME_MAX)));
         }
     }
 
@@ -186,7 +186,7 @@ impl Control {
     }
 
     fn is_at_rest(&self, partition: PartitionId) -> bool {
-        self.arrivals.is_settled(partition) && !self.publications.concern(partition)
+        self.arrivals.is_settled(partition) && !self.publications.has_unsent_change(partition)
     }
 
     /// Gives up the current handoff if it is not decided and concerns a partition that `is_affected`.
@@ -201,7 +201,7 @@ impl Control {
             return;
         };
         self.command(handoff.from, handoff, HandoffCommand::Cancel);
-        let not_before = self.now + if request.until.is_some() { RETRY } else { RETRY_SLOWLY };
+        let not_before = self.now + if request.until.is_some() { RETRY } else { SLOW_RETRY_DELAY };
         self.timers.set_at_latest(ControlTimer::HandoffRetry, not_before);
         self.handoffs.requests.push_back(HandoffRequest { not_before, why, ..request });
     }
@@ -217,7 +217,7 @@ impl Control {
         let number = match report {
             HandoffReport::Load(load) => {
                 self.handoffs.balancer.on_load(self.now, shard, load);
-                return self.timers.set_at_latest(ControlTimer::Shards, self.now + LOOK_EVERY);
+                return self.timers.set_at_latest(ControlTimer::BalanceShards, self.now + CHECK_INTERVAL);
             }
             HandoffReport::Stored(partition, since) => {
                 self.arrivals.on_stored(partition, shard, since, self.image.local_shard(partition).is_some());
@@ -246,7 +246,7 @@ impl Control {
                 current.step = HandoffProgress::Sealed(arrival);
                 self.send_publications();
             }
-            (HandoffReport::Arrived(_), HandoffProgress::Leaving(held)) => {
+            (HandoffReport::Arrived(_), HandoffProgress::InTransit(held)) => {
                 self.outputs.extend(std::mem::take(held));
                 current.step = HandoffProgress::Rerouting(self.config.shards);
                 self.on_arrived(handoff);
@@ -269,7 +269,7 @@ impl Control {
         else {
             return None;
         };
-        if self.publications.concern(partition) {
+        if self.publications.has_unsent_change(partition) {
             self.cancel_handoff("its replicas or settings keep changing", |_| true);
             return None;
         }
@@ -282,7 +282,7 @@ impl Control {
     pub(super) fn on_handoff_decided(&mut self) {
         let current = self.handoffs.current.as_mut().expect("a decided handoff is not cancelled");
         let handoff = current.handoff;
-        current.step = HandoffProgress::Leaving(Vec::new());
+        current.step = HandoffProgress::InTransit(Vec::new());
         self.command(handoff.from, handoff, HandoffCommand::Leave);
     }
 
@@ -306,14 +306,14 @@ impl Control {
     }
 
     /// Addresses a message about a partition to its present shard, or keeps it while that is changing.
-    pub(super) fn address(&mut self, mut output: Output) -> Option<Output> {
+    pub(super) fn route_to_current_shard(&mut self, mut output: Output) -> Option<Output> {
         if let Output::ToShard {
             shard,
             message: FromControl::Op { partition, .. } | FromControl::IsrRefused { partition, .. },
         } = &mut output
             && self.handoffs.number > 0
         {
-            if let Some(ActiveHandoff { handoff, step: HandoffProgress::Leaving(held), .. }) =
+            if let Some(ActiveHandoff { handoff, step: HandoffProgress::InTransit(held), .. }) =
                 &mut self.handoffs.current
                 && handoff.partition == *partition
             {

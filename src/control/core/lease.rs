@@ -14,7 +14,9 @@ impl Control {
     /// - If this node is the Raft leader, it grants the renewal itself, provided that a quorum has responded recently.
     ///   `raft_state` holds the time since the last contact with a quorum.
     pub(super) fn renew_lease(&mut self, raft_state: Option<ControllerRaftState>) {
-        let Some(epoch) = self.this().filter(|info| !info.fenced).map(|info| info.epoch) else { return };
+        let Some(epoch) = self.own_registration().filter(|info| !info.fenced).map(|info| info.epoch) else {
+            return;
+        };
         let asking = LeaseRequest { node: self.node(), epoch };
         match (self.leader, raft_state) {
             (Some(leader), _) if leader != asking.node => {
@@ -23,13 +25,13 @@ impl Control {
             (Some(_), Some(raft_state)) if self.grants(asking, raft_state) => {
                 // The leader's lease counts from when it sent the last message that a majority acknowledged.
                 let age = u64::try_from(raft_state.quorum_age.as_nanos()).unwrap_or(u64::MAX);
-                self.on_leased(Instant::from_nanos(self.now.as_nanos().saturating_sub(age)));
+                self.on_lease_granted(Instant::from_nanos(self.now.as_nanos().saturating_sub(age)));
             }
             _ => {}
         }
     }
 
-    pub(super) fn on_lease_asked(
+    pub(super) fn on_lease_request(
         &mut self,
         id: LeaseId,
         asking: LeaseRequest,
@@ -55,28 +57,28 @@ impl Control {
     }
 
     /// Records a granted lease. `asked` is the time at which this node requested it.
-    pub(super) fn on_leased(&mut self, asked: Instant) {
+    pub(super) fn on_lease_granted(&mut self, asked: Instant) {
         self.extend_lease(self.config.lease.lease_of(asked));
     }
 
     pub(super) fn extend_lease(&mut self, until: Instant) {
         self.lease = self.lease.max(Some(until));
-        self.tell_lease();
+        self.send_lease_to_shards();
     }
 
     /// Sends the lease's expiry time to the shards. Does nothing during startup, because the shards get the lease with
     /// their first assignments. Also does nothing once the shards are stopping.
-    pub(super) fn tell_lease(&mut self) {
+    pub(super) fn send_lease_to_shards(&mut self) {
         let lead = match self.phase {
             ControlPhase::Assigning { .. }
             | ControlPhase::Joining { .. }
             | ControlPhase::Serving
-            | ControlPhase::Leaving { .. }
+            | ControlPhase::TransferringLeadership { .. }
             | ControlPhase::Lingering => true,
             ControlPhase::Starting
-            | ControlPhase::Stopping { .. }
-            | ControlPhase::Departing
-            | ControlPhase::Over => false,
+            | ControlPhase::StoppingShards { .. }
+            | ControlPhase::FencingSelf
+            | ControlPhase::Terminated => false,
         };
         if let Some(until) = self.lease.filter(|_| lead) {
             for shard in self.shard_ids() {

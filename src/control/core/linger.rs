@@ -12,7 +12,7 @@
 //!
 //! This module runs on the control core and is pure.
 
-use crate::limits::{GATHER_ENOUGH, GATHER_MIN, GATHER_SKIPS_MAX};
+use crate::limits::{LINGER_REQUESTS_MIN, LINGER_REQUESTS_TARGET, LINGER_SKIPS_MAX};
 
 #[derive(Debug, Default)]
 pub(super) struct ProposalLinger {
@@ -35,14 +35,14 @@ impl ProposalLinger {
         self.wanted = 0;
         if self.skips > 0 {
             self.skips -= 1;
-        } else if answered >= GATHER_MIN && waiting > 0 {
-            self.wanted = GATHER_ENOUGH.min((answered + waiting) * 3 / 4);
+        } else if answered >= LINGER_REQUESTS_MIN && waiting > 0 {
+            self.wanted = LINGER_REQUESTS_TARGET.min((answered + waiting) * 3 / 4);
         }
     }
 
     /// Returns whether the next metadata log entry should wait, so that more requests can be batched into it. `waiting`
     /// is the number of requests queued so far.
-    pub fn waits(&mut self, waiting: usize) -> bool {
+    pub fn should_linger(&mut self, waiting: usize) -> bool {
         if waiting < self.wanted {
             return true;
         }
@@ -57,7 +57,7 @@ impl ProposalLinger {
     /// log entries are proposed at once.
     pub fn on_timeout(&mut self) {
         self.wanted = 0;
-        self.skips = (1 << self.timeouts).min(GATHER_SKIPS_MAX);
-        self.timeouts = (self.timeouts + 1).min(GATHER_SKIPS_MAX.ilog2());
+        self.skips = (1 << self.timeouts).min(LINGER_SKIPS_MAX);
+        self.timeouts = (self.timeouts + 1).min(LINGER_SKIPS_MAX.ilog2());
     }
 }

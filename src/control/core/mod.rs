@@ -45,7 +45,9 @@ use self::repair::LogComparisons;
 use self::transactions::{TxnContinuation, TxnRelay};
 use super::io::{ControlFatal, Input, LocalId, Output, ProposalId};
 use super::lease::LeaseDurations;
-use super::limits::{BALANCE_EVERY, KEEP_RETRY, LEADER_WAIT, REQUEST_TIMEOUT_MAX, REQUESTS_MAX};
+use super::limits::{
+    LEADER_WAIT, PERSIST_RETRY_DELAY, PREFERRED_ELECTION_INTERVAL, REQUEST_TIMEOUT_MAX, REQUESTS_MAX,
+};
 use super::liveness::Liveness;
 use super::plan::{RequestParams, RequestPlan};
 use super::preferred_leaders::PreferredLeaderScan;
@@ -139,7 +141,7 @@ pub struct Control {
     /// State of the controller's task that reassigns the replicas of removed nodes.
     refill: ReplicaRefill,
     /// Whether the metadata may call for the feature level of majorities. The controller clears this if it does not.
-    may_await_majorities: bool,
+    may_need_majority_commit: bool,
     /// The nodes with which this one has just founded the cluster, until the metadata says that the cluster is new.
     founders: Option<Vec<NodeId>>,
     isr_proposals: IsrProposals,
@@ -176,7 +178,7 @@ pub struct Control {
     /// Requests waiting to be proposed in the next metadata log entry.
     queue: VecDeque<RequestNo>,
     /// Requests that wait for a producer id.
-    id_queue: VecDeque<RequestNo>,
+    producer_id_requests: VecDeque<RequestNo>,
     ids: ProducerIds,
     proposal: Option<ProposedEntry>,
     proposal_next: ProposalId,
@@ -208,7 +210,7 @@ enum ControlPhase {
     Serving,
     /// Shutdown: the node hands partition leadership over to other nodes. It waits until the change is committed, and
     /// then until every shard has applied it.
-    Leaving {
+    TransferringLeadership {
         left: Option<Revision>,
     },
     /// The node stays up a moment longer, so that clients can ask it for the new leaders.
@@ -217,14 +219,14 @@ enum ControlPhase {
     ///
     /// `assigned` is false if the shutdown began before the shards got their first partition assignments. The shards
     /// then get none, because the local metadata may be left over from the node's previous run.
-    Stopping {
+    StoppingShards {
         assigned: bool,
     },
     /// Last step of shutdown: the node fences itself, so that other nodes need not detect its absence. It waits for
     /// that metadata change to commit.
-    Departing,
+    FencingSelf,
     /// The control core has stopped or failed, and ignores further inputs.
-    Over,
+    Terminated,
 }
 
 #[derive(Debug, Default)]
@@ -264,15 +266,15 @@ enum ControlTimer {
     /// This timer fires when the metadata log has been without a leader for [`LEADER_WAIT`].
     Leader,
     /// This timer starts the periodic preferred leader election.
-    Balance,
+    PreferredElection,
     /// This timer has the balancer look at the shards' load.
-    Shards,
+    BalanceShards,
     /// This timer retries the moves between shards that have had to wait.
     HandoffRetry,
-    Keep,
+    PersistRetry,
     Leave,
     Stop,
-    Depart,
+    FenceSelf,
 }
 
 impl Control {
@@ -290,7 +292,7 @@ impl Control {
             is_leaderless: false,
             leader_scan: PreferredLeaderScan::default(),
             refill: ReplicaRefill::default(),
-            may_await_majorities: true,
+            may_need_majority_commit: true,
             founders: None,
             isr_proposals: IsrProposals::default(),
             comparisons: LogComparisons::default(),
@@ -315,7 +317,7 @@ impl Control {
             request_next: RequestNo(0),
             barrier: RequestNo(0),
             queue: VecDeque::new(),
-            id_queue: VecDeque::new(),
+            producer_id_requests: VecDeque::new(),
             ids: ProducerIds::default(),
             proposal: None,
             proposal_next: ProposalId(0),
@@ -386,7 +388,7 @@ impl Control {
 
     /// Handles one input. Inputs are ignored once the control core has stopped or failed.
     pub fn handle(&mut self, now: Instant, input: Input) {
-        if self.phase == ControlPhase::Over {
+        if self.phase == ControlPhase::Terminated {
             return;
         }
         self.now = now;
@@ -398,20 +400,20 @@ impl Control {
             Input::Image(image) => self.on_image(*image),
             Input::Leadership { term, leader } => self.on_leadership(now, term, leader),
             Input::RenewLease { standing } => self.renew_lease(standing),
-            Input::LeaseAsked { id, asking, standing } => self.on_lease_asked(id, asking, standing),
-            Input::Leased { asked } => self.on_leased(asked),
+            Input::LeaseAsked { id, asking, standing } => self.on_lease_request(id, asking, standing),
+            Input::Leased { asked } => self.on_lease_granted(asked),
             Input::Lease { until } => self.extend_lease(until),
             Input::ClusterId(id) => self.image.cluster_id = id,
             Input::Hint(hint) => self.liveness.on_hint(hint),
             Input::Heard(heard) if self.leads() => {
                 self.liveness.on_heard(now, &heard, &self.image, self.node());
-                self.refill.look(heard.silent.iter().map(|(node, _)| *node), &self.image);
+                self.refill.update_nodes(heard.silent.iter().map(|(node, _)| *node), &self.image);
             }
             Input::Heard(_) => {}
-            Input::Kept { id } => self.on_kept(id),
+            Input::Kept { id } => self.on_placements_persisted(id),
             Input::KeepFailed { id, reason } => {
-                self.on_keep_failed(id, &reason);
-                self.timers.set(ControlTimer::Keep, now + KEEP_RETRY);
+                self.on_persist_failed(id, &reason);
+                self.timers.set(ControlTimer::PersistRetry, now + PERSIST_RETRY_DELAY);
             }
             Input::Local { id, request } => self.on_request(now, RequestSource::Local(id), request),
             Input::TxnCalled { id, result } => self.on_txn_result(id.0, result),
@@ -421,9 +423,9 @@ impl Control {
             }
             Input::Stop { deadline } => self.on_stop(deadline),
         }
-        self.work_groups();
-        while self.work_transactions() {
-            self.work_groups();
+        self.drive_group_coordinator();
+        while self.drive_txn_coordinator() {
+            self.drive_group_coordinator();
         }
         self.propose_next();
     }
@@ -446,7 +448,7 @@ impl Control {
     pub fn poll_output(&mut self) -> Option<Output> {
         loop {
             let output = self.outputs.pop_front()?;
-            if let Some(output) = self.address(output) {
+            if let Some(output) = self.route_to_current_shard(output) {
                 return Some(output);
             }
         }
@@ -490,7 +492,7 @@ impl Control {
     }
 
     /// Returns the committed registration for this node's id. The registration may belong to another incarnation.
-    fn this(&self) -> Option<&NodeInfo> {
+    fn own_registration(&self) -> Option<&NodeInfo> {
         self.image.nodes.get(&self.node()).map(AsRef::as_ref)
     }
 
@@ -500,7 +502,7 @@ impl Control {
 
     fn fatal(&mut self, reason: ControlFatal) {
         self.outputs.push_back(Output::Fatal(reason));
-        self.phase = ControlPhase::Over;
+        self.phase = ControlPhase::Terminated;
     }
 
     fn on_shard(&mut self, now: Instant, shard: ShardId, message: ToControl<Request>) {
@@ -519,7 +521,7 @@ impl Control {
             }
             ToControl::Stopped => {
                 state.stopped = true;
-                if matches!(self.phase, ControlPhase::Stopping { .. })
+                if matches!(self.phase, ControlPhase::StoppingShards { .. })
                     && self.shards.iter().all(|s| s.stopped)
                 {
                     self.on_all_stopped();
@@ -567,18 +569,18 @@ impl Control {
         let no = self.request_next;
         self.request_next.0 += 1;
         let is_for_id = matches!(request, Request::NewProducerId);
-        (if is_for_id { &mut self.id_queue } else { &mut self.queue }).push_back(no);
+        (if is_for_id { &mut self.producer_id_requests } else { &mut self.queue }).push_back(no);
         let timeout = RequestParams::of(&request).timeout.min(REQUEST_TIMEOUT_MAX);
         self.timers.set(ControlTimer::Request(no), now + timeout);
         self.requests.insert(no, PendingControlRequest { requester, request, plan: None });
-        self.hand_out_ids();
+        self.assign_producer_ids();
     }
 
-    fn hand_out_ids(&mut self) {
-        while !self.id_queue.is_empty()
+    fn assign_producer_ids(&mut self) {
+        while !self.producer_id_requests.is_empty()
             && let Some(id) = self.ids.take()
         {
-            let no = self.id_queue.pop_front().expect("it is not empty");
+            let no = self.producer_id_requests.pop_front().expect("it is not empty");
             self.answer(no, Reply::NewProducerId(Ok((id, ProducerEpoch(0)))));
         }
     }
@@ -592,15 +594,15 @@ impl Control {
             assert_eq!(Some(proposed.id), proposal, "one proposal is under way at a time");
             self.on_own_entry(proposed, outcomes);
         }
-        self.look_at_this_node();
-        self.look_for_majorities(&old, &delta);
+        self.check_own_registration();
+        self.check_majority_commit_needed(&old, &delta);
         self.note_clean_stops(&old);
-        self.plan_balance();
-        self.act_on_image(|core| {
+        self.schedule_preferred_election();
+        self.handle_metadata_update(|core| {
             core.count_elections(&old, &delta);
             core.publish(&old, &delta);
         });
-        self.look_at_groups(!delta.removed.is_empty());
+        self.update_coordinator_metadata(!delta.removed.is_empty());
     }
 
     fn count_elections(&mut self, old: &Image, delta: &Delta) {
@@ -626,37 +628,39 @@ impl Control {
         if let Some(proposed) = &mut self.proposal {
             proposed.in_doubt = true;
         }
-        self.may_await_majorities = true;
-        self.take_over_placements(&old);
-        self.look_at_this_node();
-        self.act_on_image(|core| core.publish_all(&old));
-        self.look_at_groups(true);
+        self.may_need_majority_commit = true;
+        self.copy_placements_from(&old);
+        self.check_own_registration();
+        self.handle_metadata_update(|core| core.publish_all(&old));
+        self.update_coordinator_metadata(true);
     }
 
     /// Handles a metadata update. Calls `publish` to send the changes to the shards, unless the shards have stopped or
     /// still await their first assignments.
-    fn act_on_image(&mut self, publish: impl FnOnce(&mut Self)) {
+    fn handle_metadata_update(&mut self, publish: impl FnOnce(&mut Self)) {
         match self.phase {
             ControlPhase::Starting => self.assign_when_all_recovered(),
             ControlPhase::Assigning { .. }
             | ControlPhase::Joining { .. }
             | ControlPhase::Serving
-            | ControlPhase::Leaving { .. }
+            | ControlPhase::TransferringLeadership { .. }
             | ControlPhase::Lingering
-            | ControlPhase::Stopping { assigned: true } => publish(self),
-            ControlPhase::Stopping { assigned: false } | ControlPhase::Departing | ControlPhase::Over => {}
+            | ControlPhase::StoppingShards { assigned: true } => publish(self),
+            ControlPhase::StoppingShards { assigned: false }
+            | ControlPhase::FencingSelf
+            | ControlPhase::Terminated => {}
         }
         self.on_applied();
     }
 
     /// Stops the control core with an error if this node was removed from the cluster, or if a newer process has
     /// registered with the same node id.
-    fn look_at_this_node(&mut self) {
-        if self.phase == ControlPhase::Over {
+    fn check_own_registration(&mut self) {
+        if self.phase == ControlPhase::Terminated {
             return;
         }
         let own = self.config.register.incarnation;
-        match self.this().map(|info| info.incarnation) {
+        match self.own_registration().map(|info| info.incarnation) {
             Some(incarnation) if incarnation == own => self.is_registered = true,
             Some(incarnation) if self.is_registered && incarnation > own => {
                 self.fatal(ControlFatal::Superseded { incarnation });
@@ -673,7 +677,7 @@ impl Control {
             self.leader_scan.stop();
             self.refill.stop();
         }
-        self.plan_balance();
+        self.schedule_preferred_election();
         if leader.is_none() {
             self.timers.set(ControlTimer::Leader, now + LEADER_WAIT);
             return;
@@ -687,11 +691,12 @@ impl Control {
 
     /// Schedules preferred leader election if this node is the controller of a multi-node cluster; otherwise cancels
     /// it.
-    fn plan_balance(&mut self) {
+    fn schedule_preferred_election(&mut self) {
         if self.leads() && self.image.nodes.len() > 1 {
-            self.timers.set_at_latest(ControlTimer::Balance, self.now + BALANCE_EVERY);
+            self.timers
+                .set_at_latest(ControlTimer::PreferredElection, self.now + PREFERRED_ELECTION_INTERVAL);
         } else {
-            self.timers.cancel(ControlTimer::Balance);
+            self.timers.cancel(ControlTimer::PreferredElection);
         }
     }
 
@@ -700,16 +705,17 @@ impl Control {
         self.config.placement
     }
 
-    fn on_balance(&mut self) {
+    fn on_preferred_election_timer(&mut self) {
         self.leader_scan.restart();
         self.refill.restart();
-        self.plan_balance();
+        self.schedule_preferred_election();
     }
 
     fn on_leaderless(&mut self) {
         self.is_leaderless = true;
         tracing::warn!("the metadata log has no leader: refusing metadata changes until one is elected");
-        let waiting: Vec<RequestNo> = self.queue.drain(..).chain(self.id_queue.drain(..)).collect();
+        let waiting: Vec<RequestNo> =
+            self.queue.drain(..).chain(self.producer_id_requests.drain(..)).collect();
         for no in waiting {
             self.give_up(no, &no_leader());
         }
@@ -728,8 +734,8 @@ impl Control {
         self.answer(no, reply);
     }
 
-    fn refuse_ids(&mut self, refusal: &Refusal) {
-        while let Some(no) = self.id_queue.pop_front() {
+    fn refuse_producer_id_requests(&mut self, refusal: &Refusal) {
+        while let Some(no) = self.producer_id_requests.pop_front() {
             self.answer(no, Reply::NewProducerId(Err(refusal.clone())));
         }
     }
@@ -738,7 +744,7 @@ impl Control {
         if !self.requests.contains_key(&no) {
             return;
         }
-        if self.phase == ControlPhase::Serving && self.is_known(revision, no) {
+        if self.phase == ControlPhase::Serving && self.is_applied_by_shards(revision, no) {
             self.answer(no, reply);
         } else {
             self.replies.entry(revision).or_default().push((no, reply));
@@ -762,12 +768,12 @@ impl Control {
         });
     }
 
-    fn applied_everywhere(&self) -> Revision {
+    fn applied_by_all_shards(&self) -> Revision {
         self.shards.iter().map(|s| s.applied).min().expect("a node has at least one shard")
     }
 
     fn on_applied(&mut self) {
-        let applied = self.applied_everywhere();
+        let applied = self.applied_by_all_shards();
         self.publications.on_applied(applied);
         self.send_publications();
         if let ControlPhase::Assigning { revision } = self.phase
@@ -777,7 +783,7 @@ impl Control {
         }
         if let ControlPhase::Joining { unfenced: None } = self.phase
             && self.is_registered
-            && self.this().is_some_and(|info| !info.fenced)
+            && self.own_registration().is_some_and(|info| !info.fenced)
         {
             self.phase = ControlPhase::Joining { unfenced: Some(self.image.revision) };
         }
@@ -789,7 +795,7 @@ impl Control {
             self.enforce_reservations();
             self.begin_handoff();
         }
-        self.go_on_leaving();
+        self.advance_leadership_transfer();
         if matches!(self.phase, ControlPhase::Starting | ControlPhase::Assigning { .. }) {
             return;
         }
@@ -798,7 +804,7 @@ impl Control {
         for revision in sent {
             let waiting = self.replies.remove(&revision).expect("it was just seen");
             let (ready, waiting): (Vec<_>, Vec<_>) =
-                waiting.into_iter().partition(|(no, _)| self.is_known(revision, *no));
+                waiting.into_iter().partition(|(no, _)| self.is_applied_by_shards(revision, *no));
             for (no, reply) in ready {
                 self.answer(no, reply);
             }
@@ -812,7 +818,7 @@ impl Control {
     ///
     /// The shard that forwarded the request is exempt. That shard receives the metadata before the reply, and handles
     /// them in order.
-    fn is_known(&self, revision: Revision, no: RequestNo) -> bool {
+    fn is_applied_by_shards(&self, revision: Revision, no: RequestNo) -> bool {
         let own = match self.requests.get(&no).map(|asked| asked.requester) {
             Some(RequestSource::Session { shard, .. }) => Some(shard),
             Some(RequestSource::Local(_)) => None,
@@ -831,23 +837,23 @@ impl Control {
                 ControlTimer::Request(no) => {
                     self.stats.requests_timed_out += 1;
                     self.queue.retain(|waiting| *waiting != no);
-                    self.id_queue.retain(|waiting| *waiting != no);
+                    self.producer_id_requests.retain(|waiting| *waiting != no);
                     let words = "the change did not complete in time; it may still take effect";
                     self.give_up(no, &Refusal::new(Why::TimedOut, words));
                 }
-                ControlTimer::Retry => self.retry.is_due(),
+                ControlTimer::Retry => self.retry.end_backoff(),
                 ControlTimer::Linger => self.linger.on_timeout(),
                 ControlTimer::Leader => self.on_leaderless(),
-                ControlTimer::Balance => self.on_balance(),
-                ControlTimer::Shards => {
+                ControlTimer::PreferredElection => self.on_preferred_election_timer(),
+                ControlTimer::BalanceShards => {
                     self.balance_shards();
                     self.begin_handoff();
                 }
                 ControlTimer::HandoffRetry => self.begin_handoff(),
-                ControlTimer::Keep => self.keep_again(),
+                ControlTimer::PersistRetry => self.retry_persist(),
                 ControlTimer::Leave => self.stop_shards(),
                 ControlTimer::Stop => self.wait_for_shards(),
-                ControlTimer::Depart => self.end(),
+                ControlTimer::FenceSelf => self.end(),
             }
         }
     }

@@ -20,7 +20,8 @@ use rand_xoshiro::rand_core::RngCore;
 use super::{Control, ControlPhase, ControlTimer, RequestNo, no_leader};
 use crate::io::{ControlFatal, Output, ProposalId};
 use crate::limits::{
-    CHANGES_WAITING_MAX, ENTRY_BYTES_MAX, ENTRY_PARTITIONS_MAX, GATHER_MAX, RETRY_MAX, RETRY_MIN,
+    CHANGES_WAITING_MAX, ENTRY_BYTES_MAX, ENTRY_PARTITIONS_MAX, LINGER_TIME_MAX, RETRY_BACKOFF_MAX,
+    RETRY_BACKOFF_MIN,
 };
 use crate::plan::{PlanContext, PlannedCommand, RequestPlan};
 use highwater_metadata::apply::Outcome;
@@ -41,7 +42,7 @@ pub(super) struct ProposedEntry {
     pub(super) in_doubt: bool,
     /// The outcome that this node predicts for each command in the entry. The predictions can be wrong only if an entry
     /// from another node is committed first.
-    drafted: Vec<Outcome>,
+    predicted_outcomes: Vec<Outcome>,
     /// The commands that the node itself initiated, such as its registration, as opposed to commands for client
     /// requests. Each is paired with its index in the proposed log entry.
     own: Vec<(InternalCommand, usize)>,
@@ -64,12 +65,12 @@ enum InternalCommand {
     HandOver,
     Groups,
     PreferredLeaders,
-    Refill,
+    ReassignRemovedReplicas,
     Stop,
-    Depart,
+    FenceSelf,
     Fence,
-    Majorities,
-    Founding,
+    EnableMajorityCommit,
+    EnableBalancer,
 }
 
 /// A request that waits for a proposed metadata log entry to commit. The entry holds the request's commands, or the
@@ -94,12 +95,12 @@ struct ProposedRequest {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ProposalBackoff {
     failures: u32,
-    waits: bool,
+    is_backing_off: bool,
 }
 
 impl ProposalBackoff {
-    pub(super) fn is_due(&mut self) {
-        self.waits = false;
+    pub(super) fn end_backoff(&mut self) {
+        self.is_backing_off = false;
     }
 }
 
@@ -137,24 +138,25 @@ impl DraftEntry {
 impl Control {
     /// Starts the next proposal when none is in flight and work is pending.
     pub(super) fn propose_next(&mut self) {
-        let over = matches!(self.phase, ControlPhase::Stopping { .. } | ControlPhase::Over);
+        let over = matches!(self.phase, ControlPhase::StoppingShards { .. } | ControlPhase::Terminated);
         if self.proposal.is_some() || self.leader.is_none() || over {
             return;
         }
         let own = self.wanted();
         let stays = self.stop.is_none();
-        let looks = stays && self.leads() && !self.retry.waits;
+        let looks = stays && self.leads() && !self.retry.is_backing_off;
         let reviews = looks && (self.leader_scan.is_due() || self.refill.is_due(&self.image));
         let takes_requests = stays && !self.queue.is_empty() && !self.is_congested();
         let of_shards = !self.isr_proposals.is_empty() || !self.comparisons.handovers.is_empty();
-        let isr_proposals = self.phase != ControlPhase::Departing && of_shards && !self.retry.waits;
-        let groups = !self.retry.waits && self.groups.wants_to_store();
+        let isr_proposals =
+            self.phase != ControlPhase::FencingSelf && of_shards && !self.retry.is_backing_off;
+        let groups = !self.retry.is_backing_off && self.groups.wants_to_store();
         if own.is_empty() && !reviews && !isr_proposals && !groups {
             if !takes_requests {
                 return;
             }
-            if self.linger.waits(self.queue.len()) {
-                self.timers.set_at_latest(ControlTimer::Linger, self.now + GATHER_MAX);
+            if self.linger.should_linger(self.queue.len()) {
+                self.timers.set_at_latest(ControlTimer::Linger, self.now + LINGER_TIME_MAX);
                 return;
             }
         }
@@ -170,7 +172,7 @@ impl Control {
         let mut proposed = ProposedEntry {
             id,
             in_doubt: false,
-            drafted: Vec::new(),
+            predicted_outcomes: Vec::new(),
             own: Vec::new(),
             requests: Vec::new(),
             request_next: self.request_next,
@@ -200,7 +202,7 @@ impl Control {
             }
             let room = ENTRY_BYTES_MAX.saturating_sub(draft.bytes);
             if let Some(command) = self.refill.next(&draft.image, &self.config.placement, room) {
-                proposed.own.push((InternalCommand::Refill, draft.add(command)));
+                proposed.own.push((InternalCommand::ReassignRemovedReplicas, draft.add(command)));
             }
         }
         if draft.is_empty() && !proposed.requests.iter().any(|part| part.needs_barrier) {
@@ -208,7 +210,7 @@ impl Control {
             assert!(proposed.requests.is_empty(), "nothing relies on an entry that is empty");
             return;
         }
-        proposed.drafted = draft.outcomes;
+        proposed.predicted_outcomes = draft.outcomes;
         self.proposal_next.0 += 1;
         self.stats.proposals += 1;
         self.outputs.push_back(Output::Propose { proposal: id, entry: draft.entry });
@@ -218,7 +220,7 @@ impl Control {
     /// Returns the command that stores this node's listeners. Returns `None` if they are already stored, or if some
     /// node does not support the command.
     fn advertise_listeners(&mut self) -> Option<Command> {
-        let epoch = self.this().filter(|this| this.listeners != self.listeners)?.epoch;
+        let epoch = self.own_registration().filter(|this| this.listeners != self.listeners)?.epoch;
         let Some(old) = self.image.nodes.values().find(|node| node.feature_level < FeatureLevel::LISTENERS)
         else {
             return Some(Command::SetListeners {
@@ -241,21 +243,22 @@ impl Control {
         let mut all = Vec::new();
         let node = self.node();
         if self.stop.is_some() {
-            let own = self.this().filter(|this| this.incarnation == self.config.register.incarnation);
-            if let Some(epoch) = own.map(|this| this.epoch).filter(|_| !self.retry.waits) {
+            let own =
+                self.own_registration().filter(|this| this.incarnation == self.config.register.incarnation);
+            if let Some(epoch) = own.map(|this| this.epoch).filter(|_| !self.retry.is_backing_off) {
                 match self.phase {
-                    ControlPhase::Leaving { left: None } => {
+                    ControlPhase::TransferringLeadership { left: None } => {
                         all.push((InternalCommand::Stop, Command::StopNode { node, epoch }));
                     }
-                    ControlPhase::Departing => {
-                        all.push((InternalCommand::Depart, Command::FenceNode { node, epoch }))
+                    ControlPhase::FencingSelf => {
+                        all.push((InternalCommand::FenceSelf, Command::FenceNode { node, epoch }))
                     }
                     _ => {}
                 }
             }
             return all;
         }
-        if !self.retry.waits {
+        if !self.retry.is_backing_off {
             let registers = self.phase == ControlPhase::Starting && !self.is_registered;
             if registers {
                 all.push((InternalCommand::Register, Command::RegisterNode(self.config.register.clone())));
@@ -264,10 +267,13 @@ impl Control {
             if has_applied {
                 all.extend(self.advertise_listeners().map(|command| (InternalCommand::Listeners, command)));
             }
-            if has_applied && let Some(this) = self.this().filter(|this| this.fenced) {
+            if has_applied && let Some(this) = self.own_registration().filter(|this| this.fenced) {
                 all.push((InternalCommand::Unfence, Command::UnfenceNode { node, epoch: this.epoch }));
             }
-            all.extend(self.finish_founding().map(|command| (InternalCommand::Founding, command)));
+            all.extend(
+                self.enable_balancer_for_new_cluster()
+                    .map(|command| (InternalCommand::EnableBalancer, command)),
+            );
             // If the image has a newer term than this node, the node is about to hear that it was deposed.
             let is_news = self.term > self.image.controller_term;
             if self.leads() && is_news && (registers || self.is_registered) {
@@ -283,13 +289,15 @@ impl Control {
                 }
             }
         }
-        if self.leads() && !self.retry.waits {
-            all.extend(self.fences());
-            all.extend(self.raise_to_majorities().map(|command| (InternalCommand::Majorities, command)));
+        if self.leads() && !self.retry.is_backing_off {
+            all.extend(self.fence_commands());
+            all.extend(
+                self.enable_majority_commit().map(|command| (InternalCommand::EnableMajorityCommit, command)),
+            );
         }
         let may_reserve = self.is_registered || !all.is_empty();
-        let reserves = self.ids.wants_block(self.id_queue.len());
-        if may_reserve && reserves && (!self.retry.waits || !self.id_queue.is_empty()) {
+        let reserves = self.ids.wants_block(self.producer_id_requests.len());
+        if may_reserve && reserves && (!self.retry.is_backing_off || !self.producer_id_requests.is_empty()) {
             let command = Command::ReserveProducerIds { node, count: PRODUCER_ID_BLOCK };
             all.push((InternalCommand::ReserveIds, command));
         }
@@ -297,7 +305,7 @@ impl Control {
     }
 
     /// Returns the command that switches the balancer of a new cluster on, once all founders are known to support it.
-    fn finish_founding(&mut self) -> Option<Command> {
+    fn enable_balancer_for_new_cluster(&mut self) -> Option<Command> {
         let Image { nodes, balance, .. } = &self.image;
         let is_over =
             || balance.is_on_by_default || nodes.values().any(|it| it.feature_level < FeatureLevel::BALANCE);
@@ -307,18 +315,18 @@ impl Control {
     }
 
     /// Notes whether an entry may have made the feature level of majorities due, so that few entries cause a full scan.
-    pub(super) fn look_for_majorities(&mut self, old: &Image, delta: &Delta) {
+    pub(super) fn check_majority_commit_needed(&mut self, old: &Image, delta: &Delta) {
         let changed = self.image.topics_changed_since(old).map(AsRef::as_ref);
-        self.may_await_majorities =
-            self.may_await_majorities || !delta.nodes.is_empty() || self.image.awaits_majorities(changed);
+        self.may_need_majority_commit =
+            self.may_need_majority_commit || !delta.nodes.is_empty() || self.image.awaits_majorities(changed);
     }
 
     /// Returns the command that raises the feature level, if a partition would commit by a majority of its holders
     /// there and does not now (rule R64 in `shards/README.md`).
-    fn raise_to_majorities(&mut self) -> Option<Command> {
-        self.may_await_majorities =
-            self.may_await_majorities && self.image.awaits_majorities(self.image.topics().map(AsRef::as_ref));
-        self.may_await_majorities.then(|| {
+    fn enable_majority_commit(&mut self) -> Option<Command> {
+        self.may_need_majority_commit = self.may_need_majority_commit
+            && self.image.awaits_majorities(self.image.topics().map(AsRef::as_ref));
+        self.may_need_majority_commit.then(|| {
             let level = FeatureLevel::MAJORITIES;
             tracing::info!(
                 "raising the feature level to {}, so that any majority of a partition's replicas can elect",
@@ -329,7 +337,7 @@ impl Control {
     }
 
     /// Returns the commands that fence the nodes which the failure detector considers dead.
-    fn fences(&mut self) -> Vec<(InternalCommand, Command)> {
+    fn fence_commands(&mut self) -> Vec<(InternalCommand, Command)> {
         let mut all = Vec::new();
         for (node, why) in self.liveness.take_decided(self.now) {
             if let Some(info) = self.image.nodes.get(&node).filter(|info| !info.fenced) {
@@ -383,7 +391,7 @@ impl Control {
         let node = self.node();
         let is_alone = self.leads() && self.image.nodes.len() <= 1;
         let asked = self.requests.get_mut(&part.no).expect("what is queued was not answered");
-        let may_be_stale = !is_alone && part.no >= self.barrier && !is_repeated(&asked.request);
+        let may_be_stale = !is_alone && part.no >= self.barrier && !is_auto_retried(&asked.request);
         let mut context = PlanContext {
             image: &draft.image,
             defaults: &self.config.defaults,
@@ -395,7 +403,7 @@ impl Control {
             let mut plan = RequestPlan::new(&asked.request, &mut context);
             plan.check_memory(&asked.request, &context, self.metadata_bytes_max);
             if !draft.is_empty() {
-                plan.rely_on_entry();
+                plan.mark_tentative();
             }
             plan
         });
@@ -445,7 +453,7 @@ impl Control {
     }
 
     fn take_isr_proposals(&mut self, draft: &mut DraftEntry, proposed: &mut ProposedEntry) {
-        let Some(epoch) = self.this().map(|this| this.epoch) else { return };
+        let Some(epoch) = self.own_registration().map(|this| this.epoch) else { return };
         let room = ENTRY_BYTES_MAX.saturating_sub(draft.bytes);
         let node = self.node();
         if let Some(command) = self.isr_proposals.command(node, epoch, &self.image, room) {
@@ -458,7 +466,7 @@ impl Control {
 
     pub(super) fn on_own_entry(&mut self, proposed: ProposedEntry, outcomes: Vec<Outcome>) {
         let revision = self.image.revision;
-        let as_drafted = outcomes == proposed.drafted;
+        let as_drafted = outcomes == proposed.predicted_outcomes;
         self.retry = ProposalBackoff::default();
         self.barrier = proposed.request_next;
         self.fencing.clear();
@@ -498,13 +506,13 @@ impl Control {
                 self.answer_once_applied(revision, no, reply);
             }
         }
-        self.queue_again(again);
+        self.requeue_requests(again);
         for (own, at) in proposed.own {
-            self.on_own_outcome(own, take(at));
+            self.on_internal_outcome(own, take(at));
         }
     }
 
-    fn on_own_outcome(&mut self, own: InternalCommand, outcome: Outcome) {
+    fn on_internal_outcome(&mut self, own: InternalCommand, outcome: Outcome) {
         match (own, outcome) {
             (InternalCommand::Register, Outcome::Registered(Ok(()))) => self.is_registered = true,
             (InternalCommand::Register, Outcome::Registered(Err(refusal))) => {
@@ -515,22 +523,22 @@ impl Control {
             | (InternalCommand::TakeControl, Outcome::ControlTaken(_))
             | (InternalCommand::Defaults, Outcome::ClusterConfigSet(_))
             | (InternalCommand::Listeners, Outcome::NodeConfigSet(_))
-            | (InternalCommand::Majorities, Outcome::FeatureLevelSet(_))
-            | (InternalCommand::Founding, Outcome::Stored(_))
+            | (InternalCommand::EnableMajorityCommit, Outcome::FeatureLevelSet(_))
+            | (InternalCommand::EnableBalancer, Outcome::Stored(_))
             // The shard learns the result from its next assignment.
             | (InternalCommand::HandOver, Outcome::Elected(_))
             // A later pass looks again at partitions that could not be changed.
             | (InternalCommand::PreferredLeaders, Outcome::Elected(_) | Outcome::Reassigned(_))
-            | (InternalCommand::Refill, Outcome::Reassigned(_) | Outcome::NodeRemoved(_)) => {}
+            | (InternalCommand::ReassignRemovedReplicas, Outcome::Reassigned(_) | Outcome::NodeRemoved(_)) => {}
             (InternalCommand::AlterIsr, Outcome::IsrAltered(results)) => self.on_isr_altered(results),
             (InternalCommand::Groups, Outcome::GroupsChanged(results)) => self.on_groups_changed(results),
-            (InternalCommand::Depart, Outcome::Fenced(_)) => self.end(),
+            (InternalCommand::FenceSelf, Outcome::Fenced(_)) => self.end(),
             (InternalCommand::ReserveIds, Outcome::ProducerIds(result)) => {
                 self.ids.on_reserved(result.as_ref().ok().copied());
                 if let Err(refusal) = &result {
-                    self.refuse_ids(refusal);
+                    self.refuse_producer_id_requests(refusal);
                 }
-                self.hand_out_ids();
+                self.assign_producer_ids();
             }
             (own, outcome) => unreachable!("{own:?} does not come to {outcome:?}"),
         }
@@ -564,17 +572,17 @@ impl Control {
                 again.push(no);
             }
         }
-        self.queue_again(again);
+        self.requeue_requests(again);
         for (own, _) in proposed.own {
             match own {
                 InternalCommand::ReserveIds => {
                     self.ids.on_reserved(None);
-                    self.refuse_ids(&refusal);
+                    self.refuse_producer_id_requests(&refusal);
                 }
                 InternalCommand::AlterIsr => self.isr_proposals.on_failed(),
                 InternalCommand::Groups => self.groups.on_store_failed(),
                 InternalCommand::Fence => self.liveness.on_failed(),
-                InternalCommand::Refill => self.refill.restart(),
+                InternalCommand::ReassignRemovedReplicas => self.refill.restart(),
                 InternalCommand::PreferredLeaders => self.leader_scan.restart(),
                 InternalCommand::Register
                 | InternalCommand::HandOver
@@ -582,26 +590,26 @@ impl Control {
                 | InternalCommand::Unfence
                 | InternalCommand::TakeControl
                 | InternalCommand::Defaults
-                | InternalCommand::Majorities
-                | InternalCommand::Founding
+                | InternalCommand::EnableMajorityCommit
+                | InternalCommand::EnableBalancer
                 | InternalCommand::Stop
-                | InternalCommand::Depart => {}
+                | InternalCommand::FenceSelf => {}
             }
         }
-        self.wait_to_retry(now);
+        self.start_backoff(now);
     }
 
     /// Delays the node's own proposals after a failure, with increasing backoff.
-    fn wait_to_retry(&mut self, now: Instant) {
-        let wait = RETRY_MIN.saturating_mul(1 << self.retry.failures.min(10)).min(RETRY_MAX);
+    fn start_backoff(&mut self, now: Instant) {
+        let wait = RETRY_BACKOFF_MIN.saturating_mul(1 << self.retry.failures.min(10)).min(RETRY_BACKOFF_MAX);
         // The jitter adds up to half of the delay, so that nodes do not all retry at the same time.
         let jitter = wait.mul_f64(f64::from(self.entropy.next_u32()) / f64::from(u32::MAX) / 2.0);
-        self.retry = ProposalBackoff { failures: self.retry.failures + 1, waits: true };
+        self.retry = ProposalBackoff { failures: self.retry.failures + 1, is_backing_off: true };
         self.timers.set(ControlTimer::Retry, now + wait + jitter);
     }
 
     /// Puts requests back at the front of the queue, in their order.
-    fn queue_again(&mut self, again: Vec<RequestNo>) {
+    fn requeue_requests(&mut self, again: Vec<RequestNo>) {
         if again.is_empty() {
             return;
         }
@@ -623,7 +631,7 @@ impl Control {
 ///
 /// A retry corrects a stale answer, so such requests skip the check for stale metadata. That check would add a metadata
 /// log entry for every retry.
-fn is_repeated(request: &Request) -> bool {
+fn is_auto_retried(request: &Request) -> bool {
     match request {
         Request::CreateTopics { topics, .. } => topics.iter().all(|topic| topic.automatic),
         Request::Security(changes) => matches!(changes[..], [SecurityChange::FirstUser { .. }]),

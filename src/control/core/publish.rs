@@ -70,10 +70,10 @@ pub(super) struct Publications {
     /// are told once the write is durable.
     storing: Option<(KeepId, StoreWritePurpose)>,
     /// Whether the last write of the partition-to-shard mapping failed. Consecutive failures are logged only once.
-    keep_failed: bool,
+    has_persist_failed: bool,
     /// Whether the write for `storing` has failed, and waits to be repeated.
     is_unwritten: bool,
-    keep_next: u64,
+    next_persist_id: u64,
     /// Partition assignment changes that are queued for the shards, oldest first. They wait behind any in-flight write
     /// of the partition-to-shard mapping.
     waiting: VecDeque<PublicationBatch>,
@@ -113,7 +113,7 @@ impl Publications {
     }
 
     /// Whether the shards have yet to be told of a change of this partition.
-    pub(super) fn concern(&self, partition: PartitionId) -> bool {
+    pub(super) fn has_unsent_change(&self, partition: PartitionId) -> bool {
         self.unsent().any(|batch| batch.concerns(partition))
     }
 
@@ -159,7 +159,7 @@ impl Control {
         self.load = ShardLoad::of(&self.image, self.config.shards);
         self.place_all(&mut changes);
         self.phase = ControlPhase::Assigning { revision: self.image.revision };
-        self.tell_lease();
+        self.send_lease_to_shards();
         let all = self.image.local_shards().map(|(id, _)| id).collect();
         self.push_publication(all, strays.into_iter().collect(), changes);
     }
@@ -180,7 +180,7 @@ impl Control {
         }
         let placed: Vec<_> = self.image.local_shards().collect();
         for (partition, owner) in placed {
-            let is_here = self.belongs_here(partition);
+            let is_here = self.has_local_replica(partition);
             if !is_here || (owner.0 >= self.config.shards && !held.contains_key(&partition)) {
                 self.image.remove_local_shard(partition);
                 self.arrivals
@@ -190,7 +190,7 @@ impl Control {
         }
         let mut strays = Vec::new();
         for (partition, shards) in held {
-            if !self.belongs_here(partition) {
+            if !self.has_local_replica(partition) {
                 strays.extend(shards.into_iter().map(|shard| (partition, shard)));
                 continue;
             }
@@ -212,7 +212,7 @@ impl Control {
         Ok(Reconciliation { changes, strays })
     }
 
-    fn belongs_here(&self, partition: PartitionId) -> bool {
+    fn has_local_replica(&self, partition: PartitionId) -> bool {
         self.image.partition(partition).is_some_and(|p| p.replicas.contains(&self.node()))
     }
 
@@ -234,7 +234,7 @@ impl Control {
     }
 
     /// Removes a partition from the partition-to-shard mapping, because it no longer has a replica on this node.
-    fn displace(&mut self, partition: PartitionId, out: &mut LocalReplicaChanges) {
+    fn remove_placement(&mut self, partition: PartitionId, out: &mut LocalReplicaChanges) {
         let shard = self.image.local_shard(partition);
         let last = shard.or(self.arrivals.last_shard(partition));
         self.arrivals.on_displaced(partition, last.filter(|_| self.image.partition(partition).is_some()));
@@ -249,13 +249,13 @@ impl Control {
     pub(super) fn publish(&mut self, old: &Image, delta: &Delta) {
         let mut moved = LocalReplicaChanges::default();
         for &partition in &delta.removed {
-            self.displace(partition, &mut moved);
+            self.remove_placement(partition, &mut moved);
         }
         // Topics with partitions that have no shard yet.
         let mut touched = BTreeSet::new();
         for &partition in &delta.changed {
-            if !self.belongs_here(partition) {
-                self.displace(partition, &mut moved);
+            if !self.has_local_replica(partition) {
+                self.remove_placement(partition, &mut moved);
             } else if self.image.local_shard(partition).is_none() {
                 touched.insert(partition.topic);
             }
@@ -276,7 +276,7 @@ impl Control {
     }
 
     /// Copies the partition-to-shard mapping from `old`, because snapshots do not include it.
-    pub(super) fn take_over_placements(&mut self, old: &Image) {
+    pub(super) fn copy_placements_from(&mut self, old: &Image) {
         self.image.clear_local_shards();
         for (partition, shard) in old.local_shards() {
             self.image.put_local_shard(partition, shard);
@@ -288,8 +288,8 @@ impl Control {
     pub(super) fn publish_all(&mut self, old: &Image) {
         let mut moved = LocalReplicaChanges::default();
         for (partition, _) in old.local_shards() {
-            if !self.belongs_here(partition) {
-                self.displace(partition, &mut moved);
+            if !self.has_local_replica(partition) {
+                self.remove_placement(partition, &mut moved);
             }
         }
         self.load = ShardLoad::of(&self.image, self.config.shards);
@@ -327,10 +327,10 @@ impl Control {
         self.send_publications();
     }
 
-    pub(super) fn on_kept(&mut self, id: KeepId) {
+    pub(super) fn on_placements_persisted(&mut self, id: KeepId) {
         let (kept, storing) = self.publications.storing.take().expect("only what was to be kept is kept");
         assert_eq!(kept, id, "one placement is written at a time");
-        if std::mem::take(&mut self.publications.keep_failed) {
+        if std::mem::take(&mut self.publications.has_persist_failed) {
             tracing::info!("the assignment of partitions to shards is stored again");
         }
         self.arrivals.end_write(true);
@@ -342,10 +342,10 @@ impl Control {
         self.send_publications();
     }
 
-    pub(super) fn on_keep_failed(&mut self, id: KeepId, reason: &str) {
+    pub(super) fn on_persist_failed(&mut self, id: KeepId, reason: &str) {
         let storing = self.publications.storing.as_ref().map(|(id, _)| *id);
         assert_eq!(storing, Some(id), "one placement is written at a time");
-        if !std::mem::replace(&mut self.publications.keep_failed, true) {
+        if !std::mem::replace(&mut self.publications.has_persist_failed, true) {
             tracing::warn!(
                 "the assignment of partitions to shards could not be stored, retrying until it is: {reason}"
             );
@@ -363,10 +363,10 @@ impl Control {
         }
     }
 
-    pub(super) fn keep_again(&mut self) {
+    pub(super) fn retry_persist(&mut self) {
         match self.publications.storing.take() {
             Some((_, storing)) if self.publications.is_unwritten => self.keep(storing),
-            None if self.arrivals.has_unwritten() && !self.handoffs.holds_publications() => {
+            None if self.arrivals.has_unwritten() && !self.handoffs.blocks_publications() => {
                 self.keep(StoreWritePurpose::Notes)
             }
             storing => self.publications.storing = storing,
@@ -374,8 +374,8 @@ impl Control {
     }
 
     fn keep(&mut self, storing: StoreWritePurpose) {
-        let id = KeepId(self.publications.keep_next);
-        self.publications.keep_next += 1;
+        let id = KeepId(self.publications.next_persist_id);
+        self.publications.next_persist_id += 1;
         let changes = match &storing {
             StoreWritePurpose::Batch(batch) => batch.keep.clone(),
             &StoreWritePurpose::Handoff(partition, shard) => vec![(partition, Some(shard))],
@@ -389,7 +389,7 @@ impl Control {
     }
 
     pub(super) fn send_publications(&mut self) {
-        while self.publications.storing.is_none() && !self.handoffs.holds_publications() {
+        while self.publications.storing.is_none() && !self.handoffs.blocks_publications() {
             if let Some((partition, shard)) = self.decide_handoff() {
                 self.keep(StoreWritePurpose::Handoff(partition, shard));
             } else if self.publications.sent.len() < DELTAS_MAX
@@ -400,7 +400,7 @@ impl Control {
                 } else {
                     self.keep(StoreWritePurpose::Batch(batch));
                 }
-            } else if self.arrivals.has_unwritten() && !self.publications.keep_failed {
+            } else if self.arrivals.has_unwritten() && !self.publications.has_persist_failed {
                 self.keep(StoreWritePurpose::Notes);
             } else {
                 return;
@@ -423,14 +423,14 @@ impl Control {
         for (partition, shard) in unassign {
             unassigns[usize::from(shard.0)].push(partition);
         }
-        self.tell_peers(&view);
-        self.tell_nodes(&view);
+        self.send_peer_capabilities(&view);
+        self.send_node_list(&view);
         let revision = view.revision;
         self.publications.sent.push_back(revision);
         self.publications.sent_last = revision;
         for ((shard, assign), unassign) in self.shard_ids().zip(assigns).zip(unassigns) {
-            self.tell_elected(shard, &view, &assign);
-            self.tell_vetoes(shard, &view, &assign);
+            self.send_election_params(shard, &view, &assign);
+            self.send_vetoes(shard, &view, &assign);
             let message = FromControl::Delta { revision, view: view.clone(), assign, unassign };
             self.outputs.push_back(Output::ToShard { shard, message });
         }
@@ -439,7 +439,7 @@ impl Control {
 
 impl Control {
     /// Sends the list of nodes if it changed. Shards must get it before assignments that name new nodes.
-    fn tell_nodes(&mut self, view: &Image) {
+    fn send_node_list(&mut self, view: &Image) {
         let nodes: Arc<[PeerNode]> = view
             .nodes
             .values()

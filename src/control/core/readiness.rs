@@ -32,10 +32,12 @@ impl Control {
                 "waiting for a leader of the metadata log, which will unfence this node".into()
             }
             ControlPhase::Joining { .. } => "waiting for this node to be unfenced".into(),
-            ControlPhase::Leaving { .. } | ControlPhase::Lingering => {
+            ControlPhase::TransferringLeadership { .. } | ControlPhase::Lingering => {
                 "stopping: handing partition leadership over to other nodes".into()
             }
-            ControlPhase::Stopping { .. } | ControlPhase::Departing | ControlPhase::Over => "stopping".into(),
+            ControlPhase::StoppingShards { .. } | ControlPhase::FencingSelf | ControlPhase::Terminated => {
+                "stopping".into()
+            }
         };
         Some(what)
     }

@@ -16,7 +16,7 @@ use super::Control;
 use crate::io::Output;
 
 /// After its partition's clean stop or an unclean election, an elected replica waits for the others only for this share of the time.
-const SHORT_WAIT_SHARE: u32 = 10;
+const SHORT_WAIT_DIVISOR: u32 = 10;
 
 #[derive(Debug)]
 pub(super) struct LogComparisons {
@@ -49,29 +49,29 @@ impl Control {
         self
     }
 
-    fn repairs(&self) -> bool {
+    fn supports_repair(&self) -> bool {
         self.config.register.feature_level >= FeatureLevel::REPAIR
     }
 
-    fn direct(&mut self, shard: ShardId, directive: ShardCommand) {
+    fn send_repair_command(&mut self, shard: ShardId, directive: ShardCommand) {
         self.outputs.push_back(Output::ToShard { shard, message: FromControl::Repair(directive) });
     }
 
     /// Sends the list of what the nodes can do, if it has changed.
-    pub(super) fn tell_peers(&mut self, view: &Image) {
+    pub(super) fn send_peer_capabilities(&mut self, view: &Image) {
         let peers = view.nodes.values().map(|info| {
             let mut peer = PeerCapabilities::new(info.id);
             (peer.repairs, peer.may_lead) =
                 (info.feature_level >= FeatureLevel::REPAIR, info.capabilities.leader);
             peer.reports_stalls = info.feature_level >= FeatureLevel::QUORUM;
-            peer.vetoes = info.feature_level >= FeatureLevel::VETO;
+            peer.supports_veto = info.feature_level >= FeatureLevel::VETO;
             peer
         });
         let peers: Arc<[PeerCapabilities]> = peers.collect();
-        if self.repairs() && peers != self.comparisons.peers {
+        if self.supports_repair() && peers != self.comparisons.peers {
             self.comparisons.peers = peers.clone();
             for shard in self.shard_ids() {
-                self.direct(shard, ShardCommand::Peers(peers.clone()));
+                self.send_repair_command(shard, ShardCommand::Peers(peers.clone()));
             }
         }
     }
@@ -80,7 +80,7 @@ impl Control {
     /// in-sync replica it was, and which have had no leader since (rule R61 in `shards/README.md`).
     pub(super) fn note_clean_stops(&mut self, old: &Image) {
         let (node, register) = (self.node(), &self.config.register);
-        let (Some(before), Some(now)) = (old.nodes.get(&node), self.this()) else { return };
+        let (Some(before), Some(now)) = (old.nodes.get(&node), self.own_registration()) else { return };
         let has_registered = now.incarnation == register.incarnation && now.epoch != before.epoch;
         // The mark outlasts later crashes, and a backup has it too. It counts only for the registration that it names.
         if !has_registered || register.clean_stop != Some(before.epoch) {
@@ -98,7 +98,7 @@ impl Control {
     }
 
     /// Sends an [`ElectionParams`] for those of `assignments` that commit by quorum, or in which this node leads alone.
-    pub(super) fn tell_elected(&mut self, shard: ShardId, view: &Image, assignments: &[Assignment]) {
+    pub(super) fn send_election_params(&mut self, shard: ShardId, view: &Image, assignments: &[Assignment]) {
         let quorums: BTreeMap<_, _> =
             assignments.iter().filter_map(|a| Some((a.partition, view.quorum(a.partition)?))).collect();
         let may_ask = |a: &&Assignment| {
@@ -110,24 +110,24 @@ impl Control {
             let follows_clean_stop =
                 self.comparisons.clean_stops.get(&assignment.partition) == Some(&state.leader_epoch);
             let is_short = state.recovering || follows_clean_stop;
-            let wait = self.comparisons.wait / if is_short { SHORT_WAIT_SHARE } else { 1 };
+            let wait = self.comparisons.wait / if is_short { SHORT_WAIT_DIVISOR } else { 1 };
             Some(ElectionParams::new(assignment.partition, state.elr.clone(), wait))
         });
         let elected: Vec<ElectionParams> = elected.collect();
-        if self.repairs() && !elected.is_empty() {
-            self.direct(shard, ShardCommand::Elected(elected));
+        if self.supports_repair() && !elected.is_empty() {
+            self.send_repair_command(shard, ShardCommand::Elected(elected));
         }
         if !quorums.is_empty() {
-            self.direct(shard, ShardCommand::Quorums(quorums.into_iter().collect()));
+            self.send_repair_command(shard, ShardCommand::Quorums(quorums.into_iter().collect()));
         }
     }
 
     /// Sends the vetoes that concern `assignments`.
-    pub(super) fn tell_vetoes(&mut self, shard: ShardId, view: &Image, assignments: &[Assignment]) {
+    pub(super) fn send_vetoes(&mut self, shard: ShardId, view: &Image, assignments: &[Assignment]) {
         let vetoes: Vec<_> =
             assignments.iter().filter_map(|a| Some((a.partition, view.veto(a.partition)?))).collect();
         if !vetoes.is_empty() {
-            self.direct(shard, ShardCommand::Vetoes(vetoes));
+            self.send_repair_command(shard, ShardCommand::Vetoes(vetoes));
         }
     }
 

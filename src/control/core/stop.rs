@@ -19,7 +19,9 @@ use highwater_shards::mail::FromControl;
 
 use super::{Control, ControlPhase, ControlTimer};
 use crate::io::Output;
-use crate::limits::{DEPART_MAX, LEAVE_MAX, LINGER, STOP_GRACE, STOP_STEP};
+use crate::limits::{
+    FENCE_SELF_TIMEOUT, LEADERSHIP_TRANSFER_TIMEOUT, SHUTDOWN_LINGER, STOP_GRACE, STOP_STEP,
+};
 
 impl Control {
     pub(super) fn on_stop(&mut self, deadline: Duration) {
@@ -28,40 +30,40 @@ impl Control {
         }
         self.stop = Some(deadline);
         self.stop_handoffs();
-        if self.phase == ControlPhase::Serving && self.has_others() {
-            self.phase = ControlPhase::Leaving { left: None };
-            self.timers.set(ControlTimer::Leave, self.now + LEAVE_MAX);
+        if self.phase == ControlPhase::Serving && self.has_other_nodes() {
+            self.phase = ControlPhase::TransferringLeadership { left: None };
+            self.timers.set(ControlTimer::Leave, self.now + LEADERSHIP_TRANSFER_TIMEOUT);
             // The log may already say that this node is stopping.
-            self.go_on_leaving();
+            self.advance_leadership_transfer();
         } else {
             self.stop_shards();
         }
     }
 
     /// Whether the cluster has other nodes that could take over from this node.
-    fn has_others(&self) -> bool {
+    fn has_other_nodes(&self) -> bool {
         self.is_registered && self.image.nodes.keys().any(|node| *node != self.node())
     }
 
     /// Advances the leadership handover. The handover first waits for a committed entry that marks this node as
     /// stopping, and then for every shard to apply that entry.
-    pub(super) fn go_on_leaving(&mut self) {
-        if self.phase == (ControlPhase::Leaving { left: None })
-            && self.this().is_none_or(|info| info.stopping)
+    pub(super) fn advance_leadership_transfer(&mut self) {
+        if self.phase == (ControlPhase::TransferringLeadership { left: None })
+            && self.own_registration().is_none_or(|info| info.stopping)
         {
-            self.phase = ControlPhase::Leaving { left: Some(self.image.revision) };
+            self.phase = ControlPhase::TransferringLeadership { left: Some(self.image.revision) };
         }
-        if let ControlPhase::Leaving { left: Some(revision) } = self.phase
-            && self.applied_everywhere() >= revision
+        if let ControlPhase::TransferringLeadership { left: Some(revision) } = self.phase
+            && self.applied_by_all_shards() >= revision
         {
             self.phase = ControlPhase::Lingering;
-            self.timers.set(ControlTimer::Leave, self.now + LINGER);
+            self.timers.set(ControlTimer::Leave, self.now + SHUTDOWN_LINGER);
         }
     }
 
     pub(super) fn stop_shards(&mut self) {
         self.timers.cancel(ControlTimer::Leave);
-        self.phase = ControlPhase::Stopping { assigned: self.phase != ControlPhase::Starting };
+        self.phase = ControlPhase::StoppingShards { assigned: self.phase != ControlPhase::Starting };
         let deadline = self.stop.expect("a node stops when it is told to");
         for shard in self.shard_ids() {
             self.outputs.push_back(Output::ToShard { shard, message: FromControl::Stop { deadline } });
@@ -84,9 +86,9 @@ impl Control {
 
     pub(super) fn on_all_stopped(&mut self) {
         self.timers.cancel(ControlTimer::Stop);
-        if self.has_others() && self.this().is_some_and(|info| !info.fenced) {
-            self.phase = ControlPhase::Departing;
-            self.timers.set(ControlTimer::Depart, self.now + DEPART_MAX);
+        if self.has_other_nodes() && self.own_registration().is_some_and(|info| !info.fenced) {
+            self.phase = ControlPhase::FencingSelf;
+            self.timers.set(ControlTimer::FenceSelf, self.now + FENCE_SELF_TIMEOUT);
         } else {
             self.end();
         }
@@ -96,9 +98,9 @@ impl Control {
     pub(super) fn end(&mut self) {
         let late: Vec<_> = self.shard_ids().filter(|id| !self.shards[usize::from(id.0)].stopped).collect();
         // If another incarnation has registered, this one must not report a clean stop.
-        let own = self.this().filter(|info| info.incarnation == self.config.register.incarnation);
+        let own = self.own_registration().filter(|info| info.incarnation == self.config.register.incarnation);
         let clean: Option<RegistrationEpoch> = own.filter(|_| late.is_empty()).map(|info| info.epoch);
         self.outputs.push_back(Output::Stopped { late, clean });
-        self.phase = ControlPhase::Over;
+        self.phase = ControlPhase::Terminated;
     }
 }

@@ -24,11 +24,11 @@ use super::{Control, RequestSource};
 use crate::io::{Output, TxnCallId};
 
 /// Flag bit in the id of a log read or append. It is set if the transaction coordinator issued the operation.
-const OF_COORDINATOR: u64 = 1 << 62;
+const TXN_COORDINATOR_FLAG: u64 = 1 << 62;
 /// Flag bit in the id of a log append. It is set if the append writes a transaction marker.
-const OF_MARKER: u64 = 1 << 61;
+const MARKER_FLAG: u64 = 1 << 61;
 /// Timeout for replicating a transaction marker.
-const MARKER_WAIT: Duration = Duration::from_secs(5);
+const MARKER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Tracks the transaction requests in flight.
 #[derive(Debug, Default)]
@@ -62,7 +62,7 @@ pub(super) enum TxnContinuation {
 impl Control {
     /// Sends a request to `node`, which may be this node.
     pub(super) fn call(&mut self, node: NodeId, request: TxnRequest, then: TxnContinuation) {
-        let ask = self.next_ask();
+        let ask = self.next_ask_id();
         self.relay.then.insert(ask.0, then);
         if node != self.node() {
             return self.outputs.push_back(Output::CallTxn { id: TxnCallId(ask.0), node, request });
@@ -114,7 +114,7 @@ impl Control {
             TxnContinuation::Commit(requester, offsets, epoch) => {
                 let error = match result {
                     Ok(TxnReply::Verified(stamp)) => {
-                        let ask = self.next_ask();
+                        let ask = self.next_ask_id();
                         self.group_requesters.insert(ask, requester);
                         return self.groups.commit_in_transaction(
                             ask,
@@ -200,14 +200,14 @@ impl Control {
     ) {
         self.relay.marked.insert(request, (vec![Ok(()); partitions.len()], partitions.len()));
         for (at, &(partition, current_epoch)) in partitions.iter().enumerate() {
-            let ask = self.next_ask();
+            let ask = self.next_ask_id();
             self.relay.markers.insert(ask.0, (request, at));
             if self.image.offsets_topic().is_some_and(|topic| topic.id == partition.topic) {
                 self.groups.end_transaction(ask, partition.index, current_epoch, ending);
             } else {
-                let (deadline, writes) = (self.now + MARKER_WAIT, vec![Write::End(ending)]);
+                let (deadline, writes) = (self.now + MARKER_TIMEOUT, vec![Write::End(ending)]);
                 self.submit(
-                    ask.0 | OF_MARKER,
+                    ask.0 | MARKER_FLAG,
                     partition,
                     Op::WriteTransactional { current_epoch, deadline, writes },
                 );
@@ -249,9 +249,9 @@ impl Control {
 
     pub(super) fn on_shard_answer(&mut self, number: u64, answer: Answer) {
         self.set_coordinator_time();
-        if number & OF_COORDINATOR != 0 {
-            self.transactions.on_answer(number ^ OF_COORDINATOR, answer);
-        } else if number & OF_MARKER == 0 {
+        if number & TXN_COORDINATOR_FLAG != 0 {
+            self.transactions.on_answer(number ^ TXN_COORDINATOR_FLAG, answer);
+        } else if number & MARKER_FLAG == 0 {
             self.groups.on_answer(number, answer);
         } else if let Answer::Appended(result) = answer {
             let result = result.map(drop).map_err(|error| match error {
@@ -262,14 +262,14 @@ impl Control {
                 }
                 _ => TxnError::NotAvailable,
             });
-            self.on_marker(number ^ OF_MARKER, result);
+            self.on_marker(number ^ MARKER_FLAG, result);
         }
     }
 
     /// Runs the transaction coordinator's expired timers, and forwards the coordinator's outputs.
     ///
     /// Returns whether there were any outputs. If so, the group coordinator may have new work.
-    pub(super) fn work_transactions(&mut self) -> bool {
+    pub(super) fn drive_txn_coordinator(&mut self) -> bool {
         self.transactions.refill_ids(std::iter::from_fn(|| self.ids.take()));
         self.transactions.on_timeout();
         let mut has_worked = false;
@@ -280,7 +280,7 @@ impl Control {
                 let request = TxnRequest::Mark(markers.ending, markers.partitions.clone());
                 self.call(markers.node, request, TxnContinuation::Marked(markers));
             } else if let Some((number, partition, op)) = self.transactions.poll_op() {
-                self.submit(number | OF_COORDINATOR, partition, op);
+                self.submit(number | TXN_COORDINATOR_FLAG, partition, op);
             } else {
                 return has_worked;
             }

@@ -69,19 +69,19 @@ pub const ADDRESSES_MAX: usize = 16;
 pub const ROUND_TIME_MAX: Duration = Duration::from_secs(5);
 /// Timeout of a join request. It is long because the cluster may have to elect a leader first.
 pub const JOIN_TIME_MAX: Duration = Duration::from_secs(15);
-/// Initial backoff between rounds. It doubles after each round, up to [`PAUSE_MAX`]. With jitter, the actual
+/// Initial backoff between rounds. It doubles after each round, up to [`BACKOFF_MAX`]. With jitter, the actual
 /// pause is 50 to 100 % of the backoff.
-const PAUSE_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
 /// Maximum backoff between two rounds of querying the seed nodes.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// How long a newly started node waits for the seeds to accept its replaced disk, before it gives up. An operator may
 /// have approved the replacement without all seeds knowing yet.
 const REPLACED_WITHIN: Duration = Duration::from_secs(5);
 /// Minimum delay before a node logs a new reason why it is not in a cluster yet. The delay counts from the previous
 /// message, or from the start.
-const SAY_AFTER: Duration = Duration::from_secs(1);
+const LOG_DELAY: Duration = Duration::from_secs(1);
 /// Minimum delay before a waiting node logs the same reason again.
-const SAY_AGAIN: Duration = Duration::from_secs(5);
+const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A node's identity, and whether it is in a cluster: the answer to [`wire::CALL_WHO`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -302,9 +302,9 @@ pub enum Fatal {
 #[derive(Debug)]
 enum FormingPhase {
     /// The node backs off before querying the seeds again.
-    Pausing,
+    BackingOff,
     /// The node waits until all seeds have answered or the round times out.
-    Asking(Vec<SeedQuery>),
+    QueryingSeeds(Vec<SeedQuery>),
     /// The node waits until its join request is answered or times out.
     Joining {
         call: CallId,
@@ -359,10 +359,10 @@ impl Forming {
             may_found: true,
             only: None,
             rng: Xoshiro256PlusPlus::seed_from_u64(config.seed),
-            phase: FormingPhase::Pausing,
+            phase: FormingPhase::BackingOff,
             timer: Instant::ZERO,
             proposal: None,
-            pause: PAUSE_MIN,
+            pause: BACKOFF_MIN,
             heard: BTreeSet::new(),
             call_next: 0,
             outputs: VecDeque::new(),
@@ -400,14 +400,14 @@ impl Forming {
         match (input, &mut self.phase) {
             (_, FormingPhase::Done) => {}
             (Input::Timeout, _) if now < self.timer => {}
-            (Input::Timeout, FormingPhase::Pausing) => self.begin_round(now),
-            (Input::Timeout, FormingPhase::Asking(_)) => self.end_round(now),
+            (Input::Timeout, FormingPhase::BackingOff) => self.begin_round(now),
+            (Input::Timeout, FormingPhase::QueryingSeeds(_)) => self.end_round(now),
             (Input::Timeout, FormingPhase::Joining { at, .. }) => {
                 let what = format!("{} did not answer the join request in time", show(at));
                 self.report_waiting(now, since, what);
                 self.pause(now);
             }
-            (Input::Heard { call, from }, FormingPhase::Asking(asked)) => {
+            (Input::Heard { call, from }, FormingPhase::QueryingSeeds(asked)) => {
                 // Answers to an earlier round do not count: they may be from before this node made its proposal.
                 if let Some(asked) = asked.iter_mut().find(|asked| asked.call == Some(call)) {
                     asked.heard(from);
@@ -422,16 +422,16 @@ impl Forming {
                 self.on_join_answer(now, since, answer);
             }
             (Input::Heard { .. } | Input::JoinAnswered { .. }, _) => {}
-            (Input::AskedBy(node), FormingPhase::Pausing) => {
+            (Input::AskedBy(node), FormingPhase::BackingOff) => {
                 // The other node has probably just started, so the next round begins before the pause would end.
                 if self.heard.insert(node) {
-                    self.timer = self.timer.min(now + PAUSE_MIN / 2);
+                    self.timer = self.timer.min(now + BACKOFF_MIN / 2);
                 }
             }
             (Input::AskedBy(_), _) => {}
             (Input::JoinThrough(at), phase) => {
                 self.join_through = Some(at);
-                if matches!(phase, FormingPhase::Pausing) {
+                if matches!(phase, FormingPhase::BackingOff) {
                     self.timer = now;
                 }
             }
@@ -468,7 +468,7 @@ impl Forming {
             }
         }
         let done = all.iter().all(SeedQuery::is_done);
-        self.phase = FormingPhase::Asking(all);
+        self.phase = FormingPhase::QueryingSeeds(all);
         self.timer = now + ROUND_TIME_MAX;
         if done {
             self.end_round(now);
@@ -476,7 +476,8 @@ impl Forming {
     }
 
     fn end_round(&mut self, now: Instant) {
-        let FormingPhase::Asking(asked) = std::mem::replace(&mut self.phase, FormingPhase::Pausing) else {
+        let FormingPhase::QueryingSeeds(asked) = std::mem::replace(&mut self.phase, FormingPhase::BackingOff)
+        else {
             return;
         };
         let since = self.since.unwrap_or(now);
@@ -526,7 +527,7 @@ impl Forming {
                             self.proposal = Some(founders);
                         }
                         // The other seeds make the same proposal within their next round.
-                        self.pause = PAUSE_MIN;
+                        self.pause = BACKOFF_MIN;
                         self.report_waiting(
                             now,
                             since,
@@ -545,7 +546,7 @@ impl Forming {
 
     fn on_join_answer(&mut self, now: Instant, since: Instant, answer: Result<JoinAnswer, String>) {
         let FormingPhase::Joining { cluster, at, .. } =
-            std::mem::replace(&mut self.phase, FormingPhase::Pausing)
+            std::mem::replace(&mut self.phase, FormingPhase::BackingOff)
         else {
             return;
         };
@@ -578,17 +579,17 @@ impl Forming {
     }
 
     fn pause(&mut self, now: Instant) {
-        self.phase = FormingPhase::Pausing;
+        self.phase = FormingPhase::BackingOff;
         let half = u64::try_from(self.pause.as_nanos() / 2).expect("a second");
         self.timer = now + Duration::from_nanos(half + self.rng.next_u64() % (half + 1));
-        self.pause = (self.pause * 2).min(PAUSE_MAX);
+        self.pause = (self.pause * 2).min(BACKOFF_MAX);
     }
 
     fn report_waiting(&mut self, now: Instant, since: Instant, what: String) {
         let due = match &self.last_report {
-            None => now.since(since) >= SAY_AFTER,
+            None => now.since(since) >= LOG_DELAY,
             Some((at, last_report)) => {
-                now.since(*at) >= if *last_report == what { SAY_AGAIN } else { SAY_AFTER }
+                now.since(*at) >= if *last_report == what { LOG_REPEAT_INTERVAL } else { LOG_DELAY }
             }
         };
         if due {

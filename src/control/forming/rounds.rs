@@ -101,10 +101,10 @@ pub(super) fn judge(me: &Member, may_found: bool, seeds: &[Endpoint], asked: &[S
             Rejection::DiskReplaced => Fatal::UnderOldIdentity { node: me.node, at },
         });
     }
-    if let Some(fatal) = asked.iter().flat_map(SeedQuery::nodes).find_map(|who| mistaken_identity(me, who)) {
+    if let Some(fatal) = asked.iter().flat_map(SeedQuery::nodes).find_map(|who| identity_conflict(me, who)) {
         return RoundOutcome::Fatal(fatal);
     }
-    if let Some(verdict) = join_or_found_with(me, asked) {
+    if let Some(verdict) = decide_existing_cluster(me, asked) {
         return verdict;
     }
     // Nodes may leave themselves out of their own seeds. All others have to name such a node.
@@ -126,10 +126,10 @@ pub(super) fn judge(me: &Member, may_found: bool, seeds: &[Endpoint], asked: &[S
         );
         return RoundOutcome::Waiting(reasons.join("; "));
     }
-    found_anew(me, seeds, asked)
+    decide_new_cluster(me, seeds, asked)
 }
 
-fn mistaken_identity(me: &Member, who: &NodeIdentityReport) -> Option<Fatal> {
+fn identity_conflict(me: &Member, who: &NodeIdentityReport) -> Option<Fatal> {
     let at = || who.member.at.clone();
     match (who.member.node == me.node, who.member.disk == me.disk) {
         (true, false) => Some(Fatal::NodeIdTaken { node: me.node, at: at() }),
@@ -143,7 +143,7 @@ fn mistaken_identity(me: &Member, who: &NodeIdentityReport) -> Option<Fatal> {
 /// - If two different clusters are reported, this node fails.
 /// - If this node is an initial member and its disk id still matches, it starts without a join request.
 /// - Otherwise this node asks to join.
-fn join_or_found_with(me: &Member, asked: &[SeedQuery]) -> Option<RoundOutcome> {
+fn decide_existing_cluster(me: &Member, asked: &[SeedQuery]) -> Option<RoundOutcome> {
     let formed = asked.iter().flat_map(SeedQuery::nodes).filter_map(|who| match &who.standing {
         FormationState::Formed { cluster, founders } => Some((who, *cluster, founders)),
         FormationState::Fresh { .. } => None,
@@ -175,7 +175,7 @@ fn join_or_found_with(me: &Member, asked: &[SeedQuery]) -> Option<RoundOutcome> 
 
 /// Decides whether the seeds can create a new cluster. The caller has checked that no responding seed belongs to a
 /// cluster.
-fn found_anew(me: &Member, seeds: &[Endpoint], asked: &[SeedQuery]) -> RoundOutcome {
+fn decide_new_cluster(me: &Member, seeds: &[Endpoint], asked: &[SeedQuery]) -> RoundOutcome {
     let mut members: Vec<(Member, &Endpoint)> = Vec::new();
     let mut proposals = Vec::new();
     let mut reasons = Vec::new();

@@ -194,10 +194,10 @@ fn pauses_grow_to_a_second_and_it_never_gives_up() {
         let outputs = rig.round(|_| Err("no such name".into()));
         said += outputs.iter().filter(|output| matches!(output, Output::Waiting(_))).count();
         let pause = rig.forming.poll_timeout().expect("it goes on") - rig.now;
-        assert!(pause <= PAUSE_MAX && (round < 5 || pause >= PAUSE_MAX / 2), "{pause:?}");
+        assert!(pause <= BACKOFF_MAX && (round < 5 || pause >= BACKOFF_MAX / 2), "{pause:?}");
         before = rig.now;
     }
-    let often = (before - Instant::ZERO).as_secs() / SAY_AGAIN.as_secs();
+    let often = (before - Instant::ZERO).as_secs() / LOG_REPEAT_INTERVAL.as_secs();
     assert!(said > 50 && said as u64 <= often + 1, "{said} in {before:?}");
 }
 

@@ -18,7 +18,7 @@ pub const VACANT: DiskId = DiskId::NONE;
 
 /// Number of looks in a row that must find a member silent before a warning is logged. One look is not enough, because
 /// a member that has just joined may not have answered yet.
-const SILENT_LOOKS: u32 = 8;
+const SILENT_CHECKS_BEFORE_WARNING: u32 = 8;
 
 /// Returns the id for new metadata files beside the partition logs that were registered under the id `logs`.
 ///
@@ -83,12 +83,12 @@ pub(super) struct LeaderTerm {
     /// The disk of each member, and when this leader first saw the member with it.
     seen: BTreeMap<NodeId, (DiskId, Instant)>,
     /// For each silent member, how many looks in a row have found it so.
-    silent_looks: BTreeMap<NodeId, u32>,
+    silent_checks: BTreeMap<NodeId, u32>,
 }
 
 impl LeaderTerm {
     pub fn new(term: u64, since: Instant) -> Self {
-        Self { term, since, seen: BTreeMap::new(), silent_looks: BTreeMap::new() }
+        Self { term, since, seen: BTreeMap::new(), silent_checks: BTreeMap::new() }
     }
 
     /// Returns the members as the leader `me` sees them. `patience` is the minimum election timeout.
@@ -103,7 +103,7 @@ impl LeaderTerm {
         let node = |(id, member): (&NodeId, &LogMember)| {
             let (_, seen) = *self.seen.entry(*id).or_insert((member.disk, now));
             let led = log.predecessor.filter(|(node, _)| node == id && seen == self.since);
-            let unheard = silence_of_unheard(now.since(seen), led.map(|(_, silent)| silent), patience);
+            let unheard = estimate_silence(now.since(seen), led.map(|(_, silent)| silent), patience);
             let (behind, silent) = match member.disk {
                 _ if *id == me => (Some(0), Duration::ZERO),
                 VACANT => (None, DEAD_AFTER),
@@ -127,7 +127,7 @@ impl LeaderTerm {
 
     /// Logs each outage of a member once, and its end too.
     pub fn log_silences(&mut self, nodes: &BTreeMap<NodeId, Node>) {
-        for (node, is_silent) in self.silences(nodes) {
+        for (node, is_silent) in self.responsiveness_changes(nodes) {
             let at = show(&nodes[&node].at);
             match is_silent {
                 true => tracing::warn!(
@@ -139,16 +139,16 @@ impl LeaderTerm {
     }
 
     /// Returns `(member, is_silent)` for each member that has stopped or resumed responding since the last look.
-    fn silences(&mut self, nodes: &BTreeMap<NodeId, Node>) -> Vec<(NodeId, bool)> {
-        self.silent_looks.retain(|node, _| nodes.contains_key(node));
+    fn responsiveness_changes(&mut self, nodes: &BTreeMap<NodeId, Node>) -> Vec<(NodeId, bool)> {
+        self.silent_checks.retain(|node, _| nodes.contains_key(node));
         let changed = nodes.iter().filter_map(|(id, node)| {
             let is_silent = node.silent >= HEARD_WITHIN;
             let is_news = if is_silent {
-                let looks = self.silent_looks.entry(*id).or_default();
+                let looks = self.silent_checks.entry(*id).or_default();
                 *looks = looks.saturating_add(1);
-                *looks == SILENT_LOOKS
+                *looks == SILENT_CHECKS_BEFORE_WARNING
             } else {
-                self.silent_looks.remove(id).is_some_and(|looks| looks >= SILENT_LOOKS)
+                self.silent_checks.remove(id).is_some_and(|looks| looks >= SILENT_CHECKS_BEFORE_WARNING)
             };
             is_news.then_some((*id, is_silent))
         });
@@ -162,7 +162,7 @@ impl LeaderTerm {
 /// - `led`: the time since the member's last message, if it was the previous leader.
 /// - `patience`: the most silence that may be counted from before this term. The cap gives the previous leader time to
 ///   respond after a long leaderless period.
-fn silence_of_unheard(known: Duration, led: Option<Duration>, patience: Duration) -> Duration {
+fn estimate_silence(known: Duration, led: Option<Duration>, patience: Duration) -> Duration {
     known + led.unwrap_or_default().saturating_sub(known).min(patience)
 }
 
@@ -183,7 +183,7 @@ mod tests {
                 behind: None,
                 silent: Duration::from_secs(*seconds),
             };
-            leader_term.silences(&(1..).map(NodeId).zip(seconds.iter().map(node)).collect())
+            leader_term.responsiveness_changes(&(1..).map(NodeId).zip(seconds.iter().map(node)).collect())
         };
         let mut told = |seconds: &[u64]| -> Vec<_> { (0..99).flat_map(|_| look(seconds)).collect() };
         assert_eq!(told(&[0, 1, 2]), []);
@@ -198,7 +198,7 @@ mod tests {
     #[test]
     fn who_led_before_counts_as_silent_at_once_but_not_for_as_long_as_nobody_led() {
         let ms = Duration::from_millis;
-        let of = |known, led: Option<u64>| silence_of_unheard(ms(known), led.map(ms), ms(300));
+        let of = |known, led: Option<u64>| estimate_silence(ms(known), led.map(ms), ms(300));
         assert_eq!(of(5, Some(605)), ms(305), "a killed leader: silent for long enough to count as dead");
         assert_eq!(of(5, Some(90_005)), ms(305), "all were stopped for long: it may answer yet");
         assert_eq!(of(4000, Some(94_000)), ms(4300), "it had its chance");

@@ -76,7 +76,7 @@ pub struct MembershipManager {
     me: Member,
     voters: Option<u32>,
     /// The minimum election timeout of the metadata log.
-    patience: Duration,
+    election_timeout: Duration,
     leader_term: Option<LeaderTerm>,
     /// The change of the members that is under way.
     step: Option<Ticket>,
@@ -92,11 +92,11 @@ pub struct MembershipManager {
 
 impl MembershipManager {
     /// `voters` is the configured number of voters.
-    pub fn new(me: Member, voters: Option<u32>, patience: Duration) -> Self {
+    pub fn new(me: Member, voters: Option<u32>, election_timeout: Duration) -> Self {
         Self {
             me,
             voters,
-            patience,
+            election_timeout,
             leader_term: None,
             step: None,
             has_handed_over: false,
@@ -117,10 +117,10 @@ impl MembershipManager {
     pub fn handle(&mut self, facts: MembershipContext<'_>, input: Input) {
         let view = self.view(facts);
         match input {
-            Input::Look => return view.into_iter().for_each(|view| self.on_look(facts, view)),
-            Input::Acted(ticket, Ok(())) => self.on_acted(ticket, None),
+            Input::Look => return view.into_iter().for_each(|view| self.on_periodic_check(facts, view)),
+            Input::Acted(ticket, Ok(())) => self.on_action_result(ticket, None),
             // The next look tries again.
-            Input::Acted(ticket, Err(error)) => return self.on_acted(ticket, Some(error)),
+            Input::Acted(ticket, Err(error)) => return self.on_action_result(ticket, Some(error)),
             Input::Recorded(ticket, result) => self.on_recorded(ticket, result),
         }
         if let Some(view) = view {
@@ -136,7 +136,7 @@ impl MembershipManager {
             (_, Change::JoinThrough(_)) => {
                 Err(MembershipChangeError::refused("this node is in a cluster already"))
             }
-            (None, _) => Err(deposed()),
+            (None, _) => Err(leader_changed_error()),
             _ if self.pending.len() >= REQUESTS_MAX => {
                 Err(MembershipChangeError::not_now("too many changes of the members are in progress"))
             }
@@ -169,7 +169,7 @@ impl MembershipManager {
         _was_here: bool,
         joining: &ClusterJoinRequest,
     ) -> Result<Admission, MembershipChangeError> {
-        let view = self.view(facts).ok_or_else(deposed)?;
+        let view = self.view(facts).ok_or_else(leader_changed_error)?;
         if self.replaced().any(|node| node == joining.member.node) {
             return Err(MembershipChangeError::not_now("the node is being replaced"));
         }
@@ -192,10 +192,10 @@ impl MembershipManager {
                 .iter()
                 .filter(|(_, pending)| !matches!(pending, PendingMembershipChange::Transfer(_)));
             for ticket in Vec::from_iter(ended.map(|(ticket, _)| *ticket)) {
-                self.answer(ticket, Err(deposed()));
+                self.answer(ticket, Err(leader_changed_error()));
             }
         }
-        let nodes = self.leader_term.as_mut()?.members(facts, self.me.node, self.patience);
+        let nodes = self.leader_term.as_mut()?.members(facts, self.me.node, self.election_timeout);
         self.leaving.retain(|node| nodes.contains_key(node));
         let demoted = self.pending.values().filter_map(|pending| match pending {
             PendingMembershipChange::Demotion { node, .. } => Some(node),
@@ -216,7 +216,7 @@ impl MembershipManager {
         })
     }
 
-    fn on_look(&mut self, facts: MembershipContext<'_>, view: View) {
+    fn on_periodic_check(&mut self, facts: MembershipContext<'_>, view: View) {
         self.advance_demotions(facts, &view);
         self.advance_replacements(facts, &view);
         if self.is_leader_in_name_only() {
@@ -232,7 +232,7 @@ impl MembershipManager {
                 Some(Step::Remove(node)) => self.leaving.contains(&node).then_some(Action::Remove(node)),
                 None => None,
             };
-            action.into_iter().for_each(|action| self.act_if_answered(facts, action));
+            action.into_iter().for_each(|action| self.act_once_quorum_responds(facts, action));
         }
         // The controller moves the replicas off a node that is not listed, so one that is being replaced stays listed.
         let mut silent: BTreeMap<NodeId, Duration> = self.replaced().map(|node| (node, DEAD_AFTER)).collect();
@@ -241,7 +241,8 @@ impl MembershipManager {
             facts.image.nodes.values().filter(|info| !info.fenced && !view.nodes.contains_key(&info.id));
         silent.extend(unfenced.map(|info| (info.id, DEAD_AFTER)));
         silent.extend(view.nodes.iter().map(|(node, seen)| (*node, seen.silent)));
-        let heard = LastContactReport { patience: self.patience, silent: silent.into_iter().collect() };
+        let heard =
+            LastContactReport { patience: self.election_timeout, silent: silent.into_iter().collect() };
         self.outputs.push_back(Output::Heard(heard));
     }
 
@@ -281,7 +282,7 @@ impl MembershipManager {
                 self.pending.insert(ticket, PendingMembershipChange::Removal(node));
                 self.outputs.push_back(Output::Record(ticket, node, change));
             }
-            RemovalStep::Leave => self.let_leave(ticket, node),
+            RemovalStep::Leave => self.accept_removal(ticket, node),
         }
     }
 
@@ -302,7 +303,7 @@ impl MembershipManager {
         }
     }
 
-    fn let_leave(&mut self, ticket: Ticket, node: NodeId) {
+    fn accept_removal(&mut self, ticket: Ticket, node: NodeId) {
         self.leaving.insert(node);
         self.answer(ticket, Ok(format!("node {node} leaves the cluster")));
     }
@@ -337,7 +338,9 @@ impl MembershipManager {
                     *loss = None;
                     self.outputs.push_back(Output::Record(ticket, *node, NodeChange::ReplaceDisk));
                 }
-                Some(ReplacementStep::Act(action)) if !is_busy => self.act_if_answered(facts, action),
+                Some(ReplacementStep::Act(action)) if !is_busy => {
+                    self.act_once_quorum_responds(facts, action)
+                }
                 _ => {}
             }
         }
@@ -354,7 +357,7 @@ impl MembershipManager {
             {
                 *loss = Some(DiskLossState::Refused(refusal.message));
             }
-            (Some(&mut PendingMembershipChange::Removal(node)), Ok(())) => self.let_leave(ticket, node),
+            (Some(&mut PendingMembershipChange::Removal(node)), Ok(())) => self.accept_removal(ticket, node),
             (Some(PendingMembershipChange::Transfer(_) | PendingMembershipChange::Demotion { .. }), _) => {
                 unreachable!("these do not change the metadata")
             }
@@ -362,7 +365,7 @@ impl MembershipManager {
         }
     }
 
-    fn on_acted(&mut self, ticket: Ticket, error: Option<String>) {
+    fn on_action_result(&mut self, ticket: Ticket, error: Option<String>) {
         if let Some(&PendingMembershipChange::Transfer(to)) = self.pending.get(&ticket) {
             let changed = error.map_or_else(
                 || Ok(format!("node {to} leads")),
@@ -381,7 +384,11 @@ impl MembershipManager {
     /// Begins a step. One that changes the voters waits until a majority of the new ones have answered since it was first
     /// wanted; a later look repeats it. An earlier answer is not enough: that voter may have lost its disk since, and
     /// then neither this change nor any after it could be committed.
-    fn act_if_answered(&mut self, MembershipContext { now, log, .. }: MembershipContext<'_>, action: Action) {
+    fn act_once_quorum_responds(
+        &mut self,
+        MembershipContext { now, log, .. }: MembershipContext<'_>,
+        action: Action,
+    ) {
         let voters: BTreeSet<NodeId> = match &action {
             Action::SetVoters(voters) => voters.clone(),
             Action::Remove(out) if log.members[out].votes => log
@@ -423,6 +430,6 @@ impl MembershipManager {
     }
 }
 
-fn deposed() -> MembershipChangeError {
+fn leader_changed_error() -> MembershipChangeError {
     MembershipChangeError::not_now("the metadata leader has just changed")
 }

@@ -20,7 +20,11 @@ pub(super) fn alter(plan: &mut RequestPlan, resources: &[AlterConfig], context: 
         };
         let changes: Vec<_> = changes.iter().filter(has_effect).cloned().collect();
         let is_group = matches!(resource, ConfigResource::Group(_));
-        levels.push(if is_group { FeatureLevel::QUEUES } else { level_of(changes.iter().map(setting)) });
+        levels.push(if is_group {
+            FeatureLevel::QUEUES
+        } else {
+            required_feature_level(changes.iter().map(setting))
+        });
         let check_all = |changes: &[ConfigChange]| {
             changes.iter().map(setting).try_for_each(|(name, value)| check(name, value, context))
         };
@@ -111,6 +115,8 @@ pub(super) fn check(name: &str, value: Option<&str>, context: &PlanContext<'_>) 
 }
 
 /// Returns the lowest cluster feature level that supports all of `settings`, given as `(name, value)` pairs.
-pub(super) fn level_of<'a>(settings: impl Iterator<Item = (&'a String, Option<&'a str>)>) -> FeatureLevel {
+pub(super) fn required_feature_level<'a>(
+    settings: impl Iterator<Item = (&'a String, Option<&'a str>)>,
+) -> FeatureLevel {
     settings.map(|(name, value)| feature_level_of_value(name, value)).max().unwrap_or(FeatureLevel::FIRST)
 }

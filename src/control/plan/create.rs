@@ -69,7 +69,7 @@ fn new_topic(
     context: &mut PlanContext<'_>,
     placement_input: &PlacementInput,
 ) -> Result<CreateTopic, Refusal> {
-    let id = draw_topic_id(context.entropy);
+    let id = random_topic_id(context.entropy);
     context.image.check_new_name(&topic.name, topic.automatic)?;
     if is_ledger(&topic.name) {
         return Err(Refusal::new(
@@ -107,7 +107,7 @@ fn new_topic(
 }
 
 /// Generates a random topic id. The id is a version 4 UUID, so it cannot equal any of Kafka's reserved ids.
-fn draw_topic_id(entropy: &mut Xoshiro256PlusPlus) -> TopicId {
+fn random_topic_id(entropy: &mut Xoshiro256PlusPlus) -> TopicId {
     let random = (u128::from(entropy.next_u64()) << 64) | u128::from(entropy.next_u64());
     let version = (random & !(0xf << 76)) | (0x4 << 76);
     TopicId((version & !(0x3 << 62)) | (0x2 << 62))

@@ -219,7 +219,9 @@ impl RequestPlan {
                     // With this topic the cluster begins to store groups.
                     OFFSETS_TOPIC => FeatureLevel::GROUPS,
                     TRANSACTIONS_TOPIC => FeatureLevel::TRANSACTIONS,
-                    _ => configs::level_of(topic.config.iter().map(|(name, value)| (name, value.as_deref()))),
+                    _ => configs::required_feature_level(
+                        topic.config.iter().map(|(name, value)| (name, value.as_deref())),
+                    ),
                 };
                 plan.raise_level(topics.iter().map(level), context.image);
             }
@@ -385,7 +387,7 @@ impl RequestPlan {
     /// Marks the request's current results as tentative, because they depend on an uncommitted metadata log entry.
     ///
     /// For example, "topic already exists" is tentative until the entry that creates the topic commits.
-    pub fn rely_on_entry(&mut self) {
+    pub fn mark_tentative(&mut self) {
         self.tentative = (0..self.slots.len()).filter(|&slot| self.slots[slot].is_some()).collect();
     }
 

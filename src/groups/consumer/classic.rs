@@ -41,7 +41,7 @@ impl LiveConsumerGroup {
         if is_new && join.needs_id && join.instance.is_none() {
             return Err(JoinRefused { error: GroupError::MemberIdRequired, member: id });
         }
-        let known = join.instance.as_ref().map(|instance| self.statics.get(instance).cloned());
+        let known = join.instance.as_ref().map(|instance| self.static_members.get(instance).cloned());
         match &known {
             Some(Some(known)) if !is_new && *known != id => return Err(refused(GroupError::FencedInstance)),
             Some(None) if !is_new => return Err(refused(GroupError::UnknownMember)),
@@ -72,7 +72,7 @@ impl LiveConsumerGroup {
         let member = self.members.get_mut(&id).expect("it was just updated");
         member.expires = cx.now + session_of(&member.persistent, cx.consumer_session);
         // It has to send a Sync now.
-        member.act_until = Some(cx.now + rebalance_timeout(&member.persistent));
+        member.rebalance_deadline = Some(cx.now + rebalance_timeout(&member.persistent));
         Ok(Joined {
             generation: member.persistent.epoch,
             protocol_type: CONSUMER.to_owned(),
@@ -98,7 +98,7 @@ impl LiveConsumerGroup {
         generation: i32,
     ) -> Result<&mut LiveConsumerMember, GroupError> {
         if let Some(instance) = instance {
-            let known = self.statics.get(instance).ok_or(GroupError::UnknownMember)?;
+            let known = self.static_members.get(instance).ok_or(GroupError::UnknownMember)?;
             if known != id {
                 return Err(GroupError::FencedInstance);
             }
@@ -126,7 +126,7 @@ impl LiveConsumerGroup {
             return Err(GroupError::InconsistentProtocol);
         }
         if epoch > member.persistent.epoch && member.persistent.revoking.is_empty() {
-            member.act_until.get_or_insert(cx.now + rebalance_timeout(&member.persistent));
+            member.rebalance_deadline.get_or_insert(cx.now + rebalance_timeout(&member.persistent));
             return Err(GroupError::Rebalancing);
         }
         let synced = Synced {
@@ -134,7 +134,7 @@ impl LiveConsumerGroup {
             protocol: protocol.clone(),
             assignment: encode(cx.image, subscription, &plain(&member.persistent.assigned)),
         };
-        member.act_until = None;
+        member.rebalance_deadline = None;
         member.expires = cx.now + session_of(&member.persistent, cx.consumer_session);
         Ok(synced)
     }
@@ -155,7 +155,7 @@ impl LiveConsumerGroup {
             return Ok(());
         }
         let member = self.members.get_mut(&caller.member).expect("it was just found");
-        member.act_until.get_or_insert(now + rebalance_timeout(&persistent));
+        member.rebalance_deadline.get_or_insert(now + rebalance_timeout(&persistent));
         Err(GroupError::Rebalancing)
     }
 
@@ -163,7 +163,7 @@ impl LiveConsumerGroup {
         let id = match &leaving.instance {
             None => leaving.member.clone(),
             Some(instance) => {
-                let known = self.statics.get(instance).ok_or(GroupError::UnknownMember)?;
+                let known = self.static_members.get(instance).ok_or(GroupError::UnknownMember)?;
                 if !leaving.member.is_empty() && *known != leaving.member {
                     return Err(GroupError::FencedInstance);
                 }

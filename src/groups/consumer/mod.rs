@@ -43,7 +43,7 @@ use highwater_metadata::groups::request::{
 use highwater_metadata::image::Image;
 
 /// The default session timeout.
-pub const SESSION: Duration = Duration::from_secs(45);
+pub const DEFAULT_SESSION_TIMEOUT: Duration = Duration::from_secs(45);
 /// Estimated bytes that each subscribed partition adds to the group's stored state. Used to check the group size limit.
 const PARTITION_BYTES: usize = 20;
 /// The memory that the coordinator takes for a member, beyond the member's stored state.
@@ -59,10 +59,10 @@ pub struct LiveConsumerGroup {
     /// The group epoch for which the target assignment was computed; at most `epoch`.
     target_epoch: i32,
     /// When the group became empty, in ms since the Unix epoch.
-    since_ms: i64,
+    empty_since_ms: i64,
     members: BTreeMap<String, LiveConsumerMember>,
     /// The current member id of each static member, by instance id.
-    statics: BTreeMap<String, String>,
+    static_members: BTreeMap<String, String>,
     holders: OwnerCounts,
     topics: SubscribedTopics,
     unsaved: UnsavedChanges,
@@ -80,24 +80,29 @@ struct LiveConsumerMember {
     ///
     /// - A consumer-protocol member must release its revoked partitions.
     /// - A classic-protocol member must send JoinGroup or SyncGroup.
-    act_until: Option<Instant>,
-    rights: TopicPermissions,
+    rebalance_deadline: Option<Instant>,
+    permissions: TopicPermissions,
     reports: UnreportedPartitions,
 }
 
 impl LiveConsumerMember {
     /// Whether the stored member has a reference in place of its topic names.
-    fn refers(&self) -> bool {
-        names::referred(&self.persistent.topics).is_some()
+    fn stores_names_by_reference(&self) -> bool {
+        names::referenced_digest(&self.persistent.topics).is_some()
     }
 
     fn subscriber<'a>(&'a self, id: &'a str) -> MemberSubscription<'a> {
-        MemberSubscription { id, persistent: &self.persistent, names: &self.names, rights: &self.rights }
+        MemberSubscription {
+            id,
+            persistent: &self.persistent,
+            names: &self.names,
+            permissions: &self.permissions,
+        }
     }
 
     fn describe(&self) -> Arc<ConsumerMember> {
         let mut persistent = self.persistent.clone();
-        if self.refers() {
+        if self.stores_names_by_reference() {
             Arc::make_mut(&mut persistent).topics.clone_from(&self.names.all);
         }
         persistent
@@ -177,21 +182,22 @@ impl LiveConsumerGroup {
             session,
             epoch: stored.epoch,
             target_epoch: stored.target_epoch,
-            since_ms: stored.since_ms,
+            empty_since_ms: stored.since_ms,
             ..Self::default()
         };
         for ((id, persistent), names) in stored.members.iter().zip(names::resolve(stored)) {
             if let Some(instance) = &persistent.instance {
-                group.statics.insert(instance.clone(), id.clone());
+                group.static_members.insert(instance.clone(), id.clone());
             }
             group.holders.add(persistent);
-            let act_until = (!persistent.revoking.is_empty()).then(|| from + rebalance_timeout(persistent));
+            let rebalance_deadline =
+                (!persistent.revoking.is_empty()).then(|| from + rebalance_timeout(persistent));
             let member = LiveConsumerMember {
                 persistent: persistent.clone(),
                 names,
                 expires: from + session_of(persistent, session),
-                act_until,
-                rights: TopicPermissions::Unknown,
+                rebalance_deadline,
+                permissions: TopicPermissions::Unknown,
                 reports: UnreportedPartitions::default(),
             };
             group.members.insert(id.clone(), member);
@@ -215,9 +221,9 @@ impl LiveConsumerGroup {
 
     /// Creates an empty group. When first saved, the group replaces any stored group with the same id.
     ///
-    /// `since_ms` is the wall-clock time at which the group became empty.
-    pub fn new(session: Duration, since_ms: i64) -> Self {
-        let mut group = Self { session, since_ms, ..Self::default() };
+    /// `empty_since_ms` is the wall-clock time at which the group became empty.
+    pub fn new(session: Duration, empty_since_ms: i64) -> Self {
+        let mut group = Self { session, empty_since_ms, ..Self::default() };
         group.unsaved.is_whole = true;
         group
     }
@@ -226,8 +232,8 @@ impl LiveConsumerGroup {
     pub fn to_persistent(&self) -> ConsumerGroup {
         let members =
             self.members.iter().map(|(id, member)| (id.clone(), member.persistent.clone())).collect();
-        let Self { epoch, target_epoch, since_ms, .. } = *self;
-        ConsumerGroup { epoch, target_epoch, since_ms, members }
+        let Self { epoch, target_epoch, empty_since_ms, .. } = *self;
+        ConsumerGroup { epoch, target_epoch, since_ms: empty_since_ms, members }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -251,8 +257,8 @@ impl LiveConsumerGroup {
         }
     }
 
-    pub fn since_ms(&self) -> i64 {
-        self.since_ms
+    pub fn empty_since_ms(&self) -> i64 {
+        self.empty_since_ms
     }
 
     pub fn epoch(&self) -> i32 {
@@ -309,11 +315,11 @@ impl LiveConsumerGroup {
         let id = &beat.member;
         let member = self.members.get_mut(id).expect("it was admitted");
         let before = member.persistent.clone();
-        let rights = beat.subject.clone().map_or(TopicPermissions::All, TopicPermissions::Of);
-        if rights != member.rights && !before.pattern.is_empty() {
+        let permissions = beat.subject.clone().map_or(TopicPermissions::All, TopicPermissions::Of);
+        if permissions != member.permissions && !before.pattern.is_empty() {
             self.topics.invalidate();
         }
-        member.rights = rights;
+        member.permissions = permissions;
         if beat.epoch == 0 {
             member.reports = UnreportedPartitions::default();
         } else if let Some(owned) = &beat.owned {
@@ -358,7 +364,7 @@ impl LiveConsumerGroup {
     fn admit(&mut self, beat: &ConsumerHeartbeat) -> Result<(), GroupError> {
         let joins = beat.epoch == 0;
         if let Some(instance) = &beat.instance {
-            match self.statics.get(instance) {
+            match self.static_members.get(instance) {
                 Some(known) if *known == beat.member => {}
                 Some(_) if !joins || self.members.contains_key(&beat.member) => {
                     return Err(GroupError::FencedInstance);
@@ -411,7 +417,7 @@ impl LiveConsumerGroup {
             return Err(GroupError::GroupFull);
         }
         if let Some(instance) = instance {
-            self.statics.insert(instance.clone(), id.to_owned());
+            self.static_members.insert(instance.clone(), id.to_owned());
         }
         let persistent = ConsumerMember { instance: instance.cloned(), ..ConsumerMember::default() };
         self.members.insert(
@@ -427,8 +433,8 @@ impl LiveConsumerGroup {
         let mut member = self.members.remove(old).expect("a static id names a member");
         let persistent = Arc::make_mut(&mut member.persistent);
         (persistent.epoch, persistent.previous_epoch) = (0, 0);
-        member.act_until = None;
-        self.statics.insert(persistent.instance.clone().expect("it is static"), new.to_owned());
+        member.rebalance_deadline = None;
+        self.static_members.insert(persistent.instance.clone().expect("it is static"), new.to_owned());
         self.members.insert(new.to_owned(), member);
         self.unsaved.add(old);
         self.unsaved.add(new);
@@ -465,7 +471,7 @@ impl LiveConsumerGroup {
         }
         self.reconcile(cx, id, owned);
         if self.unsaved.has_changed {
-            self.share_names();
+            self.deduplicate_names();
         }
     }
 
@@ -526,9 +532,11 @@ impl LiveConsumerGroup {
             !all.is_empty()
         });
         let deadline = cx.now + rebalance_timeout(persistent);
-        let subscriber = MemberSubscription { id, persistent, names: &member.names, rights: &member.rights };
+        let subscriber =
+            MemberSubscription { id, persistent, names: &member.names, permissions: &member.permissions };
         let topics = LazyCell::new(|| self.topics.of(cx.image, subscriber));
-        if member.reports.must_wait(cx.now, deadline, &revoking, |topic| topics.contains(&topic)) {
+        if member.reports.must_delay_revocation(cx.now, deadline, &revoking, |topic| topics.contains(&topic))
+        {
             (assigned, revoking) = (persistent.assigned.clone(), Partitions::new());
         } else if revoking.is_empty() || has_given_up(&revoking) {
             revoking.clear();
@@ -551,7 +559,7 @@ impl LiveConsumerGroup {
             (persistent.epoch, persistent.assigned, persistent.revoking) = (epoch, assigned, revoking);
             self.unsaved.add(id);
             if !is_classic {
-                member.act_until = (!persistent.revoking.is_empty()).then_some(deadline);
+                member.rebalance_deadline = (!persistent.revoking.is_empty()).then_some(deadline);
             }
         }
         self.holders.add(&member.persistent);
@@ -559,7 +567,7 @@ impl LiveConsumerGroup {
 
     fn leave(&mut self, cx: &Cx<'_>, beat: &ConsumerHeartbeat) -> Result<MemberState, GroupError> {
         if let Some(instance) = &beat.instance {
-            let known = self.statics.get(instance).ok_or(GroupError::UnknownMember)?;
+            let known = self.static_members.get(instance).ok_or(GroupError::UnknownMember)?;
             if *known != beat.member {
                 return Err(GroupError::FencedInstance);
             }
@@ -570,7 +578,7 @@ impl LiveConsumerGroup {
             let persistent = Arc::make_mut(&mut member.persistent);
             persistent.epoch = AWAY;
             persistent.revoking.clear();
-            member.act_until = None;
+            member.rebalance_deadline = None;
             self.holders.add(&member.persistent);
             self.unsaved.add(&beat.member);
         } else {
@@ -584,14 +592,14 @@ impl LiveConsumerGroup {
             let member = self.members.remove(id).expect("the caller found it");
             self.holders.remove(&member.persistent);
             if let Some(instance) = &member.persistent.instance {
-                self.statics.remove(instance);
+                self.static_members.remove(instance);
             }
             self.unsaved.add(id);
             self.begin_epoch();
         }
-        self.share_names();
+        self.deduplicate_names();
         if self.members.is_empty() {
-            self.since_ms = cx.wall_ms;
+            self.empty_since_ms = cx.wall_ms;
         }
     }
 
@@ -640,24 +648,24 @@ impl LiveConsumerGroup {
     pub fn restart_deadlines(&mut self, now: Instant) {
         for member in self.members.values_mut() {
             member.expires = member.expires.max(now + session_of(&member.persistent, self.session));
-            member.act_until =
-                member.act_until.map(|until| until.max(now + rebalance_timeout(&member.persistent)));
+            member.rebalance_deadline =
+                member.rebalance_deadline.map(|until| until.max(now + rebalance_timeout(&member.persistent)));
         }
     }
 
     /// Returns the next time at which [`Self::on_timeout`] must be called.
     pub fn due(&self) -> Option<Instant> {
         let of = |member: &LiveConsumerMember| {
-            member.act_until.map_or(member.expires, |until| until.min(member.expires))
+            member.rebalance_deadline.map_or(member.expires, |until| until.min(member.expires))
         };
         self.members.values().map(of).min()
     }
 
-    /// Removes and returns the members that missed a deadline: either the session timeout or `act_until`, the deadline
+    /// Removes and returns the members that missed a deadline: either the session timeout or `rebalance_deadline`, the deadline
     /// to revoke partitions or rejoin.
     pub fn on_timeout(&mut self, cx: &Cx<'_>) -> Vec<String> {
         let is_late = |member: &LiveConsumerMember| {
-            member.expires <= cx.now || member.act_until.is_some_and(|until| until <= cx.now)
+            member.expires <= cx.now || member.rebalance_deadline.is_some_and(|until| until <= cx.now)
         };
         let late: Vec<String> =
             self.members.iter().filter(|(_, member)| is_late(member)).map(|(id, _)| id.clone()).collect();
@@ -667,7 +675,7 @@ impl LiveConsumerGroup {
         late
     }
 
-    pub fn has_to_store(&self) -> bool {
+    pub fn has_pending_update(&self) -> bool {
         self.unsaved.has_changed
     }
 
@@ -678,13 +686,13 @@ impl LiveConsumerGroup {
             is_whole: self.unsaved.is_whole,
             epoch: self.epoch,
             target_epoch: self.target_epoch,
-            since_ms: self.since_ms,
+            since_ms: self.empty_since_ms,
             members: self.unsaved.members.iter().map(state).collect(),
         }
     }
 
     /// Records that the changes returned by [`Self::to_store`] have been proposed to the metadata log.
-    pub fn on_storing(&mut self) {
+    pub fn on_write_proposed(&mut self) {
         let storing = std::mem::take(&mut self.unsaved);
         self.unsaved.storing = Some(Box::new(storing));
     }

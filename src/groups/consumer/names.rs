@@ -47,7 +47,7 @@ impl SubscribedNames {
 }
 
 /// Returns the digest that a member's stored names refer to, or `None` if they are no reference.
-pub fn referred(stored: &BTreeSet<String>) -> Option<u128> {
+pub fn referenced_digest(stored: &BTreeSet<String>) -> Option<u128> {
     u128::from_str_radix(stored.first().filter(|_| stored.len() == 1)?.strip_prefix(REFERENCE)?, 16).ok()
 }
 
@@ -60,7 +60,7 @@ pub fn resolve(group: &ConsumerGroup) -> Vec<Arc<SubscribedNames>> {
     };
     let stored = group.members.values().map(|member| &member.topics);
     let digests: Vec<u128> =
-        stored.map(|names| referred(names).unwrap_or_else(|| digest_of(names))).collect();
+        stored.map(|names| referenced_digest(names).unwrap_or_else(|| digest_of(names))).collect();
     // An older release may have removed the member that listed the names.
     digests.iter().map(|digest| sets.get(digest).cloned().unwrap_or_default()).collect()
 }
@@ -82,8 +82,8 @@ impl LiveConsumerGroup {
     }
 
     /// Decides which members store their names and which store a reference. Call this whenever members have changed.
-    pub(super) fn share_names(&mut self) {
-        let referring = self.members.values().filter(|member| member.refers());
+    pub(super) fn deduplicate_names(&mut self) {
+        let referring = self.members.values().filter(|member| member.stores_names_by_reference());
         let saved: usize = referring.map(|member| member.names.weight).sum();
         // Sharing ends only well below the limit, so that a group near it is not rewritten again and again.
         let limit = if saved > 0 { GROUP_BYTES_MAX / 2 } else { GROUP_BYTES_MAX };
@@ -91,10 +91,11 @@ impl LiveConsumerGroup {
         let mut listed = BTreeSet::new();
         for (id, member) in &mut self.members {
             let names = &member.names;
-            let refers = is_crowded && names.weight > 4 * REFERENCE.len() && !listed.insert(names.digest);
-            if refers != member.refers() {
+            let stores_names_by_reference =
+                is_crowded && names.weight > 4 * REFERENCE.len() && !listed.insert(names.digest);
+            if stores_names_by_reference != member.stores_names_by_reference() {
                 Arc::make_mut(&mut member.persistent).topics =
-                    if refers { names.reference() } else { names.all.clone() };
+                    if stores_names_by_reference { names.reference() } else { names.all.clone() };
                 self.unsaved.add(id);
             }
         }

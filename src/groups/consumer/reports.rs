@@ -66,7 +66,7 @@ impl UnreportedPartitions {
     /// - `deadline` limits the delay, if this call starts one.
     /// - `is_subscribed` selects the topics to wait for. A client may never confirm partitions of a topic that it does
     ///   not subscribe to.
-    pub fn must_wait(
+    pub fn must_delay_revocation(
         &mut self,
         now: Instant,
         deadline: Instant,

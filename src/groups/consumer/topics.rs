@@ -19,7 +19,7 @@ use highwater_metadata::security::acl::{Operation, Resource};
 use highwater_metadata::security::authorizer::Subject;
 
 /// Interval at which regex subscriptions are matched against new topics.
-const PATTERNS_EVERY: Duration = Duration::from_secs(10);
+const REGEX_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum size of a compiled pattern, in bytes.
 const PATTERN_BYTES_MAX: usize = 1024 * 1024;
 
@@ -60,7 +60,7 @@ pub struct MemberSubscription<'a> {
     pub id: &'a str,
     pub persistent: &'a ConsumerMember,
     pub names: &'a SubscribedNames,
-    pub rights: &'a TopicPermissions,
+    pub permissions: &'a TopicPermissions,
 }
 
 #[derive(Debug, Default)]
@@ -71,7 +71,7 @@ pub struct SubscribedTopics {
     revision: Revision,
     patterns: BTreeMap<String, BTreeSet<TopicId>>,
     /// The earliest time of the next refresh of regex subscriptions. A refresh matches each regex against all topics.
-    patterns_due: Instant,
+    regex_refresh_at: Instant,
     /// For each member id, the topics that match the member's regex and that the ACLs allow. A member has no entry if
     /// the ACLs allow every matching topic.
     restricted: BTreeMap<String, BTreeSet<TopicId>>,
@@ -92,18 +92,18 @@ impl SubscribedTopics {
     ) -> bool {
         let used: BTreeSet<&String> = members.clone().map(|member| &member.persistent.pattern).collect();
         self.patterns.retain(|pattern, _| used.contains(pattern));
-        let is_due = now >= self.patterns_due;
+        let is_due = now >= self.regex_refresh_at;
         let mut is_current = true;
         for pattern in used.into_iter().filter(|pattern| !pattern.is_empty()) {
             if is_due || !self.patterns.contains_key(pattern) {
                 self.patterns.insert(pattern.clone(), matches(image, pattern));
-                self.patterns_due = now + PATTERNS_EVERY;
+                self.regex_refresh_at = now + REGEX_REFRESH_INTERVAL;
             } else {
                 is_current = false;
             }
         }
-        let restrict = |MemberSubscription { id, persistent, rights, .. }| {
-            self.restrict(image, persistent, rights).map(|topics| (id.to_owned(), topics))
+        let restrict = |MemberSubscription { id, persistent, permissions, .. }| {
+            self.restrict(image, persistent, permissions).map(|topics| (id.to_owned(), topics))
         };
         let restricted: BTreeMap<_, _> = members.clone().filter_map(restrict).collect();
         let have_rights_changed = restricted != self.restricted;
@@ -124,16 +124,16 @@ impl SubscribedTopics {
         has_changed
     }
 
-    /// Filters the topics that match the member's regex by the member's permissions (`rights`), and returns the
+    /// Filters the topics that match the member's regex by the member's permissions (`permissions`), and returns the
     /// permitted topics. Returns `None` if no filtering is needed, because every matching topic is permitted.
     fn restrict(
         &self,
         image: &Image,
         member: &ConsumerMember,
-        rights: &TopicPermissions,
+        permissions: &TopicPermissions,
     ) -> Option<BTreeSet<TopicId>> {
         let (matching, acls) = (self.patterns.get(&member.pattern)?, &image.security.acls);
-        let may_get = |id: &TopicId| match rights {
+        let may_get = |id: &TopicId| match permissions {
             TopicPermissions::All => true,
             TopicPermissions::Unknown => acls.is_empty() || member.target.contains_key(id),
             TopicPermissions::Of(subject) => image.topic_by_id(*id).is_some_and(|topic| {

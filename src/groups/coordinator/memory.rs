@@ -36,13 +36,13 @@ impl Coordinator {
     /// Limits the memory for groups with their committed offsets, in bytes.
     #[doc(hidden)]
     pub fn limit_groups(&mut self, bytes_max: usize) {
-        self.group_share.bytes_max = bytes_max;
+        self.group_memory.bytes_max = bytes_max;
     }
 
     /// Limits the memory for the members of all groups, in bytes.
     #[doc(hidden)]
     pub fn limit_members(&mut self, bytes_max: usize) {
-        self.member_share.bytes_max = bytes_max;
+        self.member_memory.bytes_max = bytes_max;
     }
 
     /// Checks that there is room for a group's new member, and for the group if it is new.
@@ -50,7 +50,7 @@ impl Coordinator {
         if !self.has_room(group, 0) {
             return Err(GroupError::GroupFull);
         }
-        let MemoryShare { bytes, bytes_max, warning } = &mut self.member_share;
+        let MemoryShare { bytes, bytes_max, warning } = &mut self.member_memory;
         if *bytes + self.image.member_bytes() < *bytes_max {
             return Ok(());
         }
@@ -74,7 +74,7 @@ impl Coordinator {
 
     /// Whether a group, which may be new, can take `growth` more bytes. Logs a refusal.
     fn has_room(&mut self, group: &str, mut growth: usize) -> bool {
-        let MemoryShare { bytes, bytes_max, warning } = &mut self.group_share;
+        let MemoryShare { bytes, bytes_max, warning } = &mut self.group_memory;
         if !self.groups.contains_key(group) {
             // The last eighth is for the groups that exist.
             growth += group_bytes(group) + *bytes_max / 8;

@@ -23,7 +23,7 @@ use highwater_shards::stats::Latencies;
 use highwater_shards::time::{Instant, TimerTable};
 
 use self::memory::{MemoryShare, group_bytes};
-use super::classic::{SESSION_MAX, SESSION_MIN, has_valid_session, new_id};
+use super::classic::{SESSION_TIMEOUT_MAX, SESSION_TIMEOUT_MIN, has_valid_session, new_id};
 use super::consumer::is_pattern;
 use super::group::LiveGroup;
 use super::group_entry::GroupEntry;
@@ -109,7 +109,7 @@ enum OffsetsWaiter {
 struct PendingOffsetFetch {
     ask: AskId,
     index: PartitionIndex,
-    /// The response is held until [`SlotLog::ended`] reaches this value. That counter counts the finished writes to the
+    /// The response is held until [`SlotLog::finished_writes`] reaches this value. That counter counts the finished writes to the
     /// group's partition of the offsets topic.
     after: u64,
     fetch: FetchOffsets,
@@ -147,8 +147,8 @@ pub struct Coordinator {
     /// The share groups that have members.
     shares: BTreeMap<String, shares::LiveShareGroup>,
     /// The memory of the groups and their offsets.
-    group_share: MemoryShare,
-    member_share: MemoryShare,
+    group_memory: MemoryShare,
+    member_memory: MemoryShare,
     uncommitted: UncommittedOffsets,
     names: BTreeMap<u64, String>,
     last: u64,
@@ -178,10 +178,10 @@ impl Coordinator {
             lease,
             lease_until: None,
             first_delay,
-            session_min: SESSION_MIN,
-            session_max: SESSION_MAX,
+            session_min: SESSION_TIMEOUT_MIN,
+            session_max: SESSION_TIMEOUT_MAX,
             offsets_retention: OFFSETS_RETENTION,
-            consumer_session: super::consumer::SESSION,
+            consumer_session: super::consumer::DEFAULT_SESSION_TIMEOUT,
             now: Instant::ZERO,
             wall_ms: 0,
             slots: BTreeMap::new(),
@@ -191,8 +191,8 @@ impl Coordinator {
             slot_count: 0,
             groups: BTreeMap::new(),
             shares: BTreeMap::new(),
-            group_share: MemoryShare::default(),
-            member_share: MemoryShare::default(),
+            group_memory: MemoryShare::default(),
+            member_memory: MemoryShare::default(),
             uncommitted: UncommittedOffsets::default(),
             names: BTreeMap::new(),
             last: 0,
@@ -301,8 +301,8 @@ impl Coordinator {
 
     fn forget(&mut self, name: &str) {
         if let Some(known) = self.groups.remove(name) {
-            self.group_share.bytes -= group_bytes(name) + known.offsets.bytes();
-            self.member_share.bytes -= known.member_bytes;
+            self.group_memory.bytes -= group_bytes(name) + known.offsets.bytes();
+            self.member_memory.bytes -= known.member_bytes;
             self.names.remove(&known.no);
             self.timers.cancel(GroupTimer::Group(known.no));
             self.to_store.remove(name);
@@ -350,8 +350,8 @@ impl Coordinator {
         let (generation, kind) = (known.group.generation(), known.group.kind());
         let result = call(&mut known.group, &mut cx);
         self.stats.rebalances += u64::from(known.group.generation() != generation);
-        self.member_share.bytes -= std::mem::replace(&mut known.member_bytes, known.group.member_bytes());
-        self.member_share.bytes += known.member_bytes;
+        self.member_memory.bytes -= std::mem::replace(&mut known.member_bytes, known.group.member_bytes());
+        self.member_memory.bytes += known.member_bytes;
         if known.group.kind() != kind {
             known.on_converted();
         }
@@ -362,7 +362,7 @@ impl Coordinator {
         if known.is_storing {
             return Some(result);
         }
-        if known.group.has_to_store() {
+        if known.group.has_pending_update() {
             self.to_store.insert(name.to_owned());
         } else {
             self.replies.append(&mut known.after_store);
@@ -377,8 +377,8 @@ impl Coordinator {
         if let Some(at) = known.group.due() {
             self.timers.set(GroupTimer::Group(known.no), at);
         }
-        self.group_share.bytes += group_bytes(name) + known.offsets.bytes();
-        self.member_share.bytes += known.member_bytes;
+        self.group_memory.bytes += group_bytes(name) + known.offsets.bytes();
+        self.member_memory.bytes += known.member_bytes;
         self.groups.insert(name.to_owned(), Box::new(known));
     }
 
@@ -412,14 +412,16 @@ impl Coordinator {
                 let refused = JoinRefused { error: GroupError::InvalidSessionTimeout, member: join.member };
                 GroupReply::Join(Err(refused))
             }
-            GroupRequest::Join(join) => match named(self, &join.group).and_then(|()| self.may_join(&join)) {
-                Ok(()) => {
-                    let name = join.group.clone();
-                    self.with_group(draw, &name, |group, cx| group.join(cx, ask, *join));
-                    return;
+            GroupRequest::Join(join) => {
+                match named(self, &join.group).and_then(|()| self.validate_join(&join)) {
+                    Ok(()) => {
+                        let name = join.group.clone();
+                        self.with_group(draw, &name, |group, cx| group.join(cx, ask, *join));
+                        return;
+                    }
+                    Err(error) => GroupReply::Join(Err(JoinRefused { error, member: join.member })),
                 }
-                Err(error) => GroupReply::Join(Err(JoinRefused { error, member: join.member })),
-            },
+            }
             GroupRequest::Sync(sync) => match named(self, &sync.caller.group) {
                 Ok(()) => {
                     let name = sync.caller.group.clone();
@@ -509,7 +511,7 @@ impl Coordinator {
     }
 
     /// Validates a JoinGroup request, and creates the group if this is its first member.
-    fn may_join(&mut self, join: &Join) -> Result<(), GroupError> {
+    fn validate_join(&mut self, join: &Join) -> Result<(), GroupError> {
         if join.protocols.len() > PROTOCOLS_MAX || self.is_share_group(&join.group) {
             return Err(GroupError::InconsistentProtocol);
         }
@@ -598,7 +600,7 @@ impl Coordinator {
     /// if the commits that preceded it have completed. If this node no longer leads the partition, all of the
     /// partition's waiting requests fail.
     fn answer_fetches(&mut self, index: PartitionIndex) {
-        let state = self.slots.get(&index).map(|slot| (slot.ended, slot.is_ready()));
+        let state = self.slots.get(&index).map(|slot| (slot.finished_writes, slot.is_ready()));
         let is_due =
             |f: &PendingOffsetFetch| f.index == index && state.is_none_or(|(ended, _)| f.after <= ended);
         let (due, left) = std::mem::take(&mut self.fetches).into_iter().partition(is_due);
@@ -645,7 +647,7 @@ impl Coordinator {
             }
             OffsetsWaiter::Remove if result.is_ok() => {
                 if let Some(known) = self.groups.get_mut(group) {
-                    known.is_emptied = true;
+                    known.are_offsets_deleted = true;
                 }
                 self.to_store.insert(group.to_owned());
             }
@@ -658,12 +660,12 @@ impl Coordinator {
     fn apply(&mut self, change: OffsetChange) {
         let OffsetChange { group, topic, partition, new } = change;
         if let Some(known) = self.groups.get_mut(&group) {
-            self.group_share.bytes -= known.offsets.bytes();
+            self.group_memory.bytes -= known.offsets.bytes();
             known.offsets.put(&topic, partition, new);
-            self.group_share.bytes += known.offsets.bytes();
+            self.group_memory.bytes += known.offsets.bytes();
             // Until it is compacted, the log that is being loaded also has the commits and tombstones of deleted groups.
             let is_loading =
-                || self.slots.get(&slot_of(&group, self.slot_count)).is_some_and(|slot| !slot.was_read());
+                || self.slots.get(&slot_of(&group, self.slot_count)).is_some_and(|slot| !slot.was_loaded());
             if known.offsets.is_empty() && is_loading() {
                 self.forget(&group);
             }
@@ -757,7 +759,7 @@ impl Coordinator {
     fn replace_group(&mut self, name: &str, group: LiveGroup) {
         let offsets =
             self.groups.get_mut(name).map(|known| std::mem::take(&mut known.offsets)).unwrap_or_default();
-        self.group_share.bytes -= offsets.bytes();
+        self.group_memory.bytes -= offsets.bytes();
         self.forget(name);
         self.add_group(name, group, offsets);
     }

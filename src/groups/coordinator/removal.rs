@@ -114,7 +114,7 @@ impl Coordinator {
     /// Removes a group with all of its offsets.
     fn remove_group(&mut self, name: &str, waiter: Option<(AskId, usize)>) {
         let known = self.groups.get_mut(name).expect("the caller found it");
-        known.removed_by.extend(waiter);
+        known.delete_requests.extend(waiter);
         if std::mem::replace(&mut known.is_being_removed, true) {
             return;
         }
@@ -140,12 +140,12 @@ impl Coordinator {
     pub(super) fn end_removal(&mut self, group: &str, result: Result<(), GroupError>) {
         let Some(known) = self.groups.get_mut(group) else { return };
         let stands_in = known.is_being_removed && self.image.share_groups.contains_key(group);
-        (known.is_being_removed, known.is_emptied) = (false, false);
-        let waiters = std::mem::take(&mut known.removed_by);
+        (known.is_being_removed, known.are_offsets_deleted) = (false, false);
+        let waiters = std::mem::take(&mut known.delete_requests);
         if result.is_ok() || stands_in {
             self.replies.append(&mut known.after_store);
             self.forget(group);
-        } else if known.group.has_to_store() {
+        } else if known.group.has_pending_update() {
             self.to_store.insert(group.to_owned());
         }
         for (ask, at) in waiters {
@@ -176,7 +176,7 @@ impl Coordinator {
             if !is_empty && known.group.state() != "Stable" {
                 continue;
             }
-            let old = known.old_offsets(&self.image, oldest_ms);
+            let old = known.expired_offsets(&self.image, oldest_ms);
             if is_empty && known.offsets.is_empty() && !known.is_being_removed {
                 self.remove_group(&name, None);
             } else if !old.is_empty() {

@@ -57,7 +57,7 @@ impl Coordinator {
     /// Handles a classic-protocol heartbeat for a group that this node coordinates.
     pub(super) fn heartbeat(&mut self, caller: &Caller) -> Result<(), GroupError> {
         // Sessions start when the first load ends. They keep running while a slot catches up after a failed append.
-        if !self.slots[&slot_of(&caller.group, self.slot_count)].was_read() {
+        if !self.slots[&slot_of(&caller.group, self.slot_count)].was_loaded() {
             return Ok(());
         }
         let known = self.groups.get_mut(&caller.group).ok_or(GroupError::UnknownMember)?;

@@ -17,13 +17,13 @@ use highwater_shards::time::Instant;
 
 use super::{Coordinator, GroupTimer};
 
-const SESSION: Duration = Duration::from_secs(45);
+const DEFAULT_SESSION_TIMEOUT: Duration = Duration::from_secs(45);
 /// A member that waits for a topic to be created asks this often.
-const IMPATIENT: Duration = Duration::from_millis(500);
+const MISSING_TOPIC_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
 const MEMBERS_MAX: usize = 1000;
 /// A member gets all partitions of a topic that has no more than these.
-const WIDTH_MIN: usize = 16;
+const MEMBER_PARTITIONS_MIN: usize = 16;
 
 #[derive(Debug, Default)]
 pub(super) struct LiveShareGroup {
@@ -44,7 +44,7 @@ struct LiveShareMember {
 /// Returns the partitions of the member with this `rank` among `members`: an arc of the ring of partitions. Arcs
 /// overlap, so that no partition stands still while a dead member's session lasts.
 fn arc(rank: usize, members: usize, partitions: usize) -> impl Iterator<Item = u32> {
-    let width = (2 * partitions).div_ceil(members).max(WIDTH_MIN).min(partitions);
+    let width = (2 * partitions).div_ceil(members).max(MEMBER_PARTITIONS_MIN).min(partitions);
     (0..width).map(move |step| ((rank * partitions / members + step) % partitions) as u32)
 }
 
@@ -96,7 +96,7 @@ impl Coordinator {
         if known.is_none() || beat.topics.is_some() {
             self.admit_member(name)?;
         }
-        let (interval, session) = self.image.times_of_group(name, "share", SESSION);
+        let (interval, session) = self.image.times_of_group(name, "share", DEFAULT_SESSION_TIMEOUT);
         let group = self.shares.entry(beat.group.clone()).or_default();
         let new = || LiveShareMember {
             persistent: ConsumerMember::default(),
@@ -123,8 +123,8 @@ impl Coordinator {
         let texts: usize =
             texts.chain(persistent.topics.iter().map(String::as_str)).map(|text| text.len() + 64).sum();
         let partitions: usize = persistent.target.values().map(|all| 128 + 8 * all.len()).sum();
-        self.member_share.bytes -= std::mem::replace(bytes, 1024 + texts + partitions);
-        self.member_share.bytes += *bytes;
+        self.member_memory.bytes -= std::mem::replace(bytes, 1024 + texts + partitions);
+        self.member_memory.bytes += *bytes;
         self.timers.set_at_latest(GroupTimer::Shares, self.now + SWEEP_EVERY);
         // The session opens the topics of an assignment, so it sees the assignment until all of them are open.
         let open = self.image.share_groups.get(name);
@@ -134,7 +134,11 @@ impl Coordinator {
             member: id,
             epoch: persistent.epoch,
             assigned: is_told.then(|| persistent.target.clone()),
-            heartbeat_interval: if persistent.target.is_empty() { interval.min(IMPATIENT) } else { interval },
+            heartbeat_interval: if persistent.target.is_empty() {
+                interval.min(MISSING_TOPIC_HEARTBEAT_INTERVAL)
+            } else {
+                interval
+            },
         })
     }
 
@@ -142,7 +146,7 @@ impl Coordinator {
         self.shares.retain(|name, group| {
             group.members.retain(|id, member| {
                 let goes = goes(name, id, member.expires);
-                self.member_share.bytes -= if goes { member.bytes } else { 0 };
+                self.member_memory.bytes -= if goes { member.bytes } else { 0 };
                 !goes
             });
             !group.members.is_empty()

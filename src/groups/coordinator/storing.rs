@@ -43,7 +43,7 @@ impl Coordinator {
                 self.to_store.insert(name);
                 break;
             }
-            known.on_storing();
+            known.on_write_proposed();
             self.storing.push((name, known.is_being_removed));
             changes.push(change);
         }

@@ -49,7 +49,7 @@ impl TxnCoordinator {
     /// Lets the longest idle ids without a transaction expire, until they make up `bytes`.
     fn expire_idlest(&mut self, mut bytes: usize) {
         let idle = self.entries.iter().filter_map(|(&no, entry)| {
-            let txn = entry.txn.as_ref().filter(|_| self.slots[&entry.slot].was_read())?;
+            let txn = entry.txn.as_ref().filter(|_| self.slots[&entry.slot].was_loaded())?;
             let is_idle = matches!(txn.state, TxnState::Empty | TxnState::Complete(_));
             (is_idle && self.wall_ms.saturating_sub(txn.updated_ms) >= IDLE_MS_MIN)
                 .then_some((txn.updated_ms, no))

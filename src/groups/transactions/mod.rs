@@ -68,14 +68,14 @@ struct TxnEntry {
     stored: u64,
     /// The value of `version` at the transaction's last state transition. Commit or abort markers wait until this
     /// version is stored in `__transaction_state`.
-    entered: u64,
+    transition_version: u64,
     /// Replies that are held back until a state change is written to `__transaction_state`. The `u64` is the `version`
     /// that must be written first.
     held: VecDeque<(u64, AskId, TxnResult)>,
     /// Requests that arrived while the transaction was committing or aborting. They run once it completes, which spares
     /// the client a retry backoff.
     blocked: Vec<(AskId, TxnStep)>,
-    marking: Option<PendingMarkers>,
+    pending_markers: Option<PendingMarkers>,
 }
 
 /// The second phase of the two-phase commit: writing the transaction markers.
@@ -225,7 +225,7 @@ impl TxnCoordinator {
         }
         let index = self.image.slot_of_transaction(id).ok_or(TxnError::NotCoordinator)?.partition.index;
         let slot = self.slots.get(&index).ok_or(TxnError::NotCoordinator)?;
-        if slot.was_read() { Ok(index) } else { Err(TxnError::Loading) }
+        if slot.was_loaded() { Ok(index) } else { Err(TxnError::Loading) }
     }
 
     /// Handles a producer's request for the transactional id `id`. The reply comes from [`Self::poll_reply`].
@@ -248,7 +248,7 @@ impl TxnCoordinator {
         self.check(id)?;
         let entry = &self.entries[self.numbers.get(id).ok_or(TxnError::NotFound)?];
         let mut txn = entry.txn.clone().ok_or(TxnError::NotFound)?;
-        if let Some(PendingMarkers { left, .. }) = &entry.marking {
+        if let Some(PendingMarkers { left, .. }) = &entry.pending_markers {
             txn.partitions.retain(|name, indexes| {
                 let Some(topic) = self.image.topic(name) else { return false };
                 indexes.retain(|index| left.contains_key(&topic.partition_id(*index)));
@@ -263,7 +263,7 @@ impl TxnCoordinator {
     /// # Errors
     /// Fails if this node is still loading a partition of `__transaction_state`, or if the filter's pattern is invalid.
     pub fn list(&self, filter: &TxnFilter) -> TxnResult {
-        if !self.slots.values().all(SlotLog::was_read) {
+        if !self.slots.values().all(SlotLog::was_loaded) {
             return Err(TxnError::Loading);
         }
         let pattern =
@@ -306,7 +306,7 @@ impl TxnCoordinator {
     pub fn on_answer(&mut self, number: u64, answer: Answer) {
         let index = index_of(number);
         let Some(slot) = self.slots.get_mut(&index) else { return };
-        let is_loading = !slot.was_read();
+        let is_loading = !slot.was_loaded();
         self.active.insert(index);
         match slot.on_answer(self.now, number, answer) {
             SlotOutcome::Read { changes, is_first, .. } if is_loading => {

@@ -17,7 +17,7 @@ const WAIT_MAX: Duration = Duration::from_secs(5);
 /// Retry interval for markers. A marker is resent if its write failed or its partition has a new leader.
 const RETRY: Duration = Duration::from_millis(50);
 /// How long an idle transactional id is kept by default (Kafka's `transactional.id.expiration.ms`).
-const EXPIRY: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+const DEFAULT_ID_EXPIRATION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 /// Returns `(timeout, start)` for the transaction's current state. The start is in ms since the Unix epoch.
 ///
@@ -26,11 +26,11 @@ const EXPIRY: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 /// - An ongoing transaction is aborted.
 /// - A committing or aborting transaction resends its markers.
 /// - An idle transactional id expires.
-fn lifetime(txn: &Transaction, expiry: Option<Duration>) -> (Duration, i64) {
+fn state_timeout(txn: &Transaction, expiry: Option<Duration>) -> (Duration, i64) {
     match txn.state {
         TxnState::Ongoing => (Duration::from_millis(txn.timeout_ms.into()), txn.started_ms),
         TxnState::Prepare(_) => (RETRY, txn.updated_ms),
-        TxnState::Empty | TxnState::Complete(_) => (expiry.unwrap_or(EXPIRY), txn.updated_ms),
+        TxnState::Empty | TxnState::Complete(_) => (expiry.unwrap_or(DEFAULT_ID_EXPIRATION), txn.updated_ms),
     }
 }
 
@@ -39,7 +39,8 @@ impl TxnCoordinator {
     ///
     /// The id's timeout keeps its original start, measured by the wall clock. No other timeout depends on that clock.
     pub(super) fn take_over(&mut self, no: TxnNumber) {
-        if let Some((lasts, since_ms)) = self.entries[&no].txn.as_ref().map(|txn| lifetime(txn, self.expiry))
+        if let Some((lasts, since_ms)) =
+            self.entries[&no].txn.as_ref().map(|txn| state_timeout(txn, self.expiry))
         {
             let passed =
                 Duration::from_millis(u64::try_from(self.wall_ms.saturating_sub(since_ms)).unwrap_or(0));
@@ -74,9 +75,9 @@ impl TxnCoordinator {
         );
         if entry.txn.as_ref().map(phase) != before {
             if let Some(txn) = &entry.txn {
-                self.timers.set(TxnTimer::State(no), self.now + lifetime(txn, self.expiry).0);
+                self.timers.set(TxnTimer::State(no), self.now + state_timeout(txn, self.expiry).0);
             }
-            entry.entered = entry.version + 1;
+            entry.transition_version = entry.version + 1;
             self.store(no);
         }
         result
@@ -120,23 +121,25 @@ impl TxnCoordinator {
         }
         match entry.txn.as_ref().map(|txn| txn.state) {
             None if entry.stored == entry.version => self.forget(no),
-            Some(TxnState::Prepare(outcome)) if entry.marking.is_none() && entry.stored >= entry.entered => {
-                self.begin_marking(no, outcome);
+            Some(TxnState::Prepare(outcome))
+                if entry.pending_markers.is_none() && entry.stored >= entry.transition_version =>
+            {
+                self.begin_writing_markers(no, outcome);
             }
             _ => {}
         }
     }
 
-    fn begin_marking(&mut self, no: TxnNumber, outcome: Outcome) {
+    fn begin_writing_markers(&mut self, no: TxnNumber, outcome: Outcome) {
         let stamp = self.stamp(no);
         let txn = self.entries[&no].txn.as_ref().expect("its outcome is decided");
         let topics = txn.partitions.iter().filter_map(|(name, all)| Some((self.image.topic(name)?, all)));
         let left = topics.flat_map(|(topic, all)| all.iter().map(|index| (topic.partition_id(*index), None)));
-        let marking = PendingMarkers {
+        let pending_markers = PendingMarkers {
             ending: EndTransactionRequest::Decided(txn.producer, outcome, stamp),
             left: left.collect(),
         };
-        self.entry(no).marking = Some(marking);
+        self.entry(no).pending_markers = Some(pending_markers);
         self.send_markers(no);
     }
 
@@ -145,7 +148,7 @@ impl TxnCoordinator {
     /// Skips deleted partitions, and partitions whose current leader already has the marker in flight.
     fn send_markers(&mut self, no: TxnNumber) {
         let entry = self.entries.get_mut(&no).expect("the caller found it");
-        let Some(PendingMarkers { ending, left }) = &mut entry.marking else { return };
+        let Some(PendingMarkers { ending, left }) = &mut entry.pending_markers else { return };
         let mut by_node: BTreeMap<_, Vec<_>> = BTreeMap::new();
         left.retain(|&partition, sent| {
             let Some(state) = self.image.partition(partition) else { return false };
@@ -169,8 +172,10 @@ impl TxnCoordinator {
 
     /// Handles the result of sending `markers`.
     pub fn on_marked(&mut self, markers: &Markers, result: &TxnResult) {
-        let marking = self.entries.get_mut(&markers.no).and_then(|entry| entry.marking.as_mut());
-        let Some(PendingMarkers { left, .. }) = marking.filter(|marking| marking.ending == markers.ending)
+        let pending_markers =
+            self.entries.get_mut(&markers.no).and_then(|entry| entry.pending_markers.as_mut());
+        let Some(PendingMarkers { left, .. }) =
+            pending_markers.filter(|pending_markers| pending_markers.ending == markers.ending)
         else {
             return;
         };
@@ -188,7 +193,7 @@ impl TxnCoordinator {
     }
 
     fn complete_if_marked(&mut self, no: TxnNumber) {
-        let done = self.entry(no).marking.take_if(|marking| marking.left.is_empty());
+        let done = self.entry(no).pending_markers.take_if(|pending_markers| pending_markers.left.is_empty());
         let Some(PendingMarkers { ending: EndTransactionRequest::Decided(_, outcome, _), .. }) = done else {
             return;
         };

@@ -92,7 +92,7 @@ impl TxnRules<'_> {
                 let is_restored = txn.producer.id.0 % (1 << RESERVED_ID_BITS) < self.restored_at.0;
                 match txn.state {
                     TxnState::Ongoing => {
-                        self.bump(txn, running)?;
+                        self.bump_epoch(txn, running)?;
                         self.enter(txn, TxnState::Prepare(Outcome::Abort));
                         return Err(TxnError::Concurrent);
                     }
@@ -103,7 +103,7 @@ impl TxnRules<'_> {
                     }
                     // No transaction has used the current epoch yet.
                     TxnState::Empty | TxnState::Complete(_) if is_retry => {}
-                    TxnState::Empty | TxnState::Complete(_) => self.bump(txn, running)?,
+                    TxnState::Empty | TxnState::Complete(_) => self.bump_epoch(txn, running)?,
                 }
                 current(txn)
             }
@@ -177,7 +177,7 @@ impl TxnRules<'_> {
         match (check(Some(txn), producer)?.state, outcome) {
             (TxnState::Prepare(_), _) => return Err(TxnError::Concurrent),
             // A producer aborts without knowing whether its batches have begun a transaction. The bump fences them.
-            (TxnState::Ongoing, _) | (_, Outcome::Abort) => self.bump(txn, Some(producer))?,
+            (TxnState::Ongoing, _) | (_, Outcome::Abort) => self.bump_epoch(txn, Some(producer))?,
             (_, Outcome::Commit) => return Err(TxnError::InvalidState),
         }
         self.enter(txn, TxnState::Prepare(outcome));
@@ -187,7 +187,7 @@ impl TxnRules<'_> {
     /// Aborts an ongoing transaction that has timed out, and bumps the producer epoch. The producer can recover by
     /// sending InitProducerId, which returns the new epoch.
     pub fn time_out(&mut self, txn: &mut Transaction) -> Result<(), TxnError> {
-        self.bump(txn, Some(txn.producer))?;
+        self.bump_epoch(txn, Some(txn.producer))?;
         self.enter(txn, TxnState::Prepare(Outcome::Abort));
         Ok(())
     }
@@ -206,7 +206,7 @@ impl TxnRules<'_> {
     /// Bumps the producer epoch, which fences requests that use the old epoch.
     ///
     /// `previous` is the old producer id and epoch, if the producer may still use them to retry or recover.
-    fn bump(&mut self, txn: &mut Transaction, previous: Option<Producer>) -> Result<(), TxnError> {
+    fn bump_epoch(&mut self, txn: &mut Transaction, previous: Option<Producer>) -> Result<(), TxnError> {
         let epoch = ProducerEpoch(txn.producer.epoch.0 + 1).min(EPOCH_MAX);
         if epoch == EPOCH_MAX {
             txn.next_id = Some(self.new_id()?);

@@ -79,19 +79,19 @@ struct PartitionFetch {
     current_epoch: Option<LeaderEpoch>,
     bytes_max: usize,
     /// The byte limit of the partition's in-flight read, reserved from the request's budget.
-    granted: usize,
+    reserved_bytes: usize,
     /// Whether the partition's last read was allowed to exceed the byte limits in order to return its first batch.
-    forced: bool,
+    may_exceed_limit: bool,
     target: Option<(ShardId, PartitionId)>,
     /// Whether this node is a follower of the partition, and not its leader.
-    follows: bool,
+    is_follower: bool,
     /// Candidates for the preferred read replica: the in-sync followers in the client's rack. Empty unless
     /// this node is the leader.
     nearer: Vec<NodeId>,
     state: PartitionReadState,
     /// Whether the response can omit the partition, because nothing has changed since the fetch session's last
     /// response.
-    is_known: bool,
+    is_unchanged: bool,
     error: ErrorCode,
     damaged: Option<Box<DamagedRange>>,
     /// The follower that the client should read from instead.
@@ -202,7 +202,7 @@ impl PendingFetch {
                     topic.and_then(|topic| check_epoch(topic, partition.index, partition.current_epoch));
                 partition.error = fenced.err().unwrap_or(ErrorCode::OffsetOutOfRange);
             }
-            Ok((target, leads)) => (partition.target, partition.follows) = (Some(target), !leads),
+            Ok((target, leads)) => (partition.target, partition.is_follower) = (Some(target), !leads),
             Err(code) => partition.error = code,
         }
         self.complete |= partition.error != ErrorCode::None;
@@ -220,11 +220,11 @@ impl PendingFetch {
     fn choose_replicas(&mut self, first: usize, this: NodeId, image: &Image, rack: &str) {
         for partition in &mut self.partitions[first..] {
             let Some((_, id)) = partition.target else { continue };
-            if rack.is_empty() && partition.follows {
+            if rack.is_empty() && partition.is_follower {
                 partition.target = None;
                 partition.error = ErrorCode::NotLeaderOrFollower;
                 self.complete = true;
-            } else if !(rack.is_empty() || partition.follows) {
+            } else if !(rack.is_empty() || partition.is_follower) {
                 partition.nearer = followers_in(image, this, id, rack);
             }
         }
@@ -260,8 +260,8 @@ impl PendingFetch {
         assert!(partition.state == PartitionReadState::Reading, "a read is answered once");
         partition.state = PartitionReadState::Idle;
         self.reading -= 1;
-        self.budget += partition.granted;
-        partition.granted = 0;
+        self.budget += partition.reserved_bytes;
+        partition.reserved_bytes = 0;
         match result {
             Ok(out) => {
                 partition.held = out.records.iter().map(Bytes::len).sum();
@@ -331,7 +331,7 @@ impl PendingFetch {
         }
         if let Some(part) = self.partitions.iter().position(|p| p.has_more_than_fits(self.read_committed)) {
             self.complete = true;
-            if self.held == 0 && !self.partitions[part].forced {
+            if self.held == 0 && !self.partitions[part].may_exceed_limit {
                 self.force(cx, header, part);
                 return None;
             }
@@ -340,7 +340,7 @@ impl PendingFetch {
         if let Some(at) = wait.filter(|_| !self.complete && self.held < self.bytes_min) {
             if !self.timer_set {
                 self.timer_set = true;
-                cx.set_timer(header.whole(), at);
+                cx.set_timer(header.request_token(), at);
             }
             return None;
         }
@@ -349,12 +349,12 @@ impl PendingFetch {
         } else {
             self.park(kafka, header);
             self.end(cx, header);
-            self.drop_known();
+            self.omit_unchanged();
         }
         for partition in &self.partitions {
             kafka.stats.error(ApiKey::Fetch, partition.error);
         }
-        let brokers = Brokers { image: cx.view, this: kafka.config.node };
+        let brokers = Brokers { image: cx.view, local_node: kafka.config.node };
         Some(self.encode(header, brokers))
     }
 
@@ -366,22 +366,22 @@ impl PendingFetch {
         self.budget += partition.held;
         partition.held = 0;
         partition.records.clear();
-        partition.granted = partition.bytes_max.min(self.budget);
+        partition.reserved_bytes = partition.bytes_max.min(self.budget);
         // No records are held and no other partition is being read,
         // so this may be the only one with records for the answer.
-        partition.forced = self.reading == 0 && self.held == 0;
-        self.budget -= partition.granted;
+        partition.may_exceed_limit = self.reading == 0 && self.held == 0;
+        self.budget -= partition.reserved_bytes;
         partition.state = PartitionReadState::Reading;
         self.reading += 1;
         let watch_below =
-            if self.deadline.is_some() { self.bytes_min.min(partition.granted.max(1)) } else { 0 };
+            if self.deadline.is_some() { self.bytes_min.min(partition.reserved_bytes.max(1)) } else { 0 };
         let op = Op::Read {
-            from_follower: partition.follows,
+            from_follower: partition.is_follower,
             nearer: partition.nearer.clone(),
             current_epoch: partition.current_epoch,
             offset: Offset::from_wire(partition.offset).expect("negative offsets have no target"),
-            bytes_max: u32::try_from(partition.granted).unwrap_or(u32::MAX),
-            first_batch_whole: partition.forced,
+            bytes_max: u32::try_from(partition.reserved_bytes).unwrap_or(u32::MAX),
+            first_batch_whole: partition.may_exceed_limit,
             watch_below_bytes: u32::try_from(watch_below).unwrap_or(u32::MAX),
         };
         let op = if self.read_committed { Op::Committed(Box::new(op)) } else { op };
@@ -415,7 +415,7 @@ impl PendingFetch {
         }
         self.watching = 0;
         if std::mem::take(&mut self.timer_set) {
-            cx.cancel_timer(header.whole());
+            cx.cancel_timer(header.request_token());
         }
     }
 
@@ -450,7 +450,7 @@ impl PendingFetch {
                 }
                 if v.number >= 11 {
                     let preferred = partition.preferred.zip(partition.target);
-                    w.i32(preferred.map_or(-1, |(node, (_, id))| brokers.replica(node, id)));
+                    w.i32(preferred.map_or(-1, |(node, (_, id))| brokers.broker_id_of(node, id)));
                 }
                 w.long_len(Some(partition.held), v);
                 answer.records(std::mem::take(&mut partition.records), partition.held);

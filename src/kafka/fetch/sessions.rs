@@ -32,7 +32,7 @@ pub(super) struct FetchSessionParams<'a> {
     pub rack: &'a str,
 }
 
-fn following(number: i32) -> i32 {
+fn next_wrapping(number: i32) -> i32 {
     number.checked_add(1).unwrap_or(1)
 }
 
@@ -62,7 +62,7 @@ impl FetchSessionCache {
             if params.epoch < 0 || !fits || header.throttle_ms > 0 || has_long_name(fetch) {
                 return Ok(());
             }
-            id = following(self.last_id);
+            id = next_wrapping(self.last_id);
             self.last_id = id;
             self.by_conn
                 .insert(cx.conn, FetchSession { id, version: header.v.number, ..FetchSession::default() });
@@ -125,7 +125,7 @@ impl FetchSessionCache {
 
 impl FetchSession {
     fn update(&mut self, cx: &mut Cx<'_, Kafka>, params: FetchSessionParams<'_>, fetch: &mut PendingFetch) {
-        self.next_epoch = following(params.epoch);
+        self.next_epoch = next_wrapping(params.epoch);
         // A request that does not wait must see all records, also those whose watches are just firing.
         if fetch.deadline.is_none()
             || (self.revision, self.read_committed, &*self.rack)
@@ -221,7 +221,7 @@ impl PendingFetch {
             let entry = session.entries.get_mut(&key).expect("only requests change the entries");
             let ends = (partition.error == ErrorCode::None && partition.preferred.is_none())
                 .then(|| [partition.high_watermark, partition.last_stable(), partition.log_start]);
-            partition.is_known = partition.held == 0 && ends.is_some() && entry.sent_offsets == ends;
+            partition.is_unchanged = partition.held == 0 && ends.is_some() && entry.sent_offsets == ends;
             entry.sent_offsets = ends;
             match (partition.held, partition.state, partition.target) {
                 (0, PartitionReadState::Watching, Some(target)) => {
@@ -238,8 +238,9 @@ impl PendingFetch {
     }
 
     /// Omits from the response the partitions that have not changed since the previous response.
-    pub(super) fn drop_known(&mut self) {
-        for ((topic, _), partition) in self.take_partitions().filter(|(_, partition)| !partition.is_known) {
+    pub(super) fn omit_unchanged(&mut self) {
+        for ((topic, _), partition) in self.take_partitions().filter(|(_, partition)| !partition.is_unchanged)
+        {
             match self.topics.last_mut() {
                 Some((last, count)) if *last == topic => *count += 1,
                 _ => self.topics.push((topic, 1)),

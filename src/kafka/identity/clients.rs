@@ -26,7 +26,7 @@ pub struct ClientIdentity {
     /// The name that Kafka gives the client's certificate, if it is not `user`. Both names stand for the client.
     pub alias: Option<String>,
     /// Whether the client is a superuser or another node.
-    pub is_super: bool,
+    pub is_superuser: bool,
     /// The identity that is checked against ACLs; `None` if no ACLs apply to the client.
     pub subject: Option<Arc<Subject>>,
 }
@@ -51,14 +51,14 @@ impl ClientIdentities {
         alias: Option<&str>,
         host: IpAddr,
     ) {
-        let is_super = conn.listener() == ConnId::NODES
+        let is_superuser = conn.listener() == ConnId::NODES
             || alias.into_iter().chain([user]).any(|name| config.superusers.contains(name));
-        let subject = (config.acls && !is_super).then(|| {
+        let subject = (config.acls && !is_superuser).then(|| {
             let subject = Subject::new(user, host, config.allow_if_no_acl);
             Arc::new(alias.into_iter().fold(subject, Subject::also_named))
         });
         let alias = alias.map(str::to_owned);
-        self.identities.insert(conn, ClientIdentity { user: user.into(), alias, is_super, subject });
+        self.identities.insert(conn, ClientIdentity { user: user.into(), alias, is_superuser, subject });
     }
 
     pub fn forget(&mut self, conn: ConnId) {

@@ -44,7 +44,7 @@ impl MappingRules {
     pub fn user(&self, subject: &str) -> Option<String> {
         self.rules
             .iter()
-            .find_map(|rule| rule.apply(subject, ReplaceRule::once))
+            .find_map(|rule| rule.apply(subject, ReplaceRule::replace_whole))
             .filter(|user| !user.is_empty())
     }
 
@@ -56,8 +56,8 @@ impl MappingRules {
     pub fn users(&self, subject: &str, java_subject: &str) -> Vec<String> {
         let (mut own, mut kafkas) = (None, None);
         for rule in &self.rules {
-            kafkas = kafkas.or_else(|| rule.apply(java_subject, ReplaceRule::everywhere));
-            own = rule.apply(subject, ReplaceRule::once);
+            kafkas = kafkas.or_else(|| rule.apply(java_subject, ReplaceRule::replace_all));
+            own = rule.apply(subject, ReplaceRule::replace_whole);
             if own.is_some() {
                 break;
             }
@@ -88,13 +88,13 @@ impl ReplaceRule {
         Some(Self { anywhere, whole, own, replacement: replacement.to_owned(), case })
     }
 
-    fn once(&self, subject: &[u8]) -> Option<Vec<u8>> {
+    fn replace_whole(&self, subject: &[u8]) -> Option<Vec<u8>> {
         Some(expand(&self.replacement, &self.own.captures(subject)?))
     }
 
     /// Does what Kafka does: if the pattern matches the whole subject, it replaces every match and keeps the text
     /// between them. An empty match right after another one counts, so `.*` is replaced twice.
-    fn everywhere(&self, subject: &[u8]) -> Option<Vec<u8>> {
+    fn replace_all(&self, subject: &[u8]) -> Option<Vec<u8>> {
         self.whole.find(subject)?;
         let (mut user, mut copied, mut from) = (Vec::new(), 0, 0);
         while from <= subject.len()

@@ -22,7 +22,7 @@ use crate::wire::{DecodeError, Reader};
 const REQUEST_PERCENT: f64 = 0.005;
 /// Maximum throttle time for the request and connection quotas. Responses do not tell clients about these two kinds of
 /// throttling, so this time must stay below client timeouts.
-const UNANNOUNCED_MAX: Duration = Duration::from_secs(1);
+const UNREPORTED_THROTTLE_MAX: Duration = Duration::from_secs(1);
 
 /// The sender of a request.
 #[derive(Clone, Copy)]
@@ -53,7 +53,7 @@ pub(crate) struct QuotaMeter {
     allowances: [Option<AppliedQuota>; QUOTAS.len()],
     /// Whether the last Fetch was throttled. If so, the next Fetch is served even if the quota is still exceeded.
     /// Without this rule, other clients that share the quota could keep it exceeded and starve this connection.
-    has_waited: bool,
+    was_fetch_throttled: bool,
 }
 
 impl QuotaMeter {
@@ -108,7 +108,7 @@ impl QuotaMeter {
         let charge = |quota, amount| self.charge(config, now, quota, amount);
         let announced = match header.api {
             ApiKey::Produce => charge(Quota::Produce, header.bytes as f64),
-            ApiKey::Fetch | ApiKey::ShareFetch if self.has_waited => Duration::ZERO,
+            ApiKey::Fetch | ApiKey::ShareFetch if self.was_fetch_throttled => Duration::ZERO,
             ApiKey::Fetch | ApiKey::ShareFetch => charge(Quota::Fetch, 0.0),
             _ if self.allowances[Quota::Mutations as usize].is_none() => Duration::ZERO,
             _ => match mutations(config, image, header, &mut r)? {
@@ -133,16 +133,16 @@ impl QuotaMeter {
             other = other.max(charge(Quota::Connections, 1.0));
         }
         if matches!(header.api, ApiKey::Fetch | ApiKey::ShareFetch) {
-            self.has_waited = header.throttle_ms > 0;
+            self.was_fetch_throttled = header.throttle_ms > 0;
         }
-        Ok(announced.max(other.min(UNANNOUNCED_MAX)))
+        Ok(announced.max(other.min(UNREPORTED_THROTTLE_MAX)))
     }
 
     /// Whether to accept a new connection under the connection rate quota of the client's IP address.
     ///
     /// A client over the quota is throttled. It is refused only if the throttle time would be one second or more.
     pub fn admits(&self, config: &KafkaConfig, now: Instant) -> bool {
-        self.charge(config, now, Quota::Connections, 0.0) < UNANNOUNCED_MAX
+        self.charge(config, now, Quota::Connections, 0.0) < UNREPORTED_THROTTLE_MAX
     }
 
     /// Returns the maximum record bytes in one Fetch response: one second's worth of the quota.

@@ -137,7 +137,7 @@ pub(super) fn alter(
     if changes.is_empty() {
         return Ok(RequestStep::Answer(altered(header, partial.known())));
     }
-    cx.ask(header.whole(), Request::AlterQuotas { changes, validate_only });
+    cx.ask(header.request_token(), Request::AlterQuotas { changes, validate_only });
     Ok(RequestStep::Wait(partial))
 }
 

@@ -30,7 +30,7 @@ impl PendingSecurityChange {
         if changes.is_empty() {
             return RequestStep::Answer(self.on_reply(kafka, header, Reply::Security(Vec::new())));
         }
-        cx.ask(header.whole(), Request::Security(changes));
+        cx.ask(header.request_token(), Request::Security(changes));
         RequestStep::Wait(self)
     }
 

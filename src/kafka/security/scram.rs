@@ -59,7 +59,7 @@ fn xor(one: &[u8], other: &[u8]) -> ScramKey {
 }
 
 /// Compares two byte strings in constant time.
-fn same(one: &[u8], other: &[u8]) -> bool {
+fn constant_time_eq(one: &[u8], other: &[u8]) -> bool {
     one.len() == other.len()
         && xor(one, other).iter().fold(0, |all, byte| std::hint::black_box(all | byte)) == 0
 }
@@ -98,7 +98,7 @@ pub fn verify_password(image: &Image, user: &str, password: &[u8]) -> bool {
     Scram::ALL.into_iter().any(|scram| {
         let known = image.security.credential(user, scram).unwrap_or(&unknown);
         let salted = salt_password(scram, password, &known.salt, known.iterations);
-        same(&hash(scram, &client_key(scram, &salted)), &known.stored_key)
+        constant_time_eq(&hash(scram, &client_key(scram, &salted)), &known.stored_key)
     })
 }
 
@@ -187,7 +187,7 @@ impl ScramServer {
         let transcript = format!("{},{},{without_proof}", client.bare, self.first());
         let (proof, signature) = (decode(proof)?, mac(*scram, &credential.stored_key, transcript.as_bytes()));
         if proof.len() != signature.len()
-            || !same(&hash(*scram, &xor(&proof, &signature)), &credential.stored_key)
+            || !constant_time_eq(&hash(*scram, &xor(&proof, &signature)), &credential.stored_key)
         {
             return Err(ScramError::ClientProof);
         }
@@ -251,7 +251,7 @@ impl ScramClient {
     pub fn finish(&self, server_final: &[u8]) -> Result<(), ScramError> {
         let [signature] = attributes(text(server_final)?, ["v="])?;
         match &self.server_signature {
-            Some(expected) if same(expected, &decode(signature)?) => Ok(()),
+            Some(expected) if constant_time_eq(expected, &decode(signature)?) => Ok(()),
             _ => Err(ScramError::ServerProof),
         }
     }

@@ -79,7 +79,7 @@ pub(crate) fn alter(
 fn authorize(kafka: &Kafka, image: &Image, header: &RequestContext, user: &str) -> Result<(), Refusal> {
     kafka.authorize(image, header, Operation::Alter, Resource::Cluster)?;
     // This holds even without ACLs, because a superuser's password also opens the admin port.
-    if kafka.config.security.superusers.contains(user) && !kafka.clients.of(header.conn).is_super {
+    if kafka.config.security.superusers.contains(user) && !kafka.clients.of(header.conn).is_superuser {
         let words = "only a superuser may change the password of a superuser; `security.first_user_file` sets the first";
         return Err(Refusal::new(Why::Denied(ResourceType::Cluster), words));
     }

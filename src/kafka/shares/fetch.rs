@@ -27,27 +27,27 @@ use crate::security::{Operation, Resource};
 use crate::wire::{DecodeError, ELEMENTS_MAX, Reader, Wire};
 
 /// A partition whose leader does not serve it yet is asked again after this time.
-const REST: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// The position of the one request for records in tokens. Acknowledgements follow it.
-const TAKE: usize = 0;
+const ACQUIRE_PART: usize = 0;
 
 #[derive(Debug, Default)]
 pub(crate) struct ShareFetch {
     session: u64,
-    closes: bool,
+    closes_session: bool,
     /// What the response still has room for.
-    want: TakeLimits,
+    remaining_limits: TakeLimits,
     /// What it still lacks of the client's minimum.
     lacking_bytes: usize,
     deadline: Instant,
     /// Whether there is no room for its session. It says so only at its deadline, since clients ask again at once.
     is_over_limit: bool,
     response_data: BTreeMap<PartitionId, FetchedPartition>,
-    settled: Vec<PartitionId>,
-    settling: usize,
-    taking: Option<PartitionId>,
+    acknowledged_partitions: Vec<PartitionId>,
+    acks_in_flight: usize,
+    acquiring_from: Option<PartitionId>,
     /// Once there are enough records, or errors, so many more partitions are looked at, and then the response is sent.
-    turns_left: Option<usize>,
+    partitions_left: Option<usize>,
     has_timer: bool,
 }
 
@@ -55,7 +55,7 @@ fn partition_id(topic: TopicId, index: i32) -> PartitionId {
     PartitionId { topic, index: PartitionIndex(index.cast_unsigned()) }
 }
 
-fn verdicts(batches: &[AcknowledgementBatch], may_renew: bool) -> Option<Vec<AckRange>> {
+fn ack_ranges(batches: &[AcknowledgementBatch], may_renew: bool) -> Option<Vec<AckRange>> {
     const KINDS: [AcknowledgeType; 5] = [
         AcknowledgeType::Gap,
         AcknowledgeType::Accept,
@@ -119,17 +119,18 @@ impl ShareFetch {
         match fetch.enter(kafka, cx, header, sessions, &request) {
             Ok(()) => {}
             Err(ErrorCode::ShareSessionLimitReached) if cx.now < deadline => {
-                cx.set_timer(header.whole(), deadline);
+                cx.set_timer(header.request_token(), deadline);
                 return Ok(RequestStep::Wait(Self { is_over_limit: true, ..Self::default() }));
             }
             Err(code) => return Ok(RequestStep::Answer(refusal(kafka, header, code))),
         }
         fetch.settle(kafka, cx, header, sessions, &request);
-        if !(fetch.closes || request.is_renew_ack || request.max_bytes == 0 || header.throttle_ms > 0) {
+        if !(fetch.closes_session || request.is_renew_ack || request.max_bytes == 0 || header.throttle_ms > 0)
+        {
             let (records, bytes) =
                 (request.max_records.max(0).cast_unsigned(), request.max_bytes.max(0).cast_unsigned());
             let bytes = bytes.min(kafka.config.fetch_bytes_max).min(limits.0.try_into().unwrap_or(u32::MAX));
-            fetch.want = TakeLimits { records, bytes, has_company: false };
+            fetch.remaining_limits = TakeLimits { records, bytes, has_company: false };
             (fetch.deadline, fetch.lacking_bytes) = (deadline, request.min_bytes.max(0) as usize);
         }
         Ok(fetch
@@ -153,21 +154,19 @@ impl ShareFetch {
             .topics
             .iter()
             .flat_map(|topic| topic.partitions.iter().map(move |of| (topic.topic_id, of)));
-        let has_verdicts = named.clone().any(|(_, of)| !of.acknowledgement_batches.is_empty());
+        let has_acks = named.clone().any(|(_, of)| !of.acknowledgement_batches.is_empty());
         let renews_and_fetches = is_fetch
             && request.is_renew_ack
             && [request.max_records, request.max_wait_ms, request.max_bytes, request.min_bytes] != [0; 4];
-        if group.is_empty()
-            || member.is_empty()
-            || renews_and_fetches
-            || (epoch == 0 && is_fetch && has_verdicts)
+        if group.is_empty() || member.is_empty() || renews_and_fetches || (epoch == 0 && is_fetch && has_acks)
         {
             return Err(ErrorCode::InvalidRequest);
         }
         if epoch == 0 && !is_fetch {
             return Err(ErrorCode::InvalidShareSessionEpoch);
         }
-        (self.session, self.closes) = (sessions.enter(kafka, cx, (group, member), epoch)?, epoch == CLOSE);
+        (self.session, self.closes_session) =
+            (sessions.enter(kafka, cx, (group, member), epoch)?, epoch == CLOSE);
         for (topic, of) in named {
             let id = partition_id(topic, of.partition_index);
             self.response_for(id);
@@ -176,7 +175,7 @@ impl ShareFetch {
                 return Err(code);
             }
         }
-        for topic in request.forgotten_topics_data.iter().filter(|_| !self.closes) {
+        for topic in request.forgotten_topics_data.iter().filter(|_| !self.closes_session) {
             topic.partitions.iter().for_each(|index| {
                 sessions.forget(kafka, cx.view, self.session, partition_id(topic.topic_id, *index))
             });
@@ -202,16 +201,16 @@ impl ShareFetch {
         for topic in &request.topics {
             for of in topic.partitions.iter().filter(|of| !of.acknowledgement_batches.is_empty()) {
                 let id = partition_id(topic.topic_id, of.partition_index);
-                let all = verdicts(&of.acknowledgement_batches, request.is_renew_ack)
+                let all = ack_ranges(&of.acknowledgement_batches, request.is_renew_ack)
                     .ok_or(ErrorCode::InvalidRequest);
                 match all.and_then(|all| check(kafka, cx.view, header, id).map(|()| all)) {
                     Ok(all) => {
-                        self.settled.push(id);
-                        self.settling += 1;
+                        self.acknowledged_partitions.push(id);
+                        self.acks_in_flight += 1;
                         sessions.all[&self.session].call(
                             cx,
                             id,
-                            header.token(self.settled.len()),
+                            header.token(self.acknowledged_partitions.len()),
                             QueueRequest::Settle(all),
                         );
                     }
@@ -224,8 +223,8 @@ impl ShareFetch {
     }
 
     /// Returns its session while it wants records.
-    pub fn wanting(&self) -> Option<u64> {
-        (self.want.records > 0).then_some(self.session)
+    pub fn fetching_session(&self) -> Option<u64> {
+        (self.remaining_limits.records > 0).then_some(self.session)
     }
 
     pub fn on_answer(
@@ -238,7 +237,7 @@ impl ShareFetch {
         answer: Answer,
     ) -> Option<ResponseParts> {
         let (reply, records) = super::replied(&answer);
-        if part != TAKE {
+        if part != ACQUIRE_PART {
             let (code, words) = match reply {
                 QueueReply::Done => (ErrorCode::None, None),
                 QueueReply::NotHeld => {
@@ -252,30 +251,33 @@ impl ShareFetch {
                     Some("the acknowledgement may not be stored, so the record may come again"),
                 ),
             };
-            let response_data = self.response_for(self.settled[part - 1]);
+            let response_data = self.response_for(self.acknowledged_partitions[part - 1]);
             if code != ErrorCode::None {
                 (response_data.acknowledge_error_code, response_data.acknowledge_error_message) =
                     (kafka.error_code(header, code), words.map(str::to_owned));
             }
-            self.settling -= 1;
+            self.acks_in_flight -= 1;
             return self.proceed(kafka, cx, header, sessions, false);
         }
-        let (id, session) = (self.taking.take()?, sessions.all.get_mut(&self.session)?);
+        let (id, session) = (self.acquiring_from.take()?, sessions.all.get_mut(&self.session)?);
         match reply {
             QueueReply::Taken { acquired, is_alone: true } if acquired.is_empty() => {
                 session.partitions.insert(id, SharePartitionState::Woken);
-                self.turns_left.get_or_insert(session.partitions.len() - 1);
+                self.partitions_left.get_or_insert(session.partitions.len() - 1);
             }
             QueueReply::Taken { acquired, .. } if acquired.is_empty() => sessions.watch(cx, self.session, id),
             QueueReply::Taken { acquired, is_alone } => {
                 let count: u64 = acquired.iter().map(|run| run.last - run.first + 1).sum();
-                let bytes = self.want.bytes.saturating_sub(records.len() as u32);
-                let left =
-                    if is_alone || bytes == 0 { 0 } else { self.want.records.saturating_sub(count as u32) };
-                self.want = TakeLimits { records: left, bytes, has_company: true };
+                let bytes = self.remaining_limits.bytes.saturating_sub(records.len() as u32);
+                let left = if is_alone || bytes == 0 {
+                    0
+                } else {
+                    self.remaining_limits.records.saturating_sub(count as u32)
+                };
+                self.remaining_limits = TakeLimits { records: left, bytes, has_company: true };
                 self.lacking_bytes = self.lacking_bytes.saturating_sub(records.len());
                 if self.lacking_bytes == 0 {
-                    self.turns_left.get_or_insert(session.partitions.len() - 1);
+                    self.partitions_left.get_or_insert(session.partitions.len() - 1);
                 } else {
                     // The worker keeps most of its time.
                     let lock = Duration::from_millis(session.lock_ms(cx.view) as u64);
@@ -295,7 +297,7 @@ impl ShareFetch {
                     delivery_count: run.count.cast_signed(),
                 }));
             }
-            _ => _ = session.partitions.insert(id, SharePartitionState::Resting),
+            _ => _ = session.partitions.insert(id, SharePartitionState::BackingOff),
         }
         self.proceed(kafka, cx, header, sessions, false)
     }
@@ -312,46 +314,46 @@ impl ShareFetch {
         self.proceed(kafka, cx, header, sessions, false)
     }
 
-    /// Asks the next partition, or returns the response. `is_rested` says that a pause has passed.
+    /// Asks the next partition, or returns the response. `is_backoff_over` says that a pause has passed.
     pub fn proceed(
         &mut self,
         kafka: &mut Kafka,
         cx: &mut Cx<'_, Kafka>,
         header: &RequestContext,
         sessions: &mut ShareSessions,
-        is_rested: bool,
+        is_backoff_over: bool,
     ) -> Option<ResponseParts> {
         if self.is_over_limit {
-            cx.cancel_timer(header.whole());
+            cx.cancel_timer(header.request_token());
             return Some(refusal(kafka, header, ErrorCode::ShareSessionLimitReached));
         }
-        if self.taking.is_some() {
+        if self.acquiring_from.is_some() {
             return None;
         }
         let session = sessions.all.get_mut(&self.session).expect("a session outlasts its requests");
-        if is_rested {
+        if is_backoff_over {
             session
                 .partitions
                 .values_mut()
-                .filter(|state| **state == SharePartitionState::Resting)
+                .filter(|state| **state == SharePartitionState::BackingOff)
                 .for_each(|state| *state = SharePartitionState::Due);
         }
         let count = session.partitions.len();
         for _ in 0..count {
-            if self.want.records == 0 || self.turns_left == Some(0) {
+            if self.remaining_limits.records == 0 || self.partitions_left == Some(0) {
                 break;
             }
             let behind = session
                 .partitions
                 .range((session.turn.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
             let Some((&id, &state)) = behind.chain(&session.partitions).next() else { break };
-            (session.turn, self.turns_left) = (Some(id), self.turns_left.map(|left| left - 1));
+            (session.turn, self.partitions_left) = (Some(id), self.partitions_left.map(|left| left - 1));
             if !matches!(state, SharePartitionState::Due | SharePartitionState::Woken) {
                 continue;
             }
             if let Err(code) = check(kafka, cx.view, header, id) {
                 self.response_for(id).error_code = kafka.error_code(header, code);
-                self.turns_left.get_or_insert(count - 1);
+                self.partitions_left.get_or_insert(count - 1);
                 continue;
             }
             session.partitions.insert(id, SharePartitionState::Due);
@@ -360,39 +362,41 @@ impl ShareFetch {
                 .get(&id)
                 .and_then(|response_data| response_data.acquired_records.last())
             {
-                Some(run) => QueueRequest::TakeFrom(self.want, run.last_offset.cast_unsigned() + 1),
-                None => QueueRequest::Take(self.want),
+                Some(run) => {
+                    QueueRequest::TakeFrom(self.remaining_limits, run.last_offset.cast_unsigned() + 1)
+                }
+                None => QueueRequest::Take(self.remaining_limits),
             };
-            session.call(cx, id, header.token(TAKE), verb);
-            self.taking = Some(id);
+            session.call(cx, id, header.token(ACQUIRE_PART), verb);
+            self.acquiring_from = Some(id);
             return None;
         }
-        if self.want.records > 0 && self.turns_left.is_none() && cx.now < self.deadline {
-            let rests = session.partitions.values().any(|state| *state == SharePartitionState::Resting);
+        if self.remaining_limits.records > 0 && self.partitions_left.is_none() && cx.now < self.deadline {
+            let rests = session.partitions.values().any(|state| *state == SharePartitionState::BackingOff);
             cx.set_timer(
-                header.whole(),
-                if rests { self.deadline.min(cx.now + REST) } else { self.deadline },
+                header.request_token(),
+                if rests { self.deadline.min(cx.now + RETRY_DELAY) } else { self.deadline },
             );
             self.has_timer = true;
             return None;
         }
         // A whole round ends where it began, so the next request would begin with the same partition.
-        if std::mem::take(&mut self.want).has_company && self.turns_left == Some(0) {
+        if std::mem::take(&mut self.remaining_limits).has_company && self.partitions_left == Some(0) {
             session.turn = self
                 .response_data
                 .iter()
                 .find(|(_, response_data)| !response_data.records.is_empty())
                 .map(|(id, _)| *id);
         }
-        session.pass(cx);
+        session.pass_on_wakeups(cx);
         if std::mem::take(&mut self.has_timer) {
-            cx.cancel_timer(header.whole());
+            cx.cancel_timer(header.request_token());
         }
-        if self.settling > 0 {
+        if self.acks_in_flight > 0 {
             return None;
         }
         let response = self.response(kafka, cx.view, header, session.lock_ms(cx.view));
-        if self.closes {
+        if self.closes_session {
             sessions.close(kafka, cx, self.session);
         }
         Some(encode(header, response))
@@ -406,14 +410,14 @@ impl ShareFetch {
         lock_ms: i32,
     ) -> ShareFetchResponse {
         let mut response = ShareFetchResponse { acquisition_lock_timeout_ms: lock_ms, ..Default::default() };
-        let brokers = Brokers { image, this: kafka.config.node };
+        let brokers = Brokers { image, local_node: kafka.config.node };
         for (id, mut response_data) in std::mem::take(&mut self.response_data) {
             if [response_data.error_code, response_data.acknowledge_error_code]
                 .contains(&ErrorCode::NotLeaderOrFollower.wire())
             {
                 let found = image.partition(id).and_then(|state| {
                     let node = image.nodes.get(&brokers.leader(state)?)?;
-                    let broker = brokers.replica(node.id, id);
+                    let broker = brokers.broker_id_of(node.id, id);
                     let (_, at) = Brokers::of(node, kafka.config.listener(header.conn))
                         .find(|(of, _)| *of == broker)?;
                     let at = NodeEndpoint {

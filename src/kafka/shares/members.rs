@@ -87,7 +87,7 @@ pub(super) fn heartbeat(
     if let Err((code, words)) = checked {
         return refuse(kafka, header, code, words);
     }
-    cx.ask(header.whole(), Request::Group(beat));
+    cx.ask(header.request_token(), Request::Group(beat));
     RequestStep::Wait(PendingShareMemberRequest::Heartbeat(request.group_id))
 }
 
@@ -104,12 +104,12 @@ pub(super) fn describe(
         let none = Reply::Group(GroupReply::DescribeConsumers(Vec::new()));
         return Ok(PendingShareMemberRequest::Describe(request).on_reply(kafka, cx, header, none));
     }
-    cx.ask(header.whole(), Request::Group(GroupRequest::DescribeShares { groups }));
+    cx.ask(header.request_token(), Request::Group(GroupRequest::DescribeShares { groups }));
     Ok(RequestStep::Wait(PendingShareMemberRequest::Describe(request)))
 }
 
 /// Returns the changes that make the group a consumer of the member's topics.
-fn openings(image: &Image, group: &str, state: &MemberState) -> Vec<QueueChange> {
+fn subscription_changes(image: &Image, group: &str, state: &MemberState) -> Vec<QueueChange> {
     let known = image.share_groups.get(group);
     let topics = state.assigned.iter().flat_map(|assigned| assigned.keys().copied());
     let new = topics.filter(|topic| known.is_none_or(|known| !known.contains_key(topic))).map(Some);
@@ -131,9 +131,9 @@ impl PendingShareMemberRequest {
     ) -> RequestStep<Self> {
         let state = match (self, reply) {
             (Self::Heartbeat(group), Reply::Group(GroupReply::ConsumerHeartbeat(Ok(state)))) => {
-                let changes = openings(cx.view, &group, &state);
+                let changes = subscription_changes(cx.view, &group, &state);
                 if !changes.is_empty() {
-                    cx.ask(header.whole(), Request::Queues(changes));
+                    cx.ask(header.request_token(), Request::Queues(changes));
                     return RequestStep::Wait(Self::Opening(state));
                 }
                 state

@@ -21,8 +21,8 @@ use crate::security::{Operation, Resource};
 use crate::wire::{DecodeError, Reader};
 
 /// A leader that does not serve its queue yet is asked again for so long.
-const PATIENCE: Duration = Duration::from_secs(5);
-const PAUSE: Duration = Duration::from_millis(20);
+const RETRY_TIME_MAX: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 fn groups_in(reply: Reply) -> Vec<Result<DescribedConsumers, GroupError>> {
     let Reply::Group(GroupReply::DescribeConsumers(groups)) = reply else { unreachable!("it was asked for") };
@@ -47,7 +47,7 @@ impl ShareOffsetsQuery {
         let request: DescribeShareGroupOffsetsRequest = header.body(r)?;
         r.check_repeats(request.groups.iter().map(|group| &group.group_id))?;
         let groups = request.groups.iter().map(|group| group.group_id.clone()).collect();
-        cx.ask(header.whole(), Request::Group(GroupRequest::DescribeShares { groups }));
+        cx.ask(header.request_token(), Request::Group(GroupRequest::DescribeShares { groups }));
         Ok(RequestStep::Wait(Self { request, response: Default::default(), open: Vec::new(), asked: 0 }))
     }
 
@@ -168,7 +168,7 @@ impl ShareOffsetsQuery {
             (item.start_offset, item.lag) = (status.start.cast_signed(), status.lag.cast_signed());
             item.status = if self.request.wants_status { reply.encode() } else { Default::default() };
             self.open[part] = None;
-        } else if cx.now >= header.arrived + PATIENCE {
+        } else if cx.now >= header.arrived + RETRY_TIME_MAX {
             item.error_code = kafka.error_code(header, ErrorCode::LeaderNotAvailable);
             item.error_message = Some("the partition or its ledger has no leader that answers".into());
             self.open[part] = None;
@@ -176,7 +176,7 @@ impl ShareOffsetsQuery {
         self.asked -= 1;
         let is_over = self.asked == 0 && self.open.iter().all(Option::is_none);
         if self.asked == 0 && !is_over {
-            cx.set_timer(header.whole(), cx.now + PAUSE);
+            cx.set_timer(header.request_token(), cx.now + RETRY_DELAY);
         }
         is_over.then(|| header.answer(&self.response))
     }
@@ -218,7 +218,7 @@ impl ShareOffsetsChange {
             )));
         }
         let groups = vec![changing.request.group_id.clone()];
-        cx.ask(header.whole(), Request::Group(GroupRequest::DescribeShares { groups }));
+        cx.ask(header.request_token(), Request::Group(GroupRequest::DescribeShares { groups }));
         Ok(RequestStep::Wait(changing))
     }
 
@@ -275,7 +275,7 @@ impl ShareOffsetsChange {
         if changes.is_empty() {
             return RequestStep::Answer(self.answer(kafka, cx.view, header, error));
         }
-        cx.ask(header.whole(), Request::Queues(changes));
+        cx.ask(header.request_token(), Request::Queues(changes));
         RequestStep::Wait(self)
     }
 

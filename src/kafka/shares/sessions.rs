@@ -30,7 +30,7 @@ pub(super) enum SharePartitionState {
     Woken,
     Watching(u64),
     /// Its leader does not serve it at the moment.
-    Resting,
+    BackingOff,
     /// The client takes no more from it, and may still hold locks there, which end with the session.
     Forgotten,
 }
@@ -55,7 +55,7 @@ impl ShareSession {
     }
 
     /// Lets the leaders that have woken this session wake another.
-    pub fn pass(&mut self, cx: &mut Cx<'_, Kafka>) {
+    pub fn pass_on_wakeups(&mut self, cx: &mut Cx<'_, Kafka>) {
         let woken = self.partitions.iter().filter(|(_, state)| **state == SharePartitionState::Woken);
         for id in Vec::from_iter(woken.map(|(id, _)| *id)) {
             self.call(cx, id, share_watch(0), QueueRequest::Take(TakeLimits::default()));
@@ -171,11 +171,11 @@ impl ShareSessions {
         self.watches.insert(watch, (number, id));
     }
 
-    /// Handles the end of a watch. Returns whether a request is to go on: `wanting` is the session of one that waits.
+    /// Handles the end of a watch. Returns whether a request is to go on: `fetching_session` is the session of one that waits.
     pub fn on_watch(
         &mut self,
         cx: &mut Cx<'_, Kafka>,
-        wanting: Option<u64>,
+        fetching_session: Option<u64>,
         watch: u64,
         answer: &Answer,
     ) -> bool {
@@ -186,13 +186,13 @@ impl ShareSessions {
             if super::replied(answer).0 == QueueReply::Done {
                 SharePartitionState::Woken
             } else {
-                SharePartitionState::Resting
+                SharePartitionState::BackingOff
             },
         );
-        if wanting != Some(number) {
-            session.pass(cx);
+        if fetching_session != Some(number) {
+            session.pass_on_wakeups(cx);
         }
-        wanting == Some(number)
+        fetching_session == Some(number)
     }
 }
 

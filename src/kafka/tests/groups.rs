@@ -2,7 +2,7 @@
 //! identifies the rule of Kafka's group protocol that the test checks.
 
 use super::*;
-use crate::heartbeats::{UNHELD_MAX, WINDOW};
+use crate::heartbeats::{UNBATCHED_MAX, WINDOW};
 use crate::messages::groups::*;
 use highwater_metadata::groups::request::{Committed, FetchOffsets, GroupError, GroupReply, GroupRequest};
 
@@ -112,7 +112,7 @@ fn answer_heartbeat(client: &mut Client) {
 
 fn with_held_heartbeat() -> Client {
     let mut client = Client::new();
-    for _ in 0..UNHELD_MAX {
+    for _ in 0..UNBATCHED_MAX {
         client.request(4, 1, &HeartbeatRequest::default());
         answer_heartbeat(&mut client);
     }

@@ -91,7 +91,7 @@ pub(super) fn start(
             let request = header.body(r)?;
             let asked = add_offsets(sender, &request);
             if asked == Err(ErrorCode::CoordinatorLoadInProgress) {
-                cx.ask(header.whole(), create(vec![new_offsets_topic(cx.view)]));
+                cx.ask(header.request_token(), create(vec![new_offsets_topic(cx.view)]));
                 return Ok(RequestStep::Wait(PendingTxnRequest::OffsetsTopic(request)));
             }
             (TxnResponse::AddOffsets, asked)
@@ -111,7 +111,7 @@ fn ask(
 ) -> RequestStep<PendingTxnRequest> {
     match request {
         Ok(request) => {
-            cx.ask(header.whole(), request);
+            cx.ask(header.request_token(), request);
             RequestStep::Wait(PendingTxnRequest::Producer(response))
         }
         Err(code) => RequestStep::Answer(respond(kafka, header, response, Err(code))),

@@ -65,7 +65,7 @@ pub(super) fn start(
         ApiKey::WriteTxnMarkers => return Ok(abort(kafka, cx, header, header.body(r)?)),
         api => unreachable!("{api:?} is not about transactions"),
     };
-    cx.ask(header.whole(), Request::Transaction(request));
+    cx.ask(header.request_token(), Request::Transaction(request));
     Ok(RequestStep::Wait(waiting))
 }
 

@@ -58,7 +58,7 @@ impl Image {
         });
         if confirmed.is_some() {
             let of_topic = self.quorum_of(self.topic_by_id(topic).expect("its partition was found"));
-            self.assure(id, assured, wanted(of_topic, &new));
+            self.set_assured_copies(id, assured, wanted(of_topic, &new));
             self.put_counted(id, new, delta);
         } else {
             self.put_state(id, new, delta);

@@ -270,8 +270,10 @@ impl Image {
         self.check_new_tiered_topic(&new.name, &config)?;
         let (settings, leader_epoch) =
             (topic_config::settings(&config, self), self.first_epoch(new.id, &new.name));
-        let first =
-            |replicas: &Vec<_>| PartitionState { leader_epoch, ..self.first_state(replicas, settings) };
+        let first = |replicas: &Vec<_>| PartitionState {
+            leader_epoch,
+            ..self.initial_partition_state(replicas, settings)
+        };
         let topic = Topic {
             id: new.id,
             name: new.name.as_str().into(),
@@ -299,7 +301,7 @@ impl Image {
         delta.staged = true;
         let at = usize::try_from(stage.at).unwrap_or(usize::MAX);
         if staged.topic != stage.topic || staged.replicas.len() != at {
-            return Err(lost_stage());
+            return Err(staged_assignment_lost());
         }
         if at + stage.replicas.len() > PARTITIONS_PER_TOPIC_MAX {
             let words = format!("a topic has at most {PARTITIONS_PER_TOPIC_MAX} partitions");
@@ -329,10 +331,10 @@ impl Image {
         rest: &[Vec<NodeId>],
         delta: &mut Delta,
     ) -> Result<Vec<Vec<NodeId>>, Refusal> {
-        let staged = self.take_staged(by).ok_or_else(lost_stage)?;
+        let staged = self.take_staged(by).ok_or_else(staged_assignment_lost)?;
         delta.staged = true;
         if staged.topic != topic || u32::try_from(staged.replicas.len()) != Ok(expected) {
-            return Err(lost_stage());
+            return Err(staged_assignment_lost());
         }
         Ok(staged.replicas.iter().chain(rest).cloned().collect())
     }
@@ -369,8 +371,10 @@ impl Image {
         let mut topic = Topic::clone(&topic);
         let settings = topic_config::settings(&topic.config, self);
         let leader_epoch = self.first_epoch(topic.id, &topic.name);
-        let first =
-            |replicas: &Vec<_>| PartitionState { leader_epoch, ..self.first_state(replicas, settings) };
+        let first = |replicas: &Vec<_>| PartitionState {
+            leader_epoch,
+            ..self.initial_partition_state(replicas, settings)
+        };
         topic.partitions.extend(replicas.iter().map(first));
         delta.changed.extend(partition_ids(&topic, had));
         self.put_topic(topic);
@@ -421,7 +425,7 @@ impl Image {
 
     /// Returns the initial state of a partition. The first replica that can lead is the leader. There are no records
     /// yet, so every replica is in sync unless its node is fenced or stopping.
-    fn first_state(&self, replicas: &[NodeId], settings: Settings) -> PartitionState {
+    fn initial_partition_state(&self, replicas: &[NodeId], settings: Settings) -> PartitionState {
         let all =
             PartitionState { replicas: replicas.to_vec(), isr: replicas.to_vec(), ..Default::default() };
         let mut target = Target::of(&all);
@@ -433,7 +437,7 @@ impl Image {
 
     fn set_topic_config(&mut self, set: &SetTopicConfig, delta: &mut Delta) -> Result<(), Refusal> {
         let topic = self.topic_by_id(set.topic).ok_or_else(|| unknown(set.topic))?.clone();
-        let config = topic_config::change(&topic.config, &set.changes, |name| self.inherited_anywhere(name))
+        let config = topic_config::change(&topic.config, &set.changes, |name| self.cluster_default(name))
             .map_err(invalid)?;
         topic_config::check_tiering(&topic.name, &topic.config, &config)?;
         if config != *topic.config {
@@ -451,9 +455,8 @@ impl Image {
 
     fn set_cluster_config(&mut self, changes: &[ConfigChange], delta: &mut Delta) -> Result<(), Refusal> {
         let unset = Image::default();
-        let config =
-            topic_config::change(&self.cluster_config, changes, |name| unset.inherited_anywhere(name))
-                .map_err(invalid)?;
+        let config = topic_config::change(&self.cluster_config, changes, |name| unset.cluster_default(name))
+            .map_err(invalid)?;
         if config != *self.cluster_config {
             let before: Vec<_> = self
                 .topics_from(TopicId::default())
@@ -470,7 +473,7 @@ impl Image {
 
     /// Returns the cluster-wide default of the topic setting `name`. This node's config file is ignored, so that every
     /// node gets the same value.
-    fn inherited_anywhere(&self, name: &'static str) -> String {
+    fn cluster_default(&self, name: &'static str) -> String {
         topic_config::inherited(name, self, &TopicDefaults::default())
     }
 
@@ -505,7 +508,7 @@ impl Image {
     }
 }
 
-fn lost_stage() -> Refusal {
+fn staged_assignment_lost() -> Refusal {
     Refusal::new(Why::Conflict, "the replica assignment that was staged for the topic is gone: try again")
 }
 

@@ -57,7 +57,7 @@ impl Image {
             changed.extend(new.map(|new| (at, new)));
         }
         for (at, new) in &changed {
-            self.recount(id_at(id, *at), of_topic, (&topic.partitions[*at], new));
+            self.update_assured_copies(id_at(id, *at), of_topic, (&topic.partitions[*at], new));
         }
         // With this reference dropped, the topic is changed in place instead of being copied.
         drop(topic);
@@ -91,7 +91,7 @@ impl Image {
     pub(super) fn put_state(&mut self, id: PartitionId, state: PartitionState, delta: &mut Delta) {
         let topic = self.topic_by_id(id.topic).expect("the caller saw it");
         let (of_topic, old) = (self.quorum_of(topic), topic.partition(id.index).expect("it exists").clone());
-        self.recount(id, of_topic, (&old, &state));
+        self.update_assured_copies(id, of_topic, (&old, &state));
         self.put_counted(id, state, delta);
     }
 
@@ -130,7 +130,7 @@ impl Image {
             for (at, state) in known.partitions.clone().iter().enumerate() {
                 let id = id_at(topic, at);
                 let (assured, wanted) = (self.assured(id, quorum_before, state), wanted(quorum_now, state));
-                self.assure(id, assured, wanted);
+                self.set_assured_copies(id, assured, wanted);
                 let by_quorum = assured.or(wanted).is_some();
                 let clears = !by_quorum
                     && now.isr_min != before.isr_min

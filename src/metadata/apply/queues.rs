@@ -16,7 +16,7 @@ use crate::request::{Refusal, Why};
 use crate::{group_config, topic_config};
 
 /// An acknowledgement is as safe as its record.
-const SHARED: [&str; 4] =
+const INHERITED_SETTINGS: [&str; 4] =
     ["highwater.commit", "highwater.durability", "min.insync.replicas", "unclean.leader.election.enable"];
 
 impl Image {
@@ -33,7 +33,7 @@ impl Image {
         match &change.edit {
             Edit::Configure(changes) => {
                 let config = group_config::change(self.config_of_group(name), changes)?;
-                if config.contains_key(group_config::LETTERS_OWNER) {
+                if config.contains_key(group_config::DEAD_LETTERS_OWNER) {
                     self.set_feature_level(self.feature_level.max(FeatureLevel::SCHEDULES), delta)?;
                 }
                 match config.is_empty() {
@@ -89,7 +89,7 @@ impl Image {
             (Some(ledger), _) => Topic::clone(ledger),
             (None, None) => {
                 let mut config = BTreeMap::clone(&topic.config);
-                config.retain(|key, _| SHARED.contains(&key.as_str()));
+                config.retain(|key, _| INHERITED_SETTINGS.contains(&key.as_str()));
                 config.insert("segment.bytes".into(), "4194304".into());
                 Topic { id, name: name.into(), partitions: Default::default(), config: Arc::new(config) }
             }
@@ -99,7 +99,11 @@ impl Image {
         let staying = |state: &PartitionState| -> Vec<NodeId> {
             state.replicas.iter().copied().filter(|node| !state.removing.contains(node)).collect()
         };
-        let more = topic.partitions.iter().skip(had).map(|state| self.first_state(&staying(state), settings));
+        let more = topic
+            .partitions
+            .iter()
+            .skip(had)
+            .map(|state| self.initial_partition_state(&staying(state), settings));
         ledger.partitions.extend(more);
         if ledger.partitions.len() > had {
             delta.changed.extend(partition_ids(&ledger, had));
@@ -145,7 +149,7 @@ impl Image {
             key: key.into(),
             op: topic.config.get(key).cloned().map_or(ConfigOp::Delete, ConfigOp::Set),
         };
-        let set = SetTopicConfig { topic: ledger, changes: SHARED.map(change).into() };
+        let set = SetTopicConfig { topic: ledger, changes: INHERITED_SETTINGS.map(change).into() };
         // The topic has taken the same values.
         let _ = self.set_topic_config(&set, delta);
     }

@@ -104,7 +104,7 @@ impl Image {
                 // Without an entry, the records so far would count as having the copies that are wanted from now on.
                 let id = id_at(topic.id, at);
                 let assured = self.assured(id, Some(before), state);
-                self.assure(id, assured, wanted(Some(after), state));
+                self.set_assured_copies(id, assured, wanted(Some(after), state));
                 // The new partition epoch voids a confirmation that was made for fewer copies.
                 let mut state = state.clone();
                 state.partition_epoch.0 += 1;
@@ -125,7 +125,12 @@ impl Image {
     }
 
     /// Records that a partition has `assured` copies, and that `wanted` are to commit from now on.
-    pub(super) fn assure(&mut self, id: PartitionId, assured: Option<usize>, wanted: Option<usize>) {
+    pub(super) fn set_assured_copies(
+        &mut self,
+        id: PartitionId,
+        assured: Option<usize>,
+        wanted: Option<usize>,
+    ) {
         match assured.filter(|&assured| wanted.is_none_or(|wanted| assured < wanted)) {
             Some(fewer) => self.assured.insert(id, fewer),
             None => self.assured.remove(&id),
@@ -133,7 +138,7 @@ impl Image {
     }
 
     /// Updates the assured copies of a partition that is about to change from `old` to `new`.
-    pub(super) fn recount(
+    pub(super) fn update_assured_copies(
         &mut self,
         id: PartitionId,
         of_topic: Option<RequiredCopies>,
@@ -145,6 +150,6 @@ impl Image {
             marks::reach(RareBranch::AssuredFalls);
         }
         // If no copy is sure to be left, an election asks every holder.
-        self.assure(id, Some(left.max(1)), wanted(of_topic, new));
+        self.set_assured_copies(id, Some(left.max(1)), wanted(of_topic, new));
     }
 }

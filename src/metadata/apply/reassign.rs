@@ -42,7 +42,7 @@ impl Image {
         let replicas: Vec<NodeId> = target.iter().chain(&removing).copied().collect();
         // Replicas that an earlier reassignment was adding leave immediately.
         // One replica with all acknowledged records has to stay.
-        let complete = who_is_complete(old);
+        let complete = most_complete_replicas(old);
         let stays = |node: &NodeId| replicas.contains(node);
         let drops_quorum = self.quorum(id).is_some_and(|quorum| copies_left(quorum.assured, old, stays) == 0);
         if drops_quorum || (!complete.is_empty() && !complete.iter().any(stays)) {
@@ -89,7 +89,7 @@ impl Image {
 /// the eligible leader replicas (ELR). If the ELR is empty too, the result is the last leader, if any.
 ///
 /// The ISR and the ELR have every acknowledged record. Elections use the same order (rule R25 in `shards/README.md`).
-fn who_is_complete(state: &PartitionState) -> &[NodeId] {
+fn most_complete_replicas(state: &PartitionState) -> &[NodeId] {
     match (&state.isr[..], &state.elr[..]) {
         ([], []) => state.last_leader.as_slice(),
         ([], eligible) => eligible,

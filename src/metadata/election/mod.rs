@@ -131,7 +131,7 @@ pub(crate) fn settle_under(
     if forgets(&new) {
         new.elr.clear();
     } else {
-        find_eligible(old, &mut new, lost);
+        update_elr(old, &mut new, lost);
     }
     new.leader = None;
     match choose(old, &new, elect, rules) {
@@ -212,7 +212,7 @@ fn complete_reassignment(new: &mut PartitionState) {
 /// stay there until they are in sync again.
 ///
 /// `lost` names a replica to exclude, because it may have lost acknowledged records (rule R26 in `shards/README.md`).
-fn find_eligible(old: &PartitionState, new: &mut PartitionState, lost: Option<NodeId>) {
+fn update_elr(old: &PartitionState, new: &mut PartitionState, lost: Option<NodeId>) {
     let was = |node: &NodeId| old.isr.contains(node) || old.elr.contains(node);
     let is = |node: &&NodeId| was(node) && !new.isr.contains(node) && lost != Some(**node);
     new.elr = new.replicas.iter().filter(is).copied().collect();

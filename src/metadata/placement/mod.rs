@@ -301,9 +301,9 @@ impl Placement {
                 let tier = |node: usize| match self.strategy {
                     Strategy::RoundRobin => (dealt[node], 0),
                     Strategy::LeastLoaded => (table.load(node), dealt[node]),
-                    Strategy::ConsistentHash => (table.band(node, total), 0),
+                    Strategy::ConsistentHash => (table.load_class(node, total), 0),
                 };
-                let only = must.narrows(&table, &set, factor - slot);
+                let only = must.node_filter(&table, &set, factor - slot);
                 let node = table.pick(&set, |node| (tier(node), positions[node]), only);
                 let node = node.expect("there is room on as many nodes as needed: it was checked");
                 table.take(node);
@@ -375,7 +375,7 @@ impl Placement {
         match self.strategy {
             Strategy::ConsistentHash => TieBreak::Ring(HashRing::new(table.all_ids(), self.virtual_nodes)),
             Strategy::RoundRobin | Strategy::LeastLoaded => {
-                TieBreak::Rounds { nodes: table.racks_in_turn(), turn }
+                TieBreak::Rounds { nodes: table.interleaved_by_rack(), turn }
             }
         }
     }

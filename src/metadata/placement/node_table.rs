@@ -102,7 +102,7 @@ impl NodeTable {
     }
 
     /// Makes the node give up one replica, which lowers its load and frees room for another replica.
-    pub(super) fn give(&mut self, node: usize) {
+    pub(super) fn release_replica(&mut self, node: usize) {
         // `u32::MAX` means no bound, and must not change.
         self.room[node] = self.room[node].saturating_add(1);
         self.load[node] -= 1;
@@ -137,7 +137,7 @@ impl NodeTable {
     /// - 0 if underloaded: `load + 1` is below 90% of the current mean.
     /// - `2 + load` if overloaded: `load` is at least 110% of the final mean, with all `total` replicas placed.
     /// - 1 otherwise.
-    pub(super) fn band(&self, node: usize, total: u64) -> u32 {
+    pub(super) fn load_class(&self, node: usize, total: u64) -> u32 {
         let (load, nodes) = (u64::from(self.load[node]), self.len() as u64);
         // This test uses the current mean, because all nodes start far below the final mean.
         if (load + 1) * 10 * nodes < 9 * self.total {
@@ -148,7 +148,7 @@ impl NodeTable {
     }
 
     /// Returns all nodes, interleaved by rack so that consecutive nodes are in different racks where possible.
-    pub(super) fn racks_in_turn(&self) -> Vec<usize> {
+    pub(super) fn interleaved_by_rack(&self) -> Vec<usize> {
         let mut in_rack = vec![0; self.rack_count];
         let mut nodes: Vec<(usize, usize, usize)> = Vec::with_capacity(self.len());
         for (node, rack) in self.racks.iter().enumerate() {
@@ -238,7 +238,7 @@ impl MustTake {
     ///
     /// - `set`: the nodes chosen so far.
     /// - `left`: the number of replicas that still need a node.
-    pub(super) fn narrows<'a>(
+    pub(super) fn node_filter<'a>(
         &'a self,
         table: &'a NodeTable,
         set: &[usize],

@@ -199,7 +199,7 @@ impl<'a> MovePlanner<'a> {
             let tier = match self.strategy {
                 Strategy::RoundRobin => (of_topic(node), load),
                 Strategy::LeastLoaded => (load, of_topic(node)),
-                Strategy::ConsistentHash => (self.table.band(node, total), 0),
+                Strategy::ConsistentHash => (self.table.load_class(node, total), 0),
             };
             (tier, positions[node])
         };
@@ -225,7 +225,7 @@ impl<'a> MovePlanner<'a> {
             // The newcomer takes over the donor's place in the order of
             // preference as leader, and so gets about its share of the leaders.
             self.sets[partition][slot.expect("an offer is of a replica that is there")] = newcomer;
-            self.table.give(donor);
+            self.table.release_replica(donor);
             self.table.take(newcomer);
             self.count_move(partition, donor, newcomer);
             fullest.push((self.table.load(donor), std::cmp::Reverse(donor)));

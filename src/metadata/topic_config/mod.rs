@@ -171,7 +171,7 @@ pub enum InvalidSetting {
 }
 
 /// Returns an error that says where the broker setting `name` is set, if that is on a single node or in its file.
-pub(crate) fn elsewhere(name: &str) -> Option<InvalidSetting> {
+pub(crate) fn set_elsewhere_error(name: &str) -> Option<InvalidSetting> {
     let of_node = [FOLLOWER_RATE, LEADER_RATE]
         .into_iter()
         .find(|own| *own == name)
@@ -541,7 +541,9 @@ fn setting(name: &str) -> Result<&'static TopicSetting, InvalidSetting> {
         Err(_) if UNSUPPORTED.binary_search(&name).is_ok() => {
             Err(InvalidSetting::Unsupported { name: name.to_owned() })
         }
-        Err(_) => Err(elsewhere(name).unwrap_or_else(|| InvalidSetting::Unknown { name: shorten(name) })),
+        Err(_) => {
+            Err(set_elsewhere_error(name).unwrap_or_else(|| InvalidSetting::Unknown { name: shorten(name) }))
+        }
     }
 }
 

@@ -231,7 +231,7 @@ impl HandshakeOutcome {
 }
 
 /// Returns the reason to refuse the other end, or `None` to accept it. Both ends apply the same rules.
-fn judge(
+fn reason_to_refuse(
     me: &PeerIdentity,
     peer: &PeerIdentity,
     intended: Option<NodeId>,
@@ -301,7 +301,7 @@ impl Dialer {
         secret: &Secret,
         peer_hello: &[u8; HELLO_LEN],
     ) -> Result<[u8; PROOF_LEN], HandshakeError> {
-        self.hear(peer_hello)?;
+        self.read_peer_hello(peer_hello)?;
         let mac = secret.over(PROOF_OF_DIALER, &self.own_hello, &self.peer_hello);
         self.proof = mac.finalize().into_bytes().into();
         Ok(self.proof)
@@ -317,7 +317,7 @@ impl Dialer {
     }
 
     /// Decodes and stores the acceptor's hello.
-    pub(crate) fn hear(&mut self, peer_hello: &[u8; HELLO_LEN]) -> Result<(), HandshakeError> {
+    pub(crate) fn read_peer_hello(&mut self, peer_hello: &[u8; HELLO_LEN]) -> Result<(), HandshakeError> {
         let hello = hello::decode(peer_hello, HandshakeRole::Acceptor).ok_or(HandshakeError::NotAPeer)?;
         self.peer_hello = *peer_hello;
         self.peer = Some(hello.identity);
@@ -343,7 +343,8 @@ impl Dialer {
         mac.verify_slice(its_proof).map_err(|_| HandshakeError::WrongSecret)?;
         let mut keys = session::keys(secret, &self.own_hello, &self.peer_hello, &self.proof, its_proof, true);
         let params = TransportParams::new(secret, &self.own_hello, &self.peer_hello);
-        let own = judge(&self.me, &peer, self.to, peer.node, self.purpose, knows).or(params.refusal);
+        let own =
+            reason_to_refuse(&self.me, &peer, self.to, peer.node, self.purpose, knows).or(params.refusal);
         let mut open = [0; OPEN_LEN];
         open[0] = own.map_or(WELCOME, |refusal| refusal as u8);
         let tag = keys.send.sign(&open[..CODE_LEN]);
@@ -439,7 +440,8 @@ impl Acceptor {
         let me = hello::decode(&self.own_hello, HandshakeRole::Acceptor).expect("made by this node").identity;
         let PeerHello { identity: peer, to, purpose } =
             hello::decode(&self.peer_hello, HandshakeRole::Dialer).expect("it was decoded once already");
-        let refusal = judge(&me, &peer, to, me.node, purpose, knows).or(params.refusal).or(obstacle);
+        let refusal =
+            reason_to_refuse(&me, &peer, to, me.node, purpose, knows).or(params.refusal).or(obstacle);
         let mut verdict = [0; VERDICT_LEN];
         verdict[0] = refusal.map_or(WELCOME, |refusal| refusal as u8);
         let mut mac = secret.over(PROOF_OF_ACCEPTOR, &self.peer_hello, &self.own_hello);

@@ -49,7 +49,7 @@ pub const NONCE_LEN: usize = 32;
 
 const MAGIC: &[u8; 8] = b"HWPEERS\0";
 const HAS_CLUSTER: u8 = 1;
-const MEANS_ONE: u8 = 2;
+const HAS_TARGET_NODE: u8 = 2;
 const FOR_STREAM: u8 = 4;
 const FOR_KAFKA: u8 = 8;
 const HAS_CERTIFICATE: u8 = 16;
@@ -149,7 +149,7 @@ pub(super) fn encode(
     hello[10] = role as u8;
     hello[12..16].copy_from_slice(&me.node.0.to_le_bytes());
     if let Some(to) = to {
-        hello[11] |= MEANS_ONE;
+        hello[11] |= HAS_TARGET_NODE;
         hello[16..20].copy_from_slice(&to.0.to_le_bytes());
     }
     if let Purpose::Stream { from, to } = purpose {
@@ -199,7 +199,7 @@ pub(super) fn decode(hello: &[u8; HELLO_LEN], role: HandshakeRole) -> Option<Pee
             incarnation: Incarnation(u64::from_le_bytes(array(hello, 24))),
             version,
         },
-        to: (flags & MEANS_ONE != 0).then(|| NodeId(u32::from_le_bytes(array(hello, 16)))),
+        to: (flags & HAS_TARGET_NODE != 0).then(|| NodeId(u32::from_le_bytes(array(hello, 16)))),
     })
 }
 

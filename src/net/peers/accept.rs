@@ -187,10 +187,10 @@ impl PeersInner {
 
     /// Returns the reason to refuse a new connection, if there is one. Checks only conditions that do not depend on the
     /// peer's identity, such as connection limits.
-    pub(super) fn obstacle(&self, from: IpAddr, purpose: Purpose) -> Option<Refusal> {
+    pub(super) fn reason_to_refuse(&self, from: IpAddr, purpose: Purpose) -> Option<Refusal> {
         match purpose {
-            Purpose::Stream { to, .. } => return self.stream_obstacle(to),
-            Purpose::Kafka => return self.kafka_obstacle(),
+            Purpose::Stream { to, .. } => return self.stream_refusal(to),
+            Purpose::Kafka => return self.kafka_refusal(),
             Purpose::Calls => {}
         }
         let inbound = self.inbound.borrow();
@@ -211,7 +211,7 @@ impl PeersInner {
             _ => {
                 for ((node, _), link_task) in &*self.links.borrow() {
                     if *node == negotiated.peer.node {
-                        link_task.link.heard_of();
+                        link_task.link.end_backoff();
                     }
                 }
             }
@@ -258,8 +258,9 @@ async fn greet(inner: Rc<PeersInner>, mut stream: TcpStream, from: IpAddr, id: u
         Ok(Acceptor::new(&inner.me.get(), hello, &nonce)?.offering(credentials.offer))
     };
     let judge = |acceptor: &Acceptor, proof: &_| {
-        let obstacle = inner.obstacle(from, acceptor.purpose());
-        credentials.verdict(|secret| acceptor.verdict(secret, proof, &inner.knows_of(acceptor), obstacle))
+        let reason_to_refuse = inner.reason_to_refuse(from, acceptor.purpose());
+        credentials
+            .verdict(|secret| acceptor.verdict(secret, proof, &inner.knows_of(acceptor), reason_to_refuse))
     };
     let result = handshake::accept(&mut stream, hear, judge).await;
     match result {
@@ -288,8 +289,8 @@ fn welcome(
         Purpose::Calls => {
             inner.admit(from, negotiated.peer, RpcChannel::over_tcp(stream, tls, negotiated.keys))
         }
-        Purpose::Stream { .. } => inner.give_stream(stream, from, &negotiated, tls),
-        Purpose::Kafka => inner.give_kafka(stream, negotiated.peer.node, tls),
+        Purpose::Stream { .. } => inner.deliver_stream(stream, from, &negotiated, tls),
+        Purpose::Kafka => inner.deliver_kafka_connection(stream, negotiated.peer.node, tls),
     }
 }
 
@@ -302,7 +303,7 @@ async fn answer(inner: &Rc<PeersInner>, channel: RpcChannel, from: IpAddr, peer:
         peer: Rc::new(peer),
         pipe: Rc::clone(&pipe),
         open: [const { Cell::new(0) }; 3].into(),
-        charges: Default::default(),
+        reservations: Default::default(),
         early_kinds: channel.early_kinds,
         inner: Rc::clone(inner),
     };
@@ -335,7 +336,7 @@ struct ServerEnd {
     /// Number of pending calls in each class, indexed by [`Class`].
     open: Rc<[Cell<usize>; 3]>,
     /// The memory reservation ([`IncomingReservation`]) of each partly received request, indexed by [`Class`].
-    charges: [Option<IncomingReservation>; 3],
+    reservations: [Option<IncomingReservation>; 3],
     /// The RPC types to accept, or `None` to accept all. See [`RpcChannel::early_kinds`].
     early_kinds: Option<&'static [u16]>,
 }
@@ -349,7 +350,8 @@ impl MessageHandler for ServerEnd {
             && self.open[class].get() < limits.calls_max;
         if room && header.what == FrameType::Call {
             held.set(held.get() + header.body_len);
-            self.charges[class] = Some(IncomingReservation { bytes: header.body_len, of: Rc::clone(held) });
+            self.reservations[class] =
+                Some(IncomingReservation { bytes: header.body_len, of: Rc::clone(held) });
         }
         room
     }
@@ -358,7 +360,7 @@ impl MessageHandler for ServerEnd {
         let RpcMessage { what: FrameType::Call, class, kind, call, body } = message else {
             return Err(RpcFrameError::Unknown);
         };
-        let charge = self.charges[class as usize].take();
+        let charge = self.reservations[class as usize].take();
         let refuse = |why: &str| put(&self.pipe, class, kind, call, Err(why.to_owned()));
         let Some(body) = body else {
             refuse(TOO_MANY_CALLS);

@@ -22,7 +22,7 @@ use crate::stats::{PeerCounters, add};
 /// Initial size of the reader's buffer, in bytes. It grows when a frame needs more.
 const BUFFER_MIN: usize = 8 * 1024;
 /// After a read or write of at least this many bytes, the task yields.
-const TURN: usize = FRAME_MAX / 2;
+const YIELD_AFTER_BYTES: usize = FRAME_MAX / 2;
 
 /// The outbox of one end of a connection, and the signal that wakes its writer.
 pub(super) struct SendPipe {
@@ -131,7 +131,7 @@ async fn send<S: AsyncWrite>(
         stream.flush().await?;
         add(&counters.frames_out, frames);
         add(&counters.bytes_out, bytes.len() as u64);
-        if bytes.len() >= TURN {
+        if bytes.len() >= YIELD_AFTER_BYTES {
             tokio::task::yield_now().await;
         }
     }
@@ -201,7 +201,7 @@ async fn receive<S: AsyncRead>(
         if pipe.overrun.get() {
             return Err(DisconnectReason::Overrun);
         }
-        if len >= TURN {
+        if len >= YIELD_AFTER_BYTES {
             tokio::task::yield_now().await;
         }
     }

@@ -93,7 +93,7 @@ impl PeersInner {
         let limit = self.config.connect_timeout;
         let dial = async {
             let (mut stream, at) =
-                tcp::connect(at, limit).await.inspect_err(|error| self.note_port(to, error))?;
+                tcp::connect(at, limit).await.inspect_err(|error| self.report_if_port_closed(to, error))?;
             self.set_up(&stream, purpose, true)?;
             let credentials = self.credentials();
             let own = DialerParams {
@@ -113,16 +113,16 @@ impl PeersInner {
         tokio::time::timeout(limit, dial).await.unwrap_or(Err(DialError::TimedOut))
     }
 
-    pub(super) fn undialed(&self, at: &Endpoint, error: &DialError) -> CallError {
+    pub(super) fn dial_failure(&self, at: &Endpoint, error: &DialError) -> CallError {
         let why = format!("{}:{}: {error}", at.host, at.port);
-        self.note_undialed(&why, error);
+        self.note_dial_failure(&why, error);
         match error {
             DialError::Refused { refusal, .. } => CallError::Rejected { refusal: *refusal, why },
             _ => CallError::Unreachable(why),
         }
     }
 
-    pub(super) fn note_undialed(&self, why: &str, error: &DialError) {
+    pub(super) fn note_dial_failure(&self, why: &str, error: &DialError) {
         let (at, reason) = match error {
             // These errors are normal when peers start and stop. Callers report them if they matter.
             DialError::Io(_) | DialError::TimedOut => return tracing::debug!("{why}"),

@@ -71,7 +71,7 @@ impl Peers {
     pub async fn open_kafka(&self, to: NodeId, at: &Endpoint) -> Result<Option<KafkaStream>, CallError> {
         let inner = &self.inner;
         let dialed =
-            inner.dial(at, Some(to), Purpose::Kafka).await.map_err(|error| inner.undialed(at, &error))?;
+            inner.dial(at, Some(to), Purpose::Kafka).await.map_err(|error| inner.dial_failure(at, &error))?;
         inner.count_stream(to, dialed.tls.as_ref());
         let socket =
             dialed.stream.into_std().map_err(|error| CallError::Unreachable(error.to_string()))?.into();
@@ -81,14 +81,14 @@ impl Peers {
 }
 
 impl PeersInner {
-    pub(super) fn kafka_obstacle(&self) -> Option<Refusal> {
+    pub(super) fn kafka_refusal(&self) -> Option<Refusal> {
         match &*self.kafka.borrow() {
             Some(accepted) => (accepted.capacity() == 0).then_some(Refusal::TooManyConnections),
             None => Some(Refusal::NoSuchShard),
         }
     }
 
-    pub(super) fn give_kafka(&self, socket: TcpStream, from: NodeId, tls: Option<Tls>) {
+    pub(super) fn deliver_kafka_connection(&self, socket: TcpStream, from: NodeId, tls: Option<Tls>) {
         self.count_stream(from, tls.as_ref());
         if let (Some(accepted), Ok(socket)) = (&*self.kafka.borrow(), socket.into_std()) {
             // If the queue has filled up since the verdict, the connection is closed and the dialer retries.

@@ -25,7 +25,7 @@ use crate::stats::{PeerCounters, add};
 use crate::{BODY_MAX, CallError, Class, REFUSAL_MAX};
 
 /// A connection that lasted at least this long is reopened without backoff.
-pub(super) const GOOD: Duration = Duration::from_secs(1);
+pub(super) const STABLE_AFTER: Duration = Duration::from_secs(1);
 
 pub(super) struct RpcLink {
     pub pipe: SendPipe,
@@ -169,7 +169,7 @@ impl RpcLink {
     /// Handles a closed connection. If it was short-lived, a backoff starts, during which new calls fail. Without the
     /// backoff, a peer that accepts and then closes connections would be redialed for every call.
     pub fn ended(&self, lasted: Duration, why: &str, backoff: &Backoff, random: &mut Xoshiro256PlusPlus) {
-        if lasted >= GOOD {
+        if lasted >= STABLE_AFTER {
             self.state.borrow_mut().failures = 0;
         } else {
             self.rest(why.to_owned(), backoff, random);
@@ -177,7 +177,7 @@ impl RpcLink {
     }
 
     /// Ends the backoff, because the peer has just connected to this node. The next call connects without delay.
-    pub fn heard_of(&self) {
+    pub fn end_backoff(&self) {
         let mut state = self.state.borrow_mut();
         state.last_failure = None;
         state.failures = 0;

@@ -63,7 +63,7 @@ pub use streams::{ACCEPTED_MAX, Registration, Stream};
 
 /// Maximum number of peers for which statistics are kept. Real clusters are smaller. Without this limit,
 /// anyone who knows the cluster secret could exhaust memory with made-up node ids.
-const COUNTED_MAX: usize = 1024;
+const PEERS_WITH_STATS_MAX: usize = 1024;
 
 /// The metrics label for a connection that was closed because of an invalid frame.
 const BAD_FRAME: &str = "bad frame";
@@ -235,7 +235,7 @@ impl Peers {
     pub async fn probe(&self, at: &Endpoint, deadline: Duration) -> Result<PeerIdentity, CallError> {
         let probe = async {
             let _one = self.inner.one_off()?;
-            Ok(self.inner.connect(at, None).await.map_err(|e| self.inner.undialed(at, &e))?.peer)
+            Ok(self.inner.connect(at, None).await.map_err(|e| self.inner.dial_failure(at, &e))?.peer)
         };
         tokio::time::timeout(deadline, probe).await.unwrap_or(Err(CallError::TimedOut))
     }
@@ -257,12 +257,12 @@ impl Peers {
                 return answer;
             }
             let ReadyConnection { channel, peer, .. } =
-                inner.connect(at, None).await.map_err(|e| inner.undialed(at, &e))?;
+                inner.connect(at, None).await.map_err(|e| inner.dial_failure(at, &e))?;
             let link = RpcLink::new(&inner.config, Rc::default());
             tokio::select! {
                 biased;
                 answer = link.call(class, kind, body, deadline) => answer.map(|answer| (peer, answer)),
-                ended = link.run(channel, inner.dialers_liveness()) => {
+                ended = link.run(channel, inner.dialer_keepalive()) => {
                     Err(CallError::Unreachable(ended.to_string()))
                 }
             }
@@ -326,7 +326,7 @@ impl PeersInner {
         }
         let at = self.addresses.borrow().get(&to)?.clone();
         let link = Rc::new(RpcLink::new(&self.config, self.counters_of(to)));
-        let task = tokio::task::spawn_local(Rc::clone(self).keep_linked(to, at, Rc::clone(&link)));
+        let task = tokio::task::spawn_local(Rc::clone(self).connect_on_demand(to, at, Rc::clone(&link)));
         self.links
             .borrow_mut()
             .insert((to, lane), LinkTask { link: Rc::clone(&link), task: task.abort_handle() });
@@ -347,7 +347,7 @@ impl PeersInner {
     }
 
     /// Opens a connection whenever the link has something to send but is not connected.
-    async fn keep_linked(self: Rc<Self>, to: NodeId, at: Endpoint, link: Rc<RpcLink>) {
+    async fn connect_on_demand(self: Rc<Self>, to: NodeId, at: Endpoint, link: Rc<RpcLink>) {
         let mut was_linked = false;
         let mut early = None;
         loop {
@@ -365,7 +365,7 @@ impl PeersInner {
                     }
                     link.disk.set(Some(peer.disk));
                     let began = Instant::now();
-                    let ended = link.run(channel, self.dialers_liveness()).await;
+                    let ended = link.run(channel, self.dialer_keepalive()).await;
                     link.disk.set(None);
                     let why = format!("node {to} at {address}: {ended}");
                     tracing::debug!("connection ended: {why}");
@@ -379,16 +379,16 @@ impl PeersInner {
                             &self.config.backoff,
                             &mut self.random.borrow_mut(),
                         );
-                        if began.elapsed() >= link::GOOD
+                        if began.elapsed() >= link::STABLE_AFTER
                             && matches!(ended, DisconnectReason::Closed | DisconnectReason::Io(_))
                         {
-                            early = self.look_for_port(to, &at).await;
+                            early = self.probe_port(to, &at).await;
                         }
                     }
                 }
                 Err(error) => {
                     let why = format!("node {to} at {}:{}: {error}", at.host, at.port);
-                    self.note_undialed(&why, &error);
+                    self.note_dial_failure(&why, &error);
                     link.failed(why, &self.config.backoff, &mut self.random.borrow_mut());
                 }
             }
@@ -423,7 +423,7 @@ impl PeersInner {
 
     fn counters_of(&self, node: NodeId) -> Rc<PeerCounters> {
         let mut counters = self.counters.borrow_mut();
-        if counters.len() >= COUNTED_MAX && !counters.contains_key(&node) {
+        if counters.len() >= PEERS_WITH_STATS_MAX && !counters.contains_key(&node) {
             return Rc::default();
         }
         Rc::clone(counters.entry(node).or_default())
@@ -436,7 +436,7 @@ impl PeersInner {
         Ok(OpenConnectionGuard::new(&self.one_offs))
     }
 
-    fn dialers_liveness(&self) -> Keepalive {
+    fn dialer_keepalive(&self) -> Keepalive {
         Keepalive { ping_after: Some(self.config.ping_after), silence_max: self.config.silence_max }
     }
 }

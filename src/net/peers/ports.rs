@@ -16,8 +16,8 @@ use super::{Peers, PeersInner};
 /// Maximum number of reports that wait. Further ones are dropped; the next attempt to connect repeats them.
 const REPORTS_MAX: usize = 64;
 /// A process that ends may close its listener after its connections. New ones are reset until then, and tried again.
-const LOOKS_MAX: u32 = 10;
-const LOOK_AGAIN: Duration = Duration::from_millis(5);
+const PROBES_MAX: u32 = 10;
+const PROBE_RETRY_DELAY: Duration = Duration::from_millis(5);
 
 impl Peers {
     /// Returns a channel that names a peer whenever its host refuses a connection and no other one to it is open.
@@ -31,7 +31,7 @@ impl Peers {
 
 impl PeersInner {
     /// Reports `node` if `error`, with which a connection to it failed, shows that its port is closed.
-    pub(super) fn note_port(&self, node: Option<NodeId>, error: &io::Error) {
+    pub(super) fn report_if_port_closed(&self, node: Option<NodeId>, error: &io::Error) {
         let is_linked = |node| {
             self.links
                 .borrow()
@@ -47,16 +47,16 @@ impl PeersInner {
     }
 
     /// Connects again at once after a connection has broken, if closed ports are reported at all.
-    pub(super) async fn look_for_port(&self, to: NodeId, at: &Endpoint) -> Option<ReadyConnection> {
+    pub(super) async fn probe_port(&self, to: NodeId, at: &Endpoint) -> Option<ReadyConnection> {
         use io::ErrorKind::ConnectionReset;
-        let looks = if self.closed_ports.borrow().is_some() { LOOKS_MAX } else { 0 };
+        let looks = if self.closed_ports.borrow().is_some() { PROBES_MAX } else { 0 };
         for _ in 0..looks {
             match self.connect(at, Some(to)).await {
                 Err(DialError::Io(error)) if error.kind() == ConnectionReset => {}
                 Err(DialError::Handshake { .. }) => {}
                 connected => return connected.ok(),
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(PROBE_RETRY_DELAY).await;
         }
         None
     }

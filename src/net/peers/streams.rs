@@ -130,7 +130,7 @@ impl PeersInner {
         let _place = places.acquire().await.expect("nobody closes it");
         let purpose = Purpose::Stream { from, to: shard };
         let DialedSocket { stream, negotiated, tls, .. } =
-            self.dial(at, Some(to), purpose).await.map_err(|error| self.undialed(at, &error))?;
+            self.dial(at, Some(to), purpose).await.map_err(|error| self.dial_failure(at, &error))?;
         let broken = |error: std::io::Error| CallError::Unreachable(error.to_string());
         let epoch = self.registered_as(to, negotiated.peer.incarnation);
         let epoch =
@@ -152,7 +152,7 @@ impl PeersInner {
     }
 
     /// Returns a refusal if shard `to` does not accept streams, or if the queue of accepted streams is full.
-    pub(super) fn stream_obstacle(&self, to: ShardId) -> Option<Refusal> {
+    pub(super) fn stream_refusal(&self, to: ShardId) -> Option<Refusal> {
         match &self.streams.borrow().sink {
             Some(sink) if to.0 < sink.shards => {
                 (sink.accepted.capacity() == 0).then_some(Refusal::TooManyConnections)
@@ -162,7 +162,7 @@ impl PeersInner {
     }
 
     /// Hands an inbound stream to its shard, or closes the stream if the handover is no longer possible.
-    pub(super) fn give_stream(
+    pub(super) fn deliver_stream(
         &self,
         socket: TcpStream,
         from: IpAddr,

@@ -30,7 +30,7 @@ use crate::net::{CallError, Class, Network};
 /// The candidate of a vote that only raises the term. No node has this id.
 const NOBODY: u64 = u64::MAX;
 /// 2025-01-01 in seconds since 1970. Terms that count from here fit Kafka's 31 bits until 2093.
-const TERMS_SINCE: u64 = 1_735_689_600;
+const TERM_ORIGIN_UNIX_S: u64 = 1_735_689_600;
 
 /// How long the others are told that a voter is given up. It must not shorten a later wait.
 const GIVEN_UP_FOR: Duration = Duration::from_secs(5);
@@ -191,7 +191,7 @@ impl<N: Network> VoterPoller<N> {
                 self.gate.give_up(overdue);
                 // The missing voters may have terms that nobody here knows of. With a term above them all, no entry
                 // of theirs passes for one of ours (rule R66). Elections take more than a second on average.
-                let seconds = (wait.wall + began.elapsed()).as_secs().saturating_sub(TERMS_SINCE);
+                let seconds = (wait.wall + began.elapsed()).as_secs().saturating_sub(TERM_ORIGIN_UNIX_S);
                 term = seconds.max(term.max(self.term()) + 1);
             }
             self.raise_term(term).await;

@@ -30,30 +30,40 @@ pub(super) struct ColdStart {
     configs: Vec<BTreeSet<NodeId>>,
     wait: Duration,
     /// When the wait began. Until a majority is there or somebody asks for this member, it holds up nothing.
-    needed_at: Option<Duration>,
+    wait_started_at: Option<Duration>,
     answers: BTreeMap<NodeId, MemberPosition>,
     /// The members that were asked in vain at least once.
     silent: BTreeSet<NodeId>,
     /// The voters that an operator or another member has given up.
     given_up: BTreeSet<NodeId>,
     /// Whether a majority has acknowledged some leader since this member started.
-    is_led: bool,
+    has_confirmed_leader: bool,
 }
 
 impl ColdStart {
     pub fn new(me: NodeId, configs: Vec<BTreeSet<NodeId>>, wait: Duration) -> Self {
         let (answers, silent, given_up) = Default::default();
-        Self { me, configs, wait, needed_at: None, answers, silent, given_up, is_led: false }
+        Self {
+            me,
+            configs,
+            wait,
+            wait_started_at: None,
+            answers,
+            silent,
+            given_up,
+            has_confirmed_leader: false,
+        }
     }
 
     /// Takes the answer to a question that was sent at `asked`.
     pub fn handle_answer(&mut self, asked: Duration, from: NodeId, position: MemberPosition) {
         assert_ne!(from, self.me, "a member cannot vouch for itself");
-        self.is_led |= position.leads(from) && position.quorum_age.is_some_and(|age| age < asked);
+        self.has_confirmed_leader |=
+            position.leads(from) && position.quorum_age.is_some_and(|age| age < asked);
         self.handle_given_up(&position.given_up);
         self.answers.insert(from, position);
         if self.is_majority(|voter| voter == self.me || self.answers.contains_key(&voter)) {
-            self.needed_at.get_or_insert(asked);
+            self.wait_started_at.get_or_insert(asked);
         }
     }
 
@@ -63,7 +73,7 @@ impl ColdStart {
 
     /// Notes that a leader or a candidate has called.
     pub fn handle_call(&mut self, now: Duration) {
-        self.needed_at.get_or_insert(now);
+        self.wait_started_at.get_or_insert(now);
     }
 
     pub fn handle_given_up(&mut self, nodes: &BTreeSet<NodeId>) {
@@ -78,13 +88,15 @@ impl ColdStart {
 
     /// Returns when the wait ends at the latest, once it has begun.
     pub fn deadline(&self) -> Option<Duration> {
-        self.needed_at.map(|at| at + self.wait)
+        self.wait_started_at.map(|at| at + self.wait)
     }
 
     /// Returns `None` while the member has to wait.
     pub fn verdict(&self, now: Duration) -> Option<ColdStartOutcome> {
         let mut overdue = self.missing();
-        overdue.retain(|voter| !self.is_led && !self.has_leader_with_majority() && !self.is_fenced(*voter));
+        overdue.retain(|voter| {
+            !self.has_confirmed_leader && !self.has_leader_with_majority() && !self.is_fenced(*voter)
+        });
         let is_late = self.deadline().is_some_and(|deadline| deadline <= now);
         let is_given_up = |voter| self.silent.contains(voter) && (is_late || self.given_up.contains(voter));
         overdue.iter().all(is_given_up).then(|| ColdStartOutcome {

@@ -302,7 +302,7 @@ impl LogReader {
     }
 
     /// Makes writes fail on a full disk instead of waiting for space. Call this when the node is shutting down.
-    pub fn wait_no_more(&self) {
+    pub fn stop_waiting_for_space(&self) {
         self.0.progress.ends.store(true, Ordering::Relaxed);
     }
 

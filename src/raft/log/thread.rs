@@ -25,7 +25,7 @@ use crate::store::StoreError;
 /// Number of log entries at which a batch stops accepting writes.
 const BATCH_ENTRIES_MAX: usize = 4096;
 /// Maximum number of deferred writes. At this limit they are flushed even though no caller waits for them.
-const LAZY_MAX: usize = 256;
+const DEFERRED_WRITES_MAX: usize = 256;
 /// Delay before retrying a write that failed because the disk was full.
 const RETRY_EVERY: Duration = Duration::from_millis(500);
 
@@ -69,7 +69,7 @@ impl RaftLogWrite {
     }
 
     /// Whether this write has no waiter, so that it can be deferred to a later batch.
-    fn is_lazy(&self) -> bool {
+    fn is_deferrable(&self) -> bool {
         matches!(self, Self::Purge(_) | Self::Committed(_))
     }
 }
@@ -148,12 +148,12 @@ impl LogWriter {
         LogBatchCounts { votes, entries: self.batch.iter().map(RaftLogWrite::entries).sum() }
     }
 
-    /// Flushes the current batch if a caller is waiting for it, or if it has reached `LAZY_MAX` writes. Then notifies
+    /// Flushes the current batch if a caller is waiting for it, or if it has reached `DEFERRED_WRITES_MAX` writes. Then notifies
     /// the waiting callers. If the disk is full, returns the delay before the next attempt.
     pub fn write(&mut self) -> Option<Duration> {
         if self.failed.is_none()
-            && self.batch.len() < LAZY_MAX
-            && self.batch.iter().all(RaftLogWrite::is_lazy)
+            && self.batch.len() < DEFERRED_WRITES_MAX
+            && self.batch.iter().all(RaftLogWrite::is_deferrable)
         {
             return None;
         }
@@ -251,7 +251,7 @@ impl LogWriter {
 
     /// Sends `result` to every caller that waits for the batch. Skipping a caller would leave openraft waiting forever.
     fn answer(&self, batch: Vec<RaftLogWrite>, result: Result<(), &String>) {
-        let waited = batch.iter().filter(|write| !write.is_lazy()).count() as u64;
+        let waited = batch.iter().filter(|write| !write.is_deferrable()).count() as u64;
         self.counters.count(|stats| {
             for write in &batch {
                 match write {

@@ -21,7 +21,7 @@ use crate::raft::Member;
 
 /// Schema of the member list request and its response.
 pub(super) const MEMBERS: Schema = Schema { name: "members of a Raft store", kind: 0x02f0, schema: 1 };
-pub(super) const CALL_MAX: Duration = Duration::from_secs(5);
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const RETRY: Duration = Duration::from_millis(50);
 
 pub(super) type MembersById = BTreeMap<NodeId, Member>;
@@ -54,7 +54,7 @@ pub(super) async fn agree(
                 true => Ok((me, Ok(MembersById::new()))),
                 false => {
                     let answer = peers
-                        .call_endpoint(&at.into(), Class::Urgent, MEMBERS.kind, Bytes::new(), CALL_MAX)
+                        .call_endpoint(&at.into(), Class::Urgent, MEMBERS.kind, Bytes::new(), CALL_TIMEOUT)
                         .await;
                     answer.map(|(peer, body)| (peer, envelope::open::<MembersById>(MEMBERS, &body)))
                 }

@@ -13,7 +13,7 @@ use highwater_shards::ids::NodeId;
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::sync::{mpsc, watch};
 
-use super::founding::{self, CALL_MAX, MEMBERS, MembersById, RETRY};
+use super::founding::{self, CALL_TIMEOUT, MEMBERS, MembersById, RETRY};
 use super::replica::{COMMANDS, ErasedMachine, ResultCallback, VersionedMachine};
 use super::{COMMAND_BYTES_MAX, StoreConfig};
 use crate::config::HostPort;
@@ -38,10 +38,10 @@ use crate::store::folder::{Folder as _, FsFolder};
 /// if the queue that it needs is full.
 const WAITING_MAX: usize = 65_536;
 /// How long a new member may take to catch up.
-const CATCH_UP_MAX: Duration = Duration::from_secs(600);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(600);
 /// The fixed cluster id that the members of an application's Raft group (a `Store`) send in handshakes. Highwater
 /// brokers have a different cluster id. A member therefore cannot connect to a broker, even if the two share a secret.
-const STORES: ClusterId = ClusterId(u128::from_be_bytes(*b"highwater stores"));
+const STORE_CLUSTER_ID: ClusterId = ClusterId(u128::from_be_bytes(*b"highwater stores"));
 /// Schema of the `member` file, which stores the member's id and its last incarnation.
 const IDENTITY: Schema = Schema { name: "member of a Raft store", kind: 23, schema: 1 };
 
@@ -183,7 +183,7 @@ impl StoreMember {
         let me = PeerIdentity {
             node,
             disk: storage.disk(),
-            cluster: Some(STORES),
+            cluster: Some(STORE_CLUSTER_ID),
             incarnation: raft.incarnation,
             version: VERSION,
         };
@@ -240,10 +240,10 @@ impl StoreMember {
                 Some(message) = reports.recv() => match message {
                     ToStore::Report(report) => self.on_report(report)?,
                     // A group that has ended no longer waits for the state.
-                    ToStore::WantState(reply) => drop(reply.send(self.state.save().map_err(damaged)?)),
+                    ToStore::RequestState(reply) => drop(reply.send(self.state.save().map_err(damaged)?)),
                 },
                 Some(call) = calls.recv() => match call.kind == MEMBERS.kind {
-                    true => drop(tokio::task::spawn_local(tell_members(raft.clone(), call))),
+                    true => drop(tokio::task::spawn_local(respond_with_members(raft.clone(), call))),
                     false => raft.on_call(call),
                 },
                 request = self.requests.recv() => match request {
@@ -341,7 +341,7 @@ async fn add(raft: &Raft, peers: &Peers, node: NodeId, at: &HostPort) -> Result<
     if raft.has_applied_of(node) && !raft.status().members.contains_key(&node) {
         return invalid(format!("member {node} was removed: give the new member another id"));
     }
-    let peer = peers.probe(&at.into(), CALL_MAX).await;
+    let peer = peers.probe(&at.into(), CALL_TIMEOUT).await;
     let peer =
         peer.map_err(|error| Error::new(ErrorKind::NotAvailable, format!("member {node}: {error}")))?;
     if peer.node != node {
@@ -350,7 +350,7 @@ async fn add(raft: &Raft, peers: &Peers, node: NodeId, at: &HostPort) -> Result<
     raft.add_learner(node, raft::Member { disk: peer.disk, cluster_addr: at.to_string() })
         .await
         .map_err(refused)?;
-    let until = tokio::time::Instant::now() + CATCH_UP_MAX;
+    let until = tokio::time::Instant::now() + CATCH_UP_TIMEOUT;
     loop {
         match raft.promote(node).await {
             Err(AdminError::Lags(_)) if tokio::time::Instant::now() < until => {
@@ -363,7 +363,7 @@ async fn add(raft: &Raft, peers: &Peers, node: NodeId, at: &HostPort) -> Result<
 
 /// Sends the list of members to a peer that asks for it during bootstrap. The list comes directly from Raft's state,
 /// because Raft's metrics show no members for a moment after Raft starts.
-async fn tell_members(raft: Raft, call: Incoming) {
+async fn respond_with_members(raft: Raft, call: Incoming) {
     let members = raft.0.group.with_raft_state(|state| {
         let nodes = state.membership_state.effective().nodes();
         nodes.filter_map(|(id, member)| Some((node_id(*id)?, member.clone()))).collect::<MembersById>()

@@ -12,7 +12,7 @@ use crate::control::membership::change::MembershipChangeError;
 /// So many restores are remembered. At most the last two have not ended.
 const REMEMBERED_MAX: usize = 8;
 /// How long a request waits for the result. It is below the shortest `--timeout`.
-const POLL_TIME: Duration = Duration::from_millis(500);
+const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The answer while a restore runs, and the request for its result.
 #[derive(Debug, Serialize, Deserialize)]
@@ -67,7 +67,7 @@ impl BucketHandle {
         let mut restores = self.restores.subscribe();
         let has_ended =
             |all: &BackgroundRestores| all.iter().all(|of| of.id != restore_id || of.result.is_some());
-        _ = tokio::time::timeout(POLL_TIME, restores.wait_for(has_ended)).await;
+        _ = tokio::time::timeout(POLL_TIMEOUT, restores.wait_for(has_ended)).await;
         let found = restores.borrow().iter().find(|of| of.id == restore_id).map(|of| of.result.clone());
         match found {
             Some(Some(result)) => result.map_err(MembershipChangeError::refused),

@@ -14,7 +14,7 @@ use crate::kafka::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
 use crate::kafka::messages::groups::OffsetFetchRequest;
 use crate::runtime::{Command, NodeClient};
 
-pub(super) const CALL_TIME: Duration = Duration::from_secs(10);
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Followers serve only clients that name a rack. No node is in this one, so a leader does not point elsewhere.
 const RACK: &str = "(the bucket)";
 
@@ -32,7 +32,7 @@ impl NodeTierIo {
             let on = |mut client| call(&mut client).map(|answer| (client, answer));
             // The node may have closed a connection that was idle.
             kept.and_then(|client| on(client).ok())
-                .map_or_else(|| on(route.into_client(node, CALL_TIME)?), Ok)
+                .map_or_else(|| on(route.into_client(node, CALL_TIMEOUT)?), Ok)
         };
         let result = tokio::task::spawn_blocking(run).await.map_err(|error| error.to_string())?;
         let (client, answer) = result.map_err(|failure| failure.to_string())?;

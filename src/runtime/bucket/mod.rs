@@ -43,9 +43,9 @@ use crate::metadata::request::{Reply, Request};
 use crate::metadata::tiers::Change;
 
 /// How long the start of a new node waits for the bucket to judge its credentials.
-const PROBE_TIME: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a shard may take to answer.
-const SHARD_TIME: Duration = Duration::from_secs(5);
+const SHARD_TIMEOUT: Duration = Duration::from_secs(5);
 const STATUS_EVERY: Duration = Duration::from_millis(250);
 /// The most jobs of clients in progress.
 const JOBS_MAX: usize = 4096;
@@ -117,8 +117,9 @@ impl OpenedBucket {
         if is_new && let Some(store) = open(config).map_err(NodeError::Bucket)? {
             let probe = move || {
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
-                let listed = runtime
-                    .block_on(async { tokio::time::timeout(PROBE_TIME, store.list("owners", None)).await });
+                let listed = runtime.block_on(async {
+                    tokio::time::timeout(PROBE_TIMEOUT, store.list("owners", None)).await
+                });
                 runtime.shutdown_background();
                 listed.ok()?.err()
             };
@@ -271,7 +272,7 @@ impl NodeTierIo {
         let (token, (reply, answer)) = (Token(self.random()), oneshot::channel());
         self.pending.borrow_mut().insert(token, reply);
         shard.submit(token, partition, op);
-        let answer = tokio::time::timeout(SHARD_TIME, answer).await.ok().and_then(Result::ok);
+        let answer = tokio::time::timeout(SHARD_TIMEOUT, answer).await.ok().and_then(Result::ok);
         self.pending.borrow_mut().remove(&token);
         answer
     }

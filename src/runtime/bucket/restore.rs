@@ -9,7 +9,7 @@ use highwater_tier::{Consent, Restore, Tier, World as _};
 use serde::{Deserialize, Serialize};
 
 use super::NodeTierIo;
-use super::calls::CALL_TIME;
+use super::calls::CALL_TIMEOUT;
 use crate::kafka::errors::ErrorCode;
 use crate::kafka::messages::groups::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
@@ -173,7 +173,7 @@ async fn commit(node: &NodeTierIo, request: OffsetCommitRequest) -> Result<(), S
             let create = Request::CreateTopics {
                 topics: vec![new_offsets_topic(&image)],
                 validate_only: false,
-                timeout: CALL_TIME,
+                timeout: CALL_TIMEOUT,
             };
             node.command(|reply| Command::Request { request: create, reply }).await;
             continue;

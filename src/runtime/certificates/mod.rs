@@ -193,7 +193,7 @@ pub(crate) struct Certificates {
     entries: watch::Receiver<Vec<ListenerCertificate>>,
     interval: Duration,
     /// Maps the index of each listen address to the digest of the certificate files last sent to the shards.
-    handed_out: BTreeMap<u8, [u8; 32]>,
+    sent_digests: BTreeMap<u8, [u8; 32]>,
 }
 
 impl Certificates {
@@ -230,7 +230,7 @@ impl Certificates {
             entries.push(ListenerCertificate::load(ADMIN, None, Vec::new(), settings)?);
         }
         let (sender, entries) = watch::channel(entries);
-        Ok(Self { sender, entries, interval: shared.reload_interval, handed_out: BTreeMap::new() })
+        Ok(Self { sender, entries, interval: shared.reload_interval, sent_digests: BTreeMap::new() })
     }
 
     /// Returns a getter for the admin port's current certificate. The getter returns `None` if the port has no TLS.
@@ -274,7 +274,7 @@ impl Certificates {
         let entries = self.entries.borrow();
         let all = entries.iter().flat_map(|entry| entry.indexes.iter().map(move |&index| (index, entry)));
         let new =
-            all.filter(|(index, entry)| self.handed_out.insert(*index, entry.digest) != Some(entry.digest));
+            all.filter(|(index, entry)| self.sent_digests.insert(*index, entry.digest) != Some(entry.digest));
         new.map(|(index, entry)| (index, Arc::clone(&entry.loaded.tls))).collect()
     }
 

@@ -11,7 +11,7 @@ use highwater_shards::ids::NodeId;
 use highwater_shards::time::Instant;
 
 use super::balancer::CALL_BALANCER;
-use super::lease::on_asking;
+use super::lease::on_lease_request;
 use super::orders::CALL_ORDER;
 use super::quorum::{self, CALL_QUORUM};
 use super::transactions::{CALL_TXN, on_txn_call};
@@ -70,7 +70,10 @@ impl ClusterDriver {
                 } else if call.kind == CALL_TXN {
                     return Ok(on_txn_call(call).into_iter().collect());
                 } else if call.kind == CALL_LEASE {
-                    return Ok(on_asking(running, call).map(ClusterEffect::Input).into_iter().collect());
+                    return Ok(on_lease_request(running, call)
+                        .map(ClusterEffect::Input)
+                        .into_iter()
+                        .collect());
                 } else if let (CALL_BALANCER, Some(balancer)) = (call.kind, &self.balancer) {
                     balancer.clone().on_call(call);
                 } else if let (CALL_QUERY, Some(on_query)) = (call.kind, &self.on_query) {

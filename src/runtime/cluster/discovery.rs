@@ -42,7 +42,7 @@ impl ClusterDriver {
         tokio::task::spawn_local(async move {
             let from = ask_all(&peers, &me, &seed).await;
             // An error means that this node has stopped.
-            let _ = result_sender.send(TaskResult::Heard { call, from }).await;
+            let _ = result_sender.send(TaskResult::SeedsAnswered { call, from }).await;
         });
     }
 

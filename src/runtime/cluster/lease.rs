@@ -17,7 +17,7 @@ use crate::raft::Status;
 
 /// Maximum number of lease requests in flight. Requests may overlap, so that a lost response does not delay the next
 /// request.
-const ASKED_MAX: usize = 4;
+const IN_FLIGHT_MAX: usize = 4;
 
 /// The pending lease requests.
 pub(super) struct PendingLeaseCalls {
@@ -49,9 +49,9 @@ impl ClusterDriver {
 
     /// Requests a lease from the metadata leader. If the request is refused or times out, the current lease is not
     /// extended.
-    pub fn ask_for_lease(&self, leader: NodeId, asking: &LeaseRequest, asked: Instant) {
+    pub fn request_lease(&self, leader: NodeId, asking: &LeaseRequest, asked: Instant) {
         let (ClusterPhase::Running(running), Some(peers)) = (&self.state, &self.peers) else { return };
-        let Some(slot) = running.leases.asked.take(ASKED_MAX) else { return };
+        let Some(slot) = running.leases.asked.take(IN_FLIGHT_MAX) else { return };
         let time_max = running.leases.answer_time_max;
         let (peers, result_sender, body) =
             (peers.clone(), self.result_sender.clone(), Bytes::from(encode_asking(asking)));
@@ -59,7 +59,7 @@ impl ClusterDriver {
             let answer = peers.call(leader, Class::Urgent, CALL_LEASE, body, time_max).await;
             drop(slot);
             if answer.is_ok_and(|bytes| bytes.as_ref() == [1]) {
-                let _ = result_sender.send(TaskResult::Leased { asked }).await;
+                let _ = result_sender.send(TaskResult::LeaseGranted { asked }).await;
             }
         });
     }
@@ -74,7 +74,7 @@ impl ClusterDriver {
 }
 
 /// Handles another node's request for a partition leadership lease.
-pub(super) fn on_asking(running: &mut JoinedCluster, call: Incoming) -> Option<Input> {
+pub(super) fn on_lease_request(running: &mut JoinedCluster, call: Incoming) -> Option<Input> {
     let asking = match decode_asking(&call.body) {
         Ok(asking) if asking.node == call.from => asking,
         Ok(_) => {

@@ -39,7 +39,7 @@ pub(super) struct MembershipDriver {
     known: BTreeMap<NodeId, raft::Member>,
     replies: BTreeMap<Ticket, OnChanged>,
     /// The last term whose leader's port was found closed.
-    given_up: Option<u64>,
+    leader_closed_term: Option<u64>,
 }
 
 impl MembershipDriver {
@@ -58,7 +58,7 @@ impl MembershipDriver {
             result_sender,
             known: BTreeMap::new(),
             replies: BTreeMap::new(),
-            given_up: None,
+            leader_closed_term: None,
         }
     }
 
@@ -198,7 +198,7 @@ impl MembershipDriver {
     pub(super) fn on_port_closed(&mut self, gone: NodeId) {
         let status = self.raft.status();
         // Every attempt to connect finds the port closed again.
-        if status.leader == Some(gone) && self.given_up.replace(status.term) != Some(status.term) {
+        if status.leader == Some(gone) && self.leader_closed_term.replace(status.term) != Some(status.term) {
             let raft = self.raft.clone();
             tokio::task::spawn_local(async move { raft.give_up_on(gone).await });
             self.on_gone(gone);
@@ -206,7 +206,7 @@ impl MembershipDriver {
     }
 
     /// Transfers Raft leadership to another node if this node is the leader. Call this when the node stops.
-    pub(super) fn hand_over(&self) {
+    pub(super) fn transfer_raft_leadership(&self) {
         let status = self.raft.status();
         if status.leader != Some(status.node) {
             return;

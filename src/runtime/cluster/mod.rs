@@ -207,7 +207,7 @@ pub(in crate::runtime) enum ClusterEvent {
     Hint(Hint),
     PortClosed(NodeId),
     Timer,
-    Look,
+    Tick,
 }
 
 /// The result of a task that sends requests to other nodes.
@@ -216,7 +216,7 @@ pub(in crate::runtime) enum TaskResult {
         id: control::TxnCallId,
         result: crate::metadata::transactions::TxnResult,
     },
-    Heard {
+    SeedsAnswered {
         call: CallId,
         from: Result<Vec<IdentityQueryResult>, String>,
     },
@@ -236,7 +236,7 @@ pub(in crate::runtime) enum TaskResult {
     /// A change of the Raft members, or of a node's metadata, has succeeded or failed.
     Members(membership::Input),
     /// The leader of the metadata log granted the lease that this node requested at `asked`.
-    Leased {
+    LeaseGranted {
         asked: Instant,
     },
 }
@@ -248,8 +248,8 @@ pub(in crate::runtime) enum ClusterEffect {
     PortClosed(NodeId),
     /// Tell the control core that these nodes have just founded a cluster that is to balance itself.
     Founded(Vec<NodeId>),
-    /// Persist the node's cluster identity, then call [`ClusterDriver::start_log`].
-    Keep {
+    /// Persist the node's cluster identity, then call [`ClusterDriver::start_raft`].
+    PersistIdentity {
         cluster: ClusterId,
         founders: Founders,
     },
@@ -341,7 +341,7 @@ impl ClusterDriver {
     /// advances as the caller handles the events from [`Self::next`].
     pub async fn begin(&mut self) -> Result<Vec<ClusterEffect>, NodeError> {
         match &self.state {
-            ClusterPhase::Persisting { .. } => self.start_log().await,
+            ClusterPhase::Persisting { .. } => self.start_raft().await,
             _ => Ok(Vec::new()),
         }
     }
@@ -349,11 +349,11 @@ impl ClusterDriver {
     /// Waits for the next event from peers, the metadata log, timers and tasks. Cancel-safe.
     pub async fn next(&mut self, now: impl Fn() -> Instant) -> RaftOrClusterEvent {
         let Self { calls, streams, kafka, closed_ports, task_result, state, .. } = self;
-        let call = next_of(calls);
+        let call = recv_or_pending(calls);
         let stream = async {
             tokio::select! {
-                stream = next_of(streams) => ClusterEvent::Stream(stream),
-                stream = next_of(kafka) => ClusterEvent::Kafka(stream),
+                stream = recv_or_pending(streams) => ClusterEvent::Stream(stream),
+                stream = recv_or_pending(kafka) => ClusterEvent::Kafka(stream),
             }
         };
         let task_result = async { task_result.recv().await.expect("this node holds a sender itself") };
@@ -366,9 +366,9 @@ impl ClusterDriver {
                 call = call => ClusterEvent::Call(call),
                 stream = stream => stream,
                 task_result = task_result => ClusterEvent::TaskResult(task_result),
-                hint = heard_by(&mut running.gossip) => ClusterEvent::Hint(hint),
-                node = next_of(closed_ports) => ClusterEvent::PortClosed(node),
-                _ = running.tick.tick() => ClusterEvent::Look,
+                hint = next_gossip_hint(&mut running.gossip) => ClusterEvent::Hint(hint),
+                node = recv_or_pending(closed_ports) => ClusterEvent::PortClosed(node),
+                _ = running.tick.tick() => ClusterEvent::Tick,
             },
             ClusterPhase::Forming { forming, .. } => {
                 let wait = forming.poll_timeout().map(|at| at.since(now()));
@@ -408,7 +408,7 @@ impl ClusterDriver {
             ClusterEvent::Timer => self.form(now, forming::Input::Timeout),
             ClusterEvent::Hint(hint) => Ok(self.on_hint(hint, image)),
             ClusterEvent::PortClosed(node) => Ok(self.on_port_closed(node, image)),
-            ClusterEvent::Look => Ok(self.check_members_and_renew(image)),
+            ClusterEvent::Tick => Ok(self.check_members_and_renew_lease(image)),
         }
     }
 
@@ -418,7 +418,7 @@ impl ClusterDriver {
     ///
     /// Also call this as soon as the metadata leader changes. The lease must be renewed before it expires, and the new
     /// leader should notice quickly if the old leader died.
-    pub fn check_members_and_renew(&mut self, image: &Image) -> Vec<ClusterEffect> {
+    pub fn check_members_and_renew_lease(&mut self, image: &Image) -> Vec<ClusterEffect> {
         let mut effects = self.check_members(image);
         effects.extend(self.renew_lease().map(ClusterEffect::Input));
         effects
@@ -431,7 +431,7 @@ impl ClusterDriver {
         image: &Image,
     ) -> Result<Vec<ClusterEffect>, NodeError> {
         match task_result {
-            TaskResult::Heard { call, from } => self.form(now, forming::Input::Heard { call, from }),
+            TaskResult::SeedsAnswered { call, from } => self.form(now, forming::Input::Heard { call, from }),
             TaskResult::JoinAnswered { call, answer } => {
                 self.form(now, forming::Input::JoinAnswered { call, answer })
             }
@@ -451,7 +451,9 @@ impl ClusterDriver {
             TaskResult::TxnCalled { id, result } => {
                 Ok(vec![ClusterEffect::Input(control::Input::TxnCalled { id, result })])
             }
-            TaskResult::Leased { asked } => Ok(vec![ClusterEffect::Input(control::Input::Leased { asked })]),
+            TaskResult::LeaseGranted { asked } => {
+                Ok(vec![ClusterEffect::Input(control::Input::Leased { asked })])
+            }
         }
     }
 
@@ -495,11 +497,11 @@ impl ClusterDriver {
             unreachable!("only who forms comes into a cluster")
         };
         self.state = ClusterPhase::Persisting { cluster, founders: founders.clone(), start };
-        ClusterEffect::Keep { cluster, founders }
+        ClusterEffect::PersistIdentity { cluster, founders }
     }
 
     /// Starts the metadata log. Call this once the node's cluster identity is durable.
-    pub async fn start_log(&mut self) -> Result<Vec<ClusterEffect>, NodeError> {
+    pub async fn start_raft(&mut self) -> Result<Vec<ClusterEffect>, NodeError> {
         let ClusterPhase::Persisting { cluster, founders, start } =
             std::mem::replace(&mut self.state, ClusterPhase::Stopped)
         else {
@@ -623,7 +625,7 @@ impl ClusterDriver {
     fn check_members(&mut self, image: &Image) -> Vec<ClusterEffect> {
         let ClusterPhase::Running(running) = &mut self.state else { return Vec::new() };
         if let Some(gossip) = &mut running.gossip {
-            gossip.know(image);
+            gossip.add_seeds_from(image);
             gossip.check_keys();
         }
         let Some(peers) = &self.peers else { return Vec::new() };
@@ -678,7 +680,7 @@ impl ClusterDriver {
     /// wait for an election timeout.
     pub fn on_stop(&mut self) {
         if let ClusterPhase::Running(running) = &mut self.state {
-            running.members.hand_over();
+            running.members.transfer_raft_leadership();
         }
     }
 
@@ -742,7 +744,7 @@ impl ClusterDriver {
 }
 
 /// Waits for the next message. Waits forever if there is no channel, or if all of its senders are gone.
-async fn next_of<T>(from: &mut Option<mpsc::Receiver<T>>) -> T {
+async fn recv_or_pending<T>(from: &mut Option<mpsc::Receiver<T>>) -> T {
     if let Some(from) = from
         && let Some(next) = from.recv().await
     {
@@ -752,7 +754,7 @@ async fn next_of<T>(from: &mut Option<mpsc::Receiver<T>>) -> T {
 }
 
 /// Waits until gossip reports a change in some node's state. Never returns if `gossip` is `None`.
-async fn heard_by(gossip: &mut Option<GossipDriver>) -> Hint {
+async fn next_gossip_hint(gossip: &mut Option<GossipDriver>) -> Hint {
     match gossip {
         Some(gossip) => gossip.next().await,
         None => std::future::pending().await,

@@ -11,7 +11,7 @@ use base64::prelude::BASE64_STANDARD;
 use serde_json::json;
 use tokio::sync::mpsc;
 
-use super::operations::{aside, stopping};
+use super::operations::{run_off_core, stopping};
 use crate::control::membership::change::MembershipChangeError;
 use crate::control::outages::outages;
 use crate::net::body::seal;
@@ -32,12 +32,12 @@ pub(super) async fn look(
         "/cluster/loads" => {
             let loads = ask(commands, |reply| Command::Loads { reply }).await;
             let encode = |loads| json!({"base64": BASE64_STANDARD.encode(seal(BALANCER_SCHEMA, &loads))});
-            aside(move || json!(loads.map(encode)).to_string()).await
+            run_off_core(move || json!(loads.map(encode)).to_string()).await
         }
         _ => {
             let snapshot = ask(commands, |reply| Command::Snapshot { reply }).await.ok_or_else(stopping)?;
             let voters = snapshot.raft.map(|(status, _)| status.voters).unwrap_or_default();
-            aside(move || json!(outages(&snapshot.image, &voters)).to_string()).await
+            run_off_core(move || json!(outages(&snapshot.image, &voters)).to_string()).await
         }
     }
 }

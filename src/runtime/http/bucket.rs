@@ -29,7 +29,7 @@ pub(super) async fn change(
         return not_allowed("POST", "only POST is answered here\n");
     }
     let uri = request.uri().clone();
-    match cluster::body_within(request, client, cluster::BODY_BYTES_MAX).await {
+    match cluster::authorize_and_read_body(request, client, cluster::BODY_BYTES_MAX).await {
         Ok(body) => respond(carry_out(page, &uri, &body).await),
         Err(refused) => refused,
     }

@@ -86,7 +86,7 @@ pub(super) async fn change(path: &str, body: &[u8], commands: &mpsc::Sender<Comm
 /// - The request must be JSON without an `Origin` header. This keeps web pages from making changes through a browser.
 ///
 /// The returned body is zeroed on drop, in case it contains secrets.
-pub(super) async fn body_within<B>(
+pub(super) async fn authorize_and_read_body<B>(
     request: Request<B>,
     client: SocketAddr,
     bytes_max: usize,

@@ -45,7 +45,7 @@ pub(super) async fn change(
     if request.method() != Method::POST {
         return not_allowed("POST", "only POST is answered here\n");
     }
-    match cluster::body_within(request, client, BODY_BYTES_MAX).await {
+    match cluster::authorize_and_read_body(request, client, BODY_BYTES_MAX).await {
         Ok(body) => respond(carry_out(page, &body).await),
         Err(refused) => refused,
     }

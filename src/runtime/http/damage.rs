@@ -59,7 +59,7 @@ pub(super) async fn change(
         return not_allowed("POST", "only POST is answered here\n");
     }
     let commands = if request.uri().path() == VERIFY { checks } else { losses };
-    match cluster::body_within(request, client, BODY_BYTES_MAX).await {
+    match cluster::authorize_and_read_body(request, client, BODY_BYTES_MAX).await {
         Ok(body) => respond(survey(page, |image| commands(image, &body)).await),
         Err(refused) => refused,
     }

@@ -107,7 +107,7 @@ pub(super) async fn serve(
             // An error or a timeout of this connection concerns only its client.
             tokio::select! {
                 _ = tokio::time::timeout(CONNECTION_TIME_MAX, connection) => {}
-                () = crowded_out(slot.semaphore(), &steps) => {}
+                () = wait_for_idle_eviction(slot.semaphore(), &steps) => {}
             }
         });
     }
@@ -149,7 +149,7 @@ async fn handle_connection(
 }
 
 /// Resolves when this connection is idle and the connection limit is reached. The caller then closes the connection.
-async fn crowded_out(slots: &Semaphore, steps: &AtomicU32) {
+async fn wait_for_idle_eviction(slots: &Semaphore, steps: &AtomicU32) {
     loop {
         let before = steps.load(Ordering::Relaxed);
         tokio::time::sleep(CROWDED_IDLE_MAX).await;
@@ -267,7 +267,7 @@ where
     let path = request.uri().path().to_owned();
     let operation = AdminOperation::of(&path);
     let bytes_max = operation.map_or(cluster::BODY_BYTES_MAX, AdminOperation::body_bytes_max);
-    match (cluster::body_within(request, client, bytes_max).await, operation) {
+    match (cluster::authorize_and_read_body(request, client, bytes_max).await, operation) {
         (Err(refused), _) => refused,
         (Ok(body), Some(operation)) => operation.answer(&body, commands).await,
         (Ok(body), None) if members::is_change(&path) => members::change(&path, body, commands).await,

@@ -172,14 +172,14 @@ impl AdminOperation {
             Self::Backup => {
                 let (image, _) =
                     ask(commands, |reply| Command::Metadata { reply }).await.ok_or_else(stopping)?;
-                return aside(move || {
+                return run_off_core(move || {
                     json!({"base64": BASE64_STANDARD.encode(snapshot::encode(&image))}).to_string()
                 })
                 .await;
             }
             Self::Restore => {
                 let body = body.to_vec();
-                let backup = aside(move || {
+                let backup = run_off_core(move || {
                     let bytes = BASE64_STANDARD.decode(read::<BackupBody>(&body)?.base64).map_err(invalid)?;
                     snapshot::decode(&bytes).map_err(invalid)
                 });
@@ -209,11 +209,11 @@ pub(super) async fn layout(only_moving: bool, commands: &mpsc::Sender<Command>) 
         serde_json::to_string(&ClusterLayout::of(&image, placement, only_moving))
             .expect("its keys are numbers")
     };
-    respond(aside(render).await)
+    respond(run_off_core(render).await)
 }
 
 /// Runs `work` on another thread, so that large metadata does not stall the control core.
-pub(super) async fn aside<T: Send + 'static>(
+pub(super) async fn run_off_core<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, MembershipChangeError> {
     tokio::task::spawn_blocking(work).await.map_err(|_| stopping())

@@ -30,7 +30,7 @@ use crate::metadata::security::login::Verdict;
 
 /// Minimum time between two loads of the issuer's key set (JWKS). A token with an unknown key triggers a load. Without
 /// this limit, forged tokens could flood the issuer with requests.
-const LOAD_GAP: Duration = Duration::from_secs(1);
+const LOAD_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Maximum size of a key set, in bytes.
 const JWKS_BYTES_MAX: usize = 1 << 20;
 
@@ -64,7 +64,7 @@ impl Issuer {
             config: config.clone(),
             source,
             keys: Arc::new(keys).into(),
-            refresh: RefreshLimiter::new(LOAD_GAP),
+            refresh: RefreshLimiter::new(LOAD_INTERVAL_MIN),
         }))
     }
 

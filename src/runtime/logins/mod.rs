@@ -41,14 +41,14 @@ const CHECKS_MAX: usize = 1024;
 /// entry as a read barrier.
 ///
 /// A wrong password is rejected only after such a check, so this interval also slows down repeated attempts.
-const CATCH_UP_GAP: Duration = Duration::from_millis(250);
+const CATCH_UP_INTERVAL_MIN: Duration = Duration::from_millis(250);
 /// Delay before retrying the proposal that creates the initial user.
 const FIRST_USER_RETRY: Duration = Duration::from_millis(100);
 const STOPPING: &str = "the node is stopping";
 
 /// The settings of [`LoginChecks`], including the contents of the configured files.
 pub(super) struct LoginSetup {
-    is_alone: bool,
+    is_standalone: bool,
     first_user: Option<SecurityChange>,
     /// Sends commands to the control core. It is weak, because a strong sender would keep the node running after all
     /// its handles are dropped.
@@ -67,7 +67,7 @@ impl LoginSetup {
         let clients = &config.security.clients;
         let file = clients.first_user_file.as_deref();
         Ok(Self {
-            is_alone: config.cluster.mode == Mode::Standalone,
+            is_standalone: config.cluster.mode == Mode::Standalone,
             commands,
             first_user: file
                 .map(|path| first_user(path, &clients.superusers))
@@ -114,11 +114,11 @@ impl LoginChecks {
     /// issuer's keys, each only if configured.
     pub fn start(setup: LoginSetup, images: watch::Receiver<Arc<Image>>) -> Self {
         let checker = Rc::new(LoginChecker {
-            is_alone: setup.is_alone,
+            is_standalone: setup.is_standalone,
             lacks_first_user: Cell::new(setup.first_user.is_some()),
             commands: setup.commands,
             images,
-            barrier: RefreshLimiter::new(CATCH_UP_GAP),
+            barrier: RefreshLimiter::new(CATCH_UP_INTERVAL_MIN),
             helper: CryptoWorker::default(),
             #[cfg(feature = "tls")]
             issuer: setup.issuer.map(jwks::Issuer::start),
@@ -160,7 +160,7 @@ impl CryptoWorker {
 }
 
 struct LoginChecker {
-    is_alone: bool,
+    is_standalone: bool,
     lacks_first_user: Cell<bool>,
     commands: mpsc::WeakSender<Command>,
     images: watch::Receiver<Arc<Image>>,
@@ -207,7 +207,7 @@ impl LoginChecker {
             return Err("the first user is not created yet".to_owned());
         }
         let barrier =
-            async { if self.is_alone { Ok(()) } else { self.propose(SecurityChange::Barrier).await } };
+            async { if self.is_standalone { Ok(()) } else { self.propose(SecurityChange::Barrier).await } };
         self.barrier
             .run(barrier)
             .await

@@ -385,7 +385,7 @@ pub(super) fn disk(space: (u64, u64)) -> String {
         ),
     ];
     let mut out = Exposition::default();
-    out.whole(&DISK, &space);
+    out.write_unlabelled(&DISK, &space);
     out.text
 }
 
@@ -394,7 +394,7 @@ pub(super) fn set_aside(folders: u64) -> String {
     const HELP: &str =
         "Folders with committed records that no log has, until they are exported or discarded.";
     let mut out = Exposition::default();
-    out.whole(&[gauge("set_aside_folders", HELP, |folders: &u64| *folders)], &folders);
+    out.write_unlabelled(&[gauge("set_aside_folders", HELP, |folders: &u64| *folders)], &folders);
     out.text
 }
 
@@ -422,12 +422,12 @@ fn render(snapshot: &Snapshot, process: &ProcessStats) -> String {
     out.family("highwater_ready", MetricKind::Gauge, "Whether clients can be served.");
     out.sample("highwater_ready", &[], u8::from(snapshot.ready));
     process.render(&mut out);
-    out.whole(&CONTROL, &snapshot.control);
+    out.write_unlabelled(&CONTROL, &snapshot.control);
     for (name, help, recorded) in LOOP_LATENCIES {
         out.family(name, MetricKind::Histogram, help);
         out.latencies(name, &[], recorded(&snapshot.control_loop), 1);
     }
-    out.whole(&IMAGE, &snapshot.image);
+    out.write_unlabelled(&IMAGE, &snapshot.image);
     if let Some((status, stats)) = &snapshot.raft {
         raft(&mut out, status, stats);
     }
@@ -445,7 +445,7 @@ fn render(snapshot: &Snapshot, process: &ProcessStats) -> String {
 }
 
 fn raft(out: &mut Exposition, status: &Status, stats: &RaftStats) {
-    out.whole(&RAFT_STATUS, status);
+    out.write_unlabelled(&RAFT_STATUS, status);
     let name = "highwater_raft_lag_entries";
     out.family(name, MetricKind::Gauge, "Entries by which a member lags. Only the Raft leader reports it.");
     for (node, progress) in &status.progress {
@@ -453,7 +453,7 @@ fn raft(out: &mut Exposition, status: &Status, stats: &RaftStats) {
         let lag = next(status.last_log).saturating_sub(next(progress.matched));
         out.sample(name, &[("node", node)], lag);
     }
-    out.whole(&RAFT, stats);
+    out.write_unlabelled(&RAFT, stats);
     for (name, help, recorded) in RAFT_LATENCIES {
         out.family(name, MetricKind::Histogram, help);
         out.latencies(name, &[], recorded(stats), 1);
@@ -467,7 +467,7 @@ fn gossip(out: &mut Exposition, view: &GossipView) {
         let count = view.members.iter().filter(|member| member.status == status).count();
         out.sample(name, &[("status", &status.name())], count);
     }
-    out.whole(&GOSSIP, view);
+    out.write_unlabelled(&GOSSIP, view);
     let name = "highwater_gossip_rejected_datagrams_total";
     out.family(name, MetricKind::Counter, "Datagrams rejected, by reason.");
     for (reject, count) in Reject::ALL.iter().zip(view.stats.rejected) {
@@ -547,7 +547,7 @@ fn shards(out: &mut Exposition, snapshot: &Snapshot) {
         for request in &stats.front.requests {
             let RequestStats { name: api, requests, latency, latency_sum, .. } = request;
             let times = Latencies { count: *requests, buckets: *latency, sum: *latency_sum };
-            out.powers(name, &[("shard", shard), ("api", api)], &times);
+            out.power_of_two_histogram(name, &[("shard", shard), ("api", api)], &times);
         }
     }
     let name = "highwater_append_seconds";
@@ -662,7 +662,7 @@ fn partitions(out: &mut Exposition, snapshot: &Snapshot) {
 fn groups(out: &mut Exposition, snapshot: &Snapshot) {
     let (name, stats) = ("highwater_group_commit_seconds", &snapshot.control.groups);
     out.family(name, MetricKind::Histogram, "From a commit's arrival at its coordinator to its answer.");
-    out.powers(name, &[], &stats.commit_times);
+    out.power_of_two_histogram(name, &[], &stats.commit_times);
     let name = "highwater_group_offsets_unlisted";
     out.family(name, MetricKind::Gauge, "Committed offsets left out of the metrics to limit their size.");
     out.sample(name, &[], stats.offsets.saturating_sub(snapshot.group_offsets.len() as u64));
@@ -748,7 +748,7 @@ impl Exposition {
     }
 
     /// Writes metric families that have no labels, and so only one sample each.
-    fn whole<S>(&mut self, families: &[Family<S>], source: &S) {
+    fn write_unlabelled<S>(&mut self, families: &[Family<S>], source: &S) {
         for family in families {
             let name = self.head(family);
             self.sample(&name, &[], (family.value)(source));
@@ -799,7 +799,7 @@ impl Exposition {
     }
 
     /// Writes the buckets, sum and count of a latency histogram with power-of-two buckets.
-    fn powers(&mut self, name: &str, labels: &[MetricLabel<'_>], times: &Latencies) {
+    fn power_of_two_histogram(&mut self, name: &str, labels: &[MetricLabel<'_>], times: &Latencies) {
         let bucket = format!("{name}_bucket");
         for power in POWERS {
             let bound = Duration::from_micros(1 << power).as_secs_f64();

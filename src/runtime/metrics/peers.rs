@@ -61,7 +61,7 @@ const CALL_FAILURES: [CallFailure; 4] = [
 ];
 
 pub(super) fn render(out: &mut Exposition, net: &NetStats) {
-    out.whole(&NET, net);
+    out.write_unlabelled(&NET, net);
     let name = "highwater_peer_refusals_total";
     out.family(name, MetricKind::Counter, "Connections of or to other nodes that were refused, by reason.");
     for (reason, count) in &net.refusals {

@@ -112,7 +112,7 @@ pub(super) fn render(out: &mut Exposition, up: &[(ShardId, &ShardStats)]) {
     let name = "highwater_follower_ack_seconds";
     let help = "From sending records to the node to their acknowledgement, while its replica is in sync.";
     out.family(name, MetricKind::Histogram, help);
-    for_each_follower(up, |labels, follower| out.powers(name, labels, &follower.acks));
+    for_each_follower(up, |labels, follower| out.power_of_two_histogram(name, labels, &follower.acks));
 }
 
 fn for_each_follower(

@@ -488,5 +488,5 @@ fn the_manual_lists_every_metric() {
     }
     let table =
         "| metric | type | labels | meaning |\n|---|---|---|---|\n".to_owned() + &String::from_iter(rows);
-    crate::manual::generated::hold("docs/metrics.md", &table);
+    crate::manual::generated::assert_up_to_date("docs/metrics.md", &table);
 }

@@ -7,7 +7,7 @@ use highwater_shards::ids::NodeId;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::problems::io_backend::of_fallback;
+use super::problems::io_backend::fallback_problem;
 use super::problems::{AddressFlags, ClusterProblem, DiagnosisInput, NodeCondition, NodeRow};
 use super::query::{CoreFigures, NodeFigures, PageQuery};
 use super::{AdminPage, NodeAnswers, off_core};
@@ -18,14 +18,14 @@ use crate::runtime::damage::DamageSurvey;
 use crate::runtime::{Command, Snapshot};
 
 /// How long an overview is served before a new one is made.
-const FRESH: Duration = Duration::from_millis(250);
+const CACHE_TTL: Duration = Duration::from_millis(250);
 
 impl AdminPage {
     /// Returns the overview as JSON, or `None` if the node is stopping. If it `is_brief`, it has no streams, and one core
     /// for each node that stands for all.
     pub async fn overview(&self, is_brief: bool) -> Option<String> {
         let mut latest = self.overview[usize::from(is_brief)].lock().await;
-        if let Some((_, json)) = latest.as_ref().filter(|(at, _)| at.elapsed() < FRESH) {
+        if let Some((_, json)) = latest.as_ref().filter(|(at, _)| at.elapsed() < CACHE_TTL) {
             return Some(json.clone());
         }
         let snapshot = self.local.command(|reply| Command::Snapshot { reply }).await?;
@@ -45,7 +45,7 @@ impl AdminPage {
                 this,
                 &snapshot,
                 &answers,
-                (&survey, bucket, of_fallback(&io.decode().0)),
+                (&survey, bucket, fallback_problem(&io.decode().0)),
                 &addresses,
                 is_brief,
             )
@@ -59,7 +59,7 @@ impl AdminPage {
     async fn bucket_problem(&self, image: &Image) -> Option<ClusterProblem> {
         #[cfg(feature = "remote")]
         if self.local.bucket_status().is_some() {
-            return super::problems::bucket::of_bucket(
+            return super::problems::bucket::bucket_problem(
                 &self.ask_all(image, PageQuery::Bucket).await.decode().0,
             );
         }
@@ -88,7 +88,7 @@ fn render(
     let (health, mut problems) = facts.diagnose(bucket);
     let voters = nodes.iter().filter(|node| node.voter).map(|node| node.id).collect();
     let outages = outages(image, &voters);
-    problems.extend(facts.of_racks(&outages));
+    problems.extend(facts.rack_problem(&outages));
     problems.extend(fallback);
     let outages = outages.iter().map(|it| json!({"without": it.without.to_string(), "stops": it.effect()}));
     for figures in nodes.iter_mut().flat_map(|node| &mut node.figures).filter(|_| is_brief) {

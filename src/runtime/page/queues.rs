@@ -14,7 +14,7 @@ use super::{AdminPage, LocalQueryHandler, messages, off_core};
 use crate::runtime::queues::{QueuePartitionStatus, QueueSummary};
 
 /// So many partitions are asked at once.
-const AT_ONCE: usize = 256;
+const CONCURRENCY_MAX: usize = 256;
 /// The most partitions that one view lists.
 const ROWS_MAX: usize = 1000;
 
@@ -29,7 +29,7 @@ impl LocalQueryHandler {
             let led = (0..).zip(&topic.partitions).filter(|(_, state)| state.leader == Some(self.own.0));
             asked.extend(led.map(|(index, _)| (group, topic, topic.partition_id(PartitionIndex(index)))));
         }
-        for some in asked.chunks(AT_ONCE) {
+        for some in asked.chunks(CONCURRENCY_MAX) {
             let statuses = some.iter().map(async |&(group, topic, partition)| {
                 let gate = self.gates.get(usize::from(image.local_shard(partition)?.0))?;
                 let call = Op::Call(

@@ -18,7 +18,7 @@ use super::off_core;
 use super::query::{CoreDetail, CoreFigures, ReplicaFigures, StallFigures, StreamFigures};
 
 /// How long a sample is reused before a new one is taken.
-const FRESH: Duration = Duration::from_millis(900);
+const CACHE_TTL: Duration = Duration::from_millis(900);
 /// Maximum number of observations kept per shard for computing rates.
 const HISTORY_MAX: usize = 4;
 /// Observations older than this are not used to compute rates.
@@ -64,7 +64,7 @@ impl Sampler {
     }
 
     pub async fn sample(&mut self) -> Arc<NodeSample> {
-        if let Some((_, sample)) = self.latest.as_ref().filter(|(at, _)| at.elapsed() < FRESH) {
+        if let Some((_, sample)) = self.latest.as_ref().filter(|(at, _)| at.elapsed() < CACHE_TTL) {
             return Arc::clone(sample);
         }
         let spans = join_all(self.shards.iter_mut().map(SampledShard::span)).await;

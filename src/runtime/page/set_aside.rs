@@ -62,16 +62,16 @@ impl SetAsideFolders {
     }
 
     pub async fn list(&self) -> Result<SetAsideListing, NoReportReason> {
-        self.in_turn(list).await.map_err(|_| NoReportReason::NoAnswer)
+        self.run_exclusive(list).await.map_err(|_| NoReportReason::NoAnswer)
     }
 
     pub(super) async fn carry_out(&self, of: PartitionId, action: SetAsideRequest) -> Result<String, String> {
         let work = move |partitions: &Path| Ok(carry_out(partitions, of, action)?.to_string());
-        self.in_turn(work).await.map_err(|error| error.to_string())
+        self.run_exclusive(work).await.map_err(|error| error.to_string())
     }
 
     /// The work keeps the lock beyond the timeout, so that threads do not pile up behind a stuck disk.
-    async fn in_turn<T: Send + 'static>(
+    async fn run_exclusive<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
@@ -110,7 +110,7 @@ fn carry_out(partitions: &Path, partition: PartitionId, action: SetAsideRequest)
     let folder = partitions.join(folder_of(partition));
     let unchanged = |file: &SetAsideFile| {
         let path = folder.join(&file.name);
-        let is_same = is_own(&file.name, partition)
+        let is_same = is_segment_or_index(&file.name, partition)
             && fs::symlink_metadata(&path)
                 .is_ok_and(|found| stored(&file.name, &found).as_ref() == Some(file));
         let changed = || io::Error::other(format!("{} has changed or is gone; run this again", file.name));
@@ -138,7 +138,10 @@ fn files(folder: &Path, partition: PartitionId) -> io::Result<Vec<SetAsideFile>>
     let mut files = Vec::new();
     for entry in entries(folder)? {
         let entry = entry?;
-        match (entry.file_name().to_str().filter(|name| is_own(name, partition)), entry.metadata()) {
+        match (
+            entry.file_name().to_str().filter(|name| is_segment_or_index(name, partition)),
+            entry.metadata(),
+        ) {
             (Some(name), Ok(found)) => files.extend(stored(name, &found)),
             (Some(_), Err(error)) if error.kind() != ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -158,7 +161,7 @@ fn entries(folder: &Path) -> io::Result<impl Iterator<Item = io::Result<fs::DirE
 }
 
 /// Whether this is the name of a segment or an index. No such name leads out of its folder.
-fn is_own(name: &str, partition: PartitionId) -> bool {
+fn is_segment_or_index(name: &str, partition: PartitionId) -> bool {
     let stem = name.strip_suffix(".log").or_else(|| name.strip_suffix(".index"));
     stem.is_some_and(|stem| SegmentName::parse(partition, stem).is_some())
 }

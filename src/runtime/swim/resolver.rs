@@ -29,7 +29,7 @@ pub(in crate::runtime) struct NameResolver {
     not_before: Option<Clock>,
     /// Whether a DNS resolution of `names` has been requested, and the caller has yet to receive the resulting
     /// addresses.
-    is_asked: bool,
+    is_requested: bool,
     rng: Xoshiro256PlusPlus,
 }
 
@@ -46,7 +46,7 @@ impl NameResolver {
             lookup: None,
             failures: 0,
             not_before: None,
-            is_asked: false,
+            is_requested: false,
             rng: Xoshiro256PlusPlus::seed_from_u64(seed),
         };
         all.replace(names);
@@ -79,14 +79,14 @@ impl NameResolver {
     }
 
     /// Whether all names are IP literals, so that there is nothing to look up.
-    pub(in crate::runtime) fn are_addresses(&self) -> bool {
+    pub(in crate::runtime) fn are_ip_literals(&self) -> bool {
         self.unresolved().next().is_none()
     }
 
     /// Requests a lookup of all names; [`Self::next`] returns the resulting addresses. There is no DNS lookup if all
     /// names are IP literals.
     pub(in crate::runtime) fn ask(&mut self) {
-        self.is_asked = true;
+        self.is_requested = true;
     }
 
     /// Waits for the addresses that `ask` requested. The future is cancel-safe.
@@ -97,15 +97,15 @@ impl NameResolver {
                 self.lookup = None;
                 self.on_answers(answers);
                 if !self.addresses().is_empty() {
-                    self.is_asked = false;
+                    self.is_requested = false;
                     return self.addresses();
                 }
             }
-            if !self.is_asked {
+            if !self.is_requested {
                 std::future::pending::<()>().await;
             }
-            if self.are_addresses() {
-                self.is_asked = false;
+            if self.are_ip_literals() {
+                self.is_requested = false;
                 return self.addresses();
             }
             if let Some(at) = self.not_before {

@@ -14,7 +14,7 @@ use highwater_shards::time::Instant;
 
 use super::peers::status_in;
 use super::{
-    BackgroundWork, OPERATION_MAX, Output, PushLevel, ServiceContext, ServiceOpPurpose, ServiceOpTarget,
+    BackgroundWork, OPERATION_TIMEOUT, Output, PushLevel, ServiceContext, ServiceOpPurpose, ServiceOpTarget,
     ServicePhase, ServiceReplica, WorkAttempt, append, offset_of,
 };
 use crate::outbox::ServiceOutbox;
@@ -23,9 +23,9 @@ use crate::wire::{
 };
 
 /// An attempt without an answer is repeated after this long, because its target may have a new leader.
-const ATTEMPT_MAX: Duration = Duration::from_secs(2);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_millis(10);
-const RETRY_SLOWLY: Duration = Duration::from_millis(500);
+const LONG_BACKOFF: Duration = Duration::from_millis(500);
 /// The longest sleep before a timer, so that a step of the node's clock is noticed.
 const SLEEP_MS_MAX: u64 = 1000;
 /// A record whose step is further ahead of the node's clock gets the clock's time.
@@ -50,8 +50,8 @@ impl<C> ServiceReplica<C> {
             self.respond(caller, &response);
         }
         // Work that has failed and is not begun again has become needless.
-        if !self.obstacles.is_empty() {
-            self.obstacles
+        if !self.last_errors.is_empty() {
+            self.last_errors
                 .retain(|work, _| work.as_ref().is_none_or(|work| self.attempts.contains_key(work)));
         }
         self.attempts.values().map(|busy| busy.until).chain(others.into_iter().flatten()).min()
@@ -86,7 +86,7 @@ impl<C> ServiceReplica<C> {
     }
 
     /// Fails until the newer kinds of entries may be logged, and asks the cluster for that if it can.
-    pub(super) fn need_level(&mut self, cx: ServiceContext<'_>) -> Result<(), &'static str> {
+    pub(super) fn require_feature_level(&mut self, cx: ServiceContext<'_>) -> Result<(), &'static str> {
         match self.role.level {
             PushLevel::Reached => Ok(()),
             PushLevel::Unsupported => Err("this needs feature level 12; upgrade all nodes"),
@@ -96,7 +96,7 @@ impl<C> ServiceReplica<C> {
                     self.outputs.push_back(Output::RaiseLevel(ticket));
                     self.attempts.insert(
                         BackgroundWork::RaiseLevel,
-                        WorkAttempt::new(cx.now + ATTEMPT_MAX, Vec::new()),
+                        WorkAttempt::new(cx.now + ATTEMPT_TIMEOUT, Vec::new()),
                     );
                 }
                 Err("the cluster is raising its feature level")
@@ -204,7 +204,7 @@ impl<C> ServiceReplica<C> {
             return self.put_off(
                 cx,
                 work,
-                RETRY_SLOWLY,
+                LONG_BACKOFF,
                 "there is no ordinary topic of this name; create it",
             );
         };
@@ -223,10 +223,10 @@ impl<C> ServiceReplica<C> {
     }
 
     fn end_refused(&mut self, cx: ServiceContext<'_>, work: BackgroundWork, shipment: Box<RefusedShipment>) {
-        match self.need_level(cx) {
+        match self.require_feature_level(cx) {
             Ok(()) => self.end_with(cx, work, ServiceEntry::Refused(shipment)),
             Err(why) => {
-                self.put_off(cx, work, RETRY_SLOWLY, &format!("it has to split a refused batch, and {why}"))
+                self.put_off(cx, work, LONG_BACKOFF, &format!("it has to split a refused batch, and {why}"))
             }
         }
     }
@@ -241,7 +241,7 @@ impl<C> ServiceReplica<C> {
         let (ticket, work) = (self.new_ticket(), BackgroundWork::Ship(to.clone()));
         let route = ServiceEntry::Route { to, number, old, producer: 0, partitions };
         self.tasks.insert(ticket, ServiceOpPurpose::Step(work.clone(), ServiceOpTarget::Own, Some(route)));
-        self.attempts.insert(work, WorkAttempt::new(cx.now + ATTEMPT_MAX, vec![ticket]));
+        self.attempts.insert(work, WorkAttempt::new(cx.now + ATTEMPT_TIMEOUT, vec![ticket]));
         self.outputs.push_back(Output::NewProducer(ticket));
     }
 
@@ -255,7 +255,7 @@ impl<C> ServiceReplica<C> {
                 *producer = id;
                 self.end_with(cx, work, entry);
             }
-            (id, _) => self.put_off(cx, work, RETRY_SLOWLY, &id.err().unwrap_or_default()),
+            (id, _) => self.put_off(cx, work, LONG_BACKOFF, &id.err().unwrap_or_default()),
         }
     }
 
@@ -272,7 +272,7 @@ impl<C> ServiceReplica<C> {
         let waiting: Vec<u32> = steps.into_iter().map(run).collect();
         match then {
             Some(entry) if waiting.is_empty() => self.end_with(cx, work, entry),
-            _ => _ = self.attempts.insert(work, WorkAttempt::new(cx.now + ATTEMPT_MAX, waiting)),
+            _ => _ = self.attempts.insert(work, WorkAttempt::new(cx.now + ATTEMPT_TIMEOUT, waiting)),
         }
     }
 
@@ -291,7 +291,7 @@ impl<C> ServiceReplica<C> {
         let batch = self.head(entry).encode(self.clock.time_ms(cx), (N + 4) * values.len(), records);
         let waiting =
             vec![self.run(ServiceOpTarget::Own, append(cx, batch), ServiceOpPurpose::Logged(work.clone()))];
-        self.attempts.insert(work, WorkAttempt::new(cx.now + OPERATION_MAX, waiting));
+        self.attempts.insert(work, WorkAttempt::new(cx.now + OPERATION_TIMEOUT, waiting));
     }
 
     fn put_off(&mut self, cx: ServiceContext<'_>, work: BackgroundWork, time: Duration, why: &str) {
@@ -303,7 +303,7 @@ impl<C> ServiceReplica<C> {
             _ => "append to its log".into(),
         };
         if work != BackgroundWork::Report {
-            self.obstacles.insert(Some(work.clone()), format!("{self} cannot {what} yet: {why}"));
+            self.last_errors.insert(Some(work.clone()), format!("{self} cannot {what} yet: {why}"));
         }
         self.attempts.insert(work, WorkAttempt::new(cx.now + time, Vec::new()));
     }
@@ -319,7 +319,7 @@ impl<C> ServiceReplica<C> {
         match offset_of(answer) {
             Ok(offset) => {
                 busy.past = Some(offset);
-                self.obstacles.remove(&Some(work));
+                self.last_errors.remove(&Some(work));
             }
             Err(why) => self.put_off(cx, work, RETRY, &why),
         }
@@ -345,7 +345,7 @@ impl<C> ServiceReplica<C> {
                 return self.on_standby(cx, node, status_in(&answer).as_deref(), is_last);
             }
             (ServiceOpTarget::Node(node, _), _) => {
-                let pause = if self.status.version == 0 { 5 * RETRY } else { RETRY_SLOWLY };
+                let pause = if self.status.version == 0 { 5 * RETRY } else { LONG_BACKOFF };
                 outcome = self.check_version(node, status_in(&answer).as_deref()).map_err(|why| (why, pause));
             }
             (ServiceOpTarget::Topic(name, index), Answer::Appended(appended)) => {
@@ -361,7 +361,7 @@ impl<C> ServiceReplica<C> {
                     Ok(_) if is_last => _ = self.restamped.remove(&name),
                     _ => {}
                 }
-                if let Some(why) = appended.err().and_then(lasting) {
+                if let Some(why) = appended.err().and_then(permanent_refusal) {
                     shipment.batches.insert(index, why);
                     outcome = Ok(());
                 }
@@ -389,18 +389,18 @@ impl<C> ServiceReplica<C> {
                     _ => self.unreported = None,
                 }
                 self.attempts.remove(&work);
-                self.obstacles.remove(&Some(work));
+                self.last_errors.remove(&Some(work));
             }
         }
     }
 }
 
 fn trim(cx: ServiceContext<'_>, before: u64) -> Op {
-    Op::DeleteRecords { before: Some(Offset(before)), deadline: cx.now + OPERATION_MAX }
+    Op::DeleteRecords { before: Some(Offset(before)), deadline: cx.now + OPERATION_TIMEOUT }
 }
 
 /// Returns the refusal, if the same batch would always get it.
-fn lasting(error: PartitionError) -> Option<EmitRefusal> {
+fn permanent_refusal(error: PartitionError) -> Option<EmitRefusal> {
     match error {
         PartitionError::BatchTooLarge => Some(EmitRefusal::TooLarge),
         // Between nodes, both have one code.
@@ -414,7 +414,7 @@ fn check(answer: &Answer) -> Result<(), (String, Duration)> {
     match answer {
         Answer::Called(Ok(response)) => match ServiceResponse::decode(response).0 {
             ServiceResponse::Again(why) => Err((why, RETRY)),
-            ServiceResponse::Refused(why) | ServiceResponse::Stopped(why) => Err((why, RETRY_SLOWLY)),
+            ServiceResponse::Refused(why) | ServiceResponse::Stopped(why) => Err((why, LONG_BACKOFF)),
             _ => Ok(()),
         },
         Answer::Called(Err(error)) | Answer::Appended(Err(error)) | Answer::Deleted(Err(error)) => {

@@ -8,7 +8,7 @@ use highwater_shards::time::Instant;
 use super::ServiceContext;
 
 /// A time that is ahead loses one part in so many, so that it meets the clocks again.
-const SLOWING: i64 = 128;
+const SLEW_DIVISOR: i64 = 128;
 
 #[derive(Debug, Default)]
 pub(super) struct LogClock {
@@ -20,7 +20,7 @@ impl LogClock {
     pub fn time_ms(&self, cx: ServiceContext<'_>) -> i64 {
         let Some((time_ms, seen)) = self.ahead else { return cx.wall_ms };
         let passed_ms = cx.now.since(seen).as_millis() as i64;
-        cx.wall_ms.max(time_ms.saturating_add(passed_ms - passed_ms / SLOWING))
+        cx.wall_ms.max(time_ms.saturating_add(passed_ms - passed_ms / SLEW_DIVISOR))
     }
 
     pub fn observe(&mut self, cx: ServiceContext<'_>, log_ms: i64) {

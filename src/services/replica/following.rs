@@ -21,12 +21,12 @@ use crate::wire::{ServiceEntry, ServiceEntryHeader, ServiceResponse};
 const READ_BYTES: u32 = 128 << 10;
 const NEXT_TURN: Duration = Duration::from_nanos(1);
 const RETRY: Duration = Duration::from_millis(5);
-const RETRY_SLOWLY: Duration = Duration::from_secs(1);
+const LONG_BACKOFF: Duration = Duration::from_secs(1);
 const DIGESTS_MAX: usize = 4096;
 
 impl<C> ServiceReplica<C> {
     /// Begins the next read if it is due. Otherwise returns when it will be.
-    pub(super) fn read_on(&mut self, cx: ServiceContext<'_>) -> Option<Instant> {
+    pub(super) fn read_next(&mut self, cx: ServiceContext<'_>) -> Option<Instant> {
         let due = self.reading.err()?;
         if due > cx.now {
             return Some(due);
@@ -58,9 +58,9 @@ impl<C> ServiceReplica<C> {
             Answer::Read(Err(ReadError { error: PartitionError::OffsetOutOfRange, ends: Some(ends) })) => {
                 if self.status.applied < ends.log_start.0 {
                     self.enter(ServicePhase::Loading);
-                    let obstacle = self.obstacles.remove_entry(&None);
+                    let obstacle = self.last_errors.remove_entry(&None);
                     self.let_go("the replica loads a snapshot");
-                    self.obstacles.extend(obstacle);
+                    self.last_errors.extend(obstacle);
                     let load =
                         SnapshotLoad { program: Arc::clone(&self.program), mark_min: ends.log_start.0 };
                     self.outputs.push_back(Output::Load(load));
@@ -71,7 +71,7 @@ impl<C> ServiceReplica<C> {
             Answer::Read(Err(ReadError { error, .. })) => {
                 self.reading = Err(cx.now + if self.role.leads { RETRY } else { 10 * RETRY });
                 if matches!(error, PartitionError::Damaged { .. } | PartitionError::StorageFailed) {
-                    self.obstacles.insert(None, format!("{self} cannot read its log: {error}"));
+                    self.last_errors.insert(None, format!("{self} cannot read its log: {error}"));
                 }
             }
             _ => self.reading = Err(cx.now),
@@ -85,11 +85,11 @@ impl<C> ServiceReplica<C> {
             self.status.applied
         );
         self.start_over();
-        self.reading = Err(cx.now + RETRY_SLOWLY);
+        self.reading = Err(cx.now + LONG_BACKOFF);
     }
 
     fn on_records(&mut self, cx: ServiceContext<'_>, read: &ReadOut) {
-        self.obstacles.remove(&None);
+        self.last_errors.remove(&None);
         self.status.high_watermark = read.high_watermark.0;
         if !read.watching {
             self.reading = Err(cx.now + if read.records.is_empty() { RETRY } else { NEXT_TURN });
@@ -130,7 +130,7 @@ impl<C> ServiceReplica<C> {
                 let waiter = AwaitedEntry::of(&head.entry).and_then(|entry| self.waiters.remove(&entry));
                 self.outputs.extend(waiter.map(|(caller, _)| Output::Respond(caller, response)));
             }
-            EntryOutcome::Differs(mark) => {
+            EntryOutcome::DigestMismatch(mark) => {
                 self.on_difference(&format!("have saved different states at offset {mark}"))
             }
             EntryOutcome::Nothing => {}
@@ -163,13 +163,13 @@ impl<C> ServiceReplica<C> {
     }
 
     fn on_difference(&mut self, what: &str) {
-        if self.difference.is_none() {
+        if self.divergence.is_none() {
             let words = format!(
                 "{self} is not deterministic: two replicas {what}. Look for clocks, random numbers, I/O and the order \
                  of a HashMap in its code"
             );
             tracing::error!("{words}");
-            self.difference = Some(words);
+            self.divergence = Some(words);
         }
     }
 
@@ -210,11 +210,11 @@ impl<C> ServiceReplica<C> {
             }
             SnapshotJobResult::Loaded(Err(why)) => {
                 let words = format!("{self} cannot load a snapshot, and keeps trying: {why}");
-                if self.obstacles.insert(None, words.clone()).is_none_or(|old| old != words) {
+                if self.last_errors.insert(None, words.clone()).is_none_or(|old| old != words) {
                     tracing::warn!("{words}");
                 }
                 self.enter(ServicePhase::Blank);
-                self.reading = Err(now + RETRY_SLOWLY);
+                self.reading = Err(now + LONG_BACKOFF);
             }
         }
     }

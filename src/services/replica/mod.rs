@@ -40,7 +40,7 @@ pub use self::{
 };
 
 /// How long an operation on a log may wait for its replicas.
-const OPERATION_MAX: Duration = Duration::from_secs(10);
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What a replica needs to know of its node.
 #[derive(Clone, Copy)]
@@ -234,9 +234,9 @@ pub struct ServiceReplica<C> {
     trimming_below: u64,
     trimmed_below: u64,
     /// The first proof that the service is not deterministic.
-    difference: Option<String>,
+    divergence: Option<String>,
     /// Why the last attempt at each kind of work has failed, or under `None`, why the state cannot be built.
-    obstacles: BTreeMap<Option<BackgroundWork>, String>,
+    last_errors: BTreeMap<Option<BackgroundWork>, String>,
     /// Each caller with the ticket of its append.
     waiters: BTreeMap<AwaitedEntry, (C, u32)>,
     /// Queries that wait for the next barrier, and those that wait for theirs to be applied.
@@ -285,8 +285,8 @@ impl<C> ServiceReplica<C> {
             unreported: None,
             trimming_below: 0,
             trimmed_below: 0,
-            difference: None,
-            obstacles: BTreeMap::new(),
+            divergence: None,
+            last_errors: BTreeMap::new(),
             waiters: BTreeMap::new(),
             queries: Vec::new(),
             barriers: VecDeque::new(),
@@ -345,7 +345,7 @@ impl<C> ServiceReplica<C> {
         let callers = callers.into_iter().chain(queries.into_iter().map(|(caller, _)| caller));
         self.outputs.extend(callers.map(|caller| Output::Respond(caller, response.clone())));
         self.attempts.clear();
-        self.obstacles.clear();
+        self.last_errors.clear();
         (self.has_barrier, self.reading) = (false, Err(Instant::ZERO));
     }
 
@@ -397,7 +397,7 @@ impl<C> ServiceReplica<C> {
 
     /// Begins what is due, and returns when more will be.
     pub fn drive(&mut self, cx: ServiceContext<'_>) -> Option<Instant> {
-        let read_at = self.read_on(cx);
+        let read_at = self.read_next(cx);
         self.serve_queries(cx);
         if let ServicePhase::Applying(state) = &self.phase {
             self.clock.observe(cx, state.own.effects.time_ms);
@@ -417,7 +417,7 @@ impl<C> ServiceReplica<C> {
 
     /// Returns the figures for operators.
     pub fn status(&self) -> ServiceReplicaStatus {
-        let problem = self.difference.as_ref().or(self.obstacles.values().next()).cloned();
+        let problem = self.divergence.as_ref().or(self.last_errors.values().next()).cloned();
         let mut status =
             ServiceReplicaStatus { problem: problem.or_else(|| self.name_refused()), ..self.status.clone() };
         status.stage = match &self.phase {
@@ -494,7 +494,7 @@ impl<C> ServiceReplica<C> {
 }
 
 fn append(cx: ServiceContext<'_>, records: Bytes) -> Op {
-    Op::Append { acks: Acks::All, deadline: cx.now + OPERATION_MAX, records }
+    Op::Append { acks: Acks::All, deadline: cx.now + OPERATION_TIMEOUT, records }
 }
 
 /// Returns the offset of a committed entry, or why the append has failed.

@@ -12,7 +12,7 @@ use super::{
 use crate::wire::{ServiceEntry, ServiceReplicaStatus, ServiceRequest, ServiceResponse, ServiceStage};
 
 /// A leader that cannot answer for this long looks for a standby that can.
-const UNREADY_MAX: Duration = Duration::from_millis(100);
+const UNREADY_TIMEOUT: Duration = Duration::from_millis(100);
 const ASK_EVERY: Duration = Duration::from_millis(250);
 /// How long an empty partition waits for silent nodes before it takes the lowest version that it has heard of.
 const FIRST_VERSION_WAIT: Duration = Duration::from_secs(5);
@@ -79,7 +79,7 @@ impl<C> ServiceReplica<C> {
             self.unready_since = None;
             return None;
         }
-        let due = *self.unready_since.get_or_insert(cx.now) + UNREADY_MAX;
+        let due = *self.unready_since.get_or_insert(cx.now) + UNREADY_TIMEOUT;
         if due > cx.now {
             return Some(due);
         }

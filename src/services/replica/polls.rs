@@ -9,7 +9,7 @@ use crate::pushes::PushChannels;
 use crate::wire::{PushPoll, ServiceEntry, ServiceResponse};
 
 /// A poll is answered after this long, also without pushes.
-const HOLD: Duration = Duration::from_secs(1);
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(1);
 const SWEEP_EVERY: Duration = Duration::from_millis(100);
 /// A channel that holds so much does not wait for the next sweep.
 const URGENT_BYTES: usize = 1 << 20;
@@ -88,12 +88,13 @@ impl<C> PushPolls<C> {
         channels: Option<&PushChannels>,
     ) -> Option<ServiceEntry> {
         // A leader that was paused could not hear anybody.
-        let was_paused = now.since(self.sweep_at) > HOLD;
+        let was_paused = now.since(self.sweep_at) > LONG_POLL_TIMEOUT;
         self.sweep_at = now + SWEEP_EVERY;
         for polled in self.by_channel.values_mut() {
             if was_paused && polled.held.is_none() {
                 polled.heard = now;
-            } else if let Some(caller) = polled.held.take_if(|_| now.since(polled.heard) >= HOLD) {
+            } else if let Some(caller) = polled.held.take_if(|_| now.since(polled.heard) >= LONG_POLL_TIMEOUT)
+            {
                 polled.heard = now;
                 self.responses.push((caller, ServiceResponse::Pushes(Vec::new())));
             }

@@ -58,10 +58,10 @@ impl<C> ServiceReplica<C> {
             ServiceRequest::Poll(poll) => self.on_poll(cx, caller, poll),
             ServiceRequest::Upgrade => {
                 // The version does not depend on the level.
-                let _ = self.need_level(cx);
+                let _ = self.require_feature_level(cx);
                 self.log(cx, ServiceEntry::Version(self.program.version), ServiceOpPurpose::Commit(caller));
             }
-            ServiceRequest::Release { is_retry } => match self.need_level(cx) {
+            ServiceRequest::Release { is_retry } => match self.require_feature_level(cx) {
                 Ok(()) => {
                     _ = self.log(cx, ServiceEntry::Release { is_retry }, ServiceOpPurpose::Commit(caller))
                 }
@@ -80,7 +80,7 @@ impl<C> ServiceReplica<C> {
         }
         if self.role.level == PushLevel::Supported
             && RequestItems(items).any(|(_, is_marked)| is_marked)
-            && let Err(why) = self.need_level(cx)
+            && let Err(why) = self.require_feature_level(cx)
         {
             return self.respond(caller, &ServiceResponse::Again(why.into()));
         }
@@ -154,7 +154,7 @@ impl<C> ServiceReplica<C> {
             },
             _ => "is building its state",
         };
-        let cause = self.obstacles.values().next().map(|cause| format!(" ({cause})")).unwrap_or_default();
+        let cause = self.last_errors.values().next().map(|cause| format!(" ({cause})")).unwrap_or_default();
         Some(ServiceResponse::Again(format!("node {} {why}{cause}", self.node)))
     }
 

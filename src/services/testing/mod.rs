@@ -192,8 +192,8 @@ impl<S: Service> Simulation<S> {
     fn tick(&mut self) {
         let now = self.world.now;
         self.next_tick = now + TICK;
-        if self.world.is_hostile && self.world.below(TICKS_PER_FAULT) == 0 {
-            self.world.disturb();
+        if self.world.injects_faults && self.world.below(TICKS_PER_FAULT) == 0 {
+            self.world.inject_fault();
         }
         self.poll_receivers();
         for index in 0..self.queues.len() {
@@ -226,9 +226,9 @@ impl<S: Service> Simulation<S> {
     /// # Errors
     /// When the service has panicked, is not deterministic, does not load what it has saved, or never comes to rest.
     pub fn settle(&mut self) -> Result<(), String> {
-        self.world.is_hostile = false;
+        self.world.injects_faults = false;
         let outcome = self.check();
-        self.world.is_hostile = true;
+        self.world.injects_faults = true;
         outcome
     }
 

@@ -277,7 +277,7 @@ fn state_that_a_snapshot_lacks_is_reported_if_only_queries_show_it() {
 fn a_panic_stops_one_partition_until_its_command_is_skipped() {
     let mut run = ledger(3);
     run.settle().unwrap();
-    run.world.is_hostile = false;
+    run.world.injects_faults = false;
     let deposit = |run: &mut Simulation<Ledger>, index, id| {
         let call = run.call(partition(index), &Command::Deposit { id, account: 0, cents: 1 });
         run.run_for(Duration::from_secs(2));
@@ -319,7 +319,7 @@ fn malformed_requests_change_and_stop_nothing() {
     let mut run = ledger(5);
     run.call(partition(0), &Command::Deposit { id: 0, account: 0, cents: 1 });
     run.settle().unwrap();
-    run.world.is_hostile = false;
+    run.world.injects_faults = false;
     let (group, position) = run.queues[0].caller.push(&[0xee; 56], || (run.world.now, 0));
     run.calls.push((*group, position));
     let sound = run.call(partition(0), &Command::Deposit { id: 1, account: 0, cents: 1 });
@@ -342,7 +342,7 @@ fn an_evicted_client_goes_on_only_if_its_calls_cannot_have_been_applied() {
         run.call(partition(0), &Command::Deposit { id, account: 0, cents: 1 })
     };
     let crowd = |run: &mut Simulation<Ledger>| {
-        run.world.is_hostile = false;
+        run.world.injects_faults = false;
         for nonce in 0..5000 {
             run.world.order(0, ServiceRequest::Open(1000 + nonce), &[]);
             run.world.run(run.world.now + Duration::from_micros(100));

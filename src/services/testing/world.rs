@@ -81,7 +81,7 @@ pub(super) struct SimulatedCluster {
     pub now: Instant,
     events: BTreeMap<(Instant, u64), SimulationEvent>,
     count: u64,
-    pub is_hostile: bool,
+    pub injects_faults: bool,
     pub nodes: [SimulatedNode; NODES],
     pub leaders: Vec<usize>,
     pub logs: Vec<SimulatedLog>,
@@ -103,7 +103,7 @@ impl SimulatedCluster {
             now: Instant::ZERO,
             events: BTreeMap::new(),
             count: 0,
-            is_hostile: true,
+            injects_faults: true,
             nodes: Default::default(),
             leaders: (0..partitions).map(|partition| partition % NODES).collect(),
             logs: logs(),
@@ -123,7 +123,7 @@ impl SimulatedCluster {
     }
 
     fn is_unlucky(&mut self, one_in: u64) -> bool {
-        self.is_hostile && self.below(one_in) == 0
+        self.injects_faults && self.below(one_in) == 0
     }
 
     /// Returns when a message arrives. A few take longer than any retry.
@@ -161,7 +161,7 @@ impl SimulatedCluster {
     }
 
     /// Lets one thing go wrong.
-    pub fn disturb(&mut self) {
+    pub fn inject_fault(&mut self) {
         let (node, partition) =
             (self.below(NODES as u64) as usize, self.below(self.logs.len() as u64) as usize);
         match self.below(12) {

@@ -37,12 +37,12 @@ const HEAD: usize = WriteAheadFraming::HEAD;
 const SET_LEN: u64 = u64::MAX;
 
 /// Returns the name of the write-ahead file for the database file `name`.
-fn beside(name: &str) -> String {
+fn write_ahead_name(name: &str) -> String {
     format!("{name}-ahead")
 }
 
 /// Returns the temporary name of the database file `name` during its creation.
-fn unfinished(name: &str) -> String {
+fn temporary_name(name: &str) -> String {
     format!("{name}.new")
 }
 
@@ -57,9 +57,9 @@ fn unfinished(name: &str) -> String {
 /// # Errors
 /// When a file cannot be read or written, or the database is damaged.
 pub fn create(builder: &redb::Builder, folder: &dyn Folder, name: &str) -> Result<Database, DatabaseError> {
-    let records = beside(name);
+    let records = write_ahead_name(name);
     if !folder.exists(name)? {
-        let new = unfinished(name);
+        let new = temporary_name(name);
         folder.remove(&new)?;
         folder.remove(&records)?;
         drop(builder.create_with_backend(folder.backend(&new)?)?);

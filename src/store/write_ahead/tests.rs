@@ -134,12 +134,12 @@ fn a_database_whose_making_was_cut_short_is_made_anew() {
     // A test process with the same id may have been killed and have left this folder.
     let _ = fs::remove_dir_all(&path);
     let folder = FsFolder::make(&path).unwrap();
-    fs::write(path.join(unfinished(NAME)), [0; 10_000]).unwrap();
-    fs::write(path.join(beside(NAME)), [1; 10_000]).unwrap();
+    fs::write(path.join(temporary_name(NAME)), [0; 10_000]).unwrap();
+    fs::write(path.join(write_ahead_name(NAME)), [1; 10_000]).unwrap();
     let database = create(&Database::builder(), &folder, NAME).unwrap();
     put(&database, 1, 10);
     drop(database);
-    assert!(!folder.exists(&unfinished(NAME)).unwrap());
+    assert!(!folder.exists(&temporary_name(NAME)).unwrap());
     assert_eq!(last(&create(&Database::builder(), &folder, NAME).unwrap()), 1);
     fs::remove_dir_all(&path).unwrap();
 }

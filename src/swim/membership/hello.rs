@@ -18,7 +18,7 @@ use crate::auth::{self, DatagramRecipient, Reject, ReplayWindow, VerifiedDatagra
 use crate::identity::{GossipId, MemberIndex, Status};
 use crate::keyring::TAG_BYTES;
 use crate::member::{self, GossipSession};
-use crate::members::below;
+use crate::members::random_below;
 use crate::outbox::GossipNotice;
 use crate::wire::{self, CHALLENGE_BYTES, GossipMessage, JOIN_BYTES};
 use crate::{GREETED_MAX, SEEDS_MAX};
@@ -27,7 +27,7 @@ use crate::{GREETED_MAX, SEEDS_MAX};
 const CHALLENGE_PERIOD: Duration = Duration::from_secs(10);
 /// Maximum number of recent handshakes remembered for replay detection, one per peer process. At the limit, new
 /// handshakes fail until old entries expire.
-const PROVEN_MAX: usize = 8192;
+const RECENT_HANDSHAKES_MAX: usize = 8192;
 
 #[derive(Debug)]
 pub(crate) struct GossipHandshakes {
@@ -45,7 +45,7 @@ pub(crate) struct GossipHandshakes {
     ///
     /// Maps `(member id, boot id)` to `(challenge period, sequence number)`. A new response must have a higher sequence
     /// number.
-    proven: Map<(GossipId, u64), (u64, u64)>,
+    recent_handshakes: Map<(GossipId, u64), (u64, u64)>,
 }
 
 /// A peer that has passed a handshake challenge, but is not in the member table yet.
@@ -70,7 +70,7 @@ impl GossipHandshakes {
             nonces: 0,
             greeted: Vec::new(),
             greetings: 0,
-            proven: Map::default(),
+            recent_handshakes: Map::default(),
         }
     }
 
@@ -102,12 +102,12 @@ impl GossipHandshakes {
 
     /// Removes a peer from the list of non-members that completed the handshake, and returns the peer's session. Call
     /// this when the peer becomes a member. Returns `None` if the peer is not in the list.
-    pub(crate) fn adopt(&mut self, id: GossipId, boot: u64) -> Option<GossipSession> {
+    pub(crate) fn take_greeted_session(&mut self, id: GossipId, boot: u64) -> Option<GossipSession> {
         self.greeted(id, boot).map(|at| self.greeted.swap_remove(at).session)
     }
 
-    pub(crate) fn new_session(&self, doubted: bool) -> GossipSession {
-        GossipSession { sent: self.number, doubted, ..GossipSession::default() }
+    pub(crate) fn new_session(&self, needs_handshake: bool) -> GossipSession {
+        GossipSession { sent: self.number, needs_handshake, ..GossipSession::default() }
     }
 
     fn greet(&mut self, opened: &VerifiedDatagram<'_>, addr: SocketAddr) -> usize {
@@ -124,7 +124,7 @@ impl GossipHandshakes {
             id: opened.from,
             boot: opened.from_boot,
             addr,
-            session: GossipSession { sent: self.number, window, heard: true, doubted: false },
+            session: GossipSession { sent: self.number, window, heard: true, needs_handshake: false },
             greeting: self.greetings,
         });
         self.greeted.len() - 1
@@ -145,16 +145,16 @@ impl GossipHandshakes {
             return false;
         }
         let boot = (opened.from, opened.from_boot);
-        if self.proven.get(&boot).is_some_and(|(_, number)| *number >= opened.number) {
+        if self.recent_handshakes.get(&boot).is_some_and(|(_, number)| *number >= opened.number) {
             return false;
         }
-        if self.proven.len() >= PROVEN_MAX {
-            self.proven.retain(|_, (of, _)| *of + 1 >= period);
-            if self.proven.len() >= PROVEN_MAX {
+        if self.recent_handshakes.len() >= RECENT_HANDSHAKES_MAX {
+            self.recent_handshakes.retain(|_, (of, _)| *of + 1 >= period);
+            if self.recent_handshakes.len() >= RECENT_HANDSHAKES_MAX {
                 return false;
             }
         }
-        self.proven.insert(boot, (period, opened.number));
+        self.recent_handshakes.insert(boot, (period, opened.number));
         true
     }
 
@@ -232,7 +232,7 @@ impl Membership {
     /// Returns a random duration between `time / 2` and `time`.
     pub(crate) fn jittered(&mut self, time: Duration) -> Duration {
         let nanos = usize::try_from(nanos(time)).unwrap_or(usize::MAX);
-        Duration::from_nanos((nanos / 2 + below(&mut self.rng, nanos / 2 + 1)) as u64)
+        Duration::from_nanos((nanos / 2 + random_below(&mut self.rng, nanos / 2 + 1)) as u64)
     }
 
     /// Responds to a join request with a challenge. Unlike other datagrams, a join request is not addressed to a
@@ -260,7 +260,7 @@ impl Membership {
     ///
     /// Only handshake messages are processed. Any other message could be a replay, so it is dropped and its sender is
     /// challenged.
-    pub(crate) fn on_stranger(
+    pub(crate) fn on_unknown_sender(
         &mut self,
         now: Instant,
         from: SocketAddr,
@@ -291,7 +291,7 @@ impl Membership {
                     if member.boot == opened.from_boot {
                         // The member was forgotten before, and has now proven
                         // again that it is live, so its session begins anew.
-                        member.session.doubted = false;
+                        member.session.needs_handshake = false;
                         member.session.heard = true;
                         member.session.window = ReplayWindow::from(opened.number);
                         return self.on_body(now, GossipPeer::Member(slot), opened.body);
@@ -367,7 +367,7 @@ impl Membership {
     /// longer known.
     ///
     /// The updates can invalidate the index in `peer`, for example by moving the sender into the member table.
-    pub(crate) fn settled(&self, peer: GossipPeer, id: GossipId, boot: u64) -> Option<GossipPeer> {
+    pub(crate) fn find_sender_again(&self, peer: GossipPeer, id: GossipId, boot: u64) -> Option<GossipPeer> {
         match peer {
             GossipPeer::Member(slot) => self.members.same(slot, id).then_some(peer),
             GossipPeer::Greeted(_) => {
@@ -378,7 +378,7 @@ impl Membership {
         }
     }
 
-    pub(crate) fn name_of(&mut self, peer: GossipPeer) -> (GossipId, u64) {
+    pub(crate) fn id_and_boot_of(&mut self, peer: GossipPeer) -> (GossipId, u64) {
         match peer {
             GossipPeer::Member(slot) => (self.members.get(slot).id, self.members.get(slot).boot),
             GossipPeer::Greeted(at) => (self.hello.greeted[at].id, self.hello.greeted[at].boot),

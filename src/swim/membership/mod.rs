@@ -66,7 +66,7 @@ pub struct Membership {
     pub(crate) probes: ProbeState,
     pub(crate) hello: GossipHandshakes,
     pub(crate) sync: AntiEntropy,
-    pub(crate) allowance: NewMemberLimiter,
+    pub(crate) new_member_limiter: NewMemberLimiter,
     pub(crate) silence: SilenceDetector,
     pub(crate) suspects: Vec<MemberIndex>,
     /// When to check for expired suspicions. This may be before the earliest expiry, but never after it.
@@ -128,7 +128,7 @@ impl Membership {
             probes: ProbeState::default(),
             hello: GossipHandshakes::new(challenges),
             sync: AntiEntropy::default(),
-            allowance: NewMemberLimiter::new(now),
+            new_member_limiter: NewMemberLimiter::new(now),
             silence: SilenceDetector::new(now),
             suspects: Vec::new(),
             suspects_due: None,
@@ -146,8 +146,8 @@ impl Membership {
 
     /// Handles one input. Drain [`Self::poll_output`] afterwards.
     pub fn handle(&mut self, now: Instant, input: Input<'_>) {
-        self.notice_stall(now);
-        self.notice_silence(now);
+        self.compensate_for_stall(now);
+        self.pause_suspicions_if_silent(now);
         match input {
             Input::Datagram { from, bytes } => self.handle_datagram(now, from, bytes),
             Input::Timeout => self.on_timeout(now),
@@ -167,7 +167,7 @@ impl Membership {
             own.addr = addr;
             own.incarnation = own.incarnation.refuted();
         });
-        self.spread_self(now);
+        self.queue_own_update(now);
     }
 
     /// Returns the next output; `None` once all are drained.
@@ -244,7 +244,7 @@ impl Membership {
         self.stats.datagrams_received += 1;
         self.stats.bytes_received += bytes.len() as u64;
         let mut plaintext = std::mem::take(&mut self.plaintext);
-        let taken = self.take_in(now, from, bytes, &mut plaintext);
+        let taken = self.authenticate_and_handle(now, from, bytes, &mut plaintext);
         self.plaintext = plaintext;
         if let Err(reject) = taken {
             self.stats.rejected[reject as usize] += 1;
@@ -254,7 +254,7 @@ impl Membership {
         }
     }
 
-    fn take_in(
+    fn authenticate_and_handle(
         &mut self,
         now: Instant,
         from: SocketAddr,
@@ -270,7 +270,7 @@ impl Membership {
             return Err(Reject::UnknownBoot);
         }
         let Some(peer) = self.session_of(&opened)? else {
-            return self.on_stranger(now, from, &opened, bytes.len());
+            return self.on_unknown_sender(now, from, &opened, bytes.len());
         };
         self.on_body(now, peer, opened.body)
     }
@@ -280,7 +280,7 @@ impl Membership {
     fn session_of(&mut self, opened: &auth::VerifiedDatagram<'_>) -> Result<Option<GossipPeer>, Reject> {
         let slot = self.members.find(opened.from).filter(|slot| {
             let member = self.members.get(*slot);
-            member.boot == opened.from_boot && !member.session.doubted
+            member.boot == opened.from_boot && !member.session.needs_handshake
         });
         let (peer, session) = match slot {
             Some(slot) => (GossipPeer::Member(slot), &mut self.members.get_mut(slot).session),
@@ -300,29 +300,29 @@ impl Membership {
     pub(crate) fn on_body(&mut self, now: Instant, peer: GossipPeer, body: &[u8]) -> Result<(), Reject> {
         let (message, news) = wire::read(body).map_err(|_| Reject::Malformed)?;
         if let GossipPeer::Member(slot) = peer {
-            self.silence.hear(now);
+            self.silence.on_received(now);
             self.on_sign_of_life(now, slot);
         }
         // The news is applied first, so that the answer to the message can carry the refutation of an accusation.
         let merge = matches!(message, GossipMessage::Records);
-        let (id, boot) = self.name_of(peer);
+        let (id, boot) = self.id_and_boot_of(peer);
         let greeted = matches!(peer, GossipPeer::Greeted(_));
         self.on_updates(now, peer, news, merge)?;
         // The news may have made the peer a member, or have shown
         // that the peer has restarted since it sent the datagram.
-        let Some(peer) = self.settled(peer, id, boot) else { return Ok(()) };
+        let Some(peer) = self.find_sender_again(peer, id, boot) else { return Ok(()) };
         if greeted && matches!((peer, message), (GossipPeer::Member(_), GossipMessage::Records)) {
             // This is the seed's answer to a join, so the seed's table is fetched without delay.
             self.start_sync(now, peer);
         }
         match message {
             GossipMessage::Ping { nonce, view } => {
-                self.send(peer, GossipMessage::Ack { nonce, view: self.members.view() }, true);
-                self.compare_views(now, peer, view);
+                self.send(peer, GossipMessage::Ack { nonce, view: self.members.table_hash() }, true);
+                self.compare_table_hashes(now, peer, view);
             }
             GossipMessage::Ack { nonce, view } => {
                 self.on_ack(peer, nonce);
-                self.compare_views(now, peer, view);
+                self.compare_table_hashes(now, peer, view);
             }
             GossipMessage::PingRequest { nonce, target } => self.on_ping_request(now, peer, nonce, target)?,
             GossipMessage::Nack { nonce } => self.on_nack(peer, nonce),
@@ -357,7 +357,7 @@ impl Membership {
 
     /// Postpones all timers by the time for which this process was stalled (stopped, starved or blocked). The process
     /// could not read datagrams during the stall, so a missing ack does not mean that a member is dead.
-    fn notice_stall(&mut self, now: Instant) {
+    fn compensate_for_stall(&mut self, now: Instant) {
         if !self.config.extensions.stall_aware {
             return;
         }
@@ -441,7 +441,7 @@ impl Membership {
     }
 
     /// Queues an update about the local member.
-    pub(crate) fn spread_self(&mut self, now: Instant) {
+    pub(crate) fn queue_own_update(&mut self, now: Instant) {
         self.queue.put(MemberIndex::SELF);
         self.arm_gossip(now);
     }
@@ -454,7 +454,7 @@ impl Membership {
             own.metadata = metadata.into();
             own.incarnation = own.incarnation.refuted();
         });
-        self.spread_self(now);
+        self.queue_own_update(now);
     }
 
     fn leave(&mut self, now: Instant) {
@@ -469,10 +469,10 @@ impl Membership {
             self.outbox.notify(GossipNotice::Gone);
             return;
         }
-        self.spread_self(now);
+        self.queue_own_update(now);
         // These members hear directly that this one leaves. In a small cluster, these are all the members.
         let mut picked = std::mem::take(&mut self.picked);
-        self.members.pick(LEAVE_TOLD_MAX, &mut self.rng, |_| false, &mut picked);
+        self.members.pick(LEAVE_NOTICES_MAX, &mut self.rng, |_| false, &mut picked);
         for slot in &picked {
             self.send(GossipPeer::Member(*slot), GossipMessage::Gossip, true);
         }
@@ -481,7 +481,7 @@ impl Membership {
 }
 
 /// Maximum number of members that a leaving member notifies directly.
-const LEAVE_TOLD_MAX: usize = 16;
+const LEAVE_NOTICES_MAX: usize = 16;
 
 pub(crate) fn nanos(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)

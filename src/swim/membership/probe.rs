@@ -10,7 +10,7 @@ use highwater_shards::time::Instant;
 use super::{GossipPeer, Membership, nanos};
 use crate::auth::Reject;
 use crate::identity::{GossipId, MemberIndex, Status};
-use crate::members::below;
+use crate::members::random_below;
 use crate::wire::GossipMessage;
 use crate::{RELAYS_MAX, RELAYS_PER_SECOND_MAX};
 
@@ -18,15 +18,15 @@ use crate::{RELAYS_MAX, RELAYS_PER_SECOND_MAX};
 /// opinions.
 const SECOND_OPINIONS: usize = 6;
 /// Maximum number of second opinions (extra probes of new suspects) that one member has in flight.
-const OUT_OF_TURN_MAX: usize = 4;
+const EXTRA_PROBES_MAX: usize = 4;
 
 /// Maximum number of suspects to skip when choosing the target of a regular probe.
-const PASSED_OVER_MAX: usize = 32;
+const SKIPPED_SUSPECTS_MAX: usize = 32;
 
 #[derive(Debug, Default)]
 pub(crate) struct ProbeState {
-    /// Probes in flight: at most one regular probe and [`OUT_OF_TURN_MAX`] extra probes of new suspects.
-    under_way: Vec<ActiveProbe>,
+    /// Probes in flight: at most one regular probe and [`EXTRA_PROBES_MAX`] extra probes of new suspects.
+    in_flight: Vec<ActiveProbe>,
     /// When the current regular probe ends and the next one begins.
     next_at: Option<Instant>,
     nonce: u32,
@@ -41,16 +41,16 @@ struct ActiveProbe {
     id: GossipId,
     nonce: u32,
     /// Whether this is the regular probe, sent once per ping interval. Otherwise it is an extra probe of a new suspect.
-    in_turn: bool,
+    is_regular: bool,
     began: Instant,
     /// When to request indirect probes; `None` once they were requested.
-    ask_at: Option<Instant>,
+    indirect_probe_at: Option<Instant>,
     ends_at: Instant,
     relays: u32,
     /// Number of relays (the other members that were asked to probe) that have not sent a nack.
     nacks_missing: u32,
     /// Whether this process was stalled during the probe. If so, a missing ack does not count against the target.
-    void: bool,
+    was_stalled: bool,
 }
 
 /// A probe on behalf of another member.
@@ -67,7 +67,7 @@ struct RelayedProbe {
 
 impl ActiveProbe {
     fn due(&self) -> Instant {
-        self.ask_at.unwrap_or(self.ends_at)
+        self.indirect_probe_at.unwrap_or(self.ends_at)
     }
 }
 
@@ -79,15 +79,15 @@ impl RelayedProbe {
 
 impl ProbeState {
     pub(crate) fn due(&self) -> Option<Instant> {
-        let probes = self.under_way.iter().map(ActiveProbe::due).min();
+        let probes = self.in_flight.iter().map(ActiveProbe::due).min();
         [probes, self.next_at, self.relays_due].into_iter().flatten().min()
     }
 
     pub(crate) fn postpone(&mut self, by: Duration) {
-        for probe in &mut self.under_way {
-            probe.ask_at = probe.ask_at.map(|at| at + by);
+        for probe in &mut self.in_flight {
+            probe.indirect_probe_at = probe.indirect_probe_at.map(|at| at + by);
             probe.ends_at = probe.ends_at + by;
-            probe.void = true;
+            probe.was_stalled = true;
         }
         for relay in &mut self.relays {
             relay.nack_at = relay.nack_at.map(|at| at + by);
@@ -99,7 +99,7 @@ impl ProbeState {
     }
 
     pub(crate) fn stop(&mut self) {
-        self.under_way.clear();
+        self.in_flight.clear();
         self.next_at = None;
     }
 
@@ -114,29 +114,32 @@ impl Membership {
     pub(crate) fn arm_probes(&mut self, now: Instant) {
         if self.probes.next_at.is_none() && !self.leaving {
             let interval = usize::try_from(nanos(self.config.ping_interval)).unwrap_or(usize::MAX);
-            let phase = Duration::from_nanos(below(&mut self.rng, interval) as u64);
+            let phase = Duration::from_nanos(random_below(&mut self.rng, interval) as u64);
             self.probes.next_at = Some(now + phase);
         }
     }
 
     pub(crate) fn run_probes(&mut self, now: Instant) {
-        for at in 0..self.probes.under_way.len() {
-            if self.probes.under_way[at].ask_at.is_some_and(|ask_at| ask_at <= now) {
-                self.ask_others(at);
+        for at in 0..self.probes.in_flight.len() {
+            if self.probes.in_flight[at]
+                .indirect_probe_at
+                .is_some_and(|indirect_probe_at| indirect_probe_at <= now)
+            {
+                self.request_indirect_probes(at);
             }
         }
         let mut at = 0;
-        while let Some(probe) = self.probes.under_way.get(at) {
+        while let Some(probe) = self.probes.in_flight.get(at) {
             if probe.ends_at <= now {
-                let probe = self.probes.under_way.remove(at);
-                self.judge_probe(now, &probe);
+                let probe = self.probes.in_flight.remove(at);
+                self.fail_probe(now, &probe);
             } else {
                 at += 1;
             }
         }
         if self.probes.next_at.is_some_and(|at| at <= now) {
             self.probes.next_at = None;
-            if let Some(slot) = self.next_in_turn() {
+            if let Some(slot) = self.next_regular_target() {
                 self.probes.next_at = Some(self.start_probe(now, slot, true));
             }
         }
@@ -146,23 +149,27 @@ impl Membership {
     }
 
     /// Starts a probe. Returns the time at which it ends.
-    fn start_probe(&mut self, now: Instant, slot: MemberIndex, in_turn: bool) -> Instant {
+    fn start_probe(&mut self, now: Instant, slot: MemberIndex, is_regular: bool) -> Instant {
         let nonce = self.probes.next_nonce();
         let ends_at = now + self.health.scaled(self.config.ping_interval);
-        self.probes.under_way.push(ActiveProbe {
+        self.probes.in_flight.push(ActiveProbe {
             slot,
             id: self.members.get(slot).id,
             nonce,
-            in_turn,
+            is_regular,
             began: now,
-            ask_at: Some(now + self.health.scaled(self.config.ping_timeout)),
+            indirect_probe_at: Some(now + self.health.scaled(self.config.ping_timeout)),
             ends_at,
             relays: 0,
             nacks_missing: 0,
-            void: false,
+            was_stalled: false,
         });
         self.stats.probes += 1;
-        self.send(GossipPeer::Member(slot), GossipMessage::Ping { nonce, view: self.members.view() }, true);
+        self.send(
+            GossipPeer::Member(slot),
+            GossipMessage::Ping { nonce, view: self.members.table_hash() },
+            true,
+        );
         ends_at
     }
 
@@ -173,13 +180,13 @@ impl Membership {
     /// - the timeout is already at its minimum.
     ///
     /// A skipped suspect is sent a gossip message about the suspicion instead of a ping.
-    fn next_in_turn(&mut self) -> Option<MemberIndex> {
+    fn next_regular_target(&mut self) -> Option<MemberIndex> {
         let limits = self.limits();
-        for _ in 0..PASSED_OVER_MAX.min(self.members.others().len()) {
+        for _ in 0..SKIPPED_SUSPECTS_MAX.min(self.members.others().len()) {
             let slot = self.members.next_target(&mut self.rng)?;
             let suspicion = self.members.get(slot).suspicion.as_ref();
             let passed = self.config.extensions.second_opinion
-                && suspicion.is_some_and(|held| held.is_confirmed(&limits) || held.is_by(self.id));
+                && suspicion.is_some_and(|held| held.is_confirmed(&limits) || held.has_accuser(self.id));
             if !passed {
                 return Some(slot);
             }
@@ -191,21 +198,21 @@ impl Membership {
     /// Decides at random whether to probe a new suspect immediately. On average, each suspect gets [`SECOND_OPINIONS`]
     /// such probes from the whole cluster.
     pub(crate) fn consider_second_opinion(&mut self, now: Instant, slot: MemberIndex) {
-        let probes = &self.probes.under_way;
+        let probes = &self.probes.in_flight;
         if self.config.extensions.second_opinion
             && !self.leaving
-            && probes.iter().filter(|probe| !probe.in_turn).count() < OUT_OF_TURN_MAX
+            && probes.iter().filter(|probe| !probe.is_regular).count() < EXTRA_PROBES_MAX
             && !probes.iter().any(|probe| probe.slot == slot)
-            && below(&mut self.rng, self.members.live()) < SECOND_OPINIONS
+            && random_below(&mut self.rng, self.members.live()) < SECOND_OPINIONS
         {
             self.start_probe(now, slot, false);
         }
     }
 
     /// Requests indirect probes of the target, because its direct ack is late.
-    fn ask_others(&mut self, at: usize) {
-        let probe = &mut self.probes.under_way[at];
-        probe.ask_at = None;
+    fn request_indirect_probes(&mut self, at: usize) {
+        let probe = &mut self.probes.in_flight[at];
+        probe.indirect_probe_at = None;
         let (target, nonce, slot) = (probe.id, probe.nonce, probe.slot);
         let mut picked = std::mem::take(&mut self.picked);
         let (fair, members) = (self.config.extensions.fair_health, &self.members);
@@ -215,7 +222,7 @@ impl Membership {
             self.stats.indirect_probes += 1;
             self.send(GossipPeer::Member(*relay), GossipMessage::PingRequest { nonce, target }, true);
         }
-        let probe = &mut self.probes.under_way[at];
+        let probe = &mut self.probes.in_flight[at];
         probe.relays = u32::try_from(picked.len()).expect("a handful of relays");
         probe.nacks_missing = probe.relays;
         self.picked = picked;
@@ -223,9 +230,9 @@ impl Membership {
 
     /// Ends an unanswered probe and marks its target as a suspect. The failure is ignored if this process was stalled
     /// or received no datagrams at all during the probe.
-    fn judge_probe(&mut self, now: Instant, probe: &ActiveProbe) {
+    fn fail_probe(&mut self, now: Instant, probe: &ActiveProbe) {
         let silent = self.is_silent_since(probe.began, now);
-        if probe.void || silent {
+        if probe.was_stalled || silent {
             self.stats.probes_void += 1;
             if silent && self.config.extensions.local_health {
                 self.health.worse(1);
@@ -237,7 +244,7 @@ impl Membership {
         }
         self.stats.probes_failed += 1;
         if self.config.extensions.local_health {
-            self.health.worse(self.blame(probe));
+            self.health.worse(self.health_penalty(probe));
         }
         self.suspect(now, probe.slot, Some(self.id));
     }
@@ -248,9 +255,9 @@ impl Membership {
     /// missing nack. With the `fair_health` option, the first matching rule applies:
     /// - If most nacks arrived, the penalty is 0.
     /// - If other members also suspect the target, only the missing nacks count.
-    fn blame(&self, probe: &ActiveProbe) -> u32 {
+    fn health_penalty(&self, probe: &ActiveProbe) -> u32 {
         let suspicion = self.members.get(probe.slot).suspicion.as_ref();
-        let shared = suspicion.is_some_and(|suspicion| suspicion.is_shared(self.id));
+        let shared = suspicion.is_some_and(|suspicion| suspicion.has_other_accuser(self.id));
         // Nacks from most relays show that this member can send and receive.
         let heard = probe.nacks_missing * 2 < probe.relays;
         match self.config.extensions.fair_health {
@@ -261,12 +268,13 @@ impl Membership {
     }
 
     pub(crate) fn on_ack(&mut self, peer: GossipPeer, nonce: u32) {
-        let (from, _) = self.name_of(peer);
-        let mut probes = self.probes.under_way.iter();
-        let answered =
-            probes.position(|probe| probe.nonce == nonce && (probe.id == from || probe.ask_at.is_none()));
+        let (from, _) = self.id_and_boot_of(peer);
+        let mut probes = self.probes.in_flight.iter();
+        let answered = probes.position(|probe| {
+            probe.nonce == nonce && (probe.id == from || probe.indirect_probe_at.is_none())
+        });
         if let Some(at) = answered {
-            self.probes.under_way.remove(at);
+            self.probes.in_flight.remove(at);
             self.stats.acks += 1;
             self.health.better();
             return;
@@ -277,14 +285,14 @@ impl Membership {
         };
         let relay = relays.swap_remove(at);
         if self.members.same(relay.requester, relay.requester_id) {
-            let ack = GossipMessage::Ack { nonce: relay.requester_nonce, view: self.members.view() };
+            let ack = GossipMessage::Ack { nonce: relay.requester_nonce, view: self.members.table_hash() };
             self.send(GossipPeer::Member(relay.requester), ack, true);
         }
     }
 
     pub(crate) fn on_nack(&mut self, peer: GossipPeer, nonce: u32) {
-        let mut probes = self.probes.under_way.iter_mut();
-        if let Some(probe) = probes.find(|probe| probe.nonce == nonce && probe.ask_at.is_none())
+        let mut probes = self.probes.in_flight.iter_mut();
+        if let Some(probe) = probes.find(|probe| probe.nonce == nonce && probe.indirect_probe_at.is_none())
             && matches!(peer, GossipPeer::Member(_))
         {
             probe.nacks_missing = probe.nacks_missing.saturating_sub(1);
@@ -314,7 +322,7 @@ impl Membership {
         allowance.used += 1;
         let requester_id = member.id;
         if target == self.id {
-            self.send(peer, GossipMessage::Ack { nonce, view: self.members.view() }, true);
+            self.send(peer, GossipMessage::Ack { nonce, view: self.members.table_hash() }, true);
             return Ok(());
         }
         let slot = self.members.find(target).filter(|slot| self.members.get(*slot).status.is_live());
@@ -339,7 +347,7 @@ impl Membership {
         self.stats.relays += 1;
         self.send(
             GossipPeer::Member(slot),
-            GossipMessage::Ping { nonce: own_nonce, view: self.members.view() },
+            GossipMessage::Ping { nonce: own_nonce, view: self.members.table_hash() },
             false,
         );
         Ok(())

@@ -18,7 +18,7 @@ use crate::events::Event;
 use crate::identity::{GossipId, Incarnation, MemberIndex, Status};
 use crate::keyring::TAG_BYTES;
 use crate::member;
-use crate::members::below;
+use crate::members::random_below;
 use crate::outbox::GossipNotice;
 use crate::queue::QueuedBroadcast;
 use crate::suspicion::Suspicion;
@@ -26,7 +26,7 @@ use crate::wire::{DatagramReader, GossipMessage, MemberRecord, MemberUpdate};
 use crate::{NEW_PER_DATAGRAM_MAX, NEW_PER_SECOND_MAX};
 
 /// Piggybacking stops once this many queued updates have failed to fit into the datagram's remaining space.
-const MISFITS_MAX: usize = 4;
+const SKIPPED_UPDATES_MAX: usize = 4;
 
 /// A token bucket that limits how many new members are accepted per second.
 #[derive(Debug)]
@@ -139,7 +139,9 @@ impl Membership {
                 (Status::Alive, Status::Suspect) => self.suspect(now, slot, None),
                 (Status::Alive | Status::Suspect, Status::Left) => self.mark_left(now, slot),
                 // The peer counts the member as alive. If it is alive, it will refute its death when it is told of it.
-                (Status::Dead, Status::Alive | Status::Suspect) if merge => self.tell_dead(now, slot, false),
+                (Status::Dead, Status::Alive | Status::Suspect) if merge => {
+                    self.notify_declared_dead(now, slot, false)
+                }
                 _ => {}
             }
         }
@@ -161,7 +163,7 @@ impl Membership {
             None => rumored.refuted(),
         };
         self.members.change(MemberIndex::SELF, now, |own| own.incarnation = above);
-        self.spread_self(now);
+        self.queue_own_update(now);
     }
 
     fn on_new(&mut self, now: Instant, record: &MemberRecord<'_>, merge: bool, effects: &mut UpdateEffects) {
@@ -169,7 +171,7 @@ impl Membership {
             return;
         }
         effects.new_members += 1;
-        if effects.new_members > NEW_PER_DATAGRAM_MAX || !self.allowance.take(now) {
+        if effects.new_members > NEW_PER_DATAGRAM_MAX || !self.new_member_limiter.take(now) {
             self.stats.members_refused += 1;
             return;
         }
@@ -179,7 +181,7 @@ impl Membership {
         };
         self.begin_session(slot);
         self.joined_event(slot);
-        self.pass_on(now, slot, merge);
+        self.queue_for_gossip(now, slot, merge);
         self.arm_probes(now);
         if record.status == Status::Suspect {
             self.suspect(now, slot, None);
@@ -190,7 +192,7 @@ impl Membership {
     ///
     /// `merge` marks an update from anti-entropy, which needs no gossip. Such an update only replaces outdated news
     /// that is already queued.
-    fn pass_on(&mut self, now: Instant, slot: MemberIndex, merge: bool) {
+    fn queue_for_gossip(&mut self, now: Instant, slot: MemberIndex, merge: bool) {
         if merge {
             // Older news of the member may be queued, and has to be replaced.
             if self.queue.contains(slot) {
@@ -205,9 +207,10 @@ impl Membership {
     /// Sets up the sequence numbers and handshake state for a member that is new or has restarted.
     fn begin_session(&mut self, slot: MemberIndex) {
         let (id, boot) = (self.members.get(slot).id, self.members.get(slot).boot);
-        let doubted = self.members.is_retired(boot);
-        let proven = self.hello.adopt(id, boot);
-        self.members.get_mut(slot).session = proven.unwrap_or_else(|| self.hello.new_session(doubted));
+        let needs_handshake = self.members.is_retired(boot);
+        let proven = self.hello.take_greeted_session(id, boot);
+        self.members.get_mut(slot).session =
+            proven.unwrap_or_else(|| self.hello.new_session(needs_handshake));
     }
 
     /// Overwrites a known member's table entry with newer state received from a peer.
@@ -255,7 +258,7 @@ impl Membership {
                 self.event(Event::MetadataChanged { name, addr, incarnation, metadata });
             }
         }
-        self.pass_on(now, slot, merge);
+        self.queue_for_gossip(now, slot, merge);
         self.arm_probes(now);
         match record.status {
             Status::Suspect if !goes_on => self.suspect(now, slot, None),
@@ -417,10 +420,10 @@ impl Membership {
             Status::Suspect if self.config.extensions.evidence_veto => {
                 let limits = self.limits();
                 let suspicion = self.members.get_mut(slot).suspicion.as_mut();
-                let counts = suspicion.expect("a suspect has a suspicion").veto(now, &limits);
+                let counts = suspicion.expect("a suspect has a suspicion").restart_timer(now, &limits);
                 self.stats.vetoes += u64::from(counts);
             }
-            Status::Dead => self.tell_dead(now, slot, false),
+            Status::Dead => self.notify_declared_dead(now, slot, false),
             _ => {}
         }
     }
@@ -428,7 +431,7 @@ impl Membership {
     /// Notifies a member that it was declared dead, so that it can refute the claim.
     ///
     /// Each member gets at most one notice per `ping_interval`. Set `again` to bypass this limit.
-    pub(crate) fn tell_dead(&mut self, now: Instant, slot: MemberIndex, again: bool) {
+    pub(crate) fn notify_declared_dead(&mut self, now: Instant, slot: MemberIndex, again: bool) {
         let member = self.members.get(slot);
         if !again
             && member
@@ -450,7 +453,7 @@ impl Membership {
         }
         self.reconnect_due = None;
         if let Some(slot) = self.members.random_dead(Instant::ZERO, &mut self.rng) {
-            self.tell_dead(now, slot, true);
+            self.notify_declared_dead(now, slot, true);
             self.reconnect_due = Some(now + self.jittered(self.config.reconnect_interval));
         }
     }
@@ -461,7 +464,7 @@ impl Membership {
         if self.config.extensions.local_health {
             self.health.worse(1);
         }
-        self.spread_self(now);
+        self.queue_own_update(now);
     }
 
     fn named(&self, slot: MemberIndex) -> (std::sync::Arc<str>, Incarnation) {
@@ -479,7 +482,7 @@ impl Membership {
     pub(crate) fn arm_gossip(&mut self, now: Instant) {
         if self.gossip_due.is_none() && !self.members.others().is_empty() {
             let interval = usize::try_from(nanos(self.config.gossip_interval)).unwrap_or(usize::MAX);
-            let phase = Duration::from_nanos(below(&mut self.rng, interval) as u64);
+            let phase = Duration::from_nanos(random_below(&mut self.rng, interval) as u64);
             self.gossip_due = Some(now + phase);
         }
     }
@@ -501,7 +504,7 @@ impl Membership {
         let young = now.as_nanos().saturating_sub(nanos(self.config.gossip_to_dead));
         for slot in &mut picked {
             let all = self.members.others().len() + self.members.gone();
-            if below(&mut self.rng, all) >= self.members.others().len()
+            if random_below(&mut self.rng, all) >= self.members.others().len()
                 && let Some(dead) = self.members.random_dead(Instant::from_nanos(young), &mut self.rng)
             {
                 *slot = dead;
@@ -534,7 +537,7 @@ impl Membership {
         let limit = self.config.retransmit_multiplier * (self.members.live().ilog10() + 1);
         let mut taken: [Option<QueuedBroadcast>; 64] = [None; 64];
         let (mut count, mut misfits, mut records) = (0, 0, 0);
-        while count < taken.len() && misfits < MISFITS_MAX && records < NEW_PER_DATAGRAM_MAX {
+        while count < taken.len() && misfits < SKIPPED_UPDATES_MAX && records < NEW_PER_DATAGRAM_MAX {
             let Some(mut entry) = self.queue.pop() else { break };
             let mark = packet.len();
             records += usize::from(self.put_update(entry.slot, packet));

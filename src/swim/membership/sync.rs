@@ -19,7 +19,7 @@ use crate::auth;
 use crate::identity::{GossipId, MemberIndex, Status};
 use crate::keyring::TAG_BYTES;
 use crate::member;
-use crate::members::{MemberTable, below};
+use crate::members::{MemberTable, random_below};
 use crate::wire::{
     self, BUCKETS, EncodedNumbers, GossipMessage, PAGE_ENTRY_BYTES, PAGE_FIXED_BYTES, PULL_FIXED_BYTES,
 };
@@ -30,8 +30,8 @@ const PAGES_MAX: usize = 4;
 const RECORD_DATAGRAMS_MAX: usize = 10;
 /// Minimum number of ping intervals between anti-entropy rounds when the gossip queue is short but not empty. Gossip
 /// spreads a few updates faster than anti-entropy does.
-const PATIENCE_INTERVALS: u32 = 10;
-const FEW_NEWS: usize = 16;
+const SYNC_DELAY_INTERVALS: u32 = 10;
+const SHORT_GOSSIP_QUEUE: usize = 16;
 
 #[derive(Debug, Default)]
 pub(crate) struct AntiEntropy {
@@ -52,22 +52,22 @@ impl AntiEntropy {
 }
 
 impl Membership {
-    /// Schedules anti-entropy if `view`, the hash of the peer's member table, differs from the local table's hash.
-    pub(crate) fn compare_views(&mut self, now: Instant, peer: GossipPeer, view: u32) {
-        if view == self.members.view() || self.sync.due.is_some() || self.leaving {
+    /// Schedules anti-entropy if `table_hash`, the hash of the peer's member table, differs from the local table's hash.
+    pub(crate) fn compare_table_hashes(&mut self, now: Instant, peer: GossipPeer, table_hash: u32) {
+        if table_hash == self.members.table_hash() || self.sync.due.is_some() || self.leaving {
             return;
         }
         // A little news spreads faster by gossip than by pages. Much news spreads faster by comparing tables.
         let patience = match self.queue.len() {
             0 => 0,
-            1..FEW_NEWS => PATIENCE_INTERVALS,
+            1..SHORT_GOSSIP_QUEUE => SYNC_DELAY_INTERVALS,
             _ => 1,
         };
         let patience = self.config.ping_interval * patience;
         if self.sync.last.is_some_and(|last| now.since(last) < patience) {
             return;
         }
-        let (id, _) = self.name_of(peer);
+        let (id, _) = self.id_and_boot_of(peer);
         self.arm_sync(now, Some(id));
     }
 
@@ -90,7 +90,7 @@ impl Membership {
         let named = self.sync.with.and_then(|id| self.members.find(id));
         let slot = match named.filter(|slot| self.members.get(*slot).status.is_live()) {
             Some(slot) => slot,
-            None => others[below(&mut self.rng, others.len())],
+            None => others[random_below(&mut self.rng, others.len())],
         };
         self.start_sync(now, GossipPeer::Member(slot));
     }
@@ -113,7 +113,7 @@ impl Membership {
         if !differing.contains(&true) {
             return;
         }
-        let first = below(&mut self.rng, BUCKETS);
+        let first = random_below(&mut self.rng, BUCKETS);
         let mut entries: Vec<(usize, GossipId, super::Incarnation)> = self
             .members
             .iter()
@@ -168,7 +168,7 @@ impl Membership {
     ) {
         let most = (self.config.datagram_bytes_max - PULL_FIXED_BYTES) / 8;
         let most = most.min(NEW_PER_DATAGRAM_MAX * RECORD_DATAGRAMS_MAX);
-        let mut new_left = self.allowance.left(now) as usize;
+        let mut new_left = self.new_member_limiter.left(now) as usize;
         let (mut lacking, mut owed, mut listed) = (Vec::new(), Vec::new(), Vec::new());
         let mut refused = false;
         for (id, incarnation) in entries.entries() {
@@ -195,7 +195,7 @@ impl Membership {
                 owed.push(slot);
             } else if member.status == Status::Dead {
                 // The peer counts the member as alive. If it is alive, it will refute its death when it is told of it.
-                self.tell_dead(now, slot, false);
+                self.notify_declared_dead(now, slot, false);
             }
         }
         listed.sort_unstable();

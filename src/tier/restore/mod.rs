@@ -24,7 +24,7 @@ use crate::{Fault, Offsets, Tier, World};
 /// A cluster that has been silent for three of its intervals, and for this long, is taken to be gone.
 const SILENT_MS_MIN: i64 = 30_000;
 /// The interval that a cluster without heartbeats is taken to have at least.
-const USUAL_INTERVAL_MS: i64 = 60_000;
+const DEFAULT_INTERVAL_MS: i64 = 60_000;
 /// A restore has so many requests in flight.
 const REQUESTS_MAX: usize = 64;
 /// How often it repeats one that has failed.
@@ -167,7 +167,7 @@ impl<W: World> Tier<W> {
                 "the bucket has no manifest and no records under this prefix: check `storage.remote.url`";
             return Err(Fault::Other(words.into()));
         }
-        plan.topics.iter().try_for_each(|topic| check_twin(topic, &self.world.image()))?;
+        plan.topics.iter().try_for_each(|topic| check_existing_topic(topic, &self.world.image()))?;
         self.check_liveness(&mut plan).await?;
         plan.cut_offsets();
         Ok(plan)
@@ -223,15 +223,16 @@ impl<W: World> Tier<W> {
     }
 
     async fn check_liveness(&self, plan: &mut Restore) -> Result<(), Fault> {
-        let mut interval_ms = USUAL_INTERVAL_MS.max(self.settings.interval.as_millis() as i64);
+        let mut interval_ms = DEFAULT_INTERVAL_MS.max(self.settings.interval.as_millis() as i64);
         if let Some(newest) = self.with_retries(async || self.claims().await).await?.first() {
             // An older release has no heartbeats, and writes the time into its claim.
             let name = PrefixClaim { heartbeat: None, ..newest.clone() }.name();
             let signed =
                 self.world.get(&name, None).await.and_then(|bytes| format::open(SIGN, &name, &bytes));
             plan.written_ms = plan.written_ms.max(unless_lost(signed)?.unwrap_or(0));
-            if let Some(beat) = newest.heartbeat {
-                (plan.written_ms, interval_ms) = (plan.written_ms.max(beat.wall_ms), beat.interval_ms);
+            if let Some(write_heartbeat) = newest.heartbeat {
+                (plan.written_ms, interval_ms) =
+                    (plan.written_ms.max(write_heartbeat.wall_ms), write_heartbeat.interval_ms);
             }
         }
         plan.silent_ms = self.world.wall_ms().saturating_sub(plan.written_ms).max(0);
@@ -277,7 +278,7 @@ impl<W: World> Tier<W> {
     pub async fn take_over(&self, plan: &Restore) -> Result<(), Fault> {
         let image = self.world.image();
         // A client may have created a topic of the same name since the plan was made.
-        plan.topics.iter().try_for_each(|topic| check_twin(topic, &image))?;
+        plan.topics.iter().try_for_each(|topic| check_existing_topic(topic, &image))?;
         if plan.consent.read_only {
             return Ok(());
         }
@@ -311,13 +312,16 @@ impl<W: World> Tier<W> {
             heartbeat: None,
             cluster: image.cluster_id.to_string(),
         };
-        self.with_retries(async || self.sign(&claim).await).await?;
-        self.with_retries(async || self.beat(&self.own_claim().await?).await).await
+        self.with_retries(async || self.write_claim(&claim).await).await?;
+        self.with_retries(async || self.write_heartbeat(&self.own_claim().await?).await).await
     }
 }
 
 /// Checks that a topic of the same name in this cluster is from an earlier attempt, and lacks nothing.
-fn check_twin(TopicRestore { name, tiered_topic, .. }: &TopicRestore, own: &Image) -> Result<(), Fault> {
+fn check_existing_topic(
+    TopicRestore { name, tiered_topic, .. }: &TopicRestore,
+    own: &Image,
+) -> Result<(), Fault> {
     let Some(twin) = own.topic_like(name) else { return Ok(()) };
     let Some(restored) = own.tiers.shelves.get(&twin.id).filter(|of| of.folder == tiered_topic.folder) else {
         return Err(Fault::Other(format!(

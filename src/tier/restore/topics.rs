@@ -11,7 +11,7 @@ use highwater_metadata::topic_config::{REMOTE, is_tiered};
 use highwater_shards::ids::{LeaderEpoch, NodeId, Offset, PartitionIndex, TopicId};
 
 use super::{REQUESTS_MAX, Restore, TopicRestore};
-use crate::chain::{GAPS_FROM, chain, gap, is_gap};
+use crate::chain::{FIRST_GAP_NUMBER, chain, gap, is_gap};
 use crate::format::{ObjectLabel, TOPICS, folder_name, object_name};
 use crate::objects::{FolderInventory, inventories, is_listed};
 use crate::spans::PartitionSpan;
@@ -110,8 +110,9 @@ impl<W: World> Tier<W> {
         let (tiers, mut later) = (plan.image.tiers.clone(), UploadsAfterManifest::default());
         let is_later = |at: &u64| *at >= tiers.object_next || tiers.intents.contains_key(at);
         let is_garbage = |at: &u64| tiers.garbage.contains_key(&Garbage::Object(folder, *at));
-        let objects =
-            inventory.range(..GAPS_FROM).filter(|(at, _)| (!is_known || is_later(at)) && !is_garbage(at));
+        let objects = inventory
+            .range(..FIRST_GAP_NUMBER)
+            .filter(|(at, _)| (!is_known || is_later(at)) && !is_garbage(at));
         for some in Vec::from_iter(objects).chunks(REQUESTS_MAX) {
             let footers = some
                 .iter()
@@ -188,7 +189,7 @@ impl<W: World> Tier<W> {
 }
 
 fn last_object(inventory: &FolderInventory) -> u64 {
-    inventory.range(..GAPS_FROM).next_back().map_or(0, |(object, _)| *object)
+    inventory.range(..FIRST_GAP_NUMBER).next_back().map_or(0, |(object, _)| *object)
 }
 
 /// Describes a topic that only its objects know of, with one partition.

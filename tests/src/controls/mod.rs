@@ -72,7 +72,7 @@ impl ControlRunCounts {
             ("nodes fenced", self.fenced),
             ("elections asked for", self.elections),
             ("stops", self.stops),
-            ("wishes for other in-sync replicas", self.isr_proposals),
+            ("ISR proposals", self.isr_proposals),
             ("members refused", self.isr_refused),
             ("reassignments", self.reassignments),
             ("leaders changed", self.leaders_changed),

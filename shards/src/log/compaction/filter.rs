@@ -7,7 +7,7 @@ use super::keys::KeyMap;
 use crate::batch::codec::{self, CodecError};
 use crate::batch::{
     BatchError, BatchHeader, Compression, HEADER_BYTES, RebuiltBatch, Records, TimestampType, plain_records,
-    put_emptied, put_rebuilt,
+    put_header_only, put_rebuilt,
 };
 use crate::ids::{Offset, ProducerId};
 use crate::transaction::ledger::Ledger;
@@ -112,7 +112,7 @@ fn emptied(header: &BatchHeader, batch: &[u8], header_stays: bool, out: &mut Vec
     if !header_stays {
         return BatchRetention::Gone;
     }
-    put_emptied(out, header, batch);
+    put_header_only(out, header, batch);
     BatchRetention::Rewritten { records: 0 }
 }
 

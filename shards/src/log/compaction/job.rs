@@ -57,7 +57,7 @@ pub struct Cleaning {
     scratch: FilterBuffers,
     /// Whether this job has had to copy a batch without compacting it. That batch may hold an old value of any key, so
     /// new tombstones after the batch must not expire.
-    is_behind_whole: bool,
+    has_uncompacted_batch: bool,
     /// The latest pending delete horizon among the batches that stay, and whether this job has set it. One that this
     /// job has set ranks higher, because an older one may stem from a longer `delete.retention.ms`.
     horizon: Option<(bool, i64)>,
@@ -184,7 +184,7 @@ impl Cleaning {
             in_flight: None,
             is_cancelled: false,
             scratch: FilterBuffers::default(),
-            is_behind_whole: false,
+            has_uncompacted_batch: false,
             horizon: None,
             held: None,
             credit: 0,
@@ -195,7 +195,7 @@ impl Cleaning {
     }
 
     /// Creates a job for segments without dirty records. It removes their expired tombstones, and needs no first pass.
-    pub(crate) fn of_clean(job: Job) -> Self {
+    pub(crate) fn for_clean_segments(job: Job) -> Self {
         let cleaned = job.dirty_from;
         let mut cleaning = Self::new(job);
         if !cleaning.segments.is_empty() {
@@ -530,13 +530,13 @@ impl Cleaning {
             frame.header.producer.is_some_and(|p| self.producers.get(&p.id) == Some(&frame.base));
         let header_stays = is_last || is_remembered;
         let retention =
-            self.rule.retention(frame, batch, header_stays, self.is_behind_whole, &mut self.scratch);
+            self.rule.retention(frame, batch, header_stays, self.has_uncompacted_batch, &mut self.scratch);
         self.done.records_in += u64::from(frame.header.records);
         let (records, is_new) = match retention {
             BatchRetention::Gone => return,
             BatchRetention::Unchanged => (frame.header.records, false),
             BatchRetention::Whole => {
-                self.is_behind_whole = true;
+                self.has_uncompacted_batch = true;
                 self.done.kept_whole += 1;
                 (frame.header.records, false)
             }

@@ -19,15 +19,15 @@ pub(super) const BLOCK_BYTES: usize = 1024 * 1024;
 const BLOCK_REST_MIN: usize = 64 * 1024;
 /// Maximum number of full blocks that are kept for reuse. Reuse avoids the page faults of a fresh allocation, which
 /// cost more than copying the batches into the block.
-const USED_MAX: usize = 1024;
+const POOL_BLOCKS_MAX: usize = 1024;
 /// A pool of up to this many blocks never shrinks.
-const KEPT_MIN: usize = 32;
+const POOL_BLOCKS_MIN: usize = 32;
 /// A larger pool keeps `1 / SPARE_SHARE` of its blocks free for the next burst. Further free blocks go gradually, one
 /// for each block that fills up.
 const SPARE_SHARE: usize = 8;
 /// Maximum number of blocks that a search of the reuse pool checks, oldest first. If only the oldest block were
 /// checked, a slow reader could prevent all reuse by holding that block.
-const ASKED_MAX: usize = 4;
+const POOL_PROBES_MAX: usize = 4;
 
 /// The block that is being filled, and a pool of full blocks that are kept for reuse.
 #[derive(Debug, Default)]
@@ -66,7 +66,7 @@ impl BlockPool {
         if self.current_bytes == BLOCK_BYTES {
             self.used.push_back(used_up);
         }
-        if self.used.len() > USED_MAX {
+        if self.used.len() > POOL_BLOCKS_MAX {
             self.used.pop_front();
         }
         let mut next = match bytes {
@@ -75,7 +75,7 @@ impl BlockPool {
         };
         // Blocks become free oldest first.
         let beyond_spares = self.used.len() / SPARE_SHARE;
-        if self.used.len() > KEPT_MIN && self.used[beyond_spares].try_reclaim(BLOCK_BYTES + SECTOR) {
+        if self.used.len() > POOL_BLOCKS_MIN && self.used[beyond_spares].try_reclaim(BLOCK_BYTES + SECTOR) {
             drop(self.take_free());
         }
         let next = next.get_or_insert_with(|| BytesMut::with_capacity(bytes + SECTOR));
@@ -89,7 +89,7 @@ impl BlockPool {
 
     /// Takes a block from the reuse pool, if it finds one whose bytes are no longer in use.
     fn take_free(&mut self) -> Option<BytesMut> {
-        let asked = self.used.len().min(ASKED_MAX);
+        let asked = self.used.len().min(POOL_PROBES_MAX);
         let free = (0..asked).find(|&i| self.used[i].try_reclaim(BLOCK_BYTES + SECTOR))?;
         self.used.remove(free)
     }

@@ -27,7 +27,7 @@ use crate::log::disk::{DiskError, DiskOp, FileName, FileNo, OpNo};
 use crate::time::Instant;
 
 /// Delay after a failure before the next attempt to create a journal file.
-const MAKE_RETRY: Duration = Duration::from_secs(1);
+const CREATE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A fake file size that marks a journal file as never to be written again. The mark works because files of the wrong
 /// size are never recycled.
@@ -79,7 +79,7 @@ pub(super) struct JournalFiles {
     spares: BTreeMap<FileNo, u64>,
     /// The files whose header is not yet known to be durable, ordered by number. Once a header is durable, the files
     /// before its `oldest` field can be recycled or removed.
-    announced: VecDeque<StartedFile>,
+    unflushed_headers: VecDeque<StartedFile>,
     /// Only files with a lower number may be recycled or removed. Recovery never needs such files, even without a
     /// checkpoint.
     ///
@@ -94,7 +94,7 @@ pub(super) struct JournalFiles {
     removing: Option<(OpNo, FileNo)>,
     /// When to retry a failed file creation; `None` if the last attempt succeeded. No new file becomes available until
     /// a retry succeeds.
-    again_at: Option<Instant>,
+    create_retry_at: Option<Instant>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -134,13 +134,13 @@ impl JournalFiles {
             full_bytes: 0,
             oldest,
             spares,
-            announced: VecDeque::new(),
+            unflushed_headers: VecDeque::new(),
             free_below: FileNo(0),
             unusable,
             enlarged: BTreeMap::new(),
             creation: None,
             removing: None,
-            again_at: None,
+            create_retry_at: None,
         };
         for begun in begun {
             files.push_begun(begun);
@@ -180,7 +180,7 @@ impl JournalFiles {
     /// can fill a file faster than a busy disk creates the next.
     pub fn ahead(&self) -> u64 {
         // A failed attempt is repeated even if adoption has ended since.
-        if self.is_adopting || self.cannot_be_made() { 3 } else { 1 }
+        if self.is_adopting || self.has_creation_failed() { 3 } else { 1 }
     }
 
     pub fn mark_adopted(&mut self, file: FileNo) {
@@ -217,17 +217,17 @@ impl JournalFiles {
             assert!(last.file < begun.file, "files are begun in order");
             self.full_bytes += bytes;
         }
-        self.announced.push_back(begun);
+        self.unflushed_headers.push_back(begun);
         self.begun.push_back((begun, self.size_of(begun.file)));
     }
 
     /// Records that every chunk up to sequence `flushed` is durable. This may allow released files to be recycled.
     pub fn on_flushed(&mut self, flushed: u64) {
-        while let Some(begun) = self.announced.front()
+        while let Some(begun) = self.unflushed_headers.front()
             && begun.sequence <= flushed
         {
             self.free_below = self.free_below.max(begun.oldest);
-            self.announced.pop_front();
+            self.unflushed_headers.pop_front();
         }
     }
 
@@ -269,7 +269,7 @@ impl JournalFiles {
     pub fn next_op(&mut self, now: Instant, wanted: Option<FileNo>, ops: &mut OpCounter) -> Option<DiskOp> {
         if let Some(file) = wanted
             && self.creation.is_none()
-            && self.again_at.is_none_or(|at| at <= now)
+            && self.create_retry_at.is_none_or(|at| at <= now)
             && let Some(method) = self.creation_method(file)
         {
             let (op, size) = (ops.next(), self.size_of(file));
@@ -327,24 +327,24 @@ impl JournalFiles {
     /// Whether a pending write will make an old file recyclable as `wanted`, once the write is durable.
     fn frees_soon(&self, wanted: FileNo) -> bool {
         // Only the headers of files before `wanted` count. Later headers cannot be written until `wanted` exists.
-        let on_its_way = self.announced.iter().rev().find(|begun| begun.file < wanted);
+        let on_its_way = self.unflushed_headers.iter().rev().find(|begun| begun.file < wanted);
         on_its_way
             .is_some_and(|begun| self.spares.range(..begun.oldest).any(|(_, &bytes)| bytes == self.bytes))
     }
 
     /// Whether the last attempt to create a file failed. Until a retry succeeds, the journal can only fill its existing
     /// files.
-    pub fn cannot_be_made(&self) -> bool {
-        self.again_at.is_some()
+    pub fn has_creation_failed(&self) -> bool {
+        self.create_retry_at.is_some()
     }
 
     /// Returns when to retry creating the file `wanted`, or `None` if no retry is pending.
-    pub fn make_again_at(&self, wanted: FileNo) -> Option<Instant> {
-        self.again_at.filter(|_| self.creation.is_none() && self.creation_method(wanted).is_some())
+    pub fn next_create_retry(&self, wanted: FileNo) -> Option<Instant> {
+        self.create_retry_at.filter(|_| self.creation.is_none() && self.creation_method(wanted).is_some())
     }
 
     /// Handles the result of creating or recycling a file.
-    pub fn on_made(
+    pub fn on_created(
         &mut self,
         now: Instant,
         op: OpNo,
@@ -362,7 +362,7 @@ impl JournalFiles {
                 self.unusable.remove(&file);
                 self.enlarged.remove(&file);
                 self.ready.insert(file, bytes);
-                self.again_at = None;
+                self.create_retry_at = None;
             }
             // What is written from now on would go to files that no recovery finds.
             (Err(DiskError::Missing), CreationMethod::Prepare) => {
@@ -374,7 +374,7 @@ impl JournalFiles {
                 if matches!(method, CreationMethod::Recycle(_)) {
                     self.unusable.insert(file);
                 }
-                self.again_at = Some(now + MAKE_RETRY);
+                self.create_retry_at = Some(now + CREATE_RETRY_DELAY);
             }
         }
         Ok(())

@@ -213,4 +213,4 @@ impl OpCounter {
 }
 
 /// The error that is reported when a file ends too early: `EIO`.
-pub(super) const CUT_SHORT: DiskError = DiskError::Io(5);
+pub(super) const UNEXPECTED_EOF: DiskError = DiskError::Io(5);

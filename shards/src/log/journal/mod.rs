@@ -34,7 +34,7 @@ pub use io::{
     AppendRefused, AppendedBatch, AppendedNote, CutReason, JournalEvent, JournalStart, JournalTruncation,
     OPS_FROM, RecoveryReport, Urgency,
 };
-use io::{CUT_SHORT, OpCounter};
+use io::{OpCounter, UNEXPECTED_EOF};
 pub use position::{LogPosition, Marker, ReplayStart};
 use recovery::{JournalRecovery, JournalRecoveryStep};
 use writer::JournalWriter;

@@ -76,9 +76,9 @@ const GROUP_CHUNKS: usize = 8;
 ///
 /// On a full disk, topic deletion and retention must write a note before they can free any space. So if the journal
 /// cannot create another file, batches may not use this many bytes at the end of the last file.
-const KEPT_FOR_NOTES: u64 = 256 * 1024;
+const NOTE_RESERVE_BYTES: u64 = 256 * 1024;
 /// Delay before retrying a write that failed because the disk was full.
-const ROOM_RETRY: Duration = Duration::from_secs(1);
+const DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct JournalWriter {
@@ -108,7 +108,7 @@ pub(super) struct JournalWriter {
     /// Number of chunks at the front of `chunks` whose writes have been issued.
     issued: usize,
     /// When to retry a write that failed because the disk was full; `None` while there is space.
-    room_at: Option<Instant>,
+    disk_full_retry_at: Option<Instant>,
     /// The disk writes in flight, as `(operation id, sequence number of the chunk being written)`.
     writing: Vec<(OpNo, u64)>,
     syncing: Option<(OpNo, FileNo)>,
@@ -162,7 +162,7 @@ impl JournalWriter {
             open: None,
             chunks: VecDeque::new(),
             issued: 0,
-            room_at: None,
+            disk_full_retry_at: None,
             writing: Vec::new(),
             syncing: None,
             flushed,
@@ -189,7 +189,7 @@ impl JournalWriter {
         urgency: Urgency,
     ) -> Result<AppendedBatch, AppendRefused> {
         let need = ENTRY_HEADER_BYTES + batch.len();
-        let kept = KEPT_FOR_NOTES.min(self.config.file_bytes / 8);
+        let kept = NOTE_RESERVE_BYTES.min(self.config.file_bytes / 8);
         let before = self.open_for(now, need, kept)?;
         let block = self.blocks.current();
         let len = u32::try_from(batch.len()).expect("a batch fits a file, whose sectors fit 32 bits");
@@ -256,7 +256,9 @@ impl JournalWriter {
     fn make_room(&mut self, now: Instant, need: usize, kept: u64) -> Result<(), AppendRefused> {
         let fits = self.open.as_ref().is_some_and(|open| open.len + need <= open.len_max);
         // A file that is still being created is waited for. If it could not be created, the append is refused.
-        if self.room_at.is_some() || (self.files.cannot_be_made() && !self.has_place(fits, need, kept)) {
+        if self.disk_full_retry_at.is_some()
+            || (self.files.has_creation_failed() && !self.has_file_space(fits, need, kept))
+        {
             self.refused_as_full = true;
             return Err(AppendRefused::Full);
         }
@@ -281,7 +283,10 @@ impl JournalWriter {
     /// See [`super::Journal::leave_file`].
     pub fn leave_file(&mut self, now: Instant) -> Option<Marker> {
         let is_ready = self.files.is_ready(FileNo(self.next.file.0 + 1)) && !self.cannot_grow();
-        if self.stop != JournalShutdown::No || self.room_at.is_some() || self.next.position == 0 || !is_ready
+        if self.stop != JournalShutdown::No
+            || self.disk_full_retry_at.is_some()
+            || self.next.position == 0
+            || !is_ready
         {
             return None;
         }
@@ -298,7 +303,7 @@ impl JournalWriter {
     /// - `fits`: whether the entry joins the write that is being assembled, instead of starting a new write.
     /// - `need`: the entry's size in bytes.
     /// - `kept`: bytes to leave free in the newest file.
-    fn has_place(&self, fits: bool, need: usize, kept: u64) -> bool {
+    fn has_file_space(&self, fits: bool, need: usize, kept: u64) -> bool {
         let (at, len) = match &self.open {
             Some(open) if fits => (open.at, open.len + need),
             _ => (self.place(CHUNK_HEADER_BYTES + need), CHUNK_HEADER_BYTES + need),
@@ -471,8 +476,8 @@ impl JournalWriter {
 
     fn next_write(&mut self, now: Instant, ops: &mut OpCounter) -> Option<DiskOp> {
         // After a write found no space, a single write tests whether there is space again.
-        let writes_max = if self.room_at.is_some() { 1 } else { self.config.writes_in_flight_max };
-        if self.writing.len() >= writes_max || self.room_at.is_some_and(|at| now < at) {
+        let writes_max = if self.disk_full_retry_at.is_some() { 1 } else { self.config.writes_in_flight_max };
+        if self.writing.len() >= writes_max || self.disk_full_retry_at.is_some_and(|at| now < at) {
             return None;
         }
         // Chunks after one that found no space may have been given to the disk already.
@@ -508,7 +513,7 @@ impl JournalWriter {
         }
         let of_group = || self.chunks.iter().take_while(|c| c.sequence <= group);
         let file = of_group().find(|c| matches!(c.state, ChunkState::Written))?.file;
-        let is_full = self.room_at.is_some();
+        let is_full = self.disk_full_retry_at.is_some();
         let is_incomplete = of_group().filter(|c| c.file == file).any(|c| match c.state {
             ChunkState::Writing { sync } => !sync,
             // While the disk is full, written chunks are synced without waiting for the sealed ones.
@@ -579,7 +584,7 @@ impl JournalWriter {
         let ChunkState::Writing { sync } = chunk.state else {
             unreachable!("a chunk is written once at a time");
         };
-        if self.room_at.is_none() {
+        if self.disk_full_retry_at.is_none() {
             tracing::error!(
                 file = %chunk.file,
                 "disk full: no space left to write to the journal file; retrying every second"
@@ -587,7 +592,7 @@ impl JournalWriter {
         }
         chunk.state = ChunkState::Sealed { parts, sync };
         self.issued = self.issued.min(at);
-        self.room_at = Some(now + ROOM_RETRY);
+        self.disk_full_retry_at = Some(now + DISK_FULL_RETRY_DELAY);
     }
 
     fn on_written(
@@ -607,7 +612,7 @@ impl JournalWriter {
         };
         chunk.state = if sync { ChunkState::Durable } else { ChunkState::Written };
         // Only a write that began after the failed one proves that there is space again.
-        if self.room_at.take_if(|at| *at <= now).is_some() {
+        if self.disk_full_retry_at.take_if(|at| *at <= now).is_some() {
             self.report_room(events);
         }
         if sync {
@@ -655,7 +660,7 @@ impl JournalWriter {
         if self.over_backlog && self.unflushed_bytes <= limit - self.group_bytes().min(limit / 2) {
             self.over_backlog = false;
         }
-        self.go_on_stopping();
+        self.advance_shutdown();
     }
 
     fn on_prepared(
@@ -667,8 +672,8 @@ impl JournalWriter {
     ) -> Result<(), FatalReason> {
         let made = result.is_ok();
         self.files.was_late = self.waits_for_file();
-        self.files.on_made(now, op, result)?;
-        if made && self.room_at.is_none() {
+        self.files.on_created(now, op, result)?;
+        if made && self.disk_full_retry_at.is_none() {
             self.report_room(events);
         }
         Ok(())
@@ -692,10 +697,10 @@ impl JournalWriter {
     }
 
     pub fn poll_timeout(&self) -> Option<Instant> {
-        let make_at = self.missing_file().and_then(|file| self.files.make_again_at(file));
+        let make_at = self.missing_file().and_then(|file| self.files.next_create_retry(file));
         // While a write is in progress, its result decides what comes next.
-        let room_at = self.room_at.filter(|_| self.writing.is_empty());
-        [self.flush_at(), make_at, room_at].into_iter().flatten().min()
+        let disk_full_retry_at = self.disk_full_retry_at.filter(|_| self.writing.is_empty());
+        [self.flush_at(), make_at, disk_full_retry_at].into_iter().flatten().min()
     }
 
     pub fn handle_timeout(&mut self, now: Instant) {
@@ -712,11 +717,11 @@ impl JournalWriter {
         if self.stop == JournalShutdown::No {
             self.stop = JournalShutdown::Draining;
             self.wanted = self.sequence - 1;
-            self.go_on_stopping();
+            self.advance_shutdown();
         }
     }
 
-    fn go_on_stopping(&mut self) {
+    fn advance_shutdown(&mut self) {
         if !self.is_drained() {
             return;
         }
@@ -811,7 +816,7 @@ impl JournalWriter {
 
     pub fn over_backlog(&self) -> bool {
         // A file that is not made yet may find the disk full, and then its records could never be flushed.
-        self.over_backlog || self.room_at.is_some() || self.waits_for_file()
+        self.over_backlog || self.disk_full_retry_at.is_some() || self.waits_for_file()
     }
 
     pub fn is_overloaded(&self, need: usize) -> bool {
@@ -820,11 +825,11 @@ impl JournalWriter {
     }
 
     pub fn lacks_space(&self) -> bool {
-        self.room_at.is_some() || self.cannot_grow()
+        self.disk_full_retry_at.is_some() || self.cannot_grow()
     }
 
     pub fn cannot_grow(&self) -> bool {
-        self.files.cannot_be_made()
+        self.files.has_creation_failed()
     }
 
     /// Whether an unwritten chunk is waiting for its journal file to be created.

@@ -54,7 +54,7 @@ pub(super) struct ReadJob {
     pub segments: Vec<SegmentMeta>,
     /// Whether `segments` lists every segment that may hold batches for this job. `false` if there were more than
     /// `SEGMENTS_MAX` such segments.
-    has_all: bool,
+    has_all_segments: bool,
     /// Whether the job is running and may issue disk reads. If `false`, the job is still queued.
     pub is_active: bool,
     /// Index of the current segment in `segments`.
@@ -67,7 +67,7 @@ pub(super) struct ReadJob {
     hint: Option<IndexEntry>,
     /// An index entry that is under suspicion, because no valid batch with the entry's offset was found at its
     /// position. Either the entry is wrong or the segment is damaged there.
-    doubted: Option<IndexEntry>,
+    suspect_entry: Option<IndexEntry>,
     /// Number of times that the scan of the current segment restarted because the index entry in `hint` was wrong.
     restarts: u32,
     /// End offset of the previous frame, if it is known.
@@ -138,13 +138,13 @@ impl ReadJob {
             from,
             below,
             segments: wanted.by_ref().take(SEGMENTS_MAX).copied().collect(),
-            has_all: wanted.next().is_none(),
+            has_all_segments: wanted.next().is_none(),
             is_active: false,
             at: 0,
             position: None,
             need: FRAME_PREFIX_BYTES,
             hint: None,
-            doubted: None,
+            suspect_entry: None,
             restarts: 0,
             end_before: None,
             skipping: None,
@@ -198,7 +198,7 @@ impl ReadJob {
     pub fn walk(&mut self, shared: &mut ReaderShared) -> ReadJobStep {
         loop {
             let Some(segment) = self.segments.get(self.at).copied() else {
-                if self.has_all && self.batches.is_empty() {
+                if self.has_all_segments && self.batches.is_empty() {
                     self.next = self.next.max(self.below);
                 }
                 return self.done(shared);
@@ -212,7 +212,7 @@ impl ReadJob {
                 },
             };
             self.position = Some(position);
-            if self.is_through() || self.unfit_bytes > 0 {
+            if self.has_reached_end() || self.unfit_bytes > 0 {
                 return self.done(shared);
             }
             if position >= segment.bytes {
@@ -246,14 +246,14 @@ impl ReadJob {
             };
             match self.scan(shared, &segment, position, &held) {
                 WindowScanEnd::Elsewhere => {
-                    shared.windows.spend(held.place);
+                    shared.windows.mark_consumed(held.place);
                     self.is_long = true;
                 }
                 WindowScanEnd::End => {
                     // The next read finds a batch that this window cuts off in the next window.
                     let (start, end) = (held.place.1, held.place.1 + held.content.len() as u64);
                     if self.position.is_some_and(|at| at > start && at + u64::from(self.unfit_bytes) >= end) {
-                        shared.windows.spend(held.place);
+                        shared.windows.mark_consumed(held.place);
                     }
                     return self.done(shared);
                 }
@@ -311,8 +311,8 @@ impl ReadJob {
                     // The file need not hold anything after the end of the search.
                     count = count.max(older).min(entries.partition_point(|e| e.offset < self.below));
                 }
-                if let Some(doubted) = self.doubted {
-                    count = count.min(entries.partition_point(|e| e.position < doubted.position));
+                if let Some(suspect_entry) = self.suspect_entry {
+                    count = count.min(entries.partition_point(|e| e.position < suspect_entry.position));
                 }
                 count.checked_sub(1).map(|last| entries[last])
             }
@@ -329,13 +329,13 @@ impl ReadJob {
     /// Whether the scan has reached the request's end offset.
     ///
     /// The scan must not read further, because during recovery the file may be shorter than its metadata says.
-    fn is_through(&mut self) -> bool {
+    fn has_reached_end(&mut self) -> bool {
         // In recovery, the metadata of a truncated file is stale until the replay reaches the truncation.
-        let is_through = self.end_before.is_some_and(|end| end >= self.below);
-        if is_through && self.batches.is_empty() {
+        let has_reached_end = self.end_before.is_some_and(|end| end >= self.below);
+        if has_reached_end && self.batches.is_empty() {
             self.next = self.next.max(self.below);
         }
-        is_through
+        has_reached_end
     }
 
     fn next_segment(&mut self, segment: &SegmentMeta) {
@@ -344,7 +344,7 @@ impl ReadJob {
         }
         self.at += 1;
         self.position = None;
-        self.doubted = None;
+        self.suspect_entry = None;
         self.restarts = 0;
     }
 
@@ -401,7 +401,7 @@ impl ReadJob {
             return false;
         }
         // The damage explains why an index entry led to no frame.
-        self.doubted = None;
+        self.suspect_entry = None;
         position - self.skipping.get_or_insert((position, bad)).0 < UNINDEXED_BYTES_MAX
     }
 
@@ -418,7 +418,7 @@ impl ReadJob {
             let position = scanner.position();
             self.position = Some(position);
             self.need = FRAME_PREFIX_BYTES;
-            if self.is_through() || self.batches.len() == BATCHES_MAX {
+            if self.has_reached_end() || self.batches.len() == BATCHES_MAX {
                 return WindowScanEnd::End;
             }
             let frame = match scanner.scan() {
@@ -431,7 +431,7 @@ impl ReadJob {
                     self.need = need;
                     return WindowScanEnd::Elsewhere;
                 }
-                ScanResult::Bad(_) if self.hint.is_some() => return self.begin_anew(shared, name),
+                ScanResult::Bad(_) if self.hint.is_some() => return self.restart_scan(shared, name),
                 ScanResult::Bad(bad) if self.skips(position, bad) => {
                     scanner.skip_byte();
                     continue;
@@ -446,7 +446,7 @@ impl ReadJob {
             }
             if let Some(hint) = self.hint {
                 if hint.offset != frame.base {
-                    return self.begin_anew(shared, name);
+                    return self.restart_scan(shared, name);
                 }
                 self.hint = None;
             }
@@ -460,7 +460,7 @@ impl ReadJob {
             };
             let is_before = frame.end() <= self.from
                 || matches!(self.goal, ReadGoal::Timestamp(ms) if max_timestamp_ms < ms);
-            self.settle_doubt(shared, name, &frame, is_before);
+            self.verify_suspect_entry(shared, name, &frame, is_before);
             shared.indexes.note_frame(name, &frame, max_timestamp_ms);
             if is_before && frame.end() <= self.below {
                 self.end_before = Some(frame.end());
@@ -526,9 +526,9 @@ impl ReadJob {
     }
 
     /// Restarts the scan of the current segment after an index entry pointed to an invalid frame or the wrong offset.
-    fn begin_anew(&mut self, shared: &mut ReaderShared, name: SegmentName) -> WindowScanEnd {
+    fn restart_scan(&mut self, shared: &mut ReaderShared, name: SegmentName) -> WindowScanEnd {
         self.restarts += 1;
-        self.doubted = self.hint.take();
+        self.suspect_entry = self.hint.take();
         if self.restarts > 1 {
             shared.stats.index_rebuilds += 1;
             tracing::warn!(
@@ -536,7 +536,7 @@ impl ReadJob {
                 "the index does not match its segment; rebuilding it"
             );
             shared.indexes.truncate(name, 0);
-            self.doubted = None;
+            self.suspect_entry = None;
         }
         self.position = None;
         WindowScanEnd::Elsewhere
@@ -546,18 +546,24 @@ impl ReadJob {
     ///
     /// The entry is right if the rescan finds the entry's offset at the entry's position. A wrong entry is dropped,
     /// with all later entries. `is_before` is `true` if the batch precedes the requested data.
-    fn settle_doubt(&mut self, shared: &mut ReaderShared, name: SegmentName, frame: &Frame, is_before: bool) {
-        let Some(doubted) = self.doubted else { return };
-        let is_right = frame.position == doubted.position && frame.base == doubted.offset;
+    fn verify_suspect_entry(
+        &mut self,
+        shared: &mut ReaderShared,
+        name: SegmentName,
+        frame: &Frame,
+        is_before: bool,
+    ) {
+        let Some(suspect_entry) = self.suspect_entry else { return };
+        let is_right = frame.position == suspect_entry.position && frame.base == suspect_entry.offset;
         // If the entry is right, no match lies before its position. So a frame
         // before this position decides nothing unless the frame matches.
-        if !is_right && frame.position < doubted.position && is_before {
+        if !is_right && frame.position < suspect_entry.position && is_before {
             return;
         }
-        self.doubted = None;
+        self.suspect_entry = None;
         if !is_right {
             shared.stats.index_rebuilds += 1;
-            let position = doubted.position;
+            let position = suspect_entry.position;
             tracing::warn!(
                 partition = %name.partition, index = %name, position,
                 "the index does not match its segment from this position on; rebuilding the rest"
@@ -596,7 +602,7 @@ impl ReadJob {
         }
         shared.stats.damaged_batches += 1;
         let (partition, file) = (self.partition, self.name(segment));
-        shared.windows.drop_arrived(file);
+        shared.windows.drop_cached(file);
         shared.suspects.insert(file);
         let offset = self.end_before.unwrap_or(segment.base);
         tracing::error!(%partition, %offset, file = %format_args!("{file}.log"), position, %reason, "damaged batch in a segment");

@@ -58,7 +58,7 @@ pub use self::FinishedRead as Done;
 const TURN_BYTES: u32 = 512 * 1024;
 /// An index that is loaded only to prefetch is paid for by reading this many times its size. That bounds the waste
 /// when the indexes of all logs that are read do not fit into memory.
-const INDEX_PRICE: u64 = 16;
+const INDEX_PREFETCH_COST_FACTOR: u64 = 16;
 
 /// Identifies a [`ReadJob`], which is a read or search in progress. Ids are never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -267,14 +267,14 @@ pub struct Reader {
     queued_bulk: VecDeque<DiskFetch>,
     pace: BulkReadThrottle,
     /// Queue of low-priority prefetches, for requests not marked urgent. Their cache memory is already reserved.
-    queued_ahead: VecDeque<DiskFetch>,
+    queued_prefetches: VecDeque<DiskFetch>,
     /// The disk reads in flight, at most `reads_in_flight_max`.
     in_flight: Map<OpNo, DiskFetch>,
-    ahead_in_flight: usize,
+    prefetches_in_flight: usize,
     /// The time of the current turn, and the bytes of the disk reads that were issued in it.
     turn: (Instant, u32),
     /// The value of `stats.disk_bytes` from which on another index may be loaded ahead.
-    indexes_paid_at: u64,
+    next_index_prefetch_at_bytes: u64,
     last_serial: u64,
     done: VecDeque<FinishedRead>,
 }
@@ -338,11 +338,11 @@ impl Reader {
             queued: VecDeque::new(),
             queued_bulk: VecDeque::new(),
             pace: BulkReadThrottle::new(config.bulk_pause_max),
-            queued_ahead: VecDeque::new(),
+            queued_prefetches: VecDeque::new(),
             in_flight: Map::default(),
-            ahead_in_flight: 0,
+            prefetches_in_flight: 0,
             turn: (Instant::ZERO, 0),
-            indexes_paid_at: 0,
+            next_index_prefetch_at_bytes: 0,
             last_serial: 0,
             done: VecDeque::new(),
         }
@@ -389,7 +389,7 @@ impl Reader {
     /// Drops the cached data of a segment whose file was removed or replaced. Pending reads of that segment fail with
     /// [`ReadFault::Gone`].
     pub fn forget(&mut self, name: SegmentName) {
-        self.end_where(|job| job.needs(name));
+        self.fail_jobs_where(|job| job.needs(name));
         self.shared.windows.forget(name, 0);
         self.shared.cursors.forget(name, 0);
         self.shared.suspects.remove(&name);
@@ -400,7 +400,7 @@ impl Reader {
     /// Handles the truncation of a segment's file to `bytes` bytes: drops the cached data past that length. Pending
     /// reads of that segment fail with [`ReadFault::Gone`]. Call this before the file grows again.
     pub fn cut(&mut self, name: SegmentName, bytes: u64) {
-        self.end_where(|job| job.needs(name));
+        self.fail_jobs_where(|job| job.needs(name));
         self.shared.windows.forget(name, bytes);
         self.shared.cursors.forget(name, bytes);
         if self.shared.indexes.get(name).is_some() {
@@ -414,7 +414,7 @@ impl Reader {
 
     /// Drops the cached data for every segment in the partition's log; see [`Self::forget`].
     pub fn forget_log(&mut self, partition: PartitionId) {
-        self.end_where(|job| job.partition == partition);
+        self.fail_jobs_where(|job| job.partition == partition);
         self.shared.windows.forget_log(names_of(partition));
         self.shared.cursors.forget_log(partition);
         self.shared.suspects.retain(|name| name.partition != partition);
@@ -462,7 +462,7 @@ impl Reader {
     fn end_fetch(&mut self, now: Instant, op: OpNo, bytes: usize) -> Option<DiskFetch> {
         let fetch = self.in_flight.remove(&op)?;
         self.size_reads(now);
-        self.ahead_in_flight -= usize::from(fetch.is_ahead);
+        self.prefetches_in_flight -= usize::from(fetch.is_ahead);
         if fetch.is_bulk {
             self.pace.on_read_done(now, bytes);
         }
@@ -486,7 +486,7 @@ impl Reader {
         let op = number().with_purpose(if is_suspect { DiskPurpose::Check } else { fetch.purpose });
         let before = self.in_flight.insert(op, fetch);
         assert!(before.is_none(), "each operation has its own number");
-        self.ahead_in_flight += usize::from(fetch.is_ahead);
+        self.prefetches_in_flight += usize::from(fetch.is_ahead);
         if fetch.is_bulk {
             self.pace.on_read(now);
         }
@@ -602,12 +602,12 @@ impl Reader {
         for (place, len) in plan.windows {
             self.last_serial += 1;
             let serial = self.last_serial;
-            if !self.shared.windows.expect_ahead(place, serial, len) {
+            if !self.shared.windows.reserve_prefetch(place, serial, len) {
                 return;
             }
             self.shared.stats.ahead_reads += 1;
             let is_bulk = len >= self.config.bulk_bytes_min && !is_urgent;
-            let queue = if is_urgent { &mut self.queued } else { &mut self.queued_ahead };
+            let queue = if is_urgent { &mut self.queued } else { &mut self.queued_prefetches };
             queue.push_back(DiskFetch {
                 what: DiskFetchTarget::Window(place),
                 serial,
@@ -617,11 +617,13 @@ impl Reader {
             });
         }
         let disk_bytes = self.shared.stats.disk_bytes;
-        if let Some((name, segment_bytes)) = plan.index.filter(|_| self.indexes_paid_at <= disk_bytes) {
+        if let Some((name, segment_bytes)) =
+            plan.index.filter(|_| self.next_index_prefetch_at_bytes <= disk_bytes)
+        {
             self.last_serial += 1;
             if self.shared.indexes.expect(name, self.last_serial) {
                 let len = index_bytes_max(segment_bytes);
-                self.indexes_paid_at = disk_bytes + INDEX_PRICE * len;
+                self.next_index_prefetch_at_bytes = disk_bytes + INDEX_PREFETCH_COST_FACTOR * len;
                 self.queue_fetch(
                     DiskFetchTarget::Index(name, segment_bytes),
                     self.last_serial,
@@ -634,7 +636,7 @@ impl Reader {
 
     /// Fails every job that matches the predicate with [`ReadFault::Gone`]. Call this when segment files have been
     /// removed, truncated or replaced.
-    fn end_where(&mut self, is: impl Fn(&ReadJob) -> bool) {
+    fn fail_jobs_where(&mut self, is: impl Fn(&ReadJob) -> bool) {
         let gone: Vec<ReadJobId> = self.jobs.iter().filter(|(_, job)| is(job)).map(|(id, _)| *id).collect();
         for id in gone {
             self.fail(id, ReadFault::Gone);
@@ -663,7 +665,7 @@ impl Reader {
                     }
                     DiskFetchData::Checked(content) => (content, false),
                 };
-                let waiters = self.shared.windows.arrive(place, (!is_short).then_some(&kept));
+                let waiters = self.shared.windows.complete_read(place, (!is_short).then_some(&kept));
                 for id in waiters {
                     if let Some(job) = self.jobs.get_mut(&id) {
                         job.take(place, kept.clone(), is_short);
@@ -673,7 +675,7 @@ impl Reader {
             }
             Err(error) => {
                 let file = place.0;
-                let waiters = self.shared.windows.arrive(place, None);
+                let waiters = self.shared.windows.complete_read(place, None);
                 let fault = match error {
                     DiskError::Missing => ReadFault::Gone,
                     error => {
@@ -748,8 +750,8 @@ impl Reader {
         let has_room = self.turn.1 < TURN_BYTES;
         let may_ask = has_room || self.in_flight.is_empty();
         loop {
-            let queues = [&mut self.queued, &mut self.queued_bulk, &mut self.queued_ahead];
-            let may_prefetch = has_room && may_read_bulk && self.ahead_in_flight < ahead_max;
+            let queues = [&mut self.queued, &mut self.queued_bulk, &mut self.queued_prefetches];
+            let may_prefetch = has_room && may_read_bulk && self.prefetches_in_flight < ahead_max;
             let allowed = [may_ask, may_ask && may_read_bulk, may_prefetch];
             let fetch = queues
                 .into_iter()
@@ -777,7 +779,7 @@ impl Reader {
     ///
     /// Returns `None` if no read is queued, or if another disk operation must complete first.
     pub fn poll_timeout(&self, now: Instant) -> Option<Instant> {
-        let waits = !self.queued_bulk.is_empty() || !self.queued_ahead.is_empty();
+        let waits = !self.queued_bulk.is_empty() || !self.queued_prefetches.is_empty();
         let may_go_on = !self.queued.is_empty() || (waits && self.pace.may_read(now));
         if may_go_on && self.turn.1 >= TURN_BYTES {
             return Some(self.turn.0 + Duration::from_nanos(1));
@@ -793,7 +795,7 @@ impl Reader {
 
     /// Records that the journal has taken a batch of this many bytes.
     pub(super) fn on_appended(&mut self, bytes: usize) {
-        self.pace.earn(bytes);
+        self.pace.add_credit(bytes);
     }
 
     /// Tells the reader that a disk operation other than a read has finished.

@@ -26,16 +26,16 @@ use crate::time::Instant;
 
 /// How long the shard still counts as writing after a write ends, so that large reads stay throttled. This is roughly
 /// the gap between two requests of a synchronous producer.
-const WRITES_GO_ON: Duration = Duration::from_millis(5);
+const WRITE_LINGER: Duration = Duration::from_millis(5);
 /// Ratio of the pause after a large, non-urgent read to that read's duration. Slow reads raise the ratio further.
 const PAUSE_FACTOR: u32 = 2;
-/// Limits how fast the estimate of the disk's best read time can rise: by `1 / FASTEST_FADES` per large read. The
+/// Limits how fast the estimate of the disk's best read time can rise: by `1 / FASTEST_DECAY_DIVISOR` per large read. The
 /// estimate thus adapts to a slower disk within a few hundred reads.
-const FASTEST_FADES: u32 = 64;
+const FASTEST_DECAY_DIVISOR: u32 = 64;
 /// The rate of a single read that only the page cache reaches, or a disk that needs no pauses.
 const CACHED_BYTES_PER_NS: u64 = 2;
 /// What it takes to hand a read to another thread, and to get it back.
-const THREAD_TRIP: Duration = Duration::from_micros(50);
+const THREAD_ROUND_TRIP: Duration = Duration::from_micros(50);
 const CREDIT_FACTOR: usize = 4;
 /// Credit is used from this amount on, which pays for one read.
 const CREDIT_MIN: usize = 1024 * 1024;
@@ -82,7 +82,7 @@ impl BulkReadThrottle {
         self.written_at = Some(now);
     }
 
-    pub fn earn(&mut self, written_bytes: usize) {
+    pub fn add_credit(&mut self, written_bytes: usize) {
         self.credit_bytes = CREDIT_MAX.min(self.credit_bytes + CREDIT_FACTOR * written_bytes);
     }
 
@@ -114,10 +114,10 @@ impl BulkReadThrottle {
         self.reads -= 1;
         self.credit_bytes = self.credit_bytes.saturating_sub(bytes);
         let took = now.since(self.began_at);
-        if took < THREAD_TRIP + Duration::from_nanos(bytes as u64 / CACHED_BYTES_PER_NS) {
+        if took < THREAD_ROUND_TRIP + Duration::from_nanos(bytes as u64 / CACHED_BYTES_PER_NS) {
             return;
         }
-        let fading = self.fastest + self.fastest / FASTEST_FADES;
+        let fading = self.fastest + self.fastest / FASTEST_DECAY_DIVISOR;
         self.fastest = if self.fastest.is_zero() { took } else { took.min(fading) };
         let slowness = took.as_secs_f64() / self.fastest.as_secs_f64().max(1e-9);
         let pause = (took * PAUSE_FACTOR).as_secs_f64() * slowness;
@@ -128,13 +128,13 @@ impl BulkReadThrottle {
     /// Returns the earliest time at which a waiting bulk read may begin, or `None` if another disk operation must end
     /// first. Later events may change this time.
     pub fn due(&self, now: Instant) -> Option<Instant> {
-        let after_writes = self.written_at.filter(|_| self.writes == 0).map(|at| at + WRITES_GO_ON);
+        let after_writes = self.written_at.filter(|_| self.writes == 0).map(|at| at + WRITE_LINGER);
         let after_pause = Some(self.ready_at).filter(|_| self.reads == 0);
         [after_writes, after_pause].into_iter().flatten().filter(|&at| at > now).min()
     }
 
     fn is_writing(&self, now: Instant) -> bool {
-        self.writes > 0 || self.written_at.is_some_and(|at| now < at + WRITES_GO_ON)
+        self.writes > 0 || self.written_at.is_some_and(|at| now < at + WRITE_LINGER)
     }
 }
 
@@ -255,7 +255,7 @@ mod tests {
         let (mut pace, mut now) = (BulkReadThrottle::new(Duration::from_millis(50)), Instant::ZERO);
         pace.on_write(now);
         pace.note_behind(true);
-        pace.earn(2 * MIB);
+        pace.add_credit(2 * MIB);
         let mut reads = 0;
         while pace.may_read(now) && reads < 100 {
             pace.on_read(now);

@@ -22,8 +22,8 @@ use crate::time::Instant;
 const CHARGE_MIN: usize = 4096;
 /// One log may use `1 / LOG_SHARE` of the cache's memory, or enough for two full-size disk reads if that is more.
 const LOG_SHARE: usize = 2;
-/// Fully consumed windows may use `1 / SPENT_SHARE` of the cache's memory. They serve a reader close behind another.
-const SPENT_SHARE: usize = 8;
+/// Fully consumed windows may use `1 / CONSUMED_SHARE` of the cache's memory. They serve a reader close behind another.
+const CONSUMED_SHARE: usize = 8;
 /// A window expires when it was not used for a whole period of this length.
 const PERIOD: Duration = Duration::from_millis(500);
 
@@ -91,7 +91,7 @@ pub(super) struct WindowCache {
     period: (Instant, u64),
     bytes: usize,
     /// The part of `bytes` that fully consumed windows use.
-    spent_bytes: usize,
+    consumed_bytes: usize,
     bytes_max: usize,
     log_bytes_max: usize,
     pub ahead_hits: u64,
@@ -112,7 +112,7 @@ impl WindowCache {
             uses: 0,
             period: (Instant::ZERO, 0),
             bytes: 0,
-            spent_bytes: 0,
+            consumed_bytes: 0,
             bytes_max,
             log_bytes_max,
             ahead_hits: 0,
@@ -170,7 +170,7 @@ impl WindowCache {
     }
 
     /// Registers a prefetch before it is issued, and reserves cache memory for it. Returns `false` if there is no room.
-    pub fn expect_ahead(&mut self, place: WindowKey, serial: u64, len: u32) -> bool {
+    pub fn reserve_prefetch(&mut self, place: WindowKey, serial: u64, len: u32) -> bool {
         assert!(!self.all.contains_key(&place), "a window is fetched ahead only when it is not there");
         if !self.make_room(place.0.partition, len as usize) {
             return false;
@@ -204,7 +204,7 @@ impl WindowCache {
 
     /// Completes a disk read, caches the data if there is room, and returns the requests that waited for the read. Pass
     /// `None` for a failed or short read.
-    pub fn arrive(&mut self, place: WindowKey, content: Option<&WindowContent>) -> Vec<ReadJobId> {
+    pub fn complete_read(&mut self, place: WindowKey, content: Option<&WindowContent>) -> Vec<ReadJobId> {
         let Some(WindowEntry::Loading(loading)) = self.all.remove(&place) else {
             unreachable!("only what is on its way arrives")
         };
@@ -228,9 +228,9 @@ impl WindowCache {
 
     /// Marks a cache entry as fully consumed, so that the entry is among the first to be evicted. `place` is the
     /// segment and file position at which the entry begins.
-    pub fn spend(&mut self, place: WindowKey) {
+    pub fn mark_consumed(&mut self, place: WindowKey) {
         self.touch(place, false);
-        while self.spent_bytes > self.bytes_max / SPENT_SHARE
+        while self.consumed_bytes > self.bytes_max / CONSUMED_SHARE
             && let Some((_, &oldest)) = self.by_age.first_key_value()
         {
             self.remove(oldest);
@@ -257,7 +257,7 @@ impl WindowCache {
     }
 
     /// Drops a segment's cached windows, and leaves its pending reads.
-    pub fn drop_arrived(&mut self, name: SegmentName) {
+    pub fn drop_cached(&mut self, name: SegmentName) {
         let arrived = self.by_age.values().filter(|place| place.0 == name);
         for place in arrived.copied().collect::<Vec<_>>() {
             self.remove(place);
@@ -294,8 +294,8 @@ impl WindowCache {
         self.by_age.remove(&cached.age);
         self.uses += 1;
         let charge = charge(cached.content.memory());
-        self.spent_bytes =
-            self.spent_bytes + usize::from(!is_wanted) * charge - usize::from(!cached.age.0) * charge;
+        self.consumed_bytes =
+            self.consumed_bytes + usize::from(!is_wanted) * charge - usize::from(!cached.age.0) * charge;
         cached.age = (is_wanted, self.uses);
         self.by_age.insert(cached.age, place);
     }
@@ -304,7 +304,7 @@ impl WindowCache {
         match self.all.remove(&place) {
             Some(WindowEntry::Cached(cached)) => {
                 self.by_age.remove(&cached.age);
-                self.spent_bytes -= usize::from(!cached.age.0) * charge(cached.content.memory());
+                self.consumed_bytes -= usize::from(!cached.age.0) * charge(cached.content.memory());
                 self.uncount(place.0.partition, cached.content.memory());
             }
             Some(WindowEntry::Loading(loading)) if loading.is_ahead => {
@@ -331,13 +331,13 @@ impl WindowCache {
                     WindowEntry::Loading(_) => None,
                 })
                 .min();
-            if !self.give_up(oldest) {
+            if !self.try_evict(oldest) {
                 return false;
             }
         }
         while self.bytes + len > self.bytes_max {
             let oldest = self.by_age.first_key_value().map(|(age, place)| (*age, *place));
-            if !self.give_up(oldest) {
+            if !self.try_evict(oldest) {
                 return false;
             }
         }
@@ -346,7 +346,7 @@ impl WindowCache {
 
     /// Tries to evict the given cache entry, and returns whether that succeeded. Fails if the argument is `None`, or if
     /// the entry is a prefetch that is still unread.
-    fn give_up(&mut self, window: Option<(WindowEvictionRank, WindowKey)>) -> bool {
+    fn try_evict(&mut self, window: Option<(WindowEvictionRank, WindowKey)>) -> bool {
         let Some((_, place)) = window else { return false };
         let Some(WindowEntry::Cached(cached)) = self.all.get(&place) else {
             unreachable!("only windows that are here have an age")
@@ -377,12 +377,12 @@ impl WindowCache {
     #[cfg(test)]
     pub fn check(&self) -> usize {
         let mut per_log: BTreeMap<PartitionId, usize> = BTreeMap::new();
-        let mut spent_bytes = 0;
+        let mut consumed_bytes = 0;
         for (place, window) in &self.all {
             let len = match window {
                 WindowEntry::Cached(cached) => {
                     assert_eq!(self.by_age.get(&cached.age), Some(place));
-                    spent_bytes += usize::from(!cached.age.0) * charge(cached.content.memory());
+                    consumed_bytes += usize::from(!cached.age.0) * charge(cached.content.memory());
                     cached.content.memory()
                 }
                 WindowEntry::Loading(loading) if loading.is_ahead => loading.len as usize,
@@ -390,7 +390,7 @@ impl WindowCache {
             };
             *per_log.entry(place.0.partition).or_default() += charge(len);
         }
-        assert_eq!((&per_log, spent_bytes), (&self.per_log, self.spent_bytes));
+        assert_eq!((&per_log, consumed_bytes), (&self.per_log, self.consumed_bytes));
         assert_eq!(self.bytes, per_log.values().sum::<usize>());
         assert!(self.bytes <= self.bytes_max, "{} of {}", self.bytes, self.bytes_max);
         assert!(per_log.values().all(|&bytes| bytes <= self.log_bytes_max));

@@ -33,7 +33,7 @@ pub(in crate::log) struct SegmentWalk {
     /// The file's bytes from `position` on, as far as they were read.
     window: Bytes,
     requested_bytes: usize,
-    is_file_over: bool,
+    is_at_eof: bool,
 }
 
 #[derive(Debug)]
@@ -61,7 +61,7 @@ impl SegmentWalk {
             has_skipped: false,
             window,
             requested_bytes: 0,
-            is_file_over: false,
+            is_at_eof: false,
         }
     }
 
@@ -90,7 +90,7 @@ impl SegmentWalk {
                 ScanResult::Frame(frame) if self.next <= frame.base && frame.end() <= self.segment.end => {
                     return self.gap_before(frame.base).unwrap_or_else(|| self.take(frame));
                 }
-                ScanResult::Incomplete { .. } if self.is_file_over => self.segment.bytes,
+                ScanResult::Incomplete { .. } if self.is_at_eof => self.segment.bytes,
                 ScanResult::Incomplete { need } => {
                     let left = usize::try_from(self.segment.bytes - self.position).unwrap_or(usize::MAX);
                     self.requested_bytes = WINDOW_BYTES.max(need).min(left);
@@ -157,7 +157,7 @@ impl SegmentWalk {
             }
             Err(error) => return Err(error),
         };
-        self.is_file_over = self.window.len() < self.requested_bytes;
+        self.is_at_eof = self.window.len() < self.requested_bytes;
         Ok(())
     }
 }

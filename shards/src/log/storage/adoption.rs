@@ -55,7 +55,7 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 pub(super) struct Adoptions {
     /// Full journal files that logs may hard-link as segments instead of copying their batches, oldest first. Files
     /// that no log needs any more are removed from the queue lazily.
-    offers: VecDeque<AdoptableFile>,
+    adoptable_files: VecDeque<AdoptableFile>,
     /// The logs that dominated the most recently filled journal file. These logs postpone their segment writes,
     /// expecting to reuse the next journal file as a segment.
     hot: Vec<Slot>,
@@ -91,7 +91,7 @@ pub(super) enum MoveMethod {
     /// full and the log's batches in the file are below the high watermark.
     Wait,
     /// Hard-link the full journal file that holds the batch, so that the file becomes a segment of the log. The field
-    /// is the file's index in `Adoptions::offers`, the list of files that are available for linking.
+    /// is the file's index in `Adoptions::adoptable_files`, the list of files that are available for linking.
     Adopt(usize),
 }
 
@@ -150,12 +150,12 @@ impl Storage {
 
     fn offer(&mut self, file: FilledFile) {
         let unmoved = self.first_unmoved().map_or(u64::MAX, |lsn| lsn.chunk);
-        self.adoptions.offers.retain(|offer| *offer.file.chunks().end() >= unmoved);
+        self.adoptions.adoptable_files.retain(|offer| *offer.file.chunks().end() >= unmoved);
         self.adoptions.full = *file.chunks().end();
         let shares = self.take_shares(&file);
         self.set_hot(shares.iter().map(|&(slot, _)| slot).collect());
         if !shares.is_empty() {
-            self.adoptions.offers.push_back(AdoptableFile { file, shares });
+            self.adoptions.adoptable_files.push_back(AdoptableFile { file, shares });
         }
     }
 
@@ -222,9 +222,9 @@ impl Storage {
         if first > self.adoptions.full {
             return if may_wait { MoveMethod::Wait } else { copy_all };
         }
-        let offers = &self.adoptions.offers;
+        let adoptable_files = &self.adoptions.adoptable_files;
         let Some((at, AdoptableFile { file, shares })) =
-            offers.iter().enumerate().find(|(_, o)| first <= *o.file.chunks().end())
+            adoptable_files.iter().enumerate().find(|(_, o)| first <= *o.file.chunks().end())
         else {
             return copy_all;
         };
@@ -268,7 +268,7 @@ impl Storage {
     /// log's batches in it. The results are handled like those of an ordinary segment write.
     pub(super) fn begin_adoption(&mut self, slot: Slot, offer: usize) {
         let begun_ms = self.wall_ms();
-        let filled = &self.adoptions.offers[offer].file;
+        let filled = &self.adoptions.adoptable_files[offer].file;
         let log = self.logs[slot.0 as usize].as_deref_mut().expect("the caller found it");
         let journal = self.journal.as_mut().expect("a full file has a journal");
         let file = filled.file;
@@ -294,7 +294,7 @@ impl Storage {
         let (index, in_flight) = (GrowingIndex::default(), 2 + usize::from(closed.is_some()));
         let work =
             SegmentMove { upto, end: segment.end, segment, is_new: true, index, in_flight, failed: None };
-        self.set_work(slot, LogTask::Move(work));
+        self.set_task(slot, LogTask::Move(work));
         let parts = vec![layout.to_bytes()];
         self.issue(StorageOp::PutIndex(slot), |op| DiskOp::Put {
             op,

@@ -10,7 +10,7 @@ use super::budgets::Budgets;
 use super::{Storage, StorageConfig};
 use crate::time::Instant;
 
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A shard is busy if it appends this much between two looks.
 const BUSY_BYTES: u64 = 256 * 1024;
 
@@ -29,7 +29,7 @@ impl BorrowedBudget {
     #[inline]
     pub fn on_appended(&mut self, now: Instant, bytes: u64) {
         self.appended += bytes;
-        self.due.get_or_insert(now + LOOK_EVERY);
+        self.due.get_or_insert(now + CHECK_INTERVAL);
     }
 
     /// Returns what this shard may use of a limit now.
@@ -88,7 +88,7 @@ impl Storage {
         config.unmoved_bytes_max = unmoved_max.max(config.unmoved_bytes_max.min(unmoved.saturating_mul(2)));
         config.journal_bytes_max = journal_max.max(config.journal_bytes_max.min(live.saturating_mul(4)));
         let owes = config.unmoved_bytes_max > unmoved_max || config.journal_bytes_max > journal_max;
-        borrowed_budget.due = (is_busy || owes).then(|| now + LOOK_EVERY);
+        borrowed_budget.due = (is_busy || owes).then(|| now + CHECK_INTERVAL);
         self.evict();
     }
 }

@@ -30,7 +30,7 @@ use crate::time::Instant;
 const LOGS_PER_TURN: usize = 256;
 /// Cost of encoding one log's fixed state, relative to encoding one segment's metadata. A checkpoint uses this ratio to
 /// limit its work per event loop iteration.
-const SEGMENTS_AS_LOG: usize = 16;
+const LOG_COST_IN_SEGMENTS: usize = 16;
 /// Maximum number of segments at which a shard may double its checkpoint frequency.
 ///
 /// The doubling applies only while journal files are hard-linked as segments. Checkpoints are cheap then, because
@@ -45,12 +45,12 @@ const SYNCS_WITHOUT_PRESSURE: usize = 2;
 ///
 /// The timer runs only if the journal exceeds its checkpoint threshold by a whole file. Something must also have been
 /// flushed since the last checkpoint began.
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+const INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// Maximum delay between a compaction and the start of the next checkpoint. The files that the compaction replaced can
 /// be removed only after a checkpoint, so this delay limits how long they occupy the disk.
 const OBSOLETE_WAIT_MAX: Duration = Duration::from_secs(60);
 /// The least time between a checkpoint and one that is wanted, such as for a change of a log's damage.
-const WANTED_PAUSE: Duration = Duration::from_millis(500);
+const REQUESTED_INTERVAL_MIN: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
 pub(super) struct Checkpoints {
@@ -62,12 +62,12 @@ pub(super) struct Checkpoints {
     /// Whether checkpoints leave out [`Damage::removed`], which a node of the cluster could not go back to.
     pub omits_removed: bool,
     /// The journal's size in bytes at the moment when the last checkpoint completed.
-    live_then: u64,
+    journal_bytes_at_last: u64,
     /// The journal's flush position at the start of the latest checkpoint, as a write sequence number.
-    flushed_then: u64,
+    flushed_at_last: u64,
     /// When the last checkpoint was completed.
     ended: Instant,
-    /// Deadline for starting the next checkpoint: [`PAUSE_MAX`] after the last checkpoint. `None` if the journal is
+    /// Deadline for starting the next checkpoint: [`INTERVAL_MAX`] after the last checkpoint. `None` if the journal is
     /// small or nothing new was flushed.
     pause_ends_at: Option<Instant>,
     /// Whether the checkpoint in progress is the final checkpoint of a clean shutdown.
@@ -77,7 +77,7 @@ pub(super) struct Checkpoints {
     /// The number of a checkpoint that is to be made soon, although the journal may be small.
     wanted: Option<u64>,
     /// It does not begin before this chunk of the journal is durable.
-    pub wanted_behind: u64,
+    pub wanted_after_chunk: u64,
     /// Whether the final checkpoint of a clean shutdown is complete.
     is_clean: bool,
     /// Partitions that were deleted after the checkpoint in progress recorded them. The checkpoint skips them from then
@@ -193,7 +193,9 @@ impl Checkpoints {
     }
 
     fn wanted_at(&self, flushed: u64) -> Option<Instant> {
-        self.wanted.filter(|_| flushed >= self.wanted_behind).map(|_| self.ended + WANTED_PAUSE)
+        self.wanted
+            .filter(|_| flushed >= self.wanted_after_chunk)
+            .map(|_| self.ended + REQUESTED_INTERVAL_MIN)
     }
 
     pub fn is_needed(&self) -> bool {
@@ -302,15 +304,15 @@ impl Storage {
         // Only whole journal files are released. If the journal exceeds
         // the limit by less than a file, there may be none to release.
         let releasable = bytes + self.config.journal.file_bytes;
-        let is_above = live >= releasable && self.flushed > self.checkpoints.flushed_then;
-        let pause_ends_at = is_above.then(|| self.checkpoints.ended + PAUSE_MAX);
+        let is_above = live >= releasable && self.flushed > self.checkpoints.flushed_at_last;
+        let pause_ends_at = is_above.then(|| self.checkpoints.ended + INTERVAL_MAX);
         self.checkpoints.pause_ends_at = pause_ends_at;
         // Half of the limit may be left after a checkpoint, since only whole files
         // are released. Another checkpoint helps only if more has been flushed since.
         let is_near_end = live >= self.config.journal_bytes_max / 2;
         let is_due = self.checkpoints.is_needed
-            || (live >= bytes && live >= self.checkpoints.live_then.saturating_add(bytes / 4))
-            || (is_near_end && self.flushed > self.checkpoints.flushed_then)
+            || (live >= bytes && live >= self.checkpoints.journal_bytes_at_last.saturating_add(bytes / 4))
+            || (is_near_end && self.flushed > self.checkpoints.flushed_at_last)
             || pause_ends_at.is_some_and(|at| at <= self.now)
             || self.checkpoints.wanted_at(self.flushed).is_some_and(|at| at <= self.now)
             || self.checkpoints.obsolete_due().is_some_and(|at| at <= self.now);
@@ -328,7 +330,7 @@ impl Storage {
             false => Lsn { chunk: waits_after.unwrap_or(self.flushed), entry: u32::MAX },
         };
         self.checkpoints.is_last = is_last;
-        self.checkpoints.flushed_then = self.flushed;
+        self.checkpoints.flushed_at_last = self.flushed;
         self.checkpoints.number += 1;
         self.checkpoints.replaced.clear();
         self.checkpoints.pause_ends_at = None;
@@ -413,10 +415,10 @@ impl Storage {
                 break;
             }
             let segments = self.logs[syncing.next].as_ref().map_or(0, |log| log.segments.len());
-            turns = turns.saturating_sub(1 + segments / SEGMENTS_AS_LOG);
+            turns = turns.saturating_sub(1 + segments / LOG_COST_IN_SEGMENTS);
             let slot = Slot(u32::try_from(syncing.next).expect("slots are 32 bits"));
             syncing.next += 1;
-            self.open_log(&mut syncing, slot, self.removed_to_store(noted, slot));
+            self.begin_log_checkpoint(&mut syncing, slot, self.removed_to_store(noted, slot));
         }
         self.checkpoints.state = match syncing.open.is_empty() && syncing.in_flight == 0 {
             true if syncing.failed => CheckpointPhase::Idle,
@@ -430,7 +432,7 @@ impl Storage {
     }
 
     /// Whether the checkpoint can make progress without waiting for the disk.
-    pub(super) fn checkpoint_has_turn(&self) -> bool {
+    pub(super) fn checkpoint_can_progress(&self) -> bool {
         match &self.checkpoints.state {
             CheckpointPhase::Syncing(s) => {
                 !s.failed && s.next < self.logs.len() && s.open.len() < s.syncs_max
@@ -440,7 +442,7 @@ impl Storage {
     }
 
     /// Starts checkpointing one log: stores a snapshot of its segment list in `syncing`, and queues syncs of its files.
-    fn open_log(&mut self, syncing: &mut CheckpointSyncs, slot: Slot, removed: Offset) {
+    fn begin_log_checkpoint(&mut self, syncing: &mut CheckpointSyncs, slot: Slot, removed: Offset) {
         let Some(log) = self.logs[slot.0 as usize].as_deref_mut() else { return };
         let is_replaced = self.checkpoints.replaced.contains(&log.partition);
         if log.is_hidden && log.dropped.is_none() {
@@ -549,7 +551,7 @@ impl Storage {
                 }
                 // If the journal loses the truncation, only the records below it can be trusted.
                 if self.repairs && log.cut > state.moved {
-                    state.high_watermark = state.high_watermark.min(log.cut_to);
+                    state.high_watermark = state.high_watermark.min(log.truncated_to);
                 }
             }
             // The log was dropped and its folder is gone. The journal holds the note.
@@ -568,7 +570,7 @@ impl Storage {
     /// to that position. In the checkpoint file, the marker has the same format as the state of an empty log.
     fn encode_tombstones(&mut self, encoder: &mut Encoder, noted: &mut Lsn) {
         let number = self.checkpoints.number;
-        let unnoted = self.removals.undropped.iter().filter_map(|&slot| self.log(slot));
+        let unnoted = self.removals.unjournaled_drops.iter().filter_map(|&slot| self.log(slot));
         let unnoted: BTreeSet<PartitionId> = unnoted.map(|log| log.partition).collect();
         let last_file = self.journal.as_ref().and_then(|journal| journal.resume_from(journal.last_lsn()));
         for (&partition, &lsn) in &self.removals.tombstones {
@@ -649,7 +651,7 @@ impl Storage {
                 Some(FileName::Index(_)) => true,
                 Some(FileName::Segment(name)) => {
                     let segment = log.segments.iter().find(|segment| log.name(segment) == name);
-                    segment.is_none_or(|segment| self.is_cut_again(slot, segment.end))
+                    segment.is_none_or(|segment| self.has_pending_truncation(slot, segment.end))
                 }
                 _ => log.dropped.is_some() || log.segments.is_empty(),
             };
@@ -693,7 +695,7 @@ impl Storage {
         self.checkpoints.obsolete.append(&mut removable);
         self.checkpoints.obsolete_since.get_or_insert(self.now);
         // The next checkpoint is due as soon as the disk has room.
-        self.checkpoints.live_then = 0;
+        self.checkpoints.journal_bytes_at_last = 0;
     }
 
     fn on_replaced(&mut self, result: Result<(), DiskError>) {
@@ -717,7 +719,7 @@ impl Storage {
         self.checkpoints.wanted = self.checkpoints.wanted.filter(|&wanted| wanted > self.checkpoints.number);
         let journal = self.journal.as_mut().expect("a running log has a journal");
         journal.release(resume);
-        self.checkpoints.live_then = journal.live_bytes();
+        self.checkpoints.journal_bytes_at_last = journal.live_bytes();
         self.checkpoints.ended = self.now;
         let first_chunk = match resume {
             ReplayStart::From { sequence, .. } | ReplayStart::Clean { sequence, .. } => sequence,
@@ -742,7 +744,7 @@ impl Storage {
         for ObsoleteSegment { name, .. } in std::mem::take(&mut self.checkpoints.removable) {
             self.reader.forget(name);
             for file in [FileName::Segment(name), FileName::Index(name)] {
-                self.issue(StorageOp::RemoveOld(name), |op| DiskOp::Remove { op, file });
+                self.issue(StorageOp::RemoveObsolete(name), |op| DiskOp::Remove { op, file });
             }
         }
     }

@@ -39,14 +39,14 @@ const SLICE_BYTES: u64 = 256 * 1024;
 /// that is more.
 const BURST_PER_SECOND: u64 = 10;
 /// Delay before retrying a compaction that had to wait for the log's last stable offset to advance.
-const AGAIN_MS: i64 = 10_000;
+const UNSTABLE_RETRY_MS: i64 = 10_000;
 /// Delay before retrying a compaction after a disk error.
 const RETRY_MS: i64 = 60_000;
 /// After a compaction, a log pauses for one second per this many generations. A log compacted every second would
 /// otherwise reach the last generation in twelve days, and never be compacted again. With pauses it takes 15 years.
 const GENERATIONS_PER_PAUSE_SECOND: u32 = 1_000;
 /// Maximum number of logs that are examined for compaction in one event loop iteration.
-const LOOKS_PER_TURN: usize = 256;
+const CHECKS_PER_TURN: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct Compactions {
@@ -201,7 +201,7 @@ impl Compactions {
         };
     }
 
-    fn put_later(&mut self, slot: Slot, at_ms: i64) {
+    fn schedule_check(&mut self, slot: Slot, at_ms: i64) {
         self.forget(slot);
         self.later.insert((at_ms, slot));
         self.queue_keys.insert(slot, CompactionQueueKey::Later(at_ms));
@@ -215,7 +215,7 @@ impl Compactions {
                 self.ready.insert((dirty, slot));
                 self.queue_keys.insert(slot, CompactionQueueKey::Ready(dirty));
             }
-            CompactionCheck::Later(at_ms) => self.put_later(slot, *at_ms),
+            CompactionCheck::Later(at_ms) => self.schedule_check(slot, *at_ms),
             CompactionCheck::Nothing => self.forget(slot),
         }
     }
@@ -234,7 +234,7 @@ impl Storage {
     /// Schedules a compaction check of the log for this or the next event loop iteration.
     pub(super) fn compact_soon(&mut self, slot: Slot) {
         match self.live(slot) {
-            Some(log) if log.config.compact => self.compactions.put_later(slot, i64::MIN),
+            Some(log) if log.config.compact => self.compactions.schedule_check(slot, i64::MIN),
             _ => self.compactions.forget(slot),
         }
     }
@@ -268,12 +268,12 @@ impl Storage {
             return Some(self.now);
         }
         let &(at, _) = self.compactions.later.first()?;
-        Some(self.when_wall_reads(at))
+        Some(self.deadline_from_wall_ms(at))
     }
 
     /// Whether any log has an immediate compaction check pending. Always `false` while a compaction is running or
     /// compactions are paused.
-    pub(super) fn has_new_looks(&self) -> bool {
+    pub(super) fn has_pending_compaction_checks(&self) -> bool {
         let is_new = |(at, _): &(i64, Slot)| *at == i64::MIN;
         self.may_compact()
             && !self.compactions.is_busy()
@@ -287,27 +287,32 @@ impl Storage {
         }
         if self.may_compact() {
             if self.compactions.job.is_none() {
-                self.look_at_logs(noted);
+                self.run_compaction_checks(noted);
                 self.begin_compaction(noted);
             }
-            self.pay_compaction();
+            self.grant_compaction_budget();
         }
         self.poll_compaction();
     }
 
-    fn look_at_logs(&mut self, noted: &dyn ReplicationStateSource) {
+    fn run_compaction_checks(&mut self, noted: &dyn ReplicationStateSource) {
         let now_ms = self.wall_ms();
-        for _ in 0..LOOKS_PER_TURN {
+        for _ in 0..CHECKS_PER_TURN {
             let Some(&(at, slot)) = self.compactions.later.first() else { return };
             if at > now_ms {
                 return;
             }
-            let look = self.look_at(slot, noted, now_ms);
+            let look = self.check_for_compaction(slot, noted, now_ms);
             self.compactions.put(slot, &look);
         }
     }
 
-    fn look_at(&self, slot: Slot, noted: &dyn ReplicationStateSource, now_ms: i64) -> CompactionCheck {
+    fn check_for_compaction(
+        &self,
+        slot: Slot,
+        noted: &dyn ReplicationStateSource,
+        now_ms: i64,
+    ) -> CompactionCheck {
         let Some(log) = self.live(slot) else { return CompactionCheck::Nothing };
         // The listing of an untidy folder would remove the job's
         // files as leftovers. A pending note may change the segments.
@@ -328,7 +333,7 @@ impl Storage {
         if self.now < log.paused_until {
             return CompactionCheck::Later(self.wall_ms_at(log.paused_until).max(now_ms + 1));
         }
-        let count = log.segments.len() - usize::from(log.is_growing);
+        let count = log.segments.len() - usize::from(log.is_last_segment_active);
         let aged;
         let segments = if log.config.compaction_lag_ms > 0 {
             aged = self.aged(log, count);
@@ -345,7 +350,7 @@ impl Storage {
             return CompactionCheck::Due(due);
         }
         let times = [sealed.overdue_ms(&log.config), log.horizon_ms];
-        let next_ms = next_look(segments, log.cleaned, stable, log.config.compaction_lag_ms, now_ms);
+        let next_ms = next_check_ms(segments, log.cleaned, stable, log.config.compaction_lag_ms, now_ms);
         match times.into_iter().flatten().filter(|&at_ms| at_ms > now_ms).chain(next_ms).min() {
             Some(at_ms) => CompactionCheck::Later(at_ms),
             None => CompactionCheck::Nothing,
@@ -355,7 +360,7 @@ impl Storage {
     fn begin_compaction(&mut self, noted: &dyn ReplicationStateSource) {
         let now_ms = self.wall_ms();
         while let Some(&(_, slot)) = self.compactions.ready.first() {
-            let look = self.look_at(slot, noted, now_ms);
+            let look = self.check_for_compaction(slot, noted, now_ms);
             let CompactionCheck::Due(due) = look else {
                 self.compactions.put(slot, &look);
                 continue;
@@ -388,8 +393,11 @@ impl Storage {
                 "compacting"
             );
             let ledger = *state.ledger.unwrap_or_default();
-            let cleaning =
-                if due.upto > due.dirty_from { Cleaning::new(job) } else { Cleaning::of_clean(job) };
+            let cleaning = if due.upto > due.dirty_from {
+                Cleaning::new(job)
+            } else {
+                Cleaning::for_clean_segments(job)
+            };
             let cleaning = cleaning
                 .within(StoredEpochs(noted.epochs(slot)))
                 .with_transactions(ledger, noted.is_fully_replicated(slot))
@@ -400,7 +408,7 @@ impl Storage {
     }
 
     /// Grants the running job the byte budget for its next step, at most once per event loop iteration.
-    fn pay_compaction(&mut self) {
+    fn grant_compaction_budget(&mut self) {
         let Compactions { job: Some(job), bandwidth, is_turn_over, .. } = &mut self.compactions else {
             return;
         };
@@ -478,7 +486,7 @@ impl Storage {
         tracing::debug!(
             %partition, %cleaned, bytes_in, bytes_out, records_in, records_out, kept_whole, "compacted"
         );
-        self.note_expiry(slot);
+        self.schedule_expiry(slot);
         self.compact_soon(slot);
         if self.repairs {
             self.events.push_back(StorageEvent::Repair(slot, RepairEvent::Changed));
@@ -502,14 +510,14 @@ impl Storage {
             }
             Failure::Disk { file, error: DiskError::NoSpace } => {
                 self.on_no_space(file);
-                self.compactions.put_later(slot, retry_ms);
+                self.compactions.schedule_check(slot, retry_ms);
             }
             Failure::Disk { file, .. } => {
                 if let FileName::Segment(name) = file {
                     self.check_segment(slot, name.base);
                 }
                 tracing::error!(%partition, %failure, "compaction failed; retrying in a minute");
-                self.compactions.put_later(slot, retry_ms);
+                self.compactions.schedule_check(slot, retry_ms);
             }
         }
     }
@@ -613,12 +621,12 @@ impl Storage {
 }
 
 fn is_removal(what: &StorageOp, of: Option<crate::ids::PartitionId>) -> bool {
-    matches!(what, StorageOp::RemoveOld(name) if of.is_none_or(|partition| name.partition == partition))
+    matches!(what, StorageOp::RemoveObsolete(name) if of.is_none_or(|partition| name.partition == partition))
 }
 
 /// Returns when to re-examine a log that is not yet due for compaction, in ms since the epoch. Returns `None` if the
 /// log cannot become due until another segment is closed.
-fn next_look(
+fn next_check_ms(
     sealed: &[SegmentMeta],
     cleaned: Offset,
     stable: Offset,
@@ -629,7 +637,7 @@ fn next_look(
     let young_ms = now_ms.saturating_sub(lag_ms);
     let blocks = dirty.find(|s| s.end > stable || (lag_ms > 0 && s.max_timestamp_ms > young_ms))?;
     if blocks.end > stable {
-        return Some(now_ms.saturating_add(AGAIN_MS));
+        return Some(now_ms.saturating_add(UNSTABLE_RETRY_MS));
     }
     Some(blocks.max_timestamp_ms.saturating_add(lag_ms).max(now_ms + 1))
 }

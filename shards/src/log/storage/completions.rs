@@ -22,7 +22,7 @@ use crate::log::{FatalReason, Note, Slot};
 use crate::marks::{self, RareBranch};
 
 impl Storage {
-    pub(super) fn on_work_event(&mut self, what: StorageOp, event: DiskEvent) {
+    pub(super) fn on_task_event(&mut self, what: StorageOp, event: DiskEvent) {
         match (what, event) {
             (StorageOp::Put(slot), DiskEvent::Written { result, .. } | DiskEvent::Done { result, .. }) => {
                 self.on_put(slot, result)
@@ -43,27 +43,27 @@ impl Storage {
             (StorageOp::RemoveFolder(slot), DiskEvent::Done { result, .. }) => {
                 self.on_folder_removed(slot, result);
             }
-            (StorageOp::SyncGone(slot), DiskEvent::Synced { .. }) => self.on_gone(slot),
+            (StorageOp::SyncFolderRemoval(slot), DiskEvent::Synced { .. }) => self.finish_deletion(slot),
             (what, event) => unreachable!("{event:?} answers no operation of {what:?}"),
         }
     }
 
-    fn work_mut(&mut self, slot: Slot) -> &mut LogTask {
+    fn task_mut(&mut self, slot: Slot) -> &mut LogTask {
         let log = self.log_mut(slot).expect("a log with work is kept");
         log.work.as_deref_mut().expect("an operation belongs to a piece of work")
     }
 
     /// Takes the current `LogTask` out of the log and returns it. The log then has no work in progress.
-    pub(super) fn take_work(&mut self, slot: Slot) -> LogTask {
+    pub(super) fn take_task(&mut self, slot: Slot) -> LogTask {
         self.moves.tasks_in_flight -= 1;
         let log = self.log_mut(slot).expect("a log with work is kept");
         *log.work.take().expect("a piece of work ends once")
     }
 
     /// Queues the log again if there is more work to do on its files.
-    pub(super) fn reconsider(&mut self, slot: Slot) {
+    pub(super) fn requeue_if_pending(&mut self, slot: Slot) {
         self.rekey(slot);
-        self.note_roll(slot);
+        self.schedule_roll(slot);
         let move_bytes = self.config.move_bytes;
         let Some(log) = self.log_mut(slot) else { return };
         let due = match (log.dropped, log.notes.back()) {
@@ -93,14 +93,14 @@ impl Storage {
     }
 
     fn on_put(&mut self, slot: Slot, result: Result<(), DiskError>) {
-        let LogTask::Move(work) = self.work_mut(slot) else { unreachable!("a put belongs to a move") };
+        let LogTask::Move(work) = self.task_mut(slot) else { unreachable!("a put belongs to a move") };
         work.failed = result.err();
         work.in_flight -= 1;
         self.end_move(slot);
     }
 
     fn on_put_index(&mut self, slot: Slot, result: Result<(), DiskError>) {
-        let LogTask::Move(work) = self.work_mut(slot) else { unreachable!("a put belongs to a move") };
+        let LogTask::Move(work) = self.task_mut(slot) else { unreachable!("a put belongs to a move") };
         work.in_flight -= 1;
         if let Err(error) = result {
             tracing::warn!(%error, "index entries were not written; the index will have a gap");
@@ -109,15 +109,15 @@ impl Storage {
     }
 
     fn end_move(&mut self, slot: Slot) {
-        let LogTask::Move(SegmentMove { in_flight: 0, .. }) = self.work_mut(slot) else { return };
-        let LogTask::Move(work) = self.take_work(slot) else { unreachable!("it was just seen") };
+        let LogTask::Move(SegmentMove { in_flight: 0, .. }) = self.task_mut(slot) else { return };
+        let LogTask::Move(work) = self.take_task(slot) else { unreachable!("it was just seen") };
         let log = self.log_mut(slot).expect("a log with work is kept");
         let name = log.name(&work.segment);
         match work.failed {
             Some(error) if name.is_adopted() => {
                 log.leftover = Some(Box::new(FileChange::Remove(FileName::Index(name))));
                 self.on_link_failed(name, error);
-                self.reconsider(slot);
+                self.requeue_if_pending(slot);
                 return;
             }
             Some(DiskError::NoSpace) => {
@@ -127,7 +127,7 @@ impl Storage {
                 log.leftover = Some(Box::new(leftover));
                 log.folder_unsynced |= work.is_new;
                 self.on_no_space(&file);
-                self.reconsider(slot);
+                self.requeue_if_pending(slot);
                 return;
             }
             Some(error) => {
@@ -140,7 +140,7 @@ impl Storage {
         if work.is_new {
             log.segments.push(work.segment);
             log.segment_bytes += work.segment.bytes;
-            log.is_growing = !name.is_adopted();
+            log.is_last_segment_active = !name.is_adopted();
             log.folder_unsynced = true;
         } else {
             let last = log.segments.last_mut().expect("a segment grew");
@@ -152,7 +152,7 @@ impl Storage {
         log.moved.end = work.end;
         let from = log.unsynced_from.map_or(work.segment.base, |from| from.min(work.segment.base));
         log.unsynced_from = Some(from);
-        let bytes = log.moved_upto(work.upto);
+        let bytes = log.mark_moved_upto(work.upto);
         let grown = log.segment_bytes - before;
         let is_large = log.config.delete
             && log.config.retention_bytes.is_some_and(|max| log.segment_bytes > max)
@@ -164,17 +164,17 @@ impl Storage {
         self.counts.segments += u64::from(work.is_new);
         self.counts.segment_bytes += grown;
         self.counts.adopted_bytes += if name.is_adopted() { bytes } else { 0 };
-        self.note_expiry(slot);
+        self.schedule_expiry(slot);
         if work.is_new {
             self.compact_soon(slot);
         }
         self.evict();
-        self.reconsider(slot);
+        self.requeue_if_pending(slot);
     }
 
     /// Removes stray files from the log's folder, and truncates segment files that exceed their recorded size.
     fn on_listed(&mut self, slot: Slot, result: Result<Vec<(FileName, u64)>, DiskError>) {
-        let _ = self.take_work(slot);
+        let _ = self.take_task(slot);
         let log = self.log(slot).expect("a log with work is kept");
         let partition = log.partition;
         let files = match result {
@@ -218,13 +218,13 @@ impl Storage {
             && let Some(any) = compacted.clone().next()
         {
             let syncs = compacted.map(FileChange::Sync).chain([FileChange::SyncFolder(any)]).collect();
-            self.change_files(slot, &[], syncs, FileChangeEffect::Secured);
+            self.change_files(slot, &[], syncs, FileChangeEffect::CompactedSynced);
             return;
         }
         let lacking = log.segments.iter().zip(is_there).filter(|(_, is_there)| !is_there);
         for (file, segment) in lacking.map(|(s, _)| (FileName::Segment(log.name(s)), *s)).collect::<Vec<_>>()
         {
-            if !self.is_cut_again(slot, segment.end) {
+            if !self.has_pending_truncation(slot, segment.end) {
                 if self.is_recovering() {
                     return self.park(slot);
                 }
@@ -232,13 +232,13 @@ impl Storage {
                     let what = "the file is missing or too short";
                     return self.fail(FatalReason::SegmentDamaged { file, position: segment.bytes, what });
                 }
-                self.on_file_lacking(slot, &segment);
+                self.on_file_missing_or_short(slot, &segment);
             } else {
                 // The note may leave a part of the segment.
                 self.check_segment(slot, segment.base);
             }
             // A part of the segment is missing. Nothing may be written after the gap.
-            self.log_mut(slot).expect("it was just found").is_growing = false;
+            self.log_mut(slot).expect("it was just found").is_last_segment_active = false;
         }
         self.moves.leftovers += todo.len();
         // A rebuild without a checkpoint must not find the files that are removed here.
@@ -246,12 +246,12 @@ impl Storage {
         // listed, but a power loss would bring them back unless the folder is synced.
         self.log_mut(slot).expect("it was just found").folder_unsynced = true;
         if self.change_files(slot, &[], todo, FileChangeEffect::CleanedUp) {
-            self.reconsider(slot);
+            self.requeue_if_pending(slot);
         }
     }
 
     fn on_read(&mut self, slot: Slot, result: Result<Bytes, DiskError>) {
-        match self.work_mut(slot) {
+        match self.task_mut(slot) {
             LogTask::LoadIndex => self.on_index_loaded(slot, result),
             LogTask::Seek(seek) if !seek.is_index_loaded => self.on_seek_index(slot, result),
             LogTask::Seek(_) => self.on_seek_window(slot, result),
@@ -260,7 +260,7 @@ impl Storage {
     }
 
     fn on_index_loaded(&mut self, slot: Slot, result: Result<Bytes, DiskError>) {
-        let _ = self.take_work(slot);
+        let _ = self.take_task(slot);
         let log = self.log(slot).expect("a log with work is kept");
         let segment = *log.segments.last().expect("a segment grows");
         let name = log.name(&segment);
@@ -276,7 +276,7 @@ impl Storage {
             self.reader.forget(name);
         }
         if self.change_files(slot, &[], todo, FileChangeEffect::IndexLoaded(growing)) {
-            self.reconsider(slot);
+            self.requeue_if_pending(slot);
         }
     }
 
@@ -286,15 +286,15 @@ impl Storage {
         let segment = log.segments[seek.at];
         let index = Index::load(&log.name(&segment), &result.unwrap_or_default(), segment.bytes).index;
         let position = index.position_for(seek.end);
-        let LogTask::Seek(seek) = self.work_mut(slot) else { unreachable!("it was just seen") };
+        let LogTask::Seek(seek) = self.task_mut(slot) else { unreachable!("it was just seen") };
         seek.is_index_loaded = true;
         seek.hint = index.entries().iter().find(|entry| entry.position == position).map(|e| e.offset);
         seek.position = position;
         seek.index = index;
-        self.seek_on(slot);
+        self.continue_seek(slot);
     }
 
-    fn seek_on(&mut self, slot: Slot) {
+    fn continue_seek(&mut self, slot: Slot) {
         let log = self.log(slot).expect("a log with work is kept");
         let Some(LogTask::Seek(seek)) = log.work.as_deref() else { unreachable!("the caller saw it") };
         let segment = log.segments[seek.at];
@@ -345,40 +345,42 @@ impl Storage {
         let ends_between = is_there && seek_from + window.len() as u64 == position;
         match found {
             _ if is_misled => self.seek_without_hint(slot),
-            ScanResult::Frame(frame) => self.cut_segment(slot, frame.position, segment, frame.base.min(end)),
+            ScanResult::Frame(frame) => {
+                self.truncate_segment(slot, frame.position, segment, frame.base.min(end))
+            }
             ScanResult::Incomplete { need } if !is_cut_short => {
-                let LogTask::Seek(seek) = self.work_mut(slot) else { unreachable!("it was just seen") };
+                let LogTask::Seek(seek) = self.task_mut(slot) else { unreachable!("it was just seen") };
                 seek.reached = reached;
                 seek.position = position;
                 seek.need = need;
-                self.seek_on(slot);
+                self.continue_seek(slot);
             }
             // An earlier incarnation has already truncated the file at
             // this position. What it wrote afterwards is incomplete.
-            _ if reached == Some(end) => self.cut_segment(slot, position, segment, end),
+            _ if reached == Some(end) => self.truncate_segment(slot, position, segment, end),
             _ if hint.is_some() => self.seek_without_hint(slot),
             // Compaction has removed the batch that ended at this offset. A compacted segment
             // is durable as a whole before it is used, and only truncations shorten it. So a
             // file that ends between two batches was truncated, perhaps by this very note.
             ScanResult::End | ScanResult::Incomplete { .. } if segment.compactions() > 0 && ends_between => {
-                self.cut_segment(slot, position, segment, end);
+                self.truncate_segment(slot, position, segment, end);
             }
             // An earlier incarnation has truncated the file further, because of a later
             // note. This note is still to be applied, and will find its own position.
-            _ if self.is_cut_again(slot, end) => self.cut_loosely(slot, position),
+            _ if self.has_pending_truncation(slot, end) => self.truncate_past_file_end(slot, position),
             _ if self.is_recovering() => {
-                let _ = self.take_work(slot);
+                let _ = self.take_task(slot);
                 self.park(slot);
             }
-            _ if self.repairs => self.cut_damaged(slot),
+            _ if self.repairs => self.truncate_damaged(slot),
             _ => self.fail(FatalReason::SegmentDamaged { file, position, what: "there is no valid batch" }),
         }
     }
 
     /// Applies a truncation to a segment in which damage hides the place to cut at. The file keeps its length, and is
     /// written anew without the batches behind the new end. Until then, a hole keeps reads from running on into them.
-    fn cut_damaged(&mut self, slot: Slot) {
-        let LogTask::Seek(seek) = self.take_work(slot) else { unreachable!("the caller saw it") };
+    fn truncate_damaged(&mut self, slot: Slot) {
+        let LogTask::Seek(seek) = self.take_task(slot) else { unreachable!("the caller saw it") };
         let TruncationScan { lsn, end, at, .. } = *seek;
         let log = self.log(slot).expect("a log with work is kept");
         let (mut segments, start) = (log.segments.clone(), log.moved.start.min(end));
@@ -387,16 +389,17 @@ impl Storage {
         self.reader.forget(log.name(&segments[at]));
         marks::reach(RareBranch::TruncationInDamage);
         self.on_damaged(slot, &segments[at], Offset(end.0 - 1)..end);
-        let then = FileChangeEffect::Noted { lsn, segments, start, end, grows: ActiveSegmentEffect::Closed };
+        let then =
+            FileChangeEffect::NoteApplied { lsn, segments, start, end, grows: ActiveSegmentEffect::Closed };
         if self.change_files(slot, &removed, VecDeque::new(), then) {
-            self.reconsider(slot);
+            self.requeue_if_pending(slot);
         }
     }
 
     /// Whether a pending journal entry will remove the records just before offset `end`.
     ///
     /// If so, their absence from the files is not corruption: the entry may have removed them before the restart.
-    pub(super) fn is_cut_again(&self, slot: Slot, end: Offset) -> bool {
+    pub(super) fn has_pending_truncation(&self, slot: Slot, end: Offset) -> bool {
         let takes_away = |noticed: &PendingNote| match noticed.note {
             Note::Truncated { end: cut } => cut < end,
             Note::Started { start } => start >= end,
@@ -441,21 +444,21 @@ impl Storage {
 
     /// Rescans the segment from its start to find the truncation position, because the index entry was wrong.
     fn seek_without_hint(&mut self, slot: Slot) {
-        let LogTask::Seek(seek) = self.work_mut(slot) else { unreachable!("the caller saw it") };
+        let LogTask::Seek(seek) = self.task_mut(slot) else { unreachable!("the caller saw it") };
         seek.hint = None;
         seek.reached = None;
         seek.need = 0;
         seek.position = SEGMENT_HEADER_BYTES as u64;
         seek.index = Index::default();
-        self.seek_on(slot);
+        self.continue_seek(slot);
     }
 
     /// Truncates `segment` to `position` bytes and removes all later segments. The segment's end offset becomes
     /// `segment_end`.
     ///
     /// Call this once the scan of the segment has found the truncation point.
-    fn cut_segment(&mut self, slot: Slot, position: u64, segment: SegmentMeta, segment_end: Offset) {
-        let LogTask::Seek(seek) = self.take_work(slot) else { unreachable!("the caller saw it") };
+    fn truncate_segment(&mut self, slot: Slot, position: u64, segment: SegmentMeta, segment_end: Offset) {
+        let LogTask::Seek(seek) = self.take_task(slot) else { unreachable!("the caller saw it") };
         let TruncationScan { lsn, end, at, mut index, .. } = *seek;
         let log = self.log(slot).expect("a log with work is kept");
         let name = log.name(&segment);
@@ -477,8 +480,13 @@ impl Storage {
             ])
         };
         self.reader.cut(name, position);
-        let then =
-            FileChangeEffect::Noted { lsn, segments, start, end, grows: ActiveSegmentEffect::Cut(growing) };
+        let then = FileChangeEffect::NoteApplied {
+            lsn,
+            segments,
+            start,
+            end,
+            grows: ActiveSegmentEffect::Cut(growing),
+        };
         self.change_files(slot, &removed, todo, then);
     }
 
@@ -486,8 +494,8 @@ impl Storage {
     ///
     /// For example, the log was truncated to 100 and then to 50 before a restart. Replaying the truncation to 100 only
     /// updates the segment's metadata and closes it to appends. Replaying the truncation to 50 then fixes the file.
-    fn cut_loosely(&mut self, slot: Slot, position: u64) {
-        let LogTask::Seek(seek) = self.take_work(slot) else { unreachable!("the caller saw it") };
+    fn truncate_past_file_end(&mut self, slot: Slot, position: u64) {
+        let LogTask::Seek(seek) = self.take_task(slot) else { unreachable!("the caller saw it") };
         let TruncationScan { lsn, end, at, .. } = *seek;
         let log = self.logs[slot.0 as usize].as_deref().expect("a log with work is kept");
         let mut segments = log.segments.clone();
@@ -504,14 +512,15 @@ impl Storage {
             self.reader.forget(name);
         }
         let start = log.moved.start.min(end);
-        let then = FileChangeEffect::Noted { lsn, segments, start, end, grows: ActiveSegmentEffect::Closed };
+        let then =
+            FileChangeEffect::NoteApplied { lsn, segments, start, end, grows: ActiveSegmentEffect::Closed };
         if self.change_files(slot, &removed, VecDeque::new(), then) {
-            self.reconsider(slot);
+            self.requeue_if_pending(slot);
         }
     }
 
     pub(super) fn on_file_changed(&mut self, slot: Slot, file: FileName, result: Result<(), DiskError>) {
-        let LogTask::FileChanges(change_files) = self.work_mut(slot) else {
+        let LogTask::FileChanges(change_files) = self.task_mut(slot) else {
             unreachable!("it belongs to a file change")
         };
         change_files.in_flight -= 1;
@@ -522,7 +531,7 @@ impl Storage {
             self.issue_file_changes(slot);
             return;
         }
-        let LogTask::FileChanges(FileChanges { failed, then, .. }) = self.take_work(slot) else {
+        let LogTask::FileChanges(FileChanges { failed, then, .. }) = self.take_task(slot) else {
             unreachable!("it was just seen");
         };
         match failed {
@@ -533,13 +542,13 @@ impl Storage {
             }
             None => self.apply_effect(slot, then),
         }
-        self.reconsider(slot);
+        self.requeue_if_pending(slot);
     }
 
     /// Updates the log's in-memory state after a set of file operations has completed. `then` describes the update.
     pub(super) fn apply_effect(&mut self, slot: Slot, then: FileChangeEffect) {
         let is_clean = self.is_clean_start;
-        if let FileChangeEffect::Noted { segments, .. } = &then {
+        if let FileChangeEffect::NoteApplied { segments, .. } = &then {
             self.notify_reader(slot, segments);
         }
         let log = self.log_mut(slot).expect("the caller found it");
@@ -548,7 +557,7 @@ impl Storage {
                 log.stray_files = StrayFiles::CleanedUp;
                 self.compact_soon(slot);
             }
-            FileChangeEffect::Secured => {
+            FileChangeEffect::CompactedSynced => {
                 log.stray_files = StrayFiles::Unknown;
                 self.moves.unchecked_folders.push_back(slot);
             }
@@ -558,14 +567,14 @@ impl Storage {
                 // After a crash, the previous content of the file may come back, unless the file is synced.
                 log.index_unsynced |= !is_clean;
             }
-            FileChangeEffect::Noted { lsn, segments, start, end, grows } => {
+            FileChangeEffect::NoteApplied { lsn, segments, start, end, grows } => {
                 let noticed = log.notes.pop_front().expect("the note waits until it takes effect");
                 assert_eq!(noticed.lsn, lsn, "notes take effect in order");
                 log.changes = log.changes.wrapping_add(1);
                 let before = (log.segments.len(), log.segment_bytes);
                 let last = log.segments.last().map(|segment| segment.base);
                 log.folder_unsynced |= log.segments.len() != segments.len();
-                log.is_growing &= segments.last().map(|segment| segment.base) == last;
+                log.is_last_segment_active &= segments.last().map(|segment| segment.base) == last;
                 log.segments = segments;
                 log.recount();
                 // After an early start, the batches before the note must still be replayed.
@@ -577,10 +586,10 @@ impl Storage {
                 log.dirty_from(end);
                 match grows {
                     ActiveSegmentEffect::AsBefore => {}
-                    ActiveSegmentEffect::Closed => log.is_growing = false,
+                    ActiveSegmentEffect::Closed => log.is_last_segment_active = false,
                     ActiveSegmentEffect::Cut(index) => {
                         let cut = *log.segments.last().expect("the segment that was cut is there");
-                        log.is_growing = cut.generation == 0;
+                        log.is_last_segment_active = cut.generation == 0;
                         log.folder_unsynced |= cut.is_adopted();
                         log.index = IndexState::Known(index);
                         log.index_unsynced = true;
@@ -588,14 +597,14 @@ impl Storage {
                         log.unsynced_from = Some(from);
                     }
                 }
-                if !log.is_growing {
+                if !log.is_last_segment_active {
                     log.index = IndexState::Unknown;
                 }
                 let after = (log.segments.len(), log.segment_bytes);
                 self.counts.segments -= (before.0 - after.0) as u64;
                 self.counts.segment_bytes = self.counts.segment_bytes + after.1 - before.1;
-                self.note_expiry(slot);
-                self.note_roll(slot);
+                self.schedule_expiry(slot);
+                self.schedule_roll(slot);
                 self.compact_soon(slot);
                 // Retention must look again, since the sizes and ages of the segments have changed.
                 self.retention.oversized.push_back(slot);

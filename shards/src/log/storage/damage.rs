@@ -90,7 +90,7 @@ impl Storage {
     }
 
     /// Returns a value that changes whenever the log is truncated.
-    pub(crate) fn last_cut(&self, slot: Slot) -> Lsn {
+    pub(crate) fn last_truncation(&self, slot: Slot) -> Lsn {
         self.live(slot).map_or(Lsn::ZERO, |log| log.cut)
     }
 
@@ -111,7 +111,7 @@ impl Storage {
     }
 
     /// Sets [`Damage::is_tail_suspect`], without a bound on what is lost.
-    pub(crate) fn suspect_tail(&mut self, slot: Slot, is_suspect: bool) {
+    pub(crate) fn mark_tail_suspect(&mut self, slot: Slot, is_suspect: bool) {
         if is_suspect || self.damaged.contains_key(&slot) {
             self.change_damage(slot, |damage| {
                 (damage.is_tail_suspect, damage.relinquished_end) = (is_suspect, None);

@@ -85,14 +85,14 @@ fn unsynced(log: &PartitionLog) -> Vec<Option<FileName>> {
 
 impl Storage {
     /// Returns why this storage can take no part in a handoff of `partition` now.
-    fn hindrance(&self, partition: PartitionId) -> Option<&'static str> {
+    fn storage_obstacle(&self, partition: PartitionId) -> Option<&'static str> {
         let is_hidden = |&slot: &Slot| self.log(slot).is_some_and(|log| log.partition == partition);
         if !self.is_running() || self.stop != StorageShutdown::No {
             Some("the node is stopping")
         } else if self.no_space_until.is_some() || self.lacks_space() || self.journal_comes_first() {
             Some("the disk is full")
         } else if self.removals.removing.contains_key(&partition)
-            || self.removals.undropped.iter().any(is_hidden)
+            || self.removals.unjournaled_drops.iter().any(is_hidden)
         {
             Some("an earlier log of the partition is being removed")
         } else if self.checkpoints.is_needed()
@@ -106,7 +106,7 @@ impl Storage {
 
     /// Returns the position behind which this journal will hold the partition, also after a crash.
     pub(crate) fn expect(&self, partition: PartitionId) -> Result<Position, &'static str> {
-        match (self.hindrance(partition), &self.journal) {
+        match (self.storage_obstacle(partition), &self.journal) {
             (None, Some(journal)) if self.slot(partition).is_none() => {
                 Ok(Position::new(journal.journal_id(), Lsn { chunk: self.flushed, entry: u32::MAX }))
             }
@@ -122,7 +122,7 @@ impl Storage {
             || self.damaged.contains_key(&slot)
             || log.has_unconfirmed_epochs;
         let own = (has_failed || is_checked).then_some("its files are being checked or repaired");
-        self.hindrance(log.partition).or(own)
+        self.storage_obstacle(log.partition).or(own)
     }
 
     /// Begins to bring the log's files up to date.
@@ -154,7 +154,7 @@ impl Storage {
     }
 
     /// Lets the leaving log go on here.
-    pub(crate) fn stay(&mut self) {
+    pub(crate) fn cancel_leaving(&mut self) {
         if let Some(LeavingLog { slot, obsolete, .. }) = self.handoffs.leaving.take() {
             self.take_up(slot, obsolete);
         }
@@ -162,8 +162,8 @@ impl Storage {
 
     fn take_up(&mut self, slot: Slot, obsolete: Vec<ObsoleteSegment>) {
         obsolete.into_iter().for_each(|old| self.checkpoints.mark_obsolete(self.now, old.name, old.end));
-        self.note_expiry(slot);
-        self.note_roll(slot);
+        self.schedule_expiry(slot);
+        self.schedule_roll(slot);
         self.retention.oversized.push_back(slot);
         self.compact_soon(slot);
     }
@@ -321,7 +321,7 @@ impl Storage {
             moved: MoveWatermark { lsn: since.lsn, ..log.moved },
             segments: log.segments,
             segment_bytes: log.segment_bytes,
-            is_growing: log.is_growing,
+            is_last_segment_active: log.is_last_segment_active,
             grown: log.grown,
             index: log.index,
             cleaned: log.cleaned,

@@ -28,7 +28,7 @@ impl Storage {
     }
 
     /// Whether this shard has won a disputed log.
-    pub(super) fn has_won(&self, partition: PartitionId) -> bool {
+    pub(super) fn has_won_dispute(&self, partition: PartitionId) -> bool {
         self.handoffs.homes.disputed.contains_key(&partition) && !self.is_elsewhere(partition)
     }
 
@@ -54,7 +54,7 @@ impl Storage {
     /// Returns whether a record of the checkpoint is about a stay that has ended, and notes that.
     pub(super) fn has_left(&mut self, state: &LogState) -> bool {
         let partition = state.partition;
-        if self.has_won(partition) {
+        if self.has_won_dispute(partition) {
             return true;
         }
         if let Some(since) = self.arrived_at(partition) {
@@ -71,11 +71,12 @@ impl Storage {
     /// only their folders are left, because they are empty or disputed, or the checkpoint is an older copy.
     pub(super) fn restore_arrivals(&mut self) -> (bool, VecDeque<PartitionId>) {
         let disputed = self.handoffs.homes.disputed.keys().copied();
-        let (mut is_any, mut missing) = (false, VecDeque::from_iter(disputed.filter(|&of| self.has_won(of))));
+        let (mut is_any, mut missing) =
+            (false, VecDeque::from_iter(disputed.filter(|&of| self.has_won_dispute(of))));
         for (&partition, arrival) in &Arc::clone(&self.handoffs.homes).arrivals {
             let is_known =
                 self.slot(partition).is_some() || self.removals.tombstones.contains_key(&partition);
-            if is_known || self.has_won(partition) || self.arrived_at(partition).is_none() {
+            if is_known || self.has_won_dispute(partition) || self.arrived_at(partition).is_none() {
                 continue;
             }
             marks::reach(RareBranch::ArrivalRestored);
@@ -127,7 +128,7 @@ impl Storage {
             }
             // A single replica that is suspect waits for an operator, so only a known loss makes it one.
             if is_replicated || self.end(slot) < Some(end) {
-                self.suspect_tail(slot, true);
+                self.mark_tail_suspect(slot, true);
             }
         }
     }

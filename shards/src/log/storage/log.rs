@@ -37,7 +37,7 @@ pub(super) struct PartitionLog {
     /// advancing `start` past `end` all count as cuts.
     pub cut: Lsn,
     /// The lowest offset to which the log was truncated since its segments last reflected all cuts.
-    pub cut_to: Offset,
+    pub truncated_to: Offset,
     /// The journal chunk that holds the log's last mark of its high watermark.
     pub marked: u64,
     /// The newest batches, kept in memory. They have no gaps and extend to the log end offset. They include every batch
@@ -57,7 +57,7 @@ pub(super) struct PartitionLog {
     pub segments: Vec<SegmentMeta>,
     pub segment_bytes: u64,
     /// Whether batches may be appended to the last segment.
-    pub is_growing: bool,
+    pub is_last_segment_active: bool,
     /// When the latest segment write began. Before the first write since startup, this is when the log was restored or
     /// first configured.
     ///
@@ -181,7 +181,7 @@ impl PartitionLog {
             end: Offset::ZERO,
             last,
             cut: Lsn::ZERO,
-            cut_to: Offset::ZERO,
+            truncated_to: Offset::ZERO,
             marked: 0,
             tail: VecDeque::new(),
             tail_moved: 0,
@@ -190,7 +190,7 @@ impl PartitionLog {
             moved: MoveWatermark { lsn: last, start: Offset::ZERO, end: Offset::ZERO },
             segments: Vec::new(),
             segment_bytes: 0,
-            is_growing: false,
+            is_last_segment_active: false,
             grown: None,
             index: IndexState::Unknown,
             cleaned: Offset::ZERO,
@@ -309,16 +309,16 @@ impl PartitionLog {
         self.notes.push_back(PendingNote { lsn, note });
         let before = self.unmoved_bytes;
         match note {
-            Note::Truncated { end } => self.cut_tail(end),
+            Note::Truncated { end } => self.truncate_tail(end),
             Note::Started { start } => {
                 if start > self.end {
-                    self.cut_tail(Offset::ZERO);
+                    self.truncate_tail(Offset::ZERO);
                     self.end = start;
                 }
                 self.start = self.start.max(start);
             }
             Note::Dropped => {
-                self.cut_tail(Offset::ZERO);
+                self.truncate_tail(Offset::ZERO);
                 self.dropped = Some(lsn);
             }
         }
@@ -326,8 +326,8 @@ impl PartitionLog {
     }
 
     /// Truncates the log in memory to `end`. Batches that end after it are removed.
-    fn cut_tail(&mut self, end: Offset) {
-        self.cut_to = if self.cut > self.moved.lsn { self.cut_to.min(end) } else { end };
+    fn truncate_tail(&mut self, end: Offset) {
+        self.truncated_to = if self.cut > self.moved.lsn { self.truncated_to.min(end) } else { end };
         self.cut = self.last;
         let kept = self.tail.partition_point(|batch| batch.next <= end);
         for batch in self.tail.drain(kept..).skip(self.tail_moved.saturating_sub(kept)) {
@@ -340,7 +340,7 @@ impl PartitionLog {
 
     /// Marks the batches up to `lsn` as written to a segment. Returns the total size of the newly marked batches, in
     /// bytes.
-    pub fn moved_upto(&mut self, lsn: Lsn) -> u64 {
+    pub fn mark_moved_upto(&mut self, lsn: Lsn) -> u64 {
         let moved = self.tail.partition_point(|batch| batch.lsn <= lsn).max(self.tail_moved);
         let bytes = self.tail.range(self.tail_moved..moved).map(|batch| batch.bytes.len() as u64).sum();
         self.tail_moved = moved;

@@ -214,12 +214,12 @@ enum StorageOp {
     Return(ReturnStep),
     RemoveFolder(Slot),
     /// Makes the removal of the log's folder durable.
-    SyncGone(Slot),
+    SyncFolderRemoval(Slot),
     /// Removes a folder that belongs to no log.
     RemoveOrphan(PartitionId),
     SyncOrphan(PartitionId),
     /// Removes a file that compaction has replaced.
-    RemoveOld(SegmentName),
+    RemoveObsolete(SegmentName),
     SyncFile(Slot, FileName),
     SyncFolder(Slot),
     /// Syncs a file of a log that is about to leave the shard, or with `None` its folder.
@@ -235,7 +235,7 @@ const NO_SPACE_RETRY: Duration = Duration::from_secs(1);
 /// Maximum throttle time for producers.
 const THROTTLE_MAX: Duration = Duration::from_secs(1);
 /// Longest sleep before the wall clock is checked again. A forward jump of the clock can make a deadline due early.
-const WALL_CLOCK_TRUSTED: Duration = Duration::from_secs(60);
+const WALL_CLOCK_RECHECK: Duration = Duration::from_secs(60);
 
 fn whole_ms(now: Instant) -> i64 {
     i64::try_from(now.as_nanos() / 1_000_000).expect("nanoseconds of 64 bits are fewer milliseconds")
@@ -346,9 +346,9 @@ impl Storage {
         log.config = *config;
         if is_other {
             self.on_compaction_configured(slot);
-            self.reconsider(slot);
+            self.requeue_if_pending(slot);
         }
-        self.note_expiry(slot);
+        self.schedule_expiry(slot);
         self.retention.oversized.push_back(slot);
     }
 
@@ -409,10 +409,10 @@ impl Storage {
         }
         if is_new {
             self.rekey(slot);
-            self.note_roll(slot);
+            self.schedule_roll(slot);
         }
         if is_first {
-            self.note_expiry(slot);
+            self.schedule_expiry(slot);
         }
         self.memory.push(slot, lsn, len);
         self.unmoved_bytes += len as u64;
@@ -506,7 +506,7 @@ impl Storage {
                 log.is_hidden = true;
                 let partition = log.partition;
                 self.by_id.remove(&partition);
-                self.removals.undropped.push_back(slot);
+                self.removals.unjournaled_drops.push_back(slot);
             }
         }
         Ok(())
@@ -519,13 +519,13 @@ impl Storage {
         let partition = log.partition;
         let journal = self.journal.as_mut().ok_or(AppendRefused::NotReady)?;
         let noted = journal.note(now, partition, note, Urgency::Sync)?;
-        self.take_note(slot, noted.lsn, note);
+        self.apply_note(slot, noted.lsn, note);
         Ok(noted.marker)
     }
 
     /// Applies a truncation, a new log start offset or a log deletion to the in-memory state. Call this after the
     /// journal has accepted the change.
-    fn take_note(&mut self, slot: Slot, lsn: Lsn, note: Note) {
+    fn apply_note(&mut self, slot: Slot, lsn: Lsn, note: Note) {
         let log = self.log_mut(slot).expect("the caller found it");
         let partition = log.partition;
         let gone = log.note(lsn, note);
@@ -554,7 +554,7 @@ impl Storage {
             self.reader.forget_log(partition);
             self.checkpoints.on_dropped(partition, was_checkpointed);
             self.forget_expiry(slot);
-            self.note_roll(slot);
+            self.schedule_roll(slot);
             self.compactions.on_dropped(slot);
         }
         self.cancel_rewrite_for(slot, note);
@@ -681,11 +681,11 @@ impl Storage {
         self.config.wall_ms_at_zero.saturating_add(whole_ms(at))
     }
 
-    /// Converts the wall-clock time `at_ms` to a monotonic deadline. The deadline is at most [`WALL_CLOCK_TRUSTED`]
+    /// Converts the wall-clock time `at_ms` to a monotonic deadline. The deadline is at most [`WALL_CLOCK_RECHECK`]
     /// in the future.
-    fn when_wall_reads(&self, at_ms: i64) -> Instant {
+    fn deadline_from_wall_ms(&self, at_ms: i64) -> Instant {
         let ms = u64::try_from(at_ms.saturating_sub(self.config.wall_ms_at_zero)).unwrap_or(0);
-        (Instant::ZERO + Duration::from_millis(ms)).min(self.now + WALL_CLOCK_TRUSTED)
+        (Instant::ZERO + Duration::from_millis(ms)).min(self.now + WALL_CLOCK_RECHECK)
     }
 
     fn next_op(&mut self) -> OpNo {
@@ -743,7 +743,7 @@ impl Storage {
         } else if !self.compactions.handle(&event) {
             self.reader.handle(now, &event);
         }
-        self.go_on();
+        self.process_events();
     }
 
     /// Handles the timeout that [`Self::poll_timeout`] announced. [`Self::poll_op`] returns the resulting operations.
@@ -755,7 +755,7 @@ impl Storage {
         if let Some(journal) = &mut self.journal {
             journal.handle_timeout(now);
         }
-        self.go_on();
+        self.process_events();
     }
 
     /// Returns the next event. Events come in the order in which they occurred.

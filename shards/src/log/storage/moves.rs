@@ -171,14 +171,14 @@ impl Storage {
 
     /// Begins the next task on a log's files. The log must have no task in progress.
     fn begin(&mut self, slot: Slot, noted: &dyn ReplicationStateSource) {
-        while self.begin_one(slot, noted) {}
+        while self.begin_next_task(slot, noted) {}
         self.rekey(slot);
     }
 
     /// Begins the next task on a log's files, if possible. Examples are a segment write and a truncation.
     ///
     /// Returns `true` if the caller should call again, because the task completed without any disk operation.
-    fn begin_one(&mut self, slot: Slot, noted: &dyn ReplicationStateSource) -> bool {
+    fn begin_next_task(&mut self, slot: Slot, noted: &dyn ReplicationStateSource) -> bool {
         let flushed = self.flushed;
         let Some(log) = self.log(slot) else { return false };
         let partition = log.partition;
@@ -195,7 +195,7 @@ impl Storage {
                 // removed first. That log may still have work under way.
                 self.log_mut(slot).expect("it was just found").work = Some(Box::new(LogTask::Wait));
             } else if dropped.chunk <= flushed && !self.waits_for_compaction(slot) {
-                self.set_work(slot, LogTask::RemoveFolder);
+                self.set_task(slot, LogTask::RemoveFolder);
                 self.issue(StorageOp::RemoveFolder(slot), |op| DiskOp::RemoveFolder { op, partition });
             }
             return false;
@@ -206,7 +206,7 @@ impl Storage {
             return false;
         }
         if !self.has_no_stray_files(log) {
-            self.set_work(slot, LogTask::List);
+            self.set_task(slot, LogTask::List);
             self.issue(StorageOp::List(slot), |op| DiskOp::ListFolder { op, partition });
             return false;
         }
@@ -242,7 +242,7 @@ impl Storage {
                 return false;
             }
         };
-        if log.is_growing && matches!(log.index, IndexState::Unknown) {
+        if log.is_last_segment_active && matches!(log.index, IndexState::Unknown) {
             return self.begin_load_index(slot);
         }
         let arrived_ms = self.wall_ms_at(log.tail[log.tail_moved].arrived);
@@ -260,7 +260,7 @@ impl Storage {
             && self.journal.as_ref().is_some_and(|journal| journal.cannot_grow())
     }
 
-    pub(super) fn set_work(&mut self, slot: Slot, work: LogTask) {
+    pub(super) fn set_task(&mut self, slot: Slot, work: LogTask) {
         let log = self.log_mut(slot).expect("the caller found it");
         assert!(log.work.is_none(), "one piece of work of a log at a time");
         log.work = Some(Box::new(work));
@@ -272,7 +272,7 @@ impl Storage {
         let Some((work, puts)) = prepare_move(log, limits) else { return };
         let now = self.now;
         self.log_mut(slot).expect("it was just found").grown = Some(now);
-        self.set_work(slot, LogTask::Move(work));
+        self.set_task(slot, LogTask::Move(work));
         self.issue(StorageOp::Put(slot), |op| puts.data.into_op(op));
         for put in puts.indexes {
             self.issue(StorageOp::PutIndex(slot), |op| put.into_op(op));
@@ -292,7 +292,7 @@ impl Storage {
             return true;
         }
         let file = FileName::Index(log.name(&segment));
-        self.set_work(slot, LogTask::LoadIndex);
+        self.set_task(slot, LogTask::LoadIndex);
         let len = index_bytes_max(&segment);
         self.issue(StorageOp::Read(slot), |op| DiskOp::Read { op, file, position: 0, len });
         false
@@ -324,7 +324,7 @@ impl Storage {
                     let file = FileName::Index(log.name(last));
                     let len = index_bytes_max(last);
                     let seek = TruncationScan::new(lsn, new, segments.len() - 1);
-                    self.set_work(slot, LogTask::Seek(Box::new(seek)));
+                    self.set_task(slot, LogTask::Seek(Box::new(seek)));
                     self.issue(StorageOp::Read(slot), |op| DiskOp::Read { op, file, position: 0, len });
                     return false;
                 }
@@ -333,7 +333,7 @@ impl Storage {
             Note::Dropped => unreachable!("a dropped log is not worked on but to be removed"),
         };
         let then =
-            FileChangeEffect::Noted { lsn, segments, start, end, grows: ActiveSegmentEffect::AsBefore };
+            FileChangeEffect::NoteApplied { lsn, segments, start, end, grows: ActiveSegmentEffect::AsBefore };
         self.change_files(slot, &removed, VecDeque::new(), then)
     }
 
@@ -362,7 +362,7 @@ impl Storage {
             });
             todo.push_back(FileChange::Remove(FileName::Index(name)));
         }
-        if let &FileChangeEffect::Noted { end, .. } = &then {
+        if let &FileChangeEffect::NoteApplied { end, .. } = &then {
             // Replaced files before the new log start can be removed only if this very note sets it. The
             // last checkpoint may still name files that end before an earlier log start, and recovery would
             // not replay the note that set it. The note must also remove a segment. Otherwise it has not
@@ -378,7 +378,7 @@ impl Storage {
             return true;
         }
         self.counts.segments_deleted += removed.len() as u64;
-        self.set_work(slot, LogTask::FileChanges(FileChanges::new(todo, then)));
+        self.set_task(slot, LogTask::FileChanges(FileChanges::new(todo, then)));
         self.issue_file_changes(slot);
         false
     }

@@ -56,7 +56,8 @@ struct LogTimestampSearch {
 fn readable(log: &PartitionLog) -> &[SegmentMeta] {
     match log.work.as_deref() {
         Some(LogTask::FileChanges(FileChanges {
-            then: FileChangeEffect::Noted { segments, .. }, ..
+            then: FileChangeEffect::NoteApplied { segments, .. },
+            ..
         })) => segments,
         _ => &log.segments,
     }
@@ -209,7 +210,7 @@ impl Storage {
     /// Hands the reader a window of an adopted segment.
     pub(super) fn on_checked(&mut self, op: OpNo, content: WindowContent) {
         self.reader.handle_checked(self.now, op, content);
-        self.go_on();
+        self.process_events();
     }
 
     pub(super) fn drain_reader(&mut self) {

@@ -297,7 +297,7 @@ impl Storage {
                     let log = rebuild.log.take().expect("it was just seen");
                     rebuild.is_waiting = false;
                     if let Some((state, holes)) = log.finish() {
-                        self.is_rebuilt();
+                        self.mark_rebuilt();
                         self.restore(state, holes);
                     }
                 }

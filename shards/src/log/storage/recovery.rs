@@ -239,7 +239,7 @@ impl Storage {
     /// Marks this recovery as a rebuild without a checkpoint, rather than the first start of a new shard.
     ///
     /// Call this on finding earlier data: a segment, or a log whose first batch in the journal starts above offset 0.
-    pub(super) fn is_rebuilt(&mut self) {
+    pub(super) fn mark_rebuilt(&mut self) {
         self.recovery().expect("rebuilding is recovering").start = RecoverySource::Rebuilt;
     }
 
@@ -279,16 +279,16 @@ impl Storage {
         (log.cleaned, log.cleaned_stored) = (state.cleaned, state.cleaned);
         log.segments = std::mem::take(&mut state.segments);
         log.recount();
-        let is_rebuilt = self.rebuild().is_some();
+        let mark_rebuilt = self.rebuild().is_some();
         // A damaged segment may hold truncated batches behind its end.
         let damaged_to = damage.as_ref().and_then(|damage| damage.holes.last()).map(|hole| hole.end);
         let may_grow = |last: &SegmentMeta| last.generation == 0 && damaged_to < Some(last.base);
-        log.is_growing = !is_rebuilt && log.segments.last().is_some_and(may_grow);
+        log.is_last_segment_active = !mark_rebuilt && log.segments.last().is_some_and(may_grow);
         log.index = IndexState::Unknown;
-        log.has_unconfirmed_epochs = (is_rebuilt && self.repairs)
+        log.has_unconfirmed_epochs = (mark_rebuilt && self.repairs)
             || damage.as_mut().is_some_and(|damage| std::mem::take(&mut damage.has_unconfirmed_epochs));
-        log.stray_files = if is_rebuilt { StrayFiles::Rebuilt } else { StrayFiles::AsLeft };
-        if is_rebuilt {
+        log.stray_files = if mark_rebuilt { StrayFiles::Rebuilt } else { StrayFiles::AsLeft };
+        if mark_rebuilt {
             // It is not known which parts of a rebuilt log are durable.
             log.unsynced_from = log.segments.first().map(|segment| segment.base);
             log.folder_unsynced = true;
@@ -296,14 +296,14 @@ impl Storage {
         self.counts.segments += log.segments.len() as u64;
         self.counts.segment_bytes += log.segment_bytes;
         let slot = self.add(log);
-        self.note_expiry(slot);
+        self.schedule_expiry(slot);
         *self.replayed(slot) = LogReplayState::of(&state);
-        if self.has_won(state.partition) {
+        if self.has_won_dispute(state.partition) {
             self.replayed(slot).in_segments = Some(holes.first().map_or(state.end, |hole| hole.end));
         }
         let first =
             self.log(slot).and_then(|log| log.segments.first()).map_or(Offset::ZERO, |first| first.base);
-        let is_start_unknown = is_rebuilt && state.start < first;
+        let is_start_unknown = mark_rebuilt && state.start < first;
         self.events.push_back(StorageEvent::Restored { slot, state: Box::new(state) });
         if let Some(mut damage) = damage {
             self.restore_removed(slot, std::mem::take(&mut damage.removed));
@@ -313,7 +313,7 @@ impl Storage {
             self.change_damage(slot, |known| *known = damage);
         }
         if is_start_unknown {
-            self.doubt_start(slot, first);
+            self.assume_leading_hole(slot, first);
         }
         if self.salvages() {
             holes.into_iter().for_each(|hole| self.note_missing(slot, hole.end..hole.next, false));
@@ -361,16 +361,16 @@ impl Storage {
         if self.skips_entry(slot, base.plus(header.offsets()), lsn) {
             return;
         }
-        let is_first = self.meet(slot, base, lsn);
+        let is_first = self.on_first_replayed_batch(slot, base, lsn);
         let log = self.log(slot).expect("it was just found");
         let is_unknown = is_first && log.segments.is_empty() && log.end == Offset::ZERO;
         if is_unknown && base > Offset::ZERO && self.repairs {
-            self.is_rebuilt();
+            self.mark_rebuilt();
             self.log_mut(slot).expect("it was just found").end = base;
-            self.doubt_start(slot, base);
+            self.assume_leading_hole(slot, base);
         }
         if self.salvages() {
-            self.bridge(slot, base, LeaderEpoch::from_wire(header.leader_epoch), lsn);
+            self.bridge_gap(slot, base, LeaderEpoch::from_wire(header.leader_epoch), lsn);
         }
         let is_noted = lsn <= self.replayed(slot).noted;
         let log = self.log(slot).expect("it was just found");
@@ -398,7 +398,7 @@ impl Storage {
         if base > end && is_unknown {
             // The log has no segments, and nothing is known of its earlier
             // records. So it starts at its first batch in the journal.
-            self.is_rebuilt();
+            self.mark_rebuilt();
             let log = self.log_mut(slot).expect("it was just found");
             (log.start, log.moved.start, log.moved.end) = (base, base, base);
             let note = Note::Started { start: base };
@@ -411,7 +411,7 @@ impl Storage {
     ///
     /// If the segments overlap the batch, the log is truncated to the batch's base offset, `base`. The journal's copy
     /// is preferred, because segments may have lost unsynced data.
-    fn meet(&mut self, slot: Slot, base: Offset, lsn: Lsn) -> bool {
+    fn on_first_replayed_batch(&mut self, slot: Slot, base: Offset, lsn: Lsn) -> bool {
         let recovery = self.recovery().expect("entries are replayed in recovery");
         // Without a checkpoint and without segments, the shard counts as new until the journal shows that it is not.
         if !matches!(recovery.start, RecoverySource::Rebuilt | RecoverySource::New)
@@ -460,7 +460,7 @@ impl Storage {
         let recovery = self.recovery().expect("entries are replayed in recovery");
         recovery.close_holes(slot, note);
         recovery.entries += 1;
-        self.take_note(slot, lsn, note);
+        self.apply_note(slot, lsn, note);
         self.events.push_back(StorageEvent::ReplayedNote { slot, note, is_noted });
     }
 
@@ -479,7 +479,7 @@ impl Storage {
             unreachable!("the journal is recovered once");
         };
         let StorageRecovery { start, holes, entries, pending_drops, logs, .. } = *recovery;
-        let Some(mut damaged) = self.judge(&holes) else { return };
+        let Some(mut damaged) = self.resolve_replay_gaps(&holes) else { return };
         let damaged_logs = damaged.len() as u64;
         let mut is_cut = report.cut.is_some_and(|cut| cut.damaged);
         if self.salvages() {
@@ -496,7 +496,7 @@ impl Storage {
         self.refresh_flushed();
         self.unpark();
         if is_cut {
-            self.forget_lost_places();
+            self.clamp_journal_positions();
         }
         if self.is_clean_start {
             self.slots().collect::<Vec<_>>().into_iter().for_each(|slot| self.check_folder(slot));
@@ -569,12 +569,12 @@ impl Storage {
         let slot = self.add(PartitionLog::new(partition, gone));
         self.by_id.remove(&partition);
         self.log_mut(slot).expect("it was just added").is_hidden = true;
-        self.removals.undropped.push_back(slot);
+        self.removals.unjournaled_drops.push_back(slot);
     }
 
     /// Clamps all recorded journal positions to the journal's end. This is necessary after recovery has truncated a
     /// damaged journal, because new entries will reuse the positions past that end.
-    fn forget_lost_places(&mut self) {
+    fn clamp_journal_positions(&mut self) {
         let last = self.journal.as_ref().expect("it was just recovered").last_lsn();
         marks::reach(RareBranch::JournalEndLost);
         for log in self.logs.iter_mut().flatten() {
@@ -598,7 +598,7 @@ impl Storage {
     /// Decides what to do about the offset gaps that remain after the replay, according to the configuration:
     /// - If losing records is allowed, returns each damaged log with the offset to truncate it to.
     /// - Otherwise, a gap stops the shard with a fatal error, and the result is `None`.
-    fn judge(&mut self, holes: &BTreeMap<Slot, Vec<LogHole>>) -> Option<Vec<(Slot, Offset)>> {
+    fn resolve_replay_gaps(&mut self, holes: &BTreeMap<Slot, Vec<LogHole>>) -> Option<Vec<(Slot, Offset)>> {
         let mut damaged = Vec::new();
         for (&slot, holes) in holes {
             let Some(log) = self.live(slot) else { continue };

@@ -16,7 +16,7 @@ pub(super) struct LogRemovals {
     pub tombstones: BTreeMap<PartitionId, Lsn>,
     /// Deleted logs whose deletion is not yet recorded in the journal. Each log waits for the journal to accept its
     /// `Note::Dropped` entry.
-    pub undropped: VecDeque<Slot>,
+    pub unjournaled_drops: VecDeque<Slot>,
 }
 
 /// The deleted logs of one partition whose files still have to be removed.
@@ -42,15 +42,15 @@ impl Storage {
                 "cannot remove the folder of a deleted partition; leaving it on the disk"
             );
         }
-        self.issue(StorageOp::SyncGone(slot), |op| DiskOp::SyncFolder { op, partition });
+        self.issue(StorageOp::SyncFolderRemoval(slot), |op| DiskOp::SyncFolder { op, partition });
     }
 
     /// Completes the deletion of a log by freeing its in-memory state.
     ///
     /// This happens even if the log's folder could not be removed, which carries a risk. If the checkpoint is later
     /// lost, recovery may restore the deleted log from that folder.
-    pub(super) fn on_gone(&mut self, slot: Slot) {
-        let _ = self.take_work(slot);
+    pub(super) fn finish_deletion(&mut self, slot: Slot) {
+        let _ = self.take_task(slot);
         if let Some(key) = self.log_mut(slot).and_then(|log| log.key.take()) {
             self.moves.waiting.remove(&(key, slot));
             self.moves.busy.remove(&(key, slot));

@@ -18,7 +18,7 @@ use crate::log::{Note, Slot};
 use crate::time::Instant;
 
 /// Delay before retention is retried for a log whose expired segment could not be deleted.
-const AGAIN_MS: i64 = 10_000;
+const RETRY_MS: i64 = 10_000;
 
 /// Timestamps that are ahead of the clock by more than this are ignored. A producer may send microseconds instead of
 /// milliseconds, which dates its records far in the future. Without this limit, the segment that holds such a record
@@ -116,13 +116,13 @@ impl Storage {
     }
 
     /// Has retention look at a log whose bounds have moved.
-    pub(crate) fn retain_soon(&mut self, slot: Slot) {
+    pub(crate) fn check_retention_soon(&mut self, slot: Slot) {
         self.retention.oversized.push_back(slot);
     }
 
     /// Schedules a retention check for the time when the log's first segment expires. If the log has no segment yet,
     /// uses the time when its first batch expires.
-    pub(super) fn note_expiry(&mut self, slot: Slot) {
+    pub(super) fn schedule_expiry(&mut self, slot: Slot) {
         self.forget_expiry(slot);
         let clocks = self.clocks();
         let Some(log) = self.log_mut(slot) else { return };
@@ -164,7 +164,7 @@ impl Storage {
             return None;
         }
         let &(at, _) = self.retention.expiries.first()?;
-        Some(self.when_wall_reads(at))
+        Some(self.deadline_from_wall_ms(at))
     }
 
     /// Advances the log start of all logs that exceed their limits on age or size.
@@ -177,18 +177,23 @@ impl Storage {
             && at <= clocks.wall_ms
         {
             self.forget_expiry(slot);
-            if !self.retire(slot, clocks, noted) {
-                self.look_again(slot, clocks.wall_ms);
+            if !self.enforce_retention(slot, clocks, noted) {
+                self.recheck_retention(slot, clocks.wall_ms);
             }
         }
         while let Some(slot) = self.retention.oversized.pop_front() {
-            self.retire(slot, clocks, noted);
+            self.enforce_retention(slot, clocks, noted);
         }
     }
 
     /// Deletes the segments that exceed the log's retention time or size. Returns `false` if a segment is due for
     /// deletion but cannot be deleted yet.
-    fn retire(&mut self, slot: Slot, clocks: RetentionClocks, noted: &dyn ReplicationStateSource) -> bool {
+    fn enforce_retention(
+        &mut self,
+        slot: Slot,
+        clocks: RetentionClocks,
+        noted: &dyn ReplicationStateSource,
+    ) -> bool {
         let Some(log) = self.live(slot) else { return true };
         // Pending notes may change the segments. When they are applied, the log is examined again.
         // So it is when a frozen log thaws.
@@ -215,7 +220,7 @@ impl Storage {
             return false;
         };
         tracing::debug!(%partition, %start, "retention advanced the log start");
-        self.take_note(slot, written.lsn, Note::Started { start });
+        self.apply_note(slot, written.lsn, Note::Started { start });
         self.events.push_back(StorageEvent::Started { slot, start });
         true
     }
@@ -231,8 +236,8 @@ impl Storage {
         }
     }
 
-    fn look_again(&mut self, slot: Slot, now_ms: i64) {
-        let at = now_ms.saturating_add(AGAIN_MS);
+    fn recheck_retention(&mut self, slot: Slot, now_ms: i64) {
+        let at = now_ms.saturating_add(RETRY_MS);
         if let Some(log) = self.log_mut(slot) {
             log.expiry_ms = Some(at);
             self.retention.expiries.insert((at, slot));

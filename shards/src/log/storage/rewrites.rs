@@ -42,7 +42,7 @@ enum RewriteWait {
 
 /// Returns the offsets that a new segment for `range` may cover without displacing a readable record. `hole` is the first
 /// one that ends behind `range`.
-fn room_around(
+fn replaceable_range(
     range: &Range<Offset>,
     log: &super::PartitionLog,
     hole: Option<Range<Offset>>,
@@ -53,7 +53,7 @@ fn room_around(
     let Some(hole) = hole.filter(|hole| hole.start <= range.end && log.notes.is_empty()) else {
         return start..range.end;
     };
-    let may_grow = log.is_growing || matches!(log.work.as_deref(), Some(LogTask::Move(_)));
+    let may_grow = log.is_last_segment_active || matches!(log.work.as_deref(), Some(LogTask::Move(_)));
     let behind = log.segments.get(log.segments.partition_point(|segment| segment.end <= hole.end));
     let kept = behind.or(log.segments.last().filter(|_| may_grow));
     start..kept.map_or(log.moved.end, |segment| segment.base).min(hole.end).max(range.end)
@@ -65,7 +65,7 @@ impl Storage {
         if let Some(log) =
             self.log_mut(slot).filter(|log| log.segments.last().is_some_and(|last| last.base == base))
         {
-            (log.is_growing, log.index) = (false, IndexState::Unknown);
+            (log.is_last_segment_active, log.index) = (false, IndexState::Unknown);
         }
     }
 
@@ -108,9 +108,9 @@ impl Storage {
                 SegmentRewrite::of_gap(name, end, log.config.segment_bytes.into(), self.wall_ms())
             }
         };
-        let is_growing =
+        let is_last_segment_active =
             index + 1 >= log.segments.len() && matches!(log.work.as_deref(), Some(LogTask::Move(_)));
-        let is_busy = is_growing || !log.notes.is_empty() || !self.has_no_stray_files(log);
+        let is_busy = is_last_segment_active || !log.notes.is_empty() || !self.has_no_stray_files(log);
         if job.range.is_empty() {
             // The batches behind the hole must be in a segment first.
             self.schedule_move(slot);
@@ -129,7 +129,7 @@ impl Storage {
     ///
     /// The journal gets a truncation of the whole log, which counts as applied to the segments. So it takes effect
     /// only in a recovery from before the next checkpoint.
-    pub(crate) fn void_entries(&mut self, now: Instant, slot: Slot) -> bool {
+    pub(crate) fn invalidate_journal_entries(&mut self, now: Instant, slot: Slot) -> bool {
         let is_settled = |log: &&super::PartitionLog| log.first_unmoved().is_none() && log.work.is_none();
         let Some(log) = self.live(slot).filter(is_settled) else { return false };
         let (partition, note) = (log.partition, Note::Truncated { end: log.start });
@@ -142,7 +142,7 @@ impl Storage {
 
     /// Begins to write `range` to a folder beside the log's, and returns that folder. `epoch` keeps apart what is set
     /// aside at different times.
-    pub(crate) fn begin_aside(
+    pub(crate) fn begin_set_aside(
         &mut self,
         slot: Slot,
         range: Range<Offset>,
@@ -172,7 +172,9 @@ impl Storage {
         let (slot, range) = (rewriting.slot, rewriting.job.range.clone());
         let partition = rewriting.job.name.partition;
         let room = match self.live(slot).filter(|log| log.partition == partition) {
-            Some(log) => room_around(&range, log, self.damage(slot).and_then(|d| d.hole_from(range.end))),
+            Some(log) => {
+                replaceable_range(&range, log, self.damage(slot).and_then(|d| d.hole_from(range.end)))
+            }
             None => Offset::ZERO..range.end,
         };
         let job = &mut self.rewriting.as_mut().expect("it was just found").job;
@@ -292,7 +294,7 @@ impl Storage {
             self.checkpoints.mark_obsolete(self.now, name, log.segments[at].end);
             log.segments[at] = new;
         } else {
-            log.is_growing &= at < log.segments.len();
+            log.is_last_segment_active &= at < log.segments.len();
             log.segments.insert(at, new);
             self.counts.segments += 1;
         }
@@ -311,6 +313,6 @@ impl Storage {
         // The batches in memory may have the hole between them.
         log.evict_compacted(new.end);
         self.change_damage(slot, |damage| damage.remove(new.base..new.end));
-        self.note_expiry(slot);
+        self.schedule_expiry(slot);
     }
 }

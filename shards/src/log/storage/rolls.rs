@@ -11,7 +11,7 @@ use crate::log::Slot;
 use crate::time::Instant;
 
 /// Delay before a roll is tried again if the write that it waits for has not ended.
-const AGAIN_MS: i64 = 10_000;
+const RETRY_MS: i64 = 10_000;
 
 impl Storage {
     /// Returns when the log is due to roll, in ms since the epoch, or `None` if nothing waits for a roll.
@@ -23,7 +23,7 @@ impl Storage {
         if !(config.compact || (deletes && unmoved.is_some())) {
             return None;
         }
-        let begun_ms = match log.segments.last().filter(|_| log.is_growing) {
+        let begun_ms = match log.segments.last().filter(|_| log.is_last_segment_active) {
             Some(active) => active.begun_ms,
             None => self.wall_ms_at(unmoved?.arrived),
         };
@@ -32,7 +32,7 @@ impl Storage {
 
     /// Sets or clears the log's timer. Call this when its settings, its active segment or its oldest unmoved batch
     /// change.
-    pub(super) fn note_roll(&mut self, slot: Slot) {
+    pub(super) fn schedule_roll(&mut self, slot: Slot) {
         let at_ms = self.live(slot).and_then(|log| self.roll_ms(log));
         self.set_roll(slot, at_ms);
     }
@@ -58,7 +58,7 @@ impl Storage {
     }
 
     pub(super) fn roll_due(&self) -> Option<Instant> {
-        self.first_roll().map(|(at_ms, _)| self.when_wall_reads(at_ms))
+        self.first_roll().map(|(at_ms, _)| self.deadline_from_wall_ms(at_ms))
     }
 
     /// Rolls the logs whose timers are due.
@@ -79,13 +79,13 @@ impl Storage {
         let log = self.log_mut(slot)?;
         if log.work.is_none() && log.first_unmoved().is_none() {
             // The last few index entries are not written, because compaction makes a new index.
-            (log.is_growing, log.index) = (false, IndexState::Unknown);
+            (log.is_last_segment_active, log.index) = (false, IndexState::Unknown);
             self.compact_soon(slot);
             return None;
         }
         if !log.is_move_due && log.tail_moved < log.tail.len() {
             self.schedule_move(slot);
         }
-        Some(now_ms.saturating_add(AGAIN_MS))
+        Some(now_ms.saturating_add(RETRY_MS))
     }
 }

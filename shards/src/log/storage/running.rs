@@ -56,7 +56,7 @@ impl Storage {
         self.step_adoptions(noted);
         self.step_leaving();
         self.begin_tasks(noted);
-        if self.has_new_looks() {
+        if self.has_pending_compaction_checks() {
             // A note was applied without a disk operation, and may have made a log due for compaction.
             self.step_compaction(noted);
         }
@@ -73,7 +73,7 @@ impl Storage {
                 self.step_checkpoint(noted);
             }
         }
-        self.settle_stop();
+        self.finish_shutdown();
         if self.is_over() {
             return None;
         }
@@ -110,7 +110,7 @@ impl Storage {
         }
         let journal = self.journal.as_ref().and_then(|journal| journal.poll_timeout());
         // A checkpoint encodes its logs over several turns, so that other inputs are not held up.
-        let turn = self.checkpoint_has_turn().then_some(self.now);
+        let turn = self.checkpoint_can_progress().then_some(self.now);
         let reads = self.reader.poll_timeout(self.now);
         let others =
             [reads, self.retention_due(), self.roll_due(), self.compaction_due(), self.checkpoint_due()];
@@ -120,7 +120,7 @@ impl Storage {
     }
 
     /// Runs after each input: handles the events of the journal and the reader, and advances any shutdown in progress.
-    pub(super) fn go_on(&mut self) {
+    pub(super) fn process_events(&mut self) {
         if self.no_space_until.is_some_and(|at| at <= self.now) {
             self.no_space_until = None;
         }
@@ -190,9 +190,9 @@ impl Storage {
     /// Writes the queued `Note::Dropped` entries, which record log deletions, to the journal. An entry stays queued
     /// while the journal has no room for it. Returns an error if the journal refuses one.
     pub(super) fn write_drops(&mut self) -> Result<(), AppendRefused> {
-        while let Some(&slot) = self.removals.undropped.front() {
+        while let Some(&slot) = self.removals.unjournaled_drops.front() {
             let Some(log) = self.log_mut(slot) else {
-                self.removals.undropped.pop_front();
+                self.removals.unjournaled_drops.pop_front();
                 continue;
             };
             let partition = log.partition;
@@ -201,8 +201,8 @@ impl Storage {
             let journal = self.journal.as_mut().expect("only a running log drops one");
             match journal.note(now, partition, note, crate::log::journal::Urgency::Sync) {
                 Ok(noted) => {
-                    self.removals.undropped.pop_front();
-                    self.take_note(slot, noted.lsn, note);
+                    self.removals.unjournaled_drops.pop_front();
+                    self.apply_note(slot, noted.lsn, note);
                 }
                 Err(refused) => return Err(refused),
             }
@@ -227,11 +227,11 @@ impl Storage {
                 self.issue(StorageOp::SyncOrphan(partition), |op| DiskOp::SyncFolder { op, partition });
             }
             StorageOp::SyncOrphan(partition) => self.folder_removed(partition),
-            StorageOp::RemoveOld(name) => {
+            StorageOp::RemoveObsolete(name) => {
                 self.log_failure(&event, "cannot remove a file that belongs to no log");
                 self.on_old_removed(name);
             }
-            _ => self.on_work_event(what, event),
+            _ => self.on_task_event(what, event),
         }
     }
 
@@ -254,10 +254,10 @@ impl Storage {
             }
             StoragePhase::Running if self.stop == StorageShutdown::No => {
                 self.stop = StorageShutdown::Dropping;
-                self.stay();
+                self.cancel_leaving();
                 self.cancel_compaction();
                 self.cancel_rewrite();
-                self.go_on();
+                self.process_events();
             }
             StoragePhase::Running | StoragePhase::Stopped | StoragePhase::Failed => {}
         }
@@ -270,7 +270,7 @@ impl Storage {
     }
 
     /// Completes shutdown once the final checkpoint is written, or if it cannot be written.
-    fn settle_stop(&mut self) {
+    fn finish_shutdown(&mut self) {
         if self.stop != StorageShutdown::Settling
             || !self.is_running()
             || self.compactions.is_busy()

@@ -25,7 +25,7 @@ pub(super) struct LogReplayState {
     /// Whether the journal has marks of the log, which only a replicated log writes.
     is_replicated: bool,
     /// Whether entries of the log may have been lost since its last batch.
-    is_behind_damage: bool,
+    may_have_lost_entries: bool,
     /// For a disputed log, how far its segments hold it without a hole, until a batch continues them.
     pub in_segments: Option<Offset>,
 }
@@ -58,7 +58,7 @@ impl Storage {
         let log = self.replayed(slot);
         log.is_replicated = true;
         // Behind damage, a mark may speak of records that are not the ones in this log.
-        if lsn > log.noted && !log.is_behind_damage {
+        if lsn > log.noted && !log.may_have_lost_entries {
             if let Mark::Committed(offset) = mark {
                 log.committed = log.committed.max(offset);
             }
@@ -77,17 +77,17 @@ impl Storage {
             }
         };
         for slot in slots {
-            self.replayed(slot).is_behind_damage = true;
+            self.replayed(slot).may_have_lost_entries = true;
         }
     }
 
     /// Makes the log end at `base`, where the batch of `epoch` at `lsn` continues it.
-    pub(super) fn bridge(&mut self, slot: Slot, base: Offset, epoch: Option<LeaderEpoch>, lsn: Lsn) {
+    pub(super) fn bridge_gap(&mut self, slot: Slot, base: Offset, epoch: Option<LeaderEpoch>, lsn: Lsn) {
         let known = self.replayed(slot);
         let before = *known;
-        (known.epoch, known.is_behind_damage) = (epoch, false);
+        (known.epoch, known.may_have_lost_entries) = (epoch, false);
         let log = self.log(slot).expect("the caller found it");
-        let is_doubtful = before.is_behind_damage && before.is_replicated && before.epoch != epoch;
+        let is_doubtful = before.may_have_lost_entries && before.is_replicated && before.epoch != epoch;
         if base < log.end || is_doubtful {
             self.rewind(slot, before.committed.max(log.start).min(base), lsn, lsn <= before.noted);
             marks::reach(RareBranch::SalvageRewinds);
@@ -109,7 +109,7 @@ impl Storage {
 
     /// Lets a log that was found without a checkpoint begin at offset 0, with a hole before `first`. Other replicas know
     /// whether those records were deleted.
-    pub(super) fn doubt_start(&mut self, slot: Slot, first: Offset) {
+    pub(super) fn assume_leading_hole(&mut self, slot: Slot, first: Offset) {
         marks::reach(RareBranch::LogStartUnknown);
         self.note_missing(slot, Offset::ZERO..first, false);
         self.change_damage(slot, |damage| damage.is_start_unknown = true);
@@ -126,7 +126,7 @@ impl Storage {
             None => Lsn { chunk: lsn.chunk - 1, entry: u32::MAX },
         };
         let note = Note::Truncated { end };
-        self.take_note(slot, before.max(log.last), note);
+        self.apply_note(slot, before.max(log.last), note);
         if self.repairs && !is_noted {
             self.report(slot, RepairEvent::Rewound(end));
         }
@@ -153,7 +153,7 @@ impl Storage {
         self.has_lost_logs |= is_end_lost;
         for slot in self.slots().collect::<Vec<_>>() {
             let known = logs.get(slot.0 as usize).copied().unwrap_or_default();
-            if !known.is_behind_damage && !is_end_lost {
+            if !known.may_have_lost_entries && !is_end_lost {
                 continue;
             }
             // The checkpoint may reflect a truncation that its segments do not, and whose entry is lost.
@@ -161,7 +161,7 @@ impl Storage {
             if known.noted > log.last && known.committed < log.end {
                 cuts.push((slot, known.committed.max(log.start)));
             }
-            self.suspect_tail(slot, true);
+            self.mark_tail_suspect(slot, true);
         }
         is_end_lost
     }

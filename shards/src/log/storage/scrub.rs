@@ -105,7 +105,7 @@ impl Storage {
         if let Some(marker) =
             self.journal.as_mut().filter(|_| is_running).and_then(|journal| journal.leave_file(now))
         {
-            self.checkpoints.wanted_behind = marker.0;
+            self.checkpoints.wanted_after_chunk = marker.0;
         }
         self.checkpoints.want();
     }
@@ -146,7 +146,7 @@ impl Storage {
     }
 
     /// Notes that a segment's file is missing or too short.
-    pub(super) fn on_file_lacking(&mut self, slot: Slot, segment: &SegmentMeta) {
+    pub(super) fn on_file_missing_or_short(&mut self, slot: Slot, segment: &SegmentMeta) {
         marks::reach(RareBranch::SegmentFileLacking);
         self.on_damaged(slot, segment, segment.base..segment.base);
         self.check_segment(slot, segment.base);
@@ -177,7 +177,7 @@ impl Storage {
             return Some(*paused_until);
         }
         let at_ms = (*slice)?.saturating_mul(self.slices()?.0);
-        Some(self.when_wall_reads(i64::try_from(at_ms).unwrap_or(i64::MAX)).max(*paused_until))
+        Some(self.deadline_from_wall_ms(i64::try_from(at_ms).unwrap_or(i64::MAX)).max(*paused_until))
     }
 
     /// Queues the checks of the next slice, if it is due.
@@ -238,7 +238,7 @@ impl Storage {
             let Some((slot, check)) = next else { return };
             self.begin_check(slot, check, is_urgent);
         }
-        self.go_on_checking(noted);
+        self.continue_check(noted);
     }
 
     fn begin_check(&mut self, slot: Slot, check: ScrubTarget, is_urgent: bool) {
@@ -258,7 +258,7 @@ impl Storage {
     }
 
     /// Whether the files of the log are as they were when `job` began, or else grown. If not, the check begins again.
-    fn still_holds(&mut self, job: &ScrubJob) -> bool {
+    fn is_check_current(&mut self, job: &ScrubJob) -> bool {
         let Some(log) = self.live(job.slot) else { return false };
         let (check, is_there) = match &job.what {
             ScrubStage::Folder(_) => (ScrubTarget::Folder, true),
@@ -286,7 +286,7 @@ impl Storage {
         })
     }
 
-    fn go_on_checking(&mut self, noted: &dyn ReplicationStateSource) {
+    fn continue_check(&mut self, noted: &dyn ReplicationStateSource) {
         let Some(mut job) = self.scrubber.job.take() else { return };
         let Some(partition) = self.partition(job.slot) else { return };
         if !job.is_urgent && !self.has_slack() {
@@ -304,8 +304,10 @@ impl Storage {
                 SegmentWalkStep::End => {
                     let name = walk.name;
                     // The index of the active segment is still being written.
-                    if self.live(job.slot).is_some_and(|log| log.is_growing && log.moved.end <= segment.end)
-                        || !self.still_holds(&job)
+                    if self
+                        .live(job.slot)
+                        .is_some_and(|log| log.is_last_segment_active && log.moved.end <= segment.end)
+                        || !self.is_check_current(&job)
                     {
                         return;
                     }
@@ -318,7 +320,7 @@ impl Storage {
                         len,
                     });
                 }
-                SegmentWalkStep::Gap(_) if !self.still_holds(&job) => return,
+                SegmentWalkStep::Gap(_) if !self.is_check_current(&job) => return,
                 SegmentWalkStep::Gap(gap) => self.on_damaged(job.slot, &segment, gap),
                 SegmentWalkStep::Read { position, len } => {
                     let rate = if job.is_urgent { self.repair_rate() } else { self.scrubber.routine.1 };
@@ -360,7 +362,7 @@ impl Storage {
             Err(error) => error.is_corruption(),
         };
         let is_idle = self.live(job.slot).is_some_and(|log| log.work.is_none());
-        if is_damaged && is_idle && self.has_segment(job.slot, name) && self.still_holds(&job) {
+        if is_damaged && is_idle && self.has_segment(job.slot, name) && self.is_check_current(&job) {
             tracing::warn!(partition = %name.partition, index = %name, "removing a damaged index; no record is affected");
             self.issue(StorageOp::Scrub, |op| DiskOp::Remove { op, file: FileName::Index(name) });
             (self.scrubber.job, self.scrubber.is_waiting) = (Some(job), true);
@@ -376,10 +378,10 @@ impl Storage {
             let name = SegmentName { partition, base: segment.base, generation: segment.generation };
             let at = files.binary_search_by_key(&FileName::Segment(name), |&(file, _)| file);
             if !at.is_ok_and(|at| files[at].1 >= segment.bytes) && self.has_segment(job.slot, name) {
-                if !self.still_holds(job) {
+                if !self.is_check_current(job) {
                     return;
                 }
-                self.on_file_lacking(job.slot, segment);
+                self.on_file_missing_or_short(job.slot, segment);
             }
         }
     }

@@ -121,12 +121,12 @@ pub(super) enum FileChangeEffect {
     CleanedUp,
     /// The compacted segments are now synced, so the files that they replace may be removed. Only a log that was
     /// recovered without a checkpoint needs this step.
-    Secured,
+    CompactedSynced,
     /// The partial data from a failed write is now removed, so the log no longer needs that cleanup.
     Cleared,
     IndexLoaded(GrowingIndex),
     /// A truncation or a new log start is now applied to the files. The fields hold the log's new state.
-    Noted {
+    NoteApplied {
         lsn: Lsn,
         segments: Vec<SegmentMeta>,
         start: Offset,

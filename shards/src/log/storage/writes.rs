@@ -78,7 +78,7 @@ impl FrameGatherer {
 /// Returns the write that appends the active segment's pending index entries. Call it before the segment is rolled.
 pub(super) fn close_index(log: &PartitionLog) -> Option<FilePut> {
     let IndexState::Known(index) = &log.index else { return None };
-    let last = log.segments.last().filter(|_| log.is_growing)?;
+    let last = log.segments.last().filter(|_| log.is_last_segment_active)?;
     put_index(&mut index.clone(), log.name(last))
 }
 
@@ -94,7 +94,7 @@ pub(super) fn prepare_move(log: &PartitionLog, limits: MoveLimits) -> Option<(Se
     let first = batches.peek()?;
     let frame_bytes = |batch: &Bytes| (FRAME_HEADER_BYTES + batch.len()) as u64;
     let growing = log.segments.last().copied().filter(|last| {
-        log.is_growing
+        log.is_last_segment_active
             && last.end == first.base
             && last.bytes + frame_bytes(&first.bytes) <= u64::from(log.config.segment_bytes)
             && limits.arrived_ms.saturating_sub(last.begun_ms) < log.segment_span_ms()

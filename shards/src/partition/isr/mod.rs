@@ -62,7 +62,7 @@ use crate::quorum::Quorum;
 use crate::time::Instant;
 
 /// The delay between a refused ISR proposal and the next one.
-pub(crate) const REFUSED_WAIT: Duration = Duration::from_millis(200);
+pub(crate) const PROPOSAL_BACKOFF: Duration = Duration::from_millis(200);
 
 /// A replica's two log end offsets: one in memory and one on disk. `flushed <= log` always holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -456,7 +456,7 @@ impl InSync {
     pub fn on_refused(&mut self, now: Instant, partition_epoch: PartitionEpoch) {
         if self.isr_proposal == Some(partition_epoch) {
             self.isr_proposal = None;
-            self.wait_until = now + REFUSED_WAIT;
+            self.wait_until = now + PROPOSAL_BACKOFF;
             for replica in &mut self.replicas {
                 replica.proposed = replica.in_sync;
             }

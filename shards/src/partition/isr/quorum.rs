@@ -33,7 +33,7 @@ impl InSync {
 
     /// Returns the end that has its copies both in the committed ISR and in a proposed one (rule R46).
     pub(in super::super) fn quorum_end(&self, quorum: &Quorum, durability: Durability) -> Option<Offset> {
-        if self.is_too_few(quorum) {
+        if self.is_isr_too_small(quorum) {
             return None;
         }
         let end = self.end_among(|r| r.in_sync, quorum.wanted, durability);
@@ -44,7 +44,7 @@ impl InSync {
     }
 
     /// Whether an election could overlook the whole ISR, because it counts on more copies than the ISR has members.
-    pub(in super::super) fn is_too_few(&self, quorum: &Quorum) -> bool {
+    pub(in super::super) fn is_isr_too_small(&self, quorum: &Quorum) -> bool {
         !quorum.elr.is_empty() && self.len() < quorum.assured
     }
 
@@ -55,7 +55,7 @@ impl InSync {
 
     /// Returns those members of the ISR with a stalled disk that have flushed less than the leader. Returns none if the
     /// others are fewer than `isr_min` (rule R52).
-    pub(in super::super) fn holding_up(
+    pub(in super::super) fn stalled_behind_leader(
         &self,
         isr_min: u32,
         is_stalled: impl Fn(NodeId) -> bool,
@@ -67,7 +67,7 @@ impl InSync {
     }
 
     /// Returns the members of the ISR that have flushed more than the leader, in the order of the assignment.
-    pub(crate) fn flushed_further(&self) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn flushed_past_leader(&self) -> impl Iterator<Item = NodeId> {
         let own = self.ends(self.this).unwrap_or_default().flushed;
         self.replicas.iter().filter(move |r| r.in_sync && r.ends.flushed > own).map(|r| r.node)
     }

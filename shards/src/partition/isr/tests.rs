@@ -178,7 +178,7 @@ fn r08_a_pending_expand_counts_at_once_and_a_pending_shrink_when_it_is_committed
 }
 
 #[test]
-fn r10_only_a_definite_refusal_ends_a_wish_without_news() {
+fn r10_only_a_definite_refusal_ends_an_isr_proposal_without_news() {
     let mut isr = in_sync(&[A, B]);
     isr.on_local(at(0), ends(9, 9));
     reach(&mut isr, at(1), B, 9, 9);

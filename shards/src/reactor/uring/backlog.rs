@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use super::conn::{BULK, SocketEvent};
+use super::conn::{BULK_FRAME_BYTES, SocketEvent};
 use crate::ids::{ConnId, Map};
 use crate::shard::{ClientInput, PeerInput};
 
@@ -35,7 +35,7 @@ impl EventBacklog {
             SocketEvent::Duplex(conn, _) => (*conn, 0),
             _ => return self.small.push_back(event),
         };
-        if len < BULK && !self.waiting.contains_key(&conn) {
+        if len < BULK_FRAME_BYTES && !self.waiting.contains_key(&conn) {
             return self.small.push_back(event);
         }
         *self.waiting.entry(conn).or_default() += 1;
@@ -72,7 +72,7 @@ mod tests {
     #[test]
     fn a_small_frame_overtakes_the_large_ones_of_other_connections_only() {
         let mut backlog = EventBacklog::default();
-        for (conn, len) in [(1, BULK), (1, 1), (2, BULK + 1), (3, 3)] {
+        for (conn, len) in [(1, BULK_FRAME_BYTES), (1, 1), (2, BULK_FRAME_BYTES + 1), (3, 3)] {
             backlog.push(RemoteKind::Client.frame(ConnId(conn), vec![0; len].into()));
         }
         backlog.push(RemoteKind::Client.closed(ConnId(2), CloseReason::Peer));
@@ -82,7 +82,12 @@ mod tests {
         assert!(backlog.pop_bulk().is_none());
         assert_eq!(backlog.small.drain(..).map(len).collect::<Vec<_>>(), [3]);
         let rest = std::iter::from_fn(|| backlog.pop_bulk()).map(|(event, free)| (len(event), free));
-        let expected = [(BULK, None), (1, Some(ConnId(1))), (BULK + 1, None), (0, Some(ConnId(2)))];
+        let expected = [
+            (BULK_FRAME_BYTES, None),
+            (1, Some(ConnId(1))),
+            (BULK_FRAME_BYTES + 1, None),
+            (0, Some(ConnId(2))),
+        ];
         assert_eq!(rest.collect::<Vec<_>>(), expected);
         assert!(backlog.is_empty() && backlog.waiting().next().is_none());
     }

@@ -29,7 +29,7 @@ use crate::shard::{ClientInput, Input, Machine, PeerInput};
 use crate::time::Instant;
 
 /// A frame with at least this many bytes still to arrive gets its own receive buffer instead of the shared buffers.
-pub(super) const BULK: usize = 64 * 1024;
+pub(super) const BULK_FRAME_BYTES: usize = 64 * 1024;
 /// Maximum size in bytes of the buffer that receives the ciphertext of a large frame. This size fits in the CPU cache.
 const RECORDS_BYTES_MAX: usize = 256 * 1024;
 
@@ -129,11 +129,11 @@ pub(super) struct SocketConn {
     /// Whether the receive in flight was cancelled.
     pub cancelled: bool,
     /// Whether this connection may receive. The state machine sets this with [`crate::shard::Output::Receive`].
-    pub receive_on: bool,
+    pub is_receive_enabled: bool,
     /// Whether frames of the connection wait for a later turn of the loop, so that it receives no more for now.
     pub is_held: bool,
     /// Whether large frames are expected. This is true if the last complete frame was large, or the incoming one is.
-    pub bulky: bool,
+    pub expects_large_frames: bool,
     /// The bytes reserved for the incoming frame from the shard's memory budget ([`ReceiveBudget`]).
     pub reserved: usize,
     pub send: SendQueue,
@@ -147,7 +147,7 @@ pub(super) struct SocketConn {
     /// Whether the connection is queued for `ConnTable::flush`.
     pub dirty: bool,
     /// The last time at which bytes were received or sent.
-    pub moved_at: Instant,
+    pub last_activity_at: Instant,
     /// The permit that counts this connection toward the process's limit on client connections. `None` for a peer.
     pub _permit: Option<DescriptorPermit>,
 }
@@ -172,17 +172,17 @@ impl SocketConn {
         }
     }
 
-    /// Cancels the multishot receive if at least `BULK` bytes of the incoming frame have yet to arrive. A multishot
+    /// Cancels the multishot receive if at least `BULK_FRAME_BYTES` bytes of the incoming frame have yet to arrive. A multishot
     /// receive can write only into the shared buffers. After the cancellation, a single-shot receive can use a large
     /// dedicated buffer.
     pub fn make_way_for_bulk(&mut self, ring: &mut Ring) {
-        if matches!(self.recv, RecvInFlight::Multi) && self.frames.missing() >= BULK {
+        if matches!(self.recv, RecvInFlight::Multi) && self.frames.missing() >= BULK_FRAME_BYTES {
             self.stop_receiving(ring);
         }
     }
 
     /// Whether the connection stays open when one of its directions ends.
-    pub fn outlives_hang_up(&self) -> bool {
+    pub fn allows_half_close(&self) -> bool {
         self.duplex.is_some() && self.opening.is_none() && self.closing.is_none()
     }
 
@@ -213,7 +213,7 @@ impl SocketConn {
     /// # Errors
     ///
     /// Fails if the connection must be closed.
-    pub fn take_in(
+    pub fn ingest(
         &mut self,
         bytes: &[u8],
         receive_budget: &mut ReceiveBudget,
@@ -222,20 +222,23 @@ impl SocketConn {
         if self.closing.is_some() || self.has_input_ended {
             return Ok(());
         }
-        let Some(mut tls) = self.tls.take() else { return self.take_in_plain(bytes, receive_budget, events) };
+        let Some(mut tls) = self.tls.take() else {
+            return self.ingest_plaintext(bytes, receive_budget, events);
+        };
         let mut fed = Ok(());
         let has_ended = if self.opening.is_some() {
             tls.held.extend_from_slice(bytes);
             Ok(false)
         } else {
             // After an error of framing, every further piece gives the same error.
-            tls.session.decrypt(bytes, &mut |plain| fed = self.take_in_plain(plain, receive_budget, events))
+            tls.session
+                .decrypt(bytes, &mut |plain| fed = self.ingest_plaintext(plain, receive_budget, events))
         };
         self.tls = Some(tls);
         if has_ended? { fed.and(Err(RecvFailure::Ended)) } else { fed }
     }
 
-    pub fn take_in_plain(
+    pub fn ingest_plaintext(
         &mut self,
         bytes: &[u8],
         receive_budget: &mut ReceiveBudget,
@@ -243,8 +246,8 @@ impl SocketConn {
     ) -> Result<(), RecvFailure> {
         let (conn, remote_kind) = (self.id, self.remote_kind);
         let fed = self.frames.feed(bytes, |frame| {
-            self.bulky = frame.len() >= BULK;
-            if self.bulky && remote_kind == RemoteKind::Client {
+            self.expects_large_frames = frame.len() >= BULK_FRAME_BYTES;
+            if self.expects_large_frames && remote_kind == RemoteKind::Client {
                 receive_budget.release(&mut self.reserved);
                 receive_budget.deliver(&frame);
             }
@@ -253,7 +256,7 @@ impl SocketConn {
         fed.map_err(RecvFailure::Frame)
     }
 
-    pub fn take_in_records(
+    pub fn ingest_tls_records(
         &mut self,
         mut records: Vec<u8>,
         received_bytes: usize,
@@ -263,10 +266,10 @@ impl SocketConn {
         assert!(received_bytes <= records.capacity(), "the kernel fills the room that it was given");
         // SAFETY: the kernel has written the first `received_bytes` bytes, within the capacity.
         unsafe { records.set_len(received_bytes) };
-        self.take_in(&records, receive_budget, events)
+        self.ingest(&records, receive_budget, events)
     }
 
-    pub fn take_in_bulk(
+    pub fn ingest_bulk(
         &mut self,
         mut body: Body,
         received_bytes: usize,
@@ -280,7 +283,7 @@ impl SocketConn {
         // SAFETY: the kernel has written `received_bytes` bytes behind the length, within the capacity.
         unsafe { body.bytes.set_len(body.bytes.len() + received_bytes) };
         if let Some(frame) = self.frames.put_body(body) {
-            self.bulky = frame.len() >= BULK;
+            self.expects_large_frames = frame.len() >= BULK_FRAME_BYTES;
             receive_budget.release(&mut self.reserved);
             if self.closing.is_none() {
                 if self.remote_kind == RemoteKind::Client {
@@ -293,10 +296,10 @@ impl SocketConn {
 
     /// Reserves memory for the rest of a large frame. Returns whether the frame can be received now. Peer connections
     /// need no reservation, because flow-control credit bounds their memory.
-    pub fn has_room(&mut self, receive_budget: &mut ReceiveBudget) -> bool {
+    pub fn try_reserve_frame(&mut self, receive_budget: &mut ReceiveBudget) -> bool {
         let missing = self.frames.missing();
         let slot = self.tag(CompletionKind::Recv).slot;
-        missing < BULK
+        missing < BULK_FRAME_BYTES
             || self.remote_kind == RemoteKind::Peer
             || receive_budget.reserve(slot, &mut self.reserved, missing)
     }
@@ -307,8 +310,8 @@ impl SocketConn {
     /// dedicated buffers.
     pub fn start_receive(&mut self, ring: &mut Ring, with: RecvOptions<'_>) {
         let missing = self.frames.missing();
-        self.bulky |= missing >= BULK;
-        let is_bulk = self.bulky && missing > 0;
+        self.expects_large_frames |= missing >= BULK_FRAME_BYTES;
+        let is_bulk = self.expects_large_frames && missing > 0;
         let call = if is_bulk && self.tls.is_some() {
             // The extra room takes the records' overhead, and the start of the next frame.
             let mut records = Vec::with_capacity(RECORDS_BYTES_MAX.min(missing + 2 * with.buffer_bytes));
@@ -326,7 +329,7 @@ impl SocketConn {
             let call = SocketCall::Recv { into: room.as_mut_ptr().cast(), len };
             self.recv = RecvInFlight::Bulk(body);
             call
-        } else if with.multi && !self.bulky && self.opening.is_none() {
+        } else if with.multi && !self.expects_large_frames && self.opening.is_none() {
             self.recv = RecvInFlight::Multi;
             SocketCall::RecvMulti
         } else {
@@ -366,7 +369,7 @@ impl SocketConn {
             self.send.push([records]);
             self.send.start(ring, socket, tag, may_at_once);
         }
-        if tls.is_spent {
+        if tls.are_keys_exhausted {
             // The next receive finds the end of the stream and closes the connection.
             let _ = rustix::net::shutdown(socket, rustix::net::Shutdown::Both);
         }
@@ -375,7 +378,7 @@ impl SocketConn {
 
     /// Reports to the state machine that `bytes` more bytes of the send queue were written to the socket.
     pub fn sent(&mut self, now: Instant, bytes: usize, events: &mut Vec<SocketEvent>) {
-        self.moved_at = now;
+        self.last_activity_at = now;
         events.push(self.remote_kind.sent(self.id, bytes));
     }
 }

@@ -46,7 +46,7 @@ use crate::shard::{ClientInput, FatalReason, Input, Machine, Output, PeerInput, 
 use crate::time::Instant;
 
 /// The longest time that an exiting shard waits for its operations in flight to complete.
-const TEARDOWN_MAX: Duration = Duration::from_secs(5);
+const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// An exiting shard no longer hears its doorbell, so it looks this often for the results of its threads.
 const TEARDOWN_POLL: Duration = Duration::from_millis(1);
 
@@ -57,13 +57,13 @@ const TEARDOWN_POLL: Duration = Duration::from_millis(1);
 const ROUNDS: usize = 2;
 
 /// The number of completions or small events between two looks at the clock.
-const STRIDE: usize = 8;
+const EVENTS_PER_CLOCK_READ: usize = 8;
 
 /// The kernel has used a turn's budget before it begins if it has copied this much from sockets.
 const RECEIVED_BYTES_MAX: usize = 512 * 1024;
 
 /// A core that has clients and works for this percentage of the time takes no clients from others.
-const CROWDED_PERCENT: u32 = 80;
+const SATURATED_PERCENT: u32 = 80;
 
 #[derive(Clone, Copy, Default, Debug)]
 struct LoopCounters {
@@ -110,7 +110,7 @@ pub(super) struct ShardDriver<M: Machine> {
     /// The processor time at that reading, and whether the core was nearly saturated before it.
     busy: (Duration, bool),
     /// The clients that go to another shard once their sockets are quiet.
-    movers: Vec<ConnId>,
+    migrating_clients: Vec<ConnId>,
     exit: Option<ShardExit>,
     counters: LoopCounters,
     /// The ring must be the last field, so that it is dropped last. A driver is dropped only when no
@@ -130,7 +130,7 @@ impl<M: Machine> ShardDriver<M> {
             &mut ring,
         );
         if machine.has_inside() {
-            links.open_inside();
+            links.open_in_process();
         }
         Self {
             shard: parts.shard,
@@ -155,7 +155,7 @@ impl<M: Machine> ShardDriver<M> {
             eventfd_armed: false,
             wall_clock_due: Instant::ZERO,
             busy: (Duration::ZERO, false),
-            movers: Vec::new(),
+            migrating_clients: Vec::new(),
             exit: None,
             counters: LoopCounters::default(),
             ring,
@@ -206,7 +206,7 @@ impl<M: Machine> ShardDriver<M> {
         (self.files.now, self.received) = (now, 0);
         if self.wall_clock_due <= now {
             let (busy, time) = (self.busy_time(), now - self.wall_clock_due + WALL_CLOCK_EVERY);
-            self.busy = (busy, busy.saturating_sub(self.busy.0) * 100 > time * CROWDED_PERCENT);
+            self.busy = (busy, busy.saturating_sub(self.busy.0) * 100 > time * SATURATED_PERCENT);
             self.wall_clock_due = now + WALL_CLOCK_EVERY;
             self.machine.set_wall_clock(now, clock::wall_ms());
             self.files.agree_on_window(|learnt| self.machine.agree_on_disk_window(learnt));
@@ -223,7 +223,7 @@ impl<M: Machine> ShardDriver<M> {
                 self.carry_out(output);
             }
             self.links.flush(&mut self.ring, now);
-            self.send_movers(now);
+            self.send_migrating_clients(now);
             if self.links.events.is_empty() {
                 break;
             }
@@ -239,12 +239,12 @@ impl<M: Machine> ShardDriver<M> {
         clock::thread_time().saturating_sub(self.spinner.spun)
     }
 
-    fn send_movers(&mut self, now: Instant) {
-        self.movers.extend(std::iter::from_fn(|| self.machine.poll_mover()));
-        if self.movers.is_empty() {
+    fn send_migrating_clients(&mut self, now: Instant) {
+        self.migrating_clients.extend(std::iter::from_fn(|| self.machine.poll_mover()));
+        if self.migrating_clients.is_empty() {
             return;
         }
-        for conn in std::mem::take(&mut self.movers) {
+        for conn in std::mem::take(&mut self.migrating_clients) {
             match self.links.is_quiet(conn) {
                 Some(true) if !self.backlog.has(conn) => {
                     if let Some((to, traveller)) = self.machine.release(conn) {
@@ -253,7 +253,7 @@ impl<M: Machine> ShardDriver<M> {
                         self.mail_router.send_to_shard(to, ShardMail::Handoff(Mail::Connection(moved)));
                     }
                 }
-                Some(_) => self.movers.push(conn),
+                Some(_) => self.migrating_clients.push(conn),
                 None => {}
             }
         }
@@ -294,7 +294,7 @@ impl<M: Machine> ShardDriver<M> {
                 // A wake-up carries no data. Its only purpose is to end the wait.
                 CompletionKind::Woken | CompletionKind::Ignored => {}
             }
-            if handled % STRIDE == 0 && is_spent(now) {
+            if handled % EVENTS_PER_CLOCK_READ == 0 && is_spent(now) {
                 return;
             }
         }
@@ -380,7 +380,7 @@ impl<M: Machine> ShardDriver<M> {
         for handled in 1.. {
             let Some(event) = self.backlog.small.pop_front() else { break };
             self.deliver(now, event);
-            if handled % STRIDE == 0 && is_spent(now) {
+            if handled % EVENTS_PER_CLOCK_READ == 0 && is_spent(now) {
                 break;
             }
         }
@@ -524,9 +524,9 @@ impl<M: Machine> ShardDriver<M> {
     }
 
     /// Cancels all operations in flight and waits for them to end, because the kernel may use their memory until then.
-    /// The wait is limited to `TEARDOWN_MAX`. Returns whether all operations have ended.
+    /// The wait is limited to `TEARDOWN_TIMEOUT`. Returns whether all operations have ended.
     fn tear_down(&mut self) -> bool {
-        let deadline = clock::now() + TEARDOWN_MAX;
+        let deadline = clock::now() + TEARDOWN_TIMEOUT;
         self.listeners.stop(&mut self.ring);
         self.links.close_all(&mut self.ring, CloseReason::Stopping);
         self.files.stop();
@@ -551,7 +551,7 @@ impl<M: Machine> ShardDriver<M> {
                     shard = %self.shard,
                     connections = open.0,
                     disk_operations = open.1,
-                    "operations did not end within {TEARDOWN_MAX:?} of stopping; leaving them to the kernel"
+                    "operations did not end within {TEARDOWN_TIMEOUT:?} of stopping; leaving them to the kernel"
                 );
                 return done;
             }

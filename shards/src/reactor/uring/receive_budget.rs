@@ -58,7 +58,7 @@ impl ReceiveBudget {
     }
 
     /// Whether any connection is waiting for memory.
-    pub fn is_short(&self) -> bool {
+    pub fn has_waiters(&self) -> bool {
         !self.waiting.is_empty()
     }
 
@@ -88,7 +88,7 @@ mod tests {
         assert!(
             !receive_budget.reserve(2, &mut b, 60)
                 && !receive_budget.reserve(2, &mut b, 60)
-                && receive_budget.is_short()
+                && receive_budget.has_waiters()
         );
         assert!(receive_budget.reserve(3, &mut c, 40), "who has it goes on");
         assert_eq!(receive_budget.freed().count(), 0);
@@ -100,7 +100,7 @@ mod tests {
         assert_eq!(receive_budget.freed().count(), 0);
         drop(frame);
         assert_eq!(receive_budget.freed().collect::<Vec<_>>(), [2], "once, though it asked twice");
-        assert!(receive_budget.reserve(2, &mut b, 60) && !receive_budget.is_short());
+        assert!(receive_budget.reserve(2, &mut b, 60) && !receive_budget.has_waiters());
         assert_eq!((a, b, c), (0, 60, 40));
     }
 

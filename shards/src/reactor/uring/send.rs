@@ -32,14 +32,14 @@ use super::ring::{CompletionTag, Ring, RingOp, SocketCall, share_of_turn};
 const PARTS_MAX: usize = 1024;
 
 /// Adjacent parts of fewer bytes than this are coalesced.
-const SMALL: usize = 4096;
+const SMALL_PART_BYTES: usize = 4096;
 
 /// Maximum size in bytes of a buffer into which adjacent small parts of a send are coalesced.
-const RUN: usize = 64 * 1024;
+const COALESCED_BYTES_MAX: usize = 64 * 1024;
 
 /// Maximum size in bytes of a send that may use a direct system call instead of io_uring. A larger send gains little:
 /// copying dominates its cost, and it often does not fit into the socket buffer.
-const AT_ONCE_MAX: usize = 16 * 1024;
+const DIRECT_SEND_BYTES_MAX: usize = 16 * 1024;
 
 #[derive(Default)]
 pub(super) struct SendQueue {
@@ -97,7 +97,7 @@ impl SendQueue {
             if self.sending.is_empty() {
                 break;
             }
-            if may_at_once && self.sending.iter().map(Bytes::len).sum::<usize>() <= AT_ONCE_MAX {
+            if may_at_once && self.sending.iter().map(Bytes::len).sum::<usize>() <= DIRECT_SEND_BYTES_MAX {
                 let bytes = self.send_now(socket);
                 self.took(bytes);
                 taken += bytes;
@@ -146,21 +146,21 @@ impl SendQueue {
             && let Some(mut part) = self.waiting.pop_front()
         {
             // A small remainder is not worth a send of its own.
-            if part.len() >= room.saturating_add(SMALL) {
+            if part.len() >= room.saturating_add(SMALL_PART_BYTES) {
                 self.waiting.push_front(part.split_off(room));
                 self.sending.push_back(part);
                 return;
             }
-            let next_is_small = self.waiting.front().is_some_and(|next| next.len() < SMALL);
-            if part.len() >= SMALL || !next_is_small {
+            let next_is_small = self.waiting.front().is_some_and(|next| next.len() < SMALL_PART_BYTES);
+            if part.len() >= SMALL_PART_BYTES || !next_is_small {
                 room = room.saturating_sub(part.len());
                 self.sending.push_back(part);
                 continue;
             }
             let mut len = part.len();
             let mut more = 0;
-            for next in self.waiting.iter().take_while(|next| next.len() < SMALL) {
-                if len + next.len() > RUN {
+            for next in self.waiting.iter().take_while(|next| next.len() < SMALL_PART_BYTES) {
+                if len + next.len() > COALESCED_BYTES_MAX {
                     break;
                 }
                 len += next.len();
@@ -226,11 +226,11 @@ mod tests {
     #[test]
     fn runs_of_small_parts_become_one_and_large_ones_stay_as_they_are() {
         let mut q = SendQueue::default();
-        let large = part(SMALL, 3);
+        let large = part(SMALL_PART_BYTES, 3);
         q.push(vec![part(10, 1), part(20, 2), Bytes::new(), large.clone(), part(5, 4), large.clone()]);
         q.load(usize::MAX);
         let lens: Vec<usize> = q.sending.iter().map(Bytes::len).collect();
-        assert_eq!(lens, [30, SMALL, 5, SMALL]);
+        assert_eq!(lens, [30, SMALL_PART_BYTES, 5, SMALL_PART_BYTES]);
         assert_eq!(q.sending[1].as_ptr(), large.as_ptr(), "not copied");
         assert_eq!(&q.sending[0][8..12], [1, 1, 2, 2]);
     }
@@ -238,12 +238,12 @@ mod tests {
     #[test]
     fn a_run_ends_at_its_bound_and_an_operation_at_its_parts() {
         let mut q = SendQueue::default();
-        q.push(vec![part(SMALL - 1, 1); 40]);
+        q.push(vec![part(SMALL_PART_BYTES - 1, 1); 40]);
         q.load(usize::MAX);
-        assert!(q.sending.iter().all(|p| p.len() <= RUN));
-        assert_eq!(q.sending.iter().map(Bytes::len).sum::<usize>(), 40 * (SMALL - 1));
+        assert!(q.sending.iter().all(|p| p.len() <= COALESCED_BYTES_MAX));
+        assert_eq!(q.sending.iter().map(Bytes::len).sum::<usize>(), 40 * (SMALL_PART_BYTES - 1));
         let mut q = SendQueue::default();
-        q.push(vec![part(SMALL, 1); PARTS_MAX + 7]);
+        q.push(vec![part(SMALL_PART_BYTES, 1); PARTS_MAX + 7]);
         q.load(usize::MAX);
         assert_eq!((q.sending.len(), q.waiting.len()), (PARTS_MAX, 7));
     }
@@ -251,15 +251,15 @@ mod tests {
     #[test]
     fn a_short_send_leaves_the_rest_in_order() {
         let mut q = SendQueue::default();
-        q.push(vec![part(SMALL, 1), part(SMALL, 2), part(SMALL, 3)]);
+        q.push(vec![part(SMALL_PART_BYTES, 1), part(SMALL_PART_BYTES, 2), part(SMALL_PART_BYTES, 3)]);
         q.load(usize::MAX);
         q.in_flight = true;
-        q.on_completion(SMALL + 1);
+        q.on_completion(SMALL_PART_BYTES + 1);
         assert!(!q.is_done());
         let left: Vec<usize> = q.sending.iter().map(Bytes::len).collect();
-        assert_eq!(left, [SMALL - 1, SMALL]);
+        assert_eq!(left, [SMALL_PART_BYTES - 1, SMALL_PART_BYTES]);
         q.in_flight = true;
-        q.on_completion(2 * SMALL - 1);
+        q.on_completion(2 * SMALL_PART_BYTES - 1);
         assert!(q.is_done());
     }
 
@@ -329,16 +329,19 @@ mod tests {
     #[test]
     fn little_is_sent_at_once_and_much_by_the_ring() {
         let mut wire = Wire::unix();
-        wire.queue.push(vec![part(10, 1), part(SMALL, 2), part(20, 3)]);
-        assert_eq!(wire.start(), SMALL + 30);
+        wire.queue.push(vec![part(10, 1), part(SMALL_PART_BYTES, 2), part(20, 3)]);
+        assert_eq!(wire.start(), SMALL_PART_BYTES + 30);
         assert!(wire.queue.is_done());
         assert!(!wire.ring.has_submissions(), "nothing is left to the ring");
-        assert_eq!(wire.read(SMALL + 30), [vec![1; 10], vec![2; SMALL], vec![3; 20]].concat());
-        wire.queue.push(vec![part(AT_ONCE_MAX, 4), part(1, 5)]);
+        assert_eq!(
+            wire.read(SMALL_PART_BYTES + 30),
+            [vec![1; 10], vec![2; SMALL_PART_BYTES], vec![3; 20]].concat()
+        );
+        wire.queue.push(vec![part(DIRECT_SEND_BYTES_MAX, 4), part(1, 5)]);
         assert_eq!(wire.start(), 0);
         assert!(wire.queue.is_in_flight());
         assert_eq!(wire.start(), 0, "one operation at a time");
-        assert_eq!(wire.complete(), AT_ONCE_MAX as i32 + 1);
+        assert_eq!(wire.complete(), DIRECT_SEND_BYTES_MAX as i32 + 1);
         assert!(wire.queue.is_done());
         wire.queue.push(vec![part(10, 6)]);
         assert_eq!(wire.queue.start(&mut wire.ring, wire.near.as_fd(), TAG, false), 0, "one of many");

@@ -38,7 +38,7 @@ const THRESHOLD_MIN: u16 = 4;
 const THRESHOLD_MAX: u16 = 1024;
 
 /// The thread counts as preempted if two consecutive clock readings are further apart than this.
-const LOST_CORE: Duration = Duration::from_micros(200);
+const PREEMPTION_GAP: Duration = Duration::from_micros(200);
 
 /// How long busy-polling stays disabled after the thread was preempted during a poll.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -105,7 +105,7 @@ impl Spinner {
             }
             std::hint::spin_loop();
             let now = clock();
-            if now - last > LOST_CORE {
+            if now - last > PREEMPTION_GAP {
                 self.credit = 0;
                 self.paused_until = now + PAUSE;
                 return false;

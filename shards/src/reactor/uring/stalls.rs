@@ -12,15 +12,15 @@ use crate::stats::StallStats;
 use crate::time::Instant;
 
 /// A turn of this length is a stall.
-const STALL: Duration = Duration::from_millis(2);
+const STALL_THRESHOLD: Duration = Duration::from_millis(2);
 /// Reading the thread's counters is a system call, so turns that begin within this time share one reading.
 const READ_EVERY: Duration = Duration::from_micros(100);
 /// A shorter park has found work without sleeping.
-const SLEEP: Duration = Duration::from_micros(3);
+const SLEEP_THRESHOLD: Duration = Duration::from_micros(3);
 /// About the least that a fault for a fresh page takes.
-const FAULT: Duration = Duration::from_micros(1);
+const PAGE_FAULT_TIME: Duration = Duration::from_micros(1);
 /// How long a stall is remembered, unless a longer one follows.
-const REMEMBERED: Duration = Duration::from_secs(60);
+const STALL_RETENTION: Duration = Duration::from_secs(60);
 
 /// The kernel's counters of one thread.
 #[derive(Clone, Copy, Default, Debug)]
@@ -56,7 +56,7 @@ impl ThreadUsage {
     /// Explains a turn with this usage that `took` so long, and `computed` for a part of that.
     fn cause(self, took: Duration, computed: Duration) -> StallCause {
         if computed >= took / 2 {
-            let faulting = FAULT * u32::try_from(self.minor_faults).unwrap_or(u32::MAX);
+            let faulting = PAGE_FAULT_TIME * u32::try_from(self.minor_faults).unwrap_or(u32::MAX);
             return if faulting >= computed / 4 { StallCause::PageFaults } else { StallCause::Work };
         }
         match self {
@@ -92,7 +92,7 @@ impl TurnStalls {
 
     /// Leaves out the time since the last turn, in which the thread was parked. `spun` is the sum of all spins.
     pub fn resume(&mut self, now: Instant, spun: Duration) {
-        self.read.1.sleeps += u64::from(now - self.began.0 >= SLEEP);
+        self.read.1.sleeps += u64::from(now - self.began.0 >= SLEEP_THRESHOLD);
         self.begin(now, spun);
     }
 
@@ -109,7 +109,7 @@ impl TurnStalls {
         self.times.saturating_record(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
         let before = self.read.1;
         self.begin(now, spun);
-        if took < STALL {
+        if took < STALL_THRESHOLD {
             return None;
         }
         let stall = Stall { took, cause: self.read.1.since(before).cause(took, computed) };
@@ -121,7 +121,7 @@ impl TurnStalls {
     }
 
     pub fn longest(&self, now: Instant) -> Option<Stall> {
-        self.longest.filter(|(at, _)| now - *at < REMEMBERED).map(|(_, stall)| stall)
+        self.longest.filter(|(at, _)| now - *at < STALL_RETENTION).map(|(_, stall)| stall)
     }
 
     pub fn report(&self, stats: &mut StallStats) {
@@ -163,7 +163,7 @@ mod tests {
         let stall = Some(Stall { took: 30 * MS, cause: StallCause::Blocked });
         assert_eq!(stalls.end(at(140), 8 * MS, MS), stall);
         assert!(stalls.end(at(145), 8 * MS, 5 * MS).is_some());
-        assert_eq!([stalls.longest(at(150)), stalls.longest(at(150) + REMEMBERED)], [stall, None]);
+        assert_eq!([stalls.longest(at(150)), stalls.longest(at(150) + STALL_RETENTION)], [stall, None]);
         let mut stats = StallStats::default();
         stalls.report(&mut stats);
         assert!(stats.by_cause.contains(&(StallCause::Blocked, 1)));

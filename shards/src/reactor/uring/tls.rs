@@ -35,7 +35,7 @@ pub(super) struct TlsLayer {
     /// The number of plaintext bytes in the TLS records that are in the connection's send queue.
     pub sending: usize,
     /// Whether the session keys have reached their usage limit. If so, the client must reconnect.
-    pub is_spent: bool,
+    pub are_keys_exhausted: bool,
 }
 
 impl TlsLayer {
@@ -49,7 +49,7 @@ impl TlsLayer {
             expiry_ms: None,
             plain,
             sending: 0,
-            is_spent: false,
+            are_keys_exhausted: false,
         })
     }
 
@@ -67,7 +67,8 @@ impl TlsLayer {
             }
         }
         let mut records = Vec::with_capacity(len + len.div_ceil(RECORD_BYTES) * RECORD_OVERHEAD);
-        self.is_spent |= !self.session.encrypt(&parts, is_closing && len < SEND_BYTES_MAX, &mut records);
+        self.are_keys_exhausted |=
+            !self.session.encrypt(&parts, is_closing && len < SEND_BYTES_MAX, &mut records);
         self.sending = len;
         while let Some(part) = self.plain.front_mut() {
             if part.len() > len {

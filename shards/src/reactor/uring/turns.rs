@@ -17,7 +17,7 @@ use crate::time::{Instant, LogLimit};
 /// After this time a turn begins no further completion or request. Its outputs take about as long again.
 const BUDGET: Duration = Duration::from_micros(250);
 /// A turn of this length is logged.
-const LONG: Duration = Duration::from_millis(10);
+const LONG_TURN: Duration = Duration::from_millis(10);
 /// Reading the processor time is a system call, so turns that end within this time of a reading count as they passed.
 const READ_EVERY: Duration = Duration::from_micros(100);
 
@@ -107,12 +107,12 @@ impl TurnMeter {
         let (shard, work) = (self.shard, std::mem::take(&mut self.work));
         let stall = self.stalls.end(now, spun, took);
         if let Some(Stall { took: wall, cause }) = stall
-            && wall >= LONG
+            && wall >= LONG_TURN
             && self.logged.is_due(now)
         {
             let cause = cause.description();
             tracing::info!(%shard, "a long turn of the loop took {wall:.1?} ({cause}), and {took:.1?} of processor time; {work}");
-        } else if took >= LONG / 10 {
+        } else if took >= LONG_TURN / 10 {
             tracing::debug!(%shard, "a turn of the loop took {took:.1?} of processor time; {work}");
         }
     }
@@ -136,7 +136,7 @@ mod tests {
     fn a_turn_counts_the_time_that_it_computed_and_not_the_time_that_it_slept_or_spun() {
         let mut turns = TurnMeter::new(ShardId(0));
         let compute = || {
-            let until = clock::thread_time() + 2 * LONG;
+            let until = clock::thread_time() + 2 * LONG_TURN;
             while clock::thread_time() < until {}
         };
         compute();

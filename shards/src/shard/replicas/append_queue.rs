@@ -18,7 +18,7 @@ use crate::mail::{Acks, Answer, Durability, Op, PartitionError, ReplyTo};
 use crate::time::Instant;
 
 /// Small durable appends make the shard urgent up to this multiple of a modest rate. A faster flow is bulk in small pieces.
-const HURRIES_FACTOR: u64 = 16;
+const URGENT_RATE_FACTOR: u64 = 16;
 
 #[derive(Debug)]
 pub(super) struct AppendQueue {
@@ -100,7 +100,7 @@ impl Replicas {
         let is_modest = self.charge(flow, slot, len, *acks);
         let is_next =
             if is_modest { !self.queue.flows.contains_key(&flow) } else { self.queue.order.is_empty() };
-        if is_next && self.take_room(len, is_modest) {
+        if is_next && self.try_admit_bytes(len, is_modest) {
             return Some(op);
         }
         // A queue that bulk has filled still takes modest flows.
@@ -121,7 +121,7 @@ impl Replicas {
     fn charge(&mut self, flow: WriterFlow, slot: Slot, len: usize, acks: Acks) -> bool {
         let (recent, fairness) = (self.flow_rates.charge(self.now, flow, len), self.flow_rates.fairness);
         let is_durable = acks == Acks::All && self.partitions[slot].durability() == Durability::Fsync;
-        if is_durable && len <= fairness.small_bytes && recent <= HURRIES_FACTOR * fairness.modest_bytes {
+        if is_durable && len <= fairness.small_bytes && recent <= URGENT_RATE_FACTOR * fairness.modest_bytes {
             self.bulk_pacer.mark_urgent(self.now);
         }
         self.flow_rates.is_modest(self.now, recent)
@@ -156,7 +156,7 @@ impl Replicas {
     }
 
     /// Returns whether an append of `len` bytes may run now. If not, a flush or a timer follows when it may.
-    fn take_room(&mut self, len: usize, is_modest: bool) -> bool {
+    fn try_admit_bytes(&mut self, len: usize, is_modest: bool) -> bool {
         if self.storage.is_overloaded(len, is_modest) {
             return false;
         }
@@ -186,7 +186,7 @@ impl Replicas {
     pub fn next_admitted(&mut self) -> Option<(ReplyTo, PartitionId, Op)> {
         loop {
             let (len, is_modest) = self.queue.front().map(|next| (next.records.len(), next.is_modest))?;
-            if !self.is_stopping && !self.take_room(len, is_modest) {
+            if !self.is_stopping && !self.try_admit_bytes(len, is_modest) {
                 return None;
             }
             let QueuedAppend {

@@ -185,7 +185,7 @@ impl Replicas {
             }
             return;
         }
-        partition.acknowledged_early = partition.acknowledged_early.max(end);
+        partition.early_acked_end = partition.early_acked_end.max(end);
         let is_flushed = acks == Acks::All && partition.durability() == Durability::Fsync;
         self.answer_appended(slot, waiter, is_flushed);
     }
@@ -200,7 +200,7 @@ impl Replicas {
         }
         let answer = Answer::Appended(Ok(appended));
         let flow = WriterFlow::of(to, self.partitions[slot].id);
-        if !is_flushed && self.must_slow(flow) {
+        if !is_flushed && self.must_throttle(flow) {
             let marker = self.storage.last_marker();
             self.timers.set_at_latest(ReplicasTimer::Held, deadline);
             let reason = self.storage.backlog_reason();
@@ -212,14 +212,14 @@ impl Replicas {
     }
 
     /// Whether the answers to `flow` wait for the disk. A flow that has turned modest still gets them in order.
-    fn must_slow(&self, flow: WriterFlow) -> bool {
+    fn must_throttle(&self, flow: WriterFlow) -> bool {
         self.storage.over_backlog()
             && (!self.is_modest(flow) || self.held_flows.contains_key(&flow) || self.storage.lacks_space())
     }
 
     /// Whether a follower delays its acknowledgement to slow the partition's producers down. Otherwise they would fill
     /// its log, and the stream would stall for all its partitions.
-    pub fn must_slow_leader(&self, slot: Slot) -> bool {
+    pub fn must_throttle_leader(&self, slot: Slot) -> bool {
         self.storage.over_backlog() && !self.is_modest(WriterFlow::Replicated(self.partitions[slot].id))
     }
 

@@ -61,7 +61,7 @@ impl Replicas {
         let after = *trust;
         let is_stored = self.storage.damage(slot).is_some_and(|damage| damage.is_tail_suspect);
         if before != after && after.is_suspect() != is_stored {
-            self.storage.suspect_tail(slot, after.is_suspect());
+            self.storage.mark_tail_suspect(slot, after.is_suspect());
         }
     }
 
@@ -71,7 +71,7 @@ impl Replicas {
     }
 
     /// Lowers the replica's trust if its storage has found that it may lack records behind its end.
-    pub fn heed_suspicion(&mut self, slot: Slot) {
+    pub fn distrust_if_tail_suspect(&mut self, slot: Slot) {
         if self.storage.damage(slot).is_some_and(|damage| damage.is_tail_suspect) {
             match self.partitions[slot].trust {
                 ReplicaTrust::Unproven => self.change_trust(slot, TrustTransition::Damaged),
@@ -133,7 +133,7 @@ impl Replicas {
 
     /// Advances the log start, because another replica has deleted the records before `start`. Returns whether the
     /// journal accepted that.
-    pub fn delete_like_others(&mut self, slot: Slot, start: Offset) -> bool {
+    pub fn adopt_peer_log_start(&mut self, slot: Slot, start: Offset) -> bool {
         let is_noted = self.storage.advance_start(self.now, slot, start).is_ok();
         if is_noted {
             self.on_started(slot, start);

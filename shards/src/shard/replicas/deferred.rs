@@ -27,9 +27,9 @@ pub(super) struct DeferredOp {
 }
 
 /// Whether the answer to `op` may change when the high watermark rises.
-fn reaches_end(op: &Op, high_watermark: Offset) -> bool {
+fn depends_on_high_watermark(op: &Op, high_watermark: Offset) -> bool {
     match op {
-        Op::Committed(op) => reaches_end(op, high_watermark),
+        Op::Committed(op) => depends_on_high_watermark(op, high_watermark),
         Op::Locate { at, .. } => *at != Locate::Earliest,
         Op::DeleteRecords { before, .. } => before.is_none_or(|before| before > high_watermark),
         // A long poll is woken by the flush.
@@ -48,8 +48,8 @@ impl Replicas {
     /// Returns `op` if it can run now. Otherwise keeps it until the flush that is under way has ended.
     pub(super) fn defer(&mut self, to: ReplyTo, slot: Slot, op: Op) -> Option<Op> {
         let partition = &self.partitions[slot];
-        let (id, end) = (partition.id, partition.acknowledged_early);
-        if !(reaches_end(&op, partition.high_watermark()) && awaits_flush(partition, end)) {
+        let (id, end) = (partition.id, partition.early_acked_end);
+        if !(depends_on_high_watermark(&op, partition.high_watermark()) && awaits_flush(partition, end)) {
             return Some(op);
         }
         let deadline =

@@ -71,7 +71,7 @@ impl Replicas {
             let Some(partition) = partitions.get(d.slot).filter(|partition| partition.is_leader()) else {
                 return Some(Err(PartitionError::NotLeader));
             };
-            (d.marker.is_none() && partition.has_spread_start(d.start)).then_some(Ok(d.start))
+            (d.marker.is_none() && partition.is_log_start_replicated(d.start)).then_some(Ok(d.start))
         };
         let mut done = Vec::new();
         self.deletions.retain(|deletion| match result(deletion) {

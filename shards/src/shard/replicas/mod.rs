@@ -235,7 +235,7 @@ impl Replicas {
                 watch_below_bytes,
             } => {
                 let wanted = reads::ReadOp {
-                    is_committed,
+                    is_read_committed: is_committed,
                     forgotten: Offset::ZERO,
                     from_follower,
                     current_epoch,
@@ -244,7 +244,7 @@ impl Replicas {
                     first_whole: first_batch_whole,
                     watch_below_bytes: watch_below_bytes as usize,
                 };
-                self.read_or_point(to, slot, wanted, &nearer);
+                self.read_or_redirect(to, slot, wanted, &nearer);
             }
             Op::Locate { current_epoch, at } => match self.partitions[slot].check_epoch(current_epoch) {
                 Ok(()) => self.locate(to, slot, at, is_committed),
@@ -299,7 +299,7 @@ impl Replicas {
                 Ok(Some(first))
             }
             Locate::Latest => partition.latest().map(|_| Some(end_of_log(below))),
-            Locate::LargestTimestamp => return self.locate_largest(to, slot, below),
+            Locate::LargestTimestamp => return self.locate_max_timestamp(to, slot, below),
             Locate::Timestamp(timestamp_ms) => return self.locate_at_or_after(to, slot, timestamp_ms, below),
         };
         self.answer(to, Answer::Located(result));

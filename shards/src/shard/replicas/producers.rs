@@ -45,7 +45,7 @@ impl Replicas {
         partition.counted_bytes += growth;
         match self.producer_budget.room.checked_sub(growth) {
             Some(room) => self.producer_budget.room = room,
-            None => self.fit_producers(),
+            None => self.enforce_producer_budget(),
         }
     }
 
@@ -55,7 +55,7 @@ impl Replicas {
 
     /// Frees memory until the budget has room. Undo logs and fences may each keep a quarter of the budget, and sequence
     /// numbers get the rest.
-    fn fit_producers(&mut self) {
+    fn enforce_producer_budget(&mut self) {
         let bytes_max = self.producer_budget.bytes_max;
         let step = STEP_BYTES_MAX.min(bytes_max / 16);
         let mut used = self.footprint();

@@ -47,7 +47,7 @@ pub(super) struct ReadOp {
     pub first_whole: bool,
     pub watch_below_bytes: usize,
     /// Whether the read has `read_committed` isolation.
-    pub is_committed: bool,
+    pub is_read_committed: bool,
     /// The lowest offset for which aborted transactions were still known when the read began.
     ///
     /// Deletion or compaction may raise that offset during a disk read. A `read_committed` read is retried if the
@@ -111,8 +111,8 @@ fn end_of(records: &[Bytes]) -> Option<Offset> {
 }
 
 /// Returns the last stable offset for a `read_committed` consumer, and the high watermark for any other.
-pub(super) fn visible_end(partition: &Partition, is_committed: bool) -> Offset {
-    if is_committed { partition.last_stable() } else { partition.high_watermark() }
+pub(super) fn visible_end(partition: &Partition, is_read_committed: bool) -> Offset {
+    if is_read_committed { partition.last_stable() } else { partition.high_watermark() }
 }
 
 fn consumer_ends(partition: &Partition) -> ReadEnds {
@@ -129,7 +129,7 @@ fn ends_of(partition: &Partition) -> ReadOut {
 impl Replicas {
     /// Serves a read, or redirects the client to a follower that can serve it. `nearer` lists the candidates: followers
     /// that are closer to the client.
-    pub(super) fn read_or_point(&mut self, to: ReplyTo, slot: Slot, op: ReadOp, nearer: &[NodeId]) {
+    pub(super) fn read_or_redirect(&mut self, to: ReplyTo, slot: Slot, op: ReadOp, nearer: &[NodeId]) {
         let partition = &self.partitions[slot];
         let is_readable = || partition.readable(op.current_epoch, op.from, false).is_ok();
         let nearer = partition.nearer(nearer, op.from).filter(|_| is_readable());
@@ -149,7 +149,7 @@ impl Replicas {
         }
         op.forgotten = partition.ledger().map_or(Offset::ZERO, |ledger| ledger.forgotten);
         let below = match partition.readable(op.current_epoch, op.from, op.from_follower) {
-            Ok(_) => visible_end(partition, op.is_committed),
+            Ok(_) => visible_end(partition, op.is_read_committed),
             Err(error) => {
                 let ends = Some(consumer_ends(partition));
                 self.answer(to, Answer::Read(Err(ReadError { error, ends })));
@@ -184,9 +184,14 @@ impl Replicas {
                 PartitionError::OffsetOutOfRange
             }
             Ok(_) => {
-                let ReadOp { from, bytes_max, first_whole, is_committed, .. } = op;
-                let job =
-                    TierJob::Read { from, bytes_max, first_whole, is_committed, ends: ends_of(partition) };
+                let ReadOp { from, bytes_max, first_whole, is_read_committed, .. } = op;
+                let job = TierJob::Read {
+                    from,
+                    bytes_max,
+                    first_whole,
+                    is_committed: is_read_committed,
+                    ends: ends_of(partition),
+                };
                 return self.pass_to_tier(to, slot, job);
             }
         };
@@ -221,18 +226,18 @@ impl Replicas {
             self.answer(to, Answer::Read(Err(error)));
             return;
         };
-        let aborted = match partition.ledger().filter(|_| op.is_committed) {
+        let aborted = match partition.ledger().filter(|_| op.is_read_committed) {
             // Deletion or compaction overtook the disk read, so the ledger no longer knows which records are aborted.
             Some(ledger) if ledger.forgotten > op.forgotten.max(op.from) => return self.read(to, slot, op),
             Some(ledger) => ledger.aborted_among(&records),
             None => Vec::new(),
         };
         let bytes: usize = records.iter().map(Bytes::len).sum();
-        let end = visible_end(partition, op.is_committed);
+        let end = visible_end(partition, op.is_read_committed);
         // A read from disk may end before the high watermark. In that case
         // more records can already be read, so there is nothing to wait for.
         let watching = bytes < op.watch_below_bytes && end_of(&records).unwrap_or(op.from) >= end;
-        if watching && op.is_committed {
+        if watching && op.is_read_committed {
             partition.waiters.watch_stable(end.max(op.from), to);
         } else if watching {
             partition.waiters.watch(end.max(op.from), to);
@@ -252,7 +257,7 @@ impl Replicas {
     ) -> Option<(StreamRead, Result<Vec<Bytes>, ReadFault>)> {
         let pending = self.reads.pending.remove(&ticket).expect("the log answers each ticket once");
         let PendingDiskRead { slot, continuation } = pending;
-        match (result.and_then(|batches| self.of_own_history(slot, batches)), continuation) {
+        match (result.and_then(|batches| self.trim_foreign_batches(slot, batches)), continuation) {
             (result, ReadContinuation::Stream(read)) => return Some((read, result)),
             (result, ReadContinuation::Repair(why)) => self.repair_reads.push_back((slot, why, result)),
             // A deletion overtook the read, and the storage may have skipped the deleted records like a gap.
@@ -298,7 +303,7 @@ impl Replicas {
     }
 
     /// Returns the batches from the disk up to the first one of another history, or a fault if none is left (rule R62).
-    fn of_own_history(&mut self, slot: Slot, mut batches: Vec<Bytes>) -> Result<Vec<Bytes>, ReadFault> {
+    fn trim_foreign_batches(&mut self, slot: Slot, mut batches: Vec<Bytes>) -> Result<Vec<Bytes>, ReadFault> {
         let Some(history) = self.partitions.get(slot).and_then(Partition::history) else {
             return Ok(batches);
         };
@@ -321,7 +326,7 @@ impl Replicas {
     }
 
     /// Finds the record with the largest timestamp among those before the offset `below`. The first one wins a tie.
-    pub(super) fn locate_largest(&mut self, to: ReplyTo, slot: Slot, below: Offset) {
+    pub(super) fn locate_max_timestamp(&mut self, to: ReplyTo, slot: Slot, below: Offset) {
         // Until the high watermark has reached the start of this leader epoch,
         // records above it may be committed and have a larger timestamp.
         let high_watermark = match self.partitions[slot].latest() {
@@ -335,7 +340,7 @@ impl Replicas {
     /// Runs a timestamp search and sends its answer. If a lookup needs a disk read, the search is suspended until that
     /// read completes.
     fn search(&mut self, to: ReplyTo, slot: Slot, mut search: TimestampSearch) {
-        while let Some(timestamp_ms) = search.question() {
+        while let Some(timestamp_ms) = search.next_lookup() {
             let ticket = self.reads.next_ticket();
             match self.storage.find_timestamp(self.now, slot, timestamp_ms, search.below, ticket) {
                 FoundBatch::Nothing => search.take(None),

@@ -14,7 +14,7 @@ use crate::ids::Offset;
 /// The value that means "no timestamp". No record has a smaller timestamp.
 const TIMESTAMP_MS_MIN: i64 = -1;
 /// Maximum number of lookups in one search: two initial probes, plus 64 for a binary search over all timestamps.
-const QUESTIONS_MAX: u32 = 66;
+const LOOKUPS_MAX: u32 = 66;
 
 /// A search by timestamp. It covers only records that were already committed when the search began.
 #[derive(Clone, Debug)]
@@ -26,7 +26,7 @@ pub(super) struct TimestampSearch {
     goal: TimestampGoal,
     /// The last non-empty batch that a lookup returned. The search takes its result from this batch.
     best: Option<Bytes>,
-    questions: u32,
+    lookups: u32,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -49,7 +49,7 @@ impl TimestampSearch {
             high_watermark: below,
             goal: TimestampGoal::AtOrAfter(timestamp_ms),
             best: None,
-            questions: 0,
+            lookups: 0,
         }
     }
 
@@ -58,7 +58,7 @@ impl TimestampSearch {
     /// - `below`: the offset at which the search stops.
     pub fn largest(upto_ms: i64, below: Offset) -> Self {
         let goal = TimestampGoal::Largest { known_ms: TIMESTAMP_MS_MIN - 1, upto_ms };
-        Self { below, high_watermark: below, goal, best: None, questions: 0 }
+        Self { below, high_watermark: below, goal, best: None, lookups: 0 }
     }
 
     /// Narrows the search to the records before `below`.
@@ -68,12 +68,12 @@ impl TimestampSearch {
 
     /// Returns the next timestamp to look up in the log, or `None` when the search is done. Pass
     /// the lookup's result to [`Self::take`].
-    pub fn question(&self) -> Option<i64> {
+    pub fn next_lookup(&self) -> Option<i64> {
         match self.goal {
-            TimestampGoal::AtOrAfter(timestamp_ms) => (self.questions == 0).then_some(timestamp_ms),
+            TimestampGoal::AtOrAfter(timestamp_ms) => (self.lookups == 0).then_some(timestamp_ms),
             TimestampGoal::Largest { known_ms, upto_ms } if known_ms >= upto_ms => None,
             // The largest timestamp that the log remembers is right in most cases.
-            TimestampGoal::Largest { upto_ms, .. } if self.questions == 0 => Some(upto_ms),
+            TimestampGoal::Largest { upto_ms, .. } if self.lookups == 0 => Some(upto_ms),
             // First find out whether there is any record, because a binary search may have to begin in the far future.
             TimestampGoal::Largest { known_ms, .. } if self.best.is_none() => Some(known_ms + 1),
             TimestampGoal::Largest { known_ms, upto_ms } => {
@@ -82,12 +82,12 @@ impl TimestampSearch {
         }
     }
 
-    /// Advances the search with the answer to [`Self::question`]. `batch` is the first batch with a timestamp at or
+    /// Advances the search with the answer to [`Self::next_lookup`]. `batch` is the first batch with a timestamp at or
     /// after the requested time, if any.
     pub fn take(&mut self, batch: Option<Bytes>) {
-        let asked_ms = self.question().expect("it is an answer to a question");
-        self.questions += 1;
-        assert!(self.questions <= QUESTIONS_MAX, "a search narrows with each answer: {self:?}");
+        let asked_ms = self.next_lookup().expect("it is an answer to a question");
+        self.lookups += 1;
+        assert!(self.lookups <= LOOKUPS_MAX, "a search narrows with each answer: {self:?}");
         let header = batch.as_ref().and_then(|batch| batch::parse_header(batch).ok());
         if let TimestampGoal::Largest { known_ms, upto_ms } = &mut self.goal {
             match header.as_ref().zip(batch.as_ref()) {
@@ -133,11 +133,11 @@ mod tests {
     /// too high. Returns `(largest timestamp, number of lookups)`.
     fn largest(log: &[i64], believed_ms: i64) -> (Option<i64>, u32) {
         let mut search = TimestampSearch::largest(believed_ms, Offset(0));
-        while let Some(at_ms) = search.question() {
+        while let Some(at_ms) = search.next_lookup() {
             let first = log.iter().find(|&&ms| ms >= at_ms);
             search.take(first.map(|&ms| BatchBuilder::new().record(ms, None, None).build()));
         }
-        (search.found(Offset(0)).map(|found| found.timestamp_ms), search.questions)
+        (search.found(Offset(0)).map(|found| found.timestamp_ms), search.lookups)
     }
 
     #[test]
@@ -153,9 +153,9 @@ mod tests {
             let largest_ms = log.iter().copied().max();
             for believed_ms in [i64::MAX, i64::MAX - 1, now_ms * 2, now_ms + 10] {
                 if Some(believed_ms) >= largest_ms {
-                    let (found, questions) = largest(log, believed_ms);
+                    let (found, lookups) = largest(log, believed_ms);
                     assert_eq!(found, largest_ms, "{log:?} {believed_ms}");
-                    assert!(questions <= QUESTIONS_MAX);
+                    assert!(lookups <= LOOKUPS_MAX);
                 }
             }
         }
@@ -169,9 +169,9 @@ mod tests {
     #[test]
     fn first_record_takes_one_question() {
         let mut search = TimestampSearch::first_at_or_after(7, Offset(0));
-        assert_eq!(search.question(), Some(7));
+        assert_eq!(search.next_lookup(), Some(7));
         search.take(Some(BatchBuilder::new().record(5, None, None).record(8, None, None).build()));
-        assert_eq!(search.question(), None);
+        assert_eq!(search.next_lookup(), None);
         assert_eq!(search.found(Offset(0)), Some(TimestampMatch { offset: Offset(1), timestamp_ms: 8 }));
     }
 }

@@ -23,7 +23,7 @@ impl Replicas {
         partition.tiered = self.topics.as_ref().and_then(|topics| topics.tiered(partition.id)).map(Box::new);
         if partition.tiered.is_some() {
             self.tier.slots.insert(slot);
-            self.storage.retain_soon(slot);
+            self.storage.check_retention_soon(slot);
         }
     }
 

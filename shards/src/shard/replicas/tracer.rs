@@ -55,7 +55,7 @@ pub struct TraceCandidate {
 
 impl Tracer {
     /// Returns the recent traces. Tracing runs only on demand, so this call also enables it for the next [`WINDOW`].
-    pub fn observe(&mut self, now: Instant) -> Vec<Trace> {
+    pub fn enable_and_collect(&mut self, now: Instant) -> Vec<Trace> {
         self.until = now + WINDOW;
         // A partition whose high watermark stands still must not end the sampling of all others.
         self.running.take_if(|running| now - running.arrived > WINDOW);

@@ -24,7 +24,7 @@ use crate::stream::{Handle, Refusal, ReplicaLogInfo, Subscribe};
 use crate::time::Instant;
 
 /// The time after which a request to pass the lead on is repeated.
-const ASK_AGAIN: Duration = Duration::from_millis(500);
+const HANDOVER_RETRY: Duration = Duration::from_millis(500);
 /// How long a leader with a hole tries to repair it before it passes the lead to a whole replica. Most repairs are over
 /// sooner, and clients then need no new leader.
 pub(super) const RESIGN_AFTER: Duration = Duration::from_secs(1);
@@ -122,7 +122,12 @@ impl Candidacies {
 
 impl ShardReplication {
     /// Returns whether `assignment` makes the replica a candidate, or leaves it one.
-    pub(super) fn stands(&mut self, replicas: &mut Replicas, slot: Slot, assignment: &Assignment) -> bool {
+    pub(super) fn update_candidacy(
+        &mut self,
+        replicas: &mut Replicas,
+        slot: Slot,
+        assignment: &Assignment,
+    ) -> bool {
         let partition = &replicas.partitions[slot];
         let (node, leads) = (partition.node(), partition.leads() == Some(assignment.leader_epoch));
         let is_elected = assignment.leader == Some(node);
@@ -148,7 +153,7 @@ impl ShardReplication {
         }
         let before = self.candidacies.leads.get(&slot).map(|before| before.leader_epoch);
         if !is_elected || before != Some(assignment.leader_epoch) {
-            self.withdraw(replicas, slot);
+            self.end_candidacy(replicas, slot);
         }
         if !is_elected || self.peers.is_empty() {
             return false;
@@ -159,26 +164,29 @@ impl ShardReplication {
         let is_doubted = !leads && (own.is_suspect || (can_compare && !own.is_proven));
         // It has won already, and may only wait to continue the bucket's history.
         let has_won = partition.veto == Some(Veto::Upheld)
-            || self.uncontinued.get(&slot).is_some_and(|won| won.leader_epoch == assignment.leader_epoch);
+            || self
+                .awaiting_history
+                .get(&slot)
+                .is_some_and(|won| won.leader_epoch == assignment.leader_epoch);
         let begins = (!leads && own.lacks_producer_state)
             || (!has_won && (must_ask || is_doubted || pending_veto.is_some()));
         if begins && !self.candidacies.all.contains_key(&slot) {
-            self.stand(slot, assignment.partition, pending_veto);
+            self.begin_candidacy(slot, assignment.partition, pending_veto);
         }
         let candidate = self.candidacies.all.get_mut(&slot);
-        let stands = candidate.is_some();
+        let update_candidacy = candidate.is_some();
         if let Some(candidate) = candidate {
             candidate.handover.take_if(|handover| handover.partition_epoch < assignment.partition_epoch);
         }
-        if stands || assignment.replicas.len() > 1 {
+        if update_candidacy || assignment.replicas.len() > 1 {
             self.candidacies.leads.insert(slot, assignment.clone());
         } else {
             self.candidacies.leads.remove(&slot);
         }
-        stands
+        update_candidacy
     }
 
-    fn stand(&mut self, slot: Slot, partition: PartitionId, pending_veto: Option<PendingVeto>) {
+    fn begin_candidacy(&mut self, slot: Slot, partition: PartitionId, pending_veto: Option<PendingVeto>) {
         marks::reach(RareBranch::CandidateStands);
         let elected = self.candidacies.elected.remove(&partition);
         let (elr, wait) = elected.map_or((Vec::new(), Duration::ZERO), |elected| (elected.elr, elected.wait));
@@ -189,7 +197,7 @@ impl ShardReplication {
     }
 
     /// Forgets that the replica was elected.
-    pub(super) fn withdraw(&mut self, replicas: &mut Replicas, slot: Slot) {
+    pub(super) fn end_candidacy(&mut self, replicas: &mut Replicas, slot: Slot) {
         self.candidacies.leads.remove(&slot);
         replicas.partitions.get_mut(slot).into_iter().for_each(|p| p.repairability.is_unrepairable = false);
         self.timers.cancel(ReplicationTimer::Candidate(slot));
@@ -199,7 +207,7 @@ impl ShardReplication {
     }
 
     /// Takes a subscription as the answer to a candidate. Returns `false` if it is for a leader to handle.
-    pub(super) fn takes_answer(
+    pub(super) fn try_take_candidate_answer(
         &mut self,
         replicas: &mut Replicas,
         slot: Slot,
@@ -225,7 +233,7 @@ impl ShardReplication {
             });
             let has_added =
                 replicas.partitions[slot].epoch_start() < Some(replicas.partitions[slot].log_end());
-            if !is_better || has_added || !self.may_succeed(answer.node) {
+            if !is_better || has_added || !self.may_be_successor(answer.node) {
                 return false;
             }
             marks::reach(RareBranch::LeaderStepsBack);
@@ -243,7 +251,7 @@ impl ShardReplication {
         true
     }
 
-    pub(super) fn may_succeed(&self, node: NodeId) -> bool {
+    pub(super) fn may_be_successor(&self, node: NodeId) -> bool {
         self.peers.get(&node).is_some_and(|peer| peer.may_lead)
             && self.peers.values().all(|peer| peer.repairs)
     }
@@ -263,7 +271,12 @@ impl ShardReplication {
     }
 
     /// Lets a candidate whose repair has failed give way to a whole replica. Returns whether it does.
-    pub(super) fn gives_way(&mut self, replicas: &mut Replicas, slot: Slot, has_no_source: bool) -> bool {
+    pub(super) fn try_yield_leadership(
+        &mut self,
+        replicas: &mut Replicas,
+        slot: Slot,
+        has_no_source: bool,
+    ) -> bool {
         if self
             .candidacies
             .all
@@ -288,7 +301,7 @@ impl ShardReplication {
             node,
             is_eligible: assignment.isr.contains(&node) || elr.contains(&node),
             is_running: self.is_running(node),
-            may_lead: self.may_succeed(node),
+            may_lead: self.may_be_successor(node),
             log_info: candidate
                 .answers
                 .iter()
@@ -343,7 +356,7 @@ impl ShardReplication {
             if candidate_wait == CandidateWait::Waiting && !self.has_answers_for_veto(slot, pending_veto) {
                 return;
             }
-            let upholder = self.upholder(replicas, slot, pending_veto);
+            let upholder = self.veto_successor(replicas, slot, pending_veto);
             let answers = &self.candidacies.all[&slot].answers;
             if let Some(&answer) = answers.iter().find(|answer| Some(answer.node) == upholder) {
                 marks::reach(RareBranch::VetoUpheld);
@@ -352,7 +365,7 @@ impl ShardReplication {
             marks::reach(RareBranch::VetoOverruled);
             // What the other history has deleted or compacted says nothing about this one.
             if pending_veto.added_from.is_some() {
-                return self.win(replicas, slot, &voters[..1]);
+                return self.win_candidacy(replicas, slot, &voters[..1]);
             }
         }
         let verdict = self.verdict(replicas, slot, &voters, candidate_wait);
@@ -362,7 +375,7 @@ impl ShardReplication {
         match verdict {
             ElectionVerdict::Wait => {}
             ElectionVerdict::Stuck => self.on_unrepairable(replicas, slot),
-            ElectionVerdict::Best(_) if candidate.is_best => self.win(replicas, slot, &voters),
+            ElectionVerdict::Best(_) if candidate.is_best => self.win_candidacy(replicas, slot, &voters),
             ElectionVerdict::Best(node) => {
                 let answer =
                     *candidate.answers.iter().find(|answer| answer.node == node).expect("it has answered");
@@ -373,7 +386,7 @@ impl ShardReplication {
                 }
                 // Otherwise a successor that is suspect too would wait for the operator again.
                 if candidate_wait == CandidateWait::Ended {
-                    replicas.change_trust(slot, TrustTransition::Excused);
+                    replicas.change_trust(slot, TrustTransition::LossAcceptedOnHandover);
                 }
                 marks::reach(RareBranch::CandidatePassesLead);
                 self.pass_lead(replicas, slot, answer, HandoverReason::Successor);
@@ -396,11 +409,11 @@ impl ShardReplication {
 
     fn hand_over(&mut self, slot: Slot, handover: Handover) {
         self.handovers.push(handover);
-        self.timers.set(ReplicationTimer::Candidate(slot), self.now + ASK_AGAIN);
+        self.timers.set(ReplicationTimer::Candidate(slot), self.now + HANDOVER_RETRY);
     }
 
-    fn win(&mut self, replicas: &mut Replicas, slot: Slot, voters: &[ElectionReplica]) {
-        if self.awaits_epochs(replicas, slot) {
+    fn win_candidacy(&mut self, replicas: &mut Replicas, slot: Slot, voters: &[ElectionReplica]) {
+        if self.request_epochs_if_unconfirmed(replicas, slot) {
             return;
         }
         // This log may have lost a deletion that was acknowledged.
@@ -408,7 +421,7 @@ impl ShardReplication {
             voters.iter().filter_map(|voter| Some(voter.log_info?.log_start)).fold(Offset::ZERO, Offset::max);
         let partition = &replicas.partitions[slot];
         let start = deleted.min(partition.log_end());
-        if start > partition.log_start() && !replicas.delete_like_others(slot, start) {
+        if start > partition.log_start() && !replicas.adopt_peer_log_start(slot, start) {
             tracing::warn!(partition = %replicas.partitions[slot].id, "the journal has no room to repeat a deletion");
         }
         // The checkpoint that said which tombstones the log lacks may be lost.
@@ -451,7 +464,7 @@ impl ShardReplication {
 
     /// Truncates a leader's log at a hole that no follower has reached, and that would stop them all (rule R43). Returns
     /// whether it did.
-    pub(super) fn cut_uncommitted(&mut self, replicas: &mut Replicas, slot: Slot, hole: Offset) -> bool {
+    pub(super) fn truncate_uncommitted(&mut self, replicas: &mut Replicas, slot: Slot, hole: Offset) -> bool {
         let partition = &replicas.partitions[slot];
         let (node, end) = (partition.node(), partition.log_end());
         let others: Vec<ReplicaLogInfo> = self.log_infos(slot).map(|(_, log)| log).collect();
@@ -460,7 +473,7 @@ impl ShardReplication {
         };
         if assignment.config.isr_min < 2
             || others.len() + 1 < assignment.replicas.len()
-            || !self.may_succeed(node)
+            || !self.may_be_successor(node)
             || !election::is_uncommitted(&replicas.log_info(slot), hole, &others)
         {
             return false;
@@ -488,7 +501,7 @@ impl ShardReplication {
             return;
         }
         let successor = self.log_infos(slot).find(|(of, log)| {
-            assignment.isr.contains(&of.node) && log.is_whole() && self.may_succeed(of.node)
+            assignment.isr.contains(&of.node) && log.is_whole() && self.may_be_successor(of.node)
         });
         if let Some(to) = successor.and_then(|(of, _)| Some((of.node, self.streams.get(&of.conn)?.epoch))) {
             marks::reach(RareBranch::LeaderResigns);

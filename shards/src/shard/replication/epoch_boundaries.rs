@@ -16,15 +16,15 @@ use crate::shard::replicas::Replicas;
 use crate::stream::{EpochsResponse, Handle, RepairMessage};
 
 /// The time after which a candidate asks again, since the stream may have ended.
-const ASK_AGAIN: Duration = Duration::from_millis(500);
+const REQUEST_RETRY: Duration = Duration::from_millis(500);
 
 impl ShardReplication {
     fn serves_epochs(&self, conn: ConnId) -> bool {
-        self.peer_can(conn, |peer| peer.vetoes)
+        self.peer_supports(conn, |peer| peer.supports_veto)
     }
 
     /// Asks for another replica's epochs if this one's are unconfirmed. Returns whether it waits for them.
-    pub(super) fn awaits_epochs(&mut self, replicas: &mut Replicas, slot: Slot) -> bool {
+    pub(super) fn request_epochs_if_unconfirmed(&mut self, replicas: &mut Replicas, slot: Slot) -> bool {
         if !replicas.storage.has_unconfirmed_epochs(slot) {
             return false;
         }
@@ -39,19 +39,21 @@ impl ShardReplication {
             replicas.storage.confirm_epochs(slot);
             return false;
         };
-        self.say(conn).into_iter().for_each(|encoder| encoder.repair(handle, RepairMessage::EpochsRequest));
+        self.encoder_for(conn)
+            .into_iter()
+            .for_each(|encoder| encoder.repair(handle, RepairMessage::EpochsRequest));
         if of_candidate.is_some() {
-            self.timers.set(ReplicationTimer::Candidate(slot), self.now + ASK_AGAIN);
+            self.timers.set(ReplicationTimer::Candidate(slot), self.now + REQUEST_RETRY);
         }
         true
     }
 
-    pub(super) fn tell_epochs(&mut self, replicas: &Replicas, slot: Slot, (conn, handle): (ConnId, Handle)) {
+    pub(super) fn send_epochs(&mut self, replicas: &Replicas, slot: Slot, (conn, handle): (ConnId, Handle)) {
         let epochs = match replicas.storage.has_unconfirmed_epochs(slot) {
             true => EpochsResponse::default(),
-            false => replicas.partitions[slot].epochs_to_tell(),
+            false => replicas.partitions[slot].exact_epochs(),
         };
-        self.say(conn)
+        self.encoder_for(conn)
             .into_iter()
             .for_each(|encoder| encoder.repair(handle, RepairMessage::EpochsResponse(epochs.clone())));
     }

@@ -23,7 +23,7 @@ impl ShardReplication {
         let partition = &replicas.partitions[slot];
         if self.is_in_repair(slot) || partition.derived_end().is_some() || partition.trust.is_suspect() {
             Some("it is being repaired")
-        } else if self.is_storing_removal(replicas, slot) {
+        } else if self.awaits_removal_checkpoint(replicas, slot) {
             Some("it waits for a checkpoint")
         } else if self.candidacies.all.contains_key(&slot) {
             Some("it is comparing its log with the other replicas")
@@ -50,8 +50,8 @@ impl ShardReplication {
         self.frozen = None;
         self.candidacies.leads.remove(&slot);
         self.forget_repair(slot);
-        self.following.storing.remove(&slot);
-        self.dismiss(slot, Refusal::Moved { shard: to });
+        self.following.removal_checkpoints.remove(&slot);
+        self.end_subscriptions(slot, Refusal::Moved { shard: to });
     }
 
     pub fn attach(&mut self, replicas: &mut Replicas, slot: Slot, role: ReplicationRole) {

@@ -8,7 +8,7 @@ use super::{ReplicationTimer, ShardReplication};
 use crate::ids::{NodeId, PartitionEpoch, PartitionId};
 use crate::log::Slot;
 use crate::mail::IsrRefusal;
-use crate::partition::isr::{FollowerLag, NodeStatus, REFUSED_WAIT};
+use crate::partition::isr::{FollowerLag, NodeStatus, PROPOSAL_BACKOFF};
 use crate::shard::replicas::Replicas;
 use crate::time::Instant;
 
@@ -46,13 +46,13 @@ fn list(nodes: &[impl Display]) -> String {
 
 impl ShardReplication {
     /// Proposes an ISR that includes the followers that have caught up, if there are any.
-    pub fn reconsider(&mut self, replicas: &mut Replicas, slot: Slot) {
+    pub fn maybe_expand_isr(&mut self, replicas: &mut Replicas, slot: Slot) {
         self.propose_isr(replicas, slot, false);
     }
 
     fn propose_isr(&mut self, replicas: &mut Replicas, slot: Slot, look_for_lag: bool) {
         let Some(partition) = replicas.partitions.get_mut(slot) else { return };
-        let stalled = partition.set_stalled(|node| self.is_worse(node));
+        let stalled = partition.set_stalled(|node| self.should_evict_for_stall(node));
         // A follower that does not know its producers and transactions could not lead.
         let status = |node| {
             let lacks_producer_state =
@@ -83,14 +83,14 @@ impl ShardReplication {
 
     /// Discards follower progress that was reported by an earlier incarnation of a node. Then checks whether followers
     /// may enter the ISR now. Call this after the cluster's nodes have changed.
-    pub(super) fn reconsider_all(&mut self, replicas: &mut Replicas) {
+    pub(super) fn maybe_expand_all_isrs(&mut self, replicas: &mut Replicas) {
         for slot in replicas.partitions.taken() {
             let partition = &mut replicas.partitions[slot];
             if partition.in_sync().is_some_and(|in_sync| in_sync.has_followers()) {
                 for (&node, log_info) in &self.nodes {
                     partition.forget_before(node, log_info.epoch);
                 }
-                self.reconsider(replicas, slot);
+                self.maybe_expand_isr(replicas, slot);
             }
         }
     }
@@ -117,18 +117,18 @@ impl ShardReplication {
             partition.on_isr_refused(self.now, partition_epoch);
             // Commits may wait for the confirmation.
             if partition.owes_confirmation() {
-                self.timers.set_at_latest(ReplicationTimer::Lag, self.now + REFUSED_WAIT);
+                self.timers.set_at_latest(ReplicationTimer::Lag, self.now + PROPOSAL_BACKOFF);
             }
             replicas.settle(slot);
         }
     }
 
     /// Starts the periodic check for lagging followers, unless it is running already.
-    pub fn arm_lag(&mut self) {
-        self.timers.set_at_latest(ReplicationTimer::Lag, self.next_lag());
+    pub fn arm_lag_check(&mut self) {
+        self.timers.set_at_latest(ReplicationTimer::Lag, self.next_lag_check());
     }
 
-    fn next_lag(&self) -> Instant {
+    fn next_lag_check(&self) -> Instant {
         self.now + self.config.lag_max / 2
     }
 
@@ -145,7 +145,7 @@ impl ShardReplication {
             }
         }
         if any {
-            self.timers.set(ReplicationTimer::Lag, self.next_lag());
+            self.timers.set(ReplicationTimer::Lag, self.next_lag_check());
         }
     }
 }

@@ -13,11 +13,11 @@ use crate::shard::replicas::Replicas;
 use crate::stream::{LeaderOffsets, RepairMessage};
 
 /// The delay before a replica tries again to note its joined epoch on a full disk.
-pub(super) const JOIN_AGAIN: Duration = Duration::from_millis(200);
+pub(super) const JOIN_RETRY: Duration = Duration::from_millis(200);
 
 impl ShardReplication {
     /// Whether there are several `replicas`, and all take part in comparisons and repairs.
-    pub(super) fn all_repair(&self, replicas: &[NodeId]) -> bool {
+    pub(super) fn all_support_repair(&self, replicas: &[NodeId]) -> bool {
         replicas.len() > 1
             && replicas.iter().all(|node| self.peers.get(node).is_some_and(|peer| peer.repairs))
     }
@@ -35,14 +35,14 @@ impl ShardReplication {
             self.after_flush.insert((marker, slot));
         } else if partition.quorum.is_some() {
             partition.join_as_leader(u64::MAX);
-            self.timers.set(ReplicationTimer::Join(slot), self.now + JOIN_AGAIN);
+            self.timers.set(ReplicationTimer::Join(slot), self.now + JOIN_RETRY);
         }
     }
 
-    pub(super) fn join_again(&mut self, replicas: &mut Replicas, slot: Slot) {
+    pub(super) fn retry_join(&mut self, replicas: &mut Replicas, slot: Slot) {
         match replicas.partitions.get(slot) {
             Some(partition) if partition.is_leader() => self.join_as_leader(replicas, slot),
-            _ => self.owe_ack(slot),
+            _ => self.schedule_ack(slot),
         }
     }
 
@@ -55,16 +55,16 @@ impl ShardReplication {
                 Some(partition) if partition.is_leader() => {
                     partition.on_join_flushed(upto.0);
                     replicas.settle(slot);
-                    self.reconsider(replicas, slot);
+                    self.maybe_expand_isr(replicas, slot);
                 }
-                _ => self.owe_ack(slot),
+                _ => self.schedule_ack(slot),
             }
         }
     }
 
     /// Lets tombstones and markers go as far as all replicas have compacted (rule R39). No replica then holds a record
     /// that one of them deletes, so replicas may take ranges of their logs from each other.
-    pub(super) fn agree_on_removal(&mut self, replicas: &mut Replicas, slot: Slot) {
+    pub(super) fn advance_tombstone_removal(&mut self, replicas: &mut Replicas, slot: Slot) {
         let Some(in_sync) = replicas.partitions[slot].in_sync() else { return };
         let own = replicas.log_info(slot).cleaned;
         if own == Offset::ZERO || self.log_infos(slot).count() + 1 < in_sync.replicas() {
@@ -88,7 +88,7 @@ impl ShardReplication {
 
     pub(super) fn send_leader_offsets(&mut self, replicas: &Replicas, slot: Slot, to: Subscriber) {
         let partition = &replicas.partitions[slot];
-        if let (Some(epoch_start), Some(encoder)) = (partition.epoch_start(), self.say(to.conn)) {
+        if let (Some(epoch_start), Some(encoder)) = (partition.epoch_start(), self.encoder_for(to.conn)) {
             let (removable, removed) = (partition.removal.removable, partition.removal.removed);
             encoder.repair(
                 to.handle,

@@ -39,7 +39,7 @@ use crate::time::Instant;
 
 /// The interval between sends to followers outside the ISR once their limit on bytes in flight is reached. These extra
 /// sends prevent starvation.
-const CATCH_UP_TURN: Duration = Duration::from_millis(50);
+const CATCH_UP_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The leader's side of one stream: the remote shard's subscriptions and the flow-control state.
 #[derive(Debug, Default)]
@@ -56,18 +56,18 @@ pub(super) struct OutboundStream {
     /// Subscriptions that have records to send to followers outside the ISR.
     behind: VecDeque<Handle>,
     /// When this connection last served a follower outside the ISR. Used to throttle catch-up traffic.
-    caught_up_at: Instant,
+    last_catch_up_send: Instant,
     /// The unacknowledged bytes sent to followers outside the ISR, summed over all partitions on this connection.
-    catching_up: usize,
+    catch_up_bytes_in_flight: usize,
     /// The number of segment reads in progress.
     reads: usize,
     /// The send whose acknowledgement latency is being measured, as `(subscription, end offset, send time)`. Only sends
     /// to in-sync followers are measured, one at a time.
-    timed: Option<(Handle, Offset, Instant)>,
+    latency_sample: Option<(Handle, Offset, Instant)>,
     /// Record bytes sent since the stream was opened.
     bytes_sent: u64,
     /// What the follower has said of the log for which it is about to subscribe.
-    announced: Option<(Handle, ReplicaLogInfo)>,
+    announced_log_info: Option<(Handle, ReplicaLogInfo)>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -82,7 +82,7 @@ struct FollowerSubscription {
     is_busy: bool,
     /// The unacknowledged bytes sent while the follower was outside the ISR, and the offset at which they end. The byte
     /// count resets only when the follower acknowledges that offset.
-    under_way: (usize, Offset),
+    catch_up_in_flight: (usize, Offset),
     urgency: CatchUpUrgency,
     /// What the follower last said of its log, or `None` if its release says nothing.
     log_info: Option<ReplicaLogInfo>,
@@ -95,8 +95,8 @@ impl OutboundStream {
     pub fn leave(&mut self) -> Vec<Slot> {
         self.ready.clear();
         self.behind.clear();
-        self.catching_up = 0;
-        self.timed = None;
+        self.catch_up_bytes_in_flight = 0;
+        self.latency_sample = None;
         let mut slots: Vec<Slot> = self.subs.drain().map(|(_, sub)| sub.slot).collect();
         slots.sort_unstable();
         slots
@@ -104,16 +104,16 @@ impl OutboundStream {
 
     fn remove(&mut self, handle: Handle) -> Option<FollowerSubscription> {
         let sub = self.subs.remove(&handle)?;
-        self.catching_up -= sub.under_way.0;
-        self.timed = self.timed.filter(|(timed, ..)| *timed != handle);
+        self.catch_up_bytes_in_flight -= sub.catch_up_in_flight.0;
+        self.latency_sample = self.latency_sample.filter(|(latency_sample, ..)| *latency_sample != handle);
         Some(sub)
     }
 
     /// Stops counting a subscription's catch-up bytes as in flight. Call this once the follower has acknowledged them
     /// all.
-    fn arrived(&mut self, handle: Handle) {
+    fn release_catch_up_bytes(&mut self, handle: Handle) {
         if let Some(sub) = self.subs.get_mut(&handle) {
-            self.catching_up -= std::mem::take(&mut sub.under_way.0);
+            self.catch_up_bytes_in_flight -= std::mem::take(&mut sub.catch_up_in_flight.0);
         }
     }
 
@@ -126,11 +126,11 @@ impl OutboundStream {
         if let Some(handle) = self.ready.pop_front() {
             return Some((handle, false));
         }
-        if !may_catch_up || self.catch_up_turn(in_flight_max)? > now {
+        if !may_catch_up || self.next_catch_up_send(in_flight_max)? > now {
             return None;
         }
         let handle = self.behind.pop_front()?;
-        self.caught_up_at = now;
+        self.last_catch_up_send = now;
         Some((handle, true))
     }
 
@@ -138,18 +138,19 @@ impl OutboundStream {
     /// to protect produce latency.
     ///
     /// Returns `None` if no such replica is waiting, or if there is too little flow-control credit.
-    fn catch_up_turn(&self, in_flight_max: usize) -> Option<Instant> {
+    fn next_catch_up_send(&self, in_flight_max: usize) -> Option<Instant> {
         let front = self.behind.front()?;
         let urgency = self.subs.get(front).map_or_else(CatchUpUrgency::default, |sub| sub.urgency);
         if self.credit > 0 && self.has_room_to_catch_up(urgency, in_flight_max) {
-            return Some(self.caught_up_at);
+            return Some(self.last_catch_up_send);
         }
-        (self.credit > 0 && self.credit * 2 >= self.window).then(|| self.caught_up_at + CATCH_UP_TURN)
+        (self.credit > 0 && self.credit * 2 >= self.window)
+            .then(|| self.last_catch_up_send + CATCH_UP_INTERVAL)
     }
 
     fn has_room_to_catch_up(&self, urgency: CatchUpUrgency, in_flight_max: usize) -> bool {
         let share = if urgency.is_urgent() { 2 } else { CATCH_UP_SHARE };
-        self.catching_up < urgency.scale(in_flight_max)
+        self.catch_up_bytes_in_flight < urgency.scale(in_flight_max)
             && (self.window - self.credit) * i64::from(share) < self.window
     }
 }
@@ -163,7 +164,8 @@ impl ShardReplication {
     ) -> Result<(), StreamError> {
         for message in Messages::<WithRepair<FromFollower>>::new(frame) {
             let message = message?;
-            if !self.is_greeted(conn) && !matches!(message, WithRepair::Plain(FromFollower::Hello(_))) {
+            if !self.has_received_hello(conn) && !matches!(message, WithRepair::Plain(FromFollower::Hello(_)))
+            {
                 return Err(StreamError::NotAStream);
             }
             let message = match message {
@@ -174,10 +176,11 @@ impl ShardReplication {
                 }
             };
             match message {
-                FromFollower::Hello(hello) => self.greet(replicas, conn, hello)?,
+                FromFollower::Hello(hello) => self.on_hello(replicas, conn, hello)?,
                 FromFollower::Subscribe(asked) => {
-                    let announced = self.out(conn).and_then(|out| out.announced.take());
-                    let log_info = announced.filter(|(handle, _)| *handle == asked.handle).map(|(_, s)| s);
+                    let announced_log_info = self.out(conn).and_then(|out| out.announced_log_info.take());
+                    let log_info =
+                        announced_log_info.filter(|(handle, _)| *handle == asked.handle).map(|(_, s)| s);
                     self.on_subscribe(replicas, conn, &asked, log_info)?;
                 }
                 FromFollower::Unsubscribe { handle } => {
@@ -211,16 +214,16 @@ impl ShardReplication {
             (RepairMessage::LogInfo(log_info), Some(sub)) => {
                 sub.log_info = Some(log_info);
                 let slot = sub.slot;
-                self.agree_on_removal(replicas, slot);
-                self.reconsider(replicas, slot);
+                self.advance_tombstone_removal(replicas, slot);
+                self.maybe_expand_isr(replicas, slot);
                 self.wake_repair(replicas, slot);
             }
-            (RepairMessage::LogInfo(log_info), None) => out.announced = Some((handle, log_info)),
+            (RepairMessage::LogInfo(log_info), None) => out.announced_log_info = Some((handle, log_info)),
             (RepairMessage::RangeRequest(want), Some(&mut FollowerSubscription { slot, .. })) => {
                 self.supply(replicas, slot, (conn, handle), want, true)
             }
             (RepairMessage::EpochsRequest, Some(&mut FollowerSubscription { slot, .. })) => {
-                self.tell_epochs(replicas, slot, (conn, handle))
+                self.send_epochs(replicas, slot, (conn, handle))
             }
             (RepairMessage::EpochsResponse(epochs), _) => {
                 self.on_voter_epochs(replicas, (conn, handle), &epochs)
@@ -228,7 +231,7 @@ impl ShardReplication {
             (RepairMessage::RangeRequest(_) | RepairMessage::EpochsRequest, None) => {}
             (RepairMessage::RangeResponse(supply), _) => match self.copier_of((conn, handle)) {
                 Some((slot, from)) => self.on_tail(replicas, slot, from, &supply),
-                None => self.on_supply(replicas, (conn, handle), supply),
+                None => self.on_range_response(replicas, (conn, handle), supply),
             },
             (RepairMessage::Diverges(known), _) => {
                 if let Some((slot, _)) = self.copier_of((conn, handle)) {
@@ -239,8 +242,8 @@ impl ShardReplication {
             (
                 RepairMessage::LeaderOffsets(_)
                 | RepairMessage::Tail { .. }
-                | RepairMessage::Succeed
-                | RepairMessage::StartAnew,
+                | RepairMessage::OfferLeadership
+                | RepairMessage::ResetLog,
                 _,
             ) => {
                 return Err(StreamError::Impossible("a leader's message from a follower"));
@@ -301,7 +304,7 @@ impl ShardReplication {
             self.refuse(conn, handle, Refusal::Unavailable);
             return Ok(());
         }
-        if self.takes_answer(replicas, slot, conn, asked, log_info) {
+        if self.try_take_candidate_answer(replicas, slot, conn, asked, log_info) {
             return Ok(());
         }
         let partition = &mut replicas.partitions[slot];
@@ -325,7 +328,7 @@ impl ShardReplication {
                     next,
                     sent_ends: ends,
                     is_busy: recopies,
-                    under_way: (0, next),
+                    catch_up_in_flight: (0, next),
                     urgency: CatchUpUrgency::default(),
                     log_info,
                     is_held: false,
@@ -334,11 +337,11 @@ impl ShardReplication {
                     out.subs.insert(handle, sub);
                 }
                 if log_info.is_some() {
-                    self.agree_on_removal(replicas, slot);
+                    self.advance_tombstone_removal(replicas, slot);
                     self.send_leader_offsets(replicas, slot, Subscriber { node, conn, handle });
                     self.wake_repair(replicas, slot);
                 }
-                if let Some(encoder) = self.say(conn) {
+                if let Some(encoder) = self.encoder_for(conn) {
                     encoder.from_leader(FromLeader::Accepted { handle, leader_epoch: epoch, ends });
                 }
                 replicas.mark(slot);
@@ -348,7 +351,7 @@ impl ShardReplication {
                 self.log_event(LogLineKind::FollowerDiverged, format_args!(
                     "{name}: the log of node {node} diverges at or before offset {end}, where leader epoch {epoch} ends"
                 ));
-                if let Some(encoder) = self.say(conn) {
+                if let Some(encoder) = self.encoder_for(conn) {
                     encoder.from_leader(FromLeader::Diverging { handle, epoch, end });
                 }
             }
@@ -359,7 +362,7 @@ impl ShardReplication {
 
     pub(super) fn refuse(&mut self, conn: ConnId, handle: Handle, reason: Refusal) {
         self.counters.subscriptions_refused += 1;
-        if let Some(encoder) = self.say(conn) {
+        if let Some(encoder) = self.encoder_for(conn) {
             encoder.from_leader(FromLeader::Refused { handle, reason });
         }
     }
@@ -389,7 +392,7 @@ impl ShardReplication {
     }
 
     /// Ends all subscriptions to a partition, and sends `reason` to the followers.
-    pub fn dismiss(&mut self, slot: Slot, reason: Refusal) {
+    pub fn end_subscriptions(&mut self, slot: Slot, reason: Refusal) {
         for Subscriber { conn, handle, .. } in self.subscribers.remove(&slot).unwrap_or_default() {
             if let Some(out) = self.out(conn) {
                 out.remove(handle);
@@ -399,7 +402,7 @@ impl ShardReplication {
     }
 
     /// Ends the subscriptions of nodes that a reassignment has removed from the partition's replicas.
-    pub fn dismiss_strangers(&mut self, replicas: &mut Replicas, slot: Slot) {
+    pub fn unsubscribe_removed_replicas(&mut self, replicas: &mut Replicas, slot: Slot) {
         let Some(in_sync) = replicas.partitions.get(slot).and_then(Partition::in_sync) else { return };
         let subscribers = self.subscribers.get(&slot).into_iter().flatten();
         let strangers: Vec<Subscriber> =
@@ -429,21 +432,22 @@ impl ShardReplication {
         let safe = if waits_for_flushes { ack.flushed_end } else { ack.log_end };
         replicas.tracer.on_acked(self.now, sub.slot, node, safe);
         if let Some(out) = self.out(conn)
-            && let Some((_, _, sent)) =
-                out.timed.take_if(|(timed, end, _)| *timed == ack.handle && *end <= safe)
+            && let Some((_, _, sent)) = out
+                .latency_sample
+                .take_if(|(latency_sample, end, _)| *latency_sample == ack.handle && *end <= safe)
         {
             self.acks.entry(node).or_default().record(self.now - sent);
         }
-        let (bytes, end) = sub.under_way;
+        let (bytes, end) = sub.catch_up_in_flight;
         if bytes > 0
             && end <= safe
             && let Some(out) = self.out(conn)
         {
-            out.arrived(ack.handle);
+            out.release_catch_up_bytes(ack.handle);
             self.active.insert(conn);
         }
         if !is_in_sync || owes_confirmation {
-            self.reconsider(replicas, sub.slot);
+            self.maybe_expand_isr(replicas, sub.slot);
         }
         replicas.settle(sub.slot);
         replicas.finish_deletions();
@@ -529,7 +533,7 @@ impl ShardReplication {
             let Some((handle, catches_up)) =
                 out.next(self.now, may_catch_up && has_reads, config.catch_up_in_flight_max)
             else {
-                if has_reads && let Some(turn) = out.catch_up_turn(config.catch_up_in_flight_max) {
+                if has_reads && let Some(turn) = out.next_catch_up_send(config.catch_up_in_flight_max) {
                     // All streams share one timer. When it fires, each stream that still has to wait sets it again.
                     self.timers.set_at_latest(ReplicationTimer::CatchUp, turn.max(self.catch_up_from));
                 }
@@ -539,7 +543,7 @@ impl ShardReplication {
             sub.is_busy = false;
             let Some(partition) = replicas.partitions.get(sub.slot) else { continue };
             if sub.next < partition.log_start() {
-                self.overtake(conn, handle, partition);
+                self.unsubscribe_below_log_start(conn, handle, partition);
                 continue;
             }
             let credit = usize::try_from(out.credit).unwrap_or(0);
@@ -557,7 +561,7 @@ impl ShardReplication {
                     continue;
                 }
                 if config.catch_up_bytes_per_second.is_none() && throttle.is_none() {
-                    sub.urgency.look(self.now, sub.next, end);
+                    sub.urgency.adjust_priority(self.now, sub.next, end);
                 }
                 let per_second =
                     limits().filter_map(|(_, rate)| usize::try_from(rate).ok()).fold(usize::MAX, usize::min);
@@ -589,7 +593,7 @@ impl ShardReplication {
 
     /// Ends a subscription whose next records were deleted. Fillers in their place would hide the markers and sequence
     /// numbers among them, so the follower starts anew (rule R38).
-    fn overtake(&mut self, conn: ConnId, handle: Handle, partition: &Partition) {
+    fn unsubscribe_below_log_start(&mut self, conn: ConnId, handle: Handle, partition: &Partition) {
         self.end_subscription(conn, handle);
         self.refuse(
             conn,
@@ -628,11 +632,11 @@ impl ShardReplication {
         out.bytes_sent += bytes as u64;
         stats.bytes_out += bytes as u64;
         if catches_up {
-            sub.under_way = (sub.under_way.0 + bytes, next);
+            sub.catch_up_in_flight = (sub.catch_up_in_flight.0 + bytes, next);
             if next >= partition.log_end() {
                 sub.urgency.reached_end();
             }
-            out.catching_up += bytes;
+            out.catch_up_bytes_in_flight += bytes;
             stats.bytes_out_catch_up += bytes as u64;
             stats.bytes_out_urgent += if sub.urgency.is_urgent() { bytes as u64 } else { 0 };
             let throttle = self.throttles.get(&(partition.id, stream.node)).copied().unwrap_or_default();
@@ -647,7 +651,7 @@ impl ShardReplication {
         }
         let counts = partition.in_sync().is_some_and(|in_sync| in_sync.counts(stream.node));
         if counts {
-            out.timed.get_or_insert((handle, next, self.now));
+            out.latency_sample.get_or_insert((handle, next, self.now));
             replicas.tracer.on_sent(self.now, sub.slot, stream.node, next);
         }
         if next < partition.log_end() && !std::mem::replace(&mut sub.is_busy, true) {
@@ -681,7 +685,7 @@ impl ShardReplication {
         if let Some(partition) =
             replicas.partitions.get(slot).filter(|partition| from < partition.log_start())
         {
-            return self.overtake(conn, handle, partition);
+            return self.unsubscribe_below_log_start(conn, handle, partition);
         }
         match result {
             Ok(batches) if !batches.is_empty() => {

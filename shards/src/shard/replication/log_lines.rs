@@ -67,7 +67,7 @@ impl LogLineLimiter {
     }
 
     /// Ends the period. Returns the number of events of each kind that got no line.
-    fn take_surplus(&mut self) -> impl Iterator<Item = (LogLineKind, u64)> + use<> {
+    fn take_suppressed(&mut self) -> impl Iterator<Item = (LogLineKind, u64)> + use<> {
         let counts = std::mem::take(self).counts.into_iter();
         counts.filter(|(_, count)| *count > LINES_MAX).map(|(kind, count)| (kind, count - LINES_MAX))
     }
@@ -85,7 +85,7 @@ impl ShardReplication {
     }
 
     pub(super) fn log_summary(&mut self, shard: ShardId) {
-        for (kind, count) in self.log_lines.take_surplus() {
+        for (kind, count) in self.log_lines.take_suppressed() {
             tracing::info!(%shard, "{}: {count} more; `log.level: debug` names each", kind.plural());
         }
     }
@@ -102,11 +102,11 @@ mod tests {
         assert!(log_lines.count(now, LogLineKind::Truncated), "one kind does not hide another");
         now = now + PERIOD;
         assert!(!log_lines.count(now, LogLineKind::IsrProposed), "the summary is still due");
-        assert_eq!(Vec::from_iter(log_lines.take_surplus()), [(LogLineKind::IsrProposed, 996)]);
+        assert_eq!(Vec::from_iter(log_lines.take_suppressed()), [(LogLineKind::IsrProposed, 996)]);
         for _ in 0..20 {
             assert!(log_lines.count(now, LogLineKind::IsrProposed));
             now = now + PERIOD / 4;
         }
-        assert_eq!(log_lines.take_surplus().count(), 0);
+        assert_eq!(log_lines.take_suppressed().count(), 0);
     }
 }

@@ -142,7 +142,7 @@ pub(super) struct ShardReplication {
     /// The acknowledgement latencies of in-sync followers, by node.
     acks: BTreeMap<NodeId, Latencies>,
     /// The assignments of elected replicas that wait for [`ReplicationTimer::Continue`].
-    uncontinued: BTreeMap<Slot, crate::mail::Assignment>,
+    awaiting_history: BTreeMap<Slot, crate::mail::Assignment>,
     timers: TimerTable<ReplicationTimer>,
     pub outputs: VecDeque<ReplicationOutput>,
 }
@@ -154,7 +154,7 @@ struct ReplicationStream {
     shard: ShardId,
     epoch: RegistrationEpoch,
     /// Whether the other side has sent its [`Hello`].
-    greeted: bool,
+    hello_received: bool,
     closing: bool,
     receiving: bool,
     unsent_bytes: usize,
@@ -198,7 +198,7 @@ impl ShardReplication {
             counters: ReplicationStats::default(),
             log_lines: LogLineLimiter::default(),
             acks: BTreeMap::new(),
-            uncontinued: BTreeMap::new(),
+            awaiting_history: BTreeMap::new(),
             timers: TimerTable::default(),
             outputs: VecDeque::new(),
         }
@@ -227,14 +227,14 @@ impl ShardReplication {
 
     /// Returns a stream's encoder, so that the caller can add a message to the next outgoing frame. Returns `None` if
     /// the stream is closing or gone.
-    fn say(&mut self, conn: ConnId) -> Option<&mut Encoder> {
+    fn encoder_for(&mut self, conn: ConnId) -> Option<&mut Encoder> {
         let stream = self.streams.get_mut(&conn).filter(|stream| !stream.closing)?;
         self.active.insert(conn);
         Some(&mut stream.encoder)
     }
 
     /// Whether the node at the other end of a stream is one of which `can` is true.
-    fn peer_can(&self, conn: ConnId, can: impl FnOnce(&PeerCapabilities) -> bool) -> bool {
+    fn peer_supports(&self, conn: ConnId, can: impl FnOnce(&PeerCapabilities) -> bool) -> bool {
         // The node may have been downgraded since the registration that this shard knows.
         self.streams.get(&conn).is_some_and(|stream| {
             self.nodes.get(&stream.node).is_some_and(|known| known.epoch == stream.epoch)
@@ -276,9 +276,9 @@ impl ShardReplication {
                 ReplicationTimer::Candidate(slot) => self.decide(replicas, slot),
                 ReplicationTimer::Resign(slot) => self.resign_if_damaged(replicas, slot),
                 ReplicationTimer::Repair(slot) => self.step_repair(replicas, slot),
-                ReplicationTimer::Continue(slot) => self.continue_again(replicas, slot),
-                ReplicationTimer::RangeRequest => self.on_want_overdue(replicas),
-                ReplicationTimer::Join(slot) => self.join_again(replicas, slot),
+                ReplicationTimer::Continue(slot) => self.retry_continue_history(replicas, slot),
+                ReplicationTimer::RangeRequest => self.on_range_timeout(replicas),
+                ReplicationTimer::Join(slot) => self.retry_join(replicas, slot),
                 ReplicationTimer::Disk => self.check_disk(replicas),
                 ReplicationTimer::StalledPeers => self.check_stalled_peers(replicas),
             }
@@ -300,7 +300,7 @@ impl ShardReplication {
                     assert!(bytes <= stream.unsent_bytes, "no more can have been sent than was given");
                     stream.unsent_bytes -= bytes;
                     if let StreamSide::In(inbox) = &mut stream.side {
-                        self.following.acks.append(&mut inbox.late_acks);
+                        self.following.acks.append(&mut inbox.deferred_acks);
                     }
                     self.active.insert(conn);
                 }
@@ -332,7 +332,7 @@ impl ShardReplication {
             node,
             shard,
             epoch,
-            greeted: false,
+            hello_received: false,
             closing: false,
             receiving: true,
             unsent_bytes: 0,
@@ -363,7 +363,7 @@ impl ShardReplication {
         let hello = Hello { version: VERSION, batch_bytes_max: replicas.batch_bytes_max };
         if dialed {
             self.on_link_open((node, shard), conn, hello);
-        } else if let Some(encoder) = self.say(conn) {
+        } else if let Some(encoder) = self.encoder_for(conn) {
             encoder.from_leader(crate::stream::FromLeader::Hello(hello));
         }
     }
@@ -392,7 +392,7 @@ impl ShardReplication {
     }
 
     /// Handles the other side's [`Hello`]. Both nodes must have the same limit on the size of a batch.
-    fn greet(&mut self, replicas: &mut Replicas, conn: ConnId, hello: Hello) -> Result<(), StreamError> {
+    fn on_hello(&mut self, replicas: &mut Replicas, conn: ConnId, hello: Hello) -> Result<(), StreamError> {
         let batch_bytes_max = replicas.batch_bytes_max;
         let Some(stream) = self.streams.get_mut(&conn) else { return Ok(()) };
         if hello.batch_bytes_max != batch_bytes_max {
@@ -402,13 +402,13 @@ impl ShardReplication {
             );
             return Err(StreamError::Impossible("a largest batch size that differs from this node's"));
         }
-        stream.greeted = true;
+        stream.hello_received = true;
         Ok(())
     }
 
     /// Whether the other side has sent its [`Hello`], which must come first.
-    fn is_greeted(&self, conn: ConnId) -> bool {
-        self.streams.get(&conn).is_some_and(|stream| stream.greeted)
+    fn has_received_hello(&self, conn: ConnId) -> bool {
+        self.streams.get(&conn).is_some_and(|stream| stream.hello_received)
     }
 
     /// Closes a stream and ends its subscriptions. The offsets that the follower has acknowledged remain valid. To
@@ -479,7 +479,7 @@ impl ShardReplication {
                 self.close_stream(conn, CloseReason::StalePeer);
             }
         }
-        self.reconsider_all(replicas);
+        self.maybe_expand_all_isrs(replicas);
         self.decide_all(replicas);
     }
 
@@ -504,9 +504,9 @@ impl ShardReplication {
         }
         self.schedule_changed(replicas);
         for slot in std::mem::take(&mut replicas.progressed) {
-            self.owe_ack(slot);
+            self.schedule_ack(slot);
         }
-        self.work_links(replicas);
+        self.service_links(replicas);
         self.send_acks(replicas);
         while let Some(conn) = self.active.pop_first() {
             self.pump(replicas, conn);

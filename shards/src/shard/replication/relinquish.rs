@@ -11,7 +11,7 @@ use crate::shard::replicas::Replicas;
 
 impl ShardReplication {
     /// Returns whether the replica's disk says that it may lack committed records, so that it may give some up.
-    pub(super) fn relinquish(&mut self, replicas: &mut Replicas, slot: Slot) -> bool {
+    pub(super) fn ensure_marked_suspect(&mut self, replicas: &mut Replicas, slot: Slot) -> bool {
         // Nobody would ask such a shard how complete its log is.
         if self.peers.is_empty() {
             return true;
@@ -45,8 +45,9 @@ impl ShardReplication {
         if kept >= partition.high_watermark() || self.peers.is_empty() {
             return true;
         }
-        self.relinquish(replicas, slot)
-            && (!replicas.has_committed_from(slot, kept) || self.has_set_aside(replicas, slot, kept, epoch))
+        self.ensure_marked_suspect(replicas, slot)
+            && (!replicas.has_committed_from(slot, kept)
+                || self.ensure_set_aside(replicas, slot, kept, epoch))
     }
 
     /// Truncates the log to `end`. Returns whether the journal accepted the truncation.

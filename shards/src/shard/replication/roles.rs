@@ -1,6 +1,6 @@
 //! Applies partition assignments, and updates pending requests and subscriptions when a replica's role changes.
 
-use super::leader_offsets::JOIN_AGAIN;
+use super::leader_offsets::JOIN_RETRY;
 use super::log_lines::LogLineKind;
 use super::{ReplicationTimer, ShardReplication};
 use crate::front::Throttles;
@@ -28,7 +28,7 @@ impl ShardReplication {
             let is_new = replicas.storage.slot(assignment.partition).is_none();
             let slot = replicas.storage.open(assignment.partition);
             if is_new && has_lost_logs {
-                replicas.storage.suspect_tail(slot, true);
+                replicas.storage.mark_tail_suspect(slot, true);
             }
             self.assign(replicas, slot, assignment);
         }
@@ -43,16 +43,17 @@ impl ShardReplication {
         if assignment.partition_epoch < partition.partition_epoch() {
             return;
         }
-        let compared = std::mem::replace(&mut partition.compares, self.all_repair(&assignment.replicas));
+        let compared =
+            std::mem::replace(&mut partition.compares, self.all_support_repair(&assignment.replicas));
         if partition.compares && !compared {
             // A job from before would remove tombstones and markers that the other replicas are not told of (rule R39).
             replicas.storage.cancel_compaction_of(slot);
         }
         partition.quorum = self.candidacies.quorums.remove(&assignment.partition);
         partition.veto = self.candidacies.vetoes.remove(&assignment.partition);
-        replicas.heed_suspicion(slot);
+        replicas.distrust_if_tail_suspect(slot);
         replicas.learn_history(slot);
-        if self.stands(replicas, slot, assignment) {
+        if self.update_candidacy(replicas, slot, assignment) {
             self.take_role(replicas, slot, &Assignment { leader: None, ..assignment.clone() });
             self.decide(replicas, slot);
         } else {
@@ -67,10 +68,10 @@ impl ShardReplication {
         let Some(end) = partition.history_end_if_apart() else { return true };
         let (id, log) = (partition.id, partition.log_start()..partition.log_end());
         let is_emptied = log.end <= end
-            || (self.relinquish(replicas, slot)
+            || (self.ensure_marked_suspect(replicas, slot)
                 && self.may_truncate(replicas, slot, end, epoch)
                 && self.cut(replicas, slot, log.start));
-        if !is_emptied || !self.begin_anew(replicas, slot, end) {
+        if !is_emptied || !self.reset_log(replicas, slot, end) {
             return false;
         }
         self.log_event(
@@ -84,27 +85,27 @@ impl ShardReplication {
         true
     }
 
-    pub(super) fn continue_again(&mut self, replicas: &mut Replicas, slot: Slot) {
+    pub(super) fn retry_continue_history(&mut self, replicas: &mut Replicas, slot: Slot) {
         if let Some(assignment) =
-            self.uncontinued.remove(&slot).filter(|_| replicas.partitions.get(slot).is_some())
+            self.awaiting_history.remove(&slot).filter(|_| replicas.partitions.get(slot).is_some())
         {
             self.take_role(replicas, slot, &assignment);
         }
     }
 
     pub(super) fn take_role(&mut self, replicas: &mut Replicas, slot: Slot, assignment: &Assignment) {
-        self.uncontinued.remove(&slot);
-        if replicas.partitions[slot].would_lead_anew(assignment)
+        self.awaiting_history.remove(&slot);
+        if replicas.partitions[slot].would_become_leader(assignment)
             && !self.continue_history(replicas, slot, assignment.leader_epoch)
         {
             self.take_role(replicas, slot, &Assignment { leader: None, ..assignment.clone() });
-            self.uncontinued.insert(slot, assignment.clone());
-            return self.timers.set(ReplicationTimer::Continue(slot), self.now + JOIN_AGAIN);
+            self.awaiting_history.insert(slot, assignment.clone());
+            return self.timers.set(ReplicationTimer::Continue(slot), self.now + JOIN_RETRY);
         }
         match replicas.partitions[slot].assign(replicas.now, assignment) {
             AssignmentEffect::Stale => return,
             AssignmentEffect::Leading => {
-                self.dismiss_strangers(replicas, slot);
+                self.unsubscribe_removed_replicas(replicas, slot);
                 self.begin_to_lead(replicas, slot);
             }
             AssignmentEffect::LeadingAnew => {
@@ -112,7 +113,7 @@ impl ShardReplication {
                 self.unfollow(slot);
                 replicas.storage.confirm_epochs(slot);
                 replicas.refuse_waiters(slot);
-                self.dismiss(slot, Refusal::FencedEpoch);
+                self.end_subscriptions(slot, Refusal::FencedEpoch);
                 self.join_as_leader(replicas, slot);
                 self.begin_to_lead(replicas, slot);
             }
@@ -138,10 +139,10 @@ impl ShardReplication {
     pub(super) fn begin_to_lead(&mut self, replicas: &mut Replicas, slot: Slot) {
         replicas.settle(slot);
         if replicas.partitions[slot].in_sync().is_some_and(|in_sync| in_sync.has_followers()) {
-            self.arm_lag();
-            self.reconsider(replicas, slot);
+            self.arm_lag_check();
+            self.maybe_expand_isr(replicas, slot);
         } else if replicas.partitions[slot].owes_confirmation() {
-            self.reconsider(replicas, slot);
+            self.maybe_expand_isr(replicas, slot);
         }
     }
 
@@ -150,7 +151,7 @@ impl ShardReplication {
     fn end_role(&mut self, replicas: &mut Replicas, slot: Slot) {
         replicas.refuse_waiters(slot);
         replicas.wake_watchers(slot);
-        self.dismiss(slot, Refusal::NotLeader);
+        self.end_subscriptions(slot, Refusal::NotLeader);
     }
 
     /// Removes a partition that is no longer assigned to this node, and deletes its records.
@@ -165,9 +166,9 @@ impl ShardReplication {
         let Some(slot) = replicas.storage.slot(id) else { return };
         self.unfollow(slot);
         self.end_role(replicas, slot);
-        self.withdraw(replicas, slot);
+        self.end_candidacy(replicas, slot);
         self.forget_repair(slot);
-        self.following.storing.remove(&slot);
+        self.following.removal_checkpoints.remove(&slot);
         replicas.remove(slot);
     }
 }

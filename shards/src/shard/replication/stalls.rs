@@ -21,9 +21,9 @@ const FLUSH_OVERDUE: Duration = Duration::from_millis(700);
 /// The interval between checks while a disk is overdue or stands still.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 /// How long a node's word that its disk stands still holds.
-const REPORT_HOLDS: Duration = Duration::from_millis(500);
+const STALL_REPORT_TTL: Duration = Duration::from_millis(500);
 /// How long that holds for a leader that gives up its lead. Its stream may close before its successor leads.
-const RESIGNATION_HOLDS: Duration = Duration::from_secs(2);
+const RESIGNATION_TTL: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(super) struct DiskStalls {
@@ -47,7 +47,7 @@ impl ShardReplication {
     }
 
     /// Whether `node` should leave ISRs for its stalled disk, which is pointless while this shard's is no better.
-    pub(super) fn is_worse(&self, node: NodeId) -> bool {
+    pub(super) fn should_evict_for_stall(&self, node: NodeId) -> bool {
         self.stalls.since.is_none() && self.is_stalled(node)
     }
 
@@ -92,7 +92,7 @@ impl ShardReplication {
         for conn in self.conns() {
             if stalled.is_some()
                 && self.is_of_level_7(conn)
-                && let Some(encoder) = self.say(conn)
+                && let Some(encoder) = self.encoder_for(conn)
             {
                 encoder.repair(Handle(0), RepairMessage::Stalled);
             }
@@ -104,7 +104,7 @@ impl ShardReplication {
 
     /// Whether the other end of a stream knows the messages that came with feature level 7.
     pub(super) fn is_of_level_7(&self, conn: ConnId) -> bool {
-        self.peer_can(conn, |peer| peer.reports_stalls)
+        self.peer_supports(conn, |peer| peer.reports_stalls)
     }
 
     /// Asks a follower that has flushed more to take the lead, and sends the producers away. The leader takes records
@@ -115,15 +115,15 @@ impl ShardReplication {
             return;
         }
         let Some(in_sync) = replicas.partitions[slot].in_sync() else { return };
-        let successor = in_sync.flushed_further().find_map(|node| {
+        let successor = in_sync.flushed_past_leader().find_map(|node| {
             let (follower, log) = self.log_infos(slot).find(|(follower, _)| follower.node == node)?;
-            let is_fit = self.may_succeed(node) && !self.is_stalled(node) && log.is_whole();
+            let is_fit = self.may_be_successor(node) && !self.is_stalled(node) && log.is_whole();
             Some(follower).filter(|_| is_fit && self.is_of_level_7(follower.conn))
         });
         let Some(successor) = successor else { return };
         let has_changed = replicas.partitions[slot].set_resigning(true);
-        if let Some(encoder) = self.say(successor.conn) {
-            encoder.repair(successor.handle, RepairMessage::Succeed);
+        if let Some(encoder) = self.encoder_for(successor.conn) {
+            encoder.repair(successor.handle, RepairMessage::OfferLeadership);
         }
         if has_changed {
             replicas.refuse_waiters(slot);
@@ -139,10 +139,10 @@ impl ShardReplication {
 
     /// Notes that the disk at the other end of a stream stands still.
     pub(super) fn on_stalled(&mut self, conn: ConnId) {
-        self.believe_stalled(conn, REPORT_HOLDS);
+        self.mark_peer_stalled(conn, STALL_REPORT_TTL);
     }
 
-    fn believe_stalled(&mut self, conn: ConnId, time: Duration) {
+    fn mark_peer_stalled(&mut self, conn: ConnId, time: Duration) {
         let Some(stream) = self.streams.get(&conn) else { return };
         let until = self.stalls.peers.entry(stream.node).or_insert(self.now);
         *until = (self.now + time).max(*until);
@@ -158,13 +158,13 @@ impl ShardReplication {
             self.timers.set(ReplicationTimer::StalledPeers, self.now + CHECK_EVERY);
         }
         for slot in replicas.partitions.taken() {
-            self.reconsider(replicas, slot);
+            self.maybe_expand_isr(replicas, slot);
         }
     }
 
     /// Asks the controller for the lead, which the leader on `conn` has offered.
-    pub(super) fn succeed(&mut self, replicas: &Replicas, slot: Slot, conn: ConnId) {
-        self.believe_stalled(conn, RESIGNATION_HOLDS);
+    pub(super) fn request_offered_leadership(&mut self, replicas: &Replicas, slot: Slot, conn: ConnId) {
+        self.mark_peer_stalled(conn, RESIGNATION_TTL);
         let partition = &replicas.partitions[slot];
         // The request holds for one partition epoch, so this replica is in the ISR if it is granted.
         if let Some(follower) = partition.follower().filter(|follower| follower.in_sync)

@@ -22,7 +22,7 @@ impl ShardReplication {
     /// Asks for the records that follow this log in that of `best`. Returns `false` if `best` should get the lead instead.
     pub(super) fn copy_tail(&mut self, replicas: &Replicas, slot: Slot, best: HeldSubscription) -> bool {
         let (own, source) = (replicas.log_info(slot), (best.conn, best.asked.handle));
-        let can_lead = self.may_succeed(best.node) && self.is_running(best.node);
+        let can_lead = self.may_be_successor(best.node) && self.is_running(best.node);
         let candidate = self.candidacies.all.get_mut(&slot).expect("it stands");
         let tail = &mut candidate.tail;
         let gives_up_at = *tail.gives_up_at.get_or_insert(self.now + COPY_TIME_MAX);
@@ -44,7 +44,7 @@ impl ShardReplication {
         }
         let due = if can_lead { tail.waits_until.min(gives_up_at) } else { tail.waits_until };
         self.timers.set(ReplicationTimer::Candidate(slot), due);
-        if !waits && let Some(encoder) = self.say(source.0) {
+        if !waits && let Some(encoder) = self.encoder_for(source.0) {
             encoder.repair(source.1, RepairMessage::Tail { from: own.log_end, last_epoch: own.last_epoch });
         }
         true
@@ -81,7 +81,7 @@ impl ShardReplication {
                 batches: bytes::Bytes::new(),
             }),
         };
-        if let Some(encoder) = self.say(to.0) {
+        if let Some(encoder) = self.encoder_for(to.0) {
             encoder.repair(to.1, message);
         }
     }

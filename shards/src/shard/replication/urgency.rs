@@ -2,7 +2,7 @@
 //!
 //! Catch-up traffic normally yields to replication within the ISR, which producers wait for. With that rule alone, a
 //! follower could never catch up while producers saturate the disks and cores. To prevent this, each follower's
-//! progress is checked once per [`LOOK_EVERY`]. Its urgency rises by one step if its lag shrinks too slowly, and falls
+//! progress is checked once per [`ADJUST_INTERVAL`]. Its urgency rises by one step if its lag shrinks too slowly, and falls
 //! by one step if its lag shrinks fast.
 
 use std::time::Duration;
@@ -11,7 +11,7 @@ use crate::ids::Offset;
 use crate::time::Instant;
 
 /// The shortest time between two changes of a follower's catch-up priority (its "urgency").
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const ADJUST_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of times that a lagging follower's limit on bytes in flight is doubled. Four doublings give 16 times
 /// the normal limit.
 const URGENCY_MAX: u8 = 4;
@@ -27,15 +27,15 @@ pub(super) struct CatchUpUrgency {
 
 impl CatchUpUrgency {
     /// Raises the follower's catch-up priority if its lag shrinks too slowly, and lowers the priority if the lag
-    /// shrinks fast. The priority changes at most once per [`LOOK_EVERY`].
+    /// shrinks fast. The priority changes at most once per [`ADJUST_INTERVAL`].
     ///
     /// `next` is the next offset to send to the follower, and `end` is the leader's log end offset.
-    pub fn look(&mut self, now: Instant, next: Offset, end: Offset) {
+    pub fn adjust_priority(&mut self, now: Instant, next: Offset, end: Offset) {
         let Some((at, next_before, end_before)) = self.seen else {
             self.seen = Some((now, next, end));
             return;
         };
-        if now < at + LOOK_EVERY {
+        if now < at + ADJUST_INTERVAL {
             return;
         }
         self.seen = Some((now, next, end));
@@ -74,12 +74,12 @@ mod tests {
     fn urgencies(seconds: &[(u64, u64)]) -> Vec<u8> {
         let (mut next, mut end) = (0, 1000);
         let mut urgency = CatchUpUrgency::default();
-        urgency.look(Instant::ZERO, Offset(next), Offset(end));
+        urgency.adjust_priority(Instant::ZERO, Offset(next), Offset(end));
         let seconds = seconds.iter().zip(1..);
         seconds
             .map(|(&(grown, sent), second)| {
                 (next, end) = (next + sent, end + grown);
-                urgency.look(Instant::ZERO + LOOK_EVERY * second, Offset(next), Offset(end));
+                urgency.adjust_priority(Instant::ZERO + ADJUST_INTERVAL * second, Offset(next), Offset(end));
                 urgency.urgency
             })
             .collect()
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn who_comes_closer_is_not_hurried_and_who_does_so_fast_makes_room() {
+    fn who_comes_closer_is_not_urgent_and_who_does_so_fast_makes_room() {
         assert_eq!(urgencies(&[(100, 126); 3]), [0, 0, 0]);
         assert_eq!(urgencies(&[(0, 1); 3]), [0, 0, 0], "a log that does not grow is caught up with one day");
         assert_eq!(
@@ -109,24 +109,31 @@ mod tests {
     #[test]
     fn who_was_sent_all_there_is_makes_room() {
         let mut urgency = CatchUpUrgency { urgency: 2, ..CatchUpUrgency::default() };
-        let mut look = |second, is_at_end| {
+        let mut adjust_priority = |second, is_at_end| {
             if is_at_end {
                 urgency.reached_end();
             }
-            urgency.look(Instant::ZERO + LOOK_EVERY * second, Offset(0), Offset(u64::from(second) * 100));
+            urgency.adjust_priority(
+                Instant::ZERO + ADJUST_INTERVAL * second,
+                Offset(0),
+                Offset(u64::from(second) * 100),
+            );
             urgency.urgency
         };
-        assert_eq!([(0, false), (1, true), (2, true), (3, false)].map(|(s, is)| look(s, is)), [2, 1, 0, 1]);
+        assert_eq!(
+            [(0, false), (1, true), (2, true), (3, false)].map(|(s, is)| adjust_priority(s, is)),
+            [2, 1, 0, 1]
+        );
     }
 
     #[test]
     fn it_is_not_judged_before_its_time() {
         let mut urgency = CatchUpUrgency::default();
         for ms in [0, 500, 999] {
-            urgency.look(Instant::ZERO + Duration::from_millis(ms), Offset(0), Offset(ms));
+            urgency.adjust_priority(Instant::ZERO + Duration::from_millis(ms), Offset(0), Offset(ms));
         }
         assert!(!urgency.is_urgent());
-        urgency.look(Instant::ZERO + LOOK_EVERY, Offset(0), Offset(1000));
+        urgency.adjust_priority(Instant::ZERO + ADJUST_INTERVAL, Offset(0), Offset(1000));
         assert!(urgency.is_urgent());
         assert_eq!((urgency.scale(512), urgency.scale(usize::MAX)), (1024, usize::MAX));
     }

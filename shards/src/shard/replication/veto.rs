@@ -43,7 +43,7 @@ impl PendingVeto {
 
 impl ShardReplication {
     /// Returns whether a follower refuses to truncate from `kept` on. It then asks for a comparison.
-    pub(super) fn vetoes(&mut self, replicas: &Replicas, slot: Slot, kept: Offset) -> bool {
+    pub(super) fn try_veto(&mut self, replicas: &Replicas, slot: Slot, kept: Offset) -> bool {
         let partition = &replicas.partitions[slot];
         let (Some(follower), Some(own)) = (partition.follower(), self.nodes.get(&partition.node())) else {
             return false;
@@ -51,7 +51,7 @@ impl ShardReplication {
         // Such a log could not lead. One that the bucket contradicts would be emptied first (rule R55).
         let is_unfit = partition.derived_end().is_some() || partition.history_end_if_apart().is_some();
         let is_judged = matches!(partition.veto, Some(Veto::Raised(_) | Veto::Overruled));
-        if is_unfit || is_judged || !self.all_veto() || !replicas.has_committed_from(slot, kept) {
+        if is_unfit || is_judged || !self.all_support_veto() || !replicas.has_committed_from(slot, kept) {
             return false;
         }
         // A fenced node is not given the lead, so it waits with its one veto.
@@ -65,8 +65,8 @@ impl ShardReplication {
     }
 
     /// Whether all nodes know the commands and formats of feature level 10.
-    pub(super) fn all_veto(&self) -> bool {
-        !self.peers.is_empty() && self.peers.values().all(|peer| peer.vetoes)
+    pub(super) fn all_support_veto(&self) -> bool {
+        !self.peers.is_empty() && self.peers.values().all(|peer| peer.supports_veto)
     }
 
     /// Whether every replica that can answer a veto has done so.
@@ -79,7 +79,7 @@ impl ShardReplication {
     }
 
     /// Returns the replica that is to lead in the place of a candidate, because of a veto.
-    pub(super) fn upholder(
+    pub(super) fn veto_successor(
         &self,
         replicas: &Replicas,
         slot: Slot,
@@ -88,8 +88,9 @@ impl ShardReplication {
         let logs =
             self.candidacies.all[&slot].answers.iter().filter_map(|answer| Some((answer, answer.log_info?)));
         let better = logs.filter(|(answer, log)| {
-            let can_lead =
-                self.may_succeed(answer.node) && self.is_running(answer.node) && !log.lacks_producer_state;
+            let can_lead = self.may_be_successor(answer.node)
+                && self.is_running(answer.node)
+                && !log.lacks_producer_state;
             can_lead && pending_veto.favours(&replicas.partitions[slot], log)
         });
         better.max_by_key(|(_, log)| (log.joined, log.log_end)).map(|(answer, _)| answer.node)

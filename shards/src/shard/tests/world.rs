@@ -266,7 +266,7 @@ impl World {
             PeerCapabilities {
                 repairs,
                 reports_stalls: repairs,
-                vetoes: repairs && !self.before_level_10.contains(&node),
+                supports_veto: repairs && !self.before_level_10.contains(&node),
                 ..PeerCapabilities::new(node)
             }
         });

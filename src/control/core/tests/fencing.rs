@@ -97,7 +97,7 @@ fn a_fence_that_did_not_get_into_the_log_is_proposed_again() {
     world.silent(0);
     let (proposal, _) = world.proposals.pop_front().expect("a proposal");
     world.input(Input::ProposalFailed { proposal, reason: "lost".into() });
-    world.pass(RETRY_MAX + RETRY_MAX);
+    world.pass(RETRY_BACKOFF_MAX + RETRY_BACKOFF_MAX);
     world.silent(0);
     world.run();
     assert!(!world.control.image().serves(OTHER));

@@ -19,7 +19,7 @@ use rand_xoshiro::rand_core::RngCore;
 
 use super::*;
 use crate::io::{KeepId, Placements};
-use crate::limits::{DELTAS_MAX, ENTRY_BYTES_MAX, GATHER_MAX, RETRY_MAX};
+use crate::limits::{DELTAS_MAX, ENTRY_BYTES_MAX, LINGER_TIME_MAX, RETRY_BACKOFF_MAX};
 use highwater_metadata::command::{Command, CreateTopic, Stage};
 use highwater_metadata::image::{DiskId, FeatureLevel, Incarnation, RegistrationEpoch};
 use highwater_metadata::request::{

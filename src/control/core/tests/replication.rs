@@ -4,7 +4,9 @@ use highwater_shards::mail::IsrChange;
 
 use super::fencing::OTHER;
 use super::*;
-use crate::limits::{BALANCE_EVERY, DEPART_MAX, LEAVE_MAX, LINGER};
+use crate::limits::{
+    FENCE_SELF_TIMEOUT, LEADERSHIP_TRANSFER_TIMEOUT, PREFERRED_ELECTION_INTERVAL, SHUTDOWN_LINGER,
+};
 use highwater_metadata::command::{ElectLeaders, ElectionKind};
 
 impl World {
@@ -44,7 +46,7 @@ impl World {
 }
 
 #[test]
-fn wishes_share_an_entry_and_of_one_partition_the_last_one_counts() {
+fn isr_proposals_share_an_entry_and_of_one_partition_the_last_one_counts() {
     let mut world = World::shared(500);
     let first = vec![world.propose_isr(0, &[ME])];
     world.shard_says(0, ToControl::AlterIsr { changes: first });
@@ -104,13 +106,13 @@ fn r10_only_a_member_that_cannot_be_in_sync_is_refused_directly() {
 }
 
 #[test]
-fn a_wish_whose_entry_was_lost_is_proposed_again() {
+fn an_isr_proposal_whose_entry_was_lost_is_proposed_again() {
     let mut world = World::shared(1);
     world.shard_says(0, ToControl::AlterIsr { changes: vec![world.propose_isr(0, &[ME])] });
     let (proposal, _) = world.proposals.pop_front().unwrap();
     world.input(Input::ProposalFailed { proposal, reason: "lost".into() });
     assert!(world.proposals.is_empty() && world.shards[0].refused.is_empty());
-    world.pass(RETRY_MAX + RETRY_MAX);
+    world.pass(RETRY_BACKOFF_MAX + RETRY_BACKOFF_MAX);
     world.run();
     assert_eq!(world.isr(0), [ME]);
 }
@@ -160,18 +162,18 @@ fn r29_the_controller_gives_partitions_back_to_their_preferred_leaders_after_a_w
     let epoch = world.epoch_of(OTHER);
     world.commit_elsewhere(vec![Command::FenceNode { node: OTHER, epoch }]);
     world.commit_elsewhere(vec![Command::UnfenceNode { node: OTHER, epoch }]);
-    world.pass(BALANCE_EVERY);
+    world.pass(PREFERRED_ELECTION_INTERVAL);
     assert!(world.proposals.is_empty(), "it is not in sync yet");
     world.shard_says(0, ToControl::AlterIsr { changes: vec![world.propose_isr(0, &[ME, OTHER])] });
     world.run();
-    world.pass(BALANCE_EVERY);
+    world.pass(PREFERRED_ELECTION_INTERVAL);
     let (_, entry) = world.proposals.front().expect("an election");
     let kind = ElectionKind::Preferred;
     let topics = vec![(TopicId(7), vec![PartitionIndex(0)])];
     assert_eq!(entry.commands, [Command::ElectLeaders(ElectLeaders { kind, topics })]);
     world.run();
     assert_eq!(world.control.image().topic("t").unwrap().partitions[0].leader, Some(OTHER));
-    world.pass(BALANCE_EVERY);
+    world.pass(PREFERRED_ELECTION_INTERVAL);
     assert!(world.proposals.is_empty(), "all is well");
     world.input(Input::Leadership { term: 2, leader: Some(OTHER) });
     assert_eq!(world.control.poll_timeout(), None, "it is another node's affair");
@@ -195,7 +197,7 @@ fn a_node_that_stops_gives_its_leaderships_away_first_and_is_fenced_as_soon_as_i
         "the shard has to hear it"
     );
     world.run();
-    world.pass(LINGER - Duration::from_millis(1));
+    world.pass(SHUTDOWN_LINGER - Duration::from_millis(1));
     assert!(!world.shards[0].stopping, "clients still hear from it who leads");
     world.pass(Duration::from_millis(1));
     world.run();
@@ -214,7 +216,7 @@ fn a_node_that_stops_waits_for_the_log_only_so_long() {
     let mut world = World::shared(1);
     world.input(Input::Leadership { term: 2, leader: None });
     world.input(Input::Stop { deadline: SECOND });
-    world.pass(LEAVE_MAX - Duration::from_millis(1));
+    world.pass(LEADERSHIP_TRANSFER_TIMEOUT - Duration::from_millis(1));
     world.step(0);
     assert!(!world.shards[0].stopping);
     world.pass(Duration::from_millis(1));
@@ -222,7 +224,7 @@ fn a_node_that_stops_waits_for_the_log_only_so_long() {
     assert!(world.shards[0].stopping);
     world.shard_says(0, ToControl::Stopped);
     assert_eq!(world.stopped, None);
-    world.pass(DEPART_MAX);
+    world.pass(FENCE_SELF_TIMEOUT);
     assert_eq!(world.stopped, Some((vec![], true)), "the others will miss it; its records are whole");
 }
 
@@ -232,7 +234,7 @@ fn a_clean_stop_is_told_with_the_registration_that_it_was_under() {
     let epoch = world.epoch_of(ME);
     world.input(Input::Stop { deadline: SECOND });
     world.run();
-    world.pass(LINGER);
+    world.pass(SHUTDOWN_LINGER);
     world.run();
     world.shard_says(0, ToControl::Stopped);
     let mut clean = None;

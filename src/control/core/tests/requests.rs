@@ -63,7 +63,7 @@ fn an_entry_waits_for_those_who_were_just_answered_as_long_as_they_come_back() {
     world.commit();
     // No further requests come: those that wait are proposed after a moment, and the next entry does not wait.
     assert_eq!(entry(&world), None);
-    world.pass(GATHER_MAX);
+    world.pass(LINGER_TIME_MAX);
     assert_eq!(entry(&world), Some(8));
     ask(&mut world, 8);
     world.commit();
@@ -283,7 +283,7 @@ fn requests_beyond_the_bound_are_refused_at_once() {
     assert_eq!(refusals(&world.reply(REQUESTS_MAX as u64).unwrap()), [Some(Why::TimedOut)]);
     world.run();
     // The last entry waits for more requests, which do not come.
-    world.pass(GATHER_MAX);
+    world.pass(LINGER_TIME_MAX);
     world.run();
     assert_eq!(world.local.len(), REQUESTS_MAX);
     world.check_shards();

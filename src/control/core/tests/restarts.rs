@@ -187,7 +187,7 @@ fn a_registration_that_failed_is_tried_again_with_growing_pauses() {
         assert!(matches!(entry.commands[0], Command::RegisterNode(_)));
         world.input(Input::ProposalFailed { proposal, reason: "no leader".into() });
         assert!(world.proposals.is_empty(), "not at once");
-        world.pass(RETRY_MAX + RETRY_MAX);
+        world.pass(RETRY_BACKOFF_MAX + RETRY_BACKOFF_MAX);
     }
     world.run();
     assert!(world.ready && world.fatal.is_none());

@@ -27,7 +27,7 @@ fn r1_every_change_is_a_new_partition_epoch_and_only_a_new_leader_or_a_replica_t
 }
 
 #[test]
-fn r9_a_wish_is_taken_from_the_leader_as_it_is_and_with_members_as_they_are() {
+fn r9_an_isr_proposal_is_taken_from_the_leader_as_it_is_and_with_members_as_they_are() {
     let mut world = World::of(4);
     world.hold(&[1, 2, 3], &[]);
     world.propose_isr(&[1]).unwrap();
@@ -150,7 +150,7 @@ fn r28_another_minimum_ends_what_was_eligible_unless_nobody_is_in_sync() {
 }
 
 #[test]
-fn a_wish_that_changes_nothing_is_a_fact_too_and_ends_recovery() {
+fn an_isr_proposal_that_changes_nothing_is_a_fact_too_and_ends_recovery() {
     let mut world = World::of(2);
     world.hold(&[1, 2], &[("unclean.leader.election.enable", "true")]);
     world.propose_isr(&[1]).unwrap();

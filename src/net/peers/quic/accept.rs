@@ -98,7 +98,7 @@ async fn greet(
     if acceptor.purpose() != Purpose::Calls {
         return Err(io::Error::other("QUIC carries only calls"));
     }
-    let obstacle = inner.obstacle(from, Purpose::Calls);
+    let obstacle = inner.reason_to_refuse(from, Purpose::Calls);
     let (negotiated, verdict) = credentials
         .verdict(|secret| acceptor.verdict_over_quic(secret, &proof, &inner.knows_of(&acceptor), obstacle))
         .map_err(io::Error::other)?;

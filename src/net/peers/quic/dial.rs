@@ -158,7 +158,7 @@ impl PeersInner {
         let (mut hello, mut verdict) = ([0; HELLO_LEN], [0; VERDICT_LEN]);
         receive.read_exact(&mut hello).await.map_err(io::Error::other)?;
         receive.read_exact(&mut verdict).await.map_err(io::Error::other)?;
-        dialer.hear(&hello).map_err(io::Error::other)?;
+        dialer.read_peer_hello(&hello).map_err(io::Error::other)?;
         let (negotiated, _) =
             dialer.finish(secret, &verdict, &|node| self.known(node)).map_err(io::Error::other)?;
         check_key(&credentials, &connection, &negotiated)?;
@@ -192,7 +192,7 @@ impl PeersInner {
             link.pipe.outbox.borrow_mut().fill(&mut Keys::untagged().send, &mut frames);
             if let Some(Ok(connected)) = self.connect_quic(at, None, Some(&frames)).await {
                 peer.set(Some(connected.peer));
-                link.run(connected.channel, self.dialers_liveness()).await;
+                link.run(connected.channel, self.dialer_keepalive()).await;
             }
         };
         tokio::select! {

@@ -152,7 +152,7 @@ fn a_session_with_another_key_or_of_another_handshake_is_refused() {
         tokio::select! {
             biased;
             answer = link.call(Class::Urgent, 1, Bytes::new(), LONG) => panic!("{answer:?}"),
-            _ = link.run(channel, a.peers.inner.dialers_liveness()) => {}
+            _ = link.run(channel, a.peers.inner.dialer_keepalive()) => {}
         }
         until(|| refusals(&b.peers, BAD_TLS) == 2).await;
     });

@@ -38,7 +38,7 @@ impl OwnAddress {
     /// Waits for the first address, and after that for a different one. The future is cancel-safe.
     pub async fn next(&mut self) -> SocketAddr {
         loop {
-            if self.names.are_addresses() && self.announced.is_some() {
+            if self.names.are_ip_literals() && self.announced.is_some() {
                 std::future::pending::<()>().await;
             }
             if let Some(at) = self.check_at {
@@ -68,7 +68,7 @@ impl OwnAddress {
         // An address that the operator configured is used as it is. A name has to be checked,
         // because it may resolve to another address on this host than on other hosts.
         let usable = found.iter().copied().filter(|addr| {
-            self.names.are_addresses() || self.bound.is_some_and(|bound| fits(addr.ip(), bound))
+            self.names.are_ip_literals() || self.bound.is_some_and(|bound| fits(addr.ip(), bound))
         });
         let best = usable.min_by_key(|addr| (!is_local(addr.ip()), self.announced != Some(*addr)));
         if best.is_none() && self.announced.is_none() && !std::mem::replace(&mut self.has_warned, true) {

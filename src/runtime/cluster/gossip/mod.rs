@@ -65,7 +65,7 @@ pub(super) struct GossipDriver {
 
 enum GossipPhase {
     /// This node is resolving its advertised host name. Gossip has not started yet.
-    Finding {
+    Resolving {
         start: Box<GossipStartParams>,
     },
     Running(Box<Swim>),
@@ -75,7 +75,7 @@ enum GossipPhase {
 impl GossipPhase {
     fn keyring(&mut self) -> Option<&mut Keyring> {
         match self {
-            Self::Finding { start } => Some(&mut start.keys),
+            Self::Resolving { start } => Some(&mut start.keys),
             Self::Running(swim) => Some(swim.keyring()),
             Self::Stopped => None,
         }
@@ -189,7 +189,7 @@ impl GossipDriver {
             keys: keys.with_encryption(encryption),
         });
         let mut gossip = Self {
-            state: GossipPhase::Finding { start },
+            state: GossipPhase::Resolving { start },
             address,
             keys: file,
             derived,
@@ -213,7 +213,7 @@ impl GossipDriver {
     pub async fn next(&mut self) -> Hint {
         loop {
             match &mut self.state {
-                GossipPhase::Finding { .. } => {
+                GossipPhase::Resolving { .. } => {
                     let addr = self.address.next().await;
                     self.on_found(addr);
                 }
@@ -237,7 +237,8 @@ impl GossipDriver {
     }
 
     fn on_found(&mut self, addr: SocketAddr) {
-        let GossipPhase::Finding { start } = std::mem::replace(&mut self.state, GossipPhase::Stopped) else {
+        let GossipPhase::Resolving { start } = std::mem::replace(&mut self.state, GossipPhase::Stopped)
+        else {
             unreachable!("it was just seen")
         };
         let config = start.swim_config(addr);
@@ -252,7 +253,7 @@ impl GossipDriver {
 
     /// Adds all nodes in the cluster metadata to the gossip seeds. Gossip can then find the cluster even if no
     /// configured seed is a member.
-    pub fn know(&mut self, image: &Image) {
+    pub fn add_seeds_from(&mut self, image: &Image) {
         let GossipPhase::Running(swim) = &mut self.state else { return };
         let known = || image.nodes.values().map(|node| &node.cluster);
         if known().eq(&self.nodes) {
@@ -338,7 +339,7 @@ impl GossipDriver {
 
     pub fn view(&self) -> GossipView {
         match &self.state {
-            GossipPhase::Finding { start } => {
+            GossipPhase::Resolving { start } => {
                 GossipView { keys: start.keys.received().collect(), ..GossipView::default() }
             }
             GossipPhase::Running(swim) => GossipView {
@@ -473,7 +474,7 @@ mod tests {
         let mut named = gossip("localhost", "0.0.0.0:0", "localhost");
         let _ = tokio::time::timeout(Duration::from_millis(200), named.next()).await;
         assert_eq!(named.view().members.len(), 0, "it goes on looking");
-        assert!(matches!(named.state, GossipPhase::Finding { .. }));
+        assert!(matches!(named.state, GossipPhase::Resolving { .. }));
     }
 
     #[tokio::test]

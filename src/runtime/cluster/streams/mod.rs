@@ -2,7 +2,7 @@
 //! shard's request and accepts inbound streams. It hands each stream to the local shard's driver.
 //!
 //! This code runs on the control core. The handshake checks each peer against the node registrations in the cluster
-//! metadata. [`ClusterDriver::learn`] supplies those registrations. A shard gets exactly one response to each of its
+//! metadata. [`ClusterDriver::update_registrations`] supplies those registrations. A shard gets exactly one response to each of its
 //! requests, and decides itself when to try again.
 
 use highwater_shards::ids::{NodeId, ShardId};
@@ -19,7 +19,7 @@ pub(super) const DIALS_MAX: usize = 1024;
 impl ClusterDriver {
     /// Copies the node registrations from the cluster metadata to the network layer. The network layer checks
     /// connecting nodes against these registrations during handshakes. Also tells Raft which nodes are active.
-    pub fn learn(&mut self, image: &Image) {
+    pub fn update_registrations(&mut self, image: &Image) {
         let Some(peers) = &self.peers else { return };
         if let ClusterPhase::Running(running) = &self.state
             && image.nodes.get(&self.member.node).is_some_and(|me| me.incarnation == running.incarnation)

@@ -209,8 +209,8 @@ fn a_shard_that_asks_for_one_of_another_node_talks_to_it() {
     run(async {
         let (mut a, mut b) = (Node::start(1), Node::start(2));
         let image = image([&a, &b]);
-        a.cluster.learn(&image);
-        b.cluster.learn(&image);
+        a.cluster.update_registrations(&image);
+        b.cluster.update_registrations(&image);
         assert!(a.cluster.dial(ShardId(0), NodeId(2), ShardId(1), &image).is_none(), "it takes a while");
         tokio::join!(a.step(&image), b.step(&image));
         assert_eq!(a.hear(0), "reached shard 1 of node 2 in 20");
@@ -224,7 +224,7 @@ fn a_shard_hears_once_of_each_connection_that_cannot_be_had() {
     run(async {
         let (mut a, b) = (Node::start(3), Node::start(4));
         let mut image = image([&a, &b]);
-        a.cluster.learn(&image);
+        a.cluster.update_registrations(&image);
         let expect = |a: &Node, node: u32, shard: u16| {
             let failed = format!("failed to reach shard {shard} of node {node}");
             assert_eq!(a.hear(1), failed);

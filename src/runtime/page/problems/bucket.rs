@@ -20,7 +20,7 @@ fn about(seconds: u64) -> String {
 }
 
 /// Nodes share their bucket, so only the one whose disk fills first is described.
-pub fn of_bucket(nodes: &BTreeMap<NodeId, Status>) -> Option<ClusterProblem> {
+pub fn bucket_problem(nodes: &BTreeMap<NodeId, Status>) -> Option<ClusterProblem> {
     let troubled = || nodes.iter().filter(|(_, status)| status.problem.is_some() || status.is_behind);
     let (node, worst) = troubled().min_by_key(|(_, status)| status.full_in_seconds.unwrap_or(u64::MAX))?;
     let (title, mut detail) =

@@ -21,7 +21,7 @@ impl DiagnosisInput<'_> {
             problems.push(problem.remedy("List them", self.by_admin("cluster status")));
         }
         problems.extend(self.of_set_aside());
-        problems.extend(self.nodes.iter().flat_map(|node| self.of_past_damage(node)));
+        problems.extend(self.nodes.iter().flat_map(|node| self.past_damage_problems(node)));
         problems
     }
 
@@ -87,7 +87,7 @@ impl DiagnosisInput<'_> {
     }
 
     /// Returns the problems of a node that has met damage since its start.
-    fn of_past_damage(&self, node: &NodeRow) -> Vec<ClusterProblem> {
+    fn past_damage_problems(&self, node: &NodeRow) -> Vec<ClusterProblem> {
         let (id, Some(figures)) = (node.id, &node.figures) else { return Vec::new() };
         let inspect = command("log inspect", &figures.data_dir, "");
         let has_met_damage = figures.cores.iter().any(|core| core.damaged_batches > 0);

@@ -8,7 +8,7 @@ use super::{ClusterProblem, Notice};
 use crate::runtime::io_backend::{EPOLL_COST, IoStatus};
 
 /// The nodes of a cluster mostly share their reason, so one notice stands for all.
-pub fn of_fallback(nodes: &BTreeMap<NodeId, IoStatus>) -> Option<ClusterProblem> {
+pub fn fallback_problem(nodes: &BTreeMap<NodeId, IoStatus>) -> Option<ClusterProblem> {
     let mut fallen = nodes.iter().filter_map(|(node, io)| Some((node, io.fallback.as_ref()?)));
     let (first, why) = fallen.next()?;
     let title = match fallen.count() {

@@ -136,12 +136,12 @@ pub struct DiagnosisInput<'a> {
 impl DiagnosisInput<'_> {
     /// Returns the counts of unhealthy partitions, and the cluster's problems. The most severe problems come first.
     /// Within one severity, causes come before their effects.
-    pub fn diagnose(&self, of_bucket: Option<ClusterProblem>) -> (TopicHealth, Vec<ClusterProblem>) {
+    pub fn diagnose(&self, bucket_problem: Option<ClusterProblem>) -> (TopicHealth, Vec<ClusterProblem>) {
         let mut problems: Vec<ClusterProblem> =
             self.nodes.iter().filter_map(|node| self.of_state(node)).collect();
         problems.extend(self.of_controller());
-        problems.extend(of_bucket);
-        problems.extend(self.of_disks());
+        problems.extend(bucket_problem);
+        problems.extend(self.disk_problem());
         problems.extend(self.of_removed());
         problems.extend(self.of_damage());
         for node in self.nodes {
@@ -239,7 +239,7 @@ impl DiagnosisInput<'_> {
     }
 
     /// Returns a problem if any disk is low on space. Disks tend to fill together, so only the fullest is described.
-    fn of_disks(&self) -> Option<ClusterProblem> {
+    fn disk_problem(&self) -> Option<ClusterProblem> {
         let free = |figures: &NodeFigures| figures.disk_free_bytes as f64 / figures.disk_bytes as f64;
         let all = self.nodes.iter().filter_map(|node| Some((node.id, node.figures.as_ref()?)));
         let low: Vec<_> =
@@ -362,7 +362,7 @@ impl DiagnosisInput<'_> {
     }
 
     /// Returns a notice if the cluster has several racks and depends on one of them.
-    pub fn of_racks(&self, outages: &[Outage]) -> Option<ClusterProblem> {
+    pub fn rack_problem(&self, outages: &[Outage]) -> Option<ClusterProblem> {
         let worst = outages.iter().find(|it| it.stops_all && matches!(it.without, Domain::Rack(_)))?;
         let title = format!("Without {}, the voters have no majority", worst.without);
         let detail = "Its loss would stop every partition. Voters spread by themselves once nodes that may vote run in three racks.";

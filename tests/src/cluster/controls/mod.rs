@@ -542,14 +542,14 @@ impl Plane<SimWire> for ControlPlanes {
         cx: &mut ClusterCx<'_>,
     ) -> CheckResult {
         if let ToControl::AlterIsr { changes } = &said {
-            cx.judge.tell(|| format!("node {} wishes {changes:?}", node_id(node)));
+            cx.judge.tell(|| format!("node {} proposes {changes:?}", node_id(node)));
         }
         let message = match said {
             ToControl::Answer { number, answer } if number & OF_CLIENT != 0 => {
                 return self.transactions.on_answer(number, answer, cx);
             }
             ToControl::HandOver(handovers) => {
-                cx.judge.tell(|| format!("node {} wishes {handovers:?}", node_id(node)));
+                cx.judge.tell(|| format!("node {} proposes {handovers:?}", node_id(node)));
                 self.handovers += handovers.len() as u64;
                 ToControl::HandOver(handovers)
             }

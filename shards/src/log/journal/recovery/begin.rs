@@ -24,7 +24,7 @@ impl JournalRecovery {
                         self.last = LastValidChunk { incarnation: 0, sequence: sequence.saturating_sub(1) };
                         self.read_bytes = READ_BYTES;
                         if !self.begin_with(file) {
-                            return self.begin_is_lost();
+                            return self.on_replay_start_missing();
                         }
                         self.state = JournalRecoveryState::File(0);
                     }
@@ -34,7 +34,7 @@ impl JournalRecovery {
                         let is_there = self.begin_with(end.file);
                         let is_new = end.position == 0 && self.files.is_empty();
                         if !end.position.is_multiple_of(SECTOR as u64) || !(is_there || is_new) {
-                            return self.begin_is_lost();
+                            return self.on_replay_start_missing();
                         }
                         // If the log ended before a file's first chunk, reading begins with that file's header.
                         self.state = if is_new {
@@ -65,14 +65,14 @@ impl JournalRecovery {
     ///
     /// If the configuration accepts data loss, nothing is replayed, and the journal continues in a new file after all
     /// existing files. Otherwise recovery fails.
-    fn begin_is_lost(&mut self) -> Result<(), FatalReason> {
+    fn on_replay_start_missing(&mut self) -> Result<(), FatalReason> {
         self.damaged = true;
         let end = ValidEnd {
             place: ScanPosition { index: self.files.len(), position: 0 },
             reason: Some(CutReason::FileHeader),
         };
         if self.config.on_damage == OnDamage::Refuse {
-            return self.judge(end);
+            return self.report_end_scan(end);
         }
         self.read_bytes = READ_BYTES;
         self.state = JournalRecoveryState::Behind(ScanPosition { index: 0, position: 0 }, end);
@@ -135,7 +135,7 @@ impl JournalRecovery {
     pub(super) fn read_front(&mut self, end: LogPosition) -> Result<(), FatalReason> {
         let start = ScanPosition { index: 0, position: 0 };
         if self.size(0) < PEEK_BYTES {
-            return self.begin_is_lost();
+            return self.on_replay_start_missing();
         }
         let Some(bytes) = self.bytes(start, PEEK_BYTES as usize) else {
             return Ok(());
@@ -146,7 +146,7 @@ impl JournalRecovery {
         let begun = match (file, chunk) {
             (Some(h), _) => StartedFile { file: h.file, sequence: h.first, oldest: h.oldest },
             (None, Some(h)) => StartedFile { file: h.file, sequence: h.sequence, oldest: FileNo(0) },
-            (None, None) => return self.begin_is_lost(),
+            (None, None) => return self.on_replay_start_missing(),
         };
         self.begun.push(begun);
         self.state = JournalRecoveryState::Chunk(ScanPosition { index: 0, position: end.position });

@@ -47,7 +47,7 @@ impl JournalRecovery {
         self.state = JournalRecoveryState::Behind(end.place, end);
     }
 
-    pub(super) fn look_behind(
+    pub(super) fn scan_past_end(
         &mut self,
         at: ScanPosition,
         end: ValidEnd,
@@ -58,7 +58,7 @@ impl JournalRecovery {
             return Ok(());
         }
         if is_over {
-            return self.judge(end);
+            return self.report_end_scan(end);
         }
         let left = self.size(at.index).saturating_sub(at.position);
         if left < SECTOR as u64 {
@@ -87,7 +87,7 @@ impl JournalRecovery {
 
     /// Reports the result of the scan after the journal's valid end. Fails if flushed data was lost, unless the
     /// configuration accepts data loss.
-    pub(super) fn judge(&mut self, end: ValidEnd) -> Result<(), FatalReason> {
+    pub(super) fn report_end_scan(&mut self, end: ValidEnd) -> Result<(), FatalReason> {
         let at = self.position(end.place);
         // Any bytes after the end are reported, except zeros and leftovers. They are mostly a torn write or the middle
         // of a leftover, but a damaged chunk whose header is lost looks the same.

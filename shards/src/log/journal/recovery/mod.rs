@@ -106,7 +106,8 @@ use super::chunk::{
 };
 use super::files::{FoundFiles, StartedFile, UNUSABLE};
 use super::{
-    CUT_SHORT, CutReason, JournalConfig, JournalEvent, JournalStart, LogPosition, OpCounter, RecoveryReport,
+    CutReason, JournalConfig, JournalEvent, JournalStart, LogPosition, OpCounter, RecoveryReport,
+    UNEXPECTED_EOF,
 };
 use crate::log::disk::{DiskError, DiskEvent, DiskOp, FileName, FileNo, OpNo, SECTOR};
 use crate::log::{FatalReason, Lsn};
@@ -340,10 +341,10 @@ impl JournalRecovery {
                 self.begin()?;
             }
             DiskEvent::Read { op, result } if self.in_flight == Some(op) => {
-                let bytes = self.zeros_if_rotten(result).map_err(failed)?;
+                let bytes = self.zeros_if_unreadable(result).map_err(failed)?;
                 // Reads stay within the listed size, so a shorter result is an error.
                 if bytes.len() != self.window.len as usize {
-                    return Err(failed(CUT_SHORT));
+                    return Err(failed(UNEXPECTED_EOF));
                 }
                 self.window.bytes = bytes;
             }
@@ -378,7 +379,7 @@ impl JournalRecovery {
             JournalRecoveryState::Front(end) => self.read_front(end)?,
             JournalRecoveryState::File(index) => self.enter_file(index)?,
             JournalRecoveryState::Chunk(at) => self.read_chunk(at, events),
-            JournalRecoveryState::Behind(at, end) => self.look_behind(at, end, events)?,
+            JournalRecoveryState::Behind(at, end) => self.scan_past_end(at, end, events)?,
             JournalRecoveryState::Syncing(end) => match self.unsynced.front() {
                 Some(&(file, _)) => self.wanted = Some(RecoveryOp::Sync(file)),
                 None => return Ok(Some(self.finish(end))),

@@ -33,7 +33,7 @@ impl JournalRecovery {
     }
 
     /// Turns a read that the disk failed into one that returned zeros.
-    pub(super) fn zeros_if_rotten(&mut self, read: Result<Bytes, DiskError>) -> Result<Bytes, DiskError> {
+    pub(super) fn zeros_if_unreadable(&mut self, read: Result<Bytes, DiskError>) -> Result<Bytes, DiskError> {
         match read {
             Err(error) if self.salvages() && error.is_corruption() => {
                 self.damaged = true;

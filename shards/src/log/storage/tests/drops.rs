@@ -35,7 +35,7 @@ fn with_an_untold_drop(mut rig: Rig) -> Rig {
     });
     assert_eq!(refused, Some(AppendRefused::Full));
     rig.drop_log(0);
-    assert_eq!((rig.storage.slot(partition(0)), rig.storage.removals.undropped.len()), (None, 1));
+    assert_eq!((rig.storage.slot(partition(0)), rig.storage.removals.unjournaled_drops.len()), (None, 1));
     // The disk has room again, but the journal tries again only after a while.
     rig.disk.is_full = false;
     rig
@@ -101,7 +101,7 @@ fn drop_that_only_the_checkpoint_tells_is_not_taken_for_an_earlier_one() {
             None => rig.wait(1_000),
         }
     }
-    assert_eq!(rig.storage.removals.undropped.len(), 1);
+    assert_eq!(rig.storage.removals.unjournaled_drops.len(), 1);
     rig.flushed = 0;
     rig.crash(true);
     rig.recover();

@@ -214,7 +214,7 @@ fn a_full_journal_has_room_to_delete_a_log() {
     rig.rest();
     fill_disk(&mut rig, 10);
     rig.drop_log(0);
-    assert!(rig.storage.removals.undropped.is_empty(), "the journal has the note");
+    assert!(rig.storage.removals.unjournaled_drops.is_empty(), "the journal has the note");
 }
 
 #[test]

@@ -66,7 +66,7 @@ impl DescriptorBudget {
     }
 }
 
-pub(super) fn is_lack(error: DiskError) -> bool {
+pub(super) fn is_out_of_descriptors(error: DiskError) -> bool {
     matches!(error, DiskError::Io(libc::EMFILE | libc::ENFILE))
 }
 
@@ -182,10 +182,10 @@ impl ShardFiles {
     /// Flushes dirty files so that they can be closed: `wanted` at a time, and all that the cache has too many of.
     pub(super) fn flush_to_close(&mut self, ring: &mut Ring, wanted: usize) {
         while !self.stopping
-            && let Some(flush) = self.partitions.next_leaving(wanted)
+            && let Some(flush) = self.partitions.next_to_evict(wanted)
         {
             self.counters.file_syncs += 1;
-            self.submit(ring, FileOp::Leave(flush));
+            self.submit(ring, FileOp::FlushToEvict(flush));
         }
     }
 }

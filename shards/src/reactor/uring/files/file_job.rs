@@ -50,7 +50,7 @@ pub(super) struct FileJob {
     is_private: bool,
     /// Whether the path was unlinked before the open completed. If so, the descriptor may refer to the deleted file or
     /// to a new file at the same path.
-    is_name_gone: bool,
+    is_unlinked: bool,
     /// The flush to perform. Only a sync job has one, and only after its file has been opened.
     flush: Option<FileFlush>,
 }
@@ -80,7 +80,7 @@ impl FileJob {
             folder_made: false,
             access,
             is_private,
-            is_name_gone: false,
+            is_unlinked: false,
             flush: None,
         };
         job.begin_flush(partitions);
@@ -89,14 +89,14 @@ impl FileJob {
 
     fn begin_flush(&mut self, partitions: &PartitionsDir) {
         // If the name was removed, another file may have it by now.
-        if self.stage == FileJobStage::Act && matches!(self.action, FileAction::Sync) && !self.is_name_gone {
+        if self.stage == FileJobStage::Act && matches!(self.action, FileAction::Sync) && !self.is_unlinked {
             self.flush = partitions.flush(self.file);
         }
     }
 
     /// Notifies the job that the files matching `is_gone` are being deleted or were deleted.
     pub fn on_removed(&mut self, is_gone: impl Fn(FileName) -> bool) {
-        self.is_name_gone |= self.stage != FileJobStage::Act && is_gone(self.file);
+        self.is_unlinked |= self.stage != FileJobStage::Act && is_gone(self.file);
     }
 
     /// Whether this job is background work, which may have to wait in a queue. Every job except a read is background
@@ -204,7 +204,7 @@ impl FileJob {
                     let _ = rustix::fs::fadvise(&opened, 0, None, rustix::fs::Advice::Random);
                 }
                 let opened = Rc::new(opened);
-                let fd = if self.is_name_gone || self.is_private {
+                let fd = if self.is_unlinked || self.is_private {
                     opened
                 } else {
                     partitions.opened(self.file, opened)

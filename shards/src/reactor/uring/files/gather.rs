@@ -83,7 +83,7 @@ impl VectoredWrite {
                 self.is_done().then_some(Ok(()))
             }
             Err(_) if is_transient(-result) => None,
-            Err(e) if self.uncached.refuses(self.flags, e) => None,
+            Err(e) if self.uncached.disable_if_unsupported(self.flags, e) => None,
             Err(e) => Some(Err(e)),
         }
     }

@@ -8,7 +8,7 @@
 //! The kernel runs the blocking operations of a ring on a limited number of threads, so operations have two priorities:
 //! - Operations that hold up the journal or a reader are submitted at once.
 //! - Background work, such as copying batches into segments, comes in bursts of hundreds of operations. At most
-//!   [`SLOW_MAX`] of them are in flight at a time, and the rest are queued in order.
+//!   [`BACKGROUND_OPS_MAX`] of them are in flight at a time, and the rest are queued in order.
 //!
 //! Before that, an operation that opens a file passes the budget of descriptors (`descriptors.rs`), and each step passes
 //! the node's disk scheduler (`schedule.rs`, `paced.rs`).
@@ -48,7 +48,7 @@ use crate::reactor::mailbox::Doorbell;
 use crate::refusals::Feature;
 use crate::time::Instant;
 pub(super) use descriptors::DescriptorBudget;
-use descriptors::{DescriptorRetry, is_lack};
+use descriptors::{DescriptorRetry, is_out_of_descriptors};
 use dir_job::{DirJob, DirJobStep, DirTask, RemovalTarget};
 use file_job::{FileAction, FileJob};
 use gather::VectoredWrite;
@@ -66,13 +66,13 @@ const TRANSFER_MAX: usize = 1 << 30;
 
 /// Maximum number of background operations in flight. The limit is smaller than io_uring's `WORKERS_MAX`, so that a
 /// flush of the journal never has to wait for a kernel worker thread.
-const SLOW_MAX: usize = 48;
+const BACKGROUND_OPS_MAX: usize = 48;
 
 /// The log hears of a removal as soon as the name is gone, unless the blocks of so many files are still being freed.
 const ORPHANS_MAX: usize = 4;
 
 /// For this long after bulk, a kernel thread may still hold the locks of its file.
-const BULK_SETTLES: Duration = Duration::from_millis(200);
+const BULK_LOCK_LINGER: Duration = Duration::from_millis(200);
 
 /// The file extension of incomplete files, without the dot.
 const TEMPORARY: &str = "preparing";
@@ -99,7 +99,7 @@ enum FileOp {
     /// Starts kernel writeback of a file range. Nothing waits for the result.
     WriteBack(partitions::WriteBack),
     /// Flushes a dirty segment or index before its eviction from the cache of open files. The close is a separate step.
-    Leave(partitions::FileFlush),
+    FlushToEvict(partitions::FileFlush),
     /// Closes the last descriptor of a file. If the file was removed, this frees its blocks, which takes a long time.
     Close(i32),
 }
@@ -156,9 +156,9 @@ pub(super) struct ShardFiles {
     /// The start of this turn of the loop.
     pub now: Instant,
     free: Vec<u32>,
-    /// Indexes of background operations that are queued because [`SLOW_MAX`] others are in flight.
+    /// Indexes of background operations that are queued because [`BACKGROUND_OPS_MAX`] others are in flight.
     slow: VecDeque<u32>,
-    slow_in_flight: usize,
+    background_in_flight: usize,
     /// The jobs that wait for the running fsync of the `partitions/` directory, as indexes into `ops`. That fsync makes
     /// the creation or removal of a partition folder durable.
     parent_flush_waiters: Vec<u32>,
@@ -199,7 +199,7 @@ impl ShardFiles {
             now: Instant::ZERO,
             free: Vec::new(),
             slow: VecDeque::new(),
-            slow_in_flight: 0,
+            background_in_flight: 0,
             parent_flush_waiters: Vec::new(),
             next_parent_flush_waiters: Vec::new(),
             orphans: 0,
@@ -262,7 +262,7 @@ impl ShardFiles {
                 assert!(!preparing, "files are listed before any is prepared");
                 match self.journal.list(op).map_err(|e| io_error(&e)) {
                     Ok(listed) => self.events.push(listed),
-                    Err(e) if is_lack(e) => self.on_refused(DescriptorRetry::Start(disk_op), e),
+                    Err(e) if is_out_of_descriptors(e) => self.on_refused(DescriptorRetry::Start(disk_op), e),
                     Err(e) => self.events.push(DiskEvent::Listed { op, result: Err(e) }),
                 }
             }
@@ -293,13 +293,13 @@ impl ShardFiles {
                 self.counters.writes += 1;
                 if len > SMALL_BYTES {
                     self.zeros.on_bulk(len);
-                    self.bulk_until = self.now + BULK_SETTLES;
+                    self.bulk_until = self.now + BULK_LOCK_LINGER;
                 }
                 match self.journal_file(file) {
                     _ if len == 0 => self.events.push(DiskEvent::Written { op, result: Ok(()) }),
                     Ok(fd) => self
                         .submit(ring, FileOp::Write(JournalWrite::new(op, fd, position, parts, len, sync))),
-                    Err(e) if is_lack(e) => self.on_refused(
+                    Err(e) if is_out_of_descriptors(e) => self.on_refused(
                         DescriptorRetry::Start(DiskOp::Write { op, file, position, parts, sync }),
                         e,
                     ),
@@ -310,7 +310,7 @@ impl ShardFiles {
                 self.counters.syncs += 1;
                 match self.journal_file(file) {
                     Ok(fd) => self.submit(ring, FileOp::SyncJournal { op, fd }),
-                    Err(e) if is_lack(e) => self.on_refused(DescriptorRetry::Start(disk_op), e),
+                    Err(e) if is_out_of_descriptors(e) => self.on_refused(DescriptorRetry::Start(disk_op), e),
                     Err(e) => self.events.push(DiskEvent::Synced { op, result: Err(e) }),
                 }
             }
@@ -322,7 +322,7 @@ impl ShardFiles {
                         let read = FileRead::new(op, position, len as usize, &self.journal.uncached);
                         self.submit(ring, FileOp::Read { fd, read });
                     }
-                    Err(e) if is_lack(e) => self.on_refused(DescriptorRetry::Start(disk_op), e),
+                    Err(e) if is_out_of_descriptors(e) => self.on_refused(DescriptorRetry::Start(disk_op), e),
                     Err(e) => self.events.push(DiskEvent::Read { op, result: Err(e) }),
                 }
             }
@@ -360,7 +360,7 @@ impl ShardFiles {
             DiskOp::Load { op, file } => {
                 assert!(file == FileName::Checkpoint, "only the checkpoint is loaded");
                 match self.journal.load(file).map_err(|e| io_error(&e)) {
-                    Err(e) if is_lack(e) => self.on_refused(DescriptorRetry::Start(disk_op), e),
+                    Err(e) if is_out_of_descriptors(e) => self.on_refused(DescriptorRetry::Start(disk_op), e),
                     result => self.events.push(DiskEvent::Loaded { op, result }),
                 }
             }
@@ -402,16 +402,16 @@ impl ShardFiles {
         let slot = c.tag.slot;
         let mut op = self.ops[slot as usize].take().expect("an operation completes once");
         let result = self.after_faults(&op, c.result);
-        self.slow_in_flight -= usize::from(op.is_slow());
+        self.background_in_flight -= usize::from(op.is_slow());
         if let Err(error) = checked(result)
-            && is_lack(error)
+            && is_out_of_descriptors(error)
             && op.opens()
             && !self.stopping
         {
             self.ops[slot as usize] = Some(op);
             self.release(slot);
             self.on_refused(DescriptorRetry::Step(slot), error);
-            return self.begin_slow(ring);
+            return self.begin_background(ring);
         }
         let flushed = self.tickets[slot as usize].flushing.take();
         if flushed.is_none() && matches!(op, FileOp::Write(JournalWrite { flushing: false, .. })) {
@@ -439,10 +439,10 @@ impl ShardFiles {
                     self.release(slot);
                     self.next_parent_flush_waiters.push(slot);
                     self.flush_parent(ring);
-                    return self.begin_slow(ring);
+                    return self.begin_background(ring);
                 }
             },
-            FileOp::Leave(_) => Some(checked(result).map(drop)),
+            FileOp::FlushToEvict(_) => Some(checked(result).map(drop)),
             FileOp::FlushParent | FileOp::WriteBack(_) | FileOp::Close(_) => Some(Ok(())),
         };
         // An unfinished new file has a temporary name, so the next start
@@ -461,7 +461,7 @@ impl ShardFiles {
                 self.schedule(ring, slot);
             }
         }
-        self.begin_slow(ring);
+        self.begin_background(ring);
     }
 
     /// Ends an operation and reports its outcome. `result` is the raw result of its last step.
@@ -470,16 +470,16 @@ impl ShardFiles {
             FileOp::Write(write) => {
                 let (event, fd) = write.finish(outcome);
                 self.events.push(event);
-                self.let_go(ring, fd);
+                self.release_file(ring, fd);
             }
             FileOp::SyncJournal { op, fd } => {
                 self.events.push(DiskEvent::Synced { op, result: outcome });
-                self.let_go(ring, fd);
+                self.release_file(ring, fd);
             }
             FileOp::Read { fd, read } => {
                 let op = read.op;
                 self.events.push(DiskEvent::Read { op, result: outcome.map(|()| read.into_bytes()) });
-                self.let_go(ring, fd);
+                self.release_file(ring, fd);
             }
             FileOp::Prepare(prepare) => {
                 let op = prepare.op;
@@ -495,8 +495,8 @@ impl ShardFiles {
             FileOp::File(job) => self.end_file_job(ring, *job, outcome),
             FileOp::Dir(job) => self.end_dir_job(ring, *job, outcome),
             FileOp::FlushParent => self.on_parent_flushed(ring, result),
-            FileOp::WriteBack(back) => self.let_go(ring, back.fd),
-            FileOp::Leave(flush) => {
+            FileOp::WriteBack(back) => self.release_file(ring, back.fd),
+            FileOp::FlushToEvict(flush) => {
                 self.partitions.left(flush, outcome);
                 self.flush_to_close(ring, 0);
             }
@@ -517,7 +517,7 @@ impl ShardFiles {
         let (event, fd) = job.finish(outcome);
         self.events.push(event);
         if let Some(fd) = fd {
-            self.let_go(ring, fd);
+            self.release_file(ring, fd);
         }
         self.flush_to_close(ring, 0);
     }
@@ -607,7 +607,7 @@ impl ShardFiles {
             return self.partitions.forget(file);
         };
         if let Some(fd) = self.open.remove(&no) {
-            self.let_go(ring, fd);
+            self.release_file(ring, fd);
         }
     }
 
@@ -631,7 +631,7 @@ impl ShardFiles {
 
     /// Releases a reference to an open file, and closes the file if no reference remains. The close runs on a kernel
     /// thread, because freeing the blocks of a deleted file takes a long time.
-    fn let_go(&mut self, ring: &mut Ring, fd: Fd) {
+    fn release_file(&mut self, ring: &mut Ring, fd: Fd) {
         if let Ok(fd) = Rc::try_unwrap(fd) {
             self.submit(ring, FileOp::Close(fd.into_raw_fd()));
         }
@@ -645,20 +645,20 @@ impl ShardFiles {
         });
         self.ops[slot as usize] = Some(op);
         self.tickets[slot as usize] =
-            SchedulerTicket::new(self.scheduler.is_clear(self.now).then_some(self.now));
+            SchedulerTicket::new(self.scheduler.can_sample_latency(self.now).then_some(self.now));
         self.admit(ring, slot);
     }
 
-    /// Submits the next step of the operation at index `slot`. A background operation is queued instead if `SLOW_MAX`
+    /// Submits the next step of the operation at index `slot`. A background operation is queued instead if `BACKGROUND_OPS_MAX`
     /// others are in flight.
     fn push(&mut self, ring: &mut Ring, slot: u32) {
         let op = self.ops[slot as usize].as_mut().expect("the operation was put there");
         if op.is_slow() {
-            if self.slow_in_flight == SLOW_MAX {
+            if self.background_in_flight == BACKGROUND_OPS_MAX {
                 self.slow.push_back(slot);
                 return;
             }
-            self.slow_in_flight += 1;
+            self.background_in_flight += 1;
         }
         let ticket = &mut self.tickets[slot as usize];
         ticket.pushed = self.now;
@@ -684,8 +684,8 @@ impl ShardFiles {
         unsafe { ring.push(operation, CompletionTag::slot(CompletionKind::Disk, slot)) };
     }
 
-    fn begin_slow(&mut self, ring: &mut Ring) {
-        while self.slow_in_flight < SLOW_MAX {
+    fn begin_background(&mut self, ring: &mut Ring) {
+        while self.background_in_flight < BACKGROUND_OPS_MAX {
             let Some(slot) = self.slow.pop_front() else { return };
             self.push(ring, slot);
         }
@@ -709,7 +709,7 @@ impl ShardFiles {
             FileOp::SyncJournal { .. }
             | FileOp::Write(JournalWrite { flushing: true, .. })
             | FileOp::FlushParent
-            | FileOp::Leave(_) => true,
+            | FileOp::FlushToEvict(_) => true,
             FileOp::File(job) => job.flushes(),
             FileOp::Dir(job) => job.flushes(),
             _ => false,
@@ -731,12 +731,12 @@ impl ShardFiles {
 }
 
 impl FileOp {
-    /// Whether this is a background operation. At most [`SLOW_MAX`] such operations are in flight at a time.
+    /// Whether this is a background operation. At most [`BACKGROUND_OPS_MAX`] such operations are in flight at a time.
     fn is_slow(&self) -> bool {
         match self {
             Self::File(job) => job.is_slow(),
             Self::Dir(job) => job.is_slow(),
-            Self::WriteBack(_) | Self::Leave(_) => true,
+            Self::WriteBack(_) | Self::FlushToEvict(_) => true,
             _ => false,
         }
     }
@@ -786,7 +786,7 @@ impl FileOp {
             Self::WriteBack(back) => {
                 FileCall::WriteBack { fd: back.fd.as_raw_fd(), position: back.position, len: back.len }
             }
-            Self::Leave(flush) => FileCall::Fsync(flush.fd.as_raw_fd()),
+            Self::FlushToEvict(flush) => FileCall::Fsync(flush.fd.as_raw_fd()),
             Self::Close(fd) => FileCall::Close(*fd),
         }
     }

@@ -53,7 +53,7 @@ impl ShardFiles {
     pub fn dispatch(&mut self, ring: &mut Ring) {
         self.resume_waiting(ring);
         while let Some(fd) = self.partitions.closing.pop() {
-            self.let_go(ring, fd);
+            self.release_file(ring, fd);
         }
         while let Some((slot, grant)) = self.scheduler.pop(self.now) {
             let ticket = &mut self.tickets[slot as usize];
@@ -119,7 +119,7 @@ impl ShardFiles {
                 if let (FileOp::Write(write), Some(began)) = (op, ticket.timed)
                     && write.flushing
                     && write.len <= SMALL_BYTES
-                    && self.scheduler.is_clear(self.now)
+                    && self.scheduler.can_sample_latency(self.now)
                 {
                     self.scheduler.on_small_write(self.now - began);
                 }
@@ -162,7 +162,7 @@ impl FileOp {
             Self::Write(_) => IoClass::Bulk,
             Self::Prepare(_) => IoClass::Background,
             Self::File(job) => match job.op.purpose() {
-                DiskPurpose::Consumer => IoClass::Awaited,
+                DiskPurpose::Consumer => IoClass::ConsumerRead,
                 DiskPurpose::Replica => IoClass::CatchUp,
                 DiskPurpose::Background => IoClass::Maintenance,
                 DiskPurpose::Check => IoClass::Background,

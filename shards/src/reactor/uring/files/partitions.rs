@@ -41,7 +41,7 @@ pub(in crate::reactor::uring) struct PartitionsDir {
     /// Open files that must be flushed before they may be closed, ordered by their last use.
     dirty: BTreeMap<u64, FileName>,
     /// The number of files that are being flushed so that they can be closed.
-    leaving: usize,
+    evicting: usize,
     uses: u64,
     open_max: usize,
     /// A counter that is incremented at the start and at the end of each file or folder removal. A disk operation reads
@@ -65,7 +65,7 @@ struct OpenFile {
     /// file is dirty.
     flushed: u64,
     /// Whether the file is being flushed so that it can be closed.
-    is_leaving: bool,
+    is_evicting: bool,
     /// The error of a failed eviction flush, which is the flush before a dirty file is closed. The error is reported
     /// when the log later flushes this file.
     failed: Option<DiskError>,
@@ -106,7 +106,7 @@ impl PartitionsDir {
             open: Map::default(),
             clean: BTreeMap::new(),
             dirty: BTreeMap::new(),
-            leaving: 0,
+            evicting: 0,
             uses: 0,
             open_max,
             removals: 0,
@@ -133,7 +133,7 @@ impl PartitionsDir {
         self.clean.remove(&open.last_use);
         self.dirty.remove(&open.last_use);
         let said = change(open);
-        if open.failed.is_none() && !open.is_leaving {
+        if open.failed.is_none() && !open.is_evicting {
             let is_clean = open.flushed == open.changes;
             let by_use = if is_clean { &mut self.clean } else { &mut self.dirty };
             by_use.insert(open.last_use, file);
@@ -154,7 +154,7 @@ impl PartitionsDir {
             last_use: 0,
             changes: 0,
             flushed: 0,
-            is_leaving: false,
+            is_evicting: false,
             failed: None,
             unwritten: None,
         };
@@ -194,20 +194,20 @@ impl PartitionsDir {
         if let Some(open) = self.open.remove(&file) {
             self.clean.remove(&open.last_use);
             self.dirty.remove(&open.last_use);
-            self.leaving -= usize::from(open.is_leaving);
+            self.evicting -= usize::from(open.is_evicting);
             self.closing.push(open.fd);
         }
     }
 
     /// If too many files are open, or fewer than `wanted` are leaving, picks a dirty file to evict and returns the flush
     /// to run before that file is closed.
-    pub(super) fn next_leaving(&mut self, wanted: usize) -> Option<FileFlush> {
-        if self.open.len() - self.leaving <= self.open_max && self.leaving >= wanted {
+    pub(super) fn next_to_evict(&mut self, wanted: usize) -> Option<FileFlush> {
+        if self.open.len() - self.evicting <= self.open_max && self.evicting >= wanted {
             return None;
         }
         let file = self.unused(&self.dirty)?;
-        self.leaving += 1;
-        self.update(file, |open| open.is_leaving = true);
+        self.evicting += 1;
+        self.update(file, |open| open.is_evicting = true);
         self.flush(file)
     }
 
@@ -221,7 +221,7 @@ impl PartitionsDir {
     /// Handles the completion of a flush that the log requested, and returns the result to report.
     ///
     /// The kernel reports a write error only once, possibly to the flush that precedes closing the file
-    /// ([`Self::next_leaving`]) or to that of a slice.
+    /// ([`Self::next_to_evict`]) or to that of a slice.
     /// - If that other flush has failed, its error is returned.
     /// - If that other flush is still running, a success proves nothing. The result is `None`, and the caller must
     ///   flush again.
@@ -234,7 +234,7 @@ impl PartitionsDir {
             return Some(result);
         }
         let open = &self.open[&flush.file];
-        if (open.is_leaving || self.slice_flushes.contains(&flush.file)) && result.is_ok() {
+        if (open.is_evicting || self.slice_flushes.contains(&flush.file)) && result.is_ok() {
             return None;
         }
         let result = open.failed.map_or(result, Err);
@@ -250,9 +250,9 @@ impl PartitionsDir {
     /// many are open.
     pub(super) fn left(&mut self, flush: FileFlush, result: Result<(), DiskError>) {
         if self.is_of(&flush) {
-            self.leaving -= 1;
+            self.evicting -= 1;
             self.update(flush.file, |open| {
-                open.is_leaving = false;
+                open.is_evicting = false;
                 match result {
                     Ok(()) => open.flushed = open.flushed.max(flush.changes),
                     Err(error) => open.failed = Some(error),
@@ -361,9 +361,9 @@ mod tests {
     fn a_file_that_was_written_to_is_flushed_before_it_is_closed() {
         let mut partitions = full();
         assert_eq!((partitions.open.len(), partitions.evicted), (3, 0));
-        let flush = partitions.next_leaving(0).unwrap();
+        let flush = partitions.next_to_evict(0).unwrap();
         assert_eq!(flush.file, file(0), "the least recently used");
-        assert!(partitions.next_leaving(0).is_none(), "one is enough");
+        assert!(partitions.next_to_evict(0).is_none(), "one is enough");
         partitions.left(flush, Ok(()));
         assert_eq!((partitions.open.len(), partitions.evicted), (2, 1));
         // A file that the log has flushed is closed without another flush.
@@ -377,11 +377,11 @@ mod tests {
     #[test]
     fn what_is_written_during_a_flush_needs_another() {
         let mut partitions = full();
-        let flush = partitions.next_leaving(0).unwrap();
+        let flush = partitions.next_to_evict(0).unwrap();
         partitions.changed(file(0));
         partitions.left(flush, Ok(()));
         assert_eq!(partitions.open.len(), 3);
-        assert_eq!(partitions.next_leaving(0).unwrap().file, file(0));
+        assert_eq!(partitions.next_to_evict(0).unwrap().file, file(0));
     }
 
     #[test]
@@ -397,10 +397,10 @@ mod tests {
     #[test]
     fn the_log_hears_of_a_flush_that_failed_before_it_asked() {
         let mut partitions = full();
-        let leaving = partitions.next_leaving(0).unwrap();
+        let evicting = partitions.next_to_evict(0).unwrap();
         let flush = partitions.flush(file(0)).unwrap();
         assert_eq!(partitions.flushed(&flush, Ok(())), None, "the other one may be told of what failed");
-        partitions.left(leaving, Err(DiskError::Io(5)));
+        partitions.left(evicting, Err(DiskError::Io(5)));
         assert!(partitions.find(file(0)).is_some(), "the file stays open with its error");
         assert_eq!(partitions.flushed(&flush, Ok(())), Some(Err(DiskError::Io(5))));
     }

@@ -21,7 +21,7 @@ use crate::log::disk::{DiskError, FileNo, OpNo, SECTOR};
 use crate::refusals::Feature;
 
 /// The number of zero bytes that one operation writes.
-const PIECE: usize = 1024 * 1024;
+const ZERO_WRITE_BYTES: usize = 1024 * 1024;
 
 /// A file gets no further zeros once this much bulk was written to the journal meanwhile. Bulk gains little from them,
 /// and will need the file before they are done.
@@ -39,7 +39,7 @@ impl ZeroBuffer {
     pub fn get(&mut self) -> Rc<AlignedBuf> {
         self.bulk_bytes = 0;
         self.buffer.upgrade().unwrap_or_else(|| {
-            let zeros = Rc::new(AlignedBuf::zeroed(PIECE));
+            let zeros = Rc::new(AlignedBuf::zeroed(ZERO_WRITE_BYTES));
             self.buffer = Rc::downgrade(&zeros);
             zeros
         })
@@ -109,7 +109,7 @@ impl PrepareJob {
     /// Returns how many zeros the current step may write.
     pub fn unwritten(&self) -> usize {
         if let PrepareStep::Zero { done } = self.step {
-            (self.size - done).min(PIECE as u64) as usize
+            (self.size - done).min(ZERO_WRITE_BYTES as u64) as usize
         } else {
             0
         }
@@ -131,7 +131,7 @@ impl PrepareJob {
             PrepareStep::Zero { done } => {
                 let len = u32::try_from(self.unwritten().min(bytes_max)).expect("a piece is 1 MiB");
                 // A file system that cannot allocate gets zeros in any case.
-                let zeros = self.zeros.get_or_insert_with(|| Rc::new(AlignedBuf::zeroed(PIECE)));
+                let zeros = self.zeros.get_or_insert_with(|| Rc::new(AlignedBuf::zeroed(ZERO_WRITE_BYTES)));
                 FileCall::Write { fd, from: zeros.as_ptr(), len, position: done }
             }
             PrepareStep::Flush => FileCall::Fsync(fd),

@@ -24,7 +24,7 @@ pub(super) struct FileRead {
     pub op: OpNo,
     buffer: ReadBuffer,
     /// The number of bytes to read. It is a multiple of the sector size. The buffer may be longer.
-    room: usize,
+    read_len: usize,
     /// The file position of the buffer's first byte: the requested position, rounded down to a sector boundary.
     position: u64,
     done: usize,
@@ -40,35 +40,45 @@ impl FileRead {
     pub fn new(op: OpNo, position: u64, len: usize, uncached: &DontCacheSupport) -> Self {
         assert!(len <= TRANSFER_MAX, "a read is at most TRANSFER_MAX");
         let skip = (position % SECTOR as u64) as usize;
-        let room = (skip + len).next_multiple_of(SECTOR);
+        let read_len = (skip + len).next_multiple_of(SECTOR);
         let position = position - skip as u64;
         let uncached = uncached.clone();
-        Self { op, buffer: ReadBuffer::new(room), room, position, done: 0, skip, len, uncached, flags: 0 }
+        Self {
+            op,
+            buffer: ReadBuffer::new(read_len),
+            read_len,
+            position,
+            done: 0,
+            skip,
+            len,
+            uncached,
+            flags: 0,
+        }
     }
 
     /// Whether the read must bypass the page cache, if its file is a segment.
     pub fn is_direct(&self) -> bool {
         match self.op.purpose() {
             DiskPurpose::Check => true,
-            DiskPurpose::Background => self.room >= LARGE_BYTES_MIN,
+            DiskPurpose::Background => self.read_len >= LARGE_BYTES_MIN,
             DiskPurpose::Replica | DiskPurpose::Consumer => false,
         }
     }
 
     /// Whether the read leaves nothing in the page cache, so that the kernel must not read ahead for it.
     pub fn is_uncached(&self) -> bool {
-        self.is_direct() || (self.op.purpose() == DiskPurpose::Replica && self.room >= LARGE_BYTES_MIN)
+        self.is_direct() || (self.op.purpose() == DiskPurpose::Replica && self.read_len >= LARGE_BYTES_MIN)
     }
 
     pub fn unread(&self) -> usize {
-        self.room - self.done
+        self.read_len - self.done
     }
 
     pub fn call(&mut self, fd: RawFd) -> FileCall {
         let start = self.buffer.as_ptr().wrapping_add(self.done);
-        let len = u32::try_from(self.room - self.done).expect("a read is at most TRANSFER_MAX");
+        let len = u32::try_from(self.read_len - self.done).expect("a read is at most TRANSFER_MAX");
         self.flags =
-            if self.op.purpose() == DiskPurpose::Consumer { 0 } else { self.uncached.flags(self.room) };
+            if self.op.purpose() == DiskPurpose::Consumer { 0 } else { self.uncached.flags(self.read_len) };
         FileCall::Read { fd, into: start, len, position: self.position + self.done as u64, flags: self.flags }
     }
 
@@ -83,7 +93,7 @@ impl FileRead {
                 (at_end || self.done >= self.skip + self.len).then_some(Ok(()))
             }
             Err(_) if is_transient(-result) => None,
-            Err(e) if self.uncached.refuses(self.flags, e) => None,
+            Err(e) if self.uncached.disable_if_unsupported(self.flags, e) => None,
             Err(e) => Some(Err(e)),
         }
     }
@@ -104,7 +114,7 @@ mod tests {
     #[test]
     fn a_read_ends_at_the_end_of_the_file() {
         let mut r = FileRead::new(OpNo(1), 5000, 10_000, &DontCacheSupport::default());
-        assert_eq!((r.position, r.skip, r.room), (4096, 904, 3 * SECTOR));
+        assert_eq!((r.position, r.skip, r.read_len), (4096, 904, 3 * SECTOR));
         assert_eq!(r.on_result(4096), None);
         assert_eq!(r.on_result(100), Some(Ok(())));
         assert_eq!(r.into_bytes().len(), 4196 - 904);

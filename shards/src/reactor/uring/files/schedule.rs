@@ -27,7 +27,7 @@ const TARGET_MIN: Duration = Duration::from_millis(1);
 /// How often a waiting shard looks again although nobody has woken it.
 const RETRY: Duration = Duration::from_millis(5);
 /// A shard that has not looked for this long is busy or paused, and is passed over.
-const ABSENT: Duration = Duration::from_millis(20);
+const UNRESPONSIVE_AFTER: Duration = Duration::from_millis(20);
 /// A shard tells the others how long it is urgent only in steps of this size, because they all read that figure.
 const URGENCY_STEP: Duration = Duration::from_millis(100);
 
@@ -35,7 +35,7 @@ const URGENCY_STEP: Duration = Duration::from_millis(100);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum IoClass {
     /// A read for a consumer.
-    Awaited,
+    ConsumerRead,
     /// A large write to the journal.
     Bulk,
     /// A read for a replica that is behind or damaged.
@@ -74,7 +74,7 @@ struct DeviceShard {
     urgent_until: AtomicU64,
     /// The earliest deadline in each direction, or `u64::MAX`, and when the shard last looked at its queues.
     deadlines: [AtomicU64; 2],
-    looked: AtomicU64,
+    last_polled: AtomicU64,
 }
 
 impl SharedDevice {
@@ -83,7 +83,7 @@ impl SharedDevice {
         let member = |_| DeviceShard {
             urgent_until: 0.into(),
             deadlines: [u64::MAX.into(), u64::MAX.into()],
-            looked: 0.into(),
+            last_polled: 0.into(),
         };
         Self {
             urgent_until: 0.into(),
@@ -115,7 +115,7 @@ pub(super) struct IoGrant {
     pub bytes: usize,
     direction: IoDirection,
     /// When the step began, if its duration shows whether the window has the right size.
-    timed: Option<Instant>,
+    sample_start: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
@@ -135,7 +135,7 @@ pub(super) struct DiskScheduler {
     urgent_until: Instant,
     is_window_fixed: bool,
     /// About the time of the fastest recent small durable write.
-    fastest: Duration,
+    fastest_write: Duration,
     /// The shards that are next in a direction in which there may be room now. The driver wakes them.
     pub to_wake: Vec<usize>,
 }
@@ -149,7 +149,7 @@ impl DiskScheduler {
             queued: 0,
             urgent_until: Instant::ZERO,
             is_window_fixed: false,
-            fastest: TARGET_MIN / TARGET_FACTOR,
+            fastest_write: TARGET_MIN / TARGET_FACTOR,
             to_wake: Vec::new(),
         }
     }
@@ -188,15 +188,16 @@ impl DiskScheduler {
     }
 
     /// Whether the device is scheduled and has no large write in flight.
-    pub fn is_clear(&self, now: Instant) -> bool {
+    pub fn can_sample_latency(&self, now: Instant) -> bool {
         self.is_any_urgent(now) && self.device.in_flight[IoDirection::Writes as usize].load(Relaxed) == 0
     }
 
     /// Learns how near the disk is from a small durable write that began while the device was clear. One that waited
     /// for a window would raise the target, and with it the window, without end.
     pub fn on_small_write(&mut self, took: Duration) {
-        self.fastest = took.min(self.fastest + self.fastest / 64 + Duration::from_micros(1));
-        let target = nanos((self.fastest * TARGET_FACTOR).max(TARGET_MIN));
+        self.fastest_write =
+            took.min(self.fastest_write + self.fastest_write / 64 + Duration::from_micros(1));
+        let target = nanos((self.fastest_write * TARGET_FACTOR).max(TARGET_MIN));
         if target.abs_diff(self.device.target.load(Relaxed)) > target / 32 {
             self.device.target.store(target, Relaxed);
         }
@@ -221,7 +222,7 @@ impl DiskScheduler {
     /// Counts a step that cannot wait, so that others do.
     pub fn take(&mut self, direction: IoDirection, bytes: usize) -> IoGrant {
         self.device.in_flight[direction as usize].fetch_add(bytes, Relaxed);
-        IoGrant { bytes, direction, timed: None }
+        IoGrant { bytes, direction, sample_start: None }
     }
 
     /// Returns an operation that may go on now. It has no grant if no shard on the device is urgent any more.
@@ -229,12 +230,12 @@ impl DiskScheduler {
         if self.queued == 0 {
             return None;
         }
-        self.device.shards[self.shard].looked.store(now.as_nanos(), Relaxed);
+        self.device.shards[self.shard].last_polled.store(now.as_nanos(), Relaxed);
         self.pop_from(now, IoDirection::Reads).or_else(|| self.pop_from(now, IoDirection::Writes))
     }
 
     fn pop_from(&mut self, now: Instant, direction: IoDirection) -> Option<(u32, Option<IoGrant>)> {
-        let (deadline, class) = self.announce(direction)?;
+        let (deadline, class) = self.publish_deadline(direction)?;
         let (slot, demand) = self.queues[direction as usize][class].steps[0];
         let mut grant = None;
         if self.is_any_urgent(now) {
@@ -250,15 +251,15 @@ impl DiskScheduler {
             let before =
                 self.device.in_flight[direction as usize].fetch_update(Relaxed, Relaxed, add).ok()?;
             let is_write = demand.is_divisible && demand.class != IoClass::Freeing;
-            let is_telling = is_write && before + bytes >= window / 2 && !self.is_window_fixed;
-            grant = Some(IoGrant { bytes, direction, timed: is_telling.then_some(now) });
+            let is_window_sample = is_write && before + bytes >= window / 2 && !self.is_window_fixed;
+            grant = Some(IoGrant { bytes, direction, sample_start: is_window_sample.then_some(now) });
         }
         let next = self.deadline(now, class);
         let queue = &mut self.queues[direction as usize][class];
         queue.steps.pop_front();
         queue.deadline = next;
         self.queued -= 1;
-        self.announce(direction);
+        self.publish_deadline(direction);
         if self.device.in_flight[direction as usize].load(Relaxed) < self.window_bytes() {
             self.wake_next(now, direction);
         }
@@ -266,7 +267,7 @@ impl DiskScheduler {
     }
 
     /// Publishes the earliest deadline in `direction`, and returns it with its class.
-    fn announce(&self, direction: IoDirection) -> Option<(Instant, usize)> {
+    fn publish_deadline(&self, direction: IoDirection) -> Option<(Instant, usize)> {
         let waiting =
             self.queues[direction as usize].iter().zip(0..).filter(|(queue, _)| !queue.steps.is_empty());
         let first = waiting.map(|(queue, class)| (queue.deadline, class)).min();
@@ -277,8 +278,9 @@ impl DiskScheduler {
 
     /// Returns the earliest deadline of the other shards, and whose it is.
     fn next_of_others(&self, now: Instant, direction: IoDirection) -> Option<(u64, usize)> {
-        let present =
-            self.others().filter(|(_, other)| now.as_nanos() < other.looked.load(Relaxed) + nanos(ABSENT));
+        let present = self.others().filter(|(_, other)| {
+            now.as_nanos() < other.last_polled.load(Relaxed) + nanos(UNRESPONSIVE_AFTER)
+        });
         let deadlines =
             present.map(|(shard, other)| (other.deadlines[direction as usize].load(Relaxed), shard));
         deadlines.filter(|(deadline, _)| *deadline != u64::MAX).min()
@@ -291,7 +293,7 @@ impl DiskScheduler {
 
     pub fn release(&mut self, now: Instant, grant: &IoGrant) {
         self.device.in_flight[grant.direction as usize].fetch_sub(grant.bytes, Relaxed);
-        if let Some(began) = grant.timed {
+        if let Some(began) = grant.sample_start {
             let (window, is_slow) =
                 (self.window_bytes(), nanos(now - began) > self.device.target.load(Relaxed));
             let next = if is_slow { window - window / 16 } else { window + window / 16 };
@@ -311,8 +313,8 @@ impl DiskScheduler {
         let queues = self.queues.iter_mut().flatten();
         let slots = queues.flat_map(|queue| queue.steps.drain(..)).map(|(slot, _)| slot).collect();
         self.queued = 0;
-        self.announce(IoDirection::Reads);
-        self.announce(IoDirection::Writes);
+        self.publish_deadline(IoDirection::Reads);
+        self.publish_deadline(IoDirection::Writes);
         slots
     }
 }
@@ -401,12 +403,12 @@ mod tests {
         let grant = first.take(IoDirection::Writes, MIB);
         second.push(START, 7, write(IoClass::Bulk));
         assert!(second.pop(START).is_none());
-        second.push(START, 8, IoDemand { direction: IoDirection::Reads, ..write(IoClass::Awaited) });
+        second.push(START, 8, IoDemand { direction: IoDirection::Reads, ..write(IoClass::ConsumerRead) });
         assert_eq!(second.pop(START).unwrap().0, 8, "reads do not wait for writes");
         first.release(START, &grant);
         assert_eq!(first.to_wake, [1]);
         first.push(START, 9, write(IoClass::Maintenance));
         assert!(first.pop(START).is_none());
-        assert_eq!(first.pop(START + ABSENT).unwrap().0, 9);
+        assert_eq!(first.pop(START + UNRESPONSIVE_AFTER).unwrap().0, 9);
     }
 }

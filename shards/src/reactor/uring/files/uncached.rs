@@ -35,7 +35,7 @@ impl DontCacheSupport {
 
     /// Returns whether `error` means that the file system does not support `flags`. If so, this method turns the flags
     /// off for later operations, and the caller must retry the failed operation without them.
-    pub(super) fn refuses(&self, flags: i32, error: DiskError) -> bool {
+    pub(super) fn disable_if_unsupported(&self, flags: i32, error: DiskError) -> bool {
         let is_refusal = flags != 0 && matches!(error, DiskError::Io(libc::EOPNOTSUPP | libc::EINVAL));
         self.is_refused.set(self.is_refused.get() || is_refusal);
         is_refusal

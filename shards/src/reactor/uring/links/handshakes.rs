@@ -21,7 +21,7 @@ use crate::reactor::uring::tls::{TlsLayer, wipe_stack};
 use crate::time::{Instant, LogLimit, TimerTable};
 
 /// Time limit for a whole handshake.
-const HANDSHAKE_MAX: Duration = Duration::from_secs(30);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum interval between checks for expired certificates. Checks repeat because the wall clock can jump.
 const EXPIRY_CHECK: Duration = Duration::from_secs(60);
 /// The first byte of a TLS handshake record.
@@ -72,7 +72,7 @@ impl ConnTable {
             return self.events.push(opened);
         };
         (conn.tls, conn.opening) = (tls, Some(Box::new(opened)));
-        self.handshakes.deadlines.set(slot, now + HANDSHAKE_MAX);
+        self.handshakes.deadlines.set(slot, now + HANDSHAKE_TIMEOUT);
     }
 
     /// Does pending TLS work for one connection: a handshake step, or verifying its certificate again. Then closes all
@@ -95,7 +95,7 @@ impl ConnTable {
                     continue;
                 }
                 Some(Err(_)) => "its certificate has expired: renew it".into(),
-                None => format!("it did not finish the handshake within {HANDSHAKE_MAX:?}"),
+                None => format!("it did not finish the handshake within {HANDSHAKE_TIMEOUT:?}"),
             };
             self.log_failure(now, slot, &why);
             self.begin_close(ring, slot, PendingClose { reason: CloseReason::Idle, flush: false });
@@ -138,7 +138,7 @@ impl ConnTable {
                     self.handshakes.deadlines.set(slot, now);
                     self.events.push(SocketEvent::Certificate(conn.id, certificate));
                 }
-                conn.take_in_plain(&early, &mut self.receive_budget, &mut self.events)?;
+                conn.ingest_plaintext(&early, &mut self.receive_budget, &mut self.events)?;
             }
         }
         if has_ended { Err(RecvFailure::Ended) } else { Ok(()) }

@@ -78,7 +78,7 @@ impl Default for LinkConfig {
 
 /// How long a client may stall in the middle of a large request before it is disconnected. This limit applies only
 /// while other requests wait for memory.
-const STALL_MAX: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum number of spare buffers kept for reuse by single-shot receives.
 const SPARE_MAX: usize = 64;
@@ -87,7 +87,7 @@ const SPARE_MAX: usize = 64;
 ///
 /// With few connections, a non-blocking system call per send gives lower latency. With many connections, one io_uring
 /// submission for all sends is cheaper: by 5 to 10 % with 64 clients that each wait for a response.
-const AT_ONCE_CONNECTIONS: usize = 4;
+const DIRECT_SEND_CONNECTIONS_MAX: usize = 4;
 
 /// Placeholder address for an in-process client, which has no socket.
 const NO_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
@@ -265,7 +265,7 @@ impl ConnTable {
             }
             return;
         }
-        let Some(place) = self.permits.take() else {
+        let Some(permit) = self.permits.take() else {
             self.counters.refused += 1;
             return;
         };
@@ -273,7 +273,7 @@ impl ConnTable {
             true => FrameAssembler::raw(),
             false => FrameAssembler::new(self.config.frame_bytes_max),
         };
-        let (slot, conn) = self.put(now, socket, RemoteKind::Client, listener, frames, Some(place));
+        let (slot, conn) = self.put(now, socket, RemoteKind::Client, listener, frames, Some(permit));
         self.slots[slot as usize].conn.as_mut().expect("it was just put there").duplex = duplex;
         let own_idle = duplex.and_then(|duplex| duplex.idle).unwrap_or(Duration::MAX);
         self.idle.set(slot, now + own_idle.min(self.config.connection_idle));
@@ -314,7 +314,7 @@ impl ConnTable {
         remote_kind: RemoteKind,
         listener: u8,
         frames: FrameAssembler,
-        place: Option<DescriptorPermit>,
+        permit: Option<DescriptorPermit>,
     ) -> (u32, ConnId) {
         let slot = self.free.pop().unwrap_or_else(|| {
             self.slots.push(ConnSlot { generation: 0, conn: None });
@@ -332,9 +332,9 @@ impl ConnTable {
             frames,
             recv: RecvInFlight::None,
             cancelled: false,
-            receive_on: true,
+            is_receive_enabled: true,
             is_held: false,
-            bulky: false,
+            expects_large_frames: false,
             reserved: 0,
             send: SendQueue::default(),
             duplex: None,
@@ -343,8 +343,8 @@ impl ConnTable {
             opening: None,
             closing: None,
             dirty: false,
-            moved_at: now,
-            _permit: place,
+            last_activity_at: now,
+            _permit: permit,
         }));
         self.mark(slot);
         (slot, id)
@@ -361,7 +361,7 @@ impl ConnTable {
 
     pub fn receive(&mut self, ring: &mut Ring, id: ConnId, on: bool) {
         let Some((slot, conn)) = self.find(id) else { return };
-        conn.receive_on = on;
+        conn.is_receive_enabled = on;
         if !on {
             conn.stop_receiving(ring);
         }
@@ -390,7 +390,7 @@ impl ConnTable {
     }
 
     /// Opens the in-process session for the program that embeds this node. The session has no socket.
-    pub fn open_inside(&mut self) {
+    pub fn open_in_process(&mut self) {
         self.events.push(SocketEvent::Client(ClientInput::Opened { conn: ConnId::INSIDE, peer: NO_ADDRESS }));
     }
 
@@ -399,7 +399,7 @@ impl ConnTable {
             self.events.push(SocketEvent::Client(ClientInput::Closed { conn: id, reason }));
             // It was closed because the node took long to be ready, or it ends with the shard.
             if reason != CloseReason::Stopping {
-                self.open_inside();
+                self.open_in_process();
             }
             return;
         }
@@ -424,16 +424,16 @@ impl ConnTable {
         self.advance_handshakes(ring, now);
         while let Some(slot) = self.idle.pop_due(now) {
             let conn = self.slots[slot as usize].conn.as_ref().expect("a free slot has no deadline");
-            let is_in_the_way = conn.reserved > 0 && self.receive_budget.is_short();
+            let is_in_the_way = conn.reserved > 0 && self.receive_budget.has_waiters();
             let usual = self.config.connection_idle;
             let own = conn
                 .duplex
                 .and_then(|duplex| duplex.idle)
                 .filter(|own| conn.closing.is_none() || *own < usual);
-            let idle_max = if is_in_the_way { STALL_MAX } else { own.unwrap_or(usual) };
-            let deadline = conn.moved_at + idle_max;
+            let idle_max = if is_in_the_way { STALL_TIMEOUT } else { own.unwrap_or(usual) };
+            let deadline = conn.last_activity_at + idle_max;
             if deadline > now {
-                let look_again = now + if conn.reserved > 0 { STALL_MAX } else { usual };
+                let look_again = now + if conn.reserved > 0 { STALL_TIMEOUT } else { usual };
                 self.idle.set(slot, deadline.min(look_again));
             } else {
                 self.begin_close(ring, slot, PendingClose { reason: CloseReason::Idle, flush: false });
@@ -447,14 +447,14 @@ impl ConnTable {
         let received_bytes = usize::try_from(c.result).unwrap_or(0);
         let mut fed = Ok(());
         if received_bytes > 0 {
-            conn.moved_at = now;
+            conn.last_activity_at = now;
             if conn.remote_kind == RemoteKind::Peer {
                 self.counters.peer_bytes_received += received_bytes as u64;
             }
         }
         if let Some(id) = c.buffer() {
             let buffers = self.buffers.as_mut().expect("a buffer comes from the ring of buffers");
-            fed = conn.take_in(buffers.bytes(id, received_bytes), &mut self.receive_budget, &mut self.events);
+            fed = conn.ingest(buffers.bytes(id, received_bytes), &mut self.receive_budget, &mut self.events);
             buffers.give_back(id);
         }
         if !c.more() {
@@ -463,16 +463,16 @@ impl ConnTable {
                 RecvInFlight::None => unreachable!("a receive completes once"),
                 RecvInFlight::Multi => {}
                 RecvInFlight::Single(buffer) => {
-                    fed = conn.take_in(&buffer[..received_bytes], &mut self.receive_budget, &mut self.events);
+                    fed = conn.ingest(&buffer[..received_bytes], &mut self.receive_budget, &mut self.events);
                     if self.spare.len() < SPARE_MAX {
                         self.spare.push(buffer);
                     }
                 }
                 RecvInFlight::Bulk(body) => {
-                    conn.take_in_bulk(body, received_bytes, &mut self.receive_budget, &mut self.events)
+                    conn.ingest_bulk(body, received_bytes, &mut self.receive_budget, &mut self.events)
                 }
                 RecvInFlight::Records(records) => {
-                    fed = conn.take_in_records(
+                    fed = conn.ingest_tls_records(
                         records,
                         received_bytes,
                         &mut self.receive_budget,
@@ -505,7 +505,7 @@ impl ConnTable {
     fn on_broken(&mut self, ring: &mut Ring, now: Instant, slot: u32, broken: RecvFailure) {
         let conn = self.slots[slot as usize].conn.as_mut().expect("only a connection breaks");
         let closing = match broken {
-            RecvFailure::Ended if conn.outlives_hang_up() => {
+            RecvFailure::Ended if conn.allows_half_close() => {
                 conn.has_input_ended = true;
                 conn.stop_receiving(ring);
                 self.receive_budget.release(&mut conn.reserved);
@@ -558,11 +558,11 @@ impl ConnTable {
         conn.send.on_completion(taken);
         if taken > 0 && conn.tls.is_some() {
             // `flush` reports the plaintext once all its records are sent.
-            conn.moved_at = now;
+            conn.last_activity_at = now;
         } else if taken > 0 {
             conn.sent(now, taken, &mut self.events);
             self.counters.sent(conn, taken);
-        } else if !is_transient(-c.result) && conn.outlives_hang_up() {
+        } else if !is_transient(-c.result) && conn.allows_half_close() {
             // The kernel may still hold frames of the client.
             conn.send.clear();
             self.events.push(SocketEvent::Duplex(conn.id, DuplexEvent::OutputBroken));
@@ -579,10 +579,10 @@ impl ConnTable {
             self.mark(slot);
         }
         let mut dirty = std::mem::take(&mut self.dirty);
-        let may_at_once = dirty.len() <= AT_ONCE_CONNECTIONS || !ring.batches_sends();
+        let may_at_once = dirty.len() <= DIRECT_SEND_CONNECTIONS_MAX || !ring.batches_sends();
         for slot in dirty.drain(..) {
-            let place = &mut self.slots[slot as usize];
-            let Some(conn) = &mut place.conn else { continue };
+            let entry = &mut self.slots[slot as usize];
+            let Some(conn) = &mut entry.conn else { continue };
             conn.dirty = false;
             if conn.closing.is_some_and(|c| !c.flush) {
                 conn.send.clear();
@@ -603,22 +603,22 @@ impl ConnTable {
                         self.handshakes.deadlines.cancel(slot);
                         wipe_stack();
                     }
-                    place.conn = None;
+                    entry.conn = None;
                     self.idle.cancel(slot);
                     self.free.push(slot);
                 }
-            } else if conn.receive_on
+            } else if conn.is_receive_enabled
                 && !conn.is_held
                 && !conn.has_input_ended
                 && matches!(conn.recv, RecvInFlight::None)
                 && !conn.waits_for_handshake()
             {
                 let had = conn.reserved;
-                if !conn.has_room(&mut self.receive_budget) {
+                if !conn.try_reserve_frame(&mut self.receive_budget) {
                     continue;
                 }
                 if had == 0 && conn.reserved > 0 {
-                    self.idle.set(slot, now + STALL_MAX);
+                    self.idle.set(slot, now + STALL_TIMEOUT);
                 }
                 let with = RecvOptions {
                     multi: self.buffers.is_some(),

@@ -21,14 +21,14 @@ use crate::refusals::Feature;
 
 /// The size of the submission queue, which is the largest number of operations that one system call submits. Further
 /// operations wait for the next event loop iteration.
-const SUBMISSIONS: u32 = 1024;
+const SQ_ENTRIES: u32 = 1024;
 
 /// The size of the completion queue. On overflow, the kernel buffers completions in its own memory, which is slower.
 /// The `overflows` counter records this.
-const COMPLETIONS: u32 = 8192;
+const CQ_ENTRIES: u32 = 8192;
 
 /// The operations for which this driver has no fallback. Linux 5.15 is the first to have them all.
-const NEEDED: [u8; 17] = [
+const REQUIRED_OPS: [u8; 17] = [
     opcode::Accept::CODE,
     opcode::AsyncCancel::CODE,
     opcode::Close::CODE,
@@ -350,7 +350,7 @@ fn build(kernel_use: KernelUse, sleep: SleepMode) -> Result<IoUring, StartError>
     };
     for way in ways.into_iter().filter(is_allowed) {
         let mut builder = IoUring::builder();
-        builder.setup_cqsize(COMPLETIONS).setup_clamp();
+        builder.setup_cqsize(CQ_ENTRIES).setup_clamp();
         if way != TaskRunMode::Plain {
             builder.setup_coop_taskrun().setup_taskrun_flag().setup_submit_all();
         }
@@ -361,7 +361,7 @@ fn build(kernel_use: KernelUse, sleep: SleepMode) -> Result<IoUring, StartError>
             // Without a polling thread this flag gets EINVAL, like a flag that the kernel does not know.
             builder.setup_sqpoll_cpu(0);
         }
-        match builder.build(SUBMISSIONS) {
+        match builder.build(SQ_ENTRIES) {
             Ok(uring) => return Ok(uring),
             Err(e) => {
                 let refused = e.raw_os_error() == Some(libc::EINVAL);
@@ -406,7 +406,7 @@ fn probe(uring: &IoUring) -> Result<KernelFeatures, StartError> {
 }
 
 impl KernelFeatures {
-    /// Returns the features of a kernel that `has` these operations, or `None` if it lacks one of [`NEEDED`].
+    /// Returns the features of a kernel that `has` these operations, or `None` if it lacks one of [`REQUIRED_OPS`].
     fn with(has: impl Fn(u8) -> bool) -> Option<Self> {
         // Multishot operations have no opcode of their own, so an opcode that came with the same kernel version
         // stands for them.
@@ -414,7 +414,7 @@ impl KernelFeatures {
         let v6_0 = has(opcode::SendZc::CODE);
         let v6_1 = has(opcode::SendMsgZc::CODE);
         let kernel = Self { accept_multi: v5_19, recv_multi: v5_19 && v6_0, msg_ring: v6_1 };
-        NEEDED.into_iter().all(has).then_some(kernel)
+        REQUIRED_OPS.into_iter().all(has).then_some(kernel)
     }
 }
 

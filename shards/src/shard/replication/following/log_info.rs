@@ -1,6 +1,6 @@
 //! What a follower tells its leader about its log, and what it does with the leader's offsets.
 
-use super::super::leader_offsets::JOIN_AGAIN;
+use super::super::leader_offsets::JOIN_RETRY;
 use super::super::{ReplicationTimer, ShardReplication};
 use super::LeaderLink;
 use crate::ids::{ConnId, Offset};
@@ -21,7 +21,7 @@ impl ShardReplication {
     }
 
     /// Tells a follower's leader of a change, once the subscription is accepted. Before that it would not be heard.
-    pub(in super::super) fn owe_log_info(&mut self, replicas: &Replicas, slot: Slot) {
+    pub(in super::super) fn schedule_log_info(&mut self, replicas: &Replicas, slot: Slot) {
         self.following.followed.entry(slot).and_modify(|followed| followed.owes_log_info = true);
         self.send_owed_log_info(replicas, slot);
     }
@@ -42,10 +42,10 @@ impl ShardReplication {
     ) {
         self.following.followed.entry(slot).and_modify(|followed| followed.owes_log_info = false);
         let mut log_info = replicas.log_info(slot);
-        log_info.is_stale |= self.ends_stale(slot);
-        log_info.relinquished_end.take_if(|_| !self.peer_can(conn, |peer| peer.vetoes));
-        if self.peer_can(conn, |peer| peer.repairs)
-            && let Some(encoder) = self.say(conn)
+        log_info.is_stale |= self.misses_tombstones(slot);
+        log_info.relinquished_end.take_if(|_| !self.peer_supports(conn, |peer| peer.supports_veto));
+        if self.peer_supports(conn, |peer| peer.repairs)
+            && let Some(encoder) = self.encoder_for(conn)
         {
             encoder.repair(handle, RepairMessage::LogInfo(log_info));
         }
@@ -66,11 +66,15 @@ impl ShardReplication {
                 return Err(StreamError::Impossible("an answer to a candidate from a leader"));
             }
             (RepairMessage::Stalled, _) => self.on_stalled(conn),
-            (RepairMessage::Succeed, Some(slot)) => self.succeed(replicas, slot, conn),
+            (RepairMessage::OfferLeadership, Some(slot)) => {
+                self.request_offered_leadership(replicas, slot, conn)
+            }
             (RepairMessage::Tail { from, last_epoch }, Some(slot)) => {
                 self.supply_tail(replicas, slot, (conn, handle), (from, last_epoch));
             }
-            (RepairMessage::RangeResponse(supply), _) => self.on_supply(replicas, (conn, handle), supply),
+            (RepairMessage::RangeResponse(supply), _) => {
+                self.on_range_response(replicas, (conn, handle), supply)
+            }
             (RepairMessage::RangeRequest(want), Some(slot)) => {
                 let agrees = self.subscription(slot).is_some();
                 self.supply(replicas, slot, (conn, handle), want, agrees);
@@ -78,9 +82,9 @@ impl ShardReplication {
             (RepairMessage::LeaderOffsets(leader_offsets), Some(slot)) => {
                 self.on_leader_offsets(replicas, slot, (conn, handle), leader_offsets)
             }
-            (RepairMessage::EpochsRequest, Some(slot)) => self.tell_epochs(replicas, slot, (conn, handle)),
+            (RepairMessage::EpochsRequest, Some(slot)) => self.send_epochs(replicas, slot, (conn, handle)),
             (RepairMessage::EpochsResponse(epochs), Some(slot)) => self.on_epochs(replicas, slot, &epochs),
-            (RepairMessage::StartAnew, _) | (_, None) => {}
+            (RepairMessage::ResetLog, _) | (_, None) => {}
         }
         Ok(())
     }
@@ -92,7 +96,7 @@ impl ShardReplication {
         (conn, handle): (ConnId, Handle),
         leader_offsets: LeaderOffsets,
     ) {
-        if !self.on_leader_removed(replicas, slot, (conn, handle), leader_offsets.removed) {
+        if !self.on_leader_tombstones_removed(replicas, slot, (conn, handle), leader_offsets.removed) {
             return;
         }
         let removal = &mut replicas.partitions[slot].removal;
@@ -151,7 +155,7 @@ impl ShardReplication {
                 join => {
                     self.after_flush.extend(join.map(|marker| (marker, slot)));
                     if join.is_none() {
-                        self.timers.set(ReplicationTimer::Join(slot), self.now + JOIN_AGAIN);
+                        self.timers.set(ReplicationTimer::Join(slot), self.now + JOIN_RETRY);
                     }
                     flushed_end = Offset(followed.epoch_start?.0.saturating_sub(1));
                 }

@@ -55,7 +55,7 @@ pub(super) struct FollowerSide {
     /// Links that may have to be opened or closed, or that have subscriptions to send.
     busy: BTreeSet<LeaderLinkId>,
     /// For logs that copy a compacted one, the checkpoint that says which tombstones they lack.
-    pub storing: Map<Slot, u64>,
+    pub removal_checkpoints: Map<Slot, u64>,
 }
 
 #[derive(Debug, Default)]
@@ -123,7 +123,7 @@ pub(super) struct InboundStream {
     /// Bytes of records that were received and not yet returned to the leader as flow-control credit.
     consumed: u32,
     /// Partitions whose acknowledgements are deferred because the stream has too many unsent bytes.
-    pub late_acks: Vec<Slot>,
+    pub deferred_acks: Vec<Slot>,
 }
 
 #[derive(Debug)]
@@ -180,7 +180,7 @@ impl ShardReplication {
 
     /// Stops following a partition.
     pub fn unfollow(&mut self, slot: Slot) {
-        self.set_ends_stale(slot, false);
+        self.set_misses_tombstones(slot, false);
         let following = &mut self.following;
         let Some(followed) = following.followed.remove(&slot) else { return };
         let handle = followed.handle.inspect(|handle| {
@@ -193,7 +193,7 @@ impl ShardReplication {
         following.busy.insert(followed.link);
         let conn = link.conn();
         if let (Some(conn), Some(handle)) = (conn, handle)
-            && let Some(encoder) = self.say(conn)
+            && let Some(encoder) = self.encoder_for(conn)
         {
             encoder.from_follower(FromFollower::Unsubscribe { handle });
         }
@@ -235,7 +235,7 @@ impl ShardReplication {
 
     /// Services the connections to leaders that need attention. It opens missing connections, sends pending
     /// subscription requests, and closes unused connections.
-    pub(super) fn work_links(&mut self, replicas: &mut Replicas) {
+    pub(super) fn service_links(&mut self, replicas: &mut Replicas) {
         if replicas.is_stopping {
             self.following.busy.clear();
         }
@@ -293,7 +293,7 @@ impl ShardReplication {
             link.asked.insert(slot);
         }
         self.send_log_info(replicas, slot, (conn, handle));
-        if let Some(encoder) = self.say(conn) {
+        if let Some(encoder) = self.encoder_for(conn) {
             let ask = Subscribe { handle, partition, leader_epoch, offset, last_epoch };
             encoder.from_follower(FromFollower::Subscribe(ask));
         }
@@ -307,7 +307,7 @@ impl ShardReplication {
             return self.close_stream(conn, CloseReason::Superseded);
         }
         let bytes = self.config.stream_credit_bytes;
-        if let Some(encoder) = self.say(conn) {
+        if let Some(encoder) = self.encoder_for(conn) {
             encoder.from_follower(FromFollower::Hello(hello));
             encoder.from_follower(FromFollower::Credit { bytes });
         }

@@ -18,7 +18,7 @@ use crate::shard::replicas::{Replicas, urgency};
 use crate::stream::{FromFollower, FromLeader, Handle, Messages, Refusal, StreamError, WithRepair};
 
 /// The delay before retrying an append that the log could not accept.
-const STALL_WAIT: Duration = Duration::from_millis(10);
+const APPEND_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// The minimum backoff exponent after the leader answers [`Refusal::Unavailable`]. That state tends to last, so even
 /// the first retry waits long.
@@ -41,7 +41,7 @@ impl ShardReplication {
     pub fn on_leader_frames(&mut self, replicas: &mut Replicas, conn: ConnId) -> Result<(), StreamError> {
         while let Some(inbox) = self.inbox(conn) {
             if let Some(records) = inbox.stalled.take()
-                && self.take_records(replicas, conn, records).is_err()
+                && self.append_from_leader(replicas, conn, records).is_err()
             {
                 self.stall(conn);
                 return Ok(());
@@ -82,7 +82,7 @@ impl ShardReplication {
         if std::mem::replace(&mut stream.receiving, false) {
             self.outputs.push_back(ReplicationOutput::Receive { conn, on: false });
         }
-        self.timers.set(ReplicationTimer::Stalled, self.now + STALL_WAIT);
+        self.timers.set(ReplicationTimer::Stalled, self.now + APPEND_RETRY_DELAY);
     }
 
     /// Retries the replicated appends for which the log had no room. Called after a journal flush, which may free room
@@ -120,7 +120,7 @@ impl ShardReplication {
         let mut kept = 0;
         if !replicas.storage.has_slack() {
             kept = window.div_ceil(CATCH_UP_SHARE);
-            self.timers.set(ReplicationTimer::Stalled, self.now + STALL_WAIT);
+            self.timers.set(ReplicationTimer::Stalled, self.now + APPEND_RETRY_DELAY);
         }
         let Some(inbox) = self.inbox(conn) else { return };
         let bytes = inbox.consumed.saturating_sub(kept);
@@ -128,7 +128,7 @@ impl ShardReplication {
             return;
         }
         inbox.consumed -= bytes;
-        if let Some(encoder) = self.say(conn) {
+        if let Some(encoder) = self.encoder_for(conn) {
             encoder.from_follower(FromFollower::Credit { bytes });
         }
     }
@@ -139,7 +139,7 @@ impl ShardReplication {
         conn: ConnId,
         message: WithRepair<FromLeader>,
     ) -> Result<Result<(), NoRoomInLog>, StreamError> {
-        if !self.is_greeted(conn) && !matches!(message, WithRepair::Plain(FromLeader::Hello(_))) {
+        if !self.has_received_hello(conn) && !matches!(message, WithRepair::Plain(FromLeader::Hello(_))) {
             return Err(StreamError::NotAStream);
         }
         let message = match message {
@@ -149,20 +149,20 @@ impl ShardReplication {
             }
         };
         match message {
-            FromLeader::Hello(hello) => self.greet(replicas, conn, hello)?,
+            FromLeader::Hello(hello) => self.on_hello(replicas, conn, hello)?,
             FromLeader::Accepted { handle, leader_epoch, ends } => {
                 if let Some(slot) = self.subscribed(replicas, conn, handle, leader_epoch) {
                     self.on_accepted(slot, ends.high_watermark);
                     self.send_owed_log_info(replicas, slot);
-                    self.awaits_epochs(replicas, slot);
-                    self.learn(replicas, slot, leader_epoch, ends);
+                    self.request_epochs_if_unconfirmed(replicas, slot);
+                    self.apply_leader_watermarks(replicas, slot, leader_epoch, ends);
                     self.wake_repair(replicas, slot);
                 }
             }
             FromLeader::Watermark { handle, ends } => {
                 let epoch = self.epoch_of_handle(replicas, handle);
                 if let Some(slot) = epoch.and_then(|epoch| self.subscribed(replicas, conn, handle, epoch)) {
-                    self.learn(replicas, slot, epoch.unwrap_or_default(), ends);
+                    self.apply_leader_watermarks(replicas, slot, epoch.unwrap_or_default(), ends);
                 }
             }
             FromLeader::Diverging { handle, epoch, end } => {
@@ -182,7 +182,7 @@ impl ShardReplication {
                 if let Some(inbox) = self.inbox(conn) {
                     inbox.consumed = inbox.consumed.saturating_add(bytes);
                 }
-                return Ok(self.take_records(
+                return Ok(self.append_from_leader(
                     replicas,
                     conn,
                     ReplicatedRecords { handle, epoch: leader_epoch, ends, batches },
@@ -226,7 +226,7 @@ impl ShardReplication {
         if let Some(link) = following.links.get_mut(&followed.link) {
             link.tries = 0;
         }
-        self.owe_ack(slot);
+        self.schedule_ack(slot);
     }
 
     fn on_refused(&mut self, replicas: &mut Replicas, slot: Slot, reason: Refusal) {
@@ -292,7 +292,7 @@ impl ShardReplication {
         let Some(&Follower { epoch, in_sync: is_in_sync, .. }) = partition.follower() else { return };
         let name = replicas.named(partition.id).to_string();
         let (Truncation::Cut { end: kept } | Truncation::Anew { start: kept }) = truncation;
-        if self.vetoes(replicas, slot, kept) || !self.may_truncate(replicas, slot, kept, epoch) {
+        if self.try_veto(replicas, slot, kept) || !self.may_truncate(replicas, slot, kept, epoch) {
             return self.resubscribe(slot, false);
         }
         match truncation {
@@ -330,7 +330,7 @@ impl ShardReplication {
             Truncation::Cut { .. } => false,
             Truncation::Anew { start } => {
                 marks::reach(RareBranch::LogRestarts);
-                self.begin_anew(replicas, slot, start)
+                self.reset_log(replicas, slot, start)
             }
         };
         self.resubscribe(slot, done);
@@ -338,12 +338,7 @@ impl ShardReplication {
 
     /// Empties the log, so that the next record gets offset `start`. That offset must not precede the log's current
     /// first offset. Returns whether the log changed.
-    pub(in super::super) fn begin_anew(
-        &mut self,
-        replicas: &mut Replicas,
-        slot: Slot,
-        start: Offset,
-    ) -> bool {
+    pub(in super::super) fn reset_log(&mut self, replicas: &mut Replicas, slot: Slot, start: Offset) -> bool {
         let partition = &replicas.partitions[slot];
         // The leader may have had other records at these offsets. If these counted as deleted, their producers' retries
         // would be acknowledged as duplicates (rule R38).
@@ -368,14 +363,20 @@ impl ShardReplication {
     }
 
     /// Applies the leader's high watermark and log start offset (rules R17 and R24 in the crate's README).
-    fn learn(&mut self, replicas: &mut Replicas, slot: Slot, epoch: LeaderEpoch, ends: ReadEnds) {
+    fn apply_leader_watermarks(
+        &mut self,
+        replicas: &mut Replicas,
+        slot: Slot,
+        epoch: LeaderEpoch,
+        ends: ReadEnds,
+    ) {
         let Some(partition) = replicas.partitions.get_mut(slot) else { return };
         let learnt = partition.learn(epoch, ends);
         if let Some(start) = learnt.start
             && replicas.storage.advance_start(self.now, slot, start).is_ok()
         {
             replicas.partitions[slot].start_at(start);
-            self.owe_ack(slot);
+            self.schedule_ack(slot);
         }
         if learnt.moved {
             replicas.settle(slot);
@@ -384,7 +385,7 @@ impl ShardReplication {
 
     /// Appends the batches that a leader has sent. If the log cannot accept all of
     /// them, the rest is kept in the stream's [`InboundStream`] and the result is an error.
-    fn take_records(
+    fn append_from_leader(
         &mut self,
         replicas: &mut Replicas,
         conn: ConnId,
@@ -421,19 +422,19 @@ impl ShardReplication {
         if let Some(followed) = self.following.followed.get_mut(&slot) {
             followed.tries = 0;
         }
-        self.learn(replicas, slot, epoch, ends);
+        self.apply_leader_watermarks(replicas, slot, epoch, ends);
         if replicas.partitions.get(slot).is_some_and(|p| p.durability() == Durability::Replicated) {
-            if replicas.must_slow_leader(slot) {
+            if replicas.must_throttle_leader(slot) {
                 self.after_flush.insert((replicas.storage.last_marker(), slot));
             } else {
-                self.owe_ack(slot);
+                self.schedule_ack(slot);
             }
         }
         Ok(())
     }
 
     pub(super) fn unsubscribe(&mut self, conn: ConnId, handle: Handle) {
-        if let Some(encoder) = self.say(conn) {
+        if let Some(encoder) = self.encoder_for(conn) {
             encoder.from_follower(FromFollower::Unsubscribe { handle });
         }
     }
@@ -485,7 +486,7 @@ impl ShardReplication {
     }
 
     /// Schedules an acknowledgement of the partition's progress, which is sent with the next frame to the leader.
-    pub fn owe_ack(&mut self, slot: Slot) {
+    pub fn schedule_ack(&mut self, slot: Slot) {
         let following = &mut self.following;
         if let Some(followed) = following.followed.get_mut(&slot)
             && followed.is_accepted
@@ -498,7 +499,7 @@ impl ShardReplication {
     /// Sends the acknowledgements that waited because the journal was behind.
     pub fn release_acks(&mut self) {
         for (_, slot) in self.after_flush.clone() {
-            self.owe_ack(slot);
+            self.schedule_ack(slot);
         }
     }
 
@@ -517,12 +518,12 @@ impl ShardReplication {
                 && stream.unsent_bytes > unsent_bytes_max
                 && let StreamSide::In(inbox) = &mut stream.side
             {
-                inbox.late_acks.push(slot);
+                inbox.deferred_acks.push(slot);
                 continue;
             }
             followed.owes_ack = false;
             let Some(ack) = self.progress(replicas, slot, handle) else { continue };
-            if let Some(encoder) = self.say(conn) {
+            if let Some(encoder) = self.encoder_for(conn) {
                 encoder.from_follower(FromFollower::Ack(ack));
             }
             self.flush_when_full(conn);

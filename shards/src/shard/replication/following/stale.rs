@@ -11,7 +11,7 @@ use crate::stream::Handle;
 impl ShardReplication {
     /// Takes the offset below which the leader's log may lack tombstones and markers. Returns whether the subscription
     /// goes on. Otherwise it has ended, and is made again.
-    pub(super) fn on_leader_removed(
+    pub(super) fn on_leader_tombstones_removed(
         &mut self,
         replicas: &mut Replicas,
         slot: Slot,
@@ -21,20 +21,20 @@ impl ShardReplication {
         let partition = &mut replicas.partitions[slot];
         let (start, end) = (partition.log_start(), partition.log_end());
         // The log holds records whose tombstones and markers it would never get.
-        let ends_stale = start < end && end < removed && partition.removal.applied < removed;
+        let misses_tombstones = start < end && end < removed && partition.removal.applied < removed;
         if start == end {
             let has_changed = removed > partition.removal.applied.max(start);
             (partition.removal.removed, partition.removal.applied) = (removed, removed);
             partition.removal.removable = partition.removal.removable.min(removed);
             if has_changed {
-                self.store_removal(replicas, slot);
+                self.checkpoint_tombstone_removal(replicas, slot);
             }
         }
         replicas.partitions[slot].removal.on_removed(removed);
-        let at_once = if ends_stale && !self.peer_can(conn, |peer| peer.vetoes) {
-            self.empty_stale(replicas, slot, removed)
-        } else if self.set_ends_stale(slot, ends_stale) {
-            if ends_stale {
+        let at_once = if misses_tombstones && !self.peer_supports(conn, |peer| peer.supports_veto) {
+            self.empty_stale_log(replicas, slot, removed)
+        } else if self.set_misses_tombstones(slot, misses_tombstones) {
+            if misses_tombstones {
                 marks::reach(RareBranch::LogEndsStale);
                 let name = replicas.named(replicas.partitions[slot].id);
                 self.log_event(LogLineKind::Emptied, format_args!(
@@ -43,7 +43,7 @@ impl ShardReplication {
             }
             // The leader sends no records to a subscription that says it is stale.
             true
-        } else if self.is_storing_removal(replicas, slot) {
+        } else if self.awaits_removal_checkpoint(replicas, slot) {
             false
         } else {
             return true;
@@ -54,14 +54,14 @@ impl ShardReplication {
     }
 
     /// Has the follower take no records until a checkpoint says which tombstones they lack.
-    fn store_removal(&mut self, replicas: &mut Replicas, slot: Slot) {
+    fn checkpoint_tombstone_removal(&mut self, replicas: &mut Replicas, slot: Slot) {
         marks::reach(RareBranch::CopyLacksTombstones);
-        self.following.storing.insert(slot, replicas.storage.checkpoint_soon());
+        self.following.removal_checkpoints.insert(slot, replicas.storage.checkpoint_soon());
     }
 
-    pub(in super::super) fn is_storing_removal(&self, replicas: &Replicas, slot: Slot) -> bool {
+    pub(in super::super) fn awaits_removal_checkpoint(&self, replicas: &Replicas, slot: Slot) -> bool {
         self.following
-            .storing
+            .removal_checkpoints
             .get(&slot)
             .is_some_and(|&checkpoint| !replicas.storage.has_checkpoint(checkpoint))
     }
@@ -70,14 +70,16 @@ impl ShardReplication {
     /// must ask again.
     pub(in super::super) fn resume_recopied(&mut self, replicas: &mut Replicas, slot: Slot) -> bool {
         // A crash before the next checkpoint leaves the log empty.
-        if !self.relinquish(replicas, slot) || !replicas.storage.void_entries(self.now, slot) {
+        if !self.ensure_marked_suspect(replicas, slot)
+            || !replicas.storage.invalidate_journal_entries(self.now, slot)
+        {
             return false;
         }
         marks::reach(RareBranch::StaleLogResumes);
         let removal = &mut replicas.partitions[slot].removal;
         removal.on_applied(removal.removed);
-        self.store_removal(replicas, slot);
-        self.set_ends_stale(slot, false);
+        self.checkpoint_tombstone_removal(replicas, slot);
+        self.set_misses_tombstones(slot, false);
         let (conn, handle) = self.subscription(slot).expect("the log was recopied from its leader");
         self.unsubscribe(conn, handle);
         self.resubscribe(slot, false);
@@ -85,10 +87,10 @@ impl ShardReplication {
     }
 
     /// Empties a stale log whose leader is too old to wait for its recopying. Returns whether it did.
-    fn empty_stale(&mut self, replicas: &mut Replicas, slot: Slot, removed: Offset) -> bool {
+    fn empty_stale_log(&mut self, replicas: &mut Replicas, slot: Slot, removed: Offset) -> bool {
         let partition = &replicas.partitions[slot];
         let (id, start, end) = (partition.id, partition.log_start(), partition.log_end());
-        if !self.relinquish(replicas, slot) || !self.cut(replicas, slot, start) {
+        if !self.ensure_marked_suspect(replicas, slot) || !self.cut(replicas, slot, start) {
             return false;
         }
         let name = replicas.named(id);

@@ -13,7 +13,7 @@ use crate::shard::replicas::Replicas;
 use crate::stream::{Handle, RangeRequest, RangeResponse, RepairMessage, ReplicaLogInfo};
 
 /// How long a replica may take to answer.
-const ANSWER_WAIT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A range that the other replicas are asked for, one after the other.
 #[derive(Debug)]
@@ -24,13 +24,13 @@ pub(super) struct RepairFetch {
     /// How many of the first `sources` may hold records that a removed tombstone deletes.
     stale: usize,
     /// Whether all other replicas are among those that answer.
-    hears_all: bool,
+    covers_all_replicas: bool,
     /// The first offset in the range that one of those who answered may have.
     resumes: Offset,
 }
 
 impl ShardReplication {
-    pub(super) fn on_wanted(&mut self, replicas: &mut Replicas, slot: Slot, range: Range<Offset>) {
+    pub(super) fn on_range_needed(&mut self, replicas: &mut Replicas, slot: Slot, range: Range<Offset>) {
         let Some(partition) = replicas.partitions.get(slot) else { return };
         let candidate = self.candidacies.all.get(&slot).filter(|candidate| candidate.is_best);
         let answers = candidate.into_iter().flat_map(|candidate| &candidate.answers);
@@ -44,9 +44,15 @@ impl ShardReplication {
         let sources: Vec<_> =
             others.into_iter().map(|(source, _)| source).chain(self.subscription(slot)).collect();
         let is_elected = candidate.is_some() || partition.is_leader();
-        let hears_all = is_elected && sources.len() == self.candidacies.others(slot).count();
+        let covers_all_replicas = is_elected && sources.len() == self.candidacies.others(slot).count();
         let Some(job) = &mut self.repairs.job else { return };
-        job.fetch = Some(RepairFetch { resumes: range.end, range: range.clone(), sources, stale, hears_all });
+        job.fetch = Some(RepairFetch {
+            resumes: range.end,
+            range: range.clone(),
+            sources,
+            stale,
+            covers_all_replicas,
+        });
         if job.is_aside {
             self.read_aside(replicas, slot, range);
         } else {
@@ -62,9 +68,9 @@ impl ShardReplication {
         };
         let Some(partition) = replicas.partitions.get(slot) else { return };
         // A deleted key may come back with a stale log's records, so they are taken only if no other copy is left.
-        let may_ask = fetch.hears_all || fetch.sources.len() > fetch.stale;
+        let may_ask = fetch.covers_all_replicas || fetch.sources.len() > fetch.stale;
         let Some(&(conn, handle)) = fetch.sources.last().filter(|_| may_ask) else {
-            return self.on_nobody_has(replicas);
+            return self.on_range_unavailable(replicas);
         };
         let Range { start: from, end: to } = fetch.range;
         // A log that was copied or rebuilt from compacted batches has never known of their aborted transactions.
@@ -73,28 +79,28 @@ impl ShardReplication {
         let forgotten = partition.ledger().map_or(Offset::ZERO, |ledger| ledger.forgotten.max(unseen));
         let anchor = partition.epoch_of(to).filter(|_| to < partition.log_end());
         let want = RangeRequest { from, to, cleaned: replicas.storage.cleaned(slot).max(forgotten), anchor };
-        match self.say(conn) {
+        match self.encoder_for(conn) {
             Some(encoder) => {
                 encoder.repair(handle, RepairMessage::RangeRequest(want));
-                self.timers.set(ReplicationTimer::RangeRequest, self.now + ANSWER_WAIT);
+                self.timers.set(ReplicationTimer::RangeRequest, self.now + RESPONSE_TIMEOUT);
             }
-            None => self.on_want_overdue(replicas),
+            None => self.on_range_timeout(replicas),
         }
     }
 
-    pub(in super::super) fn on_want_overdue(&mut self, replicas: &mut Replicas) {
+    pub(in super::super) fn on_range_timeout(&mut self, replicas: &mut Replicas) {
         // The rest after a repair in vain spares the disk, which was idle during the wait.
         if let Some(job) = &mut self.repairs.job {
-            job.began = (job.began + ANSWER_WAIT).min(self.now);
+            job.began = (job.began + RESPONSE_TIMEOUT).min(self.now);
         }
         if let Some(fetch) = self.repairs.job.as_mut().and_then(|job| job.fetch.as_mut()) {
             fetch.sources.pop();
-            fetch.hears_all = false;
+            fetch.covers_all_replicas = false;
             self.ask_next(replicas);
         }
     }
 
-    pub(in super::super) fn on_supply(
+    pub(in super::super) fn on_range_response(
         &mut self,
         replicas: &mut Replicas,
         source: (ConnId, Handle),
@@ -116,7 +122,7 @@ impl ShardReplication {
         if supply.batches.is_empty() {
             fetch.sources.pop();
             fetch.resumes = fetch.resumes.min(supply.resumes.max(supply.from.plus(1)));
-            fetch.hears_all &= supply.resumes > supply.from;
+            fetch.covers_all_replicas &= supply.resumes > supply.from;
             return self.ask_next(replicas);
         }
         let mut rest = &supply.batches[..];
@@ -145,27 +151,27 @@ impl ShardReplication {
         let job = self.repairs.job.as_mut().expect("the caller found it");
         job.fetch = None;
         job.is_given_up = start > replicas.partitions[job.slot].log_start()
-            && !replicas.delete_like_others(job.slot, start);
+            && !replicas.adopt_peer_log_start(job.slot, start);
         replicas.storage.cancel_rewrite();
     }
 
-    fn on_nobody_has(&mut self, replicas: &mut Replicas) {
+    fn on_range_unavailable(&mut self, replicas: &mut Replicas) {
         let job = self.repairs.job.as_mut().expect("the caller found it");
-        let (slot, RepairFetch { range, hears_all, resumes, .. }) =
+        let (slot, RepairFetch { range, covers_all_replicas, resumes, .. }) =
             (job.slot, job.fetch.take().expect("it asked"));
         // Reads get these offsets from the bucket once the log starts after them.
         let uploaded = replicas.partitions[slot].tiered.as_ref().map(|tiered| tiered.end.min(range.end));
         if let Some(end) = uploaded.filter(|end| *end > range.start) {
             return self.take_as_deleted(replicas, end);
         }
-        if hears_all && self.cut_uncommitted(replicas, slot, range.start) {
+        if covers_all_replicas && self.truncate_uncommitted(replicas, slot, range.start) {
             return replicas.storage.cancel_rewrite();
         }
         let job = self.repairs.job.as_mut().expect("the caller found it");
         let partition = &replicas.partitions[slot];
         let is_start_unknown = replicas.storage.damage(slot).is_some_and(|damage| damage.is_start_unknown);
         let repair = self.repairs.all.get_mut(&slot);
-        if hears_all && is_start_unknown && range.start == partition.log_start() {
+        if covers_all_replicas && is_start_unknown && range.start == partition.log_start() {
             return self.take_as_deleted(replicas, resumes);
         }
         // Only the elected replica gives records up. The others then copy that from it.
@@ -177,15 +183,15 @@ impl ShardReplication {
                 resumes.0 - 1
             );
             self.repairs.counts.lost_offsets += resumes.0 - range.start.0;
-            return self.supply_nothing(replicas, slot, range.start..resumes);
+            return self.supply_empty_batches(replicas, slot, range.start..resumes);
         }
-        repair.into_iter().filter(|_| hears_all).for_each(|repair| repair.on_no_source());
+        repair.into_iter().filter(|_| covers_all_replicas).for_each(|repair| repair.on_no_source());
         job.is_given_up = true;
         replicas.storage.cancel_rewrite();
     }
 
     /// Supplies batches without records for `range`.
-    pub(super) fn supply_nothing(&mut self, replicas: &mut Replicas, slot: Slot, range: Range<Offset>) {
+    pub(super) fn supply_empty_batches(&mut self, replicas: &mut Replicas, slot: Slot, range: Range<Offset>) {
         let (partition, mut fillers) = (&replicas.partitions[slot], Vec::new());
         let epoch = partition.epoch_of(range.end).unwrap_or_default();
         fill(partition, range.start, range.end, epoch, &mut fillers);

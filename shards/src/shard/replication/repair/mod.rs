@@ -32,7 +32,7 @@ use crate::shard::replicas::{RepairRead, Replicas};
 use crate::time::Instant;
 
 /// The delay while a log's files are busy.
-const BUSY_WAIT: Duration = Duration::from_millis(20);
+const BUSY_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How much of a repaired log is read at a time, and the pause between such reads.
 const DERIVE_BYTES: usize = 256 * 1024;
 const DERIVE_PAUSE: Duration = Duration::from_millis(1);
@@ -82,11 +82,11 @@ fn facts(replicas: &Replicas, slot: Slot, source: RepairSource) -> LogCondition<
 }
 
 impl ShardReplication {
-    pub fn on_directive(&mut self, replicas: &mut Replicas, directive: ShardCommand) {
+    pub fn on_shard_command(&mut self, replicas: &mut Replicas, directive: ShardCommand) {
         match directive {
             ShardCommand::Peers(peers) => {
                 self.peers = peers.iter().map(|peer| (peer.node, *peer)).collect();
-                replicas.storage.store_removed(self.all_veto());
+                replicas.storage.store_removed(self.all_support_veto());
                 self.decide_all(replicas);
             }
             ShardCommand::Elected(all) => {
@@ -129,7 +129,7 @@ impl ShardReplication {
                 }
             }
             RepairEvent::Changed => self.on_replica_changed(replicas, slot),
-            RepairEvent::Wanted(range) => self.on_wanted(replicas, slot, range),
+            RepairEvent::Wanted(range) => self.on_range_needed(replicas, slot, range),
             RepairEvent::Ended { range, is_done } => self.on_rewritten(replicas, slot, range, is_done),
         }
     }
@@ -143,8 +143,8 @@ impl ShardReplication {
         }
         let (id, lacks_producer_state) = (partition.id, partition.derived_end().is_some());
         let was_damaged = self.repairs.all.contains_key(&slot);
-        replicas.heed_suspicion(slot);
-        if lacks_producer_state || self.ends_stale(slot) || !replicas.holes(slot).is_empty() {
+        replicas.distrust_if_tail_suspect(slot);
+        if lacks_producer_state || self.misses_tombstones(slot) || !replicas.holes(slot).is_empty() {
             self.repairs.all.entry(slot).or_default();
             self.wake_repair(replicas, slot);
         } else if was_damaged {
@@ -156,8 +156,8 @@ impl ShardReplication {
                 format_args!("{}: the log is whole again", replicas.named(id)),
             );
         }
-        self.owe_log_info(replicas, slot);
-        self.agree_on_removal(replicas, slot);
+        self.schedule_log_info(replicas, slot);
+        self.advance_tombstone_removal(replicas, slot);
         if was_damaged {
             // Followers that lack the same range try again.
             self.broadcast_leader_offsets(replicas, slot);
@@ -169,7 +169,7 @@ impl ShardReplication {
     /// Lets a damaged replica try again soon. Call this when something has changed that may help it.
     pub(super) fn wake_repair(&mut self, replicas: &Replicas, slot: Slot) {
         let Some(repair) = self.repairs.all.get(&slot) else { return };
-        self.timers.set_at_latest(ReplicationTimer::Repair(slot), repair.rests_until().max(self.now));
+        self.timers.set_at_latest(ReplicationTimer::Repair(slot), repair.backoff_until().max(self.now));
         if replicas.partitions[slot].is_leader() {
             self.timers.set_at_latest(ReplicationTimer::Resign(slot), self.now + RESIGN_AFTER);
         }
@@ -179,15 +179,15 @@ impl ShardReplication {
         self.repairs.all.contains_key(&slot) || self.repairs.job.as_ref().is_some_and(|job| job.slot == slot)
     }
 
-    pub(super) fn ends_stale(&self, slot: Slot) -> bool {
-        self.repairs.all.get(&slot).is_some_and(|repair| repair.ends_stale)
+    pub(super) fn misses_tombstones(&self, slot: Slot) -> bool {
+        self.repairs.all.get(&slot).is_some_and(|repair| repair.misses_tombstones)
     }
 
     /// Sets whether a follower's log ends before tombstones that its leader may have removed. Returns whether that changed.
-    pub(super) fn set_ends_stale(&mut self, slot: Slot, ends_stale: bool) -> bool {
-        let has_changed = self.ends_stale(slot) != ends_stale;
+    pub(super) fn set_misses_tombstones(&mut self, slot: Slot, misses_tombstones: bool) -> bool {
+        let has_changed = self.misses_tombstones(slot) != misses_tombstones;
         if has_changed {
-            self.repairs.all.entry(slot).or_default().ends_stale = ends_stale;
+            self.repairs.all.entry(slot).or_default().misses_tombstones = misses_tombstones;
             self.timers.set_at_latest(ReplicationTimer::Repair(slot), self.now);
         }
         has_changed
@@ -217,7 +217,7 @@ impl ShardReplication {
         let log = facts(replicas, slot, source);
         let (step, end) = (repair.next(&log), log.offsets.end);
         if let Some(from) = repair.poll_derive(&log) {
-            let why = RepairRead::Derive(from, replicas.storage.last_cut(slot));
+            let why = RepairRead::Derive(from, replicas.storage.last_truncation(slot));
             replicas.read_for_repair(slot, from..end, DERIVE_BYTES, why);
         }
         let is_done = match step {
@@ -232,7 +232,7 @@ impl ShardReplication {
             RepairStep::Fill(_) | RepairStep::Recopy(_) => self.begin_job(replicas, slot, step, source),
         };
         if !is_done {
-            self.timers.set(ReplicationTimer::Repair(slot), self.now + BUSY_WAIT);
+            self.timers.set(ReplicationTimer::Repair(slot), self.now + BUSY_RETRY_DELAY);
         }
     }
 
@@ -249,7 +249,7 @@ impl ShardReplication {
                 // A transaction whose marker is lost with the tombstones would stay open. This also halts compaction,
                 // which would keep the files busy.
                 let partition = &mut replicas.partitions[slot];
-                if self.ends_stale(slot) || partition.derived_end().is_some() {
+                if self.misses_tombstones(slot) || partition.derived_end().is_some() {
                     partition.stop_deriving(partition.log_start());
                 }
                 replicas.storage.begin_recopy(slot, at)
@@ -261,7 +261,7 @@ impl ShardReplication {
             return false;
         }
         self.repairs.job = Some(RepairJob {
-            is_for_damage: !self.ends_stale(slot),
+            is_for_damage: !self.misses_tombstones(slot),
             ..RepairJob::new(slot, self.now, false)
         });
         let repair = self.repairs.all.get_mut(&slot).expect("the caller found it");
@@ -276,10 +276,10 @@ impl ShardReplication {
         let (has_no_source, due) =
             self.repairs.all.get_mut(&slot).expect("the caller found it").end_pass(self.now);
         let has_no_source = match self.stuck_followers_end(replicas, slot) {
-            Some(end) => !self.cut_uncommitted(replicas, slot, end),
+            Some(end) => !self.truncate_uncommitted(replicas, slot, end),
             None => has_no_source,
         };
-        if !self.gives_way(replicas, slot, has_no_source) && has_no_source {
+        if !self.try_yield_leadership(replicas, slot, has_no_source) && has_no_source {
             self.on_unrepairable(replicas, slot);
         }
         // Without other replicas, only an operator can change anything.
@@ -308,7 +308,7 @@ impl ShardReplication {
             self.repairs.counts.repairs += u64::from(is_done && job.is_for_damage);
             let outcome = match is_done {
                 true => RewriteOutcome::Done,
-                false if job.is_given_up => RewriteOutcome::InVain,
+                false if job.is_given_up => RewriteOutcome::NotSupplied,
                 false => RewriteOutcome::Cancelled,
             };
             self.on_segment_repaired(replicas, &job, outcome, range.end);
@@ -355,7 +355,7 @@ impl ShardReplication {
             RepairRead::Aside(from) => self.on_aside_read(replicas, slot, from, result),
             RepairRead::Derive(from, cut) => {
                 let holds = replicas.partitions[slot].derived_end() == Some(from)
-                    && replicas.storage.last_cut(slot) == cut;
+                    && replicas.storage.last_truncation(slot) == cut;
                 self.derive(replicas, slot, result.ok().filter(|_| holds).unwrap_or_default());
             }
         }

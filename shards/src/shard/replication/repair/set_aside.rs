@@ -16,7 +16,7 @@ use crate::stream::RangeRequest;
 
 impl ShardReplication {
     /// Returns whether the records from `from` on are set aside. If not, it begins that. The history of `epoch` lacks them.
-    pub(in super::super) fn has_set_aside(
+    pub(in super::super) fn ensure_set_aside(
         &mut self,
         replicas: &mut Replicas,
         slot: Slot,
@@ -33,7 +33,7 @@ impl ShardReplication {
             return true;
         }
         if self.repairs.job.is_none()
-            && let Some(folder) = replicas.storage.begin_aside(slot, committed.clone(), epoch)
+            && let Some(folder) = replicas.storage.begin_set_aside(slot, committed.clone(), epoch)
         {
             marks::reach(RareBranch::SetAside);
             self.repairs.job = Some(RepairJob::new(slot, self.now, true));
@@ -73,9 +73,9 @@ impl ShardReplication {
                 }
             }
             Err(ReadFault::Hole { to: resumes, .. }) => {
-                self.supply_nothing(replicas, slot, from..resumes.min(to))
+                self.supply_empty_batches(replicas, slot, from..resumes.min(to))
             }
-            _ => self.supply_nothing(replicas, slot, from..to),
+            _ => self.supply_empty_batches(replicas, slot, from..to),
         }
     }
 

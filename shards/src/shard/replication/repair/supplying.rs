@@ -60,7 +60,7 @@ impl ShardReplication {
             Ok(_) => (Bytes::new(), want.to),
         };
         let supply = RangeResponse { from: want.from, log_start: partition.log_start(), resumes, batches };
-        if let Some(encoder) = self.say(conn) {
+        if let Some(encoder) = self.encoder_for(conn) {
             encoder.repair(handle, RepairMessage::RangeResponse(supply));
         }
     }
@@ -84,7 +84,7 @@ pub(super) fn wanted(partition: &Partition, want: RangeRequest, batches: Vec<Byt
             return (base < partition.decided_end()).then_some(part);
         }
         let mut emptied = Vec::new();
-        batch::put_emptied(&mut emptied, &header, &part);
+        batch::put_header_only(&mut emptied, &header, &part);
         Some(emptied.into())
     });
     kept.collect::<Vec<_>>().concat().into()
