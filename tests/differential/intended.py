@@ -29,6 +29,7 @@ DIFFERENCES = [
     (r"(beyond the end|a bad acknowledgement in a fetch)/Share.*ErrorCode", codes([42], [121]),
      "A record that nobody has acquired yet is in a wrong state, like any other that the worker does not hold."),
     (r"DeadLetter\.Headers\[h\]", lambda d: d.kafka is None and d.beside["Value"], "The copy of a record keeps its headers."),
+    (r"DeadLetter\.Headers\[__dlq\.errors\.topic\.id\]", lambda d: d.kafka is None, "A dead letter names its topic by id too."),
     (r"made/DescribeShareGroupOffsets\..*\.Partitions\[1\]", lambda d: d.kafka is None,
      "A group has a start offset in all partitions of a topic as soon as it has one in any."),
     (r"twice/DeleteShareGroupOffsets\.Responses\[.*\]", lambda d: (d.kafka or d.ours)["ErrorCode"] == 3,
