@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use highwater_metadata::group_config::{DEAD_LETTERS_OWNER, ShareSettings};
+use highwater_metadata::group_config::{DEAD_LETTERS_PRINCIPAL, ShareSettings};
 use highwater_metadata::image::{FeatureLevel, Image, Topic};
 use highwater_metadata::request::Request;
 use highwater_metadata::security::acl::{Operation, Resource};
@@ -77,9 +77,9 @@ struct HostedQueueSet {
 }
 
 fn paging(image: &Image, limits: &QueueLimits) -> Paging {
-    if !limits.has_pages || image.supported_level() < FeatureLevel::SCHEDULES {
+    if !limits.has_pages || image.supported_level() < FeatureLevel::QUEUE_PAGES {
         Paging::Unsupported
-    } else if image.feature_level < FeatureLevel::SCHEDULES {
+    } else if image.feature_level < FeatureLevel::QUEUE_PAGES {
         Paging::Supported
     } else {
         Paging::Enabled
@@ -93,7 +93,7 @@ fn letters_to<'i>(
     (group, source): (&str, &Topic),
 ) -> Result<&'i Topic, String> {
     if let Some(owner) =
-        image.config_of_group(group).get(DEAD_LETTERS_OWNER).and_then(|text| Subject::from_setting(text))
+        image.config_of_group(group).get(DEAD_LETTERS_PRINCIPAL).and_then(|text| Subject::from_setting(text))
     {
         for (operation, topic) in [(Operation::Read, &*source.name), (Operation::Write, name)] {
             if !image.allows(&owner, operation, Resource::Topic(topic)) {
@@ -160,8 +160,7 @@ impl Guest for QueuesGuest {
             for (topic, subscription) in
                 group.iter().filter_map(|(id, own)| Some((view.topic_by_id(*id)?, own)))
             {
-                let letters =
-                    settings.dead_letters.as_ref().map(|to| letters_to(view, to, (name, topic)));
+                let letters = settings.dead_letters.as_ref().map(|to| letters_to(view, to, (name, topic)));
                 let policy = topic.config.get(CLEANUP_POLICY).or(view.cluster_config.get(CLEANUP_POLICY));
                 let is_compacted = policy.is_some_and(|policy| policy.contains("compact"));
                 for (index, state) in (0..).zip(&topic.partitions) {
@@ -293,7 +292,7 @@ impl HostedQueueSet {
                 Output::NewProducer(ticket) => cx.ask(Token(ticket.into()), Request::NewProducerId),
                 Output::EnablePaging => cx.ask(
                     LEVEL_REQUEST,
-                    Request::SetFeatureLevel { level: FeatureLevel::SCHEDULES.0, timeout: LEVEL_TIMEOUT },
+                    Request::SetFeatureLevel { level: FeatureLevel::QUEUE_PAGES.0, timeout: LEVEL_TIMEOUT },
                 ),
                 Output::Warn(group, words) => {
                     let topic = cx.view.topic_by_id(self.partition.topic).map(|topic| &*topic.name);

@@ -18,7 +18,7 @@ pub const DEAD_LETTERS: &str = "errors.deadletterqueue.topic.name";
 /// The setting that puts a record's content into its dead letter.
 pub const COPIES_RECORD: &str = "errors.deadletterqueue.copy.record.enable";
 /// Holds the [`Subject`] that has asked for dead letters, if ACLs applied to it. Clients neither see nor set this.
-pub const DEAD_LETTERS_OWNER: &str = "highwater.dead.letters.owner";
+pub const DEAD_LETTERS_PRINCIPAL: &str = "highwater.dead.letters.owner";
 const DEAD_LETTERS_PREFIX: &str = "dlq.";
 const HOUR_MS: u64 = 60 * 60 * 1000;
 
@@ -176,10 +176,10 @@ pub fn authorize_letters<E>(
     authorize: impl Fn(Operation, &str) -> Result<(), E>,
 ) -> Result<Result<(), Refusal>, E> {
     let op_of = |key: &str| changes.iter().rfind(|change| change.key == key).map(|change| &change.op);
-    if op_of(DEAD_LETTERS_OWNER).is_some() {
+    if op_of(DEAD_LETTERS_PRINCIPAL).is_some() {
         return Ok(Err(Refusal::new(
             Why::InvalidConfig,
-            format!("a group has no setting '{DEAD_LETTERS_OWNER}'"),
+            format!("a group has no setting '{DEAD_LETTERS_PRINCIPAL}'"),
         )));
     }
     let target = match (op_of(DEAD_LETTERS), op_of(COPIES_RECORD)) {
@@ -196,9 +196,11 @@ pub fn authorize_letters<E>(
     for topic in consumed.filter_map(|id| image.topic_by_id(*id)) {
         authorize(Operation::Read, &topic.name)?;
     }
-    if image.supported_level() >= FeatureLevel::SCHEDULES {
-        changes
-            .push(ConfigChange { key: DEAD_LETTERS_OWNER.into(), op: ConfigOp::Set(subject.to_setting()) });
+    if image.supported_level() >= FeatureLevel::QUEUE_PAGES {
+        changes.push(ConfigChange {
+            key: DEAD_LETTERS_PRINCIPAL.into(),
+            op: ConfigOp::Set(subject.to_setting()),
+        });
     }
     Ok(Ok(()))
 }
@@ -208,11 +210,13 @@ pub(crate) fn change(old: &GroupConfig, changes: &[ConfigChange]) -> Result<Grou
     let (mut new, invalid) = (old.clone(), |words| Refusal::new(Why::InvalidConfig, words));
     for ConfigChange { key, op } in changes {
         if key == DEAD_LETTERS {
-            new.remove(DEAD_LETTERS_OWNER);
+            new.remove(DEAD_LETTERS_PRINCIPAL);
         }
         match op {
             ConfigOp::Delete => new.remove(key),
-            ConfigOp::Set(value) if key == DEAD_LETTERS_OWNER && Subject::from_setting(value).is_some() => {
+            ConfigOp::Set(value)
+                if key == DEAD_LETTERS_PRINCIPAL && Subject::from_setting(value).is_some() =>
+            {
                 new.insert(key.clone(), value.clone())
             }
             ConfigOp::Set(value) => {

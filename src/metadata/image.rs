@@ -103,7 +103,7 @@ impl FeatureLevel {
     pub const PUSHES: Self = Self(12);
     /// At this level and above, the ledgers of queues may hold waiting records in pages, and the settings of a group
     /// name the user on whose behalf its dead letters are written.
-    pub const SCHEDULES: Self = Self(12);
+    pub const QUEUE_PAGES: Self = Self(12);
     /// The highest level that this release can read and write.
     pub const HIGHEST: Self = Self(12);
 }

@@ -41,7 +41,7 @@ pub struct Subscription {
     /// The topic's partitions at that time.
     pub(crate) partitions: u32,
     /// The partitions whose offsets an operator has set.
-    pub(crate) set: BTreeMap<u32, (Revision, u64)>,
+    pub(crate) offset_overrides: BTreeMap<u32, (Revision, u64)>,
 }
 
 /// Where a group begins in a partition. State of another origin is void.
@@ -56,7 +56,7 @@ pub struct Origin {
 impl Subscription {
     /// Returns the origin of a partition. One that was added later is consumed whole.
     pub fn origin(&self, index: u32) -> Origin {
-        match self.set.get(&index) {
+        match self.offset_overrides.get(&index) {
             Some(&(revision, offset)) => Origin { revision, offset: Some(offset) },
             None => Origin { revision: self.since, offset: (index >= self.partitions).then_some(0) },
         }
@@ -64,6 +64,6 @@ impl Subscription {
 
     /// Estimates its memory in the metadata of a node.
     pub fn bytes(&self) -> usize {
-        256 + 48 * self.set.len()
+        256 + 48 * self.offset_overrides.len()
     }
 }

@@ -156,7 +156,7 @@ async fn fetch_once<L: Log>(
     };
     partition.change(|of| {
         of.on_end(now(), log.end());
-        of.on_committed(committed);
+        of.advance_high_watermark(committed);
     });
     outcome
 }

@@ -87,7 +87,7 @@ pub use self::fetch::KIND;
 use self::fetch::{BYTES_MAX, EntriesRequest, SCHEMA};
 pub use self::log::{Entry, Log};
 use self::partition::{ManagedReplica, now};
-use self::replica_state::ManagedReplicaState;
+use self::replica_state::StandaloneReplicaState;
 pub use self::replica_state::{Assignment, Progress};
 use crate::handle::{Error, ErrorKind, Result};
 use crate::net::body::{open, seal};
@@ -160,7 +160,7 @@ impl<L: Log, N: Network> Manager<L, N> {
         if self.partition(id).is_ok() {
             return Err(Error::new(ErrorKind::Exists, format!("partition {id} is open already")));
         }
-        let state = ManagedReplicaState::new(now(), self.0.node, assignment, log.end(), log.start());
+        let state = StandaloneReplicaState::new(now(), self.0.node, assignment, log.end(), log.start());
         let partition = Rc::new(ManagedReplica::new(log, state));
         self.follow(id, &partition);
         self.0.partitions.borrow_mut().insert(id, partition);

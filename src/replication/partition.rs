@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 use highwater_shards::time::Instant;
 use tokio::sync::{Mutex, Notify};
 
-use super::replica_state::{ManagedReplicaState, Progress};
+use super::replica_state::{Progress, StandaloneReplicaState};
 
 /// Returns the runtime's time, which a test may have stopped.
 pub(super) fn now() -> Instant {
@@ -17,13 +17,13 @@ pub(super) fn now() -> Instant {
 pub(super) struct ManagedReplica<L> {
     /// The epoch changes only under this lock.
     pub log: Mutex<L>,
-    state: RefCell<ManagedReplicaState>,
+    state: RefCell<StandaloneReplicaState>,
     changed: Notify,
     pub is_closed: Cell<bool>,
 }
 
 impl<L> ManagedReplica<L> {
-    pub fn new(log: L, state: ManagedReplicaState) -> Self {
+    pub fn new(log: L, state: StandaloneReplicaState) -> Self {
         Self {
             log: Mutex::new(log),
             state: RefCell::new(state),
@@ -32,11 +32,11 @@ impl<L> ManagedReplica<L> {
         }
     }
 
-    pub fn look<T>(&self, look: impl FnOnce(&ManagedReplicaState) -> T) -> T {
+    pub fn look<T>(&self, look: impl FnOnce(&StandaloneReplicaState) -> T) -> T {
         look(&self.state.borrow())
     }
 
-    pub fn change<T>(&self, change: impl FnOnce(&mut ManagedReplicaState) -> T) -> T {
+    pub fn change<T>(&self, change: impl FnOnce(&mut StandaloneReplicaState) -> T) -> T {
         self.changed.notify_waiters();
         change(&mut self.state.borrow_mut())
     }

@@ -11,7 +11,7 @@ use highwater_shards::time::Instant;
 use serde::{Deserialize, Serialize};
 
 /// The program says when a node has lost entries, by taking it out of the ISR. So all have one registration.
-const REGISTERED: RegistrationEpoch = RegistrationEpoch(1);
+const FIXED_REGISTRATION: RegistrationEpoch = RegistrationEpoch(1);
 
 /// Who has a partition. The program keeps this where all nodes agree on it, such as in a
 /// [`raft::Store`](crate::raft::Store), and gives each new version to every replica's manager.
@@ -63,12 +63,12 @@ pub struct Progress {
     pub end: u64,
 }
 
-pub(super) struct ManagedReplicaState {
+pub(super) struct StandaloneReplicaState {
     pub progress: Progress,
-    leading: Option<ManagedLeaderState>,
+    leading: Option<StandaloneLeaderState>,
 }
 
-struct ManagedLeaderState {
+struct StandaloneLeaderState {
     in_sync: InSync,
     epoch_start: u64,
     /// The ISR change that waits to be committed or overtaken.
@@ -79,10 +79,10 @@ fn ends(end: u64) -> Ends {
     Ends { log: Offset(end), flushed: Offset(end) }
 }
 
-impl ManagedReplicaState {
+impl StandaloneReplicaState {
     pub fn new(now: Instant, node: NodeId, assignment: Assignment, end: u64, high_watermark: u64) -> Self {
         let in_sync = || InSync::new(node, now, &assignment.replicas, &assignment.isr);
-        let leading = (assignment.leader == node).then(|| ManagedLeaderState {
+        let leading = (assignment.leader == node).then(|| StandaloneLeaderState {
             in_sync: in_sync(),
             epoch_start: end,
             proposed: None,
@@ -129,16 +129,16 @@ impl ManagedReplicaState {
 
     /// Notes that a follower's log equals this one up to `end`.
     pub fn on_fetch(&mut self, now: Instant, follower: NodeId, end: u64) {
-        let Some(ManagedLeaderState { in_sync, .. }) = &mut self.leading else { return };
+        let Some(StandaloneLeaderState { in_sync, .. }) = &mut self.leading else { return };
         if in_sync.ends(follower).is_some_and(|known| known.log == Offset::ZERO || known.log.0 > end) {
-            in_sync.on_subscribed(follower, REGISTERED, Offset(end));
+            in_sync.on_subscribed(follower, FIXED_REGISTRATION, Offset(end));
         }
-        in_sync.on_progress(now, follower, REGISTERED, ends(end), Offset::ZERO);
+        in_sync.on_progress(now, follower, FIXED_REGISTRATION, ends(end), Offset::ZERO);
         self.advance();
     }
 
     /// Takes the leader's high watermark, once this log is known to match the leader's.
-    pub fn on_committed(&mut self, high_watermark: u64) {
+    pub fn advance_high_watermark(&mut self, high_watermark: u64) {
         self.progress.high_watermark =
             self.progress.high_watermark.max(high_watermark.min(self.progress.end));
     }
@@ -146,7 +146,7 @@ impl ManagedReplicaState {
     fn advance(&mut self) {
         let leading = self.leading.as_ref().filter(|_| self.has_enough_replicas());
         if let Some(common) = leading.and_then(|leading| leading.in_sync.common_end(Durability::Fsync)) {
-            self.on_committed(common.0);
+            self.advance_high_watermark(common.0);
         }
     }
 
@@ -160,7 +160,7 @@ impl ManagedReplicaState {
             log_end: Offset(*end),
             durability: Durability::Fsync,
         };
-        let status = |_| Some(NodeStatus { epoch: REGISTERED, eligible: true });
+        let status = |_| Some(NodeStatus { epoch: FIXED_REGISTRATION, eligible: true });
         if let Some(isr) = leading.in_sync.propose_isr(
             now,
             PartitionEpoch(assignment.version),

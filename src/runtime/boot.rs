@@ -173,26 +173,30 @@ pub(crate) fn boot_extended(
     let io = IoStatus::choose(&config.cores, &executors)?;
     io.log();
     let mut certificates = Certificates::load(config, listening).map_err(NodeError::Tls)?;
-    let shard_count = u16::try_from(plan.shards.len()).expect("the plan is bounded by its keys");
+    let shard_count = u16::try_from(plan.shards.len()).expect("the configuration bounds the shards");
     let reservations =
         Reservations::new(config.cores.reserved.clone(), shard_count).map_err(NodeError::Reserved)?;
     let data_dir = DataDir::hold(&config.storage.data_dir)?;
     if let Err(error) = reserve::prepare(data_dir.path()) {
         tracing::warn!(%error, "cannot reserve disk space for a start on a full disk");
     }
-    let MetadataFiles { store: found, raft: raft::RecoveredRaft { storage, mut image }, logs, rejoins } =
-        metadata_files::open(config, &data_dir)?;
+    let MetadataFiles {
+        store: unstarted,
+        raft: raft::RecoveredRaft { storage, mut image },
+        log_dir_id,
+        cluster_to_rejoin,
+    } = metadata_files::open(config, &data_dir)?;
     #[cfg(feature = "remote")]
     let bucket = super::bucket::OpenedBucket::new(&config.storage.remote, storage.is_new())?;
-    let restored_at = metadata_files::restored_at(data_dir.path(), &image);
+    let first_id = metadata_files::first_producer_id_after_restore(data_dir.path(), &image);
     let (events_sender, mut events) = mpsc::unbounded_channel();
     // The channel needs no bound: the store sends one event for
     // each work item that it gets, and their number is bounded.
-    let mut opened = found.begin(storage.disk(), storage.is_new(), move |event| {
+    let mut opened = unstarted.begin(storage.disk(), storage.is_new(), move |event| {
         let _ = events_sender.send(event);
     })?;
-    if let Some(owner) = DataDirOwner::of(&opened.identity, logs) {
-        owner.keep(data_dir.path());
+    if let Some(owner) = DataDirOwner::of(&opened.identity, log_dir_id) {
+        owner.persist(data_dir.path());
     }
     for (partition, shard) in opened.placements {
         image.put_local_shard(partition, shard);
@@ -240,7 +244,7 @@ pub(crate) fn boot_extended(
         commands: commands.downgrade(),
     };
     let cluster = ClusterSetup {
-        rejoins,
+        cluster_to_rejoin,
         ..cluster_setup(config, &opened.identity, storage, peers, balancer, shard_count)?
     };
     let roles = config.cluster.roles;
@@ -250,7 +254,7 @@ pub(crate) fn boot_extended(
         rack: config.cluster.rack.clone(),
         client: endpoint(&first.port),
         shard_clients: first.shard_ports.iter().map(endpoint).collect(),
-        disk: logs,
+        disk: log_dir_id,
         capabilities: Capabilities { voter: roles.voter, leader: roles.leader, replica: roles.replica },
         cluster: cluster.member.at.clone(),
         clean_stop: opened.identity.clean_stop,
@@ -269,7 +273,7 @@ pub(crate) fn boot_extended(
         },
         image,
     )
-    .with_producer_ids(u32::from_ne_bytes(entropy()?), restored_at)
+    .with_producer_ids(u32::from_ne_bytes(entropy()?), first_id)
     .with_memory(memory.of_control())
     .with_arrivals(arrivals)
     .with_reservations(reservations)
@@ -288,7 +292,7 @@ pub(crate) fn boot_extended(
         shards,
         store: opened.store,
         identity: opened.identity,
-        logs,
+        log_dir_id,
         store_events: events,
         commands: inbox,
         ready: ready_sender,
@@ -328,7 +332,7 @@ pub(crate) fn boot_extended(
                 #[cfg(feature = "metrics")]
                 guard,
             );
-            let ended = ended.map_err(|error| remedy.explain(error, rejoins.is_some()));
+            let ended = ended.map_err(|error| remedy.explain(error, cluster_to_rejoin.is_some()));
             drop(until_ended);
             ended
         })
@@ -381,7 +385,7 @@ fn cluster_setup(
         storage,
         peers,
         formed,
-        rejoins: None,
+        cluster_to_rejoin: None,
         balancer,
         shards,
         seed: u64::from_ne_bytes(entropy()?),

@@ -74,7 +74,7 @@ pub(super) struct ControlCore {
     pub store: Store,
     pub identity: Identity,
     /// The disk id with which the node registers.
-    pub logs: DiskId,
+    pub log_dir_id: DiskId,
     pub store_events: mpsc::UnboundedReceiver<StoreEvent>,
     pub commands: mpsc::Receiver<Command>,
     pub ready: watch::Sender<bool>,
@@ -450,9 +450,9 @@ impl ControlLoop {
             StoreEvent::Input(input) => self.handle(input),
             StoreEvent::ClusterKept => {
                 // Nothing is served yet, so the flush holds nobody up.
-                let owner =
-                    DataDirOwner::of(&self.core.identity, self.core.logs).expect("the node is in a cluster");
-                owner.keep(self.core.data_dir.path());
+                let owner = DataDirOwner::of(&self.core.identity, self.core.log_dir_id)
+                    .expect("the node is in a cluster");
+                owner.persist(self.core.data_dir.path());
                 let effects = self.cluster.start_raft().await?;
                 self.carry_out(effects)
             }

@@ -33,9 +33,9 @@ pub(super) struct MetadataFiles {
     pub store: store::UnstartedStore,
     pub raft: raft::RecoveredRaft,
     /// The disk id with which the node registers.
-    pub logs: DiskId,
+    pub log_dir_id: DiskId,
     /// The cluster of the partition logs, if the metadata is new and in no cluster yet.
-    pub rejoins: Option<ClusterId>,
+    pub cluster_to_rejoin: Option<ClusterId>,
 }
 
 /// What an operator can do about damaged metadata.
@@ -69,7 +69,7 @@ pub(super) fn open(config: &Config, data_dir: &DataDir) -> Result<MetadataFiles,
             let Some(known) = owner.filter(|_| remedy.has_other_seeds) else {
                 return Err(remedy.without_rejoining(&damage));
             };
-            known.keep(path);
+            known.persist(path);
             let folder = set_aside(path, &format!("{damage}. {}", remedy.replace())).map_err(failed)?;
             tracing::warn!("{damage}: moved the node's metadata to {}", folder.display());
             try_open(config, data_dir, &mut owner)?
@@ -121,7 +121,7 @@ fn try_open(
         return Err(missing(&log).into());
     }
     let new = match stored {
-        Some(stored) => disk_beside(stored.logs, u64::from_ne_bytes(entropy()?)),
+        Some(stored) => disk_beside(stored.log_dir_id, u64::from_ne_bytes(entropy()?)),
         None => DiskId(u128::from_ne_bytes(entropy()?)),
     };
     let raft = raft::open(&path.join(raft::FOLDER), new)?;
@@ -137,13 +137,13 @@ fn try_open(
         return Err(StoreError::Damaged { file: log, reason }.into());
     }
     let registered = raft.image.nodes.get(&config.cluster.node_id).map(|info| info.disk);
-    let mut known = stored.map(|stored| stored.logs).into_iter().chain(registered);
-    let logs = known.find(|logs| share_logs(*logs, disk)).unwrap_or(disk);
+    let mut known = stored.map(|stored| stored.log_dir_id).into_iter().chain(registered);
+    let log_dir_id = known.find(|id| share_logs(*id, disk)).unwrap_or(disk);
     Ok(MetadataFiles {
         store,
         raft,
-        logs,
-        rejoins: stored.filter(|_| named.is_none()).map(|stored| stored.cluster),
+        log_dir_id,
+        cluster_to_rejoin: stored.filter(|_| named.is_none()).map(|stored| stored.cluster),
     })
 }
 
@@ -178,7 +178,7 @@ fn set_aside(path: &Path, why: &str) -> io::Result<PathBuf> {
 
 /// Returns the first producer id that was free when the node was last restored from a backup, or 0 if it never was.
 /// `highwater restore node` leaves an empty file, and the first start after that notes the id in it.
-pub(super) fn restored_at(path: &Path, image: &Image) -> ProducerId {
+pub(super) fn first_producer_id_after_restore(path: &Path, image: &Image) -> ProducerId {
     let file = path.join(RESTORED);
     let Ok(noted) = fs::read(&file) else { return ProducerId(0) };
     String::from_utf8_lossy(&noted).parse().map(ProducerId).unwrap_or_else(|_| {
@@ -202,7 +202,7 @@ impl MetadataRemedy {
 
     /// Adds the remedy to the error with which a node has ended. Marks the data directory if its metadata must not be
     /// used again, because the next start might not find that out.
-    pub fn explain(&self, error: NodeError, rejoins: bool) -> NodeError {
+    pub fn explain(&self, error: NodeError, cluster_to_rejoin: bool) -> NodeError {
         let (node, status) = (self.node, error.exit_status());
         let marked = |error: NodeError| {
             DataDir::refuse(&self.path, &error.to_string());
@@ -216,7 +216,7 @@ impl MetadataRemedy {
             NodeError::Raft(RaftError::OlderCopy { .. } | RaftError::Diverged { .. }) => marked(error),
             NodeError::Forming(
                 Fatal::UnderOldIdentity { .. } | Fatal::Refused { why: JoinRefusal::DiskReplaced { .. }, .. },
-            ) if rejoins => damaged(self.refused(), status),
+            ) if cluster_to_rejoin => damaged(self.refused(), status),
             NodeError::Forming(Fatal::Refused {
                 why: JoinRefusal::DiskReplaced { known: VACANT, .. },
                 ..

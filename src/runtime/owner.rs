@@ -23,13 +23,13 @@ pub(super) struct DataDirOwner {
     pub cluster: ClusterId,
     pub node: NodeId,
     /// The disk id with which the node registers. It outlasts new metadata files, which get an id of their own.
-    pub logs: DiskId,
+    pub log_dir_id: DiskId,
 }
 
 impl DataDirOwner {
     /// Returns `None` while the node is in no cluster.
-    pub fn of(identity: &Identity, logs: DiskId) -> Option<Self> {
-        Some(Self { cluster: identity.cluster_id.parse().ok()?, node: identity.node, logs })
+    pub fn of(identity: &Identity, log_dir_id: DiskId) -> Option<Self> {
+        Some(Self { cluster: identity.cluster_id.parse().ok()?, node: identity.node, log_dir_id })
     }
 
     /// Returns `None` if the file is missing or damaged.
@@ -45,7 +45,7 @@ impl DataDirOwner {
     }
 
     /// Makes the file name this owner. A node runs without the file too, so a failure is only logged.
-    pub fn keep(self, data_dir: &Path) {
+    pub fn persist(self, data_dir: &Path) {
         if Self::read(data_dir) != Some(self)
             && let Err(error) = self.write(data_dir)
         {
@@ -60,7 +60,7 @@ mod tests {
 
     #[test]
     fn the_format_is_stable() {
-        let owner = DataDirOwner { cluster: ClusterId(1), node: NodeId(2), logs: DiskId(300) };
+        let owner = DataDirOwner { cluster: ClusterId(1), node: NodeId(2), log_dir_id: DiskId(300) };
         let bytes = envelope::seal(OWNER, &owner);
         assert_eq!(bytes[..12], [0x57, 0x48, 25, 0, 1, 0, 0, 0, 4, 0, 0, 0]);
         assert_eq!(bytes[16..], [1, 2, 0xac, 2]);

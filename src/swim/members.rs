@@ -178,7 +178,7 @@ impl MemberTable {
             since: now,
             suspicion: None,
             session: GossipSession {
-                needs_handshake: self.is_retired(record.boot),
+                needs_handshake: self.is_earlier_boot(record.boot),
                 ..GossipSession::default()
             },
             death_notified_at: None,
@@ -197,7 +197,7 @@ impl MemberTable {
         Some(slot)
     }
 
-    pub(super) fn is_retired(&self, boot: u64) -> bool {
+    pub(super) fn is_earlier_boot(&self, boot: u64) -> bool {
         self.retired.contains(&boot)
     }
 

@@ -130,7 +130,7 @@ impl DraftEntry {
     /// requests are already split into commands that are small enough.
     fn has_room(&self, step: &PlannedCommand) -> bool {
         self.is_empty()
-            || (self.bytes + step.weight <= ENTRY_BYTES_MAX
+            || (self.bytes + step.encoded_bytes <= ENTRY_BYTES_MAX
                 && self.partitions + step.partitions <= ENTRY_PARTITIONS_MAX)
     }
 }
@@ -440,7 +440,7 @@ impl Control {
                 }
                 continue;
             }
-            draft.bytes += step.weight;
+            draft.bytes += step.encoded_bytes;
             draft.partitions += step.partitions;
             part.steps.push((draft.outcomes.len(), step.slots));
             draft.entry.commands.push(step.command);

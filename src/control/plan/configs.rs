@@ -40,8 +40,8 @@ pub(super) fn alter(plan: &mut RequestPlan, resources: &[AlterConfig], context: 
                         super::tiers::check_changes(&topic.config, &changes, context)?;
                     }
                     let set = SetTopicConfig { topic: known(name, context.image)?, changes };
-                    let weight = set.weight();
-                    pack.add(plan, slot, set, weight, 0);
+                    let encoded_bytes = set.weight();
+                    pack.add(plan, slot, set, encoded_bytes, 0);
                 }
                 ConfigResource::Cluster => {
                     check_all(&changes)?;

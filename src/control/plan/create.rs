@@ -33,12 +33,12 @@ pub(super) fn topics(plan: &mut RequestPlan, topics: &[NewTopic], context: &mut 
                 continue;
             }
         };
-        let (weight, partitions) = (new.weight(), new.replicas.len());
+        let (encoded_bytes, partitions) = (new.weight(), new.replicas.len());
         room -= partitions;
         placement_input.add(&new.replicas);
         let (id, is_placed) = (new.id, !topic.assignment.is_empty());
-        if weight <= STEP_BYTES_MAX && partitions <= STEP_PARTITIONS_MAX {
-            pack.add(plan, slot, new, weight, partitions);
+        if encoded_bytes <= STEP_BYTES_MAX && partitions <= STEP_PARTITIONS_MAX {
+            pack.add(plan, slot, new, encoded_bytes, partitions);
             if is_placed {
                 pack.finish(plan);
                 plan.pin_last(id, PartitionIndex(0), context.image);
@@ -249,12 +249,12 @@ pub(super) fn partitions(plan: &mut RequestPlan, topics: &[MorePartitions], cont
                 continue;
             }
         };
-        let (weight, partitions) = (more.weight(), more.replicas.len());
+        let (encoded_bytes, partitions) = (more.weight(), more.replicas.len());
         room -= partitions;
         placement_input.add(&more.replicas);
         let (id, first) = (more.topic, more.first);
-        if weight <= STEP_BYTES_MAX && partitions <= STEP_PARTITIONS_MAX {
-            pack.add(plan, slot, more, weight, partitions);
+        if encoded_bytes <= STEP_BYTES_MAX && partitions <= STEP_PARTITIONS_MAX {
+            pack.add(plan, slot, more, encoded_bytes, partitions);
         } else {
             pack.finish(plan);
             let (staged, replicas) = plan.stage(context.node, more.topic, slot, more.replicas);

@@ -191,7 +191,7 @@ pub struct PlannedCommand {
     pub command: Command,
     pub slots: Vec<usize>,
     /// Upper bound on the command's size in a metadata log entry, in bytes.
-    pub weight: usize,
+    pub encoded_bytes: usize,
     /// Number of partitions that the command creates, changes or deletes.
     pub partitions: usize,
     /// Pins the partitions that the command creates, in the same entry.
@@ -284,8 +284,8 @@ impl RequestPlan {
     }
 
     fn push(&mut self, command: Command, slots: Vec<usize>, partitions: usize) {
-        let weight = command.weight();
-        self.steps.push_back(PlannedCommand { command, slots, weight, partitions, pin: None });
+        let encoded_bytes = command.weight();
+        self.steps.push_back(PlannedCommand { command, slots, encoded_bytes, partitions, pin: None });
     }
 
     /// Pins the partitions of `topic` from `first` on, which the last step creates.
@@ -294,7 +294,7 @@ impl RequestPlan {
             let pin =
                 Command::Balance(BalanceChange::Pin { topic, indexes: first.0..u32::MAX, is_pinned: true });
             let step = self.steps.back_mut().expect("a step creates the partitions");
-            step.weight += pin.weight();
+            step.encoded_bytes += pin.weight();
             step.pin = Some(pin);
         }
     }
@@ -306,11 +306,11 @@ impl RequestPlan {
         let needed = levels.zip(0..).filter(|&(_, slot)| self.slots[slot].is_none()).max();
         if let Some((level, slot)) = needed.filter(|&(level, _)| level > image.feature_level) {
             let command = Command::SetFeatureLevel(level);
-            let weight = command.weight();
+            let encoded_bytes = command.weight();
             self.steps.push_front(PlannedCommand {
                 command,
                 slots: vec![slot],
-                weight,
+                encoded_bytes,
                 partitions: 0,
                 pin: None,
             });
@@ -446,15 +446,15 @@ impl RequestPlan {
     ) -> (u32, Vec<Vec<NodeId>>) {
         let (mut at, mut part, mut bytes) = (0, Vec::new(), 0);
         for set in replicas {
-            let weight = replica_set(&set);
-            if part.len() >= STEP_PARTITIONS_MAX || bytes + weight > STEP_BYTES_MAX {
+            let encoded_bytes = replica_set(&set);
+            if part.len() >= STEP_PARTITIONS_MAX || bytes + encoded_bytes > STEP_BYTES_MAX {
                 let count = part.len();
                 let stage = Stage { by, topic, at, replicas: std::mem::take(&mut part) };
                 self.push(Command::Stage(stage), vec![slot], count);
                 at += u32::try_from(count).expect("bounded by STEP_PARTITIONS_MAX");
                 bytes = 0;
             }
-            bytes += weight;
+            bytes += encoded_bytes;
             part.push(set);
         }
         (at, part)

@@ -23,8 +23,8 @@ pub(super) fn reassign(plan: &mut RequestPlan, partitions: &[Reassignment], cont
             Ok(topic) => {
                 let new = NewReplicas { index: partition.index, replicas: replicas.clone() };
                 let new = ReassignTopic { topic, partitions: vec![new] };
-                let weight = new.weight();
-                pack.add(plan, slot, new, weight, 1);
+                let encoded_bytes = new.weight();
+                pack.add(plan, slot, new, encoded_bytes, 1);
             }
             Err(refusal) => plan.refuse(slot, refusal),
         }

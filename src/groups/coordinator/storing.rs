@@ -31,7 +31,7 @@ impl Coordinator {
         while let Some(name) = self.to_store.pop_first() {
             let Some(known) = self.groups.get_mut(&name) else { continue };
             let Some(slot) = self.slots.get(&slot_of(&name, self.slot_count)) else { continue };
-            let Some(update) = known.update() else { continue };
+            let Some(update) = known.pending_update() else { continue };
             let change = GroupChange { group: name.clone(), leader_epoch: slot.epoch, update };
             let weight = change.weight();
             if weight > CHANGE_BYTES_MAX {

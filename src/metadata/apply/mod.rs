@@ -191,7 +191,7 @@ impl Image {
                 changes.iter().map(|change| self.change_group(*node, change, delta)).collect(),
             ),
             Command::Security(change) => Outcome::Secured(self.change_security(change, delta)),
-            Command::Queue(change) => Outcome::Stored(self.change_queue(change, delta)),
+            Command::Queue(change) => Outcome::Stored(self.alter_group(change, delta)),
             Command::Tier(change) => Outcome::Stored(self.change_tiers(change, delta)),
             Command::Balance(change) => Outcome::Stored(self.change_balance(change, delta)),
             Command::Store(op) => Outcome::Stored(self.use_store(op, delta)),

@@ -20,7 +20,7 @@ const INHERITED_SETTINGS: [&str; 4] =
     ["highwater.commit", "highwater.durability", "min.insync.replicas", "unclean.leader.election.enable"];
 
 impl Image {
-    pub(super) fn change_queue(&mut self, change: &QueueChange, delta: &mut Delta) -> Result<(), Refusal> {
+    pub(super) fn alter_group(&mut self, change: &QueueChange, delta: &mut Delta) -> Result<(), Refusal> {
         let (name, invalid) =
             (change.group.as_str(), |words: String| Err(Refusal::new(Why::InvalidRequest, words)));
         if self.feature_level < FeatureLevel::QUEUES {
@@ -33,8 +33,8 @@ impl Image {
         match &change.edit {
             Edit::Configure(changes) => {
                 let config = group_config::change(self.config_of_group(name), changes)?;
-                if config.contains_key(group_config::DEAD_LETTERS_OWNER) {
-                    self.set_feature_level(self.feature_level.max(FeatureLevel::SCHEDULES), delta)?;
+                if config.contains_key(group_config::DEAD_LETTERS_PRINCIPAL) {
+                    self.set_feature_level(self.feature_level.max(FeatureLevel::QUEUE_PAGES), delta)?;
                 }
                 match config.is_empty() {
                     true => self.group_configs.remove(name),
@@ -57,11 +57,14 @@ impl Image {
                     return Err(Refusal::new(Why::LimitReached, words));
                 }
                 let partitions = topic.partitions.len() as u32;
-                let own =
-                    group.entry(*id).or_insert(Subscription { since, partitions, set: BTreeMap::new() });
+                let own = group.entry(*id).or_insert(Subscription {
+                    since,
+                    partitions,
+                    offset_overrides: BTreeMap::new(),
+                });
                 if let Edit::Seek(_, offsets) = &change.edit {
                     let known = offsets.iter().filter(|(index, _)| *index < partitions);
-                    own.set.extend(known.map(|&(index, offset)| (index, (since, offset))));
+                    own.offset_overrides.extend(known.map(|&(index, offset)| (index, (since, offset))));
                 }
                 self.grow_ledger(&topic, delta)?;
             }

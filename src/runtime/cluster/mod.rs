@@ -82,7 +82,7 @@ pub(in crate::runtime) struct ClusterSetup {
     /// The cluster that the node is already in, with its founding members. `None` if it is in no cluster.
     pub formed: Option<(ClusterId, Founders)>,
     /// The only cluster that the node may join, because it has partition logs of that cluster.
-    pub rejoins: Option<ClusterId>,
+    pub cluster_to_rejoin: Option<ClusterId>,
     pub balancer: BalancerSetup,
     pub shards: u16,
     pub seed: u64,
@@ -307,7 +307,7 @@ impl ClusterDriver {
             Some((cluster, founders)) => ClusterPhase::Persisting { cluster, founders, start },
             None => {
                 let config = FormingConfig { member: member.clone(), seeds: seeds.clone(), seed };
-                let forming = Forming::new(config).only_into(setup.rejoins);
+                let forming = Forming::new(config).only_into(setup.cluster_to_rejoin);
                 let forming = if may_vote { forming } else { forming.joins_only() };
                 ClusterPhase::Forming { forming: Box::new(forming), start }
             }

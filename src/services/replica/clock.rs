@@ -1,6 +1,6 @@
 //! The time that a leader gives its entries.
 //!
-//! The log's time never goes back. If a clock has taken it ahead, it goes on from there by the monotonic clock, or else no
+//! The log's time never goes back. If a leader's clock has taken it ahead, it goes on from there by the monotonic clock, or else no
 //! timer would be due until the node's clock had caught up.
 
 use highwater_shards::time::Instant;

@@ -197,7 +197,7 @@ impl Membership {
 
     /// Decides at random whether to probe a new suspect immediately. On average, each suspect gets [`SECOND_OPINIONS`]
     /// such probes from the whole cluster.
-    pub(crate) fn consider_second_opinion(&mut self, now: Instant, slot: MemberIndex) {
+    pub(crate) fn maybe_probe_suspect(&mut self, now: Instant, slot: MemberIndex) {
         let probes = &self.probes.in_flight;
         if self.config.extensions.second_opinion
             && !self.leaving

@@ -207,7 +207,7 @@ impl Membership {
     /// Sets up the sequence numbers and handshake state for a member that is new or has restarted.
     fn begin_session(&mut self, slot: MemberIndex) {
         let (id, boot) = (self.members.get(slot).id, self.members.get(slot).boot);
-        let needs_handshake = self.members.is_retired(boot);
+        let needs_handshake = self.members.is_earlier_boot(boot);
         let proven = self.hello.take_greeted_session(id, boot);
         self.members.get_mut(slot).session =
             proven.unwrap_or_else(|| self.hello.new_session(needs_handshake));
@@ -307,7 +307,7 @@ impl Membership {
             Status::Suspect if is.is_live() => {
                 self.suspect(now, slot, Some(accuser));
                 if is == Status::Alive {
-                    self.consider_second_opinion(now, slot);
+                    self.maybe_probe_suspect(now, slot);
                 }
             }
             Status::Dead if is.is_live() => self.mark_dead(now, slot, false),

@@ -4,7 +4,7 @@
 //! hard-linking the file into its folder. The file keeps the journal's format, and may hold batches of other
 //! partitions.
 //!
-//! [`SegmentViews`] presents each adopted file as a *view*: a virtual segment file with only this partition's batches. Reads,
+//! [`AdoptedReads`] presents each adopted file as a *view*: a virtual segment file with only this partition's batches. Reads,
 //! searches, truncations, compaction and rebuilds therefore handle only one format. The size of an adopted segment is
 //! the size of its view. A [`Layout`] maps byte ranges of the view to the journal file.
 //!
@@ -17,7 +17,7 @@ mod views;
 
 pub use layout::Layout;
 pub use scan::{ChunkScan, ChunkScanStop};
-pub(super) use views::{SegmentViews, ViewStep};
+pub(super) use views::{AdoptedReadStep, AdoptedReads};
 
 use super::disk::{ADOPTED, FileNo};
 

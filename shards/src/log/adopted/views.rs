@@ -39,7 +39,7 @@ const LAYOUT_BYTES_MAX: u32 = 16 * 1024 * 1024;
 /// Serves one shard's reads of adopted segments (hard-linked journal files). It converts the journal's data to the
 /// ordinary segment format.
 #[derive(Debug)]
-pub(in crate::log) struct SegmentViews {
+pub(in crate::log) struct AdoptedReads {
     extent_bytes: u32,
     cached_bytes_max: usize,
     reads: Map<OpNo, (ViewRead, ViewDiskRead)>,
@@ -84,7 +84,7 @@ enum ViewDiskRead {
 }
 
 /// The next step of a read: issue a disk operation, or deliver the result.
-pub(in crate::log) enum ViewStep {
+pub(in crate::log) enum AdoptedReadStep {
     Disk(DiskOp),
     Done(DiskEvent),
     Checked(OpNo, WindowContent),
@@ -105,13 +105,13 @@ impl ViewRead {
         }
     }
 
-    fn finish(self) -> ViewStep {
+    fn finish(self) -> AdoptedReadStep {
         // A small slice would keep a whole extent in memory, beyond the reader's budget.
-        ViewStep::Done(DiskEvent::Read { op: self.op, result: Ok(self.parts.concat().into()) })
+        AdoptedReadStep::Done(DiskEvent::Read { op: self.op, result: Ok(self.parts.concat().into()) })
     }
 }
 
-impl SegmentViews {
+impl AdoptedReads {
     pub fn new(extent_bytes: u32, cached_bytes_max: usize) -> Self {
         Self {
             extent_bytes,
@@ -128,7 +128,7 @@ impl SegmentViews {
     ///
     /// The exception is a read of an adopted segment (a journal file that is reused as a segment), or of its index.
     /// Such a read returns data that is converted to the normal segment or index format.
-    pub fn begin(&mut self, op: DiskOp) -> ViewStep {
+    pub fn begin(&mut self, op: DiskOp) -> AdoptedReadStep {
         let DiskOp::Read {
             op: number,
             file: file @ (FileName::Segment(name) | FileName::Index(name)),
@@ -136,10 +136,10 @@ impl SegmentViews {
             len,
         } = op
         else {
-            return ViewStep::Disk(op);
+            return AdoptedReadStep::Disk(op);
         };
         if !name.is_adopted() {
-            return ViewStep::Disk(op);
+            return AdoptedReadStep::Disk(op);
         }
         let (is_index, end) = (matches!(file, FileName::Index(_)), position + u64::from(len));
         let is_window = !is_index && matches!(number.purpose(), DiskPurpose::Consumer | DiskPurpose::Replica);
@@ -159,8 +159,8 @@ impl SegmentViews {
 
     /// Handles a disk completion, and resumes the request that was waiting for it. If no request was waiting, returns
     /// `event` unchanged.
-    pub fn handle(&mut self, event: DiskEvent, wall_ms: i64) -> ViewStep {
-        let DiskEvent::Read { op, result } = event else { return ViewStep::Done(event) };
+    pub fn handle(&mut self, event: DiskEvent, wall_ms: i64) -> AdoptedReadStep {
+        let DiskEvent::Read { op, result } = event else { return AdoptedReadStep::Done(event) };
         match (self.reads.remove(&op), result) {
             (Some((read, ViewDiskRead::Layout { len })), result) => {
                 self.on_layout(read, len, result, wall_ms)
@@ -174,11 +174,11 @@ impl SegmentViews {
             (Some((read, ViewDiskRead::Chunks(layout, extent, runs))), Ok(rest)) => {
                 self.on_chunks(read, layout, &extent, runs, rest)
             }
-            (_, result) => ViewStep::Done(DiskEvent::Read { op, result }),
+            (_, result) => AdoptedReadStep::Done(DiskEvent::Read { op, result }),
         }
     }
 
-    fn issue(&mut self, read: ViewRead, awaited: ViewDiskRead) -> ViewStep {
+    fn issue(&mut self, read: ViewRead, awaited: ViewDiskRead) -> AdoptedReadStep {
         let ViewRead { op, name, .. } = read;
         let (file, position, len) = match &awaited {
             ViewDiskRead::Layout { len } => (FileName::Index(name), 0, *len),
@@ -197,7 +197,7 @@ impl SegmentViews {
             }
         };
         self.reads.insert(op, (read, awaited));
-        ViewStep::Disk(DiskOp::Read { op, file, position, len })
+        AdoptedReadStep::Disk(DiskOp::Read { op, file, position, len })
     }
 
     fn on_layout(
@@ -206,7 +206,7 @@ impl SegmentViews {
         len: u32,
         result: Result<Bytes, DiskError>,
         wall_ms: i64,
-    ) -> ViewStep {
+    ) -> AdoptedReadStep {
         let (name, bytes) = (read.name, result.unwrap_or_default());
         if let Some(layout) = Layout::parse(&name, &bytes) {
             return self.keep_layout(read, layout);
@@ -225,7 +225,7 @@ impl SegmentViews {
         mut layout: Layout,
         len: u32,
         window: Bytes,
-    ) -> ViewStep {
+    ) -> AdoptedReadStep {
         let is_last = window.len() < len as usize;
         let stopped = scan.scan(window, |chunk, header, batch| {
             let next = layout.end().0.plus(header.offsets());
@@ -244,7 +244,7 @@ impl SegmentViews {
         self.keep_layout(read, layout)
     }
 
-    fn keep_layout(&mut self, read: ViewRead, layout: Layout) -> ViewStep {
+    fn keep_layout(&mut self, read: ViewRead, layout: Layout) -> AdoptedReadStep {
         let layout = Arc::new(layout);
         if self.layouts.len() == LAYOUTS_MAX {
             self.layouts.pop_front();
@@ -259,7 +259,7 @@ impl SegmentViews {
         layout: Arc<Layout>,
         extent: &ChunkExtent,
         chunks: Bytes,
-    ) -> ViewStep {
+    ) -> AdoptedReadStep {
         let len = (extent.in_view.end - extent.in_view.start) as usize;
         let (mut frames, seed) = (BytesMut::with_capacity(len), Seed::of_segment(&read.name));
         let mut scan = ChunkScan::new(read.name);
@@ -292,7 +292,7 @@ impl SegmentViews {
         extent: &ChunkExtent,
         mut runs: Vec<Bytes>,
         rest: Bytes,
-    ) -> ViewStep {
+    ) -> AdoptedReadStep {
         let (rest_at, is_all_read) = (extent.in_file.start + len_of(&runs), runs.is_empty());
         runs.extend(Some(rest.clone()).filter(|rest| !rest.is_empty()));
         let Some(ExtentBatches { content, is_copy }) =
@@ -309,11 +309,11 @@ impl SegmentViews {
         if is_copy && !rest.is_empty() {
             self.chunks.keep(read.name, rest_at, rest);
         }
-        ViewStep::Checked(read.op, content)
+        AdoptedReadStep::Checked(read.op, content)
     }
 
     /// Continues the request with cached data. Returns the finished result, or the next disk read if data is missing.
-    fn go_on(&mut self, mut read: ViewRead, layout: Arc<Layout>) -> ViewStep {
+    fn go_on(&mut self, mut read: ViewRead, layout: Arc<Layout>) -> AdoptedReadStep {
         if read.is_index {
             read.take(0, &layout.index());
             return read.finish();

@@ -251,8 +251,8 @@ impl Journal {
 
     /// Continues in the next file, with an empty chunk, unless that would have to wait for the disk. Once the marker is
     /// flushed, a checkpoint needs no earlier file.
-    pub(super) fn leave_file(&mut self, now: Instant) -> Option<Marker> {
-        self.writer.as_mut()?.leave_file(now)
+    pub(super) fn roll_file(&mut self, now: Instant) -> Option<Marker> {
+        self.writer.as_mut()?.roll_file(now)
     }
 
     /// Returns where recovery must start in order to replay everything from `lsn` on. Returns `None` until the journal

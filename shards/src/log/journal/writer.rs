@@ -280,8 +280,8 @@ impl JournalWriter {
         }
     }
 
-    /// See [`super::Journal::leave_file`].
-    pub fn leave_file(&mut self, now: Instant) -> Option<Marker> {
+    /// See [`super::Journal::roll_file`].
+    pub fn roll_file(&mut self, now: Instant) -> Option<Marker> {
         let is_ready = self.files.is_ready(FileNo(self.next.file.0 + 1)) && !self.cannot_grow();
         if self.stop != JournalShutdown::No
             || self.disk_full_retry_at.is_some()

@@ -131,7 +131,7 @@ impl Storage {
     /// For each journal file that has just filled, selects the logs that may hard-link the file as a segment.
     ///
     /// Also resumes the logs that no longer need to wait for such a link.
-    pub(super) fn step_adoptions(&mut self, noted: &dyn ReplicationStateSource) {
+    pub(super) fn step_adoptions(&mut self, replicas: &dyn ReplicationStateSource) {
         while let Some(file) = self.journal.as_mut().and_then(|journal| journal.poll_full_file()) {
             self.offer(file);
         }
@@ -141,7 +141,7 @@ impl Storage {
         for at in (0..self.adoptions.waiting.len()).rev() {
             let slot = self.adoptions.waiting[at];
             let has_note = self.log(slot).is_some_and(|log| log.early_start(self.flushed).is_some());
-            if has_note || self.route(slot, noted) != MoveMethod::Wait {
+            if has_note || self.route(slot, replicas) != MoveMethod::Wait {
                 self.adoptions.waiting.swap_remove(at);
                 self.resume_work(slot);
             }
@@ -204,7 +204,7 @@ impl Storage {
     }
 
     /// Decides how the log's next batch gets from the journal into a segment.
-    pub(super) fn route(&self, slot: Slot, noted: &dyn ReplicationStateSource) -> MoveMethod {
+    pub(super) fn route(&self, slot: Slot, replicas: &dyn ReplicationStateSource) -> MoveMethod {
         let copy_all = MoveMethod::Copy(self.flushed);
         let Some(log) = self.live(slot).filter(|log| !log.config.compact && !self.adoptions.is_unsupported)
         else {
@@ -239,7 +239,7 @@ impl Storage {
         if cut.chunk >= begin {
             return MoveMethod::Copy(end);
         }
-        if unmoved_in(log, file).next_back().is_some_and(|last| last.next > noted.high_watermark(slot)) {
+        if unmoved_in(log, file).next_back().is_some_and(|last| last.next > replicas.high_watermark(slot)) {
             return if may_wait { MoveMethod::Wait } else { MoveMethod::Copy(end) };
         }
         // What was copied already would take its space twice.

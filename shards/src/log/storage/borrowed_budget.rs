@@ -62,7 +62,7 @@ impl Storage {
         self.borrowed_budget.as_ref()?.due.filter(|_| self.is_running())
     }
 
-    pub(super) fn step_borrowing(&mut self) {
+    pub(super) fn step_borrowed_budget(&mut self) {
         let (now, unmoved) = (self.now, self.unmoved_bytes);
         let Some(borrowed_budget) = self
             .borrowed_budget

@@ -275,7 +275,7 @@ impl Storage {
     }
 
     /// Continues the checkpoint in progress, or begins one if it is due.
-    pub(super) fn step_checkpoint(&mut self, noted: &dyn ReplicationStateSource) {
+    pub(super) fn step_checkpoint(&mut self, replicas: &dyn ReplicationStateSource) {
         if matches!(self.checkpoints.state, CheckpointPhase::Idle) {
             self.begin_checkpoint();
         }
@@ -286,7 +286,7 @@ impl Storage {
             }
         }
         if matches!(self.checkpoints.state, CheckpointPhase::Syncing(_)) {
-            self.step_syncs(noted);
+            self.step_syncs(replicas);
         }
         if let CheckpointPhase::Flushing(EncodedCheckpoint { noted, .. }) = &self.checkpoints.state
             && noted.chunk <= self.flushed
@@ -396,7 +396,7 @@ impl Storage {
         if is_under_pressure { max } else { max.min(SYNCS_WITHOUT_PRESSURE) }
     }
 
-    fn step_syncs(&mut self, noted: &dyn ReplicationStateSource) {
+    fn step_syncs(&mut self, replicas: &dyn ReplicationStateSource) {
         let CheckpointPhase::Syncing(mut syncing) = std::mem::take(&mut self.checkpoints.state) else {
             unreachable!("the caller saw it");
         };
@@ -407,7 +407,7 @@ impl Storage {
             let done = syncing.open.iter().find(|(_, open)| open.left == 0).map(|(&slot, _)| slot);
             if let Some(slot) = done {
                 let open = syncing.open.remove(&slot).expect("it was just found");
-                self.encode(&mut syncing, noted, slot, open);
+                self.encode(&mut syncing, replicas, slot, open);
                 continue;
             }
             let is_full = syncing.open.len() >= syncing.syncs_max;
@@ -418,7 +418,7 @@ impl Storage {
             turns = turns.saturating_sub(1 + segments / LOG_COST_IN_SEGMENTS);
             let slot = Slot(u32::try_from(syncing.next).expect("slots are 32 bits"));
             syncing.next += 1;
-            self.begin_log_checkpoint(&mut syncing, slot, self.removed_to_store(noted, slot));
+            self.begin_log_checkpoint(&mut syncing, slot, self.removed_to_store(replicas, slot));
         }
         self.checkpoints.state = match syncing.open.is_empty() && syncing.in_flight == 0 {
             true if syncing.failed => CheckpointPhase::Idle,
@@ -515,15 +515,15 @@ impl Storage {
     fn encode(
         &mut self,
         syncing: &mut CheckpointSyncs,
-        noted: &dyn ReplicationStateSource,
+        replicas: &dyn ReplicationStateSource,
         slot: Slot,
         open: SyncingLog,
     ) {
         let SyncingLog { mut state, damage, .. } = open;
         // Damage that was found since the snapshot has asked for another checkpoint.
         // A later `removed` is not true of these segments, unless a truncation has lowered it.
-        let removed = damage.removed.min(noted.removed(slot));
-        let damage = Damage { derived_end: noted.derived_end(slot), removed, ..damage };
+        let removed = damage.removed.min(replicas.removed(slot));
+        let damage = Damage { derived_end: replicas.derived_end(slot), removed, ..damage };
         let damage = Some(damage).filter(|damage| *damage != Damage::default());
         match self.log(slot) {
             Some(log) if log.is_hidden && log.dropped.is_none() => {
@@ -547,10 +547,10 @@ impl Storage {
                 // The shard keeps no replication state of a dropped log. Because `noted` includes the
                 // `Dropped` note, the journal is flushed up to this note before the checkpoint takes effect.
                 if log.dropped.is_none() {
-                    noted.noted(slot, &mut state);
+                    replicas.noted(slot, &mut state);
                 }
                 // If the journal loses the truncation, only the records below it can be trusted.
-                if self.repairs && log.cut > state.moved {
+                if self.is_repair_enabled && log.cut > state.moved {
                     state.high_watermark = state.high_watermark.min(log.truncated_to);
                 }
             }
@@ -609,7 +609,11 @@ impl Storage {
         let Some(resume) = resume else { return };
         let parts = encoded.encoder.finish(resume);
         self.checkpoints.state = CheckpointPhase::Replacing(resume);
-        self.issue(StorageOp::Replace, |op| DiskOp::Replace { op, file: FileName::Checkpoint, parts });
+        self.issue(StorageOp::ReplaceCheckpoint, |op| DiskOp::Replace {
+            op,
+            file: FileName::Checkpoint,
+            parts,
+        });
     }
 
     pub(super) fn on_checkpoint_event(&mut self, what: StorageOp, event: DiskEvent) {
@@ -623,7 +627,7 @@ impl Storage {
             ) => {
                 self.on_synced(slot, None, result);
             }
-            (StorageOp::Replace, DiskEvent::Done { result, .. }) => self.on_replaced(result),
+            (StorageOp::ReplaceCheckpoint, DiskEvent::Done { result, .. }) => self.on_replaced(result),
             (what, event) => unreachable!("{event:?} answers no operation of {what:?}"),
         }
     }
@@ -658,7 +662,7 @@ impl Storage {
         match (file, error) {
             // The file was removed meanwhile, because of a note that the journal holds.
             (_, DiskError::Missing) if is_gone => {}
-            (Some(FileName::Segment(_)) | None, DiskError::Missing) if self.repairs => {
+            (Some(FileName::Segment(_)) | None, DiskError::Missing) if self.is_repair_enabled => {
                 self.check_folder(slot)
             }
             (None, DiskError::NoSpace) => {
@@ -737,7 +741,7 @@ impl Storage {
         for slot in std::mem::take(&mut self.checkpoints.compacted) {
             let Some(log) = self.log_mut(slot) else { continue };
             log.cleaned_stored = log.cleaned_stored.max(log.cleaned_storing);
-            if self.repairs && self.live(slot).is_some() {
+            if self.is_repair_enabled && self.live(slot).is_some() {
                 self.events.push_back(StorageEvent::Repair(slot, RepairEvent::Changed));
             }
         }

@@ -281,28 +281,28 @@ impl Storage {
     }
 
     /// Continues the compaction in progress. If there is none, starts compacting the next log that needs it.
-    pub(super) fn step_compaction(&mut self, noted: &dyn ReplicationStateSource) {
+    pub(super) fn step_compaction(&mut self, replicas: &dyn ReplicationStateSource) {
         if !self.is_running() {
             return;
         }
         if self.may_compact() {
             if self.compactions.job.is_none() {
-                self.run_compaction_checks(noted);
-                self.begin_compaction(noted);
+                self.run_compaction_checks(replicas);
+                self.begin_compaction(replicas);
             }
             self.grant_compaction_budget();
         }
         self.poll_compaction();
     }
 
-    fn run_compaction_checks(&mut self, noted: &dyn ReplicationStateSource) {
+    fn run_compaction_checks(&mut self, replicas: &dyn ReplicationStateSource) {
         let now_ms = self.wall_ms();
         for _ in 0..CHECKS_PER_TURN {
             let Some(&(at, slot)) = self.compactions.later.first() else { return };
             if at > now_ms {
                 return;
             }
-            let look = self.check_for_compaction(slot, noted, now_ms);
+            let look = self.check_for_compaction(slot, replicas, now_ms);
             self.compactions.put(slot, &look);
         }
     }
@@ -310,7 +310,7 @@ impl Storage {
     fn check_for_compaction(
         &self,
         slot: Slot,
-        noted: &dyn ReplicationStateSource,
+        replicas: &dyn ReplicationStateSource,
         now_ms: i64,
     ) -> CompactionCheck {
         let Some(log) = self.live(slot) else { return CompactionCheck::Nothing };
@@ -320,10 +320,11 @@ impl Storage {
             return CompactionCheck::Nothing;
         }
         let has_holes = self.damage(slot).is_some_and(|damage| !damage.holes.is_empty());
-        if has_holes || noted.derived_end(slot).is_some() || self.is_rewriting(slot) {
+        if has_holes || replicas.derived_end(slot).is_some() || self.is_rewriting(slot) {
             return CompactionCheck::Nothing;
         }
-        if self.handoffs.is_leaving(slot) || (log.has_unconfirmed_epochs && !noted.epochs(slot).is_empty()) {
+        if self.handoffs.is_leaving(slot) || (log.has_unconfirmed_epochs && !replicas.epochs(slot).is_empty())
+        {
             return CompactionCheck::Nothing;
         }
         let damaged = self.compactions.damaged.get(&slot);
@@ -341,10 +342,10 @@ impl Storage {
         } else {
             &log.segments[..count]
         };
-        let stable = noted.last_stable(slot).min(log.end);
+        let stable = replicas.last_stable(slot).min(log.end);
         let sealed = ClosedSegments { segments, cleaned: log.cleaned, stable };
         let has_expired = log.horizon_ms.is_some_and(|at_ms| at_ms <= now_ms)
-            || log.held.is_some_and(|end| end <= noted.removable_below(slot));
+            || log.held.is_some_and(|end| end <= replicas.removable_below(slot));
         if let Some(due) = due(sealed, &log.config, now_ms).or_else(|| sealed.clean().filter(|_| has_expired))
         {
             return CompactionCheck::Due(due);
@@ -357,10 +358,10 @@ impl Storage {
         }
     }
 
-    fn begin_compaction(&mut self, noted: &dyn ReplicationStateSource) {
+    fn begin_compaction(&mut self, replicas: &dyn ReplicationStateSource) {
         let now_ms = self.wall_ms();
         while let Some(&(_, slot)) = self.compactions.ready.first() {
-            let look = self.check_for_compaction(slot, noted, now_ms);
+            let look = self.check_for_compaction(slot, replicas, now_ms);
             let CompactionCheck::Due(due) = look else {
                 self.compactions.put(slot, &look);
                 continue;
@@ -371,7 +372,7 @@ impl Storage {
             let mut segments = std::mem::take(&mut state.segments);
             segments.truncate(due.segments);
             state.noted = log.last.max(state.moved);
-            noted.noted(slot, &mut state);
+            replicas.noted(slot, &mut state);
             let config = log.config;
             let (partition, segment_count) = (log.partition, segments.len());
             let journal = self.journal.as_ref().expect("a running log has a journal");
@@ -399,9 +400,9 @@ impl Storage {
                 Cleaning::for_clean_segments(job)
             };
             let cleaning = cleaning
-                .within(StoredEpochs(noted.epochs(slot)))
-                .with_transactions(ledger, noted.is_fully_replicated(slot))
-                .removing_below(noted.removable_below(slot));
+                .within(StoredEpochs(replicas.epochs(slot)))
+                .with_transactions(ledger, replicas.is_fully_replicated(slot))
+                .removing_below(replicas.removable_below(slot));
             self.compactions.job = Some(RunningCompaction { slot, cleaning: Box::new(cleaning) });
             return;
         }
@@ -463,7 +464,7 @@ impl Storage {
         log.cleaned = done.cleaned;
         (log.horizon_ms, log.held) = (cleaning.horizon_ms(), cleaning.held());
         // The other replicas keep their expired tombstones until this compaction is durable.
-        if self.repairs && log.held.is_some_and(|end| log.cleaned_stored < end) {
+        if self.is_repair_enabled && log.held.is_some_and(|end| log.cleaned_stored < end) {
             self.checkpoints.want();
         }
         let generation = done.by.iter().map(SegmentMeta::compactions).max().unwrap_or(0);
@@ -488,7 +489,7 @@ impl Storage {
         );
         self.schedule_expiry(slot);
         self.compact_soon(slot);
-        if self.repairs {
+        if self.is_repair_enabled {
             self.events.push_back(StorageEvent::Repair(slot, RepairEvent::Changed));
         }
     }

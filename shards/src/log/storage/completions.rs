@@ -228,7 +228,7 @@ impl Storage {
                 if self.is_recovering() {
                     return self.park(slot);
                 }
-                if !self.repairs {
+                if !self.is_repair_enabled {
                     let what = "the file is missing or too short";
                     return self.fail(FatalReason::SegmentDamaged { file, position: segment.bytes, what });
                 }
@@ -315,7 +315,7 @@ impl Storage {
         let window = match result {
             Ok(window) => window,
             Err(DiskError::Missing) => Bytes::new(),
-            Err(error) if self.repairs && error.is_corruption() => Bytes::new(),
+            Err(error) if self.is_repair_enabled && error.is_corruption() => Bytes::new(),
             Err(error) => return self.fail(FatalReason::SegmentFailed { file, error }),
         };
         let asked = SEEK_BYTES.max(seek.need) as u64;
@@ -372,7 +372,7 @@ impl Storage {
                 let _ = self.take_task(slot);
                 self.park(slot);
             }
-            _ if self.repairs => self.truncate_damaged(slot),
+            _ if self.is_repair_enabled => self.truncate_damaged(slot),
             _ => self.fail(FatalReason::SegmentDamaged { file, position, what: "there is no valid batch" }),
         }
     }

@@ -44,7 +44,7 @@ impl Storage {
     /// Makes the storage note damage and go on, and read all segments once in `scrub_every`. Call this before the
     /// first disk operation.
     pub fn repair(&mut self, scrub_every: Option<Duration>) {
-        self.repairs = true;
+        self.is_repair_enabled = true;
         self.scrubber.every = scrub_every;
     }
 
@@ -76,10 +76,10 @@ impl Storage {
     }
 
     /// Returns the log's [`Damage::removed`].
-    pub(super) fn removed_to_store(&self, noted: &dyn ReplicationStateSource, slot: Slot) -> Offset {
+    pub(super) fn removed_to_store(&self, replicas: &dyn ReplicationStateSource, slot: Slot) -> Offset {
         let log = self.live(slot).filter(|_| !self.checkpoints.omits_removed);
         let is_needed = |removed: &Offset| log.is_some_and(|log| *removed > log.cleaned.max(log.start));
-        Some(noted.removed(slot)).filter(is_needed).unwrap_or_default()
+        Some(replicas.removed(slot)).filter(is_needed).unwrap_or_default()
     }
 
     /// Tells the log's owner of the [`Damage::removed`] that it was stored with.

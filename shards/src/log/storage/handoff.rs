@@ -168,7 +168,7 @@ impl Storage {
         self.compact_soon(slot);
     }
 
-    pub(super) fn step_leaving(&mut self) {
+    pub(super) fn step_outgoing_handoffs(&mut self) {
         let Some(mut leaving) = self.handoffs.leaving.take() else { return };
         let mut files = Vec::new();
         if leaving.syncs.0 == 0 && !leaving.has_failed {
@@ -178,7 +178,7 @@ impl Storage {
         leaving.syncs.0 += files.len();
         self.handoffs.leaving = Some(leaving);
         for (file, partition) in files.into_iter().zip(partition.into_iter().cycle()) {
-            self.issue(StorageOp::SyncLeaving(slot, file), |op| match file {
+            self.issue(StorageOp::SyncForHandoff(slot, file), |op| match file {
                 Some(file) => DiskOp::Sync { op, file },
                 None => DiskOp::SyncFolder { op, partition },
             });
@@ -261,7 +261,7 @@ impl Storage {
 
     /// Whether syncs of a cancelled handoff are under way. The next one would take their results for its own.
     pub(crate) fn has_stale_syncs(&self) -> bool {
-        self.in_flight.values().any(|what| matches!(what, StorageOp::SyncLeaving(..)))
+        self.in_flight.values().any(|what| matches!(what, StorageOp::SyncForHandoff(..)))
     }
 
     /// Returns the state of the frozen log as a checkpoint of the shard `to`, in which it is the only log.
@@ -270,14 +270,14 @@ impl Storage {
         slot: Slot,
         to: ShardId,
         since: Position,
-        noted: &dyn ReplicationStateSource,
+        replicas: &dyn ReplicationStateSource,
     ) -> Bytes {
         let log = self.log(slot).expect("a frozen log is kept");
         let mut state = LogState { moved: since.lsn, noted: since.lsn, ..state_of(log) };
-        noted.noted(slot, &mut state);
+        replicas.noted(slot, &mut state);
         let mut encoder = Encoder::new(to, since.journal, 0);
         encoder.log(&state);
-        let removed = self.removed_to_store(noted, slot);
+        let removed = self.removed_to_store(replicas, slot);
         if removed > Offset::ZERO {
             encoder.damage(state.partition, &Damage { removed, ..Damage::default() });
         }
@@ -298,7 +298,7 @@ impl Storage {
         self.counts.segments -= log.segments.len() as u64;
         self.counts.segment_bytes -= log.segment_bytes;
         self.reader.forget_log(partition);
-        log.segments.iter().filter(|s| s.is_adopted()).for_each(|s| self.views.forget(log.name(s)));
+        log.segments.iter().filter(|s| s.is_adopted()).for_each(|s| self.adopted_reads.forget(log.name(s)));
         self.checkpoints.on_dropped(partition, log.checkpointed);
         // The log's marks are not counted in `log.last`.
         let last = self.journal.as_ref().expect("a running log has a journal").last_lsn();

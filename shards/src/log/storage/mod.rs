@@ -100,7 +100,7 @@ use crate::mail::LogConfig;
 use crate::stats::{JournalStats, StorageStats};
 use crate::time::Instant;
 
-use super::adopted::{SegmentViews, ViewStep};
+use super::adopted::{AdoptedReadStep, AdoptedReads};
 use adoption::Adoptions;
 use borrowed_budget::BorrowedBudget;
 use checkpoints::Checkpoints;
@@ -112,7 +112,7 @@ use memory::TailMemory;
 use moves::MoveScheduler;
 use reads::PendingLogReads;
 use recovery::StorageRecovery;
-use recycling::ReturnStep;
+use recycling::RecycleStep;
 use removal::LogRemovals;
 use retention::RetentionSchedule;
 use rewrites::RunningRewrite;
@@ -159,7 +159,7 @@ pub struct Storage {
     /// What the shard borrows from the others, if there are any.
     borrowed_budget: Option<Box<BorrowedBudget>>,
     /// Whether damage is noted and repaired. Otherwise it fails the read or the recovery that meets it.
-    repairs: bool,
+    is_repair_enabled: bool,
     /// What the logs lack. Whole logs have no entry.
     damaged: BTreeMap<Slot, Damage>,
     /// Whether recovery has lost entries of unknown partitions. A log that it did not find may then have had records.
@@ -169,7 +169,7 @@ pub struct Storage {
     unreported: Option<Box<StorageReport>>,
     scrubber: Scrubber,
     rewriting: Option<Box<RunningRewrite>>,
-    views: SegmentViews,
+    adopted_reads: AdoptedReads,
     /// Follow-up disk reads that are ready to be issued. One read of a segment can take several disk reads if the
     /// segment is a hard-linked journal file.
     view_reads: VecDeque<DiskOp>,
@@ -211,7 +211,7 @@ enum StorageOp {
     List(Slot),
     Read(Slot),
     FileChanges(Slot, FileName),
-    Return(ReturnStep),
+    Recycle(RecycleStep),
     RemoveFolder(Slot),
     /// Makes the removal of the log's folder durable.
     SyncFolderRemoval(Slot),
@@ -223,8 +223,8 @@ enum StorageOp {
     SyncFile(Slot, FileName),
     SyncFolder(Slot),
     /// Syncs a file of a log that is about to leave the shard, or with `None` its folder.
-    SyncLeaving(Slot, Option<FileName>),
-    Replace,
+    SyncForHandoff(Slot, Option<FileName>),
+    ReplaceCheckpoint,
     Recovery,
     Scrub,
     Rewrite,
@@ -272,13 +272,13 @@ impl Storage {
             adoptions: Adoptions::default(),
             handoffs: LogHandoffs::default(),
             borrowed_budget: None,
-            repairs: false,
+            is_repair_enabled: false,
             damaged: BTreeMap::new(),
             has_lost_logs: false,
             unreported: None,
             scrubber: Scrubber::default(),
             rewriting: None,
-            views: SegmentViews::new(config.reader.read_bytes, config.reader.ahead_bytes_max / 4),
+            adopted_reads: AdoptedReads::new(config.reader.read_bytes, config.reader.ahead_bytes_max / 4),
             view_reads: VecDeque::new(),
             reader: Reader::new(config.reader),
             reads: PendingLogReads::default(),
@@ -698,7 +698,7 @@ impl Storage {
         let purpose = match what {
             StorageOp::Scrub | StorageOp::Rewrite => DiskPurpose::Check,
             // Requests wait for these.
-            StorageOp::Put(slot) | StorageOp::PutIndex(slot) | StorageOp::SyncLeaving(slot, _)
+            StorageOp::Put(slot) | StorageOp::PutIndex(slot) | StorageOp::SyncForHandoff(slot, _)
                 if self.handoffs.is_frozen(slot) =>
             {
                 DiskPurpose::Consumer
@@ -726,10 +726,10 @@ impl Storage {
         if self.is_over() {
             return;
         }
-        let event = match self.views.handle(event, self.wall_ms()) {
-            ViewStep::Disk(op) => return self.view_reads.push_back(op),
-            ViewStep::Checked(op, content) => return self.on_checked(op, content),
-            ViewStep::Done(event) => event,
+        let event = match self.adopted_reads.handle(event, self.wall_ms()) {
+            AdoptedReadStep::Disk(op) => return self.view_reads.push_back(op),
+            AdoptedReadStep::Checked(op, content) => return self.on_checked(op, content),
+            AdoptedReadStep::Done(event) => event,
         };
         if !matches!(event, DiskEvent::Read { .. }) {
             self.reader.on_written(now);

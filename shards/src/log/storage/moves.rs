@@ -96,13 +96,13 @@ impl Storage {
     }
 
     /// Starts pending file updates, such as segment writes and truncations, for as many logs as the limits allow.
-    pub(super) fn begin_tasks(&mut self, noted: &dyn ReplicationStateSource) {
+    pub(super) fn begin_file_updates(&mut self, replicas: &dyn ReplicationStateSource) {
         if self.no_space_until.is_some() || !self.can_move() {
             return;
         }
         while self.moves.tasks_in_flight < self.tasks_max() && !matches!(self.phase, StoragePhase::Failed) {
             let Some(slot) = self.next_to_work_on() else { return self.report_leftovers() };
-            self.begin(slot, noted);
+            self.begin(slot, replicas);
         }
     }
 
@@ -170,15 +170,15 @@ impl Storage {
     }
 
     /// Begins the next task on a log's files. The log must have no task in progress.
-    fn begin(&mut self, slot: Slot, noted: &dyn ReplicationStateSource) {
-        while self.begin_next_task(slot, noted) {}
+    fn begin(&mut self, slot: Slot, replicas: &dyn ReplicationStateSource) {
+        while self.begin_next_task(slot, replicas) {}
         self.rekey(slot);
     }
 
     /// Begins the next task on a log's files, if possible. Examples are a segment write and a truncation.
     ///
     /// Returns `true` if the caller should call again, because the task completed without any disk operation.
-    fn begin_next_task(&mut self, slot: Slot, noted: &dyn ReplicationStateSource) -> bool {
+    fn begin_next_task(&mut self, slot: Slot, replicas: &dyn ReplicationStateSource) -> bool {
         let flushed = self.flushed;
         let Some(log) = self.log(slot) else { return false };
         let partition = log.partition;
@@ -231,7 +231,7 @@ impl Storage {
         if let Some(noticed) = log.early_start(flushed).filter(|_| self.is_running()) {
             return self.begin_note(slot, noticed);
         }
-        let upto = match self.route(slot, noted) {
+        let upto = match self.route(slot, replicas) {
             MoveMethod::Copy(upto) => upto,
             MoveMethod::Wait => {
                 self.wait_to_adopt(slot);

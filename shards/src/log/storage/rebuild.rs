@@ -327,7 +327,7 @@ impl Storage {
 
     pub(super) fn on_rebuild_event(&mut self, event: DiskEvent) {
         let owned = self.config.owned.clone();
-        let suspect_gaps = SuspectGaps { start: self.repairs, gaps: self.salvages() };
+        let suspect_gaps = SuspectGaps { start: self.is_repair_enabled, gaps: self.salvages() };
         let event = match event {
             DiskEvent::Read { op, result: Err(error) } if suspect_gaps.gaps && error.is_corruption() => {
                 DiskEvent::Read { op, result: Ok(Bytes::new()) }

@@ -285,7 +285,7 @@ impl Storage {
         let may_grow = |last: &SegmentMeta| last.generation == 0 && damaged_to < Some(last.base);
         log.is_last_segment_active = !mark_rebuilt && log.segments.last().is_some_and(may_grow);
         log.index = IndexState::Unknown;
-        log.has_unconfirmed_epochs = (mark_rebuilt && self.repairs)
+        log.has_unconfirmed_epochs = (mark_rebuilt && self.is_repair_enabled)
             || damage.as_mut().is_some_and(|damage| std::mem::take(&mut damage.has_unconfirmed_epochs));
         log.stray_files = if mark_rebuilt { StrayFiles::Rebuilt } else { StrayFiles::AsLeft };
         if mark_rebuilt {
@@ -364,7 +364,7 @@ impl Storage {
         let is_first = self.on_first_replayed_batch(slot, base, lsn);
         let log = self.log(slot).expect("it was just found");
         let is_unknown = is_first && log.segments.is_empty() && log.end == Offset::ZERO;
-        if is_unknown && base > Offset::ZERO && self.repairs {
+        if is_unknown && base > Offset::ZERO && self.is_repair_enabled {
             self.mark_rebuilt();
             self.log_mut(slot).expect("it was just found").end = base;
             self.assume_leading_hole(slot, base);
@@ -487,7 +487,7 @@ impl Storage {
         }
         is_cut |= self.resume_handoffs();
         self.is_clean_start =
-            start == RecoverySource::Clean && report.chunks == 0 && !(is_cut && self.repairs);
+            start == RecoverySource::Clean && report.chunks == 0 && !(is_cut && self.is_repair_enabled);
         let start = if start == RecoverySource::Clean && !self.is_clean_start {
             RecoverySource::Checkpoint
         } else {
@@ -526,8 +526,9 @@ impl Storage {
         for &(slot, end) in &damaged {
             let note = Note::Truncated { end };
             if self.note(self.now, slot, note).is_ok() {
-                self.events
-                    .extend(self.repairs.then_some(StorageEvent::Repair(slot, RepairEvent::Rewound(end))));
+                self.events.extend(
+                    self.is_repair_enabled.then_some(StorageEvent::Repair(slot, RepairEvent::Rewound(end))),
+                );
                 self.events.push_back(StorageEvent::ReplayedNote { slot, note, is_noted: false });
             }
         }

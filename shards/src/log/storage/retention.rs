@@ -168,7 +168,7 @@ impl Storage {
     }
 
     /// Advances the log start of all logs that exceed their limits on age or size.
-    pub(super) fn retain(&mut self, noted: &dyn ReplicationStateSource) {
+    pub(super) fn step_retention(&mut self, replicas: &dyn ReplicationStateSource) {
         if self.stop != StorageShutdown::No {
             return;
         }
@@ -177,12 +177,12 @@ impl Storage {
             && at <= clocks.wall_ms
         {
             self.forget_expiry(slot);
-            if !self.enforce_retention(slot, clocks, noted) {
+            if !self.enforce_retention(slot, clocks, replicas) {
                 self.recheck_retention(slot, clocks.wall_ms);
             }
         }
         while let Some(slot) = self.retention.oversized.pop_front() {
-            self.enforce_retention(slot, clocks, noted);
+            self.enforce_retention(slot, clocks, replicas);
         }
     }
 
@@ -192,7 +192,7 @@ impl Storage {
         &mut self,
         slot: Slot,
         clocks: RetentionClocks,
-        noted: &dyn ReplicationStateSource,
+        replicas: &dyn ReplicationStateSource,
     ) -> bool {
         let Some(log) = self.live(slot) else { return true };
         // Pending notes may change the segments. When they are applied, the log is examined again.
@@ -205,8 +205,8 @@ impl Storage {
             self.schedule_move(slot);
             return false;
         }
-        let below = noted.high_watermark(slot);
-        let bounds = noted.retained(slot).unwrap_or(Offset::ZERO..below);
+        let below = replicas.high_watermark(slot);
+        let bounds = replicas.retained(slot).unwrap_or(Offset::ZERO..below);
         let start = new_start(log, clocks, bounds.end.min(below)).max(bounds.start.min(below));
         if start <= log.start {
             // If the log start has advanced, the segments are due to be removed.

@@ -227,14 +227,14 @@ impl Storage {
         self.rewriting.as_ref().filter(|r| r.waits == RewriteWait::No).map(|r| r.paused_until)
     }
 
-    pub(super) fn step_rewrite(&mut self, noted: &dyn ReplicationStateSource) {
+    pub(super) fn step_segment_rewrite(&mut self, replicas: &dyn ReplicationStateSource) {
         let (now, rate) = (self.now, self.repair_rate());
         let may_go_on = |r: &&mut Box<RunningRewrite>| {
             matches!(r.waits, RewriteWait::No | RewriteWait::ForLog) && r.paused_until <= now
         };
         let Some(rewriting) = self.rewriting.as_mut().filter(may_go_on) else { return };
         let slot = rewriting.slot;
-        match rewriting.job.next(&StoredEpochs(noted.epochs(slot))) {
+        match rewriting.job.next(&StoredEpochs(replicas.epochs(slot))) {
             RewriteStep::Disk(todo) => {
                 (rewriting.waits, rewriting.paused_until) =
                     (RewriteWait::ForDisk, now + time_for(todo.bytes() / 2, rate));

@@ -1,7 +1,7 @@
 //! Drives `Storage`: handles journal events, returns disk operations, and takes care of timeouts and shutdown.
 
 use super::{ReplicationStateSource, Storage, StorageEvent, StorageOp, StoragePhase, StorageShutdown};
-use crate::log::adopted::ViewStep;
+use crate::log::adopted::AdoptedReadStep;
 use crate::log::disk::{DiskEvent, DiskOp};
 use crate::log::journal::{AppendRefused, JournalEvent};
 use crate::time::Instant;
@@ -12,8 +12,8 @@ impl Storage {
     /// After passing in a group of inputs, the caller must take all pending events and then all pending operations. It
     /// must repeat this until neither is left. The journal writes the entries from all these inputs together (group
     /// commit).
-    pub fn poll_op(&mut self, now: Instant, noted: &dyn ReplicationStateSource) -> Option<DiskOp> {
-        let op = self.poll_real_op(now, noted);
+    pub fn poll_op(&mut self, now: Instant, replicas: &dyn ReplicationStateSource) -> Option<DiskOp> {
+        let op = self.poll_physical_op(now, replicas);
         if let Some(op) = &op
             && !matches!(op, DiskOp::Read { .. })
         {
@@ -26,22 +26,22 @@ impl Storage {
     ///
     /// Some segments are hard links to journal files, and so have the journal's format. A read of such a segment is
     /// translated into reads of the underlying journal file.
-    fn poll_real_op(&mut self, now: Instant, noted: &dyn ReplicationStateSource) -> Option<DiskOp> {
-        while let Some(op) = self.poll_any_op(now, noted) {
-            if matches!(&op, DiskOp::Read { op, .. } if matches!(self.in_flight.get(op), Some(StorageOp::Return(_))))
+    fn poll_physical_op(&mut self, now: Instant, replicas: &dyn ReplicationStateSource) -> Option<DiskOp> {
+        while let Some(op) = self.poll_logical_op(now, replicas) {
+            if matches!(&op, DiskOp::Read { op, .. } if matches!(self.in_flight.get(op), Some(StorageOp::Recycle(_))))
             {
                 return Some(op);
             }
-            match self.views.begin(op) {
-                ViewStep::Disk(op) => return Some(op),
-                ViewStep::Done(event) => self.handle(now, event),
-                ViewStep::Checked(op, content) => self.on_checked(op, content),
+            match self.adopted_reads.begin(op) {
+                AdoptedReadStep::Disk(op) => return Some(op),
+                AdoptedReadStep::Done(event) => self.handle(now, event),
+                AdoptedReadStep::Checked(op, content) => self.on_checked(op, content),
             }
         }
         self.view_reads.pop_front().filter(|_| !self.is_over())
     }
 
-    fn poll_any_op(&mut self, now: Instant, noted: &dyn ReplicationStateSource) -> Option<DiskOp> {
+    fn poll_logical_op(&mut self, now: Instant, replicas: &dyn ReplicationStateSource) -> Option<DiskOp> {
         self.now = now;
         if self.is_over() {
             return None;
@@ -52,25 +52,25 @@ impl Storage {
         }
         self.step_recovery();
         self.step_rolls();
-        self.step_compaction(noted);
-        self.step_adoptions(noted);
-        self.step_leaving();
-        self.begin_tasks(noted);
+        self.step_compaction(replicas);
+        self.step_adoptions(replicas);
+        self.step_outgoing_handoffs();
+        self.begin_file_updates(replicas);
         if self.has_pending_compaction_checks() {
             // A note was applied without a disk operation, and may have made a log due for compaction.
-            self.step_compaction(noted);
+            self.step_compaction(replicas);
         }
         if self.is_running() {
-            self.step_borrowing();
-            self.step_scrub(noted);
-            self.step_rewrite(noted);
-            self.retain(noted);
-            self.step_checkpoint(noted);
+            self.step_borrowed_budget();
+            self.step_scrub(replicas);
+            self.step_segment_rewrite(replicas);
+            self.step_retention(replicas);
+            self.step_checkpoint(replicas);
             if self.checkpoints.target().is_some() {
                 // The checkpoint may have begun without an event. No later turn would begin the work that it waits for.
-                self.begin_tasks(noted);
-                self.retain(noted);
-                self.step_checkpoint(noted);
+                self.begin_file_updates(replicas);
+                self.step_retention(replicas);
+                self.step_checkpoint(replicas);
             }
         }
         self.finish_shutdown();
@@ -141,10 +141,10 @@ impl Storage {
             && self.write_drops() != Err(AppendRefused::Overloaded)
         {
             self.stop = StorageShutdown::Flushing;
-            let journal = self.journal.as_mut().expect("the log runs");
+            let journal = self.journal.as_mut().expect("the storage is running");
             // The last checkpoint then need not name the departed logs, and older releases can read it.
             if !self.handoffs.departed.is_empty() {
-                journal.leave_file(self.now);
+                journal.roll_file(self.now);
             }
             journal.stop();
             self.pump();
@@ -160,7 +160,7 @@ impl Storage {
                 JournalEvent::ReplayedNote { partition, note, lsn } => {
                     self.replay_note(partition, note, lsn);
                 }
-                JournalEvent::ReplayedMark { partition, mark, lsn } if self.repairs => {
+                JournalEvent::ReplayedMark { partition, mark, lsn } if self.is_repair_enabled => {
                     self.replay_mark(partition, mark, lsn);
                 }
                 JournalEvent::ReplayedMark { .. } => {}
@@ -198,7 +198,7 @@ impl Storage {
             let partition = log.partition;
             let note = crate::log::Note::Dropped;
             let now = self.now;
-            let journal = self.journal.as_mut().expect("only a running log drops one");
+            let journal = self.journal.as_mut().expect("only running storage drops one");
             match journal.note(now, partition, note, crate::log::journal::Urgency::Sync) {
                 Ok(noted) => {
                     self.removals.unjournaled_drops.pop_front();
@@ -214,12 +214,12 @@ impl Storage {
     /// compaction job handle the results of their own operations.
     pub(super) fn on_done(&mut self, what: StorageOp, event: DiskEvent) {
         match what {
-            StorageOp::Return(step) => self.on_return_event(step, event),
+            StorageOp::Recycle(step) => self.on_return_event(step, event),
             StorageOp::Recovery => self.on_recovery_event(event),
-            StorageOp::SyncLeaving(slot, file) => self.on_leaving_synced(slot, file, event),
+            StorageOp::SyncForHandoff(slot, file) => self.on_leaving_synced(slot, file, event),
             StorageOp::Scrub => self.on_scrub_event(event),
             StorageOp::Rewrite => self.on_rewrite_event(event),
-            StorageOp::SyncFile(..) | StorageOp::SyncFolder(..) | StorageOp::Replace => {
+            StorageOp::SyncFile(..) | StorageOp::SyncFolder(..) | StorageOp::ReplaceCheckpoint => {
                 self.on_checkpoint_event(what, event);
             }
             StorageOp::RemoveOrphan(partition) => {

@@ -127,7 +127,7 @@ impl Storage {
         };
         let note = Note::Truncated { end };
         self.apply_note(slot, before.max(log.last), note);
-        if self.repairs && !is_noted {
+        if self.is_repair_enabled && !is_noted {
             self.report(slot, RepairEvent::Rewound(end));
         }
         self.events.push_back(StorageEvent::ReplayedNote { slot, note, is_noted });

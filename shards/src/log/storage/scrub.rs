@@ -103,7 +103,7 @@ impl Storage {
     fn renew_journal(&mut self) {
         let (now, is_running) = (self.now, self.is_running());
         if let Some(marker) =
-            self.journal.as_mut().filter(|_| is_running).and_then(|journal| journal.leave_file(now))
+            self.journal.as_mut().filter(|_| is_running).and_then(|journal| journal.roll_file(now))
         {
             self.checkpoints.wanted_after_chunk = marker.0;
         }
@@ -118,7 +118,7 @@ impl Storage {
     }
 
     pub(super) fn check_folder(&mut self, slot: Slot) {
-        if self.repairs && self.live(slot).is_some_and(|log| !log.segments.is_empty()) {
+        if self.is_repair_enabled && self.live(slot).is_some_and(|log| !log.segments.is_empty()) {
             self.scrubber.urgent.insert((slot, ScrubTarget::Folder));
         }
     }
@@ -129,7 +129,7 @@ impl Storage {
             ScrubStage::Segment(walk) => job.is_urgent && job.slot == slot && walk.name.base == base,
             ScrubStage::Folder(_) | ScrubStage::Index(_) => false,
         };
-        if self.repairs && !self.scrubber.job.as_ref().is_some_and(is_running) {
+        if self.is_repair_enabled && !self.scrubber.job.as_ref().is_some_and(is_running) {
             self.scrubber.urgent.insert((slot, ScrubTarget::Segment(base)));
         }
     }
@@ -211,9 +211,9 @@ impl Storage {
         self.scrubber.routine = (checks, (bytes.saturating_mul(2000) / slice_ms).max(RATE_MIN));
     }
 
-    pub(super) fn step_scrub(&mut self, noted: &dyn ReplicationStateSource) {
+    pub(super) fn step_scrub(&mut self, replicas: &dyn ReplicationStateSource) {
         let scrubber = &mut self.scrubber;
-        if scrubber.is_waiting || !self.repairs || self.stop != StorageShutdown::No {
+        if scrubber.is_waiting || !self.is_repair_enabled || self.stop != StorageShutdown::No {
             return;
         }
         if !scrubber.urgent.is_empty()
@@ -238,7 +238,7 @@ impl Storage {
             let Some((slot, check)) = next else { return };
             self.begin_check(slot, check, is_urgent);
         }
-        self.continue_check(noted);
+        self.continue_check(replicas);
     }
 
     fn begin_check(&mut self, slot: Slot, check: ScrubTarget, is_urgent: bool) {
@@ -250,7 +250,7 @@ impl Storage {
                 let Ok(at) = log.segments.binary_search_by_key(&base, |segment| segment.base) else { return };
                 let (name, segment) = (log.name(&log.segments[at]), log.segments[at]);
                 let walk = SegmentWalk::new(name, segment, log.config.compact);
-                self.views.forget(name);
+                self.adopted_reads.forget(name);
                 ScrubStage::Segment(Box::new(walk))
             }
         };
@@ -286,14 +286,14 @@ impl Storage {
         })
     }
 
-    fn continue_check(&mut self, noted: &dyn ReplicationStateSource) {
+    fn continue_check(&mut self, replicas: &dyn ReplicationStateSource) {
         let Some(mut job) = self.scrubber.job.take() else { return };
         let Some(partition) = self.partition(job.slot) else { return };
         if !job.is_urgent && !self.has_slack() {
             (self.scrubber.job, self.scrubber.paused_until) = (Some(job), self.now + PAUSE);
             return;
         }
-        let history = StoredEpochs(noted.epochs(job.slot));
+        let history = StoredEpochs(replicas.epochs(job.slot));
         loop {
             let ScrubStage::Segment(walk) = &mut job.what else {
                 break self.issue(StorageOp::Scrub, |op| DiskOp::ListFolder { op, partition });

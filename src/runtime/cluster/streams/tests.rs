@@ -105,7 +105,7 @@ impl Node {
             storage: raft::open(&root.join("raft"), disk).unwrap().storage,
             peers: Some(peers),
             formed: None,
-            rejoins: None,
+            cluster_to_rejoin: None,
             balancer: BalancerSetup {
                 config: Default::default(),
                 rack_aware: true,

@@ -87,7 +87,7 @@ impl DirJob {
     pub fn replace(op: OpNo, file: FileName, parts: Vec<Bytes>, journal: &JournalDir) -> Self {
         assert!(file == FileName::Checkpoint, "only the checkpoint is replaced");
         let temporary = c_string(format!("{file}.{TEMPORARY}"));
-        let content = VectoredWrite::new(0, parts, &journal.uncached);
+        let content = VectoredWrite::new(0, parts, &journal.dontcache);
         let task = DirTask::Replace { content, stage: ReplaceStage::Open, fd: None, temporary };
         Self { op, task, name: c_string(file.to_string()) }
     }

@@ -266,7 +266,7 @@ mod tests {
         partitions.opened(file, no_file());
         let mut is_private = |purpose, len| {
             let op = OpNo(1).with_purpose(purpose);
-            let read = FileRead::new(op, 0, len, &partitions.uncached);
+            let read = FileRead::new(op, 0, len, &partitions.dontcache);
             let job = FileJob::new(op, file, FileAction::Read(read), &mut partitions);
             assert_eq!(
                 job.fd.is_none() && purpose != DiskPurpose::Replica,

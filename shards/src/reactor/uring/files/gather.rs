@@ -6,7 +6,7 @@ use std::os::fd::RawFd;
 use bytes::Bytes;
 
 use super::super::ring::{FileCall, is_transient};
-use super::uncached::DontCacheSupport;
+use super::dontcache::DontCacheSupport;
 use super::{TRANSFER_MAX, checked};
 use crate::log::disk::{DiskError, PUT_PARTS_MAX};
 
@@ -23,18 +23,18 @@ pub(super) struct VectoredWrite {
     done: u64,
     /// The length of all parts together.
     bytes: usize,
-    uncached: DontCacheSupport,
+    dontcache: DontCacheSupport,
     /// The `RWF_*` flags of the most recently submitted write.
     flags: i32,
 }
 
 impl VectoredWrite {
-    pub fn new(position: u64, mut parts: Vec<Bytes>, uncached: &DontCacheSupport) -> Self {
+    pub fn new(position: u64, mut parts: Vec<Bytes>, dontcache: &DontCacheSupport) -> Self {
         parts.retain(|part| !part.is_empty());
         assert!(parts.iter().all(|part| part.len() <= TRANSFER_MAX), "a part is at most TRANSFER_MAX");
         let bytes = parts.iter().map(Bytes::len).sum();
-        let uncached = uncached.clone();
-        Self { position, parts, next: 0, within: 0, vectors: Vec::new(), done: 0, bytes, uncached, flags: 0 }
+        let dontcache = dontcache.clone();
+        Self { position, parts, next: 0, within: 0, vectors: Vec::new(), done: 0, bytes, dontcache, flags: 0 }
     }
 
     /// Whether nothing is left to write.
@@ -68,7 +68,7 @@ impl VectoredWrite {
                 break;
             }
         }
-        self.flags = self.uncached.flags(self.bytes);
+        self.flags = self.dontcache.flags(self.bytes);
         let count = u32::try_from(self.vectors.len()).expect("at most PUT_PARTS_MAX");
         let position = self.position + self.done;
         FileCall::Writev { fd, vectors: self.vectors.as_ptr(), count, position, flags: self.flags }
@@ -83,7 +83,7 @@ impl VectoredWrite {
                 self.is_done().then_some(Ok(()))
             }
             Err(_) if is_transient(-result) => None,
-            Err(e) if self.uncached.disable_if_unsupported(self.flags, e) => None,
+            Err(e) if self.dontcache.disable_if_unsupported(self.flags, e) => None,
             Err(e) => Some(Err(e)),
         }
     }
@@ -105,7 +105,7 @@ impl VectoredWrite {
 
 #[cfg(test)]
 mod tests {
-    use super::super::uncached::LARGE_BYTES_MIN;
+    use super::super::dontcache::LARGE_BYTES_MIN;
     use super::*;
 
     #[test]
@@ -130,8 +130,8 @@ mod tests {
 
     #[test]
     fn a_refusal_to_pass_the_page_cache_is_met_once() {
-        let uncached = DontCacheSupport::default();
-        let large = || VectoredWrite::new(0, vec![Bytes::from(vec![1; LARGE_BYTES_MIN])], &uncached);
+        let dontcache = DontCacheSupport::default();
+        let large = || VectoredWrite::new(0, vec![Bytes::from(vec![1; LARGE_BYTES_MIN])], &dontcache);
         let (mut first, mut beside, mut later) = (large(), large(), large());
         let _ = (first.call(0, TRANSFER_MAX), beside.call(0, TRANSFER_MAX));
         assert!(first.flags != 0 && beside.flags != 0);

@@ -21,7 +21,7 @@ use rustix::fs::{Mode, OFlags};
 use tracing::warn;
 
 use super::super::ring::{FILE_MODE, FileCall, is_transient};
-use super::uncached::DontCacheSupport;
+use super::dontcache::DontCacheSupport;
 use super::{Fd, TEMPORARY, TRANSFER_MAX, checked, direct_io};
 use crate::log::disk::{DiskError, DiskEvent, FileName, FileNo, OpNo, SECTOR};
 use crate::reactor::lifecycle::StartError;
@@ -32,7 +32,7 @@ pub(in crate::reactor::uring) struct JournalDir {
     pub dir: OwnedFd,
     /// Whether the file system supports direct I/O.
     pub direct: bool,
-    pub uncached: DontCacheSupport,
+    pub dontcache: DontCacheSupport,
 }
 
 impl JournalDir {
@@ -63,7 +63,7 @@ impl JournalDir {
         rustix::fs::unlinkat(&dir, &*probe, rustix::fs::AtFlags::empty()).map_err(|e| failed(e.into()))?;
         // An embedding program may change its working directory.
         let path = std::path::absolute(path).map_err(failed)?;
-        Ok(Self { path, dir, direct, uncached: DontCacheSupport::default() })
+        Ok(Self { path, dir, direct, dontcache: DontCacheSupport::default() })
     }
 
     /// Returns the flags with which a file of the journal is opened.

@@ -18,6 +18,7 @@
 mod blocking;
 mod descriptors;
 mod dir_job;
+mod dontcache;
 mod file_job;
 mod gather;
 mod journal;
@@ -28,7 +29,6 @@ mod read;
 mod read_buffers;
 mod removal;
 mod schedule;
-mod uncached;
 
 use std::collections::VecDeque;
 use std::ffi::CString;
@@ -319,7 +319,7 @@ impl ShardFiles {
                 match self.journal_file(file) {
                     _ if len == 0 => self.events.push(DiskEvent::Read { op, result: Ok(Bytes::new()) }),
                     Ok(fd) => {
-                        let read = FileRead::new(op, position, len as usize, &self.journal.uncached);
+                        let read = FileRead::new(op, position, len as usize, &self.journal.dontcache);
                         self.submit(ring, FileOp::Read { fd, read });
                     }
                     Err(e) if is_out_of_descriptors(e) => self.on_refused(DescriptorRetry::Start(disk_op), e),
@@ -330,7 +330,7 @@ impl ShardFiles {
                 assert!(parts.len() <= PUT_PARTS_MAX, "a put has at most PUT_PARTS_MAX parts");
                 self.counters.puts += 1;
                 self.counters.put_bytes += parts.iter().map(|part| part.len() as u64).sum::<u64>();
-                let gather = VectoredWrite::new(position, parts, &self.partitions.uncached);
+                let gather = VectoredWrite::new(position, parts, &self.partitions.dontcache);
                 self.on_file(ring, op, file, FileAction::Put(gather));
             }
             DiskOp::Sync { op, file } => {
@@ -344,7 +344,7 @@ impl ShardFiles {
                     self.events.push(DiskEvent::Read { op, result: Ok(Bytes::new()) });
                     return;
                 }
-                let read = FileRead::new(op, position, len as usize, &self.partitions.uncached);
+                let read = FileRead::new(op, position, len as usize, &self.partitions.dontcache);
                 self.on_file(ring, op, file, FileAction::Read(read));
             }
             DiskOp::Cut { op, file, len } => self.on_file(ring, op, file, FileAction::Cut { len }),

@@ -20,7 +20,7 @@ use std::{fs, io};
 use rustix::fs::{Mode, OFlags};
 
 use super::Fd;
-use super::uncached::DontCacheSupport;
+use super::dontcache::DontCacheSupport;
 use crate::ids::{Map, PartitionId};
 use crate::log::disk::{DiskError, FileName, FolderName};
 use crate::reactor::lifecycle::StartError;
@@ -34,7 +34,7 @@ const WRITE_BACK_BYTES: u64 = 1024 * 1024;
 pub(in crate::reactor::uring) struct PartitionsDir {
     pub path: PathBuf,
     pub dir: OwnedFd,
-    pub uncached: DontCacheSupport,
+    pub dontcache: DontCacheSupport,
     open: Map<FileName, OpenFile>,
     /// Open files that may be closed without a flush, ordered by their last use.
     clean: BTreeMap<u64, FileName>,
@@ -102,7 +102,7 @@ impl PartitionsDir {
         Ok(Self {
             path: std::path::absolute(path).map_err(failed)?,
             dir,
-            uncached: DontCacheSupport::default(),
+            dontcache: DontCacheSupport::default(),
             open: Map::default(),
             clean: BTreeMap::new(),
             dirty: BTreeMap::new(),

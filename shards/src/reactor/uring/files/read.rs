@@ -15,8 +15,8 @@ use std::os::fd::RawFd;
 use bytes::Bytes;
 
 use super::super::ring::{FileCall, is_transient};
+use super::dontcache::{DontCacheSupport, LARGE_BYTES_MIN};
 use super::read_buffers::ReadBuffer;
-use super::uncached::{DontCacheSupport, LARGE_BYTES_MIN};
 use super::{TRANSFER_MAX, checked};
 use crate::log::disk::{DiskError, DiskPurpose, OpNo, SECTOR};
 
@@ -31,18 +31,18 @@ pub(super) struct FileRead {
     /// The position in the buffer at which the `len` requested bytes begin.
     skip: usize,
     len: usize,
-    uncached: DontCacheSupport,
+    dontcache: DontCacheSupport,
     /// The `RWF_*` flags of the most recently submitted read.
     flags: i32,
 }
 
 impl FileRead {
-    pub fn new(op: OpNo, position: u64, len: usize, uncached: &DontCacheSupport) -> Self {
+    pub fn new(op: OpNo, position: u64, len: usize, dontcache: &DontCacheSupport) -> Self {
         assert!(len <= TRANSFER_MAX, "a read is at most TRANSFER_MAX");
         let skip = (position % SECTOR as u64) as usize;
         let read_len = (skip + len).next_multiple_of(SECTOR);
         let position = position - skip as u64;
-        let uncached = uncached.clone();
+        let dontcache = dontcache.clone();
         Self {
             op,
             buffer: ReadBuffer::new(read_len),
@@ -51,7 +51,7 @@ impl FileRead {
             done: 0,
             skip,
             len,
-            uncached,
+            dontcache,
             flags: 0,
         }
     }
@@ -78,7 +78,7 @@ impl FileRead {
         let start = self.buffer.as_ptr().wrapping_add(self.done);
         let len = u32::try_from(self.read_len - self.done).expect("a read is at most TRANSFER_MAX");
         self.flags =
-            if self.op.purpose() == DiskPurpose::Consumer { 0 } else { self.uncached.flags(self.read_len) };
+            if self.op.purpose() == DiskPurpose::Consumer { 0 } else { self.dontcache.flags(self.read_len) };
         FileCall::Read { fd, into: start, len, position: self.position + self.done as u64, flags: self.flags }
     }
 
@@ -93,7 +93,7 @@ impl FileRead {
                 (at_end || self.done >= self.skip + self.len).then_some(Ok(()))
             }
             Err(_) if is_transient(-result) => None,
-            Err(e) if self.uncached.disable_if_unsupported(self.flags, e) => None,
+            Err(e) if self.dontcache.disable_if_unsupported(self.flags, e) => None,
             Err(e) => Some(Err(e)),
         }
     }
