@@ -14,7 +14,13 @@ import tempfile
 import time
 
 from common import Checks
-from confluent_kafka import AcknowledgeType, Consumer, Producer, ShareConsumer, TopicPartition
+from confluent_kafka import (
+    AcknowledgeType,
+    Consumer,
+    Producer,
+    ShareConsumer,
+    TopicPartition,
+)
 from confluent_kafka.admin import AdminClient
 from rolling import Node, free_ports, wait_for
 
@@ -43,7 +49,7 @@ class Broker:
 
     def run(self, words, user=None, refusal=None):
         access = [self.login, "--user", user, "--password-file", self.home / user] if user else [self.servers["bootstrap.servers"]]
-        done = subprocess.run([self.binary, *words.split(), "--json", "-b", *access], text=True, capture_output=True)
+        done = subprocess.run([self.binary, *words.split(), "--json", "-b", *access], text=True, capture_output=True, check=False)
         assert done.returncode and re.search(refusal, done.stderr) if refusal else not done.returncode, (words, done.stderr)
         return None if refusal else json.loads(done.stdout)
 

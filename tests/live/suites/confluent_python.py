@@ -29,7 +29,7 @@ def install():
         raise SystemExit(f"FAILED  {VARIABLE} must name a checkout of confluent-kafka-python 2.15 or later")
     fill_once(PACKAGES, download)
     files = sorted(TESTS.glob("test_*.py"))
-    return [f"{file.stem}/{name}" for file in files for name in re.findall(r"^def (test\w+)", file.read_text(), re.M)]
+    return [f"{file.stem}/{name}" for file in files for name in re.findall(r"^def (test\w+)", file.read_text(), re.MULTILINE)]
 
 
 def build(_tests):
