@@ -23,6 +23,7 @@ pub mod group_config;
 pub mod groups;
 mod histories;
 pub mod image;
+mod inherited_acls;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod key_values;
 #[cfg_attr(not(internals), doc(hidden))]

@@ -12,7 +12,8 @@ use highwater_shards::time::Instant;
 
 use crate::cache::UnpackedBatch;
 use crate::reader::QueueReader;
-use crate::state::{DeadLetterCause, DeadLetterOutbox};
+use crate::slot::DeadLetterCause;
+use crate::state::DeadLetterOutbox;
 use crate::window::DeliveryWindow;
 use crate::{BACKOFF, OPERATION_TIMEOUT, QueueContext, QueueSpec};
 

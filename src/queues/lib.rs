@@ -29,6 +29,7 @@ mod queue_set;
 mod reader;
 mod run;
 mod schedule;
+mod slot;
 mod state;
 #[cfg(test)]
 mod tests;

@@ -13,7 +13,8 @@ use highwater_shards::transaction::ledger::CommittedFilter;
 
 use crate::cache::{DeliveryCache, UnpackedBatch};
 use crate::eviction::{self, EvictionBudget};
-use crate::state::{DeferredRange, RecordSlot};
+use crate::slot::RecordSlot;
+use crate::state::DeferredRange;
 use crate::window::DeliveryWindow;
 use crate::wire::ExpiredRecords;
 use crate::{BACKOFF, Paging, QueueContext, QueueLimits, QueueSpec, hash};

@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
-use crate::state::RecordSlot;
+use crate::slot::RecordSlot;
 
 /// A record in a page.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]

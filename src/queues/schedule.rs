@@ -12,7 +12,7 @@ use highwater_shards::time::Instant;
 use crate::budget::SLOTS_MIN;
 use crate::merge::{MergeStep, RunMerge};
 use crate::run::{LedgerPosition, PageLost, ParkedRecord, RunWriter, SortedRun};
-use crate::state::RecordSlot;
+use crate::slot::RecordSlot;
 use crate::window::DeliveryWindow;
 use crate::wire::ExpiredRecords;
 use crate::{BACKOFF, QueueContext, QueueLimits, QueueOpPurpose, QueueSpec, ledger, reader};

@@ -9,27 +9,8 @@ use highwater_shards::ids::PartitionId;
 use serde::{Deserialize, Serialize};
 
 use crate::run::SortedRun;
+use crate::slot::RecordSlot;
 use crate::wire::ExpiredRecords;
-
-/// Why a record is given up.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) enum DeadLetterCause {
-    Rejected,
-    Exhausted,
-}
-
-/// A record that was read and is not finished.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct RecordSlot {
-    /// Its deliveries that have ended.
-    pub attempts: u16,
-    /// It is not delivered before this time.
-    pub due_ms: i64,
-    /// The hash of its key, if it keeps an order.
-    pub key: Option<u64>,
-    /// Set while its dead letter is to be written.
-    pub dead_letter_cause: Option<DeadLetterCause>,
-}
 
 /// A range of offsets whose records with a time after `horizon_ms` have no slots yet. It is read again when the first
 /// of them is due. New ones are made only while a node of the cluster cannot read pages.

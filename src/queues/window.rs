@@ -11,7 +11,8 @@ use highwater_shards::time::Instant;
 use crate::budget::SLOT_BYTES;
 use crate::cache::DeliveryCache;
 use crate::run::{ParkedRecord, SortedRun};
-use crate::state::{DeadLetterCause, DeferredRange, QueueState, RecordSlot};
+use crate::slot::{DeadLetterCause, RecordSlot};
+use crate::state::{DeferredRange, QueueState};
 use crate::wire::{AckRange, AcknowledgeType, DeliveryCounts, ExpiredRecords, QueueReply};
 use crate::{QueueContext, QueueSpec};
 

@@ -18,9 +18,6 @@ use imbl::OrdSet;
 
 use super::acl::{Acl, AclFilter, Operation, Pattern, Permission, Resource, ResourceType, WILDCARD};
 use super::trie::Trie;
-use crate::image::Image;
-use crate::queues::topic_of_ledger;
-use crate::services::{SNAPSHOTS_SUFFIX, service_of};
 
 /// The principal that matches every client.
 const EVERYONE: &str = "User:*";
@@ -72,34 +69,6 @@ impl Subject {
             rest = after;
         }
         Some(Self { principals, host, allow_if_no_acl })
-    }
-}
-
-impl Image {
-    /// Like [`Acls::allowed`], but a topic that holds the data of another one needs the same right on that one too.
-    #[doc(hidden)]
-    #[inline]
-    pub fn allowed(&self, subject: &Subject, wanted: u16, resource: Resource<'_>) -> u16 {
-        let acls = &self.security.acls;
-        let own = acls.allowed(subject, wanted, resource);
-        self.parent_topic(resource).map_or(own, |parent| acls.allowed(subject, own, Resource::Topic(parent)))
-    }
-
-    /// See [`Self::allowed`].
-    #[doc(hidden)]
-    #[inline]
-    pub fn allows(&self, subject: &Subject, operation: Operation, resource: Resource<'_>) -> bool {
-        self.allowed(subject, operation.bit(), resource) != 0
-    }
-
-    /// Returns the topic whose ACLs also cover `resource`.
-    #[inline]
-    fn parent_topic<'a>(&'a self, resource: Resource<'a>) -> Option<&'a str> {
-        let Resource::Topic(name) = resource else { return None };
-        if name.ends_with(SNAPSHOTS_SUFFIX) {
-            return service_of(self.topic(name)?);
-        }
-        Some(&self.topic_by_id(topic_of_ledger(name)?)?.name)
     }
 }
 
