@@ -108,7 +108,7 @@ class BrokerFaults(Faults):
         self.fleet.resume(n)
 
     def snapshot(self, n):
-        self.fleet.command("service", "snapshot", "mqtt-sessions", "--timeout", 10)
+        self.fleet.command("service", "snapshot", "mqtt-sessions", "--timeout", 60)
         self.kill(n)
 
 
