@@ -221,6 +221,12 @@ impl TaskEnv {
         }
     }
 
+    /// Starts a node that was taken down. It must be up before it can be taken down again.
+    pub async fn bring_back(&self, node: usize) {
+        self.intervene(Intervention::BringBack { node, has_new_disk: false });
+        self.eventually(async || self.is_up(node).then_some(()).ok_or("a node stays down".to_owned())).await;
+    }
+
     pub async fn commit(&self, commands: Vec<Command>) {
         self.tell(|| format!("an operator commits {commands:?}"));
         self.effects.borrow_mut().push(TaskEffect::Commit(commands));

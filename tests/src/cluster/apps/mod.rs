@@ -40,7 +40,7 @@ use crate::config::Config;
 use crate::front::SimFront;
 use crate::judge::Judge as _;
 use crate::net::ProcessState;
-use crate::world::{Counts, Intervention};
+use crate::world::Counts;
 
 pub struct Workloads {
     env: Rc<TaskEnv>,
@@ -79,7 +79,7 @@ impl Workloads {
             env.take_down(node).await;
             env.load_until.set(env.now() + 2 * env.config.session + 500 * MS);
             self.load().await;
-            env.intervene(Intervention::BringBack { node, has_new_disk: false });
+            env.bring_back(node).await;
         }
         when(on.services, self.services.audit()).await;
         when(on.bucket, self.tier.audit()).await;

@@ -11,7 +11,6 @@ use super::{NAME, SERVICE, ServiceLoad};
 use crate::cluster::apps::topics::append;
 use crate::cluster::controls::prefer_another;
 use crate::net::index_of;
-use crate::world::Intervention;
 
 /// Longer than any wait of the checkers, and shorter than the life of an idle session.
 const JUMP_MS: i64 = 200_000;
@@ -87,9 +86,7 @@ impl ServiceLoad {
             env.take_down(node).await;
             env.rest(0..1000).await;
             self.version().await;
-            env.intervene(Intervention::BringBack { node, has_new_disk: false });
-            env.eventually(async || env.is_up(node).then_some(()).ok_or("a node stays down".to_owned()))
-                .await;
+            env.bring_back(node).await;
         }
         if self.upgraded.borrow().is_some() {
             let stuck = || "the service does not go on to its new version".to_owned();
