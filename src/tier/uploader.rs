@@ -213,16 +213,18 @@ impl<W: World> Tier<W> {
         let puts =
             join_all(objects.iter().map(|(nonce, (bytes, _))| self.put_object(job, *nonce, bytes.clone())))
                 .await;
-        let mut result = Ok(());
+        // A history that retention has emptied takes a span at any later offset. So once an object has not counted, the
+        // later ones must not be committed, or its records would be skipped.
+        let mut has_no_gap = Ok(true);
         for ((nonce, (_, parts)), put) in objects.into_iter().zip(puts) {
-            match (put, &result) {
-                (Ok(object), Ok(())) => self.commit(object, parts).await,
-                (Err(fault), Ok(())) => result = Err(fault),
-                (_, Err(_)) => {}
+            match (put, &has_no_gap) {
+                (Ok(object), Ok(true)) => has_no_gap = Ok(self.commit(job.topic, object, parts).await),
+                (Err(fault), Ok(_)) => has_no_gap = Err(fault),
+                _ => {}
             }
             nonces.borrow_mut().remove(&nonce);
         }
-        result
+        has_no_gap.map(drop)
     }
 
     pub(crate) fn writer(&self, capacity: usize) -> ObjectWriter {
@@ -283,12 +285,18 @@ impl<W: World> Tier<W> {
         self.world.propose(Change::Purged(vec![Garbage::Object(folder, object)])).await
     }
 
-    async fn commit(&self, object: u64, parts: Vec<Part>) {
+    /// Returns whether the histories reach the ends of all parts. They do not if the controller has aborted the upload.
+    async fn commit(&self, topic: TopicId, object: u64, parts: Vec<Part>) -> bool {
         while self.world.image().tiers.intents.contains_key(&object)
             && self.world.propose(Change::Commit(object, parts.clone())).await.is_err()
         {
             self.world.sleep(SURVEY_EVERY).await;
         }
+        let image = self.world.image();
+        parts.iter().all(|part| {
+            let history = image.history(PartitionId { topic, index: part.index });
+            history.is_some_and(|(_, history)| history.end() >= part.span.end)
+        })
     }
 }
 

@@ -155,6 +155,7 @@ fn the_seeds_that_found_bugs_in_repairs_pass() {
         (FORGETTING_FROM + 24, "a log without records lost its start in a crash"),
         (SWARM_FROM + 20, "a leader set a batch aside for ever if the bucket's history ended within it"),
         (SWARM_FROM + 2072, "a tiny window left no room to catch up, so moves took a batch in each turn"),
+        (SWARM_FROM + 200_068, "an emptied history skipped the records of an aborted upload"),
         (FORGETTING_FROM + 540_000_008, "a stale leader's uncommitted hole kept all out of the ISR"),
         (FORGETTING_FROM + 540_000_012, "a new leader with a full disk committed a part of a batch"),
         (FORGETTING_FROM + 540_000_087, "a repair kept an aborted batch of an earlier file"),

@@ -93,6 +93,43 @@ fn a_deposed_leader_leaves_no_orphan_and_its_successor_goes_on_where_the_history
 }
 
 #[test]
+fn the_records_of_an_aborted_upload_are_not_skipped_when_the_history_has_become_empty() {
+    for aborted in 0..2 {
+        let (mut driver, partition) = loaded(&[], 4);
+        driver.sim.cluster().is_bucket_away = true;
+        driver.run(20 * SECOND, 100);
+        driver.sim.cluster().is_bucket_away = false;
+        let before = driver.history(partition).end();
+        let uploads = (0..60_000).find_map(|_| {
+            driver.sim.executor.run(SECOND / 1000);
+            let history = Some(driver.history(partition)).filter(|history| history.end() > before)?;
+            let (cluster, last) = (driver.sim.cluster(), history.spans.last()?.extent.object);
+            let uploads =
+                Vec::from_iter(cluster.image.tiers.intents.range(last..).map(|(object, _)| *object));
+            (uploads.len() > 1).then_some(uploads)
+        });
+        // By then the leader has seen them begin, and is writing the objects.
+        driver.sim.executor.run(SECOND / 100);
+
+        let (end, mut cluster) = (driver.history(partition).end(), driver.sim.cluster());
+        let (key, folder) = (cluster.key(partition).unwrap(), cluster.image.history(partition).unwrap().0);
+        let starts = vec![(partition.index, end)];
+        cluster.deleted.insert(key, end);
+        cluster.apply(Command::Tier(Change::Abandon(uploads.unwrap()[aborted])));
+        cluster.apply(Command::Tier(Change::Trim {
+            topic: partition.topic,
+            folder,
+            controller: None,
+            starts,
+        }));
+        drop(cluster);
+
+        driver.finish();
+        assert_eq!(driver.history(partition).spans[0].base, end);
+    }
+}
+
+#[test]
 fn an_unclean_leader_with_a_longer_log_of_its_own_gives_way_to_the_history() {
     let (mut driver, partition) = loaded(&[("unclean.leader.election.enable", "true")], 4);
     driver.cut_off(NODES[0], true);
