@@ -113,7 +113,7 @@ impl AdmissionLimits {
 
     fn has_room(self, window: &DeliveryWindow) -> bool {
         window.state.slots().len() < self.slots
-            && window.ready.len() < self.ready
+            && window.ready_soon() < self.ready
             && window.parkable() < self.parkable
     }
 }
@@ -475,7 +475,7 @@ fn scan(
         if slot.due_ms > range.horizon_ms {
             (range.earliest_ms, range.count) = (range.earliest_ms.min(slot.due_ms), range.count + 1);
         } else if after_ms.is_none() || !window.state.slots().contains_key(&offset) {
-            window.admit(cx, offset, slot);
+            window.admit(cx, offset, slot, spec.is_compacted);
         }
     }
     (batch.offsets().end, seen)

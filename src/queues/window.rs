@@ -57,6 +57,9 @@ pub(crate) struct DeliveryWindow {
     blocked: BTreeSet<u64>,
     unwritten: Vec<WindowEffect>,
     writing: Vec<WindowEffect>,
+    /// The state's `next` in the write under way, and in the last one that is stored.
+    writing_next: u64,
+    stored_next: u64,
     /// Whether something waits for the next write. Slots of records that were only read do not.
     pub wants_write: bool,
     /// Whether a later leader has stored the state. This node's log may then be the shorter one.
@@ -72,7 +75,7 @@ impl DeliveryWindow {
             state.slots().iter().filter_map(|(offset, slot)| Some((slot.key?, *offset))).collect();
         let deferred = state.deferred().iter().map(|(first, range)| (range.earliest_ms, *first)).collect();
         let offsets = Vec::from_iter(state.slots().keys().copied());
-        let mut window = Self { state, key_order, deferred, ..Self::default() };
+        let mut window = Self { stored_next: state.next, state, key_order, deferred, ..Self::default() };
         offsets.into_iter().for_each(|offset| window.place(cx, offset));
         window
     }
@@ -171,14 +174,25 @@ impl DeliveryWindow {
             self.cache.insert_copy(offset, copy.into());
         }
         self.recalled.extend(slot.dead_letter_cause.is_none().then_some(offset));
-        self.admit(cx, offset, slot);
+        self.admit(cx, offset, slot, false);
     }
 
     /// Adds a record that was just read.
-    pub fn admit(&mut self, cx: QueueContext, offset: u64, slot: RecordSlot) {
+    pub fn admit(&mut self, cx: QueueContext, offset: u64, slot: RecordSlot, is_compacted: bool) {
+        if let Some(key) = slot.key {
+            self.key_order.insert((key, offset));
+            // The next leader may still have an earlier record of this key, and must know that it was passed over.
+            if is_compacted || self.stored_next < self.state.log_start {
+                return self.change(offset, slot);
+            }
+        }
         self.state.put(offset, Some(slot));
-        self.key_order.extend(slot.key.map(|key| (key, offset)));
         self.sort(cx, offset, slot);
+    }
+
+    /// Returns how many records are ready, or may be once their changes are stored.
+    pub fn ready_soon(&self) -> usize {
+        self.ready.len() + self.unwritten.len() + self.writing.len()
     }
 
     /// Puts a finished record back, once that is stored.
@@ -224,10 +238,11 @@ impl DeliveryWindow {
 
     pub fn on_write(&mut self) {
         self.writing.append(&mut self.unwritten);
-        self.wants_write = false;
+        (self.wants_write, self.writing_next) = (false, self.state.next);
     }
 
     pub fn on_stored(&mut self, cx: QueueContext) {
+        self.stored_next = self.writing_next;
         for then in std::mem::take(&mut self.writing) {
             match then {
                 WindowEffect::Place(offset) => self.place(cx, offset),

@@ -129,6 +129,25 @@ fn a_record_holds_back_its_key_and_no_other() {
 }
 
 #[test]
+fn a_record_that_one_leader_has_passed_over_does_not_come_from_the_next() {
+    for is_compacted in [true, false] {
+        let mut rig = rig(&[ORDERED], 0);
+        rig.spec.is_compacted = is_compacted;
+        rig.elect(2);
+        // With a fresh lease, the delivery needs no write for that.
+        rig.ask(0, QueueRequest::Revive(Vec::new()));
+        (0..2).for_each(|_| rig.produce([(Some(1), None)]));
+        let whole = rig.records.0.clone();
+        rig.records.0.pop_first();
+        rig.records.1 = u64::from(!is_compacted);
+        assert_eq!(rig.take(1, 10), [run(1, 1, 1)]);
+        (rig.records.0, rig.records.1) = (whole, 0);
+        rig.elect(3);
+        assert_eq!(rig.take(1, 10), [run(1, 1, 1)]);
+    }
+}
+
+#[test]
 fn no_worker_gets_more_than_its_share_of_the_locks() {
     let mut rig = rig(&[("share.partition.max.record.locks", "12")], 40);
     (1..=3).for_each(|worker| _ = rig.ask(worker, QueueRequest::Take(Default::default())));

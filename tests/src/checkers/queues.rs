@@ -114,7 +114,8 @@ impl QueueChecker {
             (settings.is_committed_only && job.visibility.get() == Visibility::Aborted, "is aborted"),
             (offset < delivery.log_start, "comes after its deletion"),
             (count > settings.deliveries_max, "has passed the limit of deliveries"),
-            (settings.is_timed && job.due_ms > wall_ms, "is early"),
+            // A job that was due stays so, even for a later leader whose clock is behind.
+            (settings.is_timed && count == 1 && job.due_ms > wall_ms, "is early"),
             (self.seen.range(..offset).any(is_skipped), "overtakes one of its key"),
             (self.seen.range(offset + 1..).any(is_ahead), "comes after a later one of its key"),
             (seen.confirmed.is_some_and(|since| since < asked), "comes again after its acceptance"),
