@@ -38,6 +38,10 @@ impl ProducerIds {
         Some(ProducerId(id ^ self.tag))
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.blocks.is_empty()
+    }
+
     /// Whether another block should be reserved now. `waiting` is the number of requests that wait for an id.
     pub fn wants_block(&self, waiting: usize) -> bool {
         let in_hand: u64 = self.blocks.iter().map(|b| b.end - b.start).sum();

@@ -551,12 +551,13 @@ impl Control {
             Request::TxnOffsets(offsets) => return self.on_txn_offsets(requester, offsets),
             request => request,
         };
+        let is_for_id = matches!(request, Request::NewProducerId);
         let refusal = if self.stop.is_some() {
             Some(Refusal::new(Why::TimedOut, "the node is stopping"))
         } else if self.requests.len() >= REQUESTS_MAX {
             let words = format!("{REQUESTS_MAX} requests already wait for the control core: try again");
             Some(Refusal::new(Why::TimedOut, words))
-        } else if self.is_leaderless {
+        } else if self.is_leaderless && (!is_for_id || self.ids.is_empty()) {
             Some(no_leader())
         } else {
             None
@@ -568,7 +569,6 @@ impl Control {
         }
         let no = self.request_next;
         self.request_next.0 += 1;
-        let is_for_id = matches!(request, Request::NewProducerId);
         (if is_for_id { &mut self.producer_id_requests } else { &mut self.queue }).push_back(no);
         let timeout = RequestParams::of(&request).timeout.min(REQUEST_TIMEOUT_MAX);
         self.timers.set(ControlTimer::Request(no), now + timeout);

@@ -179,6 +179,23 @@ fn without_a_leader_requests_are_refused_in_time_and_served_again_with_one() {
 }
 
 #[test]
+fn without_a_leader_the_reserved_producer_ids_are_still_given_out() {
+    let mut world = World::serving(1);
+    world.run();
+    world.input(Input::Leadership { term: 2, leader: None });
+    world.pass(LEADER_WAIT);
+    let reserved = u64::from(highwater_metadata::command::PRODUCER_ID_BLOCK);
+    for id in 0..=reserved {
+        world.ask(id, Request::NewProducerId);
+        assert_eq!(
+            refusals(&world.reply(id).unwrap()),
+            [(id == reserved).then_some(Why::NoController)],
+            "{id}"
+        );
+    }
+}
+
+#[test]
 fn a_registration_that_failed_is_tried_again_with_growing_pauses() {
     let mut world = World::start(1, Disk::default());
     world.recover_empty();
