@@ -178,6 +178,7 @@ class Mayhem:
                 # Otherwise the replicas that were hurt would seldom lead under load.
                 if mine := [name for name, each in self.faults.some_partitions(8).items() if n in each["replicas"]]:
                     self.fleet.lead(n, *mine)
+                    self.await_whole()
                 if time.monotonic() > end:
                     return
 
@@ -225,10 +226,10 @@ class Mayhem:
         tell(self.queues.check())
         self.queues.close()
         self.fleet.until("all records to be uploaded", lambda: not any(self.fleet.metric(n, "bucket_backlog_bytes") for n in self.fleet.nodes))
-        self.await_whole()
-        partitions = self.fleet.partitions()
         for n in self.fleet.nodes:
-            mine = {name: each for name, each in partitions.items() if n in each["replicas"]}
+            # A new order of a topic's replicas also brings back a ledger that a fault has moved away from it.
+            self.await_whole()
+            mine = {name: each for name, each in self.fleet.partitions().items() if n in each["replicas"]}
             places = [(each["topic"], each["partition"]) for each in mine.values() if each["topic"] in TOPICS]
             if mine:
                 tell(f"node {n} leads and is read")
