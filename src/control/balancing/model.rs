@@ -100,7 +100,13 @@ impl ClusterModel {
                     Some(ledger) if target(ledger.1).eq(target(state)) => {
                         model.add(&[own, ledger], image, loads)
                     }
-                    ledger => [own].into_iter().chain(ledger).for_each(|one| model.add(&[one], image, loads)),
+                    Some(ledger) => {
+                        [own, ledger].into_iter().for_each(|one| model.add(&[one], image, loads));
+                        let [own, ledger] = model.partitions.last_chunk_mut().expect("they were just added");
+                        // A move of the topic would take the ledger along.
+                        own.is_movable &= ledger.is_movable;
+                    }
+                    None => model.add(&[own], image, loads),
                 }
             }
         }

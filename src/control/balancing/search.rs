@@ -32,6 +32,9 @@ const SHARE_MIN: PartitionWeight = [16.0 * 1024.0 * 1024.0, 256.0 * 1024.0, 1.0]
 /// The factors of the penalty: for any deviation, and for its part beyond [`STOP`].
 const PENALTY: PartitionWeight = [1.0, 1.0, 0.3];
 const PENALTY_BEYOND: PartitionWeight = [8.0, 8.0, 0.0];
+/// Two partitions are exchanged only if one weighs this many times the other. Otherwise a node that cannot get even would
+/// trade them whenever their measurements change places.
+const EXCHANGE_RATIO_MIN: f64 = 1.15;
 /// A smaller gain is an error of rounding.
 const GAIN_MIN: f64 = 1e-12;
 /// Each step chooses among this many helpful moves with each of this many other nodes.
@@ -240,6 +243,9 @@ impl<'a> LocalSearch<'a> {
         measure: usize,
     ) -> Option<f64> {
         let (there, returned) = (self.weight(partition), back.map_or([0.0; 3], |back| self.weight(back)));
+        if there[measure] < returned[measure] * EXCHANGE_RATIO_MIN {
+            return None;
+        }
         let gains: PartitionWeight = std::array::from_fn(|measure| {
             let change = there[measure] - returned[measure];
             -self.penalty_increase(from, measure, -change) - self.penalty_increase(to, measure, change)

@@ -57,6 +57,18 @@ fn leaderships_alone_move_where_every_node_has_every_partition() {
 }
 
 #[test]
+fn partitions_that_differ_only_by_noise_are_not_exchanged() {
+    // Whatever is done, one of the three nodes has two of the four partitions.
+    for replicas in [1, 3] {
+        let mut rig = Rig::new(0, 3, 0);
+        rig.create(4, replicas, 1.0);
+        rig.weights.values_mut().for_each(|weight| weight[1] = 1e7);
+        rig.run(7200);
+        assert_eq!(rig.moves, [], "{replicas} replicas");
+    }
+}
+
+#[test]
 fn logs_that_retention_cuts_by_whole_segments_move_nothing() {
     let mut rig = Rig::new(0, 4, 0);
     rig.create(16, 1, 1.0);
@@ -185,12 +197,29 @@ fn the_limit_of_a_move_stays_above_the_traffic_of_its_partition() {
     assert!(limit(&rig) > 200_000_000);
 }
 
-#[test]
-fn a_ledger_moves_with_its_topic() {
+/// Returns an even cluster of three nodes, and the ledger of its topic.
+fn with_ledger() -> (Rig, TopicId) {
     let mut rig = even(3, 0);
     rig.apply(Command::Queue(QueueChange { group: "g".into(), edit: Edit::Open(Some(FIRST.topic)) }));
     let topic = rig.image.ledger_of(FIRST.topic).unwrap().id;
     rig.weights.extend((0..60).map(|index| (PartitionId { topic, index: PartitionIndex(index) }, [0.0; 3])));
+    (rig, topic)
+}
+
+#[test]
+fn a_ledger_that_a_person_has_placed_is_not_taken_along() {
+    let (mut rig, topic) = with_ledger();
+    let place = |index| NewReplicas { index: PartitionIndex(index), replicas: Some(vec![NodeId(index % 3)]) };
+    rig.apply(Command::Place(vec![ReassignTopic { topic, partitions: (0..20).map(place).collect() }]));
+    rig.start(3);
+    rig.settle();
+    let ledger = rig.image.topic_by_id(topic).unwrap();
+    assert!(rig.held(3) > 40 && ledger.partitions.iter().take(20).all(|it| it.replicas.len() == 1));
+}
+
+#[test]
+fn a_ledger_moves_with_its_topic() {
+    let (mut rig, topic) = with_ledger();
     rig.start(3);
     rig.settle();
     let places = |id| {
