@@ -34,7 +34,7 @@ pub struct ObservedDelivery {
     pub worker: u64,
     pub asked: Instant,
     pub now: Instant,
-    /// By the leader's clock.
+    /// By the leader's clock. From the second delivery on, by the clock that is furthest ahead: a job that was due stays so.
     pub wall_ms: i64,
     /// `None` if it has changed during the call.
     pub ledger_claim: Option<LedgerClaim>,
@@ -114,8 +114,7 @@ impl QueueChecker {
             (settings.is_committed_only && job.visibility.get() == Visibility::Aborted, "is aborted"),
             (offset < delivery.log_start, "comes after its deletion"),
             (count > settings.deliveries_max, "has passed the limit of deliveries"),
-            // A job that was due stays so, even for a later leader whose clock is behind.
-            (settings.is_timed && count == 1 && job.due_ms > wall_ms, "is early"),
+            (settings.is_timed && job.due_ms > wall_ms, "is early"),
             (self.seen.range(..offset).any(is_skipped), "overtakes one of its key"),
             (self.seen.range(offset + 1..).any(is_ahead), "comes after a later one of its key"),
             (seen.confirmed.is_some_and(|since| since < asked), "comes again after its acceptance"),

@@ -349,10 +349,8 @@ impl QueueLoad {
         }
         let is_exact = each(acquired).map(|of| of.0).eq(found.iter().map(|of| of.0));
         env.check(is_exact, NAME, || format!("{acquired:?} comes with the records {found:?}"));
-        let (ledger_claim, wall_ms) = (
-            Some(ledger_claim).filter(|then| *then == self.ledger_claim(node)),
-            env.wall_ms() + env.skew_ms(node),
-        );
+        let ledger_claim = Some(ledger_claim).filter(|then| *then == self.ledger_claim(node));
+        let skew_max_ms = (0..env.config.nodes).map(|node| env.skew_ms(node)).fold(0, i64::max);
         for ((offset, count), (_, id)) in each(acquired).zip(found) {
             let job = &self.jobs.borrow()[id.expect("only jobs are delivered")];
             let delivery = ObservedDelivery {
@@ -361,7 +359,7 @@ impl QueueLoad {
                 worker,
                 asked,
                 now: env.now(),
-                wall_ms,
+                wall_ms: env.wall_ms() + if count == 1 { env.skew_ms(node) } else { skew_max_ms },
                 ledger_claim,
                 log_start,
             };
