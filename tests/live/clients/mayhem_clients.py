@@ -61,6 +61,13 @@ def entry(topic, number):
     return b"again-%d" % (number % 7), value
 
 
+def strands_a_partition(error: KafkaError) -> bool:
+    """librdkafka does not repeat an OffsetFetch after the coordinator has moved, and never reads those partitions. It
+    does the same with Kafka: https://github.com/confluentinc/librdkafka/issues/5586."""
+    has_moved = error.code() in (KafkaError.NOT_COORDINATOR, KafkaError.COORDINATOR_NOT_AVAILABLE)
+    return has_moved and "Failed to fetch committed offset" in error.str()
+
+
 class Client(logging.Handler):
     """Calls `step` until it is told to end. As a handler, it keeps the last lines of librdkafka's log."""
 
@@ -186,8 +193,11 @@ class Processor(Client):
         self.over.wait(0.4)
         # Each step polls, or a batch that cannot be committed would keep a rebalance from being seen.
         while (message := self.consumer.poll(0)) is not None:
-            if message.error():
-                self.say(f"poll: {message.error()}")
+            if error := message.error():
+                self.say(f"poll: {error}")
+                if strands_a_partition(error):
+                    self.counts["stranded consumers replaced"] += 1
+                    self.begin()
             else:
                 self.batch.append((message.partition(), message.offset()))
             if len(self.batch) >= 100:
@@ -277,11 +287,12 @@ class Reader(Client):
 
     def step(self):
         self.over.wait(0.5)
-        ends = {}
+        ends, is_stranded = {}, False
         while (message := self.consumer.poll(0)) is not None:
             if error := message.error():
                 self.say(f"poll: {error}")
                 assert error.code() not in (KafkaError.INVALID_MSG, KafkaError._BAD_MSG), f"{self.name} got {error}"
+                is_stranded |= strands_a_partition(error)
             else:
                 self.take(message)
                 ends[message.partition()] = message.offset() + 1
@@ -290,7 +301,8 @@ class Reader(Client):
                 done = self.consumer.commit(offsets=[TopicPartition(self.topic, *end) for end in ends.items()], asynchronous=False)
                 self.committed |= {each.partition: each.offset for each in done if not each.error}
                 self.progress += 1
-        if self.random.random() < 0.02:
+        self.counts["stranded consumers replaced"] += is_stranded
+        if is_stranded or self.random.random() < 0.02:
             self.end()
             self.begin()
 
