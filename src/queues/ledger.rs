@@ -29,9 +29,17 @@ enum LedgerEntry<'a> {
     /// The stray marker of a transaction reads as one too, for the writer as for all readers.
     Claim,
     /// A part of a [`LedgerWrite`], which counts only with all of its parts.
-    Piece { writer_epoch: u64, number: u64, node: NodeId, is_first: bool, is_last: bool, bytes: &'a [u8] },
+    Piece {
+        writer_epoch: u64,
+        number: u64,
+        node: NodeId,
+        is_first: bool,
+        is_last: bool,
+        #[serde(serialize_with = "crate::serialize_bytes")]
+        bytes: &'a [u8],
+    },
     /// A page of a run. Only a read of its own offset looks at it.
-    Page(&'a [u8]),
+    Page(#[serde(serialize_with = "crate::serialize_bytes")] &'a [u8]),
 }
 
 /// It follows an encoded [`LedgerEntry::Piece`], where older releases do not look.

@@ -16,6 +16,7 @@ pub(crate) struct ParkedRecord<'a> {
     pub offset: u64,
     pub slot: RecordSlot,
     /// The record itself, or nothing. It saves reading a whole batch for each record that is due.
+    #[serde(serialize_with = "crate::serialize_bytes")]
     pub copy: &'a [u8],
 }
 

@@ -187,6 +187,8 @@ fn the_batches_of_delayed_records_do_not_keep_others_from_being_read_ahead() {
 }
 
 /// `QUEUE_JOBS=10000000` makes the delays last up to an hour. Each operation on a log takes 1 ms.
+/// These logs cannot be watched, so the reader backs off at their end. That sets the latency of ordinary jobs, and the
+/// maximum after an election.
 #[test]
 fn ordinary_and_delayed_jobs_are_on_time_within_the_budget_of_a_small_node() {
     let jobs: i64 = std::env::var("QUEUE_JOBS").map_or(40_000, |count| count.parse().unwrap());
