@@ -33,7 +33,7 @@ const interval, outage, ordinaryID = 10 * time.Second, 5 * time.Second, 1 << 62
 
 var (
 	jobs       = flag.Int("jobs", 10_000_000, "delayed jobs")
-	rate       = flag.Int("rate", 40_000, "delayed jobs that are sent in a second")
+	rate       = flag.Int("rate", 20_000, "delayed jobs that are sent in a second")
 	longest    = flag.Duration("delay", time.Hour, "the longest delay")
 	partitions = flag.String("partitions", "1", "of the topic")
 	durability = flag.String("durability", "fsync", "of the topic")
