@@ -107,4 +107,9 @@ pub enum PartitionError {
         /// The offset at which the log goes on, or `None` if its end may be lost.
         to: Option<Offset>,
     },
+    /// A transactional batch has sequence numbers that its producer has used in an earlier transaction.
+    #[error(
+        "the batch repeats sequence numbers of an earlier transaction: abort this one, and go on with a new producer epoch"
+    )]
+    SequenceBeforeMarker,
 }

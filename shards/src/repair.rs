@@ -32,6 +32,8 @@ pub enum ShardCommand {
     Quorums(Vec<(PartitionId, Quorum)>),
     /// Precedes the assignments of partitions whose leader epoch has seen a veto.
     Vetoes(Vec<(PartitionId, Veto)>),
+    /// Precedes the assignments of partitions that this node leads and has to drain.
+    Successions(Vec<(PartitionId, Succession)>),
     /// Checks all segments now, and replaces the checkpoint.
     Verify,
     /// Gives up the records of a partition that no running replica has. Only its elected leader acts on this.
@@ -80,6 +82,26 @@ impl ElectionParams {
     }
 }
 
+/// A planned change that waits until the partition's leader has drained.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Succession {
+    /// The next leader, which is the present one if only replicas are dropped. With `None`, the leader takes no more
+    /// records and passes nothing on.
+    pub to: Option<NodeId>,
+    /// The replicas that must have flushed the whole log, because others are dropped.
+    pub flushes: Vec<NodeId>,
+    /// Whether the leader's node stops, so that the change cannot be put off.
+    pub is_stop: bool,
+}
+
+impl Succession {
+    /// Creates the change from its fields.
+    pub fn new(to: Option<NodeId>, flushes: Vec<NodeId>, is_stop: bool) -> Self {
+        Self { to, flushes, is_stop }
+    }
+}
+
 /// What a veto means for one leader epoch of a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
@@ -104,6 +126,8 @@ pub enum HandoverReason {
     Veto,
     /// The leader has found that veto right.
     VetoUpheld,
+    /// The leader has drained for a [`Succession`].
+    Drained,
 }
 
 /// An elected leader's request to pass the lead to a replica with a better log.

@@ -121,6 +121,10 @@ pub struct Liveness {
     nodes: BTreeMap<NodeId, NodeLiveness>,
     /// Nodes to fence with the next proposal.
     to_fence: Vec<(NodeId, FencingReason)>,
+    /// When this node first knew a leader of the metadata log.
+    pub(crate) first_led: Option<Instant>,
+    /// Whether more than one node that is not fenced may be down.
+    is_outage: bool,
 }
 
 #[derive(Debug, Default)]
@@ -193,6 +197,22 @@ impl Liveness {
                 self.to_fence.push((node, reason));
             }
         }
+        let registered = image.nodes.get(&me).map(|info| info.epoch);
+        // After a cold start, a node that has not returned does not look silent at first.
+        let is_early = self.first_led.is_some_and(|since| now < since + heard.patience);
+        let may_be_down = |&&(node, silent): &&(NodeId, Duration)| {
+            let Some(info) = image.nodes.get(&node).filter(|info| !info.fenced && node != me) else {
+                return false;
+            };
+            let is_older = registered.is_none_or(|own| info.epoch < own) || !image.serves(me);
+            silent >= heard.patience || self.is_decided(node) || (is_early && is_older)
+        };
+        self.is_outage = heard.silent.iter().filter(may_be_down).count() > 1;
+    }
+
+    /// Whether the leaders that would take over from a node that is fenced now may be down too.
+    pub(crate) fn is_outage(&self) -> bool {
+        self.is_outage
     }
 
     /// Takes the list of nodes to fence, and records `now` as their fencing time.

@@ -10,7 +10,7 @@
 use highwater_shards::ids::{PartitionIndex, TopicId};
 
 use highwater_metadata::command::{Command, ElectLeaders, ElectionKind, NewReplicas, ReassignTopic};
-use highwater_metadata::image::{Image, PartitionState};
+use highwater_metadata::image::{Image, PartitionState, Topic};
 
 /// The controller's progress in scanning all topics for partitions that are not led by their preferred replica.
 #[derive(Debug, Default)]
@@ -52,7 +52,10 @@ impl PreferredLeaderScan {
                 let cancel = Command::Reassign(vec![ReassignTopic { topic: topic.id, partitions }]);
                 return (cancel.weight() <= bytes_max).then_some(cancel);
             }
-            let wanted = states().filter(|(_, state)| is_wanted(state, image)).map(|(index, _)| index);
+            let is_open = |(index, state): &(PartitionIndex, &PartitionState)| {
+                is_wanted(state, topic, image) && !image.awaits_preferred_leader(topic.partition_id(*index))
+            };
+            let wanted = states().filter(is_open).map(|(index, _)| index);
             let room = bytes_max.saturating_sub(bytes + TOPIC_BYTES) / INDEX_BYTES;
             // Partitions with a new leader are skipped, so a topic that is begun again continues where it stopped.
             let mut indexes: Vec<PartitionIndex> = wanted.take(room + 1).collect();
@@ -73,7 +76,7 @@ impl PreferredLeaderScan {
 }
 
 /// Whether leadership should move back to the preferred replica: it is eligible, but another replica leads.
-fn is_wanted(state: &PartitionState, image: &Image) -> bool {
+fn is_wanted(state: &PartitionState, topic: &Topic, image: &Image) -> bool {
     let preferred = state.replicas.first().copied();
     preferred.is_some_and(|node| {
         state.leader.is_some()
@@ -81,6 +84,7 @@ fn is_wanted(state: &PartitionState, image: &Image) -> bool {
             && state.isr.contains(&node)
             && image.can_lead(node)
             && !image.is_drained(node)
+            && image.can_serve(node, topic)
     })
 }
 
@@ -91,7 +95,7 @@ mod tests {
     use highwater_shards::ids::NodeId;
 
     use super::*;
-    use highwater_metadata::image::{NodeInfo, Topic};
+    use highwater_metadata::image::NodeInfo;
 
     #[test]
     fn a_reassignment_whose_only_target_was_removed_by_force_is_cancelled() {

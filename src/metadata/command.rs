@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 #[doc(hidden)]
 pub use self::{ConfigChange as SettingChange, ConfigOp as SettingOp};
 use super::balance::BalanceChange;
+use super::declarations::Declaration;
 use super::envelope::{self, EnvelopeError, Schema};
 use super::groups::GroupChange;
 use super::image::{Capabilities, DiskId, Endpoint, FeatureLevel, Incarnation, RegistrationEpoch};
@@ -216,6 +217,26 @@ pub enum Command {
     Balance(BalanceChange),
     /// Like [`Command::Reassign`], and pins the partitions. Needs [`FeatureLevel::BALANCE`].
     Place(Vec<ReassignTopic>),
+    /// Stores what a node's file and program say, and raises the cluster's feature level to
+    /// [`FeatureLevel::DECLARATIONS`].
+    Declare {
+        /// The node that proposes this.
+        node: NodeId,
+        /// The node's current registration epoch.
+        epoch: RegistrationEpoch,
+        /// What it declares.
+        declaration: Declaration,
+    },
+    /// Carries out the planned changes of partitions whose leaders have drained. Needs [`FeatureLevel::SUCCESSION`].
+    PassLead(Vec<Handover>),
+    /// Like [`Command::FenceNode`], when further nodes may be down. The node's replicas stay eligible until their leaders
+    /// confirm that they go on. Needs [`FeatureLevel::SUCCESSION`].
+    FenceInOutage {
+        /// The node to fence.
+        node: NodeId,
+        /// The node's registration epoch. The command is refused if the node has registered again since.
+        epoch: RegistrationEpoch,
+    },
 }
 
 /// The registration that a node proposes at each start, for [`Command::RegisterNode`].
@@ -466,7 +487,10 @@ impl Command {
             Self::Store(op) => op.weight(),
             Self::Queue(change) => change.weight(),
             Self::Tier(change) => change.weight(),
-            Self::HandOver(all) | Self::RaiseVeto(all) | Self::UpholdVeto(all) => HANDOVER_WEIGHT * all.len(),
+            Self::HandOver(all) | Self::RaiseVeto(all) | Self::UpholdVeto(all) | Self::PassLead(all) => {
+                HANDOVER_WEIGHT * all.len()
+            }
+            Self::Declare { declaration, .. } => 16 + declaration.weight(),
             Self::Balance(BalanceChange::Move(_, new)) => 64 + replica_set(&new.replicas),
             Self::Balance(_) => 64,
             Self::Security(change) => change.weight(),
@@ -475,6 +499,7 @@ impl Command {
             }
             Self::ReserveProducerIds { .. }
             | Self::FenceNode { .. }
+            | Self::FenceInOutage { .. }
             | Self::UnfenceNode { .. }
             | Self::StopNode { .. }
             | Self::RemoveNode { .. }

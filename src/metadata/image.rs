@@ -12,7 +12,7 @@ use highwater_shards::ids::{
     LeaderEpoch, NodeId, PartitionEpoch, PartitionId, PartitionIndex, ProducerId, Revision, ShardId, TopicId,
 };
 use imbl::ordmap::DiffItem;
-use imbl::{OrdMap, Vector};
+use imbl::{OrdMap, OrdSet, Vector};
 use serde::{Deserialize, Serialize};
 
 use super::listeners::Advertised;
@@ -104,8 +104,13 @@ impl FeatureLevel {
     /// At this level and above, the ledgers of queues may hold waiting records in pages, and the settings of a group
     /// name the user on whose behalf its dead letters are written.
     pub const QUEUE_PAGES: Self = Self(12);
+    /// At this level and above, nodes declare their defaults and what they can serve, and the metadata holds the defaults
+    /// on which they agree.
+    pub const DECLARATIONS: Self = Self(13);
+    /// At this level and above, a leader drains before a planned change, and a replica that restarts stays eligible.
+    pub const SUCCESSION: Self = Self(13);
     /// The highest level that this release can read and write.
-    pub const HIGHEST: Self = Self(12);
+    pub const HIGHEST: Self = Self(13);
 }
 
 impl Default for FeatureLevel {
@@ -168,6 +173,9 @@ pub struct Image {
     /// The state of balancing between nodes.
     #[doc(hidden)]
     pub balance: crate::balance::Balance,
+    /// What the nodes have declared, and the defaults on which they agree.
+    #[doc(hidden)]
+    pub declarations: crate::declarations::Declarations,
     topics: OrdMap<TopicId, Arc<Topic>>,
     names: OrdMap<Arc<str>, TopicId>,
     /// An index that detects colliding topic names, such as `a.b` and `a_b`, which would get the same metric names. The
@@ -190,6 +198,8 @@ pub struct Image {
     pub(crate) assured: OrdMap<PartitionId, usize>,
     /// The last leader epoch of each partition that has seen a veto.
     pub(crate) vetoes: OrdMap<PartitionId, (LeaderEpoch, highwater_shards::repair::Veto)>,
+    /// The partitions whose leaders are to pass the lead to the preferred replica.
+    pub(crate) preferred_elections: OrdSet<PartitionId>,
     /// The shard that owns this node's replica of each partition. This mapping is not replicated: each node chooses its
     /// own and stores it locally.
     local_shards: OrdMap<PartitionId, ShardId>,
@@ -244,6 +254,12 @@ impl NodeInfo {
     /// Whether new replicas may be placed on the node.
     pub fn takes_replicas(&self) -> bool {
         self.is_active() && self.capabilities.replica && !self.drained
+    }
+
+    /// Like [`Self::takes_replicas`], but also true for a node that is down and may return.
+    #[doc(hidden)]
+    pub fn takes_replicas_when_up(&self) -> bool {
+        self.capabilities.replica && !self.drained && self.disk != DiskId::NONE
     }
 
     /// Whether the node can be elected partition leader: `capabilities.leader` is set, and the node is neither fenced
@@ -325,6 +341,14 @@ impl PartitionState {
     /// Whether a reassignment is in progress.
     pub fn is_reassigned(&self) -> bool {
         !(self.adding.is_empty() && self.removing.is_empty())
+    }
+
+    /// Whether all that is left of a reassignment is to drop the old replicas.
+    #[doc(hidden)]
+    pub fn is_ready_to_drop(&self) -> bool {
+        !self.removing.is_empty()
+            && self.adding.iter().all(|node| self.isr.contains(node))
+            && self.isr.iter().any(|node| !self.removing.contains(node))
     }
 }
 

@@ -11,6 +11,8 @@ mod broker_settings;
 pub mod cluster_id;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod command;
+#[doc(hidden)]
+pub mod declarations;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod delta;
 #[cfg_attr(not(internals), doc(hidden))]

@@ -15,6 +15,7 @@ use highwater_shards::repair::Veto;
 use serde::{Deserialize, Serialize};
 
 use super::balance::Balance;
+use super::declarations::Declarations;
 use super::envelope::{self, EnvelopeError, Schema};
 use super::group_config::GroupConfig;
 use super::groups::StoredGroup;
@@ -29,7 +30,9 @@ use super::quotas::{Entity, Rates};
 use super::security::Security;
 use super::tiers::Tiers;
 
-const SNAPSHOT: Schema = Schema { name: "metadata snapshot", kind: 2, schema: 11 };
+const SNAPSHOT: Schema = Schema { name: "metadata snapshot", kind: 2, schema: 12 };
+/// The snapshot schema used while the feature level is below [`FeatureLevel::DECLARATIONS`]. It lacks [`Level13`].
+const WITHOUT_LEVEL_13: Schema = Schema { schema: 11, ..SNAPSHOT };
 /// The snapshot schema used while the feature level is below [`FeatureLevel::BALANCE`]. It lacks [`Balance`].
 const WITHOUT_BALANCE: Schema = Schema { schema: 10, ..SNAPSHOT };
 /// The snapshot schema used while the feature level is below [`FeatureLevel::VETO`]. It lacks [`StoredVetoes`].
@@ -95,6 +98,9 @@ type StoredShareGroups = (Vec<(Arc<str>, Arc<ShareGroup>)>, Vec<(Arc<str>, Arc<G
 
 /// The last veto of each partition that had one. They are encoded after [`Tiers`].
 type StoredVetoes = Vec<(PartitionId, (LeaderEpoch, Veto))>;
+
+/// The nodes' declarations, and the preferred elections that wait for their leaders. They are encoded after [`Balance`].
+type Level13 = (Declarations, Vec<PartitionId>);
 
 #[derive(Serialize, Deserialize)]
 struct StoredNode {
@@ -238,7 +244,11 @@ pub fn encode(image: &Image) -> Vec<u8> {
     if image.feature_level < FeatureLevel::BALANCE {
         return envelope::seal(WITHOUT_BALANCE, &rest);
     }
-    envelope::seal(SNAPSHOT, &(rest, &image.balance))
+    if image.feature_level < FeatureLevel::DECLARATIONS {
+        return envelope::seal(WITHOUT_LEVEL_13, &(rest, &image.balance));
+    }
+    let level_13: Level13 = (image.declarations.clone(), image.preferred_elections.iter().copied().collect());
+    envelope::seal(SNAPSHOT, &((rest, &image.balance), level_13))
 }
 
 /// Decodes a snapshot of schema 8 or older. Fields that an older version lacks are left empty.
@@ -271,16 +281,20 @@ fn open_without_tiers(
 /// Decodes the cluster metadata from the output of [`encode`]. A snapshot does not include this node's assignment of
 /// partitions to shards, so that assignment is empty.
 pub fn decode(bytes: &[u8]) -> Result<Image, EnvelopeError> {
-    let ((rest, tiers, vetoes), balance) = match envelope::open(SNAPSHOT, bytes) {
+    let (((rest, tiers, vetoes), balance), level_13) = match envelope::open(SNAPSHOT, bytes) {
+        Err(EnvelopeError::Newer { found, .. }) if found == WITHOUT_LEVEL_13.schema => {
+            (envelope::open(WITHOUT_LEVEL_13, bytes)?, Level13::default())
+        }
         Err(EnvelopeError::Newer { found, .. }) if found == WITHOUT_BALANCE.schema => {
-            (envelope::open(WITHOUT_BALANCE, bytes)?, Balance::default())
+            ((envelope::open(WITHOUT_BALANCE, bytes)?, Balance::default()), Level13::default())
         }
         Err(EnvelopeError::Newer { found, .. }) if found == WITHOUT_VETOES.schema => {
             let (rest, tiers) = envelope::open(WITHOUT_VETOES, bytes)?;
-            ((rest, tiers, StoredVetoes::new()), Balance::default())
+            (((rest, tiers, StoredVetoes::new()), Balance::default()), Level13::default())
         }
         Err(EnvelopeError::Newer { found, .. }) if found < SNAPSHOT.schema => {
-            ((open_without_tiers(bytes)?, Tiers::default(), StoredVetoes::new()), Balance::default())
+            let rest = (open_without_tiers(bytes)?, Tiers::default(), StoredVetoes::new());
+            ((rest, Balance::default()), Level13::default())
         }
         opened => opened?,
     };
@@ -288,6 +302,7 @@ pub fn decode(bytes: &[u8]) -> Result<Image, EnvelopeError> {
     let mut image = Image::default();
     image.tiers = tiers;
     image.balance = balance;
+    (image.declarations, image.preferred_elections) = (level_13.0, level_13.1.into_iter().collect());
     image.vetoes = vetoes.into_iter().collect();
     image.store = KeyValues::restore(store);
     image.assured = assured.into_iter().collect();

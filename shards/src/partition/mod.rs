@@ -435,6 +435,7 @@ impl Partition {
     /// # Errors
     /// - [`PartitionError::NotLeader`] if this replica does not lead
     /// - [`PartitionError::NotEnoughReplicas`] if `needs_quorum` is set and the ISR is too small (rule R12)
+    /// - [`PartitionError::SequenceBeforeMarker`] if a transactional batch repeats an earlier transaction's numbers
     /// - the errors of [`Self::check_transaction`] and [`Producers::check`] for batches of idempotent producers
     pub fn admit(
         &self,
@@ -450,6 +451,7 @@ impl Partition {
         }
         for (header, _) in batches.iter() {
             self.check_transaction(header)?;
+            self.check_sequence_in_transaction(header)?;
             match self.producers.check(header)? {
                 SequenceCheck::New => {}
                 SequenceCheck::Duplicate { base_offset } => {

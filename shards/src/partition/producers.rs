@@ -168,6 +168,15 @@ impl Producers {
         }
     }
 
+    /// Whether `batch` begins at a sequence number that its producer has used below the offset `before`, in the same epoch.
+    pub(super) fn reuses_sequence(&self, batch: BatchProducer, before: Offset) -> bool {
+        let Some(known) = self.get(batch.id).filter(|known| known.epoch == batch.epoch) else { return false };
+        let earlier = known.batches[..known.kept].iter().rev().find(|kept| kept.base_offset < before);
+        // Sequence numbers wrap, so the nearer half of them counts as behind.
+        let behind = |kept: &BatchMetadata| kept.last.0.wrapping_sub(batch.base_sequence.0) & i32::MAX as u32;
+        earlier.is_some_and(|kept| behind(kept) < 1 << 30)
+    }
+
     /// Updates the producer state for a batch that is in the log at `base_offset`. Unlike [`Self::check`], this does
     /// not validate the batch.
     ///

@@ -133,6 +133,21 @@ impl Partition {
         }
     }
 
+    /// Refuses a transactional batch with sequence numbers from before its producer's last marker (rule R70).
+    ///
+    /// A client that drops a batch when it aborts may give those numbers to other records. Taken for a repeat, these would
+    /// be acknowledged and never stored.
+    pub(super) fn check_sequence_in_transaction(&self, header: &BatchHeader) -> Result<(), PartitionError> {
+        let (Some(batch), Some(ledger)) = (header.transactional().and(header.producer), self.ledger()) else {
+            return Ok(());
+        };
+        let begun = ledger.open().get(&batch.id).map_or(self.ends.log, |open| open.first);
+        match self.producers.reuses_sequence(batch, begun) {
+            true => Err(PartitionError::SequenceBeforeMarker),
+            false => Ok(()),
+        }
+    }
+
     /// Returns the coordinator's logical timestamp for the producer's last commit or abort marker.
     ///
     /// The log does not store the timestamp's `serial`. That field is 0 unless the marker was appended in the current

@@ -227,6 +227,7 @@ pub struct Shard<F: Front> {
     handoffs: ShardHandoffs,
     hosting: HostRunner<F>,
     histories: Histories<F::View>,
+    agreed_producer_expiry: fn(&F::View) -> Option<Duration>,
     timers: TimerTable<ShardTimer>,
     /// The number of operations in flight to other shards.
     remote_ops: usize,
@@ -275,6 +276,7 @@ impl<F: Front> Shard<F> {
             handoffs: ShardHandoffs::default(),
             hosting: HostRunner::new(None),
             histories: Histories { of: |_, _| None, changed: |_, _| Vec::new() },
+            agreed_producer_expiry: |_| None,
             timers: TimerTable::default(),
             remote_ops: 0,
             outputs: VecDeque::new(),
@@ -290,6 +292,16 @@ impl<F: Front> Shard<F> {
     pub fn with_producer_expiry(mut self, idle: Duration) -> Self {
         self.replicas.partitions.producer_expiry = idle;
         self
+    }
+
+    /// Lets a time in the metadata replace that of [`Self::with_producer_expiry`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_agreed_producer_expiry(
+        self,
+        agreed_producer_expiry: fn(&F::View) -> Option<Duration>,
+    ) -> Self {
+        Self { agreed_producer_expiry, ..self }
     }
 
     /// Sets the limits on the memory that this shard's connections use.
@@ -365,6 +377,9 @@ impl<F: Front> Shard<F> {
     fn set_view(&mut self, view: F::View) {
         self.front.on_view(self.replicas.now, &view);
         self.replication.set_throttles(self.front.throttles(&view));
+        if let Some(idle) = (self.agreed_producer_expiry)(&view) {
+            self.replicas.partitions.set_producer_expiry(idle);
+        }
         self.replicas.topics = Some(Box::new(ViewTopics::<F>(view.clone(), self.histories.of)));
         for partition in self.view.iter().flat_map(|old| (self.histories.changed)(old, &view)) {
             self.replicas.slot(partition).into_iter().for_each(|slot| self.replicas.learn_history(slot));
@@ -562,6 +577,10 @@ impl<F: Front> Shard<F> {
         while let Some((slot, why, result)) = self.replicas.repair_reads.pop_front() {
             is_any = true;
             self.replication.on_repair_read(&mut self.replicas, slot, why, result);
+        }
+        while let Some((partition, appends)) = self.replicas.next_resumed() {
+            is_any = true;
+            appends.into_iter().for_each(|(to, op)| self.run_now(to, partition, op));
         }
         while let Some((to, partition, op)) = self.replicas.next_admitted() {
             is_any = true;

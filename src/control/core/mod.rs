@@ -13,6 +13,7 @@
 //! the change before the reply and handles messages in order.
 
 mod arrivals;
+mod declaration;
 mod groups;
 mod handoffs;
 mod isr;
@@ -24,6 +25,7 @@ mod readiness;
 mod repair;
 mod restored;
 mod stop;
+mod succession;
 mod transactions;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -36,12 +38,14 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::SeedableRng;
 
 use self::arrivals::ArrivalNotes;
+use self::declaration::OwnDeclaration;
 use self::handoffs::HandoffQueue;
 use self::isr::IsrProposals;
 use self::linger::ProposalLinger;
 use self::propose::{ProposalBackoff, ProposedEntry};
 use self::publish::Publications;
 use self::repair::LogComparisons;
+use self::succession::DrainingReply;
 use self::transactions::{TxnContinuation, TxnRelay};
 use super::io::{ControlFatal, Input, LocalId, Output, ProposalId};
 use super::lease::LeaseDurations;
@@ -124,6 +128,7 @@ pub struct Control {
     /// The named listeners that this node advertises.
     listeners: Vec<Advertised>,
     listeners_logged: LogLimit,
+    declaration: Option<OwnDeclaration>,
     phase: ControlPhase,
     /// All committed metadata, plus this node's partition-to-shard mapping. The mapping may not be durable yet.
     image: Image,
@@ -187,6 +192,7 @@ pub struct Control {
     /// Replies that are held back until the shards have applied a metadata change. The key is the metadata revision
     /// that contains the change.
     replies: BTreeMap<Revision, Vec<(RequestNo, Reply)>>,
+    draining_replies: BTreeMap<RequestNo, DrainingReply>,
     publications: Publications,
     timers: TimerTable<ControlTimer>,
     entropy: Xoshiro256PlusPlus,
@@ -258,6 +264,8 @@ enum RequestSource {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 enum ControlTimer {
     Request(RequestNo),
+    /// This timer ends a reply's wait for leaders to drain.
+    Drained(RequestNo),
     /// This timer ends the delay after a failed proposal.
     Retry,
     /// This timer limits how long queued requests wait for others to join their batch. When it fires, they are
@@ -284,6 +292,7 @@ impl Control {
         Self {
             listeners: Vec::new(),
             listeners_logged: LogLimit::default(),
+            declaration: None,
             phase: ControlPhase::Starting,
             is_registered: false,
             leader: None,
@@ -324,6 +333,7 @@ impl Control {
             retry: ProposalBackoff::default(),
             linger: ProposalLinger::default(),
             replies: BTreeMap::new(),
+            draining_replies: BTreeMap::new(),
             publications: Publications::default(),
             timers: TimerTable::default(),
             entropy: Xoshiro256PlusPlus::from_seed(config.seed),
@@ -408,6 +418,14 @@ impl Control {
             Input::Heard(heard) if self.leads() => {
                 self.liveness.on_heard(now, &heard, &self.image, self.node());
                 self.refill.update_nodes(heard.silent.iter().map(|(node, _)| *node), &self.image);
+                if let Some(own) = &mut self.declaration {
+                    own.members = heard
+                        .silent
+                        .iter()
+                        .map(|(node, _)| *node)
+                        .chain([self.config.register.node])
+                        .collect();
+                }
             }
             Input::Heard(_) => {}
             Input::Kept { id } => self.on_placements_persisted(id),
@@ -592,7 +610,7 @@ impl Control {
         if proposal.is_some() {
             let proposed = self.proposal.take().expect("only what was proposed comes back");
             assert_eq!(Some(proposed.id), proposal, "one proposal is under way at a time");
-            self.on_own_entry(proposed, outcomes);
+            self.on_own_entry(&old, proposed, outcomes);
         }
         self.check_own_registration();
         self.check_majority_commit_needed(&old, &delta);
@@ -602,6 +620,8 @@ impl Control {
             core.count_elections(&old, &delta);
             core.publish(&old, &delta);
         });
+        self.answer_drained();
+        self.follow_agreed_defaults();
         self.update_coordinator_metadata(!delta.removed.is_empty());
     }
 
@@ -632,6 +652,7 @@ impl Control {
         self.copy_placements_from(&old);
         self.check_own_registration();
         self.handle_metadata_update(|core| core.publish_all(&old));
+        self.follow_agreed_defaults();
         self.update_coordinator_metadata(true);
     }
 
@@ -673,6 +694,7 @@ impl Control {
     fn on_leadership(&mut self, now: Instant, term: u64, leader: Option<NodeId>) {
         (self.term, self.leader) = (term, leader);
         self.liveness.stop_deciding();
+        self.declaration.iter_mut().for_each(|own| own.members.clear());
         if !self.leads() {
             self.leader_scan.stop();
             self.refill.stop();
@@ -683,6 +705,7 @@ impl Control {
             return;
         }
         self.is_leaderless = false;
+        self.liveness.first_led.get_or_insert(now);
         self.timers.cancel(ControlTimer::Leader);
         // A new leader may accept what the last one could not, so the node's own proposals are retried without delay.
         self.timers.cancel(ControlTimer::Retry);
@@ -702,7 +725,7 @@ impl Control {
 
     /// Returns the rules by which this node places replicas.
     pub fn placement(&self) -> Placement {
-        self.config.placement
+        self.image.agreed_placement(self.config.placement)
     }
 
     fn on_preferred_election_timer(&mut self) {
@@ -834,7 +857,13 @@ impl Control {
     fn on_timeout(&mut self, now: Instant) {
         while let Some(timer) = self.timers.pop_due(now) {
             match timer {
+                ControlTimer::Drained(no) => self.end_drain_wait(no),
                 ControlTimer::Request(no) => {
+                    // What it asked for is committed, and follows by itself.
+                    if let Some(reply) = self.take_draining_reply(no) {
+                        self.answer(no, reply);
+                        continue;
+                    }
                     self.stats.requests_timed_out += 1;
                     self.queue.retain(|waiting| *waiting != no);
                     self.producer_id_requests.retain(|waiting| *waiting != no);

@@ -56,6 +56,7 @@ pub(super) struct ProposedEntry {
 enum InternalCommand {
     Register,
     Listeners,
+    Declare,
     Unfence,
     TakeControl,
     /// Sets cluster-wide defaults from this node's config file, for the settings that must be the same on all nodes.
@@ -266,6 +267,7 @@ impl Control {
             let has_applied = matches!(self.phase, ControlPhase::Joining { .. } | ControlPhase::Serving);
             if has_applied {
                 all.extend(self.advertise_listeners().map(|command| (InternalCommand::Listeners, command)));
+                all.extend(self.declare().map(|command| (InternalCommand::Declare, command)));
             }
             if has_applied && let Some(this) = self.own_registration().filter(|this| this.fenced) {
                 all.push((InternalCommand::Unfence, Command::UnfenceNode { node, epoch: this.epoch }));
@@ -339,6 +341,7 @@ impl Control {
     /// Returns the commands that fence the nodes which the failure detector considers dead.
     fn fence_commands(&mut self) -> Vec<(InternalCommand, Command)> {
         let mut all = Vec::new();
+        let is_outage = self.image.has_successions() && self.liveness.is_outage();
         for (node, why) in self.liveness.take_decided(self.now) {
             if let Some(info) = self.image.nodes.get(&node).filter(|info| !info.fenced) {
                 tracing::warn!(
@@ -346,7 +349,11 @@ impl Control {
                 );
                 self.stats.fences += 1;
                 self.fencing.insert(node);
-                all.push((InternalCommand::Fence, Command::FenceNode { node, epoch: info.epoch }));
+                let command = match is_outage {
+                    true => Command::FenceInOutage { node, epoch: info.epoch },
+                    false => Command::FenceNode { node, epoch: info.epoch },
+                };
+                all.push((InternalCommand::Fence, command));
             }
         }
         all
@@ -464,8 +471,7 @@ impl Control {
         }
     }
 
-    pub(super) fn on_own_entry(&mut self, proposed: ProposedEntry, outcomes: Vec<Outcome>) {
-        let revision = self.image.revision;
+    pub(super) fn on_own_entry(&mut self, old: &Image, proposed: ProposedEntry, outcomes: Vec<Outcome>) {
         let as_drafted = outcomes == proposed.predicted_outcomes;
         self.retry = ProposalBackoff::default();
         self.barrier = proposed.request_next;
@@ -503,7 +509,7 @@ impl Control {
                     self.queue.pop_front();
                 }
                 let reply = asked.plan.take().expect("it was just seen").reply();
-                self.answer_once_applied(revision, no, reply);
+                self.answer_once_drained(old, no, reply);
             }
         }
         self.requeue_requests(again);
@@ -522,7 +528,7 @@ impl Control {
             (InternalCommand::Unfence | InternalCommand::Stop | InternalCommand::Fence, Outcome::Fenced(_))
             | (InternalCommand::TakeControl, Outcome::ControlTaken(_))
             | (InternalCommand::Defaults, Outcome::ClusterConfigSet(_))
-            | (InternalCommand::Listeners, Outcome::NodeConfigSet(_))
+            | (InternalCommand::Listeners | InternalCommand::Declare, Outcome::NodeConfigSet(_))
             | (InternalCommand::EnableMajorityCommit, Outcome::FeatureLevelSet(_))
             | (InternalCommand::EnableBalancer, Outcome::Stored(_))
             // The shard learns the result from its next assignment.
@@ -587,6 +593,7 @@ impl Control {
                 InternalCommand::Register
                 | InternalCommand::HandOver
                 | InternalCommand::Listeners
+                | InternalCommand::Declare
                 | InternalCommand::Unfence
                 | InternalCommand::TakeControl
                 | InternalCommand::Defaults

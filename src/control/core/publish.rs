@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use highwater_shards::ids::{PartitionId, PartitionIndex, Revision, ShardId};
-use highwater_shards::mail::{Assignment, FromControl, PartitionConfig, PeerNode};
+use highwater_shards::mail::{Assignment, Durability, FromControl, PartitionConfig, PeerNode};
 
 use super::{Control, ControlPhase};
 use crate::io::{ControlFatal, KeepId, Output, Placements};
@@ -272,6 +272,9 @@ impl Control {
         if delta.cluster_config {
             assign.extend(self.reconfigured(old));
         }
+        if delta.cluster_config || !delta.nodes.is_empty() {
+            assign.extend(self.replanned(old));
+        }
         self.push_publication(assign, moved.unassign, moved.changes);
     }
 
@@ -431,6 +434,7 @@ impl Control {
         for ((shard, assign), unassign) in self.shard_ids().zip(assigns).zip(unassigns) {
             self.send_election_params(shard, &view, &assign);
             self.send_vetoes(shard, &view, &assign);
+            self.send_successions(shard, &view, &assign);
             let message = FromControl::Delta { revision, view: view.clone(), assign, unassign };
             self.outputs.push_back(Output::ToShard { shard, message });
         }
@@ -486,6 +490,11 @@ impl AssignmentMaker<'_> {
         };
         self.last = Some((topic, config));
         let state = topic.partition(partition.index).expect("only partitions of the image are assigned");
+        // The replicas that stay flush without delay, because the others are dropped only then (rule R68).
+        let config = match self.image.has_successions() && state.is_ready_to_drop() {
+            true => PartitionConfig { durability: Durability::Fsync, ..config },
+            false => config,
+        };
         Assignment {
             partition,
             leader: state.leader,

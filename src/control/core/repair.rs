@@ -53,7 +53,7 @@ impl Control {
         self.config.register.feature_level >= FeatureLevel::REPAIR
     }
 
-    fn send_repair_command(&mut self, shard: ShardId, directive: ShardCommand) {
+    pub(super) fn send_repair_command(&mut self, shard: ShardId, directive: ShardCommand) {
         self.outputs.push_back(Output::ToShard { shard, message: FromControl::Repair(directive) });
     }
 
@@ -137,6 +137,7 @@ impl Control {
         let (command, level): (fn(Vec<Handover>) -> Command, _) = match reason {
             HandoverReason::Veto => (Command::RaiseVeto, FeatureLevel::VETO),
             HandoverReason::VetoUpheld => (Command::UpholdVeto, FeatureLevel::VETO),
+            HandoverReason::Drained => (Command::PassLead, FeatureLevel::SUCCESSION),
             _ => (Command::HandOver, FeatureLevel::REPAIR),
         };
         let is_known = self.image.nodes.values().all(|node| node.feature_level >= level);

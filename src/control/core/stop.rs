@@ -46,10 +46,11 @@ impl Control {
     }
 
     /// Advances the leadership handover. The handover first waits for a committed entry that marks this node as
-    /// stopping, and then for every shard to apply that entry.
+    /// stopping, then for its leaders to drain, and then for every shard to apply the result.
     pub(super) fn advance_leadership_transfer(&mut self) {
         if self.phase == (ControlPhase::TransferringLeadership { left: None })
             && self.own_registration().is_none_or(|info| info.stopping)
+            && !self.has_successor()
         {
             self.phase = ControlPhase::TransferringLeadership { left: Some(self.image.revision) };
         }

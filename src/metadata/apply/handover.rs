@@ -14,13 +14,8 @@ impl Image {
     pub(super) fn hand_over(&mut self, handover: &Handover, delta: &mut Delta) -> Result<(), Refusal> {
         self.set_feature_level(self.feature_level.max(FeatureLevel::REPAIR), delta)?;
         let (id, (to, registration)) = (handover.partition, handover.to);
+        let former = self.partition_as_asked(handover)?.leader;
         let (old, rules) = self.known_partition(id)?;
-        if (old.leader_epoch, old.partition_epoch) != (handover.leader_epoch, handover.partition_epoch) {
-            return Err(Refusal::new(
-                Why::Conflict,
-                format!("partition {id} has changed since its leader asked"),
-            ));
-        }
         let is_fit = old.leader.is_some()
             && old.replicas.contains(&to)
             && self.nodes.get(&to).is_some_and(|info| info.epoch == registration && info.can_lead());
@@ -42,7 +37,18 @@ impl Image {
         // Also after a refusal, the new partition epoch tells the leader that its request can no longer be granted.
         new.partition_epoch.0 = old.partition_epoch.0 + 1;
         self.put_state(id, new, delta);
+        self.release_former_leader(id, former, delta);
         let unfit = || Refusal::new(Why::IneligibleNode, format!("node {to} cannot lead partition {id} now"));
         is_fit.then_some(()).ok_or_else(unfit)
+    }
+
+    /// Returns the partition that a request is for, unless it has changed since.
+    pub(super) fn partition_as_asked(&self, request: &Handover) -> Result<&PartitionState, Refusal> {
+        let (state, _) = self.known_partition(request.partition)?;
+        if (state.leader_epoch, state.partition_epoch) != (request.leader_epoch, request.partition_epoch) {
+            let words = format!("partition {} has changed since its leader asked", request.partition);
+            return Err(Refusal::new(Why::Conflict, words));
+        }
+        Ok(state)
     }
 }

@@ -9,7 +9,7 @@ use highwater_shards::marks::{self, RareBranch};
 use super::quorum::{commit, wanted};
 use crate::command::{AlterIsr, NewIsr};
 use crate::delta::Delta;
-use crate::election::{Target, settle_under};
+use crate::election::{SettleOptions, Target, settle_under};
 use crate::image::{Image, PartitionState};
 use crate::request::{Refusal, Why};
 
@@ -43,14 +43,24 @@ impl Image {
             .as_ref()
             .map(|quorum| quorum.wanted_of_proposed(isr.len()))
             .filter(|wanted| wanted.is_none() || isr.len() >= rules.effective_min(old));
-        if confirmed.is_some() {
+        let are_all_whole = self.has_successions()
+            && quorum.as_ref().is_some_and(|quorum| quorum.assured >= old.isr.len() + old.elr.len());
+        if confirmed == Some(None) && are_all_whole {
+            // Nodes that stop together all stay eligible (rule R69). Otherwise rule R26 says who does.
+            if !old.elr.is_empty() && !self.is_active(alter.node) {
+                let words =
+                    format!("node {} is stopping, and does not go on alone with partition {id}", alter.node);
+                return Err(Refusal::new(Why::IneligibleNode, words));
+            }
+        } else if confirmed.is_some() {
             (spoken.isr, spoken.elr) = (isr.clone(), Vec::new());
         } else if quorum.is_some() {
             marks::reach(RareBranch::IsrTooSmallToConfirm);
         }
         let assured = confirmed.unwrap_or(quorum.map(|quorum| quorum.assured));
         let target = Target { isr, ..Target::of(&spoken) };
-        let new = settle_under(commit(assured), &spoken, target, &rules).unwrap_or_else(|| {
+        let options = SettleOptions { commit: commit(assured), ..self.settle_options(id) };
+        let new = settle_under(&options, &spoken, target, &rules).unwrap_or_else(|| {
             // The ISR stays the same, but the leader waits for a new partition epoch.
             let mut same = spoken;
             same.partition_epoch.0 += 1;

@@ -5,6 +5,7 @@
 //! partition-to-shard mapping.
 
 mod balance;
+mod declarations;
 mod handover;
 mod isr;
 mod nodes;
@@ -14,6 +15,7 @@ mod quorum;
 mod quotas;
 mod reassign;
 mod security;
+mod succession;
 mod tiers;
 mod veto;
 
@@ -106,6 +108,7 @@ impl Image {
         // A topic can be created and deleted in one entry: partitions that are gone do not count as changed.
         delta.changed.retain(|&id| self.partition(id).is_some());
         self.forget_finished_moves(&delta);
+        self.forget_finished_elections(&delta);
         (delta, outcomes)
     }
 
@@ -121,6 +124,18 @@ impl Image {
         match command {
             Command::RegisterNode(node) => Outcome::Registered(self.register_node(node, delta)),
             Command::FenceNode { node, epoch } => Outcome::Fenced(self.fence_node(*node, *epoch, delta)),
+            Command::FenceInOutage { node, epoch } => {
+                if self.has_successions() && self.registered_node(*node, *epoch).is_ok() {
+                    self.keep_all_eligible(*node, |_, _| true);
+                }
+                Outcome::Fenced(self.fence_node(*node, *epoch, delta))
+            }
+            Command::Declare { node, epoch, declaration } => {
+                Outcome::NodeConfigSet(self.declare(*node, *epoch, declaration, delta))
+            }
+            Command::PassLead(all) => {
+                Outcome::Elected(all.iter().map(|one| self.pass_lead(one, delta)).collect())
+            }
             Command::UnfenceNode { node, epoch } => Outcome::Fenced(self.unfence_node(*node, *epoch, delta)),
             Command::StopNode { node, epoch } => Outcome::Fenced(self.stop_node(*node, *epoch, delta)),
             Command::LoseDisk { node, returns } => Outcome::Fenced(self.lose_disk(*node, *returns, delta)),
@@ -458,17 +473,22 @@ impl Image {
         let config = topic_config::change(&self.cluster_config, changes, |name| unset.cluster_default(name))
             .map_err(invalid)?;
         if config != *self.cluster_config {
-            let before: Vec<_> = self
-                .topics_from(TopicId::default())
-                .map(|topic| (topic.id, (self.settings_of(topic), self.quorum_of(topic))))
-                .collect();
-            self.cluster_config = Arc::new(config);
-            delta.cluster_config = true;
-            for (topic, before) in before {
-                self.on_settings_changed(topic, before, delta);
-            }
+            self.change_defaults(delta, |image| image.cluster_config = Arc::new(config));
         }
         Ok(())
+    }
+
+    /// Changes defaults of topic settings, and updates the partitions that inherit them.
+    fn change_defaults(&mut self, delta: &mut Delta, change: impl FnOnce(&mut Self)) {
+        let before: Vec<_> = self
+            .topics_from(TopicId::default())
+            .map(|topic| (topic.id, (self.settings_of(topic), self.quorum_of(topic))))
+            .collect();
+        change(self);
+        delta.cluster_config = true;
+        for (topic, before) in before {
+            self.on_settings_changed(topic, before, delta);
+        }
     }
 
     /// Returns the cluster-wide default of the topic setting `name`. This node's config file is ignored, so that every

@@ -4,11 +4,12 @@
 
 use std::sync::Arc;
 
-use highwater_shards::ids::{NodeId, TopicId};
+use highwater_shards::ids::{NodeId, PartitionId, TopicId};
 use highwater_shards::mail::Durability;
 
 use super::invalid;
-use crate::command::{ConfigChange, RegisterNode};
+use super::quorum::id_at;
+use crate::command::{ConfigChange, ElectionKind, RegisterNode};
 use crate::delta::Delta;
 use crate::election::{Elect, Target};
 use crate::image::{DiskId, FeatureLevel, Image, Incarnation, NodeInfo, PartitionState, RegistrationEpoch};
@@ -23,7 +24,8 @@ impl Image {
         let id = new.node;
         if new.feature_level < self.feature_level {
             let words = format!(
-                "the cluster has feature level {}, but this release of Highwater supports up to {} only: use a newer one",
+                "the cluster has feature level {}, but this node supports up to {} only: use a newer release of Highwater, \
+                 or raise `cluster.feature_level_max` if it is set",
                 self.feature_level.0, new.feature_level.0
             );
             return Err(Refusal::new(Why::InvalidRequest, words));
@@ -78,6 +80,9 @@ impl Image {
     /// leader replicas (ELR) of topics that acknowledge before flushing (`highwater.durability=replicated`). Other
     /// topics flush before they acknowledge, so the node stays in their ELR (rule R27 in `shards/README.md`).
     fn end_incarnation(&mut self, node: NodeId, is_clean: bool, delta: &mut Delta) {
+        if self.has_successions() {
+            self.keep_all_eligible(node, |_, settings| is_clean || settings.durability == Durability::Fsync);
+        }
         self.change_partitions(delta, |state, settings| {
             let lost = !is_clean && settings.durability == Durability::Replicated;
             let concerns = state.isr.contains(&node) || (lost && state.elr.contains(&node));
@@ -134,6 +139,7 @@ impl Image {
                 let waits = state.leader.is_none() && state.replicas.contains(&node);
                 waits.then(|| Target::of(state))
             });
+            self.agree(delta);
         }
         Ok(())
     }
@@ -152,9 +158,17 @@ impl Image {
         self.put_node(info, delta);
         let nodes = self.nodes.clone();
         let can_lead = |other: &NodeId| nodes.get(other).is_some_and(|info| info.can_lead());
+        let drains = self.has_successions();
+        let leaves = |state: &PartitionState| match state.leader.filter(|_| drains) {
+            Some(leader) => leader != node,
+            None => state.isr.iter().any(can_lead),
+        };
+        if drains {
+            // With a higher minimum, rule R26 keeps more than the last node eligible, and commits need not pause.
+            self.keep_all_eligible(node, |state, settings| leaves(state) && settings.isr_min <= 1);
+        }
         self.change_partitions(delta, |state, _| {
-            let moves = state.isr.contains(&node) && state.isr.iter().any(can_lead);
-            moves.then(|| Target::of(state).without(node))
+            (state.isr.contains(&node) && leaves(state)).then(|| Target::of(state).without(node))
         });
         Ok(())
     }
@@ -181,7 +195,52 @@ impl Image {
                 if state.replicas.first() == Some(&node) { Elect::Preferred } else { Elect::IfNeeded };
             state.isr.contains(&node).then(|| Target { elect, ..Target::of(state) })
         });
+        if !drained && self.has_successions() {
+            let preferred: Vec<PartitionId> =
+                self.partitions_where(|state| state.replicas.first() == Some(&node)).collect();
+            for id in preferred {
+                // The others are elected by the controller's periodic scan.
+                let _ = self.elect_leader(ElectionKind::Preferred, id, delta);
+            }
+        }
         Ok(())
+    }
+
+    fn partitions_where<'a>(
+        &'a self,
+        is_wanted: impl Fn(&PartitionState) -> bool + 'a,
+    ) -> impl Iterator<Item = PartitionId> + 'a {
+        let states = self.topics_from(TopicId::default()).flat_map(|topic| {
+            topic.partitions.iter().enumerate().map(|(at, state)| (id_at(topic.id, at), state))
+        });
+        states.filter(move |(_, state)| is_wanted(state)).map(|(id, _)| id)
+    }
+
+    /// Returns the partitions of which only `node` is known to have all committed records.
+    #[doc(hidden)]
+    pub fn partitions_only_on(&self, node: NodeId) -> impl Iterator<Item = PartitionId> + '_ {
+        self.partitions_where(move |state| {
+            let mut holders = state.isr.iter().chain(&state.elr).peekable();
+            match holders.peek() {
+                Some(_) => holders.all(|holder| *holder == node),
+                None => state.last_leader == Some(node),
+            }
+        })
+    }
+
+    /// Fails if a partition would lose its only holder with `node`.
+    fn check_other_holders(&self, node: NodeId) -> Result<(), Refusal> {
+        let mut alone = self.partitions_only_on(node).filter(|_| self.has_successions());
+        let Some(first) = alone.next() else { return Ok(()) };
+        let topic = &self.topic_by_id(first.topic).expect("its partition was found").name;
+        let words = format!(
+            "only node {node} has all records of {} partitions, such as {topic}:{}: let it run until other replicas are \
+             in sync. If it is lost, elect other replicas, which loses the records that they lack (`highwater partition \
+             elect TOPIC --unclean`), or delete the topics",
+            1 + alone.count(),
+            first.index.0
+        );
+        Err(Refusal::new(Why::NodeInUse, words))
     }
 
     /// Fails if any of `nodes` is drained, because a drained node accepts no new replicas.
@@ -222,6 +281,7 @@ impl Image {
             );
             return Err(Refusal::new(Why::NodeInUse, words));
         }
+        self.check_other_holders(node)?;
         self.put_node(info, delta);
         self.change_partitions(delta, |state, _| {
             let concerns = state.elr.contains(&node) || state.last_leader == Some(node);
@@ -257,7 +317,9 @@ impl Image {
             );
             return Err(Refusal::new(Why::NodeInUse, words));
         }
+        self.check_other_holders(node)?;
         self.nodes.remove(&node);
+        self.forget_declaration(node);
         delta.nodes.insert(node);
         if replicas > 0 {
             self.change_partitions(delta, |state, _| {
@@ -311,7 +373,7 @@ impl Image {
         }
         if let Some(old) = self.nodes.values().find(|node| node.feature_level < level) {
             let words = format!(
-                "node {} supports feature levels up to {} only: upgrade it first",
+                "node {} supports feature levels up to {} only: upgrade it first, or raise its `cluster.feature_level_max`",
                 old.id, old.feature_level.0
             );
             return Err(Refusal::new(Why::InvalidRequest, words));
@@ -357,7 +419,11 @@ impl Image {
     }
 
     /// Returns the node if `epoch` is its current registration epoch.
-    fn registered_node(&self, node: NodeId, epoch: RegistrationEpoch) -> Result<&Arc<NodeInfo>, Refusal> {
+    pub(super) fn registered_node(
+        &self,
+        node: NodeId,
+        epoch: RegistrationEpoch,
+    ) -> Result<&Arc<NodeInfo>, Refusal> {
         let known = self.known_node(node)?;
         if known.epoch != epoch {
             let words = format!("node {node} has registered again since, with epoch {}", known.epoch.0);

@@ -12,7 +12,7 @@ use imbl::OrdMap;
 use super::quorum::{RequiredCopies, commit, id_at, wanted};
 use crate::command::{ElectLeaders, ElectionKind};
 use crate::delta::Delta;
-use crate::election::{Elect, Rules, Target, settle_under};
+use crate::election::{CommitGuarantee, Elect, Rules, SettleOptions, Target, settle_under};
 use crate::image::{Image, NodeInfo, PartitionState, Topic};
 use crate::request::{Refusal, Why};
 use crate::topic_config::{self, Settings};
@@ -52,7 +52,8 @@ impl Image {
         let mut changed = Vec::new();
         for (at, state) in topic.partitions.iter().enumerate() {
             let new = aim(state, settings).and_then(|target| {
-                settle_under(commit(self.assured(id_at(id, at), of_topic, state)), state, target, &rules)
+                let commit = commit(self.assured(id_at(id, at), of_topic, state));
+                settle_under(&self.options_under(commit, &topic, state), state, target, &rules)
             });
             changed.extend(new.map(|new| (at, new)));
         }
@@ -84,7 +85,20 @@ impl Image {
         target: Target,
         rules: &Rules<'_>,
     ) -> Option<PartitionState> {
-        settle_under(commit(self.quorum(id).map(|quorum| quorum.assured)), old, target, rules)
+        settle_under(&self.settle_options(id), old, target, rules)
+    }
+
+    /// Returns how an existing partition changes while its leader has not drained.
+    pub(super) fn settle_options(&self, id: PartitionId) -> SettleOptions {
+        let topic = self.topic_by_id(id.topic).expect("the caller saw it");
+        let state = topic.partition(id.index).expect("the caller saw it");
+        self.options_under(commit(self.assured(id, self.quorum_of(topic), state)), topic, state)
+    }
+
+    fn options_under(&self, commit: CommitGuarantee, topic: &Topic, state: &PartitionState) -> SettleOptions {
+        let unable = state.replicas.iter().copied().filter(|node| !self.can_serve(*node, topic)).collect();
+        let waits = self.has_successions();
+        SettleOptions { commit, keeps_leader: waits, drops_replicas: !waits, unable }
     }
 
     /// Replaces the state of an existing partition.
@@ -187,11 +201,17 @@ impl Image {
             ElectionKind::Unclean if state.leader.is_some() => return not_needed(),
             ElectionKind::Unclean => Target { elect: Elect::Unclean, ..target },
         };
-        let new = self.settle(id, state, target, &rules);
+        let options = SettleOptions { keeps_leader: false, ..self.settle_options(id) };
+        let (new, drains) = (settle_under(&options, state, target, &rules), state.leader.is_some());
         let elected = new.as_ref().and_then(|new| new.leader);
         match (kind, new) {
             (ElectionKind::Preferred, Some(new)) if elected == new.replicas.first().copied() => {
-                self.put_state(id, new, delta);
+                if drains && self.has_successions() {
+                    self.preferred_elections.insert(id);
+                    delta.changed.insert(id);
+                } else {
+                    self.put_state(id, new, delta);
+                }
                 Ok(())
             }
             (ElectionKind::Preferred, _) => {

@@ -9,10 +9,11 @@ use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, TopicId};
 use highwater_shards::marks::{self, RareBranch};
 use highwater_shards::quorum::{Quorum, wanted_among};
 
+use super::partitions::rules;
 use crate::delta::Delta;
 use crate::election::CommitGuarantee;
 use crate::image::{FeatureLevel, Image, PartitionState, Topic};
-use crate::topic_config;
+use crate::topic_config::{self, Settings};
 
 pub(super) fn id_at(topic: TopicId, at: usize) -> PartitionId {
     PartitionId {
@@ -135,6 +136,41 @@ impl Image {
             Some(fewer) => self.assured.insert(id, fewer),
             None => self.assured.remove(&id),
         };
+    }
+
+    /// Lets `node`, which is about to leave the ISR, stay eligible until the leader confirms the smaller ISR (rule R69),
+    /// if `applies` is true of the topic's settings. The leader may be down too, and has then committed nothing without it.
+    pub(super) fn keep_eligible(
+        &mut self,
+        id: PartitionId,
+        node: NodeId,
+        applies: impl Fn(Settings) -> bool,
+    ) {
+        let topic = self.topic_by_id(id.topic).expect("the caller saw it");
+        let (state, settings) = (topic.partition(id.index).expect("it exists"), self.settings_of(topic));
+        // A replica that leaves too small an ISR stays eligible anyway.
+        let is_forgotten =
+            state.isr.contains(&node) && state.isr.len() > rules(&self.nodes, settings).effective_min(state);
+        if is_forgotten && applies(settings) && self.assured(id, self.quorum_of(topic), state).is_none() {
+            let holders = state.isr.len() + state.elr.len();
+            self.assured.insert(id, holders);
+        }
+    }
+
+    /// Calls [`Self::keep_eligible`] for all partitions.
+    pub(super) fn keep_all_eligible(
+        &mut self,
+        node: NodeId,
+        applies: impl Fn(&PartitionState, Settings) -> bool,
+    ) {
+        let topics: Vec<_> = self.topics_from(TopicId::default()).cloned().collect();
+        for topic in topics {
+            for (at, state) in topic.partitions.iter().enumerate() {
+                if state.isr.len() > 1 && state.isr.contains(&node) {
+                    self.keep_eligible(id_at(topic.id, at), node, |settings| applies(state, settings));
+                }
+            }
+        }
     }
 
     /// Updates the assured copies of a partition that is about to change from `old` to `new`.

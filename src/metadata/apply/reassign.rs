@@ -34,11 +34,16 @@ impl Image {
         };
         if new.replicas.is_some() {
             self.check_reassigned(old, &target)?;
+            self.check_served(id, target.iter().filter(|node| !old.replicas.contains(node)))?;
         }
         let minus = |all: &[NodeId], less: &[NodeId]| -> Vec<NodeId> {
             all.iter().copied().filter(|node| !less.contains(node)).collect()
         };
-        let (adding, removing) = (minus(&target, &had), minus(&had, &target));
+        let (adding, mut removing) = (minus(&target, &had), minus(&had, &target));
+        // A replica that was being added may lead by now, and leaves only once it has drained.
+        let must_drain =
+            |leader: &NodeId| self.has_successions() && !had.contains(leader) && !target.contains(leader);
+        removing.extend(old.leader.filter(must_drain));
         let replicas: Vec<NodeId> = target.iter().chain(&removing).copied().collect();
         // Replicas that an earlier reassignment was adding leave immediately.
         // One replica with all acknowledged records has to stay.
@@ -58,6 +63,21 @@ impl Image {
             self.put_state(id, state, delta);
         }
         delta.cluster |= self.balance.moves.remove(&id).is_some();
+        Ok(())
+    }
+
+    fn check_served<'a>(
+        &self,
+        id: PartitionId,
+        nodes: impl Iterator<Item = &'a NodeId>,
+    ) -> Result<(), Refusal> {
+        let topic = self.topic_by_id(id.topic).expect("its partition was found");
+        for node in nodes {
+            if let Some(why) = self.why_cannot_serve(*node, topic) {
+                let words = format!("node {node} cannot hold replicas of topic '{}': it {why}", topic.name);
+                return Err(Refusal::new(Why::InvalidAssignment, words));
+            }
+        }
         Ok(())
     }
 

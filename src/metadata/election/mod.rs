@@ -101,7 +101,7 @@ enum LeaderEligibility {
 /// Applies a requested change of replicas and ISR to a partition, and derives the new leader and epochs. Returns `None`
 /// if nothing changes.
 pub fn settle(old: &PartitionState, target: Target, rules: &Rules<'_>) -> Option<PartitionState> {
-    settle_under(CommitGuarantee::Isr, old, target, rules)
+    settle_under(&SettleOptions::AT_ONCE, old, target, rules)
 }
 
 /// Which members of the ISR and the ELR are known to have every committed record.
@@ -113,9 +113,26 @@ pub(crate) enum CommitGuarantee {
     Quorum,
 }
 
-/// Like [`settle`], under either rule of commit.
+/// How [`settle_under`] changes a partition.
+#[derive(Clone, Debug)]
+pub(crate) struct SettleOptions {
+    pub commit: CommitGuarantee,
+    /// Whether a leader that runs stays, because it has not drained.
+    pub keeps_leader: bool,
+    /// Whether a reassignment may drop its old replicas.
+    pub drops_replicas: bool,
+    /// The nodes that cannot serve the topic. They lead only where no other can.
+    pub unable: Vec<NodeId>,
+}
+
+impl SettleOptions {
+    pub const AT_ONCE: Self =
+        Self { commit: CommitGuarantee::Isr, keeps_leader: false, drops_replicas: true, unable: Vec::new() };
+}
+
+/// Like [`settle`], with options.
 pub(crate) fn settle_under(
-    commit: CommitGuarantee,
+    options: &SettleOptions,
     old: &PartitionState,
     target: Target,
     rules: &Rules<'_>,
@@ -123,7 +140,8 @@ pub(crate) fn settle_under(
     let Target { replicas, adding, removing, isr, lost, last_leader, elect } = target;
     let mut new = PartitionState { replicas, adding, removing, isr, last_leader, ..old.clone() };
     new.isr.retain(|node| new.replicas.contains(node));
-    if commit == CommitGuarantee::Isr || new.removing.is_empty() {
+    let commit = options.commit;
+    if (commit == CommitGuarantee::Isr && options.drops_replicas) || new.removing.is_empty() {
         complete_reassignment(&mut new);
     }
     let forgets =
@@ -134,7 +152,7 @@ pub(crate) fn settle_under(
         update_elr(old, &mut new, lost);
     }
     new.leader = None;
-    match choose(old, &new, elect, rules) {
+    match choose(old, &new, elect, rules, options) {
         Some(LeaderChoice::Clean(leader)) => {
             new.leader = Some(leader);
             if !new.isr.contains(&leader) {
@@ -237,13 +255,20 @@ enum LeaderChoice {
 /// - the last known leader, if the ELR is empty too
 /// - any other replica, if an unclean election is allowed
 ///
-/// In the first four cases, drained nodes come after all others. A stopping leader stays if those cases find no node.
+/// In the first four cases, drained nodes come after the others, and nodes that cannot serve the topic last. A stopping
+/// leader stays if those cases find no node.
 fn choose(
     old: &PartitionState,
     new: &PartitionState,
     elect: Elect,
     rules: &Rules<'_>,
+    options: &SettleOptions,
 ) -> Option<LeaderChoice> {
+    let goes_on =
+        |leader: &NodeId| new.isr.contains(leader) && rules.fitness(*leader) != LeaderEligibility::Unfit;
+    if let Some(leader) = old.leader.filter(|leader| options.keeps_leader && goes_on(leader)) {
+        return Some(LeaderChoice::Clean(leader));
+    }
     let can = |node: &NodeId| rules.fitness(*node) == LeaderEligibility::Fit;
     let in_sync = |node: &NodeId| new.isr.contains(node) && can(node);
     let preferred = new.replicas.first().filter(|first| elect == Elect::Preferred && in_sync(first));
@@ -252,14 +277,12 @@ fn choose(
         true => new.elr.contains(node) && can(node),
         false => in_sync(node),
     };
-    let mut candidates = stays.into_iter().chain(new.replicas.iter().filter(eligible));
-    let undrained = preferred.into_iter().chain(candidates.clone()).find(|node| !rules.nodes[*node].drained);
-    // A drained node leads only if the partition would be offline otherwise.
-    if let Some(leader) = undrained.or_else(|| candidates.next()) {
+    let drawbacks = |node: &&NodeId| (options.unable.contains(node), rules.nodes[*node].drained);
+    let preferred = preferred.filter(|first| drawbacks(first) == (false, false));
+    let candidates = preferred.into_iter().chain(stays).chain(new.replicas.iter().filter(eligible));
+    if let Some(leader) = candidates.min_by_key(drawbacks) {
         return Some(LeaderChoice::Clean(*leader));
     }
-    let goes_on =
-        |leader: &NodeId| new.isr.contains(leader) && rules.fitness(*leader) != LeaderEligibility::Unfit;
     if let Some(leader) = old.leader.filter(goes_on) {
         return Some(LeaderChoice::Clean(leader));
     }

@@ -20,6 +20,7 @@ pub(crate) use self::tiering::check_tiering;
 pub use self::tiering::{is_copied, is_tiered, whole_log};
 use super::broker_settings::{FOLLOWER_RATE, LEADER_RATE, in_file};
 use super::command::{ConfigChange, ConfigOp};
+use super::declarations::{PARTITIONS, REPLICATION_FACTOR, keeping_most};
 use super::image::{FeatureLevel, Image, Topic};
 use super::queues::is_ledger;
 use super::slots::is_internal;
@@ -34,8 +35,8 @@ const BATCH_BYTES_DEFAULT: u32 = 1024 * 1024 + 12;
 /// The settings on which all nodes must agree, because they decide when records are acknowledged and which replicas can
 /// lead. Nodes read them from the metadata, not from their config files.
 ///
-/// If the metadata has no value yet, the controller takes the value from its own config file and proposes it as the
-/// cluster-wide default.
+/// Below [`FeatureLevel::DECLARATIONS`], a controller proposes the value in its own config file as the cluster-wide
+/// default if the metadata has none.
 pub const CLUSTER_WIDE: [&str; 3] = [DURABILITY, ISR_MIN, UNCLEAN];
 
 /// Minimum segment size of a topic, in bytes. It is low because Kafka's tools and tests use tiny segments to trigger
@@ -55,7 +56,7 @@ pub struct TopicDefaults {
     /// Whether this node is configured with a bucket.
     #[doc(hidden)]
     pub has_bucket: bool,
-    settings: BTreeMap<String, String>,
+    pub(crate) settings: BTreeMap<String, String>,
 }
 
 impl Default for TopicDefaults {
@@ -71,6 +72,21 @@ impl Default for TopicDefaults {
 }
 
 impl TopicDefaults {
+    /// Returns the partition count on which the cluster has agreed, or else this node's.
+    #[doc(hidden)]
+    pub fn partitions_in(&self, image: &Image) -> u32 {
+        image.agreed(PARTITIONS).and_then(|value| value.parse().ok()).unwrap_or(self.partitions)
+    }
+
+    /// Returns the replication factor on which the cluster has agreed, or else this node's.
+    #[doc(hidden)]
+    pub fn replication_factor_in(&self, image: &Image) -> u16 {
+        image
+            .agreed(REPLICATION_FACTOR)
+            .and_then(|value| value.parse().ok())
+            .unwrap_or(self.replication_factor)
+    }
+
     /// Overrides the built-in default of a setting. If `value` equals the built-in default, the override is removed.
     pub fn set(&mut self, name: &str, value: &str) -> Result<(), InvalidSetting> {
         self.check(name, value)?;
@@ -198,7 +214,7 @@ pub enum ConfigSource {
     Node,
     /// The value was set for the whole cluster at run time.
     Cluster,
-    /// The value comes from the node's config file.
+    /// The value comes from the config files: the one on which the nodes have agreed, or until then this node's.
     File,
     /// The value is the built-in default.
     Default,
@@ -396,8 +412,9 @@ pub struct Settings {
 
 /// Returns a topic's effective values for the [`CLUSTER_WIDE`] settings. `config` holds the topic's overrides.
 pub fn settings(config: &BTreeMap<String, String>, image: &Image) -> Settings {
+    let agreed = image.declarations.agreed.as_deref();
     let value = |name| {
-        let own = config.get(name).or_else(|| image.cluster_config.get(name));
+        let own = config.get(name).or_else(|| image.cluster_config.get(name)).or_else(|| agreed?.get(name));
         own.map_or_else(
             || setting(name).expect("the constants name settings of the table").default,
             String::as_str,
@@ -406,8 +423,26 @@ pub fn settings(config: &BTreeMap<String, String>, image: &Image) -> Settings {
     Settings {
         isr_min: value(ISR_MIN).parse().unwrap_or(1),
         unclean: value(UNCLEAN) == "true",
-        durability: durability(config).or_else(|| durability(&image.cluster_config)).unwrap_or_default(),
+        durability: [config, &*image.cluster_config]
+            .into_iter()
+            .chain(agreed)
+            .find_map(durability)
+            .unwrap_or_default(),
     }
+}
+
+/// Returns the built-in default of a topic setting.
+pub(crate) fn built_in(name: &str) -> Option<&'static str> {
+    SETTINGS.binary_search_by(|setting| setting.name.cmp(name)).ok().map(|at| SETTINGS[at].default)
+}
+
+/// Whether a node needs the codecs to compact the topic, or to apply its settings to compressed batches.
+pub(crate) fn needs_codecs(topic: &Topic, image: &Image) -> bool {
+    let PartitionConfig { log, intake, .. } = partition_config(topic, image, &TopicDefaults::default());
+    // Coordinators do not compress their records.
+    (log.compact && !is_internal(&topic.name))
+        || intake.compression.is_some()
+        || intake.behind_ms_max.is_some()
 }
 
 /// Returns how many replicas commit a record of a topic with the overrides `config`, or `None` if the whole ISR does.
@@ -429,14 +464,18 @@ fn durability(config: &BTreeMap<String, String>) -> Option<Durability> {
 }
 
 /// Returns the [`CLUSTER_WIDE`] settings that the metadata lacks, with their values from this node's config file. A new
-/// controller proposes these values as the cluster's defaults.
+/// controller proposes these values as the cluster's defaults. One node of several does not weaken topics that exist.
 pub fn not_cluster_wide_yet<'a>(
     image: &'a Image,
     defaults: &'a TopicDefaults,
 ) -> impl Iterator<Item = (&'static str, &'a str)> {
     CLUSTER_WIDE.into_iter().filter_map(|name| {
         let value = defaults.settings.get(name)?;
-        (!image.cluster_config.contains_key(name)).then_some((name, value.as_str()))
+        let keeps_more =
+            keeping_most(name, built_in(name).into_iter().chain([value.as_str()])) == Some(value);
+        let may_impose = keeps_more || image.nodes.len() <= 1 || image.topic_count() == 0;
+        let is_open = !image.cluster_config.contains_key(name) && image.declarations.agreed.is_none();
+        (is_open && may_impose).then_some((name, value.as_str()))
     })
 }
 
@@ -554,11 +593,12 @@ fn values<'a>(
     image: &'a Image,
     defaults: &'a TopicDefaults,
 ) -> impl Iterator<Item = (&'a str, ConfigSource)> {
-    let is_of_node = !CLUSTER_WIDE.contains(&setting.name) && setting.name != COMMIT;
+    let own = (!CLUSTER_WIDE.contains(&setting.name)).then_some(&defaults.settings);
+    let files = image.declarations.agreed.as_deref().or(own).filter(|_| setting.name != COMMIT);
     let layers = [
         (topic.map(|topic| &*topic.config), ConfigSource::Topic),
         (Some(&*image.cluster_config), ConfigSource::Cluster),
-        (is_of_node.then_some(&defaults.settings), ConfigSource::File),
+        (files, ConfigSource::File),
     ];
     let set =
         layers.into_iter().filter_map(|(layer, source)| Some((layer?.get(setting.name)?.as_str(), source)));

@@ -325,6 +325,7 @@ impl Replicas {
     }
 
     pub fn refuse_all_waiters(&mut self) {
+        self.refuse_all_paused();
         for slot in self.partitions.taken() {
             self.refuse_waiters(slot);
         }

@@ -12,7 +12,10 @@ impl Replicas {
     /// followers move with it.
     pub fn is_drained(&self, slot: Slot) -> bool {
         let id = self.partitions[slot].id;
-        !(self.queue.has(id) || self.unverified.has(id) || self.reads.has_clients_of(slot))
+        !(self.queue.has(id)
+            || self.paused.has(id)
+            || self.unverified.has(id)
+            || self.reads.has_clients_of(slot))
             && self.deferred.iter().all(|deferred| deferred.id != id)
             && self.deletions.iter().all(|deletion| deletion.slot != slot)
     }

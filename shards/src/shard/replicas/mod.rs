@@ -14,6 +14,7 @@ mod fairness;
 mod handoff;
 mod load;
 mod names;
+mod paused;
 mod producers;
 mod reads;
 mod search;
@@ -94,6 +95,7 @@ pub struct Replicas {
     /// For each flow in `held`, the journal position that its newest response waits for.
     held_flows: BTreeMap<WriterFlow, Marker>,
     queue: append_queue::AppendQueue,
+    paused: paused::PausedAppends,
     pub flow_rates: FlowRates,
     bulk_pacer: bulk_pacer::BulkPacer,
     pub usage: load::PartitionCpuUsage,
@@ -142,6 +144,7 @@ impl Replicas {
             lease: None,
             held: VecDeque::new(),
             queue: append_queue::AppendQueue::new(config.storage.journal.backlog_bytes_max.saturating_mul(2)),
+            paused: paused::PausedAppends::default(),
             held_flows: BTreeMap::new(),
             flow_rates: FlowRates::default(),
             bulk_pacer: bulk_pacer::BulkPacer::new(DISK_WINDOW_BYTES),
@@ -183,6 +186,9 @@ impl Replicas {
     ) {
         let slot = self.slot(id);
         let op = match slot {
+            Some(_) if matches!(op, Op::Append { .. }) && !self.is_lease_over() => {
+                self.hold_if_paused(to, id, op)
+            }
             Some(slot) => self.defer(to, slot, op),
             None => Some(op),
         };

@@ -29,6 +29,13 @@ impl ReplicaTable {
         Self { node, producer_expiry: producers::EXPIRY, slots: Vec::new(), flushing: VecDeque::new() }
     }
 
+    /// Changes the idle time after which all replicas forget a producer. Timers that are set keep their times.
+    pub fn set_producer_expiry(&mut self, idle: Duration) {
+        if std::mem::replace(&mut self.producer_expiry, idle) != idle {
+            self.slots.iter_mut().flatten().for_each(|partition| partition.producer_expiry = idle);
+        }
+    }
+
     pub fn get(&self, slot: Slot) -> Option<&Partition> {
         self.slots.get(slot.0 as usize)?.as_deref()
     }
@@ -50,7 +57,8 @@ impl ReplicaTable {
         })
     }
 
-    pub fn put(&mut self, slot: Slot, partition: Box<Partition>) {
+    pub fn put(&mut self, slot: Slot, mut partition: Box<Partition>) {
+        partition.producer_expiry = self.producer_expiry;
         let at = slot.0 as usize;
         self.slots.resize_with(self.slots.len().max(at + 1), || None);
         self.slots[at] = Some(partition);

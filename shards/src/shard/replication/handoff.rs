@@ -27,6 +27,8 @@ impl ShardReplication {
             Some("it waits for a checkpoint")
         } else if self.candidacies.all.contains_key(&slot) {
             Some("it is comparing its log with the other replicas")
+        } else if self.drains.has(slot) {
+            Some("its leader is about to change")
         } else {
             self.has_stalled_disk().then_some("the disk stands still")
         }

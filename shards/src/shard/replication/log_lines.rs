@@ -28,6 +28,8 @@ pub(super) enum LogLineKind {
     Repaired,
     Reread,
     Resigned,
+    PutOff,
+    Undrained,
 }
 
 impl LogLineKind {
@@ -43,6 +45,8 @@ impl LogLineKind {
             Self::Repaired => "repaired replicas",
             Self::Reread => "rebuilt logs that are checked against another replica's leader epochs",
             Self::Resigned => "leaderships transferred because the disk stands still",
+            Self::PutOff => "planned changes that are put off",
+            Self::Undrained => "leaderships transferred at this stop to a replica that had not caught up",
         }
     }
 }
@@ -77,7 +81,10 @@ impl ShardReplication {
     /// Logs an event of one partition.
     pub(super) fn log_event(&mut self, kind: LogLineKind, line: Arguments<'_>) {
         if self.log_lines.count(self.now, kind) {
-            tracing::info!("{line}");
+            match kind {
+                LogLineKind::Undrained => tracing::warn!("{line}"),
+                _ => tracing::info!("{line}"),
+            }
         } else {
             tracing::debug!("{line}");
             self.timers.set(ReplicationTimer::Summary, self.log_lines.end);

@@ -10,6 +10,7 @@
 //! stream replaces an older stream between the same shards in the same direction.
 
 mod candidacy;
+mod drain;
 mod epoch_boundaries;
 mod fill;
 mod following;
@@ -47,6 +48,7 @@ use crate::stream::{Encoder, FRAME_BYTES_WANTED, Hello, StreamError, VERSION};
 use crate::time::{Instant, TimerTable};
 
 use candidacy::Candidacies;
+use drain::Drains;
 use following::{FollowerSide, InboundStream};
 pub(super) use handoff::ReplicationRole;
 use leading::{OutboundStream, Subscriber};
@@ -85,6 +87,8 @@ enum ReplicationTimer {
     Continue(Slot),
     /// Passes on the lead of a replica whose hole was not repaired at once.
     Resign(Slot),
+    /// Takes the next step of a leader's drain.
+    Drain(Slot),
     /// Takes the next step of a replica's repair.
     Repair(Slot),
     /// Gives up waiting for the batches that a repair asked for.
@@ -107,6 +111,7 @@ pub(super) struct ShardReplication {
     /// What each node can do. Empty if this shard takes no part in comparisons and repairs.
     peers: BTreeMap<NodeId, PeerCapabilities>,
     candidacies: Candidacies,
+    drains: Drains,
     /// Requests to pass a lead on that have not been sent to the control core yet.
     handovers: Vec<Handover>,
     repairs: Repairs,
@@ -178,6 +183,7 @@ impl ShardReplication {
             nodes: BTreeMap::new(),
             peers: BTreeMap::new(),
             candidacies: Candidacies::default(),
+            drains: Drains::default(),
             handovers: Vec::new(),
             repairs: Repairs::default(),
             stalls: DiskStalls::default(),
@@ -275,6 +281,7 @@ impl ShardReplication {
                 ReplicationTimer::Summary => self.log_summary(replicas.shard),
                 ReplicationTimer::Candidate(slot) => self.decide(replicas, slot),
                 ReplicationTimer::Resign(slot) => self.resign_if_damaged(replicas, slot),
+                ReplicationTimer::Drain(slot) => self.on_drain_timer(replicas, slot),
                 ReplicationTimer::Repair(slot) => self.step_repair(replicas, slot),
                 ReplicationTimer::Continue(slot) => self.retry_continue_history(replicas, slot),
                 ReplicationTimer::RangeRequest => self.on_range_timeout(replicas),
@@ -486,6 +493,7 @@ impl ShardReplication {
     /// Sends the collected messages and ISR proposals.
     pub fn work(&mut self, replicas: &mut Replicas) {
         self.watch_disk(replicas);
+        self.step_changed_drains(replicas);
         let is_quiet = replicas.changed.is_empty()
             && replicas.progressed.is_empty()
             && self.active.is_empty()

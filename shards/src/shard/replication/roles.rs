@@ -6,7 +6,7 @@ use super::{ReplicationTimer, ShardReplication};
 use crate::front::Throttles;
 use crate::ids::{LeaderEpoch, PartitionId};
 use crate::log::Slot;
-use crate::mail::Assignment;
+use crate::mail::{Assignment, Durability};
 use crate::partition::AssignmentEffect;
 use crate::partition::trust::TrustTransition;
 use crate::shard::replicas::Replicas;
@@ -35,6 +35,7 @@ impl ShardReplication {
         self.candidacies.elected.clear();
         self.candidacies.quorums.clear();
         self.candidacies.vetoes.clear();
+        self.drains.announced.clear();
     }
 
     fn assign(&mut self, replicas: &mut Replicas, slot: Slot, assignment: &Assignment) {
@@ -43,6 +44,8 @@ impl ShardReplication {
         if assignment.partition_epoch < partition.partition_epoch() {
             return;
         }
+        let begins_to_flush = (partition.durability(), assignment.config.durability)
+            == (Durability::Replicated, Durability::Fsync);
         let compared =
             std::mem::replace(&mut partition.compares, self.all_support_repair(&assignment.replicas));
         if partition.compares && !compared {
@@ -59,6 +62,10 @@ impl ShardReplication {
         } else {
             self.take_role(replicas, slot, assignment);
         }
+        if begins_to_flush {
+            replicas.storage.flush_soon();
+        }
+        self.update_drain(replicas, slot, assignment);
     }
 
     /// Makes the log of a new leader in `epoch` continue the partition's history (rule R55). Returns `false` if it must try
@@ -167,6 +174,7 @@ impl ShardReplication {
         self.unfollow(slot);
         self.end_role(replicas, slot);
         self.end_candidacy(replicas, slot);
+        self.end_drain(replicas, slot);
         self.forget_repair(slot);
         self.following.removal_checkpoints.remove(&slot);
         replicas.remove(slot);

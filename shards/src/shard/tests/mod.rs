@@ -5,6 +5,7 @@ mod catching_up;
 mod cluster;
 mod comparing;
 mod damage;
+mod drains;
 mod elections;
 mod handoffs;
 mod histories;

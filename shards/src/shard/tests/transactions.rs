@@ -133,6 +133,31 @@ fn interleave(rig: &mut Rig) {
 }
 
 #[test]
+fn a_repeat_is_not_matched_across_a_marker() {
+    let mut rig = led(PartitionConfig::default());
+    let refusal = |rig: &mut Rig, sequence| {
+        let token = rig.offer(P, sequence, "other");
+        rig.verify(Ok(stamp(1, token)));
+        rig.error(token)
+    };
+    (0..7).for_each(|sequence| rig.send(P, sequence, "aborted"));
+    rig.end(P, Abort);
+    // The first is remembered, and the second is only behind.
+    assert_eq!(
+        [6, 0].map(|sequence| refusal(&mut rig, sequence)),
+        [Some(PartitionError::SequenceBeforeMarker); 2]
+    );
+    assert_eq!(refusal(&mut rig, 8), Some(PartitionError::OutOfOrderSequence));
+    rig.send(P, 7, "a");
+    rig.send(P, 7, "a");
+    assert_eq!(refusal(&mut rig, 6), Some(PartitionError::SequenceBeforeMarker));
+    rig.end(P, Commit);
+    rig.send(BUMPED, 0, "b");
+    rig.end(BUMPED, Commit);
+    assert_eq!(rig.committed(), "a b");
+}
+
+#[test]
 fn read_committed_ends_at_the_oldest_open_transaction_and_wakes_at_its_marker() {
     let mut rig = led(PartitionConfig::default());
     interleave(&mut rig);

@@ -10,7 +10,9 @@ use super::*;
 use crate::batch::{HEADER_BYTES, Records, parse_header};
 use crate::mail::LogConfig;
 use crate::quorum::Quorum;
-use crate::repair::{ElectionParams, HandoverReason, PeerCapabilities, RepairStats, ShardCommand, Veto};
+use crate::repair::{
+    ElectionParams, HandoverReason, PeerCapabilities, RepairStats, ShardCommand, Succession, Veto,
+};
 use crate::transaction::ledger::CommittedFilter;
 
 pub(super) type Files = BTreeMap<FileName, Vec<u8>>;
@@ -37,6 +39,8 @@ pub(super) struct World {
     pub elr: Vec<NodeId>,
     /// The last leader epoch with a veto.
     pub veto: Option<(LeaderEpoch, Veto)>,
+    /// What the leader is to drain for, from the next assignment on.
+    pub succession: Option<Succession>,
     /// Whether two replicas commit a record, from the next assignment on.
     pub by_quorum: bool,
     /// Nodes that get no assignments, and whose ISR proposals are lost.
@@ -123,6 +127,7 @@ impl World {
             state,
             elr,
             veto: None,
+            succession: None,
             by_quorum,
             deaf,
             disks,
@@ -192,6 +197,9 @@ impl World {
             }
             if let Some((_, veto)) = self.veto.filter(|(epoch, _)| *epoch == state.leader_epoch) {
                 self.direct(node, ShardCommand::Vetoes(vec![(partition(0), veto)]));
+            }
+            if let Some(succession) = self.succession.clone().filter(|_| state.leader == Some(node)) {
+                self.direct(node, ShardCommand::Successions(vec![(partition(0), succession)]));
             }
             let rig = self.rig(node);
             rig.revision += 1;
@@ -302,7 +310,10 @@ impl World {
                 assert_eq!(self.node_epochs[&handover.to.0], handover.to.1);
                 let (to, next) = (handover.to.0, LeaderEpoch(self.state.leader_epoch.0 + 1));
                 match handover.reason {
-                    HandoverReason::Successor => self.lead(to),
+                    HandoverReason::Successor | HandoverReason::Drained => {
+                        self.succession = None;
+                        self.lead(to);
+                    }
                     HandoverReason::Veto => {
                         self.veto = Some((next, Veto::Raised(to)));
                         self.lead(self.leader());

@@ -6,11 +6,7 @@ use super::*;
 
 /// Returns four nodes that repair, of which the first three hold the partition.
 fn three_of_four() -> World {
-    let mut world = World(Image::default());
-    for node in 1..=4 {
-        world.done(upgraded(NodeId(node), 1));
-        world.unfence(node);
-    }
+    let mut world = World::upgraded(4);
     world.hold(&[1, 2, 3], &[("min.insync.replicas", "2")]);
     world
 }

@@ -1,4 +1,5 @@
 mod bytes;
+mod declarations;
 mod draining;
 mod elections;
 mod handovers;
@@ -8,6 +9,7 @@ mod queues;
 mod quorum;
 mod random;
 mod reassignments;
+mod successions;
 mod tiers;
 
 use std::collections::BTreeSet;
@@ -111,6 +113,16 @@ impl World {
         world
     }
 
+    /// Like [`Self::of`], with nodes of this release.
+    fn upgraded(nodes: u32) -> Self {
+        let mut world = Self(Image::default());
+        for node in 1..=nodes {
+            world.done(upgraded(NodeId(node), 1));
+            world.unfence(node);
+        }
+        world
+    }
+
     /// Creates a one-partition topic with these replicas and settings. Tests refer to the partition as [`HELD`].
     fn hold(&mut self, replicas: &[u32], config: &[(&str, &str)]) {
         let config = config.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
@@ -168,7 +180,11 @@ impl World {
         let known = self.0.nodes[&NodeId(node)].clone();
         let Command::RegisterNode(new) = register(known.id, known.incarnation.0 + 1) else { unreachable!() };
         let clean_stop = is_clean.then_some(known.epoch);
-        self.done(Command::RegisterNode(RegisterNode { clean_stop, ..new }));
+        self.done(Command::RegisterNode(RegisterNode {
+            clean_stop,
+            feature_level: known.feature_level,
+            ..new
+        }));
     }
 
     /// Proposes an ISR for [`HELD`] as its leader would, with the current epochs.

@@ -103,6 +103,13 @@ impl Random {
     }
 
     fn command(&mut self, image: &Image) -> Command {
+        let drained = all_partitions(image).into_iter().find_map(|(id, (state, _))| {
+            let to = image.succession(id)?.to?;
+            Some(Handover::new(id, (state.leader_epoch, state.partition_epoch), (to, image.nodes[&to].epoch)))
+        });
+        if let Some(request) = drained.filter(|_| self.below(4) == 0) {
+            return Command::PassLead(vec![request]);
+        }
         match self.below(22) {
             20 | 21 => self.hand_over(image),
             7 | 14 | 15 => {
@@ -115,6 +122,7 @@ impl Random {
                     .map(|info| info.epoch)
                     .unwrap_or_default();
                 match self.below(7) {
+                    0 if image.has_successions() => Command::FenceInOutage { node, epoch },
                     0 | 1 => Command::FenceNode { node, epoch },
                     2 => Command::StopNode { node, epoch },
                     _ => Command::UnfenceNode { node, epoch },
@@ -226,7 +234,7 @@ fn check_state(id: PartitionId, state: &PartitionState, image: &Image) {
     let enough = settings.isr_min.min(had).max(1);
     // A new `min.insync.replicas` clears the ELR (R28), so this holds after every entry.
     assert!(
-        state.elr.is_empty() || state.isr.len() < enough,
+        state.elr.is_empty() || state.isr.len() < enough || image.quorum(id).is_some(),
         "{id}: eligible beside enough in sync: {state:?}"
     );
     match state.leader {
@@ -292,6 +300,7 @@ fn random_entries_give_one_image_and_deltas_name_exactly_what_changed() {
                         let (node, epoch) = (NodeId(node), RegistrationEpoch(1));
                         [upgraded(node, 1), Command::UnfenceNode { node, epoch }]
                     })
+                    .chain((seed % 2 == 1).then_some(Command::SetFeatureLevel(FeatureLevel::SUCCESSION)))
                     .collect(),
                 _ => (0..random.below(4)).map(|_| random.command(&first)).collect(),
             };

@@ -95,6 +95,7 @@ impl ShardReplication {
             }
             ShardCommand::Quorums(all) => self.candidacies.quorums = all.into_iter().collect(),
             ShardCommand::Vetoes(all) => self.candidacies.vetoes = all.into_iter().collect(),
+            ShardCommand::Successions(all) => self.drains.announced = all.into_iter().collect(),
             ShardCommand::Verify => {
                 replicas.storage.verify();
                 for slot in self.repairs.all.keys().copied().collect::<Vec<_>>() {

@@ -1,0 +1,237 @@
+//! What each node has declared of its config file and its program, and the defaults on which the members have agreed.
+//!
+//! This module is pure. Its types are stored, and [`keeping_most`] runs when entries are applied, so a change of either
+//! needs a new feature level.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use highwater_shards::ids::{NodeId, RegistrationEpoch};
+use imbl::OrdMap;
+use serde::{Deserialize, Serialize};
+
+use crate::image::{Image, Topic};
+use crate::placement::Placement;
+use crate::services::service_of;
+use crate::topic_config::{self, TopicDefaults, is_tiered};
+
+/// The partition count of a topic whose request names none.
+pub const PARTITIONS: &str = "num.partitions";
+/// The replication factor of a topic whose request names none.
+pub const REPLICATION_FACTOR: &str = "default.replication.factor";
+/// How long the offsets of an empty group are kept.
+pub const OFFSETS_RETENTION_MS: &str = "offsets.retention.ms";
+/// How long an idle transactional id is kept.
+pub const TRANSACTIONAL_ID_EXPIRY_MS: &str = "transactional.id.expiration.ms";
+/// The number of voters of the metadata log, or `auto`.
+pub const VOTERS: &str = "cluster.raft.voters";
+/// How long a partition remembers an idle producer.
+pub const PRODUCER_ID_EXPIRY_MS: &str = "producer.id.expiration.ms";
+/// Whether a topic is created when a client first asks for it.
+pub const AUTO_CREATE: &str = "auto.create.topics.enable";
+/// The partition count of such a topic.
+pub const AUTO_CREATE_PARTITIONS: &str = "kafka.auto_create_partitions";
+/// Whether the replicas of a partition are spread over racks.
+pub const RACK_AWARE: &str = "cluster.placement.rack_aware";
+/// How long objects stay in the bucket after their records were deleted.
+pub const DELETE_DELAY_MS: &str = "storage.remote.delete_delay_ms";
+
+/// What a node tells the cluster after each start.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Declaration {
+    /// The defaults in its file. A topic setting that is left out has its built-in default.
+    pub settings: BTreeMap<String, String>,
+    /// The bucket of tiered topics, without credentials.
+    pub bucket: Option<String>,
+    /// The services that its program runs.
+    pub services: BTreeSet<String>,
+    /// Whether its program can compress records.
+    pub compresses: bool,
+    /// The largest batch that its journal takes. Only nodes with the same limit replicate from each other.
+    pub batch_bytes_limit: u32,
+}
+
+impl Declaration {
+    /// Describes a node that has these defaults, can compress, and runs no service.
+    pub fn of(defaults: &TopicDefaults) -> Self {
+        let mut settings = defaults.settings.clone();
+        settings.insert(PARTITIONS.to_owned(), defaults.partitions.to_string());
+        settings.insert(REPLICATION_FACTOR.to_owned(), defaults.replication_factor.to_string());
+        Self {
+            settings,
+            bucket: defaults.has_bucket.then(String::new),
+            services: BTreeSet::new(),
+            compresses: true,
+            batch_bytes_limit: defaults.batch_bytes_limit,
+        }
+    }
+
+    /// Returns the value of a setting in the node's file.
+    pub fn value(&self, name: &str) -> Option<&str> {
+        value_in(&self.settings, name)
+    }
+
+    /// Returns an upper bound of the encoded length, in bytes.
+    pub(crate) fn weight(&self) -> usize {
+        let settings = self.settings.iter().flat_map(|(name, value)| [name, value]);
+        16 + settings.chain(&self.bucket).chain(&self.services).map(|text| text.len() + 3).sum::<usize>()
+    }
+}
+
+/// The members' declarations, and what follows from them.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Declarations {
+    /// Each node's last declaration, with the registration in which it was made.
+    pub(crate) nodes: OrdMap<NodeId, (RegistrationEpoch, Arc<Declaration>)>,
+    /// The defaults that are in force in place of each node's file. `None` until all members have declared theirs.
+    pub(crate) agreed: Option<Arc<BTreeMap<String, String>>>,
+    /// The settings that a member has changed since they were agreed, and since the last removal of a member.
+    pub(crate) changed: BTreeSet<String>,
+    /// The [`Declaration::batch_bytes_limit`] of the nodes that held most replicas at the last declaration.
+    pub(crate) batch_bytes_limit: u32,
+    /// The cluster's bucket. It stays for as long as a member has it.
+    pub(crate) bucket: Option<String>,
+}
+
+impl Declarations {
+    /// Returns the node's last declaration, which may be from before its latest start.
+    pub fn of(&self, node: NodeId) -> Option<&Declaration> {
+        self.nodes.get(&node).map(|(_, declaration)| declaration.as_ref())
+    }
+
+    /// Whether the node has declared itself in the registration `epoch`.
+    pub fn is_current(&self, node: NodeId, epoch: RegistrationEpoch) -> bool {
+        self.nodes.get(&node).is_some_and(|(made_in, _)| *made_in == epoch)
+    }
+
+    /// Returns the names of the settings that any file or the agreement has.
+    pub fn names(&self) -> BTreeSet<&str> {
+        let files = self.nodes.values().map(|(_, declaration)| &declaration.settings);
+        files.chain(self.agreed.as_deref()).flat_map(BTreeMap::keys).map(String::as_str).collect()
+    }
+
+    /// Returns the value of a setting in the file of each node that has one.
+    pub fn values<'a>(&'a self, name: &str) -> Vec<(NodeId, &'a str)> {
+        self.nodes.iter().filter_map(|(node, (_, of))| Some((*node, of.value(name)?))).collect()
+    }
+}
+
+/// A default that some member's file has, and that is not in force.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Disagreement {
+    pub name: String,
+    /// The value that the cluster uses.
+    pub in_force: String,
+    /// Whether that value was set with Kafka's tools, which outrank all files.
+    pub is_outranked: bool,
+    /// The nodes whose files have another value, each with that value.
+    pub nodes: Vec<(NodeId, String)>,
+    /// Whether all members' files have the same value.
+    pub is_unanimous: bool,
+}
+
+impl Image {
+    /// Returns the default of a setting on which the members have agreed.
+    #[doc(hidden)]
+    pub fn agreed(&self, name: &str) -> Option<&str> {
+        value_in(self.declarations.agreed.as_ref()?, name)
+    }
+
+    /// Like [`Self::agreed`], for a number or a flag.
+    #[doc(hidden)]
+    pub fn agreed_as<T: std::str::FromStr>(&self, name: &str) -> Option<T> {
+        self.agreed(name)?.parse().ok()
+    }
+
+    /// Returns this node's rules of placement, but the agreed one for racks.
+    #[doc(hidden)]
+    pub fn agreed_placement(&self, own: Placement) -> Placement {
+        Placement { rack_aware: self.agreed_as(RACK_AWARE).unwrap_or(own.rack_aware), ..own }
+    }
+
+    /// Returns the defaults in which files differ from each other or from what is in force.
+    #[doc(hidden)]
+    pub fn disagreements(&self) -> Vec<Disagreement> {
+        let of_name = |name: &str| {
+            let (agreed, outranking) = (self.agreed(name)?, self.cluster_config.get(name));
+            let in_force = outranking.map_or(agreed, String::as_str);
+            let files = self.declarations.values(name);
+            // A file that leaves a setting to Kafka's tools does not contradict them.
+            let differs = |value: &str| {
+                value != in_force && (outranking.is_none() || topic_config::built_in(name) != Some(value))
+            };
+            let nodes: Vec<(NodeId, String)> = files
+                .iter()
+                .filter(|(_, value)| differs(value))
+                .map(|(node, value)| (*node, (*value).to_owned()))
+                .collect();
+            (!nodes.is_empty()).then(|| Disagreement {
+                name: name.to_owned(),
+                in_force: in_force.to_owned(),
+                is_outranked: outranking.is_some(),
+                is_unanimous: files.len() == self.nodes.len()
+                    && files.iter().all(|file| file.1 == files[0].1),
+                nodes,
+            })
+        };
+        self.declarations.names().into_iter().filter_map(of_name).collect()
+    }
+
+    /// Whether the node has all that the topic needs. A node that has declared nothing counts as having it.
+    #[doc(hidden)]
+    pub fn can_serve(&self, node: NodeId, topic: &Topic) -> bool {
+        self.why_cannot_serve(node, topic).is_none()
+    }
+
+    /// Returns what the node lacks for the topic, in words that follow "it". A service or a codec that no node has is no
+    /// reason, because the topic has to be somewhere.
+    #[doc(hidden)]
+    pub fn why_cannot_serve(&self, node: NodeId, topic: &Topic) -> Option<&'static str> {
+        let (all, declared) = (&self.declarations, self.declarations.of(node)?);
+        let others = || all.nodes.values().map(|(_, other)| other);
+        let lacks_service = |service: &str| {
+            !declared.services.contains(service) && others().any(|other| other.services.contains(service))
+        };
+        if declared.batch_bytes_limit != all.batch_bytes_limit {
+            Some("differs from the other nodes in its largest batch (`storage.journal_file_bytes`)")
+        } else if declared.bucket.is_none() && is_tiered(&topic.config) {
+            Some("has no bucket (`storage.remote.url`)")
+        } else if declared.bucket != all.bucket && is_tiered(&topic.config) {
+            Some("has another bucket than the cluster (`storage.remote.url`)")
+        } else if service_of(topic).is_some_and(lacks_service) {
+            Some("does not run the topic's service")
+        } else if !declared.compresses
+            && others().any(|other| other.compresses)
+            && topic_config::needs_codecs(topic, self)
+        {
+            Some("was built without the feature `compression`")
+        } else {
+            None
+        }
+    }
+}
+
+pub(crate) fn value_in<'a>(settings: &'a BTreeMap<String, String>, name: &str) -> Option<&'a str> {
+    settings.get(name).map(String::as_str).or_else(|| topic_config::built_in(name))
+}
+
+/// Returns that value of a setting under which a topic keeps and promises most.
+pub(crate) fn keeping_most<'a>(name: &str, values: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+    let rank = |value: &str| match (name, value) {
+        ("highwater.durability", "fsync") | ("unclean.leader.election.enable", "false") => 1.0,
+        // Compaction alone keeps each key for ever, and both policies together remove most.
+        ("cleanup.policy", "compact") => 2.0,
+        ("cleanup.policy", "delete") => 1.0,
+        // A balancer that is in doubt moves nothing.
+        ("cluster.balance", "off") => 3.0,
+        ("cluster.balance", "advise") => 2.0,
+        ("cluster.balance", "auto") => 1.0,
+        // That is three or five.
+        (VOTERS, "auto") => 4.0,
+        // A negative limit is none.
+        _ => value.parse().map_or(0.0, |number: f64| if number < 0.0 { f64::INFINITY } else { number }),
+    };
+    values.into_iter().max_by(|a, b| rank(a).total_cmp(&rank(b)).then_with(|| a.cmp(b)))
+}
