@@ -15,6 +15,7 @@
 # other world gets 2,000. `survivors` is `aimed` with --allow-loss.
 #
 # The world `rules` is for bugs that random runs seldom reach: the directed tests of a cluster of shards have to find them.
+# The world `users` has the clusters with weak settings, files that differ and nodes that never return.
 # The worlds `services`, `queues` and `bucket` are those seeds of a cluster that have drawn this feature.
 #
 # A patch that no longer applies or builds is a failure, too. Each patch must apply alone, and also after the patches that
@@ -22,6 +23,8 @@
 #
 # Usage: tests/planted/run.sh [--world WORLD | NAME...]   (names of patches without .patch; default: all)
 #        tests/planted/run.sh --apply                     only checks that all patches apply to the last commit
+#
+# PLANTED_PROFILE=dev builds as `cargo test` does. That is faster for a few bugs that early seeds find.
 set -eu
 unset PLANTED
 
@@ -55,6 +58,8 @@ mkdir -p "$built"
 forget
 git -C "$root" worktree add --quiet --detach "$source" HEAD
 export CARGO_TARGET_DIR="$built"
+profile=${PLANTED_PROFILE:-release}
+simulator=$built/$(echo "$profile" | sed 's/^dev$/debug/')/highwater-sim
 
 # Runs the world $1 with the bugs $2, or briefly without a bug if there is no $2. The simulator's output goes to `$said`.
 simulate() {
@@ -72,11 +77,12 @@ simulate() {
         quorum) node=cluster first=68719476736 ;;
         aimed) node=cluster first=274877906944 count=1000 ;;
         balancing) node=cluster first=17592186044416 count=200 ;;
+        users) node=cluster first=35184372088832 ;;
         survivors) node=cluster first=274877906944 count=1000 loss=--allow-loss ;;
         services | queues | bucket) node=cluster first=549755813888 with=$1 ;;
     esac
     [ $# -gt 1 ] || count=100
-    said=$(env ${2:+"PLANTED=$2"} "$built/release/highwater-sim" --node "$node" ${loss:+"$loss"} ${with:+--with "$with"} \
+    said=$(env ${2:+"PLANTED=$2"} "$simulator" --node "$node" ${loss:+"$loss"} ${with:+--with "$with"} \
         --seeds "$first..$((first + count))" 2>&1)
 }
 
@@ -125,7 +131,7 @@ for name in $(echo "$expected" | cut -d: -f3 | tr , '\n' | LC_ALL=C sort -u); do
 done
 [ -n "$applied" ] || exit 1
 cat "$root/tests/planted/switch.rs" >>"$source/shards/src/lib.rs"
-if ! (cd "$source" && cargo build --quiet --release --workspace --bin highwater-sim); then
+if ! (cd "$source" && cargo build --quiet --profile "$profile" --workspace --bin highwater-sim); then
     echo "STALE  the source does not build with the planted bugs: the compiler's errors show where"
     exit 1
 fi

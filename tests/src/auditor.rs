@@ -104,11 +104,11 @@ impl Auditor {
                     let what = format!("{partition}: the end is {latest}, though {end} was acknowledged");
                     return Err(broken(liveness::NAME, what));
                 }
-                self.stage = AuditStage::Read {
-                    replicas: context.replicas(partition),
-                    at: context.judge.deleted(partition),
-                    end: latest.0,
-                };
+                let mut replicas = context.replicas(partition);
+                // Only in a users' cluster may a node stay down.
+                replicas.retain(|node| context.config.users.is_none() || context.serving.contains(node));
+                self.stage =
+                    AuditStage::Read { replicas, at: context.judge.deleted(partition), end: latest.0 };
             }
             (AuditStage::Read { replicas, at, end }, WireAnswer::Read(Ok(said))) => {
                 let WireCall::Read(read) = &open.call else {

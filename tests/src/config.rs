@@ -92,6 +92,8 @@ pub struct Config {
     /// Whether the run has transactions. If so, the last three entries of `topics` are the topics for transactional
     /// records, transaction state and consumer offsets.
     pub transactions: bool,
+    /// Whether some producers abort without a new epoch, and use the sequence numbers of the aborted batch again.
+    pub careless_aborts: bool,
     pub features: Features,
     pub apps: AppFeatures,
     /// Faults to inject at fixed times, for tests of a specific scenario.
@@ -119,6 +121,8 @@ pub struct Config {
     pub outdated: Option<usize>,
     /// How nodes come and go, in a cluster that balances itself.
     pub balancing: Option<crate::cluster::balancing::BalancingScenario>,
+    /// The nodes' files and what their operator does, in a cluster as users have it.
+    pub users: Option<crate::cluster::users::UsersScenario>,
 }
 
 /// The two kinds of damage that a cluster promises to repair.
@@ -206,6 +210,7 @@ impl Config {
             batch_records_max: *r.pick(&[1, 3, 10]),
             groups: false,
             transactions: false,
+            careless_aborts: false,
             features,
             apps: AppFeatures::default(),
             script: Vec::new(),
@@ -219,6 +224,7 @@ impl Config {
             allows_loss: false,
             outdated: None,
             balancing: None,
+            users: None,
         }
     }
 
@@ -272,7 +278,7 @@ impl Config {
     /// Whether the ordinary producers and consumers use this partition.
     /// They do not use the topics reserved for consumer groups and transactions.
     pub fn is_for_clients(&self, partition: PartitionId) -> bool {
-        !(self.groups || self.transactions || self.has_apps())
+        !(self.groups || self.transactions || self.has_apps() || self.users.is_some())
             || partition.topic.0 <= self.client_topics() as u128
     }
 
@@ -284,8 +290,11 @@ impl Config {
     /// Whether the simulator must limit how many nodes lose unflushed records at the same time.
     ///
     /// The limit applies to cluster runs that have a `Durability::Replicated` topic.
-    /// A single-node run needs no limit, because its checkers allow such a loss.
+    /// A single-node run needs no limit, because its checkers allow such a loss. A users' run either has no such
+    /// fault, or [allows the loss](Self::allows_loss).
     pub fn is_frugal(&self) -> bool {
-        self.nodes > 1 && self.topics.iter().any(|t| t.durability == Durability::Replicated)
+        self.nodes > 1
+            && self.users.is_none()
+            && self.topics.iter().any(|t| t.durability == Durability::Replicated)
     }
 }

@@ -18,6 +18,7 @@ use highwater_sim::run::{NodeKind, RunParams};
 use highwater_sim::{controls, logs, rafts};
 
 const BALANCER: &str = "balancer";
+const USERS: &str = "users";
 
 const USAGE: &str = "\
 Runs the simulator. Every failure names the seed and the command that runs it again.
@@ -33,7 +34,7 @@ Runs the simulator. Every failure names the seed and the command that runs it ag
                  metadata log; raft: the Raft group of the metadata, on openraft and redb; cluster: nodes that
                  replicate, with all their shards and control planes
                  (default: sim for two seeds, kafka for the next two, and so on)
-  --with A,B     only those of the seeds that have drawn these features, such as services, queues, bucket
+  --with A,B     only those of the seeds that have drawn these features, such as services, queues, bucket, users
                  (for seeds of a cluster from 549755813888)
   --allow-loss   go on when acknowledged records are lost, and check only that what a replica knew as
                  committed is kept or set aside (for seeds of a cluster that aim at marks)
@@ -183,7 +184,7 @@ fn parse() -> Result<SimArgs, String> {
             }
             "--with" => {
                 args.with = words.value()?.split(',').map(str::to_owned).collect();
-                let known = [AppFeatures::ALL.names(), vec![BALANCER]].concat();
+                let known = [AppFeatures::ALL.names(), vec![BALANCER, USERS]].concat();
                 if !args.with.iter().all(|name| known.contains(&name.as_str())) {
                     return Err(format!("--with takes some of {}", known.join(",")));
                 }
@@ -228,6 +229,7 @@ impl SimArgs {
         let SimRun::Nodes(job) = self.task(seed) else { return true };
         self.with.iter().all(|name| match name.as_str() {
             BALANCER => job.config().balancing.is_some(),
+            USERS => job.config().users.is_some(),
             name => job.config().apps.names().contains(&name),
         })
     }
@@ -267,6 +269,7 @@ fn main() -> ExitCode {
     if let (true, SimRun::Nodes(job)) = (args.is_one(), args.task(args.first)) {
         let config = job.config();
         println!("features: {}", [config.features.names(), config.apps.names()].concat().join(" "));
+        config.users.iter().for_each(|users| println!("{users:?}"));
     }
     let next = AtomicU64::new(args.first);
     let failed = AtomicBool::new(false);

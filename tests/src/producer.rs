@@ -107,11 +107,11 @@ impl SimProducer {
         if context.healing {
             self.budget = 0;
         }
+        // Batches for a partition that is deleted, or offline for good, will never be acknowledged.
+        self.tracks.retain(|partition, _| context.partitions.contains(partition));
         if open >= self.pipeline || context.partitions.is_empty() {
             return ClientStep::Rest(pause);
         }
-        // Batches for a deleted partition will never be acknowledged.
-        self.tracks.retain(|partition, _| context.partitions.contains(partition));
         if let Some(call) = self.again(context, rng) {
             return call;
         }

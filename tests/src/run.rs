@@ -55,7 +55,8 @@ impl RunParams {
     pub fn config(self) -> Config {
         match self.node {
             NodeKind::Cluster => {
-                Config { allows_loss: self.allows_loss, ..cluster::config::of_seed(self.seed, self.swarm) }
+                let drawn = cluster::config::of_seed(self.seed, self.swarm);
+                Config { allows_loss: self.allows_loss || drawn.allows_loss, ..drawn }
             }
             _ => Config::of_seed(self.seed, self.swarm),
         }

@@ -12,7 +12,7 @@ use super::{CheckResult, broken};
 use crate::cluster::balancing::BalancingScenario;
 use crate::net::node_id;
 
-const NAME: &str = "balancing";
+pub const NAME: &str = "balancing";
 
 #[derive(Debug, Default)]
 pub struct BalanceChecker {

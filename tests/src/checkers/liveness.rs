@@ -16,10 +16,10 @@ pub const STOP_MAX: Duration = Duration::from_secs(25);
 /// Returns the limit on the simulated time between the last fault and the end of the run. Within this limit, the system
 /// must recover and every log must be read back.
 ///
-/// `groups` is true if the run uses consumer groups, which need a longer limit. An unresponsive member delays a
+/// Some workloads `take_long`, such as an operator's steps or consumer groups. An unresponsive member delays a
 /// rebalance by its session timeout plus the rebalance timeout. The same can happen in the next rebalance.
-pub fn bound(groups: bool) -> Duration {
-    Duration::from_secs(if groups { 150 } else { 30 })
+pub fn bound(take_long: bool) -> Duration {
+    Duration::from_secs(if take_long { 150 } else { 30 })
 }
 
 pub fn stuck(what: &str) -> Violation {

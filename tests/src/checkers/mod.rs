@@ -12,13 +12,17 @@ pub mod balance;
 pub mod batches;
 pub mod committed;
 pub mod content;
+pub mod defaults;
 pub mod deletions;
+pub mod flushed;
 pub mod high_watermark;
 pub mod histories;
 pub mod leaders;
 pub mod liveness;
 pub mod maximal_isr;
 pub mod order;
+pub mod placement;
+pub mod progress;
 pub mod queues;
 pub mod revisions;
 pub mod survivors;
@@ -40,6 +44,9 @@ use crate::judge::{Judge, KnownWatermarks};
 use crate::records::{self, ServedBatch, Uid};
 use crate::sent_batches::{BootNumber, NewBatchParams, SentBatches};
 use crate::wire::{ReadCall, WireReadAnswer};
+
+/// The name of the check that no second cluster is founded.
+pub const ONE_CLUSTER: &str = "one cluster";
 
 /// A broken invariant.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]

@@ -12,6 +12,7 @@ use highwater_shards::mail::Durability;
 use highwater_shards::time::Instant;
 
 use super::config::{self, Config};
+use super::users::UsersScenario;
 use crate::config::{Features, SimTopic};
 use crate::disk::CrashKind;
 use crate::rng::Rng;
@@ -99,6 +100,19 @@ impl BalancingScenario {
             is_calm: false,
             seed,
         })
+    }
+
+    /// Draws the balancer of a users' cluster.
+    pub fn beside_users(seed: u64, users: &UsersScenario) -> Self {
+        let balancer = draw_settings(&mut Rng::new(seed, "balancing", 0));
+        Self {
+            balancer,
+            racks: users.zones,
+            founders: users.early,
+            absences: Vec::new(),
+            is_calm: false,
+            seed,
+        }
     }
 
     pub fn rack(&self, node: usize) -> Option<String> {

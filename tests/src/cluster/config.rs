@@ -27,8 +27,8 @@ pub const WIDE_FROM: u64 = 1 << 37;
 /// Seeds from this value up aim faults at marks. They combine damage, compaction, transactions and commit by quorum.
 pub const AIMED_FROM: u64 = 1 << 38;
 
-/// Seeds from this value up draw all of the above, and each of [`AppFeatures`]. The ranges below it stay as they are, since
-/// scenarios and planted bugs name their seeds.
+/// Seeds from this value up draw all of the above, and each of [`AppFeatures`]; some are [users' clusters](super::users). The
+/// ranges below it stay as they are, since scenarios and planted bugs name their seeds.
 pub const SWARM_FROM: u64 = 1 << 39;
 
 /// Generates the configuration of a cluster run from a random seed.
@@ -40,6 +40,9 @@ pub fn of_seed(seed: u64, swarm: bool) -> Config {
     let features = if swarm { all.swarm(&mut Rng::new(seed, "cluster features", 0)) } else { all };
     if super::balancing::BALANCING_SEEDS.contains(&seed) {
         return super::balancing::of_seed(seed, features);
+    }
+    if super::users::is_users_seed(seed) {
+        return super::users::of_seed(seed, features);
     }
     let is_wide = (WIDE_FROM..AIMED_FROM).contains(&seed);
     let drawn = if is_wide { seed - WIDE_FROM } else { seed };
@@ -154,6 +157,7 @@ pub fn with(seed: u64, features: Features) -> Config {
         lag_max: session * 5 / 4 + ms(r.range(0..300)),
         groups,
         transactions,
+        careless_aborts: is_swarm && Rng::new(seed, "careless aborts", 0).flip(),
         file_bytes: file_kib * 1024,
         batch_bytes_max: u32::try_from(file_kib * 1024 / 4).expect("small"),
         flush_interval: ms(r.range(1..30)),
@@ -172,6 +176,7 @@ pub fn with(seed: u64, features: Features) -> Config {
         allows_loss: false,
         outdated: None,
         balancing: None,
+        users: None,
     };
     let config = if quorum { with_quorum(config, r) } else { config };
     let config = if (groups || transactions || is_swarm) && !r.chance(100) {

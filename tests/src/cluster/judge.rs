@@ -14,6 +14,7 @@ use super::node_id;
 use crate::checkers::agreement::AgreementChecker;
 use crate::checkers::committed::{self, CommittedChecker};
 use crate::checkers::deletions::DeletionChecker;
+use crate::checkers::flushed::FlushedChecker;
 use crate::checkers::leaders::LeaderChecker;
 use crate::checkers::maximal_isr::MaximalIsrChecker;
 use crate::checkers::revisions::RevisionChecker;
@@ -41,6 +42,11 @@ pub struct ClusterCheckers {
     pub(super) victim: Option<NodeId>,
     /// Whether replicas may lack acknowledged records.
     pub(super) allows_loss: bool,
+    /// Whether a replica must keep what it has flushed, even if acknowledged records may be lost.
+    pub(super) has_sound_disks: bool,
+    /// Whether nothing fails in this run, so that every acknowledgement is a promise.
+    pub(super) is_calm: bool,
+    pub(super) flushed: FlushedChecker,
     survivors: SurvivorChecker,
     watermarks: ClusterWatermarkChecker,
     maximal_isr: MaximalIsrChecker,
@@ -96,6 +102,14 @@ impl ClusterCheckers {
         };
     }
 
+    /// Records that a node has lost all its replicas' records with its disk.
+    pub fn on_disk_lost(&mut self, node: NodeId) {
+        for &partition in self.committed_assignments.keys() {
+            self.truncations.on_left(partition, node);
+            self.maximal_isr.on_left(partition, node);
+        }
+    }
+
     fn latest_epoch(&self, partition: PartitionId) -> LeaderEpoch {
         self.committed_assignments.get(&partition).map(|a| a.leader_epoch).unwrap_or_default()
     }
@@ -125,15 +139,17 @@ impl Judge for ClusterCheckers {
     }
 
     /// Records an acknowledged batch as committed.
-    /// Ignores appends with `acks=1`, whose acknowledgement guarantees nothing.
+    /// An acknowledgement of `acks=1` counts only in a run without faults, and says nothing about the high watermark.
     fn on_acked(&mut self, open: &OpenCall, uid: Uid, base: u64, _: Instant) -> CheckResult {
-        if !open.is_for_all() {
+        if !open.is_for_all() && !self.is_calm {
             return Ok(());
         }
         let sent = self.sent_batches.of(uid);
         let (partition, records) = (sent.partition, u64::from(sent.records));
         self.committed.learn(&committed::ReportedCommit { partition, base, uid, records, shown: None })?;
-        self.watermarks.heard(partition, self.latest_epoch(partition), base + records);
+        if open.is_for_all() {
+            self.watermarks.heard(partition, self.latest_epoch(partition), base + records);
+        }
         Ok(())
     }
 
@@ -252,21 +268,27 @@ impl Judge for ClusterCheckers {
         if self.victim != Some(node) && committed_assignments.replicas.contains(&node) {
             self.survivors.on_look(partition, node, look, epoch_of);
         }
-        if self.allows_loss {
-            return look
-                .leads
-                .map_or(Ok(()), |epoch| self.leaders.on_leader(partition, epoch, node, incarnation));
-        }
+        self.flushed.on_look(partition, node, look);
         let ReplicaOffsets { leads, log_start, high_watermark, log_end, flushed_end } = *look;
         let committed = self.watermarks.committed(partition);
         // The end of an empty log is its start, which may not be on disk yet.
         let stored = if flushed_end == log_start { Offset::ZERO } else { flushed_end };
         let seen = ObservedReplica { node, incarnation, log_end, flushed_end: stored };
+        if self.allows_loss {
+            leads.map_or(Ok(()), |epoch| self.leaders.on_leader(partition, epoch, node, incarnation))?;
+            if !self.has_sound_disks {
+                return Ok(());
+            }
+            return self.truncations.on_seen(committed_assignments, Offset::ZERO, &seen);
+        }
         let leads_now = leads == Some(committed_assignments.leader_epoch);
         let excused = self.victim.filter(|&victim| victim != node || !leads_now);
         let quorum = self.quorums.get(&partition);
         // A member of the ISR that no quorum has counted may lack committed records, and have others in their place.
-        let must_have = if quorum.is_none() || leads_now { committed } else { Offset::ZERO };
+        let are_all_whole = quorum.is_none_or(|quorum| {
+            quorum.wanted.is_none() && quorum.assured >= committed_assignments.isr.len() + quorum.elr.len()
+        });
+        let must_have = if are_all_whole || leads_now { committed } else { Offset::ZERO };
         if self.victim != Some(node) {
             self.truncations.on_seen(committed_assignments, must_have, &seen)?;
         }
@@ -297,7 +319,7 @@ impl Judge for ClusterCheckers {
         let has_advanced = leads.is_some() && high_watermark > committed;
         passed.retain(|before| before.node != node && !has_advanced);
         passed.push(CheckedReplica { node, incarnation, look: *look, last });
-        let claims = |at: Offset| quorum.is_none() || leads_now || at < high_watermark;
+        let claims = |at: Offset| are_all_whole || leads_now || at < high_watermark;
         last.filter(|&(at, _)| excused != Some(node) && claims(at))
             .map_or(Ok(()), |(_, epoch)| self.agreement.check(committed_assignments, node, epoch))
     }

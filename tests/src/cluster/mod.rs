@@ -7,6 +7,7 @@
 //! - [`groups`] simulates consumer groups
 //! - [`transactions`] simulates transactional clients
 //! - [`apps`] runs services, queues and tiered storage, and changes the membership
+//! - [`users`] draws clusters as users have them, and what their operators do
 //! - [`judge`] checks client responses and replica contents against the invariants
 
 pub mod apps;
@@ -17,6 +18,7 @@ pub mod groups;
 pub mod judge;
 pub mod plane;
 pub mod transactions;
+pub mod users;
 
 use std::sync::Arc;
 use std::time::Duration;

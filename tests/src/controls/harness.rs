@@ -7,6 +7,7 @@ use std::time::Duration;
 use highwater::control::lease::LeaseDurations;
 use highwater::control::{Arrivals, Control, ControlConfig, Input, KeepId, Output, Placements, ProposalId};
 use highwater::metadata::command::RegisterNode;
+use highwater::metadata::declarations::Declaration;
 use highwater::metadata::image::{DiskId, Endpoint, FeatureLevel, Incarnation};
 use highwater::metadata::placement::Placement;
 use highwater::metadata::topic_config::TopicDefaults;
@@ -24,7 +25,7 @@ pub struct ControlHarness {
     pub rack: Option<String>,
     /// Number of the node's incarnation, which grows with each start.
     pub incarnation: u32,
-    disk: DiskId,
+    pub disk: DiskId,
     /// The node's control plane; `None` while the node is down.
     pub control: Option<Control>,
     pub ready: bool,
@@ -74,6 +75,18 @@ pub struct HarnessSettings {
     pub first_rebalance_delay: Duration,
     pub placement: Placement,
     pub feature_level: FeatureLevel,
+    /// What the node's file says about topics. A node without one declares nothing.
+    pub file: Option<TopicDefaults>,
+}
+
+/// Returns the address at which other nodes reach the node.
+pub fn cluster_address(node: NodeId) -> Endpoint {
+    Endpoint { host: format!("node-{node}"), port: 9093 }
+}
+
+/// Ids of disks with different partition logs differ in their upper half.
+fn first_disk(node: NodeId) -> DiskId {
+    DiskId(u128::from(node.0) << 64)
 }
 
 impl ControlHarness {
@@ -82,7 +95,7 @@ impl ControlHarness {
             id,
             rack: None,
             incarnation: 0,
-            disk: DiskId(u128::from(id.0) + 100),
+            disk: first_disk(id),
             control: None,
             ready: false,
             stopping: false,
@@ -113,6 +126,7 @@ impl ControlHarness {
             incarnation: Incarnation(u64::from(self.incarnation)),
             disk: self.disk,
             client: Endpoint { host: format!("node-{}", self.id), port: 9092 },
+            cluster: cluster_address(self.id),
             rack: self.rack.clone(),
             clean_stop: self.clean,
             feature_level: settings.feature_level,
@@ -121,20 +135,30 @@ impl ControlHarness {
         let config = ControlConfig {
             register,
             shards: settings.shards,
-            defaults: TopicDefaults::default(),
+            defaults: settings.file.clone().unwrap_or_default(),
             lease: settings.lease,
             first_rebalance_delay: settings.first_rebalance_delay,
             placement: settings.placement,
             seed,
         };
-        self.control = Some(Control::new(config, image).with_arrivals(self.arrivals.clone()));
+        let mut control = Control::new(config, image).with_arrivals(self.arrivals.clone());
+        if let Some(file) = &settings.file {
+            let mut declaration = Declaration::of(file);
+            declaration.bucket = file.has_bucket.then(|| "s3://simulated".to_owned());
+            control = control.with_declaration(declaration, false);
+        }
+        self.control = Some(control);
+    }
+
+    pub fn has_new_disk(&self) -> bool {
+        self.disk != first_disk(self.id)
     }
 
     /// Has the node start next time with nothing but a snapshot of the metadata.
     pub fn replace_disk(&mut self, oracle: &MetadataLogOracle) {
         *self = Self {
             incarnation: self.incarnation,
-            disk: DiskId(self.disk.0 + 100),
+            disk: DiskId(self.disk.0 + (1 << 96)),
             applied: oracle.len(),
             ..Self::new(self.id)
         };

@@ -68,6 +68,7 @@ impl ControlSimNode {
             lease: LeaseDurations::of(Duration::from_secs(1)),
             placement: Placement { strategy: *rng.pick(&STRATEGIES), ..Placement::default() },
             feature_level: RegisterNode::default().feature_level,
+            file: None,
         };
         self.host.start(oracle, settings);
     }

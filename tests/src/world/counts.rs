@@ -80,6 +80,13 @@ counts! {
     objects_deleted,
     restores,
     membership_changes,
+    changes_of_voters,
+    forced_removals,
+    refused_removals,
+    /// Partitions that no node which is up can bring back.
+    partitions_written_off,
+    /// Batches whose sequence numbers an aborted transaction had used.
+    rewound_batches_refused,
     moves_of_the_balancer,
     streams_at_the_end,
     replicas_on_the_fullest_shard,

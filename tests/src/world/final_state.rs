@@ -5,7 +5,9 @@ use highwater_shards::shard::{ReplicaOffsets, Shard};
 
 use super::{FrontOf, SimNodeBuilder, SimWorld};
 use crate::checkers::survivors::{self, FinalPartitionState};
-use crate::checkers::{CheckResult, Violation, leaders, liveness};
+use crate::checkers::{
+    CheckResult, ONE_CLUSTER, Violation, balance, defaults, flushed, leaders, liveness, truncation,
+};
 use crate::config::DamageScope;
 use crate::judge::Judge;
 use crate::net::index_of;
@@ -25,7 +27,10 @@ impl<B: SimNodeBuilder> SimWorld<B> {
     /// Whether the run goes on after `violation`. Once acknowledged records are lost, clients hear nothing sound.
     pub(super) fn tolerates(&self, violation: &Violation) -> bool {
         let always = [survivors::NAME, leaders::NAME, liveness::NAME, "fatal", "disk contract"];
-        self.config.allows_loss && !always.contains(&violation.checker)
+        // Users' disks are sound, and their operators make no mistakes.
+        let of_users = [truncation::NAME, flushed::NAME, defaults::NAME, balance::NAME, ONE_CLUSTER];
+        let is_checked = self.config.users.is_some() && of_users.contains(&violation.checker);
+        self.config.allows_loss && !always.contains(&violation.checker) && !is_checked
     }
 
     /// Describes a partition whose replicas do not all have the log of a leader, if there is one.

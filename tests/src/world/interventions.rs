@@ -26,6 +26,12 @@ pub enum Intervention {
     Fault(SimFault, Duration),
     /// Kills the node once all replicas are whole, and keeps it down.
     TakeDown(usize),
+    /// Cuts the node's power at once, and keeps it down.
+    PowerOff(usize),
+    /// Stops the node cleanly. It starts again by itself.
+    Stop(usize),
+    /// The node's process ends with an error. It starts again by itself.
+    Exit(usize),
     BringBack {
         node: usize,
         has_new_disk: bool,
@@ -52,6 +58,14 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             }
             Intervention::Fault(..) => {}
             Intervention::TakeDown(node) => self.after(Duration::ZERO, WorldEvent::TakeDown(node)),
+            Intervention::PowerOff(node) => {
+                self.net.node_mut(node).is_kept_down = true;
+                if self.net.node(node).up {
+                    self.crash(node, CrashKind::Power);
+                }
+            }
+            Intervention::Stop(node) => return self.stop(node),
+            Intervention::Exit(node) => self.crash(node, CrashKind::Kill),
             Intervention::BringBack { node, has_new_disk } => {
                 if has_new_disk {
                     self.nodes[node] = SimNode::new(node, &self.config);

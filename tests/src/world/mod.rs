@@ -281,6 +281,9 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             };
             self.add_client(SimClient::new(id, role, rng));
         }
+        for node in self.config.users.iter().flat_map(|users| users.early..self.config.nodes) {
+            self.net.node_mut(node).is_kept_down = true;
+        }
         // The nodes start without faults.
         let fault_free_start = self.config.fault_free_start;
         let first = self.rngs.fault.between(fault_free_start, fault_free_start * 112 / 100);
@@ -378,13 +381,9 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         if self.trace.events() > EVENTS_MAX {
             return Err(broken(liveness::NAME, "the nodes go round in circles"));
         }
-        if self.phase != WorldPhase::Faults
-            && self.now
-                > self.healed_at
-                    + liveness::bound(
-                        self.config.groups || self.config.transactions || self.config.has_apps(),
-                    )
-        {
+        let Config { groups, transactions, ref users, .. } = self.config;
+        let takes_long = groups || transactions || users.is_some() || self.config.has_apps();
+        if self.phase != WorldPhase::Faults && self.now > self.healed_at + liveness::bound(takes_long) {
             return Err(liveness::stuck(&self.what_is_open()));
         }
         Ok(())
@@ -483,7 +482,8 @@ impl<B: SimNodeBuilder> SimWorld<B> {
             }
             self.partitions.clear();
             self.partitions.extend(self.plane.partitions(&self.config));
-            self.watched = match self.plane.committed_assignments().filter(|_| self.config.triggers()) {
+            let watches_all = self.config.triggers() || self.config.users.is_some();
+            self.watched = match self.plane.committed_assignments().filter(|_| watches_all) {
                 Some(committed_assignments) => committed_assignments
                     .keys()
                     .copied()
@@ -572,7 +572,8 @@ impl<B: SimNodeBuilder> SimWorld<B> {
         match self.phase {
             // Clients cannot finish on a log that has lost their records.
             WorldPhase::Healing if self.config.allows_loss => {
-                if self.plane.is_whole() && self.is_at_rest() {
+                let has_recovered = self.config.users.is_none() || self.why_unrecovered().is_none();
+                if self.plane.is_whole() && self.is_at_rest() && has_recovered {
                     self.phase = WorldPhase::Done;
                 }
             }
@@ -601,7 +602,8 @@ impl<B: SimNodeBuilder> SimWorld<B> {
     /// Describes why the nodes have not fully recovered yet. Returns `None` if they have.
     fn why_unrecovered(&self) -> Option<String> {
         let is_serving = |&node: &usize| self.ready(node).count() == usize::from(self.config.shards[node]);
-        match (0..self.config.nodes).find(|node| !is_serving(node)) {
+        let may_stay_down = |&node: &usize| self.config.users.is_some() && self.net.node(node).is_kept_down;
+        match (0..self.config.nodes).find(|node| !is_serving(node) && !may_stay_down(node)) {
             Some(node) => Some(format!("node {} does not serve", node_id(node))),
             None => self.unrepaired().or_else(|| self.plane.why_unrecovered()),
         }

@@ -12,7 +12,7 @@ use highwater::metadata::request::{Reply, Request};
 use highwater_shards::ids::{NodeId, TopicId};
 use highwater_shards::time::Instant;
 
-use super::leader::is_reached;
+use super::leader::is_linked;
 use super::{ControlPlanes, SimClusterEvent};
 use crate::checkers::CheckResult;
 use crate::checkers::balance::{BalanceChecker, check_even, check_replaced, ensure, partitions};
@@ -60,7 +60,7 @@ impl ControlPlanes {
         }
         let new = (NodeBalancer::new(node_id(node), run.balancer, true), false);
         let has_returned = self.balancers.nodes.insert(node, new).is_some();
-        if !has_returned && node < run.founders {
+        if !has_returned && node < run.founders && self.membership.is_none() {
             let control = self.members[node].host.control.as_mut().expect("it has just started");
             control.on_founded((0..run.founders).map(node_id).collect());
         }
@@ -116,8 +116,8 @@ impl ControlPlanes {
         let is_whole = is_left_alone && self.why_replicas_unrecovered().is_none();
         let Balancers { checker, moves_seen, quiet_for, .. } = &mut self.balancers;
         let has_moved = std::mem::replace(moves_seen, checker.moves) != checker.moves;
-        // Applications add partitions, whose average traffic rises for long. They also have too few to be even.
-        let is_steady = self.apps.is_none();
+        // Applications add partitions, whose average traffic rises for long. They and users have too few to be even.
+        let is_steady = self.apps.is_none() && self.plot.is_none();
         ensure(!is_steady || !has_moved || *quiet_for < REST, || {
             "a steady load has moved a partition".into()
         })?;
@@ -128,7 +128,7 @@ impl ControlPlanes {
 
 /// Returns the reports of the nodes that the controller reaches.
 fn reports(image: &Image, run: &BalancingScenario, cx: &ClusterCx<'_>) -> BTreeMap<NodeId, LoadReport> {
-    let reached = image.nodes.keys().filter(|node| image.serves(**node) && is_reached(index_of(**node), cx));
+    let reached = image.nodes.keys().filter(|node| image.serves(**node) && is_linked(index_of(**node), cx));
     let mut reports: BTreeMap<_, _> = reached.map(|node| (*node, LoadReport::default())).collect();
     for (id, state) in partitions(image) {
         if let Some(report) = state.leader.and_then(|leader| reports.get_mut(&leader)) {

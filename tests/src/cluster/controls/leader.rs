@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use highwater::control::Input;
 use highwater::control::lease::ControllerRaftState;
 use highwater::control::liveness::{GossipStateChange, Hint, LastContactReport};
+use highwater::control::{Input, membership};
 use highwater::metadata::image::Incarnation;
 
 use super::{ControlPlanes, IDLE_STEP, SimClusterEvent, to_host};
@@ -15,12 +15,23 @@ use crate::controls::harness;
 
 impl ControlPlanes {
     pub(super) fn leader_is_well(&self, leader: usize, cx: &ClusterCx<'_>) -> bool {
-        let reached = (0..self.members.len()).filter(|&n| is_reached(n, cx)).count();
-        is_reached(leader, cx) && reached * 2 > self.members.len()
+        self.is_reached(leader, cx) && !self.majority(cx).is_empty()
+    }
+
+    /// Whether the node takes part in the metadata log, and its leader reaches it.
+    pub(super) fn is_reached(&self, node: usize, cx: &ClusterCx<'_>) -> bool {
+        is_linked(node, cx) && self.takes_part(node)
+    }
+
+    /// Returns the voters that are reached, or none if they are no majority.
+    fn majority(&self, cx: &ClusterCx<'_>) -> Vec<usize> {
+        let voters = (0..self.members.len()).filter(|&node| self.votes(node));
+        let reached = Vec::from_iter(voters.clone().filter(|&node| self.is_reached(node, cx)));
+        if reached.len() * 2 > voters.count() { reached } else { Vec::new() }
     }
 
     fn tell_leader(&self, cx: &mut ClusterCx<'_>) {
-        for (node, member) in (0..).zip(&self.members) {
+        for (node, member) in (0..).zip(&self.members).filter(|(node, _)| self.takes_part(*node)) {
             let at = cx.now + cx.rng.tailed(&cx.config.net);
             cx.later.push((at, to_host(node, member.host.incarnation, self.leader())));
         }
@@ -31,13 +42,17 @@ impl ControlPlanes {
     }
 
     fn elect(&mut self, cx: &mut ClusterCx<'_>) {
-        let able: Vec<usize> = (0..self.members.len()).filter(|&n| is_reached(n, cx)).collect();
-        if able.len() * 2 <= self.members.len() {
-            return;
-        }
         // Any of these nodes can lead, since the oracle holds the committed entries for all of them.
+        let able = self.majority(cx);
+        if !able.is_empty() {
+            self.begin_term(*cx.rng.pick(&able), cx);
+        }
+    }
+
+    pub(super) fn begin_term(&mut self, leader: usize, cx: &mut ClusterCx<'_>) {
         self.oracle.term += 1;
-        self.oracle.leader = Some(*cx.rng.pick(&able));
+        self.oracle.leader = Some(leader);
+        self.membership.iter_mut().for_each(|log| log.answered.clear());
         self.quorum_at = cx.now;
         // The new leader measures the silence of the other nodes from this moment.
         self.members.iter_mut().for_each(|m| m.heard = cx.now);
@@ -47,7 +62,7 @@ impl ControlPlanes {
     pub(super) fn on_tick(&mut self, cx: &mut ClusterCx<'_>) -> CheckResult {
         self.is_idle = self.is_healing
             && self.oracle.leader.is_some()
-            && (0..self.members.len()).all(|node| is_reached(node, cx) && !self.members[node].host.stopping)
+            && (0..self.members.len()).all(|node| is_linked(node, cx) && !self.members[node].host.stopping)
             && self.why_replicas_unrecovered().is_none()
             && self.apps.as_ref().is_none_or(|apps| apps.is_over())
             && self.groups.why_unrecovered().is_some();
@@ -69,14 +84,19 @@ impl ControlPlanes {
         }
         self.quorum_at = cx.now;
         for node in 0..self.members.len() {
-            if is_reached(node, cx) {
+            if self.is_reached(node, cx) {
                 self.members[node].heard = cx.now;
+                self.membership.iter_mut().for_each(|log| log.answered.extend([node_id(node)]));
             }
         }
         self.tell_hints(cx);
-        let silent = (0..).zip(&self.members).map(|(n, m)| (node_id(n), cx.now.since(m.heard)));
-        let heard = LastContactReport { patience: self.patience, silent: silent.collect() };
-        self.input(leader, Input::Heard(heard), cx)?;
+        if self.membership.is_some() {
+            self.tell_roster(leader, membership::Input::Look, cx)?;
+        } else {
+            let silent = (0..).zip(&self.members).map(|(n, m)| (node_id(n), cx.now.since(m.heard)));
+            let heard = LastContactReport { patience: self.patience, silent: silent.collect() };
+            self.input(leader, Input::Heard(heard), cx)?;
+        }
         let raft_state = Some(self.raft_state(leader, leader, cx));
         self.input(leader, Input::RenewLease { standing: raft_state }, cx)
     }
@@ -130,7 +150,7 @@ impl ControlPlanes {
 
 /// Whether the node is running and has a working link to the controller in both directions. The simulated network
 /// models the controller as a separate endpoint.
-pub(super) fn is_reached(node: usize, cx: &ClusterCx<'_>) -> bool {
+pub(super) fn is_linked(node: usize, cx: &ClusterCx<'_>) -> bool {
     let controller = cx.net.controller();
     cx.net.runs(node, cx.now) && cx.net.is_open(node, controller) && cx.net.is_open(controller, node)
 }

@@ -3,11 +3,16 @@
 //! A [`MetadataLogOracle`] replaces the metadata Raft log. The oracle is a single list of committed entries, with one leader at a
 //! time. The simulation delays the delivery of entries and drops some proposals. It elects a new leader when the
 //! current leader cannot reach a majority. It also delivers leases, and gossip about nodes that died or joined.
+//!
+//! All nodes vote, except in a users' cluster. There the nodes' own state machines found the cluster and choose its voters.
 
 mod balancers;
+mod forming;
 mod handoffs;
 mod leader;
+mod members;
 mod operator;
+mod plot;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,12 +20,12 @@ use std::time::Duration;
 use highwater::control::lease::{LeaseDurations, LeaseRequest};
 use highwater::control::{Control, Input, LeaseId, Output};
 use highwater::metadata::command::Entry;
-use highwater::metadata::image::{FeatureLevel, Incarnation};
+use highwater::metadata::image::{FeatureLevel, Incarnation, PartitionState};
 use highwater::metadata::placement::Placement;
 use highwater::metadata::request::{Reply, Request};
 use highwater_shards::handoff::{HandoffReport, ShardPlacements};
 use highwater_shards::host::GuestId;
-use highwater_shards::ids::{NodeId, PartitionId, RegistrationEpoch, ShardId};
+use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, RegistrationEpoch, ShardId};
 use highwater_shards::mail::{Answer, Assignment, FromControl, Op, ToControl, Token};
 use highwater_shards::marks;
 use highwater_shards::shard::BoxedHost;
@@ -28,8 +33,9 @@ use highwater_shards::time::Instant;
 
 use self::balancers::{Balancers, OF_BALANCER};
 use self::handoffs::HandoffWorkload;
-use self::leader::is_reached;
+use self::members::{LogMembership, MemberEvent, OF_ROSTER};
 pub use self::operator::{prefer_another, reassign, set};
+use self::plot::{OF_PLOT, PlotState};
 use super::apps::{Apps, OF_APPS, TaskEffect};
 use super::config::Config;
 use super::groups::{self, GroupWorkload};
@@ -78,6 +84,11 @@ pub struct ControlPlanes {
     groups: GroupWorkload,
     transactions: TxnWorkload,
     apps: Option<Apps>,
+    /// `None` if all nodes are voters from the start.
+    membership: Option<LogMembership>,
+    plot: Option<PlotState>,
+    /// Number of entries of the metadata log that the checkers have seen.
+    entries_checked: usize,
 }
 
 #[derive(Debug)]
@@ -135,6 +146,7 @@ pub enum PlaneNodeEvent {
     AskForLease,
     /// A transactional client's operation on a partition reaches the node. The first field is the request id.
     Op(u64, PartitionId, Op),
+    Member(MemberEvent),
 }
 
 impl PlaneNode {
@@ -190,6 +202,9 @@ impl ControlPlanes {
                     {
                         apps.on_applied(node, view);
                     }
+                    if let (Some(plot), FromControl::Delta { assign, .. }) = (&mut self.plot, &message) {
+                        plot.check_assigned(node, assign)?;
+                    }
                     cx.out.push((node, shard, translated(message, cx.config)));
                 }
             },
@@ -200,6 +215,13 @@ impl ControlPlanes {
                 keep(node, incarnation, harness::HarnessEvent::Keep(id, changes, arrivals), cx);
             }
             Output::LocalReply { id: OF_BALANCER, reply } => self.balancers.on_reply(node, &reply),
+            Output::LocalReply { id: OF_PLOT, reply } if self.plot.is_some() => {
+                cx.judge.tell(|| format!("the operator is told {reply:?}"));
+                self.plot.iter_mut().for_each(|plot| plot.on_reply(&reply));
+            }
+            Output::LocalReply { id, reply } if id.0 & OF_ROSTER != 0 && self.membership.is_some() => {
+                self.on_recorded(node, id, reply, cx)
+            }
             Output::Moved { result, .. } => self.on_moved(node, &result, cx),
             Output::AskForLease { asking, asked, .. } => {
                 if cx.net.is_open(node, cx.net.controller()) {
@@ -271,13 +293,60 @@ impl ControlPlanes {
         for topic in image.topics_changed_since(self.oracle.image(self.oracle.len() - 1)) {
             self.has_changed = true;
             for (index, _) in (0..).zip(topic.partitions.iter()) {
-                let id = topic.partition_id(highwater_shards::ids::PartitionIndex(index));
+                let id = topic.partition_id(PartitionIndex(index));
                 if let Some(a) = assignment(image, id, cx.config) {
                     self.committed_assignments.insert(id, a);
                     cx.judge.on_quorum(id, image.quorum(id));
                 }
             }
         }
+    }
+
+    fn run_apps(&mut self, cx: &mut ClusterCx<'_>) -> CheckResult {
+        for effect in self.apps.as_mut().expect("only they have tasks").run(cx)? {
+            match effect {
+                TaskEffect::World(intervention) => cx.interventions.push(intervention),
+                TaskEffect::Request(node, id, request) => {
+                    let request = to_host(
+                        node,
+                        cx.net.node(node).incarnation,
+                        harness::HarnessEvent::Input(Input::Local { id, request }),
+                    );
+                    cx.later.push((cx.now + cx.rng.tailed(&cx.config.mail), request));
+                }
+                TaskEffect::Commit(commands) => self.append(Entry { commands }, None, cx),
+                TaskEffect::Tell(line) => cx.judge.tell(|| line),
+            }
+        }
+        Ok(())
+    }
+
+    /// Shows the checkers what the latest entries have changed.
+    fn check_entries(&mut self, cx: &mut ClusterCx<'_>) -> CheckResult {
+        while self.entries_checked < self.oracle.len() {
+            let [old, new] = [0, 1].map(|after| self.oracle.image(self.entries_checked + after));
+            self.entries_checked += 1;
+            if old.feature_level >= FeatureLevel::SUCCESSION && cx.config.damage.is_none() {
+                for topic in new.topics_changed_since(old) {
+                    for (index, state) in (0..).map(PartitionIndex).zip(&topic.partitions) {
+                        let id = topic.partition_id(index);
+                        old.partition(id)
+                            .map_or(Ok(()), |before| cx.judge.flushed.check_move(id, before, state))?;
+                    }
+                }
+            }
+            self.plot.iter_mut().try_for_each(|plot| plot.check_entry(old, new, cx))?;
+        }
+        Ok(())
+    }
+
+    /// Lets a node that is in the cluster hear from the metadata log.
+    fn follow_log(&mut self, node: usize, cx: &mut ClusterCx<'_>) {
+        let (soon, incarnation) =
+            (cx.now + cx.rng.tailed(&cx.config.net), self.members[node].host.incarnation);
+        cx.later.push((soon, to_host(node, incarnation, self.leader())));
+        cx.later.push((soon, SimClusterEvent::Node(node, incarnation, PlaneNodeEvent::Deliver)));
+        cx.later.push((soon, SimClusterEvent::Node(node, incarnation, PlaneNodeEvent::AskForLease)));
     }
 
     fn on_node_event(
@@ -306,6 +375,7 @@ impl ControlPlanes {
                 cx.out.extend(shard.map(|shard| (node, shard, FromControl::Op { number, partition, op })));
                 None
             }
+            PlaneNodeEvent::Member(event) => return self.on_member_event(node, event, cx),
             PlaneNodeEvent::Deliver => return self.on_deliver(node, cx),
             PlaneNodeEvent::Timer(number) if number != self.members[node].timers => None,
             PlaneNodeEvent::Timer(number) => {
@@ -377,31 +447,43 @@ pub(super) fn to_host(node: usize, incarnation: u32, event: harness::HarnessEven
 
 impl ControlPlanes {
     /// Describes why the cluster is not fully replicated, for example a fenced node or an incomplete ISR. Returns
-    /// `None` if all nodes serve and all replicas are in sync.
+    /// `None` if all nodes serve and all replicas are in sync. Nodes that an operator has switched off do not count, nor
+    /// do the partitions that cannot do without them.
     fn why_replicas_unrecovered(&self) -> Option<String> {
         if self.committed_assignments.is_empty() {
             return Some("the topics are not made".to_owned());
         }
+        if let Some(why) = self.why_members_unsettled() {
+            return Some(why);
+        }
         let newest = self.oracle.newest();
-        if let Some(info) = newest.nodes.values().find(|info| info.fenced || info.stopping) {
+        let is_on = |node: &NodeId| self.plot.as_ref().is_none_or(|plot| !plot.absent.contains(node));
+        if let Some(info) =
+            newest.nodes.values().find(|info| (info.fenced || info.stopping) && is_on(&info.id))
+        {
             return Some(format!("node {} is fenced or stopping", info.id));
         }
-        if let Some((at, _)) = (0..).zip(&self.members).find(|(_, m)| m.host.applied < self.oracle.len()) {
-            return Some(format!("node {} has not applied the log", node_id(at)));
-        }
-        if self
-            .committed_assignments
-            .keys()
-            .any(|&id| newest.partition(id).is_some_and(|p| p.is_reassigned()))
+        let mut nodes = (0..self.members.len()).map(node_id).filter(is_on);
+        if let Some(node) = nodes.find(|node| self.members[index_of(*node)].host.applied < self.oracle.len())
         {
-            return Some("replicas are being moved".to_owned());
+            return Some(format!("node {node} has not applied the log"));
+        }
+        let is_owed =
+            |a: &&Assignment| self.plot.as_ref().is_none_or(|plot| plot.is_owed(a.partition, newest));
+        let mut owed = self.committed_assignments.values().filter(is_owed);
+        let can_finish = |state: &PartitionState| {
+            let mut staying = state.replicas.iter().filter(|node| !state.removing.contains(node));
+            state.is_reassigned() && state.adding.iter().all(is_on) && staying.any(is_on)
+        };
+        if let Some(a) = owed.clone().find(|a| newest.partition(a.partition).is_some_and(can_finish)) {
+            return Some(format!("the replicas of {} are being moved", a.partition));
         }
         let missing = |a: &&Assignment| {
             a.leader.is_none_or(|leader| !self.members[index_of(leader)].host.ready)
-                || a.isr.len() < a.replicas.len()
+                || a.replicas.iter().any(|node| is_on(node) && !a.isr.contains(node))
         };
-        let open = self.committed_assignments.values().find(missing);
-        open.map(|a| format!("{} has the leader {:?} and the ISR {:?}", a.partition, a.leader, a.isr))
+        owed.find(missing)
+            .map(|a| format!("{} has the leader {:?} and the ISR {:?}", a.partition, a.leader, a.isr))
     }
 }
 
@@ -431,6 +513,9 @@ impl Plane<SimWire> for ControlPlanes {
             groups: GroupWorkload::default(),
             transactions: TxnWorkload::new(),
             apps: config.has_apps().then(|| Apps::new(config)),
+            membership: config.users.as_ref().map(|_| LogMembership::default()),
+            plot: config.users.as_ref().map(PlotState::new),
+            entries_checked: 0,
         }
     }
 
@@ -442,6 +527,8 @@ impl Plane<SimWire> for ControlPlanes {
         }
         self.groups.begin(cx.config, cx);
         cx.judge.allows_loss = cx.config.allows_loss;
+        cx.judge.has_sound_disks = cx.config.users.is_some();
+        cx.judge.is_calm = cx.config.users.as_ref().is_some_and(|users| users.is_calm);
         if let Some(DamageScope::OneNode(victim)) = cx.config.damage {
             cx.judge.victim = Some(node_id(victim));
         }
@@ -462,6 +549,7 @@ impl Plane<SimWire> for ControlPlanes {
                 || cx.config.has_apps()
                 || cx.config.forgets
                 || cx.config.balancing.is_some()
+                || cx.config.users.is_some()
                 || cx.config.triggers()
                 || matches!(cx.config.damage, Some(DamageScope::OneNode(_)))
             {
@@ -471,10 +559,14 @@ impl Plane<SimWire> for ControlPlanes {
             } else {
                 FeatureLevel::FIRST
             },
+            file: self.plot.as_mut().map(|plot| plot.read_file(node).defaults()),
         };
         let member = &mut self.members[node];
         (member.stopped, member.timer) = (false, None);
-        member.host.rack = cx.config.balancing.as_ref().and_then(|run| run.rack(node));
+        member.host.rack = match &cx.config.users {
+            Some(users) => users.rack(node),
+            None => cx.config.balancing.as_ref().and_then(|run| run.rack(node)),
+        };
         member.host.start(&self.oracle, settings);
         let wall_ms = clocks::date_ms(cx.config.seed) + clocks::wall_ms(cx.now);
         member
@@ -485,16 +577,18 @@ impl Plane<SimWire> for ControlPlanes {
             .set_wall_clock(cx.net.clock(node, cx.now), wall_ms);
         let incarnation = member.host.incarnation;
         assert_eq!(incarnation, cx.net.node(node).incarnation, "both count the starts");
-        let soon = cx.now + cx.rng.tailed(&cx.config.net);
-        cx.later.push((soon, to_host(node, incarnation, self.leader())));
-        cx.later.push((soon, SimClusterEvent::Node(node, incarnation, PlaneNodeEvent::Deliver)));
-        cx.later.push((soon, SimClusterEvent::Node(node, incarnation, PlaneNodeEvent::AskForLease)));
+        if self.membership.is_some() {
+            self.find_cluster(node, cx)?;
+        } else {
+            self.follow_log(node, cx);
+        }
         self.start_balancer(node, cx)
     }
 
     fn down(&mut self, node: usize) {
         self.members[node].host.end();
         self.handoffs.on_down(node);
+        self.membership.iter_mut().for_each(|log| drop(log.roles.remove(&node)));
         self.apps.iter().for_each(|apps| apps.on_down(node));
         // The other nodes notice this at the next heartbeat.
     }
@@ -512,26 +606,14 @@ impl Plane<SimWire> for ControlPlanes {
     }
 
     fn has_work(&self) -> bool {
-        self.apps.as_ref().is_some_and(Apps::has_work)
+        self.entries_checked < self.oracle.len() || self.apps.as_ref().is_some_and(Apps::has_work)
     }
 
     fn work(&mut self, cx: &mut ClusterCx<'_>) -> CheckResult {
-        for effect in self.apps.as_mut().expect("only they have work").run(cx)? {
-            match effect {
-                TaskEffect::World(intervention) => cx.interventions.push(intervention),
-                TaskEffect::Request(node, id, request) => {
-                    let request = to_host(
-                        node,
-                        cx.net.node(node).incarnation,
-                        harness::HarnessEvent::Input(Input::Local { id, request }),
-                    );
-                    cx.later.push((cx.now + cx.rng.tailed(&cx.config.mail), request));
-                }
-                TaskEffect::Commit(commands) => self.append(Entry { commands }, None, cx),
-                TaskEffect::Tell(line) => cx.judge.tell(|| line),
-            }
+        if self.apps.as_ref().is_some_and(Apps::has_work) {
+            self.run_apps(cx)?;
         }
-        Ok(())
+        self.check_entries(cx)
     }
 
     fn on_shard_message(
@@ -584,8 +666,8 @@ impl Plane<SimWire> for ControlPlanes {
         let controller = cx.net.controller();
         let soon = cx.now + cx.rng.tailed(&cx.config.net);
         match event {
-            SimClusterEvent::Apps => self.work(cx),
-            SimClusterEvent::Tick => self.on_tick(cx),
+            SimClusterEvent::Apps => self.run_apps(cx),
+            SimClusterEvent::Tick => self.on_tick(cx).and_then(|()| self.follow_plot(cx)),
             SimClusterEvent::Balance => self.step_balancers(cx),
             SimClusterEvent::Handoff => self.hand_off(cx),
             SimClusterEvent::Transaction(number) => {
@@ -620,7 +702,7 @@ impl Plane<SimWire> for ControlPlanes {
                 fenced.check(self.oracle.newest())
             }
             SimClusterEvent::LeaseRequested { node, incarnation, asking, asked } => {
-                let leader = self.oracle.leader.filter(|&l| l != node && is_reached(l, cx));
+                let leader = self.oracle.leader.filter(|&l| l != node && self.is_reached(l, cx));
                 let Some(leader) = leader.filter(|&l| self.members[l].host.control.is_some()) else {
                     return Ok(());
                 };
@@ -684,7 +766,8 @@ impl Plane<SimWire> for ControlPlanes {
     }
 
     fn partitions(&self, config: &Config) -> impl Iterator<Item = PartitionId> {
-        self.committed_assignments.keys().copied().filter(|id| config.is_for_clients(*id))
+        let is_kept = |id: &PartitionId| self.plot.as_ref().is_none_or(|plot| !plot.written_off.contains(id));
+        self.committed_assignments.keys().copied().filter(|id| config.is_for_clients(*id)).filter(is_kept)
     }
 
     fn committed_assignments(&self) -> Option<&CommittedAssignments> {
@@ -707,6 +790,7 @@ impl Plane<SimWire> for ControlPlanes {
     fn why_unrecovered(&self) -> Option<String> {
         let why_unrecovered = self
             .why_replicas_unrecovered()
+            .or_else(|| self.why_plot_unfinished())
             .or_else(|| self.handoffs.why_unrecovered())
             .or_else(|| self.balancers.why_unrecovered());
         let why_unrecovered = why_unrecovered.or_else(|| {
@@ -739,6 +823,12 @@ impl Plane<SimWire> for ControlPlanes {
         counts.stops_before_registration = self.stops_before_registration;
         (counts.transactions_committed, counts.aborted_batches_skipped) = self.transactions.checker.counts();
         self.apps.iter().for_each(|apps| apps.count(counts));
+        if let (Some(plot), Some(log)) = (&self.plot, &self.membership) {
+            (counts.forced_removals, counts.refused_removals) = (plot.forced_removals, plot.refused_removals);
+            counts.partitions_written_off = plot.written_off.len() as u64;
+            counts.changes_of_voters = log.voter_changes;
+        }
+        counts.rewound_batches_refused = self.transactions.rewound_batches_refused;
         counts.handovers = self.handovers;
         counts.handoffs = self.handoffs.done;
         counts.moves_of_the_balancer = self.balancers.checker.moves;

@@ -4,14 +4,16 @@ use highwater::metadata::command::{
     Command, ConfigChange, ConfigOp, CreateTopic, ElectLeaders, ElectionKind, Entry, NewReplicas,
     ReassignTopic, SetTopicConfig,
 };
-use highwater::metadata::image::FeatureLevel;
+use highwater::metadata::image::{FeatureLevel, Image};
 use highwater::metadata::slots::{OFFSETS_TOPIC, TRANSACTIONS_TOPIC};
 use highwater_shards::ids::{NodeId, PartitionId, TopicId};
 use highwater_shards::mail::Durability;
 
+use super::plot::INHERITING;
 use super::{ControlPlanes, SimClusterEvent};
 use crate::cluster::node_id;
 use crate::cluster::plane::ClusterCx;
+use crate::cluster::users::word;
 
 const COMMIT: &str = "highwater.commit";
 
@@ -19,12 +21,21 @@ pub fn set(key: &str, value: &str) -> ConfigChange {
     ConfigChange { key: key.to_owned(), op: ConfigOp::Set(value.to_owned()) }
 }
 
+fn has_declared(node: NodeId, image: &Image) -> bool {
+    image.declarations.of(node).is_some()
+}
+
 impl ControlPlanes {
     /// Creates the topics, once all nodes are registered.
     pub(super) fn on_create(&mut self, cx: &mut ClusterCx<'_>) {
+        let users = cx.config.users.as_ref();
         let founders = cx.config.balancing.as_ref().map_or(cx.config.nodes, |run| run.founders);
+        let founders = users.map_or(founders, |users| users.early);
         let nodes: Vec<NodeId> = (0..founders).map(node_id).collect();
-        if !nodes.iter().all(|&n| self.oracle.newest().is_active(n)) {
+        let image = self.oracle.newest();
+        let is_ready =
+            |node: &NodeId| image.is_active(*node) && (users.is_none() || has_declared(*node, image));
+        if !nodes.iter().all(is_ready) {
             cx.later.push((cx.now + self.patience, SimClusterEvent::Create));
             return;
         }
@@ -36,7 +47,7 @@ impl ControlPlanes {
                 None,
                 cx,
             );
-        } else if has_offsets {
+        } else if has_offsets && users.is_none() {
             let level = if cx.config.groups { FeatureLevel::GROUPS } else { FeatureLevel::TRANSACTIONS };
             let commands = vec![Command::SetFeatureLevel(level)];
             self.append(Entry { commands }, None, cx);
@@ -47,7 +58,9 @@ impl ControlPlanes {
         {
             self.append(Entry { commands: vec![Command::SetFeatureLevel(FeatureLevel::HIGHEST)] }, None, cx);
         }
-        for (at, made) in (1..).zip(&cx.config.topics) {
+        // In a users' cluster, the product makes the internal topics.
+        let left_out = if users.is_some() && cx.config.transactions { 2 } else { 0 };
+        for (at, made) in (1..).zip(&cx.config.topics[..cx.config.topics.len() - left_out]) {
             let name = match cx.config.topics.len() as u128 - at {
                 0 if has_offsets => OFFSETS_TOPIC.to_owned(),
                 1 if cx.config.transactions => TRANSACTIONS_TOPIC.to_owned(),
@@ -57,25 +70,19 @@ impl ControlPlanes {
                 let first = cx.rng.index(nodes.len());
                 (0..made.replicas).map(|n| nodes[(first + n) % nodes.len()]).collect()
             });
-            let durability = match made.durability {
-                Durability::Fsync => "fsync",
-                Durability::Replicated => "replicated",
-            };
-            let topic = CreateTopic {
-                id: TopicId(at),
-                name,
-                replicas: replicas.collect(),
-                config: vec![
-                    ("min.insync.replicas".to_owned(), made.isr_min.to_string()),
-                    ("highwater.durability".to_owned(), durability.to_owned()),
-                    ("max.message.bytes".to_owned(), cx.config.batch_bytes_max.to_string()),
-                ],
-                automatic: false,
-            };
+            let mut config = vec![
+                ("min.insync.replicas".to_owned(), made.isr_min.to_string()),
+                ("max.message.bytes".to_owned(), cx.config.batch_bytes_max.to_string()),
+            ];
+            if users.is_none() || TopicId(at) != INHERITING {
+                config.push(("highwater.durability".to_owned(), word(made.durability).to_owned()));
+            }
+            let topic =
+                CreateTopic { id: TopicId(at), name, replicas: replicas.collect(), config, automatic: false };
             let entry = Entry { commands: vec![Command::CreateTopics(vec![topic])] };
             self.append(entry, None, cx);
         }
-        if cx.config.transactions {
+        if cx.config.transactions && users.is_none() {
             self.transactions.begin(cx);
         }
         if let Some(apps) = &self.apps {

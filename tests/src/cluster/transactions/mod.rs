@@ -16,7 +16,7 @@ use highwater::metadata::image::Image;
 use highwater::metadata::request::{Reply, Request};
 use highwater::metadata::transactions::{TxnError, TxnRequest};
 use highwater_shards::ids::{Offset, PartitionId, PartitionIndex, TopicId};
-use highwater_shards::mail::{Answer, Op};
+use highwater_shards::mail::{Answer, Op, PartitionError};
 use highwater_shards::time::Instant;
 
 use self::consumer::SimTxnConsumer;
@@ -88,6 +88,7 @@ pub struct TxnWorkload {
     last: u64,
     pub checker: TransactionChecker,
     tables: TableChecker,
+    pub rewound_batches_refused: u64,
 }
 
 fn input(node: usize, incarnation: u32, input: Input) -> SimClusterEvent {
@@ -317,9 +318,16 @@ impl TxnWorkload {
                 let TxnProducerStep::Append(partition, _) = producer.steps[0] else {
                     unreachable!("it has appended")
                 };
-                producer
-                    .on_appended(result.err(), cx.config.log(partition).retention_bytes.is_some())
-                    .map_err(|why| broken(NAME, format!("{producer:?}: {why}")))?;
+                let may_abort = cx.config.careless_aborts && self.stage == TxnWorkloadStage::Faults;
+                if may_abort && result.is_ok() && !producer.bumps_epoch && cx.rng.chance(100) {
+                    producer.abort_carelessly();
+                } else {
+                    producer
+                        .on_appended(result.err(), cx.config.log(partition).retention_bytes.is_some())
+                        .map_err(|why| broken(NAME, format!("{producer:?}: {why}")))?;
+                }
+                self.rewound_batches_refused +=
+                    u64::from(result.err() == Some(PartitionError::SequenceBeforeMarker));
                 if let Ok(appended) = result {
                     self.acked
                         .entry(partition)

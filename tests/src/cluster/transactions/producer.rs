@@ -51,6 +51,8 @@ pub struct SimTxnProducer {
     pub input: i64,
     identity: Option<transaction::Producer>,
     sequences: BTreeMap<PartitionId, u32>,
+    /// Whether the producer has aborted an appended batch in this epoch, and will use its sequence numbers again.
+    has_rewound: bool,
     txn: usize,
     /// The key that each batch of the transaction deletes, if any.
     deletes: Vec<Option<TxnBatchId>>,
@@ -186,6 +188,13 @@ impl SimTxnProducer {
         self.steps.extend((!self.bumps_epoch).then_some(TxnProducerStep::Init));
     }
 
+    /// Acts as if the answer to the append that has just succeeded were lost. Like librdkafka, the producer aborts while
+    /// the batch waits for its retry, and keeps both its epoch and the batch's sequence numbers.
+    pub fn abort_carelessly(&mut self) {
+        assert!(!self.bumps_epoch, "each transaction of the newer protocol has its own epoch");
+        (self.steps, self.has_rewound) = ([TxnProducerStep::End(Outcome::Abort)].into(), true);
+    }
+
     /// `expires` says that the partition's retention is shorter than a transaction.
     pub fn on_appended(&mut self, error: Option<PartitionError>, expires: bool) -> Result<(), String> {
         let TxnProducerStep::Append(partition, part) = self.steps[0] else { unreachable!("it has appended") };
@@ -195,6 +204,7 @@ impl SimTxnProducer {
                 self.steps.pop_front();
             }
             Some(PartitionError::InvalidProducerEpoch) => self.give_up(),
+            Some(PartitionError::SequenceBeforeMarker) if self.has_rewound => self.give_up(),
             // A leader that skipped the deleted batches expects the transaction's first one (rule R38, KIP-890).
             Some(PartitionError::OutOfOrderSequence)
                 if expires && self.bumps_epoch && self.sequences.contains_key(&partition) =>
@@ -204,6 +214,7 @@ impl SimTxnProducer {
             Some(
                 error @ (PartitionError::NotInTransaction
                 | PartitionError::WrongProducerId
+                | PartitionError::SequenceBeforeMarker
                 | PartitionError::OutOfOrderSequence),
             ) => return Err(error.to_string()),
             Some(_) => {}
@@ -218,6 +229,7 @@ impl SimTxnProducer {
             Reply::Transaction(Ok(TxnReply::Producer(identity))) => {
                 if self.identity.replace(identity) != Some(identity) {
                     self.sequences.clear();
+                    self.has_rewound = false;
                 }
             }
             Reply::Group(GroupReply::FetchOffsets(Ok(topics))) => {
