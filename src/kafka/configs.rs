@@ -27,6 +27,7 @@ use super::request::{Kafka, RequestContext, RequestStep, ResponseParts};
 use super::route::Brokers;
 use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
+use highwater_metadata::declarations::OFFSETS_RETENTION_MS;
 use highwater_metadata::image::{Image, Topic};
 use highwater_metadata::request::{
     AlterConfig, ConfigChange, ConfigOp, ConfigResource, Refusal, Reply, Request, Why,
@@ -245,7 +246,7 @@ fn node(kafka: &Kafka, image: &Image, broker: &str) -> Result<NodeId, Refusal> {
     id.ok_or_else(|| invalid(format!("'{broker}' is not the id of a broker")))
 }
 
-/// Returns the node settings that clients and tools expect, under Kafka's names.
+/// Returns the node settings that clients and tools expect, under Kafka's names. Agreed values replace the file's.
 fn node_entries(kafka: &Kafka, image: &Image) -> Vec<ConfigEntry> {
     let config = &kafka.config;
     let entry = |name, value, kind, doc| ConfigEntry { name, value, source: ConfigSource::File, kind, doc };
@@ -306,6 +307,17 @@ fn node_entries(kafka: &Kafka, image: &Image) -> Vec<ConfigEntry> {
     ];
     entries.extend(rack.map(|rack| entry("broker.rack", rack, ConfigKind::String, "The rack of this node.")));
     entries.extend_from_slice(&config.described);
+    for entry in &mut entries {
+        let agreed: Option<u64> = match entry.name {
+            "offsets.retention.minutes" => image.agreed_as(OFFSETS_RETENTION_MS).map(|ms: u64| ms / 60_000),
+            name => image.agreed_as(name),
+        };
+        // Clients parse these as 32-bit numbers.
+        let number = agreed.map(|number| number.min(i32::MAX as u64).to_string());
+        if let Some(value) = number.or_else(|| image.agreed(entry.name).map(str::to_owned)) {
+            entry.value = value;
+        }
+    }
     entries
 }
 

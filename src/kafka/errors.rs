@@ -97,6 +97,7 @@ codes! {
     KafkaStorageError = 56,
     LogDirNotFound = 57,
     SaslAuthenticationFailed = 58,
+    UnknownProducerId = 59,
     NonEmptyGroup = 68,
     GroupIdNotFound = 69,
     FetchSessionIdNotFound = 70,
@@ -154,6 +155,8 @@ impl From<PartitionError> for ErrorCode {
             PartitionError::BatchTooLarge => Self::MessageTooLarge,
             PartitionError::InvalidTimestamp | PartitionError::TimestampTooOld => Self::InvalidTimestamp,
             PartitionError::OutOfOrderSequence => Self::OutOfOrderSequenceNumber,
+            // After this code, clients abort and raise their epoch. The one above is fatal for librdkafka.
+            PartitionError::SequenceBeforeMarker => Self::UnknownProducerId,
             PartitionError::InvalidProducerEpoch => Self::InvalidProducerEpoch,
             PartitionError::NotInTransaction => Self::InvalidTxnState,
             PartitionError::WrongProducerId => Self::InvalidProducerIdMapping,

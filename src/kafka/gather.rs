@@ -8,12 +8,14 @@ use std::fmt::Debug;
 
 use bytes::Bytes;
 use highwater_shards::front::Cx;
+use highwater_shards::ids::LeaderEpoch;
 use highwater_shards::mail::{Answer, Op};
 
 use super::api::Call;
 use super::errors::ErrorCode;
+use super::leaders::RefusedPartition;
 use super::request::{Kafka, RequestContext, RequestStep};
-use super::route::route_read;
+use super::route::{TopicKey, route_read};
 use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
 use highwater_metadata::image::{Image, Topic};
@@ -39,6 +41,11 @@ pub(super) trait Gather: Call {
     fn take_topics(&mut self) -> impl Iterator<Item = (String, Vec<Self::Question>)>;
 
     fn index(asked: &Self::Question) -> i32;
+
+    /// Returns the leader epoch that the client knows, if this API carries one.
+    fn current_epoch(_: &Self::Question) -> Option<LeaderEpoch> {
+        None
+    }
 
     /// Whether the partition entry is valid in this version of the API.
     fn is_supported(_: &Self::Question, _version: i16) -> bool {
@@ -94,6 +101,9 @@ impl<G: Gather> PendingGather<G> {
         request.check_size(r)?;
         let mut gathering = Self { topics: Vec::new(), item: Vec::new(), waiting: 0 };
         let topics: Vec<_> = request.take_topics().collect();
+        if header.may_postpone && topics.iter().any(|topic| Self::is_early(kafka, cx.view, header, topic)) {
+            return Ok(RequestStep::Postpone);
+        }
         for (name, partitions) in topics {
             gathering.topics.push((name, partitions.len()));
             gathering.item.reserve(partitions.len());
@@ -110,6 +120,21 @@ impl<G: Gather> PendingGather<G> {
         } else {
             RequestStep::Wait(gathering)
         })
+    }
+
+    /// Whether this node is about to lead one of the topic's partitions that the request names.
+    fn is_early(
+        kafka: &Kafka,
+        image: &Image,
+        header: &RequestContext,
+        (name, partitions): &(String, Vec<G::Question>),
+    ) -> bool {
+        let Some(topic) = image.topic(name).map(|topic| TopicKey::Id(topic.id)) else { return false };
+        let is_arriving = |asked| {
+            RefusedPartition { topic: &topic, index: G::index(asked), code: ErrorCode::NotLeaderOrFollower }
+                .is_arriving(image, kafka.config.node, G::current_epoch(asked))
+        };
+        partitions.iter().any(is_arriving) && kafka.allows(image, header, G::OPERATION, Resource::Topic(name))
     }
 
     /// Submits the operation for one partition of the request to the shard that owns the partition.

@@ -25,6 +25,7 @@ mod gather;
 mod groups;
 mod heartbeats;
 mod identity;
+mod leaders;
 mod limits;
 mod listed_brokers;
 mod listener;

@@ -24,6 +24,7 @@ use super::request::{Kafka, RequestContext, RequestStep, ResponseParts};
 use super::route::Brokers;
 use super::security::{Operation, Resource};
 use super::wire::{DecodeError, Reader};
+use highwater_metadata::declarations::{AUTO_CREATE, AUTO_CREATE_PARTITIONS};
 use highwater_metadata::image::{Image, Topic};
 use highwater_metadata::request::{NewTopic, Refusal, Reply};
 use highwater_metadata::slots::{is_internal, new_internal_topic};
@@ -71,7 +72,8 @@ pub(super) fn start(
     r: &mut Reader<'_>,
 ) -> Result<RequestStep<PendingAutoCreate>, DecodeError> {
     let request: MetadataRequest = header.body(r)?;
-    let may_create = kafka.config.auto_create_topics && request.allow_auto_topic_creation;
+    let may_create = cx.view.agreed_as(AUTO_CREATE).unwrap_or(kafka.config.auto_create_topics)
+        && request.allow_auto_topic_creation;
     let mut creating = if may_create { missing(&request, cx.view) } else { Vec::new() };
     let mut refused = BTreeMap::new();
     creating.retain(|name| {
@@ -91,7 +93,10 @@ pub(super) fn start(
             name if is_internal(name) => new_internal_topic(name, cx.view),
             _ => NewTopic {
                 name: name.clone(),
-                partitions: Some(kafka.config.auto_create_partitions),
+                partitions: cx
+                    .view
+                    .agreed_as(AUTO_CREATE_PARTITIONS)
+                    .or(Some(kafka.config.auto_create_partitions)),
                 automatic: true,
                 ..NewTopic::default()
             },

@@ -53,6 +53,10 @@ impl Gather for ListOffsetsRequest {
         asked.partition_index
     }
 
+    fn current_epoch(asked: &Self::Question) -> Option<LeaderEpoch> {
+        LeaderEpoch::from_wire(asked.current_leader_epoch)
+    }
+
     fn is_supported(asked: &Self::Question, version: i16) -> bool {
         match asked.timestamp {
             place::LARGEST_TIMESTAMP => version >= 7,
@@ -63,7 +67,7 @@ impl Gather for ListOffsetsRequest {
     }
 
     fn shard_op(&self, at: GatherContext<'_>, asked: &Self::Question) -> Result<Option<Op>, ErrorCode> {
-        let current_epoch = LeaderEpoch::from_wire(asked.current_leader_epoch);
+        let current_epoch = Self::current_epoch(asked);
         let at = match asked.timestamp {
             place::EARLIEST_LOCAL | place::LATEST_TIERED if is_tiered(&at.topic.config) => {
                 let is_local = asked.timestamp == place::EARLIEST_LOCAL;
@@ -127,8 +131,12 @@ impl Gather for OffsetForLeaderEpochRequest {
         asked.partition
     }
 
+    fn current_epoch(asked: &Self::Question) -> Option<LeaderEpoch> {
+        LeaderEpoch::from_wire(asked.current_leader_epoch)
+    }
+
     fn shard_op(&self, at: GatherContext<'_>, asked: &Self::Question) -> Result<Option<Op>, ErrorCode> {
-        let current_epoch = LeaderEpoch::from_wire(asked.current_leader_epoch);
+        let current_epoch = Self::current_epoch(asked);
         // A negative epoch is unknown. It has no end offset, which is not an error.
         match LeaderEpoch::from_wire(asked.leader_epoch) {
             Some(epoch) => Ok(Some(Op::EpochEnd { current_epoch, epoch })),

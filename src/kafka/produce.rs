@@ -17,6 +17,7 @@ use highwater_shards::transaction::TransactionClaim;
 
 use super::api::{ApiKey, PRODUCE_VERSION_MIN, begin_response};
 use super::errors::ErrorCode;
+use super::leaders::{LeaderHints, MetadataWait, RefusedPartition};
 use super::messages::produce::SERVICE_TAG;
 use super::request::{Kafka, RequestContext};
 use super::route::{TopicKey, read_topic, route, topic_size_min};
@@ -25,10 +26,11 @@ use super::services;
 use super::shares;
 use super::transactions::for_version;
 use super::wire::{DecodeError, Reader, Wire as _};
+use highwater_metadata::image::Image;
 use highwater_metadata::queues::is_ledger;
 use highwater_metadata::slots::is_internal;
 use highwater_queues::wire::QueueCall;
-use highwater_shards::ids::ConnId;
+use highwater_shards::ids::{ConnId, NodeId};
 
 /// The state of one Produce request, from its arrival to its response.
 #[derive(Debug)]
@@ -45,7 +47,15 @@ pub(super) struct PendingProduce {
     /// How long the producer must pause so that the disk can keep up. It is the longest pause that any of the request's
     /// partitions asks for.
     throttle: Duration,
+    hint_wait: MetadataWait,
 }
+
+/// The first version of Produce whose response can name a partition's leader (KIP-951).
+const HINTS_FROM: i16 = 10;
+
+/// The log start beside UNKNOWN_PRODUCER_ID. Java's client repeats the batch until its delivery timeout if this is -1, or
+/// above the last offset that it saw acknowledged, which can be -1 too. With a lower value it aborts at once.
+const LOG_START_FOR_ABORT: i64 = -2;
 
 /// The first version of Produce in which a transactional request implicitly adds its partitions to the transaction
 /// (KIP-890).
@@ -111,6 +121,7 @@ impl PendingProduce {
             partitions: Vec::new(),
             waiting: 0,
             throttle: Duration::ZERO,
+            hint_wait: MetadataWait::default(),
         };
         for _ in 0..topic_count {
             let (key, topic) = read_topic(r, v, by_id, image)?;
@@ -207,6 +218,26 @@ impl PendingProduce {
         self.waiting == 0
     }
 
+    /// Whether the request, which has just started, is refused for a partition that `node` is about to lead.
+    pub fn is_early(&self, image: &Image, node: NodeId) -> bool {
+        self.waiting < self.partitions.len() && self.refused().any(|of| of.is_arriving(image, node, None))
+    }
+
+    /// Whether the response has to wait for metadata that names a new leader.
+    pub fn awaits_hint(&mut self, image: &Image, node: NodeId, now: Instant) -> bool {
+        self.refused().any(|of| of.is_leaving(image, node)) && self.hint_wait.goes_on(now)
+    }
+
+    fn refused(&self) -> impl Iterator<Item = RefusedPartition<'_>> {
+        let topics = self.topics.iter().flat_map(|(topic, count)| std::iter::repeat_n(topic, *count));
+        topics.zip(&self.partitions).filter_map(|(topic, partition)| match partition.outcome {
+            ProduceOutcome::Refused { code, .. } => {
+                Some(RefusedPartition { topic, index: partition.index, code })
+            }
+            _ => None,
+        })
+    }
+
     /// Returns how long the node stops reading from the connection once this request is done; at most [`THROTTLE_MAX`].
     pub fn throttle(&self) -> Duration {
         self.throttle
@@ -216,7 +247,12 @@ impl PendingProduce {
     ///
     /// # Errors
     /// Fails if an `acks=0` request had an error. The caller must then close the connection.
-    pub fn finish(self, kafka: &mut Kafka, now: Instant) -> Result<Option<Bytes>, CloseReason> {
+    pub fn finish(
+        self,
+        kafka: &mut Kafka,
+        image: &Image,
+        now: Instant,
+    ) -> Result<Option<Bytes>, CloseReason> {
         kafka.stats.answered(ApiKey::Produce, now - self.header.arrived);
         let mut failed = false;
         for partition in &self.partitions {
@@ -228,11 +264,11 @@ impl PendingProduce {
         match (self.is_acks_zero, failed) {
             (true, true) => Err(CloseReason::UnansweredError),
             (true, false) => Ok(None),
-            (false, _) => Ok(Some(self.encode())),
+            (false, _) => Ok(Some(self.encode(LeaderHints::new(kafka, image, &self.header)))),
         }
     }
 
-    fn encode(&self) -> Bytes {
+    fn encode(&self, mut hints: LeaderHints<'_>) -> Bytes {
         let RequestContext { v, correlation, .. } = self.header;
         // A partition takes at most 41 bytes without its error message.
         let names: usize = self.topics.iter().map(|(key, _)| key.len_max() + 6).sum();
@@ -246,6 +282,9 @@ impl PendingProduce {
                 let (code, base_offset, log_start, log_append_ms, cause) = match partition.outcome {
                     ProduceOutcome::Appended { base_offset, log_start, log_append_ms } => {
                         (ErrorCode::None, base_offset, log_start, log_append_ms, None)
+                    }
+                    ProduceOutcome::Refused { code: code @ ErrorCode::UnknownProducerId, cause } => {
+                        (code, -1, LOG_START_FOR_ABORT, -1, cause)
                     }
                     ProduceOutcome::Refused { code, cause } => (code, -1, -1, -1, cause),
                     ProduceOutcome::Called(_) => (ErrorCode::None, -1, -1, -1, None),
@@ -270,6 +309,14 @@ impl PendingProduce {
                         w.varint(1);
                         w.tag(SERVICE_TAG, |w| response.encode(w, v));
                     }
+                    ProduceOutcome::Refused { .. } if v.number >= HINTS_FROM => {
+                        let leader =
+                            hints.name(RefusedPartition { topic: key, index: partition.index, code });
+                        w.varint(leader.is_some().into());
+                        if let Some(leader) = leader {
+                            w.tag(0, |w| leader.encode(w, v));
+                        }
+                    }
                     _ => w.no_tags(v),
                 }
             }
@@ -279,7 +326,7 @@ impl PendingProduce {
             let millis = self.throttle.as_micros().div_ceil(1000);
             w.i32(i32::try_from(millis).expect("a second at most").max(self.header.throttle_ms));
         }
-        w.no_tags(v);
+        hints.end_response(&mut w, v);
         w.finish_frame(0)
     }
 }

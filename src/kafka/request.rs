@@ -167,6 +167,9 @@ pub(super) type ResponseParts = Vec<Bytes>;
 pub(super) enum RequestStep<W> {
     Answer(ResponseParts),
     Wait(W),
+    /// The request has come a moment before this node leads one of its partitions. The session drops its actions, and
+    /// starts it again. Only possible with [`RequestContext::may_postpone`].
+    Postpone,
 }
 
 impl<W> RequestStep<W> {
@@ -174,6 +177,7 @@ impl<W> RequestStep<W> {
         match self {
             Self::Answer(parts) => RequestStep::Answer(parts),
             Self::Wait(state) => RequestStep::Wait(waiting(state)),
+            Self::Postpone => RequestStep::Postpone,
         }
     }
 
@@ -201,6 +205,8 @@ pub(super) struct RequestContext {
     /// Whether the client was already over its partition mutation quota (KIP-599). If so, the request's changes are
     /// refused.
     pub is_over_quota: bool,
+    /// Whether the request may wait for newer metadata before it starts.
+    pub may_postpone: bool,
 }
 
 /// Number of low bits of a [`Token`] that hold a partition's position within its request. The high bits hold the

@@ -12,6 +12,8 @@
 //!
 //! These rules ensure that a pipelined request sees the effects of the client's earlier requests. They also limit a
 //! connection to one large response at a time.
+//!
+//! A fetch stops waiting for records when a request of another kind arrives behind it.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -31,6 +33,7 @@ use super::fetch::PendingFetch;
 use super::fetch_state::FetchSession;
 use super::gather::PendingGather;
 use super::identity::clients::ClientIdentity;
+use super::leaders::{METADATA_POLL, MetadataWait, fetch_deadline_after_validation};
 use super::messages::offsets::{DeleteRecordsRequest, ListOffsetsRequest, OffsetForLeaderEpochRequest};
 use super::messages::transactions::DescribeProducersRequest;
 use super::produce::PendingProduce;
@@ -75,6 +78,10 @@ pub struct Session {
     waiting_bytes: usize,
     /// The end of the client's throttle time (KIP-219). No request from this client starts before it.
     throttled_until: Option<Instant>,
+    /// The wait of the first request in `waiting`, if it was postponed.
+    postponement: MetadataWait,
+    /// When the client's last OffsetForLeaderEpoch request was answered.
+    validated: Option<Instant>,
     /// Measures the client's usage against its quotas; `None` while the cluster has no quotas.
     meter: Option<Box<QuotaMeter>>,
     /// When this client began asking for metadata while the controller was unreachable. A client that keeps asking is
@@ -203,6 +210,8 @@ impl Front for Kafka {
             waiting: VecDeque::new(),
             waiting_bytes: 0,
             throttled_until: None,
+            postponement: MetadataWait::default(),
+            validated: None,
             meter: None,
             first_lookup: Instant::ZERO,
             ends: false,
@@ -234,7 +243,7 @@ impl Front for Kafka {
             return;
         }
         if session.waiting.is_empty() && session.can_start_request(&frame) {
-            self.start_request(cx, session, &frame);
+            self.start_request(cx, session, &frame, true);
             self.advance(cx, session);
         } else if session.waiting.len() < self.config.waiting_frames_max {
             session.waiting_bytes += frame.len();
@@ -384,7 +393,7 @@ impl Front for Kafka {
             let may_start =
                 session.is_acks_zero && session.login.is_ready() && !(session.closed || session.ends);
             if may_start && api_of(&frame) == Some(ApiKey::Produce) {
-                self.start_request(cx, session, &frame);
+                self.start_request(cx, session, &frame, false);
             }
         }
     }
@@ -457,13 +466,17 @@ impl Kafka {
     /// Sends the responses that are complete, and starts the requests that waited for them.
     fn advance(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session) {
         loop {
-            while session.produces.front().is_some_and(PendingProduce::is_done) {
+            while let Some(produce) = session.produces.front_mut().filter(|produce| produce.is_done()) {
+                if produce.awaits_hint(cx.view, self.config.node, cx.now) {
+                    session.pause_for_metadata(cx);
+                    break;
+                }
                 let produce = session.produces.pop_front().expect("there is a front");
                 if !produce.throttle().is_zero() {
                     session.pause(cx, produce.throttle());
                     self.stats.pauses += 1;
                 }
-                match produce.finish(self, cx.now) {
+                match produce.finish(self, cx.view, cx.now) {
                     Ok(Some(answer)) => cx.send(vec![answer]),
                     Ok(None) => {}
                     Err(reason) => return session.close(cx, reason),
@@ -472,13 +485,19 @@ impl Kafka {
             while let Some(answer) = session.changes.pop_answered(self, cx.now) {
                 cx.send(answer);
             }
-            // A worker's acknowledgements must not wait behind its fetch, which may be waiting for them.
-            if let Some((header, ExclusiveRequest::ShareFetch(fetch))) = &mut session.other
-                && !session.waiting.is_empty()
-            {
-                let answer = fetch.stop_waiting(self, cx, header, &mut session.shares);
-                self.answer_exclusive(cx, session, answer);
-            }
+            let is_no_fetch = |frame: &Bytes| api_of(frame) != Some(ApiKey::Fetch);
+            let answer = match &mut session.other {
+                // A worker's acknowledgements must not wait behind its fetch, which may be waiting for them.
+                Some((header, ExclusiveRequest::ShareFetch(fetch))) if !session.waiting.is_empty() => {
+                    fetch.stop_waiting(self, cx, header, &mut session.shares)
+                }
+                // Two fetches that ended each other's wait would keep the client and this shard busy.
+                Some((header, ExclusiveRequest::Fetch(fetch))) if session.waiting.iter().any(is_no_fetch) => {
+                    fetch.stop_waiting(self, cx, header)
+                }
+                _ => None,
+            };
+            self.answer_exclusive(cx, session, answer);
             let ends = session.ends || session.login.has_failed();
             if ends && session.produces.is_empty() && session.changes.is_empty() && !session.closed {
                 let reason = if session.ends { CloseReason::Malformed } else { CloseReason::Unauthenticated };
@@ -491,19 +510,25 @@ impl Kafka {
             }
             let frame = session.waiting.pop_front().expect("there is a front");
             session.waiting_bytes -= frame.len();
-            self.start_request(cx, session, &frame);
+            self.start_request(cx, session, &frame, true);
             session.release_heartbeat(cx);
         }
     }
 
     /// Decodes a client's request and begins to handle it. A malformed request closes the connection, and any actions
     /// queued for that request are discarded.
-    fn start_request(&mut self, cx: &mut Cx<'_, Self>, session: &mut Session, frame: &Bytes) {
+    fn start_request(
+        &mut self,
+        cx: &mut Cx<'_, Self>,
+        session: &mut Session,
+        frame: &Bytes,
+        may_postpone: bool,
+    ) {
         if !session.login.admits(self, cx, frame) {
             return;
         }
         let acts_before = cx.acts.len();
-        let Err(why) = self.try_start_request(cx, session, frame) else { return };
+        let Err(why) = self.try_start_request(cx, session, frame, may_postpone) else { return };
         cx.acts.truncate(acts_before);
         // The timer of a pause that this request began was among these actions.
         session.throttled_until = None;
@@ -534,6 +559,7 @@ impl Kafka {
         cx: &mut Cx<'_, Self>,
         session: &mut Session,
         frame: &Bytes,
+        may_postpone: bool,
     ) -> Result<(), UnreadableRequest> {
         let r = &mut Reader::with_elements_max(frame, self.limits.elements_max);
         let Head { api_key, version, correlation } = Head::decode(r)?;
@@ -556,6 +582,7 @@ impl Kafka {
             arrived: cx.now,
             throttle_ms: 0,
             is_over_quota: false,
+            may_postpone,
         };
         if !api.supports(version) {
             if api != ApiKey::ApiVersions {
@@ -566,13 +593,29 @@ impl Kafka {
             return Ok(());
         }
         let client_id = Head::decode_rest(r, header.v)?;
-        self.charge(cx, session, &mut header, client_id, r)?;
+        let mut postponement = std::mem::take(&mut session.postponement);
+        if !postponement.has_begun() {
+            self.charge(cx, session, &mut header, client_id, r)?;
+        }
         if session.closed {
             return Ok(());
         }
+        header.may_postpone &= header.throttle_ms == 0 && postponement.goes_on(cx.now);
+        let acts_before = cx.acts.len();
+        let postpone = |cx: &mut Cx<'_, Self>, session: &mut Session| {
+            cx.acts.truncate(acts_before);
+            session.postponement = postponement;
+            session.waiting_bytes += frame.len();
+            session.waiting.push_front(frame.clone());
+            session.pause_for_metadata(cx);
+            Ok(())
+        };
         if api == ApiKey::Produce {
             let produce =
                 PendingProduce::start(self, cx, header, r).map_err(|e| e.within("ProduceRequest"))?;
+            if header.may_postpone && produce.is_early(cx.view, self.config.node) {
+                return postpone(cx, session);
+            }
             session.is_acks_zero = produce.is_acks_zero();
             session.produces.push_back(produce);
             session.count();
@@ -591,8 +634,17 @@ impl Kafka {
             ApiKey::Produce => unreachable!("taken up above"),
             ApiKey::Fetch => {
                 let bytes_max = session.meter.as_deref().map_or(usize::MAX, QuotaMeter::fetch_bytes_max);
-                PendingFetch::start(self, cx, &header, r, bytes_max, session.login.expiry())?
-                    .boxed(ExclusiveRequest::Fetch)
+                let deadline_max = session.validated.map(|at| fetch_deadline_after_validation(at, cx.now));
+                let expiry = session.login.expiry();
+                PendingFetch::start(
+                    self,
+                    cx,
+                    &header,
+                    r,
+                    bytes_max,
+                    deadline_max.map_or(expiry, |at| at.min(expiry)),
+                )?
+                .boxed(ExclusiveRequest::Fetch)
             }
             ApiKey::ListOffsets => {
                 PendingGather::start(self, cx, &header, r)?.boxed(ExclusiveRequest::Offsets)
@@ -690,6 +742,9 @@ impl Kafka {
             }
             ApiKey::DescribeConfigs => RequestStep::Answer(configs::describe(self, cx.view, &header, r)?),
         };
+        if matches!(step, RequestStep::Postpone) {
+            return postpone(cx, session);
+        }
         session.count();
         self.settle(cx, session, &header, step);
         Ok(())
@@ -740,6 +795,9 @@ impl Kafka {
                 {
                     meter.on_fetched(&self.config, cx.now, parts.iter().map(Bytes::len).sum());
                 }
+                if header.api == ApiKey::OffsetForLeaderEpoch {
+                    session.validated = Some(cx.now);
+                }
                 cx.send(parts);
             }
             RequestStep::Answer(parts) => session.changes.push(*header, RequestStep::Answer(parts)),
@@ -747,6 +805,7 @@ impl Kafka {
                 session.changes.push(*header, RequestStep::Wait(asked))
             }
             RequestStep::Wait(StartedRequest::Other(other)) => session.other = Some((*header, other)),
+            RequestStep::Postpone => unreachable!("a postponed request has not started"),
         }
     }
 
@@ -798,6 +857,13 @@ impl Session {
         if self.throttled_until.is_none_or(|at| at < until) {
             self.throttled_until = Some(until);
             cx.set_timer(THROTTLE_END, until);
+        }
+    }
+
+    /// Has the session look at its requests again when its metadata may be newer.
+    fn pause_for_metadata(&mut self, cx: &mut Cx<'_, Kafka>) {
+        if self.throttled_until.is_none() {
+            self.pause(cx, METADATA_POLL);
         }
     }
 

@@ -54,7 +54,7 @@ DIFFERENCES = [
      "OFFSET_OUT_OF_RANGE comes with the range of the log, which saves consumers a lookup."),
     (r"Produce\..*\.RecordErrors.*", lambda d: not d.ours, "A refused batch has one message instead of a list of its records."),
     (r"Produce\..*\.LogStartOffset", lambda d: d.beside["ErrorCode"] and d.ours == -1,
-     "An error has no log start. Clients read it only beside UNKNOWN_PRODUCER_ID, which is never sent."),
+     "An error has no log start. Clients read it only beside UNKNOWN_PRODUCER_ID, which only transactions get."),
     (r"Produce\..*\.LogAppendTimeMs", lambda d: d.beside["IsDuplicate"],
      "A duplicate batch is answered by the topic's timestamp type; Kafka names the stored batch's timestamp."),
     (r"Fetch\..*\.AbortedTransactions", lambda d: d.beside["ErrorCode"] and not (d.kafka or d.ours),

@@ -1,6 +1,6 @@
 //! Handles Fetch requests by reading from the shards that own the partitions. The response is sent when there are
-//! enough bytes, when a partition has an error, or when the client's maximum wait is over. Record bytes are sent
-//! without being copied.
+//! enough bytes, when a partition has an error, or when the client's maximum wait is over. The session also ends the
+//! wait when another kind of request arrives. Record bytes are sent without being copied.
 //!
 //! Clients read from leaders, unless they send their rack (KIP-392). For a client that sends its rack:
 //!
@@ -35,12 +35,16 @@ use highwater_shards::transaction::Aborted;
 use self::sessions::FetchSessionParams;
 use super::api::{ApiKey, begin_response};
 use super::errors::ErrorCode;
+use super::leaders::{LeaderHints, METADATA_POLL, MetadataWait, RefusedPartition};
 use super::messages::fetch::{DAMAGED_TAG, DamagedRange, ForgottenTopic};
 use super::request::{Kafka, RequestContext, RequestStep};
 use super::route::{Brokers, TopicKey, check_epoch, followers_in, read_topic, route_read, topic_size_min};
 use super::security::Operation;
 use super::wire::{DecodeError, Reader, Version, Wire, Writer};
 use highwater_metadata::image::{Image, Topic};
+
+/// The first version of Fetch whose response can give the address of a partition's leader (KIP-951).
+const HINTS_FROM: i16 = 16;
 
 /// One Fetch request from its arrival to its response.
 #[derive(Debug, Default)]
@@ -70,6 +74,7 @@ pub(super) struct PendingFetch {
     /// - The client is redirected to a preferred read replica.
     /// - A partition has more records than the request's byte limits allow.
     complete: bool,
+    hint_wait: MetadataWait,
 }
 
 #[derive(Debug, Default)]
@@ -115,15 +120,21 @@ enum PartitionReadState {
 }
 
 impl PendingFetch {
+    /// The request waits for records until `deadline_max` at most.
     pub fn start(
         kafka: &mut Kafka,
         cx: &mut Cx<'_, Kafka>,
         header: &RequestContext,
         r: &mut Reader<'_>,
         quota_bytes_max: usize,
-        login_expiry: Instant,
+        deadline_max: Instant,
     ) -> Result<RequestStep<Self>, DecodeError> {
         let (mut fetch, params) = Self::read(kafka, cx, header, r).map_err(|e| e.within("FetchRequest"))?;
+        if header.may_postpone
+            && fetch.refused().any(|(of, epoch)| of.is_arriving(cx.view, kafka.config.node, epoch))
+        {
+            return Ok(RequestStep::Postpone);
+        }
         if let Err(code) =
             kafka.fetch_sessions.enter(cx, header, params, &mut fetch, kafka.limits.session_partitions_max)
         {
@@ -134,7 +145,7 @@ impl PendingFetch {
             return Ok(RequestStep::Answer(vec![without_partitions(header, ErrorCode::None, fetch.session)]));
         }
         fetch.budget = fetch.budget.min(quota_bytes_max);
-        fetch.deadline = fetch.deadline.map(|at| at.min(login_expiry));
+        fetch.deadline = fetch.deadline.map(|at| at.min(deadline_max));
         Ok(match fetch.proceed(kafka, cx, header) {
             Some(answer) => RequestStep::Answer(answer),
             None => RequestStep::Wait(fetch),
@@ -306,6 +317,28 @@ impl PendingFetch {
         self.proceed(kafka, cx, header)
     }
 
+    /// Ends the wait for records.
+    pub fn stop_waiting(
+        &mut self,
+        kafka: &mut Kafka,
+        cx: &mut Cx<'_, Kafka>,
+        header: &RequestContext,
+    ) -> Option<Vec<Bytes>> {
+        self.deadline.take()?;
+        self.proceed(kafka, cx, header)
+    }
+
+    /// Returns the partitions that have an error, each with the leader epoch that the client has given.
+    fn refused(&self) -> impl Iterator<Item = (RefusedPartition<'_>, Option<LeaderEpoch>)> {
+        let topics = self.topics.iter().flat_map(|(topic, count)| std::iter::repeat_n(topic, *count));
+        // Every error makes the request complete.
+        let partitions = if self.complete { &self.partitions[..] } else { &[] };
+        topics
+            .zip(partitions)
+            .filter(|(_, partition)| partition.error != ErrorCode::None)
+            .map(|(topic, partition)| (partition.refusal(topic), partition.current_epoch))
+    }
+
     /// Submits reads while the response's byte budget lasts. Returns the response once it is ready to send.
     pub fn proceed(
         &mut self,
@@ -344,6 +377,13 @@ impl PendingFetch {
             }
             return None;
         }
+        if self.refused().any(|(of, _)| of.is_leaving(cx.view, kafka.config.node))
+            && self.hint_wait.goes_on(cx.now)
+        {
+            self.timer_set = true;
+            cx.set_timer(header.request_token(), cx.now + METADATA_POLL);
+            return None;
+        }
         if self.session == 0 {
             self.end(cx, header);
         } else {
@@ -355,7 +395,7 @@ impl PendingFetch {
             kafka.stats.error(ApiKey::Fetch, partition.error);
         }
         let brokers = Brokers { image: cx.view, local_node: kafka.config.node };
-        Some(self.encode(header, brokers))
+        Some(self.encode(header, brokers, LeaderHints::new(kafka, cx.view, header)))
     }
 
     /// Submits a read of the partition, and drops the records of its previous read.
@@ -419,7 +459,12 @@ impl PendingFetch {
         }
     }
 
-    fn encode(&mut self, header: &RequestContext, brokers: Brokers<'_>) -> Vec<Bytes> {
+    fn encode(
+        &mut self,
+        header: &RequestContext,
+        brokers: Brokers<'_>,
+        mut hints: LeaderHints<'_>,
+    ) -> Vec<Bytes> {
         let v = header.v;
         let names: usize = self.topics.iter().map(|(key, _)| key.len_max() + 6).sum();
         let mut answer = FetchResponseWriter::new(header, 32 + names + 52 * self.partitions.len());
@@ -454,17 +499,21 @@ impl PendingFetch {
                 }
                 w.long_len(Some(partition.held), v);
                 answer.records(std::mem::take(&mut partition.records), partition.held);
-                match partition.damaged.take().filter(|_| v.flexible) {
-                    Some(range) => {
-                        answer.w.varint(1);
-                        answer.w.tag(DAMAGED_TAG, |w| DamagedRange::encode(&range, w, v));
-                    }
-                    None => answer.w.no_tags(v),
+                if let Some(range) = partition.damaged.take().filter(|_| v.flexible) {
+                    answer.w.varint(1);
+                    answer.w.tag(DAMAGED_TAG, |w| DamagedRange::encode(&range, w, v));
+                } else if v.number >= HINTS_FROM
+                    && let Some(leader) = hints.name(partition.refusal(key))
+                {
+                    answer.w.varint(1);
+                    answer.w.tag(1, |w| leader.encode(w, v));
+                } else {
+                    answer.w.no_tags(v);
                 }
             }
             answer.w.no_tags(v);
         }
-        answer.w.no_tags(v);
+        hints.end_response(&mut answer.w, v);
         answer.finish()
     }
 }
@@ -487,6 +536,10 @@ impl PartitionFetch {
 
     fn new(index: i32, offset: i64, current_epoch: Option<LeaderEpoch>, bytes_max: usize) -> Self {
         Self { index, offset, current_epoch, bytes_max, high_watermark: -1, log_start: -1, ..Self::default() }
+    }
+
+    fn refusal<'a>(&self, topic: &'a TopicKey) -> RefusedPartition<'a> {
+        RefusedPartition { topic, index: self.index, code: self.error }
     }
 
     fn last_stable(&self) -> i64 {

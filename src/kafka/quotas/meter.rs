@@ -177,7 +177,9 @@ fn mutations(
             let request: CreateTopicsRequest = header.body(r)?;
             let new = request.topics.iter().filter(|topic| !request.validate_only && has(&topic.name) == 0);
             new.map(|topic| match topic.assignments.len() {
-                0 => count(topic.num_partitions).unwrap_or(config.topic_defaults.partitions as usize),
+                0 => {
+                    count(topic.num_partitions).unwrap_or(config.topic_defaults.partitions_in(image) as usize)
+                }
                 assigned => assigned,
             })
             .sum()

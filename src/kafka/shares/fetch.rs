@@ -20,9 +20,10 @@ use highwater_shards::time::Instant;
 use super::sessions::{CLOSE, SharePartitionState, ShareSessions};
 use crate::api::{ApiKey, begin_response};
 use crate::errors::ErrorCode;
+use crate::leaders::{LeaderHints, RefusedPartition};
 use crate::messages::shares::*;
 use crate::request::{Kafka, RequestContext, RequestStep, ResponseParts};
-use crate::route::{Brokers, route};
+use crate::route::{TopicKey, route};
 use crate::security::{Operation, Resource};
 use crate::wire::{DecodeError, ELEMENTS_MAX, Reader, Wire};
 
@@ -410,29 +411,14 @@ impl ShareFetch {
         lock_ms: i32,
     ) -> ShareFetchResponse {
         let mut response = ShareFetchResponse { acquisition_lock_timeout_ms: lock_ms, ..Default::default() };
-        let brokers = Brokers { image, local_node: kafka.config.node };
+        let mut hints = LeaderHints::new(kafka, image, header);
         for (id, mut response_data) in std::mem::take(&mut self.response_data) {
-            if [response_data.error_code, response_data.acknowledge_error_code]
-                .contains(&ErrorCode::NotLeaderOrFollower.wire())
-            {
-                let found = image.partition(id).and_then(|state| {
-                    let node = image.nodes.get(&brokers.leader(state)?)?;
-                    let broker = brokers.broker_id_of(node.id, id);
-                    let (_, at) = Brokers::of(node, kafka.config.listener(header.conn))
-                        .find(|(of, _)| *of == broker)?;
-                    let at = NodeEndpoint {
-                        node_id: broker,
-                        host: at.host,
-                        port: at.port.into(),
-                        rack: node.rack.clone(),
-                    };
-                    Some((state.leader_epoch.wire(), at))
-                });
-                let (leader_id, leader_epoch) =
-                    found.as_ref().map_or((-1, -1), |(epoch, at)| (at.node_id, *epoch));
-                response_data.current_leader = LeaderIdAndEpoch { leader_id, leader_epoch };
-                let new = found.map(|(_, at)| at).filter(|at| !response.node_endpoints.contains(at));
-                response.node_endpoints.extend(new);
+            let code = ErrorCode::NotLeaderOrFollower;
+            if [response_data.error_code, response_data.acknowledge_error_code].contains(&code.wire()) {
+                let (topic, index) = (&TopicKey::Id(id.topic), response_data.partition_index);
+                let leader = hints.name(RefusedPartition { topic, index, code }).unwrap_or_default();
+                response_data.current_leader =
+                    LeaderIdAndEpoch { leader_id: leader.leader_id, leader_epoch: leader.leader_epoch };
             }
             match response.responses.last_mut() {
                 Some(topic) if topic.topic_id == id.topic => topic.partitions.push(response_data),
@@ -441,6 +427,10 @@ impl ShareFetch {
                     .push(FetchedTopic { topic_id: id.topic, partitions: vec![response_data] }),
             }
         }
+        let endpoints = hints.endpoints.into_iter();
+        response.node_endpoints = endpoints
+            .map(|at| NodeEndpoint { node_id: at.node_id, host: at.host, port: at.port, rack: at.rack })
+            .collect();
         response
     }
 }

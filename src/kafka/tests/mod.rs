@@ -8,6 +8,7 @@ mod fetch_sessions;
 mod frames;
 mod groups;
 mod hostile;
+mod leaders;
 mod login;
 mod memory;
 mod metadata;

@@ -301,3 +301,13 @@ fn a_small_produce_costs_a_handful_of_allocations() {
     });
     assert!(cost.count_total <= 700, "{} allocations for 100 requests", cost.count_total);
 }
+
+#[test]
+fn a_sequence_from_before_a_marker_gets_the_answer_after_which_clients_abort() {
+    let mut client = Client::new();
+    client.request(12, 1, &request(12, -1, &[0]));
+    let op = client.op();
+    client.answer(op.token, Answer::Appended(Err(PartitionError::SequenceBeforeMarker)));
+    let refusal = client.response::<ProduceRequest>(12).1.responses.remove(0).partition_responses.remove(0);
+    assert_eq!((refusal.error_code, refusal.log_start_offset), (59, -2));
+}
