@@ -123,6 +123,8 @@ class StoredBatch:
     codec: str
     producer_id: int
     size: int
+    producer_epoch: int
+    sequence: int
 
 
 def stored_batches(bootstrap, topic, partition):
@@ -151,10 +153,10 @@ def stored_batches(bootstrap, topic, partition):
                 if len(records) < 12 + length:
                     break
                 attributes, last_delta = struct.unpack_from(">hi", records, 21)
-                (producer_id,) = struct.unpack_from(">q", records, 43)
+                producer_id, epoch, sequence = struct.unpack_from(">qhi", records, 43)
                 codec = next(name for name, number in CODECS.items() if number == attributes & 7)
                 if base >= offset:
-                    batches.append(StoredBatch(base, last_delta + 1, codec, producer_id, 12 + length))
+                    batches.append(StoredBatch(base, last_delta + 1, codec, producer_id, 12 + length, epoch, sequence))
                 records = records[12 + length :]
                 offset = max(offset, base + last_delta + 1)
             if offset >= high_watermark:

@@ -54,6 +54,10 @@ PATIENT = {
     "cluster.balance": "advise",
 }
 COMPACTED = {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": 0.01}
+# What a topic has if neither it nor a node's file says otherwise.
+DEFAULTS = {"highwater.durability": "fsync", "min.insync.replicas": 1}
+# What nodes log when a leader changes without a drain, which may lose records that were acknowledged with `acks=1`.
+UNDRAINED = re.compile(rb"fencing node|disk stands still|acks=1 may be lost")
 
 Record = collections.namedtuple("Record", "offset key value headers")
 
@@ -96,7 +100,7 @@ class Fleet:
                 own["cores.io"] = self.backends[(n - 1) % len(self.backends)]
             if peers:
                 own |= {"cluster.seeds": f"[{','.join(peers[:3])}]", "cluster.rack": f"rack-{n}"}
-                own |= {"cluster.topic_defaults.min_insync_replicas": 2}
+                own.setdefault("cluster.topic_defaults.min_insync_replicas", 2)
             words = [f"{key}={value}" for key, value in own.items()]
             # In a namespace of its own, a node's admin port is to be reached from the test and on that loopback.
             where = (network.launcher(n), "0.0.0.0") if network else (launcher,)
@@ -120,6 +124,9 @@ class Fleet:
 
     def last_lines(self, n, count):
         return (self.home / f"node-{n}.log").read_text(errors="replace").splitlines()[-count:]
+
+    def undrained_changes(self):
+        return sum(len(UNDRAINED.findall((self.home / f"node-{n}.log").read_bytes())) for n in self.nodes)
 
     def running(self):
         return [n for n in self.nodes if n not in self.down | self.paused]
@@ -412,15 +419,15 @@ class Fleet:
 
             return self.until(f"the offsets of the group {group}", ask)
 
-    def read(self, topic, partition=0, until_error=None):
-        """Returns all committed records. The consumer must be told of no damage, unless `until_error` is the code that
+    def read(self, topic, partition=0, until_error=None, start=OFFSET_BEGINNING):
+        """Returns the committed records. The consumer must be told of no damage, unless `until_error` is the code that
         it waits for instead of the end."""
         settings = {"enable.partition.eof": True, "fetch.wait.max.ms": 20, "auto.offset.reset": "earliest"}
         records, errors, end = [], set(), time.monotonic() + self.patience_s
         with contextlib.closing(self.consumer("no-members", settings)) as consumer:
             # A consumer that does not know the leader yet rests for half a second.
             self.until(f"the metadata of {topic}", lambda: consumer.list_topics(topic, timeout=5))
-            consumer.assign([TopicPartition(topic, partition, OFFSET_BEGINNING)])
+            consumer.assign([TopicPartition(topic, partition, start)])
             while time.monotonic() < end:
                 if (message := consumer.poll(0.2)) is None:
                     self.check_alive()

@@ -2,9 +2,10 @@
 """Four nodes with all features in use, under all faults that they are to survive:
 tests/live/clients/mayhem.py BINARY [--seconds N] [--commit isr|quorum] [--io uring,epoll] [--seed N] [--faults KIND,...]
 
-Idempotent producers write plain, compacted, short-lived and tiered topics. A group copies one of them to four such topics in
+Idempotent producers write plain, compacted, short-lived and tiered topics. A group copies one of them to five such topics in
 transactions, and aborts some. Other groups read along, share groups work as in `queues.py`, and a service is called as in
-`services.py`. The nodes run the example `ledger`, on both back ends, and topics change between both commit rules.
+`services.py`. The nodes run the example `ledger`, on both back ends, and topics change between both commit rules. Two topics have
+the default settings, and two are written with weaker promises, which `mayhem_weak.py` checks.
 
 Meanwhile replicas move, by command and by the balancer, links are cut (as root), nodes are paused,
 stopped, killed, and kept away for longer than retention and tombstones last, and the logs of one node at a time are damaged.
@@ -29,7 +30,7 @@ import time
 import traceback
 from collections.abc import Callable
 
-from fleet import ADOPTING, COMPACTED, Fleet
+from fleet import ADOPTING, COMPACTED, DEFAULTS, Fleet
 from mayhem_checks import check_replica, describe_standstill
 from mayhem_clients import (
     BRIEF,
@@ -44,6 +45,7 @@ from mayhem_clients import (
     tell,
 )
 from mayhem_faults import Faults, is_moving
+from mayhem_weak import WeakWriter
 from network import Network
 
 from queues import Torture
@@ -55,7 +57,8 @@ SETTINGS |= {"cluster.balance": "on", "cluster.balancer.interval_ms": 1000, "clu
 SETTINGS |= {"cluster.balancer.disk_percent_max": 100, "cluster.balancer.moves_max": 4}
 # Records at once, and the rest after them in seconds. All records of `seldom` expire between two bursts. Those of `bulk`
 # fill journal files, which are then adopted.
-LOADS = {"plain": (5, 0.5), "table": (5, 0.5), "brief": (5, 0.5), "tiered": (5, 0.5), "seldom": (3, 6), "bulk": (100, 25)}
+LOADS = {"plain": (5, 0.5), "table": (5, 0.5), "brief": (5, 0.5), "tiered": (5, 0.5), "defaults": (5, 0.5)}
+LOADS |= {"seldom": (3, 6), "bulk": (100, 25)}
 # Not to hold up each round, these need not get on in every one.
 SLOW = ("writer-seldom", "writer-bulk")
 RULES = ("isr", "quorum")
@@ -85,7 +88,8 @@ class Mayhem:
             Reader(fleet, "plain", {"group.protocol": "consumer"}, self.may_commit),
             Reader(fleet, "plain-copy", {"client.rack": "rack-2", "session.timeout.ms": 10_000}, self.may_commit),
         ]
-        self.clients = [*self.writers.values(), *self.processors, *self.readers]
+        self.weak = [WeakWriter(fleet, topic) for topic in WeakWriter.TOPICS]
+        self.clients = [*self.writers.values(), *self.weak, *self.processors, *self.readers]
         self.queues, self.service = Torture(fleet, seed, self.writers), LedgerClients(fleet, ledger_beside(fleet.binary))
 
     def rule(self) -> dict[str, str]:
@@ -93,7 +97,7 @@ class Mayhem:
 
     def commit_rules(self, n: int) -> None:
         """A node dies just after topics have changed their rule."""
-        for topic in self.random.sample([*TOPICS, "ledger"], 5):
+        for topic in self.random.sample([*(topic for topic in TOPICS if TOPICS[topic] is not DEFAULTS), "ledger"], 5):
             self.fleet.alter(topic, "highwater.commit", self.random.choice(self.rules))
         self.faults.kill(n)
 
@@ -111,7 +115,10 @@ class Mayhem:
             config = COMPACTED | {"segment.bytes": 50_000} | self.rule()
             self.fleet.create(topic, [self.random.sample([1, 2, 3], 3) for _ in range(3)], config)
         for topic, config in TOPICS.items():
-            self.fleet.create(topic, [self.random.sample([1, 2, 3], 3) for _ in partitions_of(topic)], config | self.rule())
+            rule = {} if config is DEFAULTS else self.rule()
+            self.fleet.create(topic, [self.random.sample([1, 2, 3], 3) for _ in partitions_of(topic)], config | rule)
+        for topic, (config, _) in WeakWriter.TOPICS.items():
+            self.fleet.create(topic, [self.random.sample([1, 2, 3], 3) for _ in partitions_of(topic)], config)
         for client in self.clients:
             client.thread.start()
         self.service.start()
@@ -174,11 +181,16 @@ class Mayhem:
                 self.faults.counts[name] += 1
                 self.await_whole()
                 self.await_progress()
+                for writer in self.weak:
+                    writer.check_since_last(name)
                 self.queues.note_leaders(() if "worker" in name else self.fleet.nodes)
                 # Otherwise the replicas that were hurt would seldom lead under load.
-                if mine := [name for name, each in self.faults.some_partitions(8).items() if n in each["replicas"]]:
+                some = self.faults.some_partitions(8) | self.fleet.partitions(*WeakWriter.TOPICS)
+                if mine := [name for name, each in some.items() if n in each["replicas"]]:
                     self.fleet.lead(n, *mine)
                     self.await_whole()
+                    for writer in self.weak:
+                        writer.check_since_last("election")
                 if time.monotonic() > end:
                     return
 
@@ -194,7 +206,7 @@ class Mayhem:
             if config in (BRIEF, TABLE):
                 self.fleet.alter(topic, "retention.ms" if config is BRIEF else "delete.retention.ms", 86_400_000)
         self.await_progress()
-        self.end_clients(self.writers.values())
+        self.end_clients([*self.writers.values(), *self.weak])
         count, partitions = self.writers["plain"].sent, partitions_of("plain")
         is_behind = lambda reader: any(len(offsets) < count for offsets in reader.offsets.values())
         self.await_clients("all to be copied and read", lambda: [*self.processors, *self.readers] * any(map(is_behind, self.readers)))
@@ -204,7 +216,11 @@ class Mayhem:
         }
 
     def check_node(self, n, places, groups):
-        for topic, partition in places:
+        for writer in self.weak:
+            for topic, partition in places:
+                if topic == writer.topic:
+                    writer.check_replica(n, partition)
+        for topic, partition in (place for place in places if place[0] in TOPICS):
             count = self.writers.get(topic, self.writers["plain"]).sent
             offsets = check_replica(self.fleet, n, topic, partition, count, self.may_commit)
             for reader in self.readers:
@@ -230,7 +246,7 @@ class Mayhem:
             # A new order of a topic's replicas also brings back a ledger that a fault has moved away from it.
             self.await_whole()
             mine = {name: each for name, each in self.fleet.partitions().items() if n in each["replicas"]}
-            places = [(each["topic"], each["partition"]) for each in mine.values() if each["topic"] in TOPICS]
+            places = [(each["topic"], each["partition"]) for each in mine.values()]
             if mine:
                 tell(f"node {n} leads and is read")
                 self.fleet.as_leader(n, list(mine), lambda n=n, places=places: self.check_node(n, places, groups))

@@ -5,6 +5,7 @@ import traceback
 
 from common import same
 from confluent_kafka import TopicPartition
+from fleet import DEFAULTS
 from mayhem_clients import (
     PLAIN,
     PROCESSORS,
@@ -40,7 +41,7 @@ def check_replica(fleet, node, topic, partition, count, may_commit):
         assert not back, f"{where}: {len(back)} deleted keys are back: {back[:5]}"
         wrong = [key for key, value in expected.items() if found.get(key) != value]
         assert not wrong, f"{where}: {len(wrong)} keys are lost or have an old value: {wrong[:5]}"
-    elif TOPICS[topic] in (PLAIN, TIERED):
+    elif TOPICS[topic] in (PLAIN, TIERED, DEFAULTS):
         same(offsets, range(count), f"{where}: numbers")
     else:
         # Retention has taken the first ones. Markers have offsets too, so in a copy the start tells no number.

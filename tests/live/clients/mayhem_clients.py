@@ -13,14 +13,14 @@ import threading
 import time
 
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
-from fleet import COMPACTED
+from fleet import COMPACTED, DEFAULTS
 
 RETENTION_S = 3
 PLAIN = {"segment.bytes": 150_000}
 TABLE = COMPACTED | {"segment.ms": 1000, "delete.retention.ms": RETENTION_S * 1000}
 BRIEF = {"segment.ms": 1000, "retention.ms": RETENTION_S * 1000}
 TIERED = {"remote.storage.enable": "true", "retention.ms": -1, "segment.ms": 1000, "local.retention.ms": RETENTION_S * 1000}
-# Idempotent producers write the first six. Transactions copy each partition of `plain` to that of the others.
+# Idempotent producers write the first seven. Transactions copy each partition of `plain` to that of the others.
 TOPICS = {
     "plain": PLAIN,
     "table": TABLE,
@@ -28,6 +28,8 @@ TOPICS = {
     "seldom": BRIEF,
     "bulk": {"segment.bytes": 4 << 20, "retention.bytes": 4 << 20},
     "tiered": TIERED,
+    "defaults": DEFAULTS,
+    "defaults-copy": DEFAULTS,
     "tiered-copy": TIERED,
     "plain-copy": PLAIN,
     "table-copy": TABLE,

@@ -35,7 +35,7 @@ class Faults:
 
     def kinds(self):
         kinds = [self.kill, self.kill_all, self.stop, self.pause, self.absence, self.moves, self.moves_during_absence]
-        kinds += [self.balancing, self.handoffs, self.damage_running, self.damage_killed, self.damage_stopped, self.damage_after_kill_of_all]
+        kinds += [self.drain, self.balancing, self.handoffs, self.damage_running, self.damage_killed, self.damage_stopped, self.damage_after_kill_of_all]
         kinds += [self.repair_loses_leader, self.repair_is_killed, self.repair_is_damaged, self.repair_meets_anything]
         if self.fleet.network:
             kinds += [self.cut_off, self.cut_link]
@@ -79,6 +79,11 @@ class Faults:
         self.fleet.stop(n)
         self.take_copy(n)
         self.fleet.start(n)
+
+    def drain(self, n):
+        self.fleet.command("cluster", "drain", n)
+        self.linger(2)
+        self.fleet.command("cluster", "undrain", n)
 
     def pause(self, n):
         self.fleet.pause(n)

@@ -66,6 +66,13 @@ func main() {
 		runSecurityCases()
 		return
 	}
+	if len(os.Args) == 4 && os.Args[1] == "transact" {
+		if why := transactLines(os.Args[2], os.Args[3]); why != nil {
+			fmt.Printf("%q\n", why)
+			os.Exit(1)
+		}
+		return
+	}
 	if len(os.Args) != 2 {
 		fmt.Fprintln(os.Stderr, "usage: live-clients HOST:PORT")
 		os.Exit(2)
