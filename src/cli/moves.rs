@@ -4,6 +4,7 @@
 //! start. Running the command again resumes the work.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use clap::Args;
 use highwater_shards::ids::NodeId;
@@ -18,6 +19,8 @@ use crate::runtime::layout::{ClusterLayout, PartitionLayout};
 
 /// Maximum number of partitions in one request.
 const REQUEST_PARTITIONS_MAX: usize = 1000;
+/// How long a command waits for leaders to drain. That covers a drain that is put off once.
+const DRAIN_WAIT_MAX: Duration = Duration::from_secs(6);
 
 /// A partition and its target replicas.
 pub(super) struct PartitionMove<'a> {
@@ -100,11 +103,30 @@ pub(super) fn post<'a>(
     Ok(())
 }
 
-/// Requests a preferred leader election for these partitions.
+/// Requests a preferred leader election for these partitions, and waits for the new leaders.
 pub(super) fn prefer<'a>(admin: &AdminArgs, partitions: impl Iterator<Item = &'a PartitionLayout>) {
-    let others = partitions.filter(|p| p.leader != p.replicas.first().copied());
+    let others = Vec::from_iter(partitions.filter(|p| p.leader != p.replicas.first().copied()));
     // Where a preferred replica cannot lead yet, the controller elects it later.
-    let _ = post(admin, "elect", others.map(|p| (p, None)));
+    let _ = post(admin, "elect", others.iter().map(|p| (*p, None)));
+    wait_for_leaders(admin, others.into_iter());
+}
+
+/// Waits until the leaders of these partitions have drained and passed the lead on. The cluster goes on with those that
+/// take longer.
+pub(super) fn wait_for_leaders<'a>(admin: &AdminArgs, partitions: impl Iterator<Item = &'a PartitionLayout>) {
+    let (asked, mut progress) =
+        (BTreeSet::from_iter(partitions.map(PartitionLayout::id)), ProgressLine::new());
+    while !asked.is_empty()
+        && let Ok(now) = layout(admin)
+        && let Some(first) = now.partitions.iter().find(|p| p.is_draining && asked.contains(&p.id()))
+    {
+        let waits = format!("the leader of {} waits for its successor to catch up", first.name());
+        if progress.elapsed() >= DRAIN_WAIT_MAX {
+            drop(progress);
+            return step(&format!("warning: {waits}, and passes the lead on then"));
+        }
+        progress.wait(&waits);
+    }
 }
 
 impl MoveLimitArgs {
@@ -155,6 +177,9 @@ fn state(admin: &AdminArgs, layout: &ClusterLayout, partition: &PartitionLayout)
     }
     if partition.leader.is_none() {
         return "has no leader to copy from".into();
+    }
+    if partition.is_draining {
+        return "waits for its new replicas to flush".into();
     }
     let figures: Value = admin.get("/api/moves").unwrap_or_default();
     let is_it = |it: &&Value| it["topic"] == partition.topic && it["partition"] == partition.partition;

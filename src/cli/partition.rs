@@ -158,6 +158,7 @@ impl PartitionCommand {
             Self::Elect(args) => {
                 let route = if args.unclean { "elect-unclean" } else { "elect" };
                 moves::post(admin, route, partitions.iter().map(|p| (p, None)))?;
+                moves::wait_for_leaders(admin, partitions.iter());
             }
         }
         render(&find(admin, targets)?, admin, out)

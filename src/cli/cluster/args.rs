@@ -81,7 +81,7 @@ pub struct RemoveArgs {
     /// The id of the node
     #[arg(value_name = "NODE")]
     pub node: u32,
-    /// Remove a dead node together with its replicas. Fails if the node holds the only replica of a partition
+    /// Remove a dead node together with its replicas. Fails if no other node has all records of one of its partitions
     #[arg(long)]
     pub force: bool,
     /// Let partitions lose a replica if too few nodes are left for all of them

@@ -104,8 +104,8 @@ impl DrainArgs {
             }
             if progress.elapsed() >= self.admin.timeout() {
                 return Err(refused(format!(
-                    "{still}, because no other replica that may lead is in sync. The node is marked as drained, and \
-                     hands them over as soon as one is; see `highwater cluster lag`"
+                    "{still}, because no other replica that may lead has caught up. The node is marked as drained, and \
+                     hands them over as soon as one has; see `highwater cluster lag`"
                 )));
             }
             progress.wait(&format!("{still}: waiting for another replica to catch up"));

@@ -14,14 +14,16 @@ use crate::cli::planning::LayoutPlan;
 use crate::cli::progress::step;
 use crate::cli::{RemoveArgs, damage};
 use crate::control::balancing::{Blocker, Goal};
+use crate::control::membership::only_holder;
 use crate::error::{ExitStatus, Failure};
 use crate::metadata::slots::is_internal;
 use crate::runtime::damage::DamageFinding;
-use crate::runtime::layout::ClusterLayout;
+use crate::runtime::layout::{ClusterLayout, PartitionLayout};
 
 pub(super) fn run(node: &mut dyn AdminApi, args: &RemoveArgs, out: &mut dyn Write) -> Result<(), Failure> {
     let (admin, id) = (&args.admin, NodeId(args.node));
     if args.force {
+        check_half_copied(node, id)?;
         warn_if_needed(node, id.0);
         return report(out, admin, &remove_and_wait(node, args)?);
     }
@@ -67,6 +69,21 @@ pub(super) fn run(node: &mut dyn AdminApi, args: &RemoveArgs, out: &mut dyn Writ
             )
         }
         done => report(out, admin, &done?),
+    }
+}
+
+/// Fails if the dead node `id` has a partition whose other replicas are still being copied. A controller of an older
+/// release takes those for copies.
+fn check_half_copied(node: &mut dyn AdminApi, id: NodeId) -> Result<(), Failure> {
+    let Some(layout) = get_if_available::<ClusterLayout>(node, "/cluster/moving") else { return Ok(()) };
+    let is_only_here = |partition: &&PartitionLayout| {
+        let original = partition.replicas.iter().filter(|replica| !partition.adding.contains(replica));
+        partition.leader.is_none() && original.eq([&id])
+    };
+    let mut needed = layout.partitions.iter().filter(is_only_here);
+    match needed.next() {
+        Some(first) => Err(refused(printable(&only_holder(id, &first.name(), needed.count())))),
+        None => Ok(()),
     }
 }
 

@@ -6,6 +6,7 @@ use highwater_shards::ids::NodeId;
 use serde::Deserialize;
 
 use crate::cli::output::{Align, TextTable, count, list, or_dash, printable};
+use crate::control::forming::OtherCluster;
 use crate::control::membership::Obstacle;
 use crate::control::outages::Outage;
 
@@ -30,6 +31,7 @@ pub(super) struct ClusterStatus {
     pub forming: Option<String>,
     pub nodes: Vec<BrokerRow>,
     members: Vec<RaftMemberRow>,
+    other_clusters: Vec<OtherCluster>,
 }
 
 /// A node that is registered as a broker.
@@ -91,6 +93,11 @@ impl ClusterStatus {
         }
     }
 
+    /// Describes each other cluster that the node meets.
+    pub(super) fn other_clusters(&self) -> impl Iterator<Item = String> {
+        self.other_clusters.iter().map(|other| printable(&format!("there are two clusters: {other}")))
+    }
+
     pub(super) fn render(&self) -> String {
         if let Some(waits_for) = &self.forming {
             return format!("in no cluster yet: {}\n", printable(waits_for));
@@ -135,6 +142,7 @@ impl ClusterStatus {
         if self.leader.is_none() {
             out.push_str("only a leader knows the states; `highwater members` shows which nodes are alive\n");
         }
+        out.extend(self.other_clusters().map(|other| format!("error: {other}\n")));
         out
     }
 

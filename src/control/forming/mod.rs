@@ -27,9 +27,16 @@
 //!
 //! The proof also holds if a node's disk was wiped, whether the sets contain the old disk or the new one.
 //!
+//! The proof covers only the seeds. If all of them have lost their disks, as a sole seed easily does, other members may
+//! still run. So members keep calling their absent seeds ([`RollCall`]), and a seed listens for [`LISTEN_TIME`] before
+//! it founds. A seed that no member reaches in that time does found a second cluster, which [`OtherClusters`] reports.
+//!
 //! Only the result is stored. A node that crashes during formation makes a new proposal after its restart.
 
 mod identity;
+mod listening;
+mod other_clusters;
+mod roll_call;
 mod rounds;
 #[cfg(test)]
 mod sim;
@@ -47,8 +54,15 @@ use rand_xoshiro::rand_core::{RngCore as _, SeedableRng as _};
 use serde::{Deserialize, Serialize};
 
 pub use self::identity::{ClusterId, Digest, Founders, Member, NotAClusterId, show};
+use self::listening::Listening;
 use self::rounds::{RoundOutcome, SeedQuery};
 use self::wire::{JoinAnswer, JoinRefusal};
+#[doc(hidden)]
+pub use self::{
+    listening::LISTEN_TIME,
+    other_clusters::{OtherCluster, OtherClusters},
+    roll_call::{Absentee, CALL_INTERVAL, RollCall, RollCallContext},
+};
 use highwater_metadata::image::Endpoint;
 
 // The name that released versions have for this type.
@@ -338,6 +352,7 @@ pub struct Forming {
     ///
     /// The set needs no size limit, because only nodes that know the cluster's secret can reach this node.
     heard: BTreeSet<NodeId>,
+    listening: Listening,
     call_next: u64,
     outputs: VecDeque<Output>,
     /// When cluster formation began. Set by the first call to `handle`.
@@ -364,6 +379,7 @@ impl Forming {
             proposal: None,
             pause: BACKOFF_MIN,
             heard: BTreeSet::new(),
+            listening: Listening::default(),
             call_next: 0,
             outputs: VecDeque::new(),
             since: None,
@@ -397,6 +413,7 @@ impl Forming {
     /// Handles one input. Inputs are ignored once the node has founded a cluster, joined one, or failed.
     pub fn handle(&mut self, now: Instant, input: Input) {
         let since = *self.since.get_or_insert(now);
+        self.listening.advance(now);
         match (input, &mut self.phase) {
             (_, FormingPhase::Done) => {}
             (Input::Timeout, _) if now < self.timer => {}
@@ -438,6 +455,19 @@ impl Forming {
         }
     }
 
+    /// Notes that `node`, a member of `cluster`, has called this node, which then founds no other cluster. The next
+    /// round asks the caller too, if its address `at` is known.
+    #[doc(hidden)]
+    pub fn handle_member_call(
+        &mut self,
+        now: Instant,
+        node: NodeId,
+        cluster: ClusterId,
+        at: Option<Endpoint>,
+    ) {
+        self.listening.on_call(now, node, cluster, at);
+    }
+
     /// Returns the next output. Drain to `None` after every input.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
@@ -456,9 +486,10 @@ impl Forming {
     fn begin_round(&mut self, now: Instant) {
         let left_out = Some(&self.member.at).filter(|at| self.may_found && !self.seeds.contains(at));
         let seeds = self.seeds.iter().chain(left_out).map(|seed| (seed.clone(), true)).collect::<Vec<_>>();
-        let also = self.join_through.clone().filter(|at| !self.seeds.contains(at));
+        let also = self.join_through.iter().chain(self.listening.addresses());
+        let also = Vec::from_iter(also.filter(|at| !self.seeds.contains(at)).cloned());
         let mut all = Vec::with_capacity(seeds.len() + 1);
-        for (target, is_seed) in seeds.into_iter().chain(also.map(|at| (at, false))) {
+        for (target, is_seed) in seeds.into_iter().chain(also.into_iter().map(|at| (at, false))) {
             if target == self.member.at {
                 all.push(SeedQuery::myself(target, is_seed));
             } else {
@@ -482,6 +513,11 @@ impl Forming {
         };
         let since = self.since.unwrap_or(now);
         self.heard = asked.iter().flat_map(SeedQuery::nodes).map(|who| who.member.node).collect();
+        for who in asked.iter().flat_map(SeedQuery::nodes) {
+            if matches!(who.standing, FormationState::Fresh { .. }) {
+                self.listening.forget(who.member.node);
+            }
+        }
         let verdict = match (rounds::judge(&self.member, self.may_found, &self.seeds, &asked), self.only) {
             (RoundOutcome::Formed { cluster, .. }, Some(theirs)) if cluster != theirs => {
                 RoundOutcome::Fatal(Fatal::Refused {
@@ -516,32 +552,34 @@ impl Forming {
                 self.phase = FormingPhase::Joining { call, cluster, at };
                 self.timer = now + JOIN_TIME_MAX;
             }
-            RoundOutcome::AllFresh { founders, agree } => {
-                let mine = self.proposal.as_ref() == Some(&founders);
-                match agree {
-                    Some(digest) if mine && digest == founders.digest() => {
-                        self.finish(Output::Found { cluster: founders.cluster_id(), founders });
-                    }
-                    _ => {
-                        if !mine {
-                            self.proposal = Some(founders);
-                        }
-                        // The other seeds make the same proposal within their next round.
-                        self.pause = BACKOFF_MIN;
-                        self.report_waiting(
-                            now,
-                            since,
-                            "all seeds are ready; waiting until they propose the same founders".into(),
-                        );
-                        self.pause(now);
-                    }
-                }
-            }
+            RoundOutcome::AllFresh { founders, agree } => self.on_all_fresh(now, since, founders, agree),
             RoundOutcome::Waiting(what) => {
                 self.report_waiting(now, since, what);
                 self.pause(now);
             }
         }
+    }
+
+    fn on_all_fresh(&mut self, now: Instant, since: Instant, founders: Founders, agree: Option<Digest>) {
+        let cluster = founders.cluster_id();
+        if let Some(objection) = self.listening.objection(self.member.node, cluster) {
+            // The other seeds may not have been called, and cannot found without this node's proposal.
+            self.proposal = None;
+            self.report_waiting(now, since, objection);
+            return self.pause(now);
+        }
+        let is_agreed = self.proposal.as_ref() == Some(&founders) && agree == Some(founders.digest());
+        if is_agreed && self.listening.is_over() {
+            return self.finish(Output::Found { cluster, founders });
+        }
+        self.proposal = Some(founders);
+        if !is_agreed {
+            let what = "all seeds are ready; waiting until they propose the same founders";
+            self.report_waiting(now, since, what.into());
+        }
+        // The other seeds make the same proposal within their next round.
+        self.pause = BACKOFF_MIN;
+        self.pause(now);
     }
 
     fn on_join_answer(&mut self, now: Instant, since: Instant, answer: Result<JoinAnswer, String>) {

@@ -11,8 +11,8 @@ use highwater_metadata::image::Endpoint;
 #[derive(Debug)]
 pub(super) struct SeedQuery {
     target: Endpoint,
-    /// Whether the address is a seed. If not, an operator supplied the address, and it is used only to join an existing
-    /// cluster.
+    /// Whether the address is a seed. If not, an operator supplied the address or a member called from it, and it is
+    /// used only to join an existing cluster.
     is_seed: bool,
     /// The id of the request that was sent to this address. It is `None` for this node's own address, which is not
     /// queried.

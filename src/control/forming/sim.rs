@@ -8,7 +8,7 @@
 //! - No node founds a cluster before every seed node has started.
 //!
 //! Once the faults stop, every node must get into the cluster, unless the cluster refuses it because its disk was
-//! wiped. [`Planted`] bugs show that the checker catches errors.
+//! wiped. Members call their absent seeds, which keeps a wiped sole seed from founding again. [`Planted`] bugs show that the checker catches errors.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,6 +27,8 @@ pub(super) enum Planted {
     /// Injected bug: when a new node queries a cluster member, the member claims to be in no cluster. The member also
     /// echoes the new node's proposal for the initial members.
     FormedLooksFresh,
+    /// Injected bug: members do not call their seeds.
+    NobodyCalls,
 }
 
 #[derive(Clone, Debug)]
@@ -52,6 +54,7 @@ enum Event {
     Crash(usize),
     Wipe(usize),
     Wake { node: usize, incarnation: u64 },
+    RollCall(usize),
     AskArrives { from: usize, incarnation: u64, call: CallId, to: usize },
     AskReturns { to: usize, incarnation: u64, call: CallId, heard: IdentityQueryResult },
     JoinArrives { from: usize, incarnation: u64, call: CallId, to: usize, member: Member },
@@ -252,6 +255,11 @@ impl World {
                 self.nodes[node].wake = None;
                 self.input(node, Input::Timeout)
             }
+            Event::RollCall(node) => {
+                self.call_seeds(node);
+                self.at(CALL_INTERVAL, Event::RollCall(node));
+                Ok(())
+            }
             Event::AskArrives { from, incarnation, call, to } => {
                 if self.nodes[to].up {
                     let from = self.nodes[from].member.node;
@@ -290,6 +298,22 @@ impl World {
                 }
             }
             Event::Wake { .. } | Event::AskReturns { .. } | Event::JoinReturns { .. } => Ok(()),
+        }
+    }
+
+    /// Lets a member that hears no leader call its seeds. The calls take no time.
+    fn call_seeds(&mut self, from: usize) {
+        let Node { member, seeds, formed: Some((cluster, _)), up: true, .. } = &self.nodes[from] else {
+            return;
+        };
+        let (member, cluster) = (member.clone(), *cluster);
+        let context = RollCallContext { has_leader: false, votes: false };
+        for Absentee { at, .. } in RollCall::new(&member, seeds).poll_calls(&Default::default(), context) {
+            let seed = self.nodes.iter_mut().find(|node| node.member.at == at).expect("a known name");
+            if let Some(forming) = seed.forming.as_mut().filter(|_| self.plan.planted != Planted::NobodyCalls)
+            {
+                forming.handle_member_call(self.now, member.node, cluster, Some(member.at.clone()));
+            }
         }
     }
 
@@ -539,8 +563,29 @@ fn nodes_that_start_together_form_in_no_time() {
         let mut world = World::new(seed, plan);
         world.quiet = true;
         let last = world.queue.keys().map(|(at, _)| *at).max().unwrap();
-        world.run_until(last + Duration::from_millis(1000)).unwrap();
+        world.run_until(last + LISTEN_TIME + Duration::from_millis(300)).unwrap();
         assert!(world.all_formed() && world.foundings.len() == 1, "seed {seed}");
+    }
+}
+
+#[test]
+fn seeds_that_all_lose_their_disks_found_no_cluster_beside_a_running_member() {
+    let run = |seed: u64, planted| {
+        let seeds = if seed.is_multiple_of(2) { 1 } else { 3 };
+        let mut world = World::new(seed, Plan { planted, ..calm(seeds, 2, Duration::ZERO) });
+        world.run_until(Instant::ZERO + 30 * SECOND)?;
+        assert!(world.all_formed(), "seed {seed}");
+        let phase = world.below(CALL_INTERVAL);
+        world.at(phase, Event::RollCall(seeds));
+        (0..seeds).for_each(|node| world.at(Duration::ZERO, Event::Wipe(node)));
+        world.run_until(Instant::ZERO + 60 * SECOND)
+    };
+    for seed in 0..100 {
+        run(seed, Planted::Nothing).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
+        assert!(
+            run(seed, Planted::NobodyCalls).is_err_and(|why| why.contains("two clusters")),
+            "seed {seed}"
+        );
     }
 }
 

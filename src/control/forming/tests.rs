@@ -42,6 +42,12 @@ struct Rig {
 
 impl Rig {
     fn new(member: Member, seeds: Vec<Endpoint>) -> Self {
+        let mut rig = Self::just_started(member, seeds);
+        rig.forming.listening.listened = LISTEN_TIME;
+        rig
+    }
+
+    fn just_started(member: Member, seeds: Vec<Endpoint>) -> Self {
         Self { forming: Forming::new(FormingConfig { member, seeds, seed: 1 }), now: Instant::ZERO }
     }
 
@@ -161,14 +167,53 @@ fn a_disk_that_changes_makes_everybody_agree_anew() {
 }
 
 #[test]
-fn a_node_alone_founds_its_own_cluster() {
-    let mut rig = Rig::new(member(1, 1), vec![at("n1")]);
-    assert_eq!(rig.wake(), []);
-    rig.now = rig.forming.poll_timeout().unwrap();
-    rig.forming.handle(rig.now, Input::Timeout);
+fn a_sole_seed_founds_its_cluster_once_it_has_listened() {
+    let mut rig = Rig::just_started(member(1, 1), vec![at("n1")]);
+    while let Some(due) = rig.forming.poll_timeout() {
+        rig.now = due;
+        rig.forming.handle(due, Input::Timeout);
+    }
+    assert!((LISTEN_TIME..LISTEN_TIME + BACKOFF_MIN).contains(&rig.now.since(Instant::ZERO)));
     assert!(
         matches!(&rig.outputs()[..], [Output::Found { founders, .. }] if founders.members() == [member(1, 1)])
     );
+}
+
+#[test]
+fn a_stall_does_not_count_as_listening() {
+    let mut rig = Rig::just_started(member(1, 1), vec![at("n1")]);
+    rig.wake();
+    rig.forming.handle(rig.now + 10 * LISTEN_TIME, Input::Timeout);
+    assert_eq!(rig.outputs(), []);
+}
+
+#[test]
+fn a_sole_seed_joins_the_cluster_that_calls_it() {
+    let (mut rig, cluster) = (Rig::new(member(1, 11), vec![at("n1")]), founders().cluster_id());
+    rig.forming.handle_member_call(rig.now, NodeId(2), cluster, None);
+    for _ in 0..100 {
+        assert_eq!(rig.wake(), [], "it has no address to ask");
+        assert_eq!(proposes(&rig), None);
+    }
+    rig.forming.handle_member_call(rig.now, NodeId(2), cluster, Some(at("n2")));
+    rig.rounds(100, |_| Err("cut off".into()));
+    let outputs = rig.round(|_| Ok(vec![formed(member(2, 2), founders())]));
+    assert!(matches!(outputs[..], [Output::Join { node: NodeId(2), .. }]), "{outputs:?}");
+}
+
+#[test]
+fn seeds_that_all_lost_their_disks_found_nothing_while_a_caller_has_its_own() {
+    let (mut rig, agreed) = (Rig::node1(), Some(founders().digest()));
+    rig.forming.handle_member_call(rig.now, NodeId(4), ClusterId(9), None);
+    let complaint = rig.complaint(others(agreed));
+    assert!(
+        complaint.contains("node 4 of cluster") && complaint.contains("cluster replace 1"),
+        "{complaint}"
+    );
+
+    let mut rig = Rig::node1();
+    rig.forming.handle_member_call(rig.now, NodeId(2), ClusterId(9), None);
+    assert!(matches!(rig.rounds(2, others(agreed))[..], [Output::Found { .. }]), "node 2 is empty by now");
 }
 
 #[test]

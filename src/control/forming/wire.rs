@@ -16,7 +16,8 @@ use highwater_metadata::image::{DiskId, Endpoint};
 #[doc(hidden)]
 pub use self::{ClusterJoinRequest as Joining, JoinRefusal as Refused};
 
-/// The call that requests a node's identity. It has no body, and is answered with a [`NodeIdentityReport`].
+/// The call that requests a node's identity. It is answered with a [`NodeIdentityReport`]. It has a body only if
+/// a member calls an absent node, and older releases ignore that.
 pub const CALL_WHO: u16 = 0x0201;
 /// The join request. Its body is the caller's [`ClusterJoinRequest`], and the response is a [`JoinAnswer`].
 pub const CALL_JOIN: u16 = 0x0202;
@@ -29,6 +30,24 @@ pub const BODY_MAX: usize = 16 * 1024;
 const WHO: Schema = Schema { name: "answer about a node's identity", kind: 0x0201, schema: 1 };
 const JOINING: Schema = Schema { name: "request to join", kind: 0x0202, schema: 1 };
 const ANSWER: Schema = Schema { name: "answer to a request to join", kind: 0x0203, schema: 1 };
+const ROLL_CALL: Schema = Schema { name: "call of an absent node", kind: 0x0204, schema: 1 };
+
+/// The body of a member's [`CALL_WHO`] to an absent node. The handshake tells the caller's id and cluster.
+#[doc(hidden)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RollCallRequest {
+    /// The caller's address.
+    pub from: Endpoint,
+    /// The node that is called; `None` if a seed is.
+    pub node: Option<NodeId>,
+}
+
+impl RollCallRequest {
+    pub fn new(from: Endpoint, node: Option<NodeId>) -> Self {
+        Self { from, node }
+    }
+}
 
 /// A node's request to join the cluster. An existing member also sends it to report its current address. The request is
 /// safe to retry.
@@ -137,6 +156,18 @@ pub fn decode_who(bytes: &[u8]) -> Result<NodeIdentityReport, WireError> {
     Ok(who)
 }
 
+#[doc(hidden)]
+pub fn encode_roll_call(request: &RollCallRequest) -> Vec<u8> {
+    seal(ROLL_CALL, request)
+}
+
+#[doc(hidden)]
+pub fn decode_roll_call(bytes: &[u8]) -> Result<RollCallRequest, WireError> {
+    let request: RollCallRequest = body(ROLL_CALL, bytes)?;
+    check(is_endpoint(&request.from), "address")?;
+    Ok(request)
+}
+
 /// Encodes the body of [`CALL_JOIN`].
 pub fn encode_joining(joining: &ClusterJoinRequest) -> Vec<u8> {
     seal(JOINING, joining)
@@ -230,6 +261,8 @@ mod tests {
             cluster: Some(ClusterId(5)),
         };
         assert_eq!(decode_joining(&encode_joining(&joining)), Ok(joining));
+        let request = RollCallRequest::new(at("n7"), Some(NodeId(1)));
+        assert_eq!(decode_roll_call(&encode_roll_call(&request)), Ok(request));
         for answer in [
             JoinAnswer::Welcome { cluster: ClusterId(1), founders: Founders::default() },
             JoinAnswer::NotNow("no leader".into()),

@@ -9,10 +9,11 @@
 //!
 //! 1. A node whose removal was requested leaves.
 //! 2. A leader whose disk is full transfers leadership to another voter, because it cannot append to its log.
-//! 3. A live node replaces a dead voter.
-//! 4. The number of voters is odd, because `2n` voters tolerate no more failures than `2n - 1`.
-//! 5. The voters are spread over the racks as evenly as the nodes allow.
-//! 6. Otherwise, the voters stay unchanged.
+//! 3. No rack, or *zone*, gets a majority of the votes, unless the configured number of voters leaves no choice.
+//! 4. A live node replaces a dead voter.
+//! 5. The number of voters is odd, because `2n` voters tolerate no more failures than `2n - 1`.
+//! 6. The voters are spread over the racks as evenly as the nodes allow.
+//! 7. Otherwise, the voters stay unchanged.
 
 mod action;
 pub mod change;
@@ -21,6 +22,7 @@ mod requests;
 mod roster;
 #[cfg(test)]
 mod sim;
+mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,6 +33,7 @@ use highwater_shards::ids::NodeId;
 pub use self::{
     action::Action,
     facts::{LogMember, LogState, MembershipContext, VACANT, disk_beside, share_logs},
+    requests::only_holder,
     roster::{Input, MembershipManager, Output, Ticket},
 };
 use super::forming::wire::{ClusterJoinRequest, JoinRefusal};
@@ -228,24 +231,22 @@ impl View {
 
     /// Returns the nodes that should vote, given the current members. The set is empty when no node may vote.
     fn ideal_voters(&self) -> BTreeSet<NodeId> {
+        self.spread_over_zones(self.healed_voters())
+    }
+
+    /// Returns the voters that tolerate the most failures of single nodes.
+    fn healed_voters(&self) -> BTreeSet<NodeId> {
         let goal = self.goal();
         let is_able = |node: &Node| if node.votes { node.is_alive() } else { node.can_be_promoted() };
         let able: Vec<(&NodeId, &Node)> = self.staying().filter(|(_, node)| is_able(node)).collect();
         let with_vote = able.iter().filter(|(_, node)| node.votes).count();
-        let mut alive: Vec<NodeId> = Vec::new();
-        while alive.len() < goal {
-            // Each vote goes to the rack that has the fewest. Among equals, a node that has a vote keeps it.
-            let rank = |(id, node): &&(&NodeId, &Node)| {
-                let is_beside = |voter: &&NodeId| node.rack.is_some() && self.nodes[*voter].rack == node.rack;
-                let in_rack = alive.iter().filter(is_beside).count();
-                (in_rack, **id != self.leader, !node.votes, node.silent >= HEARD_WITHIN, **id)
-            };
-            let Some((id, _)) = able.iter().filter(|(id, _)| !alive.contains(id)).min_by_key(rank) else {
-                break;
-            };
-            alive.push(**id);
+        let (mut voters, mut last) = (BTreeSet::new(), None);
+        while voters.len() < goal {
+            let candidates = able.iter().map(|(id, _)| **id).filter(|id| !voters.contains(id));
+            let Some(id) = candidates.min_by_key(|id| self.rank(*id, &voters)) else { break };
+            voters.insert(id);
+            last = Some(id);
         }
-        let mut voters: BTreeSet<NodeId> = alive.iter().copied().collect();
         if voters.len().is_multiple_of(2) {
             let dead = self.staying().find(|(_, node)| node.votes && !node.is_alive()).map(|(id, _)| *id);
             match dead {
@@ -254,7 +255,7 @@ impl View {
                 // Two voters tolerate no failure, but two copies of the
                 // log are better than one. A fourth voter is of no use.
                 _ if voters.len() == 2 && with_vote >= 2 => {}
-                _ => drop(alive.pop().map(|last| voters.remove(&last))),
+                _ => voters.retain(|id| Some(*id) != last),
             }
         }
         voters

@@ -12,7 +12,7 @@
 
 use highwater_metadata::apply::Outcome;
 use highwater_metadata::command::Command;
-use highwater_metadata::image::{DiskId, Image};
+use highwater_metadata::image::{DiskId, Image, PartitionState};
 use highwater_metadata::request::{NodeChange, Why};
 use highwater_shards::ids::NodeId;
 
@@ -43,6 +43,9 @@ pub(super) fn removal(
         let why = format!("node {node} is running: only a dead node can be removed by force");
         return Err(MembershipChangeError::refused(why));
     }
+    if force {
+        check_holders(view, image, node)?;
+    }
     if let (_, Outcome::NodeRemoved(Err(refusal))) =
         image.clone().try_out(&Command::RemoveNode { node, force })
         && refusal.why != Why::UnknownNode
@@ -61,6 +64,41 @@ pub(super) fn removal(
         Some(info) if info.disk == DiskId::ANY => RemovalStep::Record(NodeChange::GiveUpDisk),
         Some(_) => RemovalStep::Record(NodeChange::Fence),
     })
+}
+
+/// Fails if the cluster would be left without a replica that has all records of some partition.
+///
+/// Unlike [`Image::partitions_only_on`], this counts only holders that stay. A node that was removed by force is eligible
+/// until its replicas have moved, so two removals would each rely on the other node.
+pub(super) fn check_holders(view: &View, image: &Image, node: NodeId) -> Result<(), MembershipChangeError> {
+    let stays =
+        |other: &NodeId| *other != node && view.nodes.contains_key(other) && !view.leaving.contains(other);
+    let is_needed = |state: &PartitionState| {
+        let holders = || state.isr.iter().chain(&state.elr);
+        match holders().next() {
+            Some(_) => holders().any(|holder| *holder == node) && !holders().any(stays),
+            None => state.last_leader == Some(node),
+        }
+    };
+    let mut needed = image.topics().flat_map(|topic| {
+        let partitions = topic.partitions.iter().enumerate();
+        partitions.filter(|(_, state)| is_needed(state)).map(|(index, _)| format!("{}:{index}", topic.name))
+    });
+    match needed.next() {
+        Some(first) => Err(MembershipChangeError::refused(only_holder(node, &first, needed.count()))),
+        None => Ok(()),
+    }
+}
+
+/// Explains why `node` cannot be removed: no other node has all records of `partition`, and of `more` further ones.
+pub fn only_holder(node: NodeId, partition: &str, more: usize) -> String {
+    let others = if more > 0 { format!(" and of {more} more") } else { String::new() };
+    format!(
+        "only node {node} is known to have all records of partition {partition}{others}, so it is not removed. Start \
+         it, and remove it without `--force`: its replicas are copied first. Only if its disk is lost for good, \
+         elect other replicas, which loses the records that they lack (`highwater partition elect {partition} \
+         --unclean`), or delete the topics that have none; then try again"
+    )
 }
 
 /// Like [`View::check_removal`], but counts on no voter that is silent, even if it does not count as dead yet. If that

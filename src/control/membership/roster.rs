@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use highwater_metadata::declarations::VOTERS;
 use highwater_metadata::request::{NodeChange, Refusal, Why};
 use highwater_shards::ids::NodeId;
 use highwater_shards::time::Instant;
@@ -91,7 +92,7 @@ pub struct MembershipManager {
 }
 
 impl MembershipManager {
-    /// `voters` is the configured number of voters.
+    /// `voters` is the number of voters in this node's file. It applies until the members have agreed on one.
     pub fn new(me: Member, voters: Option<u32>, election_timeout: Duration) -> Self {
         Self {
             me,
@@ -210,7 +211,7 @@ impl MembershipManager {
             nodes,
             is_changing: self.step.is_some(),
             is_joint: facts.log.is_joint,
-            voters: self.voters,
+            voters: facts.image.agreed(VOTERS).map_or(self.voters, |agreed| agreed.parse().ok()),
             leaving,
             is_full: facts.log.is_full,
         })
@@ -229,6 +230,11 @@ impl MembershipManager {
                 _ if has_moved => Some(Action::Move(self.me.clone())),
                 Some(Step::SetVoters(voters)) => Some(Action::SetVoters(voters)),
                 Some(Step::TransferLeader(to)) => Some(Action::TransferLeader(to)),
+                // The node has returned since its removal was accepted, and the other replicas have failed.
+                Some(Step::Remove(node)) if requests::check_holders(&view, facts.image, node).is_err() => {
+                    self.leaving.remove(&node);
+                    None
+                }
                 Some(Step::Remove(node)) => self.leaving.contains(&node).then_some(Action::Remove(node)),
                 None => None,
             };

@@ -55,6 +55,11 @@ impl View {
         self
     }
 
+    /// Puts node 1 into the zone that the first letter names, node 2 into the second, and so on.
+    fn zones(self, zones: &str) -> Self {
+        (1..).zip(zones.chars()).fold(self, |view, (id, zone)| view.with(id, |n| n.rack = Some(zone.into())))
+    }
+
     fn with(mut self, id: u32, change: impl Fn(&mut Node)) -> Self {
         change(self.nodes.get_mut(&NodeId(id)).unwrap());
         self
@@ -129,6 +134,52 @@ fn voters_survive_any_one_of_three_racks_in_whatever_order_nodes_join() {
             for lost in racks.iter().filter(|_| racks.len() == 3) {
                 let left = voters.iter().filter(|id| rack(id.0) != *lost).count();
                 assert!(left * 2 > voters.len(), "{view:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_zone_that_is_down_keeps_the_votes_that_deny_another_the_majority() {
+    let six = view(&[1, 2, 3, 4, 6], &[5]).zones("abcabc").dead(&[3, 6]);
+    assert_eq!(next(&six), set(&[1, 2, 3, 4, 5]));
+    let four = view(&[1, 2, 3], &[4]).zones("abca").dead(&[3]);
+    assert_eq!(next(&four), None);
+    assert_eq!(next(&four.clone().goal_of(3)), None);
+    assert_eq!(next(&four.zones("abcc")), set(&[1, 2, 4]), "its own zone replaces a dead voter");
+    assert_eq!(next(&view(&[1, 2, 3], &[4]).zones("abba").dead(&[3])), set(&[1, 2, 4]), "two zones");
+}
+
+#[test]
+fn zones_give_way_to_a_configured_number_and_to_a_removal() {
+    let five = || view(&[1, 2, 3], &[4, 5]).zones("abcaa");
+    assert_eq!(next(&five()), None);
+    assert_eq!(next(&five().goal_of(5)), set(&[1, 2, 3, 4, 5]));
+    assert_eq!(next(&five().goal_of(1)), set(&[1]));
+    let mut leaving = five().zones("abcac").dead(&[3, 5]).leave(3);
+    settle(&mut leaving);
+    assert!(!leaving.nodes.contains_key(&NodeId(3)), "{leaving:?}");
+}
+
+#[test]
+fn no_order_of_deaths_gives_one_of_three_zones_a_majority() {
+    for layout in 0..3_u32.pow(6) {
+        let zones =
+            String::from_iter((0..6).map(|at| ['a', 'b', 'c'][(layout / 3_u32.pow(at) % 3) as usize]));
+        if !"abc".chars().all(|zone| zones.contains(zone)) {
+            continue;
+        }
+        for first in 0..5 {
+            let mut view = view(&[1], &[2, 3, 4, 5, 6]).zones(&zones);
+            settle(&mut view);
+            for step in 0..4 {
+                view = view.dead(&[2 + (first + step * (1 + layout % 4)) % 5]);
+                settle(&mut view);
+                let voters = view.voters();
+                for zone in ["a", "b", "c"] {
+                    let votes = voters.iter().filter(|id| view.nodes[id].rack.as_deref() == Some(zone));
+                    assert!(2 * votes.count() < voters.len(), "{view:?}");
+                }
             }
         }
     }
@@ -281,8 +332,16 @@ fn check_rest(view: &View) {
     assert!(voters.len() <= view.goal() || view.leaving.contains(&view.leader), "{view:?}");
     assert!(voters.len() % 2 == 1 || voters.len() == 2, "an even number: {view:?}");
     if can >= view.goal() && view.goal() % 2 == 1 && view.leaving.is_empty() {
-        assert_eq!(voters.len(), view.goal(), "{view:?}");
-        assert!(voters.iter().all(|id| view.nodes[id].is_alive()), "a dead one votes: {view:?}");
+        // Only a zone's majority is a reason for fewer voters, or for dead ones.
+        let healed = view.healed_voters();
+        let beside = |id: &NodeId| {
+            let rack = &view.nodes[id].rack;
+            healed.iter().filter(|other| rack.is_some() && view.nodes[other].rack == *rack).count()
+        };
+        if healed.iter().all(|id| 2 * beside(id) < healed.len()) {
+            assert_eq!(voters.len(), view.goal(), "{view:?}");
+            assert!(voters.iter().all(|id| view.nodes[id].is_alive()), "a dead one votes: {view:?}");
+        }
     }
     for id in &view.leaving {
         assert!(view.check_removal(*id).is_err() || *id == view.leader, "{id} could have left: {view:?}");

@@ -203,6 +203,7 @@ impl PeersInner {
     /// Handles the outcome of an inbound handshake, and returns whether both ends accept the connection. A refusal is
     /// counted in the metrics. An accepted connection ends this node's reconnect backoff for the peer.
     pub(super) fn on_handshake_done(&self, from: IpAddr, negotiated: &HandshakeOutcome) -> bool {
+        self.report_if_foreign(from, negotiated);
         match (negotiated.refusal, negotiated.why()) {
             (Some(refusal), Some(why)) if refusal.is_passing() => {
                 self.count_refusal(refusal.name(), &format!("from {from}: {why}"));

@@ -56,6 +56,27 @@ impl PeersInner {
         if let Some(Ok(connected)) = self.connect_quic(at, to, None).await {
             return Ok(connected);
         }
+        let over_tcp = self.connect_tcp(at, to).await?;
+        #[cfg(feature = "quic")]
+        match self.connect_quic(at, to, None).await {
+            Some(Ok(connected)) => return Ok(connected),
+            Some(Err(error)) => {
+                let why = format!(
+                    "QUIC to node {} failed, so calls use TCP; check its UDP port: {error}",
+                    over_tcp.peer.node
+                );
+                self.note_refusal(RefusedAddress::Outbound(over_tcp.address), "no quic", &why);
+            }
+            None => {}
+        }
+        Ok(over_tcp)
+    }
+
+    pub(super) async fn connect_tcp(
+        &self,
+        at: &Endpoint,
+        to: Option<NodeId>,
+    ) -> Result<ReadyConnection, DialError> {
         let DialedSocket { stream, negotiated, tls, address } = self.dial(at, to, Purpose::Calls).await?;
         #[cfg(feature = "quic")]
         self.learn_route(at, address.ip(), &negotiated);
@@ -68,18 +89,6 @@ impl PeersInner {
                     std::io::ErrorKind::InvalidData => DialError::Tls { at: address, error },
                     _ => error.into(),
                 })?;
-        #[cfg(feature = "quic")]
-        match self.connect_quic(at, to, None).await {
-            Some(Ok(connected)) => return Ok(connected),
-            Some(Err(error)) => {
-                let why = format!(
-                    "QUIC to node {} failed, so calls use TCP; check its UDP port: {error}",
-                    peer.node
-                );
-                self.note_refusal(RefusedAddress::Outbound(address), "no quic", &why);
-            }
-            None => {}
-        }
         Ok(ReadyConnection { channel, peer, address })
     }
 
@@ -105,6 +114,7 @@ impl PeersInner {
             let negotiated = handshake::dial(&mut stream, &own, to, purpose, &handshake::nonce()?)
                 .await
                 .map_err(|error| DialError::Handshake { at, error })?;
+            self.report_if_foreign(at.ip(), &negotiated);
             match (negotiated.refusal, negotiated.why()) {
                 (Some(refusal), Some(why)) => Err(DialError::Refused { at, refusal, why }),
                 _ => Ok(DialedSocket { stream, tls: credentials.tls(&negotiated), negotiated, address: at }),

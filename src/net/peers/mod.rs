@@ -17,6 +17,7 @@ mod config;
 mod connection;
 mod credentials;
 mod dial;
+mod foreign;
 mod handshake;
 mod kafka;
 mod link;
@@ -55,6 +56,8 @@ use link::RpcLink;
 use streams::StreamRegistry;
 
 pub use config::{Config, Limits, Options};
+#[doc(hidden)]
+pub use foreign::ForeignMember;
 #[cfg_attr(not(internals), doc(hidden))]
 pub use kafka::{Blocking, KafkaStream};
 pub use link::Backoff;
@@ -97,6 +100,7 @@ struct PeersInner {
     kafka: RefCell<Option<mpsc::Sender<KafkaStream>>>,
     /// Takes the nodes whose ports are closed.
     closed_ports: RefCell<Option<mpsc::Sender<NodeId>>>,
+    foreign_members: RefCell<Option<mpsc::Sender<ForeignMember>>>,
     incoming: mpsc::Sender<Incoming>,
     incoming_bytes: Rc<Cell<usize>>,
     one_offs: Cell<u64>,
@@ -153,6 +157,7 @@ impl Peers {
             streams: RefCell::default(),
             kafka: RefCell::default(),
             closed_ports: RefCell::default(),
+            foreign_members: RefCell::default(),
             incoming,
             incoming_bytes: Rc::default(),
             one_offs: Cell::new(0),
@@ -256,16 +261,27 @@ impl Peers {
             if let Some(answer) = inner.call_early(at, class, kind, body.clone(), deadline).await {
                 return answer;
             }
-            let ReadyConnection { channel, peer, .. } =
-                inner.connect(at, None).await.map_err(|e| inner.dial_failure(at, &e))?;
-            let link = RpcLink::new(&inner.config, Rc::default());
-            tokio::select! {
-                biased;
-                answer = link.call(class, kind, body, deadline) => answer.map(|answer| (peer, answer)),
-                ended = link.run(channel, inner.dialer_keepalive()) => {
-                    Err(CallError::Unreachable(ended.to_string()))
-                }
-            }
+            let connection = inner.connect(at, None).await.map_err(|e| inner.dial_failure(at, &e))?;
+            inner.call_once(connection, class, kind, body, deadline).await
+        };
+        tokio::time::timeout(deadline, call).await.unwrap_or(Err(CallError::TimedOut))
+    }
+
+    /// Like [`Self::call_endpoint`], for a node that is probably down. TCP finds a closed port at once, where QUIC waits
+    /// for a timeout.
+    #[doc(hidden)]
+    pub async fn call_over_tcp(
+        &self,
+        at: &Endpoint,
+        kind: u16,
+        body: Bytes,
+        deadline: Duration,
+    ) -> Result<(PeerIdentity, Bytes), CallError> {
+        let call = async {
+            let inner = &self.inner;
+            let _one = inner.one_off()?;
+            let connection = inner.connect_tcp(at, None).await.map_err(|e| inner.dial_failure(at, &e))?;
+            inner.call_once(connection, Class::Urgent, kind, body, deadline).await
         };
         tokio::time::timeout(deadline, call).await.unwrap_or(Err(CallError::TimedOut))
     }
@@ -331,6 +347,22 @@ impl PeersInner {
             .borrow_mut()
             .insert((to, lane), LinkTask { link: Rc::clone(&link), task: task.abort_handle() });
         Some(link)
+    }
+
+    async fn call_once(
+        &self,
+        ReadyConnection { channel, peer, .. }: ReadyConnection,
+        class: Class,
+        kind: u16,
+        body: Bytes,
+        deadline: Duration,
+    ) -> Result<(PeerIdentity, Bytes), CallError> {
+        let link = RpcLink::new(&self.config, Rc::default());
+        tokio::select! {
+            biased;
+            answer = link.call(class, kind, body, deadline) => answer.map(|answer| (peer, answer)),
+            ended = link.run(channel, self.dialer_keepalive()) => Err(CallError::Unreachable(ended.to_string())),
+        }
     }
 
     fn close_links(&self, of: impl Fn(NodeId, &RpcLink) -> bool, why: &str) {

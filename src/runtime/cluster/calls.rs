@@ -44,6 +44,7 @@ impl ClusterDriver {
         call: Incoming,
         image: &Image,
     ) -> Result<Vec<ClusterEffect>, NodeError> {
+        self.listen_to(now, &call);
         match call.kind {
             CALL_WHO => {
                 let from = call.from;

@@ -15,7 +15,7 @@ use super::calls::{act, endpoint};
 use super::{ClusterEffect, OnChanged, TaskResult};
 use crate::control;
 use crate::control::forming::wire::ClusterJoinRequest;
-use crate::control::forming::{ClusterId, Member};
+use crate::control::forming::{ClusterId, Member, RollCallContext};
 use crate::control::membership::change::{Change, MembershipChangeError};
 use crate::control::membership::{
     Admission, Input, LogMember, LogState, MembershipContext, MembershipManager, Output, Ticket, VACANT,
@@ -155,10 +155,7 @@ impl MembershipDriver {
     /// nothing by that: its term and its log are behind those of every node that knows of the replacement.
     pub(super) fn tell_peers(&mut self, peers: &Peers) {
         let (status, followed) = (self.raft.status(), self.raft.followed());
-        let is_heard =
-            |node: &&NodeId| status.silent.get(node).is_some_and(|time| *time < self.election_timeout);
-        let heard = status.voters.iter().filter(|node| **node != status.node).filter(is_heard).count();
-        let leads = status.leader == Some(status.node) && 2 * (heard + 1) > status.voters.len();
+        let leads = self.leads_with_majority(&status);
         let mut members = status.members;
         if let Some(leader) = followed {
             members.entry(leader.node).and_modify(|member| member.disk = leader.disk);
@@ -179,6 +176,21 @@ impl MembershipDriver {
         }
         self.known = members;
         peers.doubt_disks(followed.is_none() && !leads);
+    }
+
+    pub(super) fn roll_call_context(&self) -> RollCallContext {
+        let status = self.raft.status();
+        RollCallContext {
+            has_leader: self.raft.followed().is_some() || self.leads_with_majority(&status),
+            votes: status.voters.contains(&status.node),
+        }
+    }
+
+    fn leads_with_majority(&self, status: &raft::Status) -> bool {
+        let is_heard =
+            |node: &&NodeId| status.silent.get(node).is_some_and(|time| *time < self.election_timeout);
+        let heard = status.voters.iter().filter(|node| **node != status.node).filter(is_heard).count();
+        status.leader == Some(status.node) && 2 * (heard + 1) > status.voters.len()
     }
 
     /// Handles a gossip report that node `gone` died or left. If `gone` is the Raft leader and this node is a voter,

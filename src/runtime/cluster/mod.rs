@@ -13,6 +13,7 @@ mod lease;
 mod members;
 mod orders;
 mod quorum;
+mod roll_call;
 mod streams;
 mod transactions;
 mod transport;
@@ -41,7 +42,7 @@ use crate::control::balancing::BalanceMode;
 use crate::control::forming::wire::JoinAnswer;
 use crate::control::forming::{
     self, CallId, ClusterId, FormationState, Forming, FormingConfig, Founders, IdentityQueryResult, Member,
-    NodeIdentityReport, Output,
+    NodeIdentityReport, OtherClusters, Output, RollCall,
 };
 use crate::control::lease::LeaseDurations;
 use crate::control::liveness::{GossipStateChange, Hint};
@@ -52,14 +53,14 @@ use crate::metadata::image::{Endpoint, Image, Incarnation};
 use crate::metadata::request::{Reply, Request};
 use crate::net::Incoming;
 use crate::net::auth::{PeerIdentity, VERSION};
-use crate::net::peers::{KafkaStream, Peers, Registration, Stream};
+use crate::net::peers::{ForeignMember, KafkaStream, Peers, Registration, Stream};
 use crate::net::stats::NetStats;
 use crate::raft::{self, AdminError, NoNetwork, Raft, RaftConfig, RaftError, RaftStats, Status};
 use crate::runtime::fronts::Fronts;
 
 /// Interval between two runs of the periodic cluster tasks. These tasks check whether the Raft membership should
-/// change, and renew this node's partition leadership lease.
-const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// change, renew this node's partition leadership lease, and call absent nodes.
+const CHECK_INTERVAL: Duration = forming::CALL_INTERVAL;
 /// Capacity of the channel on which background tasks report their results. A task waits if the channel is full.
 const TASK_RESULTS_MAX: usize = 256;
 
@@ -106,6 +107,8 @@ pub(in crate::runtime) struct ClusterDriver {
     kafka: Option<mpsc::Receiver<KafkaStream>>,
     /// Receives the nodes whose ports are closed.
     closed_ports: Option<mpsc::Receiver<NodeId>>,
+    /// Receives the members of other clusters that this node meets.
+    foreign_members: Option<mpsc::Receiver<ForeignMember>>,
     /// The shard that got the last Kafka connection.
     kafka_shard: ShardId,
     /// The number of pending connection attempts to remote shards, for each local shard.
@@ -159,6 +162,8 @@ struct JoinedCluster {
     tick: Interval,
     gossip: Option<GossipDriver>,
     leases: PendingLeaseCalls,
+    roll_call: RollCall,
+    other_clusters: OtherClusters,
 }
 
 /// The control thread's CPU affinity: `to` is its pinned core, and `anywhere` is all cores that the process may use.
@@ -206,6 +211,7 @@ pub(in crate::runtime) enum ClusterEvent {
     TaskResult(TaskResult),
     Hint(Hint),
     PortClosed(NodeId),
+    ForeignMember(ForeignMember),
     Timer,
     Tick,
 }
@@ -233,6 +239,10 @@ pub(in crate::runtime) enum TaskResult {
     },
     /// This node announced itself and its address to the cluster, and received this answer.
     Announced(JoinAnswer),
+    RollCallEnded {
+        at: Endpoint,
+        answered_as: Option<NodeId>,
+    },
     /// A change of the Raft members, or of a node's metadata, has succeeded or failed.
     Members(membership::Input),
     /// The leader of the metadata log granted the lease that this node requested at `asked`.
@@ -314,6 +324,7 @@ impl ClusterDriver {
         };
         Ok(Self {
             balancer: handle.clone().map(|peers| BalancerDriver::start(member.node, peers, setup.balancer)),
+            foreign_members: handle.as_ref().map(Peers::take_foreign_members),
             member,
             may_vote,
             seeds,
@@ -348,8 +359,13 @@ impl ClusterDriver {
 
     /// Waits for the next event from peers, the metadata log, timers and tasks. Cancel-safe.
     pub async fn next(&mut self, now: impl Fn() -> Instant) -> RaftOrClusterEvent {
-        let Self { calls, streams, kafka, closed_ports, task_result, state, .. } = self;
-        let call = recv_or_pending(calls);
+        let Self { calls, streams, kafka, closed_ports, foreign_members, task_result, state, .. } = self;
+        let call = async {
+            tokio::select! {
+                call = recv_or_pending(calls) => ClusterEvent::Call(call),
+                member = recv_or_pending(foreign_members) => ClusterEvent::ForeignMember(member),
+            }
+        };
         let stream = async {
             tokio::select! {
                 stream = recv_or_pending(streams) => ClusterEvent::Stream(stream),
@@ -363,7 +379,7 @@ impl ClusterDriver {
                     let ended = || raft::Event::Failed(RaftError::Fatal("its tasks have ended".into()));
                     return RaftOrClusterEvent::Raft(event.unwrap_or_else(ended));
                 }
-                call = call => ClusterEvent::Call(call),
+                call = call => call,
                 stream = stream => stream,
                 task_result = task_result => ClusterEvent::TaskResult(task_result),
                 hint = next_gossip_hint(&mut running.gossip) => ClusterEvent::Hint(hint),
@@ -379,14 +395,14 @@ impl ClusterDriver {
                     }
                 };
                 tokio::select! {
-                    call = call => ClusterEvent::Call(call),
+                    call = call => call,
                     stream = stream => stream,
                     task_result = task_result => ClusterEvent::TaskResult(task_result),
                     () = timer => ClusterEvent::Timer,
                 }
             }
             ClusterPhase::Persisting { .. } | ClusterPhase::Stopped => tokio::select! {
-                call = call => ClusterEvent::Call(call),
+                call = call => call,
                 stream = stream => stream,
                 task_result = task_result => ClusterEvent::TaskResult(task_result),
             },
@@ -408,7 +424,14 @@ impl ClusterDriver {
             ClusterEvent::Timer => self.form(now, forming::Input::Timeout),
             ClusterEvent::Hint(hint) => Ok(self.on_hint(hint, image)),
             ClusterEvent::PortClosed(node) => Ok(self.on_port_closed(node, image)),
-            ClusterEvent::Tick => Ok(self.check_members_and_renew_lease(image)),
+            ClusterEvent::ForeignMember(member) => {
+                self.on_foreign_member(now, member);
+                Ok(Vec::new())
+            }
+            ClusterEvent::Tick => {
+                self.call_absent(image);
+                Ok(self.check_members_and_renew_lease(image))
+            }
         }
     }
 
@@ -444,6 +467,12 @@ impl ClusterDriver {
                 }
                 _ => Ok(Vec::new()),
             },
+            TaskResult::RollCallEnded { at, answered_as } => {
+                if let ClusterPhase::Running(running) = &mut self.state {
+                    running.roll_call.handle_call_ended(&at, answered_as);
+                }
+                Ok(Vec::new())
+            }
             TaskResult::Members(input) => match &mut self.state {
                 ClusterPhase::Running(running) => Ok(running.members.handle(image, input)),
                 _ => Ok(Vec::new()),
@@ -556,8 +585,19 @@ impl ClusterDriver {
             .map(|setup| GossipDriver::start(setup, self.member.node, incarnation, cluster, &self.seeds));
         let gossip = gossip.transpose()?;
         let leases = PendingLeaseCalls::new(LeaseDurations::of(election_timeout).lease);
-        let running =
-            JoinedCluster { raft, events, incarnation, cluster, founders, members, tick, gossip, leases };
+        let running = JoinedCluster {
+            raft,
+            events,
+            incarnation,
+            cluster,
+            founders,
+            members,
+            tick,
+            gossip,
+            leases,
+            roll_call: RollCall::new(&self.member, &self.seeds),
+            other_clusters: OtherClusters::default(),
+        };
         self.state = ClusterPhase::Running(Box::new(running));
         self.announce();
         Ok(effects)

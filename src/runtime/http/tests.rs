@@ -28,7 +28,8 @@ async fn listen(snapshot: Option<Snapshot>) -> SocketAddr {
     );
     tokio::spawn(serve(listener, commands, page, guard));
     tokio::spawn(async move {
-        while let Some(Command::Snapshot { reply }) = inbox.recv().await {
+        while let Some(command) = inbox.recv().await {
+            let Command::Snapshot { reply } = command else { continue };
             match snapshot.clone() {
                 Some(snapshot) => drop(reply.send(snapshot)),
                 None => drop(reply),

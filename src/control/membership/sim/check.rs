@@ -22,6 +22,10 @@ pub(super) enum Broken {
     LostMajority,
     /// The leader took out a member that no operator had dismissed, unless it was silent and to be replaced.
     RemovedUnasked,
+    /// The leader gave one zone a majority of the votes, although the voters survived the loss of any and all stay.
+    ZoneMajority,
+    /// The leader took a dismissed node out although no other member had all records of a partition.
+    HolderRemoved,
     /// A node that had lost its partition logs leads a partition without having copied it.
     EmptyLeader,
     /// A replacement was reported as done, while the lost disk was still a member.
@@ -73,13 +77,17 @@ impl World {
 
     pub(super) fn check_action(&mut self, action: &Action) -> Result<(), Broken> {
         let voters: Vec<NodeId> = match action {
-            Action::SetVoters(voters) => voters.iter().copied().collect(),
+            Action::SetVoters(voters) => {
+                self.check_zones(voters)?;
+                voters.iter().copied().collect()
+            }
             Action::Remove(node) => {
                 let disk = self.log.members[node];
                 let is_asked =
                     self.checker.open.values().any(|(change, _)| *change == Change::Replace(*node));
                 let is_lost = is_asked && (disk == VACANT || self.silence(*node) >= HEARD_WITHIN);
                 ensure(is_lost || self.dismissed.contains(node), Broken::RemovedUnasked)?;
+                ensure(is_lost || !self.is_last_holder(*node), Broken::HolderRemoved)?;
                 self.checker.taken_out.insert(disk);
                 self.log.voters().filter(|voter| voter != node).collect()
             }
@@ -91,14 +99,34 @@ impl World {
         ensure(alive * 2 > voters.len(), Broken::DeadMajority)
     }
 
+    fn check_zones(&self, new: &BTreeSet<NodeId>) -> Result<(), Broken> {
+        let survive_any_zone = |voters: &BTreeSet<NodeId>| {
+            let votes = |zone| voters.iter().filter(|node| self.zone(**node) == Some(zone)).count();
+            self.zones.chars().all(|zone| 2 * votes(zone) < voters.len())
+        };
+        let old = BTreeSet::from_iter(self.log.voters());
+        let all_stay =
+            old.iter().all(|node| self.image.nodes.contains_key(node) && !self.is_asked_out(*node));
+        let applies = all_stay && !self.log.is_joint() && survive_any_zone(&old);
+        ensure(!applies || survive_any_zone(new), Broken::ZoneMajority)
+    }
+
+    fn is_last_holder(&self, node: NodeId) -> bool {
+        self.image.topic_by_id(TOPIC).unwrap().partitions.iter().any(|state| {
+            let holders = state.isr.iter().chain(&state.elr);
+            holders.filter(|holder| self.log.members.contains_key(holder)).eq([&node])
+        })
+    }
+
+    fn is_asked_out(&self, node: NodeId) -> bool {
+        let requests = [Change::Remove, Change::RemoveByForce, Change::Replace].map(|ask| ask(node));
+        self.dismissed.contains(&node) || self.checker.open.values().any(|(it, _)| requests.contains(it))
+    }
+
     /// Notes whether the loss of the node's disk exceeds the budget, which is fewer than half of the voters. That holds
     /// for the voters of now, for those of a step under way, and for those that stay once the others have left.
     pub(super) fn on_disk_lost(&mut self, node: NodeId) {
-        let is_asked_out = |voter: &NodeId| {
-            let requests = [Change::Remove, Change::RemoveByForce, Change::Replace].map(|ask| ask(*voter));
-            self.dismissed.contains(voter) || self.checker.open.values().any(|(it, _)| requests.contains(it))
-        };
-        let staying = self.log.voters().filter(|voter| !is_asked_out(voter)).collect();
+        let staying = self.log.voters().filter(|voter| !self.is_asked_out(*voter)).collect();
         let under_way = self.jobs.iter().filter_map(|job| match &job.work {
             Work::Act(_, Action::SetVoters(voters)) => Some(voters.clone()),
             Work::Act(_, Action::Remove(out)) => Some(self.log.voters().filter(|it| it != out).collect()),

@@ -2,7 +2,7 @@
 //!
 //! The [`MembershipManager`] of each node and the metadata are real. Raft is a model: one list of members, which changes only with
 //! a majority and through a joint consensus. Leaders crash between any two steps, results are late or lost, and nodes
-//! lose their metadata or their whole disk. Operators repeat their requests, and ask for other changes meanwhile.
+//! lose their metadata or their whole disk. Whole zones fail. Operators repeat their requests, and ask for other changes meanwhile.
 //!
 //! [`check`] names the invariants. [`Planted`] bugs show that each check can fail.
 
@@ -55,6 +55,10 @@ enum Planted {
     DropsAnswers,
     /// The roster is not told that a step has failed.
     HidesFailures,
+    /// The nodes register without their zones.
+    HidesZones,
+    /// The roster takes every replica that is being copied for a whole one.
+    CopiesSeemWhole,
 }
 
 /// A machine with its data directory.
@@ -96,6 +100,8 @@ struct World {
     is_quiet: bool,
     /// Whether the faults spare the leader and last long, and operators are slow, so that the leader sees nodes die.
     is_slow: bool,
+    /// The zone of each node, in the order of their ids; empty if they name none.
+    zones: &'static str,
     hosts: BTreeMap<NodeId, Host>,
     log: Log,
     image: Image,
@@ -117,6 +123,7 @@ impl World {
             now: Instant::ZERO,
             is_quiet: false,
             is_slow: seed.is_multiple_of(3),
+            zones: ["", "abcabc", "abcaab"][usize::try_from(seed / 12 % 3).unwrap()],
             hosts: BTreeMap::new(),
             log: Log::default(),
             image: Image::default(),
@@ -164,6 +171,10 @@ impl World {
 
     fn any_node(&mut self) -> NodeId {
         NodeId(1 + u32::try_from(self.pick(self.hosts.len())).unwrap())
+    }
+
+    fn zone(&self, node: NodeId) -> Option<char> {
+        self.zones.chars().nth(usize::try_from(node.0 - 1).unwrap())
     }
 
     fn empty_disk(&mut self) -> DiskId {
@@ -224,7 +235,8 @@ impl World {
     fn register(&mut self, node: NodeId) {
         let Host { logs: disk, incarnation, .. } = self.hosts[&node];
         let (incarnation, cluster) = (Incarnation(incarnation), member(node, disk).at);
-        let register = RegisterNode { node, incarnation, disk, cluster, ..RegisterNode::default() };
+        let rack = self.zone(node).filter(|_| self.planted != Planted::HidesZones).map(String::from);
+        let register = RegisterNode { node, incarnation, disk, cluster, rack, ..RegisterNode::default() };
         if !self.is_registered(node) && self.apply(Command::RegisterNode(register)).is_err() {
             return self.crash(node);
         }
@@ -254,8 +266,14 @@ impl World {
         call: impl FnOnce(&mut MembershipManager, MembershipContext<'_>) -> T,
     ) -> Option<T> {
         let log = self.state_for(node);
+        let mut image = self.image.clone();
+        if self.planted == Planted::CopiesSeemWhole {
+            let mut state = image.topic_by_id(TOPIC).unwrap().partitions[0].clone();
+            state.elr = state.replicas.iter().copied().filter(|node| !state.isr.contains(node)).collect();
+            image.put_partitions(TOPIC, vec![(0, state)]);
+        }
         let roster = self.hosts.get_mut(&node)?.roster.as_mut()?;
-        Some(call(roster, MembershipContext { now: self.now, log: &log, image: &self.image }))
+        Some(call(roster, MembershipContext { now: self.now, log: &log, image: &image }))
     }
 
     fn tell(&mut self, node: NodeId, input: Input) -> Result<(), Broken> {
@@ -410,6 +428,12 @@ impl World {
             4 if self.one_in(2) => self.ask(Change::Remove(node))?,
             5 if self.one_in(3) => self.ask(Change::RemoveByForce(node))?,
             6..12 if !self.is_slow => self.ask(Change::Replace(node))?,
+            6 if self.zone(node).is_some()
+                && self.log.leader.is_some_and(|it| self.zone(it) != self.zone(node)) =>
+            {
+                let beside = self.hosts.keys().copied().filter(|other| self.zone(*other) == self.zone(node));
+                Vec::from_iter(beside).into_iter().for_each(|other| self.crash(other));
+            }
             _ => {}
         }
         Ok(())
@@ -531,6 +555,31 @@ fn a_node_that_registered_while_it_was_taken_out_is_fenced() {
 }
 
 #[test]
+fn force_never_removes_the_last_node_with_all_records() {
+    let [leader, other, copying, first, second] = [1, 2, 3, 4, 5].map(NodeId);
+    let remove_both = |planted| {
+        let mut world = World { is_quiet: true, ..World::new(2, planted) };
+        [first, second].into_iter().for_each(|node| world.record(node, NodeChange::Fence).unwrap());
+        let mut state = world.image.topic_by_id(TOPIC).unwrap().partitions[0].clone();
+        (state.replicas, state.leader) = (vec![first, second, copying], None);
+        (state.isr, state.elr) = (Vec::new(), vec![first, second]);
+        world.image.put_partitions(TOPIC, vec![(0, state)]);
+        world.log.elect(leader, world.now);
+        world.log.heartbeat(&[leader, other, copying].into(), leader, world.now);
+        for node in [first, second] {
+            world.ask(Change::RemoveByForce(node))?;
+            while let Some(job) = world.jobs.pop() {
+                world.finish(job)?;
+                world.tell(leader, Input::Look)?;
+            }
+        }
+        Ok(Vec::from_iter(world.log.members.into_keys()))
+    };
+    assert_eq!(remove_both(Planted::Nothing), Ok(vec![leader, other, copying, second]));
+    assert_eq!(remove_both(Planted::CopiesSeemWhole), Err(Broken::HolderRemoved));
+}
+
+#[test]
 fn each_check_finds_a_planted_bug() {
     for (planted, broken) in [
         (Planted::AdmitsAnyDisk, Broken::ForgottenVotes),
@@ -540,6 +589,7 @@ fn each_check_finds_a_planted_bug() {
         (Planted::UnheardSeemHeard, Broken::FalseAnswer),
         (Planted::DropsAnswers, Broken::Unanswered),
         (Planted::HidesFailures, Broken::Unsettled),
+        (Planted::HidesZones, Broken::ZoneMajority),
     ] {
         let seed = (0..300).find(|seed| World::new(*seed, planted).run() == Err(broken));
         println!("{planted:?}: seed {}", seed.unwrap_or_else(|| panic!("{planted:?} goes unseen")));
