@@ -85,9 +85,10 @@ pub struct UsersScenario {
     pub is_calm: bool,
 }
 
+/// Whether the seed has such a run. Every ninth of the swarm has.
 pub fn is_users_seed(seed: u64) -> bool {
     let is_swarm = (SWARM_FROM..BALANCING_SEEDS.start).contains(&seed);
-    USER_SEEDS.contains(&seed) || (is_swarm && Rng::new(seed, "share of users", 0).chance(125))
+    USER_SEEDS.contains(&seed) || (is_swarm && seed.is_multiple_of(9))
 }
 
 pub fn of_seed(seed: u64, features: Features) -> Config {
