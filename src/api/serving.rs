@@ -381,6 +381,7 @@ impl OnCores {
             protocols: listening.collect(),
             host: Some(Arc::new(make_host)),
             has_resident: waiting.is_some(),
+            services: self.services.keys().cloned().collect(),
         };
         Ok((extensions, waiting, hosts))
     }
@@ -402,30 +403,29 @@ impl OnCores {
             env.io();
         }
         hosts.start(env, node.addresses.protocols.iter().map(SocketAddr::port).collect());
+        let once_ready = |topic: &Topic| {
+            let (topic, cluster, mut ready, env) =
+                (topic.clone(), config.cluster.clone(), node.ready.clone(), Arc::clone(env));
+            async move {
+                ready.wait_for(|ready| *ready).await.ok()?;
+                Some((service::replicated(topic, &cluster, &env.image()), env))
+            }
+        };
         for topic in &self.topics {
-            let topic = service::replicated(topic.clone(), &config.cluster);
-            let (mut ready, create) =
-                (node.ready.clone(), super::topic_changes::create_declared(Arc::clone(env), topic));
+            let ready = once_ready(topic);
             env.spawn(async move {
-                if ready.wait_for(|ready| *ready).await.is_ok() {
-                    create.await;
+                if let Some((topic, env)) = ready.await {
+                    super::topic_changes::create_declared(env, topic).await;
                 }
             });
         }
         let create = |(name, (topic, _)): (&String, &(Topic, _))| {
             let (outcome, seen) =
                 watch::channel(Err(Error::new(ErrorKind::NotAvailable, "the node is not ready yet")));
-            let (mut ready, create) = (
-                node.ready.clone(),
-                service::create(
-                    Arc::clone(env),
-                    service::replicated(topic.clone(), &config.cluster),
-                    outcome,
-                ),
-            );
+            let ready = once_ready(topic);
             env.spawn(async move {
-                if ready.wait_for(|ready| *ready).await.is_ok() {
-                    create.await;
+                if let Some((topic, env)) = ready.await {
+                    service::create(env, topic, outcome).await;
                 }
             });
             (name.clone(), seen)

@@ -14,11 +14,13 @@ use super::output::{CommandResults, pretty, print, printable, refused};
 use super::serve::{Overrides, load_or_refuse, with_file};
 use super::supervisor_command::SupervisorCommand;
 use super::values::key_and_value;
+use crate::config::declared::{Authority, authority_of};
 use crate::config::reload::{ConfigDifference, effective};
 use crate::config::{Memory, memory_limit, render_effective, render_reference};
 use crate::error::{ExitStatus, Failure};
 use crate::runtime::boot::{check_files, plan_cores};
 use crate::runtime::io_backend::{IoStatus, executors_of};
+use crate::runtime::mismatches::Mismatch;
 
 /// The subcommands of `highwater config`.
 #[derive(Debug, Subcommand)]
@@ -30,7 +32,7 @@ pub enum ConfigCommand {
     Check(CheckArgs),
     /// Print a commented configuration with every key at its default
     ShowDefault,
-    /// Show what a reload or a restart would change on each running node
+    /// Show what a reload or a restart would change on each running node, and in which keys the nodes differ
     Diff(NodesArgs),
     /// Make running nodes reload their configuration, as SIGHUP does for a single node
     Reload(NodesArgs),
@@ -83,7 +85,10 @@ impl ConfigCommand {
         match self {
             Self::ShowDefault => print(out, &render_reference()),
             Self::Check(args) => print(out, &check(args)?),
-            Self::Diff(nodes) => nodes.run(&SupervisorCommand::Diff, "a reload applies it", out),
+            Self::Diff(nodes) => {
+                let compared = nodes.run(&SupervisorCommand::Diff, "a reload applies it", out);
+                nodes.print_mismatches(out).and(compared)
+            }
             Self::Reload(nodes) => nodes.run(&SupervisorCommand::Reload, "applied", out),
             Self::Set { settings, nodes } => nodes.run(
                 &SupervisorCommand::Set(settings.clone()),
@@ -95,6 +100,18 @@ impl ConfigCommand {
 }
 
 impl NodesArgs {
+    /// Prints the keys whose values on the running nodes are not those that the cluster uses.
+    fn print_mismatches(&self, out: &mut dyn Write) -> Result<(), Failure> {
+        if self.admin.json {
+            return Ok(());
+        }
+        // An older release has no such route.
+        let all: Vec<Mismatch> = self.admin.get("/cluster/mismatches").unwrap_or_default();
+        let is_shown =
+            |it: &&Mismatch| it.key.is_some() && self.node.is_none_or(|id| it.nodes.contains(&NodeId(id)));
+        print(out, &String::from_iter(all.iter().filter(is_shown).map(|it| printable(&it.summary()) + "\n")))
+    }
+
     /// Sends a request to the selected nodes, and prints the changed configuration keys that each node reports. Each
     /// key is labeled either "needs a restart" or with the text in `live`.
     fn run(&self, command: &SupervisorCommand, live: &str, out: &mut dyn Write) -> Result<(), Failure> {
@@ -112,7 +129,12 @@ impl NodesArgs {
         let mut outcome = CommandResults::new(self.admin.json);
         for (node, answer) in answers {
             let line = |it: &ConfigDifference| {
-                let effect = if it.needs_restart { "needs a restart" } else { live };
+                let effect = match authority_of(&it.key) {
+                    Authority::Members => "needs a restart, and counts once all nodes run with it".into(),
+                    Authority::RunningNodes => format!("{live}, and counts once all running nodes have it"),
+                    Authority::EachNode if it.needs_restart => "needs a restart".into(),
+                    Authority::EachNode => live.to_owned(),
+                };
                 printable(&format!("node {node}: {}: {} -> {} ({effect})", it.key, it.old, it.new))
             };
             match answer {

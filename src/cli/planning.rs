@@ -11,7 +11,7 @@ use super::AdminArgs;
 use super::moves::{PartitionMove, layout};
 use super::output::{printable, refused};
 use super::progress::step;
-use crate::control::balancing::{BalancePlan, ClusterLoads, Goal, plan};
+use crate::control::balancing::{BalancePlan, ClusterLoads, Goal, plan_with};
 use crate::error::Failure;
 use crate::metadata::image::{Image, NodeInfo, PartitionState, Topic};
 use crate::net::body::open;
@@ -32,7 +32,11 @@ impl LayoutPlan {
             step("not all nodes report their load, so the plan counts replicas instead of bytes");
         }
         let image = image_of(&layout);
-        let plan = plan(&image, &loads.unwrap_or_default(), layout.placement.rack_aware, goal);
+        let can_serve = |node, topic: &Topic| {
+            layout.unable.get(&*topic.name).is_none_or(|unable| !unable.contains(&node))
+        };
+        let plan =
+            plan_with(&image, &loads.unwrap_or_default(), layout.placement.rack_aware, goal, &can_serve);
         Ok(Self { obstacles: plan.obstacles(&image), layout, plan })
     }
 

@@ -214,6 +214,11 @@ impl<'a> Supervisor<'a> {
         }
         // The file may have keys that only the installed program knows.
         let config = self.load().unwrap_or_else(|_| self.running.clone());
+        if let Some(max) = config.cluster.feature_level_max.filter(|max| *max < level.into()) {
+            return Err(format!(
+                "`cluster.feature_level_max` is {max}, but the cluster already uses feature level {level}: raise it"
+            ));
+        }
         self.checked_secrets(&config)?;
         Certificates::load(&config, 0)?;
         let version = run_program(vec!["version".into(), "--json".into()]).await?;

@@ -19,6 +19,8 @@ mod clients;
 mod compat;
 mod components;
 mod cores;
+#[cfg(feature = "node")]
+pub(crate) mod declared;
 mod forming;
 mod host;
 mod host_name;
@@ -97,6 +99,8 @@ pub use yaml::FILE_BYTES_MAX;
 
 pub use crate::control::Reservation;
 use crate::metadata::image::Endpoint;
+#[cfg(feature = "node")]
+use crate::metadata::image::FeatureLevel;
 use crate::metadata::placement::Placement;
 
 // The names that released versions have for these types.
@@ -208,6 +212,18 @@ pub struct Cluster {
     pub placement: Placement,
     /// How replicas and leaderships move between nodes by themselves.
     pub balancer: BalancerConfig,
+    /// The highest feature level that the node admits, to keep the way back to an older release open. `None` means all
+    /// that this release supports.
+    pub feature_level_max: Option<u32>,
+}
+
+#[cfg(feature = "node")]
+impl Cluster {
+    /// Returns the feature level with which the node registers.
+    pub(crate) fn feature_level(&self) -> FeatureLevel {
+        let max = self.feature_level_max.and_then(|max| u16::try_from(max).ok());
+        max.map_or(FeatureLevel::HIGHEST, FeatureLevel).min(FeatureLevel::HIGHEST)
+    }
 }
 
 /// Highest node id. With `routing: core`, each shard is advertised with the broker id `node_id * 1024 + shard`.
@@ -609,6 +625,7 @@ impl Default for Config {
                 },
                 placement: Placement::default(),
                 balancer: BalancerConfig::default(),
+                feature_level_max: None,
             },
             security: Security {
                 cluster_secret: None,

@@ -103,7 +103,7 @@ impl ReplicaRefill {
         let placement_input = PlacementInput::new(image);
         let (mut topics, mut bytes, mut count) = (Vec::new(), 8, 0);
         for topic in image.topics_from(first) {
-            for new in self.of_topic(topic, &placement_input, placement) {
+            for new in self.of_topic(topic, image, &placement_input, placement) {
                 let new = ReassignTopic { topic: topic.id, partitions: vec![new] };
                 if count >= ENTRY_PARTITIONS_MAX || bytes + new.weight() > bytes_max {
                     // Partitions that were reassigned are skipped, so a
@@ -121,6 +121,7 @@ impl ReplicaRefill {
     fn of_topic(
         &self,
         topic: &Topic,
+        image: &Image,
         placement_input: &PlacementInput,
         placement: &Placement,
     ) -> Vec<NewReplicas> {
@@ -144,8 +145,9 @@ impl ReplicaRefill {
             .map(|(index, state)| (topic.partition_id(index), staying(state)).into())
             .collect();
         // Without a node that could take the replicas, they all stay.
-        let refilled = placement
-            .refill(&placement_input.nodes, &placement_input.load, &placed, &self.gone)
+        let refilled = image
+            .agreed_placement(*placement)
+            .refill(&placement_input.able_nodes(topic, image), &placement_input.load, &placed, &self.gone)
             .unwrap_or_default();
         let has_new =
             |before: &Placed, after: &[NodeId]| after.iter().any(|id| !before.replicas.contains(id));

@@ -25,6 +25,8 @@ pub const OFFSETS_RETENTION_MS: &str = "offsets.retention.ms";
 pub const TRANSACTIONAL_ID_EXPIRY_MS: &str = "transactional.id.expiration.ms";
 /// The number of voters of the metadata log, or `auto`.
 pub const VOTERS: &str = "cluster.raft.voters";
+/// What an acknowledgement waits for.
+pub const DURABILITY: &str = "highwater.durability";
 /// How long a partition remembers an idle producer.
 pub const PRODUCER_ID_EXPIRY_MS: &str = "producer.id.expiration.ms";
 /// Whether a topic is created when a client first asks for it.
@@ -158,9 +160,11 @@ impl Image {
             let (agreed, outranking) = (self.agreed(name)?, self.cluster_config.get(name));
             let in_force = outranking.map_or(agreed, String::as_str);
             let files = self.declarations.values(name);
-            // A file that leaves a setting to Kafka's tools does not contradict them.
+            // A file that leaves a setting to Kafka's tools does not contradict them. But an older release may have stored
+            // `replicated` there, which a file cannot take back.
+            let may_defer = outranking.is_some() && name != DURABILITY;
             let differs = |value: &str| {
-                value != in_force && (outranking.is_none() || topic_config::built_in(name) != Some(value))
+                value != in_force && !(may_defer && topic_config::built_in(name) == Some(value))
             };
             let nodes: Vec<(NodeId, String)> = files
                 .iter()
@@ -176,7 +180,9 @@ impl Image {
                 nodes,
             })
         };
-        self.declarations.names().into_iter().filter_map(of_name).collect()
+        let mut names = self.declarations.names();
+        names.insert(DURABILITY);
+        names.into_iter().filter_map(of_name).collect()
     }
 
     /// Whether the node has all that the topic needs. A node that has declared nothing counts as having it.
@@ -220,7 +226,7 @@ pub(crate) fn value_in<'a>(settings: &'a BTreeMap<String, String>, name: &str) -
 /// Returns that value of a setting under which a topic keeps and promises most.
 pub(crate) fn keeping_most<'a>(name: &str, values: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let rank = |value: &str| match (name, value) {
-        ("highwater.durability", "fsync") | ("unclean.leader.election.enable", "false") => 1.0,
+        (DURABILITY, "fsync") | ("unclean.leader.election.enable", "false") => 1.0,
         // Compaction alone keeps each key for ever, and both policies together remove most.
         ("cleanup.policy", "compact") => 2.0,
         ("cleanup.policy", "delete") => 1.0,

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use highwater_shards::ids::{LeaderEpoch, NodeId, PartitionId, PartitionIndex};
+use highwater_shards::ids::{LeaderEpoch, NodeId, PartitionId, PartitionIndex, TopicId};
 
 use crate::image::{FeatureLevel, Image, Topic};
 use crate::request::NewTopic;
@@ -28,9 +28,17 @@ pub fn is_internal(topic: &str) -> bool {
     topic == OFFSETS_TOPIC || topic == TRANSACTIONS_TOPIC || crate::queues::is_ledger(topic)
 }
 
-/// Returns the request that creates the internal topic `name` on first use.
+/// Returns the request that creates the internal topic `name` on first use. Nodes that are down count for its replicas.
 pub fn new_internal_topic(name: &str, image: &Image) -> NewTopic {
-    let nodes = image.nodes.values().filter(|node| node.takes_replicas()).count();
+    let draft = Topic {
+        id: TopicId::default(),
+        name: name.into(),
+        partitions: Default::default(),
+        config: Arc::default(),
+    };
+    let able =
+        image.nodes.values().filter(|node| node.takes_replicas_when_up() && image.can_serve(node.id, &draft));
+    let nodes = able.count();
     let setting = |name: &str, value: &str| (name.to_owned(), Some(value.to_owned()));
     let mut config = vec![setting("cleanup.policy", "compact"), setting("segment.bytes", "16777216")];
     if name == TRANSACTIONS_TOPIC {
@@ -109,6 +117,25 @@ impl Slot {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::image::{DiskId, NodeInfo};
+
+    #[test]
+    fn a_node_that_is_down_counts_for_the_replicas_of_internal_topics_unless_it_is_gone_for_good() {
+        let replicas = |third: NodeInfo| {
+            let mut image = Image::default();
+            for (id, info) in (1..).map(NodeId).zip([NodeInfo::default(), NodeInfo::default(), third]) {
+                image.nodes.insert(id, Arc::new(NodeInfo { id, ..info }));
+            }
+            [OFFSETS_TOPIC, TRANSACTIONS_TOPIC]
+                .map(|name| new_internal_topic(name, &image).replication_factor)
+        };
+        assert_eq!(replicas(NodeInfo { fenced: true, ..NodeInfo::default() }), [Some(3); 2]);
+        assert_eq!(replicas(NodeInfo { stopping: true, ..NodeInfo::default() }), [Some(3); 2]);
+        assert_eq!(
+            replicas(NodeInfo { fenced: true, disk: DiskId::NONE, ..NodeInfo::default() }),
+            [Some(2); 2]
+        );
+    }
 
     #[test]
     fn a_group_has_the_slot_that_kafka_gives_it() {

@@ -39,7 +39,7 @@ use crate::control::lease::LeaseDurations;
 use crate::control::{Control, ControlConfig, Reservations};
 use crate::error::{ExitStatus, Failure};
 use crate::metadata::command::RegisterNode;
-use crate::metadata::image::{self, Capabilities, Endpoint, Image};
+use crate::metadata::image::{Capabilities, Endpoint, Image};
 use crate::raft::{self, RaftConfig};
 use crate::runtime::fronts::{Protocol, ShardExtensions};
 use crate::store::Identity;
@@ -258,9 +258,11 @@ pub(crate) fn boot_extended(
         capabilities: Capabilities { voter: roles.voter, leader: roles.leader, replica: roles.replica },
         cluster: cluster.member.at.clone(),
         clean_stop: opened.identity.clean_stop,
-        feature_level: image::FeatureLevel::HIGHEST,
+        feature_level: config.cluster.feature_level(),
         ..RegisterNode::default()
     };
+    let mut declaration = config.declaration();
+    declaration.services.clone_from(&extensions.services);
     let control = Control::new(
         ControlConfig {
             register,
@@ -283,7 +285,8 @@ pub(crate) fn boot_extended(
     .with_transactional_id_expiry(config.cluster.client_limits.transactional_id_expiration)
     .with_session_max(config.cluster.client_limits.session_timeout_max)
     .with_session_min(config.cluster.groups.session_timeout_min)
-    .with_consumer_session(config.cluster.groups.consumer_session_timeout);
+    .with_consumer_session(config.cluster.groups.consumer_session_timeout)
+    .with_declaration(declaration, config.cluster.mode == Mode::Standalone);
     let (ready_sender, ready) = watch::channel(false);
     // A program may start the next node when this channel closes, so it stays open until all ports and files are free.
     let until_ended = ready_sender.clone();

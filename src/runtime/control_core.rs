@@ -114,6 +114,7 @@ pub(super) fn run(
         #[cfg(feature = "tls")]
         cluster.use_certificate(&core.certificates);
         core.certificates.start_reloading();
+        tokio::spawn(super::mismatches::log_changes(core.images.subscribe(), core.ready.subscribe()));
         #[cfg(feature = "metrics")]
         if let Some((listener, commands)) = admin {
             let listener = tokio::net::TcpListener::from_std(listener).map_err(|error| failed(&error))?;
@@ -552,6 +553,7 @@ impl ControlLoop {
         match command {
             Command::Request { request, reply } => self.on_request(request, reply)?,
             Command::Snapshot { reply } => self.ask_stats(reply),
+            Command::OtherClusters { reply } => drop(reply.send(self.cluster.other_clusters(clock::now()))),
             Command::Cluster { change, reply } => {
                 let reply = Box::new(move |changed| {
                     // The requester may be gone.
@@ -589,6 +591,10 @@ impl ControlLoop {
                 for shard in (0..).map(ShardId).take(shards) {
                     self.send_to_shard(shard, ToDriver::Control(FromControl::CatchUpLimit(limit)));
                 }
+                let reloaded =
+                    config.cluster.balancer.declared().map(|(name, value)| (name.to_owned(), value));
+                self.core.control.change_declaration(|own| own.settings.extend(reloaded));
+                self.handle(Input::Timeout)?;
                 let _ = reply.send(());
             }
             Command::Repair { directives, reply } => {

@@ -30,6 +30,8 @@ pub(crate) struct ShardExtensions {
     /// Makes the host of services, queues and residents, on each shard's thread.
     pub host: Option<Arc<dyn Fn(ShardId) -> ShardHost + Send + Sync>>,
     pub has_resident: bool,
+    /// The names of the services that the host runs.
+    pub services: std::collections::BTreeSet<String>,
 }
 
 impl ShardExtensions {

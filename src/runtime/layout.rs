@@ -19,6 +19,9 @@ pub struct ClusterLayout {
     /// Whether the metadata tells the planner's moves from a person's.
     #[serde(default)]
     pub has_pins: bool,
+    /// The nodes that cannot serve a topic, by its name. It is empty if only moving partitions are listed.
+    #[serde(default)]
+    pub unable: BTreeMap<String, Vec<NodeId>>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -45,6 +48,9 @@ pub struct PartitionLayout {
     pub removing: Vec<NodeId>,
     #[serde(default)]
     pub is_pinned: bool,
+    /// Whether the leader is draining, to pass the lead on or to drop replicas.
+    #[serde(default)]
+    pub is_draining: bool,
 }
 
 impl ClusterLayout {
@@ -66,9 +72,14 @@ impl ClusterLayout {
             )
         });
         let has_pins = image.feature_level >= FeatureLevel::BALANCE;
-        let mut layout =
-            Self { placement, nodes: nodes.collect(), partitions: Vec::new(), under_replicated: 0, has_pins };
+        let (nodes, partitions, unable) = (nodes.collect(), Vec::new(), BTreeMap::new());
+        let mut layout = Self { placement, nodes, partitions, under_replicated: 0, has_pins, unable };
         for topic in image.topics() {
+            let unable = image.nodes.keys().filter(|node| !only_moving && !image.can_serve(**node, topic));
+            let unable = Vec::from_iter(unable.copied());
+            if !unable.is_empty() {
+                layout.unable.insert(topic.name.to_string(), unable);
+            }
             for (partition, state) in (0..).zip(&topic.partitions) {
                 let id = topic.partition_id(PartitionIndex(partition));
                 let is_extra = |node| state.adding.contains(node) && image.balance.is_moving(id);
@@ -91,6 +102,7 @@ impl ClusterLayout {
                         adding: state.adding.clone(),
                         removing: state.removing.clone(),
                         is_pinned: image.balance.pinned.contains(&id),
+                        is_draining: image.succession(id).is_some(),
                     });
                 }
             }

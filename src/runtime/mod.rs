@@ -40,6 +40,8 @@ mod loop_stats;
 mod metadata_files;
 #[cfg(feature = "metrics")]
 pub(crate) mod metrics;
+#[cfg(feature = "node")]
+pub(crate) mod mismatches;
 #[cfg(feature = "metrics")]
 mod no_report;
 #[cfg(feature = "node")]

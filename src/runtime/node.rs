@@ -106,6 +106,9 @@ pub enum Command {
     /// Asks the controller for the sizes and rates of all partitions. There is no reply if it does not answer.
     #[doc(hidden)]
     Loads { reply: oneshot::Sender<crate::control::balancing::ClusterLoads> },
+    /// Asks for the other clusters that this node has met lately.
+    #[doc(hidden)]
+    OtherClusters { reply: oneshot::Sender<Vec<crate::control::forming::OtherCluster>> },
     /// Reads the cluster's secrets again, and uses them from now on.
     ReloadSecrets {
         /// The settings that say where to read the secrets from.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use highwater_shards::handoff::{HandoffNote, ShardPlacements};
 use highwater_shards::ids::{PartitionId, ShardId};
@@ -19,6 +20,7 @@ use super::fronts::{Fronts, ShardExtensions};
 use super::{NodeError, data_dir_reader, listeners};
 use crate::config::{Config, CorePlan, Memory, memory_limit};
 use crate::kafka::{Kafka, KafkaConfig};
+use crate::metadata::declarations::PRODUCER_ID_EXPIRY_MS;
 use crate::metadata::image::Image;
 
 /// Maximum number of requests in flight per connection.
@@ -141,6 +143,9 @@ pub(super) fn shard_setups(
                     .with_homes(homes)
                     .with_moves(moves_partitions, moves_clients)
                     .with_producer_expiry(producer_expiry)
+                    .with_agreed_producer_expiry(|view| {
+                        view.agreed_as(PRODUCER_ID_EXPIRY_MS).map(Duration::from_millis)
+                    })
                     .with_repair(scrub_interval)
                     .with_fairness(fairness)
                     .within(memory.of_connections())

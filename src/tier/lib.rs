@@ -161,7 +161,7 @@ pub struct Settings {
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct Safeguards {
-    /// How long an object stays after the decision to delete it.
+    /// How long an object stays after the decision to delete it, until the nodes have agreed on that.
     pub delete_delay: Duration,
     /// With 0, the scrub only compares listings.
     pub scrub_bytes_per_second: u64,

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use highwater_metadata::declarations::DELETE_DELAY_MS;
 use highwater_metadata::tiers::{Folder, Span};
 
 use crate::format::{ObjectFooter, folder_name, parse_name};
@@ -66,7 +67,8 @@ impl<W: World> Tier<W> {
     /// Returns the position of the first generation to keep, of `all` from the oldest on. It was the latest when the
     /// delay of deletions began, or is older. `None` means that there is no such generation yet.
     pub(crate) fn oldest_kept(&self, all: &[Listed]) -> Option<usize> {
-        let delay_ms = self.safeguards.delete_delay.as_millis() as i64;
+        let agreed_ms = self.world.image().agreed_as(DELETE_DELAY_MS);
+        let delay_ms = agreed_ms.unwrap_or(self.safeguards.delete_delay.as_millis() as i64);
         let is_aged =
             |of: &Listed| delay_ms == 0 || of.modified_ms.saturating_add(delay_ms) <= self.world.wall_ms();
         all[..all.len().saturating_sub(GENERATIONS - 1)].iter().rposition(is_aged)

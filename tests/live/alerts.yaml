@@ -7,6 +7,8 @@ tests:
       - { series: 'up{job="c",instance="n"}', values: 1x10 0x60 }
       - { series: 'highwater_build_info{job="c",instance="n"}', values: 1x10 }
       - { series: 'highwater_nodes_fenced{job="c",instance="n"}', values: 0x10 1x60 }
+      - { series: 'highwater_node_cannot_serve{job="c",instance="n",node="1"}', values: _x11 1x59 }
+      - { series: 'highwater_setting_differs{job="c",instance="n",node="1",key="k"}', values: _x11 1x59 }
       - { series: 'highwater_ready{job="c",instance="n"}', values: 1x10 0x60 }
       - { series: 'highwater_metadata_has_leader{job="c",instance="n"}', values: 1x10 0x60 }
       - { series: 'highwater_shard_up{job="c",instance="n"}', values: 1x10 0x60 }
@@ -42,6 +44,8 @@ tests:
           - { labels: '{alertname="HighwaterNodeDown"}', value: 1 }
           - { labels: '{alertname="HighwaterNodeFenced"}', value: 1 }
           - { labels: '{alertname="HighwaterNodeNotReady"}', value: 1 }
+          - { labels: '{alertname="HighwaterNodeCannotServe"}', value: 1 }
+          - { labels: '{alertname="HighwaterSettingDiffers"}', value: 1 }
           - { labels: '{alertname="HighwaterNoController"}', value: 1 }
           - { labels: '{alertname="HighwaterCoreStuck"}', value: 1 }
           - { labels: '{alertname="HighwaterPartitionsOffline"}', value: 1 }

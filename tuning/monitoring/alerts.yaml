@@ -23,6 +23,20 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} serves no clients."
           description: "Its route /readyz says what it waits for."
+      - alert: HighwaterNodeCannotServe
+        expr: max by (job, node) (highwater_node_cannot_serve) > 0
+        for: 10m
+        labels: { severity: critical }
+        annotations:
+          summary: "Node {{ $labels.node }} has replicas that it cannot serve."
+          description: "`highwater cluster status` says what it lacks. Restart it with the settings and the program of the others."
+      - alert: HighwaterSettingDiffers
+        expr: max by (job, node, key) (highwater_setting_differs) > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.key }} in the file of node {{ $labels.node }} is not the cluster's."
+          description: "`highwater cluster status` shows the values, and how to make them agree."
       - alert: HighwaterNoController
         expr: max by (job) (highwater_metadata_has_leader) == 0
         for: 1m

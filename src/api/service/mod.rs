@@ -69,6 +69,7 @@ use super::handle_env::{CHANGE_TIMEOUT, HandleEnv};
 use super::topic::Topic;
 use crate::config::{Cluster, Mode};
 use crate::handle::{Error, ErrorKind, Result};
+use crate::metadata::declarations::REPLICATION_FACTOR;
 use crate::metadata::image::{FeatureLevel, Image};
 use crate::metadata::request::{NewTopic, Request};
 use crate::metadata::services::{Purpose, snapshots_of};
@@ -98,11 +99,12 @@ pub(super) fn check_ordinary(topic: &crate::metadata::image::Topic) -> Result<()
 }
 
 /// Returns the topic with replicas, if it names none: three in a cluster that has as many founders.
-pub(super) fn replicated(Topic(mut log): Topic, cluster: &Cluster) -> Topic {
+pub(super) fn replicated(Topic(mut log): Topic, cluster: &Cluster, image: &Image) -> Topic {
     // A node may leave itself out of its seeds.
     let others = cluster.seeds.iter().filter(|seed| **seed != cluster.cluster_advertised()).count();
     let founders = if cluster.mode == Mode::Cluster { (1 + others).min(3) } else { 1 };
-    let usual = u16::try_from(cluster.topic_defaults.replication_factor).unwrap_or(u16::MAX);
+    let own = u16::try_from(cluster.topic_defaults.replication_factor).unwrap_or(u16::MAX);
+    let usual = image.agreed_as(REPLICATION_FACTOR).unwrap_or(own);
     log.replication_factor.get_or_insert(usual.max(founders as u16));
     Topic(log)
 }
@@ -223,7 +225,7 @@ mod tests {
             let mut cluster = crate::Config::default().cluster;
             (cluster.mode, cluster.cluster_addr) = (Mode::Cluster, at(1));
             cluster.seeds = hosts.iter().map(|host| at(*host).into()).collect();
-            replicated(Topic::new("sums"), &cluster).0.replication_factor.unwrap()
+            replicated(Topic::new("sums"), &cluster, &Image::default()).0.replication_factor.unwrap()
         };
         assert_eq!([&[1][..], &[1, 2], &[1, 2, 3], &[2, 3], &[2, 3, 4]].map(replicas), [1, 2, 3, 3, 3]);
     }

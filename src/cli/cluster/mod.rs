@@ -23,9 +23,10 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::cli::admin::{AdminApi, AdminHttpClient, change, report};
-use crate::cli::output::{count, pretty, print};
+use crate::cli::output::{count, pretty, print, printable};
 use crate::cli::{AdminArgs, ClusterCommand, damage, set_aside};
 use crate::error::Failure;
+use crate::runtime::mismatches::Mismatch;
 use status::ClusterStatus;
 
 impl ClusterCommand {
@@ -78,6 +79,10 @@ fn status(node: &mut dyn AdminApi, args: &AdminArgs, out: &mut dyn Write) -> Res
             text += &balancer::render(&balance);
             value["balance"] = json!(balance);
         }
+    }
+    if let Some(mismatches) = get_if_available::<Vec<Mismatch>>(node, "/cluster/mismatches") {
+        text.extend(mismatches.iter().map(|mismatch| printable(&mismatch.summary()) + "\n"));
+        value["mismatches"] = json!(mismatches);
     }
     if let Ok(Some(survey)) = damage::fetch_if_supported(node) {
         if !survey.replicas.is_empty() {

@@ -45,7 +45,8 @@ impl AdminApi for Script {
                 body: json!(self.damage),
             });
         }
-        if ["/cluster/moving", "/cluster/outages", "/cluster/balance"].contains(&path) {
+        if ["/cluster/moving", "/cluster/outages", "/cluster/balance", "/cluster/mismatches"].contains(&path)
+        {
             return Ok(AdminResponse { status: 404, body: Value::Null });
         }
         self.take(path, String::new())

@@ -11,13 +11,26 @@ use crate::client::BlockingClient;
 use crate::config::HostPort;
 use crate::error::{ExitStatus, Failure};
 use crate::runtime::damage::{NoReportReason, RepairAdvice};
+use crate::runtime::mismatches::{Mismatch, MismatchKind};
 use crate::runtime::set_aside::SetAsideInventory;
 
 /// The lowest feature level at which nodes accept operator commands (`/nodes/order`) and serve `/cluster/moving`.
 pub(super) const SUPERVISOR_COMMANDS_LEVEL: u16 = 5;
 
 pub(super) fn run(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure> {
-    let (status, aside) = wait(admin, None, admin.timeout_s.into())?;
+    let (status, aside) = wait(admin.timeout_s.into(), || {
+        let status: ClusterStatus = admin.get("/cluster")?;
+        if let Some(other) = status.other_clusters().next() {
+            return Err(refused(other));
+        }
+        let healthy = check_healthy(admin, status, None)?;
+        // An older release has no such route.
+        let mismatches: Vec<Mismatch> = admin.get("/cluster/mismatches").unwrap_or_default();
+        match mismatches.iter().find(|mismatch| mismatch.kind == MismatchKind::LeadsUnserved) {
+            Some(unserved) => Err(refused(printable(&unserved.summary()))),
+            None => Ok(healthy),
+        }
+    })?;
     let whole = format!("{} up, and all replicas in sync", count(status.nodes.len(), "node"));
     // Waiting does not help here. The status tells scripts that they may restart a node all the same.
     if let Some(first) = aside.folders.first() {
@@ -28,22 +41,19 @@ pub(super) fn run(admin: &AdminArgs, out: &mut dyn Write) -> Result<(), Failure>
 }
 
 /// Waits until a node can be restarted. Records that are set aside do not hold that up, because their files stay.
+/// Nor does another cluster, because correcting the seeds takes a restart.
 pub(super) fn wait_until_healthy(
     admin: &AdminArgs,
     restarted: Option<&BrokerRow>,
     seconds: u64,
 ) -> Result<ClusterStatus, Failure> {
-    Ok(wait(admin, restarted, seconds)?.0)
+    Ok(wait(seconds, || check_healthy(admin, admin.get("/cluster")?, restarted))?.0)
 }
 
-fn wait(
-    admin: &AdminArgs,
-    restarted: Option<&BrokerRow>,
-    seconds: u64,
-) -> Result<(ClusterStatus, SetAsideInventory), Failure> {
+fn wait<T>(seconds: u64, check: impl Fn() -> Result<T, Failure>) -> Result<T, Failure> {
     let mut progress = ProgressLine::new();
     loop {
-        match check_healthy(admin, restarted) {
+        match check() {
             Err(why) if why.status != ExitStatus::Usage && progress.elapsed().as_secs() < seconds => {
                 progress.wait(&format!("waiting: {why}"))
             }
@@ -58,9 +68,9 @@ fn wait(
 /// number has increased.
 fn check_healthy(
     admin: &AdminArgs,
+    status: ClusterStatus,
     restarted: Option<&BrokerRow>,
 ) -> Result<(ClusterStatus, SetAsideInventory), Failure> {
-    let status: ClusterStatus = admin.get("/cluster")?;
     if let Some(why) = &status.forming {
         return Err(refused(format!("in no cluster yet: {}", printable(why))));
     }

@@ -54,10 +54,10 @@ pub struct CreateArgs {
     /// Names of the topics: letters, digits, `.`, `_` and `-`
     #[arg(required = true, value_name = "NAME")]
     pub names: Vec<String>,
-    /// Number of partitions [default: the node's cluster.topic_defaults.partitions]
+    /// Number of partitions [default: cluster.topic_defaults.partitions]
     #[arg(long, short, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i32::MAX as i64))]
     pub partitions: Option<u32>,
-    /// Number of replicas of each partition [default: the node's cluster.topic_defaults.replication_factor]
+    /// Number of replicas of each partition [default: cluster.topic_defaults.replication_factor]
     #[arg(long, short, value_name = "N", value_parser = clap::value_parser!(i16).range(1..))]
     pub replication_factor: Option<i16>,
     /// A setting of the topics, such as max.message.bytes=1048576; may be repeated

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::config::{BalanceMode, Congestion, Transport};
+use crate::metadata::image::FeatureLevel;
 
 impl Keywords for BalanceMode {
     const ALL: &'static [(&'static str, Self)] =
@@ -85,6 +86,15 @@ pub(super) const KEYS: &[ConfigKey] = &[
         [
             "`on`: the controller evens out the nodes, relieves full disks and replaces the replicas of dead nodes. `advise`:",
             "it only shows its plan. `auto`: `on` in a new cluster, `advise` in an upgraded one. The same on all nodes.",
+        ]
+    ),
+    key!(
+        "cluster.feature_level_max",
+        Or("none", count("a feature level", 1, FeatureLevel::HIGHEST.0 as u32)),
+        |c| c.cluster.feature_level_max,
+        [
+            "Keeps the cluster at this feature level or below, and so keeps the way back to an older release open. Set it",
+            "when you upgrade. A node does not start with less than its cluster's level. `none`: all of this release.",
         ]
     ),
     key!(
@@ -238,7 +248,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         |c| c.cluster.client_limits.offsets_retention,
         [
             "How long a group's offsets are kept after its last member has left, such as `40d` (Kafka:",
-            "`offsets.retention.minutes`). The same on all nodes, since any of them may coordinate a group.",
+            "`offsets.retention.minutes`).",
         ]
     ),
     key!(
@@ -316,10 +326,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         "cluster.topic_defaults.min_insync_replicas",
         count("a number", 1, 32),
         |c| c.cluster.topic_defaults.isr_min,
-        [
-            "The fewest in-sync replicas with which acks=all is accepted. The first controller stores this and `durability` as",
-            "cluster-wide defaults. After that, change them as broker defaults with kafka-configs.",
-        ]
+        ["The fewest in-sync replicas with which acks=all is accepted.",]
     ),
     key!(
         "cluster.topic_defaults.durability",

@@ -106,7 +106,10 @@ pub const SECTIONS: &[(&str, &str)] = &[
     ("cluster.replication", "How records get from the leader of a partition to its other replicas."),
     ("cluster.groups", "Consumer groups."),
     ("cluster.swim", "Failure detection by gossip over UDP. The times should be the same on all nodes."),
-    ("cluster.topic_defaults", "What a topic gets when its creator says nothing else."),
+    (
+        "cluster.topic_defaults",
+        "What a topic has unless it sets its own. A change takes effect once all nodes run with it.",
+    ),
     ("cluster.placement", "Where the replicas of new partitions go."),
     ("cluster.balancer", "How replicas move between nodes with `cluster.balance`; the same on all nodes."),
     ("security", "How nodes prove to each other that they belong together, and how clients are protected."),

@@ -2,7 +2,26 @@
 
 use std::time::Duration;
 
+use highwater_metadata::image::Image;
+use highwater_shards::ids::NodeId;
 use serde::{Deserialize, Serialize};
+
+/// The declared name of [`BalancerConfig::mode`].
+#[doc(hidden)]
+pub const MODE: &str = "cluster.balance";
+/// The declared name of [`BalancerConfig::dead_after`].
+#[doc(hidden)]
+pub const DEAD_AFTER_MS: &str = "cluster.balancer.dead_after_ms";
+/// The declared name of [`BalancerConfig::disk_percent_max`].
+#[doc(hidden)]
+pub const DISK_PERCENT_MAX: &str = "cluster.balancer.disk_percent_max";
+
+const MODES: [(&str, Option<BalanceMode>); 4] = [
+    ("auto", None),
+    ("off", Some(BalanceMode::Off)),
+    ("advise", Some(BalanceMode::Advise)),
+    ("on", Some(BalanceMode::On)),
+];
 
 /// What the controller does about uneven, full and dead nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -17,7 +36,8 @@ pub enum BalanceMode {
     On,
 }
 
-/// The key `cluster.balance` and the section `cluster.balancer`. Those of the controller count.
+/// The key `cluster.balance` and the section `cluster.balancer`. The controller sets the pace. What moves changes
+/// only when all running nodes have the same value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct BalancerConfig {
@@ -33,6 +53,38 @@ pub struct BalancerConfig {
     pub moves_max: u32,
     /// How fast a node receives the backlog of these replicas together. `None` means no fixed limit.
     pub bytes_per_second: Option<u64>,
+}
+
+impl BalancerConfig {
+    /// Returns the settings that decide what moves, as a node declares them.
+    #[doc(hidden)]
+    pub fn declared(&self) -> [(&'static str, String); 3] {
+        let (mode, _) = MODES.iter().find(|(_, mode)| *mode == self.mode).expect("every mode has a word");
+        [
+            (MODE, (*mode).to_owned()),
+            (DEAD_AFTER_MS, self.dead_after.map_or("-1".to_owned(), |after| after.as_millis().to_string())),
+            (DISK_PERCENT_MAX, self.disk_percent_max.to_string()),
+        ]
+    }
+
+    /// Returns the settings of node `me`, with the agreed value for each in which another running node differs. Nodes
+    /// that are down have no say, because these settings are how an operator deals with them.
+    pub(super) fn in_force(self, me: NodeId, image: &Image) -> Self {
+        let others = || {
+            let running = image.nodes.values().filter(|node| node.id != me && !node.fenced);
+            running.filter_map(|node| image.declarations.of(node.id))
+        };
+        let [mode, dead_after, disk] = self.declared().map(|(name, own)| {
+            let differs = others().any(|other| other.value(name).is_some_and(|value| value != own));
+            image.agreed(name).filter(|_| differs)
+        });
+        Self {
+            mode: MODES.iter().find(|(word, _)| Some(*word) == mode).map_or(self.mode, |(_, mode)| *mode),
+            dead_after: dead_after.map_or(self.dead_after, |ms| ms.parse().ok().map(Duration::from_millis)),
+            disk_percent_max: disk.and_then(|percent| percent.parse().ok()).unwrap_or(self.disk_percent_max),
+            ..self
+        }
+    }
 }
 
 impl Default for BalancerConfig {

@@ -17,17 +17,18 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use highwater_metadata::balance::{BalanceChange, BalanceMove, MoveReason};
+use highwater_metadata::declarations::RACK_AWARE;
 use highwater_metadata::image::{FeatureLevel, Image, PartitionState};
 use highwater_metadata::request::Refusal;
 use highwater_shards::ids::{NodeId, PartitionId};
 use highwater_shards::time::Instant;
 
 use self::absences::Absences;
-pub use self::config::{BalanceMode, BalancerConfig};
+pub use self::config::{BalanceMode, BalancerConfig, DEAD_AFTER_MS, DISK_PERCENT_MAX, MODE};
 use self::loads::LoadMeter;
 pub use self::loads::{ClusterLoads, LoadReport};
 use self::model::{is_whole, target};
-pub use self::planner::{BalancePlan, Blocker, Goal, NodeTotals, PlannedMove, plan};
+pub use self::planner::{BalancePlan, Blocker, Goal, NodeTotals, PlannedMove, plan, plan_with};
 pub use self::status::{BalancerStatus, ShownMove};
 
 /// Unless it is urgent, a plan is carried out once there has been something to do for this many intervals. So nodes
@@ -46,6 +47,8 @@ const SHOWN_MAX: usize = 20;
 #[derive(Debug)]
 pub struct NodeBalancer {
     me: NodeId,
+    /// The settings in this node's file, and those in force.
+    own_config: BalancerConfig,
     config: BalancerConfig,
     rack_aware: bool,
     absences: Absences,
@@ -81,6 +84,7 @@ impl NodeBalancer {
     pub fn new(me: NodeId, config: BalancerConfig, rack_aware: bool) -> Self {
         Self {
             me,
+            own_config: config,
             config,
             rack_aware,
             absences: Absences::default(),
@@ -98,9 +102,7 @@ impl NodeBalancer {
     }
 
     pub fn configure(&mut self, config: BalancerConfig) {
-        if std::mem::replace(&mut self.config, config) != config {
-            self.drop_plan();
-        }
+        self.own_config = config;
     }
 
     /// Returns whether the driver has to collect the nodes' reports now, for [`Self::handle_reports`].
@@ -112,6 +114,7 @@ impl NodeBalancer {
 
     /// Takes the reports of the nodes that have answered, and plans. This takes long in a large cluster.
     pub fn handle_reports(&mut self, now: Instant, image: &Image, reports: &BTreeMap<NodeId, LoadReport>) {
+        self.follow_config(image);
         let interval = self.config.interval;
         self.meter.handle_reports(now, image, &self.config, reports);
         self.check_assumptions(now, image);
@@ -124,9 +127,10 @@ impl NodeBalancer {
         let mut notes = self.reasons_to_wait(now, image);
         let evens_out = notes.is_empty();
         let goal = Goal::Maintain { dead: &self.assumptions.dead, evens_out, settles: self.is_settling };
+        let rack_aware = image.agreed_as(RACK_AWARE).unwrap_or(self.rack_aware);
         let plan = match self.absences.is_half_down {
             true => BalancePlan::default(),
-            false => plan(image, &self.meter.loads, self.rack_aware, goal),
+            false => plan(image, &self.meter.loads, rack_aware, goal),
         };
         for obstacle in plan.obstacles(image) {
             if !self.notes.contains(&obstacle) {
@@ -211,8 +215,16 @@ impl NodeBalancer {
         })
     }
 
+    fn follow_config(&mut self, image: &Image) {
+        let config = self.own_config.in_force(self.me, image);
+        if std::mem::replace(&mut self.config, config) != config {
+            self.drop_plan();
+        }
+    }
+
     /// Drops a plan that was made for other circumstances.
     fn check_assumptions(&mut self, now: Instant, image: &Image) {
+        self.follow_config(image);
         self.absences.update(now, image);
         if image.controller != Some(self.me) {
             self.meter = LoadMeter::default();
@@ -292,7 +304,8 @@ impl NodeBalancer {
     /// Cancels the moves that cannot or must not go on, and corrects the limits of the others.
     fn review_moves(&mut self, now: Instant, image: &Image) -> Vec<BalanceChange> {
         let mut changes = Vec::new();
-        for (id, moving, state) in own_moves(image) {
+        // A move whose leader is draining has nothing left to copy.
+        for (id, moving, state) in own_moves(image).filter(|(id, ..)| image.succession(*id).is_none()) {
             let (rate, wanted) =
                 (moving.bytes_per_second.unwrap_or(0), self.throttle_rate_of(id).unwrap_or(0));
             if let Some(why) = self.reason_to_cancel(now, image, id, state) {
@@ -322,10 +335,12 @@ impl NodeBalancer {
         };
         let is_pinned =
             image.balance.pinned.contains(&id) && !image.balance.moves[&id].reason.overrides_pin();
+        let topic = image.topic_by_id(id.topic)?;
         state.adding.iter().filter(|node| !state.isr.contains(node)).find_map(|&node| match node {
             _ if !self.assumptions.may_start_moves => Some("balancing was stopped".into()),
             _ if is_pinned => Some("the partition was pinned".into()),
             _ if self.meter.loads.damaged.contains(&id) => Some("a replica is damaged".into()),
+            _ if !image.can_serve(node, topic) => Some(format!("node {node} cannot serve the topic")),
             _ if is_lost(node) || image.is_drained(node) => Some(format!("node {node} is down or drained")),
             _ => self.assumptions.full.contains(&node).then(|| MoveReason::DiskFull(node).to_string()),
         })
@@ -346,7 +361,7 @@ impl NodeBalancer {
                     false
                 }
                 MoveReason::Dead(_) => state.leader.is_some() && !state.is_reassigned(),
-                _ => is_whole(state),
+                _ => is_whole(state) && image.succession(planned.partition).is_none(),
             };
             let Some(state) = image.partition(planned.partition).filter(is_ready) else { continue };
             assert_eq!(planned.to.len(), planned.from.len(), "the balancer keeps the replication factor");

@@ -2,9 +2,10 @@
 //! that is moving counts as having arrived. This module is pure.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use highwater_metadata::balance::MoveReason;
-use highwater_metadata::image::{Image, PartitionState};
+use highwater_metadata::image::{Image, PartitionState, Topic};
 use highwater_metadata::queues::is_ledger;
 use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex};
 
@@ -53,9 +54,14 @@ pub(super) struct ModelPartition {
     pub weight: PartitionWeight,
     /// Whether the partition is whole, at rest and not pinned, so that it may move without need.
     pub is_movable: bool,
+    /// The nodes that cannot serve its topic.
+    pub unable: Rc<[usize]>,
     /// The first reason for which the plan has changed it.
     pub reason: Option<MoveReason>,
 }
+
+/// Says whether a node can serve a topic.
+pub(super) type CanServe<'a> = &'a dyn Fn(NodeId, &Topic) -> bool;
 
 pub(super) fn target(state: &PartitionState) -> impl Iterator<Item = NodeId> {
     state.replicas.iter().copied().filter(|node| !state.removing.contains(node))
@@ -66,7 +72,13 @@ pub(super) fn is_whole(state: &PartitionState) -> bool {
 }
 
 impl ClusterModel {
-    pub fn new(image: &Image, loads: &ClusterLoads, rack_aware: bool, gone: &BTreeSet<NodeId>) -> Self {
+    pub fn new(
+        image: &Image,
+        loads: &ClusterLoads,
+        rack_aware: bool,
+        gone: &BTreeSet<NodeId>,
+        can_serve: CanServe<'_>,
+    ) -> Self {
         let disk_limit = f64::from(loads.disk_percent_max) / 100.0;
         let mut model = Self { nodes: Vec::new(), partitions: Vec::new(), racks: Vec::new(), disk_limit };
         let mut racks = BTreeMap::new();
@@ -93,28 +105,46 @@ impl ClusterModel {
         }
         for topic in image.topics().filter(|topic| !is_ledger(&topic.name)) {
             let ledger = image.ledger_of(topic.id);
+            let (unable, unable_for_ledger) =
+                (model.unable(topic, can_serve), ledger.map(|it| model.unable(it, can_serve)));
             for (index, state) in (0..).map(PartitionIndex).zip(&topic.partitions) {
                 let own = (topic.partition_id(index), state);
                 match ledger.and_then(|it| Some((it.partition_id(index), it.partition(index)?))) {
                     // A ledger that lies beside its topic moves with it.
                     Some(ledger) if target(ledger.1).eq(target(state)) => {
-                        model.add(&[own, ledger], image, loads)
+                        model.add(&[own, ledger], &unable, image, loads)
                     }
                     Some(ledger) => {
-                        [own, ledger].into_iter().for_each(|one| model.add(&[one], image, loads));
+                        model.add(&[own], &unable, image, loads);
+                        model.add(
+                            &[ledger],
+                            unable_for_ledger.as_ref().expect("there is a ledger"),
+                            image,
+                            loads,
+                        );
                         let [own, ledger] = model.partitions.last_chunk_mut().expect("they were just added");
                         // A move of the topic would take the ledger along.
                         own.is_movable &= ledger.is_movable;
                     }
-                    None => model.add(&[own], image, loads),
+                    None => model.add(&[own], &unable, image, loads),
                 }
             }
         }
         model
     }
 
+    fn unable(&self, topic: &Topic, can_serve: CanServe<'_>) -> Rc<[usize]> {
+        (0..self.nodes.len()).filter(|at| !can_serve(self.nodes[*at].id, topic)).collect()
+    }
+
     /// Adds partitions that move as one, under the id of the first.
-    fn add(&mut self, parts: &[(PartitionId, &PartitionState)], image: &Image, loads: &ClusterLoads) {
+    fn add(
+        &mut self,
+        parts: &[(PartitionId, &PartitionState)],
+        unable: &Rc<[usize]>,
+        image: &Image,
+        loads: &ClusterLoads,
+    ) {
         let (mut weight, mut is_movable) = ([0.0, 0.0, 1.0], true);
         for (id, state) in parts {
             let load = loads.partitions.get(id).copied().unwrap_or_default();
@@ -122,6 +152,9 @@ impl ClusterModel {
             weight[TRAFFIC] += load.bytes_per_second;
             is_movable &=
                 is_whole(state) && !image.balance.pinned.contains(id) && !loads.damaged.contains(id);
+            // A change of leader may be under way, and one that differs in its largest batch could not send a copy.
+            is_movable &= image.succession(*id).is_none()
+                && unable.iter().all(|node| state.leader != Some(self.nodes[*node].id));
             for node in self.indexes(state.adding.iter().copied()) {
                 self.nodes[node].arriving_bytes += load.bytes as f64;
             }
@@ -136,6 +169,7 @@ impl ClusterModel {
             replicas,
             weight,
             is_movable,
+            unable: Rc::clone(unable),
             reason: None,
         });
     }
@@ -146,6 +180,14 @@ impl ClusterModel {
 
     pub fn open_nodes(&self) -> impl Iterator<Item = usize> {
         self.racks.iter().flatten().copied()
+    }
+
+    pub fn can_serve(&self, partition: usize, node: usize) -> bool {
+        !self.partitions[partition].unable.contains(&node)
+    }
+
+    fn may_lead(&self, partition: usize, node: usize) -> bool {
+        self.nodes[node].may_lead && self.can_serve(partition, node)
     }
 
     /// Counts the partition's replicas in a rack, without the one on `except` and those that have to go.
@@ -165,9 +207,9 @@ impl ClusterModel {
 
     /// Whether the partition can still fail over if `to` takes the place of `from`.
     pub fn preserves_failover(&self, partition: usize, from: Option<usize>, to: usize) -> bool {
-        let may_lead = |node: &&usize| Some(**node) != from && self.nodes[**node].may_lead;
-        self.nodes[to].may_lead
-            || from.is_some_and(|from| !self.nodes[from].may_lead)
+        let may_lead = |node: &&usize| Some(**node) != from && self.may_lead(partition, **node);
+        self.may_lead(partition, to)
+            || from.is_some_and(|from| !self.may_lead(partition, from))
             || self.partitions[partition].replicas.iter().filter(may_lead).count() >= 2
     }
 
@@ -177,6 +219,7 @@ impl ClusterModel {
         let beside = |node: usize| self.in_rack(partition, self.nodes[node].rack, Some(from));
         (*is_movable || !before.contains(&from))
             && !replicas.contains(&to)
+            && self.can_serve(partition, to)
             && beside(to) <= beside(from)
             && self.fits(partition, to, self.disk_limit - DISK_MARGIN)
             && self.preserves_failover(partition, Some(from), to)
@@ -184,7 +227,7 @@ impl ClusterModel {
 
     /// Moves, adds or drops one replica.
     pub fn shift(&mut self, partition: usize, from: Option<usize>, to: Option<usize>, why: MoveReason) {
-        let ModelPartition { before, replicas, weight, reason, .. } = &mut self.partitions[partition];
+        let ModelPartition { before, replicas, weight, unable, reason, .. } = &mut self.partitions[partition];
         assert!(to.is_none_or(|to| !replicas.contains(&to)), "a node has one replica of a partition");
         match from.and_then(|from| replicas.iter().position(|node| *node == from)) {
             Some(at) => drop(replicas.splice(at..=at, to)),
@@ -197,7 +240,9 @@ impl ClusterModel {
                 None => {}
             }
         }
-        if let Some(at) = replicas.iter().position(|node| self.nodes[*node].may_lead) {
+        if let Some(at) =
+            replicas.iter().position(|node| self.nodes[*node].may_lead && !unable.contains(node))
+        {
             replicas.swap(0, at);
         }
         reason.get_or_insert(why);

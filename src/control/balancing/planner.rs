@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use highwater_metadata::balance::MoveReason;
-use highwater_metadata::image::Image;
+use highwater_metadata::image::{Image, Topic};
 use highwater_shards::ids::{NodeId, PartitionId};
 
 use super::loads::ClusterLoads;
@@ -73,6 +73,10 @@ pub struct NodeTotals {
 pub enum Blocker {
     #[error("there are too few nodes for their replicas: add a node first")]
     TooFewNodes,
+    #[error(
+        "the other nodes lack the bucket, service, codecs or batch size for them: give them the same settings and program"
+    )]
+    CannotServe,
     #[error("the nodes that could take them are down or drained: start or undrain one")]
     NodesAway,
     #[error("no disk has room for them: add a node or disk space")]
@@ -86,12 +90,24 @@ pub enum Blocker {
 }
 
 pub fn plan(image: &Image, loads: &ClusterLoads, rack_aware: bool, goal: Goal<'_>) -> BalancePlan {
+    plan_with(image, loads, rack_aware, goal, &|node, topic| image.can_serve(node, topic))
+}
+
+/// Like [`plan`], for an image that lacks the nodes' declarations.
+#[doc(hidden)]
+pub fn plan_with(
+    image: &Image,
+    loads: &ClusterLoads,
+    rack_aware: bool,
+    goal: Goal<'_>,
+    can_serve: &dyn Fn(NodeId, &Topic) -> bool,
+) -> BalancePlan {
     let gone = match goal {
         Goal::Maintain { dead, .. } => dead.clone(),
         Goal::Evacuate { node, .. } => [node].into(),
         Goal::Rebalance | Goal::Resize { .. } => BTreeSet::new(),
     };
-    let mut model = ClusterModel::new(image, loads, rack_aware, &gone);
+    let mut model = ClusterModel::new(image, loads, rack_aware, &gone, can_serve);
     // The small partitions come last, to fill the gaps.
     let mut order: Vec<usize> = (0..model.partitions.len()).collect();
     order.sort_by(|a, b| model.partitions[*b].weight[BYTES].total_cmp(&model.partitions[*a].weight[BYTES]));
@@ -219,8 +235,11 @@ impl BalancePlanner<'_> {
                 (0..).zip(&model.nodes).filter(|(at, _)| !model.partitions[partition].replicas.contains(at));
             let able = others
                 .filter(|(_, node)| !node.must_evacuate && self.image.nodes[&node.id].capabilities.replica);
-            let blockers =
-                able.map(|(_, node)| if node.is_open { Blocker::NoRoom } else { Blocker::NodesAway });
+            let blockers = able.map(|(at, node)| match node.is_open {
+                _ if !model.can_serve(partition, at) => Blocker::CannotServe,
+                true => Blocker::NoRoom,
+                false => Blocker::NodesAway,
+            });
             return Err(blockers.max().unwrap_or(Blocker::TooFewNodes));
         };
         self.search.shift(partition, from, Some(to), reason);
@@ -237,13 +256,14 @@ impl BalancePlanner<'_> {
         Ok(())
     }
 
-    /// Returns the replica to drop: one that is out of sync, or else a follower in the most crowded rack.
+    /// Returns the replica to drop: one that is out of sync or cannot be served, or else a follower in the most crowded rack.
     fn replica_to_drop(&self, partition: usize) -> usize {
         let (model, in_sync) = (&*self.search.model, self.in_sync(partition).unwrap_or_default());
         let rank = |&(place, &at): &(usize, &usize)| {
             let node = &model.nodes[at];
             (
                 !in_sync.contains(&node.id),
+                !model.can_serve(partition, at),
                 place > 0,
                 model.in_rack(partition, node.rack, None),
                 self.search.held[at].len(),
@@ -269,8 +289,8 @@ impl BalancePlanner<'_> {
                 to,
             )
         };
-        let able =
-            model.open_nodes().filter(|to| !model.partitions[partition].replicas.contains(to) && may(*to));
+        let is_new = |to: &usize| !model.partitions[partition].replicas.contains(to);
+        let able = model.open_nodes().filter(|to| is_new(to) && model.can_serve(partition, *to) && may(*to));
         able.map(rank).min_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1))).map(|(.., to)| to)
     }
 

@@ -232,7 +232,9 @@ impl<'a> LocalSearch<'a> {
         let held = self.held[from].range(first..).chain(self.held[from].range(..first));
         held.copied().filter(move |&at| match (self.role, &self.model.partitions[at]) {
             (BalancedRole::Replica, _) => self.model.may_move(at, from, to),
-            (BalancedRole::Leader, partition) => partition.is_movable && partition.replicas.contains(&to),
+            (BalancedRole::Leader, partition) => {
+                partition.is_movable && partition.replicas.contains(&to) && self.model.can_serve(at, to)
+            }
         })
     }
 

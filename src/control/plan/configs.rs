@@ -38,6 +38,7 @@ pub(super) fn alter(plan: &mut RequestPlan, resources: &[AlterConfig], context: 
                     )?;
                     if let Some(topic) = context.image.topic(name) {
                         super::tiers::check_changes(&topic.config, &changes, context)?;
+                        super::needs::check_changes(topic, &changes, context)?;
                     }
                     let set = SetTopicConfig { topic: known(name, context.image)?, changes };
                     let encoded_bytes = set.weight();

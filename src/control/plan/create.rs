@@ -10,10 +10,11 @@ use super::*;
 use crate::limits::PARTITIONS_PER_REQUEST_MAX;
 use highwater_metadata::apply::PARTITIONS_PER_TOPIC_MAX;
 use highwater_metadata::command::{CreatePartitions, CreateTopic};
-use highwater_metadata::image::{DiskId, NodeInfo};
+use highwater_metadata::image::{NodeInfo, Topic};
 use highwater_metadata::placement::{Load, NewPartitions, NodeView, PlacementError};
 use highwater_metadata::queues::is_ledger;
 use highwater_metadata::request::{MorePartitions, NewTopic};
+use highwater_metadata::services::service_of;
 use highwater_metadata::slots::new_internal_topic;
 use highwater_metadata::topic_config::shorten;
 
@@ -102,7 +103,8 @@ fn new_topic(
     let set =
         |(key, value): &(String, String)| ConfigChange { key: key.clone(), op: ConfigOp::Set(value.clone()) };
     super::tiers::check_changes(&BTreeMap::new(), &Vec::from_iter(config.iter().map(set)), context)?;
-    let replicas = new_replicas(topic, id, room, context, placement_input)?;
+    let draft = Topic { id, ..needs::draft(&topic.name, config.iter().cloned().collect()) };
+    let replicas = new_replicas(topic, &draft, room, context, placement_input)?;
     Ok(CreateTopic { id, name: topic.name.clone(), replicas, config, automatic: topic.automatic })
 }
 
@@ -115,22 +117,23 @@ fn random_topic_id(entropy: &mut Xoshiro256PlusPlus) -> TopicId {
 
 fn new_replicas(
     topic: &NewTopic,
-    id: TopicId,
+    draft: &Topic,
     room: usize,
     context: &PlanContext<'_>,
     placement_input: &PlacementInput,
 ) -> Result<Vec<Vec<NodeId>>, Refusal> {
     if !topic.assignment.is_empty() {
-        return assigned_replicas(topic, room);
+        let sets = assigned_replicas(topic, room)?;
+        return needs::check_assignment(draft, &sets, context.image).map(|()| sets);
     }
-    let count = topic.partitions.unwrap_or(context.defaults.partitions);
+    let count = topic.partitions.unwrap_or(context.defaults.partitions_in(context.image));
     if count == 0 {
         return Err(Refusal::new(Why::InvalidPartitions, "a topic needs at least one partition"));
     }
     let count = within(usize::try_from(count).unwrap_or(usize::MAX), room)?;
-    let factor = usize::from(topic.replication_factor.unwrap_or(context.defaults.replication_factor));
-    placement_input
-        .place(context.placement, &NewPartitions { topic: id, first: PartitionIndex(0), count, factor })
+    let factor = topic.replication_factor.unwrap_or(context.defaults.replication_factor_in(context.image));
+    let new = NewPartitions { topic: draft.id, first: PartitionIndex(0), count, factor: factor.into() };
+    placement_input.place(draft, &new, context)
 }
 
 /// The input to replica placement: the nodes that can take new replicas, and each node's load.
@@ -152,36 +155,55 @@ impl PlacementInput {
         for (node, held) in image.loads() {
             load.put(node, held);
         }
-        let may_return =
-            |node: &&NodeInfo| node.capabilities.replica && !node.drained && node.disk != DiskId::NONE;
         let mut absent: Vec<_> =
-            all().filter(may_return).filter(|node| !node.is_active()).map(view).collect();
+            all().filter(|node| node.takes_replicas_when_up() && !node.is_active()).map(view).collect();
         absent.sort_by_key(|node| load.of(node.id).replicas);
         Self { nodes: nodes.collect(), load, absent }
     }
 
+    /// Returns the nodes that take replicas and can serve the topic.
+    pub fn able_nodes(&self, topic: &Topic, image: &Image) -> Vec<NodeView> {
+        self.nodes.iter().filter(|node| image.can_serve(node.id, topic)).cloned().collect()
+    }
+
     /// Returns the nodes for partitions of `factor` replicas. As in Kafka, nodes that are down make up the number if at
     /// least one is up. They catch up when they return.
-    fn candidates(&self, factor: usize) -> Vec<NodeView> {
-        let mut nodes = self.nodes.clone();
-        while (1..factor).contains(&nodes.len()) {
-            let in_rack =
-                |new: &&NodeView| nodes.iter().filter(|it| it.rack.is_some() && it.rack == new.rack).count();
-            let Some(next) = self.absent.iter().filter(|it| !nodes.contains(it)).min_by_key(in_rack) else {
-                break;
-            };
-            nodes.push(next.clone());
+    fn candidates(&self, topic: &Topic, factor: usize, image: &Image) -> Vec<NodeView> {
+        let mut nodes = self.able_nodes(topic, image);
+        make_up(&mut nodes, factor, self.absent.iter().filter(|node| image.can_serve(node.id, topic)));
+        if service_of(topic).is_some() {
+            // A new service arrives node by node, and the first one waits for its topics. The others follow meanwhile.
+            let plain = needs::draft(&topic.name, BTreeMap::new());
+            let all = self.nodes.iter().chain(&self.absent);
+            make_up(&mut nodes, factor, all.filter(|node| image.can_serve(node.id, &plain)));
         }
         nodes
     }
 
-    fn place(&self, placement: &Placement, new: &NewPartitions) -> Result<Vec<Vec<NodeId>>, Refusal> {
-        placement.place(&self.candidates(new.factor), &self.load, new).map_err(|error| {
-            let why = match error {
-                PlacementError::NoReplicas | PlacementError::TooFewNodes { .. } => {
+    fn place(
+        &self,
+        topic: &Topic,
+        new: &NewPartitions,
+        &PlanContext { image, placement, .. }: &PlanContext<'_>,
+    ) -> Result<Vec<Vec<NodeId>>, Refusal> {
+        let candidates = self.candidates(topic, new.factor, image);
+        image.agreed_placement(*placement).place(&candidates, &self.load, new).map_err(|error| {
+            let mut all = self.nodes.iter().chain(&self.absent);
+            let unable = all.find_map(|node| Some((node.id, image.why_cannot_serve(node.id, topic)?)));
+            let why = match (&error, unable) {
+                (PlacementError::TooFewNodes { factor, nodes }, Some((node, lack))) => {
+                    let words = format!(
+                        "topic '{}' needs {factor} of the nodes, but only {nodes} can serve it: node {node} {lack}",
+                        topic.name
+                    );
+                    // Fewer replicas would not help if no node is left.
+                    let why = if *nodes == 0 { Why::InvalidConfig } else { Why::InvalidReplicationFactor };
+                    return Refusal::new(why, words);
+                }
+                (PlacementError::NoReplicas | PlacementError::TooFewNodes { .. }, _) => {
                     Why::InvalidReplicationFactor
                 }
-                PlacementError::NoRoom { .. } | PlacementError::TooManyNodes => Why::LimitReached,
+                (PlacementError::NoRoom { .. } | PlacementError::TooManyNodes, _) => Why::LimitReached,
                 _ => Why::InvalidRequest,
             };
             Refusal::new(why, error.to_string())
@@ -190,6 +212,16 @@ impl PlacementInput {
 
     fn add(&mut self, replicas: &[Vec<NodeId>]) {
         replicas.iter().for_each(|set| self.load.add(set));
+    }
+}
+
+/// Adds `spare` nodes until there are `factor`, from the racks that have the fewest. An empty list stays empty.
+fn make_up<'a>(nodes: &mut Vec<NodeView>, factor: usize, spare: impl Iterator<Item = &'a NodeView> + Clone) {
+    while (1..factor).contains(&nodes.len()) {
+        let in_rack =
+            |new: &&NodeView| nodes.iter().filter(|it| it.rack.is_some() && it.rack == new.rack).count();
+        let Some(next) = spare.clone().filter(|it| !nodes.contains(it)).min_by_key(in_rack) else { return };
+        nodes.push(next.clone());
     }
 }
 
@@ -293,8 +325,9 @@ fn more_partitions(
     let factor = topic.partitions.head().map_or(1, |p| p.replicas.len() - p.removing.len());
     let first = PartitionIndex(u32::try_from(had).expect("bounded by PARTITIONS_PER_TOPIC_MAX"));
     let replicas = if more.assignment.is_empty() {
-        placement_input.place(context.placement, &NewPartitions { topic: id, first, count, factor })?
+        placement_input.place(&topic, &NewPartitions { topic: id, first, count, factor }, context)?
     } else if more.assignment.len() == count && more.assignment.iter().all(|set| set.len() == factor) {
+        needs::check_assignment(&topic, &more.assignment, context.image)?;
         more.assignment.clone()
     } else {
         let words = format!("the assignment must name {count} new partitions with {factor} replicas each");

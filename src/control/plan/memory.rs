@@ -110,8 +110,8 @@ fn topic_bytes(topic: &NewTopic, context: &PlanContext<'_>) -> usize {
     let (partitions, factor) = match topic.assignment.first() {
         Some((_, replicas)) => (topic.assignment.len(), replicas.len()),
         None => (
-            topic.partitions.unwrap_or(context.defaults.partitions) as usize,
-            topic.replication_factor.unwrap_or(context.defaults.replication_factor).into(),
+            topic.partitions.unwrap_or(context.defaults.partitions_in(context.image)) as usize,
+            topic.replication_factor.unwrap_or(context.defaults.replication_factor_in(context.image)).into(),
         ),
     };
     let is_tiered =

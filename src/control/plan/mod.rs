@@ -8,13 +8,14 @@
 mod configs;
 mod create;
 mod memory;
+mod needs;
 mod partitions;
 mod queues;
 mod security;
 mod services;
 mod tiers;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use highwater_shards::ids::{NodeId, PartitionIndex, TopicId};
@@ -582,7 +583,8 @@ fn known(name: &str, image: &Image) -> Result<TopicId, Refusal> {
 fn check_level(level: FeatureLevel, what: &str, image: &Image) -> Result<(), Refusal> {
     let Some(old) = image.nodes.values().find(|node| node.feature_level < level) else { return Ok(()) };
     let words = format!(
-        "node {} runs an older release of Highwater, which does not support {what}: upgrade it first",
+        "node {} runs an older release of Highwater, which does not support {what}: upgrade it first, or raise its \
+         `cluster.feature_level_max`",
         old.id
     );
     Err(Refusal::new(Why::InvalidConfig, words))

@@ -1,6 +1,5 @@
 //! Plans what concerns tiered storage. This module runs on the control core and does no I/O.
 
-use highwater_metadata::image::Topic;
 use highwater_metadata::tiers::Change;
 use highwater_metadata::topic_config::{REMOTE, change as changed, inherited, is_tiered, whole_log};
 
@@ -26,18 +25,15 @@ pub(super) fn check_changes(
         return Ok(());
     }
     let config = changed(old, changes, |name| inherited(name, context.image, context.defaults))?;
-    let topic = Topic {
-        id: TopicId::default(),
-        name: "".into(),
-        partitions: Default::default(),
-        config: config.into(),
-    };
+    let topic = super::needs::draft("", config);
+    // Once all nodes have declared their buckets, those of the replicas count instead of this node's.
+    let is_declared = context.image.nodes.keys().all(|node| context.image.declarations.of(*node).is_some());
     let rule = if !is_tiered(&topic.config) {
         return Ok(());
     } else if whole_log(&topic, context.image, context.defaults).compact {
         "a compacted topic cannot be tiered, because old values and deleted keys would stay in the bucket"
             .into()
-    } else if !context.defaults.has_bucket {
+    } else if !is_declared && !context.defaults.has_bucket {
         format!("node {} has no bucket: set `storage.remote.url` on every node", context.node)
     } else {
         return Ok(());

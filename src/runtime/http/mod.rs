@@ -251,7 +251,10 @@ async fn answer(
         "/healthz" => health(&snapshot),
         "/readyz" => readiness(&snapshot),
         "/members" => typed(StatusCode::OK, "application/json", members::render(&snapshot)),
-        _ => typed(StatusCode::OK, "application/json", cluster(&snapshot)),
+        _ => {
+            let others = ask(commands, |reply| Command::OtherClusters { reply }).await.unwrap_or_default();
+            typed(StatusCode::OK, "application/json", cluster(&snapshot, &others))
+        }
     }
 }
 
@@ -301,7 +304,7 @@ fn health(snapshot: &Snapshot) -> RouteResponse {
     text(StatusCode::SERVICE_UNAVAILABLE, words)
 }
 
-fn cluster(snapshot: &Snapshot) -> String {
+fn cluster(snapshot: &Snapshot, other_clusters: &[crate::control::forming::OtherCluster]) -> String {
     let image = &snapshot.image;
     let node = |node: &Arc<crate::metadata::image::NodeInfo>| {
         serde_json::json!({
@@ -356,6 +359,7 @@ fn cluster(snapshot: &Snapshot) -> String {
     let summary = serde_json::json!({
         "node": snapshot.raft.as_ref().map(|(status, _)| status.node),
         "forming": snapshot.forming,
+        "other_clusters": other_clusters,
         "members": members.unwrap_or_default(),
         "cluster_id": &*image.cluster_id,
         "revision": image.revision.0,

@@ -8,6 +8,7 @@
 pub(super) mod bucket;
 mod certificates;
 mod lag;
+mod mismatches;
 mod peers;
 mod protocols;
 pub(super) mod queues;
@@ -428,6 +429,7 @@ fn render(snapshot: &Snapshot, process: &ProcessStats) -> String {
         out.latencies(name, &[], recorded(&snapshot.control_loop), 1);
     }
     out.write_unlabelled(&IMAGE, &snapshot.image);
+    mismatches::render(&mut out, &snapshot.image);
     if let Some((status, stats)) = &snapshot.raft {
         raft(&mut out, status, stats);
     }

@@ -457,6 +457,7 @@ fn the_manual_lists_every_metric() {
     let mut snapshot =
         Snapshot { raft: Some(raft()), net: Some(net()), certificates: vec![certificate], ..snapshot() };
     snapshot.control.groups.offsets = 1;
+    crate::runtime::mismatches::tests::add_mismatches(Arc::make_mut(&mut snapshot.image));
     let shard = snapshot.shards[0].1.as_mut().unwrap();
     shard.protocols = vec![Default::default()];
     shard.protocols[0].events.push(("opened", 1));

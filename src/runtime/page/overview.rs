@@ -8,9 +8,11 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::problems::io_backend::fallback_problem;
+use super::problems::other_cluster::other_cluster_problem;
 use super::problems::{AddressFlags, ClusterProblem, DiagnosisInput, NodeCondition, NodeRow};
 use super::query::{CoreFigures, NodeFigures, PageQuery};
 use super::{AdminPage, NodeAnswers, off_core};
+use crate::control::forming::OtherCluster;
 use crate::control::outages::outages;
 use crate::metadata::image::{DiskId, Image, NodeInfo};
 use crate::net::CallError;
@@ -29,6 +31,7 @@ impl AdminPage {
             return Some(json.clone());
         }
         let snapshot = self.local.command(|reply| Command::Snapshot { reply }).await?;
+        let other_clusters = self.local.command(|reply| Command::OtherClusters { reply }).await?;
         // Fenced nodes are asked too, to tell one that is starting from one that is down.
         let queries = snapshot.image.nodes.keys().map(|node| (*node, PageQuery::Node)).collect();
         let (answers, damage, set_aside, io, bucket) = tokio::join!(
@@ -46,6 +49,7 @@ impl AdminPage {
                 &snapshot,
                 &answers,
                 (&survey, bucket, fallback_problem(&io.decode().0)),
+                &other_clusters,
                 &addresses,
                 is_brief,
             )
@@ -72,6 +76,7 @@ fn render(
     snapshot: &Snapshot,
     answers: &NodeAnswers,
     (survey, bucket, fallback): (&DamageSurvey, Option<ClusterProblem>, Option<ClusterProblem>),
+    other_clusters: &[OtherCluster],
     addresses: &AddressFlags,
     is_brief: bool,
 ) -> String {
@@ -86,6 +91,7 @@ fn render(
         addresses,
     };
     let (health, mut problems) = facts.diagnose(bucket);
+    problems.splice(..0, other_clusters.iter().map(other_cluster_problem));
     let voters = nodes.iter().filter(|node| node.voter).map(|node| node.id).collect();
     let outages = outages(image, &voters);
     problems.extend(facts.rack_problem(&outages));

@@ -4,7 +4,8 @@ tests/live/clients/rolling.py BINARY [ROUNDS [RECORDS_PER_SECOND]] [--from OTHER
 
 With --from the nodes run the other binary at first, and this one after their restart: an upgrade. If this one has consumer
 groups, a member subscribes while the versions are mixed, and must read and commit once all nodes are upgraded. Share
-groups must be refused until then, and work afterwards.
+groups must be refused until then, and work afterwards. No setting of the topic may change, and if this binary has
+declarations, the cluster must reach their feature level. On the way back, `cluster.feature_level_max` keeps it from that.
 
 Fails when the client was told of an error, or when a record that was acknowledged is not read back. Prints how long
 records took to be acknowledged before the restarts and during them.
@@ -12,6 +13,7 @@ records took to be acknowledged before the restarts and during them.
 
 import argparse
 import contextlib
+import json
 import os
 import pathlib
 import random
@@ -25,9 +27,12 @@ import time
 import urllib.request
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, ShareConsumer, TopicPartition
-from confluent_kafka.admin import AdminClient, NewTopic
+from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
 
 TOPIC, PARTITIONS = "rolled", 12
+DECLARATIONS_LEVEL = 13
+# They differ from the built-in ones, so that a release that loses them is noticed.
+FILE_DEFAULTS = ("cluster.topic_defaults.retention_ms=none", "cluster.topic_defaults.durability=replicated")
 # Far beyond what a slow machine needs.
 PATIENCE_S = 120
 DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -230,6 +235,30 @@ def has_balancer(binary):
     return subprocess.run([binary, "cluster", "balance", "--help"], capture_output=True).returncode == 0
 
 
+def level_of(binary):
+    """A release without `version` supports only the first level."""
+    done = subprocess.run([binary, "version", "--json"], capture_output=True, check=False)
+    return json.loads(done.stdout)["feature_level"] if done.returncode == 0 else 1
+
+
+def topic_settings(admin):
+    def describe():
+        with contextlib.suppress(KafkaException):
+            (answer,) = admin.describe_configs([ConfigResource("topic", TOPIC)], request_timeout=10).values()
+            return {name: entry.value for name, entry in answer.result().items()}
+
+    return wait_for("the settings of the topic", describe)
+
+
+def await_agreement(nodes):
+    """Waits until every node has applied the level and the declarations of all."""
+    get = lambda node, path: json.load(DIRECT.open(f"http://{node.host}:{node.admin}{path}", timeout=PATIENCE_S))
+    for node in nodes:
+        wait_for("the feature level", lambda node=node: get(node, "/cluster")["feature_level"] >= DECLARATIONS_LEVEL)
+        wait_for("all declarations", lambda node=node: not get(node, "/cluster/mismatches"))
+    print(f"ok      the cluster has reached level {DECLARATIONS_LEVEL} by itself")
+
+
 def main():
     arguments = argparse.ArgumentParser()
     arguments.add_argument("binary", type=os.path.abspath)
@@ -244,7 +273,10 @@ def main():
         # A cluster that is founded with the balancer cannot go back to a release without.
         goes_back = given.first and has_balancer(given.first) and not has_balancer(binary)
         founder = ("env", "HIGHWATER_CLUSTER_BALANCE=advise") if goes_back else ()
-        nodes = [Node(given.first or binary, pathlib.Path(home), number, peers, launcher=founder) for number in (1, 2, 3)]
+        if given.first and level_of(binary) < DECLARATIONS_LEVEL <= level_of(given.first):
+            founder += ("env", f"HIGHWATER_CLUSTER_FEATURE_LEVEL_MAX={level_of(binary)}")
+        settings = FILE_DEFAULTS if given.first else ()
+        nodes = [Node(given.first or binary, pathlib.Path(home), n, peers, settings, launcher=founder) for n in (1, 2, 3)]
         for node in nodes:
             node.launcher = ()
         try:
@@ -269,6 +301,7 @@ def roll(nodes, binary, rounds, rate):
         for program in (nodes[0].command[0], binary)
     )
     gains_queues = has_queues and not had_queues
+    settings = topic_settings(admin)
     load = Load(bootstrap, rate)
     try:
         time.sleep(2)
@@ -295,6 +328,8 @@ def roll(nodes, binary, rounds, rate):
                 if gains_queues and nodes[-1].command[0] != binary:
                     wait_for("the refusal of share groups", lambda: "upgrade" in configure_queue(binary, node).stderr)
                 time.sleep(1)
+        if level_of(binary) >= DECLARATIONS_LEVEL:
+            await_agreement(nodes)
         during = told("during", load.take())
     finally:
         load.stop()
@@ -305,6 +340,10 @@ def roll(nodes, binary, rounds, rate):
         print("ok      the upgraded nodes encrypt their connections")
     if gains_queues:
         take_and_accept(binary, nodes[0])
+    # Releases differ in the settings that they list.
+    changed = {name: (settings[name], value) for name, value in topic_settings(admin).items() if settings.get(name, value) != value}
+    if changed:
+        raise SystemExit(f"FAILED  settings of the topic have changed: {changed}")
     lost = load.acked - read_all(bootstrap)
     print(f"{len(load.acked)} records acknowledged, {len(lost)} of them lost, {len(load.errors)} errors reached the client")
     print(f"p99 during the restarts: {during / before:.1f} times that before")

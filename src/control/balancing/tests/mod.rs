@@ -1,5 +1,6 @@
 //! Directed tests of the balancer's rules. The cluster simulator runs it with real replicas under faults.
 
+mod declared;
 mod goals;
 mod rig;
 

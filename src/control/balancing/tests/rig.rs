@@ -5,9 +5,12 @@ use std::time::Duration;
 
 use highwater_metadata::balance::{BalanceChange, MoveReason};
 use highwater_metadata::command::{AlterIsr, Command, CreateTopic, Entry, IsrOfTopic, NewIsr, RegisterNode};
+use highwater_metadata::declarations::Declaration;
 use highwater_metadata::image::{FeatureLevel, Image, Incarnation, PartitionState};
 use highwater_metadata::placement::{NewPartitions, Placement};
+use highwater_metadata::topic_config::TopicDefaults;
 use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, Revision, TopicId};
+use highwater_shards::repair::Handover;
 use highwater_shards::time::Instant;
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::{RngCore as _, SeedableRng as _};
@@ -29,6 +32,7 @@ pub struct Rig {
     pub disk_bytes: BTreeMap<NodeId, f64>,
     pub damaged: Vec<PartitionId>,
     pub copies_finish: bool,
+    pub leaders_drain: bool,
     pub moves: Vec<(PartitionId, MoveReason)>,
     pub copied_bytes: f64,
 }
@@ -36,11 +40,9 @@ pub struct Rig {
 impl Rig {
     /// Founds a cluster of the nodes from 0 on, which take the racks in turn. Node 0 is the controller.
     pub fn new(seed: u64, nodes: u32, racks: u32) -> Self {
-        let config =
-            BalancerConfig { dead_after: Some(Duration::from_secs(120)), ..BalancerConfig::default() };
         let mut rig = Self {
             image: Image::default(),
-            balancer: NodeBalancer::new(NodeId(0), config, true),
+            balancer: NodeBalancer::new(NodeId(0), Self::config(), true),
             rng: Xoshiro256PlusPlus::seed_from_u64(seed),
             now: Instant::ZERO,
             racks,
@@ -48,6 +50,7 @@ impl Rig {
             disk_bytes: BTreeMap::new(),
             damaged: Vec::new(),
             copies_finish: true,
+            leaders_drain: true,
             moves: Vec::new(),
             copied_bytes: 0.0,
         };
@@ -55,6 +58,10 @@ impl Rig {
         rig.apply(Command::TakeControl { node: NodeId(0), term: 1 });
         rig.apply(Command::Balance(BalanceChange::Enable { by_default: true }));
         rig
+    }
+
+    fn config() -> BalancerConfig {
+        BalancerConfig { dead_after: Some(Duration::from_secs(120)), ..BalancerConfig::default() }
     }
 
     pub fn apply(&mut self, command: Command) {
@@ -73,6 +80,15 @@ impl Rig {
             ..Default::default()
         }));
         self.apply(Command::UnfenceNode { node, epoch: self.image.nodes[&node].epoch });
+    }
+
+    /// Declares a running node, which has a bucket unless `change` says otherwise.
+    pub fn declare(&mut self, id: u32, change: fn(&mut Declaration)) {
+        let (node, mut declaration) = (NodeId(id), Declaration::of(&TopicDefaults::default()));
+        declaration.bucket = Some("s3://records".into());
+        declaration.settings.extend(Self::config().declared().map(|(name, value)| (name.to_owned(), value)));
+        change(&mut declaration);
+        self.apply(Command::Declare { node, epoch: self.image.nodes[&node].epoch, declaration });
     }
 
     pub fn kill(&mut self, id: u32) {
@@ -159,6 +175,21 @@ impl Rig {
         }
     }
 
+    fn pass_leads(&mut self) {
+        let handover = |(id, state): (PartitionId, &PartitionState)| {
+            let to = self.image.succession(id)?.to?;
+            Some(Handover::new(
+                id,
+                (state.leader_epoch, state.partition_epoch),
+                (to, self.image.nodes[&to].epoch),
+            ))
+        };
+        let handovers = Vec::from_iter(self.states().filter_map(handover));
+        if !handovers.is_empty() {
+            self.apply(Command::PassLead(handovers));
+        }
+    }
+
     pub fn run(&mut self, seconds: u64) {
         for _ in 0..seconds / STEP.as_secs() {
             self.now = self.now + STEP;
@@ -169,6 +200,9 @@ impl Rig {
             }
             if self.copies_finish {
                 self.catch_up();
+            }
+            if self.leaders_drain {
+                self.pass_leads();
             }
             if self.balancer.poll_survey(self.now, &self.image) {
                 let reports = self.reports();

@@ -4,6 +4,8 @@
 pub mod bucket;
 mod damage;
 pub mod io_backend;
+mod mismatches;
+pub mod other_cluster;
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -154,6 +156,7 @@ impl DiagnosisInput<'_> {
             problems.extend(self.of_balance().filter(|_| health.moving == 0));
         }
         problems.extend(self.of_pause());
+        problems.extend(self.of_mismatches());
         problems.sort_by_key(|problem| problem.severity);
         (health, problems)
     }
@@ -422,7 +425,7 @@ mod tests {
 
     use super::super::query::StreamFigures;
     use super::*;
-    use crate::metadata::image::NodeInfo;
+    use crate::metadata::image::{FeatureLevel, NodeInfo};
     use crate::runtime::damage::NoReportReason;
     use crate::runtime::damage::tests::{damaged, survey, whole};
 
@@ -438,9 +441,8 @@ mod tests {
         };
         let config = Arc::new([("min.insync.replicas".to_owned(), "2".to_owned())].into());
         let mut image = Image::default();
-        image.nodes.extend(
-            ids(&[1, 2, 3]).into_iter().map(|id| (id, Arc::new(NodeInfo { id, ..NodeInfo::default() }))),
-        );
+        let info = |id| NodeInfo { id, feature_level: FeatureLevel::HIGHEST, ..NodeInfo::default() };
+        image.nodes.extend(ids(&[1, 2, 3]).into_iter().map(|id| (id, Arc::new(info(id)))));
         image.put_topic(Topic {
             id: Default::default(),
             // A command that took this name for a flag would not parse.
