@@ -35,7 +35,7 @@
 //! | log entries with `Tier`, from feature level 9 on | 2 | 08dcbed |
 //! | log entries with `RaiseVeto` or `UpholdVeto`, from feature level 10 on | 2 | 34bbfa5 |
 //! | log entries with `Balance` or `Place`, from feature level 11 on | 2 | 8a01679 |
-//! | log entries with `Declare`, `PassLead` or `FenceInOutage`, from feature level 13 on | 2 | COMMIT13 |
+//! | log entries with `Declare`, `PassLead` or `FenceInOutage`, from feature level 13 on | 2 | 3c59d99 |
 //! | metadata snapshot | 3 | 4281d30 |
 //! | snapshot with consumer groups, from [`FeatureLevel::GROUPS`] on | 4 | a822569 |
 //! | snapshot with the key-value store, from feature level 4 on | 5 | 9c36dd8 |
@@ -45,7 +45,7 @@
 //! | snapshot with what is in the bucket, from feature level 9 on | 9 | 08dcbed |
 //! | snapshot with vetoes, from feature level 10 on | 10 | 34bbfa5 |
 //! | snapshot with pins and the planner's moves, from feature level 11 on | 11 | 8a01679 |
-//! | snapshot with declarations and preferred elections, from feature level 13 on | 12 | COMMIT13 |
+//! | snapshot with declarations and preferred elections, from feature level 13 on | 12 | 3c59d99 |
 //!
 //! Feature level 5 adds listeners, users, ACLs, quotas and node draining. Its rows give a range of Git commits, because
 //! these features were added one by one.

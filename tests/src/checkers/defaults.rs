@@ -43,7 +43,7 @@ impl DefaultsChecker {
         node: NodeId,
         Assignment { partition, config, .. }: &Assignment,
     ) -> CheckResult {
-        self.assigned.insert((*partition, node), config.clone());
+        self.assigned.insert((*partition, node), *config);
         let (retention, durability) = (config.log.retention_ms, config.durability);
         // The last phase of a move flushes before it commits.
         let is_durable = durability == Durability::Fsync || self.durabilities.contains(&durability);

@@ -152,14 +152,15 @@ impl<F: Front> MailRouter<F> {
     /// Calls `each` with every received message. Takes no more messages from a sender than its mailbox can hold, so
     /// that one busy sender cannot keep this core from its other work.
     pub fn drain(&mut self, mut each: impl FnMut(IncomingMail<F>)) {
+        // Metadata comes first, because another shard may already have sent operations that rely on it.
+        let ring = &self.from_control;
+        for message in std::iter::from_fn(|| ring.pop()).take(ring.slots()) {
+            each(IncomingMail::FromControl(message));
+        }
         for ring in &self.from_shards {
             for mail in std::iter::from_fn(|| ring.pop()).take(ring.slots()) {
                 each(IncomingMail::FromShard(mail));
             }
-        }
-        let ring = &self.from_control;
-        for message in std::iter::from_fn(|| ring.pop()).take(ring.slots()) {
-            each(IncomingMail::FromControl(message));
         }
         self.gate_receiver.turn().for_each(|incoming| match incoming {
             FromOutside::Mail(mail) => each(IncomingMail::FromShard(mail)),
