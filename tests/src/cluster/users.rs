@@ -266,8 +266,9 @@ impl UsersScenario {
         if transactions {
             steps.extend(internal.clone().into_iter().chain([BeginTransactions]));
         }
-        if self.plot != Plot::Zones && self.files[..self.early].iter().any(|file| file.has_bucket) && r.flip()
-        {
+        // A seed that had the only replica of a tiered topic could not return with an empty disk.
+        let may_tier = !matches!(self.plot, Plot::Zones | Plot::NewDisk);
+        if may_tier && self.files[..self.early].iter().any(|file| file.has_bucket) && r.flip() {
             steps.push(CreateTiered);
         }
         for node in self.early..nodes {
