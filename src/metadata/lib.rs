@@ -3,6 +3,7 @@
 //!
 //! This module runs on the control core and is pure. Read [`image`], [`command`], [`apply`] and [`election`] first.
 
+mod agreement;
 #[cfg_attr(not(internals), doc(hidden))]
 pub mod apply;
 #[doc(hidden)]

@@ -5,7 +5,9 @@
 use std::time::Duration;
 
 use highwater_metadata::command::Command;
-use highwater_metadata::declarations::{Declaration, OFFSETS_RETENTION_MS, TRANSACTIONAL_ID_EXPIRY_MS};
+use highwater_metadata::declarations::{
+    DURABILITY, Declaration, OFFSETS_RETENTION_MS, TRANSACTIONAL_ID_EXPIRY_MS,
+};
 use highwater_metadata::image::FeatureLevel;
 use highwater_metadata::topic_config::CLUSTER_WIDE;
 use highwater_shards::ids::NodeId;
@@ -54,7 +56,10 @@ impl Control {
         }
         let may_raise = || match own.is_standalone {
             // Its file is the only one, so it keeps the way back to older releases unless the metadata needs a copy.
-            true => CLUSTER_WIDE.iter().any(|name| own.declaration.settings.contains_key(*name)),
+            true => {
+                CLUSTER_WIDE.iter().any(|name| own.declaration.settings.contains_key(*name))
+                    || self.image.cluster_config.get(DURABILITY).is_some_and(|word| word != "fsync")
+            }
             false => {
                 !own.members.is_empty() && own.members.iter().all(|node| self.image.nodes.contains_key(node))
             }

@@ -267,6 +267,8 @@ impl Control {
             let has_applied = matches!(self.phase, ControlPhase::Joining { .. } | ControlPhase::Serving);
             if has_applied {
                 all.extend(self.advertise_listeners().map(|command| (InternalCommand::Listeners, command)));
+            }
+            if self.is_registered {
                 all.extend(self.declare().map(|command| (InternalCommand::Declare, command)));
             }
             if has_applied && let Some(this) = self.own_registration().filter(|this| this.fenced) {

@@ -148,6 +148,8 @@ impl Control {
     pub(super) fn assign_when_all_recovered(&mut self) {
         let ready_to_assign = self.phase == ControlPhase::Starting
             && self.is_registered
+            // The shards would otherwise delete by a retention that this start is about to lengthen.
+            && (self.image.declarations.of(self.node()).is_none() || self.declare().is_none())
             && self.shards.iter().all(|s| s.recovered.is_some());
         if !ready_to_assign {
             return;

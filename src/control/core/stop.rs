@@ -14,7 +14,7 @@
 
 use std::time::Duration;
 
-use highwater_shards::ids::RegistrationEpoch;
+use highwater_shards::ids::{PartitionId, RegistrationEpoch};
 use highwater_shards::mail::FromControl;
 
 use super::{Control, ControlPhase, ControlTimer};
@@ -57,8 +57,24 @@ impl Control {
         if let ControlPhase::TransferringLeadership { left: Some(revision) } = self.phase
             && self.applied_by_all_shards() >= revision
         {
+            self.warn_of_sole_copies();
             self.phase = ControlPhase::Lingering;
             self.timers.set(ControlTimer::Leave, self.now + SHUTDOWN_LINGER);
+        }
+    }
+
+    /// Warns if a replica that has left the ISR could be elected without the records that this node has taken since.
+    fn warn_of_sole_copies(&self) {
+        let is_exposed = |id: &PartitionId| {
+            let state = self.image.partition(*id).filter(|state| state.leader == Some(self.node()));
+            state.is_some_and(|state| !state.elr.is_empty()) && self.image.quorum(*id).is_none()
+        };
+        let count = self.image.local_shards().map(|(id, _)| id).filter(is_exposed).count();
+        if count > 0 {
+            tracing::warn!(
+                "{count} partitions have no other replica in sync. Start this node again before the others, or records \
+                 that were written with acks=1 since they left may be lost"
+            );
         }
     }
 

@@ -7,11 +7,14 @@ use std::sync::Arc;
 
 use highwater_shards::ids::{NodeId, RegistrationEpoch};
 
+use crate::agreement::value_in;
 use crate::declarations::{Declaration, keeping_most};
 use crate::delta::Delta;
 use crate::image::{FeatureLevel, Image};
 use crate::request::Refusal;
 use crate::topic_config::{self, CLUSTER_WIDE};
+
+const ISR_MIN: &str = "min.insync.replicas";
 
 impl Image {
     pub(super) fn declare(
@@ -32,7 +35,7 @@ impl Image {
         delta.nodes.insert(node);
         self.choose_batch_limit();
         self.choose_bucket();
-        self.agree(delta);
+        self.agree(node, delta);
         Ok(())
     }
 
@@ -73,14 +76,16 @@ impl Image {
         self.declarations.bucket = most.map(|(bucket, _)| bucket.clone());
     }
 
-    /// Puts those defaults in force on which the members agree now.
-    pub(super) fn agree(&mut self, delta: &mut Delta) {
+    /// Puts those defaults in force on which the members agree now. The node `heard` runs, though it may still be fenced.
+    pub(super) fn agree(&mut self, heard: NodeId, delta: &mut Delta) {
         let declarations = &self.declarations;
         if self.nodes.keys().any(|node| declarations.of(*node).is_none()) {
             return;
         }
-        let all_run =
-            self.nodes.values().all(|node| !node.fenced && declarations.is_current(node.id, node.epoch));
+        let all_run = self
+            .nodes
+            .values()
+            .all(|node| (!node.fenced || node.id == heard) && declarations.is_current(node.id, node.epoch));
         let is_open = declarations.agreed.is_none() || self.topic_count() == 0;
         let (mut agreed, mut changed) = (BTreeMap::new(), declarations.changed.clone());
         for name in declarations.names() {
@@ -90,6 +95,10 @@ impl Image {
             let is_new = all_run && is_unanimous() && changed.remove(name);
             let value = match self.agreed(name) {
                 Some(value) if !is_open && !is_new => Some(value),
+                // A higher minimum than topics have had could stop their producers.
+                None if name == ISR_MIN && self.topic_count() > 0 && !is_unanimous() => {
+                    value_in(&self.cluster_config, name)
+                }
                 _ => keeping_most(name, files.iter().map(|(_, value)| *value)),
             };
             if let Some(value) = value.filter(|value| topic_config::built_in(name) != Some(value)) {

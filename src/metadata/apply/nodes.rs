@@ -139,7 +139,7 @@ impl Image {
                 let waits = state.leader.is_none() && state.replicas.contains(&node);
                 waits.then(|| Target::of(state))
             });
-            self.agree(delta);
+            self.agree(node, delta);
         }
         Ok(())
     }

@@ -9,9 +9,8 @@ use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, TopicId};
 use highwater_shards::marks::{self, RareBranch};
 use highwater_shards::quorum::{Quorum, wanted_among};
 
-use super::partitions::rules;
 use crate::delta::Delta;
-use crate::election::CommitGuarantee;
+use crate::election::{CommitGuarantee, Rules};
 use crate::image::{FeatureLevel, Image, PartitionState, Topic};
 use crate::topic_config::{self, Settings};
 
@@ -149,8 +148,8 @@ impl Image {
         let topic = self.topic_by_id(id.topic).expect("the caller saw it");
         let (state, settings) = (topic.partition(id.index).expect("it exists"), self.settings_of(topic));
         // A replica that leaves too small an ISR stays eligible anyway.
-        let is_forgotten =
-            state.isr.contains(&node) && state.isr.len() > rules(&self.nodes, settings).effective_min(state);
+        let rules = Rules { isr_min: settings.isr_min, unclean: settings.unclean, nodes: &self.nodes };
+        let is_forgotten = state.isr.contains(&node) && state.isr.len() > rules.effective_min(state);
         if is_forgotten && applies(settings) && self.assured(id, self.quorum_of(topic), state).is_none() {
             let holders = state.isr.len() + state.elr.len();
             self.assured.insert(id, holders);

@@ -473,7 +473,9 @@ pub fn not_cluster_wide_yet<'a>(
         let value = defaults.settings.get(name)?;
         let keeps_more =
             keeping_most(name, built_in(name).into_iter().chain([value.as_str()])) == Some(value);
-        let may_impose = keeps_more || image.nodes.len() <= 1 || image.topic_count() == 0;
+        let may_impose = (keeps_more && image.supported_level() < FeatureLevel::DECLARATIONS)
+            || image.nodes.len() <= 1
+            || image.topic_count() == 0;
         let is_open = !image.cluster_config.contains_key(name) && image.declarations.agreed.is_none();
         (is_open && may_impose).then_some((name, value.as_str()))
     })

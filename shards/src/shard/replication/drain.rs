@@ -17,7 +17,9 @@ use crate::time::Instant;
 
 /// The longest time that appends wait for the successor.
 const WAIT_MAX: Duration = Duration::from_secs(1);
-/// How long a change is put off after that.
+/// The longest time that the successor may take to come close.
+const APPROACH_MAX: Duration = Duration::from_secs(30);
+/// How long a change is put off after either.
 const PUT_OFF: Duration = Duration::from_secs(3);
 /// The interval at which a request is repeated, and a successor that was unfit is looked at again.
 const RETRY: Duration = Duration::from_millis(500);
@@ -41,8 +43,8 @@ struct Drain {
 enum DrainStage {
     /// The drain begins at this time, or once the elected replica leads.
     Due(Instant),
-    /// Appends go on until the successor has reached this offset.
-    Approaching(Offset),
+    /// Appends go on until the successor has reached `end`.
+    Approaching { end: Offset, until: Instant },
     /// Appends wait until the successor has reached `end`.
     Paused { end: Offset, until: Instant },
     /// The request may be granted as long as its partition epoch lasts, so appends wait for that long.
@@ -99,8 +101,13 @@ impl ShardReplication {
         replicas.expire_paused(drain.partition);
         match (drain.stage, drain.succession.to) {
             (DrainStage::Requested(request), _) => self.request(slot, request),
-            (DrainStage::Paused { until, .. }, Some(to)) if until <= self.now => {
-                self.give_up(replicas, slot, to)
+            (DrainStage::Approaching { until, .. } | DrainStage::Paused { until, .. }, Some(to))
+                if until <= self.now =>
+            {
+                match drain.succession.is_stop {
+                    true => self.pass_lead_undrained(replicas, slot, to),
+                    false => self.put_off(replicas, slot, to),
+                }
             }
             _ => self.step_drain(replicas, slot),
         }
@@ -119,13 +126,15 @@ impl ShardReplication {
         }
         let has_reached = |end: Offset| self.is_ready_to_succeed(replicas, slot, &drain.succession, end);
         match stage {
-            DrainStage::Due(_) | DrainStage::Approaching(_) if drain.succession.is_stop => {
+            DrainStage::Due(_) | DrainStage::Approaching { .. } if drain.succession.is_stop => {
                 stage = self.paused_at(partition.log_end());
             }
-            DrainStage::Due(at) if at <= self.now => stage = DrainStage::Approaching(partition.log_end()),
+            DrainStage::Due(at) if at <= self.now => {
+                stage = DrainStage::Approaching { end: partition.log_end(), until: self.now + APPROACH_MAX };
+            }
             _ => {}
         }
-        if matches!(stage, DrainStage::Approaching(end) if has_reached(end)) {
+        if matches!(stage, DrainStage::Approaching { end, .. } if has_reached(end)) {
             stage = self.paused_at(partition.log_end());
         }
         let is_drained =
@@ -135,7 +144,7 @@ impl ShardReplication {
         let timer = ReplicationTimer::Drain(slot);
         match stage {
             DrainStage::Due(at) => self.timers.set(timer, at),
-            DrainStage::Approaching(_) => self.timers.set_at_latest(timer, self.now + RETRY),
+            DrainStage::Approaching { .. } => self.timers.set_at_latest(timer, self.now + RETRY),
             DrainStage::Paused { until, .. } => {
                 replicas.pause_appends(id, epoch);
                 self.timers.set(timer, if successor.is_some() { until } else { self.now + RETRY });
@@ -167,23 +176,37 @@ impl ShardReplication {
             && succession.flushes.iter().all(|node| ends(*node).flushed >= end)
     }
 
-    /// Puts the change off, or lets a stop go on without the records that the successor lacks.
-    fn give_up(&mut self, replicas: &mut Replicas, slot: Slot, to: NodeId) {
-        let drain = self.drains.all.get_mut(&slot).expect("its timer has fired");
-        let name = replicas.named(drain.partition).to_string();
-        if drain.succession.is_stop {
+    /// Lets a stop go on with the member of the ISR that has most of the log, which need not be the `planned` one.
+    fn pass_lead_undrained(&mut self, replicas: &Replicas, slot: Slot, planned: NodeId) {
+        let partition = &replicas.partitions[slot];
+        let followers = partition
+            .in_sync()
+            .into_iter()
+            .flat_map(|in_sync| in_sync.followers(self.now, partition.log_end()));
+        let best = followers
+            .filter(|it| it.in_sync && self.is_running(it.node) && self.may_be_successor(it.node))
+            .min_by_key(|it| (it.records, it.node != planned));
+        let to = best.map_or(planned, |best| best.node);
+        if best.is_none_or(|best| best.records > 0) {
+            let name = replicas.named(partition.id);
             self.log_event(LogLineKind::Undrained, format_args!(
                 "{name}: passing the lead to node {to}, which has not caught up within {WAIT_MAX:?}, because this node \
                  stops; records that were written with acks=1 may be lost"
             ));
-            return self.request_succession(replicas, slot, to, HandoverReason::Successor);
         }
+        self.request_succession(replicas, slot, to, HandoverReason::Successor);
+    }
+
+    fn put_off(&mut self, replicas: &mut Replicas, slot: Slot, to: NodeId) {
+        let drain = self.drains.all.get_mut(&slot).expect("its timer has fired");
+        let id = drain.partition;
         drain.stage = DrainStage::Due(self.now + PUT_OFF);
-        replicas.resume_appends(drain.partition);
+        replicas.resume_appends(id);
         self.timers.set(ReplicationTimer::Drain(slot), self.now + PUT_OFF);
         self.log_event(LogLineKind::PutOff, format_args!(
-            "{name}: putting off a planned change of the leader or the replicas for {PUT_OFF:?}, because a replica has not \
-             caught up within {WAIT_MAX:?}"
+            "{}: putting off a planned change for {PUT_OFF:?}, because node {to}, which is to lead, or another replica \
+             that stays is behind or damaged",
+            replicas.named(id)
         ));
     }
 

@@ -65,12 +65,14 @@ fn a_change_is_put_off_after_a_second_and_the_appends_run_in_their_order() {
 }
 
 #[test]
-fn a_stop_goes_on_after_a_second() {
+fn a_stop_goes_on_after_a_second_with_the_replica_that_has_most() {
     let mut world = paused(true);
     world.pass(SECOND / 2);
     assert_eq!(world.leader(), A);
     world.pass(SECOND / 2);
-    assert_eq!(world.leader(), B);
+    assert_eq!(world.leader(), C);
+    world.held.clear();
+    world.assert_whole();
 }
 
 #[test]

@@ -111,9 +111,25 @@ fn the_first_agreement_keeps_most_and_takes_over_what_a_controller_had_copied() 
         ("min.insync.replicas", "10", "9"),
         ("unclean.leader.election.enable", "false", "true"),
         ("cleanup.policy", "delete", "compact,delete"),
+        ("auto.create.topics.enable", "false", "true"),
     ] {
         assert_eq!([[most, other], [other, most]].map(|values| keeping_most(name, values)), [Some(most); 2]);
     }
+}
+
+#[test]
+fn an_upgrade_with_files_that_differ_neither_compacts_nor_deletes_nor_raises_the_minimum_isr() {
+    let world = with_files(&[&[], &[("cleanup.policy", "compact"), ("min.insync.replicas", "3")]]);
+    let config = partition_config(world.0.topic("held").unwrap(), &world.0, &TopicDefaults::default());
+    assert_eq!((config.log.compact, config.log.delete, config.isr_min), (false, false, 1));
+}
+
+#[test]
+fn the_last_members_new_value_is_in_force_before_it_is_unfenced() {
+    let mut world = with_files(&[&[]]);
+    world.restart(1, true);
+    world.declares(1, Declaration::of(&file(&[FOR_EVER])));
+    assert_eq!(world.in_force().0, None);
 }
 
 #[test]
