@@ -172,7 +172,8 @@ class Fleet:
     def check_alive(self):
         for n in self.running():
             status = self.nodes[n].process.poll()
-            if status == 5 and n in self.may_end and any("restart" in line for line in self.last_lines(n, 1)):
+            # A program that embeds a node ends with its own status, and may print a backtrace after the reason.
+            if status in (1, 5) and n in self.may_end and any("then restart" in line for line in self.last_lines(n, 100)):
                 self.down.add(n)
                 self.start(n)
                 continue
