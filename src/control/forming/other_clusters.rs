@@ -23,8 +23,11 @@ const LOG_INTERVAL: Duration = Duration::from_secs(30);
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct OtherCluster {
+    /// The id as Kafka clients see it.
     pub cluster_id: String,
+    /// The id that the node has in its own cluster.
     pub node: NodeId,
+    /// The address of its end of the connection.
     pub host: IpAddr,
 }
 

@@ -22,6 +22,7 @@ const FENCED_CALLS_MAX: usize = 8;
 pub struct RollCallContext {
     /// Whether it hears from a leader, or leads with a majority. If not, its image may show a dead node as serving.
     pub has_leader: bool,
+    /// Whether it is a voter.
     pub votes: bool,
 }
 
@@ -29,6 +30,7 @@ pub struct RollCallContext {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Absentee {
+    /// The address for calls between nodes.
     pub at: Endpoint,
     /// The node that is expected there; `None` for a seed, which may have any id.
     pub node: Option<NodeId>,
@@ -41,6 +43,7 @@ struct Seed {
     answered_as: Option<NodeId>,
 }
 
+/// One member's calls to absent nodes.
 #[derive(Debug)]
 pub struct RollCall {
     me: NodeId,
@@ -52,6 +55,7 @@ pub struct RollCall {
 }
 
 impl RollCall {
+    /// Creates the calls of member `me`, which may be among its own `seeds`.
     pub fn new(me: &Member, seeds: &[Endpoint]) -> Self {
         let others = seeds.iter().filter(|at| **at != me.at);
         let seeds = others.map(|at| Seed { at: at.clone(), answered_as: None }).collect();
