@@ -19,6 +19,9 @@ use crate::wire::{Conn, NONE, produce_request};
 const TOPIC: &str = "many";
 /// Maximum number of metadata log entries for a failover, however many partitions it affects.
 const PROPOSALS_MAX: u64 = 5;
+/// A controller that has only just begun fences as in an outage (rule R69). Each of the surviving nodes' shards then
+/// confirms the smaller ISRs of its partitions with one more entry.
+const CONFIRMATIONS_MAX: u64 = 7;
 const VERSION: i16 = 8;
 
 fn partitions() -> i32 {
@@ -156,7 +159,7 @@ fn kill_who_leads_all(is_metadata_leader: bool) {
         if is_metadata_leader { "a node that also led the metadata" } else { "a follower of the metadata" };
     println!("kill -9 of {whose}: seen dead after {:.2?}, {proposals} proposals", detected - killed);
     tell("since the kill", killed, acked);
-    assert!(proposals <= PROPOSALS_MAX, "{proposals} proposals for one node");
+    assert!(proposals <= PROPOSALS_MAX + CONFIRMATIONS_MAX, "{proposals} proposals for one node");
     for (leader, of) in leaders(client) {
         let mut conn = Conn::open(leader).unwrap();
         for partition in of {
