@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use highwater::cli::AccessArgs;
 
+use crate::embedded::EmbeddedArgs;
 use crate::units::{parse_count, parse_duration, parse_key_value, parse_size};
 
 const CONTEXT_HELP: &str = "File with saved addresses, TLS settings and login, as for `highwater`. NAME stands for \
@@ -44,7 +45,7 @@ pub enum BenchCommand {
     Groups(GroupsArgs),
     /// Kill a local broker that leads many partitions, and measure how long it takes until all are written to again
     Failover(FailoverArgs),
-    /// Measure the latency of publishing to a Highwater node inside of this process, one record at a time
+    /// Measure an embedded Highwater node or a `Remote`, from `publish` to the acknowledgement and to readers
     Embedded(EmbeddedArgs),
     /// Measure how a Highwater node on this host scales with 1, 2, 4 ... shards, and say what limits it
     Scale(ScaleArgs),
@@ -118,26 +119,6 @@ pub struct FailoverArgs {
     /// How long each step may take
     #[arg(long, default_value = "120s", value_parser = parse_duration)]
     pub timeout: Duration,
-    #[arg(long)]
-    pub json: bool,
-}
-
-#[derive(Debug, Args)]
-pub struct EmbeddedArgs {
-    /// Folder on the disk to measure; the node's data is removed from it at the end
-    #[arg(long)]
-    pub dir: PathBuf,
-    /// Setting of the topic, e.g. highwater.durability=replicated (repeatable)
-    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value)]
-    pub topic_config: Vec<(String, String)>,
-    /// Bytes of each record's value
-    #[arg(long, short = 's', default_value = "1KiB", value_parser = parse_size)]
-    pub record_size: usize,
-    #[arg(long, short = 'd', default_value = "3s", value_parser = parse_duration)]
-    pub duration: Duration,
-    /// Duration of the warm-up before measuring starts
-    #[arg(long, default_value = "1s", value_parser = parse_duration)]
-    pub warmup: Duration,
     #[arg(long)]
     pub json: bool,
 }
@@ -511,6 +492,11 @@ pub enum FloorPeerCommand {
     Echo,
     /// A Highwater node with shards on these cores, or unpinned. Its admin address goes to the file `admin` in `dir`
     Node { dir: PathBuf, shards: u32, cores: Vec<u16> },
+    /// A node of the cluster of `embedded`, with these settings
+    Member {
+        #[arg(value_parser = parse_key_value)]
+        keys: Vec<(String, String)>,
+    },
 }
 
 #[derive(Debug, Args)]

@@ -37,6 +37,9 @@
 //! # Kill broker 1 while it leads 1,000 partitions.
 //! highwater-bench failover --node 1 --kill PID
 //!
+//! # A node in this process and two beside it: from `publish` to the acknowledgement and to a `Consumer`.
+//! highwater-bench embedded --nodes 3 --leader far --rate 5k --reader consumer
+//!
 //! # How a node scales with the cores of this host.
 //! highwater-bench scale --dir ./data
 //!
@@ -145,9 +148,7 @@ fn execute(BenchCli { command, access, tls_name }: BenchCli) -> Result<bool> {
         BenchCommand::Failover(args) => {
             floor::print(&[failover::measure(&args)?], "partition", args.json).map(|()| true)
         }
-        BenchCommand::Embedded(args) => {
-            floor::print(&[embedded::measure(&args)?], "record", args.json).map(|()| true)
-        }
+        BenchCommand::Embedded(args) => embedded::run(&args).map(|()| true),
         BenchCommand::Scale(args) => scale::measure(&args).map(|()| true),
         BenchCommand::Floor(floor) => measure_floor(floor).map(|()| true),
         BenchCommand::Compare(args) => compare(&args).map(|()| true),
@@ -217,5 +218,6 @@ fn serve_peer(peer: &FloorPeerCommand) -> Result<()> {
         FloorPeerCommand::Sink => floor::stream::serve(),
         FloorPeerCommand::Echo => floor::echo::serve(),
         FloorPeerCommand::Node { ref dir, shards, ref cores } => scale::serve(dir, shards, cores),
+        FloorPeerCommand::Member { ref keys } => embedded::serve(keys),
     }
 }

@@ -13,12 +13,12 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, bail};
 use hdrhistogram::Histogram;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::units::nanos;
 
 /// One result row of a baseline benchmark, which measures the disk or the loopback network without a broker.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct FloorRow {
     pub name: String,
     pub per_second: f64,

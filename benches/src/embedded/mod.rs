@@ -1,0 +1,151 @@
+//! The `embedded` command measures the handles of a program that embeds a node, or that has a `Remote`: from
+//! `publish` to the acknowledgement, and to readers in the same process.
+
+mod args;
+mod cluster;
+mod publisher;
+mod readers;
+mod tally;
+mod waiting;
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use highwater::Record;
+use serde::Serialize;
+
+pub use self::args::EmbeddedArgs;
+use self::args::{ClientKind, name_of};
+use self::cluster::BenchCluster;
+pub use self::cluster::serve;
+use self::publisher::TimedPublisher;
+use self::readers::{BenchReader, pin_thread};
+use self::tally::{LatencyTally, STAMP_BYTES, now_ns};
+use self::waiting::{SLICE, check_signals, until};
+use crate::floor::FloorRow;
+
+#[derive(Serialize)]
+struct EmbeddedRow {
+    #[serde(flatten)]
+    row: FloorRow,
+    /// With `--fault`: from when this process's node knew of the new leader, until the first record came that was
+    /// published after the fault.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    after_new_leader_ms: Option<f64>,
+}
+
+pub fn run(args: &EmbeddedArgs) -> Result<()> {
+    args.check()?;
+    // As `Engine::advice` asks of a program. The other nodes inherit it.
+    let _ = rustix::thread::disable_transparent_huge_pages(true);
+    waiting::catch_signals()?;
+    let mut cluster = BenchCluster::start(args)?;
+    let mut all = Vec::new();
+    let mut report = |rows: Vec<EmbeddedRow>| {
+        for each in rows.iter().filter(|_| !args.json) {
+            let after = each.after_new_leader_ms.map(|ms| format!("   {ms:.0} ms after the new leader"));
+            println!("{}{}", each.row.text("record"), after.unwrap_or_default());
+        }
+        all.extend(rows);
+    };
+    for _ in 0..args.rounds {
+        for client in args.clients() {
+            report(take_turn(args, &cluster, *client)?);
+        }
+        if let Some(program) = &args.rival {
+            report(
+                run_rival(args, &cluster, program)
+                    .with_context(|| format!("--rival {}", program.display()))?,
+            );
+        }
+    }
+    if let (Some(node), None) = (cluster.new_leader(), args.fault) {
+        eprintln!("warning: node {node} has become the leader during the run");
+    }
+    if args.json {
+        println!("{}", serde_json::to_string_pretty(&all)?);
+    }
+    cluster.stop()
+}
+
+fn take_turn(args: &EmbeddedArgs, cluster: &BenchCluster, client: ClientKind) -> Result<Vec<EmbeddedRow>> {
+    let handles = cluster.handles(client)?;
+    let producer = handles.producer(&cluster.topic).open()?;
+    let start = |kind| BenchReader::start(kind, cluster, &handles, args.reader_core);
+    let readers = args.reader.iter().copied().map(start).collect::<Result<Vec<_>>>()?;
+    let have_reached = |due_ns| {
+        let each = readers.iter().map(|reader| reader.has_reached(due_ns));
+        Ok(each.collect::<Result<Vec<_>>>()?.iter().all(|has| *has).then_some(()))
+    };
+    // These records also start the handles' threads, which would otherwise inherit the publisher's core.
+    until("a first record to reach all readers", || {
+        let mut placed = producer.publish(Record::new(&[0; STAMP_BYTES]).partition(0));
+        until("a first acknowledgement", || Ok(placed.wait_for(SLICE).transpose()?))?;
+        have_reached(0)
+    })?;
+
+    let start_ns = now_ns() + args.warmup.as_nanos() as u64;
+    let window_ns = start_ns..start_ns + args.duration.as_nanos() as u64;
+    readers.iter().for_each(|reader| reader.tally().window_ns = window_ns.clone());
+    let (acknowledged, new_leader_ns) = std::thread::scope(|scope| {
+        let publisher = scope.spawn(|| {
+            pin_thread(args.publisher_core)?;
+            TimedPublisher::run(
+                &producer,
+                args,
+                window_ns,
+                args.fault.map(|fault| move || cluster.inflict(fault)),
+            )
+        });
+        let new_leader_ns = args.fault.and_then(|_| await_new_leader(cluster, || publisher.is_finished()));
+        anyhow::Ok((publisher.join().map_err(|_| anyhow!("the publisher has panicked"))??, new_leader_ns))
+    })?;
+    until("the readers to get the last record", || have_reached(acknowledged.due_ns_max.unwrap_or(0)))?;
+
+    let row = |name, tally: &LatencyTally| EmbeddedRow {
+        row: tally.row(name, args.record_size),
+        after_new_leader_ms: tally
+            .first_arrival_ns
+            .zip(new_leader_ns)
+            .map(|(at, led)| (at as f64 - led as f64) / 1e6),
+    };
+    let first = match args.client.is_empty() && args.reader.is_empty() && client == ClientKind::Node {
+        true => "in this process".to_owned(),
+        false => format!("{}: acknowledgement", name_of(&client)),
+    };
+    let mut rows = vec![row(first, &acknowledged)];
+    for (kind, reader) in args.reader.iter().zip(&readers) {
+        rows.push(row(format!("{}: {}", name_of(&client), name_of(kind)), &reader.tally()));
+    }
+    Ok(rows)
+}
+
+/// Returns when this process's node has learnt of a new leader, or `None` if the publisher has ended without one.
+fn await_new_leader(cluster: &BenchCluster, has_ended: impl Fn() -> bool) -> Option<u64> {
+    let mut events = cluster.engine().events();
+    while cluster.new_leader().is_none() {
+        if has_ended() {
+            return None;
+        }
+        events.next().wait_for(SLICE).transpose().ok()?;
+    }
+    Some(now_ns())
+}
+
+fn run_rival(args: &EmbeddedArgs, cluster: &BenchCluster, program: &Path) -> Result<Vec<EmbeddedRow>> {
+    let core = |core: Option<usize>| core.map_or("-1".to_owned(), |core| core.to_string());
+    let output = Command::new(program)
+        .args([cluster.brokers()?, &cluster.topic])
+        .args([args.partitions.to_string(), args.record_size.to_string()])
+        .args([args.rate.unwrap_or(0.0).to_string(), args.in_flight.to_string()])
+        .args([args.warmup, args.duration].map(|time| time.as_secs_f64().to_string()))
+        .args([args.spin, !args.reader.is_empty()].map(|is_on| u8::from(is_on).to_string()))
+        .args([args.publisher_core, args.reader_core].map(core))
+        .stderr(Stdio::inherit())
+        .output()?;
+    check_signals()?;
+    ensure!(output.status.success(), "{}", output.status);
+    let rows: Vec<FloorRow> = serde_json::from_slice(&output.stdout).context("it has printed no rows")?;
+    Ok(rows.into_iter().map(|row| EmbeddedRow { row, after_new_leader_ms: None }).collect())
+}

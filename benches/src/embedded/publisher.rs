@@ -1,0 +1,109 @@
+//! The thread that publishes, and that takes the acknowledgements while no record is due.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use highwater::{Delivery, Producer, Record};
+
+use super::args::EmbeddedArgs;
+use super::tally::{LatencyTally, STAMP_BYTES, now_ns};
+use super::waiting::{SLICE, check_signals};
+use crate::load::schedule::OpenLoopSchedule;
+
+const SPIN_NS: u64 = 100_000;
+/// An open loop gives up when its calls are this far behind the schedule.
+const BEHIND_MAX: Duration = Duration::from_secs(30);
+
+pub struct TimedPublisher<'a> {
+    producer: &'a Producer,
+    value: Vec<u8>,
+    /// The records that are not acknowledged yet, with their due times.
+    in_flight: VecDeque<(u64, Delivery)>,
+    acknowledged: LatencyTally,
+}
+
+impl<'a> TimedPublisher<'a> {
+    /// Publishes from now until the window ends, and waits for all acknowledgements. An open loop calls `fault` just
+    /// before the first record of the window.
+    pub fn run(
+        producer: &'a Producer,
+        args: &EmbeddedArgs,
+        window_ns: Range<u64>,
+        mut fault: Option<impl FnOnce() -> Result<()>>,
+    ) -> Result<LatencyTally> {
+        // With the kernel's default timer slack, records would be published up to 50 us late.
+        let _ = rustix::thread::set_current_timer_slack(std::num::NonZeroU64::new(1));
+        let (end_ns, acknowledged) = (window_ns.end, LatencyTally::new(window_ns));
+        let mut this =
+            Self { producer, value: vec![7; args.record_size], in_flight: VecDeque::new(), acknowledged };
+        match args.rate {
+            Some(rate) => {
+                let schedule = OpenLoopSchedule::new(rate, 1, 1, 0).starting_at(now_ns());
+                for due_ns in (0..).map(|n| schedule.due_ns(n)).take_while(|due_ns| *due_ns < end_ns) {
+                    this.wait_until(due_ns, if args.spin { SPIN_NS } else { 0 })?;
+                    if let Some(inflict) = fault.take_if(|_| due_ns >= this.acknowledged.window_ns.start) {
+                        inflict()?;
+                    }
+                    this.publish(due_ns)?;
+                }
+            }
+            None => {
+                while let Some(now_ns) = Some(now_ns()).filter(|now_ns| *now_ns < end_ns) {
+                    if this.in_flight.len() < args.in_flight as usize {
+                        this.publish(now_ns)?;
+                    } else {
+                        this.take_acknowledgement(SLICE)?;
+                    }
+                }
+            }
+        }
+        while !this.in_flight.is_empty() {
+            this.take_acknowledgement(SLICE)?;
+        }
+        Ok(this.acknowledged)
+    }
+
+    fn publish(&mut self, due_ns: u64) -> Result<()> {
+        if let Some(stamp) = self.value.first_chunk_mut::<STAMP_BYTES>() {
+            *stamp = due_ns.to_le_bytes();
+        }
+        loop {
+            if let Ok(delivery) = self.producer.try_enqueue(Record::new(&self.value).partition(0)) {
+                self.in_flight.push_back((due_ns, delivery));
+                return Ok(());
+            }
+            self.take_acknowledgement(SLICE)?;
+        }
+    }
+
+    fn wait_until(&mut self, due_ns: u64, spin_ns: u64) -> Result<()> {
+        while self.take_acknowledgement(Duration::ZERO)? {}
+        while let Some(left_ns) = due_ns.checked_sub(now_ns()) {
+            let sleep = Duration::from_nanos(left_ns.saturating_sub(spin_ns)).min(SLICE);
+            if !self.take_acknowledgement(sleep)? && sleep.is_zero() {
+                std::thread::yield_now();
+            }
+        }
+        ensure!(
+            Duration::from_nanos(now_ns() - due_ns) < BEHIND_MAX,
+            "the records are {BEHIND_MAX:?} behind their schedule: lower --rate, or find the highest with --in-flight"
+        );
+        Ok(())
+    }
+
+    /// Waits up to `time` for the oldest record in flight. Returns whether it was acknowledged.
+    fn take_acknowledgement(&mut self, time: Duration) -> Result<bool> {
+        check_signals()?;
+        let Some((due_ns, delivery)) = self.in_flight.front_mut() else {
+            std::thread::sleep(time);
+            return Ok(false);
+        };
+        let Some(outcome) = delivery.wait_for(time) else { return Ok(false) };
+        outcome.context("a record has failed")?;
+        self.acknowledged.record(*due_ns, now_ns());
+        self.in_flight.pop_front();
+        Ok(true)
+    }
+}

@@ -1,0 +1,72 @@
+//! The latencies at one point of a record's way: its acknowledgement, or a reader.
+
+use std::ops::Range;
+use std::sync::LazyLock;
+use std::time::Instant;
+
+use hdrhistogram::Histogram;
+
+use crate::floor::FloorRow;
+use crate::load::recorder::latency_histogram;
+
+/// A record's value begins with the time at which it was due.
+pub const STAMP_BYTES: usize = size_of::<u64>();
+
+/// The clock of all threads.
+pub fn now_ns() -> u64 {
+    static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+    START.elapsed().as_nanos() as u64
+}
+
+pub struct LatencyTally {
+    /// The rate counts the records that arrive in this window. Latencies include those that were due in it, however
+    /// late they arrive.
+    pub window_ns: Range<u64>,
+    /// The latest due time among the records that have arrived.
+    pub due_ns_max: Option<u64>,
+    /// When the first record arrived that was due in the window.
+    pub first_arrival_ns: Option<u64>,
+    latencies: Histogram<u64>,
+    arrivals: u64,
+}
+
+impl LatencyTally {
+    pub fn new(window_ns: Range<u64>) -> Self {
+        let latencies = latency_histogram();
+        Self { window_ns, due_ns_max: None, first_arrival_ns: None, latencies, arrivals: 0 }
+    }
+
+    pub fn record(&mut self, due_ns: u64, now_ns: u64) {
+        if self.window_ns.contains(&due_ns) {
+            self.latencies.saturating_record(now_ns.saturating_sub(due_ns));
+            self.first_arrival_ns.get_or_insert(now_ns);
+        }
+        self.arrivals += u64::from(self.window_ns.contains(&now_ns));
+        self.due_ns_max = self.due_ns_max.max(Some(due_ns));
+    }
+
+    pub fn row(&self, name: String, record_bytes: usize) -> FloorRow {
+        let rate = self.arrivals as f64 * 1e9 / (self.window_ns.end - self.window_ns.start) as f64;
+        let row = FloorRow::new(name, rate, rate * record_bytes as f64);
+        if self.latencies.is_empty() { row } else { row.with_latency(&self.latencies) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stall_shows_in_every_record_that_was_due_during_it() {
+        const MS: u64 = 1_000_000;
+        let mut tally = LatencyTally::new(1000 * MS..2000 * MS);
+        for due_ms in 0..2000 {
+            let arrival_ms = if due_ms < 1200 { due_ms } else { 2500 };
+            tally.record(due_ms * MS, arrival_ms * MS);
+        }
+        let row = tally.row(String::new(), 1);
+        assert_eq!(row.per_second, 200.0);
+        assert_eq!(row.p50_us.map(|us| (us / 1e4).round()), Some(80.0));
+        assert_eq!(tally.first_arrival_ns, Some(1000 * MS));
+    }
+}

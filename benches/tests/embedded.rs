@@ -1,0 +1,80 @@
+//! Runs `highwater-bench embedded`, briefly. No figure is judged.
+
+#![expect(clippy::unwrap_used, reason = "a test: a failed call is a failed test")]
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use highwater::{Config, Engine};
+use serde_json::Value;
+
+const SMALL: &str = "storage.journal_file_bytes=8MiB";
+
+fn new_folder(name: &str) -> PathBuf {
+    let folder =
+        Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("embedded-{name}-{}", std::process::id()));
+    fs::create_dir_all(&folder).unwrap();
+    folder
+}
+
+/// Returns the rows or the error, of a run that must leave its folder empty.
+fn run(name: &str, flags: &str) -> Result<Vec<Value>, String> {
+    let folder = new_folder(name);
+    let output = Command::new(env!("CARGO_BIN_EXE_highwater-bench"))
+        .args(["embedded", "--json", "--warmup=0s", "--duration=300ms"])
+        .args(flags.split_whitespace())
+        .current_dir(&folder)
+        .output()
+        .unwrap();
+    fs::remove_dir(&folder).expect("the run has removed its data");
+    match output.status.success() {
+        true => Ok(serde_json::from_slice(&output.stdout).unwrap()),
+        false => Err(String::from_utf8_lossy(&output.stderr).into_owned()),
+    }
+}
+
+fn names_of_measured(rows: &[Value], figure: &str) -> Vec<String> {
+    let measured = rows.iter().filter(|row| row[figure].is_number());
+    measured.map(|row| row["name"].as_str().unwrap().to_owned()).collect()
+}
+
+#[test]
+fn every_reader_is_measured_on_one_node() {
+    let flags =
+        format!("--set {SMALL} --set cores.pin=false --rate 100 --reader consumer,subscriber,group,queue");
+    let names =
+        ["acknowledgement", "consumer", "subscriber", "group", "queue"].map(|name| format!("node: {name}"));
+    assert_eq!(names_of_measured(&run("readers", &flags).unwrap(), "p50_us"), names);
+}
+
+#[test]
+fn a_remote_is_measured_in_a_running_cluster_and_leaves_no_topic() {
+    let data = new_folder("running");
+    let mut config = Config::new(&data);
+    (config.cores.shard_count, config.cores.pin) = (Some(1), Some(false));
+    let engine = Engine::start(config).unwrap();
+    let flags = format!("--brokers {} --rate 100 --reader consumer", engine.addresses().clients.unwrap());
+    let rows = run("remote", &flags).unwrap();
+    assert_eq!(names_of_measured(&rows, "p50_us"), ["remote: acknowledgement", "remote: consumer"]);
+    assert_eq!(engine.client().snapshot_blocking().unwrap().image.topics().count(), 0);
+    engine.stop().unwrap();
+    fs::remove_dir_all(data).unwrap();
+}
+
+#[test]
+fn what_cannot_be_measured_is_refused_and_leaves_nothing() {
+    for (flags, words) in [
+        ("--leader far", "--nodes 3"),
+        ("--reader consumer --record-size 4", "at least 8"),
+        ("--set storage.data_dir=elsewhere", "use --config"),
+        ("--nodes 3 --peer-set cores.nonsense=1", "cores.nonsense"),
+        (
+            &format!("--set {SMALL} --set cores.pin=false --topic-config nonsense=1"),
+            "cannot create the topic",
+        ),
+    ] {
+        let error = run("refused", flags).unwrap_err();
+        assert!(error.contains(words), "{flags}: {error}");
+    }
+}
