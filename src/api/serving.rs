@@ -21,7 +21,7 @@ use super::protocol::{ProtocolContext, ProtocolFront};
 use super::resident::{self, AnyResidentQueues, Resident};
 use super::service::{self, Service};
 use super::{Settings, Topic};
-use crate::config::{Config, LoadedConfig, Memory, Mode, memory_limit};
+use crate::config::{Config, LoadedConfig, Memory, memory_limit};
 use crate::error::{ExitStatus, Failure};
 use crate::handle::{Error, ErrorKind};
 use crate::metadata::image::Image;
@@ -356,6 +356,11 @@ impl OnCores {
                     resident: waiting.clone(),
                     index,
                     tails: Arc::clone(&tails),
+                    service_partitions: self
+                        .services
+                        .iter()
+                        .filter_map(|(name, (topic, _))| Some((name.clone(), topic.0.partitions?)))
+                        .collect(),
                     memory: memory.of_connections(),
                     frame_bytes_max: kafka.request_bytes_max as usize,
                     unsent_bytes_max: kafka.unsent_bytes_max as usize,
@@ -386,6 +391,11 @@ impl OnCores {
         Ok((extensions, waiting, hosts))
     }
 
+    /// Whether code that runs on the shards has handles.
+    pub(super) fn uses_handles(&self) -> bool {
+        !self.services.is_empty() || self.protocols.iter().any(|of| matches!(of, ProtocolListener::Tasks(_)))
+    }
+
     /// Lets hosts and protocols begin. Returns for each service whether its topics are there.
     pub(super) fn start(
         &self,
@@ -394,14 +404,6 @@ impl OnCores {
         node: &Node,
         config: &Config,
     ) -> BTreeMap<String, watch::Receiver<crate::Result<()>>> {
-        // Threads that a pinned shard started would share its core.
-        if !self.services.is_empty()
-            || self.protocols.iter().any(|of| matches!(of, ProtocolListener::Tasks(_)))
-        {
-            let _ = (env.timer(), env.io());
-        } else if config.cluster.mode == Mode::Cluster {
-            env.io();
-        }
         hosts.start(env, node.addresses.protocols.iter().map(SocketAddr::port).collect());
         let once_ready = |topic: &Topic| {
             let (topic, cluster, mut ready, env) =
@@ -422,10 +424,10 @@ impl OnCores {
         let create = |(name, (topic, _)): (&String, &(Topic, _))| {
             let (outcome, seen) =
                 watch::channel(Err(Error::new(ErrorKind::NotAvailable, "the node is not ready yet")));
-            let ready = once_ready(topic);
+            let (ready, mode) = (once_ready(topic), config.cluster.mode);
             env.spawn(async move {
                 if let Some((topic, env)) = ready.await {
-                    service::create(env, topic, outcome).await;
+                    service::create(env, topic, mode, outcome).await;
                 }
             });
             (name.clone(), seen)

@@ -71,7 +71,12 @@ impl ServicesGuest {
             skipped: skipped(topic, index),
             level: level(cx.view),
         };
-        hosted.step(cx, |replica, _, _| replica.set_role(role));
+        let incarnations =
+            cx.view.nodes.values().filter(|_| leads).map(|of| (of.id, of.incarnation.0)).collect();
+        hosted.step(cx, |replica, context, _| {
+            replica.set_role(role);
+            replica.set_incarnations(context.now, incarnations);
+        });
     }
 
     fn refusal(&self, view: &Image, partition: PartitionId) -> ServiceResponse {

@@ -39,7 +39,7 @@ use crate::control::lease::LeaseDurations;
 use crate::control::{Control, ControlConfig, Reservations};
 use crate::error::{ExitStatus, Failure};
 use crate::metadata::command::RegisterNode;
-use crate::metadata::image::{Capabilities, Endpoint, Image};
+use crate::metadata::image::{Capabilities, Endpoint, Image, Incarnation};
 use crate::raft::{self, RaftConfig};
 use crate::runtime::fronts::{Protocol, ShardExtensions};
 use crate::store::Identity;
@@ -144,6 +144,7 @@ pub fn boot_with(
         &ShardExtensions { protocols: protocols.to_vec(), ..ShardExtensions::default() },
         executors,
     )
+    .map(|(node, _)| node)
 }
 
 pub(crate) fn boot_extended(
@@ -151,7 +152,7 @@ pub(crate) fn boot_extended(
     plan: &CorePlan,
     extensions: &ShardExtensions,
     executors: Option<Executors>,
-) -> Result<Node, NodeError> {
+) -> Result<(Node, Incarnation), NodeError> {
     let listening = extensions.protocols.iter().filter(|protocol| protocol.address.is_some()).count();
     if listening > PROTOCOLS_MAX {
         let why = format!("a node serves at most {PROTOCOLS_MAX} protocols of the program, not {listening}");
@@ -247,10 +248,10 @@ pub(crate) fn boot_extended(
         cluster_to_rejoin,
         ..cluster_setup(config, &opened.identity, storage, peers, balancer, shard_count)?
     };
-    let roles = config.cluster.roles;
+    let (roles, incarnation) = (config.cluster.roles, opened.identity.incarnation);
     let register = RegisterNode {
         node: config.cluster.node_id,
-        incarnation: opened.identity.incarnation,
+        incarnation,
         rack: config.cluster.rack.clone(),
         client: endpoint(&first.port),
         shard_clients: first.shard_ports.iter().map(endpoint).collect(),
@@ -340,7 +341,7 @@ pub(crate) fn boot_extended(
             ended
         })
         .map_err(|error| NodeError::Resources(error.to_string()))?;
-    Ok(Node { addresses, commands, ready, images, gates, control })
+    Ok((Node { addresses, commands, ready, images, gates, control }, incarnation))
 }
 
 /// Collects the settings for forming or joining a cluster. A standalone node counts as a one-node cluster that is

@@ -11,8 +11,8 @@ use highwater_shards::time::Instant;
 
 use crate::sessions::{IDLE_MS_MAX, WINDOW};
 use crate::wire::{
-    CallGroupHeader, CallerSessionId, FULL_BYTES, ITEMS_MAX, ItemIter, NoAnswerReason, RequestItems,
-    ServiceRequest, ServiceResponse, TypeSizes, UNKNOWN_REQUEST,
+    CallGroupHeader, CallerOrigin, CallerSessionId, FULL_BYTES, ITEMS_MAX, ItemIter, NoAnswerReason,
+    RequestItems, ServiceRequest, ServiceResponse, TypeSizes, UNKNOWN_REQUEST,
 };
 
 // The names that released versions have for these types.
@@ -115,6 +115,7 @@ pub struct PartitionCaller<T> {
     sizes: Option<TypeSizes>,
     /// Whether the node of this round has a release without [`ServiceRequest::Typed`].
     is_node_older: bool,
+    origin: Option<CallerOrigin>,
     nonce: u64,
     timeout: Duration,
     session: Option<CallerSessionId>,
@@ -142,6 +143,7 @@ impl<T> PartitionCaller<T> {
             mode,
             sizes: None,
             is_node_older: false,
+            origin: None,
             nonce,
             timeout,
             session: None,
@@ -164,6 +166,12 @@ impl<T> PartitionCaller<T> {
     #[must_use]
     pub fn typed(self, sizes: TypeSizes) -> Self {
         Self { sizes: Some(sizes), ..self }
+    }
+
+    /// Has its sessions begin behind the addresses of the node's earlier incarnations. Set this only at
+    /// `FeatureLevel::ADDRESS_OWNERS`.
+    pub fn set_origin(&mut self, origin: Option<CallerOrigin>) {
+        self.origin = origin;
     }
 
     /// Returns the size of all that is not answered.
@@ -254,7 +262,11 @@ impl<T> PartitionCaller<T> {
             (CallMode::Calls, Some(session)) => ServiceRequest::Calls(calls(session)),
             (CallMode::Calls, None) if std::mem::replace(&mut self.is_opening, true) => return None,
             (CallMode::Calls, None) => {
-                return Some((token(OPENING), ServiceRequest::Open(self.nonce).encode_typed(sizes, &[])));
+                let open = match self.origin {
+                    Some(origin) => ServiceRequest::OpenFrom(self.nonce, origin),
+                    None => ServiceRequest::Open(self.nonce),
+                };
+                return Some((token(OPENING), open.encode_typed(sizes, &[])));
             }
             (mode, _) => ServiceRequest::Queries { is_stale: mode == CallMode::Stale },
         };

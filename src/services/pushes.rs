@@ -9,7 +9,7 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::wire::{ChannelPush, FULL_BYTES, put};
+use crate::wire::{CallerOrigin, ChannelPush, FULL_BYTES, put};
 
 const CHANNELS_MAX: usize = 4096;
 const ADDRESSES_MAX: usize = 1 << 20;
@@ -93,6 +93,8 @@ pub enum AddressChange {
     Open(Address),
     /// The last address also closes the channel.
     Close(Address),
+    /// Like [`Self::Open`], for a channel that ends when its node restarts. This needs `FeatureLevel::ADDRESS_OWNERS`.
+    OpenFrom(Address, CallerOrigin),
 }
 
 impl AddressChange {
@@ -103,7 +105,7 @@ impl AddressChange {
 
     pub(crate) fn decode(item: &[u8], partition: u32) -> Option<Self> {
         let change = postcard::from_bytes(item).ok()?;
-        let (Self::Open(address) | Self::Close(address)) = change;
+        let (Self::Open(address) | Self::Close(address) | Self::OpenFrom(address, _)) = change;
         (address.partition() == partition).then_some(change)
     }
 }
@@ -148,6 +150,9 @@ pub(crate) struct PushChannels {
     pub dead: BTreeSet<Address>,
     pub addresses: usize,
     bytes: usize,
+    /// The channels that nodes have opened. The third format of snapshots adds them.
+    #[serde(skip)]
+    pub owners: BTreeMap<u64, CallerOrigin>,
     /// The channels whose polls may have a response now.
     #[serde(skip)]
     pub changed: BTreeSet<u64>,
@@ -159,6 +164,7 @@ impl PushChannels {
         channels().all(|of| of.bytes == of.pushes.iter().map(ChannelPush::bytes).sum::<usize>())
             && self.bytes == channels().map(|of| of.bytes).sum::<usize>()
             && self.addresses == channels().map(|of| of.slots.len()).sum::<usize>()
+            && self.owners.keys().all(|id| self.by_id.contains_key(id))
     }
 
     pub fn is_open(&self, address: Address) -> bool {
@@ -177,6 +183,19 @@ impl PushChannels {
         }
     }
 
+    pub fn open_from(&mut self, address: Address, owner: CallerOrigin) {
+        self.open(address);
+        if self.is_open(address) {
+            self.owners.entry(address.channel()).or_insert(owner);
+        }
+    }
+
+    /// Whether the service may still take an address of an earlier incarnation of this node for open.
+    pub fn has_predecessor(&self, of: CallerOrigin) -> bool {
+        let is_earlier = |owner: &CallerOrigin| owner.node == of.node && owner.incarnation < of.incarnation;
+        !self.dead.is_empty() || self.owners.values().any(is_earlier)
+    }
+
     /// Returns whether the address was open.
     pub fn close(&mut self, address: Address) -> bool {
         let Some(channel) = self.by_id.get_mut(&address.channel()) else { return false };
@@ -190,6 +209,7 @@ impl PushChannels {
 
     pub fn cut_off(&mut self, partition: u32, id: u64) {
         let Some(channel) = self.by_id.remove(&id) else { return };
+        self.owners.remove(&id);
         self.bytes -= channel.bytes;
         self.addresses -= channel.slots.len();
         self.dead.extend(channel.slots.into_iter().map(|slot| Address::new(partition, id, slot)));

@@ -25,6 +25,7 @@ pub use self::ServiceState as State;
 
 const SNAPSHOT_FORMAT: u8 = 1;
 const EXTENDED_FORMAT: u8 = 2;
+const OWNERS_FORMAT: u8 = 3;
 /// A typed group ends early once its answers have this size. The client sends the rest again.
 const PART_BYTES: usize = 512 << 10;
 const GAUGES_MAX: usize = 32;
@@ -237,6 +238,9 @@ impl ServiceState {
         let effects = &mut self.own.effects;
         match AddressChange::decode(change, turn.index) {
             Some(AddressChange::Open(address)) => effects.extend().channels.open(address),
+            Some(AddressChange::OpenFrom(address, owner)) => {
+                effects.extend().channels.open_from(address, owner)
+            }
             Some(AddressChange::Close(address)) => {
                 let was_open = effects.extend().channels.close(address);
                 if was_open && !skipped.contains(&turn.offset) {
@@ -281,7 +285,8 @@ impl ServiceState {
     pub(crate) fn save(&self, out: &mut dyn Write) -> io::Result<()> {
         let own = put(Vec::new(), &self.own);
         let (version, own) = match &self.own.effects.extension {
-            Some(extension) => (EXTENDED_FORMAT, put(own, extension)),
+            Some(extension) if extension.channels.owners.is_empty() => (EXTENDED_FORMAT, put(own, extension)),
+            Some(extension) => (OWNERS_FORMAT, put(own, &(extension, &extension.channels.owners))),
             None => (SNAPSHOT_FORMAT, own),
         };
         out.write_all(&[version, format()])?;
@@ -293,15 +298,20 @@ impl ServiceState {
     pub(crate) fn load(program: &ServiceProgram, saved: &mut dyn Read) -> io::Result<Self> {
         let (mut formats, mut len, mut own) = ([0; 2], [0; 8], Vec::new());
         saved.read_exact(&mut formats)?;
-        if !matches!(formats[0], SNAPSHOT_FORMAT | EXTENDED_FORMAT) {
+        if !matches!(formats[0], SNAPSHOT_FORMAT..=OWNERS_FORMAT) {
             return Err(io::Error::other("a newer release of Highwater has written it; upgrade this node"));
         }
         check_format("the snapshot", formats[1]).map_err(io::Error::other)?;
         saved.read_exact(&mut len)?;
         (&mut *saved).take(u64::from_le_bytes(len)).read_to_end(&mut own)?;
         let (mut own, rest) = postcard::take_from_bytes::<ServiceMeta>(&own).map_err(io::Error::other)?;
-        if formats[0] == EXTENDED_FORMAT {
-            own.effects.extension = Some(postcard::from_bytes(rest).map_err(io::Error::other)?);
+        if formats[0] >= EXTENDED_FORMAT {
+            let (extension, rest) = postcard::take_from_bytes(rest).map_err(io::Error::other)?;
+            own.effects.extension = Some(extension);
+            if formats[0] == OWNERS_FORMAT {
+                own.effects.extend().channels.owners =
+                    postcard::from_bytes(rest).map_err(io::Error::other)?;
+            }
         }
         if !(own.sessions.is_consistent() && own.effects.is_consistent()) {
             return Err(io::Error::other("it is damaged"));

@@ -87,6 +87,14 @@ pub struct PushPoll {
     pub next: u64,
 }
 
+/// One start of the node in whose process a handle runs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the names say it")]
+pub struct CallerOrigin {
+    pub node: u32,
+    pub incarnation: u64,
+}
+
 /// One message for some addresses of a channel.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the names say it")]
@@ -126,12 +134,16 @@ pub enum ServiceRequest {
         /// Whether they are emitted again.
         is_retry: bool,
     },
+    /// Like [`Self::Open`], once the service has heard that the addresses of the node's earlier incarnations are dead.
+    OpenFrom(u64, CallerOrigin),
 }
 
 impl ServiceRequest {
     fn access(&self) -> Access {
         match self {
-            Self::Open(_) | Self::Calls(_) | Self::Poll(_) | Self::Typed(_) => Access::Write,
+            Self::Open(_) | Self::OpenFrom(..) | Self::Calls(_) | Self::Poll(_) | Self::Typed(_) => {
+                Access::Write
+            }
             Self::Queries { is_stale: false } => Access::Read,
             Self::Queries { is_stale: true } => Access::ReadAnywhere,
             Self::Messages(..) | Self::Saved(_) => Access::Node,

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use highwater::api::{Operation, Resource, SharedRecord, Subscription};
 use highwater::service::{Answering, Key as _, partition};
-use highwater::{Error, Result, Session};
+use highwater::{Error, ErrorKind, Result, Session};
 use mqtt_proto::Pid;
 use mqtt_proto::v3::Packet;
 
@@ -165,7 +165,17 @@ impl Deliveries {
         if !self.searches.is_empty() {
             return self.search_next().await;
         }
-        let record = self.subscription.next().await?;
+        let record = match self.subscription.next().await {
+            Err(error) if error.kind() == ErrorKind::Truncated => {
+                // New messages take the offsets of the lost ones, also those from before a filter began.
+                let ends = self.subscription.ends();
+                for filter in &mut self.filters {
+                    filter.since.iter_mut().zip(&ends).for_each(|(since, end)| *since = (*since).min(*end));
+                }
+                return Ok(());
+            }
+            record => record?,
+        };
         let (message, partition, offset) =
             (record.derived(Outgoing::of_record), record.partition(), record.offset());
         let begun = self

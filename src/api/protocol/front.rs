@@ -102,18 +102,23 @@ impl RunningSession {
         let is_over = self.poll_tasks();
         let deadline = self.deadline(cx.now);
         let shared = &self.session.shared;
-        if shared.is_disconnected.get() {
+        if shared.is_disconnected() {
             return Some(CloseReason::Idle);
         }
         if shared.outbound.borrow().is_overrun() {
             self.session.report("overrun", "it reads too slowly, and its session does not wait for room");
             return Some(CloseReason::Idle);
         }
+        let is_due = deadline.is_some_and(|at| at <= cx.now);
+        if is_over || is_due {
+            shared.close_handle();
+        } else {
+            shared.forward_handle();
+        }
         let parts = shared.outbound.borrow_mut().take();
         if !parts.is_empty() {
             cx.send(parts);
         }
-        let is_due = deadline.is_some_and(|at| at <= cx.now);
         if self.lingers_since.is_some() && (is_over || is_due) {
             return Some(CloseReason::Peer);
         }
@@ -124,7 +129,13 @@ impl RunningSession {
             self.session.report("timed_out", "its next frame is overdue");
             return Some(CloseReason::Idle);
         }
-        if let Some(at) = deadline.filter(|at| self.timer.is_none_or(|timer| *at < timer)) {
+        let trial_ends = shared.outbound.borrow_mut().advance_trial(cx.now);
+        if let Some(at) = deadline
+            .into_iter()
+            .chain(trial_ends)
+            .min()
+            .filter(|at| self.timer.is_none_or(|timer| *at < timer))
+        {
             self.timer = Some(at);
             cx.set_timer(TIMER, at);
         }
@@ -144,7 +155,7 @@ impl Drop for RunningSession {
         let shared = &self.session.shared;
         drop((shared.spawned.take(), shared.logins.take()));
         shared.inbound.borrow_mut().close();
-        shared.outbound.borrow_mut().close();
+        shared.close_output();
         shared.core.connections.update(|open| open - 1);
         shared.core.context.connections.fetch_sub(1, Ordering::Relaxed);
     }
@@ -284,7 +295,7 @@ impl<P: Protocol> Front for ProtocolFront<P> {
                 session.shared.outbound.borrow_mut().on_sent(bytes);
             }
             DuplexEvent::InputEnded => session.shared.inbound.borrow_mut().end(),
-            DuplexEvent::OutputBroken => session.shared.outbound.borrow_mut().close(),
+            DuplexEvent::OutputBroken => session.shared.close_output(),
         });
     }
 

@@ -1,5 +1,7 @@
 //! The engine's handles for a session, within its user's ACLs. Those are checked when a handle is made.
 
+use std::rc::Rc;
+
 use highwater_services::wire::{ServiceRequest, ServiceResponse};
 use highwater_shards::ids::PartitionIndex;
 use highwater_shards::mail::{Answer, Op};
@@ -7,7 +9,7 @@ use highwater_shards::mail::{Answer, Op};
 use super::Session;
 use crate::api::rights::HandleRights;
 use crate::api::routes::run_once;
-use crate::api::service::{Key, Service, ServiceHandle};
+use crate::api::service::{Key, Service, ServiceHandle, check_partitions};
 use crate::api::{
     Calls, ConsumerBuilder, Events, GroupBuilder, ProducerBuilder, QueueBuilder, Resident, Store,
     Subscription, Topic, Transaction, topic_changes,
@@ -51,6 +53,7 @@ impl Session {
     }
 
     /// Returns a handle for calls and queries, wherever the leaders are. Calls need `write`, and queries `read`.
+    /// If the program has asked for another number of partitions than the service has, this logs a warning.
     ///
     /// # Errors
     /// When there is no such service yet, or the user may neither read nor write its topic now.
@@ -70,6 +73,10 @@ impl Session {
             return Ok(handle.clone());
         }
         let handle = ServiceHandle::open(&self.shared.env, name)?;
+        let wanted = self.shared.core.context.service_partitions.get(name).copied();
+        if let Err(error) = check_partitions(name, handle.partitions(), wanted) {
+            tracing::warn!("{error}");
+        }
         services.insert(name.to_owned(), Box::new(handle.clone()));
         Ok(handle)
     }
@@ -86,7 +93,8 @@ impl Session {
     /// When there is no such topic, or the user may not read it now.
     pub async fn subscribe(&self, topic: &str) -> Result<Subscription> {
         self.authorize(Operation::Read, topic)?;
-        self.shared.core.feeds.subscribe(&self.shared.env, topic).await
+        let output = Rc::downgrade(&self.shared);
+        self.shared.core.feeds.subscribe(&self.shared.env, topic, output).await
     }
 
     /// Returns a builder for a consumer, which has reads and connections of its own. For many clients,

@@ -119,6 +119,8 @@ pub(super) struct ProtocolContext {
     /// The protocol's position among those of the node.
     pub index: usize,
     pub tails: Arc<TailReaders>,
+    /// The numbers of partitions that the program asks for, by service.
+    pub service_partitions: BTreeMap<String, u32>,
     /// The memory of each core's connections. Half of that for answers holds unsent bytes, and half shared records.
     pub memory: ShardMemory,
     pub frame_bytes_max: usize,

@@ -2,13 +2,28 @@
 
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use bytes::Bytes;
+use highwater_shards::time::Instant;
 
 use super::ProtocolCoreState;
 
 /// Fewer shared bytes than this are copied, which is cheaper than a part of their own.
 const SHARED_BYTES_MIN: usize = 4096;
+/// The shard does not report a write that the socket has refused. That is assumed after two such times without room,
+/// because a shard that was held up may see one timer ahead of a write's result.
+const WRITE_WAIT: Duration = Duration::from_millis(10);
+
+/// How far the connection is from knowing that its socket is full. Room resets it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WriteTrial {
+    NotAsked,
+    Asked,
+    FirstWait(Instant),
+    SecondWait(Instant),
+    Failed,
+}
 
 pub(super) struct OutboundBuffer {
     core: Rc<ProtocolCoreState>,
@@ -21,6 +36,7 @@ pub(super) struct OutboundBuffer {
     /// The bytes that were sent since there was last room.
     excess: usize,
     waiting: Vec<Waker>,
+    trial: WriteTrial,
     /// Whether nothing reaches the client any more. Sends are dropped then.
     pub is_broken: bool,
 }
@@ -36,6 +52,7 @@ impl OutboundBuffer {
             unsent: 0,
             excess: 0,
             waiting,
+            trial: WriteTrial::NotAsked,
             is_broken: false,
         }
     }
@@ -81,6 +98,37 @@ impl OutboundBuffer {
         Poll::Pending
     }
 
+    /// Is ready with whether there is room, once a write has been tried.
+    pub fn poll_written(&mut self, cx: &Context<'_>) -> Poll<bool> {
+        if self.trial == WriteTrial::Failed {
+            return Poll::Ready(self.has_room());
+        }
+        let room = self.poll_room(cx);
+        if room.is_pending() && self.trial == WriteTrial::NotAsked {
+            self.trial = WriteTrial::Asked;
+        }
+        room
+    }
+
+    /// Goes on with the trial of a write. Returns when to call this again.
+    pub fn advance_trial(&mut self, now: Instant) -> Option<Instant> {
+        match self.trial {
+            WriteTrial::Asked => self.trial = WriteTrial::FirstWait(now + WRITE_WAIT),
+            WriteTrial::FirstWait(until) if until <= now => {
+                self.trial = WriteTrial::SecondWait(now + WRITE_WAIT)
+            }
+            WriteTrial::SecondWait(until) if until <= now => {
+                self.trial = WriteTrial::Failed;
+                self.waiting.drain(..).for_each(Waker::wake);
+            }
+            _ => {}
+        }
+        match self.trial {
+            WriteTrial::FirstWait(until) | WriteTrial::SecondWait(until) => Some(until),
+            _ => None,
+        }
+    }
+
     /// Whether the session goes on sending without room, to a client that has left too much unread.
     pub fn is_overrun(&self) -> bool {
         let context = &self.core.context;
@@ -106,6 +154,7 @@ impl OutboundBuffer {
         (self.with_shard, self.unsent) = (self.with_shard - bytes, self.unsent - bytes);
         self.core.unsent_bytes.update(|all| all - bytes);
         if self.has_room() {
+            self.trial = WriteTrial::NotAsked;
             self.waiting.drain(..).for_each(Waker::wake);
         }
     }

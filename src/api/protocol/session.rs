@@ -7,11 +7,10 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Poll, Wake as _};
+use std::task::{Context, Poll, Wake as _};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::FutureExt as _;
 use highwater_shards::ids::ConnId;
 use tokio::sync::oneshot;
 
@@ -21,6 +20,7 @@ use super::wakes::SessionWaker;
 use super::{ProtocolCoreState, SessionHandle, TIME_MAX};
 use crate::api::handle_env::HandleEnv;
 use crate::api::rights::HandleRights;
+use crate::api::subscription::SubscriberOutput;
 use crate::handle::{Error, ErrorKind, Result};
 use crate::metadata::security::login::{LoginCheck, Verdict};
 
@@ -51,10 +51,42 @@ pub(super) struct SessionState {
     pub spawned: RefCell<Option<Vec<SessionTask>>>,
     pub logins: RefCell<Vec<(LoginCheck, oneshot::Sender<Verdict>)>>,
     pub keep_alive: Cell<Option<Duration>>,
-    pub is_disconnected: Cell<bool>,
+    is_disconnected: Cell<bool>,
     /// Whether the task that is being polled waits for a frame that will never come.
     is_starved: Cell<bool>,
     handle: OnceCell<SessionHandle>,
+}
+
+impl SessionState {
+    pub fn is_disconnected(&self) -> bool {
+        self.is_disconnected.get() || self.handle.get().is_some_and(SessionHandle::wants_disconnect)
+    }
+
+    /// Takes the frames of other threads for as long as there is room.
+    pub fn forward_handle(&self) {
+        let (Some(handle), mut outbound) = (self.handle.get(), self.outbound.borrow_mut()) else { return };
+        while outbound.has_room() && handle.forward(&mut outbound) {}
+    }
+
+    /// Takes the last frames of other threads.
+    pub fn close_handle(&self) {
+        self.handle.get().into_iter().for_each(|handle| handle.close(&mut self.outbound.borrow_mut()));
+    }
+
+    pub fn close_output(&self) {
+        self.outbound.borrow_mut().close();
+        self.close_handle();
+    }
+}
+
+impl SubscriberOutput for SessionState {
+    fn poll_written(&self, cx: &Context<'_>) -> Poll<bool> {
+        let written = self.outbound.borrow_mut().poll_written(cx);
+        if written.is_pending() {
+            self.waker.request_flush();
+        }
+        written
+    }
 }
 
 pub(super) fn disconnected() -> Error {
@@ -125,13 +157,23 @@ impl Session {
 
     /// Like [`Self::send`], for one frame of `head` and `body`. A body of 4 KiB or more is not copied.
     pub fn send_shared(&self, head: &[u8], body: &Bytes) {
-        self.shared.outbound.borrow_mut().push(head, body);
+        let mut outbound = self.shared.outbound.borrow_mut();
+        // This thread may have sent through the handle before.
+        self.shared.handle.get().into_iter().for_each(|handle| _ = handle.forward(&mut outbound));
+        outbound.push(head, body);
         self.shared.waker.request_flush();
     }
 
-    /// Whether the client has read enough for one more frame of any size.
+    /// Whether the client has read enough for one more frame of any size. Frames that were sent since this task last
+    /// waited count as unread, so judge a client by [`Self::keeps_up`].
     pub fn has_room(&self) -> bool {
         self.shared.outbound.borrow().has_room()
+    }
+
+    /// Like [`Self::has_room`], but first gives the socket 20 ms to make room. After a `false` it does not wait again
+    /// before there has been room.
+    pub async fn keeps_up(&self) -> bool {
+        poll_fn(|cx| self.shared.poll_written(cx)).await
     }
 
     /// Waits until [`Self::has_room`]. A session that does so before each frame never loses a client for being slow.
@@ -165,8 +207,17 @@ impl Session {
     /// Returns a handle with which other cores and threads send to this connection.
     pub fn handle(&self) -> SessionHandle {
         let open = || {
-            let (handle, task) = SessionHandle::new(self.clone());
-            self.spawn(task.map(Ok));
+            let SessionState { waker, core, outbound, .. } = &*self.shared;
+            let handle = SessionHandle::new(Arc::clone(waker).into(), core.limits.unsent_bytes);
+            if self.is_closed() {
+                handle.close(&mut outbound.borrow_mut());
+            }
+            // Like any task, this keeps the connection open behind the client's last frame.
+            let watched = handle.clone();
+            self.spawn(async move {
+                watched.closed().await;
+                Ok(())
+            });
             handle
         };
         self.shared.handle.get_or_init(open).clone()

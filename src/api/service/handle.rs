@@ -16,15 +16,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crossbeam_queue::SegQueue;
+use futures_util::task::AtomicWaker;
 use highwater_services::caller::{CallGroupError, CallGroupErrorKind, CallMode, PartitionCaller};
 use highwater_services::keys::Key;
 use highwater_services::message::{BYTES_MAX, Message, Reply};
 use highwater_services::pushes::AddressChange;
 use highwater_services::service::{Lookup, Service};
-use highwater_services::wire::{ItemIter, ServiceResponse, TypeSizes};
+use highwater_services::wire::{CallerOrigin, ItemIter, ServiceResponse, TypeSizes};
 use highwater_shards::ids::{NodeId, PartitionIndex};
 use highwater_shards::mail::{Answer, Op, Token};
-use highwater_shards::reactor::clock;
 use highwater_shards::reactor::outside::Answers;
 use highwater_shards::time::Instant;
 use rkyv::util::AlignedVec;
@@ -33,15 +33,13 @@ use super::senders::ChannelSlot;
 use crate::api::coalescing::{CoalescingWindow, WaiterInterest};
 use crate::api::handle_env::HandleEnv;
 use crate::api::routes::LeaderRoutes;
-use crate::entropy::entropy;
+use crate::api::timer::Timer;
 use crate::handle::{Error, ErrorKind, Result, block_on_for, sleep_on, wait_on};
+use crate::metadata::image::{FeatureLevel, Image};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// How many bytes may wait for one partition.
 const WAITING_BYTES_MAX: usize = 16 << 20;
-/// How often a queue that waits looks whether its partition has another leader.
-const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(25);
-const STALE_METADATA_AFTER: Duration = Duration::from_millis(250);
 const MODES: [CallMode; 3] = [CallMode::Calls, CallMode::Queries, CallMode::Stale];
 /// A token has the queue's index in its high bits, and the caller's own token below.
 const QUEUE_SHIFT: u32 = 44;
@@ -52,7 +50,8 @@ thread_local!(pub(super) static BUFFER: RefCell<AlignedVec> = RefCell::default()
 #[derive(Debug, Default)]
 struct CallGroupTicket {
     outcome: OnceLock<CallGroupOutcome>,
-    waiting: SegQueue<std::task::Waker>,
+    /// One for each call that has been waited for.
+    waiting: SegQueue<Arc<AtomicWaker>>,
     interest: WaiterInterest,
     /// For queries, the calls that have to end before they are sent.
     after: Option<Arc<Self>>,
@@ -79,7 +78,7 @@ impl CallGroupTicket {
         // The first outcome counts.
         let _ = self.outcome.set(CallGroupOutcome { items, starts, error });
         fence(Ordering::SeqCst);
-        std::iter::from_fn(|| self.waiting.pop()).for_each(std::task::Waker::wake);
+        std::iter::from_fn(|| self.waiting.pop()).for_each(|waiter| waiter.wake());
     }
 }
 
@@ -90,6 +89,7 @@ impl CallGroupTicket {
 pub struct Answering<T> {
     ticket: Arc<CallGroupTicket>,
     position: usize,
+    waker: Option<Arc<AtomicWaker>>,
     queues: Arc<CallQueues>,
     answer: PhantomData<fn() -> T>,
 }
@@ -134,14 +134,20 @@ impl<T: Reply> Future for Answering<T> {
     type Output = Result<T>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<T>> {
-        let again = || {
-            self.ticket.interest.on_poll();
-            self.ticket.after.iter().for_each(|calls| calls.interest.on_poll());
-            self.ticket.waiting.push(cx.waker().clone());
-            fence(Ordering::SeqCst);
-            self.look()
+        if let Some(answer) = self.look() {
+            return Poll::Ready(answer);
+        }
+        let this = self.get_mut();
+        this.ticket.interest.on_poll();
+        this.ticket.after.iter().for_each(|calls| calls.interest.on_poll());
+        let enlist = || {
+            let waker = Arc::<AtomicWaker>::default();
+            this.ticket.waiting.push(Arc::clone(&waker));
+            waker
         };
-        self.look().or_else(again).map_or(Poll::Pending, Poll::Ready)
+        this.waker.get_or_insert_with(enlist).register(cx.waker());
+        fence(Ordering::SeqCst);
+        this.look().map_or(Poll::Pending, Poll::Ready)
     }
 }
 
@@ -295,7 +301,7 @@ struct CallQueueState {
     node: Option<NodeId>,
     /// Whether this node's replica has turned a stale query away.
     needs_leader: bool,
-    timer: Option<Instant>,
+    timer: Option<Timer>,
     coalescing: CoalescingWindow,
 }
 
@@ -311,8 +317,9 @@ impl Answers for CallAnswers {
     }
 
     fn on_end(&self) {
-        // Each queue that waits has a timer, and sees this then.
-        self.0.upgrade().into_iter().for_each(|queues| queues.has_ended.store(true, Ordering::SeqCst));
+        if let Some(queues) = self.0.upgrade().filter(|of| !of.has_ended.swap(true, Ordering::SeqCst)) {
+            (0..queues.queues.len()).for_each(|index| queues.resume(index));
+        }
     }
 }
 
@@ -320,9 +327,9 @@ impl CallQueues {
     fn open(env: &Arc<HandleEnv>, name: &str, sizes: TypeSizes, timeout: Duration) -> Result<Arc<Self>> {
         let image = env.image();
         let topic = image.topic(name).ok_or_else(|| Error::no_service(name))?;
-        let nonce = entropy().map_err(|error| Error::new(ErrorKind::Environment, error.to_string()))?;
+        let nonce = env.random()? as u64;
         let queue = |mode| {
-            let caller = PartitionCaller::new(mode, u64::from_ne_bytes(nonce), timeout).typed(sizes);
+            let caller = PartitionCaller::new(mode, nonce, timeout).typed(sizes);
             let state = Mutex::new(CallQueueState {
                 caller,
                 node: None,
@@ -351,6 +358,13 @@ impl CallQueues {
         Error::new(kind, format!("service {}:{partition}: {why}", self.name))
     }
 
+    /// Returns this start of the handle's node, once all nodes understand that. A process without a node has none.
+    pub fn origin(&self, image: &Image) -> Option<CallerOrigin> {
+        let incarnation =
+            self.env.world.incarnation().filter(|_| image.feature_level >= FeatureLevel::ADDRESS_OWNERS)?;
+        Some(CallerOrigin { node: self.env.node.0, incarnation: incarnation.0 })
+    }
+
     #[inline]
     fn answering<T>(self: &Arc<Self>, pushed: Result<(Arc<CallGroupTicket>, usize)>) -> Answering<T> {
         let (ticket, position) = pushed.unwrap_or_else(|error| {
@@ -358,13 +372,15 @@ impl CallQueues {
             ticket.end(Bytes::new(), Some(error));
             (ticket, 0)
         });
-        Answering { ticket, position, queues: Arc::clone(self), answer: PhantomData }
+        Answering { ticket, position, waker: None, queues: Arc::clone(self), answer: PhantomData }
     }
 
     /// Sends a change among the calls. Its answer is its offset.
     pub fn change_address(self: &Arc<Self>, change: AddressChange) -> Result<Answering<u64>> {
         let (address, bytes_max) = match change {
-            AddressChange::Open(address) => (address, WAITING_BYTES_MAX),
+            AddressChange::Open(address) | AddressChange::OpenFrom(address, _) => {
+                (address, WAITING_BYTES_MAX)
+            }
             AddressChange::Close(address) => (address, usize::MAX),
         };
         let pushed = self.push(address.partition(), CallMode::Calls, (&change.encode(), true), bytes_max)?;
@@ -392,7 +408,7 @@ impl CallQueues {
                 .is_none_or(|calls| ticket.after.as_ref().is_some_and(|own| Arc::ptr_eq(own, calls)))
         };
         let begin = || {
-            (clock::now(), Arc::new(CallGroupTicket { after: after.clone(), ..CallGroupTicket::default() }))
+            (self.env.now(), Arc::new(CallGroupTicket { after: after.clone(), ..CallGroupTicket::default() }))
         };
         let mut state = queue.state.lock().unwrap_or_else(PoisonError::into_inner);
         let pushed = (state.caller.bytes() < bytes_max).then(|| {
@@ -437,7 +453,7 @@ impl CallQueues {
     }
 
     fn work(&self, index: usize, mut state: MutexGuard<'_, CallQueueState>) {
-        let (now, partition) = (clock::now(), (index / MODES.len()) as u32);
+        let (now, partition) = (self.env.now(), (index / MODES.len()) as u32);
         for (token, answer) in std::iter::from_fn(|| self.queues[index].responses.pop()).flatten() {
             let response = match answer {
                 Answer::Called(Ok(response)) => ServiceResponse::decode(&response),
@@ -458,6 +474,8 @@ impl CallQueues {
             }
             caller.on_response(now, token, response);
         }
+        // The timer may have fired meanwhile, and its call was taken with the responses.
+        let now = self.env.now();
         let mut ended = self.has_ended.load(Ordering::SeqCst).then(Error::stopped);
         if ended.is_none() && !state.caller.is_idle() {
             ended = self.send(index, &mut state, now).err();
@@ -467,14 +485,11 @@ impl CallQueues {
         }
         let groups: Vec<_> = std::iter::from_fn(|| state.caller.poll_ended()).collect();
         let held_until = state.caller.open_group().and(state.coalescing.holds_until(now));
-        let due =
-            state.caller.poll_timeout().map(|due| due.min(held_until.unwrap_or(now + LEADER_CHECK_INTERVAL)));
-        if let Some(due) = due.filter(|due| state.timer.is_none_or(|timer| *due < timer)) {
-            state.timer = Some(due);
-            let this = self.this.clone();
-            self.env.timer().after(due.since(now), move || {
-                this.upgrade().into_iter().for_each(|this| this.resume(index, Some(due)))
-            });
+        let due = state.caller.poll_timeout().into_iter().chain(held_until).min();
+        // A timer that is early stays, so that most calls set none.
+        state.timer.take_if(|timer| timer.at() <= now);
+        if let Some(due) = due.filter(|due| state.timer.as_ref().is_none_or(|timer| *due < timer.at())) {
+            state.timer = Some(Timer::new(&self.env.world, due, self.resumption(index)));
         }
         drop(state);
         for (ticket, outcome) in groups {
@@ -483,9 +498,7 @@ impl CallQueues {
                 Err(failed) => self.fail(partition, &ticket, failed, ended.as_ref()),
             }
             if ticket.has_waiting_queries.load(Ordering::Relaxed) {
-                let queries = index + CallMode::Queries as usize;
-                self.queues[queries].responses.push(None);
-                self.catch_up(queries);
+                self.resume(index + CallMode::Queries as usize);
             }
         }
     }
@@ -516,9 +529,7 @@ impl CallQueues {
             state.caller.begin_round();
         }
         state.caller.on_timeout(now);
-        if state.caller.silent_since().is_some_and(|since| since + STALE_METADATA_AFTER < now) {
-            self.env.mark_metadata_stale();
-        }
+        state.caller.set_origin(self.origin(&image));
         while !self.hold_next_group(index, state, now)
             && let Some((token, request)) = state.caller.poll_request()
         {
@@ -544,17 +555,18 @@ impl CallQueues {
         if after.is_some_and(|calls| calls.outcome.get().is_none()) {
             return true;
         }
-        state.coalescing.holds_until(now).and(state.caller.open_group()).is_some_and(|ticket| {
-            let this = self.this.clone();
-            ticket.interest.hold(move || this.upgrade().into_iter().for_each(|this| this.resume(index, None)))
-        })
+        let held = state.coalescing.holds_until(now).and(state.caller.open_group());
+        held.is_some_and(|ticket| ticket.interest.hold(self.resumption(index)))
     }
 
-    /// Goes on with a queue, for the timer that was `due` or for a caller that waits.
-    fn resume(&self, index: usize, due: Option<Instant>) {
-        let mut state = self.queues[index].state.lock().unwrap_or_else(PoisonError::into_inner);
-        state.timer.take_if(|timer| Some(*timer) == due);
-        self.work(index, state);
+    /// Goes on with a queue, without waiting for its lock.
+    fn resume(&self, index: usize) {
+        self.queues[index].responses.push(None);
         self.catch_up(index);
+    }
+
+    fn resumption(&self, index: usize) -> impl Fn() + Send + Sync + use<> {
+        let this = self.this.clone();
+        move || this.upgrade().into_iter().for_each(|this| this.resume(index))
     }
 }

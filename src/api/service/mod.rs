@@ -113,25 +113,26 @@ pub(super) fn replicated(Topic(mut log): Topic, cluster: &Cluster, image: &Image
 pub(super) async fn create(
     env: Arc<HandleEnv>,
     Topic(log): Topic,
+    mode: Mode,
     outcome: tokio::sync::watch::Sender<Result<()>>,
 ) {
     for attempt in 1.. {
-        let created = try_to_create(&env, &log).await;
+        let created = try_to_create(&env, &log, mode).await;
         if let Err(error) = &created
             && (attempt == QUIET_ATTEMPTS
                 || (error.kind() == ErrorKind::Exists && *outcome.borrow() != created))
         {
-            tracing::warn!("the topics of the service {} cannot be created yet: {error}", log.name);
+            tracing::warn!("the service {} cannot be set up as this program asks: {error}", log.name);
         }
         outcome.send_modify(|old| *old = created);
         if outcome.borrow().is_ok() || env.has_stopped() {
             return;
         }
-        tokio::time::sleep(RETRY * attempt.min(10)).await;
+        env.sleep(RETRY * attempt.min(10)).await;
     }
 }
 
-async fn try_to_create(env: &Arc<HandleEnv>, log: &NewTopic) -> Result<()> {
+async fn try_to_create(env: &Arc<HandleEnv>, log: &NewTopic, mode: Mode) -> Result<()> {
     let with = |mut topic: NewTopic, purpose: Purpose| {
         let half = topic.replication_factor.unwrap_or(1).div_ceil(2).to_string();
         let usual =
@@ -144,7 +145,7 @@ async fn try_to_create(env: &Arc<HandleEnv>, log: &NewTopic) -> Result<()> {
         topic
     };
     let wanted = log.partitions;
-    prepare(env, &log.name).await?;
+    prepare(env, &log.name, mode).await?;
     let log = ensure(env, with(log.clone(), Purpose::Log), Purpose::Log).await?;
     // Snapshots replace records that are on disk, so they are flushed whatever the log's durability is.
     let config = vec![("highwater.durability".into(), Some("fsync".into()))];
@@ -164,20 +165,21 @@ async fn try_to_create(env: &Arc<HandleEnv>, log: &NewTopic) -> Result<()> {
             format!("`{}` is left from a service with fewer partitions; delete both topics", snapshots.name);
         return Err(Error::new(ErrorKind::Exists, words));
     }
-    if let Some(wanted) = wanted.filter(|_| wanted != partitions) {
-        let words = format!(
-            "the service `{}` has {} partitions, and this program asks for {wanted}. Keys would leave their state behind, \
-             so keep the number, or give the service a new name",
-            log.name,
-            log.partitions.len()
-        );
-        return Err(Error::new(ErrorKind::Exists, words));
-    }
-    Ok(())
+    check_partitions(&log.name, log.partitions.len() as u32, wanted)
+}
+
+/// Fails if a program asks for another number of partitions than its service has.
+pub(super) fn check_partitions(name: &str, partitions: u32, wanted: Option<u32>) -> Result<()> {
+    let Some(wanted) = wanted.filter(|wanted| *wanted != partitions) else { return Ok(()) };
+    let words = format!(
+        "the service `{name}` has {partitions} partitions, and this program asks for {wanted}. Keys would leave their \
+         state behind, so keep the number, or give the service a new name"
+    );
+    Err(Error::new(ErrorKind::Exists, words))
 }
 
 /// Makes sure that a new service cannot load the state of a deleted one, and has the newest format that all nodes know.
-async fn prepare(env: &HandleEnv, name: &str) -> Result<()> {
+async fn prepare(env: &HandleEnv, name: &str, mode: Mode) -> Result<()> {
     let (image, snapshots) = (env.image(), snapshots_of(name));
     if image.topic(name).is_some() {
         return Ok(());
@@ -187,11 +189,12 @@ async fn prepare(env: &HandleEnv, name: &str) -> Result<()> {
             format!("the service `{name}` was deleted; to begin it anew, delete the topic `{snapshots}` too");
         return Err(Error::new(ErrorKind::Exists, words));
     }
-    if image.feature_level < FeatureLevel::PUSHES {
-        // The service also runs if a node is too old for this.
-        env.client
-            .ask(Request::SetFeatureLevel { level: FeatureLevel::PUSHES.0, timeout: CHANGE_TIMEOUT })
-            .await;
+    // A cluster reaches the second level by itself.
+    let owners = (mode != Mode::Cluster).then_some(FeatureLevel::ADDRESS_OWNERS);
+    for level in [FeatureLevel::PUSHES].into_iter().chain(owners).filter(|level| image.feature_level < *level)
+    {
+        // The service also runs if a node is too old for this, or holds the level back.
+        env.client.ask(Request::SetFeatureLevel { level: level.0, timeout: CHANGE_TIMEOUT }).await;
     }
     Ok(())
 }

@@ -13,18 +13,14 @@ use highwater_services::message::Reply;
 use highwater_services::pushes::{Address, AddressChange};
 use highwater_services::service::Pushing;
 use highwater_services::wire::{PushPoll, ServiceRequest, ServiceResponse};
-use highwater_shards::ids::PartitionIndex;
 use highwater_shards::mail::{Answer, Op, Token};
-use highwater_shards::reactor::clock;
 use highwater_shards::reactor::outside::Answers;
 use tokio::sync::mpsc;
 
 use super::handle::{Answering, BUFFER, CallQueues, ServiceHandle};
 use super::senders::{ChannelSlot, PushSender, ReceiverTable, UnreadPushes};
 use crate::api::routes::LeaderRoutes;
-use crate::entropy::entropy;
 use crate::handle::{Error, ErrorKind, Result, sleep_on};
-use crate::metadata::image::Image;
 
 const UNREAD_BYTES_MAX: usize = 1 << 20;
 const RETRY: Duration = Duration::from_millis(20);
@@ -71,12 +67,14 @@ impl<T: Reply> PushReceiver<T> {
 
         let mut table = place.lock();
         if table.senders.is_empty() {
-            let id = entropy().map_err(|error| Error::new(ErrorKind::Environment, error.to_string()))?;
-            (table.channel, table.next_slot) = (u64::from_ne_bytes(id), 0);
+            (table.channel, table.next_slot) = (queues.env.random()? as u64, 0);
         }
         let channel = ReceiverChannel { queues: Arc::clone(queues), partition, id: table.channel };
         let (slot, failed_changes) = (table.next_slot, place.failed_changes.load(Ordering::SeqCst));
-        let opening = queues.change_address(AddressChange::Open(channel.address(slot)))?;
+        let opening = queues.change_address(match queues.origin(&queues.env.image()) {
+            Some(origin) => AddressChange::OpenFrom(channel.address(slot), origin),
+            None => AddressChange::Open(channel.address(slot)),
+        })?;
         table.next_slot += 1;
         table.senders.insert(slot, PushSender { messages: sender, unread: Arc::clone(&unread) });
         drop(table);
@@ -181,15 +179,20 @@ impl ReceiverChannel {
     }
 }
 
-struct PollAnswers(mpsc::UnboundedSender<(Token, Answer)>);
+/// `None` says that the engine has stopped.
+type PollAnswer = Option<(Token, Answer)>;
+
+/// Passes answers to a poller, which may have ended.
+struct PollAnswers(mpsc::UnboundedSender<PollAnswer>);
 
 impl Answers for PollAnswers {
     fn on_answer(&self, token: Token, answer: Answer) {
-        // The poller may have ended.
-        let _ = self.0.send((token, answer));
+        let _ = self.0.send(Some((token, answer)));
     }
 
-    fn on_end(&self) {}
+    fn on_end(&self) {
+        let _ = self.0.send(None);
+    }
 }
 
 /// Cuts all of its channel's receivers off when it is dropped.
@@ -219,24 +222,24 @@ impl ChannelPoller {
         // A poll would hold up the calls on their connection.
         let open =
             |topic: &Arc<_>| LeaderRoutes::new(topic, &queues.env, Arc::new(PollAnswers(sender.clone())));
-        let Some(routes) = queues.env.image().topic(&queues.name).map(open) else {
+        let Some(routes) = queues.env.image().topic_by_id(queues.routes.id).map(open) else {
             return super::deleted(&queues.name);
         };
-        let (mut poll, mut heard) = (PushPoll { channel: channel.id, opened_at, next: 0 }, clock::now());
+        let (mut poll, mut heard) = (PushPoll { channel: channel.id, opened_at, next: 0 }, queues.env.now());
         let mut token = Token(0);
         loop {
             token.0 += 1;
-            let response = self.ask(&routes, &mut answers, token, poll).await;
-            if let Err(error) = self.check() {
-                return error;
-            }
+            let response = match self.ask(&routes, &mut answers, token, poll).await {
+                Ok(response) => response,
+                Err(error) => return error,
+            };
             match response {
                 Some(ServiceResponse::Pushes(pushes)) => {
                     // A deposed leader has no pushes either.
                     if pushes.is_empty() {
                         queues.env.mark_metadata_stale();
                     }
-                    (poll.next, heard) = (poll.next + pushes.len() as u64, clock::now());
+                    (poll.next, heard) = (poll.next + pushes.len() as u64, queues.env.now());
                     for push in pushes {
                         push.slots.iter().for_each(|slot| channel.deliver(*slot, &push.message));
                     }
@@ -248,13 +251,13 @@ impl ChannelPoller {
                 }
                 Some(ServiceResponse::Refused(why)) => return channel.error(ErrorKind::Invalid, &why),
                 Some(ServiceResponse::Stopped(why)) => return Error::new(ErrorKind::ServiceStopped, why),
-                _ if clock::now().since(heard) / 2 > self.timeout.max(POLL_TIMEOUT) => {
+                _ if queues.env.now().since(heard) / 2 > self.timeout.max(POLL_TIMEOUT) => {
                     return channel
                         .error(ErrorKind::TimedOut, "the receiver is cut off, because no leader answers");
                 }
                 _ => {
                     queues.env.mark_metadata_stale();
-                    tokio::time::sleep(RETRY).await;
+                    queues.env.sleep(RETRY).await;
                 }
             }
         }
@@ -277,32 +280,28 @@ impl ChannelPoller {
     async fn ask(
         &self,
         routes: &LeaderRoutes,
-        answers: &mut mpsc::UnboundedReceiver<(Token, Answer)>,
+        answers: &mut mpsc::UnboundedReceiver<PollAnswer>,
         token: Token,
         poll: PushPoll,
-    ) -> Option<ServiceResponse> {
-        let (env, partition) = (&self.channel.queues.env, self.channel.partition);
-        let leader =
-            |image: &Image| image.topic_by_id(routes.id)?.partition(PartitionIndex(partition))?.leader;
-        let (asked, mut images) = (leader(&env.image()), env.images.clone());
-        routes
-            .submit(partition, token, Op::Call(ServiceRequest::Poll(poll).encode(&[])))
-            .ok()?
-            .then_some(())?;
+    ) -> Result<Option<ServiceResponse>> {
+        let ReceiverChannel { queues, partition, .. } = &self.channel;
         let answer = async {
             loop {
-                match answers.recv().await? {
+                match answers.recv().await.flatten().ok_or_else(Error::stopped)? {
                     (other, _) if other != token => {}
-                    (_, Answer::Called(Ok(response))) => return Some(ServiceResponse::decode(&response).0),
-                    _ => return None,
+                    (_, Answer::Called(Ok(response))) => {
+                        return Ok(Some(ServiceResponse::decode(&response).0));
+                    }
+                    _ => return Ok::<_, Error>(None),
                 }
             }
         };
-        tokio::select! {
-            biased;
-            response = tokio::time::timeout(POLL_TIMEOUT, answer) => response.ok()?,
-            _ = images.wait_for(|image| leader(image) != asked) => None,
-        }
+        let response =
+            match routes.submit(*partition, token, Op::Call(ServiceRequest::Poll(poll).encode(&[]))) {
+                Ok(true) => queues.env.timeout(POLL_TIMEOUT, answer).await.unwrap_or(Ok(None))?,
+                _ => None,
+            };
+        self.check().map(|()| response)
     }
 }
 

@@ -1,156 +1,248 @@
-//! The decoded records that the subscribers of one core share.
+//! The reads that the subscribers of one core share. A decoded record can cost fifty times its bytes, so the cache keeps
+//! the bytes, and decodes a slice of a batch when a subscriber wants one of its records.
 
-use std::any::Any;
-use std::cell::OnceCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Bound, Range};
-use std::rc::Rc;
 
 use bytes::Bytes;
+use highwater_shards::batch::{self, BatchHeader, Record};
 use highwater_shards::ids::TopicId;
 
-use crate::api::{Read, Records};
+use super::shared_record::{SharedRecord, offset_of};
+use crate::api::Records;
 
-/// What a record costs beside its bytes: its fields, its header list, and what a protocol derives from it.
+/// What a decoded record costs beside its bytes: its fields, its header list, and what a protocol derives from it.
 const RECORD_OVERHEAD_BYTES: usize = 512;
+const SPAN_OVERHEAD_BYTES: usize = 256;
+const SLICE_RECORDS: usize = 64;
 
-/// A record that all subscribers of a core share. Clones are cheap.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct SharedRecord(Rc<RecordFields>);
-
-#[derive(Debug)]
-struct RecordFields {
-    partition: u32,
-    offset: u64,
-    timestamp_ms: i64,
-    key: Option<Bytes>,
-    value: Option<Bytes>,
-    headers: Box<[(Bytes, Option<Bytes>)]>,
-    derived: OnceCell<Rc<dyn Any>>,
+/// Up to [`SLICE_RECORDS`] records of one batch.
+struct RecordSlice {
+    header: BatchHeader,
+    /// The decompressed batch from the slice's first record on.
+    bytes: Bytes,
+    /// No record of the slice has this offset or a later one.
+    end: u64,
+    /// Empty until a record is wanted, and again after an eviction.
+    decoded: Vec<SharedRecord>,
 }
 
-impl SharedRecord {
-    fn new(read: Read<'_>) -> Self {
-        let share = |part: &[u8]| read.share(part);
-        Self(Rc::new(RecordFields {
-            partition: read.partition(),
-            offset: read.offset(),
-            timestamp_ms: read.timestamp_ms(),
-            key: read.key().map(share),
-            value: read.value_bytes(),
-            headers: read.headers().map(|(name, value)| (share(name), value.map(share))).collect(),
-            derived: OnceCell::new(),
-        }))
+impl RecordSlice {
+    fn records(&self) -> impl Iterator<Item = Record<'_>> {
+        batch::Records::new(&self.header, &self.bytes).map_while(Result::ok).take(SLICE_RECORDS)
     }
 
-    /// Returns the index of the record's partition.
-    pub fn partition(&self) -> u32 {
-        self.0.partition
+    fn decode(&mut self, partition: u32) {
+        let decode = |record| SharedRecord::new(partition, &self.header, &record, &self.bytes);
+        self.decoded = self.records().map(decode).collect();
     }
 
-    /// Returns the record's offset in its partition.
-    pub fn offset(&self) -> u64 {
-        self.0.offset
-    }
-
-    /// Returns the record's timestamp, in ms since 1970.
-    pub fn timestamp_ms(&self) -> i64 {
-        self.0.timestamp_ms
-    }
-
-    /// Returns the key, if the record has one.
-    pub fn key(&self) -> Option<&[u8]> {
-        self.0.key.as_deref()
-    }
-
-    /// Returns the value, or `None` for a tombstone.
-    pub fn value(&self) -> Option<&Bytes> {
-        self.0.value.as_ref()
-    }
-
-    /// Returns the names and values of the headers, in the order in which they were added.
-    pub fn headers(&self) -> impl Iterator<Item = (&[u8], Option<&[u8]>)> {
-        self.0.headers.iter().map(|(name, value)| (&name[..], value.as_deref()))
-    }
-
-    /// Returns what `make` derives from the record, such as your protocol's frame. The first subscriber of the core
-    /// makes it for all. A record keeps one such value; another type is made each time.
-    pub fn derived<T: 'static>(&self, make: impl FnOnce(&Self) -> T) -> Rc<T> {
-        if let Some(known) = self.0.derived.get().and_then(|known| Rc::clone(known).downcast().ok()) {
-            return known;
+    /// Returns the position of the first record within `offsets` whose key `matches`.
+    fn position(&self, offsets: &Range<u64>, matches: &impl Fn(&[u8]) -> bool) -> Option<usize> {
+        let is_wanted =
+            |offset, key: Option<&[u8]>| offsets.contains(&offset) && matches(key.unwrap_or_default());
+        if self.decoded.is_empty() {
+            return self.records().position(|record| is_wanted(offset_of(&self.header, &record), record.key));
         }
-        let made = Rc::new(make(self));
-        self.0.derived.get_or_init(|| Rc::<T>::clone(&made));
-        made
+        let first = self.decoded.partition_point(|record| record.offset() < offsets.start);
+        (first..self.decoded.len()).find(|at| is_wanted(self.decoded[*at].offset(), self.decoded[*at].key()))
     }
 }
 
 /// All records that a partition has within a range of offsets.
 pub(super) struct RecordSpan {
     pub offsets: Range<u64>,
-    records: Vec<SharedRecord>,
+    slices: Vec<RecordSlice>,
     bytes: usize,
+    /// The span's number in its cache.
+    arrival: u64,
 }
 
 impl RecordSpan {
     pub fn new(start: u64, read: &Records) -> Self {
-        let records = Vec::from_iter(read.iter().map(SharedRecord::new));
-        let bytes = read.bytes() + (records.len() + 1) * RECORD_OVERHEAD_BYTES;
-        Self { offsets: start..read.next_offset(), records, bytes }
+        let (mut slices, mut bytes) = (Vec::with_capacity(read.batches().len()), SPAN_OVERHEAD_BYTES);
+        for (header, plain) in read.batches() {
+            let slice = |from, end| RecordSlice {
+                header: *header,
+                bytes: plain.slice(from..),
+                end,
+                decoded: Vec::new(),
+            };
+            let (mut from, mut passed) = (0, 0);
+            let sliced = (header.records as usize).saturating_sub(1) / SLICE_RECORDS * SLICE_RECORDS;
+            for (count, record) in (1..=sliced).zip(batch::Records::new(header, plain).map_while(Result::ok))
+            {
+                passed += record.bytes.len();
+                if count % SLICE_RECORDS == 0 {
+                    slices.push(slice(std::mem::replace(&mut from, passed), offset_of(header, &record) + 1));
+                }
+            }
+            slices.push(slice(from, header.base().unwrap_or_default().0 + header.offsets()));
+            bytes += plain.len();
+        }
+        bytes += slices.capacity() * size_of::<RecordSlice>();
+        Self { offsets: start..read.next_offset(), slices, bytes, arrival: 0 }
     }
 
     pub fn deleted(offsets: Range<u64>) -> Self {
-        Self { offsets, records: Vec::new(), bytes: RECORD_OVERHEAD_BYTES }
+        Self { offsets, slices: Vec::new(), bytes: SPAN_OVERHEAD_BYTES, arrival: 0 }
     }
+}
 
-    pub fn records_from(&self, offset: u64) -> &[SharedRecord] {
-        &self.records[self.records.partition_point(|record| record.offset() < offset)..]
-    }
+/// What the span that holds the first of some offsets has of them.
+pub(super) struct SpanMatch {
+    pub record: Option<SharedRecord>,
+    pub span_end: u64,
 }
 
 /// A topic, a partition, and the end of a span.
 type SpanKey = (TopicId, u32, u64);
 
-/// Keeps the newest spans that fit, and at least one.
-pub(super) struct SpanCache {
-    spans: BTreeMap<SpanKey, Rc<RecordSpan>>,
-    arrivals: VecDeque<(SpanKey, Rc<RecordSpan>)>,
+struct DecodedSlice {
+    arrival: u64,
+    index: usize,
     bytes: usize,
+}
+
+/// Keeps the newest spans that fit, and at least one. Decoded slices take up to half of the room.
+pub(super) struct SpanCache {
+    spans: BTreeMap<SpanKey, RecordSpan>,
+    arrivals: BTreeMap<u64, SpanKey>,
+    /// The oldest comes first. One whose span has gone counts until it is evicted.
+    decoded: VecDeque<DecodedSlice>,
+    span_bytes: usize,
+    decoded_bytes: usize,
     bytes_max: usize,
     pub inserted: u64,
 }
 
 impl SpanCache {
     pub fn new(bytes_max: usize) -> Self {
-        Self { spans: BTreeMap::new(), arrivals: VecDeque::new(), bytes: 0, bytes_max, inserted: 0 }
+        let (spans, arrivals, decoded) = Default::default();
+        Self { spans, arrivals, decoded, span_bytes: 0, decoded_bytes: 0, bytes_max, inserted: 0 }
     }
 
     pub fn insert(&mut self, topic: TopicId, partition: u32, span: RecordSpan) {
-        self.bytes += span.bytes;
-        while self.bytes > self.bytes_max
-            && let Some((key, oldest)) = self.arrivals.pop_front()
-        {
-            self.bytes -= oldest.bytes;
-            if self.spans.get(&key).is_some_and(|known| Rc::ptr_eq(known, &oldest)) {
-                self.spans.remove(&key);
-            }
-        }
         // A lookup finds the span that ends first, so none may lie within another.
-        let (key, span) = ((topic, partition, span.offsets.end), Rc::new(span));
+        let key = (topic, partition, span.offsets.end);
+        self.remove(key);
         while let Some((&inner, known)) = self.spans.range((topic, partition, 0)..key).next_back()
             && known.offsets.start >= span.offsets.start
         {
-            self.spans.remove(&inner);
+            self.remove(inner);
         }
-        self.spans.insert(key, Rc::clone(&span));
-        self.arrivals.push_back((key, span));
         self.inserted += 1;
+        self.span_bytes += span.bytes;
+        self.arrivals.insert(self.inserted, key);
+        self.spans.insert(key, RecordSpan { arrival: self.inserted, ..span });
+        self.evict(key);
     }
 
-    pub fn find(&self, topic: TopicId, partition: u32, offset: u64) -> Option<&Rc<RecordSpan>> {
-        let (key, span) =
-            self.spans.range((Bound::Excluded((topic, partition, offset)), Bound::Unbounded)).next()?;
-        ((key.0, key.1) == (topic, partition) && span.offsets.contains(&offset)).then_some(span)
+    pub fn remove_partition(&mut self, topic: TopicId, partition: u32) {
+        while let Some((&key, _)) =
+            self.spans.range((topic, partition, 0)..=(topic, partition, u64::MAX)).next()
+        {
+            self.remove(key);
+        }
+    }
+
+    fn remove(&mut self, key: SpanKey) {
+        if let Some(span) = self.spans.remove(&key) {
+            self.span_bytes -= span.bytes;
+            self.arrivals.remove(&span.arrival);
+        }
+    }
+
+    fn evict(&mut self, in_use: SpanKey) {
+        while self.decoded_bytes > self.bytes_max / 2
+            && self.decoded.len() > 1
+            && let Some(DecodedSlice { arrival, index, bytes }) = self.decoded.pop_front()
+        {
+            self.decoded_bytes -= bytes;
+            if let Some(span) = self.arrivals.get(&arrival).and_then(|key| self.spans.get_mut(key)) {
+                span.slices[index].decoded = Vec::new();
+            }
+        }
+        while self.span_bytes + self.decoded_bytes > self.bytes_max
+            && let Some(&oldest) = self.arrivals.values().find(|key| **key != in_use)
+        {
+            self.remove(oldest);
+        }
+    }
+
+    /// Looks for the first record within `offsets` whose key `matches`. Returns `None` if no span has their start.
+    pub fn find(
+        &mut self,
+        (topic, partition): (TopicId, u32),
+        offsets: &Range<u64>,
+        matches: &impl Fn(&[u8]) -> bool,
+    ) -> Option<SpanMatch> {
+        let later = (Bound::Excluded((topic, partition, offsets.start)), Bound::Unbounded);
+        let (&key, span) = self.spans.range_mut(later).next()?;
+        if (key.0, key.1) != (topic, partition) || !span.offsets.contains(&offsets.start) {
+            return None;
+        }
+        let (span_end, arrival) = (span.offsets.end, span.arrival);
+        let first = span.slices.partition_point(|slice| slice.end <= offsets.start);
+        for (index, slice) in (first..).zip(&mut span.slices[first..]) {
+            if let Some(at) = slice.position(offsets, matches) {
+                let was_encoded = slice.decoded.is_empty();
+                if was_encoded {
+                    slice.decode(partition);
+                }
+                let (record, bytes) =
+                    (slice.decoded[at].clone(), slice.decoded.len() * RECORD_OVERHEAD_BYTES);
+                if was_encoded {
+                    self.decoded.push_back(DecodedSlice { arrival, index, bytes });
+                    self.decoded_bytes += bytes;
+                    self.evict(key);
+                }
+                return Some(SpanMatch { record: Some(record), span_end });
+            }
+            if slice.end >= offsets.end {
+                break;
+            }
+        }
+        Some(SpanMatch { record: None, span_end })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use highwater_shards::batch::{Attributes, BatchWriter};
+    use highwater_shards::ids::Offset;
+    use highwater_shards::mail::ReadOut;
+
+    use super::*;
+
+    /// Returns one batch whose keys are its offsets.
+    fn span(offsets: Range<u64>) -> RecordSpan {
+        let mut batch = BatchWriter::default();
+        offsets.clone().for_each(|offset| batch.push(0, Some(&offset.to_be_bytes()), None, &[]));
+        let mut batch = batch.finish(Attributes::default(), None).to_vec();
+        batch[..8].copy_from_slice(&offsets.start.to_be_bytes());
+        let read = ReadOut { records: vec![batch.into()], ..ReadOut::default() };
+        RecordSpan::new(offsets.start, &Records::new(&"t".into(), 0, Offset(offsets.start), read).unwrap())
+    }
+
+    #[test]
+    fn batches_that_would_not_fit_decoded_stay_and_give_each_record() {
+        let (mut cache, topic) = (SpanCache::new(256 << 10), TopicId::default());
+        for offsets in [0..1, 1..65, 65..130, 130..2000, 2000..4000] {
+            cache.insert(topic, 0, span(offsets));
+        }
+        for offset in (0..4000).chain((0..4000).rev()) {
+            let record = cache.find((topic, 0), &(offset..4000), &|_| true).unwrap().record.unwrap();
+            assert_eq!((record.offset(), record.key().unwrap()), (offset, &offset.to_be_bytes()[..]));
+        }
+        let decoded = cache.spans.values().flat_map(|span| &span.slices).map(|slice| slice.decoded.len());
+        assert!(decoded.sum::<usize>() * RECORD_OVERHEAD_BYTES <= 128 << 10);
+
+        let mut find =
+            |offsets| cache.find((topic, 0), &offsets, &|key| key == 1500_u64.to_be_bytes()).unwrap();
+        assert_eq!(find(130..4000).record.unwrap().offset(), 1500);
+        assert!(find(130..1500).record.is_none() && find(1501..4000).record.is_none());
+        cache.remove_partition(topic, 0);
+        assert_eq!((cache.span_bytes, cache.arrivals.len()), (0, 0));
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::task::AtomicWaker;
 use highwater_shards::ids::Offset;
-use highwater_shards::mail::{Answer, Op, PartitionError, ReadError, Token};
+use highwater_shards::mail::{Answer, Op, PartitionError, ReadError, ReadOut, Token};
 use highwater_shards::reactor::outside::Answers as _;
 
 use super::cache::RecordSpan;
@@ -17,19 +17,46 @@ use crate::api::consumer::ReaderWaker;
 use crate::api::handle_env::HandleEnv;
 use crate::api::inbox::ResponseInbox;
 use crate::api::routes::LeaderRoutes;
+use crate::api::timer::Timer;
 use crate::handle::{Error, ErrorKind, Result};
 use crate::metadata::image::Topic;
 
 const READ_BYTES: u32 = 128 << 10;
 const RETRY: Duration = Duration::from_millis(50);
-/// The bit of a token that tells the end of a backoff from an answer. The partition is below it.
-const IS_RETRY: u64 = 1 << 32;
 
-/// A read that has ended, and the subscribers that have waited for it.
+/// An offset that a subscriber waits for.
+#[derive(Clone, Copy)]
+pub(super) struct WantedOffset {
+    pub offset: u64,
+    pub subscriber: u64,
+    /// Whether it is for `record_at`, and so may lie beyond the log's end.
+    pub is_lookup: bool,
+}
+
+/// A read that has ended, and those who have waited for it.
 pub(super) struct CatchUpRead {
     pub partition: u32,
     pub span: Result<RecordSpan>,
-    pub subscribers: Vec<u64>,
+    pub served: Vec<WantedOffset>,
+}
+
+#[derive(Default)]
+struct PartitionReads {
+    wanted: VecDeque<WantedOffset>,
+    state: ReadState,
+}
+
+#[derive(Default)]
+enum ReadState {
+    #[default]
+    Idle,
+    Reading(u64),
+    /// The answer that is due may hold records that the log has lost.
+    Outdated,
+    /// The timer answers with `Answer::Readable`.
+    BackingOff {
+        _timer: Timer,
+    },
 }
 
 pub(super) struct CatchUpReader {
@@ -38,8 +65,7 @@ pub(super) struct CatchUpReader {
     routes: LeaderRoutes,
     inbox: Arc<ResponseInbox>,
     signal: Arc<ReaderWaker>,
-    /// The offsets that subscribers wait for, by partition. The first is being read.
-    wanted: BTreeMap<u32, VecDeque<(u64, u64)>>,
+    partitions: BTreeMap<u32, PartitionReads>,
 }
 
 impl CatchUpReader {
@@ -53,26 +79,48 @@ impl CatchUpReader {
             routes,
             inbox,
             signal,
-            wanted: BTreeMap::new(),
+            partitions: BTreeMap::new(),
         }
     }
 
     pub fn check(&self, partition: u32) -> Result<()> {
+        self.routes.check_topic()?;
         let unknown =
             || Error::new(ErrorKind::Unknown, format!("there is no partition {}/{partition}", self.topic));
         ((partition as usize) < self.env.partitions(&self.topic)).then_some(()).ok_or_else(unknown)
     }
 
-    pub fn want(&mut self, partition: u32, offset: u64, subscriber: u64) {
-        let queue = self.wanted.entry(partition).or_default();
-        queue.push_back((offset, subscriber));
-        if queue.len() == 1 {
+    pub fn want(&mut self, partition: u32, wanted: WantedOffset) {
+        let reads = self.partitions.entry(partition).or_default();
+        reads.wanted.push_back(wanted);
+        if matches!(reads.state, ReadState::Idle) {
             self.read(partition);
         }
     }
 
-    fn read(&self, partition: u32) {
-        let Some(&(offset, _)) = self.wanted[&partition].front() else { return };
+    pub fn forget(&mut self, partition: u32, is_given_up: impl Fn(&WantedOffset) -> bool) {
+        self.reads(partition).wanted.retain(|wanted| !is_given_up(wanted));
+    }
+
+    /// Gives up all but the lookups, which are asked anew.
+    pub fn on_truncated(&mut self, partition: u32) {
+        self.forget(partition, |wanted| !wanted.is_lookup);
+        if let state @ ReadState::Reading(_) = &mut self.reads(partition).state {
+            *state = ReadState::Outdated;
+        }
+    }
+
+    fn reads(&mut self, partition: u32) -> &mut PartitionReads {
+        self.partitions.entry(partition).or_default()
+    }
+
+    fn read(&mut self, partition: u32) {
+        let reads = self.reads(partition);
+        let Some(&WantedOffset { offset, .. }) = reads.wanted.front() else {
+            reads.state = ReadState::Idle;
+            return;
+        };
+        reads.state = ReadState::Reading(offset);
         let read = Op::Read {
             from_follower: false,
             nearer: Vec::new(),
@@ -84,57 +132,74 @@ impl CatchUpReader {
         };
         // If the topic was deleted, the feed hears of it from the tail.
         if self.routes.submit(partition, Token(partition.into()), Op::Committed(Box::new(read))) != Ok(true) {
-            self.retry(partition);
+            self.back_off(partition);
         }
     }
 
-    fn retry(&self, partition: u32) {
-        let (inbox, token) = (Arc::clone(&self.inbox), Token(IS_RETRY | u64::from(partition)));
-        self.env.timer().after(RETRY, move || inbox.on_answer(token, Answer::Readable));
+    fn back_off(&mut self, partition: u32) {
+        let inbox = Arc::clone(&self.inbox);
+        let timer = self.env.after(RETRY, move || inbox.on_answer(Token(partition.into()), Answer::Readable));
+        let reads = self.reads(partition);
+        reads.state = ReadState::BackingOff { _timer: timer };
+        // Only this part of the log may be unreadable for now.
+        reads.wanted.rotate_left(reads.wanted.len().min(1));
     }
 
-    pub fn poll(&mut self, waker: &Waker) -> Option<CatchUpRead> {
+    /// `ends` says how far each partition is known to reach.
+    pub fn poll(&mut self, waker: &Waker, ends: &[u64]) -> Option<CatchUpRead> {
         self.signal.0.register(waker);
         loop {
-            let (Token(token), answer) = self.inbox.next()?;
-            let partition = token as u32;
-            if token & IS_RETRY != 0 {
+            let (token, answer) = self.inbox.next()?;
+            let partition = token.0 as u32;
+            let (&ReadState::Reading(offset), Answer::Read(read)) = (&self.reads(partition).state, answer)
+            else {
                 self.read(partition);
-            }
-            let Answer::Read(read) = answer else { continue };
-            let queue = self.wanted.get_mut(&partition).expect("the read was wanted");
-            let (offset, _) = queue[0];
-            let span = match read {
-                Ok(read) if !read.records.is_empty() => {
-                    Records::new(&self.topic, partition, Offset(offset), read)
-                        .map(|read| RecordSpan::new(offset, &read))
-                }
-                Err(ReadError { ends: Some(ends), .. }) if offset < ends.log_start.0 => {
-                    Ok(RecordSpan::deleted(0..ends.log_start.0))
-                }
-                Err(ReadError {
-                    error: error @ (PartitionError::Damaged { .. } | PartitionError::CorruptBatch),
-                    ..
-                }) => Err(Error::new(ErrorKind::Damaged, format!("{}/{partition}: {error}", self.topic))),
-                Err(ReadError { error: error @ PartitionError::OffsetOutOfRange, .. }) => Err(Error::new(
-                    ErrorKind::Invalid,
-                    format!("{}/{partition} at {offset}: {error}", self.topic),
-                )),
-                _ => {
-                    // Only this part of the log may be unreadable for now.
-                    queue.rotate_left(1);
-                    self.retry(partition);
-                    continue;
-                }
+                continue;
             };
-            let is_served = |wanted: u64| {
-                wanted == offset || span.as_ref().is_ok_and(|span| span.offsets.contains(&wanted))
+            let is_known = ends.get(partition as usize).is_some_and(|end| offset < *end);
+            let Some(span) = self.span_of(partition, offset, is_known, read) else {
+                self.back_off(partition);
+                continue;
             };
-            let subscribers =
-                queue.iter().filter(|(wanted, _)| is_served(*wanted)).map(|(_, id)| *id).collect();
-            queue.retain(|(wanted, _)| !is_served(*wanted));
+            let is_served = |wanted: &WantedOffset| {
+                wanted.offset == offset
+                    || span.as_ref().is_ok_and(|span| span.offsets.contains(&wanted.offset))
+            };
+            let wanted = &mut self.reads(partition).wanted;
+            let served = wanted.iter().copied().filter(is_served).collect();
+            wanted.retain(|wanted| !is_served(wanted));
             self.read(partition);
-            return Some(CatchUpRead { partition, span, subscribers });
+            return Some(CatchUpRead { partition, span, served });
+        }
+    }
+
+    /// Returns `None` if the read is to be repeated. An offset that `is_known` is missing only until a new leader has
+    /// committed it again, or the tail reports that the log has lost it.
+    fn span_of(
+        &self,
+        partition: u32,
+        offset: u64,
+        is_known: bool,
+        read: std::result::Result<ReadOut, ReadError>,
+    ) -> Option<Result<RecordSpan>> {
+        match read {
+            Ok(read) if !read.records.is_empty() => Some(
+                Records::new(&self.topic, partition, Offset(offset), read)
+                    .map(|read| RecordSpan::new(offset, &read)),
+            ),
+            Err(ReadError { ends: Some(ends), .. }) if offset < ends.log_start.0 => {
+                Some(Ok(RecordSpan::deleted(0..ends.log_start.0)))
+            }
+            Err(ReadError {
+                error: error @ (PartitionError::Damaged { .. } | PartitionError::CorruptBatch),
+                ..
+            }) => Some(Err(Error::new(ErrorKind::Damaged, format!("{}/{partition}: {error}", self.topic)))),
+            Ok(_) | Err(ReadError { error: PartitionError::OffsetOutOfRange, .. }) if !is_known => {
+                let words =
+                    format!("{}/{partition} has no committed record at offset {offset} yet", self.topic);
+                Some(Err(Error::new(ErrorKind::Invalid, words)))
+            }
+            _ => None,
         }
     }
 }

@@ -10,14 +10,14 @@ use std::task::{Context, Poll, Waker};
 
 use highwater_shards::ids::{Map, TopicId};
 
-use super::cache::{RecordSpan, SpanCache};
-use super::catch_up::{CatchUpRead, CatchUpReader};
+use super::cache::{RecordSpan, SpanCache, SpanMatch};
+use super::catch_up::{CatchUpRead, CatchUpReader, WantedOffset};
 use super::keys::KeyIndex;
 use super::tail::{TailEvent, TailReaders, TailShare};
-use super::{KeyFilter, SharedRecord, Subscription};
+use super::{KeyFilter, SharedRecord, SubscriberOutput, Subscription};
 use crate::api::Records;
 use crate::api::handle_env::HandleEnv;
-use crate::handle::{Error, Result};
+use crate::handle::{Error, ErrorKind, Result};
 
 /// The most that each of a core's two caches holds. The log's own cache is behind them.
 const CACHE_BYTES_MAX: usize = 8 << 20;
@@ -31,8 +31,13 @@ struct SpanCaches {
 }
 
 impl SpanCaches {
-    fn find(&self, topic: TopicId, partition: u32, offset: u64) -> Option<&Rc<RecordSpan>> {
-        self.recent.find(topic, partition, offset).or_else(|| self.older.find(topic, partition, offset))
+    fn find(
+        &mut self,
+        of: (TopicId, u32),
+        offsets: &Range<u64>,
+        matches: &impl Fn(&[u8]) -> bool,
+    ) -> Option<SpanMatch> {
+        self.recent.find(of, offsets, matches).or_else(|| self.older.find(of, offsets, matches))
     }
 }
 
@@ -51,10 +56,15 @@ impl TopicFeeds {
         Self { tails: Arc::clone(tails), caches, by_topic: RefCell::default(), waker }
     }
 
-    pub async fn subscribe(&self, env: &Arc<HandleEnv>, topic: &str) -> Result<Subscription> {
+    pub async fn subscribe(
+        &self,
+        env: &Arc<HandleEnv>,
+        topic: &str,
+        output: Weak<impl SubscriberOutput + 'static>,
+    ) -> Result<Subscription> {
         let feed = self.feed(env, topic)?;
         let id = feed.borrow_mut().add();
-        let mut subscription = Subscription { feed, id };
+        let mut subscription = Subscription { feed, id, output };
         poll_fn(|cx| subscription.feed.borrow_mut().poll_begun(id, cx)).await?;
         subscription.set_filters([KeyFilter::Prefix(Vec::new())]);
         Ok(subscription)
@@ -93,6 +103,13 @@ impl TopicFeeds {
     }
 }
 
+/// The last record that a subscriber has asked the log for. It is being read while there is no error.
+struct RecordLookup {
+    partition: u32,
+    offset: u64,
+    error: Option<Error>,
+}
+
 #[derive(Default)]
 struct FeedSubscriber {
     filters: Vec<KeyFilter>,
@@ -103,6 +120,9 @@ struct FeedSubscriber {
     due: VecDeque<u32>,
     /// The partitions of which it waits for a read of the log.
     awaited: Vec<u32>,
+    lookup: Option<RecordLookup>,
+    /// The losses of which it has yet to hear, by partition.
+    truncations: BTreeMap<u32, Error>,
     waker: Option<Waker>,
     error: Option<Error>,
 }
@@ -132,11 +152,16 @@ impl FeedSubscriber {
         Poll::Pending
     }
 
-    /// Returns whether a read has to be asked for.
-    fn begins_to_await(&mut self, partition: u32) -> bool {
-        let is_new = self.error.is_none() && !self.awaited.contains(&partition);
-        self.awaited.extend(is_new.then_some(partition));
-        is_new
+    fn on_truncated(&mut self, partition: u32, end: u64, error: Error) {
+        if let Some(unread) = self.unread.get_mut(partition as usize) {
+            *unread = unread.start.min(end)..unread.end.min(end);
+            if Range::is_empty(unread) {
+                self.due.retain(|due| *due != partition);
+            }
+        }
+        self.awaited.retain(|awaited| *awaited != partition);
+        self.truncations.insert(partition, error);
+        self.wake();
     }
 }
 
@@ -164,12 +189,15 @@ impl TopicFeed {
     pub fn remove(&mut self, id: u64) {
         let subscriber = self.subscribers.remove(&id).expect(KNOWN);
         subscriber.filters.iter().for_each(|filter| self.index.remove(filter, id));
+        for partition in subscriber.awaited.into_iter().chain(subscriber.lookup.map(|of| of.partition)) {
+            self.catch_up.forget(partition, |wanted| wanted.subscriber == id);
+        }
     }
 
     /// Takes what has been read. Returns whether the feed goes on.
     fn poll(&mut self, waker: &Waker) -> bool {
         // One at a time, so that its subscribers see a span before the next can push it out of the cache.
-        if let Some(read) = self.catch_up.poll(waker) {
+        if let Some(read) = self.catch_up.poll(waker, &self.ends) {
             self.on_log_read(read);
             waker.wake_by_ref();
         }
@@ -183,6 +211,7 @@ impl TopicFeed {
                     self.subscribers.values_mut().for_each(FeedSubscriber::wake);
                 }
                 TailEvent::Records(records) => self.on_tail(&records),
+                TailEvent::Truncated { partition, end, error } => self.on_truncated(partition, end, &error),
                 TailEvent::Failed(error) => {
                     for subscriber in self.subscribers.values_mut() {
                         subscriber.error = Some(error.clone());
@@ -196,14 +225,29 @@ impl TopicFeed {
         true
     }
 
-    fn on_log_read(&mut self, CatchUpRead { partition, span, subscribers }: CatchUpRead) {
+    fn on_log_read(&mut self, CatchUpRead { partition, span, served }: CatchUpRead) {
         let error = span.map(|span| self.caches.borrow_mut().older.insert(self.topic, partition, span)).err();
-        for id in subscribers {
-            let Some(subscriber) = self.subscribers.get_mut(&id) else { continue };
-            subscriber.awaited.retain(|awaited| *awaited != partition);
-            subscriber.error = subscriber.error.take().or_else(|| error.clone());
+        for WantedOffset { offset, subscriber, is_lookup } in served {
+            let subscriber = self.subscribers.get_mut(&subscriber).expect(KNOWN);
+            if is_lookup {
+                subscriber.lookup =
+                    error.clone().map(|error| RecordLookup { partition, offset, error: Some(error) });
+            } else {
+                subscriber.awaited.retain(|awaited| *awaited != partition);
+                subscriber.error = subscriber.error.take().or_else(|| error.clone());
+            }
             subscriber.wake();
         }
+    }
+
+    fn on_truncated(&mut self, partition: u32, end: u64, error: &Error) {
+        let SpanCaches { recent, older } = &mut *self.caches.borrow_mut();
+        [recent, older].into_iter().for_each(|cache| cache.remove_partition(self.topic, partition));
+        self.catch_up.on_truncated(partition);
+        self.ends.get_mut(partition as usize).into_iter().for_each(|known| *known = end);
+        self.subscribers
+            .values_mut()
+            .for_each(|subscriber| subscriber.on_truncated(partition, end, error.clone()));
     }
 
     fn on_tail(&mut self, records: &Records) {
@@ -213,7 +257,7 @@ impl TopicFeed {
         self.ends[index] = span.offsets.end;
         // The subscribers of a filter hear once of all its records.
         let mut by_filter = BTreeMap::new();
-        for record in span.records_from(0) {
+        for record in records.iter() {
             self.index.matching(record.key().unwrap_or_default(), |ids| {
                 let (offsets, _) =
                     by_filter.entry(std::ptr::from_ref(ids)).or_insert((record.offset()..0, ids));
@@ -264,32 +308,37 @@ impl TopicFeed {
     }
 
     pub fn poll_next(&mut self, id: u64, cx: &Context<'_>) -> Poll<Result<SharedRecord>> {
-        let (subscriber, caches) = (self.subscribers.get_mut(&id).expect(KNOWN), self.caches.borrow());
+        let (subscriber, mut caches) =
+            (self.subscribers.get_mut(&id).expect(KNOWN), self.caches.borrow_mut());
+        if let Some((_, truncation)) = subscriber.truncations.pop_first() {
+            return Poll::Ready(Err(truncation));
+        }
         let mut misses = 0;
         while misses < subscriber.due.len() {
             let partition = subscriber.due[0];
-            let Range { start, end } = subscriber.unread[partition as usize];
-            let Some(span) = caches.find(self.topic, partition, start) else {
-                if subscriber.begins_to_await(partition) {
-                    self.catch_up.want(partition, start, id);
+            let unread = &mut subscriber.unread[partition as usize];
+            let matches = |key: &[u8]| subscriber.filters.iter().any(|filter| filter.matches(key));
+            let Some(SpanMatch { record, span_end }) = caches.find((self.topic, partition), unread, &matches)
+            else {
+                if subscriber.error.is_none() && !subscriber.awaited.contains(&partition) {
+                    subscriber.awaited.push(partition);
+                    self.catch_up.want(
+                        partition,
+                        WantedOffset { offset: unread.start, subscriber: id, is_lookup: false },
+                    );
                 }
                 subscriber.due.rotate_left(1);
                 misses += 1;
                 continue;
             };
-            let mut records = span.records_from(start).iter().take_while(|record| record.offset() < end);
-            let found = records.find(|record| {
-                subscriber.filters.iter().any(|filter| filter.matches(record.key().unwrap_or_default()))
-            });
-            let next = found.map_or(span.offsets.end.min(end), |record| record.offset() + 1);
-            subscriber.unread[partition as usize].start = next;
-            if next == end {
+            unread.start = record.as_ref().map_or(span_end.min(unread.end), |record| record.offset() + 1);
+            if unread.start == unread.end {
                 subscriber.due.pop_front();
-            } else if next == span.offsets.end {
+            } else if unread.start == span_end {
                 subscriber.due.rotate_left(1);
             }
-            if let Some(record) = found {
-                return Poll::Ready(Ok(record.clone()));
+            if let Some(record) = record {
+                return Poll::Ready(Ok(record));
             }
             misses = 0;
         }
@@ -303,18 +352,29 @@ impl TopicFeed {
         offset: u64,
         cx: &Context<'_>,
     ) -> Poll<Result<Option<SharedRecord>>> {
-        if let Some(span) = self.caches.borrow().find(self.topic, partition, offset) {
-            return Poll::Ready(Ok(span
-                .records_from(offset)
-                .first()
-                .filter(|record| record.offset() == offset)
-                .cloned()));
+        let offset = offset.min(i64::MAX as u64);
+        let found = self.caches.borrow_mut().find((self.topic, partition), &(offset..offset + 1), &|_| true);
+        if let Some(found) = found {
+            return Poll::Ready(Ok(found.record));
         }
         self.catch_up.check(partition)?;
         let subscriber = self.subscribers.get_mut(&id).expect(KNOWN);
-        if subscriber.begins_to_await(partition) {
-            self.catch_up.want(partition, offset.min(i64::MAX as u64), id);
+        // The call that has met an error may have been given up, and the record may have come since.
+        let is_known = self.ends.get(partition as usize).is_some_and(|end| offset < *end);
+        match subscriber.lookup.replace(RecordLookup { partition, offset, error: None }) {
+            Some(last) if (last.partition, last.offset) != (partition, offset) => {
+                self.catch_up.forget(last.partition, |wanted| wanted.is_lookup && wanted.subscriber == id);
+            }
+            Some(RecordLookup { error: None, .. }) => return subscriber.wait(cx),
+            Some(RecordLookup { error: Some(error), .. })
+                if !is_known || error.kind() != ErrorKind::Invalid =>
+            {
+                subscriber.lookup = None;
+                return Poll::Ready(Err(error));
+            }
+            _ => {}
         }
+        self.catch_up.want(partition, WantedOffset { offset, subscriber: id, is_lookup: true });
         subscriber.wait(cx)
     }
 }

@@ -7,20 +7,29 @@
 mod cache;
 mod catch_up;
 mod feed;
+mod inline_task;
 mod keys;
+mod shared_record;
 mod tail;
 
 use std::cell::RefCell;
 use std::fmt;
 use std::future::poll_fn;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
+use std::task::{Context, Poll};
 
-pub use self::cache::SharedRecord;
 use self::feed::TopicFeed;
 pub(super) use self::feed::TopicFeeds;
 pub use self::keys::KeyFilter;
+pub use self::shared_record::SharedRecord;
 pub(super) use self::tail::TailReaders;
 use crate::handle::Result;
+
+/// The connection to which a subscriber sends its records.
+pub(super) trait SubscriberOutput {
+    /// Is ready with whether it has room, once a write has been tried.
+    fn poll_written(&self, cx: &Context<'_>) -> Poll<bool>;
+}
 
 /// One subscriber's view of a topic; see [`Session::subscribe`](crate::Session::subscribe). It holds no records and no
 /// connection, so one that is not read costs nothing and delays nobody.
@@ -31,6 +40,7 @@ use crate::handle::Result;
 pub struct Subscription {
     feed: Rc<RefCell<TopicFeed>>,
     id: u64,
+    output: Weak<dyn SubscriberOutput>,
 }
 
 impl fmt::Debug for Subscription {
@@ -47,18 +57,29 @@ impl Subscription {
         self.feed.borrow_mut().set_filters(self.id, filters);
     }
 
-    /// Returns the next record of any partition. Giving up the wait loses none.
+    /// Returns the next record of any partition. Giving up the wait loses none. While the session has no room, this
+    /// first waits as [`Session::keeps_up`](crate::Session::keeps_up) does.
     ///
     /// # Errors
-    /// When records are damaged, the topic was deleted, or the engine has stopped. To go on, subscribe anew and seek.
+    /// - `Truncated`: an election has lost records. This comes once, and the partition goes on where its log has
+    ///   diverged, unless the subscriber has not come that far.
+    /// - Records are damaged, the topic was deleted, or the engine has stopped. To go on, subscribe anew and seek.
     pub async fn next(&mut self) -> Result<SharedRecord> {
-        poll_fn(|cx| self.feed.borrow_mut().poll_next(self.id, cx)).await
+        poll_fn(|cx| {
+            // Records that are ready would otherwise use up the room before anything is written.
+            if self.output.upgrade().is_some_and(|output| output.poll_written(cx).is_pending()) {
+                return Poll::Pending;
+            }
+            self.feed.borrow_mut().poll_next(self.id, cx)
+        })
+        .await
     }
 
     /// Returns an earlier record again, whatever the filters and positions are, or `None` if it has been deleted.
     ///
     /// # Errors
-    /// As [`Self::next`], and when there is no such partition or offset yet.
+    /// When there is no such partition, the record is damaged, or as `Invalid` if it is not committed yet. The
+    /// subscription goes on after these. It also fails when the topic was deleted, or the engine has stopped.
     pub async fn record_at(&mut self, partition: u32, offset: u64) -> Result<Option<SharedRecord>> {
         poll_fn(|cx| self.feed.borrow_mut().poll_record(self.id, partition, offset, cx)).await
     }

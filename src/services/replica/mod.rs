@@ -322,6 +322,11 @@ impl<C> ServiceReplica<C> {
         }
     }
 
+    /// Takes the incarnation of each node from new metadata. The addresses of earlier ones die.
+    pub fn set_incarnations(&mut self, now: Instant, incarnations: BTreeMap<NodeId, u64>) {
+        self.polls.set_incarnations(now, incarnations);
+    }
+
     /// Tells all callers to try again, and forgets all operations. The replica can go on at another core after that.
     pub fn let_go(&mut self, why: &str) {
         self.fail_waiters(&ServiceResponse::Again(why.to_owned()));

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use highwater_shards::ids::NodeId;
 use highwater_shards::time::Instant;
 
 use crate::pushes::PushChannels;
-use crate::wire::{PushPoll, ServiceEntry, ServiceResponse};
+use crate::wire::{CallerOrigin, PushPoll, ServiceEntry, ServiceResponse};
 
 /// A poll is answered after this long, also without pushes.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -24,12 +25,25 @@ struct ChannelPollState<C> {
 pub(super) struct PushPolls<C> {
     by_channel: BTreeMap<u64, ChannelPollState<C>>,
     sweep_at: Instant,
+    /// The incarnation with which each node has last registered.
+    incarnations: BTreeMap<NodeId, u64>,
     pub responses: Vec<(C, ServiceResponse)>,
 }
 
 impl<C> PushPolls<C> {
     pub fn new() -> Self {
-        Self { by_channel: BTreeMap::new(), sweep_at: Instant::ZERO, responses: Vec::new() }
+        let (by_channel, incarnations, responses) = Default::default();
+        Self { by_channel, sweep_at: Instant::ZERO, incarnations, responses }
+    }
+
+    pub fn set_incarnations(&mut self, now: Instant, incarnations: BTreeMap<NodeId, u64>) {
+        if self.incarnations != incarnations {
+            (self.incarnations, self.sweep_at) = (incarnations, self.sweep_at.min(now));
+        }
+    }
+
+    fn has_restarted(&self, owner: &CallerOrigin) -> bool {
+        self.incarnations.get(&NodeId(owner.node)).is_some_and(|newest| owner.incarnation < *newest)
     }
 
     /// Forgets all, so that each channel has its whole timeout to find the leader again.
@@ -80,7 +94,8 @@ impl<C> PushPolls<C> {
         (!is_idle).then_some(self.sweep_at)
     }
 
-    /// Answers old polls. Returns an entry if pushes were confirmed, or channels have been silent for `timeout`.
+    /// Answers old polls. Returns an entry if pushes were confirmed, or channels have been silent for `timeout`, or
+    /// their nodes have restarted.
     pub fn sweep(
         &mut self,
         now: Instant,
@@ -109,6 +124,8 @@ impl<C> PushPolls<C> {
                 confirmed.push((*id, polled.next));
             }
         }
+        silent
+            .extend(channels?.owners.iter().filter(|(_, owner)| self.has_restarted(owner)).map(|(id, _)| id));
         (!confirmed.is_empty() || !silent.is_empty()).then_some(ServiceEntry::Channels { confirmed, silent })
     }
 }

@@ -9,8 +9,8 @@ use super::{
 };
 use crate::pushes::AddressChange;
 use crate::wire::{
-    CallGroupHeader, PushPoll, RequestItems, ServiceEntry, ServiceRequest, ServiceResponse, TypeSizes,
-    UNKNOWN_REQUEST, put,
+    CallGroupHeader, CallerOrigin, PushPoll, RequestItems, ServiceEntry, ServiceRequest, ServiceResponse,
+    TypeSizes, UNKNOWN_REQUEST, put,
 };
 
 /// The most requests that wait at one replica.
@@ -37,7 +37,16 @@ impl<C> ServiceReplica<C> {
         }
         let queries = || QueryGroup { items: frame.slice_ref(items), is_typed: sizes.is_some() };
         match request {
-            ServiceRequest::Open(nonce) => self.propose(cx, caller, ServiceEntry::Open(nonce), items),
+            ServiceRequest::OpenFrom(_, origin) if self.may_have_predecessor(origin) => {
+                let why = format!(
+                    "node {} is closing the addresses that node {} had before it restarted",
+                    self.node, origin.node
+                );
+                self.respond(caller, &ServiceResponse::Again(why));
+            }
+            ServiceRequest::Open(nonce) | ServiceRequest::OpenFrom(nonce, _) => {
+                self.propose(cx, caller, ServiceEntry::Open(nonce), items)
+            }
             ServiceRequest::Calls(calls) if sizes.is_some() => self.on_typed_calls(cx, caller, calls, items),
             ServiceRequest::Calls(calls) => self.propose(cx, caller, ServiceEntry::Calls(calls), items),
             ServiceRequest::Messages(source, number) => {
@@ -72,6 +81,12 @@ impl<C> ServiceReplica<C> {
             }
             ServiceRequest::Describe => unreachable!("it is answered above"),
         }
+    }
+
+    /// Any writer can claim an origin, so a claim only makes its own session wait. The metadata ends the addresses.
+    fn may_have_predecessor(&self, origin: CallerOrigin) -> bool {
+        self.state()
+            .is_none_or(|state| state.own.effects.channels().is_some_and(|of| of.has_predecessor(origin)))
     }
 
     fn on_typed_calls(&mut self, cx: ServiceContext<'_>, caller: C, calls: CallGroupHeader, items: &[u8]) {

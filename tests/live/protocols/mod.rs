@@ -15,7 +15,7 @@ use crate::node::Home;
 
 /// A protocol that is one function.
 #[derive(Clone)]
-struct Script<F>(F);
+pub struct Script<F>(pub F);
 
 impl<F: AsyncFn(Session) -> Result<()> + 'static> Protocol for Script<F> {
     async fn serve(&self, session: Session) -> Result<()> {
@@ -24,13 +24,13 @@ impl<F: AsyncFn(Session) -> Result<()> + 'static> Protocol for Script<F> {
 }
 
 /// A node with one shard, and the topic "t" with two partitions.
-struct Served {
-    engine: Engine,
+pub struct Served {
+    pub engine: Engine,
     home: Home,
 }
 
 impl Served {
-    fn start(name: &str, yaml: &str, protocol: impl Protocol + Clone + Send + Sync) -> Self {
+    pub fn start(name: &str, yaml: &str, protocol: impl Protocol + Clone + Send + Sync) -> Self {
         let home = Home::new(name);
         let own = format!(
             "profile: dev\nstorage: {{data_dir: {:?}}}\nadmin: {{addr: \"{}\"}}\ncores: {{shard_count: 1, pin: false}}\n{yaml}",
@@ -44,26 +44,26 @@ impl Served {
         Self { engine, home }
     }
 
-    fn connect(&self) -> TcpStream {
+    pub fn connect(&self) -> TcpStream {
         let client = TcpStream::connect(self.engine.addresses().protocols[0]).unwrap();
         client.set_read_timeout(Some(Duration::from_secs(120))).unwrap();
         client
     }
 
     /// Returns the sum of the protocol's metrics that have this text.
-    fn metric(&self, text: &str) -> u64 {
+    pub fn metric(&self, text: &str) -> u64 {
         let all = self.engine.metrics().wait().unwrap();
         let lines = all.lines().filter(|line| line.starts_with("highwater_protocol_") && line.contains(text));
         lines.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
     }
 }
 
-fn send(mut client: &TcpStream, text: &str) {
+pub fn send(mut client: &TcpStream, text: &str) {
     client.write_all(&[&(text.len() as u32).to_be_bytes(), text.as_bytes()].concat()).unwrap();
 }
 
 /// Returns `None` at the end of the stream.
-fn receive(mut client: &TcpStream) -> Option<String> {
+pub fn receive(mut client: &TcpStream) -> Option<String> {
     let mut len = [0; 4];
     if client.read(&mut len[..1]).unwrap() == 0 {
         return None;

@@ -1,11 +1,15 @@
 //! What clients, programs and operators may do to a service without stopping or starving it.
 
 use std::marker::PhantomData;
+use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::AtomicI32;
+use std::task::{Context, Wake};
 
 use highwater::service::Message;
 
 use super::*;
+use crate::protocols::{Script, receive};
 
 #[derive(rkyv::Archive, rkyv::Serialize)]
 enum Job {
@@ -250,13 +254,51 @@ fn a_command_type_of_another_layout_is_refused_by_name() {
 }
 
 #[test]
-fn a_changed_count_of_partitions_is_refused_by_name() {
+fn a_call_keeps_only_the_last_waker_of_its_waiter() {
+    #[derive(Default)]
+    struct Woken(AtomicBool);
+    impl Wake for Woken {
+        fn wake(self: Arc<Self>) {
+            self.0.store(true, Ordering::SeqCst);
+        }
+    }
+
+    let home = Home::new("service-wakers");
+    let (engine, _) = start_jobs(&home);
+    let far = Remote::connect(&home.client.to_string()).unwrap().service::<Jobs>("sums").unwrap();
+    engine.stop().unwrap();
+    let (mut call, wakers) =
+        (pin!(far.call(partition(0), &Job::Count(0))), [(); 3].map(|()| Arc::<Woken>::default()));
+    for waker in &wakers {
+        assert!(call.as_mut().poll(&mut Context::from_waker(&Arc::clone(waker).into())).is_pending());
+    }
+    assert_eq!(wakers.each_ref().map(Arc::strong_count), [1, 1, 2]);
+}
+
+/// Sends what opening the service logs, and then the number of its partitions.
+async fn open_and_tell(session: Session) -> Result<()> {
+    let (mut logged, writer) = io::pipe().unwrap();
+    let log = tracing_subscriber::fmt().with_writer(Arc::new(writer)).finish();
+    let jobs = tracing::subscriber::with_default(log, || session.service::<Jobs>("sums"))?;
+    jobs.call(partition(1), &Job::Count(0)).await?;
+    session.send(io::read_to_string(&mut logged).unwrap().as_bytes());
+    session.send(jobs.partitions().to_string().as_bytes());
+    Ok(())
+}
+
+#[test]
+fn a_changed_count_of_partitions_is_refused_by_name_and_a_session_is_warned() {
     let home = Home::new("service-count");
     start_jobs(&home).0.stop().unwrap();
+    let serving = config(&home, "").service(Topic::new("sums").partitions(3), Jobs::default);
     let engine =
-        Engine::start(config(&home, "").service(Topic::new("sums").partitions(3), Jobs::default)).unwrap();
+        Engine::start(serving.protocol(([127, 0, 0, 1], 0).into(), || Script(open_and_tell))).unwrap();
     let error = engine.service::<Jobs>("sums").unwrap_err();
     assert!(error.to_string().contains("has 2 partitions, and this program asks for 3"), "{error}");
+    let client = TcpStream::connect(engine.addresses().protocols[0]).unwrap();
+    let logged = receive(&client).unwrap();
+    assert!(logged.contains("WARN") && logged.contains(&error.to_string()), "{logged}");
+    assert_eq!(receive(&client).unwrap(), "2");
 }
 
 #[test]

@@ -15,14 +15,15 @@ enum Chat {
 }
 
 #[derive(Default)]
-struct Room<const VERSION: u32 = 1>(BTreeSet<Address>);
+struct Room<const VERSION: u32 = 1, const TIMEOUT_S: u64 = 10>(BTreeSet<Address>);
 
-impl<const VERSION: u32> Service for Room<VERSION> {
+impl<const VERSION: u32, const TIMEOUT_S: u64> Service for Room<VERSION, TIMEOUT_S> {
     type Command = Chat;
     type Query = ();
     /// The version of a step, or the number of members.
     type Answer = u32;
     const VERSION: u32 = VERSION;
+    const ADDRESS_TIMEOUT: Duration = Duration::from_secs(TIMEOUT_S);
     const UPGRADES_ITSELF: bool = false;
     const LOOKUP: Option<LookupFn<Self>> = Some(LookupFn::new());
 
@@ -66,11 +67,11 @@ impl<const VERSION: u32> Service for Room<VERSION> {
     }
 }
 
-impl<const VERSION: u32> Pushing for Room<VERSION> {
+impl<const VERSION: u32, const TIMEOUT_S: u64> Pushing for Room<VERSION, TIMEOUT_S> {
     type Push = u64;
 }
 
-impl<const VERSION: u32> Lookup for Room<VERSION> {
+impl<const VERSION: u32, const TIMEOUT_S: u64> Lookup for Room<VERSION, TIMEOUT_S> {
     type Request = ();
     type Response = Vec<Address>;
 
@@ -152,6 +153,47 @@ fn pushes_outlast_their_leader_and_the_addresses_of_its_node_die() {
     }
     assert!((0..said).all(|number| receiver.wait() == Ok(number)));
     wait_for("the dead address", || (members(&room) == [receiver.address()]).then_some(()));
+}
+
+/// Adds a room whose addresses never time out within a test.
+fn with_patient_room(config: Config) -> Serving {
+    config.service(Topic::new("sums").partitions(2), Room::<1, 3600>::default)
+}
+
+#[test]
+fn a_restart_ends_the_addresses_in_a_snapshot_before_the_first_call_but_not_those_of_a_remote() {
+    let home = Home::new("service-push-restart");
+    let engine = Engine::start(with_patient_room(config(&home, ""))).unwrap();
+    let room = engine.service::<Room>("sums").unwrap();
+    let far = Remote::connect(&home.client.to_string()).unwrap().service::<Room>("sums").unwrap();
+    let (_doomed, survivor) = (join(&room), join(&far));
+    wait_for("both members", || (members(&room).len() == 2).then_some(()));
+    snapshot_and_trim(&home, &engine);
+    engine.stop().unwrap();
+
+    let engine = Engine::start(with_patient_room(config(&home, ""))).unwrap();
+    let room = engine.service::<Room>("sums").unwrap();
+    let newcomer = join(&room);
+    assert_eq!(BTreeSet::from_iter(members(&room)), [survivor.address(), newcomer.address()].into());
+}
+
+#[test]
+fn the_addresses_of_a_restarted_node_die_without_a_call_from_it() {
+    let three = Three::new("service-push-incarnation");
+    let mut engines = Vec::from_iter((0..3).map(|at| three.launch_with(at, with_patient_room)));
+    three.settle();
+    for home in &three.homes {
+        wait_for("feature level 13", || {
+            let status: Value = serde_json::from_str(&http_get(home.admin, "/cluster").ok()?.1).ok()?;
+            status["feature_level"].as_u64().filter(|level| *level >= 13)
+        });
+    }
+    let [room, doomed] = [0, 2].map(|at| engines[at].service::<Room>("sums").unwrap());
+    let (survivor, _doomed) = (join(&room), join(&doomed));
+    wait_for("both members", || (members(&room).len() == 2).then_some(()));
+    engines.remove(2).stop().unwrap();
+    engines.push(three.launch_with(2, with_patient_room));
+    wait_for("the dead address", || (members(&room) == [survivor.address()]).then_some(()));
 }
 
 #[test]
