@@ -2,30 +2,33 @@
 
 use std::fmt;
 use std::ops::RangeInclusive;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use highwater_shards::ids::{NodeId, ProducerEpoch, ProducerId};
 use highwater_shards::reactor::outside::Gate;
+use highwater_shards::time::Instant;
 use tokio::sync::{Notify, mpsc, watch};
 
 use super::Client;
-use super::timer_thread::TimerThread;
-use crate::client::ConnectionSecurity;
-use crate::client::pipelined::{ClientIoThread, PipelinedConnection};
+use super::connection::{ConnectionOptions, PipelinedConnection};
+use super::timer::{Sleep, Timer};
+use super::world::{Peer, World};
+use crate::client::ANSWER_BYTES_MAX;
 use crate::control::forming::show;
-use crate::error::Failure;
 use crate::handle::{Error, ErrorKind, Pending, Result, block_on};
 use crate::kafka::api::Call;
 use crate::kafka::errors::ErrorCode;
+use crate::kafka::messages::api_versions::ApiVersionsRequest;
 use crate::kafka::messages::coordinator::FindCoordinatorRequest;
 use crate::kafka::messages::offsets::InitProducerIdRequest;
 use crate::metadata::image::{Image, Topic};
 use crate::metadata::request::{NewTopic, Reply, Request};
 use crate::metadata::security::acl::Resource;
 use crate::metadata::topic_config::{TopicDefaults, partition_config};
-use crate::runtime::{Command, KafkaRoute, NodeClient, ask};
 
 /// The id under which an idempotent producer writes.
 pub(super) type ProducerIdAndEpoch = (ProducerId, ProducerEpoch);
@@ -36,16 +39,17 @@ pub(super) struct HandleEnv {
     pub gates: Vec<Gate>,
     pub client: Client,
     pub defaults: TopicDefaults,
-    pub timer: OnceLock<TimerThread>,
-    pub io: OnceLock<Option<ClientIoThread>>,
+    pub world: Arc<dyn World>,
     pub remote: Option<RemoteEnv>,
 }
 
 /// What handles have in a process without a node.
 pub(super) struct RemoteEnv {
-    pub access: ConnectionSecurity,
-    /// Asks for new metadata.
+    /// Asks for new metadata after an error, and while a request is overdue.
     pub stale: Arc<Notify>,
+    pub overdue: Arc<Notify>,
+    /// The place among the nodes of the one that is asked first.
+    pub preferred: AtomicUsize,
     /// Asks for the metadata of one more topic, or without one whether any node answers.
     pub lookups: mpsc::UnboundedSender<MetadataLookup>,
 }
@@ -61,11 +65,16 @@ impl RemoteEnv {
     }
 }
 
-/// How long a connection to a node may take to open, and the creation of a topic.
+/// How long a node may take to answer a new connection, and how long before the next one is asked too.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const HEDGE_AFTER: Duration = Duration::from_millis(100);
+/// The one setting of a topic that a process without a node asks for.
+pub(super) const BATCH_BYTES_MAX: &str = "max.message.bytes";
+/// How long the creation of a topic may take.
 pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a node may take to name a coordinator.
+/// How long a node may take to name a coordinator, and to give out a producer id.
 const FIND_COORDINATOR_TIMEOUT: Duration = Duration::from_secs(5);
+const PRODUCER_ID_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl fmt::Debug for HandleEnv {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -74,41 +83,58 @@ impl fmt::Debug for HandleEnv {
 }
 
 impl HandleEnv {
-    pub fn remote(images: watch::Receiver<Arc<Image>>, remote: RemoteEnv, client: Client) -> Self {
-        let (gates, defaults, timer, io) = Default::default();
-        // No broker's id is that large.
-        Self { node: NodeId(u32::MAX), images, gates, client, defaults, timer, io, remote: Some(remote) }
+    pub fn now(&self) -> Instant {
+        self.world.now()
     }
 
-    /// Returns the thread for connections and background tasks.
-    pub fn io(&self) -> Option<&ClientIoThread> {
-        let failed = |error: &_| tracing::error!(%error, "the engine cannot start a thread, so it reaches no other node");
-        // In a node, a shard may be the sender or wait for it.
-        self.io.get_or_init(|| ClientIoThread::start(self.remote.is_some()).inspect_err(failed).ok()).as_ref()
+    pub fn wall_ms(&self) -> i64 {
+        self.world.wall_ms()
+    }
+
+    pub fn random(&self) -> Result<u128> {
+        self.world.random().map_err(|error| Error::new(ErrorKind::Environment, error.to_string()))
+    }
+
+    pub fn may_block(&self) -> bool {
+        self.world.may_block()
     }
 
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        if let Some(io) = self.io() {
-            io.spawn(task);
-        }
+        self.world.spawn(Box::pin(task));
     }
 
-    /// Blocks until the metadata has the topic, if there is one. A node has all topics anyway.
+    pub fn after(&self, time: Duration, job: impl FnOnce() + Send + 'static) -> Timer {
+        Timer::after(&self.world, time, job)
+    }
+
+    pub fn sleep(&self, time: Duration) -> Sleep {
+        Sleep::new(&self.world, time)
+    }
+
+    /// Returns the outcome of `future`, or `None` once `time` has passed since this call.
+    pub fn timeout<F: Future>(
+        &self,
+        time: Duration,
+        future: F,
+    ) -> impl Future<Output = Option<F::Output>> + use<F> {
+        self.sleep(time).limit(future)
+    }
+
+    /// Blocks until the metadata has the topic, if there is one. A node has all topics anyway, and a thread that must
+    /// not block makes do with a topic that is known.
     pub fn load_topic_blocking(&self, topic: &str) -> Result<()> {
-        self.remote.as_ref().map_or(Ok(()), |remote| block_on(remote.look_up(Some(topic))))
+        match &self.remote {
+            Some(remote) if self.may_block() || self.partitions(topic) == 0 => {
+                block_on(remote.look_up(Some(topic)))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Like [`Self::load_topic_blocking`], without blocking.
     pub async fn load_topic(&self, topic: &str) -> Result<()> {
         let Some(remote) = &self.remote else { return Ok(()) };
         remote.look_up(Some(topic)).await
-    }
-
-    /// Waits in any runtime.
-    pub fn sleep(&self, time: Duration) -> impl Future<Output = ()> + use<> {
-        let (done, elapsed) = tokio::sync::oneshot::channel::<()>();
-        self.timer().after(time, move || drop(done));
-        elapsed.map(drop)
     }
 
     /// Returns the coordinator of a group or a transactional id, if it has one now.
@@ -130,30 +156,62 @@ impl HandleEnv {
             Ok(returned) if denials.map(ErrorCode::wire).contains(&returned.error_code) => {
                 Err(Error::denied(key))
             }
-            _ => Ok(None),
+            _ => {
+                self.prefer_another_node();
+                Ok(None)
+            }
         }
     }
 
-    /// Sends a request to this process's node, or without one to each node in turn until one answers.
-    pub async fn call_any<C: Call<Response: Send> + Clone + Send + 'static>(
+    /// Sends a request to this process's node, or without one to any node that answers.
+    pub async fn call_any<C: Call<Response: Send> + Send + 'static>(
         self: &Arc<Self>,
         versions: RangeInclusive<i16>,
         timeout: Duration,
         request: C,
     ) -> Result<C::Response> {
-        let nodes = if self.remote.is_some() {
-            self.image().nodes.keys().copied().collect()
-        } else {
-            vec![self.node]
+        let connection = match &self.remote {
+            Some(remote) => self.answering_connection(remote).await?,
+            None => self.connection(self.node),
         };
+        connection.call(versions, timeout, request).await.map_err(|why| {
+            let error = Error::from(why.failure);
+            if why.was_sent { error.unknown() } else { error }
+        })
+    }
+
+    /// Dials the nodes one after the other, without waiting long for any, and returns the first that answers.
+    async fn answering_connection(self: &Arc<Self>, remote: &RemoteEnv) -> Result<PipelinedConnection> {
+        let nodes = Vec::from_iter(self.image().nodes.keys().copied());
+        let first = remote.preferred.load(Ordering::Relaxed);
+        let mut places = (0..nodes.len()).map(|step| (first + step) % nodes.len());
+        let (mut probes, mut dialed) = (FuturesUnordered::new(), Vec::new());
         let mut error = Error::new(ErrorKind::NotAvailable, "no node is known");
-        for node in nodes {
-            match self.connection(node).call(versions.clone(), timeout, request.clone()).await {
-                Ok(response) => return Ok(response),
-                Err(why) => error = Error::from(why.failure).unknown(),
+        loop {
+            if let Some(place) = places.next() {
+                let connection = self.connection(nodes[place]);
+                let probe = connection.call(0..=0, CONNECT_TIMEOUT, ApiVersionsRequest::default());
+                let number = dialed.len();
+                dialed.push((place, connection));
+                probes.push(async move { probe.await.map(|_| number) });
+            }
+            match self.timeout(HEDGE_AFTER, probes.next()).await {
+                Some(Some(Ok(number))) => {
+                    let (place, connection) = dialed.swap_remove(number);
+                    dialed.iter().for_each(|(_, slower)| slower.abort());
+                    remote.preferred.store(place, Ordering::Relaxed);
+                    return Ok(connection);
+                }
+                Some(Some(Err(why))) => error = why.failure.into(),
+                Some(None) => return Err(error),
+                None => {}
             }
         }
-        Err(error)
+    }
+
+    /// Has [`Self::call_any`] begin with another node. One that is cut off from the others answers, but cannot help.
+    pub fn prefer_another_node(&self) {
+        self.remote.iter().for_each(|remote| _ = remote.preferred.fetch_add(1, Ordering::Relaxed));
     }
 
     /// Notes that a leader may have changed. A node hears of that by itself.
@@ -166,12 +224,16 @@ impl HandleEnv {
         Arc::clone(&self.images.borrow())
     }
 
-    pub fn timer(&self) -> &TimerThread {
-        self.timer.get_or_init(TimerThread::start)
-    }
-
     pub fn batch_bytes_max(&self, topic: &Topic, image: &Image) -> usize {
-        partition_config(topic, image, &self.defaults).batch_bytes_max as usize
+        match self.remote {
+            // If the user may not describe the topic's settings, its leaders judge.
+            Some(_) => topic
+                .config
+                .get(BATCH_BYTES_MAX)
+                .and_then(|bytes| bytes.parse().ok())
+                .unwrap_or(ANSWER_BYTES_MAX),
+            None => partition_config(topic, image, &self.defaults).batch_bytes_max as usize,
+        }
     }
 
     /// Whether this engine's node has stopped.
@@ -179,20 +241,30 @@ impl HandleEnv {
         self.images.has_changed().is_err()
     }
 
-    /// Returns a new connection to any node, including the local one.
-    pub fn connection(self: &Arc<Self>, node: NodeId) -> PipelinedConnection {
-        let env = Arc::clone(self);
-        PipelinedConnection::new(self.io(), Arc::new(move || env.connect(node)))
+    /// Returns the outcome of `future`, or an error as soon as the engine has stopped.
+    pub async fn unless_stopped<T>(&self, future: impl Future<Output = T>) -> Result<T> {
+        let mut images = self.images.clone();
+        tokio::select! {
+            biased;
+            outcome = future => Ok(outcome),
+            () = async { while images.changed().await.is_ok() {} } => Err(Error::stopped()),
+        }
     }
 
-    pub fn connect(&self, node: NodeId) -> std::result::Result<NodeClient, Failure> {
-        if let (Some(remote), Some(info)) = (&self.remote, self.image().nodes.get(&node)) {
-            return NodeClient::connect_one_with(&show(&info.client), CONNECT_TIMEOUT, &remote.access);
-        }
-        let route = block_on(ask(&self.client.commands, |reply| Command::Connect { node, reply }));
-        route
-            .unwrap_or_else(|| KafkaRoute::Failed("it is not known, or this node has stopped".into()))
-            .into_client(node, CONNECT_TIMEOUT)
+    /// Returns a new connection to any node, including the local one.
+    pub fn connection(&self, node: NodeId) -> PipelinedConnection {
+        let overdue = self.remote.as_ref().map(|remote| Arc::clone(&remote.overdue));
+        let (world, images, is_remote) = (Arc::clone(&self.world), self.images.clone(), overdue.is_some());
+        let dial = move || {
+            let address =
+                images.borrow().nodes.get(&node).filter(|_| is_remote).map(|info| show(&info.client));
+            world.dial(address.map_or(Peer::Node(node), Peer::Address))
+        };
+        PipelinedConnection::new(
+            &self.world,
+            ConnectionOptions { writes_inline: is_remote, overdue },
+            Box::new(dial),
+        )
     }
 
     /// Creates a topic, without waiting for its leaders.
@@ -215,22 +287,20 @@ impl HandleEnv {
     /// Returns an id for a new idempotent producer.
     pub async fn new_identity(self: &Arc<Self>) -> Result<ProducerIdAndEpoch> {
         if self.remote.is_some() {
-            for node in Vec::from_iter(self.image().nodes.keys().copied()) {
-                let request = InitProducerIdRequest { transactional_id: None, ..Default::default() };
-                match self.connection(node).call(0..=4, CONNECT_TIMEOUT, request).await {
-                    Ok(returned) if returned.error_code == 0 => {
-                        return Ok((
-                            ProducerId(returned.producer_id.cast_unsigned()),
-                            ProducerEpoch(returned.producer_epoch.cast_unsigned()),
-                        ));
-                    }
-                    Ok(returned) if returned.error_code == ErrorCode::ClusterAuthorizationFailed.wire() => {
-                        return Err(Error::denied("any topic"));
-                    }
-                    _ => {}
+            let request = InitProducerIdRequest { transactional_id: None, ..Default::default() };
+            return match self.call_any(0..=4, PRODUCER_ID_TIMEOUT, request).await {
+                Ok(returned) if returned.error_code == 0 => Ok((
+                    ProducerId(returned.producer_id.cast_unsigned()),
+                    ProducerEpoch(returned.producer_epoch.cast_unsigned()),
+                )),
+                Ok(returned) if returned.error_code == ErrorCode::ClusterAuthorizationFailed.wire() => {
+                    Err(Error::denied("any topic"))
                 }
-            }
-            return Err(Error::new(ErrorKind::NotAvailable, "cannot get a producer id from any node"));
+                _ => {
+                    self.prefer_another_node();
+                    Err(Error::new(ErrorKind::NotAvailable, "no node gives out a producer id"))
+                }
+            };
         }
         match self.client.ask(Request::NewProducerId).await {
             Some(Reply::NewProducerId(identity)) => identity.map_err(Error::refused),

@@ -24,34 +24,43 @@
 
 mod advice;
 mod coalescing;
+mod connection;
 mod consumer;
+mod coordinator;
 mod events;
-mod forwarding;
 mod group;
 mod handle_env;
 mod host;
 mod inbox;
+mod leader_calls;
+mod link;
+mod process;
 mod producer;
 mod protocol;
 mod queue;
 mod record;
 mod remote;
 mod remote_changes;
+mod remote_metadata;
 mod resident;
 mod rights;
 mod routes;
 pub mod service;
 mod serving;
+#[doc(hidden)]
+pub mod simulated;
 mod store;
 mod subscription;
-mod timer_thread;
+mod timer;
 mod topic;
 mod topic_changes;
 mod transaction;
+#[doc(hidden)]
+pub mod world;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use highwater_shards::ids::{NodeId, PartitionIndex, ShardId};
 use tokio::sync::{mpsc, watch};
@@ -79,11 +88,12 @@ pub use transaction::Transaction;
 pub(crate) use {highwater_services::keys::of_key as partition_of_key, record::fetched};
 
 use handle_env::{CHANGE_TIMEOUT, HandleEnv};
+use process::Process;
 use resident::AnyResidentQueues;
 use rights::HandleRights;
 use service::{Service, ServiceHandle};
 
-use crate::config::{Config, CoreClaims, LoadedConfig, Setting, Sources, check, load};
+use crate::config::{Config, CoreClaims, LoadedConfig, Mode, Setting, Sources, check, load};
 use crate::error::{ExitStatus, Failure};
 use crate::handle::{block_on, block_on_for};
 use crate::metadata::request::{Reply, Request};
@@ -212,16 +222,20 @@ impl Engine {
         let (plan, claims) = plan_cores(loaded)?;
         tracing::info!(%plan, "starting");
         let (extensions, resident, hosts) = on_cores.prepare(&loaded.config, plan.shards.len())?;
-        let node = boot_extended(&loaded.config, &plan, &extensions, on_cores.executors.clone())?;
+        let (node, incarnation) =
+            boot_extended(&loaded.config, &plan, &extensions, on_cores.executors.clone())?;
         let client = Client { commands: node.commands.clone() };
+        let process = Arc::new(Process::with_node(node.gates.clone(), node.commands.clone(), incarnation));
+        if on_cores.uses_handles() || loaded.config.cluster.mode == Mode::Cluster {
+            process.start_threads();
+        }
         let env = HandleEnv {
             node: loaded.config.cluster.node_id,
             images: node.images.clone(),
             gates: node.gates.clone(),
             client,
             defaults: loaded.config.topic_defaults(),
-            timer: OnceLock::new(),
-            io: OnceLock::new(),
+            world: process,
             remote: None,
         };
         let env = Arc::new(env);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use highwater_shards::batch::{self, BatchHeader, BatchWriter};
-use highwater_shards::ids::{Offset, ProducerId, TopicId};
+use highwater_shards::ids::{LeaderEpoch, Offset, ProducerId, TopicId};
 use highwater_shards::mail::ReadOut;
 use highwater_shards::transaction::Aborted;
 use highwater_shards::transaction::ledger::CommittedFilter;
@@ -72,6 +72,11 @@ impl<'a> Record<'a> {
         self.key.map_or(0, <[u8]>::len) + self.value.map_or(0, <[u8]>::len) + headers.sum::<usize>() + 32
     }
 
+    /// Returns a size that a batch with this record has at least, without compression.
+    pub(super) fn batch_bytes_min(&self) -> usize {
+        self.bytes() + batch::HEADER_BYTES - 25 - 8 * self.headers.len()
+    }
+
     /// Adds the record to a batch. `now_ms` is the default timestamp.
     pub(super) fn write(&self, batch: &mut BatchWriter, now_ms: i64) {
         batch.push(self.timestamp_ms.unwrap_or(now_ms), self.key, self.value, &self.headers);
@@ -133,6 +138,8 @@ pub(crate) fn fetched(data: &PartitionData) -> ReadOut {
 pub(super) struct GroupTopic {
     pub group: Arc<str>,
     pub topic: TopicId,
+    /// Names one member's reading of the records' partition, which ends when it loses the partition or reads it again.
+    pub reading: u128,
 }
 
 /// Records from one read of one partition. They share memory with the log.
@@ -144,11 +151,13 @@ pub struct Records {
     /// The header and the decompressed records of each batch.
     batches: Vec<(BatchHeader, Bytes)>,
     /// The requested start offset; the first batch may also hold earlier records.
-    from: Offset,
+    pub(super) from: Offset,
     /// The offset after the last record.
     pub(super) next: Offset,
     /// Whether compaction has removed records between `from` and `next`.
     pub(super) has_holes: bool,
+    /// The leader epochs of the batches that were read, each with the offset of its first one.
+    pub(super) epochs: Vec<(LeaderEpoch, Offset)>,
     /// The group whose member has read the records, and so may commit them.
     pub(super) read_by: Option<GroupTopic>,
 }
@@ -169,12 +178,16 @@ impl Records {
             )
         };
         let (mut batches, mut next) = (Vec::with_capacity(read.records.len()), from);
-        let mut has_holes = false;
+        let (mut has_holes, mut epochs) = (false, Vec::<(LeaderEpoch, Offset)>::new());
         let mut filter = CommittedFilter::new(&read.aborted);
         for bytes in read.records {
             let header = batch::parse_header(&bytes).map_err(|why| damaged(why.to_string()))?;
             let base = header.base().ok_or_else(|| damaged("a batch has no offset".into()))?;
             has_holes |= base > next || u64::from(header.records) < header.offsets();
+            let epoch = LeaderEpoch::from_wire(header.leader_epoch);
+            epochs.extend(
+                epoch.filter(|epoch| epochs.last().is_none_or(|(last, _)| last != epoch)).zip(Some(next)),
+            );
             next = next.max(base.plus(header.offsets()));
             if !filter.delivers(&header) {
                 continue;
@@ -187,7 +200,7 @@ impl Records {
             batches.push((header, plain));
         }
         let (topic, high_watermark) = (Arc::clone(topic), read.high_watermark);
-        Ok(Self { topic, high_watermark, partition, batches, from, next, has_holes, read_by: None })
+        Ok(Self { topic, high_watermark, partition, batches, from, next, has_holes, epochs, read_by: None })
     }
 
     /// Whether there is nothing to deliver: the read was empty, or held only transaction markers and aborted records.
@@ -198,6 +211,10 @@ impl Records {
     /// Returns the size of the decompressed batches.
     pub(super) fn bytes(&self) -> usize {
         self.batches.iter().map(|(_, plain)| plain.len()).sum()
+    }
+
+    pub(super) fn batches(&self) -> &[(BatchHeader, Bytes)] {
+        &self.batches
     }
 
     /// Returns the name of the topic that the records are from.

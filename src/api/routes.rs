@@ -8,23 +8,23 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use highwater_shards::ids::{NodeId, PartitionIndex, TopicId};
 use highwater_shards::mail::{Answer, Op, PartitionError, Token};
-use highwater_shards::reactor::outside::{Answers, Visitor};
+use highwater_shards::reactor::outside::Answers;
 
-use super::forwarding::{ForwardedOp, ForwardingLink};
 use super::handle_env::HandleEnv;
+use super::link::Link;
+use super::world::LocalShards;
 use crate::handle::{Error, Result};
 use crate::metadata::image::{Image, Topic};
 
-/// Routes a producer's or consumer's operations to the partition leaders of one topic.
+/// Routes a handle's operations to the partition leaders of one topic. Each one that is taken is answered exactly once.
 pub(super) struct LeaderRoutes {
     topic: Arc<str>,
     /// The topic's id. A recreated topic of the same name has another id, and its offsets are unrelated.
     pub id: TopicId,
     env: Arc<HandleEnv>,
     inbox: Arc<dyn Answers>,
-    /// One channel to each local shard.
-    local_shards: Vec<Visitor>,
-    remote_links: Mutex<BTreeMap<NodeId, ForwardingLink>>,
+    local_shards: Box<dyn LocalShards>,
+    links: Mutex<BTreeMap<NodeId, Arc<Link>>>,
 }
 
 impl LeaderRoutes {
@@ -33,22 +33,15 @@ impl LeaderRoutes {
             topic: Arc::clone(&topic.name),
             id: topic.id,
             env: Arc::clone(env),
-            local_shards: env.gates.iter().map(|gate| gate.enter(Arc::clone(&inbox))).collect(),
+            local_shards: env.world.enter(Arc::clone(&inbox)),
             inbox,
-            remote_links: Mutex::default(),
+            links: Mutex::default(),
         }
     }
 
     /// Fails if the topic that `self` was created for has been deleted.
     pub fn check_topic(&self) -> Result<()> {
         self.env.image().topic_by_id(self.id).map(drop).ok_or_else(|| Error::deleted(&self.topic))
-    }
-
-    /// Whether this node leads partition number `index`.
-    pub fn is_led_here(&self, index: u32) -> bool {
-        let image = self.env.image();
-        let state = image.topic_by_id(self.id).and_then(|topic| topic.partition(PartitionIndex(index)));
-        state.is_some_and(|state| state.leader == Some(self.env.node))
     }
 
     /// Sends an operation to the leader of partition number `index`. Returns `Ok(false)` if no leader is reachable now.
@@ -80,13 +73,13 @@ impl LeaderRoutes {
         if self.env.node == node {
             let partition = topic.partition_id(index);
             let shard = image.local_shard(partition);
-            return shard
-                .map(|shard| self.local_shards[usize::from(shard.0)].submit(token, partition, op))
-                .is_some();
+            return shard.map(|shard| self.local_shards.submit(shard, token, partition, op)).is_some();
         }
-        let mut remote_links = self.remote_links.lock().unwrap_or_else(PoisonError::into_inner);
-        let link = || ForwardingLink::new(node, &self.env, &self.topic, &self.inbox);
-        remote_links.entry(node).or_insert_with(link).send(ForwardedOp { index, token, op })
+        let open = || Arc::new(Link::new(&self.env, node, topic, &self.inbox));
+        let link = Arc::clone(
+            self.links.lock().unwrap_or_else(PoisonError::into_inner).entry(node).or_insert_with(open),
+        );
+        link.send(image, index, token, op)
     }
 }
 

@@ -1,12 +1,11 @@
-//! The Kafka client of the commands and of the handles. A [`BlockingClient`] is a blocking connection to a node, and a
-//! [`pipelined::PipelinedConnection`] keeps many requests in flight on one.
+//! The Kafka client of the commands and of the handles. A [`BlockingClient`] is a blocking connection to a node. The
+//! handles take its socket over once it has logged in.
 //!
 //! Connecting, reading and writing all have a timeout. Responses have a size limit. Every error message tells the
 //! user what to do.
 
 mod access;
 mod login;
-pub mod pipelined;
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::OwnedFd;
@@ -22,15 +21,15 @@ use access::why_unreachable;
 pub use access::{ANSWER_GRACE, BlockingStream, ClientCredentials, ConnectionSecurity};
 
 /// Maximum size of a response in bytes, enough for the metadata of a large cluster.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
-const CLIENT_ID: &str = "highwater-cli";
+pub const ANSWER_BYTES_MAX: usize = 64 << 20;
+pub const CLIENT_ID: &str = "highwater-cli";
 
 /// A connection that knows which API versions the node offers.
 #[derive(Debug)]
 pub struct BlockingClient<S> {
-    stream: S,
+    pub stream: S,
     /// A second descriptor of the socket beneath `stream`, for a pipelined connection to wait on.
-    socket: Option<OwnedFd>,
+    pub socket: Option<OwnedFd>,
     /// The node's address, as shown in error messages.
     address: String,
     /// A hint about missing flags, such as `--tls`. It is added to the error if the node closes the connection.
@@ -128,7 +127,7 @@ impl<S: Read + Write> BlockingClient<S> {
     }
 
     /// Returns the newest version of `api` that both sides support. Fails if that version is below `version_min`.
-    fn version(&self, api: ApiKey, version_min: i16) -> Result<i16, Failure> {
+    pub fn version(&self, api: ApiKey, version_min: i16) -> Result<i16, Failure> {
         let offered = self.versions.iter().find(|offered| offered.api_key == api.wire());
         let newest = offered.map(|offered| offered.max_version.min(api.version_max()));
         let oldest = offered.map_or(0, |offered| offered.min_version).max(version_min).max(api.version_min());
@@ -182,6 +181,16 @@ impl<S: Read + Write> BlockingClient<S> {
             return Err(unreachable(ErrorKind::UnexpectedEof.into()));
         }
         Ok(frame.into())
+    }
+
+    /// Whether the login has to be renewed before the next request.
+    pub fn is_login_due(&self, now: Instant) -> bool {
+        self.renewal.as_ref().is_some_and(|(at, _)| *at <= now)
+    }
+
+    /// Says what an error of the stream means.
+    pub fn explain(&self, error: &io::Error) -> String {
+        why_unreachable(&self.address, error, "")
     }
 
     fn not_kafka(&self, why: &str) -> Failure {

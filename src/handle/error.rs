@@ -55,6 +55,8 @@ pub enum ErrorKind {
     Disconnected,
     /// An error of your program; see [`Error::other`].
     Other,
+    /// An election has lost records that this reader has got. It goes on where the new leader's log differs.
+    Truncated,
 }
 
 /// Whether a failed write may have reached the log.
@@ -79,6 +81,17 @@ impl Error {
 
     pub(crate) fn unknown(self) -> Self {
         Self { outcome: Outcome::Unknown, ..self }
+    }
+
+    #[cfg(feature = "node")]
+    pub(crate) fn not_written(self) -> Self {
+        Self { outcome: Outcome::NotWritten, ..self }
+    }
+
+    /// Names the partition in the message.
+    #[cfg(feature = "node")]
+    pub(crate) fn about(self, topic: &str, partition: u32) -> Self {
+        Self { message: format!("{topic}/{partition}: {}", self.message), ..self }
     }
 
     pub(crate) fn stopped() -> Self {

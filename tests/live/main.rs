@@ -25,6 +25,7 @@ mod disk;
 mod embedded;
 mod failover;
 mod groups;
+mod handles;
 mod hosts;
 mod idle;
 mod kafka_admin;

@@ -1,14 +1,15 @@
 //! Delivery results of the records that a producer has accepted.
 
+#![expect(clippy::disallowed_types, reason = "driver: any thread may wait, and none wakes under the lock")]
+
+use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use crossbeam_queue::SegQueue;
-
 use crate::api::coalescing::WaiterInterest;
-use crate::handle::{Result, block_on_for, wait_on};
+use crate::handle::{Error, Result, block_on_for, wait_on};
 
 /// Where a record was written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -19,53 +20,84 @@ pub struct Placed {
     pub offset: u64,
 }
 
-/// The outcome of one batch, which all of its records share.
+/// What has become of one batch, which all of its records share.
 #[derive(Debug)]
 pub(super) struct BatchTicket {
     partition: u32,
-    /// The offset of the batch's first record, or the error. The cell is empty until the batch has completed.
-    outcome: OnceLock<Result<u64>>,
-    waiting: SegQueue<Waker>,
+    fate: OnceLock<Fate>,
+    /// The number of the last waiter, and one waker for each.
+    waiting: Mutex<(u64, BTreeMap<u64, Waker>)>,
     pub interest: WaiterInterest,
+}
+
+#[derive(Debug)]
+enum Fate {
+    /// The offset of the batch's first record, or the error.
+    Ended(Result<u64>),
+    /// The batches that have its records now, each with the index that its first record had.
+    Split(Vec<(u32, Arc<BatchTicket>)>),
 }
 
 impl BatchTicket {
     pub fn new(partition: u32) -> Arc<Self> {
-        Arc::new(Self {
-            partition,
-            outcome: OnceLock::new(),
-            waiting: SegQueue::new(),
-            interest: WaiterInterest::default(),
-        })
+        let (fate, waiting, interest) = Default::default();
+        Arc::new(Self { partition, fate, waiting, interest })
     }
 
     pub fn end(&self, outcome: Result<u64>) {
-        // The first outcome counts.
-        let _ = self.outcome.set(outcome);
-        while let Some(waker) = self.waiting.pop() {
-            waker.wake();
-        }
+        self.settle(Fate::Ended(outcome));
+    }
+
+    pub fn split(&self, parts: Vec<(u32, Arc<Self>)>) {
+        self.settle(Fate::Split(parts));
+    }
+
+    fn settle(&self, fate: Fate) {
+        assert!(self.fate.set(fate).is_ok(), "a batch has one fate");
+        let waiting = std::mem::take(&mut self.waiting().1);
+        waiting.into_values().for_each(Waker::wake);
+    }
+
+    fn waiting(&self) -> MutexGuard<'_, (u64, BTreeMap<u64, Waker>)> {
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// The pending acknowledgement of one record: await it, or call [`Delivery::wait`]. Waiting is optional: the record is
 /// sent anyway, and [`Producer::flush`](crate::api::Producer::flush) reports any error.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct Delivery {
     ticket: Arc<BatchTicket>,
     index: u32,
+    /// Its number among the ticket's waiters, once it has waited.
+    waiter: Option<u64>,
 }
 
 impl Delivery {
     pub(super) fn new(ticket: &Arc<BatchTicket>, index: u32) -> Self {
-        Self { ticket: Arc::clone(ticket), index }
+        Self { ticket: Arc::clone(ticket), index, waiter: None }
     }
 
-    fn look(&self) -> Option<Result<Placed>> {
-        let outcome = self.ticket.outcome.get()?;
-        let placed =
-            |base: &u64| Placed { partition: self.ticket.partition, offset: base + u64::from(self.index) };
-        Some(outcome.as_ref().map(placed).map_err(Clone::clone))
+    /// Returns the delivery of a record that no batch has taken.
+    pub(super) fn refused(error: Error) -> Self {
+        let ticket = BatchTicket::new(0);
+        ticket.end(Err(error));
+        Self::new(&ticket, 0)
+    }
+
+    fn look(&mut self) -> Option<Result<Placed>> {
+        loop {
+            match self.ticket.fate.get()? {
+                Fate::Ended(outcome) => {
+                    let (partition, index) = (self.ticket.partition, u64::from(self.index));
+                    return Some(outcome.clone().map(|base| Placed { partition, offset: base + index }));
+                }
+                Fate::Split(parts) => {
+                    let (first, part) = &parts[parts.partition_point(|(first, _)| *first <= self.index) - 1];
+                    *self = Self::new(part, self.index - first);
+                }
+            }
+        }
     }
 
     /// Blocks this thread until the record is acknowledged.
@@ -83,16 +115,56 @@ impl Delivery {
     }
 }
 
+impl Clone for Delivery {
+    fn clone(&self) -> Self {
+        Self::new(&self.ticket, self.index)
+    }
+}
+
+impl Drop for Delivery {
+    fn drop(&mut self) {
+        if let Some(waiter) = self.waiter.filter(|_| self.ticket.fate.get().is_none()) {
+            let _waker = self.ticket.waiting().1.remove(&waiter);
+        }
+    }
+}
+
 impl Future for Delivery {
     type Output = Result<Placed>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        if let Some(outcome) = self.look() {
-            return Poll::Ready(outcome);
+        let this = self.get_mut();
+        loop {
+            if let Some(outcome) = this.look() {
+                return Poll::Ready(outcome);
+            }
+            this.ticket.interest.on_poll();
+            let mut waiting = this.ticket.waiting();
+            // The batch may have ended before it could know of this waker.
+            if this.ticket.fate.get().is_none() {
+                waiting.0 += 1;
+                let waiter = *this.waiter.get_or_insert(waiting.0);
+                let _earlier = waiting.1.insert(waiter, cx.waker().clone());
+                drop(waiting);
+                return Poll::Pending;
+            }
         }
-        self.ticket.interest.on_poll();
-        self.ticket.waiting.push(cx.waker().clone());
-        // The batch may have ended before it knew of this waker.
-        self.look().map_or(Poll::Pending, Poll::Ready)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_waiter_has_one_waker_until_it_is_dropped() {
+        let ticket = BatchTicket::new(0);
+        let mut deliveries = [0, 1].map(|index| Delivery::new(&ticket, index));
+        for _ in 0..10 {
+            deliveries.iter_mut().for_each(|delivery| assert!(delivery.wait_for(Duration::ZERO).is_none()));
+        }
+        assert_eq!(ticket.waiting().1.len(), 2);
+        drop(deliveries);
+        assert!(ticket.waiting().1.is_empty());
     }
 }

@@ -450,8 +450,9 @@ fn a_followed_topic_loses_records_only_on_request_and_then_calls_say_so() {
     assert_eq!(call(&engine, Call::Balance), Ok(1000));
     let partitions = vec![DeleteRecordsPartition { partition_index: 0, offset: 1 }];
     let topics = vec![DeleteRecordsTopic { name: "transfers".into(), partitions }];
-    let mut client = engine.env.connect(NodeId(1)).unwrap();
-    let deleted = client.call(0, &DeleteRecordsRequest { topics, timeout_ms: 120_000 }).unwrap();
+    let (client, request) =
+        (engine.env.connection(NodeId(1)), DeleteRecordsRequest { topics, timeout_ms: 120_000 });
+    let deleted = crate::handle::block_on(client.call(0..=2, Duration::from_secs(120), request)).unwrap();
     assert_eq!(deleted.topics[0].partitions[0].low_watermark, 1);
     drop((client, engine));
     assert_eq!(call(&start(), Call::Balance), Ok(1000), "the save covers the deleted record");

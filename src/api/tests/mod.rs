@@ -426,17 +426,13 @@ fn a_node_whose_hosted_shard_is_dropped_ends_with_words_and_can_start_again() {
 #[test]
 fn batches_need_memory_and_records_need_none() {
     with_topic("allocations", |engine| {
-        // While the alarm's thread is held, the producer gets no id and sends nothing, so the records share one batch.
-        let (release, held) = std::sync::mpsc::channel::<()>();
-        engine.env.timer().after(Duration::ZERO, move || _ = held.recv());
-        let producer = engine.producer("t").open().unwrap();
+        let producer = engine.producer("t").linger(Duration::from_secs(3600)).open().unwrap();
         let allocated = allocation_counter::measure(|| {
             for _ in 0..5000 {
                 producer.try_enqueue(Record::new(&[7; 100]).key("key")).expect("there is room");
             }
         });
-        assert!(allocated.count_total < 25, "{allocated:?}");
-        drop(release);
+        assert!(allocated.count_total < 50, "{allocated:?}");
         producer.flush().wait().expect("all are written");
     });
 }

@@ -1,0 +1,235 @@
+//! A consumer's reads that wait for records. Each is answered once, with records or an error, unless it is cancelled.
+//!
+//! A local shard only says that there is something to read. That answer reads again on the shard's own thread, so the
+//! consumer is woken once, with the records. Another node gets one fetch for all of its partitions that are wanted.
+
+#![expect(
+    clippy::disallowed_types,
+    reason = "driver: answers arrive on other threads, and shards only try the lock"
+)]
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, ShardId};
+use highwater_shards::mail::{Answer, Op, ReadError, ReadOut, Token};
+use highwater_shards::reactor::outside::Answers;
+
+use crate::api::handle_env::HandleEnv;
+use crate::api::link::requests::{KafkaCalls, PartitionRead};
+use crate::api::world::LocalShards;
+use crate::metadata::image::{Image, Topic};
+
+/// How long a node keeps a fetch of idle partitions.
+const FETCH_WAIT: Duration = Duration::from_millis(500);
+
+pub(super) struct Watches {
+    env: Arc<HandleEnv>,
+    inbox: Arc<dyn Answers>,
+    local: Arc<LocalWatches>,
+    fetchers: BTreeMap<NodeId, Arc<Fetcher>>,
+}
+
+/// Returns a read of committed transactions, which waits for records if `watches`.
+pub(super) fn read_op(read: PartitionRead, watches: bool) -> Op {
+    Op::Committed(Box::new(Op::Read {
+        from_follower: false,
+        nearer: Vec::new(),
+        current_epoch: read.current_epoch,
+        offset: read.offset,
+        bytes_max: read.bytes_max,
+        first_batch_whole: true,
+        watch_below_bytes: watches.into(),
+    }))
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Watches {
+    pub fn new(env: &Arc<HandleEnv>, inbox: Arc<dyn Answers>) -> Self {
+        let local = Arc::new_cyclic(|local| LocalWatches {
+            shards: env
+                .world
+                .enter(Arc::new(Rereader { local: Weak::clone(local), inbox: Arc::clone(&inbox) })),
+            reads: Mutex::default(),
+        });
+        Self { env: Arc::clone(env), inbox, local, fetchers: BTreeMap::new() }
+    }
+
+    /// Returns whether an answer will come. The low half of `token` is the partition's index. Call [`Self::flush`] later.
+    pub fn watch(
+        &mut self,
+        image: &Image,
+        topic: &Topic,
+        node: NodeId,
+        token: Token,
+        read: PartitionRead,
+    ) -> bool {
+        if node != self.env.node {
+            let open = || {
+                let (calls, inbox) = (KafkaCalls::new(&self.env, node, topic), Arc::clone(&self.inbox));
+                Arc::new(Fetcher { calls, inbox, state: Mutex::default() })
+            };
+            let mut state = lock(&self.fetchers.entry(node).or_insert_with(open).state);
+            state.last += 1;
+            let wanted = WantedRead { token, read, number: state.last };
+            state.wanted.insert(read.index, wanted);
+            return true;
+        }
+        let partition = topic.partition_id(read.index);
+        let Some(shard) = image.local_shard(partition) else { return false };
+        lock(&self.local.reads).insert(read.index, LocalRead { token, read, shard, partition });
+        self.local.shards.submit(shard, token, partition, read_op(read, true));
+        true
+    }
+
+    /// `is_replaced` says that the node no longer leads the partition, and so may be silent.
+    pub fn cancel(&mut self, node: NodeId, index: PartitionIndex, is_replaced: bool) {
+        let Some(fetcher) = self.fetchers.get(&node) else { return self.local.cancel(index) };
+        let mut state = lock(&fetcher.state);
+        state.wanted.remove(&index);
+        if is_replaced && state.wanted.is_empty() {
+            drop(state);
+            self.fetchers.remove(&node).into_iter().for_each(|fetcher| fetcher.calls.connection.abort());
+        }
+    }
+
+    /// Sends the fetches that are due.
+    pub fn flush(&self) {
+        self.fetchers.values().for_each(Fetcher::fetch);
+    }
+}
+
+impl Drop for Watches {
+    fn drop(&mut self) {
+        let indexes = Vec::from_iter(lock(&self.local.reads).keys().copied());
+        indexes.into_iter().for_each(|index| self.local.cancel(index));
+        for fetcher in self.fetchers.values() {
+            lock(&fetcher.state).wanted.clear();
+            fetcher.calls.connection.abort();
+        }
+    }
+}
+
+struct LocalWatches {
+    shards: Box<dyn LocalShards>,
+    /// The newest read of each partition.
+    reads: Mutex<BTreeMap<PartitionIndex, LocalRead>>,
+}
+
+struct LocalRead {
+    token: Token,
+    read: PartitionRead,
+    shard: ShardId,
+    partition: PartitionId,
+}
+
+impl LocalWatches {
+    fn cancel(&self, index: PartitionIndex) {
+        let cancelled = lock(&self.reads).remove(&index);
+        cancelled
+            .into_iter()
+            .for_each(|of| self.shards.submit(of.shard, of.token, of.partition, Op::Unwatch));
+    }
+
+    /// Returns `false` if the consumer has to read again itself.
+    fn read_again(&self, token: Token) -> bool {
+        let Ok(reads) = self.reads.try_lock() else { return false };
+        if let Some(of) = reads.get(&PartitionIndex(token.0 as u32)).filter(|of| of.token == token) {
+            self.shards.submit(of.shard, token, of.partition, read_op(of.read, true));
+        }
+        true
+    }
+}
+
+struct Rereader {
+    local: Weak<LocalWatches>,
+    inbox: Arc<dyn Answers>,
+}
+
+impl Answers for Rereader {
+    fn on_answer(&self, token: Token, answer: Answer) {
+        match answer {
+            Answer::Read(Ok(read)) if read.records.is_empty() && read.watching => {}
+            Answer::Readable if self.local.upgrade().is_none_or(|local| local.read_again(token)) => {}
+            answer => self.inbox.on_answer(token, answer),
+        }
+    }
+
+    fn on_end(&self) {
+        self.inbox.on_end();
+    }
+}
+
+/// The fetches from one node, one at a time, on a connection of their own.
+struct Fetcher {
+    calls: KafkaCalls,
+    inbox: Arc<dyn Answers>,
+    state: Mutex<FetcherState>,
+}
+
+#[derive(Default)]
+struct FetcherState {
+    wanted: BTreeMap<PartitionIndex, WantedRead>,
+    last: u64,
+    /// The number of the newest read in the fetch that is in flight. It is `u64::MAX` once that is told to end.
+    fetched_up_to: Option<u64>,
+}
+
+#[derive(Clone, Copy)]
+struct WantedRead {
+    token: Token,
+    read: PartitionRead,
+    number: u64,
+}
+
+impl Fetcher {
+    fn fetch(self: &Arc<Self>) {
+        let mut state = lock(&self.state);
+        match state.fetched_up_to {
+            _ if state.wanted.is_empty() => {}
+            // The fetch in flight may wait for idle partitions, and would hold the new ones up.
+            Some(number) if number < state.last => {
+                state.fetched_up_to = Some(u64::MAX);
+                drop(state);
+                self.calls.end_fetch();
+            }
+            Some(_) => {}
+            None => {
+                state.fetched_up_to = Some(state.last);
+                let mut named = Vec::from_iter(state.wanted.values().copied());
+                // Who has waited longest gets the response's room first.
+                named.sort_unstable_by_key(|of| of.number);
+                let (this, reads) = (Arc::downgrade(self), named.iter().map(|of| of.read).collect());
+                // The lock keeps a request that is to end this fetch behind it.
+                self.calls.fetch(reads, FETCH_WAIT, move |outcomes| {
+                    if let Some(this) = this.upgrade() {
+                        this.on_fetched(&named, outcomes);
+                    }
+                });
+            }
+        }
+    }
+
+    fn on_fetched(self: &Arc<Self>, named: &[WantedRead], outcomes: Vec<Result<ReadOut, ReadError>>) {
+        let mut state = lock(&self.state);
+        state.fetched_up_to = None;
+        let mut answers = Vec::new();
+        for (of, outcome) in named.iter().zip(outcomes) {
+            let is_wanted = state.wanted.get(&of.read.index).is_some_and(|wanted| wanted.number == of.number);
+            if is_wanted && !outcome.as_ref().is_ok_and(|read| read.records.is_empty()) {
+                state.wanted.remove(&of.read.index);
+                answers.push((of.token, outcome));
+            }
+        }
+        drop(state);
+        // A consumer that gets answers wants those partitions again, and then has all of them fetched together.
+        if answers.is_empty() {
+            self.fetch();
+        }
+        answers.into_iter().for_each(|(token, outcome)| self.inbox.on_answer(token, Answer::Read(outcome)));
+    }
+}

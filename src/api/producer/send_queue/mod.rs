@@ -1,0 +1,484 @@
+//! The batches of one partition, from their first record to their acknowledgement. This module does no I/O.
+//!
+//! An idempotent producer has up to five batches in flight, which the log remembers, so a repeated one is stored once.
+//! After a failure it waits for all answers, and repeats them in order. If the log then expects another sequence number,
+//! the producer raises its epoch, which fences what is still on its way, and numbers its batches anew.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use highwater_shards::batch::{self, BatchProducer, BatchWriter, Compression};
+use highwater_shards::ids::{LeaderEpoch, ProducerEpoch, Sequence};
+use highwater_shards::mail::{Appended, PartitionError};
+use highwater_shards::time::Instant;
+
+use super::delivery::{BatchTicket, Delivery};
+use crate::api::coalescing::{CoalescingWindow, WaiterInterest};
+use crate::api::handle_env::ProducerIdAndEpoch;
+use crate::api::record::Record;
+use crate::handle::{Error, ErrorKind, Outcome};
+
+/// The log remembers so many batches of a producer.
+const IN_FLIGHT_MAX: usize = 5;
+/// Backoff before a retry.
+const RETRY: Duration = Duration::from_millis(20);
+/// A leader may forget a producer that is idle for longer.
+const KNOWN_FOR: Duration = Duration::from_secs(1);
+/// The size up to which a batch is filled, unless the topic's limit is lower.
+const BATCH_BYTES_MAX: usize = 1 << 20;
+const EPOCH_MAX: u16 = i16::MAX as u16;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SendOptions {
+    /// How long after its call a record fails, beyond the linger.
+    pub timeout: Duration,
+    pub linger: Duration,
+    pub codec: Compression,
+    pub is_idempotent: bool,
+}
+
+impl Default for SendOptions {
+    fn default() -> Self {
+        Self {
+            timeout: Duration::from_secs(120),
+            linger: Duration::ZERO,
+            codec: Compression::None,
+            is_idempotent: true,
+        }
+    }
+}
+
+/// What a batch has at each stage.
+#[derive(Debug)]
+struct Batch {
+    ticket: Arc<BatchTicket>,
+    /// How much of the producer's buffer its records take.
+    buffered_bytes: usize,
+    /// When its newest record fails, if no quota has held the partition back.
+    deadline: Instant,
+}
+
+#[derive(Debug)]
+struct OpenBatch {
+    batch: Batch,
+    writer: BatchWriter,
+    /// Later records begin another batch, so that the first one's timeout is not put off for long.
+    takes_until: Instant,
+}
+
+#[derive(Debug)]
+struct SealedBatch {
+    batch: Batch,
+    bytes: Bytes,
+    records: u32,
+    stage: Stage,
+    /// Whether an attempt has ended without a clear answer, so that the records may be in the log.
+    is_doubtful: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Stage {
+    Unsent,
+    /// The attempt's number, and the leader epoch that it went to.
+    InFlight(u32, LeaderEpoch),
+    Refused(PartitionError),
+    /// It waits only for the batches before it, and keeps its place among the five.
+    Acknowledged,
+}
+
+#[derive(Debug)]
+pub(super) struct PartitionSendQueue {
+    topic: Arc<str>,
+    index: u32,
+    options: SendOptions,
+    /// The topic's limit as the metadata has it, and the size up to which records are added to a batch.
+    limit: usize,
+    batch_bytes_max: usize,
+    open: VecDeque<OpenBatch>,
+    /// The batches that have sequence numbers, in their order. They are older than the open ones.
+    sealed: VecDeque<SealedBatch>,
+    /// `None` while an idempotent producer waits for an id.
+    identity: Option<ProducerIdAndEpoch>,
+    sequence: u32,
+    attempts: u32,
+    /// The leader that has acknowledged the last batch, and when. One that does not know a producer lets it begin at
+    /// any sequence number, so a second batch could overtake the first.
+    known_by: Option<(LeaderEpoch, Instant)>,
+    /// How the batches have failed that had the sequence numbers before those of `sealed`.
+    gap: Option<Outcome>,
+    retries_at: Instant,
+    last_error: Option<PartitionError>,
+    /// The time for which the leader has asked to pause. It counts against no timeout.
+    pub throttled: Duration,
+    throttled_until: Instant,
+    /// Until when the newest batch waits for more records.
+    lingers_until: Option<Instant>,
+    coalescing: CoalescingWindow,
+    /// The size of the last sealed batch.
+    usual_bytes: usize,
+    freed_bytes: usize,
+    /// The first error since the last call to `take_error`.
+    failed: Option<Error>,
+}
+
+impl PartitionSendQueue {
+    pub fn new(topic: &Arc<str>, index: u32, options: SendOptions) -> Self {
+        Self {
+            topic: Arc::clone(topic),
+            index,
+            options,
+            limit: 0,
+            batch_bytes_max: 0,
+            open: VecDeque::new(),
+            sealed: VecDeque::new(),
+            identity: None,
+            sequence: 0,
+            attempts: 0,
+            known_by: None,
+            gap: None,
+            retries_at: Instant::ZERO,
+            last_error: None,
+            throttled: Duration::ZERO,
+            throttled_until: Instant::ZERO,
+            lingers_until: None,
+            coalescing: CoalescingWindow::default(),
+            usual_bytes: 0,
+            freed_bytes: 0,
+            failed: None,
+        }
+    }
+
+    /// Takes over the topic's `max.message.bytes`.
+    pub fn set_limit(&mut self, limit: usize) {
+        if std::mem::replace(&mut self.limit, limit) != limit {
+            self.batch_bytes_max = limit.min(BATCH_BYTES_MAX);
+        }
+    }
+
+    /// Whether batches wait for a producer id. Each partition counts its own epochs, and needs a new id after the last.
+    pub fn needs_identity(&self) -> bool {
+        self.options.is_idempotent && self.identity.is_none()
+    }
+
+    pub fn on_identity(&mut self, identity: ProducerIdAndEpoch) {
+        self.identity.get_or_insert(identity);
+    }
+
+    /// Adds a record whose call was at `called`. Returns its delivery, and whether it has begun a batch.
+    pub fn push(&mut self, record: &Record<'_>, called: Instant, now_ms: i64) -> (Delivery, bool) {
+        let (len, SendOptions { timeout, linger, .. }) = (record.bytes(), self.options);
+        let fits = |last: &OpenBatch| {
+            last.writer.bytes() + len <= self.batch_bytes_max && called <= last.takes_until
+        };
+        let is_new = !self.open.back().is_some_and(fits);
+        if is_new {
+            // A batch tends to be about as large as the one before it, and growing it would copy its records again.
+            let before = self.open.back().map_or(self.usual_bytes, |last| last.writer.bytes());
+            self.open.push_back(OpenBatch {
+                batch: Batch { ticket: BatchTicket::new(self.index), buffered_bytes: 0, deadline: called },
+                writer: BatchWriter::with_capacity(
+                    (len + before + before / 2).min(self.batch_bytes_max.max(len)),
+                ),
+                takes_until: called + linger + timeout / 32,
+            });
+            self.lingers_until = (!linger.is_zero()).then(|| called + linger);
+        }
+        let OpenBatch { batch, writer, .. } = self.open.back_mut().expect("there is one now");
+        let delivery = Delivery::new(&batch.ticket, writer.records());
+        batch.buffered_bytes += len;
+        let deadline = (called + linger + timeout).since(Instant::ZERO).saturating_sub(self.throttled);
+        batch.deadline = Instant::ZERO + deadline;
+        record.write(writer, now_ms);
+        (delivery, is_new)
+    }
+
+    /// Lets the newest batch go without waiting for more records. Returns whether it may have waited.
+    pub fn end_linger(&mut self) -> bool {
+        self.coalescing.end() | self.lingers_until.take().is_some()
+    }
+
+    pub fn is_idle(&self) -> bool {
+        self.open.is_empty() && self.sealed.is_empty()
+    }
+
+    /// If the next batch should wait for further records, returns who waits for it.
+    pub fn coalesces(&self, now: Instant) -> Option<&WaiterInterest> {
+        self.coalescing.holds_until(now).filter(|_| self.sealed.is_empty() && self.open.len() == 1)?;
+        Some(&self.open[0].batch.ticket.interest)
+    }
+
+    /// Returns the next batch for the leader of `epoch`, with the number of this attempt. Call it until it has none.
+    pub fn poll_send(&mut self, now: Instant, epoch: LeaderEpoch) -> Option<(u32, Bytes)> {
+        if now < self.retries_at || self.sealed.iter().any(|of| matches!(of.stage, Stage::Refused(_))) {
+            return None;
+        }
+        let is_known = self.known_by.is_some_and(|(by, at)| by == epoch && now < at + KNOWN_FOR);
+        let may_pipeline = is_known && self.options.is_idempotent;
+        if !may_pipeline && self.has_in_flight() {
+            return None;
+        }
+        let unsent = self.sealed.iter().position(|of| of.stage == Stage::Unsent);
+        let place = unsent.or_else(|| self.seal(now))?;
+        self.attempts = self.attempts.wrapping_add(1);
+        self.sealed[place].stage = Stage::InFlight(self.attempts, epoch);
+        Some((self.attempts, self.sealed[place].bytes.clone()))
+    }
+
+    fn has_in_flight(&self) -> bool {
+        self.sealed.iter().any(|of| matches!(of.stage, Stage::InFlight(..)))
+    }
+
+    /// Gives the oldest open batch its sequence numbers, if it may go. Returns its place.
+    fn seal(&mut self, now: Instant) -> Option<usize> {
+        self.lingers_until.take_if(|until| *until <= now);
+        let is_ready = self.open.len() > usize::from(self.lingers_until.is_some());
+        // If the leader refuses a batch after a doubtful attempt, those behind it could not be numbered anew.
+        if self.sealed.iter().any(|of| of.bytes.len() > self.limit) {
+            return None;
+        }
+        if !is_ready || self.sealed.len() >= IN_FLIGHT_MAX || self.gap.is_some() || self.needs_identity() {
+            return None;
+        }
+        let OpenBatch { batch, writer, .. } = self.open.pop_front()?;
+        let (records, base_sequence) = (writer.records(), Sequence(self.sequence));
+        self.sequence = self.sequence.wrapping_add(records) & i32::MAX as u32;
+        self.usual_bytes = writer.bytes();
+        self.coalescing.on_sent(now);
+        let producer = self.identity.map(|(id, epoch)| BatchProducer { id, epoch, base_sequence });
+        let bytes = writer.finish_with(self.options.codec, producer);
+        self.sealed.push_back(SealedBatch {
+            batch,
+            bytes,
+            records,
+            stage: Stage::Unsent,
+            is_doubtful: false,
+        });
+        Some(self.sealed.len() - 1)
+    }
+
+    pub fn on_answer(&mut self, now: Instant, attempt: u32, answer: Result<Appended, PartitionError>) {
+        let is_alone = self.sealed.len() == 1 && self.open.is_empty();
+        let found = self.sealed.iter_mut().find_map(|of| match of.stage {
+            Stage::InFlight(number, epoch) if number == attempt => Some((of, epoch)),
+            _ => None,
+        });
+        // The batch may have timed out.
+        let Some((sealed, epoch)) = found else { return };
+        match answer {
+            Ok(appended) => {
+                sealed.stage = Stage::Acknowledged;
+                (self.known_by, self.gap, self.last_error) = (Some((epoch, now)), None, None);
+                let until = self.throttled_until.max(now + appended.throttle);
+                self.throttled += until - self.throttled_until.max(now);
+                self.throttled_until = until;
+                self.coalescing.on_answered(
+                    now,
+                    &sealed.batch.ticket.interest,
+                    is_alone && sealed.records == 1,
+                );
+                self.freed_bytes += sealed.batch.buffered_bytes;
+                sealed.batch.ticket.end(Ok(appended.base_offset.0));
+            }
+            Err(error) => {
+                sealed.stage = Stage::Refused(error);
+                sealed.is_doubtful |= Error::from(error).outcome() == Outcome::Unknown;
+            }
+        }
+        self.settle(now);
+    }
+
+    /// Decides about refused batches, once all attempts are answered.
+    fn settle(&mut self, now: Instant) {
+        while self.sealed.front().is_some_and(|first| first.stage == Stage::Acknowledged) {
+            self.sealed.pop_front();
+        }
+        if self.has_in_flight() {
+            return;
+        }
+        if let Some(&SealedBatch { stage: Stage::Refused(error), .. }) = self.sealed.front() {
+            self.known_by = None;
+            self.on_refusal(now, error);
+            for later in self.sealed.iter_mut().filter(|of| matches!(of.stage, Stage::Refused(_))) {
+                later.stage = Stage::Unsent;
+            }
+            return self.settle(now);
+        }
+        if self.sealed.is_empty() && self.gap.is_some() {
+            self.raise_epoch();
+        }
+    }
+
+    fn on_refusal(&mut self, now: Instant, error: PartitionError) {
+        use PartitionError as E;
+        let first = &self.sealed[0];
+        // A record that is numbered anew would land behind a later one, or twice if its first copy is only late.
+        let is_overtaken = self.sealed.iter().any(|later| later.stage == Stage::Acknowledged);
+        let is_bound = is_overtaken
+            || (self.gap == Some(Outcome::Unknown) && self.sealed.iter().any(|of| of.is_doubtful));
+        match error {
+            E::NotOwned
+            | E::NotLeader
+            | E::NotEnoughReplicas
+            | E::NotEnoughReplicasAfterAppend
+            | E::TimedOut
+            | E::StorageFull
+            | E::Overloaded => (self.retries_at, self.last_error) = (now + RETRY, Some(error)),
+            E::OutOfOrderSequence if !is_bound && self.identity.is_some() => {
+                self.retries_at = if self.sequence_of_first() == Some(0) { now + RETRY } else { now };
+                self.reopen();
+            }
+            E::OutOfOrderSequence => {
+                let why = format!(
+                    "{}/{}: an earlier batch has failed, so this one cannot be repeated",
+                    self.topic, self.index
+                );
+                self.fail_first(Error::new(ErrorKind::NotAvailable, why));
+            }
+            E::BatchTooLarge if first.records > 1 && !first.is_doubtful && !is_bound => {
+                let bytes = first.batch.buffered_bytes.min(self.batch_bytes_max);
+                self.batch_bytes_max = bytes / 2;
+                self.reopen();
+            }
+            E::BatchTooLarge => self.fail_first(too_large(&self.topic, first.bytes.len())),
+            E::Denied => self.fail_first(Error::denied(&self.topic)),
+            _ => self.fail_first(Error::from(error).about(&self.topic, self.index)),
+        }
+    }
+
+    fn sequence_of_first(&self) -> Option<u32> {
+        Some(batch::parse_header(&self.sealed.front()?.bytes).ok()?.producer?.base_sequence.0)
+    }
+
+    fn fail_first(&mut self, error: Error) {
+        let first = self.sealed.pop_front().expect("a batch has failed");
+        let may_be_stored = first.is_doubtful || matches!(first.stage, Stage::InFlight(..));
+        let error = if may_be_stored { error.unknown() } else { error.not_written() };
+        if self.options.is_idempotent && self.gap != Some(Outcome::Unknown) {
+            self.gap = Some(error.outcome());
+        }
+        self.fail(&first.batch, error);
+    }
+
+    fn fail(&mut self, batch: &Batch, error: Error) {
+        self.failed.get_or_insert_with(|| error.clone());
+        self.freed_bytes += batch.buffered_bytes;
+        batch.ticket.end(Err(error));
+    }
+
+    fn raise_epoch(&mut self) {
+        let next = self.identity.filter(|(_, epoch)| epoch.0 < EPOCH_MAX);
+        self.identity = next.map(|(id, epoch)| (id, ProducerEpoch(epoch.0 + 1)));
+        (self.sequence, self.gap, self.known_by) = (0, None, None);
+    }
+
+    /// Takes all sequence numbers back. None of the sealed batches is in the log.
+    fn reopen(&mut self) {
+        while let Some(sealed) = self.sealed.pop_back() {
+            for part in self.split(&sealed).into_iter().rev() {
+                self.open.push_front(part);
+            }
+        }
+        self.raise_epoch();
+    }
+
+    /// Writes the records of a batch into as many open ones as the size limit needs.
+    fn split(&self, SealedBatch { batch: whole, bytes, .. }: &SealedBatch) -> Vec<OpenBatch> {
+        let (header, mut unpacked) = (batch::parse_header(bytes).expect("it was written here"), Vec::new());
+        let plain =
+            batch::plain_records(&header, bytes, usize::MAX, &mut unpacked).expect("it was written here");
+        let (mut parts, mut tickets) = (Vec::<OpenBatch>::new(), Vec::new());
+        for (index, record) in (0..).zip(batch::Records::new(&header, plain).map_while(Result::ok)) {
+            let (key, value, timestamp_ms) =
+                (record.key, record.value, Some(header.timestamp_ms(record.timestamp_delta_ms)));
+            let record =
+                Record { key, value, headers: record.headers().collect(), partition: None, timestamp_ms };
+            if parts.last().is_none_or(|last| last.writer.bytes() + record.bytes() > self.batch_bytes_max) {
+                let ticket = BatchTicket::new(self.index);
+                tickets.push((index, Arc::clone(&ticket)));
+                let batch = Batch { ticket, buffered_bytes: 0, deadline: whole.deadline };
+                parts.push(OpenBatch { batch, writer: BatchWriter::default(), takes_until: Instant::ZERO });
+            }
+            let last = parts.last_mut().expect("there is one now");
+            last.batch.buffered_bytes += record.bytes();
+            record.write(&mut last.writer, 0);
+        }
+        whole.ticket.split(tickets);
+        parts
+    }
+
+    /// Returns when the oldest record times out.
+    fn deadline(&self) -> Option<Instant> {
+        let oldest = self.sealed.front().map(|of| &of.batch).or(self.open.front().map(|of| &of.batch));
+        oldest.map(|batch| batch.deadline + self.throttled)
+    }
+
+    /// Returns when to call [`Self::on_timeout`] and [`Self::poll_send`].
+    pub fn poll_timeout(&self, now: Instant) -> Option<Instant> {
+        let held = self.coalescing.holds_until(now).filter(|_| self.coalesces(now).is_some());
+        let pauses =
+            [Some(self.retries_at), self.lingers_until, held].into_iter().flatten().filter(|at| now < *at);
+        Some(pauses.fold(self.deadline()?, Instant::min))
+    }
+
+    /// Fails the records whose time is over. `why` says what they have waited for, if no leader has refused any.
+    pub fn on_timeout(&mut self, now: Instant, why: &str) {
+        while self.deadline().is_some_and(|deadline| deadline <= now) {
+            let error = match self.last_error {
+                Some(error) => Error::from(error),
+                None => Error::new(ErrorKind::TimedOut, format!("the producer's timeout is over, and {why}")),
+            };
+            self.fail_oldest(error.about(&self.topic, self.index));
+            self.settle(now);
+        }
+    }
+
+    fn fail_oldest(&mut self, error: Error) {
+        match self.sealed.front() {
+            Some(first) if first.stage == Stage::Acknowledged => drop(self.sealed.pop_front()),
+            Some(_) => self.fail_first(error),
+            None => self
+                .open
+                .pop_front()
+                .into_iter()
+                .for_each(|first| self.fail(&first.batch, error.clone().not_written())),
+        }
+        self.lingers_until.take_if(|_| self.open.is_empty());
+    }
+
+    /// Fails all pending records with `error`.
+    pub fn fail_all(&mut self, error: &Error) {
+        while !self.is_idle() {
+            self.fail_oldest(error.clone());
+        }
+    }
+
+    /// Returns how much of the buffer has become free since the last call.
+    pub fn take_freed_bytes(&mut self) -> usize {
+        std::mem::take(&mut self.freed_bytes)
+    }
+
+    /// Returns the first error since the last call.
+    pub fn take_error(&mut self) -> Option<Error> {
+        self.failed.take()
+    }
+
+    /// Returns deliveries that all end only when every record so far has.
+    pub fn last(&self) -> impl Iterator<Item = Delivery> {
+        let sealed = self.sealed.iter().map(|of| (&of.batch, of.records));
+        // Acknowledgements may come in any order.
+        let open = self.open.iter().rev().take(IN_FLIGHT_MAX).map(|of| (&of.batch, of.writer.records()));
+        sealed.chain(open).map(|(batch, records)| Delivery::new(&batch.ticket, records - 1))
+    }
+}
+
+pub(super) fn too_large(topic: &str, bytes: usize) -> Error {
+    let why = format!(
+        "a record of {bytes} bytes with its headers is larger than `{topic}` allows: raise its `max.message.bytes`"
+    );
+    Error::new(ErrorKind::Invalid, why)
+}
+
+#[cfg(test)]
+mod tests;

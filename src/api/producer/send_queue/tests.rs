@@ -1,0 +1,202 @@
+use highwater_shards::ids::{Offset, ProducerId};
+
+use super::*;
+
+const LEADER: LeaderEpoch = LeaderEpoch(1);
+
+/// A queue at a time, whose batches have one record each unless they have to wait.
+struct Rig {
+    queue: PartitionSendQueue,
+    now: Instant,
+    leader: LeaderEpoch,
+}
+
+impl Rig {
+    fn new(options: SendOptions) -> Self {
+        let mut queue = PartitionSendQueue::new(&"t".into(), 3, options);
+        queue.set_limit(1000);
+        queue.on_identity((ProducerId(7), ProducerEpoch(0)));
+        Self { queue, now: Instant::ZERO, leader: LEADER }
+    }
+
+    /// Its leader has acknowledged sequence number 0, in attempt 1.
+    fn known() -> Self {
+        let mut rig = Self::new(SendOptions::default());
+        rig.send();
+        rig.ack(1, 0);
+        rig
+    }
+
+    fn push(&mut self) -> Delivery {
+        self.queue.push(&Record::new("x"), self.now, 5).0
+    }
+
+    fn send(&mut self) -> Delivery {
+        let delivery = self.push();
+        assert_eq!(self.sent().len(), 1);
+        delivery
+    }
+
+    /// Returns the epoch, base sequence and record count of the batches that go now.
+    fn sent(&mut self) -> Vec<(u16, u32, u32)> {
+        let headers = std::iter::from_fn(|| self.queue.poll_send(self.now, self.leader));
+        let headers = headers.map(|(_, bytes)| batch::parse_header(&bytes).unwrap());
+        headers
+            .map(|of| (of.producer.unwrap().epoch.0, of.producer.unwrap().base_sequence.0, of.records))
+            .collect()
+    }
+
+    fn ack(&mut self, attempt: u32, base: u64) {
+        self.throttle(attempt, base, Duration::ZERO);
+    }
+
+    fn throttle(&mut self, attempt: u32, base: u64, throttle: Duration) {
+        let appended =
+            Appended { base_offset: Offset(base), log_start: Offset::ZERO, throttle, log_append_ms: None };
+        self.queue.on_answer(self.now, attempt, Ok(appended));
+    }
+
+    fn refuse(&mut self, attempt: u32, error: PartitionError) {
+        self.queue.on_answer(self.now, attempt, Err(error));
+    }
+
+    fn pass(&mut self, time: Duration) {
+        self.now = self.now + time;
+        self.queue.on_timeout(self.now, "nobody answers");
+    }
+}
+
+fn outcome(mut delivery: Delivery) -> Option<Result<u64, Outcome>> {
+    Some(delivery.wait_for(Duration::ZERO)?.map(|placed| placed.offset).map_err(|error| error.outcome()))
+}
+
+#[test]
+fn one_batch_is_in_flight_until_this_leader_knows_the_producer_and_then_five() {
+    let mut rig = Rig::new(SendOptions::default());
+    rig.send();
+    let second = [rig.push(), rig.push()];
+    assert_eq!(rig.sent(), []);
+    rig.ack(1, 40);
+    assert_eq!(rig.sent(), [(0, 1, 2)]);
+    (0..4).for_each(|_| drop(rig.send()));
+    rig.push();
+    rig.ack(3, 43);
+    assert_eq!(rig.sent(), [], "the log remembers only five batches from the oldest unanswered one on");
+    rig.ack(2, 41);
+    assert_eq!(second.map(outcome), [Some(Ok(41)), Some(Ok(42))]);
+    rig.leader = LeaderEpoch(2);
+    assert_eq!(rig.sent(), []);
+}
+
+#[test]
+fn batches_are_repeated_in_order_with_their_sequence_numbers() {
+    let mut rig = Rig::known();
+    (0..3).for_each(|_| drop(rig.send()));
+    rig.refuse(2, PartitionError::NotLeader);
+    rig.refuse(3, PartitionError::OutOfOrderSequence);
+    rig.pass(RETRY);
+    assert_eq!(rig.sent(), []);
+    rig.refuse(4, PartitionError::TimedOut);
+    rig.pass(RETRY);
+    assert_eq!(rig.sent(), [(0, 1, 1)]);
+    rig.ack(5, 1);
+    assert_eq!(rig.sent(), [(0, 2, 1), (0, 3, 1)]);
+}
+
+#[test]
+fn after_an_election_that_lost_records_batches_go_again_in_a_new_epoch() {
+    let mut rig = Rig::known();
+    let deliveries = [rig.send(), rig.send()];
+    [2, 3].into_iter().for_each(|attempt| rig.refuse(attempt, PartitionError::OutOfOrderSequence));
+    assert_eq!(rig.sent(), [(1, 0, 1)]);
+    rig.ack(4, 7);
+    assert_eq!(rig.sent(), [(1, 1, 1)]);
+    rig.ack(5, 8);
+    assert_eq!(deliveries.map(outcome), [Some(Ok(7)), Some(Ok(8))]);
+}
+
+#[test]
+fn a_timeout_counts_from_the_call_and_a_new_epoch_fences_the_late_batch() {
+    let mut rig = Rig::new(SendOptions::default());
+    let deliveries = [rig.send(), rig.push()];
+    assert_eq!(rig.queue.poll_timeout(rig.now), Some(rig.now + SendOptions::default().timeout));
+    rig.pass(SendOptions::default().timeout);
+    assert_eq!(deliveries.map(outcome), [Some(Err(Outcome::Unknown)), Some(Err(Outcome::NotWritten))]);
+    rig.ack(1, 0);
+    rig.push();
+    assert_eq!(rig.sent(), [(1, 0, 1)]);
+}
+
+#[test]
+fn a_batch_that_may_follow_a_late_one_into_the_log_gets_no_new_number() {
+    let mut rig = Rig::known();
+    rig.send();
+    rig.pass(KNOWN_FOR / 2);
+    let second = rig.send();
+    rig.pass(SendOptions::default().timeout - KNOWN_FOR / 2);
+    rig.refuse(3, PartitionError::TimedOut);
+    rig.pass(RETRY);
+    assert_eq!(rig.sent(), [(0, 2, 1)]);
+    rig.refuse(4, PartitionError::OutOfOrderSequence);
+    assert_eq!(outcome(second), Some(Err(Outcome::Unknown)));
+}
+
+#[test]
+fn a_refused_batch_does_not_take_the_next_one_with_it() {
+    let mut rig = Rig::known();
+    let deliveries = [rig.send(), rig.send()];
+    rig.refuse(2, PartitionError::KeyMissing);
+    rig.refuse(3, PartitionError::OutOfOrderSequence);
+    assert_eq!(rig.sent(), [(0, 2, 1)]);
+    rig.refuse(4, PartitionError::OutOfOrderSequence);
+    assert_eq!(rig.sent(), [(1, 0, 1)]);
+    rig.ack(5, 1);
+    assert_eq!(deliveries.map(outcome), [Some(Err(Outcome::NotWritten)), Some(Ok(1))]);
+}
+
+#[test]
+fn a_batch_that_the_leader_finds_too_large_is_split() {
+    let mut rig = Rig::new(SendOptions::default());
+    let deliveries = Vec::from_iter((0..4).map(|_| rig.queue.push(&Record::new(&[7; 200]), rig.now, 5).0));
+    assert_eq!(rig.sent(), [(0, 0, 4)]);
+    rig.refuse(1, PartitionError::BatchTooLarge);
+    let mut attempt = 2;
+    while let [_, ..] = rig.sent()[..] {
+        while attempt <= rig.queue.attempts {
+            rig.ack(attempt, u64::from(attempt) * 10);
+            attempt += 1;
+        }
+    }
+    assert_eq!(
+        Vec::from_iter(deliveries.into_iter().map(outcome)),
+        [20, 30, 40, 50].map(|offset| Some(Ok(offset)))
+    );
+    assert_eq!(rig.queue.take_freed_bytes(), 4 * Record::new(&[7; 200]).bytes());
+}
+
+#[test]
+fn the_time_of_a_quota_counts_against_no_timeout() {
+    let (mut rig, timeout) = (Rig::known(), SendOptions::default().timeout);
+    let deliveries = [rig.send(), rig.send()];
+    rig.throttle(2, 1, 2 * timeout);
+    rig.pass(2 * timeout);
+    assert_eq!(deliveries.clone().map(outcome), [Some(Ok(1)), None]);
+    rig.pass(timeout);
+    assert_eq!(deliveries.map(outcome)[1], Some(Err(Outcome::Unknown)));
+}
+
+#[test]
+fn a_batch_lingers_until_its_own_time_or_until_it_is_full() {
+    let ms = Duration::from_millis;
+    let mut rig = Rig::new(SendOptions { linger: ms(5), ..SendOptions::default() });
+    rig.push();
+    rig.pass(ms(3));
+    rig.push();
+    assert_eq!(rig.sent(), []);
+    assert!(rig.queue.push(&Record::new(&[0; 900]), rig.now, 5).1, "the first batch is full");
+    assert_eq!(rig.sent(), [(0, 0, 2)]);
+    rig.ack(1, 0);
+    assert_eq!((rig.sent(), rig.queue.poll_timeout(rig.now)), (vec![], Some(Instant::ZERO + ms(8))));
+    rig.pass(ms(5));
+    assert_eq!(rig.sent(), [(0, 2, 1)]);
+}

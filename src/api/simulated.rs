@@ -1,0 +1,110 @@
+//! Opens the handles in a [`World`] that is not this process, such as the simulator's. Nothing here is supported API.
+
+use std::sync::Arc;
+
+use highwater_shards::ids::NodeId;
+use highwater_shards::mail::{Op, Token};
+use highwater_shards::reactor::outside::Answers;
+use tokio::sync::{mpsc, watch};
+
+use super::handle_env::HandleEnv;
+use super::rights::HandleRights;
+use super::routes::LeaderRoutes;
+use super::service::{Service, ServiceHandle};
+use super::world::World;
+use super::{Client, ConsumerBuilder, GroupBuilder, ProducerBuilder, QueueBuilder, Transaction, remote};
+use crate::handle::{Pending, Result};
+use crate::metadata::image::{Image, Topic};
+use crate::metadata::topic_config::TopicDefaults;
+use crate::runtime::Command;
+
+/// Opens handles as an `Engine` or a `Remote` does.
+#[derive(Clone, Debug)]
+pub struct Handles(Arc<HandleEnv>);
+
+impl Handles {
+    /// For a node. It has stopped once the sender of `images` is dropped. `commands` gets only `Command::Request`.
+    pub fn on_node(
+        world: Arc<dyn World>,
+        node: NodeId,
+        images: watch::Receiver<Arc<Image>>,
+        commands: mpsc::Sender<Command>,
+        defaults: TopicDefaults,
+    ) -> Self {
+        let client = Client { commands };
+        Self(Arc::new(HandleEnv { node, images, gates: Vec::new(), client, defaults, world, remote: None }))
+    }
+
+    /// For a process without a node, which dials these addresses first.
+    pub fn remote(world: Arc<dyn World>, addresses: Vec<String>) -> Self {
+        Self(remote::start(world, addresses))
+    }
+
+    /// Fetches a topic's metadata. Without a node this must succeed before a handle is opened, which would block.
+    pub async fn load_topic(&self, topic: &str) -> Result<()> {
+        self.0.load_topic(topic).await
+    }
+
+    /// Returns the metadata that the handles go by.
+    pub fn image(&self) -> Arc<Image> {
+        self.0.image()
+    }
+
+    /// Like `Engine::producer`.
+    pub fn producer(&self, topic: &str) -> ProducerBuilder {
+        ProducerBuilder::new(&self.0, topic)
+    }
+
+    /// Like `Engine::consumer`.
+    pub fn consumer(&self, topic: &str) -> ConsumerBuilder {
+        ConsumerBuilder::new(&self.0, topic)
+    }
+
+    /// Like `Engine::group`.
+    pub fn group(&self, group: &str, topic: &str) -> GroupBuilder {
+        GroupBuilder::new(&self.0, group, topic)
+    }
+
+    /// Like `Engine::queue`.
+    pub fn queue(&self, group: &str, topic: &str) -> QueueBuilder {
+        QueueBuilder::new(&self.0, group, topic)
+    }
+
+    /// Like `Engine::transaction`.
+    pub fn transaction(&self, id: &str) -> Pending<Transaction> {
+        Transaction::open(&self.0, id, HandleRights::ALL)
+    }
+
+    /// Like `Engine::service`.
+    pub fn service<S: Service>(&self, name: &str) -> Result<ServiceHandle<S>> {
+        ServiceHandle::open(&self.0, name)
+    }
+
+    /// Returns the way that a shard's host takes to the replicas of a topic.
+    pub fn link(&self, topic: &Topic, answers: Arc<dyn Answers>) -> HostLink {
+        HostLink(LeaderRoutes::new(topic, &self.0, answers))
+    }
+}
+
+/// Returns the partition of a consumer's last error and where its reading goes on, if that was `Truncated`.
+pub fn rewound(consumer: &super::Consumer) -> Option<(u32, u64)> {
+    consumer.rewound()
+}
+
+/// The way to the replicas of one topic.
+pub struct HostLink(LeaderRoutes);
+
+impl HostLink {
+    /// Sends an operation to the replica on `node`. Returns whether an answer will come.
+    pub fn submit_to(
+        &self,
+        topic: &Topic,
+        image: &Image,
+        node: NodeId,
+        index: u32,
+        token: Token,
+        op: Op,
+    ) -> bool {
+        self.0.submit_to(topic, image, node, index, token, op)
+    }
+}

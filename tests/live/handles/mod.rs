@@ -1,0 +1,6 @@
+//! The laws of the handles, in a node and as a `Remote`, with the leader near and far.
+
+mod fleet;
+mod groups;
+mod records;
+mod sessions;
