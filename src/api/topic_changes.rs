@@ -4,26 +4,35 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use highwater_shards::ids::{Offset, PartitionIndex};
-use highwater_shards::mail::{Answer, Op};
-use highwater_shards::reactor::clock;
+use highwater_shards::mail::{Answer, Op, PartitionError};
 
 use super::handle_env::{CHANGE_TIMEOUT, HandleEnv};
-use super::{Topic, remote_changes, routes, service};
-use crate::handle::{Error, ErrorKind, Pending};
+use super::leader_calls::LeaderCalls;
+use super::{Topic, remote_changes, service};
+use crate::handle::{Error, ErrorKind, Pending, Result};
 use crate::metadata::request::{Reply, Request, TopicRef};
 use crate::metadata::topic_config::partition_config;
 
 const RETRY: Duration = Duration::from_millis(100);
+const TRIM_RETRY: Duration = Duration::from_millis(20);
 /// A failure to create a declared topic is logged after so many attempts, since a cluster's nodes start one by one.
 const QUIET_ATTEMPTS: u32 = 30;
 
+/// Runs a change of several steps to its end, whether or not somebody waits for it.
+fn in_background(env: &HandleEnv, change: impl Future<Output = Result<()>> + Send + 'static) -> Pending<()> {
+    let (done, outcome) = Pending::channel(Error::stopped);
+    env.spawn(async move { _ = done.send(change.await) });
+    outcome
+}
+
 pub(super) fn create(env: &Arc<HandleEnv>, Topic(topic): Topic) -> Pending<()> {
-    let (env, name) = (Arc::clone(env), topic.name.clone());
-    Pending::begun(async move {
-        match env.remote {
-            Some(_) => remote_changes::create_topic(&env, topic).await?,
-            None => env.create_topic(topic).await?,
-        }
+    let (env, own, name) = (Arc::clone(env), Arc::clone(env), topic.name.clone());
+    let created = match env.remote {
+        Some(_) => in_background(&env, remote_changes::create_topic(own, topic)),
+        None => Pending::begun(async move { own.create_topic(topic).await }),
+    };
+    Pending::new(async move {
+        created.await?;
         env.topic_is_ready(&name).await
     })
 }
@@ -52,16 +61,16 @@ pub(super) async fn create_declared(env: Arc<HandleEnv>, Topic(mut topic): Topic
         if let (Err(error), QUIET_ATTEMPTS) = (env.create_topic(topic.clone()).await, attempt) {
             tracing::warn!("the topic {} cannot be created yet: {error}", topic.name);
         }
-        tokio::time::sleep(RETRY * attempt.min(10)).await;
+        env.sleep(RETRY * attempt.min(10)).await;
     }
 }
 
 pub(super) fn delete(env: &Arc<HandleEnv>, name: &str) -> Pending<()> {
     let (env, name) = (Arc::clone(env), name.to_owned());
+    if env.remote.is_some() {
+        return in_background(&env, remote_changes::delete_topic(Arc::clone(&env), name));
+    }
     Pending::begun(async move {
-        if env.remote.is_some() {
-            return remote_changes::delete_topic(&env, name).await;
-        }
         let topics = vec![TopicRef::Name(name)];
         match env.client.ask(Request::DeleteTopics { topics, timeout: CHANGE_TIMEOUT }).await {
             Some(Reply::DeleteTopics(mut all)) if all.len() == 1 => {
@@ -73,25 +82,51 @@ pub(super) fn delete(env: &Arc<HandleEnv>, name: &str) -> Pending<()> {
 }
 
 pub(super) fn trim(env: &Arc<HandleEnv>, topic: &str, partition: u32, before: u64) -> Pending<()> {
-    let (env, name) = (Arc::clone(env), topic.to_owned());
-    Pending::begun(async move {
-        env.load_topic(&name).await?;
-        let image = env.image();
-        let topic = image.topic(&name).filter(|topic| topic.partition(PartitionIndex(partition)).is_some());
-        let topic = topic.ok_or_else(|| {
-            Error::new(ErrorKind::Unknown, format!("there is no partition {name}/{partition}"))
-        })?;
-        service::check_ordinary(topic)?;
-        if !partition_config(topic, &image, &env.defaults).log.delete {
-            return Err(Error::new(
-                ErrorKind::Invalid,
-                format!("`{name}` keeps the last record of each key, and cannot be trimmed"),
-            ));
-        }
-        let (before, deadline) = (Some(Offset(before.min(i64::MAX as u64))), clock::now() + CHANGE_TIMEOUT);
-        match routes::run_once(&env, topic, partition, Op::DeleteRecords { before, deadline }).await {
-            Answer::Deleted(deleted) => deleted.map(drop).map_err(Error::from),
-            _ => unreachable!("a deletion is answered with the log's start"),
-        }
+    let (own, name, deadline) = (Arc::clone(env), topic.to_owned(), env.now() + CHANGE_TIMEOUT);
+    let before = Some(Offset(before.min(i64::MAX as u64)));
+    in_background(env, async move {
+        let (env, mut failure) = (own, Error::from(PartitionError::TimedOut));
+        let trimming = async {
+            let leaders = leaders_to_trim(&env, &name, partition).await?;
+            loop {
+                let error =
+                    match leaders.call(partition, Op::DeleteRecords { before, deadline }, || ()).await? {
+                        Some(Answer::Deleted(Ok(_))) => return Ok(()),
+                        // A process without a node knows no cleanup policy, so the leader judges.
+                        Some(Answer::Deleted(Err(PartitionError::InvalidBatch))) => {
+                            return Err(untrimmable(&name));
+                        }
+                        Some(Answer::Deleted(Err(error))) => Error::from(error),
+                        _ => Error::from(PartitionError::NotLeader),
+                    };
+                if !matches!(error.kind(), ErrorKind::NotAvailable | ErrorKind::TimedOut) {
+                    return Err(error);
+                }
+                failure = error.unknown();
+                env.sleep(TRIM_RETRY).await;
+            }
+        };
+        let trimmed = env.unless_stopped(env.timeout(deadline.since(env.now()), trimming)).await?;
+        trimmed.unwrap_or(Err(failure))
     })
+}
+
+fn untrimmable(name: &str) -> Error {
+    let words = format!(
+        "`{name}` keeps the last record of each key or the calls of a service, and cannot be trimmed"
+    );
+    Error::new(ErrorKind::Invalid, words)
+}
+
+async fn leaders_to_trim(env: &Arc<HandleEnv>, name: &str, partition: u32) -> Result<LeaderCalls> {
+    env.load_topic(name).await?;
+    let image = env.image();
+    let topic = image.topic(name).filter(|topic| topic.partition(PartitionIndex(partition)).is_some());
+    let topic = topic
+        .ok_or_else(|| Error::new(ErrorKind::Unknown, format!("there is no partition {name}/{partition}")))?;
+    service::check_ordinary(topic)?;
+    if !partition_config(topic, &image, &env.defaults).log.delete {
+        return Err(untrimmable(name));
+    }
+    Ok(LeaderCalls::new(topic, env))
 }

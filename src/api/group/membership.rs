@@ -22,8 +22,6 @@ pub(super) struct AssignmentReconciler {
     target: BTreeSet<u32>,
     /// The partitions pending revocation.
     revoking: Vec<u32>,
-    /// Whether the owned partitions still have to be reported to the coordinator.
-    pub needs_report: bool,
 }
 
 impl AssignmentReconciler {
@@ -51,32 +49,19 @@ impl AssignmentReconciler {
             return None;
         }
         self.owned.extend(&new);
-        self.needs_report = true;
         Some(AssignmentStep::Assign(new))
     }
 
     /// Undoes an `AssignmentStep::Assign`, so that [`Self::next`] offers the partitions again.
-    ///
-    /// Call this only right after a heartbeat. Otherwise an earlier ownership change might never be reported to the
-    /// coordinator, because this method cancels the pending report.
     pub fn defer_assignment(&mut self, partitions: &[u32]) {
         self.owned.retain(|partition| !partitions.contains(partition));
-        self.needs_report = false;
     }
 
     /// Records that the program has released the revoked partitions.
     pub fn on_released(&mut self) {
         for partition in self.revoking.drain(..) {
             self.owned.remove(&partition);
-            self.needs_report = true;
         }
-    }
-
-    /// Resets the member so that it rejoins the group, and returns the partitions that it owned. Call this when the
-    /// coordinator has removed the member from the group.
-    pub fn lose_all(&mut self) -> Vec<u32> {
-        let lost = std::mem::take(self).owned;
-        lost.into_iter().collect()
     }
 }
 
@@ -94,9 +79,8 @@ mod tests {
         assign(&mut member, 1, &[0, 1, 2]);
         assert_eq!(member.next(), Some(AssignmentStep::Assign(vec![0, 1, 2])));
         member.defer_assignment(&[0, 1, 2]);
-        assert!(!member.needs_report);
         assert_eq!(member.next(), Some(AssignmentStep::Assign(vec![0, 1, 2])));
-        assert_eq!((member.next(), member.needs_report), (None, true));
+        assert_eq!(member.next(), None);
 
         assign(&mut member, 2, &[2, 3]);
         assert_eq!(member.next(), Some(AssignmentStep::Revoke(vec![0, 1])));
@@ -109,14 +93,5 @@ mod tests {
         assert_eq!(member.next(), Some(AssignmentStep::Assign(vec![1, 4])));
         member.on_answer(4, None);
         assert_eq!((member.next(), member.epoch), (None, 4));
-    }
-
-    #[test]
-    fn a_member_that_was_taken_for_dead_loses_all_and_joins_anew() {
-        let mut member = AssignmentReconciler::default();
-        assign(&mut member, 7, &[0, 1]);
-        member.next();
-        assert_eq!(member.lose_all(), [0, 1]);
-        assert_eq!((member.epoch, member.owned().count(), member.next()), (0, 0, None));
     }
 }

@@ -1,24 +1,26 @@
 //! In-process consumer group members. They can share a group with Kafka clients.
 
+mod holdings;
 mod member;
 mod membership;
+mod shared;
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI32, Ordering};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_util::Stream;
-use tokio::sync::{mpsc, oneshot};
 
-use self::member::{GroupMemberCommand, GroupMemberEvent, GroupMemberTask};
-use super::consumer::{Consumer, ConsumerBuilder, Start};
+pub(super) use self::holdings::Ending;
+use self::holdings::{Change, Consumed};
+use self::member::GroupMemberTask;
+use self::shared::Member;
+pub(super) use self::shared::TransactionInput;
+use super::consumer::{Consumer, ConsumerBuilder, Origin, Start};
 use super::handle_env::HandleEnv;
 use super::record::{GroupTopic, Records};
-use crate::entropy::entropy;
 use crate::handle::{Error, ErrorKind, Pending, Result, block_on_for, until_stopped, wait_on};
-use crate::metadata::cluster_id::ClusterId;
 
 /// A builder for joining a [`Group`].
 #[derive(Clone, Debug)]
@@ -56,27 +58,9 @@ impl GroupBuilder {
             _ => Vec::new(),
         };
         let consumer = builder.open_unassigned()?;
-        let readers = GroupTopic { group: self.group.as_str().into(), topic: consumer.routes.id };
-        let failed =
-            |why: String| Error::new(ErrorKind::Invalid, format!("cannot join `{}`: {why}", self.group));
-        let id = entropy().map_err(|error| failed(error.to_string()))?;
-        let (tell, events) = mpsc::unbounded_channel();
-        let (commands, inbox) = mpsc::unbounded_channel();
-        let id = ClusterId(u128::from_ne_bytes(id)).to_string();
-        let member = GroupMemberTask::new(&self.env, &self.group, &self.topic, id.clone(), tell);
-        let (member_id, epoch) = (id, Arc::clone(&member.epoch));
-        self.env.spawn(member.run(inbox));
-        Ok(Group {
-            consumer,
-            readers,
-            member_id,
-            epoch,
-            commands,
-            events,
-            start: self.start,
-            first_starts,
-            has_pending_revocation: false,
-        })
+        let member = Arc::new(Member::new(&self.env, &self.group, &consumer.topic, consumer.routes.id)?);
+        self.env.spawn(GroupMemberTask::new(&member)?.run());
+        Ok(Group { consumer, member, start: self.start, first_starts, has_pending_revocation: false })
     }
 }
 
@@ -100,15 +84,10 @@ pub enum GroupEvent {
 /// its committed offsets. Dropping a member makes it leave the group.
 pub struct Group {
     consumer: Consumer,
-    readers: GroupTopic,
-    member_id: String,
-    /// The member epoch that the coordinator has told last.
-    epoch: Arc<AtomicI32>,
-    commands: mpsc::UnboundedSender<GroupMemberCommand>,
-    events: mpsc::UnboundedReceiver<GroupMemberEvent>,
+    member: Arc<Member>,
     start: Start,
     /// The positions that replace `start` in the first assignment, by partition.
-    first_starts: Vec<Start>,
+    first_starts: Vec<Origin>,
     /// Whether the application was just handed a `Revoked` event. Its next call to `next` releases those partitions.
     has_pending_revocation: bool,
 }
@@ -128,23 +107,19 @@ impl Group {
     }
 
     /// Marks these records and all earlier ones of their partition as processed, by committing the offset that follows
-    /// them. Pending commits are batched.
+    /// them. Commits that wait are merged, and are repeated for up to 30 s.
     ///
-    /// The commit fails unless a member of this group has read the records from this topic.
+    /// The commit fails unless this member has read the records, and has had their partition ever since.
     pub fn commit(&self, processed: &Records) -> Pending<()> {
-        match self.check_read(processed) {
-            Ok(()) => self.commit_offset(processed.partition(), processed.next_offset()),
-            Err(error) => Pending::ready(Err(error)),
-        }
+        let (partition, next) = (processed.partition(), processed.next_offset());
+        let begun =
+            self.consumed(processed).and_then(|read| self.member.commit(partition, next, Some(&read)));
+        begun.unwrap_or_else(|error| Pending::ready(Err(error)))
     }
 
     /// Commits `next` as the offset at which a partition of this member is read on.
     pub fn commit_offset(&self, partition: u32, next: u64) -> Pending<()> {
-        // Commits name their topic, so a new topic of that name would get the old one's offset.
-        if let Err(deleted) = self.consumer.routes.check_topic() {
-            return Pending::ready(Err(deleted));
-        }
-        self.command(|done| GroupMemberCommand::Commit { partition, offset: next, done })
+        self.member.commit(partition, next, None).unwrap_or_else(|error| Pending::ready(Err(error)))
     }
 
     /// Moves the read position of one of this member's partitions. The committed offset stays.
@@ -152,92 +127,108 @@ impl Group {
     /// # Errors
     /// When the member does not have the partition.
     pub fn seek(&mut self, partition: u32, to: Start) -> Result<()> {
-        if !self.consumer.reads(partition) {
-            let words = format!("this member does not have {}/{partition}", self.consumer.topic);
+        if !self.member.lock().holdings.seek(partition, to) {
+            let words = format!("this member does not have {}/{partition}", self.member.topic);
             return Err(Error::new(ErrorKind::Invalid, words));
         }
         self.consumer.seek(partition, to)
     }
 
-    fn check_read(&self, processed: &Records) -> Result<()> {
-        if processed.read_by.as_ref() != Some(&self.readers) {
+    fn consumed(&self, records: &Records) -> Result<Consumed> {
+        let Member { group, topic, topic_id, .. } = &*self.member;
+        let Some(reader) = records.read_by.as_ref().filter(|by| by.group == *group && by.topic == *topic_id)
+        else {
             let words = format!(
-                "{processed:?} were not read from `{}` by group `{}`, so their commit could skip unread records: \
-                 commit the records that `Group::next` returns",
-                self.consumer.topic, self.readers.group
+                "{records:?} were not read from `{topic}` by group `{group}`, so their commit could skip unread \
+                 records: commit the records that `Group::next` returns"
             );
             return Err(Error::new(ErrorKind::Invalid, words));
-        }
-        Ok(())
+        };
+        Ok(Consumed { reading: reader.reading, offsets: records.from.0..records.next_offset() })
     }
 
-    /// Returns who commits `records` in a transaction.
-    pub(super) fn committer_of(&self, records: &Records) -> Result<(String, String, i32)> {
-        self.check_read(records)?;
-        self.consumer.routes.check_topic()?;
-        Ok((self.readers.group.to_string(), self.member_id.clone(), self.epoch.load(Ordering::SeqCst)))
+    /// Adds `records` to the inputs of a transaction.
+    pub(super) fn add_input(&self, inputs: &mut Vec<TransactionInput>, records: &Records) -> Result<()> {
+        let consumed = self.consumed(records)?;
+        self.member.check_topic()?;
+        let place = inputs.iter().position(|input| Arc::ptr_eq(&input.member, &self.member));
+        let place = place.unwrap_or_else(|| {
+            inputs.push(TransactionInput::new(&self.member));
+            inputs.len() - 1
+        });
+        inputs[place].add(records.partition(), consumed);
+        Ok(())
     }
 
     fn release(&mut self) {
         if std::mem::take(&mut self.has_pending_revocation) {
-            // Without its task there are no further events.
-            let _ = self.commands.send(GroupMemberCommand::Released);
+            self.member.lock().holdings.release();
+            self.member.work.notify_one();
         }
     }
 
-    /// Leaves the group. When the result is ready, the coordinator has freed this member's partitions for the other
-    /// members.
+    /// Leaves the group, after the commits and transactions under way. When the result is ready, the coordinator has
+    /// freed this member's partitions for the other members.
     pub fn leave(self) -> Pending<()> {
-        self.command(GroupMemberCommand::Leave)
-    }
-
-    fn command(
-        &self,
-        command: impl FnOnce(oneshot::Sender<Result<()>>) -> GroupMemberCommand,
-    ) -> Pending<()> {
-        let (done, outcome) = Pending::channel(Error::stopped);
-        // If the member's task has ended, `done` is dropped.
-        let _ = self.commands.send(command(done));
-        outcome
+        self.member.leave()
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<GroupEvent>> {
-        match self.events.poll_recv(cx) {
-            Poll::Ready(Some(events)) => Poll::Ready(self.on_member_event(events)),
-            Poll::Ready(None) => Poll::Ready(Err(Error::stopped())),
-            Poll::Pending => self.consumer.poll(cx).map_ok(|mut records| {
-                records.read_by = Some(self.readers.clone());
-                GroupEvent::Records(records)
-            }),
+        loop {
+            if let Some(change) = self.next_change(cx)? {
+                match self.on_change(change)? {
+                    Some(event) => return Poll::Ready(Ok(event)),
+                    None => continue,
+                }
+            }
+            let mut records = ready!(self.consumer.poll(cx))?;
+            // The partition may have been lost just now.
+            if let Some(reading) = self.member.lock().holdings.deliver(records.partition(), records.from.0) {
+                let (group, topic) = (Arc::clone(&self.member.group), self.member.topic_id);
+                records.read_by = Some(GroupTopic { group, topic, reading });
+                return Poll::Ready(Ok(GroupEvent::Records(records)));
+            }
         }
     }
 
-    fn on_member_event(&mut self, events: GroupMemberEvent) -> Result<GroupEvent> {
-        match events {
-            GroupMemberEvent::Assign(partitions) => {
-                let first_starts = std::mem::take(&mut self.first_starts);
-                for (partition, committed) in &partitions {
-                    let start = first_starts.get(*partition as usize).copied().unwrap_or(self.start);
-                    self.consumer.take(*partition, committed.map_or(start, Start::Offset))?;
-                }
-                Ok(GroupEvent::Assigned(partitions.into_iter().map(|(partition, _)| partition).collect()))
+    fn next_change(&self, cx: &Context<'_>) -> Result<Option<Change>> {
+        let mut state = self.member.lock();
+        if let Some(error) = state.end.clone().or_else(|| state.failure.take()) {
+            return Err(error);
+        }
+        state.waker = Some(cx.waker().clone());
+        let start =
+            |partition: u32| self.first_starts.get(partition as usize).copied().unwrap_or(self.start.into());
+        Ok(state.holdings.next_change(start))
+    }
+
+    fn on_change(&mut self, change: Change) -> Result<Option<GroupEvent>> {
+        match change {
+            Change::Assigned(partitions) => {
+                self.first_starts = Vec::new();
+                partitions.iter().try_for_each(|(partition, from)| self.consumer.take(*partition, *from))?;
+                Ok(Some(GroupEvent::Assigned(
+                    partitions.into_iter().map(|(partition, _)| partition).collect(),
+                )))
             }
-            GroupMemberEvent::Revoke(partitions) => {
+            Change::Revoked(partitions) => {
                 self.has_pending_revocation = true;
-                self.rest(&partitions)?;
-                Ok(GroupEvent::Revoked(partitions))
+                self.rest(&partitions).map(|()| Some(GroupEvent::Revoked(partitions)))
             }
-            GroupMemberEvent::Lost(partitions) => {
-                self.has_pending_revocation = false;
-                self.rest(&partitions)?;
-                Ok(GroupEvent::Lost(partitions))
-            }
-            GroupMemberEvent::Failed(error) => Err(error),
+            Change::Lost(partitions) => self.rest(&partitions).map(|()| Some(GroupEvent::Lost(partitions))),
+            Change::Position(partition, Some(from)) => self.consumer.take(partition, from).map(|()| None),
+            Change::Position(partition, None) => self.consumer.rest(partition).map(|()| None),
         }
     }
 
     fn rest(&mut self, partitions: &[u32]) -> Result<()> {
         partitions.iter().try_for_each(|partition| self.consumer.rest(*partition))
+    }
+}
+
+impl Drop for Group {
+    fn drop(&mut self) {
+        drop(self.member.leave());
     }
 }
 

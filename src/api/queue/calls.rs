@@ -1,106 +1,190 @@
-//! The calls of one worker to the leaders of a topic.
+//! The calls of one worker to the leaders of one topic.
 
 #![expect(clippy::disallowed_types, reason = "driver: answers arrive on other threads")]
 
-use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use highwater_queues::wire::{QueueCall, QueueReply, QueueRequest, TakeLimits};
-use highwater_shards::mail::{Answer, Op, Token};
-use highwater_shards::reactor::outside::Answers;
-use tokio::sync::oneshot;
+use highwater_shards::ids::{NodeId, PartitionIndex};
+use highwater_shards::mail::{Answer, Op, PartitionError};
 
 use crate::api::handle_env::HandleEnv;
-use crate::api::routes::LeaderRoutes;
+use crate::api::leader_calls::LeaderCalls;
+use crate::api::{remote_changes, service};
+use crate::handle::{Error, Result};
+use crate::metadata::command::{Edit, QueueChange};
 use crate::metadata::image::Topic;
+use crate::metadata::request::{Reply, Request};
 
 /// Another node responds in order, so watches have connections of their own: one for each partition, up to so many.
 const WATCH_ROUTES_MAX: usize = 16;
+/// How long a watch lasts, and how long if it holds up others on its connection.
+const WATCH_MS: u32 = 2000;
+const SHARED_WATCH_MS: u32 = 100;
+/// A partition whose leader does not serve it is asked again after this time.
+pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(10);
+/// How long a new worker waits for the leaders to serve its group.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a process without a node looks for a deleted topic's successor.
+const LOOKUP_EVERY: Duration = Duration::from_millis(500);
 
-/// Who waits for an answer, and the partition if the call is a watch.
-type PendingQueueCall = (oneshot::Sender<Answer>, Option<u32>);
+/// A leader's reply, with its records. It is [`QueueReply::Doubtful`] if none has come.
+pub(super) type Replied = Result<(QueueReply, Bytes)>;
 
 pub(super) struct WorkerCalls {
     pub env: Arc<HandleEnv>,
     pub group: String,
-    pub topic: Arc<str>,
+    /// The topic as it was at the opening.
+    pub topic: Arc<Topic>,
     worker: u64,
-    pub routes: LeaderRoutes,
-    watch_routes: Vec<LeaderRoutes>,
-    waiting: Mutex<BTreeMap<Token, PendingQueueCall>>,
-    last: AtomicU64,
-    /// Whether the worker waits for jobs at the moment.
-    pub is_taking: AtomicBool,
+    leaders: LeaderCalls,
+    watched_leaders: Vec<LeaderCalls>,
+    /// While the worker waits for jobs: the partitions whose watches have ended, and that it has not asked yet.
+    woken: Mutex<Option<BTreeSet<u32>>>,
 }
 
-struct WorkerAnswers(Weak<WorkerCalls>);
-
-impl Answers for WorkerAnswers {
-    fn on_answer(&self, token: Token, answer: Answer) {
-        let Some(calls) = self.0.upgrade() else { return };
-        let Some((sender, watched)) = calls.waiting().remove(&token) else { return };
-        // The leader wakes one worker at a time, and this one is busy.
-        if let Some(index) = watched.filter(|_| !calls.is_taking.load(Ordering::Relaxed)) {
-            calls.tell(index, QueueRequest::Take(TakeLimits::default()));
-        }
-        // Nobody may be waiting any more.
-        let _ = sender.send(answer);
+/// Changes a share group through the control core of this process's node.
+pub(super) async fn change(env: &HandleEnv, group: &str, edit: Edit) -> Result<()> {
+    match env.client.ask(Request::Queues(vec![QueueChange { group: group.to_owned(), edit }])).await {
+        Some(Reply::AlterConfigs(mut all)) if all.len() == 1 => all.remove(0).map_err(Error::refused),
+        _ => Err(Error::stopped()),
     }
+}
 
-    fn on_end(&self) {
-        self.0.upgrade().inspect(|calls| calls.waiting().clear());
+/// Marks a worker as waiting for jobs, until it is dropped.
+pub(super) struct Taking<'a>(&'a WorkerCalls);
+
+impl Drop for Taking<'_> {
+    fn drop(&mut self) {
+        let woken = self.0.woken().take();
+        woken.into_iter().flatten().for_each(|index| self.0.wake_another(index));
     }
 }
 
 impl WorkerCalls {
-    pub fn new(env: &Arc<HandleEnv>, group: String, topic: &Topic, worker: u64) -> Arc<Self> {
-        Arc::new_cyclic(|calls| {
-            let routes = || LeaderRoutes::new(topic, env, Arc::new(WorkerAnswers(Weak::clone(calls))));
-            let watch_routes =
-                std::iter::repeat_with(routes).take(topic.partitions.len().min(WATCH_ROUTES_MAX)).collect();
-            let (waiting, last, is_taking) = Default::default();
-            let (env, name) = (Arc::clone(env), Arc::clone(&topic.name));
-            Self { env, group, topic: name, worker, routes: routes(), watch_routes, waiting, last, is_taking }
-        })
+    /// Makes the group a consumer of the topic, if it is none yet.
+    pub async fn open(env: &Arc<HandleEnv>, group: &str, topic: Arc<Topic>) -> Result<Arc<Self>> {
+        match env.remote {
+            Some(_) => remote_changes::open_queue(env, group, &topic).await?,
+            None => change(env, group, Edit::Open(Some(topic.id))).await?,
+        }
+        let leaders = || LeaderCalls::new(&topic, env);
+        let watched = topic.partitions.len().min(WATCH_ROUTES_MAX);
+        Ok(Arc::new(Self {
+            env: Arc::clone(env),
+            group: group.to_owned(),
+            worker: env.random()? as u64,
+            leaders: leaders(),
+            watched_leaders: std::iter::repeat_with(leaders).take(watched).collect(),
+            woken: Mutex::default(),
+            topic,
+        }))
     }
 
-    fn waiting(&self) -> MutexGuard<'_, BTreeMap<Token, PendingQueueCall>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Waits for a new topic of the same name, and opens that. The cluster has the group begin at its start.
+    pub async fn reopen(&self) -> Result<Arc<Self>> {
+        let mut images = self.env.images.clone();
+        loop {
+            let topic = images.borrow_and_update().topic(&self.topic.name).cloned();
+            let Some(topic) = topic else {
+                match self.env.timeout(LOOKUP_EVERY, images.changed()).await {
+                    Some(changed) => changed.map_err(|_| Error::stopped())?,
+                    None => self.env.mark_metadata_stale(),
+                }
+                continue;
+            };
+            service::check_ordinary(&topic)?;
+            let (id, opened) = (topic.id, Self::open(&self.env, &self.group, topic).await);
+            if opened.is_ok() || self.env.image().topic_by_id(id).is_some() {
+                return opened;
+            }
+        }
     }
 
-    pub fn watch_routes(&self) -> usize {
-        self.watch_routes.len()
+    /// Waits until the leaders serve the group. One that begins at the end must have found it before the caller publishes.
+    pub async fn find_starts(self: &Arc<Self>) {
+        let find = |index| async move {
+            while self
+                .call(index, QueueRequest::Describe)
+                .await
+                .is_ok_and(|(reply, _)| !matches!(reply, QueueReply::Status(_)))
+            {
+                self.env.sleep(RETRY_BACKOFF).await;
+            }
+        };
+        self.env.timeout(START_TIMEOUT, join_all((0..self.partitions()).map(find))).await;
     }
 
-    fn send(&self, routes: &LeaderRoutes, index: u32, token: Token, verb: QueueRequest) -> bool {
-        let call = Op::Call(QueueCall::new(&self.group, self.worker, verb).encode());
-        routes.submit(index, token, call).is_ok_and(|is_sent| is_sent)
+    pub fn check_topic(&self) -> Result<()> {
+        self.leaders.routes.check_topic()
+    }
+
+    pub fn partitions(&self) -> u32 {
+        self.env.image().topic_by_id(self.topic.id).map_or(0, |topic| topic.partitions.len() as u32)
+    }
+
+    /// Returns a partition's leader, if that is another node.
+    pub fn far_leader(&self, index: u32) -> Option<NodeId> {
+        let leader = self.env.image().partition(self.topic.partition_id(PartitionIndex(index)))?.leader;
+        leader.filter(|leader| *leader != self.env.node)
+    }
+
+    fn woken(&self) -> MutexGuard<'_, Option<BTreeSet<u32>>> {
+        self.woken.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn begin_taking(&self) -> Taking<'_> {
+        *self.woken() = Some(BTreeSet::new());
+        Taking(self)
+    }
+
+    /// The leader wakes one worker at a time, so one that is busy passes that on.
+    fn wake_another(&self, index: u32) {
+        self.tell(index, QueueRequest::Take(TakeLimits::default()));
+    }
+
+    fn op(&self, verb: QueueRequest) -> Op {
+        Op::Call(QueueCall::new(&self.group, self.worker, verb).encode())
     }
 
     /// Sends a call whose reply is of no interest.
     pub fn tell(&self, index: u32, verb: QueueRequest) {
-        self.send(&self.routes, index, Token(0), verb);
+        self.leaders.tell(index, self.op(verb));
     }
 
-    /// Sends a call at once. Its reply is [`QueueReply::Doubtful`] if none comes.
-    pub fn call(&self, index: u32, verb: QueueRequest) -> BoxFuture<'static, (QueueReply, Bytes)> {
-        let (token, (sender, answer)) =
-            (Token(self.last.fetch_add(1, Ordering::Relaxed) + 1), oneshot::channel());
-        let watched = matches!(verb, QueueRequest::Watch(_)).then_some(index);
-        let routes = watched
-            .map_or(&self.routes, |index| &self.watch_routes[index as usize % self.watch_routes.len()]);
-        self.waiting().insert(token, (sender, watched));
-        if !self.send(routes, index, token, verb) || self.env.has_stopped() {
-            self.waiting().remove(&token);
+    /// Sends a call at once.
+    pub fn call(&self, index: u32, verb: QueueRequest) -> BoxFuture<'static, Replied> {
+        if let (QueueRequest::Take(_), Some(woken)) = (&verb, &mut *self.woken()) {
+            woken.remove(&index);
         }
-        Box::pin(async {
-            match answer.await {
-                Ok(Answer::Called(Ok(bytes))) => QueueReply::decode(&bytes),
-                _ => (QueueReply::Doubtful, Bytes::new()),
+        let (answer, topic) = (self.leaders.call(index, self.op(verb), || ()), Arc::clone(&self.topic));
+        Box::pin(async move {
+            match answer.await? {
+                Some(Answer::Called(Ok(bytes))) => Ok(QueueReply::decode(&bytes)),
+                Some(Answer::Called(Err(PartitionError::Denied))) => Err(Error::denied(&topic.name)),
+                _ => Ok((QueueReply::Doubtful, Bytes::new())),
             }
         })
+    }
+
+    /// Is ready when a partition may have jobs.
+    pub fn watch(self: &Arc<Self>, index: u32) -> impl Future<Output = ()> + Send + use<> {
+        let routes = self.watched_leaders.len();
+        let is_shared = self.partitions() as usize > routes && self.far_leader(index).is_some();
+        let watch = self.op(QueueRequest::Watch(if is_shared { SHARED_WATCH_MS } else { WATCH_MS }));
+        let calls = Arc::downgrade(self);
+        let on_wake = move || {
+            let Some(calls) = calls.upgrade() else { return };
+            let is_taking = calls.woken().as_mut().map(|woken| woken.insert(index)).is_some();
+            if !is_taking {
+                calls.wake_another(index);
+            }
+        };
+        let answer = self.watched_leaders[index as usize % routes].call(index, watch, on_wake);
+        async { drop(answer.await) }
     }
 }

@@ -1,38 +1,27 @@
 //! A worker of a share group within the process.
 
 mod calls;
+mod taking;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::StreamExt as _;
-use futures_util::future::{BoxFuture, FutureExt as _, join_all};
-use futures_util::stream::FuturesUnordered;
-use highwater_queues::wire::{
-    AckRange, AcknowledgeType, AcquiredRange, QueueReply, QueueRequest, TakeLimits,
-};
-use highwater_shards::ids::Offset;
-use tokio::sync::{Mutex, oneshot};
+use futures_util::future::join_all;
+use highwater_queues::wire::{AckRange, AcknowledgeType, AcquiredRange, QueueReply, QueueRequest};
+use highwater_shards::ids::{Offset, TopicId};
+use tokio::sync::{Mutex, watch};
 
-use self::calls::WorkerCalls;
+use self::calls::{WorkerCalls, change};
+use self::taking::TakeState;
 use super::handle_env::HandleEnv;
 use super::rights::HandleRights;
-use super::{Records, service};
+use super::{Records, remote_changes};
 use crate::handle::{Error, ErrorKind, Pending, Result};
 use crate::kafka::messages::fetch::PartitionData;
-use crate::metadata::command::{Edit, QueueChange};
-use crate::metadata::request::{self, ConfigChange, ConfigOp, Request};
-
-const TAKE_BYTES: u32 = 8 << 20;
-/// A partition whose leader does not serve it is asked again after this time.
-const RETRY_BACKOFF: Duration = Duration::from_millis(10);
-/// How long a watch lasts, and how long if it holds up others on its connection.
-const WATCH_MS: u32 = 2000;
-const SHARED_WATCH_MS: u32 = 100;
+use crate::metadata::command::Edit;
+use crate::metadata::request::{ConfigChange, ConfigOp};
 
 /// Builds a [`Queue`]. [`Engine::queue`](super::Engine::queue) returns it.
 #[derive(Debug)]
@@ -43,15 +32,6 @@ pub struct QueueBuilder {
     topic: String,
     settings: Vec<ConfigChange>,
     rights: HandleRights,
-}
-
-async fn change(env: &HandleEnv, group: &str, edit: Edit) -> Result<()> {
-    match env.client.ask(Request::Queues(vec![QueueChange { group: group.to_owned(), edit }])).await {
-        Some(request::Reply::AlterConfigs(mut all)) if all.len() == 1 => {
-            all.remove(0).map_err(Error::refused)
-        }
-        _ => Err(Error::stopped()),
-    }
 }
 
 impl QueueBuilder {
@@ -81,33 +61,21 @@ impl QueueBuilder {
         let Self { env, group, topic, mut settings, rights } = self;
         Pending::begun(async move {
             let topic = env.image().topic(&topic).cloned().ok_or_else(|| Error::no_topic(&topic))?;
-            service::check_ordinary(&topic)?;
+            super::service::check_ordinary(&topic)?;
             if !settings.is_empty() {
                 rights.check_settings(&env, &group, &mut settings)?;
-                change(&env, &group, Edit::Configure(settings)).await?;
-            }
-            change(&env, &group, Edit::Open(Some(topic.id))).await?;
-            let worker = crate::entropy::entropy()
-                .map_err(|error| Error::new(ErrorKind::Environment, error.to_string()))?;
-            let calls = WorkerCalls::new(&env, group, &topic, u64::from_ne_bytes(worker));
-            // A group that begins at the end must have found it before the caller publishes.
-            let mut rests = 0..1000;
-            for index in 0..topic.partitions.len() as u32 {
-                while !matches!(calls.call(index, QueueRequest::Describe).await.0, QueueReply::Status(_))
-                    && rests.next().is_some()
-                {
-                    rest(&env).await;
+                match env.remote {
+                    Some(_) => remote_changes::configure(&env, &group, settings).await?,
+                    None => change(&env, &group, Edit::Configure(settings)).await?,
                 }
             }
-            Ok(Queue { calls, take_state: Arc::default() })
+            let calls = WorkerCalls::open(&env, &group, topic).await?;
+            env.unless_stopped(calls.find_starts()).await?;
+            let (current, calls) = watch::channel(calls);
+            let worker = Worker { current, taking: TakeState::default(), knows_of_deletion: false };
+            Ok(Queue { calls, worker: Arc::new(Mutex::new(worker)) })
         })
     }
-}
-
-fn rest(env: &HandleEnv) -> impl Future<Output = ()> + use<> {
-    let (wake, woken) = oneshot::channel();
-    env.timer().after(RETRY_BACKOFF, move || _ = wake.send(()));
-    woken.map(drop)
 }
 
 /// A record that a [`Queue`] has locked for its caller.
@@ -128,6 +96,8 @@ pub struct Job {
     pub value: Option<Bytes>,
     /// Its headers.
     pub headers: Vec<(Bytes, Option<Bytes>)>,
+    /// A topic that is made again has other jobs at the same offsets.
+    topic: TopicId,
 }
 
 /// One worker of a share group. Any number of them, on any nodes, share the records of a topic with each other and with
@@ -144,95 +114,48 @@ pub struct Job {
 /// # }
 /// ```
 pub struct Queue {
-    calls: Arc<WorkerCalls>,
-    take_state: Arc<Mutex<TakeState>>,
+    calls: watch::Receiver<Arc<WorkerCalls>>,
+    worker: Arc<Mutex<Worker>>,
 }
 
 impl fmt::Debug for Queue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "a worker of group {:?} on topic {}", self.calls.group, self.calls.topic)
+        let calls = self.calls();
+        write!(f, "a worker of group {:?} on topic {}", calls.group, calls.topic.name)
     }
 }
 
 /// What a [`Queue::take`] leaves for the next one, even if it is dropped.
-#[derive(Default)]
-struct TakeState {
-    partitions: u32,
-    /// The partitions to ask, and those that are watched or rest.
-    due: VecDeque<u32>,
-    waiting: FuturesUnordered<BoxFuture<'static, u32>>,
-    taking: Option<(u32, BoxFuture<'static, (QueueReply, Bytes)>)>,
-    jobs: Vec<Job>,
+struct Worker {
+    /// The calls to the topic, which are replaced when that is made again.
+    current: watch::Sender<Arc<WorkerCalls>>,
+    taking: TakeState,
+    knows_of_deletion: bool,
 }
 
-impl TakeState {
-    async fn take(&mut self, calls: &WorkerCalls, count: usize) -> Result<Vec<Job>> {
-        while self.jobs.is_empty() {
-            if calls.env.has_stopped() {
-                return Err(Error::stopped());
+impl Worker {
+    async fn take(&mut self, count: usize) -> Result<Vec<Job>> {
+        let mut calls = Arc::clone(&self.current.borrow());
+        if self.knows_of_deletion {
+            calls = calls.reopen().await?;
+            self.current.send_replace(Arc::clone(&calls));
+            self.knows_of_deletion = false;
+        }
+        loop {
+            if let Err(deleted) = calls.check_topic() {
+                (self.taking, self.knows_of_deletion) = (TakeState::default(), true);
+                return Err(deleted);
             }
-            if let Some((index, reply)) = &mut self.taking {
-                let (index, (reply, records)) = (*index, reply.await);
-                self.taking = None;
-                self.on_reply(calls, index, reply, records)?;
-                continue;
-            }
-            calls.routes.check_topic()?;
-            let partitions = calls.env.partitions(&calls.topic) as u32;
-            self.due.extend(std::mem::replace(&mut self.partitions, partitions)..partitions);
-            self.due.extend(std::iter::from_fn(|| self.waiting.next().now_or_never()?));
-            match self.due.pop_front() {
-                Some(index) => {
-                    let want = TakeLimits {
-                        records: count.try_into().unwrap_or(u32::MAX),
-                        bytes: TAKE_BYTES,
-                        has_company: false,
-                    };
-                    self.taking = Some((index, calls.call(index, QueueRequest::Take(want))));
-                }
-                None => self.due.extend(self.waiting.next().await),
+            if let Some(jobs) = self.taking.take(&calls, count).await? {
+                return Ok(jobs);
             }
         }
-        let rest = self.jobs.split_off(count.min(self.jobs.len()));
-        Ok(std::mem::replace(&mut self.jobs, rest))
-    }
-
-    fn on_reply(&mut self, calls: &WorkerCalls, index: u32, reply: QueueReply, records: Bytes) -> Result<()> {
-        match reply {
-            QueueReply::Taken { acquired, .. } if acquired.is_empty() => {
-                let is_shared =
-                    self.partitions as usize > calls.watch_routes() && !calls.routes.is_led_here(index);
-                let watch = calls
-                    .call(index, QueueRequest::Watch(if is_shared { SHARED_WATCH_MS } else { WATCH_MS }));
-                self.waiting.push(watch.map(move |_| index).boxed());
-            }
-            QueueReply::Taken { acquired, .. } => {
-                self.due.push_back(index);
-                self.jobs = jobs(calls, index, &acquired, records)?;
-            }
-            _ => {
-                self.waiting.push(rest(&calls.env).map(move |()| index).boxed());
-                let id = calls.routes.id;
-                if calls
-                    .env
-                    .image()
-                    .share_groups
-                    .get(calls.group.as_str())
-                    .is_none_or(|group| !group.contains_key(&id))
-                {
-                    calls.routes.check_topic()?;
-                    let words = format!("the share group {:?} was deleted, or its offsets", calls.group);
-                    return Err(Error::new(ErrorKind::Unknown, words));
-                }
-            }
-        }
-        Ok(())
     }
 }
 
 fn jobs(calls: &WorkerCalls, partition: u32, acquired: &[AcquiredRange], records: Bytes) -> Result<Vec<Job>> {
     let read = super::record::fetched(&PartitionData { records: Some(records), ..PartitionData::default() });
-    let records = Records::new(&calls.topic, partition, Offset(0), read)?;
+    let records = Records::new(&calls.topic.name, partition, Offset(0), read)?;
     let counts = acquired.iter().flat_map(|run| (run.first..=run.last).map(|_| run.count));
     let jobs = records.iter().zip(counts).map(|(record, delivery)| Job {
         partition,
@@ -245,21 +168,25 @@ fn jobs(calls: &WorkerCalls, partition: u32, acquired: &[AcquiredRange], records
             .headers()
             .map(|(name, value)| (record.share(name), value.map(|value| record.share(value))))
             .collect(),
+        topic: calls.topic.id,
     });
     Ok(jobs.collect())
 }
 
 impl Queue {
+    fn calls(&self) -> Arc<WorkerCalls> {
+        Arc::clone(&self.calls.borrow())
+    }
+
     /// Waits for jobs, and returns between one and `count` of them. Each is locked for this worker until it is settled
     /// or its lock expires. No job is lost if the result is dropped before it is ready.
+    ///
+    /// If the topic is deleted, this fails once with [`ErrorKind::Unknown`]. After that it waits for a new topic of that
+    /// name, and takes its jobs from the start.
     pub fn take(&self, count: usize) -> Pending<Vec<Job>> {
-        let (calls, take_state) = (Arc::clone(&self.calls), Arc::clone(&self.take_state));
+        let (env, worker) = (Arc::clone(&self.calls().env), Arc::clone(&self.worker));
         Pending::new(async move {
-            let mut take_state = take_state.lock().await;
-            calls.is_taking.store(true, Ordering::Relaxed);
-            let jobs = take_state.take(&calls, count.max(1)).await;
-            calls.is_taking.store(false, Ordering::Relaxed);
-            jobs
+            env.unless_stopped(async { worker.lock().await.take(count.max(1)).await }).await?
         })
     }
 
@@ -285,21 +212,25 @@ impl Queue {
     }
 
     fn settle<'a>(&self, jobs: impl IntoIterator<Item = &'a Job>, kind: AcknowledgeType) -> Pending<()> {
-        let mut places = Vec::from_iter(jobs.into_iter().map(|job| (job.partition, job.offset)));
+        let calls = self.calls();
+        let mut places = Vec::from_iter(jobs.into_iter().map(|job| (job.topic, job.partition, job.offset)));
+        if places.iter().any(|(topic, ..)| *topic != calls.topic.id) {
+            let words = format!("these jobs are not from the present topic `{}`", calls.topic.name);
+            return Pending::ready(Err(Error::new(ErrorKind::Unknown, words)));
+        }
         places.sort_unstable();
         let mut all = BTreeMap::new();
-        for (index, offset) in places {
+        for (_, index, offset) in places {
             AckRange { first: offset, last: offset, kind }.push(all.entry(index).or_default());
         }
-        let topic = Arc::clone(&self.calls.topic);
-        let call = |(index, acks)| {
-            self.calls.call(index, QueueRequest::Settle(acks)).map(move |(reply, _)| (index, reply))
-        };
+        let indexes = Vec::from_iter(all.keys().copied());
+        let call = |(index, acks)| calls.call(index, QueueRequest::Settle(acks));
         let replies = join_all(Vec::from_iter(all.into_iter().map(call)));
         Pending::new(async move {
-            replies.await.into_iter().try_for_each(|(index, reply)| {
-                let error = |kind, words| Error::new(kind, format!("{topic}/{index}: {words}"));
-                match reply {
+            let replies = calls.env.unless_stopped(replies).await.map_err(Error::unknown)?;
+            indexes.into_iter().zip(replies).try_for_each(|(index, reply)| {
+                let error = |kind, words| Error::new(kind, format!("{}/{index}: {words}", calls.topic.name));
+                match reply?.0 {
                     QueueReply::Done => Ok(()),
                     QueueReply::NotHeld => {
                         Err(error(ErrorKind::Evicted, "a lock has expired, or the leader has changed"))
@@ -320,7 +251,7 @@ impl Queue {
 
 impl Drop for Queue {
     fn drop(&mut self) {
-        (0..self.calls.env.partitions(&self.calls.topic) as u32)
-            .for_each(|index| self.calls.tell(index, QueueRequest::Leave));
+        let calls = self.calls();
+        (0..calls.partitions()).for_each(|index| calls.tell(index, QueueRequest::Leave));
     }
 }

@@ -1,0 +1,234 @@
+//! What the program's handle of a member, the member's task and the writers of transactions share.
+
+#![expect(clippy::disallowed_types, reason = "driver: these run on different threads")]
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::Waker;
+use std::time::Duration;
+
+use highwater_shards::ids::TopicId;
+use highwater_shards::time::Instant;
+use tokio::sync::{Notify, oneshot, watch};
+
+use super::holdings::{Consumed, Ending, Holdings, Unfit};
+use crate::api::handle_env::HandleEnv;
+use crate::handle::{Error, ErrorKind, Pending, Result};
+
+/// How long a commit is repeated, and a request to leave.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Commits that go in one request, and have one outcome. Dropping them tells of the engine's stop.
+pub(super) struct MergedCommits {
+    pub offsets: BTreeMap<u32, u64>,
+    /// The deadline of the first of them.
+    pub until: Instant,
+    pub done: watch::Sender<Option<Result<()>>>,
+}
+
+pub(super) struct Leaving {
+    pub until: Instant,
+    pub done: oneshot::Sender<Result<()>>,
+}
+
+pub(super) struct MemberState {
+    pub holdings: Holdings,
+    /// The id and the epoch in which the member has `holdings`.
+    pub id: String,
+    pub epoch: i32,
+    /// The commits that the task has not taken yet.
+    pub commits: Option<MergedCommits>,
+    pub leaving: Option<Leaving>,
+    /// A refusal of the coordinator that the program has not heard of.
+    pub failure: Option<Error>,
+    /// Why the member's task is over.
+    pub end: Option<Error>,
+    /// Wakes the program.
+    pub waker: Option<Waker>,
+}
+
+pub(in crate::api) struct Member {
+    pub(super) env: Arc<HandleEnv>,
+    pub group: Arc<str>,
+    pub topic: Arc<str>,
+    pub(super) topic_id: TopicId,
+    state: Mutex<MemberState>,
+    /// Wakes the member's task.
+    pub(super) work: Notify,
+}
+
+impl Member {
+    pub(super) fn new(
+        env: &Arc<HandleEnv>,
+        group: &str,
+        topic: &Arc<str>,
+        topic_id: TopicId,
+    ) -> Result<Self> {
+        let (id, epoch, commits, leaving, failure, end, waker) = Default::default();
+        let holdings = Holdings::new(env.random()?);
+        let state = Mutex::new(MemberState { holdings, id, epoch, commits, leaving, failure, end, waker });
+        let (env, topic) = (Arc::clone(env), Arc::clone(topic));
+        Ok(Self { env, group: group.into(), topic, topic_id, state, work: Notify::new() })
+    }
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, MemberState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Makes a change that may give the program an event.
+    pub(super) fn tell<T>(&self, change: impl FnOnce(&mut MemberState) -> T) -> T {
+        let mut state = self.lock();
+        let (outcome, waker) = (change(&mut state), state.waker.take());
+        drop(state);
+        waker.into_iter().for_each(Waker::wake);
+        outcome
+    }
+
+    /// Commits name their topic, so a new topic of that name would get the old one's offsets.
+    pub(super) fn check_topic(&self) -> Result<()> {
+        self.env.image().topic_by_id(self.topic_id).map(drop).ok_or_else(|| Error::deleted(&self.topic))
+    }
+
+    fn refusal(&self, kind: ErrorKind, partition: u32, unfit: Unfit) -> Error {
+        let why = match unfit {
+            Unfit::NotHeld => {
+                "this member no longer has it, and another goes on after the last commit".into()
+            }
+            Unfit::Outdated => {
+                "it is read again from the last commit, after a rebalance or a failed transaction, so \
+                                go on with `Group::next`"
+                    .into()
+            }
+            Unfit::Skips(offset) => format!(
+                "the commit would skip the input of a failed transaction, from offset {offset} on, which \
+                 `Group::next` returns again"
+            ),
+        };
+        Error::new(kind, format!("group {:?} cannot commit in {}/{partition}: {why}", self.group, self.topic))
+    }
+
+    /// Adds a commit to those that wait. Without `consumed`, any offset will do.
+    pub(super) fn commit(
+        &self,
+        partition: u32,
+        next: u64,
+        consumed: Option<&Consumed>,
+    ) -> Result<Pending<()>> {
+        self.check_topic()?;
+        let mut state = self.lock();
+        state.end.clone().map_or(Ok(()), Err)?;
+        let checked = match consumed {
+            _ if !state.holdings.holds(partition) => Err(Unfit::NotHeld),
+            Some(consumed) => state.holdings.check(partition, consumed),
+            None => Ok(()),
+        };
+        checked.map_err(|unfit| self.refusal(ErrorKind::NotAvailable, partition, unfit))?;
+        state.holdings.on_commit(partition, next);
+        let commits = state.commits.get_or_insert_with(|| MergedCommits {
+            offsets: BTreeMap::new(),
+            until: self.env.now() + COMMIT_TIMEOUT,
+            done: watch::Sender::new(None),
+        });
+        commits.offsets.insert(partition, next);
+        let mut outcome = commits.done.subscribe();
+        drop(state);
+        self.work.notify_one();
+        Ok(Pending::new(async move {
+            let outcome = outcome.wait_for(Option::is_some).await.ok().and_then(|outcome| outcome.clone());
+            outcome.unwrap_or_else(|| Err(Error::stopped().unknown()))
+        }))
+    }
+
+    /// Has the member leave its group, once the commits under way have ended. Only the first call counts.
+    pub(super) fn leave(&self) -> Pending<()> {
+        let (done, outcome) = Pending::channel(Error::stopped);
+        let mut state = self.lock();
+        match &state.end {
+            None => _ = state.leaving.get_or_insert(Leaving { until: self.env.now() + LEAVE_TIMEOUT, done }),
+            Some(end) if end.kind() == ErrorKind::Stopped => {}
+            Some(_) => return Pending::ready(Ok(())),
+        }
+        drop(state);
+        self.work.notify_one();
+        outcome
+    }
+}
+
+/// The input of a transaction from one member. From [`Self::claim`] until this is dropped, the member neither gives
+/// the partitions up nor reads them again.
+pub(in crate::api) struct TransactionInput {
+    pub member: Arc<Member>,
+    pub partitions: BTreeMap<u32, Consumed>,
+    /// A partition of which there are records of two readings.
+    mixed: Option<u32>,
+    claimed: Vec<u32>,
+    /// What the member is told when this is dropped.
+    pub ending: Ending,
+}
+
+impl TransactionInput {
+    pub fn new(member: &Arc<Member>) -> Self {
+        let (partitions, mixed, claimed) = Default::default();
+        Self { member: Arc::clone(member), partitions, mixed, claimed, ending: Ending::Failed }
+    }
+
+    pub fn add(&mut self, partition: u32, consumed: Consumed) {
+        let known = self.partitions.entry(partition).or_insert_with(|| consumed.clone());
+        if known.reading == consumed.reading {
+            known.offsets = known.offsets.start.min(consumed.offsets.start)..consumed.offsets.end;
+            return;
+        }
+        self.mixed = Some(partition);
+        // Only the later reading can still have a gap.
+        if known.reading < consumed.reading {
+            *known = consumed;
+        }
+    }
+
+    /// Notes that the transaction is under way.
+    ///
+    /// # Errors
+    /// When it is certain that it cannot be committed.
+    pub fn claim(&mut self) -> Result<()> {
+        let mut state = self.member.lock();
+        let mut unfit = self.mixed.map(|partition| (partition, Unfit::Outdated));
+        for (partition, consumed) in &self.partitions {
+            let checked = match state.holdings.check(*partition, consumed) {
+                _ if !state.holdings.holds(*partition) => Err(Unfit::NotHeld),
+                // A transaction that is ahead of this one may fill the gap.
+                Err(Unfit::Skips(_)) if state.holdings.has_claims() => Ok(()),
+                checked => checked,
+            };
+            unfit = unfit.or(checked.err().map(|why| (*partition, why)));
+            self.claimed.extend(state.holdings.claim(*partition, consumed).then_some(*partition));
+        }
+        let refusal = unfit.map(|(partition, why)| self.member.refusal(ErrorKind::Invalid, partition, why));
+        refusal.map_or(Ok(()), |refusal| Err(state.end.clone().unwrap_or(refusal)))
+    }
+
+    /// Returns the member id and epoch under which the offsets may be committed now.
+    pub fn committer(&self) -> Result<(String, i32)> {
+        self.member.check_topic()?;
+        let state = self.member.lock();
+        for (partition, consumed) in &self.partitions {
+            let checked = state.holdings.check(*partition, consumed);
+            checked.map_err(|unfit| self.member.refusal(ErrorKind::Invalid, *partition, unfit))?;
+        }
+        Ok((state.id.clone(), state.epoch))
+    }
+}
+
+impl Drop for TransactionInput {
+    fn drop(&mut self) {
+        if self.claimed.is_empty() {
+            return;
+        }
+        self.member.tell(|state| {
+            for partition in &self.claimed {
+                state.holdings.settle(*partition, &self.partitions[partition], self.ending);
+            }
+        });
+        self.member.work.notify_one();
+    }
+}
