@@ -7,10 +7,11 @@
 //! scan may be interrupted at any time: its decisions depend only on the metadata, so a new controller reaches the same
 //! result.
 
-use highwater_shards::ids::{PartitionIndex, TopicId};
+use highwater_shards::ids::{NodeId, PartitionIndex, TopicId};
 
 use highwater_metadata::command::{Command, ElectLeaders, ElectionKind, NewReplicas, ReassignTopic};
 use highwater_metadata::image::{Image, PartitionState, Topic};
+use highwater_metadata::queues::is_ledger;
 
 /// The controller's progress in scanning all topics for partitions that are not led by their preferred replica.
 #[derive(Debug, Default)]
@@ -53,7 +54,13 @@ impl PreferredLeaderScan {
                 return (cancel.weight() <= bytes_max).then_some(cancel);
             }
             let is_open = |(index, state): &(PartitionIndex, &PartitionState)| {
-                is_wanted(state, topic, image) && !image.awaits_preferred_leader(topic.partition_id(*index))
+                let id = topic.partition_id(*index);
+                let preferred = if is_ledger(&topic.name) {
+                    image.preferred_leader(id)
+                } else {
+                    state.replicas.first().copied()
+                };
+                is_wanted(state, preferred, topic, image) && !image.awaits_preferred_leader(id)
             };
             let wanted = states().filter(is_open).map(|(index, _)| index);
             let room = bytes_max.saturating_sub(bytes + TOPIC_BYTES) / INDEX_BYTES;
@@ -76,8 +83,7 @@ impl PreferredLeaderScan {
 }
 
 /// Whether leadership should move back to the preferred replica: it is eligible, but another replica leads.
-fn is_wanted(state: &PartitionState, topic: &Topic, image: &Image) -> bool {
-    let preferred = state.replicas.first().copied();
+fn is_wanted(state: &PartitionState, preferred: Option<NodeId>, topic: &Topic, image: &Image) -> bool {
     preferred.is_some_and(|node| {
         state.leader.is_some()
             && state.leader != preferred
@@ -91,8 +97,6 @@ fn is_wanted(state: &PartitionState, topic: &Topic, image: &Image) -> bool {
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
-
-    use highwater_shards::ids::NodeId;
 
     use super::*;
     use highwater_metadata::image::NodeInfo;

@@ -109,6 +109,12 @@ impl FeatureLevel {
     pub const DECLARATIONS: Self = Self(13);
     /// At this level and above, a leader drains before a planned change, and a replica that restarts stays eligible.
     pub const SUCCESSION: Self = Self(13);
+    /// At this level and above, the addresses of a service name the node and the incarnation that have opened them.
+    pub const ADDRESS_OWNERS: Self = Self(13);
+    /// At this level and above, the leader of a ledger follows that of its topic, and the metadata holds the names of the
+    /// deleted topics of share groups.
+    #[doc(hidden)]
+    pub const QUEUE_TOPICS: Self = Self(13);
     /// The highest level that this release can read and write.
     pub const HIGHEST: Self = Self(13);
 }
@@ -167,6 +173,9 @@ pub struct Image {
     /// The settings of groups, by name. They outlast their groups.
     #[doc(hidden)]
     pub group_configs: OrdMap<Arc<str>, Arc<BTreeMap<String, String>>>,
+    /// The names of each share group's deleted topics, the oldest first. It consumes a new topic of such a name whole.
+    #[doc(hidden)]
+    pub deleted_queue_topics: OrdMap<Arc<str>, Arc<Vec<Arc<str>>>>,
     /// What is in the bucket.
     #[doc(hidden)]
     pub tiers: crate::tiers::Tiers,
@@ -198,7 +207,7 @@ pub struct Image {
     pub(crate) assured: OrdMap<PartitionId, usize>,
     /// The last leader epoch of each partition that has seen a veto.
     pub(crate) vetoes: OrdMap<PartitionId, (LeaderEpoch, highwater_shards::repair::Veto)>,
-    /// The partitions whose leaders are to pass the lead to the preferred replica.
+    /// The partitions whose leaders are to pass the lead to the preferred replica. A ledger prefers its topic's leader.
     pub(crate) preferred_elections: OrdSet<PartitionId>,
     /// The shard that owns this node's replica of each partition. This mapping is not replicated: each node chooses its
     /// own and stores it locally.

@@ -38,7 +38,7 @@ pub type ShareGroup = BTreeMap<TopicId, Subscription>;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Subscription {
     pub(crate) since: Revision,
-    /// The topic's partitions at that time.
+    /// The topic's partitions at that time, or 0 if it replaces a deleted topic of the group.
     pub(crate) partitions: u32,
     /// The partitions whose offsets an operator has set.
     pub(crate) offset_overrides: BTreeMap<u32, (Revision, u64)>,

@@ -99,8 +99,9 @@ type StoredShareGroups = (Vec<(Arc<str>, Arc<ShareGroup>)>, Vec<(Arc<str>, Arc<G
 /// The last veto of each partition that had one. They are encoded after [`Tiers`].
 type StoredVetoes = Vec<(PartitionId, (LeaderEpoch, Veto))>;
 
-/// The nodes' declarations, and the preferred elections that wait for their leaders. They are encoded after [`Balance`].
-type Level13 = (Declarations, Vec<PartitionId>);
+/// The nodes' declarations, the preferred elections that wait for their leaders, and the deleted topics of share groups.
+/// They are encoded after [`Balance`].
+type Level13 = (Declarations, Vec<PartitionId>, Vec<(Arc<str>, Arc<Vec<Arc<str>>>)>);
 
 #[derive(Serialize, Deserialize)]
 struct StoredNode {
@@ -247,7 +248,11 @@ pub fn encode(image: &Image) -> Vec<u8> {
     if image.feature_level < FeatureLevel::DECLARATIONS {
         return envelope::seal(WITHOUT_LEVEL_13, &(rest, &image.balance));
     }
-    let level_13: Level13 = (image.declarations.clone(), image.preferred_elections.iter().copied().collect());
+    let level_13: Level13 = (
+        image.declarations.clone(),
+        image.preferred_elections.iter().copied().collect(),
+        image.deleted_queue_topics.clone().into_iter().collect(),
+    );
     envelope::seal(SNAPSHOT, &((rest, &image.balance), level_13))
 }
 
@@ -303,6 +308,7 @@ pub fn decode(bytes: &[u8]) -> Result<Image, EnvelopeError> {
     image.tiers = tiers;
     image.balance = balance;
     (image.declarations, image.preferred_elections) = (level_13.0, level_13.1.into_iter().collect());
+    image.deleted_queue_topics = level_13.2.into_iter().collect();
     image.vetoes = vetoes.into_iter().collect();
     image.store = KeyValues::restore(store);
     image.assured = assured.into_iter().collect();

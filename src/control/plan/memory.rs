@@ -134,7 +134,8 @@ fn group_bytes(name: &str) -> usize {
 fn of_groups(image: &Image) -> usize {
     let names = image.group_configs.keys().chain(image.share_groups.keys());
     let subscriptions = image.share_groups.values().flat_map(|group| group.iter());
-    names.map(|name| group_bytes(name)).sum::<usize>()
+    let deleted = image.deleted_queue_topics.values().flat_map(|topics| topics.iter());
+    names.chain(deleted).map(|name| group_bytes(name)).sum::<usize>()
         + subscriptions
             .map(|(topic, own)| own.bytes() + QUEUE_BYTES * partitions_of(*topic, image))
             .sum::<usize>()

@@ -540,6 +540,10 @@ fn delete_topics(plan: &mut RequestPlan, topics: &[TopicRef], context: &PlanCont
         }
     }
     pack.finish(plan);
+    let level = |id: &Result<TopicId, Refusal>| {
+        id.as_ref().map_or(FeatureLevel::FIRST, |id| queues::level_for_deletion(*id, context.image))
+    };
+    plan.raise_level(ids.iter().map(level), context.image);
 }
 
 fn resolve(topic: &TopicRef, image: &Image) -> Result<TopicId, Refusal> {

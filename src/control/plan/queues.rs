@@ -13,6 +13,13 @@ pub(super) fn changes(plan: &mut RequestPlan, changes: &[QueueChange], image: &I
     plan.raise_level(changes.iter().map(|_| FeatureLevel::QUEUES), image);
 }
 
+/// Returns the level at which a topic's share groups remember it. In a cluster that cannot have that, they forget it.
+pub(super) fn level_for_deletion(topic: TopicId, image: &Image) -> FeatureLevel {
+    let level = FeatureLevel::QUEUE_TOPICS;
+    let can_rise = image.feature_level < level && image.supported_level() >= level;
+    if can_rise && image.groups_at_latest(topic).next().is_some() { level } else { FeatureLevel::FIRST }
+}
+
 pub(super) fn push(
     plan: &mut RequestPlan,
     slot: usize,

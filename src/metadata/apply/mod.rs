@@ -8,6 +8,7 @@ mod balance;
 mod declarations;
 mod handover;
 mod isr;
+mod ledger_leaders;
 mod nodes;
 mod partitions;
 mod queues;
@@ -107,6 +108,7 @@ impl Image {
         let outcomes = entry.commands.iter().map(|command| self.apply_command(command, &mut delta)).collect();
         // A topic can be created and deleted in one entry: partitions that are gone do not count as changed.
         delta.changed.retain(|&id| self.partition(id).is_some());
+        self.align_ledger_leaders(entry, &mut delta);
         self.forget_finished_moves(&delta);
         self.forget_finished_elections(&delta);
         (delta, outcomes)
@@ -364,7 +366,7 @@ impl Image {
             self.vetoes.remove(&id);
             self.balance.pinned.remove(&id);
         }
-        self.delete_queues(id, delta);
+        self.delete_queues(&topic, delta);
         self.align_tiered_topic(id);
         Ok(DeletedTopic { id, name: topic.name.to_string() })
     }

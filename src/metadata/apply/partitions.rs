@@ -192,6 +192,15 @@ impl Image {
             let words = format!("partition {id} already has the leader that the election would choose");
             Err(Refusal::new(Why::ElectionNotNeeded, words))
         };
+        if kind == ElectionKind::Preferred && state.leader.is_some() && self.followed_leader(id).is_some() {
+            // It goes wherever its topic is led, also after an election there.
+            if self.is_ledger_apart(id) {
+                self.preferred_elections.insert(id);
+                delta.changed.insert(id);
+                return Ok(());
+            }
+            return if state.leader == state.replicas.first().copied() { not_needed() } else { Ok(()) };
+        }
         let target = Target::of(state);
         let target = match kind {
             ElectionKind::Preferred if state.leader == state.replicas.first().copied() => {

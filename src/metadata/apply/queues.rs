@@ -10,6 +10,7 @@ use highwater_shards::ids::{NodeId, TopicId};
 use super::{partition_ids, unknown};
 use crate::command::{ConfigChange, ConfigOp, Edit, NewReplicas, QueueChange, SetTopicConfig};
 use crate::delta::Delta;
+use crate::group_config::{Reset, ShareSettings};
 use crate::image::{FeatureLevel, Image, PartitionState, Topic};
 use crate::queues::{NAME_BYTES_MAX, Subscription, TOPICS_MAX, ledger_name};
 use crate::request::{Refusal, Why};
@@ -57,9 +58,10 @@ impl Image {
                     return Err(Refusal::new(Why::LimitReached, words));
                 }
                 let partitions = topic.partitions.len() as u32;
+                let is_remade = self.forget_deleted_topic(name, &topic.name);
                 let own = group.entry(*id).or_insert(Subscription {
                     since,
-                    partitions,
+                    partitions: if is_remade { 0 } else { partitions },
                     offset_overrides: BTreeMap::new(),
                 });
                 if let Edit::Seek(_, offsets) = &change.edit {
@@ -128,13 +130,50 @@ impl Image {
     pub(super) fn remove_share_group(&mut self, name: &str, delta: &mut Delta) {
         if let Some(group) = self.share_groups.remove(name) {
             delta.cluster = true;
+            self.deleted_queue_topics.remove(name);
             self.drop_unused_ledger(group.keys().copied(), delta);
         }
     }
 
-    pub(super) fn delete_queues(&mut self, topic: TopicId, delta: &mut Delta) {
+    /// Returns the share groups that consume a topic, and would skip the first records of a new topic of its name.
+    #[doc(hidden)]
+    pub fn groups_at_latest(&self, topic: TopicId) -> impl Iterator<Item = &Arc<str>> {
+        let users = self.share_groups.iter().filter(move |(_, group)| group.contains_key(&topic));
+        users
+            .map(|(name, _)| name)
+            .filter(|name| ShareSettings::of(self.config_of_group(name)).reset == Reset::Latest)
+    }
+
+    fn remember_deleted_topic(&mut self, topic: &Topic) {
+        for group in Vec::from_iter(self.groups_at_latest(topic.id).cloned()) {
+            let names = Arc::make_mut(self.deleted_queue_topics.entry(group).or_default());
+            if names.len() >= TOPICS_MAX {
+                names.remove(0);
+            }
+            names.push(Arc::clone(&topic.name));
+        }
+    }
+
+    /// Returns whether the group has lost a topic of this name.
+    fn forget_deleted_topic(&mut self, group: &str, topic: &Arc<str>) -> bool {
+        let Some(names) = self.deleted_queue_topics.get_mut(group).filter(|names| names.contains(topic))
+        else {
+            return false;
+        };
+        Arc::make_mut(names).retain(|name| name != topic);
+        if names.is_empty() {
+            self.deleted_queue_topics.remove(group);
+        }
+        true
+    }
+
+    pub(super) fn delete_queues(&mut self, deleted: &Topic, delta: &mut Delta) {
+        let topic = deleted.id;
         if self.ledger_of(topic).is_none() {
             return;
+        }
+        if self.feature_level >= FeatureLevel::QUEUE_TOPICS {
+            self.remember_deleted_topic(deleted);
         }
         let users = self.share_groups.iter().filter(|(_, group)| group.contains_key(&topic));
         for name in Vec::from_iter(users.map(|(name, _)| Arc::clone(name))) {

@@ -43,17 +43,21 @@ impl Image {
     }
 
     /// Returns the state that the partition gets once its leader has drained, if it has another leader or fewer replicas.
-    fn planned(&self, id: PartitionId, old: &PartitionState) -> Option<PartitionState> {
+    pub(super) fn planned(&self, id: PartitionId, old: &PartitionState) -> Option<PartitionState> {
         let (topic, leader) = (self.topic_by_id(id.topic)?, self.nodes.get(&old.leader?)?);
         let is_asked = self.awaits_preferred_leader(id);
         let is_leaving = leader.stopping || leader.drained || !self.can_serve(leader.id, topic);
         if !(is_asked || is_leaving || old.is_ready_to_drop()) {
             return None;
         }
-        let (rules, deferring) = (rules(&self.nodes, self.settings_of(topic)), self.settle_options(id));
+        let (rules, mut deferring) = (rules(&self.nodes, self.settings_of(topic)), self.settle_options(id));
+        let followed = if is_asked { self.followed_leader(id) } else { None };
+        if let Some(followed) = followed.filter(|node| !self.is_drained(*node)) {
+            deferring.unable.extend(old.replicas.iter().filter(|node| **node != followed));
+        }
         // If no replica that stays can lead, the reassignment waits.
         [true, false].into_iter().find_map(|drops_replicas| {
-            let elect = if is_asked { Elect::Preferred } else { Elect::IfNeeded };
+            let elect = if is_asked && followed.is_none() { Elect::Preferred } else { Elect::IfNeeded };
             let options = SettleOptions { keeps_leader: false, drops_replicas, ..deferring.clone() };
             let new = settle_under(&options, old, Target { elect, ..Target::of(old) }, &rules)?;
             let is_in_sync = new.leader.is_some_and(|next| old.isr.contains(&next));
@@ -105,12 +109,10 @@ impl Image {
             return;
         }
         for id in delta.changed.iter().chain(&delta.removed) {
-            let is_open = self.partition(*id).is_some_and(|state| {
-                state
-                    .replicas
-                    .first()
-                    .is_some_and(|first| state.leader != Some(*first) && state.isr.contains(first))
-            });
+            let is_open =
+                self.partition(*id).zip(self.preferred_leader(*id)).is_some_and(|(state, preferred)| {
+                    state.leader != Some(preferred) && state.isr.contains(&preferred)
+                });
             if !is_open {
                 self.preferred_elections.remove(id);
             }

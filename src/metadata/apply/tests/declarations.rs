@@ -183,6 +183,6 @@ fn a_declaration_keeps_its_bytes() {
         [&[3, 34, 1, 1][..], &declared, &[35, 0, 36, 1, 1]].concat()
     );
     world.declares(1, declaration);
-    let tail = [&[1, 1, 1][..], &declared, &[1, 1, 1, b'a', 1, b'1', 0, 7, 1, 1, b'b', 0]].concat();
+    let tail = [&[1, 1, 1][..], &declared, &[1, 1, 1, b'a', 1, b'1', 0, 7, 1, 1, b'b', 0, 0]].concat();
     assert!(snapshot::encode(&world.0).ends_with(&tail));
 }
