@@ -50,6 +50,8 @@ struct CachedDownload {
     bytes: u64,
     rank: EvictionRank,
     is_loading: bool,
+    /// Such an entry only spares the bucket requests, so it keeps no other download waiting.
+    has_failed: bool,
 }
 
 impl DownloadCache {
@@ -71,8 +73,17 @@ impl DownloadCache {
         }
     }
 
+    fn on_failed(&mut self, key: &ChunkKey, bytes: u64, now: Instant) {
+        self.loading_bytes -= bytes;
+        if let Some(entry) = self.entries.get_mut(key) {
+            (entry.is_loading, entry.has_failed) = (false, true);
+        }
+        self.touch(key.clone(), false, now);
+    }
+
     fn touch(&mut self, key: ChunkKey, is_unread: bool, now: Instant) {
         if let Some(entry) = self.remove(&key) {
+            let is_unread = is_unread && !entry.has_failed;
             self.insert(key, entry, is_unread, now);
         }
     }
@@ -183,16 +194,20 @@ impl<W: World> Tier<W> {
             bytes,
             rank: EvictionRank::default(),
             is_loading: true,
+            has_failed: false,
         };
         cache.insert(key.clone(), entry, true, self.world.now());
         cache.loading_bytes += bytes;
         let (tier, own) = (Rc::clone(self), download.clone());
         self.world.spawn(Box::pin(async move {
             if !own.await.is_ok_and(|run| run.len() == count) {
+                tier.cache.borrow_mut().on_failed(&key, bytes, tier.world.now());
                 tier.world.sleep(FAILURE_TTL).await;
                 let cache = &mut *tier.cache.borrow_mut();
-                cache.remove(&key);
-                cache.loading_bytes -= bytes;
+                // It may have been evicted, and begun again.
+                if cache.entries.get(&key).is_some_and(|entry| entry.has_failed) {
+                    cache.remove(&key);
+                }
             }
         }));
         download

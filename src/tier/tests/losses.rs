@@ -2,6 +2,8 @@
 
 use std::ops::Range;
 
+use bytes::Bytes;
+use highwater_metadata::tiers::Extent;
 use highwater_shards::batch::parse_header;
 use highwater_shards::ids::{Offset, PartitionId};
 use highwater_shards::mail::{Answer, PartitionError};
@@ -10,7 +12,7 @@ use super::bucket::Bucket;
 use super::cluster::{Cluster, NODES};
 use super::driver::{Driver, SECOND, read};
 use super::loaded;
-use crate::format::{ObjectFooter, TOPICS};
+use crate::format::{ObjectFooter, TOPICS, checksum};
 use crate::{Consent, Findings, Scope};
 
 pub const ANYHOW: Consent = Consent { force: true, accept_loss: true, read_only: false };
@@ -262,4 +264,21 @@ fn a_node_without_groups_keeps_their_offsets_until_they_are_deleted() {
     driver.sim.cluster().offsets.clear();
     driver.run(20 * SECOND, 0);
     assert_eq!(groups(&driver), 0);
+}
+
+#[test]
+fn the_failed_downloads_of_lost_objects_keep_no_other_waiting() {
+    let mut driver = Driver::new(1);
+    let sim = driver.sim.clone();
+    driver.block_on(async move |tier| {
+        let whole = Bytes::from(vec![7; 100 << 10]);
+        sim.cluster().bucket.objects.insert("sound".into(), (whole.clone(), 0));
+        let extents = [Extent { len: whole.len() as u32, crc: checksum(&whole), ..Extent::default() }];
+        for lost in ["lost", "also lost", "lost"] {
+            assert!(tier.load(&lost.into(), &extents).await.is_err());
+        }
+        let began = sim.executor.now.get();
+        assert_eq!(tier.load(&"sound".into(), &extents).await.ok(), Some(whole));
+        assert!(sim.executor.now.get().since(began) < SECOND / 10);
+    });
 }
