@@ -2,6 +2,9 @@
 //!
 //! Slots, records and pages each have a part, so that none can crowd out another. A queue may use what the others leave
 //! of a part, and always its fair share of a reserve. So one busy queue gets nearly all, and a thousand all get on.
+//!
+//! Queues in trouble must not keep what others need. One whose ledger fails gets only its shares of the reserves, and
+//! operations that repeat failed ones have a small part of their own.
 
 use std::ops::{Add, Sub};
 
@@ -11,6 +14,8 @@ use crate::QueueLimits;
 pub(crate) const SLOT_BYTES: usize = 160;
 /// Every queue may have so many slots. The metadata counts them when a group gets a topic.
 pub(crate) const SLOTS_MIN: usize = 16;
+/// Every queue may write a run of this size.
+const RUN_BYTES_MIN: usize = 256;
 
 /// What some queues hold.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -20,12 +25,14 @@ pub struct QueueUsage {
     /// Includes the reads that are under way.
     pub(crate) record_bytes: usize,
     pub(crate) page_bytes: usize,
+    /// The reads, merges and dead letters whose last attempt has failed. The other fields do not count them.
+    pub(crate) retry_bytes: usize,
 }
 
 impl QueueUsage {
     /// Returns all of their memory.
     pub fn bytes(self) -> usize {
-        self.slot_bytes + self.record_bytes + self.page_bytes
+        self.slot_bytes + self.record_bytes + self.page_bytes + self.retry_bytes
     }
 
     /// Whether no further read may begin, with this budget.
@@ -40,6 +47,7 @@ impl QueueUsage {
             slot_bytes: by(self.slot_bytes, other.slot_bytes),
             record_bytes: by(self.record_bytes, other.record_bytes),
             page_bytes: by(self.page_bytes, other.page_bytes),
+            retry_bytes: by(self.retry_bytes, other.retry_bytes),
         }
     }
 }
@@ -80,20 +88,32 @@ impl QueueBudget {
     }
 
     /// Returns the grant of a queue that holds `own`, in a queue set that holds `queue_set`.
-    pub(crate) fn grant(self, limits: &QueueLimits, queue_set: QueueUsage, own: QueueUsage) -> MemoryGrant {
+    pub(crate) fn grant(
+        self,
+        limits: &QueueLimits,
+        (queue_set, own): (QueueUsage, QueueUsage),
+        is_ledger_failing: bool,
+    ) -> MemoryGrant {
         let (all, sixteenth) = (self.others + queue_set, self.bytes_max / 16);
         let (others, reserve) = (all - own, sixteenth / all.queues.max(1));
-        let slot_bytes = (4 * sixteenth).saturating_sub(others.slot_bytes).max(reserve);
+        let lent = if is_ledger_failing { 0 } else { sixteenth };
+        let slot_bytes = (4 * lent).saturating_sub(others.slot_bytes).max(reserve);
         // A queue leaves a quarter, so that those who came first give way over time.
-        let record_bytes = ((7 * sixteenth).saturating_sub(others.record_bytes) / 4 * 3).max(reserve);
+        let record_bytes = ((7 * lent).saturating_sub(others.record_bytes) / 4 * 3).max(reserve);
         let is_tight = all.is_tight(self.bytes_max);
         MemoryGrant {
             slots: (slot_bytes / SLOT_BYTES).clamp(SLOTS_MIN, limits.slots_max),
             record_bytes: record_bytes.min(limits.cache_bytes),
             is_tight,
             may_read: self.has_turn && !is_tight,
-            may_park: others.page_bytes <= 2 * sixteenth,
-            may_merge: others.page_bytes <= sixteenth / 2,
+            may_park: !is_ledger_failing && others.page_bytes <= 2 * sixteenth,
+            own_run_bytes: if is_ledger_failing {
+                0
+            } else {
+                reserve.max(RUN_BYTES_MIN).min(limits.step_bytes)
+            },
+            may_merge: !is_ledger_failing && others.page_bytes <= sixteenth / 2,
+            may_retry: others.retry_bytes <= sixteenth / 2,
         }
     }
 }
@@ -106,7 +126,10 @@ pub(crate) struct MemoryGrant {
     pub is_tight: bool,
     pub may_read: bool,
     pub may_park: bool,
+    /// The size of a run that it may write without `may_park`.
+    pub own_run_bytes: usize,
     pub may_merge: bool,
+    pub may_retry: bool,
 }
 
 impl MemoryGrant {

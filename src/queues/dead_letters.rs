@@ -71,7 +71,7 @@ impl DeadLetterWriter {
         self.copied_bytes
     }
 
-    fn drop_copies(&mut self) {
+    pub fn drop_copies(&mut self) {
         (self.copies, self.copied_bytes) = (BTreeMap::new(), 0);
     }
 
@@ -125,6 +125,11 @@ impl DeadLetterWriter {
                 return None;
             }
         };
+        if self.problem.is_some() && spec.settings.copies_record && !cx.grant.may_retry {
+            self.drop_copies();
+            self.backoff_until = cx.now + BACKOFF;
+            return None;
+        }
         let outbox = &window.state.outbox;
         let is_usable = outbox.sequence < i32::MAX as u32 - LETTERS_MAX as u32;
         let Some((producer, _)) = outbox.producer.filter(|(_, at)| *at == to && is_usable) else {

@@ -98,6 +98,8 @@ struct LedgerReplay {
     last: (u64, u64),
     pieces: Option<Vec<u8>>,
     writer: Option<NodeId>,
+    /// The writer's clock at the last entry.
+    wall_ms: i64,
     states: BTreeMap<String, QueueState>,
 }
 
@@ -148,6 +150,8 @@ pub(crate) enum LedgerEvent {
     Loaded(BTreeMap<String, QueueState>),
     /// The write is stored from here on, beginning with its pages.
     Stored(LedgerPosition),
+    /// An operation has failed, and is repeated. The write under way goes on without its pages.
+    Failed,
     /// All that is in memory is void. The ledger writer claims the log again.
     Superseded,
 }
@@ -155,7 +159,8 @@ pub(crate) enum LedgerEvent {
 pub(crate) struct LedgerWriter {
     node: NodeId,
     step: LedgerStep,
-    is_busy: bool,
+    /// When the operation under way began.
+    busy_since: Option<Instant>,
     backoff_until: Instant,
     writer_epoch: u64,
     number: u64,
@@ -165,6 +170,7 @@ pub(crate) struct LedgerWriter {
     pieces: VecDeque<Bytes>,
     /// So many pages precede the first of them, in the same append.
     pages: u64,
+    page_bytes: usize,
     /// When the first of them was sent last.
     sent: Instant,
     /// Where the write under way begins, once that is known.
@@ -174,6 +180,8 @@ pub(crate) struct LedgerWriter {
     logged_bytes: usize,
     snapshot_bytes: usize,
     lease_until: Instant,
+    /// Whether the log began before its last snapshot when it was claimed.
+    pub was_untrimmed: bool,
     /// Why the last operation has failed.
     pub problem: Option<String>,
 }
@@ -183,7 +191,7 @@ impl LedgerWriter {
         Self {
             node,
             step: LedgerStep::Claim,
-            is_busy: false,
+            busy_since: None,
             backoff_until: Instant::ZERO,
             writer_epoch: 0,
             number: 0,
@@ -191,12 +199,14 @@ impl LedgerWriter {
             pieces: VecDeque::new(),
             sent: Instant::ZERO,
             pages: 0,
+            page_bytes: 0,
             first: None,
             is_snapshot: false,
             trailer: PieceTrailer::default(),
             logged_bytes: 0,
             snapshot_bytes: 0,
             lease_until: Instant::ZERO,
+            was_untrimmed: false,
             problem: None,
         }
     }
@@ -219,7 +229,14 @@ impl LedgerWriter {
 
     /// Gives up the answer to the operation under way, which is then repeated.
     pub fn forget(&mut self) {
-        self.is_busy = false;
+        self.busy_since = None;
+    }
+
+    /// Returns [`Self::problem`], or that an answer is overdue.
+    pub fn trouble(&self, now: Instant) -> Option<String> {
+        let overdue = self.busy_since.map(|since| now.since(since)).filter(|time| *time > OPERATION_TIMEOUT);
+        let silence = overdue.map(|time| format!("its ledger has not answered for {} s", time.as_secs()));
+        silence.or_else(|| self.problem.clone())
     }
 
     pub fn write(&mut self, cx: QueueContext, write: &LedgerWrite, pages: Vec<Vec<u8>>) {
@@ -253,14 +270,26 @@ impl LedgerWriter {
         if !pages.is_empty() {
             let mut batches =
                 Vec::from_iter(pages.into_iter().map(|page| batch_of(cx, &LedgerEntry::Page(&page))));
+            self.page_bytes = batches.iter().map(Bytes::len).sum();
             batches.push(self.pieces[0].clone());
             self.pieces[0] = batches.concat().into();
         }
     }
 
+    /// Nothing names the pages yet, and other queues may need their memory for as long as this ledger fails.
+    fn drop_pages(&mut self) {
+        if self.page_bytes > 0 {
+            self.pieces[0] = Bytes::copy_from_slice(&self.pieces[0][std::mem::take(&mut self.page_bytes)..]);
+        }
+        // Those of an append that has succeeded are in the log, and have their offsets.
+        if matches!(self.step, LedgerStep::Append) {
+            self.pages = 0;
+        }
+    }
+
     /// Returns when [`Self::poll_op`] or [`Self::poll_loaded`] has something that it lacks now.
     pub fn due(&self) -> Option<Instant> {
-        (!self.is_busy && !self.is_idle()).then_some(self.backoff_until)
+        (self.busy_since.is_none() && !self.is_idle()).then_some(self.backoff_until)
     }
 
     pub fn poll_op(&mut self, cx: QueueContext) -> Option<Op> {
@@ -270,6 +299,7 @@ impl LedgerWriter {
             // A node that is cut off must not depose its successor.
             LedgerStep::Claim if !cx.may_lead => {
                 self.backoff_until = cx.now + BACKOFF;
+                self.problem = Some("its node has lost touch with the controller".into());
                 return None;
             }
             LedgerStep::Claim => append(batch_of(cx, &LedgerEntry::Claim)),
@@ -283,13 +313,14 @@ impl LedgerWriter {
             }
             LedgerStep::Wait(_) | LedgerStep::Idle => return None,
         };
-        self.is_busy = true;
+        self.busy_since = Some(cx.now);
         Some(op)
     }
 
     pub fn poll_loaded(&mut self, now: Instant) -> Option<LedgerEvent> {
         let LedgerStep::Wait(replay) = &mut self.step else { return None };
-        let states = (self.backoff_until <= now).then(|| std::mem::take(&mut replay.states))?;
+        let mut states = (self.backoff_until <= now).then(|| std::mem::take(&mut replay.states))?;
+        states.values_mut().for_each(|state| state.wall_ms = replay.wall_ms);
         self.step = LedgerStep::Idle;
         Some(LedgerEvent::Loaded(states))
     }
@@ -319,10 +350,11 @@ impl LedgerWriter {
             // Another node follows an empty read with `Readable`.
             _ => return None,
         };
-        (self.is_busy, self.problem) = (false, None);
+        (self.busy_since, self.problem) = (None, None);
         result.unwrap_or_else(|why| {
             (self.backoff_until, self.problem) = (now + BACKOFF, Some(format!("its ledger fails: {why}")));
-            None
+            self.drop_pages();
+            Some(LedgerEvent::Failed)
         })
     }
 
@@ -354,6 +386,7 @@ impl LedgerWriter {
             return Ok(self.seek(now, 2 * back));
         };
         if trailer.snapshot_at < self.writer_epoch {
+            self.was_untrimmed = self.expected < trailer.snapshot_at;
             (self.trailer, self.expected) = (trailer, self.expected.max(trailer.snapshot_at));
         }
         self.step = LedgerStep::Load(Box::default());
@@ -374,6 +407,9 @@ impl LedgerWriter {
                 match (&mut self.step, postcard::from_bytes(value).map_err(|_| unreadable())?) {
                     (_, LedgerEntry::Page(_)) => {}
                     (LedgerStep::Load(replay), entry) => {
+                        if matches!(entry, LedgerEntry::Piece { .. }) {
+                            replay.wall_ms = header.max_timestamp_ms;
+                        }
                         replay.apply(offset, entry).ok_or_else(unreadable)?
                     }
                     (_, LedgerEntry::Claim) => return Ok(self.step_down(now)),
@@ -406,6 +442,7 @@ impl LedgerWriter {
             }
             &mut LedgerStep::Check(own) if self.expected >= own => {
                 self.pieces.pop_front();
+                self.page_bytes = 0;
                 let first = *self.first.get_or_insert(own);
                 self.expected = own + std::mem::take(&mut self.pages) + 1;
                 (self.step, self.lease_until) = (LedgerStep::Append, self.sent + LEASE);

@@ -11,6 +11,8 @@
 //! | The limit of deliveries and the order by key survive elections. | A record returns, or lets its key go on, only after that was written (`window`). |
 //! | A dead letter is written once. | Its producer and sequence are in the ledger before it is sent (`dead_letters`). |
 //! | Waiting records hold up no others. | They leave memory for sorted runs in the ledger, and have slots of their own to return to (`schedule`). |
+//! | A partition's trouble holds up no other. | A queue has a share of its core's memory, and borrows none while its ledger fails (`budget`). |
+//! | A change of the clock or of a setting reaches the records that wait. | They are sorted again, and their runs are read again (`delays`). |
 //! | Nothing below the log's start is delivered. | The start is looked up after a worker has asked, and before it gets records (`queue_set`). |
 //!
 //! Locks are not stored. A new leader delivers again what was in flight.
@@ -20,6 +22,7 @@
 mod budget;
 mod cache;
 mod dead_letters;
+mod delays;
 mod eviction;
 mod ledger;
 mod limits;
@@ -30,6 +33,7 @@ mod reader;
 mod run;
 mod schedule;
 mod slot;
+mod stall;
 mod state;
 #[cfg(test)]
 mod tests;

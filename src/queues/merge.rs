@@ -34,7 +34,9 @@ impl RunMerge {
                 .any(|merge| merge.sources.contains(&id) || merge.target.is_some_and(|(of, _)| of == id))
         };
         let mut tiers = BTreeMap::<_, Vec<u64>>::new();
-        for (id, run) in state.runs().iter().filter(|(id, _)| !is_used(**id)) {
+        for (id, run) in
+            state.runs().iter().filter(|(id, run)| !is_used(**id) && run.outdated_until().is_none())
+        {
             tiers
                 .entry((run.count.max(1).ilog(limits.fan_in as u64), run.awaits_dead_letters))
                 .or_default()

@@ -13,12 +13,17 @@ use highwater_shards::time::Instant;
 
 use crate::cache::UnpackedBatch;
 use crate::dead_letters::{DeadLetterNeed, DeadLetterWriter};
+use crate::delays::header_ms;
+use crate::ledger::LedgerWriter;
 use crate::reader::{self, QueueReader};
 use crate::run::{LedgerPosition, SortedRun};
 use crate::schedule::DelaySchedule;
+use crate::stall::{OwedRecords, StallDetector};
 use crate::state::{QueueDelta, QueueState};
 use crate::window::DeliveryWindow;
-use crate::wire::{AckRange, AcquiredRange, ExpiredRecords, QueueReply, QueueStatus, TakeLimits};
+use crate::wire::{
+    AckRange, AcquiredRange, ExpiredRecords, QueueReply, QueueStatus, STALLED, StallCause, TakeLimits,
+};
 use crate::workers::QueueWorkers;
 use crate::{
     BACKOFF, Output, Paging, QueueContext, QueueLimits, QueueOpPurpose, QueueOpTarget, QueueSpec, QueueUsage,
@@ -33,6 +38,8 @@ const WATCH_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 const CACHE_TIME_MIN: Duration = Duration::from_millis(250);
 /// The least time between two warnings, or two requests to enable paging.
 const NOTICE_INTERVAL_MIN: Duration = Duration::from_secs(5);
+/// Offsets that were passed over are written after this time, unless a write for another reason has taken them along.
+const PASSED_WRITE_DELAY: Duration = Duration::from_millis(250);
 /// For so long, the status names expired records as a problem.
 const EXPIRY_SHOWN: Duration = Duration::from_secs(600);
 
@@ -59,6 +66,7 @@ pub(crate) struct GroupQueue<C> {
     pub schedule: DelaySchedule,
     workers: QueueWorkers<C>,
     letters: DeadLetterWriter,
+    stall: StallDetector,
     /// Those who wait for the status, and the offset of its read under way.
     status_waiters: Vec<C>,
     probe: Option<u64>,
@@ -102,12 +110,13 @@ impl<C> GroupQueue<C> {
         Self {
             name,
             number,
+            window: DeliveryWindow::new(cx, state, &spec.settings),
             spec,
             stage,
-            window: DeliveryWindow::new(cx, state),
             reader: QueueReader::default(),
             workers: QueueWorkers::new(),
             letters: DeadLetterWriter::default(),
+            stall: StallDetector::default(),
             status_waiters: Vec::new(),
             probe: None,
             oldest: None,
@@ -125,13 +134,22 @@ impl<C> GroupQueue<C> {
     }
 
     pub fn usage(&self, limits: &QueueLimits) -> QueueUsage {
+        let Self { window, reader, schedule, letters, .. } = self;
+        let mut retry_bytes = 0;
+        let mut unless_retried = |bytes: usize, is_retry: bool| {
+            retry_bytes += if is_retry { bytes } else { 0 };
+            if is_retry { 0 } else { bytes }
+        };
+        let read_bytes = unless_retried(reader.read_bytes(limits), reader.is_retrying)
+            + unless_retried(schedule.read_bytes(limits), schedule.problem.is_some());
+        let page_bytes = unless_retried(schedule.merge_bytes(limits), schedule.problem.is_some())
+            + unless_retried(letters.bytes(), letters.problem.is_some());
         QueueUsage {
             queues: 1,
-            slot_bytes: self.window.bytes(),
-            record_bytes: self.window.cache.bytes()
-                + self.reader.bytes(limits)
-                + self.schedule.read_bytes(limits),
-            page_bytes: self.schedule.page_bytes(limits) + self.letters.bytes(),
+            slot_bytes: window.bytes(),
+            record_bytes: window.cache.bytes() + reader.ahead_bytes() + read_bytes,
+            page_bytes: page_bytes + schedule.parking_bytes(),
+            retry_bytes,
         }
     }
 
@@ -167,6 +185,17 @@ impl<C> GroupQueue<C> {
         self.schedule.on_stored(cx, &mut self.window, first);
     }
 
+    /// Frees what it holds for a write, since that may take long now.
+    pub fn on_ledger_failed(&mut self, cx: QueueContext) {
+        self.schedule.drop_pages(cx, &mut self.window);
+        self.letters.drop_copies();
+    }
+
+    /// Notes that a worker wants records.
+    pub fn on_ask(&mut self, cx: QueueContext) {
+        self.stall.on_ask(cx.now, self.workers.are_waiting());
+    }
+
     /// Ends all watches, and gives up the answers to all operations.
     pub fn let_go(&mut self, now: Instant, out: &mut QueueOutputs<C>) {
         let mut end = |caller| out.push_back(Output::Respond(caller, QueueReply::Again.encode()));
@@ -197,6 +226,7 @@ impl<C> GroupQueue<C> {
     pub fn take(&mut self, cx: QueueContext, worker: u64, want: TakeLimits, from: u64) -> Bytes {
         self.has_released_cache &= want.records == 0;
         let Self { window, reader, spec: QueueSpec { settings, .. }, .. } = self;
+        window.follow_clock(cx, settings);
         let supply = window.ready.len() + reader.log.end.saturating_sub(window.state.next) as usize;
         let count = self.workers.allow(cx.now, window, settings, worker, supply).min(want.records as usize);
         let (mut acquired, mut records, mut is_alone) = (Vec::<AcquiredRange>::new(), Vec::new(), false);
@@ -214,7 +244,16 @@ impl<C> GroupQueue<C> {
                 }
                 break;
             };
-            let count = window.state.slots()[&offset].attempts + 1;
+            let slot = window.state.slots()[&offset];
+            // It may have been read while the group ignored times.
+            if settings.is_timed && (slot.attempts, slot.due_ms) == (0, 0) {
+                let due_ms = header_ms(&found.record(at));
+                if due_ms > cx.wall_ms {
+                    window.postpone(cx, due_ms);
+                    continue;
+                }
+            }
+            let count = slot.attempts + 1;
             // A record that kills its worker must not take others with it.
             let is_last = count >= settings.deliveries_max && count > 2;
             bytes += found.encoded(at).len() + if known.is_none() { batch::HEADER_BYTES } else { 0 };
@@ -236,6 +275,7 @@ impl<C> GroupQueue<C> {
         if let Some(batch) = batch {
             batch.put(&mut records, &positions);
             self.workers.on_taken(cx.now, worker, taken as u32);
+            self.stall.on_delivery();
         }
         self.sweep_by(until.min(cx.now + CLOCK_CHECK_INTERVAL));
         QueueReply::Taken { acquired, is_alone }.encode_after(records)
@@ -251,6 +291,7 @@ impl<C> GroupQueue<C> {
     ) {
         let until = cx.now + WATCH_TIMEOUT_MAX.min(Duration::from_millis(wait_ms.into()));
         self.has_released_cache = false;
+        self.on_ask(cx);
         let earlier = self.workers.watch(cx.now, worker, until, caller);
         out.extend(earlier.map(|caller| Output::Respond(caller, QueueReply::Done.encode())));
         self.sweep_by(until);
@@ -300,7 +341,7 @@ impl<C> GroupQueue<C> {
         cx: QueueContext,
         task: QueueOpPurpose,
         answer: Answer,
-        problem: Option<&String>,
+        ledger: &LedgerWriter,
         out: &mut QueueOutputs<C>,
     ) {
         let Self { window, reader, .. } = self;
@@ -334,7 +375,8 @@ impl<C> GroupQueue<C> {
                 if read.is_some() || window.state.start() == before {
                     let first = read.and_then(|read| batch::parse_header(read.records.first()?).ok());
                     self.oldest = first.map(|header| (before, header.timestamp_ms(0))).or(self.oldest);
-                    let status = QueueReply::Status(Box::new(self.status(cx, problem))).encode();
+                    self.detect_stall(cx);
+                    let status = QueueReply::Status(Box::new(self.status(cx, ledger))).encode();
                     out.extend(
                         self.status_waiters.drain(..).map(|caller| Output::Respond(caller, status.clone())),
                     );
@@ -351,29 +393,81 @@ impl<C> GroupQueue<C> {
         exact.or(self.oldest.filter(|(offset, _)| *offset == start).map(|(_, ms)| ms))
     }
 
-    fn status(&self, cx: QueueContext, of_journal: Option<&String>) -> QueueStatus {
+    fn detect_stall(&mut self, cx: QueueContext) {
+        let next = self.window.state.next;
+        let unread = (next < self.reader.log.end).then_some(OwedRecords::Unread(next));
+        let owed = if self.window.has_due(cx) { Some(OwedRecords::Due) } else { unread };
+        self.stall.update(cx.now, self.workers.are_waiting(), owed);
+    }
+
+    /// Returns the failure or the limit that keeps records from being delivered.
+    fn obstacle(&self, cx: QueueContext, ledger: &LedgerWriter) -> Option<(StallCause, String)> {
+        let state = &self.window.state;
+        let of_pages = self.schedule.problem.clone().filter(|_| !state.runs().is_empty());
+        if let Some(why) = ledger.trouble(cx.now).or(of_pages) {
+            return Some((StallCause::Ledger, why));
+        }
+        if let Some(why) = &self.reader.problem {
+            return Some((StallCause::Topic, why.clone()));
+        }
+        let slots = cx.grant.slots;
+        (state.slots().len() >= slots && self.window.ready.is_empty()).then(|| {
+            let why = format!(
+                "it has memory for {slots} unfinished records, so it reads no more until some finish"
+            );
+            (StallCause::Memory, why)
+        })
+    }
+
+    /// Returns what a queue that stalls without an obstacle waits for. For a moment, all of these are normal.
+    fn wait(&self, cx: QueueContext) -> (StallCause, String) {
+        let (window, held) = (&self.window, self.window.held());
+        let (cause, why) = if held > 0 && self.can_deliver() {
+            let why = format!(
+                "its workers hold {held} records, and may have no more; see share.partition.max.record.locks"
+            );
+            return (StallCause::Locks, why);
+        } else if self.schedule.waits_for_ledger() {
+            (StallCause::Ledger, "its ledger does not answer a read")
+        } else if self.reader.is_retrying || self.reader.read_bytes(cx.limits) > 0 {
+            (StallCause::Topic, "reads of its topic bring no records; the disk or the bucket may be slow")
+        } else if self.is_starved || window.parkable() >= window.portion(cx) || window.ready.is_empty() {
+            (StallCause::Memory, "other queues of its core hold the memory that it needs; see memory_bytes")
+        } else {
+            (
+                StallCause::Unknown,
+                "the reason is not known; move the partition to another leader, and report this",
+            )
+        };
+        (cause, why.into())
+    }
+
+    fn expiry_words(&self, expired: ExpiredRecords) -> String {
+        let note = "; that counts offsets which the group had not read, so it may include aborted records and markers";
+        format!("{expired}{}", if expired.first < self.window.expired_unread_end { note } else { "" })
+    }
+
+    fn status(&self, cx: QueueContext, ledger: &LedgerWriter) -> QueueStatus {
         let (window, state) = (&self.window, &self.window.state);
         let tried =
             state.slots().iter().filter(|(_, slot)| slot.attempts > 0 && slot.dead_letter_cause.is_none());
         let deferred: u64 = state.deferred().values().map(|range| range.count).sum();
         let unslotted = deferred + state.parked(false) + state.parked(true);
         let lag = state.slots().len() as u64 + unslotted + self.reader.log.end.saturating_sub(state.next);
-        let full = (state.slots().len() >= cx.grant.slots && window.ready.is_empty()).then(|| {
-            format!(
-                "it has memory for {} unfinished records, so it reads no more until some finish",
-                cx.grant.slots
-            )
-        });
         let ((delayed, dying), mut expired) =
             (window.delayed_and_dead_letter_counts(), self.shown_expiry(cx));
         expired.add(window.unreported);
-        let of_reads = self
-            .schedule
-            .problem
-            .as_ref()
-            .filter(|_| !state.runs().is_empty())
-            .or(self.reader.problem.as_ref());
-        let of_letters = self.letters.problem.as_ref().filter(|_| !window.dying.is_empty());
+        let of_letters = self.letters.problem.clone().filter(|_| !window.dying.is_empty());
+        let (stall, problem) = match (self.stall.stalled_for(cx.now), self.obstacle(cx, ledger)) {
+            (Some(time), obstacle) => {
+                let (cause, why) = obstacle.unwrap_or_else(|| self.wait(cx));
+                let seconds = time.as_secs();
+                (Some(cause), Some(format!("{STALLED}, though workers have waited for {seconds} s: {why}")))
+            }
+            // Letters that wait may be what fills the memory.
+            (None, Some((StallCause::Memory, why))) => (None, of_letters.or(Some(why))),
+            (None, obstacle) => (None, obstacle.map(|(_, why)| why).or(of_letters)),
+        };
         QueueStatus {
             start: state.start(),
             lag,
@@ -387,10 +481,9 @@ impl<C> GroupQueue<C> {
                 .max_by_key(|(_, count)| *count),
             oldest_ms: self.oldest_ms().filter(|_| lag > 0),
             counts: window.counts,
-            problem: (of_journal.or(of_reads).or(of_letters).cloned())
-                .or(full)
-                .or_else(|| (expired.count > 0).then(|| expired.to_string())),
+            problem: problem.or_else(|| (expired.count > 0).then(|| self.expiry_words(expired))),
             expired: state.expired,
+            stall,
         }
     }
 
@@ -434,10 +527,16 @@ impl<C> GroupQueue<C> {
         let is_wanted = !self.workers.is_empty() && (!self.has_released_cache || self.workers.are_waiting());
         self.is_starved = false;
         self.recover_lost_run(out);
+        self.window.follow_clock(cx, &self.spec.settings);
         self.window.wake(cx);
         let missing = self.write_dead_letters(cx, at, out);
         let unpacked = if is_wanted { self.reader.admit(cx, &mut self.window, &self.spec) } else { 0 };
         self.has_read |= unpacked > 0;
+        if self.workers.is_empty() {
+            self.reader.pass_over(cx, &mut self.window);
+        }
+        self.window.wants_write |=
+            self.window.passed_at.take_if(|at| *at + PASSED_WRITE_DELAY <= cx.now).is_some();
         let parking_at = self.park(cx, out);
         let fit_at = self.fit(cx);
         let is_wanted = is_wanted && (!self.has_released_cache || self.workers.are_waiting());
@@ -467,6 +566,7 @@ impl<C> GroupQueue<C> {
         let is_full = is_wanted && self.window.state.slots().len() >= cx.grant.slots;
         let retry_at = retry_at.or(is_full.then(|| cx.now + CACHE_TIME_MIN));
         let warn_at = self.warn_of_expiry(cx, out);
+        self.detect_stall(cx);
         [
             self.sweep_at,
             due,
@@ -476,6 +576,7 @@ impl<C> GroupQueue<C> {
             fit_at,
             retry_at,
             warn_at,
+            self.window.passed_at.map(|at| at + PASSED_WRITE_DELAY),
         ]
         .into_iter()
         .chain(backoffs)
@@ -509,7 +610,7 @@ impl<C> GroupQueue<C> {
         shown.add(new);
         (self.recent_expiry, self.next_warning_at) =
             ((shown, cx.now + EXPIRY_SHOWN), cx.now + NOTICE_INTERVAL_MIN);
-        out.push_back(Output::Warn(self.name.clone(), new.to_string()));
+        out.push_back(Output::Warn(self.name.clone(), self.expiry_words(new)));
         None
     }
 
@@ -564,8 +665,12 @@ impl<C> GroupQueue<C> {
         Some(self.fit_at)
     }
 
-    /// Whether a read may begin now. If not, the queue waits for its turn.
-    fn may_read(&mut self, cx: QueueContext) -> bool {
+    /// Whether a read may begin now. If not, the queue waits for its turn, or for the retries of other queues.
+    fn may_read(&mut self, cx: QueueContext, is_retry: bool) -> bool {
+        if is_retry && !cx.grant.may_retry {
+            self.schedule.lacks_memory = true;
+            return false;
+        }
         self.is_starved = !cx.grant.may_read;
         cx.grant.may_read
     }
@@ -577,7 +682,10 @@ impl<C> GroupQueue<C> {
             merge.map(|op| Output::Run(QueueOpPurpose::Merge.ticket(self.number), QueueOpTarget::Ledger, op)),
         );
         let (due_ms, run) = self.schedule.next_recall(cx, &self.window, is_wanted)?;
-        if due_ms <= cx.wall_ms && cx.now >= self.schedule.backoff_until && self.may_read(cx) {
+        if due_ms <= cx.wall_ms
+            && cx.now >= self.schedule.backoff_until
+            && self.may_read(cx, self.schedule.problem.is_some())
+        {
             let op = self.schedule.begin_recall(&self.window, run);
             out.push_back(Output::Run(QueueOpPurpose::Recall.ticket(self.number), QueueOpTarget::Ledger, op));
         }
@@ -593,11 +701,15 @@ impl<C> GroupQueue<C> {
         while is_wanted && self.window.skip_uncached() {}
         let uncached = is_wanted.then(|| self.window.next_unread(cx.grant.record_bytes / 8)).flatten();
         let lookup = self.reader.next_lookup(cx, &self.window, &self.spec, (missing.or(uncached), is_wanted));
-        if let Some(lookup) = lookup.filter(|_| self.may_read(cx)) {
+        if let Some(lookup) = lookup.filter(|_| self.may_read(cx, self.reader.is_retrying)) {
             let op = self.reader.begin_lookup(cx, &self.window, &self.spec.settings, lookup);
             out.push_back(self.run(QueueOpPurpose::Lookup, op));
         }
-        if is_wanted && self.reader.wants_tail(cx, &self.window, &self.spec) && self.may_read(cx) {
+        let wants_tail = match self.workers.is_empty() {
+            true => self.reader.wants_to_pass(cx, &self.window),
+            false => is_wanted && self.reader.wants_tail(cx, &self.window, &self.spec),
+        };
+        if wants_tail && self.may_read(cx, self.reader.is_retrying) {
             let op = self.reader.begin_tail(cx, &self.window, &self.spec.settings);
             out.push_back(self.run(QueueOpPurpose::Tail, op));
         }

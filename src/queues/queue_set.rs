@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use highwater_shards::ids::{NodeId, Offset, PartitionId, PartitionIndex, Revision, TopicId};
 use highwater_shards::mail::{Answer, Locate, Op};
@@ -17,6 +18,9 @@ use crate::{
     OPERATION_TIMEOUT, Output, QueueBudget, QueueContext, QueueLimits, QueueOpPurpose, QueueOpTarget,
     QueueSetContext, QueueSpec, QueueUsage,
 };
+
+/// The pause after a trim has failed.
+const TRIM_BACKOFF: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy)]
 struct TakeRequest {
@@ -71,6 +75,10 @@ pub struct QueueSet<C> {
     trim_before: Option<u64>,
     /// The size of all runs at the last snapshot, or more if they have grown since.
     run_bytes_max: u64,
+    /// Set while runs from before this many bytes of the ledger are written anew. The ledger is trimmed after that.
+    stale_bytes: Option<u64>,
+    /// When a snapshot is written even if nothing has changed, because a trim is overdue.
+    snapshot_at: Option<Instant>,
     usage: QueueUsage,
     /// The queues whose reads wait for memory, the longest waiting first.
     starved: VecDeque<u32>,
@@ -103,6 +111,8 @@ impl<C> QueueSet<C> {
             takers_locating: None,
             trim_before: None,
             run_bytes_max: 0,
+            stale_bytes: None,
+            snapshot_at: None,
             usage: QueueUsage::default(),
             starved: VecDeque::new(),
             outputs: VecDeque::new(),
@@ -149,8 +159,11 @@ impl<C> QueueSet<C> {
         number: u32,
     ) -> QueueContext {
         let budget = if is_tight { QueueBudget::alone(0) } else { self.budget };
-        let grant =
-            self.queues.get(&number).map(|queue| budget.grant(self.limits, self.usage, queue.counted));
+        let is_failing = self.ledger.problem.is_some();
+        let grant = self
+            .queues
+            .get(&number)
+            .map(|queue| budget.grant(self.limits, (self.usage, queue.counted), is_failing));
         QueueContext { now, wall_ms, may_lead, grant: grant.unwrap_or_default(), limits: self.limits }
     }
 
@@ -263,8 +276,13 @@ impl<C> QueueSet<C> {
         let number = self.numbers.get(group).copied().unwrap_or(0);
         let cx = self.conditions(cx, number);
         let Some(queue) = self.queues.get_mut(&number).filter(|queue| queue.is_open()) else {
-            let reply =
-                if matches!(verb, QueueRequest::Settle(_)) { QueueReply::NotHeld } else { QueueReply::Again };
+            let reply = match verb {
+                QueueRequest::Settle(_) => QueueReply::NotHeld,
+                QueueRequest::Describe if self.wanted.contains_key(group) => {
+                    self.ledger.trouble(cx.now).map_or(QueueReply::Again, QueueReply::Unserved)
+                }
+                _ => QueueReply::Again,
+            };
             return self.outputs.push_back(Output::Respond(caller, reply.encode()));
         };
         let lease = self.ledger.lease_left(cx.now);
@@ -275,6 +293,9 @@ impl<C> QueueSet<C> {
         let then = match verb {
             QueueRequest::Take(want) | QueueRequest::TakeFrom(want, _) => {
                 let take = TakeRequest { queue: number, worker, want, from };
+                if want.records > 0 {
+                    queue.on_ask(cx);
+                }
                 if !is_served {
                     return self
                         .outputs
@@ -325,10 +346,15 @@ impl<C> QueueSet<C> {
         if task == QueueOpPurpose::Ledger {
             let event = self.ledger.on_answer(cx.now, answer);
             event.into_iter().for_each(|event| self.on_event(cx, event));
+        } else if task == QueueOpPurpose::Trim {
+            // Only a write shows that this is still the ledger that the offset was meant for.
+            if !matches!(answer, Answer::Deleted(Ok(_))) {
+                self.snapshot_at = Some(cx.now + TRIM_BACKOFF);
+            }
         } else if task == QueueOpPurpose::LogStart {
             self.on_log_start(cx, &answer);
         } else if let (cx, Some(queue)) = (self.conditions(cx, number), self.queues.get_mut(&number)) {
-            queue.on_answer(cx, task, answer, self.ledger.problem.as_ref(), &mut self.outputs);
+            queue.on_answer(cx, task, answer, &self.ledger, &mut self.outputs);
             self.needs_drive.insert(number);
         }
     }
@@ -363,8 +389,16 @@ impl<C> QueueSet<C> {
             LedgerEvent::Loaded(states) => {
                 let runs = states.values().flat_map(|state| state.runs().values());
                 self.run_bytes_max = runs.map(|run| run.bytes).fold(0, u64::saturating_add);
+                // The last writer may have ended before it could trim.
+                let is_long = self.ledger.was_untrimmed && self.excess_bytes(self.run_bytes_max) > 0;
+                self.snapshot_at = is_long.then_some(cx.now);
                 self.stored = Some(states);
                 self.align(cx);
+            }
+            LedgerEvent::Failed => {
+                let cx = self.conditions(cx, 0);
+                self.queues.values_mut().for_each(|queue| queue.on_ledger_failed(cx));
+                self.needs_drive.extend(self.queues.keys());
             }
             LedgerEvent::Stored(first) => {
                 for number in std::mem::take(&mut self.writing) {
@@ -383,7 +417,6 @@ impl<C> QueueSet<C> {
                     }
                 }
                 let needed = self.trim_before.take().map(|page| page.min(first.offset));
-                // If this fails, the next snapshot's does it too.
                 let trim = |before| Op::DeleteRecords {
                     before: Some(Offset(before)),
                     deadline: cx.now + OPERATION_TIMEOUT,
@@ -400,7 +433,7 @@ impl<C> QueueSet<C> {
                     .for_each(|number| self.close(cx.now, number));
                 self.fail_waiters(|_| true);
                 (self.stored, self.dropped, self.unwritten, self.writing) = Default::default();
-                (self.needs_lease_renewal, self.trim_before) = (false, None);
+                (self.needs_lease_renewal, self.trim_before, self.stale_bytes) = (false, None, None);
             }
         }
     }
@@ -441,7 +474,8 @@ impl<C> QueueSet<C> {
         }
         let cx = self.conditions(cx, 0);
         let has_changes = !(self.unwritten.is_empty() && self.dropped.is_empty() && self.waiters.is_empty());
-        if self.ledger.is_idle() && (has_changes || self.needs_lease_renewal) {
+        let is_snapshot_due = self.next_snapshot().is_some_and(|at| at <= cx.now);
+        if self.ledger.is_idle() && (has_changes || self.needs_lease_renewal || is_snapshot_due) {
             self.write(cx);
         }
         self.outputs.extend(
@@ -450,26 +484,43 @@ impl<C> QueueSet<C> {
                 .map(|op| Output::Run(QueueOpPurpose::Ledger.ticket(0), QueueOpTarget::Ledger, op)),
         );
         let deadline = self.waiters.front().map(|waiter| waiter.until);
-        [self.timers.next(), self.ledger.due(), deadline].into_iter().flatten().min()
+        [self.timers.next(), self.ledger.due(), deadline, self.next_snapshot()].into_iter().flatten().min()
+    }
+
+    /// A snapshot would drop the stored states that no queue has taken up.
+    fn can_snapshot(&self) -> bool {
+        self.ledger.is_idle() && self.stored.as_ref().is_some_and(BTreeMap::is_empty)
+    }
+
+    fn next_snapshot(&self) -> Option<Instant> {
+        self.snapshot_at.filter(|_| self.can_snapshot())
+    }
+
+    /// Returns how much of all that was ever written to the ledger is more than it may keep for runs of this size.
+    fn excess_bytes(&self, run_bytes: u64) -> u64 {
+        let kept_bytes = run_bytes.saturating_mul(3).saturating_add(8 * self.limits.ledger_bytes as u64);
+        self.ledger.total_bytes().saturating_sub(kept_bytes)
     }
 
     /// Decides whether the next write is a snapshot, after which the ledger is trimmed.
     fn plan_snapshot(&mut self, cx: QueueContext) -> bool {
-        let is_long = self.ledger.wants_snapshot(cx);
-        if !(is_long || self.run_bytes_max > 0) || !self.stored.as_ref().is_some_and(BTreeMap::is_empty) {
+        let is_due = self.ledger.wants_snapshot(cx) || self.snapshot_at.is_some_and(|at| at <= cx.now);
+        if !(is_due || self.run_bytes_max > 0) || !self.can_snapshot() {
             return false;
         }
         let runs = || self.queues.values().flat_map(GroupQueue::runs);
         let run_bytes = runs().map(|run| run.bytes).fold(0, u64::saturating_add);
         self.run_bytes_max = self.run_bytes_max.max(run_bytes);
         // The pages of a queue that was emptied must not stay until enough else is written.
-        if !is_long && run_bytes >= self.run_bytes_max / 2 {
+        let is_emptied = run_bytes < self.run_bytes_max / 2;
+        let has_older = |bytes: u64| runs().any(|run| run.oldest.bytes < bytes);
+        if !is_due && !is_emptied && self.stale_bytes.is_none_or(has_older) {
             return false;
         }
         self.trim_before = Some(runs().map(|run| run.oldest.offset).min().unwrap_or(u64::MAX));
-        self.run_bytes_max = run_bytes;
-        let kept_bytes = run_bytes.saturating_mul(3).saturating_add(8 * self.limits.ledger_bytes as u64);
-        let stale_bytes = self.ledger.total_bytes().saturating_sub(kept_bytes);
+        let stale_bytes = self.excess_bytes(run_bytes);
+        self.stale_bytes = has_older(stale_bytes).then_some(stale_bytes);
+        (self.run_bytes_max, self.snapshot_at) = (run_bytes, None);
         self.queues.values_mut().for_each(|queue| queue.schedule.stale_bytes = stale_bytes);
         self.unwritten.extend(self.queues.keys());
         true

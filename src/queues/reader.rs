@@ -4,14 +4,15 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use highwater_metadata::group_config::{DELIVER_AT_HEADER, ShareSettings};
-use highwater_shards::batch::{self, BatchHeader, Record};
+use highwater_metadata::group_config::ShareSettings;
+use highwater_shards::batch::{self, BatchHeader};
 use highwater_shards::ids::Offset;
 use highwater_shards::mail::{Answer, Op, PartitionError, ReadError, ReadOut};
 use highwater_shards::time::Instant;
 use highwater_shards::transaction::ledger::CommittedFilter;
 
 use crate::cache::{DeliveryCache, UnpackedBatch};
+use crate::delays::header_ms;
 use crate::eviction::{self, EvictionBudget};
 use crate::slot::RecordSlot;
 use crate::state::DeferredRange;
@@ -46,11 +47,6 @@ fn deliverable(read: ReadOut) -> Result<(VecDeque<(BatchHeader, Bytes)>, u64), S
     Ok((batches, end))
 }
 
-fn due_ms(record: &Record<'_>) -> i64 {
-    let value = record.headers().filter(|(name, _)| *name == DELIVER_AT_HEADER.as_bytes()).last();
-    value.and_then(|(_, value)| str::from_utf8(value?).ok()?.trim().parse().ok()).unwrap_or(0)
-}
-
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum TailReadState {
     #[default]
@@ -79,6 +75,10 @@ pub(crate) struct QueueReader {
     /// The memory of a record in the last batches, on average.
     record_bytes: usize,
     lookup: Option<QueueLookup>,
+    /// The record at which reading without workers has stopped.
+    record_at: Option<u64>,
+    /// Whether the last read has failed, or has brought neither records nor a watch, as one of a slow bucket does.
+    pub is_retrying: bool,
     /// The records with dead letters that the log no longer has.
     pub gone: std::collections::BTreeSet<u64>,
     /// The readable offsets, as of the last read.
@@ -119,11 +119,11 @@ impl AdmissionLimits {
 }
 
 impl QueueReader {
-    /// Returns the memory of the reads that are under way or not admitted yet.
-    pub fn bytes(&self, limits: &QueueLimits) -> usize {
+    /// Returns the memory of the reads that are under way.
+    pub fn read_bytes(&self, limits: &QueueLimits) -> usize {
         let reads =
             usize::from(matches!(self.tail, TailReadState::Reading(_))) + usize::from(self.lookup.is_some());
-        reads * limits.read_bytes + self.ahead_bytes()
+        reads * limits.read_bytes
     }
 
     pub fn ahead_bytes(&self) -> usize {
@@ -149,6 +149,7 @@ impl QueueReader {
     pub fn rewind(&mut self, window: &mut DeliveryWindow, offset: u64) {
         window.truncate(offset);
         self.clear(window);
+        self.record_at = None;
         self.gone.retain(|gone| *gone < offset);
         if self.tail == TailReadState::Watching {
             self.tail = TailReadState::Idle;
@@ -198,7 +199,7 @@ impl QueueReader {
         {
             if self.current.is_none() {
                 let Some((header, bytes)) = self.ahead.pop_front() else {
-                    window.state.next = window.state.next.max(self.read_end);
+                    window.pass_to(cx, self.read_end);
                     break;
                 };
                 match UnpackedBatch::unpack(header, &bytes).map(Arc::new) {
@@ -213,6 +214,9 @@ impl QueueReader {
             }
             let Some(batch) = self.current.take() else { break };
             let (first, mut range) = (window.state.next, fresh(cx, window, spec));
+            if batch.offsets().start > first {
+                window.passed_at.get_or_insert(cx.now);
+            }
             let end = scan(cx, window, spec, (&batch, first..u64::MAX), None, &mut range).0;
             window.state.next = first.max(end);
             defer(cx, window, first, DeferredRange { end: first.max(end), ..range });
@@ -222,17 +226,33 @@ impl QueueReader {
         unpacked
     }
 
+    /// Without workers, passes over markers and aborted records. Once the log has lost those, they would count as expired.
+    pub fn pass_over(&mut self, cx: QueueContext, window: &mut DeliveryWindow) {
+        let next_batch =
+            self.current.as_ref().map(|batch| &batch.header).or(self.ahead.front().map(|of| &of.0));
+        window.pass_to(cx, next_batch.map_or(self.read_end, |header| header.base_offset.cast_unsigned()));
+        if next_batch.is_some() {
+            self.record_at = Some(window.state.next);
+        }
+    }
+
+    /// Whether [`Self::pass_over`] needs a read.
+    pub fn wants_to_pass(&self, cx: QueueContext, window: &DeliveryWindow) -> bool {
+        self.can_read_tail(cx) && self.problem.is_none() && self.record_at != Some(window.state.next)
+    }
+
+    fn can_read_tail(&self, cx: QueueContext) -> bool {
+        let is_drained = self.current.is_none() && self.ahead.is_empty();
+        self.tail == TailReadState::Idle && cx.now >= self.backoff_until && is_drained
+    }
+
     pub fn can_admit(&self, cx: QueueContext, window: &DeliveryWindow, spec: &QueueSpec) -> bool {
         let has_records = self.current.is_some() || !self.ahead.is_empty();
         has_records && cx.now >= self.backoff_until && self.wants_more(cx, window, spec)
     }
 
     pub fn wants_tail(&self, cx: QueueContext, window: &DeliveryWindow, spec: &QueueSpec) -> bool {
-        let is_drained = self.current.is_none() && self.ahead.is_empty();
-        self.tail == TailReadState::Idle
-            && cx.now >= self.backoff_until
-            && is_drained
-            && self.wants_more(cx, window, spec)
+        self.can_read_tail(cx) && self.wants_more(cx, window, spec)
     }
 
     pub fn begin_tail(&mut self, cx: QueueContext, window: &DeliveryWindow, settings: &ShareSettings) -> Op {
@@ -253,7 +273,7 @@ impl QueueReader {
             return None;
         }
         let deferred = window.next_deferred().filter(|(due_ms, _)| {
-            let is_due = *due_ms <= cx.wall_ms || spec.paging == Paging::Enabled;
+            let is_due = *due_ms <= cx.wall_ms || spec.paging == Paging::Enabled || !spec.settings.is_timed;
             is_due && has_workers && AdmissionLimits::new(cx, window, spec).has_room(window)
         });
         missing.map(QueueLookup::Records).or(deferred.map(|(_, first)| QueueLookup::Deferred(first)))
@@ -288,6 +308,7 @@ impl QueueReader {
         if from > window.state.next.max(self.read_end) {
             return;
         }
+        self.is_retrying = read.records.is_empty() && !read.watching;
         if read.watching {
             self.tail = TailReadState::Watching;
         } else if read.records.is_empty() {
@@ -312,6 +333,7 @@ impl QueueReader {
         let (Some(lookup), Answer::Read(read)) = (self.lookup.take(), answer) else { return };
         let (QueueLookup::Records(from) | QueueLookup::Deferred(from)) = lookup;
         let Some(read) = self.note(cx, window, from, read) else { return };
+        self.is_retrying = read.records.is_empty();
         if read.records.is_empty() {
             // A new leader may not know yet how much is committed, or the group has just chosen `read_committed`.
             self.backoff_until = cx.now + BACKOFF;
@@ -425,6 +447,7 @@ impl QueueReader {
 
     fn fail(&mut self, cx: QueueContext, why: String) {
         self.drop_unadmitted();
+        self.is_retrying = true;
         (self.backoff_until, self.problem) = (cx.now + 4 * BACKOFF, Some(format!("it cannot read: {why}")));
     }
 }
@@ -454,7 +477,7 @@ fn scan(
     let limits = if after_ms.is_some() { AdmissionLimits::new } else { AdmissionLimits::of_tail };
     let (limits, settings) = (limits(cx, window, spec), &spec.settings);
     // A record that holds back its key needs a place in the key's order. No range may cover such a record.
-    if after_ms.is_none() && (settings.is_ordered || !settings.is_timed) {
+    if !settings.is_timed || (after_ms.is_none() && settings.is_ordered) {
         range.horizon_ms = i64::MAX;
     }
     let (is_timed, mut seen) = (settings.is_timed || after_ms.is_some(), 0);
@@ -465,7 +488,7 @@ fn scan(
         let mut slot = RecordSlot::default();
         if is_timed || settings.is_ordered {
             let record = batch.record(at);
-            slot.due_ms = if is_timed { due_ms(&record) } else { 0 };
+            slot.due_ms = if is_timed { header_ms(&record) } else { 0 };
             slot.key = record.key.filter(|_| settings.is_ordered).map(hash);
         }
         if after_ms.is_some_and(|after_ms| slot.due_ms <= after_ms) {

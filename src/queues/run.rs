@@ -39,7 +39,7 @@ pub(crate) struct SortedRun {
     links: VecDeque<PageLink>,
     /// So many bytes of the first page's records were taken.
     taken: usize,
-    /// No record is due before this.
+    /// No record is due before this. A negative time also says [`Self::outdated_until`].
     pub due_ms: i64,
     pub count: u64,
     pub bytes: u64,
@@ -58,6 +58,18 @@ impl SortedRun {
     /// Returns the offset of the page to read next, or `None` if the run is used up.
     pub fn next_page(&self) -> Option<u64> {
         self.links.front().map(|link| link.at)
+    }
+
+    /// Returns the time up to which its records are recalled at once, because they may not have to wait so long any more.
+    pub fn outdated_until(&self) -> Option<i64> {
+        (self.due_ms < 0).then(|| self.due_ms.saturating_neg())
+    }
+
+    /// Sets [`Self::outdated_until`], if it may have such records. Older releases take it for a lower bound, as it is.
+    pub fn outdate(&mut self, until_ms: i64) {
+        if !self.awaits_dead_letters && self.due_ms <= until_ms {
+            self.due_ms = self.due_ms.min(until_ms.saturating_neg());
+        }
     }
 
     pub fn memory_bytes(&self) -> usize {

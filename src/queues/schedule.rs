@@ -5,6 +5,7 @@
 //! each move. Pages mean nothing until a stored run names them.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use highwater_shards::mail::{Answer, Op, PartitionError, ReadError};
 use highwater_shards::time::Instant;
@@ -16,6 +17,9 @@ use crate::slot::RecordSlot;
 use crate::window::DeliveryWindow;
 use crate::wire::ExpiredRecords;
 use crate::{BACKOFF, QueueContext, QueueLimits, QueueOpPurpose, QueueSpec, ledger, reader};
+
+/// So long a queue waits for memory for a whole run, before it writes runs of its own share.
+const PARKING_WAIT_MAX: Duration = Duration::from_millis(250);
 
 /// Whose pages go with the write under way.
 #[derive(Clone, Copy, Debug)]
@@ -44,8 +48,10 @@ pub(crate) struct DelaySchedule {
     /// The run whose page is lost.
     pub lost: Option<u64>,
     pub backoff_until: Instant,
-    /// Whether it waits for other queues to write their pages.
+    /// Whether it waits for other queues to write their pages, or to end their retries.
     pub lacks_memory: bool,
+    /// Since when it lacks the memory for a whole run.
+    short_since: Option<Instant>,
     pub problem: Option<String>,
 }
 
@@ -55,6 +61,10 @@ fn room(cx: QueueContext, window: &DeliveryWindow, run: &SortedRun) -> (usize, u
     if run.awaits_dead_letters {
         return (if window.dying.is_empty() { portion / 2 } else { 0 }, 0);
     }
+    // Those that go on waiting have to leave for a new run first.
+    if run.outdated_until().is_some() && window.parkable() >= window.portion(cx) {
+        return (0, 0);
+    }
     // New records never take the last slots, so they cannot keep a due one out.
     let free = (cx.grant.slots + cx.grant.slots / 8).saturating_sub(window.state.slots().len());
     let free = free.max((SLOTS_MIN / 4).saturating_sub(window.held() + window.recalled()));
@@ -63,11 +73,26 @@ fn room(cx: QueueContext, window: &DeliveryWindow, run: &SortedRun) -> (usize, u
 }
 
 impl DelaySchedule {
-    pub fn page_bytes(&self, limits: &QueueLimits) -> usize {
+    pub fn merge_bytes(&self, limits: &QueueLimits) -> usize {
         let of_step =
             self.step.as_ref().map_or(0, |step| step.writer.bytes() + self.pages.len() * limits.page_bytes);
         let reserved = self.step.as_ref().map_or(0, |_| limits.step_bytes);
-        of_step.max(reserved) + self.parking.as_ref().map_or(0, RunWriter::bytes)
+        of_step.max(reserved)
+    }
+
+    pub fn parking_bytes(&self) -> usize {
+        self.parking.as_ref().map_or(0, RunWriter::bytes)
+    }
+
+    /// Whether a page is being read.
+    pub fn waits_for_ledger(&self) -> bool {
+        self.recall_read.is_some() || self.merge_read.is_some()
+    }
+
+    /// Frees the pages that were to be written. Their records stay where they were.
+    pub fn drop_pages(&mut self, cx: QueueContext, window: &mut DeliveryWindow) {
+        (self.parking, self.step, self.pages, self.writing) = Default::default();
+        window.cancel_parking(cx);
     }
 
     pub fn read_bytes(&self, limits: &QueueLimits) -> usize {
@@ -89,13 +114,19 @@ impl DelaySchedule {
     /// Begins a new run.
     pub fn park(&mut self, cx: QueueContext, window: &mut DeliveryWindow, spec: &QueueSpec) {
         let is_behind = window.state.runs().len() >= 8 * cx.limits.fan_in && !self.merges.is_empty();
-        self.lacks_memory |= !cx.grant.may_park;
-        if self.parking.is_some() || is_behind || !cx.grant.may_park {
+        self.short_since = (!cx.grant.may_park).then(|| self.short_since.unwrap_or(cx.now));
+        let run_bytes = match self.short_since {
+            None => cx.limits.step_bytes,
+            Some(since) if cx.now >= since + PARKING_WAIT_MAX => cx.grant.own_run_bytes,
+            Some(_) => 0,
+        };
+        self.lacks_memory |= run_bytes == 0;
+        if self.parking.is_some() || is_behind || run_bytes == 0 {
             return;
         }
         let (mut writer, mut copy, mut encoded) = (RunWriter::default(), Vec::new(), Vec::new());
         for offset in window.parking_candidates(cx) {
-            if writer.bytes() >= cx.limits.step_bytes {
+            if writer.bytes() >= run_bytes {
                 break;
             }
             let slot = window.begin_parking(offset);
@@ -104,7 +135,7 @@ impl DelaySchedule {
             copy.clear();
             encoded.clear();
             if !spec.is_compacted {
-                window.cache.put_copy(&mut copy, offset, cx.limits.copy_bytes());
+                window.cache.put_copy(&mut copy, offset, cx.limits.copy_bytes().min(run_bytes / 2));
             }
             let record = ParkedRecord { offset, slot, copy: &copy };
             encoded = postcard::to_extend(&record, encoded).expect("a vector takes everything");
@@ -149,8 +180,10 @@ impl DelaySchedule {
         page: &[u8],
     ) -> Result<(), PageLost> {
         let ((due, ahead), mut count) = (room(cx, window, run), 0);
+        let outdated_until = run.outdated_until();
         while let Some((record, encoded)) = run.peek(page)? {
-            let wait_ms = record.slot.due_ms.saturating_sub(cx.wall_ms);
+            let is_outdated = outdated_until.is_some_and(|until_ms| record.slot.due_ms <= until_ms);
+            let wait_ms = if is_outdated { 0 } else { record.slot.due_ms.saturating_sub(cx.wall_ms) };
             match record.offset {
                 offset if !run.offsets.contains(&offset) => {}
                 offset if offset < window.state.log_start && !run.awaits_dead_letters => {
@@ -168,6 +201,7 @@ impl DelaySchedule {
                 break;
             }
         }
+        outdated_until.into_iter().for_each(|until_ms| run.outdate(until_ms));
         Ok(())
     }
 
@@ -198,7 +232,7 @@ impl DelaySchedule {
     fn next_step(&mut self, cx: QueueContext, window: &mut DeliveryWindow) -> Option<MergeStep> {
         let (state, pages, before) = (&window.state, std::mem::take(&mut self.pages), self.merges.len());
         self.merges.retain_mut(|merge| {
-            merge.sources.retain(|id| state.runs().contains_key(id));
+            merge.sources.retain(|id| state.runs().get(id).is_some_and(|run| run.outdated_until().is_none()));
             !merge.sources.is_empty()
         });
         if self.merges.len() < before {
@@ -209,8 +243,8 @@ impl DelaySchedule {
             self.merges.extend(RunMerge::choose(cx.limits, state, &self.merges, self.stale_bytes));
         }
         let merge = self.merges.last()?;
-        self.lacks_memory |= !cx.grant.may_merge;
-        if !cx.grant.may_merge {
+        if !cx.grant.may_merge || (self.problem.is_some() && !cx.grant.may_retry) {
+            self.lacks_memory = true;
             return None;
         }
         self.pages = pages;
@@ -268,17 +302,19 @@ impl DelaySchedule {
             return;
         }
         let page = match &read {
-            Ok(read) if read.records.is_empty() => return self.fail(cx, "it has no records to read yet"),
+            Ok(read) if read.records.is_empty() => {
+                return self.fail(cx, task, "it has no records to read yet");
+            }
             Ok(read) => ledger::page_in(&read.records[0], at),
             Err(ReadError { error: PartitionError::OffsetOutOfRange, ends }) => {
                 // The next write shows whether the ledger has lost its end, or has another writer.
                 window.wants_write = true;
                 if ends.is_some_and(|ends| ends.log_start.0 <= at) {
-                    return self.fail(cx, "it has lost its end");
+                    return self.fail(cx, task, "it has lost its end");
                 }
                 None
             }
-            Err(read) => return self.fail(cx, &read.error.to_string()),
+            Err(read) => return self.fail(cx, task, &read.error.to_string()),
         };
         self.problem = None;
         let Some(page) = page else { return self.on_lost(cx, task, id) };
@@ -297,7 +333,10 @@ impl DelaySchedule {
         (self.lost, self.backoff_until) = (Some(run), cx.now + BACKOFF);
     }
 
-    fn fail(&mut self, cx: QueueContext, why: &str) {
+    fn fail(&mut self, cx: QueueContext, task: QueueOpPurpose, why: &str) {
+        if task == QueueOpPurpose::Merge {
+            (self.step, self.pages) = Default::default();
+        }
         (self.backoff_until, self.problem) = (cx.now + BACKOFF, Some(format!("its ledger fails: {why}")));
     }
 }

@@ -48,6 +48,8 @@ pub(crate) struct QueueState {
     pub expired: ExpiredRecords,
     /// The start of the log, as far as this leader has seen it. It is not stored.
     pub log_start: u64,
+    /// The latest reading of a leader's clock: this one's, or that in the ledger's last entry.
+    pub wall_ms: i64,
     /// `next` as of the last change that was taken. `None` if the next one has to hold everything.
     taken: Option<u64>,
     /// The offsets below `taken` that have changed since.

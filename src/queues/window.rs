@@ -10,6 +10,7 @@ use highwater_shards::time::Instant;
 
 use crate::budget::SLOT_BYTES;
 use crate::cache::DeliveryCache;
+use crate::delays::DelayRules;
 use crate::run::{ParkedRecord, SortedRun};
 use crate::slot::{DeadLetterCause, RecordSlot};
 use crate::state::{DeferredRange, QueueState};
@@ -48,6 +49,10 @@ pub(crate) struct DeliveryWindow {
     parkable_bytes: usize,
     /// The slots whose run is being written.
     parking: BTreeSet<u64>,
+    /// That run's [`SortedRun::outdated_until`].
+    parking_outdated_until: Option<i64>,
+    /// The rules by which the records were sorted into these sets.
+    rules: DelayRules,
     /// Records whose time has come, and which must be read again one by one. The ready ones do not wait for that.
     unread: BTreeSet<u64>,
     /// The delayed and ready records that have come from runs.
@@ -62,20 +67,25 @@ pub(crate) struct DeliveryWindow {
     stored_next: u64,
     /// Whether something waits for the next write. Slots of records that were only read do not.
     pub wants_write: bool,
+    /// Since when `next` has passed offsets without records for workers, such as aborted ones, and that is not written.
+    pub passed_at: Option<Instant>,
     /// Whether a later leader has stored the state. This node's log may then be the shorter one.
     pub has_newer_leader: bool,
     pub counts: DeliveryCounts,
     /// What the operator has not been told yet.
     pub unreported: ExpiredRecords,
+    /// The end of the offsets that have expired before they were read.
+    pub expired_unread_end: u64,
 }
 
 impl DeliveryWindow {
-    pub fn new(cx: QueueContext, state: QueueState) -> Self {
+    pub fn new(cx: QueueContext, state: QueueState, settings: &ShareSettings) -> Self {
         let key_order =
             state.slots().iter().filter_map(|(offset, slot)| Some((slot.key?, *offset))).collect();
         let deferred = state.deferred().iter().map(|(first, range)| (range.earliest_ms, *first)).collect();
         let offsets = Vec::from_iter(state.slots().keys().copied());
-        let mut window = Self { stored_next: state.next, state, key_order, deferred, ..Self::default() };
+        let (stored_next, rules) = (state.next, DelayRules::of(settings));
+        let mut window = Self { stored_next, state, key_order, deferred, rules, ..Self::default() };
         offsets.into_iter().for_each(|offset| window.place(cx, offset));
         window
     }
@@ -121,8 +131,21 @@ impl DeliveryWindow {
             .iter()
             .filter(|offset| self.state.slots()[offset].dead_letter_cause.is_some())
             .count();
-        let delayed = (self.not_due() + self.parking.len() - dying) as u64 + deferred;
-        (delayed + self.state.parked(false), (self.dying.len() + dying) as u64 + self.state.parked(true))
+        let delayed =
+            (self.not_due() + self.parking.len() - dying) as u64 + deferred * u64::from(self.rules.is_timed);
+        let is_freed = |run: &&SortedRun| !self.rules.is_timed && run.outdated_until() == Some(i64::MAX);
+        let freed: u64 = self.state.runs().values().filter(is_freed).map(|run| run.count).sum();
+        (
+            delayed + self.state.parked(false) - freed,
+            (self.dying.len() + dying) as u64 + self.state.parked(true),
+        )
+    }
+
+    /// Whether a record that was read could be delivered, if the logs and the memory allowed.
+    pub fn has_due(&self, cx: QueueContext) -> bool {
+        self.ready_soon() + self.unread.len() > 0
+            || self.next_deferred().is_some_and(|(due_ms, _)| due_ms <= cx.wall_ms)
+            || self.state.runs().values().any(|run| !run.awaits_dead_letters && run.due_ms <= cx.wall_ms)
     }
 
     /// Returns how many records make a new run.
@@ -153,16 +176,21 @@ impl DeliveryWindow {
     }
 
     /// Replaces the slots by their stored run, unless the log has lost one of them meanwhile.
-    pub fn end_parking(&mut self, cx: QueueContext, run: SortedRun) {
-        let offsets = std::mem::take(&mut self.parking);
-        if offsets.len() as u64 != run.count {
-            return offsets.into_iter().for_each(|offset| self.place(cx, offset));
+    pub fn end_parking(&mut self, cx: QueueContext, mut run: SortedRun) {
+        if self.parking.len() as u64 != run.count {
+            return self.cancel_parking(cx);
         }
-        for offset in offsets {
+        self.parking_outdated_until.take().into_iter().for_each(|until_ms| run.outdate(until_ms));
+        for offset in std::mem::take(&mut self.parking) {
             self.state.put(offset, None);
             self.cache.remove_copy(offset);
         }
         self.state.put_run(run.oldest.offset, Some(run));
+    }
+
+    pub fn cancel_parking(&mut self, cx: QueueContext) {
+        self.parking_outdated_until = None;
+        std::mem::take(&mut self.parking).into_iter().for_each(|offset| self.place(cx, offset));
     }
 
     /// Gives a record of a run its slot again, unless an operator has put it back meanwhile.
@@ -216,7 +244,11 @@ impl DeliveryWindow {
         }
     }
 
-    fn sort(&mut self, cx: QueueContext, offset: u64, slot: RecordSlot) {
+    fn sort(&mut self, cx: QueueContext, offset: u64, mut slot: RecordSlot) {
+        let due_ms = if slot.due_ms > cx.wall_ms { self.rules.due_ms(cx.wall_ms, slot) } else { slot.due_ms };
+        if std::mem::replace(&mut slot.due_ms, due_ms) != due_ms {
+            self.state.put(offset, Some(slot));
+        }
         match slot {
             RecordSlot { dead_letter_cause: Some(_), .. } => self.dying.insert(offset),
             RecordSlot { key: Some(key), .. } if self.first_of(key) != Some(offset) => {
@@ -225,6 +257,7 @@ impl DeliveryWindow {
             RecordSlot { due_ms, key: None, .. } if due_ms > cx.wall_ms + cx.limits.due_soon_ms => {
                 let size = self.cache.size(offset).filter(|size| *size <= cx.limits.copy_bytes());
                 self.parkable_bytes = (7 * self.parkable_bytes + size.unwrap_or(0)).div_ceil(8);
+                self.recalled.remove(&offset);
                 self.parkable.insert((due_ms, offset))
             }
             RecordSlot { due_ms, .. } if due_ms > cx.wall_ms => self.not_due.insert((due_ms, offset)),
@@ -238,7 +271,7 @@ impl DeliveryWindow {
 
     pub fn on_write(&mut self) {
         self.writing.append(&mut self.unwritten);
-        (self.wants_write, self.writing_next) = (false, self.state.next);
+        (self.wants_write, self.passed_at, self.writing_next) = (false, None, self.state.next);
     }
 
     pub fn on_stored(&mut self, cx: QueueContext) {
@@ -253,6 +286,59 @@ impl DeliveryWindow {
                     }
                 }
             }
+        }
+    }
+
+    /// Sorts the records again if the clock has gone back, or the rules have changed.
+    pub fn follow_clock(&mut self, cx: QueueContext, settings: &ShareSettings) {
+        let old = std::mem::replace(&mut self.rules, DelayRules::of(settings));
+        let before_ms = std::mem::replace(&mut self.state.wall_ms, cx.wall_ms);
+        if !self.rules.is_timed && !self.state.runs().is_empty() {
+            // No leader may have seen the change.
+            self.outdate_runs(self.rules.last_retry_ms(cx.wall_ms), i64::MAX);
+        }
+        if old == self.rules && before_ms <= cx.wall_ms {
+            return;
+        }
+        if let Some(until_ms) = self.rules.outdated_until(cx.wall_ms, (old, before_ms)) {
+            self.outdate_runs(i64::MIN, until_ms);
+            if !self.parking.is_empty() {
+                self.parking_outdated_until = self.parking_outdated_until.max(Some(until_ms));
+            }
+        }
+        let delayed = [&mut self.not_due, &mut self.parkable].map(std::mem::take);
+        let mut offsets = Vec::from_iter(delayed.into_iter().flatten().map(|(_, offset)| offset));
+        for set in [&mut self.ready, &mut self.unread] {
+            let (early, due) = set.iter().partition(|offset| self.state.slots()[offset].due_ms > cx.wall_ms);
+            *set = due;
+            offsets.extend(early);
+        }
+        offsets.into_iter().for_each(|offset| self.place(cx, offset));
+    }
+
+    /// Has the runs that begin after `after_ms` read again, up to `until_ms`.
+    fn outdate_runs(&mut self, after_ms: i64, until_ms: i64) {
+        let late = self.state.runs().iter().filter(|(_, run)| run.due_ms > after_ms);
+        for (id, mut run) in Vec::from_iter(late.map(|(id, run)| (*id, run.clone()))) {
+            run.outdate(until_ms);
+            self.state.put_run(id, Some(run));
+            self.wants_write = true;
+        }
+    }
+
+    /// Lets the first ready record wait for a time that was not looked at when it was read.
+    pub fn postpone(&mut self, cx: QueueContext, due_ms: i64) {
+        let offset = self.ready.pop_first().expect("the caller has seen it");
+        let slot = RecordSlot { due_ms, ..self.state.slots()[&offset] };
+        self.state.put(offset, Some(slot));
+        self.sort(cx, offset, slot);
+    }
+
+    /// Moves on to `offset`, before which there are no more records for workers.
+    pub fn pass_to(&mut self, cx: QueueContext, offset: u64) {
+        if offset > self.state.next {
+            self.state.next = offset;
+            self.passed_at.get_or_insert(cx.now);
         }
     }
 
@@ -398,8 +484,10 @@ impl DeliveryWindow {
             self.count_expired(expired);
         }
         let next = self.state.next;
-        self.count_expired(ExpiredRecords::among(start.saturating_sub(next), next..start));
-        self.state.next = next.max(start);
+        if next < start {
+            self.count_expired(ExpiredRecords::among(start - next, next..start));
+            (self.state.next, self.expired_unread_end) = (start, start);
+        }
     }
 
     /// Forgets all about the offsets from `end` on, and reads them again.
@@ -438,8 +526,8 @@ impl DeliveryWindow {
             .or((slot.attempts >= settings.deliveries_max).then_some(DeadLetterCause::Exhausted));
         self.counts.exhausted += u64::from(slot.dead_letter_cause == Some(DeadLetterCause::Exhausted));
         if slot.dead_letter_cause.is_none() {
-            let wait_ms = if backs_off { backoff_ms(settings, slot.attempts) } else { 0 };
-            slot.due_ms = if wait_ms > 0 { cx.wall_ms.saturating_add_unsigned(wait_ms) } else { 0 };
+            slot.due_ms =
+                if backs_off { DelayRules::of(settings).retry_ms(cx.wall_ms, slot.attempts) } else { 0 };
             return self.change(offset, slot);
         }
         if spec.letters_to.is_none() {
@@ -513,8 +601,4 @@ impl DeliveryWindow {
         }
         self.held.values().map(|lock| lock.until).min()
     }
-}
-
-fn backoff_ms(settings: &ShareSettings, attempts: u16) -> u64 {
-    (settings.backoff_ms << attempts.saturating_sub(1).min(32)).min(settings.backoff_ms_max)
 }

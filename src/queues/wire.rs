@@ -17,6 +17,9 @@ pub use self::{
 /// No record batch begins like this, since its offset would be negative.
 const MAGIC: [u8; 2] = [0xff, b'Q'];
 
+/// How the problem of a queue that stalls begins.
+pub(crate) const STALLED: &str = "it delivers nothing";
+
 /// A call about one group in one partition.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct QueueCall<'a> {
@@ -130,6 +133,37 @@ pub enum QueueReply {
     Status(Box<QueueStatus>),
     /// So many records are back. The log no longer has the others.
     Revived(u32),
+    /// Answers [`QueueRequest::Describe`] in place of [`Self::Again`] if a fault keeps the leader from serving the queue.
+    Unserved(String),
+}
+
+/// Why a queue delivers nothing, although records are due and a worker waits.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum StallCause {
+    /// The ledger cannot be written or read.
+    Ledger,
+    /// The topic cannot be read.
+    Topic,
+    /// Workers hold all the locks that they may have.
+    Locks,
+    /// The queue has used up its part of the core's memory.
+    Memory,
+    /// None of these.
+    Unknown,
+}
+
+impl StallCause {
+    /// Returns its label in metrics.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Ledger => "ledger",
+            Self::Topic => "topic",
+            Self::Locks => "locks",
+            Self::Memory => "memory",
+            Self::Unknown => "unknown",
+        }
+    }
 }
 
 /// One group in one partition, for operators.
@@ -158,6 +192,9 @@ pub struct QueueStatus {
     /// Since the group's origin. It follows the encoded reply, where older releases do not look.
     #[serde(skip)]
     pub expired: ExpiredRecords,
+    /// Set if the queue stalls; `problem` has the words. It follows `expired`.
+    #[serde(skip)]
+    pub stall: Option<StallCause>,
 }
 
 /// Records that retention or DeleteRecords has removed before they were finished. Unread offsets count as records.
@@ -199,6 +236,19 @@ impl fmt::Display for ExpiredRecords {
 }
 
 impl QueueStatus {
+    /// The `start` of a queue that is not served. Kafka's clients read it as -1.
+    const UNKNOWN_START: u64 = u64::MAX;
+
+    /// Whether the queue stalls. This also works without [`Self::stall`], which the page does not get from other nodes.
+    pub fn is_stalled(&self) -> bool {
+        self.problem.as_ref().is_some_and(|words| words.starts_with(STALLED))
+    }
+
+    /// Whether it has figures, and not only a problem.
+    pub fn is_served(&self) -> bool {
+        self.start != Self::UNKNOWN_START
+    }
+
     /// Returns the records that wait for a worker, or for an earlier record of their key.
     pub fn waiting(&self) -> u64 {
         self.lag.saturating_sub(self.in_flight + self.delayed + self.dying)
@@ -245,6 +295,20 @@ impl<'a> QueueCall<'a> {
 }
 
 impl QueueReply {
+    /// Returns what a reply to [`QueueRequest::Describe`] tells an operator.
+    pub fn into_status(self) -> Option<QueueStatus> {
+        match self {
+            Self::Status(status) => Some(*status),
+            Self::Unserved(why) => Some(QueueStatus {
+                start: QueueStatus::UNKNOWN_START,
+                problem: Some(format!("{STALLED}, because its leader cannot open it: {why}")),
+                stall: Some(StallCause::Ledger),
+                ..QueueStatus::default()
+            }),
+            _ => None,
+        }
+    }
+
     /// Encodes a reply without records.
     pub fn encode(&self) -> Bytes {
         self.encode_after(Vec::new())
@@ -255,7 +319,8 @@ impl QueueReply {
         let at = records.len() as u32;
         let mut bytes = postcard::to_extend(self, records).expect("a vector takes everything");
         if let Self::Status(status) = self {
-            bytes = postcard::to_extend(&status.expired, bytes).expect("a vector takes everything");
+            bytes = postcard::to_extend(&(status.expired, status.stall), bytes)
+                .expect("a vector takes everything");
         }
         bytes.extend(at.to_le_bytes());
         bytes.into()
@@ -268,7 +333,8 @@ impl QueueReply {
             let at = u32::from_le_bytes(*at) as usize;
             let (mut reply, behind) = postcard::take_from_bytes(rest.get(at..)?).ok()?;
             if let Self::Status(status) = &mut reply {
-                status.expired = postcard::from_bytes(behind).unwrap_or_default();
+                let (expired, behind) = postcard::take_from_bytes(behind).unwrap_or_default();
+                (status.expired, status.stall) = (expired, postcard::from_bytes(behind).unwrap_or_default());
             }
             Some((reply, bytes.slice(..at)))
         };

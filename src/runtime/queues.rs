@@ -23,6 +23,9 @@ pub(crate) struct QueueSummary {
     /// The page does not get this from other nodes, and shows it among the problems.
     #[serde(skip)]
     pub expired_records: u64,
+    /// The number of partitions that stall.
+    pub stalled: usize,
+    /// Those of partitions that stall come first.
     pub problems: Vec<String>,
 }
 
@@ -30,8 +33,13 @@ impl QueueSummary {
     pub fn add(&mut self, topic: &str, index: u32, status: Option<&QueueStatus>, now_ms: i64) {
         let problem = status
             .map_or(Some("its leader does not answer, or does not serve it yet"), |of| of.problem.as_deref());
-        let problem = problem.filter(|_| self.problems.len() < PROBLEMS_MAX);
-        self.problems.extend(problem.map(|problem| format!("{topic}:{index}: {problem}")));
+        if let Some(problem) = problem {
+            let is_stalled = status.is_some_and(QueueStatus::is_stalled);
+            let at = if is_stalled { self.stalled } else { self.problems.len() };
+            self.problems.insert(at.min(self.problems.len()), format!("{topic}:{index}: {problem}"));
+            self.problems.truncate(PROBLEMS_MAX);
+            self.stalled += usize::from(is_stalled);
+        }
         let Some(of) = status else { return };
         self.oldest_age_ms =
             self.oldest_age_ms.max(of.oldest_ms.filter(|ms| *ms >= 0).map(|ms| (now_ms - ms).max(0)));
@@ -58,7 +66,12 @@ impl QueueSummary {
     pub fn row(topic: &str, index: u32, status: Option<&QueueStatus>, now_ms: i64) -> Value {
         let mut own = Self::default();
         own.add(topic, index, status, now_ms);
-        let mut row = if status.is_some() { json!(own) } else { json!({ "problems": own.problems }) };
+        let status = status.filter(|of| of.is_served());
+        let mut row = if status.is_some() {
+            json!(own)
+        } else {
+            json!({ "stalled": own.stalled, "problems": own.problems })
+        };
         (row["topic"], row["partition"], row["start_offset"]) =
             (json!(topic), json!(index), json!(status.map(|of| of.start)));
         let tried = status.and_then(|of| of.most_tried);

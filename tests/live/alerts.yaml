@@ -34,6 +34,7 @@ tests:
       - { series: 'highwater_follower_ack_seconds_bucket{job="c",instance="n",le="0.001"}', values: 0+9x10 90x60 }
       - { series: 'highwater_follower_ack_seconds_bucket{job="c",instance="n",le="+Inf"}', values: 0+9x70 }
       - { series: 'highwater_group_lag_records{job="c",instance="n"}', values: 0x10 20000+1000x60 }
+      - { series: 'highwater_queue_stalled_partitions{job="c",instance="n",reason="ledger"}', values: _x11 1x59 }
       - { series: 'highwater_tls_certificate_expiry_seconds{job="c",instance="n"}', values: 9000000x10 86400x60 }
       - { series: 'highwater_tls_certificate_stale{job="c",instance="n"}', values: 0x10 1x60 }
     promql_expr_test:
@@ -64,8 +65,23 @@ tests:
           - { labels: '{alertname="HighwaterSlowFlush"}', value: 1 }
           - { labels: '{alertname="HighwaterSlowFollower"}', value: 1 }
           - { labels: '{alertname="HighwaterGroupFallingBehind"}', value: 1 }
+          - { labels: '{alertname="HighwaterQueueStalled"}', value: 1 }
           - { labels: '{alertname="HighwaterCertificateExpiring"}', value: 1 }
           - { labels: '{alertname="HighwaterCertificateNotReloaded"}', value: 1 }
+  # A queue's alert waits five minutes, even if the reason changes, and names the reason.
+  - interval: 1m
+    input_series:
+      - { series: 'highwater_queue_stalled_partitions{job="c",group="g",topic="t",reason="memory"}', values: 1x3 stale }
+      - { series: 'highwater_queue_stalled_partitions{job="c",group="g",topic="t",reason="ledger"}', values: _x4 2x6 }
+    alert_rule_test:
+      - { alertname: HighwaterQueueStalled, eval_time: 3m, exp_alerts: [] }
+      - alertname: HighwaterQueueStalled
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: c, group: g, topic: t, reason: ledger }
+            exp_annotations:
+              summary: "Group g gets none of its due records from t. Reason: ledger."
+              description: "`highwater group describe g` names the partitions, and what each waits for."
   # The balancer's new replicas raise no alert.
   - interval: 1m
     input_series:

@@ -162,6 +162,15 @@ groups:
         annotations:
           summary: "Group {{ $labels.group }} reads {{ $labels.topic }} more slowly than it is written."
           description: "`highwater group describe {{ $labels.group }}` shows the lag of each member."
+      - alert: HighwaterQueueStalled
+        # With `for`, each change of the reason would begin the five minutes anew.
+        expr: >-
+          max by (job, group, topic, reason) (highwater_queue_stalled_partitions) > 0
+          and on (job, group, topic) count_over_time((max by (job, group, topic) (highwater_queue_stalled_partitions))[5m:1m]) >= 5
+        labels: { severity: critical }
+        annotations:
+          summary: "Group {{ $labels.group }} gets none of its due records from {{ $labels.topic }}. Reason: {{ $labels.reason }}."
+          description: "`highwater group describe {{ $labels.group }}` names the partitions, and what each waits for."
       - alert: HighwaterCertificateExpiring
         expr: highwater_tls_certificate_expiry_seconds < 7 * 86400
         for: 10m

@@ -34,11 +34,7 @@ fn statuses(
     }
     for topic in group.topics {
         for reported in topic.partitions {
-            let status = if let QueueReply::Status(status) = QueueReply::decode(&reported.status).0 {
-                Some(*status)
-            } else {
-                None
-            };
+            let status = QueueReply::decode(&reported.status).0.into_status();
             all.insert((topic.topic_name.clone(), reported.partition_index), status);
         }
     }
@@ -100,7 +96,7 @@ pub(super) fn describe(
     for ((topic, index), status) in statuses(client, &group.group_id)? {
         whole.add(&topic, index.cast_unsigned(), status.as_ref(), now_ms);
         let mut row = QueueSummary::row(&topic, index.cast_unsigned(), status.as_ref(), now_ms);
-        row["expired"] = json!(status.as_ref().map(|status| status.expired.count));
+        row["expired"] = json!(status.as_ref().filter(|of| of.is_served()).map(|of| of.expired.count));
         let [partition, start, waiting, in_flight, delayed, retried, expired] =
             FIGURES.map(|(_, key)| or_dash(row[key].as_u64()));
         let oldest = or_dash(row["oldest_age_ms"].as_i64().map(|ms| format!("{} s", ms / 1000)));

@@ -170,7 +170,10 @@ impl ShareOffsetsQuery {
             self.open[part] = None;
         } else if cx.now >= header.arrived + RETRY_TIME_MAX {
             item.error_code = kafka.error_code(header, ErrorCode::LeaderNotAvailable);
-            item.error_message = Some("the partition or its ledger has no leader that answers".into());
+            item.status = if self.request.wants_status { reply.encode() } else { Default::default() };
+            let problem = reply.into_status().and_then(|status| status.problem);
+            item.error_message =
+                problem.or_else(|| Some("the partition or its ledger has no leader that answers".into()));
             self.open[part] = None;
         }
         self.asked -= 1;

@@ -1,6 +1,7 @@
 //! The rules of a queue that need exact times or exact answers. The cluster simulator has the faults.
 
 mod rig;
+mod troubles;
 mod waiting;
 
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! One queue set, whose operations succeed at once.
+//! One queue set, whose operations are answered at once.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,10 +6,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use highwater_metadata::group_config::{DELIVER_AT_HEADER, GroupConfig, ShareSettings};
 use highwater_metadata::queues::Origin;
-use highwater_shards::batch::{self, Attributes, BatchWriter};
-use highwater_shards::ids::{NodeId, Offset, PartitionId, Revision};
+use highwater_shards::batch::{self, Attributes, BatchProducer, BatchWriter};
+use highwater_shards::ids::{NodeId, Offset, PartitionId, ProducerEpoch, ProducerId, Revision, Sequence};
 use highwater_shards::mail::{Answer, Appended, Located, Op, PartitionError, ReadEnds, ReadError, ReadOut};
 use highwater_shards::time::Instant;
+use highwater_shards::transaction::Aborted;
 
 use crate::wire::{AcquiredRange, QueueCall, QueueReply, QueueRequest, QueueStatus, TakeLimits};
 use crate::{Output, Paging, QueueBudget, QueueLimits, QueueOpTarget, QueueSet, QueueSetContext, QueueSpec};
@@ -17,9 +18,22 @@ use crate::{Output, Paging, QueueBudget, QueueLimits, QueueOpTarget, QueueSet, Q
 /// That of a node with 256 MiB.
 pub const BUDGET_BYTES: usize = 5 << 20;
 
-/// Batches by the offset behind each, the start of the log, and how many reads it has had.
+const TRANSACTIONAL: u16 = 1 << 4;
+const CONTROL: u16 = 1 << 5;
+
+/// Batches by the offset behind each, the start of the log, how many reads it has had, and its aborted transactions.
 #[derive(Default)]
-pub struct Log(pub BTreeMap<u64, Bytes>, pub u64, pub usize);
+pub struct Log(pub BTreeMap<u64, Bytes>, pub u64, pub usize, Vec<Aborted>);
+
+/// What becomes of an operation.
+#[derive(Clone, Copy)]
+pub enum Fate {
+    Done,
+    Refused,
+    /// It takes effect, and its answer is a timeout.
+    Doubtful,
+    Unanswered,
+}
 
 impl Log {
     pub fn end(&self) -> u64 {
@@ -37,6 +51,18 @@ impl Log {
 
     pub fn bytes(&self) -> usize {
         self.0.range(self.1 + 1..).map(|(_, batch)| batch.len()).sum()
+    }
+
+    /// Appends so many records of a transaction, and its marker, which aborts it.
+    pub fn append_aborted(&mut self, count: u32) {
+        let (mut batch, id) = (BatchWriter::default(), ProducerId(1));
+        (0..count).for_each(|_| batch.push(0, None, None, &[]));
+        let producer = BatchProducer { id, epoch: ProducerEpoch(0), base_sequence: Sequence(0) };
+        let first = self.append(&batch.finish(Attributes(TRANSACTIONAL), Some(producer)));
+        self.3.push(Aborted { first, producer: id });
+        let mut marker = BatchWriter::default();
+        marker.push(0, Some(&[0; 4]), Some(&[0; 6]), &[]);
+        self.append(&marker.finish(Attributes(TRANSACTIONAL | CONTROL), Some(producer)));
     }
 
     pub fn append_value(&mut self, value: &[u8]) {
@@ -73,6 +99,10 @@ impl Log {
                     self.0.range(offset.0 + 1..).map(|(_, batch)| batch.clone()).take_while(fits).collect();
                 Answer::Read(Ok(ReadOut { records, high_watermark, log_start, ..ReadOut::default() }))
             }
+            Op::Committed(op) => match self.run(*op) {
+                Answer::Read(Ok(read)) => Answer::Read(Ok(ReadOut { aborted: self.3.clone(), ..read })),
+                other => other,
+            },
             Op::Locate { .. } => Answer::Located(Ok(Some(Located {
                 offset: log_start,
                 timestamp_ms: None,
@@ -98,6 +128,11 @@ pub struct Rig {
     pub limits: &'static QueueLimits,
     pub warnings: Vec<String>,
     pub queue_set: QueueSet<()>,
+    /// How far the wall clock is ahead.
+    pub skew_ms: i64,
+    pub fate: Box<dyn FnMut(QueueOpTarget, &Op) -> Fate>,
+    /// The group that calls go to.
+    pub group: &'static str,
     reply: Option<QueueReply>,
 }
 
@@ -126,6 +161,9 @@ impl Rig {
             queue_set: QueueSet::new(NodeId(0), "t".into(), 0),
             limits: &QueueLimits::SMALL,
             warnings: Vec::new(),
+            skew_ms: 0,
+            fate: Box::new(|_, _| Fate::Done),
+            group: "g",
             reply: None,
         };
         rig.elect(1);
@@ -136,12 +174,18 @@ impl Rig {
     pub fn elect(&mut self, leader_epoch: u32) {
         self.queue_set = QueueSet::new(NodeId(leader_epoch), "t".into(), 0).with_limits(self.limits);
         self.queue_set.set_budget(QueueBudget::alone(BUDGET_BYTES));
-        let groups = [("g".to_owned(), QueueSpec { leader_epoch, ..self.spec.clone() })];
-        self.queue_set.set_groups(self.context(), Revision(1), groups.into());
+        self.spec.leader_epoch = leader_epoch;
+        self.set_groups(&["g"]);
+    }
+
+    /// Gives these groups the present `spec`.
+    pub fn set_groups(&mut self, names: &[&str]) {
+        let groups = names.iter().map(|name| ((*name).to_owned(), self.spec.clone()));
+        self.queue_set.set_groups(self.context(), Revision(1), groups.collect());
     }
 
     pub fn wall_ms(&self) -> i64 {
-        1_800_000_000_000 + (self.now.as_nanos() / 1_000_000) as i64
+        1_800_000_000_000 + self.skew_ms + (self.now.as_nanos() / 1_000_000) as i64
     }
 
     fn context(&self) -> QueueSetContext {
@@ -174,14 +218,23 @@ impl Rig {
                 Output::EnablePaging => panic!("no test needs that"),
                 Output::Warn(_, words) => self.warnings.push(words),
                 Output::NewProducer(ticket) => self.queue_set.on_producer(cx, ticket, Ok(1)),
-                Output::Run(ticket, QueueOpTarget::Records, op) => {
-                    self.queue_set.on_answer(cx, ticket, self.records.run(op))
-                }
-                Output::Run(ticket, QueueOpTarget::Ledger, op) => {
-                    self.queue_set.on_answer(cx, ticket, self.ledger.run(op))
-                }
-                Output::Run(ticket, QueueOpTarget::Letters(_), op) => {
-                    self.queue_set.on_answer(cx, ticket, self.letters.run(op))
+                Output::Run(ticket, target, op) => {
+                    let log = match target {
+                        QueueOpTarget::Records => &mut self.records,
+                        QueueOpTarget::Ledger => &mut self.ledger,
+                        QueueOpTarget::Letters(_) => &mut self.letters,
+                    };
+                    let timeout = Answer::refusal(&op, PartitionError::TimedOut);
+                    let answer = match (self.fate)(target, &op) {
+                        Fate::Done => log.run(op),
+                        Fate::Refused => timeout,
+                        Fate::Doubtful => {
+                            log.run(op);
+                            timeout
+                        }
+                        Fate::Unanswered => continue,
+                    };
+                    self.queue_set.on_answer(cx, ticket, answer);
                 }
             }
         }
@@ -191,15 +244,22 @@ impl Rig {
         (0..time.as_millis()).for_each(|_| self.step());
     }
 
+    pub fn call(&mut self, worker: u64, verb: QueueRequest) -> QueueReply {
+        self.queue_set.on_call(self.context(), (), QueueCall::new(self.group, worker, verb));
+        loop {
+            match self.reply.take() {
+                Some(reply) => return reply,
+                None => self.step(),
+            }
+        }
+    }
+
     /// Makes a call, as often as it is answered with `Again`.
     pub fn ask(&mut self, worker: u64, verb: QueueRequest) -> QueueReply {
         loop {
-            self.queue_set.on_call(self.context(), (), QueueCall::new("g", worker, verb.clone()));
-            while self.reply.is_none() {
-                self.step();
-            }
-            if let Some(reply) = self.reply.take().filter(|reply| *reply != QueueReply::Again) {
-                return reply;
+            match self.call(worker, verb.clone()) {
+                QueueReply::Again => self.step(),
+                reply => return reply,
             }
         }
     }

@@ -3,10 +3,10 @@
 use super::*;
 use crate::Paging;
 
-const DAY_MS: i64 = 86_400_000;
+pub const DAY_MS: i64 = 86_400_000;
 
 /// Accepts so many records, and returns each offset with the time of its delivery.
-fn accept(rig: &mut Rig, count: usize) -> Vec<(u64, i64)> {
+pub fn accept(rig: &mut Rig, count: usize) -> Vec<(u64, i64)> {
     let mut all = Vec::new();
     while all.len() < count {
         let acquired = rig.take(1, 10.min(count - all.len()) as u32);
@@ -24,7 +24,7 @@ fn accept(rig: &mut Rig, count: usize) -> Vec<(u64, i64)> {
 }
 
 /// Produces records with scattered times within `span_ms`, waits until all are read, and returns their times.
-fn delay(rig: &mut Rig, count: i64, after_ms: i64, span_ms: i64) -> Vec<i64> {
+pub fn delay(rig: &mut Rig, count: i64, after_ms: i64, span_ms: i64) -> Vec<i64> {
     let times = Vec::from_iter((0..count).map(|at| rig.wall_ms() + after_ms + at * at * 7919 % span_ms));
     times.chunks(20).for_each(|some| rig.produce(some.iter().map(|ms| (None, Some(*ms)))));
     rig.produce([(None, None)]);
@@ -32,7 +32,7 @@ fn delay(rig: &mut Rig, count: i64, after_ms: i64, span_ms: i64) -> Vec<i64> {
     times
 }
 
-fn are_each_once(delivered: &[(u64, i64)], count: u64) -> bool {
+pub fn are_each_once(delivered: &[(u64, i64)], count: u64) -> bool {
     std::collections::BTreeSet::from_iter(delivered.iter().map(|(offset, _)| *offset))
         .into_iter()
         .eq(0..count)

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Exposition, Family, counter, gauge};
+use super::{Exposition, Family, MetricKind, counter, gauge};
 use crate::runtime::queues::{QueuePartitionStatus, QueueSummary};
 
 const QUEUES: [Family<QueueSummary>; 14] = [
@@ -44,6 +44,19 @@ pub(in crate::runtime) fn render(all: &[QueuePartitionStatus], now_ms: i64) -> S
         for ((group, topic), sum) in &sums {
             out.sample(&name, &[("group", group), ("topic", topic)], (family.value)(sum));
         }
+    }
+    let mut stalled = BTreeMap::<_, u64>::new();
+    for ((group, topic, _), status) in all {
+        status.stall.inspect(|cause| *stalled.entry((group, topic, cause.name())).or_default() += 1);
+    }
+    let name = "highwater_queue_stalled_partitions";
+    out.family(
+        name,
+        MetricKind::Gauge,
+        "Partitions that deliver nothing, although records are due and a worker waits.",
+    );
+    for ((group, topic, reason), count) in stalled {
+        out.sample(name, &[("group", group), ("topic", topic), ("reason", &reason)], count);
     }
     out.text
 }

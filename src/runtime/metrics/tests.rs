@@ -469,11 +469,12 @@ fn the_manual_lists_every_metric() {
     shard.stalls.held_answers.insert("backlog", latencies(&[100]).unwrap());
     shard.stalls.by_cause = vec![(highwater_shards::observation::StallCause::Work, 1)];
     shard.handoff_pauses = latencies(&[100]);
+    let unserved = highwater_queues::wire::QueueReply::Unserved(String::new());
     let text = render_now(&snapshot)
         + &disk((2, 1))
         + &set_aside(0)
         + &io_backend(&Default::default())
-        + &queues::render(&[Default::default()], 0);
+        + &queues::render(&[(Default::default(), unserved.into_status().unwrap())], 0);
     #[cfg(feature = "remote")]
     let text = text
         + &bucket::render(&crate::runtime::bucket::Status { full_in_seconds: Some(1), ..Default::default() });

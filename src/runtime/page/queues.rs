@@ -39,8 +39,8 @@ impl LocalQueryHandler {
                 let Answer::Called(Ok(reply)) = messages::run(gate, partition, call).await.ok()? else {
                     return None;
                 };
-                let QueueReply::Status(status) = QueueReply::decode(&reply).0 else { return None };
-                Some(((group.to_string(), topic.name.to_string(), partition.index.0), *status))
+                let status = QueueReply::decode(&reply).0.into_status()?;
+                Some(((group.to_string(), topic.name.to_string(), partition.index.0), status))
             });
             all.extend(join_all(statuses).await.into_iter().flatten());
         }

@@ -7,6 +7,7 @@ With --from, it checks instead that this binary and an older one with queues can
 import argparse
 import contextlib
 import json
+import math
 import pathlib
 import re
 import subprocess
@@ -100,12 +101,13 @@ def same(found, expected):
     assert found == expected, f"found {found}, expected {expected}"
 
 
-def take(worker, count, verdict=ACCEPT):
+def take(worker, count, verdict=ACCEPT, may_be_early=False):
     values = []
     while len(values) < count:
         for job in wait_for("jobs", lambda: worker.poll(0.1)):
             assert not job.error(), job.error()
-            assert int(dict(job.headers() or ()).get("highwater-deliver-at", 0)) <= time.time() * 1000, "a job is early"
+            due_ms = int(dict(job.headers() or ()).get("highwater-deliver-at", 0))
+            assert may_be_early or due_ms <= time.time() * 1000, "a job is early"
             worker.acknowledge(job, verdict)
             values.append(job.value())
         assert not any(worker.commit_sync().values())
@@ -253,6 +255,74 @@ def a_refused_redrive_does_nothing_and_an_allowed_one_logs_no_denial(broker):
     assert 'to "User:user0"' in broker.log() and 'to "User:ann"' not in broker.log(), broker.log()
 
 
+def switching_times_off_frees_the_jobs_and_switching_them_on_holds_all(broker):
+    broker.queue(TIMED)
+    in_microseconds = [(b"freed", time.time() * 1000)] * 10_000
+    broker.send([*in_microseconds, (b"now", 0)])
+    same(broker.work(1), [b"now"])
+    broker.run(f"group alter g --set {TIMED.replace('true', 'false')}")
+    with broker.worker() as worker:
+        same(len(take(worker, 10_000, may_be_early=True)), 10_000)
+    broker.send([(b"now", 0)] * 10 + [(b"tomorrow", time.time() + DAY_S)] * 100 + [(b"last", 0)])
+    broker.work(1, records=1)
+    broker.run(f"group alter g --set {TIMED}")
+    with broker.worker() as worker:
+        while b"last" not in take(worker, 1):
+            pass
+    same(broker.status()["delayed"], 100)
+
+
+def an_idle_ledger_shrinks_after_a_group_is_deleted(broker):
+    def ledger_bytes():
+        files = broker.home.glob("node-1/partitions/*/*.log")
+        with contextlib.suppress(FileNotFoundError):
+            return sum(file.stat().st_size for file in files if jobs_id not in file.parent.name.replace("-", ""))
+        return math.inf
+
+    broker.queue(TIMED, groups="gh")
+    broker.send([(b"small", time.time() + DAY_S)] * 10_000 + [(b"now", 0)])
+    broker.work(1)
+    (jobs_id,) = (topic["name"].split("_")[-1] for topic in broker.run("topic list") if "queues" in topic["name"])
+    broker.send([(b"x" * 2000, time.time() + DAY_S)] * 15_000 + [(b"now", 0)], batch=100)
+    with broker.worker(group="h") as worker:
+        take(worker, 2)
+    # Its files are written only when the journal is moved.
+    broker.restart(broker.binary)
+    assert ledger_bytes() > 25 << 20
+    broker.run("group delete h")
+    wait_for("the trim", lambda: ledger_bytes() < 12 << 20)
+    same(broker.status()["delayed"], 10_000)
+
+
+def aborted_jobs_do_not_expire(broker):
+    broker.queue("share.isolation.level=read_committed")
+    broker.reject([b"job"])
+    producer = Producer(broker.servers | {"transactional.id": "t"})
+    producer.init_transactions()
+    producer.begin_transaction()
+    for _ in range(500):
+        producer.produce("jobs", b"aborted")
+    producer.flush()
+    producer.abort_transaction()
+    wait_for("the group to pass them", lambda: broker.status()["start_offset"] == 502)
+    admin = AdminClient(broker.servers)
+    next(iter(admin.delete_records([TopicPartition("jobs", 0, 502)]).values())).result()
+    same((broker.status()["expired"], broker.status()["problems"]), (0, []))
+
+
+def a_topic_that_is_made_again_is_consumed_whole(broker):
+    broker.run("topic create jobs --partitions 1")
+    admin = AdminClient(broker.servers)
+    with broker.worker() as worker:
+        wait_for("the group", lambda: worker.poll(0.1) or broker.node.metric("queue_waiting_records"))
+        admin.delete_topics(["jobs"])["jobs"].result()
+        broker.run("topic create jobs --partitions 1")
+        broker.send((b"%d" % n, 0) for n in range(100))
+        wait_for("the new topic", lambda: broker.run("group describe g")[0]["partitions"])
+        same(broker.status()["start_offset"], 0)
+        same(len(take(worker, 100)), 100)
+
+
 def take_turns(broker, new):
     """The node runs the older release at first."""
     old, values = broker.binary, [b"%d" % n for n in range(20_000)]
@@ -285,6 +355,10 @@ CASES = (
     a_topics_acls_cover_its_ledger,
     a_refused_redrive_does_nothing_and_an_allowed_one_logs_no_denial,
     a_fetch_waits_for_its_minimum,
+    switching_times_off_frees_the_jobs_and_switching_them_on_holds_all,
+    an_idle_ledger_shrinks_after_a_group_is_deleted,
+    aborted_jobs_do_not_expire,
+    a_topic_that_is_made_again_is_consumed_whole,
 )
 
 

@@ -474,12 +474,18 @@ const queueColumns = of => [
   numeric('Oldest', row => of(row).oldest_age_ms, age),
 ];
 
+function queueState({ stalled, problems }) {
+  if (stalled) return badge('critical', 'stalled');
+  return problems.length ? badge('warning', plural(problems.length, 'problem')) : badge('good', 'served');
+}
+
 function queues(data) {
   return [
     heading('Queues', 'Share groups, whose workers take single records. Retried records were delivered before, and are not finished.'),
+    serviceProblems(data.queues.filter(({ whole }) => whole.stalled).map(({ name, whole }) => ({ problems: [`${name}, ${whole.problems[0]}`] }))),
     table(data.queues, [
       column('Group', ({ name }) => link(name, { view: 'queue', name }), '.long', queue => queue.name),
-      column('State', ({ whole }) => (whole.problems.length ? badge('warning', plural(whole.problems.length, 'problem')) : badge('good', 'served'))),
+      column('State', ({ whole }) => queueState(whole)),
       ...queueColumns(queue => queue.whole),
     ], { none: 'There are no queues. A share consumer makes one when it subscribes.' }),
   ];
