@@ -1,16 +1,20 @@
 //! A ledger as a replicated service, for `benches/beside.py aeron` and `tests/live/clients/services.py`.
 //!
 //! `ledger serve` takes the arguments of `highwater serve`, and runs a node with the service. The variables
-//! `LEDGER_PARTITIONS` and `LEDGER_DURABILITY` describe its topic.
+//! `LEDGER_PARTITIONS` and `LEDGER_DURABILITY` describe its topic. With `LEDGER_NOTES`, a folder, the node also runs the
+//! handles of `mayhem.py`.
 
 #![expect(clippy::disallowed_methods, reason = "a benchmark: it looks at the clock, and sleeps")]
 
+mod handles;
 mod linearizable;
 mod load;
 mod service;
 mod torture;
 
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::thread::JoinHandle;
 
 use anyhow::{Context as _, Result};
 use clap::Parser;
@@ -18,6 +22,7 @@ use highwater::cli::{Cli, Command as NodeCommand};
 use highwater::service::partition;
 use highwater::{Config, Engine, Remote, Serving, Topic};
 
+use self::handles::{HandleSource, HandleUser};
 use self::load::LedgerLoad;
 use self::service::{AccountCommand, AccountLedger, NAME};
 
@@ -42,6 +47,8 @@ enum LedgerCli {
     Ballast { servers: String, mib: u32 },
     /// Run clients until the end of the input, and check what they have seen
     Torture { servers: String },
+    /// Run the handles of `mayhem.py` as a `Remote`, with their notes in this folder
+    Handles { servers: String, folder: PathBuf },
 }
 
 fn with_ledger(config: Config) -> Result<Serving> {
@@ -60,13 +67,32 @@ fn serve() -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
-        let engine = Engine::launch(with_ledger(config)?)?;
+        let slot = format!("node-{}", config.cluster.node_id);
+        let mut engine = Arc::new(Engine::launch(with_ledger(config)?)?);
+        let source = HandleSource::Node(Arc::downgrade(&engine));
+        let users = match std::env::var_os("LEDGER_NOTES") {
+            Some(folder) => HandleUser::start(source, slot, folder.as_ref())?,
+            None => Vec::new(),
+        };
         tokio::select! {
             _ = terminate.recv() => {}
             () = engine.ended() => {}
         }
-        engine.shutdown().await.context("the node has ended")
+        // A thread holds the engine only while it asks for a handle.
+        let engine = loop {
+            match Arc::try_unwrap(engine) {
+                Ok(engine) => break engine,
+                Err(shared) => engine = shared,
+            }
+        };
+        engine.shutdown().await.context("the node has ended")?;
+        // This hangs unless the stop has ended every wait.
+        join_all(users)
     })
+}
+
+fn join_all(threads: Vec<JoinHandle<()>>) -> Result<()> {
+    threads.into_iter().try_for_each(|thread| thread.join().ok().context("a user of handles has panicked"))
 }
 
 fn main() -> Result<()> {
@@ -93,5 +119,9 @@ fn main() -> Result<()> {
             })
         }
         LedgerCli::Torture { servers } => torture::run(&servers),
+        LedgerCli::Handles { servers, folder } => {
+            let source = HandleSource::Remote(Remote::connect(&servers)?);
+            join_all(HandleUser::start(source, "remote".into(), &folder)?)
+        }
     }
 }

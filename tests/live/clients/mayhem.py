@@ -5,7 +5,8 @@ tests/live/clients/mayhem.py BINARY [--seconds N] [--commit isr|quorum] [--io ur
 Idempotent producers write plain, compacted, short-lived and tiered topics. A group copies one of them to five such topics in
 transactions, and aborts some. Other groups read along, share groups work as in `queues.py`, and a service is called as in
 `services.py`. The nodes run the example `ledger`, on both back ends, and topics change between both commit rules. Two topics have
-the default settings, and two are written with weaker promises, which `mayhem_weak.py` checks.
+the default settings, and two are written with weaker promises, which `mayhem_weak.py` checks. Each node and a `Remote` also use
+Highwater's own handles, which `mayhem_handles.py` checks.
 
 Meanwhile replicas move, by command and by the balancer, links are cut (as root), nodes are paused,
 stopped, killed, and kept away for longer than retention and tombstones last, and the logs of one node at a time are damaged.
@@ -18,6 +19,7 @@ chooses the faults; their timing differs from run to run.
 
 import argparse
 import collections
+import concurrent.futures
 import itertools
 import os
 import pathlib
@@ -35,6 +37,7 @@ from mayhem_checks import check_replica, describe_standstill
 from mayhem_clients import (
     BRIEF,
     INTERNAL,
+    PLAIN,
     PROCESSORS,
     TABLE,
     TOPICS,
@@ -45,6 +48,7 @@ from mayhem_clients import (
     tell,
 )
 from mayhem_faults import Faults, is_moving
+from mayhem_handles import HandleUsers, notes_folder
 from mayhem_weak import WeakWriter
 from network import Network
 
@@ -62,6 +66,7 @@ LOADS |= {"seldom": (3, 6), "bulk": (100, 25)}
 # Not to hold up each round, these need not get on in every one.
 SLOW = ("writer-seldom", "writer-bulk")
 RULES = ("isr", "quorum")
+READS_AT_ONCE = 6
 
 
 def ledger_beside(binary: str) -> str:
@@ -72,7 +77,8 @@ def ledger_beside(binary: str) -> str:
 
 def found(binary: str, home: pathlib.Path, count: int, network: Network | None = None) -> Fleet:
     """Starts nodes with the service. Their bucket is a folder, which they reach from any network namespace."""
-    os.environ["LEDGER_PARTITIONS"] = "2"
+    notes_folder(home).mkdir()
+    os.environ |= {"LEDGER_PARTITIONS": "2", "LEDGER_NOTES": str(notes_folder(home))}
     settings = SETTINGS | {"storage.remote.url": (home / "bucket").resolve().as_uri()}
     return Fleet(binary, home / "cluster", count, settings, network, program=ledger_beside(binary))
 
@@ -91,13 +97,14 @@ class Mayhem:
         self.weak = [WeakWriter(fleet, topic) for topic in WeakWriter.TOPICS]
         self.clients = [*self.writers.values(), *self.weak, *self.processors, *self.readers]
         self.queues, self.service = Torture(fleet, seed, self.writers), LedgerClients(fleet, ledger_beside(fleet.binary))
+        self.handles = HandleUsers(fleet, ledger_beside(fleet.binary))
 
     def rule(self) -> dict[str, str]:
         return {"highwater.commit": self.random.choice(self.rules)}
 
     def commit_rules(self, n: int) -> None:
         """A node dies just after topics have changed their rule."""
-        for topic in self.random.sample([*(topic for topic in TOPICS if TOPICS[topic] is not DEFAULTS), "ledger"], 5):
+        for topic in self.random.sample([*(topic for topic in TOPICS if TOPICS[topic] is not DEFAULTS), "ledger", *HandleUsers.TOPICS], 5):
             self.fleet.alter(topic, "highwater.commit", self.random.choice(self.rules))
         self.faults.kill(n)
 
@@ -119,8 +126,11 @@ class Mayhem:
             self.fleet.create(topic, [self.random.sample([1, 2, 3], 3) for _ in partitions_of(topic)], config | rule)
         for topic, (config, _) in WeakWriter.TOPICS.items():
             self.fleet.create(topic, [self.random.sample([1, 2, 3], 3) for _ in partitions_of(topic)], config)
+        for topic, count in HandleUsers.TOPICS.items():
+            self.fleet.create(topic, [self.random.sample([1, 2, 3], 3) for _ in range(count)], PLAIN | self.rule())
         for client in self.clients:
             client.thread.start()
+        self.handles.start()
         self.service.start()
         self.queues.start()
         self.await_progress()
@@ -147,9 +157,11 @@ class Mayhem:
 
     def await_progress(self):
         before = {client: client.progress for client in self.clients if client.name not in SLOW}
+        handles_before = self.handles.progress()
         self.await_clients("all clients to get on", lambda: [c for c, progress in before.items() if c.progress <= progress])
         self.service.await_progress()
         self.queues.await_progress()
+        self.handles.await_progress(handles_before)
         self.await_uploads()
 
     def await_uploads(self) -> None:
@@ -206,6 +218,7 @@ class Mayhem:
             if config in (BRIEF, TABLE):
                 self.fleet.alter(topic, "retention.ms" if config is BRIEF else "delete.retention.ms", 86_400_000)
         self.await_progress()
+        self.handles.tell("drain")
         self.end_clients([*self.writers.values(), *self.weak])
         count, partitions = self.writers["plain"].sent, partitions_of("plain")
         is_behind = lambda reader: any(len(offsets) < count for offsets in reader.offsets.values())
@@ -215,18 +228,24 @@ class Mayhem:
             reader.name: (reader.topic, list(reader.committed.values())) for reader in self.readers
         }
 
-    def check_node(self, n, places, groups):
+    def check_place(self, n, topic, partition):
         for writer in self.weak:
-            for topic, partition in places:
-                if topic == writer.topic:
-                    writer.check_replica(n, partition)
-        for topic, partition in (place for place in places if place[0] in TOPICS):
+            if topic == writer.topic:
+                writer.check_replica(n, partition)
+        if topic in HandleUsers.TOPICS:
+            self.handles.check_replica(n, topic, partition)
+        if topic in TOPICS:
             count = self.writers.get(topic, self.writers["plain"]).sent
             offsets = check_replica(self.fleet, n, topic, partition, count, self.may_commit)
             for reader in self.readers:
                 is_same = reader.topic != topic or list(offsets.values()) == reader.offsets[partition]
                 assert is_same, f"{topic}:{partition} on node {n} has other offsets than {reader.name} got"
-            self.faults.counts["replicas read"] += 1
+
+    def check_node(self, n, places, groups):
+        # A read mostly waits: for its connections, and for the bucket.
+        with concurrent.futures.ThreadPoolExecutor(READS_AT_ONCE) as pool:
+            list(pool.map(lambda place: self.check_place(n, *place), places))
+        self.faults.counts["replicas read"] += sum(topic in TOPICS for topic, _ in places)
         for group, (topic, least) in groups.items():
             found = self.fleet.committed(group, topic, partitions_of(topic))
             # A reader's last commit may have succeeded without its knowledge.
@@ -239,6 +258,7 @@ class Mayhem:
         tell("the load ends")
         groups = self.drain()
         tell(self.service.check())
+        tell(self.handles.check())
         tell(self.queues.check())
         self.queues.close()
         self.fleet.until("all records to be uploaded", lambda: not any(self.fleet.metric(n, "bucket_backlog_bytes") for n in self.fleet.nodes))
@@ -257,6 +277,7 @@ class Mayhem:
     def close(self) -> None:
         self.queues.close()
         self.service.close()
+        self.handles.close()
         self.fleet.close()
 
     def figures(self):
