@@ -11,8 +11,8 @@
 #   survived: WORLD.           the world finds nothing, because another safeguard holds
 #   world with PATCH: WORLD.   the world finds it when the bug of the other patch is on too
 #
-# The log, the Raft group, `aimed` and `survivors` get 1,000 seeds, transactions and forgetting get 500, balancing gets 200, and every
-# other world gets 2,000. `survivors` is `aimed` with --allow-loss.
+# The log, the Raft group, `aimed` and `survivors` get 1,000 seeds, transactions, forgetting and handles get 500, balancing gets
+# 200, and every other world gets 2,000. `survivors` is `aimed` with --allow-loss.
 #
 # The world `rules` is for bugs that random runs seldom reach: the directed tests of a cluster of shards have to find them.
 # The world `users` has the clusters with weak settings, files that differ and nodes that never return.
@@ -77,6 +77,7 @@ simulate() {
         quorum) node=cluster first=68719476736 ;;
         aimed) node=cluster first=274877906944 count=1000 ;;
         balancing) node=cluster first=17592186044416 count=200 ;;
+        handles) node=cluster first=70368744177664 count=500 ;;
         users) node=cluster first=35184372088832 ;;
         survivors) node=cluster first=274877906944 count=1000 loss=--allow-loss ;;
         services | queues | bucket) node=cluster first=549755813888 with=$1 ;;

@@ -5,7 +5,8 @@ use std::time::Duration;
 use highwater_shards::mail::Durability;
 use highwater_sim::cluster::balancing::BALANCING_SEEDS;
 use highwater_sim::cluster::config::{
-    self, AIMED_FROM, DAMAGE_FROM, FORGETTING_FROM, GROUPS_FROM, QUORUM_FROM, SWARM_FROM, TRANSACTIONS_FROM,
+    self, AIMED_FROM, DAMAGE_FROM, FORGETTING_FROM, GROUPS_FROM, HANDLES_FROM, QUORUM_FROM, SWARM_FROM,
+    TRANSACTIONS_FROM,
 };
 use highwater_sim::cluster::users::USER_SEEDS;
 use highwater_sim::cluster::{self, ClusterBuilder};
@@ -17,7 +18,8 @@ use crate::{check_paths, share_of};
 
 #[test]
 fn a_seed_of_a_cluster_is_one_run() {
-    for seed in [0, SWARM_FROM, USER_SEEDS.start].into_iter().flat_map(|first| first..first + 3) {
+    for seed in [0, SWARM_FROM, USER_SEEDS.start, HANDLES_FROM].into_iter().flat_map(|first| first..first + 3)
+    {
         let (first, second) = (cluster::run(seed, false), cluster::run(seed, false));
         assert_eq!((first.hash, first.counts), (second.hash, second.counts), "seed {seed}");
         assert_ne!(first.hash, cluster::run(seed + 6, false).hash);
@@ -179,6 +181,7 @@ fn clusters_keep_every_invariant_and_every_path_is_reached() {
     let swarm = SWARM_FROM..SWARM_FROM + share_of(30);
     let balancing = BALANCING_SEEDS.start..BALANCING_SEEDS.start + share_of(6);
     let of_users = USER_SEEDS.start..USER_SEEDS.start + share_of(60);
+    let with_handles = HANDLES_FROM..HANDLES_FROM + share_of(30);
     for seed in [
         without_groups,
         with_groups,
@@ -190,6 +193,7 @@ fn clusters_keep_every_invariant_and_every_path_is_reached() {
         swarm,
         balancing,
         of_users,
+        with_handles,
     ]
     .into_iter()
     .flatten()

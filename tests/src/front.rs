@@ -3,6 +3,8 @@
 //!
 //! A session answers requests in order. A read that finds too few bytes waits for new records or for its timeout.
 //! The read is then retried once.
+//!
+//! In a run with handles, the same shards also have the real Kafka front. A connection's listener selects the protocol.
 
 use std::collections::VecDeque;
 use std::mem::discriminant;
@@ -11,12 +13,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use highwater::kafka::{self, Kafka};
 use highwater::metadata::request::{self, Request};
-use highwater_shards::front::{CloseReason, Cx, Front};
+use highwater_shards::front::{Act, CloseReason, Cx, Front};
 use highwater_shards::ids::{
-    Offset, PartitionId, PartitionIndex, ProducerEpoch, ProducerId, Revision, ShardId, TopicId,
+    ConnId, Offset, PartitionId, PartitionIndex, ProducerEpoch, ProducerId, Revision, ShardId, TopicId,
 };
 use highwater_shards::mail::{Acks, Answer, Locate, Op, PartitionError, Token};
+use highwater_shards::time::Instant;
 
 use crate::wire::{
     ReadCall, ScriptedMetadata, WireAnswer, WireCall, WireProtocol, WireReadAnswer, WireResponse,
@@ -26,8 +30,23 @@ use crate::wire::{
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SimWire;
 
-#[derive(Clone, Copy, Debug, Default)]
-pub struct SimFront;
+#[derive(Debug, Default)]
+pub struct SimFront {
+    pub kafka: Option<Box<Kafka>>,
+}
+
+/// The listener of Kafka clients. Those on other nodes arrive at [`ConnId::NODES`].
+pub const KAFKA_LISTENER: u8 = 1;
+
+pub fn is_kafka(conn: ConnId) -> bool {
+    matches!(conn.listener(), KAFKA_LISTENER | ConnId::NODES)
+}
+
+#[derive(Debug)]
+pub enum AnySession {
+    Sim(SimSession),
+    Kafka(Box<kafka::Session>),
+}
 
 /// The server-side state of one client connection: the requests still in progress, oldest first.
 #[derive(Debug, Default)]
@@ -78,7 +97,7 @@ impl WireProtocol for SimWire {
     type Front = SimFront;
 
     fn front(&self) -> SimFront {
-        SimFront
+        SimFront::default()
     }
 
     fn view(&self, metadata: &Arc<ScriptedMetadata>) -> Arc<ScriptedMetadata> {
@@ -157,28 +176,107 @@ impl WireProtocol for SimWire {
     }
 }
 
+/// Runs a callback of the Kafka front, and passes on what it asks for.
+fn with_kafka<T>(
+    kafka: &mut Option<Box<Kafka>>,
+    cx: &mut Cx<'_, SimFront>,
+    call: impl FnOnce(&mut Kafka, &mut Cx<'_, Kafka>) -> T,
+) -> T {
+    let kafka = kafka.as_mut().expect("only a run with handles has Kafka connections");
+    let (&mut Cx { now, shard, conn, view, .. }, mut acts) = (&mut *cx, Vec::new());
+    let result = call(kafka, &mut Cx { now, shard, conn, view: &view.image, acts: &mut acts });
+    cx.acts.extend(acts.into_iter().map(Act::into_act_of));
+    result
+}
+
+/// Passes an event to the protocol of its session.
+macro_rules! dispatch {
+    ($front:ident, $cx:ident, $session:ident, $event:ident($($argument:ident),*)) => {
+        match $session {
+            AnySession::Sim(session) => session.$event($cx, $($argument),*),
+            AnySession::Kafka(session) => {
+                with_kafka(&mut $front.kafka, $cx, |kafka, cx| kafka.$event(cx, session, $($argument),*))
+            }
+        }
+    };
+}
+
 impl Front for SimFront {
-    type Session = SimSession;
+    type Session = AnySession;
     type View = Arc<ScriptedMetadata>;
     type Request = Request;
     type Reply = request::Reply;
 
-    fn open(&mut self, _: &mut Cx<'_, Self>, _: SocketAddr) -> SimSession {
-        SimSession::default()
+    fn open(&mut self, cx: &mut Cx<'_, Self>, peer: SocketAddr) -> AnySession {
+        if !is_kafka(cx.conn) {
+            return AnySession::Sim(SimSession::default());
+        }
+        AnySession::Kafka(Box::new(with_kafka(&mut self.kafka, cx, |kafka, cx| kafka.open(cx, peer))))
     }
 
-    fn on_frame(&mut self, cx: &mut Cx<'_, Self>, session: &mut SimSession, mut frame: Bytes) {
+    fn on_frame(&mut self, cx: &mut Cx<'_, Self>, session: &mut AnySession, frame: Bytes) {
+        dispatch!(self, cx, session, on_frame(frame));
+    }
+
+    fn on_answer(&mut self, cx: &mut Cx<'_, Self>, session: &mut AnySession, token: Token, answer: Answer) {
+        dispatch!(self, cx, session, on_answer(token, answer));
+    }
+
+    fn on_reply(
+        &mut self,
+        cx: &mut Cx<'_, Self>,
+        session: &mut AnySession,
+        token: Token,
+        reply: Self::Reply,
+    ) {
+        dispatch!(self, cx, session, on_reply(token, reply));
+    }
+
+    fn on_timeout(&mut self, cx: &mut Cx<'_, Self>, session: &mut AnySession, token: Token) {
+        dispatch!(self, cx, session, on_timeout(token));
+    }
+
+    fn on_closed(&mut self, cx: &mut Cx<'_, Self>, session: &mut AnySession) {
+        dispatch!(self, cx, session, on_closed());
+    }
+
+    fn in_flight(&self, session: &AnySession) -> usize {
+        match session {
+            AnySession::Sim(session) => session.slots.len(),
+            AnySession::Kafka(session) => self.kafka.as_ref().map_or(0, |kafka| kafka.in_flight(session)),
+        }
+    }
+
+    fn on_view(&mut self, now: Instant, view: &Self::View) {
+        self.kafka.iter_mut().for_each(|kafka| kafka.on_view(now, &view.image));
+    }
+
+    fn on_lease(&mut self, until: Instant) {
+        self.kafka.iter_mut().for_each(|kafka| kafka.on_lease(until));
+    }
+
+    fn is_ready(&self, view: &Self::View) -> bool {
+        self.kafka.as_ref().is_none_or(|kafka| kafka.is_ready(&view.image))
+    }
+
+    fn local_shard(view: &Arc<ScriptedMetadata>, partition: PartitionId) -> Option<ShardId> {
+        view.partitions.get(&partition).map(|p| p.0).or_else(|| view.image.local_shard(partition))
+    }
+}
+
+impl SimSession {
+    fn on_frame(&mut self, cx: &mut Cx<'_, SimFront>, mut frame: Bytes) {
         if frame.len() < 5 {
             return cx.close(CloseReason::Malformed);
         }
         let correlation = frame.get_u32();
         let kind = frame.get_u8();
-        let token = Token(session.next_token);
-        session.next_token += 1;
+        let token = Token(self.next_token);
+        self.next_token += 1;
         let mut slot = SimRequest { token, correlation, state: SimRequestState::Asked };
         if kind == NEW_PRODUCER {
             cx.ask(token, Request::NewProducerId);
-            session.slots.push_back(slot);
+            self.slots.push_back(slot);
             return;
         }
         if frame.len() < 20 {
@@ -194,8 +292,8 @@ impl Front for SimFront {
                 return cx.close(CloseReason::UnansweredError);
             }
             slot.state = SimRequestState::Ready(refusal(correlation, kind, PartitionError::NotOwned));
-            session.slots.push_back(slot);
-            return session.flush(cx);
+            self.slots.push_back(slot);
+            return self.flush(cx);
         };
         if let SimRequestState::Watching(read, _) = slot.state
             && !read.wait.is_zero()
@@ -203,21 +301,21 @@ impl Front for SimFront {
             cx.set_timer(token, cx.now + read.wait);
         }
         cx.submit(shard, partition, token, op);
-        session.slots.push_back(slot);
+        self.slots.push_back(slot);
     }
 
-    fn on_answer(&mut self, cx: &mut Cx<'_, Self>, session: &mut SimSession, token: Token, answer: Answer) {
-        let Some(at) = session.find(token) else { return };
-        let slot = &mut session.slots[at];
+    fn on_answer(&mut self, cx: &mut Cx<'_, SimFront>, token: Token, answer: Answer) {
+        let Some(at) = self.find(token) else { return };
+        let slot = &mut self.slots[at];
         let correlation = slot.correlation;
         let reply = match answer {
             Answer::Appended(result) => {
                 if matches!(slot.state, SimRequestState::Unanswered) {
-                    session.slots.remove(at);
+                    self.slots.remove(at);
                     if result.is_err() {
                         cx.close(CloseReason::UnansweredError);
                     }
-                    return session.flush(cx);
+                    return self.flush(cx);
                 }
                 match result {
                     Ok(done) => {
@@ -253,7 +351,7 @@ impl Front for SimFront {
                     }
                 }
             }
-            Answer::Readable => return session.read_again(cx, at),
+            Answer::Readable => return self.read_again(cx, at),
             Answer::Located(result) => match result {
                 Ok(found) => {
                     let body = |out: &mut BytesMut| {
@@ -270,38 +368,32 @@ impl Front for SimFront {
             | Answer::Called(_)
             | Answer::Tier(_) => return,
         };
-        session.slots[at].state = SimRequestState::Ready(reply);
-        session.flush(cx);
+        self.slots[at].state = SimRequestState::Ready(reply);
+        self.flush(cx);
     }
 
-    fn on_reply(
-        &mut self,
-        cx: &mut Cx<'_, Self>,
-        session: &mut SimSession,
-        token: Token,
-        reply: request::Reply,
-    ) {
+    fn on_reply(&mut self, cx: &mut Cx<'_, SimFront>, token: Token, reply: request::Reply) {
         let request::Reply::NewProducerId(Ok((id, _))) = reply else {
             unreachable!("refused requests are repeated")
         };
-        let Some(at) = session.find(token) else { return };
-        let correlation = session.slots[at].correlation;
+        let Some(at) = self.find(token) else { return };
+        let correlation = self.slots[at].correlation;
         let reply = answered(correlation, NEW_PRODUCER, |out| out.put_u64(id.0), Vec::new());
-        session.slots[at].state = SimRequestState::Ready(reply);
-        session.flush(cx);
+        self.slots[at].state = SimRequestState::Ready(reply);
+        self.flush(cx);
     }
 
-    fn on_timeout(&mut self, cx: &mut Cx<'_, Self>, session: &mut SimSession, token: Token) {
-        if let Some(at) = session.find(token) {
-            if let SimRequestState::Watching(read, SimReadState::Watching) = session.slots[at].state {
+    fn on_timeout(&mut self, cx: &mut Cx<'_, SimFront>, token: Token) {
+        if let Some(at) = self.find(token) {
+            if let SimRequestState::Watching(read, SimReadState::Watching) = self.slots[at].state {
                 unwatch(cx, read.partition, token);
             }
-            session.read_again(cx, at);
+            self.read_again(cx, at);
         }
     }
 
-    fn on_closed(&mut self, cx: &mut Cx<'_, Self>, session: &mut SimSession) {
-        for slot in session.slots.drain(..) {
+    fn on_closed(&mut self, cx: &mut Cx<'_, SimFront>) {
+        for slot in self.slots.drain(..) {
             if let SimRequestState::Watching(read, SimReadState::Watching | SimReadState::First) = slot.state
             {
                 unwatch(cx, read.partition, slot.token);
@@ -309,16 +401,6 @@ impl Front for SimFront {
         }
     }
 
-    fn in_flight(&self, session: &SimSession) -> usize {
-        session.slots.len()
-    }
-
-    fn local_shard(view: &Arc<ScriptedMetadata>, partition: PartitionId) -> Option<ShardId> {
-        view.partitions.get(&partition).map(|p| p.0).or_else(|| view.image.local_shard(partition))
-    }
-}
-
-impl SimSession {
     fn find(&self, token: Token) -> Option<usize> {
         self.slots.binary_search_by_key(&token, |s| s.token).ok()
     }

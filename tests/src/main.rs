@@ -35,7 +35,7 @@ Runs the simulator. Every failure names the seed and the command that runs it ag
                  replicate, with all their shards and control planes
                  (default: sim for two seeds, kafka for the next two, and so on)
   --with A,B     only those of the seeds that have drawn these features, such as services, queues, bucket, users
-                 (for seeds of a cluster from 549755813888)
+                 (for seeds of a cluster from 549755813888; all from 70368744177664 have handles)
   --allow-loss   go on when acknowledged records are lost, and check only that what a replica knew as
                  committed is kept or set aside (for seeds of a cluster that aim at marks)
   --keep-going   run the other seeds after one has failed

@@ -76,7 +76,8 @@ pub fn shard_config<F: Front>(plan: &ShardParams<'_, F>) -> ShardConfig {
             })
         },
         unsent_bytes_max: *r.pick(&[10_000, 1_000_000]),
-        in_flight_max: *r.pick(&[1, 2, 100]),
+        // A handle ends a waiting fetch with the request behind it.
+        in_flight_max: *r.pick(&if config.apps.handles { [2, 5, 100] } else { [1, 2, 100] }),
         remote_ops_max: *r.pick(&[4, 1000]),
         replication: ReplicationConfig {
             lag_max: config.lag_max,

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use highwater_shards::front::Front;
+use bytes::Bytes;
+use highwater_shards::front::{CloseReason, Front};
 use highwater_shards::handoff::ShardPlacements;
-use highwater_shards::ids::{NodeId, PartitionId, RegistrationEpoch, ShardId};
+use highwater_shards::ids::{ConnId, NodeId, PartitionId, RegistrationEpoch, ShardId};
 use highwater_shards::mail::{Answer, Assignment, FromControl, ToControl, Token};
 use highwater_shards::marks::RareBranch;
 use highwater_shards::shard::BoxedHost;
@@ -23,6 +24,14 @@ pub type ToShard<W> =
     FromControl<<<W as WireProtocol>::Front as Front>::View, <<W as WireProtocol>::Front as Front>::Reply>;
 /// A message from a shard to its control plane.
 pub type FromShard<W> = ToControl<<<W as WireProtocol>::Front as Front>::Request>;
+
+#[derive(Debug)]
+pub enum KafkaOutput {
+    Send(Vec<Bytes>),
+    /// Whether the shard takes further frames.
+    Receive(bool),
+    Close(CloseReason),
+}
 
 /// The committed assignments, whether or not any node has applied them.
 pub type CommittedAssignments = BTreeMap<PartitionId, Assignment>;
@@ -77,7 +86,10 @@ pub trait Plane<W: WireProtocol>: Sized + 'static {
     }
 
     /// Takes a shard's answer to an [`Intervention::Op`].
-    fn on_answer(&mut self, _node: usize, _: ShardId, _: Token, _: Answer) {}
+    fn on_answer(&mut self, _node: usize, _: ShardId, _: (ConnId, Token), _: Answer) {}
+
+    /// Takes what a shard does with a connection that [`Intervention::Kafka`] has opened.
+    fn on_kafka_output(&mut self, _: ConnId, _: KafkaOutput) {}
 
     /// Whether [`Self::work`] is due, because a shard has left something for another thread.
     fn has_work(&self) -> bool {

@@ -30,6 +30,8 @@ pub const AIMED_FROM: u64 = 1 << 38;
 /// Seeds from this value up draw all of the above, and each of [`AppFeatures`]; some are [users' clusters](super::users). The
 /// ranges below it stay as they are, since scenarios and planted bugs name their seeds.
 pub const SWARM_FROM: u64 = 1 << 39;
+/// Seeds from this value up draw the same, and have programs that use the public handles.
+pub const HANDLES_FROM: u64 = 1 << 46;
 
 /// Generates the configuration of a cluster run from a random seed.
 ///
@@ -195,6 +197,12 @@ fn with_apps(mut config: Config, r: &mut Rng) -> Config {
     let mut apps = AppFeatures::default();
     while !(apps.services || apps.queues || apps.bucket) {
         apps = AppFeatures::ALL.swarm(r);
+    }
+    if config.seed >= HANDLES_FROM {
+        apps.handles = true;
+        if r.chance(650) {
+            (apps.services, apps.queues, apps.bucket) = (false, false, false);
+        }
     }
     // An absence needs all other nodes, and damage is within the budget only with three replicas.
     apps.membership &= !config.absences;

@@ -6,7 +6,7 @@
 //! - [`plane`] defines the messages between control planes and shards
 //! - [`groups`] simulates consumer groups
 //! - [`transactions`] simulates transactional clients
-//! - [`apps`] runs services, queues and tiered storage, and changes the membership
+//! - [`apps`] runs services, queues, tiered storage and the public handles, and changes the membership
 //! - [`users`] draws clusters as users have them, and what their operators do
 //! - [`judge`] checks client responses and replica contents against the invariants
 
@@ -23,6 +23,7 @@ pub mod users;
 use std::sync::Arc;
 use std::time::Duration;
 
+use highwater::kafka::{Kafka, KafkaConfig};
 use highwater_shards::log::journal::OnDamage;
 use highwater_shards::log::storage::OwnedPartitions;
 use highwater_shards::log::storage::budgets::Budgets;
@@ -54,9 +55,13 @@ impl SimNodeBuilder for ClusterBuilder {
         config.storage.owned =
             OwnedPartitions::Listed(Arc::new(own.map(|(&partition, _)| partition).collect()));
         let shards = plan.config.shards[plan.node];
+        let kafka = plan.config.apps.handles.then(|| {
+            let node = node_id(plan.node);
+            Box::new(Kafka::new(KafkaConfig { node, auto_create_topics: false, ..KafkaConfig::default() }))
+        });
         let make = |config: ShardConfig| {
             let budgets = plan.budgets.get_or_insert_with(|| Budgets::new(shards, config.storage.clone()));
-            Shard::new(config, plan.front)
+            Shard::new(config, SimFront { kafka })
                 .with_host(plan.host)
                 .with_histories(Histories {
                     of: |view, partition| view.image.tiered(partition),

@@ -79,6 +79,17 @@ counts! {
     bucket_reads,
     objects_deleted,
     restores,
+    handle_records_acked,
+    handle_records_failed,
+    handle_records_read,
+    /// Times that a consumer went back after an election had lost records.
+    handle_rewinds,
+    handle_transactions,
+    handle_transactions_failed,
+    handle_jobs,
+    handle_failovers,
+    /// Programs that outlived their engine.
+    programs_stopped,
     membership_changes,
     changes_of_voters,
     forced_removals,

@@ -20,7 +20,9 @@ pub(super) const THREADS: ShardId = ShardId(u16::MAX);
 /// Each `usize` is the index of a node.
 pub enum Intervention {
     /// An operation from a thread of the node. Its answers go to [`Plane::on_answer`].
-    Op(usize, ShardId, Token, PartitionId, Op),
+    Op(usize, ShardId, (ConnId, Token), PartitionId, Op),
+    /// An event of a Kafka connection to an incarnation. What the shard does with it goes to [`Plane::on_kafka_output`].
+    Kafka(usize, u32, ShardId, ClientInput),
     Knock(usize, ShardId),
     /// Has no effect once the faults are over.
     Fault(SimFault, Duration),
@@ -41,8 +43,14 @@ pub enum Intervention {
 impl<B: SimNodeBuilder> SimWorld<B> {
     pub(super) fn intervene(&mut self, intervention: Intervention) -> CheckResult {
         match intervention {
-            Intervention::Op(node, shard, token, partition, op) => {
-                let reply_to = ReplyTo { shard: THREADS, conn: ConnId(0), token };
+            Intervention::Op(node, ..) | Intervention::Knock(node, _) if !self.net.node(node).up => {}
+            Intervention::Kafka(node, incarnation, shard, input) => {
+                if self.net.is_incarnation(node, incarnation) {
+                    self.deliver(node, shard, TurnInput::Input(Input::Client(input)));
+                }
+            }
+            Intervention::Op(node, shard, (conn, token), partition, op) => {
+                let reply_to = ReplyTo { shard: THREADS, conn, token };
                 self.deliver(
                     node,
                     shard,

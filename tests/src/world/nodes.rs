@@ -21,9 +21,10 @@ use crate::clocks;
 use crate::config::{Config, SLOW_AFTERMATH};
 use crate::disk::{CrashKind, SimDisk};
 use crate::event_queue::FifoLane;
+use crate::front::is_kafka;
 use crate::judge::Judge;
 use crate::net::{index_of, node_id};
-use crate::plane::{FromShard, Plane};
+use crate::plane::{FromShard, KafkaOutput, Plane};
 use crate::rng::Rng;
 use crate::turn::{self, TurnInput};
 use crate::wire::WireProtocol;
@@ -285,8 +286,17 @@ impl<B: SimNodeBuilder> SimWorld<B> {
                 let at = host.to_control.arrival(at);
                 self.queue.push(at, WorldEvent::Shard(node, shard, incarnation, SimShardEvent::ToControl));
             }
-            Output::Mail { to: THREADS, mail: ShardMail::Answer { token, answer, .. } } => {
-                self.plane.on_answer(node, shard, token, answer)
+            Output::Mail { to: THREADS, mail: ShardMail::Answer { conn, token, answer } } => {
+                self.plane.on_answer(node, shard, (conn, token), answer)
+            }
+            Output::Send { conn, parts } if is_kafka(conn) => {
+                self.plane.on_kafka_output(conn, KafkaOutput::Send(parts));
+            }
+            Output::Receive { conn, on } if is_kafka(conn) => {
+                self.plane.on_kafka_output(conn, KafkaOutput::Receive(on));
+            }
+            Output::Close { conn, reason, .. } if is_kafka(conn) => {
+                self.plane.on_kafka_output(conn, KafkaOutput::Close(reason));
             }
             Output::Mail { to, mail } => {
                 let at = self.now + self.rngs.mail.tailed(&self.config.mail);

@@ -13,7 +13,7 @@ use highwater::control::LocalId;
 use highwater::metadata::command::Command;
 use highwater::metadata::image::Image;
 use highwater::metadata::request::{Reply, Request};
-use highwater_shards::ids::{PartitionId, ShardId};
+use highwater_shards::ids::{ConnId, PartitionId, ShardId};
 use highwater_shards::mail::{Answer, Op, PartitionError, Token};
 use highwater_shards::time::Instant;
 use tokio::sync::oneshot;
@@ -70,7 +70,7 @@ impl TaskEnv {
             Default::default();
         Rc::new(Self {
             config: config.clone(),
-            executor: SimExecutor::new(),
+            executor: SimExecutor::new(config.apps.handles),
             net: SimNet::new(config.nodes).into(),
             newest,
             images: RefCell::new((0..config.nodes).map(|_| Arc::default()).collect()),
@@ -236,10 +236,15 @@ impl TaskEnv {
     /// Asks a node's control plane.
     pub async fn request(&self, node: usize, request: Request) -> Option<Reply> {
         self.is_up(node).then_some(())?;
-        let (id, (sender, reply)) = (OF_APPS | self.executor.number(), oneshot::channel());
+        let (sender, reply) = oneshot::channel();
+        self.send_request(node, request, sender);
+        self.within(PATIENCE, reply).await?.ok()
+    }
+
+    pub fn send_request(&self, node: usize, request: Request, sender: oneshot::Sender<Reply>) {
+        let id = OF_APPS | self.executor.number();
         self.replies.borrow_mut().insert((node, id), sender);
         self.effects.borrow_mut().push(TaskEffect::Request(node, LocalId(id), request));
-        self.within(PATIENCE, reply).await?.ok()
     }
 
     /// Runs an operation on a shard, as a thread of its node does. Returns `None` if the node is down or goes down.
@@ -247,8 +252,14 @@ impl TaskEnv {
         self.is_up(node).then_some(())?;
         let (token, (sender, answer)) = (Token(self.executor.number()), oneshot::channel());
         self.answers.borrow_mut().insert((node, token), sender);
-        self.intervene(Intervention::Op(node, shard, token, partition, op));
+        self.intervene(Intervention::Op(node, shard, (ConnId(0), token), partition, op));
         answer.await.ok()
+    }
+
+    /// Draws the time that a message takes.
+    pub fn latency(&self, from: Option<usize>, to: Option<usize>) -> Duration {
+        let lag = from.zip(to).map_or(Duration::ZERO, |(from, to)| self.net.borrow().lag(from, to));
+        self.rng.borrow_mut().tailed(&self.config.net) + lag
     }
 
     /// Carries a message one way, and returns whether it arrives. `None` stands for a client, which no cut affects.
@@ -260,10 +271,9 @@ impl TaskEnv {
         if is_unsteady && self.strikes(8) {
             self.rest(0..2500).await;
         }
-        let (way, latency) = (from.zip(to), self.rng.borrow_mut().tailed(&self.config.net));
-        let lag = way.map_or(Duration::ZERO, |(from, to)| self.net.borrow().lag(from, to));
-        self.sleep(latency + lag).await;
-        way.is_none_or(|(from, to)| self.net.borrow().is_open(from, to)) && !(is_unsteady && self.strikes(15))
+        self.sleep(self.latency(from, to)).await;
+        from.zip(to).is_none_or(|(from, to)| self.net.borrow().is_open(from, to))
+            && !(is_unsteady && self.strikes(15))
     }
 
     /// Sends an operation from a node or a client to the replica on `node`. `witness` sees the answer as it leaves there.

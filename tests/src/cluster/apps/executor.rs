@@ -1,7 +1,7 @@
 //! Runs tasks in virtual time, in the order of their wake-ups.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, mpsc};
 use std::task::{Context, Poll, Wake, Waker};
 
@@ -30,6 +30,9 @@ pub struct SimExecutor {
     timers: RefCell<BTreeMap<(Instant, u64), Waker>>,
     ready: (mpsc::Sender<u64>, mpsc::Receiver<u64>),
     last: Cell<u64>,
+    /// Whether the tasks that are ready together run in the order of their ids. tokio's `watch`, which the handles use,
+    /// wakes its receivers in a random order.
+    sorts: bool,
 }
 
 /// Cancels the timer of a sleep that is dropped.
@@ -42,9 +45,9 @@ impl Drop for SleepGuard<'_> {
 }
 
 impl SimExecutor {
-    pub fn new() -> Self {
+    pub fn new(sorts: bool) -> Self {
         let (now, tasks, timers, last) = Default::default();
-        Self { now, tasks, timers, ready: mpsc::channel(), last }
+        Self { now, tasks, timers, ready: mpsc::channel(), last, sorts }
     }
 
     /// Returns a number that no other call has returned.
@@ -54,7 +57,11 @@ impl SimExecutor {
     }
 
     pub fn spawn(&self, node: Option<usize>, future: LocalBoxFuture<'static, ()>) {
-        let id = self.number();
+        self.spawn_as(self.number(), node, future);
+    }
+
+    /// Spawns a task whose id is a new [`Self::number`].
+    pub fn spawn_as(&self, id: u64, node: Option<usize>, future: LocalBoxFuture<'static, ()>) {
         let waker = Waker::from(Arc::new(TaskWaker(id, self.ready.0.clone())));
         waker.wake_by_ref();
         self.tasks.borrow_mut().insert(id, SimTask { node, waker, future });
@@ -62,7 +69,28 @@ impl SimExecutor {
 
     /// Ends the tasks of a node, or with `None` all. No task may call this.
     pub fn kill(&self, node: Option<usize>) {
-        self.tasks.borrow_mut().retain(|_, task| node.is_some() && task.node != node);
+        // A task may spawn or cancel others as it is dropped.
+        let next = || {
+            self.tasks
+                .borrow()
+                .iter()
+                .find(|(_, task)| node.is_none() || task.node == node)
+                .map(|(id, _)| *id)
+        };
+        while let Some(id) = next() {
+            self.cancel(id);
+        }
+    }
+
+    /// Ends a task, unless it is the one that runs.
+    pub fn cancel(&self, id: u64) {
+        let task = self.tasks.borrow_mut().remove(&id);
+        drop(task);
+    }
+
+    /// Lets a task outlive its node.
+    pub fn release(&self, id: u64) {
+        self.tasks.borrow_mut().entry(id).and_modify(|task| task.node = None);
     }
 
     pub async fn sleep_until(&self, until: Instant) {
@@ -83,7 +111,14 @@ impl SimExecutor {
         while let Some(due) = self.timers.borrow_mut().first_entry().filter(|due| due.key().0 <= now) {
             due.remove().wake();
         }
-        for id in self.ready.1.try_iter() {
+        let mut wave = BTreeSet::new();
+        let next = || {
+            if wave.is_empty() {
+                wave.extend(self.ready.1.try_iter().take(if self.sorts { usize::MAX } else { 1 }));
+            }
+            wave.pop_first()
+        };
+        for id in std::iter::from_fn(next) {
             let Some(mut task) = self.tasks.borrow_mut().remove(&id) else { continue };
             if let Some(until) = task.node.map(paused_until).filter(|until| *until > now) {
                 self.timers.borrow_mut().insert((until, id), task.waker.clone());

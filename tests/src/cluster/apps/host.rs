@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use highwater::api::simulated::{Handles, HostLink};
 use highwater::metadata::image::Image;
 use highwater::metadata::request::{Reply, Request};
 use highwater_host::snapshots::{SnapshotJob, SnapshotLink, SnapshotLog, SnapshotWork};
@@ -14,11 +15,13 @@ use highwater_host::{HostDriver, HostMail, QueuesGuest, ServicesGuest, ShardHost
 use highwater_services::replica::SnapshotJobResult;
 use highwater_services::snapshot;
 use highwater_shards::host::{Host, HostContext, HostInput, HostOutput};
-use highwater_shards::ids::{NodeId, PartitionId, ShardId};
+use highwater_shards::ids::{NodeId, PartitionId, ShardId, TopicId};
 use highwater_shards::mail::{Answer, Op, Token};
+use highwater_shards::reactor::outside::Answers;
 use highwater_shards::shard::BoxedHost;
 use highwater_shards::time::Instant;
 
+use super::handles::{self, Local};
 use super::{Workloads, services};
 use crate::clocks;
 use crate::front::SimFront;
@@ -35,18 +38,32 @@ struct HostNode {
     date_ms: i64,
     clock: Cell<Instant>,
     mail: RefCell<Vec<VecDeque<HostMail>>>,
+    /// Opens the real links to other nodes, in a run with handles.
+    links: Option<Handles>,
 }
 
 /// Returns the host of each shard of a node that starts.
-pub fn hosts(apps: &Rc<Workloads>, node: usize, process: ProcessState) -> Vec<BoxedHost<SimFront>> {
+pub fn hosts(
+    apps: &Rc<Workloads>,
+    node: usize,
+    process: ProcessState,
+    links: Option<Handles>,
+) -> Vec<BoxedHost<SimFront>> {
     let (config, shards) = (&apps.env.config, apps.env.config.shards[node]);
     let date_ms = clocks::date_ms(config.seed) + apps.env.skew_ms(node);
     let mail = RefCell::new((0..shards).map(|_| VecDeque::new()).collect());
-    let shared =
-        Rc::new(HostNode { apps: Rc::clone(apps), node, process, date_ms, clock: Cell::default(), mail });
+    let shared = Rc::new(HostNode {
+        apps: Rc::clone(apps),
+        node,
+        process,
+        date_ms,
+        clock: Cell::default(),
+        mail,
+        links,
+    });
     let program = Arc::new(apps.services.program(node));
     let host = |shard| {
-        let driver = Box::new(SimDriver(Rc::clone(&shared), shard));
+        let driver = Box::new(SimDriver(Rc::clone(&shared), shard, BTreeMap::new()));
         let mut host = ShardHost::new(node_id(node), shard, driver, apps.queues.bytes_max);
         host.add(Box::new(ServicesGuest::new(BTreeMap::from([(
             services::SERVICE.into(),
@@ -167,7 +184,17 @@ impl SnapshotLink for ReplayedLink {
     }
 }
 
-struct SimDriver(Rc<HostNode>, ShardId);
+struct LinkAnswers(Local<HostNode>, ShardId);
+
+impl Answers for LinkAnswers {
+    fn on_answer(&self, token: Token, answer: Answer) {
+        self.0.get().post(self.1, HostMail::Answer(token, answer));
+    }
+
+    fn on_end(&self) {}
+}
+
+struct SimDriver(Rc<HostNode>, ShardId, BTreeMap<TopicId, HostLink>);
 
 impl HostDriver for SimDriver {
     fn is_ready(&self) -> bool {
@@ -192,11 +219,28 @@ impl HostDriver for SimDriver {
     fn send(&mut self, view: &Image, (node, partition): (NodeId, PartitionId), token: Token, op: Op) -> bool {
         self.0.on_op(view, partition, &op);
         let (own, shard) = (Rc::clone(&self.0), self.1);
+        if let Some(links) = &own.links {
+            let Some(topic) = view.topic_by_id(partition.topic) else { return false };
+            own.apps.env.has_work.set(true);
+            let open = || links.link(topic, Arc::new(LinkAnswers(Local::new(&own), shard)));
+            return self.2.entry(topic.id).or_insert_with(open).submit_to(
+                topic,
+                view,
+                node,
+                partition.index.0,
+                token,
+                op,
+            );
+        }
         self.0.apps.env.spawn(Some(own.node), async move {
             let answer = own.apps.env.send(Some(own.node), (index_of(node), partition), op).await;
             own.post(shard, HostMail::Answer(token, answer));
         });
         true
+    }
+
+    fn on_metadata(&mut self, view: &Image) {
+        self.2.retain(|id, _| view.topic_by_id(*id).is_some());
     }
 
     fn spawn(&mut self, job: SnapshotJob) {
@@ -224,13 +268,17 @@ impl Host<Arc<ScriptedMetadata>, Request, Reply> for WatchedHost {
         let (Self(host, own), view) = (self, &shard.view.image);
         let (&HostContext { now, is_serving, may_lead, .. }, earlier) = (shard, outputs.len());
         own.clock.set(now);
+        if own.links.is_some() {
+            own.apps.env.executor.now.set(own.process.born + now.since(Instant::ZERO + own.process.uptime));
+        }
         host.handle(&HostContext { now, view, is_serving, may_lead }, input, outputs);
         for output in outputs.range(earlier..) {
             if let HostOutput::Submit(.., partition, op) = output {
                 own.on_op(view, *partition, op);
             }
         }
-        if is_serving {
+        // The check knows only one group's queues.
+        if is_serving && view.share_groups.get(handles::QUEUE_GROUP).is_none() {
             own.apps.queues.check_memory(view, own.node, host.bytes());
         }
     }

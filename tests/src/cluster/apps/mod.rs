@@ -1,9 +1,10 @@
-//! Runs the real services, queues and tiered storage on the cluster's logs. Their clients and threads are async tasks.
+//! Runs the real services, queues, tiered storage and handles on the cluster's logs. Their clients and threads are async tasks.
 //!
 //! [`Workloads::direct`] has the course of a run. Each wait in it has a bound, which begins when the faults end.
 
 mod env;
 mod executor;
+mod handles;
 mod host;
 mod operator;
 mod queues;
@@ -16,12 +17,12 @@ use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use futures_util::future::{join3, join4};
+use futures_util::future::{join_all, join4, join5};
 use highwater::control::LocalId;
 use highwater::metadata::image::Image;
 use highwater::metadata::request::Reply;
 use highwater::metadata::slots::TRANSACTIONS_TOPIC;
-use highwater_shards::ids::ShardId;
+use highwater_shards::ids::{ConnId, ShardId};
 use highwater_shards::mail::tier::TierNotice;
 use highwater_shards::mail::{Answer, Token};
 use highwater_shards::shard::BoxedHost;
@@ -29,6 +30,7 @@ use highwater_shards::time::Instant;
 
 use self::env::{MS, TaskEnv};
 pub use self::env::{OF_APPS, TaskEffect};
+use self::handles::HandleLoad;
 use self::queues::QueueLoad;
 use self::services::ServiceLoad;
 use self::tier::TierLoad;
@@ -40,6 +42,7 @@ use crate::config::Config;
 use crate::front::SimFront;
 use crate::judge::Judge as _;
 use crate::net::ProcessState;
+use crate::plane::KafkaOutput;
 use crate::world::Counts;
 
 pub struct Workloads {
@@ -47,6 +50,7 @@ pub struct Workloads {
     services: ServiceLoad,
     queues: Rc<QueueLoad>,
     tier: Rc<TierLoad>,
+    handles: Option<HandleLoad>,
     is_over: Cell<bool>,
 }
 
@@ -64,10 +68,12 @@ impl Workloads {
         when(on.services, self.services.create()).await;
         when(on.queues, self.queues.create()).await;
         when(on.bucket, self.tier.create()).await;
+        join_all(self.handles.iter().map(HandleLoad::create)).await;
+        let deposed = [&[services::SERVICE, queues::JOBS, tier::KEPT][..], &handles::TOPICS].concat();
         join4(
             self.load(),
             when(on.meddling, operator::meddle(env)),
-            when(on.deposals, operator::depose(env, &[services::SERVICE, queues::JOBS, tier::KEPT])),
+            when(on.deposals, operator::depose(env, &deposed)),
             when(on.membership, operator::change_membership(env)),
         )
         .await;
@@ -81,6 +87,7 @@ impl Workloads {
             self.load().await;
             env.bring_back(node).await;
         }
+        join_all(self.handles.iter().map(HandleLoad::audit)).await;
         when(on.services, self.services.audit()).await;
         when(on.bucket, self.tier.audit()).await;
         self.is_over.set(true);
@@ -89,10 +96,13 @@ impl Workloads {
     /// Returns when the load has ended, and all that it began is finished.
     async fn load(&self) {
         let on = self.env.config.apps;
-        join3(
+        let remote = self.handles.iter().filter(|_| on.services).map(|handles| handles.programs.remote());
+        join5(
             when(on.services, self.services.run()),
             when(on.queues, self.queues.run()),
             when(on.bucket, self.tier.run()),
+            join_all(self.handles.iter().map(HandleLoad::run)),
+            join_all(remote.map(|program| self.services.call_through(program))),
         )
         .await;
     }
@@ -114,6 +124,7 @@ impl fmt::Debug for Apps {
 impl Drop for Apps {
     /// The tasks refer to their executor.
     fn drop(&mut self) {
+        self.all.handles.iter().for_each(|handles| handles.programs.clear());
         self.all.env.executor.kill(None);
     }
 }
@@ -122,8 +133,9 @@ impl Apps {
     pub fn new(config: &Config) -> Self {
         let env = TaskEnv::new(config);
         let (services, queues, tier) = (ServiceLoad::new(&env), QueueLoad::new(&env), TierLoad::new(&env));
+        let handles = config.apps.handles.then(|| HandleLoad::new(&env));
         Self {
-            all: Rc::new(Workloads { env, services, queues, tier, is_over: Cell::new(false) }),
+            all: Rc::new(Workloads { env, services, queues, tier, handles, is_over: Cell::new(false) }),
             wakes_at: None,
         }
     }
@@ -138,11 +150,16 @@ impl Apps {
         if self.all.env.config.apps.bucket {
             self.all.tier.start(node);
         }
-        host::hosts(&self.all, node, process)
+        let links = self.all.handles.as_ref().map(|handles| {
+            handles.programs.start(Some((node, process)));
+            handles.programs.start_hosts(node, process)
+        });
+        host::hosts(&self.all, node, process, links)
     }
 
     pub fn on_down(&self, node: usize) {
         let env = &self.all.env;
+        self.all.handles.iter().for_each(|handles| handles.programs.on_down(node));
         env.executor.kill(Some(node));
         self.on_applied(node, &Arc::default());
         env.answers.borrow_mut().retain(|(of, _), _| *of != node);
@@ -157,20 +174,29 @@ impl Apps {
     }
 
     pub fn on_applied(&self, node: usize, image: &Arc<Image>) {
-        self.all.env.images.borrow_mut()[node] = Arc::clone(image);
+        let old = std::mem::replace(&mut self.all.env.images.borrow_mut()[node], Arc::clone(image));
+        if let Some(handles) = self.all.handles.as_ref().filter(|_| !Arc::ptr_eq(&old, image)) {
+            handles.programs.on_applied(node, image);
+        }
     }
 
-    pub fn on_answer(&self, node: usize, shard: ShardId, token: Token, answer: Answer) {
+    pub fn on_answer(&self, node: usize, shard: ShardId, (conn, token): (ConnId, Token), answer: Answer) {
         let env = &self.all.env;
         env.has_work.set(true);
         if let Answer::Tier(notice) = &answer
             && let TierNotice::Job(to, partition, job) = TierNotice::clone(notice)
         {
             self.all.tier.on_job((node, shard), to, partition, job);
+        } else if let Some(handles) = self.all.handles.as_ref().filter(|_| conn != ConnId(0)) {
+            handles.programs.on_answer(node, (conn, token), &answer);
         } else if let Some(asker) = env.answers.borrow_mut().remove(&(node, token)) {
             // The task may have stopped waiting.
             let _ = asker.send(answer);
         }
+    }
+
+    pub fn on_kafka_output(&self, conn: ConnId, output: KafkaOutput) {
+        self.all.handles.as_ref().expect("only they connect").programs.network.on_output(conn, output);
     }
 
     pub fn on_reply(&self, node: usize, id: LocalId, reply: Reply) {

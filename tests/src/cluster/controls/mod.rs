@@ -25,7 +25,7 @@ use highwater::metadata::placement::Placement;
 use highwater::metadata::request::{Reply, Request};
 use highwater_shards::handoff::{HandoffReport, ShardPlacements};
 use highwater_shards::host::GuestId;
-use highwater_shards::ids::{NodeId, PartitionId, PartitionIndex, RegistrationEpoch, ShardId};
+use highwater_shards::ids::{ConnId, NodeId, PartitionId, PartitionIndex, RegistrationEpoch, ShardId};
 use highwater_shards::mail::{Answer, Assignment, FromControl, Op, ToControl, Token};
 use highwater_shards::marks;
 use highwater_shards::shard::BoxedHost;
@@ -49,9 +49,9 @@ use crate::config::DamageScope;
 use crate::controls::ControlRunCounts;
 use crate::controls::harness::{self, ControlHarness, HarnessSettings};
 use crate::controls::oracle::{EntryOrigin, MetadataLogOracle};
-use crate::front::{SimFront, SimWire};
+use crate::front::{SimFront, SimWire, is_kafka};
 use crate::net::ProcessState;
-use crate::plane::{CommittedAssignments, Plane};
+use crate::plane::{CommittedAssignments, KafkaOutput, Plane};
 use crate::world::{self, ControlFault};
 
 /// Interval between heartbeats, and between lease renewals, in an idle cluster.
@@ -189,7 +189,7 @@ impl ControlPlanes {
             }
             Output::ToShard { shard, message } => match message {
                 FromControl::Reply { conn, token, reply: Reply::NewProducerId(Err(_)) }
-                    if GuestId::at(conn).is_none() =>
+                    if GuestId::at(conn).is_none() && !is_kafka(conn) =>
                 {
                     // The control plane refused the request of a client session, which is repeated.
                     let message = ToControl::Request { conn, token, request: Request::NewProducerId };
@@ -601,8 +601,12 @@ impl Plane<SimWire> for ControlPlanes {
         self.apps.as_ref().map(|apps| apps.start(node, raft_state)).unwrap_or_default()
     }
 
-    fn on_answer(&mut self, node: usize, shard: ShardId, token: Token, answer: Answer) {
-        self.apps.as_ref().expect("they have asked").on_answer(node, shard, token, answer);
+    fn on_answer(&mut self, node: usize, shard: ShardId, asker: (ConnId, Token), answer: Answer) {
+        self.apps.as_ref().expect("they have asked").on_answer(node, shard, asker, answer);
+    }
+
+    fn on_kafka_output(&mut self, conn: ConnId, output: KafkaOutput) {
+        self.apps.as_ref().expect("they have connected").on_kafka_output(conn, output);
     }
 
     fn has_work(&self) -> bool {

@@ -29,6 +29,7 @@ use rkyv::util::AlignedVec;
 pub use self::relay::OUTPUT;
 use self::relay::{BATCH_BYTES_MAX, REFUSED_EVERY, RelayCommand, RelayService, STEPS};
 use super::env::{MS, TaskEnv};
+use super::handles::Program;
 use crate::checkers::batches::{number, records};
 use crate::net::index_of;
 
@@ -109,6 +110,28 @@ impl ServiceLoad {
         };
         join(join_all(self.env.partitions(SERVICE).into_iter().map(client)), self.disturb()).await;
         self.env.eventually(async || self.check_output().await).await;
+    }
+
+    /// Makes calls with a `ServiceHandle`. They take effect in their order, whether or not they are awaited.
+    pub async fn call_through(&self, program: Rc<Program>) {
+        let env = &self.env;
+        env.eventually(async || program.find(SERVICE).await.ok_or(format!("{program} finds no service")))
+            .await;
+        let handle = program.handles.service::<RelayService<1>>(SERVICE).expect("it is known");
+        let (client, mut made) = (env.executor.number(), 0);
+        while env.is_loading() {
+            let call = |_| {
+                let id = self.calls.replace(self.calls.get() + 1);
+                handle.call(client, &RelayCommand::Call { client, id, delay_ms: 0, address: None })
+            };
+            let mut calls = Vec::from_iter((0..=env.below(3)).map(call));
+            made += calls.len() as u64;
+            let last = calls.pop().expect("there is one at least");
+            drop(calls);
+            let answer = program.wait("a service's answer", last).await;
+            env.check(answer == Ok(made), NAME, || format!("call {made} of a handle gets {answer:?}"));
+            env.sleep(env.pace(15)).await;
+        }
     }
 
     async fn ask(&self, to: (usize, PartitionId), request: Bytes) -> (ServiceResponse, Bytes) {

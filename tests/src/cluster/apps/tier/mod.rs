@@ -11,7 +11,7 @@ use std::rc::Rc;
 use futures_util::future::{join_all, join5};
 use highwater::metadata::image::Image;
 use highwater_shards::batch::{Attributes, BatchWriter};
-use highwater_shards::ids::{Offset, PartitionId, ShardId};
+use highwater_shards::ids::{ConnId, Offset, PartitionId, ShardId};
 use highwater_shards::mail::tier::{TierCommand, TierJob};
 use highwater_shards::mail::{Answer, Locate, Op, PartitionError, ReplyTo, Token};
 use highwater_shards::transaction::ledger::CommittedFilter;
@@ -92,7 +92,7 @@ impl TierLoad {
             env.intervene(Intervention::Op(
                 node,
                 shard,
-                Token(0),
+                (ConnId(0), Token(0)),
                 partition,
                 Op::Tier(Box::new(TierCommand::Finish(to, answer))),
             ));
