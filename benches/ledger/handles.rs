@@ -23,7 +23,7 @@ const ORDERS: &str = "orders";
 const INVOICES: &str = "invoices";
 const ORDER_PARTITIONS: u64 = 5;
 const INVOICE_PARTITIONS: u32 = 2;
-const REST: Duration = Duration::from_millis(400);
+const REST: Duration = Duration::from_millis(800);
 /// Half of a burst fits, so that the other half waits for room.
 const BUFFER_BYTES: usize = 200;
 const BURST: usize = 4;
