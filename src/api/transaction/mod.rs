@@ -11,7 +11,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use highwater_services::keys::of_key;
-use highwater_shards::batch::{BatchWriter, HEADER_BYTES};
+use highwater_shards::batch::BatchWriter;
 
 use self::line::CommitLine;
 use self::writer::{COMMIT_TIMEOUT, TopicWriter, TransactionContent, TransactionWriter};
@@ -85,7 +85,7 @@ impl Transaction {
         if index >= count {
             return Err(Error::new(ErrorKind::Unknown, format!("there is no partition {topic}/{index}")));
         }
-        if len + HEADER_BYTES > batch_bytes_max || self.content.bytes + len > BYTES_MAX {
+        if record.batch_bytes_min() > batch_bytes_max || self.content.bytes + len > BYTES_MAX {
             let words = format!(
                 "a record of {len} bytes exceeds the `max.message.bytes` of `{topic}`, or the 32 MiB of a transaction"
             );
