@@ -7,6 +7,7 @@ mod executor;
 mod handles;
 mod host;
 mod operator;
+mod queue_troubles;
 mod queues;
 mod services;
 mod tier;
@@ -88,6 +89,7 @@ impl Workloads {
             env.bring_back(node).await;
         }
         join_all(self.handles.iter().map(HandleLoad::audit)).await;
+        when(on.queues && on.handles, queue_troubles::run(env, self.queues.bytes_max)).await;
         when(on.services, self.services.audit()).await;
         when(on.bucket, self.tier.audit()).await;
         self.is_over.set(true);

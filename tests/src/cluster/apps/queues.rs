@@ -33,6 +33,8 @@ use crate::world::{Intervention, SimFault};
 
 pub const JOBS: &str = "jobs";
 pub const GROUP: &str = "workers";
+/// The groups of [`super::queue_troubles`]. Both consume all of its topics, and wait for times.
+pub const TROUBLED_GROUPS: [&str; 2] = ["early", "late"];
 pub const LETTERS: &str = "dlq.jobs";
 /// With this budget, queues take turns for each read.
 const TINY_BYTES: usize = 1 << 10;
@@ -40,7 +42,7 @@ const TINY_BYTES: usize = 1 << 10;
 const OVERSHOOT_BYTES: usize = 3 << 10;
 /// What the metadata counts for each queue, apart from the budget.
 const QUEUE_BYTES: usize = 4 << 10;
-const DAY_MS: i64 = 86_400_000;
+pub const DAY_MS: i64 = 86_400_000;
 /// A job that is due comes within so many deliveries to a worker that takes one every 50 ms at most.
 const OVERDUE_TAKES_MAX: usize = 40;
 /// A node's lease must outlast two changes of a ledger's writer.
@@ -80,7 +82,7 @@ fn each(acquired: &[AcquiredRange]) -> impl Iterator<Item = (u64, u16)> {
     acquired.iter().flat_map(|run| (run.first..=run.last).map(|offset| (offset, run.count)))
 }
 
-fn reply_of(answer: &Answer) -> (QueueReply, Bytes) {
+pub fn reply_of(answer: &Answer) -> (QueueReply, Bytes) {
     if let Answer::Called(Ok(bytes)) = answer {
         QueueReply::decode(bytes)
     } else {
@@ -182,7 +184,8 @@ impl QueueLoad {
     /// All queues of a shard have one budget.
     pub fn check_memory(&self, view: &Image, node: usize, bytes: usize) {
         if bytes > 0 {
-            let topics = view.share_groups.get(GROUP).into_iter().flat_map(|group| group.keys());
+            let groups = [GROUP].into_iter().chain(TROUBLED_GROUPS);
+            let topics = groups.filter_map(|name| view.share_groups.get(name)).flat_map(|group| group.keys());
             let partitions =
                 topics.filter_map(|id| view.topic_by_id(*id)).flat_map(|topic| &topic.partitions);
             let led = partitions.filter(|state| state.leader == Some(node_id(node))).count();
