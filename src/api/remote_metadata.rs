@@ -151,12 +151,15 @@ impl MetadataRefresher {
     fn forget_deleted(&mut self, image: &mut Image, response: &MetadataResponse) {
         const MISSING_TOPIC_TIMEOUT: Duration = Duration::from_secs(3);
         let (earlier, now) = (std::mem::take(&mut self.missing), self.world.now());
-        let is_unknown =
-            |code| code == ErrorCode::UnknownTopicOrPartition.wire() && response.controller_id >= 0;
-        for returned in response.topics.iter().filter(|returned| is_unknown(returned.error_code)) {
+        for returned in response.topics.iter().filter(|_| response.controller_id >= 0) {
             let Some(topic) = returned.name.as_ref().and_then(|name| image.topic(name)).cloned() else {
                 continue;
             };
+            // If all name a retired id, it was a node that is behind which had it retired.
+            let is_other = returned.error_code == 0 && returned.topic_id != topic.id;
+            if !is_other && returned.error_code != ErrorCode::UnknownTopicOrPartition.wire() {
+                continue;
+            }
             let (since, count) = earlier.get(&topic.name).copied().unwrap_or((now, 0));
             if count >= self.nodes.len() && now.since(since) > MISSING_TOPIC_TIMEOUT {
                 image.remove_topic(topic.id);

@@ -168,6 +168,9 @@ impl Stream {
             }
         };
         join3(write, read, tick).await;
+        let (remote, topic) = (self.programs.remote(), env.partitions(self.kind.topic())[0].topic);
+        let finds = async || (remote.find(self.kind.topic()).await == Some(topic)).then_some(());
+        env.eventually(async || finds().await.ok_or(format!("{remote} does not find topic {topic}"))).await;
         for partition in env.partitions(self.kind.topic()) {
             let log = logs::committed(env, partition).await;
             self.check_producers(partition, &log);
